@@ -27,6 +27,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
+	"github.com/holdfastdb/holdfast/client/activity"
 	"github.com/holdfastdb/holdfast/client/admin/approvals"
 	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/client/admin/keys"
@@ -98,6 +99,8 @@ var (
 	ErrInvalid = conn.ErrInvalid
 	// ErrNotFound means that the requested object does not exist.
 	ErrNotFound = conn.ErrNotFound
+	// ErrGone means that a cursor is too old, or that an exported file was replaced.
+	ErrGone = conn.ErrGone
 	// ErrConflict means that the request conflicts with the current state, for example because a name is taken.
 	ErrConflict = conn.ErrConflict
 	// ErrToken means that a session token is not valid or has expired.
@@ -160,6 +163,9 @@ func (c *Client) Notifications() *notifications.Notifications { return notificat
 
 // Files returns the API of file uploads.
 func (c *Client) Files() *files.Files { return files.New(c.conn) }
+
+// Activity returns the API for the activity events of a project.
+func (c *Client) Activity(project string) *activity.Activity { return activity.New(c.conn, project) }
 
 // Keys returns the API that manages API keys.
 func (c *Client) Keys() *keys.Keys { return keys.New(c.conn) }

@@ -4,6 +4,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/operations/cluster"
 	"github.com/holdfastdb/holdfast/console/operations/diagnostics"
 	"github.com/holdfastdb/holdfast/console/security/access"
+	"github.com/holdfastdb/holdfast/console/types/activity"
 	"github.com/holdfastdb/holdfast/console/types/counters"
 	"github.com/holdfastdb/holdfast/console/types/files"
 	"github.com/holdfastdb/holdfast/console/types/flags"
@@ -28,6 +29,7 @@ func Sections() []page.Section {
 		counters.Section(),
 		notifications.Section(),
 		files.Section(),
+		activity.Section(),
 		access.Section(),
 		diagnostics.Section(),
 	}

@@ -64,6 +64,9 @@ func credentialOf(token string, state *tls.ConnectionState, from netip.AddrPort)
 
 // Identify returns the principal of a caller. required says whether its listener needs credentials.
 func (s *Server) Identify(ctx context.Context, c access.Credential, required bool) (*access.Principal, error) {
+	if strings.HasPrefix(c.Token, access.WriteKeyPrefix) {
+		return nil, serve.Errorf(serve.Unauthenticated, "a write key can only send events: use an API key")
+	}
 	if !required && !strings.HasPrefix(c.Token, access.KeyPrefix) {
 		return s.local, nil
 	}

@@ -38,7 +38,7 @@ func newPublicRoutes(types []serve.Type) publicRoutes {
 
 // find returns the route of a request, also for a CORS preflight that announces it.
 func (all publicRoutes) find(r *http.Request) (publicRoute, bool) {
-	if !strings.HasPrefix(r.URL.Path, "/api/") { // spares redirects the search
+	if !mayBeRoute(r) {
 		return publicRoute{}, false
 	}
 	meant := *r
@@ -48,6 +48,11 @@ func (all publicRoutes) find(r *http.Request) (publicRoute, bool) {
 	_, pattern := all.mux.Handler(&meant)
 	route, ok := all.byPattern[pattern]
 	return route, ok && (route.allowsOrigins() || !isPreflight(r))
+}
+
+// mayBeRoute spares the redirects of short links the search for a route.
+func mayBeRoute(r *http.Request) bool {
+	return strings.HasPrefix(r.URL.Path, "/api/") || strings.HasPrefix(r.URL.Path, "/v1/")
 }
 
 func (route publicRoute) allowsOrigins() bool { return route.Ticket || route.AnyOrigin }

@@ -202,6 +202,9 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 	} else if strings.Contains(s.Message(), "request body too large") {
 		p.Status = http.StatusRequestEntityTooLarge
 	}
+	if p.Reason == serve.Gone.Reason {
+		p.Status = http.StatusGone
+	}
 	if s.Code() == codes.Unimplemented { // the path exists, but not with this method
 		p.Status = http.StatusMethodNotAllowed
 	}

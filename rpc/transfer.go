@@ -5,7 +5,6 @@ import (
 	"context"
 	"io"
 	"net/http"
-	"strings"
 	"time"
 
 	"github.com/holdfastdb/holdfast/rpc/budget"
@@ -35,7 +34,7 @@ func newTransfers(types []serve.Type) *http.ServeMux {
 }
 
 func (s *Server) isTransfer(r *http.Request) bool {
-	if !strings.HasPrefix(r.URL.Path, "/api/") {
+	if !mayBeRoute(r) {
 		return false
 	}
 	_, pattern := s.transfers.Handler(r)

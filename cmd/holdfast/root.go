@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/audit"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/cert"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/keys"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/activity"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/counters"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/files"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags"
@@ -44,6 +45,7 @@ Start here:
 		counters.New,
 		notifications.New,
 		files.New,
+		activity.New,
 		keys.New, audit.New, audit.NewApproval, backup.New, newEncryption, newBench, newDebug, newVersion,
 	)
 }

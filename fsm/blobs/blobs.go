@@ -122,16 +122,25 @@ func expire(tx *fsm.Tx, id []byte, r *state.Record, after fsm.Millis) {
 	tx.ExpireAt(append([]byte{records.Prefix}, id...), fsm.Time(r.Until))
 }
 
-// Keep makes a staged blob last until Drop. It returns false, and changes nothing, if the blob is incomplete, has another
-// size or is not staged.
-func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
+// CanKeep reports whether a blob is staged and complete, and has a size.
+func CanKeep(tx *fsm.Tx, id []byte, size int64) (bool, error) {
 	r, err := records.Borrow(tx, string(id))
-	if err != nil || r == nil {
-		return false, err
+	return canKeep(r, size), err
+}
+
+func canKeep(r *state.Record, size int64) bool {
+	if r == nil {
+		return false
 	}
 	complete := r.InBucket || r.Blocks == BlocksOf(r.Size)
-	if !complete || r.Phase != state.Record_STAGED || int64(r.Size) != size {
-		return false, nil
+	return complete && r.Phase == state.Record_STAGED && int64(r.Size) == size
+}
+
+// Keep makes a blob last until Drop. Unless CanKeep is true, it returns false and changes nothing.
+func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
+	r, err := records.Borrow(tx, string(id))
+	if err != nil || !canKeep(r, size) {
+		return false, err
 	}
 	r.Phase, r.Until, r.WasKept = state.Record_KEPT, 0, true
 	records.Keep(tx, string(id), r)

@@ -18,6 +18,7 @@ var (
 	ErrClosed           = errors.New("holdfast: client closed")
 	ErrInvalid          = errors.New("holdfast: invalid request")
 	ErrNotFound         = errors.New("holdfast: not found")
+	ErrGone             = errors.New("holdfast: gone")
 	ErrConflict         = errors.New("holdfast: conflict")
 	ErrApprovalRequired = errors.New("holdfast: approval required")
 	ErrToken            = errors.New("holdfast: token not accepted")

@@ -39,7 +39,13 @@ func (e Effect) writes() bool { return e != ReadOnly && e != QuickRead }
 // Call makes a gRPC call outside of frames, for operations that do not belong to a single shard. method is a method of
 // a generated client on c. Call only retries if the call had no effect or if a second execution does no harm. It gives
 // up after Config.Timeout.
-func Call[Q, R any](ctx context.Context, c *Conn, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
+func Call[Q, R any](ctx context.Context, c *Conn, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (R, error) {
+	return LongCall(ctx, c, 0, effect, method, q)
+}
+
+// LongCall is like Call, for a method that may work or wait for a time. Attempts begin only within Config.Timeout, but may take
+// that much longer.
+func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
 	if c == nil {
 		return r, fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", ErrUnavailable)
 	}
@@ -47,7 +53,7 @@ func Call[Q, R any](ctx context.Context, c *Conn, effect Effect, method func(con
 		ctx = WithHeader(ctx, "idempotency-key", rand.Text())
 	}
 	send := func(ctx context.Context) (R, error) { return method(ctx, q) }
-	err = c.retry(ctx, effect, func(ctx context.Context) (err error) {
+	err = c.retry(ctx, wait, effect, func(ctx context.Context) (err error) {
 		if effect == QuickRead || effect == Keyed || effect == Lasting {
 			r, err = hedge(ctx, c, send)
 		} else {
@@ -69,15 +75,20 @@ func WithHeader(ctx context.Context, name, value string) context.Context {
 }
 
 // retry repeats an attempt for as long as its effect allows.
-func (c *Conn) retry(ctx context.Context, effect Effect, call func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, c.cfg.Timeout)
+func (c *Conn) retry(ctx context.Context, wait time.Duration, effect Effect, call func(context.Context) error) error {
+	attempts, cancel := context.WithTimeout(ctx, c.cfg.Timeout+wait)
 	defer cancel()
+	ctx = attempts
+	if wait > 0 {
+		ctx, cancel = context.WithTimeout(attempts, c.cfg.Timeout)
+		defer cancel()
+	}
 	if err := ctx.Err(); err != nil {
 		return fmt.Errorf("%w: %w", ErrUnavailable, err)
 	}
 	unsure := false // an earlier attempt may have had an effect
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
-		err, said := unaryError(call(ctx))
+		err, said := unaryError(call(attempts))
 		if unsure && effect.writes() && Denied(err) {
 			return fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 		}
@@ -116,6 +127,8 @@ func unaryError(err error) (_ error, said string) {
 			kind = ErrUnavailable
 		} else if ok && info.Reason == "APPROVAL_REQUIRED" {
 			kind = ErrApprovalRequired
+		} else if ok && info.Reason == "GONE" {
+			kind = ErrGone
 		}
 	}
 	switch {

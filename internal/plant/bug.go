@@ -61,4 +61,7 @@ const (
 	ReplaceResult       // a later report of a file's step replaces the first result
 	LosePart            // a part of a file is acknowledged, but its blob is discarded
 	OrphanBlob          // the blobs of a deleted file stay
+	SealUnread          // sealing moves on by one more page than the leader has read
+	KeepCopies          // an event is not compared with the ones in files
+	KeepDevices         // a deletion leaves the anonymous events of its user
 )

@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/public"
+	"github.com/holdfastdb/holdfast/rpc/types/activity"
 	"github.com/holdfastdb/holdfast/rpc/types/counters"
 	"github.com/holdfastdb/holdfast/rpc/types/files"
 	"github.com/holdfastdb/holdfast/rpc/types/flags"
@@ -35,6 +36,7 @@ func With(credentials keys.Options, backups backup.Options) serve.Types {
 		counters.Type,
 		notifications.Type, public.Type,
 		files.Type, blobs.Type,
+		activity.Type,
 		approvals.Type, audit.Type, keys.Type(credentials),
 	}
 	return append(types, backup.Type(backups, types), restore.Type)

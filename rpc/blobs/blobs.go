@@ -83,6 +83,18 @@ func (s *Store) Findings() (findings []serve.Finding) {
 // HasBucket reports whether new blobs go to a bucket.
 func (s *Store) HasBucket() bool { return s.bucket != nil }
 
+// ObjectURL returns where a blob is in the bucket, as s3://NAME/KEY, or "" if it is in the cluster.
+func (s *Store) ObjectURL(ctx context.Context, id []byte) (string, error) {
+	if s.bucket == nil {
+		return "", nil
+	}
+	found, err := s.find(ctx, &state.Read{Blob: id})
+	if err != nil || !found.Record.InBucket {
+		return "", err
+	}
+	return "s3://" + s.bucket.name + "/" + s.bucket.key(id), nil
+}
+
 // NewID returns a random id in a slot.
 func NewID(slot uint16) []byte {
 	id := make([]byte, machine.IDSize)

@@ -29,6 +29,7 @@ type Kind struct {
 var (
 	Invalid          = Kind{codes.InvalidArgument, "INVALID", false}
 	NotFound         = Kind{codes.NotFound, "NOT_FOUND", false}
+	Gone             = Kind{codes.NotFound, "GONE", false}
 	Conflict         = Kind{codes.Aborted, "CONFLICT", false}
 	LeaseLost        = Kind{codes.Aborted, "LEASE_LOST", false}
 	Duplicate        = Kind{codes.Aborted, "DUPLICATE", false}

@@ -27,6 +27,19 @@ func LongPoll(ctx context.Context, wait time.Duration) (context.Context, context
 	}
 }
 
+// UntilClosed returns a context that also ends when a channel is closed, such as Env.Draining.
+func UntilClosed(ctx context.Context, closed <-chan struct{}) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	go func() {
+		defer cancel()
+		select {
+		case <-closed:
+		case <-ctx.Done():
+		}
+	}()
+	return ctx, cancel
+}
+
 func extend(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
 	if e, ok := ctx.Value(extenderKey{}).(Extender); ok {
 		return e(ctx, wait)

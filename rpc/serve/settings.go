@@ -161,6 +161,11 @@ func (s *Settings[T, P]) Await(ctx context.Context, name string) error {
 	if _, found := s.Get(name); found {
 		return nil
 	}
+	return s.CatchUp(ctx)
+}
+
+// CatchUp waits until the copy has all changes from before the call.
+func (s *Settings[T, P]) CatchUp(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, awaitTimeout)
 	defer cancel()
 	if err := AwaitCatalog(ctx, s.node); err != nil {

@@ -95,7 +95,7 @@ type Protocol struct {
 // Route makes an operation available to browsers, mail programs and providers: on the listener of the API, and on the
 // listener --public, which serves nothing else. Its requests have at most 64 KiB, unless it is in Type.Transfers.
 type Route struct {
-	// Pattern is a pattern of net/http whose path begins with /api/.
+	// Pattern is a pattern of net/http whose path begins with /api/ or /v1/.
 	Pattern string
 	// Ticket is true for an operation of the API that also accepts a ticket, from pages of any origin; see Service.Redeem.
 	// Otherwise the operation is Public, and must check its requests itself.

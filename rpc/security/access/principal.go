@@ -39,6 +39,9 @@ const (
 // KeyPrefix is the beginning of all API keys.
 const KeyPrefix = "hfk_"
 
+// WriteKeyPrefix is the beginning of the public keys with which pages and apps send events. They are no credentials for the API.
+const WriteKeyPrefix = "hfw_"
+
 // HasCredential reports whether p has presented a credential.
 func (p *Principal) HasCredential() bool { return p != nil && strings.Contains(p.Name, ":") }
 

@@ -37,6 +37,23 @@ func ZTest(a, b Sample) (z, p float64, valid bool) {
 	return z, math.Erfc(math.Abs(z) / math.Sqrt2), min(a.Units, b.Units)*min(pooled, 1-pooled) >= 5
 }
 
+// Verdict says in a word what ZTest finds for a variant and its control.
+func Verdict(variant, control Sample, confidence float64) string {
+	switch z, p, valid := ZTest(variant, control); {
+	case !valid:
+		return "too_few_units"
+	case p >= 1-confidence:
+		return "inconclusive"
+	case z > 0:
+		return "higher"
+	}
+	return "lower"
+}
+
+// Mismatch replaces the verdict if RatioTest gives less than MismatchBelow. That usual threshold is low because results are
+// looked at many times.
+const Mismatch, MismatchBelow = "sample_ratio_mismatch", 0.001
+
 // RatioTest is Pearson's chi-squared test of whether units were divided in proportion to positive weights. valid reports
 // whether its approximation applies: there are at least two groups, and each is expected to have five units.
 func RatioTest(units, weights []float64) (p float64, valid bool) {

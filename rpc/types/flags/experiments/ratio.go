@@ -13,9 +13,6 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/abtest"
 )
 
-// mismatchBelow is the usual threshold. It is low because results are looked at many times.
-const mismatchBelow = 0.001
-
 // checkSampleRatio compares the exposures with the weights that the flag had at the start and at the end, and uses the better
 // fit. So it does not matter whether the split was set up before or after the start. flag may be nil.
 func checkSampleRatio(r *pb.ExperimentResults, e *pb.StoredExperiment, flag *eval.Item, arms map[string]*arm) {
@@ -30,7 +27,7 @@ func checkSampleRatio(r *pb.ExperimentResults, e *pb.StoredExperiment, flag *eva
 			weights = append(weights, w.Weight)
 		}
 		if p, valid := abtest.RatioTest(units, weights); valid && p >= r.GetSampleRatioPValue() {
-			r.SampleRatioPValue, r.SampleRatioMismatch = &p, p < mismatchBelow
+			r.SampleRatioPValue, r.SampleRatioMismatch = &p, p < abtest.MismatchBelow
 		}
 	}
 }

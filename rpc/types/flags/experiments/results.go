@@ -48,7 +48,7 @@ func (s *Service) results(ctx context.Context, q *pb.ResultsRequest) (*pb.Experi
 			if control != nil && a != control {
 				v.Comparison = compare(a.sample(i), control.sample(i), confidence)
 				if r.SampleRatioMismatch {
-					v.Comparison.Verdict = "sample_ratio_mismatch"
+					v.Comparison.Verdict = abtest.Mismatch
 				}
 			}
 			r.Results = append(r.Results, v)
@@ -87,19 +87,9 @@ func (s *Service) totals(ctx context.Context, e *pb.StoredExperiment) (arms map[
 }
 
 func compare(variant, control abtest.Sample, confidence float64) *pb.Comparison {
-	z, p, valid := abtest.ZTest(variant, control)
-	c := &pb.Comparison{Difference: estimate(abtest.Difference(variant, control, confidence)), Z: z, PValue: p}
-	switch {
-	case !valid:
-		c.Verdict = "too_few_units"
-	case p >= 1-confidence:
-		c.Verdict = "inconclusive"
-	case z > 0:
-		c.Verdict = "higher"
-	default:
-		c.Verdict = "lower"
-	}
-	return c
+	z, p, _ := abtest.ZTest(variant, control)
+	difference := estimate(abtest.Difference(variant, control, confidence))
+	return &pb.Comparison{Difference: difference, Z: z, PValue: p, Verdict: abtest.Verdict(variant, control, confidence)}
 }
 
 func estimate(e abtest.Estimate) *pb.Estimate {

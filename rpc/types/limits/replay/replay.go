@@ -13,6 +13,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/internal/accesslog"
 )
 
 // Request is a request from the log.
@@ -24,15 +25,15 @@ type Request struct {
 // Read returns the requests of a log and the number of unreadable lines. It sorts them by time, because servers write
 // lines after they have answered. progress gets the size of each request's line, and stops Read with an error.
 func Read(log io.Reader, key string, progress func(bytes int) error) (list []Request, skipped int, err error) {
-	skipped, err = readLog(log, func(l *logLine, bytes int) error {
-		list = append(list, Request{fsm.Time(l.at.UnixMilli()), strings.Clone(l.key(key))}) // not the whole line
+	skipped, err = readLog(log, func(l *accesslog.Line, bytes int) error {
+		list = append(list, Request{fsm.Time(l.Time.UnixMilli()), strings.Clone(keyOf(l, key))}) // not the whole line
 		return progress(bytes)
 	})
 	if err != nil {
 		return nil, skipped, err
 	}
 	if len(list) == 0 && skipped > 0 {
-		return nil, skipped, fmt.Errorf("none of %d lines could be parsed: %w", skipped, errLogLine)
+		return nil, skipped, fmt.Errorf("none of %d lines could be parsed: %w", skipped, accesslog.ErrFormat)
 	}
 	slices.SortStableFunc(list, func(a, b Request) int { return cmp.Compare(a.At, b.At) })
 	return list, skipped, nil

@@ -1,0 +1,217 @@
+// Package activity asks what users have done, and deletes and exports their events. To use it, call client.Client.Activity.
+//
+// Programs send events with one of Segment's or RudderStack's clients, such as github.com/segmentio/analytics-go, and the
+// project's write key.
+package activity
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"net/http"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/structpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/internal/conn"
+)
+
+// The messages of the API. api/proto/holdfast/activity describes their fields.
+type (
+	// Project has the settings of a project.
+	Project = pb.ActivityProject
+	// Question is a question of any kind.
+	Question = pb.ActivityQuestion
+	// Answer has the rows for the kind of its question.
+	Answer = pb.ActivityAnswer
+	// Filter is a condition on an event; see Where.
+	Filter = pb.ActivityFilter
+	// Step selects events.
+	Step = pb.ActivityStep
+	// Event is an event. Its properties are an object in JSON.
+	Event = pb.ActivityEvent
+	// Person has the events and the anonymous ids of a person.
+	Person = pb.ActivityPerson
+	// Rejection says why an event was set aside.
+	Rejection = pb.ActivityRejection
+	// File is a Parquet file of an export.
+	File = pb.ActivityFile
+	// Imported says which lines of an import were rejected.
+	Imported = pb.ActivityImportResponse
+)
+
+// The values of Question.Kind.
+const (
+	Trend      = pb.Trend
+	Funnel     = pb.Funnel
+	Paths      = pb.Paths
+	Experiment = pb.Experiment
+	Schema     = pb.Schema
+)
+
+// The formats of Import.
+const (
+	FormatSegment   = pb.FormatSegment
+	FormatAccessLog = pb.FormatAccessLog
+)
+
+// Now is the cursor after the newest event.
+const Now = pb.CursorNow
+
+// longestWork is how long a node may let a question or an export wait and run.
+const longestWork = 90 * time.Second
+
+// Activity is the API for the events of one project. It is safe for concurrent use.
+type Activity struct {
+	c       *conn.Conn
+	api     pb.ActivityClient
+	project string
+}
+
+// New is for package client. Programs call client.Client.Activity.
+func New(c *conn.Conn, project string) *Activity {
+	return &Activity{c, pb.NewActivityClient(c), project}
+}
+
+// Where returns a filter. op is eq, ne, prefix, gt or lt. The value may also be the text of a number or a boolean.
+func Where(field, op, value string) *Filter {
+	return &Filter{Field: field, Op: op, Value: structpb.NewStringValue(value)}
+}
+
+func (a *Activity) request() *pb.ActivityRequest { return &pb.ActivityRequest{Project: a.project} }
+
+// timestamp returns nil for the zero time.
+func timestamp(t time.Time) *timestamppb.Timestamp {
+	if t.IsZero() {
+		return nil
+	}
+	return timestamppb.New(t)
+}
+
+// Put creates the project, or changes the settings that are given. settings may be nil.
+func (a *Activity) Put(ctx context.Context, settings *Project) (*Project, error) {
+	q := &Project{}
+	proto.Merge(q, settings)
+	q.Project = a.project
+	if q.NewWriteKey {
+		return conn.Call(ctx, a.c, conn.NotIdempotent, a.api.PutProject, q)
+	}
+	return conn.Call(ctx, a.c, conn.Idempotent, a.api.PutProject, q)
+}
+
+// Get returns the settings of the project, with its write key.
+func (a *Activity) Get(ctx context.Context) (*Project, error) {
+	return conn.Call(ctx, a.c, conn.QuickRead, a.api.GetProject, a.request())
+}
+
+// Delete deletes the project with all its events.
+func (a *Activity) Delete(ctx context.Context) error {
+	_, err := conn.Call(ctx, a.c, conn.NotIdempotent, a.api.DeleteProject, a.request())
+	return err
+}
+
+// Query answers a question. It may take 90 seconds longer than client.Config.Timeout.
+func (a *Activity) Query(ctx context.Context, question *Question) (*Answer, error) {
+	q := &Question{}
+	proto.Merge(q, question)
+	q.Project = a.project
+	return conn.LongCall(ctx, a.c, longestWork, conn.ReadOnly, a.api.Query, q)
+}
+
+// Person returns all events of a person in a range, oldest first. A zero time leaves that end open.
+func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*Person, error) {
+	q, all := &pb.ActivityPersonRequest{Project: a.project, Id: id, From: timestamp(from), To: timestamp(to)}, &Person{}
+	for {
+		page, err := conn.LongCall(ctx, a.c, longestWork, conn.ReadOnly, a.api.GetPerson, q)
+		if err != nil {
+			return nil, err
+		}
+		all.AnonymousIds, all.Events = page.AnonymousIds, append(all.Events, page.Events...)
+		if q.PageToken = page.NextPageToken; q.PageToken == "" {
+			return all, nil
+		}
+	}
+}
+
+// Erase deletes the events that a person has had so far, even the ones that arrive later. When it returns, no answer has them.
+// Files follow; see Pending. After an error, call it again.
+func (a *Activity) Erase(ctx context.Context, id string) error { return a.forget(ctx, id, pb.Erase) }
+
+// Anonymize is like Erase, but keeps the events under a random id, without their properties.
+func (a *Activity) Anonymize(ctx context.Context, id string) error {
+	return a.forget(ctx, id, pb.Anonymize)
+}
+
+func (a *Activity) forget(ctx context.Context, id, mode string) error {
+	_, err := conn.Call(ctx, a.c, conn.Keyed, a.api.ErasePerson, &pb.EraseActivityPersonRequest{Project: a.project, Id: id, Mode: mode})
+	return err
+}
+
+// Pending returns the number of deletions that the files do not reflect yet.
+func (a *Activity) Pending(ctx context.Context) (int, error) {
+	r, err := conn.Call(ctx, a.c, conn.QuickRead, a.api.GetDeletions, a.request())
+	return int(r.GetPending()), err
+}
+
+// Rejected returns the last 1,000 events that were set aside, newest first.
+func (a *Activity) Rejected(ctx context.Context) ([]*Rejection, error) {
+	r, err := conn.Call(ctx, a.c, conn.QuickRead, a.api.ListRejected, a.request())
+	return r.GetEvents(), err
+}
+
+// Import stores up to 10,000 lines of a file, with at most 3 MiB together. linesBefore is the number of lines before them in the
+// file. Repeating it counts no event twice, if the events have timestamps.
+func (a *Activity) Import(ctx context.Context, format string, lines []string, linesBefore int) (*Imported, error) {
+	q := &pb.ActivityImportRequest{Project: a.project, Format: format, Lines: lines, LinesBefore: uint64(linesBefore)}
+	return conn.Call(ctx, a.c, conn.Idempotent, a.api.Import, q)
+}
+
+// Batch has the next events of the stream, and the cursor after them.
+type Batch = pb.ActivityStreamResponse
+
+// Stream yields events in the order of their arrival, at least once, until ctx ends or after an error. An empty cursor begins with
+// the oldest event that the stream has. A cursor lasts for at least ten minutes; then the error is an ErrGone. Batches may be
+// empty, so that a consumer can store a fresh cursor.
+func (a *Activity) Stream(ctx context.Context, cursor string) iter.Seq2[*Batch, error] {
+	const wait = 20 * time.Second
+	return func(yield func(*Batch, error) bool) {
+		// The first call does not wait, so that a retry does not move the cursor Now.
+		q := &pb.ActivityStreamRequest{Project: a.project, Cursor: cursor}
+		for {
+			batch, err := conn.LongCall(ctx, a.c, wait, conn.ReadOnly, a.api.Stream, q)
+			if !yield(batch, err) || err != nil {
+				return
+			}
+			q.Cursor, q.WaitSeconds = batch.Cursor, wait.Seconds()
+		}
+	}
+}
+
+// Export waits until the files have all events and deletions so far, and lists the ones with events in a range. A zero time
+// leaves that end open.
+func (a *Activity) Export(ctx context.Context, from, to time.Time) ([]*File, error) {
+	q := &pb.ActivityExportRequest{Project: a.project, From: timestamp(from), To: timestamp(to)}
+	r, err := conn.LongCall(ctx, a.c, longestWork, conn.Idempotent, a.api.Export, q)
+	return r.GetFiles(), err
+}
+
+// Open returns the content of an exported file, which the caller must close. It reads from any node; see client.Config.HTTPURLs.
+// If the file was replaced since the export, the error is an ErrGone.
+func (a *Activity) Open(ctx context.Context, f *File) (io.ReadCloser, error) {
+	const prefix = "/api/v1/activity/"
+	_, rest, found := strings.Cut(f.GetUrl(), prefix)
+	if !found {
+		return nil, fmt.Errorf("%w: the file is not from an export", conn.ErrInvalid)
+	}
+	content, err := a.c.Download(ctx, prefix+rest)
+	if refusal, ok := errors.AsType[*conn.StatusError](err); ok && refusal.Status == http.StatusGone {
+		return nil, fmt.Errorf("%w: %s", conn.ErrGone, refusal.Detail)
+	}
+	return content, err
+}

@@ -1,0 +1,221 @@
+// Package activity has the commands for activity events.
+package activity
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	protocol "github.com/holdfastdb/holdfast/internal/protocol/activity"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+type help = map[string]string
+
+const service = "holdfast.activity.v1.Activity/"
+
+// New returns the command activity.
+func New(c *cli.CLI) *cobra.Command {
+	name, columns := []string{"project"}, []string{"project", "write_key", "partitions", "retention_days", "drop_properties", "events_per_second"}
+	cmd := c.Parent("activity", "Collect what users do, and ask about it",
+		cli.Verb{
+			Use: "create PROJECT", Short: "Create a project, or change the given settings", Example: "  holdfast activity create shop --drop-property email",
+			Method: service + "PutProject", Args: name, Columns: columns, Vertical: true,
+			Flags: help{
+				"partitions": "1 to 256; it cannot change later (default 4)", "retention_days": "delete older events; 0 keeps all (default 365)",
+				"drop_properties as drop-property": "property to remove from new events; repeatable", "drop_no_properties": "remove no properties from now on",
+				"events_per_second": "what each node takes with the write key (default 200000)", "new_write_key": "replace the write key",
+			},
+		},
+		cli.Verb{Use: "get PROJECT", Short: "Show a project with its write key", Example: "  holdfast activity get shop", Method: service + "GetProject", Args: name, Columns: columns, Vertical: true},
+		cli.Verb{
+			Use: "list", Short: "List projects", Example: "  holdfast activity list", Method: service + "ListProjects", Columns: columns[:4],
+			Flags: help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
+		},
+		cli.Verb{Use: "delete PROJECT", Short: "Delete a project with all its events", Example: "  holdfast activity delete shop", Method: service + "DeleteProject", Args: name},
+		cli.Verb{
+			Use: "rejected PROJECT", Short: "Show why events were set aside", Example: "  holdfast activity rejected shop",
+			Method: service + "ListRejected", Args: name, Columns: []string{"received", "message_id", "reason"},
+		},
+		cli.Verb{
+			Use: "deletions PROJECT", Short: "Show how many deletions the files do not reflect yet", Example: "  holdfast activity deletions shop",
+			Method: service + "GetDeletions", Args: name, Columns: []string{"pending"},
+		},
+	)
+	cmd.AddCommand(newTail(c), newPerson(c), newForget(c), newImport(c), newExport(c))
+	cmd.AddCommand(newTrend(c), newFunnel(c), newPaths(c), newExperiment(c), newSchema(c))
+	cmd.Example = `  holdfast activity create shop
+  holdfast activity tail shop
+  holdfast activity trend shop --from 7d
+  holdfast activity funnel shop /pricing 'Signed Up' 'Order Completed'`
+	return cmd
+}
+
+// inProject returns the RunE of a command whose first argument is a project. It has no time limit of its own.
+func inProject(c *cli.CLI, run func(ctx context.Context, api *activity.Activity, args []string) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		cl, err := c.Dial(cmd.Context())
+		if err != nil {
+			return err
+		}
+		defer cl.Close()
+		return cli.WithExitCode(run(cmd.Context(), cl.Activity(args[0]), args[1:]))
+	}
+}
+
+// asJSON is a message that encodes itself as in REST.
+type asJSON struct{ proto.Message }
+
+// MarshalJSON implements json.Marshaler.
+func (m asJSON) MarshalJSON() ([]byte, error) {
+	usual, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m.Message)
+	if err != nil {
+		return nil, err
+	}
+	return protocol.RewriteJSON(m.Message, usual)
+}
+
+// moment is a flag for a time: RFC 3339, a date in UTC, or a duration before now.
+type moment struct{ time.Time }
+
+// Set implements pflag.Value.
+func (m *moment) Set(text string) error {
+	for _, layout := range []string{time.RFC3339, time.DateOnly} {
+		if t, err := time.Parse(layout, text); err == nil {
+			m.Time = t
+			return nil
+		}
+	}
+	ago, err := cli.ParseDuration(text)
+	if err != nil {
+		return errors.New("use a time such as 2027-01-31T12:00:00Z, a date, or how long ago, such as 7d")
+	}
+	m.Time = time.Now().Add(-ago)
+	return nil
+}
+
+func (*moment) String() string { return "" }
+
+// Type implements pflag.Value.
+func (*moment) Type() string { return "time" }
+
+// period has the flags --from and --to.
+type period struct{ from, to moment }
+
+func addPeriod(cmd *cobra.Command) *period {
+	p := &period{}
+	cmd.Flags().Var(&p.from, "from", "only events from this time, date, or so long ago, such as 7d")
+	cmd.Flags().Var(&p.to, "to", "only events before this time, date, or so long ago")
+	return p
+}
+
+func eventCells(e *pb.ActivityEvent) []string {
+	return []string{cli.TimeText(e.Time), e.Event, e.UserId, e.AnonymousId, e.Path, e.Properties}
+}
+
+func newTail(c *cli.CLI) *cobra.Command {
+	var all bool
+	cmd := &cobra.Command{
+		Use: "tail PROJECT", Short: "Show events as they arrive, until Ctrl-C", Args: cobra.ExactArgs(1),
+		Example: "  holdfast activity tail shop\n  holdfast activity tail shop --all -o json",
+		RunE: inProject(c, func(ctx context.Context, api *activity.Activity, _ []string) error {
+			cursor := activity.Now
+			if all {
+				cursor = ""
+			}
+			for batch, err := range api.Stream(ctx, cursor) {
+				if err == nil {
+					err = printEvents(c, batch.Events)
+				}
+				if err != nil && ctx.Err() == nil {
+					return err
+				}
+			}
+			return nil
+		}),
+	}
+	cmd.Flags().BoolVar(&all, "all", false, "begin with the oldest event that the stream still has")
+	return cmd
+}
+
+// printEvents prints a line for each event, also in JSON, so that other programs can follow the output.
+func printEvents(c *cli.CLI, events []*pb.ActivityEvent) error {
+	t := &cli.Table{}
+	for _, e := range events {
+		var err error
+		switch c.Format {
+		case "table":
+			t.Add(eventCells(e)...)
+		case "json":
+			var line []byte
+			if line, err = (asJSON{e}).MarshalJSON(); err == nil {
+				_, err = fmt.Fprintf(c.Stdout, "%s\n", line)
+			}
+		default:
+			err = c.PrintValue([]asJSON{{e}}, nil)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return c.PrintTable(t)
+}
+
+func newPerson(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{Use: "person PROJECT ID", Short: "Show the events of a person", Args: cobra.ExactArgs(2), Example: "  holdfast activity person shop ann --from 7d"}
+	p := addPeriod(cmd)
+	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
+		person, err := api.Person(ctx, args[0], p.from.Time, p.to.Time)
+		if err != nil {
+			return err
+		}
+		t := &cli.Table{Header: []string{"session", "time", "event", "user", "anonymous id", "path", "properties"}}
+		for _, e := range person.Events {
+			t.Add(append([]string{fmt.Sprint(e.Session)}, eventCells(e)...)...)
+		}
+		return c.PrintValue(asJSON{person}, t)
+	})
+	return cmd
+}
+
+func newForget(c *cli.CLI) *cobra.Command {
+	var anonymize, wait bool
+	cmd := &cobra.Command{
+		Use: "forget PROJECT ID", Short: "Erase or anonymize the events that a person has had so far", Args: cobra.ExactArgs(2),
+		Example: "  holdfast activity forget shop ann --wait",
+		RunE: inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
+			forget := api.Erase
+			if anonymize {
+				forget = api.Anonymize
+			}
+			if err := forget(ctx, args[0]); err != nil {
+				return err
+			}
+			pending, err := api.Pending(ctx)
+			progress := c.Progress("rewriting files", 0)
+			for err == nil && wait && pending > 0 {
+				progress.Say(fmt.Sprint(pending, " deletions are left"))
+				if err = sleep.For(ctx, time.Second); err == nil {
+					pending, err = api.Pending(ctx)
+				}
+			}
+			if progress.Done(); err != nil {
+				return fmt.Errorf("the person is deleted, but the state of the files is unknown: %w", err)
+			}
+			return c.Print(&pb.ActivityDeletions{Pending: uint32(pending)}, &cli.Table{Rows: [][]string{
+				{fmt.Sprint("No answer has these events any more. Deletions that the files do not reflect yet: ", pending)},
+			}})
+		}),
+	}
+	cmd.Flags().BoolVar(&anonymize, "anonymize", false, "keep the events under a random id, without their properties")
+	cmd.Flags().BoolVar(&wait, "wait", false, "wait until the files reflect all deletions")
+	return cmd
+}

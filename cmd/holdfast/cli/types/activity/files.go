@@ -1,0 +1,208 @@
+package activity
+
+import (
+	"bufio"
+	"bytes"
+	"compress/gzip"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// counted shows what is read from it as progress.
+type counted struct {
+	io.Reader
+	progress *cli.Progress
+}
+
+func (r counted) Read(p []byte) (int, error) {
+	n, err := r.Reader.Read(p)
+	r.progress.Add(int64(n))
+	return n, err
+}
+
+func newImport(c *cli.CLI) *cobra.Command {
+	var format string
+	cmd := &cobra.Command{
+		Use: "import PROJECT FILE", Short: "Store the events in a file; a second import counts none twice", Args: cobra.ExactArgs(2),
+		Long: "The file has an event in Segment's JSON on each line, or is an access log in the Combined Log Format. It may be gzipped.\n" +
+			"With - as FILE, it is read from standard input. Events keep their times. The exit code is 1 if any line was rejected.",
+		Example: "  holdfast activity import shop events.jsonl.gz\n  holdfast activity import site access.log --format access-log",
+		RunE: inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
+			file, size := os.Stdin, int64(0)
+			if args[0] != "-" {
+				var err error
+				if file, err = os.Open(args[0]); err != nil {
+					return cli.UsageErrorf("%w", err)
+				}
+				defer file.Close()
+			}
+			if stat, err := file.Stat(); err == nil {
+				size = stat.Size()
+			}
+			progress := c.Progress("importing", size)
+			i := &importer{c: c, api: api, format: format}
+			err := i.run(ctx, counted{file, progress})
+			if progress.Done(); err != nil {
+				return fmt.Errorf("the import has ended after line %d; run it again: %w", i.linesBefore, err)
+			}
+			return i.report()
+		}),
+	}
+	cmd.Flags().StringVar(&format, "format", pb.FormatSegment, "segment or access-log")
+	return cmd
+}
+
+// importer sends the lines of a file in batches.
+type importer struct {
+	c      *cli.CLI
+	api    *activity.Activity
+	format string
+
+	lines            []string
+	bytes            int
+	linesBefore      int
+	stored, rejected int
+}
+
+func (i *importer) run(ctx context.Context, file io.Reader) error {
+	// Any longer line is rejected anyway, so its beginning is enough.
+	const maxLine, maxBatch = 64 << 10, 1 << 20
+	r := bufio.NewReaderSize(file, maxLine)
+	if magic, _ := r.Peek(2); bytes.Equal(magic, []byte{0x1f, 0x8b}) { // a later read gets the error again
+		unpacked, err := gzip.NewReader(r)
+		if err != nil {
+			return err
+		}
+		r = bufio.NewReaderSize(unpacked, maxLine)
+	}
+	for {
+		raw, err := r.ReadSlice('\n')
+		line := strings.ToValidUTF8(strings.TrimPrefix(string(raw), "\uFEFF"), "\uFFFD")
+		for errors.Is(err, bufio.ErrBufferFull) {
+			_, err = r.ReadSlice('\n')
+		}
+		isLast := errors.Is(err, io.EOF)
+		if err != nil && !isLast {
+			return err
+		}
+		i.lines, i.bytes = append(i.lines, line), i.bytes+len(line)
+		if isLast || i.bytes >= maxBatch || len(i.lines) == pb.MaxImportLines {
+			if err := i.send(ctx); err != nil || isLast {
+				return err
+			}
+		}
+	}
+}
+
+func (i *importer) send(ctx context.Context) error {
+	const maxNamed = 20
+	r, err := i.api.Import(ctx, i.format, i.lines, i.linesBefore)
+	if err != nil {
+		return err
+	}
+	for _, line := range r.Rejected {
+		if i.rejected++; i.rejected <= maxNamed {
+			i.c.Warnf("line %d is rejected: %s", i.linesBefore+int(line.Index)+1, line.Reason)
+		}
+	}
+	i.stored += int(r.Stored)
+	i.lines, i.bytes, i.linesBefore = nil, 0, i.linesBefore+len(i.lines)
+	return nil
+}
+
+func (i *importer) report() error {
+	t := &cli.Table{Header: []string{"stored", "rejected"}, Rows: [][]string{{fmt.Sprint(i.stored), fmt.Sprint(i.rejected)}}}
+	if err := i.c.PrintValue(map[string]int{"stored": i.stored, "rejected": i.rejected}, t); err != nil || i.rejected == 0 {
+		return err
+	}
+	return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("%d lines were rejected, and the others are stored", i.rejected)}
+}
+
+func newExport(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "export PROJECT DIR", Short: "Download the events as Parquet files", Args: cobra.ExactArgs(2),
+		Long: "It keeps the files that DIR has from an earlier export, and deletes the ones that are no longer listed. So DIR has each\n" +
+			"event once, and no deleted person. Give each project and each range a directory of its own.",
+		Example: "  holdfast activity export shop events\n  duckdb -c \"SELECT event, count(*) FROM 'events/events-*.parquet' GROUP BY ALL\"",
+	}
+	p := addPeriod(cmd)
+	cmd.Flags().StringSliceVar(&c.HTTPURLs, "http-url", nil, "URLs for the bytes, if the nodes' HTTP ports are behind a proxy or differ from gRPC in TLS")
+	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
+		if err := os.MkdirAll(args[0], 0o700); err != nil {
+			return cli.UsageErrorf("%w", err)
+		}
+		files, err := api.Export(ctx, p.from.Time, p.to.Time)
+		if err != nil {
+			return err
+		}
+		var events, size int64
+		for _, f := range files {
+			events, size = events+int64(f.Events), size+int64(f.Bytes)
+		}
+		if err := download(ctx, api, files, args[0], c.Progress("downloading", size)); err != nil {
+			return fmt.Errorf("%w; run the same command again to go on", err)
+		}
+		t := &cli.Table{Header: []string{"files", "events", "size"}}
+		t.Add(fmt.Sprint(len(files)), fmt.Sprint(events), cli.BytesText(float64(size)))
+		return c.Print(&pb.ActivityExport{Files: files}, t)
+	})
+	return cmd
+}
+
+// download makes a directory have exactly the listed files of events and identities.
+func download(ctx context.Context, api *activity.Activity, files []*activity.File, dir string, progress *cli.Progress) error {
+	defer progress.Done()
+	for _, f := range files {
+		path := filepath.Join(dir, filepath.Base(f.Name))
+		// Only the names of events stand for their bytes.
+		if stat, err := os.Stat(path); err == nil && f.Events > 0 && stat.Size() == int64(f.Bytes) {
+			progress.Add(stat.Size())
+			continue
+		}
+		if err := save(ctx, api, f, path, progress); err != nil {
+			return err
+		}
+	}
+	entries, err := os.ReadDir(dir)
+	for _, entry := range entries {
+		isListed := slices.ContainsFunc(files, func(f *activity.File) bool { return f.Name == entry.Name() })
+		if exportedName.MatchString(entry.Name()) && !isListed {
+			err = errors.Join(err, os.Remove(filepath.Join(dir, entry.Name())))
+		}
+	}
+	return err
+}
+
+// exportedName matches only what an export writes, so that it deletes nothing else.
+var exportedName = regexp.MustCompile(`^(events-[\dT-]{13}-[\da-f]{32}|identities-\d+)\.parquet$`)
+
+func save(ctx context.Context, api *activity.Activity, f *activity.File, path string, progress *cli.Progress) error {
+	content, err := api.Open(ctx, f)
+	if err != nil {
+		return err
+	}
+	defer content.Close()
+	out, err := os.CreateTemp(filepath.Dir(path), ".part-")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(out.Name()) // it fails after the renaming
+	_, err = io.Copy(out, counted{content, progress})
+	if err := errors.Join(err, out.Close()); err != nil {
+		return err
+	}
+	return os.Rename(out.Name(), path)
+}

@@ -1,0 +1,204 @@
+package activity
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	protocol "github.com/holdfastdb/holdfast/internal/protocol/activity"
+)
+
+const stepHelp = `A step is the name of an event, or the path of a page, which may end with * for any rest.
+Conditions can follow, each after a semicolon: 'Order Completed;properties.total>20'.`
+
+// asking completes the command for a question. complete gets the arguments after the project, and may be nil.
+func asking(c *cli.CLI, cmd *cobra.Command, q *pb.ActivityQuestion, complete func(args []string) error, table func(*pb.ActivityAnswer, []string) *cli.Table) *cobra.Command {
+	p := addPeriod(cmd)
+	where := cmd.Flags().StringArray("where", nil, "FIELD=VALUE, or !=, >, < or ^= for a prefix, on a column or properties.NAME; repeatable")
+	cmd.Flags().BoolVar(&q.IncludeBots, "include-bots", false, "also count the events of bots")
+	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) (err error) {
+		if q.Filters, err = protocol.ParseFilters(*where); err == nil && complete != nil {
+			err = complete(args)
+		}
+		if err != nil {
+			return cli.UsageErrorf("%w", err)
+		}
+		if !p.from.IsZero() {
+			q.From = timestamppb.New(p.from.Time)
+		}
+		if !p.to.IsZero() {
+			q.To = timestamppb.New(p.to.Time)
+		}
+		answer, err := api.Query(ctx, q)
+		if err != nil {
+			return err
+		}
+		return c.PrintValue(asJSON{answer}, table(answer, args))
+	})
+	return cmd
+}
+
+// bar draws a value as a part of the largest one, in eighths of a character.
+func bar(value, largest uint32) string {
+	const width = 30
+	eighths := int(math.Ceil(8 * width * float64(value) / float64(max(largest, 1))))
+	return strings.Repeat("█", eighths/8) + [...]string{"", "▏", "▎", "▍", "▌", "▋", "▊", "▉"}[eighths%8]
+}
+
+func percent(part, whole uint32) string {
+	return fmt.Sprintf("%.1f %%", 100*float64(part)/float64(max(whole, 1)))
+}
+
+// without removes a column from a table, unless it is needed.
+func without(t *cli.Table, column int, isNeeded bool) {
+	if isNeeded {
+		return
+	}
+	t.Header = append(t.Header[:column], t.Header[column+1:]...)
+	for i, row := range t.Rows {
+		t.Rows[i] = append(row[:column], row[column+1:]...)
+	}
+}
+
+func newTrend(c *cli.CLI) *cobra.Command {
+	q := &pb.ActivityQuestion{Kind: pb.Trend}
+	cmd := &cobra.Command{
+		Use: "trend PROJECT", Short: "Count events, people and sessions over time", Args: cobra.ExactArgs(1),
+		Example: "  holdfast activity trend shop --event 'Order Completed' --sum total --from 30d\n  holdfast activity trend shop --interval all --group-by country",
+	}
+	cmd.Flags().StringVar(&q.Event, "event", "", "only events with this name; page for page views")
+	cmd.Flags().StringVar(&q.Interval, "interval", "day", "minute, hour, day or all")
+	cmd.Flags().StringVar(&q.Zone, "zone", "UTC", "time zone of the intervals, such as Europe/Berlin")
+	cmd.Flags().StringVar(&q.GroupBy, "group-by", "", "a column, or properties.NAME")
+	cmd.Flags().StringVar(&q.Sum, "sum", "", "property to add up")
+	return asking(c, cmd, q, nil, func(a *pb.ActivityAnswer, _ []string) *cli.Table { return trendTable(q, a.Trend) })
+}
+
+func trendTable(q *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Table {
+	zone, err := time.LoadLocation(q.Zone)
+	if err != nil { // the node knows more zones
+		zone = time.UTC
+	}
+	layout, largest := "2006-01-02 15:04", uint32(0)
+	if q.Interval == "day" {
+		layout = time.DateOnly
+	}
+	for _, row := range rows {
+		largest = max(largest, row.Events)
+	}
+	t := &cli.Table{Header: []string{"time", "group", "events", "people", "sessions", "sum", ""}}
+	for _, row := range rows {
+		t.Add(row.Time.AsTime().In(zone).Format(layout), row.Group, fmt.Sprint(row.Events), fmt.Sprint(row.People), fmt.Sprint(row.Sessions),
+			strconv.FormatFloat(row.Sum, 'g', 12, 64), bar(row.Events, largest))
+	}
+	without(t, 5, q.Sum != "")
+	without(t, 1, q.GroupBy != "")
+	without(t, 0, q.Interval != "all")
+	return t
+}
+
+func newFunnel(c *cli.CLI) *cobra.Command {
+	q, window := &pb.ActivityQuestion{Kind: pb.Funnel}, cli.Duration(24*time.Hour)
+	cmd := &cobra.Command{
+		Use: "funnel PROJECT STEP...", Short: "Count the people who take steps in order", Long: stepHelp, Args: cobra.MinimumNArgs(2),
+		Example: "  holdfast activity funnel shop '/blog/*' 'Signed Up' 'Order Completed' --window 7d",
+	}
+	cmd.Flags().Var(&window, "window", "how long after the first step the others count")
+	cmd.Flags().StringVar(&q.GroupBy, "group-by", "", "a column or properties.NAME of the first step")
+	complete := func(args []string) error {
+		q.WindowSeconds = max(time.Duration(window), time.Millisecond).Seconds() // 0 would mean a day
+		for _, text := range args {
+			step, err := protocol.ParseStep(text)
+			if err != nil {
+				return err
+			}
+			q.Steps = append(q.Steps, step)
+		}
+		return nil
+	}
+	return asking(c, cmd, q, complete, func(a *pb.ActivityAnswer, steps []string) *cli.Table {
+		t := &cli.Table{Header: []string{"group", "step", "people", "of first", "of previous", ""}}
+		for _, row := range a.Funnel {
+			for i, people := range row.People {
+				t.Add(row.Group, steps[i], fmt.Sprint(people), percent(people, row.People[0]), percent(people, row.People[max(i-1, 0)]), bar(people, row.People[0]))
+			}
+		}
+		without(t, 0, q.GroupBy != "")
+		return t
+	})
+}
+
+func newPaths(c *cli.CLI) *cobra.Command {
+	q := &pb.ActivityQuestion{Kind: pb.Paths}
+	cmd := &cobra.Command{
+		Use: "paths PROJECT [STEP]", Short: "Show what people do next in a session", Long: stepHelp, Args: cobra.RangeArgs(1, 2),
+		Example: "  holdfast activity paths shop /pricing --depth 2",
+	}
+	cmd.Flags().Uint32Var(&q.Depth, "depth", 3, "number of steps after the start")
+	complete := func(args []string) (err error) {
+		q.Start, err = protocol.ParseStep(strings.Join(args, ""))
+		return err
+	}
+	return asking(c, cmd, q, complete, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
+		t := &cli.Table{Header: []string{"people", "path"}}
+		for _, row := range a.Paths {
+			t.Add(fmt.Sprint(row.People), strings.Join(row.Path, " → "))
+		}
+		return t
+	})
+}
+
+func newExperiment(c *cli.CLI) *cobra.Command {
+	q := &pb.ActivityQuestion{Kind: pb.Experiment}
+	cmd := &cobra.Command{
+		Use: "experiment PROJECT ID GOAL", Short: "Compare how often the variants of an experiment reach a step", Long: stepHelp, Args: cobra.ExactArgs(3),
+		Example: "  holdfast activity experiment shop new-checkout 'Order Completed' --control old",
+	}
+	cmd.Flags().StringVar(&q.Control, "control", "control", "variant with which the others are compared")
+	cmd.Flags().Float64Var(&q.Confidence, "confidence", 0.95, "0.5 to 0.9999")
+	weights := cmd.Flags().StringToInt("weight", nil, "VARIANT=NUMBER, the intended share of a variant; repeatable")
+	complete := func(args []string) (err error) {
+		q.ExperimentId, q.Weights = args[0], make(map[string]float64)
+		for name, weight := range *weights {
+			q.Weights[name] = float64(weight)
+		}
+		q.Goal, err = protocol.ParseStep(args[1])
+		return err
+	}
+	return asking(c, cmd, q, complete, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
+		t := &cli.Table{Header: []string{"variant", "people", "converted", "rate", "p-value", "verdict"}}
+		for _, v := range a.Variants {
+			p := ""
+			if v.PValue != nil {
+				p = fmt.Sprintf("%.3g", *v.PValue)
+			}
+			t.Add(v.Name, fmt.Sprint(v.People), fmt.Sprint(v.Converted), percent(v.Converted, v.People), p, v.Verdict)
+		}
+		return t
+	})
+}
+
+func newSchema(c *cli.CLI) *cobra.Command {
+	q := &pb.ActivityQuestion{Kind: pb.Schema}
+	cmd := &cobra.Command{
+		Use: "schema PROJECT", Short: "Show the properties of events, with their types and when they were seen", Args: cobra.ExactArgs(1),
+		Example: "  holdfast activity schema shop --from 30d",
+	}
+	cmd.Flags().StringVar(&q.Event, "event", "", "only events with this name")
+	return asking(c, cmd, q, nil, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
+		t := &cli.Table{Header: []string{"event", "property", "types", "events", "first seen", "last seen"}}
+		for _, row := range a.Schema {
+			t.Add(row.Event, row.Property, strings.Join(row.Types, ", "), fmt.Sprint(row.Events), cli.TimeText(row.FirstSeen), cli.TimeText(row.LastSeen))
+		}
+		return t
+	})
+}

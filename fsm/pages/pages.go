@@ -1,0 +1,173 @@
+// Package pages keeps numbered, opaque pages for the partitions of a data type. Pages are appended at the end and trimmed at
+// the beginning. Package rpc/pages collects their contents.
+//
+// A data type adds Op to its own, and passes the keys for which Owns is true to the functions of this package.
+package pages
+
+import (
+	"bytes"
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/pages/pagestate"
+)
+
+// OpRead is the number of the query in the owner's type: Read → Pages.
+const OpRead = 125
+
+// Sizes in bytes.
+const (
+	// OwnerSize is the size of the random id of whatever has the partitions.
+	OwnerSize = 8
+	// IDSize is the size of the id of a partition: its slot and the id of its owner.
+	IDSize     = 2 + OwnerSize
+	numberSize = 8
+)
+
+// The prefixes are capital letters, which the tables of the owner must not use.
+var heads = message.Table[state.Head, *state.Head]{Prefix: 'H'} // partition
+
+// pagePrefix begins the keys of pages: partition, number. They bypass the cache of rows, which they would only flush.
+const pagePrefix = 'P'
+
+func pageKey(partition []byte, number uint64) []byte {
+	return binary.BigEndian.AppendUint64(append([]byte{pagePrefix}, partition...), number)
+}
+
+func numberOf(key []byte) uint64 { return binary.BigEndian.Uint64(key[1+IDSize:]) }
+
+// Partition returns the id of partition i of n. The slots of an owner's partitions are evenly spaced.
+func Partition(owner []byte, i, n int) []byte {
+	slot := binary.BigEndian.Uint16(owner) + uint16(i<<16/n)
+	return append(binary.BigEndian.AppendUint16(nil, slot), owner...)
+}
+
+// OwnerOf is the inverse of Partition.
+func OwnerOf(partition []byte) []byte { return partition[2:] }
+
+// SlotOf returns the slot with which the id of a partition begins.
+func SlotOf(partition []byte) uint16 {
+	if len(partition) < 2 {
+		return 0
+	}
+	return binary.BigEndian.Uint16(partition)
+}
+
+// Op returns the query.
+func Op() fsm.Op { return message.Scan(OpRead, "read_pages", read) }
+
+// Head returns the head of a partition, which the caller must not change, or nil if it never had a page.
+func Head(r message.Reader, partition []byte) (*state.Head, error) {
+	return heads.Borrow(r, string(partition))
+}
+
+// Append stores a page that is not empty.
+func Append(tx *fsm.Tx, partition, data []byte) error {
+	head, err := heads.Borrow(tx, string(partition))
+	if err != nil {
+		return err
+	}
+	if head == nil {
+		head = &state.Head{Era: max(uint64(tx.Now()), 1)}
+	}
+	// Readers may have seen the numbers of pages that a recovery has lost.
+	number := max(head.Next, tx.Recoveries()*fsm.RecoveryStride)
+	tx.Set(pageKey(partition, number), data)
+	head.Next = number + 1
+	heads.Keep(tx, string(partition), head)
+	return nil
+}
+
+// trimStep is the number of pages that one call deletes, so that other commands of the shard wait little.
+const trimStep = 256
+
+// Trim deletes some of the pages below a number, and reports whether none of them is left.
+func Trim(tx *fsm.Tx, partition []byte, below uint64) (done bool, _ error) {
+	head, err := heads.Borrow(tx, string(partition))
+	if err != nil || head == nil || below <= head.First {
+		return true, err
+	}
+	it, err := tx.Iter(pageKey(partition, head.First), pageKey(partition, below))
+	if err != nil {
+		return false, err
+	}
+	defer it.Close()
+	var numbers []uint64
+	for len(numbers) < trimStep && it.Next() {
+		numbers = append(numbers, numberOf(it.Key()))
+	}
+	if it.Err() != nil {
+		return false, it.Err()
+	}
+	for _, number := range numbers {
+		tx.Delete(pageKey(partition, number))
+	}
+	head.First, done = min(below, head.Next), len(numbers) < trimStep
+	if !done {
+		head.First = numbers[len(numbers)-1] + 1
+	}
+	heads.Keep(tx, string(partition), head)
+	return done, nil
+}
+
+// Remove is like Trim for all pages, and finally deletes the head.
+func Remove(tx *fsm.Tx, partition []byte) (done bool, _ error) {
+	done, err := Trim(tx, partition, ^uint64(0))
+	if done && err == nil {
+		heads.Delete(tx, string(partition))
+	}
+	return done, err
+}
+
+func read(v *fsm.View, q *state.Read) (*state.Pages, error) {
+	head, err := Head(v, q.Partition)
+	if err != nil || q.From >= head.GetNext() {
+		return &state.Pages{Head: head}, err
+	}
+	it, err := v.Iter(pageKey(q.Partition, max(q.From, head.First)), pageKey(q.Partition, head.Next))
+	if err != nil {
+		return nil, err
+	}
+	defer it.Close()
+	found := &state.Pages{Head: head}
+	for size := 0; size < int(q.MaxBytes) && it.Next(); {
+		page := &state.Page{Number: numberOf(it.Key()), Data: bytes.Clone(it.Value())}
+		found.Pages = append(found.Pages, page)
+		size += page.SizeVT()
+	}
+	return found, it.Err()
+}
+
+// Owns reports whether a key belongs to this package. The id of its partition follows the first byte.
+func Owns(key []byte) bool {
+	switch len(key) - 1 - IDSize {
+	case 0:
+		return key[0] == heads.Prefix
+	case numberSize:
+		return key[0] == pagePrefix
+	}
+	return false
+}
+
+// Load implements fsm.Type.Load.
+func Load(tx *fsm.Tx, key, value []byte) error {
+	if key[0] == pagePrefix {
+		if len(value) == 0 {
+			return message.ErrKey
+		}
+		tx.Set(key, value)
+		return nil
+	}
+	head, err := heads.Decode(value)
+	if err != nil {
+		return err
+	}
+	if head.First > head.Next {
+		return message.ErrKey
+	}
+	// The cluster of the backup may have used the next numbers for other pages.
+	head.Era = max(head.Era+1, uint64(tx.Now()))
+	heads.Keep(tx, string(key[1:]), head)
+	return nil
+}

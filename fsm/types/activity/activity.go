@@ -1,0 +1,114 @@
+// Package activity is the state machine of activity events.
+//
+// A partition has open pages with events, which the state machine does not look into, and files, into which its leader seals
+// them. It also knows which user owns an anonymous id, and which ids were deleted. All its rows and blobs are in one slot.
+// docs/design/activity.md explains the decisions.
+package activity
+
+import (
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+)
+
+// The numbers of the operations in the log. Packages blobs and pages have more. The messages are in package activitystate.
+const (
+	OpAppend  = 1 // Append → Empty
+	OpReject  = 2 // Reject → Empty
+	OpForget  = 3 // Forget → Forgotten
+	OpFlush   = 4 // Ref → Partition
+	OpReplace = 5 // Replace → Replaced
+	OpDrop    = 6 // Ref → Empty
+
+	OpPartition  = 64 // Ref → Listed, without further rows
+	OpFiles      = 65 // List → Listed
+	OpLinks      = 66 // List → Listed
+	OpMarkers    = 67 // List → Listed
+	OpRejections = 68 // List → Listed
+	OpPartitions = 69 // Ids → Ids
+)
+
+// Level is the feature level in which activity events were added.
+const Level = 10
+
+// The open weights of a partition, in bytes, from which it is sealed, and from which it takes no more pages.
+const SealWeight, MaxWeight = 32 << 20, 512 << 20
+
+// MaxRejections is the number of rejections that a partition keeps.
+const MaxRejections = 1000
+
+// HashSize is the size of the hash of an id in bytes.
+const HashSize = 16
+
+// EventPrefix and the id of a partition are the event that says that it may have work for the leader.
+const EventPrefix = "p"
+
+// Each key begins with the id of the partition.
+var (
+	partitions = message.Table[state.Partition, *state.Partition]{Prefix: 'q'}
+	files      = message.Table[state.File, *state.File]{Prefix: 'f'}           // blob
+	links      = message.Table[state.Link, *state.Link]{Prefix: 'l'}           // hash of the anonymous id
+	devices    = message.Table[state.Empty, *state.Empty]{Prefix: 'u'}         // hash of the user, hash of the anonymous id
+	markers    = message.Table[state.Marker, *state.Marker]{Prefix: 'm'}       // hash
+	rejections = message.Table[state.Rejection, *state.Rejection]{Prefix: 'r'} // number modulo MaxRejections
+)
+
+// Type returns the state machine.
+func Type() fsm.Type {
+	return fsm.Type{
+		ID: pb.TypeID, Name: "activity", Level: Level,
+		Slot: rowSlot, Load: load, Touches: touches, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Check: check,
+		Ops: append(blobs.Ops(), pages.Op(),
+			message.Command(OpAppend, "append", appendPage).Bulk(),
+			message.Command(OpReject, "reject", reject).Bulk(),
+			message.Command(OpForget, "forget", forget).Essential(),
+			message.Command(OpFlush, "flush", flush),
+			message.Command(OpReplace, "replace", replace).Essential(),
+			message.Command(OpDrop, "drop", drop).Essential(),
+
+			message.Query(OpPartition, "partition", readPartition),
+			message.Scan(OpFiles, "files", listFiles),
+			message.Scan(OpLinks, "links", listLinks),
+			message.Scan(OpMarkers, "markers", listMarkers),
+			message.Scan(OpRejections, "rejections", listRejections),
+			message.Scan(OpPartitions, "partitions", listPartitions).WholeShard(),
+		),
+	}
+}
+
+// open returns the row of a partition, or a new one. A command that changes it must keep it.
+func open(r message.Reader, partition []byte) (*state.Partition, error) {
+	p, err := partitions.Borrow(r, string(partition))
+	switch {
+	case err != nil:
+		return nil, err
+	case p == nil:
+		return &state.Partition{MergedAt: int64(r.Now())}, nil
+	case p.DroppedUntil != 0:
+		return nil, fsm.Errorf(fsm.NotFound, "the project was deleted")
+	}
+	return p, nil
+}
+
+func wakeLeader(tx *fsm.Tx, partition []byte) { tx.Emit(append([]byte(EventPrefix), partition...)) }
+
+// eachIn calls f for the rows whose keys begin with prefix and go on with something greater than after, until f returns false.
+// f gets the rest of the key.
+func eachIn[T any, P message.Of[T]](r message.Reader, t message.Table[T, P], prefix, after string, f func(rest string, row P) bool) error {
+	return t.Each(r, prefix+after, func(key string, row P) bool {
+		isInside := len(key) > len(prefix) && key[:len(prefix)] == prefix
+		return isInside && f(key[len(prefix):], row)
+	})
+}
+
+// firstKeys returns the rest of at most n keys that begin with prefix.
+func firstKeys[T any, P message.Of[T]](r message.Reader, t message.Table[T, P], prefix string, n int) (keys []string, _ error) {
+	err := eachIn(r, t, prefix, "", func(rest string, _ P) bool {
+		keys = append(keys, rest)
+		return len(keys) < n
+	})
+	return keys, err
+}

@@ -1,0 +1,105 @@
+package activity
+
+import (
+	"errors"
+	"fmt"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+func touches(_ uint8, request any) (fsm.Slots, bool) {
+	if q, ok := request.(interface{ GetPartition() []byte }); ok {
+		return fsm.OneSlot(pages.SlotOf(q.GetPartition())), true
+	}
+	return blobs.Touches(request)
+}
+
+func rowSlot(key, _ []byte) (slot uint16, ok bool) {
+	switch {
+	case len(key) <= pages.IDSize:
+		return 0, false
+	case blobs.Owns(key):
+		return blobs.RowSlot(key), true
+	}
+	return pages.SlotOf(key[1:]), true
+}
+
+func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+	switch rest := len(key) - 1 - pages.IDSize; {
+	case rest < 0:
+		return message.ErrKey
+	case blobs.Owns(key):
+		return blobs.Load(tx, key, value)
+	case pages.Owns(key):
+		return pages.Load(tx, key, value)
+	case key[0] == partitions.Prefix && rest == 0:
+		return partitions.Load(tx, key, value)
+	case key[0] == files.Prefix && rest == blobs.IDSize:
+		return files.Load(tx, key, value)
+	case key[0] == links.Prefix && rest == HashSize:
+		return links.Load(tx, key, value)
+	case key[0] == devices.Prefix && rest == 2*HashSize:
+		return devices.Load(tx, key, value)
+	case key[0] == markers.Prefix && rest == HashSize:
+		return markers.Load(tx, key, value)
+	case key[0] == rejections.Prefix && rest == 2:
+		return rejections.Load(tx, key, value)
+	}
+	return message.ErrKey
+}
+
+// check implements fsm.Type.Check.
+func check(r kv.Reader, _ fsm.Time) error {
+	v, owned := fsm.NewView(r, pb.TypeID), make(map[string]int64)
+	err := files.Each(v, "", func(_ string, f *state.File) bool {
+		owned[string(f.Blob)] = int64(f.Bytes)
+		return true
+	})
+	return errors.Join(err, blobs.Check(v, owned), checkPartitions(v), checkLinks(v))
+}
+
+// checkPartitions makes sure that no open page was trimmed, and that the leader will seal them.
+func checkPartitions(v *fsm.View) (problem error) {
+	err := partitions.Each(v, "", func(id string, p *state.Partition) bool {
+		head, err := pages.Head(v, []byte(id))
+		switch {
+		case err != nil || p.DroppedUntil != 0:
+			problem = err
+		case p.Sealed < head.GetFirst() || p.Sealed > head.GetNext():
+			problem = fmt.Errorf("a partition is sealed up to page %d, but has the pages from %d to %d", p.Sealed, head.GetFirst(), head.GetNext())
+		case (p.Sealed < head.GetNext()) != (p.OpenedAt != 0):
+			problem = errors.New("a partition does not know whether it has open pages")
+		case p.Applied > p.Marked || p.FlushesDone > p.FlushesWanted:
+			problem = errors.New("a partition has done more than was asked for")
+		}
+		return problem == nil
+	})
+	return errors.Join(err, problem)
+}
+
+// checkLinks makes sure that a deletion finds exactly the links of its user.
+func checkLinks(v *fsm.View) error {
+	unmatched, isSound := 0, true
+	var problem error
+	err := links.Each(v, "", func(key string, l *state.Link) bool {
+		var row *state.Empty
+		row, problem = devices.Borrow(v, key[:pages.IDSize]+string(l.UserHash)+key[pages.IDSize:])
+		unmatched++
+		isSound = row != nil && key[pages.IDSize:] == string(l.AnonymousHash)
+		return isSound
+	})
+	err = errors.Join(err, problem, devices.Each(v, "", func(string, *state.Empty) bool {
+		unmatched--
+		return true
+	}))
+	if err == nil && (!isSound || unmatched != 0) {
+		return errors.New("the links and the devices of users do not match")
+	}
+	return err
+}

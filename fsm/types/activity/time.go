@@ -1,0 +1,123 @@
+package activity
+
+import (
+	"cmp"
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+)
+
+// Durations in milliseconds.
+const (
+	// SealedPagesFor is how long sealed pages stay, for the stream and for questions that have begun.
+	SealedPagesFor = 10 * 60 * 1000
+	// droppedFor is much longer than a command may be under way.
+	droppedFor = 3600 * 1000
+)
+
+// trimPrefix begins keys that are only in the expiry index: partition, number of the first page that stays.
+const trimPrefix = 'x'
+
+func trimKey(partition []byte, below uint64) []byte {
+	return binary.BigEndian.AppendUint64(append([]byte{trimPrefix}, partition...), below)
+}
+
+func partitionKey(partition []byte) []byte { return append([]byte{partitions.Prefix}, partition...) }
+
+// drop makes a partition refuse all operations. Sweeps then delete its rows.
+func drop(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
+	p, err := partitions.Borrow(tx, string(q.Partition))
+	if err == nil && p.GetDroppedUntil() == 0 {
+		partitions.Keep(tx, string(q.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedFor})
+		tx.ExpireAt(partitionKey(q.Partition), tx.Now())
+	}
+	return &state.Empty{}, err
+}
+
+func sweeps(key []byte) bool {
+	switch len(key) - 1 - pages.IDSize {
+	case 0:
+		return key[0] == partitions.Prefix
+	case 8:
+		return key[0] == trimPrefix
+	}
+	return blobs.Sweeps(key)
+}
+
+func sweep(tx *fsm.Tx, key []byte) error {
+	switch {
+	case !sweeps(key):
+		return message.ErrKey
+	case key[0] == partitions.Prefix:
+		return sweepDropped(tx, key[1:])
+	case key[0] == trimPrefix:
+		done, err := pages.Trim(tx, key[1:1+pages.IDSize], binary.BigEndian.Uint64(key[1+pages.IDSize:]))
+		if !done {
+			tx.ExpireAt(key, tx.Now())
+		}
+		return err
+	}
+	return blobs.Sweep(tx, key)
+}
+
+func sweepDropped(tx *fsm.Tx, partition []byte) error {
+	p, err := partitions.Borrow(tx, string(partition))
+	if err != nil || p.GetDroppedUntil() == 0 {
+		return err
+	}
+	isEmpty, err := deleteSome(tx, string(partition))
+	switch {
+	case !isEmpty:
+		tx.ExpireAt(partitionKey(partition), tx.Now())
+	case p.DroppedUntil > int64(tx.Now()):
+		tx.ExpireAt(partitionKey(partition), fsm.Time(p.DroppedUntil))
+	default:
+		partitions.Delete(tx, string(partition))
+	}
+	return err
+}
+
+// deleteStep is the number of rows of each table that one sweep deletes, so that other commands of the shard wait little.
+const deleteStep = 256
+
+func deleteSome(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
+	blobIDs, filesErr := firstKeys(tx, files, partition, deleteStep)
+	owned, devicesErr := firstKeys(tx, devices, partition, deleteStep)
+	marked, markersErr := firstKeys(tx, markers, partition, deleteStep)
+	rejected, rejectionsErr := firstKeys(tx, rejections, partition, deleteStep)
+	if err := cmp.Or(filesErr, devicesErr, markersErr, rejectionsErr); err != nil {
+		return false, err
+	}
+	for _, blob := range blobIDs {
+		if err := dropFile(tx, partition, blob); err != nil {
+			return false, err
+		}
+	}
+	for _, hashes := range owned {
+		devices.Delete(tx, partition+hashes)
+		links.Delete(tx, partition+hashes[HashSize:])
+	}
+	for _, hash := range marked {
+		markers.Delete(tx, partition+hash)
+	}
+	for _, place := range rejected {
+		rejections.Delete(tx, partition+place)
+	}
+	hasNoPages, err := pages.Remove(tx, []byte(partition))
+	return hasNoPages && max(len(blobIDs), len(owned), len(marked), len(rejected)) < deleteStep, err
+}
+
+// rewind leaves the times of events, links and markers as they are, because pages and files have them too.
+func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	if blobs.Owns(key) {
+		return blobs.Rewind(tx, key, r)
+	}
+	return partitions.Rewind(tx, key, func(p *state.Partition) {
+		fsm.Move(r.Past, &p.OpenedAt, &p.MergedAt)
+		fsm.Move(r.Deadline, &p.DroppedUntil)
+	})
+}

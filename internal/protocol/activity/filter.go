@@ -1,0 +1,51 @@
+package activity
+
+import (
+	"fmt"
+	"strings"
+
+	"google.golang.org/protobuf/types/known/structpb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+)
+
+// ParseFilter reads FIELD=VALUE, or the same with !=, > or <, or with ^= for a prefix.
+func ParseFilter(text string) (*pb.ActivityFilter, error) {
+	at := strings.IndexAny(text, "=!^<>")
+	for _, sign := range [...][2]string{{"=", "eq"}, {"!=", "ne"}, {"^=", "prefix"}, {">", "gt"}, {"<", "lt"}} {
+		value, hasSign := strings.CutPrefix(text[max(at, 0):], sign[0])
+		if at > 0 && hasSign && !strings.HasPrefix(value, "=") { // >= and == would silently compare with "=…"
+			return &pb.ActivityFilter{Field: strings.TrimSpace(text[:at]), Op: sign[1], Value: structpb.NewStringValue(strings.TrimSpace(value))}, nil
+		}
+	}
+	return nil, fmt.Errorf("condition %q: use FIELD=VALUE, or !=, >, < or ^= for a prefix, as in properties.plan=pro", text)
+}
+
+// ParseFilters is like ParseFilter, for a list.
+func ParseFilters(texts []string) ([]*pb.ActivityFilter, error) {
+	filters := make([]*pb.ActivityFilter, len(texts))
+	for i, text := range texts {
+		var err error
+		if filters[i], err = ParseFilter(text); err != nil {
+			return nil, err
+		}
+	}
+	return filters, nil
+}
+
+// ParseStep reads the name of an event, or the path of a page view, which may end with * for any rest. Conditions can follow, each
+// after a semicolon.
+func ParseStep(text string) (*pb.ActivityStep, error) {
+	parts := strings.Split(text, ";")
+	name, conditions := strings.TrimSpace(parts[0]), parts[1:]
+	if strings.HasPrefix(name, "/") {
+		onPath := &pb.ActivityFilter{Field: "path", Op: "eq", Value: structpb.NewStringValue(strings.TrimSuffix(name, "*"))}
+		if strings.HasSuffix(name, "*") {
+			onPath.Op = "prefix"
+		}
+		filters, err := ParseFilters(conditions)
+		return &pb.ActivityStep{Event: "page", Filters: append(filters, onPath)}, err
+	}
+	filters, err := ParseFilters(conditions)
+	return &pb.ActivityStep{Event: name, Filters: filters}, err
+}

@@ -1,0 +1,49 @@
+// Package activity has the text forms that REST, the command line and the console share for activity events.
+package activity
+
+import (
+	"bytes"
+	"fmt"
+
+	"github.com/go-json-experiment/json/jsontext"
+	"github.com/tidwall/gjson"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+)
+
+// RewriteJSON takes the JSON that protobuf has for a message. It gives answers their rows, and events their properties as objects.
+func RewriteJSON(response proto.Message, usual []byte) ([]byte, error) {
+	switch r := response.(type) {
+	case *pb.ActivityAnswer:
+		if r.Kind == pb.Experiment {
+			return fmt.Appendf(nil, `{"kind":%q,"variants":%s,"crossovers":%d}`, r.Kind, gjson.GetBytes(usual, "variants").Raw, r.Crossovers), nil
+		}
+		return fmt.Appendf(nil, `{"kind":%q,"rows":%s}`, r.Kind, gjson.GetBytes(usual, r.Kind).Raw), nil
+	case *pb.ActivityPerson, *pb.ActivityStreamResponse, *pb.ActivityEvent:
+		return unquoteProperties(usual)
+	}
+	return usual, nil
+}
+
+// unquoteProperties replaces the text of each member "properties" by the JSON in it. Numbers keep all their digits.
+func unquoteProperties(usual []byte) ([]byte, error) {
+	var text bytes.Buffer
+	in, out := jsontext.NewDecoder(bytes.NewBuffer(usual)), jsontext.NewEncoder(&text, jsontext.AllowDuplicateNames(true))
+	for isProperties := false; ; {
+		token, err := in.ReadToken()
+		if err != nil {
+			return nil, err
+		}
+		if isProperties {
+			err = out.WriteValue(jsontext.Value(token.String()))
+		} else {
+			err = out.WriteToken(token)
+		}
+		if err != nil || in.StackDepth() == 0 {
+			return bytes.TrimSpace(text.Bytes()), err
+		}
+		container, position := in.StackIndex(in.StackDepth())
+		isProperties = container == '{' && position%2 == 1 && token.String() == "properties"
+	}
+}

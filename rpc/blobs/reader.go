@@ -1,0 +1,69 @@
+package blobs
+
+import (
+	"context"
+	"io"
+
+	machine "github.com/holdfastdb/holdfast/fsm/blobs"
+)
+
+// blocksPerRead keeps the answers of shards small.
+const blocksPerRead = 8
+
+// ReaderAt reads ranges of a blob, and keeps the blocks of its last call to the store. It is not safe for concurrent use.
+type ReaderAt struct {
+	ctx   context.Context
+	store *Store
+	id    []byte
+	size  int64
+
+	start int64
+	chunk []byte
+	err   error
+}
+
+// Open returns a ReaderAt for a blob with a size. ctx applies to all reads.
+func (s *Store) Open(ctx context.Context, id []byte, size int64) *ReaderAt {
+	return &ReaderAt{ctx: ctx, store: s, id: id, size: size}
+}
+
+// Size returns the size of the blob.
+func (r *ReaderAt) Size() int64 { return r.size }
+
+// Err returns the last error of the store. Libraries that read through r may hide its kind.
+func (r *ReaderAt) Err() error { return r.err }
+
+// ReadAt implements io.ReaderAt.
+func (r *ReaderAt) ReadAt(p []byte, offset int64) (n int, _ error) {
+	for n < len(p) {
+		at := offset + int64(n)
+		if at < 0 || at >= r.size {
+			return n, io.EOF
+		}
+		if at < r.start || at >= r.start+int64(len(r.chunk)) {
+			if err := r.fetch(at, int64(len(p)-n)); err != nil {
+				return n, err
+			}
+		}
+		n += copy(p[n:], r.chunk[at-r.start:])
+	}
+	return n, nil
+}
+
+func (r *ReaderAt) fetch(at, wanted int64) error {
+	start := at / machine.BlockSize * machine.BlockSize
+	if r.size <= blocksPerRead*machine.BlockSize { // for a small blob, one call costs less than several
+		start, wanted = 0, r.size
+	}
+	if r.chunk != nil && start == r.start+int64(len(r.chunk)) { // it reads in sequence
+		wanted = r.size
+	}
+	blocks := min((at+wanted-start+machine.BlockSize-1)/machine.BlockSize, blocksPerRead)
+	chunk, err := r.store.Read(r.ctx, r.id, start, int(blocks))
+	if err != nil {
+		r.err = err
+		return err
+	}
+	r.start, r.chunk = start, chunk
+	return nil
+}

@@ -1,0 +1,222 @@
+// Package pages collects small items of many requests into pages, so that they share frames and compress well. Package fsm/pages
+// stores them.
+package pages
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/pages"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Sums of Item.Size, in bytes.
+const (
+	// MaxItem is also the largest page.
+	MaxItem  = 120 << 10
+	maxFrame = 200 << 10
+	// maxWaiting is how much of a partition may wait before further requests for it are refused.
+	maxWaiting = 4 << 20
+)
+
+const (
+	maxPagesPerFrame = 64
+	// gap is the least time between the beginnings of two frames for a shard, unless the first was full.
+	gap = 5 * time.Millisecond
+	// timeout leaves clients time to try again, and is longer than an election.
+	timeout = 5 * time.Second
+)
+
+var errFull = fmt.Errorf("%w: too much data waits for this partition", fsm.ErrOverloaded)
+
+// Item is a part of a page.
+type Item[T any] struct {
+	Partition string
+	// Size is what it adds to the command at most, up to MaxItem.
+	Size  int
+	Value T
+}
+
+// Collector sends one frame at a time to each shard. It has no goroutine while it is idle, and is safe for concurrent use.
+type Collector[T any] struct {
+	node   serve.Node
+	encode func(partition string, values []T) fsm.Call
+	life   context.Context
+	stop   context.CancelFunc
+	work   sync.WaitGroup
+
+	mu     sync.Mutex
+	queues map[string]*queue[T]   // by partition; none is empty
+	lanes  map[uint32][]*queue[T] // by shard, in the order of their turns; each lane has a goroutine
+}
+
+// queue has the items that wait for a partition.
+type queue[T any] struct {
+	partition string
+	items     []waiting[T]
+	size      int
+}
+
+type waiting[T any] struct {
+	Item[T]
+	request context.Context
+	done    chan<- error
+}
+
+// New returns a Collector. encode returns the command that appends some values as one page. The caller must call Close.
+func New[T any](n serve.Node, encode func(partition string, values []T) fsm.Call) *Collector[T] {
+	c := &Collector[T]{node: n, encode: encode, queues: make(map[string]*queue[T]), lanes: make(map[uint32][]*queue[T])}
+	c.life, c.stop = context.WithCancel(context.Background())
+	return c
+}
+
+// Close fails the items that still wait.
+func (c *Collector[T]) Close() {
+	c.mu.Lock()
+	c.stop()
+	c.mu.Unlock()
+	c.work.Wait()
+}
+
+// Append returns when all items are committed. After an error, any of them may have been stored.
+func (c *Collector[T]) Append(ctx context.Context, items []Item[T]) error {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	done := make(chan error, len(items))
+	if err := c.enqueue(ctx, items, done); err != nil {
+		return err
+	}
+	for range items {
+		select {
+		case err := <-done:
+			if err != nil {
+				return err
+			}
+		case <-ctx.Done():
+			return fmt.Errorf("%w: a shard has not answered in time", fsm.ErrOutcomeUnknown)
+		}
+	}
+	return nil
+}
+
+func (c *Collector[T]) enqueue(ctx context.Context, items []Item[T], done chan<- error) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.life.Err() != nil {
+		return fsm.ErrClosed
+	}
+	for _, item := range items {
+		if q := c.queues[item.Partition]; q != nil && q.size >= maxWaiting {
+			return errFull
+		}
+	}
+	for _, item := range items {
+		q, err := c.queueOf(item.Partition)
+		if err != nil {
+			return err
+		}
+		q.items = append(q.items, waiting[T]{item, ctx, done})
+		q.size += item.Size
+	}
+	return nil
+}
+
+// queueOf returns the queue of a partition, and gives a new one its turn.
+func (c *Collector[T]) queueOf(partition string) (*queue[T], error) {
+	if q := c.queues[partition]; q != nil {
+		return q, nil
+	}
+	shard, err := serve.ShardAt(c.node, machine.SlotOf([]byte(partition)))
+	if err != nil {
+		return nil, err
+	}
+	q := &queue[T]{partition: partition}
+	lane, isRunning := c.lanes[shard]
+	c.queues[partition], c.lanes[shard] = q, append(lane, q)
+	if !isRunning {
+		c.work.Go(func() { c.run(shard) })
+	}
+	return q, nil
+}
+
+func (c *Collector[T]) run(shard uint32) {
+	for {
+		frame, isFull := c.take(shard)
+		if len(frame) == 0 {
+			return
+		}
+		began := time.Now()
+		c.send(shard, frame)
+		if !isFull {
+			_ = sleep.For(c.life, gap-time.Since(began)) // after Close, the remaining frames fail at once
+		}
+	}
+}
+
+// take returns the pages of the next frame. Partitions take turns, so a busy one cannot starve others. If there are none,
+// it ends the lane.
+func (c *Collector[T]) take(shard uint32) (frame [][]waiting[T], isFull bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	lane, room := c.lanes[shard], maxFrame
+	for len(lane) > 0 && len(frame) < maxPagesPerFrame && lane[0].items[0].Size <= room {
+		q := lane[0]
+		lane = lane[1:]
+		page, size := q.take(min(room, MaxItem))
+		if room -= size; len(page) > 0 {
+			frame = append(frame, page)
+		}
+		if len(q.items) > 0 {
+			lane = append(lane, q)
+		} else {
+			delete(c.queues, q.partition)
+		}
+	}
+	c.lanes[shard] = lane
+	if len(frame) == 0 {
+		delete(c.lanes, shard)
+	}
+	return frame, len(lane) > 0
+}
+
+// take removes the first item, and as many others as fit into room. It leaves out items whose requests have ended.
+func (q *queue[T]) take(room int) (page []waiting[T], size int) {
+	for len(q.items) > 0 && (size == 0 || size+q.items[0].Size <= room) {
+		item := q.items[0]
+		q.items[0] = waiting[T]{} // or the array would keep its memory
+		q.items, q.size = q.items[1:], q.size-item.Size
+		if item.request.Err() == nil {
+			page, size = append(page, item), size+item.Size
+		}
+	}
+	return page, size
+}
+
+func (c *Collector[T]) send(shard uint32, frame [][]waiting[T]) {
+	calls := make([]fsm.Call, len(frame))
+	for i, page := range frame {
+		values := make([]T, len(page))
+		for j, item := range page {
+			values[j] = item.Value
+		}
+		calls[i] = c.encode(page[0].Partition, values)
+	}
+	ctx, cancel := context.WithTimeout(c.life, timeout)
+	defer cancel()
+	out, err := c.node.Do(ctx, shard, calls)
+	err = cmp.Or(err, out.Err())
+	for i, page := range frame {
+		result := err
+		if err == nil {
+			result = out.Results[i].Err()
+		}
+		for _, item := range page {
+			item.done <- result
+		}
+	}
+}

@@ -1,0 +1,112 @@
+// Package activity is the service for activity events. Package collect takes them, package store keeps them, package leader turns
+// them into files, and package question answers questions. This package has deletions, the stream and the export.
+package activity
+
+import (
+	"context"
+	"slices"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/collect"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/leader"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/question"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
+)
+
+// Area is the area of the grants for activity events. They name projects.
+const Area = project.Area
+
+// Type declares the data type.
+var Type = serve.Type{
+	Area:     Area,
+	Title:    "activity events",
+	State:    machine.Type(),
+	Services: []protoreflect.FullName{"holdfast.activity.v1.Activity"},
+	REST:     []serve.Gateway{serve.REST(pb.RegisterActivityHandlerClient, pb.NewActivityClient)},
+	JSON:     restForm{},
+	Routes: []serve.Route{
+		{Pattern: collect.SendRoute, AnyOrigin: true}, {Pattern: collect.SettingsRoute, AnyOrigin: true}, {Pattern: fileRoute, AnyOrigin: true},
+	},
+	Transfers: []string{collect.SendRoute, fileRoute},
+	Settings:  []serve.AnySettingKind{project.Settings},
+	Open:      open,
+}
+
+// maxWaiting is the number of calls on a node that may wait for events or for an export.
+const maxWaiting = 256
+
+type service struct {
+	env       serve.Env
+	projects  *project.Set
+	store     *store.Store
+	collector *collect.Collector
+	asker     *question.Asker
+	waiting   tenant.Places
+}
+
+func open(env serve.Env) (_ *serve.Service, err error) {
+	s := &service{env: env, waiting: tenant.Places{Max: maxWaiting}}
+	if s.store, err = store.Open(env); err != nil {
+		return nil, err
+	}
+	if s.projects, err = project.Open(env); err != nil {
+		s.store.Close()
+		return nil, err
+	}
+	s.collector, s.asker = collect.New(env, s.projects, s.store), question.New(env, s.store)
+	duties := leader.Start(env, s.projects, s.store)
+	return &serve.Service{
+		Ops: s.ops(), Metrics: append(slices.Concat(s.collector.Metrics(), duties.Metrics()), s.store.Blobs.Metrics()),
+		Caps:     []serve.Cap{s.projects.Cap(), s.asker.Cap(), {Name: "activity_waiting", Max: maxWaiting, Used: s.waiting.Used}},
+		Findings: s.store.Blobs.Findings,
+		Close: func() {
+			duties.Close()
+			s.projects.Close()
+			s.store.Close()
+		},
+	}, nil
+}
+
+func (s *service) ops() []serve.Op {
+	const getProject = pb.Activity_GetProject_FullMethodName
+	named := (*pb.ActivityRequest).GetProject
+	return []serve.Op{
+		serve.On(serve.Handled("PutProject", 0, serve.Admin, serve.ConfigChange, s.projects.Put), (*pb.ActivityProject).GetProject).ComparedBy(getProject),
+		serve.On(serve.Handled("GetProject", 0, serve.Read, serve.Traffic, s.projects.Get), named),
+		serve.On(serve.Handled("DeleteProject", 0, serve.Admin, serve.ConfigChange, s.deleteProject), named).ComparedBy(getProject),
+		serve.Handled("ListProjects", 0, serve.Read, serve.Traffic, s.projects.List).Filtered(),
+		serve.On(serve.Handled("Import", 0, serve.Write, serve.Traffic, s.collector.Import), (*pb.ActivityImportRequest).GetProject),
+		serve.On(serve.Handled("Query", 0, serve.Read, serve.DataRead, in(s, s.asker.Query)), (*pb.ActivityQuestion).GetProject),
+		serve.On(serve.Handled("GetPerson", 0, serve.Read, serve.DataRead, in(s, s.asker.Person)), (*pb.ActivityPersonRequest).GetProject),
+		serve.On(serve.Handled("ErasePerson", 0, serve.Write, serve.DataChange, in(s, s.erase)), (*pb.EraseActivityPersonRequest).GetProject),
+		serve.On(serve.Handled("GetDeletions", 0, serve.Read, serve.Traffic, in(s, s.deletions)), named),
+		serve.On(serve.Handled("Stream", 0, serve.Read, serve.Traffic, in(s, s.stream)), (*pb.ActivityStreamRequest).GetProject),
+		serve.On(serve.Handled("ListRejected", 0, serve.Read, serve.Traffic, in(s, s.rejected)), named),
+		serve.On(serve.Handled("Export", 0, serve.Write, serve.DataChange, in(s, s.export)), (*pb.ActivityExportRequest).GetProject),
+
+		serve.HTTP(collect.SendRoute, serve.Write, serve.Traffic, s.collector.Send).Public(),
+		serve.HTTP(collect.SettingsRoute, serve.Read, serve.Traffic, s.collector.Settings).Public(),
+		serve.HTTP(fileRoute, serve.Read, serve.Traffic, s.download).Public(),
+	}
+}
+
+// in gives an operation the project of its request.
+func in[Q interface{ GetProject() string }, R any](s *service, f func(context.Context, *project.Project, Q) (*R, error)) func(context.Context, Q) (*R, error) {
+	return func(ctx context.Context, q Q) (*R, error) {
+		p, err := s.projects.Find(ctx, q.GetProject())
+		if err != nil {
+			return nil, err
+		}
+		return f(ctx, p, q)
+	}
+}
+
+func (s *service) deleteProject(ctx context.Context, q *pb.ActivityRequest) (*pb.DeletedActivityProject, error) {
+	return &pb.DeletedActivityProject{}, s.projects.Delete(ctx, q.Project, s.store.Drop)
+}

@@ -1,0 +1,97 @@
+package collect
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/klauspost/compress/gzip"
+
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/segment"
+)
+
+const (
+	// maxBody is in bytes, before and after unpacking.
+	maxBody = 8 << 20
+	// copies is how often a body is in memory at most: as bytes, as text, and as encoded events.
+	copies = 4
+	// maxSending keeps slow senders from holding memory for long.
+	maxSending = time.Minute
+)
+
+var (
+	errTooLarge = errors.New("the request has more than 8 MiB: send smaller batches")
+	errSlow     = errors.New("the body did not arrive within a minute")
+)
+
+// readBody returns the unpacked body. It ignores the headers, because clients label their bodies wrongly.
+func readBody(r *http.Request) ([]byte, error) {
+	if r.ContentLength > maxBody {
+		discard(r.Body)
+		return nil, errTooLarge
+	}
+	body, err := readAll(r.Context(), r.Body, r.ContentLength)
+	if err != nil {
+		discard(r.Body)
+		return nil, err
+	}
+	if !bytes.HasPrefix(body, []byte{0x1f, 0x8b}) {
+		return body, nil
+	}
+	unpacker, err := gzip.NewReader(bytes.NewReader(body))
+	if err == nil {
+		body, err = readAll(r.Context(), unpacker, min(8*int64(len(body)), maxBody))
+	}
+	if isDamaged := err != nil && !errors.Is(err, errTooLarge) && serve.KindOf(err) == serve.Internal; isDamaged {
+		return nil, segment.ErrUnreadable
+	}
+	return body, err
+}
+
+// discard reads some more of a refused body, because many clients see no answer until they have sent everything.
+func discard(body io.Reader) {
+	began, buffer := time.Now(), make([]byte, 16<<10)
+	for left := 4 * maxBody; left > 0 && time.Since(began) < 5*time.Second; {
+		n, err := body.Read(buffer)
+		if left -= n; err != nil {
+			return
+		}
+	}
+}
+
+// readAll reserves memory as the bytes arrive, so that a sender cannot hold more than twice of what it has sent, beyond the first
+// step. expected is -1 if the size is unknown.
+func readAll(ctx context.Context, from io.Reader, expected int64) ([]byte, error) {
+	const firstStep, usual = 64 << 10, 4 << 10
+	began, step := time.Now(), usual
+	if expected >= 0 {
+		step = int(min(expected+1, firstStep)) // with room to see the end
+	}
+	var body []byte
+	for {
+		if len(body) == cap(body) {
+			step = min(max(step, len(body)), maxBody+1-len(body))
+			if err := budget.From(ctx).Reserve(ctx, copies*int64(step)); err != nil {
+				return nil, err
+			}
+			body = slices.Grow(body, step)
+		}
+		n, err := from.Read(body[len(body):cap(body)])
+		switch body = body[:len(body)+n]; {
+		case len(body) > maxBody:
+			return nil, errTooLarge
+		case errors.Is(err, io.EOF):
+			return body, nil
+		case err != nil:
+			return nil, err
+		case time.Since(began) > maxSending:
+			return nil, errSlow
+		}
+	}
+}

@@ -1,0 +1,99 @@
+package collect
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"encoding/json"
+	"fmt"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/internal/accesslog"
+	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/segment"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
+)
+
+func (c *Collector) commit(ctx context.Context, batch *store.Batch) error {
+	if err := c.store.Commit(ctx, batch); err != nil {
+		return err
+	}
+	c.events.WithLabelValues("stored").Add(float64(batch.Stored))
+	c.events.WithLabelValues("rejected").Add(float64(batch.Rejected))
+	return nil
+}
+
+// Import implements the method of the service.
+func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*pb.ActivityImportResponse, error) {
+	var fields check.Fields
+	fields.AtMost("lines", len(q.Lines), pb.MaxImportLines, "entries")
+	read := readSegmentLine
+	switch cmp.Or(q.Format, pb.FormatSegment) {
+	case pb.FormatSegment:
+	case pb.FormatAccessLog:
+		read = readAccessLine
+	default:
+		fields.Failf("format %.64q: use segment or access-log", q.Format)
+	}
+	p, err := c.projects.Find(ctx, q.Project)
+	if err := cmp.Or(fields.Err, err); err != nil {
+		return nil, err
+	}
+	a := &segment.Arrival{Received: time.Now().UnixMilli(), KeepsTimes: true, Visitors: c.web.Visitors, DropProperties: p.Settings.DropProperties}
+	batch, r := store.NewBatch(p, a.Received), &pb.ActivityImportResponse{}
+	for i, line := range q.Lines {
+		if line = strings.TrimSpace(line); line == "" {
+			continue
+		}
+		// Equal lines are different events, but a second import of the same file has the same ids.
+		a.MessageID = fmt.Sprint(shortHash(p, line), "-", q.LinesBefore+uint64(i)+1)
+		if reason := batch.Add(read(p, a, line)); reason != "" {
+			r.Rejected = append(r.Rejected, &pb.ActivityRejectedLine{Index: uint32(i), Reason: reason})
+		}
+	}
+	r.Stored = uint32(batch.Stored)
+	if err = c.commit(ctx, batch); serve.KindOf(err) == serve.Exhausted {
+		return nil, serve.Errorf(serve.Overloaded, "%v", err) // so that the SDK waits for the leader, and tries again
+	}
+	return r, err
+}
+
+func shortHash(p *project.Project, text string) string {
+	hash := p.Hash(text)
+	return hex.EncodeToString(hash[:8])
+}
+
+func readSegmentLine(_ *project.Project, a *segment.Arrival, line string) (_ *event.Event, reason string) {
+	if request, err := segment.Parse([]byte(line), false); err == nil {
+		for e, reason := range request.Events(a) {
+			return e, reason
+		}
+	}
+	return &event.Event{MessageID: a.MessageID, Received: a.Received}, "it is not an object in JSON"
+}
+
+// readAccessLine makes a page view. Its device is a keyed hash, because there are few enough addresses to try them all.
+func readAccessLine(p *project.Project, a *segment.Arrival, line string) (_ *event.Event, reason string) {
+	e := &event.Event{MessageID: a.MessageID, Received: a.Received, Type: event.Page, Name: event.Page}
+	l, err := accesslog.Parse(strings.ToValidUTF8(line, "\uFFFD"))
+	if err != nil {
+		return e, "it is not in the Combined Log Format"
+	}
+	e.DeviceTime = min(max(l.Time.UnixMilli(), 0), serve.LastMoment)
+	e.Time, e.AnonymousID, e.Path = min(e.DeviceTime, a.Received), shortHash(p, l.Address+"\x00"+l.UserAgent), segment.PathOf(l.Path)
+	address, _ := forwarded.Parse(l.Address) // a host name has no country
+	segment.Describe(e, a.Visitors, address, l.UserAgent)
+	properties := map[string]any{"method": l.Method[:min(len(l.Method), 16)], "status": l.Status}
+	if referrer, _, _ := strings.Cut(l.Referrer, "?"); referrer != "" && referrer != "-" {
+		properties["referrer"] = referrer[:min(len(referrer), serve.MaxField)]
+	}
+	raw, _ := json.Marshal(properties) // cannot fail with these types
+	e.Properties, reason = segment.CleanProperties(string(raw), a.DropProperties)
+	return e, reason
+}

@@ -1,0 +1,104 @@
+package activity
+
+import (
+	"context"
+	"encoding/hex"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/ticket"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
+)
+
+const (
+	fileRoute      = "GET /api/v1/activity/{project}/files/{ticket}/{name}"
+	downloadAction = "download"
+	urlLifetime    = 12 * time.Hour
+)
+
+var (
+	errURL      = serve.Errorf(serve.PermissionDenied, "the URL is incomplete, was changed or has expired: ask for the export again")
+	errReplaced = serve.Errorf(serve.Gone, "the file was replaced: ask for the export again")
+)
+
+// urlOf returns the URL of a file. Without --public-url, it leads where a REST request was sent.
+func (s *service) urlOf(ctx context.Context, p *project.Project, f exported) string {
+	base := s.env.Web.PublicURL
+	if hosts := metadata.ValueFromIncomingContext(ctx, "x-forwarded-host"); len(hosts) > 0 && !s.env.Web.PublicURLGiven {
+		base = "http://" + hosts[0]
+		if schemes := metadata.ValueFromIncomingContext(ctx, "x-forwarded-proto"); len(schemes) > 0 && schemes[0] == "https" {
+			base = "https://" + hosts[0]
+		}
+	}
+	details := []string{strconv.Itoa(f.partition), fmt.Sprint(f.Bytes), fmt.Sprint(f.applied)}
+	signed := ticket.Sign(p.Secret(), ticket.Ticket{Area: Area, Action: downloadAction, Name: string(f.Blob), Details: details, Expires: time.Now().Add(urlLifetime)})
+	return base + "/api/v1/activity/" + url.PathEscape(p.Settings.Project) + "/files/" + signed + "/" + f.name
+}
+
+// download serves fileRoute.
+func (s *service) download(w http.ResponseWriter, r *http.Request) error {
+	ctx := r.Context()
+	p, err := s.projects.Find(ctx, r.PathValue("project"))
+	if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
+		return errURL // strangers must not learn which projects exist
+	}
+	if err != nil {
+		return err
+	}
+	t, err := ticket.Verify(p.Secret(), Area, downloadAction, r.PathValue("ticket"))
+	if err != nil {
+		return errURL
+	}
+	// urlOf has written the details.
+	partition, _ := strconv.Atoi(t.Details[0])
+	size, _ := strconv.ParseInt(t.Details[1], 10, 64)
+	applied, _ := strconv.ParseUint(t.Details[2], 10, 64)
+	serve.Trust(ctx, &access.Principal{Name: "export:" + string(p.ID()), Grants: []access.Grant{{Role: access.Read, Area: Area, Pattern: p.Settings.Project}}})
+	blob := []byte(t.Name)
+	listed, err := store.Do[state.Listed](ctx, s.store, machine.OpFiles, &state.List{Partition: p.Partitions[partition], Only: [][]byte{blob}})
+	if err != nil {
+		return err
+	}
+	// A file that was only merged stays readable for a while. One that may have a deleted person must not.
+	if len(listed.Files) == 0 && listed.Partition.Applied != applied {
+		return errReplaced
+	}
+	return s.send(w, r, blob, size)
+}
+
+func (s *service) send(w http.ResponseWriter, r *http.Request, blob []byte, size int64) error {
+	const buffers = 2 << 20
+	ctx := r.Context()
+	if err := budget.From(ctx).Reserve(ctx, min(2*size, buffers)); err != nil {
+		return err
+	}
+	content := s.store.Blobs.Open(ctx, blob, size)
+	// Once the answer has begun, an error can only cut it short.
+	switch _, err := content.ReadAt(make([]byte, 1), 0); {
+	case serve.CodeOf(err) == fsm.NotFound:
+		return errReplaced
+	case err != nil:
+		return err
+	}
+	if strings.Contains(r.Header.Get("Range"), ",") { // each range would read a whole block
+		r.Header.Del("Range")
+	}
+	w.Header().Set("Content-Type", "application/vnd.apache.parquet")
+	w.Header().Set("Etag", `"`+hex.EncodeToString(blob)+`"`)
+	http.ServeContent(w, r, "", time.Time{}, io.NewSectionReader(content, 0, size))
+	return nil
+}

@@ -1,0 +1,74 @@
+package event
+
+// Columns is a set of the fields of an Event.
+type Columns uint16
+
+// The columns, in the order of the fields.
+const (
+	MessageID Columns = 1 << iota
+	Time
+	DeviceTime
+	Received
+	Type
+	Name
+	UserID
+	AnonymousID
+	Path
+	Country
+	DeviceType
+	Browser
+	Bot
+	Properties
+
+	All = Properties<<1 - 1
+	// Identity has what decides whose an event is, and whether it was deleted.
+	Identity = Time | DeviceTime | UserID | AnonymousID
+)
+
+// ColumnNames returns the names of the columns in files and questions. The one at index i belongs to 1<<i.
+func ColumnNames() []string {
+	return []string{
+		"message_id", "time", "device_time", "received", "type", "event", "user_id", "anonymous_id",
+		"path", "country", "device", "browser", "bot", "properties",
+	}
+}
+
+// Text returns the field of a column, or nil if that is no text.
+func (e *Event) Text(column Columns) *string {
+	switch column {
+	case MessageID:
+		return &e.MessageID
+	case Type:
+		return &e.Type
+	case Name:
+		return &e.Name
+	case UserID:
+		return &e.UserID
+	case AnonymousID:
+		return &e.AnonymousID
+	case Path:
+		return &e.Path
+	case Country:
+		return &e.Country
+	case DeviceType:
+		return &e.DeviceType
+	case Browser:
+		return &e.Browser
+	case Properties:
+		return &e.Properties
+	}
+	return nil
+}
+
+// Instant returns the field of a column, or nil if that is no time.
+func (e *Event) Instant(column Columns) *int64 {
+	switch column {
+	case Time:
+		return &e.Time
+	case DeviceTime:
+		return &e.DeviceTime
+	case Received:
+		return &e.Received
+	}
+	return nil
+}

@@ -1,0 +1,166 @@
+// Package event has the event as nodes store it, and its encoding in pages.
+package event
+
+import (
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"strings"
+
+	"github.com/klauspost/compress/zstd"
+)
+
+// The types of events.
+const (
+	Track    = "track"
+	Page     = "page"
+	Screen   = "screen"
+	Identify = "identify"
+	Group    = "group"
+	Alias    = "alias"
+)
+
+// NoProperties is the value of Event.Properties if there are none.
+const NoProperties = "{}"
+
+// Event is a row of a Parquet file. Times are milliseconds since 1970, and texts are UTF-8.
+type Event struct {
+	MessageID string `parquet:"message_id"`
+	// Time is DeviceTime with the device's clock corrected.
+	Time       int64  `parquet:"time,timestamp(millisecond),delta,uncompressed"`
+	DeviceTime int64  `parquet:"device_time,timestamp(millisecond),delta,uncompressed"`
+	Received   int64  `parquet:"received,timestamp(millisecond),delta,uncompressed"`
+	Type       string `parquet:"type,dict"`
+	// Name is the type, unless that is Track.
+	Name string `parquet:"event,dict"`
+	// An event has at least one of the two ids.
+	UserID      string `parquet:"user_id,optional,dict"`
+	AnonymousID string `parquet:"anonymous_id,optional,dict"`
+	Path        string `parquet:"path,dict"`
+	Country     string `parquet:"country,dict"`
+	// DeviceType is desktop, mobile, tablet, tv, bot or empty.
+	DeviceType string `parquet:"device,dict"`
+	Browser    string `parquet:"browser,dict"`
+	Bot        bool   `parquet:"bot"`
+	// Properties is an object in JSON.
+	Properties string `parquet:"properties,json"`
+}
+
+// DeviceID returns the id that chooses the event's partition and has its sessions.
+func (e *Event) DeviceID() string { return cmp.Or(e.AnonymousID, e.UserID) }
+
+// Subject returns the id whose deletion affects the event.
+func (e *Event) Subject() string { return cmp.Or(e.UserID, e.AnonymousID) }
+
+// Identifies reports whether the event says which user has its anonymous id.
+func (e *Event) Identifies() bool {
+	return (e.Type == Identify || e.Type == Alias) && e.UserID != "" && e.AnonymousID != "" && e.UserID != e.AnonymousID
+}
+
+// texts returns the texts in their stored order.
+func (e *Event) texts() [10]*string {
+	return [...]*string{&e.MessageID, &e.Type, &e.Name, &e.UserID, &e.AnonymousID, &e.Path, &e.Country, &e.DeviceType, &e.Browser, &e.Properties}
+}
+
+// Clone returns a copy whose texts do not keep a whole page or column in memory.
+func (e *Event) Clone() *Event {
+	own := *e
+	for _, text := range own.texts() {
+		*text = strings.Clone(*text)
+	}
+	return &own
+}
+
+// Size returns about how many bytes Append adds.
+func (e *Event) Size() int {
+	size := 24
+	for _, text := range e.texts() {
+		size += len(*text)
+	}
+	return size
+}
+
+// Append appends the encoding.
+func (e *Event) Append(dst []byte) []byte {
+	dst = binary.AppendVarint(dst, e.Received)
+	dst = binary.AppendVarint(dst, e.Received-e.Time)
+	dst = binary.AppendVarint(dst, e.Time-e.DeviceTime)
+	bot := int64(0)
+	if e.Bot {
+		bot = 1
+	}
+	dst = binary.AppendVarint(dst, bot)
+	for _, text := range e.texts() {
+		dst = append(binary.AppendVarint(dst, int64(len(*text))), *text...)
+	}
+	return dst
+}
+
+var errDamaged = errors.New("a page of events is damaged")
+
+// decode appends the events in raw. Their texts share one copy of it.
+func decode(events []Event, raw []byte) ([]Event, error) {
+	all, at, isSound := string(raw), 0, true
+	number := func() int64 {
+		value, n := binary.Varint(raw[at:])
+		at, isSound = at+max(n, 0), isSound && n > 0
+		return value
+	}
+	for at < len(raw) {
+		e := Event{Received: number()}
+		e.Time = e.Received - number()
+		e.DeviceTime = e.Time - number()
+		e.Bot = number() == 1
+		for _, text := range e.texts() {
+			size := number()
+			if !isSound || size < 0 || size > int64(len(raw)-at) {
+				return nil, errDamaged
+			}
+			*text, at = all[at:at+int(size)], at+int(size)
+		}
+		events = append(events, e)
+	}
+	return events, nil
+}
+
+// pageFormat is the first byte of a page. The encodings of its events follow, compressed with Zstandard.
+const pageFormat = 1
+
+// maxPage is more than any page has without compression, in bytes.
+const maxPage = 1 << 20
+
+// Codec makes and reads pages. It has no goroutines, and is safe for concurrent use.
+type Codec struct {
+	encoder *zstd.Encoder
+	decoder *zstd.Decoder
+}
+
+// NewCodec returns a Codec.
+func NewCodec() (*Codec, error) {
+	const atOnce = 2 // each has its own tables
+	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(atOnce), zstd.WithWindowSize(maxPage/8))
+	if err != nil {
+		return nil, err
+	}
+	decoder, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(atOnce), zstd.WithDecoderMaxMemory(maxPage))
+	return &Codec{encoder, decoder}, err
+}
+
+// Weight returns what sealing a page costs, for the size of its events. Even a tiny page is a row that must be read.
+func Weight(rawSize int) int { return rawSize + 256 }
+
+// Page returns the page for events that Append has encoded.
+func (c *Codec) Page(raw []byte) []byte { return c.encoder.EncodeAll(raw, []byte{pageFormat}) }
+
+// Read appends the events of a page, and returns its Weight.
+func (c *Codec) Read(events []Event, page []byte) (_ []Event, weight int, _ error) {
+	if len(page) == 0 || page[0] != pageFormat {
+		return nil, 0, errDamaged
+	}
+	raw, err := c.decoder.DecodeAll(page[1:], nil)
+	if err != nil || len(raw) == 0 {
+		return nil, 0, errors.Join(errDamaged, err)
+	}
+	events, err = decode(events, raw)
+	return events, Weight(len(raw)), err
+}

@@ -1,0 +1,165 @@
+package activity
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/columnar"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/question"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
+)
+
+const (
+	exportWait = time.Minute
+	// maxExported keeps the answer within what gRPC clients accept.
+	maxExported = 5000
+	// identityBytes is the size of the ids from which a file of identities takes no more.
+	identityBytes = 16 << 20
+)
+
+var errExportWaits = serve.Errorf(serve.Unavailable, "the files are still being written, which goes on: ask for the export again")
+
+// exported is a file with the state of its partition when it was listed.
+type exported struct {
+	*state.File
+	name      string
+	partition int
+	applied   uint64
+}
+
+func (s *service) export(ctx context.Context, p *project.Project, q *pb.ActivityExportRequest) (*pb.ActivityExport, error) {
+	var c check.Fields
+	wanted := question.RangeOf(&c, q.From, q.To)
+	if c.Err != nil {
+		return nil, c.Err
+	}
+	ctx, end, err := s.wait(ctx, exportWait)
+	if err != nil {
+		return nil, err
+	}
+	defer end()
+	lists, deadline := make([]*state.Listed, len(p.Partitions)), time.Now().Add(exportWait)
+	err = store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) (err error) {
+		lists[i], err = s.flush(ctx, p, partition, deadline)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	files := eventFiles(lists, wanted)
+	if len(files) > maxExported {
+		return nil, serve.Invalidf("the range has %d files, and an export lists at most %d: export shorter ranges with from and to", len(files), maxExported)
+	}
+	identities, err := s.identities(ctx, p, lists[0].Partition.Applied)
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.ActivityExport{}
+	for _, f := range slices.Concat(identities, files) {
+		object, err := s.store.Blobs.ObjectURL(ctx, f.Blob)
+		if err != nil {
+			return nil, err
+		}
+		r.Files = append(r.Files, &pb.ActivityFile{Name: f.name, Url: s.urlOf(ctx, p, f), BucketUrl: object, Events: f.Events, Bytes: f.Bytes})
+	}
+	return r, nil
+}
+
+// flush lists a partition once its files have all events and deletions so far, and nothing that has expired.
+func (s *service) flush(ctx context.Context, p *project.Project, partition []byte, deadline time.Time) (*state.Listed, error) {
+	listed, err := s.store.List(ctx, partition)
+	if err != nil {
+		return nil, err
+	}
+	cutoff := p.Cutoff(time.Now().UnixMilli())
+	hasExpired := slices.ContainsFunc(listed.Files, func(f *state.File) bool { return f.MinTime < cutoff })
+	if !hasExpired && listed.Partition.Sealed >= listed.End && pendingIn(listed.Partition) == 0 {
+		return listed, nil
+	}
+	asked, err := store.Do[state.Partition](ctx, s.store, machine.OpFlush, &state.Ref{Partition: partition})
+	if err != nil {
+		return nil, err
+	}
+	for pause := 5 * time.Millisecond; time.Now().Before(deadline) && sleep.For(ctx, pause) == nil; pause = min(2*pause, pollEvery) {
+		status, err := s.store.Status(ctx, partition)
+		if err != nil {
+			return nil, err
+		}
+		if status.Partition.FlushesDone >= asked.FlushesWanted {
+			return s.store.List(ctx, partition)
+		}
+	}
+	return nil, errExportWaits
+}
+
+// eventFiles returns the files with events in a range. A name always stands for the same bytes.
+func eventFiles(lists []*state.Listed, wanted question.Range) (files []exported) {
+	for i, listed := range lists {
+		for _, f := range listed.Files {
+			if wanted.Overlaps(f.MinTime, f.MaxTime) {
+				name := fmt.Sprintf("events-%s-%x.parquet", time.UnixMilli(f.MinTime).UTC().Format("2006-01-02T15"), f.Blob)
+				files = append(files, exported{f, name, i, listed.Partition.Applied})
+			}
+		}
+	}
+	slices.SortFunc(files, func(a, b exported) int { return cmp.Compare(a.name, b.name) })
+	return files
+}
+
+// identities writes the links of all partitions to blobs that no command keeps, and that therefore expire after a day.
+func (s *service) identities(ctx context.Context, p *project.Project, applied uint64) (files []exported, _ error) {
+	var rows []columnar.Identity
+	size, reserved := 0, 0
+	write := func() error {
+		data, err := s.store.Writer.Identities(rows)
+		if err != nil {
+			return err
+		}
+		f := exported{File: &state.File{Bytes: uint32(len(data))}, name: "identities.parquet", applied: applied}
+		if len(files) > 0 {
+			f.name = fmt.Sprintf("identities-%d.parquet", len(files)+1)
+		}
+		f.Blob, err = s.store.Blobs.Put(ctx, pages.SlotOf(p.Partitions[0]), data, "")
+		files, rows, size = append(files, f), rows[:0], 0
+		return err
+	}
+	add := func(page *state.Listed) error {
+		const rowCost = 40
+		for _, l := range page.Links {
+			rows = append(rows, columnar.Identity{AnonymousID: l.AnonymousId, UserID: l.UserId, Time: l.Time})
+			size += rowCost + len(l.AnonymousId) + len(l.UserId)
+		}
+		if size > reserved {
+			if err := budget.From(ctx).Reserve(ctx, int64(size-reserved)); err != nil {
+				return err
+			}
+			reserved = size
+		}
+		if size >= identityBytes {
+			return write()
+		}
+		return nil
+	}
+	for _, partition := range p.Partitions {
+		if err := s.store.Each(ctx, machine.OpLinks, partition, nil, add); err != nil {
+			return nil, err
+		}
+	}
+	if len(rows) > 0 || len(files) == 0 {
+		err := write()
+		return files, err
+	}
+	return files, nil
+}

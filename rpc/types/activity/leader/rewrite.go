@@ -1,0 +1,154 @@
+package leader
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
+)
+
+// filesPerChange keeps a command small and short.
+const filesPerChange = 256
+
+// rewrite makes the files reflect all events, deletions and flushes so far, and the retention. If merges is true, it also merges
+// small files.
+func (j *job) rewrite(ctx context.Context, merges bool) error {
+	start, err := j.list(ctx)
+	if err != nil {
+		return err
+	}
+	// Expired files go first, because that needs no space.
+	cutoff := j.cutoff()
+	expired := slices.DeleteFunc(slices.Clone(start.Files), func(f *state.File) bool { return f.MaxTime >= cutoff })
+	for files := range slices.Chunk(expired, filesPerChange) {
+		if err := j.replace(ctx, "rewrite", nil, &state.Replace{Drop: blobsOf(files)}); err != nil {
+			return err
+		}
+	}
+	// Files that are sealed from now on reflect the deletions anyway.
+	for j.row.Sealed < start.End {
+		if err := j.sealOnce(ctx); err != nil {
+			return err
+		}
+	}
+	markers, err := j.store.Markers(ctx, j.project, j.partition, nil)
+	if err != nil {
+		return err
+	}
+	r := &rewriter{j, markers, cutoff, start.Partition.Applied < start.Partition.Marked}
+	for _, files := range groups(slices.DeleteFunc(start.Files, func(f *state.File) bool { return f.MaxTime < cutoff }), merges) {
+		if err := j.inTurn(ctx, func() error { return r.rewriteFiles(ctx, files) }); err != nil {
+			return err
+		}
+		if err := j.sealIfFull(ctx); err != nil {
+			return err
+		}
+	}
+	return j.replace(ctx, "rewrite", nil, &state.Replace{Applied: start.Partition.Marked, FlushesDone: start.Partition.FlushesWanted, Merged: merges})
+}
+
+// sealIfFull keeps a long rewrite from making the partition refuse events.
+func (j *job) sealIfFull(ctx context.Context) error {
+	for {
+		status, err := j.store.Status(ctx, j.partition)
+		if err != nil || status.Partition.OpenWeight < 2*machine.SealWeight {
+			return err
+		}
+		if err := j.sealOnce(ctx); err != nil {
+			return err
+		}
+	}
+}
+
+func blobsOf(files []*state.File) (blobs [][]byte) {
+	for _, f := range files {
+		blobs = append(blobs, f.Blob)
+	}
+	return blobs
+}
+
+// groups divides files into lists that may each become one file: small ones of the same day, or of the same month if they were
+// filed by month.
+func groups(files []*state.File, merges bool) (lists [][]*state.File) {
+	if !merges {
+		return slices.Collect(slices.Chunk(files, 1))
+	}
+	periods := make(map[int64][]*state.File)
+	for _, f := range files {
+		period := f.MinDeviceTime / day
+		if period != f.MaxDeviceTime/day {
+			period = -monthOf(f.MinDeviceTime)
+		}
+		periods[period] = append(periods[period], f)
+	}
+	for _, period := range slices.Sorted(maps.Keys(periods)) {
+		var small []*state.File
+		size := uint32(0)
+		for _, f := range periods[period] {
+			if f.RawBytes > machine.SealWeight/2 {
+				lists = append(lists, []*state.File{f})
+				continue
+			}
+			if size+f.RawBytes > machine.SealWeight || len(small) == filesPerChange {
+				lists, small, size = append(lists, small), nil, 0
+			}
+			small, size = append(small, f), size+f.RawBytes
+		}
+		if len(small) > 0 {
+			lists = append(lists, small)
+		}
+	}
+	return lists
+}
+
+// rewriter has what one rewrite applies to all files.
+type rewriter struct {
+	*job
+	markers      *store.Markers
+	expiredUntil int64
+	hasDeletions bool
+}
+
+// rewriteFiles replaces some files by one, or by none. It leaves a single file that would not change.
+func (r *rewriter) rewriteFiles(ctx context.Context, files []*state.File) error {
+	if len(files) == 1 {
+		if isStale, err := r.isStale(ctx, files[0]); !isStale || err != nil {
+			return err
+		}
+	}
+	var events []*event.Event
+	for _, f := range files {
+		table, err := r.store.Read(ctx, f, event.All, nil)
+		if err != nil {
+			return err
+		}
+		for e := range table.All() {
+			if e.Time >= r.expiredUntil && r.markers.Apply(e) != machine.Erased {
+				events = append(events, new(*e))
+			}
+		}
+	}
+	const maxEvents = 500_000 // anonymized ids can be longer than the real ones, and must still fit into a blob
+	return r.replace(ctx, "rewrite", slices.Collect(slices.Chunk(events, maxEvents)), &state.Replace{Drop: blobsOf(files)})
+}
+
+// isStale must read the ids, and cannot ask the Bloom filters, because markers have only hashes.
+func (r *rewriter) isStale(ctx context.Context, f *state.File) (bool, error) {
+	if hasExpired := f.MinTime < r.expiredUntil; hasExpired || !r.hasDeletions {
+		return hasExpired, nil
+	}
+	table, err := r.store.Read(ctx, f, event.Identity, nil)
+	if err != nil {
+		return false, err
+	}
+	for e := range table.All() {
+		if r.markers.Apply(e) != machine.Kept {
+			return true, nil
+		}
+	}
+	return false, nil
+}

@@ -1,0 +1,167 @@
+package leader
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
+)
+
+const day = 24 * store.Hour
+
+var errOvertaken = errors.New("another leader has changed the files of the partition")
+
+// job is a series of changes to one partition, each of which builds on the version of the previous one.
+type job struct {
+	*term
+	project   *project.Project
+	partition []byte
+	// row is the partition after the last change, or nil before the first list.
+	row *state.Partition
+}
+
+// list returns the partition with its files, unless another leader has changed them during the job.
+func (j *job) list(ctx context.Context) (*state.Listed, error) {
+	listed, err := j.store.List(ctx, j.partition)
+	if err != nil {
+		return nil, err
+	}
+	if j.row != nil && j.row.Version != listed.Partition.Version {
+		return nil, errOvertaken
+	}
+	j.row = listed.Partition
+	return listed, nil
+}
+
+// inTurn calls f when the node does no other such work, so that it needs memory for one file only.
+func (j *job) inTurn(ctx context.Context, f func() error) error {
+	select {
+	case j.turn <- struct{}{}:
+		defer func() { <-j.turn }()
+		return f()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (j *job) cutoff() int64 { return j.project.Cutoff(int64(j.replica.Now())) }
+
+// sealOnce seals the first open pages, if there are any.
+func (j *job) sealOnce(ctx context.Context) error {
+	return j.inTurn(ctx, func() error {
+		listed, err := j.list(ctx)
+		if err != nil || listed.Partition.Sealed >= listed.End {
+			return err
+		}
+		markers, err := j.store.Markers(ctx, j.project, j.partition, nil)
+		if err != nil {
+			return err
+		}
+		open, err := j.store.Unsealed(ctx, j.partition, listed, markers, machine.SealWeight)
+		if err != nil {
+			return err
+		}
+		periods, cutoff := make(map[int64][]*event.Event), j.cutoff()
+		for _, e := range open.Events {
+			if e.Time >= cutoff {
+				period := periodOf(e)
+				periods[period] = append(periods[period], e)
+			}
+		}
+		return j.replace(ctx, "seal", slices.Collect(maps.Values(periods)), &state.Replace{Sealed: open.End, SealedWeight: open.Weight})
+	})
+}
+
+// periodOf returns the same number for events that belong into one file. That is their hour, but wrong clocks and old events
+// must not make countless files.
+func periodOf(e *event.Event) int64 {
+	const twentyYears = 20 * 365 * day
+	switch age := e.Received - e.DeviceTime; {
+	case age < -twentyYears:
+		return math.MaxInt64
+	case age > twentyYears:
+		return math.MinInt64
+	case age < -day || age > machine.ClockSlack:
+		return -monthOf(e.DeviceTime)
+	}
+	return e.DeviceTime / store.Hour
+}
+
+// monthOf returns a positive number for the month of a time.
+func monthOf(ms int64) int64 {
+	year, month, _ := time.UnixMilli(ms).UTC().Date()
+	return int64(year)*12 + int64(month)
+}
+
+// replace stores a file for each list of events, and executes a change that adds them.
+func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, q *state.Replace) error {
+	const atOnce = 4
+	made := make([]*state.File, len(lists))
+	writers, writing := errgroup.WithContext(ctx)
+	writers.SetLimit(atOnce)
+	for i, events := range lists {
+		writers.Go(func() (err error) {
+			made[i], err = j.write(writing, events)
+			return err
+		})
+	}
+	failure := writers.Wait()
+	q.Partition, q.Version, q.Abandons = j.partition, j.row.Version, failure != nil
+	q.Add = slices.DeleteFunc(made, func(f *state.File) bool { return f == nil })
+	if failure != nil && len(q.Add) == 0 {
+		return failure
+	}
+	done, err := store.Do[state.Replaced](ctx, j.store, machine.OpReplace, q)
+	if err := cmp.Or(failure, err); err != nil {
+		return err
+	}
+	if !done.Accepted {
+		return errOvertaken
+	}
+	j.row = done.Partition
+	for _, f := range q.Add {
+		j.written.WithLabelValues(kind).Add(float64(f.Bytes))
+	}
+	return nil
+}
+
+// write sorts events, of which there must be some, and stages them as a file.
+func (j *job) write(ctx context.Context, events []*event.Event) (*state.File, error) {
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	slices.SortFunc(events, func(a, b *event.Event) int {
+		if order := strings.Compare(a.DeviceID(), b.DeviceID()); order != 0 {
+			return order
+		}
+		return cmp.Compare(a.Time, b.Time)
+	})
+	f := &state.File{Events: uint32(len(events)), MinTime: math.MaxInt64, MinDeviceTime: math.MaxInt64}
+	for _, e := range events {
+		f.RawBytes += uint32(e.Size())
+		f.MinTime, f.MaxTime = min(f.MinTime, e.Time), max(f.MaxTime, e.Time)
+		f.MinDeviceTime, f.MaxDeviceTime = min(f.MinDeviceTime, e.DeviceTime), max(f.MaxDeviceTime, e.DeviceTime)
+	}
+	data, err := j.store.Writer.Events(events)
+	if err != nil {
+		return nil, err
+	}
+	f.Bytes = uint32(len(data))
+	if f.Blob, err = j.store.Blobs.Put(ctx, pages.SlotOf(j.partition), data, ""); err != nil {
+		return nil, err
+	}
+	return f, nil
+}

@@ -1,0 +1,178 @@
+package project
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+)
+
+const (
+	defaultPartitions, maxPartitions = 4, 256
+	defaultRetention, maxRetention   = 365, 36_500 // days
+	defaultRate, maxRate             = 200_000, 100_000_000
+	maxName, maxDropped              = 128, 100
+)
+
+func checkName(name string) error {
+	if strings.Contains(name, "*") {
+		return serve.Invalidf("project must not contain *")
+	}
+	return check.Name("project", name, maxName)
+}
+
+func checkSettings(q *pb.ActivityProject) error {
+	var c check.Fields
+	c.Add(checkName(q.Project))
+	c.Between("partitions", float64(cmp.Or(q.Partitions, defaultPartitions)), 1, maxPartitions)
+	c.Between("retention_days", float64(q.GetRetentionDays()), 0, maxRetention)
+	c.Between("events_per_second", float64(cmp.Or(q.EventsPerSecond, defaultRate)), 1, maxRate)
+	c.AtMost("drop_properties", len(q.DropProperties), maxDropped, "entries")
+	for _, name := range q.DropProperties {
+		c.Add(check.Name("an entry of drop_properties", name, maxName))
+	}
+	if q.DropNoProperties && len(q.DropProperties) > 0 {
+		c.Failf("drop_no_properties contradicts drop_properties: remove one of them")
+	}
+	return c.Err
+}
+
+func randomBytes(n int) []byte {
+	b := make([]byte, n)
+	_, _ = rand.Read(b) // never fails
+	return b
+}
+
+// Put implements PutProject.
+func (s *Set) Put(ctx context.Context, q *pb.ActivityProject) (*pb.ActivityProject, error) {
+	if err := checkSettings(q); err != nil {
+		return nil, err
+	}
+	// Callers that create the same project at once must all get one write key.
+	for attempts := 3; ; attempts-- {
+		stored, revision, err := s.changed(ctx, q)
+		if err != nil {
+			return nil, err
+		}
+		_, err = s.settings.Put(ctx, q.Project, stored, revision)
+		if serve.CodeOf(err) != fsm.Conflict || attempts == 1 {
+			return stored.Project, err
+		}
+	}
+}
+
+// changed returns what a request makes of a project, and the revision that it replaces.
+func (s *Set) changed(ctx context.Context, q *pb.ActivityProject) (_ *pb.StoredActivityProject, revision uint64, _ error) {
+	if err := s.settings.CatchUp(ctx); err != nil {
+		return nil, 0, err
+	}
+	old, exists := s.settings.Get(q.Project)
+	stored := proto.CloneOf(old.Value)
+	if !exists {
+		if err := s.checkShare(ctx); err != nil {
+			return nil, 0, err
+		}
+		stored = &pb.StoredActivityProject{Id: randomBytes(pages.OwnerSize), Secret: randomBytes(secretSize), Project: &pb.ActivityProject{
+			Project: q.Project, Partitions: cmp.Or(q.Partitions, defaultPartitions), RetentionDays: new(uint32(defaultRetention)), EventsPerSecond: defaultRate,
+		}}
+	}
+	p := stored.Project
+	switch {
+	case stored.Deleting:
+		return nil, 0, serve.Errorf(serve.Conflict, "the project is being deleted: delete it again, and then create it")
+	case q.Partitions != 0 && q.Partitions != p.Partitions:
+		return nil, 0, serve.Errorf(serve.Conflict, "the project has %d partitions, which cannot change: create another project", p.Partitions)
+	case q.WriteKey != "" && q.WriteKey != p.WriteKey:
+		return nil, 0, serve.Invalidf("write_key cannot be chosen: leave it out, or set new_write_key")
+	}
+	if exists {
+		warn(ctx, q, p)
+	}
+	p.RetentionDays, p.EventsPerSecond = cmp.Or(q.RetentionDays, p.RetentionDays), cmp.Or(q.EventsPerSecond, p.EventsPerSecond)
+	if len(q.DropProperties) > 0 || q.DropNoProperties {
+		p.DropProperties = q.DropProperties
+	}
+	if !exists || q.NewWriteKey {
+		p.WriteKey = access.WriteKeyPrefix + rand.Text()
+	}
+	return stored, old.Revision, nil
+}
+
+func (s *Set) checkShare(ctx context.Context) error {
+	own := tenant.From(ctx, serve.Admin, Area)
+	if own.All() {
+		return nil
+	}
+	return s.settings.CheckShare(func(other serve.Setting[*pb.StoredActivityProject]) bool { return own.Owns(other.Name) })
+}
+
+func warn(ctx context.Context, q, old *pb.ActivityProject) {
+	if days := q.GetRetentionDays(); days != 0 && days < cmp.Or(old.GetRetentionDays(), maxRetention+1) {
+		serve.Warnf(ctx, "events that are older than %d days are hidden now, and deleted within a day", days)
+	}
+	if slices.ContainsFunc(q.DropProperties, func(name string) bool { return !slices.Contains(old.DropProperties, name) }) {
+		serve.Warnf(ctx, "drop_properties applies to new events: stored ones keep their properties")
+	}
+}
+
+// Get implements GetProject.
+func (s *Set) Get(ctx context.Context, q *pb.ActivityRequest) (*pb.ActivityProject, error) {
+	p, err := s.Find(ctx, q.Project)
+	if err != nil {
+		return nil, err
+	}
+	return proto.CloneOf(p.Settings), nil
+}
+
+// List implements ListProjects. It includes projects whose deletion is unfinished, so that they can be found.
+func (s *Set) List(ctx context.Context, q *pb.ListActivityProjectsRequest) (*pb.ListActivityProjectsResponse, error) {
+	size, err := serve.PageSize(q.PageSize)
+	if err := cmp.Or(err, serve.CheckText("page_token", q.PageToken)); err != nil {
+		return nil, err
+	}
+	r, bytes := &pb.ListActivityProjectsResponse{}, 0
+	readable := tenant.From(ctx, serve.Read, Area)
+	for _, stored := range s.settings.All() {
+		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
+			continue
+		}
+		if len(r.Projects) == size || bytes >= serve.MaxPageBytes {
+			r.NextPageToken = r.Projects[len(r.Projects)-1].Project
+			break
+		}
+		r.Projects = append(r.Projects, proto.CloneOf(stored.Value.Project))
+		bytes += proto.Size(stored.Value)
+	}
+	return r, nil
+}
+
+// Delete closes a project, calls drop for its data, and then deletes its settings. So no data outlives what leads to it.
+func (s *Set) Delete(ctx context.Context, name string, drop func(context.Context, *Project) error) error {
+	if err := cmp.Or(checkName(name), s.settings.CatchUp(ctx)); err != nil {
+		return err
+	}
+	old, exists := s.settings.Get(name)
+	if !exists {
+		return serve.Errorf(serve.NotFound, "there is no project %q", name)
+	}
+	stored := proto.CloneOf(old.Value)
+	stored.Deleting = true
+	if _, err := s.settings.Put(ctx, name, stored, old.Revision); err != nil {
+		return err
+	}
+	if err := drop(ctx, newProject(stored)); err != nil {
+		return serve.Errorf(serve.Unavailable, "the project is closed, but some of its events are left: delete it again (%v)", err)
+	}
+	return s.settings.Delete(ctx, name)
+}

@@ -1,0 +1,203 @@
+// Package project keeps the projects of activity events, which are settings in the catalog.
+package project
+
+import (
+	"context"
+	"crypto/sha256"
+	"math"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/zeebo/xxh3"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Area is the area of the grants for activity events. They name projects.
+const Area = "activity"
+
+const secretSize = 32
+
+// Settings are the projects, by name.
+var Settings = serve.SettingKind[pb.StoredActivityProject, *pb.StoredActivityProject]{
+	Name: "activity project",
+	Valid: func(s *pb.StoredActivityProject) bool {
+		return s.Project != nil && len(s.Id) == pages.OwnerSize && len(s.Secret) == secretSize && s.Project.Partitions > 0 &&
+			s.Project.EventsPerSecond > 0 && checkSettings(s.Project) == nil
+	},
+	Delivers: func(*pb.StoredActivityProject) bool { return true }, // it deletes objects in the bucket
+}
+
+// Project is a project as this node knows it. It is safe for concurrent use.
+type Project struct {
+	// Settings must not be changed.
+	Settings *pb.ActivityProject
+	// Partitions has the ids of its partitions.
+	Partitions [][]byte
+
+	stored *pb.StoredActivityProject
+
+	mu sync.Mutex
+	// paidUntil is the state of the generic cell rate algorithm for the write key.
+	paidUntil time.Time
+}
+
+func newProject(stored *pb.StoredActivityProject) *Project {
+	p := &Project{Settings: stored.Project, stored: stored, Partitions: make([][]byte, stored.Project.Partitions)}
+	for i := range p.Partitions {
+		p.Partitions[i] = pages.Partition(stored.Id, i, len(p.Partitions))
+	}
+	return p
+}
+
+// ID returns the id, which a later project of the same name does not have.
+func (p *Project) ID() []byte { return p.stored.Id }
+
+// Secret returns the key for its signatures.
+func (p *Project) Secret() []byte { return p.stored.Secret }
+
+// PartitionOf returns the index of the partition for a device.
+func (p *Project) PartitionOf(deviceID string) int {
+	return int(xxh3.HashString(deviceID) % uint64(len(p.Partitions)))
+}
+
+// Hash stands for an id where that must not be stored. Only the cluster can compute it.
+type Hash [machine.HashSize]byte
+
+// Hash returns the hash of a text.
+func (p *Project) Hash(text string) Hash {
+	sum := sha256.Sum256(append(append(make([]byte, 0, 128), p.stored.Secret...), text...))
+	return Hash(sum[:])
+}
+
+// Cutoff returns the time before which events have expired at a time. Both are milliseconds since 1970.
+func (p *Project) Cutoff(now int64) int64 {
+	days := time.Duration(p.Settings.GetRetentionDays())
+	if days == 0 {
+		return math.MinInt64
+	}
+	return now - (days * 24 * time.Hour).Milliseconds()
+}
+
+// burst is how far the write key may be ahead of its rate.
+const burst = time.Second
+
+// Wait returns how long the write key must wait until this node takes another batch.
+func (p *Project) Wait() time.Duration {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return max(time.Until(p.paidUntil.Add(-burst)), 0)
+}
+
+// Charge counts events against the rate of the write key. It allows debts, so that a batch of any size gets through.
+func (p *Project) Charge(events int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if now := time.Now(); p.paidUntil.Before(now) {
+		p.paidUntil = now
+	}
+	p.paidUntil = p.paidUntil.Add(time.Duration(events) * time.Second / time.Duration(p.Settings.EventsPerSecond))
+}
+
+// Set has all projects. It is safe for concurrent use.
+type Set struct {
+	settings *serve.Settings[pb.StoredActivityProject, *pb.StoredActivityProject]
+
+	mu    sync.Mutex
+	index *index
+}
+
+// index finds the projects of one list of settings, except the ones that are being deleted.
+type index struct {
+	of                  []serve.Setting[*pb.StoredActivityProject]
+	byName, byKey, byID map[string]*Project
+}
+
+// Open follows the projects until Close is called.
+func Open(env serve.Env) (*Set, error) {
+	settings, err := Settings.Open(env)
+	return &Set{settings: settings, index: &index{}}, err
+}
+
+// Close stops following the projects.
+func (s *Set) Close() { s.settings.Close() }
+
+// Cap returns the cap on the number of projects.
+func (s *Set) Cap() serve.Cap { return s.settings.Cap("activity_projects", catalog.MaxSettings) }
+
+// IsEmpty reports whether this node knows no project.
+func (s *Set) IsEmpty() bool { return len(s.settings.All()) == 0 }
+
+func (s *Set) current() *index {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	all, old := s.settings.All(), s.index
+	if len(all) == len(old.of) && (len(all) == 0 || &all[0] == &old.of[0]) { // each change makes a new list
+		return old
+	}
+	s.index = &index{all, make(map[string]*Project), make(map[string]*Project), make(map[string]*Project)}
+	for _, setting := range all {
+		if setting.Value.Deleting {
+			continue
+		}
+		p := newProject(setting.Value)
+		// A change of another project must not forgive the debts of this one.
+		if before := old.byID[string(p.ID())]; before != nil && proto.Equal(before.stored, p.stored) {
+			p = before
+		}
+		s.index.byName[setting.Name], s.index.byKey[p.Settings.WriteKey], s.index.byID[string(p.ID())] = p, p, p
+	}
+	return s.index
+}
+
+// Find returns a project, or a NotFound error.
+func (s *Set) Find(ctx context.Context, name string) (*Project, error) {
+	if err := checkName(name); err != nil {
+		return nil, err
+	}
+	if err := s.settings.Await(ctx, name); err != nil {
+		return nil, err
+	}
+	if p := s.current().byName[name]; p != nil {
+		return p, nil
+	}
+	if _, isDeleting := s.settings.Get(name); isDeleting {
+		return nil, serve.Errorf(serve.NotFound, "the project %q is being deleted: if that has failed, delete it again", name)
+	}
+	return nil, serve.Errorf(serve.NotFound, "there is no project %q: create it with holdfast activity create", name)
+}
+
+var errWriteKey = serve.Errorf(serve.Unauthenticated, "the write key is missing or unknown: holdfast activity get shows the right one")
+
+// ByWriteKey returns the project of a write key. Clients discard their events after a refusal, so it refuses only when this node's
+// copy of the projects is current.
+func (s *Set) ByWriteKey(ctx context.Context, key string) (*Project, error) {
+	if !strings.HasPrefix(key, access.WriteKeyPrefix) {
+		return nil, errWriteKey
+	}
+	if p := s.current().byKey[key]; p != nil {
+		return p, nil
+	}
+	if err := s.settings.CatchUp(ctx); err != nil {
+		return nil, err
+	}
+	if p := s.current().byKey[key]; p != nil {
+		return p, nil
+	}
+	return nil, errWriteKey
+}
+
+// Of returns the project of a partition with its latest settings, or nil if that was deleted.
+func (s *Set) Of(ctx context.Context, partition []byte) (*Project, error) {
+	if err := s.settings.CatchUp(ctx); err != nil {
+		return nil, err
+	}
+	return s.current().byID[string(pages.OwnerOf(partition))], nil
+}

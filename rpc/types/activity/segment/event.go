@@ -1,0 +1,287 @@
+package segment
+
+import (
+	"cmp"
+	"crypto/rand"
+	"iter"
+	"net/netip"
+	"strings"
+
+	"github.com/tidwall/gjson"
+
+	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+)
+
+// Sizes in bytes.
+const (
+	maxEvent = 32 << 10
+	// MaxID also applies to the names of events.
+	MaxID   = 256
+	maxPath = 1024
+)
+
+// The reasons for which an event is set aside. They never have any of its content.
+const (
+	reasonNoObject   = "it is not an object"
+	reasonTooLarge   = "it has more than 32 KiB"
+	reasonType       = "its type is not track, page, screen, identify, group or alias"
+	reasonNoName     = "it has no name in the field event"
+	reasonNoID       = "it has neither a usable userId nor an anonymousId"
+	reasonLongID     = "its name or one of its ids has more than 256 bytes"
+	reasonTimestamp  = "its timestamp is no time such as 2027-01-31T12:00:00Z"
+	reasonProperties = "its properties or traits are not an object"
+	reasonTooDeep    = "its properties are nested more than 32 levels deep"
+)
+
+// Arrival describes how a request has arrived, and what its project wants.
+type Arrival struct {
+	// Received is in milliseconds since 1970.
+	Received int64
+	// KeepsTimes ignores sentAt, as an import must.
+	KeepsTimes bool
+	// Type is for events that have none.
+	Type string
+	// Address and Agent belong to the connection. They describe the visitor if IsBrowser is true, or if the event says so.
+	Address   netip.Addr
+	Agent     string
+	IsBrowser bool
+	// MessageID is for an event that has none. If it is empty, each gets a random one.
+	MessageID string
+
+	Visitors       *visitor.Reader
+	DropProperties []string
+}
+
+// message has the members of an event that are used.
+type message struct {
+	kind, name, messageID, userID, anonymousID, previousID string
+	timestamp, original, sentAt                            gjson.Result
+	properties, traits, context                            gjson.Result
+}
+
+// Events yields each event, with the reason for which it is rejected or "". It reuses one Event. Of a rejected one, only the
+// message id is usable.
+func (r *Request) Events(a *Arrival) iter.Seq2[*event.Event, string] {
+	return func(yield func(*event.Event, string) bool) {
+		shared, behind := readContext(r.context), clockError(r.sentAt, a.Received)
+		var e event.Event
+		var m message
+		for raw := range r.messages() {
+			m.read(raw)
+			e = event.Event{MessageID: m.messageID, Received: a.Received}
+			if !r.sentAt.Exists() {
+				behind = clockError(m.sentAt, a.Received)
+			}
+			reason := checkShape(raw)
+			if reason == "" {
+				reason = cmp.Or(m.setNames(&e, a), m.setTimes(&e, a, behind), m.setContent(&e, a, shared))
+			}
+			if reason == "" && e.MessageID == "" {
+				e.MessageID = cmp.Or(a.MessageID, rand.Text())
+			}
+			if !yield(&e, reason) {
+				return
+			}
+		}
+	}
+}
+
+func checkShape(raw gjson.Result) (reason string) {
+	switch {
+	case !raw.IsObject():
+		return reasonNoObject
+	case len(raw.Raw) > maxEvent:
+		return reasonTooLarge
+	}
+	return ""
+}
+
+func (m *message) read(raw gjson.Result) {
+	*m = message{}
+	for name, value := range raw.ForEach {
+		switch name.Str {
+		case "type":
+			m.kind = value.Str
+		case "event":
+			m.name = idOf(value)
+		case "messageId":
+			m.messageID = idOf(value)
+		case "userId":
+			m.userID = idOf(value)
+		case "anonymousId":
+			m.anonymousID = idOf(value)
+		case "previousId":
+			m.previousID = idOf(value)
+		case "timestamp":
+			m.timestamp = value
+		case "originalTimestamp":
+			m.original = value
+		case "sentAt":
+			m.sentAt = value
+		case "properties":
+			m.properties = value
+		case "traits":
+			m.traits = value
+		case "context":
+			m.context = value
+		}
+	}
+}
+
+// idOf returns a text, or all digits of a number.
+func idOf(value gjson.Result) string {
+	if value.Type == gjson.Number {
+		return value.Raw
+	}
+	return value.Str
+}
+
+// isPlaceholder reports whether an id is what programs send when they have none. It would make many people one.
+func isPlaceholder(id string) bool {
+	for _, placeholder := range [...]string{"", "null", "undefined", "anonymous", "guest", "0", "[object Object]"} {
+		if strings.EqualFold(strings.TrimSpace(id), placeholder) {
+			return true
+		}
+	}
+	return false
+}
+
+func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
+	e.Type, e.Name = cmp.Or(m.kind, a.Type), m.name
+	switch e.Type {
+	case event.Track:
+	case event.Page, event.Screen, event.Identify, event.Group, event.Alias:
+		e.Name = e.Type
+	default:
+		return reasonType
+	}
+	e.AnonymousID = m.anonymousID
+	if e.Type == event.Alias && !isPlaceholder(m.previousID) {
+		e.AnonymousID = m.previousID
+	}
+	if !isPlaceholder(m.userID) {
+		e.UserID = m.userID
+	}
+	if e.UserID != "" && isPlaceholder(e.AnonymousID) {
+		e.AnonymousID = ""
+	}
+	switch {
+	case strings.TrimSpace(e.Name) == "":
+		return reasonNoName
+	case e.DeviceID() == "":
+		return reasonNoID
+	case max(len(e.Name), len(e.MessageID), len(e.UserID), len(e.AnonymousID)) > MaxID:
+		return reasonLongID
+	}
+	return ""
+}
+
+func isAbsent(value gjson.Result) bool {
+	return value.Type == gjson.Null || value.Raw == `""`
+}
+
+func (m *message) setTimes(e *event.Event, a *Arrival, behind int64) (reason string) {
+	e.Time, e.DeviceTime = a.Received, a.Received
+	own := m.timestamp
+	if isAbsent(own) {
+		own = m.original
+	}
+	if isAbsent(own) {
+		return ""
+	}
+	var ok bool
+	if e.DeviceTime, ok = parseTime(own); !ok {
+		return reasonTimestamp
+	}
+	if a.KeepsTimes {
+		behind = 0
+	}
+	e.Time = max(min(e.DeviceTime+behind, a.Received), 0)
+	return ""
+}
+
+func (m *message) setContent(e *event.Event, a *Arrival, shared visit) (reason string) {
+	v := readContext(m.context)
+	properties := m.properties
+	if e.Type == event.Identify || e.Type == event.Group {
+		properties = m.traits
+		if isAbsent(properties) { // RudderStack's clients move them there
+			properties = m.context.Get("traits")
+		}
+	}
+	if e.Properties, reason = CleanProperties(properties.Raw, a.DropProperties); reason != "" {
+		return reason
+	}
+	if e.Type == event.Page {
+		v.path = cmp.Or(gjson.Get(e.Properties, "path").Str, gjson.Get(e.Properties, "url").Str, v.path)
+	}
+	e.Path = PathOf(cmp.Or(v.path, shared.path))
+	v.describe(e, a, shared)
+	return ""
+}
+
+// visit is what the context of an event says about its visitor.
+type visit struct {
+	address, agent, path string
+	isApp, isDirect      bool
+}
+
+func readContext(context gjson.Result) (v visit) {
+	for name, value := range context.ForEach {
+		switch name.Str {
+		case "ip":
+			v.address = value.Str
+		case "userAgent":
+			v.agent = value.Str
+		case "page":
+			v.path = value.Get("path").Str
+		case "direct":
+			v.isDirect = value.Type == gjson.True
+		case "device":
+			system := strings.ToLower(value.Get("type").Str)
+			v.isApp = system == "ios" || system == "android"
+		}
+	}
+	return v
+}
+
+func (v visit) describe(e *event.Event, a *Arrival, shared visit) {
+	agent := cmp.Or(v.agent, shared.agent)
+	var address netip.Addr
+	if a.IsBrowser || v.isDirect || shared.isDirect {
+		address, agent = a.Address, cmp.Or(agent, a.Agent)
+	}
+	if text := cmp.Or(v.address, shared.address); text != "" {
+		address, _ = netip.ParseAddr(text) // an invalid one has no country
+	}
+	Describe(e, a.Visitors, address, agent)
+	// The agent of an app is its HTTP library, which looks like a bot.
+	if isApp := v.isApp || shared.isApp; isApp && (e.Bot || e.DeviceType == "") {
+		e.DeviceType, e.Bot = "mobile", false
+	}
+}
+
+// Describe sets the country, the device and the browser of an event. An event without an agent is not from a bot.
+func Describe(e *event.Event, visitors *visitor.Reader, address netip.Addr, agent string) {
+	e.Country = visitors.Country(address)
+	if agent != "" {
+		known := visitors.Agent(agent)
+		e.DeviceType, e.Browser, e.Bot = known.Device, known.Browser, known.Bot
+	}
+}
+
+// PathOf returns the path of a URL or of a request, without query and fragment.
+func PathOf(url string) string {
+	if end := strings.IndexAny(url, "?#"); end >= 0 {
+		url = url[:end]
+	}
+	if _, rest, hasHost := strings.Cut(url, "://"); hasHost && !strings.HasPrefix(url, "/") {
+		_, path, _ := strings.Cut(rest, "/")
+		url = "/" + path
+	}
+	if len(url) > maxPath {
+		url = strings.ToValidUTF8(url[:maxPath], "")
+	}
+	return url
+}

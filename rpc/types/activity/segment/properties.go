@@ -1,0 +1,61 @@
+package segment
+
+import (
+	"bytes"
+	"slices"
+	"strings"
+
+	"github.com/go-json-experiment/json/jsontext"
+
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+)
+
+// maxDepth is far below what the JSON libraries of consumers refuse.
+const maxDepth = 32
+
+// CleanProperties takes valid JSON, or "". It returns an object that every engine can read, without the members that have one of
+// the names, or else the reason for a rejection.
+func CleanProperties(raw string, drop []string) (clean, reason string) {
+	switch {
+	case raw == "" || raw == "null" || raw == "[]": // PHP encodes an empty map as a list
+		return event.NoProperties, ""
+	case raw[0] != '{':
+		return "", reasonProperties
+	}
+	// Escapes can hide a name, or be half of a surrogate pair.
+	isPlain := !strings.Contains(raw, `\`) && strings.Count(raw, "{")+strings.Count(raw, "[") <= maxDepth
+	if isPlain && !slices.ContainsFunc(drop, func(name string) bool { return strings.Contains(raw, name) }) {
+		return raw, ""
+	}
+	return rewriteProperties(raw, drop)
+}
+
+func rewriteProperties(raw string, drop []string) (clean, reason string) {
+	var text bytes.Buffer
+	lenient := []jsontext.Options{jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)}
+	in, out := jsontext.NewDecoder(bytes.NewBufferString(raw), lenient...), jsontext.NewEncoder(&text, lenient...)
+	for {
+		token, err := in.ReadToken()
+		container, position := in.StackIndex(in.StackDepth())
+		isName := container == '{' && position%2 == 1
+		switch {
+		case err != nil:
+		case in.StackDepth() > maxDepth:
+			return "", reasonTooDeep
+		case isName && slices.Contains(drop, token.String()):
+			err = in.SkipValue()
+		case token.Kind() == '"':
+			err = out.WriteToken(jsontext.String(token.String()))
+		default:
+			err = out.WriteToken(token)
+		}
+		switch {
+		case err != nil:
+			return "", reasonProperties
+		case text.Len() > maxEvent:
+			return "", reasonTooLarge
+		case in.StackDepth() == 0:
+			return strings.TrimSpace(text.String()), ""
+		}
+	}
+}

@@ -1,0 +1,113 @@
+package store
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/rpc/pages"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
+)
+
+// chunk has events of one request for one partition.
+type chunk struct {
+	raw    []byte
+	links  []*state.Link
+	latest int64
+	size   int // of raw and links
+}
+
+// fullChunk is the size from which a chunk takes no more events. One more event always fits into pages.MaxItem.
+const fullChunk = pages.MaxItem / 2
+
+// Batch collects the events of one request. It is not safe for concurrent use.
+type Batch struct {
+	// Stored and Rejected are numbers of events.
+	Stored, Rejected int
+
+	project    *project.Project
+	cutoff     int64
+	chunks     [][]*chunk // by partition
+	rejections []*state.Rejection
+}
+
+// NewBatch returns an empty batch that has arrived at a time.
+func NewBatch(p *project.Project, received int64) *Batch {
+	return &Batch{project: p, cutoff: p.Cutoff(received), chunks: make([][]*chunk, len(p.Partitions))}
+}
+
+// Add copies an event, or sets it aside if there is a reason. It returns that reason, or one of its own, or "".
+func (b *Batch) Add(e *event.Event, reason string) string {
+	if reason == "" && e.Time < b.cutoff {
+		reason = "it is older than the project's retention_days"
+	}
+	if reason != "" {
+		b.reject(e, reason)
+		return reason
+	}
+	b.Stored++
+	list := &b.chunks[b.project.PartitionOf(e.DeviceID())]
+	if len(*list) == 0 || (*list)[len(*list)-1].size >= fullChunk {
+		*list = append(*list, &chunk{})
+	}
+	c := (*list)[len(*list)-1]
+	before := len(c.raw)
+	c.raw, c.latest = e.Append(c.raw), max(c.latest, e.Time)
+	c.size += len(c.raw) - before
+	if e.Identifies() {
+		anonymous, user := b.project.Hash(e.AnonymousID), b.project.Hash(e.UserID)
+		l := &state.Link{
+			AnonymousHash: anonymous[:], UserHash: user[:], AnonymousId: e.AnonymousID, UserId: e.UserID, Time: e.Time, DeviceTime: e.DeviceTime,
+		}
+		c.links = append(c.links, l)
+		c.size += l.SizeVT() + 4 // with its tag and length
+	}
+	return ""
+}
+
+func (b *Batch) reject(e *event.Event, reason string) {
+	const maxID = 128
+	b.Rejected++
+	if len(b.rejections) < machine.MaxRejections {
+		id := strings.ToValidUTF8(e.MessageID[:min(len(e.MessageID), maxID)], "")
+		b.rejections = append(b.rejections, &state.Rejection{Received: e.Received, MessageId: id, Reason: reason})
+	}
+}
+
+// Commit returns when a majority has all events and rejections of a batch. After an error, it is safe to send them again.
+func (s *Store) Commit(ctx context.Context, b *Batch) error {
+	var items []pages.Item[*chunk]
+	for i, list := range b.chunks {
+		for _, c := range list {
+			items = append(items, pages.Item[*chunk]{Partition: string(b.project.Partitions[i]), Size: c.size, Value: c})
+		}
+	}
+	if err := s.collector.Append(ctx, items); err != nil {
+		return err
+	}
+	const perCommand = machine.MaxRejections / 2
+	for part := range slices.Chunk(b.rejections, perCommand) {
+		if _, err := Do[state.Empty](ctx, s, machine.OpReject, &state.Reject{Partition: b.project.Partitions[0], Rejections: part}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *Store) encode(partition string, chunks []*chunk) fsm.Call {
+	q, size := &state.Append{Partition: []byte(partition)}, 0
+	for _, c := range chunks {
+		size += len(c.raw)
+	}
+	raw := make([]byte, 0, size)
+	for _, c := range chunks {
+		raw, q.Links = append(raw, c.raw...), append(q.Links, c.links...)
+		q.Latest = max(q.Latest, c.latest)
+	}
+	q.Page, q.Weight = s.codec.Page(raw), uint32(event.Weight(len(raw)))
+	return Call(machine.OpAppend, q)
+}

@@ -1,0 +1,130 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/zeebo/xxh3"
+
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	"github.com/holdfastdb/holdfast/fsm/pages/pagestate"
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+)
+
+// Hour is in milliseconds.
+const Hour = 3600 * 1000
+
+// ReadPages returns the head of a partition, and its pages from a number on. It stops after the page that reaches maxBytes.
+func (s *Store) ReadPages(ctx context.Context, partition []byte, from uint64, maxBytes int) (*pagestate.Pages, error) {
+	return Do[pagestate.Pages](ctx, s, pages.OpRead, &pagestate.Read{Partition: partition, From: from, MaxBytes: uint32(maxBytes)})
+}
+
+// Decode appends the events of a page, and returns its weight.
+func (s *Store) Decode(events []event.Event, page *pagestate.Page) (_ []event.Event, weight int, _ error) {
+	return s.codec.Read(events, page.Data)
+}
+
+// Unsealed has the events of the first open pages of a partition.
+type Unsealed struct {
+	// Events are the ones that no file has yet, each once, with deletions applied.
+	Events []*event.Event
+	// End is the number after the last of these pages, and Weight the sum of their weights.
+	End    uint64
+	Weight int64
+}
+
+// Unsealed reads the open pages of a listed partition. It stops after the page that reaches maxWeight.
+func (s *Store) Unsealed(ctx context.Context, partition []byte, listed *state.Listed, markers *Markers, maxWeight int64) (*Unsealed, error) {
+	const bytesPerQuery, usualSize = 512 << 10, 200
+	u := &Unsealed{End: listed.Partition.Sealed}
+	events := make([]event.Event, 0, min(listed.Partition.OpenWeight, maxWeight)/usualSize)
+	for u.End < listed.End && u.Weight < maxWeight {
+		found, err := s.ReadPages(ctx, partition, u.End, bytesPerQuery)
+		if err != nil {
+			return nil, err
+		}
+		if len(found.Pages) == 0 || found.Head.First > u.End {
+			return nil, serve.Errorf(serve.Unavailable, "the partition has changed while it was read: try again")
+		}
+		for _, page := range found.Pages {
+			if u.End >= listed.End || u.Weight >= maxWeight {
+				break
+			}
+			var weight int
+			if events, weight, err = s.Decode(events, page); err != nil {
+				return nil, err
+			}
+			u.End, u.Weight = page.Number+1, u.Weight+int64(weight)
+		}
+	}
+	var err error
+	u.Events, err = s.withoutCopies(ctx, events, listed.Files, markers)
+	return u, err
+}
+
+// copyKey is the same for all copies of an event. They have the same time on their device, whenever they arrive.
+func copyKey(e *event.Event) xxh3.Uint128 {
+	key := xxh3.HashString128(e.MessageID)
+	key.Lo += uint64(e.DeviceTime / Hour)
+	return key
+}
+
+// withoutCopies keeps the first copy of each event, unless it is erased or in a file.
+func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files []*state.File, markers *Markers) ([]*event.Event, error) {
+	kept, times := make([]*event.Event, 0, len(events)), make([]int64, 0, len(events))
+	const erased = -1
+	places := make(map[xxh3.Uint128]int32, len(events)) // in kept
+	for i := range events {
+		e := &events[i]
+		key := copyKey(e)
+		if _, isCopy := places[key]; isCopy {
+			continue
+		}
+		places[key] = int32(len(kept))
+		switch markers.Apply(e) {
+		case machine.Erased:
+			places[key] = erased
+			continue
+		case machine.Anonymized: // a file has it under either id, depending on whether it was rewritten yet
+			places[copyKey(e)] = places[key]
+		case machine.Kept:
+		}
+		kept, times = append(kept, e), append(times, e.DeviceTime)
+	}
+	for _, f := range mayHaveCopies(files, times) {
+		table, err := s.Read(ctx, f, event.MessageID|event.DeviceTime, nil)
+		if err != nil {
+			return nil, err
+		}
+		for e := range table.All() {
+			if place, isCopy := places[copyKey(e)]; isCopy && place != erased && !plant.On(plant.KeepCopies) {
+				kept[place] = nil
+			}
+		}
+	}
+	return slices.DeleteFunc(kept, func(e *event.Event) bool { return e == nil }), nil
+}
+
+// mayHaveCopies returns the files whose range of device times includes one of some times. It adds the latest files of the same
+// hours, for senders that stamp each attempt anew. It cannot add all, because a busy partition has hundreds for each hour.
+func mayHaveCopies(files []*state.File, times []int64) (chosen []*state.File) {
+	slices.Sort(times)
+	hasTimeIn := func(first, last int64) bool {
+		i, _ := slices.BinarySearch(times, first)
+		return i < len(times) && times[i] <= last
+	}
+	spareEvents := 100_000
+	for _, f := range slices.SortedFunc(slices.Values(files), func(a, b *state.File) int { return cmp.Compare(b.MaxDeviceTime, a.MaxDeviceTime) }) {
+		isInSameHour := hasTimeIn(f.MinDeviceTime/Hour*Hour, (f.MaxDeviceTime/Hour+1)*Hour-1)
+		if hasTimeIn(f.MinDeviceTime, f.MaxDeviceTime) || (isInSameHour && spareEvents > 0) {
+			chosen = append(chosen, f)
+			spareEvents -= int(f.Events)
+		}
+	}
+	return chosen
+}

@@ -1,0 +1,255 @@
+package activity
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/base64"
+	"encoding/binary"
+	"slices"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	"github.com/holdfastdb/holdfast/fsm/pages/pagestate"
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
+	"github.com/holdfastdb/holdfast/storage/wire"
+)
+
+const (
+	maxStreamWait = 60 // seconds
+	// pollEvery is how often a waiting call looks at each partition, at least.
+	pollEvery = 100 * time.Millisecond
+	// recentPages is how far pb.CursorRecent goes back, in all partitions together.
+	recentPages = 48
+	// streamWeight is the weight of pages from which an answer gets no more, and streamRead how many compressed bytes it reads.
+	streamWeight, streamRead = 1 << 20, 512 << 10
+)
+
+var (
+	errCursor     = serve.Invalidf("cursor is not from an answer of the stream")
+	errCursorGone = serve.Errorf(serve.Gone, "the cursor is too old, or from before a restore or from another project: "+
+		"get the missed events from an export, and start again without a cursor")
+	errWaiting = serve.Errorf(serve.Overloaded, "too many calls wait for events or exports on this node")
+)
+
+// position is the place of a cursor in one partition.
+type position struct {
+	// era is 0 while the partition has never had a page.
+	era, next uint64
+}
+
+func encodeCursor(p *project.Project, at []position) string {
+	raw := bytes.Clone(p.ID())
+	for _, one := range at {
+		raw = binary.AppendUvarint(binary.AppendUvarint(raw, one.era), one.next)
+	}
+	return base64.RawURLEncoding.EncodeToString(raw)
+}
+
+func decodeCursor(p *project.Project, cursor string) ([]position, error) {
+	raw, err := base64.RawURLEncoding.DecodeString(cursor)
+	if err != nil || len(raw) <= pages.OwnerSize {
+		return nil, errCursor
+	}
+	rest, isOwn := bytes.CutPrefix(raw, p.ID())
+	if !isOwn {
+		return nil, errCursorGone
+	}
+	at, d := make([]position, len(p.Partitions)), wire.NewDecoder(rest)
+	for i := range at {
+		at[i] = position{d.Uvarint(), d.Uvarint()}
+	}
+	if d.End("cursor") != nil {
+		return nil, errCursor
+	}
+	return at, nil
+}
+
+// begin returns the positions for a cursor.
+func (s *service) begin(ctx context.Context, p *project.Project, cursor string) ([]position, error) {
+	if cursor != "" && cursor != pb.CursorNow && cursor != pb.CursorRecent {
+		return decodeCursor(p, cursor)
+	}
+	at := make([]position, len(p.Partitions))
+	return at, store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) error {
+		found, err := s.store.ReadPages(ctx, partition, 0, 0)
+		first, end := found.GetHead().GetFirst(), found.GetHead().GetNext()
+		at[i] = position{found.GetHead().GetEra(), first}
+		switch cursor {
+		case pb.CursorNow:
+			at[i].next = end
+		case pb.CursorRecent:
+			at[i].next = end - min(end-first, uint64(max(recentPages/len(at), 1)))
+		}
+		return err
+	})
+}
+
+// wait prepares a call that may take long. It ends when the node shuts down.
+func (s *service) wait(ctx context.Context, d time.Duration) (_ context.Context, end func(), _ error) {
+	leave, ok := s.waiting.Take(access.From(ctx))
+	if !ok {
+		return nil, nil, errWaiting
+	}
+	ctx, endPoll := serve.LongPoll(ctx, d)
+	ctx, stop := serve.UntilClosed(ctx, s.env.Draining)
+	return ctx, func() {
+		stop()
+		endPoll()
+		leave()
+	}, nil
+}
+
+func (s *service) stream(ctx context.Context, p *project.Project, q *pb.ActivityStreamRequest) (*pb.ActivityStreamResponse, error) {
+	var c check.Fields
+	wait := time.Duration(c.Millis("wait_seconds", q.WaitSeconds, 0, maxStreamWait)) * time.Millisecond
+	if c.Err != nil {
+		return nil, c.Err
+	}
+	at, err := s.begin(ctx, p, q.Cursor)
+	if err != nil {
+		return nil, err
+	}
+	deadline := time.Now().Add(wait)
+	r, err := s.next(ctx, p, at)
+	if err != nil || len(r.Events) > 0 || wait == 0 {
+		return r, err
+	}
+	ctx, end, err := s.wait(ctx, wait)
+	if err != nil {
+		return nil, err
+	}
+	defer end()
+	pause := max(pollEvery, time.Duration(len(at))*5*time.Millisecond)
+	for len(r.Events) == 0 && time.Until(deadline) > 0 && sleep.For(ctx, min(pause, time.Until(deadline))) == nil {
+		if r, err = s.next(ctx, p, at); err != nil {
+			return nil, err
+		}
+	}
+	return r, nil
+}
+
+// source has pages that were read from a partition.
+type source struct {
+	pages []*pagestate.Page
+	// end is the number above all pages of the partition.
+	end uint64
+	// arrival is when the first of pages has arrived, or 0 if that is not known yet.
+	arrival int64
+	// taken has the events for the answer.
+	taken []event.Event
+}
+
+// next returns the events after some positions, and moves these.
+func (s *service) next(ctx context.Context, p *project.Project, at []position) (*pb.ActivityStreamResponse, error) {
+	sources := make([]source, len(at))
+	err := store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) error {
+		found, err := s.store.ReadPages(ctx, partition, at[i].next, streamRead/len(at))
+		if err != nil {
+			return err
+		}
+		head := found.Head
+		if (at[i].era != 0 && at[i].era != head.GetEra()) || at[i].next < head.GetFirst() {
+			return errCursorGone
+		}
+		at[i].era, sources[i] = head.GetEra(), source{pages: found.Pages, end: head.GetNext()}
+		return nil
+	})
+	if err == nil {
+		err = s.merge(ctx, sources, at)
+	}
+	if err == nil {
+		err = store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) error {
+			return s.applyDeletions(ctx, p, partition, &sources[i])
+		})
+	}
+	if err != nil {
+		return nil, err
+	}
+	var events []event.Event
+	for i := range sources {
+		events = append(events, sources[i].taken...)
+	}
+	slices.SortStableFunc(events, func(a, b event.Event) int {
+		return cmp.Or(cmp.Compare(a.Received, b.Received), cmp.Compare(a.Time, b.Time))
+	})
+	r := &pb.ActivityStreamResponse{Cursor: encodeCursor(p, at)}
+	for i := range events {
+		r.Events = append(r.Events, events[i].Message())
+	}
+	return r, nil
+}
+
+// merge takes pages in the order of their arrival.
+func (s *service) merge(ctx context.Context, sources []source, at []position) error {
+	const copies = 8 // as events, as messages and as JSON
+	for sum := 0; sum < streamWeight; {
+		i, err := s.oldest(sources, at)
+		if err != nil || i < 0 {
+			return err
+		}
+		from := &sources[i]
+		var weight int
+		if from.taken, weight, err = s.store.Decode(from.taken, from.pages[0]); err != nil {
+			return err
+		}
+		if err := budget.From(ctx).Reserve(ctx, copies*int64(weight)); err != nil {
+			return err
+		}
+		at[i].next, sum = from.pages[0].Number+1, sum+weight
+		from.pages, from.arrival = from.pages[1:], 0
+	}
+	return nil
+}
+
+// oldest returns the index of the source whose next page has arrived first, or -1 if there is none or it cannot be known.
+func (s *service) oldest(sources []source, at []position) (index int, _ error) {
+	index = -1
+	for i := range sources {
+		from := &sources[i]
+		if len(from.pages) == 0 {
+			if hasUnread := at[i].next < from.end; hasUnread {
+				return -1, nil
+			}
+			continue
+		}
+		if from.arrival == 0 {
+			events, _, err := s.store.Decode(nil, from.pages[0])
+			if err != nil {
+				return -1, err
+			}
+			from.arrival = events[0].Received
+		}
+		if index < 0 || from.arrival < sources[index].arrival {
+			index = i
+		}
+	}
+	return index, nil
+}
+
+func (s *service) applyDeletions(ctx context.Context, p *project.Project, partition []byte, from *source) error {
+	if len(from.taken) == 0 {
+		return nil
+	}
+	markers, err := s.store.Markers(ctx, p, partition, from.taken)
+	if err != nil {
+		return err
+	}
+	kept := from.taken[:0]
+	for _, e := range from.taken {
+		if markers.Apply(&e) != machine.Erased {
+			kept = append(kept, e)
+		}
+	}
+	from.taken = kept
+	return nil
+}
