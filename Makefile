@@ -101,7 +101,7 @@ test-slow: ## the tests that call testenv.Slow: more simulation, more chaos, the
 	exit $$failed
 
 .PHONY: test-clients test-console test-release
-test-clients: ## the real clients of OpenFeature, beanstalkd, Prometheus and tus, SeaweedFS, clamd and ffmpeg with real processes
+test-clients: ## the real clients of OpenFeature, beanstalkd, Prometheus, tus and Segment, and SeaweedFS, clamd, ffmpeg and DuckDB with real processes
 	cd cluster-tests/peers && $(GO_TEST) -count 1 ./...
 
 test-console: ## the console in Chromium
@@ -228,6 +228,10 @@ bench-notifications: bench-program ## compare notifications with tasks and Postf
 .PHONY: bench-files
 bench-files: bench-program ## compare uploads with tusd and with plain files, and update docs/results/files.md (8 minutes; needs weed, 30 GB of disk and 12 GB in /dev/shm)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/files.md -work files $(BENCH_FLAGS)
+
+.PHONY: bench-activity
+bench-activity: bench-program ## compare activity events with PostgreSQL and DuckDB, and update docs/results/activity.md (5 minutes; needs both)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/activity.md -work activity $(BENCH_FLAGS)
 
 .PHONY: bench-against
 bench-against: ## compare the speed of the work tree with REV, a git revision or a program, and print ratios (5 minutes)

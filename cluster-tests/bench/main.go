@@ -1,4 +1,4 @@
-// Command bench compares Holdfast with etcd, Redis, flagd, NATS, Postfix and tusd. It runs the same work on each system in turn, on the
+// Command bench compares Holdfast with etcd, Redis, flagd, NATS, Postfix, tusd, PostgreSQL and DuckDB. It runs the same work on each system in turn, on the
 // same machine, and prints a table.
 package main
 
@@ -40,7 +40,7 @@ type settings struct {
 	nodes, queues    int
 	sessions, views  int
 	workload         string
-	clients          int
+	clients, events  int
 }
 
 func run(ctx context.Context, args []string) error {
@@ -64,12 +64,13 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.queues, "queues", 1000, "with -work console: number of queues")
 	flags.IntVar(&s.sessions, "sessions", manyKeys, "with -work console: number of sessions")
 	flags.IntVar(&s.views, "views", 200, "with -work console: requests for each page")
+	flags.IntVar(&s.events, "events", 10_000_000, "with -work activity: number of events for the questions")
 	flags.StringVar(&s.other, "other", "", "with -work against: the holdfast `program` to compare this build with")
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
 	tusd := flags.String("serve-tusd", "", "internal: run tusd at `ADDR`, on the bucket at AWS_ENDPOINT_URL")
 	copies := flags.String("serve-copies", "", "internal: write each body that is sent to `ADDR` to three files in -dir")
-	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, counters, notifications, files, tls, console, shards, splits, bulk or against")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, counters, notifications, files, activity, tls, console, shards, splits, bulk or against")
 	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
 	if err := flags.Parse(args); err != nil {
 		return err
@@ -116,6 +117,8 @@ func run(ctx context.Context, args []string) error {
 		return s.measureNotifications(ctx)
 	case "files":
 		return s.measureFiles(ctx)
+	case "activity":
+		return s.measureActivity(ctx)
 	case "tls":
 		return s.measureTLS(ctx)
 	case "console":
@@ -129,7 +132,7 @@ func run(ctx context.Context, args []string) error {
 	case "splits":
 		return s.measureSplits(ctx)
 	}
-	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, counters, notifications, files, tls, console, shards, splits, bulk or against", *work)
+	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, counters, notifications, files, activity, tls, console, shards, splits, bulk or against", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.

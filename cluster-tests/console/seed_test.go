@@ -1,6 +1,7 @@
 package console
 
 import (
+	"encoding/json"
 	"fmt"
 	"image"
 	"image/jpeg"
@@ -30,6 +31,7 @@ func (c *cluster) seed(t *testing.T) {
 	c.seedCounters(t)
 	c.seedNotifications(t)
 	c.seedFiles(t)
+	c.seedActivity(t)
 	c.seedAccess(t)
 	for round := range 4 {
 		c.traffic(t, round)
@@ -129,6 +131,24 @@ func (c *cluster) seedFiles(t *testing.T) {
 		c.call(t, "PUT "+file+"/derived/thumbnail.jpg", strings.ReplaceAll(thumbnail.String(), "%", "%%"))
 		c.call(t, "PATCH "+file, `{"tags": ["paid"], "metadata": {"note": %s}}`, hostile)
 		c.call(t, "POST "+file+"/steps/text", `{"state": "failed", "reason": %s}`, hostile)
+	}
+}
+
+func (c *cluster) seedActivity(t *testing.T) {
+	lines := []string{"no event"}
+	for i := range 40 {
+		at := time.Now().Add(-time.Duration(i*i) * 5 * time.Minute).Format(time.RFC3339)
+		user := []string{"ann", longName, hostile}[i%3]
+		lines = append(lines,
+			fmt.Sprintf(`{"type": "page", "anonymousId": "d%d", "timestamp": %q, "properties": {"path": "/pricing"}}`, i, at),
+			fmt.Sprintf(`{"type": "identify", "anonymousId": "d%d", "userId": %q, "timestamp": %q, "traits": {"note": %q}}`, i/2, user, at, hostile))
+	}
+	body, err := json.Marshal(map[string]any{"lines": lines})
+	check(t, err)
+	for _, project := range []string{"shop", longName, hostile} {
+		path := "activity/" + url.PathEscape(project)
+		c.call(t, "PUT "+path, `{"drop_properties": ["email"]}`)
+		c.call(t, "POST "+path+"/import", strings.ReplaceAll(string(body), "%", "%%"))
 	}
 }
 

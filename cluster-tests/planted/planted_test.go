@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/check"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/activity"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/files"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/notifications"
@@ -45,6 +46,8 @@ var (
 	notified = trouble{"notified", retries.faults, 4096, retries.seeds, time.Minute}
 	// uploaded: the same, while clients upload files.
 	uploaded = trouble{"uploaded", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	// tracked: the same, while clients send activity events and erase people.
+	tracked = trouble{"tracked", retries.faults, 4096, []uint64{1, 2}, time.Minute}
 	// unanswered: clients of limits and task queues repeat many frames that were executed. Under retries, only a few are.
 	unanswered = trouble{"unanswered", []string{"answers lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// deposed: leaders are replaced without noticing.
@@ -135,6 +138,9 @@ var bugs = []struct {
 	{plant.ReplaceResult, "files: a step has two results", uploaded, []string{files.Twice}},
 	{plant.LosePart, "files: a part is lost", uploaded, []string{files.Lost}},
 	{plant.OrphanBlob, "files: a blob is orphaned", uploaded, []string{check.KindRows}},
+	{plant.SealUnread, "activity: sealing skips a page", tracked, []string{activity.Lost}},
+	{plant.KeepCopies, "activity: a copy of a sealed event counts", tracked, []string{activity.Twice}},
+	{plant.KeepDevices, "activity: the devices of an erased user stay", tracked, []string{activity.Back}},
 	{plant.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
 	{plant.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
 	{plant.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
@@ -175,6 +181,9 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, error) {
 	case uploaded.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), {ID: queues.Type().ID}, files.Type()} // steps are tasks
 		opts.Think, opts.Duration = time.Second, time.Minute
+	case tracked.name:
+		opts.Types = []models.Type{limits.Type(), limits.Policies(), activity.Type()}
+		opts.Think, opts.Duration = 500*time.Millisecond, time.Minute
 	case queued.name, unanswered.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
 		opts.Think = time.Second
@@ -264,7 +273,7 @@ func counts(found map[string]int) string {
 // Without a bug, the same seeds find nothing.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	possible(t)
-	for _, by := range []trouble{retries, queued, notified, uploaded, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
+	for _, by := range []trouble{retries, queued, notified, uploaded, tracked, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				t.Parallel() // only planted bugs are global

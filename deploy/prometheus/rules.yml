@@ -273,7 +273,7 @@ groups:
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastnotificationslost
 
   - alert: HoldfastBucketFailing
-    expr: sum by (job, cause) (increase(holdfast_files_blob_failures_total{cause!="damaged"}[5m])) > 0
+    expr: sum by (job, cause) (increase(holdfast_files_blob_failures_total{cause!="damaged"}[5m])) > 0 or sum by (job, cause) (increase(holdfast_activity_blob_failures_total{cause!="damaged"}[5m])) > 0
     for: 10m
     labels: {severity: warning}
     annotations:
@@ -281,8 +281,32 @@ groups:
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastbucketfailing
 
   - alert: HoldfastFileDamaged
-    expr: sum by (job) (increase(holdfast_files_blob_failures_total{cause="damaged"}[15m])) > 0
+    expr: sum by (job) (increase(holdfast_files_blob_failures_total{cause="damaged"}[15m])) > 0 or sum by (job) (increase(holdfast_activity_blob_failures_total{cause="damaged"}[15m])) > 0
     labels: {severity: warning}
     annotations:
       summary: "The stored bytes of a file are missing or damaged."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastfiledamaged
+
+  - alert: HoldfastActivityRefused
+    expr: sum by (job, reason) (increase(holdfast_activity_refused_batches_total{reason=~"rate|unavailable"}[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "Batches of activity events keep being refused: {{ $labels.reason }}."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityrefused
+
+  - alert: HoldfastActivityFilesFailing
+    expr: sum by (job) (increase(holdfast_activity_file_failures_total[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "Activity events cannot be sealed or rewritten."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityfilesfailing
+
+  - alert: HoldfastActivityRejected
+    expr: sum by (job) (rate(holdfast_activity_events_total{outcome="rejected"}[5m])) > 0.05 * sum by (job) (rate(holdfast_activity_events_total[5m]))
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "More than 5 % of the activity events are rejected."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityrejected

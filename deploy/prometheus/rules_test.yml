@@ -534,3 +534,38 @@ tests:
       exp_annotations:
         summary: The stored bytes of a file are missing or damaged.
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastfiledamaged
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_activity_refused_batches_total{job="holdfast",instance="a",reason="rate"}', values: '0+1x12'}
+  - {series: 'holdfast_activity_refused_batches_total{job="holdfast",instance="a",reason="key"}', values: '0+1x12'}
+  - {series: 'holdfast_activity_file_failures_total{job="holdfast",instance="a"}', values: '0+1x12'}
+  - {series: 'holdfast_activity_events_total{job="holdfast",instance="a",outcome="stored"}', values: '0+90x12'}
+  - {series: 'holdfast_activity_events_total{job="holdfast",instance="a",outcome="rejected"}', values: '0+10x12'}
+  - {series: 'holdfast_activity_events_total{job="calm",instance="a",outcome="stored"}', values: '0+99x12'}
+  - {series: 'holdfast_activity_events_total{job="calm",instance="a",outcome="rejected"}', values: '0+1x12'}
+  alert_rule_test:
+  - {alertname: HoldfastActivityRefused, eval_time: 10m}
+  - alertname: HoldfastActivityRefused
+    eval_time: 12m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast, reason: rate}
+      exp_annotations:
+        summary: "Batches of activity events keep being refused: rate."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityrefused
+  - {alertname: HoldfastActivityFilesFailing, eval_time: 10m}
+  - alertname: HoldfastActivityFilesFailing
+    eval_time: 12m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast}
+      exp_annotations:
+        summary: "Activity events cannot be sealed or rewritten."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityfilesfailing
+  - {alertname: HoldfastActivityRejected, eval_time: 10m}
+  - alertname: HoldfastActivityRejected
+    eval_time: 12m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast}
+      exp_annotations:
+        summary: "More than 5 % of the activity events are rejected."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityrejected

@@ -83,6 +83,12 @@ POST /api/v1/spaces/docs/files?name=canary&owner=canary {"canary":"canary"}
 PATCH /api/v1/files/$file_id {"name":"canary","tags":["canary"],"metadata":{"canary":"canary"},"readers":["canary"]}
 GET /api/v1/spaces/docs/files?owner=canary&tag=canary&word=canary
 DELETE /api/v1/files/$file_id
+PUT /api/v1/activity/shop {"drop_properties":["email"]}
+POST /api/v1/activity/shop/import {"lines":["{\"type\":\"identify\",\"userId\":\"canary\",\"anonymousId\":\"canary-phone\"}","canary"]}
+POST /api/v1/activity/shop/query {"kind":"trend","event":"canary","filters":[{"field":"properties.canary","value":"canary"}]}
+GET /api/v1/activity/shop/people/canary
+DELETE /api/v1/activity/shop/people/canary?mode=anonymize
+POST /api/v1/activity/shop/export {}
 GET /api/v1/audit?subject=canary`
 
 // publicFields are the names and settings that records and metrics may show.
@@ -96,12 +102,17 @@ var publicOfNotifications = strings.Fields(`category channel channels filter_typ
 
 var publicOfFiles = strings.Fields(`clear format space steps storage_class`)
 
+var publicOfActivity = strings.Fields(`drop_properties format kind mode project`)
+
 func isPublic(f protoreflect.FieldDescriptor) bool {
 	name := string(f.Name())
 	if f.ParentFile().Package() == "holdfast.notifications.v1" && slices.Contains(publicOfNotifications, name) {
 		return true
 	}
 	if f.ParentFile().Package() == "holdfast.files.v1" && slices.Contains(publicOfFiles, name) {
+		return true
+	}
+	if f.ParentFile().Package() == "holdfast.activity.v1" && slices.Contains(publicOfActivity, name) {
 		return true
 	}
 	return slices.Contains(publicFields, name) || f.FullName() == "holdfast.notifications.v1.Content.language"

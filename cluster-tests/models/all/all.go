@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/activity"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/counters"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/files"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/flags"
@@ -25,11 +26,11 @@ func plain() []models.Type {
 
 // Types returns all data types.
 func Types() []models.Type {
-	return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type(), notifications.Type(), files.Type())
+	return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type(), notifications.Type(), files.Type(), activity.Type())
 }
 
 // WithoutFlags is for tests of shards. Each change of a flag syncs the state of all shards, which would hide some bugs.
-// Queues, notifications and files are left out too, because no model replays their commands.
+// Queues, notifications, files and activity events are left out too, because no model replays their commands.
 func WithoutFlags() []models.Type {
 	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, plain()...)
 }
@@ -40,6 +41,6 @@ func InBursts(size int) []models.Type {
 	return slices.Concat(
 		[]models.Type{limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(16 + size/64)},
 		plain(),
-		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32), notifications.Type()},
+		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32), notifications.Type(), activity.Type()},
 	)
 }

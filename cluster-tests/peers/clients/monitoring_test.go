@@ -142,6 +142,11 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	cli("file space put docs --webhook-url http://127.0.0.1:1/")
 	must(t, os.WriteFile(dir+"/note.txt", []byte("Hello"), 0o600))
 	cli("file put docs note.txt")
+
+	cli("activity create shop")
+	must(t, os.WriteFile(dir+"/events.jsonl", []byte(`{"type": "page", "userId": "ann"}`), 0o600))
+	cli("activity import shop events.jsonl")
+	cli("activity export shop events")
 	return n, c
 }
 

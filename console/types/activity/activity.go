@@ -87,7 +87,7 @@ func traffic(r *page.Request) (any, error) {
 	charts := graph.Draw(r,
 		graph.Chart{Title: "Events per second", Query: &graph.Query{Metric: "holdfast_activity_events_total", By: "outcome"}},
 		graph.Chart{Title: "Refused batches per second", Query: &graph.Query{Metric: "holdfast_activity_refused_batches_total", By: "reason"}},
-		graph.Chart{Title: "Bytes of new files per second", Query: &graph.Query{Metric: "holdfast_activity_written_bytes_total", By: "job"}},
+		graph.Chart{Title: "Bytes of new files per second", Query: &graph.Query{Metric: "holdfast_activity_written_bytes_total", By: "cause"}},
 	)
 	return charts, r.Wait()
 }

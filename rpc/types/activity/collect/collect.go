@@ -169,7 +169,7 @@ func (c *Collector) refuse(w http.ResponseWriter, err error) error {
 	rate, isRate := errors.AsType[rateError](err)
 	switch {
 	case isRate:
-		status, reason, kind, wait = http.StatusTooManyRequests, reasonRate, serve.Overloaded, rate.wait
+		status, reason, kind, wait = http.StatusTooManyRequests, reasonRate, serve.Exhausted, rate.wait
 	case errors.Is(err, segment.ErrUnreadable):
 		status, reason, kind = http.StatusBadRequest, reasonUnreadable, serve.Invalid
 	case errors.Is(err, errTooLarge):

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/accesslog"
 	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -58,8 +59,9 @@ func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*p
 		}
 	}
 	r.Stored = uint32(batch.Stored)
-	if err = c.commit(ctx, batch); serve.KindOf(err) == serve.Exhausted {
-		return nil, serve.Errorf(serve.Overloaded, "%v", err) // so that the SDK waits for the leader, and tries again
+	err = c.commit(ctx, batch)
+	if kind := serve.KindOf(err); kind.Retryable && kind != serve.DiskFull { // other partitions may have taken their events
+		return nil, fmt.Errorf("%w: repeat the import, which counts no event twice: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
 	return r, err
 }

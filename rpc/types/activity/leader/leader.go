@@ -57,7 +57,7 @@ func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 	l := &Leader{node: env.Node, log: env.Log, projects: projects, store: s, turn: make(chan struct{}, 1)}
 	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_written_bytes_total", Help: "Bytes of the Parquet files that this node has made, by sealing or rewriting.",
-	}, []string{"job"})
+	}, []string{"cause"})
 	l.failed = prometheus.NewCounter(prometheus.CounterOpts{
 		Name: "holdfast_activity_file_failures_total", Help: "Attempts to seal or rewrite a partition that have failed.",
 	})

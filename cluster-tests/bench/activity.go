@@ -1,0 +1,266 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/internal/load"
+)
+
+const (
+	eventCallers, eventsPerBatch = 16, 100
+	// eventsPerVisit is how many events in a row are from one of the devices.
+	eventsPerVisit, devices = 10, 200_000
+)
+
+// tracked is an event of about 400 bytes in JSON.
+type tracked struct {
+	id, device, user, name, properties []byte
+	at                                 time.Time
+}
+
+func appendUUID(dst []byte, rng *rand.Rand) []byte {
+	const digits = "0123456789abcdef"
+	bits := [2]uint64{rng.Uint64(), rng.Uint64()}
+	for i := range 32 {
+		if i == 8 || i == 12 || i == 16 || i == 20 {
+			dst = append(dst, '-')
+		}
+		dst = append(dst, digits[bits[i/16]>>(i%16*4)&15])
+	}
+	return dst
+}
+
+// eachEvent calls f for the events of a new batch. It reuses their memory.
+func eachEvent(f func(*tracked)) {
+	rng, e := rand.New(rand.NewPCG(rand.Uint64(), 0)), &tracked{}
+	names := [...]string{"Product Viewed", "Product Viewed", "Product Viewed", "Product Viewed", "Products Searched", "Product Added", "Product Added", "Order Completed"}
+	for i := range eventsPerBatch {
+		if i%eventsPerVisit == 0 {
+			device := rng.Uint64N(devices)
+			e.device, e.user, e.at = appendUUID(e.device[:0], rand.New(rand.NewPCG(device, 1))), e.user[:0], time.Now().Add(-time.Minute).UTC()
+			if device%2 == 0 {
+				e.user = strconv.AppendUint(append(e.user, "user-"...), device/4, 10)
+			}
+		}
+		e.id, e.name = appendUUID(e.id[:0], rng), append(e.name[:0], names[rng.IntN(len(names))]...)
+		e.at = e.at.Add(time.Duration(rng.IntN(5000)) * time.Millisecond).Truncate(time.Millisecond)
+		product := rng.Int64N(1000)
+		e.properties = strconv.AppendInt(append(e.properties[:0], `{"product_id":"sku-`...), product, 10)
+		e.properties = strconv.AppendInt(append(e.properties, `","currency":"EUR","price":`...), product%97+1, 10)
+		e.properties = append(e.properties, '}')
+		f(e)
+	}
+}
+
+func appendBatch(body []byte) []byte {
+	const context = `,"context":{"library":{"name":"analytics-go","version":"3.3.0"},"locale":"en-US","page":{"path":"/shop/products"}}},`
+	body = append(body, `{"batch":[`...)
+	eachEvent(func(e *tracked) {
+		body = append(append(body, `{"type":"track","messageId":"`...), e.id...)
+		body = append(append(body, `","anonymousId":"`...), e.device...)
+		body = append(append(body, `","userId":"`...), e.user...)
+		body = append(append(body, `","event":"`...), e.name...)
+		body = e.at.AppendFormat(append(body, `","timestamp":"`...), time.RFC3339Nano)
+		body = append(append(append(body, `","properties":`...), e.properties...), context...)
+	})
+	return append(body[:len(body)-1], "]}"...)
+}
+
+// activityBench has what the measurements of activity events share.
+type activityBench struct {
+	*settings
+	h      *holdfastPeer
+	key    string
+	client *http.Client
+	bodies [4 * eventCallers][]byte // by caller
+	stored atomic.Int64             // events
+	text   strings.Builder
+}
+
+func (b *activityBench) send(ctx context.Context, caller, _ int) error {
+	b.bodies[caller] = appendBatch(b.bodies[caller][:0])
+	q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+b.h.http[caller%len(b.h.http)]+"/v1/batch", bytes.NewReader(b.bodies[caller]))
+	if err != nil {
+		return err
+	}
+	q.SetBasicAuth(b.key, "")
+	r, err := b.client.Do(q)
+	if err != nil {
+		return err
+	}
+	defer r.Body.Close()
+	if text, err := io.ReadAll(r.Body); err != nil || r.StatusCode != http.StatusOK {
+		return errors.Join(err, fmt.Errorf("%s: %s", r.Status, text))
+	}
+	b.stored.Add(eventsPerBatch)
+	return nil
+}
+
+// note adds a paragraph to the results.
+func (b *activityBench) note(format string, args ...any) {
+	fmt.Printf("holdfast  "+format+"\n", args...)
+	fmt.Fprintf(&b.text, format+"\n\n", args...)
+}
+
+// measureActivity compares collecting with PostgreSQL, and questions with DuckDB on the same files.
+func (s *settings) measureActivity(ctx context.Context) (err error) {
+	b := &activityBench{settings: s, client: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 4 * eventCallers}}}
+	binary, err := build(ctx, s.dir)
+	if err != nil {
+		return err
+	}
+	if b.h, err = startNodes(ctx, setup{binary: binary, dir: filepath.Join(s.dir, "cluster"), nodes: 3}); err != nil {
+		return err
+	}
+	defer b.h.close()
+	fmt.Println("holdfast  nodes at", b.h.http)
+	project, err := b.h.client.Activity("bench").Put(ctx, nil)
+	if err := errors.Join(err, b.h.prepare(ctx)); err != nil {
+		return err
+	}
+	b.key = project.WriteKey
+	peak, err := b.compareCollecting(ctx)
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(b.atHalf(ctx, peak), b.compareQuestions(ctx)); err != nil {
+		return err
+	}
+	text := fmt.Sprintf("%s%s; medians of %d rounds of %v.\n", &b.text, s.origin, s.rounds, s.duration)
+	if s.out == "" {
+		return nil
+	}
+	return writeSection(s.out, "activity", text)
+}
+
+// compareCollecting returns Holdfast's batches per second.
+func (b *activityBench) compareCollecting(ctx context.Context) (float64, error) {
+	pg, err := startPostgres(ctx)
+	if err != nil {
+		return 0, err
+	}
+	defer pg.close()
+	var results [2][]load.Result
+	for round := range b.rounds {
+		for i, send := range []load.Work{b.send, pg.insert} {
+			r := load.Load{Callers: eventCallers, Keys: 1, Warmup: b.warmup, Duration: b.duration}.Run(ctx, send)
+			fmt.Printf("round %d  %-10s  batches  %s\n", round+1, []string{"holdfast", "postgresql"}[i], describe(r))
+			if results[i] = append(results[i], r); r.SampleError != nil {
+				return 0, r.SampleError
+			}
+		}
+	}
+	own, peer := medianOf(results[0], perSecond), medianOf(results[1], perSecond)
+	b.note("With %d callers and batches of %d events of %d bytes, Holdfast takes %.0f events a second, and PostgreSQL %.0f: %.2f×.",
+		eventCallers, eventsPerBatch, len(appendBatch(nil))/eventsPerBatch, own*eventsPerBatch, peer*eventsPerBatch, own/peer)
+	return own, nil
+}
+
+// atHalf measures batches at half of their peak, and checks beside them.
+func (b *activityBench) atHalf(ctx context.Context, peak float64) error {
+	var batches, checks []load.Result
+	for range b.rounds {
+		var sending errgroup.Group
+		sending.Go(func() error {
+			r := load.Load{Callers: len(b.bodies), Keys: 1, Warmup: b.warmup, Duration: b.duration, PerSecond: peak / 2}.Run(ctx, b.send)
+			batches = append(batches, r)
+			return r.SampleError
+		})
+		r := load.Load{Callers: 64, Keys: tlsKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
+		if err := errors.Join(sending.Wait(), r.SampleError); err != nil {
+			return err
+		}
+		checks = append(checks, r)
+		fmt.Printf("holdfast  at half: batches p99 %s, checks p99 %s\n", short(batches[len(batches)-1].P99), short(r.P99))
+	}
+	of := func(rounds []load.Result, value func(load.Result) float64) string {
+		return short(time.Duration(medianOf(rounds, value)))
+	}
+	b.note("At half of that, a batch takes p50 %s and p99 %s. Beside it, 1,000 checks a second take p50 %s and p99 %s.",
+		of(batches, p50), of(batches, p99), of(checks, p50), of(checks, p99))
+	return nil
+}
+
+// The same questions in SQL. The funnel takes each person's first start, which is less work than their best one. It has the same
+// answer here, because the window is longer than the run.
+const (
+	personSQL = `WITH e AS (SELECT e.event, e.time, coalesce(e.user_id, i.user_id, e.anonymous_id) AS person, coalesce(e.anonymous_id, e.user_id) AS sender
+		FROM 'events-*.parquet' e LEFT JOIN 'identities.parquet' i USING (anonymous_id) WHERE NOT bot)`
+	trendSQL = personSQL + `SELECT count(*), count(DISTINCT person), count_if(begins) FROM
+		(SELECT person, coalesce(time - lag(time) OVER (PARTITION BY sender ORDER BY time) > INTERVAL 30 MINUTE, true) AS begins FROM e)`
+	funnelSQL = personSQL + `, a AS (SELECT person, min(time) AS t FROM e WHERE event = 'Product Viewed' GROUP BY person),
+		b AS (SELECT person, min(time) AS t FROM e JOIN a USING (person) WHERE event = 'Product Added' AND time >= t GROUP BY person),
+		c AS (SELECT DISTINCT person FROM e JOIN b USING (person) WHERE event = 'Order Completed' AND time >= t)
+		SELECT (SELECT count(*) FROM a), (SELECT count(*) FROM b), (SELECT count(*) FROM c)`
+)
+
+func (b *activityBench) compareQuestions(ctx context.Context) error {
+	for b.stored.Load() < int64(b.events) {
+		if r := (load.Load{Callers: eventCallers, Keys: 1, Duration: time.Second}).Run(ctx, b.send); r.SampleError != nil || ctx.Err() != nil {
+			return errors.Join(r.SampleError, ctx.Err())
+		}
+	}
+	dir := filepath.Join(b.dir, "export")
+	var export struct{ Files []struct{ Events, Bytes int } }
+	if err := b.h.command(ctx, &export, "activity", "export", "bench", dir); err != nil {
+		return err
+	}
+	events, size := 0, 0
+	for _, f := range export.Files {
+		events, size = events+f.Events, size+f.Bytes
+	}
+	b.note("%d events are sealed in %d files, with %.1f bytes for each.", events, len(export.Files)-1, float64(size)/float64(events))
+	steps := []*activity.Step{{Event: "Product Viewed"}, {Event: "Product Added"}, {Event: "Order Completed"}}
+	return errors.Join(
+		b.compareQuestion(ctx, dir, &activity.Question{Kind: activity.Trend}, trendSQL),
+		b.compareQuestion(ctx, dir, &activity.Question{Kind: activity.Funnel, Steps: steps}, funnelSQL),
+	)
+}
+
+func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *activity.Question, sql string) error {
+	var seconds [2][]float64
+	for range b.rounds {
+		began := time.Now()
+		answer, err := b.h.client.Activity("bench").Query(ctx, q)
+		if err != nil {
+			return err
+		}
+		seconds[0], began = append(seconds[0], time.Since(began).Seconds()), time.Now()
+		cmd := exec.CommandContext(ctx, "duckdb", "-list", "-noheader", "-separator", " ", "-c", sql)
+		cmd.Dir, cmd.Stderr = dir, os.Stderr
+		want, err := cmd.Output()
+		if err != nil {
+			return fmt.Errorf("run duckdb: %w", err)
+		}
+		seconds[1] = append(seconds[1], time.Since(began).Seconds())
+		if got := figuresOf(answer); got != string(want) {
+			return fmt.Errorf("the %s has %q, but DuckDB has %q", q.Kind, got, want)
+		}
+	}
+	own, peer := median(seconds[0]), median(seconds[1])
+	b.note("A %s over all of them takes %.2f s, and %.2f s in DuckDB, with the same answer: %.2f× its time.", q.Kind, own, peer, own/peer)
+	return nil
+}
+
+func figuresOf(a *activity.Answer) string {
+	if len(a.Trend) > 0 {
+		return fmt.Sprintln(a.Trend[0].Events, a.Trend[0].People, a.Trend[0].Sessions)
+	}
+	return fmt.Sprintln(a.Funnel[0].People[0], a.Funnel[0].People[1], a.Funnel[0].People[2])
+}

@@ -1,0 +1,36 @@
+package activity
+
+import (
+	"testing"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+)
+
+func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
+	sent := [2]bool{true}
+	for name, c := range map[string]struct {
+		person         person
+		events, people uint32
+		want           string
+	}{
+		"all is well":               {person{acknowledged: sent}, 3, 1, ""},
+		"nothing was acknowledged":  {person{}, 0, 0, ""},
+		"a deletion has no answer":  {person{acknowledged: sent, mayBeErased: true}, 0, 0, ""},
+		"an event is missing":       {person{acknowledged: sent}, 2, 1, Lost},
+		"a copy counts":             {person{}, 4, 1, Twice},
+		"a view stays anonymous":    {person{acknowledged: sent}, 3, 2, Split},
+		"an erased person has some": {person{erased: true, mayBeErased: true}, 1, 1, Back},
+	} {
+		var rows []*pb.ActivityTrendRow
+		if c.events > 0 {
+			rows = append(rows, &pb.ActivityTrendRow{Group: c.person.device(0), Events: c.events, People: c.people})
+		}
+		got := ""
+		for _, v := range judge([]*person{&c.person}, rows).Violations {
+			got += v.Kind
+		}
+		if got != c.want {
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
+	}
+}

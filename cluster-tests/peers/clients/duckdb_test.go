@@ -1,0 +1,184 @@
+package clients
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/internal/testenv"
+)
+
+// firstEvent is two days before the clocks of Berlin change.
+var firstEvent = time.Date(2025, 10, 24, 0, 0, 0, 0, time.UTC)
+
+func oneOf[T any](rng *rand.Rand, choices ...T) T { return choices[rng.IntN(len(choices))] }
+
+// randomEvents returns visits of 150 devices, some with a login. Times are whole minutes, so that many are equal or exactly a
+// session's pause apart.
+func randomEvents(rng *rand.Rand) (lines []string) {
+	for range 900 {
+		device, user := fmt.Sprint("d", rng.IntN(150)), ""
+		agent := oneOf(rng, "", "", "Mozilla/5.0 (X11; Linux x86_64; rv:130.0) Gecko/20100101 Firefox/130.0", "Googlebot/2.1")
+		at := firstEvent.Add(time.Duration(rng.IntN(4*24*60)) * time.Minute)
+		for range 1 + rng.IntN(12) {
+			at = at.Add(time.Duration(oneOf(rng, 0, 1, 2, 5, 29, 30, 31)) * time.Minute)
+			kind := oneOf(rng, "page", "page", "track", "track", "track")
+			if rng.IntN(40) == 0 {
+				kind, user = "identify", fmt.Sprint("u", rng.IntN(40))
+			}
+			lines = append(lines, fmt.Sprintf(`{"type":%q,"event":%q,"messageId":"m%d","anonymousId":%q,"userId":%q,"timestamp":%q,"context":{"userAgent":%q},`+
+				`"properties":{"path":%q,"n":%d%s}}`, kind, oneOf(rng, "A", "B", "C"), len(lines), device, user, at.Format(time.RFC3339), agent,
+				oneOf(rng, "/", "/a", "/a/b", "/c"), rng.IntN(10), oneOf(rng, "", `,"plan":"pro"`, `,"plan":"free"`)))
+		}
+	}
+	return lines
+}
+
+// question is the same question for Holdfast and for DuckDB.
+type question struct {
+	*activity.Question
+	sql string
+}
+
+// randomFilters returns filters, and the same condition in SQL.
+func randomFilters(rng *rand.Rand) (filters []*activity.Filter, sql string) {
+	sql = "true"
+	for range rng.IntN(3) {
+		f := oneOf(rng,
+			[4]string{"path", "prefix", "/a", "starts_with(path, '/a')"}, [4]string{"browser", "ne", "Firefox", "browser != 'Firefox'"},
+			[4]string{"properties.n", "gt", "2", "(properties->>'n')::INT > 2"}, [4]string{"properties.n", "lt", "8", "(properties->>'n')::INT < 8"},
+			[4]string{"properties.plan", "ne", "free", "(properties->>'plan') IS DISTINCT FROM 'free'"}, [4]string{"user_id", "eq", "", "user_id IS NULL"})
+		filters, sql = append(filters, activity.Where(f[0], f[1], f[2])), sql+" AND "+f[3]
+	}
+	return filters, sql
+}
+
+func randomQuestion(rng *rand.Rand) question {
+	from := firstEvent.Add(time.Duration(rng.IntN(48*60)) * time.Minute)
+	to := from.Add(time.Duration(60+rng.IntN(72*60)) * time.Minute)
+	q := &activity.Question{From: timestamppb.New(from), To: timestamppb.New(to), IncludeBots: rng.IntN(2) == 0}
+	var where string
+	q.Filters, where = randomFilters(rng)
+	events := fmt.Sprintf(`WITH ranged AS (
+		SELECT e.*, epoch_ms(e.time) AS ms, coalesce(e.user_id, i.user_id, e.anonymous_id) AS person, coalesce(e.anonymous_id, e.user_id) AS sender
+		FROM 'events-*.parquet' e LEFT JOIN 'identities.parquet' i USING (anonymous_id)
+		WHERE epoch_ms(e.time) >= %d AND epoch_ms(e.time) < %d AND (%v OR NOT bot))`, from.UnixMilli(), to.UnixMilli(), q.IncludeBots)
+	if rng.IntN(2) == 0 {
+		return question{q, events + randomTrend(rng, q, where)}
+	}
+	return question{q, events + randomFunnel(rng, q, where)}
+}
+
+func randomTrend(rng *rand.Rand, q *activity.Question, where string) (sql string) {
+	group := oneOf(rng, [2]string{"", "''"}, [2]string{"event", "event"}, [2]string{"properties.plan", "coalesce(properties->>'plan', '')"})
+	q.Kind, q.Event, q.Sum, q.GroupBy = activity.Trend, oneOf(rng, "", "A", "page"), "n", group[0]
+	q.Interval, q.Zone = oneOf(rng, "all", "hour", "day"), oneOf(rng, "UTC", "Europe/Berlin", "America/New_York")
+	start := map[string]string{
+		"all": fmt.Sprint(q.From.Seconds), "hour": "ms // 3600000 * 3600",
+		"day": fmt.Sprintf("epoch_ms(timezone('%s', date_trunc('day', timezone('%[1]s', time)))) // 1000", q.Zone),
+	}[q.Interval]
+	return fmt.Sprintf(`, paused AS (SELECT *, coalesce(ms - lag(ms) OVER (PARTITION BY sender ORDER BY ms) > 1800000, true) AS begins FROM ranged),
+		numbered AS (SELECT *, sum(begins::INT) OVER (PARTITION BY sender ORDER BY ms) AS session FROM paused)
+		SELECT concat_ws(' ', start, name, count(*), count(DISTINCT person), count(DISTINCT (sender, session)), coalesce(sum((properties->>'n')::INT), 0))
+		FROM (SELECT *, %s AS start, %s AS name FROM numbered WHERE %s AND '%s' IN ('', event)) GROUP BY start, name ORDER BY start, name`,
+		start, group[1], where, q.Event)
+}
+
+// randomFunnel joins three steps in every possible way.
+func randomFunnel(rng *rand.Rand, q *activity.Question, where string) (sql string) {
+	q.Kind, q.WindowSeconds = activity.Funnel, oneOf(rng, 60.0, 1800, 86400)
+	for i := range 3 {
+		filters, condition := randomFilters(rng)
+		q.Steps = append(q.Steps, &activity.Step{Event: oneOf(rng, "A", "B", "page"), Filters: filters})
+		sql += fmt.Sprintf(", step%d AS (SELECT person, ms, message_id AS id FROM ranged WHERE %s AND %s AND event = '%s')", i, where, condition, q.Steps[i].Event)
+	}
+	return sql + fmt.Sprintf(` SELECT [count(DISTINCT a.person), count(DISTINCT b.person), count(DISTINCT c.person)]::TEXT FROM step0 a
+		LEFT JOIN step1 b ON b.person = a.person AND b.ms BETWEEN a.ms AND a.ms + %d AND b.id != a.id
+		LEFT JOIN step2 c ON c.person = b.person AND c.ms BETWEEN b.ms AND a.ms + %[1]d AND c.id != a.id AND c.id != b.id`, int(q.WindowSeconds*1000))
+}
+
+func answers(t *testing.T, api *activity.Activity, questions []question) (texts []string) {
+	for _, q := range questions {
+		answer, err := api.Query(t.Context(), q.Question)
+		must(t, err)
+		var text strings.Builder
+		for _, row := range answer.Trend {
+			fmt.Fprintln(&text, row.Time.Seconds, row.Group, row.Events, row.People, row.Sessions, row.Sum)
+		}
+		for _, row := range answer.Funnel {
+			fmt.Fprintf(&text, "[%d, %d, %d]\n", row.People[0], row.People[1], row.People[2])
+		}
+		texts = append(texts, text.String())
+	}
+	return texts
+}
+
+func duckDB(t *testing.T, dir, sql string) string {
+	testenv.NeedProgram(t, "duckdb")
+	cmd := exec.CommandContext(t.Context(), "duckdb", "-list", "-noheader", "-bail")
+	cmd.Dir, cmd.Stdin = dir, strings.NewReader(sql)
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	return string(out)
+}
+
+// The answers are given while copies are open and deletions are pending, and again after a split and after a restore.
+func TestRandomQuestionsAgreeWithDuckDBOnTheExport(t *testing.T) {
+	inBothStores(t, func(t *testing.T, flags []string) {
+		rng, dir := rand.New(rand.NewPCG(uint64(len(flags)), 1)), t.TempDir()
+		n := startAlone(t, append(flags, "--shards", "3")...)
+		api, _ := activityOf(t, n)
+		lines := randomEvents(rng)
+		rng.Shuffle(len(lines), func(i, j int) { lines[i], lines[j] = lines[j], lines[i] })
+		_, err := api.Import(t.Context(), activity.FormatSegment, lines[:len(lines)/2], 0)
+		must(t, err)
+		run(t, dir, build(t), "activity", "export", "shop", "events", "--addr", n.GRPC)
+		must(t, api.Erase(t.Context(), "u1"))
+		must(t, api.Anonymize(t.Context(), "u2"))
+		_, err = api.Import(t.Context(), activity.FormatSegment, lines[len(lines)/3:], 0)
+		must(t, err)
+		questions, script := make([]question, 150), ""
+		for i := range questions {
+			questions[i] = randomQuestion(rng)
+			script += questions[i].sql + "; SELECT 'end';\n"
+		}
+		got := answers(t, api, questions)
+
+		run(t, dir, build(t), "activity", "export", "shop", "events", "--addr", n.GRPC)
+		for i, want := range strings.Split(duckDB(t, dir+"/events", script), "end\n")[:len(questions)] {
+			if got[i] != want {
+				t.Fatalf("{%v}\ngot:\n%s\nDuckDB has:\n%s", questions[i].Question, got[i], want)
+			}
+		}
+		if different := len(slices.Compact(slices.Sorted(slices.Values(got)))); different < len(questions)/2 {
+			t.Errorf("only %d answers differ, which proves little", different)
+		}
+		page, err := os.ReadFile("../../../docs/types/activity.md")
+		must(t, err)
+		if examples := regexp.MustCompile("(?s)```sql(.*?)```").FindSubmatch(page); !strings.Contains(duckDB(t, dir, string(examples[1])), "anonymized-") {
+			t.Error("the examples of the docs do not show the anonymized person")
+		}
+
+		run(t, dir, build(t), "cluster", "split", "1", "--addr", n.GRPC)
+		if !slices.Equal(answers(t, api, questions), got) {
+			t.Error("the answers differ after a split")
+		}
+		run(t, dir, build(t), "backup", "create", "backups", "--addr", n.GRPC)
+		restored := startAlone(t, append(flags, "--shards", "1")...)
+		run(t, dir, build(t), "backup", "restore", "backups", "--addr", restored.GRPC)
+		if api, _ = activityOf(t, restored); !slices.Equal(answers(t, api, questions), got) {
+			t.Error("the answers differ after a restore into fewer shards")
+		}
+	})
+}

@@ -1,0 +1,144 @@
+package clients
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/segmentio/analytics-go/v3"
+
+	sdk "github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/activity"
+)
+
+// activityOf connects to nodes, and creates or finds a project that keeps all events.
+func activityOf(t *testing.T, nodes ...*node) (_ *activity.Activity, writeKey string) {
+	var addrs []string
+	for _, n := range nodes {
+		addrs = append(addrs, n.GRPC)
+	}
+	c, err := sdk.Dial(t.Context(), sdk.Config{Addrs: addrs, Timeout: time.Minute})
+	must(t, err)
+	t.Cleanup(func() { _ = c.Close() })
+	project, err := c.Activity("shop").Put(t.Context(), &activity.Project{RetentionDays: new(uint32(0))})
+	must(t, err)
+	return c.Activity("shop"), project.WriteKey
+}
+
+// leaderFirst returns the nodes, beginning with the leader of the only shard.
+func leaderFirst(t *testing.T, nodes []*node) []*node {
+	var status struct {
+		Shards []struct {
+			ShardID int `json:"shard_id"`
+			Leader  string
+		}
+	}
+	must(t, nodes[0].call(http.MethodGet, "/api/v1/cluster", nil, &status))
+	for _, shard := range status.Shards {
+		var number int
+		if _, err := fmt.Sscanf(shard.Leader, "n%d", &number); err == nil && shard.ShardID == 1 {
+			return append(nodes[number-1:], nodes[:number-1]...)
+		}
+	}
+	t.Fatalf("got the shards %+v, want a leader for shard 1", status.Shards)
+	return nil
+}
+
+// startLoser starts a balancer and returns its URL. It uses the first node until that has stored a third request. Then it kills the
+// node, and loses the answer.
+func startLoser(t *testing.T, nodes []*node) (url string, hasKilled func() bool) {
+	const fatal = 3
+	var stored atomic.Int32
+	server := httptest.NewServer(&httputil.ReverseProxy{
+		ErrorLog: log.New(io.Discard, "", 0),
+		Rewrite: func(r *httputil.ProxyRequest) {
+			r.Out.URL.Scheme, r.Out.URL.Host, r.Out.Host = "http", nodes[0].HTTP, r.In.Host
+			if n := stored.Load(); n >= fatal {
+				r.Out.URL.Host = nodes[1+n%2].HTTP
+			}
+		},
+		ModifyResponse: func(r *http.Response) error {
+			if r.Request.Method != http.MethodPost || r.StatusCode != http.StatusOK || stored.Add(1) != fatal {
+				return nil
+			}
+			nodes[0].kill()
+			return errors.New("the answer is lost")
+		},
+	})
+	t.Cleanup(server.Close)
+	return server.URL, func() bool { return stored.Load() > fatal }
+}
+
+func sendWithGo(t *testing.T, url, writeKey string, people int) {
+	c, err := analytics.NewWithConfig(writeKey, analytics.Config{Endpoint: url, BatchSize: 20, Interval: 100 * time.Millisecond})
+	must(t, err)
+	t.Cleanup(func() { _ = c.Close() }) // not earlier, because that ends its retries
+	for i := range people {
+		device, user := fmt.Sprint("device-", i), fmt.Sprint("user-", i)
+		must(t, errors.Join(
+			c.Enqueue(analytics.Page{AnonymousId: device}),
+			c.Enqueue(analytics.Identify{AnonymousId: device, UserId: user, Traits: analytics.Traits{"plan": "pro"}}),
+			c.Enqueue(analytics.Track{UserId: user, Event: "Paid", Properties: analytics.Properties{"total": 2}}),
+		))
+		time.Sleep(10 * time.Millisecond)
+	}
+}
+
+// Each client sends an anonymous view, a login and an order for each person.
+func TestFourClientsLoseAndDoubleNothingThroughAKilledLeader(t *testing.T) {
+	const people = 100
+	dir := install(t, "testdata/segment")
+	page := httptest.NewServer(http.FileServer(http.Dir(dir)))
+	defer page.Close()
+	withNode := func(name string) func(*testing.T, string, string, int) {
+		return func(t *testing.T, url, key string, people int) {
+			run(t, dir, "node", "client.cjs", name, url, key, fmt.Sprint(people))
+		}
+	}
+	for name, send := range map[string]func(t *testing.T, url, key string, people int){
+		"analytics-go": sendWithGo, "analytics-node": withNode("segment"), "rudder-sdk-node": withNode("rudder"),
+		"analytics-next": func(t *testing.T, url, key string, people int) {
+			startProgram(t, "chromium-headless-shell", "--no-sandbox", "--disable-gpu", "--no-proxy-server", "--remote-debugging-port=0",
+				"--user-data-dir="+t.TempDir(), fmt.Sprintf("%s/page.html?url=%s&key=%s&people=%d", page.URL, url, key, people))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			nodes := leaderFirst(t, startCluster(t))
+			api, key := activityOf(t, nodes[1:]...)
+			url, hasKilled := startLoser(t, nodes)
+			send(t, url, key, people)
+			want := fmt.Sprint(3*people, " events, ", people, " people, a sum of ", 2*people, ", and ", people, " logins with their plan")
+			eventually(t, "count the events", func() error {
+				if got := totals(t, api); got != want {
+					return fmt.Errorf("got %s, want %s", got, want)
+				}
+				return nil
+			})
+			_, err := api.Export(t.Context(), time.Time{}, time.Time{})
+			must(t, err)
+			if got := totals(t, api); got != want || !hasKilled() {
+				t.Errorf("after sealing: got %s, want %s; the leader was killed: %v", got, want, hasKilled())
+			}
+		})
+	}
+}
+
+func totals(t *testing.T, api *activity.Activity) string {
+	all, err := api.Query(t.Context(), &activity.Question{Kind: activity.Trend, Sum: "total", IncludeBots: true})
+	must(t, err)
+	withPlan := []*activity.Filter{activity.Where("properties.plan", "eq", "pro")}
+	logins, err := api.Query(t.Context(), &activity.Question{Kind: activity.Trend, Event: "identify", Filters: withPlan, IncludeBots: true})
+	must(t, err)
+	if len(logins.Trend) == 0 || len(all.Trend) == 0 {
+		return "no login"
+	}
+	row := all.Trend[0]
+	return fmt.Sprint(row.Events, " events, ", row.People, " people, a sum of ", row.Sum, ", and ", logins.Trend[0].Events, " logins with their plan")
+}

@@ -1,0 +1,78 @@
+package pages
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// slowShard is a node with one shard, which takes 10 ms for each frame. The operation of a call is the number of items in its page.
+type slowShard struct {
+	serve.Node
+	frames [][]fsm.Call
+}
+
+func (*slowShard) Topology() *catalog.Topology {
+	return &catalog.Topology{Shards: []catalog.Shard{{ID: 1, Last: 65535}}}
+}
+
+func (s *slowShard) Do(_ context.Context, _ uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+	s.frames = append(s.frames, calls)
+	time.Sleep(10 * time.Millisecond)
+	return fsm.FrameOutcome{Results: make([]fsm.Result, len(calls))}, nil
+}
+
+func withCollector(t *testing.T, test func(t *testing.T, s *slowShard, add func(partition string, sizes ...int) error)) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &slowShard{}
+		c := New(s, func(_ string, values []int) fsm.Call { return fsm.Call{Op: uint8(len(values))} })
+		defer c.Close()
+		test(t, s, func(partition string, sizes ...int) error {
+			var items []Item[int]
+			for _, size := range sizes {
+				items = append(items, Item[int]{Partition: partition, Size: size})
+			}
+			return c.Append(t.Context(), items)
+		})
+	})
+}
+
+func TestItemsThatWaitShareAPage(t *testing.T) {
+	withCollector(t, func(t *testing.T, s *slowShard, add func(string, ...int) error) {
+		var callers sync.WaitGroup
+		for range 21 {
+			callers.Go(func() { _ = add("aa", 100) })
+			synctest.Wait()
+		}
+		if callers.Wait(); len(s.frames) != 2 || s.frames[1][0].Op != 20 {
+			t.Errorf("got the frames %v, want one item at once, and then a page with 20", s.frames)
+		}
+	})
+}
+
+func TestAFullPartitionRefusesMoreAndDoesNotDelayAnother(t *testing.T) {
+	withCollector(t, func(t *testing.T, _ *slowShard, add func(string, ...int) error) {
+		sizes := make([]int, 2*maxWaiting/MaxItem)
+		for i := range sizes {
+			sizes[i] = MaxItem
+		}
+		var busy sync.WaitGroup
+		defer busy.Wait()
+		busy.Go(func() { _ = add("aa", sizes...) })
+		synctest.Wait()
+		if err := add("aa", 1); !errors.Is(err, fsm.ErrOverloaded) {
+			t.Errorf("got %v, want ErrOverloaded", err)
+		}
+		began := time.Now()
+		if err := add("bb", MaxItem); err != nil || time.Since(began) > 30*time.Millisecond {
+			t.Errorf("another partition: got %v after %v, want its turn within three frames", err, time.Since(began))
+		}
+	})
+}

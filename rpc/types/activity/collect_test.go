@@ -1,0 +1,213 @@
+package activity
+
+import (
+	"bytes"
+	"compress/gzip"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+func TestABatchWhoseAnswerWasLostCountsOnce(t *testing.T) {
+	withNode(t, func(n *node) {
+		var events []string
+		for i := range 100 {
+			events = append(events, n.event("Viewed", fmt.Sprint("u", i), ago(time.Second)))
+		}
+		for _, shard := range n.Shards {
+			shard.FailNext(servetest.Answered)
+		}
+		n.post("batch", batchOf(events...)).is(http.StatusServiceUnavailable, "Retry-After", "1")
+		n.pass(time.Second)
+		for _, shard := range n.Shards {
+			shard.FailNext(servetest.None)
+		}
+		n.send(events...)
+		n.openAndSealed(func() { n.expectTotals(100, 100) })
+	})
+}
+
+func TestCopiesOfSealedAndOfOpenEventsAreDropped(t *testing.T) {
+	inBothStores(t, func(n *node) {
+		a, b, c := n.event("A", "ann", ago(0)), n.event("B", "ann", ago(0)), n.event("C", "ann", ago(0))
+		n.send(a)
+		n.expectExported("m1")
+		n.send(a, b, c, c)
+		n.expectTotals(3, 1)
+		n.expectExported("m1", "m2", "m3")
+		n.expectTotals(3, 1)
+	})
+}
+
+func TestAMessageThatIsRepeatedForDaysCountsOnce(t *testing.T) {
+	withNode(t, func(n *node) {
+		body := fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("A", "ann", ago(0)), ago(0))
+		for range 25 * 60 {
+			n.post("batch", body).is(http.StatusOK)
+			time.Sleep(time.Minute)
+		}
+		for _, wait := range []time.Duration{7 * oneDay, 24 * oneDay} { // the last copy is filed by month
+			n.pass(wait)
+			n.post("batch", body).is(http.StatusOK)
+			n.expectTotals(1, 1)
+		}
+		n.expectExported("m1")
+	})
+}
+
+func TestWrongClocksAreCorrectedAndSlowDeliveriesAreNot(t *testing.T) {
+	withNode(t, func(n *node) {
+		for i, c := range []struct{ arrival, timestamp, sentAt, want string }{
+			{"2027-01-01T12:00:11Z", "2027-01-15T12:00:00Z", "2027-01-15T12:00:10Z", "2027-01-01T12:00:01Z"},
+			{"2027-01-01T13:24:58Z", "2027-01-01T13:24:42Z", "2027-01-01T13:24:43Z", "2027-01-01T13:24:42Z"},
+			{"2027-01-01T13:24:59Z", "2027-01-01T13:24:50.123456789Z", "2027-01-01T13:24:59Z", "2027-01-01T13:24:50.123Z"},
+			{"2027-01-01T13:30:00Z", "1970-01-01T00:00:05Z", "1970-01-01T00:00:10Z", "2027-01-01T13:29:55Z"},
+			{"2027-01-01T13:31:00Z", "2027-01-01T15:00:00+02:00", "", "2027-01-01T13:00:00Z"},
+			{"2027-01-01T13:32:00Z", "9999-01-01T00:00:00Z", "", "2027-01-01T13:32:00Z"},
+			{"2027-01-01T13:33:00Z", "", "2020-01-01T00:00:00Z", "2027-01-01T13:33:00Z"},
+		} {
+			time.Sleep(time.Until(at(c.arrival)))
+			n.post("batch", fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("A", fmt.Sprint("u", i), c.timestamp), c.sentAt)).is(http.StatusOK)
+			n.openAndSealed(func() { n.call("GET", fmt.Sprint("/people/u", i), "").has("events.0.time", c.want) })
+		}
+	})
+}
+
+func TestPlaceholdersAreNoUserIDs(t *testing.T) {
+	withNode(t, func(n *node) {
+		placeholders := []string{`null`, `"null"`, `"undefined"`, `"anonymous"`, `"guest"`, `0`, `"0"`, `""`, `"[object Object]"`, `{}`}
+		var events []string
+		for i := range 1000 {
+			events = append(events, fmt.Sprintf(`{"type":"identify","anonymousId":"d%d","userId":%s}`, i, placeholders[i%len(placeholders)]))
+		}
+		n.send(events...)
+		n.openAndSealed(func() { n.expectTotals(1000, 1000) })
+	})
+}
+
+func TestBadEventsCostTheirBatchNothing(t *testing.T) {
+	withNode(t, func(n *node) {
+		events := []string{
+			`{"type":"track","event":"A\u0000","userId":"ann","properties":{"a":"\u0000"}}`,
+			`{"type":"track","event":"A\ud800","userId":"ann","properties":{"a":"\ud800","b":12345678901234567890}}`,
+			`{"type":"track","userId":"ann","messageId":"nameless"}`,
+			`{"type":"track","event":"A","userId":"ann","messageId":"large","properties":{"secret":"` + strings.Repeat("x", 2<<20) + `"}}`,
+			`{"type":"track","event":"A` + "\xff" + `","userId":7}`,
+		}
+		for range 5 {
+			events = append(events, n.event("A", "ann", ago(0)))
+		}
+		n.post("batch", batchOf(events...)).is(http.StatusOK, "Holdfast-Rejected", "2").has("success", "true")
+		n.openAndSealed(func() { n.expectTotals(8, 2) })
+		n.call("GET", "/rejected", "").has("events.#.message_id", `["large","nameless"]`, "events.0.reason", "it has more than 32 KiB")
+		n.call("GET", "/stream", "").has("events.#(event==\"A\uFFFD\")#.properties.b", "[12345678901234567890]")
+
+		others := []string{
+			`7`, `{"type":"jump","userId":"a"}`, `{"type":"page"}`, `{"type":"page","userId":"a","timestamp":"soon"}`,
+			`{"type":"page","userId":"a","properties":"text"}`, `{"type":"page","userId":"` + strings.Repeat("a", 257) + `"}`,
+			`{"type":"page","userId":"a","properties":{"a":` + strings.Repeat("[", 40) + strings.Repeat("]", 40) + `}}`,
+			n.event("Old", "ann", ago(366*oneDay)),
+		}
+		n.post("batch", batchOf(others...)).is(http.StatusOK, "Holdfast-Rejected", fmt.Sprint(len(others)))
+		n.post("batch", batchOf(slices.Repeat([]string{"{}"}, 1200)...)).is(http.StatusOK, "Holdfast-Rejected", "1200")
+		n.call("GET", "/rejected", "").has("events.#", "1000")
+	})
+}
+
+func TestAShardWithoutAMajorityRefusesWith503AndLosesNothing(t *testing.T) {
+	withNode(t, func(n *node) {
+		var events []string
+		for i := range 40 {
+			events = append(events, n.event("A", fmt.Sprint("u", i), ago(0)))
+		}
+		n.Shards[2].Silent.Store(true)
+		for began := time.Now(); time.Since(began) < 10*time.Second; {
+			n.post("batch", batchOf(events...)).is(http.StatusServiceUnavailable, "Retry-After", "1")
+		}
+		n.Shards[2].Silent.Store(false)
+		n.pass(5 * time.Second)
+		n.send(events...)
+		n.openAndSealed(func() { n.expectTotals(40, 40) })
+	})
+}
+
+func gzipped(text string) string {
+	var packed bytes.Buffer
+	w := gzip.NewWriter(&packed)
+	_, _ = w.Write([]byte(text))
+	_ = w.Close()
+	return packed.String()
+}
+
+func TestOnlyWhatCanNeverSucceedGetsAStatusThatClientsDoNotRepeat(t *testing.T) {
+	withNode(t, func(n *node) {
+		padded := func(size int) string { return `{"batch":[]` + strings.Repeat(" ", size-12) + "}" }
+		n.post("batch", gzipped(batchOf(n.event("A", "ann", ago(0)))), "Content-Type", "application/x-www-form-urlencoded").is(http.StatusOK)
+		n.post("batch", padded(8<<20)).is(http.StatusOK)
+		n.post("batch", padded(8<<20+1)).is(http.StatusRequestEntityTooLarge)
+		n.post("batch", gzipped(padded(8<<20+1))).is(http.StatusRequestEntityTooLarge)
+		for _, body := range []string{"", "{", "[]", `{"batch":{}}`, `{"batch":[]}{}`, gzipped(batchOf())[:15]} {
+			n.post("batch", body).is(http.StatusBadRequest)
+		}
+		n.post("jump", "{}").is(http.StatusNotFound)
+		n.Shards[1].Full.Store(true)
+		n.post("track", n.event("A", "ann", ago(0))).is(http.StatusServiceUnavailable)
+		n.Shards[1].Full.Store(false)
+
+		n.Forget() // the node is behind, and must not take the key for unknown
+		n.do(n.Server.Routes, "POST", "/v1/t", fmt.Sprintf(`{"event":"A","userId":"bob","writeKey":%q}`, n.key)).is(http.StatusOK, "Access-Control-Allow-Origin", "*")
+		n.call("POST", "/query", `{"kind":"trend"}`, "Authorization", "Bearer "+n.key).is(http.StatusUnauthorized)
+		n.call("PUT", "", `{"new_write_key":true}`).is(http.StatusOK)
+		n.post("batch", batchOf()).is(http.StatusUnauthorized)
+		n.expectTotals(2, 2)
+	})
+}
+
+func TestAWriteKeyHasARate(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "", `{"events_per_second":10}`).is(http.StatusOK)
+		n.send(slices.Repeat([]string{n.event("A", "ann", ago(0))}, 50)...)
+		n.do(n.Server.HTTP, "PUT", "/api/v1/activity/other", "{}").is(http.StatusOK)
+		n.post("batch", batchOf()).is(http.StatusTooManyRequests, "Retry-After", "4")
+		n.pass(4 * time.Second)
+		n.send(n.event("B", "ann", ago(0)))
+	})
+}
+
+func TestVisitorsComeFromBrowsersAndFromTheContextOfServers(t *testing.T) {
+	const firefox, crawler = "Mozilla/5.0 (X11; Linux x86_64; rv:130.0) Gecko/20100101 Firefox/130.0", "Mozilla/5.0 (compatible; Googlebot/2.1)"
+	withNode(t, func(n *node) {
+		n.do(n.Server.Routes, "GET", "/v1/projects/"+n.key+"/settings", "").
+			has(`integrations.Segment\.io.apiKey`, n.key, `integrations.Segment\.io.apiHost`, "example.com/v1")
+		n.post("p", `{"userId":"browser","properties":{"url":"https://shop.example/a/b?token=1#c"}}`, "User-Agent", firefox).is(http.StatusOK)
+		n.post("batch", batchOf(`{"type":"page","userId":"server"}`), "User-Agent", crawler).is(http.StatusOK)
+		n.post("page", fmt.Sprintf(`{"userId":"crawler","context":{"userAgent":%q,"ip":"192.0.2.77"}}`, crawler)).is(http.StatusOK)
+		n.post("screen", `{"userId":"app","context":{"userAgent":"okhttp/4","device":{"type":"android"}}}`).is(http.StatusOK)
+		n.call("GET", "/people/browser", "").has("events.0.browser", "Firefox", "events.0.device", "desktop", "events.0.path", "/a/b")
+		n.call("GET", "/people/server", "").has("events.0.device", "", "events.0.bot", "false")
+		n.call("GET", "/people/crawler", "").has("events.0.bot", "true", "events.0.properties", "{}")
+		n.call("GET", "/people/app", "").has("events.0.device", "mobile", "events.0.event", "screen")
+		n.expectTotals(3, 3)
+		n.ask("trend", `"include_bots":true`).has("rows.0.events", "4")
+	})
+}
+
+func TestDroppedPropertiesAreNeverStored(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "", `{"drop_properties":["email"]}`).has("warnings.#", "1")
+		n.call("PUT", "", `{"retention_days":0}`).has("drop_properties", `["email"]`, "write_key", n.key)
+		n.send(
+			n.event("A", "ann", ago(2), `"email":"x"`, `"note":"email"`, `"to":[{"e\u006dail":{"a":1},"b":2}]`),
+			`{"type":"identify","userId":"ann","context":{"traits":{"email":"x","plan":"pro"}}}`,
+		)
+		n.call("GET", "/people/ann", "").has("events.#.properties", `[{"note":"email","to":[{"b":2}]},{"plan":"pro"}]`)
+		n.call("PUT", "", `{"drop_properties":[]}`).has("drop_properties", "[]", "retention_days", "0")
+		n.call("PUT", "", `{"partitions":5}`).says(http.StatusConflict, "cannot change")
+		n.call("PUT", "", `{"write_key":"mine"}`).says(http.StatusBadRequest, "new_write_key")
+	})
+}

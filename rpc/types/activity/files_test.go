@@ -1,0 +1,235 @@
+package activity
+
+import (
+	"crypto/rand"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+func TestAnErasedPersonStaysErasedWhenTheirEarlierEventsArrive(t *testing.T) {
+	inBothStores(t, func(n *node) {
+		first := fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("Paid", "ann/laptop", ago(0)), ago(0))
+		n.post("batch", first).is(http.StatusOK)
+		n.send(n.event("/", "/laptop", ago(time.Hour)), n.event("identify", "ann/laptop", ago(time.Minute)), n.event("/", "bob/laptop", ago(0)))
+		old := n.call("POST", "/export", "{}")
+		n.send(n.event("Paid", "ann", ago(0)))
+		n.call("DELETE", "/people/ann", "").has("pending", "1")
+		expectOnlyBob := func() {
+			n.expectTotals(1, 1)
+			n.call("GET", "/people/ann", "").has("events", "[]", "anonymous_ids", "[]")
+			n.call("GET", "/stream", "").has(`events.#(user_id!="bob")#`, "[]")
+		}
+		expectOnlyBob()
+		// The cluster has never seen the phone. Its views are sealed before it says whose they are.
+		n.send(n.event("/", "/laptop", ago(oneDay)), n.event("/", "/phone", ago(oneDay)))
+		n.exported()
+		n.send(n.event("identify", "ann/phone", ago(oneDay)), n.event("Paid", "ann/phone", ago(oneDay)))
+		expectOnlyBob()
+		n.pass(time.Hour)
+		n.post("batch", first).is(http.StatusOK) // its old sentAt moves it an hour ahead
+		expectOnlyBob()
+		n.call("GET", "/deletions", "").has("pending", "0")
+		n.expectExported("m4")
+		n.fetch(old.get("files.0.url")).is(http.StatusGone)
+		n.fetch(old.get("files.1.url")).is(http.StatusGone)
+
+		n.pass(oneDay + time.Hour)
+		if i := slices.IndexFunc(n.rows(), func(row string) bool { return strings.Contains(row, "phone") }); i >= 0 {
+			t.Errorf("got the row %q, want none with an id of the erased person", n.rows()[i])
+		}
+		n.send(n.event("Paid", "ann", ago(0)))
+		n.expectTotals(2, 2)
+	})
+}
+
+func TestAUserWithVeryManyDevicesIsErasedOnAllOfThem(t *testing.T) {
+	withNode(t, func(n *node) {
+		var events []string
+		for i := range 4400 {
+			events = append(events, n.event("/", fmt.Sprint("/d", i), ago(0)), n.event("identify", fmt.Sprint("kiosk/d", i), ago(0)))
+		}
+		n.send(events...)
+		n.call("GET", "/people/kiosk?page_token=8799", "").has("events.#", "1", "anonymous_ids.#", "1000")
+		n.call("DELETE", "/people/kiosk", "").is(http.StatusOK)
+		n.expectTotals(0, 0)
+	})
+}
+
+func TestAnonymizedEventsStayOnePersonWithoutIDsAndProperties(t *testing.T) {
+	withNode(t, func(n *node) {
+		events := []string{
+			n.event("/", "/laptop", ago(3*time.Second)), n.event("identify", "ann/laptop", ago(2*time.Second)),
+			n.event("Paid", "ann/phone", ago(time.Second), `"card":"ann"`), n.event("Paid", "ann", ago(0)),
+		}
+		n.send(events...)
+		n.exported()
+		n.call("DELETE", "/people/ann?mode=anonymize", "").is(http.StatusOK)
+		for range 2 { // before and after the rewrite
+			n.send(events...)
+			n.ask("trend", "").has("rows.0.events", "4", "rows.0.people", "1", "rows.0.sessions", "3")
+			n.call("GET", "/people/ann", "").has("events", "[]")
+			n.pass(time.Minute)
+		}
+		got, _ := n.exported()
+		for _, e := range got {
+			if !strings.HasPrefix(e.UserID, "anonymized-") || len(e.AnonymousID)%32 != 0 || len(e.MessageID) != 32 || e.Properties != "{}" {
+				t.Errorf("got %+v, want random ids and no properties", e)
+			}
+		}
+		if len(got) != len(events) {
+			t.Errorf("got %d events in the files, want %d", len(got), len(events))
+		}
+
+		n.send(n.event("Paid", "bob", ago(0)))
+		n.call("DELETE", "/people/bob", "").is(http.StatusOK)
+		n.call("DELETE", "/people/bob?mode=anonymize", "").is(http.StatusOK)
+		n.expectTotals(4, 1)
+	})
+}
+
+func TestTheLeaderSealsEachHourAndMergesAndExpiresEachDay(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "", `{"retention_days":2}`).has("warnings.#", "1")
+		for range 3 {
+			n.send(n.event("A", "ann", ago(0)))
+			n.pass(time.Hour + time.Minute)
+		}
+		before := n.call("POST", "/export", "{}").has("files.#", "4")
+		n.pass(oneDay - 3*time.Hour)
+		if events, files := n.exported(); len(events) != 3 || files != 1 {
+			t.Errorf("got %d events in %d files, want 3 in one", len(events), files)
+		}
+		n.fetch(before.get("files.1.url")).is(http.StatusForbidden)
+		n.pass(oneDay)
+		n.expectTotals(2, 1)
+		n.expectExported("m2", "m3")
+		n.pass(3 * oneDay)
+		if rows := n.rows(); len(rows) != 2 {
+			t.Errorf("got the rows %q, want only the partition and the head of its pages", rows)
+		}
+	})
+}
+
+func TestWrongClocksMakeFewFiles(t *testing.T) {
+	withNode(t, func(n *node) {
+		var events []string
+		for i := range 200 {
+			events = append(events, n.event("A", "ann", fmt.Sprint(2100+i, "-01-01T00:00:00Z")), n.event("A", "ann", ago(time.Duration(40*24+i)*time.Hour)))
+		}
+		n.send(events...)
+		if got, files := n.exported(); len(got) != 400 || files != 2 {
+			t.Errorf("got %d events in %d files, want 400 in 2", len(got), files)
+		}
+	})
+}
+
+func TestAFullPartitionIsSealedAtOnceAndWaitsForAFailingBucket(t *testing.T) {
+	run(t, true, func(n *node) {
+		n.bucketFails.Store(true)
+		for range 12 {
+			var events []string
+			for range 100 {
+				events = append(events, n.event("A", "ann", ago(0), fmt.Sprintf(`"text":%q`, strings.Repeat(rand.Text(), 1100))))
+			}
+			n.send(events...)
+		}
+		n.pass(time.Second)
+		n.expectTotals(1200, 1)
+		n.bucketFails.Store(false)
+		n.pass(11 * time.Minute)
+		if left := n.call("GET", "/stream", "").get("events.0.message_id"); len(left) != len("m1100") {
+			t.Errorf("the stream begins with %s, want an event after the first 32 MiB", left)
+		}
+		n.expectTotals(1200, 1)
+		export := n.call("POST", "/export", "{}").has("files.#", "3")
+		if got := export.get("files.1.bucket_url"); !strings.HasPrefix(got, "s3://bytes/prefix/activity/") {
+			t.Errorf("got the bucket_url %q, want one below the prefix", got)
+		}
+	})
+}
+
+func TestTheURLsOfAnExportSupportRangesAndCannotBeChanged(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.send(n.event("A", "ann", ago(0)), n.event("A", "ann", ago(oneDay)))
+		export := n.call("POST", "/export", fmt.Sprintf(`{"from":%q}`, ago(time.Hour))).has("files.#.events", "[0,1]", "files.0.name", "identities.parquet")
+		link := export.get("files.1.url")
+		if got := n.fetch(link, "Range", "bytes=-4").is(http.StatusPartialContent).Body.String(); got != "PAR1" {
+			t.Errorf("got the end %q, want PAR1", got)
+		}
+		n.do(n.Server.Routes, "HEAD", link, "").is(http.StatusOK, "Content-Length", export.get("files.1.bytes"))
+		n.do(n.Server.HTTP, "PUT", "/api/v1/activity/other", "{}").is(http.StatusOK)
+		n.fetch(strings.Replace(link, "/p/", "/other/", 1)).is(http.StatusForbidden)
+		n.fetch(strings.Replace(link, "hft_", "hft_A", 1)).is(http.StatusForbidden)
+	})
+}
+
+func TestTheStreamHasEachEventInOrderUntilItsCursorIsTooOld(t *testing.T) {
+	withNode(t, func(n *node) {
+		start := n.call("GET", "/stream", "").has("events", "[]").get("cursor")
+		const count = 90
+		for i := range count {
+			n.send(n.event("A", fmt.Sprint("u", i), ago(0), fmt.Sprintf(`"text":%q`, strings.Repeat("x", 30_000))))
+			time.Sleep(time.Millisecond)
+		}
+		cursor, next := start, 1
+		for calls := 0; next <= count && calls < count; calls++ {
+			a := n.call("GET", "/stream?cursor="+cursor, "")
+			for id := range strings.SplitSeq(strings.Trim(a.get("events.#.message_id"), "[]"), ",") {
+				if id != fmt.Sprintf(`"m%d"`, next) {
+					t.Fatalf("got the event %s, want number %d", id, next)
+				}
+				next++
+			}
+			cursor = a.get("cursor")
+		}
+		late, began := n.event("Late", "ann", ago(0)), time.Now()
+		time.AfterFunc(5*time.Second, func() { n.send(late) })
+		cursor = n.call("GET", "/stream?wait_seconds=30&cursor="+cursor, "").has("events.#.event", `["Late"]`).get("cursor")
+		if waited := time.Since(began); waited > 6*time.Second {
+			t.Errorf("the call has waited for %v, want it to end with the event", waited)
+		}
+		n.call("GET", "/stream?cursor=now", "").has("events", "[]")
+		n.call("GET", "/stream?cursor=wrong", "").is(http.StatusBadRequest)
+
+		n.call("POST", "/export", "{}").is(http.StatusOK)
+		n.pass(9 * time.Minute)
+		n.call("GET", "/stream?cursor="+start, "").has("events.0.message_id", "m1")
+		n.pass(2 * time.Minute)
+		n.call("GET", "/stream?cursor="+start, "").says(http.StatusGone, "too old")
+		n.call("GET", "/stream?cursor="+cursor, "").has("events", "[]")
+	})
+}
+
+func TestADeletedProjectLeavesNothingToItsSuccessor(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.post("batch", batchOf(n.event("identify", "ann/d", ago(0)), n.event("A", "bob", ago(0)), "{}")).is(http.StatusOK)
+		n.call("DELETE", "/people/bob", "").is(http.StatusOK)
+		link, cursor := n.call("POST", "/export", "{}").get("files.1.url"), n.call("GET", "/stream", "").get("cursor")
+		n.Shards[1].FailNext(servetest.Lost)
+		n.call("DELETE", "", "").says(http.StatusServiceUnavailable, "delete it again")
+		n.ask("trend", "").says(http.StatusNotFound, "delete it again")
+		n.call("PUT", "", "{}").is(http.StatusConflict)
+		n.post("batch", batchOf()).is(http.StatusUnauthorized)
+		n.call("DELETE", "", "").is(http.StatusOK)
+
+		n.call("PUT", "", "{}").is(http.StatusOK)
+		n.expectTotals(0, 0)
+		n.fetch(link).is(http.StatusForbidden)
+		n.call("GET", "/stream?cursor="+cursor, "").is(http.StatusGone)
+		for _, days := range []fsm.Time{1, 2, 3} {
+			for _, shard := range n.Shards {
+				shard.SweepUntil(servetest.Now() + days*fsm.Time(oneDay.Milliseconds()))
+			}
+		}
+		if rows := n.rows(); len(rows) != 0 {
+			t.Errorf("got the rows %q, want none", rows)
+		}
+	})
+}

@@ -1,0 +1,68 @@
+package question
+
+import (
+	"context"
+	"math/rand/v2"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+// tryAll is the definition of a funnel: it tries every unused event for every step.
+func tryAll(own []moment, used []bool, step, steps int, start, previous, window int64) (reached int) {
+	reached = step
+	for i, m := range own {
+		if step == 0 {
+			start, previous = m.time, m.time
+		}
+		if step == steps || used[i] || m.first>>step&1 == 0 || m.time < previous || m.time-start > window {
+			continue
+		}
+		used[i] = true
+		reached = max(reached, tryAll(own, used, step+1, steps, start, m.time, window))
+		used[i] = false
+	}
+	return reached
+}
+
+func TestAFunnelFindsTheBestWayThroughRandomEvents(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
+	for range 30_000 {
+		f := &funnel{steps: make([]condition, 1+rng.IntN(5)), window: int64(rng.IntN(6))}
+		own, now := make([]moment, 1+rng.IntN(8)), int64(0)
+		for i := range own {
+			now += int64(rng.IntN(5) / 2)
+			own[i] = moment{time: now, first: rng.Int32N(1<<len(f.steps)) & rng.Int32N(1<<len(f.steps))}
+		}
+		if got, want := f.furthest(own, 0), tryAll(own, make([]bool, len(own)), 0, len(f.steps), 0, 0, f.window); got != want {
+			t.Fatalf("%d steps within %d for %v: got %d, want %d", len(f.steps), f.window, own, got, want)
+		}
+	}
+}
+
+func TestOneKeyCannotTakeBothTurns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		turns := newTurns()
+		as := func(name string) context.Context {
+			return access.With(t.Context(), &access.Principal{Name: "key:" + name})
+		}
+		take := func(name string) (release func(), waited time.Duration, _ error) {
+			began := time.Now()
+			release, err := turns.take(as(name))
+			return release, time.Since(began), err
+		}
+		first, _, _ := take("a")
+		if _, waited, err := take("a"); err == nil || waited != maxWait {
+			t.Errorf("a second question of the same key: got %v after %v, want a refusal after %v", err, waited, maxWait)
+		}
+		if _, waited, err := take("b"); err != nil || waited != 0 {
+			t.Errorf("another key: got %v after %v, want its turn at once", err, waited)
+		}
+		time.AfterFunc(time.Second, first)
+		if _, waited, err := take("c"); err != nil || waited != time.Second {
+			t.Errorf("a third key: got %v after %v, want its turn when the first ends", err, waited)
+		}
+	})
+}
