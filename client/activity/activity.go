@@ -132,7 +132,7 @@ func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*
 		if err != nil {
 			return nil, err
 		}
-		all.AnonymousIds, all.Events = page.AnonymousIds, append(all.Events, page.Events...)
+		all.Id, all.AnonymousIds, all.Events = page.Id, page.AnonymousIds, append(all.Events, page.Events...)
 		if q.PageToken = page.NextPageToken; q.PageToken == "" {
 			return all, nil
 		}

@@ -33,6 +33,8 @@ not an event
 	expect("trend shop", "2020-01-01 3 2 2 "+strings.Repeat("█", 30)+" 2020-01-02 1 1 1 "+strings.Repeat("█", 10), cli.ExitDone)
 	expect("trend shop --from 2020-01-02 --sum total -o json", `"sum": 25`, cli.ExitDone)
 	expect("trend shop --where properties.total>=1", "use FIELD=VALUE", cli.ExitUsage)
+	expect("trend shop --where properties.total!=null --interval all", "SESSIONS 1 1 1", cli.ExitDone)
+	expect("trend shop --zone Pacific/Kiritimati --from 2020-01-02", "2020-01-02 4 2 3", cli.ExitDone)
 	expect("funnel shop /blog/* Paid;properties.total>20", "Paid;properties.total>20 1 50.0 %", cli.ExitDone)
 	expect("paths shop /blog/a", "1 /blog/a", cli.ExitDone)
 	expect("schema shop", "Paid total number 1", cli.ExitDone)

@@ -102,7 +102,7 @@ var publicOfNotifications = strings.Fields(`category channel channels filter_typ
 
 var publicOfFiles = strings.Fields(`clear format space steps storage_class`)
 
-var publicOfActivity = strings.Fields(`drop_properties format kind mode project`)
+var publicOfActivity = strings.Fields(`drop_properties file format kind mode project`)
 
 func isPublic(f protoreflect.FieldDescriptor) bool {
 	name := string(f.Name())

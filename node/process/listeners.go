@@ -94,6 +94,10 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "http/1.1")
 	default: // a serve.PublicPort
 		port.Config, port.Optional, places = g.certs.Public(), false, min(files, maxVisitors)
+		isForRoutes := func(l serve.Listener) bool { return l.Name == name && l.Public.Routes }
+		if slices.ContainsFunc(g.cfg.Listeners, isForRoutes) { // callers with a ticket or a write key need connections too
+			places = min(max(files/2, 1), maxVisitors)
+		}
 	}
 	if g.cfg.needsCredentials(l) {
 		l, files = g.limit(name, l, places), max(files-places, 1)

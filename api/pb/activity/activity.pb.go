@@ -37,7 +37,7 @@ type ActivityProject struct {
 	DropProperties []string `protobuf:"bytes,4,rep,name=drop_properties,json=dropProperties,proto3" json:"drop_properties,omitempty"`
 	// It is public, and can only add events. The cluster chooses it.
 	WriteKey string `protobuf:"bytes,5,opt,name=write_key,json=writeKey,proto3" json:"write_key,omitempty"`
-	// What each node takes with the write key. An event counts once for each KiB that it begins. The default is 200,000.
+	// What each node takes with the write key. A request counts at least once for each KiB. The default is 200,000.
 	EventsPerSecond uint32 `protobuf:"varint,6,opt,name=events_per_second,json=eventsPerSecond,proto3" json:"events_per_second,omitempty"`
 	// Only in PutProject: replaces the write key. The old one ends at once.
 	NewWriteKey bool `protobuf:"varint,7,opt,name=new_write_key,json=newWriteKey,proto3" json:"new_write_key,omitempty"`
@@ -1560,6 +1560,8 @@ type ActivityPerson struct {
 	Events       []*ActivityEvent `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
 	// Empty on the last page.
 	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The requested id, or the user to whom that belongs.
+	Id            string `protobuf:"bytes,4,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1611,6 +1613,13 @@ func (x *ActivityPerson) GetEvents() []*ActivityEvent {
 func (x *ActivityPerson) GetNextPageToken() string {
 	if x != nil {
 		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *ActivityPerson) GetId() string {
+	if x != nil {
+		return x.Id
 	}
 	return ""
 }
@@ -1725,7 +1734,8 @@ func (x *ActivityDeletions) GetPending() uint32 {
 type ActivityStreamRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
-	// From the previous answer. Empty begins with the oldest event that the stream still has, and "now" after the newest one.
+	// From the previous answer. Empty begins with the oldest event that the stream still has, "now" after the newest one,
+	// and "recent" a few batches before that.
 	Cursor string `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// How long to wait for an event, up to 60.
 	WaitSeconds   float64 `protobuf:"fixed64,3,opt,name=wait_seconds,json=waitSeconds,proto3" json:"wait_seconds,omitempty"`
@@ -2045,6 +2055,59 @@ func (x *ActivityExport) GetFiles() []*ActivityFile {
 	return nil
 }
 
+type ActivityFileRequest struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
+	// Its name in an export, or the 32 hexadecimal digits of its blob in the node's log.
+	File          string `protobuf:"bytes,2,opt,name=file,proto3" json:"file,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ActivityFileRequest) Reset() {
+	*x = ActivityFileRequest{}
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ActivityFileRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ActivityFileRequest) ProtoMessage() {}
+
+func (x *ActivityFileRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ActivityFileRequest.ProtoReflect.Descriptor instead.
+func (*ActivityFileRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *ActivityFileRequest) GetProject() string {
+	if x != nil {
+		return x.Project
+	}
+	return ""
+}
+
+func (x *ActivityFileRequest) GetFile() string {
+	if x != nil {
+		return x.File
+	}
+	return ""
+}
+
 type ActivityFile struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2061,7 +2124,7 @@ type ActivityFile struct {
 
 func (x *ActivityFile) Reset() {
 	*x = ActivityFile{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2073,7 +2136,7 @@ func (x *ActivityFile) String() string {
 func (*ActivityFile) ProtoMessage() {}
 
 func (x *ActivityFile) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2086,7 +2149,7 @@ func (x *ActivityFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityFile.ProtoReflect.Descriptor instead.
 func (*ActivityFile) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ActivityFile) GetName() string {
@@ -2140,7 +2203,7 @@ type StoredActivityProject struct {
 
 func (x *StoredActivityProject) Reset() {
 	*x = StoredActivityProject{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2152,7 +2215,7 @@ func (x *StoredActivityProject) String() string {
 func (*StoredActivityProject) ProtoMessage() {}
 
 func (x *StoredActivityProject) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2165,7 +2228,7 @@ func (x *StoredActivityProject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredActivityProject.ProtoReflect.Descriptor instead.
 func (*StoredActivityProject) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *StoredActivityProject) GetProject() *ActivityProject {
@@ -2338,11 +2401,12 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\x02to\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02to\x12\x1b\n" +
 	"\tpage_size\x18\x05 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x06 \x01(\tR\tpageToken\"\x9a\x01\n" +
+	"page_token\x18\x06 \x01(\tR\tpageToken\"\xaa\x01\n" +
 	"\x0eActivityPerson\x12#\n" +
 	"\ranonymous_ids\x18\x01 \x03(\tR\fanonymousIds\x12;\n" +
 	"\x06events\x18\x02 \x03(\v2#.holdfast.activity.v1.ActivityEventR\x06events\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"l\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x0e\n" +
+	"\x02id\x18\x04 \x01(\tR\x02id\"l\n" +
 	"\x1aEraseActivityPersonRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\aproject\x12\x14\n" +
 	"\x02id\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x02id\x12\x18\n" +
@@ -2368,7 +2432,10 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\x04from\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\x04from\x120\n" +
 	"\x02to\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\x02to\"J\n" +
 	"\x0eActivityExport\x128\n" +
-	"\x05files\x18\x01 \x03(\v2\".holdfast.activity.v1.ActivityFileR\x05files\"\x81\x01\n" +
+	"\x05files\x18\x01 \x03(\v2\".holdfast.activity.v1.ActivityFileR\x05files\"O\n" +
+	"\x13ActivityFileRequest\x12\x1e\n" +
+	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\aproject\x12\x18\n" +
+	"\x04file\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04file\"\x81\x01\n" +
 	"\fActivityFile\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x12\x1d\n" +
@@ -2380,7 +2447,7 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\aproject\x18\x01 \x01(\v2%.holdfast.activity.v1.ActivityProjectR\aproject\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x16\n" +
 	"\x06secret\x18\x03 \x01(\fR\x06secret\x12\x1a\n" +
-	"\bdeleting\x18\x04 \x01(\bR\bdeleting2\xab\r\n" +
+	"\bdeleting\x18\x04 \x01(\bR\bdeleting2\xb8\x0e\n" +
 	"\bActivity\x12\x81\x01\n" +
 	"\n" +
 	"PutProject\x12%.holdfast.activity.v1.ActivityProject\x1a%.holdfast.activity.v1.ActivityProject\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\x1a\x1a/api/v1/activity/{project}\x12~\n" +
@@ -2395,7 +2462,8 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\fGetDeletions\x12%.holdfast.activity.v1.ActivityRequest\x1a'.holdfast.activity.v1.ActivityDeletions\",\x82\xd3\xe4\x93\x02&\x12$/api/v1/activity/{project}/deletions\x12\x8e\x01\n" +
 	"\x06Stream\x12+.holdfast.activity.v1.ActivityStreamRequest\x1a,.holdfast.activity.v1.ActivityStreamResponse\")\x82\xd3\xe4\x93\x02#\x12!/api/v1/activity/{project}/stream\x12\x8c\x01\n" +
 	"\fListRejected\x12%.holdfast.activity.v1.ActivityRequest\x1a(.holdfast.activity.v1.ActivityRejections\"+\x82\xd3\xe4\x93\x02%\x12#/api/v1/activity/{project}/rejected\x12\x89\x01\n" +
-	"\x06Export\x12+.holdfast.activity.v1.ActivityExportRequest\x1a$.holdfast.activity.v1.ActivityExport\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/activity/{project}/exportB9Z7github.com/holdfastdb/holdfast/api/pb/activity;activityb\x06proto3"
+	"\x06Export\x12+.holdfast.activity.v1.ActivityExportRequest\x1a$.holdfast.activity.v1.ActivityExport\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/activity/{project}/export\x12\x8a\x01\n" +
+	"\bDropFile\x12).holdfast.activity.v1.ActivityFileRequest\x1a\".holdfast.activity.v1.ActivityFile\"/\x82\xd3\xe4\x93\x02)*'/api/v1/activity/{project}/files/{file}B9Z7github.com/holdfastdb/holdfast/api/pb/activity;activityb\x06proto3"
 
 var (
 	file_holdfast_activity_v1_activity_proto_rawDescOnce sync.Once
@@ -2409,7 +2477,7 @@ func file_holdfast_activity_v1_activity_proto_rawDescGZIP() []byte {
 	return file_holdfast_activity_v1_activity_proto_rawDescData
 }
 
-var file_holdfast_activity_v1_activity_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_holdfast_activity_v1_activity_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_holdfast_activity_v1_activity_proto_goTypes = []any{
 	(*ActivityProject)(nil),              // 0: holdfast.activity.v1.ActivityProject
 	(*ActivityRequest)(nil),              // 1: holdfast.activity.v1.ActivityRequest
@@ -2439,44 +2507,45 @@ var file_holdfast_activity_v1_activity_proto_goTypes = []any{
 	(*ActivityRejection)(nil),            // 25: holdfast.activity.v1.ActivityRejection
 	(*ActivityExportRequest)(nil),        // 26: holdfast.activity.v1.ActivityExportRequest
 	(*ActivityExport)(nil),               // 27: holdfast.activity.v1.ActivityExport
-	(*ActivityFile)(nil),                 // 28: holdfast.activity.v1.ActivityFile
-	(*StoredActivityProject)(nil),        // 29: holdfast.activity.v1.StoredActivityProject
-	nil,                                  // 30: holdfast.activity.v1.ActivityQuestion.WeightsEntry
-	(*structpb.Value)(nil),               // 31: google.protobuf.Value
-	(*timestamppb.Timestamp)(nil),        // 32: google.protobuf.Timestamp
+	(*ActivityFileRequest)(nil),          // 28: holdfast.activity.v1.ActivityFileRequest
+	(*ActivityFile)(nil),                 // 29: holdfast.activity.v1.ActivityFile
+	(*StoredActivityProject)(nil),        // 30: holdfast.activity.v1.StoredActivityProject
+	nil,                                  // 31: holdfast.activity.v1.ActivityQuestion.WeightsEntry
+	(*structpb.Value)(nil),               // 32: google.protobuf.Value
+	(*timestamppb.Timestamp)(nil),        // 33: google.protobuf.Timestamp
 }
 var file_holdfast_activity_v1_activity_proto_depIdxs = []int32{
 	0,  // 0: holdfast.activity.v1.ListActivityProjectsResponse.projects:type_name -> holdfast.activity.v1.ActivityProject
 	7,  // 1: holdfast.activity.v1.ActivityImportResponse.rejected:type_name -> holdfast.activity.v1.ActivityRejectedLine
-	31, // 2: holdfast.activity.v1.ActivityFilter.value:type_name -> google.protobuf.Value
+	32, // 2: holdfast.activity.v1.ActivityFilter.value:type_name -> google.protobuf.Value
 	8,  // 3: holdfast.activity.v1.ActivityStep.filters:type_name -> holdfast.activity.v1.ActivityFilter
-	32, // 4: holdfast.activity.v1.ActivityQuestion.from:type_name -> google.protobuf.Timestamp
-	32, // 5: holdfast.activity.v1.ActivityQuestion.to:type_name -> google.protobuf.Timestamp
+	33, // 4: holdfast.activity.v1.ActivityQuestion.from:type_name -> google.protobuf.Timestamp
+	33, // 5: holdfast.activity.v1.ActivityQuestion.to:type_name -> google.protobuf.Timestamp
 	8,  // 6: holdfast.activity.v1.ActivityQuestion.filters:type_name -> holdfast.activity.v1.ActivityFilter
 	9,  // 7: holdfast.activity.v1.ActivityQuestion.steps:type_name -> holdfast.activity.v1.ActivityStep
 	9,  // 8: holdfast.activity.v1.ActivityQuestion.start:type_name -> holdfast.activity.v1.ActivityStep
 	9,  // 9: holdfast.activity.v1.ActivityQuestion.goal:type_name -> holdfast.activity.v1.ActivityStep
-	30, // 10: holdfast.activity.v1.ActivityQuestion.weights:type_name -> holdfast.activity.v1.ActivityQuestion.WeightsEntry
+	31, // 10: holdfast.activity.v1.ActivityQuestion.weights:type_name -> holdfast.activity.v1.ActivityQuestion.WeightsEntry
 	12, // 11: holdfast.activity.v1.ActivityAnswer.trend:type_name -> holdfast.activity.v1.ActivityTrendRow
 	13, // 12: holdfast.activity.v1.ActivityAnswer.funnel:type_name -> holdfast.activity.v1.ActivityFunnelRow
 	14, // 13: holdfast.activity.v1.ActivityAnswer.paths:type_name -> holdfast.activity.v1.ActivityPathRow
 	15, // 14: holdfast.activity.v1.ActivityAnswer.schema:type_name -> holdfast.activity.v1.ActivitySchemaRow
 	16, // 15: holdfast.activity.v1.ActivityAnswer.variants:type_name -> holdfast.activity.v1.ActivityVariant
-	32, // 16: holdfast.activity.v1.ActivityTrendRow.time:type_name -> google.protobuf.Timestamp
-	32, // 17: holdfast.activity.v1.ActivitySchemaRow.first_seen:type_name -> google.protobuf.Timestamp
-	32, // 18: holdfast.activity.v1.ActivitySchemaRow.last_seen:type_name -> google.protobuf.Timestamp
-	32, // 19: holdfast.activity.v1.ActivityEvent.time:type_name -> google.protobuf.Timestamp
-	32, // 20: holdfast.activity.v1.ActivityEvent.device_time:type_name -> google.protobuf.Timestamp
-	32, // 21: holdfast.activity.v1.ActivityEvent.received:type_name -> google.protobuf.Timestamp
-	32, // 22: holdfast.activity.v1.ActivityPersonRequest.from:type_name -> google.protobuf.Timestamp
-	32, // 23: holdfast.activity.v1.ActivityPersonRequest.to:type_name -> google.protobuf.Timestamp
+	33, // 16: holdfast.activity.v1.ActivityTrendRow.time:type_name -> google.protobuf.Timestamp
+	33, // 17: holdfast.activity.v1.ActivitySchemaRow.first_seen:type_name -> google.protobuf.Timestamp
+	33, // 18: holdfast.activity.v1.ActivitySchemaRow.last_seen:type_name -> google.protobuf.Timestamp
+	33, // 19: holdfast.activity.v1.ActivityEvent.time:type_name -> google.protobuf.Timestamp
+	33, // 20: holdfast.activity.v1.ActivityEvent.device_time:type_name -> google.protobuf.Timestamp
+	33, // 21: holdfast.activity.v1.ActivityEvent.received:type_name -> google.protobuf.Timestamp
+	33, // 22: holdfast.activity.v1.ActivityPersonRequest.from:type_name -> google.protobuf.Timestamp
+	33, // 23: holdfast.activity.v1.ActivityPersonRequest.to:type_name -> google.protobuf.Timestamp
 	17, // 24: holdfast.activity.v1.ActivityPerson.events:type_name -> holdfast.activity.v1.ActivityEvent
 	17, // 25: holdfast.activity.v1.ActivityStreamResponse.events:type_name -> holdfast.activity.v1.ActivityEvent
 	25, // 26: holdfast.activity.v1.ActivityRejections.events:type_name -> holdfast.activity.v1.ActivityRejection
-	32, // 27: holdfast.activity.v1.ActivityRejection.received:type_name -> google.protobuf.Timestamp
-	32, // 28: holdfast.activity.v1.ActivityExportRequest.from:type_name -> google.protobuf.Timestamp
-	32, // 29: holdfast.activity.v1.ActivityExportRequest.to:type_name -> google.protobuf.Timestamp
-	28, // 30: holdfast.activity.v1.ActivityExport.files:type_name -> holdfast.activity.v1.ActivityFile
+	33, // 27: holdfast.activity.v1.ActivityRejection.received:type_name -> google.protobuf.Timestamp
+	33, // 28: holdfast.activity.v1.ActivityExportRequest.from:type_name -> google.protobuf.Timestamp
+	33, // 29: holdfast.activity.v1.ActivityExportRequest.to:type_name -> google.protobuf.Timestamp
+	29, // 30: holdfast.activity.v1.ActivityExport.files:type_name -> holdfast.activity.v1.ActivityFile
 	0,  // 31: holdfast.activity.v1.StoredActivityProject.project:type_name -> holdfast.activity.v1.ActivityProject
 	0,  // 32: holdfast.activity.v1.Activity.PutProject:input_type -> holdfast.activity.v1.ActivityProject
 	1,  // 33: holdfast.activity.v1.Activity.GetProject:input_type -> holdfast.activity.v1.ActivityRequest
@@ -2490,20 +2559,22 @@ var file_holdfast_activity_v1_activity_proto_depIdxs = []int32{
 	22, // 41: holdfast.activity.v1.Activity.Stream:input_type -> holdfast.activity.v1.ActivityStreamRequest
 	1,  // 42: holdfast.activity.v1.Activity.ListRejected:input_type -> holdfast.activity.v1.ActivityRequest
 	26, // 43: holdfast.activity.v1.Activity.Export:input_type -> holdfast.activity.v1.ActivityExportRequest
-	0,  // 44: holdfast.activity.v1.Activity.PutProject:output_type -> holdfast.activity.v1.ActivityProject
-	0,  // 45: holdfast.activity.v1.Activity.GetProject:output_type -> holdfast.activity.v1.ActivityProject
-	2,  // 46: holdfast.activity.v1.Activity.DeleteProject:output_type -> holdfast.activity.v1.DeletedActivityProject
-	4,  // 47: holdfast.activity.v1.Activity.ListProjects:output_type -> holdfast.activity.v1.ListActivityProjectsResponse
-	6,  // 48: holdfast.activity.v1.Activity.Import:output_type -> holdfast.activity.v1.ActivityImportResponse
-	11, // 49: holdfast.activity.v1.Activity.Query:output_type -> holdfast.activity.v1.ActivityAnswer
-	19, // 50: holdfast.activity.v1.Activity.GetPerson:output_type -> holdfast.activity.v1.ActivityPerson
-	21, // 51: holdfast.activity.v1.Activity.ErasePerson:output_type -> holdfast.activity.v1.ActivityDeletions
-	21, // 52: holdfast.activity.v1.Activity.GetDeletions:output_type -> holdfast.activity.v1.ActivityDeletions
-	23, // 53: holdfast.activity.v1.Activity.Stream:output_type -> holdfast.activity.v1.ActivityStreamResponse
-	24, // 54: holdfast.activity.v1.Activity.ListRejected:output_type -> holdfast.activity.v1.ActivityRejections
-	27, // 55: holdfast.activity.v1.Activity.Export:output_type -> holdfast.activity.v1.ActivityExport
-	44, // [44:56] is the sub-list for method output_type
-	32, // [32:44] is the sub-list for method input_type
+	28, // 44: holdfast.activity.v1.Activity.DropFile:input_type -> holdfast.activity.v1.ActivityFileRequest
+	0,  // 45: holdfast.activity.v1.Activity.PutProject:output_type -> holdfast.activity.v1.ActivityProject
+	0,  // 46: holdfast.activity.v1.Activity.GetProject:output_type -> holdfast.activity.v1.ActivityProject
+	2,  // 47: holdfast.activity.v1.Activity.DeleteProject:output_type -> holdfast.activity.v1.DeletedActivityProject
+	4,  // 48: holdfast.activity.v1.Activity.ListProjects:output_type -> holdfast.activity.v1.ListActivityProjectsResponse
+	6,  // 49: holdfast.activity.v1.Activity.Import:output_type -> holdfast.activity.v1.ActivityImportResponse
+	11, // 50: holdfast.activity.v1.Activity.Query:output_type -> holdfast.activity.v1.ActivityAnswer
+	19, // 51: holdfast.activity.v1.Activity.GetPerson:output_type -> holdfast.activity.v1.ActivityPerson
+	21, // 52: holdfast.activity.v1.Activity.ErasePerson:output_type -> holdfast.activity.v1.ActivityDeletions
+	21, // 53: holdfast.activity.v1.Activity.GetDeletions:output_type -> holdfast.activity.v1.ActivityDeletions
+	23, // 54: holdfast.activity.v1.Activity.Stream:output_type -> holdfast.activity.v1.ActivityStreamResponse
+	24, // 55: holdfast.activity.v1.Activity.ListRejected:output_type -> holdfast.activity.v1.ActivityRejections
+	27, // 56: holdfast.activity.v1.Activity.Export:output_type -> holdfast.activity.v1.ActivityExport
+	29, // 57: holdfast.activity.v1.Activity.DropFile:output_type -> holdfast.activity.v1.ActivityFile
+	45, // [45:58] is the sub-list for method output_type
+	32, // [32:45] is the sub-list for method input_type
 	32, // [32:32] is the sub-list for extension type_name
 	32, // [32:32] is the sub-list for extension extendee
 	0,  // [0:32] is the sub-list for field type_name
@@ -2522,7 +2593,7 @@ func file_holdfast_activity_v1_activity_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_activity_v1_activity_proto_rawDesc), len(file_holdfast_activity_v1_activity_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

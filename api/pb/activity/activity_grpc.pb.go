@@ -31,6 +31,7 @@ const (
 	Activity_Stream_FullMethodName        = "/holdfast.activity.v1.Activity/Stream"
 	Activity_ListRejected_FullMethodName  = "/holdfast.activity.v1.Activity/ListRejected"
 	Activity_Export_FullMethodName        = "/holdfast.activity.v1.Activity/Export"
+	Activity_DropFile_FullMethodName      = "/holdfast.activity.v1.Activity/DropFile"
 )
 
 // ActivityClient is the client API for Activity service.
@@ -65,6 +66,8 @@ type ActivityClient interface {
 	ListRejected(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*ActivityRejections, error)
 	// Export waits until the files have all events and deletions so far, and lists the ones with events in a range.
 	Export(ctx context.Context, in *ActivityExportRequest, opts ...grpc.CallOption) (*ActivityExport, error)
+	// DropFile gives up a file with its events. It is for a file whose bytes are lost, which fails questions and deletions.
+	DropFile(ctx context.Context, in *ActivityFileRequest, opts ...grpc.CallOption) (*ActivityFile, error)
 }
 
 type activityClient struct {
@@ -195,6 +198,16 @@ func (c *activityClient) Export(ctx context.Context, in *ActivityExportRequest, 
 	return out, nil
 }
 
+func (c *activityClient) DropFile(ctx context.Context, in *ActivityFileRequest, opts ...grpc.CallOption) (*ActivityFile, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ActivityFile)
+	err := c.cc.Invoke(ctx, Activity_DropFile_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ActivityServer is the server API for Activity service.
 // All implementations must embed UnimplementedActivityServer
 // for forward compatibility.
@@ -227,6 +240,8 @@ type ActivityServer interface {
 	ListRejected(context.Context, *ActivityRequest) (*ActivityRejections, error)
 	// Export waits until the files have all events and deletions so far, and lists the ones with events in a range.
 	Export(context.Context, *ActivityExportRequest) (*ActivityExport, error)
+	// DropFile gives up a file with its events. It is for a file whose bytes are lost, which fails questions and deletions.
+	DropFile(context.Context, *ActivityFileRequest) (*ActivityFile, error)
 	mustEmbedUnimplementedActivityServer()
 }
 
@@ -272,6 +287,9 @@ func (UnimplementedActivityServer) ListRejected(context.Context, *ActivityReques
 }
 func (UnimplementedActivityServer) Export(context.Context, *ActivityExportRequest) (*ActivityExport, error) {
 	return nil, status.Error(codes.Unimplemented, "method Export not implemented")
+}
+func (UnimplementedActivityServer) DropFile(context.Context, *ActivityFileRequest) (*ActivityFile, error) {
+	return nil, status.Error(codes.Unimplemented, "method DropFile not implemented")
 }
 func (UnimplementedActivityServer) mustEmbedUnimplementedActivityServer() {}
 func (UnimplementedActivityServer) testEmbeddedByValue()                  {}
@@ -510,6 +528,24 @@ func _Activity_Export_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Activity_DropFile_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ActivityFileRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ActivityServer).DropFile(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Activity_DropFile_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ActivityServer).DropFile(ctx, req.(*ActivityFileRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Activity_ServiceDesc is the grpc.ServiceDesc for Activity service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -564,6 +600,10 @@ var Activity_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Export",
 			Handler:    _Activity_Export_Handler,
+		},
+		{
+			MethodName: "DropFile",
+			Handler:    _Activity_DropFile_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -3,7 +3,6 @@ package activity
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -16,8 +15,14 @@ import (
 	protocol "github.com/holdfastdb/holdfast/internal/protocol/activity"
 )
 
-// maxGroups is the number of lines that a reader can tell apart.
-const maxGroups = 6
+const (
+	// maxGroups is the number of lines that a reader can tell apart.
+	maxGroups = 6
+	// A trend with more than maxDrawnGroups has only bars for them.
+	maxDrawnGroups, maxBars = 50, 20
+	// maxPoints keeps a single old event from making the page huge.
+	maxPoints = 1000
+)
 
 const day = 24 * time.Hour
 
@@ -62,6 +67,8 @@ func newQuestion(r *page.Request, kind string) (*view, *pb.ActivityQuestion) {
 		q.Filters, err = protocol.ParseFilters(strings.Split(where, ";"))
 		v.note(err)
 	}
+	isAboutBots := slices.ContainsFunc(q.Filters, func(f *pb.ActivityFilter) bool { return f.Field == "bot" })
+	q.IncludeBots = q.IncludeBots || isAboutBots || q.GroupBy == "bot"
 	return v, q
 }
 
@@ -85,22 +92,21 @@ func (v *view) ask(r *page.Request, q *pb.ActivityQuestion) (*pb.ActivityAnswer,
 func showTrend(r *page.Request) (any, error) {
 	r.Title = "Trend of " + r.Text("project")
 	v, q := newQuestion(r, pb.Trend)
-	q.Event, q.Interval = r.Get("event"), v.Period.interval
+	q.Event = r.Get("event")
+	groups, err := v.largestGroups(r, q)
+	if err != nil || v.Problem != "" {
+		return v, err
+	}
+	if len(groups) > maxDrawnGroups { // their rows for each interval would be too many
+		q.GroupBy, groups = "", []string{""}
+	}
+	q.Interval = v.Period.interval
 	answer, err := v.ask(r, q)
 	if answer == nil {
 		return v, err
 	}
-	totals := make(map[string]float64)
-	for _, row := range answer.Trend {
-		totals[row.Group] += float64(row.Events)
-	}
-	groups := slices.SortedFunc(maps.Keys(totals), func(a, b string) int { return cmp.Or(cmp.Compare(totals[b], totals[a]), cmp.Compare(a, b)) })
-	if q.GroupBy != "" {
-		bars := chart.Bars{Title: "Events by " + q.GroupBy}
-		for _, group := range groups[:min(len(groups), 20)] {
-			bars.Bars = append(bars.Bars, chart.Bar{Label: groupName(q, group), Value: totals[group]})
-		}
-		v.Bars = append(v.Bars, bars)
+	if len(answer.Trend) == 0 {
+		groups = nil
 	}
 	for _, measure := range []struct {
 		title string
@@ -113,6 +119,24 @@ func showTrend(r *page.Request) (any, error) {
 		v.Lines = append(v.Lines, lines)
 	}
 	return v, nil
+}
+
+// largestGroups returns the groups of a trend by their number of events, and draws these as bars.
+func (v *view) largestGroups(r *page.Request, q *pb.ActivityQuestion) (groups []string, _ error) {
+	if q.GroupBy == "" {
+		return []string{""}, nil
+	}
+	totals, err := v.ask(r, q)
+	rows := totals.GetTrend()
+	slices.SortStableFunc(rows, func(a, b *pb.ActivityTrendRow) int { return cmp.Compare(b.Events, a.Events) })
+	bars := chart.Bars{Title: "Events by " + q.GroupBy}
+	for i, row := range rows {
+		if groups = append(groups, row.Group); i < maxBars {
+			bars.Bars = append(bars.Bars, chart.Bar{Label: groupName(q, row.Group), Value: float64(row.Events)})
+		}
+	}
+	v.Bars = append(v.Bars, bars)
+	return groups, err
 }
 
 func groupName(q *pb.ActivityQuestion, group string) string {
@@ -134,6 +158,9 @@ func (v *view) points(now time.Time, q *pb.ActivityQuestion, rows []*pb.Activity
 	if q.From != nil {
 		first, last = q.From.AsTime(), now
 	}
+	if earliest := last.Truncate(v.Period.step).Add(-maxPoints * v.Period.step); first.Before(earliest) {
+		first = earliest
+	}
 	for at := first; !at.After(last); at = at.Add(v.Period.step) {
 		points = append(points, chart.Point{At: at, Value: float64(values[at.Unix()])})
 	}
@@ -145,7 +172,9 @@ func showFunnel(r *page.Request) (any, error) {
 	v, q := newQuestion(r, pb.Funnel)
 	window, err := page.ParseDuration(cmp.Or(r.Get("window"), "24h"))
 	v.note(err)
-	q.WindowSeconds = window.Seconds()
+	if q.WindowSeconds = window.Seconds(); window <= 0 {
+		v.note(page.Invalidf("the window must be longer than 0"))
+	}
 	var names []string
 	for line := range strings.Lines(cmp.Or(r.Get("steps"), "page\nidentify")) {
 		if line = strings.TrimSpace(line); line != "" {

@@ -111,12 +111,12 @@ func TestADeletionCoversEventsFromANodeWhoseClockIsAhead(t *testing.T) {
 	do[state.Empty](w, OpAppend, &state.Append{Partition: w.id, Page: []byte("page"), Latest: ahead})
 	do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("ann")})
 	marker := w.list(OpMarkers).Markers[0]
-	if old, next := FateOf(marker, ahead, ahead), FateOf(marker, ahead+1, ahead+1); old != Erased || next != Kept {
+	if old, next := FateOf(marker, ahead, ahead, ahead), FateOf(marker, ahead+1, ahead+1, ahead+1); old != Erased || next != Kept {
 		t.Errorf("got the fates %d and %d, want the stored event erased and a later one kept", old, next)
 	}
 }
 
-// The model: whatever the order, a device is marked if its first user is deleted, and otherwise belongs to that user.
+// The model: whatever the order, a device belongs to its first user. If that one is deleted, it is marked or has another user.
 func TestADeviceFollowsItsFirstUser(t *testing.T) {
 	const devices = 6
 	for seed := range uint64(30) {
@@ -143,7 +143,7 @@ func TestADeviceFollowsItsFirstUser(t *testing.T) {
 			device := fmt.Sprint("d", i)
 			isRight := owners[device] == first[device].GetUserId()
 			if first[device].GetUserId() == "u0" {
-				isRight = marked[string(hashOf(device))] && owners[device] != "u0"
+				isRight = owners[device] != "u0" && (marked[string(hashOf(device))] || owners[device] != "")
 			}
 			if !isRight {
 				t.Fatalf("seed %d: %s belongs to %q, but its first link is {%v}", seed, device, owners[device], first[device])

@@ -1,6 +1,8 @@
 package activity
 
 import (
+	"slices"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/pages"
@@ -67,13 +69,16 @@ func listRejections(v *fsm.View, q *state.List) (*state.Listed, error) {
 // devicesPerPage is the number of links of one user in an answer.
 const devicesPerPage = 1000
 
-// listLinks looks only at the first user in q.Only.
+// listLinks looks only at the first user in q.Only. A second entry is the hash of an anonymous id, whose link it adds.
 func listLinks(v *fsm.View, q *state.List) (*state.Listed, error) {
 	into := func(l *state.Listed) *[]*state.Link { return &l.Links }
 	if len(q.Only) == 0 {
 		return list(v, links, q, into)
 	}
 	owned := &state.List{Partition: q.Partition}
+	if len(q.After) == 0 {
+		owned.Only = slices.Clone(q.Only[1:])
+	}
 	err := eachIn(v, devices, string(q.Partition)+string(q.Only[0]), string(q.After), func(device string, _ *state.Empty) bool {
 		owned.Only = append(owned.Only, []byte(device))
 		return len(owned.Only) < devicesPerPage

@@ -22,7 +22,7 @@ const (
 )
 
 // FateOf returns the fate of an event under a marker, which may be nil.
-func FateOf(m *state.Marker, time, deviceTime int64) Fate {
+func FateOf(m *state.Marker, time, deviceTime, received int64) Fate {
 	covers := func(until int64) bool {
 		// A batch that is repeated with its old sentAt gets a later corrected time, but keeps the time of its device.
 		return until != 0 && (time <= until || (deviceTime <= until && deviceTime > until-ClockSlack))
@@ -30,10 +30,12 @@ func FateOf(m *state.Marker, time, deviceTime int64) Fate {
 	switch {
 	case covers(m.GetEraseUntil()):
 		return Erased
-	case covers(m.GetAnonymizeUntil()):
-		return Anonymized
+	case !covers(m.GetAnonymizeUntil()):
+		return Kept
+	case received > m.AnonymizeUntil: // or anyone with the write key could send an old event, and see which alias it gets
+		return Erased
 	}
-	return Kept
+	return Anonymized
 }
 
 // link gives an anonymous id to the user who has identified first with it, whatever the order of arrival.
@@ -49,7 +51,10 @@ func link(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error
 	if err != nil {
 		return err
 	}
-	if FateOf(user, l.Time, l.DeviceTime) != Kept { // the deletion did not know of this device
+	if FateOf(user, l.Time, l.DeviceTime, 0) != Kept { // the deletion did not know of this device
+		if old != nil && old.UserId != l.UserId { // a write key must not erase what belongs to another user
+			return nil
+		}
 		changed, err := extend(tx, partition, l.AnonymousHash, user)
 		if changed {
 			p.Marked++
@@ -71,7 +76,7 @@ func extend(tx *fsm.Tx, partition string, hash []byte, by *state.Marker) (change
 		return false, err
 	}
 	markers.Keep(tx, partition+string(hash), &state.Marker{
-		Hash: hash, Alias: cmp.Or(old.GetAlias(), by.Alias),
+		Hash: hash, Alias: cmp.Or(by.Alias, old.GetAlias()),
 		EraseUntil: max(old.GetEraseUntil(), by.EraseUntil), AnonymizeUntil: max(old.GetAnonymizeUntil(), by.AnonymizeUntil),
 	})
 	return true, nil
@@ -88,13 +93,7 @@ func forget(tx *fsm.Tx, q *state.Forget) (*state.Forgotten, error) {
 	}
 	partition := string(q.Partition)
 	if !q.Continues {
-		// A node whose clock is ahead may have stored later events than the shard's time.
-		until := max(int64(tx.Now()), p.Latest)
-		wanted := &state.Marker{EraseUntil: until}
-		if q.Alias != "" {
-			wanted = &state.Marker{AnonymizeUntil: until, Alias: q.Alias}
-		}
-		if _, err := extend(tx, partition, q.Hash, wanted); err != nil {
+		if err := mark(tx, p, q); err != nil {
 			return nil, err
 		}
 	}
@@ -120,4 +119,31 @@ func forget(tx *fsm.Tx, q *state.Forget) (*state.Forgotten, error) {
 	partitions.Keep(tx, partition, p)
 	wakeLeader(tx, q.Partition)
 	return &state.Forgotten{Alias: user.Alias, More: len(owned) == devicesPerForget, Partition: p}, nil
+}
+
+func mark(tx *fsm.Tx, p *state.Partition, q *state.Forget) error {
+	partition := string(q.Partition)
+	old, err := markers.Borrow(tx, partition+string(q.Hash))
+	if err != nil {
+		return err
+	}
+	// A node or a device whose clock is ahead may have stored later events than the shard's time.
+	until := max(int64(tx.Now()), p.Latest)
+	wanted := &state.Marker{EraseUntil: until}
+	if q.Alias != "" {
+		wanted = &state.Marker{AnonymizeUntil: until, Alias: cmp.Or(old.GetAlias(), q.Alias)}
+	}
+	if _, err := extend(tx, partition, q.Hash, wanted); err != nil || len(q.AnonymousHash) == 0 {
+		return err
+	}
+	l, err := links.Borrow(tx, partition+string(q.AnonymousHash))
+	if err != nil {
+		return err
+	}
+	if l != nil {
+		devices.Delete(tx, partition+string(l.UserHash)+string(q.AnonymousHash))
+		links.Delete(tx, partition+string(q.AnonymousHash))
+	}
+	_, err = extend(tx, partition, q.AnonymousHash, wanted)
+	return err
 }

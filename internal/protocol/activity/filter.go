@@ -9,14 +9,20 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 )
 
-// ParseFilter reads FIELD=VALUE, or the same with !=, > or <, or with ^= for a prefix.
+// ParseFilter reads FIELD=VALUE, or the same with !=, > or <, or with ^= for a prefix. The value null stands for a missing one.
 func ParseFilter(text string) (*pb.ActivityFilter, error) {
 	at := strings.IndexAny(text, "=!^<>")
 	for _, sign := range [...][2]string{{"=", "eq"}, {"!=", "ne"}, {"^=", "prefix"}, {">", "gt"}, {"<", "lt"}} {
 		value, hasSign := strings.CutPrefix(text[max(at, 0):], sign[0])
-		if at > 0 && hasSign && !strings.HasPrefix(value, "=") { // >= and == would silently compare with "=…"
-			return &pb.ActivityFilter{Field: strings.TrimSpace(text[:at]), Op: sign[1], Value: structpb.NewStringValue(strings.TrimSpace(value))}, nil
+		// >=, => and <> would silently compare with a text that begins with their second sign.
+		if at <= 0 || !hasSign || strings.IndexAny(value, "=<>") == 0 {
+			continue
 		}
+		f := &pb.ActivityFilter{Field: strings.TrimSpace(text[:at]), Op: sign[1], Value: structpb.NewStringValue(strings.TrimSpace(value))}
+		if f.Value.GetStringValue() == "null" {
+			f.Value = structpb.NewNullValue()
+		}
+		return f, nil
 	}
 	return nil, fmt.Errorf("condition %q: use FIELD=VALUE, or !=, >, < or ^= for a prefix, as in properties.plan=pro", text)
 }

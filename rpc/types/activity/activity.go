@@ -89,6 +89,7 @@ func (s *service) ops() []serve.Op {
 		serve.On(serve.Handled("Stream", 0, serve.Read, serve.Traffic, in(s, s.stream)), (*pb.ActivityStreamRequest).GetProject),
 		serve.On(serve.Handled("ListRejected", 0, serve.Read, serve.Traffic, in(s, s.rejected)), named),
 		serve.On(serve.Handled("Export", 0, serve.Write, serve.DataChange, in(s, s.export)), (*pb.ActivityExportRequest).GetProject),
+		serve.On(serve.Handled("DropFile", 0, serve.Admin, serve.DataChange, in(s, s.dropFile)), (*pb.ActivityFileRequest).GetProject),
 
 		serve.HTTP(collect.SendRoute, serve.Write, serve.Traffic, s.collector.Send).Public(),
 		serve.HTTP(collect.SettingsRoute, serve.Read, serve.Traffic, s.collector.Settings).Public(),

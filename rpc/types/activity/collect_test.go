@@ -51,12 +51,48 @@ func TestAMessageThatIsRepeatedForDaysCountsOnce(t *testing.T) {
 			n.post("batch", body).is(http.StatusOK)
 			time.Sleep(time.Minute)
 		}
-		for _, wait := range []time.Duration{7 * oneDay, 24 * oneDay} { // the last copy is filed by month
-			n.pass(wait)
-			n.post("batch", body).is(http.StatusOK)
-			n.expectTotals(1, 1)
-		}
+		n.pass(7 * oneDay)
+		n.post("batch", body).is(http.StatusOK)
+		n.expectTotals(1, 1)
 		n.expectExported("m1")
+	})
+}
+
+func TestACopyThatIsFiledByMonthIsDroppedToo(t *testing.T) {
+	withNode(t, func(n *node) {
+		old := n.event("A", "ann", ago(30*oneDay-time.Minute))
+		for range 2 {
+			n.send(old)
+			n.expectExported("m1")
+			n.pass(2 * time.Minute)
+		}
+	})
+}
+
+func TestTheSameMessageIDOfAnotherDeviceIsNoCopy(t *testing.T) {
+	withNode(t, func(n *node) {
+		for i := range 20 {
+			n.send(fmt.Sprintf(`{"type":"page","messageId":"undefined","userId":"u%d","timestamp":%d}`, i, time.Now().UnixMilli()))
+			n.openAndSealed(func() { n.expectTotals(i+1, i+1) })
+		}
+	})
+}
+
+func TestNamesOfScreensAndIDsOfGroupsAreKept(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.send(`{"type":"screen","name":"Cart","category":"Shop","userId":"a","properties":{ "n":1}}`, `{"type":"group","groupId":7,"userId":"b"}`)
+		n.call("GET", "/people/a", "").has("events.0.path", "Cart", "events.0.properties", `{"name":"Cart","category":"Shop","n":1}`)
+		n.call("GET", "/people/b", "").has("events.0.properties", `{"groupId":7}`)
+	})
+}
+
+func TestASmallBodyCannotBecomeMoreThanItsShareOfMemory(t *testing.T) {
+	withNode(t, func(n *node) {
+		zeros := gzipped(batchOf(slices.Repeat([]string{"0"}, 100_001)...))
+		n.post("batch", zeros).is(http.StatusRequestEntityTooLarge)
+		events := strings.Join(slices.Repeat([]string{`{"type":"page","userId":1}`}, 100_000), ",")
+		n.post("batch", gzipped(`{"context":{"page":{"path":"`+strings.Repeat("/", 200_000)+`"}},"batch":[`+events+`]}`)).is(http.StatusRequestEntityTooLarge)
+		n.expectTotals(0, 0)
 	})
 }
 
@@ -70,6 +106,7 @@ func TestWrongClocksAreCorrectedAndSlowDeliveriesAreNot(t *testing.T) {
 			{"2027-01-01T13:31:00Z", "2027-01-01T15:00:00+02:00", "", "2027-01-01T13:00:00Z"},
 			{"2027-01-01T13:32:00Z", "9999-01-01T00:00:00Z", "", "2027-01-01T13:32:00Z"},
 			{"2027-01-01T13:33:00Z", "", "2020-01-01T00:00:00Z", "2027-01-01T13:33:00Z"},
+			{"2027-01-01T13:34:00Z", "2027-01-01 10:00:00 UTC", "0001-01-01T00:00:00Z", "2027-01-01T10:00:00Z"},
 		} {
 			time.Sleep(time.Until(at(c.arrival)))
 			n.post("batch", fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("A", fmt.Sprint("u", i), c.timestamp), c.sentAt)).is(http.StatusOK)

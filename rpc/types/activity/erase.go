@@ -37,45 +37,68 @@ func (s *service) erase(ctx context.Context, p *project.Project, q *pb.EraseActi
 	if err != nil {
 		return nil, err
 	}
+	d := &deletion{service: s, caller: caller, project: p, pending: make([]uint32, len(p.Partitions))}
+	inEffect, err := d.everywhere(ctx, q.Id, alias)
+	if err == nil && alias == "" && inEffect != "" { // the person was anonymized before
+		d.rounds++
+		_, err = d.everywhere(ctx, inEffect, "")
+	}
+	return &pb.ActivityDeletions{Pending: slices.Max(d.pending)}, err
+}
+
+// deletion is one call of ErasePerson.
+type deletion struct {
+	*service
+	caller  serve.Caller
+	project *project.Project
+	pending []uint32 // by partition
+	// rounds is the number of ids that it has finished.
+	rounds int
+}
+
+// everywhere marks an id in all partitions, and returns the alias that its marker has.
+func (d *deletion) everywhere(ctx context.Context, id, alias string) (inEffect string, _ error) {
 	// The first partition decides on the alias, so that a person stays one even if the deletion has to be repeated.
-	first, err := s.forget(ctx, caller, p, 0, q.Id, alias)
+	inEffect, err := d.forget(ctx, 0, id, alias)
 	if err != nil {
-		return nil, err
+		return "", err
 	}
 	if alias != "" {
-		alias = first.Alias
+		alias = inEffect
 	}
-	pending := make([]uint32, len(p.Partitions))
-	err = store.EachPartition(ctx, p, func(ctx context.Context, i int, _ []byte) (err error) {
-		done := first
+	err = store.EachPartition(ctx, d.project, func(ctx context.Context, i int, _ []byte) (err error) {
 		if i > 0 {
-			done, err = s.forget(ctx, caller, p, i, q.Id, alias)
+			_, err = d.forget(ctx, i, id, alias)
 		}
-		pending[i] = pendingIn(done.GetPartition())
 		return err
 	})
 	if err != nil {
-		return nil, fmt.Errorf("%w: only some partitions have the deletion, so repeat it: %s", fsm.ErrOutcomeUnknown, err.Error())
+		return "", fmt.Errorf("%w: only some partitions have the deletion, so repeat it: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
-	return &pb.ActivityDeletions{Pending: slices.Max(pending)}, nil
+	return inEffect, nil
 }
 
 // forget marks an id and all its devices in one partition.
-func (s *service) forget(ctx context.Context, caller serve.Caller, p *project.Project, i int, id, alias string) (*state.Forgotten, error) {
-	hash := p.Hash(id)
-	q := &state.Forget{Partition: p.Partitions[i], Hash: hash[:], Alias: alias}
-	for part := i; ; part += len(p.Partitions) {
-		shard, err := serve.ShardAt(s.env.Node, pages.SlotOf(q.Partition))
+func (d *deletion) forget(ctx context.Context, i int, id, alias string) (inEffect string, _ error) {
+	asUser, asDevice := d.project.Hash(project.ForUser, id), d.project.Hash(project.ForDevice, id)
+	q := &state.Forget{Partition: d.project.Partitions[i], Hash: asUser[:], Alias: alias}
+	if d.project.PartitionOf(id) == i {
+		q.AnonymousHash = asDevice[:]
+	}
+	const maxRounds = 2
+	for step := i; ; step += len(d.pending) {
+		shard, err := serve.ShardAt(d.env.Node, pages.SlotOf(q.Partition))
 		if err != nil {
-			return nil, err
+			return "", err
 		}
-		out, err := caller.Part(s.env.Node, part).Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpForget, q))
+		own := d.caller.Part(d.env.Node, step*maxRounds+d.rounds)
+		out, err := own.Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpForget, q))
 		if err != nil {
-			return nil, err
+			return "", err
 		}
 		done, err := calls.Decode[state.Forgotten](serve.Only(out))
-		if err != nil || !done.More {
-			return done, err
+		if d.pending[i] = pendingIn(done.GetPartition()); err != nil || !done.More {
+			return done.GetAlias(), err
 		}
 		q.Continues = true
 	}

@@ -3,11 +3,14 @@ package activity
 import (
 	"cmp"
 	"context"
+	"encoding/hex"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
@@ -29,7 +32,8 @@ const (
 	identityBytes = 16 << 20
 )
 
-var errExportWaits = serve.Errorf(serve.Unavailable, "the files are still being written, which goes on: ask for the export again")
+var errExportWaits = serve.Errorf(serve.Unavailable, "the files are not up to date yet: ask for the export again; "+
+	"if that does not help, the logs of the nodes say why they cannot seal or rewrite")
 
 // exported is a file with the state of its partition when it was listed.
 type exported struct {
@@ -104,13 +108,17 @@ func (s *service) flush(ctx context.Context, p *project.Project, partition []byt
 	return nil, errExportWaits
 }
 
-// eventFiles returns the files with events in a range. A name always stands for the same bytes.
+// nameOf returns a name that always stands for the same bytes.
+func nameOf(f *state.File) string {
+	return fmt.Sprintf("events-%s-%x.parquet", time.UnixMilli(f.MinTime).UTC().Format("2006-01-02T15"), f.Blob)
+}
+
+// eventFiles returns the files with events in a range.
 func eventFiles(lists []*state.Listed, wanted question.Range) (files []exported) {
 	for i, listed := range lists {
 		for _, f := range listed.Files {
 			if wanted.Overlaps(f.MinTime, f.MaxTime) {
-				name := fmt.Sprintf("events-%s-%x.parquet", time.UnixMilli(f.MinTime).UTC().Format("2006-01-02T15"), f.Blob)
-				files = append(files, exported{f, name, i, listed.Partition.Applied})
+				files = append(files, exported{f, nameOf(f), i, listed.Partition.Applied})
 			}
 		}
 	}
@@ -162,4 +170,27 @@ func (s *service) identities(ctx context.Context, p *project.Project, applied ui
 		return files, err
 	}
 	return files, nil
+}
+
+func (s *service) dropFile(ctx context.Context, p *project.Project, q *pb.ActivityFileRequest) (*pb.ActivityFile, error) {
+	blob, err := hex.DecodeString(strings.TrimSuffix(q.File[strings.LastIndexByte(q.File, '-')+1:], ".parquet"))
+	if err != nil || len(blob) != blobs.IDSize {
+		return nil, serve.Invalidf("file must be a name from an export, or the 32 hexadecimal digits of a blob")
+	}
+	errNoFile := serve.Errorf(serve.NotFound, "the project has no such file")
+	i := slices.IndexFunc(p.Partitions, func(partition []byte) bool { return pages.SlotOf(partition) == blobs.SlotOf(blob) })
+	if i < 0 {
+		return nil, errNoFile
+	}
+	for {
+		listed, err := store.Do[state.Listed](ctx, s.store, machine.OpFiles, &state.List{Partition: p.Partitions[i], Only: [][]byte{blob}})
+		if err != nil || len(listed.Files) == 0 {
+			return nil, cmp.Or(err, errNoFile)
+		}
+		drop := &state.Replace{Partition: p.Partitions[i], Version: listed.Partition.Version, Drop: [][]byte{blob}}
+		done, err := store.Do[state.Replaced](ctx, s.store, machine.OpReplace, drop)
+		if f := listed.Files[0]; err != nil || done.Accepted {
+			return &pb.ActivityFile{Name: nameOf(f), Events: f.Events, Bytes: f.Bytes}, err
+		}
+	}
 }

@@ -56,7 +56,7 @@ func TestAUserWithVeryManyDevicesIsErasedOnAllOfThem(t *testing.T) {
 			events = append(events, n.event("/", fmt.Sprint("/d", i), ago(0)), n.event("identify", fmt.Sprint("kiosk/d", i), ago(0)))
 		}
 		n.send(events...)
-		n.call("GET", "/people/kiosk?page_token=8799", "").has("events.#", "1", "anonymous_ids.#", "1000")
+		n.call("GET", "/people/kiosk", "").has("events.#", "1000", "anonymous_ids.#", "1000")
 		n.call("DELETE", "/people/kiosk", "").is(http.StatusOK)
 		n.expectTotals(0, 0)
 	})
@@ -72,7 +72,8 @@ func TestAnonymizedEventsStayOnePersonWithoutIDsAndProperties(t *testing.T) {
 		n.exported()
 		n.call("DELETE", "/people/ann?mode=anonymize", "").is(http.StatusOK)
 		for range 2 { // before and after the rewrite
-			n.send(events...)
+			time.Sleep(time.Second)
+			n.send(append(events, n.event("Probe", "ann", ago(time.Hour)))...)
 			n.ask("trend", "").has("rows.0.events", "4", "rows.0.people", "1", "rows.0.sessions", "3")
 			n.call("GET", "/people/ann", "").has("events", "[]")
 			n.pass(time.Minute)
@@ -91,6 +92,69 @@ func TestAnonymizedEventsStayOnePersonWithoutIDsAndProperties(t *testing.T) {
 		n.call("DELETE", "/people/bob", "").is(http.StatusOK)
 		n.call("DELETE", "/people/bob?mode=anonymize", "").is(http.StatusOK)
 		n.expectTotals(4, 1)
+	})
+}
+
+func TestErasingAnAnonymizedPersonByEitherIDRemovesThemEverywhere(t *testing.T) {
+	for _, byAlias := range []bool{false, true} {
+		for _, wait := range []time.Duration{0, time.Minute} {
+			withNode(t, func(n *node) {
+				n.send(n.event("/", "/d", ago(time.Minute)), n.event("identify", "ann/d", ago(0)), n.event("Paid", "ann", ago(0)))
+				n.call("DELETE", "/people/ann?mode=anonymize", "").is(http.StatusOK)
+				n.pass(wait)
+				id := "ann"
+				if byAlias {
+					id = n.ask("trend", `"group_by":"user_id"`).get("rows.0.group")
+				}
+				n.call("DELETE", "/people/"+id, "").is(http.StatusOK)
+				n.expectTotals(0, 0)
+				n.call("GET", "/stream", "").has("events", "[]")
+				n.expectExported()
+			})
+		}
+	}
+}
+
+func TestAWriteKeyCannotTurnADeletionAgainstOthers(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.send(n.event("Paid", "bob", ago(time.Hour)), n.event("/", "/phone", ago(time.Hour)), n.event("identify", "bob/phone", ago(time.Minute)))
+		n.send(n.event("identify", "mal/bob", ago(oneDay)))
+		n.call("DELETE", "/people/mal", "").is(http.StatusOK)
+		n.send(n.event("identify", "mal/phone", ago(oneDay)), n.event("identify", "mal/bob", ago(oneDay)))
+		n.expectExported("m1", "m2", "m3")
+
+		n.call("DELETE", "/people/phone", "").is(http.StatusOK)
+		n.call("GET", "/people/bob", "").has("events.#.message_id", `["m1","m3"]`, "anonymous_ids", "[]")
+	})
+}
+
+func TestARetryFromADeviceWhoseClockIsAheadStaysErased(t *testing.T) {
+	withNode(t, func(n *node) {
+		body := fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("Paid", "ann", ago(-2*time.Minute)), ago(-2*time.Minute))
+		n.post("batch", body).is(http.StatusOK)
+		n.call("DELETE", "/people/ann", "").is(http.StatusOK)
+		for range 3 {
+			n.pass(3 * time.Minute)
+			n.post("batch", body).is(http.StatusOK)
+			n.expectTotals(0, 0)
+		}
+	})
+}
+
+func TestADamagedFileDelaysNoOtherAndCanBeGivenUp(t *testing.T) {
+	run(t, true, func(n *node) {
+		for hours := range time.Duration(3) {
+			n.send(n.event("A", "ann", ago(hours*time.Hour)))
+		}
+		export := n.call("POST", "/export", "{}")
+		_, err := n.objects.DeleteObject("bytes", strings.TrimPrefix(export.get("files.2.bucket_url"), "s3://bytes/"))
+		n.must(err)
+		n.call("DELETE", "/people/ann", "").is(http.StatusOK)
+		n.call("POST", "/export", "{}").says(http.StatusServiceUnavailable, "logs of the nodes")
+		n.call("DELETE", "/files/"+export.get("files.1.name"), "").is(http.StatusNotFound)
+		n.call("DELETE", "/files/"+export.get("files.3.name"), "").is(http.StatusNotFound)
+		n.call("DELETE", "/files/"+export.get("files.2.name"), "").has("events", "1")
+		n.expectExported()
 	})
 }
 
@@ -127,6 +191,16 @@ func TestWrongClocksMakeFewFiles(t *testing.T) {
 		if got, files := n.exported(); len(got) != 400 || files != 2 {
 			t.Errorf("got %d events in %d files, want 400 in 2", len(got), files)
 		}
+		events = nil
+		for i := range 700 {
+			events = append(events, n.event("A", "ann", ago(time.Duration(i)*time.Hour)), n.event("A", "ann", ago(time.Duration(-i*10)*oneDay)))
+		}
+		n.send(events...)
+		if _, files := n.exported(); files > 60 {
+			t.Errorf("got %d files for events of 700 hours and 230 months, want at most 60", files)
+		}
+		n.call("PUT", "", `{"retention_days":1}`).is(http.StatusOK)
+		n.call("GET", "/stream", "").has(`events.#(time<"2026-12-31")#`, "[]")
 	})
 }
 

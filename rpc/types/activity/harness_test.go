@@ -36,6 +36,7 @@ type node struct {
 	*servetest.Cluster
 	t           *testing.T
 	key         string
+	objects     *s3mem.Backend
 	bucketFails atomic.Bool
 	sent        int
 }
@@ -74,9 +75,9 @@ func run(t *testing.T, inBucket bool, test func(n *node)) {
 }
 
 func (n *node) serveBucket(l net.Listener) (stop func()) {
-	objects := s3mem.New()
-	n.must(objects.CreateBucket("bytes"))
-	s3 := gofakes3.New(objects).Server()
+	n.objects = s3mem.New()
+	n.must(n.objects.CreateBucket("bytes"))
+	s3 := gofakes3.New(n.objects).Server()
 	server := &http.Server{ReadHeaderTimeout: time.Minute, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if n.bucketFails.Load() {
 			w.WriteHeader(http.StatusForbidden)

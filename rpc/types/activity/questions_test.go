@@ -74,6 +74,7 @@ func TestAnonymousEventsBelongToTheFirstUserInAnyOrderOfArrival(t *testing.T) {
 			}
 			n.openAndSealed(func() {
 				n.call("GET", "/people/U1", "").has("events.#.path", `["/a","/b","/c",""]`, "anonymous_ids", `["d"]`)
+				n.call("GET", "/people/d", "").has("id", "U1", "events.#", "4")
 				n.call("GET", "/people/U2", "").has("events.#.path", `["","/d"]`, "anonymous_ids", `[]`)
 				n.ask("trend", `"event":"page"`).has("rows.0.events", "4", "rows.0.people", "2", "rows.0.sessions", "1")
 			})
@@ -89,7 +90,9 @@ func TestOnlyAPauseEndsASession(t *testing.T) {
 		n.send(n.event("Other", "/d", "2026-02-01T00:40:00Z"), n.event("/", "/d", "2026-02-01T01:10:00Z"), n.event("/", "/d", "2026-02-01T01:40:00.001Z"))
 		n.ask("trend", `"event":"page"`).has("rows.0.sessions", "2")
 		n.call("GET", "/people/d", "").has("events.#.session", "[1,1,1,1,2]")
-		n.call("GET", "/people/d?page_size=3&page_token=3", "").has("events.#.session", "[1,2]", "next_page_token", "")
+		token := n.call("GET", "/people/d?page_size=3", "").get("next_page_token")
+		n.send(n.event("/", "/d", "2026-01-31T23:45:00Z"))
+		n.call("GET", "/people/d?page_token="+token, "").has("events.#.session", "[1,2]", "next_page_token", "")
 	})
 }
 

@@ -240,13 +240,13 @@ func (s *service) applyDeletions(ctx context.Context, p *project.Project, partit
 	if len(from.taken) == 0 {
 		return nil
 	}
-	markers, err := s.store.Markers(ctx, p, partition, from.taken)
+	markers, err := s.store.MarkersFor(ctx, p, partition, from.taken)
 	if err != nil {
 		return err
 	}
-	kept := from.taken[:0]
+	kept, cutoff := from.taken[:0], p.Cutoff(time.Now().UnixMilli())
 	for _, e := range from.taken {
-		if markers.Apply(&e) != machine.Erased {
+		if e.Time >= cutoff && markers.Apply(&e) != machine.Erased {
 			kept = append(kept, e)
 		}
 	}

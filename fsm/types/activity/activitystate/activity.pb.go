@@ -34,7 +34,7 @@ type Partition struct {
 	OpenWeight int64 `protobuf:"varint,3,opt,name=open_weight,json=openWeight,proto3" json:"open_weight,omitempty"`
 	// Since when it has had open pages; 0 if it has none.
 	OpenedAt int64 `protobuf:"varint,4,opt,name=opened_at,json=openedAt,proto3" json:"opened_at,omitempty"`
-	// The latest time of any event so far.
+	// The largest Append.latest so far.
 	Latest int64 `protobuf:"varint,5,opt,name=latest,proto3" json:"latest,omitempty"`
 	// How often markers have changed, and how many of these changes all files reflect.
 	Marked  uint64 `protobuf:"varint,6,opt,name=marked,proto3" json:"marked,omitempty"`
@@ -353,7 +353,7 @@ func (x *Link) GetDeviceTime() int64 {
 	return 0
 }
 
-// Marker is the row of a deleted id.
+// Marker is the row of a deleted id. A user id and an anonymous id with the same text have different hashes.
 type Marker struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Hash  []byte                 `protobuf:"bytes,1,opt,name=hash,proto3" json:"hash,omitempty"`
@@ -581,7 +581,7 @@ type Append struct {
 	Page      []byte                 `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
 	// What sealing the page costs, in bytes.
 	Weight uint32 `protobuf:"varint,3,opt,name=weight,proto3" json:"weight,omitempty"`
-	// The latest time of its events.
+	// The time up to which a deletion must reach to cover its events and their copies.
 	Latest        int64   `protobuf:"varint,4,opt,name=latest,proto3" json:"latest,omitempty"`
 	Links         []*Link `protobuf:"bytes,5,rep,name=links,proto3" json:"links,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -706,7 +706,7 @@ func (x *Reject) GetRejections() []*Rejection {
 	return nil
 }
 
-// Forget marks an id as deleted, with some of its anonymous ids.
+// Forget marks a user id as deleted, with some of its anonymous ids.
 type Forget struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Partition []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
@@ -714,7 +714,9 @@ type Forget struct {
 	// Empty to erase the events.
 	Alias string `protobuf:"bytes,3,opt,name=alias,proto3" json:"alias,omitempty"`
 	// The marker is stored already, and only further anonymous ids are left.
-	Continues     bool `protobuf:"varint,4,opt,name=continues,proto3" json:"continues,omitempty"`
+	Continues bool `protobuf:"varint,4,opt,name=continues,proto3" json:"continues,omitempty"`
+	// The hash of the same text as an anonymous id, if its events would be in this partition.
+	AnonymousHash []byte `protobuf:"bytes,5,opt,name=anonymous_hash,json=anonymousHash,proto3" json:"anonymous_hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -775,6 +777,13 @@ func (x *Forget) GetContinues() bool {
 		return x.Continues
 	}
 	return false
+}
+
+func (x *Forget) GetAnonymousHash() []byte {
+	if x != nil {
+		return x.AnonymousHash
+	}
+	return nil
 }
 
 type Forgotten struct {
@@ -1276,12 +1285,13 @@ const file_holdfast_activitystate_v1_activity_proto_rawDesc = "" +
 	"\tpartition\x18\x01 \x01(\fR\tpartition\x12D\n" +
 	"\n" +
 	"rejections\x18\x02 \x03(\v2$.holdfast.activitystate.v1.RejectionR\n" +
-	"rejections\"n\n" +
+	"rejections\"\x95\x01\n" +
 	"\x06Forget\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\fR\tpartition\x12\x12\n" +
 	"\x04hash\x18\x02 \x01(\fR\x04hash\x12\x14\n" +
 	"\x05alias\x18\x03 \x01(\tR\x05alias\x12\x1c\n" +
-	"\tcontinues\x18\x04 \x01(\bR\tcontinues\"y\n" +
+	"\tcontinues\x18\x04 \x01(\bR\tcontinues\x12%\n" +
+	"\x0eanonymous_hash\x18\x05 \x01(\fR\ranonymousHash\"y\n" +
 	"\tForgotten\x12\x14\n" +
 	"\x05alias\x18\x01 \x01(\tR\x05alias\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x12B\n" +

@@ -595,6 +595,13 @@ func (m *Forget) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if len(m.AnonymousHash) > 0 {
+		i -= len(m.AnonymousHash)
+		copy(dAtA[i:], m.AnonymousHash)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.AnonymousHash)))
+		i--
+		dAtA[i] = 0x2a
+	}
 	if m.Continues {
 		i--
 		if m.Continues {
@@ -1304,6 +1311,10 @@ func (m *Forget) SizeVT() (n int) {
 	}
 	if m.Continues {
 		n += 2
+	}
+	l = len(m.AnonymousHash)
+	if l > 0 {
+		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -3100,6 +3111,40 @@ func (m *Forget) UnmarshalVT(dAtA []byte) error {
 				}
 			}
 			m.Continues = bool(v != 0)
+		case 5:
+			if wireType != 2 {
+				return fmt.Errorf("proto: wrong wireType = %d for field AnonymousHash", wireType)
+			}
+			var byteLen int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				byteLen |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			if byteLen < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			postIndex := iNdEx + byteLen
+			if postIndex < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			if postIndex > l {
+				return io.ErrUnexpectedEOF
+			}
+			m.AnonymousHash = append(m.AnonymousHash[:0], dAtA[iNdEx:postIndex]...)
+			if m.AnonymousHash == nil {
+				m.AnonymousHash = []byte{}
+			}
+			iNdEx = postIndex
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

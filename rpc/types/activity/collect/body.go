@@ -19,6 +19,8 @@ import (
 const (
 	// maxBody is in bytes, before and after unpacking.
 	maxBody = 8 << 20
+	// maxKeyless is how much is unpacked for a request that has no write key in its headers.
+	maxKeyless = 1 << 20
 	// copies is how often a body is in memory at most: as bytes, as text, and as encoded events.
 	copies = 4
 	// maxSending keeps slow senders from holding memory for long.
@@ -26,17 +28,17 @@ const (
 )
 
 var (
-	errTooLarge = errors.New("the request has more than 8 MiB: send smaller batches")
+	errTooLarge = errors.New("the request has more than 8 MiB or 100,000 events: send smaller batches")
 	errSlow     = errors.New("the body did not arrive within a minute")
 )
 
 // readBody returns the unpacked body. It ignores the headers, because clients label their bodies wrongly.
-func readBody(r *http.Request) ([]byte, error) {
+func readBody(r *http.Request, maxUnpacked int) ([]byte, error) {
 	if r.ContentLength > maxBody {
 		discard(r.Body)
 		return nil, errTooLarge
 	}
-	body, err := readAll(r.Context(), r.Body, r.ContentLength)
+	body, err := readAll(r.Context(), r.Body, maxBody)
 	if err != nil {
 		discard(r.Body)
 		return nil, err
@@ -46,7 +48,7 @@ func readBody(r *http.Request) ([]byte, error) {
 	}
 	unpacker, err := gzip.NewReader(bytes.NewReader(body))
 	if err == nil {
-		body, err = readAll(r.Context(), unpacker, min(8*int64(len(body)), maxBody))
+		body, err = readAll(r.Context(), unpacker, maxUnpacked)
 	}
 	if isDamaged := err != nil && !errors.Is(err, errTooLarge) && serve.KindOf(err) == serve.Internal; isDamaged {
 		return nil, segment.ErrUnreadable
@@ -65,26 +67,30 @@ func discard(body io.Reader) {
 	}
 }
 
-// readAll reserves memory as the bytes arrive, so that a sender cannot hold more than twice of what it has sent, beyond the first
-// step. expected is -1 if the size is unknown.
-func readAll(ctx context.Context, from io.Reader, expected int64) ([]byte, error) {
-	const firstStep, usual = 64 << 10, 4 << 10
-	began, step := time.Now(), usual
-	if expected >= 0 {
-		step = int(min(expected+1, firstStep)) // with room to see the end
+// reserve counts memory against the request.
+func reserve(ctx context.Context, size int) error {
+	err := budget.From(ctx).Reserve(ctx, int64(size))
+	if serve.KindOf(err) == serve.Invalid { // there can never be room
+		return errTooLarge
 	}
+	return err
+}
+
+// readAll reserves memory as the bytes arrive, so that a sender cannot hold much more than it has sent.
+func readAll(ctx context.Context, from io.Reader, most int) ([]byte, error) {
+	const firstStep, growth = 4 << 10, 3
 	var body []byte
-	for {
+	for began := time.Now(); ; {
 		if len(body) == cap(body) {
-			step = min(max(step, len(body)), maxBody+1-len(body))
-			if err := budget.From(ctx).Reserve(ctx, copies*int64(step)); err != nil {
+			step := min(max(firstStep, growth*len(body)), most+1-len(body))
+			if err := reserve(ctx, copies*step); err != nil {
 				return nil, err
 			}
 			body = slices.Grow(body, step)
 		}
 		n, err := from.Read(body[len(body):cap(body)])
 		switch body = body[:len(body)+n]; {
-		case len(body) > maxBody:
+		case len(body) > most:
 			return nil, errTooLarge
 		case errors.Is(err, io.EOF):
 			return body, nil

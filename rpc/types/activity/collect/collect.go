@@ -3,6 +3,7 @@ package collect
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -19,6 +20,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
@@ -94,47 +96,84 @@ func (c *Collector) Send(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-func (c *Collector) receive(r *http.Request, kind string) (_ *store.Batch, err error) {
-	ctx, received := r.Context(), time.Now().UnixMilli()
-	address, _ := forwarded.Parse(c.addressOf(r)) // other networks than TCP have no address
-	var p *project.Project
-	if key, _, _ := r.BasicAuth(); strings.HasPrefix(key, access.WriteKeyPrefix) { // any other is meant for a proxy
-		if p, err = c.admit(r, key); err != nil {
-			return nil, err
-		}
-	} else if !c.projects.IsEmpty() { // the key may be at the end of a body that is too large for a stranger
-		serve.Trust(ctx, sender(netip.PrefixFrom(address, min(address.BitLen(), 64)).Masked().String()))
-	}
-	body, err := readBody(r)
+func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) {
+	a := &segment.Arrival{Received: time.Now().UnixMilli(), Type: kind, Agent: r.UserAgent(), Visitors: c.web.Visitors}
+	a.Address, _ = forwarded.Parse(c.addressOf(r)) // other networks than TCP have no address
+	a.IsBrowser = strings.HasPrefix(a.Agent, "Mozilla/") && (len(r.PathValue("call")) == 1 || r.Header.Get("Origin") != "")
+	p, request, err := c.read(r, a)
 	if err != nil {
 		return nil, err
 	}
-	request, err := segment.Parse(body, kind == "")
-	if err != nil {
-		if p != nil {
-			p.Charge(len(body)/chargedBytes + 1)
-		}
-		return nil, err
-	}
-	if p == nil {
-		if p, err = c.admit(r, request.WriteKey); err != nil {
-			return nil, err
-		}
-	}
-	agent, isShortCall := r.UserAgent(), len(r.PathValue("call")) == 1
-	batch := store.NewBatch(p, received)
-	for e, reason := range request.Events(&segment.Arrival{
-		Received: received, Type: kind, Address: address, Agent: agent, Visitors: c.web.Visitors, DropProperties: p.Settings.DropProperties,
-		IsBrowser: strings.HasPrefix(agent, "Mozilla/") && (isShortCall || r.Header.Get("Origin") != ""),
-	}) {
+	a.DropProperties = p.Settings.DropProperties
+	batch, reserved := store.NewBatch(p, a.Received), request.Size
+	for e, reason := range request.Events(a) {
 		batch.Add(e, reason)
+		// Events that share a context can be much larger than their body.
+		if batch.Size > copies*maxBody {
+			return nil, errTooLarge
+		}
+		if batch.Size > reserved+budget.Small {
+			if err := reserve(r.Context(), 2*(batch.Size-reserved)); err != nil {
+				return nil, err
+			}
+			p.Charge((batch.Size - reserved) / chargedBytes)
+			reserved = batch.Size
+		}
 	}
-	p.Charge(max(batch.Stored+batch.Rejected, len(body)/chargedBytes+1))
-	return batch, c.commit(ctx, batch)
+	p.Charge(max(batch.Stored+batch.Rejected-request.Size/chargedBytes, 1)) // its size was charged before
+	return batch, c.commit(r.Context(), batch)
 }
 
-// chargedBytes of a body count like an event against the rate of its write key.
+// chargedBytes count like an event against the rate of a write key.
 const chargedBytes = 1024
+
+// read returns a request whose write key is within its rate, and charges its size.
+func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Project, _ *segment.Request, err error) {
+	ctx, unpacked := r.Context(), maxKeyless
+	key, _, _ := r.BasicAuth()
+	if strings.HasPrefix(key, access.WriteKeyPrefix) { // any other is meant for a proxy
+		if p, err = c.admit(ctx, key); err != nil {
+			return nil, nil, err
+		}
+		unpacked = maxBody
+	}
+	// Until the body has arrived, each address has a share of its own, so that slow senders only delay themselves.
+	if !c.projects.IsEmpty() {
+		serve.Trust(ctx, sender(r, netip.PrefixFrom(a.Address, min(a.Address.BitLen(), 64)).Masked().String()))
+	}
+	body, err := readBody(r, unpacked)
+	if p != nil && errors.Is(err, errTooLarge) {
+		p.Charge(maxBody / chargedBytes)
+	}
+	if err == nil && p != nil {
+		err = charge(p, body) // others may have used up the rate meanwhile
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	request, err := segment.Parse(body, a.Type == "")
+	if err == nil && p == nil {
+		if p, err = c.admit(ctx, request.WriteKey); err == nil {
+			err = charge(p, body)
+		}
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	if request.IsTooLong() {
+		return nil, nil, errTooLarge
+	}
+	serve.Trust(ctx, sender(r, string(p.ID())))
+	return p, request, nil
+}
+
+func charge(p *project.Project, body []byte) error {
+	if wait := p.Wait(); wait > 0 {
+		return rateError{wait}
+	}
+	p.Charge(len(body) / chargedBytes)
+	return nil
+}
 
 // rateError means that a write key must wait.
 type rateError struct{ wait time.Duration }
@@ -144,23 +183,23 @@ func (rateError) Error() string {
 }
 
 // admit returns the project of a write key that is within its rate.
-func (c *Collector) admit(r *http.Request, key string) (*project.Project, error) {
-	p, err := c.projects.ByWriteKey(r.Context(), key)
+func (c *Collector) admit(ctx context.Context, key string) (*project.Project, error) {
+	p, err := c.projects.ByWriteKey(ctx, key)
 	if err != nil {
 		return nil, err
 	}
-	serve.Trust(r.Context(), sender(string(p.ID())))
-	if wait := p.Wait(); wait > 0 {
-		return nil, rateError{wait}
-	}
-	return p, nil
+	return p, charge(p, nil)
 }
 
 // sender returns the principal for serve.Trust. Anyone may have a write key, so its connections count like anonymous readers.
-func sender(share string) *access.Principal {
-	return &access.Principal{
-		Name: access.AnonymousName, Founder: "sender:" + share, Grants: []access.Grant{{Role: access.Read, Area: project.Area, Pattern: share}},
+// Browsers with small bodies remain strangers, or their idle connections would leave no room for the batches of servers.
+func sender(r *http.Request, share string) *access.Principal {
+	const small = 32 << 10
+	p := &access.Principal{Name: access.AnonymousName, Founder: "sender:" + share}
+	if isSmall := r.ContentLength >= 0 && r.ContentLength < small; !isSmall || r.Header.Get("Origin") == "" {
+		p.Grants = []access.Grant{{Role: access.Read, Area: project.Area, Pattern: share}}
 	}
+	return p
 }
 
 // refuse chooses the status. Clients discard their events after 400, 401 and 413, and repeat them after 429 and 503.

@@ -6,6 +6,8 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
+	"net/url"
+	"slices"
 	"strings"
 	"time"
 
@@ -67,7 +69,7 @@ func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*p
 }
 
 func shortHash(p *project.Project, text string) string {
-	hash := p.Hash(text)
+	hash := p.Hash(project.ForNewID, text)
 	return hex.EncodeToString(hash[:8])
 }
 
@@ -77,7 +79,7 @@ func readSegmentLine(_ *project.Project, a *segment.Arrival, line string) (_ *ev
 			return e, reason
 		}
 	}
-	return &event.Event{MessageID: a.MessageID, Received: a.Received}, "it is not an object in JSON"
+	return &event.Event{MessageID: a.MessageID, Received: a.Received}, "it is not an object in JSON of at most 32 KiB"
 }
 
 // readAccessLine makes a page view. Its device is a keyed hash, because there are few enough addresses to try them all.
@@ -92,8 +94,12 @@ func readAccessLine(p *project.Project, a *segment.Arrival, line string) (_ *eve
 	address, _ := forwarded.Parse(l.Address) // a host name has no country
 	segment.Describe(e, a.Visitors, address, l.UserAgent)
 	properties := map[string]any{"method": l.Method[:min(len(l.Method), 16)], "status": l.Status}
-	if referrer, _, _ := strings.Cut(l.Referrer, "?"); referrer != "" && referrer != "-" {
+	if from, err := url.Parse(l.Referrer); err == nil && from.Host != "" { // its other parts may have secrets
+		referrer := from.Scheme + "://" + from.Host + from.EscapedPath()
 		properties["referrer"] = referrer[:min(len(referrer), serve.MaxField)]
+	}
+	if slices.Contains(a.DropProperties, "path") {
+		e.Path = ""
 	}
 	raw, _ := json.Marshal(properties) // cannot fail with these types
 	e.Properties, reason = segment.CleanProperties(string(raw), a.DropProperties)

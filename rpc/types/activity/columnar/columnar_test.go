@@ -25,7 +25,7 @@ func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		f, err := Open(bytes.NewReader(data), int64(len(data)), true)
+		f, err := Open(bytes.NewReader(data), int64(len(data)))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -40,10 +40,15 @@ func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 			}
 			rows++
 		}
-		has, _ := f.MayHave([]string{"other", part[len(part)-1].Subject()})
-		hasOther, _ := f.MayHave([]string{"other"})
-		if rows != len(part) || !has || hasOther {
-			t.Errorf("got %d of %d rows; it may have an own id: %v, and another: %v", rows, len(part), has, hasOther)
+		has, _ := f.MayHave([]string{"other", part[len(part)-1].DeviceID()})
+		mistaken := 0
+		for i := range 1000 {
+			if mayHave, _ := f.MayHave([]string{fmt.Sprint("other", i)}); mayHave {
+				mistaken++
+			}
+		}
+		if rows != len(part) || !has || mistaken > 100 {
+			t.Errorf("got %d of %d rows; it may have an own id: %v, and %d of 1,000 others", rows, len(part), has, mistaken)
 		}
 	}
 }

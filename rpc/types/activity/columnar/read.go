@@ -19,10 +19,10 @@ type File struct {
 	chunks []parquet.ColumnChunk // the one at index i has the column 1<<i
 }
 
-// Open reads the footer of a file from Writer.Events. Without its Bloom filters, MayHave is always true.
-func Open(r io.ReaderAt, size int64, withFilters bool) (*File, error) {
+// Open reads the footer of a file from Writer.Events.
+func Open(r io.ReaderAt, size int64) (*File, error) {
 	const buffer = 1 << 20
-	f, err := parquet.OpenFile(r, size, parquet.SkipPageIndex(true), parquet.SkipBloomFilters(!withFilters), parquet.SkipMagicBytes(true),
+	f, err := parquet.OpenFile(r, size, parquet.SkipPageIndex(true), parquet.SkipBloomFilters(true), parquet.SkipMagicBytes(true),
 		parquet.ReadBufferSize(buffer))
 	if err != nil {
 		return nil, fmt.Errorf("open a Parquet file: %w", err)
@@ -43,7 +43,7 @@ func (f *File) MayHave(ids []string) (bool, error) {
 		filter := chunk.BloomFilter()
 		if filter == nil {
 			if leaf, ok := chunk.(*parquet.FileColumnChunk); ok && leaf.NullCount() == chunk.NumValues() {
-				continue
+				continue // a column without any id has no filter
 			}
 			return true, nil
 		}

@@ -21,8 +21,10 @@ const (
 	Properties
 
 	All = Properties<<1 - 1
-	// Identity has what decides whose an event is, and whether it was deleted.
-	Identity = Time | DeviceTime | UserID | AnonymousID
+	// IDs say whose an event is.
+	IDs = UserID | AnonymousID
+	// ForMarkers has what decides whether an event was deleted.
+	ForMarkers = IDs | Time | DeviceTime | Received
 )
 
 // ColumnNames returns the names of the columns in files and questions. The one at index i belongs to 1<<i.

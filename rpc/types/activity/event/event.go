@@ -49,9 +49,6 @@ type Event struct {
 // DeviceID returns the id that chooses the event's partition and has its sessions.
 func (e *Event) DeviceID() string { return cmp.Or(e.AnonymousID, e.UserID) }
 
-// Subject returns the id whose deletion affects the event.
-func (e *Event) Subject() string { return cmp.Or(e.UserID, e.AnonymousID) }
-
 // Identifies reports whether the event says which user has its anonymous id.
 func (e *Event) Identifies() bool {
 	return (e.Type == Identify || e.Type == Alias) && e.UserID != "" && e.AnonymousID != "" && e.UserID != e.AnonymousID

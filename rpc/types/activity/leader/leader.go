@@ -25,7 +25,7 @@ import (
 
 const (
 	// leadershipCheck is how often the node looks which shards it leads.
-	leadershipCheck = 250 * time.Millisecond
+	leadershipCheck = time.Second
 	// sealAfter is how long a page may stay open.
 	sealAfter = time.Hour
 	// mergeEvery is also the longest time for which a deletion waits.

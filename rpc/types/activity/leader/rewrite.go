@@ -2,11 +2,13 @@ package leader
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
@@ -35,18 +37,25 @@ func (j *job) rewrite(ctx context.Context, merges bool) error {
 			return err
 		}
 	}
-	markers, err := j.store.Markers(ctx, j.project, j.partition, nil)
+	markers, err := j.store.Markers(ctx, j.project, j.partition)
 	if err != nil {
 		return err
 	}
 	r := &rewriter{j, markers, cutoff, start.Partition.Applied < start.Partition.Marked}
+	var damage error
 	for _, files := range groups(slices.DeleteFunc(start.Files, func(f *state.File) bool { return f.MaxTime < cutoff }), merges) {
-		if err := j.inTurn(ctx, func() error { return r.rewriteFiles(ctx, files) }); err != nil {
+		switch err := j.inTurn(ctx, func() error { return r.rewriteFiles(ctx, files) }); {
+		case errors.Is(err, blobs.ErrDamaged): // deleted people must still leave the other files
+			damage = err
+		case err != nil:
 			return err
 		}
 		if err := j.sealIfFull(ctx); err != nil {
 			return err
 		}
+	}
+	if damage != nil {
+		return damage
 	}
 	return j.replace(ctx, "rewrite", nil, &state.Replace{Applied: start.Partition.Marked, FlushesDone: start.Partition.FlushesWanted, Merged: merges})
 }
@@ -64,11 +73,11 @@ func (j *job) sealIfFull(ctx context.Context) error {
 	}
 }
 
-func blobsOf(files []*state.File) (blobs [][]byte) {
+func blobsOf(files []*state.File) (ids [][]byte) {
 	for _, f := range files {
-		blobs = append(blobs, f.Blob)
+		ids = append(ids, f.Blob)
 	}
-	return blobs
+	return ids
 }
 
 // groups divides files into lists that may each become one file: small ones of the same day, or of the same month if they were
@@ -141,7 +150,7 @@ func (r *rewriter) isStale(ctx context.Context, f *state.File) (bool, error) {
 	if hasExpired := f.MinTime < r.expiredUntil; hasExpired || !r.hasDeletions {
 		return hasExpired, nil
 	}
-	table, err := r.store.Read(ctx, f, event.Identity, nil)
+	table, err := r.store.Read(ctx, f, event.ForMarkers, nil)
 	if err != nil {
 		return false, err
 	}

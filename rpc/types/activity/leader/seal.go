@@ -66,7 +66,7 @@ func (j *job) sealOnce(ctx context.Context) error {
 		if err != nil || listed.Partition.Sealed >= listed.End {
 			return err
 		}
-		markers, err := j.store.Markers(ctx, j.project, j.partition, nil)
+		markers, err := j.store.Markers(ctx, j.project, j.partition)
 		if err != nil {
 			return err
 		}
@@ -74,20 +74,35 @@ func (j *job) sealOnce(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		periods, cutoff := make(map[int64][]*event.Event), j.cutoff()
-		for _, e := range open.Events {
-			if e.Time >= cutoff {
-				period := periodOf(e)
-				periods[period] = append(periods[period], e)
-			}
-		}
-		return j.replace(ctx, "seal", slices.Collect(maps.Values(periods)), &state.Replace{Sealed: open.End, SealedWeight: open.Weight})
+		cutoff := j.cutoff()
+		events := slices.DeleteFunc(open.Events, func(e *event.Event) bool { return e.Time < cutoff })
+		return j.replace(ctx, "seal", divide(events), &state.Replace{Sealed: open.End, SealedWeight: open.Weight})
 	})
 }
 
-// periodOf returns the same number for events that belong into one file. That is their hour, but wrong clocks and old events
-// must not make countless files.
-func periodOf(e *event.Event) int64 {
+// divide returns the events for each file. A file has an hour, or a month if that is far from the arrival. Both get longer while
+// there would be many files, which wrong clocks and old events must not cause.
+func divide(events []*event.Event) [][]*event.Event {
+	const maxFiles = 48
+	var periods map[int64][]*event.Event
+	for _, length := range []periodLength{{store.Hour, 1}, {day, 1}, {day, 12}, {7 * day, 24}} {
+		periods = make(map[int64][]*event.Event)
+		for _, e := range events {
+			period := length.periodOf(e)
+			periods[period] = append(periods[period], e)
+		}
+		if len(periods) <= maxFiles {
+			break
+		}
+	}
+	return slices.Collect(maps.Values(periods))
+}
+
+// periodLength is how much time one file has: in milliseconds near the arrival, and in months far from it.
+type periodLength struct{ near, far int64 }
+
+// periodOf returns the same number for events that belong into one file.
+func (l periodLength) periodOf(e *event.Event) int64 {
 	const twentyYears = 20 * 365 * day
 	switch age := e.Received - e.DeviceTime; {
 	case age < -twentyYears:
@@ -95,15 +110,15 @@ func periodOf(e *event.Event) int64 {
 	case age > twentyYears:
 		return math.MinInt64
 	case age < -day || age > machine.ClockSlack:
-		return -monthOf(e.DeviceTime)
+		return -monthOf(e.DeviceTime) / l.far
 	}
-	return e.DeviceTime / store.Hour
+	return e.DeviceTime / l.near
 }
 
 // monthOf returns a positive number for the month of a time.
 func monthOf(ms int64) int64 {
 	year, month, _ := time.UnixMilli(ms).UTC().Date()
-	return int64(year)*12 + int64(month)
+	return int64(year)*12 + int64(month-1)
 }
 
 // replace stores a file for each list of events, and executes a change that adds them.

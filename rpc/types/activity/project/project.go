@@ -71,9 +71,20 @@ func (p *Project) PartitionOf(deviceID string) int {
 // Hash stands for an id where that must not be stored. Only the cluster can compute it.
 type Hash [machine.HashSize]byte
 
+// Purpose keeps the hashes of equal texts apart. The values are stored.
+type Purpose byte
+
+// The purposes.
+const (
+	ForUser   Purpose = 'u'
+	ForDevice Purpose = 'd'
+	ForNewID  Purpose = 'n'
+)
+
 // Hash returns the hash of a text.
-func (p *Project) Hash(text string) Hash {
-	sum := sha256.Sum256(append(append(make([]byte, 0, 128), p.stored.Secret...), text...))
+func (p *Project) Hash(purpose Purpose, text string) Hash {
+	keyed := append(append(make([]byte, 0, 128), p.stored.Secret...), byte(purpose))
+	sum := sha256.Sum256(append(keyed, text...))
 	return Hash(sum[:])
 }
 
@@ -86,8 +97,12 @@ func (p *Project) Cutoff(now int64) int64 {
 	return now - (days * 24 * time.Hour).Milliseconds()
 }
 
-// burst is how far the write key may be ahead of its rate.
-const burst = time.Second
+const (
+	// burst is how far the write key may be ahead of its rate.
+	burst = time.Second
+	// maxDebt is the longest time for which one sender can lock out the others with a single request.
+	maxDebt = time.Minute
+)
 
 // Wait returns how long the write key must wait until this node takes another batch.
 func (p *Project) Wait() time.Duration {
@@ -100,10 +115,8 @@ func (p *Project) Wait() time.Duration {
 func (p *Project) Charge(events int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if now := time.Now(); p.paidUntil.Before(now) {
-		p.paidUntil = now
-	}
-	p.paidUntil = p.paidUntil.Add(time.Duration(events) * time.Second / time.Duration(p.Settings.EventsPerSecond))
+	debt := max(time.Until(p.paidUntil), 0) + time.Duration(events)*time.Second/time.Duration(p.Settings.EventsPerSecond)
+	p.paidUntil = time.Now().Add(min(debt, maxDebt))
 }
 
 // Set has all projects. It is safe for concurrent use.

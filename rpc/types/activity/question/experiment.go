@@ -47,9 +47,10 @@ func planExperiment(p *planner, q *pb.ActivityQuestion) analysis {
 		}
 	}
 	isOwn := &pb.ActivityFilter{Field: propertyPrefix + "experiment_id", Value: structpb.NewStringValue(q.ExperimentId)}
+	hasVariant := &pb.ActivityFilter{Field: propertyPrefix + "variation_name", Op: "ne", Value: structpb.NewNullValue()}
 	return &experiment{
 		question: q, people: p.people, variants: p.grouping(propertyPrefix + "variation_name"),
-		exposure: p.condition(exposureEvent, []*pb.ActivityFilter{isOwn}), goal: p.condition(q.Goal.GetEvent(), q.Goal.GetFilters()),
+		exposure: p.condition(exposureEvent, []*pb.ActivityFilter{isOwn, hasVariant}), goal: p.condition(q.Goal.GetEvent(), q.Goal.GetFilters()),
 	}
 }
 
@@ -58,7 +59,7 @@ func (x *experiment) add(e *event.Event, matches bool) {
 	if !isView && !isGoal {
 		return
 	}
-	_, person := x.people.of(e)
+	person := x.people.of(e)
 	if int(person) == len(x.subjects) {
 		x.subjects = append(x.subjects, subject{})
 	}
@@ -108,8 +109,14 @@ func (x *experiment) answer(ctx context.Context, into *pb.ActivityAnswer) error 
 	if !hasControl && len(samples) > 0 {
 		serve.Warnf(ctx, "no person belongs to the control, so no variant has a verdict")
 	}
+	if into.Crossovers > 0 {
+		serve.Warnf(ctx, "%d people saw several variants, and count for their first one", into.Crossovers)
+	}
 	for _, name := range slices.Sorted(maps.Keys(samples)) {
 		sample := samples[name]
+		if weights := x.question.Weights; len(weights) > 0 && weights[name] == 0 {
+			serve.Warnf(ctx, "the variant %.64q has no weight, so its size is not checked", name)
+		}
 		rate := abtest.Rate(sample, confidence)
 		v := &pb.ActivityVariant{
 			Name: name, People: uint32(sample.Units), Converted: uint32(sample.Converted), Rate: rate.Value, RateLow: rate.Low, RateHigh: rate.High,

@@ -93,7 +93,7 @@ func (f *field) propertyOf(e *event.Event) (text string, isNumber bool) {
 
 // numberIn returns the finite number that a text stands for.
 func numberIn(text string) (_ float64, ok bool) {
-	if text == "" { // spares the error
+	if text == "" || strings.ContainsAny(text, "xX_") { // only Go writes numbers in that way
 		return 0, false
 	}
 	number, err := strconv.ParseFloat(text, 64)

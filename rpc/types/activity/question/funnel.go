@@ -50,7 +50,7 @@ func (f *funnel) add(e *event.Event, matches bool) {
 	if m.first&1 == 1 {
 		m.second = f.groups.groupOf(e)
 	}
-	_, m.owner = f.people.of(e)
+	m.owner = f.people.of(e)
 	f.moments.add(m)
 }
 
@@ -71,20 +71,13 @@ func (f *funnel) answer(ctx context.Context, into *pb.ActivityAnswer) error {
 	for i, name := range f.groups.texts {
 		rows[i] = &pb.ActivityFunnelRow{Group: name, People: make([]uint32, len(f.steps))}
 	}
-	triedFor := make([]int32, len(rows)) // by group: the last person, plus 1
 	for own := range f.moments.byOwner(len(f.people.all.texts)) {
-		best, reached := int32(none), 0
-		// Of equally good groups, the one that the person had first wins.
-		for _, group := range f.groupsOf(own, triedFor) {
-			if err := ctx.Err(); err != nil {
-				return err
-			}
-			if steps := f.furthest(own, group); steps > reached {
-				best, reached = group, steps
-			}
+		if err := ctx.Err(); err != nil {
+			return err
 		}
+		reached, group := f.furthest(own)
 		for step := range reached {
-			rows[best].People[step]++
+			rows[group].People[step]++
 		}
 	}
 	into.Funnel = slices.DeleteFunc(rows, func(row *pb.ActivityFunnelRow) bool { return row.People[0] == 0 && f.groups.by != nil })
@@ -92,41 +85,66 @@ func (f *funnel) answer(ctx context.Context, into *pb.ActivityAnswer) error {
 	return nil
 }
 
-// groupsOf returns the groups of a person's starts, by their first time and then by name.
-func (f *funnel) groupsOf(own []moment, triedFor []int32) (groups []int32) {
-	for instant := range runs(own, 0) {
-		before := len(groups)
-		for _, m := range instant {
-			if m.second != none && triedFor[m.second] != m.owner+1 {
-				triedFor[m.second], groups = m.owner+1, append(groups, m.second)
-			}
-		}
-		slices.SortFunc(groups[before:], func(a, b int32) int { return strings.Compare(f.groups.texts[a], f.groups.texts[b]) })
-	}
-	return groups
+// start is an event that has served the first step.
+type start struct {
+	time  int64
+	group int32
 }
 
-// furthest returns how many steps a person reaches from their best start in a group.
-func (f *funnel) furthest(own []moment, group int32) (reached int) {
+// furthest returns how many steps a person reaches from their best start, and its group. That is the latest start from which
+// they first got so far.
+func (f *funnel) furthest(own []moment) (reached int, group int32) {
 	// latest[n] is the latest start from which n steps were reached. A later start leaves more of the window.
-	var latest [maxSteps + 1]int64
-	for instant := range runs(own, 0) {
-		now := instant[0].time
-		latest[0] = now
-		// Downwards, so that no attempt uses the events of this instant twice.
-		for n := reached; n >= 0; n-- {
-			if now-latest[n] > f.window {
-				continue
+	var latest [maxSteps + 1]start
+	advance := func(instant []moment, n int, from start) {
+		for next, last := n+1, n+f.served(instant, n, from.group); next <= last; next++ {
+			if next > reached {
+				latest[next], reached, group = from, next, from.group
+			} else if from.time > latest[next].time {
+				latest[next] = from
 			}
-			for next := n + f.served(instant, n, group); next > n; next-- {
-				latest[next], reached = max(latest[next], latest[n]), max(reached, next)
+		}
+	}
+	for instant := range runs(own, 0) {
+		now, before := instant[0].time, latest
+		instant = f.thinned(instant)
+		// Later starts come first, and each attempt begins where it stood before this instant.
+		steps := reached
+		for _, m := range instant {
+			if m.second != none {
+				advance(instant, 0, start{now, m.second})
+			}
+		}
+		for n := 1; n <= steps; n++ {
+			if now-before[n].time <= f.window {
+				advance(instant, n, before[n])
 			}
 		}
 		if reached == len(f.steps) {
 			break
 		}
 	}
-	return reached
+	return reached, group
+}
+
+// thinned sorts the events of an instant by the names of their groups, so that the answer does not depend on the order of reading.
+// Of events that can serve the same steps, it keeps as many as there are steps.
+func (f *funnel) thinned(instant []moment) []moment {
+	if len(instant) == 1 {
+		return instant
+	}
+	nameOf := func(m moment) string {
+		if m.second == none {
+			return ""
+		}
+		return f.groups.texts[m.second]
+	}
+	counts := make(map[int32]int)
+	sorted := slices.SortedFunc(slices.Values(instant), func(a, b moment) int { return strings.Compare(nameOf(a), nameOf(b)) })
+	return slices.DeleteFunc(sorted, func(m moment) bool {
+		counts[m.first]++
+		return counts[m.first] > len(f.steps)
+	})
 }
 
 // served returns how many steps in a row, from a given one, can each get an event of their own from one instant.

@@ -33,18 +33,17 @@ func planPaths(p *planner, q *pb.ActivityQuestion) analysis {
 }
 
 func (p *paths) add(e *event.Event, matches bool) {
-	device, person := p.people.of(e)
-	m := moment{time: e.Time, owner: device, first: none, second: none}
+	m := moment{time: e.Time, owner: p.people.deviceOf(e), first: none, second: none}
 	isStep := e.Type == event.Track || e.Type == event.Page || e.Type == event.Screen
 	isStart := p.start.matches(e) && (isStep || p.start.name != "")
 	if matches && (isStep || isStart) {
 		label := e.Name
-		if e.Type == event.Page {
+		if e.Type == event.Page || e.Type == event.Screen {
 			label = cmp.Or(e.Path, label)
 		}
 		m.first = p.labels.of(label)
 		if isStart {
-			m.second = person
+			m.second = p.people.of(e)
 		}
 	}
 	p.moments.add(m)

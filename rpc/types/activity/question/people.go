@@ -39,7 +39,7 @@ func (n *numbering) of(text string) int32 {
 // people numbers the people of a project, and the devices of the current partition.
 type people struct {
 	all, devices numbering
-	// recent has, for each device, the user id of its previous event and the person of that event.
+	// recent has, for each device, the person of its last event that needed one.
 	recent []recentUser
 	// owners has the users of the current partition's anonymous ids.
 	owners     map[string]string
@@ -47,7 +47,7 @@ type people struct {
 }
 
 type recentUser struct {
-	person  int32
+	person  int32 // or none
 	hasUser bool
 }
 
@@ -70,16 +70,21 @@ func (p *people) idOf(e *event.Event) string {
 	return cmp.Or(p.owners[e.AnonymousID], e.AnonymousID)
 }
 
-// of returns the numbers of the device and of the person of an event.
-func (p *people) of(e *event.Event) (device, person int32) {
-	device = p.devices.of(e.DeviceID())
-	isNew := int(device) == len(p.recent)
-	if isNew {
-		p.recent = append(p.recent, recentUser{})
+// deviceOf returns the number of the device of an event.
+func (p *people) deviceOf(e *event.Event) int32 {
+	device := p.devices.of(e.DeviceID())
+	if int(device) == len(p.recent) {
+		p.recent = append(p.recent, recentUser{person: none})
 	}
+	return device
+}
+
+// of returns the number of the person of an event. People stay in memory until the end, so it is only for events that count.
+func (p *people) of(e *event.Event) int32 {
+	device := p.deviceOf(e)
 	r, hasUser := &p.recent[device], e.UserID != ""
-	if isNew || r.hasUser != hasUser || (hasUser && p.all.texts[r.person] != e.UserID) {
+	if r.person == none || r.hasUser != hasUser || (hasUser && p.all.texts[r.person] != e.UserID) {
 		*r = recentUser{p.all.of(p.idOf(e)), hasUser}
 	}
-	return device, r.person
+	return r.person
 }

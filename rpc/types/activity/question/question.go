@@ -28,11 +28,11 @@ const (
 	maxRows   = 20_000
 )
 
-const useExport = "narrow it with from, to or filters, or run it with DuckDB on the files of holdfast activity export"
+const useExport = "narrow it with from and to, or run it with DuckDB on the files of holdfast activity export"
 
 var (
 	errTooSlow = serve.Invalidf("the question takes more than a minute: %s", useExport)
-	errTooLong = serve.Invalidf("the answer would have more than %d rows or 2 MiB: choose fewer groups or a longer interval, or %s", maxRows, useExport)
+	errTooLong = serve.Invalidf("the answer would have more than %d rows or 2 MiB: use filters, fewer groups or a longer interval, or %s", maxRows, useExport)
 )
 
 // Asker is safe for concurrent use.
@@ -126,7 +126,7 @@ func (a *Asker) Query(ctx context.Context, p *project.Project, q *pb.ActivityQue
 	if !known {
 		return nil, serve.Invalidf("kind %.64q: use trend, funnel, paths, experiment or schema", q.Kind)
 	}
-	plan := &planner{columns: event.Identity | event.Bot, people: newPeople()}
+	plan := &planner{columns: event.IDs | event.Time | event.Bot, people: newPeople()}
 	plan.refuseOtherFields(q, k)
 	s := &scan{Asker: a, project: p, people: plan.people, includesBots: q.IncludeBots}
 	s.Range, s.filter = RangeOf(&plan.Fields, q.From, q.To), plan.condition("", q.Filters)

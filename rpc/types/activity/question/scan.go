@@ -29,7 +29,7 @@ type scan struct {
 	// person is set if only the events of one person matter. Links and files of others are then not read.
 	person string
 
-	// held is the memory for the open pages and the markers of the current partition, in bytes.
+	// held is the memory for the markers of the current partition, in bytes.
 	held int
 }
 
@@ -90,11 +90,11 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 	if err != nil {
 		return err
 	}
-	markers, err := s.store.Markers(ctx, s.project, partition, nil)
+	markers, err := s.store.Markers(ctx, s.project, partition)
 	if err != nil {
 		return err
 	}
-	if s.held = markers.Len()*markerCost + weightCost*int(listed.Partition.OpenWeight); s.held > s.memory {
+	if s.held = markers.Len() * markerCost; weightCost*int(listed.Partition.OpenWeight) > s.memory {
 		return serve.Errorf(serve.Unavailable, "too many events wait to be written to files: try again in a moment")
 	}
 	open, err := s.store.Unsealed(ctx, partition, listed, markers, listed.Partition.OpenWeight+1)
@@ -104,10 +104,11 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 	if err := s.add(ctx, slices.Values(open.Events), new(store.Markers)); err != nil {
 		return err
 	}
+	columns := s.columns | event.ForMarkers
 	if listed.Partition.Applied == listed.Partition.Marked {
-		markers = new(store.Markers)
+		columns, markers = s.columns, new(store.Markers)
 	}
-	for table, err := range s.tables(ctx, s.inRange(listed.Files), ids) {
+	for table, err := range s.tables(ctx, s.inRange(listed.Files), columns, ids) {
 		if err == nil && table != nil {
 			err = s.add(ctx, table.All(), markers)
 		}
@@ -122,7 +123,7 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 func (s *scan) readLinks(ctx context.Context, partition []byte) (ids []string, _ error) {
 	var only [][]byte
 	if s.person != "" {
-		hash := s.project.Hash(s.person)
+		hash := s.project.Hash(project.ForUser, s.person)
 		only, ids = [][]byte{hash[:]}, []string{s.person}
 	}
 	err := s.store.Each(ctx, machine.OpLinks, partition, only, func(page *state.Listed) error {
@@ -155,7 +156,7 @@ func (s *scan) add(ctx context.Context, events iter.Seq[*event.Event], markers *
 }
 
 // tables yields the needed columns of files. It reads the next ones meanwhile, which hides the delay of a bucket.
-func (s *scan) tables(ctx context.Context, files []*state.File, ids []string) iter.Seq2[*columnar.Table, error] {
+func (s *scan) tables(ctx context.Context, files []*state.File, columns event.Columns, ids []string) iter.Seq2[*columnar.Table, error] {
 	type result struct {
 		table *columnar.Table
 		err   error
@@ -173,7 +174,7 @@ func (s *scan) tables(ctx context.Context, files []*state.File, ids []string) it
 				done := make(chan result, 1)
 				ahead, aheadBytes = append(ahead, done), aheadBytes+int(files[next].RawBytes)
 				readers.Go(func() {
-					table, err := s.store.Read(ctx, files[next], s.columns, ids)
+					table, err := s.store.Read(ctx, files[next], columns, ids)
 					done <- result{table, err}
 				})
 			}

@@ -19,6 +19,7 @@ type schema struct {
 	rows     map[property]*usage
 	bytes    int
 	seen     int // events so far
+	isCut    bool
 }
 
 type property struct{ event, name string }
@@ -37,12 +38,16 @@ func planSchema(p *planner, q *pb.ActivityQuestion) analysis {
 }
 
 func (s *schema) add(e *event.Event, matches bool) {
-	if !matches || !s.selected.matches(e) || s.isTooLong() {
+	if !matches || !s.selected.matches(e) {
 		return
 	}
 	s.seen++
 	for name, value := range gjson.Parse(e.Properties).ForEach {
 		u := s.rows[property{e.Name, name.Str}]
+		if u == nil && (len(s.rows) == maxRows || s.bytes > serve.MaxPageBytes) {
+			s.isCut = true
+			continue
+		}
 		if u == nil {
 			u = &usage{first: e.Time}
 			s.rows[property{strings.Clone(e.Name), strings.Clone(name.Str)}] = u
@@ -77,16 +82,12 @@ func typeOf(value gjson.Result) string {
 
 func (*schema) endPartition() {}
 
-func (s *schema) isTooLong() bool { return len(s.rows) > maxRows || s.bytes > serve.MaxPageBytes }
+func (s *schema) size() (int, error) { return s.bytes, nil }
 
-func (s *schema) size() (int, error) {
-	if s.isTooLong() {
-		return 0, errTooLong
+func (s *schema) answer(ctx context.Context, into *pb.ActivityAnswer) error {
+	if s.isCut {
+		serve.Warnf(ctx, "there are too many properties, so some are left out: ask for one event")
 	}
-	return s.bytes, nil
-}
-
-func (s *schema) answer(_ context.Context, into *pb.ActivityAnswer) error {
 	for p, u := range s.rows {
 		slices.Sort(u.types)
 		into.Schema = append(into.Schema, &pb.ActivitySchemaRow{

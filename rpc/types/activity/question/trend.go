@@ -3,6 +3,7 @@ package question
 import (
 	"cmp"
 	"context"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -61,16 +62,16 @@ func planTrend(p *planner, q *pb.ActivityQuestion) analysis {
 }
 
 func (t *trend) add(e *event.Event, matches bool) {
-	device, person := t.people.of(e)
-	m := moment{time: e.Time, owner: device, first: none, second: person}
+	m := moment{time: e.Time, owner: t.people.deviceOf(e), first: none}
 	if matches && t.selected.matches(e) {
 		m.first = t.rowOf(cell{t.intervals.startOf(e.Time), t.groups.groupOf(e)})
+		m.second = t.people.of(e)
 		row := &t.rows[m.first]
 		row.events++
 		if t.sum != nil {
 			text, _ := t.sum.value(e)
 			if number, ok := numberIn(text); ok {
-				row.sum += number
+				row.sum = min(max(row.sum+number, -math.MaxFloat64), math.MaxFloat64) // JSON has no infinity
 			}
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"iter"
 	"net/netip"
+	"slices"
 	"strings"
 
 	"github.com/tidwall/gjson"
@@ -19,6 +20,8 @@ const (
 	// MaxID also applies to the names of events.
 	MaxID   = 256
 	maxPath = 1024
+
+	maxAddress, maxAgent = 64, 512
 )
 
 // The reasons for which an event is set aside. They never have any of its content.
@@ -56,7 +59,8 @@ type Arrival struct {
 // message has the members of an event that are used.
 type message struct {
 	kind, name, messageID, userID, anonymousID, previousID string
-	timestamp, original, sentAt                            gjson.Result
+	timestamp, original, sentAt, receivedAt                gjson.Result
+	title, category, groupID                               gjson.Result
 	properties, traits, context                            gjson.Result
 }
 
@@ -119,6 +123,14 @@ func (m *message) read(raw gjson.Result) {
 			m.original = value
 		case "sentAt":
 			m.sentAt = value
+		case "receivedAt":
+			m.receivedAt = value
+		case "name":
+			m.title = value
+		case "category":
+			m.category = value
+		case "groupId":
+			m.groupID = value
 		case "properties":
 			m.properties = value
 		case "traits":
@@ -144,7 +156,7 @@ func isPlaceholder(id string) bool {
 			return true
 		}
 	}
-	return false
+	return id == "None" || id == "nil" || id == "NaN" // in other cases, these are names
 }
 
 func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
@@ -177,15 +189,14 @@ func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
 	return ""
 }
 
-func isAbsent(value gjson.Result) bool {
-	return value.Type == gjson.Null || value.Raw == `""`
-}
-
 func (m *message) setTimes(e *event.Event, a *Arrival, behind int64) (reason string) {
 	e.Time, e.DeviceTime = a.Received, a.Received
 	own := m.timestamp
 	if isAbsent(own) {
 		own = m.original
+	}
+	if isAbsent(own) && a.KeepsTimes {
+		own = m.receivedAt
 	}
 	if isAbsent(own) {
 		return ""
@@ -202,23 +213,37 @@ func (m *message) setTimes(e *event.Event, a *Arrival, behind int64) (reason str
 }
 
 func (m *message) setContent(e *event.Event, a *Arrival, shared visit) (reason string) {
-	v := readContext(m.context)
-	properties := m.properties
-	if e.Type == event.Identify || e.Type == event.Group {
-		properties = m.traits
-		if isAbsent(properties) { // RudderStack's clients move them there
-			properties = m.context.Get("traits")
-		}
-	}
-	if e.Properties, reason = CleanProperties(properties.Raw, a.DropProperties); reason != "" {
+	if e.Properties, reason = CleanProperties(m.allProperties(e.Type), a.DropProperties); reason != "" {
 		return reason
 	}
-	if e.Type == event.Page {
-		v.path = cmp.Or(gjson.Get(e.Properties, "path").Str, gjson.Get(e.Properties, "url").Str, v.path)
+	v := readContext(m.context)
+	switch e.Type {
+	case event.Page:
+		v.path = cmp.Or(PathOf(cmp.Or(gjson.Get(e.Properties, "path").Str, gjson.Get(e.Properties, "url").Str)), v.path)
+	case event.Screen:
+		v.path = shortened(gjson.Get(e.Properties, "name").Str, maxPath)
 	}
-	e.Path = PathOf(cmp.Or(v.path, shared.path))
+	if !slices.Contains(a.DropProperties, "path") {
+		e.Path = cmp.Or(v.path, shared.path)
+	}
 	v.describe(e, a, shared)
 	return ""
+}
+
+// allProperties returns the properties or traits, with the members of the event that have no column.
+func (m *message) allProperties(kind string) string {
+	switch kind {
+	case event.Page, event.Screen:
+		return withMember(withMember(m.properties.Raw, "category", m.category), "name", m.title)
+	case event.Group:
+		return withMember(m.traits.Raw, "groupId", m.groupID)
+	case event.Identify:
+		if isAbsent(m.traits) || m.traits.Raw == event.NoProperties { // RudderStack's clients move them there
+			return m.context.Get("traits").Raw
+		}
+		return m.traits.Raw
+	}
+	return m.properties.Raw
 }
 
 // visit is what the context of an event says about its visitor.
@@ -227,15 +252,16 @@ type visit struct {
 	isApp, isDirect      bool
 }
 
+// readContext cuts what it keeps, because all events of a batch may share it.
 func readContext(context gjson.Result) (v visit) {
 	for name, value := range context.ForEach {
 		switch name.Str {
 		case "ip":
-			v.address = value.Str
+			v.address = shortened(value.Str, maxAddress)
 		case "userAgent":
-			v.agent = value.Str
+			v.agent = shortened(value.Str, maxAgent)
 		case "page":
-			v.path = value.Get("path").Str
+			v.path = PathOf(value.Get("path").Str)
 		case "direct":
 			v.isDirect = value.Type == gjson.True
 		case "device":
@@ -257,7 +283,8 @@ func (v visit) describe(e *event.Event, a *Arrival, shared visit) {
 	}
 	Describe(e, a.Visitors, address, agent)
 	// The agent of an app is its HTTP library, which looks like a bot.
-	if isApp := v.isApp || shared.isApp; isApp && (e.Bot || e.DeviceType == "") {
+	hasAppAgent := e.Bot && (strings.Contains(agent, " CFNetwork/") || strings.HasPrefix(agent, "Dalvik/"))
+	if isApp := v.isApp || shared.isApp || hasAppAgent; isApp && (e.Bot || e.DeviceType == "") {
 		e.DeviceType, e.Bot = "mobile", false
 	}
 }
@@ -280,8 +307,12 @@ func PathOf(url string) string {
 		_, path, _ := strings.Cut(rest, "/")
 		url = "/" + path
 	}
-	if len(url) > maxPath {
-		url = strings.ToValidUTF8(url[:maxPath], "")
+	return shortened(url, maxPath)
+}
+
+func shortened(text string, most int) string {
+	if len(text) > most {
+		return strings.ToValidUTF8(text[:most], "")
 	}
-	return url
+	return text
 }

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/go-json-experiment/json/jsontext"
+	"github.com/tidwall/gjson"
 
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
@@ -13,11 +14,30 @@ import (
 // maxDepth is far below what the JSON libraries of consumers refuse.
 const maxDepth = 32
 
+func isEmpty(properties string) bool {
+	return properties == "" || properties == "null" || properties == "[]" // PHP encodes an empty map as a list
+}
+
+// withMember adds a member to properties that lack it.
+func withMember(properties, name string, value gjson.Result) string {
+	if isEmpty(properties) {
+		properties = event.NoProperties
+	}
+	if isAbsent(value) || properties[0] != '{' || gjson.Get(properties, name).Exists() {
+		return properties
+	}
+	rest := strings.TrimSpace(properties[1:])
+	if rest != "}" {
+		rest = "," + rest
+	}
+	return `{"` + name + `":` + value.Raw + rest
+}
+
 // CleanProperties takes valid JSON, or "". It returns an object that every engine can read, without the members that have one of
 // the names, or else the reason for a rejection.
 func CleanProperties(raw string, drop []string) (clean, reason string) {
 	switch {
-	case raw == "" || raw == "null" || raw == "[]": // PHP encodes an empty map as a list
+	case isEmpty(raw):
 		return event.NoProperties, ""
 	case raw[0] != '{':
 		return "", reasonProperties

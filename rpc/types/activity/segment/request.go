@@ -16,10 +16,15 @@ import (
 // ErrUnreadable is the error for a body that is no object in JSON, or a batch without its list.
 var ErrUnreadable = errors.New(`cannot read the JSON: send an object, which for a batch has the list "batch"`)
 
+// MaxBatch is the number of events in one request. Clients send a few thousand at most.
+const MaxBatch = 100_000
+
 // Request is a body with valid JSON. Its events may still be unusable.
 type Request struct {
 	// WriteKey is empty if the body has none.
 	WriteKey string
+	// Size is that of the body in bytes.
+	Size int
 
 	whole, batch gjson.Result
 	// The events of a batch have these unless they have their own.
@@ -31,7 +36,7 @@ func Parse(body []byte, isBatch bool) (*Request, error) {
 	if !jsontext.Value(body).IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)) {
 		return nil, ErrUnreadable
 	}
-	r := &Request{whole: gjson.Parse(strings.ToValidUTF8(string(body), "\uFFFD"))}
+	r := &Request{Size: len(body), whole: gjson.Parse(strings.ToValidUTF8(string(body), "\uFFFD"))}
 	if !r.whole.IsObject() {
 		return nil, ErrUnreadable
 	}
@@ -54,6 +59,18 @@ func Parse(body []byte, isBatch bool) (*Request, error) {
 	return r, nil
 }
 
+// IsTooLong reports whether a batch has more than MaxBatch events.
+func (r *Request) IsTooLong() bool {
+	count := 0
+	if len(r.batch.Raw) > 2*MaxBatch { // spares most batches the counting
+		r.batch.ForEach(func(_, _ gjson.Result) bool {
+			count++
+			return count <= MaxBatch
+		})
+	}
+	return count > MaxBatch
+}
+
 // messages yields the JSON of each event.
 func (r *Request) messages() iter.Seq[gjson.Result] {
 	return func(yield func(gjson.Result) bool) {
@@ -66,19 +83,28 @@ func (r *Request) messages() iter.Seq[gjson.Result] {
 }
 
 // timeLayouts has RFC 3339, and what clients send by mistake. Times without a zone are UTC.
-var timeLayouts = [...]string{time.RFC3339, "2006-01-02T15:04:05Z0700", "2006-01-02 15:04:05Z07:00", "2006-01-02T15:04:05", time.DateTime, time.DateOnly}
+var timeLayouts = [...]string{
+	time.RFC3339, "2006-01-02T15:04:05Z0700", "2006-01-02T15:04:05Z07", "2006-01-02T15:04Z07:00", "2006-01-02T15:04:05",
+	"2006-01-02 15:04:05Z07:00", "2006-01-02 15:04:05Z07", "2006-01-02 15:04:05 -0700", "2006-01-02 15:04:05 UTC", time.DateTime, time.DateOnly,
+}
 
 // parseTime returns milliseconds since 1970, within the years 1970 to 9999.
 func parseTime(value gjson.Result) (ms int64, ok bool) {
-	if value.Str == "" {
-		return 0, false
+	// Smaller numbers would be before 1973 in milliseconds, and are probably seconds.
+	if value.Type == gjson.Number && value.Num >= 1e11 && value.Num <= serve.LastMoment {
+		return int64(value.Num), true
 	}
-	for _, layout := range timeLayouts {
-		if t, err := time.Parse(layout, value.Str); err == nil {
+	for i := 0; value.Str != "" && i < len(timeLayouts); i++ {
+		if t, err := time.Parse(timeLayouts[i], value.Str); err == nil {
 			return min(max(t.UnixMilli(), 0), serve.LastMoment), true
 		}
 	}
 	return 0, false
+}
+
+// isAbsent also reports true for the zero time of Go.
+func isAbsent(value gjson.Result) bool {
+	return value.Type == gjson.Null || value.Raw == `""` || strings.HasPrefix(value.Str, "0001-01-01T00:00:00")
 }
 
 // The delays between sentAt and the arrival that are taken for the time of delivery, in milliseconds.
@@ -87,7 +113,7 @@ const minDelivery, maxDelivery = -1000, 5 * 60 * 1000
 // clockError returns by how many milliseconds the clock of a device is behind.
 func clockError(sentAt gjson.Result, received int64) int64 {
 	sent, ok := parseTime(sentAt)
-	if delay := received - sent; ok && (delay < minDelivery || delay > maxDelivery) {
+	if delay := received - sent; ok && !isAbsent(sentAt) && (delay < minDelivery || delay > maxDelivery) {
 		return delay
 	}
 	return 0

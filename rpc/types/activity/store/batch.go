@@ -24,10 +24,15 @@ type chunk struct {
 // fullChunk is the size from which a chunk takes no more events. One more event always fits into pages.MaxItem.
 const fullChunk = pages.MaxItem / 2
 
+// maxAhead is how far, in milliseconds, the clock of one device can push the deletions of everyone into the future.
+const maxAhead = 5 * 60 * 1000
+
 // Batch collects the events of one request. It is not safe for concurrent use.
 type Batch struct {
 	// Stored and Rejected are numbers of events.
 	Stored, Rejected int
+	// Size is the size of the stored events in bytes.
+	Size int
 
 	project    *project.Project
 	cutoff     int64
@@ -55,17 +60,21 @@ func (b *Batch) Add(e *event.Event, reason string) string {
 		*list = append(*list, &chunk{})
 	}
 	c := (*list)[len(*list)-1]
-	before := len(c.raw)
-	c.raw, c.latest = e.Append(c.raw), max(c.latest, e.Time)
-	c.size += len(c.raw) - before
+	sizeBefore, rawBefore := c.size, len(c.raw)
+	c.raw, c.latest = e.Append(c.raw), max(c.latest, e.Received)
+	if e.DeviceTime <= e.Received+maxAhead { // a later copy gets this time, although the first one got that of its arrival
+		c.latest = max(c.latest, e.DeviceTime)
+	}
+	c.size += len(c.raw) - rawBefore
 	if e.Identifies() {
-		anonymous, user := b.project.Hash(e.AnonymousID), b.project.Hash(e.UserID)
+		anonymous, user := b.project.Hash(project.ForDevice, e.AnonymousID), b.project.Hash(project.ForUser, e.UserID)
 		l := &state.Link{
 			AnonymousHash: anonymous[:], UserHash: user[:], AnonymousId: e.AnonymousID, UserId: e.UserID, Time: e.Time, DeviceTime: e.DeviceTime,
 		}
 		c.links = append(c.links, l)
 		c.size += l.SizeVT() + 4 // with its tag and length
 	}
+	b.Size += c.size - sizeBefore
 	return ""
 }
 

@@ -3,7 +3,6 @@ package store
 import (
 	"context"
 	"encoding/hex"
-	"maps"
 	"slices"
 
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
@@ -18,57 +17,91 @@ type Markers struct {
 	byHash  map[project.Hash]*state.Marker
 
 	// Files are sorted by device, so the same id often comes again.
-	lastID string
-	last   *state.Marker
+	lastSubject subject
+	last        *state.Marker
 }
 
-// Markers reads the markers of a partition. If events are given, it reads only the ones that may affect them.
-func (s *Store) Markers(ctx context.Context, p *project.Project, partition []byte, events []event.Event) (*Markers, error) {
+// subject is the id whose deletion affects an event.
+type subject struct {
+	kind project.Purpose
+	id   string
+}
+
+func subjectOf(e *event.Event) subject {
+	if e.UserID != "" {
+		return subject{project.ForUser, e.UserID}
+	}
+	return subject{project.ForDevice, e.AnonymousID}
+}
+
+func (m *Markers) add(page *state.Listed) error {
+	for _, marker := range page.Markers {
+		if len(marker.Hash) == machine.HashSize {
+			m.byHash[project.Hash(marker.Hash)] = marker
+		}
+	}
+	return nil
+}
+
+// Markers reads all markers of a partition.
+func (s *Store) Markers(ctx context.Context, p *project.Project, partition []byte) (*Markers, error) {
 	m := &Markers{project: p, byHash: make(map[project.Hash]*state.Marker)}
-	add := func(page *state.Listed) error {
-		for _, marker := range page.Markers {
-			if len(marker.Hash) == machine.HashSize {
-				m.byHash[project.Hash(marker.Hash)] = marker
+	return m, s.Each(ctx, machine.OpMarkers, partition, nil, m.add)
+}
+
+// MarkersFor reads only the markers that may affect some events.
+func (s *Store) MarkersFor(ctx context.Context, p *project.Project, partition []byte, events []event.Event) (*Markers, error) {
+	m := &Markers{project: p, byHash: make(map[project.Hash]*state.Marker)}
+	read := func(subjects map[subject]bool) error {
+		const perQuery = 4096
+		var hashes [][]byte
+		for one := range subjects {
+			hash := p.Hash(one.kind, one.id)
+			hashes = append(hashes, hash[:])
+		}
+		for only := range slices.Chunk(hashes, perQuery) {
+			if err := s.Each(ctx, machine.OpMarkers, partition, only, m.add); err != nil {
+				return err
 			}
 		}
 		return nil
 	}
-	if events == nil {
-		return m, s.Each(ctx, machine.OpMarkers, partition, nil, add)
-	}
-	hashes := make(map[string][]byte)
+	subjects, aliases := make(map[subject]bool), make(map[subject]bool)
 	for i := range events {
-		if id := events[i].Subject(); hashes[id] == nil {
-			hash := p.Hash(id)
-			hashes[id] = hash[:]
+		subjects[subjectOf(&events[i])] = true
+	}
+	if err := read(subjects); err != nil {
+		return nil, err
+	}
+	for _, marker := range m.byHash {
+		if marker.Alias != "" {
+			aliases[subject{project.ForUser, marker.Alias}] = true
 		}
 	}
-	const perQuery = 4096
-	for only := range slices.Chunk(slices.Collect(maps.Values(hashes)), perQuery) {
-		if err := s.Each(ctx, machine.OpMarkers, partition, only, add); err != nil {
-			return nil, err
-		}
-	}
-	return m, nil
+	return m, read(aliases)
 }
 
 // Len returns the number of markers.
 func (m *Markers) Len() int { return len(m.byHash) }
 
-// Apply returns the fate of an event, and anonymizes it if that is its fate. It needs the columns event.Identity.
+// Apply returns the fate of an event, and anonymizes it if that is its fate. It needs the columns event.ForMarkers.
 func (m *Markers) Apply(e *event.Event) machine.Fate {
 	if len(m.byHash) == 0 {
 		return machine.Kept
 	}
-	if id := e.Subject(); id != m.lastID {
-		m.lastID, m.last = id, m.byHash[m.project.Hash(id)]
+	if s := subjectOf(e); s != m.lastSubject {
+		m.lastSubject, m.last = s, m.byHash[m.project.Hash(s.kind, s.id)]
 	}
-	fate := machine.FateOf(m.last, e.Time, e.DeviceTime)
-	if fate == machine.Anonymized {
-		// Equal ids stay equal, so that devices keep their sessions and copies are still recognized.
-		e.UserID, e.AnonymousID, e.MessageID = m.last.Alias, m.disguise(e.AnonymousID), m.disguise(e.MessageID)
-		e.Properties = event.NoProperties
+	fate := machine.FateOf(m.last, e.Time, e.DeviceTime, e.Received)
+	if fate != machine.Anonymized {
+		return fate
 	}
+	if ofAlias := m.byHash[m.project.Hash(project.ForUser, m.last.Alias)]; machine.FateOf(ofAlias, e.Time, e.DeviceTime, e.Received) == machine.Erased {
+		return machine.Erased
+	}
+	// Equal ids stay equal, so that devices keep their sessions and copies are still recognized.
+	e.UserID, e.AnonymousID, e.MessageID = m.last.Alias, m.disguise(e.AnonymousID), m.disguise(e.MessageID)
+	e.Properties = event.NoProperties
 	return fate
 }
 
@@ -76,6 +109,6 @@ func (m *Markers) disguise(id string) string {
 	if id == "" {
 		return ""
 	}
-	hash := m.project.Hash(m.last.Alias + "\x00" + id)
+	hash := m.project.Hash(project.ForNewID, m.last.Alias+"\x00"+id)
 	return hex.EncodeToString(hash[:])
 }

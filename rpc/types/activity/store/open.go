@@ -67,10 +67,10 @@ func (s *Store) Unsealed(ctx context.Context, partition []byte, listed *state.Li
 	return u, err
 }
 
-// copyKey is the same for all copies of an event. They have the same time on their device, whenever they arrive.
+// copyKey is the same for all copies of an event. They have the same device, and the same time on it, whenever they arrive.
 func copyKey(e *event.Event) xxh3.Uint128 {
 	key := xxh3.HashString128(e.MessageID)
-	key.Lo += uint64(e.DeviceTime / Hour)
+	key.Hi, key.Lo = key.Hi+xxh3.HashString(e.DeviceID()), key.Lo+uint64(e.DeviceTime/Hour)
 	return key
 }
 
@@ -97,7 +97,7 @@ func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files [
 		kept, times = append(kept, e), append(times, e.DeviceTime)
 	}
 	for _, f := range mayHaveCopies(files, times) {
-		table, err := s.Read(ctx, f, event.MessageID|event.DeviceTime, nil)
+		table, err := s.Read(ctx, f, event.MessageID|event.DeviceTime|event.IDs, nil)
 		if err != nil {
 			return nil, err
 		}

@@ -138,7 +138,7 @@ func (s *Store) Read(ctx context.Context, f *state.File, columns event.Columns, 
 }
 
 func readTable(r *blobs.ReaderAt, columns event.Columns, ids []string) (*columnar.Table, error) {
-	file, err := columnar.Open(r, r.Size(), len(ids) > 0)
+	file, err := columnar.Open(r, r.Size())
 	if err != nil {
 		return nil, err
 	}

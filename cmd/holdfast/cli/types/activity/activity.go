@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	"github.com/holdfastdb/holdfast/client/activity"
@@ -49,6 +50,10 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "deletions PROJECT", Short: "Show how many deletions the files do not reflect yet", Example: "  holdfast activity deletions shop",
 			Method: service + "GetDeletions", Args: name, Columns: []string{"pending"},
 		},
+		cli.Verb{
+			Use: "drop-file PROJECT FILE", Short: "Give up a damaged file with its events", Example: "  holdfast activity drop-file shop 409c046b95f35c9e92fa8e9a93f1e96c",
+			Method: service + "DropFile", Args: []string{"project", "file"}, Columns: []string{"name", "events"},
+		},
 	)
 	cmd.AddCommand(newTail(c), newPerson(c), newForget(c), newImport(c), newExport(c))
 	cmd.AddCommand(newTrend(c), newFunnel(c), newPaths(c), newExperiment(c), newSchema(c))
@@ -83,14 +88,18 @@ func (m asJSON) MarshalJSON() ([]byte, error) {
 	return protocol.RewriteJSON(m.Message, usual)
 }
 
-// moment is a flag for a time: RFC 3339, a date in UTC, or a duration before now.
-type moment struct{ time.Time }
+// moment is a flag for a time: RFC 3339, a date, or a duration before now.
+type moment struct {
+	// Time has a date as its midnight in UTC.
+	time.Time
+	isDate bool
+}
 
 // Set implements pflag.Value.
 func (m *moment) Set(text string) error {
 	for _, layout := range []string{time.RFC3339, time.DateOnly} {
 		if t, err := time.Parse(layout, text); err == nil {
-			m.Time = t
+			*m = moment{t, layout == time.DateOnly}
 			return nil
 		}
 	}
@@ -98,8 +107,19 @@ func (m *moment) Set(text string) error {
 	if err != nil {
 		return errors.New("use a time such as 2027-01-31T12:00:00Z, a date, or how long ago, such as 7d")
 	}
-	m.Time = time.Now().Add(-ago)
+	*m = moment{Time: time.Now().Add(-ago)}
 	return nil
+}
+
+// in returns the time, with a date taken in a zone, or nil if the flag was not given.
+func (m *moment) in(zone *time.Location) *timestamppb.Timestamp {
+	switch {
+	case m.IsZero():
+		return nil
+	case m.isDate:
+		return timestamppb.New(time.Date(m.Year(), m.Month(), m.Day(), 0, 0, 0, 0, zone))
+	}
+	return timestamppb.New(m.Time)
 }
 
 func (*moment) String() string { return "" }

@@ -2,6 +2,7 @@ package activity
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"strconv"
@@ -9,7 +10,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	"github.com/holdfastdb/holdfast/client/activity"
@@ -32,12 +32,7 @@ func asking(c *cli.CLI, cmd *cobra.Command, q *pb.ActivityQuestion, complete fun
 		if err != nil {
 			return cli.UsageErrorf("%w", err)
 		}
-		if !p.from.IsZero() {
-			q.From = timestamppb.New(p.from.Time)
-		}
-		if !p.to.IsZero() {
-			q.To = timestamppb.New(p.to.Time)
-		}
+		q.From, q.To = p.from.in(zoneOf(q)), p.to.in(zoneOf(q))
 		answer, err := api.Query(ctx, q)
 		if err != nil {
 			return err
@@ -77,18 +72,22 @@ func newTrend(c *cli.CLI) *cobra.Command {
 	}
 	cmd.Flags().StringVar(&q.Event, "event", "", "only events with this name; page for page views")
 	cmd.Flags().StringVar(&q.Interval, "interval", "day", "minute, hour, day or all")
-	cmd.Flags().StringVar(&q.Zone, "zone", "UTC", "time zone of the intervals, such as Europe/Berlin")
+	cmd.Flags().StringVar(&q.Zone, "zone", "UTC", "time zone of intervals and dates, such as Europe/Berlin")
 	cmd.Flags().StringVar(&q.GroupBy, "group-by", "", "a column, or properties.NAME")
 	cmd.Flags().StringVar(&q.Sum, "sum", "", "property to add up")
 	return asking(c, cmd, q, nil, func(a *pb.ActivityAnswer, _ []string) *cli.Table { return trendTable(q, a.Trend) })
 }
 
-func trendTable(q *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Table {
-	zone, err := time.LoadLocation(q.Zone)
-	if err != nil { // the node knows more zones
-		zone = time.UTC
+// zoneOf returns UTC for a zone that the node will refuse.
+func zoneOf(q *pb.ActivityQuestion) *time.Location {
+	if zone, err := time.LoadLocation(q.Zone); err == nil {
+		return zone
 	}
-	layout, largest := "2006-01-02 15:04", uint32(0)
+	return time.UTC
+}
+
+func trendTable(q *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Table {
+	zone, layout, largest := zoneOf(q), "2006-01-02 15:04 MST", uint32(0)
 	if q.Interval == "day" {
 		layout = time.DateOnly
 	}
@@ -98,11 +97,11 @@ func trendTable(q *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Table 
 	t := &cli.Table{Header: []string{"time", "group", "events", "people", "sessions", "sum", ""}}
 	for _, row := range rows {
 		t.Add(row.Time.AsTime().In(zone).Format(layout), row.Group, fmt.Sprint(row.Events), fmt.Sprint(row.People), fmt.Sprint(row.Sessions),
-			strconv.FormatFloat(row.Sum, 'g', 12, 64), bar(row.Events, largest))
+			strconv.FormatFloat(math.Round(row.Sum*1e6)/1e6, 'f', -1, 64), bar(row.Events, largest))
 	}
 	without(t, 5, q.Sum != "")
 	without(t, 1, q.GroupBy != "")
-	without(t, 0, q.Interval != "all")
+	without(t, 0, q.Interval != "all" && q.Interval != "")
 	return t
 }
 
@@ -115,7 +114,9 @@ func newFunnel(c *cli.CLI) *cobra.Command {
 	cmd.Flags().Var(&window, "window", "how long after the first step the others count")
 	cmd.Flags().StringVar(&q.GroupBy, "group-by", "", "a column or properties.NAME of the first step")
 	complete := func(args []string) error {
-		q.WindowSeconds = max(time.Duration(window), time.Millisecond).Seconds() // 0 would mean a day
+		if q.WindowSeconds = time.Duration(window).Seconds(); window <= 0 {
+			return errors.New("--window must be longer than 0")
+		}
 		for _, text := range args {
 			step, err := protocol.ParseStep(text)
 			if err != nil {
@@ -165,11 +166,13 @@ func newExperiment(c *cli.CLI) *cobra.Command {
 	}
 	cmd.Flags().StringVar(&q.Control, "control", "control", "variant with which the others are compared")
 	cmd.Flags().Float64Var(&q.Confidence, "confidence", 0.95, "0.5 to 0.9999")
-	weights := cmd.Flags().StringToInt("weight", nil, "VARIANT=NUMBER, the intended share of a variant; repeatable")
+	weights := cmd.Flags().StringToString("weight", nil, "VARIANT=NUMBER, the intended share of a variant; repeatable")
 	complete := func(args []string) (err error) {
 		q.ExperimentId, q.Weights = args[0], make(map[string]float64)
 		for name, weight := range *weights {
-			q.Weights[name] = float64(weight)
+			if q.Weights[name], err = strconv.ParseFloat(weight, 64); err != nil {
+				return fmt.Errorf("--weight %s=%s: use a number", name, weight)
+			}
 		}
 		q.Goal, err = protocol.ParseStep(args[1])
 		return err
