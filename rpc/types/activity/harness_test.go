@@ -18,7 +18,6 @@ import (
 
 	"github.com/johannesboyne/gofakes3"
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
-	"github.com/parquet-go/parquet-go"
 	"github.com/tidwall/gjson"
 	"google.golang.org/grpc/test/bufconn"
 
@@ -26,6 +25,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/columnar"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
@@ -216,14 +216,19 @@ func (n *node) fetch(link string, header ...string) answer {
 	return n.do(n.Server.Routes, "GET", u.EscapedPath(), "", header...)
 }
 
-// exported returns the events in the files of an export, as the library reads them, and the number of these files.
+// exported returns the events in the files of an export, and the number of these files.
 func (n *node) exported() (events []event.Event, files int) {
 	n.t.Helper()
 	for _, f := range gjson.Parse(n.call("POST", "/export", "{}").get("files")).Array()[1:] {
 		data := n.fetch(f.Get("url").Str).is(http.StatusOK).Body.Bytes()
-		rows, err := parquet.Read[event.Event](bytes.NewReader(data), int64(len(data)))
+		file, err := columnar.Open(bytes.NewReader(data), int64(len(data)))
 		n.must(err)
-		events, files = append(events, rows...), files+1
+		table, err := file.Read(event.All)
+		n.must(err)
+		for e := range table.All() {
+			events = append(events, *e)
+		}
+		files++
 	}
 	return events, files
 }

@@ -6,6 +6,8 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"github.com/parquet-go/parquet-go"
+
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
@@ -15,13 +17,13 @@ func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 	events := make([]*event.Event, 150_000)
 	for i := range events {
 		e := &event.Event{MessageID: fmt.Sprint(i), Time: rng.Int64N(1 << 41), Received: int64(i), Bot: rng.IntN(3) == 0, Properties: "{}"}
-		if e.AnonymousID = fmt.Sprint("d", i/3); i > 100_000 && rng.IntN(2) == 0 {
+		if e.AnonymousID = fmt.Sprint("d", i/3); i > 100_000 && i/10*7919%13 < 6 {
 			e.UserID, e.AnonymousID, e.Path, e.Properties = fmt.Sprint("u", rng.IntN(999)), "", "/", fmt.Sprintf(`{"n":%d}`, i)
 		}
 		events[i] = e
 	}
 	for _, part := range [][]*event.Event{events, events[:1]} {
-		data, err := NewWriter().Events(part)
+		data, err := NewWriter().Events(part, func() {})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -33,6 +35,7 @@ func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		expectNulls(t, f, part)
 		rows := 0
 		for e := range table.All() {
 			if *e != *part[rows] {
@@ -49,6 +52,22 @@ func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 		}
 		if rows != len(part) || !has || mistaken > 100 {
 			t.Errorf("got %d of %d rows; it may have an own id: %v, and %d of 1,000 others", rows, len(part), has, mistaken)
+		}
+	}
+}
+
+// expectNulls checks what only other engines can tell apart: a missing id must be null, and not an empty text.
+func expectNulls(t *testing.T, f *File, events []*event.Event) {
+	for i, name := range event.ColumnNames() {
+		missing := int64(0)
+		for _, e := range events {
+			if column := event.Columns(1 << i); column&event.IDs != 0 && *e.Text(column) == "" {
+				missing++
+			}
+		}
+		chunk, field := f.chunks[i].(*parquet.FileColumnChunk), parquet.SchemaOf(row{}).Fields()[i]
+		if chunk.NullCount() != missing || field.Name() != name {
+			t.Errorf("the column %s has %d nulls, want %s with %d", field.Name(), chunk.NullCount(), name, missing)
 		}
 	}
 }

@@ -15,30 +15,84 @@ import (
 // bloomBits is the size of a Bloom filter for each value. It gives about 1 % of false positives.
 const bloomBits = 10
 
-// Writer makes files. It is safe for concurrent use.
-type Writer struct {
-	// The library keeps its decoders for Zstandard in a global pool. They have channels, so they fail in virtual time.
-	codec *gzip.Codec
+// row is an event.Event in a file. The ids are pointers, because the library writes some empty texts of an optional column as
+// values instead of nulls.
+type row struct {
+	MessageID   string  `parquet:"message_id"`
+	Time        int64   `parquet:"time,timestamp(millisecond),delta,uncompressed"`
+	DeviceTime  int64   `parquet:"device_time,timestamp(millisecond),delta,uncompressed"`
+	Received    int64   `parquet:"received,timestamp(millisecond),delta,uncompressed"`
+	Type        string  `parquet:"type,dict"`
+	Name        string  `parquet:"event,dict"`
+	UserID      *string `parquet:"user_id,dict"`
+	AnonymousID *string `parquet:"anonymous_id,dict"`
+	Path        string  `parquet:"path,dict"`
+	Country     string  `parquet:"country,dict"`
+	DeviceType  string  `parquet:"device,dict"`
+	Browser     string  `parquet:"browser,dict"`
+	Bot         bool    `parquet:"bot"`
+	Properties  string  `parquet:"properties,json"`
 }
 
-// NewWriter returns a Writer.
-func NewWriter() *Writer { return &Writer{&gzip.Codec{Level: 3}} }
+func rowOf(e *event.Event) row {
+	orNull := func(id *string) *string {
+		if *id == "" {
+			return nil
+		}
+		return id
+	}
+	return row{
+		e.MessageID, e.Time, e.DeviceTime, e.Received, e.Type, e.Name, orNull(&e.UserID), orNull(&e.AnonymousID),
+		e.Path, e.Country, e.DeviceType, e.Browser, e.Bot, e.Properties,
+	}
+}
 
-// Events returns a file with one row group that has the events in their order.
-func (w *Writer) Events(events []*event.Event) ([]byte, error) {
+// codec is gzip. The library keeps its decoders for Zstandard in a global pool. They have channels, so they fail in virtual time.
+type codec struct {
+	gzip.Codec
+	// plain looks for no repetitions. For random ids, that is both faster and smaller.
+	plain gzip.Codec
+}
+
+// Encode implements compress.Codec.
+func (c *codec) Encode(dst, src []byte) ([]byte, error) {
+	const sampleSize = 4 << 10
+	if len(src) < 4*sampleSize {
+		return c.Codec.Encode(dst, src)
+	}
+	sample := src[len(src)-sampleSize:] // a page begins with the lengths of its values
+	usual, usualErr := c.Codec.Encode(nil, sample)
+	plain, plainErr := c.plain.Encode(nil, sample)
+	if usualErr == nil && plainErr == nil && len(plain) <= len(usual) {
+		return c.plain.Encode(dst, src)
+	}
+	return c.Codec.Encode(dst, src)
+}
+
+// Writer makes files. It is safe for concurrent use.
+type Writer struct{ codec *codec }
+
+// NewWriter returns a Writer.
+func NewWriter() *Writer {
+	return &Writer{&codec{gzip.Codec{Level: 3}, gzip.Codec{Level: gzip.HuffmanOnly}}}
+}
+
+// Events returns a file with one row group that has the events in their order. It calls rest after each part of the work.
+func (w *Writer) Events(events []*event.Event, rest func()) ([]byte, error) {
 	var file bytes.Buffer
-	out := parquet.NewGenericWriter[event.Event](&file, parquet.Compression(w.codec), parquet.SkipPageBounds("properties"),
+	out := parquet.NewGenericWriter[row](&file, parquet.Compression(w.codec), parquet.SkipPageBounds("properties"),
 		parquet.BloomFilters(parquet.SplitBlockFilter(bloomBits, "user_id"), parquet.SplitBlockFilter(bloomBits, "anonymous_id")))
 	const rowsPerCall = 1024
-	rows := make([]event.Event, 0, min(len(events), rowsPerCall))
+	rows := make([]row, 0, min(len(events), rowsPerCall))
 	for part := range slices.Chunk(events, rowsPerCall) {
 		rows = rows[:0]
 		for _, e := range part {
-			rows = append(rows, *e)
+			rows = append(rows, rowOf(e))
 		}
 		if _, err := out.Write(rows); err != nil {
 			return nil, fmt.Errorf("write a Parquet file: %w", err)
 		}
+		rest()
 	}
 	err := out.Close()
 	return file.Bytes(), err

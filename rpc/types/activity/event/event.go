@@ -23,27 +23,27 @@ const (
 // NoProperties is the value of Event.Properties if there are none.
 const NoProperties = "{}"
 
-// Event is a row of a Parquet file. Times are milliseconds since 1970, and texts are UTF-8.
+// Event has a field for each column. Times are milliseconds since 1970, and texts are UTF-8.
 type Event struct {
-	MessageID string `parquet:"message_id"`
+	MessageID string
 	// Time is DeviceTime with the device's clock corrected.
-	Time       int64  `parquet:"time,timestamp(millisecond),delta,uncompressed"`
-	DeviceTime int64  `parquet:"device_time,timestamp(millisecond),delta,uncompressed"`
-	Received   int64  `parquet:"received,timestamp(millisecond),delta,uncompressed"`
-	Type       string `parquet:"type,dict"`
+	Time       int64
+	DeviceTime int64
+	Received   int64
+	Type       string
 	// Name is the type, unless that is Track.
-	Name string `parquet:"event,dict"`
+	Name string
 	// An event has at least one of the two ids.
-	UserID      string `parquet:"user_id,optional,dict"`
-	AnonymousID string `parquet:"anonymous_id,optional,dict"`
-	Path        string `parquet:"path,dict"`
-	Country     string `parquet:"country,dict"`
+	UserID      string
+	AnonymousID string
+	Path        string
+	Country     string
 	// DeviceType is desktop, mobile, tablet, tv, bot or empty.
-	DeviceType string `parquet:"device,dict"`
-	Browser    string `parquet:"browser,dict"`
-	Bot        bool   `parquet:"bot"`
+	DeviceType string
+	Browser    string
+	Bot        bool
 	// Properties is an object in JSON.
-	Properties string `parquet:"properties,json"`
+	Properties string
 }
 
 // DeviceID returns the id that chooses the event's partition and has its sessions.

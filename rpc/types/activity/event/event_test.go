@@ -4,7 +4,6 @@ import (
 	"encoding/hex"
 	"reflect"
 	"slices"
-	"strings"
 	"testing"
 )
 
@@ -34,10 +33,9 @@ func TestEachColumnHasItsField(t *testing.T) {
 	e := sample()
 	fields := reflect.ValueOf(&e).Elem()
 	for i, name := range ColumnNames() {
-		tag, _, _ := strings.Cut(fields.Type().Field(i).Tag.Get("parquet"), ",")
 		field := fields.Field(i).Addr().Interface()
-		if isOwn := field == any(e.Text(1<<i)) || field == any(e.Instant(1<<i)) || 1<<i == Bot; tag != name || !isOwn {
-			t.Errorf("column %d is called %s, but its field has the tag %s or is not found", i, name, tag)
+		if isOwn := field == any(e.Text(1<<i)) || field == any(e.Instant(1<<i)) || 1<<i == Bot; !isOwn {
+			t.Errorf("column %d, %s, does not lead to field %d", i, name, i)
 		}
 	}
 }

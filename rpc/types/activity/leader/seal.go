@@ -7,7 +7,6 @@ import (
 	"maps"
 	"math"
 	"slices"
-	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -15,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
@@ -31,6 +31,22 @@ type job struct {
 	partition []byte
 	// row is the partition after the last change, or nil before the first list.
 	row *state.Partition
+}
+
+// pauses returns a function to call between the parts of long work. Unless the partition is in a hurry, it waits twice as long as
+// those took. Sealing then takes a third of a processor, instead of delaying requests with a burst.
+func (j *job) pauses(ctx context.Context) (rest func()) {
+	if j.row.OpenWeight > machine.SealWeight*3/2 || j.row.FlushesDone < j.row.FlushesWanted {
+		return func() {}
+	}
+	const leastWork, mostRest = 3 * time.Millisecond, 100 * time.Millisecond
+	began := time.Now()
+	return func() {
+		if worked := time.Since(began); worked >= leastWork {
+			_ = sleep.For(ctx, min(2*worked, mostRest)) // the next call to the store ends the job
+			began = time.Now()
+		}
+	}
 }
 
 // list returns the partition with its files, unless another leader has changed them during the job.
@@ -70,7 +86,7 @@ func (j *job) sealOnce(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		open, err := j.store.Unsealed(ctx, j.partition, listed, markers, machine.SealWeight)
+		open, err := j.store.Unsealed(ctx, j.partition, listed, markers, machine.SealWeight, j.pauses(ctx))
 		if err != nil {
 			return err
 		}
@@ -158,19 +174,15 @@ func (j *job) write(ctx context.Context, events []*event.Event) (*state.File, er
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	slices.SortFunc(events, func(a, b *event.Event) int {
-		if order := strings.Compare(a.DeviceID(), b.DeviceID()); order != 0 {
-			return order
-		}
-		return cmp.Compare(a.Time, b.Time)
-	})
+	rest := j.pauses(ctx)
+	sortByDevice(events, rest)
 	f := &state.File{Events: uint32(len(events)), MinTime: math.MaxInt64, MinDeviceTime: math.MaxInt64}
 	for _, e := range events {
 		f.RawBytes += uint32(e.Size())
 		f.MinTime, f.MaxTime = min(f.MinTime, e.Time), max(f.MaxTime, e.Time)
 		f.MinDeviceTime, f.MaxDeviceTime = min(f.MinDeviceTime, e.DeviceTime), max(f.MaxDeviceTime, e.DeviceTime)
 	}
-	data, err := j.store.Writer.Events(events)
+	data, err := j.store.Writer.Events(events, rest)
 	if err != nil {
 		return nil, err
 	}
@@ -179,4 +191,19 @@ func (j *job) write(ctx context.Context, events []*event.Event) (*state.File, er
 		return nil, err
 	}
 	return f, nil
+}
+
+// sortByDevice sorts by device and time. Sorting only the distinct ids spares most comparisons of texts.
+func sortByDevice(events []*event.Event, rest func()) {
+	byDevice := make(map[string][]*event.Event)
+	for i, e := range events {
+		if byDevice[e.DeviceID()] = append(byDevice[e.DeviceID()], e); i%1024 == 0 {
+			rest()
+		}
+	}
+	sorted := events[:0]
+	for _, id := range slices.Sorted(maps.Keys(byDevice)) {
+		slices.SortFunc(byDevice[id], func(a, b *event.Event) int { return cmp.Compare(a.Time, b.Time) })
+		sorted = append(sorted, byDevice[id]...)
+	}
 }

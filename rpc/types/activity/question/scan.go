@@ -97,7 +97,7 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 	if s.held = markers.Len() * markerCost; weightCost*int(listed.Partition.OpenWeight) > s.memory {
 		return serve.Errorf(serve.Unavailable, "too many events wait to be written to files: try again in a moment")
 	}
-	open, err := s.store.Unsealed(ctx, partition, listed, markers, listed.Partition.OpenWeight+1)
+	open, err := s.store.Unsealed(ctx, partition, listed, markers, listed.Partition.OpenWeight+1, func() {})
 	if err != nil {
 		return err
 	}

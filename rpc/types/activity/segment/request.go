@@ -6,6 +6,7 @@ import (
 	"iter"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/go-json-experiment/json/jsontext"
 	"github.com/tidwall/gjson"
@@ -36,7 +37,11 @@ func Parse(body []byte, isBatch bool) (*Request, error) {
 	if !jsontext.Value(body).IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)) {
 		return nil, ErrUnreadable
 	}
-	r := &Request{Size: len(body), whole: gjson.Parse(strings.ToValidUTF8(string(body), "\uFFFD"))}
+	text := string(body)
+	if !utf8.Valid(body) { // which is much faster
+		text = strings.ToValidUTF8(text, "\uFFFD")
+	}
+	r := &Request{Size: len(body), whole: gjson.Parse(text)}
 	if !r.whole.IsObject() {
 		return nil, ErrUnreadable
 	}

@@ -57,7 +57,8 @@ func (b *Batch) Add(e *event.Event, reason string) string {
 	b.Stored++
 	list := &b.chunks[b.project.PartitionOf(e.DeviceID())]
 	if len(*list) == 0 || (*list)[len(*list)-1].size >= fullChunk {
-		*list = append(*list, &chunk{})
+		const usualBatch = 32 << 10 // bytes
+		*list = append(*list, &chunk{raw: make([]byte, 0, usualBatch/len(b.chunks))})
 	}
 	c := (*list)[len(*list)-1]
 	sizeBefore, rawBefore := c.size, len(c.raw)

@@ -38,9 +38,10 @@ type Unsealed struct {
 	Weight int64
 }
 
-// Unsealed reads the open pages of a listed partition. It stops after the page that reaches maxWeight.
-func (s *Store) Unsealed(ctx context.Context, partition []byte, listed *state.Listed, markers *Markers, maxWeight int64) (*Unsealed, error) {
-	const bytesPerQuery, usualSize = 512 << 10, 200
+// Unsealed reads the open pages of a listed partition. It stops after the page that reaches maxWeight, and calls rest after
+// each part of the work.
+func (s *Store) Unsealed(ctx context.Context, partition []byte, listed *state.Listed, markers *Markers, maxWeight int64, rest func()) (*Unsealed, error) {
+	const bytesPerQuery, usualSize = 512 << 10, 140
 	u := &Unsealed{End: listed.Partition.Sealed}
 	events := make([]event.Event, 0, min(listed.Partition.OpenWeight, maxWeight)/usualSize)
 	for u.End < listed.End && u.Weight < maxWeight {
@@ -60,10 +61,11 @@ func (s *Store) Unsealed(ctx context.Context, partition []byte, listed *state.Li
 				return nil, err
 			}
 			u.End, u.Weight = page.Number+1, u.Weight+int64(weight)
+			rest()
 		}
 	}
 	var err error
-	u.Events, err = s.withoutCopies(ctx, events, listed.Files, markers)
+	u.Events, err = s.withoutCopies(ctx, events, listed.Files, markers, rest)
 	return u, err
 }
 
@@ -75,11 +77,14 @@ func copyKey(e *event.Event) xxh3.Uint128 {
 }
 
 // withoutCopies keeps the first copy of each event, unless it is erased or in a file.
-func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files []*state.File, markers *Markers) ([]*event.Event, error) {
+func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files []*state.File, markers *Markers, rest func()) ([]*event.Event, error) {
 	kept, times := make([]*event.Event, 0, len(events)), make([]int64, 0, len(events))
 	const erased = -1
 	places := make(map[xxh3.Uint128]int32, len(events)) // in kept
 	for i := range events {
+		if i%1024 == 0 {
+			rest()
+		}
 		e := &events[i]
 		key := copyKey(e)
 		if _, isCopy := places[key]; isCopy {
@@ -101,6 +106,7 @@ func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files [
 		if err != nil {
 			return nil, err
 		}
+		rest()
 		for e := range table.All() {
 			if place, isCopy := places[copyKey(e)]; isCopy && place != erased && !plant.On(plant.KeepCopies) {
 				kept[place] = nil
