@@ -11,6 +11,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -29,11 +30,14 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	activitypb "github.com/holdfastdb/holdfast/api/pb/activity"
 	"github.com/holdfastdb/holdfast/console"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/public"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/collect"
 	"github.com/holdfastdb/holdfast/rpc/types/links"
 )
 
@@ -134,10 +138,41 @@ func TestAStrangerGetsNothingFromAnyPort(t *testing.T) {
 }
 
 // signedLinks need a signature in their URL. No credential would help.
-var signedLinks = []string{"/api/v1/notifications/unsubscribe", "/api/v1/notifications/click", "/api/v1/notifications/callback", "/api/v1/uploads/1", "/api/v1/shares/1"}
+var signedLinks = []string{
+	"/api/v1/notifications/unsubscribe", "/api/v1/notifications/click", "/api/v1/notifications/callback",
+	"/api/v1/uploads/1", "/api/v1/shares/1", "/api/v1/activity/1/files/1/1",
+}
+
+// tryEvents sends whole requests, because a write key may be in the body.
+func (g *guarded) tryEvents(t *testing.T) {
+	const body = `{"writeKey":"hfw_guessed","batch":[{"type":"track","event":"Paid","userId":"ann"}]}`
+	for _, head := range disguises("POST /v1/batch") {
+		request := fmt.Sprintf("%sContent-Length: %d\r\n\r\n%s", strings.TrimSuffix(head, "\r\n"), len(body), body)
+		wantNothing(t, g.Server().HTTP, request)
+	}
+}
+
+func TestAWriteKeySendsALargeBatchToThePublicPort(t *testing.T) {
+	g := startGuarded(t, func(c *process.Config) { c.Listeners = (&public.Flags{Addr: "0.0.0.0:0"}).Listeners() })
+	project, err := activitypb.NewActivityClient(g.local).PutProject(t.Context(), &activitypb.ActivityProject{Project: "shop"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	events := strings.Repeat(`,{"type":"track","event":"Paid","userId":"ann","properties":{"note":"`+strings.Repeat("x", 1000)+`"}}`, 400)
+	body := `{"batch":[` + events[1:] + `]}`
+	login := base64.StdEncoding.EncodeToString([]byte(project.WriteKey + ":"))
+	request := fmt.Sprintf("POST /v1/batch HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic %s\r\nContent-Length: %d\r\n\r\n%s", login, len(body), body)
+	if got := firstLine(t, g.Addr("public"), request); got != "HTTP/1.1 200 OK" {
+		t.Errorf("got %q, want 200", got)
+	}
+}
 
 func (g *guarded) tryRoutes(t *testing.T) {
 	for _, op := range append(g.operations(), serve.Info{Name: "GET /debug/pprof/profile", HTTP: true}) {
+		if op.Name == collect.SendRoute {
+			g.tryEvents(t)
+			continue
+		}
 		for _, route := range routesOf(op) {
 			for _, request := range disguises(route) {
 				wantNothing(t, g.Server().HTTP, request)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
 
@@ -95,8 +96,8 @@ func parsePlace(token string) (p place, _ error) {
 
 // CheckID returns an error unless a text could be the id of a person. Events may have any characters in their ids.
 func CheckID(id string) error {
-	if id == "" || len(id) > serve.MaxField {
-		return serve.Invalidf("id must have 1 to %d bytes", serve.MaxField)
+	if id == "" || len(id) > serve.MaxField || !utf8.ValidString(id) {
+		return serve.Invalidf("id must have 1 to %d bytes of UTF-8", serve.MaxField)
 	}
 	return nil
 }
