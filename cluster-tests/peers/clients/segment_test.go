@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -35,16 +36,17 @@ func activityOf(t *testing.T, nodes ...*node) (_ *activity.Activity, writeKey st
 // leaderFirst returns the nodes, beginning with the leader of the only shard.
 func leaderFirst(t *testing.T, nodes []*node) []*node {
 	var status struct {
-		Shards []struct {
-			ShardID int `json:"shard_id"`
-			Leader  string
+		Nodes []struct {
+			ID   string `json:"node_id"`
+			HTTP string `json:"http_addr"`
 		}
+		Shards []struct{ Info struct{ Leader string } } // the catalog comes first
 	}
 	must(t, nodes[0].call(http.MethodGet, "/api/v1/cluster", nil, &status))
-	for _, shard := range status.Shards {
-		var number int
-		if _, err := fmt.Sscanf(shard.Leader, "n%d", &number); err == nil && shard.ShardID == 1 {
-			return append(nodes[number-1:], nodes[:number-1]...)
+	for _, member := range status.Nodes {
+		i := slices.IndexFunc(nodes, func(n *node) bool { return n.HTTP == member.HTTP })
+		if member.ID == status.Shards[1].Info.Leader {
+			return slices.Concat(nodes[i:], nodes[:i])
 		}
 	}
 	t.Fatalf("got the shards %+v, want a leader for shard 1", status.Shards)
