@@ -199,7 +199,7 @@ func save(ctx context.Context, api *activity.Activity, f *activity.File, path st
 	if err != nil {
 		return err
 	}
-	defer os.Remove(out.Name()) // it fails after the renaming
+	defer func() { _ = os.Remove(out.Name()) }() // it fails after the renaming
 	_, err = io.Copy(out, counted{content, progress})
 	if err := errors.Join(err, out.Close()); err != nil {
 		return err
