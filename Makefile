@@ -230,7 +230,7 @@ bench-files: bench-program ## compare uploads with tusd and with plain files, an
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/files.md -work files $(BENCH_FLAGS)
 
 .PHONY: bench-activity
-bench-activity: bench-program ## compare activity events with PostgreSQL and DuckDB, and update docs/results/activity.md (5 minutes; needs both)
+bench-activity: bench-program ## compare activity events with PostgreSQL and DuckDB, and update docs/results/activity.md (7 minutes; needs both)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/activity.md -work activity $(BENCH_FLAGS)
 
 .PHONY: bench-against
