@@ -8,8 +8,11 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/latency"
 	"github.com/holdfastdb/holdfast/node/placement"
 	"github.com/holdfastdb/holdfast/node/raftnet"
@@ -137,8 +140,18 @@ type transferRequest struct {
 	NodeID string
 }
 
-// Transfer moves the leadership of a group to a node.
+// Transfer moves the leadership of a group to a node. If the leader hands over by itself meanwhile, it asks the next one.
 func (n *Node) Transfer(ctx context.Context, group uint32, nodeID string) error {
+	const attempts = 3
+	for attempt := 1; ; attempt++ {
+		err := n.askForTransfer(ctx, group, nodeID)
+		if !errors.Is(err, fsm.ErrNotLeader) || attempt == attempts || sleep.For(ctx, n.heartbeat()/2) != nil {
+			return err
+		}
+	}
+}
+
+func (n *Node) askForTransfer(ctx context.Context, group uint32, nodeID string) error {
 	leader, _, ok := n.Leader(group)
 	if !ok {
 		return fmt.Errorf("transfer: %w", errNoLeader)
@@ -155,6 +168,9 @@ func (n *Node) Transfer(ctx context.Context, group uint32, nodeID string) error 
 	}
 	if _, err = n.net.Call(ctx, leader, callTransfer, request); errors.Is(err, raftnet.ErrUnreachable) || errors.Is(err, raftnet.ErrNoAddress) {
 		return fmt.Errorf("transfer: %w: %v", errNoAnswer, err) //nolint:errorlint // callers must not match the network error
+	}
+	if err != nil && strings.Contains(err.Error(), fsm.ErrNotLeader.Error()) { // errors of other nodes arrive as text
+		return fmt.Errorf("transfer: %w", fsm.ErrNotLeader)
 	}
 	return err
 }

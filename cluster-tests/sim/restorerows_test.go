@@ -8,11 +8,13 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	activitypb "github.com/holdfastdb/holdfast/api/pb/activity"
 	filespb "github.com/holdfastdb/holdfast/api/pb/files"
 	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
+	"github.com/holdfastdb/holdfast/fsm/pages/pagestate"
 	"github.com/holdfastdb/holdfast/fsm/types/flags/usage"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
@@ -102,12 +104,24 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 				add(table{false, id, expiries}, string(key), nil)
 			case id == limits.TypeID:
 				add(table{false, id, 0}, string(key), value)
+			case id == activitypb.TypeID && key[0] == pageHeads:
+				add(table{false, id, pageHeads}, string(key), withoutEra(t, value))
 			default:
 				add(table{false, id, key[0]}, string(key), value)
 			}
 		}
 	}
 	return found
+}
+
+const pageHeads = 'H'
+
+// withoutEra clears the only field of a partition's head that a restore must change.
+func withoutEra(t *testing.T, value []byte) []byte {
+	var head pagestate.Head
+	need(0, head.UnmarshalVT(value))(t)
+	head.Era = 0
+	return need(head.MarshalVT())(t)
 }
 
 // Tables of queues.
@@ -145,6 +159,7 @@ func (c contents) missing() (empty []table) {
 		{typeID: usage.TypeID}:           {'u'},
 		{typeID: queues.TypeID}:          {'q', 't', 'b', 'o', outboxMessages, scheduleRows, workflowRows},
 		{typeID: notificationspb.TypeID}: {'u', 'n', 'd', 'j', 't', expiries},
+		{typeID: activitypb.TypeID}:      {pageHeads, 'P'},
 		{true, catalog.TypeID, 0}:        {'p', 'a'},
 		{true, usage.TypeID, 0}:          {'i', 'v'},
 	} {
