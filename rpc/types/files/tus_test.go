@@ -254,6 +254,11 @@ func TestALostAnswerOfTheShardLosesNoBytes(t *testing.T) {
 				u := n.create(len(data))
 				n.BeforeStep(step, func(shard uint32) { n.Shard(shard).FailNext(fault) })
 				u.patch(0, data)
+				// A step that is a query leaves the fault waiting, and it must not hit a later request.
+				n.BeforeStep(0, nil)
+				for _, shard := range n.Shards {
+					shard.FailNext(servetest.None)
+				}
 				if u.head().Header().Get("Upload-Offset") == "0" {
 					u.patch(0, data).is(http.StatusNoContent)
 				}
