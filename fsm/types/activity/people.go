@@ -38,7 +38,7 @@ func FateOf(m *state.Marker, time, deviceTime, received int64) Fate {
 	return Anonymized
 }
 
-// link gives an anonymous id to the user who has identified first with it, whatever the order of arrival.
+// link gives an anonymous id to the user of its earliest login. The order of arrival does not matter.
 func link(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error {
 	old, err := links.Borrow(tx, partition+string(l.AnonymousHash))
 	if err != nil {

@@ -172,10 +172,10 @@ func (n *node) send(events ...string) {
 	n.post("batch", batchOf(events...)).is(http.StatusOK, "Holdfast-Rejected", "")
 }
 
-// event returns an event with a new message id. A name that begins with a slash is a page view. who is USER, /DEVICE or USER/DEVICE.
-func (n *node) event(name, who, timestamp string, properties ...string) string {
+// event returns an event with a new message id. A name that begins with a slash is a page view. sender is USER, /DEVICE or USER/DEVICE.
+func (n *node) event(name, sender, timestamp string, properties ...string) string {
 	n.sent++
-	user, device, _ := strings.Cut(who, "/")
+	user, device, _ := strings.Cut(sender, "/")
 	e := map[string]any{"type": "track", "event": name, "userId": user, "anonymousId": device, "timestamp": timestamp, "messageId": fmt.Sprint("m", n.sent)}
 	switch {
 	case name == "identify":

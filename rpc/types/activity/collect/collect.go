@@ -196,7 +196,8 @@ func (c *Collector) admit(ctx context.Context, key string) (*project.Project, er
 func sender(r *http.Request, share string) *access.Principal {
 	const small = 32 << 10
 	p := &access.Principal{Name: access.AnonymousName, Founder: "sender:" + share}
-	if isSmall := r.ContentLength >= 0 && r.ContentLength < small; !isSmall || r.Header.Get("Origin") == "" {
+	isSmall := r.ContentLength >= 0 && r.ContentLength < small
+	if !isSmall || r.Header.Get("Origin") == "" {
 		p.Grants = []access.Grant{{Role: access.Read, Area: project.Area, Pattern: share}}
 	}
 	return p

@@ -284,7 +284,8 @@ func (v visit) describe(e *event.Event, a *Arrival, shared visit) {
 	Describe(e, a.Visitors, address, agent)
 	// The agent of an app is its HTTP library, which looks like a bot.
 	hasAppAgent := e.Bot && (strings.Contains(agent, " CFNetwork/") || strings.HasPrefix(agent, "Dalvik/"))
-	if isApp := v.isApp || shared.isApp || hasAppAgent; isApp && (e.Bot || e.DeviceType == "") {
+	isApp := v.isApp || shared.isApp || hasAppAgent
+	if isApp && (e.Bot || e.DeviceType == "") {
 		e.DeviceType, e.Bot = "mobile", false
 	}
 }

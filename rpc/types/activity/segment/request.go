@@ -24,7 +24,7 @@ const MaxBatch = 100_000
 type Request struct {
 	// WriteKey is empty if the body has none.
 	WriteKey string
-	// Size is that of the body in bytes.
+	// Size is the length of the body in bytes.
 	Size int
 
 	whole, batch gjson.Result
