@@ -10,7 +10,7 @@
 //
 // The client retries an operation until it has a result or Config.Timeout has passed. The cluster recognizes retries,
 // so no operation takes effect twice. If the client cannot find out whether an operation took effect, the error is an
-// ErrOutcomeUnknown.
+// ErrOutcomeUnknown. If a read is late and its node fails a health check, the client also asks another node.
 //
 // # Performance
 //

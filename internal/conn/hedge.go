@@ -7,6 +7,12 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // hedgeDelay is longer than the two seconds for which a node waits for others to confirm a change.
@@ -15,10 +21,41 @@ const hedgeDelay = 2500 * time.Millisecond
 // maxHedged is how many nodes have a call at the same time. That many are reached within the default timeout.
 const maxHedged = 4
 
-// hedge is one attempt of Call, for calls on c that may run twice at the same time. If the answer is late, it also
+// checkEvery is the pause between the health checks of a node whose answer is late, and how long each may take.
+const checkEvery = time.Second
+
+// waiter waits for as long as a node may keep a call to itself. It returns an error if ctx ends first.
+type waiter func(ctx context.Context, addr string) error
+
+// awaitDelay is the waiter for calls that are quick on a healthy node.
+func awaitDelay(ctx context.Context, _ string) error { return sleep.For(ctx, hedgeDelay) }
+
+// awaitIllness is the waiter for calls that can take long on a healthy node.
+func (c *Conn) awaitIllness(ctx context.Context, addr string) error {
+	err := awaitDelay(ctx, addr)
+	for err == nil && !c.isIll(ctx, addr) {
+		err = sleep.For(ctx, checkEvery)
+	}
+	return ctx.Err()
+}
+
+// isIll reports whether a node does not answer a health check, or says that another one could serve better.
+func (c *Conn) isIll(ctx context.Context, addr string) bool {
+	node, err := c.node(addr)
+	if err != nil {
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, checkEvery)
+	defer cancel()
+	health, err := grpc_health_v1.NewHealthClient(node).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
+	isSilent := status.Code(err) == codes.DeadlineExceeded || status.Code(err) == codes.Unavailable
+	return isSilent || health.GetStatus() == grpc_health_v1.HealthCheckResponse_NOT_SERVING
+}
+
+// hedge is one attempt of Call, for calls on c that may run twice at the same time. When wait returns, it also
 // calls another node, because a node that has lost its power or its peers stays silent until the deadline. The first
 // call goes on, because it may just be slow.
-func hedge[R any](ctx context.Context, c *Conn, call func(context.Context) (R, error)) (R, error) {
+func hedge[R any](ctx context.Context, c *Conn, wait waiter, call func(context.Context) (R, error)) (R, error) {
 	type answer struct {
 		from string
 		r    R
@@ -41,8 +78,17 @@ func hedge[R any](ctx context.Context, c *Conn, call func(context.Context) (R, e
 	send()
 	var lost error // of a call that may have had an effect
 	for {
+		late := make(chan struct{})
+		waiting, stopWaiting := context.WithCancel(ctx)
+		latest := pending[len(pending)-1]
+		calls.Go(func() {
+			if wait(waiting, latest) == nil {
+				close(late)
+			}
+		})
 		select {
-		case <-time.After(hedgeDelay):
+		case <-late:
+			stopWaiting()
 			for _, addr := range pending {
 				c.silent.note(addr)
 			}
@@ -50,6 +96,7 @@ func hedge[R any](ctx context.Context, c *Conn, call func(context.Context) (R, e
 				send()
 			}
 		case a := <-answers:
+			stopWaiting()
 			if err, _ := unaryError(a.err); errors.Is(err, ErrOutcomeUnknown) {
 				lost = a.err
 			} else if !errors.Is(err, ErrUnavailable) {

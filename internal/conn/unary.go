@@ -23,8 +23,9 @@ type Effect uint8
 const (
 	NotIdempotent Effect = iota // a second execution may do harm
 	Idempotent                  // a second execution does no harm
-	ReadOnly                    // the call changes nothing
-	// QuickRead is like ReadOnly, for calls that cost a node little. If the answer is late, a second node is asked too.
+	// ReadOnly is for calls that change nothing. If the answer is late and the node fails a health check, a second node is asked too.
+	ReadOnly
+	// QuickRead is like ReadOnly, for calls that cost a node little. If the answer is late, a second node is asked in any case.
 	QuickRead
 	// Keyed is for writes whose repetition nodes recognize by an idempotency key. Call draws the key. If the answer is
 	// late, a second node is asked too.
@@ -32,6 +33,8 @@ const (
 	// Lasting is for writes that nothing undoes, so that even a late repetition does no harm. If the answer is late, a second
 	// node is asked too.
 	Lasting
+	// CostlyLasting is like Lasting, but asks a second node only if the first one fails a health check.
+	CostlyLasting
 )
 
 func (e Effect) writes() bool { return e != ReadOnly && e != QuickRead }
@@ -54,9 +57,12 @@ func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect
 	}
 	send := func(ctx context.Context) (R, error) { return method(ctx, q) }
 	err = c.retry(ctx, wait, effect, func(ctx context.Context) (err error) {
-		if effect == QuickRead || effect == Keyed || effect == Lasting {
-			r, err = hedge(ctx, c, send)
-		} else {
+		switch effect {
+		case QuickRead, Keyed, Lasting:
+			r, err = hedge(ctx, c, awaitDelay, send)
+		case ReadOnly, CostlyLasting:
+			r, err = hedge(ctx, c, c.awaitIllness, send)
+		case NotIdempotent, Idempotent: // a late attempt could undo a later write
 			r, err = send(ctx)
 		}
 		return err

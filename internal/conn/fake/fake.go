@@ -17,6 +17,8 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
@@ -111,6 +113,7 @@ func (f *Cluster) Add(name string, options ...grpc.ServerOption) *Node {
 	n := &Node{f: f, name: name, lis: bufconn.Listen(1 << 16)}
 	n.server = grpc.NewServer(append(options, grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second}))...)
 	n.Serve = f.Execute
+	grpc_health_v1.RegisterHealthServer(n.server, health.NewServer())
 	corepb.RegisterDataServer(n.server, n)
 	limitspb.RegisterPoliciesServer(n.server, n)
 	sessionspb.RegisterSessionsServer(n.server, sessionsServer{n: n})

@@ -1,0 +1,90 @@
+package conn_test
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
+)
+
+// The ways in which the first node that gets a call can behave. It never answers the call.
+const healthy, cutOff, silent = "healthy", "cut off", "silent"
+
+// askTwoNodes makes a call that only the second node to get it answers. It returns how many nodes have got it.
+func askTwoNodes(t *testing.T, condition string, call func(context.Context, *activity.Activity) error) (asked int, _ error) {
+	f := fake.New(t, "n1", "n2")
+	var mu sync.Mutex
+	var called []string
+	for _, name := range []string{"n1", "n2"} {
+		answer := func(_ any, st grpc.ServerStream) error {
+			mu.Lock()
+			called = append(called, name)
+			isFirst := len(called) == 1
+			mu.Unlock()
+			if !isFirst {
+				return st.SendMsg(&grpc_health_v1.HealthCheckRequest{}) // an empty message is a valid answer to any call
+			}
+			<-st.Context().Done()
+			return st.Context().Err()
+		}
+		check := func(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+			mu.Lock()
+			isIll := info.FullMethod == grpc_health_v1.Health_Check_FullMethodName && slices.Index(called, name) == 0
+			mu.Unlock()
+			switch {
+			case isIll && condition == silent:
+				<-ctx.Done()
+				return nil, ctx.Err()
+			case isIll && condition == cutOff:
+				return &grpc_health_v1.HealthCheckResponse{Status: grpc_health_v1.HealthCheckResponse_NOT_SERVING}, nil
+			}
+			return handle(ctx, q)
+		}
+		f.Nodes[name].Stop()
+		f.Add(name, grpc.UnknownServiceHandler(answer), grpc.UnaryInterceptor(check))
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 8*time.Second)
+	defer cancel()
+	err := call(ctx, connect(f, 0).Activity("shop"))
+	mu.Lock()
+	defer mu.Unlock()
+	return len(slices.Compact(called)), err
+}
+
+func TestACostlyCallGoesToASecondNodeOnlyIfTheFirstIsIll(t *testing.T) {
+	calls := map[string]func(context.Context, *activity.Activity) error{
+		"a read": func(ctx context.Context, a *activity.Activity) error {
+			_, err := a.Query(ctx, nil)
+			return err
+		},
+		"a write": func(ctx context.Context, a *activity.Activity) error {
+			_, err := a.Import(ctx, activity.FormatSegment, nil, 0)
+			return err
+		},
+	}
+	for name, call := range calls {
+		for _, condition := range []string{cutOff, silent} {
+			synctest.Test(t, func(t *testing.T) {
+				if asked, err := askTwoNodes(t, condition, call); asked != 2 || err != nil {
+					t.Errorf("%s at a node that is %s: got %v from %d nodes, want the answer of the second", name, condition, err, asked)
+				}
+			})
+		}
+		synctest.Test(t, func(t *testing.T) {
+			asked, err := askTwoNodes(t, healthy, call)
+			if isLate := errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown); asked != 1 || !isLate {
+				t.Errorf("%s at a healthy node: got %v from %d nodes, want the end of the time at one", name, err, asked)
+			}
+		})
+	}
+}
