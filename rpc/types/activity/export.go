@@ -83,29 +83,36 @@ func (s *service) export(ctx context.Context, p *project.Project, q *pb.Activity
 
 // flush lists a partition once its files have all events and deletions so far, and nothing that has expired.
 func (s *service) flush(ctx context.Context, p *project.Project, partition []byte, deadline time.Time) (*state.Listed, error) {
-	listed, err := s.store.List(ctx, partition)
-	if err != nil {
-		return nil, err
-	}
 	cutoff := p.Cutoff(time.Now().UnixMilli())
-	hasExpired := slices.ContainsFunc(listed.Files, func(f *state.File) bool { return f.MinTime < cutoff })
-	if !hasExpired && listed.Partition.Sealed >= listed.End && pendingIn(listed.Partition) == 0 {
-		return listed, nil
-	}
-	asked, err := store.Do[state.Partition](ctx, s.store, machine.OpFlush, &state.Ref{Partition: partition})
-	if err != nil {
-		return nil, err
-	}
-	for pause := 5 * time.Millisecond; time.Now().Before(deadline) && sleep.For(ctx, pause) == nil; pause = min(2*pause, pollEvery) {
-		status, err := s.store.Status(ctx, partition)
+	hasExpired := func(f *state.File) bool { return f.MinTime < cutoff }
+	for isFlushed := false; ; isFlushed = true {
+		listed, err := s.store.List(ctx, partition)
 		if err != nil {
 			return nil, err
 		}
-		if status.Partition.FlushesDone >= asked.FlushesWanted {
-			return s.store.List(ctx, partition)
+		isComplete := isFlushed || (listed.Partition.Sealed >= listed.End && pendingIn(listed.Partition) == 0)
+		// A leader that lacks the latest settings flushes without the retention.
+		if isComplete && !slices.ContainsFunc(listed.Files, hasExpired) {
+			return listed, nil
+		}
+		if err := s.awaitFlush(ctx, partition, deadline); err != nil {
+			return nil, err
 		}
 	}
-	return nil, errExportWaits
+}
+
+func (s *service) awaitFlush(ctx context.Context, partition []byte, deadline time.Time) error {
+	asked, err := store.Do[state.Partition](ctx, s.store, machine.OpFlush, &state.Ref{Partition: partition})
+	if err != nil {
+		return err
+	}
+	for pause := 5 * time.Millisecond; time.Now().Before(deadline) && sleep.For(ctx, pause) == nil; pause = min(2*pause, pollEvery) {
+		status, err := s.store.Status(ctx, partition)
+		if err != nil || status.Partition.FlushesDone >= asked.FlushesWanted {
+			return err
+		}
+	}
+	return errExportWaits
 }
 
 // nameOf returns a name that always stands for the same bytes.

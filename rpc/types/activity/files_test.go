@@ -158,6 +158,22 @@ func TestADamagedFileDelaysNoOtherAndCanBeGivenUp(t *testing.T) {
 	})
 }
 
+func TestALeaderThatLacksTheLatestSettingsSealsButExpiresNothing(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "", `{"retention_days":2}`).is(http.StatusOK)
+		n.send(n.event("A", "ann", ago(47*time.Hour)), n.event("A", "ann", ago(0)))
+		n.isBehind.Store(true)
+		n.expectExported("m1", "m2")
+		n.pass(2 * time.Hour)
+		n.call("POST", "/export", "{}").says(http.StatusServiceUnavailable, "not up to date yet")
+		n.pass(oneDay)
+
+		n.isBehind.Store(false)
+		n.call("PUT", "", `{"retention_days":30}`).is(http.StatusOK)
+		n.expectExported("m1", "m2")
+	})
+}
+
 func TestTheLeaderSealsEachHourAndMergesAndExpiresEachDay(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("PUT", "", `{"retention_days":2}`).has("warnings.#", "1")

@@ -38,7 +38,9 @@ type node struct {
 	key         string
 	objects     *s3mem.Backend
 	bucketFails atomic.Bool
-	sent        int
+	// isBehind keeps the node from finding out whether its copy of the catalog is current.
+	isBehind atomic.Bool
+	sent     int
 }
 
 func withNode(t *testing.T, test func(n *node)) { run(t, false, test) }
@@ -62,7 +64,7 @@ func run(t *testing.T, inBucket bool, test func(n *node)) {
 		}
 		typ := Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
-			env.Options = []serve.Options{flags}
+			env.Node, env.Options = lagging{env.Node, &n.isBehind}, []serve.Options{flags}
 			env.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) { return bucket.DialContext(ctx) }
 			return open(env)
 		}
@@ -72,6 +74,25 @@ func run(t *testing.T, inBucket bool, test func(n *node)) {
 		test(n)
 		n.rows()
 	})
+}
+
+// lagging implements node.isBehind.
+type lagging struct {
+	serve.Node
+	isBehind *atomic.Bool
+}
+
+func (l lagging) Replica(group uint32) (serve.Replica, bool) {
+	r, here := l.Node.Replica(group)
+	return r, here || (group == serve.CatalogGroup && l.isBehind.Load())
+}
+
+func (l lagging) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	if group == serve.CatalogGroup && l.isBehind.Load() {
+		<-ctx.Done()
+		return nil, fsm.Applied{}, ctx.Err()
+	}
+	return l.Node.Query(ctx, group, calls)
 }
 
 func (n *node) serveBucket(l net.Listener) (stop func()) {

@@ -187,15 +187,19 @@ func (t *term) tend(ctx context.Context, id []byte, p *pace) (time.Duration, err
 	if owner == nil {
 		return sealAfter, err // without an error, its deletion is under way
 	}
-	j := &job{term: t, project: owner, partition: id}
+	// A node can lead a shard while it does not hear the catalog's leader. Only the retention must then wait.
+	j := &job{term: t, project: owner, partition: id, isBehind: err != nil}
 	if untilRewrite > 0 {
 		return 0, j.sealOnce(ctx)
 	}
 	began := time.Now()
-	if err := j.rewrite(ctx, untilMerge <= 0); err != nil {
+	if err := j.rewrite(ctx, untilMerge <= 0 && !j.isBehind); err != nil {
 		return 0, err
 	}
 	p.due, p.took = time.Time{}, time.Since(began)
+	if j.isBehind && untilMerge <= 0 {
+		return maxRetry, nil
+	}
 	return 0, nil
 }
 

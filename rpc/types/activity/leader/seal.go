@@ -29,6 +29,8 @@ type job struct {
 	*term
 	project   *project.Project
 	partition []byte
+	// isBehind means that the settings of the project may be outdated.
+	isBehind bool
 	// row is the partition after the last change, or nil before the first list.
 	row *state.Partition
 }
@@ -73,7 +75,12 @@ func (j *job) inTurn(ctx context.Context, f func() error) error {
 	}
 }
 
-func (j *job) cutoff() int64 { return j.project.Cutoff(int64(j.replica.Now())) }
+func (j *job) cutoff() int64 {
+	if j.isBehind { // the retention may have become longer
+		return math.MinInt64
+	}
+	return j.project.Cutoff(int64(j.replica.Now()))
+}
 
 // sealOnce seals the first open pages, if there are any.
 func (j *job) sealOnce(ctx context.Context) error {

@@ -207,10 +207,9 @@ func (s *Set) ByWriteKey(ctx context.Context, key string) (*Project, error) {
 	return nil, errWriteKey
 }
 
-// Of returns the project of a partition with its latest settings, or nil if that was deleted.
+// Of returns the project of a partition with its latest settings, or nil if that was deleted. If this node cannot get the latest
+// settings, it returns an error, and also the project as far as the node knows it.
 func (s *Set) Of(ctx context.Context, partition []byte) (*Project, error) {
-	if err := s.settings.CatchUp(ctx); err != nil {
-		return nil, err
-	}
-	return s.current().byID[string(pages.OwnerOf(partition))], nil
+	err := s.settings.CatchUp(ctx)
+	return s.current().byID[string(pages.OwnerOf(partition))], err
 }
