@@ -112,7 +112,7 @@ test-release: ## replace dist with a release for Linux and one for macOS, and te
 	cd cluster-tests/install && HOLDFAST_DIST="$(CURDIR)/dist" go test -vet=off -count 1 -parallel 8 -v . | grep -v '^=== '
 
 .PHONY: proof
-proof: ## planted bugs, fuzzing, long simulation, chaos and upgrade, with one table of results (an hour); PARTS='fuzz sim' selects
+proof: ## planted bugs, fuzzing, long simulation, chaos and upgrade, with one table of results (2 hours); PARTS='fuzz sim' selects
 	@cluster-tests/proof.sh $(PARTS)
 
 .PHONY: console-cases screenshots
