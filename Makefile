@@ -21,7 +21,9 @@ GOVULNCHECK := golang.org/x/vuln/cmd/govulncheck@v1.11.0
 # Packages that are tested at a time. Tests with real nodes mostly wait for elections.
 TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 # Packages whose tests wait longest. They start first, so that the others can run meanwhile.
-FIRST := ./node/process ./node ./cmd/holdfast ./cluster-tests/sdk
+FIRST := ./node/process ./node ./cmd/holdfast
+# Packages that make test leaves to make test-slow. Each links a whole node, which takes seconds, to test a checker or the SDK.
+SLOW_PACKAGES := ./cluster-tests/check ./cluster-tests/planted ./cluster-tests/sdk/...
 # make vet runs all of go vet, so go test need not run a part of it again.
 GO_TEST := go test -vet=off -timeout 30m -p $(TEST_PACKAGES)
 
@@ -76,7 +78,7 @@ vuln: ## check Go and the modules for known vulnerabilities; fails if it cannot 
 # The cache of go test does not see the program that the tests with real processes build, hence -count 1.
 .PHONY: test
 test: ## unit tests, three processes through a kill -9, and a short simulation; needs only Go (5 minutes)
-	$(GO_TEST) -short -count 1 $(FIRST) ./cluster-tests/chaos ./...
+	@$(GO_TEST) -short -count 1 $(FIRST) ./cluster-tests/chaos $$(go list ./... | grep -vxFf <(go list $(SLOW_PACKAGES)))
 
 .PHONY: test-type
 test-type: ## test one data type in all layers, as in T=queues (a minute)
@@ -88,15 +90,15 @@ test-full: race test-slow test-clients test-console test-release ## what make te
 .PHONY: race
 race: export GORACE ?= atexit_sleep_ms=0
 race: ## the unit tests of the packages with goroutines, with the race detector (needs a C compiler)
-	$(GO_TEST) -short -race $(FIRST) ./client/... ./node/... ./console/... ./rpc/... ./internal/... ./storage/...
+	$(GO_TEST) -short -race $(FIRST) ./cluster-tests/sdk ./client/... ./node/... ./console/... ./rpc/... ./internal/... ./storage/...
 
 # The simulation runs in virtual time, so it can use the CPU that the tests with real processes leave idle.
 .PHONY: test-slow
-test-slow: ## the tests that call testenv.Slow: more simulation, more chaos, the examples of the SDK
+test-slow: ## the tests that call testenv.Slow, and SLOW_PACKAGES: more simulation, more chaos, the checkers, the SDK with whole nodes
 	@packages=$$(git grep --untracked -lF 'testenv.Slow(' -- '*_test.go' | xargs -n 1 dirname | sort -u | sed 's|^|./|' | grep -vx ./cluster-tests/sim); \
 	nice $(GO_TEST) -count 1 ./cluster-tests/sim & simulation=$$!; \
 	failed=0; \
-	$(GO_TEST) -p 1 -count 1 $$packages || failed=1; \
+	$(GO_TEST) -p 1 -count 1 $$packages $(SLOW_PACKAGES) || failed=1; \
 	wait $$simulation || failed=1; \
 	exit $$failed
 

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
@@ -348,6 +349,7 @@ func TestCrashLosesNoCommittedEntry(t *testing.T) {
 }
 
 func TestApplyWritesToTheStoreWhenALimitIsReached(t *testing.T) {
+	testenv.Slow(t)
 	big := string(bytes.Repeat([]byte("x"), bulkBytes/2))
 	limits := divide(Budget{Memory: defaultMemory}, nil)
 	for _, test := range []struct {

@@ -14,6 +14,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -129,6 +130,7 @@ func reinstall(t *testing.T, s *Shard) error {
 }
 
 func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
+	testenv.Slow(t)
 	damages := map[string]func([]byte) []byte{
 		"changed":   func(b []byte) []byte { b[len(b)/2] ^= 1; return b },
 		"shortened": func(b []byte) []byte { return b[:len(b)/2] },

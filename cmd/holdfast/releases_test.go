@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
 )
@@ -207,6 +208,7 @@ func TestDataOfEveryReleaseGivesTheSameAnswers(t *testing.T) {
 }
 
 func TestBackupOfEveryReleaseGivesTheSameAnswers(t *testing.T) {
+	testenv.Slow(t)
 	eachRelease(t, func(t *testing.T, dir string, recorded recording) {
 		addr := startAt(t, t.TempDir(), recorded.Time)
 		askAt(t, addr, "backup restore "+filepath.Join(dir, "backup"))

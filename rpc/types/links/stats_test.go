@@ -9,6 +9,7 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -23,6 +24,7 @@ func clickFrom(t *testing.T, c *servetest.Cluster, code, referrer string) {
 }
 
 func TestSeriesFollowTheCalendarOfTheTimeZone(t *testing.T) {
+	testenv.Slow(t)
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		mustCreate(t, client, &pb.CreateRequest{Alias: "home"})
 		time.Sleep(time.Until(time.Date(2000, 10, 7, 0, 10, 0, 0, time.UTC)))
