@@ -103,7 +103,7 @@ test-slow: ## the tests that call testenv.Slow, and SLOW_PACKAGES: more simulati
 	exit $$failed
 
 .PHONY: test-clients test-console test-release
-test-clients: ## the real clients of OpenFeature, beanstalkd, Prometheus, tus and Segment, and SeaweedFS, clamd, ffmpeg and DuckDB with real processes
+test-clients: ## the real clients of OpenFeature, beanstalkd, Prometheus, OpenTelemetry, tus and Segment, and SeaweedFS, clamd, ffmpeg and DuckDB with real processes
 	cd cluster-tests/peers && $(GO_TEST) -count 1 ./...
 
 test-console: ## the console in Chromium
@@ -234,6 +234,10 @@ bench-files: bench-program ## compare uploads with tusd and with plain files, an
 .PHONY: bench-activity
 bench-activity: bench-program ## compare activity events with PostgreSQL and DuckDB, and update docs/results/activity.md (7 minutes; needs both)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/activity.md -work activity $(BENCH_FLAGS)
+
+.PHONY: bench-metrics
+bench-metrics: bench-program ## compare metrics with Prometheus and VictoriaMetrics, and update docs/results/metrics.md (8 minutes; needs both, and node_exporter)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/metrics.md -work metrics $(BENCH_FLAGS)
 
 .PHONY: bench-against
 bench-against: ## compare the speed of the work tree with REV, a git revision or a program, and print ratios (5 minutes)

@@ -36,6 +36,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/metrics"
 	"github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
@@ -166,6 +167,9 @@ func (c *Client) Files() *files.Files { return files.New(c.conn) }
 
 // Activity returns the API for the activity events of a project.
 func (c *Client) Activity(project string) *activity.Activity { return activity.New(c.conn, project) }
+
+// Metrics returns the API of time series, for the only database that the credential may use, or for "default"; see metrics.Metrics.In.
+func (c *Client) Metrics() *metrics.Metrics { return metrics.New(c.conn) }
 
 // Keys returns the API that manages API keys.
 func (c *Client) Keys() *keys.Keys { return keys.New(c.conn) }

@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/types/flags"
 	"github.com/holdfastdb/holdfast/console/types/limits"
 	"github.com/holdfastdb/holdfast/console/types/links"
+	"github.com/holdfastdb/holdfast/console/types/metrics"
 	"github.com/holdfastdb/holdfast/console/types/notifications"
 	"github.com/holdfastdb/holdfast/console/types/queues"
 	"github.com/holdfastdb/holdfast/console/types/sessions"
@@ -30,6 +31,7 @@ func Sections() []page.Section {
 		notifications.Section(),
 		files.Section(),
 		activity.Section(),
+		metrics.Section(),
 		access.Section(),
 		diagnostics.Section(),
 	}

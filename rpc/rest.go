@@ -52,7 +52,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 		}),
 		runtime.WithIncomingHeaderMatcher(func(name string) (string, bool) {
 			switch lower := strings.ToLower(name); lower {
-			case serve.HeaderIdempotency, "holdfast-actor", "x-forwarded-proto":
+			case serve.HeaderIdempotency, "holdfast-actor", "x-forwarded-proto", headerScope:
 				return lower, true
 			}
 			return runtime.DefaultHeaderMatcher(name)

@@ -35,7 +35,7 @@ const queryStatus = "http_status"
 
 // scopes are fields that complete the name in a path. They are accepted in the query even if the request has a body, so
 // that all methods use the same URL.
-var scopes = []string{"domain", "env"}
+var scopes = []string{"database", "domain", "env"}
 
 // routes builds the table from the descriptors of the services.
 func routes(services []protoreflect.FullName) routeTable {
@@ -169,7 +169,7 @@ func (t routeTable) admit(table *serve.Table) runtime.Middleware {
 }
 
 // exact refuses requests with parts that would be ignored: unknown query parameters, fields in the body that contradict
-// the path, and idempotency keys that gRPC cannot carry. Otherwise, a misspelled policy_id would return the limits of
+// the path, and headers that gRPC cannot carry. Otherwise, a misspelled policy_id would return the limits of
 // all policies, for example.
 func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request, path map[string]string) {
@@ -179,7 +179,7 @@ func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 		if b, ok := r.Body.(*body); ok {
 			b.path, b.patch = path, r.Method == http.MethodPatch
 		}
-		if err := cmp.Or(serve.CheckKey(r.Header.Get(serve.HeaderIdempotency)), checkNoBody(r), checkNoEmptyCondition(r)); err != nil {
+		if err := cmp.Or(serve.CheckKey(r.Header.Get(serve.HeaderIdempotency)), checkScope(r), checkNoBody(r), checkNoEmptyCondition(r)); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 			return
 		}
@@ -197,6 +197,17 @@ func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 		}
 		next(w, r, path)
 	}
+}
+
+// headerScope names the database in requests for metrics.
+const headerScope = "x-scope-orgid"
+
+// checkScope refuses a name that the gateway would drop, so that the request would be for the default.
+func checkScope(r *http.Request) error {
+	if strings.ContainsFunc(strings.Join(r.Header.Values(headerScope), ""), func(r rune) bool { return r < ' ' || r > '~' }) {
+		return serve.Invalidf("X-Scope-OrgID must be printable ASCII")
+	}
+	return nil
 }
 
 // checkNoBody refuses a DELETE with fields in its body. The gateway would ignore them, even if they are meant as a condition.

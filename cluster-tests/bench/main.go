@@ -1,5 +1,5 @@
-// Command bench compares Holdfast with etcd, Redis, flagd, NATS, Postfix, tusd, PostgreSQL and DuckDB. It runs the same work on each system in turn, on the
-// same machine, and prints a table.
+// Command bench compares Holdfast with etcd, Redis, flagd, NATS, Postfix, tusd, PostgreSQL, DuckDB, Prometheus and VictoriaMetrics. It runs
+// the same work on each system in turn, on the same machine, and prints a table.
 package main
 
 import (
@@ -70,7 +70,7 @@ func run(ctx context.Context, args []string) error {
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
 	tusd := flags.String("serve-tusd", "", "internal: run tusd at `ADDR`, on the bucket at AWS_ENDPOINT_URL")
 	copies := flags.String("serve-copies", "", "internal: write each body that is sent to `ADDR` to three files in -dir")
-	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, counters, notifications, files, activity, tls, console, shards, splits, bulk or against")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, counters, notifications, files, activity, metrics, tls, console, shards, splits, bulk or against")
 	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
 	if err := flags.Parse(args); err != nil {
 		return err
@@ -119,6 +119,8 @@ func run(ctx context.Context, args []string) error {
 		return s.measureFiles(ctx)
 	case "activity":
 		return s.measureActivity(ctx)
+	case "metrics":
+		return s.measureMetrics(ctx)
 	case "tls":
 		return s.measureTLS(ctx)
 	case "console":
@@ -132,7 +134,7 @@ func run(ctx context.Context, args []string) error {
 	case "splits":
 		return s.measureSplits(ctx)
 	}
-	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, counters, notifications, files, activity, tls, console, shards, splits, bulk or against", *work)
+	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, counters, notifications, files, activity, metrics, tls, console, shards, splits, bulk or against", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.

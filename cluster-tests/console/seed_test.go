@@ -32,6 +32,7 @@ func (c *cluster) seed(t *testing.T) {
 	c.seedNotifications(t)
 	c.seedFiles(t)
 	c.seedActivity(t)
+	c.seedMetrics(t)
 	c.seedAccess(t)
 	for round := range 4 {
 		c.traffic(t, round)
@@ -150,6 +151,18 @@ func (c *cluster) seedActivity(t *testing.T) {
 		c.call(t, "PUT "+path, `{"drop_properties": ["email"]}`)
 		c.call(t, "POST "+path+"/import", strings.ReplaceAll(string(body), "%", "%%"))
 	}
+}
+
+func (c *cluster) seedMetrics(t *testing.T) {
+	var lines strings.Builder
+	for minute := range 60 {
+		for i, room := range []string{"kitchen", longName, hostile} {
+			fmt.Fprintf(&lines, "heat{room=%q} %d %d\n", room, 20+10*i+minute%7, time.Now().Add(-time.Duration(minute)*time.Minute).UnixMilli())
+		}
+	}
+	c.call(t, "POST /api/v1/import/prometheus", strings.ReplaceAll(lines.String(), "%", "%%"))
+	const rules = `[{alert: Hot, expr: 'last_over_time(heat[1d]) > 25', annotations: {summary: 'It is hot in {{ $labels.room }}'}}, {record: warmest, expr: max(heat)}]`
+	c.call(t, "PUT /api/v1/metric-rules/house", `{"yaml": "groups: [{name: rooms, rules: `+rules+`}]"}`)
 }
 
 func (c *cluster) seedQueues(t *testing.T) {

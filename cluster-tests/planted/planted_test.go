@@ -21,6 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/activity"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/files"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/metrics"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/notifications"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim"
@@ -48,6 +49,8 @@ var (
 	uploaded = trouble{"uploaded", retries.faults, 4096, []uint64{1, 2}, time.Minute}
 	// tracked: the same, while clients send activity events and erase people.
 	tracked = trouble{"tracked", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	// measured: the same, while clients send and query samples.
+	measured = trouble{"measured", retries.faults, 4096, []uint64{1, 2}, time.Minute}
 	// unanswered: clients of limits and task queues repeat many frames that were executed. Under retries, only a few are.
 	unanswered = trouble{"unanswered", []string{"answers lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// deposed: leaders are replaced without noticing.
@@ -141,6 +144,8 @@ var bugs = []struct {
 	{plant.SealUnread, "activity: sealing skips a page", tracked, []string{activity.Lost}},
 	{plant.KeepCopies, "activity: a copy of a sealed event counts", tracked, []string{activity.Twice}},
 	{plant.KeepDevices, "activity: the devices of an erased user stay", tracked, []string{activity.Back}},
+	{plant.FoldUnread, "metrics: folding skips a page", measured, []string{metrics.Lost}},
+	{plant.LaterWriteWins, "metrics: a later write replaces a sample", measured, []string{metrics.Changed}},
 	{plant.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
 	{plant.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
 	{plant.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
@@ -183,6 +188,9 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, error) {
 		opts.Think, opts.Duration = time.Second, time.Minute
 	case tracked.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), activity.Type()}
+		opts.Think, opts.Duration = 500*time.Millisecond, time.Minute
+	case measured.name:
+		opts.Types = []models.Type{limits.Type(), limits.Policies(), metrics.Type()}
 		opts.Think, opts.Duration = 500*time.Millisecond, time.Minute
 	case queued.name, unanswered.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
@@ -273,7 +281,7 @@ func counts(found map[string]int) string {
 // Without a bug, the same seeds find nothing.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	possible(t)
-	for _, by := range []trouble{retries, queued, notified, uploaded, tracked, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
+	for _, by := range []trouble{retries, queued, notified, uploaded, tracked, measured, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				t.Parallel() // only planted bugs are global

@@ -10,6 +10,7 @@ import (
 
 	activitypb "github.com/holdfastdb/holdfast/api/pb/activity"
 	filespb "github.com/holdfastdb/holdfast/api/pb/files"
+	metricspb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
@@ -18,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/flags/usage"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
@@ -104,8 +106,10 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 				add(table{false, id, expiries}, string(key), nil)
 			case id == limits.TypeID:
 				add(table{false, id, 0}, string(key), value)
-			case id == activitypb.TypeID && key[0] == pageHeads:
+			case (id == activitypb.TypeID || id == metricspb.TypeID) && key[0] == pageHeads:
 				add(table{false, id, pageHeads}, string(key), withoutEra(t, value))
+			case id == metricspb.TypeID && key[0] == metricRows:
+				add(table{false, id, metricRows}, string(key), withoutEpoch(t, value))
 			default:
 				add(table{false, id, key[0]}, string(key), value)
 			}
@@ -114,7 +118,7 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 	return found
 }
 
-const pageHeads = 'H'
+const pageHeads, metricRows = 'H', 'm'
 
 // withoutEra clears the only field of a partition's head that a restore must change.
 func withoutEra(t *testing.T, value []byte) []byte {
@@ -122,6 +126,14 @@ func withoutEra(t *testing.T, value []byte) []byte {
 	need(0, head.UnmarshalVT(value))(t)
 	head.Era = 0
 	return need(head.MarshalVT())(t)
+}
+
+// withoutEpoch clears the only field of a metric that a restore must change.
+func withoutEpoch(t *testing.T, value []byte) []byte {
+	var m metricstate.Metric
+	need(0, m.UnmarshalVT(value))(t)
+	m.Epoch = 0
+	return need(m.MarshalVT())(t)
 }
 
 // Tables of queues.
@@ -160,6 +172,7 @@ func (c contents) missing() (empty []table) {
 		{typeID: queues.TypeID}:          {'q', 't', 'b', 'o', outboxMessages, scheduleRows, workflowRows},
 		{typeID: notificationspb.TypeID}: {'u', 'n', 'd', 'j', 't', expiries},
 		{typeID: activitypb.TypeID}:      {pageHeads, 'P'},
+		{typeID: metricspb.TypeID}:       {pageHeads, 'P', metricRows, 's'},
 		{true, catalog.TypeID, 0}:        {'p', 'a'},
 		{true, usage.TypeID, 0}:          {'i', 'v'},
 	} {

@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/metrics"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/notifications"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/sessions"
@@ -46,6 +47,7 @@ Start here:
 		notifications.New,
 		files.New,
 		activity.New,
+		metrics.New,
 		keys.New, audit.New, audit.NewApproval, backup.New, newEncryption, newBench, newDebug, newVersion,
 	)
 }

@@ -273,7 +273,7 @@ groups:
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastnotificationslost
 
   - alert: HoldfastBucketFailing
-    expr: sum by (job, cause) (increase(holdfast_files_blob_failures_total{cause!="damaged"}[5m])) > 0 or sum by (job, cause) (increase(holdfast_activity_blob_failures_total{cause!="damaged"}[5m])) > 0
+    expr: sum by (job, cause) (increase(holdfast_files_blob_failures_total{cause!="damaged"}[5m])) > 0 or sum by (job, cause) (increase(holdfast_activity_blob_failures_total{cause!="damaged"}[5m])) > 0 or sum by (job, cause) (increase(holdfast_metrics_blob_failures_total{cause!="damaged"}[5m])) > 0
     for: 10m
     labels: {severity: warning}
     annotations:
@@ -281,7 +281,7 @@ groups:
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastbucketfailing
 
   - alert: HoldfastFileDamaged
-    expr: sum by (job) (increase(holdfast_files_blob_failures_total{cause="damaged"}[15m])) > 0 or sum by (job) (increase(holdfast_activity_blob_failures_total{cause="damaged"}[15m])) > 0
+    expr: sum by (job) (increase(holdfast_files_blob_failures_total{cause="damaged"}[15m])) > 0 or sum by (job) (increase(holdfast_activity_blob_failures_total{cause="damaged"}[15m])) > 0 or sum by (job) (increase(holdfast_metrics_blob_failures_total{cause="damaged"}[15m])) > 0
     labels: {severity: warning}
     annotations:
       summary: "The stored bytes of a file are missing or damaged."
@@ -310,3 +310,35 @@ groups:
     annotations:
       summary: "More than 5 % of the activity events are rejected."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityrejected
+
+  - alert: HoldfastMetricsRefused
+    expr: sum by (job) (rate(holdfast_metrics_samples_total{outcome="refused"}[5m])) > 0.01 * sum by (job) (rate(holdfast_metrics_samples_total[5m]))
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "More than 1 % of the samples are refused."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricsrefused
+
+  - alert: HoldfastMetricsSegmentsFailing
+    expr: sum by (job) (increase(holdfast_metrics_segment_failures_total[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "Samples cannot be folded, rolled up or moved."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricssegmentsfailing
+
+  - alert: HoldfastMetricsRulesFailing
+    expr: sum by (job) (increase(holdfast_metrics_rule_evaluations_total{outcome="failed"}[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "Recording or alerting rules keep failing."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricsrulesfailing
+
+  - alert: HoldfastMetricsAlertsUndelivered
+    expr: sum by (job) (increase(holdfast_metrics_alert_messages_total{outcome="failed"}[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "A receiver does not take alerts."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricsalertsundelivered

@@ -569,3 +569,48 @@ tests:
       exp_annotations:
         summary: "More than 5 % of the activity events are rejected."
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityrejected
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_metrics_samples_total{job="holdfast",instance="a",outcome="stored"}', values: '0+98x12'}
+  - {series: 'holdfast_metrics_samples_total{job="holdfast",instance="a",outcome="refused"}', values: '0+2x12'}
+  - {series: 'holdfast_metrics_samples_total{job="calm",instance="a",outcome="stored"}', values: '0+999x12'}
+  - {series: 'holdfast_metrics_samples_total{job="calm",instance="a",outcome="refused"}', values: '0+1x12'}
+  - {series: 'holdfast_metrics_segment_failures_total{job="holdfast",instance="a"}', values: '0+1x12'}
+  - {series: 'holdfast_metrics_rule_evaluations_total{job="holdfast",instance="a",outcome="failed"}', values: '0+1x12'}
+  - {series: 'holdfast_metrics_rule_evaluations_total{job="calm",instance="a",outcome="ok"}', values: '0+1x12'}
+  - {series: 'holdfast_metrics_alert_messages_total{job="holdfast",instance="a",outcome="failed"}', values: '0+1x12'}
+  - {series: 'holdfast_metrics_alert_messages_total{job="calm",instance="a",outcome="ok"}', values: '0+1x12'}
+  alert_rule_test:
+  - {alertname: HoldfastMetricsRefused, eval_time: 10m}
+  - alertname: HoldfastMetricsRefused
+    eval_time: 12m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast}
+      exp_annotations:
+        summary: "More than 1 % of the samples are refused."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricsrefused
+  - {alertname: HoldfastMetricsSegmentsFailing, eval_time: 10m}
+  - alertname: HoldfastMetricsSegmentsFailing
+    eval_time: 12m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast}
+      exp_annotations:
+        summary: "Samples cannot be folded, rolled up or moved."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricssegmentsfailing
+  - {alertname: HoldfastMetricsRulesFailing, eval_time: 10m}
+  - alertname: HoldfastMetricsRulesFailing
+    eval_time: 12m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast}
+      exp_annotations:
+        summary: "Recording or alerting rules keep failing."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricsrulesfailing
+  - {alertname: HoldfastMetricsAlertsUndelivered, eval_time: 10m}
+  - alertname: HoldfastMetricsAlertsUndelivered
+    eval_time: 12m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast}
+      exp_annotations:
+        summary: "A receiver does not take alerts."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricsalertsundelivered

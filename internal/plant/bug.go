@@ -64,4 +64,6 @@ const (
 	SealUnread          // sealing moves on by one more page than the leader has read
 	KeepCopies          // an event is not compared with the ones in files
 	KeepDevices         // a deletion leaves the anonymous events of its user
+	FoldUnread          // folding moves on by one more page than the leader has read
+	LaterWriteWins      // of two samples with the same time, the later one counts
 )

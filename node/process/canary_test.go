@@ -89,6 +89,10 @@ POST /api/v1/activity/shop/query {"kind":"trend","event":"canary","filters":[{"f
 GET /api/v1/activity/shop/people/canary
 DELETE /api/v1/activity/shop/people/canary?mode=anonymize
 POST /api/v1/activity/shop/export {}
+PUT /api/v1/metric-receivers/pager {"kind":"webhook","url":"http://127.0.0.1:1/canary?token=canary"}
+PUT /api/v1/metric-rules/alerts {"yaml":"groups: [{name: g, rules: [{alert: A, expr: vector(1), labels: {user: canary}}]}]"}
+POST /api/v1/import/prometheus logins{user="canary"}1
+GET /api/v1/query?query=logins{user=%22canary%22}
 GET /api/v1/audit?subject=canary`
 
 // publicFields are the names and settings that records and metrics may show.
@@ -104,6 +108,8 @@ var publicOfFiles = strings.Fields(`clear format space steps storage_class`)
 
 var publicOfActivity = strings.Fields(`drop_properties file format kind mode project`)
 
+var publicOfMetrics = strings.Fields(`database groups match metric priority unit`)
+
 func isPublic(f protoreflect.FieldDescriptor) bool {
 	name := string(f.Name())
 	if f.ParentFile().Package() == "holdfast.notifications.v1" && slices.Contains(publicOfNotifications, name) {
@@ -113,6 +119,9 @@ func isPublic(f protoreflect.FieldDescriptor) bool {
 		return true
 	}
 	if f.ParentFile().Package() == "holdfast.activity.v1" && slices.Contains(publicOfActivity, name) {
+		return true
+	}
+	if f.ParentFile().Package() == "holdfast.metrics.v1" && slices.Contains(publicOfMetrics, name) {
 		return true
 	}
 	return slices.Contains(publicFields, name) || f.FullName() == "holdfast.notifications.v1.Content.language"

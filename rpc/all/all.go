@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/flags"
 	"github.com/holdfastdb/holdfast/rpc/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/types/links"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications"
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 	"github.com/holdfastdb/holdfast/rpc/types/queues/beanstalk"
@@ -37,6 +38,7 @@ func With(credentials keys.Options, backups backup.Options) serve.Types {
 		notifications.Type, public.Type,
 		files.Type, blobs.Type,
 		activity.Type,
+		metrics.Type,
 		approvals.Type, audit.Type, keys.Type(credentials),
 	}
 	return append(types, backup.Type(backups, types), restore.Type)

@@ -108,16 +108,25 @@ func checksum(block []byte) uint32 { return crc32.Checksum(block, crc32.MakeTabl
 // Put stages a blob of 1 byte to blobs.MaxSize in a slot, and returns its id. class is a storage class of the bucket, or "".
 // The blob expires unless a command keeps it. After an error, a retry is safe.
 func (s *Store) Put(ctx context.Context, slot uint16, data []byte, class string) (id []byte, _ error) {
+	if s.bucket == nil {
+		return s.PutInCluster(ctx, slot, data)
+	}
 	id = NewID(slot)
+	return id, s.putObject(ctx, id, recordOf(data), data, class)
+}
+
+func recordOf(data []byte) *state.Record {
 	record := &state.Record{Size: uint32(len(data))}
-	blocks := slices.Collect(slices.Chunk(data, machine.BlockSize))
-	for _, block := range blocks {
+	for block := range slices.Chunk(data, machine.BlockSize) {
 		record.Checksums = append(record.Checksums, checksum(block))
 	}
-	if s.bucket != nil {
-		return id, s.putObject(ctx, id, record, data, class)
-	}
-	for i, block := range blocks {
+	return record
+}
+
+// PutInCluster is like Put, but does not use the bucket.
+func (s *Store) PutInCluster(ctx context.Context, slot uint16, data []byte) (id []byte, _ error) {
+	id, record := NewID(slot), recordOf(data)
+	for i, block := range slices.Collect(slices.Chunk(data, machine.BlockSize)) {
 		if err := s.writeBlock(ctx, &state.Write{Blob: id, Record: record, Index: uint32(i), Data: block}); err != nil {
 			return nil, err
 		}

@@ -44,6 +44,9 @@ type Type struct {
 	// Transfers are the patterns of the HTTP operations whose bodies or answers may have any size. Instead of a deadline, they
 	// end when the client has been silent for a minute. They must reserve the memory for their buffers.
 	Transfers []string
+	// Intakes are the patterns, without wildcards, of the POST operations whose clients discard their data after status 429. They
+	// get 503 instead, wherever the node refuses them.
+	Intakes []string
 	// Settings are the kinds of settings that it keeps in the catalog.
 	Settings []AnySettingKind
 	// Metrics are needed if the names of its metrics do not begin with holdfast_AREA_, or if tenants may see some series.

@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/flags"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/links"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/metrics"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/notifications"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/sessions"
@@ -26,11 +27,11 @@ func plain() []models.Type {
 
 // Types returns all data types.
 func Types() []models.Type {
-	return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type(), notifications.Type(), files.Type(), activity.Type())
+	return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type(), notifications.Type(), files.Type(), activity.Type(), metrics.Type())
 }
 
 // WithoutFlags is for tests of shards. Each change of a flag syncs the state of all shards, which would hide some bugs.
-// Queues, notifications, files and activity events are left out too, because no model replays their commands.
+// Queues, notifications, files, activity events and metrics are left out too, because no model replays their commands.
 func WithoutFlags() []models.Type {
 	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, plain()...)
 }
@@ -41,6 +42,6 @@ func InBursts(size int) []models.Type {
 	return slices.Concat(
 		[]models.Type{limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(16 + size/64)},
 		plain(),
-		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32), notifications.Type(), activity.Type()},
+		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32), notifications.Type(), activity.Type(), metrics.Type()},
 	)
 }

@@ -147,6 +147,10 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	must(t, os.WriteFile(dir+"/events.jsonl", []byte(`{"type": "page", "userId": "ann"}`), 0o600))
 	cli("activity import shop events.jsonl")
 	cli("activity export shop events")
+	must(t, os.WriteFile(dir+"/samples.txt", []byte("heat 1"), 0o600))
+	cli("metric push samples.txt")
+	_, err = c.Metrics().Fold(ctx, "heat")
+	must(t, err)
 	return n, c
 }
 

@@ -67,7 +67,7 @@ func startLoser(t *testing.T, nodes []*node) (url string, hasKilled func() bool)
 			}
 		},
 		ModifyResponse: func(r *http.Response) error {
-			if r.Request.Method != http.MethodPost || r.StatusCode != http.StatusOK || stored.Add(1) != fatal {
+			if r.Request.Method != http.MethodPost || r.StatusCode >= http.StatusMultipleChoices || stored.Add(1) != fatal {
 				return nil
 			}
 			nodes[0].kill()

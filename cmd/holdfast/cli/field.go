@@ -136,7 +136,7 @@ func (f *field) value(text string) (any, error) {
 		return d.Milliseconds(), nil
 	case "time":
 		name := string(f.Name())
-		at, err := parseTime(text, strings.HasSuffix(name, "_after") || strings.HasSuffix(name, "_before"))
+		at, err := ParseTime(text, strings.HasSuffix(name, "_after") || strings.HasSuffix(name, "_before"))
 		if f.Message() != nil {
 			return at, err
 		}
@@ -186,8 +186,8 @@ func ParseDuration(text string) (time.Duration, error) {
 	return time.ParseDuration(text)
 }
 
-// parseTime parses a time in RFC 3339, a date in UTC, or a duration from now into the future or the past.
-func parseTime(text string, past bool) (time.Time, error) {
+// ParseTime parses a time in RFC 3339, a date in UTC, or a duration from now into the future or the past.
+func ParseTime(text string, past bool) (time.Time, error) {
 	if d, err := ParseDuration(text); err == nil && d > 0 {
 		if past {
 			d = -d

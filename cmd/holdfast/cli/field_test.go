@@ -152,7 +152,7 @@ func TestTimesCanBeDaysAndDates(t *testing.T) {
 			"7d": time.Now().Add(-168 * time.Hour), "2026-03-01": time.Date(2026, 3, 1, 0, 0, 0, 0, time.UTC),
 			"d": {}, "0d": {}, "-1d": {}, "999999d": {}, "2026-02-30": {},
 		} {
-			if got, err := parseTime(text, true); !got.Equal(want) || (err != nil) != want.IsZero() {
+			if got, err := ParseTime(text, true); !got.Equal(want) || (err != nil) != want.IsZero() {
 				t.Errorf("%s: got %v and error %v, want %v", text, got, err, want)
 			}
 		}

@@ -154,7 +154,7 @@ func (t *Target) admit(data mem.BufferSlice) error {
 	if !ok || data.Len() <= max(maxUncounted, t.Unseen) {
 		return nil
 	}
-	decoded, err := memoryOf(data.Materialize(), m)
+	decoded, err := MemoryOf(data.Materialize(), m)
 	if err != nil || t.Admit == nil {
 		return err
 	}

@@ -34,9 +34,9 @@ type census struct {
 	values   int
 }
 
-// memoryOf estimates the memory for b, the encoding of a message like m, when it is decoded. It returns an error if b has
+// MemoryOf estimates the memory for b, the encoding of a message like m, when it is decoded. It returns an error if b has
 // too many items to be decoded safely.
-func memoryOf(b []byte, m proto.Message) (bytes int64, _ error) {
+func MemoryOf(b []byte, m proto.Message) (bytes int64, _ error) {
 	var c census
 	err := c.count(b, m.ProtoReflect().Descriptor(), 0)
 	return int64(copies*len(b) + c.messages*MessageMemory + c.values*ValueMemory), err

@@ -162,8 +162,13 @@ func (r *run) overHTTP(c call) answer {
 	w := httptest.NewRecorder()
 	r.Server.HTTP.ServeHTTP(w, q)
 	var problem struct{ Reason, Detail string }
-	if w.Code >= http.StatusBadRequest && json.Unmarshal(w.Body.Bytes(), &problem) == nil && problem.Reason != "" {
+	switch {
+	case w.Code >= http.StatusBadRequest && json.Unmarshal(w.Body.Bytes(), &problem) == nil && problem.Reason != "":
 		return answer{reason: problem.Reason, detail: problem.Detail}
+	case w.Code == http.StatusInternalServerError: // in the format of a foreign protocol
+		return answer{reason: serve.Internal.Reason, detail: w.Body.String()}
+	case w.Code == http.StatusNoContent:
+		return answer{json: "{}"}
 	}
 	return answer{json: w.Body.String()}
 }

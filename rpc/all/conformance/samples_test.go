@@ -6,6 +6,7 @@ import (
 	"os"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -30,7 +31,7 @@ type sample struct {
 	place   string        // file and line
 	wait    time.Duration // before the request
 	op      string        // serve.Op.Method, or a method of HTTP with a path
-	request string        // JSON
+	request string        // JSON, or any body for HTTP
 	want    string        // a part of the answer as JSON, or the reason of an error
 	notes   []string
 	headers []string // names and values in turn
@@ -51,7 +52,7 @@ func (s *sample) value(note string) string {
 func (s *sample) fails() bool { return !strings.HasPrefix(s.want, "{") }
 
 var (
-	requestLine = regexp.MustCompile(`^(\w+(?: /\S*)?) (\{.*\})$`)
+	requestLine = regexp.MustCompile(`^(\w+(?: /\S*)?) (\{.*\}|".*")$`)
 	knownNote   = regexp.MustCompile(`^(` + strings.Join([]string{wholeArea, public, essential, ignoresKey, reissues, notStored, tolerates + `\S+`, answerType + `\S+`}, "|") + `)$`)
 )
 
@@ -87,6 +88,9 @@ func parseSamples(file, text string) (samples []*sample, err error) {
 		case word == "header" && len(strings.Fields(rest)) == 2:
 			headers = slices.Concat(headers, strings.Fields(rest))
 		case request != nil:
+			if body, err := strconv.Unquote(request[2]); err == nil {
+				request[2] = body
+			}
 			samples = append(samples, &sample{place: place, wait: wait, op: request[1], request: request[2], headers: headers})
 			wait = 0
 		case word == "=>" && len(samples) > 0:

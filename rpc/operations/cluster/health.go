@@ -248,7 +248,7 @@ func (s *survey) heldDeliveries() []string {
 	if !s.restore.Held {
 		return nil
 	}
-	return []string{"webhooks, logout notices and notifications are paused after a restore: when the old cluster has stopped, run holdfast backup resume"}
+	return []string{"webhooks, logout notices, notifications and alerts are paused after a restore: when the old cluster has stopped, run holdfast backup resume"}
 }
 
 func (s *survey) expiringCertificates() []string {

@@ -470,6 +470,13 @@ func (s *Shard) Depose() {
 	s.Follower = true
 }
 
+// Elect makes the node the leader of the shard again.
+func (s *Shard) Elect() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.Follower = false
+}
+
 // Done returns the number of executed commands of an operation.
 func (s *Shard) Done(op uint8) int {
 	s.mu.Lock()

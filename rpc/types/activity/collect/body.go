@@ -6,7 +6,6 @@ import (
 	"errors"
 	"io"
 	"net/http"
-	"slices"
 	"time"
 
 	"github.com/klauspost/compress/gzip"
@@ -23,14 +22,9 @@ const (
 	maxKeyless = 1 << 20
 	// copies is how often a body is in memory at most: as bytes, as text, and as encoded events.
 	copies = 4
-	// maxSending keeps slow senders from holding memory for long.
-	maxSending = time.Minute
 )
 
-var (
-	errTooLarge = errors.New("the request has more than 8 MiB or 100,000 events: send smaller batches")
-	errSlow     = errors.New("the body did not arrive within a minute")
-)
+var errTooLarge = errors.New("the request has more than 8 MiB or 100,000 events: send smaller batches")
 
 // readBody returns the unpacked body. It ignores the headers, because clients label their bodies wrongly.
 func readBody(r *http.Request, maxUnpacked int) ([]byte, error) {
@@ -76,28 +70,10 @@ func reserve(ctx context.Context, size int) error {
 	return err
 }
 
-// readAll reserves memory as the bytes arrive, so that a sender cannot hold much more than it has sent.
 func readAll(ctx context.Context, from io.Reader, most int) ([]byte, error) {
-	const firstStep, growth = 4 << 10, 3
-	var body []byte
-	for began := time.Now(); ; {
-		if len(body) == cap(body) {
-			step := min(max(firstStep, growth*len(body)), most+1-len(body))
-			if err := reserve(ctx, copies*step); err != nil {
-				return nil, err
-			}
-			body = slices.Grow(body, step)
-		}
-		n, err := from.Read(body[len(body):cap(body)])
-		switch body = body[:len(body)+n]; {
-		case len(body) > most:
-			return nil, errTooLarge
-		case errors.Is(err, io.EOF):
-			return body, nil
-		case err != nil:
-			return nil, err
-		case time.Since(began) > maxSending:
-			return nil, errSlow
-		}
+	body, err := budget.ReadAll(ctx, from, most, copies)
+	if errors.Is(err, budget.ErrTooLarge) {
+		return nil, errTooLarge
 	}
+	return body, err
 }

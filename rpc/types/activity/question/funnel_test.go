@@ -1,13 +1,8 @@
 package question
 
 import (
-	"context"
 	"math/rand/v2"
 	"testing"
-	"testing/synctest"
-	"time"
-
-	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
 // tryAll is the definition of a funnel: it tries every unused event for every step.
@@ -51,29 +46,4 @@ func TestAFunnelFindsTheBestWayThroughRandomEvents(t *testing.T) {
 			t.Fatalf("%d steps within %d for %v: got %d, and %d from its group; want %d", len(f.steps), f.window, own, got, inGroup, want)
 		}
 	}
-}
-
-func TestOneKeyCannotTakeBothTurns(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		turns := newTurns()
-		as := func(name string) context.Context {
-			return access.With(t.Context(), &access.Principal{Name: "key:" + name})
-		}
-		take := func(name string) (release func(), waited time.Duration, _ error) {
-			began := time.Now()
-			release, err := turns.take(as(name))
-			return release, time.Since(began), err
-		}
-		first, _, _ := take("a")
-		if _, waited, err := take("a"); err == nil || waited != maxWait {
-			t.Errorf("a second question of the same key: got %v after %v, want a refusal after %v", err, waited, maxWait)
-		}
-		if _, waited, err := take("b"); err != nil || waited != 0 {
-			t.Errorf("another key: got %v after %v, want its turn at once", err, waited)
-		}
-		time.AfterFunc(time.Second, first)
-		if _, waited, err := take("c"); err != nil || waited != time.Second {
-			t.Errorf("a third key: got %v after %v, want its turn when the first ends", err, waited)
-		}
-	})
 }

@@ -16,6 +16,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/serve/turns"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
@@ -40,20 +41,19 @@ type Asker struct {
 	store *store.Store
 	// memory is what one question may use, in bytes.
 	memory   int
-	turns    *turns
+	turns    *turns.Turns
 	draining <-chan struct{}
 }
 
 // New returns an Asker.
 func New(env serve.Env, s *store.Store) *Asker {
 	const least, inTests = 128 << 20, 1 << 30
-	return &Asker{store: s, memory: max(cmp.Or(env.Memory, inTests)/4, least), turns: newTurns(), draining: env.Draining}
+	const atOnce, maxWaiting = 2, 128
+	return &Asker{store: s, memory: max(cmp.Or(env.Memory, inTests)/4, least), turns: turns.New(atOnce, maxWaiting), draining: env.Draining}
 }
 
 // Cap returns the cap on the questions that run or wait.
-func (a *Asker) Cap() serve.Cap {
-	return serve.Cap{Name: "activity_questions", Max: a.turns.places.Max, Used: a.turns.places.Used}
-}
+func (a *Asker) Cap() serve.Cap { return a.turns.Cap("activity_questions") }
 
 // consumer gets the events of a scan.
 type consumer interface {
@@ -159,11 +159,11 @@ func (p *planner) refuseOtherFields(q *pb.ActivityQuestion, k kind) {
 
 // inTurn waits until the node may run another question, and calls f with its deadline.
 func (a *Asker) inTurn(ctx context.Context, f func(context.Context) error) error {
-	ctx, end := serve.LongPoll(ctx, maxWait+maxTime)
+	ctx, end := serve.LongPoll(ctx, turns.MaxWait+maxTime)
 	defer end()
 	ctx, stop := serve.UntilClosed(ctx, a.draining)
 	defer stop()
-	release, err := a.turns.take(ctx)
+	release, err := a.turns.Take(ctx)
 	if err != nil {
 		return err
 	}

@@ -34,7 +34,7 @@ func newRestore(c *cli.CLI) *cobra.Command {
 It needs the grant admin:*, and refuses to overwrite data. The chosen types are unavailable until it has finished. If it
 is interrupted, run it again.
 
-Queues, schedules, webhooks, logout notices and notifications stay paused until holdfast backup resume.`,
+Queues, schedules, webhooks, logout notices, notifications and alerts stay paused until holdfast backup resume.`,
 		Example: "  holdfast backup restore ./backups\n  holdfast backup restore ./backups --type links,flags",
 		Args:    cobra.ExactArgs(1),
 		RunE:    func(cmd *cobra.Command, args []string) error { return from.restore(cmd.Context(), c, args[0], o) },
@@ -108,7 +108,7 @@ func printRestored(c *cli.CLI, r load.Result, took time.Duration) error {
 	}{r, took.Seconds()}, t)
 	fmt.Fprintf(c.Stderr, "Restored %s in %v, %s.\n", r.Backup, took.Round(time.Millisecond), rateText(bytes, took))
 	if paused {
-		fmt.Fprintln(c.Stderr, "Queues, schedules, webhooks, logout notices and notifications are paused. When the old cluster has stopped, run: holdfast backup resume")
+		fmt.Fprintln(c.Stderr, "Queues, schedules, webhooks, logout notices, notifications and alerts are paused. When the old cluster has stopped, run: holdfast backup resume")
 	}
 	return err
 }
@@ -140,7 +140,7 @@ func newAbort(c *cli.CLI) *cobra.Command {
 func newResume(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use:   "resume",
-		Short: "Start the queues, schedules, webhooks, logout notices and notifications of a restored cluster",
+		Short: "Start the queues, schedules, webhooks, logout notices, notifications and alerts of a restored cluster",
 		Long: `resume starts what restore has paused. Queues and schedules that were already paused in the backup stay paused.
 It also lets the cluster delete objects in its bucket. Stop the old cluster first, or both will do the same work.`,
 		Example: "  holdfast backup resume",

@@ -1,0 +1,226 @@
+// Package metrics queries time series, and manages their rules, classes and receivers. To use it, call client.Client.Metrics.
+//
+// Programs usually send their samples with Prometheus' remote write or with OpenTelemetry's exporter for OTLP over HTTP.
+package metrics
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"math"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/internal/conn"
+)
+
+// The messages of the API. api/proto/holdfast/metrics describes their fields.
+type (
+	// Answer has the series that a query has found, and its warnings.
+	Answer = pb.MetricAnswer
+	// Series has labels, and values with their times in milliseconds since 1970.
+	Series = pb.MetricSeries
+	// Summary describes a metric.
+	Summary = pb.MetricSummary
+	// Class has the limits and the retention of some metrics.
+	Class = pb.MetricClass
+	// Retention has the days for which each resolution is kept.
+	Retention = pb.MetricRetention
+	// RuleFile is a rule file of Prometheus.
+	RuleFile = pb.MetricRuleFile
+	// RuleState is a rule with its alerts.
+	RuleState = pb.MetricRuleState
+	// Receiver is an Alertmanager or a webhook.
+	Receiver = pb.MetricReceiver
+	// Sizes has the sizes of a metric's segments.
+	Sizes = pb.FoldedMetric
+)
+
+// The kinds of receivers.
+const (
+	Alertmanager = pb.Alertmanager
+	Webhook      = pb.Webhook
+)
+
+// longestWork is how long a node may let a query wait and run.
+const longestWork = 90 * time.Second
+
+// Metrics is the API for one database. It is safe for concurrent use.
+type Metrics struct {
+	c        *conn.Conn
+	api      pb.MetricsClient
+	database string
+}
+
+// New is for package client. Programs call client.Client.Metrics.
+func New(c *conn.Conn) *Metrics { return &Metrics{c: c, api: pb.NewMetricsClient(c)} }
+
+// In returns the API for another database.
+func (m *Metrics) In(database string) *Metrics { return &Metrics{m.c, m.api, database} }
+
+// Push stores up to 3 MiB of lines in Prometheus' text format, and returns the number of their samples. Lines without a time get
+// the time of the call. After an ErrInvalid, the lines that it does not name are stored.
+func (m *Metrics) Push(ctx context.Context, text string) (int, error) {
+	return m.PushAt(ctx, text, time.Now())
+}
+
+// PushAt is like Push, with another time for the lines that have none.
+func (m *Metrics) PushAt(ctx context.Context, text string, at time.Time) (int, error) {
+	q := &pb.PushMetricsRequest{Database: m.database, Text: text, Time: timestamppb.New(at)}
+	r, err := conn.Call(ctx, m.c, conn.CostlyLasting, m.api.Push, q)
+	return int(r.GetSamples()), err
+}
+
+// Query evaluates an expression in PromQL at a time. The zero time means now. It may take 90 seconds longer than
+// client.Config.Timeout.
+func (m *Metrics) Query(ctx context.Context, expr string, at time.Time) (*Answer, error) {
+	return m.QueryRange(ctx, expr, Range{End: at})
+}
+
+// Range says where an expression is evaluated.
+type Range struct {
+	// Without Start, it is evaluated only at End. The default of End is now.
+	Start, End time.Time
+	// Step has a default that gives about 250 steps.
+	Step time.Duration
+	// Resolution chooses the coarsest roll-ups up to it. With 0, the finest resolution that is still kept is read.
+	Resolution time.Duration
+	// MaxSeries keeps only the first series, in the order of their labels. With 0, an answer of more than 3 MiB is an error.
+	MaxSeries uint32
+}
+
+func timestamp(t time.Time) *timestamppb.Timestamp {
+	if t.IsZero() {
+		return nil
+	}
+	return timestamppb.New(t)
+}
+
+// QueryRange is like Query, for each step of a range.
+func (m *Metrics) QueryRange(ctx context.Context, expr string, r Range) (*Answer, error) {
+	return m.ask(ctx, &pb.MetricQuery{
+		Database: m.database, Query: expr, Start: timestamp(r.Start), End: timestamp(r.End),
+		StepSeconds: r.Step.Seconds(), MaxSourceResolutionSeconds: r.Resolution.Seconds(), PageSize: r.MaxSeries,
+	})
+}
+
+func (m *Metrics) ask(ctx context.Context, q *pb.MetricQuery) (*Answer, error) {
+	return conn.LongCall(ctx, m.c, longestWork, conn.ReadOnly, m.api.Query, q)
+}
+
+// Export yields the samples that a selector matches after start and up to end, in consecutive parts of that range. It ends after
+// an error. With the resolution 0 they are raw, and a note says if some have expired. Otherwise they are from roll-ups.
+func (m *Metrics) Export(ctx context.Context, selector string, start, end time.Time, resolution time.Duration) iter.Seq2[*Answer, error] {
+	const shortest, shortestWithPages, longest, smallAnswer = 1000, 60 * 1000, 24 * 3600 * 1000, 1 << 20 // milliseconds and bytes
+	return func(yield func(*Answer, error) bool) {
+		length, token := int64(longest/32), ""
+		for after, last := start.UnixMilli(), end.UnixMilli(); after < last; {
+			length = min(length, last-after)
+			part, err := m.ask(ctx, &pb.MetricQuery{
+				Database: m.database, Query: fmt.Sprintf("%s\n[%dms]", selector, length), End: timestamppb.New(time.UnixMilli(after + length)),
+				OnlyRaw: resolution == 0, MaxSourceResolutionSeconds: resolution.Seconds(), PageSize: math.MaxUint32, PageToken: token,
+			})
+			mayBeTooLarge := errors.Is(err, conn.ErrInvalid) && length > shortest
+			hasCostlyPages := part.GetNextPageToken() != "" && length > shortestWithPages
+			if isTooLong := mayBeTooLarge || hasCostlyPages; isTooLong && token == "" {
+				length /= 2
+				continue
+			}
+			if !yield(part, err) || err != nil {
+				return
+			}
+			isSmall := token == "" && proto.Size(part) < smallAnswer
+			if token = part.NextPageToken; token != "" {
+				continue
+			}
+			if after += length; isSmall {
+				length = min(2*length, longest)
+			}
+		}
+	}
+}
+
+// List yields the metrics whose names begin with a prefix, by name.
+func (m *Metrics) List(ctx context.Context, prefix string) iter.Seq2[*Summary, error] {
+	return conn.Pages("", func(token string) ([]*Summary, string, error) {
+		r, err := conn.Call(ctx, m.c, conn.ReadOnly, m.api.ListMetrics, &pb.ListMetricsRequest{Database: m.database, Prefix: prefix, PageToken: token})
+		return r.GetMetrics(), r.GetNextPageToken(), err
+	})
+}
+
+// Delete deletes all samples that a metric has had so far.
+func (m *Metrics) Delete(ctx context.Context, metric string) error {
+	_, err := conn.Call(ctx, m.c, conn.Keyed, m.api.DeleteMetric, &pb.MetricRequest{Database: m.database, Metric: metric})
+	return err
+}
+
+// Fold does now what leaders do by themselves: it compresses and rolls up the samples of a metric, and applies its retention.
+func (m *Metrics) Fold(ctx context.Context, metric string) (*Sizes, error) {
+	return conn.LongCall(ctx, m.c, longestWork, conn.CostlyLasting, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
+}
+
+func (m *Metrics) all() *pb.MetricDatabaseRequest {
+	return &pb.MetricDatabaseRequest{Database: m.database}
+}
+
+func (m *Metrics) setting(name string) *pb.MetricSettingRequest {
+	return &pb.MetricSettingRequest{Database: m.database, Name: name}
+}
+
+// PutClass creates or replaces a class, and returns it with its defaults.
+func (m *Metrics) PutClass(ctx context.Context, class *Class) (*Class, error) {
+	q := &Class{Database: m.database}
+	proto.Merge(q, class)
+	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutClass, q)
+}
+
+// Classes returns all classes, by name.
+func (m *Metrics) Classes(ctx context.Context) ([]*Class, error) {
+	r, err := conn.Call(ctx, m.c, conn.QuickRead, m.api.ListClasses, m.all())
+	return r.GetClasses(), err
+}
+
+// DeleteClass deletes a class.
+func (m *Metrics) DeleteClass(ctx context.Context, name string) error {
+	_, err := conn.Call(ctx, m.c, conn.NotIdempotent, m.api.DeleteClass, m.setting(name))
+	return err
+}
+
+// PutRules creates or replaces a rule file of Prometheus.
+func (m *Metrics) PutRules(ctx context.Context, name, yaml string) (*RuleFile, error) {
+	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutRules, &RuleFile{Database: m.database, Name: name, Yaml: yaml})
+}
+
+// GetRules returns a rule file.
+func (m *Metrics) GetRules(ctx context.Context, name string) (*RuleFile, error) {
+	return conn.Call(ctx, m.c, conn.QuickRead, m.api.GetRules, m.setting(name))
+}
+
+// Rules returns the rules of all files, with their alerts.
+func (m *Metrics) Rules(ctx context.Context) ([]*RuleState, error) {
+	r, err := conn.Call(ctx, m.c, conn.ReadOnly, m.api.ListAlerts, m.all())
+	return r.GetRules(), err
+}
+
+// DeleteRules deletes a rule file.
+func (m *Metrics) DeleteRules(ctx context.Context, name string) error {
+	_, err := conn.Call(ctx, m.c, conn.NotIdempotent, m.api.DeleteRules, m.setting(name))
+	return err
+}
+
+// PutReceiver creates or replaces a receiver for the alerts of the database. It needs the role admin for all databases.
+func (m *Metrics) PutReceiver(ctx context.Context, receiver *Receiver) (*Receiver, error) {
+	q := &Receiver{Database: m.database}
+	proto.Merge(q, receiver)
+	return conn.Call(ctx, m.c, conn.Idempotent, m.api.PutReceiver, q)
+}
+
+// DeleteReceiver deletes a receiver of any database.
+func (m *Metrics) DeleteReceiver(ctx context.Context, name string) error {
+	_, err := conn.Call(ctx, m.c, conn.NotIdempotent, m.api.DeleteReceiver, &pb.MetricReceiverRequest{Name: name})
+	return err
+}

@@ -1,0 +1,236 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/internal/load"
+)
+
+const sampleCallers, samplesPerRequest = 16, hostsPerRequest * metricsPerHost * seriesPerMetric
+
+// metricsBench has what the measurements of metrics share.
+type metricsBench struct {
+	*settings
+	h       *holdfastPeer
+	own     *sampleStore
+	servers []*process
+	text    strings.Builder
+}
+
+// note adds a paragraph to the results.
+func (b *metricsBench) note(format string, args ...any) {
+	fmt.Printf("holdfast  "+format+"\n", args...)
+	fmt.Fprintf(&b.text, format+"\n\n", args...)
+}
+
+func (b *metricsBench) stopServers() {
+	for _, p := range b.servers {
+		p.stop()
+	}
+	b.servers = nil
+}
+
+// measureMetrics compares ingest and a query with Prometheus and VictoriaMetrics, and measures the size of real samples.
+func (s *settings) measureMetrics(ctx context.Context) (err error) {
+	b := &metricsBench{settings: s}
+	binary, err := build(ctx, s.dir)
+	if err != nil {
+		return err
+	}
+	if b.h, err = startNodes(ctx, setup{binary: binary, dir: filepath.Join(s.dir, "cluster"), nodes: 3}); err != nil {
+		return err
+	}
+	defer b.h.close()
+	defer b.stopServers()
+	fmt.Println("holdfast  nodes at", b.h.http)
+	b.own = newSampleStore("holdfast", b.h.http, false)
+	prometheus, victoria, err := b.startPeers(ctx)
+	if err := errors.Join(err, b.h.prepare(ctx)); err != nil {
+		return err
+	}
+	if err := b.compareQuery(ctx, prometheus); err != nil {
+		return err
+	}
+	peak, err := b.compareIngest(ctx, b.own, prometheus, victoria)
+	if err != nil {
+		return err
+	}
+	b.stopServers()
+	if err := errors.Join(b.atHalf(ctx, peak), b.measureSize(ctx)); err != nil || s.out == "" {
+		return err
+	}
+	return writeSection(s.out, "metrics", fmt.Sprintf("%s%s; medians of %d rounds of %v.\n", &b.text, s.origin, s.rounds, s.duration))
+}
+
+// compareIngest returns Holdfast's requests per second.
+func (b *metricsBench) compareIngest(ctx context.Context, stores ...*sampleStore) (float64, error) {
+	results := make([][]load.Result, len(stores))
+	for round := range b.rounds {
+		for i, store := range stores {
+			r := load.Load{Callers: sampleCallers, Keys: 1, Warmup: b.warmup, Duration: b.duration}.Run(ctx, store.write)
+			fmt.Printf("round %d  %-10s  requests  %s\n", round+1, store.name, describe(r))
+			if results[i] = append(results[i], r); r.SampleError != nil {
+				return 0, r.SampleError
+			}
+		}
+	}
+	own, prometheus, victoria := medianOf(results[0], perSecond), medianOf(results[1], perSecond), medianOf(results[2], perSecond)
+	b.note("With %d callers and requests of %d samples, Holdfast takes %.0f samples a second. Three Prometheus receivers take %.0f (%.2f×), and one VictoriaMetrics %.0f (%.2f×).",
+		sampleCallers, samplesPerRequest, own*samplesPerRequest, prometheus*samplesPerRequest, own/prometheus, victoria*samplesPerRequest, own/victoria)
+	return own, nil
+}
+
+// atHalf measures requests at half of their peak, and checks beside them.
+func (b *metricsBench) atHalf(ctx context.Context, peak float64) error {
+	var writes, checks []load.Result
+	for range b.rounds {
+		var sending errgroup.Group
+		sending.Go(func() error {
+			r := load.Load{Callers: len(b.own.groups), Keys: 1, Warmup: b.warmup, Duration: b.duration, PerSecond: peak / 2}.Run(ctx, b.own.write)
+			writes = append(writes, r)
+			return r.SampleError
+		})
+		r := load.Load{Callers: 64, Keys: tlsKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
+		if err := errors.Join(sending.Wait(), r.SampleError); err != nil {
+			return err
+		}
+		checks = append(checks, r)
+		fmt.Printf("holdfast  at half: requests p99 %s, checks p99 %s\n", short(writes[len(writes)-1].P99), short(r.P99))
+	}
+	of := func(rounds []load.Result, value func(load.Result) float64) string {
+		return short(time.Duration(medianOf(rounds, value)))
+	}
+	b.note("At half of that, a request takes p50 %s and p99 %s. Beside it, 1,000 checks a second take p50 %s and p99 %s.",
+		of(writes, p50), of(writes, p99), of(checks, p50), of(checks, p99))
+	return nil
+}
+
+// fillForQuery writes the metric x. Holdfast folds all but its last quarter of an hour, as it does on average.
+func (b *metricsBench) fillForQuery(ctx context.Context, s *sampleStore, first time.Time, scrapes int) error {
+	g := newSeriesGroup([]string{"x"}, 0, hosts, first)
+	for i := range scrapes {
+		err := s.send(ctx, g, i)
+		if left := scrapes - i; err == nil && s == b.own && left%120 == 60 {
+			_, err = pb.NewMetricsClient(b.h.client.Conn()).Fold(ctx, &pb.MetricRequest{Metric: "x"})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (b *metricsBench) compareQuery(ctx context.Context, prometheus *sampleStore) error {
+	const expr, scrapes = "sum by (instance) (rate(x[5m]))", 260
+	end := prometheus.groups[0].next // Prometheus refuses samples that are much older than its newest
+	path := "/api/v1/query_range?" + url.Values{
+		"query": {expr}, "start": {fmt.Sprint(end.Add(-time.Hour).Unix())}, "end": {fmt.Sprint(end.Unix())}, "step": {"15"},
+	}.Encode()
+	stores := []*sampleStore{b.own, prometheus}
+	var results [2][]load.Result
+	for _, s := range stores {
+		if err := b.fillForQuery(ctx, s, end.Add(-scrapes*scrapeInterval), scrapes); err != nil {
+			return err
+		}
+		var answer struct {
+			Data struct{ Result []struct{ Values []any } }
+		}
+		text, err := s.call(ctx, http.MethodGet, s.addrs[0]+path, nil)
+		if err := errors.Join(err, json.Unmarshal(text, &answer)); err != nil {
+			return err
+		}
+		if got := answer.Data.Result; len(got) != hosts || len(got[0].Values) != 241 {
+			return fmt.Errorf("%s has the wrong answer %.300s", s.name, text)
+		}
+	}
+	for round := range b.rounds {
+		for i, s := range stores {
+			r := load.Load{Callers: 1, Keys: 1, Warmup: b.warmup, Duration: b.duration}.Run(ctx, func(ctx context.Context, _, _ int) error {
+				_, err := s.call(ctx, http.MethodGet, s.addrs[round%len(s.addrs)]+path, nil)
+				return err
+			})
+			fmt.Printf("round %d  %-10s  queries  %s\n", round+1, s.name, describe(r))
+			if results[i] = append(results[i], r); r.SampleError != nil {
+				return r.SampleError
+			}
+		}
+	}
+	own, peer := medianOf(results[0], p50), medianOf(results[1], p50)
+	b.note("`%s` over 1,000 series and an hour takes p50 %s and p99 %s. Prometheus has p50 %s: %.2f× its time.",
+		expr, short(time.Duration(own)), short(time.Duration(medianOf(results[0], p99))), short(time.Duration(peer)), own/peer)
+	return nil
+}
+
+// withInstance returns the samples of a scrape with a label and a time, and their number.
+func withInstance(scrape []byte, host int, at time.Time) (text []byte, samples int) {
+	for line := range bytes.Lines(scrape) {
+		end := bytes.IndexAny(line, "{ ")
+		if line[0] == '#' || end < 0 {
+			continue
+		}
+		rest := bytes.TrimSpace(line[end+1:])
+		if line[end] == ' ' {
+			rest = slices.Concat([]byte("} "), rest)
+		}
+		text = fmt.Appendf(text, "%s{instance=\"host-%d\",%s %d\n", line[:end], host, rest, at.UnixMilli())
+		samples++
+	}
+	return text, samples
+}
+
+// measureSize gives the scrapes of one node_exporter to 100 hosts in turn, so that no two of them have the same series.
+func (b *metricsBench) measureSize(ctx context.Context) error {
+	const scrapes = 120 // one fold
+	exporter, err := b.startServer(ctx, "prometheus-node-exporter", "/metrics", func(addr, _ string) []string {
+		return []string{"--web.listen-address", addr, "--no-collector.systemd"}
+	})
+	if err != nil {
+		return err
+	}
+	api, first, samples := b.h.client.Metrics().In("size"), time.Now().Add(-time.Hour), 0
+	for scrape := range scrapes {
+		var text []byte
+		for host := range hosts {
+			page, err := b.own.call(ctx, http.MethodGet, exporter+"/metrics", nil)
+			if err != nil {
+				return err
+			}
+			lines, count := withInstance(page, host, first.Add(time.Duration(scrape)*scrapeInterval+time.Duration(host)*scrapeInterval/hosts))
+			if text, samples = append(text, lines...), samples+count; host%10 < 9 {
+				continue
+			}
+			if _, err := api.Push(ctx, string(text)); err != nil {
+				return err
+			}
+			text = text[:0]
+		}
+		fmt.Printf("holdfast  scrape %d of %d\r", scrape+1, scrapes)
+	}
+	size, service := uint64(0), pb.NewMetricsClient(b.h.client.Conn())
+	list, err := service.ListMetrics(ctx, &pb.ListMetricsRequest{Database: "size", PageSize: 1000})
+	if err != nil {
+		return err
+	}
+	for _, m := range list.Metrics {
+		folded, err := service.Fold(ctx, &pb.MetricRequest{Database: "size", Metric: m.Name})
+		if err != nil {
+			return err
+		}
+		size += folded.RawBytes
+	}
+	b.note("%d samples of node_exporter, in %d metrics, have %.2f bytes each once they are folded.", samples, len(list.Metrics), float64(size)/float64(samples))
+	return nil
+}

@@ -1,0 +1,174 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/klauspost/compress/snappy"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/encoding/protowire"
+)
+
+// A request has as many series as Prometheus sends by default: the ones of two hosts.
+const hosts, metricsPerHost, seriesPerMetric, hostsPerRequest = 100, 100, 10, 2
+
+const scrapeInterval = 15 * time.Second
+
+// seriesGroup has series that are sent together, each time with their next samples.
+type seriesGroup struct {
+	mu     sync.Mutex
+	labels [][]byte // as fields of a TimeSeries
+	values []float64
+	next   time.Time
+	raw    []byte
+}
+
+// newSeriesGroup returns the series of some metrics on a range of hosts.
+func newSeriesGroup(names []string, firstHost, count int, first time.Time) *seriesGroup {
+	g := &seriesGroup{next: first}
+	for host := firstHost; host < firstHost+count; host++ {
+		for _, name := range names {
+			for cpu := range seriesPerMetric {
+				var fields []byte
+				for _, l := range [][2]string{{"__name__", name}, {"cpu", fmt.Sprint(cpu)}, {"instance", fmt.Sprintf("host-%d:9100", host)}, {"job", "node"}} {
+					fields = appendField(fields, 1, appendField(appendField(nil, 1, []byte(l[0])), 2, []byte(l[1])))
+				}
+				g.labels, g.values = append(g.labels, fields), append(g.values, 0)
+			}
+		}
+	}
+	return g
+}
+
+func appendField(dst []byte, number protowire.Number, value []byte) []byte {
+	return protowire.AppendBytes(protowire.AppendTag(dst, number, protowire.BytesType), value)
+}
+
+// nextBody returns a request of remote write 1.0. The caller must hold g.mu until it is answered, because Prometheus needs samples in order.
+func (g *seriesGroup) nextBody() []byte {
+	var sample, series []byte
+	g.raw = g.raw[:0]
+	for i, fields := range g.labels {
+		g.values[i] += float64(rand.IntN(100))
+		sample = protowire.AppendFixed64(protowire.AppendTag(sample[:0], 1, protowire.Fixed64Type), math.Float64bits(g.values[i]))
+		sample = protowire.AppendVarint(protowire.AppendTag(sample, 2, protowire.VarintType), uint64(g.next.UnixMilli()))
+		series = appendField(append(series[:0], fields...), 2, sample)
+		g.raw = appendField(g.raw, 1, series)
+	}
+	g.next = g.next.Add(scrapeInterval)
+	return snappy.Encode(nil, g.raw)
+}
+
+// sampleStore is a system that takes remote write, with the series that it gets.
+type sampleStore struct {
+	name  string
+	addrs []string
+	// toAll sends each request to all addresses, instead of one.
+	toAll  bool
+	client *http.Client
+	groups []*seriesGroup
+	sent   atomic.Int64
+}
+
+func newSampleStore(name string, addrs []string, toAll bool) *sampleStore {
+	s := &sampleStore{name: name, addrs: addrs, toAll: toAll, client: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 64}}}
+	var names []string
+	for i := range metricsPerHost {
+		names = append(names, fmt.Sprintf("node_resource_%d_seconds_total", i))
+	}
+	first := time.Now().Add(-22 * time.Hour) // the samples advance much faster than the clock
+	for host := 0; host < hosts; host += hostsPerRequest {
+		s.groups = append(s.groups, newSeriesGroup(names, host, hostsPerRequest, first))
+	}
+	return s
+}
+
+// write implements load.Work.
+func (s *sampleStore) write(ctx context.Context, _, _ int) error {
+	n := int(s.sent.Add(1))
+	return s.send(ctx, s.groups[n%len(s.groups)], n)
+}
+
+func (s *sampleStore) send(ctx context.Context, g *seriesGroup, number int) error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	body := g.nextBody()
+	var sends errgroup.Group
+	for i, addr := range s.addrs {
+		if s.toAll || i == number%len(s.addrs) {
+			sends.Go(func() error {
+				_, err := s.call(ctx, http.MethodPost, addr+"/api/v1/write", body)
+				return err
+			})
+		}
+	}
+	return sends.Wait()
+}
+
+// call returns the body of a successful answer. target is an address and a path.
+func (s *sampleStore) call(ctx context.Context, method, target string, body []byte) ([]byte, error) {
+	q, err := http.NewRequestWithContext(ctx, method, "http://"+target, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	q.Header.Set("Accept-Encoding", "identity")
+	r, err := s.client.Do(q)
+	if err != nil {
+		return nil, err
+	}
+	defer r.Body.Close()
+	text, err := io.ReadAll(r.Body)
+	if err != nil || r.StatusCode >= http.StatusMultipleChoices {
+		return nil, errors.Join(err, fmt.Errorf("%s answers %s: %.300s", s.name, r.Status, text))
+	}
+	return text, nil
+}
+
+// startServer starts a program whose arguments name an address and an empty directory, and waits until a path answers. It runs until
+// the benchmark's servers are stopped.
+func (b *metricsBench) startServer(ctx context.Context, program, ready string, args func(addr, dir string) []string) (addr string, _ error) {
+	addrs, addrErr := freeAddrs(1)
+	dir, dirErr := os.MkdirTemp(b.dir, program)
+	if err := errors.Join(addrErr, dirErr); err != nil {
+		return "", err
+	}
+	p, err := startCommand(exec.CommandContext(ctx, program, args(addrs[0], dir)...))
+	if err != nil {
+		return "", err
+	}
+	b.servers = append(b.servers, p)
+	return addrs[0], awaitSuccess(ctx, "start "+program, func() error {
+		_, err := b.own.call(ctx, http.MethodGet, addrs[0]+ready, nil)
+		return err
+	})
+}
+
+// startPeers starts three Prometheus receivers and one VictoriaMetrics, with their defaults.
+func (b *metricsBench) startPeers(ctx context.Context) (prometheus, victoria *sampleStore, _ error) {
+	var addrs []string
+	for range 3 {
+		addr, err := b.startServer(ctx, "prometheus", "/-/ready", func(addr, dir string) []string {
+			return []string{"--web.listen-address", addr, "--storage.tsdb.path", dir, "--config.file", os.DevNull, "--web.enable-remote-write-receiver"}
+		})
+		if err != nil {
+			return nil, nil, err
+		}
+		addrs = append(addrs, addr)
+	}
+	addr, err := b.startServer(ctx, "victoria-metrics", "/health", func(addr, dir string) []string {
+		return []string{"-httpListenAddr", addr, "-storageDataPath", filepath.Join(dir, "data")}
+	})
+	return newSampleStore("prometheus", addrs, true), newSampleStore("victoria", []string{addr}, false), err
+}

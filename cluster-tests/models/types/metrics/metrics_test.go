@@ -1,0 +1,30 @@
+package metrics
+
+import (
+	"testing"
+
+	sdk "github.com/holdfastdb/holdfast/client/metrics"
+)
+
+func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
+	promised := []key{{0, 2, 1004}, {1, 2, 1005}}
+	for name, c := range map[string]struct {
+		times  []int64
+		values []float64
+		want   string
+	}{
+		"all is well":              {[]int64{1004}, []float64{5}, ""},
+		"a write had no answer":    {[]int64{1004, 1006}, []float64{5, 7}, ""},
+		"a sample is missing":      {[]int64{1006}, []float64{7}, Lost},
+		"a retry counts":           {[]int64{1004, 1004}, []float64{5, 5}, Twice},
+		"a later write has won it": {[]int64{1004}, []float64{0}, Changed},
+	} {
+		got := ""
+		for _, v := range judge(0, promised, []*sdk.Series{{Labels: map[string]string{"s": "2"}, Times: c.times, Values: c.values}}).Violations {
+			got += v.Kind
+		}
+		if got != c.want {
+			t.Errorf("%s: got %q, want %q", name, got, c.want)
+		}
+	}
+}

@@ -1,0 +1,178 @@
+// Package promql runs Prometheus' own tests of PromQL on the storage of metrics.
+package promql
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql/promqltest"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+func TestTheCorpusPassesBeforeFolding(t *testing.T) { runCorpus(t, false) }
+
+func TestTheCorpusPassesAfterFolding(t *testing.T) { runCorpus(t, true) }
+
+func runCorpus(t *testing.T, folds bool) {
+	c, count := startCluster(t), 0
+	c.folds = folds
+	engine := promqltest.NewTestEngine(t, false, 0, promqltest.DefaultMaxSamplesPerQuery)
+	promqltest.RunBuiltinTestsWithStorage(withoutStartTimes{t}, engine, func(t testing.TB) storage.Storage {
+		count++
+		d, err := c.databases.Create(t.Context(), fmt.Sprint("test", count))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return &shifted{cluster: c, ctx: t.Context(), database: d, zero: time.Now().UnixMilli()}
+	})
+}
+
+// withoutStartTimes leaves out the one file that needs start times, which Holdfast does not store.
+type withoutStartTimes struct{ *testing.T }
+
+func (t withoutStartTimes) Run(name string, f func(*testing.T)) bool {
+	return strings.HasSuffix(name, "/start_timestamps.test") || t.T.Run(name, f)
+}
+
+// cluster is a cluster in memory, with the parts of the service that write and read samples.
+type cluster struct {
+	api       pb.MetricsClient
+	databases *database.Set
+	writer    *ingest.Writer
+	engine    *query.Engine
+	folds     bool
+}
+
+func startCluster(t *testing.T) *cluster {
+	var env serve.Env
+	typ := metrics.Type
+	typ.Open = func(given serve.Env) (*serve.Service, error) {
+		env = given
+		return metrics.Type.Open(env)
+	}
+	nodes := servetest.New(t, nil, typ)
+	t.Cleanup(nodes.Close)
+	s, storeErr := store.Open(env)
+	databases, err := database.Open(env)
+	if err := errors.Join(storeErr, err); err != nil {
+		t.Fatal(err)
+	}
+	c := &cluster{api: pb.NewMetricsClient(nodes.Conn), databases: databases, writer: ingest.New(env, databases, s), engine: query.New(env, databases, s, 1)}
+	t.Cleanup(func() {
+		c.writer.Close()
+		databases.Close()
+		s.Close()
+	})
+	return c
+}
+
+// shifted is a database that moves the times of the corpus from 1970 to the present. It has only the methods that the tests call.
+type shifted struct {
+	storage.Storage
+	*cluster
+	ctx      context.Context
+	database database.Database
+	zero     int64
+}
+
+func (*shifted) Close() error { return nil }
+
+func (s *shifted) AppenderV2(context.Context) storage.AppenderV2 {
+	return &appender{s, ingest.NewBatch(store.Unmetered), make(map[string]bool)}
+}
+
+type appender struct {
+	*shifted
+	batch *ingest.Batch
+	names map[string]bool
+}
+
+func (a *appender) Append(_ storage.SeriesRef, all labels.Labels, _, t int64, v float64, _ *histogram.Histogram, h *histogram.FloatHistogram, _ storage.AppendV2Options) (storage.SeriesRef, error) {
+	s := sample.Sample{T: a.zero + t, F: v}
+	if h != nil {
+		s.H = h.Copy()
+	}
+	a.batch.Now, a.names[all.Get("__name__")] = s.T, true // as if each sample arrived on time
+	a.batch.SeriesOf(all)
+	a.batch.Add(s)
+	return 0, nil
+}
+
+func (*appender) Rollback() error { return nil }
+
+func (a *appender) Commit() error {
+	err := errors.Join(a.writer.Write(a.ctx, a.database, a.batch), a.batch.Refusal())
+	for name := range a.names {
+		if a.folds && err == nil {
+			_, err = a.api.Fold(a.ctx, &pb.MetricRequest{Database: a.database.Name, Metric: name})
+		}
+	}
+	return err
+}
+
+func (s *shifted) Querier(from, to int64) (storage.Querier, error) {
+	q, err := s.engine.Source(s.ctx, s.database).Querier(s.zero+from, s.zero+to)
+	return querier{q, s.zero}, err
+}
+
+type querier struct {
+	storage.Querier
+	zero int64
+}
+
+func (q querier) Select(ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
+	moved := *hints
+	moved.Start, moved.End = q.zero+hints.Start, q.zero+hints.End
+	return seriesSet{q.Querier.Select(ctx, sorted, &moved, matchers...), q.zero}
+}
+
+type seriesSet struct {
+	storage.SeriesSet
+	zero int64
+}
+
+func (s seriesSet) At() storage.Series {
+	series := s.SeriesSet.At()
+	return &storage.SeriesEntry{Lset: series.Labels(), SampleIteratorFn: func(chunkenc.Iterator) chunkenc.Iterator {
+		return iterator{series.Iterator(nil), s.zero}
+	}}
+}
+
+type iterator struct {
+	chunkenc.Iterator
+	zero int64
+}
+
+// millis keeps go vet from taking Seek for the method of io.Seeker.
+type millis = int64
+
+func (it iterator) Seek(t millis) chunkenc.ValueType { return it.Iterator.Seek(it.zero + t) }
+
+func (it iterator) AtT() int64 { return it.Iterator.AtT() - it.zero }
+
+func (it iterator) At() (int64, float64) {
+	t, v := it.Iterator.At()
+	return t - it.zero, v
+}
+
+func (it iterator) AtFloatHistogram(into *histogram.FloatHistogram) (int64, *histogram.FloatHistogram) {
+	t, h := it.Iterator.AtFloatHistogram(into)
+	return t - it.zero, h
+}

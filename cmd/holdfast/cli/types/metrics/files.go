@@ -1,0 +1,147 @@
+package metrics
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/metrics"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	protocol "github.com/holdfastdb/holdfast/internal/protocol/metrics"
+)
+
+func (c *commands) newPush() *cobra.Command {
+	return &cobra.Command{
+		Use: "push FILE", Short: "Store the samples in a file in Prometheus' text format", Args: cobra.ExactArgs(1),
+		Long:    "With - as FILE, it is read from standard input. Lines without a time get the current one. If some lines are refused, the\nothers are stored, and the exit code is 1.",
+		Example: "  holdfast metric push samples.txt\n  curl -s localhost:9100/metrics | holdfast metric push -",
+		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+			file := os.Stdin
+			if args[0] != "-" {
+				var err error
+				if file, err = os.Open(args[0]); err != nil {
+					return cli.UsageErrorf("%w", err)
+				}
+				defer file.Close()
+			}
+			return c.push(ctx, api, bufio.NewReader(file))
+		}),
+	}
+}
+
+// nextLines returns whole lines of about a mebibyte. With the last ones, the error is io.EOF.
+func nextLines(r *bufio.Reader) ([]byte, error) {
+	text, err := io.ReadAll(io.LimitReader(r, 1<<20))
+	if err != nil {
+		return nil, err
+	}
+	rest, err := r.ReadBytes('\n')
+	return append(text, rest...), err
+}
+
+func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Reader) error {
+	progress := c.Progress("storing samples", 0)
+	defer progress.Done()
+	// Without samples, only the database can be wrong.
+	if _, err := api.Push(ctx, ""); err != nil {
+		return err
+	}
+	stored, linesBefore, isRefused, began := 0, 0, false, time.Now()
+	for isLast := false; !isLast; {
+		text, err := nextLines(r)
+		if isLast = errors.Is(err, io.EOF); err != nil && !isLast {
+			return err
+		}
+		// gRPC carries only UTF-8, and the node refuses a line with NUL.
+		count, err := api.PushAt(ctx, strings.ToValidUTF8(string(text), "\x00"), began)
+		switch {
+		case errors.Is(err, client.ErrInvalid) && linesBefore > 0:
+			c.Warnf("counting from line %d: %v", linesBefore+1, err)
+		case errors.Is(err, client.ErrInvalid):
+			c.Warnf("%v", err)
+		case err != nil:
+			return fmt.Errorf("only the first %d lines are surely stored: %w", linesBefore, err)
+		}
+		stored, linesBefore, isRefused = stored+count, linesBefore+bytes.Count(text, []byte("\n")), isRefused || err != nil
+		progress.Add(int64(count))
+	}
+	if progress.Done(); isRefused {
+		return &cli.ExitError{Code: cli.ExitRefused, Err: errors.New("some lines were refused, and the others are stored")}
+	}
+	return c.Print(&pb.PushedMetrics{Samples: uint32(stored)}, &cli.Table{Header: []string{"samples"}, Rows: [][]string{{fmt.Sprint(stored)}}})
+}
+
+func (c *commands) newExport() *cobra.Command {
+	var start, end time.Time
+	var resolution time.Duration
+	cmd := &cobra.Command{
+		Use: "export SELECTOR", Short: "Print samples as OpenMetrics, oldest first", Args: cobra.ExactArgs(1),
+		Long:    "It leaves out native histograms, which the format does not have. With -o json, it prints a line for each series and part of the range.",
+		Example: "  holdfast metric export '{job=\"node\"}' --start 7d > node.txt\n  promtool tsdb create-blocks-from openmetrics node.txt data",
+		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+			const usualRange, mostAhead = 14 * 24 * time.Hour, 10 * time.Minute
+			if end.IsZero() {
+				end = time.Now().Add(mostAhead)
+			}
+			if start.IsZero() {
+				start = end.Add(-usualRange)
+			}
+			if !start.Before(end) || c.Format == "yaml" {
+				return cli.UsageErrorf("--start must be before --end, and --output table or json")
+			}
+			return c.export(api.Export(ctx, args[0], start.Add(-time.Millisecond), end, resolution))
+		}),
+	}
+	cmd.Flags().Var(moment{&start}, "start", "a time, a date, or so long ago, such as 6h (default 14 days before the end)")
+	cmd.Flags().Var(moment{&end}, "end", "a time, a date, or so long ago (default: after the newest sample)")
+	cmd.Flags().Var((*cli.Duration)(&resolution), "resolution", "print the coarsest roll-ups up to this, such as 1h, instead of raw samples")
+	return cmd
+}
+
+func (c *commands) export(parts iter.Seq2[*metrics.Answer, error]) error {
+	out, said, progress := bufio.NewWriter(c.Stdout), make(map[string]bool), c.Progress("exporting samples", 0)
+	defer progress.Done()
+	for part, err := range parts {
+		if err != nil {
+			return errors.Join(err, out.Flush())
+		}
+		c.warn(part, said)
+		for _, s := range part.Series {
+			c.writeSeries(out, s)
+			progress.Add(int64(len(s.Values)))
+		}
+		if err := out.Flush(); err != nil {
+			return err
+		}
+	}
+	if c.Format == "table" {
+		_, _ = fmt.Fprintln(out, "# EOF") // Flush returns its error
+	}
+	return out.Flush()
+}
+
+// writeSeries leaves an error in out.
+func (c *commands) writeSeries(out *bufio.Writer, s *metrics.Series) {
+	if c.Format == "json" {
+		line, _ := protojson.MarshalOptions{UseProtoNames: true}.Marshal(s) // it was decoded, so it can be encoded
+		_, _ = fmt.Fprintf(out, "%s\n", line)
+		return
+	}
+	name := protocol.Name(s.Labels)
+	for i, value := range s.Values {
+		_, _ = fmt.Fprintf(out, "%s %s %d.%03d\n", name, strconv.FormatFloat(value, 'g', -1, 64), s.Times[i]/1000, s.Times[i]%1000)
+	}
+}

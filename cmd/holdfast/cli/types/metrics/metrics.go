@@ -1,0 +1,197 @@
+// Package metrics has the commands for time series.
+package metrics
+
+import (
+	"context"
+	"fmt"
+	"path/filepath"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/client/metrics"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+type help = map[string]string
+
+const service = "holdfast.metrics.v1.Metrics/"
+
+// commands has what all commands share.
+type commands struct {
+	*cli.CLI
+	database string
+}
+
+// New returns the command metric.
+func New(root *cli.CLI) *cobra.Command {
+	c := &commands{CLI: root}
+	metric := []string{"metric"}
+	cmd := c.parent("metric", "Store and query time series, and alert on them",
+		cli.Verb{
+			Use: "list", Short: "List metrics", Example: "  holdfast metric list --prefix node_", Method: "ListMetrics",
+			Columns: []string{"name", "type", "active_series", "class", "last_hour"},
+			Flags:   help{"prefix": "only names that begin with this text", "page_size": "metrics per page (default 100)", "page_token": "continue an earlier list"},
+		},
+		cli.Verb{Use: "delete METRIC", Short: "Delete all samples of a metric", Example: "  holdfast metric delete old_total", Method: "DeleteMetric", Args: metric},
+		cli.Verb{
+			Use: "describe METRIC", Short: "Override the metadata from senders; without flags, end that", Example: "  holdfast metric describe sent_bytes --type counter",
+			Method: "PutMetadata", Args: metric, Columns: []string{"metric", "type", "unit", "help"},
+			Flags: help{"type": "counter, gauge, histogram or summary", "unit": "such as seconds", "help as description": "what it measures"},
+		},
+	)
+	cmd.PersistentFlags().StringVar(&c.database, "database", "", "the database (default: the only one that the key may use, or default)")
+	cmd.AddCommand(c.newQuery(), c.newPush(), c.newExport(), c.newRules(), c.newClass(), c.newReceiver(), c.newDatabase())
+	cmd.PersistentPreRunE = func(cmd *cobra.Command, args []string) error {
+		if err := cli.RefuseEmpty(cmd, "database"); err != nil {
+			return err
+		}
+		return cmd.Root().PersistentPreRunE(cmd, args)
+	}
+	cmd.Example = `  echo 'backup_bytes{host="db1"} 52e6' | holdfast metric push -
+  holdfast metric query 'sum by (job) (rate(http_requests_total[5m]))' --start 1h
+  holdfast metric list --prefix backup_`
+	return cmd
+}
+
+// parent is like CLI.Parent for methods of the service that are for the chosen database.
+func (c *commands) parent(use, short string, verbs ...cli.Verb) *cobra.Command {
+	for i, v := range verbs {
+		if method, isGlobal := strings.CutPrefix(v.Method, service); !isGlobal {
+			verbs[i].Method, verbs[i].Inherited = service+method, map[string]*string{"database": &c.database}
+		}
+	}
+	return c.Parent(use, short, verbs...)
+}
+
+// with returns the RunE of a command that has no time limit of its own.
+func (c *commands) with(run func(ctx context.Context, api *metrics.Metrics, args []string) error) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		cl, err := c.Dial(cmd.Context())
+		if err != nil {
+			return err
+		}
+		defer cl.Close()
+		return cli.WithExitCode(run(cmd.Context(), cl.Metrics().In(c.database), args))
+	}
+}
+
+func (c *commands) newDatabase() *cobra.Command {
+	return c.parent("database", "List and delete databases; the first write creates one",
+		cli.Verb{
+			Use: "list", Short: "List databases", Example: "  holdfast metric database list", Method: service + "ListDatabases",
+			Flags: help{"page_size": "databases per page (default 100)", "page_token": "continue an earlier list"},
+			Table: func(r proto.Message) *cli.Table {
+				t := &cli.Table{Header: []string{"database"}}
+				for _, name := range r.(*pb.MetricDatabases).Databases {
+					t.Add(name)
+				}
+				return t
+			},
+		},
+		cli.Verb{
+			Use: "delete NAME", Short: "Delete a database with its samples, rules and classes", Example: "  holdfast metric database delete staging",
+			Method: service + "DeleteDatabase", Args: []string{"database"},
+		},
+	)
+}
+
+func classTable(classes ...*pb.MetricClass) *cli.Table {
+	t := &cli.Table{Header: []string{"name", "match", "priority", "max series", "days: raw", "1m", "5m", "1h", "1d"}}
+	for _, c := range classes {
+		row := []string{c.Name, strings.Join(c.Match, " "), c.Priority}
+		for _, n := range []uint32{c.MaxSeries, c.KeepDays.GetRaw(), c.KeepDays.GetM1(), c.KeepDays.GetM5(), c.KeepDays.GetH1(), c.KeepDays.GetD1()} {
+			row = append(row, fmt.Sprint(n))
+		}
+		t.Add(row...)
+	}
+	return t
+}
+
+func (c *commands) newClass() *cobra.Command {
+	name := []string{"name"}
+	return c.parent("class", "Set the retention, the limit of series and the priority of some metrics",
+		cli.Verb{
+			Use: "put NAME", Short: "Create or replace a class", Method: "PutClass", Args: name,
+			Example: "  holdfast metric class put debug --match 'go_*' --priority low --keep-raw 2 --keep-1m 0",
+			Table:   func(r proto.Message) *cli.Table { return classTable(r.(*pb.MetricClass)) },
+			Flags: help{
+				"match": "a name, or a prefix with * at its end; repeatable", "priority": "normal, or low to keep one sample a minute in a burst (default normal)",
+				"max_series": "active series of each metric (default 100000)", "keep_days.raw as keep-raw": "days for raw samples (default 15)",
+				"keep_days.m1 as keep-1m": "days for roll-ups of a minute (default 15)", "keep_days.m5 as keep-5m": "days for roll-ups of five minutes (default 90)",
+				"keep_days.h1 as keep-1h": "days for roll-ups of an hour (default 730)", "keep_days.d1 as keep-1d": "days for roll-ups of a day (default 2557)",
+			},
+		},
+		cli.Verb{
+			Use: "list", Short: "List classes", Example: "  holdfast metric class list", Method: "ListClasses",
+			Table: func(r proto.Message) *cli.Table { return classTable(r.(*pb.MetricClasses).Classes...) },
+		},
+		cli.Verb{Use: "delete NAME", Short: "Delete a class", Example: "  holdfast metric class delete debug", Method: "DeleteClass", Args: name},
+	)
+}
+
+func (c *commands) newReceiver() *cobra.Command {
+	name, columns := []string{"name"}, []string{"name", "database", "kind", "url"}
+	return c.parent("receiver", "Say where the alerts of a database go",
+		cli.Verb{
+			Use: "put NAME KIND URL", Short: "Create or replace a receiver; KIND is alertmanager or webhook", Method: "PutReceiver",
+			Example: "  holdfast metric receiver put pager alertmanager http://alertmanager:9093", Args: []string{"name", "kind", "url"}, Columns: columns,
+			Flags: help{"labels as label": "NAME=VALUE that each alert gets; repeatable"},
+		},
+		cli.Verb{Use: "list", Short: "List the receivers of all databases", Example: "  holdfast metric receiver list", Method: service + "ListReceivers", Columns: columns},
+		cli.Verb{Use: "delete NAME", Short: "Delete a receiver", Example: "  holdfast metric receiver delete pager", Method: service + "DeleteReceiver", Args: name},
+	)
+}
+
+func (c *commands) newRules() *cobra.Command {
+	cmd := c.parent("rules", "Manage recording and alerting rules",
+		cli.Verb{
+			Use: "list", Short: "List rules with their states", Example: "  holdfast metric rules list", Method: "ListAlerts",
+			Columns: []string{"file", "group", "name", "state", "alert_count", "error"},
+		},
+		cli.Verb{Use: "delete NAME", Short: "Delete a rule file", Example: "  holdfast metric rules delete alerts", Method: "DeleteRules", Args: []string{"name"}},
+	)
+	cmd.AddCommand(c.newApply(), &cobra.Command{
+		Use: "get NAME", Short: "Print a rule file", Example: "  holdfast metric rules get alerts > alerts.yml", Args: cobra.ExactArgs(1),
+		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+			file, err := api.GetRules(ctx, args[0])
+			switch {
+			case err != nil:
+				return err
+			case c.Format != "table":
+				return c.Print(file, nil)
+			}
+			_, err = fmt.Fprint(c.Stdout, file.Yaml)
+			return err
+		}),
+	})
+	return cmd
+}
+
+func (c *commands) newApply() *cobra.Command {
+	var name string
+	cmd := &cobra.Command{
+		Use: "apply FILE", Short: "Create or replace a rule file in Prometheus' format", Example: "  holdfast metric rules apply alerts.yml", Args: cobra.ExactArgs(1),
+		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+			if name == "" && args[0] == "-" {
+				return cli.UsageErrorf("rules from standard input need --name")
+			}
+			if name == "" {
+				name = strings.TrimSuffix(filepath.Base(args[0]), filepath.Ext(args[0]))
+			}
+			text, err := cli.ReadFile(args[0])
+			if err != nil {
+				return cli.UsageErrorf("%w", err)
+			}
+			file, err := api.PutRules(ctx, name, strings.ToValidUTF8(string(text), "\uFFFD"))
+			if err != nil {
+				return err
+			}
+			return c.Print(file, &cli.Table{Header: []string{"name", "groups"}, Rows: [][]string{{file.Name, strings.Join(file.Groups, ", ")}}})
+		}),
+	}
+	cmd.Flags().StringVar(&name, "name", "", "its name in the database (default: the name of FILE without its ending)")
+	return cmd
+}

@@ -1,0 +1,170 @@
+package metrics
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/guptarohit/asciigraph"
+	"github.com/spf13/cobra"
+
+	"github.com/holdfastdb/holdfast/client/metrics"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	protocol "github.com/holdfastdb/holdfast/internal/protocol/metrics"
+)
+
+// moment is a flag for a time: RFC 3339, a date, or a duration before now.
+type moment struct{ *time.Time }
+
+// Set implements pflag.Value.
+func (m moment) Set(text string) (err error) {
+	*m.Time, err = cli.ParseTime(text, true)
+	return err
+}
+
+func (moment) String() string { return "" }
+
+// Type implements pflag.Value.
+func (moment) Type() string { return "time" }
+
+// maxRows is the number of series below a chart.
+const maxRows = 100
+
+func (c *commands) newQuery() *cobra.Command {
+	var r metrics.Range
+	cmd := &cobra.Command{
+		Use: "query EXPR", Short: "Evaluate an expression in PromQL; with --start, draw it", Args: cobra.ExactArgs(1),
+		Example: "  holdfast metric query 'up == 0'\n  holdfast metric query 'sum(rate(http_requests_total[5m]))' --start 6h",
+		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
+			if r.End.IsZero() && !r.Start.IsZero() {
+				r.End = time.Now()
+			}
+			if c.Format == "table" && !r.Start.IsZero() {
+				r.MaxSeries = maxRows
+			}
+			answer, err := api.QueryRange(ctx, args[0], r)
+			if err != nil {
+				return err
+			}
+			c.warn(answer, make(map[string]bool))
+			switch {
+			case c.Format != "table":
+				return c.Print(answer, nil)
+			case r.Start.IsZero():
+				return c.PrintTable(samplesTable(answer.Series))
+			}
+			if answer.NextPageToken != "" {
+				c.Warnf("only the first %d of %d series are shown: aggregate them, or add matchers", len(answer.Series), answer.SeriesCount)
+			}
+			return c.draw(answer.Series, r)
+		}),
+	}
+	cmd.Flags().Var(moment{&r.Start}, "start", "beginning of a range: a time, a date, or so long ago, such as 6h")
+	cmd.Flags().Var(moment{&r.End}, "end", "end of the range, or the only time (default now)")
+	cmd.Flags().Var((*cli.Duration)(&r.Step), "step", "distance between the points of a range (default: about 250 points)")
+	cmd.Flags().Var((*cli.Duration)(&r.Resolution), "resolution", "read the coarsest roll-ups up to this, such as 1h")
+	return cmd
+}
+
+// warn prints the notes of an answer that are not in said yet.
+func (c *commands) warn(answer *metrics.Answer, said map[string]bool) {
+	for _, note := range protocol.Notes(answer) {
+		if !said[note] {
+			said[note] = true
+			c.Warnf("%s", note)
+		}
+	}
+}
+
+// numberText rounds away the errors of sums, but no digit of a whole number.
+func numberText(value float64) string {
+	if value == math.Trunc(value) && math.Abs(value) < 1e19 {
+		return strconv.FormatFloat(value, 'f', 0, 64)
+	}
+	return strconv.FormatFloat(value, 'g', 15, 64)
+}
+
+func samplesTable(series []*metrics.Series) *cli.Table {
+	t := &cli.Table{Header: []string{"series", "time", "value"}}
+	for _, s := range series {
+		for i, value := range s.Values {
+			t.Add(protocol.Name(s.Labels), time.UnixMilli(s.Times[i]).UTC().Format(time.RFC3339), numberText(value))
+		}
+	}
+	return t
+}
+
+// The size of a chart in characters, which fits into 80 columns with its axis.
+const chartWidth, chartHeight = 64, 12
+
+// lines has the characters for the series that a chart can tell apart.
+var lines = []string{"─", "*", "o", "+", "x", "#"}
+
+func (c *commands) draw(series []*metrics.Series, r metrics.Range) error {
+	t := &cli.Table{Header: []string{"", "series", "min", "max", "last"}}
+	var drawn [][]float64
+	for _, s := range series {
+		finite := slices.DeleteFunc(slices.Clone(s.Values), func(v float64) bool { return math.IsNaN(v) || math.IsInf(v, 0) })
+		row := []string{"", protocol.Name(s.Labels), "", "", ""}
+		if len(s.Values) > 0 {
+			row[4] = numberText(s.Values[len(s.Values)-1])
+		}
+		if len(finite) > 0 {
+			row[2], row[3] = numberText(slices.Min(finite)), numberText(slices.Max(finite))
+		}
+		if len(finite) > 0 && len(drawn) < len(lines) {
+			row[0], drawn = lines[len(drawn)], append(drawn, columns(s, r))
+		}
+		t.Add(row...)
+	}
+	if len(drawn) > 0 {
+		fmt.Fprintf(c.Stdout, "%s\n\n", chart(drawn, r))
+	}
+	return c.PrintTable(t)
+}
+
+// columns returns the largest value in each column of a chart, so that no spike is lost. It is NaN where a series has none.
+func columns(s *metrics.Series, r metrics.Range) []float64 {
+	all := slices.Repeat([]float64{math.NaN()}, chartWidth)
+	start, span := r.Start.UnixMilli(), max(r.End.Sub(r.Start).Milliseconds(), 1)
+	columnOf := func(t int64) int64 { return min(max(t-start, 0)*chartWidth/span, chartWidth-1) }
+	step := protocol.Step(r.Start, r.End, r.Step).Milliseconds()
+	for i, value := range s.Values {
+		for column := columnOf(s.Times[i]); column <= columnOf(s.Times[i]+step-1) && !math.IsInf(value, 0); column++ {
+			if math.IsNaN(all[column]) || value > all[column] {
+				all[column] = value
+			}
+		}
+	}
+	return all
+}
+
+func chart(series [][]float64, r metrics.Range) string {
+	finite := slices.DeleteFunc(slices.Concat(series...), math.IsNaN)
+	// The library counts rows in integers, so it gets values from 0 to 1. Halves keep the difference finite.
+	low := slices.Min(finite) / 2
+	span := slices.Max(finite)/2 - low
+	var sets []asciigraph.CharSet
+	for i, values := range series {
+		for j := range values {
+			if values[j] = values[j]/2 - low; span > 0 {
+				values[j] /= span
+			}
+		}
+		sets = append(sets, asciigraph.CreateCharSet(lines[i]))
+	}
+	sets[0] = asciigraph.DefaultCharSet
+	layout := "15:04"
+	if r.End.Sub(r.Start) > 24*time.Hour {
+		layout = "Jan 2 15:04"
+	}
+	return asciigraph.PlotMany(series,
+		asciigraph.Height(chartHeight), asciigraph.SeriesChars(sets...),
+		asciigraph.YAxisValueFormatter(func(part float64) string { return strconv.FormatFloat(2*(low+part*span), 'g', 5, 64) }),
+		asciigraph.XAxisRange(float64(r.Start.Unix()), float64(r.End.Unix())),
+		asciigraph.XAxisValueFormatter(func(seconds float64) string { return time.Unix(int64(seconds), 0).UTC().Format(layout) }),
+	)
+}

@@ -1,0 +1,171 @@
+// Package metrics is the console's section for time series.
+package metrics
+
+import (
+	"cmp"
+	"embed"
+	"math"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/console/ui/chart"
+	"github.com/holdfastdb/holdfast/console/ui/graph"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	protocol "github.com/holdfastdb/holdfast/internal/protocol/metrics"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics"
+)
+
+//go:embed *.html
+var templates embed.FS
+
+// maxLines is the number of lines that a reader can tell apart.
+const pageSize, maxLines, maxDatabases = 50, 6, 200
+
+// Section returns the section.
+func Section() page.Section {
+	return page.Section{
+		Title: "Metrics", Area: metrics.Area, Templates: templates,
+		Funcs: map[string]any{"seriesName": protocol.Name, "selector": func(metric string) string { return protocol.Name(map[string]string{"__name__": metric}) }},
+		Views: []page.View{
+			{Path: "metric-query", Title: "Query", Template: "metric-query", Tab: true, Load: showQuery},
+			{Path: "metric-alerts", Title: "Alerts", Template: "metric-alerts", Tab: true, Live: page.Numbers, Load: showAlerts},
+			{Path: "metric-traffic", Title: "Traffic", Template: "metric-traffic", Tab: true, Live: page.Numbers, Shared: true, Load: traffic},
+		},
+	}
+}
+
+func api(r *page.Request) pb.MetricsClient { return pb.NewMetricsClient(r.Conn) }
+
+// choice has the databases that the caller may read, and the chosen one. That is empty if there is none.
+type choice struct {
+	Databases []string
+	Database  string
+}
+
+func choose(r *page.Request) (choice, error) {
+	found, err := page.Load(r, api(r).ListDatabases, &pb.ListMetricDatabasesRequest{PageSize: maxDatabases})
+	c := choice{found.GetDatabases(), r.Get("database")}
+	switch {
+	case c.Database != "" && !slices.Contains(c.Databases, c.Database):
+		c.Databases = append(c.Databases, c.Database)
+	case c.Database == "" && slices.Contains(c.Databases, pb.DefaultDatabase):
+		c.Database = pb.DefaultDatabase
+	case c.Database == "" && len(c.Databases) > 0:
+		c.Database = c.Databases[0]
+	}
+	return c, err
+}
+
+// queryView is the data of the page with a query.
+type queryView struct {
+	choice
+	Ranges []string
+	Range  string
+	// Metrics is listed while there is no query.
+	Metrics *pb.MetricList
+	// Problem says why the query has no answer. The page keeps its form, so that the user can correct it.
+	Problem string
+	Notes   []string
+	Chart   *chart.Lines
+	// Rows has the first series, and Count is the number of all.
+	Rows  []row
+	Count int
+}
+
+type row struct {
+	Name string
+	Last float64
+	At   *timestamppb.Timestamp
+}
+
+func showQuery(r *page.Request) (_ any, err error) {
+	v := &queryView{Ranges: []string{"15m", "1h", "6h", "24h", "7d", "90d", "730d"}, Range: cmp.Or(r.Get("range"), "1h")}
+	if v.choice, err = choose(r); err != nil || v.Database == "" {
+		return v, err
+	}
+	if r.Get("expr") == "" {
+		v.Metrics, err = page.Load(r, api(r).ListMetrics, &pb.ListMetricsRequest{Database: v.Database, PageSize: pageSize, PageToken: r.Get("cursor")})
+		return v, err
+	}
+	if !slices.Contains(v.Ranges, v.Range) {
+		return nil, page.Invalidf("range must be one of %v", v.Ranges)
+	}
+	if err := v.ask(r); err != nil {
+		v.Problem = page.Message(err)
+	}
+	return v, nil
+}
+
+func (v *queryView) ask(r *page.Request) error {
+	length, err := page.ParseDuration(v.Range)
+	if err != nil {
+		return err
+	}
+	// The last step is now, so that the chart has a sample that has just arrived.
+	end, step := r.Now.Truncate(time.Millisecond), protocol.Step(r.Now.Add(-length), r.Now, 0)
+	start := end.Add(-length.Truncate(step))
+	q := &pb.MetricQuery{
+		Database: v.Database, Query: r.Get("expr"), Start: timestamppb.New(start), End: timestamppb.New(end), StepSeconds: step.Seconds(), PageSize: pageSize,
+	}
+	answer, err := api(r).Query(r.Context(), q) // it may take longer than the patience of page.Load
+	if err != nil {
+		return err
+	}
+	v.Count, v.Notes, v.Chart = int(answer.SeriesCount), protocol.Notes(answer), &chart.Lines{Title: "The last " + v.Range}
+	for _, s := range answer.Series {
+		last := len(s.Values) - 1
+		if last < 0 {
+			continue
+		}
+		v.Rows = append(v.Rows, row{protocol.Name(s.Labels), s.Values[last], timestamppb.New(time.UnixMilli(s.Times[last]))})
+		if len(v.Rows) <= maxLines {
+			v.Chart.Series = append(v.Chart.Series, chart.Series{Name: protocol.Name(s.Labels), Points: points(s, start, end, step)})
+		}
+	}
+	return nil
+}
+
+// points has NaN for the steps at which a series has no value.
+func points(s *pb.MetricSeries, start, end time.Time, step time.Duration) (all []chart.Point) {
+	for at := start; !at.After(end); at = at.Add(step) {
+		p := chart.Point{At: at, Value: math.NaN()}
+		if i, found := slices.BinarySearch(s.Times, at.UnixMilli()); found {
+			p.Value = s.Values[i]
+		}
+		all = append(all, p)
+	}
+	return all
+}
+
+func showAlerts(r *page.Request) (_ any, err error) {
+	const maxAlerts = 10 // of each rule
+	v := &struct {
+		choice
+		Rules []*pb.MetricRuleState
+	}{}
+	if v.choice, err = choose(r); err != nil || v.Database == "" {
+		return v, err
+	}
+	found, err := page.Load(r, api(r).ListAlerts, &pb.MetricDatabaseRequest{Database: v.Database})
+	v.Rules = found.GetRules()
+	urgency := []string{pb.Firing, pb.Pending, pb.Inactive, pb.Recording}
+	slices.SortStableFunc(v.Rules, func(a, b *pb.MetricRuleState) int {
+		return slices.Index(urgency, a.State) - slices.Index(urgency, b.State)
+	})
+	for _, rule := range v.Rules {
+		rule.Alerts = rule.Alerts[:min(len(rule.Alerts), maxAlerts)]
+	}
+	return v, err
+}
+
+func traffic(r *page.Request) (any, error) {
+	charts := graph.Draw(r,
+		graph.Chart{Title: "Samples per second", Query: &graph.Query{Metric: "holdfast_metrics_samples_total", By: "outcome"}},
+		graph.Chart{Title: "Evaluations of rules per second", Query: &graph.Query{Metric: "holdfast_metrics_rule_evaluations_total", By: "outcome"}},
+		graph.Chart{Title: "Bytes of new segments per second", Query: &graph.Query{Metric: "holdfast_metrics_written_bytes_total", By: "cause"}},
+	)
+	return charts, r.Wait()
+}

@@ -1,0 +1,32 @@
+package metrics
+
+import (
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+)
+
+// tick stores an evaluation. Of two leaders that have evaluated the same tick, only one succeeds and sends messages.
+func tick(tx *fsm.Tx, q *state.Tick) (*state.Empty, error) {
+	old, err := groups.Get(tx, string(q.Partition))
+	if err != nil {
+		return nil, err
+	}
+	if old.GetTick() != q.Previous || q.Group == nil {
+		return nil, fsm.Errorf(fsm.Conflict, "another leader has evaluated the group")
+	}
+	if old == nil {
+		groups.Put(tx, string(q.Partition), q.Group)
+	} else {
+		groups.Keep(tx, string(q.Partition), q.Group) // the sweep at the earlier time finds the later one
+	}
+	return &state.Empty{}, nil
+}
+
+// readGroup returns an empty row for a group that has none.
+func readGroup(v *fsm.View, q *state.Ref) (*state.Group, error) {
+	g, err := groups.Get(v, string(q.Partition))
+	if g == nil {
+		g = &state.Group{}
+	}
+	return g, err
+}

@@ -1,0 +1,110 @@
+// Package metrics is the state machine of time series.
+//
+// A metric has series, open pages with samples, and segments, into which its leader folds and rolls up the pages. The state
+// machine looks into neither labels nor samples. All rows and blobs of a metric are in one slot. docs/design/metrics.md explains
+// the decisions.
+package metrics
+
+import (
+	"encoding/binary"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+)
+
+// The numbers of the operations in the log. Packages blobs and pages have more. The messages are in package metricstate.
+const (
+	OpDeclare = 1 // Declare → Declared
+	OpAppend  = 2 // Append → Empty
+	OpChange  = 3 // Change → Changed
+	OpPrune   = 4 // Prune → Pruned
+	OpDelete  = 5 // Ref → Empty
+	OpTick    = 6 // Tick → Empty
+
+	OpMetric   = 64 // Ref → Listed, without further rows
+	OpSegments = 65 // List → Listed
+	OpSeries   = 66 // List → Listed
+	OpNames    = 67 // ListNames → Names
+	OpGroup    = 68 // Ref → Group
+)
+
+// Level is the feature level in which metrics were added.
+const Level = 11
+
+// The open weights of a metric, in bytes, from which it is folded, and from which it takes no more pages.
+const FoldWeight, MaxWeight = 16 << 20, 128 << 20
+
+// Weight returns what folding a page costs, in bytes. Even a tiny page is a row that must be read.
+func Weight(page []byte) int64 { return int64(len(page)) + 64 }
+
+// DatabaseSize is the size of the id of a database in bytes.
+const DatabaseSize = 16
+
+// EventPrefix and the partition of a metric are the event that says that it may have work for the leader.
+const EventPrefix = "m"
+
+// Each key begins with the partition, except in entries. See seriesKey and segmentKey.
+var (
+	metrics  = message.Table[state.Metric, *state.Metric]{Prefix: 'm'}
+	entries  = message.Table[state.Entry, *state.Entry]{Prefix: 'e'} // database, partition
+	series   = message.Table[state.Series, *state.Series]{Prefix: 's'}
+	segments = message.Table[state.Segment, *state.Segment]{Prefix: 'g'}
+	groups   = message.Table[state.Group, *state.Group]{Prefix: 'r', Until: func(g *state.Group) fsm.Time { return fsm.Time(g.Until) }}
+)
+
+// The sizes of the parts of keys.
+const generationSize, idSize, levelSize, timeSize = 4, 8, 1, 8
+
+// scopeOf returns the beginning of the keys of a generation's series and segments.
+func scopeOf(partition []byte, generation uint32) string {
+	return string(partition) + string(binary.BigEndian.AppendUint32(nil, generation))
+}
+
+func seriesKey(scope string, id uint64) string {
+	return scope + string(binary.BigEndian.AppendUint64(nil, id))
+}
+
+// segmentKey orders the segments of a level by their last time.
+func segmentKey(scope string, s *state.Segment) string {
+	return scope + string(binary.BigEndian.AppendUint64([]byte{byte(s.Level)}, uint64(s.MaxTime))) + string(s.Blob)
+}
+
+func entryKey(m *state.Metric, partition []byte) string {
+	return string(m.Database) + string(partition)
+}
+
+// Type returns the state machine.
+func Type() fsm.Type {
+	return fsm.Type{
+		ID: pb.TypeID, Name: "metrics", Level: Level,
+		Slot: rowSlot, Load: load, Touches: touches, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Check: check,
+		Ops: append(blobs.Ops(), pages.Op(),
+			message.Command(OpDeclare, "declare", declare).Bulk(),
+			message.Command(OpAppend, "append", appendPage).Bulk(),
+			message.Command(OpChange, "change", change).Essential(),
+			message.Command(OpPrune, "prune", prune).Essential(),
+			message.Command(OpDelete, "delete", deleteMetric).Essential(),
+			message.Command(OpTick, "tick", tick).Essential(), // alerts matter most when disks are full
+
+			message.Query(OpMetric, "metric", readMetric),
+			message.Scan(OpSegments, "segments", listSegments),
+			message.Scan(OpSeries, "series", listSeries),
+			message.Scan(OpNames, "names", listNames).WholeShard(),
+			message.Query(OpGroup, "group", readGroup),
+		),
+	}
+}
+
+func wakeLeader(tx *fsm.Tx, partition []byte) { tx.Emit(append([]byte(EventPrefix), partition...)) }
+
+// eachIn calls f for the rows whose keys begin with prefix and are greater than after, until f returns false.
+func eachIn[T any, P message.Of[T]](r message.Reader, t message.Table[T, P], prefix, after string, f func(key string, row P) bool) error {
+	return t.Each(r, max(prefix, after), func(key string, row P) bool {
+		isInside := len(key) > len(prefix) && key[:len(prefix)] == prefix
+		return isInside && f(key, row)
+	})
+}

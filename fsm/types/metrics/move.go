@@ -1,0 +1,104 @@
+package metrics
+
+import (
+	"errors"
+	"fmt"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+func touches(_ uint8, request any) (fsm.Slots, bool) {
+	if q, ok := request.(interface{ GetPartition() []byte }); ok {
+		return fsm.OneSlot(pages.SlotOf(q.GetPartition())), true
+	}
+	return blobs.Touches(request)
+}
+
+func rowSlot(key, _ []byte) (slot uint16, ok bool) {
+	switch {
+	case len(key) <= pages.IDSize:
+		return 0, false
+	case blobs.Owns(key):
+		return blobs.RowSlot(key), true
+	case key[0] == entries.Prefix:
+		return pages.SlotOf(key[len(key)-pages.IDSize:]), true
+	}
+	return pages.SlotOf(key[1:]), true
+}
+
+func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+	switch rest := len(key) - 1 - pages.IDSize; {
+	case rest < 0:
+		return message.ErrKey
+	case blobs.Owns(key):
+		return blobs.Load(tx, key, value)
+	case pages.Owns(key):
+		return pages.Load(tx, key, value)
+	case key[0] == metrics.Prefix && rest == 0:
+		return loadMetric(tx, key, value)
+	case key[0] == groups.Prefix && rest == 0:
+		return groups.Load(tx, key, value)
+	case key[0] == entries.Prefix && rest == DatabaseSize:
+		return entries.Load(tx, key, value)
+	case key[0] == series.Prefix && rest == generationSize+idSize:
+		return series.Load(tx, key, value)
+	case key[0] == segments.Prefix && rest == generationSize+levelSize+timeSize+blobs.IDSize:
+		return segments.Load(tx, key, value)
+	}
+	return message.ErrKey
+}
+
+func loadMetric(tx *fsm.Tx, key, value []byte) error {
+	m, err := metrics.Decode(value)
+	if err != nil {
+		return err
+	}
+	if len(m.Database) != DatabaseSize || len(m.Active) != activeHours || len(m.Rolled) != Levels || len(m.Expired) != Levels {
+		return message.ErrKey
+	}
+	m.Epoch = newEpoch(tx, m) // nodes may know series that were declared after the backup
+	metrics.Keep(tx, string(key[1:]), m)
+	return nil
+}
+
+// check implements fsm.Type.Check.
+func check(r kv.Reader, _ fsm.Time) error {
+	v, owned := fsm.NewView(r, pb.TypeID), make(map[string]int64)
+	var problem error
+	err := segments.Each(v, "", func(key string, s *state.Segment) bool {
+		owned[string(s.Blob)] = int64(s.Bytes)
+		if s.Level >= Levels || key != segmentKey(key[:pages.IDSize+generationSize], s) {
+			problem = errors.New("a segment does not match its key")
+		}
+		return problem == nil
+	})
+	return errors.Join(err, problem, blobs.Check(v, owned), checkMetrics(v))
+}
+
+// checkMetrics makes sure that each metric can be found, that no open page was trimmed, and that the leader will fold them.
+func checkMetrics(v *fsm.View) (problem error) {
+	err := metrics.Each(v, "", func(partition string, m *state.Metric) bool {
+		head, headErr := pages.Head(v, []byte(partition))
+		e, entryErr := entries.Borrow(v, entryKey(m, []byte(partition)))
+		switch {
+		case headErr != nil || entryErr != nil:
+			problem = errors.Join(headErr, entryErr)
+		case e == nil:
+			problem = errors.New("a metric has no entry in its database")
+		case m.Folded < head.GetFirst() || m.Folded > head.GetNext():
+			problem = fmt.Errorf("a metric is folded up to page %d, but has the pages from %d to %d", m.Folded, head.GetFirst(), head.GetNext())
+		case (m.Folded < head.GetNext()) != (m.OpenedAt != 0):
+			problem = errors.New("a metric does not know whether it has open pages")
+		case m.Rolled[1] > m.Closed:
+			problem = errors.New("a metric takes samples for times that are rolled up")
+		}
+		return problem == nil
+	})
+	return errors.Join(err, problem)
+}

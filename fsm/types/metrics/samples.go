@@ -1,0 +1,162 @@
+package metrics
+
+import (
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/internal/plant"
+)
+
+func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
+	m, err := metrics.Borrow(tx, string(q.Partition))
+	switch {
+	case err != nil:
+		return nil, err
+	case m == nil || q.Epoch != epochOf(tx, m):
+		return nil, fsm.Errorf(fsm.Stale, "the series must be declared again")
+	case q.MinTime < m.Closed:
+		return nil, fsm.Errorf(fsm.Conflict, "the samples are older than the roll-ups: compare the clocks of the nodes")
+	case m.OpenWeight >= MaxWeight:
+		return nil, fsm.Errorf(fsm.Exhausted, "too many samples of a metric wait to be folded")
+	}
+	if err := pages.Append(tx, q.Partition, q.Page); err != nil {
+		return nil, err
+	}
+	before := m.OpenWeight
+	m.OpenWeight += Weight(q.Page)
+	isFirst, fillsUp := m.OpenedAt == 0, before < FoldWeight && m.OpenWeight >= FoldWeight
+	if isFirst {
+		m.OpenedAt = int64(tx.Now())
+	}
+	if isFirst || fillsUp {
+		wakeLeader(tx, q.Partition)
+	}
+	metrics.Keep(tx, string(q.Partition), m)
+	return &state.Empty{}, nil
+}
+
+// change is the only command that adds segments. Its version makes sure that the sender has seen all earlier changes, so a deposed
+// leader can neither fold pages twice nor bring back what was deleted.
+func change(tx *fsm.Tx, q *state.Change) (*state.Changed, error) {
+	m, err := metrics.Borrow(tx, string(q.Partition))
+	if err != nil {
+		return nil, err
+	}
+	accepted := m != nil && m.Version == q.Version && m.Epoch == q.Epoch && !q.Abandons
+	for _, s := range q.Add {
+		isStaged, err := blobs.CanKeep(tx, s.Blob, int64(s.Bytes))
+		if err != nil {
+			return nil, err
+		}
+		accepted = accepted && isStaged
+	}
+	if !accepted {
+		return &state.Changed{}, discard(tx, q.Add)
+	}
+	if err := replaceSegments(tx, m, q); err != nil {
+		return nil, err
+	}
+	if err := fold(tx, m, q); err != nil {
+		return nil, err
+	}
+	m.Version++
+	m.Closed = max(m.Closed, q.Closed)
+	for level := range min(len(q.Rolled), Levels) {
+		m.Rolled[level] = max(m.Rolled[level], q.Rolled[level])
+	}
+	if q.Tidied {
+		m.TidiedAt = int64(tx.Now())
+	}
+	metrics.Keep(tx, string(q.Partition), m)
+	return &state.Changed{Metric: m}, nil
+}
+
+func discard(tx *fsm.Tx, list []*state.Segment) error {
+	for _, s := range list {
+		if err := blobs.Discard(tx, s.Blob); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func replaceSegments(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
+	scope := scopeOf(q.Partition, m.Generation)
+	for _, s := range q.Add {
+		if _, err := blobs.Keep(tx, s.Blob, int64(s.Bytes)); err != nil {
+			return err
+		}
+		segments.Keep(tx, segmentKey(scope, s), s)
+		if s.Level == 0 {
+			m.Longest = max(m.Longest, s.MaxTime-s.MinTime)
+		}
+	}
+	for _, s := range q.Drop {
+		segments.Delete(tx, segmentKey(scope, s))
+		if err := blobs.Drop(tx, s.Blob); err != nil {
+			return err
+		}
+		if q.Expires {
+			expire(m, s)
+		}
+	}
+	return nil
+}
+
+// expire notes that a level lacks the times of a segment. If they are not rolled up yet, the coarser levels never get them.
+func expire(m *state.Metric, s *state.Segment) {
+	end := int(s.Level) + 1
+	if end < Levels && s.MaxTime >= m.Rolled[end] {
+		end = Levels
+	}
+	for level := int(s.Level); level < end; level++ {
+		m.Expired[level] = max(m.Expired[level], s.MaxTime)
+	}
+}
+
+// fold moves the position of the first open page.
+func fold(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
+	head, err := pages.Head(tx, q.Partition)
+	if err != nil || q.Folded <= m.Folded {
+		return err
+	}
+	m.Folded = min(q.Folded, head.GetNext())
+	if plant.On(plant.FoldUnread) {
+		m.Folded = min(m.Folded+1, head.GetNext())
+	}
+	m.OpenWeight, m.OpenedAt = max(m.OpenWeight-q.FoldedWeight, 0), int64(tx.Now())
+	if m.Folded >= head.GetNext() {
+		m.OpenWeight, m.OpenedAt = 0, 0
+	}
+	trimLater(tx, q.Partition, m)
+	return nil
+}
+
+// deleteMetric begins a new generation. Sweeps then delete the rows of the earlier one.
+func deleteMetric(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
+	m, err := metrics.Borrow(tx, string(q.Partition))
+	if err != nil {
+		return nil, err
+	}
+	if m == nil {
+		return nil, fsm.Errorf(fsm.NotFound, "the database has no such metric")
+	}
+	head, err := pages.Head(tx, q.Partition)
+	if err != nil {
+		return nil, err
+	}
+	e, err := entries.Borrow(tx, entryKey(m, q.Partition))
+	if err != nil {
+		return nil, err
+	}
+	entries.Keep(tx, entryKey(m, q.Partition), &state.Entry{Name: e.GetName()})
+	m = &state.Metric{
+		Database: m.Database, Epoch: newEpoch(tx, m), Generation: m.Generation + 1, Swept: m.Swept, Folded: head.GetNext(), TidiedAt: int64(tx.Now()),
+		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels),
+	}
+	metrics.Keep(tx, string(q.Partition), m)
+	trimLater(tx, q.Partition, m)
+	tx.ExpireAt(metricKey(q.Partition), tx.Now())
+	return &state.Empty{}, nil
+}

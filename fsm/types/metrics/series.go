@@ -1,0 +1,196 @@
+package metrics
+
+import (
+	"bytes"
+	"cmp"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+)
+
+// activeHours is the number of hours, including the current one, in which a series must have been declared to be active.
+const activeHours = 3
+
+// newEpoch returns a number that no earlier incarnation of a metric has had.
+func newEpoch(tx *fsm.Tx, m *state.Metric) uint64 { return max(m.GetEpoch()+1, uint64(tx.Now())) }
+
+// epochOf returns what nodes must name. It also changes with a recovery, which may have lost series.
+func epochOf(tx *fsm.Tx, m *state.Metric) uint64 { return m.Epoch + tx.Recoveries()<<48 }
+
+func create(tx *fsm.Tx, q *state.Declare) *state.Metric {
+	m := &state.Metric{
+		Database: q.Database, Epoch: newEpoch(tx, nil), TidiedAt: int64(tx.Now()),
+		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels),
+	}
+	entries.Keep(tx, entryKey(m, q.Partition), &state.Entry{Name: q.Entry.GetName()})
+	wakeLeader(tx, q.Partition)
+	return m
+}
+
+func declare(tx *fsm.Tx, q *state.Declare) (*state.Declared, error) {
+	m, err := metrics.Borrow(tx, string(q.Partition))
+	if err != nil {
+		return nil, err
+	}
+	if q.OnlyIfUsed && m.GetLastHour() == 0 {
+		return nil, fsm.Errorf(fsm.NotFound, "the metric has no series")
+	}
+	if m == nil {
+		m = create(tx, q)
+	}
+	if !bytes.Equal(m.Database, q.Database) {
+		return nil, fsm.Errorf(fsm.Invalid, "another metric has the same hash: choose another name")
+	}
+	if err := describe(tx, entryKey(m, q.Partition), q.Entry); err != nil {
+		return nil, err
+	}
+	age(m, HourOf(int64(tx.Now())))
+	r, scope := &state.Declared{Epoch: epochOf(tx, m)}, scopeOf(q.Partition, m.Generation)
+	for _, wanted := range q.Series {
+		old, err := series.Borrow(tx, seriesKey(scope, wanted.Id))
+		switch {
+		case err != nil:
+			return nil, err
+		case old != nil && !bytes.Equal(old.Labels, wanted.Labels):
+			r.Taken = append(r.Taken, wanted.Id)
+		case !isActive(m, old) && ActiveSeries(m, m.ActiveHour)+weightOf(wanted) > q.MaxSeries:
+			r.Refused = append(r.Refused, wanted.Id)
+		default:
+			series.Keep(tx, seriesKey(scope, wanted.Id), renew(m, old, wanted))
+		}
+	}
+	metrics.Keep(tx, string(q.Partition), m)
+	return r, nil
+}
+
+// describe stores metadata. Senders cannot replace an override, and an empty override ends the previous one.
+func describe(tx *fsm.Tx, key string, wanted *state.Entry) error {
+	if wanted.GetMetadata() == nil {
+		return nil
+	}
+	e, err := entries.Borrow(tx, key)
+	if err != nil {
+		return err
+	}
+	if !e.Overridden {
+		e.Sent = e.Metadata
+	}
+	if given := wanted.Metadata; wanted.Overridden {
+		e.Metadata, e.Overridden = given, given.SizeVT() > 0
+	} else { // a sender may have only some fields
+		e.Sent = &state.Metadata{
+			Type: cmp.Or(given.Type, e.Sent.GetType(), "unknown"), Help: cmp.Or(given.Help, e.Sent.GetHelp()), Unit: cmp.Or(given.Unit, e.Sent.GetUnit()),
+		}
+	}
+	if !e.Overridden {
+		e.Metadata, e.Sent = e.Sent, nil
+	}
+	entries.Keep(tx, key, e)
+	return nil
+}
+
+// age moves the counts of active series on to an hour.
+func age(m *state.Metric, hour int32) {
+	for range min(hour-m.ActiveHour, activeHours) {
+		copy(m.Active[1:], m.Active)
+		m.Active[0] = 0
+	}
+	m.ActiveHour = max(m.ActiveHour, hour)
+}
+
+// ActiveSeries returns the number of series that count against the limit of a metric in an hour.
+func ActiveSeries(m *state.Metric, hour int32) (n uint32) {
+	for i, count := range m.Active {
+		if hour-m.ActiveHour+int32(i) < activeHours {
+			n += count
+		}
+	}
+	return n
+}
+
+// weightOf returns how often a series counts: once for each KiB of its labels that is begun.
+func weightOf(s *state.Series) uint32 { return uint32(max(len(s.Labels)+1023, 1024) / 1024) }
+
+func isActive(m *state.Metric, s *state.Series) bool {
+	return s != nil && m.ActiveHour-s.DeclaredHour < activeHours
+}
+
+// renew counts a series as declared now, and returns its row. old may be nil.
+func renew(m *state.Metric, old, wanted *state.Series) *state.Series {
+	if isActive(m, old) {
+		// After shard time was set back, a series may be from a later hour, and may not be counted there.
+		i := max(m.ActiveHour-old.DeclaredHour, 0)
+		m.Active[i] -= min(m.Active[i], weightOf(old))
+	}
+	m.Active[0] += weightOf(wanted)
+	if old == nil || wanted.FirstHour < old.FirstHour || wanted.LastHour > old.LastHour {
+		m.SeriesVersion++
+	}
+	s := cmp.Or(old, wanted)
+	s.FirstHour, s.LastHour, s.DeclaredHour = min(s.FirstHour, wanted.FirstHour), max(s.LastHour, wanted.LastHour), m.ActiveHour
+	if m.LastHour == 0 {
+		m.FirstHour = s.FirstHour
+	}
+	m.FirstHour, m.LastHour = min(m.FirstHour, s.FirstHour), max(m.LastHour, s.LastHour)
+	return s
+}
+
+// pruneStep is the number of series that one command looks at, so that other commands of the shard wait little.
+const pruneStep = 1024
+
+func prune(tx *fsm.Tx, q *state.Prune) (*state.Pruned, error) {
+	r := &state.Pruned{}
+	m, err := metrics.Borrow(tx, string(q.Partition))
+	if err != nil || m == nil {
+		return r, err
+	}
+	var old []string
+	seen := 0
+	err = eachIn(tx, series, scopeOf(q.Partition, m.Generation), string(q.After), func(key string, s *state.Series) bool {
+		if s.LastHour < q.BeforeHour {
+			old = append(old, key)
+		}
+		if seen++; seen == pruneStep {
+			r.Next = []byte(key)
+		}
+		return r.Next == nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	for _, key := range old {
+		series.Delete(tx, key)
+	}
+	m.SeriesVersion += uint64(len(old))
+	if r.Next == nil {
+		m.FirstHour = min(max(m.FirstHour, q.BeforeHour), m.LastHour)
+	}
+	metrics.Keep(tx, string(q.Partition), m)
+	if r.Next != nil || max(m.LastHour, m.ActiveHour) >= q.BeforeHour {
+		return r, nil
+	}
+	return r, removeIfEmpty(tx, q.Partition, m)
+}
+
+// removeIfEmpty deletes a metric that has no series, segments or pages, and no override.
+func removeIfEmpty(tx *fsm.Tx, partition []byte, m *state.Metric) error {
+	e, entryErr := entries.Borrow(tx, entryKey(m, partition))
+	head, headErr := pages.Head(tx, partition)
+	isEmpty := !e.GetOverridden() && head.GetFirst() == head.GetNext() && m.Swept == m.Generation
+	seriesErr := eachIn(tx, series, string(partition), "", func(string, *state.Series) bool {
+		isEmpty = false
+		return false
+	})
+	segmentsErr := eachIn(tx, segments, string(partition), "", func(string, *state.Segment) bool {
+		isEmpty = false
+		return false
+	})
+	if err := cmp.Or(entryErr, headErr, seriesErr, segmentsErr); err != nil || !isEmpty {
+		return err
+	}
+	entries.Delete(tx, entryKey(m, partition))
+	metrics.Delete(tx, string(partition))
+	_, err := pages.Remove(tx, partition)
+	return err
+}

@@ -1,0 +1,126 @@
+package metrics
+
+import (
+	"cmp"
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+)
+
+// foldedPagesFor is how long folded pages stay for queries that have begun, in milliseconds.
+const foldedPagesFor = 5 * Minute
+
+// trimPrefix begins keys that are only in the expiry index: partition, number of the first page that stays.
+const trimPrefix = 'x'
+
+func trimLater(tx *fsm.Tx, partition []byte, m *state.Metric) {
+	tx.ExpireAt(binary.BigEndian.AppendUint64(append([]byte{trimPrefix}, partition...), m.Folded), tx.Now()+foldedPagesFor)
+}
+
+func metricKey(partition []byte) []byte { return append([]byte{metrics.Prefix}, partition...) }
+
+func sweeps(key []byte) bool {
+	switch len(key) - 1 - pages.IDSize {
+	case 0:
+		return key[0] == metrics.Prefix || key[0] == groups.Prefix
+	case 8:
+		return key[0] == trimPrefix
+	}
+	return blobs.Sweeps(key)
+}
+
+func sweep(tx *fsm.Tx, key []byte) error {
+	switch {
+	case !sweeps(key):
+		return message.ErrKey
+	case key[0] == groups.Prefix:
+		return groups.Sweep(tx, key)
+	case key[0] == metrics.Prefix:
+		return sweepDeleted(tx, key[1:])
+	case key[0] == trimPrefix:
+		return trim(tx, key)
+	}
+	return blobs.Sweep(tx, key)
+}
+
+func trim(tx *fsm.Tx, key []byte) error {
+	partition, below := key[1:1+pages.IDSize], binary.BigEndian.Uint64(key[1+pages.IDSize:])
+	m, err := metrics.Borrow(tx, string(partition))
+	if err != nil || m == nil {
+		return err
+	}
+	done, err := pages.Trim(tx, partition, min(below, m.Folded)) // the metric may have been removed and created again
+	if !done {
+		tx.ExpireAt(key, tx.Now())
+	}
+	if err != nil || !done || m.LastHour != 0 {
+		return err
+	}
+	return removeIfEmpty(tx, partition, m)
+}
+
+// deleteStep is the number of rows of each table that one sweep deletes, so that other commands of the shard wait little.
+const deleteStep = 256
+
+// sweepDeleted deletes some rows of the earliest generation that is left.
+func sweepDeleted(tx *fsm.Tx, partition []byte) error {
+	m, err := metrics.Borrow(tx, string(partition))
+	if err != nil || m.GetSwept() >= m.GetGeneration() {
+		return err
+	}
+	scope := scopeOf(partition, m.Swept)
+	var oldSeries []string
+	var oldSegments []*state.Segment
+	seriesErr := eachIn(tx, series, scope, "", func(key string, _ *state.Series) bool {
+		oldSeries = append(oldSeries, key)
+		return len(oldSeries) < deleteStep
+	})
+	segmentsErr := eachIn(tx, segments, scope, "", func(_ string, s *state.Segment) bool {
+		oldSegments = append(oldSegments, s)
+		return len(oldSegments) < deleteStep
+	})
+	if err := cmp.Or(seriesErr, segmentsErr); err != nil {
+		return err
+	}
+	for _, key := range oldSeries {
+		series.Delete(tx, key)
+	}
+	for _, s := range oldSegments {
+		segments.Delete(tx, segmentKey(scope, s))
+		if err := blobs.Drop(tx, s.Blob); err != nil {
+			return err
+		}
+	}
+	if max(len(oldSeries), len(oldSegments)) < deleteStep {
+		m.Swept++
+		metrics.Keep(tx, string(partition), m)
+	}
+	tx.ExpireAt(metricKey(partition), tx.Now())
+	return nil
+}
+
+// rewind leaves the times of samples as they are. It opens a metric again for the samples of the new time; its leader then replaces
+// the roll-ups that it has made too early.
+func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	if blobs.Owns(key) {
+		return blobs.Rewind(tx, key, r)
+	}
+	groupErr := groups.Rewind(tx, key, func(g *state.Group) {
+		fsm.Move(r.Past, &g.Tick)
+		fsm.Move(r.Deadline, &g.Until)
+	})
+	return cmp.Or(groupErr, metrics.Rewind(tx, key, func(m *state.Metric) {
+		fsm.Move(r.Past, &m.OpenedAt, &m.TidiedAt)
+		m.Version++
+		m.ActiveHour = min(m.ActiveHour, HourOf(int64(r.To)))
+		m.Closed = min(m.Closed, max(int64(r.To)-ClosedAfter, 0))
+		for level := range Levels {
+			m.Rolled[level] = min(m.Rolled[level], Floor(m.Closed, Block(level)))
+			m.Expired[level] = min(m.Expired[level], int64(r.To))
+		}
+	}))
+}

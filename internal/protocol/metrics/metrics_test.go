@@ -1,0 +1,17 @@
+package metrics
+
+import "testing"
+
+func TestANameIsQuotedOnlyWhereItMustBe(t *testing.T) {
+	for want, labels := range map[string]map[string]string{
+		`{}`:                    nil,
+		`a:b`:                   {"__name__": "a:b"},
+		`a{x="1",y="\"\\\n"}`:   {"__name__": "a", "y": "\"\\\n", "x": "1"},
+		`{"a.b","c:d"="ä"}`:     {"__name__": "a.b", "c:d": "ä"},
+		`{instance="host:900"}`: {"instance": "host:900"},
+	} {
+		if got := Name(labels); got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
+}

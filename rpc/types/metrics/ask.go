@@ -1,0 +1,166 @@
+package metrics
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm"
+	protocol "github.com/holdfastdb/holdfast/internal/protocol/metrics"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
+)
+
+// maxAnswer is less than gRPC clients accept, in bytes.
+const maxAnswer = 3 << 20
+
+// maxToken is more than the quoted labels of a stored series, in bytes.
+const maxToken = 128 << 10
+
+func requestOf(q *pb.MetricQuery) (query.Request, error) {
+	const longest = 100 * 365 * 24 * 3600 // seconds
+	var c check.Fields
+	r := query.Request{Expr: q.Query, End: time.Now(), OnlyRaw: q.OnlyRaw}
+	r.Step = time.Duration(c.Millis("step_seconds", q.StepSeconds, 0, longest)) * time.Millisecond
+	r.Resolution = time.Duration(c.Millis("max_source_resolution_seconds", q.MaxSourceResolutionSeconds, 0, longest)) * time.Millisecond
+	if q.End != nil {
+		r.End = time.UnixMilli(c.Time("end", q.End))
+	}
+	switch {
+	case q.Start != nil:
+		r.Start = time.UnixMilli(c.Time("start", q.Start))
+		r.Step = protocol.Step(r.Start, r.End, r.Step)
+	case r.Step != 0:
+		c.Failf("step_seconds needs start")
+	}
+	if q.OnlyRaw && r.Resolution != 0 {
+		c.Failf("only_raw and max_source_resolution_seconds exclude each other")
+	}
+	if q.PageSize == 0 && q.PageToken != "" {
+		c.Failf("page_token needs page_size")
+	}
+	c.AtMost("page_token", len(q.PageToken), maxToken, "bytes")
+	return r, c.Err
+}
+
+func (s *service) query(ctx context.Context, q *pb.MetricQuery) (*pb.MetricAnswer, error) {
+	request, err := requestOf(q)
+	if err != nil {
+		return nil, err
+	}
+	if request.Database, err = s.Databases.Find(ctx, q.Database); err != nil {
+		return nil, err
+	}
+	result, err := s.engine.Run(ctx, request)
+	if err != nil {
+		return nil, err
+	}
+	var matrix promql.Matrix
+	switch v := result.Value.(type) {
+	case promql.Matrix:
+		matrix = v
+	case promql.Vector:
+		for _, one := range v {
+			matrix = append(matrix, seriesOf(one))
+		}
+	case promql.Scalar:
+		matrix = append(matrix, seriesOf(promql.Sample{T: v.T, F: v.V}))
+	default:
+		return nil, serve.Invalidf("the result is a text, not a number")
+	}
+	return answerOf(q, matrix, slices.Concat(result.Warnings, result.Infos))
+}
+
+func seriesOf(s promql.Sample) promql.Series {
+	if s.H != nil {
+		return promql.Series{Metric: s.Metric, Histograms: []promql.HPoint{{T: s.T, H: s.H}}}
+	}
+	return promql.Series{Metric: s.Metric, Floats: []promql.FPoint{{T: s.T, F: s.F}}}
+}
+
+// seriesAfter returns the series whose labels come after a page token, in that order.
+func seriesAfter(matrix promql.Matrix, token string) (rest promql.Matrix) {
+	byText := make(map[string]promql.Series)
+	for _, s := range matrix {
+		if text := s.Metric.String(); text > token {
+			byText[text] = s
+		}
+	}
+	for _, text := range slices.Sorted(maps.Keys(byText)) {
+		rest = append(rest, byText[text])
+	}
+	return rest
+}
+
+// validText replaces the bytes that are not UTF-8, which an expression can put into a label.
+func validText(text string) string { return strings.ToValidUTF8(text, "\uFFFD") }
+
+func answerOf(q *pb.MetricQuery, matrix promql.Matrix, notes []string) (*pb.MetricAnswer, error) {
+	const pointSize, labelCost = 15, 3 // labels get tags and lengths
+	r, size := &pb.MetricAnswer{SeriesCount: uint32(len(matrix))}, 0
+	for _, note := range notes {
+		r.Notes = append(r.Notes, validText(note))
+	}
+	if q.PageSize > 0 {
+		matrix = seriesAfter(matrix, q.PageToken)
+	}
+	for i, from := range matrix {
+		size += 16 + int(from.Metric.ByteSize()) + labelCost*2*from.Metric.Len() + pointSize*len(from.Floats)
+		if isFull := size > maxAnswer || i == int(q.PageSize); isFull && i > 0 && q.PageSize > 0 {
+			r.NextPageToken = validText(matrix[i-1].Metric.String())
+			break
+		}
+		if size > maxAnswer {
+			return nil, serve.Invalidf("the answer has more than 3 MiB: ask for fewer series or steps, or use the HTTP API")
+		}
+		one := &pb.MetricSeries{Labels: make(map[string]string), Histograms: uint32(len(from.Histograms))}
+		from.Metric.Range(func(l labels.Label) { one.Labels[validText(l.Name)] = validText(l.Value) })
+		for _, p := range from.Floats {
+			one.Times, one.Values = append(one.Times, p.T), append(one.Values, p.F)
+		}
+		r.Series = append(r.Series, one)
+	}
+	return r, nil
+}
+
+func (s *service) listAlerts(ctx context.Context, q *pb.MetricDatabaseRequest) (*pb.MetricRuleStates, error) {
+	const maxShown = 100
+	d, err := s.Databases.Find(ctx, q.Database)
+	if err != nil {
+		return nil, err
+	}
+	groups, states, err := s.runner.States(ctx, d, s.engine.Source(ctx, d).Meter)
+	if err != nil {
+		return nil, err
+	}
+	r, size := &pb.MetricRuleStates{}, 0
+	for i, g := range groups {
+		for _, rule := range g.Rules {
+			active := states[i].Active(rule)
+			one := &pb.MetricRuleState{
+				File: g.File, Group: g.Name, Name: rule.Name(), Query: rule.Expr, State: states[i].Of(rule), AlertCount: uint32(len(active)),
+				Error: states[i].Outcomes[rule.Key].Error, EvaluatedAt: serve.Timestamp(fsm.Time(states[i].Tick)),
+			}
+			size += proto.Size(one)
+			for _, a := range active[:min(len(active), maxShown)] {
+				shown := &pb.MetricAlert{Labels: a.Labels.Map(), Annotations: a.Annotations, State: a.State(), ActiveAt: serve.Timestamp(fsm.Time(a.ActiveAt)), Value: a.Value}
+				if size < maxAnswer/2 { // the other half is for rules
+					one.Alerts, size = append(one.Alerts, shown), size+proto.Size(shown)
+				}
+			}
+			r.Rules = append(r.Rules, one)
+		}
+	}
+	if size > maxAnswer {
+		return nil, serve.Invalidf("the answer has more than 3 MiB: use GET /api/v1/rules")
+	}
+	return r, nil
+}

@@ -1,0 +1,234 @@
+package database
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+)
+
+const (
+	defaultSeries, maxSeries = 100_000, 1_000_000
+	maxDays                  = 36_500
+	// maxClasses is for each database, and maxMatches for each class.
+	maxClasses, maxMatches = 100, 64
+)
+
+// Classes are the classes, by Key.
+var Classes = serve.SettingKind[pb.MetricClass, *pb.MetricClass]{
+	Name:  "metric class",
+	Valid: func(c *pb.MetricClass) bool { return checkClass(c) == nil },
+}
+
+// Class is what applies to a metric.
+type Class struct {
+	// Name is empty for the default.
+	Name      string
+	IsLow     bool
+	MaxSeries uint32
+	// Keep has the retention of each level in milliseconds. Queries do not use a level with 0.
+	Keep [machine.Levels]int64
+}
+
+// KeptFrom returns the longest retention of a level and the coarser ones.
+func (c *Class) KeptFrom(level int) int64 { return slices.Max(c.Keep[level:]) }
+
+// daysOf returns the fields of a retention by level.
+func daysOf(r *pb.MetricRetention) [machine.Levels]**uint32 {
+	return [...]**uint32{&r.Raw, &r.M1, &r.M5, &r.H1, &r.D1}
+}
+
+// withDefaults returns a copy in which no field is absent.
+func withDefaults(q *pb.MetricClass) *pb.MetricClass {
+	c := &pb.MetricClass{
+		Priority: pb.Normal, MaxSeries: defaultSeries,
+		KeepDays: &pb.MetricRetention{Raw: new(uint32(15)), M1: new(uint32(15)), M5: new(uint32(90)), H1: new(uint32(730)), D1: new(uint32(2557))},
+	}
+	proto.Merge(c, q)
+	return c
+}
+
+func newClass(q *pb.MetricClass) *Class {
+	q = withDefaults(q)
+	c := &Class{Name: q.Name, IsLow: q.Priority == pb.Low, MaxSeries: q.MaxSeries}
+	for level, days := range daysOf(q.KeepDays) {
+		c.Keep[level] = int64(**days) * machine.Day
+	}
+	return c
+}
+
+func checkClass(q *pb.MetricClass) error {
+	q = withDefaults(q)
+	var c check.Fields
+	c.Add(CheckSettingName(q.Name))
+	c.Between("the number of entries in match", float64(len(q.Match)), 1, maxMatches)
+	for _, pattern := range q.Match {
+		c.Add(check.Name("an entry of match", pattern, MaxMetricName))
+		if strings.Contains(strings.TrimSuffix(pattern, "*"), "*") {
+			c.Failf("match %.64q: * can only be at the end", pattern)
+		}
+	}
+	if q.Priority != pb.Normal && q.Priority != pb.Low {
+		c.Failf("priority %.64q: use normal or low", q.Priority)
+	}
+	c.Between("max_series", float64(q.MaxSeries), 1, maxSeries)
+	for _, days := range daysOf(q.KeepDays) {
+		c.Between("an entry of keep_days", float64(**days), 0, maxDays)
+	}
+	if newClass(q).KeptFrom(0) == 0 {
+		c.Failf("keep_days keeps nothing: give at least one resolution a day")
+	}
+	return c.Err
+}
+
+// classIndex finds the classes of one list of settings.
+type classIndex struct {
+	of       []serve.Setting[*pb.MetricClass]
+	fallback *Class
+	// byDatabase has the classes by the entries of their match.
+	byDatabase map[string]map[string]*Class
+}
+
+func (s *Set) currentClasses() *classIndex {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	all, old := s.classes.All(), s.index
+	isSame := len(all) == len(old.of) && (len(all) == 0 || &all[0] == &old.of[0]) // each change makes a new list
+	if isSame && old.fallback != nil {
+		return old
+	}
+	s.index = &classIndex{all, newClass(nil), make(map[string]map[string]*Class)}
+	for _, setting := range all {
+		byMatch, class := s.index.byDatabase[setting.Value.Database], newClass(setting.Value)
+		if byMatch == nil {
+			byMatch = make(map[string]*Class)
+			s.index.byDatabase[setting.Value.Database] = byMatch
+		}
+		for _, pattern := range setting.Value.Match {
+			byMatch[pattern] = class
+		}
+	}
+	return s.index
+}
+
+// ClassOf returns the class of a metric, which the caller must not change.
+func (s *Set) ClassOf(database, metric string) *Class {
+	index := s.currentClasses()
+	byMatch := index.byDatabase[database]
+	if class := byMatch[metric]; class != nil || byMatch == nil {
+		return cmp.Or(class, index.fallback)
+	}
+	pattern := append(make([]byte, 0, MaxMetricName+1), metric...)
+	for n := len(metric); n >= 0; n-- {
+		if class := byMatch[string(append(pattern[:n], '*'))]; class != nil {
+			return class
+		}
+	}
+	return index.fallback
+}
+
+// PutClass implements the method of the service for a request that names its database.
+func (s *Set) PutClass(ctx context.Context, q *pb.MetricClass) (*pb.MetricClass, error) {
+	if err := checkClass(q); err != nil {
+		return nil, err
+	}
+	if err := s.classes.CatchUp(ctx); err != nil {
+		return nil, err
+	}
+	if err := s.checkOthers(ctx, q); err != nil {
+		return nil, err
+	}
+	d, err := s.Create(ctx, q.Database)
+	if err != nil {
+		return nil, err
+	}
+	s.warnOfLoss(ctx, d, q)
+	q = withDefaults(q)
+	_, err = s.classes.Put(ctx, Key(q.Database, q.Name), q, serve.AnyRevision)
+	return q, err
+}
+
+func (s *Set) checkOthers(ctx context.Context, q *pb.MetricClass) error {
+	others := Of(s.classes.All(), q.Database)
+	for _, other := range others {
+		i := slices.IndexFunc(q.Match, func(pattern string) bool { return slices.Contains(other.Value.Match, pattern) })
+		if i >= 0 && other.Value.Name != q.Name {
+			return serve.Errorf(serve.Conflict, "the class %q matches %q already: change that one first", other.Value.Name, q.Match[i])
+		}
+	}
+	if _, exists := s.classes.Get(Key(q.Database, q.Name)); exists {
+		return nil
+	}
+	if len(others) >= maxClasses {
+		return serve.Invalidf("a database has at most %d classes: delete one first", maxClasses)
+	}
+	return s.classes.CheckShare(OwnedBy[*pb.MetricClass](ctx))
+}
+
+// warnOfLoss warns if a class will keep some resolution for less time than its metrics have now.
+func (s *Set) warnOfLoss(ctx context.Context, d Database, q *pb.MetricClass) {
+	next := newClass(q)
+	for _, pattern := range q.Match {
+		if lost := lostLevels(s.ClassOf(d.Name, strings.TrimSuffix(pattern, "*")), next); lost != "" {
+			serve.Warnf(ctx, "the retention of %q becomes shorter: older samples are hidden now, and deleted within hours (%s)", pattern, lost)
+			return
+		}
+	}
+}
+
+func lostLevels(old, next *Class) string {
+	var lost []string
+	for level, name := range [machine.Levels]string{"raw", "m1", "m5", "h1", "d1"} {
+		if next.Keep[level] < old.Keep[level] {
+			lost = append(lost, fmt.Sprintf("%s: %d days instead of %d", name, next.Keep[level]/machine.Day, old.Keep[level]/machine.Day))
+		}
+	}
+	return strings.Join(lost, ", ")
+}
+
+// GetClass implements the method of the service for a request that names its database.
+func (s *Set) GetClass(ctx context.Context, q *pb.MetricSettingRequest) (*pb.MetricClass, error) {
+	if err := CheckSettingName(q.Name); err != nil {
+		return nil, err
+	}
+	if err := s.classes.Await(ctx, Key(q.Database, q.Name)); err != nil {
+		return nil, err
+	}
+	stored, exists := s.classes.Get(Key(q.Database, q.Name))
+	if !exists {
+		return nil, serve.Errorf(serve.NotFound, "the database %q has no class %q", q.Database, q.Name)
+	}
+	return proto.CloneOf(stored.Value), nil
+}
+
+// DeleteClass implements the method of the service for a request that names its database.
+func (s *Set) DeleteClass(ctx context.Context, q *pb.MetricSettingRequest) (*pb.DeletedMetricItem, error) {
+	old, err := s.GetClass(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.classes.Delete(ctx, Key(q.Database, q.Name)); err != nil {
+		return nil, err
+	}
+	if lost := lostLevels(newClass(old), s.ClassOf(q.Database, strings.TrimSuffix(old.Match[0], "*"))); lost != "" {
+		serve.Warnf(ctx, "the retention of its metrics becomes shorter: older samples are deleted within hours (%s)", lost)
+	}
+	return &pb.DeletedMetricItem{}, nil
+}
+
+// ListClasses implements the method of the service for a request that names its database.
+func (s *Set) ListClasses(_ context.Context, q *pb.MetricDatabaseRequest) (*pb.MetricClasses, error) {
+	r := &pb.MetricClasses{}
+	for _, stored := range Of(s.classes.All(), q.Database) {
+		r.Classes = append(r.Classes, proto.CloneOf(stored.Value))
+	}
+	return r, nil
+}

@@ -1,0 +1,251 @@
+// Package database keeps the databases of metrics and their classes, which are settings in the catalog.
+package database
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/binary"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/zeebo/xxh3"
+	"google.golang.org/grpc/metadata"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+)
+
+// Area is the area of the grants for metrics. They name databases.
+const Area = "metrics"
+
+// The longest names in bytes.
+const maxName, MaxMetricName = 128, 256
+
+// Settings are the databases, by name.
+var Settings = serve.SettingKind[pb.StoredMetricDatabase, *pb.StoredMetricDatabase]{
+	Name:     "metric database",
+	Valid:    func(s *pb.StoredMetricDatabase) bool { return len(s.Id) == machine.DatabaseSize },
+	Delivers: func(*pb.StoredMetricDatabase) bool { return true }, // it deletes objects in the bucket
+}
+
+// Database is a database. A later one of the same name has another ID.
+type Database struct {
+	Name string
+	ID   []byte
+}
+
+// Partition returns where the rows of a metric are.
+func (d Database) Partition(metric string) []byte { return d.partition('m', metric) }
+
+// GroupPartition returns where the row of a group of rules is.
+func (d Database) GroupPartition(fileID []byte, group string) []byte {
+	return d.partition('g', string(fileID)+group)
+}
+
+func (d Database) partition(kind byte, name string) []byte {
+	sum := sha256.Sum256(slices.Concat(d.ID, []byte{kind}, []byte(name)))
+	return pages.Partition(sum[:pages.OwnerSize], 0, 1)
+}
+
+// SeriesID returns the id for the stored form of labels.
+func (d Database) SeriesID(labels []byte) uint64 {
+	return xxh3.HashSeed(labels, binary.LittleEndian.Uint64(d.ID))
+}
+
+// Key returns the name in the catalog for a setting of a database. Names of databases have no spaces.
+func Key(database, name string) string { return database + " " + name }
+
+// Of returns the settings of a database, given all settings of a kind whose names are from Key.
+func Of[P any](all []serve.Setting[P], database string) []serve.Setting[P] {
+	search := func(name string) int {
+		i, _ := slices.BinarySearchFunc(all, name, func(s serve.Setting[P], name string) int { return strings.Compare(s.Name, name) })
+		return i
+	}
+	return all[search(database+" "):search(database+"!")]
+}
+
+// OwnedBy returns the argument for serve.Settings.CheckShare, for settings whose names are databases or from Key.
+func OwnedBy[P any](ctx context.Context) func(serve.Setting[P]) bool {
+	own := tenant.From(ctx, serve.Write, Area)
+	if own.All() {
+		return nil
+	}
+	return func(s serve.Setting[P]) bool {
+		database, _, _ := strings.Cut(s.Name, " ")
+		return own.Owns(database)
+	}
+}
+
+// CheckName returns an error unless a database can have a name.
+func CheckName(name string) error {
+	if strings.ContainsFunc(name, func(r rune) bool { return r == '*' || r == '|' || r <= ' ' || r > '~' }) {
+		return serve.Invalidf("the name of a database must be printable ASCII without *, | or a space")
+	}
+	return check.Name("database", name, maxName)
+}
+
+// CheckSettingName returns an error unless a class, a rule file or a receiver can have a name.
+func CheckSettingName(name string) error { return check.Name("name", name, maxName) }
+
+// Choose returns the name of the database for a request, if the caller has the role of the operation for it. given has the names
+// that the request states outside of gRPC's metadata.
+func Choose(ctx context.Context, given ...string) (string, error) {
+	names := slices.Concat(given, metadata.ValueFromIncomingContext(ctx, pb.HeaderDatabase))
+	names = slices.Compact(slices.DeleteFunc(names, func(name string) bool { return name == "" }))
+	if len(names) > 1 {
+		return "", serve.Invalidf("the request names several databases: name one, for example in the header %s", pb.HeaderDatabase)
+	}
+	name := pb.DefaultDatabase
+	// All operations of a caller have the same default, whatever role they need.
+	switch usable := slices.Compact(tenant.From(ctx, serve.Read, Area).Patterns()); {
+	case len(names) == 1:
+		name = names[0]
+	case len(usable) == 1 && !strings.HasSuffix(usable[0], "*"):
+		name = usable[0]
+	}
+	if err := serve.Allow(ctx, name); err != nil {
+		return "", err
+	}
+	return name, CheckName(name)
+}
+
+// Set has all databases and classes. It is safe for concurrent use.
+type Set struct {
+	databases *serve.Settings[pb.StoredMetricDatabase, *pb.StoredMetricDatabase]
+	classes   *serve.Settings[pb.MetricClass, *pb.MetricClass]
+
+	mu    sync.Mutex
+	index *classIndex
+}
+
+// Open follows the settings until Close is called.
+func Open(env serve.Env) (_ *Set, err error) {
+	s := &Set{index: &classIndex{}}
+	if s.databases, err = Settings.Open(env); err != nil {
+		return nil, err
+	}
+	if s.classes, err = Classes.Open(env); err != nil {
+		s.databases.Close()
+		return nil, err
+	}
+	return s, nil
+}
+
+// Close stops following the settings.
+func (s *Set) Close() {
+	s.databases.Close()
+	s.classes.Close()
+}
+
+// Caps returns the caps on the numbers of databases and classes.
+func (s *Set) Caps() []serve.Cap {
+	return []serve.Cap{s.databases.Cap("metric_databases", catalog.MaxSettings), s.classes.Cap("metric_classes", catalog.MaxSettings)}
+}
+
+// Known returns a database as far as this node knows.
+func (s *Set) Known(name string) (_ Database, exists bool) {
+	stored, exists := s.databases.Get(name)
+	return Database{name, stored.Value.GetId()}, exists
+}
+
+// Find returns a database. If it does not exist, its ID is nil.
+func (s *Set) Find(ctx context.Context, name string) (Database, error) {
+	err := s.databases.Await(ctx, name)
+	d, _ := s.Known(name)
+	return d, err
+}
+
+// Create returns a database, which it creates if that does not exist.
+func (s *Set) Create(ctx context.Context, name string) (Database, error) {
+	d, err := s.Find(ctx, name)
+	if err != nil || d.ID != nil {
+		return d, err
+	}
+	if err := s.databases.CheckShare(OwnedBy[*pb.StoredMetricDatabase](ctx)); err != nil {
+		return d, err
+	}
+	id := make([]byte, machine.DatabaseSize)
+	_, _ = rand.Read(id) // never fails
+	_, err = s.databases.Put(ctx, name, &pb.StoredMetricDatabase{Id: id}, 0)
+	if serve.CodeOf(err) != fsm.Conflict {
+		return Database{name, id}, err
+	}
+	// Another request has created it.
+	if d, err = s.Find(ctx, name); err == nil && d.ID == nil {
+		err = serve.Errorf(serve.Unavailable, "the database was deleted while it was created: try again")
+	}
+	return d, err
+}
+
+// Confirm returns an error if a database has been deleted. isConfirmed is false if this node cannot find that out soon.
+func (s *Set) Confirm(ctx context.Context, d Database) (isConfirmed bool, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	isConfirmed = s.databases.CatchUp(ctx) == nil
+	if latest, _ := s.Known(d.Name); !slices.Equal(latest.ID, d.ID) {
+		return false, serve.Errorf(serve.Unavailable, "the database was deleted meanwhile: try again")
+	}
+	return isConfirmed, nil
+}
+
+// ByID returns a database by the latest settings. If it was deleted, its ID is nil.
+func (s *Set) ByID(ctx context.Context, id []byte) (Database, error) {
+	if err := cmp.Or(s.databases.CatchUp(ctx), s.classes.CatchUp(ctx)); err != nil {
+		return Database{}, err
+	}
+	for _, stored := range s.databases.All() {
+		if slices.Equal(stored.Value.Id, id) {
+			return Database{stored.Name, id}, nil
+		}
+	}
+	return Database{}, nil
+}
+
+// Delete deletes the settings of a database. No request finds its metrics afterwards.
+func (s *Set) Delete(ctx context.Context, name string) error {
+	if err := s.classes.CatchUp(ctx); err != nil {
+		return err
+	}
+	classes := Of(s.classes.All(), name)
+	// The database goes first, or its metrics would get the default retention meanwhile.
+	err := s.databases.Delete(ctx, name)
+	if isRepeated := serve.CodeOf(err) == fsm.NotFound && len(classes) > 0; err != nil && !isRepeated {
+		return err
+	}
+	for _, class := range classes {
+		if err := s.classes.Delete(ctx, class.Name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// List implements ListDatabases.
+func (s *Set) List(ctx context.Context, q *pb.ListMetricDatabasesRequest) (*pb.MetricDatabases, error) {
+	size, err := serve.PageSize(q.PageSize)
+	if err := cmp.Or(err, serve.CheckText("page_token", q.PageToken)); err != nil {
+		return nil, err
+	}
+	r, readable := &pb.MetricDatabases{}, tenant.From(ctx, serve.Read, Area)
+	for _, stored := range s.databases.All() {
+		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
+			continue
+		}
+		if len(r.Databases) == size {
+			r.NextPageToken = r.Databases[size-1]
+			break
+		}
+		r.Databases = append(r.Databases, stored.Name)
+	}
+	return r, nil
+}

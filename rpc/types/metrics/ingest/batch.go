@@ -1,0 +1,276 @@
+package ingest
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/value"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+const (
+	// MaxLabels is for one series, and maxLabelBytes for all its names and values.
+	MaxLabels, maxLabelBytes = 128, 16 << 10
+	// MaxBuckets is for one native histogram. With it, any sample fits into a page.
+	MaxBuckets = 2048
+	// MaxSamples is for one batch, and also limits its series.
+	MaxSamples = 500_000
+	// MaxHelp and MaxUnit are in bytes.
+	MaxHelp, MaxUnit = 1024, 64
+)
+
+// ErrTooLarge means that a request must be divided.
+var ErrTooLarge = errors.New("the request has more than 500,000 samples, or too many bytes: send smaller ones")
+
+// Label is a label of a series. A Batch does not keep its bytes.
+type Label struct{ Name, Value []byte }
+
+// Counts are numbers of values and of native histograms.
+type Counts struct{ Values, Histograms int }
+
+func (c *Counts) add(s sample.Sample) {
+	if s.H == nil {
+		c.Values++
+	} else {
+		c.Histograms++
+	}
+}
+
+// Sum returns the number of all samples.
+func (c Counts) Sum() int { return c.Values + c.Histograms }
+
+// Batch collects and checks the samples of one request. It is not safe for concurrent use.
+type Batch struct {
+	// Now is when the request has arrived, in milliseconds since 1970.
+	Now int64
+	// Stored is set by Writer.Write.
+	Stored Counts
+	// Refused is the number of samples that will never be stored.
+	Refused int
+
+	reasons []string
+	metrics map[string]*metric
+	// count and seriesCount include what was refused.
+	count, seriesCount int
+	// accepted is the number of samples in metrics.
+	accepted int
+	labels   []byte // of all series
+
+	meter     store.Meter
+	unmetered int
+	err       error
+
+	// The series that Add adds to. problem says why it is refused, and name is for that message.
+	current *metric
+	problem string
+	name    []byte
+}
+
+// metric has the part of a batch for one metric.
+type metric struct {
+	name     string
+	metadata *state.Metadata
+	series   []series
+	samples  []sample.Sample
+}
+
+// series has some samples of a series. A batch can have the same series again.
+type series struct {
+	labels []byte
+	// from and to are indexes in metric.samples.
+	from, to int
+}
+
+// NewBatch returns an empty batch.
+func NewBatch(meter store.Meter) *Batch {
+	return &Batch{Now: time.Now().UnixMilli(), metrics: make(map[string]*metric), meter: meter}
+}
+
+// Err returns why the whole batch is refused. Decoders should stop once it is not nil.
+func (b *Batch) Err() error { return b.err }
+
+// grow counts memory in bytes.
+func (b *Batch) grow(size int) {
+	const step, copies = 32 << 10, 3 // lists grow by doubling, and are copied into commands
+	if b.unmetered += size; b.unmetered >= step && b.err == nil {
+		b.err, b.unmetered = b.meter(copies*b.unmetered), 0
+	}
+}
+
+// Refuse counts samples that will never be stored, and notes the first few reasons.
+func (b *Batch) Refuse(samples int, metric, reason string) {
+	const maxReasons = 5
+	if b.Refused += samples; b.Refused > MaxSamples {
+		b.err = ErrTooLarge
+	}
+	if len(b.reasons) == maxReasons {
+		return
+	}
+	if line := fmt.Sprintf("%.100q: %s", metric, reason); !slices.Contains(b.reasons, line) {
+		b.reasons = append(b.reasons, line)
+	}
+}
+
+// Refusal returns an error that says why samples were refused, or nil.
+func (b *Batch) Refusal() error {
+	if len(b.reasons) == 0 {
+		return nil
+	}
+	return serve.Invalidf("%d samples were refused, and %d stored: %s", b.Refused, b.Stored.Sum(), strings.Join(b.reasons, "; "))
+}
+
+// CheckName returns why no metric can have a name, or "".
+func CheckName(name []byte) string {
+	switch {
+	case len(name) == 0:
+		return "the name of the metric is missing"
+	case len(name) > database.MaxMetricName:
+		return "the name of the metric has more than 256 bytes"
+	case !utf8.Valid(name) || bytes.IndexByte(name, 0) >= 0:
+		return "the name of the metric is not UTF-8, or contains NUL"
+	}
+	return ""
+}
+
+func (b *Batch) metric(name []byte) *metric {
+	m := b.metrics[string(name)]
+	if m == nil {
+		const metricCost = 300
+		m = &metric{name: string(name)}
+		b.metrics[m.name] = m
+		b.grow(metricCost + len(name))
+	}
+	return m
+}
+
+// Series begins the series that Add adds to. It sorts all, and leaves out labels with an empty value.
+func (b *Batch) Series(all []Label) {
+	if b.seriesCount++; b.seriesCount > MaxSamples {
+		b.err = ErrTooLarge
+	}
+	begin := len(b.labels)
+	b.current, b.name = nil, b.name[:0]
+	if b.problem = b.encode(all); b.problem != "" || b.err != nil {
+		b.labels = b.labels[:begin]
+		return
+	}
+	const seriesCost = 100
+	m := b.metric(b.name)
+	m.series = append(m.series, series{b.labels[begin:len(b.labels):len(b.labels)], len(m.samples), len(m.samples)})
+	b.current = m
+	b.grow(seriesCost + len(b.labels) - begin)
+}
+
+// SeriesOf is like Series.
+func (b *Batch) SeriesOf(all labels.Labels) {
+	list := make([]Label, 0, all.Len())
+	all.Range(func(l labels.Label) { list = append(list, Label{[]byte(l.Name), []byte(l.Value)}) })
+	b.Series(list)
+}
+
+// encode appends the stored form of labels and sets b.name. It returns why no series can have them, or "".
+func (b *Batch) encode(all []Label) (problem string) {
+	size := 0
+	for _, l := range all {
+		if size += len(l.Name) + len(l.Value); string(l.Name) == model.MetricNameLabel {
+			b.name = append(b.name[:0], l.Value[:min(len(l.Value), database.MaxMetricName+1)]...)
+		}
+	}
+	if len(all) > MaxLabels || size > maxLabelBytes {
+		return "a series has more than 128 labels, or more than 16 KiB of them"
+	}
+	slices.SortFunc(all, func(a, b Label) int { return bytes.Compare(a.Name, b.Name) })
+	for i, l := range all {
+		switch {
+		case len(l.Name) == 0 || !utf8.Valid(l.Name) || !utf8.Valid(l.Value):
+			return "a label has no name, or is not UTF-8"
+		case i > 0 && bytes.Equal(all[i-1].Name, l.Name):
+			return fmt.Sprintf("a series has the label %.64q twice", l.Name)
+		case len(l.Value) > 0 && string(l.Name) != model.MetricNameLabel:
+			b.labels = sample.AppendLabel(b.labels, l.Name, l.Value)
+		}
+	}
+	return CheckName(b.name)
+}
+
+// Add adds a sample to the current series, or refuses it. It may change the histogram.
+func (b *Batch) Add(s sample.Sample) {
+	if b.count++; b.count > MaxSamples {
+		b.err = ErrTooLarge
+	}
+	problem := b.problem
+	if s.H != nil && value.IsStaleNaN(s.H.Sum) {
+		s = sample.Stale(s.T)
+	}
+	switch {
+	case b.err != nil:
+		return
+	case problem != "":
+	case s.T < b.Now-machine.MaxLate:
+		problem = "a sample is more than 24 hours old; times are milliseconds since 1970"
+	case s.T > b.Now+machine.MaxAhead:
+		problem = "a sample is more than 10 minutes ahead: compare the clocks"
+	case s.H != nil:
+		problem = normalize(s)
+	}
+	if problem != "" {
+		b.Refuse(1, string(b.name), problem)
+		return
+	}
+	m := b.current
+	m.samples = append(m.samples, s)
+	m.series[len(m.series)-1].to++
+	b.accepted++
+	b.grow(s.Size())
+}
+
+// normalize returns why a histogram cannot be stored, or "".
+func normalize(s sample.Sample) (problem string) {
+	h := s.H
+	if len(h.PositiveBuckets)+len(h.NegativeBuckets) > MaxBuckets || max(len(h.CustomValues), len(h.PositiveSpans)+len(h.NegativeSpans)) > MaxBuckets {
+		return "a histogram has more than 2,048 buckets"
+	}
+	if err := h.Validate(); err != nil {
+		return fmt.Sprintf("a histogram is not valid: %.200v", err)
+	}
+	h.Compact(0)
+	sample.ForgetResetHint(h)
+	return ""
+}
+
+// Describe sets the metadata of a family of metrics. It cuts texts that are too long, and ignores names that no metric can have.
+func (b *Batch) Describe(family []byte, kind model.MetricType, help, unit []byte) {
+	isEmpty := (kind == "" || kind == model.MetricTypeUnknown) && len(help)+len(unit) == 0
+	if isEmpty || CheckName(family) != "" || b.err != nil {
+		return
+	}
+	m := b.metric(family)
+	if m.metadata == nil {
+		m.metadata = &state.Metadata{}
+		b.grow(MaxHelp)
+	}
+	if kind != "" && kind != model.MetricTypeUnknown {
+		m.metadata.Type = string(kind)
+	}
+	setText(&m.metadata.Help, help, MaxHelp)
+	setText(&m.metadata.Unit, unit, MaxUnit)
+}
+
+func setText(field *string, text []byte, most int) {
+	if text = text[:min(len(text), most)]; len(text) > 0 && *field != string(text) {
+		*field = strings.ToValidUTF8(string(text), "")
+	}
+}

@@ -1,0 +1,262 @@
+package ingest
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+// A command takes no more series from fullCommand bytes on, and a frame no more commands from fullFrame on.
+const fullCommand, fullFrame, commandsPerFrame = 48 << 10, 64 << 10, 128
+
+// declaration is a command for a part.
+type declaration struct {
+	*part
+	command *state.Declare
+}
+
+// declare declares the series and the metadata that this node has not declared in this hour.
+func (a *attempt) declare(ctx context.Context) error {
+	var all []declaration
+	for _, p := range a.parts {
+		p.known = a.declared.metric(p.partition, machine.HourOf(a.now))
+		wanted, metadata := p.known.missing(p, a.now/machine.Minute)
+		if p.epoch == 0 {
+			hasRoom, err := a.names.admit(ctx, a.database, p.name, len(p.series) == 0)
+			if err != nil {
+				return err
+			}
+			if !hasRoom {
+				p.problem = errTooManyMetrics
+				continue
+			}
+		}
+		for len(wanted) > 0 || metadata != nil {
+			q := &state.Declare{
+				Partition: p.partition, Database: a.database.ID, Entry: &state.Entry{Name: p.name, Metadata: metadata}, MaxSeries: p.class.MaxSeries,
+			}
+			for size := 0; len(wanted) > 0 && size < fullCommand; wanted = wanted[1:] {
+				q.Series, size = append(q.Series, wanted[0]), size+wanted[0].SizeVT()
+			}
+			all, metadata = append(all, declaration{p, q}), nil
+		}
+	}
+	if len(all) == 0 {
+		return nil
+	}
+	// A node that lags could otherwise fill a deleted database, whose metrics are all gone or empty.
+	isConfirmed, err := a.databases.Confirm(ctx, a.database)
+	if err != nil {
+		return err
+	}
+	for _, d := range all {
+		d.command.OnlyIfUsed = !isConfirmed
+	}
+	return serve.BySlot(ctx, a.node, all, func(d declaration) uint16 { return pages.SlotOf(d.partition) }, a.send)
+}
+
+// send sends declarations to a shard, one frame at a time.
+func (a *attempt) send(ctx context.Context, shard uint32, list []declaration) error {
+	for len(list) > 0 {
+		var frame []fsm.Call
+		for size := 0; len(frame) < min(len(list), commandsPerFrame) && size < fullFrame; {
+			call := store.Call(machine.OpDeclare, list[len(frame)].command)
+			frame, size = append(frame, call), size+len(call.Body)
+		}
+		out, err := a.node.Do(ctx, shard, frame)
+		if err := cmp.Or(err, out.Err()); err != nil {
+			return err
+		}
+		for i, result := range out.Results {
+			if err := a.learn(list[i], result); err != nil {
+				return err
+			}
+		}
+		list = list[len(frame):]
+	}
+	return nil
+}
+
+func (a *attempt) learn(d declaration, result fsm.Result) error {
+	answer, err := calls.Decode[state.Declared](result.Body, result.Err())
+	if result.Code == fsm.Invalid {
+		d.problem = err.Error()
+		return nil
+	}
+	if result.Code == fsm.NotFound {
+		return serve.Errorf(serve.Unavailable, "this node cannot find out whether the database exists, which a new metric needs: try again")
+	}
+	if err != nil {
+		return err
+	}
+	if d.refused == nil {
+		d.refused = make(map[uint64]string)
+	}
+	full := fmt.Sprintf("the metric has %d active series already: drop a label, or raise max_series of its class", d.class.MaxSeries)
+	for _, id := range answer.Refused {
+		d.refused[id] = full
+	}
+	for _, id := range answer.Taken {
+		d.refused[id] = "other labels have the same hash"
+	}
+	// The samples rely on all declarations of their series, so they name the earliest epoch.
+	d.epoch = min(cmp.Or(d.epoch, answer.Epoch), answer.Epoch)
+	a.declared.grow(d.known.add(d.command, answer.Epoch, d.refused))
+	return nil
+}
+
+// Override stores metadata that senders cannot change. Empty metadata ends that.
+func (w *Writer) Override(ctx context.Context, d database.Database, name string, metadata *state.Metadata) error {
+	hasRoom, err := w.names.admit(ctx, d, name, false)
+	if err != nil || !hasRoom {
+		return cmp.Or(err, serve.Invalidf(errTooManyMetrics))
+	}
+	q := &state.Declare{Partition: d.Partition(name), Database: d.ID, Entry: &state.Entry{Name: name, Metadata: metadata, Overridden: true}}
+	_, err = calls.At[state.Declared](ctx, w.node, pages.SlotOf(q.Partition), store.Call(machine.OpDeclare, q))
+	return err
+}
+
+// declared has what this node has declared in the current hour. It is safe for concurrent use.
+type declared struct {
+	memory int
+
+	mu      sync.Mutex
+	hour    int32
+	size    int                     // bytes
+	metrics map[string]*knownMetric // by partition
+}
+
+func newDeclared(memory int) *declared { return &declared{memory: memory} }
+
+// metric returns what is known of a metric. Everything is forgotten in a new hour, and when it takes too much memory.
+func (d *declared) metric(partition []byte, hour int32) *knownMetric {
+	const metricCost = 300
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	isNewHour := hour != d.hour && hour != d.hour-1 // a request may be from the hour that has just ended
+	if isNewHour || d.size > d.memory {
+		d.hour, d.size, d.metrics = hour, 0, make(map[string]*knownMetric)
+	}
+	m := d.metrics[string(partition)]
+	if m == nil {
+		m = &knownMetric{series: make(map[uint64]knownSeries)}
+		d.metrics[string(partition)], d.size = m, d.size+metricCost
+	}
+	return m
+}
+
+func (d *declared) grow(bytes int) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.size += bytes
+}
+
+func (d *declared) forget(parts []*part) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, p := range parts {
+		delete(d.metrics, string(p.partition))
+	}
+}
+
+// knownMetric has what was declared of a metric in one epoch. It is safe for concurrent use.
+type knownMetric struct {
+	mu     sync.Mutex
+	epoch  uint64 // 0 before the first answer
+	series map[uint64]knownSeries
+	// metadata is what this node has declared last, and described how often it has done so in a minute.
+	metadata  *state.Metadata
+	described int
+	minute    int64
+}
+
+type knownSeries struct {
+	firstHour, lastHour int32
+	// kept is the time of its last sample that was kept in a burst.
+	kept int64
+}
+
+// missing returns what a part must declare, and sets the epoch of the part.
+func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ *state.Metadata) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	p.epoch = m.epoch
+	byID := make(map[uint64]*state.Series)
+	for i, one := range p.series {
+		first, last := int32(math.MaxInt32), int32(0)
+		for _, s := range p.samples[one.from:one.to] {
+			first, last = min(first, machine.HourOf(s.T)), max(last, machine.HourOf(s.T))
+		}
+		id := p.ids[i]
+		if known, ok := m.series[id]; ok && first >= known.firstHour && last <= known.lastHour {
+			continue
+		}
+		if again := byID[id]; again != nil {
+			again.FirstHour, again.LastHour = min(again.FirstHour, first), max(again.LastHour, last)
+			continue
+		}
+		byID[id] = &state.Series{Id: id, Labels: one.labels, FirstHour: first, LastHour: last}
+		wanted = append(wanted, byID[id])
+	}
+	// Other nodes may have changed the metadata, so it is repeated each minute. Senders that disagree get only a few commands in that time.
+	const mostEachMinute = 4
+	if m.minute != minute {
+		m.metadata, m.described, m.minute = nil, 0, minute
+	}
+	if m.described >= mostEachMinute || proto.Equal(m.metadata, p.metadata) {
+		return wanted, nil
+	}
+	return wanted, p.metadata
+}
+
+// add notes a command that was executed in an epoch, and returns the memory for that in bytes.
+func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]string) (size int) {
+	const seriesCost = 56
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if epoch != m.epoch {
+		m.epoch, m.series, m.metadata = epoch, make(map[uint64]knownSeries), nil
+	}
+	if metadata := q.Entry.Metadata; metadata != nil {
+		size = metadata.SizeVT() - m.metadata.SizeVT()
+		m.metadata, m.described = metadata, m.described+1
+	}
+	for _, s := range q.Series {
+		if refused[s.Id] != "" {
+			continue
+		}
+		known, ok := m.series[s.Id]
+		if !ok {
+			known.firstHour, size = s.FirstHour, size+seriesCost
+		}
+		known.firstHour, known.lastHour = min(known.firstHour, s.FirstHour), max(known.lastHour, s.LastHour)
+		m.series[s.Id] = known
+	}
+	return size
+}
+
+// isFirstInMinute reports whether the last sample of a series that was kept is from another minute, or is the same one again.
+func (m *knownMetric) isFirstInMinute(id uint64, t int64) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	known, ok := m.series[id]
+	if !ok || known.kept/machine.Minute == t/machine.Minute {
+		return !ok || known.kept == t
+	}
+	known.kept = t
+	m.series[id] = known
+	return true
+}

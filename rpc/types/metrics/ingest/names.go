@@ -1,0 +1,83 @@
+package ingest
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/zeebo/xxh3"
+
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+// maxMetrics is for one database. Nodes that add metrics at the same time can exceed it.
+const maxMetrics = 20_000
+
+const errTooManyMetrics = "the database has 20,000 metrics already: delete some, or use another database"
+
+// namesFor is how long a node counts with the names that it has read.
+const namesFor = 10 * time.Second
+
+// names counts the metrics of the databases that have recently been asked about. It is safe for concurrent use.
+type names struct {
+	store *store.Store
+
+	mu   sync.Mutex
+	byID map[string]*nameSet
+}
+
+type nameSet struct {
+	// turn is full while a request uses hashes.
+	turn   chan struct{}
+	since  time.Time
+	hashes map[uint64]bool // nil until they are read
+}
+
+func newNames(s *store.Store) *names { return &names{store: s, byID: make(map[string]*nameSet)} }
+
+func (n *names) setOf(d database.Database) *nameSet {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if set := n.byID[string(d.ID)]; set != nil && time.Since(set.since) < namesFor {
+		return set
+	}
+	for id, set := range n.byID {
+		if time.Since(set.since) >= namesFor {
+			delete(n.byID, id)
+		}
+	}
+	set := &nameSet{turn: make(chan struct{}, 1), since: time.Now()}
+	n.byID[string(d.ID)] = set
+	return set
+}
+
+// admit reports whether a database has a metric, or room for it. Names with only metadata leave half of the room for samples.
+func (n *names) admit(ctx context.Context, d database.Database, name string, isOnlyMetadata bool) (bool, error) {
+	set := n.setOf(d)
+	select {
+	case set.turn <- struct{}{}:
+		defer func() { <-set.turn }()
+	case <-ctx.Done():
+		return false, ctx.Err()
+	}
+	if set.hashes == nil {
+		all, err := n.store.Names(ctx, d, store.Unmetered)
+		if err != nil {
+			return false, err
+		}
+		set.hashes = make(map[uint64]bool, len(all))
+		for _, named := range all {
+			set.hashes[xxh3.Hash(named.Partition)] = true
+		}
+	}
+	hash := xxh3.Hash(d.Partition(name))
+	room := maxMetrics
+	if isOnlyMetadata {
+		room /= 2
+	}
+	if len(set.hashes) < room {
+		set.hashes[hash] = true
+	}
+	return set.hashes[hash], nil
+}

@@ -1,0 +1,56 @@
+package ingest
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"sync"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+// maxQueued is the number of samples that may wait for their shards on a node. A principal may have as many as it leaves free.
+const maxQueued = 800_000
+
+var errFull = fmt.Errorf("%w: too many samples of this caller wait for their shards", fsm.ErrOverloaded)
+
+// queue counts the samples that wait. It is safe for concurrent use.
+type queue struct {
+	mu      sync.Mutex
+	all     int
+	byShare map[string]int
+}
+
+func newQueue() *queue { return &queue{byShare: make(map[string]int)} }
+
+func (q *queue) used() int64 {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return int64(q.all)
+}
+
+// enter counts samples until leave is called. isBurst reports whether the caller's part of the queue was more than half full.
+func (q *queue) enter(ctx context.Context, samples int) (isBurst bool, leave func(), _ error) {
+	share := cmp.Or(access.From(ctx), new(access.Principal)).Share()
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	own := q.byShare[share]
+	allowed := (maxQueued - (q.all - own)) / 2
+	if own >= allowed {
+		return false, nil, errFull
+	}
+	q.add(share, samples)
+	return own > allowed/2, func() {
+		q.mu.Lock()
+		defer q.mu.Unlock()
+		q.add(share, -samples)
+	}, nil
+}
+
+func (q *queue) add(share string, samples int) {
+	q.all += samples
+	if q.byShare[share] += samples; q.byShare[share] == 0 {
+		delete(q.byShare, share)
+	}
+}

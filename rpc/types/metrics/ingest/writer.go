@@ -1,0 +1,200 @@
+// Package ingest checks samples, declares their series and appends them as pages.
+package ingest
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/pages"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+// Writer is safe for concurrent use.
+type Writer struct {
+	node      serve.Node
+	databases *database.Set
+	collector *pages.Collector[*run]
+	declared  *declared
+	names     *names
+	queue     *queue
+
+	samples *prometheus.CounterVec
+}
+
+// run is a sample.Run with the epoch in which its series were declared.
+type run struct {
+	sample.Run
+	epoch uint64
+}
+
+// The values of the label outcome.
+const outcomeStored, outcomeRefused, outcomeThinned = "stored", "refused", "thinned"
+
+// New returns a Writer. The caller must call Close.
+func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
+	w := &Writer{
+		node: env.Node, databases: databases, collector: pages.New(env.Node, encode),
+		declared: newDeclared(store.MemoryOf(env) / 8), names: newNames(s), queue: newQueue(),
+	}
+	w.samples = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_metrics_samples_total", Help: "Samples that this node has stored, has refused for good, or has dropped in a burst for their low priority.",
+	}, []string{"outcome"})
+	for _, outcome := range []string{outcomeStored, outcomeRefused, outcomeThinned} {
+		w.samples.WithLabelValues(outcome)
+	}
+	return w
+}
+
+// Close fails the writes that still wait.
+func (w *Writer) Close() { w.collector.Close() }
+
+// Metrics returns the writer's metrics.
+func (w *Writer) Metrics() prometheus.Collector { return w.samples }
+
+// Cap returns the cap on the samples that wait for their shards.
+func (w *Writer) Cap() serve.Cap {
+	return serve.Cap{Name: "metric_samples_waiting", Max: maxQueued, Used: w.queue.used}
+}
+
+// Write returns when a majority has all samples of a batch that were not refused; see Batch.Refusal. After an error, any of them
+// may be stored, and it is safe to send them again.
+func (w *Writer) Write(ctx context.Context, d database.Database, b *Batch) error {
+	if b.err != nil {
+		return b.err
+	}
+	isBurst, leave, err := w.queue.enter(ctx, b.accepted)
+	if err != nil {
+		return err
+	}
+	defer leave()
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	for attempts := 3; ; attempts-- {
+		a := &attempt{Writer: w, database: d, now: b.Now, isBurst: isBurst}
+		err := a.write(ctx, b)
+		if err == nil {
+			a.report(b)
+			return nil
+		}
+		if serve.CodeOf(err) != fsm.Stale || attempts == 1 {
+			return err
+		}
+		w.declared.forget(a.parts) // one of them was deleted or restored
+	}
+}
+
+// attempt is one attempt to write a batch.
+type attempt struct {
+	*Writer
+	database database.Database
+	now      int64
+	isBurst  bool
+	parts    []*part
+
+	stored  Counts
+	thinned int
+}
+
+// part is the part of an attempt for one metric.
+type part struct {
+	*metric
+	class     *database.Class
+	partition []byte
+	known     *knownMetric
+	epoch     uint64
+	// ids has the id for each of metric.series.
+	ids []uint64
+	// problem says why the whole metric is refused, and refused why some series are.
+	problem string
+	refused map[uint64]string
+}
+
+func (a *attempt) write(ctx context.Context, b *Batch) error {
+	for _, m := range slices.SortedFunc(maps.Values(b.metrics), func(a, b *metric) int { return strings.Compare(a.name, b.name) }) {
+		m.series = slices.DeleteFunc(m.series, func(s series) bool { return s.from == s.to })
+		if len(m.series) == 0 && m.metadata == nil {
+			continue
+		}
+		p := &part{metric: m, class: a.databases.ClassOf(a.database.Name, m.name), partition: a.database.Partition(m.name), ids: make([]uint64, len(m.series))}
+		for i, s := range m.series {
+			p.ids[i] = a.database.SeriesID(s.labels)
+		}
+		a.parts = append(a.parts, p)
+	}
+	if err := a.declare(ctx); err != nil {
+		return err
+	}
+	var items []pages.Item[*run]
+	for _, p := range a.parts {
+		if p.problem == "" {
+			items = a.appendRuns(items, p)
+		}
+	}
+	return a.collector.Append(ctx, items)
+}
+
+// fullRun is the size from which a run takes no more samples. One more always fits into pages.MaxItem.
+const fullRun = pages.MaxItem / 3
+
+func (a *attempt) appendRuns(items []pages.Item[*run], p *part) []pages.Item[*run] {
+	const commandSize = 48 // without its page
+	first, thins := len(items), a.isBurst && p.class.IsLow
+	for i, one := range p.series {
+		if p.refused[p.ids[i]] != "" {
+			continue
+		}
+		for at, s := range p.samples[one.from:one.to] {
+			if thins && !s.IsStale() && !p.known.isFirstInMinute(p.ids[i], s.T) {
+				a.thinned++
+				continue
+			}
+			if len(items) == first || items[len(items)-1].Size >= fullRun {
+				r := &run{epoch: p.epoch}
+				r.Grow(min(len(p.samples)-one.from-at, fullRun/16))
+				items = append(items, pages.Item[*run]{Partition: string(p.partition), Value: r})
+			}
+			item := &items[len(items)-1]
+			item.Value.Add(p.ids[i], s)
+			item.Size = item.Value.Size() + commandSize
+			a.stored.add(s)
+		}
+	}
+	return items
+}
+
+// report notes the outcome of a successful attempt.
+func (a *attempt) report(b *Batch) {
+	for _, p := range a.parts {
+		for i, s := range p.series {
+			if reason := cmp.Or(p.problem, p.refused[p.ids[i]]); reason != "" {
+				b.Refuse(s.to-s.from, p.name, reason)
+			}
+		}
+	}
+	b.Stored = a.stored
+	a.samples.WithLabelValues(outcomeStored).Add(float64(a.stored.Sum()))
+	a.samples.WithLabelValues(outcomeRefused).Add(float64(b.Refused))
+	a.samples.WithLabelValues(outcomeThinned).Add(float64(a.thinned))
+}
+
+func encode(partition string, runs []*run) fsm.Call {
+	q := &state.Append{Partition: []byte(partition), Epoch: runs[0].epoch, MinTime: runs[0].MinTime}
+	list := make([]*sample.Run, len(runs))
+	for i, r := range runs {
+		// Unless all have the latest epoch, the shard refuses the page.
+		list[i], q.Epoch, q.MinTime = &r.Run, min(q.Epoch, r.epoch), min(q.MinTime, r.MinTime)
+	}
+	q.Page = sample.Page(list)
+	return store.Call(machine.OpAppend, q)
+}

@@ -1,0 +1,191 @@
+// Package leader does the work of a shard's leader for metrics: it folds open pages into segments, makes roll-ups, applies the
+// retention and moves old segments into the bucket. Each change names the version that it has read, so a deposed leader can do no
+// harm, and any node may do the same work on request.
+package leader
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+const (
+	// leadershipCheck is how often the node looks which shards it leads.
+	leadershipCheck = time.Second
+	// foldAfter is how long a page may stay open.
+	foldAfter = 30 * time.Minute
+	// tidyEvery is the length of a block of the finest roll-ups.
+	tidyEvery = 2 * time.Hour
+	// After failures, the pause doubles from minRetry to maxRetry.
+	minRetry, maxRetry = 500 * time.Millisecond, time.Minute
+)
+
+// Leader works for the shards that its node leads. It has no goroutine until a database exists.
+type Leader struct {
+	node      serve.Node
+	log       *slog.Logger
+	databases *database.Set
+	store     *store.Store
+	// memory has the bytes of pages and segments that the node's jobs may hold together.
+	memory *semaphore.Weighted
+
+	written *prometheus.CounterVec
+	failed  prometheus.Counter
+
+	stopWatch, stop func()
+	work            sync.WaitGroup
+}
+
+// Start returns a Leader. The caller must call Close.
+func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
+	l := &Leader{node: env.Node, log: env.Log, databases: databases, store: s, memory: semaphore.NewWeighted(machine.FoldWeight)}
+	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_metrics_written_bytes_total", Help: "Bytes of the segments that this node has made, by folding or rolling up.",
+	}, []string{"cause"})
+	l.failed = prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "holdfast_metrics_segment_failures_total", Help: "Attempts to fold, roll up, expire or move the samples of a metric that have failed.",
+	})
+	ctx, stop := context.WithCancel(context.Background())
+	l.stop = stop
+	l.stopWatch = duty.WhenUsed(env.Node, database.Settings.Name, func() {
+		l.work.Go(func() {
+			duty.WhileLeading(ctx, l.node, duty.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash)
+		})
+	})
+	return l
+}
+
+// Metrics returns the leader's metrics.
+func (l *Leader) Metrics() []prometheus.Collector { return []prometheus.Collector{l.written, l.failed} }
+
+// Close ends all work.
+func (l *Leader) Close() {
+	l.stopWatch()
+	l.stop()
+	l.work.Wait()
+}
+
+// term is the work for one shard while this node leads it.
+type term struct {
+	*Leader
+	replica serve.Replica
+	queue   *duty.Queue // of partitions
+	retries sync.Map    // by partition: the pause after its last failure
+}
+
+// findAll is the key in term.queue that is no partition.
+const findAll = ""
+
+func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
+	t := &term{Leader: l, replica: r}
+	t.queue = duty.NewQueue(ctx, func(brief context.Context, partition string) (time.Duration, error) {
+		if partition == findAll {
+			return duty.Done, t.scan(brief)
+		}
+		return t.visit(ctx, partition), nil // a roll-up takes longer than a request
+	})
+	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
+		if len(events) == 0 { // some were missed
+			t.queue.Add(findAll)
+		}
+		for _, e := range events {
+			if partition, isWork := strings.CutPrefix(string(e.Body), machine.EventPrefix); e.Type == pb.TypeID && isWork {
+				t.queue.Add(partition)
+			}
+		}
+	})
+	defer stop()
+	t.queue.Add(findAll)
+	t.queue.Wait()
+}
+
+func (t *term) scan(ctx context.Context) error {
+	for q := new(state.ListNames); ; {
+		page, err := calls.Ask[state.Names](ctx, t.replica, store.Call(machine.OpNames, q))
+		if err != nil {
+			return err
+		}
+		for _, named := range page.Metrics {
+			t.queue.Add(string(named.Partition))
+		}
+		if q.After = page.Next; len(q.After) == 0 {
+			return nil
+		}
+	}
+}
+
+// visit does what a metric needs now, and returns when to look again.
+func (t *term) visit(ctx context.Context, partition string) time.Duration {
+	wait, err := t.tend(ctx, []byte(partition))
+	stored, _ := t.retries.LoadAndDelete(partition)
+	retry, _ := stored.(time.Duration)
+	switch {
+	case ctx.Err() != nil, serve.CodeOf(err) == fsm.Moved:
+		return duty.Done
+	case err == nil:
+		return wait
+	case errors.Is(err, errOvertaken):
+		return minRetry
+	case retry == minRetry: // a single failure is normal when leaders change
+		t.log.Warn("cannot fold or roll up a metric; will retry", "error", err)
+	}
+	retry = min(max(2*retry, minRetry), maxRetry)
+	t.retries.Store(partition, retry)
+	t.failed.Inc()
+	return retry
+}
+
+func (t *term) tend(ctx context.Context, partition []byte) (time.Duration, error) {
+	brief, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	listed, err := calls.Ask[state.Listed](brief, t.replica, store.Call(machine.OpMetric, &state.Ref{Partition: partition}))
+	if err != nil || listed.Metric == nil {
+		return duty.Done, err
+	}
+	m := listed.Metric
+	untilTidy := t.until(m.TidiedAt, tidyEvery)
+	// Tidying waits for the next fold, because a fold of its own would make short chunks.
+	wait := untilTidy
+	if m.OpenedAt != 0 {
+		wait = t.until(m.OpenedAt, foldAfter)
+	}
+	if wait > 0 && m.OpenWeight < machine.FoldWeight {
+		return wait, nil
+	}
+	j := &job{Leader: t.Leader, partition: partition, metric: m, now: int64(t.replica.Now())}
+	if untilTidy > 0 {
+		return 0, j.foldOnce(ctx)
+	}
+	d, err := t.databases.ByID(ctx, m.Database)
+	switch {
+	case err != nil: // a node can lead a shard while it does not hear the catalog's leader, and writes must go on
+		return 0, cmp.Or(j.foldAll(ctx), err)
+	case d.ID == nil: // its database was deleted
+		_, err = store.Do[state.Empty](ctx, t.store, machine.OpDelete, &state.Ref{Partition: partition})
+		return 0, err
+	}
+	return 0, j.tidy(ctx, t.databases.ClassOf(d.Name, listed.Entry.GetName()))
+}
+
+// until returns how long it is until a duration after a shard time has passed. It is never more than that duration, which limits the
+// harm of a clock that jumps.
+func (t *term) until(since int64, d time.Duration) time.Duration {
+	return d - time.Duration(max(int64(t.replica.Now())-since, 0))*time.Millisecond
+}

@@ -1,0 +1,201 @@
+// Package metrics is the service for time series. Package receive decodes samples, package ingest stores them, package leader
+// compresses and rolls them up, and packages query and promapi answer questions. Package rules has recording rules and alerts.
+package metrics
+
+import (
+	"context"
+	"net/http"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/leader"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/promapi"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/receive"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/rules"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+// Area is the area of the grants for metrics. They name databases.
+const Area = database.Area
+
+var intakes = []string{receive.WriteRoute, receive.OTLPRoute, receive.TextRoute}
+
+// Type declares the data type.
+var Type = serve.Type{
+	Area:      Area,
+	Title:     "metrics",
+	State:     machine.Type(),
+	Services:  []protoreflect.FullName{"holdfast.metrics.v1.Metrics"},
+	REST:      []serve.Gateway{serve.REST(pb.RegisterMetricsHandlerClient, pb.NewMetricsClient)},
+	Transfers: slices.Concat(intakes, promapi.Patterns()),
+	Intakes:   intakes,
+	Settings:  []serve.AnySettingKind{database.Settings, database.Classes, rules.FileSettings, rules.ReceiverSettings},
+	Open:      open,
+}
+
+// queriesAtOnce is how many queries of callers a node runs at a time.
+const queriesAtOnce = 4
+
+type service struct {
+	rules.Parts
+	node     serve.Node
+	engine   *query.Engine
+	receiver *receive.Receiver
+	leader   *leader.Leader
+	runner   *rules.Runner
+	// closers are in the order of opening.
+	closers []func()
+}
+
+func open(env serve.Env) (*serve.Service, error) {
+	s := &service{node: env.Node}
+	if err := s.openParts(env); err != nil {
+		s.close()
+		return nil, err
+	}
+	s.engine, s.receiver = query.New(env, s.Databases, s.Store, queriesAtOnce), receive.New(s.Databases, s.Writer)
+	s.leader, s.runner = leader.Start(env, s.Databases, s.Store), rules.Start(env, s.Parts)
+	s.closers = append(s.closers, s.leader.Close, s.runner.Close)
+	return &serve.Service{
+		Ops:      slices.Concat(s.ops(), s.httpOps()),
+		Metrics:  append(slices.Concat(s.leader.Metrics(), s.runner.Metrics()), s.Writer.Metrics(), s.Store.Blobs.Metrics()),
+		Caps:     append(s.Databases.Caps(), s.Files.Cap(), s.Receivers.Cap(), s.Writer.Cap(), s.engine.Turns.Cap("metric_queries")),
+		Effects:  s.effects,
+		Findings: s.Store.Blobs.Findings,
+		Close:    s.close,
+	}, nil
+}
+
+func (s *service) openParts(env serve.Env) (err error) {
+	if s.Store, err = store.Open(env); err != nil {
+		return err
+	}
+	s.closers = append(s.closers, s.Store.Close)
+	if s.Databases, err = database.Open(env); err != nil {
+		return err
+	}
+	s.closers = append(s.closers, s.Databases.Close)
+	if s.Files, err = rules.OpenFiles(env, s.Databases); err != nil {
+		return err
+	}
+	s.closers = append(s.closers, s.Files.Close)
+	if s.Receivers, err = rules.OpenReceivers(env); err != nil {
+		return err
+	}
+	s.Writer = ingest.New(env, s.Databases, s.Store)
+	s.closers = append(s.closers, s.Receivers.Close, s.Writer.Close)
+	return nil
+}
+
+func (s *service) close() {
+	for _, f := range slices.Backward(s.closers) {
+		f()
+	}
+}
+
+func (s *service) effects(_ context.Context, by func(author string) bool) ([]serve.Effect, error) {
+	return append(s.Files.Effects(by), s.Receivers.Effects(by)...), nil
+}
+
+func (s *service) ops() []serve.Op {
+	const getClass, getRules, getReceiver = pb.Metrics_GetClass_FullMethodName, pb.Metrics_GetRules_FullMethodName, pb.Metrics_GetReceiver_FullMethodName
+	return []serve.Op{
+		inDatabase("Push", serve.Write, serve.Traffic, s.receiver.Push),
+		inDatabase("Query", serve.Read, serve.Traffic, s.query),
+		inDatabase("ListAlerts", serve.Read, serve.Traffic, s.listAlerts),
+
+		serve.Handled("ListDatabases", 0, serve.Read, serve.Traffic, s.Databases.List).Filtered(),
+		forDatabase("DeleteDatabase", serve.Admin, serve.ConfigChange, withoutDefault(choosing(s.deleteDatabase))),
+		inDatabase("ListMetrics", serve.Read, serve.Traffic, s.listMetrics),
+		inDatabase("DeleteMetric", serve.Admin, serve.DataChange, s.deleteMetric),
+		inDatabase("Fold", serve.Write, serve.Traffic, s.fold),
+		inDatabase("PutMetadata", serve.Write, serve.DataChange, s.putMetadata),
+
+		inDatabase("PutClass", serve.Admin, serve.ConfigChange, s.Databases.PutClass).ComparedBy(getClass),
+		inDatabase("GetClass", serve.Read, serve.Traffic, s.Databases.GetClass),
+		inDatabase("DeleteClass", serve.Admin, serve.ConfigChange, s.Databases.DeleteClass).ComparedBy(getClass),
+		inDatabase("ListClasses", serve.Read, serve.Traffic, s.Databases.ListClasses),
+
+		inDatabase("PutRules", serve.Admin, serve.ConfigChange, s.putRules).ComparedBy(getRules),
+		inDatabase("GetRules", serve.Read, serve.Traffic, s.Files.Get),
+		inDatabase("DeleteRules", serve.Admin, serve.ConfigChange, s.Files.Delete).ComparedBy(getRules),
+		inDatabase("ListRules", serve.Read, serve.Traffic, s.Files.List),
+
+		serve.Handled("PutReceiver", 0, serve.Admin, serve.ConfigChange, choosing(s.Receivers.Put)).ComparedBy(getReceiver),
+		serve.Handled("GetReceiver", 0, serve.Admin, serve.Traffic, s.Receivers.Get),
+		serve.Handled("DeleteReceiver", 0, serve.Admin, serve.ConfigChange, s.Receivers.Delete).ComparedBy(getReceiver),
+		serve.Handled("ListReceivers", 0, serve.Admin, serve.Traffic, s.Receivers.List),
+	}
+}
+
+func (s *service) httpOps() []serve.Op {
+	ops := []serve.Op{
+		serve.HTTP(receive.WriteRoute, serve.Write, serve.Traffic, s.receiver.Write),
+		serve.HTTP(receive.OTLPRoute, serve.Write, serve.Traffic, s.receiver.OTLP),
+		serve.HTTP(receive.TextRoute, serve.Write, serve.Traffic, s.receiver.Text),
+	}
+	api := &promapi.API{Databases: s.Databases, Engine: s.engine, Rules: s.runner}
+	for _, pattern := range promapi.Patterns() {
+		ops = append(ops, serve.HTTP(pattern, serve.Read, serve.Traffic, api.Handler(pattern)))
+	}
+	for i, op := range ops {
+		named := func(r *http.Request) []string { return tenant.Given(r.Header.Values(pb.HeaderDatabase)...) }
+		ops[i] = serve.OnAll(op, named).Filtered().WithPlainNames()
+	}
+	return ops
+}
+
+// request is a request with the field database.
+type request[Q any] interface {
+	*Q
+	proto.Message
+	GetDatabase() string
+}
+
+type response[R any] interface {
+	*R
+	proto.Message
+}
+
+// inDatabase declares an operation whose function gets a request that names a database for which the caller has the role.
+func inDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
+	return forDatabase(method, role, class, choosing(f))
+}
+
+// forDatabase is like inDatabase, for a function that chooses the database itself.
+func forDatabase[Q, R any, PQ request[Q], PR response[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
+	named := func(q *Q) []string { return tenant.Given(PQ(q).GetDatabase()) }
+	return serve.OnAll(serve.Handled(method, 0, role, class, f), named).Filtered()
+}
+
+// withoutDefault refuses a request that names no database, which is what an unset variable in a script leads to.
+func withoutDefault[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
+	return func(ctx context.Context, q PQ) (none R, _ error) {
+		if q.GetDatabase() == "" {
+			return none, serve.Invalidf("database is required")
+		}
+		return f(ctx, q)
+	}
+}
+
+// choosing fills in the field database before it calls f.
+func choosing[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) func(context.Context, PQ) (R, error) {
+	return func(ctx context.Context, q PQ) (none R, _ error) {
+		name, err := database.Choose(ctx, q.GetDatabase())
+		if err != nil {
+			return none, err
+		}
+		m := q.ProtoReflect()
+		m.Set(m.Descriptor().Fields().ByName("database"), protoreflect.ValueOfString(name))
+		return f(ctx, q)
+	}
+}

@@ -1,0 +1,250 @@
+// Package promapi serves the HTTP API of Prometheus for queries, series, metadata, rules and alerts.
+package promapi
+
+import (
+	"bufio"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"mime"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/rules"
+)
+
+// API is safe for concurrent use.
+type API struct {
+	Databases *database.Set
+	Engine    *query.Engine
+	Rules     *rules.Runner
+}
+
+// endpoint returns the member data of an answer. It must read all its parameters before it checks c.Err.
+type endpoint func(*API, *call) (data any, _ error)
+
+func endpoints() map[string]endpoint {
+	all := map[string]endpoint{
+		"GET /api/v1/label/{name}/values": (*API).labelValues, "GET /api/v1/metadata": (*API).metadata,
+		"GET /api/v1/rules": (*API).rules, "GET /api/v1/alerts": (*API).alerts,
+		"GET /api/v1/status/buildinfo": (*API).buildInfo, "GET /api/v1/status/tsdb": (*API).largest,
+	}
+	for path, e := range map[string]endpoint{"query": (*API).instant, "query_range": (*API).ranged, "series": (*API).series, "labels": (*API).labelNames} {
+		all["GET /api/v1/"+path], all["POST /api/v1/"+path] = e, e
+	}
+	return all
+}
+
+// Patterns returns the patterns of all routes.
+func Patterns() []string { return slices.Sorted(maps.Keys(endpoints())) }
+
+// Handler returns the handler for a pattern.
+func (a *API) Handler(pattern string) serve.Handler {
+	e := endpoints()[pattern]
+	return func(w http.ResponseWriter, r *http.Request) error {
+		c, err := a.begin(r)
+		var data any
+		if err == nil {
+			data, err = e(a, c)
+		}
+		switch {
+		case serve.IsDenial(err):
+			return err
+		case err != nil:
+			writeError(w, err)
+		default:
+			c.write(w, data)
+		}
+		return nil
+	}
+}
+
+// call is a request. Its methods note the first bad parameter in Err.
+type call struct {
+	*http.Request
+	check.Fields
+	database database.Database
+	// unread has the parameters that the endpoint has not asked for.
+	unread          url.Values
+	warnings, infos []string
+}
+
+func (a *API) begin(r *http.Request) (*call, error) {
+	name, err := database.Choose(r.Context(), r.Header.Values(pb.HeaderDatabase)...)
+	if err != nil {
+		return nil, err
+	}
+	c := &call{Request: r}
+	if c.unread, err = parameters(r); err != nil {
+		return nil, err
+	}
+	if err := serve.CheckValid(r.Context()); err != nil {
+		return nil, err
+	}
+	c.database, err = a.Databases.Find(r.Context(), name)
+	return c, err
+}
+
+func parameters(r *http.Request) (url.Values, error) {
+	const maxForm, copies = 256 << 10, 16
+	text := r.URL.RawQuery
+	if r.Method == http.MethodPost {
+		body, err := budget.ReadAll(r.Context(), r.Body, maxForm, copies)
+		kind, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type")) // after an error, it is no form
+		switch {
+		case errors.Is(err, budget.ErrTooLarge):
+			return nil, serve.Invalidf("the form has more than 256 KiB")
+		case err != nil:
+			return nil, serve.Errorf(serve.Unavailable, "cannot read the form: %v", err)
+		case len(body) > 0 && kind != "application/x-www-form-urlencoded":
+			return nil, serve.Invalidf("the body must be a form, with the Content-Type application/x-www-form-urlencoded")
+		}
+		text = string(body) + "&" + text
+	}
+	all, err := url.ParseQuery(text)
+	if err != nil {
+		return nil, serve.Invalidf("the parameters: %.200v", err)
+	}
+	return all, nil
+}
+
+func (c *call) all(name string) []string {
+	values := c.unread[name]
+	delete(c.unread, name)
+	return values
+}
+
+// text returns the first value of a parameter, or "".
+func (c *call) text(name string) string { return append(c.all(name), "")[0] }
+
+// time reads seconds since 1970, or RFC 3339.
+func (c *call) time(name string, absent time.Time) time.Time {
+	text := c.text(name)
+	if text == "" {
+		return absent
+	}
+	seconds, err := strconv.ParseFloat(text, 64)
+	if err == nil && math.Abs(seconds) < serve.LastMoment/1000 {
+		return time.UnixMilli(int64(math.Round(seconds * 1000)))
+	}
+	t, err := time.Parse(time.RFC3339Nano, text)
+	if err != nil {
+		c.Failf("%s %.64q: use seconds since 1970, or a time such as 2027-01-31T12:00:00Z", name, text)
+	}
+	return t
+}
+
+// bound is like time, in milliseconds. It also takes the times with which Prometheus' clients mean no bound.
+func (c *call) bound(name string, absent int64) int64 {
+	const farthest = "292"
+	given := append(c.unread[name], "")[0]
+	seconds, _ := strconv.ParseFloat(given, 64) // other texts are checked below
+	switch isFar := len(given) > 24; {
+	case isFar && strings.HasPrefix(given, "-"+farthest), seconds <= -serve.LastMoment/1000:
+		c.all(name)
+		return -1
+	case isFar && strings.HasPrefix(given, farthest), seconds >= serve.LastMoment/1000:
+		c.all(name)
+		return serve.LastMoment
+	}
+	return c.time(name, time.UnixMilli(absent)).UnixMilli()
+}
+
+// duration reads seconds, or a duration such as 5m. It returns 0 if the parameter is absent.
+func (c *call) duration(name string) time.Duration {
+	const longest = 200 * 365 * 24 * 3600 // seconds
+	text := c.text(name)
+	if seconds, err := strconv.ParseFloat(text, 64); err == nil && seconds >= 0 && seconds < longest {
+		return time.Duration(math.Round(seconds*1000)) * time.Millisecond
+	}
+	d, err := model.ParseDuration(text)
+	if err != nil && text != "" {
+		c.Failf("%s %.64q: use seconds, or a duration such as 5m", name, text)
+	}
+	return time.Duration(d)
+}
+
+// limit reads a number of results. Without one, and for 0, it returns the largest int.
+func (c *call) limit(name string) int {
+	text := c.text(name)
+	n, err := strconv.Atoi(text)
+	if text != "" && (err != nil || n < -1) {
+		c.Failf("%s %.64q: use a number from 0", name, text)
+	}
+	if n <= 0 {
+		return math.MaxInt
+	}
+	return n
+}
+
+// cut applies the parameter limit to a list. It never returns nil, which would be null in JSON.
+func cut[S ~[]E, E any](c *call, list S, limit int) S {
+	if len(list) > limit {
+		c.warnings = append(c.warnings, "results truncated due to limit") // clients look for these words
+	}
+	if list == nil {
+		return S{}
+	}
+	return list[:min(len(list), limit)]
+}
+
+func (c *call) write(w http.ResponseWriter, data any) {
+	// Proxies and clients of other stores add parameters, so these are no error.
+	if len(c.unread) > 0 {
+		c.infos = append(c.infos, fmt.Sprintf("these parameters have no effect: %.200q", fmt.Sprint(slices.Sorted(maps.Keys(c.unread)))))
+	}
+	w.Header().Set("Content-Type", "application/json")
+	out := bufio.NewWriterSize(w, 32<<10)
+	// An error of out means that the client has left.
+	_, _ = out.WriteString(`{"status":"success","data":`)
+	if r, isResult := data.(query.Result); isResult {
+		writeResult(out, r.Value)
+	} else {
+		writeJSON(out, data)
+	}
+	for _, notes := range []struct {
+		name  string
+		texts []string
+	}{{"warnings", c.warnings}, {"infos", c.infos}} {
+		if len(notes.texts) > 0 {
+			_, _ = fmt.Fprintf(out, ",%q:", notes.name)
+			writeJSON(out, notes.texts)
+		}
+	}
+	_, _ = out.WriteString("}\n")
+	_ = out.Flush()
+}
+
+func writeError(w http.ResponseWriter, err error) {
+	status, errorType := http.StatusServiceUnavailable, "unavailable"
+	_, cannotRun := errors.AsType[query.ExecutionError](err)
+	switch kind := serve.KindOf(err); {
+	case cannotRun:
+		status, errorType = http.StatusUnprocessableEntity, "execution"
+	case kind == serve.Invalid:
+		status, errorType = http.StatusBadRequest, "bad_data"
+	case errors.Is(err, query.ErrTimeout):
+		errorType = "timeout"
+	case kind == serve.Internal:
+		status, errorType = http.StatusInternalServerError, "internal"
+	default:
+		w.Header().Set("Retry-After", "1")
+	}
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(status)
+	_ = json.NewEncoder(w).Encode(map[string]string{"status": "error", "errorType": errorType, "error": err.Error()}) // the client may have left
+}

@@ -1,0 +1,173 @@
+package promapi
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"math"
+	"runtime"
+	"slices"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+// search has the parameters that the endpoints for series and labels share.
+type search struct {
+	selectors []string
+	from, to  int64
+	limit     int
+}
+
+func searchOf(c *call) search {
+	s := search{c.all("match[]"), c.bound("start", 0), c.bound("end", serve.LastMoment), c.limit("limit")}
+	size := 0
+	for _, selector := range s.selectors {
+		size += len(selector)
+	}
+	c.AtMost("match[]", size, query.MaxLength, "bytes")
+	return s
+}
+
+// find calls add for the labels of each series that a selector matches, or of all series if there is none. add returns how many
+// bytes it adds to the answer.
+func (a *API) find(c *call, s search, add func(labels.Labels) int) error {
+	if c.Err != nil {
+		return c.Err
+	}
+	return a.Engine.InTurn(c.Context(), c.database, 0, func(ctx context.Context, source *query.Source) error {
+		selectors, err := query.Parser().ParseMetricSelectors(s.selectors)
+		if err != nil {
+			return serve.Invalidf("match[]: %.500v", err)
+		}
+		if slices.ContainsFunc(selectors, func(matchers []*labels.Matcher) bool { return len(matchers) == 0 }) {
+			return serve.Invalidf("match[]: a selector needs a matcher")
+		}
+		if len(selectors) == 0 {
+			selectors = append(selectors, nil)
+		}
+		for _, matchers := range selectors {
+			err := source.EachSeries(ctx, matchers, s.from, s.to, func(found []store.Series) error {
+				const copies = 4
+				size := 0
+				for _, one := range found {
+					size += add(one.Labels)
+				}
+				return source.Meter(copies * size)
+			})
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+func (a *API) series(c *call) (any, error) {
+	s := searchOf(c)
+	if len(s.selectors) == 0 {
+		c.Failf("match[] is required")
+	}
+	var all []labels.Labels
+	seen := make(textSet)
+	err := a.find(c, s, func(one labels.Labels) (size int) {
+		if len(all) > s.limit {
+			return 0
+		}
+		if size = seen.add(string(one.Bytes(nil))); size > 0 {
+			all = append(all, one)
+		}
+		return size
+	})
+	slices.SortFunc(all, labels.Compare)
+	return cut(c, all, s.limit), err
+}
+
+// textSet collects distinct texts.
+type textSet map[string]bool
+
+// add returns the size of a text that is new.
+func (s textSet) add(text string) int {
+	if s[text] || text == "" {
+		return 0
+	}
+	s[text] = true
+	return len(text) + 16
+}
+
+func (a *API) labelNames(c *call) (any, error) {
+	s, names := searchOf(c), make(textSet)
+	err := a.find(c, s, func(one labels.Labels) (size int) {
+		one.Range(func(l labels.Label) { size += names.add(l.Name) })
+		return size
+	})
+	return cut(c, slices.Sorted(maps.Keys(names)), s.limit), err
+}
+
+func (a *API) labelValues(c *call) (_ any, err error) {
+	s, values := searchOf(c), make(textSet)
+	name := model.UnescapeName(c.PathValue("name"), model.ValueEncodingEscaping)
+	if name == model.MetricNameLabel && len(s.selectors) == 0 {
+		err = a.eachMetric(c, func(named *state.Named) {
+			if query.Overlaps(named, s.from, s.to) {
+				values.add(named.Entry.GetName())
+			}
+		})
+	} else {
+		err = a.find(c, s, func(one labels.Labels) int { return values.add(one.Get(name)) })
+	}
+	return cut(c, slices.Sorted(maps.Keys(values)), s.limit), err
+}
+
+// eachMetric calls f for the metrics of the database, in the order of their names.
+func (a *API) eachMetric(c *call, f func(*state.Named)) error {
+	if c.Err != nil {
+		return c.Err
+	}
+	all, err := a.Engine.Source(c.Context(), c.database).Names()
+	for _, named := range all {
+		f(named)
+	}
+	return err
+}
+
+func (a *API) metadata(c *call) (any, error) {
+	only, limit := c.text("metric"), c.limit("limit")
+	c.limit("limit_per_metric") // each metric has one entry
+	all := make(map[string][]map[string]string)
+	return all, a.eachMetric(c, func(named *state.Named) {
+		name, m := named.Entry.GetName(), named.Entry.GetMetadata()
+		if isWanted := only == "" || only == name; isWanted && m.GetType() != "" && len(all) < limit {
+			all[name] = []map[string]string{{"type": m.Type, "help": m.Help, "unit": m.Unit}}
+		}
+	})
+}
+
+func (a *API) largest(c *call) (any, error) {
+	type count struct {
+		Name  string `json:"name"`
+		Value uint32 `json:"value"`
+	}
+	const usualLimit = 10
+	limit, counts, sum := c.limit("limit"), []count{}, uint64(0)
+	if limit == math.MaxInt {
+		limit = usualLimit
+	}
+	err := a.eachMetric(c, func(named *state.Named) {
+		if sum += uint64(named.ActiveSeries); named.ActiveSeries > 0 {
+			counts = append(counts, count{named.Entry.GetName(), named.ActiveSeries})
+		}
+	})
+	slices.SortStableFunc(counts, func(a, b count) int { return cmp.Compare(b.Value, a.Value) })
+	return map[string]any{"headStats": map[string]uint64{"numSeries": sum}, "seriesCountByMetricName": counts[:min(len(counts), limit)]}, err
+}
+
+// buildInfo names the version of Prometheus whose engine this is. Grafana chooses its requests by it.
+func (*API) buildInfo(*call) (any, error) {
+	return map[string]string{"application": "Holdfast", "version": "3.16.0", "goVersion": runtime.Version()}, nil
+}

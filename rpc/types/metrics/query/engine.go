@@ -1,0 +1,212 @@
+// Package query runs PromQL, with the engine of Prometheus, on the node that was asked.
+package query
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"time"
+
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/turns"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+// The limits of one query.
+const (
+	// MaxTime is shorter than folded pages stay.
+	MaxTime  = time.Minute
+	maxSteps = 11_000
+	// MaxLength is in bytes.
+	MaxLength = 16 << 10
+)
+
+// subqueryStep is for subqueries that name none.
+const subqueryStep = time.Minute
+
+// ErrTimeout means that a query has taken too long.
+var ErrTimeout = serve.Errorf(serve.Unavailable, "the query has taken too long: ask for fewer series, a shorter range or a longer step")
+
+// ExecutionError is the error of a valid query that cannot be executed, for example because it needs too much memory. Its kind is
+// serve.Invalid.
+type ExecutionError struct{ error }
+
+// Unwrap is for package errors.
+func (e ExecutionError) Unwrap() error { return e.error }
+
+func executionf(format string, args ...any) error {
+	return ExecutionError{serve.Invalidf(format, args...)}
+}
+
+// Engine is safe for concurrent use.
+type Engine struct {
+	// Turns limits its queries.
+	Turns *turns.Turns
+
+	engine    *promql.Engine
+	databases *database.Set
+	store     *store.Store
+	// memory is what one query may read, in bytes.
+	memory   int
+	draining <-chan struct{}
+}
+
+// New returns an Engine that runs some queries at a time.
+func New(env serve.Env, databases *database.Set, s *store.Store, atOnce int) *Engine {
+	const maxWaiting, leastMemory, bytesPerSample = 512, 256 << 20, 256
+	memory := max(store.MemoryOf(env), leastMemory)
+	return &Engine{
+		Turns: turns.New(atOnce, maxWaiting), databases: databases, store: s, memory: memory / 4, draining: env.Draining,
+		engine: newEngine(memory / bytesPerSample),
+	}
+}
+
+func newEngine(maxSamples int) *promql.Engine {
+	return promql.NewEngine(promql.EngineOpts{
+		MaxSamples: maxSamples, Timeout: 2 * MaxTime, LookbackDelta: machine.Lookback * time.Millisecond,
+		NoStepSubqueryIntervalFn: func(int64) int64 { return subqueryStep.Milliseconds() },
+		EnableAtModifier:         true, EnableNegativeOffset: true, Parser: Parser(),
+	})
+}
+
+// Request is a query.
+type Request struct {
+	Database database.Database
+	Expr     string
+	// Start and Step are 0 for an instant query at End.
+	Start, End time.Time
+	Step       time.Duration
+	// Resolution is the coarsest that the caller wants. Lookback and Timeout have defaults.
+	Resolution, Lookback, Timeout time.Duration
+	// OnlyRaw leaves out the samples that are only in roll-ups.
+	OnlyRaw bool
+}
+
+// Result is the result of a query.
+type Result struct {
+	Value           parser.Value
+	Warnings, Infos []string
+}
+
+// InTurn waits until the node may run another query, and calls f with the series of a database. timeout may be 0.
+func (e *Engine) InTurn(ctx context.Context, d database.Database, timeout time.Duration, f func(context.Context, *Source) error) error {
+	ctx, end := serve.LongPoll(ctx, turns.MaxWait+MaxTime)
+	defer end()
+	ctx, stop := serve.UntilClosed(ctx, e.draining)
+	defer stop()
+	release, err := e.Turns.Take(ctx)
+	if err != nil {
+		return err
+	}
+	defer release()
+	ctx, cancel := context.WithTimeoutCause(ctx, min(cmp.Or(timeout, MaxTime), MaxTime), ErrTimeout)
+	defer cancel()
+	switch err := f(ctx, e.Source(ctx, d)); {
+	case err == nil || ctx.Err() == nil:
+		return err
+	case errors.Is(context.Cause(ctx), ErrTimeout):
+		return ErrTimeout
+	}
+	return serve.Errorf(serve.Unavailable, "the query was interrupted: ask again")
+}
+
+// Run runs a query. It sees every sample that was acknowledged before.
+func (e *Engine) Run(ctx context.Context, q Request) (r Result, _ error) {
+	if err := q.check(); err != nil {
+		return r, err
+	}
+	err := e.InTurn(ctx, q.Database, q.Timeout, func(ctx context.Context, source *Source) error {
+		source.resolution, source.onlyRaw = q.Resolution.Milliseconds(), q.OnlyRaw
+		source.lookback = cmp.Or(q.Lookback.Milliseconds(), machine.Lookback)
+		query, err := e.prepare(ctx, source, q)
+		if err != nil {
+			return err
+		}
+		// The query is not closed, because that would give the memory of its result to other queries.
+		done := query.Exec(ctx)
+		if done.Err != nil {
+			return cmp.Or(source.failure(), explain(done.Err))
+		}
+		const maxNotes = 10
+		r.Value = done.Value
+		r.Warnings, r.Infos = done.Warnings.AsStrings(q.Expr, maxNotes, maxNotes)
+		return source.Meter(sizeOf(r.Value))
+	})
+	return r, err
+}
+
+func (q *Request) check() error {
+	switch {
+	case len(q.Expr) > MaxLength:
+		return serve.Invalidf("the query has more than 16 KiB")
+	case q.Start.IsZero():
+		return nil
+	case q.End.Before(q.Start):
+		return serve.Invalidf("end must not be before start")
+	case q.Step < time.Millisecond:
+		return serve.Invalidf("step must be at least a millisecond")
+	case (q.End.UnixMilli()-q.Start.UnixMilli())/q.Step.Milliseconds() > maxSteps:
+		return serve.Invalidf("the range has more than 11,000 steps: use a longer step")
+	}
+	return nil
+}
+
+func (e *Engine) prepare(ctx context.Context, source *Source, q Request) (promql.Query, error) {
+	const longestNumber, seriesCost = 320, 2 << 10 // bytes
+	query, err := q.prepareIn(ctx, e.engine, source)
+	if err != nil {
+		return nil, err
+	}
+	ownLabels := len(q.Expr) + longestNumber
+	if source.cost, err = inspect(query.Statement().(*parser.EvalStmt), ownLabels); err != nil || source.cost.countedSteps == 0 {
+		return query, err
+	}
+	// With count_values, each sample can become a series.
+	maxSamples := float64(e.memory) / (seriesCost + float64(ownLabels) + source.cost.made.of(ownLabels))
+	maxSamples = min(maxSamples, maxMatching/max(source.cost.matching.of(longestNumber), 1))
+	return q.prepareIn(ctx, newEngine(int(maxSamples)), source)
+}
+
+func (q *Request) prepareIn(ctx context.Context, engine *promql.Engine, source *Source) (query promql.Query, err error) {
+	options := promql.NewPrometheusQueryOpts(false, q.Lookback, nil)
+	if q.Start.IsZero() {
+		query, err = engine.NewInstantQuery(ctx, source, options, q.Expr, q.End)
+	} else {
+		query, err = engine.NewRangeQuery(ctx, source, options, q.Expr, q.Start, q.End, q.Step)
+	}
+	if err != nil {
+		return nil, serve.Invalidf("%.1000v", err)
+	}
+	return query, nil
+}
+
+func explain(err error) error {
+	if _, ok := errors.AsType[promql.ErrTooManySamples](err); ok {
+		return executionf("the query would hold too many samples: ask for fewer series or a longer step, or raise --memory")
+	}
+	return executionf("%.1000v", err)
+}
+
+// sizeOf returns about how much memory a result has, in bytes.
+func sizeOf(v parser.Value) (size int) {
+	const pointSize, seriesSize = 16, 64
+	switch v := v.(type) {
+	case promql.Matrix:
+		for _, s := range v {
+			size += seriesSize + int(s.Metric.ByteSize()) + pointSize*cap(s.Floats)
+			for _, p := range s.Histograms {
+				size += p.H.Size()
+			}
+		}
+	case promql.Vector:
+		for _, s := range v {
+			size += seriesSize + int(s.Metric.ByteSize())
+		}
+	}
+	return size
+}

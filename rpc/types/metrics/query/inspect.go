@@ -1,0 +1,155 @@
+package query
+
+import (
+	"cmp"
+	"strings"
+
+	"github.com/prometheus/prometheus/promql/parser"
+)
+
+// The engine counts only samples, and looks at the time only between series or steps. This file limits what else a short expression
+// can make it hold or do. Amounts are floats, which do not overflow.
+
+const (
+	// maxCopies is how often the labels that a query makes for a series may contain its own, and maxMade is for their other bytes.
+	maxCopies, maxMade = 1024, 256 << 10
+	maxSubquerySteps   = 1_000_000
+	// maxVisits is how many points a function may read for one series, in all its ranges together.
+	maxVisits = 5e8
+	// maxMatching is for the bytes that label_replace reads, times the instructions of its regular expressions.
+	maxMatching = 4e9
+)
+
+// extent is a size that depends on a series: some copies of its labels, and some bytes.
+type extent struct{ copies, bytes float64 }
+
+func (e extent) plus(other extent) extent {
+	return extent{e.copies + other.copies, e.bytes + other.bytes}
+}
+
+func (e extent) times(n int) extent { return extent{e.copies * float64(n), e.bytes * float64(n)} }
+
+func (e extent) of(labelBytes int) float64 { return e.copies*float64(labelBytes) + e.bytes }
+
+// cost says what a query does for each series that it selects.
+type cost struct {
+	// made is for the labels that it makes, and matching for maxMatching.
+	made, matching extent
+	// countedSteps is the number of steps at which count_values can make a new series of it.
+	countedSteps float64
+
+	problem error
+}
+
+// grid has the times at which a part of a query is evaluated, in seconds. step is 0 for a single time.
+type grid struct{ span, step float64 }
+
+func (g grid) steps() float64 {
+	if g.step == 0 {
+		return 1
+	}
+	return g.span/g.step + 1
+}
+
+// checkVisits returns an error if the ranges of a length contain some points too often.
+func (g grid) checkVisits(points, length float64) error {
+	if points*min(g.steps(), grid{length, g.step}.steps()) > maxVisits {
+		return executionf("the ranges of a function overlap too much: use a longer step, a shorter range or a recording rule")
+	}
+	return nil
+}
+
+// inspect returns the cost of a query. ownLabels is the size in bytes of the labels that it can make without a series.
+func inspect(statement *parser.EvalStmt, ownLabels int) (cost, error) {
+	var c cost
+	c.visit(statement.Expr, grid{statement.End.Sub(statement.Start).Seconds(), statement.Interval.Seconds()})
+	if c.made.copies > maxCopies || c.made.bytes > maxMade {
+		return c, executionf("label_join and label_replace together could make labels more than %d times as long: use fewer of them", maxCopies)
+	}
+	return c, cmp.Or(c.problem, checkMatching(c.matching.of(ownLabels)))
+}
+
+func checkMatching(work float64) error {
+	if work > maxMatching {
+		return executionf("label_replace would match too much: select fewer series, or use a shorter regular expression")
+	}
+	return nil
+}
+
+// values has the longest value that an expression can give to each label that it makes.
+type values map[string]extent
+
+func (v values) of(name parser.Expr) extent { return cmp.Or(v[textOf(name)], extent{copies: 1}) }
+
+func (v values) raise(name string, e extent) {
+	v[name] = extent{max(v[name].copies, e.copies, 1), max(v[name].bytes, e.bytes)}
+}
+
+func (c *cost) visit(node parser.Node, at grid) values {
+	switch node := node.(type) {
+	case *parser.SubqueryExpr:
+		outer := at
+		at = grid{outer.span + node.Range.Seconds(), cmp.Or(node.Step, subqueryStep).Seconds()}
+		if at.steps() > maxSubquerySteps {
+			c.problem = executionf("a subquery has more than a million steps: give it a longer step")
+		}
+		c.problem = cmp.Or(c.problem, outer.checkVisits(at.steps(), node.Range.Seconds()))
+	case *parser.AggregateExpr:
+		if node.Op == parser.COUNT_VALUES {
+			c.countedSteps += at.steps()
+		}
+	}
+	var made values
+	for child := range parser.ChildrenIter(node) {
+		inner := c.visit(child, at)
+		if len(inner) > len(made) {
+			made, inner = inner, made
+		}
+		for name, e := range inner {
+			made.raise(name, e)
+		}
+	}
+	if call, isCall := node.(*parser.Call); isCall {
+		return c.addCall(call, made)
+	}
+	return made
+}
+
+// addCall returns the values after a call, given the ones of its arguments.
+func (c *cost) addCall(call *parser.Call, made values) values {
+	const target, text, source, pattern = 1, 2, 3, 4 // arguments
+	var value extent
+	switch args := call.Args; call.Func.Name {
+	case "label_join":
+		for _, name := range args[source:] {
+			value = value.plus(made.of(name)).plus(extent{bytes: float64(len(textOf(args[text])))})
+		}
+	case "label_replace":
+		replacement, read := textOf(args[text]), made.of(args[source])
+		value = read.times(strings.Count(replacement, "$")).plus(extent{bytes: float64(len(replacement))})
+		c.matching = c.matching.plus(read.times(SizeOfPattern(textOf(args[pattern]))))
+		if err := checkPatterns(textOf(args[pattern])); err != nil {
+			c.problem = executionf("label_replace: %v", err)
+		}
+	default:
+		return made
+	}
+	if made == nil {
+		made = make(values)
+	}
+	name := textOf(call.Args[target])
+	made.raise(name, value)
+	c.made = c.made.plus(value).plus(extent{bytes: float64(len(name))})
+	return made
+}
+
+// textOf returns the value of an argument whose type is a string.
+func textOf(arg parser.Expr) (text string) {
+	parser.Inspect(arg, func(node parser.Node, _ []parser.Node) error {
+		if literal, ok := node.(*parser.StringLiteral); ok {
+			text = literal.Val
+		}
+		return nil
+	})
+	return text
+}

@@ -1,0 +1,212 @@
+package query
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+	"github.com/prometheus/prometheus/util/annotations"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/rollup"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+// selection has what a selector has found in one metric.
+type selection struct {
+	source    *Source
+	series    []store.Series
+	reading   *store.Reading
+	level     int
+	isCounter bool
+	// function gets the ranges of the selector, which have a length in milliseconds. Both are zero for an instant selector.
+	function string
+	length   int64
+	// at has the ends of those ranges.
+	at grid
+	// lacksSamples is set if the caller wants only raw samples, and some have expired.
+	lacksSamples bool
+}
+
+// levelFor returns the level that a query from a time on reads, and from when that level is kept. m may be nil.
+func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (chosen int, keptFrom int64) {
+	from, chosen = max(from, int64(m.GetFirstHour())*machine.Hour), -1
+	longest, longestFrom := -1, int64(0)
+	for level, keep := range class.Keep {
+		if s.onlyRaw && level > 0 {
+			break
+		}
+		if keep == 0 && !s.onlyRaw {
+			continue
+		}
+		since := s.now - keep
+		if m != nil { // the retention may have been shorter
+			since = max(since, m.Expired[level]+1)
+		}
+		if longest < 0 || since < longestFrom {
+			longest, longestFrom = level, since
+		}
+		isBetter := chosen < 0 || machine.Step(level) <= s.resolution
+		if since <= from && isBetter {
+			chosen, keptFrom = level, since
+		}
+	}
+	if chosen < 0 {
+		return longest, longestFrom
+	}
+	return chosen, keptFrom
+}
+
+// list lists the segments that a selector needs.
+func (s *Source) list(ctx context.Context, name string, from, to int64) (*state.List, *state.Listed, error) {
+	class, partition := s.engine.databases.ClassOf(s.database.Name, name), s.database.Partition(name)
+	var listed *state.Listed
+	for previous := (*state.List)(nil); ; {
+		level, keptFrom := s.levelFor(class, listed.GetMetric(), from)
+		q := &state.List{Partition: partition, Level: uint32(level), WithSources: true, From: max(from, keptFrom), To: to}
+		if step := machine.Step(level); level > 0 { // points near the ends lie between samples outside of the range
+			margin := step + machine.Lookback
+			q.From, q.To = machine.Floor(max(from-margin, keptFrom), step), machine.Floor(to+margin, step)+step-1
+		}
+		if previous != nil && previous.Level == q.Level && previous.From <= q.From {
+			return q, listed, nil
+		}
+		var err error
+		if listed, err = s.engine.store.Segments(ctx, q); err != nil || listed.Metric == nil {
+			return nil, nil, err
+		}
+		previous = q
+	}
+}
+
+// selectIn returns nil if a metric has neither series nor notes for a selector.
+func (s *Source) selectIn(ctx context.Context, name string, hints *storage.SelectHints, matchers []*labels.Matcher) (*selection, error) {
+	from, to := min(max(hints.Start, 0), serve.LastMoment), min(max(hints.End, -1), serve.LastMoment)
+	q, listed, err := s.list(ctx, name, from, to)
+	if listed == nil {
+		return nil, err
+	}
+	found := &selection{source: s, level: int(q.Level), isCounter: store.IsCounter(listed.Entry)}
+	if hints.Range > 0 { // otherwise the function gets a subquery, or an instant vector
+		found.function, found.length = hints.Func, hints.Range
+	}
+	found.at = grid{float64(hints.End-hints.Start-hints.Range) / 1000, float64(hints.Step) / 1000}
+	found.lacksSamples = s.onlyRaw && q.From > max(from, int64(listed.Metric.FirstHour)*machine.Hour)
+	found.series, err = s.engine.store.Series(ctx, q.Partition, listed, store.Selector{Matchers: matchers, From: max(from, q.From), To: to}, s.Meter)
+	switch err := cmp.Or(err, s.count(found.series)); {
+	case err != nil:
+		return nil, err
+	case len(found.series) == 0 && found.lacksSamples:
+		return found, nil
+	case len(found.series) == 0:
+		return nil, nil
+	}
+	ids := make([]uint64, len(found.series))
+	for i, one := range found.series {
+		ids[i] = one.ID
+	}
+	found.reading, err = s.engine.store.Read(ctx, q, listed, ids, s.Meter)
+	return found, err
+}
+
+// column returns what the function needs of a roll-up. An average also needs the counts.
+func (s *selection) column() sample.Column {
+	switch s.function {
+	case "min_over_time":
+		return sample.Min
+	case "max_over_time":
+		return sample.Max
+	case "sum_over_time", "avg_over_time":
+		return sample.Sum
+	}
+	return sample.Last
+}
+
+func (s *selection) notes() []error {
+	if s.lacksSamples {
+		return []error{fmt.Errorf("%w: older raw samples may have expired: ask for a resolution to read their roll-ups", annotations.PromQLWarning)}
+	}
+	if s.level == 0 {
+		return nil
+	}
+	step := model.Duration(machine.Step(s.level) * 1e6)
+	notes := []error{fmt.Errorf("%w: roll-ups of %v were read instead of raw samples", annotations.PromQLInfo, step)}
+	needsAll := []string{"count_over_time", "changes", "quantile_over_time", "stddev_over_time", "stdvar_over_time"}
+	switch {
+	case slices.Contains(needsAll, s.function):
+		notes = append(notes, fmt.Errorf("%w: %s needs raw samples, and is wrong on roll-ups", annotations.PromQLWarning, s.function))
+	case s.column() != sample.Last && s.length < machine.Step(s.level):
+		notes = append(notes, fmt.Errorf("%w: %s has gaps, because its range is shorter than %v", annotations.PromQLWarning, s.function, step))
+	}
+	return notes
+}
+
+func (s *selection) fill() rollup.Fill {
+	// Beside a reset, the engine does not extrapolate, so a rate lacks up to one distance between points.
+	const pointsPerRange = 32
+	// Each range needs a point, and so does each look back from a time.
+	seen := cmp.Or(s.length, s.source.lookback, machine.Lookback)
+	comparesValues := []string{"rate", "irate", "increase", "delta", "idelta", "deriv", "predict_linear"}
+	if !s.isCounter && !slices.Contains(comparesValues, s.function) {
+		return rollup.Fill{Every: min(seen, machine.Lookback)}
+	}
+	every := min(seen, machine.Lookback)
+	if s.length > 0 {
+		every = max(s.length/pointsPerRange, 1)
+	}
+	return rollup.Fill{Every: min(every, machine.Step(s.level)), Interpolates: true, IsCounter: s.isCounter}
+}
+
+// checkVisits returns an error if the function would take too long for a series.
+func (s *selection) checkVisits(samples []sample.Sample, fill rollup.Fill) error {
+	if len(samples) == 0 || s.length == 0 {
+		return nil
+	}
+	points := float64(len(samples))
+	if fill.Every > 0 {
+		inRanges := s.at.steps() * float64(s.length)
+		points += min(float64(samples[len(samples)-1].T-samples[0].T), inRanges) / float64(fill.Every)
+	}
+	return s.at.checkVisits(points, float64(s.length)/1000)
+}
+
+// series implements storage.Series.
+type series struct {
+	store.Series
+	of *selection
+}
+
+// Labels implements storage.Series.
+func (s *series) Labels() labels.Labels { return s.Series.Labels }
+
+// Iterator implements storage.Series.
+func (s *series) Iterator(chunkenc.Iterator) chunkenc.Iterator {
+	samples, fill, err := s.of.read(s.ID)
+	if err := cmp.Or(err, s.of.checkVisits(samples, fill)); err != nil {
+		return rollup.NewIterator(nil, fill, s.of.source.fail(err))
+	}
+	return rollup.NewIterator(samples, fill, nil)
+}
+
+func (s *selection) read(id uint64) (_ []sample.Sample, none rollup.Fill, _ error) {
+	samples, err := s.reading.Column(id, s.column())
+	switch {
+	case s.level == 0 || err != nil:
+		return samples, none, err
+	case s.column() == sample.Last:
+		return samples, s.fill(), nil
+	case s.function != "avg_over_time":
+		return samples, none, nil
+	}
+	counts, err := s.reading.Column(id, sample.Count)
+	return rollup.Average(samples, counts), none, err
+}

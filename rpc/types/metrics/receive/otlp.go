@@ -1,0 +1,106 @@
+package receive
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"mime"
+	"net/http"
+
+	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+	collector "go.opentelemetry.io/proto/otlp/collector/metrics/v1"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
+)
+
+const typeProtobuf, typeJSON = "application/x-protobuf", "application/json"
+
+// OTLP serves OTLPRoute.
+func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
+	kind, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type")) // after an error, it is neither
+	if kind != typeProtobuf && kind != typeJSON {
+		return withStatus(unsupported("Content-Type %.64q: use %s or %s", kind, typeProtobuf, typeJSON))
+	}
+	b, err := c.receive(r, r.Header.Get("Content-Encoding"), otlpDecoder(r.Context(), kind))
+	if err != nil && kind == typeProtobuf {
+		return writeStatus(w, withStatus(err))
+	}
+	if err != nil {
+		return withStatus(err)
+	}
+	response, marshal := &collector.ExportMetricsServiceResponse{}, proto.Marshal
+	if refusal := b.Refusal(); refusal != nil {
+		response.PartialSuccess = &collector.ExportMetricsPartialSuccess{RejectedDataPoints: int64(b.Refused), ErrorMessage: refusal.Error()}
+	}
+	if kind == typeJSON {
+		marshal = protojson.Marshal
+	}
+	body, err := marshal(response)
+	if err != nil {
+		return err
+	}
+	w.Header().Set("Content-Type", kind)
+	_, _ = w.Write(body) // an error means that the client has left
+	return nil
+}
+
+// writeStatus answers with an error as exporters expect it in protobuf. It returns the errors that it leaves to the server.
+func writeStatus(w http.ResponseWriter, err error) error {
+	failure, isOwn := errors.AsType[*runtime.HTTPStatusError](err)
+	if !isOwn {
+		return err
+	}
+	body, err := proto.Marshal(status.Convert(failure.Err).Proto())
+	if err != nil {
+		return failure
+	}
+	if failure.HTTPStatus == http.StatusServiceUnavailable {
+		w.Header().Set("Retry-After", "1")
+	}
+	w.Header().Set("Content-Type", typeProtobuf)
+	w.WriteHeader(failure.HTTPStatus)
+	_, _ = w.Write(body) // an error means that the client has left
+	return nil
+}
+
+func otlpDecoder(ctx context.Context, kind string) decoder {
+	return func(body []byte, b *ingest.Batch) error {
+		q, err := decodeOTLP(ctx, kind, body)
+		for _, resource := range q.GetResourceMetrics() {
+			translate(resource, b)
+		}
+		return err
+	}
+}
+
+func decodeOTLP(ctx context.Context, kind string, body []byte) (*collector.ExportMetricsServiceRequest, error) {
+	const maxDepth, objectCost, valueCost = 32, 200, 16
+	q := &collector.ExportMetricsServiceRequest{}
+	unmarshal := proto.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxDepth}.Unmarshal
+	var size int
+	if kind == typeJSON {
+		// OTLP writes the ids of exemplars in hexadecimal. Those are valid base64 too, and not used.
+		unmarshal = protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxDepth}.Unmarshal
+		size = len(body) + objectCost*bytes.Count(body, []byte("{")) + valueCost*bytes.Count(body, []byte(","))
+	} else {
+		counted, err := codec.MemoryOf(body, q)
+		if size = int(counted); err != nil {
+			return nil, malformed("the body is not a request of OTLP for metrics: %.200v", err)
+		}
+	}
+	if err := reserve(ctx, size); err != nil {
+		return nil, err
+	}
+	err := unmarshal(body, q)
+	if err != nil && kind == typeProtobuf && repairTexts(body, q.ProtoReflect().Descriptor(), maxDepth) {
+		err = unmarshal(body, q)
+	}
+	if err != nil {
+		return nil, malformed("the body is not a request of OTLP for metrics: %.200v", err)
+	}
+	return q, nil
+}

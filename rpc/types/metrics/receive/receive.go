@@ -1,0 +1,174 @@
+// Package receive takes samples over HTTP: Prometheus' remote write and text format, and OTLP.
+//
+// Senders discard their samples after 4xx, and repeat them for ever after 5xx. So only bad input gets the former, and it never gets
+// the latter.
+package receive
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+
+	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+	"github.com/klauspost/compress/gzip"
+	"github.com/klauspost/compress/snappy"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
+)
+
+// The patterns of the routes.
+const (
+	WriteRoute = "POST /api/v1/write"
+	OTLPRoute  = "POST /api/v1/otlp/v1/metrics"
+	TextRoute  = "POST /api/v1/import/prometheus"
+)
+
+// maxBody is in bytes, before and after unpacking.
+const maxBody = 32 << 20
+
+// Receiver is safe for concurrent use.
+type Receiver struct {
+	databases *database.Set
+	writer    *ingest.Writer
+}
+
+// New returns a Receiver.
+func New(databases *database.Set, w *ingest.Writer) *Receiver { return &Receiver{databases, w} }
+
+// badInput is an error that no retry can mend.
+type badInput struct {
+	status int
+	text   string
+}
+
+func (e badInput) Error() string { return e.text }
+
+func malformed(format string, args ...any) error {
+	return badInput{http.StatusBadRequest, fmt.Sprintf(format, args...)}
+}
+
+func unsupported(format string, args ...any) error {
+	return badInput{http.StatusUnsupportedMediaType, fmt.Sprintf(format, args...)}
+}
+
+// withStatus gives an error the status that makes senders do the right thing. It returns nil for nil.
+func withStatus(err error) error {
+	bad, isBad := errors.AsType[badInput](err)
+	status, kind := bad.status, serve.Invalid
+	switch {
+	case err == nil, serve.IsDenial(err):
+		return err
+	case errors.Is(err, ingest.ErrTooLarge), errors.Is(err, budget.ErrTooLarge):
+		status, err = http.StatusRequestEntityTooLarge, ingest.ErrTooLarge
+	case serve.KindOf(err) == serve.Invalid:
+		status = http.StatusBadRequest
+	case serve.KindOf(err) == serve.DiskFull:
+		status, kind = http.StatusServiceUnavailable, serve.DiskFull
+	case !isBad:
+		status, kind, err = http.StatusServiceUnavailable, serve.Unavailable, fmt.Errorf("send the samples again, which stores none twice: %w", err)
+	}
+	return &runtime.HTTPStatusError{HTTPStatus: status, Err: serve.StatusOf(serve.Errorf(kind, "%v", err))}
+}
+
+// reserve counts memory against a request.
+func reserve(ctx context.Context, size int) error {
+	err := budget.From(ctx).Reserve(ctx, int64(size))
+	if serve.KindOf(err) == serve.Invalid { // there can never be room
+		return ingest.ErrTooLarge
+	}
+	return err
+}
+
+// decoder adds the samples of an unpacked body to a batch.
+type decoder func(body []byte, b *ingest.Batch) error
+
+// receive stores the samples of a request. encoding says how its body is packed.
+func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*ingest.Batch, error) {
+	ctx := r.Context()
+	name, err := database.Choose(ctx, r.Header.Values(pb.HeaderDatabase)...)
+	if err != nil {
+		return nil, err
+	}
+	if err := serve.CheckQuery(r); err != nil {
+		return nil, err
+	}
+	body, err := budget.ReadAll(ctx, r.Body, maxBody, 1)
+	if err == nil {
+		body, err = unpack(ctx, body, encoding)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return c.store(ctx, name, body, decode)
+}
+
+func (c *Receiver) store(ctx context.Context, name string, body []byte, decode decoder) (*ingest.Batch, error) {
+	b := ingest.NewBatch(func(size int) error { return reserve(ctx, size) })
+	if err := errors.Join(decode(body, b), b.Err(), serve.CheckValid(ctx)); err != nil {
+		return nil, err
+	}
+	d, err := c.databases.Create(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	return b, c.writer.Write(ctx, d, b)
+}
+
+func unpack(ctx context.Context, body []byte, encoding string) ([]byte, error) {
+	switch strings.ToLower(encoding) {
+	case "", "identity":
+		return body, nil
+	case "gzip":
+		return gunzip(ctx, body)
+	case "snappy":
+		return unsnap(ctx, body)
+	}
+	return nil, unsupported("Content-Encoding %.64q: use gzip or snappy, or none", encoding)
+}
+
+func gunzip(ctx context.Context, body []byte) ([]byte, error) {
+	unpacker, err := gzip.NewReader(bytes.NewReader(body))
+	if err == nil {
+		body, err = budget.ReadAll(ctx, unpacker, maxBody, 1)
+	}
+	if err != nil && !errors.Is(err, budget.ErrTooLarge) && serve.KindOf(err) == serve.Internal {
+		return nil, malformed("the body is not in gzip: %v", err)
+	}
+	return body, err
+}
+
+func unsnap(ctx context.Context, body []byte) ([]byte, error) {
+	errFormat := malformed("the body is not in Snappy's block format")
+	size, err := snappy.DecodedLen(body)
+	switch {
+	case err != nil:
+		return nil, errFormat
+	case size > maxBody:
+		return nil, ingest.ErrTooLarge
+	}
+	if err := reserve(ctx, size); err != nil {
+		return nil, err
+	}
+	if body, err = snappy.Decode(nil, body); err != nil {
+		return nil, errFormat
+	}
+	return body, nil
+}
+
+// answer sends 204 if all samples of a batch are stored.
+func answer(w http.ResponseWriter, b *ingest.Batch, err error) error {
+	if err == nil {
+		err = b.Refusal()
+	}
+	if err == nil {
+		w.WriteHeader(http.StatusNoContent)
+	}
+	return withStatus(err)
+}

@@ -1,0 +1,103 @@
+package receive
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/model/textparse"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+)
+
+// Text serves TextRoute. It ignores Content-Type, because curl calls any body a form.
+func (c *Receiver) Text(w http.ResponseWriter, r *http.Request) error {
+	b, err := c.receive(r, r.Header.Get("Content-Encoding"), func(body []byte, b *ingest.Batch) error { return decodeText(body, b, b.Now) })
+	return answer(w, b, err)
+}
+
+// Push implements the method of the service for a request that names its database.
+func (c *Receiver) Push(ctx context.Context, q *pb.PushMetricsRequest) (*pb.PushedMetrics, error) {
+	var fields check.Fields
+	at := time.Now().UnixMilli()
+	if q.Time != nil {
+		at = fields.Time("time", q.Time)
+	}
+	if fields.Err != nil {
+		return nil, fields.Err
+	}
+	b, err := c.store(ctx, q.Database, []byte(q.Text), func(body []byte, b *ingest.Batch) error { return decodeText(body, b, at) })
+	switch kind := serve.KindOf(err); {
+	case err == nil:
+		return &pb.PushedMetrics{Samples: uint32(b.Stored.Sum())}, b.Refusal()
+	case errors.Is(err, ingest.ErrTooLarge):
+		return nil, serve.Invalidf("%v", ingest.ErrTooLarge)
+	case b != nil && kind != serve.DiskFull: // other shards may have taken their samples
+		return nil, fmt.Errorf("%w: send the samples again: %s", fsm.ErrOutcomeUnknown, err.Error())
+	}
+	return nil, err
+}
+
+// maxLine is more than a series with the longest labels needs, in bytes.
+const maxLine = 64 << 10
+
+var errUnreadable = errors.New("it has more than 64 KiB, or is not text in UTF-8")
+
+// decodeText parses each line by itself, because the parser cannot go on after an error. now is for lines without a time.
+func decodeText(body []byte, b *ingest.Batch, now int64) error {
+	if bytes.Count(body, []byte("\n")) > 2*ingest.MaxSamples { // comments cost as much as samples
+		return ingest.ErrTooLarge
+	}
+	symbols, number := labels.NewSymbolTable(), 0
+	for line := range bytes.Lines(body) {
+		number++
+		line = bytes.TrimSpace(line)
+		if b.Err() != nil || len(line) == 0 {
+			continue
+		}
+		err := errUnreadable
+		if len(line) <= maxLine && bytes.IndexByte(line, 0) < 0 { // the parser takes NUL for the end
+			// The parser appends to its input, which would overwrite the next line.
+			err = decodeLine(textparse.NewPromParser(line[:len(line):len(line)], symbols, false), b, now)
+		}
+		if err != nil {
+			b.Refuse(1, fmt.Sprint("line ", number), fmt.Sprintf("%.200v", err))
+		}
+	}
+	return nil
+}
+
+func decodeLine(p textparse.Parser, b *ingest.Batch, now int64) error {
+	entry, err := p.Next()
+	switch {
+	case errors.Is(err, io.EOF):
+	case err != nil:
+		return err
+	case entry == textparse.EntryType:
+		family, kind := p.Type()
+		b.Describe(family, kind, nil, nil)
+	case entry == textparse.EntryHelp:
+		family, help := p.Help()
+		b.Describe(family, "", help, nil)
+	case entry == textparse.EntrySeries:
+		var all labels.Labels
+		p.Labels(&all)
+		b.SeriesOf(all)
+		_, at, value := p.Series()
+		if at == nil {
+			at = &now
+		}
+		b.Add(sample.Sample{T: *at, F: value})
+	}
+	return nil
+}

@@ -1,0 +1,316 @@
+package receive
+
+import (
+	"cmp"
+	"encoding/base64"
+	"encoding/json"
+	"maps"
+	"math"
+	"slices"
+	"strconv"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/otlptranslator"
+	"github.com/prometheus/prometheus/model/histogram"
+	common "go.opentelemetry.io/proto/otlp/common/v1"
+	otlp "go.opentelemetry.io/proto/otlp/metrics/v1"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+)
+
+// translator adds the metrics of one resource of OTLP to a batch.
+type translator struct {
+	batch *ingest.Batch
+	// identity has job and instance.
+	identity []ingest.Label
+	// first and last are the times of the points that were not refused. last is 0 if there is none.
+	first, last int64
+}
+
+func translate(resource *otlp.ResourceMetrics, b *ingest.Batch) {
+	t := &translator{batch: b, first: math.MaxInt64}
+	var others []*common.KeyValue
+	var service, namespace, instance string
+	for _, attribute := range resource.GetResource().GetAttributes() {
+		switch attribute.Key {
+		case "service.name":
+			service = textOf(attribute.Value)
+		case "service.namespace":
+			namespace = textOf(attribute.Value) + "/"
+		case "service.instance.id":
+			instance = textOf(attribute.Value)
+		default:
+			others = append(others, attribute)
+		}
+	}
+	if service != "" {
+		t.identity = append(t.identity, label(model.JobLabel, namespace+service))
+	}
+	if instance != "" {
+		t.identity = append(t.identity, label(model.InstanceLabel, instance))
+	}
+	for _, scope := range resource.ScopeMetrics {
+		for _, m := range scope.Metrics {
+			t.addMetric(m)
+		}
+	}
+	if len(others) > 0 && len(t.identity) > 0 && t.last != 0 {
+		t.addTargetInfo(others)
+	}
+}
+
+// addTargetInfo adds enough samples that a join finds one for each point.
+func (t *translator) addTargetInfo(attributes []*common.KeyValue) {
+	t.batch.Describe([]byte(otlptranslator.TargetInfoMetricName), model.MetricTypeGauge, []byte("The attributes of a resource."), nil)
+	refused := t.batch.Refused
+	t.batch.Series(append(t.labelsOf(attributes), label(model.MetricNameLabel, otlptranslator.TargetInfoMetricName)))
+	for at := t.first; at < t.last; at += machine.Lookback / 2 {
+		t.batch.Add(sample.Sample{T: at, F: 1})
+	}
+	t.batch.Add(sample.Sample{T: t.last, F: 1})
+	t.batch.Refused = refused // it is no point of the request
+}
+
+func label(name, value string) ingest.Label {
+	return ingest.Label{Name: []byte(name), Value: []byte(value)}
+}
+
+// labelsOf returns the labels for attributes. It joins the values of attributes that get the same name.
+func (t *translator) labelsOf(attributes []*common.KeyValue) []ingest.Label {
+	attributes = attributes[:min(len(attributes), 2*ingest.MaxLabels)] // the batch refuses such a series anyway
+	slices.SortStableFunc(attributes, func(a, b *common.KeyValue) int { return cmp.Compare(a.Key, b.Key) })
+	namer, byName := otlptranslator.LabelNamer{PreserveMultipleUnderscores: true}, make(map[string][]byte)
+	for _, attribute := range attributes {
+		name, _ := namer.Build(attribute.Key) // after an error, the batch refuses the empty name
+		if len(byName[name]) > 0 {
+			byName[name] = append(byName[name], ';')
+		}
+		byName[name] = append(byName[name], textOf(attribute.Value)...)
+	}
+	for _, l := range t.identity {
+		byName[string(l.Name)] = l.Value
+	}
+	var all []ingest.Label
+	for _, name := range slices.Sorted(maps.Keys(byName)) {
+		all = append(all, ingest.Label{Name: []byte(name), Value: byName[name]})
+	}
+	return all
+}
+
+// textOf returns the value of a label: a text as it is, and anything else in JSON.
+func textOf(v *common.AnyValue) string {
+	switch plain := plainOf(v).(type) {
+	case nil:
+		return ""
+	case string:
+		return plain
+	default:
+		text, _ := json.Marshal(plain) // cannot fail with these types
+		return string(text)
+	}
+}
+
+func plainOf(v *common.AnyValue) any {
+	switch v := v.GetValue().(type) {
+	case *common.AnyValue_StringValue:
+		return v.StringValue
+	case *common.AnyValue_BoolValue:
+		return v.BoolValue
+	case *common.AnyValue_IntValue:
+		return v.IntValue
+	case *common.AnyValue_DoubleValue:
+		if math.IsNaN(v.DoubleValue) || math.IsInf(v.DoubleValue, 0) {
+			return numberText(v.DoubleValue)
+		}
+		return v.DoubleValue
+	case *common.AnyValue_BytesValue:
+		return base64.StdEncoding.EncodeToString(v.BytesValue)
+	case *common.AnyValue_ArrayValue:
+		list := []any{}
+		for _, item := range v.ArrayValue.GetValues() {
+			list = append(list, plainOf(item))
+		}
+		return list
+	case *common.AnyValue_KvlistValue:
+		object := make(map[string]any)
+		for _, member := range v.KvlistValue.GetValues() {
+			object[member.Key] = plainOf(member.Value)
+		}
+		return object
+	}
+	return nil
+}
+
+func numberText(f float64) string { return strconv.FormatFloat(f, 'f', -1, 64) }
+
+// family is a metric of OTLP.
+type family struct {
+	*translator
+	name string
+	// problem says why all its points are refused.
+	problem string
+}
+
+const cumulative = otlp.AggregationTemporality_AGGREGATION_TEMPORALITY_CUMULATIVE
+
+func (t *translator) familyOf(m *otlp.Metric, kind otlptranslator.MetricType, shown model.MetricType, temporality otlp.AggregationTemporality) family {
+	namer := otlptranslator.NewMetricNamer("", otlptranslator.UnderscoreEscapingWithSuffixes)
+	name, err := namer.Build(otlptranslator.Metric{Name: m.Name, Unit: m.Unit, Type: kind})
+	switch {
+	case err != nil:
+		return family{t, m.Name, "the name of the metric is missing, or has only signs"}
+	case temporality != cumulative:
+		return family{t, m.Name, "deltas are not stored: let the exporter send cumulative values"}
+	}
+	t.batch.Describe([]byte(name), shown, []byte(m.Description), []byte(new(otlptranslator.UnitNamer).Build(m.Unit)))
+	return family{t, name, ingest.CheckName([]byte(name))}
+}
+
+func (t *translator) addMetric(m *otlp.Metric) {
+	switch data := m.Data.(type) {
+	case *otlp.Metric_Gauge:
+		addPoints(t.familyOf(m, otlptranslator.MetricTypeGauge, model.MetricTypeGauge, cumulative), data.Gauge.GetDataPoints(), addNumber)
+	case *otlp.Metric_Sum:
+		kind, shown := otlptranslator.MetricType(otlptranslator.MetricTypeNonMonotonicCounter), model.MetricTypeGauge
+		if data.Sum.GetIsMonotonic() {
+			kind, shown = otlptranslator.MetricTypeMonotonicCounter, model.MetricTypeCounter
+		}
+		addPoints(t.familyOf(m, kind, shown, data.Sum.GetAggregationTemporality()), data.Sum.GetDataPoints(), addNumber)
+	case *otlp.Metric_Histogram:
+		f := t.familyOf(m, otlptranslator.MetricTypeHistogram, model.MetricTypeHistogram, data.Histogram.GetAggregationTemporality())
+		addPoints(f, data.Histogram.GetDataPoints(), addBuckets)
+	case *otlp.Metric_ExponentialHistogram:
+		f := t.familyOf(m, otlptranslator.MetricTypeExponentialHistogram, model.MetricTypeHistogram, data.ExponentialHistogram.GetAggregationTemporality())
+		addPoints(f, data.ExponentialHistogram.GetDataPoints(), addExponential)
+	case *otlp.Metric_Summary:
+		addPoints(t.familyOf(m, otlptranslator.MetricTypeSummary, model.MetricTypeSummary, cumulative), data.Summary.GetDataPoints(), addSummary)
+	}
+}
+
+// dataPoint is a point of any kind.
+type dataPoint interface {
+	GetAttributes() []*common.KeyValue
+	GetTimeUnixNano() uint64
+	GetFlags() uint32
+}
+
+// point adds the samples of a dataPoint.
+type point struct {
+	family
+	labels  []ingest.Label
+	time    int64
+	isStale bool
+}
+
+// addPoints calls add for each point. add returns why the point is refused, or "".
+func addPoints[P dataPoint](f family, points []P, add func(*point, P) string) {
+	for _, p := range points {
+		if f.batch.Err() != nil {
+			return
+		}
+		problem, refused, at := f.problem, f.batch.Refused, int64(p.GetTimeUnixNano()/1e6)
+		if problem == "" {
+			isStale := p.GetFlags()&uint32(otlp.DataPointFlags_DATA_POINT_FLAGS_NO_RECORDED_VALUE_MASK) != 0
+			problem = add(&point{f, f.labelsOf(p.GetAttributes()), at, isStale}, p)
+		}
+		if problem != "" {
+			f.batch.Refuse(1, f.name, problem)
+		}
+		if f.batch.Refused == refused {
+			f.first, f.last = min(f.first, at), max(f.last, at)
+		}
+		f.batch.Refused = min(f.batch.Refused, refused+1) // OTLP counts points, not samples
+	}
+}
+
+// add adds a sample to the series whose name has an ending, and which may have a further label.
+func (p *point) add(ending string, s sample.Sample, more ...ingest.Label) {
+	if p.batch.Err() != nil {
+		return
+	}
+	if s.T = p.time; p.isStale {
+		s = sample.Stale(p.time)
+	}
+	p.batch.Series(slices.Concat(p.labels, more, []ingest.Label{label(model.MetricNameLabel, p.name+ending)}))
+	p.batch.Add(s)
+}
+
+func (p *point) hasLabel(name string) bool {
+	return slices.ContainsFunc(p.labels, func(l ingest.Label) bool { return string(l.Name) == name })
+}
+
+func addNumber(p *point, from *otlp.NumberDataPoint) (problem string) {
+	if from.Value == nil && !p.isStale {
+		return "a point has no value"
+	}
+	value := from.GetAsDouble()
+	if _, isInteger := from.Value.(*otlp.NumberDataPoint_AsInt); isInteger {
+		value = float64(from.GetAsInt())
+	}
+	p.add("", sample.Sample{F: value})
+	return ""
+}
+
+func addSummary(p *point, from *otlp.SummaryDataPoint) (problem string) {
+	if p.hasLabel(model.QuantileLabel) {
+		return "a summary cannot have the attribute quantile"
+	}
+	p.add("_sum", sample.Sample{F: from.Sum})
+	p.add("_count", sample.Sample{F: float64(from.Count)})
+	for _, q := range from.QuantileValues {
+		p.add("", sample.Sample{F: q.Value}, label(model.QuantileLabel, numberText(q.Quantile)))
+	}
+	return ""
+}
+
+func addBuckets(p *point, from *otlp.HistogramDataPoint) (problem string) {
+	if p.hasLabel(model.BucketLabel) {
+		return "a histogram cannot have the attribute le"
+	}
+	hasBuckets := len(from.BucketCounts)+len(from.ExplicitBounds) > 0
+	if hasBuckets && len(from.BucketCounts) != len(from.ExplicitBounds)+1 {
+		return "a histogram does not have one more bucket than bounds"
+	}
+	if from.Sum != nil {
+		p.add("_sum", sample.Sample{F: *from.Sum})
+	}
+	p.add("_count", sample.Sample{F: float64(from.Count)})
+	below := 0.0
+	for i, bound := range from.ExplicitBounds {
+		below += float64(from.BucketCounts[i])
+		p.add("_bucket", sample.Sample{F: below}, label(model.BucketLabel, numberText(bound)))
+	}
+	p.add("_bucket", sample.Sample{F: float64(from.Count)}, label(model.BucketLabel, "+Inf"))
+	return ""
+}
+
+func addExponential(p *point, from *otlp.ExponentialHistogramDataPoint) (problem string) {
+	if from.Scale < histogram.ExponentialSchemaMin {
+		return "the scale of an exponential histogram is below -4"
+	}
+	h := &histogram.FloatHistogram{
+		Schema: min(from.Scale, histogram.ExponentialSchemaMax), Count: float64(from.Count), Sum: from.GetSum(),
+		ZeroThreshold: from.ZeroThreshold, ZeroCount: float64(from.ZeroCount),
+	}
+	h.PositiveSpans, h.PositiveBuckets = nativeBuckets(from.Positive, from.Scale-h.Schema)
+	h.NegativeSpans, h.NegativeBuckets = nativeBuckets(from.Negative, from.Scale-h.Schema)
+	p.add("", sample.Sample{H: h})
+	return ""
+}
+
+// nativeBuckets halves the resolution of buckets some times. OTLP numbers a bucket by its lower bound, and Prometheus by its upper one.
+func nativeBuckets(from *otlp.ExponentialHistogramDataPoint_Buckets, halvings int32) (_ []histogram.Span, counts []float64) {
+	if len(from.GetBucketCounts()) == 0 {
+		return nil, nil
+	}
+	first := int64(from.Offset) >> halvings
+	for i, count := range from.BucketCounts {
+		if (int64(from.Offset)+int64(i))>>halvings-first == int64(len(counts)) {
+			counts = append(counts, 0)
+		}
+		counts[len(counts)-1] += float64(count)
+	}
+	return []histogram.Span{{Offset: int32(first + 1), Length: uint32(len(counts))}}, counts
+}

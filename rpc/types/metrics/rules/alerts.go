@@ -1,0 +1,174 @@
+package rules
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+)
+
+// State is what the row of a group has, in JSON with zstd. Times are milliseconds since 1970.
+type State struct {
+	// Tick is the time of the last evaluation, or 0.
+	Tick int64 `json:"-"`
+	// Outcomes are by Rule.Key.
+	Outcomes map[string]Outcome `json:"outcomes,omitempty"`
+	Alerts   []Alert            `json:"alerts,omitempty"`
+	// Delivered has, for each receiver, the tick up to which it has got the changes.
+	Delivered map[string]int64 `json:"delivered,omitempty"`
+	// IsUnheard means that a receiver fails.
+	IsUnheard bool `json:"unheard,omitempty"`
+}
+
+// Outcome is the outcome of a rule's last evaluation.
+type Outcome struct {
+	Error   string  `json:"error,omitempty"`
+	Seconds float64 `json:"seconds"`
+}
+
+// Alert is an alert that is pending, firing or recently resolved.
+type Alert struct {
+	// Rule is a Rule.Key.
+	Rule        string            `json:"rule"`
+	Labels      labels.Labels     `json:"labels"`
+	Annotations map[string]string `json:"annotations,omitempty"`
+	Value       string            `json:"value"`
+	ActiveAt    int64             `json:"active_at"`
+	FiredAt     int64             `json:"fired_at,omitempty"`
+	// MissingSince is set while only keep_firing_for keeps it firing.
+	MissingSince int64 `json:"missing_since,omitempty"`
+	ResolvedAt   int64 `json:"resolved_at,omitempty"`
+}
+
+// State returns pb.Pending, pb.Firing, or pb.Inactive once it is resolved.
+func (a *Alert) State() string {
+	switch {
+	case a.ResolvedAt != 0:
+		return pb.Inactive
+	case a.FiredAt != 0:
+		return pb.Firing
+	}
+	return pb.Pending
+}
+
+// Active returns the alerts of a rule that are pending or firing.
+func (s *State) Active(r *Rule) []Alert {
+	return slices.DeleteFunc(slices.Clone(s.Alerts), func(a Alert) bool { return a.Rule != r.Key || a.ResolvedAt != 0 })
+}
+
+// Of returns the state of a rule.
+func (s *State) Of(r *Rule) string {
+	active := s.Active(r)
+	switch {
+	case r.Alert == "":
+		return pb.Recording
+	case slices.ContainsFunc(active, func(a Alert) bool { return a.FiredAt != 0 }):
+		return pb.Firing
+	case len(active) > 0:
+		return pb.Pending
+	}
+	return pb.Inactive
+}
+
+// explain gives the rules of a group the errors that are not from their evaluations.
+func (s *State) explain(g *Group, now int64) {
+	const patience = time.Minute
+	isLate := time.Duration(now-max(s.Tick, g.since))*time.Millisecond > g.Interval+patience
+	if s.Outcomes == nil {
+		s.Outcomes = make(map[string]Outcome)
+	}
+	for _, r := range g.Rules {
+		outcome := s.Outcomes[r.Key]
+		switch {
+		case g.isPaused():
+			outcome.Error = "its file is paused: apply it again"
+		case isLate:
+			outcome.Error = "its group is more than a minute late: use cheaper rules or longer intervals"
+		case s.IsUnheard && slices.ContainsFunc(s.Alerts, func(a Alert) bool { return a.Rule == r.Key }):
+			outcome.Error = cmp.Or(outcome.Error, "a receiver does not take its alerts: see the log of the nodes")
+		default:
+			continue
+		}
+		s.Outcomes[r.Key] = outcome
+	}
+}
+
+// adopt returns a state in which each rule with a new expression has the alerts of its predecessor.
+func (s *State) adopt(rules []*Rule) *State {
+	isCurrent, heirs := make(map[string]bool), make(map[string]string)
+	for _, r := range slices.Backward(rules) {
+		isCurrent[r.Key] = true
+		if _, isOld := s.Outcomes[r.Key]; !isOld {
+			heirs[identityOf(r.Key)] = r.Key
+		}
+	}
+	adopted := *s
+	adopted.Alerts = slices.Clone(s.Alerts)
+	for i, a := range s.Alerts {
+		if !isCurrent[a.Rule] {
+			adopted.Alerts[i].Rule = cmp.Or(heirs[identityOf(a.Rule)], a.Rule)
+		}
+	}
+	return &adopted
+}
+
+// withUnseen is for a rule that has more results than were looked at. Its active alerts stay, and new ones only fill the room beside them.
+func withUnseen(active, found []Alert) []Alert {
+	all, index := slices.Clone(active), make(map[string]int)
+	for i, a := range all {
+		index[a.Labels.String()], all[i].MissingSince = i, 0
+	}
+	for _, a := range found {
+		if i, isActive := index[a.Labels.String()]; isActive {
+			all[i] = a
+		} else if len(all) < len(found) {
+			all = append(all, a)
+		}
+	}
+	return all
+}
+
+// advance returns the alerts of a rule after a tick, given its active ones and what its expression has found. The result includes
+// the ones that the tick resolves.
+func advance(r *Rule, active, found []Alert, tick int64) (next []Alert) {
+	before := make(map[string]Alert, len(active))
+	for _, a := range active {
+		before[a.Labels.String()] = a
+	}
+	for _, a := range found {
+		a.Rule, a.ActiveAt = r.Key, tick
+		if old, goesOn := before[a.Labels.String()]; goesOn {
+			a.ActiveAt, a.FiredAt = old.ActiveAt, old.FiredAt
+			delete(before, a.Labels.String())
+		}
+		if a.FiredAt == 0 && tick-a.ActiveAt >= time.Duration(r.For).Milliseconds() {
+			a.FiredAt = tick
+		}
+		next = append(next, a)
+	}
+	for _, a := range active {
+		if _, isMissing := before[a.Labels.String()]; !isMissing || a.FiredAt == 0 {
+			continue
+		}
+		if a.MissingSince == 0 {
+			a.MissingSince = tick
+		}
+		if tick-a.MissingSince >= time.Duration(r.KeepFiringFor).Milliseconds() {
+			a.ResolvedAt = tick
+		}
+		next = append(next, a)
+	}
+	return next
+}
+
+const (
+	// maxAlerts is for a rule.
+	maxAlerts = 2000
+	// Once the texts of a group's alerts have maxAlertBytes, each further rule gets only leastAlertBytes.
+	maxAlertBytes, leastAlertBytes = 4 << 20, 16 << 10
+)
+
+func (a *Alert) size() int { return 150 + int(a.Labels.ByteSize()) + sizeOf(a.Annotations) }

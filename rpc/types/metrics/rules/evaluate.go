@@ -1,0 +1,232 @@
+package rules
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/template"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+// alertsMetric has a series for each alert that is pending or firing, as in Prometheus.
+const alertsMetric, stateLabel = "ALERTS", "alertstate"
+
+// retryFor is how long after its time a tick is repeated when a shard does not answer. Afterwards, the rule fails, so that the
+// other rules of its group go on.
+const retryFor = 30 * time.Second
+
+// evaluation is the evaluation of a group at one tick.
+type evaluation struct {
+	*Runner
+	group    *Group
+	database database.Database
+	tick     int64
+	before   *State
+	lane     *lane
+	// written has the series that each rule wrote last, by Rule.Key. A new leader does not know them, so they end without a marker.
+	written map[string][]labels.Labels
+
+	alertBytes int
+}
+
+// run returns the next state. An error means that the tick should be repeated.
+func (e *evaluation) run(ctx context.Context) (*State, error) {
+	next := &State{Tick: e.tick, Outcomes: make(map[string]Outcome)}
+	e.before = e.before.adopt(e.group.Rules)
+	for _, r := range e.group.Rules {
+		began := time.Now()
+		alerts, err := e.evaluate(ctx, r)
+		isPassing := err != nil && serve.KindOf(err) != serve.Invalid && time.Since(time.UnixMilli(e.tick)) < retryFor
+		if isPassing || ctx.Err() != nil {
+			return nil, errors.Join(err, ctx.Err())
+		}
+		outcome, label := Outcome{Seconds: time.Since(began).Round(time.Millisecond).Seconds()}, "ok"
+		if err != nil {
+			outcome.Error, label = fmt.Sprintf("%.300v", err), "failed"
+		}
+		e.evaluations.WithLabelValues(label).Inc()
+		next.Outcomes[r.Key], next.Alerts = outcome, append(next.Alerts, alerts...)
+	}
+	for _, a := range e.before.Alerts {
+		_, hasRule := next.Outcomes[a.Rule]
+		if !hasRule && a.ResolvedAt == 0 && a.FiredAt != 0 {
+			a.ResolvedAt = e.tick
+			next.Alerts = append(next.Alerts, a)
+		} else if a.ResolvedAt != 0 {
+			next.Alerts = append(next.Alerts, a)
+		}
+	}
+	for _, key := range slices.Sorted(maps.Keys(e.written)) {
+		if _, hasRule := next.Outcomes[key]; hasRule {
+			continue
+		}
+		if d, _ := e.Databases.Known(e.database.Name); bytes.Equal(d.ID, e.database.ID) {
+			_ = e.write(ctx, key, nil) // without markers, the series end five minutes later
+		}
+		delete(e.written, key)
+	}
+	return next, nil
+}
+
+// at returns the time of its queries and samples.
+func (e *evaluation) at() time.Time { return time.UnixMilli(e.tick).Add(-e.group.Offset) }
+
+func (e *evaluation) instant(ctx context.Context, expr string) (promql.Vector, error) {
+	r, err := e.engine.Run(ctx, query.Request{Database: e.database, Expr: expr, End: e.at()})
+	switch v := r.Value.(type) {
+	case promql.Vector:
+		return v, err
+	case promql.Scalar:
+		return promql.Vector{{F: v.V}}, err
+	}
+	if err == nil {
+		err = serve.Invalidf("the result is a %s, not an instant vector or a scalar", r.Value.Type())
+	}
+	return nil, err
+}
+
+// evaluate returns the alerts of a rule. If the query fails, they stay as they are.
+func (e *evaluation) evaluate(ctx context.Context, r *Rule) ([]Alert, error) {
+	active := e.before.Active(r)
+	results, err := e.instant(ctx, r.Expr)
+	switch {
+	case err != nil:
+		return active, err
+	case e.group.Limit > 0 && len(results) > e.group.Limit:
+		return active, serve.Invalidf("the result has %d series, and the limit of the group is %d", len(results), e.group.Limit)
+	case r.Record != "":
+		return nil, e.record(ctx, r, results)
+	}
+	found, tooMany := e.alertsFor(ctx, r, results)
+	if err := checkDistinct(found, func(a Alert) labels.Labels { return a.Labels }); err != nil {
+		return active, err
+	}
+	if tooMany != nil {
+		found = withUnseen(active, found)
+	}
+	alerts := advance(r, active, found, e.tick)
+	var shown promql.Vector
+	for _, a := range alerts {
+		if a.ResolvedAt == 0 {
+			all := labels.NewBuilder(a.Labels).Set(model.MetricNameLabel, alertsMetric).Set(stateLabel, a.State())
+			shown = append(shown, promql.Sample{Metric: all.Labels(), F: 1})
+		}
+	}
+	// Alerts must also fire while no samples can be stored.
+	if err := e.write(ctx, r.Key, shown); err != nil {
+		return alerts, serve.Invalidf("cannot store %s: %v", alertsMetric, err)
+	}
+	return alerts, tooMany
+}
+
+func checkDistinct[T any](list []T, labelsOf func(T) labels.Labels) error {
+	seen := make(map[string]bool, len(list))
+	for _, one := range list {
+		text := labelsOf(one).String()
+		if seen[text] {
+			return serve.Invalidf("two results have the same labels once the rule has set its own: %.200s", text)
+		}
+		seen[text] = true
+	}
+	return nil
+}
+
+// alertsFor returns an alert for each result. With an error, it returns only the first ones.
+func (e *evaluation) alertsFor(ctx context.Context, r *Rule, results promql.Vector) (found []Alert, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, query.MaxTime)
+	defer cancel()
+	slices.SortFunc(results, func(a, b promql.Sample) int { return labels.Compare(a.Metric, b.Metric) })
+	most := max(maxAlertBytes, e.alertBytes+leastAlertBytes)
+	for _, s := range results[:min(len(results), maxAlerts)] {
+		a := e.alertFor(ctx, r, s)
+		if e.alertBytes += a.size(); e.alertBytes > most || ctx.Err() != nil {
+			break
+		}
+		found = append(found, a)
+	}
+	if len(found) < len(results) {
+		return found, serve.Invalidf("only %d of %d alerts fit into the limits of size and time, and none is resolved meanwhile: aggregate them", len(found), len(results))
+	}
+	return found, nil
+}
+
+// alertFor returns an incomplete alert if ctx ends.
+func (e *evaluation) alertFor(ctx context.Context, r *Rule, s promql.Sample) Alert {
+	select {
+	case e.lane.expanding <- struct{}{}:
+		defer func() { <-e.lane.expanding }()
+	case <-ctx.Done():
+		return Alert{}
+	}
+	x := &expander{ctx: ctx, data: template.AlertTemplateData(s.Metric.Map(), nil, e.base.String(), s), at: e.at(), base: e.base, run: e.instant}
+	all := labels.NewBuilder(s.Metric).Del(model.MetricNameLabel)
+	for _, name := range slices.Sorted(maps.Keys(r.Labels)) {
+		all.Set(name, x.expand(r.Labels[name]))
+	}
+	a := Alert{Labels: all.Set(model.AlertNameLabel, r.Alert).Labels(), Annotations: make(map[string]string), Value: strconv.FormatFloat(s.F, 'e', -1, 64)}
+	for _, name := range slices.Sorted(maps.Keys(r.Annotations)) {
+		a.Annotations[name] = x.expand(r.Annotations[name])
+	}
+	return a
+}
+
+func (e *evaluation) record(ctx context.Context, r *Rule, results promql.Vector) error {
+	const maxBytes = 64 << 20
+	if len(results)*sizeOf(r.Labels) > maxBytes {
+		return serve.Invalidf("the labels of the rule are too long for %d series", len(results))
+	}
+	for i, s := range results {
+		all := labels.NewBuilder(s.Metric).Set(model.MetricNameLabel, r.Record)
+		for name, value := range r.Labels {
+			all.Set(name, value)
+		}
+		results[i].Metric = all.Labels()
+	}
+	if err := checkDistinct(results, func(s promql.Sample) labels.Labels { return s.Metric }); err != nil {
+		return err
+	}
+	return e.write(ctx, r.Key, results)
+}
+
+// write stores the results of a rule, and a stale marker for each series of its previous results that they lack.
+func (e *evaluation) write(ctx context.Context, key string, results promql.Vector) error {
+	if len(results)+len(e.written[key]) == 0 {
+		return nil
+	}
+	b, at := ingest.NewBatch(store.Unmetered), e.at().UnixMilli()
+	written, present := make([]labels.Labels, len(results)), make(map[uint64]bool, len(results))
+	for i, s := range results {
+		b.SeriesOf(s.Metric)
+		b.Add(sample.Sample{T: at, F: s.F, H: s.H})
+		written[i], present[s.Metric.Hash()] = s.Metric, true
+	}
+	for _, old := range e.written[key] {
+		if !present[old.Hash()] {
+			b.SeriesOf(old)
+			b.Add(sample.Stale(at))
+		}
+	}
+	if b.Err() != nil {
+		return serve.Invalidf("the result has too many series")
+	}
+	if err := e.Writer.Write(ctx, e.database, b); err != nil {
+		return err
+	}
+	e.written[key] = written
+	return b.Refusal()
+}

@@ -1,0 +1,147 @@
+package rules
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+)
+
+// maxReceivers is for all databases, and maxReceiversEach for one.
+const maxReceivers, maxReceiversEach = 1000, 10
+
+// ReceiverSettings are the receivers, by name.
+var ReceiverSettings = serve.SettingKind[pb.MetricReceiver, *pb.MetricReceiver]{
+	Name:     "metric receiver",
+	Valid:    func(r *pb.MetricReceiver) bool { return checkReceiver(r) == nil },
+	Delivers: func(*pb.MetricReceiver) bool { return true },
+}
+
+func checkReceiver(r *pb.MetricReceiver) error {
+	if err := cmp.Or(database.CheckSettingName(r.Name), database.CheckName(r.Database)); err != nil {
+		return err
+	}
+	if r.Kind != pb.Alertmanager && r.Kind != pb.Webhook {
+		return serve.Invalidf("kind %.64q: use alertmanager or webhook", r.Kind)
+	}
+	if err := webhook.CheckURL(r.Url); err != nil {
+		return serve.Invalidf("%v", err)
+	}
+	const maxLabels = 16
+	var c check.Fields
+	c.AtMost("labels", len(r.Labels), maxLabels, "entries")
+	for _, name := range slices.Sorted(maps.Keys(r.Labels)) {
+		c.Add(check.Name("the name of a label", name, database.MaxMetricName))
+		c.Add(check.Name("the value of a label", r.Labels[name], database.MaxMetricName))
+	}
+	return c.Err
+}
+
+// Receivers has the receivers of all databases. It is safe for concurrent use.
+type Receivers struct {
+	node     serve.Node
+	settings *serve.Settings[pb.MetricReceiver, *pb.MetricReceiver]
+}
+
+// OpenReceivers follows the receivers until Close is called.
+func OpenReceivers(env serve.Env) (*Receivers, error) {
+	settings, err := ReceiverSettings.Open(env)
+	return &Receivers{env.Node, settings}, err
+}
+
+// Close stops following the receivers.
+func (r *Receivers) Close() { r.settings.Close() }
+
+// Cap returns the cap on the number of receivers.
+func (r *Receivers) Cap() serve.Cap { return r.settings.Cap("metric_receivers", maxReceivers) }
+
+// of returns the receivers of a database, which the caller must not change.
+func (r *Receivers) of(database string) (found []*pb.MetricReceiver) {
+	for _, stored := range r.settings.All() {
+		if stored.Value.Database == database {
+			found = append(found, stored.Value)
+		}
+	}
+	return found
+}
+
+// WarnIfUnheard warns if a rule file has alerts that no receiver gets.
+func (r *Receivers) WarnIfUnheard(ctx context.Context, file *pb.MetricRuleFile) {
+	groups, _ := parse(file.Yaml) // it was checked before it was stored
+	for _, g := range groups {
+		for _, rule := range g.Rules {
+			if rule.Alert != "" && len(r.of(file.Database)) == 0 {
+				serve.Warnf(ctx, "the database has no receiver, so its alerts are shown but not sent: add one with holdfast metric receiver put")
+				return
+			}
+		}
+	}
+}
+
+// Put implements PutReceiver for a request that names its database.
+func (r *Receivers) Put(ctx context.Context, q *pb.MetricReceiver) (*pb.MetricReceiver, error) {
+	if err := cmp.Or(checkReceiver(q), r.settings.CatchUp(ctx)); err != nil {
+		return nil, err
+	}
+	old, exists := r.settings.Get(q.Name)
+	isFull := !exists && len(r.settings.All()) >= maxReceivers
+	if isFull || (old.Value.GetDatabase() != q.Database && len(r.of(q.Database)) >= maxReceiversEach) {
+		return nil, serve.Invalidf("a database has at most %d receivers, and a cluster %d: delete one first", maxReceiversEach, maxReceivers)
+	}
+	isAmbiguous := func(other serve.Setting[*pb.MetricReceiver]) bool {
+		return other.Name != q.Name && other.Value.Database != q.Database && other.Value.Url == q.Url && maps.Equal(other.Value.Labels, q.Labels)
+	}
+	if slices.ContainsFunc(r.settings.All(), isAmbiguous) {
+		serve.Warnf(ctx, "another database sends to the same URL, so equal alerts of the two can resolve each other: give the receivers different labels")
+	}
+	q.Author = serve.Author(ctx, r.node)
+	_, err := r.settings.Put(ctx, q.Name, q, serve.AnyRevision)
+	return q, err
+}
+
+// Effects returns the receivers of some authors.
+func (r *Receivers) Effects(by func(author string) bool) (effects []serve.Effect) {
+	for _, stored := range r.settings.All() {
+		if by(stored.Value.Author) {
+			effects = append(effects, serve.Effect{Area: database.Area, Kind: "receiver of alerts", Name: stored.Name, By: stored.Value.Author})
+		}
+	}
+	return effects
+}
+
+// Get implements GetReceiver.
+func (r *Receivers) Get(ctx context.Context, q *pb.MetricReceiverRequest) (*pb.MetricReceiver, error) {
+	if err := cmp.Or(database.CheckSettingName(q.Name), r.settings.Await(ctx, q.Name)); err != nil {
+		return nil, err
+	}
+	stored, exists := r.settings.Get(q.Name)
+	if !exists {
+		return nil, serve.Errorf(serve.NotFound, "there is no receiver %q", q.Name)
+	}
+	return proto.CloneOf(stored.Value), nil
+}
+
+// Delete implements DeleteReceiver.
+func (r *Receivers) Delete(ctx context.Context, q *pb.MetricReceiverRequest) (*pb.DeletedMetricItem, error) {
+	if _, err := r.Get(ctx, q); err != nil {
+		return nil, err
+	}
+	return &pb.DeletedMetricItem{}, r.settings.Delete(ctx, q.Name)
+}
+
+// List implements ListReceivers.
+func (r *Receivers) List(context.Context, *pb.ListMetricReceiversRequest) (*pb.MetricReceivers, error) {
+	list := &pb.MetricReceivers{}
+	for _, stored := range r.settings.All() {
+		list.Receivers = append(list.Receivers, proto.CloneOf(stored.Value))
+	}
+	return list, nil
+}

@@ -1,0 +1,127 @@
+package rules
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"log/slog"
+	"net/url"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/errgroup"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+// Parts are what a Runner works with.
+type Parts struct {
+	Databases *database.Set
+	Files     *Files
+	Receivers *Receivers
+	Store     *store.Store
+	Writer    *ingest.Writer
+}
+
+// Runner evaluates the groups whose slots its node leads. It has no goroutine until a rule file exists.
+type Runner struct {
+	Parts
+	node serve.Node
+	log  *slog.Logger
+	// engine has turns of its own, so that dashboards cannot delay alerts.
+	engine *query.Engine
+	client *webhook.Client
+	base   *url.URL
+
+	evaluations, messages *prometheus.CounterVec
+	skipped               prometheus.Counter
+
+	stopWatch, stop func()
+	work            sync.WaitGroup
+}
+
+// Start returns a Runner. The caller must call Close.
+func Start(env serve.Env, parts Parts) *Runner {
+	const atOnce = 2
+	r := &Runner{Parts: parts, node: env.Node, log: env.Log, client: webhook.NewClient(env.Dial)}
+	r.engine = query.New(env, parts.Databases, parts.Store, atOnce)
+	base, _ := url.Parse(env.Web.PublicURL) // the flag was checked
+	r.base = cmp.Or(base, new(url.URL))
+	counter := func(name, help string) *prometheus.CounterVec {
+		c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{"outcome"})
+		c.WithLabelValues("ok")
+		c.WithLabelValues("failed")
+		return c
+	}
+	r.evaluations = counter("holdfast_metrics_rule_evaluations_total", "Evaluations of rules on this node.")
+	r.messages = counter("holdfast_metrics_alert_messages_total", "Attempts of this node to send alerts to a receiver.")
+	r.skipped = prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "holdfast_metrics_skipped_ticks_total", Help: "Evaluations of groups that were left out, because they were more than ten minutes late.",
+	})
+	ctx, stop := context.WithCancel(context.Background())
+	r.stop = stop
+	r.stopWatch = duty.WhenUsed(env.Node, FileSettings.Name, func() {
+		r.work.Go(func() { duty.WhileLeading(ctx, r.node, duty.Options{Interval: time.Second}, r.lead) })
+	})
+	return r
+}
+
+// Metrics returns the runner's metrics.
+func (r *Runner) Metrics() []prometheus.Collector {
+	return []prometheus.Collector{r.evaluations, r.messages, r.skipped}
+}
+
+// Close ends all work.
+func (r *Runner) Close() {
+	r.stopWatch()
+	r.stop()
+	r.work.Wait()
+	r.client.Close()
+}
+
+func (r *Runner) read(ctx context.Context, partition []byte) (*State, error) {
+	row, err := store.Do[state.Group](ctx, r.Store, machine.OpGroup, &state.Ref{Partition: partition})
+	if err != nil || row.Tick == 0 {
+		return &State{}, err
+	}
+	s := &State{Tick: row.Tick}
+	text, err := r.Store.Decompress(row.State)
+	if err == nil && json.Unmarshal(text, s) != nil {
+		err = sample.ErrDamaged
+	}
+	return s, err
+}
+
+// States returns the groups of a database, and the state of each.
+func (r *Runner) States(ctx context.Context, d database.Database, meter store.Meter) ([]*Group, []*State, error) {
+	if d.ID == nil {
+		return nil, nil, nil
+	}
+	const atOnce, copies = 8, 4
+	groups := r.Files.groupsIn(database.Of(r.Files.settings.All(), d.Name))
+	states := make([]*State, len(groups))
+	reads, ctx := errgroup.WithContext(ctx)
+	reads.SetLimit(atOnce)
+	for i, g := range groups {
+		reads.Go(func() (err error) {
+			states[i], err = r.read(ctx, d.GroupPartition(g.stored.Id, g.Name))
+			states[i].explain(g, time.Now().UnixMilli())
+			size := 0
+			for _, a := range states[i].Alerts {
+				size += copies * a.size()
+			}
+			return cmp.Or(err, meter(size))
+		})
+	}
+	return groups, states, reads.Wait()
+}

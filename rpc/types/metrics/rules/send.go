@@ -1,0 +1,195 @@
+package rules
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// resendEvery is how often Alertmanager hears of an alert that fires. It ends the alert after validFor without that.
+	resendEvery, validFor = time.Minute, 4 * time.Minute
+	// After failures, the pause doubles from minRetry to resendEvery.
+	minRetry = time.Second
+)
+
+// outlet is what a receiver has got of a group.
+type outlet struct {
+	// delivered is the tick up to which it has all changes.
+	delivered int64
+	// tried is the tick of the last attempt.
+	tried  int64
+	sentAt time.Time
+	// retry is 0 unless the last attempt has failed, at sentAt.
+	retry time.Duration
+}
+
+// outlet returns the outlet for a receiver. The caller must hold the mutex of the term.
+func (r *running) outlet(receiver string) *outlet {
+	if r.outlets[receiver] == nil {
+		r.outlets[receiver] = &outlet{}
+	}
+	o := r.outlets[receiver]
+	if r.state != nil {
+		o.delivered = min(max(o.delivered, r.state.Delivered[receiver]), r.state.Tick)
+	}
+	return o
+}
+
+// due returns the alerts that a receiver needs, and how long they must wait.
+func (o *outlet) due(kind string, s *State) (alerts []Alert, wait time.Duration) {
+	lastChange := int64(0)
+	for _, a := range s.Alerts {
+		isChanged := max(a.FiredAt, a.ResolvedAt) > o.delivered
+		if isRepeated := kind == pb.Alertmanager && a.State() == pb.Firing; isChanged || isRepeated {
+			alerts, lastChange = append(alerts, a), max(lastChange, a.FiredAt, a.ResolvedAt)
+		}
+	}
+	// An alert that fires again has the labels of its predecessor, which must not end it.
+	slices.SortStableFunc(alerts, func(a, b Alert) int { return cmp.Compare(a.FiredAt, b.FiredAt) })
+	switch {
+	case o.retry > 0 && lastChange > o.tried: // a receiver that refuses one alert may take others
+		wait = minRetry
+	case o.retry > 0:
+		wait = o.retry
+	case lastChange <= o.delivered:
+		wait = resendEvery
+	}
+	return alerts, wait - min(time.Since(o.sentAt), wait)
+}
+
+// send sends what a receiver needs of a group now, and returns when to look again. key is the partition and the receiver's name.
+func (t *term) send(ctx context.Context, key string) time.Duration {
+	receiver, exists := t.Receivers.settings.Get(key[pages.IDSize:])
+	t.mu.Lock()
+	run := t.groups[key[:pages.IDSize]]
+	if !exists || run == nil || run.state == nil || run.group.isPaused() || receiver.Value.Database != run.database.Name {
+		t.mu.Unlock()
+		return duty.Done
+	}
+	o, tick := run.outlet(receiver.Name), run.state.Tick
+	alerts, wait := o.due(receiver.Value.Kind, run.state)
+	t.mu.Unlock()
+	switch {
+	case len(alerts) == 0:
+		return duty.Done
+	case wait == 0:
+		t.deliver(ctx, receiver.Value, withLabels(alerts, receiver.Value.Labels), o, tick)
+	}
+	return wait
+}
+
+// withLabels changes a list. A receiver's labels replace the ones of an alert, so that a tenant cannot pass for another one.
+func withLabels(alerts []Alert, added map[string]string) []Alert {
+	for i, a := range alerts {
+		all := labels.NewBuilder(a.Labels)
+		for name, value := range added {
+			all.Set(name, value)
+		}
+		alerts[i].Labels = all.Labels()
+	}
+	return alerts
+}
+
+func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts []Alert, o *outlet, tick int64) {
+	if serve.AwaitDeliveries(ctx, t.node, pb.TypeID) != nil {
+		return
+	}
+	var body any
+	target := receiver.Url
+	if receiver.Kind == pb.Webhook {
+		body = webhookBody(receiver.Name, t.base.String(), alerts)
+	} else {
+		target, body = alertmanagerURL(target), alertmanagerBody(alerts)
+	}
+	text, _ := json.Marshal(body) // cannot fail with these types
+	err := t.client.Post(ctx, target, http.Header{"Content-Type": {"application/json"}}, text)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if o.sentAt, o.tried = time.Now(), tick; err == nil {
+		o.delivered, o.retry = tick, 0
+		t.messages.WithLabelValues("ok").Inc()
+		return
+	}
+	if o.retry == 0 && ctx.Err() == nil {
+		t.log.Warn("cannot send alerts; will retry", "receiver", receiver.Name, "error", err)
+	}
+	o.retry = min(max(2*o.retry, minRetry), resendEvery)
+	t.messages.WithLabelValues("failed").Inc()
+}
+
+func alertmanagerURL(given string) string {
+	const path = "/api/v2/alerts"
+	u, _ := url.Parse(given) // it was checked before it was stored
+	u.Path = strings.TrimSuffix(strings.TrimSuffix(u.Path, "/"), path) + path
+	return u.String()
+}
+
+// message is an alert as both kinds of receivers get it.
+type message struct {
+	Status      string            `json:"status,omitempty"`
+	Labels      map[string]string `json:"labels"`
+	Annotations map[string]string `json:"annotations"`
+	StartsAt    time.Time         `json:"startsAt"`
+	EndsAt      time.Time         `json:"endsAt"`
+	Fingerprint string            `json:"fingerprint,omitempty"`
+}
+
+func messageOf(a Alert) message {
+	m := message{Labels: a.Labels.Map(), Annotations: a.Annotations, StartsAt: time.UnixMilli(a.FiredAt).UTC()}
+	if m.Annotations == nil {
+		m.Annotations = map[string]string{}
+	}
+	if a.ResolvedAt != 0 {
+		m.EndsAt = time.UnixMilli(a.ResolvedAt).UTC()
+	}
+	return m
+}
+
+func alertmanagerBody(alerts []Alert) (body []message) {
+	for _, a := range alerts {
+		m := messageOf(a)
+		if a.ResolvedAt == 0 {
+			m.EndsAt = time.Now().Add(validFor).UTC()
+		}
+		body = append(body, m)
+	}
+	return body
+}
+
+// webhookBody returns what Alertmanager would send, in its version 4.
+func webhookBody(receiver, externalURL string, alerts []Alert) map[string]any {
+	const resolved = "resolved"
+	status, common := resolved, alerts[0].Labels.Map()
+	var messages []message
+	for _, a := range alerts {
+		m, set := messageOf(a), make(model.LabelSet)
+		a.Labels.Range(func(l labels.Label) { set[model.LabelName(l.Name)] = model.LabelValue(l.Value) })
+		if m.Status, m.Fingerprint = resolved, set.Fingerprint().String(); a.ResolvedAt == 0 {
+			m.Status, status = pb.Firing, pb.Firing
+		}
+		for name, value := range common {
+			if m.Labels[name] != value {
+				delete(common, name)
+			}
+		}
+		messages = append(messages, m)
+	}
+	return map[string]any{
+		"version": "4", "status": status, "receiver": receiver, "alerts": messages, "truncatedAlerts": 0, "groupKey": "{}:{}", "externalURL": externalURL,
+		"groupLabels": struct{}{}, "commonLabels": common, "commonAnnotations": struct{}{},
+	}
+}

@@ -1,0 +1,101 @@
+package rules
+
+import (
+	"cmp"
+	"encoding/json"
+	"maps"
+	"slices"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
+)
+
+// maxStored keeps the row of a group within a command, in bytes.
+const maxStored = 120 << 10
+
+// encode returns the stored form. While that is too large, it gives up what is missed least.
+func (s *State) encode(codec *store.Store) []byte {
+	for {
+		text, _ := json.Marshal(s) // cannot fail with these types
+		if stored := codec.Compress(text); len(stored) <= maxStored && len(text) <= 2*maxAlertBytes {
+			return stored
+		}
+		if s.dropOldResolved() || s.dropAnnotations() {
+			continue
+		}
+		isUnsent := func(a Alert) bool { return a.FiredAt == 0 || a.FiredAt == s.Tick }
+		if !s.dropNewest(isUnsent) && !s.dropNewest(func(Alert) bool { return true }) { // only errors are left
+			clear(s.Outcomes)
+			clear(s.Delivered)
+		}
+	}
+}
+
+// dropOldResolved drops some resolved alerts that are only kept for a receiver that fails. It reports whether there were any.
+func (s *State) dropOldResolved() bool {
+	before := slices.Max(append(slices.Collect(maps.Values(s.Delivered)), s.Tick-machine.Minute))
+	slices.SortStableFunc(s.Alerts, func(a, b Alert) int { return cmp.Compare(a.ResolvedAt, b.ResolvedAt) })
+	return s.dropSome(func(a Alert) bool { return a.ResolvedAt != 0 && a.ResolvedAt <= before })
+}
+
+// dropAnnotations drops the annotations of the rule that has most. It reports whether there were any.
+func (s *State) dropAnnotations() bool {
+	rule := s.largestRule(func(a Alert) int { return sizeOf(a.Annotations) })
+	for i, a := range s.Alerts {
+		if a.Rule == rule {
+			s.Alerts[i].Annotations = nil
+		}
+	}
+	return s.blame(rule, "the annotations of this rule are left out")
+}
+
+// dropNewest drops some chosen alerts of the rule that has most. It reports whether there were any.
+func (s *State) dropNewest(isChosen func(Alert) bool) bool {
+	rule := s.largestRule(func(a Alert) int {
+		if !isChosen(a) {
+			return 0
+		}
+		return a.size()
+	})
+	slices.SortStableFunc(s.Alerts, func(a, b Alert) int { return cmp.Compare(b.ActiveAt, a.ActiveAt) })
+	s.dropSome(func(a Alert) bool { return a.Rule == rule && isChosen(a) })
+	return s.blame(rule, "some of this rule are left out")
+}
+
+// dropSome drops the first quarter of the chosen alerts, and at least one if there is any.
+func (s *State) dropSome(isChosen func(Alert) bool) bool {
+	chosen := 0
+	for _, a := range s.Alerts {
+		if isChosen(a) {
+			chosen++
+		}
+	}
+	left := (chosen + 3) / 4
+	s.Alerts = slices.DeleteFunc(s.Alerts, func(a Alert) bool {
+		if left == 0 || !isChosen(a) {
+			return false
+		}
+		left--
+		return true
+	})
+	return chosen > 0
+}
+
+// largestRule returns the key of the rule whose alerts have the largest sum of sizes, or "" if all are 0.
+func (s *State) largestRule(size func(Alert) int) (largest string) {
+	sums := make(map[string]int)
+	for _, a := range s.Alerts {
+		if sums[a.Rule] += size(a); sums[a.Rule] > sums[largest] {
+			largest = a.Rule
+		}
+	}
+	return largest
+}
+
+// blame gives a rule an error, unless its key is "". It reports whether it has one.
+func (s *State) blame(rule, loss string) bool {
+	if _, exists := s.Outcomes[rule]; exists {
+		s.Outcomes[rule] = Outcome{Error: "the alerts of the group need more than 120 KiB, so " + loss + ": aggregate them, or divide the group"}
+	}
+	return rule != ""
+}

@@ -1,0 +1,242 @@
+package rules
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"reflect"
+	"regexp"
+	"strings"
+	"text/template"
+	syntax "text/template/parse"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/promql"
+	prometheus "github.com/prometheus/prometheus/template"
+
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/query"
+)
+
+// Templates come from tenants. Go's templates can loop for ever, double a text in each step, and cannot be interrupted. So each value
+// of a template passes through a function that charges it to the alert, and each list before it is ranged over.
+
+const (
+	// maxText is the size of a template and of the text that it makes, and maxValue of any value on the way, in bytes.
+	maxText, maxValue = 8 << 10, 32 << 10
+	// maxWork is for all templates of an alert: the bytes of their values and loops, and callCost for each call.
+	maxWork, callCost = 1 << 20, 64
+	// maxResults is how many results of a query a template sees, and maxQueries how many queries it may run for one alert.
+	maxResults, maxQueries = 100, 4
+
+	variables = "{{$labels := .Labels}}{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}{{$value := .Value}}"
+)
+
+var (
+	errLongText = errors.New("the template makes a text of more than 8 KiB")
+	errMuchWork = errors.New("the templates of the alert do too much")
+)
+
+// instrument returns a template that calls charge and chargeLoop, and has the variables of Prometheus.
+func instrument(text string) (string, error) {
+	if len(text) > maxText {
+		return "", errors.New("it has more than 8 KiB")
+	}
+	tree, all := syntax.New("alert"), make(map[string]*syntax.Tree)
+	tree.Mode = syntax.SkipFuncCheck
+	if _, err := tree.Parse(variables+text, "", "", all); err != nil {
+		return "", err
+	}
+	if len(all) > 1 {
+		return "", errors.New("define and block are not supported")
+	}
+	tree.Root.Nodes = tree.Root.Nodes[strings.Count(variables, ":="):]
+	err := instrumentList(tree.Root)
+	return variables + tree.Root.String(), err
+}
+
+// instrumentList accepts nil.
+func instrumentList(list *syntax.ListNode) error {
+	if list == nil {
+		return nil
+	}
+	for _, node := range list.Nodes {
+		var branch *syntax.BranchNode
+		switch node := node.(type) {
+		case *syntax.TemplateNode:
+			return errors.New("template is not supported")
+		case *syntax.ActionNode:
+			instrumentPipe(node.Pipe)
+			continue
+		case *syntax.IfNode:
+			branch = &node.BranchNode
+		case *syntax.WithNode:
+			branch = &node.BranchNode
+		case *syntax.RangeNode:
+			branch = &node.BranchNode
+		default:
+			continue
+		}
+		if instrumentPipe(branch.Pipe); node.Type() == syntax.NodeRange {
+			branch.Pipe.Cmds = append(branch.Pipe.Cmds, command(fmt.Sprint("chargeLoop ", len(branch.List.String()))))
+		}
+		if err := errors.Join(instrumentList(branch.List), instrumentList(branch.ElseList)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func instrumentPipe(pipe *syntax.PipeNode) {
+	var commands []*syntax.CommandNode
+	for _, c := range pipe.Cmds {
+		for _, arg := range c.Args {
+			if chain, isChain := arg.(*syntax.ChainNode); isChain {
+				arg = chain.Node
+			}
+			if inner, isPipe := arg.(*syntax.PipeNode); isPipe {
+				instrumentPipe(inner)
+			}
+		}
+		commands = append(commands, c, command("charge"))
+	}
+	pipe.Cmds = commands
+}
+
+// command returns a node that is printed as a text.
+func command(text string) *syntax.CommandNode {
+	return &syntax.CommandNode{NodeType: syntax.NodeCommand, Args: []syntax.Node{syntax.NewIdentifier(text)}}
+}
+
+// expander expands the templates of one alert.
+type expander struct {
+	ctx  context.Context
+	data any
+	at   time.Time
+	base *url.URL
+	run  func(context.Context, string) (promql.Vector, error)
+
+	queries, work int
+}
+
+// expand returns the error in place of a text that cannot be made, so that the alert still fires.
+func (e *expander) expand(text string) string {
+	if !strings.Contains(text, "{{") {
+		return text
+	}
+	text, _ = instrument(text) // it was checked before it was stored
+	t := prometheus.NewTemplateExpander(e.ctx, text, "alert", e.data, model.TimeFromUnixNano(e.at.UnixNano()), e.query, e.base, nil)
+	t.Funcs(template.FuncMap{
+		"charge": e.charge, "chargeLoop": e.chargeLoop,
+		// These can do much more than the size of their arguments or results.
+		"print": limited(fmt.Sprint), "println": limited(fmt.Sprintln), "printf": printf, "args": limited(numbered),
+		"html": limited(template.HTMLEscaper), "js": limited(template.JSEscaper), "urlquery": limited(template.URLQueryEscaper),
+		"match": e.match, "reReplaceAll": e.replaceAll,
+	})
+	made, err := t.Expand()
+	if err == nil && len(made) > maxText {
+		err = errLongText
+	}
+	if err != nil {
+		return fmt.Sprintf("<cannot expand the template: %.300v>", err)
+	}
+	return strings.ToValidUTF8(made, "\uFFFD")
+}
+
+func (e *expander) spend(work int) error {
+	if e.work += callCost + work; e.work > maxWork {
+		return errMuchWork
+	}
+	return e.ctx.Err()
+}
+
+func (e *expander) charge(value any) (any, error) {
+	size := len(fmt.Sprint(value))
+	if size > maxValue {
+		return nil, errLongText
+	}
+	return value, e.spend(size)
+}
+
+// chargeLoop charges the text of a loop for each element of a list.
+func (e *expander) chargeLoop(bodySize int, list any) (any, error) {
+	switch v := reflect.ValueOf(list); v.Kind() {
+	case reflect.Map, reflect.Slice:
+		return list, e.spend(v.Len() * (callCost + bodySize))
+	case reflect.Invalid:
+		return list, nil
+	}
+	return nil, errors.New("range can only go over labels or the result of a query")
+}
+
+func (e *expander) query(ctx context.Context, expr string, _ time.Time) (promql.Vector, error) {
+	if e.queries++; e.queries > maxQueries {
+		return nil, fmt.Errorf("the templates of an alert may run %d queries", maxQueries)
+	}
+	results, err := e.run(ctx, expr)
+	return results[:min(len(results), maxResults)], err
+}
+
+// compile charges a regular expression for matching a text.
+func (e *expander) compile(pattern, text string) (*regexp.Regexp, error) {
+	const bytesPerUnit = 16
+	if err := e.spend(query.SizeOfPattern(pattern) * (1 + len(text)/bytesPerUnit)); err != nil {
+		return nil, err
+	}
+	return regexp.Compile(pattern)
+}
+
+func (e *expander) match(pattern, text string) (bool, error) {
+	re, err := e.compile(pattern, text)
+	return err == nil && re.MatchString(text), err
+}
+
+func (e *expander) replaceAll(pattern, replacement, text string) (string, error) {
+	re, err := e.compile(pattern, text)
+	if err == nil {
+		// Each position can begin a search to the end, and can get the replacement.
+		err = e.spend(len(text) * (len(replacement) + len(text)/callCost))
+	}
+	if err != nil {
+		return "", err
+	}
+	return re.ReplaceAllString(text, replacement), nil
+}
+
+func limited[R any](f func(...any) R) func(...any) (R, error) {
+	return func(args ...any) (none R, _ error) {
+		if sizeOfAll(args) > maxValue {
+			return none, errLongText
+		}
+		return f(args...), nil
+	}
+}
+
+func sizeOfAll(args []any) (size int) {
+	for _, arg := range args {
+		if size += len(fmt.Sprint(arg)); size > maxValue {
+			break
+		}
+	}
+	return size
+}
+
+// numbered is the function args.
+func numbered(args ...any) map[string]any {
+	byName := make(map[string]any)
+	for i, arg := range args {
+		byName[fmt.Sprint("arg", i)] = arg
+	}
+	return byName
+}
+
+// wide matches the verbs that make a short value long, or that use a value again.
+var wide = regexp.MustCompile(`%[^a-zA-Z%]*(\*|\[|\d{3})`)
+
+func printf(format string, args ...any) (string, error) {
+	if wide.MatchString(strings.ReplaceAll(format, "%%", "x")) || len(format)+sizeOfAll(args) > maxValue {
+		return "", errLongText
+	}
+	return fmt.Sprintf(format, args...), nil
+}

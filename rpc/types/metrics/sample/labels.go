@@ -1,0 +1,31 @@
+package sample
+
+import (
+	"encoding/binary"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/holdfastdb/holdfast/storage/wire"
+)
+
+// AppendLabel appends a label to the stored form of a series' labels. They must be sorted, and lack the name of the metric.
+func AppendLabel(dst, name, value []byte) []byte {
+	dst = append(binary.AppendUvarint(dst, uint64(len(name))), name...)
+	return append(binary.AppendUvarint(dst, uint64(len(value))), value...)
+}
+
+// DecodeLabels returns the labels of a series, with the name of its metric.
+func DecodeLabels(b *labels.ScratchBuilder, metric string, stored []byte) (labels.Labels, error) {
+	b.Reset()
+	b.Add(model.MetricNameLabel, metric)
+	d := wire.NewDecoder(stored)
+	for len(d.Rest()) > 0 && !d.Bad() {
+		b.Add(d.Text(), d.Text())
+	}
+	if d.Bad() {
+		return labels.EmptyLabels(), ErrDamaged
+	}
+	b.Sort()
+	return b.Labels(), nil
+}

@@ -1,0 +1,137 @@
+package sample
+
+import (
+	"encoding/binary"
+	"math"
+
+	"github.com/prometheus/prometheus/prompb"
+)
+
+// A page is its format, and then runs. A run is a number of samples, and then for each: the id of its series; twice the distance
+// to the previous time, plus 1 for a histogram; and the bits of its value, or the length and the bytes of a prompb.Histogram.
+const pageFormat = 1
+
+// Run has samples of one request for one metric. Its zero value is empty.
+type Run struct {
+	// MinTime is the earliest time of its samples.
+	MinTime int64
+
+	count    int
+	previous int64
+	records  []byte
+}
+
+// Add adds a sample.
+func (r *Run) Add(id uint64, s Sample) {
+	if r.count == 0 || s.T < r.MinTime {
+		r.MinTime = s.T
+	}
+	distance := 2 * (s.T - r.previous)
+	r.count, r.previous = r.count+1, s.T
+	r.records = binary.LittleEndian.AppendUint64(r.records, id)
+	if s.H == nil {
+		r.records = binary.LittleEndian.AppendUint64(binary.AppendVarint(r.records, distance), math.Float64bits(s.F))
+		return
+	}
+	message := prompb.FromFloatHistogram(0, s.H)
+	encoded, _ := message.Marshal() // cannot fail
+	r.records = append(binary.AppendUvarint(binary.AppendVarint(r.records, distance+1), uint64(len(encoded))), encoded...)
+}
+
+// Grow makes room for some more values.
+func (r *Run) Grow(values int) {
+	const usualSize, firstTime = 18, 8
+	r.records = append(make([]byte, 0, len(r.records)+values*usualSize+firstTime), r.records...)
+}
+
+// Size returns how many bytes it adds to a page at most.
+func (r *Run) Size() int { return len(r.records) + binary.MaxVarintLen32 }
+
+// Page returns the page with some runs.
+func Page(runs []*Run) []byte {
+	size := 1
+	for _, r := range runs {
+		size += r.Size()
+	}
+	page := append(make([]byte, 0, size), pageFormat)
+	for _, r := range runs {
+		page = append(binary.AppendUvarint(page, uint64(r.count)), r.records...)
+	}
+	return page
+}
+
+// ReadPage appends each sample of a page to the list that listOf returns for its series. It skips the sample if that is nil. It
+// returns the memory of the appended samples in bytes.
+func ReadPage(page []byte, listOf func(id uint64) *[]Sample) (size int, _ error) {
+	if len(page) == 0 || page[0] != pageFormat {
+		return 0, ErrDamaged
+	}
+	for rest := page[1:]; len(rest) > 0; {
+		count, n := binary.Uvarint(rest)
+		if n <= 0 {
+			return 0, ErrDamaged
+		}
+		rest = rest[n:]
+		var r record
+		for range count {
+			if rest = r.read(rest); rest == nil {
+				return 0, ErrDamaged
+			}
+			list := listOf(r.id)
+			if list == nil {
+				continue
+			}
+			s, err := r.sample()
+			if err != nil {
+				return 0, err
+			}
+			*list, size = append(*list, s), size+s.Size()
+		}
+	}
+	return size, nil
+}
+
+// record is a sample in a page whose value is not decoded yet.
+type record struct {
+	id          uint64
+	time        int64
+	isHistogram bool
+	value       []byte
+}
+
+// read moves on to the next record of a run. It returns the bytes after it, or nil if it is damaged.
+func (r *record) read(b []byte) (rest []byte) {
+	const idSize, floatSize = 8, 8
+	if len(b) <= idSize {
+		return nil
+	}
+	distance, n := binary.Varint(b[idSize:])
+	if n <= 0 {
+		return nil
+	}
+	r.id, r.time, r.isHistogram = binary.LittleEndian.Uint64(b), r.time+distance>>1, distance&1 == 1
+	b = b[idSize+n:]
+	size := uint64(floatSize)
+	if r.isHistogram {
+		if size, n = binary.Uvarint(b); n <= 0 {
+			return nil
+		}
+		b = b[n:]
+	}
+	if size > uint64(len(b)) {
+		return nil
+	}
+	r.value = b[:size]
+	return b[size:]
+}
+
+func (r *record) sample() (Sample, error) {
+	if !r.isHistogram {
+		return Sample{T: r.time, F: math.Float64frombits(binary.LittleEndian.Uint64(r.value))}, nil
+	}
+	var message prompb.Histogram
+	if message.Unmarshal(r.value) != nil {
+		return Sample{}, ErrDamaged
+	}
+	return Sample{T: r.time, H: message.ToFloatHistogram()}, nil
+}

@@ -1,0 +1,81 @@
+// Package sample has the samples and the labels of series, and their stored forms: pages, and segments of chunks.
+package sample
+
+import (
+	"cmp"
+	"errors"
+	"math"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/value"
+
+	"github.com/holdfastdb/holdfast/internal/plant"
+)
+
+// ErrDamaged means that stored bytes cannot be decoded.
+var ErrDamaged = errors.New("the stored samples are damaged")
+
+// Sample is a value or a native histogram at a time.
+type Sample struct {
+	// T is in milliseconds since 1970.
+	T int64
+	// F counts only if H is nil. Its bits matter, because one NaN marks the end of a series.
+	F float64
+	// H must not be changed, except by HintResets.
+	H *histogram.FloatHistogram
+}
+
+// FixedSize is the memory of a Sample without its histogram, in bytes.
+const FixedSize = 24
+
+// Size returns its memory in bytes.
+func (s Sample) Size() int {
+	if s.H == nil {
+		return FixedSize
+	}
+	return FixedSize + s.H.Size()
+}
+
+// Stale returns the marker that says that a series has ended.
+func Stale(t int64) Sample { return Sample{T: t, F: math.Float64frombits(value.StaleNaN)} }
+
+// IsStale reports whether s is such a marker.
+func (s Sample) IsStale() bool { return s.H == nil && value.IsStaleNaN(s.F) }
+
+// Merge sorts samples by time, in place. Of several with the same time, it keeps the first.
+func Merge(samples []Sample) []Sample {
+	byTime := func(a, b Sample) int { return cmp.Compare(a.T, b.T) }
+	if plant.On(plant.LaterWriteWins) {
+		slices.Reverse(samples)
+	}
+	if !slices.IsSortedFunc(samples, byTime) {
+		slices.SortStableFunc(samples, byTime)
+	}
+	return slices.CompactFunc(samples, func(a, b Sample) bool { return a.T == b.T })
+}
+
+// Search returns the index of the first sorted sample that is not before t.
+func Search(samples []Sample, t int64) int {
+	i, _ := slices.BinarySearchFunc(samples, t, func(s Sample, t int64) int { return cmp.Compare(s.T, t) })
+	return i
+}
+
+// Between returns the sorted samples from one time to another, including both.
+func Between(samples []Sample, from, to int64) []Sample {
+	samples = samples[Search(samples, from):]
+	return samples[:Search(samples, to+1)]
+}
+
+// HintResets marks the histograms in sorted samples that continue their predecessors, as Prometheus' storage does.
+func HintResets(samples []Sample) {
+	for i := 1; i < len(samples); i++ {
+		previous, h := samples[i-1].H, samples[i].H
+		if previous == nil || h == nil || previous.CounterResetHint == histogram.GaugeType {
+			continue
+		}
+		if h.CounterResetHint == histogram.UnknownCounterReset && !h.DetectReset(previous) {
+			h.CounterResetHint = histogram.NotCounterReset
+		}
+	}
+}

@@ -1,0 +1,146 @@
+package sample
+
+import (
+	"encoding/hex"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/holdfastdb/holdfast/fsm/fsmtest"
+)
+
+func histogramOf(offset int32, counts ...float64) *histogram.FloatHistogram {
+	h := &histogram.FloatHistogram{Sum: 1.5, PositiveSpans: []histogram.Span{{Offset: offset, Length: uint32(len(counts))}}, PositiveBuckets: counts}
+	for _, count := range counts {
+		h.Count += count
+	}
+	return h
+}
+
+func example() []Sample {
+	return []Sample{{T: 1000, F: 1}, {T: 2000, F: math.NaN()}, Stale(3000), {T: 4000, H: histogramOf(0, 1, 2)}, {T: 5001, F: math.Inf(-1)}}
+}
+
+// texts tells the bits of values apart, but not the layouts of equal histograms.
+func texts(samples []Sample) (list []string) {
+	for _, s := range samples {
+		if s.H == nil {
+			list = append(list, fmt.Sprintf("%d %x", s.T, math.Float64bits(s.F)))
+		} else {
+			list = append(list, fmt.Sprint(s.T, " ", s.H.Copy().Compact(0).TestExpression()))
+		}
+	}
+	return list
+}
+
+func pageOf(samples []Sample) []byte {
+	var r Run
+	for _, s := range samples {
+		r.Add(7, s)
+	}
+	return Page([]*Run{&r})
+}
+
+func segmentsOf(t testing.TB, samples []Sample) []*Segment {
+	var b Builder
+	if err := b.Add(7, Last, samples); err != nil {
+		t.Fatal(err)
+	}
+	b.Finish()
+	return b.Full
+}
+
+func readPage(page []byte) (samples []Sample, err error) {
+	_, err = ReadPage(page, func(uint64) *[]Sample { return &samples })
+	return samples, err
+}
+
+func appendSegment(samples []Sample, segment []byte) ([]Sample, error) {
+	for chunk, err := range Chunks(segment) {
+		if err == nil {
+			samples, _, err = chunk.AppendTo(samples)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	return samples, nil
+}
+
+func checkRoundTrips(t *testing.T, samples []Sample) {
+	t.Helper()
+	want := texts(samples)
+	if got, err := readPage(pageOf(samples)); err != nil || !slices.Equal(texts(got), want) {
+		t.Fatalf("a page: got %v and the error %v, want %v", texts(got), err, want)
+	}
+	var got []Sample
+	for _, s := range segmentsOf(t, samples) {
+		var err error
+		if got, err = appendSegment(got, s.Data); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if !slices.Equal(texts(got), want) {
+		t.Fatalf("segments: got %v, want %v", texts(got), want)
+	}
+}
+
+func TestPagesAndSegmentsKeepEachBit(t *testing.T) {
+	for seed := range uint64(50) {
+		rng, at := rand.New(rand.NewPCG(seed, 0)), int64(1.8e12)
+		var samples []Sample
+		for range 20 {
+			kind := rng.IntN(4)
+			for i := range rng.IntN(100) {
+				at += 1 + rng.Int64N(1<<rng.IntN(28))
+				samples = append(samples, [...]Sample{
+					{T: at, F: math.Float64frombits(rng.Uint64())}, {T: at, F: float64(i / 3)}, Stale(at),
+					{T: at, H: histogramOf(rng.Int32N(3), float64(1+i), float64(1+rng.IntN(3)))},
+				}[kind])
+			}
+		}
+		checkRoundTrips(t, samples)
+	}
+}
+
+// Stored samples must stay readable, also with a later version of Prometheus' chunks.
+func TestStoredFormatsStayTheSame(t *testing.T) {
+	checkRoundTrips(t, example())
+	fsmtest.GoldenFile(t, "page.hex", hex.EncodeToString(pageOf(example()))+"\n")
+	fsmtest.GoldenFile(t, "segment.hex", hex.EncodeToString(segmentsOf(t, example())[0].Data)+"\n")
+	fsmtest.GoldenFile(t, "labels.hex", hex.EncodeToString(AppendLabel(nil, []byte("job"), []byte("node")))+"\n")
+}
+
+func FuzzPagesAndLabels(f *testing.F) {
+	f.Add(pageOf(example()))
+	f.Add(AppendLabel(nil, []byte("job"), []byte("node")))
+	f.Fuzz(func(t *testing.T, stored []byte) {
+		if all, err := DecodeLabels(new(labels.ScratchBuilder), "up", stored); err == nil && all.IsEmpty() {
+			t.Error("the labels lack the name of the metric")
+		}
+		if samples, err := readPage(stored); err == nil && len(samples) > len(stored)/8 {
+			t.Errorf("got %d samples from %d bytes", len(samples), len(stored))
+		}
+	})
+}
+
+// Blobs have checksums, so the bytes within a chunk are the ones that were written.
+func FuzzChunksOfASegment(f *testing.F) {
+	f.Add(segmentsOf(f, example())[0].Data)
+	f.Fuzz(func(t *testing.T, segment []byte) {
+		size := 0
+		for chunk, err := range Chunks(segment) {
+			if err == nil {
+				size += headerSize + chunk.Size()
+			}
+		}
+		if size > len(segment) {
+			t.Errorf("got chunks of %d bytes from %d", size, len(segment))
+		}
+	})
+}

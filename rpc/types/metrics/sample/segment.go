@@ -1,0 +1,185 @@
+package sample
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"iter"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+)
+
+// Column says what the samples of a chunk are. The values are stored.
+type Column uint8
+
+// The columns. Raw samples have only Last.
+const (
+	Last Column = iota
+	Min
+	Max
+	Sum
+	Count
+	Columns // their number
+)
+
+// A segment is a list of chunks, sorted by series. Each has the id of its series, its column, its encoding, its length and the bytes
+// of package chunkenc.
+const headerSize = 8 + 1 + 1
+
+const (
+	// segmentSize is the size from which a segment takes no more chunks, so that it usually is one block of a blob.
+	segmentSize = 120 << 10
+	// maxChunkSamples is more than a fold usually has.
+	maxChunkSamples = 240
+	// maxChunkBuckets limits the memory of a chunk with histograms. Each of them gets the buckets of all others.
+	maxChunkBuckets = 256 << 10
+)
+
+// Segment is a segment before compression.
+type Segment struct {
+	Data             []byte
+	MinTime, MaxTime int64
+	MinID, MaxID     uint64
+}
+
+// Builder makes segments. Its zero value is ready to use.
+type Builder struct {
+	// Full has the segments that take no more chunks. The caller may remove them.
+	Full []*Segment
+	open *Segment
+}
+
+// Add adds the sorted samples of a series. Series must be added in the order of their ids.
+func (b *Builder) Add(id uint64, column Column, samples []Sample) error {
+	for len(samples) > 0 {
+		chunk, n, err := encodeChunk(samples)
+		if err != nil {
+			return fmt.Errorf("encode a chunk: %w", err)
+		}
+		if b.open == nil {
+			b.open = &Segment{MinTime: samples[0].T, MaxTime: samples[0].T, MinID: id}
+		}
+		s := b.open
+		s.MinTime, s.MaxTime, s.MaxID = min(s.MinTime, samples[0].T), max(s.MaxTime, samples[n-1].T), id
+		s.Data = append(binary.LittleEndian.AppendUint64(s.Data, id), byte(column), byte(chunk.Encoding()))
+		s.Data = append(binary.AppendUvarint(s.Data, uint64(len(chunk.Bytes()))), chunk.Bytes()...)
+		if len(s.Data) >= segmentSize {
+			b.Finish()
+		}
+		samples = samples[n:]
+	}
+	return nil
+}
+
+// Finish moves the last segment to Full.
+func (b *Builder) Finish() {
+	if b.open != nil {
+		b.Full, b.open = append(b.Full, b.open), nil
+	}
+}
+
+// encodeChunk returns a chunk with the first n samples.
+func encodeChunk(samples []Sample) (_ chunkenc.Chunk, n int, _ error) {
+	samples = samples[:min(len(samples), maxChunkSamples)]
+	if samples[0].H != nil {
+		return encodeHistograms(samples)
+	}
+	chunk := chunkenc.NewXOR2Chunk()
+	appender, err := chunk.Appender()
+	for ; err == nil && n < len(samples) && samples[n].H == nil; n++ {
+		appender.Append(0, samples[n].T, samples[n].F)
+	}
+	return chunk, n, err
+}
+
+func encodeHistograms(samples []Sample) (chunk chunkenc.Chunk, n int, _ error) {
+	chunk = chunkenc.NewFloatHistogramChunk()
+	appender, err := chunk.Appender()
+	for width := 0; err == nil && n < len(samples) && samples[n].H != nil; n++ {
+		h := samples[n].H.Copy() // the appender adds buckets to it
+		if buckets := len(h.PositiveBuckets) + len(h.NegativeBuckets); h.CounterResetHint == histogram.GaugeType {
+			width += buckets
+		} else {
+			width = max(width, buckets) // a counter loses no bucket without a reset
+		}
+		if n*width > maxChunkBuckets {
+			break
+		}
+		var other chunkenc.Chunk
+		var isRecoded bool
+		other, isRecoded, appender, err = appender.AppendFloatHistogram(nil, 0, samples[n].T, h, false)
+		if other != nil && !isRecoded { // it needs a chunk of its own
+			break
+		}
+		if other != nil {
+			chunk = other
+		}
+	}
+	return chunk, n, err
+}
+
+// Chunk is a part of a segment.
+type Chunk struct {
+	ID       uint64
+	Column   Column
+	encoding chunkenc.Encoding
+	data     []byte
+}
+
+// Chunks iterates over the chunks of a segment, which they share.
+func Chunks(segment []byte) iter.Seq2[Chunk, error] {
+	return func(yield func(Chunk, error) bool) {
+		for len(segment) > 0 {
+			size, n := binary.Uvarint(segment[min(headerSize, len(segment)):])
+			if n <= 0 || size > uint64(len(segment)-headerSize-n) {
+				yield(Chunk{}, ErrDamaged)
+				return
+			}
+			data := segment[headerSize+n:]
+			if !yield(Chunk{binary.LittleEndian.Uint64(segment), Column(segment[8]), chunkenc.Encoding(segment[9]), data[:size]}, nil) {
+				return
+			}
+			segment = data[size:]
+		}
+	}
+}
+
+// Size returns the size of its samples in bytes.
+func (c Chunk) Size() int { return len(c.data) }
+
+// Clone returns a chunk that does not share the memory of its segment.
+func (c Chunk) Clone() Chunk {
+	c.data = bytes.Clone(c.data)
+	return c
+}
+
+// AppendTo appends the samples of a chunk, and returns their memory in bytes.
+func (c Chunk) AppendTo(samples []Sample) (_ []Sample, size int, _ error) {
+	chunk, err := chunkenc.FromData(c.encoding, c.data)
+	if err != nil {
+		return nil, 0, ErrDamaged
+	}
+	it := chunk.Iterator(nil)
+	for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
+		var s Sample
+		if kind == chunkenc.ValFloat {
+			s.T, s.F = it.At()
+		} else {
+			s.T, s.H = it.AtFloatHistogram(nil)
+			ForgetResetHint(s.H)
+		}
+		samples, size = append(samples, s), size+s.Size()
+	}
+	if it.Err() != nil {
+		return nil, 0, ErrDamaged
+	}
+	return samples, size, nil
+}
+
+// ForgetResetHint makes readers look for a reset themselves. A late sample may come between a histogram and the one that its hint is about.
+func ForgetResetHint(h *histogram.FloatHistogram) {
+	if h.CounterResetHint != histogram.GaugeType {
+		h.CounterResetHint = histogram.UnknownCounterReset
+	}
+}

@@ -1,0 +1,55 @@
+package store
+
+import (
+	"container/list"
+	"sync"
+)
+
+// cache keeps values that never change. When it is full, the ones that were used least recently leave. It is safe for concurrent use.
+type cache struct {
+	mu    sync.Mutex
+	room  int // bytes
+	byKey map[string]*list.Element
+	order list.List // of *cached, most recent first
+}
+
+type cached struct {
+	key   string
+	value any
+	size  int
+}
+
+func newCache(bytes int) *cache { return &cache{room: bytes, byKey: make(map[string]*list.Element)} }
+
+// get returns nil for a key that it does not have.
+func (c *cache) get(key string) any {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	e := c.byKey[key]
+	if e == nil {
+		return nil
+	}
+	c.order.MoveToFront(e)
+	return e.Value.(*cached).value
+}
+
+// put replaces the value of a key. size is its memory in bytes.
+func (c *cache) put(key string, value any, size int) {
+	const overhead = 200
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if old := c.byKey[key]; old != nil {
+		c.remove(old)
+	}
+	c.byKey[key] = c.order.PushFront(&cached{key, value, size + overhead})
+	c.room -= size + overhead
+	for c.room < 0 {
+		c.remove(c.order.Back())
+	}
+}
+
+func (c *cache) remove(e *list.Element) {
+	old := c.order.Remove(e).(*cached)
+	delete(c.byKey, old.key)
+	c.room += old.size
+}

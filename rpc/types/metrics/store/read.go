@@ -1,0 +1,213 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"math"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/fsm/pages/pagestate"
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/rollup"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+)
+
+// Reading has the chunks and the open samples of some series of a metric. It decodes one series at a time, and is not safe for
+// concurrent use.
+type Reading struct {
+	listed *state.Listed
+	list   *state.List
+	meter  Meter
+	series map[uint64]*parts
+	// largest is the memory for the largest series so far, and current for the one being decoded, in bytes.
+	largest, current int
+}
+
+type parts struct {
+	chunks [machine.Levels][]sample.Chunk
+	open   []sample.Sample
+}
+
+func newReading(q *state.List, listed *state.Listed, meter Meter) *Reading {
+	return &Reading{listed: listed, list: q, meter: meter, series: make(map[uint64]*parts)}
+}
+
+// Read returns a Reading of some series. listed is the answer of Segments to q, which has WithSources.
+func (s *Store) Read(ctx context.Context, q *state.List, listed *state.Listed, ids []uint64, meter Meter) (*Reading, error) {
+	const seriesCost = 256
+	if err := meter(seriesCost * len(ids)); err != nil {
+		return nil, err
+	}
+	r := newReading(q, listed, meter)
+	for _, id := range ids {
+		r.series[id] = &parts{}
+	}
+	slices.Sort(ids)
+	hasAny := func(segment *state.Segment) bool {
+		i, _ := slices.BinarySearch(ids, segment.MinId)
+		return i < len(ids) && ids[i] <= segment.MaxId
+	}
+	if err := r.addSegments(ctx, hasAny, s.cachedSegment, func(id uint64) *parts { return r.series[id] }); err != nil {
+		return nil, err
+	}
+	listOf := func(id uint64) *[]sample.Sample {
+		if p := r.series[id]; p != nil {
+			return &p.open
+		}
+		return nil
+	}
+	return r, s.EachOpenPage(ctx, q.Partition, listed, func(page *pagestate.Page) (bool, error) {
+		size, err := sample.ReadPage(page.Data, listOf)
+		return true, cmp.Or(err, meter(2*size)) // lists grow by doubling
+	})
+}
+
+// ReadFolded is like Read, for all series with an id in a range. It leaves out open pages, and the cache.
+func (s *Store) ReadFolded(ctx context.Context, q *state.List, listed *state.Listed, minID, maxID uint64) (*Reading, error) {
+	r := newReading(q, listed, Unmetered)
+	hasAny := func(segment *state.Segment) bool { return segment.MaxId >= minID && segment.MinId <= maxID }
+	return r, r.addSegments(ctx, hasAny, s.segment, func(id uint64) *parts {
+		if r.series[id] == nil && id >= minID && id <= maxID {
+			r.series[id] = &parts{}
+		}
+		return r.series[id]
+	})
+}
+
+func (s *Store) segment(ctx context.Context, row *state.Segment) ([]byte, error) {
+	stored, err := s.Stored(ctx, row)
+	if err != nil {
+		return nil, err
+	}
+	return s.Decompress(stored)
+}
+
+func (s *Store) cachedSegment(ctx context.Context, row *state.Segment) ([]byte, error) {
+	if data, ok := s.cache.get(string(row.Blob)).([]byte); ok {
+		return data, nil
+	}
+	data, err := s.segment(ctx, row)
+	if err == nil {
+		s.cache.put(string(row.Blob), data, cap(data))
+	}
+	return data, err
+}
+
+// addSegments fetches the wanted segments, several at a time, and gives their chunks to the series for which partsOf is not nil.
+func (r *Reading) addSegments(ctx context.Context, isWanted func(*state.Segment) bool, fetch func(context.Context, *state.Segment) ([]byte, error), partsOf func(uint64) *parts) error {
+	rows := slices.DeleteFunc(slices.Clone(r.listed.Segments), func(s *state.Segment) bool { return !isWanted(s) })
+	slices.SortFunc(rows, func(a, b *state.Segment) int {
+		return cmp.Or(cmp.Compare(a.FirstPage, b.FirstPage), cmp.Compare(a.MinTime, b.MinTime))
+	})
+	const atOnce, chunkCost = 8, 80
+	for some := range slices.Chunk(rows, atOnce) {
+		contents := make([][]byte, len(some))
+		fetches, fetching := errgroup.WithContext(ctx)
+		for i, row := range some {
+			fetches.Go(func() (err error) {
+				contents[i], err = fetch(fetching, row)
+				return err
+			})
+		}
+		if err := cmp.Or(fetches.Wait(), ctx.Err()); err != nil {
+			return err
+		}
+		for i, row := range some {
+			size, err := addChunks(contents[i], row.Level, partsOf)
+			if err := cmp.Or(err, r.meter(size.bytes+chunkCost*size.chunks)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+type added struct{ chunks, bytes int }
+
+// addChunks shares the memory of a segment only if much of it is wanted. A query for a few series can then read any number of segments.
+func addChunks(segment []byte, level uint32, partsOf func(uint64) *parts) (size added, _ error) {
+	var wanted []sample.Chunk
+	for chunk, err := range sample.Chunks(segment) {
+		if err != nil {
+			return size, err
+		}
+		if partsOf(chunk.ID) != nil {
+			wanted, size.bytes = append(wanted, chunk), size.bytes+chunk.Size()
+		}
+	}
+	shares := size.bytes > len(segment)/2
+	for _, chunk := range wanted {
+		if !shares {
+			chunk = chunk.Clone()
+		}
+		p := partsOf(chunk.ID)
+		p.chunks[level] = append(p.chunks[level], chunk)
+	}
+	if size.chunks = len(wanted); shares {
+		size.bytes = len(segment)
+	}
+	return size, nil
+}
+
+// IDs returns the ids of its series in order.
+func (r *Reading) IDs() []uint64 { return slices.Sorted(maps.Keys(r.series)) }
+
+// Column returns a column of a series in the listed level and range. Roll-ups that are not stored yet are made from finer levels.
+func (r *Reading) Column(id uint64, column sample.Column) ([]sample.Sample, error) {
+	r.current = 0
+	samples, err := r.column(r.series[id], int(r.list.Level), column)
+	if r.list.Level == 0 {
+		sample.HintResets(samples)
+	}
+	return sample.Between(samples, r.list.From, r.list.To), err
+}
+
+func (r *Reading) column(p *parts, level int, column sample.Column) ([]sample.Sample, error) {
+	if level == 0 {
+		folded, err := r.decode(p.chunks[0], sample.Last, len(p.open))
+		return sample.Merge(append(folded, p.open...)), err
+	}
+	stored, err := r.decode(p.chunks[level], column, 0)
+	if err != nil {
+		return nil, err
+	}
+	// Segments beyond this time are from a roll-up that was not finished.
+	rolled := r.listed.Metric.Rolled[level]
+	stored = sample.Between(sample.Merge(stored), math.MinInt64, rolled-1)
+	if rolled > r.list.To {
+		return stored, nil
+	}
+	finer, err := r.column(p, level-1, column)
+	if level == 1 {
+		finer = rollup.FromRaw(column, finer)
+	}
+	finer = sample.Between(finer, max(rolled, r.list.From), r.list.To)
+	return rollup.Reduce(stored, column, finer, machine.Step(level), IsCounter(r.listed.Entry)), err
+}
+
+// decode returns the samples of a column's chunks, with room for some more.
+func (r *Reading) decode(chunks []sample.Chunk, column sample.Column, room int) ([]sample.Sample, error) {
+	const usualSamples, copies = 120, 3
+	samples := make([]sample.Sample, 0, room+usualSamples*min(len(chunks), 8))
+	for _, chunk := range chunks {
+		if chunk.Column != column {
+			continue
+		}
+		var size int
+		var err error
+		if samples, size, err = chunk.AppendTo(samples); err != nil {
+			return nil, err
+		}
+		if r.current += copies * size; r.current > r.largest {
+			if err := r.meter(r.current - r.largest); err != nil {
+				return nil, err
+			}
+			r.largest = r.current
+		}
+	}
+	return samples, nil
+}

@@ -1,0 +1,117 @@
+package store
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/prometheus/prometheus/model/labels"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+)
+
+// Series is a series of a metric.
+type Series struct {
+	ID     uint64
+	Labels labels.Labels
+}
+
+// seriesList has the series of a version of a metric.
+type seriesList struct {
+	epoch, version uint64
+	series         []Series
+}
+
+func (s Series) size() int {
+	const overhead = 48
+	return overhead + int(s.Labels.ByteSize())
+}
+
+// Selector chooses the series that match, and that may have samples from one time to another.
+type Selector struct {
+	Matchers []*labels.Matcher
+	From, To int64
+}
+
+// appendMatching appends the series that match.
+func (s Selector) appendMatching(ctx context.Context, found, all []Series) ([]Series, error) {
+	for _, one := range all {
+		if !slices.ContainsFunc(s.Matchers, func(m *labels.Matcher) bool { return !m.Matches(one.Labels.Get(m.Name)) }) {
+			found = append(found, one)
+		}
+		if err := ctx.Err(); err != nil { // regular expressions can be slow
+			return nil, err
+		}
+	}
+	return found, nil
+}
+
+func sizeOf(list []Series) (size int) {
+	for _, one := range list {
+		size += one.size()
+	}
+	return size
+}
+
+func byLabels(a, b Series) int { return labels.Compare(a.Labels, b.Labels) }
+
+// Series returns some series of a listed metric, ordered by their labels.
+func (s *Store) Series(ctx context.Context, partition []byte, listed *state.Listed, wanted Selector, meter Meter) (found []Series, _ error) {
+	m := listed.Metric
+	// With the hours of the metric as bounds, more queries share a list.
+	q := &state.List{Partition: partition, From: int64(max(machine.HourOf(wanted.From), m.FirstHour)), To: int64(min(machine.HourOf(wanted.To), m.LastHour))}
+	if q.From > q.To {
+		return nil, nil
+	}
+	key := fmt.Sprint(string(partition), " ", q.From, q.To)
+	if known, ok := s.cache.get(key).(*seriesList); ok && known.epoch == m.Epoch && known.version == m.SeriesVersion {
+		return wanted.appendMatching(ctx, nil, known.series)
+	}
+	// All series are kept for the cache, unless they are too large for it.
+	all, size, borrowed := &seriesList{epoch: m.Epoch, version: m.SeriesVersion}, 0, 0
+	defer func() { _ = meter(-borrowed) }() // an error is about other memory, whose owner gets it too
+	for more := true; more; more = len(q.After) > 0 {
+		page, err := s.nextSeries(ctx, q, listed)
+		if page == nil {
+			return nil, err
+		}
+		before := len(found)
+		if found, err = wanted.appendMatching(ctx, found, page); err != nil {
+			return nil, err
+		}
+		matched, others := sizeOf(found[before:]), 0
+		if size += sizeOf(page); size <= s.maxList {
+			all.series, others = append(all.series, page...), sizeOf(page)-matched
+		}
+		borrowed += others
+		if err := meter(matched + others); err != nil {
+			return nil, err
+		}
+	}
+	if size <= s.maxList {
+		slices.SortFunc(all.series, byLabels)
+		s.cache.put(key, all, size)
+	}
+	slices.SortFunc(found, byLabels)
+	return found, nil
+}
+
+// nextSeries returns the next page of a list, and moves the request on. It returns nil after an error, and if the metric was deleted.
+func (s *Store) nextSeries(ctx context.Context, q *state.List, listed *state.Listed) ([]Series, error) {
+	page, err := Do[state.Listed](ctx, s, machine.OpSeries, q)
+	if err != nil || page.Metric.GetEpoch() != listed.Metric.Epoch {
+		return nil, err
+	}
+	list, b := make([]Series, len(page.Series)), labels.NewScratchBuilder(0)
+	for i, row := range page.Series {
+		all, err := sample.DecodeLabels(&b, listed.Entry.GetName(), row.Labels)
+		if err != nil {
+			return nil, err
+		}
+		list[i] = Series{row.Id, all}
+	}
+	q.After = page.Next
+	return list, nil
+}

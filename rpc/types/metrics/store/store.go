@@ -1,0 +1,178 @@
+// Package store reads and writes the rows, pages and segments of metrics.
+package store
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/klauspost/compress/zstd"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm"
+	blobsfsm "github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+)
+
+// Store is safe for concurrent use.
+type Store struct {
+	// Blobs has the bytes of the segments.
+	Blobs *blobs.Store
+
+	node    serve.Node
+	encoder *zstd.Encoder
+	decoder *zstd.Decoder
+	cache   *cache
+	// maxList is the size in bytes up to which the series of a metric are cached.
+	maxList int
+}
+
+// MemoryOf returns the value of --memory in bytes.
+func MemoryOf(env serve.Env) int {
+	const inTests = 1 << 30
+	return cmp.Or(env.Memory, inTests)
+}
+
+// Open returns a store. The caller must call Close.
+func Open(env serve.Env) (_ *Store, err error) {
+	const atOnce, window = 2, 256 << 10 // each has its own tables
+	s := &Store{node: env.Node, cache: newCache(MemoryOf(env) / 16), maxList: MemoryOf(env) / 32}
+	s.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderConcurrency(atOnce), zstd.WithWindowSize(window), zstd.WithEncoderCRC(false))
+	if err != nil {
+		return nil, err
+	}
+	if s.decoder, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(atOnce), zstd.WithDecoderMaxMemory(blobsfsm.MaxSize)); err != nil {
+		return nil, err
+	}
+	s.Blobs, err = blobs.Open(env, new(machine.Type()))
+	return s, err
+}
+
+// Close closes the connections to the bucket.
+func (s *Store) Close() { s.Blobs.Close() }
+
+// Compress returns the stored form of some bytes.
+func (s *Store) Compress(raw []byte) []byte { return s.encoder.EncodeAll(raw, nil) }
+
+// Decompress is the inverse of Compress.
+func (s *Store) Decompress(stored []byte) ([]byte, error) {
+	raw, err := s.decoder.DecodeAll(stored, nil)
+	if err != nil {
+		return nil, sample.ErrDamaged
+	}
+	return raw, nil
+}
+
+// Call returns an operation of the state machine with its request.
+func Call(op uint8, q proto.Message) fsm.Call { return calls.New(pb.TypeID, op, q) }
+
+// request is for one partition.
+type request interface {
+	proto.Message
+	GetPartition() []byte
+}
+
+// Do executes a query, or a command that is safe to repeat, within serve.RequestTimeout.
+func Do[R any, P message.Of[R]](ctx context.Context, s *Store, op uint8, q request) (P, error) {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	return calls.At[R, P](ctx, s.node, pages.SlotOf(q.GetPartition()), Call(op, q))
+}
+
+// Meter counts memory in bytes against a piece of work, and returns an error if that has too much. It is safe for concurrent use.
+type Meter func(bytes int) error
+
+// Unmetered is for work whose size is limited otherwise.
+func Unmetered(int) error { return nil }
+
+// Names returns the metrics of a database, ordered by name.
+func (s *Store) Names(ctx context.Context, d database.Database, meter Meter) (all []*state.Named, _ error) {
+	if d.ID == nil {
+		return nil, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	query := func(after []byte) fsm.Call {
+		return Call(machine.OpNames, &state.ListNames{Database: d.ID, After: after})
+	}
+	err := serve.EachPage(ctx, s.node, nil, query, func(_ uint32, answer []byte) ([]byte, bool, error) {
+		const copies = 4
+		page, err := calls.Decode[state.Names](answer, meter(copies*len(answer)))
+		all = append(all, page.GetMetrics()...)
+		return page.GetNext(), len(page.GetNext()) > 0, err
+	})
+	// A metric that was deleted, and has had neither samples nor metadata since, only waits for its sweeps.
+	all = slices.DeleteFunc(all, func(n *state.Named) bool { return n.LastHour == 0 && n.Entry.GetMetadata().SizeVT() == 0 })
+	slices.SortFunc(all, func(a, b *state.Named) int { return strings.Compare(a.Entry.GetName(), b.Entry.GetName()) })
+	return all, err
+}
+
+// Metric returns the row of a metric. Its field Metric is nil if there is none.
+func (s *Store) Metric(ctx context.Context, partition []byte) (*state.Listed, error) {
+	return Do[state.Listed](ctx, s, machine.OpMetric, &state.Ref{Partition: partition})
+}
+
+// Segments returns the row of a metric with some of its segments at one moment. Those and its open pages stay readable for five
+// minutes.
+func (s *Store) Segments(ctx context.Context, q *state.List) (*state.Listed, error) {
+	q = proto.CloneOf(q)
+	var all *state.Listed
+	for {
+		page, err := Do[state.Listed](ctx, s, machine.OpSegments, q)
+		switch {
+		case err != nil:
+			return nil, err
+		case all == nil:
+			all = page
+		case page.Metric.GetVersion() != all.Metric.Version || page.Metric.GetEpoch() != all.Metric.Epoch:
+			all, q.After = nil, nil
+			continue
+		default:
+			all.Segments = append(all.Segments, page.Segments...)
+		}
+		if q.After = page.Next; len(q.After) == 0 {
+			return all, nil
+		}
+	}
+}
+
+// Stage stores a segment in the cluster. It expires unless a change adds the returned row.
+func (s *Store) Stage(ctx context.Context, partition []byte, segment *sample.Segment) (*state.Segment, error) {
+	stored := s.Compress(segment.Data)
+	blob, err := s.Blobs.PutInCluster(ctx, pages.SlotOf(partition), stored)
+	if err != nil {
+		return nil, err
+	}
+	return &state.Segment{
+		Blob: blob, Bytes: uint32(len(stored)), RawBytes: uint32(len(segment.Data)),
+		MinTime: segment.MinTime, MaxTime: segment.MaxTime, MinId: segment.MinID, MaxId: segment.MaxID,
+	}, nil
+}
+
+// Stored returns the compressed bytes of a segment.
+func (s *Store) Stored(ctx context.Context, segment *state.Segment) ([]byte, error) {
+	stored := make([]byte, segment.Bytes)
+	_, err := s.Blobs.Open(ctx, segment.Blob, int64(segment.Bytes)).ReadAt(stored, 0)
+	return stored, err
+}
+
+// IsCounter reports whether the values of a metric only decrease at a reset.
+func IsCounter(e *state.Entry) bool {
+	switch e.GetMetadata().GetType() {
+	case "counter":
+		return true
+	case "gauge":
+		return false
+	}
+	return slices.ContainsFunc([]string{"_total", "_count", "_sum", "_bucket"}, func(ending string) bool { return strings.HasSuffix(e.GetName(), ending) })
+}

@@ -1,0 +1,402 @@
+package metrics
+
+import (
+	"bytes"
+	"fmt"
+	"net/http"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/klauspost/compress/gzip"
+	"github.com/klauspost/compress/snappy"
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/prompb"
+	writev2 "github.com/prometheus/prometheus/prompb/io/prometheus/write/v2"
+	collector "go.opentelemetry.io/proto/otlp/collector/metrics/v1"
+	spb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+const version2 = "application/x-protobuf;proto=io.prometheus.write.v2.Request"
+
+func TestOfTwoSamplesWithTheSameTimeTheFirstStays(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.write("b 1")
+		n.write("a 1", "b 2")
+		check := func() { n.expect(`{__name__=~"a|b"}`, 0, "1 1") }
+		n.openAndFolded(check)
+		n.write("b 3")
+		n.openAndFolded(check)
+	})
+}
+
+func TestARepeatedRequestAndLateSamplesCountOnce(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.write("a _ 1 2")
+		n.write("a _ _ _ 3")
+		n.write("a _ 1 2")
+		n.openAndFolded(func() { n.expect("count_over_time(a[2m])", time.Minute, "3") })
+		n.write("a 0 1 2")
+		n.openAndFolded(func() { n.expect("count_over_time(a[2m])", time.Minute, "4") })
+	})
+}
+
+func labelsOf(pairs ...string) (all []prompb.Label) {
+	for i := 0; i < len(pairs); i += 2 {
+		all = append(all, prompb.Label{Name: pairs[i], Value: pairs[i+1]})
+	}
+	return all
+}
+
+func TestABadSeriesCostsTheOthersOfItsRequestNothing(t *testing.T) {
+	var many []string
+	for i := range 129 {
+		many = append(many, fmt.Sprint("l", i), "v")
+	}
+	withLabels := func(pairs ...string) func(*prompb.TimeSeries) {
+		return func(s *prompb.TimeSeries) { s.Labels = labelsOf(pairs...) }
+	}
+	shifted := func(d time.Duration) func(*prompb.TimeSeries) {
+		return func(s *prompb.TimeSeries) { s.Samples[0].Timestamp = time.Now().Add(d).UnixMilli() }
+	}
+	withNode(t, func(n *node) {
+		stored := 0
+		for reason, spoil := range map[string]func(*prompb.TimeSeries){
+			"twice":             withLabels("__name__", "m", "x", "1", "x", "2"),
+			"is missing":        withLabels("x", "1"),
+			"has no name":       withLabels("__name__", "m", "", "1"),
+			"not UTF-8":         withLabels("__name__", "m", "x", "\xff"),
+			"256 bytes":         withLabels("__name__", strings.Repeat("m", 257)),
+			"128 labels":        withLabels(append(many, "__name__", "m")...),
+			"16 KiB":            withLabels("__name__", "m", "x", strings.Repeat("v", 16<<10)),
+			"10 minutes ahead":  shifted(11 * time.Minute),
+			"than 24 hours old": shifted(-25 * time.Hour),
+			"is not valid": func(s *prompb.TimeSeries) {
+				h := &histogram.FloatHistogram{PositiveSpans: []histogram.Span{{Length: 2}}, PositiveBuckets: []float64{1}}
+				s.Samples, s.Histograms = nil, []prompb.Histogram{prompb.FromFloatHistogram(n.zero.UnixMilli(), h)}
+			},
+		} {
+			bad := n.series("m 1")
+			spoil(&bad)
+			stored += 2
+			n.send(n.series(fmt.Sprintf(`good{n="%d"} 1`, stored)), bad, n.series(fmt.Sprintf(`good{n="-%d"} 1`, stored))).
+				is(http.StatusBadRequest, "X-Prometheus-Remote-Write-Samples-Written", "2").says(http.StatusBadRequest, reason)
+			n.expect(`count({__name__=~".+"})`, 0, fmt.Sprint(stored))
+		}
+	})
+}
+
+func TestASampleFromTheFutureDoesNotBlockItsSeries(t *testing.T) {
+	withNode(t, func(n *node) {
+		s := n.series("a 1 2")
+		s.Samples = append([]prompb.Sample{{Timestamp: time.Now().Add(11 * time.Minute).UnixMilli(), Value: 9}}, s.Samples...)
+		n.send(s).says(http.StatusBadRequest, "1 samples were refused, and 2 stored")
+		n.write("a _ _ 3")
+		n.expect("sum_over_time(a[3h])", 2*time.Hour, "6")
+	})
+}
+
+func TestTheOrderOfLabelsAndEmptyOnesMakeNoOtherSeries(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.write(`m{a="1",b="2"} 1`)
+		s := n.series("m _ 2")
+		s.Labels = labelsOf("b", "2", "__name__", "m", "c", "", "a", "1")
+		n.send(s).is(http.StatusNoContent)
+		n.expect("count_over_time(m[1m])", scrapeEvery, "2")
+	})
+}
+
+func TestAtItsLimitAMetricKeepsItsSeriesAndTakesNewOnesWhenOldOnesHaveEnded(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "/metric-classes/few", `{"match":["m*"],"max_series":1000}`).is(http.StatusOK)
+		sendFrom := func(first, count int) answer {
+			var all []prompb.TimeSeries
+			for i := range count {
+				all = append(all, n.series(fmt.Sprintf(`many{i="%d"} 1`, first+i)))
+			}
+			return n.send(all...)
+		}
+		var senders sync.WaitGroup
+		for i := range 3 {
+			senders.Go(func() { sendFrom(400*i, 400) })
+		}
+		senders.Wait()
+		n.expect("count(many)", 0, "1000")
+		for range 4 {
+			n.pass(time.Hour)
+			n.zero = time.Now()
+			sendFrom(0, 1200).says(http.StatusBadRequest, "200 samples were refused, and 1000 stored")
+		}
+		n.expect("count(count_over_time(many[1d]) == 5)", 0, "1000")
+		n.call("GET", "/status/tsdb", "").has("data.seriesCountByMetricName", `[{"name":"many","value":1000}]`)
+		n.pass(3 * time.Hour)
+		n.zero = time.Now()
+		sendFrom(5000, 1000).is(http.StatusNoContent)
+	})
+}
+
+func TestVersion2HasMetadataAndReportsWhatIsWritten(t *testing.T) {
+	withNode(t, func(n *node) {
+		at := n.zero.UnixMilli()
+		h := &histogram.Histogram{Count: 3, Sum: 6, PositiveSpans: []histogram.Span{{Length: 2}}, PositiveBuckets: []int64{1, 1}}
+		q := &writev2.Request{Symbols: []string{"", "__name__", "jobs_total", "Jobs.", "took"}, Timeseries: []writev2.TimeSeries{
+			{
+				LabelsRefs: []uint32{1, 2}, Samples: []writev2.Sample{{Timestamp: at, Value: 7}}, Exemplars: []writev2.Exemplar{{Value: 1}},
+				Metadata: writev2.Metadata{Type: writev2.Metadata_METRIC_TYPE_COUNTER, HelpRef: 3},
+			},
+			{LabelsRefs: []uint32{1, 4}, Histograms: []writev2.Histogram{writev2.FromIntHistogram(0, at, h)}},
+		}}
+		const written = "X-Prometheus-Remote-Write-"
+		n.post(q, "Content-Type", version2).is(http.StatusNoContent, written+"Samples-Written", "1", written+"Histograms-Written", "1", written+"Exemplars-Written", "0")
+		n.openAndFolded(func() { n.expect("jobs_total + histogram_sum(took)", 0, "13") })
+		n.call("GET", "/metadata", "").has("data", `{"jobs_total":[{"help":"Jobs.","type":"counter","unit":""}]}`)
+
+		q.Timeseries[1].LabelsRefs[1] = 99
+		n.post(q, "Content-Type", version2).is(http.StatusBadRequest, written+"Samples-Written", "1", written+"Histograms-Written", "0")
+		n.post(q).says(http.StatusBadRequest, "this version")
+		n.post(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{n.series("a 1")}}, "Content-Type", version2).says(http.StatusBadRequest, "this version")
+	})
+}
+
+func TestBadInputIsNeverAnErrorOfTheServer(t *testing.T) {
+	withNode(t, func(n *node) {
+		q := &prompb.WriteRequest{Timeseries: []prompb.TimeSeries{n.series("a 1")}}
+		n.post(q, "Content-Type", "application/json").is(http.StatusUnsupportedMediaType)
+		n.post(q, "Content-Type", "application/x-protobuf;proto=other").is(http.StatusUnsupportedMediaType)
+		n.post(q, "Content-Encoding", "zstd").is(http.StatusUnsupportedMediaType)
+		n.post(q, pb.HeaderDatabase, "a|b").is(http.StatusBadRequest)
+		n.call("POST", "/write", "not snappy").is(http.StatusBadRequest)
+		n.call("POST", "/write", string(snappy.Encode(nil, []byte("\x0a\x7f")))).is(http.StatusBadRequest)
+		n.call("POST", "/write", "\xff\xff\xff\xff\x07").is(http.StatusRequestEntityTooLarge)
+		n.call("POST", "/import/prometheus", "a 1", "Content-Encoding", "gzip").is(http.StatusBadRequest)
+		n.call("POST", "/import/prometheus", gzipped(strings.Repeat(" ", 33<<20)), "Content-Encoding", "gzip").is(http.StatusRequestEntityTooLarge)
+		n.call("POST", "/otlp/v1/metrics", "{", "Content-Type", "application/json").is(http.StatusBadRequest)
+		n.call("POST", "/otlp/v1/metrics", "\x0a\x7f", "Content-Type", "application/x-protobuf").is(http.StatusBadRequest)
+		n.call("POST", "/otlp/v1/metrics", "{}").is(http.StatusUnsupportedMediaType)
+		if rows := n.rows(); rows != 0 {
+			t.Errorf("got %d rows, want none", rows)
+		}
+	})
+}
+
+func gzipped(text string) string {
+	var packed bytes.Buffer
+	w := gzip.NewWriter(&packed)
+	_, _ = w.Write([]byte(text)) // a buffer cannot fail
+	_ = w.Close()
+	return packed.String()
+}
+
+func TestSendersAreToldToRepeatWhatTheClusterCannotTakeNow(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.write("a 1")
+		n.Full.Store(true)
+		n.send(n.series("a _ 2")).is(http.StatusServiceUnavailable, "Retry-After", "1")
+		n.expect("a", 0, "1")
+		n.Full.Store(false)
+		for _, shard := range n.Shards {
+			shard.Silent.Store(true)
+		}
+		n.push("a 2").is(http.StatusServiceUnavailable, "Retry-After", "1")
+		for _, shard := range n.Shards {
+			shard.Silent.Store(false)
+		}
+	})
+}
+
+func TestInABurstOnlyLowPrioritiesAreThinnedBeforeAnythingIsRefused(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "/metric-classes/debug", `{"match":["debug"],"priority":"low"}`).is(http.StatusOK)
+		n.write("debug 1x7", "vital 1x7")
+		// A shard without a leader keeps the samples of its metric waiting.
+		var stuck string
+		for i := 0; stuck == ""; i++ {
+			stuck = n.aloneInItsShard(fmt.Sprint("stuck", i), "debug", "vital")
+		}
+		var waiting sync.WaitGroup
+		fill := func() {
+			s := n.series(stuck + " 1")
+			for len(s.Samples) < 210_000 {
+				s.Samples = append(s.Samples, s.Samples[0])
+			}
+			waiting.Go(func() { n.send(s).is(http.StatusServiceUnavailable) })
+			synctest.Wait()
+		}
+		fill()
+		n.write("debug _x8 1x7", "vital _x8 1x7")
+		n.expect("count_over_time(debug[5m])", 4*time.Minute, "10")
+		n.expect("count_over_time(vital[5m])", 4*time.Minute, "16")
+		fill()
+		n.send(n.series("vital 1")).says(http.StatusServiceUnavailable, "too many samples")
+		n.as = servetest.Principal(t, "other", "write:metrics:default")
+		n.write("vital 1")
+		waiting.Wait()
+	})
+}
+
+// aloneInItsShard silences the shard of a metric and returns its name, unless one of some other metrics is there too.
+func (n *node) aloneInItsShard(name string, others ...string) string {
+	shardOf := func(name string) (shard uint32) {
+		n.write(name + " 1")
+		n.BeforeStep(1, func(id uint32) { shard = id })
+		n.write(name + " 1")
+		return shard
+	}
+	own := shardOf(name)
+	for _, other := range others {
+		if shardOf(other) == own {
+			return ""
+		}
+	}
+	n.Shard(own).Silent.Store(true)
+	return name
+}
+
+func TestTheTextFormatStoresEachGoodLine(t *testing.T) {
+	withNode(t, func(n *node) {
+		text := fmt.Sprintf("# HELP a Some things.\n# TYPE a gauge\na{x=\"1\"} 1 %d\r\na{x=} 2\n\n{\"b.c\"} 3", n.zero.UnixMilli())
+		n.call("POST", "/import/prometheus", gzipped(text), "Content-Encoding", "gzip").says(http.StatusBadRequest, "line 4")
+		n.expect("a", 0, "1")
+		n.expect(`{"b.c"}`, time.Hour, "3")
+		n.call("GET", "/metrics", "").has("metrics.#.name", `["a","b.c"]`, "metrics.0.help", "Some things.", "metrics.0.active_series", "1")
+	})
+}
+
+func TestAnOverrideOfMetadataOutlastsWhatSendersSay(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "/metric-metadata/a", `{"type":"counter"}`).is(http.StatusOK)
+		n.push("# TYPE a gauge\na 1").is(http.StatusNoContent)
+		n.call("GET", "/metadata?metric=a", "").has("data.a.0.type", "counter")
+		n.call("PUT", "/metric-metadata/a", `{}`).is(http.StatusOK)
+		n.call("GET", "/metadata?metric=a", "").has("data.a.0.type", "gauge")
+		for _, text := range []string{"# TYPE a summary", "# TYPE a gauge", "# HELP a Text."} {
+			n.push(text).is(http.StatusNoContent)
+		}
+		n.call("GET", "/metadata?metric=a", "").has("data.a.0.type", "gauge", "data.a.0.help", "Text.")
+	})
+}
+
+func TestOTLPRefusesDeltasAndTranslatesTheRest(t *testing.T) {
+	const request = `{"resourceMetrics":[{"resource":{"attributes":[{"key":"service.name","value":{"stringValue":"shop"}},
+		{"key":"service.instance.id","value":{"stringValue":"i1"}},{"key":"host.arch","value":{"stringValue":"arm"}}]},"scopeMetrics":[{"metrics":[
+		{"name":"orders","sum":{"aggregationTemporality":1,"isMonotonic":true,"dataPoints":[{AT,"asInt":"1"}]}},
+		{"name":"queue.size","gauge":{"dataPoints":[{AT,"asDouble":2.5,"attributes":[{"key":"queue.id","value":{"intValue":"7"}}]}]}},
+		{"name":"sent","unit":"By","sum":{"aggregationTemporality":2,"isMonotonic":true,"dataPoints":[{AT,"asInt":"9"}]}},
+		{"name":"took","unit":"s","histogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"3","sum":4,"explicitBounds":[1],"bucketCounts":["1","2"]}]}},
+		{"name":"size","exponentialHistogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"2","sum":9,"positive":{"offset":1,"bucketCounts":["1","1"]}}]}},
+		{"name":"wait","summary":{"dataPoints":[{AT,"count":"5","sum":6,"quantileValues":[{"quantile":0.5,"value":1.5}]}]}}]}]}]}`
+	withNode(t, func(n *node) {
+		body := strings.ReplaceAll(request, "AT", fmt.Sprintf(`"timeUnixNano":"%d"`, n.zero.UnixNano()))
+		n.call("POST", "/otlp/v1/metrics", body, "Content-Type", "application/json").has("partialSuccess.rejectedDataPoints", "1")
+		for expr, want := range map[string]string{
+			`orders_total`: "", `queue_size{job="shop",instance="i1",queue_id="7"}`: "2.5", `sent_bytes_total`: "9", `sort(took_seconds_bucket)`: "1 3",
+			`histogram_fraction(2, 4, size)`: "0.5", `wait{quantile="0.5"}`: "1.5", `target_info{job="shop",host_arch="arm"}`: "1",
+		} {
+			n.expect(expr, 0, want)
+		}
+	})
+}
+
+func TestAKeyUsesItsOnlyDatabaseAndNoOther(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.write("a 1")
+		n.as = servetest.Principal(t, "shop", "write:metrics:shop")
+		n.write("a 2")
+		n.expect("a", 0, "2")
+		n.call("GET", "/query?query=a", "", pb.HeaderDatabase, "default").is(http.StatusForbidden)
+		n.call("POST", "/import/prometheus", "a 3", pb.HeaderDatabase, "default").is(http.StatusForbidden)
+		n.call("GET", "/metrics", "", pb.HeaderDatabase, "default").is(http.StatusForbidden)
+		n.call("GET", "/metric-databases", "").has("databases", `["shop"]`)
+		n.as = servetest.Principal(t, "reader", "read:metrics:shop")
+		n.push("a 3").is(http.StatusForbidden)
+		n.as = nil
+		n.expect("a", 0, "1")
+	})
+}
+
+func TestADeletionLeavesNoRowAndLaterSamplesStartAfresh(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.write(`a{x="1"} 1`, `b 1`)
+		n.fold("a", "b")
+		n.write(`a{x="1"} _ 2`)
+		n.call("DELETE", "/metrics/a", "").is(http.StatusOK)
+		n.call("GET", "/label/__name__/values", "").has("data", `["b"]`)
+		n.write(`a{x="1"} 5`)
+		n.openAndFolded(func() { n.expect("sum_over_time(a[1m])", scrapeEvery, "5") })
+		n.call("DELETE", "/metric-databases/default", "").is(http.StatusOK)
+		n.expect("a or b", 0, "")
+		for range 3 {
+			n.pass(oneDay)
+		}
+		if rows := n.rows(); rows != 0 {
+			t.Errorf("got %d rows, want none", rows)
+		}
+	})
+}
+
+func TestAWrongNameNeverMeansTheDefaultDatabase(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.write("a 1")
+		n.call("DELETE", "/metric-databases/", "").is(http.StatusBadRequest)
+		n.call("DELETE", "/metrics/a", "", pb.HeaderDatabase, "prüf").is(http.StatusBadRequest)
+		n.call("POST", "/import/prometheus", "a 2", pb.HeaderDatabase, "prüf").is(http.StatusBadRequest)
+		n.expect("a", 0, "1")
+	})
+}
+
+func TestANodeThatMayHaveMissedTheDeletionOfADatabaseWritesOnlyIntoMetricsThatAreUsed(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.write("used 1", "deleted 1")
+		n.call("DELETE", "/metrics/deleted", "").is(http.StatusOK)
+		n.isBehind.Store(true)
+		n.write(`used{x="new"} 1`)
+		for _, name := range []string{"deleted", "new"} {
+			n.push(name+" 1").says(http.StatusServiceUnavailable, "whether the database exists")
+		}
+		n.isBehind.Store(false)
+		n.write("deleted 1", "new 1")
+	})
+}
+
+func TestWideSeriesCountSeveralTimesAndHideNoOther(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "/metric-classes/c", `{"match":["a"],"max_series":100}`).is(http.StatusOK)
+		n.push(`a{i="small"} 1`).is(http.StatusNoContent)
+		n.push(manySeries(0, 100, 1, 10_000)).says(http.StatusBadRequest, "91 samples were refused")
+		n.expect(`a{i="small"}`, time.Since(n.zero), "1")
+	})
+}
+
+func TestLinesThatAreNoTextAreRefusedAndCountAgainstTheSizeOfARequest(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.push("\x00a 1").says(http.StatusBadRequest, "line 1")
+		n.push(strings.Repeat("#\n", 1_000_001)).is(http.StatusRequestEntityTooLarge)
+	})
+}
+
+func TestOTLPInProtobufSurvivesABadTextAndGetsItsErrorsInProtobuf(t *testing.T) {
+	withNode(t, func(n *node) {
+		var q collector.ExportMetricsServiceRequest
+		n.must(protojson.Unmarshal(fmt.Appendf(nil, `{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{"name":"a","gauge":{"dataPoints":[
+			{"timeUnixNano":"%d","asInt":"1","attributes":[{"key":"x","value":{"stringValue":"bad#"}}]}]}}]}]}]}`, n.zero.UnixNano()), &q))
+		body, err := proto.Marshal(&q)
+		n.must(err)
+		post := func(body string) answer {
+			return n.call("POST", "/otlp/v1/metrics", body, "Content-Type", "application/x-protobuf")
+		}
+		post(strings.Replace(string(body), "bad#", "bad\xff", 1)).is(http.StatusOK)
+		n.expect(`a{x="bad?"}`, 0, "1")
+		var problem spb.Status
+		n.must(proto.Unmarshal(post("\xff").is(http.StatusBadRequest, "Content-Type", "application/x-protobuf").Body.Bytes(), &problem))
+		if !strings.Contains(problem.Message, "not a request of OTLP") {
+			t.Errorf("got the message %q, want the reason", problem.Message)
+		}
+	})
+}
