@@ -239,6 +239,10 @@ bench-activity: bench-program ## compare activity events with PostgreSQL and Duc
 bench-metrics: bench-program ## compare metrics with Prometheus and VictoriaMetrics, and update docs/results/metrics.md (8 minutes; needs both, and node_exporter)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/metrics.md -work metrics $(BENCH_FLAGS)
 
+.PHONY: bench-suggest
+bench-suggest: bench-program ## compare autocomplete with Lucene and PostgreSQL, and update docs/results/autocomplete.md (8 minutes; that page says what it needs)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/autocomplete.md -work suggest $(BENCH_FLAGS)
+
 .PHONY: bench-against
 bench-against: ## compare the speed of the work tree with REV, a git revision or a program, and print ratios (5 minutes)
 	@test -n '$(REV)' || { echo "say what to compare with, as in: make bench-against REV=main" >&2; exit 2; }

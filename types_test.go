@@ -18,7 +18,7 @@ var listedIn = map[string]string{
 }
 
 // pagesOf has the pages of docs/types that do not have the name of their data type.
-var pagesOf = map[string]string{"limits": "rate-limits"}
+var pagesOf = map[string]string{"limits": "rate-limits", "suggest": "autocomplete"}
 
 // The conformance suite sees only the types in rpc/all. This test finds a type that is missing there, or in another layer.
 func TestEveryDataTypeIsInEveryLayer(t *testing.T) {

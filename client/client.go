@@ -40,6 +40,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/suggest"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
@@ -170,6 +171,9 @@ func (c *Client) Activity(project string) *activity.Activity { return activity.N
 
 // Metrics returns the API of time series, for the only database that the credential may use, or for "default"; see metrics.Metrics.In.
 func (c *Client) Metrics() *metrics.Metrics { return metrics.New(c.conn) }
+
+// Suggest returns the API for an index of autocomplete.
+func (c *Client) Suggest(index string) *suggest.Index { return suggest.New(c.conn, index) }
 
 // Keys returns the API that manages API keys.
 func (c *Client) Keys() *keys.Keys { return keys.New(c.conn) }

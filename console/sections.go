@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/types/notifications"
 	"github.com/holdfastdb/holdfast/console/types/queues"
 	"github.com/holdfastdb/holdfast/console/types/sessions"
+	"github.com/holdfastdb/holdfast/console/types/suggest"
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 
@@ -32,6 +33,7 @@ func Sections() []page.Section {
 		files.Section(),
 		activity.Section(),
 		metrics.Section(),
+		suggest.Section(),
 		access.Section(),
 		diagnostics.Section(),
 	}

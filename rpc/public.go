@@ -70,6 +70,11 @@ func ticketOf(r *http.Request) string {
 	return cmp.Or(r.URL.Query().Get("ticket"), token)
 }
 
+// isAnonymousPage reports whether a page of another origin asks for what anyone may get.
+func isAnonymousPage(route publicRoute, r *http.Request) bool {
+	return route.Optional && r.Header.Get("Origin") != "" && r.Header.Get("Authorization")+r.Header.Get("X-Api-Key") == ""
+}
+
 // withRoutes serves the public routes, and sends other requests to next. If isAPI is true, next also gets those that need a
 // ticket and have none. Routes never act with the rights of a connection or a cookie, so any Host and Origin may use them.
 func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
@@ -81,7 +86,7 @@ func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
 	})), maxPublicRequest))))
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		route, found := s.routes.find(r)
-		usesKey := found && isAPI && route.Ticket && !isPreflight(r) && ticketOf(r) == ""
+		usesKey := found && isAPI && route.Ticket && !isPreflight(r) && ticketOf(r) == "" && !isAnonymousPage(route, r)
 		if !found || usesKey {
 			next.ServeHTTP(w, r)
 			return
@@ -117,7 +122,11 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 		query.Del("ticket")
 		r.URL.RawQuery = query.Encode()
 		if !s.isTransfer(r) {
-			r.Header = onlyHeaders(r.Header, "Accept", "Content-Type", "Last-Event-Id") // an idempotency key would be stored for a day
+			kept := []string{"Accept", "Content-Type", "Last-Event-Id"}
+			if route.OwnReceipts { // otherwise it would be stored for a day
+				kept = append(kept, "Idempotency-Key")
+			}
+			r.Header = onlyHeaders(r.Header, kept...)
 		}
 	}
 	open.rest.ServeHTTP(w, r)

@@ -12,7 +12,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strconv"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -85,12 +84,12 @@ func appendBatch(body []byte) []byte {
 // activityBench has what the measurements of activity events share.
 type activityBench struct {
 	*settings
+	notes
 	h      *holdfastPeer
 	key    string
 	client *http.Client
 	bodies [4 * eventCallers][]byte // by caller
 	stored atomic.Int64             // events
-	text   strings.Builder
 }
 
 func (b *activityBench) send(ctx context.Context, caller, _ int) error {
@@ -110,12 +109,6 @@ func (b *activityBench) send(ctx context.Context, caller, _ int) error {
 	}
 	b.stored.Add(eventsPerBatch)
 	return nil
-}
-
-// note adds a paragraph to the results.
-func (b *activityBench) note(format string, args ...any) {
-	fmt.Printf("holdfast  "+format+"\n", args...)
-	fmt.Fprintf(&b.text, format+"\n\n", args...)
 }
 
 // measureActivity compares collecting with PostgreSQL, and questions with DuckDB on the same files.

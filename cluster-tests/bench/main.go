@@ -1,4 +1,4 @@
-// Command bench compares Holdfast with etcd, Redis, flagd, NATS, Postfix, tusd, PostgreSQL, DuckDB, Prometheus and VictoriaMetrics. It runs
+// Command bench compares Holdfast with etcd, Redis, flagd, NATS, Postfix, tusd, PostgreSQL, DuckDB, Prometheus, VictoriaMetrics and Lucene. It runs
 // the same work on each system in turn, on the same machine, and prints a table.
 package main
 
@@ -68,9 +68,10 @@ func run(ctx context.Context, args []string) error {
 	flags.StringVar(&s.other, "other", "", "with -work against: the holdfast `program` to compare this build with")
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
+	constant := flags.String("serve-constant", "", "internal: answer all HTTP requests to `ADDR` with the same suggestions")
 	tusd := flags.String("serve-tusd", "", "internal: run tusd at `ADDR`, on the bucket at AWS_ENDPOINT_URL")
 	copies := flags.String("serve-copies", "", "internal: write each body that is sent to `ADDR` to three files in -dir")
-	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, counters, notifications, files, activity, metrics, tls, console, shards, splits, bulk or against")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against")
 	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
 	if err := flags.Parse(args); err != nil {
 		return err
@@ -83,6 +84,9 @@ func run(ctx context.Context, args []string) error {
 	}
 	if *bare != "" {
 		return serve302(ctx, *bare)
+	}
+	if *constant != "" {
+		return serveConstant(ctx, *constant)
 	}
 	if *tusd != "" {
 		return serveTusd(ctx, *tusd)
@@ -121,6 +125,8 @@ func run(ctx context.Context, args []string) error {
 		return s.measureActivity(ctx)
 	case "metrics":
 		return s.measureMetrics(ctx)
+	case "suggest":
+		return s.measureSuggest(ctx)
 	case "tls":
 		return s.measureTLS(ctx)
 	case "console":
@@ -134,7 +140,7 @@ func run(ctx context.Context, args []string) error {
 	case "splits":
 		return s.measureSplits(ctx)
 	}
-	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, counters, notifications, files, activity, metrics, tls, console, shards, splits, bulk or against", *work)
+	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.

@@ -10,7 +10,6 @@ import (
 	"net/url"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -24,16 +23,10 @@ const sampleCallers, samplesPerRequest = 16, hostsPerRequest * metricsPerHost * 
 // metricsBench has what the measurements of metrics share.
 type metricsBench struct {
 	*settings
+	notes
 	h       *holdfastPeer
 	own     *sampleStore
 	servers []*process
-	text    strings.Builder
-}
-
-// note adds a paragraph to the results.
-func (b *metricsBench) note(format string, args ...any) {
-	fmt.Printf("holdfast  "+format+"\n", args...)
-	fmt.Fprintf(&b.text, format+"\n\n", args...)
 }
 
 func (b *metricsBench) stopServers() {

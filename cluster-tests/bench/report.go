@@ -169,3 +169,12 @@ func origin(ctx context.Context) string {
 	}
 	return text
 }
+
+// notes are results in sentences.
+type notes struct{ text strings.Builder }
+
+// note adds a paragraph.
+func (n *notes) note(format string, args ...any) {
+	fmt.Printf("holdfast  "+format+"\n", args...)
+	fmt.Fprintf(&n.text, format+"\n\n", args...)
+}

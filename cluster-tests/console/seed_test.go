@@ -33,6 +33,7 @@ func (c *cluster) seed(t *testing.T) {
 	c.seedFiles(t)
 	c.seedActivity(t)
 	c.seedMetrics(t)
+	c.seedSuggest(t)
 	c.seedAccess(t)
 	for round := range 4 {
 		c.traffic(t, round)
@@ -151,6 +152,15 @@ func (c *cluster) seedActivity(t *testing.T) {
 		c.call(t, "PUT "+path, `{"drop_properties": ["email"]}`)
 		c.call(t, "POST "+path+"/import", strings.ReplaceAll(string(body), "%", "%%"))
 	}
+}
+
+func (c *cluster) seedSuggest(t *testing.T) {
+	c.call(t, "PUT /api/v1/suggest/shop/settings", `{"profiles": [{"name": "usual"}, {"name": "calm", "trending": 0}]}`)
+	c.call(t, "POST /api/v1/suggest/shop/phrases", `{"phrases": [{"text": "MacBook Air", "weight": 90, "category": "laptops"}, {"text": "Macaroni"}, {"text": %q}]}`, hostile)
+	for i := range 30 {
+		c.call(t, "POST /api/v1/suggest/shop/events", `{"events": [{"type": "clicked", "text": "Macaroni", "user": "u%d", "position": 2}, {"type": "searched", "text": %q}]}`, i, hostile)
+	}
+	c.call(t, "PUT /api/v1/suggest/shop/rules/launch", `{"action": "pin", "prefix": "mac", "text": %q}`, hostile)
 }
 
 func (c *cluster) seedMetrics(t *testing.T) {

@@ -24,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/metrics"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/notifications"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/suggest"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim"
 	"github.com/holdfastdb/holdfast/internal/plant"
 )
@@ -51,6 +52,8 @@ var (
 	tracked = trouble{"tracked", retries.faults, 4096, []uint64{1, 2}, time.Minute}
 	// measured: the same, while clients send and query samples.
 	measured = trouble{"measured", retries.faults, 4096, []uint64{1, 2}, time.Minute}
+	// typed: the same, while clients import, ban and delete phrases, and report searches.
+	typed = trouble{"typed", retries.faults, 4096, []uint64{1, 2}, time.Minute}
 	// unanswered: clients of limits and task queues repeat many frames that were executed. Under retries, only a few are.
 	unanswered = trouble{"unanswered", []string{"answers lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// deposed: leaders are replaced without noticing.
@@ -146,6 +149,9 @@ var bugs = []struct {
 	{plant.KeepDevices, "activity: the devices of an erased user stay", tracked, []string{activity.Back}},
 	{plant.FoldUnread, "metrics: folding skips a page", measured, []string{metrics.Lost}},
 	{plant.LaterWriteWins, "metrics: a later write replaces a sample", measured, []string{metrics.Changed}},
+	{plant.SilentDeletion, "suggest: a deletion enters no page", typed, []string{suggest.Shown}},
+	{plant.DeafCopy, "suggest: a node ignores an announcement", typed, []string{suggest.Shown}},
+	{plant.NoReceipts, "suggest: a repeated report counts again", typed, []string{suggest.Miscounted}},
 	{plant.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
 	{plant.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
 	{plant.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
@@ -191,6 +197,9 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, error) {
 		opts.Think, opts.Duration = 500*time.Millisecond, time.Minute
 	case measured.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), metrics.Type()}
+		opts.Think, opts.Duration = 500*time.Millisecond, time.Minute
+	case typed.name:
+		opts.Types = []models.Type{limits.Type(), limits.Policies(), suggest.Type()}
 		opts.Think, opts.Duration = 500*time.Millisecond, time.Minute
 	case queued.name, unanswered.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
@@ -281,7 +290,7 @@ func counts(found map[string]int) string {
 // Without a bug, the same seeds find nothing.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	possible(t)
-	for _, by := range []trouble{retries, queued, notified, uploaded, tracked, measured, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
+	for _, by := range []trouble{retries, queued, notified, uploaded, tracked, measured, typed, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				t.Parallel() // only planted bugs are global

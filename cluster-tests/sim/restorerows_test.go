@@ -12,6 +12,7 @@ import (
 	filespb "github.com/holdfastdb/holdfast/api/pb/files"
 	metricspb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	suggestpb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
@@ -106,7 +107,7 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 				add(table{false, id, expiries}, string(key), nil)
 			case id == limits.TypeID:
 				add(table{false, id, 0}, string(key), value)
-			case (id == activitypb.TypeID || id == metricspb.TypeID) && key[0] == pageHeads:
+			case slices.Contains([]uint8{activitypb.TypeID, metricspb.TypeID, suggestpb.TypeID}, id) && key[0] == pageHeads:
 				add(table{false, id, pageHeads}, string(key), withoutEra(t, value))
 			case id == metricspb.TypeID && key[0] == metricRows:
 				add(table{false, id, metricRows}, string(key), withoutEpoch(t, value))
@@ -173,6 +174,7 @@ func (c contents) missing() (empty []table) {
 		{typeID: notificationspb.TypeID}: {'u', 'n', 'd', 'j', 't', expiries},
 		{typeID: activitypb.TypeID}:      {pageHeads, 'P'},
 		{typeID: metricspb.TypeID}:       {pageHeads, 'P', metricRows, 's'},
+		{typeID: suggestpb.TypeID}:       {pageHeads, 'P', 'i', 'p', 's', expiries},
 		{true, catalog.TypeID, 0}:        {'p', 'a'},
 		{true, usage.TypeID, 0}:          {'i', 'v'},
 	} {

@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/notifications"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/sessions"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/suggest"
 	"github.com/holdfastdb/holdfast/rpc/all"
 )
 
@@ -48,6 +49,7 @@ Start here:
 		files.New,
 		activity.New,
 		metrics.New,
+		suggest.New,
 		keys.New, audit.New, audit.NewApproval, backup.New, newEncryption, newBench, newDebug, newVersion,
 	)
 }

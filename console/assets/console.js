@@ -235,6 +235,19 @@ function startSearch() {
   });
 }
 
+// answerAsYouType fills the element that a form names with its answer, after each change.
+function answerAsYouType(form) {
+  const selector = `#${form.dataset.asYouType}`;
+  const url = () => `${form.getAttribute('action')}?${new URLSearchParams(new FormData(form))}`;
+  form.addEventListener('input', async () => {
+    const asked = url();
+    const { main } = await load(asked);
+    const answer = main && $(selector, main);
+    if (asked === url()) $(selector).replaceChildren(...(answer?.childNodes ?? ['The node does not answer.']));
+    reachTables();
+  });
+}
+
 function openDialog(id) {
   $('dialog[open]')?.close();
   $(`#${id}`).showModal();
@@ -301,6 +314,7 @@ function startPage() {
   startLive();
   startSearch();
   startKeys();
+  $$('form[data-as-you-type]').forEach(answerAsYouType);
 }
 
 if (globalThis.document) {

@@ -342,3 +342,11 @@ groups:
     annotations:
       summary: "A receiver does not take alerts."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricsalertsundelivered
+
+  - alert: HoldfastSuggestUnavailable
+    expr: sum by (job, instance) (increase(holdfast_suggest_queries_total{outcome="unavailable"}[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} cannot answer queries for suggestions."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastsuggestunavailable

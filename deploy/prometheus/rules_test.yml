@@ -614,3 +614,17 @@ tests:
       exp_annotations:
         summary: "A receiver does not take alerts."
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricsalertsundelivered
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_suggest_queries_total{job="holdfast",instance="a",outcome="unavailable"}', values: '0+1x12'}
+  - {series: 'holdfast_suggest_queries_total{job="holdfast",instance="b",outcome="empty"}', values: '0+1x12'}
+  alert_rule_test:
+  - {alertname: HoldfastSuggestUnavailable, eval_time: 10m}
+  - alertname: HoldfastSuggestUnavailable
+    eval_time: 12m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast, instance: a}
+      exp_annotations:
+        summary: a cannot answer queries for suggestions.
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastsuggestunavailable

@@ -66,4 +66,7 @@ const (
 	KeepDevices         // a deletion leaves the anonymous events of its user
 	FoldUnread          // folding moves on by one more page than the leader has read
 	LaterWriteWins      // of two samples with the same time, the later one counts
+	SilentDeletion      // the deletion of a phrase enters no page
+	NoReceipts          // a repeated report of searches counts again
+	DeafCopy            // a node ignores the announcement of a ban or a deletion
 )

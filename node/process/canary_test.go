@@ -93,6 +93,13 @@ PUT /api/v1/metric-receivers/pager {"kind":"webhook","url":"http://127.0.0.1:1/c
 PUT /api/v1/metric-rules/alerts {"yaml":"groups: [{name: g, rules: [{alert: A, expr: vector(1), labels: {user: canary}}]}]"}
 POST /api/v1/import/prometheus logins{user="canary"}1
 GET /api/v1/query?query=logins{user=%22canary%22}
+PUT /api/v1/suggest/shop/settings {}
+POST /api/v1/suggest/shop/events {"events":[{"type":"searched","text":"canary","user":"canary"}]}
+GET /api/v1/suggest/shop?q=canary&user=canary
+GET /api/v1/suggest/shop/users/canary
+DELETE /api/v1/suggest/shop/users/canary
+POST /api/v1/suggest/shop/phrases:delete {"texts":["canary"]}
+PUT /api/v1/suggest/shop/rules/rude {"action":"ban","words":["canary"]}
 GET /api/v1/audit?subject=canary`
 
 // publicFields are the names and settings that records and metrics may show.
@@ -110,8 +117,13 @@ var publicOfActivity = strings.Fields(`drop_properties file format kind mode pro
 
 var publicOfMetrics = strings.Fields(`database groups match metric priority unit`)
 
+var publicOfSuggest = strings.Fields(`index language prefix text`)
+
 func isPublic(f protoreflect.FieldDescriptor) bool {
 	name := string(f.Name())
+	if f.ParentFile().Package() == "holdfast.suggest.v1" && slices.Contains(publicOfSuggest, name) {
+		return true
+	}
 	if f.ParentFile().Package() == "holdfast.notifications.v1" && slices.Contains(publicOfNotifications, name) {
 		return true
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 	"github.com/holdfastdb/holdfast/rpc/types/queues/beanstalk"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest"
 )
 
 // Types lists the data types.
@@ -39,6 +40,7 @@ func With(credentials keys.Options, backups backup.Options) serve.Types {
 		files.Type, blobs.Type,
 		activity.Type,
 		metrics.Type,
+		suggest.Type,
 		approvals.Type, audit.Type, keys.Type(credentials),
 	}
 	return append(types, backup.Type(backups, types), restore.Type)

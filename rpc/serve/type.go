@@ -105,6 +105,8 @@ type Route struct {
 	Ticket bool
 	// Optional is for a route with Ticket whose operation is Public. It is also called without any credential.
 	Optional bool
+	// OwnReceipts passes the idempotency key on with a ticket too. It is for an operation that stores none in the records of shards.
+	OwnReceipts bool
 	// AnyOrigin lets pages of any origin use a route without Ticket.
 	AnyOrigin bool
 }

@@ -17,7 +17,7 @@ const pb = "github.com/holdfastdb/holdfast/api/pb/"
 
 // unchosen are the folders below api/proto/holdfast that no group mentions, and whose messages need no generated code.
 // Any other such folder belongs to a new data type, and all its messages get the code for state machines.
-var unchosen = []string{"activity", "backup", "files", "metrics", "monitor", "restore"}
+var unchosen = []string{"activity", "backup", "files", "metrics", "monitor", "restore", "suggest"}
 
 // forStateMachines are the features that package fsm/message needs.
 var forStateMachines = []string{"marshal", "size", "unmarshal"}

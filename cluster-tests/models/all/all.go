@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/notifications"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/sessions"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/suggest"
 )
 
 // plain returns the types that have a single load, and whose commands a model replays. A new type is added here.
@@ -27,11 +28,11 @@ func plain() []models.Type {
 
 // Types returns all data types.
 func Types() []models.Type {
-	return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type(), notifications.Type(), files.Type(), activity.Type(), metrics.Type())
+	return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type(), notifications.Type(), files.Type(), activity.Type(), metrics.Type(), suggest.Type())
 }
 
 // WithoutFlags is for tests of shards. Each change of a flag syncs the state of all shards, which would hide some bugs.
-// Queues, notifications, files, activity events and metrics are left out too, because no model replays their commands.
+// Queues, notifications, files, activity events, metrics and autocomplete are left out too, because no model replays their commands.
 func WithoutFlags() []models.Type {
 	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, plain()...)
 }
@@ -42,6 +43,6 @@ func InBursts(size int) []models.Type {
 	return slices.Concat(
 		[]models.Type{limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(16 + size/64)},
 		plain(),
-		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32), notifications.Type(), activity.Type(), metrics.Type()},
+		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32), notifications.Type(), activity.Type(), metrics.Type(), suggest.Type()},
 	)
 }

@@ -148,6 +148,8 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	cli("activity import shop events.jsonl")
 	cli("activity export shop events")
 	must(t, os.WriteFile(dir+"/samples.txt", []byte("heat 1"), 0o600))
+	cli("suggest create shop")
+	cli("suggest try shop mac")
 	cli("metric push samples.txt")
 	_, err = c.Metrics().Fold(ctx, "heat")
 	must(t, err)

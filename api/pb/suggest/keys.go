@@ -1,0 +1,36 @@
+package suggest
+
+// TypeID is the number of the data type on disk.
+const TypeID = 15
+
+// The kinds of suggestions.
+const (
+	Popular  = "popular"
+	Trending = "trending"
+	Recent   = "recent"
+	Pinned   = "pinned"
+)
+
+// The types of events.
+const (
+	Searched  = "searched"
+	Shown     = "shown"
+	Clicked   = "clicked"
+	Converted = "converted"
+)
+
+// The actions of rules.
+const (
+	Ban   = "ban"
+	Pin   = "pin"
+	Boost = "boost"
+)
+
+// The kinds of input.
+const (
+	Text  = "text"
+	Voice = "voice"
+)
+
+// MaxBatch is the number of phrases or events in one request.
+const MaxBatch = 10_000

@@ -1,0 +1,197 @@
+// Package suggest completes what people type, and learns from what they search for. To use it, call client.Client.Suggest.
+package suggest
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/internal/conn"
+)
+
+// The messages of the API. api/proto/holdfast/suggest describes their fields. Their field Index is set by the methods.
+type (
+	// Settings are the settings of an index.
+	Settings = pb.SuggestIndex
+	// Profile has the weights for ranking, for a part of the users.
+	Profile = pb.SuggestProfile
+	// Phrase is a phrase to import.
+	Phrase = pb.SuggestPhrase
+	// Imported has the number of stored phrases, and the ones that were rejected.
+	Imported = pb.StoredSuggestPhrases
+	// Query is what a user has typed or said.
+	Query = pb.SuggestQuery
+	// Answer has the suggestions, best first.
+	Answer = pb.Suggestions
+	// Suggestion is one of them.
+	Suggestion = pb.Suggestion
+	// Event is something that a user has done with a phrase.
+	Event = pb.SuggestEvent
+	// Rule is a ban, a pin or a boost.
+	Rule = pb.SuggestRule
+	// User has a user's categories and searches.
+	User = pb.SuggestUser
+	// Stats has the counts of an index or a phrase.
+	Stats = pb.SuggestStats
+	// Ticket lets a browser act as one user.
+	Ticket = pb.SuggestTicket
+)
+
+// The types of events.
+const (
+	Searched  = pb.Searched
+	Shown     = pb.Shown
+	Clicked   = pb.Clicked
+	Converted = pb.Converted
+)
+
+// The actions of rules.
+const (
+	Ban   = pb.Ban
+	Pin   = pb.Pin
+	Boost = pb.Boost
+)
+
+// Voice is the value of Query.Input for what a recognizer of speech has heard.
+const Voice = pb.Voice
+
+// Index is the API for one index. It is safe for concurrent use.
+type Index struct {
+	c    *conn.Conn
+	api  pb.SuggestClient
+	name string
+}
+
+// New is for package client. Programs call client.Client.Suggest.
+func New(c *conn.Conn, index string) *Index { return &Index{c, pb.NewSuggestClient(c), index} }
+
+func (x *Index) ref() *pb.SuggestIndexRequest { return &pb.SuggestIndexRequest{Index: x.name} }
+
+// Put creates the index, or replaces its settings. With nil, all have their defaults.
+func (x *Index) Put(ctx context.Context, settings *Settings) (*Settings, error) {
+	q := &Settings{}
+	proto.Merge(q, settings)
+	q.Index = x.name
+	return conn.Call(ctx, x.c, conn.Idempotent, x.api.PutIndex, q)
+}
+
+// Get returns the settings.
+func (x *Index) Get(ctx context.Context) (*Settings, error) {
+	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetIndex, x.ref())
+}
+
+// Delete deletes the index with its phrases, rules and users.
+func (x *Index) Delete(ctx context.Context) error {
+	_, err := conn.Call(ctx, x.c, conn.NotIdempotent, x.api.DeleteIndex, x.ref())
+	return err
+}
+
+// Complete returns the ten best suggestions for a text.
+func (x *Index) Complete(ctx context.Context, text string) ([]*Suggestion, error) {
+	answer, err := x.Query(ctx, &Query{Q: text})
+	return answer.GetSuggestions(), err
+}
+
+// Query is like Complete, with a user, a limit or alternatives.
+func (x *Index) Query(ctx context.Context, query *Query) (*Answer, error) {
+	q := &Query{}
+	proto.Merge(q, query)
+	q.Index = x.name
+	return conn.Call(ctx, x.c, conn.QuickRead, x.api.Complete, q)
+}
+
+// Import adds or replaces any number of phrases, in several calls. They keep their searches. A bad phrase costs the others nothing,
+// but a call with only bad ones is an ErrInvalid. After an error, the result has what is surely stored.
+func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, error) {
+	const maxBytes = 1 << 20
+	all := &Imported{}
+	for done := 0; done < len(phrases); {
+		q := &pb.SuggestPhrases{Index: x.name}
+		for size := 0; done+len(q.Phrases) < len(phrases) && len(q.Phrases) < pb.MaxBatch && size < maxBytes; {
+			next := phrases[done+len(q.Phrases)]
+			q.Phrases, size = append(q.Phrases, next), size+proto.Size(next)
+		}
+		r, err := conn.Call(ctx, x.c, conn.Idempotent, x.api.PutPhrases, q)
+		if err != nil {
+			return all, err
+		}
+		for _, rejected := range r.Rejected {
+			rejected.Number += uint32(done)
+		}
+		all.Stored, all.Rejected, done = all.Stored+r.Stored, append(all.Rejected, r.Rejected...), done+len(q.Phrases)
+	}
+	return all, nil
+}
+
+// DeletePhrases returns when no live node suggests the phrases any more. Users can teach them to the index again, unless they are banned.
+func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
+	const textsPerCall = 2000
+	for some := range slices.Chunk(texts, textsPerCall) {
+		if _, err := conn.Call(ctx, x.c, conn.Idempotent, x.api.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: x.name, Texts: some}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Report counts up to 10,000 events, each once.
+func (x *Index) Report(ctx context.Context, events ...*Event) error {
+	_, err := conn.Call(ctx, x.c, conn.Keyed, x.api.Report, &pb.SuggestEvents{Index: x.name, Events: events})
+	return err
+}
+
+// Stats returns the counts of the index in its last 1 to 90 days. With 0, they are 30.
+func (x *Index) Stats(ctx context.Context, days int) (*Stats, error) {
+	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetStats, &pb.SuggestStatsRequest{Index: x.name, Days: uint32(days)})
+}
+
+// StatsOf returns the totals of a phrase.
+func (x *Index) StatsOf(ctx context.Context, text string) (*Stats, error) {
+	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetStats, &pb.SuggestStatsRequest{Index: x.name, Text: text})
+}
+
+// PutRule creates or replaces a rule. It returns when all live nodes apply it.
+func (x *Index) PutRule(ctx context.Context, rule *Rule) error {
+	q := &Rule{}
+	proto.Merge(q, rule)
+	q.Index = x.name
+	_, err := conn.Call(ctx, x.c, conn.Idempotent, x.api.PutRule, q)
+	return err
+}
+
+// Rules returns all rules, by name.
+func (x *Index) Rules(ctx context.Context) ([]*Rule, error) {
+	r, err := conn.Call(ctx, x.c, conn.ReadOnly, x.api.ListRules, x.ref())
+	return r.GetRules(), err
+}
+
+// DeleteRule deletes a rule.
+func (x *Index) DeleteRule(ctx context.Context, name string) error {
+	_, err := conn.Call(ctx, x.c, conn.NotIdempotent, x.api.DeleteRule, &pb.SuggestRuleRequest{Index: x.name, Name: name})
+	return err
+}
+
+// Prefer replaces the categories that a user prefers.
+func (x *Index) Prefer(ctx context.Context, user string, categories ...string) error {
+	_, err := conn.Call(ctx, x.c, conn.Idempotent, x.api.PutUser, &User{Index: x.name, User: user, Categories: categories})
+	return err
+}
+
+// User returns what is stored of a user.
+func (x *Index) User(ctx context.Context, user string) (*User, error) {
+	return conn.Call(ctx, x.c, conn.ReadOnly, x.api.GetUser, &pb.SuggestUserRequest{Index: x.name, User: user})
+}
+
+// DeleteUser deletes a user's categories and searches.
+func (x *Index) DeleteUser(ctx context.Context, user string) error {
+	_, err := conn.Call(ctx, x.c, conn.Idempotent, x.api.DeleteUser, &pb.SuggestUserRequest{Index: x.name, User: user})
+	return err
+}
+
+// Ticket returns a ticket with which a browser gets suggestions and reports events as one user. With a ttl of 0, it lasts an hour.
+func (x *Index) Ticket(ctx context.Context, user string, ttl time.Duration) (*Ticket, error) {
+	return conn.Call(ctx, x.c, conn.Idempotent, x.api.CreateTicket, &pb.SuggestTicketRequest{Index: x.name, User: user, Ttl: ttl.Seconds()})
+}

@@ -1,0 +1,269 @@
+// Package suggest checks autocomplete in whole clusters. A judge compares each answer with what callers were promised before its
+// query began. It does not replay the logs of the shards.
+package suggest
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	sdk "github.com/holdfastdb/holdfast/client/suggest"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/protocol/warning"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+const name, index = "suggest", "load"
+
+// The kinds of violations.
+const (
+	Shown      = "removed phrase shown" // a phrase is answered later than its ban or deletion has promised
+	Missing    = "phrase missing"       // a node lacks a phrase for longer than max_stale
+	Miscounted = "searches miscounted"  // a report is lost, or counts twice
+)
+
+const looked = "answers without removed phrases"
+
+// maxStale is the default. slack is for clocks that run at different speeds.
+const maxStale, slack = 10 * time.Second, time.Second
+
+// Bounds that keep the catalog small. A query finds one group.
+const groupSize, maxGroups, maxBans = 10, 200, 60
+
+// counted is the phrase that all reports are for.
+const counted = "counted"
+
+// Type returns the data type.
+func Type() models.Type {
+	newLoad := func() models.Load { return &load{} }
+	return models.Type{Name: name, ID: pb.TypeID, Sim: newLoad, Chaos: newLoad}
+}
+
+// phrase is what was promised of a phrase. Its times are zero while nothing was.
+type phrase struct {
+	text string
+	// From these times on, all answers have it, and none has it.
+	shownFrom, goneFrom time.Time
+	// isDoomed is set before it is banned or deleted.
+	isDoomed bool
+}
+
+// With a digit, a query has no typos.
+func prefixOf(group int) string { return fmt.Sprintf("p%03d-", group) }
+
+type load struct {
+	mu     sync.Mutex
+	groups [][]phrase
+	// imported has the groups whose import was answered.
+	imported []int
+	bans     int
+	// At least reported searches count, and at most sent.
+	reported, sent int
+	judged         models.Judged
+}
+
+// call is the Input of an operation.
+type call struct {
+	What string `json:"what"`
+	Text string `json:"text"`
+}
+
+// DataType implements history.Input.
+func (call) DataType() string { return name }
+
+// Describe implements history.Input.
+func (c call) Describe() string { return c.What + " " + c.Text }
+
+func api(by *models.Process) *sdk.Index { return by.Client.Suggest(index) }
+
+// Prepare implements models.Preparer.
+func (l *load) Prepare(ctx context.Context, by *models.Process) error {
+	if _, err := api(by).Put(ctx, nil); err != nil {
+		return err
+	}
+	_, err := api(by).Import(ctx, &sdk.Phrase{Text: counted})
+	return err
+}
+
+// Callers implements models.Load.
+func (l *load) Callers() []models.Caller { return []models.Caller{{Step: l.step}} }
+
+func (l *load) change(f func()) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	f()
+}
+
+func (l *load) step(by *models.Process) error {
+	group, isFull := -1, false
+	l.change(func() {
+		if isFull = len(l.groups) == maxGroups; len(l.imported) > 0 {
+			group = l.imported[by.Rand.IntN(len(l.imported))]
+		}
+	})
+	switch choice := by.Rand.IntN(8); {
+	case !isFull && (choice == 0 || group < 0):
+		return l.add(by)
+	case choice < 4 || group < 0:
+		return l.report(by)
+	case choice < 7:
+		if err := l.remove(by, group, by.Rand.IntN(groupSize)); err != nil {
+			return err
+		}
+	}
+	return by.Together(3, func(by *models.Process, _ int) error { // they may ask different nodes
+		return by.Do(call{"query", prefixOf(group)}, func(ctx context.Context) (any, error) { return l.query(ctx, by, group) })
+	})
+}
+
+func (l *load) add(by *models.Process) error {
+	var group int
+	var phrases []*sdk.Phrase
+	l.change(func() {
+		group, l.groups = len(l.groups), append(l.groups, make([]phrase, groupSize))
+		for i := range groupSize {
+			l.groups[group][i].text = fmt.Sprint(prefixOf(group), i)
+			phrases = append(phrases, &sdk.Phrase{Text: l.groups[group][i].text})
+		}
+	})
+	// An attempt that is late could bring a phrase back, so only a single one counts.
+	attempts := 0
+	err := by.Do(call{"import", prefixOf(group)}, func(ctx context.Context) (any, error) {
+		_, err := send(ctx, by, pb.SuggestClient.PutPhrases, &pb.SuggestPhrases{Index: index, Phrases: phrases}, &attempts)
+		return nil, err
+	})
+	if err == nil && attempts == 1 {
+		l.change(func() {
+			l.imported = append(l.imported, group)
+			for i := range groupSize {
+				l.groups[group][i].shownFrom = time.Now().Add(maxStale + slack)
+			}
+		})
+	}
+	return err
+}
+
+// send makes a call as the SDK does, counts its attempts, and reports whether its answer has a warning.
+func send[Q, R any](ctx context.Context, by *models.Process, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), q Q, attempts *int) (warns bool, _ error) {
+	var trailer metadata.MD
+	c := by.Client.Conn().(*conn.Conn)
+	_, err := conn.Call(ctx, c, conn.Idempotent, func(ctx context.Context, q Q, options ...grpc.CallOption) (R, error) {
+		*attempts++
+		return method(pb.NewSuggestClient(c), ctx, q, append(slices.Clip(options), grpc.Trailer(&trailer))...)
+	}, q)
+	return len(trailer.Get(warning.Trailer)) > 0, err
+}
+
+func (l *load) remove(by *models.Process, group, i int) error {
+	var p *phrase
+	what := "delete"
+	l.change(func() {
+		p = &l.groups[group][i]
+		if p.isDoomed = true; l.bans < maxBans && by.Rand.IntN(2) == 0 {
+			what, l.bans = "ban", l.bans+1
+		}
+	})
+	var warns bool
+	err := by.Do(call{what, p.text}, func(ctx context.Context) (_ any, err error) {
+		if what == "ban" {
+			warns, err = send(ctx, by, pb.SuggestClient.PutRule, &pb.SuggestRule{Index: index, Name: p.text, Action: pb.Ban, Words: []string{p.text}}, new(int))
+		} else {
+			warns, err = send(ctx, by, pb.SuggestClient.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: index, Texts: []string{p.text}}, new(int))
+		}
+		return warns, err
+	})
+	goneFrom := time.Now()
+	if warns {
+		goneFrom = goneFrom.Add(maxStale + slack)
+	}
+	l.change(func() {
+		if err == nil && p.goneFrom.IsZero() {
+			p.goneFrom = goneFrom
+		}
+	})
+	return err
+}
+
+func (l *load) report(by *models.Process) error {
+	l.change(func() { l.sent++ })
+	event := &sdk.Event{Type: sdk.Searched, Text: counted, User: fmt.Sprint("user", by.Rand.IntN(5))}
+	key := rand.Text()
+	report := func(ctx context.Context) (any, error) {
+		ctx = conn.WithHeader(ctx, "idempotency-key", key)
+		return send(ctx, by, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*sdk.Event{event}}, new(int))
+	}
+	if err := by.Do(call{"report", counted}, report); err != nil {
+		return err
+	}
+	l.change(func() { l.reported++ })
+	// Faults alone cause too few repetitions of a report that has counted.
+	if by.Rand.IntN(2) == 0 {
+		return by.Do(call{"report again", counted}, report)
+	}
+	return nil
+}
+
+// query judges the suggestions for a group, and returns their number.
+func (l *load) query(ctx context.Context, by *models.Process, group int) (int, error) {
+	var before []phrase
+	l.change(func() { before = slices.Clone(l.groups[group]) })
+	began := time.Now()
+	answer, err := api(by).Complete(ctx, prefixOf(group))
+	if err != nil {
+		return 0, err
+	}
+	l.change(func() {
+		for i := range before {
+			before[i].isDoomed = l.groups[group][i].isDoomed
+		}
+		l.judged.Add(judge(before, began, answer))
+	})
+	return len(answer), nil
+}
+
+// judge gets the answer to a query, when that began, and what was promised by then.
+func judge(promised []phrase, began time.Time, answer []*sdk.Suggestion) models.Judged {
+	j := models.Judged{Looked: map[string]int{looked: 1}}
+	hasCome := func(t time.Time) bool { return !t.IsZero() && !began.Before(t) }
+	for _, p := range promised {
+		switch isShown := slices.ContainsFunc(answer, func(s *sdk.Suggestion) bool { return s.Text == p.text }); {
+		case isShown && hasCome(p.goneFrom):
+			j.Violations = append(j.Violations, models.Violationf(Shown, "%s is answered %v after its removal", p.text, began.Sub(p.goneFrom)))
+		case !isShown && hasCome(p.shownFrom) && !p.isDoomed:
+			j.Violations = append(j.Violations, models.Violationf(Missing, "%s is missing %v after its import", p.text, began.Sub(p.shownFrom)+maxStale+slack))
+		}
+	}
+	return j
+}
+
+// Finish implements models.Finisher.
+func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
+	var err error
+	if len(l.imported) > 0 {
+		err = sleep.For(ctx, time.Second) // a healthy cluster needs no longer
+	}
+	for _, group := range l.imported {
+		for i := range groupSize {
+			l.groups[group][i].shownFrom = time.Now()
+		}
+		_, failure := l.query(ctx, by, group)
+		err = errors.Join(err, failure)
+	}
+	stats, failure := api(by).StatsOf(ctx, counted)
+	switch err, got := errors.Join(err, failure), int(stats.GetSearched()); {
+	case err != nil:
+		l.judged.Violations = append(l.judged.Violations, models.Violationf(Missing, "read the index: %v", err))
+	case got < l.reported || got > l.sent:
+		l.judged.Violations = append(l.judged.Violations, models.Violationf(Miscounted, "%d searches count, but %d were answered and %d sent", got, l.reported, l.sent))
+	}
+	return l.judged
+}

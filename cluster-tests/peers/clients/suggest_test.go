@@ -1,0 +1,145 @@
+package clients
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/suggest"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/suggest/phrases"
+	"github.com/holdfastdb/holdfast/internal/testenv"
+)
+
+func TestAMillionRealPhrases(t *testing.T) {
+	testenv.NeedProgram(t, "npm")
+	testenv.NeedProgram(t, "codespell")
+	all, err := phrases.Million(t.Context(), "../../models/types/suggest/phrases/testdata")
+	must(t, err)
+	wrong, err := phrases.Misspellings(all)
+	must(t, err)
+	// Each has the smallest weight, or else the one of a word that few people know.
+	more := []*suggest.Phrase{{Text: "shortr", Weight: 1}, {Text: "shortround", Weight: 1}, {Text: "shortround92", Weight: 1}, {Text: "MacBook", Weight: 200}}
+	x := phrases.NewIndex(append(all, more...))
+	for query, wanted := range map[string][]string{"shortr": {"shortr", "shortround", "shortround92"}, "macbok": {"MacBook"}, "samsing": {"Samsung"}} {
+		answer, isPartial := x.Complete(query)
+		for _, want := range wanted {
+			if isPartial || !slices.ContainsFunc(answer, func(s *suggest.Suggestion) bool { return s.Text == want }) {
+				t.Errorf("%s: got %v, want %s among them", query, answer, want)
+			}
+		}
+	}
+	recall := x.Recall(wrong)
+	t.Logf("%.1f %% of %d misspellings find their correction; the index has %d MB", 100*recall, len(wrong), x.Bytes/1e6)
+	if recall < 0.88 || len(wrong) < 30_000 {
+		t.Error("want at least 88 % of 30,000")
+	}
+}
+
+// suggests returns an error unless a node has the wanted suggestions, joined by |.
+func (n *node) suggests(text, want string) error {
+	var answer struct{ Suggestions []struct{ Text string } }
+	err := n.call(http.MethodGet, "/api/v1/suggest/shop?q="+url.QueryEscape(text), nil, &answer)
+	var texts []string
+	for _, s := range answer.Suggestions {
+		texts = append(texts, s.Text)
+	}
+	if got := strings.Join(texts, "|"); err == nil && got != want {
+		return fmt.Errorf("%s: got %q, want %q", text, got, want)
+	}
+	return err
+}
+
+// typist drives the example page in a frame, and reports what it shows.
+const typist = `<!doctype html><iframe></iframe><script type="module">
+const frame = document.querySelector('iframe');
+frame.src = 'index.html' + location.hash;
+const find = async (selector, text = '') => {
+  for (;; await new Promise((resolve) => setTimeout(resolve, 50))) {
+    const found = frame.contentDocument.querySelector(selector);
+    if (found?.textContent.includes(text)) return found;
+  }
+};
+const input = await find('input');
+input.value = 'macbok';
+input.dispatchEvent(new Event('input', {bubbles: true}));
+(await find('[role=option]', 'MacBook')).click();
+fetch('report', {method: 'POST', body: (await find('#result', 'searched')).textContent});
+</script>`
+
+func typeInChromium(t *testing.T, dir, settings string) string {
+	reports := make(chan string, 1)
+	mux := http.NewServeMux()
+	mux.Handle("/", http.FileServer(http.Dir(dir)))
+	mux.HandleFunc("POST /report", func(_ http.ResponseWriter, r *http.Request) {
+		text, _ := io.ReadAll(r.Body)
+		reports <- string(text)
+	})
+	page := httptest.NewServer(mux)
+	defer page.Close()
+	defer startProgram(t, "chromium-headless-shell", "--no-sandbox", "--disable-gpu", "--no-proxy-server", "--remote-debugging-port=0",
+		"--user-data-dir="+t.TempDir(), page.URL+"/typist.html#"+settings)()
+	select {
+	case report := <-reports:
+		return report
+	case <-time.After(2 * time.Minute):
+		return "no report"
+	}
+}
+
+func TestSuggestionsOnThreeNodes(t *testing.T) {
+	example, nodes := install(t, "../../../examples/suggest"), leaderFirst(t, startCluster(t))
+	run(t, example, "npm", "run", "build")
+	must(t, os.WriteFile(filepath.Join(example, "typist.html"), []byte(typist), 0o600))
+	call := func(method, path string, body, answer any) {
+		must(t, nodes[1].call(method, "/api/v1/suggest/shop"+path, body, answer))
+	}
+	call(http.MethodPut, "/settings", map[string]any{"public": true}, new(any))
+	call(http.MethodPost, "/phrases", map[string]any{"phrases": []*suggest.Phrase{{Text: "MacBook"}, {Text: "Sussex", Weight: 3}, {Text: "sex shop", Weight: 2}, {Text: "sofa"}}}, new(any))
+
+	t.Run("the example page works with a public index and with a ticket", func(t *testing.T) {
+		var user struct {
+			Ticket string
+			Recent []string
+		}
+		call(http.MethodPost, "/users/ann/ticket", struct{}{}, &user)
+		for _, more := range []string{"", "&ticket=" + user.Ticket} {
+			if got, want := typeInChromium(t, example, "base=http://"+nodes[2].HTTP+more), "You have searched for MacBook."; got != want {
+				t.Errorf("got %q, want %q", got, want)
+			}
+		}
+		if call(http.MethodGet, "/users/ann", nil, &user); !slices.Equal(user.Recent, []string{"MacBook"}) {
+			t.Errorf("got the searches %q, want the one with the ticket", user.Recent)
+		}
+	})
+	onAll := func(nodes []*node, want string) (err error) {
+		for _, n := range nodes {
+			err = errors.Join(err, n.suggests("s", want))
+		}
+		return err
+	}
+	t.Run("a ban holds on all nodes when it returns", func(t *testing.T) {
+		must(t, onAll(nodes, "Sussex|sex shop|sofa"))
+		call(http.MethodPut, "/rules/rude", map[string]any{"action": "ban", "words": []string{"sex"}}, new(any))
+		must(t, onAll(nodes, "Sussex|sofa"))
+	})
+	t.Run("a deletion names the node that is down", func(t *testing.T) {
+		nodes[0].kill()
+		var done struct{ Warnings []string }
+		eventually(t, "delete", func() error {
+			return nodes[1].call(http.MethodPost, "/api/v1/suggest/shop/phrases:delete", map[string]any{"texts": []string{"sofa"}}, &done)
+		})
+		if !strings.Contains(fmt.Sprint(done.Warnings), "did not answer") {
+			t.Errorf("got the warnings %q", done.Warnings)
+		}
+		eventually(t, "ask the others", func() error { return onAll(nodes[1:], "Sussex") })
+	})
+}

@@ -1,0 +1,143 @@
+package suggest
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/suggest"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	server "github.com/holdfastdb/holdfast/rpc/types/suggest"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
+)
+
+func newImport(c *cli.CLI) *cobra.Command {
+	var isDry bool
+	cmd := &cobra.Command{
+		Use: "import INDEX FILE", Short: "Add or replace the phrases in a file", Args: cobra.ExactArgs(2),
+		Long: "Each line has a text, and optionally a weight, a category and aliases, with tabs between them. With - as FILE, it is read from\n" +
+			"standard input. Bad lines are named, the others are stored, and the exit code is 1.",
+		Example: "  holdfast suggest import shop phrases.tsv\n  printf 'MacBook Air\\t900\\n' | holdfast suggest import shop -",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			file := os.Stdin
+			if args[1] != "-" {
+				var err error
+				if file, err = os.Open(args[1]); err != nil {
+					return cli.UsageErrorf("%w", err)
+				}
+				defer file.Close()
+			}
+			cl, err := c.Dial(cmd.Context())
+			if err != nil {
+				return err
+			}
+			defer cl.Close()
+			return cli.WithExitCode(importAll(cmd.Context(), c, cl, args[0], bufio.NewReader(file), isDry))
+		},
+	}
+	cmd.Flags().BoolVar(&isDry, "dry-run", false, "only check the lines")
+	return cmd
+}
+
+// parseLine returns nil for an empty line.
+func parseLine(line string) (*suggest.Phrase, error) {
+	const weight, category, aliases = 1, 2, 3 // columns
+	if strings.TrimSpace(line) == "" {
+		return nil, nil
+	}
+	if !utf8.ValidString(line) {
+		return nil, errors.New("it is not UTF-8")
+	}
+	columns := strings.Split(strings.TrimRight(strings.TrimPrefix(line, "\ufeff"), "\r\n\t"), "\t")
+	columns = append(columns, make([]string, max(aliases-len(columns), 0))...)
+	p := &suggest.Phrase{Text: strings.TrimSpace(columns[0]), Category: strings.TrimSpace(columns[category])}
+	p.Aliases = slices.DeleteFunc(columns[aliases:], func(alias string) bool { return alias == "" })
+	if text := strings.TrimSpace(columns[weight]); text != "" {
+		var err error
+		if p.Weight, err = strconv.ParseFloat(text, 64); err != nil {
+			return nil, fmt.Errorf("the weight %.32q is no number", text)
+		}
+	}
+	return p, server.CheckPhrase(p)
+}
+
+// weights has the largest weight of each phrase in a file so far.
+type weights struct {
+	byForm   map[string]float64
+	repeated int
+}
+
+// admits reports whether a phrase is new or heavier than before.
+func (w *weights) admits(p *suggest.Phrase) bool {
+	form, weight := normal.Form(p.Text), cmp.Or(p.Weight, 1)
+	if w.byForm[form] > 0 {
+		w.repeated++
+	}
+	if weight <= w.byForm[form] {
+		return false
+	}
+	w.byForm[form] = weight
+	return true
+}
+
+func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string, r *bufio.Reader, isDry bool) error {
+	const maxNamed = 100
+	api := cl.Suggest(index)
+	if _, err := api.Get(ctx); err != nil {
+		return err
+	}
+	progress := c.Progress("importing phrases", 0)
+	defer progress.Done()
+	done, bad := &suggest.Imported{}, 0
+	var batch []*suggest.Phrase
+	heaviest := &weights{byForm: make(map[string]float64)}
+	for number, isLast := 1, false; !isLast; number++ {
+		line, err := r.ReadString('\n')
+		if isLast = errors.Is(err, io.EOF); err != nil && !isLast {
+			return err
+		}
+		switch p, err := parseLine(line); {
+		case err != nil:
+			if bad++; bad <= maxNamed {
+				c.Warnf("line %d: %v", number, err)
+				done.Rejected = append(done.Rejected, &pb.RejectedSuggestPhrase{Number: uint32(number), Reason: err.Error()})
+			}
+		case p != nil && heaviest.admits(p):
+			batch = append(batch, p)
+		}
+		if len(batch) < pb.MaxBatch && !isLast {
+			continue
+		}
+		stored := &suggest.Imported{Stored: uint32(len(batch))}
+		if !isDry {
+			if stored, err = api.Import(ctx, batch...); err != nil {
+				return fmt.Errorf("%d phrases are surely stored: %w", done.Stored+stored.Stored, err)
+			}
+		}
+		done.Stored, bad, batch = done.Stored+stored.Stored, bad+len(stored.Rejected), batch[:0]
+		progress.Add(int64(stored.Stored))
+	}
+	if progress.Done(); heaviest.repeated > 0 {
+		c.Warnf("%d lines repeat a phrase, apart from case and accents: the one with the largest weight is kept", heaviest.repeated)
+	}
+	t := &cli.Table{Header: []string{"stored", "rejected"}, Rows: [][]string{{fmt.Sprint(done.Stored), fmt.Sprint(bad)}}}
+	if isDry {
+		t.Header[0] = "valid"
+	}
+	if err := c.Print(done, t); err != nil || bad == 0 {
+		return err
+	}
+	return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("%d lines were rejected", bad)}
+}

@@ -1,0 +1,253 @@
+package suggest
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+	"github.com/holdfastdb/holdfast/internal/plant"
+)
+
+// How long things are kept, in milliseconds. A phrase that was learned, and a user, stay for idleFor after their last event.
+const voteFor, idleFor, receiptFor = 30 * Day, 180 * Day, hour
+
+const (
+	// MaxRecent is the number of a user's searches, MaxTop of the most searched phrases, and MaxDays of the days with statistics.
+	MaxRecent, MaxTop, MaxDays = 50, 20, 90
+	// maxLearning is the number of phrases that a partition learns at a time.
+	maxLearning = 1_000_000 / Partitions
+	// Users with tickets are not trusted. Each of their Groups can begin to teach a partition only maxBegun phrases a day.
+	Groups, maxBegun = 1024, 64
+)
+
+func count(tx *fsm.Tx, q *state.Count) (*state.Empty, error) {
+	c, err := begin(tx, q.Partition)
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range q.Reports {
+		if err := c.report(r); err != nil {
+			return nil, err
+		}
+	}
+	return &state.Empty{}, c.end()
+}
+
+func (c *change) report(r *state.Report) error {
+	if len(r.Id) > 0 && !plant.On(plant.NoReceipts) {
+		if seen, err := receipts.Get(c.tx, c.id+string(r.Id)); seen != nil || err != nil {
+			return err
+		}
+		receipts.Put(c.tx, c.id+string(r.Id), &state.Receipt{Until: int64(c.tx.Now()) + receiptFor})
+	}
+	for _, t := range r.Tallies {
+		AddCounts(c.today(), t.Counts)
+		if err := c.tally(r, t); err != nil {
+			return err
+		}
+	}
+	for _, v := range r.Visits {
+		if err := c.visit(r.Experiment, v); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// AddCounts adds some counts, which may be nil, to a sum.
+func AddCounts(sum, more *state.Counts) {
+	sum.Searched += more.GetSearched()
+	sum.Shown += more.GetShown()
+	sum.Clicked += more.GetClicked()
+	sum.Converted += more.GetConverted()
+	for i, clicks := range more.GetPositions() {
+		if i == len(sum.Positions) {
+			sum.Positions = append(sum.Positions, 0)
+		}
+		sum.Positions[i] += clicks
+	}
+}
+
+func (c *change) today() *state.Counts {
+	s, today := c.stats, int64(c.tx.Now())/Day
+	if len(s.Days) == 0 || s.Days[len(s.Days)-1].Number < today {
+		s.Days = slices.DeleteFunc(s.Days, func(d *state.Day) bool { return d.Number <= today-MaxDays })
+		s.Days = append(s.Days, &state.Day{Number: today, Counts: &state.Counts{}})
+		s.Begun = nil
+	}
+	return s.Days[len(s.Days)-1].Counts
+}
+
+func (c *change) add(e *state.Entry, counts *state.Counts) {
+	e.Counts = cmp.Or(e.Counts, &state.Counts{})
+	if AddCounts(e.Counts, counts); counts.Searched > 0 {
+		e.Slow = plus(e.Slow, Weigh(counts.Searched*One, c.tx.Now(), Slow))
+		e.Fast = plus(e.Fast, Weigh(counts.Searched*One, c.tx.Now(), Fast))
+	}
+}
+
+func (c *change) tally(r *state.Report, t *state.Tally) error {
+	e, err := published.Borrow(c.tx, c.id+t.Normal)
+	if err != nil {
+		return err
+	}
+	if e == nil {
+		return c.learn(r, t)
+	}
+	c.add(e, t.Counts)
+	published.Keep(c.tx, c.id+t.Normal, e)
+	if t.Counts.Searched == 0 {
+		return nil
+	}
+	if e.Until != 0 {
+		e.Until = int64(c.tx.Now()) + idleFor
+	}
+	if hasGrown(plus(e.Imported, e.Slow), e.Published.Slow) || hasGrown(trendOf(e.Fast), e.Published.Fast) {
+		c.publish(e, e.Published)
+	}
+	c.rank(e)
+	return nil
+}
+
+// learn counts the events for a phrase that is not published, and publishes it once enough users have searched for it.
+func (c *change) learn(r *state.Report, t *state.Tally) error {
+	key, now := c.id+string(t.Hash), int64(c.tx.Now())
+	e, err := learning.Borrow(c.tx, key)
+	switch {
+	case err != nil:
+		return err
+	case e == nil && (len(t.Voters) == 0 || c.totals.Learning >= maxLearning || !c.mayBegin(r.Group)):
+		return nil
+	case e == nil:
+		e = &state.Entry{}
+		c.totals.Learning++
+		c.tx.ExpireAt(append([]byte{learning.Prefix}, key...), fsm.Time(now+voteFor))
+	}
+	c.add(e, t.Counts)
+	learning.Keep(c.tx, key, e)
+	if len(t.Voters) == 0 {
+		return nil
+	}
+	e.Until = now + voteFor
+	e.Voters = slices.DeleteFunc(e.Voters, func(v *state.Voter) bool { return v.Until <= now || slices.Contains(t.Voters, v.Hash) })
+	for _, hash := range t.Voters {
+		e.Voters = append(e.Voters, &state.Voter{Hash: hash, Until: e.Until})
+	}
+	e.Voters = e.Voters[max(len(e.Voters)-int(r.MinUsers), 0):]
+	if len(e.Voters) < int(r.MinUsers) || c.totals.Cost+int64(t.Cost) > r.MaxCost {
+		return nil
+	}
+	if e, err = c.stopLearning(t.Hash); err != nil {
+		return err
+	}
+	e.Cost, e.Until = t.Cost, now+idleFor
+	c.totals.Phrases++
+	c.totals.Cost += int64(t.Cost)
+	c.tx.ExpireAt(append([]byte{published.Prefix}, c.id+t.Normal...), fsm.Time(e.Until))
+	c.publish(e, &state.Phrase{Normal: t.Normal, Text: t.Text})
+	c.rank(e)
+	return nil
+}
+
+// mayBegin counts a phrase that a group begins to teach, unless it has begun too many today.
+func (c *change) mayBegin(group uint32) bool {
+	if group == 0 {
+		return true
+	}
+	if len(c.stats.Begun) != Groups {
+		c.stats.Begun = make([]byte, Groups)
+	}
+	count := &c.stats.Begun[group%Groups]
+	if *count >= maxBegun {
+		return false
+	}
+	*count++
+	return true
+}
+
+// rank keeps a published phrase in the list of the most searched ones, if it belongs there.
+func (c *change) rank(e *state.Entry) {
+	top, searched := c.stats.Top, e.Counts.GetSearched()
+	if searched == 0 || (len(top) == MaxTop && searched < top[MaxTop-1].Searched) {
+		return
+	}
+	top = slices.DeleteFunc(top, func(t *state.Top) bool { return t.Normal == e.Published.Normal })
+	place := 0
+	for place < len(top) && top[place].Searched >= searched {
+		place++
+	}
+	top = slices.Insert(top, place, &state.Top{Normal: e.Published.Normal, Text: e.Published.Text, Searched: searched})
+	c.stats.Top = top[:min(len(top), MaxTop)]
+}
+
+// changeUser changes the row of a user, and keeps it for idleFor.
+func (c *change) changeUser(hash []byte, f func(*state.User)) error {
+	key, now := c.id+string(hash), int64(c.tx.Now())
+	u, err := users.Borrow(c.tx, key)
+	if err != nil {
+		return err
+	}
+	if u == nil {
+		c.tx.ExpireAt(append([]byte{users.Prefix}, key...), fsm.Time(now+idleFor))
+	}
+	if u.GetUntil() <= now {
+		u = &state.User{}
+	}
+	u.Until = now + idleFor
+	f(u)
+	users.Keep(c.tx, key, u)
+	return nil
+}
+
+func (c *change) visit(experiment uint32, v *state.Visit) error {
+	return c.changeUser(v.Hash, func(u *state.User) {
+		for _, s := range v.Searches {
+			others := slices.DeleteFunc(u.Recent, func(old *state.Search) bool { return old.Id == s.Id })
+			u.Recent = slices.Insert(others[:min(len(others), MaxRecent-1)], 0, s)
+		}
+		if experiment >= c.stats.Experiment { // a node may not know of the latest one yet
+			c.mark(u, experiment, v)
+		}
+	})
+}
+
+// mark counts a user at most once in each figure of an experiment.
+func (c *change) mark(u *state.User, experiment uint32, v *state.Visit) {
+	s := c.stats
+	if experiment > s.Experiment {
+		s.Experiment, s.Profiles = experiment, nil
+	}
+	for len(s.Profiles) <= int(v.Profile) {
+		s.Profiles = append(s.Profiles, &state.ProfileCounts{})
+	}
+	counts := s.Profiles[v.Profile]
+	if u.Experiment != experiment {
+		u.Experiment, u.Clicked, u.Converted = experiment, false, false
+		counts.Users++
+	}
+	if v.Clicked && !u.Clicked {
+		u.Clicked = true
+		counts.Clicked++
+	}
+	if v.Converted && !u.Converted {
+		u.Converted = true
+		counts.Converted++
+	}
+}
+
+func putUser(tx *fsm.Tx, q *state.PutUser) (*state.Empty, error) {
+	c, err := begin(tx, q.Partition)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.changeUser(q.Hash, func(u *state.User) { u.Categories = q.Categories }); err != nil {
+		return nil, err
+	}
+	return &state.Empty{}, c.end()
+}
+
+func deleteUser(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
+	users.Delete(tx, string(q.Partition)+string(q.Hash))
+	return &state.Empty{}, nil
+}

@@ -1,0 +1,122 @@
+package suggest
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+func touches(_ uint8, request any) (fsm.Slots, bool) {
+	q, ok := request.(interface{ GetPartition() []byte })
+	if !ok {
+		return fsm.Slots{}, false
+	}
+	return fsm.OneSlot(pages.SlotOf(q.GetPartition())), true
+}
+
+func rowSlot(key, _ []byte) (slot uint16, ok bool) {
+	if len(key) <= pages.IDSize {
+		return 0, false
+	}
+	return pages.SlotOf(key[1:]), true
+}
+
+// isRow reports whether a key has the form for one of the tables.
+func isRow(key []byte) bool {
+	rest := len(key) - 1 - pages.IDSize
+	if rest < 0 {
+		return false
+	}
+	switch key[0] {
+	case partitions.Prefix, stats.Prefix:
+		return rest == 0
+	case published.Prefix:
+		return rest > 0
+	case learning.Prefix, users.Prefix, receipts.Prefix:
+		return rest == HashSize
+	}
+	return false
+}
+
+func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+	if pages.Owns(key) {
+		return pages.Load(tx, key, value)
+	}
+	if !isRow(key) {
+		return message.ErrKey
+	}
+	switch key[0] {
+	case partitions.Prefix:
+		return partitions.Load(tx, key, value)
+	case stats.Prefix:
+		return stats.Load(tx, key, value)
+	case published.Prefix:
+		return published.Load(tx, key, value)
+	case learning.Prefix:
+		return learning.Load(tx, key, value)
+	case users.Prefix:
+		return users.Load(tx, key, value)
+	}
+	return receipts.Load(tx, key, value)
+}
+
+// check implements fsm.Type.Check.
+func check(r kv.Reader, _ fsm.Time) error {
+	v, found := fsm.NewView(r, pb.TypeID), make(map[string]*state.Partition)
+	var ids []string
+	totalsOf := func(key string) *state.Partition {
+		id := key[:min(len(key), pages.IDSize)]
+		if found[id] == nil {
+			found[id], ids = &state.Partition{}, append(ids, id)
+		}
+		return found[id]
+	}
+	var problem error
+	err := errors.Join(
+		partitions.Each(v, "", func(key string, _ *state.Partition) bool { return totalsOf(key) != nil }),
+		published.Each(v, "", func(key string, e *state.Entry) bool {
+			if e.Published.GetText() == "" || e.Published.Normal != key[min(len(key), pages.IDSize):] {
+				problem = errors.New("a phrase does not match its key")
+			}
+			totalsOf(key).Phrases++
+			totalsOf(key).Cost += int64(e.Cost)
+			return true
+		}),
+		learning.Each(v, "", func(key string, e *state.Entry) bool {
+			if e.Published != nil || e.Until == 0 {
+				problem = errors.New("a phrase that is being learned has a text, or never expires")
+			}
+			totalsOf(key).Learning++
+			return true
+		}),
+		stats.Each(v, "", func(_ string, s *state.Stats) bool {
+			if len(s.Top) > MaxTop || slices.ContainsFunc(s.Days, func(d *state.Day) bool { return d.Counts == nil }) {
+				problem = errors.New("the statistics of a partition are not valid")
+			}
+			return true
+		}),
+	)
+	for _, id := range ids {
+		err = errors.Join(err, checkTotals(v, id, found[id]))
+	}
+	return errors.Join(err, problem)
+}
+
+func checkTotals(v *fsm.View, id string, found *state.Partition) error {
+	p, err := partitions.Borrow(v, id)
+	if err != nil || p.GetDroppedUntil() != 0 {
+		return err
+	}
+	got, want := [...]int64{p.GetPhrases(), p.GetCost(), p.GetLearning()}, [...]int64{found.Phrases, found.Cost, found.Learning}
+	if got != want {
+		return fmt.Errorf("a partition counts %v phrases, bytes and learned phrases, but has %v", got, want)
+	}
+	return nil
+}

@@ -1,0 +1,154 @@
+package suggest
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+	"github.com/holdfastdb/holdfast/internal/plant"
+)
+
+// change is the work of one command on a partition.
+type change struct {
+	tx     *fsm.Tx
+	id     string
+	totals *state.Partition
+	stats  *state.Stats
+	page   state.Changes
+}
+
+func begin(tx *fsm.Tx, partition []byte) (*change, error) {
+	totals, totalsErr := partitions.Borrow(tx, string(partition))
+	s, statsErr := stats.Borrow(tx, string(partition))
+	if err := cmp.Or(totalsErr, statsErr); err != nil {
+		return nil, err
+	}
+	if totals.GetDroppedUntil() != 0 {
+		return nil, fsm.Errorf(fsm.NotFound, "the index was deleted")
+	}
+	return &change{tx: tx, id: string(partition), totals: cmp.Or(totals, &state.Partition{}), stats: cmp.Or(s, &state.Stats{})}, nil
+}
+
+// fullPage is the size in bytes from which a page takes no more phrases.
+const fullPage = 100 << 10
+
+// end stores the totals, and pages if phrases have changed.
+func (c *change) end() error {
+	partitions.Keep(c.tx, c.id, c.totals)
+	stats.Keep(c.tx, c.id, c.stats)
+	if len(c.page.Phrases) == 0 {
+		return nil
+	}
+	for rest := c.page.Phrases; len(rest) > 0; {
+		count := 0
+		for size := 0; count < len(rest) && size < fullPage; count++ {
+			size += rest[count].SizeVT()
+		}
+		page, err := (&state.Changes{Phrases: rest[:count]}).MarshalVT()
+		if err == nil {
+			err = pages.Append(c.tx, []byte(c.id), page)
+		}
+		if err != nil {
+			return err
+		}
+		rest = rest[count:]
+	}
+	if c.totals.TrimAt != 0 {
+		return nil
+	}
+	return trimLater(c.tx, c.id, c.totals)
+}
+
+// publish stores a phrase with its current sums, and tells the nodes.
+func (c *change) publish(e *state.Entry, p *state.Phrase) {
+	e.Published = &state.Phrase{Normal: p.Normal, Text: p.Text, Category: p.Category, Aliases: p.Aliases, Slow: plus(e.Imported, e.Slow), Fast: trendOf(e.Fast)}
+	published.Keep(c.tx, c.id+p.Normal, e)
+	c.page.Phrases = append(c.page.Phrases, e.Published)
+}
+
+// stopLearning deletes and returns the row of a phrase that is being learned. It returns nil if there is none.
+func (c *change) stopLearning(hash []byte) (*state.Entry, error) {
+	e, err := learning.Borrow(c.tx, c.id+string(hash))
+	if e == nil {
+		return nil, err
+	}
+	learning.Delete(c.tx, c.id+string(hash))
+	c.totals.Learning--
+	return &state.Entry{Slow: e.Slow, Fast: e.Fast, Counts: e.Counts}, nil
+}
+
+func put(tx *fsm.Tx, q *state.Put) (*state.Stored, error) {
+	c, err := begin(tx, q.Partition)
+	if err != nil {
+		return nil, err
+	}
+	entries, cost := make([]*state.Entry, len(q.Imports)), c.totals.Cost
+	for i, one := range q.Imports {
+		if entries[i], err = published.Borrow(tx, c.id+one.Phrase.Normal); err != nil {
+			return nil, err
+		}
+		cost += int64(one.Cost) - int64(entries[i].GetCost())
+	}
+	if cost > max(q.MaxCost, c.totals.Cost) {
+		return &state.Stored{RefusedCost: cost}, nil
+	}
+	c.totals.Cost = cost
+	for i, one := range q.Imports {
+		if err := c.replace(entries[i], one); err != nil {
+			return nil, err
+		}
+	}
+	return &state.Stored{}, c.end()
+}
+
+// replace imports a phrase, given its row or nil.
+func (c *change) replace(e *state.Entry, one *state.Import) (err error) {
+	if e == nil {
+		if e, err = c.stopLearning(one.Hash); err != nil {
+			return err
+		}
+		e = cmp.Or(e, &state.Entry{})
+		c.totals.Phrases++
+	}
+	old, p, imported := e.Published, one.Phrase, Weigh(one.Weight, c.tx.Now(), Slow)
+	hasSameTexts := old.GetText() == p.Text && old.GetCategory() == p.Category && slices.Equal(old.GetAliases(), p.Aliases)
+	if hasSameTexts && e.Weight == one.Weight && e.Cost == one.Cost && !hasGrown(imported, e.Imported) {
+		return nil
+	}
+	e.Cost, e.Weight, e.Imported, e.Until = one.Cost, one.Weight, imported, 0
+	c.publish(e, p)
+	c.rank(e)
+	return nil
+}
+
+func deletePhrases(tx *fsm.Tx, q *state.Delete) (*state.Empty, error) {
+	c, err := begin(tx, q.Partition)
+	if err != nil {
+		return nil, err
+	}
+	for _, ref := range q.Phrases {
+		_, learnErr := c.stopLearning(ref.Hash)
+		e, err := published.Borrow(tx, c.id+ref.Normal)
+		if err := cmp.Or(err, learnErr); err != nil {
+			return nil, err
+		}
+		if e != nil {
+			c.remove(e)
+		}
+	}
+	return &state.Empty{}, c.end()
+}
+
+// remove deletes a published phrase.
+func (c *change) remove(e *state.Entry) {
+	normal := e.Published.Normal
+	published.Delete(c.tx, c.id+normal)
+	c.totals.Phrases--
+	c.totals.Cost -= int64(e.Cost)
+	c.stats.Top = slices.DeleteFunc(c.stats.Top, func(t *state.Top) bool { return t.Normal == normal })
+	if !plant.On(plant.SilentDeletion) {
+		c.page.Phrases = append(c.page.Phrases, &state.Phrase{Normal: normal})
+	}
+}

@@ -1,0 +1,179 @@
+package suggest
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+)
+
+// pagesFor is the least time for which a page is kept, and droppedFor how long a deleted partition refuses commands, in milliseconds.
+const pagesFor, droppedFor = 10 * minute, Day
+
+func partitionKey(id string) []byte { return append([]byte{partitions.Prefix}, id...) }
+
+// trimLater schedules the deletion of the pages that exist now.
+func trimLater(tx *fsm.Tx, id string, p *state.Partition) error {
+	head, err := pages.Head(tx, []byte(id))
+	if p.TrimAt = 0; head.GetFirst() < head.GetNext() {
+		p.TrimBelow, p.TrimAt = head.Next, int64(tx.Now())+pagesFor
+		tx.ExpireAt(partitionKey(id), fsm.Time(p.TrimAt))
+	}
+	partitions.Keep(tx, id, p)
+	return err
+}
+
+// drop closes a partition. Sweeps then delete its rows.
+func drop(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
+	p, err := partitions.Borrow(tx, string(q.Partition))
+	if err != nil || p.GetDroppedUntil() != 0 {
+		return &state.Empty{}, err
+	}
+	partitions.Keep(tx, string(q.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedFor})
+	stats.Delete(tx, string(q.Partition))
+	tx.ExpireAt(partitionKey(string(q.Partition)), tx.Now())
+	return &state.Empty{}, nil
+}
+
+func sweeps(key []byte) bool {
+	return isRow(key) && key[0] != stats.Prefix
+}
+
+func sweep(tx *fsm.Tx, key []byte) error {
+	switch {
+	case !sweeps(key):
+		return message.ErrKey
+	case key[0] == partitions.Prefix:
+		return sweepPartition(tx, string(key[1:]))
+	case key[0] == users.Prefix:
+		return users.Sweep(tx, key)
+	case key[0] == receipts.Prefix:
+		return receipts.Sweep(tx, key)
+	}
+	return sweepPhrase(tx, key)
+}
+
+func sweepPhrase(tx *fsm.Tx, key []byte) error {
+	table, partition := published, key[1:1+pages.IDSize]
+	if key[0] == learning.Prefix {
+		table = learning
+	}
+	e, entryErr := table.Borrow(tx, string(key[1:]))
+	p, err := partitions.Borrow(tx, string(partition))
+	if err := cmp.Or(entryErr, err); err != nil || e.GetUntil() == 0 || p.GetDroppedUntil() != 0 {
+		return err
+	}
+	if e.Until > int64(tx.Now()) {
+		tx.ExpireAt(key, fsm.Time(e.Until))
+		return nil
+	}
+	c, err := begin(tx, partition)
+	if err != nil {
+		return err
+	}
+	if e.Published != nil {
+		c.remove(e)
+	} else if _, err := c.stopLearning(key[1+pages.IDSize:]); err != nil {
+		return err
+	}
+	return c.end()
+}
+
+func sweepPartition(tx *fsm.Tx, id string) error {
+	p, err := partitions.Borrow(tx, id)
+	switch {
+	case err != nil || p == nil:
+		return err
+	case p.DroppedUntil != 0:
+		return sweepDropped(tx, id, p)
+	case p.TrimAt == 0:
+		return nil
+	case p.TrimAt > int64(tx.Now()):
+		tx.ExpireAt(partitionKey(id), fsm.Time(p.TrimAt))
+		return nil
+	}
+	done, err := pages.Trim(tx, []byte(id), p.TrimBelow)
+	if err != nil || !done {
+		tx.ExpireAt(partitionKey(id), tx.Now())
+		return err
+	}
+	return trimLater(tx, id, p)
+}
+
+// deleteStep is the number of rows of each table that one sweep deletes, so that other commands of the shard wait little.
+const deleteStep = 512
+
+// deleteSome reports whether a table has no more rows in a partition.
+func deleteSome[T any, P message.Of[T]](tx *fsm.Tx, t message.Table[T, P], id string) (done bool, _ error) {
+	var keys []string
+	t.Until = nil // expired rows go too
+	err := t.Each(tx, id, func(key string, _ P) bool {
+		if !strings.HasPrefix(key, id) {
+			return false
+		}
+		keys = append(keys, key)
+		return len(keys) < deleteStep
+	})
+	for _, key := range keys {
+		t.Delete(tx, key)
+	}
+	return len(keys) < deleteStep, err
+}
+
+func sweepDropped(tx *fsm.Tx, id string, p *state.Partition) error {
+	var done [5]bool
+	var errs [5]error
+	done[0], errs[0] = deleteSome(tx, published, id)
+	done[1], errs[1] = deleteSome(tx, learning, id)
+	done[2], errs[2] = deleteSome(tx, users, id)
+	done[3], errs[3] = deleteSome(tx, receipts, id)
+	done[4], errs[4] = pages.Remove(tx, []byte(id))
+	switch {
+	case slices.Contains(done[:], false):
+		tx.ExpireAt(partitionKey(id), tx.Now())
+	case p.DroppedUntil > int64(tx.Now()):
+		tx.ExpireAt(partitionKey(id), fsm.Time(p.DroppedUntil))
+	default:
+		partitions.Delete(tx, id)
+	}
+	return cmp.Or(errs[:]...)
+}
+
+// rewind makes the searches of the wrong time count as searches of the new one.
+func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	moveEntry := func(e *state.Entry) {
+		fsm.Move(r.Deadline, &e.Until)
+		for _, v := range e.Voters {
+			fsm.Move(r.Deadline, &v.Until)
+		}
+		moveSums(int64(r.To)/Slow, e.Imported, e.Slow, e.Published.GetSlow())
+		moveSums(int64(r.To)/Fast, e.Fast, e.Published.GetFast())
+	}
+	return cmp.Or(
+		published.Rewind(tx, key, moveEntry),
+		learning.Rewind(tx, key, moveEntry),
+		users.Rewind(tx, key, func(u *state.User) { fsm.Move(r.Deadline, &u.Until) }),
+		receipts.Rewind(tx, key, func(one *state.Receipt) { fsm.Move(r.Deadline, &one.Until) }),
+		partitions.Rewind(tx, key, func(p *state.Partition) {
+			fsm.Move(r.Deadline, &p.TrimAt, &p.DroppedUntil)
+			p.Epoch++
+		}),
+		stats.Rewind(tx, key, func(s *state.Stats) {
+			for _, d := range s.Days {
+				d.Number = min(d.Number, int64(r.To)/Day)
+			}
+		}),
+	)
+}
+
+func moveSums(era int64, sums ...*state.Sum) {
+	for _, s := range sums {
+		if s != nil {
+			s.Era = min(s.Era, era)
+		}
+	}
+}

@@ -1,0 +1,208 @@
+// Package copies keeps a copy of each index that this node is asked for in its memory, and follows the pages of its partitions.
+package copies
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/bytesize"
+	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
+)
+
+// topic tells nodes that a copy must be confirmed before it is used again. The request is the name of the index.
+const topic = "suggest/confirm"
+
+// leastCost is what even an empty copy counts in bytes, for the work of following it.
+const leastCost = 256 << 10
+
+// Set has the copies of a node. It has no goroutine while it has none, and is safe for concurrent use.
+type Set struct {
+	// Memory is for all copies together, in bytes.
+	Memory int64
+
+	node    serve.Node
+	log     *slog.Logger
+	indexes *index.Set
+	life    context.Context
+	stop    context.CancelFunc
+	work    sync.WaitGroup
+	// building is full while large trees are built, which needs several times their memory.
+	building chan struct{}
+	loads    prometheus.Counter
+
+	mu     sync.RWMutex
+	byName map[string]*entry
+	used   atomic.Int64 // the sum of their costs
+}
+
+// New returns an empty Set. The caller must call Close.
+func New(env serve.Env, indexes *index.Set, memory int64) *Set {
+	s := &Set{Memory: memory, node: env.Node, log: env.Log, indexes: indexes, building: make(chan struct{}, 1), byName: make(map[string]*entry)}
+	s.life, s.stop = context.WithCancel(context.Background())
+	s.loads = prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_suggest_loads_total", Help: "Indexes that this node has loaded as a whole."})
+	env.Node.HandleGather(topic, func(name []byte) ([]byte, error) {
+		if e := s.find(string(name)); e != nil && !plant.On(plant.DeafCopy) {
+			e.invalidate()
+		}
+		return []byte{1}, nil
+	})
+	return s
+}
+
+// Close drops all copies.
+func (s *Set) Close() {
+	s.mu.Lock()
+	s.stop()
+	s.mu.Unlock()
+	s.work.Wait()
+}
+
+// Metrics returns the metrics of the copies.
+func (s *Set) Metrics() prometheus.Collector { return s.loads }
+
+// Cap returns the cap on their memory.
+func (s *Set) Cap() serve.Cap {
+	return serve.Cap{Name: "suggest_memory_bytes", Max: s.Memory, Used: s.used.Load}
+}
+
+// Announce makes all nodes see the changes of an index from before the call. It warns of nodes that do not answer within two seconds.
+func (s *Set) Announce(ctx context.Context, x index.Index) {
+	answers := s.node.Gather(ctx, topic, []byte(x.Name()))
+	var missing []string
+	for _, n := range s.node.Topology().Nodes {
+		if _, hasAnswered := answers[n.ID]; !hasAnswered && n.State != catalog.Removed {
+			missing = append(missing, cmp.Or(n.Name, n.ID))
+		}
+	}
+	if len(missing) > 0 {
+		serve.Warnf(ctx, "the change is stored, but %s did not answer, and can go on without it for %v", serve.Enumerate(missing, "and"), x.MaxStale())
+	}
+}
+
+func (s *Set) find(name string) *entry {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.byName[name]
+}
+
+// Get returns the copy of an index, which it loads if necessary. If it cannot be confirmed, the error has the kind serve.Unavailable.
+func (s *Set) Get(ctx context.Context, x index.Index) (*Copy, error) {
+	e := s.find(x.Name())
+	if e == nil || !e.isFor(x) {
+		if e = s.start(x); e == nil {
+			return nil, errClosed
+		}
+	}
+	return e.await(ctx, x.MaxStale())
+}
+
+// start returns nil after Close.
+func (s *Set) start(x index.Index) *entry {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	e := s.byName[x.Name()]
+	if e != nil && e.isFor(x) {
+		return e
+	}
+	if s.life.Err() != nil {
+		return nil
+	}
+	if e != nil {
+		s.remove(e)
+	}
+	ctx, stop := context.WithCancel(s.life)
+	e = newEntry(x, stop)
+	s.byName[x.Name()] = e
+	s.work.Go(func() {
+		(&follower{set: s, entry: e}).run(ctx)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.remove(e)
+	})
+	return e
+}
+
+// remove needs the mutex.
+func (s *Set) remove(e *entry) {
+	if s.byName[e.index.Name()] == e {
+		delete(s.byName, e.index.Name())
+		s.used.Add(-e.cost)
+	}
+	e.stop()
+}
+
+// reserve sets the cost of a copy, and drops others to make room.
+func (s *Set) reserve(e *entry, cost int64) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.byName[e.index.Name()] != e {
+		return errClosed
+	}
+	cost = max(cost, min(leastCost, s.Memory))
+	s.used.Add(cost - e.cost)
+	for e.cost = cost; s.used.Load() > s.Memory; {
+		victim := s.victimFor(e)
+		if victim == e || cost > s.Memory {
+			s.used.Add(-cost)
+			e.cost = 0
+			return tooLarge{serve.Errorf(serve.Unavailable, "this node has no room for the %v of the index: raise --suggest-memory, which is %v", Size(cost), Size(s.Memory))}
+		}
+		s.remove(victim)
+	}
+	return nil
+}
+
+// victimFor returns the copy that makes room for a newcomer, which may be that one: an idle copy, or else the largest one of the tenant that
+// has most. It needs the mutex.
+func (s *Set) victimFor(newcomer *entry) *entry {
+	now, victim, byShare := time.Now(), newcomer, make(map[string]int64)
+	for _, e := range s.byName {
+		if e.cost > 0 && e != newcomer && e.idleFor(now) >= idleAfter {
+			return e
+		}
+		byShare[e.index.Share] += e.cost
+	}
+	for _, e := range s.byName {
+		if cmp.Or(cmp.Compare(byShare[e.index.Share], byShare[victim.index.Share]), cmp.Compare(e.cost, victim.cost)) > 0 {
+			victim = e
+		}
+	}
+	return victim
+}
+
+// Findings implements serve.Service.Findings.
+func (s *Set) Findings() []serve.Finding {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	for _, e := range s.byName {
+		if errors.As(e.latest.Load().failure, new(tooLarge)) && e.idleFor(time.Now()) < idleAfter {
+			return []serve.Finding{{Kind: "suggest_memory_full", Advice: serve.ThisNode + " cannot hold all indexes of autocomplete: raise --suggest-memory"}}
+		}
+	}
+	return nil
+}
+
+// tooLarge means that a copy must not stay in memory.
+type tooLarge struct{ error }
+
+// Unwrap is for package errors.
+func (e tooLarge) Unwrap() error { return e.error }
+
+// Size returns a number of bytes for people, rounded up.
+func Size(bytes int64) string {
+	unit := int64(1 << 10)
+	if bytes >= 10<<20 {
+		unit = 1 << 20
+	}
+	return new(bytesize.Size((bytes + unit - 1) / unit * unit)).String()
+}

@@ -1,0 +1,118 @@
+package copies
+
+import (
+	"bytes"
+	"context"
+	"sync/atomic"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/corpus"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/rank"
+)
+
+var (
+	errClosed  = serve.Errorf(serve.Unavailable, "this node has just dropped its copy of the index: try again")
+	errLoading = serve.Errorf(serve.Unavailable, "this node is loading the index: try again")
+	errStale   = serve.Errorf(serve.Unavailable, "this node cannot confirm that its copy of the index is current: try another one")
+)
+
+// How long a query waits for a copy to be loaded, and to be confirmed.
+const loadWait, confirmWait = 8 * time.Second, 2 * time.Second
+
+// Copy is an index at one moment. It never changes.
+type Copy struct {
+	// View is nil until the index is loaded.
+	View   *corpus.View
+	Trends *rank.Trends
+	Rules  *rank.Rules
+	// It has all changes of phrases from before ConfirmedAt, and of settings from before catalogAt.
+	ConfirmedAt, catalogAt time.Time
+
+	// confirmed is the entry's count of announcements before its last successful refresh, and tried before the last one of any outcome.
+	confirmed, tried uint64
+	// failure is set if that has failed.
+	failure error
+	// isIdle means that it is refreshed rarely.
+	isIdle bool
+	// replaced is closed when the entry has another one.
+	replaced chan struct{}
+}
+
+// entry is what queries and the follower of an index share.
+type entry struct {
+	index index.Index
+	stop  context.CancelFunc
+	// cost is guarded by the mutex of the Set.
+	cost int64
+
+	latest    atomic.Pointer[Copy]
+	announced atomic.Uint64
+	// usedAt is in nanoseconds after began.
+	usedAt atomic.Int64
+	began  time.Time
+	wake   chan struct{}
+}
+
+func newEntry(x index.Index, stop context.CancelFunc) *entry {
+	e := &entry{index: x, stop: stop, began: time.Now(), wake: make(chan struct{}, 1)}
+	e.latest.Store(&Copy{replaced: make(chan struct{})})
+	return e
+}
+
+func (e *entry) isFor(x index.Index) bool {
+	return bytes.Equal(e.index.Id, x.Id) && e.index.HasSounds() == x.HasSounds()
+}
+
+func (e *entry) idleFor(now time.Time) time.Duration {
+	return now.Sub(e.began) - time.Duration(e.usedAt.Load())
+}
+
+func (e *entry) hurry() {
+	select {
+	case e.wake <- struct{}{}:
+	default:
+	}
+}
+
+// invalidate makes queries wait for a refresh that begins after the call.
+func (e *entry) invalidate() {
+	e.announced.Add(1)
+	e.hurry()
+}
+
+func (e *entry) publish(next Copy) {
+	next.replaced = make(chan struct{})
+	close(e.latest.Swap(&next).replaced)
+}
+
+// await returns a copy that has all announced changes, and is not older than maxStale.
+func (e *entry) await(ctx context.Context, maxStale time.Duration) (*Copy, error) {
+	announced, began := e.announced.Load(), time.Now()
+	e.usedAt.Store(int64(began.Sub(e.began)))
+	for now := began; ; now = time.Now() {
+		c := e.latest.Load()
+		isUsable := c.View != nil && c.confirmed >= announced && max(now.Sub(c.ConfirmedAt), now.Sub(c.catalogAt)) <= maxStale
+		patience, timeout := confirmWait, errStale
+		if c.View == nil {
+			patience, timeout = loadWait, errLoading
+		}
+		left := patience - now.Sub(began)
+		switch {
+		case isUsable && (!c.isIdle || left <= 0):
+			return c, nil
+		case c.failure == errClosed, c.failure != nil && c.tried >= announced && !c.isIdle: //nolint:errorlint // it is not wrapped
+			return nil, c.failure
+		case left <= 0:
+			return nil, timeout
+		}
+		e.hurry()
+		select {
+		case <-c.replaced:
+		case <-time.After(left):
+		case <-ctx.Done():
+			return nil, timeout
+		}
+	}
+}

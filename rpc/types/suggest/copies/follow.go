@@ -1,0 +1,234 @@
+package copies
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/corpus"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/rank"
+)
+
+const (
+	// pollEvery is the pause between two refreshes, and catalogEvery between two confirmations of the settings.
+	pollEvery, catalogEvery = 250 * time.Millisecond, 500 * time.Millisecond
+	// A copy that is not used for idleAfter is refreshed only so often, and is dropped after dropAfter.
+	idleAfter, dropAfter = time.Minute, 24 * time.Hour
+	// largeCost is the cost in bytes from which trees are built one at a time.
+	largeCost = 16 << 20
+)
+
+// follower keeps the copy of one index current. It has one goroutine, and another one during a merge.
+type follower struct {
+	set *Set
+	*entry
+	next Copy
+
+	// corpus is nil until it is loaded. It has the pages before the cursors.
+	corpus  *corpus.Corpus
+	cursors Positions
+	rising  rank.Rising
+	// compiled is made from rules.
+	rules     []serve.Setting[*pb.SuggestRule]
+	compiled  *rank.Rules
+	rulesCost int64
+	// isChanged means that next.Rules is for other phrases or rules.
+	isChanged bool
+
+	merges sync.WaitGroup
+	// merged gets the merge that is under way. It is replaced together with the corpus.
+	merged chan *corpus.Merge
+}
+
+func (f *follower) run(ctx context.Context) {
+	defer f.merges.Wait()
+	defer f.publish(Copy{failure: errClosed})
+	for {
+		x, exists := f.set.indexes.Known(f.index.Name())
+		if ctx.Err() != nil || !exists || !f.isFor(x) || f.idleFor(time.Now()) > dropAfter {
+			return
+		}
+		f.refresh(ctx)
+		pause := pollEvery
+		if f.next.isIdle = f.idleFor(time.Now()) > idleAfter; f.next.isIdle {
+			pause = idleAfter
+		}
+		f.publish(f.next)
+		f.beginMerge(ctx)
+		select {
+		case m := <-f.merged:
+			f.corpus.EndMerge(m)
+			f.isChanged = true // or the rules would keep the old segments in memory
+		case <-f.wake:
+		case <-time.After(pause):
+		case <-ctx.Done():
+		}
+	}
+}
+
+// refresh brings f.next up to date, or notes why it cannot.
+func (f *follower) refresh(ctx context.Context) {
+	f.next.tried = f.announced.Load()
+	err := f.refreshPhrases(ctx)
+	if _, hasNoRoom := errors.AsType[tooLarge](err); hasNoRoom {
+		f.corpus, f.merged, f.rising, f.compiled = nil, nil, rank.Rising{}, nil
+		f.next.View, f.next.Trends, f.next.Rules = nil, nil, nil
+	}
+	if isAnnounced := f.next.tried > f.next.confirmed; err == nil && (isAnnounced || time.Since(f.next.catalogAt) >= catalogEvery) {
+		err = f.confirmCatalog(ctx)
+	}
+	if f.corpus != nil {
+		f.compileRules()
+		f.corpus.Bans = f.compiled.AllBans()
+		f.next.View, f.next.Trends = f.corpus.View(), f.rising.Trends(f.corpus.Bans)
+		if f.isChanged {
+			f.next.Rules, f.isChanged = f.compiled.In(f.next.View), false
+		}
+	}
+	if err != nil && f.next.failure == nil && ctx.Err() == nil {
+		f.set.log.Warn("cannot refresh the copy of an index; will retry", "error", err)
+	}
+	switch f.next.failure = err; {
+	case err == nil:
+		f.next.confirmed = f.next.tried
+	case !errors.As(err, new(tooLarge)):
+		f.next.failure = errStale
+	}
+}
+
+func (f *follower) confirmCatalog(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, confirmWait)
+	defer cancel()
+	began := time.Now()
+	err := f.set.indexes.CatchUp(ctx)
+	if err == nil {
+		f.next.catalogAt = began
+	}
+	return err
+}
+
+func (f *follower) compileRules() {
+	current, now := f.set.indexes.RulesOf(f.index.Name()), time.Now()
+	isSame := func(a, b serve.Setting[*pb.SuggestRule]) bool { return a.Revision == b.Revision && a.Name == b.Name }
+	if f.compiled != nil && f.compiled.HoldAt(now) && slices.EqualFunc(current, f.rules, isSame) {
+		return
+	}
+	f.rules, f.compiled, f.isChanged = current, Compile(current, now), true
+	f.rulesCost = 0
+	for _, rule := range current {
+		f.rulesCost += index.CostOf(rule.Value)
+	}
+}
+
+// Compile returns the rules that apply at a time.
+func Compile(settings []serve.Setting[*pb.SuggestRule], now time.Time) *rank.Rules {
+	all := make([]*pb.SuggestRule, len(settings))
+	for i, s := range settings {
+		all[i] = s.Value
+	}
+	return rank.Compile(all, now)
+}
+
+func (f *follower) refreshPhrases(ctx context.Context) error {
+	err := f.catchUp(ctx)
+	if errors.Is(err, errGap) {
+		if err = f.load(ctx); err == nil {
+			err = f.catchUp(ctx)
+		}
+	}
+	return err
+}
+
+// catchUp applies the new pages. It returns errGap if the index must be loaded as a whole.
+func (f *follower) catchUp(ctx context.Context) error {
+	if f.corpus == nil {
+		return errGap
+	}
+	began := time.Now()
+	ends, err := f.locate(ctx)
+	if err != nil {
+		return err
+	}
+	changes, err := readChanges(ctx, f.set.node, f.index, f.cursors, ends)
+	if err != nil {
+		return err
+	}
+	if len(changes) > 0 {
+		converted := make([]corpus.Phrase, len(changes))
+		for i, p := range changes {
+			converted[i] = rank.PhraseOf(p)
+			f.rising.Note(p)
+		}
+		f.corpus.Apply(converted)
+		f.isChanged = true
+	}
+	f.cursors, f.next.ConfirmedAt = ends, began
+	return nil
+}
+
+// locate returns the positions of all partitions, and reserves the memory for their phrases and the rules.
+func (f *follower) locate(ctx context.Context) (Positions, error) {
+	ctx, cancel := context.WithTimeout(ctx, confirmWait)
+	defer cancel()
+	ends, err := Locate(ctx, f.set.node, f.index)
+	if err != nil {
+		return ends, err
+	}
+	return ends, f.set.reserve(f.entry, ends.Cost()+f.rulesCost)
+}
+
+// load reads all phrases. Some may be newer than the cursors, which does no harm, because the pages repeat the changes in order.
+func (f *follower) load(ctx context.Context) error {
+	starts, err := f.locate(ctx)
+	if err != nil {
+		return err
+	}
+	return f.set.inTurn(ctx, starts.Cost(), func() error {
+		var rising rank.Rising
+		phrases, err := readAll(ctx, f.set.node, f.index, starts, &rising)
+		if err := cmp.Or(err, ctx.Err()); err != nil {
+			return err
+		}
+		f.corpus, f.cursors, f.rising, f.merged = corpus.New(phrases, f.index.HasSounds()), starts, rising, make(chan *corpus.Merge, 1)
+		f.isChanged = true
+		f.set.loads.Inc()
+		return nil
+	})
+}
+
+func (f *follower) beginMerge(ctx context.Context) {
+	if f.corpus == nil {
+		return
+	}
+	m, done, cost := f.corpus.BeginMerge(), f.merged, f.cursors.Cost()
+	if m == nil {
+		return
+	}
+	f.merges.Go(func() {
+		_ = f.set.inTurn(ctx, cost, func() error { // it only fails when the copy is dropped
+			m.Run()
+			done <- m
+			return nil
+		})
+	})
+}
+
+// inTurn calls a function that builds trees for an index with a cost.
+func (s *Set) inTurn(ctx context.Context, cost int64, build func() error) error {
+	if cost < largeCost {
+		return build()
+	}
+	select {
+	case s.building <- struct{}{}:
+		defer func() { <-s.building }()
+		return build()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}

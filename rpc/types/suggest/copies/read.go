@@ -1,0 +1,144 @@
+package copies
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	"github.com/holdfastdb/holdfast/fsm/pages/pagestate"
+	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/corpus"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/rank"
+)
+
+var errGap = errors.New("some pages are missing")
+
+// readersAtOnce is how many partitions are read at a time.
+const readersAtOnce = 4
+
+// AskEach sends a query with a state.Ref to all partitions of an index, in one request to each shard.
+func AskEach[R any, P message.Of[R]](ctx context.Context, n serve.Node, x index.Index, op uint8) (answers [machine.Partitions]P, _ error) {
+	numbers := make([]int, machine.Partitions)
+	for i := range numbers {
+		numbers[i] = i
+	}
+	slotOf := func(i int) uint16 { return pages.SlotOf(x.Partition(i)) }
+	err := serve.BySlot(ctx, n, numbers, slotOf, func(ctx context.Context, shard uint32, part []int) error {
+		queries := make([]fsm.Call, len(part))
+		for j, i := range part {
+			queries[j] = index.Call(op, &state.Ref{Partition: x.Partition(i)})
+		}
+		results, _, err := n.Query(ctx, shard, queries)
+		for j := 0; err == nil && j < len(part); j++ {
+			answers[part[j]], err = calls.Decode[R, P](results[j].Body, results[j].Err())
+		}
+		return err
+	})
+	return answers, err
+}
+
+// Positions are by the number of the partition.
+type Positions [machine.Partitions]*state.Position
+
+// Locate returns how far the partitions of an index have come.
+func Locate(ctx context.Context, n serve.Node, x index.Index) (Positions, error) {
+	return AskEach[state.Position](ctx, n, x, machine.OpPosition)
+}
+
+// Cost returns the memory for all phrases in bytes.
+func (all Positions) Cost() (sum int64) {
+	for _, p := range all {
+		sum += p.Partition.GetCost()
+	}
+	return sum
+}
+
+// Phrases returns their number.
+func (all Positions) Phrases() (sum int64) {
+	for _, p := range all {
+		sum += p.Partition.GetPhrases()
+	}
+	return sum
+}
+
+// readChanges returns the changes between two positions. The ones of a phrase are in order.
+func readChanges(ctx context.Context, n serve.Node, x index.Index, from, to Positions) ([]*state.Phrase, error) {
+	var lists [machine.Partitions][]*state.Phrase
+	var reads errgroup.Group
+	reads.SetLimit(readersAtOnce)
+	for i := range lists {
+		isRestored := from[i].Era != 0 && from[i].Era != to[i].Era
+		if isRestored || from[i].Next > to[i].Next || from[i].Partition.GetEpoch() != to[i].Partition.GetEpoch() {
+			return nil, errors.Join(errGap, reads.Wait())
+		}
+		if from[i].Next < to[i].Next {
+			reads.Go(func() (err error) {
+				lists[i], err = readPages(ctx, n, x.Partition(i), from[i].Next, to[i].Next)
+				return err
+			})
+		}
+	}
+	err := reads.Wait()
+	return slices.Concat(lists[:]...), err
+}
+
+func readPages(ctx context.Context, n serve.Node, partition []byte, from, end uint64) ([]*state.Phrase, error) {
+	const bytesPerQuery = 128 << 10
+	var changes state.Changes
+	for q := (&pagestate.Read{Partition: partition, From: from, MaxBytes: bytesPerQuery}); q.From < end; {
+		found, err := index.Do[pagestate.Pages](ctx, n, pages.OpRead, q)
+		if err != nil {
+			return nil, err
+		}
+		if len(found.Pages) == 0 {
+			return nil, errGap
+		}
+		for _, page := range found.Pages[:min(uint64(len(found.Pages)), end-q.From)] {
+			// Numbers jump where pages were trimmed, and after a recovery. Decoding appends to the list.
+			if page.Number != q.From || changes.UnmarshalVT(page.Data) != nil {
+				return nil, errGap
+			}
+			q.From++
+		}
+	}
+	return changes.Phrases, nil
+}
+
+// readAll returns all phrases of an index, and notes them in rising.
+func readAll(ctx context.Context, n serve.Node, x index.Index, sizes Positions, rising *rank.Rising) ([]corpus.Phrase, error) {
+	var mu sync.Mutex
+	phrases := make([]corpus.Phrase, 0, sizes.Phrases())
+	reads, ctx := errgroup.WithContext(ctx)
+	reads.SetLimit(readersAtOnce)
+	for i := range machine.Partitions {
+		reads.Go(func() error {
+			for q := (&state.List{Partition: x.Partition(i)}); ; {
+				listed, err := index.Do[state.Listed](ctx, n, machine.OpList, q)
+				if err != nil {
+					return err
+				}
+				mu.Lock()
+				for _, p := range listed.Phrases {
+					phrases, q.After = append(phrases, rank.PhraseOf(p)), p.Normal
+					rising.Note(p)
+				}
+				mu.Unlock()
+				if !listed.More {
+					return nil
+				}
+			}
+		})
+	}
+	err := reads.Wait()
+	return phrases, err
+}

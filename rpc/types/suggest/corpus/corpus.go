@@ -1,0 +1,182 @@
+// Package corpus has the phrases of an index in memory. Changes enter a small segment with trees of its own, and hide the phrases
+// that they replace. Segments of similar sizes are merged, so there are only a few.
+package corpus
+
+import (
+	"maps"
+	"slices"
+	"sync/atomic"
+)
+
+// layer is a segment with the phrases that later changes have left of it.
+type layer struct {
+	*segment
+	// hidden has a bit for each phrase, or is nil. Views share it.
+	hidden []uint64
+	live   int
+	// bannedBy is the Bans.Version that bans all its phrases, or 0.
+	bannedBy uint64
+}
+
+// Bans says which phrases no search wants.
+type Bans struct {
+	// Version is the same for the same bans, and 0 for none.
+	Version uint64
+	Has     func(text, form string) bool
+}
+
+func newLayer(phrases []Phrase, hasSounds bool) layer {
+	return layer{segment: newSegment(phrases, hasSounds), live: len(phrases)}
+}
+
+func (l *layer) isHidden(id int) bool { return l.hidden != nil && l.hidden[id/64]>>(id%64)&1 == 1 }
+
+func (l *layer) hide(forms []string) {
+	isShared := true
+	for _, form := range forms {
+		id, found := l.find(form)
+		if !found || l.isHidden(id) {
+			continue
+		}
+		if isShared {
+			own := make([]uint64, len(l.records)/64+1)
+			copy(own, l.hidden)
+			l.hidden, isShared = own, false
+		}
+		l.hidden[id/64] |= 1 << (id % 64)
+		l.live--
+	}
+}
+
+// Corpus is not safe for concurrent use, but its views are.
+type Corpus struct {
+	// Bans lets merges move phrases into segments that searches leave out.
+	Bans Bans
+
+	hasSounds bool
+	// isCluttered is set by a search that has passed over many hidden or banned phrases.
+	isCluttered atomic.Bool
+	// layers are oldest first. The first frozen ones wait for a Merge.
+	layers []layer
+	frozen int
+}
+
+// New returns a corpus with some phrases, which must have different normal forms. It reorders them.
+func New(phrases []Phrase, hasSounds bool) *Corpus {
+	return &Corpus{hasSounds: hasSounds, layers: []layer{newLayer(phrases, hasSounds)}}
+}
+
+// View returns the phrases as they are now.
+func (c *Corpus) View() *View { return &View{slices.Clone(c.layers), c.Bans.Version, &c.isCluttered} }
+
+// Bytes returns its memory.
+func (c *Corpus) Bytes() (size int) {
+	for _, l := range c.layers {
+		size += l.bytes()
+	}
+	return size
+}
+
+// quickMerge is the number of phrases that are merged without a noticeable wait.
+const quickMerge = 4096
+
+// Apply adds, replaces and deletes phrases, in order.
+func (c *Corpus) Apply(changes []Phrase) {
+	latest := make(map[string]Phrase, len(changes))
+	for _, p := range changes {
+		latest[p.Normal] = p
+	}
+	forms := slices.Collect(maps.Keys(latest))
+	for i := range c.layers {
+		c.layers[i].hide(forms)
+	}
+	if added := slices.DeleteFunc(slices.Collect(maps.Values(latest)), func(p Phrase) bool { return p.Text == "" }); len(added) > 0 {
+		c.layers = append(c.layers, newLayer(added, c.hasSounds))
+	}
+	if from := c.mergeable(quickMerge); from < len(c.layers) {
+		c.layers = slices.Replace(c.layers, from, len(c.layers), merged(c.layers[from:], c.hasSounds, c.Bans)...)
+	}
+}
+
+// mergeable returns the index from which the layers should become one with at most some phrases. It is beyond the last one if none should.
+func (c *Corpus) mergeable(most int) int {
+	const ratio = 4
+	from, live := len(c.layers), 0
+	for i := len(c.layers) - 1; i >= c.frozen && live+c.layers[i].live <= most; i-- {
+		l := &c.layers[i]
+		isSmall := i < len(c.layers)-1 && l.live <= ratio*live
+		if l.bannedBy != 0 && from != i+1 { // it would only be divided from its neighbor again
+			isSmall = false
+		}
+		if isMostlyHidden := l.live < (len(l.records)+1)/2; isMostlyHidden || isSmall {
+			from = i
+		}
+		live += l.live
+	}
+	return from
+}
+
+// merged returns a layer with the banned phrases, if there are any, and one with the others.
+func merged(layers []layer, hasSounds bool, bans Bans) (result []layer) {
+	var banned, others []Phrase
+	for _, l := range layers {
+		others = slices.Grow(others, l.live)
+		for id := range l.records {
+			switch p := l.phrase(id); {
+			case l.isHidden(id):
+			case bans.Version != 0 && bans.Has(p.Text, p.Normal):
+				banned = append(banned, p)
+			default:
+				others = append(others, p)
+			}
+		}
+	}
+	if len(banned) > 0 {
+		result = append(result, newLayer(banned, hasSounds))
+		result[0].bannedBy = bans.Version
+	}
+	return append(result, newLayer(others, hasSounds))
+}
+
+// Merge is a merge of large segments, which takes seconds.
+type Merge struct {
+	from      int
+	sources   []layer
+	hasSounds bool
+	bans      Bans
+	result    []layer
+}
+
+// BeginMerge returns nil unless a merge is due and none is under way. The caller must then call Run and EndMerge.
+func (c *Corpus) BeginMerge() *Merge {
+	from := c.mergeable(1 << 31)
+	if c.isCluttered.Load() {
+		from = 0
+	}
+	if c.frozen > 0 || from == len(c.layers) {
+		return nil
+	}
+	c.frozen = len(c.layers)
+	return &Merge{from: from, sources: slices.Clone(c.layers[from:]), hasSounds: c.hasSounds, bans: c.Bans}
+}
+
+// Run may run while the corpus changes.
+func (m *Merge) Run() { m.result = merged(m.sources, m.hasSounds, m.bans) }
+
+// EndMerge replaces the merged segments.
+func (c *Corpus) EndMerge(m *Merge) {
+	var changed []string
+	for i, before := range m.sources {
+		now := &c.layers[m.from+i]
+		for id := 0; now.live < before.live && id < len(now.records); id++ {
+			if now.isHidden(id) && !before.isHidden(id) {
+				changed = append(changed, now.phrase(id).Normal)
+			}
+		}
+	}
+	for i := range m.result {
+		m.result[i].hide(changed)
+	}
+	c.layers, c.frozen = slices.Replace(c.layers, m.from, c.frozen, m.result...), 0
+	c.isCluttered.Store(false)
+}

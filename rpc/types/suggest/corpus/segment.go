@@ -1,0 +1,158 @@
+package corpus
+
+import (
+	"iter"
+	"slices"
+	"sort"
+	"strings"
+	"unsafe"
+
+	"github.com/zeebo/xxh3"
+
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/tree"
+)
+
+// Doubling is the difference in score between a phrase and one with half its searches.
+const Doubling = 256
+
+// What a match loses in score: 64 times rarer for an edit, and 8 times for a later word.
+const EditCost, LaterWordCost = 6 * Doubling, 3 * Doubling
+
+// Phrase is a phrase that all users see.
+type Phrase struct {
+	// Text is empty in a change that deletes the phrase.
+	Normal, Text, Category string
+	// Aliases has normal forms, each followed by NUL.
+	Aliases string
+	Score   int32
+}
+
+// forms yields the normal forms of the phrase and of its aliases, with their offsets in the two together.
+func (p *Phrase) forms() iter.Seq2[int, string] {
+	return func(yield func(int, string) bool) {
+		at := len(p.Normal)
+		for more, rest := yield(0, p.Normal), p.Aliases; more && rest != ""; {
+			var alias string
+			alias, rest, _ = strings.Cut(rest, "\x00")
+			more, at = yield(at, alias), at+len(alias)+1
+		}
+	}
+}
+
+// Key is a text from which a phrase is found.
+type Key struct {
+	Text string
+	// Cost is what a match loses in score.
+	Cost int32
+}
+
+// Keys returns the keys of a phrase that is matched outside of a tree.
+func (p *Phrase) Keys() (keys []Key) {
+	for _, form := range p.forms() {
+		for start := range normal.Starts(form) {
+			keys = append(keys, Key{form[start:], int32(min(start, 1) * LaterWordCost)})
+		}
+	}
+	return keys
+}
+
+// Sounds is like Keys, for its English sounds.
+func (p *Phrase) Sounds() (keys []string) {
+	for _, form := range p.forms() {
+		if sound := normal.AppendSound(nil, form); len(sound) > 0 {
+			keys = append(keys, string(sound))
+		}
+	}
+	return keys
+}
+
+// Cost returns about how much memory a phrase needs in a corpus, in bytes.
+func (p *Phrase) Cost() int {
+	const keyCost = 38 // a leaf, and its part of the other nodes
+	forms := 1 + strings.Count(p.Aliases, "\x00")
+	return int(unsafe.Sizeof(record{})) + len(p.Text) + len(p.Category) + 2*(len(p.Normal)+len(p.Aliases)) + keyCost*(len(p.Keys())+forms)
+}
+
+// scoreShift leaves room in a rank for what decides between equal scores.
+const scoreShift = 40
+
+// Rank returns the order of a phrase that has a score. Of equal scores, the shorter phrase wins, and then a hash. So all nodes have the
+// same order, however their trees were merged.
+func Rank(score int32, form string) int64 {
+	return int64(score)<<scoreShift | int64(255-min(len(form), 255))<<32 | int64(uint32(xxh3.HashString(form)))
+}
+
+// record says where the texts of a phrase lie, in the order of these fields.
+type record struct {
+	at                              uint32
+	score                           int32
+	normal, aliases, text, category uint16 // sizes; text is 0 if it equals the normal form
+}
+
+// segment has phrases in the order of their normal forms. It never changes.
+type segment struct {
+	texts         string
+	records       []record
+	words, sounds *tree.Tree
+}
+
+// newSegment sorts some phrases with different normal forms, and copies their texts.
+func newSegment(phrases []Phrase, hasSounds bool) *segment {
+	slices.SortFunc(phrases, func(a, b Phrase) int { return strings.Compare(a.Normal, b.Normal) })
+	s := &segment{records: make([]record, len(phrases))}
+	var texts []byte
+	words := make([]tree.Key, 0, len(phrases))
+	var sounds []tree.Key
+	for i, p := range phrases {
+		if p.Text == p.Normal {
+			p.Text = ""
+		}
+		at, rank := len(texts), Rank(p.Score, p.Normal)
+		s.records[i] = record{uint32(at), p.Score, uint16(len(p.Normal)), uint16(len(p.Aliases)), uint16(len(p.Text)), uint16(len(p.Category))}
+		for _, text := range [...]string{p.Normal, p.Aliases, p.Text, p.Category} {
+			texts = append(texts, text...)
+		}
+		for offset, form := range p.forms() {
+			for start := range normal.Starts(form) {
+				cost := int64(min(start, 1)*LaterWordCost) << scoreShift
+				words = append(words, tree.Key{Rank: rank - cost, ID: uint32(i), At: uint32(at + offset + start), Size: uint16(len(form) - start)})
+			}
+			if !hasSounds {
+				continue
+			}
+			before := len(texts)
+			if texts = normal.AppendSound(texts, form); len(texts) > before {
+				sounds = append(sounds, tree.Key{Rank: rank, ID: uint32(i), At: uint32(before), Size: uint16(len(texts) - before)})
+			}
+		}
+	}
+	s.texts = string(texts)
+	s.words, s.sounds = tree.Build(s.texts, words), tree.Build(s.texts, sounds)
+	return s
+}
+
+func (s *segment) bytes() int {
+	return len(s.texts) + len(s.records)*int(unsafe.Sizeof(record{})) + s.words.Bytes() + s.sounds.Bytes()
+}
+
+func (s *segment) phrase(id int) Phrase {
+	r := s.records[id]
+	rest := s.texts[r.at:]
+	take := func(size uint16) (text string) {
+		text, rest = rest[:size], rest[size:]
+		return text
+	}
+	p := Phrase{Normal: take(r.normal), Aliases: take(r.aliases), Text: take(r.text), Category: take(r.category), Score: r.score}
+	if r.text == 0 {
+		p.Text = p.Normal
+	}
+	return p
+}
+
+func (s *segment) find(form string) (id int, found bool) {
+	return sort.Find(len(s.records), func(i int) int {
+		r := s.records[i]
+		return strings.Compare(form, s.texts[r.at:r.at+uint32(r.normal)])
+	})
+}

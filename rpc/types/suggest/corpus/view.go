@@ -1,0 +1,97 @@
+package corpus
+
+import (
+	"iter"
+	"sync/atomic"
+
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/tree"
+)
+
+// View has the phrases of a corpus at one moment. It is safe for concurrent use.
+type View struct {
+	layers      []layer
+	bans        uint64
+	isCluttered *atomic.Bool
+}
+
+// Find returns the phrase with a normal form.
+func (v *View) Find(form string) (_ Phrase, found bool) {
+	for i := range v.layers {
+		l := &v.layers[i]
+		if id, found := l.find(form); found && !l.isHidden(id) {
+			return l.phrase(id), true
+		}
+	}
+	return Phrase{}, false
+}
+
+// Match is a phrase that a query has found.
+type Match struct {
+	Phrase
+	Edits int
+	// Cost is what it loses in score, for its edits and for a later word.
+	Cost int32
+}
+
+// Search is the work of one request. It is not safe for concurrent use.
+type Search struct {
+	view  *View
+	trees tree.Search
+	// wasted is about how many visits were for hidden or banned phrases.
+	wasted int
+}
+
+// maxVisits is the number of nodes that a request may visit.
+const maxVisits = 20_000
+
+// Search begins the work of a request.
+func (v *View) Search() *Search {
+	return &Search{view: v, trees: tree.Search{EditCost: EditCost << scoreShift, Budget: maxVisits}}
+}
+
+// IsPartial reports whether it has reached its limit of work.
+func (s *Search) IsPartial() bool { return s.trees.Budget < 0 }
+
+// Reject says that a match was banned. Finding that out counts as work.
+func (s *Search) Reject(m Match) {
+	const bytesPerVisit = 8
+	s.trees.Budget -= len(m.Normal) / bytesPerVisit
+	s.waste(1 + len(m.Normal)/bytesPerVisit)
+}
+
+// waste asks for a merge long before useless phrases can hide others.
+func (s *Search) waste(visits int) {
+	if s.wasted += visits; s.wasted > maxVisits/8 {
+		s.view.isCluttered.Store(true)
+	}
+}
+
+// Matches yields the phrases that match one of some patterns for words or for sounds, best first. A phrase can come again, with a
+// higher cost. A sound counts as an edit.
+func (s *Search) Matches(words, sounds []*tree.Pattern) iter.Seq[Match] {
+	return func(yield func(Match) bool) {
+		s.trees.Reset()
+		for i, l := range s.view.layers {
+			if l.bannedBy != 0 && l.bannedBy == s.view.bans {
+				continue
+			}
+			for _, p := range sounds {
+				s.trees.Add(l.sounds, i, p, 1)
+			}
+			for _, p := range words {
+				s.trees.Add(l.words, i, p, 0)
+			}
+		}
+		for m, ok := s.trees.Next(); ok; m, ok = s.trees.Next() {
+			l := &s.view.layers[m.Tag]
+			if l.isHidden(int(m.ID)) {
+				s.waste(1)
+				continue
+			}
+			p := l.phrase(int(m.ID))
+			if !yield(Match{p, m.Edits, p.Score - int32(m.Rank>>scoreShift)}) {
+				return
+			}
+		}
+	}
+}

@@ -1,0 +1,198 @@
+package suggest
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+	"github.com/holdfastdb/holdfast/rpc/pages"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
+)
+
+var eventTypes = []string{pb.Searched, pb.Shown, pb.Clicked, pb.Converted}
+
+// maxTicketEvents is for one request, and countedPositions is the number of places whose clicks are counted.
+const maxTicketEvents, countedPositions = 100, 10
+
+// summary has the events of a request by phrase and by user. Its lists keep their order, so that a repetition has the same commands.
+type summary struct {
+	index.Index
+	tallies [machine.Partitions][]*state.Tally
+	visits  [machine.Partitions][]*state.Visit
+	byForm  map[string]*state.Tally
+	byUser  map[string]*state.Visit
+	// holder is the user of the caller's ticket, or "".
+	holder string
+}
+
+func (s *service) report(ctx context.Context, x index.Index, q *pb.SuggestEvents) (*pb.SuggestDone, error) {
+	most, holder := pb.MaxBatch, holderOf(ctx)
+	if holder != "" {
+		most = maxTicketEvents
+	}
+	if err := cmp.Or(serve.CheckSentKey(ctx), admit(ctx, q, "events", len(q.Events), most)); err != nil {
+		return nil, err
+	}
+	sum := &summary{Index: x, holder: holder, byForm: make(map[string]*state.Tally), byUser: make(map[string]*state.Visit)}
+	for i, e := range q.Events {
+		user, err := userFor(ctx, e.User)
+		if err != nil {
+			return nil, err
+		}
+		if err := sum.add(e, user); err != nil {
+			return nil, serve.Invalidf("event %d: %v; none was counted", i+1, err)
+		}
+	}
+	id := requestID(ctx, q)
+	items := sum.items(id, s.maxCost())
+	err := s.collector.Append(ctx, items)
+	for user := range sum.byUser {
+		s.users.forget(x.Hash(index.ForUser, user))
+	}
+	// A full disk keeps its reason, because callers must stop sending.
+	if kind := serve.KindOf(err); err != nil && id == "" && len(items) > 1 && kind.Retryable && kind != serve.DiskFull {
+		return nil, fmt.Errorf("%w: some events may be counted: %s", fsm.ErrOutcomeUnknown, err.Error())
+	}
+	if err != nil {
+		return nil, err
+	}
+	for _, e := range q.Events {
+		s.events.WithLabelValues(e.Type).Inc()
+	}
+	return &pb.SuggestDone{}, nil
+}
+
+// requestID returns what a repetition of a request has too, or "" if it has no idempotency key.
+func requestID(ctx context.Context, q *pb.SuggestEvents) string {
+	key := serve.IdempotencyKey(ctx)
+	if key == "" {
+		return ""
+	}
+	encoded, _ := proto.MarshalOptions{Deterministic: true}.Marshal(q) // its texts are checked
+	return fmt.Sprintf("%x %s", sha256.Sum256(encoded), key)
+}
+
+func (sum *summary) add(e *pb.SuggestEvent, user string) error {
+	if !slices.Contains(eventTypes, e.Type) {
+		return serve.Invalidf("type %.64q: use %s", e.Type, serve.Enumerate(eventTypes, "or"))
+	}
+	text := normal.Clean(e.Text)
+	form, err := index.FormOf("text", e.Text)
+	if err == nil {
+		_, err = index.PhraseFormOf("text", text)
+	}
+	if err != nil {
+		return err
+	}
+	t, isSearch := sum.tallyOf(form), e.Type == pb.Searched || e.Type == pb.Clicked
+	machine.AddCounts(t.Counts, countsOf(e))
+	if isSearch {
+		sum.vote(t, text, user)
+	}
+	if user == "" {
+		return nil
+	}
+	v := sum.visitOf(user)
+	v.Clicked, v.Converted = v.Clicked || e.Type == pb.Clicked, v.Converted || e.Type == pb.Converted
+	if isSearch {
+		search := &state.Search{Id: index.Hash(t.Hash).Short(), Text: text}
+		others := slices.DeleteFunc(v.Searches, func(old *state.Search) bool { return old.Id == search.Id })
+		v.Searches = append(others[max(len(others)-machine.MaxRecent+1, 0):], search)
+	}
+	return nil
+}
+
+func countsOf(e *pb.SuggestEvent) *state.Counts {
+	switch e.Type {
+	case pb.Searched:
+		return &state.Counts{Searched: 1}
+	case pb.Shown:
+		return &state.Counts{Shown: 1}
+	case pb.Converted:
+		return &state.Counts{Converted: 1}
+	}
+	counts := &state.Counts{Searched: 1, Clicked: 1}
+	if e.Position >= 1 && e.Position <= countedPositions {
+		counts.Positions = append(make([]uint64, e.Position-1), 1)
+	}
+	return counts
+}
+
+func (sum *summary) tallyOf(form string) *state.Tally {
+	if sum.byForm[form] == nil {
+		hash := sum.Hash(index.ForPhrase, form)
+		sum.byForm[form] = &state.Tally{Normal: form, Hash: hash[:], Counts: &state.Counts{}}
+		sum.tallies[hash.Partition()] = append(sum.tallies[hash.Partition()], sum.byForm[form])
+	}
+	return sum.byForm[form]
+}
+
+func (sum *summary) visitOf(user string) *state.Visit {
+	if sum.byUser[user] == nil {
+		hash := sum.Hash(index.ForUser, user)
+		sum.byUser[user] = &state.Visit{Hash: hash[:], Profile: uint32(sum.ProfileOf(user))}
+		sum.visits[hash.Partition()] = append(sum.visits[hash.Partition()], sum.byUser[user])
+	}
+	return sum.byUser[user]
+}
+
+// vote counts a user towards learning a phrase. The hash differs for each phrase, so the rows do not show what one user has searched for.
+func (sum *summary) vote(t *state.Tally, text, user string) {
+	if t.Text == "" {
+		if normal.LooksPrivate(t.Normal) {
+			return
+		}
+		t.Text, t.Cost = text, costOf(&state.Phrase{Normal: t.Normal, Text: text})
+	}
+	voter := sum.Hash(index.ForVoter, string(t.Hash)+user).Short()
+	if len(t.Voters) < int(sum.Index.Index.MinUsers) && !slices.Contains(t.Voters, voter) {
+		t.Voters = append(t.Voters, voter)
+	}
+}
+
+// group returns the value of Report.Group. Users are divided anew each day, so that an attacker does not hinder the same ones for long.
+func (sum *summary) group() uint32 {
+	if sum.holder == "" {
+		return 0
+	}
+	hash := sum.Hash(index.ForVoter, fmt.Sprint(time.Now().UnixMilli()/machine.Day, " ", sum.holder))
+	return 1 + uint32(hash.Short()%machine.Groups)
+}
+
+// items returns the reports for the partitions. id may be empty.
+func (sum *summary) items(id string, maxCost int64) (items []pages.Item[*state.Report]) {
+	const commandSize = 24 // without its report
+	for i := range machine.Partitions {
+		tallies, visits := inCommands(sum.tallies[i]), inCommands(sum.visits[i])
+		var reports []*state.Report
+		for _, part := range tallies {
+			reports = append(reports, &state.Report{Tallies: part, MinUsers: sum.Index.Index.MinUsers, MaxCost: maxCost, Group: sum.group()})
+		}
+		for _, part := range visits {
+			reports = append(reports, &state.Report{Visits: part, Experiment: sum.Experiment})
+		}
+		for number, r := range reports {
+			if id != "" {
+				hash := sum.Hash(index.ForReport, fmt.Sprint(number, " ", id))
+				r.Id = hash[:]
+			}
+			items = append(items, pages.Item[*state.Report]{Partition: string(sum.Partition(i)), Size: r.SizeVT() + commandSize, Value: r})
+		}
+	}
+	return items
+}
+
+func encodeReports(partition string, reports []*state.Report) fsm.Call {
+	return index.Call(machine.OpCount, &state.Count{Partition: []byte(partition), Reports: reports})
+}

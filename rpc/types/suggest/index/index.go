@@ -1,0 +1,194 @@
+// Package index keeps the settings and the rules of indexes in the catalog.
+package index
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+)
+
+// Area is the area of the grants for autocomplete. They name indexes.
+const Area = "suggest"
+
+// maxName is in bytes.
+const maxName, secretSize = 128, 32
+
+// Settings are the indexes, by name.
+var Settings = serve.SettingKind[pb.StoredSuggestIndex, *pb.StoredSuggestIndex]{
+	Name: "suggest index",
+	Valid: func(s *pb.StoredSuggestIndex) bool {
+		hasIDs := len(s.Id) == pages.OwnerSize && len(s.Secret) == secretSize
+		return hasIDs && s.Index != nil && proto.Equal(s.Index, withDefaults(s.Index)) && checkSettings(s.Index) == nil
+	},
+}
+
+// Index is an index as this node has known it at some moment. It must not be changed.
+type Index struct{ *pb.StoredSuggestIndex }
+
+// Name returns its name.
+func (x Index) Name() string { return x.Index.Index }
+
+// HasSounds reports whether its phrases are also found by their sound.
+func (x Index) HasSounds() bool {
+	return x.Index.Language == "en" || strings.HasPrefix(x.Index.Language, "en-")
+}
+
+// MaxStale returns how long a copy may be used without a confirmation.
+func (x Index) MaxStale() time.Duration {
+	return time.Duration(x.Index.MaxStale * float64(time.Second))
+}
+
+// Partition returns the id of one of its machine.Partitions.
+func (x Index) Partition(i int) []byte { return pages.Partition(x.Id, i, machine.Partitions) }
+
+// Hash stands for a text where that must not be stored. Only the cluster can compute it.
+type Hash [machine.HashSize]byte
+
+// Partition returns the number of the partition for what was hashed.
+func (h Hash) Partition() int { return int(h[0]) % machine.Partitions }
+
+// Short returns a part that does not depend on the partition.
+func (h Hash) Short() uint64 { return binary.BigEndian.Uint64(h[8:]) }
+
+// Purpose keeps the hashes of equal texts apart. The values are stored.
+type Purpose byte
+
+// The purposes.
+const (
+	ForPhrase  Purpose = 'p'
+	ForUser    Purpose = 'u'
+	ForVoter   Purpose = 'v'
+	ForReport  Purpose = 'r'
+	ForProfile Purpose = 'e'
+)
+
+// Hash returns the hash of a text.
+func (x Index) Hash(purpose Purpose, text string) Hash {
+	keyed := append(append(make([]byte, 0, 128), x.Secret...), byte(purpose))
+	sum := sha256.Sum256(append(keyed, text...))
+	return Hash(sum[:])
+}
+
+// ProfileOf returns the number of a user's profile. Each experiment divides the users anew.
+func (x Index) ProfileOf(user string) int {
+	profiles, sum := x.Index.Profiles, 0.0
+	if user == "" || len(profiles) == 1 {
+		return slices.IndexFunc(profiles, func(p *pb.SuggestProfile) bool { return p.GetShare() > 0 })
+	}
+	for _, p := range profiles {
+		sum += p.GetShare()
+	}
+	hash := x.Hash(ForProfile, string(binary.BigEndian.AppendUint32(nil, x.Experiment))+user)
+	place := float64(hash.Short()>>11) / (1 << 53) * sum
+	for i, p := range profiles {
+		if place -= p.GetShare(); place < 0 {
+			return i
+		}
+	}
+	return 0
+}
+
+// Call returns an operation of the state machine with its request.
+func Call(op uint8, q proto.Message) fsm.Call { return calls.New(pb.TypeID, op, q) }
+
+// Request is for one partition.
+type Request interface {
+	proto.Message
+	GetPartition() []byte
+}
+
+// Do executes a query, or a command that is safe to repeat, within serve.RequestTimeout.
+func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, q Request) (P, error) {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	return calls.At[R, P](ctx, n, pages.SlotOf(q.GetPartition()), Call(op, q))
+}
+
+// CheckName returns an error unless an index can have a name.
+func CheckName(name string) error {
+	if strings.ContainsAny(name, "* ") {
+		return serve.Invalidf("the name of an index must not contain * or a space")
+	}
+	return check.Name("index", name, maxName)
+}
+
+// Set has all indexes and their rules. It is safe for concurrent use.
+type Set struct {
+	indexes *serve.Settings[pb.StoredSuggestIndex, *pb.StoredSuggestIndex]
+	rules   *serve.Settings[pb.SuggestRule, *pb.SuggestRule]
+}
+
+// Open follows the settings until Close is called.
+func Open(env serve.Env) (_ *Set, err error) {
+	s := &Set{}
+	if s.indexes, err = Settings.Open(env); err != nil {
+		return nil, err
+	}
+	if s.rules, err = RuleSettings.Open(env); err != nil {
+		s.indexes.Close()
+		return nil, err
+	}
+	return s, nil
+}
+
+// Close stops following the settings.
+func (s *Set) Close() {
+	s.indexes.Close()
+	s.rules.Close()
+}
+
+// Caps returns the caps on the numbers of indexes and rules.
+func (s *Set) Caps() []serve.Cap {
+	return []serve.Cap{s.indexes.Cap("suggest_indexes", catalog.MaxSettings), s.rules.Cap("suggest_rules", catalog.MaxSettings)}
+}
+
+// CatchUp waits until this node has all changes of indexes and rules from before the call.
+func (s *Set) CatchUp(ctx context.Context) error {
+	if err := s.indexes.CatchUp(ctx); err != nil {
+		return err
+	}
+	return s.rules.CatchUp(ctx)
+}
+
+// Known returns an index as far as this node knows.
+func (s *Set) Known(name string) (_ Index, exists bool) {
+	stored, exists := s.indexes.Get(name)
+	return Index{stored.Value}, exists && !stored.Value.Deleting
+}
+
+// Find returns an index, or an error of the kind serve.NotFound.
+func (s *Set) Find(ctx context.Context, name string) (Index, error) {
+	if x, exists := s.Known(name); exists {
+		return x, nil
+	}
+	if err := CheckName(name); err != nil {
+		return Index{}, err
+	}
+	err := s.indexes.CatchUp(ctx)
+	x, exists := s.Known(name)
+	if !exists {
+		return x, cmp.Or(err, ErrNotFound(name))
+	}
+	return x, nil
+}
+
+// ErrNotFound returns the error for an index that does not exist.
+func ErrNotFound(name string) error {
+	return serve.Errorf(serve.NotFound, "there is no index %q: create it with holdfast suggest create", name)
+}

@@ -1,0 +1,173 @@
+package index
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
+)
+
+// RuleSettings are the rules, by the name of their index, a space and their own.
+var RuleSettings = serve.SettingKind[pb.SuggestRule, *pb.SuggestRule]{
+	Name:  "suggest rule",
+	Valid: func(r *pb.SuggestRule) bool { return checkRule(r) == nil },
+}
+
+// maxRules and maxRulesCost are for an index, and maxWords is for a rule.
+const maxRules, maxRulesCost, maxWords = 1000, 3 << 20, 5000
+
+// CostOf returns about how much memory a node needs for a rule, in bytes. It is more than the size of the rule.
+func CostOf(r *pb.SuggestRule) int64 {
+	const textCost, byteCost = 48, 8
+	cost := proto.Size(r)
+	for _, text := range append([]string{r.Text, r.Prefix}, r.Words...) {
+		cost += textCost + byteCost*len(normal.Form(text))
+	}
+	return int64(cost)
+}
+
+// FormOf returns the normal form of a text, which may be empty, or an error of the kind serve.Invalid. what names its field.
+func FormOf(what, text string) (string, error) {
+	if !utf8.ValidString(text) || utf8.RuneCountInString(text) > normal.MaxLength {
+		return "", serve.Invalidf("%s must be UTF-8 with at most %d characters", what, normal.MaxLength)
+	}
+	form := normal.Form(text)
+	if len(form) > normal.MaxBytes {
+		return "", serve.Invalidf("%s has more than 1,024 bytes once its syllables and ligatures are spelled out", what)
+	}
+	return form, nil
+}
+
+// PhraseFormOf is like FormOf, for a text that can be shown as a suggestion.
+func PhraseFormOf(what, text string) (string, error) {
+	form, err := FormOf(what, text)
+	isControl := func(r rune) bool { return unicode.IsControl(r) || r == '\u202d' || r == '\u202e' } // these two reverse what is shown
+	if err == nil && (form == "" || strings.ContainsFunc(text, isControl)) {
+		return "", serve.Invalidf("%s must not be empty, nor have control characters", what)
+	}
+	return form, err
+}
+
+func checkRule(r *pb.SuggestRule) error {
+	var c check.Fields
+	c.Add(CheckName(r.Index))
+	c.Add(check.Name("name", r.Name, maxName))
+	if from, until := c.Time("from", r.From), c.Time("until", r.Until); r.Until != nil && until <= from {
+		c.Failf("until must be after from")
+	}
+	texts := []string{r.Text}
+	switch hasWords, hasFactor := len(r.Words) > 0, r.Factor != 0; r.Action {
+	case pb.Ban:
+		if texts = r.Words; !hasWords || hasFactor || r.Text+r.Prefix != "" {
+			c.Failf("a ban needs words, and takes neither text, prefix nor factor")
+		}
+	case pb.Pin:
+		_, err := FormOf("prefix", r.Prefix)
+		if c.Add(err); hasWords || hasFactor {
+			c.Failf("a pin takes text and prefix, but neither words nor factor")
+		}
+	case pb.Boost:
+		if isInRange := r.Factor >= 1e-9 && r.Factor <= 1e9; !isInRange || hasWords || r.Prefix != "" {
+			c.Failf("a boost needs text and a factor from 1e-9 to 1e9, and takes neither words nor prefix")
+		}
+	default:
+		c.Failf("action %.64q: use ban, pin or boost", r.Action)
+	}
+	c.AtMost("words", len(r.Words), maxWords, "entries")
+	for _, text := range texts[:min(len(texts), maxWords)] {
+		form, err := PhraseFormOf("a text or word", text)
+		if c.Add(err); r.Action == pb.Ban {
+			c.AtMost("a word", len(form), normal.MaxWord, "bytes")
+		}
+	}
+	return c.Err
+}
+
+// RulesOf returns the rules of an index by name, which the caller must not change.
+func (s *Set) RulesOf(name string) []serve.Setting[*pb.SuggestRule] {
+	all := s.rules.All()
+	if len(all) == 0 {
+		return nil
+	}
+	search := func(key string) int {
+		i, _ := slices.BinarySearchFunc(all, key, func(one serve.Setting[*pb.SuggestRule], key string) int { return strings.Compare(one.Name, key) })
+		return i
+	}
+	return all[search(name+" "):search(name+"!")]
+}
+
+// PutRule stores a rule of an index that exists.
+func (s *Set) PutRule(ctx context.Context, q *pb.SuggestRule) error {
+	if err := checkRule(q); err != nil {
+		return err
+	}
+	if err := s.CatchUp(ctx); err != nil {
+		return err
+	}
+	if _, exists := s.Known(q.Index); !exists {
+		return ErrNotFound(q.Index)
+	}
+	key, count, size := q.Index+" "+q.Name, 1, CostOf(q)
+	for _, other := range s.RulesOf(q.Index) {
+		if other.Name != key {
+			count, size = count+1, size+CostOf(other.Value)
+		}
+	}
+	if count > maxRules || size > maxRulesCost {
+		return serve.Invalidf("an index has at most %d rules, with about 25,000 words together: delete some first", maxRules)
+	}
+	if _, exists := s.rules.Get(key); !exists {
+		if err := s.rules.CheckShare(ownedBy[*pb.SuggestRule](ctx)); err != nil {
+			return err
+		}
+	}
+	if slices.ContainsFunc(q.Words, func(word string) bool { return strings.HasSuffix(word, "*") || strings.Contains(word, ",") }) {
+		serve.Warnf(ctx, "* and commas have no meaning in a word: give each word by itself")
+	}
+	if q.Until != nil && q.Until.AsTime().Before(time.Now()) {
+		serve.Warnf(ctx, "until has passed, so the rule has no effect")
+	}
+	_, err := s.rules.Put(ctx, key, q, serve.AnyRevision)
+	return err
+}
+
+// GetRule implements the method of the service.
+func (s *Set) GetRule(ctx context.Context, q *pb.SuggestRuleRequest) (*pb.SuggestRule, error) {
+	key := q.Index + " " + q.Name
+	if err := cmp.Or(CheckName(q.Index), check.Name("name", q.Name, maxName), s.rules.Await(ctx, key)); err != nil {
+		return nil, err
+	}
+	stored, exists := s.rules.Get(key)
+	if !exists {
+		return nil, serve.Errorf(serve.NotFound, "the index %q has no rule %q", q.Index, q.Name)
+	}
+	return proto.CloneOf(stored.Value), nil
+}
+
+// DeleteRule deletes a rule.
+func (s *Set) DeleteRule(ctx context.Context, q *pb.SuggestRuleRequest) error {
+	if _, err := s.GetRule(ctx, q); err != nil {
+		return err
+	}
+	return s.rules.Delete(ctx, q.Index+" "+q.Name)
+}
+
+// ListRules implements the method of the service.
+func (s *Set) ListRules(ctx context.Context, q *pb.SuggestIndexRequest) (*pb.SuggestRules, error) {
+	_, err := s.Find(ctx, q.Index)
+	r := &pb.SuggestRules{}
+	for _, stored := range s.RulesOf(q.Index) {
+		r.Rules = append(r.Rules, proto.CloneOf(stored.Value))
+	}
+	return r, err
+}

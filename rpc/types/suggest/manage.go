@@ -1,0 +1,66 @@
+package suggest
+
+import (
+	"context"
+
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
+)
+
+// eachPartition calls f for the numbers of all partitions, several at a time.
+func eachPartition(f func(i int) error) error {
+	const atOnce = 4
+	var all errgroup.Group
+	all.SetLimit(atOnce)
+	for i := range machine.Partitions {
+		all.Go(func() error { return f(i) })
+	}
+	return all.Wait()
+}
+
+func (s *service) putIndex(ctx context.Context, q *pb.SuggestIndex) (*pb.SuggestIndex, error) {
+	old, existed := s.indexes.Known(q.Index)
+	stored, err := s.indexes.Put(ctx, q)
+	if err != nil || !existed {
+		return stored, err
+	}
+	if isClosed := old.Index.Public && !stored.Public; isClosed || stored.MaxStale < old.Index.MaxStale {
+		s.copies.Announce(ctx, old)
+	}
+	return stored, nil
+}
+
+func (s *service) deleteIndex(ctx context.Context, q *pb.SuggestIndexRequest) (*pb.SuggestDone, error) {
+	return &pb.SuggestDone{}, s.indexes.Delete(ctx, q.Index, func(ctx context.Context, x index.Index) error {
+		s.copies.Announce(ctx, x)
+		return eachPartition(func(i int) error {
+			_, err := index.Do[state.Empty](ctx, s.env.Node, machine.OpDrop, &state.Ref{Partition: x.Partition(i)})
+			return err
+		})
+	})
+}
+
+func (s *service) putRule(ctx context.Context, x index.Index, q *pb.SuggestRule) (*pb.SuggestRule, error) {
+	if err := s.indexes.PutRule(ctx, q); err != nil {
+		return nil, err
+	}
+	s.copies.Announce(ctx, x)
+	if q.Text != "" && s.rulesOf(x).Bans(q.Text, normal.Form(q.Text)) {
+		serve.Warnf(ctx, "the text is banned, so the rule has no effect")
+	}
+	return q, nil
+}
+
+func (s *service) deleteRule(ctx context.Context, x index.Index, q *pb.SuggestRuleRequest) (*pb.SuggestDone, error) {
+	err := s.indexes.DeleteRule(ctx, q)
+	if err == nil {
+		s.copies.Announce(ctx, x)
+	}
+	return &pb.SuggestDone{}, err
+}

@@ -1,0 +1,162 @@
+// Package normal has the normal form in which texts are compared, and finds their words and sounds.
+package normal
+
+import (
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"golang.org/x/text/cases"
+	"golang.org/x/text/unicode/norm"
+)
+
+// MaxLength is the length of a text in characters. MaxBytes is the size of its normal form, which some ligatures make much longer.
+const MaxLength, MaxBytes = 256, 1024
+
+const (
+	nonJoiner = '\u200c'
+	breve     = '\u0306'
+	tatweel   = '\u0640'
+)
+
+// Form returns the normal form of a text in UTF-8. It is the same in all languages: Turkish needs no rule of its own, because both
+// kinds of i lose their dots.
+func Form(text string) string {
+	if isASCII(text) {
+		text = strings.ToLower(text)
+	} else {
+		text = norm.NFKD.String(cases.Fold().String(norm.NFKD.String(text)))
+	}
+	var b strings.Builder
+	b.Grow(len(text))
+	base, hasGap := ' ', false
+	for _, r := range text {
+		switch {
+		case unicode.IsSpace(r) || unicode.IsControl(r) || r == nonJoiner:
+			base, hasGap = ' ', b.Len() > 0
+			continue
+		case r >= utf8.RuneSelf && isDropped(base, r):
+			continue
+		case r < utf8.RuneSelf || !unicode.IsMark(r):
+			base = r
+		}
+		if hasGap {
+			b.WriteByte(' ')
+		}
+		hasGap = false
+		if plain := plainOf(r); plain != "" {
+			b.WriteString(plain)
+		} else {
+			b.WriteRune(r)
+		}
+	}
+	return b.String()
+}
+
+func isASCII(text string) bool {
+	return !strings.ContainsFunc(text, func(r rune) bool { return r >= utf8.RuneSelf })
+}
+
+// isDropped reports whether people leave a character out when they type. base is the last one that is no mark.
+func isDropped(base, r rune) bool {
+	switch {
+	case r == tatweel, isInvisible(r), unicode.Is(unicode.Variation_Selector, r):
+		return true
+	case !unicode.IsMark(r), base == 'и' && r == breve:
+		return false
+	}
+	return base < utf8.RuneSelf || unicode.In(base, unicode.Latin, unicode.Greek, unicode.Cyrillic, unicode.Arabic, unicode.Hebrew)
+}
+
+// plainOf returns what replaces a character that has no decomposition, or "".
+func plainOf(r rune) string {
+	switch r {
+	case 'ł':
+		return "l"
+	case 'ø':
+		return "o"
+	case 'đ', 'ð':
+		return "d"
+	case 'ı':
+		return "i"
+	case 'æ':
+		return "ae"
+	case 'œ':
+		return "oe"
+	case 'þ':
+		return "th"
+	case '’':
+		return "'"
+	case 'ي', 'ى':
+		return "ی"
+	case 'ك':
+		return "ک"
+	}
+	switch {
+	case r >= '٠' && r <= '٩':
+		return string('0' + r - '٠')
+	case r >= '۰' && r <= '۹':
+		return string('0' + r - '۰')
+	}
+	return keystrokesOf(r)
+}
+
+// keystrokesOf returns the keys that a final consonant or a compound vowel of Hangul is typed with, or "". While a word is typed, the first
+// consonant of its next syllable appears as the last of the previous one.
+func keystrokesOf(r rune) string {
+	const firstVowel, lastVowel, firstFinal, lastFinal = '\u116a', '\u1174', '\u11a8', '\u11c2'
+	var keys string
+	switch {
+	case r >= firstVowel && r <= lastVowel:
+		keys = [...]string{"ㅗㅏ", "ㅗㅐ", "ㅗㅣ", "", "", "ㅜㅓ", "ㅜㅔ", "ㅜㅣ", "", "", "ㅡㅣ"}[r-firstVowel]
+	case r >= firstFinal && r <= lastFinal:
+		keys = [...]string{
+			"ㄱ", "ㄲ", "ㄱㅅ", "ㄴ", "ㄴㅈ", "ㄴㅎ", "ㄷ", "ㄹ", "ㄹㄱ", "ㄹㅁ", "ㄹㅂ", "ㄹㅅ", "ㄹㅌ", "ㄹㅍ", "ㄹㅎ", "ㅁ", "ㅂ", "ㅂㅅ", "ㅅ", "ㅆ", "ㅇ", "ㅈ", "ㅊ", "ㅋ", "ㅌ", "ㅍ", "ㅎ",
+		}[r-firstFinal]
+	default:
+		return ""
+	}
+	return norm.NFKD.String(keys)
+}
+
+// Clean returns a text that a user has typed as it may be shown to others: without what is invisible, and without piles of marks.
+func Clean(text string) string {
+	const joiner, maxMarks = '\u200d', 4
+	marks := 0
+	text = strings.Map(func(r rune) rune {
+		if marks++; !unicode.IsMark(r) {
+			marks = 0
+		}
+		if marks > maxMarks || (isInvisible(r) && r != joiner && r != nonJoiner) {
+			return -1
+		}
+		return r
+	}, text)
+	return strings.Join(strings.Fields(text), " ")
+}
+
+func isInvisible(r rune) bool {
+	return r >= utf8.RuneSelf && unicode.In(r, unicode.Cf, unicode.Other_Default_Ignorable_Code_Point)
+}
+
+// Script is a group of letters that are typed on the same keyboard.
+type Script uint8
+
+// Unspaced stands for all scripts without spaces between words. Latin includes digits and the signs of ASCII.
+const (
+	Latin Script = iota
+	Unspaced
+	other
+)
+
+// ScriptOf returns the script of a character in normal form.
+func ScriptOf(r rune) Script {
+	const longVowel = 'ー'
+	if r < utf8.RuneSelf || unicode.Is(unicode.Latin, r) {
+		return Latin
+	}
+	if r == longVowel || unicode.In(r, unicode.Han, unicode.Hiragana, unicode.Katakana, unicode.Thai, unicode.Lao, unicode.Khmer, unicode.Myanmar) {
+		return Unspaced
+	}
+	return other + Script(min(r>>8, 200)) // each of the other alphabets lies in one block of Unicode
+}

@@ -1,0 +1,132 @@
+package normal
+
+import "strings"
+
+// AppendSound appends the key for the English sound of a normal form: for each word, its code and a space. The rules are the ones
+// of Lawrence Philips, "Hanging on the Metaphone" (1990). Digits stay as they are, and other characters are left out.
+func AppendSound(dst []byte, form string) []byte {
+	for text := range strings.FieldsFuncSeq(form, func(r rune) bool { return r == ' ' || r == '-' }) {
+		w, before := word(withoutSilentStart(text)), len(dst)
+		for i := range len(w) {
+			if isDouble := w.at(i-1) == w[i] && w[i] != 'c' && w[i] >= 'a'; !isDouble {
+				dst = append(dst, w.codeAt(i)...)
+			}
+		}
+		if len(dst) > before {
+			dst = append(dst, ' ')
+		}
+	}
+	return dst
+}
+
+func withoutSilentStart(text string) string {
+	switch text[:min(len(text), 2)] {
+	case "ae", "gn", "kn", "pn", "wr":
+		return text[1:]
+	case "wh":
+		return "w" + text[2:]
+	}
+	return text
+}
+
+type word string
+
+// at returns 0 outside of the word.
+func (w word) at(i int) byte {
+	if i < 0 || i >= len(w) {
+		return 0
+	}
+	return w[i]
+}
+
+// is reports whether a position has one of some letters.
+func (w word) is(i int, letters string) bool { return strings.IndexByte(letters, w.at(i)) >= 0 }
+
+// goesOn reports whether one of some texts follows a position.
+func (w word) goesOn(i int, texts ...string) bool {
+	for _, text := range texts {
+		if strings.HasPrefix(string(w[i+1:]), text) {
+			return true
+		}
+	}
+	return false
+}
+
+const vowels, softVowels = "aeiou", "eiy"
+
+func either(condition bool, yes, no string) string {
+	if condition {
+		return yes
+	}
+	return no
+}
+
+// codeAt returns the code for a letter. x stands for the sound of sh, and # for the one of th.
+func (w word) codeAt(i int) string {
+	own := string(w[i : i+1])
+	switch w[i] {
+	case 'a', 'e', 'i', 'o', 'u':
+		return either(i == 0, own, "")
+	case 'b':
+		return either(i == len(w)-1 && w.at(i-1) == 'm', "", own)
+	case 'c':
+		return w.codeOfC(i)
+	case 'd':
+		return either(w.goesOn(i, "ge", "gi", "gy"), "j", "t")
+	case 'g':
+		return w.codeOfG(i)
+	case 'h':
+		return either(w.is(i+1, vowels) && !w.is(i-1, "cgpst"), own, "")
+	case 'k':
+		return either(w.at(i-1) == 'c', "", own)
+	case 'p':
+		return either(w.goesOn(i, "h"), "f", own)
+	case 'q':
+		return "k"
+	case 's':
+		return either(w.goesOn(i, "h", "ia", "io"), "x", own)
+	case 't':
+		return w.codeOfT(i)
+	case 'v':
+		return "f"
+	case 'w', 'y':
+		return either(w.is(i+1, vowels), own, "")
+	case 'x':
+		return either(i == 0, "s", "ks")
+	case 'z':
+		return "s"
+	}
+	return either(w.is(i, "fjlmnr0123456789"), own, "")
+}
+
+func (w word) codeOfC(i int) string {
+	switch isAfterS := w.at(i-1) == 's'; {
+	case w.goesOn(i, "h"):
+		return either(isAfterS, "k", "x")
+	case w.is(i+1, softVowels):
+		return either(isAfterS, "", either(w.goesOn(i, "ia"), "x", "s"))
+	}
+	return "k"
+}
+
+func (w word) codeOfG(i int) string {
+	switch rest := w[i+1:]; {
+	case w.goesOn(i, "h") && !w.is(i+2, vowels), rest == "n", rest == "ned":
+		return ""
+	case w.is(i+1, softVowels):
+		return either(w.at(i-1) == 'd', "", "j")
+	}
+	return "k"
+}
+
+func (w word) codeOfT(i int) string {
+	switch {
+	case w.goesOn(i, "ia", "io"):
+		return "x"
+	case w.goesOn(i, "h"):
+		return "#"
+	case w.goesOn(i, "ch"):
+		return ""
+	}
+	return "t"
+}

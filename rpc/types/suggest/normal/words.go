@@ -1,0 +1,160 @@
+package normal
+
+import (
+	"iter"
+	"regexp"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/rivo/uniseg"
+)
+
+// A text is found from so many of its first words, and in scripts without spaces from so many of its first characters.
+const firstWords, firstCharacters = 4, 8
+
+// Starts yields the offsets in a normal form from which it is found. The first one is 0.
+func Starts(form string) iter.Seq[int] {
+	return func(yield func(int) bool) {
+		words, characters := 0, 0
+		for at, word := range segments(form) {
+			for i, r := range word {
+				if r >= utf8.RuneSelf && unicode.IsMark(r) {
+					continue
+				}
+				isStart := at+i == 0
+				switch characters++; {
+				case ScriptOf(r) == Unspaced:
+					isStart = characters <= firstCharacters
+				case i == 0 && r != ' ' && !unicode.IsPunct(r):
+					words++
+					isStart = words <= firstWords
+				}
+				if isStart && !yield(at+i) {
+					return
+				}
+			}
+			if words >= firstWords && characters >= firstCharacters {
+				return
+			}
+		}
+	}
+}
+
+// segments yields the parts between the word boundaries of Unicode, with their offsets.
+func segments(form string) iter.Seq2[int, string] {
+	isPlain := !strings.ContainsFunc(form, func(r rune) bool { return r != ' ' && (r < 'a' || r > 'z') })
+	return func(yield func(int, string) bool) {
+		for rest, state := form, -1; rest != ""; {
+			var word string
+			at := len(form) - len(rest)
+			if isPlain { // much faster
+				word, rest, _ = strings.Cut(rest, " ")
+			} else {
+				word, rest, state = uniseg.FirstWordInString(rest, state)
+			}
+			if !yield(at, word) {
+				return
+			}
+		}
+	}
+}
+
+// MaxWord is the size of a normal form in a WordSet, in bytes.
+const MaxWord = 128
+
+// WordSet has words, or series of words, in normal form. Its zero value is empty.
+type WordSet struct {
+	// parts has each word as true, and its beginnings up to a boundary as false.
+	parts map[string]bool
+}
+
+// Add adds a normal form.
+func (s *WordSet) Add(form string) {
+	if s.parts == nil {
+		s.parts = make(map[string]bool)
+	}
+	key := spaced(form)
+	for _, end := range appendBounds(nil, key) {
+		s.parts[key[:end]] = s.parts[key[:end]] || end == len(key)
+	}
+}
+
+// spaced replaces punctuation by spaces, so that it hides no word.
+func spaced(form string) string {
+	if !strings.ContainsFunc(form, unicode.IsPunct) {
+		return form
+	}
+	words := strings.FieldsFunc(form, func(r rune) bool { return r == ' ' || unicode.IsPunct(r) })
+	if len(words) <= 1 { // c# is not c
+		return form
+	}
+	return strings.Join(words, " ")
+}
+
+// IsIn reports whether a text, which has a normal form, contains one of the words as a whole. In scripts without spaces, any part counts.
+func (s *WordSet) IsIn(text, form string) bool {
+	if s.parts == nil {
+		return false
+	}
+	if isIn := s.isInForm(form); isIn || isASCII(text) {
+		return isIn
+	}
+	// A reader may overlook what the normal form takes for a gap, and see a gap where it has none.
+	const thinSpace, hairSpace = '\u2009', '\u200a'
+	joined := strings.Map(replacing(-1, func(r rune) bool { return r == nonJoiner || r == thinSpace || r == hairSpace }), text)
+	parted := strings.Map(replacing(' ', func(r rune) bool { return isInvisible(r) || r == '™' || r == '℠' }), text)
+	return (joined != text && s.isInForm(Form(joined))) || (parted != text && s.isInForm(Form(parted)))
+}
+
+func replacing(by rune, isChosen func(rune) bool) func(rune) rune {
+	return func(r rune) rune {
+		if isChosen(r) {
+			return by
+		}
+		return r
+	}
+}
+
+func (s *WordSet) isInForm(form string) bool {
+	other := spaced(form)
+	return s.hasPartOf(form) || (other != form && s.hasPartOf(other))
+}
+
+// appendBounds appends the offsets at which a word can begin or end.
+func appendBounds(bounds []int, form string) []int {
+	wasInWord := false
+	for at, r := range form {
+		if at > 0 && r >= utf8.RuneSelf && unicode.IsMark(r) {
+			continue
+		}
+		isInWord := (unicode.IsLetter(r) || unicode.IsDigit(r)) && ScriptOf(r) != Unspaced
+		if !isInWord || !wasInWord {
+			bounds = append(bounds, at)
+		}
+		wasInWord = isInWord
+	}
+	return append(bounds, len(form))
+}
+
+func (s *WordSet) hasPartOf(form string) bool {
+	bounds := appendBounds(make([]int, 0, 16), form)
+	for i, from := range bounds {
+		for _, to := range bounds[i+1:] {
+			isWhole, isBeginning := s.parts[form[from:to]]
+			if isWhole {
+				return true
+			}
+			if !isBeginning {
+				break
+			}
+		}
+	}
+	return false
+}
+
+// private matches an e-mail address, or seven digits with only signs between them.
+var private = regexp.MustCompile(`[^ ] ?@ ?[^ ]+\.|[^ ]@[^ ]|\p{Nd}(?:[^\pL\pN]{0,3}\p{Nd}){6}`)
+
+// LooksPrivate reports whether a normal form may contain an e-mail address, a card or a phone number.
+func LooksPrivate(form string) bool { return private.MatchString(form) }

@@ -1,0 +1,164 @@
+package suggest
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/copies"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/rank"
+)
+
+const (
+	// A command takes no more items from itemsPerCommand or from fullCommand bytes on.
+	itemsPerCommand, fullCommand = 500, 48 << 10
+	// maxPhraseBytes is for all texts of a phrase with their normal forms, and maxCategory is in bytes too.
+	maxPhraseBytes, maxCategory, maxAliases = 8 << 10, 64, 8
+	// maxIndexCost keeps the offsets of an index's texts within 32 bits.
+	maxIndexCost = 4 << 30
+)
+
+// inCommands divides some items.
+func inCommands[T proto.Message](items []T) (parts [][]T) {
+	for len(items) > 0 {
+		count := 0
+		for size := 0; count < min(len(items), itemsPerCommand) && size < fullCommand; count++ {
+			size += proto.Size(items[count])
+		}
+		parts, items = append(parts, items[:count]), items[count:]
+	}
+	return parts
+}
+
+// admit checks the number of items in a request, and reserves the memory for their normal forms.
+func admit(ctx context.Context, q proto.Message, what string, count, most int) error {
+	if count == 0 || count > most {
+		return serve.Invalidf("%s must have 1 to %d entries", what, most)
+	}
+	const usualGrowth = 4
+	return budget.From(ctx).Reserve(ctx, int64(usualGrowth*proto.Size(q)))
+}
+
+// maxCost returns the memory that the phrases of a partition may need, in bytes.
+func (s *service) maxCost() int64 { return min(s.copies.Memory, maxIndexCost) / machine.Partitions }
+
+func costOf(p *state.Phrase) uint32 { return uint32(new(rank.PhraseOf(p)).Cost()) }
+
+func checkCategory(category string) error {
+	if category == "" {
+		return nil
+	}
+	return check.Name("a category", category, maxCategory)
+}
+
+// CheckPhrase returns why a phrase cannot be imported, or nil.
+func CheckPhrase(p *pb.SuggestPhrase) error {
+	_, err := importOf(p)
+	return err
+}
+
+func importOf(from *pb.SuggestPhrase) (*state.Import, error) {
+	var c check.Fields
+	form, err := index.PhraseFormOf("text", from.Text)
+	c.Add(cmp.Or(err, checkCategory(from.Category)))
+	c.Between("weight", from.Weight, 0, machine.MaxWeight)
+	c.AtMost("aliases", len(from.Aliases), maxAliases, "entries")
+	p := &state.Phrase{Normal: form, Text: from.Text, Category: from.Category}
+	for _, alias := range from.Aliases[:min(len(from.Aliases), maxAliases)] {
+		form, err := index.PhraseFormOf("an alias", alias)
+		if c.Add(err); form != p.Normal && !slices.Contains(p.Aliases, form) {
+			p.Aliases = append(p.Aliases, form)
+		}
+	}
+	if c.AtMost("a phrase with its aliases", p.SizeVT(), maxPhraseBytes, "bytes"); c.Err != nil {
+		return nil, c.Err
+	}
+	return &state.Import{Phrase: p, Weight: uint64(math.Ceil(cmp.Or(from.Weight, 1) * machine.One)), Cost: costOf(p)}, nil
+}
+
+func (s *service) putPhrases(ctx context.Context, x index.Index, q *pb.SuggestPhrases) (*pb.StoredSuggestPhrases, error) {
+	if err := admit(ctx, q, "phrases", len(q.Phrases), pb.MaxBatch); err != nil {
+		return nil, err
+	}
+	r := &pb.StoredSuggestPhrases{}
+	var lists [machine.Partitions][]*state.Import
+	for i, from := range q.Phrases {
+		one, err := importOf(from)
+		if err != nil {
+			r.Rejected = append(r.Rejected, &pb.RejectedSuggestPhrase{Number: uint32(i + 1), Reason: err.Error()})
+			continue
+		}
+		hash := x.Hash(index.ForPhrase, one.Phrase.Normal)
+		one.Hash, lists[hash.Partition()] = hash[:], append(lists[hash.Partition()], one)
+		r.Stored++
+	}
+	if r.Stored == 0 {
+		return nil, serve.Invalidf("no phrase is valid; the first one: %s", r.Rejected[0].Reason)
+	}
+	if len(r.Rejected) > 0 {
+		serve.Warnf(ctx, "%d phrases were rejected, such as number %d: %s", len(r.Rejected), r.Rejected[0].Number, r.Rejected[0].Reason)
+	}
+	return r, eachPartition(func(i int) error { return s.store(ctx, x.Partition(i), lists[i]) })
+}
+
+// store imports phrases into a partition.
+func (s *service) store(ctx context.Context, partition []byte, list []*state.Import) error {
+	slices.SortStableFunc(list, func(a, b *state.Import) int {
+		return cmp.Or(strings.Compare(a.Phrase.Normal, b.Phrase.Normal), cmp.Compare(b.Weight, a.Weight))
+	})
+	for _, part := range inCommands(slices.CompactFunc(list, func(a, b *state.Import) bool { return a.Phrase.Normal == b.Phrase.Normal })) {
+		done, err := index.Do[state.Stored](ctx, s.env.Node, machine.OpPut, &state.Put{Partition: partition, Imports: part, MaxCost: s.maxCost()})
+		if err != nil {
+			return err
+		}
+		if done.RefusedCost > 0 {
+			return fsm.Errorf(fsm.Exhausted, "the index would need about %s, and --suggest-memory allows %s, so only some of these phrases are stored: raise it, or delete phrases",
+				copies.Size(done.RefusedCost*machine.Partitions), copies.Size(s.maxCost()*machine.Partitions))
+		}
+	}
+	return nil
+}
+
+func refOf(x index.Index, text string) (_ *state.Ref, partition int, _ error) {
+	form, err := index.PhraseFormOf("a text", text)
+	hash := x.Hash(index.ForPhrase, form)
+	return &state.Ref{Normal: form, Hash: hash[:]}, hash.Partition(), err
+}
+
+func (s *service) deletePhrases(ctx context.Context, x index.Index, q *pb.DeleteSuggestPhrasesRequest) (*pb.SuggestDone, error) {
+	if err := admit(ctx, q, "texts", len(q.Texts), pb.MaxBatch); err != nil {
+		return nil, err
+	}
+	var lists [machine.Partitions][]*state.Ref
+	for _, text := range q.Texts {
+		ref, i, err := refOf(x, text)
+		if err != nil {
+			return nil, err
+		}
+		lists[i] = append(lists[i], ref)
+	}
+	err := eachPartition(func(i int) error {
+		for _, part := range inCommands(lists[i]) {
+			if _, err := index.Do[state.Empty](ctx, s.env.Node, machine.OpDelete, &state.Delete{Partition: x.Partition(i), Phrases: part}); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	if err == nil {
+		s.copies.Announce(ctx, x)
+	}
+	return &pb.SuggestDone{}, err
+}

@@ -1,0 +1,102 @@
+package rank
+
+import (
+	"slices"
+	"time"
+
+	"github.com/zeebo/xxh3"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/corpus"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
+)
+
+// Rules has the rules of an index that apply at some time. It is safe for concurrent use.
+type Rules struct {
+	// It is valid from one time to another, which is zero if no rule begins or ends later.
+	from, until time.Time
+
+	banned normal.WordSet
+	// banHash is 0 without bans.
+	banHash uint64
+	pins    []pin
+	// boosts has what the rules add to scores, by normal form. lifted has the phrases for which some rule adds more than 0.
+	boosts map[string]int32
+	lifted []keyed
+}
+
+type pin struct {
+	keyed
+	prefix, rule string
+}
+
+func phraseFor(text string) keyed {
+	return withKeys(corpus.Phrase{Normal: normal.Form(text), Text: text})
+}
+
+// Compile returns the rules that apply at a time. Pins keep their order.
+func Compile(all []*pb.SuggestRule, now time.Time) *Rules {
+	const maxBoost = 40 * corpus.Doubling
+	r := &Rules{from: now, boosts: make(map[string]int32)}
+	for _, rule := range all {
+		switch {
+		case rule.From != nil && rule.From.AsTime().After(now):
+			r.endAt(rule.From.AsTime())
+			continue
+		case rule.Until != nil && !rule.Until.AsTime().After(now):
+			continue
+		case rule.Until != nil:
+			r.endAt(rule.Until.AsTime())
+		}
+		switch p := phraseFor(rule.Text); rule.Action {
+		case pb.Ban:
+			for _, word := range rule.Words {
+				r.banned.Add(normal.Form(word))
+				r.banHash = max(xxh3.HashStringSeed(word, r.banHash), 1)
+			}
+		case pb.Pin:
+			r.pins = append(r.pins, pin{p, normal.Form(rule.Prefix), rule.Name})
+		case pb.Boost:
+			r.boosts[p.Normal] = min(max(r.boosts[p.Normal]+scoreOfFactor(rule.Factor), -maxBoost), maxBoost)
+			if rule.Factor > 1 {
+				r.lifted = append(r.lifted, p)
+			}
+		}
+	}
+	return r
+}
+
+func (r *Rules) endAt(t time.Time) {
+	if r.until.IsZero() || t.Before(r.until) {
+		r.until = t
+	}
+}
+
+// HoldAt reports whether the same rules apply at another time.
+func (r *Rules) HoldAt(t time.Time) bool {
+	return !t.Before(r.from) && (r.until.IsZero() || t.Before(r.until))
+}
+
+// Bans reports whether a text, which has a normal form, is banned.
+func (r *Rules) Bans(text, form string) bool { return r.banned.IsIn(text, form) }
+
+// AllBans returns its bans.
+func (r *Rules) AllBans() corpus.Bans { return corpus.Bans{Version: r.banHash, Has: r.Bans} }
+
+// In returns the rules for a query. Their phrases then have what the index knows of them.
+func (r *Rules) In(v *corpus.View) *Rules {
+	bound := *r
+	bound.pins, bound.lifted = slices.Clone(r.pins), nil
+	for i, p := range r.pins {
+		if known, exists := v.Find(p.Normal); exists {
+			known.Text = p.Text
+			bound.pins[i].keyed = withKeys(known)
+		}
+	}
+	for _, p := range r.lifted {
+		if known, exists := v.Find(p.Normal); exists {
+			bound.lifted = append(bound.lifted, withKeys(known))
+		}
+	}
+	return &bound
+}

@@ -1,0 +1,143 @@
+package rank
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/corpus"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/tree"
+)
+
+// scoreOfFactor returns what a factor adds to a score.
+func scoreOfFactor(factor float64) int32 {
+	return int32(math.Round(corpus.Doubling * math.Log2(factor)))
+}
+
+func factorOf(score int32) float64 { return math.Exp2(float64(score) / corpus.Doubling) }
+
+func scoreOf(s *state.Sum) int32 {
+	return int32(s.GetEra())*corpus.Doubling + scoreOfFactor(float64(max(s.GetUnits(), 1))/machine.One)
+}
+
+// oneSearch returns the score of a single search at a time.
+func oneSearch(now time.Time, halfLife int64) int32 {
+	return scoreOf(machine.Weigh(machine.One, fsm.Time(now.UnixMilli()), halfLife))
+}
+
+// PhraseOf converts a phrase of a page or a list.
+func PhraseOf(p *state.Phrase) corpus.Phrase {
+	converted := corpus.Phrase{Normal: p.Normal, Text: p.Text, Category: p.Category, Score: scoreOf(p.Slow)}
+	if len(p.Aliases) > 0 {
+		converted.Aliases = strings.Join(p.Aliases, "\x00") + "\x00"
+	}
+	return converted
+}
+
+// keyed is a phrase that is matched beside the trees.
+type keyed struct {
+	corpus.Phrase
+	keys   []corpus.Key
+	sounds []string
+}
+
+func withKeys(p corpus.Phrase) keyed { return keyed{p, p.Keys(), p.Sounds()} }
+
+// match returns the cheapest match with one of some patterns, as corpus.Search.Matches does.
+func (k *keyed) match(words, sounds []*tree.Pattern) (best corpus.Match, matches bool) {
+	for _, p := range sounds {
+		for _, key := range k.sounds {
+			if _, ok := p.Match(key); ok {
+				best, matches = corpus.Match{Phrase: k.Phrase, Edits: 1, Cost: corpus.EditCost}, true
+			}
+		}
+	}
+	for _, p := range words {
+		for _, key := range k.keys {
+			edits, ok := p.Match(key.Text)
+			if cost := key.Cost + int32(edits)*corpus.EditCost; ok && (!matches || cost < best.Cost) {
+				best, matches = corpus.Match{Phrase: k.Phrase, Edits: edits, Cost: cost}, true
+			}
+		}
+	}
+	return best, matches
+}
+
+// trend is a phrase with its fast score.
+type trend struct {
+	keyed
+	fast int32
+}
+
+// lift returns how many times its recent rate of searches exceeds its usual one, as a score. It is 0 unless the phrase trends.
+// oneSlow and oneFast are the results of oneSearch.
+func (t *trend) lift(oneSlow, oneFast int32) int32 {
+	// Twenty searches have lost a little weight by the time that they are published.
+	const leastSearches, leastRatio = 19.5, 4
+	recent := t.fast - oneFast
+	ratio := recent + scoreOfFactor(machine.Slow/machine.Fast) - (t.Score - oneSlow)
+	if recent < scoreOfFactor(leastSearches) || ratio < scoreOfFactor(leastRatio) {
+		return 0
+	}
+	return ratio
+}
+
+// Rising has the phrases of an index that trend. Its zero value is empty. It is not safe for concurrent use.
+type Rising struct {
+	byForm    map[string]*trend
+	latest    *Trends
+	bans      uint64
+	isChanged bool
+}
+
+// Note takes a change of a phrase into account.
+func (r *Rising) Note(p *state.Phrase) {
+	if r.byForm[p.Normal] == nil && p.Fast == nil {
+		return
+	}
+	if r.isChanged = true; p.Fast == nil {
+		delete(r.byForm, p.Normal)
+		return
+	}
+	if r.byForm == nil {
+		r.byForm = make(map[string]*trend)
+	}
+	r.byForm[p.Normal] = &trend{keyed{Phrase: PhraseOf(p)}, scoreOf(p.Fast)}
+}
+
+// Trends has the best phrases that trend at one moment. It is safe for concurrent use.
+type Trends struct {
+	at time.Time
+	// best are best first, and lifts has their lifts by normal form.
+	best  []*trend
+	lifts map[string]int32
+}
+
+// Trends returns the trends that are not banned. Without a change, they stay the same within a minute.
+func (r *Rising) Trends(bans corpus.Bans) *Trends {
+	const maxTrends = 1000
+	now := time.Now().Truncate(time.Minute) // all nodes then have the same
+	if r.latest != nil && !r.isChanged && r.latest.at.Equal(now) && r.bans == bans.Version {
+		return r.latest
+	}
+	oneSlow, oneFast := oneSearch(now, machine.Slow), oneSearch(now, machine.Fast)
+	// A lift only falls until the next change.
+	maps.DeleteFunc(r.byForm, func(_ string, t *trend) bool { return t.lift(oneSlow, oneFast) == 0 })
+	best := slices.SortedFunc(maps.Values(r.byForm), func(a, b *trend) int { return cmp.Or(cmp.Compare(b.fast, a.fast), strings.Compare(a.Normal, b.Normal)) })
+	if r.bans = bans.Version; r.bans != 0 {
+		best = slices.DeleteFunc(best, func(t *trend) bool { return bans.Has(t.Text, t.Normal) })
+	}
+	r.latest, r.isChanged = &Trends{at: now, best: best[:min(len(best), maxTrends)], lifts: make(map[string]int32)}, false
+	for _, t := range r.latest.best {
+		if r.latest.lifts[t.Normal] = t.lift(oneSlow, oneFast); t.keys == nil {
+			t.keyed = withKeys(t.Phrase)
+		}
+	}
+	return r.latest
+}

@@ -1,0 +1,278 @@
+package suggest
+
+import (
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tidwall/gjson"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+func TestSpellingsOfOnePhraseAreOneSuggestion(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "/settings", `{"min_users":1}`).is(http.StatusOK)
+		n.report("searched", "New York", "ann")
+		n.report("searched", "new  york", "")
+		n.expect("new", "New York")
+		n.call("GET", "/stats?text=NEW+YORK", "").has("searched", "2")
+		n.call("GET", "/stats", "").has("top", `[{"text":"New York","searched":2}]`, "phrases", "1")
+	})
+}
+
+func TestOthersSeeANewPhraseOnlyAfterTwentyUsersWithinThirtyDays(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.report("searched", "moon boots", slices.Repeat([]string{"ann"}, 100)...)
+		n.expect("moon", "moon boots", "&user=ann").has("suggestions.0.kind", "recent")
+		n.pass(20 * oneDay)
+		n.report("searched", "moon boots", crowd(0, 18)...)
+		n.report("shown", "moon boots", crowd(100, 200)...)
+		n.pass(11 * oneDay)
+		n.report("searched", "moon boots", crowd(0, 19)...)
+		n.expect("moon", "", "&user=bob")
+		n.expect("", "")
+		n.call("GET", "/stats", "").has("top", "[]")
+		n.report("clicked", "Moon Boots", "user19")
+		n.expect("moon", "Moon Boots", "&user=bob")
+	})
+}
+
+func TestAPhraseThatIsBeingLearnedOrLooksPrivateLeavesNoText(t *testing.T) {
+	withNode(t, func(n *node) {
+		for _, text := range []string{"ann@example.com", "4111 1111 1111 1111"} {
+			n.report("searched", text, crowd(0, 30)...)
+			n.expect(text[:3], "")
+		}
+		n.report("searched", "rare illness", crowd(0, 19)...)
+		for _, user := range crowd(0, 30) {
+			n.call("DELETE", "/users/"+user, "").is(http.StatusOK)
+		}
+		for _, word := range []string{"example", "4111", "illness", "user1"} {
+			if strings.Contains(strings.Join(n.rows(), ""), word) {
+				t.Errorf("a row has %q", word)
+			}
+		}
+	})
+}
+
+func TestSearchesLoseHalfTheirWeightInThirtyDays(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.add("old*1000")
+		n.pass(60 * oneDay)
+		n.add("olive*260", "oleander*240")
+		n.expect("ol", "olive|old|oleander")
+		n.report("searched", "oleander", crowd(0, 15)...)
+		n.expect("ol", "olive|oleander|old")
+	})
+}
+
+func TestASuddenRiseTrendsUntilItFades(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.add("sunscreen*500", "sunflower*200", "sunday*100000")
+		n.report("searched", "sunday", crowd(0, 100)...)
+		n.report("searched", "sunflower", crowd(0, 18)...)
+		n.expect("", "")
+		n.report("searched", "sunflower", crowd(0, 2)...)
+		n.expect("", "sunflower")
+		n.expect("sun", "sunday|sunflower|sunscreen").has("suggestions.#.kind", `["popular","trending","popular"]`)
+		n.call("PUT", "/settings", `{"profiles":[{"name":"calm","trending":0}]}`).is(http.StatusOK)
+		n.expect("sun", "sunday|sunscreen|sunflower").has("profile", "calm")
+		n.call("PUT", "/settings", `{}`).is(http.StatusOK)
+		n.pass(6 * time.Hour)
+		n.expect("sun", "sunday|sunscreen|sunflower")
+	})
+}
+
+func TestAUsersSearchesAndCategoriesComeEarlierForThatUser(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.post("/phrases", object{"phrases": []object{{"text": "java island", "weight": 30}, {"text": "java book", "weight": 10, "category": "books"}}})
+		n.call("PUT", "/users/ann", `{"categories":["books"]}`).is(http.StatusOK)
+		n.expect("java", "java book", "&user=ann&limit=1")
+		n.expect("java", "java island|java book", "&user=bob")
+		for _, text := range []string{"javelin", "java beans", "Javelin"} {
+			n.report("searched", text, "bob")
+		}
+		n.expect("jav", "Javelin|java beans|java island|java book", "&user=bob")
+		n.expect("", "Javelin|java beans", "&user=bob")
+		n.expect("javlin", "Javelin", "&user=bob")
+		for i := range 60 {
+			n.report("searched", fmt.Sprint("item ", i), "bob")
+		}
+		n.call("GET", "/users/bob", "").has("recent.#", "50", "recent.0", "item 59")
+		n.call("DELETE", "/users/bob", "").is(http.StatusOK)
+		n.expect("item", "", "&user=bob")
+	})
+}
+
+func TestABanHidesWholeWordsEverywhereAtOnce(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.add("Essex", "Sussex", "sex shop", "sextant")
+		n.report("searched", "sex shop", crowd(0, 30)...)
+		n.report("searched", "free sex", "ann")
+		n.rule("pin", `{"action":"pin","prefix":"s","text":"sex toys"}`)
+		n.expect("s", "sex toys|sex shop|Sussex|sextant")
+		n.rule("ban", `{"action":"ban","words":["SEX"]}`)
+		n.expect("s", "Sussex|sextant", "&user=ann")
+		n.expect("ess", "Essex")
+		n.expect("", "", "&user=ann")
+		n.call("GET", "/users/ann", "").has("recent", "[]")
+		n.call("GET", "/stats", "").has("top", "[]")
+		n.rule("pin", `{"action":"pin","prefix":"s","text":"sex toys"}`).says(http.StatusOK, "no effect")
+		n.call("DELETE", "/rules/ban", "").is(http.StatusOK)
+		n.expect("sex s", "sex shop")
+	})
+}
+
+func TestPinsAndBoostsApplyWithinTheirTimes(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.add("ipad*100", "iphone*10", "ipod*1")
+		from, until := time.Now().Add(time.Hour).Format(time.RFC3339), time.Now().Add(2*time.Hour).Format(time.RFC3339)
+		n.rule("sale", fmt.Sprintf(`{"action":"pin","prefix":"ip","text":"iPhone 17","from":%q,"until":%q}`, from, until))
+		n.rule("up", `{"action":"boost","text":"iPod","factor":1000}`)
+		n.expect("ip", "ipod", "&limit=1")
+		n.rule("up", `{"action":"boost","text":"ipad","factor":0.001}`)
+		n.expect("ip", "iphone", "&limit=1")
+		n.pass(time.Hour)
+		n.expect("ip", "iPhone 17|iphone|ipod|ipad").has("suggestions.0.kind", "pinned")
+		n.expect("iph", "iPhone 17|iphone")
+		n.expect("ipo", "ipod")
+		n.expect("i", "iphone|ipod|ipad")
+		n.pass(time.Hour)
+		n.expect("iph", "iphone")
+		for _, body := range []string{`{"action":"ban"}`, `{"action":"ban","words":["a"],"factor":2}`, `{"action":"boost","text":"a"}`, `{"action":"pin","prefix":"a"}`} {
+			n.call("PUT", "/rules/bad", body).is(http.StatusBadRequest)
+		}
+	})
+}
+
+func TestStatisticsCountEachReportOnceAndEachUserOnce(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "/settings", `{"profiles":[{"name":"a"},{"name":"b","personal":0}]}`).is(http.StatusOK)
+		n.add("lamp")
+		n.report("shown", "lamp", crowd(0, 200)...)
+		inB := slices.DeleteFunc(crowd(0, 200), func(user string) bool { return n.ask("", "&user="+user).get("profile") != "b" })
+		n.report("clicked", "lamp", slices.Concat(inB[:25], inB[:25])...)
+		for range 2 {
+			n.call("POST", "/events", fmt.Sprintf(`{"events":[{"type":"converted","text":"lamp","user":%q}]}`, inB[0]), "Idempotency-Key", "k").is(http.StatusOK)
+		}
+		n.call("GET", "/stats?text=lamp", "").has("searched", "50", "click_rate", "0.25", "conversion_rate", "0.02", "positions", "[0,50,0,0,0,0,0,0,0,0]")
+		all := n.call("GET", "/stats", "").has("profiles.#.users", fmt.Sprintf("[%d,%d]", 200-len(inB), len(inB)), "profiles.#.clicked", "[0,25]", "profiles.#.converted", "[0,1]")
+		if p := gjson.Parse(all.get("profiles.1.p_value")).Float(); p > 0.001 {
+			t.Errorf("got the p-value %v, want a small one", p)
+		}
+		n.pass(2 * oneDay)
+		n.call("PUT", "/settings", `{"profiles":[{"name":"a"},{"name":"c"}]}`).is(http.StatusOK)
+		n.report("searched", "lamp", inB[0])
+		n.call("GET", "/stats?days=2", "").has("searched", "1", "shown", "0", "profiles.#.clicked", "[0,0]")
+		n.call("GET", "/stats?days=3", "").has("searched", "51", "shown", "200")
+	})
+}
+
+func TestStrangersGetOnlyWhatAllUsersOfAPublicIndexSee(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.add("lamp")
+		n.report("searched", "lava", "ann")
+		for _, stranger := range []*access.Principal{{Name: access.AnonymousName}, servetest.Principal(t, "other", "admin:suggest:other")} {
+			denied := map[bool]int{false: http.StatusUnauthorized, true: http.StatusForbidden}[stranger.HasCredential()]
+			for _, isPublic := range []bool{true, false} {
+				n.as = nil
+				n.call("PUT", "/settings", fmt.Sprintf(`{"public":%v}`, isPublic)).is(http.StatusOK)
+				if n.as = stranger; isPublic {
+					n.expect("la", "lamp")
+				} else {
+					n.ask("la").is(denied)
+				}
+				n.ask("la", "&user=ann").is(denied)
+				n.ask("la", "&explain=true").is(denied)
+				n.call("GET", "/stats", "").is(denied)
+				n.call("POST", "/events", `{"events":[{"type":"searched","text":"a"}]}`).is(denied)
+			}
+		}
+	})
+}
+
+func TestAPageOfAnyOriginNeedsAPublicIndexOrATicket(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.add("lamp")
+		fromPage := func(method, path, body string) answer {
+			return n.call(method, path, body, "Origin", "https://shop.example")
+		}
+		fromPage("GET", "?q=la", "").is(http.StatusUnauthorized)
+		ticket := "?ticket=" + n.call("POST", "/users/ann/ticket", "{}").get("ticket")
+		fromPage("POST", "/events"+ticket, `{"events":[{"type":"searched","text":"lava"}]}`).is(http.StatusOK)
+		fromPage("GET", ticket+"&q=la", "").has("suggestions.#.text", `["lava","lamp"]`)
+		fromPage("GET", ticket+"&q=la&user=bob", "").is(http.StatusForbidden)
+		fromPage("POST", "/events"+ticket, `{"events":[{"type":"searched","text":"lava","user":"bob"}]}`).is(http.StatusForbidden)
+
+		n.index = "other"
+		n.call("PUT", "/settings", `{"public":true}`).is(http.StatusOK)
+		if a := fromPage("GET", "?q=la", "").is(http.StatusOK); a.Header().Get("Access-Control-Allow-Origin") != "*" {
+			t.Errorf("got the headers %v", a.Header())
+		}
+		fromPage("GET", ticket+"&q=la", "").is(http.StatusForbidden)
+		fromPage("POST", "/events"+ticket, `{"events":[{"type":"searched","text":"lava"}]}`).is(http.StatusForbidden)
+
+		n.index = "shop"
+		n.call("DELETE", "/settings", "").is(http.StatusOK)
+		n.call("PUT", "/settings", "{}").is(http.StatusOK)
+		fromPage("GET", ticket+"&q=la", "").is(http.StatusUnauthorized)
+	})
+}
+
+func TestRulesFollowAliasesAndSounds(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.add("colon 0*1000", "colon 1*1000", "colon 2*1000", "color wheel*0.5", "note*9")
+		for i, name := range []string{"red", "blue", "green"} {
+			n.post("/phrases", object{"phrases": []object{{"text": "colour " + name, "aliases": []string{"color " + name}}, {"text": "knight"}}})
+			n.rule(name, fmt.Sprintf(`{"action":"boost","text":"colour %s","factor":%d}`, name, 10_000-1000*i))
+		}
+		n.expect("color", "colour red|colour blue|colour green", "&limit=3")
+		n.rule("up", `{"action":"boost","text":"knight","factor":100}`)
+		n.expect("nyt", "knight", "&input=voice&limit=1")
+		n.rule("pin", `{"action":"pin","prefix":"color","text":"Colour Green"}`)
+		n.expect("color g", "Colour Green", "&limit=1")
+	})
+}
+
+func TestBannedTrendsTakeNoPlace(t *testing.T) {
+	withNode(t, func(n *node) {
+		for i := range 60 {
+			n.report("searched", fmt.Sprint("ab bad ", i), crowd(0, 30)...)
+		}
+		n.report("searched", "ab good", crowd(0, 21)...)
+		n.add("abbey*500")
+		n.rule("ban", `{"action":"ban","words":["bad"]}`)
+		n.expect("ab", "ab good", "&limit=1")
+	})
+}
+
+func TestTheLastUserCannotHideAnythingInALearnedPhrase(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.report("searched", "live stream", crowd(0, 19)...)
+		n.report("searched", "\u202eLIVE\u202c stream"+strings.Repeat("\u0301", 100), "mallory")
+		n.expect("live", "LIVE stream"+strings.Repeat("\u0301", 4))
+	})
+}
+
+func TestATicketCountsARepetitionOnceAndCannotFillTheRowsForLearning(t *testing.T) {
+	withNode(t, func(n *node) {
+		path := "/events?ticket=" + n.call("POST", "/users/eve/ticket", "{}").get("ticket")
+		for range 2 {
+			n.call("POST", path, `{"events":[{"type":"searched","text":"lava"}]}`, "Idempotency-Key", "k").is(http.StatusOK)
+		}
+		n.call("GET", "/stats", "").has("searched", "1")
+		for round := range 30 {
+			var junk []object
+			for i := range 100 {
+				junk = append(junk, object{"type": "searched", "text": fmt.Sprint("junk ", round, "x", i)})
+			}
+			n.post(path, object{"events": junk}).is(http.StatusOK)
+		}
+		n.call("GET", "/stats", "").has("learning", "1024")
+	})
+}

@@ -1,0 +1,115 @@
+package suggest
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/abtest"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/copies"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
+)
+
+func (s *service) stats(ctx context.Context, x index.Index, q *pb.SuggestStatsRequest) (*pb.SuggestStats, error) {
+	const usualDays = 30
+	switch {
+	case q.Days > machine.MaxDays || (q.Days > 0 && q.Text != ""):
+		return nil, serve.Invalidf("days can be at most %d, and is not for a text, which has only totals", machine.MaxDays)
+	case q.Text == "":
+		return s.statsOfIndex(ctx, x, int64(cmp.Or(q.Days, usualDays)))
+	}
+	ref, partition, err := refOf(x, q.Text)
+	if err != nil {
+		return nil, err
+	}
+	ref.Partition = x.Partition(partition)
+	counts, err := index.Do[state.Counts](ctx, s.env.Node, machine.OpCounts, ref)
+	return statsOf(counts), err
+}
+
+func ratio(part, whole uint64) float64 {
+	if whole == 0 {
+		return 0
+	}
+	return float64(part) / float64(whole)
+}
+
+// statsOf accepts nil.
+func statsOf(c *state.Counts) *pb.SuggestStats {
+	r := &pb.SuggestStats{
+		Searched: float64(c.GetSearched()), Shown: float64(c.GetShown()), Clicked: float64(c.GetClicked()), Converted: float64(c.GetConverted()),
+		ClickRate: ratio(c.GetClicked(), c.GetShown()), ConversionRate: ratio(c.GetConverted(), c.GetClicked()),
+	}
+	for _, clicks := range c.GetPositions() {
+		r.Positions = append(r.Positions, float64(clicks))
+	}
+	r.Positions = append(r.Positions, make([]float64, max(countedPositions-len(r.Positions), 0))...)
+	return r
+}
+
+func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (*pb.SuggestStats, error) {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	rows, err := copies.AskEach[state.Stats](ctx, s.env.Node, x, machine.OpStats)
+	if err != nil {
+		return nil, err
+	}
+	sizes, err := copies.Locate(ctx, s.env.Node, x)
+	if err != nil {
+		return nil, err
+	}
+	sum, before := &state.Counts{}, time.Now().UnixMilli()/machine.Day-days
+	var top []*state.Top
+	for _, row := range rows {
+		for _, day := range row.Days {
+			if day.Number > before {
+				machine.AddCounts(sum, day.Counts)
+			}
+		}
+		top = append(top, row.Top...)
+	}
+	r, rules := statsOf(sum), s.rulesOf(x)
+	r.Phrases, r.MemoryBytes, r.Profiles = float64(sizes.Phrases()), float64(sizes.Cost()), profilesOf(x, rows[:])
+	for _, p := range sizes {
+		r.Learning += float64(p.Partition.GetLearning())
+	}
+	slices.SortFunc(top, func(a, b *state.Top) int {
+		return cmp.Or(cmp.Compare(b.Searched, a.Searched), strings.Compare(a.Normal, b.Normal))
+	})
+	for _, t := range top {
+		if len(r.Top) < machine.MaxTop && !rules.Bans(t.Text, t.Normal) {
+			r.Top = append(r.Top, &pb.SuggestTop{Text: t.Text, Searched: float64(t.Searched)})
+		}
+	}
+	return r, nil
+}
+
+func profilesOf(x index.Index, rows []*state.Stats) (all []*pb.SuggestProfileStats) {
+	for i, profile := range x.Index.Profiles {
+		p := &pb.SuggestProfileStats{Name: profile.Name}
+		for _, row := range rows {
+			if row.Experiment == x.Experiment && i < len(row.Profiles) {
+				counts := row.Profiles[i]
+				p.Users, p.Clicked, p.Converted = p.Users+float64(counts.Users), p.Clicked+float64(counts.Clicked), p.Converted+float64(counts.Converted)
+			}
+		}
+		all = append(all, p)
+		first := all[0]
+		p.PValue = pValue(abtest.Sample{Units: p.Users, Converted: p.Clicked}, abtest.Sample{Units: first.Users, Converted: first.Clicked})
+		p.ConversionPValue = pValue(abtest.Sample{Units: p.Users, Converted: p.Converted}, abtest.Sample{Units: first.Users, Converted: first.Converted})
+	}
+	return all
+}
+
+func pValue(a, b abtest.Sample) float64 {
+	if _, p, isValid := abtest.ZTest(a, b); isValid {
+		return p
+	}
+	return 1
+}

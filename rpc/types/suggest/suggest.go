@@ -1,0 +1,190 @@
+// Package suggest is the service for autocomplete. Package index has the settings, package copies keeps the phrases in the memory of
+// the node, and package rank answers from them.
+package suggest
+
+import (
+	"cmp"
+	"context"
+	"errors"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/spf13/pflag"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+	"github.com/holdfastdb/holdfast/internal/bytesize"
+	"github.com/holdfastdb/holdfast/rpc/pages"
+	"github.com/holdfastdb/holdfast/rpc/security/ticket"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/copies"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
+)
+
+// Area is the area of the grants for autocomplete. They name indexes.
+const Area = index.Area
+
+// The patterns of the routes for browsers.
+const (
+	completeRoute    = "GET /api/v1/suggest/{index}"
+	openSearchRoute  = "GET /api/v1/suggest/{index}/opensearch"
+	descriptionRoute = "GET /api/v1/suggest/{index}/opensearch.xml"
+	eventsRoute      = "POST /api/v1/suggest/{index}/events"
+)
+
+// Type declares the data type.
+var Type = serve.Type{
+	Area:     Area,
+	Title:    "autocomplete",
+	State:    machine.Type(),
+	Services: []protoreflect.FullName{"holdfast.suggest.v1.Suggest"},
+	REST:     []serve.Gateway{serve.REST(pb.RegisterSuggestHandlerClient, pb.NewSuggestClient)},
+	Routes: []serve.Route{
+		{Pattern: completeRoute, Ticket: true, Optional: true},
+		{Pattern: openSearchRoute, Ticket: true, Optional: true},
+		{Pattern: descriptionRoute, Ticket: true, Optional: true},
+		{Pattern: eventsRoute, Ticket: true, OwnReceipts: true},
+	},
+	Settings: []serve.AnySettingKind{index.Settings, index.RuleSettings, keySettings},
+	Options:  func() serve.Options { return new(Options) },
+	Open:     open,
+}
+
+// Options are a node's settings for autocomplete.
+type Options struct {
+	// Memory is 0 for the default.
+	Memory bytesize.Size
+}
+
+// AddFlags implements serve.Options.
+func (o *Options) AddFlags(f *pflag.FlagSet) {
+	f.Var(&o.Memory, "suggest-memory", "memory for the indexes of autocomplete, which is also the size of the largest one; about 150 bytes for each phrase (default a quarter of --memory)")
+}
+
+// Check implements serve.Options.
+func (o *Options) Check() error {
+	if o.Memory != 0 && o.Memory < 1<<20 {
+		return errors.New("--suggest-memory must be at least 1MiB")
+	}
+	return nil
+}
+
+// Listeners implements serve.Options.
+func (*Options) Listeners() []serve.Listener { return nil }
+
+type service struct {
+	env       serve.Env
+	indexes   *index.Set
+	copies    *copies.Set
+	tickets   *ticket.Keeper
+	collector *pages.Collector[*state.Report]
+	users     userCache
+
+	queries *prometheus.CounterVec
+	// byOutcome has the counters of queries.
+	byOutcome [outcomes]prometheus.Counter
+	events    *prometheus.CounterVec
+}
+
+func open(env serve.Env) (_ *serve.Service, err error) {
+	const memoryInTests = 1 << 30
+	s := &service{env: env, collector: pages.New(env.Node, encodeReports)}
+	if s.indexes, err = index.Open(env); err != nil {
+		return nil, err
+	}
+	if s.tickets, err = ticket.Keep(env, keySettings, func(key []byte) *pb.StoredSuggestKey { return &pb.StoredSuggestKey{Key: key} }); err != nil {
+		s.indexes.Close()
+		return nil, err
+	}
+	memory := cmp.Or(int(serve.OptionsOf(env, func() *Options { return new(Options) }).Memory), cmp.Or(env.Memory, memoryInTests)/4)
+	s.copies = copies.New(env, s.indexes, int64(memory))
+	s.declareMetrics()
+	return &serve.Service{
+		Ops: s.ops(), Redeem: s.redeem, Metrics: []prometheus.Collector{s.queries, s.events, s.copies.Metrics()},
+		Findings: s.copies.Findings, Caps: append(s.indexes.Caps(), s.copies.Cap()),
+		Close: func() {
+			s.collector.Close()
+			s.copies.Close()
+			s.tickets.Close()
+			s.indexes.Close()
+		},
+	}, nil
+}
+
+// The outcomes of queries.
+const (
+	outcomeFound = iota
+	outcomeEmpty
+	outcomePartial
+	outcomeUnavailable
+	outcomes // their number
+)
+
+func (s *service) declareMetrics() {
+	s.queries = prometheus.NewCounterVec(prometheus.CounterOpts{Name: "holdfast_suggest_queries_total", Help: "Queries for suggestions on this node."}, []string{"outcome"})
+	for i, outcome := range [outcomes]string{"found", "empty", "partial", "unavailable"} {
+		s.byOutcome[i] = s.queries.WithLabelValues(outcome)
+	}
+	s.events = prometheus.NewCounterVec(prometheus.CounterOpts{Name: "holdfast_suggest_events_total", Help: "Events that this node has stored, including repetitions."}, []string{"event"})
+	for _, event := range eventTypes {
+		s.events.WithLabelValues(event)
+	}
+}
+
+func (s *service) ops() []serve.Op {
+	const getIndex, getRule = pb.Suggest_GetIndex_FullMethodName, pb.Suggest_GetRule_FullMethodName
+	return []serve.Op{
+		named("Complete", serve.Read, serve.Traffic, s.complete),
+		serve.HTTP(completeRoute, serve.Read, serve.Traffic, s.serveComplete).Public(),
+		serve.HTTP(openSearchRoute, serve.Read, serve.Traffic, s.serveOpenSearch).Public(),
+		serve.HTTP(descriptionRoute, serve.Read, serve.Traffic, s.serveDescription).Public(),
+
+		named("PutIndex", serve.Admin, serve.ConfigChange, s.putIndex).ComparedBy(getIndex),
+		named("GetIndex", serve.Read, serve.Traffic, s.indexes.Get),
+		named("DeleteIndex", serve.Admin, serve.ConfigChange, s.deleteIndex).ComparedBy(getIndex),
+		serve.Handled("ListIndexes", 0, serve.Read, serve.Traffic, s.indexes.List).Filtered(),
+
+		named("PutPhrases", serve.Write, serve.Traffic, in(s, s.putPhrases)),
+		named("DeletePhrases", serve.Write, serve.DataChange, in(s, s.deletePhrases)),
+		named("Report", serve.Write, serve.Traffic, in(s, s.report)),
+		named("GetStats", serve.Read, serve.Traffic, in(s, s.stats)),
+
+		named("PutRule", serve.Admin, serve.ConfigChange, in(s, s.putRule)).ComparedBy(getRule),
+		named("GetRule", serve.Read, serve.Traffic, s.indexes.GetRule),
+		named("DeleteRule", serve.Admin, serve.ConfigChange, in(s, s.deleteRule)).ComparedBy(getRule),
+		named("ListRules", serve.Read, serve.Traffic, s.indexes.ListRules),
+
+		named("PutUser", serve.Write, serve.Traffic, in(s, s.putUser)),
+		named("GetUser", serve.Read, serve.DataRead, in(s, s.getUser)),
+		named("DeleteUser", serve.Write, serve.DataChange, in(s, s.deleteUser)),
+		named("CreateTicket", serve.Write, serve.Traffic, in(s, s.createTicket)),
+	}
+}
+
+// request is a request that names an index.
+type request[Q any] interface {
+	message[Q]
+	GetIndex() string
+}
+
+type message[T any] interface {
+	*T
+	protoreflect.ProtoMessage
+}
+
+// named declares an operation that needs its role for the index of its request.
+func named[Q, R any, PQ request[Q], PR message[R]](method string, role serve.Access, class serve.AuditClass, f func(context.Context, PQ) (PR, error)) serve.Op {
+	return serve.On(serve.Handled(method, 0, role, class, f), func(q *Q) string { return PQ(q).GetIndex() })
+}
+
+// in gives an operation the index of its request.
+func in[Q interface{ GetIndex() string }, R any](s *service, f func(context.Context, index.Index, Q) (*R, error)) func(context.Context, Q) (*R, error) {
+	return func(ctx context.Context, q Q) (*R, error) {
+		x, err := s.indexes.Find(ctx, q.GetIndex())
+		if err != nil {
+			return nil, err
+		}
+		return f(ctx, x, q)
+	}
+}

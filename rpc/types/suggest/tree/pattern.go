@@ -1,0 +1,156 @@
+package tree
+
+import (
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
+)
+
+// Pattern is a query in normal form, which is not empty. It matches keys that begin with it, apart from some edits: a character
+// more, less or other, or two in the wrong order. Words with digits and scripts without spaces have no edits.
+type Pattern struct {
+	// Edits is how many it allows, up to MaxEdits. With AnyStart, they may change the first character.
+	Edits    int
+	AnyStart bool
+
+	text     string
+	head     rune
+	maxEdits int
+	// In these masks, bit i stands for character i. end is the bit after the last one.
+	ascii         [utf8.RuneSelf]uint64
+	others        map[rune]uint64
+	editable, end uint64
+}
+
+// NewPattern returns a pattern that allows no edit yet.
+func NewPattern(form string) *Pattern {
+	const longest, lettersForOne, lettersForTwo = 63, 4, 8
+	p := &Pattern{text: form}
+	p.head, _ = utf8.DecodeRuneInString(form)
+	if utf8.RuneCountInString(form) > longest {
+		return p
+	}
+	letters := 0
+	p.end = 1
+	for word := range strings.SplitAfterSeq(form, " ") {
+		hasDigit := strings.ContainsFunc(word, unicode.IsDigit)
+		if hasDigit {
+			p.editable &^= p.end >> 1 // the space before it
+		}
+		for _, r := range word {
+			p.add(r)
+			isEditable := !hasDigit && normal.ScriptOf(r) != normal.Unspaced
+			if isEditable {
+				p.editable |= p.end
+			}
+			if p.end <<= 1; isEditable && unicode.IsLetter(r) {
+				letters++
+			}
+		}
+	}
+	switch {
+	case letters >= lettersForTwo:
+		p.maxEdits = 2
+	case letters >= lettersForOne:
+		p.maxEdits = 1
+	}
+	return p
+}
+
+func (p *Pattern) add(r rune) {
+	if r < utf8.RuneSelf {
+		p.ascii[r] |= p.end
+		return
+	}
+	if p.others == nil {
+		p.others = make(map[rune]uint64)
+	}
+	p.others[r] |= p.end
+}
+
+// MaxEdits returns how many edits a query of its length may have.
+func (p *Pattern) MaxEdits() int { return p.maxEdits }
+
+// automaton follows all alignments of a pattern with a key at once, as in Wu and Manber, "Fast text searching allowing errors" (1992).
+type automaton struct {
+	// Bit i of reached[k] means that the key so far equals the first i characters, with k edits. swapped has the same bits one
+	// character earlier, if the key has then had the next but one. It has no entry for no edits.
+	reached, swapped [3]uint64
+	// levels is the number of entries that can still give a better match.
+	levels int
+}
+
+func (p *Pattern) start() automaton {
+	a := automaton{levels: p.Edits + 1}
+	a.reached[0] = 1
+	for k := 1; k < a.levels; k++ {
+		a.reached[k] = (a.reached[k-1] & p.editable) << 1
+	}
+	return a
+}
+
+// step reads a character of a key, and reports whether a match is still possible.
+func (p *Pattern) step(from, to *automaton, r rune) (isAlive bool) {
+	var equal uint64
+	editable := p.editable
+	if r < utf8.RuneSelf {
+		equal = p.ascii[r]
+	} else {
+		equal = p.others[r]
+	}
+	if isDigit := r >= '0' && r <= '9'; isDigit {
+		editable = 0
+	}
+	old := *from
+	to.reached[0], to.levels = (old.reached[0]&equal)<<1, old.levels
+	alive := to.reached[0]
+	for k := 1; k < old.levels; k++ {
+		mayEdit := old.reached[k-1] & editable
+		replacedOrMissing, surplus := mayEdit<<1|mayEdit, (to.reached[k-1]&p.editable)<<1
+		to.reached[k] = (old.reached[k]&equal)<<1 | replacedOrMissing | surplus | (old.swapped[k]&equal)<<2
+		to.swapped[k] = mayEdit & ((equal & editable) >> 1)
+		alive |= to.reached[k] | to.swapped[k]
+	}
+	return alive != 0
+}
+
+// accept reports whether the key so far matches with fewer edits than before. Their number is then a.levels.
+func (p *Pattern) accept(a *automaton) bool {
+	for k := range a.levels {
+		if a.reached[k]&p.end != 0 {
+			a.levels = k
+			return true
+		}
+	}
+	return false
+}
+
+// read reads a part of a key, and reports whether a longer key can have a better match.
+func (p *Pattern) read(a *automaton, text string) (isAlive bool) {
+	for _, r := range text {
+		if !p.step(a, a, r) || (p.accept(a) && a.levels == 0) {
+			return false
+		}
+	}
+	return true
+}
+
+func (p *Pattern) mayStart(r rune, script normal.Script) bool {
+	return r == p.head || (p.AnyStart && script != normal.Unspaced && script == normal.ScriptOf(p.head))
+}
+
+// Match returns the fewest edits with which it matches a key.
+func (p *Pattern) Match(key string) (edits int, matches bool) {
+	if strings.HasPrefix(key, p.text) {
+		return 0, true
+	}
+	r, _ := utf8.DecodeRuneInString(key)
+	if p.Edits == 0 || (r != p.head && !p.mayStart(r, normal.ScriptOf(r))) {
+		return 0, false
+	}
+	a := p.start()
+	p.read(&a, key)
+	return a.levels, a.levels <= p.Edits
+}

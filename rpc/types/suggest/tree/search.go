@@ -1,0 +1,150 @@
+package tree
+
+import (
+	"container/heap"
+	"strings"
+	"unicode/utf8"
+)
+
+// Match is a key that a search has found.
+type Match struct {
+	// Rank is the key's, less the cost of the edits.
+	Rank int64
+	ID   uint32
+	// Tag is the one that its tree was added with.
+	Tag, Edits int
+}
+
+// Search finds the matches in several trees, best first. It first walks to all nodes at which a pattern is complete, and then
+// follows only the best paths below them. It is not safe for concurrent use.
+type Search struct {
+	// EditCost is in ranks.
+	EditCost int64
+	// Budget is the number of nodes that it may still visit. Below 0, it misses matches.
+	Budget int
+
+	open branches
+}
+
+// branch is a node whose keys all match.
+type branch struct {
+	Match
+	tree *Tree
+	// withSiblings means that the later children of the same parent match too.
+	withSiblings bool
+}
+
+// branches implements heap.Interface. The ID of a branch is the index of its node.
+type branches []branch
+
+func (b branches) Len() int           { return len(b) }
+func (b branches) Less(i, j int) bool { return b[i].Rank > b[j].Rank }
+func (b branches) Swap(i, j int)      { b[i], b[j] = b[j], b[i] }
+
+// Push and Pop are not called, because their values would be allocated.
+func (*branches) Push(any) {}
+func (*branches) Pop() any { return nil }
+
+func (s *Search) push(b branch) {
+	b.Rank = b.tree.nodes[b.ID].rank - int64(b.Edits)*s.EditCost
+	s.open = append(s.open, b)
+	heap.Fix(&s.open, len(s.open)-1)
+}
+
+// Reset forgets all trees, but not what they have cost.
+func (s *Search) Reset() { s.open = s.open[:0] }
+
+// Add adds the matches in a tree. They count with at least some edits.
+func (s *Search) Add(t *Tree, tag int, p *Pattern, leastEdits int) {
+	if len(t.nodes) == 0 {
+		return
+	}
+	w := walk{s, p, branch{Match: Match{Tag: tag, Edits: leastEdits}, tree: t}}
+	w.follow() // first, so that no limit of work hides what was typed
+	if p.Edits > 0 {
+		start := p.start()
+		w.visitChildren(&t.nodes[0], &start)
+	}
+}
+
+// walk looks for a pattern in one tree.
+type walk struct {
+	*Search
+	pattern *Pattern
+	found   branch
+}
+
+func (w *walk) add(index uint32, edits int) {
+	b := w.found
+	b.ID, b.Edits = index, max(b.Edits, edits)
+	w.push(b)
+}
+
+// follow adds the node whose keys begin with the pattern.
+func (w *walk) follow() {
+	t, text := w.found.tree, w.pattern.text
+	for n := &t.nodes[0]; n.kind&(leaf|equalKeys) == 0; {
+		r, _ := utf8.DecodeRuneInString(text[n.size:])
+		i := n.first
+		for t.nodes[i].head != r && t.nodes[i].kind&lastChild == 0 {
+			i++
+		}
+		n = &t.nodes[i]
+		own := t.texts[n.at : n.at+uint32(n.size)]
+		if strings.HasPrefix(own, text) {
+			w.add(i, 0)
+			return
+		}
+		if n.head != r || !strings.HasPrefix(text, own) {
+			return
+		}
+	}
+}
+
+func (w *walk) visitChildren(parent *node, before *automaton) {
+	t, p := w.found.tree, w.pattern
+	var a automaton // inside the loop, it would be allocated
+	for i, isLast := parent.first, false; !isLast && w.Budget >= 0; i++ {
+		n := &t.nodes[i]
+		isLast = n.kind&lastChild != 0
+		if n.head == ended || (parent.size == 0 && !p.mayStart(n.head, n.script)) || !p.step(before, &a, n.head) {
+			continue
+		}
+		w.Budget--
+		p.accept(&a)
+		rest := t.texts[n.at+uint32(parent.size)+uint32(utf8.RuneLen(n.head)) : n.at+uint32(n.size)]
+		isAlive := a.levels > 0 && p.read(&a, rest)
+		if a.levels < before.levels && a.levels > 0 {
+			w.add(i, a.levels)
+		}
+		if isAlive && a.levels > 1 && n.kind&(leaf|equalKeys) == 0 { // follow has found the matches without edits
+			w.visitChildren(n, &a)
+		}
+	}
+}
+
+// Next returns the best match that is left. A key can come again, with more edits.
+func (s *Search) Next() (_ Match, ok bool) {
+	if len(s.open) == 0 || s.Budget < -reserve {
+		return Match{}, false
+	}
+	b, last := s.open[0], len(s.open)-1
+	if s.open[0], s.open = s.open[last], s.open[:last]; last > 0 {
+		heap.Fix(&s.open, 0)
+	}
+	for {
+		s.Budget--
+		n := &b.tree.nodes[b.ID]
+		if b.withSiblings && n.kind&lastChild == 0 {
+			sibling := b
+			sibling.ID++
+			s.push(sibling)
+		}
+		if b.ID, b.withSiblings = n.first, true; n.kind&leaf != 0 {
+			return b.Match, true
+		}
+	}
+}
+
+// reserve is how many more nodes a search visits to return what it has found when its budget was used up.
+const reserve = 1000

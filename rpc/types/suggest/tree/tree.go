@@ -1,0 +1,133 @@
+// Package tree finds the best keys that begin with a text, with typos. Its trees are path-compressed, never change, and lie in
+// one array without pointers, so that the garbage collector does not look into them.
+package tree
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"unicode/utf8"
+	"unsafe"
+
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
+)
+
+// Key is a part of the texts of a tree, which is not empty.
+type Key struct {
+	// Rank is higher for better keys.
+	Rank int64
+	// ID is the caller's. At and Size are in bytes.
+	ID, At uint32
+	Size   uint16
+}
+
+// node stands for the keys that begin with the same bytes. Its children are neighbors in the array, best first.
+type node struct {
+	// rank is the highest below it.
+	rank int64
+	// The keys begin with the size bytes at this offset.
+	at uint32
+	// first is the index of the first child, or the id of a leaf.
+	first uint32
+	// head is the first character after its parent's, or ended for keys that have no more.
+	head   rune
+	size   uint16
+	script normal.Script
+	kind   kind
+}
+
+const ended = -1
+
+type kind uint8
+
+const (
+	leaf kind = 1 << iota
+	lastChild
+	// equalKeys is for a node whose children all end with it.
+	equalKeys
+)
+
+// Tree is safe for concurrent use.
+type Tree struct {
+	texts string
+	// nodes begins with the root, unless the tree is empty.
+	nodes []node
+}
+
+// Bytes returns its memory without the texts.
+func (t *Tree) Bytes() int { return cap(t.nodes) * int(unsafe.Sizeof(node{})) }
+
+func (t *Tree) textOf(k Key) string { return t.texts[k.At : k.At+uint32(k.Size)] }
+
+// Build returns the tree for some keys, which it sorts. The texts must be UTF-8.
+func Build(texts string, keys []Key) *Tree {
+	t := &Tree{texts: texts}
+	if len(keys) == 0 {
+		return t
+	}
+	slices.SortFunc(keys, func(a, b Key) int { return strings.Compare(t.textOf(a), t.textOf(b)) })
+	t.nodes = make([]node, 1, 2*len(keys)+1)
+	t.nodes[0].first = t.addChildren(keys, 0)
+	t.nodes[0].rank = t.nodes[1].rank
+	t.nodes = slices.Clone(t.nodes)
+	return t
+}
+
+// headOf returns the character of a key after some bytes.
+func (t *Tree) headOf(k Key, depth uint16) rune {
+	if k.Size == depth {
+		return ended
+	}
+	r, _ := utf8.DecodeRuneInString(t.textOf(k)[depth:])
+	return r
+}
+
+// groupSize returns how many sorted keys belong to the first child. Keys that are all equal become a leaf each.
+func (t *Tree) groupSize(keys []Key, depth uint16) int {
+	if keys[len(keys)-1].Size == depth {
+		return 1
+	}
+	size, _ := slices.BinarySearchFunc(keys, t.headOf(keys[0], depth)+1, func(k Key, head rune) int { return cmp.Compare(t.headOf(k, depth), head) })
+	return size
+}
+
+// addChildren adds the nodes for sorted keys that have the same first bytes, and returns the index of the first.
+func (t *Tree) addChildren(keys []Key, depth uint16) uint32 {
+	first := len(t.nodes)
+	for rest := keys; len(rest) > 0; {
+		size := t.groupSize(rest, depth)
+		t.nodes, rest = append(t.nodes, node{first: uint32(size)}), rest[size:]
+	}
+	end := len(t.nodes)
+	for i := first; i < end; i++ {
+		group := keys[:t.nodes[i].first]
+		child := t.nodeFor(group, depth)
+		t.nodes[i], keys = child, keys[len(group):]
+	}
+	slices.SortFunc(t.nodes[first:end], func(a, b node) int { return cmp.Compare(b.rank, a.rank) })
+	t.nodes[end-1].kind |= lastChild
+	return uint32(first)
+}
+
+func (t *Tree) nodeFor(keys []Key, depth uint16) node {
+	k := keys[0]
+	n := node{rank: k.Rank, at: k.At, first: k.ID, head: t.headOf(k, depth), size: k.Size, kind: leaf}
+	if depth == 0 {
+		n.script = normal.ScriptOf(n.head)
+	}
+	if len(keys) == 1 {
+		return n
+	}
+	low, high := t.textOf(k), t.textOf(keys[len(keys)-1])
+	for n.size = depth; n.size < k.Size && low[n.size] == high[n.size]; {
+		n.size++
+	}
+	for n.size < k.Size && !utf8.RuneStart(low[n.size]) {
+		n.size--
+	}
+	n.first, n.kind = t.addChildren(keys, n.size), 0
+	if n.rank = t.nodes[n.first].rank; low == high {
+		n.kind = equalKeys
+	}
+	return n
+}

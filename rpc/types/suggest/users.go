@@ -1,0 +1,192 @@
+package suggest
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
+	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/ticket"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
+	"github.com/holdfastdb/holdfast/rpc/types/suggest/rank"
+)
+
+// maxUser is in bytes.
+const maxUser = 256
+
+func userRef(x index.Index, user string) (*state.Ref, error) {
+	hash := x.Hash(index.ForUser, user)
+	return &state.Ref{Partition: x.Partition(hash.Partition()), Hash: hash[:]}, check.Name("user", user, maxUser)
+}
+
+func (s *service) putUser(ctx context.Context, x index.Index, q *pb.SuggestUser) (*pb.SuggestUser, error) {
+	const maxCategories = 32
+	ref, err := userRef(x, q.User)
+	c := check.Fields{Err: err}
+	c.AtMost("categories", len(q.Categories), maxCategories, "entries")
+	for _, category := range q.Categories {
+		c.Add(check.Name("a category", category, maxCategory))
+	}
+	if len(q.Recent) > 0 {
+		c.Failf("recent cannot be set: report events, or delete the user")
+	}
+	if c.Err != nil {
+		return nil, c.Err
+	}
+	defer s.users.forget(index.Hash(ref.Hash))
+	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpPutUser, &state.PutUser{Partition: ref.Partition, Hash: ref.Hash, Categories: q.Categories})
+	return q, err
+}
+
+func (s *service) getUser(ctx context.Context, x index.Index, q *pb.SuggestUserRequest) (*pb.SuggestUser, error) {
+	ref, err := userRef(x, q.User)
+	if err != nil {
+		return nil, err
+	}
+	row, err := index.Do[state.User](ctx, s.env.Node, machine.OpUser, ref)
+	r, rules := &pb.SuggestUser{Index: q.Index, User: q.User, Categories: row.GetCategories()}, s.rulesOf(x)
+	for _, search := range row.GetRecent() {
+		if !rules.Bans(search.Text, normal.Form(search.Text)) {
+			r.Recent = append(r.Recent, search.Text)
+		}
+	}
+	return r, err
+}
+
+func (s *service) deleteUser(ctx context.Context, x index.Index, q *pb.SuggestUserRequest) (*pb.SuggestDone, error) {
+	ref, err := userRef(x, q.User)
+	if err != nil {
+		return nil, err
+	}
+	defer s.users.forget(index.Hash(ref.Hash))
+	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpDeleteUser, ref)
+	return &pb.SuggestDone{}, err
+}
+
+// userCache has the users that were read in the current second. Its zero value is empty. It is safe for concurrent use.
+type userCache struct {
+	mu     sync.Mutex
+	since  time.Time
+	size   int // bytes
+	byHash map[index.Hash]*cachedUser
+}
+
+type cachedUser struct {
+	once sync.Once
+	rank.User
+}
+
+func (c *userCache) entryFor(hash index.Hash) *cachedUser {
+	const lifetime, maxSize, entryCost = time.Second, 16 << 20, 200
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if time.Since(c.since) >= lifetime || c.size > maxSize {
+		c.since, c.size, c.byHash = time.Now(), 0, make(map[index.Hash]*cachedUser)
+	}
+	if c.byHash[hash] == nil {
+		c.byHash[hash], c.size = &cachedUser{}, c.size+entryCost
+	}
+	return c.byHash[hash]
+}
+
+func (c *userCache) grow(bytes int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.size += bytes
+}
+
+func (c *userCache) forget(hash index.Hash) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.byHash, hash)
+}
+
+// userOf returns an unknown user if the shard is slow.
+func (s *service) userOf(ctx context.Context, x index.Index, user string) rank.User {
+	const patience, copies = 100 * time.Millisecond, 12
+	ref, _ := userRef(x, user) // the caller has checked it
+	cached := s.users.entryFor(index.Hash(ref.Hash))
+	cached.once.Do(func() {
+		// Other requests use the answer too, so it must not end with this one.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
+		defer cancel()
+		row, _ := index.Do[state.User](ctx, s.env.Node, machine.OpUser, ref)
+		var recent []string
+		for _, search := range row.GetRecent() {
+			recent = append(recent, search.Text)
+		}
+		cached.User = rank.NewUser(row.GetCategories(), recent)
+		s.users.grow(copies * row.SizeVT())
+	})
+	return cached.User
+}
+
+var keySettings = serve.SettingKind[pb.StoredSuggestKey, *pb.StoredSuggestKey]{Name: "suggest ticket key"}
+
+const ticketAction = "user"
+
+func (s *service) createTicket(ctx context.Context, x index.Index, q *pb.SuggestTicketRequest) (*pb.SuggestTicket, error) {
+	const longest = 24 * 3600 // seconds
+	c := check.Fields{Err: check.Name("user", q.User, maxUser)}
+	ttl := cmp.Or(time.Duration(c.Millis("ttl", q.Ttl, 1, longest))*time.Millisecond, time.Hour)
+	if c.Err != nil {
+		return nil, c.Err
+	}
+	if err := s.tickets.EnsureKey(ctx); err != nil {
+		return nil, err
+	}
+	t := ticket.Ticket{Area: Area, Action: ticketAction, Name: q.Index, Details: []string{q.User, string(x.Id)}, Expires: time.Now().Add(ttl).Truncate(time.Second)}
+	return &pb.SuggestTicket{Ticket: ticket.Sign(s.tickets.Key(), t), ExpiresAt: timestamppb.New(t.Expires)}, nil
+}
+
+// redeem implements serve.Service.Redeem.
+func (s *service) redeem(ctx context.Context, text string) (*access.Principal, error) {
+	if err := s.tickets.AwaitKey(ctx); err != nil {
+		return nil, err
+	}
+	t, err := ticket.Verify(s.tickets.Key(), Area, ticketAction, text)
+	if err != nil {
+		return nil, serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", err)
+	}
+	x, err := s.indexes.Find(ctx, t.Name)
+	if err != nil {
+		return nil, err
+	}
+	if string(x.Id) != t.Details[1] {
+		return nil, serve.Errorf(serve.Unauthenticated, "the ticket is for an index that was deleted")
+	}
+	// The name appears in the audit log, so it must not be the user's id.
+	hash := x.Hash(index.ForUser, t.Details[0])
+	grant := access.Grant{Role: access.Write, Area: Area, Pattern: t.Name}
+	return &access.Principal{Name: "ticket:" + hex.EncodeToString(hash[:8]), Grants: []access.Grant{grant}, Details: t.Details}, nil
+}
+
+// holderOf returns the user of the caller's ticket, or "".
+func holderOf(ctx context.Context) string {
+	if p := access.From(ctx); p != nil && len(p.Details) > 0 {
+		return p.Details[0]
+	}
+	return ""
+}
+
+// userFor returns the user that a request is for, given the one that it names. Both may be empty.
+func userFor(ctx context.Context, given string) (string, error) {
+	holder := holderOf(ctx)
+	switch {
+	case given == "":
+		return holder, nil
+	case holder != "" && given != holder:
+		return "", serve.Errorf(serve.PermissionDenied, "the ticket is for another user")
+	}
+	return given, check.Name("user", given, maxUser)
+}
