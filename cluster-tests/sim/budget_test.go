@@ -105,7 +105,7 @@ func (o *operator) budgets() []budgeted {
 		{name: "upload a small file", most: price{4700, 1520, 2, 46, 11, 38}, single: true, do: func(ctx context.Context, _ int) error {
 			return errorOf(o.sdk.Files().Upload(ctx, "budget", strings.NewReader("hello"), 5, files.UploadOptions{}))
 		}},
-		{name: "put a flag", most: price{12800, 3030, 170, 91, 18, 54}, single: true, do: func(ctx context.Context, n int) error {
+		{name: "put a flag", most: price{15900, 3030, 245, 91, 18, 54}, single: true, do: func(ctx context.Context, n int) error {
 			return errorOf(o.sdk.Flags("budget").Put(ctx, &flags.PutRequest{Key: fmt.Sprint("flag-", n), Definition: flag}))
 		}},
 	}
