@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/corpus"
 )
 
-// plainEdits returns the fewest edits that turn a query into a beginning of a key, by the table of the textbook. It gives up above two.
-func plainEdits(query, key []rune, isEditable []bool) int {
+// plainEdits returns the fewest edits that turn a query into a beginning of a key, by the table of the textbook. It gives up above most, which is at most 2.
+func plainEdits(query, key []rune, isEditable []bool, most int) int {
 	const many = 3
 	// Each column is for one more character of the key.
 	var columns [3][32]int
@@ -49,8 +49,8 @@ func plainEdits(query, key []rune, isEditable []bool) int {
 				column[i] = min(column[i], before[i-2]+1)
 			}
 		}
-		if best = min(best, column[len(query)]); slices.Min(column) >= many {
-			break
+		if best = min(best, column[len(query)]); slices.Min(column) > most {
+			break // a longer key has no fewer edits
 		}
 	}
 	return best
@@ -89,7 +89,7 @@ func scan(all []*plainPhrase, text string, most int, anyStart bool) (hits []hit)
 			if key[0] != query[0] && !anyStart {
 				continue
 			}
-			edits := plainEdits(query, key, isEditable)
+			edits := plainEdits(query, key, isEditable, most)
 			if rank := corpus.Rank(p.Score-p.costs[i]-int32(edits)*corpus.EditCost, p.Normal); edits <= most && (best.text == "" || rank > best.rank) {
 				best = hit{p.Text, edits, rank}
 			}
@@ -223,8 +223,8 @@ func (w *world) query() string {
 	return strings.Join(strings.Fields(string(query)), " ")
 }
 
-func compareWithAScan(t *testing.T, size, queries int) {
-	w := &world{rng: rand.New(rand.NewPCG(uint64(size), 0)), corpus: corpus.New(nil, true), places: make(map[string]int)}
+func compareWithAScan(t *testing.T, seed uint64, size, queries int) {
+	w := &world{rng: rand.New(rand.NewPCG(seed, 0)), corpus: corpus.New(nil, true), places: make(map[string]int)}
 	w.change(2*size, size)
 	q, compared := Query{Trends: new(Rising).Trends(corpus.Bans{}), Rules: Compile(nil, time.Now()), Limit: 10}, 0
 	for i := range queries {
@@ -250,9 +250,14 @@ func compareWithAScan(t *testing.T, size, queries int) {
 	}
 }
 
-func TestAnswersEqualAPlainScanWhilePhrasesChange(t *testing.T) { compareWithAScan(t, 6000, 1000) }
+func TestAnswersEqualAPlainScanWhilePhrasesChange(t *testing.T) { compareWithAScan(t, 1, 6000, 1000) }
 
 func TestAHundredThousandAnswersEqualAPlainScan(t *testing.T) {
 	testenv.Slow(t)
-	compareWithAScan(t, 20_000, 100_000)
+	for seed := range uint64(2) {
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
+			t.Parallel()
+			compareWithAScan(t, seed, 20_000, 50_000)
+		})
+	}
 }
