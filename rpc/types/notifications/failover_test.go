@@ -110,6 +110,22 @@ func TestAProviderWithoutTokensOverflowsToTheNext(t *testing.T) {
 	})
 }
 
+func TestAMessageThatFailedDoesNotWaitForAProviderWithoutTokens(t *testing.T) {
+	withHook(t, func(n *node) {
+		n.call("POST", "/policies", `{"name": "slow", "rate_limit": 1, "time_window": 3600, "burst_capacity": 1}`)
+		first, second := n.webhook("a", "slow"), n.webhook("b", "")
+		n.send("hook", "ann", "takes the only token")
+		n.settle()
+		second.always.Store(&reply{status: 503})
+		n.send("hook", "bob", "x")
+		n.pass(2 * time.Second)
+		n.want("requests while the second provider fails", []int{first.count(), second.count()}, "[1 2]")
+		second.always.Store(nil)
+		n.pass(3 * time.Second)
+		n.wantStates("bob", "webhook sent")
+	})
+}
+
 func TestAnAttemptWhoseBeginningWasNotAnsweredIsMadeOnce(t *testing.T) {
 	withPhone(t, func(n *node, twilio *httpServer) {
 		n.template("sms", `"channels": ["sms"]`)

@@ -178,7 +178,9 @@ func (t *term) planRetry(d *delivery, o option, result channel.Result, r *state.
 	case result.Outcome == channel.Unknown && !d.mayRepeat():
 		return
 	case temporary:
-		r.Tried = append(r.Tried, o.key())
+		if !slices.Contains(r.Tried, o.key()) {
+			r.Tried = append(r.Tried, o.key())
+		}
 	case o.device != nil || result.Outcome == channel.Declined:
 		r.Done, r.PartlySent = append(r.Done, o.key()), result.Outcome == channel.Sent
 	default:
@@ -201,7 +203,7 @@ func (t *term) planRetry(d *delivery, o option, result channel.Result, r *state.
 }
 
 // backoff returns the delay after a number of earlier rounds through all options.
-func backoff(rounds int) time.Duration { return min(time.Second<<min(rounds, 16), maxBackoff) }
+func backoff(rounds int) time.Duration { return min(time.Second<<min(max(rounds, 0), 16), maxBackoff) }
 
 // mayRepeat reports whether the delivery is sent again if its current attempt has no answer.
 func (d *delivery) mayRepeat() bool {

@@ -67,6 +67,10 @@ func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
 		case blocker.Config.Name == d.Parked:
 			p.note(d.work, false, nil)
 			return
+		case len(d.Tried) > 0 && d.Reason != machine.ReasonProviderBusy:
+			// The blocker may have no token for hours. After a backoff, the providers that have failed can be used again.
+			delay := withJitter(t.beforeExpiry(d, backoff(int(d.Attempts)-1)))
+			step = postpone(t.now()+delay.Milliseconds(), machine.ReasonProviderBusy)
 		default:
 			step = &state.Step{Action: &state.Step_Postpone{Postpone: &state.Postpone{Reason: machine.ReasonProviderBusy, Parked: blocker.Config.Name}}}
 		}
@@ -202,11 +206,8 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 			usable = options[i : i+1]
 		}
 	}
-	if untried := d.untried(usable); len(untried) > 0 {
-		usable = untried
-	}
 	var first *option
-	for _, o := range usable {
+	for _, o := range d.inTurn(usable) {
 		obstacle := o.provider.Acquire(ctx, d.plan.Priority, p.began.Add(brief), false)
 		if obstacle == provider.None {
 			return &o, nil
@@ -231,9 +232,21 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 	return first, nil
 }
 
-// untried returns the options that have not failed since the last backoff.
-func (d *delivery) untried(options []option) []option {
-	return slices.DeleteFunc(slices.Clone(options), func(o option) bool { return slices.Contains(d.Tried, o.key()) })
+// inTurn returns the options that have not failed since the last backoff. The failed ones follow if there are no others, or if
+// the delivery has already waited for the others.
+func (d *delivery) inTurn(options []option) []option {
+	var untried, failed []option
+	for _, o := range options {
+		if slices.Contains(d.Tried, o.key()) {
+			failed = append(failed, o)
+		} else {
+			untried = append(untried, o)
+		}
+	}
+	if len(untried) == 0 || d.Reason == machine.ReasonProviderBusy {
+		return append(untried, failed...)
+	}
+	return untried
 }
 
 // downDelay returns how long a delivery waits while all its providers are paused. It grows with its age, so that a long
