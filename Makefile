@@ -205,6 +205,10 @@ sim-splits: ## split the shards of simulated clusters under faults until OPS (10
 chaos-splits: ## split the shards of real processes under faults until OPS (10000000) operations are checked
 	OPS=$${OPS:-10000000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/chaos
 
+.PHONY: suggest-scan
+suggest-scan: ## compare autocomplete with a plain scan for SCAN_QUERIES (100000) queries on 20,000 changing phrases
+	SCAN_QUERIES=$${SCAN_QUERIES:-100000} go test -count 1 -timeout 0 -v -run TestAnswersEqualAPlainScan ./rpc/types/suggest/rank
+
 MEASURE := cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md
 
 .PHONY: bench-all bench bench-program

@@ -7,12 +7,13 @@ logs=bin/proof
 
 # The parts in virtual time give the same results however slowly they run. So they use the CPU that real processes leave idle.
 virtual=(planted sim sim-health sim-splits sim-tasks)
-real=(chaos upgrade chaos-splits chaos-tasks)
+# suggest-scan needs no real time either. It runs here because this lane ends first.
+real=(chaos upgrade chaos-splits chaos-tasks suggest-scan)
 # These need the whole machine: fuzzing is limited by time, and the console has time limits.
 alone=(fuzz console-cases)
 all=("${virtual[@]}" "${real[@]}" "${alone[@]}")
 
-# The sizes keep the whole run below 90 minutes on two cores. The environment overrides them.
+# The sizes keep the whole run at about two hours on two cores. The environment overrides them.
 export CHAOS_MINUTES=${CHAOS_MINUTES:-1} # every kind of fault runs once in any case
 export CHAOS_SECONDS=${CHAOS_SECONDS:-20}
 export SIM_HOURS=${SIM_HOURS:-4}

@@ -4,13 +4,14 @@ import (
 	"cmp"
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
 	"unicode"
 
-	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/corpus"
 )
 
@@ -61,14 +62,19 @@ type plainPhrase struct {
 	corpus.Phrase
 	keys  [][]rune
 	costs []int32
+	// starts has the first character of each key, so that most phrases can be passed over without reading their keys.
+	starts uint64
 }
 
-func newPlain(p corpus.Phrase) *plainPhrase {
-	plain := &plainPhrase{Phrase: p}
+func startBit(r rune) uint64 { return 1 << (r % 64) }
+
+func newPlain(p corpus.Phrase) plainPhrase {
+	plain := plainPhrase{Phrase: p}
 	for _, form := range strings.FieldsFunc(p.Normal+"\x00"+p.Aliases, func(r rune) bool { return r == 0 }) {
 		words := strings.Fields(form)
 		for i := range min(len(words), 4) {
 			plain.keys, plain.costs = append(plain.keys, []rune(strings.Join(words[i:], " "))), append(plain.costs, int32(min(i, 1)*corpus.LaterWordCost))
+			plain.starts |= startBit([]rune(words[i])[0])
 		}
 	}
 	return plain
@@ -81,16 +87,23 @@ type hit struct {
 }
 
 // scan looks at each phrase.
-func scan(all []*plainPhrase, text string, most int, anyStart bool) (hits []hit) {
+func scan(all []plainPhrase, text string, most int, anyStart bool) (hits []hit) {
 	query, isEditable := []rune(text), editable(text)
-	for _, p := range all {
+	for n := range all {
+		p := &all[n]
+		if p.starts&startBit(query[0]) == 0 && !anyStart {
+			continue
+		}
 		var best hit
 		for i, key := range p.keys {
 			if key[0] != query[0] && !anyStart {
 				continue
 			}
 			edits := plainEdits(query, key, isEditable, most)
-			if rank := corpus.Rank(p.Score-p.costs[i]-int32(edits)*corpus.EditCost, p.Normal); edits <= most && (best.text == "" || rank > best.rank) {
+			if edits > most {
+				continue
+			}
+			if rank := corpus.Rank(p.Score-p.costs[i]-int32(edits)*corpus.EditCost, p.Normal); best.text == "" || rank > best.rank {
 				best = hit{p.Text, edits, rank}
 			}
 		}
@@ -115,7 +128,7 @@ func editable(text string) (list []bool) {
 }
 
 // plainSuggest follows the rules in docs/types/autocomplete.md.
-func plainSuggest(all []*plainPhrase, text string) (texts []string) {
+func plainSuggest(all []plainPhrase, text string) (texts []string) {
 	letters := 0
 	for i, is := range editable(text) {
 		if is && []rune(text)[i] != ' ' {
@@ -148,7 +161,7 @@ type world struct {
 	rng    *rand.Rand
 	corpus *corpus.Corpus
 	merge  *corpus.Merge
-	plain  []*plainPhrase
+	plain  []plainPhrase
 	places map[string]int
 }
 
@@ -181,7 +194,7 @@ func (w *world) change(count, size int) {
 		}
 		p.Text = strings.ToUpper(p.Normal)
 		if _, exists := w.places[p.Normal]; !exists {
-			w.places[p.Normal], w.plain = len(w.plain), append(w.plain, nil)
+			w.places[p.Normal], w.plain = len(w.plain), append(w.plain, plainPhrase{})
 		}
 		w.plain[w.places[p.Normal]], changes = newPlain(p), append(changes, p)
 		if len(w.plain) > size {
@@ -223,8 +236,8 @@ func (w *world) query() string {
 	return strings.Join(strings.Fields(string(query)), " ")
 }
 
-func compareWithAScan(t *testing.T, seed uint64, size, queries int) {
-	w := &world{rng: rand.New(rand.NewPCG(seed, 0)), corpus: corpus.New(nil, true), places: make(map[string]int)}
+func compareWithAScan(t *testing.T, size, queries int) {
+	w := &world{rng: rand.New(rand.NewPCG(1, 0)), corpus: corpus.New(nil, true), places: make(map[string]int)}
 	w.change(2*size, size)
 	q, compared := Query{Trends: new(Rising).Trends(corpus.Bans{}), Rules: Compile(nil, time.Now()), Limit: 10}, 0
 	for i := range queries {
@@ -248,16 +261,18 @@ func compareWithAScan(t *testing.T, seed uint64, size, queries int) {
 	if compared < queries*99/100 {
 		t.Errorf("only %d of %d answers are complete", compared, queries)
 	}
+	t.Logf("%d of %d answers on %d phrases are complete, and equal to the scan", compared, queries, size)
 }
 
-func TestAnswersEqualAPlainScanWhilePhrasesChange(t *testing.T) { compareWithAScan(t, 1, 6000, 1000) }
-
-func TestAHundredThousandAnswersEqualAPlainScan(t *testing.T) {
-	testenv.Slow(t)
-	for seed := range uint64(2) {
-		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
-			t.Parallel()
-			compareWithAScan(t, seed, 20_000, 50_000)
-		})
+// make suggest-scan sets SCAN_QUERIES, and the test then uses more phrases.
+func TestAnswersEqualAPlainScanWhilePhrasesChange(t *testing.T) {
+	size, queries := 6000, 1000
+	if text := os.Getenv("SCAN_QUERIES"); text != "" {
+		var err error
+		if queries, err = strconv.Atoi(text); err != nil {
+			t.Fatalf("SCAN_QUERIES: %v", err)
+		}
+		size = 20_000
 	}
+	compareWithAScan(t, size, queries)
 }
