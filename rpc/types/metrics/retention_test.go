@@ -12,6 +12,7 @@ import (
 	"github.com/tidwall/gjson"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -79,6 +80,7 @@ func TestRollUpsKeepSpikesResetsAndGaps(t *testing.T) {
 
 // The model: whenever samples arrive and whatever is stored already, each resolution gives the totals of the raw samples.
 func TestEachResolutionHasTheTotalsOfTheRawSamples(t *testing.T) {
+	testenv.Slow(t)
 	for seed := range uint64(3) {
 		withNode(t, func(n *node) {
 			n.keep(400, 400, 400, 400, 400)

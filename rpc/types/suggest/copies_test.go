@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/copies"
@@ -132,6 +133,7 @@ func TestAnIndexThatDoesNotFitIsRefusedAndALargeOneKeepsNoSmallOneOut(t *testing
 }
 
 func TestADeletedIndexLeavesNothingAndWhatUsersTaughtExpires(t *testing.T) {
+	testenv.Slow(t)
 	withNode(t, func(n *node) {
 		n.add("lamp")
 		n.report("searched", "lava", crowd(0, 20)...)
@@ -158,6 +160,7 @@ func TestADeletedIndexLeavesNothingAndWhatUsersTaughtExpires(t *testing.T) {
 }
 
 func TestManyDeletedOrBannedPhrasesHideNoOthersForLong(t *testing.T) {
+	testenv.Slow(t)
 	withNode(t, func(n *node) {
 		texts := func(format string, count int) (list []string) {
 			for i := range count {
