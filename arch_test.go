@@ -52,6 +52,7 @@ var typeExceptions = map[[2]string]string{
 var testKits = []string{
 	"cmd/holdfast/cli/clitest", "client/holdfasttest", "client/internal/fakeclient", "rpc/serve/servetest", "fsm/fsmtest",
 	"fsm/catalog/catalogtest", "fsm/message/messagetest", "storage/storagetest", "internal/conn/fake", "internal/testenv",
+	"internal/testenv/memnet",
 }
 
 // file is a Go file that the rules check.

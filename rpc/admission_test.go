@@ -18,8 +18,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
-	"google.golang.org/grpc/test/bufconn"
 
+	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/strangers"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -75,7 +75,7 @@ func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
 
 func TestAStrangerHasFewHealthStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, l := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Auth: Auth{GRPC: true}}), bufconn.Listen(1<<16)
+		s, l := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Auth: Auth{GRPC: true}}), memnet.Listen(1<<16)
 		go func() { _ = s.GRPC.Serve(withStrangers(l)) }()
 		defer s.GRPC.Stop()
 		conn, err := grpc.NewClient("passthrough:node", grpc.WithTransportCredentials(insecure.NewCredentials()),

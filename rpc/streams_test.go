@@ -11,11 +11,11 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/encoding/gzip"
-	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 )
 
@@ -33,7 +33,7 @@ func openCounted(t *testing.T, method string, messages, size int, options ...grp
 		})
 	}
 	server := grpc.NewServer(grpc.ForceServerCodecV2(codec.GRPC{}), grpc.UnknownServiceHandler(send))
-	listener := bufconn.Listen(64 << 10)
+	listener := memnet.Listen(64 << 10)
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(server.Stop)
 	conn, err := grpc.NewClient("passthrough:test", grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(64<<10),

@@ -11,12 +11,11 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/grpc/test/bufconn"
-
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 )
 
 // refusal stands for a delay, and is a 503 at once.
@@ -25,7 +24,7 @@ const refusal = -1
 // withDelays returns a client whose HTTP requests are answered after the delays, in turn, at whichever URL they arrive.
 func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.Files {
 	var requests atomic.Int32
-	web := bufconn.Listen(1 << 16)
+	web := memnet.Listen(1 << 16)
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 		delay := delays[requests.Add(1)-1]

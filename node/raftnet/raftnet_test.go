@@ -21,7 +21,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 )
 
 // book has the addresses and keys of nodes.
@@ -32,12 +33,12 @@ type book struct {
 	removed map[string]bool
 	// inside has the listeners of nodes that are connected inside the process, for tests with synctest. It is nil for
 	// TCP.
-	inside map[string]*bufconn.Listener
+	inside map[string]*memnet.Listener
 }
 
 // inProcess returns a book for nodes that are connected inside the process, for tests with synctest.
 func inProcess() *book {
-	return &book{addrs: make(map[string]string), inside: make(map[string]*bufconn.Listener)}
+	return &book{addrs: make(map[string]string), inside: make(map[string]*memnet.Listener)}
 }
 
 func (b *book) listen(t *testing.T, id string) net.Listener {
@@ -53,7 +54,7 @@ func (b *book) listen(t *testing.T, id string) net.Listener {
 	b.set(id, id)
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.inside[id] = bufconn.Listen(1 << 20)
+	b.inside[id] = memnet.Listen(1 << 20)
 	return b.inside[id]
 }
 

@@ -22,10 +22,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/grpc/test/bufconn"
-
 	"github.com/holdfastdb/holdfast/internal/certs"
 	"github.com/holdfastdb/holdfast/internal/certs/authority"
+	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 )
 
 const year = 365 * 24 * time.Hour
@@ -45,11 +44,11 @@ type site struct {
 	roots *x509.CertPool
 	cfg   Config
 	certs *Certificates
-	lis   *bufconn.Listener
+	lis   *memnet.Listener
 }
 
 func newSite(t *testing.T) *site {
-	s := &site{t: t, dir: t.TempDir(), ca: must(authority.New(year)), roots: x509.NewCertPool(), lis: bufconn.Listen(1 << 16)}
+	s := &site{t: t, dir: t.TempDir(), ca: must(authority.New(year)), roots: x509.NewCertPool(), lis: memnet.Listen(1 << 16)}
 	s.roots.AppendCertsFromPEM(s.ca.Cert)
 	s.cfg = Config{Node: s.writePair("node", s.issue("first", "node")), ClientCA: s.write("ca.crt", s.ca.Cert)}
 	return s
@@ -89,7 +88,7 @@ func (s *site) logged(text string) int {
 }
 
 func (s *site) dial() net.Conn {
-	c := must(s.lis.Dial())
+	c := must(s.lis.DialContext(s.t.Context()))
 	s.t.Cleanup(func() { _ = c.Close() })
 	return c
 }

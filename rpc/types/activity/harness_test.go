@@ -19,9 +19,9 @@ import (
 	"github.com/johannesboyne/gofakes3"
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
 	"github.com/tidwall/gjson"
-	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
@@ -57,7 +57,7 @@ func run(t *testing.T, inBucket bool, test func(n *node)) {
 	}
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(time.Until(at("2027-01-01T12:00:00Z")))
-		n, flags, bucket := &node{t: t}, blobs.Defaults(), bufconn.Listen(1<<20)
+		n, flags, bucket := &node{t: t}, blobs.Defaults(), memnet.Listen(1<<20)
 		if inBucket {
 			flags.Bucket = "s3://bytes/prefix?region=here&endpoint=http://bucket.example:9000"
 			defer n.serveBucket(bucket)()

@@ -23,10 +23,10 @@ import (
 
 	"github.com/johannesboyne/gofakes3"
 	"github.com/johannesboyne/gofakes3/backend/s3mem"
-	"google.golang.org/grpc/test/bufconn"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -51,7 +51,7 @@ type node struct {
 	service     *serve.Service
 
 	mu        sync.Mutex
-	listeners map[string]*bufconn.Listener // by address
+	listeners map[string]*memnet.Listener // by address
 }
 
 type setup struct {
@@ -63,7 +63,7 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "id")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
 	synctest.Test(t, func(t *testing.T) {
-		n := &node{t: t, listeners: make(map[string]*bufconn.Listener)}
+		n := &node{t: t, listeners: make(map[string]*memnet.Listener)}
 		flags := blobs.Defaults()
 		if s.inBucket {
 			flags.Bucket, n.bucket = "s3://"+bucketName+"/prefix?region=here&endpoint=http://bucket.example:9000", s3mem.New()
@@ -121,7 +121,7 @@ func (n *node) dial(ctx context.Context, _, address string) (net.Conn, error) {
 func (n *node) serve(address string, h http.Handler) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	l, server := bufconn.Listen(mib), &http.Server{Handler: h, ReadHeaderTimeout: time.Minute}
+	l, server := memnet.Listen(mib), &http.Server{Handler: h, ReadHeaderTimeout: time.Minute}
 	n.listeners[address] = l
 	go func() { _ = server.Serve(l) }()
 	n.t.Cleanup(func() { _ = server.Close() })

@@ -21,9 +21,9 @@ import (
 	"github.com/klauspost/compress/snappy"
 	"github.com/prometheus/prometheus/prompb"
 	"github.com/tidwall/gjson"
-	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -61,7 +61,7 @@ func run(t *testing.T, withBucket bool, test func(n *node)) {
 	}
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(time.Until(time.Date(2027, 1, 1, 12, 0, 0, 0, time.UTC)))
-		n, network := &node{t: t, zero: time.Now().Add(-time.Hour)}, bufconn.Listen(1<<20)
+		n, network := &node{t: t, zero: time.Now().Add(-time.Hour)}, memnet.Listen(1<<20)
 		defer n.serveOutside(network)()
 		typ := Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {

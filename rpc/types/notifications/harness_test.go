@@ -15,8 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/grpc/test/bufconn"
-
+	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	"github.com/holdfastdb/holdfast/rpc/types/limits"
@@ -31,11 +30,11 @@ type node struct {
 	service *serve.Service
 
 	mu        sync.Mutex
-	listeners map[string]*bufconn.Listener // by address
+	listeners map[string]*memnet.Listener // by address
 }
 
 func startNode(t *testing.T) *node {
-	n := &node{t: t, listeners: make(map[string]*bufconn.Listener)}
+	n := &node{t: t, listeners: make(map[string]*memnet.Listener)}
 	typ := Type
 	typ.Open = func(env serve.Env) (*serve.Service, error) {
 		env.Dial, env.Web.PublicURL, env.Web.PublicURLGiven = n.dial, publicURL, true
@@ -68,7 +67,7 @@ func (n *node) dial(ctx context.Context, _, address string) (net.Conn, error) {
 func (n *node) listen(address string) net.Listener {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.listeners[address] = bufconn.Listen(1 << 20)
+	n.listeners[address] = memnet.Listen(1 << 20)
 	return n.listeners[address]
 }
 

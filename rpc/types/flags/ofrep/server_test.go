@@ -14,8 +14,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"google.golang.org/grpc/test/bufconn"
-
+	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 	"github.com/holdfastdb/holdfast/rpc"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -47,7 +46,7 @@ func behindServer(t *testing.T, n *fakeNode) (s *rpc.Server, open func()) {
 func listen(t *testing.T, n *fakeNode, connections int) (s *rpc.Server, send func(method, path string) *http.Response) {
 	s, open := behindServer(t, n)
 	open()
-	l := bufconn.Listen(1 << 16)
+	l := memnet.Listen(1 << 16)
 	server := &http.Server{Handler: s.HTTP, ReadTimeout: 15 * time.Second, WriteTimeout: time.Minute, ConnContext: rpc.WithConnection}
 	go func() { _ = server.Serve(rpc.Bound(l, connections)) }()
 	t.Cleanup(func() { _ = server.Close() })

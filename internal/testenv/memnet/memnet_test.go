@@ -1,0 +1,29 @@
+package memnet
+
+import (
+	"errors"
+	"net"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestOnlyTheCurrentDeadlineEndsARead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := Listen(16)
+		go l.Accept()
+		c, err := l.DialContext(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		began := time.Now()
+		c.SetReadDeadline(began.Add(time.Minute))
+		// This is what the timer of a removed deadline does if it runs late.
+		c.(*conn).Conn.SetReadDeadline(began)
+
+		_, err = c.Read(make([]byte, 1))
+		if failure, ok := errors.AsType[net.Error](err); !ok || !failure.Timeout() || time.Since(began) != time.Minute {
+			t.Errorf("got %v after %v, want a timeout after a minute", err, time.Since(began))
+		}
+	})
+}
