@@ -114,7 +114,7 @@ func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, erro
 			next := phrases[done+len(q.Phrases)]
 			q.Phrases, size = append(q.Phrases, next), size+proto.Size(next)
 		}
-		r, err := conn.Call(ctx, x.c, conn.Idempotent, x.api.PutPhrases, q)
+		r, err := conn.Call(ctx, x.c, conn.Keyed, x.api.PutPhrases, q)
 		if err != nil {
 			return all, err
 		}
@@ -130,7 +130,7 @@ func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, erro
 func (x *Index) DeletePhrases(ctx context.Context, texts ...string) error {
 	const textsPerCall = 2000
 	for some := range slices.Chunk(texts, textsPerCall) {
-		if _, err := conn.Call(ctx, x.c, conn.Idempotent, x.api.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: x.name, Texts: some}); err != nil {
+		if _, err := conn.Call(ctx, x.c, conn.Keyed, x.api.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: x.name, Texts: some}); err != nil {
 			return err
 		}
 	}

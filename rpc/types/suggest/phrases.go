@@ -110,16 +110,21 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, q *pb.SuggestPh
 	if len(r.Rejected) > 0 {
 		serve.Warnf(ctx, "%d phrases were rejected, such as number %d: %s", len(r.Rejected), r.Rejected[0].Number, r.Rejected[0].Reason)
 	}
-	return r, eachPartition(func(i int) error { return s.store(ctx, x.Partition(i), lists[i]) })
+	caller, err := serve.CallerOf(ctx, s.env.Node, q)
+	if err != nil {
+		return nil, err
+	}
+	return r, eachPartition(func(i int) error { return s.store(ctx, caller.Part(s.env.Node, i), x.Partition(i), lists[i]) })
 }
 
 // store imports phrases into a partition.
-func (s *service) store(ctx context.Context, partition []byte, list []*state.Import) error {
+func (s *service) store(ctx context.Context, caller serve.Caller, partition []byte, list []*state.Import) error {
 	slices.SortStableFunc(list, func(a, b *state.Import) int {
 		return cmp.Or(strings.Compare(a.Phrase.Normal, b.Phrase.Normal), cmp.Compare(b.Weight, a.Weight))
 	})
-	for _, part := range inCommands(slices.CompactFunc(list, func(a, b *state.Import) bool { return a.Phrase.Normal == b.Phrase.Normal })) {
-		done, err := index.Do[state.Stored](ctx, s.env.Node, machine.OpPut, &state.Put{Partition: partition, Imports: part, MaxCost: s.maxCost()})
+	for n, part := range inCommands(slices.CompactFunc(list, func(a, b *state.Import) bool { return a.Phrase.Normal == b.Phrase.Normal })) {
+		command := &state.Put{Partition: partition, Imports: part, MaxCost: s.maxCost()}
+		done, err := index.Once[state.Stored](ctx, s.env.Node, caller, n, machine.OpPut, command)
 		if err != nil {
 			return err
 		}
@@ -149,9 +154,15 @@ func (s *service) deletePhrases(ctx context.Context, x index.Index, q *pb.Delete
 		}
 		lists[i] = append(lists[i], ref)
 	}
-	err := eachPartition(func(i int) error {
-		for _, part := range inCommands(lists[i]) {
-			if _, err := index.Do[state.Empty](ctx, s.env.Node, machine.OpDelete, &state.Delete{Partition: x.Partition(i), Phrases: part}); err != nil {
+	caller, err := serve.CallerOf(ctx, s.env.Node, q)
+	if err != nil {
+		return nil, err
+	}
+	err = eachPartition(func(i int) error {
+		own := caller.Part(s.env.Node, i)
+		for n, part := range inCommands(lists[i]) {
+			command := &state.Delete{Partition: x.Partition(i), Phrases: part}
+			if _, err := index.Once[state.Empty](ctx, s.env.Node, own, n, machine.OpDelete, command); err != nil {
 				return err
 			}
 		}

@@ -276,3 +276,19 @@ func TestATicketCountsARepetitionOnceAndCannotFillTheRowsForLearning(t *testing.
 		n.call("GET", "/stats", "").has("learning", "1024")
 	})
 }
+
+func TestALateRepetitionUndoesNeitherADeletionNorAnImport(t *testing.T) {
+	withNode(t, func(n *node) {
+		send := func(path, body, key string) answer {
+			n.call("POST", path, body, "Idempotency-Key", key).is(http.StatusOK)
+			n.pass(time.Second)
+			return n.ask("la", "")
+		}
+		const phrases, texts = `{"phrases":[{"text":"lamp"}]}`, `{"texts":["lamp"]}`
+		send("/phrases", phrases, "import").has("suggestions.#", "1")
+		send("/phrases:delete", texts, "delete").has("suggestions.#", "0")
+		send("/phrases", phrases, "import").has("suggestions.#", "0")
+		send("/phrases", phrases, "import again").has("suggestions.#", "1")
+		send("/phrases:delete", texts, "delete").has("suggestions.#", "1")
+	})
+}

@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	sdk "github.com/holdfastdb/holdfast/client/suggest"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/protocol/warning"
@@ -135,13 +136,11 @@ func (l *load) add(by *models.Process) error {
 			phrases = append(phrases, &sdk.Phrase{Text: l.groups[group][i].text})
 		}
 	})
-	// An attempt that is late could bring a phrase back, so only a single one counts.
-	attempts := 0
 	err := by.Do(call{"import", prefixOf(group)}, func(ctx context.Context) (any, error) {
-		_, err := send(ctx, by, pb.SuggestClient.PutPhrases, &pb.SuggestPhrases{Index: index, Phrases: phrases}, &attempts)
+		_, err := api(by).Import(ctx, phrases...)
 		return nil, err
 	})
-	if err == nil && attempts == 1 {
+	if err == nil {
 		l.change(func() {
 			l.imported = append(l.imported, group)
 			for i := range groupSize {
@@ -152,15 +151,21 @@ func (l *load) add(by *models.Process) error {
 	return err
 }
 
-// send makes a call as the SDK does, counts its attempts, and reports whether its answer has a warning.
-func send[Q, R any](ctx context.Context, by *models.Process, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), q Q, attempts *int) (warns bool, _ error) {
-	var trailer metadata.MD
+// send makes a call as the SDK does, and reports whether its answer has a warning.
+func send[Q, R any](ctx context.Context, by *models.Process, effect conn.Effect, method func(pb.SuggestClient, context.Context, Q, ...grpc.CallOption) (R, error), q Q) (warns bool, _ error) {
 	c := by.Client.Conn().(*conn.Conn)
-	_, err := conn.Call(ctx, c, conn.Idempotent, func(ctx context.Context, q Q, options ...grpc.CallOption) (R, error) {
-		*attempts++
-		return method(pb.NewSuggestClient(c), ctx, q, append(slices.Clip(options), grpc.Trailer(&trailer))...)
+	return conn.Call(ctx, c, effect, func(ctx context.Context, q Q, options ...grpc.CallOption) (bool, error) {
+		var trailer metadata.MD
+		_, err := method(pb.NewSuggestClient(c), ctx, q, append(slices.Clip(options), grpc.Trailer(&trailer))...)
+		return len(trailer.Get(warning.Trailer)) > 0, err
 	}, q)
-	return len(trailer.Get(warning.Trailer)) > 0, err
+}
+
+// MayFail implements models.Refuser. A rule is a setting, so like a policy it is changed by a plain call to one node. If that node
+// is cut off from the caller, the outcome is unknown.
+func (*load) MayFail(op *history.Op) bool {
+	in, ok := op.Input.(call)
+	return ok && in.What == "ban" && op.Outcome == history.Unknown
 }
 
 func (l *load) remove(by *models.Process, group, i int) error {
@@ -175,9 +180,9 @@ func (l *load) remove(by *models.Process, group, i int) error {
 	var warns bool
 	err := by.Do(call{what, p.text}, func(ctx context.Context) (_ any, err error) {
 		if what == "ban" {
-			warns, err = send(ctx, by, pb.SuggestClient.PutRule, &pb.SuggestRule{Index: index, Name: p.text, Action: pb.Ban, Words: []string{p.text}}, new(int))
+			warns, err = send(ctx, by, conn.Idempotent, pb.SuggestClient.PutRule, &pb.SuggestRule{Index: index, Name: p.text, Action: pb.Ban, Words: []string{p.text}})
 		} else {
-			warns, err = send(ctx, by, pb.SuggestClient.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: index, Texts: []string{p.text}}, new(int))
+			warns, err = send(ctx, by, conn.Keyed, pb.SuggestClient.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: index, Texts: []string{p.text}})
 		}
 		return warns, err
 	})
@@ -198,8 +203,8 @@ func (l *load) report(by *models.Process) error {
 	event := &sdk.Event{Type: sdk.Searched, Text: counted, User: fmt.Sprint("user", by.Rand.IntN(5))}
 	key := rand.Text()
 	report := func(ctx context.Context) (any, error) {
-		ctx = conn.WithHeader(ctx, "idempotency-key", key)
-		return send(ctx, by, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*sdk.Event{event}}, new(int))
+		ctx = conn.WithHeader(ctx, "idempotency-key", key) // Keyed would draw another one
+		return send(ctx, by, conn.Lasting, pb.SuggestClient.Report, &pb.SuggestEvents{Index: index, Events: []*sdk.Event{event}})
 	}
 	if err := by.Do(call{"report", counted}, report); err != nil {
 		return err

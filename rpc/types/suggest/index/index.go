@@ -120,6 +120,21 @@ func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, q R
 	return calls.At[R, P](ctx, n, pages.SlotOf(q.GetPartition()), Call(op, q))
 }
 
+// Once is like Do, for a command that must not be executed again later. number counts the caller's commands from 0.
+func Once[R any, P message.Of[R]](ctx context.Context, n serve.Node, c serve.Caller, number int, op uint8, q Request) (P, error) {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	shard, err := serve.ShardAt(n, pages.SlotOf(q.GetPartition()))
+	if err != nil {
+		return nil, err
+	}
+	out, err := c.Propose(ctx, shard, serve.CallID{Number: uint64(number) + 1}, Call(op, q))
+	if err != nil {
+		return nil, err
+	}
+	return calls.Decode[R, P](serve.Only(out))
+}
+
 // CheckName returns an error unless an index can have a name.
 func CheckName(name string) error {
 	if strings.ContainsAny(name, "* ") {
