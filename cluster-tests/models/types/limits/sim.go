@@ -145,6 +145,8 @@ func (l *simLoad) step(by *models.Process) (err error) {
 		n := l.changes.Add(1)
 		rate, text := 5+n%10, fmt.Sprint("change ", n) // a new text, because an update that changes nothing has no revision
 		err = by.Do(PolicyOp{l.changed, rate}, func(ctx context.Context) (any, error) {
+			ctx, cancel := context.WithTimeout(ctx, plainCallTimeout)
+			defer cancel()
 			return pb.NewPoliciesClient(l.admin.Conn()).UpdatePolicy(ctx, &pb.UpdatePolicyRequest{PolicyId: l.changed, RateLimit: &rate, Description: &text})
 		})
 	}
@@ -194,6 +196,10 @@ func (l *simLoad) slot(by *models.Process, q sdklimits.Request) error {
 func (l *simLoad) Press(ctx context.Context, cl *client.Client, _ uint32) {
 	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: "all", Resource: resourceSum})
 }
+
+// plainCallTimeout is the SDK's default, which calls on its bare connection lack. Without it, a request to a node that cannot
+// receive waits for the end of that fault.
+const plainCallTimeout = 10 * time.Second
 
 // MayFail implements models.Refuser. The SDK waits only two seconds for a lease, and has no fallback before the first
 // one. A change of a policy is a plain call to one node, which fails if the node dies or is cut off.
