@@ -155,12 +155,12 @@ func (c *cluster) seedActivity(t *testing.T) {
 }
 
 func (c *cluster) seedSuggest(t *testing.T) {
-	c.call(t, "PUT /api/v1/suggest/shop/settings", `{"profiles": [{"name": "usual"}, {"name": "calm", "trending": 0}]}`)
-	c.call(t, "POST /api/v1/suggest/shop/phrases", `{"phrases": [{"text": "MacBook Air", "weight": 90, "category": "laptops"}, {"text": "Macaroni"}, {"text": %q}]}`, hostile)
+	c.call(t, "PUT suggest/shop/settings", `{"profiles": [{"name": "usual"}, {"name": "calm", "trending": 0}]}`)
+	c.call(t, "POST suggest/shop/phrases", `{"phrases": [{"text": "MacBook Air", "weight": 90, "category": "laptops"}, {"text": "Macaroni"}, {"text": %s}]}`, hostile)
 	for i := range 30 {
-		c.call(t, "POST /api/v1/suggest/shop/events", `{"events": [{"type": "clicked", "text": "Macaroni", "user": "u%d", "position": 2}, {"type": "searched", "text": %q}]}`, i, hostile)
+		c.call(t, "POST suggest/shop/events", `{"events": [{"type": "clicked", "text": "Macaroni", "user": "u%s", "position": 2}, {"type": "searched", "text": %s}]}`, i, hostile)
 	}
-	c.call(t, "PUT /api/v1/suggest/shop/rules/launch", `{"action": "pin", "prefix": "mac", "text": %q}`, hostile)
+	c.call(t, "PUT suggest/shop/rules/launch", `{"action": "pin", "prefix": "mac", "text": %s}`, hostile)
 }
 
 func (c *cluster) seedMetrics(t *testing.T) {
@@ -170,9 +170,9 @@ func (c *cluster) seedMetrics(t *testing.T) {
 			fmt.Fprintf(&lines, "heat{room=%q} %d %d\n", room, 20+10*i+minute%7, time.Now().Add(-time.Duration(minute)*time.Minute).UnixMilli())
 		}
 	}
-	c.call(t, "POST /api/v1/import/prometheus", strings.ReplaceAll(lines.String(), "%", "%%"))
+	c.call(t, "POST import/prometheus", strings.ReplaceAll(lines.String(), "%", "%%"))
 	const rules = `[{alert: Hot, expr: 'last_over_time(heat[1d]) > 25', annotations: {summary: 'It is hot in {{ $labels.room }}'}}, {record: warmest, expr: max(heat)}]`
-	c.call(t, "PUT /api/v1/metric-rules/house", `{"yaml": "groups: [{name: rooms, rules: `+rules+`}]"}`)
+	c.call(t, "PUT metric-rules/house", `{"yaml": "groups: [{name: rooms, rules: `+rules+`}]"}`)
 }
 
 func (c *cluster) seedQueues(t *testing.T) {
