@@ -126,7 +126,8 @@ func (m *Metrics) Export(ctx context.Context, selector string, start, end time.T
 			})
 			mayBeTooLarge := errors.Is(err, conn.ErrInvalid) && length > shortest
 			hasCostlyPages := part.GetNextPageToken() != "" && length > shortestWithPages
-			if isTooLong := mayBeTooLarge || hasCostlyPages; isTooLong && token == "" {
+			isTooLong := mayBeTooLarge || hasCostlyPages
+			if isTooLong && token == "" {
 				length /= 2
 				continue
 			}

@@ -30,7 +30,8 @@ func (s *service) putIndex(ctx context.Context, q *pb.SuggestIndex) (*pb.Suggest
 	if err != nil || !existed {
 		return stored, err
 	}
-	if isClosed := old.Index.Public && !stored.Public; isClosed || stored.MaxStale < old.Index.MaxStale {
+	isClosed := old.Index.Public && !stored.Public
+	if isClosed || stored.MaxStale < old.Index.MaxStale {
 		s.copies.Announce(ctx, old)
 	}
 	return stored, nil

@@ -142,7 +142,8 @@ func (a *API) metadata(c *call) (any, error) {
 	all := make(map[string][]map[string]string)
 	return all, a.eachMetric(c, func(named *state.Named) {
 		name, m := named.Entry.GetName(), named.Entry.GetMetadata()
-		if isWanted := only == "" || only == name; isWanted && m.GetType() != "" && len(all) < limit {
+		isWanted := only == "" || only == name
+		if isWanted && m.GetType() != "" && len(all) < limit {
 			all[name] = []map[string]string{{"type": m.Type, "help": m.Help, "unit": m.Unit}}
 		}
 	})

@@ -77,7 +77,8 @@ func checkRule(r *pb.SuggestRule) error {
 			c.Failf("a pin takes text and prefix, but neither words nor factor")
 		}
 	case pb.Boost:
-		if isInRange := r.Factor >= 1e-9 && r.Factor <= 1e9; !isInRange || hasWords || r.Prefix != "" {
+		isInRange := r.Factor >= 1e-9 && r.Factor <= 1e9
+		if !isInRange || hasWords || r.Prefix != "" {
 			c.Failf("a boost needs text and a factor from 1e-9 to 1e9, and takes neither words nor prefix")
 		}
 	default:

@@ -141,7 +141,7 @@ func (s *set) addCities(path string) error {
 	return err
 }
 
-// Misspelling is a word as it was typed, and its correction in normal form.
+// Misspelling pairs a mistyped word with the right word. The right word is in normal form.
 type Misspelling struct{ Wrong, Right string }
 
 // Misspellings returns the ones that have a single correction, which is among some phrases.
