@@ -192,6 +192,8 @@ type replica struct {
 	*Group
 	serving sync.RWMutex
 	stopped bool
+	// reachable is the Group for other replicas, whose goroutines run while start replaces it. It is nil while the replica is stopped.
+	reachable atomic.Pointer[Group]
 
 	t      *testing.T
 	c      *cluster
@@ -310,6 +312,7 @@ func (r *replica) start() {
 	})
 	must(err)
 	r.setStopped(false)
+	r.reachable.Store(r.Group)
 }
 
 // setStopped waits for requests for the state, as a node does before it closes its storage.
@@ -337,7 +340,11 @@ func (l slowLog) StoreLog(entry *raft.Log) error { return l.StoreLogs([]*raft.Lo
 func (c *cluster) askTerms(check TermCheck) error {
 	same := 0
 	for _, r := range c.replicas {
-		if _, term := r.Leader(); term == check.Term {
+		g := r.reachable.Load()
+		if g == nil {
+			continue
+		}
+		if _, term := g.Leader(); term == check.Term {
 			same++
 		}
 	}
@@ -351,8 +358,12 @@ func (c *cluster) askTerms(check TermCheck) error {
 func (c *cluster) ask(ids []string) map[string]Status {
 	statuses := make(map[string]Status)
 	for _, r := range c.replicas {
-		if slices.Contains(ids, string(r.id)) && !r.link.closed(r.id) {
-			statuses[string(r.id)] = Status{Sum: r.Sum(), Applied: r.Applied().Index, Halted: r.Halted()}
+		g := r.reachable.Load()
+		if g == nil || !slices.Contains(ids, string(r.id)) {
+			continue
+		}
+		if !g.cfg.Transport.(*link).closed(r.id) {
+			statuses[string(r.id)] = Status{Sum: g.Sum(), Applied: g.Applied().Index, Halted: g.Halted()}
 		}
 	}
 	return statuses
@@ -360,6 +371,7 @@ func (c *cluster) ask(ids []string) map[string]Status {
 
 func (r *replica) stop() {
 	r.t.Helper()
+	r.reachable.Store(nil)
 	r.setStopped(true)
 	err := errors.Join(r.Group.Close(), r.log.Close(), r.logs.Close(), r.engine.Close(), r.link.Close())
 	if err != nil {
