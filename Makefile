@@ -220,6 +220,7 @@ bench: bench-program ## compare Holdfast with etcd, Redis, flagd and NATS (30 mi
 	$(MEASURE) -work links $(BENCH_FLAGS)
 	$(MEASURE) -work flags $(BENCH_FLAGS)
 	$(MEASURE) -work queues $(BENCH_FLAGS)
+	$(MEASURE) -work sqs $(BENCH_FLAGS)
 	$(MEASURE) -work counters $(BENCH_FLAGS)
 	$(MEASURE) -work tls $(BENCH_FLAGS)
 	$(MEASURE) -work bulk -rounds 5 $(BENCH_FLAGS)

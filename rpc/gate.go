@@ -70,7 +70,7 @@ func (s *Server) Identify(ctx context.Context, c access.Credential, required boo
 	if !required && !strings.HasPrefix(c.Token, access.KeyPrefix) {
 		return s.local, nil
 	}
-	if c.Token == "" && c.Certificate == nil {
+	if c.Token == "" && c.Certificate == nil && c.Signature == nil {
 		if len(s.anonymous.Grants) == 0 {
 			return nil, serve.ErrNoCredential
 		}

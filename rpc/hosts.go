@@ -16,6 +16,9 @@ import (
 // But the requests then have the site's name in their Host header.
 type hosts map[string]bool
 
+// maxHost fits the longest name in DNS with a port. Some answers repeat the host many times.
+const maxHost = 260
+
 func newHosts(names []string) hosts {
 	h := hosts{"localhost": true}
 	for _, name := range names {
@@ -35,6 +38,9 @@ func hostName(host string) string {
 // known reports whether a request with this Host header is accepted. IP addresses are safe because DNS rebinding needs
 // a name. An empty Host is safe because browsers always send one; health checks with HTTP/1.0 do not.
 func (h hosts) known(host string) bool {
+	if len(host) > maxHost {
+		return false
+	}
 	name := hostName(host)
 	_, err := netip.ParseAddr(name)
 	return err == nil || host == "" || h[name]

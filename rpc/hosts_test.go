@@ -29,6 +29,7 @@ func TestRequestsForUnknownHostsAreRefused(t *testing.T) {
 	for _, path := range []string{"/healthz", "/readyz", "/metrics", "/debug/pprof/", "/openapi.json", "/api/v1/cluster", "/json"} {
 		for host, ours := range map[string]bool{
 			"evil.example": false, "evil.example:7480": false, "127.0.0.1.evil.example": false, "localhost.evil.example": false, "db.example.evil": false,
+			"localhost:" + strings.Repeat("1", maxHost): false,
 			"127.0.0.1": true, "127.0.0.1:7480": true, "10.1.2.3:80": true, "[::1]:7480": true, "[::1]": true, "localhost": true, "LOCALHOST:7480": true,
 			"db.example": true, "db.example.:7480": true, "": true,
 		} {

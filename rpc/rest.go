@@ -186,6 +186,10 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 	if ok {
 		err = httpErr.Err
 	}
+	if port, signed := r.Context().Value(signedPortKey{}).(*serve.SignedPort); signed {
+		port.Refuse(w, err)
+		return
+	}
 	s := status.Convert(err)
 	k := serve.KindOfStatus(s.Code())
 	p := problem{Status: runtime.HTTPStatusFromCode(s.Code()), Detail: s.Message(), Reason: k.Reason, Retryable: k.Retryable}

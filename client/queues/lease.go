@@ -44,6 +44,7 @@ func (q *Queues) Lease(ctx context.Context, l LeaseRequest) ([]*Task, error) {
 
 const (
 	longPoll      = 50 * time.Second
+	minPoll       = 250 * time.Millisecond // a node that is shutting down answers at once
 	maxPayload    = 200_000
 	maxErrorBytes = 4096
 )
@@ -67,7 +68,7 @@ func (q *Queues) Wait(ctx context.Context, l LeaseRequest) error {
 		if err != nil || len(r.Queues) > 0 {
 			return err
 		}
-		_ = sleep.For(ctx, 250*time.Millisecond-time.Since(begun)) // a node that is shutting down answers at once
+		_ = sleep.For(ctx, minPoll-time.Since(begun))
 	}
 }
 
@@ -105,6 +106,13 @@ func (q *Queues) Extend(ctx context.Context, t *Task, d time.Duration) (left tim
 		err = ErrCancelled
 	}
 	return duration(r.LeaseSeconds), err
+}
+
+// ReportProgress stores how far the work on a leased task has come: from 0 to 100 percent, with a note of up to 512 bytes. A handler
+// may call it. Each call is a write to the cluster, so report at most about once a second.
+func (q *Queues) ReportProgress(ctx context.Context, t *Task, percent float64, note string) error {
+	_, err := q.change(ctx, pb.FrameProgress, &pb.ProgressRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, Percent: &percent, Note: note})
+	return err
 }
 
 // Release gives a leased task back without using up an attempt. The task is due again after delay.

@@ -41,6 +41,8 @@ type Settings struct {
 	MaxRunning *int
 	// MaxRunningByType does the same for single types. Other types keep their limit.
 	MaxRunningByType map[string]int
+	// MaxRunningPerKey does the same for each NewTask.FairnessKey.
+	MaxRunningPerKey *int
 	// RatePolicy names a rate-limit policy. Each leased task takes one token. Empty means none. A policy with the scope
 	// client limits each queue by itself, and one with the scope resource all its queues together.
 	RatePolicy *string
@@ -61,12 +63,13 @@ func (q *Queues) Configure(ctx context.Context, queue string, s Settings) (*Queu
 		Queue: queue, MaxAttempts: optional(s.MaxAttempts, count), Backoff: s.Backoff.proto(), Timeout: optional(s.Timeout, seconds),
 		MaxRunning: optional(s.MaxRunning, count), MaxRunningByType: byType, RatePolicy: s.RatePolicy,
 		Retention: optional(s.Retention, seconds), DeadRetention: optional(s.DeadRetention, seconds),
+		MaxRunningPerKey: optional(s.MaxRunningPerKey, count),
 	})
 }
 
 // DeleteQueue deletes the settings and statistics of a queue without tasks.
 func (q *Queues) DeleteQueue(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.api().DeleteQueue, &pb.QueueRequest{Queue: name})
+	_, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.api().DeleteQueue, &pb.DeleteQueueRequest{Queue: name})
 	return err
 }
 

@@ -9,10 +9,12 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Errors are wrapped, so compare them with errors.Is. These two are also a client.ErrConflict.
@@ -150,6 +152,33 @@ func (q *Queues) Task(ctx context.Context, id string) (*Task, error) {
 	return taskOf(r), nil
 }
 
+// Await returns a task as soon as it is finished, with its Result or Error. Check its State: it need not be Completed. Await
+// waits out outages of the cluster until ctx ends. Beyond 200 concurrent calls of Await and Wait, the error is a client.ErrExhausted.
+func (q *Queues) Await(ctx context.Context, id string) (*Task, error) {
+	parsed, ok := pb.ParseID(id)
+	if !ok {
+		return nil, fmt.Errorf("%w: %q is not the id of a task", conn.ErrInvalid, id)
+	}
+	request := &pb.AwaitTaskRequest{TaskId: id, WaitSeconds: new(longPoll.Seconds())}
+	for {
+		var t *pb.Task
+		begun := time.Now()
+		err := q.c.LongPoll(ctx, q.c.ShardAt(parsed.Slot()), longPoll, func(ctx context.Context, node grpc.ClientConnInterface) (err error) {
+			t, err = pb.NewTasksClient(node).AwaitTask(ctx, request)
+			return err
+		})
+		switch {
+		case err == nil && t.FinishedAt != nil:
+			return taskOf(t), nil
+		case err != nil && !errors.Is(err, conn.ErrUnavailable) && !errors.Is(err, conn.ErrOutcomeUnknown):
+			return nil, err
+		}
+		if sleep.For(ctx, minPoll-time.Since(begun)) != nil || ctx.Err() != nil {
+			return nil, fmt.Errorf("holdfast: wait for task %s: %w", id, ctx.Err())
+		}
+	}
+}
+
 // Outcome is the state of a task after a change.
 type Outcome struct {
 	State State
@@ -167,6 +196,18 @@ func (q *Queues) Cancel(ctx context.Context, id string) (Outcome, error) {
 // Retry makes a task due now. A finished task gets all its attempts again. Running and completed tasks are refused.
 func (q *Queues) Retry(ctx context.Context, id string) (Outcome, error) {
 	return q.change(ctx, pb.FrameRetry, &pb.TaskRequest{TaskId: id})
+}
+
+// Update has the changes to a task. Fields that are zero keep their value.
+type Update struct {
+	Priority int
+	// RunAt is the new earliest start. A time in the past makes the task due now.
+	RunAt time.Time
+}
+
+// Update changes an unfinished task that is not running. Other tasks are refused with a client.ErrConflict.
+func (q *Queues) Update(ctx context.Context, id string, u Update) (Outcome, error) {
+	return q.change(ctx, pb.FrameUpdateTask, &pb.UpdateTaskRequest{TaskId: id, Priority: unlessZero(count(u.Priority)), RunAt: timestamp(u.RunAt)})
 }
 
 // EndLease takes a running task from a worker that is known to be dead, and makes it due now. It needs the role admin. If the

@@ -60,6 +60,12 @@ func (q *Queues) ResumeSchedule(ctx context.Context, name string) (*Schedule, er
 	return conn.Call(ctx, q.c, conn.Idempotent, q.schedules().ResumeSchedule, &pb.ScheduleRequest{Name: name})
 }
 
+// RunSchedule enqueues the task of a schedule now, also if it is paused, and returns the task's id. The schedule's times stay.
+func (q *Queues) RunSchedule(ctx context.Context, name string) (id string, err error) {
+	r, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.schedules().RunSchedule, &pb.ScheduleRequest{Name: name})
+	return r.GetTaskId(), typed(err)
+}
+
 // Schedules yields the schedules whose names begin with prefix, by name. It ends after the first error.
 func (q *Queues) Schedules(ctx context.Context, prefix string) iter.Seq2[*Schedule, error] {
 	return conn.Pages("", func(token string) ([]*Schedule, string, error) {

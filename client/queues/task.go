@@ -39,6 +39,13 @@ type NewTask struct {
 	// taken until UniqueWindow has passed since the task was enqueued.
 	UniqueKey    string
 	UniqueWindow time.Duration
+	// With Replace, a task that holds the UniqueKey and is not running gets this task's contents, settings and time, and
+	// Enqueue returns its id. A running one loses the key to this task. With a Delay, this debounces a task.
+	Replace bool
+	// FairnessKey is usually a customer. Within a priority, leases take turns among the keys of a queue.
+	FairnessKey string
+	// Attributes are passed to the worker. They are the message attributes of SQS.
+	Attributes map[string]*Attribute
 	// Requires has the labels that a worker must have.
 	Requires map[string]string
 	// DependsOn lists the tasks that must finish first: their ids, or in a workflow also their names.
@@ -107,6 +114,8 @@ type Task struct {
 	Timeout     time.Duration
 	Group       string
 	UniqueKey   string
+	FairnessKey string
+	Attributes  map[string]*Attribute
 
 	Requires, TraceContext                  map[string]string
 	CreatedAt, RunAt, FinishedAt, ExpiresAt time.Time
@@ -121,6 +130,8 @@ type Task struct {
 	WorkerID               string
 	// CancelRequested reports that the task was cancelled while it was running.
 	CancelRequested bool
+	// Progress is the last report of the latest attempt, or nil.
+	Progress *Progress
 
 	// Result is stored by Complete. A handler may set it.
 	Result []byte
@@ -132,7 +143,7 @@ type Task struct {
 
 	WorkflowID, Name string
 	Dependencies     []*Dependency
-	// Schedule is the schedule that enqueued the task, and Occurrence the time for which it did.
+	// Schedule is the schedule that enqueued the task, and Occurrence the time for which it did. After RunSchedule, that is zero.
 	Schedule   string
 	Occurrence time.Time
 	// Timeline has the first transition and the latest ones. Leased tasks come without it.
@@ -141,7 +152,9 @@ type Task struct {
 
 // Parts of a task. task.proto describes their fields.
 type (
+	Attribute  = pb.Attribute
 	Dependency = pb.Dependency
+	Progress   = pb.Progress
 	Transition = pb.Transition
 )
 
@@ -152,7 +165,7 @@ func (t *NewTask) proto() *pb.NewTask {
 		MaxAttempts: unlessZero(count(t.MaxAttempts)), Backoff: t.Backoff.proto(), Timeout: unlessZero(t.Timeout.Seconds()),
 		Group: t.Group, UniqueKey: t.UniqueKey, UniqueWindow: t.UniqueWindow.Seconds(), Requires: t.Requires,
 		DependsOn: t.DependsOn, OnFailure: string(t.OnFailure), OnUnknown: string(t.OnUnknown), Name: t.Name,
-		TraceContext: t.TraceContext,
+		TraceContext: t.TraceContext, Replace: t.Replace, FairnessKey: t.FairnessKey, Attributes: t.Attributes,
 	}
 }
 
@@ -185,6 +198,7 @@ func taskOf(t *pb.Task) *Task {
 		LeaseExpiresAt: timeOf(t.LeaseExpiresAt), WorkerID: t.WorkerId, CancelRequested: t.CancelRequested,
 		Result: t.Result, Error: t.Error, WorkflowID: t.WorkflowId, Name: t.Name, Dependencies: t.Dependencies,
 		Schedule: t.Schedule, Occurrence: timeOf(t.Occurrence), Timeline: t.Timeline,
+		FairnessKey: t.FairnessKey, Attributes: t.Attributes, Progress: t.Progress,
 	}
 }
 

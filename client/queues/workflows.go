@@ -3,6 +3,7 @@ package queues
 import (
 	"context"
 	"fmt"
+	"iter"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/internal/conn"
@@ -23,6 +24,18 @@ func (q *Queues) Submit(ctx context.Context, id string, tasks []NewTask) (*Workf
 // Workflow returns a workflow with the states of its tasks.
 func (q *Queues) Workflow(ctx context.Context, id string) (*Workflow, error) {
 	return conn.Call(ctx, q.c, conn.QuickRead, q.workflows().GetWorkflow, &pb.WorkflowRequest{WorkflowId: id})
+}
+
+// WorkflowSummary is a workflow in a list.
+type WorkflowSummary = pb.WorkflowSummary
+
+// Workflows yields the workflows whose ids begin with prefix, in no particular order. state is running, completed, failed or
+// cancelled, or empty for all. It ends after the first error.
+func (q *Queues) Workflows(ctx context.Context, prefix, state string) iter.Seq2[*WorkflowSummary, error] {
+	return conn.Pages("", func(token string) ([]*WorkflowSummary, string, error) {
+		r, err := conn.Call(ctx, q.c, conn.QuickRead, q.workflows().ListWorkflows, &pb.ListWorkflowsRequest{Prefix: prefix, State: state, PageToken: token})
+		return r.GetWorkflows(), r.GetNextPageToken(), err
+	})
 }
 
 // CancelWorkflow cancels the unfinished tasks of a workflow.

@@ -29,6 +29,7 @@ type holdfastPeer struct {
 	grpc        string   // of the first node
 	http        []string // of all nodes
 	redirect    string   // the public address of the first node
+	sqs         []string // of all nodes
 	names       []string
 	tokens, ids []string // of the sessions that fill has created
 }
@@ -81,6 +82,7 @@ type setup struct {
 	flags       []string
 	client      client.Config
 	redirects   bool // the first node has a public address for links
+	sqs         bool
 }
 
 // startNodes starts a cluster and waits until it has settled.
@@ -92,7 +94,7 @@ func startNodes(ctx context.Context, c setup) (_ *holdfastPeer, err error) {
 			p.close()
 		}
 	}()
-	addrs, err := freeAddrs(4*nodes + 1)
+	addrs, err := freeAddrs(5*nodes + 1)
 	if err != nil {
 		return nil, err
 	}
@@ -112,6 +114,10 @@ func startNodes(ctx context.Context, c setup) (_ *holdfastPeer, err error) {
 		if i == 0 && c.redirects {
 			p.redirect = addrs[4*nodes]
 			args = append(args, "--redirect", p.redirect)
+		}
+		if c.sqs {
+			p.sqs = append(p.sqs, addrs[4*nodes+1+i])
+			args = append(args, "--sqs", p.sqs[i])
 		}
 		n, err := startProcessTo(ctx, nil, c.binary, append(args, c.flags...)...)
 		if err != nil {

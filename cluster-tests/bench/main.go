@@ -71,7 +71,7 @@ func run(ctx context.Context, args []string) error {
 	constant := flags.String("serve-constant", "", "internal: answer all HTTP requests to `ADDR` with the same suggestions")
 	tusd := flags.String("serve-tusd", "", "internal: run tusd at `ADDR`, on the bucket at AWS_ENDPOINT_URL")
 	copies := flags.String("serve-copies", "", "internal: write each body that is sent to `ADDR` to three files in -dir")
-	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, sqs, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against")
 	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
 	if err := flags.Parse(args); err != nil {
 		return err
@@ -115,6 +115,8 @@ func run(ctx context.Context, args []string) error {
 		return s.measureFlags(ctx)
 	case "queues":
 		return s.measureQueues(ctx)
+	case "sqs":
+		return s.measureSQS(ctx)
 	case "counters":
 		return s.measureCounters(ctx)
 	case "notifications":
@@ -140,7 +142,7 @@ func run(ctx context.Context, args []string) error {
 	case "splits":
 		return s.measureSplits(ctx)
 	}
-	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against", *work)
+	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, sqs, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.

@@ -130,7 +130,7 @@ func (c *serverConfig) checkPublic(l serve.Listener) error {
 
 func (c *serverConfig) checkForeign(l serve.Listener) error {
 	checksCallers := c.secures(l.Name) && c.tlsConfig().ClientCA != ""
-	if exposed(l.Addr) && !l.Foreign.Open && !checksCallers {
+	if l.Foreign != nil && exposed(l.Addr) && !l.Foreign.Open && !checksCallers {
 		return cli.UsageErrorf("--%[1]s %[2]s would lend its key to everyone who reaches it: "+
 			"use TLS with client certificates (--tls-dir or --tls-client-ca), or add --%[1]s-open if a firewall protects the port", l.Name, l.Addr)
 	}

@@ -85,12 +85,15 @@ func (p *Process) watch(g *guard, metrics *rpc.Metrics) {
 func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	port := servertls.Port{Optional: g.cfg.TLS.Optional, Refusal: useHTTPS}
 	places := min(max(files/4, 1), maxStrangers)
-	switch name {
-	case "peer": // package raftnet has its own TLS and its own limits for strangers
+	isSigned := slices.ContainsFunc(g.cfg.Listeners, func(l serve.Listener) bool { return l.Name == name && l.Signed != nil })
+	switch {
+	case isSigned:
+		port.Config = g.certs.Private(tls.NoClientCert, "http/1.1")
+	case name == "peer": // package raftnet has its own TLS and its own limits for strangers
 		places = 0
-	case "grpc":
+	case name == "grpc":
 		port.Config, port.Refusal = g.certs.Private(tls.VerifyClientCertIfGiven, "h2"), useTLS
-	case "http":
+	case name == "http":
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "http/1.1")
 	default: // a serve.PublicPort
 		port.Config, port.Optional, places = g.certs.Public(), false, min(files, maxVisitors)

@@ -28,7 +28,7 @@ func openPorts(ctx context.Context, cfg *Config, g *guard, files share) (ports [
 		if err != nil {
 			return ports, &ListenError{Name: l.Name, Addr: l.Addr, Err: err}
 		}
-		if l.Public != nil { // a foreign port is protected later, because that needs the node's keys
+		if l.Foreign == nil { // a foreign port is protected later, because that needs the node's keys
 			socket = g.protect(l.Name, socket, files.http)
 		}
 		ports = append(ports, &port{Listener: l, socket: socket})

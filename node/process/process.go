@@ -200,6 +200,8 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	p.serveHTTP(httpLis, p.server.HTTP)
 	for _, port := range ports {
 		switch {
+		case port.Signed != nil:
+			p.serveHTTP(port.socket, p.server.Signed(port.Signed, cfg.needsCredentials(port.socket)))
 		case port.Public == nil:
 		case port.Public.Routes:
 			p.serveHTTP(port.socket, p.server.Routes)

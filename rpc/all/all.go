@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications"
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 	"github.com/holdfastdb/holdfast/rpc/types/queues/beanstalk"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/sqs"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest"
 )
@@ -34,7 +35,7 @@ func With(credentials keys.Options, backups backup.Options) serve.Types {
 		sessions.Type,
 		links.Type,
 		flags.Type,
-		queues.Type, beanstalk.Type,
+		queues.Type, beanstalk.Type, sqs.Type,
 		counters.Type,
 		notifications.Type, public.Type,
 		files.Type, blobs.Type,

@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 	"net"
+	"net/http"
 
 	"github.com/spf13/pflag"
 
@@ -31,8 +32,8 @@ func OptionsOf[O Options](env Env, defaults func() O) O {
 	return defaults()
 }
 
-// Listener is a port of a data type. The node opens it, and adds TLS and the limits for strangers. Exactly one of Public
-// and Foreign is set.
+// Listener is a port of a data type. The node opens it, and adds TLS and the limits for strangers. Exactly one of Public,
+// Foreign and Signed is set.
 type Listener struct {
 	// Name is the flag that sets Addr. It is also the listener's name in --plaintext, in metrics and in the ready line.
 	Name string
@@ -40,6 +41,20 @@ type Listener struct {
 	Addr    string
 	Public  *PublicPort
 	Foreign *ForeignPort
+	Signed  *SignedPort
+}
+
+// SignedPort serves a protocol over HTTP whose requests are signed with an access key. Its callers need a credential, and have
+// limits and quotas, as on the port of --http.
+type SignedPort struct {
+	// Area is what the protocol gives access to.
+	Area access.Area
+	// Signature returns the signature of a request, or nil if it has none. Its Verify may call body.
+	Signature func(r *http.Request, body func() ([]byte, error)) (*access.Signature, error)
+	// Answer handles a request whose context has a principal.
+	Answer func(Local, http.ResponseWriter, *http.Request) error
+	// Refuse answers a request with an error, of Answer or of the node.
+	Refuse func(http.ResponseWriter, error)
 }
 
 // PublicPort serves the Site to anyone, and nothing else. Without its own certificates, it uses the node's certificate.

@@ -19,6 +19,8 @@ const (
 	FrameCancel       = 8
 	FrameRetry        = 9
 	FrameDeleteTask   = 10
+	FrameUpdateTask   = 11
+	FrameProgress     = 12
 )
 
 // ID identifies a task. It is counter × 65,536 + slot, where slot is the hash slot of the task's queue and each slot has

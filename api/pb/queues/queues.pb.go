@@ -157,6 +157,60 @@ func (x *QueueRequest) GetQueue() string {
 	return ""
 }
 
+type DeleteQueueRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Queue string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Deletes the tasks first, also running ones. With more than 1,000, that goes on after the call as a job. If the queue gets new
+	// tasks or settings meanwhile, it stays.
+	Force         bool `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteQueueRequest) Reset() {
+	*x = DeleteQueueRequest{}
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteQueueRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteQueueRequest) ProtoMessage() {}
+
+func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteQueueRequest.ProtoReflect.Descriptor instead.
+func (*DeleteQueueRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *DeleteQueueRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *DeleteQueueRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 type Deleted struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -165,7 +219,7 @@ type Deleted struct {
 
 func (x *Deleted) Reset() {
 	*x = Deleted{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[3]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -177,7 +231,7 @@ func (x *Deleted) String() string {
 func (*Deleted) ProtoMessage() {}
 
 func (x *Deleted) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[3]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -190,7 +244,7 @@ func (x *Deleted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deleted.ProtoReflect.Descriptor instead.
 func (*Deleted) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{4}
 }
 
 // ConfigureRequest has the settings of a queue. Changed defaults apply to new tasks, and to finished ones that are retried.
@@ -216,14 +270,19 @@ type ConfigureRequest struct {
 	MaxTasks *uint32  `protobuf:"varint,10,opt,name=max_tasks,json=maxTasks,proto3,oneof" json:"max_tasks,omitempty"`
 	MaxBytes *float64 `protobuf:"fixed64,11,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
 	// Return to the default quota of the cluster.
-	DefaultQuota  bool `protobuf:"varint,12,opt,name=default_quota,json=defaultQuota,proto3" json:"default_quota,omitempty"`
+	DefaultQuota bool `protobuf:"varint,12,opt,name=default_quota,json=defaultQuota,proto3" json:"default_quota,omitempty"`
+	// Limit on the running tasks of each fairness key. 0 means none. It does not apply to tasks without a key.
+	MaxRunningPerKey *uint32      `protobuf:"varint,13,opt,name=max_running_per_key,json=maxRunningPerKey,proto3,oneof" json:"max_running_per_key,omitempty"`
+	Sqs              *SQSSettings `protobuf:"bytes,14,opt,name=sqs,proto3" json:"sqs,omitempty"`
+	// Applies sqs only if the queue has no such settings yet.
+	KeepSqs       bool `protobuf:"varint,15,opt,name=keep_sqs,json=keepSqs,proto3" json:"keep_sqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConfigureRequest) Reset() {
 	*x = ConfigureRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[4]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -235,7 +294,7 @@ func (x *ConfigureRequest) String() string {
 func (*ConfigureRequest) ProtoMessage() {}
 
 func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[4]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -248,7 +307,7 @@ func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureRequest.ProtoReflect.Descriptor instead.
 func (*ConfigureRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ConfigureRequest) GetQueue() string {
@@ -335,6 +394,144 @@ func (x *ConfigureRequest) GetDefaultQuota() bool {
 	return false
 }
 
+func (x *ConfigureRequest) GetMaxRunningPerKey() uint32 {
+	if x != nil && x.MaxRunningPerKey != nil {
+		return *x.MaxRunningPerKey
+	}
+	return 0
+}
+
+func (x *ConfigureRequest) GetSqs() *SQSSettings {
+	if x != nil {
+		return x.Sqs
+	}
+	return nil
+}
+
+func (x *ConfigureRequest) GetKeepSqs() bool {
+	if x != nil {
+		return x.KeepSqs
+	}
+	return false
+}
+
+// SQSSettings are the attributes of a queue for clients of SQS. They have no effect on other clients.
+type SQSSettings struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// VisibilityTimeout, up to 12 hours. The default is 30.
+	VisibilityTimeout *uint32 `protobuf:"varint,1,opt,name=visibility_timeout,json=visibilityTimeout,proto3,oneof" json:"visibility_timeout,omitempty"`
+	// DelaySeconds, up to 15 minutes.
+	Delay *uint32 `protobuf:"varint,2,opt,name=delay,proto3,oneof" json:"delay,omitempty"`
+	// MessageRetentionPeriod: new messages expire after this time, from a minute to 14 days. The default is 4 days.
+	Retention *uint32 `protobuf:"varint,3,opt,name=retention,proto3,oneof" json:"retention,omitempty"`
+	// MaximumMessageSize, from 1,024 to 200,000, which is the default.
+	MaxMessageBytes *uint32 `protobuf:"varint,4,opt,name=max_message_bytes,json=maxMessageBytes,proto3,oneof" json:"max_message_bytes,omitempty"`
+	// ReceiveMessageWaitTimeSeconds, up to 20.
+	Wait *uint32 `protobuf:"varint,5,opt,name=wait,proto3,oneof" json:"wait,omitempty"`
+	// ContentBasedDeduplication, and DeduplicationScope messageGroup. Only for queues whose name ends with .fifo.
+	DeduplicateByContent *bool `protobuf:"varint,6,opt,name=deduplicate_by_content,json=deduplicateByContent,proto3,oneof" json:"deduplicate_by_content,omitempty"`
+	DeduplicateInGroup   *bool `protobuf:"varint,7,opt,name=deduplicate_in_group,json=deduplicateInGroup,proto3,oneof" json:"deduplicate_in_group,omitempty"`
+	// RedrivePolicy: after this many receives, up to 1,000, a message is dead. 0 means never.
+	MaxReceives *uint32 `protobuf:"varint,8,opt,name=max_receives,json=maxReceives,proto3,oneof" json:"max_receives,omitempty"`
+	// An existing queue that gets a copy of such a message. Empty means none. Set it together with max_receives.
+	DeadLetterQueue *string `protobuf:"bytes,9,opt,name=dead_letter_queue,json=deadLetterQueue,proto3,oneof" json:"dead_letter_queue,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *SQSSettings) Reset() {
+	*x = SQSSettings{}
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SQSSettings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SQSSettings) ProtoMessage() {}
+
+func (x *SQSSettings) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SQSSettings.ProtoReflect.Descriptor instead.
+func (*SQSSettings) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *SQSSettings) GetVisibilityTimeout() uint32 {
+	if x != nil && x.VisibilityTimeout != nil {
+		return *x.VisibilityTimeout
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetDelay() uint32 {
+	if x != nil && x.Delay != nil {
+		return *x.Delay
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetRetention() uint32 {
+	if x != nil && x.Retention != nil {
+		return *x.Retention
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetMaxMessageBytes() uint32 {
+	if x != nil && x.MaxMessageBytes != nil {
+		return *x.MaxMessageBytes
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetWait() uint32 {
+	if x != nil && x.Wait != nil {
+		return *x.Wait
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetDeduplicateByContent() bool {
+	if x != nil && x.DeduplicateByContent != nil {
+		return *x.DeduplicateByContent
+	}
+	return false
+}
+
+func (x *SQSSettings) GetDeduplicateInGroup() bool {
+	if x != nil && x.DeduplicateInGroup != nil {
+		return *x.DeduplicateInGroup
+	}
+	return false
+}
+
+func (x *SQSSettings) GetMaxReceives() uint32 {
+	if x != nil && x.MaxReceives != nil {
+		return *x.MaxReceives
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetDeadLetterQueue() string {
+	if x != nil && x.DeadLetterQueue != nil {
+		return *x.DeadLetterQueue
+	}
+	return ""
+}
+
 type Queue struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Queue    string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -369,7 +566,7 @@ type Queue struct {
 
 func (x *Queue) Reset() {
 	*x = Queue{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[5]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -381,7 +578,7 @@ func (x *Queue) String() string {
 func (*Queue) ProtoMessage() {}
 
 func (x *Queue) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[5]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -394,7 +591,7 @@ func (x *Queue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Queue.ProtoReflect.Descriptor instead.
 func (*Queue) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Queue) GetQueue() string {
@@ -528,7 +725,7 @@ type Counts struct {
 
 func (x *Counts) Reset() {
 	*x = Counts{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[6]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -540,7 +737,7 @@ func (x *Counts) String() string {
 func (*Counts) ProtoMessage() {}
 
 func (x *Counts) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[6]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -553,7 +750,7 @@ func (x *Counts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counts.ProtoReflect.Descriptor instead.
 func (*Counts) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Counts) GetWaiting() uint32 {
@@ -644,7 +841,7 @@ type TypeStats struct {
 
 func (x *TypeStats) Reset() {
 	*x = TypeStats{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[7]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -656,7 +853,7 @@ func (x *TypeStats) String() string {
 func (*TypeStats) ProtoMessage() {}
 
 func (x *TypeStats) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[7]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -669,7 +866,7 @@ func (x *TypeStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TypeStats.ProtoReflect.Descriptor instead.
 func (*TypeStats) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *TypeStats) GetType() string {
@@ -710,7 +907,7 @@ type Events struct {
 
 func (x *Events) Reset() {
 	*x = Events{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -722,7 +919,7 @@ func (x *Events) String() string {
 func (*Events) ProtoMessage() {}
 
 func (x *Events) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -735,7 +932,7 @@ func (x *Events) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Events.ProtoReflect.Descriptor instead.
 func (*Events) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Events) GetEnqueued() float64 {
@@ -799,7 +996,7 @@ type Latency struct {
 
 func (x *Latency) Reset() {
 	*x = Latency{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -811,7 +1008,7 @@ func (x *Latency) String() string {
 func (*Latency) ProtoMessage() {}
 
 func (x *Latency) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -824,7 +1021,7 @@ func (x *Latency) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Latency.ProtoReflect.Descriptor instead.
 func (*Latency) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Latency) GetP50() float64 {
@@ -859,7 +1056,7 @@ type ListQueuesRequest struct {
 
 func (x *ListQueuesRequest) Reset() {
 	*x = ListQueuesRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -871,7 +1068,7 @@ func (x *ListQueuesRequest) String() string {
 func (*ListQueuesRequest) ProtoMessage() {}
 
 func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -884,7 +1081,7 @@ func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListQueuesRequest) GetPrefix() string {
@@ -919,7 +1116,7 @@ type ListQueuesResponse struct {
 
 func (x *ListQueuesResponse) Reset() {
 	*x = ListQueuesResponse{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -931,7 +1128,7 @@ func (x *ListQueuesResponse) String() string {
 func (*ListQueuesResponse) ProtoMessage() {}
 
 func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -944,7 +1141,7 @@ func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListQueuesResponse) GetQueues() []*Queue {
@@ -972,7 +1169,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -984,7 +1181,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -997,7 +1194,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PauseRequest) GetQueue() string {
@@ -1028,7 +1225,7 @@ type ListTasksRequest struct {
 	PageToken     string                 `protobuf:"bytes,9,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// Reverses the order.
 	NewestFirst bool `protobuf:"varint,10,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
-	// Leaves out payloads, results and trace contexts.
+	// Leaves out payloads, attributes, results and trace contexts.
 	OmitPayload   bool `protobuf:"varint,11,opt,name=omit_payload,json=omitPayload,proto3" json:"omit_payload,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1036,7 +1233,7 @@ type ListTasksRequest struct {
 
 func (x *ListTasksRequest) Reset() {
 	*x = ListTasksRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1048,7 +1245,7 @@ func (x *ListTasksRequest) String() string {
 func (*ListTasksRequest) ProtoMessage() {}
 
 func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1061,7 +1258,7 @@ func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksRequest.ProtoReflect.Descriptor instead.
 func (*ListTasksRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListTasksRequest) GetQueue() string {
@@ -1154,7 +1351,7 @@ type ListTasksResponse struct {
 
 func (x *ListTasksResponse) Reset() {
 	*x = ListTasksResponse{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1166,7 +1363,7 @@ func (x *ListTasksResponse) String() string {
 func (*ListTasksResponse) ProtoMessage() {}
 
 func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1179,7 +1376,7 @@ func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksResponse.ProtoReflect.Descriptor instead.
 func (*ListTasksResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListTasksResponse) GetTasks() []*Task {
@@ -1220,14 +1417,16 @@ type JobRequest struct {
 	// The job ends when it has changed this many tasks, at least 1.
 	Limit *uint32 `protobuf:"varint,10,opt,name=limit,proto3,oneof" json:"limit,omitempty"`
 	// Allows a job without a filter, which selects all tasks of the queue.
-	All           bool `protobuf:"varint,11,opt,name=all,proto3" json:"all,omitempty"`
+	All bool `protobuf:"varint,11,opt,name=all,proto3" json:"all,omitempty"`
+	// Ends the leases of running tasks first; see TaskRequest.
+	Force         bool `protobuf:"varint,12,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JobRequest) Reset() {
 	*x = JobRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1239,7 +1438,7 @@ func (x *JobRequest) String() string {
 func (*JobRequest) ProtoMessage() {}
 
 func (x *JobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1252,7 +1451,7 @@ func (x *JobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRequest.ProtoReflect.Descriptor instead.
 func (*JobRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *JobRequest) GetQueue() string {
@@ -1332,6 +1531,13 @@ func (x *JobRequest) GetAll() bool {
 	return false
 }
 
+func (x *JobRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 type GetJobRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Queue         string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -1342,7 +1548,7 @@ type GetJobRequest struct {
 
 func (x *GetJobRequest) Reset() {
 	*x = GetJobRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[16]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1354,7 +1560,7 @@ func (x *GetJobRequest) String() string {
 func (*GetJobRequest) ProtoMessage() {}
 
 func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[16]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1367,7 +1573,7 @@ func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobRequest.ProtoReflect.Descriptor instead.
 func (*GetJobRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GetJobRequest) GetQueue() string {
@@ -1406,7 +1612,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[17]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1418,7 +1624,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[17]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1431,7 +1637,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Job) GetQueue() string {
@@ -1525,8 +1731,11 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"_max_bytes\"\x18\n" +
 	"\x16GetDefaultQuotaRequest\"*\n" +
 	"\fQueueRequest\x12\x1a\n" +
-	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\"\t\n" +
-	"\aDeleted\"\x96\x06\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\"L\n" +
+	"\x12DeleteQueueRequest\x12\x1a\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
+	"\x05force\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\x05force\"\t\n" +
+	"\aDeleted\"\xbc\a\n" +
 	"\x10ConfigureRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12,\n" +
 	"\fmax_attempts\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x00R\vmaxAttempts\x88\x01\x01\x125\n" +
@@ -1542,7 +1751,10 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\tmax_tasks\x18\n" +
 	" \x01(\rB\x04\x88\xc3$\x01H\x06R\bmaxTasks\x88\x01\x01\x12&\n" +
 	"\tmax_bytes\x18\v \x01(\x01B\x04\x88\xc3$\x01H\aR\bmaxBytes\x88\x01\x01\x12)\n" +
-	"\rdefault_quota\x18\f \x01(\bB\x04\x88\xc3$\x01R\fdefaultQuota\x1aC\n" +
+	"\rdefault_quota\x18\f \x01(\bB\x04\x88\xc3$\x01R\fdefaultQuota\x128\n" +
+	"\x13max_running_per_key\x18\r \x01(\rB\x04\x88\xc3$\x01H\bR\x10maxRunningPerKey\x88\x01\x01\x121\n" +
+	"\x03sqs\x18\x0e \x01(\v2\x1f.holdfast.queues.v1.SQSSettingsR\x03sqs\x12\x1f\n" +
+	"\bkeep_sqs\x18\x0f \x01(\bB\x04\x88\xc3$\x01R\akeepSqs\x1aC\n" +
 	"\x15MaxRunningByTypeEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01B\x0f\n" +
@@ -1557,7 +1769,28 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"_max_tasksB\f\n" +
 	"\n" +
-	"_max_bytes\"\xd9\x06\n" +
+	"_max_bytesB\x16\n" +
+	"\x14_max_running_per_key\"\xf3\x04\n" +
+	"\vSQSSettings\x128\n" +
+	"\x12visibility_timeout\x18\x01 \x01(\rB\x04\x88\xc3$\x01H\x00R\x11visibilityTimeout\x88\x01\x01\x12\x1f\n" +
+	"\x05delay\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x01R\x05delay\x88\x01\x01\x12'\n" +
+	"\tretention\x18\x03 \x01(\rB\x04\x88\xc3$\x01H\x02R\tretention\x88\x01\x01\x125\n" +
+	"\x11max_message_bytes\x18\x04 \x01(\rB\x04\x88\xc3$\x01H\x03R\x0fmaxMessageBytes\x88\x01\x01\x12\x1d\n" +
+	"\x04wait\x18\x05 \x01(\rB\x04\x88\xc3$\x01H\x04R\x04wait\x88\x01\x01\x12?\n" +
+	"\x16deduplicate_by_content\x18\x06 \x01(\bB\x04\x88\xc3$\x01H\x05R\x14deduplicateByContent\x88\x01\x01\x12;\n" +
+	"\x14deduplicate_in_group\x18\a \x01(\bB\x04\x88\xc3$\x01H\x06R\x12deduplicateInGroup\x88\x01\x01\x12,\n" +
+	"\fmax_receives\x18\b \x01(\rB\x04\x88\xc3$\x01H\aR\vmaxReceives\x88\x01\x01\x125\n" +
+	"\x11dead_letter_queue\x18\t \x01(\tB\x04\x88\xc3$\x01H\bR\x0fdeadLetterQueue\x88\x01\x01B\x15\n" +
+	"\x13_visibility_timeoutB\b\n" +
+	"\x06_delayB\f\n" +
+	"\n" +
+	"_retentionB\x14\n" +
+	"\x12_max_message_bytesB\a\n" +
+	"\x05_waitB\x19\n" +
+	"\x17_deduplicate_by_contentB\x17\n" +
+	"\x15_deduplicate_in_groupB\x0f\n" +
+	"\r_max_receivesB\x14\n" +
+	"\x12_dead_letter_queue\"\xd9\x06\n" +
 	"\x05Queue\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12@\n" +
@@ -1638,7 +1871,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x05tasks\x18\x01 \x03(\v2\x18.holdfast.queues.v1.TaskR\x05tasks\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"\xad\x03\n" +
+	"\x06_total\"\xc9\x03\n" +
 	"\n" +
 	"JobRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
@@ -1652,7 +1885,8 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x06action\x18\t \x01(\tB\x04\x88\xc3$\x01R\x06action\x12\x1f\n" +
 	"\x05limit\x18\n" +
 	" \x01(\rB\x04\x88\xc3$\x01H\x00R\x05limit\x88\x01\x01\x12\x16\n" +
-	"\x03all\x18\v \x01(\bB\x04\x88\xc3$\x01R\x03allB\b\n" +
+	"\x03all\x18\v \x01(\bB\x04\x88\xc3$\x01R\x03all\x12\x1a\n" +
+	"\x05force\x18\f \x01(\bB\x04\x88\xc3$\x01R\x05forceB\b\n" +
 	"\x06_limit\"H\n" +
 	"\rGetJobRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1b\n" +
@@ -1671,13 +1905,13 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"started_at\x18\n" +
 	" \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\x12;\n" +
 	"\vfinished_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"finishedAt2\xe7\r\n" +
+	"finishedAt2\xed\r\n" +
 	"\x06Queues\x12g\n" +
 	"\bGetQueue\x12 .holdfast.queues.v1.QueueRequest\x1a\x19.holdfast.queues.v1.Queue\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/queues/{queue}\x12s\n" +
 	"\n" +
 	"ListQueues\x12%.holdfast.queues.v1.ListQueuesRequest\x1a&.holdfast.queues.v1.ListQueuesResponse\"\x16\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/queues\x12\x8c\x01\n" +
-	"\tConfigure\x12$.holdfast.queues.v1.ConfigureRequest\x1a\x19.holdfast.queues.v1.Queue\">\x82\xd3\xe4\x93\x028:\x01*Z\x1b:\x01*\x1a\x16/api/v1/queues/{queue}2\x16/api/v1/queues/{queue}\x12l\n" +
-	"\vDeleteQueue\x12 .holdfast.queues.v1.QueueRequest\x1a\x1b.holdfast.queues.v1.Deleted\"\x1e\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/queues/{queue}\x12m\n" +
+	"\tConfigure\x12$.holdfast.queues.v1.ConfigureRequest\x1a\x19.holdfast.queues.v1.Queue\">\x82\xd3\xe4\x93\x028:\x01*Z\x1b:\x01*\x1a\x16/api/v1/queues/{queue}2\x16/api/v1/queues/{queue}\x12r\n" +
+	"\vDeleteQueue\x12&.holdfast.queues.v1.DeleteQueueRequest\x1a\x1b.holdfast.queues.v1.Deleted\"\x1e\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/queues/{queue}\x12m\n" +
 	"\x05Pause\x12 .holdfast.queues.v1.PauseRequest\x1a\x19.holdfast.queues.v1.Queue\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/queues/{queue}/pause\x12o\n" +
 	"\x06Resume\x12 .holdfast.queues.v1.PauseRequest\x1a\x19.holdfast.queues.v1.Queue\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/queues/{queue}/resume\x12~\n" +
 	"\tListTasks\x12$.holdfast.queues.v1.ListTasksRequest\x1a%.holdfast.queues.v1.ListTasksResponse\"$\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/queues/{queue}/tasks\x12|\n" +
@@ -1702,87 +1936,90 @@ func file_holdfast_queues_v1_queues_proto_rawDescGZIP() []byte {
 	return file_holdfast_queues_v1_queues_proto_rawDescData
 }
 
-var file_holdfast_queues_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_holdfast_queues_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_holdfast_queues_v1_queues_proto_goTypes = []any{
 	(*Quota)(nil),                  // 0: holdfast.queues.v1.Quota
 	(*GetDefaultQuotaRequest)(nil), // 1: holdfast.queues.v1.GetDefaultQuotaRequest
 	(*QueueRequest)(nil),           // 2: holdfast.queues.v1.QueueRequest
-	(*Deleted)(nil),                // 3: holdfast.queues.v1.Deleted
-	(*ConfigureRequest)(nil),       // 4: holdfast.queues.v1.ConfigureRequest
-	(*Queue)(nil),                  // 5: holdfast.queues.v1.Queue
-	(*Counts)(nil),                 // 6: holdfast.queues.v1.Counts
-	(*TypeStats)(nil),              // 7: holdfast.queues.v1.TypeStats
-	(*Events)(nil),                 // 8: holdfast.queues.v1.Events
-	(*Latency)(nil),                // 9: holdfast.queues.v1.Latency
-	(*ListQueuesRequest)(nil),      // 10: holdfast.queues.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),     // 11: holdfast.queues.v1.ListQueuesResponse
-	(*PauseRequest)(nil),           // 12: holdfast.queues.v1.PauseRequest
-	(*ListTasksRequest)(nil),       // 13: holdfast.queues.v1.ListTasksRequest
-	(*ListTasksResponse)(nil),      // 14: holdfast.queues.v1.ListTasksResponse
-	(*JobRequest)(nil),             // 15: holdfast.queues.v1.JobRequest
-	(*GetJobRequest)(nil),          // 16: holdfast.queues.v1.GetJobRequest
-	(*Job)(nil),                    // 17: holdfast.queues.v1.Job
-	nil,                            // 18: holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
-	nil,                            // 19: holdfast.queues.v1.Queue.ReadyByPriorityEntry
-	(*Backoff)(nil),                // 20: holdfast.queues.v1.Backoff
-	(*timestamppb.Timestamp)(nil),  // 21: google.protobuf.Timestamp
-	(*Task)(nil),                   // 22: holdfast.queues.v1.Task
+	(*DeleteQueueRequest)(nil),     // 3: holdfast.queues.v1.DeleteQueueRequest
+	(*Deleted)(nil),                // 4: holdfast.queues.v1.Deleted
+	(*ConfigureRequest)(nil),       // 5: holdfast.queues.v1.ConfigureRequest
+	(*SQSSettings)(nil),            // 6: holdfast.queues.v1.SQSSettings
+	(*Queue)(nil),                  // 7: holdfast.queues.v1.Queue
+	(*Counts)(nil),                 // 8: holdfast.queues.v1.Counts
+	(*TypeStats)(nil),              // 9: holdfast.queues.v1.TypeStats
+	(*Events)(nil),                 // 10: holdfast.queues.v1.Events
+	(*Latency)(nil),                // 11: holdfast.queues.v1.Latency
+	(*ListQueuesRequest)(nil),      // 12: holdfast.queues.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),     // 13: holdfast.queues.v1.ListQueuesResponse
+	(*PauseRequest)(nil),           // 14: holdfast.queues.v1.PauseRequest
+	(*ListTasksRequest)(nil),       // 15: holdfast.queues.v1.ListTasksRequest
+	(*ListTasksResponse)(nil),      // 16: holdfast.queues.v1.ListTasksResponse
+	(*JobRequest)(nil),             // 17: holdfast.queues.v1.JobRequest
+	(*GetJobRequest)(nil),          // 18: holdfast.queues.v1.GetJobRequest
+	(*Job)(nil),                    // 19: holdfast.queues.v1.Job
+	nil,                            // 20: holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
+	nil,                            // 21: holdfast.queues.v1.Queue.ReadyByPriorityEntry
+	(*Backoff)(nil),                // 22: holdfast.queues.v1.Backoff
+	(*timestamppb.Timestamp)(nil),  // 23: google.protobuf.Timestamp
+	(*Task)(nil),                   // 24: holdfast.queues.v1.Task
 }
 var file_holdfast_queues_v1_queues_proto_depIdxs = []int32{
-	20, // 0: holdfast.queues.v1.ConfigureRequest.backoff:type_name -> holdfast.queues.v1.Backoff
-	18, // 1: holdfast.queues.v1.ConfigureRequest.max_running_by_type:type_name -> holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
-	4,  // 2: holdfast.queues.v1.Queue.settings:type_name -> holdfast.queues.v1.ConfigureRequest
-	6,  // 3: holdfast.queues.v1.Queue.depth:type_name -> holdfast.queues.v1.Counts
-	19, // 4: holdfast.queues.v1.Queue.ready_by_priority:type_name -> holdfast.queues.v1.Queue.ReadyByPriorityEntry
-	7,  // 5: holdfast.queues.v1.Queue.types:type_name -> holdfast.queues.v1.TypeStats
-	8,  // 6: holdfast.queues.v1.Queue.totals:type_name -> holdfast.queues.v1.Events
-	8,  // 7: holdfast.queues.v1.Queue.rates:type_name -> holdfast.queues.v1.Events
-	9,  // 8: holdfast.queues.v1.Queue.wait_seconds:type_name -> holdfast.queues.v1.Latency
-	9,  // 9: holdfast.queues.v1.Queue.run_seconds:type_name -> holdfast.queues.v1.Latency
-	6,  // 10: holdfast.queues.v1.TypeStats.depth:type_name -> holdfast.queues.v1.Counts
-	5,  // 11: holdfast.queues.v1.ListQueuesResponse.queues:type_name -> holdfast.queues.v1.Queue
-	21, // 12: holdfast.queues.v1.ListTasksRequest.created_after:type_name -> google.protobuf.Timestamp
-	21, // 13: holdfast.queues.v1.ListTasksRequest.created_before:type_name -> google.protobuf.Timestamp
-	22, // 14: holdfast.queues.v1.ListTasksResponse.tasks:type_name -> holdfast.queues.v1.Task
-	21, // 15: holdfast.queues.v1.JobRequest.created_after:type_name -> google.protobuf.Timestamp
-	21, // 16: holdfast.queues.v1.JobRequest.created_before:type_name -> google.protobuf.Timestamp
-	21, // 17: holdfast.queues.v1.Job.started_at:type_name -> google.protobuf.Timestamp
-	21, // 18: holdfast.queues.v1.Job.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 19: holdfast.queues.v1.Queues.GetQueue:input_type -> holdfast.queues.v1.QueueRequest
-	10, // 20: holdfast.queues.v1.Queues.ListQueues:input_type -> holdfast.queues.v1.ListQueuesRequest
-	4,  // 21: holdfast.queues.v1.Queues.Configure:input_type -> holdfast.queues.v1.ConfigureRequest
-	2,  // 22: holdfast.queues.v1.Queues.DeleteQueue:input_type -> holdfast.queues.v1.QueueRequest
-	12, // 23: holdfast.queues.v1.Queues.Pause:input_type -> holdfast.queues.v1.PauseRequest
-	12, // 24: holdfast.queues.v1.Queues.Resume:input_type -> holdfast.queues.v1.PauseRequest
-	13, // 25: holdfast.queues.v1.Queues.ListTasks:input_type -> holdfast.queues.v1.ListTasksRequest
-	13, // 26: holdfast.queues.v1.Queues.ListDead:input_type -> holdfast.queues.v1.ListTasksRequest
-	15, // 27: holdfast.queues.v1.Queues.StartJob:input_type -> holdfast.queues.v1.JobRequest
-	15, // 28: holdfast.queues.v1.Queues.Redrive:input_type -> holdfast.queues.v1.JobRequest
-	15, // 29: holdfast.queues.v1.Queues.Discard:input_type -> holdfast.queues.v1.JobRequest
-	16, // 30: holdfast.queues.v1.Queues.GetJob:input_type -> holdfast.queues.v1.GetJobRequest
-	16, // 31: holdfast.queues.v1.Queues.StopJob:input_type -> holdfast.queues.v1.GetJobRequest
-	0,  // 32: holdfast.queues.v1.Queues.SetDefaultQuota:input_type -> holdfast.queues.v1.Quota
-	1,  // 33: holdfast.queues.v1.Queues.GetDefaultQuota:input_type -> holdfast.queues.v1.GetDefaultQuotaRequest
-	5,  // 34: holdfast.queues.v1.Queues.GetQueue:output_type -> holdfast.queues.v1.Queue
-	11, // 35: holdfast.queues.v1.Queues.ListQueues:output_type -> holdfast.queues.v1.ListQueuesResponse
-	5,  // 36: holdfast.queues.v1.Queues.Configure:output_type -> holdfast.queues.v1.Queue
-	3,  // 37: holdfast.queues.v1.Queues.DeleteQueue:output_type -> holdfast.queues.v1.Deleted
-	5,  // 38: holdfast.queues.v1.Queues.Pause:output_type -> holdfast.queues.v1.Queue
-	5,  // 39: holdfast.queues.v1.Queues.Resume:output_type -> holdfast.queues.v1.Queue
-	14, // 40: holdfast.queues.v1.Queues.ListTasks:output_type -> holdfast.queues.v1.ListTasksResponse
-	14, // 41: holdfast.queues.v1.Queues.ListDead:output_type -> holdfast.queues.v1.ListTasksResponse
-	17, // 42: holdfast.queues.v1.Queues.StartJob:output_type -> holdfast.queues.v1.Job
-	17, // 43: holdfast.queues.v1.Queues.Redrive:output_type -> holdfast.queues.v1.Job
-	17, // 44: holdfast.queues.v1.Queues.Discard:output_type -> holdfast.queues.v1.Job
-	17, // 45: holdfast.queues.v1.Queues.GetJob:output_type -> holdfast.queues.v1.Job
-	17, // 46: holdfast.queues.v1.Queues.StopJob:output_type -> holdfast.queues.v1.Job
-	0,  // 47: holdfast.queues.v1.Queues.SetDefaultQuota:output_type -> holdfast.queues.v1.Quota
-	0,  // 48: holdfast.queues.v1.Queues.GetDefaultQuota:output_type -> holdfast.queues.v1.Quota
-	34, // [34:49] is the sub-list for method output_type
-	19, // [19:34] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	22, // 0: holdfast.queues.v1.ConfigureRequest.backoff:type_name -> holdfast.queues.v1.Backoff
+	20, // 1: holdfast.queues.v1.ConfigureRequest.max_running_by_type:type_name -> holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
+	6,  // 2: holdfast.queues.v1.ConfigureRequest.sqs:type_name -> holdfast.queues.v1.SQSSettings
+	5,  // 3: holdfast.queues.v1.Queue.settings:type_name -> holdfast.queues.v1.ConfigureRequest
+	8,  // 4: holdfast.queues.v1.Queue.depth:type_name -> holdfast.queues.v1.Counts
+	21, // 5: holdfast.queues.v1.Queue.ready_by_priority:type_name -> holdfast.queues.v1.Queue.ReadyByPriorityEntry
+	9,  // 6: holdfast.queues.v1.Queue.types:type_name -> holdfast.queues.v1.TypeStats
+	10, // 7: holdfast.queues.v1.Queue.totals:type_name -> holdfast.queues.v1.Events
+	10, // 8: holdfast.queues.v1.Queue.rates:type_name -> holdfast.queues.v1.Events
+	11, // 9: holdfast.queues.v1.Queue.wait_seconds:type_name -> holdfast.queues.v1.Latency
+	11, // 10: holdfast.queues.v1.Queue.run_seconds:type_name -> holdfast.queues.v1.Latency
+	8,  // 11: holdfast.queues.v1.TypeStats.depth:type_name -> holdfast.queues.v1.Counts
+	7,  // 12: holdfast.queues.v1.ListQueuesResponse.queues:type_name -> holdfast.queues.v1.Queue
+	23, // 13: holdfast.queues.v1.ListTasksRequest.created_after:type_name -> google.protobuf.Timestamp
+	23, // 14: holdfast.queues.v1.ListTasksRequest.created_before:type_name -> google.protobuf.Timestamp
+	24, // 15: holdfast.queues.v1.ListTasksResponse.tasks:type_name -> holdfast.queues.v1.Task
+	23, // 16: holdfast.queues.v1.JobRequest.created_after:type_name -> google.protobuf.Timestamp
+	23, // 17: holdfast.queues.v1.JobRequest.created_before:type_name -> google.protobuf.Timestamp
+	23, // 18: holdfast.queues.v1.Job.started_at:type_name -> google.protobuf.Timestamp
+	23, // 19: holdfast.queues.v1.Job.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 20: holdfast.queues.v1.Queues.GetQueue:input_type -> holdfast.queues.v1.QueueRequest
+	12, // 21: holdfast.queues.v1.Queues.ListQueues:input_type -> holdfast.queues.v1.ListQueuesRequest
+	5,  // 22: holdfast.queues.v1.Queues.Configure:input_type -> holdfast.queues.v1.ConfigureRequest
+	3,  // 23: holdfast.queues.v1.Queues.DeleteQueue:input_type -> holdfast.queues.v1.DeleteQueueRequest
+	14, // 24: holdfast.queues.v1.Queues.Pause:input_type -> holdfast.queues.v1.PauseRequest
+	14, // 25: holdfast.queues.v1.Queues.Resume:input_type -> holdfast.queues.v1.PauseRequest
+	15, // 26: holdfast.queues.v1.Queues.ListTasks:input_type -> holdfast.queues.v1.ListTasksRequest
+	15, // 27: holdfast.queues.v1.Queues.ListDead:input_type -> holdfast.queues.v1.ListTasksRequest
+	17, // 28: holdfast.queues.v1.Queues.StartJob:input_type -> holdfast.queues.v1.JobRequest
+	17, // 29: holdfast.queues.v1.Queues.Redrive:input_type -> holdfast.queues.v1.JobRequest
+	17, // 30: holdfast.queues.v1.Queues.Discard:input_type -> holdfast.queues.v1.JobRequest
+	18, // 31: holdfast.queues.v1.Queues.GetJob:input_type -> holdfast.queues.v1.GetJobRequest
+	18, // 32: holdfast.queues.v1.Queues.StopJob:input_type -> holdfast.queues.v1.GetJobRequest
+	0,  // 33: holdfast.queues.v1.Queues.SetDefaultQuota:input_type -> holdfast.queues.v1.Quota
+	1,  // 34: holdfast.queues.v1.Queues.GetDefaultQuota:input_type -> holdfast.queues.v1.GetDefaultQuotaRequest
+	7,  // 35: holdfast.queues.v1.Queues.GetQueue:output_type -> holdfast.queues.v1.Queue
+	13, // 36: holdfast.queues.v1.Queues.ListQueues:output_type -> holdfast.queues.v1.ListQueuesResponse
+	7,  // 37: holdfast.queues.v1.Queues.Configure:output_type -> holdfast.queues.v1.Queue
+	4,  // 38: holdfast.queues.v1.Queues.DeleteQueue:output_type -> holdfast.queues.v1.Deleted
+	7,  // 39: holdfast.queues.v1.Queues.Pause:output_type -> holdfast.queues.v1.Queue
+	7,  // 40: holdfast.queues.v1.Queues.Resume:output_type -> holdfast.queues.v1.Queue
+	16, // 41: holdfast.queues.v1.Queues.ListTasks:output_type -> holdfast.queues.v1.ListTasksResponse
+	16, // 42: holdfast.queues.v1.Queues.ListDead:output_type -> holdfast.queues.v1.ListTasksResponse
+	19, // 43: holdfast.queues.v1.Queues.StartJob:output_type -> holdfast.queues.v1.Job
+	19, // 44: holdfast.queues.v1.Queues.Redrive:output_type -> holdfast.queues.v1.Job
+	19, // 45: holdfast.queues.v1.Queues.Discard:output_type -> holdfast.queues.v1.Job
+	19, // 46: holdfast.queues.v1.Queues.GetJob:output_type -> holdfast.queues.v1.Job
+	19, // 47: holdfast.queues.v1.Queues.StopJob:output_type -> holdfast.queues.v1.Job
+	0,  // 48: holdfast.queues.v1.Queues.SetDefaultQuota:output_type -> holdfast.queues.v1.Quota
+	0,  // 49: holdfast.queues.v1.Queues.GetDefaultQuota:output_type -> holdfast.queues.v1.Quota
+	35, // [35:50] is the sub-list for method output_type
+	20, // [20:35] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queues_v1_queues_proto_init() }
@@ -1792,16 +2029,17 @@ func file_holdfast_queues_v1_queues_proto_init() {
 	}
 	file_holdfast_queues_v1_task_proto_init()
 	file_holdfast_queues_v1_queues_proto_msgTypes[0].OneofWrappers = []any{}
-	file_holdfast_queues_v1_queues_proto_msgTypes[4].OneofWrappers = []any{}
-	file_holdfast_queues_v1_queues_proto_msgTypes[14].OneofWrappers = []any{}
-	file_holdfast_queues_v1_queues_proto_msgTypes[15].OneofWrappers = []any{}
+	file_holdfast_queues_v1_queues_proto_msgTypes[5].OneofWrappers = []any{}
+	file_holdfast_queues_v1_queues_proto_msgTypes[6].OneofWrappers = []any{}
+	file_holdfast_queues_v1_queues_proto_msgTypes[16].OneofWrappers = []any{}
+	file_holdfast_queues_v1_queues_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queues_v1_queues_proto_rawDesc), len(file_holdfast_queues_v1_queues_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   20,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

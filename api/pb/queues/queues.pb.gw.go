@@ -199,9 +199,11 @@ func local_request_Queues_Configure_1(ctx context.Context, marshaler runtime.Mar
 	return msg, metadata, err
 }
 
+var filter_Queues_DeleteQueue_0 = &utilities.DoubleArray{Encoding: map[string]int{"queue": 0}, Base: []int{1, 1, 0}, Check: []int{0, 1, 2}}
+
 func request_Queues_DeleteQueue_0(ctx context.Context, marshaler runtime.Marshaler, client QueuesClient, req *http.Request, pathParams map[string]string) (proto.Message, runtime.ServerMetadata, error) {
 	var (
-		protoReq QueueRequest
+		protoReq DeleteQueueRequest
 		metadata runtime.ServerMetadata
 		err      error
 	)
@@ -212,6 +214,12 @@ func request_Queues_DeleteQueue_0(ctx context.Context, marshaler runtime.Marshal
 	protoReq.Queue, err = runtime.String(val)
 	if err != nil {
 		return nil, metadata, status.Errorf(codes.InvalidArgument, "type mismatch, parameter: %s, error: %v", "queue", err)
+	}
+	if err := req.ParseForm(); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
+	}
+	if err := runtime.PopulateQueryParameters(&protoReq, req.Form, filter_Queues_DeleteQueue_0); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
 	}
 	if req.Body != nil {
 		_, _ = io.Copy(io.Discard, req.Body)
@@ -222,7 +230,7 @@ func request_Queues_DeleteQueue_0(ctx context.Context, marshaler runtime.Marshal
 
 func local_request_Queues_DeleteQueue_0(ctx context.Context, marshaler runtime.Marshaler, server QueuesServer, req *http.Request, pathParams map[string]string) (proto.Message, runtime.ServerMetadata, error) {
 	var (
-		protoReq QueueRequest
+		protoReq DeleteQueueRequest
 		metadata runtime.ServerMetadata
 		err      error
 	)
@@ -233,6 +241,12 @@ func local_request_Queues_DeleteQueue_0(ctx context.Context, marshaler runtime.M
 	protoReq.Queue, err = runtime.String(val)
 	if err != nil {
 		return nil, metadata, status.Errorf(codes.InvalidArgument, "type mismatch, parameter: %s, error: %v", "queue", err)
+	}
+	if err := req.ParseForm(); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
+	}
+	if err := runtime.PopulateQueryParameters(&protoReq, req.Form, filter_Queues_DeleteQueue_0); err != nil {
+		return nil, metadata, status.Errorf(codes.InvalidArgument, "%v", err)
 	}
 	msg, err := server.DeleteQueue(ctx, &protoReq)
 	return msg, metadata, err

@@ -48,8 +48,8 @@ type QueuesClient interface {
 	ListQueues(ctx context.Context, in *ListQueuesRequest, opts ...grpc.CallOption) (*ListQueuesResponse, error)
 	// Configure changes the settings that are set in the request.
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*Queue, error)
-	// DeleteQueue deletes the settings and statistics of a queue without tasks.
-	DeleteQueue(ctx context.Context, in *QueueRequest, opts ...grpc.CallOption) (*Deleted, error)
+	// DeleteQueue deletes the settings and statistics of a queue. Without force, it must have no tasks.
+	DeleteQueue(ctx context.Context, in *DeleteQueueRequest, opts ...grpc.CallOption) (*Deleted, error)
 	// Pause stops leases from a queue, or of one type. Tasks can still be enqueued and completed. The queue must exist.
 	Pause(ctx context.Context, in *PauseRequest, opts ...grpc.CallOption) (*Queue, error)
 	// Resume undoes Pause.
@@ -114,7 +114,7 @@ func (c *queuesClient) Configure(ctx context.Context, in *ConfigureRequest, opts
 	return out, nil
 }
 
-func (c *queuesClient) DeleteQueue(ctx context.Context, in *QueueRequest, opts ...grpc.CallOption) (*Deleted, error) {
+func (c *queuesClient) DeleteQueue(ctx context.Context, in *DeleteQueueRequest, opts ...grpc.CallOption) (*Deleted, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Deleted)
 	err := c.cc.Invoke(ctx, Queues_DeleteQueue_FullMethodName, in, out, cOpts...)
@@ -246,8 +246,8 @@ type QueuesServer interface {
 	ListQueues(context.Context, *ListQueuesRequest) (*ListQueuesResponse, error)
 	// Configure changes the settings that are set in the request.
 	Configure(context.Context, *ConfigureRequest) (*Queue, error)
-	// DeleteQueue deletes the settings and statistics of a queue without tasks.
-	DeleteQueue(context.Context, *QueueRequest) (*Deleted, error)
+	// DeleteQueue deletes the settings and statistics of a queue. Without force, it must have no tasks.
+	DeleteQueue(context.Context, *DeleteQueueRequest) (*Deleted, error)
 	// Pause stops leases from a queue, or of one type. Tasks can still be enqueued and completed. The queue must exist.
 	Pause(context.Context, *PauseRequest) (*Queue, error)
 	// Resume undoes Pause.
@@ -291,7 +291,7 @@ func (UnimplementedQueuesServer) ListQueues(context.Context, *ListQueuesRequest)
 func (UnimplementedQueuesServer) Configure(context.Context, *ConfigureRequest) (*Queue, error) {
 	return nil, status.Error(codes.Unimplemented, "method Configure not implemented")
 }
-func (UnimplementedQueuesServer) DeleteQueue(context.Context, *QueueRequest) (*Deleted, error) {
+func (UnimplementedQueuesServer) DeleteQueue(context.Context, *DeleteQueueRequest) (*Deleted, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteQueue not implemented")
 }
 func (UnimplementedQueuesServer) Pause(context.Context, *PauseRequest) (*Queue, error) {
@@ -403,7 +403,7 @@ func _Queues_Configure_Handler(srv interface{}, ctx context.Context, dec func(in
 }
 
 func _Queues_DeleteQueue_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(QueueRequest)
+	in := new(DeleteQueueRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -415,7 +415,7 @@ func _Queues_DeleteQueue_Handler(srv interface{}, ctx context.Context, dec func(
 		FullMethod: Queues_DeleteQueue_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(QueuesServer).DeleteQueue(ctx, req.(*QueueRequest))
+		return srv.(QueuesServer).DeleteQueue(ctx, req.(*DeleteQueueRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

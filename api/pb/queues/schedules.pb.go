@@ -557,7 +557,7 @@ var File_holdfast_queues_v1_schedules_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_schedules_proto_rawDesc = "" +
 	"\n" +
-	"\"holdfast/queues/v1/schedules.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fholdfast/queues/v1/queues.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xb5\x02\n" +
+	"\"holdfast/queues/v1/schedules.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fholdfast/queues/v1/queues.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/queues/v1/tasks.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xb5\x02\n" +
 	"\x12PutScheduleRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04cron\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04cron\x12\x18\n" +
@@ -602,13 +602,14 @@ const file_holdfast_queues_v1_schedules_proto_rawDesc = "" +
 	"\x05after\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05after\x12\x12\n" +
 	"\x04next\x18\x04 \x01(\rR\x04next\"'\n" +
 	"\x0fPreviewResponse\x12\x14\n" +
-	"\x05times\x18\x01 \x03(\tR\x05times2\xea\x06\n" +
+	"\x05times\x18\x01 \x03(\tR\x05times2\xed\a\n" +
 	"\tSchedules\x12x\n" +
 	"\vPutSchedule\x12&.holdfast.queues.v1.PutScheduleRequest\x1a\x1c.holdfast.queues.v1.Schedule\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\x1a\x18/api/v1/schedules/{name}\x12r\n" +
 	"\vGetSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a\x1c.holdfast.queues.v1.Schedule\" \x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/schedules/{name}\x12t\n" +
 	"\x0eDeleteSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a\x1b.holdfast.queues.v1.Deleted\" \x82\xd3\xe4\x93\x02\x1a*\x18/api/v1/schedules/{name}\x12}\n" +
 	"\rPauseSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a\x1c.holdfast.queues.v1.Schedule\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/schedules/{name}/pause\x12\x7f\n" +
-	"\x0eResumeSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a\x1c.holdfast.queues.v1.Schedule\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/api/v1/schedules/{name}/resume\x12\x7f\n" +
+	"\x0eResumeSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a\x1c.holdfast.queues.v1.Schedule\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/api/v1/schedules/{name}/resume\x12\x80\x01\n" +
+	"\vRunSchedule\x12#.holdfast.queues.v1.ScheduleRequest\x1a#.holdfast.queues.v1.EnqueueResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/schedules/{name}/run\x12\x7f\n" +
 	"\rListSchedules\x12(.holdfast.queues.v1.ListSchedulesRequest\x1a).holdfast.queues.v1.ListSchedulesResponse\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/schedules\x12x\n" +
 	"\aPreview\x12\".holdfast.queues.v1.PreviewRequest\x1a#.holdfast.queues.v1.PreviewResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/schedules:previewB5Z3github.com/holdfastdb/holdfast/api/pb/queues;queuesb\x06proto3"
 
@@ -636,6 +637,7 @@ var file_holdfast_queues_v1_schedules_proto_goTypes = []any{
 	(*NewTask)(nil),               // 7: holdfast.queues.v1.NewTask
 	(*timestamppb.Timestamp)(nil), // 8: google.protobuf.Timestamp
 	(*Deleted)(nil),               // 9: holdfast.queues.v1.Deleted
+	(*EnqueueResponse)(nil),       // 10: holdfast.queues.v1.EnqueueResponse
 }
 var file_holdfast_queues_v1_schedules_proto_depIdxs = []int32{
 	7,  // 0: holdfast.queues.v1.PutScheduleRequest.task:type_name -> holdfast.queues.v1.NewTask
@@ -651,17 +653,19 @@ var file_holdfast_queues_v1_schedules_proto_depIdxs = []int32{
 	2,  // 10: holdfast.queues.v1.Schedules.DeleteSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
 	2,  // 11: holdfast.queues.v1.Schedules.PauseSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
 	2,  // 12: holdfast.queues.v1.Schedules.ResumeSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
-	3,  // 13: holdfast.queues.v1.Schedules.ListSchedules:input_type -> holdfast.queues.v1.ListSchedulesRequest
-	5,  // 14: holdfast.queues.v1.Schedules.Preview:input_type -> holdfast.queues.v1.PreviewRequest
-	1,  // 15: holdfast.queues.v1.Schedules.PutSchedule:output_type -> holdfast.queues.v1.Schedule
-	1,  // 16: holdfast.queues.v1.Schedules.GetSchedule:output_type -> holdfast.queues.v1.Schedule
-	9,  // 17: holdfast.queues.v1.Schedules.DeleteSchedule:output_type -> holdfast.queues.v1.Deleted
-	1,  // 18: holdfast.queues.v1.Schedules.PauseSchedule:output_type -> holdfast.queues.v1.Schedule
-	1,  // 19: holdfast.queues.v1.Schedules.ResumeSchedule:output_type -> holdfast.queues.v1.Schedule
-	4,  // 20: holdfast.queues.v1.Schedules.ListSchedules:output_type -> holdfast.queues.v1.ListSchedulesResponse
-	6,  // 21: holdfast.queues.v1.Schedules.Preview:output_type -> holdfast.queues.v1.PreviewResponse
-	15, // [15:22] is the sub-list for method output_type
-	8,  // [8:15] is the sub-list for method input_type
+	2,  // 13: holdfast.queues.v1.Schedules.RunSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
+	3,  // 14: holdfast.queues.v1.Schedules.ListSchedules:input_type -> holdfast.queues.v1.ListSchedulesRequest
+	5,  // 15: holdfast.queues.v1.Schedules.Preview:input_type -> holdfast.queues.v1.PreviewRequest
+	1,  // 16: holdfast.queues.v1.Schedules.PutSchedule:output_type -> holdfast.queues.v1.Schedule
+	1,  // 17: holdfast.queues.v1.Schedules.GetSchedule:output_type -> holdfast.queues.v1.Schedule
+	9,  // 18: holdfast.queues.v1.Schedules.DeleteSchedule:output_type -> holdfast.queues.v1.Deleted
+	1,  // 19: holdfast.queues.v1.Schedules.PauseSchedule:output_type -> holdfast.queues.v1.Schedule
+	1,  // 20: holdfast.queues.v1.Schedules.ResumeSchedule:output_type -> holdfast.queues.v1.Schedule
+	10, // 21: holdfast.queues.v1.Schedules.RunSchedule:output_type -> holdfast.queues.v1.EnqueueResponse
+	4,  // 22: holdfast.queues.v1.Schedules.ListSchedules:output_type -> holdfast.queues.v1.ListSchedulesResponse
+	6,  // 23: holdfast.queues.v1.Schedules.Preview:output_type -> holdfast.queues.v1.PreviewResponse
+	16, // [16:24] is the sub-list for method output_type
+	8,  // [8:16] is the sub-list for method input_type
 	8,  // [8:8] is the sub-list for extension type_name
 	8,  // [8:8] is the sub-list for extension extendee
 	0,  // [0:8] is the sub-list for field type_name
@@ -674,6 +678,7 @@ func file_holdfast_queues_v1_schedules_proto_init() {
 	}
 	file_holdfast_queues_v1_queues_proto_init()
 	file_holdfast_queues_v1_task_proto_init()
+	file_holdfast_queues_v1_tasks_proto_init()
 	file_holdfast_queues_v1_schedules_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

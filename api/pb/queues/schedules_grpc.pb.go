@@ -24,6 +24,7 @@ const (
 	Schedules_DeleteSchedule_FullMethodName = "/holdfast.queues.v1.Schedules/DeleteSchedule"
 	Schedules_PauseSchedule_FullMethodName  = "/holdfast.queues.v1.Schedules/PauseSchedule"
 	Schedules_ResumeSchedule_FullMethodName = "/holdfast.queues.v1.Schedules/ResumeSchedule"
+	Schedules_RunSchedule_FullMethodName    = "/holdfast.queues.v1.Schedules/RunSchedule"
 	Schedules_ListSchedules_FullMethodName  = "/holdfast.queues.v1.Schedules/ListSchedules"
 	Schedules_Preview_FullMethodName        = "/holdfast.queues.v1.Schedules/Preview"
 )
@@ -44,6 +45,8 @@ type SchedulesClient interface {
 	PauseSchedule(ctx context.Context, in *ScheduleRequest, opts ...grpc.CallOption) (*Schedule, error)
 	// ResumeSchedule continues a schedule with its next time. Times during the pause are left out.
 	ResumeSchedule(ctx context.Context, in *ScheduleRequest, opts ...grpc.CallOption) (*Schedule, error)
+	// RunSchedule enqueues the task of a schedule now, also if it is paused. The schedule's times stay as they are.
+	RunSchedule(ctx context.Context, in *ScheduleRequest, opts ...grpc.CallOption) (*EnqueueResponse, error)
 	// ListSchedules lists schedules by name.
 	ListSchedules(ctx context.Context, in *ListSchedulesRequest, opts ...grpc.CallOption) (*ListSchedulesResponse, error)
 	// Preview returns the next times of an expression.
@@ -108,6 +111,16 @@ func (c *schedulesClient) ResumeSchedule(ctx context.Context, in *ScheduleReques
 	return out, nil
 }
 
+func (c *schedulesClient) RunSchedule(ctx context.Context, in *ScheduleRequest, opts ...grpc.CallOption) (*EnqueueResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(EnqueueResponse)
+	err := c.cc.Invoke(ctx, Schedules_RunSchedule_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *schedulesClient) ListSchedules(ctx context.Context, in *ListSchedulesRequest, opts ...grpc.CallOption) (*ListSchedulesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListSchedulesResponse)
@@ -144,6 +157,8 @@ type SchedulesServer interface {
 	PauseSchedule(context.Context, *ScheduleRequest) (*Schedule, error)
 	// ResumeSchedule continues a schedule with its next time. Times during the pause are left out.
 	ResumeSchedule(context.Context, *ScheduleRequest) (*Schedule, error)
+	// RunSchedule enqueues the task of a schedule now, also if it is paused. The schedule's times stay as they are.
+	RunSchedule(context.Context, *ScheduleRequest) (*EnqueueResponse, error)
 	// ListSchedules lists schedules by name.
 	ListSchedules(context.Context, *ListSchedulesRequest) (*ListSchedulesResponse, error)
 	// Preview returns the next times of an expression.
@@ -172,6 +187,9 @@ func (UnimplementedSchedulesServer) PauseSchedule(context.Context, *ScheduleRequ
 }
 func (UnimplementedSchedulesServer) ResumeSchedule(context.Context, *ScheduleRequest) (*Schedule, error) {
 	return nil, status.Error(codes.Unimplemented, "method ResumeSchedule not implemented")
+}
+func (UnimplementedSchedulesServer) RunSchedule(context.Context, *ScheduleRequest) (*EnqueueResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RunSchedule not implemented")
 }
 func (UnimplementedSchedulesServer) ListSchedules(context.Context, *ListSchedulesRequest) (*ListSchedulesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListSchedules not implemented")
@@ -290,6 +308,24 @@ func _Schedules_ResumeSchedule_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Schedules_RunSchedule_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ScheduleRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(SchedulesServer).RunSchedule(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Schedules_RunSchedule_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(SchedulesServer).RunSchedule(ctx, req.(*ScheduleRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Schedules_ListSchedules_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListSchedulesRequest)
 	if err := dec(in); err != nil {
@@ -352,6 +388,10 @@ var Schedules_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ResumeSchedule",
 			Handler:    _Schedules_ResumeSchedule_Handler,
+		},
+		{
+			MethodName: "RunSchedule",
+			Handler:    _Schedules_RunSchedule_Handler,
 		},
 		{
 			MethodName: "ListSchedules",

@@ -65,7 +65,15 @@ type NewTask struct {
 	// Passed to the worker, for example traceparent and tracestate. At most 4,096 bytes in total.
 	TraceContext map[string]string `protobuf:"bytes,19,rep,name=trace_context,json=traceContext,proto3" json:"trace_context,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Name of the task in its workflow.
-	Name          string `protobuf:"bytes,20,opt,name=name,proto3" json:"name,omitempty"`
+	Name string `protobuf:"bytes,20,opt,name=name,proto3" json:"name,omitempty"`
+	// Usually a customer. Within a priority, leases take turns among the keys of a queue. Tasks without a key share one turn.
+	FairnessKey string `protobuf:"bytes,21,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	// If a task that is not running holds the unique key, it gets this task's contents, settings and time, and keeps its id. If the
+	// holder is running, this task is added and takes over the key, and the holder gets no further attempt. With a delay, this
+	// debounces a task.
+	Replace bool `protobuf:"varint,22,opt,name=replace,proto3" json:"replace,omitempty"`
+	// Passed to the worker; they are the message attributes of SQS. At most 16, and they count towards the size of the payload.
+	Attributes    map[string]*Attribute `protobuf:"bytes,23,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -240,6 +248,144 @@ func (x *NewTask) GetName() string {
 	return ""
 }
 
+func (x *NewTask) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
+	}
+	return ""
+}
+
+func (x *NewTask) GetReplace() bool {
+	if x != nil {
+		return x.Replace
+	}
+	return false
+}
+
+func (x *NewTask) GetAttributes() map[string]*Attribute {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+// Attribute is a named value beside the payload of a task.
+type Attribute struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// String (the default), Number or Binary, optionally followed by a dot and a label of the caller's.
+	Type string `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
+	// Not empty. In base64 if the type is Binary.
+	Value         string `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Attribute) Reset() {
+	*x = Attribute{}
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Attribute) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Attribute) ProtoMessage() {}
+
+func (x *Attribute) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Attribute.ProtoReflect.Descriptor instead.
+func (*Attribute) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_task_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Attribute) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *Attribute) GetValue() string {
+	if x != nil {
+		return x.Value
+	}
+	return ""
+}
+
+// Progress is what a worker has reported about an attempt.
+type Progress struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// From 0 to 100.
+	Percent       float64                `protobuf:"fixed64,1,opt,name=percent,proto3" json:"percent,omitempty"`
+	Note          string                 `protobuf:"bytes,2,opt,name=note,proto3" json:"note,omitempty"`
+	At            *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=at,proto3" json:"at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Progress) Reset() {
+	*x = Progress{}
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Progress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Progress) ProtoMessage() {}
+
+func (x *Progress) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Progress.ProtoReflect.Descriptor instead.
+func (*Progress) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_task_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Progress) GetPercent() float64 {
+	if x != nil {
+		return x.Percent
+	}
+	return 0
+}
+
+func (x *Progress) GetNote() string {
+	if x != nil {
+		return x.Note
+	}
+	return ""
+}
+
+func (x *Progress) GetAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.At
+	}
+	return nil
+}
+
 // Backoff is the delay after a failure or an expired lease: initial × multiplier^(attempt - 1) seconds, at most max.
 type Backoff struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -257,7 +403,7 @@ type Backoff struct {
 
 func (x *Backoff) Reset() {
 	*x = Backoff{}
-	mi := &file_holdfast_queues_v1_task_proto_msgTypes[1]
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -269,7 +415,7 @@ func (x *Backoff) String() string {
 func (*Backoff) ProtoMessage() {}
 
 func (x *Backoff) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_task_proto_msgTypes[1]
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -282,7 +428,7 @@ func (x *Backoff) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Backoff.ProtoReflect.Descriptor instead.
 func (*Backoff) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_task_proto_rawDescGZIP(), []int{1}
+	return file_holdfast_queues_v1_task_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Backoff) GetInitial() float64 {
@@ -361,14 +507,20 @@ type Task struct {
 	// The first transition and the latest ones. Lease leaves it out.
 	Timeline []*Transition `protobuf:"bytes,32,rep,name=timeline,proto3" json:"timeline,omitempty"`
 	// Ids of up to 100 tasks that depend on this one, until it is completed. Only GetTask returns them.
-	Dependents    []string `protobuf:"bytes,33,rep,name=dependents,proto3" json:"dependents,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Dependents  []string              `protobuf:"bytes,33,rep,name=dependents,proto3" json:"dependents,omitempty"`
+	FairnessKey string                `protobuf:"bytes,34,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	Attributes  map[string]*Attribute `protobuf:"bytes,35,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The last report of the latest attempt.
+	Progress *Progress `protobuf:"bytes,36,opt,name=progress,proto3" json:"progress,omitempty"`
+	// When a client of SQS first received the task.
+	FirstReceivedAt *timestamppb.Timestamp `protobuf:"bytes,37,opt,name=first_received_at,json=firstReceivedAt,proto3" json:"first_received_at,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Task) Reset() {
 	*x = Task{}
-	mi := &file_holdfast_queues_v1_task_proto_msgTypes[2]
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -380,7 +532,7 @@ func (x *Task) String() string {
 func (*Task) ProtoMessage() {}
 
 func (x *Task) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_task_proto_msgTypes[2]
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -393,7 +545,7 @@ func (x *Task) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Task.ProtoReflect.Descriptor instead.
 func (*Task) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_task_proto_rawDescGZIP(), []int{2}
+	return file_holdfast_queues_v1_task_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Task) GetTaskId() string {
@@ -627,6 +779,34 @@ func (x *Task) GetDependents() []string {
 	return nil
 }
 
+func (x *Task) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
+	}
+	return ""
+}
+
+func (x *Task) GetAttributes() map[string]*Attribute {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+func (x *Task) GetProgress() *Progress {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
+func (x *Task) GetFirstReceivedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.FirstReceivedAt
+	}
+	return nil
+}
+
 // Dependency is a task on which another one depends.
 type Dependency struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -644,7 +824,7 @@ type Dependency struct {
 
 func (x *Dependency) Reset() {
 	*x = Dependency{}
-	mi := &file_holdfast_queues_v1_task_proto_msgTypes[3]
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -656,7 +836,7 @@ func (x *Dependency) String() string {
 func (*Dependency) ProtoMessage() {}
 
 func (x *Dependency) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_task_proto_msgTypes[3]
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -669,7 +849,7 @@ func (x *Dependency) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Dependency.ProtoReflect.Descriptor instead.
 func (*Dependency) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_task_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_queues_v1_task_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Dependency) GetTaskId() string {
@@ -732,7 +912,7 @@ type Transition struct {
 
 func (x *Transition) Reset() {
 	*x = Transition{}
-	mi := &file_holdfast_queues_v1_task_proto_msgTypes[4]
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -744,7 +924,7 @@ func (x *Transition) String() string {
 func (*Transition) ProtoMessage() {}
 
 func (x *Transition) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_task_proto_msgTypes[4]
+	mi := &file_holdfast_queues_v1_task_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -757,7 +937,7 @@ func (x *Transition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Transition.ProtoReflect.Descriptor instead.
 func (*Transition) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_task_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_queues_v1_task_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Transition) GetAt() *timestamppb.Timestamp {
@@ -806,7 +986,7 @@ var File_holdfast_queues_v1_task_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/queues/v1/task.proto\x12\x12holdfast.queues.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xf3\a\n" +
+	"\x1dholdfast/queues/v1/task.proto\x12\x12holdfast.queues.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xe1\t\n" +
 	"\aNewTask\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x18\n" +
 	"\x04type\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x18\n" +
@@ -834,18 +1014,33 @@ const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\n" +
 	"expires_in\x18\x12 \x01(\x01B\x04\x88\xc3$\x01H\x03R\texpiresIn\x88\x01\x01\x12R\n" +
 	"\rtrace_context\x18\x13 \x03(\v2-.holdfast.queues.v1.NewTask.TraceContextEntryR\ftraceContext\x12\x18\n" +
-	"\x04name\x18\x14 \x01(\tB\x04\x88\xc3$\x02R\x04name\x1a;\n" +
+	"\x04name\x18\x14 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12!\n" +
+	"\ffairness_key\x18\x15 \x01(\tR\vfairnessKey\x12\x1e\n" +
+	"\areplace\x18\x16 \x01(\bB\x04\x88\xc3$\x01R\areplace\x12K\n" +
+	"\n" +
+	"attributes\x18\x17 \x03(\v2+.holdfast.queues.v1.NewTask.AttributesEntryR\n" +
+	"attributes\x1a;\n" +
 	"\rRequiresEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a?\n" +
 	"\x11TraceContextEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a\\\n" +
+	"\x0fAttributesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x123\n" +
+	"\x05value\x18\x02 \x01(\v2\x1d.holdfast.queues.v1.AttributeR\x05value:\x028\x01B\v\n" +
 	"\t_priorityB\x0f\n" +
 	"\r_max_attemptsB\n" +
 	"\n" +
 	"\b_timeoutB\r\n" +
-	"\v_expires_in\"\xc7\x01\n" +
+	"\v_expires_in\"5\n" +
+	"\tAttribute\x12\x12\n" +
+	"\x04type\x18\x01 \x01(\tR\x04type\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"d\n" +
+	"\bProgress\x12\x18\n" +
+	"\apercent\x18\x01 \x01(\x01R\apercent\x12\x12\n" +
+	"\x04note\x18\x02 \x01(\tR\x04note\x12*\n" +
+	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\xc7\x01\n" +
 	"\aBackoff\x12#\n" +
 	"\ainitial\x18\x01 \x01(\x01B\x04\x88\xc3$\x01H\x00R\ainitial\x88\x01\x01\x12)\n" +
 	"\n" +
@@ -857,7 +1052,7 @@ const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\b_initialB\r\n" +
 	"\v_multiplierB\x06\n" +
 	"\x04_maxB\t\n" +
-	"\a_jitter\"\x91\v\n" +
+	"\a_jitter\"\xde\r\n" +
 	"\x04Task\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x12\n" +
@@ -902,13 +1097,22 @@ const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\btimeline\x18  \x03(\v2\x1e.holdfast.queues.v1.TransitionR\btimeline\x12\x1e\n" +
 	"\n" +
 	"dependents\x18! \x03(\tR\n" +
-	"dependents\x1a;\n" +
+	"dependents\x12!\n" +
+	"\ffairness_key\x18\" \x01(\tR\vfairnessKey\x12H\n" +
+	"\n" +
+	"attributes\x18# \x03(\v2(.holdfast.queues.v1.Task.AttributesEntryR\n" +
+	"attributes\x128\n" +
+	"\bprogress\x18$ \x01(\v2\x1c.holdfast.queues.v1.ProgressR\bprogress\x12F\n" +
+	"\x11first_received_at\x18% \x01(\v2\x1a.google.protobuf.TimestampR\x0ffirstReceivedAt\x1a;\n" +
 	"\rRequiresEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a?\n" +
 	"\x11TraceContextEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xa4\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a\\\n" +
+	"\x0fAttributesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x123\n" +
+	"\x05value\x18\x02 \x01(\v2\x1d.holdfast.queues.v1.AttributeR\x05value:\x028\x01\"\xa4\x01\n" +
 	"\n" +
 	"Dependency\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x12\n" +
@@ -938,41 +1142,52 @@ func file_holdfast_queues_v1_task_proto_rawDescGZIP() []byte {
 	return file_holdfast_queues_v1_task_proto_rawDescData
 }
 
-var file_holdfast_queues_v1_task_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_holdfast_queues_v1_task_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_holdfast_queues_v1_task_proto_goTypes = []any{
 	(*NewTask)(nil),               // 0: holdfast.queues.v1.NewTask
-	(*Backoff)(nil),               // 1: holdfast.queues.v1.Backoff
-	(*Task)(nil),                  // 2: holdfast.queues.v1.Task
-	(*Dependency)(nil),            // 3: holdfast.queues.v1.Dependency
-	(*Transition)(nil),            // 4: holdfast.queues.v1.Transition
-	nil,                           // 5: holdfast.queues.v1.NewTask.RequiresEntry
-	nil,                           // 6: holdfast.queues.v1.NewTask.TraceContextEntry
-	nil,                           // 7: holdfast.queues.v1.Task.RequiresEntry
-	nil,                           // 8: holdfast.queues.v1.Task.TraceContextEntry
-	(*timestamppb.Timestamp)(nil), // 9: google.protobuf.Timestamp
+	(*Attribute)(nil),             // 1: holdfast.queues.v1.Attribute
+	(*Progress)(nil),              // 2: holdfast.queues.v1.Progress
+	(*Backoff)(nil),               // 3: holdfast.queues.v1.Backoff
+	(*Task)(nil),                  // 4: holdfast.queues.v1.Task
+	(*Dependency)(nil),            // 5: holdfast.queues.v1.Dependency
+	(*Transition)(nil),            // 6: holdfast.queues.v1.Transition
+	nil,                           // 7: holdfast.queues.v1.NewTask.RequiresEntry
+	nil,                           // 8: holdfast.queues.v1.NewTask.TraceContextEntry
+	nil,                           // 9: holdfast.queues.v1.NewTask.AttributesEntry
+	nil,                           // 10: holdfast.queues.v1.Task.RequiresEntry
+	nil,                           // 11: holdfast.queues.v1.Task.TraceContextEntry
+	nil,                           // 12: holdfast.queues.v1.Task.AttributesEntry
+	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
 }
 var file_holdfast_queues_v1_task_proto_depIdxs = []int32{
-	9,  // 0: holdfast.queues.v1.NewTask.run_at:type_name -> google.protobuf.Timestamp
-	1,  // 1: holdfast.queues.v1.NewTask.backoff:type_name -> holdfast.queues.v1.Backoff
-	5,  // 2: holdfast.queues.v1.NewTask.requires:type_name -> holdfast.queues.v1.NewTask.RequiresEntry
-	9,  // 3: holdfast.queues.v1.NewTask.expires_at:type_name -> google.protobuf.Timestamp
-	6,  // 4: holdfast.queues.v1.NewTask.trace_context:type_name -> holdfast.queues.v1.NewTask.TraceContextEntry
-	9,  // 5: holdfast.queues.v1.Task.lease_expires_at:type_name -> google.protobuf.Timestamp
-	9,  // 6: holdfast.queues.v1.Task.created_at:type_name -> google.protobuf.Timestamp
-	9,  // 7: holdfast.queues.v1.Task.run_at:type_name -> google.protobuf.Timestamp
-	9,  // 8: holdfast.queues.v1.Task.finished_at:type_name -> google.protobuf.Timestamp
-	9,  // 9: holdfast.queues.v1.Task.expires_at:type_name -> google.protobuf.Timestamp
-	7,  // 10: holdfast.queues.v1.Task.requires:type_name -> holdfast.queues.v1.Task.RequiresEntry
-	8,  // 11: holdfast.queues.v1.Task.trace_context:type_name -> holdfast.queues.v1.Task.TraceContextEntry
-	3,  // 12: holdfast.queues.v1.Task.dependencies:type_name -> holdfast.queues.v1.Dependency
-	9,  // 13: holdfast.queues.v1.Task.occurrence:type_name -> google.protobuf.Timestamp
-	4,  // 14: holdfast.queues.v1.Task.timeline:type_name -> holdfast.queues.v1.Transition
-	9,  // 15: holdfast.queues.v1.Transition.at:type_name -> google.protobuf.Timestamp
-	16, // [16:16] is the sub-list for method output_type
-	16, // [16:16] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	13, // 0: holdfast.queues.v1.NewTask.run_at:type_name -> google.protobuf.Timestamp
+	3,  // 1: holdfast.queues.v1.NewTask.backoff:type_name -> holdfast.queues.v1.Backoff
+	7,  // 2: holdfast.queues.v1.NewTask.requires:type_name -> holdfast.queues.v1.NewTask.RequiresEntry
+	13, // 3: holdfast.queues.v1.NewTask.expires_at:type_name -> google.protobuf.Timestamp
+	8,  // 4: holdfast.queues.v1.NewTask.trace_context:type_name -> holdfast.queues.v1.NewTask.TraceContextEntry
+	9,  // 5: holdfast.queues.v1.NewTask.attributes:type_name -> holdfast.queues.v1.NewTask.AttributesEntry
+	13, // 6: holdfast.queues.v1.Progress.at:type_name -> google.protobuf.Timestamp
+	13, // 7: holdfast.queues.v1.Task.lease_expires_at:type_name -> google.protobuf.Timestamp
+	13, // 8: holdfast.queues.v1.Task.created_at:type_name -> google.protobuf.Timestamp
+	13, // 9: holdfast.queues.v1.Task.run_at:type_name -> google.protobuf.Timestamp
+	13, // 10: holdfast.queues.v1.Task.finished_at:type_name -> google.protobuf.Timestamp
+	13, // 11: holdfast.queues.v1.Task.expires_at:type_name -> google.protobuf.Timestamp
+	10, // 12: holdfast.queues.v1.Task.requires:type_name -> holdfast.queues.v1.Task.RequiresEntry
+	11, // 13: holdfast.queues.v1.Task.trace_context:type_name -> holdfast.queues.v1.Task.TraceContextEntry
+	5,  // 14: holdfast.queues.v1.Task.dependencies:type_name -> holdfast.queues.v1.Dependency
+	13, // 15: holdfast.queues.v1.Task.occurrence:type_name -> google.protobuf.Timestamp
+	6,  // 16: holdfast.queues.v1.Task.timeline:type_name -> holdfast.queues.v1.Transition
+	12, // 17: holdfast.queues.v1.Task.attributes:type_name -> holdfast.queues.v1.Task.AttributesEntry
+	2,  // 18: holdfast.queues.v1.Task.progress:type_name -> holdfast.queues.v1.Progress
+	13, // 19: holdfast.queues.v1.Task.first_received_at:type_name -> google.protobuf.Timestamp
+	13, // 20: holdfast.queues.v1.Transition.at:type_name -> google.protobuf.Timestamp
+	1,  // 21: holdfast.queues.v1.NewTask.AttributesEntry.value:type_name -> holdfast.queues.v1.Attribute
+	1,  // 22: holdfast.queues.v1.Task.AttributesEntry.value:type_name -> holdfast.queues.v1.Attribute
+	23, // [23:23] is the sub-list for method output_type
+	23, // [23:23] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queues_v1_task_proto_init() }
@@ -981,14 +1196,14 @@ func file_holdfast_queues_v1_task_proto_init() {
 		return
 	}
 	file_holdfast_queues_v1_task_proto_msgTypes[0].OneofWrappers = []any{}
-	file_holdfast_queues_v1_task_proto_msgTypes[1].OneofWrappers = []any{}
+	file_holdfast_queues_v1_task_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queues_v1_task_proto_rawDesc), len(file_holdfast_queues_v1_task_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -25,9 +25,11 @@ const (
 )
 
 type EnqueueResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	TaskId        string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
-	State         string                 `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
+	State  string                 `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
+	// No task was added: the one with this id was replaced.
+	Replaced      bool `protobuf:"varint,3,opt,name=replaced,proto3" json:"replaced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -74,6 +76,13 @@ func (x *EnqueueResponse) GetState() string {
 		return x.State
 	}
 	return ""
+}
+
+func (x *EnqueueResponse) GetReplaced() bool {
+	if x != nil {
+		return x.Replaced
+	}
+	return false
 }
 
 type EnqueueBatchRequest struct {
@@ -197,7 +206,9 @@ type EnqueueResult struct {
 	Reason string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	Error  string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	// The task that holds the unique key.
-	DuplicateOf   string `protobuf:"bytes,4,opt,name=duplicate_of,json=duplicateOf,proto3" json:"duplicate_of,omitempty"`
+	DuplicateOf string `protobuf:"bytes,4,opt,name=duplicate_of,json=duplicateOf,proto3" json:"duplicate_of,omitempty"`
+	// See EnqueueResponse.
+	Replaced      bool `protobuf:"varint,5,opt,name=replaced,proto3" json:"replaced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -258,6 +269,13 @@ func (x *EnqueueResult) GetDuplicateOf() string {
 		return x.DuplicateOf
 	}
 	return ""
+}
+
+func (x *EnqueueResult) GetReplaced() bool {
+	if x != nil {
+		return x.Replaced
+	}
+	return false
 }
 
 type LeaseRequest struct {
@@ -535,6 +553,226 @@ func (x *TaskRequest) GetForce() bool {
 	return false
 }
 
+type AwaitTaskRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
+	// Optional. A task of another queue is not found.
+	Queue string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
+	// At most 60. The default is 20.
+	WaitSeconds   *float64 `protobuf:"fixed64,3,opt,name=wait_seconds,json=waitSeconds,proto3,oneof" json:"wait_seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AwaitTaskRequest) Reset() {
+	*x = AwaitTaskRequest{}
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AwaitTaskRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AwaitTaskRequest) ProtoMessage() {}
+
+func (x *AwaitTaskRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AwaitTaskRequest.ProtoReflect.Descriptor instead.
+func (*AwaitTaskRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *AwaitTaskRequest) GetTaskId() string {
+	if x != nil {
+		return x.TaskId
+	}
+	return ""
+}
+
+func (x *AwaitTaskRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *AwaitTaskRequest) GetWaitSeconds() float64 {
+	if x != nil && x.WaitSeconds != nil {
+		return *x.WaitSeconds
+	}
+	return 0
+}
+
+// UpdateTaskRequest changes the fields that are set; see NewTask.
+type UpdateTaskRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
+	// Optional. A task of another queue is not found.
+	Queue    string                 `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
+	Priority *uint32                `protobuf:"varint,3,opt,name=priority,proto3,oneof" json:"priority,omitempty"`
+	RunAt    *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=run_at,json=runAt,proto3" json:"run_at,omitempty"`
+	// Counted from now. With 0, the task is due at once.
+	Delay         *float64 `protobuf:"fixed64,5,opt,name=delay,proto3,oneof" json:"delay,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateTaskRequest) Reset() {
+	*x = UpdateTaskRequest{}
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateTaskRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateTaskRequest) ProtoMessage() {}
+
+func (x *UpdateTaskRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateTaskRequest.ProtoReflect.Descriptor instead.
+func (*UpdateTaskRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *UpdateTaskRequest) GetTaskId() string {
+	if x != nil {
+		return x.TaskId
+	}
+	return ""
+}
+
+func (x *UpdateTaskRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *UpdateTaskRequest) GetPriority() uint32 {
+	if x != nil && x.Priority != nil {
+		return *x.Priority
+	}
+	return 0
+}
+
+func (x *UpdateTaskRequest) GetRunAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.RunAt
+	}
+	return nil
+}
+
+func (x *UpdateTaskRequest) GetDelay() float64 {
+	if x != nil && x.Delay != nil {
+		return *x.Delay
+	}
+	return 0
+}
+
+type ProgressRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
+	// Optional. A task of another queue is not found.
+	Queue      string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
+	LeaseToken string `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
+	// From 0 to 100. Without it, the last percentage stays.
+	Percent *float64 `protobuf:"fixed64,4,opt,name=percent,proto3,oneof" json:"percent,omitempty"`
+	// At most 512 bytes.
+	Note          string `protobuf:"bytes,5,opt,name=note,proto3" json:"note,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProgressRequest) Reset() {
+	*x = ProgressRequest{}
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProgressRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProgressRequest) ProtoMessage() {}
+
+func (x *ProgressRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProgressRequest.ProtoReflect.Descriptor instead.
+func (*ProgressRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ProgressRequest) GetTaskId() string {
+	if x != nil {
+		return x.TaskId
+	}
+	return ""
+}
+
+func (x *ProgressRequest) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *ProgressRequest) GetLeaseToken() string {
+	if x != nil {
+		return x.LeaseToken
+	}
+	return ""
+}
+
+func (x *ProgressRequest) GetPercent() float64 {
+	if x != nil && x.Percent != nil {
+		return *x.Percent
+	}
+	return 0
+}
+
+func (x *ProgressRequest) GetNote() string {
+	if x != nil {
+		return x.Note
+	}
+	return ""
+}
+
 type CompleteRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
@@ -551,7 +789,7 @@ type CompleteRequest struct {
 
 func (x *CompleteRequest) Reset() {
 	*x = CompleteRequest{}
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[8]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -563,7 +801,7 @@ func (x *CompleteRequest) String() string {
 func (*CompleteRequest) ProtoMessage() {}
 
 func (x *CompleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[8]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -576,7 +814,7 @@ func (x *CompleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CompleteRequest.ProtoReflect.Descriptor instead.
 func (*CompleteRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CompleteRequest) GetTaskId() string {
@@ -632,7 +870,7 @@ type FailRequest struct {
 
 func (x *FailRequest) Reset() {
 	*x = FailRequest{}
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[9]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -644,7 +882,7 @@ func (x *FailRequest) String() string {
 func (*FailRequest) ProtoMessage() {}
 
 func (x *FailRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[9]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -657,7 +895,7 @@ func (x *FailRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailRequest.ProtoReflect.Descriptor instead.
 func (*FailRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FailRequest) GetTaskId() string {
@@ -716,7 +954,7 @@ type ExtendRequest struct {
 
 func (x *ExtendRequest) Reset() {
 	*x = ExtendRequest{}
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[10]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -728,7 +966,7 @@ func (x *ExtendRequest) String() string {
 func (*ExtendRequest) ProtoMessage() {}
 
 func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[10]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -741,7 +979,7 @@ func (x *ExtendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendRequest.ProtoReflect.Descriptor instead.
 func (*ExtendRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ExtendRequest) GetTaskId() string {
@@ -785,7 +1023,7 @@ type ExtendResponse struct {
 
 func (x *ExtendResponse) Reset() {
 	*x = ExtendResponse{}
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[11]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -797,7 +1035,7 @@ func (x *ExtendResponse) String() string {
 func (*ExtendResponse) ProtoMessage() {}
 
 func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[11]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -810,7 +1048,7 @@ func (x *ExtendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExtendResponse.ProtoReflect.Descriptor instead.
 func (*ExtendResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ExtendResponse) GetLeaseExpiresAt() *timestamppb.Timestamp {
@@ -848,7 +1086,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[12]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -860,7 +1098,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[12]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -873,7 +1111,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReleaseRequest) GetTaskId() string {
@@ -920,7 +1158,7 @@ type Outcome struct {
 
 func (x *Outcome) Reset() {
 	*x = Outcome{}
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[13]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -932,7 +1170,7 @@ func (x *Outcome) String() string {
 func (*Outcome) ProtoMessage() {}
 
 func (x *Outcome) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[13]
+	mi := &file_holdfast_queues_v1_tasks_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -945,7 +1183,7 @@ func (x *Outcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outcome.ProtoReflect.Descriptor instead.
 func (*Outcome) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_queues_v1_tasks_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Outcome) GetTaskId() string {
@@ -980,22 +1218,24 @@ var File_holdfast_queues_v1_tasks_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\n" +
-	"\x1eholdfast/queues/v1/tasks.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"@\n" +
+	"\x1eholdfast/queues/v1/tasks.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"\\\n" +
 	"\x0fEnqueueResponse\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
-	"\x05state\x18\x02 \x01(\tR\x05state\"d\n" +
+	"\x05state\x18\x02 \x01(\tR\x05state\x12\x1a\n" +
+	"\breplaced\x18\x03 \x01(\bR\breplaced\"d\n" +
 	"\x13EnqueueBatchRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x121\n" +
 	"\x05tasks\x18\x02 \x03(\v2\x1b.holdfast.queues.v1.NewTaskR\x05tasks\"\x87\x01\n" +
 	"\x14EnqueueBatchResponse\x12;\n" +
 	"\aresults\x18\x01 \x03(\v2!.holdfast.queues.v1.EnqueueResultR\aresults\x12\x1a\n" +
 	"\benqueued\x18\x02 \x01(\rR\benqueued\x12\x16\n" +
-	"\x06failed\x18\x03 \x01(\rR\x06failed\"y\n" +
+	"\x06failed\x18\x03 \x01(\rR\x06failed\"\x95\x01\n" +
 	"\rEnqueueResult\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\x12!\n" +
-	"\fduplicate_of\x18\x04 \x01(\tR\vduplicateOf\"\x97\x03\n" +
+	"\fduplicate_of\x18\x04 \x01(\tR\vduplicateOf\x12\x1a\n" +
+	"\breplaced\x18\x05 \x01(\bR\breplaced\"\x97\x03\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06queues\x18\x01 \x03(\tR\x06queues\x12\x1a\n" +
 	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x14\n" +
@@ -1019,7 +1259,29 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
 	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12!\n" +
 	"\fomit_payload\x18\x03 \x01(\bR\vomitPayload\x12\x1a\n" +
-	"\x05force\x18\x04 \x01(\bB\x04\x88\xc3$\x01R\x05force\"\xc1\x01\n" +
+	"\x05force\x18\x04 \x01(\bB\x04\x88\xc3$\x01R\x05force\"\x86\x01\n" +
+	"\x10AwaitTaskRequest\x12\x1d\n" +
+	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
+	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12&\n" +
+	"\fwait_seconds\x18\x03 \x01(\x01H\x00R\vwaitSeconds\x88\x01\x01B\x0f\n" +
+	"\r_wait_seconds\"\xe6\x01\n" +
+	"\x11UpdateTaskRequest\x12\x1d\n" +
+	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
+	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12%\n" +
+	"\bpriority\x18\x03 \x01(\rB\x04\x88\xc3$\x01H\x00R\bpriority\x88\x01\x01\x127\n" +
+	"\x06run_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\x05runAt\x12\x1f\n" +
+	"\x05delay\x18\x05 \x01(\x01B\x04\x88\xc3$\x01H\x01R\x05delay\x88\x01\x01B\v\n" +
+	"\t_priorityB\b\n" +
+	"\x06_delay\"\xac\x01\n" +
+	"\x0fProgressRequest\x12\x1d\n" +
+	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
+	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1f\n" +
+	"\vlease_token\x18\x03 \x01(\tR\n" +
+	"leaseToken\x12\x1d\n" +
+	"\apercent\x18\x04 \x01(\x01H\x00R\apercent\x88\x01\x01\x12\x12\n" +
+	"\x04note\x18\x05 \x01(\tR\x04noteB\n" +
+	"\n" +
+	"\b_percent\"\xc1\x01\n" +
 	"\x0fCompleteRequest\x12\x1d\n" +
 	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
 	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1f\n" +
@@ -1059,7 +1321,7 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x121\n" +
 	"\x06run_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x05runAt\x12\x1a\n" +
-	"\brepeated\x18\x04 \x01(\bR\brepeated2\x9d\v\n" +
+	"\brepeated\x18\x04 \x01(\bR\brepeated2\x87\x0e\n" +
 	"\x05Tasks\x12t\n" +
 	"\aEnqueue\x12\x1b.holdfast.queues.v1.NewTask\x1a#.holdfast.queues.v1.EnqueueResponse\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/queues/{queue}/tasks\x12\x90\x01\n" +
 	"\fEnqueueBatch\x12'.holdfast.queues.v1.EnqueueBatchRequest\x1a(.holdfast.queues.v1.EnqueueBatchResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/queues/{queue}/tasks:batch\x12\x89\x01\n" +
@@ -1067,13 +1329,17 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\x04Wait\x12 .holdfast.queues.v1.LeaseRequest\x1a .holdfast.queues.v1.WaitResponse\"\x1d\x82\xd3\xe4\x93\x02\x17:\x01*\"\x12/api/v1/lease:wait\x12y\n" +
 	"\bComplete\x12#.holdfast.queues.v1.CompleteRequest\x1a\x1b.holdfast.queues.v1.Outcome\"+\x82\xd3\xe4\x93\x02%:\x01*\" /api/v1/tasks/{task_id}/complete\x12m\n" +
 	"\x04Fail\x12\x1f.holdfast.queues.v1.FailRequest\x1a\x1b.holdfast.queues.v1.Outcome\"'\x82\xd3\xe4\x93\x02!:\x01*\"\x1c/api/v1/tasks/{task_id}/fail\x12z\n" +
-	"\x06Extend\x12!.holdfast.queues.v1.ExtendRequest\x1a\".holdfast.queues.v1.ExtendResponse\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/tasks/{task_id}/extend\x12v\n" +
+	"\x06Extend\x12!.holdfast.queues.v1.ExtendRequest\x1a\".holdfast.queues.v1.ExtendResponse\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/tasks/{task_id}/extend\x12\x7f\n" +
+	"\x0eReportProgress\x12#.holdfast.queues.v1.ProgressRequest\x1a\x1b.holdfast.queues.v1.Outcome\"+\x82\xd3\xe4\x93\x02%:\x01*\" /api/v1/tasks/{task_id}/progress\x12v\n" +
 	"\aRelease\x12\".holdfast.queues.v1.ReleaseRequest\x1a\x1b.holdfast.queues.v1.Outcome\"*\x82\xd3\xe4\x93\x02$:\x01*\"\x1f/api/v1/tasks/{task_id}/release\x12q\n" +
 	"\x06Cancel\x12\x1f.holdfast.queues.v1.TaskRequest\x1a\x1b.holdfast.queues.v1.Outcome\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/tasks/{task_id}/cancel\x12o\n" +
-	"\x05Retry\x12\x1f.holdfast.queues.v1.TaskRequest\x1a\x1b.holdfast.queues.v1.Outcome\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/tasks/{task_id}/retry\x12k\n" +
+	"\x05Retry\x12\x1f.holdfast.queues.v1.TaskRequest\x1a\x1b.holdfast.queues.v1.Outcome\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/tasks/{task_id}/retry\x12t\n" +
+	"\n" +
+	"UpdateTask\x12%.holdfast.queues.v1.UpdateTaskRequest\x1a\x1b.holdfast.queues.v1.Outcome\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*2\x17/api/v1/tasks/{task_id}\x12k\n" +
 	"\n" +
 	"DeleteTask\x12\x1f.holdfast.queues.v1.TaskRequest\x1a\x1b.holdfast.queues.v1.Outcome\"\x1f\x82\xd3\xe4\x93\x02\x19*\x17/api/v1/tasks/{task_id}\x12e\n" +
-	"\aGetTask\x12\x1f.holdfast.queues.v1.TaskRequest\x1a\x18.holdfast.queues.v1.Task\"\x1f\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/tasks/{task_id}B5Z3github.com/holdfastdb/holdfast/api/pb/queues;queuesb\x06proto3"
+	"\aGetTask\x12\x1f.holdfast.queues.v1.TaskRequest\x1a\x18.holdfast.queues.v1.Task\"\x1f\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/tasks/{task_id}\x12q\n" +
+	"\tAwaitTask\x12$.holdfast.queues.v1.AwaitTaskRequest\x1a\x18.holdfast.queues.v1.Task\"$\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/tasks/{task_id}/waitB5Z3github.com/holdfastdb/holdfast/api/pb/queues;queuesb\x06proto3"
 
 var (
 	file_holdfast_queues_v1_tasks_proto_rawDescOnce sync.Once
@@ -1087,7 +1353,7 @@ func file_holdfast_queues_v1_tasks_proto_rawDescGZIP() []byte {
 	return file_holdfast_queues_v1_tasks_proto_rawDescData
 }
 
-var file_holdfast_queues_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_holdfast_queues_v1_tasks_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_holdfast_queues_v1_tasks_proto_goTypes = []any{
 	(*EnqueueResponse)(nil),       // 0: holdfast.queues.v1.EnqueueResponse
 	(*EnqueueBatchRequest)(nil),   // 1: holdfast.queues.v1.EnqueueBatchRequest
@@ -1097,54 +1363,64 @@ var file_holdfast_queues_v1_tasks_proto_goTypes = []any{
 	(*LeaseResponse)(nil),         // 5: holdfast.queues.v1.LeaseResponse
 	(*WaitResponse)(nil),          // 6: holdfast.queues.v1.WaitResponse
 	(*TaskRequest)(nil),           // 7: holdfast.queues.v1.TaskRequest
-	(*CompleteRequest)(nil),       // 8: holdfast.queues.v1.CompleteRequest
-	(*FailRequest)(nil),           // 9: holdfast.queues.v1.FailRequest
-	(*ExtendRequest)(nil),         // 10: holdfast.queues.v1.ExtendRequest
-	(*ExtendResponse)(nil),        // 11: holdfast.queues.v1.ExtendResponse
-	(*ReleaseRequest)(nil),        // 12: holdfast.queues.v1.ReleaseRequest
-	(*Outcome)(nil),               // 13: holdfast.queues.v1.Outcome
-	nil,                           // 14: holdfast.queues.v1.LeaseRequest.LabelsEntry
-	(*NewTask)(nil),               // 15: holdfast.queues.v1.NewTask
-	(*Task)(nil),                  // 16: holdfast.queues.v1.Task
-	(*timestamppb.Timestamp)(nil), // 17: google.protobuf.Timestamp
+	(*AwaitTaskRequest)(nil),      // 8: holdfast.queues.v1.AwaitTaskRequest
+	(*UpdateTaskRequest)(nil),     // 9: holdfast.queues.v1.UpdateTaskRequest
+	(*ProgressRequest)(nil),       // 10: holdfast.queues.v1.ProgressRequest
+	(*CompleteRequest)(nil),       // 11: holdfast.queues.v1.CompleteRequest
+	(*FailRequest)(nil),           // 12: holdfast.queues.v1.FailRequest
+	(*ExtendRequest)(nil),         // 13: holdfast.queues.v1.ExtendRequest
+	(*ExtendResponse)(nil),        // 14: holdfast.queues.v1.ExtendResponse
+	(*ReleaseRequest)(nil),        // 15: holdfast.queues.v1.ReleaseRequest
+	(*Outcome)(nil),               // 16: holdfast.queues.v1.Outcome
+	nil,                           // 17: holdfast.queues.v1.LeaseRequest.LabelsEntry
+	(*NewTask)(nil),               // 18: holdfast.queues.v1.NewTask
+	(*Task)(nil),                  // 19: holdfast.queues.v1.Task
+	(*timestamppb.Timestamp)(nil), // 20: google.protobuf.Timestamp
 }
 var file_holdfast_queues_v1_tasks_proto_depIdxs = []int32{
-	15, // 0: holdfast.queues.v1.EnqueueBatchRequest.tasks:type_name -> holdfast.queues.v1.NewTask
+	18, // 0: holdfast.queues.v1.EnqueueBatchRequest.tasks:type_name -> holdfast.queues.v1.NewTask
 	3,  // 1: holdfast.queues.v1.EnqueueBatchResponse.results:type_name -> holdfast.queues.v1.EnqueueResult
-	14, // 2: holdfast.queues.v1.LeaseRequest.labels:type_name -> holdfast.queues.v1.LeaseRequest.LabelsEntry
-	16, // 3: holdfast.queues.v1.LeaseResponse.tasks:type_name -> holdfast.queues.v1.Task
-	15, // 4: holdfast.queues.v1.CompleteRequest.follow_ups:type_name -> holdfast.queues.v1.NewTask
-	17, // 5: holdfast.queues.v1.ExtendResponse.lease_expires_at:type_name -> google.protobuf.Timestamp
-	17, // 6: holdfast.queues.v1.Outcome.run_at:type_name -> google.protobuf.Timestamp
-	15, // 7: holdfast.queues.v1.Tasks.Enqueue:input_type -> holdfast.queues.v1.NewTask
-	1,  // 8: holdfast.queues.v1.Tasks.EnqueueBatch:input_type -> holdfast.queues.v1.EnqueueBatchRequest
-	4,  // 9: holdfast.queues.v1.Tasks.Lease:input_type -> holdfast.queues.v1.LeaseRequest
-	4,  // 10: holdfast.queues.v1.Tasks.Wait:input_type -> holdfast.queues.v1.LeaseRequest
-	8,  // 11: holdfast.queues.v1.Tasks.Complete:input_type -> holdfast.queues.v1.CompleteRequest
-	9,  // 12: holdfast.queues.v1.Tasks.Fail:input_type -> holdfast.queues.v1.FailRequest
-	10, // 13: holdfast.queues.v1.Tasks.Extend:input_type -> holdfast.queues.v1.ExtendRequest
-	12, // 14: holdfast.queues.v1.Tasks.Release:input_type -> holdfast.queues.v1.ReleaseRequest
-	7,  // 15: holdfast.queues.v1.Tasks.Cancel:input_type -> holdfast.queues.v1.TaskRequest
-	7,  // 16: holdfast.queues.v1.Tasks.Retry:input_type -> holdfast.queues.v1.TaskRequest
-	7,  // 17: holdfast.queues.v1.Tasks.DeleteTask:input_type -> holdfast.queues.v1.TaskRequest
-	7,  // 18: holdfast.queues.v1.Tasks.GetTask:input_type -> holdfast.queues.v1.TaskRequest
-	0,  // 19: holdfast.queues.v1.Tasks.Enqueue:output_type -> holdfast.queues.v1.EnqueueResponse
-	2,  // 20: holdfast.queues.v1.Tasks.EnqueueBatch:output_type -> holdfast.queues.v1.EnqueueBatchResponse
-	5,  // 21: holdfast.queues.v1.Tasks.Lease:output_type -> holdfast.queues.v1.LeaseResponse
-	6,  // 22: holdfast.queues.v1.Tasks.Wait:output_type -> holdfast.queues.v1.WaitResponse
-	13, // 23: holdfast.queues.v1.Tasks.Complete:output_type -> holdfast.queues.v1.Outcome
-	13, // 24: holdfast.queues.v1.Tasks.Fail:output_type -> holdfast.queues.v1.Outcome
-	11, // 25: holdfast.queues.v1.Tasks.Extend:output_type -> holdfast.queues.v1.ExtendResponse
-	13, // 26: holdfast.queues.v1.Tasks.Release:output_type -> holdfast.queues.v1.Outcome
-	13, // 27: holdfast.queues.v1.Tasks.Cancel:output_type -> holdfast.queues.v1.Outcome
-	13, // 28: holdfast.queues.v1.Tasks.Retry:output_type -> holdfast.queues.v1.Outcome
-	13, // 29: holdfast.queues.v1.Tasks.DeleteTask:output_type -> holdfast.queues.v1.Outcome
-	16, // 30: holdfast.queues.v1.Tasks.GetTask:output_type -> holdfast.queues.v1.Task
-	19, // [19:31] is the sub-list for method output_type
-	7,  // [7:19] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	17, // 2: holdfast.queues.v1.LeaseRequest.labels:type_name -> holdfast.queues.v1.LeaseRequest.LabelsEntry
+	19, // 3: holdfast.queues.v1.LeaseResponse.tasks:type_name -> holdfast.queues.v1.Task
+	20, // 4: holdfast.queues.v1.UpdateTaskRequest.run_at:type_name -> google.protobuf.Timestamp
+	18, // 5: holdfast.queues.v1.CompleteRequest.follow_ups:type_name -> holdfast.queues.v1.NewTask
+	20, // 6: holdfast.queues.v1.ExtendResponse.lease_expires_at:type_name -> google.protobuf.Timestamp
+	20, // 7: holdfast.queues.v1.Outcome.run_at:type_name -> google.protobuf.Timestamp
+	18, // 8: holdfast.queues.v1.Tasks.Enqueue:input_type -> holdfast.queues.v1.NewTask
+	1,  // 9: holdfast.queues.v1.Tasks.EnqueueBatch:input_type -> holdfast.queues.v1.EnqueueBatchRequest
+	4,  // 10: holdfast.queues.v1.Tasks.Lease:input_type -> holdfast.queues.v1.LeaseRequest
+	4,  // 11: holdfast.queues.v1.Tasks.Wait:input_type -> holdfast.queues.v1.LeaseRequest
+	11, // 12: holdfast.queues.v1.Tasks.Complete:input_type -> holdfast.queues.v1.CompleteRequest
+	12, // 13: holdfast.queues.v1.Tasks.Fail:input_type -> holdfast.queues.v1.FailRequest
+	13, // 14: holdfast.queues.v1.Tasks.Extend:input_type -> holdfast.queues.v1.ExtendRequest
+	10, // 15: holdfast.queues.v1.Tasks.ReportProgress:input_type -> holdfast.queues.v1.ProgressRequest
+	15, // 16: holdfast.queues.v1.Tasks.Release:input_type -> holdfast.queues.v1.ReleaseRequest
+	7,  // 17: holdfast.queues.v1.Tasks.Cancel:input_type -> holdfast.queues.v1.TaskRequest
+	7,  // 18: holdfast.queues.v1.Tasks.Retry:input_type -> holdfast.queues.v1.TaskRequest
+	9,  // 19: holdfast.queues.v1.Tasks.UpdateTask:input_type -> holdfast.queues.v1.UpdateTaskRequest
+	7,  // 20: holdfast.queues.v1.Tasks.DeleteTask:input_type -> holdfast.queues.v1.TaskRequest
+	7,  // 21: holdfast.queues.v1.Tasks.GetTask:input_type -> holdfast.queues.v1.TaskRequest
+	8,  // 22: holdfast.queues.v1.Tasks.AwaitTask:input_type -> holdfast.queues.v1.AwaitTaskRequest
+	0,  // 23: holdfast.queues.v1.Tasks.Enqueue:output_type -> holdfast.queues.v1.EnqueueResponse
+	2,  // 24: holdfast.queues.v1.Tasks.EnqueueBatch:output_type -> holdfast.queues.v1.EnqueueBatchResponse
+	5,  // 25: holdfast.queues.v1.Tasks.Lease:output_type -> holdfast.queues.v1.LeaseResponse
+	6,  // 26: holdfast.queues.v1.Tasks.Wait:output_type -> holdfast.queues.v1.WaitResponse
+	16, // 27: holdfast.queues.v1.Tasks.Complete:output_type -> holdfast.queues.v1.Outcome
+	16, // 28: holdfast.queues.v1.Tasks.Fail:output_type -> holdfast.queues.v1.Outcome
+	14, // 29: holdfast.queues.v1.Tasks.Extend:output_type -> holdfast.queues.v1.ExtendResponse
+	16, // 30: holdfast.queues.v1.Tasks.ReportProgress:output_type -> holdfast.queues.v1.Outcome
+	16, // 31: holdfast.queues.v1.Tasks.Release:output_type -> holdfast.queues.v1.Outcome
+	16, // 32: holdfast.queues.v1.Tasks.Cancel:output_type -> holdfast.queues.v1.Outcome
+	16, // 33: holdfast.queues.v1.Tasks.Retry:output_type -> holdfast.queues.v1.Outcome
+	16, // 34: holdfast.queues.v1.Tasks.UpdateTask:output_type -> holdfast.queues.v1.Outcome
+	16, // 35: holdfast.queues.v1.Tasks.DeleteTask:output_type -> holdfast.queues.v1.Outcome
+	19, // 36: holdfast.queues.v1.Tasks.GetTask:output_type -> holdfast.queues.v1.Task
+	19, // 37: holdfast.queues.v1.Tasks.AwaitTask:output_type -> holdfast.queues.v1.Task
+	23, // [23:38] is the sub-list for method output_type
+	8,  // [8:23] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queues_v1_tasks_proto_init() }
@@ -1154,15 +1430,18 @@ func file_holdfast_queues_v1_tasks_proto_init() {
 	}
 	file_holdfast_queues_v1_task_proto_init()
 	file_holdfast_queues_v1_tasks_proto_msgTypes[4].OneofWrappers = []any{}
+	file_holdfast_queues_v1_tasks_proto_msgTypes[8].OneofWrappers = []any{}
 	file_holdfast_queues_v1_tasks_proto_msgTypes[9].OneofWrappers = []any{}
 	file_holdfast_queues_v1_tasks_proto_msgTypes[10].OneofWrappers = []any{}
+	file_holdfast_queues_v1_tasks_proto_msgTypes[12].OneofWrappers = []any{}
+	file_holdfast_queues_v1_tasks_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queues_v1_tasks_proto_rawDesc), len(file_holdfast_queues_v1_tasks_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,18 +19,21 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Tasks_Enqueue_FullMethodName      = "/holdfast.queues.v1.Tasks/Enqueue"
-	Tasks_EnqueueBatch_FullMethodName = "/holdfast.queues.v1.Tasks/EnqueueBatch"
-	Tasks_Lease_FullMethodName        = "/holdfast.queues.v1.Tasks/Lease"
-	Tasks_Wait_FullMethodName         = "/holdfast.queues.v1.Tasks/Wait"
-	Tasks_Complete_FullMethodName     = "/holdfast.queues.v1.Tasks/Complete"
-	Tasks_Fail_FullMethodName         = "/holdfast.queues.v1.Tasks/Fail"
-	Tasks_Extend_FullMethodName       = "/holdfast.queues.v1.Tasks/Extend"
-	Tasks_Release_FullMethodName      = "/holdfast.queues.v1.Tasks/Release"
-	Tasks_Cancel_FullMethodName       = "/holdfast.queues.v1.Tasks/Cancel"
-	Tasks_Retry_FullMethodName        = "/holdfast.queues.v1.Tasks/Retry"
-	Tasks_DeleteTask_FullMethodName   = "/holdfast.queues.v1.Tasks/DeleteTask"
-	Tasks_GetTask_FullMethodName      = "/holdfast.queues.v1.Tasks/GetTask"
+	Tasks_Enqueue_FullMethodName        = "/holdfast.queues.v1.Tasks/Enqueue"
+	Tasks_EnqueueBatch_FullMethodName   = "/holdfast.queues.v1.Tasks/EnqueueBatch"
+	Tasks_Lease_FullMethodName          = "/holdfast.queues.v1.Tasks/Lease"
+	Tasks_Wait_FullMethodName           = "/holdfast.queues.v1.Tasks/Wait"
+	Tasks_Complete_FullMethodName       = "/holdfast.queues.v1.Tasks/Complete"
+	Tasks_Fail_FullMethodName           = "/holdfast.queues.v1.Tasks/Fail"
+	Tasks_Extend_FullMethodName         = "/holdfast.queues.v1.Tasks/Extend"
+	Tasks_ReportProgress_FullMethodName = "/holdfast.queues.v1.Tasks/ReportProgress"
+	Tasks_Release_FullMethodName        = "/holdfast.queues.v1.Tasks/Release"
+	Tasks_Cancel_FullMethodName         = "/holdfast.queues.v1.Tasks/Cancel"
+	Tasks_Retry_FullMethodName          = "/holdfast.queues.v1.Tasks/Retry"
+	Tasks_UpdateTask_FullMethodName     = "/holdfast.queues.v1.Tasks/UpdateTask"
+	Tasks_DeleteTask_FullMethodName     = "/holdfast.queues.v1.Tasks/DeleteTask"
+	Tasks_GetTask_FullMethodName        = "/holdfast.queues.v1.Tasks/GetTask"
+	Tasks_AwaitTask_FullMethodName      = "/holdfast.queues.v1.Tasks/AwaitTask"
 )
 
 // TasksClient is the client API for Tasks service.
@@ -44,7 +47,8 @@ type TasksClient interface {
 	Enqueue(ctx context.Context, in *NewTask, opts ...grpc.CallOption) (*EnqueueResponse, error)
 	// EnqueueBatch adds up to 10,000 tasks to a queue, in order. Each succeeds or fails by itself.
 	EnqueueBatch(ctx context.Context, in *EnqueueBatchRequest, opts ...grpc.CallOption) (*EnqueueBatchResponse, error)
-	// Lease lends ready tasks to a worker. Within a queue, the most urgent come first, and of these the oldest.
+	// Lease lends ready tasks to a worker. Within a queue, the most urgent come first. Among these, fairness keys take turns, each
+	// with its oldest task.
 	Lease(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*LeaseResponse, error)
 	// Wait returns when Lease would find a task, or after wait_seconds. It leases nothing.
 	Wait(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*WaitResponse, error)
@@ -55,6 +59,8 @@ type TasksClient interface {
 	Fail(ctx context.Context, in *FailRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// Extend renews a lease. It is the heartbeat of a worker.
 	Extend(ctx context.Context, in *ExtendRequest, opts ...grpc.CallOption) (*ExtendResponse, error)
+	// ReportProgress stores how far a running task has come. It does not renew the lease.
+	ReportProgress(ctx context.Context, in *ProgressRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// Release gives a task back without using up an attempt.
 	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// Cancel ends an unfinished task. A running task can no longer be completed; its worker learns this from Extend.
@@ -62,10 +68,14 @@ type TasksClient interface {
 	// Retry makes a task due now. A finished task gets all its attempts again, and a deadline that has passed is lifted.
 	// Running and completed tasks are refused, and so are the tasks of a cancelled workflow.
 	Retry(ctx context.Context, in *TaskRequest, opts ...grpc.CallOption) (*Outcome, error)
+	// UpdateTask changes the priority or the time of an unfinished task that is not running.
+	UpdateTask(ctx context.Context, in *UpdateTaskRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// DeleteTask deletes a task that is not running.
 	DeleteTask(ctx context.Context, in *TaskRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// GetTask returns a task with its timeline.
 	GetTask(ctx context.Context, in *TaskRequest, opts ...grpc.CallOption) (*Task, error)
+	// AwaitTask returns a task as soon as it is finished, or in any state after wait_seconds.
+	AwaitTask(ctx context.Context, in *AwaitTaskRequest, opts ...grpc.CallOption) (*Task, error)
 }
 
 type tasksClient struct {
@@ -146,6 +156,16 @@ func (c *tasksClient) Extend(ctx context.Context, in *ExtendRequest, opts ...grp
 	return out, nil
 }
 
+func (c *tasksClient) ReportProgress(ctx context.Context, in *ProgressRequest, opts ...grpc.CallOption) (*Outcome, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Outcome)
+	err := c.cc.Invoke(ctx, Tasks_ReportProgress_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *tasksClient) Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*Outcome, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Outcome)
@@ -176,6 +196,16 @@ func (c *tasksClient) Retry(ctx context.Context, in *TaskRequest, opts ...grpc.C
 	return out, nil
 }
 
+func (c *tasksClient) UpdateTask(ctx context.Context, in *UpdateTaskRequest, opts ...grpc.CallOption) (*Outcome, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Outcome)
+	err := c.cc.Invoke(ctx, Tasks_UpdateTask_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *tasksClient) DeleteTask(ctx context.Context, in *TaskRequest, opts ...grpc.CallOption) (*Outcome, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Outcome)
@@ -196,6 +226,16 @@ func (c *tasksClient) GetTask(ctx context.Context, in *TaskRequest, opts ...grpc
 	return out, nil
 }
 
+func (c *tasksClient) AwaitTask(ctx context.Context, in *AwaitTaskRequest, opts ...grpc.CallOption) (*Task, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Task)
+	err := c.cc.Invoke(ctx, Tasks_AwaitTask_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // TasksServer is the server API for Tasks service.
 // All implementations must embed UnimplementedTasksServer
 // for forward compatibility.
@@ -207,7 +247,8 @@ type TasksServer interface {
 	Enqueue(context.Context, *NewTask) (*EnqueueResponse, error)
 	// EnqueueBatch adds up to 10,000 tasks to a queue, in order. Each succeeds or fails by itself.
 	EnqueueBatch(context.Context, *EnqueueBatchRequest) (*EnqueueBatchResponse, error)
-	// Lease lends ready tasks to a worker. Within a queue, the most urgent come first, and of these the oldest.
+	// Lease lends ready tasks to a worker. Within a queue, the most urgent come first. Among these, fairness keys take turns, each
+	// with its oldest task.
 	Lease(context.Context, *LeaseRequest) (*LeaseResponse, error)
 	// Wait returns when Lease would find a task, or after wait_seconds. It leases nothing.
 	Wait(context.Context, *LeaseRequest) (*WaitResponse, error)
@@ -218,6 +259,8 @@ type TasksServer interface {
 	Fail(context.Context, *FailRequest) (*Outcome, error)
 	// Extend renews a lease. It is the heartbeat of a worker.
 	Extend(context.Context, *ExtendRequest) (*ExtendResponse, error)
+	// ReportProgress stores how far a running task has come. It does not renew the lease.
+	ReportProgress(context.Context, *ProgressRequest) (*Outcome, error)
 	// Release gives a task back without using up an attempt.
 	Release(context.Context, *ReleaseRequest) (*Outcome, error)
 	// Cancel ends an unfinished task. A running task can no longer be completed; its worker learns this from Extend.
@@ -225,10 +268,14 @@ type TasksServer interface {
 	// Retry makes a task due now. A finished task gets all its attempts again, and a deadline that has passed is lifted.
 	// Running and completed tasks are refused, and so are the tasks of a cancelled workflow.
 	Retry(context.Context, *TaskRequest) (*Outcome, error)
+	// UpdateTask changes the priority or the time of an unfinished task that is not running.
+	UpdateTask(context.Context, *UpdateTaskRequest) (*Outcome, error)
 	// DeleteTask deletes a task that is not running.
 	DeleteTask(context.Context, *TaskRequest) (*Outcome, error)
 	// GetTask returns a task with its timeline.
 	GetTask(context.Context, *TaskRequest) (*Task, error)
+	// AwaitTask returns a task as soon as it is finished, or in any state after wait_seconds.
+	AwaitTask(context.Context, *AwaitTaskRequest) (*Task, error)
 	mustEmbedUnimplementedTasksServer()
 }
 
@@ -260,6 +307,9 @@ func (UnimplementedTasksServer) Fail(context.Context, *FailRequest) (*Outcome, e
 func (UnimplementedTasksServer) Extend(context.Context, *ExtendRequest) (*ExtendResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Extend not implemented")
 }
+func (UnimplementedTasksServer) ReportProgress(context.Context, *ProgressRequest) (*Outcome, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportProgress not implemented")
+}
 func (UnimplementedTasksServer) Release(context.Context, *ReleaseRequest) (*Outcome, error) {
 	return nil, status.Error(codes.Unimplemented, "method Release not implemented")
 }
@@ -269,11 +319,17 @@ func (UnimplementedTasksServer) Cancel(context.Context, *TaskRequest) (*Outcome,
 func (UnimplementedTasksServer) Retry(context.Context, *TaskRequest) (*Outcome, error) {
 	return nil, status.Error(codes.Unimplemented, "method Retry not implemented")
 }
+func (UnimplementedTasksServer) UpdateTask(context.Context, *UpdateTaskRequest) (*Outcome, error) {
+	return nil, status.Error(codes.Unimplemented, "method UpdateTask not implemented")
+}
 func (UnimplementedTasksServer) DeleteTask(context.Context, *TaskRequest) (*Outcome, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteTask not implemented")
 }
 func (UnimplementedTasksServer) GetTask(context.Context, *TaskRequest) (*Task, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetTask not implemented")
+}
+func (UnimplementedTasksServer) AwaitTask(context.Context, *AwaitTaskRequest) (*Task, error) {
+	return nil, status.Error(codes.Unimplemented, "method AwaitTask not implemented")
 }
 func (UnimplementedTasksServer) mustEmbedUnimplementedTasksServer() {}
 func (UnimplementedTasksServer) testEmbeddedByValue()               {}
@@ -422,6 +478,24 @@ func _Tasks_Extend_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tasks_ReportProgress_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ProgressRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).ReportProgress(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_ReportProgress_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).ReportProgress(ctx, req.(*ProgressRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Tasks_Release_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReleaseRequest)
 	if err := dec(in); err != nil {
@@ -476,6 +550,24 @@ func _Tasks_Retry_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tasks_UpdateTask_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UpdateTaskRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).UpdateTask(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_UpdateTask_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).UpdateTask(ctx, req.(*UpdateTaskRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Tasks_DeleteTask_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(TaskRequest)
 	if err := dec(in); err != nil {
@@ -508,6 +600,24 @@ func _Tasks_GetTask_Handler(srv interface{}, ctx context.Context, dec func(inter
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(TasksServer).GetTask(ctx, req.(*TaskRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Tasks_AwaitTask_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AwaitTaskRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TasksServer).AwaitTask(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Tasks_AwaitTask_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TasksServer).AwaitTask(ctx, req.(*AwaitTaskRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -548,6 +658,10 @@ var Tasks_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Tasks_Extend_Handler,
 		},
 		{
+			MethodName: "ReportProgress",
+			Handler:    _Tasks_ReportProgress_Handler,
+		},
+		{
 			MethodName: "Release",
 			Handler:    _Tasks_Release_Handler,
 		},
@@ -560,12 +674,20 @@ var Tasks_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Tasks_Retry_Handler,
 		},
 		{
+			MethodName: "UpdateTask",
+			Handler:    _Tasks_UpdateTask_Handler,
+		},
+		{
 			MethodName: "DeleteTask",
 			Handler:    _Tasks_DeleteTask_Handler,
 		},
 		{
 			MethodName: "GetTask",
 			Handler:    _Tasks_GetTask_Handler,
+		},
+		{
+			MethodName: "AwaitTask",
+			Handler:    _Tasks_AwaitTask_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

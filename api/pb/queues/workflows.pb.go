@@ -122,6 +122,208 @@ func (x *WorkflowRequest) GetWorkflowId() string {
 	return ""
 }
 
+type ListWorkflowsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The beginning of their ids.
+	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// See Workflow. Empty means any.
+	State         string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
+	PageSize      uint32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListWorkflowsRequest) Reset() {
+	*x = ListWorkflowsRequest{}
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListWorkflowsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListWorkflowsRequest) ProtoMessage() {}
+
+func (x *ListWorkflowsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListWorkflowsRequest.ProtoReflect.Descriptor instead.
+func (*ListWorkflowsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_workflows_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ListWorkflowsRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *ListWorkflowsRequest) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *ListWorkflowsRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListWorkflowsRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ListWorkflowsResponse struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Workflows []*WorkflowSummary     `protobuf:"bytes,1,rep,name=workflows,proto3" json:"workflows,omitempty"`
+	// Empty after the last page. Earlier pages can be short or empty if few workflows match.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListWorkflowsResponse) Reset() {
+	*x = ListWorkflowsResponse{}
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListWorkflowsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListWorkflowsResponse) ProtoMessage() {}
+
+func (x *ListWorkflowsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListWorkflowsResponse.ProtoReflect.Descriptor instead.
+func (*ListWorkflowsResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_workflows_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ListWorkflowsResponse) GetWorkflows() []*WorkflowSummary {
+	if x != nil {
+		return x.Workflows
+	}
+	return nil
+}
+
+func (x *ListWorkflowsResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+// WorkflowSummary is a Workflow in a list. It can be a moment behind the tasks, and a cancelled task counts as running
+// until its worker has stopped.
+type WorkflowSummary struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	WorkflowId string                 `protobuf:"bytes,1,opt,name=workflow_id,json=workflowId,proto3" json:"workflow_id,omitempty"`
+	State      string                 `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
+	CreatedAt  *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	// The numbers of all its tasks and of the completed ones.
+	Tasks         uint32 `protobuf:"varint,4,opt,name=tasks,proto3" json:"tasks,omitempty"`
+	Completed     uint32 `protobuf:"varint,5,opt,name=completed,proto3" json:"completed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WorkflowSummary) Reset() {
+	*x = WorkflowSummary{}
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkflowSummary) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkflowSummary) ProtoMessage() {}
+
+func (x *WorkflowSummary) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkflowSummary.ProtoReflect.Descriptor instead.
+func (*WorkflowSummary) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_workflows_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *WorkflowSummary) GetWorkflowId() string {
+	if x != nil {
+		return x.WorkflowId
+	}
+	return ""
+}
+
+func (x *WorkflowSummary) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *WorkflowSummary) GetCreatedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreatedAt
+	}
+	return nil
+}
+
+func (x *WorkflowSummary) GetTasks() uint32 {
+	if x != nil {
+		return x.Tasks
+	}
+	return 0
+}
+
+func (x *WorkflowSummary) GetCompleted() uint32 {
+	if x != nil {
+		return x.Completed
+	}
+	return 0
+}
+
 type DependencyRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
@@ -134,7 +336,7 @@ type DependencyRequest struct {
 
 func (x *DependencyRequest) Reset() {
 	*x = DependencyRequest{}
-	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[2]
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -146,7 +348,7 @@ func (x *DependencyRequest) String() string {
 func (*DependencyRequest) ProtoMessage() {}
 
 func (x *DependencyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[2]
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -159,7 +361,7 @@ func (x *DependencyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DependencyRequest.ProtoReflect.Descriptor instead.
 func (*DependencyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_workflows_proto_rawDescGZIP(), []int{2}
+	return file_holdfast_queues_v1_workflows_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DependencyRequest) GetTaskId() string {
@@ -198,7 +400,7 @@ type Workflow struct {
 
 func (x *Workflow) Reset() {
 	*x = Workflow{}
-	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[3]
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -210,7 +412,7 @@ func (x *Workflow) String() string {
 func (*Workflow) ProtoMessage() {}
 
 func (x *Workflow) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[3]
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -223,7 +425,7 @@ func (x *Workflow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Workflow.ProtoReflect.Descriptor instead.
 func (*Workflow) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_workflows_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_queues_v1_workflows_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Workflow) GetWorkflowId() string {
@@ -274,7 +476,7 @@ type WorkflowTask struct {
 
 func (x *WorkflowTask) Reset() {
 	*x = WorkflowTask{}
-	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[4]
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -286,7 +488,7 @@ func (x *WorkflowTask) String() string {
 func (*WorkflowTask) ProtoMessage() {}
 
 func (x *WorkflowTask) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[4]
+	mi := &file_holdfast_queues_v1_workflows_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -299,7 +501,7 @@ func (x *WorkflowTask) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkflowTask.ProtoReflect.Descriptor instead.
 func (*WorkflowTask) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_workflows_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_queues_v1_workflows_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *WorkflowTask) GetName() string {
@@ -348,7 +550,24 @@ const file_holdfast_queues_v1_workflows_proto_rawDesc = "" +
 	"\x05tasks\x18\x02 \x03(\v2\x1b.holdfast.queues.v1.NewTaskR\x05tasks\"8\n" +
 	"\x0fWorkflowRequest\x12%\n" +
 	"\vworkflow_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\n" +
-	"workflowId\"s\n" +
+	"workflowId\"\x8c\x01\n" +
+	"\x14ListWorkflowsRequest\x12\x16\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1a\n" +
+	"\x05state\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x05state\x12!\n" +
+	"\tpage_size\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\"\x82\x01\n" +
+	"\x15ListWorkflowsResponse\x12A\n" +
+	"\tworkflows\x18\x01 \x03(\v2#.holdfast.queues.v1.WorkflowSummaryR\tworkflows\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb7\x01\n" +
+	"\x0fWorkflowSummary\x12\x1f\n" +
+	"\vworkflow_id\x18\x01 \x01(\tR\n" +
+	"workflowId\x12\x14\n" +
+	"\x05state\x18\x02 \x01(\tR\x05state\x129\n" +
+	"\n" +
+	"created_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12\x14\n" +
+	"\x05tasks\x18\x04 \x01(\rR\x05tasks\x12\x1c\n" +
+	"\tcompleted\x18\x05 \x01(\rR\tcompleted\"s\n" +
 	"\x11DependencyRequest\x12\x1d\n" +
 	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
 	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12#\n" +
@@ -367,10 +586,11 @@ const file_holdfast_queues_v1_workflows_proto_rawDesc = "" +
 	"\x05queue\x18\x03 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05state\x18\x04 \x01(\tR\x05state\x12\x1d\n" +
 	"\n" +
-	"depends_on\x18\x05 \x03(\tR\tdependsOn2\x8f\x04\n" +
+	"depends_on\x18\x05 \x03(\tR\tdependsOn2\x90\x05\n" +
 	"\tWorkflows\x12g\n" +
 	"\x06Submit\x12!.holdfast.queues.v1.SubmitRequest\x1a\x1c.holdfast.queues.v1.Workflow\"\x1c\x82\xd3\xe4\x93\x02\x16:\x01*\"\x11/api/v1/workflows\x12y\n" +
-	"\vGetWorkflow\x12#.holdfast.queues.v1.WorkflowRequest\x1a\x1c.holdfast.queues.v1.Workflow\"'\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/workflows/{workflow_id}\x12\x86\x01\n" +
+	"\vGetWorkflow\x12#.holdfast.queues.v1.WorkflowRequest\x1a\x1c.holdfast.queues.v1.Workflow\"'\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/workflows/{workflow_id}\x12\x7f\n" +
+	"\rListWorkflows\x12(.holdfast.queues.v1.ListWorkflowsRequest\x1a).holdfast.queues.v1.ListWorkflowsResponse\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/workflows\x12\x86\x01\n" +
 	"\x0eCancelWorkflow\x12#.holdfast.queues.v1.WorkflowRequest\x1a\x1c.holdfast.queues.v1.Workflow\"1\x82\xd3\xe4\x93\x02+:\x01*\"&/api/v1/workflows/{workflow_id}/cancel\x12\x94\x01\n" +
 	"\rGetDependency\x12%.holdfast.queues.v1.DependencyRequest\x1a\x1e.holdfast.queues.v1.Dependency\"<\x82\xd3\xe4\x93\x026\x124/api/v1/tasks/{task_id}/dependencies/{dependency_id}B5Z3github.com/holdfastdb/holdfast/api/pb/queues;queuesb\x06proto3"
 
@@ -386,34 +606,41 @@ func file_holdfast_queues_v1_workflows_proto_rawDescGZIP() []byte {
 	return file_holdfast_queues_v1_workflows_proto_rawDescData
 }
 
-var file_holdfast_queues_v1_workflows_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_holdfast_queues_v1_workflows_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_holdfast_queues_v1_workflows_proto_goTypes = []any{
 	(*SubmitRequest)(nil),         // 0: holdfast.queues.v1.SubmitRequest
 	(*WorkflowRequest)(nil),       // 1: holdfast.queues.v1.WorkflowRequest
-	(*DependencyRequest)(nil),     // 2: holdfast.queues.v1.DependencyRequest
-	(*Workflow)(nil),              // 3: holdfast.queues.v1.Workflow
-	(*WorkflowTask)(nil),          // 4: holdfast.queues.v1.WorkflowTask
-	(*NewTask)(nil),               // 5: holdfast.queues.v1.NewTask
-	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
-	(*Dependency)(nil),            // 7: holdfast.queues.v1.Dependency
+	(*ListWorkflowsRequest)(nil),  // 2: holdfast.queues.v1.ListWorkflowsRequest
+	(*ListWorkflowsResponse)(nil), // 3: holdfast.queues.v1.ListWorkflowsResponse
+	(*WorkflowSummary)(nil),       // 4: holdfast.queues.v1.WorkflowSummary
+	(*DependencyRequest)(nil),     // 5: holdfast.queues.v1.DependencyRequest
+	(*Workflow)(nil),              // 6: holdfast.queues.v1.Workflow
+	(*WorkflowTask)(nil),          // 7: holdfast.queues.v1.WorkflowTask
+	(*NewTask)(nil),               // 8: holdfast.queues.v1.NewTask
+	(*timestamppb.Timestamp)(nil), // 9: google.protobuf.Timestamp
+	(*Dependency)(nil),            // 10: holdfast.queues.v1.Dependency
 }
 var file_holdfast_queues_v1_workflows_proto_depIdxs = []int32{
-	5, // 0: holdfast.queues.v1.SubmitRequest.tasks:type_name -> holdfast.queues.v1.NewTask
-	4, // 1: holdfast.queues.v1.Workflow.tasks:type_name -> holdfast.queues.v1.WorkflowTask
-	6, // 2: holdfast.queues.v1.Workflow.created_at:type_name -> google.protobuf.Timestamp
-	0, // 3: holdfast.queues.v1.Workflows.Submit:input_type -> holdfast.queues.v1.SubmitRequest
-	1, // 4: holdfast.queues.v1.Workflows.GetWorkflow:input_type -> holdfast.queues.v1.WorkflowRequest
-	1, // 5: holdfast.queues.v1.Workflows.CancelWorkflow:input_type -> holdfast.queues.v1.WorkflowRequest
-	2, // 6: holdfast.queues.v1.Workflows.GetDependency:input_type -> holdfast.queues.v1.DependencyRequest
-	3, // 7: holdfast.queues.v1.Workflows.Submit:output_type -> holdfast.queues.v1.Workflow
-	3, // 8: holdfast.queues.v1.Workflows.GetWorkflow:output_type -> holdfast.queues.v1.Workflow
-	3, // 9: holdfast.queues.v1.Workflows.CancelWorkflow:output_type -> holdfast.queues.v1.Workflow
-	7, // 10: holdfast.queues.v1.Workflows.GetDependency:output_type -> holdfast.queues.v1.Dependency
-	7, // [7:11] is the sub-list for method output_type
-	3, // [3:7] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	8,  // 0: holdfast.queues.v1.SubmitRequest.tasks:type_name -> holdfast.queues.v1.NewTask
+	4,  // 1: holdfast.queues.v1.ListWorkflowsResponse.workflows:type_name -> holdfast.queues.v1.WorkflowSummary
+	9,  // 2: holdfast.queues.v1.WorkflowSummary.created_at:type_name -> google.protobuf.Timestamp
+	7,  // 3: holdfast.queues.v1.Workflow.tasks:type_name -> holdfast.queues.v1.WorkflowTask
+	9,  // 4: holdfast.queues.v1.Workflow.created_at:type_name -> google.protobuf.Timestamp
+	0,  // 5: holdfast.queues.v1.Workflows.Submit:input_type -> holdfast.queues.v1.SubmitRequest
+	1,  // 6: holdfast.queues.v1.Workflows.GetWorkflow:input_type -> holdfast.queues.v1.WorkflowRequest
+	2,  // 7: holdfast.queues.v1.Workflows.ListWorkflows:input_type -> holdfast.queues.v1.ListWorkflowsRequest
+	1,  // 8: holdfast.queues.v1.Workflows.CancelWorkflow:input_type -> holdfast.queues.v1.WorkflowRequest
+	5,  // 9: holdfast.queues.v1.Workflows.GetDependency:input_type -> holdfast.queues.v1.DependencyRequest
+	6,  // 10: holdfast.queues.v1.Workflows.Submit:output_type -> holdfast.queues.v1.Workflow
+	6,  // 11: holdfast.queues.v1.Workflows.GetWorkflow:output_type -> holdfast.queues.v1.Workflow
+	3,  // 12: holdfast.queues.v1.Workflows.ListWorkflows:output_type -> holdfast.queues.v1.ListWorkflowsResponse
+	6,  // 13: holdfast.queues.v1.Workflows.CancelWorkflow:output_type -> holdfast.queues.v1.Workflow
+	10, // 14: holdfast.queues.v1.Workflows.GetDependency:output_type -> holdfast.queues.v1.Dependency
+	10, // [10:15] is the sub-list for method output_type
+	5,  // [5:10] is the sub-list for method input_type
+	5,  // [5:5] is the sub-list for extension type_name
+	5,  // [5:5] is the sub-list for extension extendee
+	0,  // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queues_v1_workflows_proto_init() }
@@ -428,7 +655,7 @@ func file_holdfast_queues_v1_workflows_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queues_v1_workflows_proto_rawDesc), len(file_holdfast_queues_v1_workflows_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Workflows_Submit_FullMethodName         = "/holdfast.queues.v1.Workflows/Submit"
 	Workflows_GetWorkflow_FullMethodName    = "/holdfast.queues.v1.Workflows/GetWorkflow"
+	Workflows_ListWorkflows_FullMethodName  = "/holdfast.queues.v1.Workflows/ListWorkflows"
 	Workflows_CancelWorkflow_FullMethodName = "/holdfast.queues.v1.Workflows/CancelWorkflow"
 	Workflows_GetDependency_FullMethodName  = "/holdfast.queues.v1.Workflows/GetDependency"
 )
@@ -35,6 +36,8 @@ type WorkflowsClient interface {
 	Submit(ctx context.Context, in *SubmitRequest, opts ...grpc.CallOption) (*Workflow, error)
 	// GetWorkflow returns a workflow with the states of its tasks.
 	GetWorkflow(ctx context.Context, in *WorkflowRequest, opts ...grpc.CallOption) (*Workflow, error)
+	// ListWorkflows lists workflows until a week after their end. Each page is sorted by id, but the pages are in no such order.
+	ListWorkflows(ctx context.Context, in *ListWorkflowsRequest, opts ...grpc.CallOption) (*ListWorkflowsResponse, error)
 	// CancelWorkflow cancels the unfinished tasks of a workflow. None of its tasks can be retried afterwards.
 	CancelWorkflow(ctx context.Context, in *WorkflowRequest, opts ...grpc.CallOption) (*Workflow, error)
 	// GetDependency returns one dependency of a task, with its result.
@@ -63,6 +66,16 @@ func (c *workflowsClient) GetWorkflow(ctx context.Context, in *WorkflowRequest, 
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Workflow)
 	err := c.cc.Invoke(ctx, Workflows_GetWorkflow_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *workflowsClient) ListWorkflows(ctx context.Context, in *ListWorkflowsRequest, opts ...grpc.CallOption) (*ListWorkflowsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListWorkflowsResponse)
+	err := c.cc.Invoke(ctx, Workflows_ListWorkflows_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -99,6 +112,8 @@ type WorkflowsServer interface {
 	Submit(context.Context, *SubmitRequest) (*Workflow, error)
 	// GetWorkflow returns a workflow with the states of its tasks.
 	GetWorkflow(context.Context, *WorkflowRequest) (*Workflow, error)
+	// ListWorkflows lists workflows until a week after their end. Each page is sorted by id, but the pages are in no such order.
+	ListWorkflows(context.Context, *ListWorkflowsRequest) (*ListWorkflowsResponse, error)
 	// CancelWorkflow cancels the unfinished tasks of a workflow. None of its tasks can be retried afterwards.
 	CancelWorkflow(context.Context, *WorkflowRequest) (*Workflow, error)
 	// GetDependency returns one dependency of a task, with its result.
@@ -118,6 +133,9 @@ func (UnimplementedWorkflowsServer) Submit(context.Context, *SubmitRequest) (*Wo
 }
 func (UnimplementedWorkflowsServer) GetWorkflow(context.Context, *WorkflowRequest) (*Workflow, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetWorkflow not implemented")
+}
+func (UnimplementedWorkflowsServer) ListWorkflows(context.Context, *ListWorkflowsRequest) (*ListWorkflowsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListWorkflows not implemented")
 }
 func (UnimplementedWorkflowsServer) CancelWorkflow(context.Context, *WorkflowRequest) (*Workflow, error) {
 	return nil, status.Error(codes.Unimplemented, "method CancelWorkflow not implemented")
@@ -182,6 +200,24 @@ func _Workflows_GetWorkflow_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Workflows_ListWorkflows_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListWorkflowsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WorkflowsServer).ListWorkflows(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Workflows_ListWorkflows_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WorkflowsServer).ListWorkflows(ctx, req.(*ListWorkflowsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Workflows_CancelWorkflow_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(WorkflowRequest)
 	if err := dec(in); err != nil {
@@ -232,6 +268,10 @@ var Workflows_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetWorkflow",
 			Handler:    _Workflows_GetWorkflow_Handler,
+		},
+		{
+			MethodName: "ListWorkflows",
+			Handler:    _Workflows_ListWorkflows_Handler,
 		},
 		{
 			MethodName: "CancelWorkflow",

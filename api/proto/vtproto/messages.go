@@ -85,6 +85,7 @@ var groups = []group{
 			"queuestate/v1/poll.proto":         wholeFile,
 			"queuestate/v1/rows.proto":         wholeFile,
 			"queuestate/v1/schedules.proto":    wholeFile,
+			"queuestate/v1/sqs.proto":          wholeFile,
 			"queuestate/v1/workflows.proto":    wholeFile,
 		},
 	},

@@ -35,6 +35,12 @@ func (k *Keys) Rotate(ctx context.Context, q *RotateRequest) (*Key, error) {
 	return k.api.RotateKey(ctx, q)
 }
 
+// CreateAccessKey returns a key with a new AccessKeyId and SecretAccessKey, for clients of SQS. They replace those that the key
+// had since its last rotation.
+func (k *Keys) CreateAccessKey(ctx context.Context, name string) (*Key, error) {
+	return k.api.CreateAccessKey(ctx, &pb.CreateAccessKeyRequest{Name: name})
+}
+
 // SetQuota replaces the limits for the requests of a key on each node. Requests beyond them are refused as overloaded.
 func (k *Keys) SetQuota(ctx context.Context, q *QuotaRequest) (*Key, error) {
 	return k.api.SetKeyQuota(ctx, q)

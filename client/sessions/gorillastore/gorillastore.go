@@ -28,6 +28,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	holdfast "github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/client/sessions/internal/webstore"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/space"
 )
 
 // Sessions is the storage of a Store. *sessions.Saved implements it.
@@ -146,8 +147,8 @@ func wrongKeys(err error) bool {
 
 func (s *Store) store() *webstore.Store {
 	w := &webstore.Store{
-		Saved: s.sessions, Space: webstore.NewSpace("gorilla", s.Namespace),
-		UserSpace: webstore.NewSpace("gorilla users", s.Namespace), Logins: &s.logins, MaxStale: s.MaxStale,
+		Saved: s.sessions, Space: space.New("gorilla", s.Namespace),
+		UserSpace: space.New("gorilla users", s.Namespace), Logins: &s.logins, MaxStale: s.MaxStale,
 	}
 	if s.Users != nil {
 		w.Users = s.Users

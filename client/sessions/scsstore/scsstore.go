@@ -25,6 +25,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/client/sessions/internal/webstore"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/space"
 )
 
 // Sessions is the storage of a Store. *sessions.Saved implements it.
@@ -58,9 +59,9 @@ type Option func(*Store)
 func Namespace(name string) Option {
 	return func(s *Store) {
 		if name != "" {
-			s.store.Space = webstore.NewSpace("scs", name)
+			s.store.Space = space.New("scs", name)
 		}
-		s.store.UserSpace = webstore.NewSpace("scs users", name)
+		s.store.UserSpace = space.New("scs users", name)
 		s.users.service = name
 	}
 }
@@ -79,7 +80,7 @@ func New(sessions Sessions, options ...Option) *Store {
 	s := &Store{
 		sessions: sessions, manager: &scs.SessionManager{Codec: scs.GobCodec{}},
 		store: webstore.Store{
-			Saved: sessions, UserSpace: webstore.NewSpace("scs users", ""), Logins: new(singleflight.Group),
+			Saved: sessions, UserSpace: space.New("scs users", ""), Logins: new(singleflight.Group),
 		},
 	}
 	for _, o := range options {

@@ -12,6 +12,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -23,6 +25,7 @@ const anyPort = "127.0.0.1:0"
 type node struct {
 	GRPC, HTTP, Gossip string
 	cmd                *exec.Cmd
+	log                string // its path
 }
 
 func (n *node) kill() {
@@ -74,20 +77,46 @@ func startCluster(t *testing.T, flags ...string) []*node {
 	first := startNode(t, program, "n1", append([]string{"--bootstrap", "--shards", "1"}, flags...)...)
 	joining := append([]string{"--join", first.Gossip}, flags...)
 	nodes := []*node{first, startNode(t, program, "n2", joining...), startNode(t, program, "n3", joining...)}
+	awaitHealth(t, first, len(nodes))
+	return nodes
+}
+
+func awaitHealth(t *testing.T, at *node, size int) {
 	eventually(t, "wait for a healthy cluster", func() error {
 		var status struct {
 			Healthy bool
 			Nodes   []any
 		}
-		if err := first.call(http.MethodGet, "/api/v1/cluster", nil, &status); err != nil {
+		if err := at.call(http.MethodGet, "/api/v1/cluster", nil, &status); err != nil {
 			return err
 		}
-		if !status.Healthy || len(status.Nodes) != len(nodes) {
+		if !status.Healthy || len(status.Nodes) != size {
 			return fmt.Errorf("got %+v", status)
 		}
 		return nil
 	})
-	return nodes
+}
+
+// address returns the address of a listener from the line that the node has printed when it was first ready.
+func (n *node) address(t *testing.T, listener string) string {
+	var found [][]byte
+	eventually(t, "find the address of --"+listener, func() error {
+		text, err := os.ReadFile(n.log)
+		if found = regexp.MustCompile(`holdfast: ready.* ` + listener + `=(\S+)`).FindSubmatch(text); found == nil {
+			return errors.Join(err, fmt.Errorf("not in the log:\n%s", text))
+		}
+		return nil
+	})
+	return string(found[1])
+}
+
+// restart stops a node gracefully, and starts it again with further flags and the same addresses for HTTP and gossip.
+func (n *node) restart(t *testing.T, flags ...string) {
+	must(t, n.cmd.Process.Signal(os.Interrupt))
+	must(t, n.cmd.Wait())
+	args := slices.Concat(n.cmd.Args[1:], []string{"--http", n.HTTP, "--gossip", n.Gossip}, flags)
+	n.cmd = exec.CommandContext(t.Context(), n.cmd.Path, args...)
+	must(t, n.cmd.Start())
 }
 
 func startNode(t *testing.T, program, name string, join ...string) *node {
@@ -101,7 +130,7 @@ func startNode(t *testing.T, program, name string, join ...string) *node {
 		"start", "--name", name, "--data", filepath.Join(dir, "data"), "--log-format", "json",
 		"--grpc", anyPort, "--http", anyPort, "--peer", anyPort, "--gossip", anyPort,
 	}, join...)...)}
-	n.cmd.Stderr = log
+	n.cmd.Stdout, n.cmd.Stderr, n.log = log, log, log.Name()
 	if err := n.cmd.Start(); err != nil {
 		t.Fatal(err)
 	}

@@ -132,6 +132,17 @@ func loadWorkflow(r *page.Request, id string, to **pb.Workflow) {
 	}
 }
 
+func listWorkflows(r *page.Request) (any, error) {
+	var list *pb.ListWorkflowsResponse
+	r.Need(func(ctx context.Context) (err error) {
+		request := &pb.ListWorkflowsRequest{Prefix: r.Get("q"), State: r.Get("state"), PageSize: pageSize, PageToken: r.Get("cursor")}
+		list, err = pb.NewWorkflowsClient(r.Conn).ListWorkflows(ctx, request)
+		return err
+	})
+	err := r.Wait()
+	return list, err
+}
+
 func showWorkflow(r *page.Request) (any, error) {
 	var w *pb.Workflow
 	r.Title = "Workflow " + r.Text("id")

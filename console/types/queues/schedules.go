@@ -62,6 +62,14 @@ func resumeSchedule(r *page.Request) (page.Done, error) {
 	return switchedSchedule(r.Text("name"), "Resumed ", "resume", "pause"), err
 }
 
+func runSchedule(r *page.Request) (page.Done, error) {
+	name := r.Text("name")
+	task, err := pb.NewSchedulesClient(r.Conn).RunSchedule(r.Context(), &pb.ScheduleRequest{Name: name})
+	return page.Done{
+		Message: "Enqueued task " + task.GetTaskId(), Command: form.Command("queue schedule run", nil, name), To: page.URL("task", "id", task.GetTaskId()),
+	}, err
+}
+
 func switchedSchedule(name, message, verb, opposite string) page.Done {
 	return page.Done{
 		Message: message + name, Command: form.Command("queue schedule "+verb, nil, name),

@@ -31,11 +31,13 @@ func Section() page.Section {
 		Funcs: template.FuncMap{
 			"seconds": graph.Seconds, "states": statesOf, "tone": toneOf, "can": can, "headline": headline, "payload": payloadText,
 			"words": strings.NewReplacer("_", " ").Replace, "settings": settings.Editor,
-			"rate": func(v float64) string { return page.Short(math.Round(100*v) / 100) },
+			"workflowStates": func() []string { return []string{"running", "completed", "failed", "cancelled"} },
+			"rate":           func(v float64) string { return page.Short(math.Round(100*v) / 100) },
 		},
 		Views: []page.View{
 			{Path: "queues", Title: "Queues", Template: "queues", Tab: true, Live: page.Numbers, Shared: true, Load: listQueues},
 			{Path: "schedules", Title: "Recurring tasks", Template: "schedules", Tab: true, Live: page.Numbers, Load: listSchedules},
+			{Path: "workflows", Title: "Workflows", Template: "workflows", Tab: true, Load: listWorkflows},
 			{Path: "schedule", Title: "Recurring task", Template: "schedule", Live: page.Numbers, Load: showSchedule},
 			{Path: "queue", Title: "Queue", Template: "queue", Live: page.Numbers, Shared: true, Load: showQueue},
 			{Path: "queue-workers", Title: "Workers", Template: "workers", Live: page.Numbers, Load: showWorkers},
@@ -59,6 +61,7 @@ func Section() page.Section {
 			{Path: "workflow-cancel", Plan: planCancelWorkflow, Do: cancelWorkflow},
 			{Path: "schedule-pause", Do: pauseSchedule},
 			{Path: "schedule-resume", Do: resumeSchedule},
+			{Path: "schedule-run", Do: runSchedule},
 			{Path: "schedule-delete", Plan: planDeleteSchedule, Do: deleteSchedule},
 		},
 	}

@@ -22,6 +22,7 @@ var settings = form.Fields{
 	{Name: "dead_retention", Label: "Keep dead and failed tasks for", Help: "0s keeps them until they are discarded.", Seconds: true},
 	{Name: "rate_policy", Label: "Rate-limit policy", Help: "Each leased task takes one token."},
 	{Name: "max_running", Label: "Limit on running tasks", Help: "Of all workers together. 0 for no limit."},
+	{Name: "max_running_per_key", Label: "Limit for each fairness key", Help: "0 for no limit."},
 	{Name: "max_running_by_type", Label: "Limits by type", Help: "One on each line, such as welcome=5.", Long: true},
 }
 
@@ -86,6 +87,6 @@ func planRemoveQueue(r *page.Request) (page.Plan, error) {
 }
 
 func removeQueue(r *page.Request) (page.Done, error) {
-	_, err := pb.NewQueuesClient(r.Conn).DeleteQueue(r.Context(), &pb.QueueRequest{Queue: r.Text("queue")})
+	_, err := pb.NewQueuesClient(r.Conn).DeleteQueue(r.Context(), &pb.DeleteQueueRequest{Queue: r.Text("queue")})
 	return page.Done{Message: "Removed " + r.Text("queue"), To: "queues"}, err
 }

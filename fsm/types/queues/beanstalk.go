@@ -95,7 +95,10 @@ func beanstalkReserve(q *queue, t *state.Task, c *state.BeanstalkChange) error {
 	if typ := q.findType(t.Type); !eligible || room(q.Settings.GetMaxRunning(), q.Leases) == 0 || room(typ.MaxRunning, typ.Leases) == 0 {
 		return wrongState()
 	}
-	_, err := q.grant(t, c.Worker, c.Secret, 0)
+	if fits, err := q.keyHasRoom(t); !fits || err != nil {
+		return cmp.Or(err, wrongState())
+	}
+	_, err := q.grant(t, &state.LeaseTasks{Worker: c.Worker, Secret: c.Secret})
 	return err
 }
 
@@ -237,33 +240,34 @@ func (q *queue) tube() *state.BeanstalkTube {
 	return tube
 }
 
-// firstIn returns the first task in a state, or nil. It ignores pauses and limits.
+// firstIn returns the first task in a state, or nil. It ignores pauses, and all limits except the one for each fairness key.
 func (q *queue) firstIn(s state.BeanstalkJob_State) (*state.Task, error) {
-	var sets []ordered.Set
+	var first ordered.Key
+	var err error
+	consider := func(k ordered.Key, found bool, failure error) {
+		if found && (first.ID == 0 || k.Compare(first) < 0) {
+			first = k
+		}
+		err = cmp.Or(err, failure)
+	}
 	switch s {
 	case state.BeanstalkJob_DELAYED:
-		sets = append(sets, q.set(setDelayed))
+		consider(q.set(setDelayed).First(q.r))
 	case state.BeanstalkJob_BURIED:
-		sets = append(sets, q.set(setDead))
+		consider(q.set(setDead).First(q.r))
 	case state.BeanstalkJob_READY:
 		for _, typ := range q.Types {
-			if lane := findLane(typ, nil); lane.GetReady() > 0 {
-				sets = append(sets, q.laneSet(typ, lane))
+			lane := findLane(typ, nil)
+			if lane.GetReady() > lane.GetKeyed() {
+				consider(q.laneSet(typ, lane).First(q.r))
+			}
+			if lane.GetKeyed() > lane.GetHeld() {
+				consider(q.firstKeyed(typ, lane))
 			}
 		}
 	}
-	var first ordered.Key
-	for _, set := range sets {
-		k, ok, err := set.First(q.r)
-		if err != nil {
-			return nil, err
-		}
-		if ok && (first.ID == 0 || k.Compare(first) < 0) {
-			first = k
-		}
-	}
-	if first.ID == 0 {
-		return nil, nil
+	if err != nil || first.ID == 0 {
+		return nil, err
 	}
 	return q.task(first.ID)
 }

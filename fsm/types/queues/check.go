@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -22,19 +23,23 @@ type checker struct {
 	stored  []*queue
 	counted map[string]*queue
 	sets    map[ordered.Set][]ordered.Key
-	rows    map[byte]int // expected rows by table; unique keys count only for unfinished tasks
+	shares  map[string]*state.Share // without turns, and never held
+	rows    map[byte]int            // expected rows by table; unique keys count only for unfinished tasks
 }
 
 // check implements fsm.Type.Check.
 func check(r kv.Reader, now fsm.Time) error {
 	c := &checker{
 		v: fsm.ViewOf(r, TypeID, now), counted: make(map[string]*queue),
-		sets: make(map[ordered.Set][]ordered.Key), rows: make(map[byte]int),
+		sets: make(map[ordered.Set][]ordered.Key), shares: make(map[string]*state.Share), rows: make(map[byte]int),
 	}
 	if err := checkEach(c.v, queueRows, c.addQueue); err != nil {
 		return err
 	}
 	if err := checkEach(c.v, tasks, c.addTask); err != nil {
+		return err
+	}
+	if err := c.checkShares(); err != nil {
 		return err
 	}
 	for _, q := range c.stored {
@@ -68,7 +73,7 @@ func (c *checker) addQueue(row *state.Queue) error {
 		clear(typ.Depth)
 		typ.Leases = 0
 		for _, lane := range typ.Lanes {
-			lane.Tasks, lane.Ready = 0, 0
+			lane.Tasks, lane.Ready, lane.Keyed, lane.Held = 0, 0, 0, 0
 		}
 	}
 	blank := *q
@@ -88,6 +93,7 @@ func (c *checker) addTask(t *state.Task) error {
 	}
 	q.count(typ, t, +1)
 	q.Bytes += uint64(t.CountedBytes)
+	c.addToShare(q, t)
 	for _, e := range entriesOf(t) {
 		if e.kind != 0 {
 			c.expect(q.subset(e.kind, e.subsetName(t)), e.rank, t)
@@ -115,6 +121,71 @@ func (c *checker) addTask(t *state.Task) error {
 		return errors.New("a task must wait if and only if its group or its dependencies hold it back")
 	}
 	return q.checkTask(t)
+}
+
+// addToShare counts a task for its fairness key. Tasks come in the order of their ids.
+func (c *checker) addToShare(q *queue, t *state.Task) {
+	if t.FairnessKey == "" || (!leased(t) && t.State != state.State_READY) {
+		return
+	}
+	s := cmp.Or(c.shares[q.scope+t.FairnessKey], &state.Share{Key: t.FairnessKey})
+	c.shares[q.scope+t.FairnessKey] = s
+	if leased(t) {
+		s.Leases++
+		return
+	}
+	i, found := slices.BinarySearchFunc(s.Lanes, t, func(l *state.ShareLane, t *state.Task) int { return compareLanes(l, t.Type, t.Lane) })
+	if !found {
+		s.Lanes = slices.Insert(s.Lanes, i, &state.ShareLane{Type: t.Type, Number: t.Lane})
+	}
+	l := s.Lanes[i]
+	if l.Ready++; !found || t.Priority < l.Priority {
+		l.Priority, l.Head = t.Priority, t.Id
+	}
+}
+
+// checkShares compares the rows of fairness keys with their tasks, and adds what follows from them for lanes and turns.
+func (c *checker) checkShares() (broken error) {
+	rows := 0
+	err := shares.Each(c.v, "", func(key string, s *state.Share) bool {
+		rows++
+		name := strings.TrimSuffix(key[keyHeader-1:], "\x00"+s.Key)
+		if broken = c.checkShare(c.counted[name], s, c.shares[key]); broken != nil {
+			broken = fmt.Errorf("queue %+q, share {%v}: %w", name, s, broken)
+		}
+		return broken == nil
+	})
+	if broken == nil && rows != len(c.shares) {
+		broken = fmt.Errorf("%d fairness keys have a row, but %d need one", rows, len(c.shares))
+	}
+	return cmp.Or(err, broken)
+}
+
+func (c *checker) checkShare(q *queue, s, want *state.Share) error {
+	if want == nil || len(want.Lanes) != len(s.Lanes) {
+		return fmt.Errorf("the tasks add up to {%v}", want)
+	}
+	want.Held = s.Held
+	for i, l := range s.Lanes {
+		if len(l.Turns) != numPriorities || slices.Max(l.Turns) > q.LastTurn {
+			return errors.New("a key needs a turn for each priority, which the queue has given out")
+		}
+		want.Lanes[i].Turns = l.Turns
+	}
+	if !proto.Equal(s, want) {
+		return fmt.Errorf("the tasks add up to {%v}", want)
+	}
+	if q.RecheckFrom == nil && s.Held != q.atLimit(s) {
+		return errors.New("a key must be held if and only if it has reached its limit")
+	}
+	for _, l := range s.Lanes {
+		if set := q.turnSet(l.Type, l.Number); s.Held {
+			laneNumbered(q.findType(l.Type), l.Number).Held += l.Ready
+		} else {
+			c.sets[set] = append(c.sets[set], turnKey(l))
+		}
+	}
+	return nil
 }
 
 func (c *checker) expect(set ordered.Set, rank uint64, t *state.Task) {

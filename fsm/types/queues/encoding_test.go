@@ -16,6 +16,16 @@ func TestRowsOfAQueueDoNotChange(t *testing.T) {
 	compareRows(t, fsm.SharesLevel, "rows-level6.txt")
 }
 
+func TestRowsWithFairnessKeysAndMessagesDoNotChange(t *testing.T) {
+	u := newRandomUser(t, 1)
+	u.Level = FairLevel
+	for range 60 {
+		u.step()
+		u.fairStep()
+	}
+	fsmtest.GoldenFile(t, "rows-level12.txt", u.Dump())
+}
+
 func compareRows(t *testing.T, level int, file string) {
 	u := newRandomUser(t, 1)
 	u.Level = level
@@ -78,6 +88,7 @@ func TestCheckNoticesEveryMissingRow(t *testing.T) {
 	q := newTestQueue(t)
 	q.lease(q.add(&state.NewTask{Payload: []byte("p"), Group: "g", UniqueKey: "k"}))
 	q.add(&state.NewTask{ExpiresInMs: 5})
+	q.add(&state.NewTask{FairnessKey: "ann"})
 	for key := range q.Store().Keys {
 		damaged := q.Store()
 		delete(damaged.Keys, key)

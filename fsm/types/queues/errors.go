@@ -22,6 +22,8 @@ const (
 	storedExpiry     = "the lease expired"
 	storedTimeout    = "the attempt reached its timeout"
 	storedDisconnect = "the connection of the worker was closed"
+	storedVisible    = "the consumer made the message visible again"
+	storedReplaced   = "replaced by task "
 	storedDuplicate  = "duplicate task: its unique key is held by task "
 )
 

@@ -42,12 +42,16 @@ func (q *queue) checkJob(request *state.StartJob) error {
 	return nil
 }
 
-// startJob takes the first step of a job. Sweeps take the others, so they need no caller.
 func startJob(tx *fsm.Tx, request *state.StartJob) (*state.Job, error) {
 	q, err := openQueue(tx, request.Queue)
 	if err != nil {
 		return nil, err
 	}
+	return q.startJob(request)
+}
+
+// startJob takes the first step of a job. Sweeps take the others, so they need no caller.
+func (q *queue) startJob(request *state.StartJob) (*state.Job, error) {
 	filter, err := checkFilter(request.Filter)
 	if err != nil {
 		return nil, err
@@ -59,7 +63,7 @@ func startJob(tx *fsm.Tx, request *state.StartJob) (*state.Job, error) {
 	if err := q.advance(); err != nil {
 		return nil, err
 	}
-	issued, err := editCounters(tx, q.slot)
+	issued, err := editCounters(q.tx, q.slot)
 	if err != nil {
 		return nil, err
 	}
@@ -148,11 +152,11 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 		return err
 	}
 	request := job.Request
-	if task == nil || task.Queue != q.Name || !matches(request.Filter, task) {
+	if task == nil || task.Queue != q.Name || task.NewerThanJob >= job.Id || !matches(request.Filter, task) {
 		return nil
 	}
 	// These actions would succeed without a change, and must not count as one.
-	alreadyCancelled := request.Action == state.Job_CANCEL && task.State == state.State_CANCELLED
+	alreadyCancelled := request.Action == state.Job_CANCEL && task.State == state.State_CANCELLED && (!request.Force || !leased(task))
 	alreadyReady := request.Action == state.Job_RETRY && task.State == state.State_READY
 	if alreadyCancelled || alreadyReady {
 		return nil
@@ -162,7 +166,9 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 		return nil
 	}
 	act := actionOf(request)
+	q.forced = request.Force
 	err = act(q, task, request.By)
+	q.forced = false
 	// A task that refuses the action does not end the job. Any other error is a failure of the storage.
 	if _, refused := errors.AsType[*fsm.Error](err); refused {
 		job.Refused++
@@ -179,7 +185,8 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 // that state.
 func (q *queue) overridesCaller(t *state.Task, f *state.Filter) bool {
 	late := t.ExpiresAt != 0 && t.ExpiresAt <= q.now
-	early := (t.State == state.State_SCHEDULED || t.State == state.State_WAITING) && t.RunAt > q.now
+	postponed := t.State == state.State_RETRYING && t.RunAt == t.ChosenRunAt
+	early := (t.State == state.State_SCHEDULED || t.State == state.State_WAITING || postponed) && t.RunAt > q.now
 	return (late && f.State != state.State_EXPIRED) || ((early || t.State == state.State_CANCELLED) && f.State != t.State)
 }
 
@@ -219,6 +226,9 @@ func stopJob(tx *fsm.Tx, ref *state.JobRef) (*state.Job, error) {
 	job.Stopped = true
 	jobs.Put(tx, q.jobKey(job.Id), job)
 	q.Jobs = slices.DeleteFunc(q.Jobs, func(id uint64) bool { return id == job.Id })
+	if q.Deleting && len(q.Jobs) == 0 {
+		q.keepQueue()
+	}
 	q.save()
 	return job, nil
 }

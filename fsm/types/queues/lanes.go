@@ -80,8 +80,10 @@ func ensureLane(typ *state.TaskType, requires []*state.Pair) *state.Lane {
 }
 
 // laneOf returns the lane of a stored task.
-func laneOf(typ *state.TaskType, t *state.Task) *state.Lane {
-	i, _ := slices.BinarySearchFunc(typ.Lanes, t.Lane, func(l *state.Lane, n uint32) int { return cmp.Compare(l.Number, n) })
+func laneOf(typ *state.TaskType, t *state.Task) *state.Lane { return laneNumbered(typ, t.Lane) }
+
+func laneNumbered(typ *state.TaskType, number uint32) *state.Lane {
+	i, _ := slices.BinarySearchFunc(typ.Lanes, number, func(l *state.Lane, n uint32) int { return cmp.Compare(l.Number, n) })
 	return typ.Lanes[i]
 }
 
@@ -119,7 +121,7 @@ func room(limit, leases uint32) uint32 {
 
 // typesFor returns the unpaused types with ready tasks that a worker can take.
 func (q *queue) typesFor(s *state.Selector) (types []*state.TaskType) {
-	if q.paused() {
+	if q.paused() || q.Deleting {
 		return nil
 	}
 	for _, typ := range q.Types {
@@ -147,7 +149,7 @@ func (q *queue) available(s *state.Selector) (*state.Available, error) {
 		var ready uint32
 		for _, lane := range typ.Lanes {
 			if qualifies(s, lane) {
-				ready += lane.Ready
+				ready += leasable(lane)
 			}
 		}
 		count += min(ready, room(typ.MaxRunning, typ.Leases))
@@ -161,25 +163,40 @@ func (q *queue) available(s *state.Selector) (*state.Available, error) {
 func (q *queue) backlog() uint32 {
 	var more uint32
 	for _, typ := range q.typesFor(nil) {
-		more += min(typ.Depth[state.State_READY], room(typ.MaxRunning, typ.Leases))
+		var ready uint32
+		for _, lane := range typ.Lanes {
+			ready += leasable(lane)
+		}
+		more += min(ready, room(typ.MaxRunning, typ.Leases))
 	}
 	return q.Depth[state.State_RUNNING] + min(more, room(q.Settings.GetMaxRunning(), q.Leases))
 }
 
-// nextReady returns the task that a worker gets next, or nil. It compares the heads of the lanes that the worker can take,
-// so tasks in other lanes cost nothing.
+// nextReady returns the task that a worker gets next, or nil, and ends the turn of its fairness key. It compares the heads of
+// the lanes that the worker can take, so tasks in other lanes cost nothing.
 func (q *queue) nextReady(heads []head) (*state.Task, error) {
 	if room(q.Settings.GetMaxRunning(), q.Leases) == 0 {
 		return nil, nil
 	}
-	var best *head
+	best, err := q.firstWithoutKey(heads)
+	if err != nil {
+		return nil, err
+	}
+	if t, err := q.takeTurn(heads, best); t != nil || err != nil || best == nil {
+		return t, err
+	}
+	best.known = false
+	return q.firstTask(best.set, best.key.ID, MaxTasks/len(heads))
+}
+
+// firstWithoutKey returns the lane with the first task that has no fairness key, or nil.
+func (q *queue) firstWithoutKey(heads []head) (best *head, err error) {
 	for i := range heads {
 		h := &heads[i]
-		if h.lane.Ready == 0 || room(h.typ.MaxRunning, h.typ.Leases) == 0 {
+		if !h.offersWithoutKey() {
 			continue
 		}
 		if !h.known {
-			var err error
 			if h.key, h.known, err = h.set.First(q.r); err != nil {
 				return nil, err
 			}
@@ -188,14 +205,10 @@ func (q *queue) nextReady(heads []head) (*state.Task, error) {
 			best = h
 		}
 	}
-	if best == nil {
-		return nil, nil
-	}
-	best.known = false
-	return q.firstTask(best.set, best.key.ID, MaxTasks/len(heads))
+	return best, nil
 }
 
-// head remembers the first task of a lane. It is valid as long as only the tasks from nextReady change.
+// head remembers the first task of a lane that has no fairness key. It is valid as long as only the tasks from nextReady change.
 type head struct {
 	typ   *state.TaskType
 	lane  *state.Lane
@@ -204,7 +217,12 @@ type head struct {
 	known bool
 }
 
-// heads returns the lanes from which a worker can lease.
+// hasRoom reports whether the limit of the lane's type allows another lease.
+func (h *head) hasRoom() bool { return room(h.typ.MaxRunning, h.typ.Leases) > 0 }
+
+func (h *head) offersWithoutKey() bool { return h.lane.Ready > h.lane.Keyed && h.hasRoom() }
+
+// heads returns the lanes from which a worker can lease, sorted by type and number.
 func (q *queue) heads(s *state.Selector) (heads []head) {
 	for _, typ := range q.typesFor(s) {
 		for _, lane := range typ.Lanes {

@@ -31,12 +31,15 @@ func lease(tx *fsm.Tx, c *state.LeaseTasks) (*state.Leased, error) {
 func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
 	heads, maxBytes := q.heads(c.Selector), int(min(cmp.Or(c.MaxBytes, MaxBytes), MaxBytes))
 	for size := 0; len(grants) < int(min(c.Max, MaxTasks)) && size < maxBytes; {
+		if len(grants) > 0 && q.effort >= maxEffort {
+			break
+		}
 		t, err := q.nextReady(heads)
 		// A ready task can have expired if more timers are due than one command fires. The next commands catch up.
 		if t == nil || (t.ExpiresAt != 0 && t.ExpiresAt <= q.now) {
 			return grants, err
 		}
-		g, err := q.grant(t, c.Worker, c.Secret, c.LeaseMs)
+		g, err := q.grant(t, c)
 		if err != nil {
 			return nil, err
 		}
@@ -47,10 +50,14 @@ func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
 }
 
 // grant leases a task to a worker; see LeaseTasks.
-func (q *queue) grant(t *state.Task, worker string, secret []byte, leaseMs int64) (*state.Grant, error) {
-	err := q.move(t, state.State_RUNNING, change{event: state.Transition_LEASED, by: worker, edit: func() {
+func (q *queue) grant(t *state.Task, c *state.LeaseTasks) (*state.Grant, error) {
+	err := q.move(t, state.State_RUNNING, change{event: state.Transition_LEASED, by: c.Worker, edit: func() {
 		t.Fence = max(t.Fence, uint32(q.tx.Recoveries())*fenceStride) + 1
-		t.Lease = &state.Lease{Secret: secret, Worker: worker, StartedAt: q.now, LengthMs: cmp.Or(leaseMs, t.TtrMs, DefaultLeaseMs)}
+		t.Lease = &state.Lease{Secret: c.Secret, Worker: c.Worker, StartedAt: q.now, LengthMs: cmp.Or(c.LeaseMs, t.TtrMs, DefaultLeaseMs), Sqs: c.Sqs}
+		if c.Sqs {
+			t.FirstReceivedAt = cmp.Or(t.FirstReceivedAt, q.now)
+		}
+		t.Progress = nil
 		q.renew(t, t.Lease.LengthMs)
 	}})
 	return &state.Grant{Id: t.Id, Fence: t.Fence, ExpiresAt: t.Lease.ExpiresAt, Attempt: Attempt(t)}, err
@@ -59,8 +66,17 @@ func (q *queue) grant(t *state.Task, worker string, secret []byte, leaseMs int64
 func (q *queue) renew(t *state.Task, leaseMs int64) {
 	t.Lease.ExpiresAt = q.now + leaseMs
 	if t.TimeoutMs > 0 {
-		t.Lease.ExpiresAt = min(t.Lease.ExpiresAt, t.Lease.StartedAt+t.TimeoutMs)
+		t.Lease.ExpiresAt = min(t.Lease.ExpiresAt, attemptEnd(t))
 	}
+}
+
+// attemptEnd returns when the attempt of a task with a timeout must end. A client of SQS cannot learn that its lease is shorter
+// than it has asked for, so it gets that length in any case.
+func attemptEnd(t *state.Task) int64 {
+	if t.Lease.Sqs {
+		return t.Lease.StartedAt + max(t.TimeoutMs, t.Lease.LengthMs)
+	}
+	return t.Lease.StartedAt + t.TimeoutMs
 }
 
 // held reports whether t has a valid lease. That depends on the time alone, not on whether a timer has fired.
@@ -193,12 +209,15 @@ func (q *queue) expireLease(t *state.Task) error {
 	switch {
 	case t.State == state.State_CANCELLED:
 		return q.move(t, t.State, c)
-	case t.TimeoutMs > 0 && t.Lease.ExpiresAt >= t.Lease.StartedAt+t.TimeoutMs:
+	case t.TimeoutMs > 0 && t.Lease.ExpiresAt >= attemptEnd(t):
 		c.err = storedTimeout
 	default:
 		c.err = storedExpiry
 	}
 	t.Timeouts++
+	if t.Lease.Sqs {
+		return q.endReceive(t, c)
+	}
 	return q.useAttempt(t, false, q.delayAfterExpiry(t), c)
 }
 
@@ -213,11 +232,27 @@ func extend(tx *fsm.Tx, c *state.Extend) (*state.Extended, error) {
 		return nil, err
 	}
 	if t.State == state.State_RUNNING {
-		before := entriesOf(t)
-		q.renew(t, cmp.Or(c.LeaseMs, t.Lease.LengthMs))
-		err = q.store(t, before)
+		err = q.extend(t, cmp.Or(c.LeaseMs, t.Lease.LengthMs))
 	}
 	return &state.Extended{ExpiresAt: t.Lease.ExpiresAt, Cancelled: t.State == state.State_CANCELLED, Now: q.now}, err
+}
+
+func (q *queue) extend(t *state.Task, leaseMs int64) error {
+	before := entriesOf(t)
+	q.renew(t, leaseMs)
+	if err := q.store(t, before); err != nil {
+		return err
+	}
+	return q.recheckKey(t) // a shorter lease may now lie before RecheckFrom
+}
+
+func reportProgress(tx *fsm.Tx, c *state.ReportProgress) (*state.Outcome, error) {
+	q, t, err := openLease(tx, c.Token)
+	if err != nil {
+		return nil, err
+	}
+	t.Progress = &state.Progress{Percent: *cmp.Or(c.Percent, new(t.Progress.GetPercent())), Note: c.Note, At: q.now}
+	return outcome(t, q.store(t, entriesOf(t)))
 }
 
 func release(tx *fsm.Tx, c *state.Release) (*state.Outcome, error) {

@@ -46,6 +46,8 @@ func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		return results.Load(tx, key, value)
 	case uniques.Prefix:
 		return uniques.Load(tx, key, value)
+	case shares.Prefix:
+		return shares.Load(tx, key, value)
 	case windows.Prefix:
 		return windows.Load(tx, key, value)
 	case jobs.Prefix:

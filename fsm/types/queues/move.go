@@ -3,6 +3,7 @@ package queues
 import (
 	"cmp"
 	"slices"
+	"strconv"
 	"strings"
 	"unicode/utf8"
 
@@ -56,7 +57,11 @@ func (q *queue) place(t *state.Task, c change) error { return q.move(t, inLine, 
 // its lane, the task becomes dead instead.
 func (q *queue) move(t *state.Task, to state.State, c change) error {
 	from, published, before := t.State, publishedState(q.tx, t), entriesOf(t)
+	wasLeased := leased(t)
 	typ := q.typeOf(t)
+	if t.ReplacedBy != 0 && (to == inLine || to == state.State_DEAD) { // another attempt could undo the work of the new task
+		to, c.err = state.State_CANCELLED, storedReplaced+strconv.FormatUint(t.ReplacedBy, 10)
+	}
 	q.count(typ, t, -1)
 	if t.Lane == noLane && to != state.State_NONE {
 		if q.checkLane(t.Type, t.Requires) != nil {
@@ -83,14 +88,17 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	q.note(t, c)
 	q.countBytes(t)
 	q.record(t, c.event)
-	if to == state.State_READY && laneOf(typ, t).Ready == 1 {
+	if err := q.store(t, before); err != nil {
+		return err
+	}
+	if err := q.updateShare(t, from == state.State_READY, wasLeased); err != nil {
+		return err
+	}
+	if to == state.State_READY && leasable(laneOf(typ, t)) == 1 {
 		q.wake()
 	}
 	if to == state.State_NONE && typ != nil {
 		q.prune(typ)
-	}
-	if err := q.store(t, before); err != nil {
-		return err
 	}
 	if err := q.updateUnique(t, from, c.event); err != nil {
 		return err
@@ -109,6 +117,8 @@ func (q *queue) stateInLine(t *state.Task, firstOfGroup bool, event state.Transi
 		return state.State_READY
 	case event == state.Transition_FAILED, event == state.Transition_LEASE_EXPIRED:
 		return state.State_RETRYING
+	case event == state.Transition_UPDATED && t.State == state.State_RETRYING:
+		return state.State_RETRYING
 	}
 	return state.State_SCHEDULED
 }
@@ -116,14 +126,15 @@ func (q *queue) stateInLine(t *state.Task, firstOfGroup bool, event state.Transi
 // enter sets the state of a task and the fields that follow from it.
 func (q *queue) enter(typ *state.TaskType, t *state.Task, to state.State, event state.Transition_Event) {
 	// The worker of a cancelled task may still be at work, so the task keeps its lease, and with it its group.
-	keepsLease := to == state.State_RUNNING || (to == state.State_CANCELLED && t.State == state.State_RUNNING)
+	keepsLease := to == state.State_RUNNING || (t.State == state.State_RUNNING && event == state.Transition_CANCELLED)
 	if leased(t) && !keepsLease {
 		t.Lease.ExpiresAt = 0
 		if room(q.Settings.GetMaxRunning(), q.Leases) == 1 || room(typ.MaxRunning, typ.Leases) == 1 {
 			q.wake()
 		}
 	}
-	if to == state.State_READY && event != state.Transition_DUE {
+	keepsWaiting := t.State == state.State_READY && (event == state.Transition_UPDATED || event == state.Transition_REPLACED)
+	if to == state.State_READY && event != state.Transition_DUE && !keepsWaiting {
 		t.RunAt = q.now
 	}
 	if to == t.State {
@@ -138,6 +149,9 @@ func (q *queue) enter(typ *state.TaskType, t *state.Task, to state.State, event 
 		q.LastDeadPosition = max(q.LastDeadPosition+1, uint64(q.now)<<deadPositionBits)
 		t.DeadPosition = q.LastDeadPosition
 		t.Buries++
+		if t.FromSqs { // the end of its retention must not keep it from being redriven
+			t.ExpiresAt = 0
+		}
 	}
 }
 
@@ -160,12 +174,18 @@ func (q *queue) count(typ *state.TaskType, t *state.Task, sign int) {
 	}
 	if t.State == state.State_READY {
 		lane.Ready += n
-		q.ReadyByPriority[min(max(t.Priority, 1), numPriorities)-1] += n
+		if t.FairnessKey != "" {
+			lane.Keyed += n
+		}
+		q.ReadyByPriority[priorityIndex(t.Priority)] += n
 		if t.Priority < urgentBelow {
 			q.Urgent += n
 		}
 	}
 }
+
+// priorityIndex numbers the priorities of the API from 0. The priorities of beanstalk jobs count as the nearest of these.
+func priorityIndex(priority uint32) uint32 { return min(max(priority, 1), numPriorities) - 1 }
 
 // note adds a transition to the timeline.
 func (q *queue) note(t *state.Task, c change) {
@@ -207,6 +227,9 @@ func entriesOf(t *state.Task) (e entries) {
 		e[1] = entry{setLeased, uint64(t.Lease.ExpiresAt)}
 	case t.State == state.State_READY:
 		e[1], e[2] = entry{setReady, uint64(t.RunAt)}, entry{setLane, uint64(t.Priority)}
+		if t.FairnessKey != "" {
+			e[2].kind = setKeyed
+		}
 	case t.State == state.State_SCHEDULED, t.State == state.State_RETRYING:
 		e[1] = entry{setDelayed, uint64(t.RunAt)}
 	case t.State == state.State_DEAD:
@@ -224,8 +247,11 @@ func entriesOf(t *state.Task) (e entries) {
 
 // subsetName returns the name of the subset to which an entry of t belongs.
 func (e entry) subsetName(t *state.Task) string {
-	if e.kind == setLane {
+	switch e.kind {
+	case setLane:
 		return laneName(t.Type, t.Lane)
+	case setKeyed:
+		return laneName(t.Type, t.Lane) + "\x00" + t.FairnessKey
 	}
 	return ""
 }

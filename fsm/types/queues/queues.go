@@ -18,8 +18,11 @@ import (
 // TypeID is the number of the data type.
 const TypeID = 4
 
+// FairLevel is the feature level from which there are fairness keys, attributes, changes of waiting tasks, and the SQS protocol.
+const FairLevel = 12
+
 // The numbers of the operations, with their messages in package queuestate. They are stored and must not change.
-// The packages outbox, workflows and schedules have more, from 30 to 49 and from 80 to 89, and 101.
+// The packages outbox, workflows and schedules have more, from 30 to 49 and from 80 to 89, and 101 and 102.
 const (
 	OpEnqueue      = 1  // Enqueue with one task → Enqueued; a refusal is an error
 	OpEnqueueBatch = 2  // Enqueue → EnqueueResults
@@ -39,6 +42,10 @@ const (
 	OpStopJob      = 16 // JobRef → Job
 
 	OpSetDefaultQuota = 17 // Settings → Settings
+	OpUpdateTask      = 18 // UpdateTask → Outcome
+	OpProgress        = 19 // ReportProgress → Outcome
+	OpDropQueue       = 20 // StartJob → Job
+	OpSQSChange       = 21 // SQSChanges → SQSOutcomes
 
 	OpGetTask         = 64  // TaskRef → TaskInfo
 	OpGetLeased       = 65  // TaskIDs → TaskList, without results and without the tasks that are gone
@@ -50,6 +57,7 @@ const (
 	OpGetDefaultQuota = 100 // Empty → Settings
 	OpGetParent       = 82  // ParentRef → Parent
 	OpGetStates       = 83  // TaskIDs → TaskStates
+	OpGetSQSQueue     = 92  // QueueRef → SQSQueue
 )
 
 // Defaults and limits. Replicas must agree on them, so a change needs a new feature level.
@@ -92,6 +100,11 @@ func Type() fsm.Type {
 		message.Command(OpStopJob, "stop_job", stopJob).Essential(),
 		message.Command(OpSetDefaultQuota, "set_default_quota", setDefaultQuota).Essential().WholeShard().Since(fsm.SharesLevel),
 		message.Query(OpGetDefaultQuota, "get_default_quota", getDefaultQuota).WholeShard().Since(fsm.SharesLevel),
+		message.Command(OpUpdateTask, "update_task", updateTask).Essential().Since(FairLevel),
+		message.Command(OpProgress, "progress", reportProgress).Since(FairLevel),
+		message.Command(OpDropQueue, "drop_queue", dropQueue).Essential().Since(FairLevel),
+		message.Command(OpSQSChange, "sqs_change", changeMessages).Essential().Since(FairLevel),
+		message.Query(OpGetSQSQueue, "get_sqs_queue", getSQSQueue).Since(FairLevel),
 		message.Query(OpGetTask, "get_task", getTask),
 		message.Query(OpGetLeased, "get_leased", getLeased),
 		message.Query(OpAvailable, "available", getAvailable),

@@ -82,7 +82,7 @@ func checkUse(q *state.Queue, maxTasks, maxBytes, factor uint64) error {
 	case maxTasks != 0 && tasks >= factor*maxTasks:
 		return fsm.Errorf(fsm.Exhausted, "queue %s has reached its quota of %d unfinished tasks: wait for its workers, or raise max_tasks", q.Name, maxTasks)
 	case maxBytes != 0 && q.Bytes >= factor*maxBytes:
-		return fsm.Errorf(fsm.Exhausted, "queue %s has reached its quota of %d bytes, finished tasks included: delete tasks, shorten its retention, or raise max_bytes", q.Name, maxBytes)
+		return fsm.Errorf(fsm.Exhausted, "queue %s has reached its quota of %d bytes, finished tasks included: delete tasks, shorten retention and dead_retention, or raise max_bytes", q.Name, maxBytes)
 	}
 	return nil
 }

@@ -51,8 +51,12 @@ func (u *randomUser) step() {
 		c := leaseOf(&state.Selector{Labels: labels})
 		before := accepted[state.Available](u.testQueue, OpAvailable, c.Selector)
 		grants := attemptCommand[state.Leased](u, op, c).Grants
-		if before.NextDueAt == 0 || before.NextDueAt > before.Now {
+		switch {
+		case before.NextDueAt != 0 && before.NextDueAt <= before.Now:
+		case u.info().Queue.Settings.GetMaxRunningPerKey() == 0:
 			u.equal("leased, compared with available", len(grants), before.Count)
+		case len(grants) > int(before.Count) || (len(grants) == 0) != (before.Count == 0):
+			u.t.Fatalf("leased %d tasks, but %d were available", len(grants), before.Count)
 		}
 		for _, g := range grants {
 			u.tokens = append(u.tokens, &state.Token{Id: g.Id, Fence: g.Fence, Secret: c.Secret})
@@ -81,14 +85,46 @@ func (u *randomUser) step() {
 	}
 }
 
+// fairStep sends a command of FairLevel. It is apart from step, whose sequence the golden files record.
+func (u *randomUser) fairStep() {
+	token, id := oneOf(u, u.tokens[max(0, len(u.tokens)-3):]...), oneOf(u, u.ids[max(0, len(u.ids)-8):]...)
+	switch op := oneOf[uint8](u, OpEnqueue, OpEnqueue, OpEnqueue, OpLease, OpUpdateTask, OpProgress, OpSQSChange, OpConfigure); op {
+	case OpEnqueue:
+		key := oneOf(u, "", "", "k")
+		u.ids = append(u.ids, attemptCommand[state.Enqueued](u, op, enqueueOf(&state.NewTask{
+			Type: oneOf(u, "", "a"), Payload: oneOf(u, nil, []byte("p")), Priority: oneOf[uint32](u, 1, 5), DelayMs: oneOf[int64](u, 0, 0, 300),
+			FairnessKey: oneOf(u, "ann", "bob"), UniqueKey: key, Replace: key != "", DedupId: oneOf(u, "", "", "d"),
+		})).GetId())
+	case OpLease:
+		c := leaseOf(&state.Selector{})
+		c.Sqs, c.Max = true, 2
+		for _, g := range attemptCommand[state.Leased](u, op, c).Grants {
+			u.tokens = append(u.tokens, &state.Token{Id: g.Id, Fence: g.Fence, Secret: c.Secret})
+		}
+	case OpUpdateTask:
+		attemptCommand[state.Outcome](u, op, &state.UpdateTask{Task: &state.TaskRef{Id: id}, Priority: oneOf(u, nil, new(uint32(3))), DelayMs: oneOf(u, nil, new(int64(300)))})
+	case OpProgress:
+		attemptCommand[state.Outcome](u, op, &state.ReportProgress{Token: token, Percent: new(5.0)})
+	case OpSQSChange:
+		change := &state.SQSChanges_Change{Token: token, VisibilityMs: oneOf(u, nil, new(int64(0)), new(int64(300)))}
+		attemptCommand[state.SQSOutcomes](u, op, &state.SQSChanges{Queue: "q", Changes: []*state.SQSChanges_Change{change}})
+	default:
+		u.configure(&state.Settings{MaxRunningPerKey: new(oneOf[uint32](u, 0, 1, 2)), Sqs: &state.SQSSettings{MaxReceives: new(oneOf[uint32](u, 0, 2))}})
+	}
+}
+
 func TestRandomCommandsKeepInvariantsWakeWorkersAndLeaveNoRows(t *testing.T) {
-	for seed := range uint64(12) {
+	for seed := range uint64(20) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			u := newRandomUser(t, seed)
 			worker, before := &state.Selector{Queue: "q", Types: oneOf(u, nil, []string{"a"})}, &state.Available{}
 			for range 150 {
 				u.Events = nil
-				u.step()
+				if seed%2 == 1 && oneOf(u, true, false) {
+					u.fairStep()
+				} else {
+					u.step()
+				}
 				after := accepted[state.Available](u.testQueue, OpAvailable, worker)
 				asleep := before.Count == 0 && (before.NextDueAt == 0 || before.NextDueAt > after.Now) && len(u.Events) == 0
 				if asleep && (after.Count > 0 || earlier(after.NextDueAt, before.NextDueAt) != before.NextDueAt) {

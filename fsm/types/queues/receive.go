@@ -83,8 +83,22 @@ func unlessRefused(err error) error {
 	return err
 }
 
-// accept adds a task that was already promised, so it cannot refuse. It drops a task whose unique key is taken.
+// accept adds a task that was already promised, so it cannot refuse. It drops a task whose unique key is taken, unless
+// the task can replace the holder.
 func (q *queue) accept(n *state.NewTask) error {
+	if n.Sqs {
+		if refused, err := q.refusesCopy(); refused {
+			return cmp.Or(err, q.drop(n))
+		}
+	}
+	old, err := q.replacedBy(n)
+	if err != nil {
+		return err
+	}
+	if old != nil && checkReplace(old, n) == nil {
+		_, err := q.replaceHolder(old, n, "")
+		return err
+	}
 	_, taken, err := q.holderOf(n.UniqueKey, max(q.now, q.anchor(n))) // the time of a schedule's shard may be a little ahead
 	switch {
 	case err != nil || plant.On(plant.DropFollowUp):

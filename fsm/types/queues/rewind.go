@@ -35,6 +35,12 @@ func rewindQueue(tx *fsm.Tx, name string, r fsm.Rewind) error {
 	fsm.Move(r.Deadline, &q.PausedUntil)
 	q.Periods = slices.DeleteFunc(q.Periods, func(p *state.Period) bool { return p.StartedAt > q.now })
 	q.LastDeadPosition = min(q.LastDeadPosition, uint64(q.now)<<deadPositionBits)
+	if q.RecheckFrom != nil { // the leases get new positions
+		q.RecheckFrom = &state.LeasePosition{}
+	}
+	if s := q.Settings.Sqs; s != nil {
+		fsm.Move(r.Past, &s.CreatedAt, &s.ChangedAt)
+	}
 	q.SweepAt = 0
 	q.wake()
 	return q.planSweep()
@@ -58,7 +64,10 @@ func rewindTask(tx *fsm.Tx, key string, r fsm.Rewind) error {
 	t.ExpiresAt = int64(r.Due(fsm.Time(t.ExpiresAt), created))
 	t.UniqueUntil = int64(r.Due(fsm.Time(t.UniqueUntil), created))
 	t.DeadPosition = min(t.DeadPosition, uint64(q.now)<<deadPositionBits)
-	fsm.Move(r.Past, &t.CreatedAt, &t.FinishedAt)
+	fsm.Move(r.Past, &t.CreatedAt, &t.FinishedAt, &t.FirstReceivedAt)
+	if t.Progress != nil {
+		fsm.Move(r.Past, &t.Progress.At)
+	}
 	if t.Lease != nil {
 		fsm.Move(r.Past, &t.Lease.StartedAt)
 		fsm.Move(r.Deadline, &t.Lease.ExpiresAt)

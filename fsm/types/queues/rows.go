@@ -40,7 +40,9 @@ type setKind byte
 
 // The ordered sets, with the rank of their keys. Besides these, setKind(s) has the tasks in the state s with rank 0.
 const (
-	setLane     setKind = 'l' // ready tasks of one lane: priority
+	setLane     setKind = 'l' // ready tasks of one lane that have no fairness key: priority
+	setKeyed    setKind = 'k' // ready tasks of one lane and fairness key: priority
+	setTurns    setKind = 't' // the first ready task of each fairness key in one lane, unless the key is held: priority and turn
 	setGroup    setKind = 'g' // tasks of one group that are unfinished or leased: position
 	setReady    setKind = 'r' // ready tasks: since when
 	setDelayed  setKind = 's' // scheduled and retrying tasks: when they are due
@@ -107,6 +109,7 @@ type queue struct {
 	woken  bool
 	forced bool // the command ends leases that are still valid
 	copied int  // bytes of the outputs of parents
+	effort int  // see maxEffort
 }
 
 // openQueue returns a queue. If it does not exist, it is empty, and save creates it.

@@ -14,10 +14,10 @@ func (q *queue) retention() int64 {
 	return DefaultRetentionMs
 }
 
-// fullSettings returns the settings with all fields set.
+// fullSettings returns the settings with their defaults.
 func (q *queue) fullSettings() *state.Settings {
 	s := q.Settings
-	return &state.Settings{
+	full := &state.Settings{
 		MaxAttempts:     new(cmp.Or(s.GetMaxAttempts(), DefaultMaxAttempts)),
 		Backoff:         fullBackoff(s.Backoff),
 		TimeoutMs:       new(cmp.Or(s.GetTimeoutMs(), DefaultTimeoutMs)),
@@ -25,7 +25,13 @@ func (q *queue) fullSettings() *state.Settings {
 		RatePolicy:      new(s.GetRatePolicy()),
 		RetentionMs:     new(q.retention()),
 		DeadRetentionMs: new(s.GetDeadRetentionMs()),
+		// Older nodes do not know the remaining fields.
+		MaxRunningPerKey: s.MaxRunningPerKey,
 	}
+	if s.Sqs != nil {
+		full.Sqs = fullSQSSettings(s.Sqs)
+	}
+	return full
 }
 
 func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
@@ -58,10 +64,20 @@ func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
 			DeadRetentionMs: cmp.Or(s.DeadRetentionMs, old.DeadRetentionMs),
 			MaxTasks:        cmp.Or(s.MaxTasks, old.MaxTasks),
 			MaxBytes:        cmp.Or(s.MaxBytes, old.MaxBytes),
+
+			MaxRunningPerKey: cmp.Or(s.MaxRunningPerKey, old.MaxRunningPerKey),
+			Sqs:              q.changedSQSSettings(s.Sqs, c.KeepSqs),
+		}
+		if q.Settings.GetMaxRunningPerKey() != old.GetMaxRunningPerKey() {
+			q.RecheckFrom = &state.LeasePosition{}
 		}
 	}
 	if c.DefaultQuota {
 		q.Settings.MaxTasks, q.Settings.MaxBytes = nil, nil
+	}
+	q.Deleting = false
+	if err := q.recheckKeys(maxSteps); err != nil {
+		return nil, err
 	}
 	q.wake()
 	return &state.Empty{}, q.planSweep()
@@ -102,8 +118,8 @@ func deleteQueue(tx *fsm.Tx, c *state.QueueRef) (*state.Empty, error) {
 	if n := total(q.Depth, state.State_NONE); n > 0 {
 		return nil, fsm.Errorf(fsm.Conflict, "cannot delete the queue: it has %d tasks, finished ones included; delete them first", n)
 	}
-	if q.Settings.MaxTasks != nil || q.Settings.MaxBytes != nil { // or a tenant could lift its quota
-		return nil, fsm.Errorf(fsm.Conflict, "cannot delete the queue: it has a quota of its own; an admin of all queues must set default_quota first")
+	if err := q.checkNoQuota(); err != nil {
+		return nil, err
 	}
 	for len(q.Jobs) > 0 { // without tasks, each ends in one step
 		if err := q.continueJob(maxSteps); err != nil {
@@ -113,3 +129,52 @@ func deleteQueue(tx *fsm.Tx, c *state.QueueRef) (*state.Empty, error) {
 	queueRows.Delete(tx, q.key())
 	return &state.Empty{}, nil
 }
+
+// checkNoQuota keeps a tenant from lifting its quota by deleting the queue.
+func (q *queue) checkNoQuota() error {
+	if q.Settings.MaxTasks != nil || q.Settings.MaxBytes != nil {
+		return fsm.Errorf(fsm.Conflict, "cannot delete the queue: it has a quota of its own; an admin of all queues must set default_quota first")
+	}
+	return nil
+}
+
+// dropQueue deletes all tasks of a queue in a job, and then the queue.
+func dropQueue(tx *fsm.Tx, c *state.StartJob) (*state.Job, error) {
+	q, err := openQueue(tx, c.Queue)
+	if err != nil || !q.exists {
+		return &state.Job{}, err
+	}
+	if err := q.checkNoQuota(); err != nil {
+		return nil, err
+	}
+	job, err := q.startJob(&state.StartJob{Queue: c.Queue, Action: state.Job_DELETE, By: c.By, Force: true})
+	if err != nil {
+		return nil, err
+	}
+	q.Deleting = true
+	q.save()
+	q.finishDeleting()
+	return job, nil
+}
+
+// finishDeleting deletes a queue that dropQueue has emptied, and reports whether it did.
+func (q *queue) finishDeleting() bool {
+	if !q.Deleting || len(q.Jobs) > 0 {
+		return false
+	}
+	if total(q.Depth, state.State_NONE) > 0 {
+		q.keepQueue()
+		return false
+	}
+	queueRows.Delete(q.tx, q.key())
+	return true
+}
+
+// keepQueue gives up the deletion of the queue, so workers get its tasks again.
+func (q *queue) keepQueue() {
+	q.Deleting = false
+	q.wake()
+}
+
+// isGone reports whether the queue does not exist, or is being deleted.
+func (q *queue) isGone() bool { return !q.exists || q.Deleting }

@@ -25,6 +25,8 @@ func requestSlot(request any) (slot uint16, ok bool) {
 	switch q := request.(type) {
 	case *state.TaskRef:
 		return uint16(q.Id), true
+	case *state.UpdateTask:
+		return uint16(q.Task.GetId()), true
 	case *state.ParentRef:
 		return uint16(q.Task), true
 	case *state.BeanstalkChange:

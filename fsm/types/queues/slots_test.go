@@ -32,12 +32,14 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		&state.Enqueue{Queue: "q"}:                                 {"enqueue", "enqueue_batch"},
 		&state.LeaseTasks{Selector: &state.Selector{Queue: "q"}}:   {"lease"},
 		&state.Selector{Queue: "q"}:                                {"available"},
-		&state.Complete{Token: token}:                              {"complete", "fail", "extend", "release"},
+		&state.Complete{Token: token}:                              {"complete", "fail", "extend", "release", "progress"},
 		&state.TaskRef{Id: id, Queue: "other"}:                     {"cancel", "retry", "delete_task", "get_task"},
-		&state.QueueRef{Queue: "q"}:                                {"advance", "delete_queue", "get_queue"},
+		&state.QueueRef{Queue: "q"}:                                {"advance", "delete_queue", "get_queue", "get_sqs_queue"},
+		&state.UpdateTask{Task: &state.TaskRef{Id: id}}:            {"update_task"},
+		&state.SQSChanges{Queue: "q"}:                              {"sqs_change"},
 		&state.Configure{Queue: "q"}:                               {"configure"},
 		&state.Pause{Queue: "q"}:                                   {"pause"},
-		&state.StartJob{Queue: "q", Ids: []uint64{id + 1}}:         {"start_job"},
+		&state.StartJob{Queue: "q", Ids: []uint64{id + 1}}:         {"start_job", "drop_queue"},
 		&state.JobRef{Queue: "q", Id: 1}:                           {"stop_job", "get_job"},
 		&state.ListTasks{Queue: "q"}:                               {"list_tasks"},
 		&state.TaskIDs{Ids: []uint64{id}}:                          {"get_leased"},
@@ -62,7 +64,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		}
 	}
 	expect(fsm.Slots{First: 3, Last: 9}, true, &state.TaskIDs{Ids: []uint64{taskID(1, 5), taskID(2, 9), taskID(3, 3)}}, "get_states")
-	for _, name := range []string{"list_queues", "beanstalk_list", "pending_channels", "schedule_keys", "set_default_quota", "get_default_quota", "outbox_backlog"} {
+	for _, name := range []string{"list_queues", "beanstalk_list", "pending_channels", "schedule_keys", "set_default_quota", "get_default_quota", "outbox_backlog", "list_workflows"} {
 		expect(fsm.Slots{}, false, &state.Empty{}, name)
 	}
 	for _, op := range typ.Ops {

@@ -37,18 +37,37 @@ func enqueueBatch(tx *fsm.Tx, c *state.Enqueue) (*state.EnqueueResults, error) {
 }
 
 func (q *queue) enqueue(n *state.NewTask, by string) (*state.Enqueued, error) {
+	if n.Sqs && q.isGone() {
+		return nil, fsm.Errorf(fsm.NotFound, "the queue %s does not exist", q.Name)
+	}
+	if first, sent, err := q.sentBefore(n); sent || err != nil {
+		return &state.Enqueued{Id: first}, err
+	}
+	if start, end := q.timesOf(n); q.newRules() && start > q.now && end != 0 && end <= start {
+		return nil, fsm.Errorf(fsm.Invalid, "%s", ExpiresBeforeStart)
+	}
+	old, err := q.replacedBy(n)
+	if err != nil {
+		return nil, err
+	}
+	if old != nil {
+		if err := cmp.Or(checkReplace(old, n), q.checkGrowth(old, n)); err != nil {
+			return nil, err
+		}
+		return q.replaceHolder(old, n, by)
+	}
 	if err := q.admit(n); err != nil {
 		return nil, err
 	}
 	t, err := q.add(n, by)
+	if err == nil {
+		q.noteSent(n, t.Id)
+	}
 	return &state.Enqueued{Id: t.GetId(), State: t.GetState()}, err
 }
 
 // admit returns an error if the queue refuses a new task.
 func (q *queue) admit(n *state.NewTask) error {
-	if start, end := q.timesOf(n); q.newRules() && start > q.now && end != 0 && end <= start {
-		return fsm.Errorf(fsm.Invalid, "%s", ExpiresBeforeStart)
-	}
 	if err := q.checkLane(n.Type, n.Requires); err != nil {
 		return err
 	}
@@ -99,9 +118,19 @@ func (q *queue) newTask(n *state.NewTask) (*state.Task, error) {
 	}
 	t := &state.Task{
 		Id: id, Queue: q.Name, Type: n.Type, Priority: n.Priority, Requires: n.Requires, Lane: noLane, Origin: n.Origin,
-		CreatedAt: q.now, Group: n.Group, UniqueKey: n.UniqueKey, TtrMs: n.TtrMs, Backoff: mergeBackoff(n.Backoff, q.Settings.Backoff),
+		CreatedAt: q.now, Group: n.Group, UniqueKey: n.UniqueKey, FairnessKey: n.FairnessKey, TtrMs: n.TtrMs, FromSqs: n.Sqs,
 		Timeline: make([]*state.Transition, 0, 3),
 	}
+	q.fill(t, n)
+	if n.Dependencies != nil {
+		err = q.link(t, n.Dependencies)
+	}
+	return t, err
+}
+
+// fill gives a task the times, the settings and the body in n.
+func (q *queue) fill(t *state.Task, n *state.NewTask) {
+	t.Backoff = mergeBackoff(n.Backoff, q.Settings.Backoff)
 	t.RunAt, t.ExpiresAt = q.timesOf(n)
 	t.DelayMs = t.RunAt - q.now
 	if q.newRules() {
@@ -114,14 +143,14 @@ func (q *queue) newTask(n *state.NewTask) (*state.Task, error) {
 	if n.UniqueWindowMs > 0 {
 		t.UniqueUntil = q.anchor(n) + n.UniqueWindowMs
 	}
-	body := &state.Body{Payload: n.Payload, TraceContext: n.TraceContext}
+	body := newBody(n)
 	if t.BodyBytes = uint32(body.SizeVT()); t.BodyBytes > 0 {
-		bodies.Keep(q.tx, idKey(id), body)
+		bodies.Keep(q.tx, idKey(t.Id), body)
 	}
-	if n.Dependencies != nil {
-		err = q.link(t, n.Dependencies)
-	}
-	return t, err
+}
+
+func newBody(n *state.NewTask) *state.Body {
+	return &state.Body{Payload: n.Payload, TraceContext: n.TraceContext, Attributes: n.Attributes}
 }
 
 // action changes a task on behalf of a caller, or refuses without any change.
@@ -174,6 +203,7 @@ func (q *queue) cancel(t *state.Task, by string) error {
 // revoke ends a lease on behalf of an operator. It uses no attempt.
 func (q *queue) revoke(t *state.Task, by string) error {
 	c := change{event: state.Transition_LEASE_REVOKED, by: by}
+	t.Lease.Sqs = false // so its receipt handle no longer deletes the task
 	if t.State == state.State_CANCELLED {
 		return q.move(t, t.State, c)
 	}
@@ -188,6 +218,8 @@ func (q *queue) retry(t *state.Task, by string) error {
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: it is completed; enqueue a new one", t.Id)
 	case t.Withdrawn:
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: its workflow was cancelled; submit a new one", t.Id)
+	case t.ReplacedBy != 0:
+		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: task %d has replaced it", t.Id, t.ReplacedBy)
 	case t.State == state.State_READY:
 		return nil
 	case finished(t.State):
@@ -201,7 +233,7 @@ func (q *queue) retry(t *state.Task, by string) error {
 			return err
 		}
 	}
-	keepsStart := q.newRules() && finished(t.State) && t.Fence == 0 && t.RunAt > q.now // it ended before its time came
+	keepsStart := q.newRules() && finished(t.State) && q.startsLater(t) // it ended before its time came
 	keepsDeadline := q.newRules() && t.State == state.State_RUNNING
 	var err error
 	switch {
@@ -219,7 +251,7 @@ func (q *queue) retry(t *state.Task, by string) error {
 		}
 		t.Kicks++
 		if finished(t.State) {
-			t.Attempts, t.Disconnects, t.CancelRequested = 0, 0, false
+			t.Attempts, t.Disconnects, t.CancelRequested, t.Progress = 0, 0, false, nil
 			q.inheritAgain(t)
 		}
 		if t.ExpiresAt <= q.now && !keepsDeadline {

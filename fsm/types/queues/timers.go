@@ -122,7 +122,7 @@ func (q *queue) endPause() {
 func (q *queue) fire(kinds []setKind, steps int) error {
 	for range steps {
 		first, err := q.firstTimer(kinds...)
-		if first.at == 0 || first.at > q.now {
+		if first.at == 0 || first.at > q.now || q.effort >= maxEffort {
 			return err
 		}
 		t, err := q.firstTask(q.set(first.kind), first.id, steps)
@@ -155,8 +155,12 @@ func sweepQueue(tx *fsm.Tx, name string) error {
 	steps := maxSteps
 	if tx.Op() >= fullSweeps {
 		steps = shortSteps
+		q.effort = maxEffort - maxEffort*shortSteps/maxSteps
 	}
 	q.endPause()
+	if err := q.recheckKeys(steps); err != nil {
+		return err
+	}
 	if err := q.fire(timerSets[:], steps); err != nil {
 		return err
 	}
@@ -166,13 +170,16 @@ func sweepQueue(tx *fsm.Tx, name string) error {
 	if err := q.continueJob(steps); err != nil {
 		return err
 	}
+	if q.finishDeleting() {
+		return nil
+	}
 	q.SweepAt = 0
 	return q.planSweep()
 }
 
 // nextSweep returns the time from which sweepQueue has work to do, or 0.
 func (q *queue) nextSweep() (int64, error) {
-	if len(q.Jobs) > 0 {
+	if len(q.Jobs) > 0 || q.RecheckFrom != nil {
 		return q.now, nil
 	}
 	due, err := q.nextDue()

@@ -92,6 +92,22 @@ func save(tx *fsm.Tx, q *SaveRequest) (*Done, error) {
 	return &Done{before != nil && before.until > tx.Now()}, nil
 }
 
+// TouchSavedLevel is the feature level of OpTouchSaved.
+const TouchSavedLevel = 12
+
+// touchSaved changes the expiry of a session that exists. It ignores the data in the request.
+func touchSaved(tx *fsm.Tx, q *SaveRequest) (*Done, error) {
+	stored, err := tx.Row(q.Token.under(prefixSaved), decodeSaved)
+	if err != nil {
+		return nil, fmt.Errorf("read saved session: %w", err)
+	}
+	s, _ := stored.(*saved)
+	if s == nil || s.dead || s.until <= tx.Now() {
+		return &Done{}, nil
+	}
+	return save(tx, &SaveRequest{Token: q.Token, Until: q.Until, Sealed: s.sealed})
+}
+
 // DropRequest ends a framework's session. FindSaved uses it, too, to name a session.
 type DropRequest struct{ Token Hash }
 

@@ -49,6 +49,7 @@ const (
 	OpSubscribe     = 15
 	OpAttempts      = 16
 	OpRequireStepUp = 17
+	OpTouchSaved    = 18
 
 	OpValidate  = 64
 	OpGet       = 65
@@ -79,6 +80,7 @@ func Type() fsm.Type {
 			fsm.Command(OpSetAttributes, "set_attributes", setAttributes),
 			fsm.Command(OpMark, "mark", mark).Essential(),
 			fsm.Command(OpSave, "save", save),
+			fsm.Command(OpTouchSaved, "touch_saved", touchSaved).Since(TouchSavedLevel),
 			fsm.Command(OpDrop, "drop", drop).Essential(),
 			fsm.Command(OpLogout, "logout", logout).Essential(),
 			fsm.Command(OpAmend, "amend", amend),

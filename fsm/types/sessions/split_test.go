@@ -17,7 +17,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		OpSetAttributes: &SetAttributesRequest{Session: k}, OpMark: &MarkRequest{Session: k, Sign: Burst, Act: Flag},
 		OpAmend: &AmendRequest{Session: k}, OpValidate: &ValidateRequest{Session: k}, OpGet: &GetRequest{k}, OpRequireStepUp: &GetRequest{k},
 		OpList: &ListRequest{user}, OpHistory: &ListRequest{user},
-		OpSave: &SaveRequest{Token: saved}, OpDrop: &DropRequest{saved}, OpFindSaved: &DropRequest{saved},
+		OpSave: &SaveRequest{Token: saved}, OpTouchSaved: &SaveRequest{Token: saved}, OpDrop: &DropRequest{saved}, OpFindSaved: &DropRequest{saved},
 		OpTouch: &TouchRequest{[]Use{{Session: k}, {Session: other}}}, OpRevoke: &RevokeRequest{Revoked, []Key{other, k}},
 	}
 	wholeShard := []uint8{OpSubscribe, OpAttempts, OpScan, OpCounts, OpScanSaved, OpOutboxes, OpNotices}

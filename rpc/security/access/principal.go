@@ -108,8 +108,20 @@ type Credential struct {
 	Token string
 	// Certificate is a client certificate that TLS has verified.
 	Certificate *x509.Certificate
+	// Signature takes precedence over both.
+	Signature *Signature
 	// Addr is the address of the caller.
 	Addr netip.Addr
+}
+
+// AccessKeyPrefix is the beginning of the ids of all access keys.
+const AccessKeyPrefix = "HFAK"
+
+// Signature is the proof that a caller has the secret of an access key.
+type Signature struct {
+	AccessKeyID string
+	// Verify returns an error unless the request was signed with the secret.
+	Verify func(secret string) error
 }
 
 // Authenticate returns the principal of a credential.

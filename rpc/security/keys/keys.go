@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -46,6 +47,7 @@ type service struct {
 	types    serve.Types
 	log      *slog.Logger
 	store    *store
+	sealer   *seal.Sealer
 	provider *provider // nil without OIDC
 	failures *failures
 	refused  prometheus.Counter
@@ -60,7 +62,7 @@ type service struct {
 
 func open(env serve.Env, o Options) (*serve.Service, error) {
 	s := &service{
-		types: env.Types, log: env.Log, failures: newFailures(), codeFailures: newFailures(), installed: make(chan struct{}),
+		types: env.Types, log: env.Log, sealer: env.Seal, failures: newFailures(), codeFailures: newFailures(), installed: make(chan struct{}),
 		refused: prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_failed_logins_total", Help: "Credentials that this node did not accept."}),
 	}
 	var err error
@@ -98,6 +100,8 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 			serve.Handled("CreateKey", 0, serve.Admin, serve.ConfigChange, s.CreateKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
 			serve.Handled("ListKeys", 0, serve.Read, serve.Traffic, s.ListKeys),
 			serve.Handled("RotateKey", 0, serve.Admin, serve.ConfigChange, s.RotateKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
+			serve.Handled("CreateAccessKey", 0, serve.Admin, serve.ConfigChange, s.CreateAccessKey).
+				ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys").Since(accessKeyLevel),
 			serve.Handled("SetKeyQuota", 0, serve.Admin, serve.ConfigChange, s.SetKeyQuota).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys").Since(quotaLevel),
 			serve.Handled("RevokeKey", 0, serve.Admin, serve.ConfigChange, s.RevokeKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
 			serve.Handled("ListEffects", 0, serve.Read, serve.Traffic, s.ListEffects),
@@ -153,6 +157,8 @@ func (s *service) authenticate(ctx context.Context, c access.Credential) (*acces
 // check verifies a credential against the node's copies. If a newer copy might accept it, source is the job that gets one.
 func (s *service) check(ctx context.Context, c access.Credential) (p *access.Principal, source *job, err error) {
 	switch {
+	case c.Signature != nil:
+		return s.checkSignature(ctx, c.Signature)
 	case strings.HasPrefix(c.Token, prefix):
 		return s.checkKey(ctx, c.Token)
 	case c.Token != "" && s.provider != nil:

@@ -149,7 +149,10 @@ func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Ke
 		if len(next.Secrets) >= maxSecrets {
 			return edit{}, serve.Errorf(serve.Conflict, "the key %q has %d valid secrets: wait until an overlap ends, or rotate with an overlap of 0", q.Name, maxSecrets)
 		}
-		text = addSecret(next)
+		text, key.AccessKeyId = addSecret(next), ""
+		if old.Key.AccessKeyId != "" {
+			serve.Warnf(ctx, "the access key %s ends with the overlap: create a new one", old.Key.AccessKeyId)
+		}
 		return edit{old.id, next}, nil
 	})
 	return withSecret(next.GetKey(), text, err)

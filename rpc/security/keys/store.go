@@ -60,7 +60,9 @@ type version struct {
 	list     []*record // ordered by id
 	records  map[string]*record
 	secrets  map[selector]*secret
-	replaced chan struct{}
+	// accessKeys is by id.
+	accessKeys map[string]*accessKey
+	replaced   chan struct{}
 }
 
 // record is an API key or the name of certificates.
@@ -141,6 +143,7 @@ func (s *store) load() error {
 		return err
 	}
 	v := &version{revision: revision, records: make(map[string]*record), secrets: make(map[selector]*secret), replaced: make(chan struct{})}
+	v.accessKeys = make(map[string]*accessKey)
 	for i := range settings {
 		r, err := decode(&settings[i], old.records[settings[i].Name])
 		if err != nil {
@@ -157,6 +160,9 @@ func (s *store) load() error {
 				Name: r.id, Person: r.Key.Owner, Grants: r.grants, Quota: r.quota, Founder: r.Key.Founder, FounderGrants: r.founder,
 				Valid: func() bool { return s.use(s.current.Load().secrets[hash.selector()]) },
 			}}
+			if stored.AccessKeyId != "" {
+				s.addAccessKey(v, v.secrets[hash.selector()], stored)
+			}
 		}
 	}
 	s.current.Store(v)

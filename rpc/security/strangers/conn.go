@@ -24,6 +24,7 @@ type Conn struct {
 	trusted atomic.Bool
 	unread  atomic.Int64  // what is left of maxBytes
 	settled chan struct{} // closed when a stranger is trusted or closed
+	allowed chan struct{} // wakes Read after Allow
 
 	// Guarded by l.mu.
 	from     *address      // nil if the address has no limits, or the connection is closed
@@ -45,6 +46,15 @@ func (c *Conn) Trust() {
 		c.trusted.Store(true)
 		c.l.charge(c.from, -connectionCost-c.requests)
 		c.settle()
+	}
+}
+
+// Allow lets a stranger send more bytes until its requests are answered. The caller must account for their memory.
+func (c *Conn) Allow(bytes int64) {
+	c.unread.Add(bytes)
+	select {
+	case c.allowed <- struct{}{}:
+	default:
 	}
 }
 
@@ -80,11 +90,13 @@ func (c *Conn) End() {
 	}
 }
 
-// Read implements net.Conn. After maxBytes it waits for Trust, because a client with a valid credential may send a
+// Read implements net.Conn. After maxBytes it waits for Trust or Allow, because a client with a valid credential may send a
 // large request before the server has looked at its headers.
 func (c *Conn) Read(b []byte) (int, error) {
-	if !c.Trusted() && c.unread.Load() <= 0 {
+	for !c.Trusted() && c.unread.Load() <= 0 {
 		select {
+		case <-c.allowed:
+			continue
 		case <-c.settled:
 		case <-time.After(trustWait):
 			c.timeOut("bytes")

@@ -81,7 +81,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		c := &Conn{Conn: raw, l: l, settled: make(chan struct{})}
+		c := &Conn{Conn: raw, l: l, settled: make(chan struct{}), allowed: make(chan struct{}, 1)}
 		if reason := l.count(c); reason != "" {
 			l.refused(reason)
 			_ = raw.Close()

@@ -158,3 +158,14 @@ func TestLargeRequestsWaitForTrust(t *testing.T) {
 		})
 	}
 }
+
+func TestAStrangerMaySendWhatItWasAllowed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, client := open(1, Limits{}).connect("10.0.0.1")
+		go func() { _, _ = client.Write(make([]byte, 1<<20)); _ = client.Close() }()
+		time.AfterFunc(trustWait/2, func() { c.Allow(1000) })
+		if got, _ := io.Copy(io.Discard, c); got != maxBytes+1000 {
+			t.Errorf("read %d bytes, want %d", got, maxBytes+1000)
+		}
+	})
+}

@@ -5,6 +5,7 @@ package check
 import (
 	"cmp"
 	"math"
+	"strconv"
 	"strings"
 	"unicode"
 
@@ -50,7 +51,7 @@ func (c *Fields) Text(what, value string) string {
 // Between checks that a value is a number from least to most.
 func (c *Fields) Between(what string, value, least, most float64) {
 	if math.IsNaN(value) || value < least || value > most {
-		c.Failf("%s is %v: use a value from %.0f to %.0f", what, value, least, most)
+		c.Failf("%s is %v: use a value from %s to %s", what, value, strconv.FormatFloat(least, 'f', -1, 64), strconv.FormatFloat(most, 'f', -1, 64))
 	}
 }
 

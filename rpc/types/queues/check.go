@@ -1,11 +1,13 @@
 package queues
 
 import (
+	"fmt"
 	"maps"
 	"slices"
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -133,12 +135,15 @@ func newTask(q *pb.NewTask) (*state.NewTask, error) {
 		ExpiresInMs:    c.positiveMillis("expires_in", q.ExpiresIn, 0.001, century),
 		TraceContext:   c.pairs("trace_context", q.TraceContext, maxTrace),
 		Dependencies:   c.dependencies(q),
+		FairnessKey:    c.Text("fairness_key", q.FairnessKey),
+		Attributes:     c.attributes(q.Attributes),
+		Replace:        q.Replace,
 	}
 	if q.Priority != nil {
-		t.Priority = *q.Priority
-		c.Between("priority", float64(t.Priority), 1, 10)
+		t.Priority = c.priority(*q.Priority)
 	}
 	c.AtMost("payload", len(q.Payload), maxPayload, "bytes")
+	c.AtMost("the payload with the attributes", len(q.Payload)+attributeBytes(t.Attributes), maxPayload, "bytes")
 	switch {
 	case t.RunAt != 0 && t.DelayMs != 0:
 		c.Failf("set either run_at or delay, not both")
@@ -150,6 +155,31 @@ func newTask(q *pb.NewTask) (*state.NewTask, error) {
 		c.Failf("%s", queues.ExpiresBeforeStart)
 	case t.UniqueWindowMs != 0 && t.UniqueKey == "":
 		c.Failf("unique_window needs a unique_key")
+	case t.Replace && t.UniqueKey == "":
+		c.Failf("replace needs a unique_key")
+	case t.Replace && t.Dependencies != nil:
+		c.Failf("set either replace or depends_on, not both")
 	}
 	return t, c.Err
+}
+
+func (c *checker) priority(p uint32) uint32 {
+	c.Between("priority", float64(p), 1, 10)
+	return p
+}
+
+// checkLevel returns an error if a task has a field that some node does not know yet.
+func (e *Engine) checkLevel(tasks ...*state.NewTask) error {
+	isNew := func(t *state.NewTask) bool { return t.FairnessKey != "" || len(t.Attributes) > 0 || t.Replace }
+	if slices.ContainsFunc(tasks, isNew) {
+		return e.needFairLevel("fairness_key, attributes and replace")
+	}
+	return nil
+}
+
+func (e *Engine) needFairLevel(what string) error {
+	if !serve.AllHaveLevel(e.node, queues.FairLevel) {
+		return fmt.Errorf("%w: %s", fsm.ErrTooNew, what)
+	}
+	return nil
 }

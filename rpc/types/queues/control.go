@@ -29,7 +29,7 @@ func (e *Engine) queueOps() []serve.Op {
 		serve.Handled("SetDefaultQuota", 0, serve.Admin, serve.ConfigChange, e.setDefaultQuota).
 			ComparedBy(pb.Queues_GetDefaultQuota_FullMethodName).Since(fsm.SharesLevel),
 		onQueue[pb.ConfigureRequest](serve.Handled("Configure", 0, serve.Admin, serve.ConfigChange, e.configure).ComparedBy(get)),
-		onQueue[pb.QueueRequest](serve.Handled("DeleteQueue", 0, serve.Admin, serve.ConfigChange, e.deleteQueue).ComparedBy(get)),
+		onQueue[pb.DeleteQueueRequest](serve.Handled("DeleteQueue", 0, serve.Admin, serve.ConfigChange, e.deleteQueue).ComparedBy(get)),
 		onQueue[pb.PauseRequest](serve.Handled("Pause", 0, serve.Admin, serve.ConfigChange, e.setPaused(true)).ComparedBy(get)),
 		onQueue[pb.PauseRequest](serve.Handled("Resume", 0, serve.Admin, serve.ConfigChange, e.setPaused(false)).ComparedBy(get)),
 		onQueue[pb.ListTasksRequest](serve.Handled("ListTasks", 0, serve.Read, serve.DataRead, e.listTasks(""))),
@@ -96,7 +96,17 @@ func (e *Engine) configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.Que
 		MaxAttempts: q.MaxAttempts, Backoff: c.backoff(q.Backoff), TimeoutMs: c.optionalMillis("timeout", q.Timeout),
 		MaxRunning: q.MaxRunning, RatePolicy: q.RatePolicy,
 		RetentionMs: c.optionalMillis("retention", q.Retention), DeadRetentionMs: c.optionalMillis("dead_retention", q.DeadRetention),
+		MaxRunningPerKey: q.MaxRunningPerKey, Sqs: c.sqsSettings(q.Queue, q.Sqs),
 	}}
+	command.KeepSqs = q.KeepSqs && q.Sqs != nil
+	if q.GetMaxRunningPerKey() > 0 || q.Sqs != nil {
+		c.Add(e.needFairLevel("max_running_per_key and sqs"))
+	} else if !serve.AllHaveLevel(e.node, queues.FairLevel) { // callers send back the 0 that GetQueue has returned
+		command.Settings.MaxRunningPerKey = nil
+	}
+	if target := q.Sqs.GetDeadLetterQueue(); target != "" && c.Err == nil {
+		c.Add(e.checkDeadLetterQueue(ctx, target))
+	}
 	c.AtMost("max_running_by_type", len(q.MaxRunningByType), queues.MaxLanes, "entries")
 	for _, name := range slices.Sorted(maps.Keys(q.MaxRunningByType)) {
 		command.TypeLimits = append(command.TypeLimits, &state.Configure_TypeLimit{Type: c.name("type", name), MaxRunning: q.MaxRunningByType[name]})
@@ -150,11 +160,24 @@ func (e *Engine) changeQueue(ctx context.Context, queue string, op uint8, comman
 	return r, nil
 }
 
-func (e *Engine) deleteQueue(ctx context.Context, q *pb.QueueRequest) (*pb.Deleted, error) {
+func (e *Engine) deleteQueue(ctx context.Context, q *pb.DeleteQueueRequest) (*pb.Deleted, error) {
 	if err := CheckName("queue", q.Queue); err != nil {
 		return nil, err
 	}
-	return &pb.Deleted{}, e.change(ctx, q, q.Queue, queues.OpDeleteQueue, &state.QueueRef{Queue: q.Queue}, &state.Empty{})
+	if !q.Force {
+		return &pb.Deleted{}, e.change(ctx, q, q.Queue, queues.OpDeleteQueue, &state.QueueRef{Queue: q.Queue}, &state.Empty{})
+	}
+	if err := e.needFairLevel("force"); err != nil {
+		return nil, err
+	}
+	job := &state.Job{}
+	if err := e.change(ctx, q, q.Queue, queues.OpDropQueue, &state.StartJob{Queue: q.Queue, By: actor(ctx)}, job); err != nil {
+		return nil, err
+	}
+	if job.Id != 0 && job.FinishedAt == 0 {
+		serve.Warnf(ctx, "queue %q is deleted when job %d has deleted its %d tasks, unless it gets new tasks or settings", q.Queue, job.Id, job.Total)
+	}
+	return &pb.Deleted{}, nil
 }
 
 // filtered is a request that selects tasks.
@@ -222,6 +245,9 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 		command := &state.StartJob{Queue: c.queue(q.Queue), Action: state.Job_Action(action), Filter: c.filter(q, impliedState), Limit: c.positive("limit", q.Limit)}
 		if command.Filter.SizeVT() == 0 && len(q.TaskIds) == 0 && !q.All {
 			c.Failf("the job has no filter: select tasks, for example by state or type, or set all to true")
+		}
+		if command.Force = q.Force; q.Force {
+			c.Add(e.needFairLevel("force"))
 		}
 		if c.AtMost("task_ids", len(q.TaskIds), queues.MaxTasks, "ids"); c.Err == nil {
 			for _, id := range q.TaskIds {

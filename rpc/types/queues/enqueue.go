@@ -41,11 +41,16 @@ func (e *Engine) planEnqueue(q *pb.NewTask, w serve.Who, by string) (serve.Step,
 	if err = cmp.Or(CheckName("queue", q.Queue), err); err != nil {
 		return serve.Step{}, err
 	}
+	if err := e.checkLevel(t); err != nil {
+		return serve.Step{}, err
+	}
 	command := &state.Enqueue{Queue: q.Queue, Tasks: []*state.NewTask{t}, By: by}
-	s, err := stepTo(routing.Slot(q.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.Done) proto.Message {
-		return &pb.EnqueueResponse{TaskId: pb.ID(r.Id).String(), State: stateName(r.State)}
-	})
+	s, err := stepTo(routing.Slot(q.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.Done) proto.Message { return enqueuedOf(r) })
 	return e.checkParentsFirst(s, w, q, command, command.Tasks), err
+}
+
+func enqueuedOf(r *state.Enqueued) *pb.EnqueueResponse {
+	return &pb.EnqueueResponse{TaskId: pb.ID(r.Id).String(), State: stateName(r.State), Replaced: r.Replaced}
 }
 
 // batch is a call of EnqueueBatch in progress.
@@ -56,7 +61,7 @@ type batch struct {
 	results []*pb.EnqueueResult
 }
 
-func newBatch(q *pb.EnqueueBatchRequest, most int) (*batch, error) {
+func (e *Engine) newBatch(q *pb.EnqueueBatchRequest, most int) (*batch, error) {
 	var c checker
 	c.queue(q.Queue)
 	if c.AtMost("the batch", len(q.Tasks), most, "tasks"); c.Err != nil {
@@ -72,7 +77,7 @@ func newBatch(q *pb.EnqueueBatchRequest, most int) (*batch, error) {
 			b.tasks, b.results = append(b.tasks, t), append(b.results, r)
 		}
 	}
-	return b, nil
+	return b, e.checkLevel(b.tasks...)
 }
 
 func (b *batch) refuse(err error, results ...*pb.EnqueueResult) {
@@ -90,7 +95,7 @@ func (b *batch) record(results []*state.Enqueued) {
 			b.refuse(classify(&fsm.Error{Code: fsm.Code(r.Code), Message: r.Error}), b.results[i])
 			continue
 		}
-		b.results[i].TaskId = pb.ID(r.Id).String()
+		b.results[i].TaskId, b.results[i].Replaced = pb.ID(r.Id).String(), r.Replaced
 		b.response.Enqueued++
 	}
 	b.tasks, b.results = b.tasks[n:], b.results[n:]
@@ -107,7 +112,7 @@ func (b *batch) chunk() []*state.NewTask {
 }
 
 func (e *Engine) planBatch(q *pb.EnqueueBatchRequest, w serve.Who) (serve.Step, error) {
-	b, err := newBatch(q, chunkTasks)
+	b, err := e.newBatch(q, chunkTasks)
 	if err != nil {
 		return serve.Step{}, err
 	}
@@ -120,7 +125,7 @@ func (e *Engine) planBatch(q *pb.EnqueueBatchRequest, w serve.Who) (serve.Step, 
 }
 
 func (e *Engine) enqueueBatch(ctx context.Context, q *pb.EnqueueBatchRequest) (*pb.EnqueueBatchResponse, error) {
-	b, err := newBatch(q, maxBatch)
+	b, err := e.newBatch(q, maxBatch)
 	if err != nil {
 		return nil, err
 	}
@@ -131,9 +136,14 @@ func (e *Engine) enqueueBatch(ctx context.Context, q *pb.EnqueueBatchRequest) (*
 	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), routing.Slot(q.Queue), b.tasks), c.Repeated); err != nil {
 		return nil, err
 	}
+	return e.sendBatch(ctx, c, q.Queue, b)
+}
+
+// sendBatch enqueues the valid tasks of a batch, one chunk after the other.
+func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b *batch) (*pb.EnqueueBatchResponse, error) {
 	for i := 0; len(b.tasks) > 0; i++ {
-		command, r := &state.Enqueue{Queue: q.Queue, Tasks: b.chunk(), By: actor(ctx)}, &state.EnqueueResults{}
-		if err := e.call(ctx, c.Part(e.node, i), 1, routing.Slot(q.Queue), queues.OpEnqueueBatch, command, r); err != nil {
+		command, r := &state.Enqueue{Queue: queue, Tasks: b.chunk(), By: actor(ctx)}, &state.EnqueueResults{}
+		if err := e.call(ctx, c.Part(e.node, i), 1, routing.Slot(queue), queues.OpEnqueueBatch, command, r); err != nil {
 			if i == 0 {
 				return nil, err
 			}

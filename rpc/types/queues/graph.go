@@ -72,6 +72,9 @@ func newMember(t *pb.NewTask) (*state.Member, error) {
 	if err := cmp.Or(CheckName("name", t.GetName()), CheckName("queue", t.GetQueue())); err != nil {
 		return nil, err
 	}
+	if t.Replace {
+		return nil, serve.Invalidf("a task of a workflow cannot have replace")
+	}
 	alone := proto.CloneOf(t)
 	alone.Name, alone.DependsOn = "", nil
 	n, err := newTask(alone)

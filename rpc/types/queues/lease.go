@@ -33,6 +33,7 @@ type demand struct {
 	leaseMs int64
 	wait    time.Duration
 	strict  bool
+	sqs     bool
 }
 
 func demandOf(q *pb.LeaseRequest) (*demand, error) {
@@ -69,7 +70,7 @@ func demandOf(q *pb.LeaseRequest) (*demand, error) {
 func (d *demand) command(queue string) *state.LeaseTasks {
 	return &state.LeaseTasks{
 		Selector: &state.Selector{Queue: queue, Types: d.filter.Types, Labels: d.filter.Labels},
-		Worker:   d.worker, Max: d.max, LeaseMs: d.leaseMs, Secret: Secret(),
+		Worker:   d.worker, Max: d.max, LeaseMs: d.leaseMs, Secret: Secret(), Sqs: d.sqs,
 	}
 }
 
@@ -89,16 +90,27 @@ func (e *Engine) Lease(ctx context.Context, q *pb.LeaseRequest) (*pb.LeaseRespon
 	if err != nil {
 		return nil, err
 	}
+	return e.lease(ctx, q, d)
+}
+
+func (e *Engine) lease(ctx context.Context, q *pb.LeaseRequest, d *demand) (*pb.LeaseResponse, error) {
 	caller, err := serve.CallerOf(ctx, e.node, q)
 	if err != nil {
 		return nil, err
 	}
+	return e.leaseAs(ctx, caller, d)
+}
+
+func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, d *demand) (*pb.LeaseResponse, error) {
 	l := &leasing{Engine: e, demand: d, sources: make(map[string]*source, len(d.queues))}
 	for i, queue := range d.queues {
 		l.sources[queue] = &source{Engine: e, command: d.command(queue), caller: caller.Part(e.node, i), keep: caller.Named}
 	}
 	if caller.Repeated {
-		if found, err := l.recall(ctx); found || err != nil {
+		switch found, err := l.recall(ctx); {
+		case found && d.sqs && len(l.tasks) == 0: // a client of SQS may use an attempt id again once its messages are no longer in flight
+			return e.leaseAs(ctx, serve.Anonymous(e.node), d)
+		case found || err != nil:
 			return &pb.LeaseResponse{Tasks: l.tasks}, err
 		}
 	}
@@ -138,7 +150,7 @@ func (l *leasing) run(ctx context.Context) (err error) {
 	if len(ready) > 1 || l.wait > 0 {
 		ready, err = l.ready(ctx, l.demand, end)
 	}
-	for err == nil && len(ready) > 0 {
+	for err == nil && len(ready) > 0 && serve.CheckValid(ctx) == nil {
 		if l.round(ctx, ready); len(l.tasks) > 0 {
 			return nil
 		}
@@ -147,7 +159,7 @@ func (l *leasing) run(ctx context.Context) (err error) {
 		}
 		ready, err = l.ready(ctx, l.demand, end)
 	}
-	return cmp.Or(l.failure, err)
+	return cmp.Or(serve.CheckValid(ctx), l.failure, err) // the key may have ended during the wait
 }
 
 // round leases from one ready queue after another until the response is full.

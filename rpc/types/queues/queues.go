@@ -88,6 +88,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	e.work.Go(e.uses.reads.Wait)
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
 	e.node.HandleLeader(topicReady, e.serveReady)
+	e.node.HandleLeader(topicFinished, e.serveFinished)
 	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, Full: func(ctx context.Context, queue string) bool {
 		return e.uses.full(ctx, queue) != nil
 	}}

@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
@@ -33,6 +34,7 @@ func (e *Engine) scheduleOps() []serve.Op {
 		serve.On(serve.Handled("DeleteSchedule", 0, serve.Write, serve.ConfigChange, e.deleteSchedule).ComparedBy(get), (*pb.ScheduleRequest).GetName),
 		serve.On(serve.Handled("PauseSchedule", 0, serve.Write, serve.ConfigChange, e.pauseSchedule).ComparedBy(get), (*pb.ScheduleRequest).GetName),
 		serve.On(serve.Handled("ResumeSchedule", 0, serve.Write, serve.ConfigChange, e.resumeSchedule).ComparedBy(get), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("RunSchedule", 0, serve.Write, serve.DataChange, e.runSchedule), (*pb.ScheduleRequest).GetName).Since(queues.FairLevel),
 		serve.Handled("ListSchedules", 0, serve.Read, serve.DataRead, e.listSchedules).Filtered(),
 		serve.Handled("Preview", 0, serve.Read, serve.Traffic, preview).Filtered(),
 	}
@@ -127,6 +129,9 @@ func (e *Engine) putSchedule(ctx context.Context, q *pb.PutScheduleRequest) (*pb
 	if s.Task, err = newTask(t); err != nil {
 		return nil, err
 	}
+	if err := e.checkLevel(s.Task); err != nil {
+		return nil, err
+	}
 	t.Payload = nil
 	if s.Written, err = t.MarshalVT(); err != nil {
 		return nil, err
@@ -163,6 +168,24 @@ func (e *Engine) resumeSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb
 		return nil, err
 	}
 	return e.onSchedule(ctx, q, q.Name, schedules.OpResume, move)
+}
+
+// runSchedule enqueues the task as the caller, so that the caller learns its id or why it was refused.
+func (e *Engine) runSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.EnqueueResponse, error) {
+	s := &state.Schedule{}
+	if err := e.doNamed(ctx, q, "name", q.Name, schedules.OpGet, scheduleRef(q.Name), s); err != nil {
+		return nil, err
+	}
+	queue := s.Task.GetQueue()
+	if err := serve.Allow(ctx, queue); err != nil {
+		return nil, err
+	}
+	s.Task.Origin = &state.Origin{Schedule: s.Name}
+	r := &state.Enqueued{}
+	if err := e.change(ctx, q, queue, queues.OpEnqueue, &state.Enqueue{Queue: queue, Tasks: []*state.NewTask{s.Task}, By: actor(ctx)}, r); err != nil {
+		return nil, err
+	}
+	return enqueuedOf(r), nil
 }
 
 func (e *Engine) listSchedules(ctx context.Context, q *pb.ListSchedulesRequest) (*pb.ListSchedulesResponse, error) {

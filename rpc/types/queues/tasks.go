@@ -34,6 +34,9 @@ func (e *Engine) taskOps() []serve.Op {
 		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Cancel", pb.FrameCancel, serve.DataChange, e.planAction(queues.OpCancel))),
 		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Retry", pb.FrameRetry, serve.DataChange, e.planAction(queues.OpRetry))),
 		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, serve.DataChange, e.planAction(queues.OpDeleteTask))),
+		onTask[pb.UpdateTaskRequest](attributed[pb.Outcome](e, "UpdateTask", pb.FrameUpdateTask, serve.DataChange, e.planUpdate)).Since(queues.FairLevel),
+		onTask[pb.ProgressRequest](serve.Planned("ReportProgress", pb.FrameProgress, serve.Write, serve.Traffic, e.planProgress)).Since(queues.FairLevel),
+		onTask[pb.AwaitTaskRequest](serve.Handled("AwaitTask", 0, serve.Read, serve.DataRead, e.awaitTask)).Since(queues.FairLevel),
 		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, serve.DataRead, e.planGetTask)), // the answer to a frame of these could be huge
 	}
 }
@@ -67,6 +70,9 @@ func (e *Engine) planComplete(q *pb.CompleteRequest, w serve.Who) (serve.Step, e
 	command := &state.Complete{Result: q.Result, FollowUps: c.followUps(q), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
 	if c.Err != nil {
 		return serve.Step{}, c.Err
+	}
+	if err := e.checkLevel(command.FollowUps...); err != nil {
+		return serve.Step{}, err
 	}
 	command.FullQueue = e.uses.fullQueues(command.FollowUps)
 	s, err := e.outcomeStep(command.Token.Id, queues.OpComplete, command)
@@ -103,6 +109,39 @@ func planExtend(q *pb.ExtendRequest, w serve.Who) (serve.Step, error) {
 	return stepTo(pb.ID(command.Token.Id).Slot(), queues.OpExtend, command, func(r *state.Extended, _ serve.Done) proto.Message {
 		return &pb.ExtendResponse{LeaseExpiresAt: timestamp(r.ExpiresAt), LeaseSeconds: seconds(r.ExpiresAt - r.Now), Cancelled: r.Cancelled}
 	})
+}
+
+func (e *Engine) planProgress(q *pb.ProgressRequest, w serve.Who) (serve.Step, error) {
+	var c checker
+	c.Between("percent", q.GetPercent(), 0, 100)
+	command := &state.ReportProgress{Percent: q.Percent, Note: c.Text("note", q.Note), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
+	if c.Err != nil {
+		return serve.Step{}, c.Err
+	}
+	return e.outcomeStep(command.Token.Id, queues.OpProgress, command)
+}
+
+func (e *Engine) planUpdate(q *pb.UpdateTaskRequest, w serve.Who, by string) (serve.Step, error) {
+	ref, err := taskRef(&pb.TaskRequest{TaskId: q.TaskId, Queue: q.Queue}, by, within(w.Principal, serve.Write))
+	var c checker
+	c.Add(err)
+	command := &state.UpdateTask{Task: ref, DelayMs: c.optionalMillis("delay", q.Delay)}
+	if q.Priority != nil {
+		command.Priority = new(c.priority(*q.Priority))
+	}
+	if q.RunAt != nil {
+		command.RunAt = new(c.TimeUp("run_at", q.RunAt))
+	}
+	switch {
+	case q.RunAt != nil && q.Delay != nil:
+		c.Failf("set either run_at or delay, not both")
+	case q.RunAt == nil && q.Delay == nil && q.Priority == nil:
+		c.Failf("nothing to change: set priority, run_at or delay")
+	}
+	if c.Err != nil {
+		return serve.Step{}, c.Err
+	}
+	return e.outcomeStep(ref.Id, queues.OpUpdateTask, command)
 }
 
 func taskRef(q *pb.TaskRequest, by string, within []string) (*state.TaskRef, error) {

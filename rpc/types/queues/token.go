@@ -31,13 +31,22 @@ func tokenOf(g *state.Grant, secret []byte) string {
 
 func (c *checker) token(w serve.Who, taskID, queue, text string) *state.Token {
 	t := &state.Token{Id: c.id("task_id", taskID), Queue: c.name("queue", queue), Within: within(w.Principal, serve.Write)}
-	switch b, err := base64.RawURLEncoding.Strict().DecodeString(text); {
+	switch parsed := ParseToken(text); {
 	case text == "":
 		c.Failf("lease_token is required")
-	case err != nil || len(b) != tokenBytes || binary.BigEndian.Uint64(b) != t.Id:
+	case parsed == nil || parsed.Id != t.Id:
 		c.Add(classify(queues.LeaseLost(t.Id)))
 	default:
-		t.Fence, t.Secret = binary.BigEndian.Uint32(b[8:]), b[12:]
+		t.Fence, t.Secret = parsed.Fence, parsed.Secret
 	}
 	return t
+}
+
+// ParseToken returns the lease token in a text, or nil.
+func ParseToken(text string) *state.Token {
+	b, err := base64.RawURLEncoding.Strict().DecodeString(text)
+	if err != nil || len(b) != tokenBytes {
+		return nil
+	}
+	return &state.Token{Id: binary.BigEndian.Uint64(b), Fence: binary.BigEndian.Uint32(b[8:]), Secret: b[12:]}
 }

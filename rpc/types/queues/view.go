@@ -58,6 +58,10 @@ func taskOf(info *state.TaskInfo, now int64) *pb.Task {
 		Group: t.Group, UniqueKey: t.UniqueKey, Requires: mapOf(t.Requires), Error: t.Error, CancelRequested: t.CancelRequested,
 		WorkflowId: t.Origin.GetWorkflowId(), Name: t.Origin.GetName(),
 		Schedule: t.Origin.GetSchedule(), Occurrence: timestamp(t.Origin.GetOccurrenceAt()),
+		FairnessKey: t.FairnessKey, Attributes: attributesOf(info.Body.GetAttributes()), FirstReceivedAt: timestamp(t.FirstReceivedAt),
+	}
+	if p := t.Progress; p != nil {
+		r.Progress = &pb.Progress{Percent: p.Percent, Note: p.Note, At: timestamp(p.At)}
 	}
 	if end := t.Lease.GetExpiresAt(); end != 0 {
 		r.LeaseExpiresAt, r.LeaseSeconds = timestamp(end), seconds(end-now)
@@ -79,7 +83,7 @@ func taskOf(info *state.TaskInfo, now int64) *pb.Task {
 func inspected(info *state.TaskInfo, now int64, omitPayload bool) *pb.Task {
 	t := taskOf(info, now)
 	if omitPayload {
-		t.Payload, t.Result, t.TraceContext = nil, nil, nil
+		t.Payload, t.Attributes, t.Result, t.TraceContext = nil, nil, nil, nil
 		for _, d := range t.Dependencies {
 			d.Result, d.ResultOmitted = nil, d.ResultOmitted || len(d.Result) > 0
 		}
@@ -103,6 +107,7 @@ func queueOf(info *state.QueueInfo) *pb.Queue {
 			Queue: q.Name, MaxAttempts: s.MaxAttempts, Backoff: backoffOf(s.Backoff), Timeout: optionalSeconds(s.TimeoutMs),
 			MaxRunning: s.MaxRunning, MaxRunningByType: make(map[string]uint32), RatePolicy: s.RatePolicy,
 			Retention: optionalSeconds(s.RetentionMs), DeadRetention: optionalSeconds(s.DeadRetentionMs),
+			MaxRunningPerKey: new(s.GetMaxRunningPerKey()), Sqs: SQSSettingsOf(s.Sqs),
 		},
 		Totals: eventsOf(q.Totals, 1), Rates: eventsOf(info.Recent, max(seconds(info.RecentMs), 1)),
 		WaitSeconds: latencyOf(info.Wait), RunSeconds: latencyOf(info.Run), OldestReadySeconds: oldestReady(info, info.Now),

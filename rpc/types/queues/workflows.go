@@ -1,11 +1,15 @@
 package queues
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"encoding/base64"
 	"fmt"
 	"slices"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -13,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -20,6 +25,7 @@ func (e *Engine) workflowOps() []serve.Op {
 	return []serve.Op{
 		serve.OnAll(serve.Handled("Submit", 0, serve.Write, serve.Traffic, e.submit), submitNames),
 		serve.On(serve.Handled("GetWorkflow", 0, serve.Read, serve.Traffic, e.getWorkflow), (*pb.WorkflowRequest).GetWorkflowId),
+		serve.Handled("ListWorkflows", 0, serve.Read, serve.Traffic, e.listWorkflows).Filtered().Since(workflows.ListLevel),
 		serve.On(serve.Handled("CancelWorkflow", 0, serve.Write, serve.DataChange, e.cancelWorkflow), (*pb.WorkflowRequest).GetWorkflowId),
 		onTask[pb.DependencyRequest](serve.Handled("GetDependency", 0, serve.Read, serve.DataRead, e.getDependency)),
 	}
@@ -39,6 +45,9 @@ func (e *Engine) submit(ctx context.Context, q *pb.SubmitRequest) (*pb.Workflow,
 	}
 	var outside []*state.Parent
 	for _, m := range w.Members {
+		if err := e.checkLevel(m.Task); err != nil {
+			return nil, err
+		}
 		for _, p := range m.Parents {
 			if p.Outside != nil {
 				outside = append(outside, p.Outside)
@@ -118,16 +127,11 @@ func memberState(m *state.Member, now *state.TaskStates_Entry) state.State {
 
 func workflowOf(w *state.Workflow, now taskStates) *pb.Workflow {
 	r := &pb.Workflow{
-		WorkflowId: w.Ref.Id, State: "completed", CreatedAt: serve.Timestamp(fsm.Time(w.CreatedAt)), Tasks: make([]*pb.WorkflowTask, len(w.Members)),
+		WorkflowId: w.Ref.Id, CreatedAt: serve.Timestamp(fsm.Time(w.CreatedAt)), Tasks: make([]*pb.WorkflowTask, len(w.Members)),
+		State: workflows.StateOf(w, func(m *state.Member) state.State { return memberState(m, now[m.Id]) }),
 	}
 	for _, m := range w.Members {
-		s := memberState(m, now[m.Id])
-		if s < state.State_COMPLETED {
-			r.State = "running"
-		} else if s > state.State_COMPLETED && r.State != "running" {
-			r.State = "failed"
-		}
-		t := &pb.WorkflowTask{Name: m.Name, Queue: m.Queue, State: stateName(s)}
+		t := &pb.WorkflowTask{Name: m.Name, Queue: m.Queue, State: stateName(memberState(m, now[m.Id]))}
 		if m.Id != 0 {
 			t.TaskId = pb.ID(m.Id).String()
 		}
@@ -140,8 +144,58 @@ func workflowOf(w *state.Workflow, now taskStates) *pb.Workflow {
 		}
 		r.Tasks[m.Position] = t
 	}
-	if w.Cancelled && r.State == "failed" {
-		r.State = "cancelled"
-	}
 	return r
+}
+
+func (e *Engine) listWorkflows(ctx context.Context, q *pb.ListWorkflowsRequest) (*pb.ListWorkflowsResponse, error) {
+	var c checker
+	size, err := serve.PageSize(q.PageSize)
+	c.Add(err)
+	after, err := base64.RawURLEncoding.DecodeString(q.PageToken)
+	if err != nil || len(after) > serve.MaxField {
+		c.Failf("page_token is not the next_page_token of an earlier page")
+	}
+	if !slices.Contains([]string{"", "running", "completed", "failed", "cancelled"}, q.State) {
+		c.Failf("state %.40q: use running, completed, failed or cancelled", q.State)
+	}
+	query := &state.ListWorkflows{
+		After: after, Limit: uint32(size), Prefix: c.Text("prefix", q.Prefix), State: q.State, Within: within(access.From(ctx), serve.Read),
+	}
+	if c.Err != nil {
+		return nil, c.Err
+	}
+	page, err := e.workflowPage(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.ListWorkflowsResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(page.Next)}
+	for _, w := range page.Workflows {
+		r.Workflows = append(r.Workflows, &pb.WorkflowSummary{
+			WorkflowId: w.Id, State: w.State, CreatedAt: timestamp(w.CreatedAt), Tasks: w.Tasks, Completed: w.Completed,
+		})
+	}
+	slices.SortFunc(r.Workflows, func(a, b *pb.WorkflowSummary) int { return cmp.Compare(a.WorkflowId, b.WorkflowId) })
+	return r, nil
+}
+
+// workflowPage merges the answers of all shards. The page ends where the first shard has stopped.
+func (e *Engine) workflowPage(ctx context.Context, query *state.ListWorkflows) (*state.WorkflowList, error) {
+	page := &state.WorkflowList{}
+	request := func([]byte) proto.Message { return query }
+	err := EachPage(ctx, e.node, workflows.OpList, request, func(part *state.WorkflowList) []byte {
+		if len(part.Next) > 0 && (page.Next == nil || bytes.Compare(part.Next, page.Next) < 0) {
+			page.Next = part.Next
+		}
+		all := slices.DeleteFunc(append(page.Workflows, part.Workflows...), func(w *state.WorkflowSummary) bool {
+			return page.Next != nil && bytes.Compare(w.Key, page.Next) > 0
+		})
+		slices.SortFunc(all, func(a, b *state.WorkflowSummary) int { return bytes.Compare(a.Key, b.Key) })
+		if len(all) > int(query.Limit) {
+			all = all[:query.Limit]
+			page.Next = all[len(all)-1].Key
+		}
+		page.Workflows = all
+		return nil
+	})
+	return page, err
 }

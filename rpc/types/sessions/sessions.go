@@ -23,13 +23,16 @@ import (
 
 // Type is the data type of sessions.
 var Type = serve.Type{
-	Area:     access.Sessions,
-	Title:    "sessions",
-	State:    sessions.Type(),
-	Services: []protoreflect.FullName{"holdfast.v1.Sessions", "holdfast.sessions.v1.SuspiciousSessions", notices.ServiceName},
+	Area:  access.Sessions,
+	Title: "sessions",
+	State: sessions.Type(),
+	Services: []protoreflect.FullName{
+		"holdfast.v1.Sessions", "holdfast.sessions.v1.SuspiciousSessions", "holdfast.sessions.v1.SavedSessions", notices.ServiceName,
+	},
 	REST: []serve.Gateway{
 		serve.REST(pb.RegisterSessionsHandlerClient, pb.NewSessionsClient), notices.REST,
 		serve.REST(pb.RegisterSuspiciousSessionsHandlerClient, pb.NewSuspiciousSessionsClient),
+		serve.REST(pb.RegisterSavedSessionsHandlerClient, pb.NewSavedSessionsClient),
 	},
 	Settings: []serve.AnySettingKind{notices.Settings},
 	Metrics:  []serve.MetricFamily{{Prefix: "holdfast_logout_"}},
@@ -66,7 +69,7 @@ func open(env serve.Env) (*service, error) {
 // service returns the operations. Their numbers in frames differ from those in the log.
 func (s *service) service() *serve.Service {
 	return &serve.Service{
-		Ops: []serve.Op{
+		Ops: append([]serve.Op{
 			serve.On(serve.Planned("Create", 1, serve.Write, serve.Traffic, s.planCreate), (*pb.CreateSessionRequest).GetUserId),
 			serve.Planned("Refresh", 2, serve.Write, serve.Traffic, s.planRefresh).Filtered(),
 			serve.Planned("Rotate", 3, serve.Write, serve.Traffic, s.planRotate).Filtered(),
@@ -93,7 +96,7 @@ func (s *service) service() *serve.Service {
 			serve.Handled("ListPolicies", 0, serve.Read, serve.Traffic, s.ListPolicies).Filtered(),
 			serve.Handled("PutPolicy", 0, serve.Admin, serve.ConfigChange, s.PutPolicy),
 			serve.Stream("Follow", serve.Read, serve.DataRead, s.Follow).Filtered(),
-		},
+		}, s.savedOps()...),
 		Engine:  s,
 		Metrics: []prometheus.Collector{newCollector(s.node), s.uses.signs},
 		Close: func() {

@@ -50,9 +50,12 @@ type Key struct {
 	// Set if a tenant has created the key, directly or through other keys: the name of that tenant. The key uses its shares.
 	Founder string `protobuf:"bytes,15,opt,name=founder,proto3" json:"founder,omitempty"`
 	// Only in the answer of RevokeKey.
-	Effects       *Effects `protobuf:"bytes,16,opt,name=effects,proto3" json:"effects,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Effects *Effects `protobuf:"bytes,16,opt,name=effects,proto3" json:"effects,omitempty"`
+	// From the latest CreateAccessKey. Only that call returns the secret.
+	AccessKeyId     string `protobuf:"bytes,17,opt,name=access_key_id,json=accessKeyId,proto3" json:"access_key_id,omitempty"`
+	SecretAccessKey string `protobuf:"bytes,18,opt,name=secret_access_key,json=secretAccessKey,proto3" json:"secret_access_key,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Key) Reset() {
@@ -195,6 +198,20 @@ func (x *Key) GetEffects() *Effects {
 		return x.Effects
 	}
 	return nil
+}
+
+func (x *Key) GetAccessKeyId() string {
+	if x != nil {
+		return x.AccessKeyId
+	}
+	return ""
+}
+
+func (x *Key) GetSecretAccessKey() string {
+	if x != nil {
+		return x.SecretAccessKey
+	}
+	return ""
 }
 
 type CreateKeyRequest struct {
@@ -446,6 +463,50 @@ func (x *RotateKeyRequest) GetExpiresAt() *timestamppb.Timestamp {
 	return nil
 }
 
+type CreateAccessKeyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateAccessKeyRequest) Reset() {
+	*x = CreateAccessKeyRequest{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateAccessKeyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateAccessKeyRequest) ProtoMessage() {}
+
+func (x *CreateAccessKeyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateAccessKeyRequest.ProtoReflect.Descriptor instead.
+func (*CreateAccessKeyRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *CreateAccessKeyRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
 // Both limits apply on each node, and 0 means no limit. Each operation of a frame is a request.
 type SetKeyQuotaRequest struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
@@ -459,7 +520,7 @@ type SetKeyQuotaRequest struct {
 
 func (x *SetKeyQuotaRequest) Reset() {
 	*x = SetKeyQuotaRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[5]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -471,7 +532,7 @@ func (x *SetKeyQuotaRequest) String() string {
 func (*SetKeyQuotaRequest) ProtoMessage() {}
 
 func (x *SetKeyQuotaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[5]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -484,7 +545,7 @@ func (x *SetKeyQuotaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeyQuotaRequest.ProtoReflect.Descriptor instead.
 func (*SetKeyQuotaRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SetKeyQuotaRequest) GetName() string {
@@ -524,7 +585,7 @@ type RevokeKeyRequest struct {
 
 func (x *RevokeKeyRequest) Reset() {
 	*x = RevokeKeyRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[6]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -536,7 +597,7 @@ func (x *RevokeKeyRequest) String() string {
 func (*RevokeKeyRequest) ProtoMessage() {}
 
 func (x *RevokeKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[6]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -549,7 +610,7 @@ func (x *RevokeKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeKeyRequest.ProtoReflect.Descriptor instead.
 func (*RevokeKeyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RevokeKeyRequest) GetName() string {
@@ -597,7 +658,7 @@ type ListEffectsRequest struct {
 
 func (x *ListEffectsRequest) Reset() {
 	*x = ListEffectsRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -609,7 +670,7 @@ func (x *ListEffectsRequest) String() string {
 func (*ListEffectsRequest) ProtoMessage() {}
 
 func (x *ListEffectsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -622,7 +683,7 @@ func (x *ListEffectsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEffectsRequest.ProtoReflect.Descriptor instead.
 func (*ListEffectsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListEffectsRequest) GetName() string {
@@ -653,7 +714,7 @@ type StopEffectsRequest struct {
 
 func (x *StopEffectsRequest) Reset() {
 	*x = StopEffectsRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -665,7 +726,7 @@ func (x *StopEffectsRequest) String() string {
 func (*StopEffectsRequest) ProtoMessage() {}
 
 func (x *StopEffectsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -678,7 +739,7 @@ func (x *StopEffectsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StopEffectsRequest.ProtoReflect.Descriptor instead.
 func (*StopEffectsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StopEffectsRequest) GetName() string {
@@ -725,7 +786,7 @@ type Effects struct {
 
 func (x *Effects) Reset() {
 	*x = Effects{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -737,7 +798,7 @@ func (x *Effects) String() string {
 func (*Effects) ProtoMessage() {}
 
 func (x *Effects) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -750,7 +811,7 @@ func (x *Effects) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Effects.ProtoReflect.Descriptor instead.
 func (*Effects) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Effects) GetList() []*Effect {
@@ -802,7 +863,7 @@ type Effect struct {
 
 func (x *Effect) Reset() {
 	*x = Effect{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -814,7 +875,7 @@ func (x *Effect) String() string {
 func (*Effect) ProtoMessage() {}
 
 func (x *Effect) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -827,7 +888,7 @@ func (x *Effect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Effect.ProtoReflect.Descriptor instead.
 func (*Effect) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Effect) GetKind() string {
@@ -866,7 +927,7 @@ type WhoAmIRequest struct {
 
 func (x *WhoAmIRequest) Reset() {
 	*x = WhoAmIRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -878,7 +939,7 @@ func (x *WhoAmIRequest) String() string {
 func (*WhoAmIRequest) ProtoMessage() {}
 
 func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -891,7 +952,7 @@ func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIRequest.ProtoReflect.Descriptor instead.
 func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{12}
 }
 
 // Identity describes a caller.
@@ -907,7 +968,7 @@ type Identity struct {
 
 func (x *Identity) Reset() {
 	*x = Identity{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -919,7 +980,7 @@ func (x *Identity) String() string {
 func (*Identity) ProtoMessage() {}
 
 func (x *Identity) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -932,7 +993,7 @@ func (x *Identity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Identity.ProtoReflect.Descriptor instead.
 func (*Identity) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Identity) GetName() string {
@@ -978,7 +1039,7 @@ type Login struct {
 
 func (x *Login) Reset() {
 	*x = Login{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -990,7 +1051,7 @@ func (x *Login) String() string {
 func (*Login) ProtoMessage() {}
 
 func (x *Login) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1003,7 +1064,7 @@ func (x *Login) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Login.ProtoReflect.Descriptor instead.
 func (*Login) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Login) GetId() string {
@@ -1077,7 +1138,7 @@ type ListLoginsRequest struct {
 
 func (x *ListLoginsRequest) Reset() {
 	*x = ListLoginsRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1089,7 +1150,7 @@ func (x *ListLoginsRequest) String() string {
 func (*ListLoginsRequest) ProtoMessage() {}
 
 func (x *ListLoginsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1102,7 +1163,7 @@ func (x *ListLoginsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLoginsRequest.ProtoReflect.Descriptor instead.
 func (*ListLoginsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{15}
 }
 
 type ListLoginsResponse struct {
@@ -1115,7 +1176,7 @@ type ListLoginsResponse struct {
 
 func (x *ListLoginsResponse) Reset() {
 	*x = ListLoginsResponse{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1127,7 +1188,7 @@ func (x *ListLoginsResponse) String() string {
 func (*ListLoginsResponse) ProtoMessage() {}
 
 func (x *ListLoginsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1140,7 +1201,7 @@ func (x *ListLoginsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLoginsResponse.ProtoReflect.Descriptor instead.
 func (*ListLoginsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListLoginsResponse) GetLogins() []*Login {
@@ -1159,7 +1220,7 @@ type EndLoginRequest struct {
 
 func (x *EndLoginRequest) Reset() {
 	*x = EndLoginRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[16]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1171,7 +1232,7 @@ func (x *EndLoginRequest) String() string {
 func (*EndLoginRequest) ProtoMessage() {}
 
 func (x *EndLoginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[16]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1184,7 +1245,7 @@ func (x *EndLoginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndLoginRequest.ProtoReflect.Descriptor instead.
 func (*EndLoginRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *EndLoginRequest) GetId() string {
@@ -1216,7 +1277,7 @@ type StoredLogin struct {
 
 func (x *StoredLogin) Reset() {
 	*x = StoredLogin{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[17]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1228,7 +1289,7 @@ func (x *StoredLogin) String() string {
 func (*StoredLogin) ProtoMessage() {}
 
 func (x *StoredLogin) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[17]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1241,7 +1302,7 @@ func (x *StoredLogin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredLogin.ProtoReflect.Descriptor instead.
 func (*StoredLogin) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *StoredLogin) GetTokenSha256() []byte {
@@ -1328,7 +1389,7 @@ type StoredKey struct {
 
 func (x *StoredKey) Reset() {
 	*x = StoredKey{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[18]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1340,7 +1401,7 @@ func (x *StoredKey) String() string {
 func (*StoredKey) ProtoMessage() {}
 
 func (x *StoredKey) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[18]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1353,7 +1414,7 @@ func (x *StoredKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredKey.ProtoReflect.Descriptor instead.
 func (*StoredKey) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *StoredKey) GetKey() *Key {
@@ -1381,14 +1442,17 @@ type StoredSecret struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Sha256 []byte                 `protobuf:"bytes,1,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	// Not set for the newest secret.
-	EndsAt        *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=ends_at,json=endsAt,proto3" json:"ends_at,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	EndsAt *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=ends_at,json=endsAt,proto3" json:"ends_at,omitempty"`
+	// Signatures can only be checked with the secret itself, so it is stored, encrypted if the nodes have keys for that.
+	AccessKeyId        string `protobuf:"bytes,3,opt,name=access_key_id,json=accessKeyId,proto3" json:"access_key_id,omitempty"`
+	SealedAccessSecret []byte `protobuf:"bytes,4,opt,name=sealed_access_secret,json=sealedAccessSecret,proto3" json:"sealed_access_secret,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *StoredSecret) Reset() {
 	*x = StoredSecret{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[19]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1400,7 +1464,7 @@ func (x *StoredSecret) String() string {
 func (*StoredSecret) ProtoMessage() {}
 
 func (x *StoredSecret) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[19]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1413,7 +1477,7 @@ func (x *StoredSecret) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSecret.ProtoReflect.Descriptor instead.
 func (*StoredSecret) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *StoredSecret) GetSha256() []byte {
@@ -1430,11 +1494,25 @@ func (x *StoredSecret) GetEndsAt() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *StoredSecret) GetAccessKeyId() string {
+	if x != nil {
+		return x.AccessKeyId
+	}
+	return ""
+}
+
+func (x *StoredSecret) GetSealedAccessSecret() []byte {
+	if x != nil {
+		return x.SealedAccessSecret
+	}
+	return nil
+}
+
 var File_holdfast_keys_v1_keys_proto protoreflect.FileDescriptor
 
 const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\n" +
-	"\x1bholdfast/keys/v1/keys.proto\x12\x10holdfast.keys.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x99\x06\n" +
+	"\x1bholdfast/keys/v1/keys.proto\x12\x10holdfast.keys.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xef\x06\n" +
 	"\x03Key\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12&\n" +
 	"\vcertificate\x18\x02 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\x12\x1c\n" +
@@ -1458,7 +1536,9 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\x13requests_per_second\x18\r \x01(\rB\x04\x88\xc3$\x01R\x11requestsPerSecond\x126\n" +
 	"\x14requests_in_progress\x18\x0e \x01(\rB\x04\x88\xc3$\x01R\x12requestsInProgress\x12\x1e\n" +
 	"\afounder\x18\x0f \x01(\tB\x04\x88\xc3$\x01R\afounder\x129\n" +
-	"\aeffects\x18\x10 \x01(\v2\x19.holdfast.keys.v1.EffectsB\x04\x88\xc3$\aR\aeffects\"\xcf\x01\n" +
+	"\aeffects\x18\x10 \x01(\v2\x19.holdfast.keys.v1.EffectsB\x04\x88\xc3$\aR\aeffects\x12(\n" +
+	"\raccess_key_id\x18\x11 \x01(\tB\x04\x88\xc3$\x01R\vaccessKeyId\x12*\n" +
+	"\x11secret_access_key\x18\x12 \x01(\tR\x0fsecretAccessKey\"\xcf\x01\n" +
 	"\x10CreateKeyRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x1c\n" +
 	"\x06grants\x18\x02 \x03(\tB\x04\x88\xc3$\x01R\x06grants\x12\x1a\n" +
@@ -1479,7 +1559,9 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAtB\n" +
 	"\n" +
-	"\b_overlap\"\x9c\x01\n" +
+	"\b_overlap\"2\n" +
+	"\x16CreateAccessKeyRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\"\x9c\x01\n" +
 	"\x12SetKeyQuotaRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x124\n" +
 	"\x13requests_per_second\x18\x02 \x01(\rB\x04\x88\xc3$\x01R\x11requestsPerSecond\x126\n" +
@@ -1551,14 +1633,17 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\tStoredKey\x12'\n" +
 	"\x03key\x18\x01 \x01(\v2\x15.holdfast.keys.v1.KeyR\x03key\x128\n" +
 	"\asecrets\x18\x02 \x03(\v2\x1e.holdfast.keys.v1.StoredSecretR\asecrets\x12%\n" +
-	"\x0efounder_grants\x18\x03 \x03(\tR\rfounderGrants\"[\n" +
+	"\x0efounder_grants\x18\x03 \x03(\tR\rfounderGrants\"\xb1\x01\n" +
 	"\fStoredSecret\x12\x16\n" +
 	"\x06sha256\x18\x01 \x01(\fR\x06sha256\x123\n" +
-	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt2\xbd\b\n" +
+	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt\x12\"\n" +
+	"\raccess_key_id\x18\x03 \x01(\tR\vaccessKeyId\x120\n" +
+	"\x14sealed_access_secret\x18\x04 \x01(\fR\x12sealedAccessSecret2\xbc\t\n" +
 	"\x04Keys\x12_\n" +
 	"\tCreateKey\x12\".holdfast.keys.v1.CreateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x17\x82\xd3\xe4\x93\x02\x11:\x01*\"\f/api/v1/keys\x12g\n" +
 	"\bListKeys\x12!.holdfast.keys.v1.ListKeysRequest\x1a\".holdfast.keys.v1.ListKeysResponse\"\x14\x82\xd3\xe4\x93\x02\x0e\x12\f/api/v1/keys\x12m\n" +
-	"\tRotateKey\x12\".holdfast.keys.v1.RotateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/keys/{name}/rotate\x12p\n" +
+	"\tRotateKey\x12\".holdfast.keys.v1.RotateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/keys/{name}/rotate\x12}\n" +
+	"\x0fCreateAccessKey\x12(.holdfast.keys.v1.CreateAccessKeyRequest\x1a\x15.holdfast.keys.v1.Key\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/keys/{name}/access-key\x12p\n" +
 	"\vSetKeyQuota\x12$.holdfast.keys.v1.SetKeyQuotaRequest\x1a\x15.holdfast.keys.v1.Key\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\x1a\x19/api/v1/keys/{name}/quota\x12c\n" +
 	"\tRevokeKey\x12\".holdfast.keys.v1.RevokeKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/keys/{name}\x12s\n" +
 	"\vListEffects\x12$.holdfast.keys.v1.ListEffectsRequest\x1a\x19.holdfast.keys.v1.Effects\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/keys/{name}/effects\x12{\n" +
@@ -1580,72 +1665,75 @@ func file_holdfast_keys_v1_keys_proto_rawDescGZIP() []byte {
 	return file_holdfast_keys_v1_keys_proto_rawDescData
 }
 
-var file_holdfast_keys_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_holdfast_keys_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_holdfast_keys_v1_keys_proto_goTypes = []any{
-	(*Key)(nil),                   // 0: holdfast.keys.v1.Key
-	(*CreateKeyRequest)(nil),      // 1: holdfast.keys.v1.CreateKeyRequest
-	(*ListKeysRequest)(nil),       // 2: holdfast.keys.v1.ListKeysRequest
-	(*ListKeysResponse)(nil),      // 3: holdfast.keys.v1.ListKeysResponse
-	(*RotateKeyRequest)(nil),      // 4: holdfast.keys.v1.RotateKeyRequest
-	(*SetKeyQuotaRequest)(nil),    // 5: holdfast.keys.v1.SetKeyQuotaRequest
-	(*RevokeKeyRequest)(nil),      // 6: holdfast.keys.v1.RevokeKeyRequest
-	(*ListEffectsRequest)(nil),    // 7: holdfast.keys.v1.ListEffectsRequest
-	(*StopEffectsRequest)(nil),    // 8: holdfast.keys.v1.StopEffectsRequest
-	(*Effects)(nil),               // 9: holdfast.keys.v1.Effects
-	(*Effect)(nil),                // 10: holdfast.keys.v1.Effect
-	(*WhoAmIRequest)(nil),         // 11: holdfast.keys.v1.WhoAmIRequest
-	(*Identity)(nil),              // 12: holdfast.keys.v1.Identity
-	(*Login)(nil),                 // 13: holdfast.keys.v1.Login
-	(*ListLoginsRequest)(nil),     // 14: holdfast.keys.v1.ListLoginsRequest
-	(*ListLoginsResponse)(nil),    // 15: holdfast.keys.v1.ListLoginsResponse
-	(*EndLoginRequest)(nil),       // 16: holdfast.keys.v1.EndLoginRequest
-	(*StoredLogin)(nil),           // 17: holdfast.keys.v1.StoredLogin
-	(*StoredKey)(nil),             // 18: holdfast.keys.v1.StoredKey
-	(*StoredSecret)(nil),          // 19: holdfast.keys.v1.StoredSecret
-	(*timestamppb.Timestamp)(nil), // 20: google.protobuf.Timestamp
+	(*Key)(nil),                    // 0: holdfast.keys.v1.Key
+	(*CreateKeyRequest)(nil),       // 1: holdfast.keys.v1.CreateKeyRequest
+	(*ListKeysRequest)(nil),        // 2: holdfast.keys.v1.ListKeysRequest
+	(*ListKeysResponse)(nil),       // 3: holdfast.keys.v1.ListKeysResponse
+	(*RotateKeyRequest)(nil),       // 4: holdfast.keys.v1.RotateKeyRequest
+	(*CreateAccessKeyRequest)(nil), // 5: holdfast.keys.v1.CreateAccessKeyRequest
+	(*SetKeyQuotaRequest)(nil),     // 6: holdfast.keys.v1.SetKeyQuotaRequest
+	(*RevokeKeyRequest)(nil),       // 7: holdfast.keys.v1.RevokeKeyRequest
+	(*ListEffectsRequest)(nil),     // 8: holdfast.keys.v1.ListEffectsRequest
+	(*StopEffectsRequest)(nil),     // 9: holdfast.keys.v1.StopEffectsRequest
+	(*Effects)(nil),                // 10: holdfast.keys.v1.Effects
+	(*Effect)(nil),                 // 11: holdfast.keys.v1.Effect
+	(*WhoAmIRequest)(nil),          // 12: holdfast.keys.v1.WhoAmIRequest
+	(*Identity)(nil),               // 13: holdfast.keys.v1.Identity
+	(*Login)(nil),                  // 14: holdfast.keys.v1.Login
+	(*ListLoginsRequest)(nil),      // 15: holdfast.keys.v1.ListLoginsRequest
+	(*ListLoginsResponse)(nil),     // 16: holdfast.keys.v1.ListLoginsResponse
+	(*EndLoginRequest)(nil),        // 17: holdfast.keys.v1.EndLoginRequest
+	(*StoredLogin)(nil),            // 18: holdfast.keys.v1.StoredLogin
+	(*StoredKey)(nil),              // 19: holdfast.keys.v1.StoredKey
+	(*StoredSecret)(nil),           // 20: holdfast.keys.v1.StoredSecret
+	(*timestamppb.Timestamp)(nil),  // 21: google.protobuf.Timestamp
 }
 var file_holdfast_keys_v1_keys_proto_depIdxs = []int32{
-	20, // 0: holdfast.keys.v1.Key.created_at:type_name -> google.protobuf.Timestamp
-	20, // 1: holdfast.keys.v1.Key.expires_at:type_name -> google.protobuf.Timestamp
-	20, // 2: holdfast.keys.v1.Key.rotated_at:type_name -> google.protobuf.Timestamp
-	20, // 3: holdfast.keys.v1.Key.overlap_ends_at:type_name -> google.protobuf.Timestamp
-	20, // 4: holdfast.keys.v1.Key.revoked_at:type_name -> google.protobuf.Timestamp
-	20, // 5: holdfast.keys.v1.Key.last_used_at:type_name -> google.protobuf.Timestamp
-	9,  // 6: holdfast.keys.v1.Key.effects:type_name -> holdfast.keys.v1.Effects
-	20, // 7: holdfast.keys.v1.CreateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
+	21, // 0: holdfast.keys.v1.Key.created_at:type_name -> google.protobuf.Timestamp
+	21, // 1: holdfast.keys.v1.Key.expires_at:type_name -> google.protobuf.Timestamp
+	21, // 2: holdfast.keys.v1.Key.rotated_at:type_name -> google.protobuf.Timestamp
+	21, // 3: holdfast.keys.v1.Key.overlap_ends_at:type_name -> google.protobuf.Timestamp
+	21, // 4: holdfast.keys.v1.Key.revoked_at:type_name -> google.protobuf.Timestamp
+	21, // 5: holdfast.keys.v1.Key.last_used_at:type_name -> google.protobuf.Timestamp
+	10, // 6: holdfast.keys.v1.Key.effects:type_name -> holdfast.keys.v1.Effects
+	21, // 7: holdfast.keys.v1.CreateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
 	0,  // 8: holdfast.keys.v1.ListKeysResponse.keys:type_name -> holdfast.keys.v1.Key
-	20, // 9: holdfast.keys.v1.RotateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
-	10, // 10: holdfast.keys.v1.Effects.list:type_name -> holdfast.keys.v1.Effect
-	20, // 11: holdfast.keys.v1.Login.created_at:type_name -> google.protobuf.Timestamp
-	20, // 12: holdfast.keys.v1.Login.last_used_at:type_name -> google.protobuf.Timestamp
-	20, // 13: holdfast.keys.v1.Login.expires_at:type_name -> google.protobuf.Timestamp
-	13, // 14: holdfast.keys.v1.ListLoginsResponse.logins:type_name -> holdfast.keys.v1.Login
-	20, // 15: holdfast.keys.v1.StoredLogin.authenticated_at:type_name -> google.protobuf.Timestamp
+	21, // 9: holdfast.keys.v1.RotateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
+	11, // 10: holdfast.keys.v1.Effects.list:type_name -> holdfast.keys.v1.Effect
+	21, // 11: holdfast.keys.v1.Login.created_at:type_name -> google.protobuf.Timestamp
+	21, // 12: holdfast.keys.v1.Login.last_used_at:type_name -> google.protobuf.Timestamp
+	21, // 13: holdfast.keys.v1.Login.expires_at:type_name -> google.protobuf.Timestamp
+	14, // 14: holdfast.keys.v1.ListLoginsResponse.logins:type_name -> holdfast.keys.v1.Login
+	21, // 15: holdfast.keys.v1.StoredLogin.authenticated_at:type_name -> google.protobuf.Timestamp
 	0,  // 16: holdfast.keys.v1.StoredKey.key:type_name -> holdfast.keys.v1.Key
-	19, // 17: holdfast.keys.v1.StoredKey.secrets:type_name -> holdfast.keys.v1.StoredSecret
-	20, // 18: holdfast.keys.v1.StoredSecret.ends_at:type_name -> google.protobuf.Timestamp
+	20, // 17: holdfast.keys.v1.StoredKey.secrets:type_name -> holdfast.keys.v1.StoredSecret
+	21, // 18: holdfast.keys.v1.StoredSecret.ends_at:type_name -> google.protobuf.Timestamp
 	1,  // 19: holdfast.keys.v1.Keys.CreateKey:input_type -> holdfast.keys.v1.CreateKeyRequest
 	2,  // 20: holdfast.keys.v1.Keys.ListKeys:input_type -> holdfast.keys.v1.ListKeysRequest
 	4,  // 21: holdfast.keys.v1.Keys.RotateKey:input_type -> holdfast.keys.v1.RotateKeyRequest
-	5,  // 22: holdfast.keys.v1.Keys.SetKeyQuota:input_type -> holdfast.keys.v1.SetKeyQuotaRequest
-	6,  // 23: holdfast.keys.v1.Keys.RevokeKey:input_type -> holdfast.keys.v1.RevokeKeyRequest
-	7,  // 24: holdfast.keys.v1.Keys.ListEffects:input_type -> holdfast.keys.v1.ListEffectsRequest
-	8,  // 25: holdfast.keys.v1.Keys.StopEffects:input_type -> holdfast.keys.v1.StopEffectsRequest
-	11, // 26: holdfast.keys.v1.Keys.WhoAmI:input_type -> holdfast.keys.v1.WhoAmIRequest
-	14, // 27: holdfast.keys.v1.Keys.ListLogins:input_type -> holdfast.keys.v1.ListLoginsRequest
-	16, // 28: holdfast.keys.v1.Keys.EndLogin:input_type -> holdfast.keys.v1.EndLoginRequest
-	0,  // 29: holdfast.keys.v1.Keys.CreateKey:output_type -> holdfast.keys.v1.Key
-	3,  // 30: holdfast.keys.v1.Keys.ListKeys:output_type -> holdfast.keys.v1.ListKeysResponse
-	0,  // 31: holdfast.keys.v1.Keys.RotateKey:output_type -> holdfast.keys.v1.Key
-	0,  // 32: holdfast.keys.v1.Keys.SetKeyQuota:output_type -> holdfast.keys.v1.Key
-	0,  // 33: holdfast.keys.v1.Keys.RevokeKey:output_type -> holdfast.keys.v1.Key
-	9,  // 34: holdfast.keys.v1.Keys.ListEffects:output_type -> holdfast.keys.v1.Effects
-	9,  // 35: holdfast.keys.v1.Keys.StopEffects:output_type -> holdfast.keys.v1.Effects
-	12, // 36: holdfast.keys.v1.Keys.WhoAmI:output_type -> holdfast.keys.v1.Identity
-	15, // 37: holdfast.keys.v1.Keys.ListLogins:output_type -> holdfast.keys.v1.ListLoginsResponse
-	13, // 38: holdfast.keys.v1.Keys.EndLogin:output_type -> holdfast.keys.v1.Login
-	29, // [29:39] is the sub-list for method output_type
-	19, // [19:29] is the sub-list for method input_type
+	5,  // 22: holdfast.keys.v1.Keys.CreateAccessKey:input_type -> holdfast.keys.v1.CreateAccessKeyRequest
+	6,  // 23: holdfast.keys.v1.Keys.SetKeyQuota:input_type -> holdfast.keys.v1.SetKeyQuotaRequest
+	7,  // 24: holdfast.keys.v1.Keys.RevokeKey:input_type -> holdfast.keys.v1.RevokeKeyRequest
+	8,  // 25: holdfast.keys.v1.Keys.ListEffects:input_type -> holdfast.keys.v1.ListEffectsRequest
+	9,  // 26: holdfast.keys.v1.Keys.StopEffects:input_type -> holdfast.keys.v1.StopEffectsRequest
+	12, // 27: holdfast.keys.v1.Keys.WhoAmI:input_type -> holdfast.keys.v1.WhoAmIRequest
+	15, // 28: holdfast.keys.v1.Keys.ListLogins:input_type -> holdfast.keys.v1.ListLoginsRequest
+	17, // 29: holdfast.keys.v1.Keys.EndLogin:input_type -> holdfast.keys.v1.EndLoginRequest
+	0,  // 30: holdfast.keys.v1.Keys.CreateKey:output_type -> holdfast.keys.v1.Key
+	3,  // 31: holdfast.keys.v1.Keys.ListKeys:output_type -> holdfast.keys.v1.ListKeysResponse
+	0,  // 32: holdfast.keys.v1.Keys.RotateKey:output_type -> holdfast.keys.v1.Key
+	0,  // 33: holdfast.keys.v1.Keys.CreateAccessKey:output_type -> holdfast.keys.v1.Key
+	0,  // 34: holdfast.keys.v1.Keys.SetKeyQuota:output_type -> holdfast.keys.v1.Key
+	0,  // 35: holdfast.keys.v1.Keys.RevokeKey:output_type -> holdfast.keys.v1.Key
+	10, // 36: holdfast.keys.v1.Keys.ListEffects:output_type -> holdfast.keys.v1.Effects
+	10, // 37: holdfast.keys.v1.Keys.StopEffects:output_type -> holdfast.keys.v1.Effects
+	13, // 38: holdfast.keys.v1.Keys.WhoAmI:output_type -> holdfast.keys.v1.Identity
+	16, // 39: holdfast.keys.v1.Keys.ListLogins:output_type -> holdfast.keys.v1.ListLoginsResponse
+	14, // 40: holdfast.keys.v1.Keys.EndLogin:output_type -> holdfast.keys.v1.Login
+	30, // [30:41] is the sub-list for method output_type
+	19, // [19:30] is the sub-list for method input_type
 	19, // [19:19] is the sub-list for extension type_name
 	19, // [19:19] is the sub-list for extension extendee
 	0,  // [0:19] is the sub-list for field type_name
@@ -1663,7 +1751,7 @@ func file_holdfast_keys_v1_keys_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_keys_v1_keys_proto_rawDesc), len(file_holdfast_keys_v1_keys_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   20,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

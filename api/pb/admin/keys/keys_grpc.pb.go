@@ -19,16 +19,17 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Keys_CreateKey_FullMethodName   = "/holdfast.keys.v1.Keys/CreateKey"
-	Keys_ListKeys_FullMethodName    = "/holdfast.keys.v1.Keys/ListKeys"
-	Keys_RotateKey_FullMethodName   = "/holdfast.keys.v1.Keys/RotateKey"
-	Keys_SetKeyQuota_FullMethodName = "/holdfast.keys.v1.Keys/SetKeyQuota"
-	Keys_RevokeKey_FullMethodName   = "/holdfast.keys.v1.Keys/RevokeKey"
-	Keys_ListEffects_FullMethodName = "/holdfast.keys.v1.Keys/ListEffects"
-	Keys_StopEffects_FullMethodName = "/holdfast.keys.v1.Keys/StopEffects"
-	Keys_WhoAmI_FullMethodName      = "/holdfast.keys.v1.Keys/WhoAmI"
-	Keys_ListLogins_FullMethodName  = "/holdfast.keys.v1.Keys/ListLogins"
-	Keys_EndLogin_FullMethodName    = "/holdfast.keys.v1.Keys/EndLogin"
+	Keys_CreateKey_FullMethodName       = "/holdfast.keys.v1.Keys/CreateKey"
+	Keys_ListKeys_FullMethodName        = "/holdfast.keys.v1.Keys/ListKeys"
+	Keys_RotateKey_FullMethodName       = "/holdfast.keys.v1.Keys/RotateKey"
+	Keys_CreateAccessKey_FullMethodName = "/holdfast.keys.v1.Keys/CreateAccessKey"
+	Keys_SetKeyQuota_FullMethodName     = "/holdfast.keys.v1.Keys/SetKeyQuota"
+	Keys_RevokeKey_FullMethodName       = "/holdfast.keys.v1.Keys/RevokeKey"
+	Keys_ListEffects_FullMethodName     = "/holdfast.keys.v1.Keys/ListEffects"
+	Keys_StopEffects_FullMethodName     = "/holdfast.keys.v1.Keys/StopEffects"
+	Keys_WhoAmI_FullMethodName          = "/holdfast.keys.v1.Keys/WhoAmI"
+	Keys_ListLogins_FullMethodName      = "/holdfast.keys.v1.Keys/ListLogins"
+	Keys_EndLogin_FullMethodName        = "/holdfast.keys.v1.Keys/EndLogin"
 )
 
 // KeysClient is the client API for Keys service.
@@ -44,6 +45,9 @@ type KeysClient interface {
 	ListKeys(ctx context.Context, in *ListKeysRequest, opts ...grpc.CallOption) (*ListKeysResponse, error)
 	// RotateKey gives an API key a new secret. Earlier secrets stay valid during the overlap.
 	RotateKey(ctx context.Context, in *RotateKeyRequest, opts ...grpc.CallOption) (*Key, error)
+	// CreateAccessKey gives an API key an access key id and a secret for clients of SQS, in place of those that it had since its
+	// last rotation. They have the key's grants, and end with the key's present secret.
+	CreateAccessKey(ctx context.Context, in *CreateAccessKeyRequest, opts ...grpc.CallOption) (*Key, error)
 	// SetKeyQuota replaces the quota of an API key. It needs the grant admin.
 	SetKeyQuota(ctx context.Context, in *SetKeyQuotaRequest, opts ...grpc.CallOption) (*Key, error)
 	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone. The answer lists what
@@ -94,6 +98,16 @@ func (c *keysClient) RotateKey(ctx context.Context, in *RotateKeyRequest, opts .
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Key)
 	err := c.cc.Invoke(ctx, Keys_RotateKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *keysClient) CreateAccessKey(ctx context.Context, in *CreateAccessKeyRequest, opts ...grpc.CallOption) (*Key, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Key)
+	err := c.cc.Invoke(ctx, Keys_CreateAccessKey_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -183,6 +197,9 @@ type KeysServer interface {
 	ListKeys(context.Context, *ListKeysRequest) (*ListKeysResponse, error)
 	// RotateKey gives an API key a new secret. Earlier secrets stay valid during the overlap.
 	RotateKey(context.Context, *RotateKeyRequest) (*Key, error)
+	// CreateAccessKey gives an API key an access key id and a secret for clients of SQS, in place of those that it had since its
+	// last rotation. They have the key's grants, and end with the key's present secret.
+	CreateAccessKey(context.Context, *CreateAccessKeyRequest) (*Key, error)
 	// SetKeyQuota replaces the quota of an API key. It needs the grant admin.
 	SetKeyQuota(context.Context, *SetKeyQuotaRequest) (*Key, error)
 	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone. The answer lists what
@@ -217,6 +234,9 @@ func (UnimplementedKeysServer) ListKeys(context.Context, *ListKeysRequest) (*Lis
 }
 func (UnimplementedKeysServer) RotateKey(context.Context, *RotateKeyRequest) (*Key, error) {
 	return nil, status.Error(codes.Unimplemented, "method RotateKey not implemented")
+}
+func (UnimplementedKeysServer) CreateAccessKey(context.Context, *CreateAccessKeyRequest) (*Key, error) {
+	return nil, status.Error(codes.Unimplemented, "method CreateAccessKey not implemented")
 }
 func (UnimplementedKeysServer) SetKeyQuota(context.Context, *SetKeyQuotaRequest) (*Key, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetKeyQuota not implemented")
@@ -310,6 +330,24 @@ func _Keys_RotateKey_Handler(srv interface{}, ctx context.Context, dec func(inte
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(KeysServer).RotateKey(ctx, req.(*RotateKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Keys_CreateAccessKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CreateAccessKeyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).CreateAccessKey(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_CreateAccessKey_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).CreateAccessKey(ctx, req.(*CreateAccessKeyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -458,6 +496,10 @@ var Keys_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RotateKey",
 			Handler:    _Keys_RotateKey_Handler,
+		},
+		{
+			MethodName: "CreateAccessKey",
+			Handler:    _Keys_CreateAccessKey_Handler,
 		},
 		{
 			MethodName: "SetKeyQuota",

@@ -19,6 +19,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/space"
 )
 
 // Saved stores the framework's sessions. *sessions.Saved implements it.
@@ -42,7 +43,7 @@ type Store struct {
 	Saved Saved
 	// Space marks the application's sessions. UserSpace marks those that belong to users: their data is encrypted, and
 	// older versions, which cannot decrypt it, only accept sessions with the mark of Space.
-	Space, UserSpace Space
+	Space, UserSpace space.Space
 	// Users is nil if sessions do not belong to users.
 	Users Users
 	// Logins lets concurrent requests share a login. Its keys consist of the token and the user.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/space"
 )
 
 // savedSessions is a fake of Saved.
@@ -108,7 +109,7 @@ type world struct {
 func newWorld(t *testing.T) *world {
 	w := &world{t: t, saved: &savedSessions{rows: make(map[sessions.SavedKey][]byte)}, users: new(userSessions)}
 	w.Store = &Store{
-		Saved: w.saved, Users: w.users, Space: NewSpace("test", "shop"), UserSpace: NewSpace("test users", "shop"),
+		Saved: w.saved, Users: w.users, Space: space.New("test", "shop"), UserSpace: space.New("test users", "shop"),
 		Logins: new(singleflight.Group),
 	}
 	return w

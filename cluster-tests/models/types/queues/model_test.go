@@ -2,6 +2,7 @@ package queues
 
 import (
 	"cmp"
+	"maps"
 	"math"
 	"slices"
 
@@ -19,6 +20,8 @@ type model struct {
 	arrivals   int
 	paused     map[string]bool   // by type; the empty type is the whole queue
 	maxRunning map[string]uint32 // likewise
+
+	maxPerKey, maxReceives uint32
 }
 
 type modelTask struct {
@@ -29,13 +32,17 @@ type modelTask struct {
 	arrival      int     // position in its group
 	used, fence  uint32
 	retrying     bool
-	withdrawn    bool   // its workflow was cancelled
-	ended        string // the final state
+	chosen       float64 // the last time to run that a caller set afterwards
+	outdated     bool    // it was replaced while it was running
+	withdrawn    bool    // its workflow was cancelled
+	ended        string  // the final state
 	needs        []*modelTask
 	heard        map[*modelTask]string // the states of parents that were cancelled after they had failed or were skipped
 	result       []byte
 
 	leased                 bool
+	received               bool    // a client of SQS has its latest lease
+	percent                float64 // the progress
 	until, length, timeout float64 // of the lease
 }
 
@@ -77,30 +84,54 @@ func (m *model) holder(key string) *modelTask {
 	return nil
 }
 
-// enqueue adds a task, or returns the holder of its key.
-func (m *model) enqueue(q *pb.NewTask) (holder *modelTask) {
-	if holder = m.holder(q.UniqueKey); holder != nil {
-		return holder
-	}
-	m.arrivals++
-	t := &modelTask{NewTask: q, created: m.now, due: m.now + q.Delay, arrival: m.arrivals, heard: map[*modelTask]string{}}
+// fill gives a task the contents and the times of a request.
+func (m *model) fill(t *modelTask, q *pb.NewTask) {
+	t.NewTask, t.created, t.due, t.expires = q, m.now, m.now+q.Delay, 0
+	t.used, t.retrying, t.percent = 0, false, 0
 	if q.ExpiresIn != nil {
 		t.expires = m.now + *q.ExpiresIn
 	}
+}
+
+// canReplace reports whether a request differs from a task only in what a replacement can change.
+func canReplace(t *modelTask, q *pb.NewTask) bool {
+	return t.Type == q.Type && t.Group == q.Group && t.FairnessKey == q.FairnessKey && maps.Equal(t.Requires, q.Requires) && t.needs == nil
+}
+
+// enqueue adds a task. If the holder of its key keeps it from doing so, it returns that task, and whether it was replaced.
+func (m *model) enqueue(q *pb.NewTask) (holder *modelTask, replaced bool) {
+	switch holder = m.holder(q.UniqueKey); {
+	case holder == nil:
+	case !q.Replace || holder.ended != "" || !canReplace(holder, q):
+		return holder, false
+	case holder.leased:
+		holder.UniqueKey, holder.outdated = "", true
+	default:
+		m.fill(holder, q)
+		holder.chosen = holder.due
+		return holder, true
+	}
+	m.arrivals++
+	t := &modelTask{arrival: m.arrivals, heard: map[*modelTask]string{}}
+	m.fill(t, q)
 	for _, o := range m.tasks {
 		if slices.Contains(q.DependsOn, o.id) {
 			t.needs = append(t.needs, o)
 		}
 	}
 	m.tasks = append(m.tasks, t)
-	return nil
+	return nil, false
 }
 
 // settle applies what follows from the time and from the end of other tasks.
 func (m *model) settle() {
 	unsuccessful := func(o *modelTask) bool { return o.ended != "" && o.ended != "completed" && !o.leased }
 	for _, t := range m.tasks {
-		if t.leased && t.until <= m.now {
+		switch {
+		case !t.leased || t.until > m.now:
+		case t.received:
+			m.endReceive(t)
+		default:
 			m.fail(t, &pb.FailRequest{})
 		}
 		switch {
@@ -119,24 +150,82 @@ func (m *model) admits(typ string) bool {
 	return !m.paused[typ] && (m.maxRunning[typ] == 0 || running < m.maxRunning[typ])
 }
 
-// next returns the task that a worker gets next, or nil.
-func (m *model) next(q *pb.LeaseRequest) (best *modelTask) {
-	for _, t := range m.tasks {
-		if suits(t.NewTask, q) && m.state(t) == "ready" && m.admits("") && m.admits(t.Type) && (best == nil || *t.Priority < *best.Priority) {
-			best = t
-		}
-	}
-	return best
+// admitsKey reports whether max_running_per_key allows another lease for a fairness key.
+func (m *model) admitsKey(key string) bool {
+	running := m.count(func(t *modelTask) bool { return t.leased && t.FairnessKey == key })
+	return key == "" || m.maxPerKey == 0 || running < m.maxPerKey
 }
 
-func (m *model) lease(q *pb.LeaseRequest) (leased []*modelTask) {
-	for t := m.next(q); t != nil && len(leased) < int(q.GetMax()); t = m.next(q) {
+// candidates returns the tasks of which a worker gets one next, by fairness key: each key's oldest of the most urgent priority.
+func (m *model) candidates(q *pb.LeaseRequest) map[string]*modelTask {
+	found, priority := map[string]*modelTask{}, uint32(math.MaxUint32)
+	for _, t := range m.tasks {
+		isAdmitted := m.admits("") && m.admits(t.Type) && m.admitsKey(t.FairnessKey)
+		if !suits(t.NewTask, q) || m.state(t) != "ready" || !isAdmitted || *t.Priority > priority {
+			continue
+		}
+		if *t.Priority < priority {
+			found, priority = map[string]*modelTask{}, *t.Priority
+		}
+		found[t.FairnessKey] = cmp.Or(found[t.FairnessKey], t)
+	}
+	return found
+}
+
+// lease returns the tasks for a worker. The API leaves open which key begins, so the model follows the keys of the real answer
+// as long as no key gets a second turn before another one has had its first.
+func (m *model) lease(q *pb.LeaseRequest, answer []*pb.Task, received bool) (leased []*modelTask) {
+	turns := map[uint32]map[string]int{1: {}, 5: {}, 10: {}} // by priority
+	for candidates := m.candidates(q); len(candidates) > 0 && len(leased) < int(q.GetMax()); candidates = m.candidates(q) {
+		lastTurn := turns[*slices.Collect(maps.Values(candidates))[0].Priority]
+		key := slices.MinFunc(slices.Sorted(maps.Keys(candidates)), func(a, b string) int { return cmp.Compare(lastTurn[a], lastTurn[b]) })
+		if len(leased) < len(answer) {
+			if actual := answer[len(leased)].FairnessKey; candidates[actual] != nil && lastTurn[actual] == lastTurn[key] {
+				key = actual
+			}
+		}
+		t := candidates[key]
 		t.fence++
-		t.leased, t.length, t.timeout = true, q.GetLeaseSeconds(), m.now+cmp.Or(t.GetTimeout(), 24*3600)
+		t.leased, t.received, t.percent = true, received, 0
+		t.length, t.timeout = q.GetLeaseSeconds(), m.now+cmp.Or(t.GetTimeout(), 24*3600)
+		if received {
+			t.timeout = max(t.timeout, m.now+t.length)
+		}
 		m.extend(t, 0)
 		leased = append(leased, t)
+		lastTurn[key] = len(leased)
 	}
 	return leased
+}
+
+// endReceive ends a lease by the rules of SQS: without a backoff, and without the default for max_attempts.
+func (m *model) endReceive(t *modelTask) {
+	if t.leased = false; t.ended != "" {
+		return
+	}
+	t.due = m.now
+	t.used++
+	if (m.maxReceives > 0 && t.used >= m.maxReceives) || (t.MaxAttempts != nil && t.used >= *t.MaxAttempts) {
+		t.ended = "dead"
+	}
+	t.endIfOutdated()
+}
+
+// update changes the priority or the time of a task.
+func (m *model) update(t *modelTask, q *pb.UpdateTaskRequest) (ok bool) {
+	due := t.due
+	if q.Delay != nil {
+		due = m.now + *q.Delay
+	}
+	if t.leased || t.ended != "" || (due > m.now && t.expires != 0 && t.expires <= due) {
+		return false
+	}
+	t.retrying = m.state(t) == "retrying"
+	if q.Delay != nil {
+		t.chosen = due
+	}
+	t.due, t.Priority = due, cmp.Or(q.Priority, t.Priority)
+	return true
 }
 
 func (m *model) extend(t *modelTask, seconds float64) {
@@ -163,13 +252,21 @@ func (m *model) fail(t *modelTask, q *pb.FailRequest) {
 		delay = *q.RetryAfter
 	}
 	t.due, t.retrying = m.now+delay, true
-	if t.used++; q.Permanent || t.used == t.GetMaxAttempts() {
+	if t.used++; q.Permanent || t.used >= cmp.Or(t.GetMaxAttempts(), 25) {
 		t.ended = "dead"
+	}
+	t.endIfOutdated()
+}
+
+func (t *modelTask) endIfOutdated() {
+	if t.outdated && (t.ended == "" || t.ended == "dead") {
+		t.ended = "cancelled"
 	}
 }
 
 func (m *model) release(t *modelTask, delay float64) {
 	t.leased, t.due, t.retrying = false, m.now+delay, false
+	t.endIfOutdated()
 }
 
 func (m *model) cancel(t *modelTask) (ok bool) {
@@ -185,15 +282,15 @@ func (m *model) cancel(t *modelTask) (ok bool) {
 }
 
 func (m *model) retry(t *modelTask) (ok bool) {
-	if t.leased || t.withdrawn || t.ended == "completed" || (t.ended != "" && m.holder(t.UniqueKey) != nil) {
+	if t.leased || t.withdrawn || t.outdated || t.ended == "completed" || (t.ended != "" && m.holder(t.UniqueKey) != nil) {
 		return false
 	}
-	if t.ended == "" || t.fence > 0 || t.due < m.now { // a task that ended before its time keeps that time
+	if t.ended == "" || (t.fence > 0 && t.due != t.chosen) || t.due < m.now { // a task that ended before its time keeps that time
 		t.due = m.now
 	}
 	if t.ended != "" {
 		m.arrivals++
-		t.ended, t.used, t.arrival = "", 0, m.arrivals
+		t.ended, t.used, t.arrival, t.percent = "", 0, m.arrivals, 0
 		if t.expires <= m.now {
 			t.expires = 0
 		}

@@ -10,10 +10,14 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"pgregory.net/rapid"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	service "github.com/holdfastdb/holdfast/rpc/types/queues"
 )
@@ -27,12 +31,15 @@ func TestAQueueBehavesLikeTheModel(t *testing.T) {
 			p := &pair{
 				m:     model{paused: map[string]bool{}, maxRunning: map[string]uint32{}},
 				tasks: pb.NewTasksClient(c.Conn), queues: pb.NewQueuesClient(c.Conn), workflows: pb.NewWorkflowsClient(c.Conn),
+				engine: service.EngineOf(c.Conn),
 			}
 			actions := map[string]func(*rapid.T){
 				"": p.compare, "enqueue": p.enqueue, "enqueue more": p.enqueue, "lease": p.lease, "lease more": p.lease,
 				"complete": p.complete, "fail": p.fail, "extend": p.extend, "release": p.release,
 				"manage": p.manage, "control": p.control, "sleep": p.sleep,
 				"submit": p.submit, "cancel workflow": p.cancelWorkflow, "redrive": p.redrive,
+				"update": p.update, "progress": p.progress, "delete message": p.deleteMessage, "change visibility": p.changeVisibility,
+				"replace": p.replace,
 			}
 			rt.Repeat(actions)
 			rt.Repeat(actions) // for longer histories than rapid's default
@@ -46,6 +53,7 @@ type pair struct {
 	tasks     pb.TasksClient
 	queues    pb.QueuesClient
 	workflows pb.WorkflowsClient
+	engine    *service.Engine
 	serial    int
 	tickets   []ticket
 }
@@ -72,10 +80,10 @@ func (p *pair) newTask(t *rapid.T) *pb.NewTask {
 	p.serial++
 	q := &pb.NewTask{
 		Queue: "q", Payload: fmt.Append(nil, p.serial), Type: one(t, "type", "a", "b"), Priority: new(one[uint32](t, "priority", 5, 1, 10)),
-		Delay: one(t, "delay", 0, 0, 0, tick, 2), MaxAttempts: new(one[uint32](t, "attempts", 4, 2, 1)), Timeout: one(t, "timeout", nil, nil, new(1.5)),
+		Delay: one(t, "delay", 0, 0, 0, tick, 2), MaxAttempts: one(t, "attempts", nil, new(uint32(2)), new(uint32(1))), Timeout: one(t, "timeout", nil, nil, new(1.5)),
 		Backoff: &pb.Backoff{Initial: new(one(t, "backoff", 0, tick, 1)), Max: new(1.5), Jitter: new(0.0)},
 		Group:   one(t, "group", "", "g", "", "h"), UniqueKey: one(t, "key", "", "", "k", "l"),
-		Requires: one(t, "requires", nil, nil, nil, gpu()),
+		Requires: one(t, "requires", nil, nil, nil, gpu()), FairnessKey: one(t, "fairness key", "", "ann", "bob"),
 	}
 	if q.UniqueKey != "" {
 		q.UniqueWindow = one(t, "window", 0, 2.5)
@@ -86,6 +94,7 @@ func (p *pair) newTask(t *rapid.T) *pb.NewTask {
 	case extra == "dependencies" && len(p.m.tasks) > 0:
 		q.DependsOn, q.OnFailure = slices.Compact([]string{p.task(t).id, p.task(t).id}), one(t, "policy", "fail", "skip", "continue")
 	}
+	q.Replace = q.UniqueKey != "" && q.DependsOn == nil && one(t, "replace", false, true)
 	return q
 }
 
@@ -104,16 +113,33 @@ func (p *pair) ticket(t *rapid.T) ticket {
 	return p.tickets[len(p.tickets)-rapid.IntRange(1, len(p.tickets)).Draw(t, "leases ago")]
 }
 
-func (p *pair) enqueue(t *rapid.T) {
-	q := p.newTask(t)
+func (p *pair) enqueue(t *rapid.T) { p.send(t, p.newTask(t)) }
+
+// replace enqueues a task that is like an earlier one.
+func (p *pair) replace(t *rapid.T) {
+	old, q := p.task(t), p.newTask(t)
+	q.Type, q.Group, q.FairnessKey, q.Requires = old.Type, old.Group, old.FairnessKey, old.Requires
+	q.UniqueKey, q.Replace, q.DependsOn = cmp.Or(old.UniqueKey, "k"), true, nil
+	p.send(t, q)
+}
+
+func (p *pair) send(t *rapid.T, q *pb.NewTask) {
 	r, err := p.tasks.EnqueueBatch(t.Context(), &pb.EnqueueBatchRequest{Queue: "q", Tasks: []*pb.NewTask{q}})
 	must(t, err)
-	want := ""
-	if holder := p.m.enqueue(q); holder != nil {
-		want = holder.id
+	got := r.Results[0]
+	var ok bool
+	switch holder, replaced := p.m.enqueue(q); {
+	case holder == nil:
+		ok = got.TaskId != "" && !got.Replaced
+	case replaced:
+		ok = got.TaskId == holder.id && got.Replaced
+	case q.Replace && holder.ended == "":
+		ok = strings.Contains(got.Error, "cannot replace task "+holder.id)
+	default:
+		ok = got.TaskId == "" && got.DuplicateOf == holder.id
 	}
-	if got := r.Results[0]; got.DuplicateOf != want || (got.TaskId == "") == (want == "") {
-		t.Fatalf("got {%v}, want the holder %q", got, want)
+	if !ok {
+		t.Fatalf("got {%v}, but the holder of the key is %v", got, p.m.holder(q.UniqueKey))
 	}
 }
 
@@ -121,6 +147,7 @@ func (p *pair) enqueue(t *rapid.T) {
 func (p *pair) submit(t *rapid.T) {
 	q := p.newTask(t)
 	q.Name, q.UniqueKey, q.UniqueWindow, q.DependsOn, q.ExpiresIn, q.Delay = "only", "", 0, nil, nil, 0
+	q.Replace = false
 	begin := time.Now()
 	_, err := p.workflows.Submit(t.Context(), &pb.SubmitRequest{WorkflowId: string(q.Payload), Tasks: []*pb.NewTask{q}})
 	must(t, err)
@@ -164,9 +191,15 @@ func (p *pair) lease(t *rapid.T) {
 	}
 	waited, err := p.tasks.Wait(t.Context(), q)
 	must(t, err)
-	r, err := p.tasks.Lease(t.Context(), q)
+	var r *pb.LeaseResponse
+	received := one(t, "over SQS", false, true)
+	if received {
+		r, err = p.engine.Receive(t.Context(), q)
+	} else {
+		r, err = p.tasks.Lease(t.Context(), q)
+	}
 	must(t, err)
-	want := p.m.lease(q)
+	want := p.m.lease(q, r.Tasks, received)
 	if len(r.Tasks) != len(want) || len(waited.Queues) != min(1, len(want)) {
 		t.Fatalf("Wait returned %q and Lease %v, want %v", waited.Queues, r.Tasks, want)
 	}
@@ -243,6 +276,65 @@ func (p *pair) release(t *rapid.T) {
 	}
 }
 
+func (p *pair) progress(t *rapid.T) {
+	k, percent := p.ticket(t), one(t, "percent", 10.0, 90.0)
+	if _, err := p.tasks.ReportProgress(t.Context(), &pb.ProgressRequest{TaskId: k.task.id, LeaseToken: k.token, Percent: &percent}); accepted(t, err, k.valid()) {
+		k.task.percent = percent
+	}
+}
+
+func (p *pair) update(t *rapid.T) {
+	task := p.task(t)
+	q := &pb.UpdateTaskRequest{TaskId: task.id, Delay: one(t, "delay", nil, new(0.0), new(1.0))}
+	if q.Delay == nil || one(t, "also the priority", false, true) {
+		q.Priority = new(one[uint32](t, "priority", 5, 1, 10))
+	}
+	before := p.m.state(task)
+	if _, err := p.tasks.UpdateTask(t.Context(), q); p.m.update(task, q) != (err == nil) {
+		t.Fatalf("for a task that is %s: got the error %v", before, err)
+	}
+}
+
+// changeMessage sends what DeleteMessage or ChangeMessageVisibility of SQS sends, and checks whether it succeeds.
+func (p *pair) changeMessage(t *rapid.T, k ticket, visibilityMs *int64, want bool) bool {
+	r := &state.SQSOutcomes{}
+	command := &state.SQSChanges{Queue: "q", Changes: []*state.SQSChanges_Change{{Token: service.ParseToken(k.token), VisibilityMs: visibilityMs}}}
+	must(t, p.engine.Do(t.Context(), routing.Slot("q"), machine.OpSQSChange, command, r))
+	if (r.Outcomes[0] == state.SQSOutcomes_DONE) != want {
+		t.Fatalf("for a task that is %s: got %v, want success = %v", p.m.state(k.task), r.Outcomes[0], want)
+	}
+	return want
+}
+
+func (p *pair) deleteMessage(t *rapid.T) {
+	k := p.ticket(t)
+	task, isLatest := k.task, k.task.fence == k.fence
+	isGone := task.ended == "completed" || task.ended == "deleted" || (isLatest && (task.ended == "cancelled" || task.ended == "expired"))
+	completes := isLatest && task.ended == "" && (task.leased || (task.received && p.m.state(task) != "waiting"))
+	p.changeMessage(t, k, nil, isGone || completes)
+	switch {
+	case completes && task.leased:
+		p.m.complete(task, &pb.CompleteRequest{})
+	case completes: // after its visibility timeout, which has used up the attempt
+		task.used = max(task.used, 1) - 1
+		p.m.complete(task, &pb.CompleteRequest{})
+	case isLatest:
+		task.leased = false
+	}
+}
+
+func (p *pair) changeVisibility(t *rapid.T) {
+	k, seconds := p.ticket(t), one(t, "seconds", 0, 1.0, 3.0)
+	fits := seconds == 0 || (k.task.ended == "" && p.m.now+seconds <= k.task.timeout)
+	switch {
+	case !p.changeMessage(t, k, new(int64(seconds*1000)), k.valid() && fits):
+	case seconds == 0:
+		p.m.endReceive(k.task)
+	default:
+		p.m.extend(k.task, seconds)
+	}
+}
+
 // manage cancels, retries or deletes a task. The model does not cover the last two for tasks that take part in
 // dependencies.
 func (p *pair) manage(t *rapid.T) {
@@ -262,7 +354,7 @@ func (p *pair) manage(t *rapid.T) {
 	}
 }
 
-// control sets the pause and max_running of the queue or of a type.
+// control sets the pause and max_running of the queue or of a type, and the other limits of the queue.
 func (p *pair) control(t *rapid.T) {
 	typ, paused, most := one(t, "type", "a", ""), one(t, "paused", false, false, false, true), one[uint32](t, "max running", 0, 1, 2)
 	p.m.paused[typ], p.m.maxRunning[typ] = paused, most
@@ -270,7 +362,9 @@ func (p *pair) control(t *rapid.T) {
 	if typ != "" {
 		q = &pb.ConfigureRequest{Queue: "q", MaxRunningByType: map[string]uint32{typ: most}}
 	}
-	_, err := p.queues.Configure(t.Context(), q)
+	p.m.maxPerKey, p.m.maxReceives = one[uint32](t, "max per key", 0, 1, 2), one[uint32](t, "max receives", 0, 2)
+	q.MaxRunningPerKey, q.Sqs = &p.m.maxPerKey, &pb.SQSSettings{MaxReceives: &p.m.maxReceives}
+	_, err := p.queues.Configure(t.Context(), proto.CloneOf(q))
 	must(t, err)
 	call := p.queues.Resume
 	if paused {
@@ -290,12 +384,15 @@ func (p *pair) sleep(t *rapid.T) {
 
 func (p *pair) same(t *rapid.T, got *pb.Task, want *modelTask) {
 	t.Helper()
-	state, attempt := p.m.state(want), want.used
-	if state == "running" {
+	if got.Priority != *want.Priority || got.Progress.GetPercent() != want.percent {
+		t.Fatalf("got {%v}, want priority %d and %v percent", got, *want.Priority, want.percent)
+	}
+	wantState, attempt := p.m.state(want), want.used
+	if wantState == "running" {
 		attempt++
 	}
-	if !bytes.Equal(got.Payload, want.Payload) || got.State != state || got.Attempt != attempt || got.Fence != want.fence || !bytes.Equal(got.Result, want.result) {
-		t.Fatalf("got {%v}, want payload %s, state %s, attempt %d, fence %d, result %q", got, want.Payload, state, attempt, want.fence, want.result)
+	if !bytes.Equal(got.Payload, want.Payload) || got.State != wantState || got.Attempt != attempt || got.Fence != want.fence || !bytes.Equal(got.Result, want.result) {
+		t.Fatalf("got {%v}, want payload %s, state %s, attempt %d, fence %d, result %q", got, want.Payload, wantState, attempt, want.fence, want.result)
 	}
 }
 

@@ -46,9 +46,18 @@ type NewTask struct {
 	ExpiresInMs    int64    `protobuf:"varint,15,opt,name=expires_in_ms,json=expiresInMs,proto3" json:"expires_in_ms,omitempty"`
 	TraceContext   []*Pair  `protobuf:"bytes,16,rep,name=trace_context,json=traceContext,proto3" json:"trace_context,omitempty"`
 	// Makes the task a beanstalk job, which has no timeout and no limit on attempts.
-	TtrMs         int64         `protobuf:"varint,17,opt,name=ttr_ms,json=ttrMs,proto3" json:"ttr_ms,omitempty"`
-	Origin        *Origin       `protobuf:"bytes,18,opt,name=origin,proto3" json:"origin,omitempty"`
-	Dependencies  *Dependencies `protobuf:"bytes,20,opt,name=dependencies,proto3" json:"dependencies,omitempty"`
+	TtrMs        int64         `protobuf:"varint,17,opt,name=ttr_ms,json=ttrMs,proto3" json:"ttr_ms,omitempty"`
+	Origin       *Origin       `protobuf:"bytes,18,opt,name=origin,proto3" json:"origin,omitempty"`
+	Dependencies *Dependencies `protobuf:"bytes,20,opt,name=dependencies,proto3" json:"dependencies,omitempty"`
+	// The remaining fields need feature level 12.
+	FairnessKey string       `protobuf:"bytes,21,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	Attributes  []*Attribute `protobuf:"bytes,22,rep,name=attributes,proto3" json:"attributes,omitempty"`
+	// Takes the place of the task that holds the unique key.
+	Replace bool `protobuf:"varint,23,opt,name=replace,proto3" json:"replace,omitempty"`
+	// The deduplication id of SQS.
+	DedupId string `protobuf:"bytes,24,opt,name=dedup_id,json=dedupId,proto3" json:"dedup_id,omitempty"`
+	// The task is a message of SQS. It does not create its queue, and its deadline is only the end of its retention.
+	Sqs           bool `protobuf:"varint,25,opt,name=sqs,proto3" json:"sqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -216,6 +225,41 @@ func (x *NewTask) GetDependencies() *Dependencies {
 	return nil
 }
 
+func (x *NewTask) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
+	}
+	return ""
+}
+
+func (x *NewTask) GetAttributes() []*Attribute {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+func (x *NewTask) GetReplace() bool {
+	if x != nil {
+		return x.Replace
+	}
+	return false
+}
+
+func (x *NewTask) GetDedupId() string {
+	if x != nil {
+		return x.DedupId
+	}
+	return ""
+}
+
+func (x *NewTask) GetSqs() bool {
+	if x != nil {
+		return x.Sqs
+	}
+	return false
+}
+
 type Enqueue struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Queue         string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -326,8 +370,10 @@ type Enqueued struct {
 	Id    uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	State State  `protobuf:"varint,2,opt,name=state,proto3,enum=holdfast.queuestate.v1.State" json:"state,omitempty"`
 	// The fsm.Code and the message of a refusal.
-	Code          uint32 `protobuf:"varint,3,opt,name=code,proto3" json:"code,omitempty"`
-	Error         string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	Code  uint32 `protobuf:"varint,3,opt,name=code,proto3" json:"code,omitempty"`
+	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	// The id is an earlier task's, which now has the new contents.
+	Replaced      bool `protobuf:"varint,5,opt,name=replaced,proto3" json:"replaced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -388,6 +434,13 @@ func (x *Enqueued) GetError() string {
 		return x.Error
 	}
 	return ""
+}
+
+func (x *Enqueued) GetReplaced() bool {
+	if x != nil {
+		return x.Replaced
+	}
+	return false
 }
 
 // Selector describes the tasks that a worker can take.
@@ -464,7 +517,9 @@ type LeaseTasks struct {
 	// The policy from which the node took tokens. If the queue has another one, nothing is leased.
 	RatePolicy string `protobuf:"bytes,6,opt,name=rate_policy,json=ratePolicy,proto3" json:"rate_policy,omitempty"`
 	// Lowers the size of tasks at which the lease ends.
-	MaxBytes      uint32 `protobuf:"varint,7,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	MaxBytes uint32 `protobuf:"varint,7,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
+	// See Lease.
+	Sqs           bool `protobuf:"varint,8,opt,name=sqs,proto3" json:"sqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -546,6 +601,13 @@ func (x *LeaseTasks) GetMaxBytes() uint32 {
 		return x.MaxBytes
 	}
 	return 0
+}
+
+func (x *LeaseTasks) GetSqs() bool {
+	if x != nil {
+		return x.Sqs
+	}
+	return false
 }
 
 // Leased has no payloads, because results are stored in the client's window.
@@ -681,7 +743,8 @@ func (x *Grant) GetAttempt() uint32 {
 
 type Available struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Tasks that could be leased, considering pauses and limits on running tasks, but not the rate policy.
+	// Tasks that could be leased, considering pauses and limits on running tasks, but not the rate policy. With a limit for each
+	// fairness key it can be too high, unless it is 0.
 	Count uint32 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
 	// The queue's earliest timer. If it is overdue, advance the queue and ask again.
 	NextDueAt     int64  `protobuf:"varint,2,opt,name=next_due_at,json=nextDueAt,proto3" json:"next_due_at,omitempty"`
@@ -1147,6 +1210,135 @@ func (x *Release) GetPriority() uint32 {
 	return 0
 }
 
+type ReportProgress struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Token         *Token                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
+	Percent       *float64               `protobuf:"fixed64,2,opt,name=percent,proto3,oneof" json:"percent,omitempty"`
+	Note          string                 `protobuf:"bytes,3,opt,name=note,proto3" json:"note,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportProgress) Reset() {
+	*x = ReportProgress{}
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportProgress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportProgress) ProtoMessage() {}
+
+func (x *ReportProgress) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportProgress.ProtoReflect.Descriptor instead.
+func (*ReportProgress) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ReportProgress) GetToken() *Token {
+	if x != nil {
+		return x.Token
+	}
+	return nil
+}
+
+func (x *ReportProgress) GetPercent() float64 {
+	if x != nil && x.Percent != nil {
+		return *x.Percent
+	}
+	return 0
+}
+
+func (x *ReportProgress) GetNote() string {
+	if x != nil {
+		return x.Note
+	}
+	return ""
+}
+
+// UpdateTask changes the fields that are set.
+type UpdateTask struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Task          *TaskRef               `protobuf:"bytes,1,opt,name=task,proto3" json:"task,omitempty"`
+	Priority      *uint32                `protobuf:"varint,2,opt,name=priority,proto3,oneof" json:"priority,omitempty"`
+	RunAt         *int64                 `protobuf:"varint,3,opt,name=run_at,json=runAt,proto3,oneof" json:"run_at,omitempty"`
+	DelayMs       *int64                 `protobuf:"varint,4,opt,name=delay_ms,json=delayMs,proto3,oneof" json:"delay_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateTask) Reset() {
+	*x = UpdateTask{}
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateTask) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateTask) ProtoMessage() {}
+
+func (x *UpdateTask) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateTask.ProtoReflect.Descriptor instead.
+func (*UpdateTask) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *UpdateTask) GetTask() *TaskRef {
+	if x != nil {
+		return x.Task
+	}
+	return nil
+}
+
+func (x *UpdateTask) GetPriority() uint32 {
+	if x != nil && x.Priority != nil {
+		return *x.Priority
+	}
+	return 0
+}
+
+func (x *UpdateTask) GetRunAt() int64 {
+	if x != nil && x.RunAt != nil {
+		return *x.RunAt
+	}
+	return 0
+}
+
+func (x *UpdateTask) GetDelayMs() int64 {
+	if x != nil && x.DelayMs != nil {
+		return *x.DelayMs
+	}
+	return 0
+}
+
 type TaskRef struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1163,7 +1355,7 @@ type TaskRef struct {
 
 func (x *TaskRef) Reset() {
 	*x = TaskRef{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1175,7 +1367,7 @@ func (x *TaskRef) String() string {
 func (*TaskRef) ProtoMessage() {}
 
 func (x *TaskRef) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1188,7 +1380,7 @@ func (x *TaskRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskRef.ProtoReflect.Descriptor instead.
 func (*TaskRef) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TaskRef) GetId() uint64 {
@@ -1243,7 +1435,7 @@ type Outcome struct {
 
 func (x *Outcome) Reset() {
 	*x = Outcome{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1255,7 +1447,7 @@ func (x *Outcome) String() string {
 func (*Outcome) ProtoMessage() {}
 
 func (x *Outcome) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1268,7 +1460,7 @@ func (x *Outcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outcome.ProtoReflect.Descriptor instead.
 func (*Outcome) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Outcome) GetId() uint64 {
@@ -1322,7 +1514,7 @@ type QueueRef struct {
 
 func (x *QueueRef) Reset() {
 	*x = QueueRef{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[17]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1334,7 +1526,7 @@ func (x *QueueRef) String() string {
 func (*QueueRef) ProtoMessage() {}
 
 func (x *QueueRef) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[17]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1347,7 +1539,7 @@ func (x *QueueRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueRef.ProtoReflect.Descriptor instead.
 func (*QueueRef) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *QueueRef) GetQueue() string {
@@ -1365,7 +1557,7 @@ type Empty struct {
 
 func (x *Empty) Reset() {
 	*x = Empty{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[18]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1377,7 +1569,7 @@ func (x *Empty) String() string {
 func (*Empty) ProtoMessage() {}
 
 func (x *Empty) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[18]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1390,7 +1582,7 @@ func (x *Empty) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Empty.ProtoReflect.Descriptor instead.
 func (*Empty) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{20}
 }
 
 // Configure changes the settings that are set.
@@ -1400,14 +1592,16 @@ type Configure struct {
 	Settings   *Settings              `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
 	TypeLimits []*Configure_TypeLimit `protobuf:"bytes,3,rep,name=type_limits,json=typeLimits,proto3" json:"type_limits,omitempty"`
 	// Remove max_tasks and max_bytes, so that the default applies.
-	DefaultQuota  bool `protobuf:"varint,4,opt,name=default_quota,json=defaultQuota,proto3" json:"default_quota,omitempty"`
+	DefaultQuota bool `protobuf:"varint,4,opt,name=default_quota,json=defaultQuota,proto3" json:"default_quota,omitempty"`
+	// Leave the settings for SQS as they are, if the queue has some.
+	KeepSqs       bool `protobuf:"varint,5,opt,name=keep_sqs,json=keepSqs,proto3" json:"keep_sqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Configure) Reset() {
 	*x = Configure{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[19]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1419,7 +1613,7 @@ func (x *Configure) String() string {
 func (*Configure) ProtoMessage() {}
 
 func (x *Configure) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[19]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1432,7 +1626,7 @@ func (x *Configure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Configure.ProtoReflect.Descriptor instead.
 func (*Configure) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Configure) GetQueue() string {
@@ -1463,6 +1657,13 @@ func (x *Configure) GetDefaultQuota() bool {
 	return false
 }
 
+func (x *Configure) GetKeepSqs() bool {
+	if x != nil {
+		return x.KeepSqs
+	}
+	return false
+}
+
 type Pause struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Queue string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -1478,7 +1679,7 @@ type Pause struct {
 
 func (x *Pause) Reset() {
 	*x = Pause{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[20]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1490,7 +1691,7 @@ func (x *Pause) String() string {
 func (*Pause) ProtoMessage() {}
 
 func (x *Pause) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[20]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1503,7 +1704,7 @@ func (x *Pause) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Pause.ProtoReflect.Descriptor instead.
 func (*Pause) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Pause) GetQueue() string {
@@ -1544,7 +1745,7 @@ type JobRef struct {
 
 func (x *JobRef) Reset() {
 	*x = JobRef{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[21]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1556,7 +1757,7 @@ func (x *JobRef) String() string {
 func (*JobRef) ProtoMessage() {}
 
 func (x *JobRef) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[21]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1569,7 +1770,7 @@ func (x *JobRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRef.ProtoReflect.Descriptor instead.
 func (*JobRef) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *JobRef) GetQueue() string {
@@ -1603,7 +1804,7 @@ type TaskInfo struct {
 
 func (x *TaskInfo) Reset() {
 	*x = TaskInfo{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[22]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1615,7 +1816,7 @@ func (x *TaskInfo) String() string {
 func (*TaskInfo) ProtoMessage() {}
 
 func (x *TaskInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[22]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1628,7 +1829,7 @@ func (x *TaskInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskInfo.ProtoReflect.Descriptor instead.
 func (*TaskInfo) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *TaskInfo) GetTask() *Task {
@@ -1689,7 +1890,7 @@ type TaskIDs struct {
 
 func (x *TaskIDs) Reset() {
 	*x = TaskIDs{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[23]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1701,7 +1902,7 @@ func (x *TaskIDs) String() string {
 func (*TaskIDs) ProtoMessage() {}
 
 func (x *TaskIDs) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[23]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1714,7 +1915,7 @@ func (x *TaskIDs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskIDs.ProtoReflect.Descriptor instead.
 func (*TaskIDs) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TaskIDs) GetIds() []uint64 {
@@ -1738,7 +1939,7 @@ type ListTasks struct {
 
 func (x *ListTasks) Reset() {
 	*x = ListTasks{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[24]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1750,7 +1951,7 @@ func (x *ListTasks) String() string {
 func (*ListTasks) ProtoMessage() {}
 
 func (x *ListTasks) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[24]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1763,7 +1964,7 @@ func (x *ListTasks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasks.ProtoReflect.Descriptor instead.
 func (*ListTasks) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListTasks) GetQueue() string {
@@ -1822,7 +2023,7 @@ type TaskList struct {
 
 func (x *TaskList) Reset() {
 	*x = TaskList{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[25]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1834,7 +2035,7 @@ func (x *TaskList) String() string {
 func (*TaskList) ProtoMessage() {}
 
 func (x *TaskList) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[25]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1847,7 +2048,7 @@ func (x *TaskList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskList.ProtoReflect.Descriptor instead.
 func (*TaskList) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *TaskList) GetTasks() []*TaskInfo {
@@ -1908,7 +2109,7 @@ type QueueInfo struct {
 
 func (x *QueueInfo) Reset() {
 	*x = QueueInfo{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[26]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1920,7 +2121,7 @@ func (x *QueueInfo) String() string {
 func (*QueueInfo) ProtoMessage() {}
 
 func (x *QueueInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[26]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1933,7 +2134,7 @@ func (x *QueueInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueInfo.ProtoReflect.Descriptor instead.
 func (*QueueInfo) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *QueueInfo) GetQueue() *Queue {
@@ -2024,7 +2225,7 @@ type Percentiles struct {
 
 func (x *Percentiles) Reset() {
 	*x = Percentiles{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[27]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2036,7 +2237,7 @@ func (x *Percentiles) String() string {
 func (*Percentiles) ProtoMessage() {}
 
 func (x *Percentiles) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[27]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2049,7 +2250,7 @@ func (x *Percentiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Percentiles.ProtoReflect.Descriptor instead.
 func (*Percentiles) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Percentiles) GetP50Ms() int64 {
@@ -2086,7 +2287,7 @@ type ListQueues struct {
 
 func (x *ListQueues) Reset() {
 	*x = ListQueues{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[28]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2098,7 +2299,7 @@ func (x *ListQueues) String() string {
 func (*ListQueues) ProtoMessage() {}
 
 func (x *ListQueues) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[28]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2111,7 +2312,7 @@ func (x *ListQueues) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueues.ProtoReflect.Descriptor instead.
 func (*ListQueues) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListQueues) GetPrefix() string {
@@ -2153,7 +2354,7 @@ type QueueList struct {
 
 func (x *QueueList) Reset() {
 	*x = QueueList{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2165,7 +2366,7 @@ func (x *QueueList) String() string {
 func (*QueueList) ProtoMessage() {}
 
 func (x *QueueList) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2178,7 +2379,7 @@ func (x *QueueList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueList.ProtoReflect.Descriptor instead.
 func (*QueueList) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *QueueList) GetQueues() []*QueueInfo {
@@ -2205,7 +2406,7 @@ type Configure_TypeLimit struct {
 
 func (x *Configure_TypeLimit) Reset() {
 	*x = Configure_TypeLimit{}
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2217,7 +2418,7 @@ func (x *Configure_TypeLimit) String() string {
 func (*Configure_TypeLimit) ProtoMessage() {}
 
 func (x *Configure_TypeLimit) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_queuestate_v1_ops_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2230,7 +2431,7 @@ func (x *Configure_TypeLimit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Configure_TypeLimit.ProtoReflect.Descriptor instead.
 func (*Configure_TypeLimit) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{19, 0}
+	return file_holdfast_queuestate_v1_ops_proto_rawDescGZIP(), []int{21, 0}
 }
 
 func (x *Configure_TypeLimit) GetType() string {
@@ -2251,7 +2452,7 @@ var File_holdfast_queuestate_v1_ops_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/queuestate/v1/ops.proto\x12\x16holdfast.queuestate.v1\x1a)holdfast/queuestate/v1/dependencies.proto\x1a!holdfast/queuestate/v1/rows.proto\"\xd0\x05\n" +
+	" holdfast/queuestate/v1/ops.proto\x12\x16holdfast.queuestate.v1\x1a)holdfast/queuestate/v1/dependencies.proto\x1a!holdfast/queuestate/v1/rows.proto\"\xfd\x06\n" +
 	"\aNewTask\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x18\n" +
@@ -2275,22 +2476,30 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\rtrace_context\x18\x10 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\ftraceContext\x12\x15\n" +
 	"\x06ttr_ms\x18\x11 \x01(\x03R\x05ttrMs\x126\n" +
 	"\x06origin\x18\x12 \x01(\v2\x1e.holdfast.queuestate.v1.OriginR\x06origin\x12H\n" +
-	"\fdependencies\x18\x14 \x01(\v2$.holdfast.queuestate.v1.DependenciesR\fdependencies\"f\n" +
+	"\fdependencies\x18\x14 \x01(\v2$.holdfast.queuestate.v1.DependenciesR\fdependencies\x12!\n" +
+	"\ffairness_key\x18\x15 \x01(\tR\vfairnessKey\x12A\n" +
+	"\n" +
+	"attributes\x18\x16 \x03(\v2!.holdfast.queuestate.v1.AttributeR\n" +
+	"attributes\x12\x18\n" +
+	"\areplace\x18\x17 \x01(\bR\areplace\x12\x19\n" +
+	"\bdedup_id\x18\x18 \x01(\tR\adedupId\x12\x10\n" +
+	"\x03sqs\x18\x19 \x01(\bR\x03sqs\"f\n" +
 	"\aEnqueue\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x125\n" +
 	"\x05tasks\x18\x02 \x03(\v2\x1f.holdfast.queuestate.v1.NewTaskR\x05tasks\x12\x0e\n" +
 	"\x02by\x18\x03 \x01(\tR\x02by\"L\n" +
 	"\x0eEnqueueResults\x12:\n" +
-	"\aresults\x18\x01 \x03(\v2 .holdfast.queuestate.v1.EnqueuedR\aresults\"y\n" +
+	"\aresults\x18\x01 \x03(\v2 .holdfast.queuestate.v1.EnqueuedR\aresults\"\x95\x01\n" +
 	"\bEnqueued\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x123\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x12\n" +
 	"\x04code\x18\x03 \x01(\rR\x04code\x12\x14\n" +
-	"\x05error\x18\x04 \x01(\tR\x05error\"l\n" +
+	"\x05error\x18\x04 \x01(\tR\x05error\x12\x1a\n" +
+	"\breplaced\x18\x05 \x01(\bR\breplaced\"l\n" +
 	"\bSelector\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05types\x18\x02 \x03(\tR\x05types\x124\n" +
-	"\x06labels\x18\x03 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\x06labels\"\xe5\x01\n" +
+	"\x06labels\x18\x03 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\x06labels\"\xf7\x01\n" +
 	"\n" +
 	"LeaseTasks\x12<\n" +
 	"\bselector\x18\x01 \x01(\v2 .holdfast.queuestate.v1.SelectorR\bselector\x12\x16\n" +
@@ -2300,7 +2509,8 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x06secret\x18\x05 \x01(\fR\x06secret\x12\x1f\n" +
 	"\vrate_policy\x18\x06 \x01(\tR\n" +
 	"ratePolicy\x12\x1b\n" +
-	"\tmax_bytes\x18\a \x01(\rR\bmaxBytes\"\x98\x01\n" +
+	"\tmax_bytes\x18\a \x01(\rR\bmaxBytes\x12\x10\n" +
+	"\x03sqs\x18\b \x01(\bR\x03sqs\"\x98\x01\n" +
 	"\x06Leased\x125\n" +
 	"\x06grants\x18\x01 \x03(\v2\x1d.holdfast.queuestate.v1.GrantR\x06grants\x12\x16\n" +
 	"\x06secret\x18\x02 \x01(\fR\x06secret\x12?\n" +
@@ -2349,7 +2559,22 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x05token\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.TokenR\x05token\x12\x19\n" +
 	"\bdelay_ms\x18\x02 \x01(\x03R\adelayMs\x12\x1f\n" +
 	"\bpriority\x18\x03 \x01(\rH\x00R\bpriority\x88\x01\x01B\v\n" +
-	"\t_priority\"m\n" +
+	"\t_priority\"\x84\x01\n" +
+	"\x0eReportProgress\x123\n" +
+	"\x05token\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.TokenR\x05token\x12\x1d\n" +
+	"\apercent\x18\x02 \x01(\x01H\x00R\apercent\x88\x01\x01\x12\x12\n" +
+	"\x04note\x18\x03 \x01(\tR\x04noteB\n" +
+	"\n" +
+	"\b_percent\"\xc3\x01\n" +
+	"\n" +
+	"UpdateTask\x123\n" +
+	"\x04task\x18\x01 \x01(\v2\x1f.holdfast.queuestate.v1.TaskRefR\x04task\x12\x1f\n" +
+	"\bpriority\x18\x02 \x01(\rH\x00R\bpriority\x88\x01\x01\x12\x1a\n" +
+	"\x06run_at\x18\x03 \x01(\x03H\x01R\x05runAt\x88\x01\x01\x12\x1e\n" +
+	"\bdelay_ms\x18\x04 \x01(\x03H\x02R\adelayMs\x88\x01\x01B\v\n" +
+	"\t_priorityB\t\n" +
+	"\a_run_atB\v\n" +
+	"\t_delay_ms\"m\n" +
 	"\aTaskRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x0e\n" +
@@ -2365,13 +2590,14 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x04late\x18\x06 \x01(\bR\x04late\" \n" +
 	"\bQueueRef\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\"\a\n" +
-	"\x05Empty\"\x94\x02\n" +
+	"\x05Empty\"\xaf\x02\n" +
 	"\tConfigure\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12<\n" +
 	"\bsettings\x18\x02 \x01(\v2 .holdfast.queuestate.v1.SettingsR\bsettings\x12L\n" +
 	"\vtype_limits\x18\x03 \x03(\v2+.holdfast.queuestate.v1.Configure.TypeLimitR\n" +
 	"typeLimits\x12#\n" +
-	"\rdefault_quota\x18\x04 \x01(\bR\fdefaultQuota\x1a@\n" +
+	"\rdefault_quota\x18\x04 \x01(\bR\fdefaultQuota\x12\x19\n" +
+	"\bkeep_sqs\x18\x05 \x01(\bR\akeepSqs\x1a@\n" +
 	"\tTypeLimit\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x1f\n" +
 	"\vmax_running\x18\x02 \x01(\rR\n" +
@@ -2451,7 +2677,7 @@ func file_holdfast_queuestate_v1_ops_proto_rawDescGZIP() []byte {
 	return file_holdfast_queuestate_v1_ops_proto_rawDescData
 }
 
-var file_holdfast_queuestate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_holdfast_queuestate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_holdfast_queuestate_v1_ops_proto_goTypes = []any{
 	(*NewTask)(nil),             // 0: holdfast.queuestate.v1.NewTask
 	(*Enqueue)(nil),             // 1: holdfast.queuestate.v1.Enqueue
@@ -2468,71 +2694,77 @@ var file_holdfast_queuestate_v1_ops_proto_goTypes = []any{
 	(*Extend)(nil),              // 12: holdfast.queuestate.v1.Extend
 	(*Extended)(nil),            // 13: holdfast.queuestate.v1.Extended
 	(*Release)(nil),             // 14: holdfast.queuestate.v1.Release
-	(*TaskRef)(nil),             // 15: holdfast.queuestate.v1.TaskRef
-	(*Outcome)(nil),             // 16: holdfast.queuestate.v1.Outcome
-	(*QueueRef)(nil),            // 17: holdfast.queuestate.v1.QueueRef
-	(*Empty)(nil),               // 18: holdfast.queuestate.v1.Empty
-	(*Configure)(nil),           // 19: holdfast.queuestate.v1.Configure
-	(*Pause)(nil),               // 20: holdfast.queuestate.v1.Pause
-	(*JobRef)(nil),              // 21: holdfast.queuestate.v1.JobRef
-	(*TaskInfo)(nil),            // 22: holdfast.queuestate.v1.TaskInfo
-	(*TaskIDs)(nil),             // 23: holdfast.queuestate.v1.TaskIDs
-	(*ListTasks)(nil),           // 24: holdfast.queuestate.v1.ListTasks
-	(*TaskList)(nil),            // 25: holdfast.queuestate.v1.TaskList
-	(*QueueInfo)(nil),           // 26: holdfast.queuestate.v1.QueueInfo
-	(*Percentiles)(nil),         // 27: holdfast.queuestate.v1.Percentiles
-	(*ListQueues)(nil),          // 28: holdfast.queuestate.v1.ListQueues
-	(*QueueList)(nil),           // 29: holdfast.queuestate.v1.QueueList
-	(*Configure_TypeLimit)(nil), // 30: holdfast.queuestate.v1.Configure.TypeLimit
-	(*Backoff)(nil),             // 31: holdfast.queuestate.v1.Backoff
-	(*Pair)(nil),                // 32: holdfast.queuestate.v1.Pair
-	(*Origin)(nil),              // 33: holdfast.queuestate.v1.Origin
-	(*Dependencies)(nil),        // 34: holdfast.queuestate.v1.Dependencies
-	(State)(0),                  // 35: holdfast.queuestate.v1.State
-	(*Settings)(nil),            // 36: holdfast.queuestate.v1.Settings
-	(*Task)(nil),                // 37: holdfast.queuestate.v1.Task
-	(*Body)(nil),                // 38: holdfast.queuestate.v1.Body
-	(*Parent)(nil),              // 39: holdfast.queuestate.v1.Parent
-	(*Filter)(nil),              // 40: holdfast.queuestate.v1.Filter
-	(*Queue)(nil),               // 41: holdfast.queuestate.v1.Queue
-	(*Events)(nil),              // 42: holdfast.queuestate.v1.Events
+	(*ReportProgress)(nil),      // 15: holdfast.queuestate.v1.ReportProgress
+	(*UpdateTask)(nil),          // 16: holdfast.queuestate.v1.UpdateTask
+	(*TaskRef)(nil),             // 17: holdfast.queuestate.v1.TaskRef
+	(*Outcome)(nil),             // 18: holdfast.queuestate.v1.Outcome
+	(*QueueRef)(nil),            // 19: holdfast.queuestate.v1.QueueRef
+	(*Empty)(nil),               // 20: holdfast.queuestate.v1.Empty
+	(*Configure)(nil),           // 21: holdfast.queuestate.v1.Configure
+	(*Pause)(nil),               // 22: holdfast.queuestate.v1.Pause
+	(*JobRef)(nil),              // 23: holdfast.queuestate.v1.JobRef
+	(*TaskInfo)(nil),            // 24: holdfast.queuestate.v1.TaskInfo
+	(*TaskIDs)(nil),             // 25: holdfast.queuestate.v1.TaskIDs
+	(*ListTasks)(nil),           // 26: holdfast.queuestate.v1.ListTasks
+	(*TaskList)(nil),            // 27: holdfast.queuestate.v1.TaskList
+	(*QueueInfo)(nil),           // 28: holdfast.queuestate.v1.QueueInfo
+	(*Percentiles)(nil),         // 29: holdfast.queuestate.v1.Percentiles
+	(*ListQueues)(nil),          // 30: holdfast.queuestate.v1.ListQueues
+	(*QueueList)(nil),           // 31: holdfast.queuestate.v1.QueueList
+	(*Configure_TypeLimit)(nil), // 32: holdfast.queuestate.v1.Configure.TypeLimit
+	(*Backoff)(nil),             // 33: holdfast.queuestate.v1.Backoff
+	(*Pair)(nil),                // 34: holdfast.queuestate.v1.Pair
+	(*Origin)(nil),              // 35: holdfast.queuestate.v1.Origin
+	(*Dependencies)(nil),        // 36: holdfast.queuestate.v1.Dependencies
+	(*Attribute)(nil),           // 37: holdfast.queuestate.v1.Attribute
+	(State)(0),                  // 38: holdfast.queuestate.v1.State
+	(*Settings)(nil),            // 39: holdfast.queuestate.v1.Settings
+	(*Task)(nil),                // 40: holdfast.queuestate.v1.Task
+	(*Body)(nil),                // 41: holdfast.queuestate.v1.Body
+	(*Parent)(nil),              // 42: holdfast.queuestate.v1.Parent
+	(*Filter)(nil),              // 43: holdfast.queuestate.v1.Filter
+	(*Queue)(nil),               // 44: holdfast.queuestate.v1.Queue
+	(*Events)(nil),              // 45: holdfast.queuestate.v1.Events
 }
 var file_holdfast_queuestate_v1_ops_proto_depIdxs = []int32{
-	31, // 0: holdfast.queuestate.v1.NewTask.backoff:type_name -> holdfast.queuestate.v1.Backoff
-	32, // 1: holdfast.queuestate.v1.NewTask.requires:type_name -> holdfast.queuestate.v1.Pair
-	32, // 2: holdfast.queuestate.v1.NewTask.trace_context:type_name -> holdfast.queuestate.v1.Pair
-	33, // 3: holdfast.queuestate.v1.NewTask.origin:type_name -> holdfast.queuestate.v1.Origin
-	34, // 4: holdfast.queuestate.v1.NewTask.dependencies:type_name -> holdfast.queuestate.v1.Dependencies
-	0,  // 5: holdfast.queuestate.v1.Enqueue.tasks:type_name -> holdfast.queuestate.v1.NewTask
-	3,  // 6: holdfast.queuestate.v1.EnqueueResults.results:type_name -> holdfast.queuestate.v1.Enqueued
-	35, // 7: holdfast.queuestate.v1.Enqueued.state:type_name -> holdfast.queuestate.v1.State
-	32, // 8: holdfast.queuestate.v1.Selector.labels:type_name -> holdfast.queuestate.v1.Pair
-	4,  // 9: holdfast.queuestate.v1.LeaseTasks.selector:type_name -> holdfast.queuestate.v1.Selector
-	7,  // 10: holdfast.queuestate.v1.Leased.grants:type_name -> holdfast.queuestate.v1.Grant
-	8,  // 11: holdfast.queuestate.v1.Leased.available:type_name -> holdfast.queuestate.v1.Available
-	9,  // 12: holdfast.queuestate.v1.Complete.token:type_name -> holdfast.queuestate.v1.Token
-	0,  // 13: holdfast.queuestate.v1.Complete.follow_ups:type_name -> holdfast.queuestate.v1.NewTask
-	9,  // 14: holdfast.queuestate.v1.Fail.token:type_name -> holdfast.queuestate.v1.Token
-	9,  // 15: holdfast.queuestate.v1.Extend.token:type_name -> holdfast.queuestate.v1.Token
-	9,  // 16: holdfast.queuestate.v1.Release.token:type_name -> holdfast.queuestate.v1.Token
-	35, // 17: holdfast.queuestate.v1.Outcome.state:type_name -> holdfast.queuestate.v1.State
-	36, // 18: holdfast.queuestate.v1.Configure.settings:type_name -> holdfast.queuestate.v1.Settings
-	30, // 19: holdfast.queuestate.v1.Configure.type_limits:type_name -> holdfast.queuestate.v1.Configure.TypeLimit
-	37, // 20: holdfast.queuestate.v1.TaskInfo.task:type_name -> holdfast.queuestate.v1.Task
-	38, // 21: holdfast.queuestate.v1.TaskInfo.body:type_name -> holdfast.queuestate.v1.Body
-	39, // 22: holdfast.queuestate.v1.TaskInfo.parents:type_name -> holdfast.queuestate.v1.Parent
-	40, // 23: holdfast.queuestate.v1.ListTasks.filter:type_name -> holdfast.queuestate.v1.Filter
-	22, // 24: holdfast.queuestate.v1.TaskList.tasks:type_name -> holdfast.queuestate.v1.TaskInfo
-	41, // 25: holdfast.queuestate.v1.QueueInfo.queue:type_name -> holdfast.queuestate.v1.Queue
-	42, // 26: holdfast.queuestate.v1.QueueInfo.recent:type_name -> holdfast.queuestate.v1.Events
-	27, // 27: holdfast.queuestate.v1.QueueInfo.wait:type_name -> holdfast.queuestate.v1.Percentiles
-	27, // 28: holdfast.queuestate.v1.QueueInfo.run:type_name -> holdfast.queuestate.v1.Percentiles
-	26, // 29: holdfast.queuestate.v1.QueueList.queues:type_name -> holdfast.queuestate.v1.QueueInfo
-	30, // [30:30] is the sub-list for method output_type
-	30, // [30:30] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	33, // 0: holdfast.queuestate.v1.NewTask.backoff:type_name -> holdfast.queuestate.v1.Backoff
+	34, // 1: holdfast.queuestate.v1.NewTask.requires:type_name -> holdfast.queuestate.v1.Pair
+	34, // 2: holdfast.queuestate.v1.NewTask.trace_context:type_name -> holdfast.queuestate.v1.Pair
+	35, // 3: holdfast.queuestate.v1.NewTask.origin:type_name -> holdfast.queuestate.v1.Origin
+	36, // 4: holdfast.queuestate.v1.NewTask.dependencies:type_name -> holdfast.queuestate.v1.Dependencies
+	37, // 5: holdfast.queuestate.v1.NewTask.attributes:type_name -> holdfast.queuestate.v1.Attribute
+	0,  // 6: holdfast.queuestate.v1.Enqueue.tasks:type_name -> holdfast.queuestate.v1.NewTask
+	3,  // 7: holdfast.queuestate.v1.EnqueueResults.results:type_name -> holdfast.queuestate.v1.Enqueued
+	38, // 8: holdfast.queuestate.v1.Enqueued.state:type_name -> holdfast.queuestate.v1.State
+	34, // 9: holdfast.queuestate.v1.Selector.labels:type_name -> holdfast.queuestate.v1.Pair
+	4,  // 10: holdfast.queuestate.v1.LeaseTasks.selector:type_name -> holdfast.queuestate.v1.Selector
+	7,  // 11: holdfast.queuestate.v1.Leased.grants:type_name -> holdfast.queuestate.v1.Grant
+	8,  // 12: holdfast.queuestate.v1.Leased.available:type_name -> holdfast.queuestate.v1.Available
+	9,  // 13: holdfast.queuestate.v1.Complete.token:type_name -> holdfast.queuestate.v1.Token
+	0,  // 14: holdfast.queuestate.v1.Complete.follow_ups:type_name -> holdfast.queuestate.v1.NewTask
+	9,  // 15: holdfast.queuestate.v1.Fail.token:type_name -> holdfast.queuestate.v1.Token
+	9,  // 16: holdfast.queuestate.v1.Extend.token:type_name -> holdfast.queuestate.v1.Token
+	9,  // 17: holdfast.queuestate.v1.Release.token:type_name -> holdfast.queuestate.v1.Token
+	9,  // 18: holdfast.queuestate.v1.ReportProgress.token:type_name -> holdfast.queuestate.v1.Token
+	17, // 19: holdfast.queuestate.v1.UpdateTask.task:type_name -> holdfast.queuestate.v1.TaskRef
+	38, // 20: holdfast.queuestate.v1.Outcome.state:type_name -> holdfast.queuestate.v1.State
+	39, // 21: holdfast.queuestate.v1.Configure.settings:type_name -> holdfast.queuestate.v1.Settings
+	32, // 22: holdfast.queuestate.v1.Configure.type_limits:type_name -> holdfast.queuestate.v1.Configure.TypeLimit
+	40, // 23: holdfast.queuestate.v1.TaskInfo.task:type_name -> holdfast.queuestate.v1.Task
+	41, // 24: holdfast.queuestate.v1.TaskInfo.body:type_name -> holdfast.queuestate.v1.Body
+	42, // 25: holdfast.queuestate.v1.TaskInfo.parents:type_name -> holdfast.queuestate.v1.Parent
+	43, // 26: holdfast.queuestate.v1.ListTasks.filter:type_name -> holdfast.queuestate.v1.Filter
+	24, // 27: holdfast.queuestate.v1.TaskList.tasks:type_name -> holdfast.queuestate.v1.TaskInfo
+	44, // 28: holdfast.queuestate.v1.QueueInfo.queue:type_name -> holdfast.queuestate.v1.Queue
+	45, // 29: holdfast.queuestate.v1.QueueInfo.recent:type_name -> holdfast.queuestate.v1.Events
+	29, // 30: holdfast.queuestate.v1.QueueInfo.wait:type_name -> holdfast.queuestate.v1.Percentiles
+	29, // 31: holdfast.queuestate.v1.QueueInfo.run:type_name -> holdfast.queuestate.v1.Percentiles
+	28, // 32: holdfast.queuestate.v1.QueueList.queues:type_name -> holdfast.queuestate.v1.QueueInfo
+	33, // [33:33] is the sub-list for method output_type
+	33, // [33:33] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_ops_proto_init() }
@@ -2544,15 +2776,17 @@ func file_holdfast_queuestate_v1_ops_proto_init() {
 	file_holdfast_queuestate_v1_rows_proto_init()
 	file_holdfast_queuestate_v1_ops_proto_msgTypes[11].OneofWrappers = []any{}
 	file_holdfast_queuestate_v1_ops_proto_msgTypes[14].OneofWrappers = []any{}
-	file_holdfast_queuestate_v1_ops_proto_msgTypes[25].OneofWrappers = []any{}
-	file_holdfast_queuestate_v1_ops_proto_msgTypes[26].OneofWrappers = []any{}
+	file_holdfast_queuestate_v1_ops_proto_msgTypes[15].OneofWrappers = []any{}
+	file_holdfast_queuestate_v1_ops_proto_msgTypes[16].OneofWrappers = []any{}
+	file_holdfast_queuestate_v1_ops_proto_msgTypes[27].OneofWrappers = []any{}
+	file_holdfast_queuestate_v1_ops_proto_msgTypes[28].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queuestate_v1_ops_proto_rawDesc), len(file_holdfast_queuestate_v1_ops_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -126,6 +126,10 @@ const (
 	Transition_DEPENDENCY_RETRIED Transition_Event = 15
 	// An operator has ended the lease.
 	Transition_LEASE_REVOKED Transition_Event = 16
+	// A caller has changed the time or the priority.
+	Transition_UPDATED Transition_Event = 17
+	// A new task with the same unique key has taken its place.
+	Transition_REPLACED Transition_Event = 18
 )
 
 // Enum value maps for Transition_Event.
@@ -148,6 +152,8 @@ var (
 		14: "DEPENDENCY_FAILED",
 		15: "DEPENDENCY_RETRIED",
 		16: "LEASE_REVOKED",
+		17: "UPDATED",
+		18: "REPLACED",
 	}
 	Transition_Event_value = map[string]int32{
 		"ENQUEUED":           0,
@@ -167,6 +173,8 @@ var (
 		"DEPENDENCY_FAILED":  14,
 		"DEPENDENCY_RETRIED": 15,
 		"LEASE_REVOKED":      16,
+		"UPDATED":            17,
+		"REPLACED":           18,
 	}
 )
 
@@ -194,7 +202,7 @@ func (x Transition_Event) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Transition_Event.Descriptor instead.
 func (Transition_Event) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{5, 0}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{6, 0}
 }
 
 type Job_Action int32
@@ -243,7 +251,7 @@ func (x Job_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Job_Action.Descriptor instead.
 func (Job_Action) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{18, 0}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{24, 0}
 }
 
 // Pair is an entry of a map. Lists of pairs are sorted by key.
@@ -505,7 +513,21 @@ type Task struct {
 	// It is skipped, and would be revived if its dependencies were retried.
 	Repairable bool `protobuf:"varint,47,opt,name=repairable,proto3" json:"repairable,omitempty"`
 	// How often the connection of its worker was closed, since it was enqueued or retried.
-	Disconnects   uint32 `protobuf:"varint,48,opt,name=disconnects,proto3" json:"disconnects,omitempty"`
+	Disconnects uint32 `protobuf:"varint,48,opt,name=disconnects,proto3" json:"disconnects,omitempty"`
+	// The remaining fields are set from feature level 12 on.
+	FairnessKey string `protobuf:"bytes,49,opt,name=fairness_key,json=fairnessKey,proto3" json:"fairness_key,omitempty"`
+	// Of the latest lease.
+	Progress *Progress `protobuf:"bytes,50,opt,name=progress,proto3" json:"progress,omitempty"`
+	// When a client of SQS first received the task.
+	FirstReceivedAt int64 `protobuf:"varint,51,opt,name=first_received_at,json=firstReceivedAt,proto3" json:"first_received_at,omitempty"`
+	// The task that took over the unique key while this one was running.
+	ReplacedBy uint64 `protobuf:"varint,52,opt,name=replaced_by,json=replacedBy,proto3" json:"replaced_by,omitempty"`
+	// The task was replaced after this job had begun, so jobs up to this one leave it alone.
+	NewerThanJob uint64 `protobuf:"varint,53,opt,name=newer_than_job,json=newerThanJob,proto3" json:"newer_than_job,omitempty"`
+	// The last time to run that a caller chose after the task was enqueued.
+	ChosenRunAt int64 `protobuf:"varint,54,opt,name=chosen_run_at,json=chosenRunAt,proto3" json:"chosen_run_at,omitempty"`
+	// See NewTask.sqs.
+	FromSqs       bool `protobuf:"varint,55,opt,name=from_sqs,json=fromSqs,proto3" json:"from_sqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -848,21 +870,132 @@ func (x *Task) GetDisconnects() uint32 {
 	return 0
 }
 
+func (x *Task) GetFairnessKey() string {
+	if x != nil {
+		return x.FairnessKey
+	}
+	return ""
+}
+
+func (x *Task) GetProgress() *Progress {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
+func (x *Task) GetFirstReceivedAt() int64 {
+	if x != nil {
+		return x.FirstReceivedAt
+	}
+	return 0
+}
+
+func (x *Task) GetReplacedBy() uint64 {
+	if x != nil {
+		return x.ReplacedBy
+	}
+	return 0
+}
+
+func (x *Task) GetNewerThanJob() uint64 {
+	if x != nil {
+		return x.NewerThanJob
+	}
+	return 0
+}
+
+func (x *Task) GetChosenRunAt() int64 {
+	if x != nil {
+		return x.ChosenRunAt
+	}
+	return 0
+}
+
+func (x *Task) GetFromSqs() bool {
+	if x != nil {
+		return x.FromSqs
+	}
+	return false
+}
+
+type Progress struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Percent       float64                `protobuf:"fixed64,1,opt,name=percent,proto3" json:"percent,omitempty"`
+	Note          string                 `protobuf:"bytes,2,opt,name=note,proto3" json:"note,omitempty"`
+	At            int64                  `protobuf:"varint,3,opt,name=at,proto3" json:"at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Progress) Reset() {
+	*x = Progress{}
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Progress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Progress) ProtoMessage() {}
+
+func (x *Progress) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Progress.ProtoReflect.Descriptor instead.
+func (*Progress) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Progress) GetPercent() float64 {
+	if x != nil {
+		return x.Percent
+	}
+	return 0
+}
+
+func (x *Progress) GetNote() string {
+	if x != nil {
+		return x.Note
+	}
+	return ""
+}
+
+func (x *Progress) GetAt() int64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
+}
+
 type Lease struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Secret    []byte                 `protobuf:"bytes,1,opt,name=secret,proto3" json:"secret,omitempty"`
 	Worker    string                 `protobuf:"bytes,2,opt,name=worker,proto3" json:"worker,omitempty"`
 	StartedAt int64                  `protobuf:"varint,3,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
 	// 0 after the lease has ended. Only running tasks, and tasks that were cancelled while running, have another value.
-	ExpiresAt     int64 `protobuf:"varint,4,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	LengthMs      int64 `protobuf:"varint,5,opt,name=length_ms,json=lengthMs,proto3" json:"length_ms,omitempty"`
+	ExpiresAt int64 `protobuf:"varint,4,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	LengthMs  int64 `protobuf:"varint,5,opt,name=length_ms,json=lengthMs,proto3" json:"length_ms,omitempty"`
+	// A client of SQS has it, so it ends by the rules in sqs.go.
+	Sqs           bool `protobuf:"varint,6,opt,name=sqs,proto3" json:"sqs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[4]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -874,7 +1007,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[4]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -887,7 +1020,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Lease) GetSecret() []byte {
@@ -925,6 +1058,13 @@ func (x *Lease) GetLengthMs() int64 {
 	return 0
 }
 
+func (x *Lease) GetSqs() bool {
+	if x != nil {
+		return x.Sqs
+	}
+	return false
+}
+
 type Transition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	At            int64                  `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
@@ -939,7 +1079,7 @@ type Transition struct {
 
 func (x *Transition) Reset() {
 	*x = Transition{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[5]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -951,7 +1091,7 @@ func (x *Transition) String() string {
 func (*Transition) ProtoMessage() {}
 
 func (x *Transition) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[5]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -964,7 +1104,7 @@ func (x *Transition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Transition.ProtoReflect.Descriptor instead.
 func (*Transition) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Transition) GetAt() int64 {
@@ -1010,16 +1150,18 @@ func (x *Transition) GetError() string {
 }
 
 type Body struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Payload       []byte                 `protobuf:"bytes,1,opt,name=payload,proto3" json:"payload,omitempty"`
-	TraceContext  []*Pair                `protobuf:"bytes,2,rep,name=trace_context,json=traceContext,proto3" json:"trace_context,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Payload      []byte                 `protobuf:"bytes,1,opt,name=payload,proto3" json:"payload,omitempty"`
+	TraceContext []*Pair                `protobuf:"bytes,2,rep,name=trace_context,json=traceContext,proto3" json:"trace_context,omitempty"`
+	// Sorted by name.
+	Attributes    []*Attribute `protobuf:"bytes,3,rep,name=attributes,proto3" json:"attributes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Body) Reset() {
 	*x = Body{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[6]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1031,7 +1173,7 @@ func (x *Body) String() string {
 func (*Body) ProtoMessage() {}
 
 func (x *Body) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[6]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1044,7 +1186,7 @@ func (x *Body) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Body.ProtoReflect.Descriptor instead.
 func (*Body) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Body) GetPayload() []byte {
@@ -1061,6 +1203,73 @@ func (x *Body) GetTraceContext() []*Pair {
 	return nil
 }
 
+func (x *Body) GetAttributes() []*Attribute {
+	if x != nil {
+		return x.Attributes
+	}
+	return nil
+}
+
+type Attribute struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Type          string                 `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
+	Value         string                 `protobuf:"bytes,3,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Attribute) Reset() {
+	*x = Attribute{}
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Attribute) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Attribute) ProtoMessage() {}
+
+func (x *Attribute) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Attribute.ProtoReflect.Descriptor instead.
+func (*Attribute) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Attribute) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Attribute) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *Attribute) GetValue() string {
+	if x != nil {
+		return x.Value
+	}
+	return ""
+}
+
 type Result struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Result        []byte                 `protobuf:"bytes,1,opt,name=result,proto3" json:"result,omitempty"`
@@ -1070,7 +1279,7 @@ type Result struct {
 
 func (x *Result) Reset() {
 	*x = Result{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[7]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1082,7 +1291,7 @@ func (x *Result) String() string {
 func (*Result) ProtoMessage() {}
 
 func (x *Result) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[7]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1095,7 +1304,7 @@ func (x *Result) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Result.ProtoReflect.Descriptor instead.
 func (*Result) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Result) GetResult() []byte {
@@ -1116,7 +1325,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[8]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1128,7 +1337,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[8]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1141,7 +1350,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Counters) GetTask() uint64 {
@@ -1170,7 +1379,7 @@ type Unique struct {
 
 func (x *Unique) Reset() {
 	*x = Unique{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[9]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1391,7 @@ func (x *Unique) String() string {
 func (*Unique) ProtoMessage() {}
 
 func (x *Unique) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[9]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1404,7 @@ func (x *Unique) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unique.ProtoReflect.Descriptor instead.
 func (*Unique) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Unique) GetHolder() uint64 {
@@ -1224,7 +1433,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1236,7 +1445,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1249,7 +1458,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Window) GetQueue() string {
@@ -1304,14 +1513,20 @@ type Queue struct {
 	// A restore paused the queue.
 	Restored bool `protobuf:"varint,17,opt,name=restored,proto3" json:"restored,omitempty"`
 	// The sum of Task.counted_bytes.
-	Bytes         uint64 `protobuf:"varint,18,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Bytes uint64 `protobuf:"varint,18,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// The last number that was given out as a turn. It is 0 until a task with a fairness key is ready.
+	LastTurn uint64 `protobuf:"varint,19,opt,name=last_turn,json=lastTurn,proto3" json:"last_turn,omitempty"`
+	// Set while a changed max_running_per_key has yet to be applied to the leases from this one on.
+	RecheckFrom *LeasePosition `protobuf:"bytes,20,opt,name=recheck_from,json=recheckFrom,proto3" json:"recheck_from,omitempty"`
+	// The queue is deleted when its jobs are done, unless it has got new tasks.
+	Deleting      bool `protobuf:"varint,21,opt,name=deleting,proto3" json:"deleting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Queue) Reset() {
 	*x = Queue{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1323,7 +1538,7 @@ func (x *Queue) String() string {
 func (*Queue) ProtoMessage() {}
 
 func (x *Queue) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1336,7 +1551,7 @@ func (x *Queue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Queue.ProtoReflect.Descriptor instead.
 func (*Queue) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Queue) GetName() string {
@@ -1465,6 +1680,236 @@ func (x *Queue) GetBytes() uint64 {
 	return 0
 }
 
+func (x *Queue) GetLastTurn() uint64 {
+	if x != nil {
+		return x.LastTurn
+	}
+	return 0
+}
+
+func (x *Queue) GetRecheckFrom() *LeasePosition {
+	if x != nil {
+		return x.RecheckFrom
+	}
+	return nil
+}
+
+func (x *Queue) GetDeleting() bool {
+	if x != nil {
+		return x.Deleting
+	}
+	return false
+}
+
+type LeasePosition struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ExpiresAt     uint64                 `protobuf:"varint,1,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	Id            uint64                 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeasePosition) Reset() {
+	*x = LeasePosition{}
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeasePosition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeasePosition) ProtoMessage() {}
+
+func (x *LeasePosition) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeasePosition.ProtoReflect.Descriptor instead.
+func (*LeasePosition) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *LeasePosition) GetExpiresAt() uint64 {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return 0
+}
+
+func (x *LeasePosition) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+// Share is the row of a fairness key that has ready tasks or leases.
+type Share struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Key    string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Leases uint32                 `protobuf:"varint,2,opt,name=leases,proto3" json:"leases,omitempty"`
+	// The key has reached max_running_per_key, so it gets no turns.
+	Held bool `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
+	// The lanes in which it has ready tasks, sorted by type and number.
+	Lanes         []*ShareLane `protobuf:"bytes,4,rep,name=lanes,proto3" json:"lanes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Share) Reset() {
+	*x = Share{}
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Share) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Share) ProtoMessage() {}
+
+func (x *Share) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Share.ProtoReflect.Descriptor instead.
+func (*Share) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Share) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *Share) GetLeases() uint32 {
+	if x != nil {
+		return x.Leases
+	}
+	return 0
+}
+
+func (x *Share) GetHeld() bool {
+	if x != nil {
+		return x.Held
+	}
+	return false
+}
+
+func (x *Share) GetLanes() []*ShareLane {
+	if x != nil {
+		return x.Lanes
+	}
+	return nil
+}
+
+type ShareLane struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Type   string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
+	Number uint32                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
+	Ready  uint32                 `protobuf:"varint,3,opt,name=ready,proto3" json:"ready,omitempty"`
+	// One for each priority. Within a priority, the lowest turn is served first.
+	Turns []uint64 `protobuf:"varint,4,rep,packed,name=turns,proto3" json:"turns,omitempty"`
+	// Priority and id of the first ready task.
+	Priority      uint32 `protobuf:"varint,5,opt,name=priority,proto3" json:"priority,omitempty"`
+	Head          uint64 `protobuf:"varint,6,opt,name=head,proto3" json:"head,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShareLane) Reset() {
+	*x = ShareLane{}
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShareLane) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShareLane) ProtoMessage() {}
+
+func (x *ShareLane) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShareLane.ProtoReflect.Descriptor instead.
+func (*ShareLane) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ShareLane) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *ShareLane) GetNumber() uint32 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *ShareLane) GetReady() uint32 {
+	if x != nil {
+		return x.Ready
+	}
+	return 0
+}
+
+func (x *ShareLane) GetTurns() []uint64 {
+	if x != nil {
+		return x.Turns
+	}
+	return nil
+}
+
+func (x *ShareLane) GetPriority() uint32 {
+	if x != nil {
+		return x.Priority
+	}
+	return 0
+}
+
+func (x *ShareLane) GetHead() uint64 {
+	if x != nil {
+		return x.Head
+	}
+	return 0
+}
+
 // Settings are the settings of a queue. Fields that are not set have their default.
 type Settings struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -1476,15 +1921,17 @@ type Settings struct {
 	RetentionMs     *int64                 `protobuf:"varint,6,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
 	DeadRetentionMs *int64                 `protobuf:"varint,7,opt,name=dead_retention_ms,json=deadRetentionMs,proto3,oneof" json:"dead_retention_ms,omitempty"`
 	// 0 means no limit. If they are not set, the default of the cluster applies.
-	MaxTasks      *uint64 `protobuf:"varint,8,opt,name=max_tasks,json=maxTasks,proto3,oneof" json:"max_tasks,omitempty"`
-	MaxBytes      *uint64 `protobuf:"varint,9,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	MaxTasks         *uint64      `protobuf:"varint,8,opt,name=max_tasks,json=maxTasks,proto3,oneof" json:"max_tasks,omitempty"`
+	MaxBytes         *uint64      `protobuf:"varint,9,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
+	MaxRunningPerKey *uint32      `protobuf:"varint,10,opt,name=max_running_per_key,json=maxRunningPerKey,proto3,oneof" json:"max_running_per_key,omitempty"`
+	Sqs              *SQSSettings `protobuf:"bytes,11,opt,name=sqs,proto3" json:"sqs,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Settings) Reset() {
 	*x = Settings{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1496,7 +1943,7 @@ func (x *Settings) String() string {
 func (*Settings) ProtoMessage() {}
 
 func (x *Settings) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1509,7 +1956,7 @@ func (x *Settings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settings.ProtoReflect.Descriptor instead.
 func (*Settings) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Settings) GetMaxAttempts() uint32 {
@@ -1575,6 +2022,147 @@ func (x *Settings) GetMaxBytes() uint64 {
 	return 0
 }
 
+func (x *Settings) GetMaxRunningPerKey() uint32 {
+	if x != nil && x.MaxRunningPerKey != nil {
+		return *x.MaxRunningPerKey
+	}
+	return 0
+}
+
+func (x *Settings) GetSqs() *SQSSettings {
+	if x != nil {
+		return x.Sqs
+	}
+	return nil
+}
+
+// SQSSettings are the attributes of a queue for clients of SQS. Durations are in seconds.
+type SQSSettings struct {
+	state                protoimpl.MessageState `protogen:"open.v1"`
+	VisibilityTimeout    *uint32                `protobuf:"varint,1,opt,name=visibility_timeout,json=visibilityTimeout,proto3,oneof" json:"visibility_timeout,omitempty"`
+	Delay                *uint32                `protobuf:"varint,2,opt,name=delay,proto3,oneof" json:"delay,omitempty"`
+	Retention            *uint32                `protobuf:"varint,3,opt,name=retention,proto3,oneof" json:"retention,omitempty"`
+	MaxMessageBytes      *uint32                `protobuf:"varint,4,opt,name=max_message_bytes,json=maxMessageBytes,proto3,oneof" json:"max_message_bytes,omitempty"`
+	Wait                 *uint32                `protobuf:"varint,5,opt,name=wait,proto3,oneof" json:"wait,omitempty"`
+	DeduplicateByContent *bool                  `protobuf:"varint,6,opt,name=deduplicate_by_content,json=deduplicateByContent,proto3,oneof" json:"deduplicate_by_content,omitempty"`
+	DeduplicateInGroup   *bool                  `protobuf:"varint,7,opt,name=deduplicate_in_group,json=deduplicateInGroup,proto3,oneof" json:"deduplicate_in_group,omitempty"`
+	// The redrive policy. 0 means none.
+	MaxReceives     *uint32 `protobuf:"varint,8,opt,name=max_receives,json=maxReceives,proto3,oneof" json:"max_receives,omitempty"`
+	DeadLetterQueue *string `protobuf:"bytes,9,opt,name=dead_letter_queue,json=deadLetterQueue,proto3,oneof" json:"dead_letter_queue,omitempty"`
+	// The state machine sets these two.
+	CreatedAt     int64 `protobuf:"varint,10,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	ChangedAt     int64 `protobuf:"varint,11,opt,name=changed_at,json=changedAt,proto3" json:"changed_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SQSSettings) Reset() {
+	*x = SQSSettings{}
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SQSSettings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SQSSettings) ProtoMessage() {}
+
+func (x *SQSSettings) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SQSSettings.ProtoReflect.Descriptor instead.
+func (*SQSSettings) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *SQSSettings) GetVisibilityTimeout() uint32 {
+	if x != nil && x.VisibilityTimeout != nil {
+		return *x.VisibilityTimeout
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetDelay() uint32 {
+	if x != nil && x.Delay != nil {
+		return *x.Delay
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetRetention() uint32 {
+	if x != nil && x.Retention != nil {
+		return *x.Retention
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetMaxMessageBytes() uint32 {
+	if x != nil && x.MaxMessageBytes != nil {
+		return *x.MaxMessageBytes
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetWait() uint32 {
+	if x != nil && x.Wait != nil {
+		return *x.Wait
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetDeduplicateByContent() bool {
+	if x != nil && x.DeduplicateByContent != nil {
+		return *x.DeduplicateByContent
+	}
+	return false
+}
+
+func (x *SQSSettings) GetDeduplicateInGroup() bool {
+	if x != nil && x.DeduplicateInGroup != nil {
+		return *x.DeduplicateInGroup
+	}
+	return false
+}
+
+func (x *SQSSettings) GetMaxReceives() uint32 {
+	if x != nil && x.MaxReceives != nil {
+		return *x.MaxReceives
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetDeadLetterQueue() string {
+	if x != nil && x.DeadLetterQueue != nil {
+		return *x.DeadLetterQueue
+	}
+	return ""
+}
+
+func (x *SQSSettings) GetCreatedAt() int64 {
+	if x != nil {
+		return x.CreatedAt
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetChangedAt() int64 {
+	if x != nil {
+		return x.ChangedAt
+	}
+	return 0
+}
+
 // TaskType is the part of a queue with one type. Queue describes the fields that both have.
 type TaskType struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -1591,7 +2179,7 @@ type TaskType struct {
 
 func (x *TaskType) Reset() {
 	*x = TaskType{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1603,7 +2191,7 @@ func (x *TaskType) String() string {
 func (*TaskType) ProtoMessage() {}
 
 func (x *TaskType) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1616,7 +2204,7 @@ func (x *TaskType) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskType.ProtoReflect.Descriptor instead.
 func (*TaskType) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *TaskType) GetName() string {
@@ -1663,18 +2251,23 @@ func (x *TaskType) GetLanes() []*Lane {
 
 // Lane counts the tasks of a type that require the same labels.
 type Lane struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Number        uint32                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
-	Requires      []*Pair                `protobuf:"bytes,2,rep,name=requires,proto3" json:"requires,omitempty"`
-	Tasks         uint32                 `protobuf:"varint,3,opt,name=tasks,proto3" json:"tasks,omitempty"`
-	Ready         uint32                 `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Number   uint32                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	Requires []*Pair                `protobuf:"bytes,2,rep,name=requires,proto3" json:"requires,omitempty"`
+	Tasks    uint32                 `protobuf:"varint,3,opt,name=tasks,proto3" json:"tasks,omitempty"`
+	Ready    uint32                 `protobuf:"varint,4,opt,name=ready,proto3" json:"ready,omitempty"`
+	// The ready tasks that have a fairness key, and of these the ones whose key is held.
+	Keyed uint32 `protobuf:"varint,5,opt,name=keyed,proto3" json:"keyed,omitempty"`
+	Held  uint32 `protobuf:"varint,6,opt,name=held,proto3" json:"held,omitempty"`
+	// The turns of the tasks without a key; see ShareLane. Empty means 0 for all priorities.
+	Turns         []uint64 `protobuf:"varint,7,rep,packed,name=turns,proto3" json:"turns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Lane) Reset() {
 	*x = Lane{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1686,7 +2279,7 @@ func (x *Lane) String() string {
 func (*Lane) ProtoMessage() {}
 
 func (x *Lane) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1699,7 +2292,7 @@ func (x *Lane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lane.ProtoReflect.Descriptor instead.
 func (*Lane) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Lane) GetNumber() uint32 {
@@ -1730,6 +2323,27 @@ func (x *Lane) GetReady() uint32 {
 	return 0
 }
 
+func (x *Lane) GetKeyed() uint32 {
+	if x != nil {
+		return x.Keyed
+	}
+	return 0
+}
+
+func (x *Lane) GetHeld() uint32 {
+	if x != nil {
+		return x.Held
+	}
+	return 0
+}
+
+func (x *Lane) GetTurns() []uint64 {
+	if x != nil {
+		return x.Turns
+	}
+	return nil
+}
+
 type Events struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Enqueued      uint64                 `protobuf:"varint,1,opt,name=enqueued,proto3" json:"enqueued,omitempty"`
@@ -1748,7 +2362,7 @@ type Events struct {
 
 func (x *Events) Reset() {
 	*x = Events{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1760,7 +2374,7 @@ func (x *Events) String() string {
 func (*Events) ProtoMessage() {}
 
 func (x *Events) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1773,7 +2387,7 @@ func (x *Events) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Events.ProtoReflect.Descriptor instead.
 func (*Events) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Events) GetEnqueued() uint64 {
@@ -1853,7 +2467,7 @@ type Period struct {
 
 func (x *Period) Reset() {
 	*x = Period{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1865,7 +2479,7 @@ func (x *Period) String() string {
 func (*Period) ProtoMessage() {}
 
 func (x *Period) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1878,7 +2492,7 @@ func (x *Period) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Period.ProtoReflect.Descriptor instead.
 func (*Period) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Period) GetStartedAt() int64 {
@@ -1924,7 +2538,7 @@ type Filter struct {
 
 func (x *Filter) Reset() {
 	*x = Filter{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1936,7 +2550,7 @@ func (x *Filter) String() string {
 func (*Filter) ProtoMessage() {}
 
 func (x *Filter) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1949,7 +2563,7 @@ func (x *Filter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Filter.ProtoReflect.Descriptor instead.
 func (*Filter) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Filter) GetState() State {
@@ -2016,7 +2630,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2028,7 +2642,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2041,7 +2655,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Job) GetId() uint64 {
@@ -2128,16 +2742,18 @@ type StartJob struct {
 	Action Job_Action             `protobuf:"varint,2,opt,name=action,proto3,enum=holdfast.queuestate.v1.Job_Action" json:"action,omitempty"`
 	Filter *Filter                `protobuf:"bytes,3,opt,name=filter,proto3" json:"filter,omitempty"`
 	// If set, only these tasks are examined.
-	Ids           []uint64 `protobuf:"varint,4,rep,packed,name=ids,proto3" json:"ids,omitempty"`
-	Limit         uint32   `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
-	By            string   `protobuf:"bytes,6,opt,name=by,proto3" json:"by,omitempty"`
+	Ids   []uint64 `protobuf:"varint,4,rep,packed,name=ids,proto3" json:"ids,omitempty"`
+	Limit uint32   `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
+	By    string   `protobuf:"bytes,6,opt,name=by,proto3" json:"by,omitempty"`
+	// Ends valid leases instead of skipping their tasks.
+	Force         bool `protobuf:"varint,7,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StartJob) Reset() {
 	*x = StartJob{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[19]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2149,7 +2765,7 @@ func (x *StartJob) String() string {
 func (*StartJob) ProtoMessage() {}
 
 func (x *StartJob) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[19]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2162,7 +2778,7 @@ func (x *StartJob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJob.ProtoReflect.Descriptor instead.
 func (*StartJob) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *StartJob) GetQueue() string {
@@ -2207,6 +2823,13 @@ func (x *StartJob) GetBy() string {
 	return ""
 }
 
+func (x *StartJob) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 var File_holdfast_queuestate_v1_rows_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
@@ -2232,7 +2855,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"workflowId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
 	"\bschedule\x18\x03 \x01(\tR\bschedule\x12#\n" +
-	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\xd8\v\n" +
+	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\xeb\r\n" +
 	"\x04Task\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x12\n" +
@@ -2286,7 +2909,19 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"repairable\x18/ \x01(\bR\n" +
 	"repairable\x12 \n" +
-	"\vdisconnects\x180 \x01(\rR\vdisconnects\"\x92\x01\n" +
+	"\vdisconnects\x180 \x01(\rR\vdisconnects\x12!\n" +
+	"\ffairness_key\x181 \x01(\tR\vfairnessKey\x12<\n" +
+	"\bprogress\x182 \x01(\v2 .holdfast.queuestate.v1.ProgressR\bprogress\x12*\n" +
+	"\x11first_received_at\x183 \x01(\x03R\x0ffirstReceivedAt\x12\x1f\n" +
+	"\vreplaced_by\x184 \x01(\x04R\n" +
+	"replacedBy\x12$\n" +
+	"\x0enewer_than_job\x185 \x01(\x04R\fnewerThanJob\x12\"\n" +
+	"\rchosen_run_at\x186 \x01(\x03R\vchosenRunAt\x12\x19\n" +
+	"\bfrom_sqs\x187 \x01(\bR\afromSqs\"H\n" +
+	"\bProgress\x12\x18\n" +
+	"\apercent\x18\x01 \x01(\x01R\apercent\x12\x12\n" +
+	"\x04note\x18\x02 \x01(\tR\x04note\x12\x0e\n" +
+	"\x02at\x18\x03 \x01(\x03R\x02at\"\xa4\x01\n" +
 	"\x05Lease\x12\x16\n" +
 	"\x06secret\x18\x01 \x01(\fR\x06secret\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12\x1d\n" +
@@ -2294,7 +2929,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"started_at\x18\x03 \x01(\x03R\tstartedAt\x12\x1d\n" +
 	"\n" +
 	"expires_at\x18\x04 \x01(\x03R\texpiresAt\x12\x1b\n" +
-	"\tlength_ms\x18\x05 \x01(\x03R\blengthMs\"\xd9\x03\n" +
+	"\tlength_ms\x18\x05 \x01(\x03R\blengthMs\x12\x10\n" +
+	"\x03sqs\x18\x06 \x01(\bR\x03sqs\"\xf4\x03\n" +
 	"\n" +
 	"Transition\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12>\n" +
@@ -2302,7 +2938,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x05state\x18\x03 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x0e\n" +
 	"\x02by\x18\x04 \x01(\tR\x02by\x12\x18\n" +
 	"\aattempt\x18\x05 \x01(\rR\aattempt\x12\x14\n" +
-	"\x05error\x18\x06 \x01(\tR\x05error\"\x85\x02\n" +
+	"\x05error\x18\x06 \x01(\tR\x05error\"\xa0\x02\n" +
 	"\x05Event\x12\f\n" +
 	"\bENQUEUED\x10\x00\x12\a\n" +
 	"\x03DUE\x10\x01\x12\r\n" +
@@ -2325,10 +2961,19 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x06BURIED\x10\r\x12\x15\n" +
 	"\x11DEPENDENCY_FAILED\x10\x0e\x12\x16\n" +
 	"\x12DEPENDENCY_RETRIED\x10\x0f\x12\x11\n" +
-	"\rLEASE_REVOKED\x10\x10\"c\n" +
+	"\rLEASE_REVOKED\x10\x10\x12\v\n" +
+	"\aUPDATED\x10\x11\x12\f\n" +
+	"\bREPLACED\x10\x12\"\xa6\x01\n" +
 	"\x04Body\x12\x18\n" +
 	"\apayload\x18\x01 \x01(\fR\apayload\x12A\n" +
-	"\rtrace_context\x18\x02 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\ftraceContext\" \n" +
+	"\rtrace_context\x18\x02 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\ftraceContext\x12A\n" +
+	"\n" +
+	"attributes\x18\x03 \x03(\v2!.holdfast.queuestate.v1.AttributeR\n" +
+	"attributes\"I\n" +
+	"\tAttribute\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n" +
+	"\x05value\x18\x03 \x01(\tR\x05value\" \n" +
 	"\x06Result\x12\x16\n" +
 	"\x06result\x18\x01 \x01(\fR\x06result\"0\n" +
 	"\bCounters\x12\x12\n" +
@@ -2343,7 +2988,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"unique_key\x18\x02 \x01(\tR\tuniqueKey\x12\x1d\n" +
 	"\n" +
-	"held_until\x18\x03 \x01(\x03R\theldUntil\"\x8a\x05\n" +
+	"held_until\x18\x03 \x01(\x03R\theldUntil\"\x8d\x06\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12<\n" +
 	"\bsettings\x18\x02 \x01(\v2 .holdfast.queuestate.v1.SettingsR\bsettings\x12\x16\n" +
@@ -2363,7 +3008,26 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x13last_group_position\x18\x0f \x01(\x04R\x11lastGroupPosition\x12,\n" +
 	"\x12last_dead_position\x18\x10 \x01(\x04R\x10lastDeadPosition\x12\x1a\n" +
 	"\brestored\x18\x11 \x01(\bR\brestored\x12\x14\n" +
-	"\x05bytes\x18\x12 \x01(\x04R\x05bytes\"\xfd\x03\n" +
+	"\x05bytes\x18\x12 \x01(\x04R\x05bytes\x12\x1b\n" +
+	"\tlast_turn\x18\x13 \x01(\x04R\blastTurn\x12H\n" +
+	"\frecheck_from\x18\x14 \x01(\v2%.holdfast.queuestate.v1.LeasePositionR\vrecheckFrom\x12\x1a\n" +
+	"\bdeleting\x18\x15 \x01(\bR\bdeleting\">\n" +
+	"\rLeasePosition\x12\x1d\n" +
+	"\n" +
+	"expires_at\x18\x01 \x01(\x04R\texpiresAt\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\x04R\x02id\"~\n" +
+	"\x05Share\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n" +
+	"\x06leases\x18\x02 \x01(\rR\x06leases\x12\x12\n" +
+	"\x04held\x18\x03 \x01(\bR\x04held\x127\n" +
+	"\x05lanes\x18\x04 \x03(\v2!.holdfast.queuestate.v1.ShareLaneR\x05lanes\"\x93\x01\n" +
+	"\tShareLane\x12\x12\n" +
+	"\x04type\x18\x01 \x01(\tR\x04type\x12\x16\n" +
+	"\x06number\x18\x02 \x01(\rR\x06number\x12\x14\n" +
+	"\x05ready\x18\x03 \x01(\rR\x05ready\x12\x14\n" +
+	"\x05turns\x18\x04 \x03(\x04R\x05turns\x12\x1a\n" +
+	"\bpriority\x18\x05 \x01(\rR\bpriority\x12\x12\n" +
+	"\x04head\x18\x06 \x01(\x04R\x04head\"\x80\x05\n" +
 	"\bSettings\x12&\n" +
 	"\fmax_attempts\x18\x01 \x01(\rH\x00R\vmaxAttempts\x88\x01\x01\x129\n" +
 	"\abackoff\x18\x02 \x01(\v2\x1f.holdfast.queuestate.v1.BackoffR\abackoff\x12\"\n" +
@@ -2376,7 +3040,10 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\fretention_ms\x18\x06 \x01(\x03H\x04R\vretentionMs\x88\x01\x01\x12/\n" +
 	"\x11dead_retention_ms\x18\a \x01(\x03H\x05R\x0fdeadRetentionMs\x88\x01\x01\x12 \n" +
 	"\tmax_tasks\x18\b \x01(\x04H\x06R\bmaxTasks\x88\x01\x01\x12 \n" +
-	"\tmax_bytes\x18\t \x01(\x04H\aR\bmaxBytes\x88\x01\x01B\x0f\n" +
+	"\tmax_bytes\x18\t \x01(\x04H\aR\bmaxBytes\x88\x01\x01\x122\n" +
+	"\x13max_running_per_key\x18\n" +
+	" \x01(\rH\bR\x10maxRunningPerKey\x88\x01\x01\x125\n" +
+	"\x03sqs\x18\v \x01(\v2#.holdfast.queuestate.v1.SQSSettingsR\x03sqsB\x0f\n" +
 	"\r_max_attemptsB\r\n" +
 	"\v_timeout_msB\x0e\n" +
 	"\f_max_runningB\x0e\n" +
@@ -2386,7 +3053,33 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"_max_tasksB\f\n" +
 	"\n" +
-	"_max_bytes\"\xb9\x01\n" +
+	"_max_bytesB\x16\n" +
+	"\x14_max_running_per_key\"\xfb\x04\n" +
+	"\vSQSSettings\x122\n" +
+	"\x12visibility_timeout\x18\x01 \x01(\rH\x00R\x11visibilityTimeout\x88\x01\x01\x12\x19\n" +
+	"\x05delay\x18\x02 \x01(\rH\x01R\x05delay\x88\x01\x01\x12!\n" +
+	"\tretention\x18\x03 \x01(\rH\x02R\tretention\x88\x01\x01\x12/\n" +
+	"\x11max_message_bytes\x18\x04 \x01(\rH\x03R\x0fmaxMessageBytes\x88\x01\x01\x12\x17\n" +
+	"\x04wait\x18\x05 \x01(\rH\x04R\x04wait\x88\x01\x01\x129\n" +
+	"\x16deduplicate_by_content\x18\x06 \x01(\bH\x05R\x14deduplicateByContent\x88\x01\x01\x125\n" +
+	"\x14deduplicate_in_group\x18\a \x01(\bH\x06R\x12deduplicateInGroup\x88\x01\x01\x12&\n" +
+	"\fmax_receives\x18\b \x01(\rH\aR\vmaxReceives\x88\x01\x01\x12/\n" +
+	"\x11dead_letter_queue\x18\t \x01(\tH\bR\x0fdeadLetterQueue\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"created_at\x18\n" +
+	" \x01(\x03R\tcreatedAt\x12\x1d\n" +
+	"\n" +
+	"changed_at\x18\v \x01(\x03R\tchangedAtB\x15\n" +
+	"\x13_visibility_timeoutB\b\n" +
+	"\x06_delayB\f\n" +
+	"\n" +
+	"_retentionB\x14\n" +
+	"\x12_max_message_bytesB\a\n" +
+	"\x05_waitB\x19\n" +
+	"\x17_deduplicate_by_contentB\x17\n" +
+	"\x15_deduplicate_in_groupB\x0f\n" +
+	"\r_max_receivesB\x14\n" +
+	"\x12_dead_letter_queue\"\xb9\x01\n" +
 	"\bTaskType\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12\x1f\n" +
@@ -2394,12 +3087,15 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"maxRunning\x12\x14\n" +
 	"\x05depth\x18\x04 \x03(\rR\x05depth\x12\x16\n" +
 	"\x06leases\x18\x05 \x01(\rR\x06leases\x122\n" +
-	"\x05lanes\x18\x06 \x03(\v2\x1c.holdfast.queuestate.v1.LaneR\x05lanes\"\x84\x01\n" +
+	"\x05lanes\x18\x06 \x03(\v2\x1c.holdfast.queuestate.v1.LaneR\x05lanes\"\xc4\x01\n" +
 	"\x04Lane\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x128\n" +
 	"\brequires\x18\x02 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\brequires\x12\x14\n" +
 	"\x05tasks\x18\x03 \x01(\rR\x05tasks\x12\x14\n" +
-	"\x05ready\x18\x04 \x01(\rR\x05ready\"\xf9\x01\n" +
+	"\x05ready\x18\x04 \x01(\rR\x05ready\x12\x14\n" +
+	"\x05keyed\x18\x05 \x01(\rR\x05keyed\x12\x12\n" +
+	"\x04held\x18\x06 \x01(\rR\x04held\x12\x14\n" +
+	"\x05turns\x18\a \x03(\x04R\x05turns\"\xf9\x01\n" +
 	"\x06Events\x12\x1a\n" +
 	"\benqueued\x18\x01 \x01(\x04R\benqueued\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12\x1c\n" +
@@ -2443,14 +3139,15 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"\x06CANCEL\x10\x01\x12\n" +
 	"\n" +
-	"\x06DELETE\x10\x02\"\xcc\x01\n" +
+	"\x06DELETE\x10\x02\"\xe2\x01\n" +
 	"\bStartJob\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12:\n" +
 	"\x06action\x18\x02 \x01(\x0e2\".holdfast.queuestate.v1.Job.ActionR\x06action\x126\n" +
 	"\x06filter\x18\x03 \x01(\v2\x1e.holdfast.queuestate.v1.FilterR\x06filter\x12\x10\n" +
 	"\x03ids\x18\x04 \x03(\x04R\x03ids\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\rR\x05limit\x12\x0e\n" +
-	"\x02by\x18\x06 \x01(\tR\x02by*\xa1\x01\n" +
+	"\x02by\x18\x06 \x01(\tR\x02by\x12\x14\n" +
+	"\x05force\x18\a \x01(\bR\x05force*\xa1\x01\n" +
 	"\x05State\x12\b\n" +
 	"\x04NONE\x10\x00\x12\v\n" +
 	"\aWAITING\x10\x01\x12\r\n" +
@@ -2480,7 +3177,7 @@ func file_holdfast_queuestate_v1_rows_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_queuestate_v1_rows_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_holdfast_queuestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_holdfast_queuestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_holdfast_queuestate_v1_rows_proto_goTypes = []any{
 	(State)(0),            // 0: holdfast.queuestate.v1.State
 	(Transition_Event)(0), // 1: holdfast.queuestate.v1.Transition.Event
@@ -2489,51 +3186,62 @@ var file_holdfast_queuestate_v1_rows_proto_goTypes = []any{
 	(*Backoff)(nil),       // 4: holdfast.queuestate.v1.Backoff
 	(*Origin)(nil),        // 5: holdfast.queuestate.v1.Origin
 	(*Task)(nil),          // 6: holdfast.queuestate.v1.Task
-	(*Lease)(nil),         // 7: holdfast.queuestate.v1.Lease
-	(*Transition)(nil),    // 8: holdfast.queuestate.v1.Transition
-	(*Body)(nil),          // 9: holdfast.queuestate.v1.Body
-	(*Result)(nil),        // 10: holdfast.queuestate.v1.Result
-	(*Counters)(nil),      // 11: holdfast.queuestate.v1.Counters
-	(*Unique)(nil),        // 12: holdfast.queuestate.v1.Unique
-	(*Window)(nil),        // 13: holdfast.queuestate.v1.Window
-	(*Queue)(nil),         // 14: holdfast.queuestate.v1.Queue
-	(*Settings)(nil),      // 15: holdfast.queuestate.v1.Settings
-	(*TaskType)(nil),      // 16: holdfast.queuestate.v1.TaskType
-	(*Lane)(nil),          // 17: holdfast.queuestate.v1.Lane
-	(*Events)(nil),        // 18: holdfast.queuestate.v1.Events
-	(*Period)(nil),        // 19: holdfast.queuestate.v1.Period
-	(*Filter)(nil),        // 20: holdfast.queuestate.v1.Filter
-	(*Job)(nil),           // 21: holdfast.queuestate.v1.Job
-	(*StartJob)(nil),      // 22: holdfast.queuestate.v1.StartJob
+	(*Progress)(nil),      // 7: holdfast.queuestate.v1.Progress
+	(*Lease)(nil),         // 8: holdfast.queuestate.v1.Lease
+	(*Transition)(nil),    // 9: holdfast.queuestate.v1.Transition
+	(*Body)(nil),          // 10: holdfast.queuestate.v1.Body
+	(*Attribute)(nil),     // 11: holdfast.queuestate.v1.Attribute
+	(*Result)(nil),        // 12: holdfast.queuestate.v1.Result
+	(*Counters)(nil),      // 13: holdfast.queuestate.v1.Counters
+	(*Unique)(nil),        // 14: holdfast.queuestate.v1.Unique
+	(*Window)(nil),        // 15: holdfast.queuestate.v1.Window
+	(*Queue)(nil),         // 16: holdfast.queuestate.v1.Queue
+	(*LeasePosition)(nil), // 17: holdfast.queuestate.v1.LeasePosition
+	(*Share)(nil),         // 18: holdfast.queuestate.v1.Share
+	(*ShareLane)(nil),     // 19: holdfast.queuestate.v1.ShareLane
+	(*Settings)(nil),      // 20: holdfast.queuestate.v1.Settings
+	(*SQSSettings)(nil),   // 21: holdfast.queuestate.v1.SQSSettings
+	(*TaskType)(nil),      // 22: holdfast.queuestate.v1.TaskType
+	(*Lane)(nil),          // 23: holdfast.queuestate.v1.Lane
+	(*Events)(nil),        // 24: holdfast.queuestate.v1.Events
+	(*Period)(nil),        // 25: holdfast.queuestate.v1.Period
+	(*Filter)(nil),        // 26: holdfast.queuestate.v1.Filter
+	(*Job)(nil),           // 27: holdfast.queuestate.v1.Job
+	(*StartJob)(nil),      // 28: holdfast.queuestate.v1.StartJob
 }
 var file_holdfast_queuestate_v1_rows_proto_depIdxs = []int32{
 	0,  // 0: holdfast.queuestate.v1.Task.state:type_name -> holdfast.queuestate.v1.State
-	7,  // 1: holdfast.queuestate.v1.Task.lease:type_name -> holdfast.queuestate.v1.Lease
-	8,  // 2: holdfast.queuestate.v1.Task.timeline:type_name -> holdfast.queuestate.v1.Transition
+	8,  // 1: holdfast.queuestate.v1.Task.lease:type_name -> holdfast.queuestate.v1.Lease
+	9,  // 2: holdfast.queuestate.v1.Task.timeline:type_name -> holdfast.queuestate.v1.Transition
 	4,  // 3: holdfast.queuestate.v1.Task.backoff:type_name -> holdfast.queuestate.v1.Backoff
 	3,  // 4: holdfast.queuestate.v1.Task.requires:type_name -> holdfast.queuestate.v1.Pair
 	5,  // 5: holdfast.queuestate.v1.Task.origin:type_name -> holdfast.queuestate.v1.Origin
 	0,  // 6: holdfast.queuestate.v1.Task.revived_from:type_name -> holdfast.queuestate.v1.State
-	1,  // 7: holdfast.queuestate.v1.Transition.event:type_name -> holdfast.queuestate.v1.Transition.Event
-	0,  // 8: holdfast.queuestate.v1.Transition.state:type_name -> holdfast.queuestate.v1.State
-	3,  // 9: holdfast.queuestate.v1.Body.trace_context:type_name -> holdfast.queuestate.v1.Pair
-	15, // 10: holdfast.queuestate.v1.Queue.settings:type_name -> holdfast.queuestate.v1.Settings
-	16, // 11: holdfast.queuestate.v1.Queue.types:type_name -> holdfast.queuestate.v1.TaskType
-	18, // 12: holdfast.queuestate.v1.Queue.totals:type_name -> holdfast.queuestate.v1.Events
-	19, // 13: holdfast.queuestate.v1.Queue.periods:type_name -> holdfast.queuestate.v1.Period
-	4,  // 14: holdfast.queuestate.v1.Settings.backoff:type_name -> holdfast.queuestate.v1.Backoff
-	17, // 15: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
-	3,  // 16: holdfast.queuestate.v1.Lane.requires:type_name -> holdfast.queuestate.v1.Pair
-	18, // 17: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
-	0,  // 18: holdfast.queuestate.v1.Filter.state:type_name -> holdfast.queuestate.v1.State
-	22, // 19: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
-	2,  // 20: holdfast.queuestate.v1.StartJob.action:type_name -> holdfast.queuestate.v1.Job.Action
-	20, // 21: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
-	22, // [22:22] is the sub-list for method output_type
-	22, // [22:22] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	7,  // 7: holdfast.queuestate.v1.Task.progress:type_name -> holdfast.queuestate.v1.Progress
+	1,  // 8: holdfast.queuestate.v1.Transition.event:type_name -> holdfast.queuestate.v1.Transition.Event
+	0,  // 9: holdfast.queuestate.v1.Transition.state:type_name -> holdfast.queuestate.v1.State
+	3,  // 10: holdfast.queuestate.v1.Body.trace_context:type_name -> holdfast.queuestate.v1.Pair
+	11, // 11: holdfast.queuestate.v1.Body.attributes:type_name -> holdfast.queuestate.v1.Attribute
+	20, // 12: holdfast.queuestate.v1.Queue.settings:type_name -> holdfast.queuestate.v1.Settings
+	22, // 13: holdfast.queuestate.v1.Queue.types:type_name -> holdfast.queuestate.v1.TaskType
+	24, // 14: holdfast.queuestate.v1.Queue.totals:type_name -> holdfast.queuestate.v1.Events
+	25, // 15: holdfast.queuestate.v1.Queue.periods:type_name -> holdfast.queuestate.v1.Period
+	17, // 16: holdfast.queuestate.v1.Queue.recheck_from:type_name -> holdfast.queuestate.v1.LeasePosition
+	19, // 17: holdfast.queuestate.v1.Share.lanes:type_name -> holdfast.queuestate.v1.ShareLane
+	4,  // 18: holdfast.queuestate.v1.Settings.backoff:type_name -> holdfast.queuestate.v1.Backoff
+	21, // 19: holdfast.queuestate.v1.Settings.sqs:type_name -> holdfast.queuestate.v1.SQSSettings
+	23, // 20: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
+	3,  // 21: holdfast.queuestate.v1.Lane.requires:type_name -> holdfast.queuestate.v1.Pair
+	24, // 22: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
+	0,  // 23: holdfast.queuestate.v1.Filter.state:type_name -> holdfast.queuestate.v1.State
+	28, // 24: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
+	2,  // 25: holdfast.queuestate.v1.StartJob.action:type_name -> holdfast.queuestate.v1.Job.Action
+	26, // 26: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
+	27, // [27:27] is the sub-list for method output_type
+	27, // [27:27] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_rows_proto_init() }
@@ -2542,14 +3250,15 @@ func file_holdfast_queuestate_v1_rows_proto_init() {
 		return
 	}
 	file_holdfast_queuestate_v1_rows_proto_msgTypes[1].OneofWrappers = []any{}
-	file_holdfast_queuestate_v1_rows_proto_msgTypes[12].OneofWrappers = []any{}
+	file_holdfast_queuestate_v1_rows_proto_msgTypes[17].OneofWrappers = []any{}
+	file_holdfast_queuestate_v1_rows_proto_msgTypes[18].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queuestate_v1_rows_proto_rawDesc), len(file_holdfast_queuestate_v1_rows_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   20,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -336,6 +336,223 @@ func (x *MemberParent) GetOutside() *Parent {
 	return nil
 }
 
+// ListWorkflows asks for workflows in the order of their keys.
+type ListWorkflows struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key after which to begin.
+	After  []byte `protobuf:"bytes,1,opt,name=after,proto3" json:"after,omitempty"`
+	Limit  uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
+	Prefix string `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// Empty means any.
+	State string `protobuf:"bytes,4,opt,name=state,proto3" json:"state,omitempty"`
+	// The names of the caller; see package fsm/security/pattern.
+	Within        []string `protobuf:"bytes,5,rep,name=within,proto3" json:"within,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListWorkflows) Reset() {
+	*x = ListWorkflows{}
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListWorkflows) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListWorkflows) ProtoMessage() {}
+
+func (x *ListWorkflows) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListWorkflows.ProtoReflect.Descriptor instead.
+func (*ListWorkflows) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *ListWorkflows) GetAfter() []byte {
+	if x != nil {
+		return x.After
+	}
+	return nil
+}
+
+func (x *ListWorkflows) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *ListWorkflows) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *ListWorkflows) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *ListWorkflows) GetWithin() []string {
+	if x != nil {
+		return x.Within
+	}
+	return nil
+}
+
+type WorkflowList struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Workflows []*WorkflowSummary     `protobuf:"bytes,1,rep,name=workflows,proto3" json:"workflows,omitempty"`
+	// The "after" for the next page, or empty if the shard has no more. It names no workflow that the caller must not see.
+	Next          []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WorkflowList) Reset() {
+	*x = WorkflowList{}
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkflowList) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkflowList) ProtoMessage() {}
+
+func (x *WorkflowList) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkflowList.ProtoReflect.Descriptor instead.
+func (*WorkflowList) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *WorkflowList) GetWorkflows() []*WorkflowSummary {
+	if x != nil {
+		return x.Workflows
+	}
+	return nil
+}
+
+func (x *WorkflowList) GetNext() []byte {
+	if x != nil {
+		return x.Next
+	}
+	return nil
+}
+
+type WorkflowSummary struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Id            string                 `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	State         string                 `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
+	CreatedAt     int64                  `protobuf:"varint,4,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	Tasks         uint32                 `protobuf:"varint,5,opt,name=tasks,proto3" json:"tasks,omitempty"`
+	Completed     uint32                 `protobuf:"varint,6,opt,name=completed,proto3" json:"completed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WorkflowSummary) Reset() {
+	*x = WorkflowSummary{}
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkflowSummary) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkflowSummary) ProtoMessage() {}
+
+func (x *WorkflowSummary) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkflowSummary.ProtoReflect.Descriptor instead.
+func (*WorkflowSummary) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *WorkflowSummary) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *WorkflowSummary) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *WorkflowSummary) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *WorkflowSummary) GetCreatedAt() int64 {
+	if x != nil {
+		return x.CreatedAt
+	}
+	return 0
+}
+
+func (x *WorkflowSummary) GetTasks() uint32 {
+	if x != nil {
+		return x.Tasks
+	}
+	return 0
+}
+
+func (x *WorkflowSummary) GetCompleted() uint32 {
+	if x != nil {
+		return x.Completed
+	}
+	return 0
+}
+
 type Submitted struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Existed       bool                   `protobuf:"varint,1,opt,name=existed,proto3" json:"existed,omitempty"`
@@ -345,7 +562,7 @@ type Submitted struct {
 
 func (x *Submitted) Reset() {
 	*x = Submitted{}
-	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[4]
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -357,7 +574,7 @@ func (x *Submitted) String() string {
 func (*Submitted) ProtoMessage() {}
 
 func (x *Submitted) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[4]
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -370,7 +587,7 @@ func (x *Submitted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Submitted.ProtoReflect.Descriptor instead.
 func (*Submitted) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Submitted) GetExisted() bool {
@@ -390,7 +607,7 @@ type CreateMember struct {
 
 func (x *CreateMember) Reset() {
 	*x = CreateMember{}
-	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[5]
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -402,7 +619,7 @@ func (x *CreateMember) String() string {
 func (*CreateMember) ProtoMessage() {}
 
 func (x *CreateMember) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[5]
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -415,7 +632,7 @@ func (x *CreateMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateMember.ProtoReflect.Descriptor instead.
 func (*CreateMember) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CreateMember) GetIndex() uint32 {
@@ -443,7 +660,7 @@ type MemberCreated struct {
 
 func (x *MemberCreated) Reset() {
 	*x = MemberCreated{}
-	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[6]
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -455,7 +672,7 @@ func (x *MemberCreated) String() string {
 func (*MemberCreated) ProtoMessage() {}
 
 func (x *MemberCreated) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[6]
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -468,7 +685,7 @@ func (x *MemberCreated) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MemberCreated.ProtoReflect.Descriptor instead.
 func (*MemberCreated) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *MemberCreated) GetWorkflow() string {
@@ -503,7 +720,7 @@ type StartMember struct {
 
 func (x *StartMember) Reset() {
 	*x = StartMember{}
-	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[7]
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -515,7 +732,7 @@ func (x *StartMember) String() string {
 func (*StartMember) ProtoMessage() {}
 
 func (x *StartMember) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[7]
+	mi := &file_holdfast_queuestate_v1_workflows_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -528,7 +745,7 @@ func (x *StartMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartMember.ProtoReflect.Descriptor instead.
 func (*StartMember) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *StartMember) GetId() uint64 {
@@ -582,7 +799,24 @@ const file_holdfast_queuestate_v1_workflows_proto_rawDesc = "" +
 	"\x05state\x18\t \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\"`\n" +
 	"\fMemberParent\x12\x16\n" +
 	"\x06member\x18\x01 \x01(\rR\x06member\x128\n" +
-	"\aoutside\x18\x02 \x01(\v2\x1e.holdfast.queuestate.v1.ParentR\aoutside\"%\n" +
+	"\aoutside\x18\x02 \x01(\v2\x1e.holdfast.queuestate.v1.ParentR\aoutside\"\x81\x01\n" +
+	"\rListWorkflows\x12\x14\n" +
+	"\x05after\x18\x01 \x01(\fR\x05after\x12\x14\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x16\n" +
+	"\x06prefix\x18\x03 \x01(\tR\x06prefix\x12\x14\n" +
+	"\x05state\x18\x04 \x01(\tR\x05state\x12\x16\n" +
+	"\x06within\x18\x05 \x03(\tR\x06within\"i\n" +
+	"\fWorkflowList\x12E\n" +
+	"\tworkflows\x18\x01 \x03(\v2'.holdfast.queuestate.v1.WorkflowSummaryR\tworkflows\x12\x12\n" +
+	"\x04next\x18\x02 \x01(\fR\x04next\"\x9c\x01\n" +
+	"\x0fWorkflowSummary\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12\x14\n" +
+	"\x05state\x18\x03 \x01(\tR\x05state\x12\x1d\n" +
+	"\n" +
+	"created_at\x18\x04 \x01(\x03R\tcreatedAt\x12\x14\n" +
+	"\x05tasks\x18\x05 \x01(\rR\x05tasks\x12\x1c\n" +
+	"\tcompleted\x18\x06 \x01(\rR\tcompleted\"%\n" +
 	"\tSubmitted\x12\x18\n" +
 	"\aexisted\x18\x01 \x01(\bR\aexisted\"Y\n" +
 	"\fCreateMember\x12\x14\n" +
@@ -609,35 +843,39 @@ func file_holdfast_queuestate_v1_workflows_proto_rawDescGZIP() []byte {
 	return file_holdfast_queuestate_v1_workflows_proto_rawDescData
 }
 
-var file_holdfast_queuestate_v1_workflows_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_holdfast_queuestate_v1_workflows_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_holdfast_queuestate_v1_workflows_proto_goTypes = []any{
-	(*Workflow)(nil),      // 0: holdfast.queuestate.v1.Workflow
-	(*WorkflowRef)(nil),   // 1: holdfast.queuestate.v1.WorkflowRef
-	(*Member)(nil),        // 2: holdfast.queuestate.v1.Member
-	(*MemberParent)(nil),  // 3: holdfast.queuestate.v1.MemberParent
-	(*Submitted)(nil),     // 4: holdfast.queuestate.v1.Submitted
-	(*CreateMember)(nil),  // 5: holdfast.queuestate.v1.CreateMember
-	(*MemberCreated)(nil), // 6: holdfast.queuestate.v1.MemberCreated
-	(*StartMember)(nil),   // 7: holdfast.queuestate.v1.StartMember
-	(*NewTask)(nil),       // 8: holdfast.queuestate.v1.NewTask
-	(State)(0),            // 9: holdfast.queuestate.v1.State
-	(*Parent)(nil),        // 10: holdfast.queuestate.v1.Parent
-	(*Subscriber)(nil),    // 11: holdfast.queuestate.v1.Subscriber
+	(*Workflow)(nil),        // 0: holdfast.queuestate.v1.Workflow
+	(*WorkflowRef)(nil),     // 1: holdfast.queuestate.v1.WorkflowRef
+	(*Member)(nil),          // 2: holdfast.queuestate.v1.Member
+	(*MemberParent)(nil),    // 3: holdfast.queuestate.v1.MemberParent
+	(*ListWorkflows)(nil),   // 4: holdfast.queuestate.v1.ListWorkflows
+	(*WorkflowList)(nil),    // 5: holdfast.queuestate.v1.WorkflowList
+	(*WorkflowSummary)(nil), // 6: holdfast.queuestate.v1.WorkflowSummary
+	(*Submitted)(nil),       // 7: holdfast.queuestate.v1.Submitted
+	(*CreateMember)(nil),    // 8: holdfast.queuestate.v1.CreateMember
+	(*MemberCreated)(nil),   // 9: holdfast.queuestate.v1.MemberCreated
+	(*StartMember)(nil),     // 10: holdfast.queuestate.v1.StartMember
+	(*NewTask)(nil),         // 11: holdfast.queuestate.v1.NewTask
+	(State)(0),              // 12: holdfast.queuestate.v1.State
+	(*Parent)(nil),          // 13: holdfast.queuestate.v1.Parent
+	(*Subscriber)(nil),      // 14: holdfast.queuestate.v1.Subscriber
 }
 var file_holdfast_queuestate_v1_workflows_proto_depIdxs = []int32{
 	1,  // 0: holdfast.queuestate.v1.Workflow.ref:type_name -> holdfast.queuestate.v1.WorkflowRef
 	2,  // 1: holdfast.queuestate.v1.Workflow.members:type_name -> holdfast.queuestate.v1.Member
 	3,  // 2: holdfast.queuestate.v1.Member.parents:type_name -> holdfast.queuestate.v1.MemberParent
-	8,  // 3: holdfast.queuestate.v1.Member.task:type_name -> holdfast.queuestate.v1.NewTask
-	9,  // 4: holdfast.queuestate.v1.Member.state:type_name -> holdfast.queuestate.v1.State
-	10, // 5: holdfast.queuestate.v1.MemberParent.outside:type_name -> holdfast.queuestate.v1.Parent
-	8,  // 6: holdfast.queuestate.v1.CreateMember.task:type_name -> holdfast.queuestate.v1.NewTask
-	11, // 7: holdfast.queuestate.v1.StartMember.subscribers:type_name -> holdfast.queuestate.v1.Subscriber
-	8,  // [8:8] is the sub-list for method output_type
-	8,  // [8:8] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	11, // 3: holdfast.queuestate.v1.Member.task:type_name -> holdfast.queuestate.v1.NewTask
+	12, // 4: holdfast.queuestate.v1.Member.state:type_name -> holdfast.queuestate.v1.State
+	13, // 5: holdfast.queuestate.v1.MemberParent.outside:type_name -> holdfast.queuestate.v1.Parent
+	6,  // 6: holdfast.queuestate.v1.WorkflowList.workflows:type_name -> holdfast.queuestate.v1.WorkflowSummary
+	11, // 7: holdfast.queuestate.v1.CreateMember.task:type_name -> holdfast.queuestate.v1.NewTask
+	14, // 8: holdfast.queuestate.v1.StartMember.subscribers:type_name -> holdfast.queuestate.v1.Subscriber
+	9,  // [9:9] is the sub-list for method output_type
+	9,  // [9:9] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_workflows_proto_init() }
@@ -654,7 +892,7 @@ func file_holdfast_queuestate_v1_workflows_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queuestate_v1_workflows_proto_rawDesc), len(file_holdfast_queuestate_v1_workflows_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

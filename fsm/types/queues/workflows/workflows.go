@@ -21,7 +21,11 @@ const (
 	OpSubmit = 35
 	OpCancel = 36
 	OpGet    = 84
+	OpList   = 102
 )
+
+// ListLevel is the feature level of OpList.
+const ListLevel = 12
 
 // Prefix is the first byte of the keys that Sweep expects.
 const Prefix = 0xE8
@@ -41,6 +45,7 @@ func Ops() []fsm.Op {
 		message.Command(OpSubmit, "submit_workflow", submit).Bulk(),
 		message.Command(OpCancel, "cancel_workflow", cancel).Essential(),
 		message.Query(OpGet, "get_workflow", func(v *fsm.View, q *pb.WorkflowRef) (*pb.Workflow, error) { return get(v, q) }),
+		message.Scan(OpList, "list_workflows", list).WholeShard().Since(ListLevel),
 	}
 }
 

@@ -21,7 +21,7 @@ import (
 // New returns the command key.
 func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.keys.v1.Keys/"
-	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, quota, revoke, effects, whoami",
+	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, access-key, quota, revoke, effects, whoami",
 		cli.Verb{
 			Use: "revoke NAME", Short: "End an API key, or all client certificates with a name",
 			Example: "  holdfast key revoke shop\n  holdfast key revoke billing --certificate",
@@ -68,7 +68,7 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 	)
 	cmd.Example = "  holdfast key create shop --grant 'write:*:shop/*'\n  holdfast key list\n" + cmd.Example
-	cmd.AddCommand(newCreate(c), newRotate(c), newList(c))
+	cmd.AddCommand(newCreate(c), newRotate(c), newAccessKey(c), newList(c))
 	return cmd
 }
 
@@ -146,6 +146,26 @@ func newRotate(c *cli.CLI) *cobra.Command {
 		"expires_at":         "when the key ends, such as 90d (default: unchanged)",
 	})
 	return cmd
+}
+
+func newAccessKey(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "access-key NAME", Short: "Print an access key id and a secret with which clients of SQS act as an API key",
+		Long: `access-key prints two environment variables for the AWS SDKs. They work only on the port of --sqs, have the grants of the API key,
+and end with its present secret. A second call replaces them at once; to replace them without a gap, rotate the key first.`,
+		Example: "  holdfast key access-key shop > shop.env",
+		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				key, err := cl.Keys().CreateAccessKey(ctx, args[0])
+				if err != nil {
+					return err
+				}
+				fmt.Fprintln(c.Stderr, "Save the secret now. It cannot be shown again.")
+				return c.Print(key, &cli.Table{Rows: [][]string{{"AWS_ACCESS_KEY_ID=" + key.AccessKeyId}, {"AWS_SECRET_ACCESS_KEY=" + key.SecretAccessKey}}})
+			})
+		},
+	}
 }
 
 // printSecret prints a table with nothing but the secret, so that it can be redirected to a file.

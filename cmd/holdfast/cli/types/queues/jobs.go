@@ -36,14 +36,14 @@ func newJob(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast queue job start mail cancel --type newsletter\n  holdfast queue job start mail delete --all",
 		PreRunE: func(_ *cobra.Command, args []string) error {
 			filter := proto.CloneOf(&request)
-			if filter.Limit = nil; !all && proto.Size(filter) == 0 {
+			if filter.Limit, filter.Force = nil, false; !all && proto.Size(filter) == 0 {
 				return cli.UsageErrorf("select tasks with a filter such as --state or --type, or use --all")
 			}
 			request.Action, request.All = args[1], all
 			return nil
 		},
 	})
-	cli.AddFlags(start, &request, stateFlag)
+	cli.AddFlags(start, &request, joined(stateFlag, flags{"force": "end the leases of running tasks first"}))
 	start.Flags().BoolVar(&all, "all", false, "allow a job without a filter")
 	cmd.AddCommand(start)
 	cmd.Example = start.Example + "\n" + cmd.Example

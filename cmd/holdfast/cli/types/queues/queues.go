@@ -30,6 +30,8 @@ var (
 		"group":                    "tasks with the same group run one at a time, in order",
 		"unique_key":               "refuse other tasks with this key while this one is unfinished",
 		"unique_window in seconds": "keep the key after completion, until this long after the enqueue",
+		"replace":                  "take the place of a waiting task with the same unique key; with a delay, this debounces it",
+		"fairness_key":             "leases take turns among these keys, such as customers",
 		"requires":                 "label that the worker must have; repeat the flag for more",
 		"expires_in in seconds":    "start no attempt later than this after the enqueue, or after the time of a recurring task",
 	})
@@ -92,6 +94,7 @@ func queueVerbs() []cli.Verb {
 			Flags: joined(retryFlags, flags{
 				"max_running":               "limit on running tasks, of all workers together; 0 for none",
 				"max_running_by_type":       "the same for one type, such as welcome=5; repeat the flag for more",
+				"max_running_per_key":       "the same for each fairness key; 0 for none",
 				"max_tasks":                 "quota of unfinished tasks; 0 for none",
 				"max_bytes":                 "quota of bytes in all stored tasks; 0 for none",
 				"default_quota":             "return to the quota that holdfast queue set-default-quota has set",
@@ -120,7 +123,7 @@ func queueVerbs() []cli.Verb {
 		},
 		{
 			Use: "remove QUEUE", Short: "Delete the settings and statistics of a queue without tasks", Example: "  holdfast queue remove mail",
-			Method: "Queues/DeleteQueue", Args: queue,
+			Method: "Queues/DeleteQueue", Args: queue, Flags: flags{"force": "delete all its tasks first, also running ones"},
 		},
 		{
 			Use: "tasks QUEUE", Short: "List tasks, oldest first", Example: "  holdfast queue tasks mail --state retrying --created-after 1h",

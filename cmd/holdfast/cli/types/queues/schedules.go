@@ -41,6 +41,10 @@ func newSchedule(c *cli.CLI) *cobra.Command {
 			Method: "Schedules/ResumeSchedule", Args: name, Table: one,
 		},
 		cli.Verb{
+			Use: "run NAME", Short: "Enqueue the task of a schedule now; its times stay", Example: "  holdfast queue schedule run report",
+			Method: "Schedules/RunSchedule", Args: name, Columns: []string{"task_id", "state"},
+		},
+		cli.Verb{
 			Use: "delete NAME", Short: "Delete a schedule; its tasks stay", Example: "  holdfast queue schedule delete report",
 			Method: "Schedules/DeleteSchedule", Args: name,
 		},

@@ -74,6 +74,13 @@ func queueTable(q *pb.Queue) *cli.Table {
 		addRow(t, "max running", n)
 	}
 	t.Add("max running by type", mapText(s.GetMaxRunningByType()))
+	if n := s.GetMaxRunningPerKey(); n > 0 {
+		addRow(t, "max running per key", n)
+	}
+	if sqs := s.GetSqs(); sqs.GetMaxReceives() > 0 {
+		addRow(t, "max receives", sqs.GetMaxReceives())
+		t.Add("dead-letter queue", sqs.GetDeadLetterQueue())
+	}
 	if n := s.GetMaxTasks(); n > 0 {
 		addRow(t, "max tasks", n)
 	}

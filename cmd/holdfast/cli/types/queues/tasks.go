@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/client"
@@ -15,6 +16,11 @@ import (
 
 func taskVerbs() []cli.Verb {
 	id, lease, outcome := []string{"task_id"}, []string{"task_id", "lease_token"}, []string{"task_id", "state", "run_at"}
+	details := []string{
+		"task_id", "queue", "type", "state", "priority", "attempt", "max_attempts", "progress", "payload", "attributes", "result", "error",
+		"group", "unique_key", "fairness_key", "requires", "worker_id", "lease_expires_at", "created_at", "run_at", "finished_at", "expires_at",
+		"workflow_id", "name", "dependencies", "schedule", "occurrence",
+	}
 	force := flags{"force": "end the task's lease first, for a worker that is known to be dead; needs the role admin"}
 	return []cli.Verb{
 		{
@@ -62,12 +68,26 @@ func taskVerbs() []cli.Verb {
 		},
 		{
 			Use: "task ID", Short: "Show a task", Example: "  holdfast queue task 81234",
-			Method: "Tasks/GetTask", Args: id, Vertical: true,
-			Columns: []string{
-				"task_id", "queue", "type", "state", "priority", "attempt", "max_attempts", "payload", "result", "error", "group",
-				"unique_key", "requires", "worker_id", "lease_expires_at", "created_at", "run_at", "finished_at", "expires_at",
-				"workflow_id", "name", "dependencies", "schedule", "occurrence",
+			Method: "Tasks/GetTask", Args: id, Vertical: true, Columns: details,
+		},
+		{
+			Use: "wait ID", Short: "Show a task when it is finished; the exit code is 1 unless it is completed", Example: "  holdfast queue wait 81234 --wait 1m",
+			Method: "Tasks/AwaitTask", Args: id, Vertical: true, Columns: details, Wait: time.Minute,
+			Flags:   flags{"wait_seconds in seconds as wait": "how long to wait, at most 1m (default 20s)"},
+			Refused: func(m proto.Message) bool { return m.(*pb.Task).State != "completed" },
+		},
+		{
+			Use: "update ID", Short: "Change the priority or the time of a task that is not running", Example: "  holdfast queue update 81234 --priority 1 --delay 0",
+			Method: "Tasks/UpdateTask", Args: id, Columns: outcome,
+			Flags: flags{
+				"priority":         "1, the most urgent, to 10",
+				"delay in seconds": "do not start before this much time has passed from now",
+				"run_at as run-at": "do not start before this time, such as 2026-01-31T00:00:00Z",
 			},
+		},
+		{
+			Use: "progress ID TOKEN", Short: "Report how far a leased task has come", Example: "  holdfast queue progress 81234 TOKEN --percent 40 --note 'page 2 of 5'",
+			Method: "Tasks/ReportProgress", Args: lease, Columns: outcome[:2], Flags: flags{"percent": "0 to 100", "note": "what the worker is doing"},
 		},
 		{
 			Use: "timeline ID", Short: "Show what happened to a task, when and by whom", Example: "  holdfast queue timeline 81234",

@@ -1,4 +1,5 @@
-package webstore
+// Package space marks saved sessions with their application. The stores of the SDK and the node must agree on that.
+package space
 
 import (
 	"bytes"
@@ -20,8 +21,8 @@ const (
 	markBytes = len(markBegin) + 16
 )
 
-// NewSpace returns the space of a framework and a namespace. The namespace may be empty.
-func NewSpace(framework, name string) Space {
+// New returns the space of a framework and a namespace. The namespace may be empty.
+func New(framework, name string) Space {
 	sum := sha256.Sum256([]byte(framework + "\x00" + name))
 	return Space{name, append([]byte(markBegin), sum[:markBytes-len(markBegin)]...)}
 }

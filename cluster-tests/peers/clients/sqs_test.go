@@ -1,0 +1,220 @@
+package clients
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/aws/aws-sdk-go-v2/aws"
+	"github.com/aws/aws-sdk-go-v2/aws/retry"
+	"github.com/aws/aws-sdk-go-v2/credentials"
+	"github.com/aws/aws-sdk-go-v2/service/sqs"
+	"github.com/aws/aws-sdk-go-v2/service/sqs/types"
+
+	"github.com/holdfastdb/holdfast/internal/testenv"
+)
+
+// useSQS points the AWS SDKs of this process and its children at some nodes, with a real access key.
+func useSQS(t *testing.T, nodes []*node) *sqs.Client {
+	var key struct {
+		ID     string `json:"access_key_id"`
+		Secret string `json:"secret_access_key"`
+	}
+	eventually(t, "create a key", func() error {
+		return nodes[0].call(http.MethodPost, "/api/v1/keys", map[string]any{"name": "shop", "grants": []string{"admin:queues"}}, &key)
+	})
+	must(t, nodes[0].call(http.MethodPost, "/api/v1/keys/shop/access-key", struct{}{}, &key))
+	var addresses []string
+	for _, n := range nodes {
+		addresses = append(addresses, n.address(t, "sqs"))
+	}
+	endpoint := "http://" + balance(t, addresses...)
+	for name, value := range map[string]string{
+		"AWS_ENDPOINT_URL": endpoint, "AWS_ACCESS_KEY_ID": key.ID, "AWS_SECRET_ACCESS_KEY": key.Secret, "AWS_REGION": "eu-west-1",
+		"AWS_DEFAULT_REGION": "eu-west-1", "AWS_MAX_ATTEMPTS": "20", "no_proxy": "127.0.0.1", "PYTHONDONTWRITEBYTECODE": "1", "C_FORCE_ROOT": "1",
+	} {
+		t.Setenv(name, value)
+	}
+	provider := credentials.NewStaticCredentialsProvider(key.ID, key.Secret, "")
+	retries := retry.NewStandard(func(o *retry.StandardOptions) { o.MaxAttempts, o.MaxBackoff = 20, 2*time.Second })
+	return sqs.New(sqs.Options{BaseEndpoint: &endpoint, Region: "eu-west-1", Credentials: provider, Retryer: retries})
+}
+
+// useToolsBesideCelery prefers the Python and the Node.js that are installed with Celery. sqs-consumer needs Node.js 22.
+func useToolsBesideCelery(t *testing.T) {
+	testenv.NeedProgram(t, "celery")
+	path, err := exec.LookPath("celery")
+	must(t, err)
+	t.Setenv("PATH", filepath.Dir(path)+string(os.PathListSeparator)+os.Getenv("PATH"))
+}
+
+// seen collects the lines that workers print.
+type seen struct {
+	mu    sync.Mutex
+	lines map[string]int
+}
+
+func (s *seen) add(line string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.lines[line]++
+}
+
+func (s *seen) count(line string) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.lines[line]
+}
+
+// watch runs a program until the test ends, and returns its input.
+func (s *seen) watch(t *testing.T, dir string, args ...string) io.Writer {
+	cmd := exec.CommandContext(t.Context(), args[0], args[1:]...)
+	cmd.Dir, cmd.Stderr = dir, t.Output()
+	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(os.Interrupt) }, 2*time.Second
+	in, inErr := cmd.StdinPipe()
+	out, outErr := cmd.StdoutPipe()
+	must(t, errors.Join(inErr, outErr, cmd.Start()))
+	var reading sync.WaitGroup
+	reading.Go(func() {
+		for lines := bufio.NewScanner(out); lines.Scan(); {
+			s.add(lines.Text())
+		}
+	})
+	t.Cleanup(func() {
+		_ = cmd.Wait() // it was interrupted
+		reading.Wait()
+	})
+	return in
+}
+
+// workInGo sends each line that is written to its result, and notes what it receives. The SDK checks the digests of the bodies.
+func (s *seen) workInGo(t *testing.T, client *sqs.Client) io.Writer {
+	ctx := t.Context()
+	queue, err := client.CreateQueue(ctx, &sqs.CreateQueueInput{QueueName: aws.String("go"), Attributes: map[string]string{"VisibilityTimeout": "5"}})
+	must(t, err)
+	lines, in := io.Pipe()
+	var work sync.WaitGroup
+	t.Cleanup(work.Wait)
+	context.AfterFunc(ctx, func() { _ = in.Close() })
+	work.Go(func() {
+		for scanner := bufio.NewScanner(lines); scanner.Scan(); {
+			if _, err := client.SendMessage(ctx, &sqs.SendMessageInput{QueueUrl: queue.QueueUrl, MessageBody: aws.String(scanner.Text())}); err != nil && ctx.Err() == nil {
+				t.Errorf("send with aws-sdk-go-v2: %v", err)
+			}
+		}
+	})
+	work.Go(func() {
+		for ctx.Err() == nil {
+			r, err := client.ReceiveMessage(ctx, &sqs.ReceiveMessageInput{QueueUrl: queue.QueueUrl, MaxNumberOfMessages: 10, WaitTimeSeconds: 20})
+			if err != nil || len(r.Messages) == 0 {
+				continue
+			}
+			done := &sqs.DeleteMessageBatchInput{QueueUrl: queue.QueueUrl}
+			for _, m := range r.Messages {
+				s.add("done " + *m.Body)
+				done.Entries = append(done.Entries, types.DeleteMessageBatchRequestEntry{Id: m.MessageId, ReceiptHandle: m.ReceiptHandle})
+			}
+			_, _ = client.DeleteMessageBatch(ctx, done) // otherwise they come again
+		}
+	})
+	return in
+}
+
+func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
+	const tasks = 1000
+	useToolsBesideCelery(t)
+	dir := install(t, "../../../examples/queues/node")
+	must(t, os.CopyFS(dir, os.DirFS("testdata/sqs")))
+	nodes := startCluster(t, "--sqs", anyPort)
+	client, s := useSQS(t, nodes), &seen{lines: map[string]int{}}
+	s.watch(t, dir, "celery", "--quiet", "-A", "app", "worker", "--concurrency", "2", "--prefetch-multiplier", "10", "--without-gossip", "--without-mingle")
+	producers := map[string]io.Writer{
+		"go": s.workInGo(t, client), "node": s.watch(t, dir, "node", "consumer.mjs"),
+		"boto3.fifo": s.watch(t, dir, "python", "plain.py"), "celery": s.watch(t, dir, "python", "app.py"),
+	}
+	produce := func(from, to int) {
+		for i := from; i < to; i++ {
+			for queue, in := range producers {
+				fmt.Fprintf(in, "%s-%d\n", queue, i)
+			}
+			time.Sleep(10 * time.Millisecond)
+		}
+	}
+	awaitAll := func(to int) {
+		for queue := range producers {
+			for i := range to {
+				eventually(t, "process the tasks", func() error {
+					if s.count(fmt.Sprintf("done %s-%d", queue, i)) == 0 {
+						return fmt.Errorf("task %d of %s has not run", i, queue)
+					}
+					return nil
+				})
+			}
+		}
+	}
+	// A tenth shows that all clients are at work. The rest is sent while the nodes restart.
+	produce(0, tasks/10)
+	awaitAll(tasks / 10)
+	for i := range nodes {
+		var producing sync.WaitGroup
+		producing.Go(func() { produce(tasks*(1+3*i)/10, tasks*(4+3*i)/10) })
+		nodes[i].restart(t, "--sqs", nodes[i].address(t, "sqs"))
+		awaitHealth(t, nodes[i], len(nodes))
+		producing.Wait()
+	}
+	awaitAll(tasks)
+	for queue := range producers {
+		eventually(t, "complete all tasks of "+queue, func() error {
+			var q struct{ Depth map[string]int }
+			if err := nodes[0].call(http.MethodGet, "/api/v1/queues/"+queue, nil, &q); err != nil {
+				return err
+			}
+			// Only a FIFO queue recognizes a message that the SDK has sent again.
+			isExact := q.Depth["completed"] == tasks || !strings.HasSuffix(queue, ".fifo")
+			if q.Depth["completed"] < tasks || !isExact || q.Depth["ready"]+q.Depth["running"]+q.Depth["dead"] > 0 {
+				return fmt.Errorf("got %v", q.Depth)
+			}
+			return nil
+		})
+	}
+}
+
+func TestTheExamplesForQueuesAndTheErrorsOfSQS(t *testing.T) {
+	useToolsBesideCelery(t)
+	scripts, python := install(t, "../../../examples/queues/node"), "../../../examples/queues/python"
+	client := useSQS(t, []*node{startNode(t, build(t), "n1", "--bootstrap", "--shards", "1", "--sqs", anyPort)})
+	s := &seen{lines: map[string]int{}}
+	run(t, scripts, "node", "send.mjs", "ann")
+	run(t, python, "python", "send.py", "bob")
+	run(t, python, "python", "tasks.py", "eve")
+	s.watch(t, scripts, "node", "worker.mjs")
+	t.Setenv("PYTHONUNBUFFERED", "1")
+	s.watch(t, python, "celery", "--quiet", "-A", "tasks", "worker", "--concurrency", "1", "--", "worker.redirect_stdouts=false")
+	for _, name := range []string{"ann", "bob", "eve"} {
+		eventually(t, "welcome "+name, func() error {
+			if s.count("welcome, "+name) == 0 {
+				return errors.New("no worker has done it")
+			}
+			return nil
+		})
+	}
+
+	_, err := client.GetQueueUrl(t.Context(), &sqs.GetQueueUrlInput{QueueName: aws.String("missing")})
+	if missing, ok := errors.AsType[*types.QueueDoesNotExist](err); !ok || missing.ErrorCode() != "AWS.SimpleQueueService.NonExistentQueue" {
+		t.Errorf("got %v, want a QueueDoesNotExist with its code", err)
+	}
+	_, err = client.ListQueueTags(t.Context(), &sqs.ListQueueTagsInput{QueueUrl: aws.String("mail")})
+	if !errors.As(err, new(*types.UnsupportedOperation)) {
+		t.Errorf("got %v, want an UnsupportedOperation", err)
+	}
+}

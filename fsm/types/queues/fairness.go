@@ -1,0 +1,349 @@
+package queues
+
+import (
+	"cmp"
+	"math"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/ordered"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+// Fairness keys take turns. Each lane has an ordered set with one entry for each key that has ready tasks in it, so the cost of a
+// lease does not depend on the number of keys. A key that arrives, or has just been served, gets the highest turn. Each priority has
+// turns of its own: otherwise a key's urgent tasks would keep its other tasks at the back. The tasks without a key have turns too,
+// in the lane itself.
+
+var shares = message.Table[state.Share, *state.Share]{Prefix: 'k'} // by scope and key
+
+const (
+	// In the ranks of setTurns, the priority lies above this many bits of the turn.
+	turnBits = 48
+	// maxEffort ends a lease or the firing of timers early. Its unit is one access to an ordered set. A key with tasks in many lanes
+	// needs that many accesses for each task.
+	maxEffort = 20_000
+)
+
+func turnRank(priority, turn uint64) uint64 { return min(priority, math.MaxUint16)<<turnBits | turn }
+
+func turnKey(l *state.ShareLane) ordered.Key {
+	return ordered.Key{Rank: turnRank(uint64(l.Priority), turnAt(l.Turns, l.Priority)), ID: l.Head}
+}
+
+// turnAt returns the turn at a priority.
+func turnAt(turns []uint64, priority uint32) uint64 {
+	if len(turns) == 0 {
+		return 0
+	}
+	return turns[priorityIndex(priority)]
+}
+
+// withTurn sets the turn at a priority.
+func withTurn(turns []uint64, priority uint32, turn uint64) []uint64 {
+	if len(turns) == 0 {
+		turns = make([]uint64, numPriorities)
+	}
+	turns[priorityIndex(priority)] = turn
+	return turns
+}
+
+// leasable returns the number of a lane's ready tasks whose key is not held.
+func leasable(lane *state.Lane) uint32 { return lane.Ready - lane.Held }
+
+func (q *queue) newTurn() uint64 {
+	q.LastTurn++
+	return q.LastTurn
+}
+
+// arrive returns the turns of a key that has got its first ready task in a lane.
+func (q *queue) arrive() []uint64 { return slices.Repeat([]uint64{q.newTurn()}, numPriorities) }
+
+// openShare returns the row of a key. If there is none, it is empty.
+func (q *queue) openShare(key string) (*state.Share, error) {
+	s, err := shares.Borrow(q.r, q.scope+key)
+	return cmp.Or(s, &state.Share{Key: key}), err
+}
+
+func (q *queue) atLimit(s *state.Share) bool {
+	return room(q.Settings.GetMaxRunningPerKey(), s.Leases) == 0
+}
+
+// difference returns what to add to a count of the tasks that have a property.
+func difference(had, has bool) (n uint32) {
+	if has {
+		n++
+	}
+	if had {
+		n--
+	}
+	return n
+}
+
+// updateShare follows a move of a task, which is already stored.
+func (q *queue) updateShare(t *state.Task, wasReady, wasLeased bool) error {
+	isReady := t.State == state.State_READY
+	if t.FairnessKey == "" {
+		if isReady && !wasReady && q.LastTurn > 0 {
+			if lane := laneOf(q.typeOf(t), t); lane.Ready-lane.Keyed == 1 {
+				lane.Turns = q.arrive()
+			}
+		}
+		return nil
+	}
+	if !wasReady && !isReady && wasLeased == leased(t) {
+		return nil
+	}
+	s, err := q.openShare(t.FairnessKey)
+	if err != nil {
+		return err
+	}
+	s.Leases += difference(wasLeased, leased(t))
+	if wasReady || isReady {
+		if err := q.updateShareLane(s, t, difference(wasReady, isReady)); err != nil {
+			return err
+		}
+	}
+	return q.storeShare(s)
+}
+
+func compareLanes(l *state.ShareLane, typ string, number uint32) int {
+	return cmp.Or(cmp.Compare(l.Type, typ), cmp.Compare(l.Number, number))
+}
+
+// updateShareLane adds to the ready tasks of a key in the lane of t, and finds the first of them.
+func (q *queue) updateShareLane(s *state.Share, t *state.Task, more uint32) error {
+	i, found := slices.BinarySearchFunc(s.Lanes, t, func(l *state.ShareLane, t *state.Task) int { return compareLanes(l, t.Type, t.Lane) })
+	if !found {
+		s.Lanes = slices.Insert(s.Lanes, i, &state.ShareLane{Type: t.Type, Number: t.Lane, Turns: q.arrive()})
+	} else if err := q.leaveTurns(s, s.Lanes[i]); err != nil {
+		return err
+	}
+	l := s.Lanes[i]
+	if l.Ready += more; l.Ready == 0 {
+		s.Lanes = slices.Delete(s.Lanes, i, i+1)
+		return nil
+	}
+	first, _, err := q.keyedSet(t).First(q.r)
+	if err != nil {
+		return err
+	}
+	l.Priority, l.Head = uint32(first.Rank), first.ID
+	return q.joinTurns(s, l)
+}
+
+func (q *queue) keyedSet(t *state.Task) ordered.Set {
+	return q.subset(setKeyed, entry{kind: setKeyed}.subsetName(t))
+}
+
+func (q *queue) turnSet(typ string, lane uint32) ordered.Set {
+	return q.subset(setTurns, laneName(typ, lane))
+}
+
+// joinTurns enters a key into the turns of a lane. If the key is held, it counts its tasks instead.
+func (q *queue) joinTurns(s *state.Share, l *state.ShareLane) error {
+	q.effort++
+	if s.Held {
+		laneNumbered(q.findType(l.Type), l.Number).Held += l.Ready
+		return nil
+	}
+	return q.turnSet(l.Type, l.Number).Insert(q.tx, turnKey(l))
+}
+
+// leaveTurns undoes joinTurns.
+func (q *queue) leaveTurns(s *state.Share, l *state.ShareLane) error {
+	q.effort++
+	if s.Held {
+		laneNumbered(q.findType(l.Type), l.Number).Held -= l.Ready
+		return nil
+	}
+	return q.turnSet(l.Type, l.Number).Delete(q.tx, turnKey(l))
+}
+
+// rejoinTurns calls edit while some lanes of a key are out of their turns.
+func (q *queue) rejoinTurns(s *state.Share, lanes []*state.ShareLane, edit func()) error {
+	for _, l := range lanes {
+		if err := q.leaveTurns(s, l); err != nil {
+			return err
+		}
+	}
+	edit()
+	for _, l := range lanes {
+		if err := q.joinTurns(s, l); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// storeShare holds or frees a key as its limit demands, and writes or deletes its row.
+func (q *queue) storeShare(s *state.Share) error {
+	q.save()
+	if held := q.atLimit(s); held != s.Held {
+		if err := q.rejoinTurns(s, s.Lanes, func() { s.Held = held }); err != nil {
+			return err
+		}
+		if !held && len(s.Lanes) > 0 {
+			q.wake()
+		}
+	}
+	if s.Leases == 0 && len(s.Lanes) == 0 {
+		shares.Delete(q.tx, q.scope+s.Key)
+	} else {
+		shares.Keep(q.tx, q.scope+s.Key, s)
+	}
+	return nil
+}
+
+// takeTurn returns the task of the key that is next, and gives that key a new turn. It returns nil if it is the turn of the tasks
+// without a key, the first of which is in the lane plain, or if there is no task.
+func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
+	if q.LastTurn == 0 {
+		return nil, nil
+	}
+	for q.effort < 2*maxEffort { // the loop in lease ends earlier, unless many keys are newly held
+		first, found, err := q.firstTurn(heads)
+		if err != nil {
+			return nil, err
+		}
+		if !found || (plain != nil && rankWithoutKey(heads, plain) < first.Rank) {
+			break
+		}
+		t, err := q.task(first.ID)
+		if err != nil {
+			return nil, err
+		}
+		s, err := q.openShare(t.FairnessKey)
+		if err != nil {
+			return nil, err
+		}
+		if !q.atLimit(s) {
+			return q.serveKey(s, heads)
+		}
+		// The limit was lowered, and the sweep has not come to this key yet.
+		if err := q.storeShare(s); err != nil {
+			return nil, err
+		}
+	}
+	if plain != nil {
+		turn := q.newTurn()
+		q.save()
+		for i := range heads {
+			if h := &heads[i]; h.offersWithoutKey() {
+				h.lane.Turns = withTurn(h.lane.Turns, uint32(plain.key.Rank), turn)
+			}
+		}
+	}
+	return nil, nil
+}
+
+// firstTurn returns the lowest entry in the turns of some lanes.
+func (q *queue) firstTurn(heads []head) (first ordered.Key, found bool, _ error) {
+	for i := range heads {
+		h := &heads[i]
+		if h.lane.Keyed == h.lane.Held || !h.hasRoom() {
+			continue
+		}
+		q.effort++
+		k, _, err := q.turnSet(h.typ.Name, h.lane.Number).First(q.r)
+		if err != nil {
+			return first, false, err
+		}
+		if !found || k.Compare(first) < 0 {
+			first, found = k, true
+		}
+	}
+	return first, found, nil
+}
+
+// rankWithoutKey returns the rank that the tasks without a key would have in the turns.
+func rankWithoutKey(heads []head, plain *head) uint64 {
+	priority := uint32(plain.key.Rank)
+	turn := turnAt(plain.lane.Turns, priority)
+	for i := range heads {
+		if h := &heads[i]; h.offersWithoutKey() && h.key.Rank == plain.key.Rank {
+			turn = min(turn, turnAt(h.lane.Turns, priority))
+		}
+	}
+	return turnRank(plain.key.Rank, turn)
+}
+
+// serveKey returns the first task of a key in some lanes. The key gets a new turn only in these lanes: otherwise workers for one
+// type could keep its tasks of another type waiting for ever.
+func (q *queue) serveKey(s *state.Share, heads []head) (*state.Task, error) {
+	lanes := slices.DeleteFunc(slices.Clone(s.Lanes), func(l *state.ShareLane) bool {
+		i, found := slices.BinarySearchFunc(heads, l, func(h head, l *state.ShareLane) int { return -compareLanes(l, h.typ.Name, h.lane.Number) })
+		return !found || !heads[i].hasRoom()
+	})
+	first := slices.MinFunc(lanes, func(a, b *state.ShareLane) int {
+		return cmp.Or(cmp.Compare(a.Priority, b.Priority), cmp.Compare(a.Head, b.Head))
+	})
+	turn := q.newTurn()
+	err := q.rejoinTurns(s, lanes, func() {
+		for _, l := range lanes {
+			l.Turns = withTurn(l.Turns, first.Priority, turn)
+		}
+	})
+	if err = cmp.Or(err, q.storeShare(s)); err != nil {
+		return nil, err
+	}
+	return q.task(first.Head)
+}
+
+// firstKeyed returns the priority and the id of the next task with a key in a lane. It ignores the keys that are held.
+func (q *queue) firstKeyed(typ *state.TaskType, lane *state.Lane) (ordered.Key, bool, error) {
+	k, found, err := q.turnSet(typ.Name, lane.Number).First(q.r)
+	if !found {
+		return k, false, err
+	}
+	t, err := q.task(k.ID)
+	return ordered.Key{Rank: uint64(t.GetPriority()), ID: k.ID}, true, err
+}
+
+// keyHasRoom reports whether the limit for each fairness key allows a lease of a task.
+func (q *queue) keyHasRoom(t *state.Task) (bool, error) {
+	if t.FairnessKey == "" {
+		return true, nil
+	}
+	s, err := q.openShare(t.FairnessKey)
+	return !q.atLimit(s), err
+}
+
+// recheckKeys applies a changed max_running_per_key to the keys of some more leases.
+func (q *queue) recheckKeys(steps int) error {
+	from := q.RecheckFrom
+	if from == nil {
+		return nil
+	}
+	keys, err := q.set(setLeased).From(q.r, ordered.Key{Rank: from.ExpiresAt, ID: from.Id}, steps+1)
+	if err != nil {
+		return err
+	}
+	for i, k := range keys {
+		if i == steps || q.effort >= maxEffort {
+			q.RecheckFrom = &state.LeasePosition{ExpiresAt: k.Rank, Id: k.ID}
+			return nil
+		}
+		t, err := q.task(k.ID)
+		if err != nil {
+			return err
+		}
+		if err := q.recheckKey(t); err != nil {
+			return err
+		}
+	}
+	q.RecheckFrom = nil
+	return nil
+}
+
+// recheckKey applies a changed max_running_per_key to the key of a leased task.
+func (q *queue) recheckKey(t *state.Task) error {
+	if t.FairnessKey == "" || q.RecheckFrom == nil {
+		return nil
+	}
+	s, err := q.openShare(t.FairnessKey)
+	if err != nil {
+		return err
+	}
+	return q.storeShare(s)
+}

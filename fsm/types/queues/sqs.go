@@ -1,0 +1,209 @@
+package queues
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+)
+
+// This file has the rules in which SQS differs from other producers and workers.
+
+// SourceAttribute is the attribute with the queue from which a dead letter has come.
+const SourceAttribute = "AWS.SourceQueue"
+
+// dedupMs is how long a deduplication id is remembered.
+const dedupMs = 5 * 60 * 1000
+
+// mergeSQSSettings returns s with the fields that it lacks taken from usual. Both may be nil, and neither is changed.
+func mergeSQSSettings(s, usual *state.SQSSettings) *state.SQSSettings {
+	s, usual = cmp.Or(s, &state.SQSSettings{}), cmp.Or(usual, &state.SQSSettings{})
+	return &state.SQSSettings{
+		VisibilityTimeout:    cmp.Or(s.VisibilityTimeout, usual.VisibilityTimeout),
+		Delay:                cmp.Or(s.Delay, usual.Delay),
+		Retention:            cmp.Or(s.Retention, usual.Retention),
+		MaxMessageBytes:      cmp.Or(s.MaxMessageBytes, usual.MaxMessageBytes),
+		Wait:                 cmp.Or(s.Wait, usual.Wait),
+		DeduplicateByContent: cmp.Or(s.DeduplicateByContent, usual.DeduplicateByContent),
+		DeduplicateInGroup:   cmp.Or(s.DeduplicateInGroup, usual.DeduplicateInGroup),
+		MaxReceives:          cmp.Or(s.MaxReceives, usual.MaxReceives),
+		DeadLetterQueue:      cmp.Or(s.DeadLetterQueue, usual.DeadLetterQueue),
+		CreatedAt:            s.CreatedAt,
+		ChangedAt:            s.ChangedAt,
+	}
+}
+
+// fullSQSSettings returns s with all fields set.
+func fullSQSSettings(s *state.SQSSettings) *state.SQSSettings {
+	return mergeSQSSettings(s, &state.SQSSettings{
+		VisibilityTimeout: new(uint32(30)), Delay: new(uint32(0)), Retention: new(uint32(4 * day / 1000)),
+		MaxMessageBytes: new(uint32(200_000)), Wait: new(uint32(0)), DeduplicateByContent: new(false), DeduplicateInGroup: new(false),
+		MaxReceives: new(uint32(0)), DeadLetterQueue: new(""),
+	})
+}
+
+// changedSQSSettings returns the queue's settings with some changes, which may be nil. With keep, only a queue without such
+// settings gets them.
+func (q *queue) changedSQSSettings(changes *state.SQSSettings, keep bool) *state.SQSSettings {
+	old := q.Settings.Sqs
+	if changes == nil || (keep && old != nil) {
+		return old
+	}
+	s := mergeSQSSettings(changes, old)
+	s.CreatedAt, s.ChangedAt = cmp.Or(old.GetCreatedAt(), q.now), q.now
+	return s
+}
+
+func getSQSQueue(v *fsm.View, c *state.QueueRef) (*state.SQSQueue, error) {
+	q, err := openQueue(v, c.Queue)
+	if err != nil {
+		return nil, err
+	}
+	return &state.SQSQueue{Exists: q.exists, Deleting: q.Deleting, Settings: fullSQSSettings(q.Settings.Sqs)}, nil
+}
+
+// dedupKey is the key of a deduplication id among the unique keys, none of which has a zero byte. Unlike a unique key, the id is
+// taken for a fixed time, whatever happens to its task.
+func dedupKey(n *state.NewTask) string { return "\x00" + n.DedupId }
+
+// sentBefore returns the task that was recently sent with the deduplication id of n.
+func (q *queue) sentBefore(n *state.NewTask) (id uint64, sent bool, _ error) {
+	if n.DedupId == "" {
+		return 0, false, nil
+	}
+	u, err := uniques.Get(q.r, q.scope+dedupKey(n))
+	// An id from before the queue was deleted must not swallow a message for the new queue.
+	if u == nil || u.HeldUntil-dedupMs < q.Settings.Sqs.GetCreatedAt() {
+		return 0, false, err
+	}
+	return u.Holder, true, nil
+}
+
+func (q *queue) noteSent(n *state.NewTask, id uint64) {
+	if n.DedupId != "" {
+		uniques.Put(q.tx, q.scope+dedupKey(n), &state.Unique{Holder: id, HeldUntil: q.now + dedupMs})
+	}
+}
+
+// endReceive makes a received task visible again at once. It is dead only by the redrive policy, or by a max_attempts that its
+// producer has chosen.
+func (q *queue) endReceive(t *state.Task, c change) error {
+	t.Attempts++
+	policy := q.Settings.Sqs
+	pastPolicy := policy.GetMaxReceives() > 0 && t.Attempts >= policy.GetMaxReceives()
+	pastOwnLimit := t.Inherited&inheritsAttempts == 0 && t.MaxAttempts > 0 && t.Attempts >= t.MaxAttempts
+	if !pastPolicy && !pastOwnLimit {
+		c.edit = func() { t.RunAt = q.now }
+		return q.place(t, c)
+	}
+	if err := q.move(t, state.State_DEAD, c); err != nil {
+		return err
+	}
+	if t.State != state.State_DEAD || policy.GetDeadLetterQueue() == "" { // a replaced task is cancelled instead
+		return nil
+	}
+	return q.copyTo(policy.GetDeadLetterQueue(), t)
+}
+
+// copyTo sends a copy of a dead task to a dead-letter queue.
+func (q *queue) copyTo(target string, t *state.Task) error {
+	const bytesPerEffort = 256
+	body, err := bodyOf(q.r, t)
+	if err != nil {
+		return err
+	}
+	q.effort += int(t.BodyBytes) / bytesPerEffort
+	attributes := slices.DeleteFunc(slices.Clone(body.Attributes), func(a *state.Attribute) bool { return a.Name == SourceAttribute })
+	at, _ := slices.BinarySearchFunc(attributes, SourceAttribute, func(a *state.Attribute, name string) int { return cmp.Compare(a.Name, name) })
+	n := &state.NewTask{
+		Queue: target, Type: t.Type, Payload: body.Payload, Priority: t.Priority, Group: t.Group, FairnessKey: t.FairnessKey, Sqs: true,
+		TraceContext: body.TraceContext, Attributes: slices.Insert(attributes, at, &state.Attribute{Name: SourceAttribute, Type: "String", Value: q.Name}),
+	}
+	return outbox.Send(q.tx, q.slot, routing.Slot(target), &state.Message{Kind: &state.Message_Enqueue{Enqueue: n}})
+}
+
+// refusesCopy reports whether the queue has no room for a dead letter. The original stays in its own queue in any case.
+func (q *queue) refusesCopy() (bool, error) {
+	err := q.checkQuota(FollowUpFactor)
+	return q.isGone() || err != nil, unlessRefused(err)
+}
+
+func changeMessages(tx *fsm.Tx, c *state.SQSChanges) (*state.SQSOutcomes, error) {
+	q, err := openQueue(tx, c.Queue)
+	if err != nil {
+		return nil, err
+	}
+	r := &state.SQSOutcomes{Outcomes: slices.Repeat([]state.SQSOutcomes_Outcome{state.SQSOutcomes_NO_QUEUE}, len(c.Changes))}
+	if q.isGone() {
+		return r, nil
+	}
+	for i, one := range c.Changes {
+		if r.Outcomes[i], err = changeMessage(tx, c.Queue, one); err != nil {
+			return nil, err
+		}
+	}
+	return r, nil
+}
+
+func changeMessage(tx *fsm.Tx, name string, c *state.SQSChanges_Change) (state.SQSOutcomes_Outcome, error) {
+	if uint16(c.Token.GetId()) != routing.Slot(name) || c.Token == nil { // another slot may be in another shard
+		return state.SQSOutcomes_OUTDATED, nil
+	}
+	t, err := tasks.Borrow(tx, idKey(c.Token.Id))
+	if err != nil {
+		return 0, err
+	}
+	// A task of another queue counts as gone, so that callers learn nothing about it.
+	gone := t.GetQueue() != name || t.State == state.State_COMPLETED
+	switch {
+	case gone && c.VisibilityMs == nil:
+		return state.SQSOutcomes_DONE, nil
+	case gone:
+		return state.SQSOutcomes_NOT_IN_FLIGHT, nil
+	}
+	q, t, err := openToken(tx, c.Token)
+	if err != nil {
+		return state.SQSOutcomes_OUTDATED, unlessRefused(err)
+	}
+	if c.VisibilityMs == nil {
+		return q.deleteMessage(t)
+	}
+	return q.changeVisibility(t, *c.VisibilityMs)
+}
+
+// deleteMessage completes a task. Its lease may have expired, as long as the task has got no other.
+func (q *queue) deleteMessage(t *state.Task) (state.SQSOutcomes_Outcome, error) {
+	switch {
+	case t.State == state.State_CANCELLED && leased(t):
+		return state.SQSOutcomes_DONE, q.endCancelled(t)
+	case t.State == state.State_CANCELLED, t.State == state.State_EXPIRED:
+		return state.SQSOutcomes_DONE, nil
+	case finished(t.State):
+		return state.SQSOutcomes_ENDED, nil
+	case !q.held(t) && !t.Lease.Sqs, t.State == state.State_WAITING:
+		return state.SQSOutcomes_OUTDATED, nil
+	}
+	if !leased(t) { // the expiry has counted the attempt, and so does the completion
+		t.Attempts -= min(t.Attempts, 1)
+	}
+	return state.SQSOutcomes_DONE, q.move(t, state.State_COMPLETED, change{event: state.Transition_COMPLETED, by: t.Lease.Worker})
+}
+
+func (q *queue) changeVisibility(t *state.Task, ms int64) (state.SQSOutcomes_Outcome, error) {
+	switch {
+	case !q.held(t):
+		return state.SQSOutcomes_NOT_IN_FLIGHT, nil
+	case t.State == state.State_CANCELLED && ms == 0:
+		return state.SQSOutcomes_DONE, q.endCancelled(t)
+	case t.State == state.State_CANCELLED:
+		return state.SQSOutcomes_ENDED, nil
+	case ms == 0:
+		return state.SQSOutcomes_DONE, q.endReceive(t, change{event: state.Transition_RELEASED, by: t.Lease.Worker, err: storedVisible})
+	case t.TimeoutMs > 0 && q.now+ms > attemptEnd(t):
+		return state.SQSOutcomes_TOO_LONG, nil
+	}
+	return state.SQSOutcomes_DONE, q.extend(t, ms)
+}

@@ -1,0 +1,121 @@
+package queues
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+func updateTask(tx *fsm.Tx, c *state.UpdateTask) (*state.Outcome, error) {
+	ref := cmp.Or(c.Task, &state.TaskRef{})
+	q, t, err := openTask(tx, ref.Id, ref.Queue, ref.Within...)
+	if err != nil {
+		return nil, err
+	}
+	if finished(t.State) || leased(t) {
+		return nil, fsm.Errorf(fsm.Conflict, "cannot change task %d: it is %s", t.Id, stateName(t.State))
+	}
+	start := t.RunAt
+	if c.RunAt != nil || c.DelayMs != nil {
+		start = max(c.GetRunAt(), q.now+c.GetDelayMs())
+	}
+	if start > q.now && t.ExpiresAt != 0 && t.ExpiresAt <= start {
+		return nil, fsm.Errorf(fsm.Conflict, "cannot change task %d: it would expire before that time", t.Id)
+	}
+	return outcome(t, q.place(t, change{event: state.Transition_UPDATED, by: ref.By, edit: func() {
+		t.Priority = *cmp.Or(c.Priority, &t.Priority)
+		if start > q.now || t.State != state.State_READY { // a ready task keeps the time since which it has waited
+			t.RunAt = start
+		}
+		if c.RunAt != nil || c.DelayMs != nil {
+			t.ChosenRunAt = start
+		}
+	}}))
+}
+
+// replacedBy returns the unfinished task whose unique key a new one may take, or nil.
+func (q *queue) replacedBy(n *state.NewTask) (*state.Task, error) {
+	if !n.Replace {
+		return nil, nil
+	}
+	holder, taken, err := q.holderOf(n.UniqueKey, q.now)
+	if !taken {
+		return nil, err
+	}
+	t, err := tasks.Borrow(q.r, idKey(holder))
+	if err != nil || !unfinished(t.GetState()) {
+		return nil, err
+	}
+	return t, nil
+}
+
+// checkGrowth returns an error if a replacement would add a task or bytes to a queue that has reached its quota.
+func (q *queue) checkGrowth(t *state.Task, n *state.NewTask) error {
+	if leased(t) {
+		return q.checkQuota(1)
+	}
+	_, maxBytes, err := q.quota()
+	if err != nil || newBody(n).SizeVT() <= int(t.BodyBytes) {
+		return err
+	}
+	return checkUse(q.Queue, 0, maxBytes, 1)
+}
+
+// checkReplace returns an error unless a new task can take the place of t.
+func checkReplace(t *state.Task, n *state.NewTask) error {
+	samePlace := t.Type == n.Type && t.Group == n.Group && t.FairnessKey == n.FairnessKey && slices.EqualFunc(t.Requires, n.Requires, samePair)
+	if !samePlace {
+		return fsm.Errorf(fsm.Conflict, "cannot replace task %d: it has another type, group, fairness key or required labels; cancel it first", t.Id)
+	}
+	if t.DependencyBytes > 0 {
+		return fsm.Errorf(fsm.Conflict, "cannot replace task %d: it has dependencies or belongs to a workflow; cancel it first", t.Id)
+	}
+	return nil
+}
+
+// replace gives a task that is not running the contents of a new one. The task keeps its id, so tasks that depend on it and
+// callers that wait for it get the result of the new contents.
+func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
+	return q.place(t, change{event: state.Transition_REPLACED, by: by, edit: func() {
+		if t.BodyBytes > 0 {
+			bodies.Delete(q.tx, idKey(t.Id))
+		}
+		since := t.RunAt
+		t.Priority, t.Origin, t.Attempts, t.UniqueUntil, t.Error, t.Progress = n.Priority, n.Origin, 0, 0, "", nil
+		q.fill(t, n)
+		t.ChosenRunAt, t.FromSqs = t.RunAt, false
+		if len(q.Jobs) > 0 {
+			t.NewerThanJob = slices.Max(q.Jobs)
+		}
+		if t.State == state.State_READY && t.RunAt <= q.now {
+			t.RunAt = since
+		}
+	}})
+}
+
+// succeed adds a task that takes over the unique key of a running one. Its worker has the old contents, so refusing the
+// new ones would lose the last change.
+func (q *queue) succeed(running *state.Task, n *state.NewTask, by string) (*state.Task, error) {
+	running.UniqueKey, running.UniqueUntil = "", 0
+	t, err := q.add(n, by)
+	running.ReplacedBy = t.GetId()
+	tasks.Keep(q.tx, idKey(running.Id), running)
+	return t, err
+}
+
+// replaceHolder puts a new task in the place of the unfinished task that holds its unique key.
+func (q *queue) replaceHolder(holder *state.Task, n *state.NewTask, by string) (*state.Enqueued, error) {
+	if leased(holder) {
+		t, err := q.succeed(holder, n, by)
+		return &state.Enqueued{Id: t.GetId(), State: t.GetState()}, err
+	}
+	err := q.replace(holder, n, by)
+	return &state.Enqueued{Id: holder.Id, State: holder.State, Replaced: true}, err
+}
+
+// startsLater reports whether a task's time to run is a caller's choice, and still to come.
+func (q *queue) startsLater(t *state.Task) bool {
+	return t.RunAt > q.now && (t.Fence == 0 || t.RunAt == t.ChosenRunAt)
+}

@@ -1,0 +1,98 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// topicFinished asks the leader of a shard to answer when a task is finished or gone: state.TaskIDs with one id → nothing.
+const topicFinished = "queues/finished"
+
+const (
+	defaultAwait = 20.0 // seconds
+	// The leader looks at a task after a tenth of the time that it has waited so far, within these bounds. An event for each
+	// finished task would cost all workers something, also if no caller waits.
+	minLook, maxLook = 2 * time.Millisecond, 250 * time.Millisecond
+)
+
+func (e *Engine) awaitTask(ctx context.Context, q *pb.AwaitTaskRequest) (*pb.Task, error) {
+	var c checker
+	wait := time.Duration(c.Millis("wait_seconds", *cmp.Or(q.WaitSeconds, new(defaultAwait)), 0, maxWait)) * time.Millisecond
+	if c.Err != nil {
+		return nil, c.Err
+	}
+	ctx, done, err := e.beginPoll(ctx, wait)
+	if err != nil {
+		return nil, err
+	}
+	defer done()
+	waiting, cancel := context.WithTimeout(ctx, wait)
+	defer cancel()
+	waiting, stop := serve.UntilClosed(waiting, e.draining)
+	defer stop()
+	for {
+		t, err := e.getTask(ctx, &pb.TaskRequest{TaskId: q.TaskId, Queue: q.Queue})
+		if err != nil || t.FinishedAt != nil || waiting.Err() != nil {
+			return t, err
+		}
+		id, _ := pb.ParseID(t.TaskId)
+		if err := e.askUntilFinished(waiting, id); err != nil { // the next read finds out whether that matters
+			_ = sleep.For(waiting, shortPatience)
+		}
+	}
+}
+
+func (e *Engine) getTask(ctx context.Context, q *pb.TaskRequest) (*pb.Task, error) {
+	s, err := e.planGetTask(q, serve.WhoOf(ctx))
+	if err != nil {
+		return nil, err
+	}
+	answer, err := serve.Run(ctx, e.node, q, s, queues.TypeID)
+	t, _ := answer.(*pb.Task)
+	return t, err
+}
+
+func (e *Engine) askUntilFinished(ctx context.Context, id pb.ID) error {
+	shard, err := serve.ShardAt(e.node, id.Slot())
+	if err != nil {
+		return err
+	}
+	request, err := (&state.TaskIDs{Ids: []uint64{uint64(id)}}).MarshalVT()
+	if err != nil {
+		return err
+	}
+	_, err = e.node.AskLeader(ctx, shard, topicFinished, request, true)
+	return err
+}
+
+// serveFinished answers topicFinished. It reads the replica's memory, because a linearizable read of an idle shard writes to the log.
+func (e *Engine) serveFinished(ctx context.Context, shard uint32, request []byte) ([]byte, error) {
+	ids := &state.TaskIDs{}
+	if err := ids.UnmarshalVT(request); err != nil {
+		return nil, err
+	}
+	for began := time.Now(); ; {
+		r, here := e.node.Replica(shard)
+		if _, leads := e.rooms.Load(shard); !leads || !here {
+			return nil, fsm.ErrNotLeader
+		}
+		var found state.TaskStates
+		if err := readLocal(r, queues.OpGetStates, ids, &found); err != nil || len(found.Entries) != 1 {
+			return nil, err
+		}
+		if s := found.Entries[0].State; s == state.State_NONE || s >= state.State_COMPLETED {
+			return nil, nil
+		}
+		if err := sleep.For(ctx, min(max(time.Since(began)/10, minLook), maxLook)); err != nil {
+			return nil, err
+		}
+	}
+}

@@ -1,0 +1,151 @@
+package queues
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+func (n testNode) complete(t *pb.Task, result string) {
+	n.t.Helper()
+	n.send(200, "POST tasks/"+t.TaskId+"/complete", fmt.Sprintf(`{"lease_token": %q, "result": %s}`, t.LeaseToken, result))
+}
+
+func TestACustomersOnlyTaskIsAmongTheFirstTwoBehindAHundredThousand(t *testing.T) {
+	testenv.Slow(t)
+	withNode(t, func(t *testing.T, n testNode) {
+		for range 10 {
+			batch := &pb.EnqueueBatchRequest{Queue: "q", Tasks: slices.Repeat([]*pb.NewTask{{FairnessKey: "large"}}, 10_000)}
+			r, err := n.EnqueueBatch(t.Context(), batch)
+			same(t, "enqueued", fmt.Sprint(r.GetEnqueued(), err), "10000 <nil>")
+		}
+		id := n.put("q", `{"fairness_key": "small"}`)
+		same(t, "the second task", n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(2))})[1].TaskId, id)
+	})
+}
+
+func TestADebouncedTaskRunsOnceWithTheLastPayloadAndAgainIfItChangesWhileRunning(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		debounce := func(payload int) map[string]any {
+			return n.send(200, "POST queues/q/tasks", fmt.Sprintf(`{"unique_key": "doc", "replace": true, "delay": 10, "payload": %d}`, payload))
+		}
+		id := debounce(1)["task_id"].(string)
+		time.Sleep(9 * time.Second)
+		same(t, "the second answer", fmt.Sprint(debounce(2)), "map[replaced:true state:scheduled task_id:"+id+"]")
+		time.Sleep(9 * time.Second)
+		n.expect()
+		time.Sleep(time.Second)
+		same(t, "payload", string(n.expect(id)[0].Payload), "2")
+
+		next := debounce(3)["task_id"].(string)
+		time.Sleep(10 * time.Second)
+		same(t, "payload of the next task", string(n.expect(next)[0].Payload), "3")
+	})
+}
+
+func TestRequestsThatCannotHaveTheirEffectAreRefused(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		id := n.put("q", `{"unique_key": "k", "expires_in": 60}`)
+		n.send(400, "POST queues/q/tasks", `{"replace": true}`)
+		n.send(409, "POST queues/q/tasks", `{"replace": true, "unique_key": "k", "type": "other"}`)
+		n.send(400, "POST queues/q/tasks", `{"attributes": {"n": {"type": "Number", "value": "x"}}}`)
+		for _, name := range []string{"AWS.SenderId", "amazon.x", "holdfast.type", "a b"} {
+			n.send(400, "POST queues/q/tasks", fmt.Sprintf(`{"attributes": {%q: {"value": "x"}}}`, name))
+		}
+		n.send(400, "POST workflows", `{"workflow_id": "w", "tasks": [{"name": "a", "queue": "q", "unique_key": "k", "replace": true}]}`)
+		n.send(400, "PATCH tasks/"+id, `{}`)
+		n.send(409, "PATCH tasks/"+id, `{"delay": 60}`)
+		n.send(400, "GET workflows?state=dead", "")
+		n.send(400, "PATCH queues/q", `{"sqs": {"max_receives": 3, "dead_letter_queue": "missing"}}`)
+	})
+}
+
+func TestACallerWaitsForAResult(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		id, began := n.put("q", `{}`), time.Now()
+		same(t, "state after the wait", n.send(200, "GET tasks/"+id+"/wait?wait_seconds=5", "")["state"], "ready")
+		same(t, "time of the wait", time.Since(began), 5*time.Second)
+
+		task := n.expect(id)[0]
+		n.send(200, "POST tasks/"+id+"/progress", fmt.Sprintf(`{"lease_token": %q, "percent": 40, "note": "page 2"}`, task.LeaseToken))
+		n.send(200, "POST tasks/"+id+"/progress", fmt.Sprintf(`{"lease_token": %q, "note": "page 3"}`, task.LeaseToken))
+		progress := n.send(200, "GET tasks/"+id, "")["progress"].(map[string]any)
+		same(t, "progress", fmt.Sprint(progress["percent"], " ", progress["note"]), "40 page 3")
+		time.AfterFunc(time.Second, func() { n.complete(task, "42") })
+		began = time.Now()
+		same(t, "result", fmt.Sprint(n.send(200, "GET tasks/"+id+"/wait", "")["result"]), "42")
+		if late := time.Since(began) - time.Second; late > 100*time.Millisecond {
+			t.Errorf("the answer came %v after the completion", late)
+		}
+	})
+}
+
+func TestAWaitForAResultOutlastsASplit(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		id := n.put("q", `{}`)
+		task := n.expect(id)[0]
+		time.AfterFunc(time.Second, n.SplitAll)
+		time.AfterFunc(2*time.Second, func() { n.complete(task, "1") })
+		began := time.Now()
+		same(t, "state", n.send(200, "GET tasks/"+id+"/wait", "")["state"], "completed")
+		same(t, "answered soon", time.Since(began) < 3*time.Second, true)
+	})
+}
+
+func TestPagesListEachWorkflowOnce(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		var want []string
+		for i := range 20 {
+			want = append(want, fmt.Sprintf("w%02d", i))
+			n.send(200, "POST workflows", fmt.Sprintf(`{"workflow_id": %q, "tasks": [{"name": "a", "queue": "q"}]}`, want[i]))
+		}
+		n.send(200, "POST workflows/w07/cancel", "")
+		time.Sleep(time.Second)
+		list := func(query string) (ids []string) {
+			for token, first := "", true; first || token != ""; first = false {
+				page := n.send(200, "GET workflows?page_size=3&page_token="+token+query, "")
+				for _, w := range page["workflows"].([]any) {
+					ids = append(ids, w.(map[string]any)["workflow_id"].(string))
+				}
+				token = page["next_page_token"].(string)
+			}
+			return slices.Sorted(slices.Values(ids))
+		}
+		same(t, "all", fmt.Sprint(list("")), fmt.Sprint(want))
+		same(t, "by prefix", fmt.Sprint(list("&prefix=w1")), fmt.Sprint(want[10:]))
+		same(t, "by state", fmt.Sprint(list("&state=cancelled")), "[w07]")
+	})
+}
+
+func TestAScheduleRunsOnRequestAndKeepsItsTimes(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		before := n.send(200, "PUT schedules/s", `{"cron": "@daily", "task": {"queue": "q", "payload": 1, "unique_key": "k"}}`)
+		id := n.send(200, "POST schedules/s/run", "")["task_id"].(string)
+		same(t, "the schedule of the task", n.expect(id)[0].Schedule, "s")
+		same(t, "holder", n.send(409, "POST schedules/s/run", "")["task_id"], any(id))
+		same(t, "the schedule", fmt.Sprint(n.send(200, "GET schedules/s", "")), fmt.Sprint(before))
+	})
+}
+
+func TestALongQueueIsDeletedByForceUnlessItGetsNewTasks(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		for _, queue := range []string{"gone", "kept"} {
+			_, err := n.EnqueueBatch(t.Context(), &pb.EnqueueBatchRequest{Queue: queue, Tasks: slices.Repeat([]*pb.NewTask{{}}, 1100)})
+			same(t, "error", err, nil)
+			n.lease(&pb.LeaseRequest{Queue: queue})
+			same(t, "warnings", len(n.send(200, "DELETE queues/"+queue+"?force=true", "")["warnings"].([]any)), 1)
+		}
+		n.put("kept", "{}")
+		for _, shard := range n.Shards {
+			shard.SweepUntil(servetest.Now())
+		}
+		left := n.send(200, "GET queues", "")["queues"].([]any)
+		same(t, "queues", len(left), 1)
+		same(t, "tasks", fmt.Sprint(n.send(200, "GET queues/kept/tasks", "")["total"]), "1")
+	})
+}

@@ -1,0 +1,133 @@
+package queues
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// This file has what package sqs needs beyond the public API. Its exported methods check no grants.
+
+// IsFIFO reports whether a queue is a FIFO queue for clients of SQS.
+func IsFIFO(queue string) bool { return strings.HasSuffix(queue, ".fifo") }
+
+// CheckSQSLevel returns an error while some node lacks the commands for SQS.
+func (e *Engine) CheckSQSLevel() error { return e.needFairLevel("the SQS protocol") }
+
+// SQSQueue returns whether a queue exists, and its settings for SQS.
+func (e *Engine) SQSQueue(ctx context.Context, queue string) (*state.SQSQueue, error) {
+	if err := e.CheckSQSLevel(); err != nil {
+		return nil, err
+	}
+	r := &state.SQSQueue{}
+	return r, e.Do(ctx, routing.Slot(queue), queues.OpGetSQSQueue, &state.QueueRef{Queue: queue}, r)
+}
+
+// Envelope is what only a message of SQS has.
+type Envelope struct {
+	// DedupID may be empty.
+	DedupID string
+	// System has the system attributes, under their reserved names.
+	System map[string]string
+}
+
+func (v Envelope) addTo(t *state.NewTask) {
+	t.Sqs, t.DedupId = true, v.DedupID
+	for name, value := range v.System {
+		t.Attributes = append(t.Attributes, &state.Attribute{Name: name, Type: "String", Value: value})
+	}
+	slices.SortFunc(t.Attributes, func(a, b *state.Attribute) int { return strings.Compare(a.Name, b.Name) })
+}
+
+// Send is like EnqueueBatch for a queue that exists. It takes an envelope for each task.
+func (e *Engine) Send(ctx context.Context, q *pb.EnqueueBatchRequest, envelopes []Envelope) (*pb.EnqueueBatchResponse, error) {
+	b, err := e.newBatch(q, maxBatch)
+	if err != nil {
+		return nil, err
+	}
+	valid := b.tasks
+	for i, r := range b.response.Results {
+		if r.Reason == "" {
+			envelopes[i].addTo(valid[0])
+			valid = valid[1:]
+		}
+	}
+	return e.sendBatch(ctx, serve.Anonymous(e.node), q.Queue, b)
+}
+
+// Receive is like Lease, with the rules of SQS for the end of the leases.
+func (e *Engine) Receive(ctx context.Context, q *pb.LeaseRequest) (*pb.LeaseResponse, error) {
+	d, err := demandOf(q)
+	if err != nil {
+		return nil, err
+	}
+	d.sqs = true
+	return e.lease(ctx, q, d)
+}
+
+// sqsSettings validates and converts the settings of a queue for SQS, which may be nil.
+func (c *checker) sqsSettings(queue string, s *pb.SQSSettings) *state.SQSSettings {
+	if s == nil {
+		return nil
+	}
+	between := func(what string, value *uint32, least, most float64) *uint32 {
+		if value != nil {
+			c.Between("sqs."+what, float64(*value), least, most)
+		}
+		return value
+	}
+	target := c.name("sqs.dead_letter_queue", s.GetDeadLetterQueue())
+	switch {
+	case (s.GetDeduplicateByContent() || s.GetDeduplicateInGroup()) && !IsFIFO(queue):
+		c.Failf("only queues whose name ends with .fifo deduplicate messages")
+	case target != "" && s.GetMaxReceives() == 0:
+		c.Failf("sqs.dead_letter_queue needs sqs.max_receives")
+	case target == queue:
+		c.Failf("a queue cannot be its own dead-letter queue")
+	case target != "" && IsFIFO(target) != IsFIFO(queue):
+		c.Failf("a queue and its dead-letter queue must both be FIFO queues, or neither")
+	}
+	return &state.SQSSettings{
+		VisibilityTimeout:    between("visibility_timeout", s.VisibilityTimeout, 0, day/2),
+		Delay:                between("delay", s.Delay, 0, 900),
+		Retention:            between("retention", s.Retention, 60, 14*day),
+		MaxMessageBytes:      between("max_message_bytes", s.MaxMessageBytes, 1024, maxPayload),
+		Wait:                 between("wait", s.Wait, 0, 20),
+		MaxReceives:          between("max_receives", s.MaxReceives, 0, 1000),
+		DeduplicateByContent: s.DeduplicateByContent,
+		DeduplicateInGroup:   s.DeduplicateInGroup,
+		DeadLetterQueue:      s.DeadLetterQueue,
+	}
+}
+
+// checkDeadLetterQueue returns an error unless a queue exists and the caller may write to it. The cluster later does so on its own behalf.
+func (e *Engine) checkDeadLetterQueue(ctx context.Context, queue string) error {
+	if err := tenant.From(ctx, access.Write, access.Queues).Allow(queue); err != nil {
+		return err
+	}
+	found, err := e.SQSQueue(ctx, queue)
+	if err == nil && (!found.Exists || found.Deleting) {
+		return serve.Invalidf("the dead-letter queue %q does not exist: create it first", queue)
+	}
+	return err
+}
+
+// SQSSettingsOf returns stored settings in the form of the API. They may be nil.
+func SQSSettingsOf(s *state.SQSSettings) *pb.SQSSettings {
+	if s == nil {
+		return nil
+	}
+	return &pb.SQSSettings{
+		VisibilityTimeout: s.VisibilityTimeout, Delay: s.Delay, Retention: s.Retention, MaxMessageBytes: s.MaxMessageBytes, Wait: s.Wait,
+		DeduplicateByContent: s.DeduplicateByContent, DeduplicateInGroup: s.DeduplicateInGroup,
+		MaxReceives: s.MaxReceives, DeadLetterQueue: s.DeadLetterQueue,
+	}
+}

@@ -1,0 +1,163 @@
+package sqs
+
+import (
+	"context"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+)
+
+// change deletes a received message, or with VisibilityTimeout changes when it is visible again.
+type change struct {
+	ReceiptHandle     string
+	VisibilityTimeout *int
+}
+
+func (q *change) command() (*state.SQSChanges_Change, error) {
+	seconds, err := inRange("VisibilityTimeout", q.VisibilityTimeout, 0, maxVisibility, 0)
+	command := &state.SQSChanges_Change{Token: queues.ParseToken(q.ReceiptHandle)}
+	switch {
+	case q.ReceiptHandle == "":
+		return nil, fail(missingParameter, "the request needs the parameter ReceiptHandle")
+	case command.Token == nil:
+		return nil, fail(invalidHandle, "the ReceiptHandle is not one that ReceiveMessage has returned")
+	case q.VisibilityTimeout != nil:
+		command.VisibilityMs = new(int64(seconds) * 1000)
+	}
+	return command, err
+}
+
+// apply executes changes in one command. It returns an error or nil for each, or an error for all.
+func (c *call) apply(ctx context.Context, queue string, changes []change) ([]error, error) {
+	command, errs := &state.SQSChanges{Queue: queue}, make([]error, len(changes))
+	var valid []int
+	for i := range changes {
+		one, err := changes[i].command()
+		if errs[i] = err; err == nil {
+			command.Changes, valid = append(command.Changes, one), append(valid, i)
+		}
+	}
+	if len(valid) == 0 {
+		return errs, nil
+	}
+	r := &state.SQSOutcomes{}
+	if err := c.engine.Do(ctx, routing.Slot(queue), machine.OpSQSChange, command, r); err != nil {
+		return nil, err
+	}
+	for n, outcome := range r.Outcomes {
+		errs[valid[n]] = errorOf(outcome, queue)
+	}
+	return errs, nil
+}
+
+func errorOf(outcome state.SQSOutcomes_Outcome, queue string) error {
+	switch outcome {
+	case state.SQSOutcomes_OUTDATED:
+		return fail(invalidHandle, "the message was received again since, or the ReceiptHandle is for another queue")
+	case state.SQSOutcomes_NOT_IN_FLIGHT:
+		return fail(notInFlight, "the message is not in flight: it was deleted, or its visibility timeout has expired")
+	case state.SQSOutcomes_TOO_LONG:
+		return fail(invalidParameter, "the message cannot stay in flight for that long: VisibilityTimeout reaches beyond its timeout")
+	case state.SQSOutcomes_ENDED:
+		return fail(invalidHandle, "the message has become a dead letter or was cancelled")
+	case state.SQSOutcomes_NO_QUEUE:
+		return fail(queueDoesNotExist, "the queue %q does not exist", queue)
+	}
+	return nil
+}
+
+// applyAs is like apply, for a caller. The command itself finds out whether the queue exists.
+func (c *call) applyAs(ctx context.Context, to *onQueue, changes ...change) (errs []error, err error) {
+	queue, err := to.name()
+	if err != nil {
+		return nil, err
+	}
+	err = c.local.Observe(ctx, pb.Tasks_Complete_FullMethodName, queue, &pb.CompleteRequest{Queue: queue}, func() error {
+		if err := c.engine.CheckSQSLevel(); err != nil {
+			return err
+		}
+		errs, err = c.apply(ctx, queue, changes)
+		return err
+	})
+	if i := slices.IndexFunc(errs, func(err error) bool { return err != nil && codeOf(err) == queueDoesNotExist }); i >= 0 {
+		return nil, errs[i]
+	}
+	return errs, err
+}
+
+func (c *call) applyOne(ctx context.Context, to *onQueue, one change) (empty, error) {
+	errs, err := c.applyAs(ctx, to, one)
+	if err != nil {
+		return empty{}, err
+	}
+	return empty{}, errs[0]
+}
+
+type deleteRequest struct {
+	onQueue
+	ReceiptHandle string
+}
+
+func (c *call) deleteMessage(ctx context.Context, q *deleteRequest) (empty, error) {
+	return c.applyOne(ctx, &q.onQueue, change{ReceiptHandle: q.ReceiptHandle})
+}
+
+type visibilityRequest struct {
+	onQueue
+	ReceiptHandle string
+	// SDKs for Go leave out a 0.
+	VisibilityTimeout int
+}
+
+func (c *call) changeVisibility(ctx context.Context, q *visibilityRequest) (empty, error) {
+	return c.applyOne(ctx, &q.onQueue, change{q.ReceiptHandle, &q.VisibilityTimeout})
+}
+
+type deleteEntry struct {
+	entry
+	ReceiptHandle string
+}
+
+func (e deleteEntry) change() change { return change{ReceiptHandle: e.ReceiptHandle} }
+
+type visibilityEntry struct {
+	deleteEntry
+	VisibilityTimeout int
+}
+
+func (e visibilityEntry) change() change { return change{e.ReceiptHandle, &e.VisibilityTimeout} }
+
+// changeEntry is a deleteEntry or a visibilityEntry.
+type changeEntry interface {
+	id() string
+	change() change
+}
+
+type changeBatchRequest[E changeEntry] struct {
+	onQueue
+	Entries []E
+}
+
+func (c *call) deleteMessageBatch(ctx context.Context, q *changeBatchRequest[deleteEntry]) (*batchResult[entry], error) {
+	return changeBatch(ctx, c, q)
+}
+
+func (c *call) changeVisibilityBatch(ctx context.Context, q *changeBatchRequest[visibilityEntry]) (*batchResult[entry], error) {
+	return changeBatch(ctx, c, q)
+}
+
+func changeBatch[E changeEntry](ctx context.Context, c *call, q *changeBatchRequest[E]) (*batchResult[entry], error) {
+	if err := checkBatch(q.Entries); err != nil {
+		return nil, err
+	}
+	changes := make([]change, len(q.Entries))
+	for i, e := range q.Entries {
+		changes[i] = e.change()
+	}
+	errs, err := c.applyAs(ctx, &q.onQueue, changes...)
+	return batchResultOf(q.Entries, errs, func(i int) entry { return entry{q.Entries[i].id()} }), err
+}

@@ -1,0 +1,149 @@
+package sqs
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strconv"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/security/keys"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+)
+
+// node is a cluster in memory and in virtual time.
+type node struct {
+	*servetest.Cluster
+	t       *testing.T
+	handler http.Handler
+	// Requests are signed if there is an id. tamper changes them afterwards.
+	keyID, secret string
+	tamper        func(*http.Request)
+}
+
+// withNode runs a test with the queue q, on a port that needs no credential.
+func withNode(t *testing.T, test func(n *node)) {
+	synctest.Test(t, func(t *testing.T) {
+		n := &node{Cluster: servetest.New(t, nil, limits.Type, queues.Type, keys.Type(keys.Options{})), t: t}
+		defer n.Close()
+		n.listen(false)
+		n.ok("CreateQueue", `"QueueName": "q"`)
+		test(n)
+	})
+}
+
+func (n *node) listen(needsCredential bool) {
+	n.handler = n.Server.Signed(new(Flags).Listeners()[0].Signed, needsCredential)
+}
+
+type object = map[string]any
+
+// do sends an action with some members of JSON. It returns the answer, and the code of an error.
+func (n *node) do(action, members string, args ...any) (answer object, code string) {
+	n.t.Helper()
+	body := "{" + fmt.Sprintf(members, args...) + "}"
+	r := httptest.NewRequestWithContext(n.t.Context(), http.MethodPost, "/", strings.NewReader(body))
+	r.Header.Set("X-Amz-Target", "AmazonSQS."+action)
+	if n.keyID != "" {
+		r.Header.Set("X-Amz-Date", time.Now().UTC().Format(dateLayout))
+		a := authorization{day: r.Header.Get("X-Amz-Date")[:8], region: "eu-west-1", service: "sqs", signedHeaders: "host;x-amz-date;x-amz-target"}
+		r.Header.Set("Authorization", fmt.Sprintf("%s Credential=%s/%s/eu-west-1/sqs/aws4_request, SignedHeaders=%s, Signature=%s",
+			algorithm, n.keyID, a.day, a.signedHeaders, a.sign(r, []byte(body), n.secret)))
+	}
+	if n.tamper != nil {
+		n.tamper(r)
+	}
+	w := httptest.NewRecorder()
+	n.handler.ServeHTTP(w, r)
+	if err := json.Unmarshal(w.Body.Bytes(), &answer); err != nil {
+		n.t.Fatalf("%s: got status %d and %q", action, w.Code, w.Body)
+	}
+	code, _, _ = strings.Cut(strings.TrimPrefix(w.Header().Get("X-Amzn-Query-Error"), legacyPrefix), ";")
+	if (code == "") != (w.Code == http.StatusOK) || (code == "") != (answer["__type"] == nil) {
+		n.t.Fatalf("%s: got status %d, the code %q and %v", action, w.Code, code, answer)
+	}
+	return answer, code
+}
+
+func (n *node) ok(action, members string, args ...any) object {
+	n.t.Helper()
+	answer, code := n.do(action, members, args...)
+	if code != "" {
+		n.t.Fatalf("%s: got %v", action, answer)
+	}
+	return answer
+}
+
+// refused checks the code of an error, and that its message has a text.
+func (n *node) refused(code, text, action, members string, args ...any) {
+	n.t.Helper()
+	if answer, got := n.do(action, members, args...); got != code || !strings.Contains(at(answer, "message"), text) {
+		n.t.Errorf("%s %.200s: got %q and %.300v, want %s with %q", action, members, got, answer, code, text)
+	}
+}
+
+// rest makes a call below /api/v1, which must succeed.
+func (n *node) rest(method, path, body string) object {
+	n.t.Helper()
+	status, answer := n.REST(method, "/api/v1/"+path, body)
+	if status != http.StatusOK {
+		n.t.Fatalf("%s %s: got status %d: %v", method, path, status, answer)
+	}
+	return answer
+}
+
+// at returns the text of the value at a path such as Messages.0.Body.
+func at(value any, path string) string {
+	for step := range strings.SplitSeq(path, ".") {
+		list, _ := value.([]any)
+		members, _ := value.(object)
+		if i, err := strconv.Atoi(step); err == nil && i < len(list) {
+			value = list[i]
+		} else {
+			value = members[step]
+		}
+	}
+	return fmt.Sprint(value)
+}
+
+func (n *node) want(what string, got, want any) {
+	n.t.Helper()
+	if fmt.Sprint(got) != fmt.Sprint(want) {
+		n.t.Errorf("%s: got %v, want %v", what, got, want)
+	}
+}
+
+func (n *node) send(queue, body, more string) object {
+	n.t.Helper()
+	return n.ok("SendMessage", `"QueueUrl": %q, "MessageBody": %q%s`, queue, body, more)
+}
+
+// receive checks the bodies of the messages that are visible, and returns the messages.
+func (n *node) receive(queue, more string, want ...string) []any {
+	n.t.Helper()
+	messages, _ := n.ok("ReceiveMessage", `"QueueUrl": %q, "MaxNumberOfMessages": 10, "AttributeNames": ["All"]%s`, queue, more)["Messages"].([]any)
+	var got []string
+	for _, m := range messages {
+		got = append(got, at(m, "Body"))
+	}
+	if fmt.Sprint(got) != fmt.Sprint(want) {
+		n.t.Fatalf("received %q from %s, want %q", got, queue, want)
+	}
+	return messages
+}
+
+// handle returns the members with which actions name a received message.
+func handle(queue string, message any) string {
+	return fmt.Sprintf(`"QueueUrl": %q, "ReceiptHandle": %q`, queue, at(message, "ReceiptHandle"))
+}
+
+func pass(d time.Duration) {
+	time.Sleep(d)
+	synctest.Wait()
+}

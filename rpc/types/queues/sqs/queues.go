@@ -1,0 +1,228 @@
+package sqs
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"regexp"
+	"slices"
+	"strconv"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+)
+
+// newName is the rule of SQS for names, with the slash and the colon that the patterns of tenants often have.
+var newName = regexp.MustCompile(`^[\w/:-]{1,80}$|^[\w/:-]{1,75}\.fifo$`)
+
+const (
+	maxListed = 1000
+	// purgeWait is how long PurgeQueue waits for its job. A longer one goes on in the cluster.
+	purgeWait = 3 * time.Second
+)
+
+type createQueueRequest struct {
+	QueueName  string
+	Attributes map[string]string
+	Tags       map[string]string `json:"tags"`
+}
+
+func (c *call) createQueue(ctx context.Context, q *createQueueRequest) (*onQueue, error) {
+	name := q.QueueName
+	isFIFO, err := strconv.ParseBool(cmp.Or(q.Attributes["FifoQueue"], "false"))
+	delete(q.Attributes, "FifoQueue")
+	switch {
+	case err != nil:
+		return nil, fail(invalidAttribute, "the attribute FifoQueue must be true or false")
+	case !newName.MatchString(name):
+		return nil, fail(invalidParameter, "QueueName must have 1 to 80 letters, digits and characters of _-/:, which .fifo may follow")
+	case isFIFO != queues.IsFIFO(name):
+		return nil, fail(invalidParameter, "a name ends with .fifo if and only if the attribute FifoQueue is true")
+	case len(q.Tags) > 0:
+		return nil, fail(unsupportedOperation, "Holdfast does not support the parameter tags")
+	}
+	wanted, err := parseAttributes(name, q.Attributes)
+	if err != nil {
+		return nil, err
+	}
+	var found *state.SQSQueue
+	err = c.local.Observe(ctx, pb.Queues_GetQueue_FullMethodName, name, &pb.QueueRequest{Queue: name}, func() (err error) {
+		found, err = c.engine.SQSQueue(ctx, name)
+		return err
+	})
+	switch {
+	case err != nil:
+		return nil, err
+	case found.Deleting:
+		return nil, fail(queueDeletedRecently, "the queue %q is still being deleted: try again in a moment", name)
+	// A queue that only other clients have used has no attributes yet that could differ.
+	case found.Exists && (found.Settings.CreatedAt != 0 || len(q.Attributes) == 0):
+		return &onQueue{c.urlOf(name)}, c.checkSame(name, found.Settings, wanted)
+	}
+	if err := c.configure(ctx, &pb.ConfigureRequest{Queue: name, Sqs: wanted, KeepSqs: true}); err != nil {
+		return nil, err
+	}
+	settings, err := c.settingsOf(ctx, name) // another call may have created the queue first
+	if err != nil {
+		return nil, err
+	}
+	return &onQueue{c.urlOf(name)}, c.checkSame(name, settings, wanted)
+}
+
+// checkSame returns an error unless a queue has the attributes that are set in wanted.
+func (c *call) checkSame(queue string, has *state.SQSSettings, wanted *pb.SQSSettings) error {
+	present, given := c.attributesOf(queue, queues.SQSSettingsOf(has)), c.attributesOf(queue, wanted)
+	for _, name := range slices.Sorted(maps.Keys(given)) {
+		if present[name] != given[name] {
+			return fail(queueNameExists, "the queue %q exists with another value of the attribute %s", queue, name)
+		}
+	}
+	return nil
+}
+
+func (c *call) configure(ctx context.Context, q *pb.ConfigureRequest) error {
+	_, err := api[*pb.Queue](ctx, c, pb.Queues_Configure_FullMethodName, q)
+	if err != nil && serve.KindOf(err) == serve.Invalid {
+		return fail(invalidAttribute, "%v", err)
+	}
+	return err
+}
+
+type listQueuesRequest struct {
+	QueueNamePrefix, NextToken string
+	MaxResults                 *int
+}
+
+type listQueuesResult struct {
+	QueueURLs []string `json:"QueueUrls,omitempty"`
+	NextToken string   `json:",omitempty"`
+}
+
+func (c *call) listQueues(ctx context.Context, q *listQueuesRequest) (*listQueuesResult, error) {
+	size, err := inRange("MaxResults", q.MaxResults, 1, maxListed, maxListed)
+	if err != nil {
+		return nil, err
+	}
+	request := &pb.ListQueuesRequest{Prefix: q.QueueNamePrefix, PageToken: q.NextToken, PageSize: uint32(size)}
+	page, err := api[*pb.ListQueuesResponse](ctx, c, pb.Queues_ListQueues_FullMethodName, request)
+	r := &listQueuesResult{NextToken: page.GetNextPageToken()}
+	for _, queue := range page.GetQueues() {
+		r.QueueURLs = append(r.QueueURLs, c.urlOf(queue.Queue))
+	}
+	return r, err
+}
+
+// inRange returns a parameter, or usual if it is absent.
+func inRange(name string, value *int, least, most, usual int) (int, error) {
+	if value != nil && (*value < least || *value > most) {
+		return 0, fail(invalidParameter, "%s is %d, but must be %d to %d", name, *value, least, most)
+	}
+	return *cmp.Or(value, &usual), nil
+}
+
+type getQueueURLRequest struct {
+	QueueName string
+	// Owner does not matter, like the account in URLs.
+	Owner string `json:"QueueOwnerAWSAccountId"`
+}
+
+func (c *call) getQueueURL(ctx context.Context, q *getQueueURLRequest) (*onQueue, error) {
+	if err := queues.CheckName("QueueName", q.QueueName); err != nil {
+		return nil, err
+	}
+	_, err := c.settingsOf(ctx, q.QueueName)
+	return &onQueue{c.urlOf(q.QueueName)}, err
+}
+
+// existing returns the name and the settings of the queue of a request.
+func (c *call) existing(ctx context.Context, q *onQueue) (string, *state.SQSSettings, error) {
+	name, err := q.name()
+	if err != nil {
+		return "", nil, err
+	}
+	settings, err := c.settingsOf(ctx, name)
+	return name, settings, err
+}
+
+type getAttributesRequest struct {
+	onQueue
+	AttributeNames []string
+}
+
+type getAttributesResult struct {
+	Attributes map[string]string `json:",omitempty"`
+}
+
+func (c *call) getQueueAttributes(ctx context.Context, q *getAttributesRequest) (*getAttributesResult, error) {
+	name, settings, err := c.existing(ctx, &q.onQueue)
+	if err != nil {
+		return nil, err
+	}
+	info, err := api[*pb.Queue](ctx, c, pb.Queues_GetQueue_FullMethodName, &pb.QueueRequest{Queue: name})
+	if err != nil {
+		return nil, err
+	}
+	chosen, err := choose(c.allAttributes(info, settings), q.AttributeNames)
+	return &getAttributesResult{chosen}, err
+}
+
+// choose returns the attributes with some names, or all for the name All. It leaves out those that are empty.
+func choose(all map[string]string, names []string) (map[string]string, error) {
+	for _, name := range names {
+		if _, known := all[name]; !known && name != "All" {
+			return nil, fail(invalidAttributeName, "Holdfast does not support the attribute %.100s", name)
+		}
+	}
+	wantsAll := slices.Contains(names, "All")
+	maps.DeleteFunc(all, func(name, value string) bool { return value == "" || (!wantsAll && !slices.Contains(names, name)) })
+	return all, nil
+}
+
+type setAttributesRequest struct {
+	onQueue
+	Attributes map[string]string
+}
+
+func (c *call) setQueueAttributes(ctx context.Context, q *setAttributesRequest) (empty, error) {
+	name, _, err := c.existing(ctx, &q.onQueue)
+	if err != nil {
+		return empty{}, err
+	}
+	if len(q.Attributes) == 0 {
+		return empty{}, fail(missingParameter, "the request needs the parameter Attributes")
+	}
+	changes, err := parseAttributes(name, q.Attributes)
+	if err != nil {
+		return empty{}, err
+	}
+	return empty{}, c.configure(ctx, &pb.ConfigureRequest{Queue: name, Sqs: changes})
+}
+
+func (c *call) purgeQueue(ctx context.Context, q *onQueue) (empty, error) {
+	name, _, err := c.existing(ctx, q)
+	if err != nil {
+		return empty{}, err
+	}
+	job, err := api[*pb.Job](ctx, c, pb.Queues_StartJob_FullMethodName, &pb.JobRequest{Queue: name, Action: "delete", All: true, Force: true})
+	if err != nil {
+		return empty{}, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, purgeWait)
+	defer cancel()
+	for job != nil && !job.Done && sleep.For(ctx, 50*time.Millisecond) == nil {
+		job, _ = api[*pb.Job](ctx, c, pb.Queues_GetJob_FullMethodName, &pb.GetJobRequest{Queue: name, JobId: job.JobId})
+	}
+	return empty{}, nil
+}
+
+func (c *call) deleteQueue(ctx context.Context, q *onQueue) (empty, error) {
+	name, _, err := c.existing(ctx, q)
+	if err == nil {
+		_, err = api[*pb.Deleted](ctx, c, pb.Queues_DeleteQueue_FullMethodName, &pb.DeleteQueueRequest{Queue: name, Force: true})
+	}
+	return empty{}, err
+}

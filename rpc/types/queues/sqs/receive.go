@@ -1,0 +1,154 @@
+package sqs
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"fmt"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"google.golang.org/grpc/metadata"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+)
+
+// Limits of parameters.
+const (
+	maxVisibility = 12 * 3600 // seconds
+	maxWait       = 20        // seconds
+	maxNames      = 100
+)
+
+// worker is the name of all consumers in the timelines of tasks.
+const worker = "sqs"
+
+type receiveRequest struct {
+	onQueue
+	// AttributeNames is the older name of MessageSystemAttributeNames.
+	AttributeNames, MessageSystemAttributeNames, MessageAttributeNames []string
+	MaxNumberOfMessages, VisibilityTimeout, WaitTimeSeconds            *int
+	AttemptID                                                          string `json:"ReceiveRequestAttemptId"`
+}
+
+func (q *receiveRequest) systemNames() []string {
+	return slices.Concat(q.AttributeNames, q.MessageSystemAttributeNames)
+}
+
+// message is a received message.
+type message struct {
+	MessageID              string `json:"MessageId"`
+	ReceiptHandle          string
+	Body, MD5OfBody        string
+	Attributes             map[string]string    `json:",omitempty"`
+	MessageAttributes      map[string]attribute `json:",omitempty"`
+	MD5OfMessageAttributes string               `json:",omitempty"`
+}
+
+type receiveResult struct {
+	Messages []message `json:",omitempty"`
+}
+
+func (c *call) receiveMessage(ctx context.Context, q *receiveRequest) (*receiveResult, error) {
+	queue, err := q.name()
+	// Before anything is leased: an error afterwards would hide the messages for their visibility timeout.
+	_, namesErr := choose(c.systemAttributes(&pb.Task{}), q.systemNames())
+	switch err = cmp.Or(err, namesErr); {
+	case err != nil:
+		return nil, err
+	case len(q.systemNames())+len(q.MessageAttributeNames) > maxNames:
+		return nil, fail(invalidParameter, "the request names more than %d attributes", maxNames)
+	case q.AttemptID != "" && (!queues.IsFIFO(queue) || !groupOrDedupID.MatchString(q.AttemptID)):
+		return nil, fail(invalidParameter, "ReceiveRequestAttemptId is only for FIFO queues, and has up to 128 characters of ASCII")
+	}
+	r := &receiveResult{}
+	err = c.as(ctx, pb.Tasks_Lease_FullMethodName, queue, &pb.LeaseRequest{Queue: queue}, func(s *state.SQSSettings) error {
+		tasks, err := c.lease(ctx, queue, q, s)
+		for _, t := range tasks {
+			r.Messages = append(r.Messages, c.messageOf(t, q))
+		}
+		return err
+	})
+	return r, err
+}
+
+func (c *call) lease(ctx context.Context, queue string, q *receiveRequest, s *state.SQSSettings) ([]*pb.Task, error) {
+	most, mostErr := inRange("MaxNumberOfMessages", q.MaxNumberOfMessages, 1, maxEntries, 1)
+	visibility, visibilityErr := inRange("VisibilityTimeout", q.VisibilityTimeout, 0, maxVisibility, int(s.GetVisibilityTimeout()))
+	wait, waitErr := inRange("WaitTimeSeconds", q.WaitTimeSeconds, 0, maxWait, int(s.GetWait()))
+	if err := cmp.Or(mostErr, visibilityErr, waitErr); err != nil {
+		return nil, err
+	}
+	if q.AttemptID != "" { // an attempt with other parameters is a new one
+		key := hashOf(fmt.Appendln(nil, queue, s.CreatedAt, q.AttemptID, most, visibility, wait))
+		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(serve.HeaderIdempotency, key))
+	}
+	leased, err := c.engine.Receive(ctx, &pb.LeaseRequest{
+		Queue: queue, WorkerId: worker, Max: new(uint32(most)), LeaseSeconds: new(float64(max(visibility, 1))), WaitSeconds: float64(wait),
+	})
+	if err != nil || visibility > 0 {
+		return leased.GetTasks(), err
+	}
+	// A lease lasts at least a second. If it cannot be ended now, it ends then.
+	changes := make([]change, len(leased.Tasks))
+	for i, t := range leased.Tasks {
+		changes[i] = change{ReceiptHandle: t.LeaseToken, VisibilityTimeout: new(0)}
+	}
+	ctx, cancel := serve.LongPoll(ctx, 0) // the wait may have used up the time of the request
+	defer cancel()
+	_, _ = c.apply(ctx, queue, changes)
+	return leased.Tasks, nil
+}
+
+func (c *call) messageOf(t *pb.Task, q *receiveRequest) message {
+	m := message{MessageID: t.TaskId, ReceiptHandle: t.LeaseToken, Body: string(t.Payload), MessageAttributes: make(map[string]attribute)}
+	if t.Type != "" && isRequested(queues.TypeAttribute, q.MessageAttributeNames) {
+		m.MessageAttributes[queues.TypeAttribute] = attribute{DataType: "String", StringValue: t.Type}
+	}
+	for name, a := range t.Attributes {
+		if !strings.HasPrefix(name, systemPrefix) && isRequested(name, q.MessageAttributeNames) {
+			m.MessageAttributes[name] = attributeOf(a)
+		}
+	}
+	if !utf8.Valid(t.Payload) { // another kind of producer has sent it, and the consumer must learn of the encoding in any case
+		m.Body = base64.StdEncoding.EncodeToString(t.Payload)
+		m.MessageAttributes[encodingName] = attribute{DataType: "String", StringValue: "base64"}
+	}
+	m.MD5OfBody, m.MD5OfMessageAttributes = digestOf([]byte(m.Body)), digestOfAttributes(m.MessageAttributes)
+	if names := q.systemNames(); len(names) > 0 {
+		m.Attributes, _ = choose(c.systemAttributes(t), names) // the names were checked
+	}
+	return m
+}
+
+// isRequested reports whether a name matches one of the patterns in MessageAttributeNames.
+func isRequested(name string, patterns []string) bool {
+	return slices.ContainsFunc(patterns, func(pattern string) bool {
+		prefix, isWild := strings.CutSuffix(pattern, ".*")
+		return pattern == name || pattern == "All" || pattern == "*" || (isWild && strings.HasPrefix(name, prefix))
+	})
+}
+
+// systemAttributes returns all system attributes of a message. Those that it lacks are empty.
+func (c *call) systemAttributes(t *pb.Task) map[string]string {
+	all := map[string]string{
+		"SentTimestamp":                    fmt.Sprint(t.CreatedAt.AsTime().UnixMilli()),
+		"ApproximateFirstReceiveTimestamp": fmt.Sprint(t.FirstReceivedAt.AsTime().UnixMilli()),
+		"ApproximateReceiveCount":          fmt.Sprint(t.Attempt),
+		"SenderId":                         t.Attributes[senderName].GetValue(),
+		"MessageGroupId":                   cmp.Or(t.Group, t.FairnessKey),
+		"MessageDeduplicationId":           t.Attributes[dedupName].GetValue(),
+		"SequenceNumber":                   ifFIFO(t.Queue, sequenceNumberOf(t.TaskId)),
+		"DeadLetterQueueSourceArn":         "",
+		traceAttribute:                     t.Attributes[traceName].GetValue(),
+	}
+	if source := t.Attributes[machine.SourceAttribute]; source != nil {
+		all["DeadLetterQueueSourceArn"] = c.arnOf(source.Value)
+	}
+	return all
+}

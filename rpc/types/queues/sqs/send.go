@@ -1,0 +1,224 @@
+package sqs
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"regexp"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+)
+
+const (
+	maxDelay      = 900 // seconds
+	maxBatchBytes = 1 << 20
+	maxTraceBytes = 1024
+)
+
+// groupOrDedupID is the form of MessageGroupId and MessageDeduplicationId.
+var groupOrDedupID = regexp.MustCompile(`^[!-~]{0,128}$`)
+
+// newMessage is a message to send.
+type newMessage struct {
+	MessageBody             string
+	DelaySeconds            *int
+	MessageAttributes       map[string]attribute
+	MessageSystemAttributes map[string]attribute
+	GroupID                 string `json:"MessageGroupId"`
+	DedupID                 string `json:"MessageDeduplicationId"`
+}
+
+// size returns the bytes that count for MaximumMessageSize.
+func (m *newMessage) size() int {
+	size := len(m.MessageBody)
+	for name, a := range m.MessageAttributes {
+		size += len(name) + len(a.DataType) + len(a.StringValue) + len(a.BinaryValue)
+	}
+	return size
+}
+
+func (m *newMessage) check(queue string, s *state.SQSSettings) error {
+	isFIFO := queues.IsFIFO(queue)
+	switch {
+	case m.MessageBody == "":
+		return fail(missingParameter, "the message needs a MessageBody")
+	case m.size() > int(s.GetMaxMessageBytes()):
+		return fail(invalidParameter, "the message has %d bytes, the MaximumMessageSize of the queue is %d", m.size(), s.GetMaxMessageBytes())
+	case len(m.MessageAttributes) > maxAttributes:
+		return fail(invalidParameter, "the message has %d attributes, the maximum is %d", len(m.MessageAttributes), maxAttributes)
+	case !groupOrDedupID.MatchString(m.GroupID) || !groupOrDedupID.MatchString(m.DedupID):
+		return fail(invalidParameter, "MessageGroupId and MessageDeduplicationId may have up to 128 letters, digits and punctuation marks of ASCII")
+	case !isFIFO && m.DedupID != "":
+		return fail(invalidParameter, "MessageDeduplicationId is only for FIFO queues")
+	case isFIFO && m.GroupID == "":
+		return fail(missingParameter, "a message for a FIFO queue needs a MessageGroupId")
+	case isFIFO && m.DedupID == "" && !s.GetDeduplicateByContent():
+		return fail(invalidParameter, "the message needs a MessageDeduplicationId, or the queue ContentBasedDeduplication")
+	case isFIFO && *cmp.Or(m.DelaySeconds, new(0)) != 0:
+		return fail(invalidParameter, "a message for a FIFO queue cannot have DelaySeconds: set it for the queue")
+	}
+	return checkText("MessageBody", m.MessageBody)
+}
+
+// attributes returns the attributes for the task of a message.
+func (m *newMessage) attributes() (map[string]*pb.Attribute, error) {
+	stored := make(map[string]*pb.Attribute)
+	for _, name := range slices.Sorted(maps.Keys(m.MessageAttributes)) {
+		a := m.MessageAttributes[name]
+		if err := a.check(name); err != nil {
+			return nil, err
+		}
+		stored[name] = a.stored()
+	}
+	delete(stored, queues.TypeAttribute)
+	return stored, nil
+}
+
+// envelope returns the system attributes of a message, and its deduplication id within the queue.
+func (m *newMessage) envelope(queue, sender string, s *state.SQSSettings) (queues.Envelope, error) {
+	e := queues.Envelope{System: map[string]string{senderName: sender}}
+	for name, a := range m.MessageSystemAttributes {
+		if name != traceAttribute || a.DataType != "String" || a.StringValue == "" || len(a.StringValue) > maxTraceBytes {
+			return e, fail(invalidParameter, "the only system attribute to send is %s, a String of 1 to %d bytes", traceAttribute, maxTraceBytes)
+		}
+		if err := a.check(name); err != nil {
+			return e, err
+		}
+		e.System[traceName] = a.StringValue
+	}
+	if !queues.IsFIFO(queue) {
+		return e, nil
+	}
+	if e.DedupID = m.DedupID; e.DedupID == "" {
+		e.DedupID = hashOf([]byte(m.MessageBody))
+	}
+	e.System[dedupName] = e.DedupID
+	if s.GetDeduplicateInGroup() {
+		e.DedupID = m.GroupID + " " + e.DedupID // neither has a space
+	}
+	return e, nil
+}
+
+// task returns the task for a message.
+func (m *newMessage) task(queue string, s *state.SQSSettings) (*pb.NewTask, error) {
+	delay, delayErr := inRange("DelaySeconds", m.DelaySeconds, 0, maxDelay, int(s.GetDelay()))
+	attributes, err := m.attributes()
+	if err = cmp.Or(m.check(queue, s), delayErr, err); err != nil {
+		return nil, err
+	}
+	t := &pb.NewTask{
+		Type: m.MessageAttributes[queues.TypeAttribute].StringValue, Payload: []byte(m.MessageBody), Attributes: attributes,
+		Delay: float64(delay), ExpiresIn: new(float64(s.GetRetention())),
+	}
+	if queues.IsFIFO(queue) {
+		t.Group, t.Delay = m.GroupID, float64(s.GetDelay())
+	} else {
+		t.FairnessKey = m.GroupID
+	}
+	if t.Delay >= *t.ExpiresIn {
+		return nil, fail(invalidParameter, "the message would expire before it is visible: DelaySeconds must be below MessageRetentionPeriod")
+	}
+	return t, nil
+}
+
+// sent is the result for a message.
+type sent struct {
+	entry
+	MessageID                    string `json:"MessageId"`
+	MD5OfMessageBody             string
+	MD5OfMessageAttributes       string `json:",omitempty"`
+	MD5OfMessageSystemAttributes string `json:",omitempty"`
+	SequenceNumber               string `json:",omitempty"`
+}
+
+// send enqueues messages in order. It returns a result and an error for each, or an error for all.
+func (c *call) send(ctx context.Context, to *onQueue, messages []*newMessage) (results []sent, errs []error, _ error) {
+	queue, err := to.name()
+	if err != nil {
+		return nil, nil, err
+	}
+	results, errs = make([]sent, len(messages)), make([]error, len(messages))
+	request := &pb.EnqueueBatchRequest{Queue: queue}
+	err = c.as(ctx, pb.Tasks_EnqueueBatch_FullMethodName, queue, request, func(s *state.SQSSettings) error {
+		var envelopes []queues.Envelope
+		var valid []int
+		for i, m := range messages {
+			t, taskErr := m.task(queue, s)
+			envelope, envelopeErr := m.envelope(queue, access.From(ctx).Name, s)
+			if errs[i] = cmp.Or(taskErr, envelopeErr); errs[i] == nil {
+				request.Tasks, envelopes, valid = append(request.Tasks, t), append(envelopes, envelope), append(valid, i)
+			}
+		}
+		response, err := c.engine.Send(ctx, request, envelopes)
+		for n, r := range response.GetResults() {
+			i := valid[n]
+			results[i], errs[i] = sentOf(queue, messages[i], r)
+		}
+		return err
+	})
+	return results, errs, err
+}
+
+func sentOf(queue string, m *newMessage, r *pb.EnqueueResult) (sent, error) {
+	if r.Reason == serve.NotFound.Reason {
+		return sent{}, noQueue(queue)
+	}
+	if r.TaskId == "" {
+		return sent{}, &failure{codeOfReason(r.Reason), errors.New(r.Error)}
+	}
+	return sent{
+		MessageID: r.TaskId, SequenceNumber: ifFIFO(queue, sequenceNumberOf(r.TaskId)), MD5OfMessageBody: digestOf([]byte(m.MessageBody)),
+		MD5OfMessageAttributes: digestOfAttributes(m.MessageAttributes), MD5OfMessageSystemAttributes: digestOfAttributes(m.MessageSystemAttributes),
+	}, nil
+}
+
+type sendRequest struct {
+	onQueue
+	newMessage
+}
+
+func (c *call) sendMessage(ctx context.Context, q *sendRequest) (*sent, error) {
+	results, errs, err := c.send(ctx, &q.onQueue, []*newMessage{&q.newMessage})
+	if err != nil {
+		return nil, err
+	}
+	return &results[0], errs[0]
+}
+
+type sendEntry struct {
+	entry
+	newMessage
+}
+
+type sendBatchRequest struct {
+	onQueue
+	Entries []sendEntry
+}
+
+func (c *call) sendMessageBatch(ctx context.Context, q *sendBatchRequest) (*batchResult[sent], error) {
+	if err := checkBatch(q.Entries); err != nil {
+		return nil, err
+	}
+	messages, size := make([]*newMessage, len(q.Entries)), 0
+	for i := range q.Entries {
+		messages[i] = &q.Entries[i].newMessage
+		size += messages[i].size()
+	}
+	if size > maxBatchBytes {
+		return nil, fail(batchTooLong, "the messages of the batch have %d bytes, the maximum is %d", size, maxBatchBytes)
+	}
+	results, errs, err := c.send(ctx, &q.onQueue, messages)
+	if err != nil {
+		return nil, err
+	}
+	return batchResultOf(q.Entries, errs, func(i int) sent {
+		results[i].entry = q.Entries[i].entry
+		return results[i]
+	}), nil
+}

@@ -1,0 +1,213 @@
+// Package sqs serves task queues over the JSON protocol of Amazon SQS. A message is a task, and a receipt handle is a lease token.
+//
+// Each action is checked and audited as its counterpart in the API of task queues.
+package sqs
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"net/url"
+	"regexp"
+	"strings"
+
+	jsonv2 "github.com/go-json-experiment/json"
+	"github.com/spf13/pflag"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+)
+
+// Type declares the port. It needs queues.Type.
+var Type = serve.Type{Options: func() serve.Options { return &Flags{} }}
+
+// Flags are a node's settings for the port.
+type Flags struct {
+	// Addr is empty if the port stays closed.
+	Addr string
+}
+
+// AddFlags implements serve.Options.
+func (o *Flags) AddFlags(f *pflag.FlagSet) {
+	f.StringVar(&o.Addr, "sqs", "", "address for clients of Amazon SQS, such as 127.0.0.1:9324")
+}
+
+// Check implements serve.Options.
+func (*Flags) Check() error { return nil }
+
+// Listeners implements serve.Options.
+func (o *Flags) Listeners() []serve.Listener {
+	port := &serve.SignedPort{Area: queues.Type.Area, Signature: signatureOf, Answer: answer, Refuse: refuse}
+	return []serve.Listener{{Name: "sqs", Addr: o.Addr, Signed: port}}
+}
+
+// account is the AWS account in URLs and ARNs. Tenants are separated by the names of their queues instead.
+const account = "000000000000"
+
+// call is a request in progress.
+type call struct {
+	local  serve.Local
+	engine *queues.Engine
+	// base and region are how the caller addresses the cluster, for URLs and ARNs in answers.
+	base, region string
+}
+
+// action decodes the body of a request and returns the answer.
+type action func(ctx context.Context, body []byte) (any, error)
+
+// actionOf returns the action with a name, or nil.
+func (c *call) action(name string) action {
+	switch name {
+	case "CreateQueue":
+		return decoding(c.createQueue)
+	case "ListQueues":
+		return decoding(c.listQueues)
+	case "GetQueueUrl":
+		return decoding(c.getQueueURL)
+	case "GetQueueAttributes":
+		return decoding(c.getQueueAttributes)
+	case "SetQueueAttributes":
+		return decoding(c.setQueueAttributes)
+	case "PurgeQueue":
+		return decoding(c.purgeQueue)
+	case "DeleteQueue":
+		return decoding(c.deleteQueue)
+	case "SendMessage":
+		return decoding(c.sendMessage)
+	case "SendMessageBatch":
+		return decoding(c.sendMessageBatch)
+	case "ReceiveMessage":
+		return decoding(c.receiveMessage)
+	case "DeleteMessage":
+		return decoding(c.deleteMessage)
+	case "DeleteMessageBatch":
+		return decoding(c.deleteMessageBatch)
+	case "ChangeMessageVisibility":
+		return decoding(c.changeVisibility)
+	case "ChangeMessageVisibilityBatch":
+		return decoding(c.changeVisibilityBatch)
+	}
+	return nil
+}
+
+// decoding returns an action that refuses fields that its request lacks.
+func decoding[Q, R any](f func(context.Context, *Q) (R, error)) action {
+	return func(ctx context.Context, body []byte) (any, error) {
+		q := new(Q)
+		err := jsonv2.Unmarshal(body, q, jsonv2.RejectUnknownMembers(true))
+		wrong, isSemantic := errors.AsType[*jsonv2.SemanticError](err)
+		switch {
+		case isSemantic && errors.Is(err, jsonv2.ErrUnknownName):
+			return nil, fail(unsupportedOperation, "Holdfast does not support the parameter %.100s", wrong.JSONPointer.LastToken())
+		case isSemantic:
+			return nil, fail(invalidParameter, "the value of %.100q has the wrong type", wrong.JSONPointer)
+		case err != nil:
+			return nil, fail(invalidParameter, "the body is not valid JSON in UTF-8")
+		}
+		return f(ctx, q)
+	}
+}
+
+// empty is the answer of actions that return nothing.
+type empty struct{}
+
+func answer(local serve.Local, w http.ResponseWriter, r *http.Request) error {
+	name, isJSON := strings.CutPrefix(r.Header.Get("X-Amz-Target"), "AmazonSQS.")
+	if !isJSON || r.Method != http.MethodPost {
+		return fail(unsupportedOperation, "this port speaks only the JSON protocol of SQS: use an AWS SDK from 2024 or later")
+	}
+	c := &call{local: local, engine: queues.EngineOf(local), base: "http://" + r.Host, region: regionOf(r)}
+	if r.TLS != nil || r.Header.Get("X-Forwarded-Proto") == "https" {
+		c.base = "https://" + r.Host
+	}
+	act := c.action(name)
+	if act == nil {
+		return fail(unsupportedOperation, "Holdfast does not support the action %.100s", name)
+	}
+	body, err := io.ReadAll(r.Body)
+	if err != nil {
+		return err
+	}
+	if err := serve.CheckValid(r.Context()); err != nil {
+		return err
+	}
+	result, err := act(r.Context(), body)
+	if err == nil {
+		write(w, http.StatusOK, result)
+	}
+	return err
+}
+
+func write(w http.ResponseWriter, status int, value any) {
+	w.Header().Set("Content-Type", "application/x-amz-json-1.0")
+	w.Header().Set("X-Amzn-Requestid", rand.Text())
+	w.WriteHeader(status)
+	e := json.NewEncoder(w)
+	e.SetEscapeHTML(false)
+	_ = e.Encode(value) // fails only if the client has left
+}
+
+func (c *call) urlOf(queue string) string {
+	return c.base + "/" + account + "/" + url.PathEscape(queue)
+}
+
+func (c *call) arnOf(queue string) string {
+	return "arn:aws:sqs:" + c.region + ":" + account + ":" + queue
+}
+
+// onQueue is the part of a request that names its queue.
+type onQueue struct {
+	QueueURL string `json:"QueueUrl"`
+}
+
+// beforeName matches a queue's URL up to its account, or else up to its host.
+var beforeName = regexp.MustCompile(`^(.*?/)??\d{12}/|^\w+://[^/]*/`)
+
+// name returns the name of the queue. Host and account do not matter, so URLs of all nodes, and URLs from AWS, work.
+func (q *onQueue) name() (string, error) {
+	if q.QueueURL == "" {
+		return "", fail(missingParameter, "the request needs the parameter QueueUrl")
+	}
+	name, err := url.PathUnescape(q.QueueURL[len(beforeName.FindString(q.QueueURL)):])
+	if err != nil || queues.CheckName("queue", name) != nil {
+		return "", fail(queueDoesNotExist, "the QueueUrl does not end with the name of a queue")
+	}
+	return name, nil
+}
+
+// api calls a method of the public API as the caller.
+func api[R proto.Message](ctx context.Context, c *call, method string, q proto.Message) (R, error) {
+	answer, err := c.local.Call(ctx, method, q)
+	r, _ := answer.(R)
+	return r, err
+}
+
+// as runs f with the settings of a queue that exists. The caller needs the role of a method of the API for the queue, and the
+// audit log sees the request q.
+func (c *call) as(ctx context.Context, method, queue string, q proto.Message, f func(*state.SQSSettings) error) error {
+	return c.local.Observe(ctx, method, queue, q, func() error {
+		found, err := c.engine.SQSQueue(ctx, queue)
+		switch {
+		case err != nil:
+			return err
+		case !found.Exists || found.Deleting:
+			return noQueue(queue)
+		}
+		return f(found.Settings)
+	})
+}
+
+// settingsOf returns the settings of a queue that exists.
+func (c *call) settingsOf(ctx context.Context, queue string) (settings *state.SQSSettings, err error) {
+	err = c.as(ctx, pb.Queues_GetQueue_FullMethodName, queue, &pb.QueueRequest{Queue: queue}, func(s *state.SQSSettings) error {
+		settings = s
+		return nil
+	})
+	return settings, err
+}
