@@ -158,7 +158,7 @@ func (x *Index) PutRule(ctx context.Context, rule *Rule) error {
 	q := &Rule{}
 	proto.Merge(q, rule)
 	q.Index = x.name
-	_, err := conn.Call(ctx, x.c, conn.Idempotent, x.api.PutRule, q)
+	_, err := conn.Call(ctx, x.c, conn.Keyed, x.api.PutRule, q)
 	return err
 }
 
@@ -170,7 +170,7 @@ func (x *Index) Rules(ctx context.Context) ([]*Rule, error) {
 
 // DeleteRule deletes a rule.
 func (x *Index) DeleteRule(ctx context.Context, name string) error {
-	_, err := conn.Call(ctx, x.c, conn.NotIdempotent, x.api.DeleteRule, &pb.SuggestRuleRequest{Index: x.name, Name: name})
+	_, err := conn.Call(ctx, x.c, conn.Keyed, x.api.DeleteRule, &pb.SuggestRuleRequest{Index: x.name, Name: name})
 	return err
 }
 

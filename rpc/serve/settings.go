@@ -177,12 +177,9 @@ func (s *Settings[T, P]) CatchUp(ctx context.Context) error {
 // Put stores a setting if it has the expected revision, and returns a conflict otherwise. A setting that does not exist
 // has revision 0.
 func (s *Settings[T, P]) Put(ctx context.Context, name string, value P, expected uint64) (Setting[P], error) {
-	b, err := proto.Marshal(value)
+	b, err := s.encode(value)
 	if err != nil {
-		return Setting[P]{}, Invalidf("the %s: %v", s.kind, err)
-	}
-	if len(b) > maxSetting {
-		return Setting[P]{}, Invalidf("the %s has %d bytes, the maximum is %d", s.kind, len(b), maxSetting)
+		return Setting[P]{}, err
 	}
 	edit := catalog.SettingEdit{Name: name, Value: b}
 	if expected != AnyRevision {
@@ -201,10 +198,64 @@ func (s *Settings[T, P]) Delete(ctx context.Context, name string) error {
 	return err
 }
 
-func (s *Settings[T, P]) edit(ctx context.Context, edit catalog.SettingEdit) (catalog.Setting, error) {
+// PutOnce is like Put with AnyRevision. If the caller's request is repeated, it does not undo a change that came in between.
+func (s *Settings[T, P]) PutOnce(ctx context.Context, c Caller, name string, value P) error {
+	b, err := s.encode(value)
+	if err != nil {
+		return err
+	}
+	return s.editOnce(ctx, c, catalog.SettingEdit{Name: name, Value: b})
+}
+
+// DeleteOnce is like Delete. If the caller's request is repeated, it gets the first answer and deletes nothing.
+func (s *Settings[T, P]) DeleteOnce(ctx context.Context, c Caller, name string) error {
+	return s.editOnce(ctx, c, catalog.SettingEdit{Name: name, Delete: true})
+}
+
+func (s *Settings[T, P]) encode(value P) ([]byte, error) {
+	b, err := proto.Marshal(value)
+	if err != nil {
+		return nil, Invalidf("the %s: %v", s.kind, err)
+	}
+	if len(b) > maxSetting {
+		return nil, Invalidf("the %s has %d bytes, the maximum is %d", s.kind, len(b), maxSetting)
+	}
+	return b, nil
+}
+
+func (s *Settings[T, P]) command(ctx context.Context, edit catalog.SettingEdit) (fsm.Call, error) {
 	if err := CheckText("the name of the "+s.kind, edit.Name); err != nil {
-		return catalog.Setting{}, err
+		return fsm.Call{}, err
 	}
 	edit.Kind, edit.Actor = s.kind, Actor(ctx)
-	return ChangeCatalog[catalog.Setting](ctx, s.node, catalog.Call(catalog.OpEditSetting, edit))
+	return catalog.Call(catalog.OpEditSetting, edit), nil
+}
+
+func (s *Settings[T, P]) edit(ctx context.Context, edit catalog.SettingEdit) (catalog.Setting, error) {
+	call, err := s.command(ctx, edit)
+	if err != nil {
+		return catalog.Setting{}, err
+	}
+	return ChangeCatalog[catalog.Setting](ctx, s.node, call)
+}
+
+func (s *Settings[T, P]) editOnce(ctx context.Context, c Caller, edit catalog.SettingEdit) error {
+	call, err := s.command(ctx, edit)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
+	defer cancel()
+	out, err := c.Propose(ctx, CatalogGroup, CallID{Number: 1}, call)
+	if err != nil {
+		return err
+	}
+	if _, err := Only(out); err != nil {
+		return err
+	}
+	// Catalog waits until the live nodes have this entry, and so the change before it.
+	if _, err := s.node.Catalog(ctx, fsm.Noop()); err != nil {
+		return fsm.ErrOutcomeUnknown // the error itself could say that nothing was changed
+	}
+	return nil
 }

@@ -48,7 +48,11 @@ func (s *service) deleteIndex(ctx context.Context, q *pb.SuggestIndexRequest) (*
 }
 
 func (s *service) putRule(ctx context.Context, x index.Index, q *pb.SuggestRule) (*pb.SuggestRule, error) {
-	if err := s.indexes.PutRule(ctx, q); err != nil {
+	caller, err := serve.CallerOf(ctx, s.env.Node, q)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.indexes.PutRule(ctx, caller, q); err != nil {
 		return nil, err
 	}
 	s.copies.Announce(ctx, x)
@@ -59,9 +63,13 @@ func (s *service) putRule(ctx context.Context, x index.Index, q *pb.SuggestRule)
 }
 
 func (s *service) deleteRule(ctx context.Context, x index.Index, q *pb.SuggestRuleRequest) (*pb.SuggestDone, error) {
-	err := s.indexes.DeleteRule(ctx, q)
-	if err == nil {
-		s.copies.Announce(ctx, x)
+	caller, err := serve.CallerOf(ctx, s.env.Node, q)
+	if err != nil {
+		return nil, err
 	}
-	return &pb.SuggestDone{}, err
+	if err := s.indexes.DeleteRule(ctx, caller, q); err != nil {
+		return nil, err
+	}
+	s.copies.Announce(ctx, x)
+	return &pb.SuggestDone{}, nil
 }

@@ -292,3 +292,22 @@ func TestALateRepetitionUndoesNeitherADeletionNorAnImport(t *testing.T) {
 		send("/phrases:delete", texts, "delete").has("suggestions.#", "1")
 	})
 }
+
+func TestALateRepetitionUndoesNeitherABanNorItsEnd(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("POST", "/phrases", `{"phrases":[{"text":"lamp"}]}`).is(http.StatusOK)
+		send := func(method, body, key string) answer {
+			n.call(method, "/rules/dark", body, "Idempotency-Key", key).is(http.StatusOK)
+			n.pass(time.Second)
+			return n.ask("la", "")
+		}
+		const ban = `{"action":"ban","words":["lamp"]}`
+		send("PUT", ban, "ban").has("suggestions.#", "0")
+		send("DELETE", "", "lift").has("suggestions.#", "1")
+		send("DELETE", "", "lift").has("suggestions.#", "1")
+		send("PUT", ban, "ban").has("suggestions.#", "1")
+		send("PUT", ban, "ban again").has("suggestions.#", "0")
+		send("DELETE", "", "lift").has("suggestions.#", "0")
+		n.call("DELETE", "/rules/other", "").is(http.StatusNotFound)
+	})
+}

@@ -16,7 +16,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	sdk "github.com/holdfastdb/holdfast/client/suggest"
-	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/protocol/warning"
@@ -161,13 +160,6 @@ func send[Q, R any](ctx context.Context, by *models.Process, effect conn.Effect,
 	}, q)
 }
 
-// MayFail implements models.Refuser. A rule is a setting, so like a policy it is changed by a plain call to one node. If that node
-// is cut off from the caller, the outcome is unknown.
-func (*load) MayFail(op *history.Op) bool {
-	in, ok := op.Input.(call)
-	return ok && in.What == "ban" && op.Outcome == history.Unknown
-}
-
 func (l *load) remove(by *models.Process, group, i int) error {
 	var p *phrase
 	what := "delete"
@@ -180,7 +172,7 @@ func (l *load) remove(by *models.Process, group, i int) error {
 	var warns bool
 	err := by.Do(call{what, p.text}, func(ctx context.Context) (_ any, err error) {
 		if what == "ban" {
-			warns, err = send(ctx, by, conn.Idempotent, pb.SuggestClient.PutRule, &pb.SuggestRule{Index: index, Name: p.text, Action: pb.Ban, Words: []string{p.text}})
+			warns, err = send(ctx, by, conn.Keyed, pb.SuggestClient.PutRule, &pb.SuggestRule{Index: index, Name: p.text, Action: pb.Ban, Words: []string{p.text}})
 		} else {
 			warns, err = send(ctx, by, conn.Keyed, pb.SuggestClient.DeletePhrases, &pb.DeleteSuggestPhrasesRequest{Index: index, Texts: []string{p.text}})
 		}

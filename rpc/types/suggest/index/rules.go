@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/normal"
@@ -108,7 +109,7 @@ func (s *Set) RulesOf(name string) []serve.Setting[*pb.SuggestRule] {
 }
 
 // PutRule stores a rule of an index that exists.
-func (s *Set) PutRule(ctx context.Context, q *pb.SuggestRule) error {
+func (s *Set) PutRule(ctx context.Context, c serve.Caller, q *pb.SuggestRule) error {
 	if err := checkRule(q); err != nil {
 		return err
 	}
@@ -138,8 +139,7 @@ func (s *Set) PutRule(ctx context.Context, q *pb.SuggestRule) error {
 	if q.Until != nil && q.Until.AsTime().Before(time.Now()) {
 		serve.Warnf(ctx, "until has passed, so the rule has no effect")
 	}
-	_, err := s.rules.Put(ctx, key, q, serve.AnyRevision)
-	return err
+	return s.rules.PutOnce(ctx, c, key, q)
 }
 
 // GetRule implements the method of the service.
@@ -150,17 +150,25 @@ func (s *Set) GetRule(ctx context.Context, q *pb.SuggestRuleRequest) (*pb.Sugges
 	}
 	stored, exists := s.rules.Get(key)
 	if !exists {
-		return nil, serve.Errorf(serve.NotFound, "the index %q has no rule %q", q.Index, q.Name)
+		return nil, errNoRule(q)
 	}
 	return proto.CloneOf(stored.Value), nil
 }
 
+func errNoRule(q *pb.SuggestRuleRequest) error {
+	return serve.Errorf(serve.NotFound, "the index %q has no rule %q", q.Index, q.Name)
+}
+
 // DeleteRule deletes a rule.
-func (s *Set) DeleteRule(ctx context.Context, q *pb.SuggestRuleRequest) error {
-	if _, err := s.GetRule(ctx, q); err != nil {
+func (s *Set) DeleteRule(ctx context.Context, c serve.Caller, q *pb.SuggestRuleRequest) error {
+	if err := cmp.Or(CheckName(q.Index), check.Name("name", q.Name, maxName)); err != nil {
 		return err
 	}
-	return s.rules.Delete(ctx, q.Index+" "+q.Name)
+	err := s.rules.DeleteOnce(ctx, c, q.Index+" "+q.Name)
+	if serve.CodeOf(err) == fsm.NotFound {
+		return errNoRule(q)
+	}
+	return err
 }
 
 // ListRules implements the method of the service.
