@@ -111,14 +111,15 @@ func (n *Node) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
 	if err := out.Results[0].Err(); err != nil {
 		return nil, err
 	}
-	n.spread(ctx, out.Index)
+	n.SpreadCatalog(ctx, out.Index)
 	return out.Results[0].Body, nil
 }
 
 // policyWait limits how long a change waits for nodes that do not answer.
 const policyWait = 2 * time.Second
 
-func (n *Node) spread(ctx context.Context, index uint64) {
+// SpreadCatalog waits until all live nodes have applied the catalog up to an index, but no longer than policyWait.
+func (n *Node) SpreadCatalog(ctx context.Context, index uint64) {
 	t := n.topology.Load()
 	if t == nil {
 		return

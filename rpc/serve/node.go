@@ -31,6 +31,8 @@ type Node interface {
 	Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
 	// Catalog executes a catalog command and waits until all live nodes have applied it.
 	Catalog(ctx context.Context, call fsm.Call) ([]byte, error)
+	// SpreadCatalog is the second half of Catalog, for a command that was proposed in another way. index is its entry.
+	SpreadCatalog(ctx context.Context, index uint64)
 	CatalogView() kv.View
 	WatchCatalog(f func()) (stop func())
 	// SyncCatalog makes what CatalogView has returned so far survive a power cut.

@@ -253,9 +253,6 @@ func (s *Settings[T, P]) editOnce(ctx context.Context, c Caller, edit catalog.Se
 	if _, err := Only(out); err != nil {
 		return err
 	}
-	// Catalog waits until the live nodes have this entry, and so the change before it.
-	if _, err := s.node.Catalog(ctx, fsm.Noop()); err != nil {
-		return fsm.ErrOutcomeUnknown // the error itself could say that nothing was changed
-	}
+	s.node.SpreadCatalog(ctx, out.Index)
 	return nil
 }

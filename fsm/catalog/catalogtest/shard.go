@@ -71,17 +71,25 @@ func (s *Shard) View() kv.View { return s.kept.View() }
 // Do applies one command and returns its result.
 func (s *Shard) Do(call fsm.Call) fsm.Result {
 	s.T.Helper()
+	return s.Propose(&fsm.Frame{Calls: []fsm.Call{call}}).Results[0]
+}
+
+// Propose applies a frame with one command.
+func (s *Shard) Propose(f *fsm.Frame) fsm.FrameOutcome {
+	s.T.Helper()
 	s.index++
-	e := fsm.Entry{Time: s.Now, Level: s.Level, Frames: []fsm.Frame{{Calls: []fsm.Call{call}}}}
+	e := fsm.Entry{Time: s.Now, Level: s.Level, Frames: []fsm.Frame{*f}}
 	log := []fsm.LogEntry{{Index: s.index, Term: 1, Data: e.Append(nil)}}
 	before := s.kept.Writes
 	outs := s.apply(s.machine, log)
 	frame := &outs[0].Frames[0]
-	if r := frame.Results[0]; r.Code != fsm.OK && s.kept.Writes != before && call.Type != 0 { // a restore records its failure
-		s.T.Fatalf("command %d was refused but wrote %d times: %v %s", call.Op, s.kept.Writes-before, r.Code, r.Body)
+	for i, r := range frame.Results {
+		if call := f.Calls[i]; r.Code != fsm.OK && s.kept.Writes != before && call.Type != 0 { // a restore records its failure
+			s.T.Fatalf("command %d was refused but wrote %d times: %v %s", call.Op, s.kept.Writes-before, r.Code, r.Body)
+		}
 	}
 	if s.OpenOnce {
-		return frame.Results[0]
+		return *frame
 	}
 	again := s.apply(s.open(s.stored), log)
 	if !bytes.Equal(fsm.AppendFrameOutcome(nil, frame), fsm.AppendFrameOutcome(nil, &again[0].Frames[0])) {
@@ -90,7 +98,7 @@ func (s *Shard) Do(call fsm.Call) fsm.Result {
 	if !s.kept.Equal(s.stored) {
 		s.T.Fatalf("entry %d: the stores differ", s.index)
 	}
-	return frame.Results[0]
+	return *frame
 }
 
 // Sweep applies Sweep entries until no expired row is left.

@@ -254,18 +254,20 @@ func (c *Cluster) WatchCatalog(f func()) (stop func()) {
 }
 
 func (c *Cluster) Catalog(_ context.Context, call fsm.Call) ([]byte, error) {
-	r := c.changeCatalog(call)
-	return r.Body, r.Err()
+	return serve.Only(c.changeCatalog(&fsm.Frame{Calls: []fsm.Call{call}}))
 }
 
-func (c *Cluster) changeCatalog(call fsm.Call) fsm.Result {
+// SpreadCatalog implements serve.Node. There is no other node.
+func (c *Cluster) SpreadCatalog(context.Context, uint64) {}
+
+func (c *Cluster) changeCatalog(f *fsm.Frame) fsm.FrameOutcome {
 	c.mu.Lock()
 	c.catalog.Now = Now()
 	c.catalog.Sweep()
-	r := c.catalog.Do(call)
+	out := c.catalog.Propose(f)
 	c.mu.Unlock()
 	c.notify()
-	return r
+	return out
 }
 
 // notify calls the watchers of the catalog.
@@ -282,13 +284,13 @@ func (c *Cluster) notify() {
 }
 
 func (c groups) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
-	if group == serve.CatalogGroup {
-		return fsm.FrameOutcome{Results: []fsm.Result{c.changeCatalog(calls[0])}}, nil
-	}
 	return c.Propose(ctx, group, &fsm.Frame{Calls: calls})
 }
 
 func (c groups) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+	if group == serve.CatalogGroup {
+		return c.changeCatalog(f), nil
+	}
 	s := c.Shard(group)
 	if s.Silent.Load() {
 		<-ctx.Done()
