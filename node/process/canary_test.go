@@ -119,6 +119,9 @@ var publicOfMetrics = strings.Fields(`database groups match metric priority unit
 
 var publicOfSuggest = strings.Fields(`index language prefix text`)
 
+// publicScopes are names that grants refer to, as they do to queue.
+var publicScopes = strings.Fields(`dead_letter_queue namespace`)
+
 func isPublic(f protoreflect.FieldDescriptor) bool {
 	name := string(f.Name())
 	if f.ParentFile().Package() == "holdfast.suggest.v1" && slices.Contains(publicOfSuggest, name) {
@@ -134,6 +137,9 @@ func isPublic(f protoreflect.FieldDescriptor) bool {
 		return true
 	}
 	if f.ParentFile().Package() == "holdfast.metrics.v1" && slices.Contains(publicOfMetrics, name) {
+		return true
+	}
+	if slices.Contains(publicScopes, name) {
 		return true
 	}
 	return slices.Contains(publicFields, name) || f.FullName() == "holdfast.notifications.v1.Content.language"

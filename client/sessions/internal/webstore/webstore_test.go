@@ -23,10 +23,12 @@ type savedSessions struct {
 
 func (f *savedSessions) Save(_ context.Context, key sessions.SavedKey, data []byte, _ time.Time) error {
 	before, known := f.rows[key]
+	anySpace := space.New("test", "")
+	placeholder := anySpace.Pack(nil)
 	switch {
 	case known && before == nil:
 		return client.ErrConflict
-	case f.full && len(data) > markBytes:
+	case f.full && len(data) > len(placeholder):
 		return client.ErrUnavailable
 	}
 	f.rows[key] = data
