@@ -122,11 +122,11 @@ func (h *churn) disturb(but *server) {
 // active waits until a server is an active member.
 func (h *churn) active(ctx context.Context, s *server) error {
 	return h.until(ctx, nil, func(_ context.Context, p *process.Process) error {
-		of := s.running()
-		if of == nil {
+		of, known := s.running(), p.Node.Topology()
+		if of == nil || known == nil {
 			return fmt.Errorf("%s has not joined", s.name)
 		}
-		if n, _ := p.Node.Topology().Node(of.Node.ID()); n.State != catalog.Active {
+		if n, _ := known.Node(of.Node.ID()); n.State != catalog.Active {
 			return fmt.Errorf("%s is %q", s.name, n.State)
 		}
 		return nil

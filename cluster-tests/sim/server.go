@@ -16,6 +16,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/disk"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/process"
@@ -212,6 +213,14 @@ func (s *server) running() *process.Process {
 	default:
 		return nil
 	}
+}
+
+// topology returns what the process knows of the cluster. It is nil if none runs, or if it has no copy of the catalog yet.
+func (s *server) topology() *catalog.Topology {
+	if p := s.running(); p != nil {
+		return p.Node.Topology()
+	}
+	return nil
 }
 
 func (s *server) up() bool {

@@ -73,8 +73,8 @@ type splitting struct {
 func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitting {
 	var shards []catalog.Shard
 	for _, s := range n.c.list() {
-		if p := s.running(); p != nil && len(p.Node.Topology().Shards) > len(shards) {
-			shards = slices.Clone(p.Node.Topology().Shards)
+		if t := s.topology(); t != nil && len(t.Shards) > len(shards) {
+			shards = slices.Clone(t.Shards)
 		}
 	}
 	if len(shards) == 0 || n.c.shards() >= n.c.opts.SplitTo {
