@@ -1,7 +1,7 @@
 // Package activity asks what users have done, and deletes and exports their events. To use it, call client.Client.Activity.
 //
-// Programs send events with one of Segment's or RudderStack's clients, such as github.com/segmentio/analytics-go, and the
-// project's write key.
+// Track sends events and waits until they are stored. To buffer them in the background, use one of Segment's or RudderStack's
+// clients, such as github.com/segmentio/analytics-go, with the project's write key.
 package activity
 
 import (

@@ -1,0 +1,18 @@
+package holdfasttest_test
+
+import (
+	"testing"
+
+	"github.com/holdfastdb/holdfast/client/holdfasttest"
+)
+
+func Example() {
+	_ = func(t *testing.T) { // the body of a test
+		cluster := holdfasttest.Start(t, 3)
+		cluster.StopNode(0)
+
+		if _, err := cluster.Client().Counters().Add(t.Context(), "visits", 1); err != nil {
+			t.Errorf("two of three nodes cannot count: %v", err)
+		}
+	}
+}
