@@ -21,6 +21,7 @@ func TestAQueryIsDrawnAndAlertsAreListed(t *testing.T) {
 
 		c.get("metric-query").has("expr=heat")
 		c.get("metric-query?expr="+url.QueryEscape("2 * heat")).has("The last 1h", ">83<").lacks(imageTag)
+		c.get("search?q=hea").has("expr=heat")
 		c.get("metric-query?expr=cold").has("No series has a value")
 		c.get("metric-query?expr=" + url.QueryEscape("heat +")).status(200).has("parse error")
 		c.get("metric-alerts").has("Hot", "firing", "It burns").lacks(imageTag)

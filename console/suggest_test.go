@@ -19,6 +19,7 @@ func TestSuggestionsAreExplainedAndRulesChangeThem(t *testing.T) {
 		c.get("suggest-try?q=macbok").has("MacBook", "typos ÷64")
 		c.get("suggest-try?q=mac").has("&lt;img").lacks(imageTag)
 		c.get("suggest-try?q=mac&input=smoke").status(200).has("use text or voice")
+		c.get("search?q=shop").has("suggest-try?index=shop")
 		c.get("suggest-top").has("2 phrases", "1 searches", "calm", "MacBook")
 		c.get("suggest-rules").submit("suggest-rule-put", "name", "rude", "kind", "ban", "text", "macbook, other").has("Saved the rule rude", "macbook, other")
 		c.get("suggest-try?q=macbok").lacks("MacBook")

@@ -27,8 +27,8 @@ const pageSize, maxLines, maxDatabases = 50, 6, 200
 // Section returns the section.
 func Section() page.Section {
 	return page.Section{
-		Title: "Metrics", Area: metrics.Area, Templates: templates,
-		Funcs: map[string]any{"seriesName": protocol.Name, "selector": func(metric string) string { return protocol.Name(map[string]string{"__name__": metric}) }},
+		Title: "Metrics", Area: metrics.Area, Templates: templates, Search: search,
+		Funcs: map[string]any{"seriesName": protocol.Name, "selector": selector},
 		Views: []page.View{
 			{Path: "metric-query", Title: "Query", Template: "metric-query", Tab: true, Load: showQuery},
 			{Path: "metric-alerts", Title: "Alerts", Template: "metric-alerts", Tab: true, Live: page.Numbers, Load: showAlerts},
@@ -38,6 +38,22 @@ func Section() page.Section {
 }
 
 func api(r *page.Request) pb.MetricsClient { return pb.NewMetricsClient(r.Conn) }
+
+func selector(metric string) string { return protocol.Name(map[string]string{"__name__": metric}) }
+
+// search finds metrics in the database that the page of queries shows first.
+func search(r *page.Request, text string) (hits []page.Hit, _ error) {
+	const maxHits = 5
+	in, err := choose(r)
+	if err != nil || in.Database == "" {
+		return nil, err
+	}
+	found, err := api(r).ListMetrics(r.Context(), &pb.ListMetricsRequest{Database: in.Database, Prefix: text, PageSize: maxHits})
+	for _, m := range found.GetMetrics() {
+		hits = append(hits, page.Hit{Kind: "Metric", Title: m.Name, URL: page.URL("metric-query", "database", in.Database, "expr", selector(m.Name))})
+	}
+	return hits, page.UnlessAbsent(err)
+}
 
 // choice has the databases that the caller may read, and the chosen one. That is empty if there is none.
 type choice struct {

@@ -22,7 +22,7 @@ const maxIndexes = 200
 // Section returns the section.
 func Section() page.Section {
 	return page.Section{
-		Title: "Autocomplete", Area: suggest.Area, Templates: templates,
+		Title: "Autocomplete", Area: suggest.Area, Templates: templates, Search: search,
 		Funcs: map[string]any{"suggestPercent": func(rate float64) string { return strconv.FormatFloat(100*rate, 'f', 1, 64) + " %" }},
 		Views: []page.View{
 			{Path: "suggest-try", Title: "Try", Template: "suggest-try", Tab: true, Load: try},
@@ -38,6 +38,14 @@ func Section() page.Section {
 }
 
 func api(r *page.Request) pb.SuggestClient { return pb.NewSuggestClient(r.Conn) }
+
+func search(r *page.Request, text string) ([]page.Hit, error) {
+	index, err := api(r).GetIndex(r.Context(), &pb.SuggestIndexRequest{Index: text})
+	if err != nil {
+		return nil, page.UnlessAbsent(err)
+	}
+	return []page.Hit{{Kind: "Index for autocomplete", Title: index.Index, URL: page.URL("suggest-try", "index", index.Index)}}, nil
+}
 
 // view has the indexes that the caller may read, and what a page shows of the chosen one. That is empty if there is none.
 type view struct {
