@@ -29,6 +29,7 @@ var sdkExceptions = map[string]string{
 // listsOfTypes are the packages outside of data types that may import any data type, and why.
 var listsOfTypes = map[string]string{
 	"cmd/holdfast":                "it lists the commands",
+	"cmd/holdfast/demo":           "it shows all data types",
 	"client":                      "it has a method for each data type",
 	"console":                     "it lists the sections",
 	"rpc/all":                     "it lists the services",

@@ -24,7 +24,7 @@ func TestFilesOnTheCommandLine(t *testing.T) {
 	noError(t, os.WriteFile(source, []byte("Hello"), 0o600))
 	expect("put notes "+source, "holdfast file space put", cli.ExitRefused)
 	expect("space put photos --type image/* --image name=a.png,width=10", "images has no effect", cli.ExitDone)
-	expect("put photos "+source, "does not allow the type text/plain", cli.ExitRefused)
+	expect("put photos "+source, "does not allow the type text/plain", cli.ExitUsage)
 	expect("space put notes --quota-bytes 8", "notes", cli.ExitDone)
 	expect("put notes "+dir, "not a regular file", cli.ExitUsage)
 	var file struct {

@@ -34,9 +34,9 @@ func TestMetricsOnTheCommandLine(t *testing.T) {
 	expect("query heat --start 5m", `─ heat{room="a"} 20 1e+300 1e+300`, cli.ExitDone)
 	expect("query vector(7) --start 1h --step 30m", "7┼───", cli.ExitDone)
 	expect("query cold -o json", `"values": [ 1 ]`, cli.ExitDone)
-	expect("query heat --step 1m", "needs start", cli.ExitRefused)
+	expect("query heat --step 1m", "needs start", cli.ExitUsage)
 	expect(`export heat{room="a"}`, fmt.Sprintf(`heat{room="a"} 20 %d.500 heat{room="a"} 1e+300 %d.000 # EOF`, at, at+60), cli.ExitDone)
-	expect("export sum(heat)", "only allowed for vector selectors", cli.ExitRefused)
+	expect("export sum(heat)", "only allowed for vector selectors", cli.ExitUsage)
 	expect("describe cold --type gauge", "cold gauge", cli.ExitDone)
 
 	expect("class put short --match c* --keep-raw 2 --keep-1m 0", "short c* normal 100000 2 0 90 730 2557", cli.ExitDone)

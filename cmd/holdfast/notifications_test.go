@@ -27,7 +27,7 @@ func TestNotificationsOnTheCommandLine(t *testing.T) {
 			t.Errorf("%s: got %q and exit code %d, want %q and %d", line, got, code, want, wantCode)
 		}
 	}
-	expect(`template put parcels --channel in_app --channel sms --title Hello,{{.name}} --body {{.name`, "content[0].body:1", cli.ExitRefused)
+	expect(`template put parcels --channel in_app --channel sms --title Hello,{{.name}} --body {{.name`, "content[0].body:1", cli.ExitUsage)
 	expect(`template put parcels --channel in_app --channel sms --title Hello,{{.name}} --body {{.order.size}}`, "sms has no provider", cli.ExitDone)
 	file := filepath.Join(t.TempDir(), "template.json")
 	noError(t, os.WriteFile(file, []byte(shell.Must(t, "notify", "template", "get", "parcels", "-o", "json")), 0o600))
@@ -35,7 +35,7 @@ func TestNotificationsOnTheCommandLine(t *testing.T) {
 	expect("template list --category general", `copy general`, cli.ExitDone)
 	expect("profile put ann --email ann@example.com --attribute plan=pro", "ann@example.com", cli.ExitDone)
 
-	expect("send parcels --user ann --var name=Ann", `no variable "order"`, cli.ExitRefused)
+	expect("send parcels --user ann --var name=Ann", `no variable "order"`, cli.ExitUsage)
 	expect("send parcels --var name=Ann", "exactly one of", cli.ExitUsage)
 	var job struct {
 		ID string `json:"job_id"`

@@ -2,6 +2,7 @@ package main
 
 import (
 	"io"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -26,30 +27,32 @@ import (
 
 // newRoot lists the commands.
 func newRoot(stdout, stderr io.Writer) *cobra.Command {
-	return cli.Root(&cobra.Command{
+	return cli.Root(withGroups(&cobra.Command{
 		Use:   "holdfast",
 		Short: "A replicated store for " + all.Types.Titles(),
 		Long: `Holdfast is a replicated store for ` + all.Types.Titles() + `.
 A change is acknowledged when a quorum has it on disk, and takes effect exactly once, even if it is retried.
 
 Start here:
-  holdfast dev                                      start a node on this machine
-  holdfast policy create --name api --rate 100 --window 60
-  holdfast policy assign api alice
-  holdfast limit check alice`,
-	}, stdout, stderr,
-		newDev, newStart, newCluster, cert.New,
-		limits.NewPolicy, limits.New,
-		sessions.New,
-		links.New,
-		flags.New,
-		queues.New,
-		counters.New,
-		notifications.New,
-		files.New,
-		activity.New,
-		metrics.New,
-		suggest.New,
-		keys.New, audit.New, audit.NewApproval, backup.New, newEncryption, newBench, newDebug, newVersion,
-	)
+  holdfast dev           start a node on this machine
+  holdfast dev --demo    the same, with the data and the load of a made-up shop`,
+	}), stdout, stderr, slices.Concat(
+		inGroup("run", newDev, newStart),
+		inGroup("types",
+			limits.NewPolicy, limits.New,
+			sessions.New,
+			links.New,
+			flags.New,
+			queues.New,
+			counters.New,
+			notifications.New,
+			files.New,
+			activity.New,
+			metrics.New,
+			suggest.New,
+		),
+		inGroup("operate", newCluster, backup.New, newBench, newDebug),
+		inGroup("secure", keys.New, cert.New, newEncryption, audit.New, audit.NewApproval),
+		inGroup("", newVersion),
+	)...)
 }

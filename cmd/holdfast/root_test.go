@@ -3,6 +3,7 @@ package main
 import (
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -15,7 +16,8 @@ import (
 var shell = clitest.New(newRoot)
 
 func TestMain(m *testing.M) {
-	if os.Getenv(asProgram) != "" {
+	// The worker for files passes no environment to the process that decodes an image.
+	if os.Getenv(asProgram) != "" || slices.Contains(os.Args, "decode-image") {
 		main()
 	}
 	os.Exit(shell.Main(m))

@@ -33,16 +33,23 @@ const (
 	stopTimeout  = 10 * time.Second
 )
 
+// devFlags are the flags that only dev has.
+type devFlags struct {
+	nodes int
+	clamd string
+	demo  bool
+}
+
 func newDev(c *cli.CLI) *cobra.Command {
 	cfg := &serverConfig{}
-	var nodes int
-	var clamd string
+	var dev devFlags
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run a node, or a whole cluster in one process, for development",
 		Long: `dev runs a complete node on this machine, with Raft, storage and all APIs. The next start finds the data of this one
 in the data directory. Stop the node with Ctrl-C.`,
 		Example: `  holdfast dev
+  holdfast dev --demo                                    with the data and the load of a made-up shop
   holdfast dev --nodes 3 --data /tmp/three
   holdfast dev --http 127.0.0.1:0 --grpc 127.0.0.1:0     any free ports, printed in the ready line`,
 		Args: cobra.NoArgs,
@@ -51,30 +58,36 @@ in the data directory. Stop the node with Ctrl-C.`,
 				return err
 			}
 			cfg.peer, cfg.gossip = "127.0.0.1:0", "127.0.0.1:0" // any free ports: no other process joins
-			cfg.name, cfg.heartbeat, cfg.replicas = "n1", devTiming.Heartbeat, nodes
+			cfg.name, cfg.heartbeat, cfg.replicas = "n1", devTiming.Heartbeat, dev.nodes
+			if dev.demo && !cfg.given("data") {
+				cfg.data = demoData
+			}
 			logger, err := newLogger(c, cfg)
 			if err != nil {
 				return err
 			}
-			if err = cfg.check(); err == nil && (nodes < 1 || nodes > 9) {
+			if err = cfg.check(); err == nil && (dev.nodes < 1 || dev.nodes > 9) {
 				err = cli.UsageErrorf("--nodes must be 1 to 9")
 			}
 			if err == nil {
 				logVersion(logger)
 				cfg.warnMistakes(cmd.Flags(), os.Environ(), logger)
-				err = runDev(cmd.Context(), c, cfg, nodes, clamd, logger)
+				err = runDev(cmd.Context(), c, cfg, dev, logger)
 			}
 			return cfg.logged(logger, err)
 		},
 	}
 	cfg.devFlags(cmd.Flags())
-	cmd.Flags().IntVar(&nodes, "nodes", 1, "number of nodes to run in this process")
-	cmd.Flags().StringVar(&clamd, "clamd", "", "address of clamd for the worker of files that dev starts, as HOST:PORT or the path of a socket")
+	cmd.Flags().IntVar(&dev.nodes, "nodes", 1, "number of nodes to run in this process")
+	cmd.Flags().BoolVar(&dev.demo, "demo", false, "fill the node with the data of a made-up shop, and keep a light load on it; the default of --data is then "+demoData)
+	cmd.Flags().StringVar(&dev.clamd, "clamd", "", "address of clamd for the worker of files that dev starts, as HOST:PORT or the path of a socket")
+	groupFlags(cmd)
 	return cmd
 }
 
 // runDev runs the nodes until ctx ends.
-func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, clamd string, logger *slog.Logger) (err error) {
+func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, logger *slog.Logger) (err error) {
+	nodes := dev.nodes
 	stopRecorder, err := cfg.startRecorder()
 	if err != nil {
 		return err
@@ -131,12 +144,34 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, clamd
 	if err := printAdminKey(ctx, c, first); err != nil {
 		return err
 	}
-	defer startFileWorker(ctx, c, cfg, first, clamd, logger)()
-	addr := ""
-	if first.GRPCAddr() != "127.0.0.1:7400" {
-		addr = " --addr " + first.GRPCAddr()
+	defer startFileWorker(ctx, c, cfg, first, dev.clamd, logger)()
+	if dev.demo {
+		if err := runDemo(ctx, c, cfg, first, logger); err != nil {
+			return err
+		}
+	} else {
+		printFirstSteps(c, cfg, first)
+		<-ctx.Done()
 	}
-	url, curl := "http://"+first.HTTPAddr(), ""
+	fmt.Fprintln(c.Stdout, "holdfast: stopping")
+	return nil
+}
+
+// addrFlag returns what commands need to reach a node, with a space in front, or "".
+func addrFlag(p *process.Process) string {
+	if p.GRPCAddr() == "127.0.0.1:7400" {
+		return ""
+	}
+	return " --addr " + p.GRPCAddr()
+}
+
+// devFooter is a format for the data directory.
+const devFooter = `(In a source tree, holdfast stands for: go run ./cmd/holdfast, or bin/holdfast after make build.)
+Data: %s. Stop with Ctrl-C.
+`
+
+func printFirstSteps(c *cli.CLI, cfg *serverConfig, first *process.Process) {
+	addr, url, curl := addrFlag(first), "http://"+first.HTTPAddr(), ""
 	if cfg.secures("http") {
 		ca := cmp.Or(cfg.tlsConfig().ClientCA, "CA_FILE")
 		addr, curl, url = addr+" --tls-ca "+ca, "--cacert "+ca+" ", "https://"+first.HTTPAddr()
@@ -153,12 +188,8 @@ Try in another terminal:
   holdfast link create https://example.com --alias docs%[1]s
   holdfast queue enqueue mail --type welcome --payload '{"to":"alice"}'%[1]s
   curl -s %[2]s/api/v1/ratelimit/check -d '{"client_id":"alice"}'
-(In a source tree, holdfast stands for: go run ./cmd/holdfast, or bin/holdfast after make build.)
-Data: %[3]s. Stop with Ctrl-C.
-`, addr, curl+url, cfg.data)
-	<-ctx.Done()
-	fmt.Fprintln(c.Stdout, "holdfast: stopping")
-	return nil
+`, addr, curl+url)
+	fmt.Fprintf(c.Stdout, devFooter, cfg.data)
 }
 
 func (c *serverConfig) readyLine(p *process.Process) string {
@@ -232,6 +263,7 @@ Every flag can also be set in the YAML file or in the environment: --raft-log is
 		},
 	}
 	cfg.flags(cmd.Flags())
+	groupFlags(cmd)
 	return cmd
 }
 

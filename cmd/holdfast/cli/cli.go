@@ -45,7 +45,11 @@ func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) 
 	c.credentials.addFlags(root.PersistentFlags())
 	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp))
 	for _, command := range commands {
-		root.AddCommand(command(c))
+		cmd := command(c)
+		if cmd.HasSubCommands() { // the flags of servers have other meanings
+			acceptSynonyms(cmd)
+		}
+		root.AddCommand(cmd)
 	}
 	root.InitDefaultCompletionCmd() // cobra adds both in Execute, which is too late for the changes below
 	root.InitDefaultHelpCmd()
@@ -105,7 +109,7 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 	}
 	if !errors.Is(err, ErrDenied) {
 		stderr := root.ErrOrStderr()
-		fmt.Fprintln(stderr, "holdfast:", WithoutSecrets(strings.TrimPrefix(err.Error(), "holdfast: "))) // SDK errors already have the prefix
+		fmt.Fprintln(stderr, "holdfast:", WithoutSecrets(plain(err.Error())))
 		switch code {
 		case ExitUsage:
 			fmt.Fprintf(stderr, "See: %s --help\n", cmd.CommandPath())

@@ -65,5 +65,5 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 
 // Warnf tells the user that a command has worked, but will not do what they probably expect. The exit code stays 0.
 func (c *CLI) Warnf(format string, args ...any) {
-	fmt.Fprintln(c.Stderr, "warning:", printable(fmt.Sprintf(format, args...)))
+	fmt.Fprintln(c.Stderr, "warning:", printable(plain(fmt.Sprintf(format, args...))))
 }

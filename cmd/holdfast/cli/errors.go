@@ -52,6 +52,9 @@ func ExitCode(err error) int {
 	if errors.As(err, &exit) {
 		return exit.Code
 	}
+	if errors.Is(err, client.ErrInvalid) {
+		return ExitUsage
+	}
 	if s, ok := status.FromError(errors.Unwrap(err)); ok && s.Code() == codes.Unavailable {
 		return ExitUnreachable
 	}
@@ -75,6 +78,9 @@ func WithExitCode(err error) error {
 	if errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
 		return &ExitError{Code: ExitUnreachable, Err: err}
 	}
+	if errors.Is(err, client.ErrInvalid) {
+		return &ExitError{Code: ExitUsage, Err: err}
+	}
 	// status.FromError would add the gRPC wording again if the error is wrapped.
 	var carrier interface{ GRPCStatus() *status.Status }
 	if !errors.As(err, &carrier) {
@@ -92,6 +98,12 @@ func WithExitCode(err error) error {
 	}
 	return &ExitError{Code: code, Err: errors.New(s.Message()), answered: s.Code() != codes.Unavailable || len(s.Details()) > 0}
 }
+
+// sdkWording matches the beginning of an error of the SDK, with the kinds that say no more than the rest of the message.
+var sdkWording = regexp.MustCompile(`(^|: )holdfast: (not found: |invalid request: )?`)
+
+// plain removes the SDK's wording from a message, so that all commands report the same error in the same way.
+func plain(message string) string { return sdkWording.ReplaceAllString(message, "$1") }
 
 // secrets matches session tokens and API keys, complete or truncated.
 var secrets = regexp.MustCompile(`\bhf[srk]_[\w-]+`)

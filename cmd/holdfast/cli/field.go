@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"encoding/csv"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -16,6 +17,8 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/holdfastdb/holdfast/internal/bytesize"
 )
 
 // field is a request field that an argument or a flag sets. It implements pflag.Value.
@@ -25,6 +28,7 @@ type field struct {
 	outer   *field // the field that contains message, or nil if message is the request
 	empty   bool   // it was given as ""
 	seconds bool   // the field is a duration in seconds
+	isFlag  bool   // a flag sets it, not an argument
 }
 
 func newField(m protoreflect.Message, name string) *field {
@@ -71,9 +75,14 @@ func (f *field) Type() string {
 		return "time"
 	case f.seconds || strings.HasSuffix(name, "_ms"):
 		return "duration"
+	case isSize(name) && f.Kind() != protoreflect.BytesKind:
+		return "size"
 	}
 	return f.Kind().String()
 }
+
+// isSize reports whether a field with this name is a number of bytes.
+func isSize(name string) bool { return name == "size" || strings.HasSuffix(name, "_bytes") }
 
 // Set implements pflag.Value. It adds an element to a list or a map.
 func (f *field) Set(text string) error {
@@ -122,18 +131,22 @@ func (f *field) value(text string) (any, error) {
 			return ReadFile(path)
 		}
 		return []byte(text), nil
+	case "size":
+		var size bytesize.Size
+		err := size.Set(text)
+		return int(size), err
 	case "duration":
-		if _, err := strconv.ParseFloat(text, 64); err == nil && f.seconds {
-			text += "s"
+		if _, err := strconv.ParseFloat(text, 64); err == nil && !f.seconds && text != "0" { // it could mean milliseconds, as in the API
+			return nil, errors.New("add a unit, as in 500ms or 24h")
 		}
-		d, err := ParseDuration(text)
-		if err != nil || d < 0 {
-			return nil, errors.New("use a duration such as 500ms or 24h")
+		var d Duration
+		if err := d.Set(text); err != nil || d < 0 {
+			return nil, errNoDuration
 		}
 		if f.seconds {
-			return d.Seconds(), nil
+			return time.Duration(d).Seconds(), nil
 		}
-		return d.Milliseconds(), nil
+		return time.Duration(d).Milliseconds(), nil
 	case "time":
 		name := string(f.Name())
 		at, err := ParseTime(text, strings.HasSuffix(name, "_after") || strings.HasSuffix(name, "_before"))
@@ -141,6 +154,9 @@ func (f *field) value(text string) (any, error) {
 			return at, err
 		}
 		return at.UnixMilli(), err
+	}
+	if f.IsList() && f.isFlag && text != "" { // as for the flags of package pflag
+		return csv.NewReader(strings.NewReader(text)).Read()
 	}
 	if f.IsList() {
 		return []string{text}, nil
@@ -226,6 +242,9 @@ func fieldText(name string, value any) string {
 	}
 	if at, err := time.Parse(time.RFC3339, text); err == nil {
 		return at.Format(time.RFC3339) // without fractions of a second
+	}
+	if bytes, err := strconv.ParseFloat(text, 64); err == nil && bytes > 0 && isSize(name) {
+		return BytesText(bytes)
 	}
 	ms, err := strconv.ParseInt(text, 10, 64)
 	switch {

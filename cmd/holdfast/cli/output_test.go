@@ -42,7 +42,7 @@ func TestLongProgressLineIsTruncatedAndErased(t *testing.T) {
 }
 
 func TestUnknownSizeIsADash(t *testing.T) {
-	for size, want := range map[float64]string{0: "-", 1: "1 B", 1500: "1.5 kB"} {
+	for size, want := range map[float64]string{0: "-", 1: "1 B", 1000: "1000 B", 1536: "1.5 KiB", 20 << 30: "20 GiB"} {
 		if got := BytesText(size); got != want {
 			t.Errorf("%v is %q, want %q", size, got, want)
 		}

@@ -38,3 +38,10 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 	}
 	return nil
 }
+
+// AddMore ends a list with the flag for its next page, if there is one.
+func (t *Table) AddMore(token string) {
+	if token != "" {
+		t.Add("more: --page-token " + token)
+	}
+}

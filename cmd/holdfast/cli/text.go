@@ -24,7 +24,14 @@ func UntilText(t *timestamppb.Timestamp) string {
 	if time.Until(t.AsTime()) == math.MaxInt64 { // more than a Duration holds
 		return "centuries"
 	}
-	return max(time.Until(t.AsTime()), 0).Round(time.Millisecond).String()
+	switch left := max(time.Until(t.AsTime()), 0); {
+	case left > 48*time.Hour:
+		return DurationText(left.Round(time.Hour))
+	case left > time.Minute:
+		return DurationText(left.Round(time.Second))
+	default:
+		return left.Round(time.Millisecond).String()
+	}
 }
 
 // DurationText formats a duration without parts that are zero: 1m instead of 1m0s.
@@ -45,11 +52,12 @@ func BytesText(n float64) string {
 	if n == 0 {
 		return "-"
 	}
-	for _, unit := range []string{"B", "kB", "MB"} {
-		if n < 1000 {
-			return fmt.Sprintf("%.3g %s", n, unit)
-		}
-		n /= 1000
+	units := []string{"B", "KiB", "MiB", "GiB", "TiB"}
+	for n >= 1024 && len(units) > 1 {
+		n, units = n/1024, units[1:]
 	}
-	return fmt.Sprintf("%.3g GB", n)
+	if n >= 100 {
+		return fmt.Sprintf("%.0f %s", n, units[0])
+	}
+	return fmt.Sprintf("%.3g %s", n, units[0])
 }

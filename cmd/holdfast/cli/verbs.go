@@ -28,7 +28,8 @@ type Verb struct {
 	// Flags maps request fields to help texts. The field long_url becomes --long-url. A field in milliseconds takes a
 	// duration: idle_timeout_ms becomes --idle-timeout 5m. A time takes a duration from now or RFC 3339: expires_at_ms
 	// becomes --expires-in 24h. For times that end in _after or _before, the duration counts backwards. The nested field
-	// utm.source becomes --utm-source, and the key "tags as tag" chooses the name --tag. A list of messages takes
+	// utm.source becomes --utm-source, and the key "tags as tag" chooses the name --tag. Commas separate the texts of a list.
+	// A field that ends in _bytes takes a size, such as 2GiB. A list of messages takes
 	// NAME=VALUE,NAME=VALUE for each message. Bytes take text or @FILE. With the key "delay in seconds", a field in
 	// seconds also takes a duration.
 	Flags map[string]string
@@ -63,12 +64,16 @@ func (c *CLI) Parent(use, short string, verbs ...Verb) *cobra.Command {
 	return parent
 }
 
-func (c *CLI) command(v Verb) *cobra.Command {
-	d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(strings.ReplaceAll(v.Method, "/", ".")))
+func methodNamed(name string) protoreflect.MethodDescriptor {
+	d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(strings.ReplaceAll(name, "/", ".")))
 	if err != nil {
-		panic(fmt.Sprintf("method %s: %v", v.Method, err))
+		panic(fmt.Sprintf("method %s: %v", name, err))
 	}
-	method := d.(protoreflect.MethodDescriptor)
+	return d.(protoreflect.MethodDescriptor)
+}
+
+func (c *CLI) command(v Verb) *cobra.Command {
+	method := methodNamed(v.Method)
 	request := newMessage(method.Input())
 	var args []*field
 	for _, name := range v.Args {
@@ -143,7 +148,7 @@ func AddFlags(cmd *cobra.Command, request proto.Message, flags map[string]string
 		path, name, _ := strings.Cut(key, " as ")
 		path, seconds := strings.CutSuffix(path, " in seconds")
 		f := newField(request.ProtoReflect(), path)
-		f.seconds = seconds
+		f.seconds, f.isFlag = seconds, true
 		flag := cmd.Flags().VarPF(f, cmp.Or(name, f.flagName()), "", help)
 		switch f.Kind() {
 		case protoreflect.BoolKind:
@@ -198,7 +203,7 @@ func listOf(response protoreflect.MessageDescriptor, columns []string) string {
 // messageTable returns a table with one row for the response, or one for each message in its list.
 func messageTable(response []byte, list string, columns []string) (*Table, error) {
 	if len(columns) == 0 {
-		return &Table{Rows: [][]string{{"done"}}}, nil
+		return Done(), nil
 	}
 	var all map[string]any
 	if err := fromJSON(response, &all); err != nil {
@@ -223,11 +228,13 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 		}
 		t.Add(cells...)
 	}
-	if next, _ := all["next_page_token"].(string); next != "" {
-		t.Add("more: --page-token " + next)
-	}
+	next, _ := all["next_page_token"].(string)
+	t.AddMore(next)
 	return t, nil
 }
+
+// Done returns the table of a command that has no other result.
+func Done() *Table { return &Table{Rows: [][]string{{"done"}}} }
 
 // vertical turns the first row of a table into lines of a name and a value.
 func vertical(t *Table) *Table {

@@ -209,7 +209,7 @@ func newPerson(c *cli.CLI) *cobra.Command {
 func newForget(c *cli.CLI) *cobra.Command {
 	var anonymize, wait bool
 	cmd := &cobra.Command{
-		Use: "forget PROJECT ID", Short: "Erase or anonymize the events that a person has had so far", Args: cobra.ExactArgs(2),
+		Use: "forget PROJECT ID", Aliases: []string{"erase"}, Short: "Erase or anonymize the events that a person has had so far", Args: cobra.ExactArgs(2),
 		Example: "  holdfast activity forget shop ann --wait",
 		RunE: inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
 			forget := api.Erase

@@ -117,6 +117,9 @@ func newGet(c *cli.CLI) *cobra.Command {
 }
 
 func get(ctx context.Context, c *cli.CLI, id, path, derived string, unscanned bool) error {
+	if path == "-" {
+		path = ""
+	}
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err

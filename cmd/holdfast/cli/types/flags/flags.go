@@ -4,7 +4,6 @@ package flags
 import (
 	"cmp"
 	"context"
-	"errors"
 	"os"
 	"os/user"
 	"strconv"
@@ -72,11 +71,7 @@ func (s *scope) command(use, short, example string, run func(context.Context, ca
 			if hasFile {
 				ctx = cmd.Context()
 			}
-			err := run(flags.WithActor(ctx, actor()), call{args, cl, cl.Flags(s.project, flags.Env(s.env)), pb.NewFlagsClient(cl.Conn())})
-			if errors.Is(err, client.ErrInvalid) {
-				return cli.UsageErrorf("%w", err)
-			}
-			return err
+			return run(flags.WithActor(ctx, actor()), call{args, cl, cl.Flags(s.project, flags.Env(s.env)), pb.NewFlagsClient(cl.Conn())})
 		})
 	}
 	return cmd

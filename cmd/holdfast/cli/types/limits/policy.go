@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -21,7 +20,7 @@ func NewPolicy(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "policy",
 		Short: "Rate-limit policies: create, get, list, update, delete, assign, apply, import",
-		Example: `  holdfast policy create --name api --rate 100 --window 60
+		Example: `  holdfast policy create api --rate 100 --window 1m
   holdfast policy assign api alice bob
   holdfast policy assign api '*'                  every client
   holdfast policy update api --rate 200
@@ -54,7 +53,7 @@ func (p *policyFlags) add(cmd *cobra.Command) {
 	f.StringVar(&p.name, "name", "", "unique name")
 	f.StringVar(&p.algorithm, "algorithm", "token_bucket", strings.Join(limits.Algorithms(), ", "))
 	f.Uint32Var(&p.rate, "rate", 0, "tokens per window; for concurrency, the number of concurrent requests")
-	f.Float64Var(&p.window, "window", 0, "length of the window in seconds; for concurrency, the time after which an unreleased slot becomes free")
+	f.Var((*cli.Seconds)(&p.window), "window", "length of the window; for concurrency, the time after which an unreleased slot becomes free")
 	f.Uint32Var(&p.burst, "burst", 0, "tokens that can be taken at once, for token_bucket (default: the rate) and leaky_bucket (default: 1)")
 	f.StringVar(&p.scope, "scope", "", "what has its own quota: client (default), api_key, ip, region, resource, or several joined with +")
 	f.StringVar(&p.resource, "resource", "", `resource that the policy applies to: an exact name, or a prefix followed by "*" (default: all)`)
@@ -72,12 +71,12 @@ func (p *policyFlags) add(cmd *cobra.Command) {
 func newPolicyCreate(c *cli.CLI) *cobra.Command {
 	var p policyFlags
 	cmd := &cobra.Command{
-		Use:   "create --name NAME --rate N --window SECONDS",
+		Use:   "create NAME --rate N --window DURATION",
 		Short: "Create a policy",
-		Example: `  holdfast policy create --name api --rate 100 --window 60
-  holdfast policy create --name login --algorithm sliding_log --rate 5 --window 300 --scope ip
-  holdfast policy create --name quota --algorithm fixed_window --rate 100000 --calendar month`,
-		Args: cobra.NoArgs,
+		Example: `  holdfast policy create api --rate 100 --window 1m
+  holdfast policy create login --algorithm sliding_log --rate 5 --window 5m --scope ip
+  holdfast policy create quota --algorithm fixed_window --rate 100000 --calendar month`,
+		Args: cli.ArgFor("name"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
 				r, err := s.CreatePolicy(ctx, &pb.CreatePolicyRequest{
@@ -149,7 +148,8 @@ func newPolicyList(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().StringVar(&q.Contains, "contains", "", "only policies whose name contains this text")
+	cmd.Flags().StringVar(&q.Contains, "text", "", "only policies whose name contains this text")
+	cli.AlsoAs(cmd, map[string]string{"contains": "text"})
 	cmd.Flags().StringVar(&q.Scope, "scope", "", "only policies with this scope")
 	cmd.Flags().StringVar(&q.Algorithm, "algorithm", "", "only policies with this algorithm")
 	return cmd
@@ -226,9 +226,7 @@ func newPolicyDelete(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				t := &cli.Table{}
-				t.Add("deleted " + args[0])
-				return c.Print(r, t)
+				return c.Print(r, cli.Done())
 			})
 		},
 	}
@@ -272,7 +270,7 @@ func newPolicyAssign(c *cli.CLI) *cobra.Command {
 	cmd.Flags().BoolVar(&block, "block", false, "deny every request of these clients to which the policy applies")
 	cmd.Flags().BoolVar(&unlimited, "unlimited", false, "do not apply this policy's limit to these clients")
 	cmd.Flags().Int32Var(&priority, "priority", 0, "priority for these clients (default: the policy's)")
-	cmd.Flags().StringVar(&from, "from", "", "start of the assignment, such as 2026-01-31T00:00:00Z (default: now)")
+	cmd.Flags().StringVar(&from, "from", "", "start of the assignment: a time, a date, or a duration from now (default: now)")
 	cmd.Flags().StringVar(&to, "to", "", "end of the assignment (default: never)")
 	return cmd
 }
@@ -281,9 +279,9 @@ func timeFlag(name, value string) (*timestamppb.Timestamp, error) {
 	if value == "" {
 		return nil, nil
 	}
-	t, err := time.Parse(time.RFC3339, value)
+	t, err := cli.ParseTime(value, false)
 	if err != nil {
-		return nil, cli.UsageErrorf("--%s %q: use a time such as 2026-01-31T00:00:00Z", name, value)
+		return nil, cli.UsageErrorf("--%s %q: %w", name, value, err)
 	}
 	return timestamppb.New(t), nil
 }
@@ -313,10 +311,10 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 	var after, contains string
 	var blocked, unlimited bool
 	cmd := &cobra.Command{
-		Use: "clients POLICY", Short: "List the clients assigned to a policy", Example: "  holdfast policy clients api --size 1000", Args: cobra.ExactArgs(1),
+		Use: "clients POLICY", Short: "List the clients assigned to a policy", Example: "  holdfast policy clients api --page-size 1000", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if size < 1 || size > maxPage {
-				return cli.UsageErrorf("--size must be 1 to %d", maxPage)
+				return cli.UsageErrorf("--page-size must be 1 to %d", maxPage)
 			}
 			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
 				r, err := s.ListClients(ctx, &pb.ListClientsRequest{
@@ -336,21 +334,20 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 					}
 					t.Add(a.ClientId, rate, optional(a.OverrideBurstCapacity), optional(a.Priority), cli.TimeText(a.EffectiveFrom), cli.TimeText(a.EffectiveTo))
 				}
-				if r.NextPageToken != "" {
-					t.Add("more: --after " + r.NextPageToken)
-					if r.Total != nil {
-						t.Add(fmt.Sprintf("%d clients in total", *r.Total))
-					}
+				t.AddMore(r.NextPageToken)
+				if r.NextPageToken != "" && r.Total != nil {
+					t.Add(fmt.Sprintf("%d clients in total", *r.Total))
 				}
 				return c.Print(r, t)
 			})
 		},
 	}
-	cmd.Flags().Uint32Var(&size, "size", 100, "number of clients to read before filters apply, up to 1000")
-	cmd.Flags().StringVar(&contains, "contains", "", "only clients whose id contains this text")
+	cmd.Flags().Uint32Var(&size, "page-size", 100, "number of clients to read before filters apply, up to 1000")
+	cmd.Flags().StringVar(&contains, "text", "", "only clients whose id contains this text")
 	cmd.Flags().BoolVar(&blocked, "blocked", false, "only blocked clients")
 	cmd.Flags().BoolVar(&unlimited, "unlimited", false, "only unlimited clients")
-	cmd.Flags().StringVar(&after, "after", "", "continue after this client, the last one of the previous list")
+	cmd.Flags().StringVar(&after, "page-token", "", "continue an earlier list")
+	cli.AlsoAs(cmd, map[string]string{"size": "page-size", "after": "page-token", "contains": "text"})
 	return cmd
 }
 

@@ -24,7 +24,7 @@ func newPolicyApply(c *cli.CLI) *cobra.Command {
 	var file string
 	q := &pb.ApplyPoliciesRequest{}
 	cmd := &cobra.Command{
-		Use:   "apply -f FILE",
+		Use:   "apply FILE",
 		Short: "Create and change policies to match a YAML file",
 		Long: `apply reads policies and their clients from a YAML file, which you can keep under version control. It creates missing
 policies, updates those that differ, and prints each change. A second run changes nothing. If FILE is -, the command
@@ -32,9 +32,9 @@ reads standard input.
 
 Fields have the names and defaults of the REST API. Policies and clients that are not in the file stay as they are,
 unless you use --prune. Policies without clients in the file keep all their clients even then.`,
-		Example: `  holdfast policy apply -f policies.yaml --dry-run
-  holdfast policy apply -f policies.yaml`,
-		Args: cobra.NoArgs,
+		Example: `  holdfast policy apply policies.yaml --dry-run
+  holdfast policy apply policies.yaml`,
+		Args: cli.ArgFor("file"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			text, err := readFile(file)
 			if err != nil {

@@ -90,9 +90,7 @@ func newPolicyDeleteDomain(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				t := &cli.Table{}
-				t.Add("deleted " + args[0])
-				return c.Print(r, t)
+				return c.Print(r, cli.Done())
 			})
 		},
 	}

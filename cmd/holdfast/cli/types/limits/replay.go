@@ -54,7 +54,8 @@ answers. It creates a temporary policy for this, unless you choose an existing o
 	f := cmd.Flags()
 	f.StringVar(&r.algorithm, "algorithm", "token_bucket", "token_bucket, sliding_window, sliding_log, fixed_window or leaky_bucket")
 	f.Uint32Var(&r.rate, "rate", 0, "requests per window")
-	f.Float64Var(&r.window, "window", 60, "length of the window in seconds")
+	r.window = 60
+	f.Var((*cli.Seconds)(&r.window), "window", "length of the window")
 	f.Uint32Var(&r.burst, "burst", 0, "requests allowed at once, for token_bucket (default: the rate) and leaky_bucket (default: 1)")
 	f.StringVar(&r.calendar, "calendar", "", "for fixed_window, instead of --window: minute, hour, day, week, month or year in UTC")
 	f.StringVar(&r.key, "key", "ip", "what identifies a client: ip, user, path or user-agent")

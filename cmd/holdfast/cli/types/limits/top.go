@@ -38,7 +38,7 @@ func newTop(c *cli.CLI) *cobra.Command {
 	f.StringVar(&q.Domain, "domain", "", "only the limits of this Envoy domain")
 	f.StringVar(&q.ClientPrefix, "prefix", "", "only clients that start with this text")
 	f.Uint32Var(&q.PageSize, "page-size", 20, "number of rows, at most 1000")
-	f.StringVar(&q.PageToken, "page-token", "", "next_page_token from the JSON output of the previous page")
+	f.StringVar(&q.PageToken, "page-token", "", "continue an earlier list")
 	return cmd
 }
 
@@ -47,6 +47,7 @@ func printTop(c *cli.CLI, r *pb.LimitTopResponse) error {
 	for _, row := range r.Clients {
 		t.Add(row.Client, row.Policy, fmt.Sprintf("%.0f", row.Denied), fmt.Sprintf("%.0f", row.ShadowDenied))
 	}
+	t.AddMore(r.NextPageToken)
 	if err := c.Print(r, t); err != nil || c.Format != "table" {
 		return err
 	}
@@ -54,9 +55,6 @@ func printTop(c *cli.CLI, r *pb.LimitTopResponse) error {
 		r.Since.AsTime().Local().Format(time.TimeOnly), r.TotalDenied, r.TotalShadowDenied)
 	if r.MaxError > 0 {
 		notes += fmt.Sprintf("The counts of a client may be up to %.0f too low.\n", r.MaxError)
-	}
-	if r.NextPageToken != "" {
-		notes += "There are more clients: raise --page-size or use a filter.\n"
 	}
 	if len(r.MissingNodes) > 0 {
 		notes += fmt.Sprintf("The counts are incomplete: no answer from %s.\n", strings.Join(r.MissingNodes, ", "))

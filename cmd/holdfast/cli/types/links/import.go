@@ -80,7 +80,7 @@ func readFile(name string, r io.Reader) ([]byte, error) {
 	if name != "" {
 		f, err := os.Open(name)
 		if err != nil {
-			return nil, err
+			return nil, cli.UsageErrorf("%w", err)
 		}
 		defer f.Close()
 		r = f

@@ -3,6 +3,7 @@ package links
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -23,6 +24,11 @@ func newStats(c *cli.CLI) *cobra.Command {
   holdfast link stats home --from 2026-03-01 --to 2026-03-31 --time-zone Europe/Zurich --exclude-bots
   holdfast link stats home --interval hour --csv > clicks.csv`,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			for _, bound := range []*string{&q.From, &q.To} {
+				if age, err := cli.ParseDuration(*bound); err == nil {
+					*bound = time.Now().Add(-age).Format(time.RFC3339)
+				}
+			}
 			q.ShortCode = args[0]
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				api := pb.NewStatisticsClient(cl.Conn())
@@ -43,7 +49,7 @@ func newStats(c *cli.CLI) *cobra.Command {
 	}
 	cli.AddFlags(cmd, q, map[string]string{
 		"domain":       "domain of the link",
-		"from":         "first day, such as 2026-03-01, or a time such as 2026-03-01T12:00:00Z (default: all time)",
+		"from":         "first day, such as 2026-03-01, a time such as 2026-03-01T12:00:00Z, or an age such as 7d (default: all time)",
 		"to":           "last day, or the time at which the range ends",
 		"interval":     "hour, day or month (default: day)",
 		"time_zone":    "time zone such as Europe/Zurich (default: UTC)",

@@ -78,10 +78,12 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 		stored, linesBefore, isRefused = stored+count, linesBefore+bytes.Count(text, []byte("\n")), isRefused || err != nil
 		progress.Add(int64(count))
 	}
-	if progress.Done(); isRefused {
+	progress.Done()
+	err := c.Print(&pb.PushedMetrics{Samples: uint32(stored)}, &cli.Table{Header: []string{"samples"}, Rows: [][]string{{fmt.Sprint(stored)}}})
+	if err == nil && isRefused {
 		return &cli.ExitError{Code: cli.ExitRefused, Err: errors.New("some lines were refused, and the others are stored")}
 	}
-	return c.Print(&pb.PushedMetrics{Samples: uint32(stored)}, &cli.Table{Header: []string{"samples"}, Rows: [][]string{{fmt.Sprint(stored)}}})
+	return err
 }
 
 func (c *commands) newExport() *cobra.Command {

@@ -88,6 +88,7 @@ func (c *commands) newDatabase() *cobra.Command {
 				for _, name := range r.(*pb.MetricDatabases).Databases {
 					t.Add(name)
 				}
+				t.AddMore(r.(*pb.MetricDatabases).NextPageToken)
 				return t
 			},
 		},

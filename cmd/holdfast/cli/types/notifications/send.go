@@ -97,8 +97,8 @@ func (o *sendFlags) read() (criteria map[string][]string, _ error) {
 			return nil, cli.UsageErrorf("--at %s means another time whenever the command is repeated: with --key, give a time in RFC 3339", o.at)
 		}
 		o.At = time.Now().Add(delay)
-	} else if o.At, err = time.Parse(time.RFC3339, o.at); err != nil {
-		return nil, cli.UsageErrorf("--at %q: use a time such as 2027-03-28T09:00:00Z, or a duration such as 2h", o.at)
+	} else if o.At, err = cli.ParseTime(o.at, false); err != nil {
+		return nil, cli.UsageErrorf("--at %q: %w", o.at, err)
 	}
 	return criteria, nil
 }

@@ -54,7 +54,7 @@ func queueTable(q *pb.Queue) *cli.Table {
 		}
 		t.Add(fmt.Sprintf("  of type %q", s.Type), text)
 	}
-	addRow(t, "bytes", uint64(q.Bytes))
+	addRow(t, "bytes", cli.BytesText(q.Bytes))
 	if q.Outbox > 0 {
 		addRow(t, "outbox", q.Outbox)
 	}
@@ -85,7 +85,7 @@ func queueTable(q *pb.Queue) *cli.Table {
 		addRow(t, "max tasks", n)
 	}
 	if n := s.GetMaxBytes(); n > 0 {
-		addRow(t, "max bytes", uint64(n))
+		addRow(t, "max bytes", cli.BytesText(n))
 	}
 	t.Add("rate policy", s.GetRatePolicy())
 	t.Add("retention", secondsText(s.GetRetention()))

@@ -83,7 +83,7 @@ func newRevokeUser(c *cli.CLI) *cobra.Command {
 
 func newEraseUser(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
-		Use: "erase-user USER", Short: "End a user's sessions and delete all their data, including the history",
+		Use: "erase-user USER", Aliases: []string{"erase"}, Short: "End a user's sessions and delete all their data, including the history",
 		Example: "  holdfast session erase-user ann", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
@@ -142,9 +142,9 @@ func momentArg(flag, text string) (*timestamppb.Timestamp, error) {
 	if age, err := cli.ParseDuration(text); err == nil && age >= 0 {
 		return timestamppb.New(time.Now().Add(-age)), nil
 	}
-	at, err := time.Parse(time.RFC3339, text)
+	at, err := cli.ParseTime(text, true)
 	if err != nil {
-		return nil, cli.UsageErrorf("--%s %q: use a time such as 2026-11-24T08:00:00Z, or an age such as 24h", flag, text)
+		return nil, cli.UsageErrorf("--%s %q: %w", flag, text, err)
 	}
 	return timestamppb.New(at), nil
 }

@@ -1,0 +1,106 @@
+package cli
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/holdfastdb/holdfast/client"
+)
+
+// completeTimeout is how long a shell waits for names.
+const completeTimeout = 2 * time.Second
+
+// Names says where a shell gets the names for the first argument of some commands.
+type Names struct {
+	// Below is the parent of the commands, such as "queue schedule". Placeholder is the argument in their usage lines.
+	Below, Placeholder string
+	// Method is the full name of a method whose response begins with a list. Field holds the name in the list's messages, and is
+	// empty for a list of texts.
+	Method, Field string
+}
+
+// Complete lets shells complete names for the commands below top, and ignores the entries for other commands. Later entries
+// override earlier ones. It panics if a command, a method or a field does not exist.
+func (c *CLI) Complete(top *cobra.Command, all []Names) {
+	for _, n := range all {
+		words := strings.Fields(n.Below)
+		if words[0] != top.Name() {
+			continue
+		}
+		parent, rest, err := top.Find(words[1:])
+		if err != nil || len(rest) > 0 {
+			panic("there is no command " + n.Below)
+		}
+		completeBelow(parent, n.Placeholder, c.completion(n))
+	}
+}
+
+func completeBelow(parent *cobra.Command, placeholder string, complete cobra.CompletionFunc) {
+	for _, cmd := range parent.Commands() {
+		completeBelow(cmd, placeholder, complete)
+		words := strings.Fields(cmd.Use)
+		if len(words) < 2 || strings.TrimSuffix(words[1], "...") != placeholder || cmd.Name() == "create" {
+			continue
+		}
+		later := cmd.ValidArgsFunction
+		cmd.ValidArgsFunction = func(cmd *cobra.Command, args []string, typed string) ([]string, cobra.ShellCompDirective) {
+			switch {
+			case len(args) == 0:
+				return complete(cmd, args, typed)
+			case later != nil:
+				return later(cmd, args, typed)
+			}
+			return nil, cobra.ShellCompDirectiveDefault
+		}
+	}
+}
+
+// completion returns a function that offers the names on the first page of a list.
+func (c *CLI) completion(n Names) cobra.CompletionFunc {
+	method := methodNamed(n.Method)
+	list := method.Output().Fields().Get(0)
+	nameOf := protoreflect.Value.String
+	if n.Field != "" {
+		field := newField(newMessage(list.Message()), n.Field).FieldDescriptor
+		nameOf = func(item protoreflect.Value) string { return item.Message().Get(field).String() }
+	}
+	return func(cmd *cobra.Command, _ []string, typed string) (names []string, _ cobra.ShellCompDirective) {
+		request, response := listRequest(method, cmd, typed), newMessage(method.Output())
+		ctx, cancel := context.WithTimeout(cmd.Context(), completeTimeout)
+		defer cancel()
+		err := c.With(ctx, func(ctx context.Context, cl *client.Client) error {
+			return cl.Conn().Invoke(ctx, "/"+n.Method, request.Interface(), response.Interface())
+		})
+		if err != nil {
+			return nil, cobra.ShellCompDirectiveError
+		}
+		items := response.Get(list).List()
+		for i := range items.Len() {
+			if name := nameOf(items.Get(i)); strings.HasPrefix(name, typed) {
+				names = append(names, printable(name))
+			}
+		}
+		return names, cobra.ShellCompDirectiveNoFileComp
+	}
+}
+
+// listRequest asks for the names that begin with a text, within the project or the database that the command line has chosen.
+func listRequest(method protoreflect.MethodDescriptor, cmd *cobra.Command, typed string) protoreflect.Message {
+	request := newMessage(method.Input())
+	values := map[string]string{"prefix": typed, "page_size": "1000"}
+	for _, scope := range []string{"project", "env", "database"} {
+		if flag := cmd.Flag(scope); flag != nil {
+			values[scope] = flag.Value.String()
+		}
+	}
+	for name, value := range values {
+		if method.Input().Fields().ByName(protoreflect.Name(name)) != nil {
+			_ = newField(request, name).Set(value) // a text that is not UTF-8 begins no name
+		}
+	}
+	return request
+}

@@ -1,0 +1,54 @@
+package cli
+
+import (
+	"cmp"
+	"errors"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// AlsoAs lets a command accept other names for some of its flags. It maps each other name to the flag's own.
+func AlsoAs(cmd *cobra.Command, names map[string]string) {
+	previous := cmd.Flags().GetNormalizeFunc()
+	cmd.Flags().SetNormalizeFunc(func(f *pflag.FlagSet, name string) pflag.NormalizedName {
+		return previous(f, cmp.Or(names[name], name))
+	})
+}
+
+// acceptSynonyms covers the flags that are named after fields of the API, where the data types differ. If a command has one flag
+// of a group, it accepts all its names.
+func acceptSynonyms(cmd *cobra.Command) {
+	for _, group := range [][]string{{"zone", "time-zone", "timezone"}, {"revision", "expected-revision"}, {"ttl", "expires-in"}} {
+		var own []string
+		for _, name := range group {
+			if cmd.Flags().Lookup(name) != nil {
+				own = append(own, name)
+			}
+		}
+		if len(own) != 1 {
+			continue
+		}
+		names := make(map[string]string)
+		for _, name := range group {
+			names[name] = own[0]
+		}
+		AlsoAs(cmd, names)
+	}
+	for _, sub := range cmd.Commands() {
+		acceptSynonyms(sub)
+	}
+}
+
+// ArgFor is the check for a command whose only argument can also be given as a flag. It sets that flag.
+func ArgFor(flag string) cobra.PositionalArgs {
+	return func(cmd *cobra.Command, args []string) error {
+		switch {
+		case len(args) == 0:
+			return nil
+		case cmd.Flags().Changed(flag):
+			return errors.New("give either the argument or --" + flag)
+		}
+		return cmp.Or(cobra.ExactArgs(1)(cmd, args), cmd.Flags().Set(flag, args[0]))
+	}
+}

@@ -1,0 +1,81 @@
+// Package demo fills a cluster with the data of a made-up shop, and keeps a light load on it. It uses only the Go SDK.
+package demo
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+// visitInterval is the pause between two visits of the load.
+const visitInterval = 250 * time.Millisecond
+
+// filledKey is the counter that marks a cluster as filled.
+const filledKey = "demo/filled"
+
+// Shop is the made-up shop.
+type Shop struct {
+	Client *client.Client
+	// Addr is the gRPC address of the node.
+	Addr string
+	// URL is the base of the node's HTTP address, where visitors follow short links.
+	URL string
+	Log *slog.Logger
+}
+
+// Fill creates settings and a past for all data types, unless it has done so before. An interrupted call can be repeated.
+func (s *Shop) Fill(ctx context.Context) error {
+	filled, err := s.Client.Counters().Get(ctx, filledKey)
+	if err != nil || filled.Value > 0 {
+		return err
+	}
+	for _, part := range []struct {
+		name string
+		fill func(context.Context) error
+	}{
+		{"rate limits", s.fillLimits}, {"sessions", s.fillSessions}, {"links", s.fillLinks}, {"flags", s.fillFlags},
+		{"queues", s.fillQueues}, {"counters", s.fillCounters}, {"notifications", s.fillNotifications}, {"files", s.fillFiles},
+		{"activity", s.fillActivity}, {"metrics", s.fillMetrics}, {"autocomplete", s.fillSuggestions}, {"access", s.fillAccess},
+		{"approvals", s.fillApprovals}, {"the cluster's events", s.splitShard},
+	} {
+		if err := part.fill(ctx); err != nil {
+			return fmt.Errorf("fill %s for the demo: %w", part.name, err)
+		}
+	}
+	_, err = s.Client.Counters().Set(ctx, filledKey, 1)
+	return err
+}
+
+// Run lets customers visit the shop, and works on its tasks, until ctx ends.
+func (s *Shop) Run(ctx context.Context) {
+	var work sync.WaitGroup
+	defer work.Wait()
+	work.Go(func() { s.report(ctx, s.work(ctx)) })
+	for n := 0; sleep.For(ctx, visitInterval) == nil; n++ {
+		s.report(ctx, s.visit(ctx, n))
+	}
+}
+
+// report logs a failure. The load goes on, because users of the demo may delete or pause what it uses.
+func (s *Shop) report(ctx context.Context, err error) {
+	if err != nil && ctx.Err() == nil {
+		s.Log.Info("a call of the demo has failed", "error", err)
+	}
+}
+
+// errorOf drops the result of a call.
+func errorOf[T any](_ T, err error) error { return err }
+
+// unlessExists is like errorOf, for a call that an earlier Fill may have made.
+func unlessExists[T any](_ T, err error) error {
+	if errors.Is(err, client.ErrConflict) {
+		return nil
+	}
+	return err
+}

@@ -1,0 +1,178 @@
+package demo
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/client/counters"
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/client/notifications"
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/suggest"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+// funnel returns the events of a visit that ends with an order.
+func funnel() []string {
+	return []string{"Product Viewed", "Product Added", "Checkout Started", "Order Completed"}
+}
+
+// funnelDepth returns how many of the funnel's events a visit has.
+func funnelDepth() (depth int) {
+	for depth = 1; depth < len(funnel()) && rand.IntN(5) < 3; {
+		depth++
+	}
+	return depth
+}
+
+// someone returns a customer or one of many guests.
+func someone() string {
+	if oneIn(3) {
+		return popular(customers())
+	}
+	return fmt.Sprint("guest-", rand.IntN(5000))
+}
+
+// journey returns the events of a visit that has ended at a time.
+func journey(user string, p product, end time.Time, depth int) (events []activity.Action) {
+	for i, event := range funnel()[:depth] {
+		properties := map[string]any{"product": p.title, "category": p.category, "price": p.price}
+		events = append(events, activity.Action{User: user, Event: event, Properties: properties, At: end.Add(time.Duration(i+1-depth) * time.Second)})
+	}
+	return events
+}
+
+// visit is the nth visit of the load.
+func (s *Shop) visit(ctx context.Context, n int) error {
+	user, p, depth := someone(), popular(products()), funnelDepth()
+	scraped := errorOf(s.Client.Limits().Check(ctx, limits.Request{Client: "scraper"})) // it keeps exceeding its limit
+	checkout := s.Client.Flags("default").BoolDetails(ctx, "new-checkout", false, flags.Context{"targetingKey": user})
+	err := errors.Join(scraped,
+		errorOf(s.Client.Limits().Check(ctx, limits.Request{Client: user})),
+		errorOf(s.Client.Flags("default").Expose(ctx, "new-checkout", user, checkout.Variant)),
+		s.follow(ctx, p), s.search(ctx, user, p),
+	)
+	const visitsPerJourney = 60 // otherwise the last hour would dwarf the past in all charts
+	if n%visitsPerJourney == 0 {
+		err = errors.Join(err, s.Client.Activity(name).Track(ctx, journey(user, p, time.Now(), depth)...))
+	}
+	const visitsPerSample = 20
+	if n%visitsPerSample == 0 {
+		err = errors.Join(err, errorOf(s.Client.Metrics().Push(ctx, samples(time.Now()))))
+	}
+	if depth == len(funnel()) {
+		err = errors.Join(err, s.buy(ctx, user, p))
+	}
+	return err
+}
+
+// follow clicks on the short link of a product.
+func (s *Shop) follow(ctx context.Context, p product) error {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, s.URL+"/"+p.slug(), http.NoBody)
+	if err != nil {
+		return err
+	}
+	request.Header.Set("User-Agent", popular(browsers()))
+	request.Header.Set("Referer", popular([]string{"https://search.example/", "https://news.example/", "https://mail.example/"}))
+	response, err := http.DefaultTransport.RoundTrip(request) // does not follow the redirect
+	if err != nil {
+		return err
+	}
+	return response.Body.Close()
+}
+
+func (s *Shop) search(ctx context.Context, user string, p product) error {
+	const typed = 4
+	index := s.Client.Suggest(name)
+	taken := &suggest.Event{Type: suggest.Searched, Text: p.title, User: user}
+	if oneIn(3) {
+		taken.Type, taken.Position = suggest.Clicked, 1
+	}
+	return cmp.Or(
+		errorOf(index.Complete(ctx, p.title[:typed])),
+		index.Report(ctx, &suggest.Event{Type: suggest.Shown, Text: p.title, User: user, Position: 1}, taken),
+	)
+}
+
+func (s *Shop) logIn(ctx context.Context, user string) (sessions.Tokens, error) {
+	return s.Client.Sessions().Create(ctx, sessions.Login{
+		UserID: user, IP: fmt.Sprint("203.0.113.", rand.IntN(250)), Device: map[string]any{"user_agent": popular(browsers())},
+	})
+}
+
+func (s *Shop) buy(ctx context.Context, user string, p product) error {
+	login, err := s.logIn(ctx, user)
+	if err != nil {
+		return err
+	}
+	sale, err := s.Client.Counters().Add(ctx, "stock/"+p.slug(), -1, counters.Min(0))
+	if err != nil || !sale.Applied {
+		return err
+	}
+	number, err := s.Client.Counters().Add(ctx, "orders", 1)
+	if err != nil {
+		return err
+	}
+	err = errors.Join(
+		errorOf(s.Client.Sessions().Validate(ctx, login.Token)),
+		errorOf(s.Client.Flags("default").Convert(ctx, "new-checkout", user, "paid")),
+		s.submitOrder(ctx, fmt.Sprint("order-", 1000+number.Value), user, p, oneIn(30)),
+	)
+	if oneIn(2) {
+		err = errors.Join(err, errorOf(s.Client.Sessions().Logout(ctx, login.Token)))
+	}
+	return err
+}
+
+// order is the payload of the tasks of an order.
+type order struct {
+	ID       string `json:"id"`
+	User     string `json:"user"`
+	Product  string `json:"product"`
+	Price    int    `json:"price"`
+	Declined bool   `json:"declined,omitempty"`
+}
+
+func (s *Shop) submitOrder(ctx context.Context, id, user string, p product, declined bool) error {
+	payload, err := json.Marshal(order{id, user, p.title, p.price, declined})
+	if err != nil {
+		return err
+	}
+	step := func(name string, after ...string) queues.NewTask {
+		return queues.NewTask{Queue: "orders", Name: name, Type: name, Payload: payload, FairnessKey: user, DependsOn: after}
+	}
+	return errorOf(s.Client.Queues().Submit(ctx, id, []queues.NewTask{step("charge"), step("invoice", "charge"), step("ship", "charge")}))
+}
+
+// work runs the tasks of the shop until ctx ends.
+func (s *Shop) work(ctx context.Context) error {
+	w := s.Client.Queues().NewWorker(queues.WorkerConfig{Queues: []string{"orders", "chores"}, ID: "demo", StopTimeout: time.Second, Logger: slog.New(slog.DiscardHandler)})
+	w.Handle("charge", queues.JSON(func(ctx context.Context, _ *queues.Task, o order) error {
+		if o.Declined {
+			return errors.New("the bank has declined the card")
+		}
+		return sleep.For(ctx, rand.N(3*time.Second))
+	}))
+	w.Handle("invoice", queues.JSON(func(ctx context.Context, _ *queues.Task, o order) error {
+		text := strings.NewReader(fmt.Sprintf("Invoice for %s\n\n%s: %d euros\n", o.ID, o.Product, o.Price))
+		return errorOf(s.Client.Files().Upload(ctx, "invoices", text, text.Size(), files.UploadOptions{Name: o.ID + ".txt", Owner: o.User}))
+	}))
+	w.Handle("ship", queues.JSON(func(ctx context.Context, _ *queues.Task, o order) error {
+		return errorOf(s.Client.Notifications().Send(ctx, notifications.Message{Template: "shipped", Variables: map[string]any{"product": o.Product}}, o.User))
+	}))
+	w.Handle("restock", func(ctx context.Context, _ *queues.Task) error { return s.fillCounters(ctx) })
+	w.HandleDefault(func(context.Context, *queues.Task) error { return nil })
+	return w.Run(ctx)
+}

@@ -1,0 +1,156 @@
+package main
+
+import (
+	"bufio"
+	"fmt"
+	"image"
+	"image/jpeg"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/internal/testenv"
+)
+
+// startDev runs holdfast dev until the test ends. It returns when the output has a line with a text.
+func startDev(t *testing.T, text string, flags ...string) (http, grpc string) {
+	t.Helper()
+	// Only a process of its own starts the worker for files.
+	cmd := exec.CommandContext(t.Context(), thisProgram(t), append([]string{"dev", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", t.TempDir()}, flags...)...)
+	cmd.Env, cmd.Stderr = append(os.Environ(), asProgram+"=1"), t.Output()
+	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(os.Interrupt) }, time.Minute
+	pipe, err := cmd.StdoutPipe()
+	noError(t, err)
+	noError(t, cmd.Start())
+	t.Cleanup(func() { _ = cmd.Wait() }) // it reports the end of the context
+	stdout := bufio.NewScanner(pipe)
+	for stdout.Scan() {
+		_, _ = fmt.Sscanf(stdout.Text(), "holdfast: ready http=%s grpc=%s", &http, &grpc) // only one line has this form
+		if strings.Contains(stdout.Text(), text) {
+			go discard(stdout)
+			return http, grpc
+		}
+	}
+	t.Fatal("dev has ended")
+	return "", ""
+}
+
+func thisProgram(t *testing.T) string {
+	program, err := os.Executable()
+	noError(t, err)
+	return program
+}
+
+// example returns the commands in the first block of code after a heading, and the output that it shows.
+func example(t *testing.T, page, heading string) (script, output string) {
+	t.Helper()
+	text, err := os.ReadFile(filepath.Join("..", "..", page))
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, rest, _ := strings.Cut(string(text), heading)
+	block := regexp.MustCompile("(?s)```(?:sh)?\n(.*?)```").FindStringSubmatch(rest)[1]
+	if !strings.HasPrefix(block, "$ ") {
+		return block, ""
+	}
+	for line := range strings.Lines(block) {
+		if command, ok := strings.CutPrefix(line, "$ "); ok {
+			script += command
+		} else {
+			output += line
+		}
+	}
+	return script, output
+}
+
+func TestTheFirstExampleOfEachPageWorksAsPrinted(t *testing.T) {
+	testenv.Slow(t)
+	testenv.NeedProgram(t, "curl")
+	testenv.NeedProgram(t, "jq")
+	pages := map[string]string{"README.md": "## Use"}
+	for name := range strings.FieldsSeq("rate-limits sessions links flags queues counters notifications files activity metrics autocomplete") {
+		pages["docs/types/"+name+".md"] = "# "
+	}
+	for page, heading := range pages {
+		t.Run(filepath.Base(page), func(t *testing.T) {
+			http, grpc := startDev(t, "ready")
+			script, output := example(t, page, heading)
+			const prelude = `set -eo pipefail; holdfast() { "$PROGRAM" "$@"; }; curl() { command curl --fail "$@"; }` + "\n"
+			cmd := exec.CommandContext(t.Context(), "bash", "-c", prelude+strings.ReplaceAll(script, "127.0.0.1:7480", http))
+			cmd.Dir, cmd.Env = dirWithCat(t), append(os.Environ(), asProgram+"=1", "PROGRAM="+thisProgram(t), "HOLDFAST_ADDR="+grpc)
+			got, err := cmd.CombinedOutput()
+			if err != nil {
+				t.Fatalf("%v:\n%s\n%s", err, script, got)
+			}
+			// Numbers and shortened ids differ from run to run.
+			for _, word := range regexp.MustCompile(`[A-Za-z_]{3,}…?`).FindAllString(output, -1) {
+				if !strings.HasSuffix(word, "…") && !strings.Contains(string(got), word) {
+					t.Errorf("the page shows %q, but the output is:\n%s", word, got)
+				}
+			}
+		})
+	}
+}
+
+// dirWithCat returns a folder with the picture that the page of files uploads.
+func dirWithCat(t *testing.T) string {
+	dir := t.TempDir()
+	cat, err := os.Create(filepath.Join(dir, "cat.jpg"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer cat.Close()
+	if err := jpeg.Encode(cat, image.NewGray(image.Rect(0, 0, 64, 48)), nil); err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}
+
+func TestTheDemoHasDataOfEveryTypeAndShellsCompleteItsNames(t *testing.T) {
+	testenv.Slow(t)
+	_, addr := startDev(t, "Three things to try", "--demo")
+	t.Setenv("HOLDFAST_ADDR", addr)
+	for line, want := range map[string]string{
+		"limit top":                         "scraper",
+		"session list ann":                  "ses_",
+		"approval list":                     "carla",
+		"cluster events":                    "split",
+		"link list":                         "desk-lamp",
+		"queue dead orders":                 "declined",
+		"notify inbox ann":                  "Welcome",
+		"activity trend shop":               "█",
+		"metric query shop_orders_total":    "region",
+		"suggest try shop esspreso":         "Espresso",
+		"__complete policy get a":           "api\n",
+		"__complete link domain get g":      "go.shop.example\n",
+		"__complete flag on n":              "new-checkout\n",
+		"__complete flag segment get t":     "testers\n",
+		"__complete queue job start o":      "orders\n",
+		"__complete queue schedule run r":   "restock\n",
+		"__complete queue workflow get o":   "order-1\n",
+		"__complete counter get stock/d":    "stock/desk-lamp\n",
+		"__complete notify send w":          "welcome\n",
+		"__complete file list p":            "photos\n",
+		"__complete activity funnel s":      "shop\n",
+		"__complete metric describe shop_o": "shop_orders_total\n",
+		"__complete suggest rule list s":    "shop\n",
+		"__complete key rotate s":           "storefront\n",
+	} {
+		for began := time.Now(); ; time.Sleep(100 * time.Millisecond) {
+			var out strings.Builder
+			root := newRoot(&out, &out)
+			root.SetArgs(strings.Fields(line))
+			err := root.ExecuteContext(t.Context())
+			if strings.Contains(out.String(), want) {
+				break
+			}
+			if time.Since(began) > time.Minute {
+				t.Fatalf("%s: got %q, %v, want %q", line, &out, err, want)
+			}
+		}
+	}
+}

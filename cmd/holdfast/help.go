@@ -1,0 +1,111 @@
+package main
+
+import (
+	"fmt"
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// withGroups adds the headings of holdfast --help.
+func withGroups(root *cobra.Command) *cobra.Command {
+	root.AddGroup(
+		&cobra.Group{ID: "run", Title: "Run a node:"},
+		&cobra.Group{ID: "types", Title: "Use the data types:"},
+		&cobra.Group{ID: "operate", Title: "Operate a cluster:"},
+		&cobra.Group{ID: "secure", Title: "Secure a cluster:"},
+	)
+	return root
+}
+
+// inGroup puts commands below a heading of withGroups, and lets shells complete their names.
+func inGroup(id string, commands ...func(*cli.CLI) *cobra.Command) (grouped []func(*cli.CLI) *cobra.Command) {
+	for _, newCommand := range commands {
+		grouped = append(grouped, func(c *cli.CLI) *cobra.Command {
+			cmd := newCommand(c)
+			cmd.GroupID = id
+			c.Complete(cmd, names())
+			return cmd
+		})
+	}
+	return grouped
+}
+
+// names returns the lists from which shells complete arguments.
+func names() []cli.Names {
+	return []cli.Names{
+		{Below: "policy", Placeholder: "POLICY", Method: "holdfast.v1.Policies/ListPolicies", Field: "name"},
+		{Below: "link domain", Placeholder: "NAME", Method: "holdfast.links.v1.Domains/ListDomains", Field: "name"},
+		{Below: "flag", Placeholder: "KEY", Method: "holdfast.flags.v1.Flags/List", Field: "key"},
+		{Below: "flag segment", Placeholder: "KEY", Method: "holdfast.flags.v1.Flags/ListSegments", Field: "key"},
+		{Below: "queue", Placeholder: "QUEUE", Method: "holdfast.queues.v1.Queues/ListQueues", Field: "queue"},
+		{Below: "queue schedule", Placeholder: "NAME", Method: "holdfast.queues.v1.Schedules/ListSchedules", Field: "name"},
+		{Below: "queue workflow", Placeholder: "ID", Method: "holdfast.queues.v1.Workflows/ListWorkflows", Field: "workflow_id"},
+		{Below: "counter", Placeholder: "KEY", Method: "holdfast.counters.v1.Counters/List", Field: "key"},
+		{Below: "notify", Placeholder: "TEMPLATE", Method: "holdfast.notifications.v1.Notifications/ListTemplates", Field: "template_id"},
+		{Below: "notify provider", Placeholder: "NAME", Method: "holdfast.notifications.v1.Notifications/ListProviders", Field: "name"},
+		{Below: "file", Placeholder: "SPACE", Method: "holdfast.files.v1.Files/ListSpaces", Field: "space"},
+		{Below: "activity", Placeholder: "PROJECT", Method: "holdfast.activity.v1.Activity/ListProjects", Field: "project"},
+		{Below: "metric", Placeholder: "METRIC", Method: "holdfast.metrics.v1.Metrics/ListMetrics", Field: "name"},
+		{Below: "metric database", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListDatabases"},
+		{Below: "suggest", Placeholder: "INDEX", Method: "holdfast.suggest.v1.Suggest/ListIndexes", Field: "index"},
+		{Below: "key", Placeholder: "NAME", Method: "holdfast.keys.v1.Keys/ListKeys", Field: "name"},
+	}
+}
+
+// topic is a heading for the flags whose names match one of some patterns, which are separated by spaces.
+type topic struct{ title, patterns string }
+
+// topics returns the headings for the flags of dev and start. A flag is below the first one that matches, so the flags of a new
+// data type are below the last.
+func topics() []topic {
+	return []topic{
+		{"Node", "name data config demo nodes help"},
+		{"Cluster", "bootstrap founder join* zone shards replicas"},
+		{"Addresses", "grpc http peer* gossip advertise host public* trusted-proxies address-*"},
+		{"TLS", "tls-* insecure plaintext"},
+		{"Credentials", "auth anonymous admin-key-file oidc-*"},
+		{"Encryption", "encryption-* session-keys"},
+		{"Backups", "backup-*"},
+		{"Memory and Raft", "memory* heartbeat raft-log trailing-entries snapshot-rate checksum-interval"},
+		{"Console and logs", "console* log-* pprof flight-recorder"},
+		{"Short links", "redirect* acme-* link-* block-list click-retention"},
+		{"Protocols of task queues", "sqs beanstalk*"},
+		{"Other data types", "*"},
+	}
+}
+
+func (t topic) has(flag string) bool {
+	return slices.ContainsFunc(strings.Fields(t.patterns), func(pattern string) bool {
+		matches, _ := path.Match(pattern, flag) // the patterns are valid
+		return matches
+	})
+}
+
+// groupFlags lists the flags of a server by topic. It leaves out the flags for clients, which all commands inherit.
+func groupFlags(cmd *cobra.Command) {
+	cmd.SetUsageFunc(func(cmd *cobra.Command) error {
+		var text strings.Builder
+		fmt.Fprintf(&text, "Usage:\n  %s\n\nExamples:\n%s\n", cmd.UseLine(), cmd.Example)
+		listed := make(map[string]bool)
+		for _, t := range topics() {
+			set := pflag.NewFlagSet(t.title, pflag.ContinueOnError)
+			cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
+				if !listed[f.Name] && t.has(f.Name) {
+					listed[f.Name] = true
+					set.AddFlag(f)
+				}
+			})
+			if set.HasFlags() {
+				fmt.Fprintf(&text, "\n%s:\n%s", t.title, set.FlagUsages())
+			}
+		}
+		_, err := fmt.Fprint(cmd.OutOrStderr(), text.String())
+		return err
+	})
+}
