@@ -1,0 +1,69 @@
+package console
+
+import (
+	"bufio"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// startProgram runs a program until the test ends, and returns its first line.
+func startProgram(t *testing.T, program string, args ...string) string {
+	cmd := exec.CommandContext(t.Context(), program, args...)
+	cmd.Stderr = t.Output()
+	out, err := cmd.StdoutPipe()
+	check(t, err)
+	check(t, cmd.Start())
+	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+	line, err := bufio.NewReader(out).ReadString('\n')
+	check(t, err)
+	return strings.TrimSpace(line)
+}
+
+func TestTheShopUsesEveryDataType(t *testing.T) {
+	chromium, dir := startChromium(t), t.TempDir()
+	holdfast := filepath.Join(dir, "holdfast")
+	run(t, "../..", "go", "build", "-ldflags=-s", "-o", dir, "./cmd/holdfast", "./examples/shop")
+	_, addr, _ := strings.Cut(startProgram(t, holdfast, "dev", "--data", filepath.Join(dir, "data"), "--http", anyPort, "--grpc", anyPort), "grpc=")
+	url := strings.TrimPrefix(startProgram(t, filepath.Join(dir, "shop"), "--addr", addr, "--listen", anyPort), "the shop is at ")
+	b := newTab(chromium, t, url)
+	shows := func(path, text string) {
+		t.Helper()
+		eventually(t, "open "+path, func() error {
+			b.open(path)
+			return expect(eval[bool](b, `document.body.textContent.includes(%s)`, text), "%q is missing at %s", text, b)
+		})
+	}
+
+	shows("/", "Shipping is free")
+	b.submit("/login", "user", "ann")
+	b.awaitText("Hello, ann")
+	shows("/?q=esspreso", "Espresso Cups, 18 euros, 2 left")
+	b.submit("/buy")
+	shows("/", "Your Espresso Cups is on its way")
+	b.awaitText("Espresso Cups, 18 euros, 1 left")
+	b.follow("Invoice for Espresso Cups")
+	invoice := eval[string](b, `location.pathname`)
+	shows(invoice, "Espresso Cups: 18 euros")
+
+	b.open("/")
+	b.navigate(func() { b.run(`$('[formaction]').click()`) })
+	b.await(`document.body.textContent.startsWith('http://')`)
+	b.open("/")
+	b.submit("/logout")
+	shows(invoice, "not found")
+
+	for line, want := range map[string]string{
+		"link list":                          `q=Desk\+Lamp`,
+		"limit status --ip 127.0.0.1":        `shop .*300 per 1m`,
+		"activity person shop ann":           `Order Completed`,
+		"metric query shop_requests_total>9": `instance=`,
+	} {
+		eventually(t, line, func() error {
+			out, _ := exec.CommandContext(t.Context(), holdfast, append(strings.Fields(line), "--addr", addr)...).CombinedOutput()
+			return expect(regexp.MustCompile(want).Match(out), "got %s, want %s", out, want)
+		})
+	}
+}

@@ -1,0 +1,39 @@
+package main
+
+import (
+	"net/http"
+
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
+)
+
+// userOf returns the user of a request, or "" for a visitor.
+func userOf(r *http.Request) string {
+	if session, ok := httpsession.FromContext(r.Context()); ok {
+		return session.UserID
+	}
+	return ""
+}
+
+// logIn believes the visitor. A real shop checks a password first.
+func (s *shop) logIn(w http.ResponseWriter, r *http.Request) error {
+	login := sessions.Login{UserID: r.FormValue("user")}
+	login.IP, login.Device = s.guard.Origin(r)
+	tokens, err := s.holdfast.Sessions().Create(r.Context(), login)
+	if err != nil {
+		return err
+	}
+	s.guard.SetCookie(w, tokens)
+	goHome(w, r)
+	return nil
+}
+
+func (s *shop) logOut(w http.ResponseWriter, r *http.Request) error {
+	if err := s.guard.Logout(w, r); err != nil {
+		return err
+	}
+	goHome(w, r)
+	return nil
+}
+
+func goHome(w http.ResponseWriter, r *http.Request) { http.Redirect(w, r, "/", http.StatusSeeOther) }

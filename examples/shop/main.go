@@ -1,0 +1,121 @@
+// Command shop is a web application that keeps all its state in Holdfast.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"os/signal"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits/httplimit"
+	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
+)
+
+// name is the shop's policy, queue, space, project and index.
+const name = "shop"
+
+type shop struct {
+	holdfast *client.Client
+	guard    *httpsession.Guard
+	url      string
+	requests atomic.Int64
+}
+
+func main() {
+	addr := flag.String("addr", "127.0.0.1:7400", "gRPC address of a node; the API key is in $HOLDFAST_API_KEY")
+	listen := flag.String("listen", "127.0.0.1:8080", "address of the shop")
+	flag.Parse()
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
+	err := run(ctx, *addr, *listen)
+	stop()
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "shop:", err)
+		os.Exit(1)
+	}
+}
+
+func run(ctx context.Context, addr, listen string) error {
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{addr}, APIKey: os.Getenv("HOLDFAST_API_KEY")})
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	if err := setUp(ctx, c); err != nil {
+		return fmt.Errorf("create the settings: %w", err)
+	}
+	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", listen)
+	if err != nil {
+		return err
+	}
+	s := &shop{holdfast: c, guard: httpsession.New(c.Sessions()), url: "http://" + listener.Addr().String()}
+	s.guard.Optional = true // visitors may look around
+	s.guard.Secure = false  // the example has no TLS
+	server := &http.Server{Handler: s.routes(), ReadHeaderTimeout: 10 * time.Second}
+	fmt.Println("the shop is at", s.url)
+
+	parts, ctx := errgroup.WithContext(ctx)
+	context.AfterFunc(ctx, func() { _ = server.Close() }) // Serve reports the end
+	parts.Go(func() error { return s.work(ctx) })
+	parts.Go(func() error { return s.pushMetrics(ctx) })
+	parts.Go(func() error {
+		if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
+			return err
+		}
+		return nil
+	})
+	return parts.Wait()
+}
+
+func (s *shop) routes() http.Handler {
+	mux := http.NewServeMux()
+	mux.Handle("GET /{$}", s.handle(s.home))
+	mux.Handle("POST /share", s.handle(s.share))
+	mux.Handle("POST /login", s.handle(s.logIn))
+	mux.Handle("POST /logout", s.handle(s.logOut))
+	mux.Handle("POST /buy", s.handle(s.buy))
+	mux.Handle("GET /invoices/{id}", s.handle(s.invoice))
+	limiter := httplimit.New(s.holdfast.Limits(), httplimit.ByIP)
+	return limiter.Wrap(http.NewCrossOriginProtection().Handler(s.guard.Wrap(mux)))
+}
+
+// handle counts a request, and answers its error.
+func (s *shop) handle(page func(http.ResponseWriter, *http.Request) error) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		s.requests.Add(1)
+		switch err := page(w, r); {
+		case err == nil:
+		case errors.Is(err, client.ErrInvalid):
+			http.Error(w, "Please check what you have entered.", http.StatusBadRequest)
+		case errors.Is(err, client.ErrNotFound):
+			http.NotFound(w, r)
+		default:
+			slog.Error("a request has failed", "route", r.Pattern, "error", err)
+			http.Error(w, "Please try again in a moment.", http.StatusServiceUnavailable)
+		}
+	}
+}
+
+// pushMetrics stores the number of requests every few seconds, until ctx ends.
+func (s *shop) pushMetrics(ctx context.Context) error {
+	for tick := time.Tick(5 * time.Second); ; {
+		sample := fmt.Sprintf("shop_requests_total{instance=%q} %d", s.url, s.requests.Load())
+		if _, err := s.holdfast.Metrics().Push(ctx, sample); err != nil && ctx.Err() == nil {
+			slog.Warn("the metrics were not stored", "error", err)
+		}
+		select {
+		case <-tick:
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}

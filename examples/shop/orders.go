@@ -1,0 +1,103 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/client/counters"
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/client/notifications"
+	"github.com/holdfastdb/holdfast/client/queues"
+)
+
+// order is the payload of a task.
+type order struct {
+	ID, User, Product string
+}
+
+func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
+	// A customer that closes the page must not stop the order between its steps.
+	ctx := context.WithoutCancel(r.Context())
+	o := order{ID: r.FormValue("order"), User: userOf(r), Product: r.FormValue("product")}
+	if o.User == "" {
+		http.Error(w, "Please log in first.", http.StatusUnauthorized)
+		return nil
+	}
+	sale, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), -1, counters.Min(0))
+	if err != nil {
+		return err
+	}
+	if !sale.Applied {
+		http.Error(w, "Sorry, it is sold out.", http.StatusConflict)
+		return nil
+	}
+	switch err := s.place(ctx, o); {
+	case errors.Is(err, client.ErrConflict): // the form was sent twice
+		if _, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), 1); err != nil {
+			return err
+		}
+	case err != nil:
+		return err
+	}
+	goHome(w, r)
+	return nil
+}
+
+// place leaves the rest of an order to the workers.
+func (s *shop) place(ctx context.Context, o order) error {
+	payload, err := json.Marshal(o)
+	if err != nil {
+		return err
+	}
+	task := queues.NewTask{Queue: name, Type: "order", Payload: payload, FairnessKey: o.User, UniqueKey: o.ID, UniqueWindow: time.Hour}
+	if _, err := s.holdfast.Queues().Enqueue(ctx, task); err != nil {
+		return err
+	}
+	properties := map[string]any{"product": o.Product, "price": catalog()[o.Product]}
+	return s.holdfast.Activity(name).Track(ctx, activity.Action{User: o.User, Event: "Order Completed", Properties: properties})
+}
+
+// work fulfils orders until ctx ends.
+func (s *shop) work(ctx context.Context) error {
+	w := s.holdfast.Queues().NewWorker(queues.WorkerConfig{Queues: []string{name}})
+	w.Handle("order", queues.JSON(s.fulfil))
+	return w.Run(ctx)
+}
+
+// fulfil can run more than once for an order. With the keys, there is still one invoice and one notification.
+func (s *shop) fulfil(ctx context.Context, t *queues.Task, o order) error {
+	text := strings.NewReader(fmt.Sprintf("Invoice for %s\n\n%s: %d euros\n", o.User, o.Product, catalog()[o.Product]))
+	options := files.UploadOptions{Name: "Invoice for " + o.Product, Owner: o.User, Key: "invoice-" + t.ID}
+	if _, err := s.holdfast.Files().Upload(ctx, name, text, text.Size(), options); err != nil {
+		return err
+	}
+	message := notifications.Message{Template: "ordered", Variables: map[string]any{"product": o.Product}, Key: "ordered-" + t.ID}
+	_, err := s.holdfast.Notifications().Send(ctx, message, o.User)
+	return err
+}
+
+func (s *shop) invoice(w http.ResponseWriter, r *http.Request) error {
+	file, err := s.holdfast.Files().Get(r.Context(), r.PathValue("id"))
+	if err != nil {
+		return err
+	}
+	if user := userOf(r); user == "" || file.Owner != user || file.Space != name {
+		return client.ErrNotFound
+	}
+	content, err := s.holdfast.Files().Open(r.Context(), file.FileId)
+	if err != nil {
+		return err
+	}
+	defer content.Close()
+	w.Header().Set("Content-Type", "text/plain")
+	_, err = io.Copy(w, content)
+	return err
+}

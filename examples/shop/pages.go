@@ -1,0 +1,96 @@
+package main
+
+import (
+	"context"
+	"crypto/rand"
+	_ "embed"
+	"fmt"
+	"html/template"
+	"maps"
+	"net/http"
+	"net/url"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/notifications"
+)
+
+//go:embed home.html
+var homeText string
+
+var homeTemplate = template.Must(template.New("home").Parse(homeText))
+
+type homePage struct {
+	User, Query  string
+	FreeShipping bool
+	Offers       []offer
+	Inbox        *notifications.Inbox
+	Invoices     []*files.File
+}
+
+type offer struct {
+	Product string
+	Price   int
+	Stock   int64
+	// OrderID is new on each page, so a form that is sent twice makes one order.
+	OrderID string
+}
+
+func (s *shop) home(w http.ResponseWriter, r *http.Request) (err error) {
+	ctx, page := r.Context(), homePage{User: userOf(r), Query: r.FormValue("q")}
+	page.FreeShipping = s.holdfast.Flags("default").Bool(ctx, "free-shipping", false, flags.Context{"targetingKey": page.User})
+	if page.Offers, err = s.offers(ctx, page.Query); err != nil {
+		return err
+	}
+	if page.User == "" {
+		return homeTemplate.Execute(w, page)
+	}
+	if page.Inbox, err = s.holdfast.Notifications().Inbox(ctx, page.User, ""); err != nil {
+		return err
+	}
+	for invoice, err := range s.holdfast.Files().List(ctx, &files.Query{Space: name, Owner: page.User}) {
+		if err != nil {
+			return err
+		}
+		page.Invoices = append(page.Invoices, invoice)
+	}
+	return homeTemplate.Execute(w, page)
+}
+
+// offers returns the products that match a search, or all.
+func (s *shop) offers(ctx context.Context, query string) (offers []offer, _ error) {
+	products := slices.Sorted(maps.Keys(catalog()))
+	if query != "" {
+		found, err := s.holdfast.Suggest(name).Complete(ctx, query)
+		if err != nil {
+			return nil, err
+		}
+		products = nil
+		for _, suggestion := range found {
+			products = append(products, suggestion.Text)
+		}
+	}
+	for _, product := range products {
+		stock, err := s.holdfast.Counters().Get(ctx, stockKey(product))
+		if err != nil {
+			return nil, err
+		}
+		offers = append(offers, offer{product, catalog()[product], stock.Value, rand.Text()})
+	}
+	return offers, nil
+}
+
+// share answers with a short link to a product.
+func (s *shop) share(w http.ResponseWriter, r *http.Request) error {
+	// A link cannot lead to a loopback address, so it names the place that the shop would have on the web.
+	target := "https://shop.example/?q=" + url.QueryEscape(r.FormValue("product"))
+	link, err := s.holdfast.Links().Create(r.Context(), &links.CreateRequest{LongUrl: target, UserId: userOf(r)})
+	if err != nil {
+		return err
+	}
+	w.Header().Set("Content-Type", "text/plain")
+	_, err = fmt.Fprintln(w, link.ShortUrl)
+	return err
+}
