@@ -16,6 +16,7 @@ PREVIOUS := $(CURDIR)/bin/holdfast-previous
 # Modules with heavy dependencies, which the main module must not have.
 MODULES := cluster-tests/bench cluster-tests/console cluster-tests/install cluster-tests/peers examples/queues/outbox
 GOLANGCI_LINT := github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
+ACTIONLINT := github.com/rhysd/actionlint/cmd/actionlint@v1.7.7
 GOVULNCHECK := golang.org/x/vuln/cmd/govulncheck@v1.11.0
 
 # Packages that are tested at a time. Tests with real nodes mostly wait for elections.
@@ -65,11 +66,13 @@ vet: ## check the format and run go vet, in all modules
 	if [ -n "$$unformatted" ]; then echo "not formatted, run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
 	go vet ./...
 	go vet -tags planted ./internal/plant
+	go vet -tags soak ./cluster-tests/chaos
 	for module in $(MODULES); do go vet -C $$module ./...; done
 
 .PHONY: lint
-lint: ## run golangci-lint with .golangci.yml (the first run builds it: a few minutes)
+lint: ## run golangci-lint with .golangci.yml, and actionlint (the first run builds them: a few minutes)
 	go run $(GOLANGCI_LINT) run ./...
+	go run $(ACTIONLINT)
 
 .PHONY: vuln
 vuln: ## check Go and the modules for known vulnerabilities; fails if it cannot download their database
@@ -197,6 +200,11 @@ sim-tasks: ## follow TASKS (1000000) tasks through simulated clusters under faul
 
 chaos-tasks: ## follow TASKS (1000000) tasks through real processes under faults
 	TASKS=$${TASKS:-1000000} go test -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/chaos
+
+.PHONY: soak
+soak: ## idle nodes, and then all data types under faults for SOAK_MINUTES (120); draws bin/soak.svg; needs an idle machine
+	mkdir -p bin
+	SOAK_MINUTES=$${SOAK_MINUTES:-120} SOAK_CHART="$(CURDIR)/bin/soak.svg" go test -tags soak -count 1 -timeout 0 -v -run TestSoak ./cluster-tests/chaos
 
 .PHONY: sim-splits chaos-splits
 sim-splits: ## split the shards of simulated clusters under faults until OPS (10000000) operations are checked

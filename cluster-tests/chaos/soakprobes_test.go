@@ -1,0 +1,217 @@
+//go:build soak
+
+package chaos
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/notifications"
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/suggest"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+const (
+	soakName = "soak"
+	// probeAge is the time between a write and its check. Each fault falls between many such pairs.
+	probeAge = 30 * time.Second
+)
+
+// A probe keeps writing items of one data type. Later it checks each item and deletes it, so its data does not grow.
+type probe struct {
+	name     string
+	interval time.Duration
+	write    func(ctx context.Context, id string) (verify, error)
+}
+
+// verify returns an error unless an item is as it was written.
+type verify func(ctx context.Context) error
+
+// run writes until ctx ends, and then checks the remaining items.
+func (p probe) run(ctx context.Context, t *testing.T) {
+	type item struct {
+		at     time.Time
+		verify verify
+	}
+	var pending []item
+	var checked, unknown int
+	calls := context.WithoutCancel(ctx)
+	for n := 0; ctx.Err() == nil || len(pending) > 0; n++ {
+		if sleep.For(ctx, p.interval) == nil {
+			switch check, err := p.write(calls, fmt.Sprint("item-", n)); {
+			case err == nil:
+				pending = append(pending, item{time.Now(), check})
+			case errors.Is(err, client.ErrOutcomeUnknown): // the SDK does not repeat some changes of settings
+				unknown++
+			default:
+				t.Errorf("%s: write: %v", p.name, err)
+			}
+		}
+		if ctx.Err() != nil {
+			time.Sleep(time.Second)
+		}
+		for len(pending) > 0 && time.Since(pending[0].at) > probeAge {
+			if err := pending[0].verify(calls); err != nil {
+				t.Errorf("%s: the item of %s: %v", p.name, pending[0].at.Format(time.TimeOnly), err)
+			}
+			pending, checked = pending[1:], checked+1
+		}
+	}
+	t.Logf("%s: %d items checked, %d writes of unknown outcome", p.name, checked, unknown)
+	if checked == 0 {
+		t.Errorf("%s: nothing was checked", p.name)
+	}
+}
+
+// found returns the error of a read, or an error if it has not found an item.
+func found(ok bool, err error) error {
+	if err == nil && !ok {
+		return errors.New("it is lost or has changed")
+	}
+	return err
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+// deleted returns the error of a deletion. One whose outcome is unknown may leave an item behind, which does no harm.
+func deleted(err error) error {
+	if errors.Is(err, client.ErrOutcomeUnknown) {
+		return nil
+	}
+	return err
+}
+
+func prepareProbes(ctx context.Context, c *client.Client) error {
+	return errors.Join(
+		errorOf(c.Limits().CreatePolicy(ctx, &limits.NewPolicy{Name: soakName, Algorithm: "sliding_log", RateLimit: 2, TimeWindow: 300})),
+		c.Limits().Assign(ctx, soakName, "*"),
+		errorOf(c.Notifications().PutTemplate(ctx, &notifications.Template{
+			TemplateId: soakName, Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Language: "en", Title: "Hello", Body: "Hello"}},
+		})),
+		errorOf(c.Files().PutSpace(ctx, &files.Space{Space: soakName})),
+		errorOf(c.Activity(soakName).Put(ctx, nil)),
+		errorOf(c.Suggest(soakName).Put(ctx, &suggest.Settings{})),
+	)
+}
+
+func probes(c *client.Client) []probe {
+	const often, seldom = 20 * time.Millisecond, 500 * time.Millisecond
+	w := writer{c}
+	return []probe{
+		{"rate limits", often, w.limit}, {"sessions", often, w.session}, {"links", often, w.link}, {"flags", seldom, w.flag},
+		{"queues", often, w.task}, {"counters", often, w.counter}, {"notifications", seldom, w.notification}, {"files", seldom, w.file},
+		{"activity", seldom, w.event}, {"metrics", often, w.sample}, {"autocomplete", seldom, w.phrase},
+	}
+}
+
+// writer has a method for each probe.
+type writer struct{ *client.Client }
+
+func (w writer) limit(ctx context.Context, id string) (verify, error) {
+	return func(ctx context.Context) error {
+		second, err := w.Limits().Check(ctx, limits.Request{Client: id})
+		return found(second.Allowed && second.Remaining == 0, err)
+	}, errorOf(w.Limits().Check(ctx, limits.Request{Client: id}))
+}
+
+func (w writer) session(ctx context.Context, id string) (verify, error) {
+	login, err := w.Sessions().Create(ctx, sessions.Login{UserID: id})
+	return func(ctx context.Context) error {
+		session, err := w.Sessions().Validate(ctx, login.Token)
+		return errors.Join(found(session.Valid, err), errorOf(w.Sessions().EraseUser(ctx, id)))
+	}, err
+}
+
+func (w writer) link(ctx context.Context, id string) (verify, error) {
+	target := "https://example.com/" + id
+	return func(ctx context.Context) error {
+		link, err := w.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: id})
+		return errors.Join(found(link.GetLongUrl() == target, err), deleted(errorOf(w.Links().Delete(ctx, &links.DeleteRequest{ShortCode: id}))))
+	}, errorOf(w.Links().Create(ctx, &links.CreateRequest{LongUrl: target, Alias: id}))
+}
+
+func (w writer) flag(ctx context.Context, id string) (verify, error) {
+	f := w.Flags(soakName)
+	item, err := f.Put(ctx, &flags.PutRequest{Key: id, Definition: `{"state": "ENABLED", "variants": {"on": true}, "defaultVariant": "on"}`})
+	return func(ctx context.Context) error {
+		err := f.WaitFor(ctx, item.GetRevision())
+		return errors.Join(found(f.Bool(ctx, id, false, nil), err), deleted(errorOf(f.Delete(ctx, &flags.DeleteRequest{Key: id}))))
+	}, err
+}
+
+func (w writer) task(ctx context.Context, id string) (verify, error) {
+	taskID, err := w.Queues().Enqueue(ctx, queues.NewTask{Queue: soakName, Payload: []byte(id)})
+	return func(ctx context.Context) error {
+		task, err := w.Queues().Task(ctx, taskID)
+		return errors.Join(found(err == nil && string(task.Payload) == id, err), w.Queues().DeleteTask(ctx, taskID))
+	}, err
+}
+
+func (w writer) counter(ctx context.Context, id string) (verify, error) {
+	return func(ctx context.Context) error {
+		counter, err := w.Counters().Get(ctx, id)
+		return errors.Join(found(counter.Value == 1, err), errorOf(w.Counters().Delete(ctx, id)))
+	}, errorOf(w.Counters().Add(ctx, id, 1))
+}
+
+func (w writer) notification(ctx context.Context, id string) (verify, error) {
+	return func(ctx context.Context) error {
+		inbox, err := w.Notifications().Inbox(ctx, id, "")
+		return errors.Join(found(len(inbox.GetItems()) == 1, err), deleted(w.Notifications().Erase(ctx, id)))
+	}, errorOf(w.Notifications().Send(ctx, notifications.Message{Template: soakName}, id))
+}
+
+func (w writer) file(ctx context.Context, id string) (verify, error) {
+	text := strings.Repeat(id, 5000)
+	file, err := w.Files().Upload(ctx, soakName, strings.NewReader(text), int64(len(text)), files.UploadOptions{Name: id})
+	return func(ctx context.Context) error {
+		content, err := w.Files().Open(ctx, file.FileId)
+		if err != nil {
+			return err
+		}
+		defer content.Close()
+		got, err := io.ReadAll(content)
+		return errors.Join(found(string(got) == text, err), deleted(w.Files().Delete(ctx, file.FileId)))
+	}, err
+}
+
+// event leaves its item behind, like sample: the shortest retention is a day.
+func (w writer) event(ctx context.Context, id string) (verify, error) {
+	project, at := w.Activity(soakName), time.Now()
+	return func(ctx context.Context) error {
+		person, err := project.Person(ctx, id, at.Add(-time.Second), at.Add(time.Second))
+		return found(len(person.GetEvents()) == 1, err)
+	}, project.Track(ctx, activity.Action{User: id, Event: "Probed", At: at})
+}
+
+func (w writer) sample(ctx context.Context, _ string) (verify, error) {
+	at := time.Now().Truncate(time.Millisecond)
+	return func(ctx context.Context) error {
+		answer, err := w.Metrics().Query(ctx, soakName, at)
+		series := answer.GetSeries()
+		return found(len(series) == 1 && series[0].Values[0] == float64(at.UnixMilli()), err)
+	}, errorOf(w.Metrics().PushAt(ctx, fmt.Sprint(soakName, " ", at.UnixMilli()), at))
+}
+
+func (w writer) phrase(ctx context.Context, id string) (verify, error) {
+	index, text := w.Suggest(soakName), id+" exactly"
+	return func(ctx context.Context) error {
+		list, err := index.Complete(ctx, text)
+		isListed := slices.ContainsFunc(list, func(s *suggest.Suggestion) bool { return s.Text == text })
+		return errors.Join(found(isListed, err), deleted(index.DeletePhrases(ctx, text)))
+	}, errorOf(index.Import(ctx, &suggest.Phrase{Text: text}))
+}
