@@ -38,7 +38,7 @@ type probe struct {
 	write    func(ctx context.Context, id string) (verify, error)
 }
 
-// verify returns an error unless an item is as it was written.
+// verify checks an item, and returns an error if it is lost or has changed.
 type verify func(ctx context.Context) error
 
 // run writes until ctx ends, and then checks the remaining items.
