@@ -1,15 +1,20 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"runtime"
 	"runtime/debug"
+	"runtime/metrics"
 	"strconv"
 	"strings"
+	"sync"
+	"time"
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -44,7 +49,9 @@ func (c *serverConfig) limitMemory() (restore func()) {
 	}
 	before := debug.SetMemoryLimit(2*int64(c.nodeMemory()) + fixedMemory)
 	release := holdBallast(min(c.nodeMemory()/16, maxBallast))
+	stop := shrinkWhenIdle(readHeap, debug.FreeOSMemory)
 	return func() {
+		stop()
 		debug.SetMemoryLimit(before)
 		release()
 	}
@@ -57,6 +64,44 @@ const maxBallast = 64 << 20
 func holdBallast(bytes int) (release func()) {
 	ballast := make([]byte, bytes)
 	return func() { runtime.KeepAlive(ballast) }
+}
+
+// heapUsage has the bytes that the process has allocated since its start, and those that the last garbage collection kept.
+type heapUsage struct{ allocated, live uint64 }
+
+func readHeap() heapUsage {
+	samples := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"}}
+	metrics.Read(samples)
+	return heapUsage{allocated: samples[0].Value.Uint64(), live: samples[1].Value.Uint64()}
+}
+
+// A process is idle if it allocates less than idleAllocations in idleInterval. Above smallHeap, a collection is too expensive to
+// repeat that often.
+const (
+	idleInterval    = 10 * time.Second
+	idleAllocations = 10 << 20
+	smallHeap       = maxBallast + 32<<20
+)
+
+// shrinkWhenIdle calls free regularly while the process is idle and small. Otherwise the ballast would let the garbage of an idle
+// node grow to several times its data.
+func shrinkWhenIdle(read func() heapUsage, free func()) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var watcher sync.WaitGroup
+	watcher.Go(func() {
+		before := read()
+		for sleep.For(ctx, idleInterval) == nil {
+			now := read()
+			if now.allocated-before.allocated < idleAllocations && now.live < smallHeap {
+				free()
+			}
+			before = now
+		}
+	})
+	return func() {
+		cancel()
+		watcher.Wait()
+	}
 }
 
 // memoryShares is the value of --memory-shares.

@@ -3,6 +3,8 @@ package main
 import (
 	"maps"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
@@ -18,5 +20,30 @@ func TestMemorySharesNameDataTypesWithWeights(t *testing.T) {
 		if s.Set(bad) == nil {
 			t.Errorf("%q was accepted", bad)
 		}
+	}
+}
+
+func TestOnlyAnIdleAndSmallProcessReturnsItsMemory(t *testing.T) {
+	for name, c := range map[string]struct {
+		perInterval, live uint64
+		want              int
+	}{
+		"idle and small": {idleAllocations / 2, smallHeap / 2, 3},
+		"busy":           {idleAllocations, smallHeap / 2, 0},
+		"large":          {idleAllocations / 2, smallHeap, 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			usage, freed := heapUsage{live: c.live}, 0
+			read := func() heapUsage {
+				usage.allocated += c.perInterval
+				return usage
+			}
+			stop := shrinkWhenIdle(read, func() { freed++ })
+			time.Sleep(3*idleInterval + time.Second)
+			stop()
+			if freed != c.want {
+				t.Errorf("%s: got %d collections in three intervals, want %d", name, freed, c.want)
+			}
+		})
 	}
 }
