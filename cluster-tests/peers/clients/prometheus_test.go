@@ -24,6 +24,7 @@ import (
 	otelmetric "go.opentelemetry.io/otel/metric"
 	otelsdk "go.opentelemetry.io/otel/sdk/metric"
 	"go.opentelemetry.io/otel/sdk/resource"
+	"golang.org/x/sync/errgroup"
 )
 
 func writeFile(t *testing.T, text string) (path string) {
@@ -75,6 +76,16 @@ func (n *node) hasValue(expr string, want float64) error {
 	return nil
 }
 
+// fold folds metrics, several at a time.
+func (n *node) fold(names []string) error {
+	var calls errgroup.Group
+	calls.SetLimit(16)
+	for _, name := range names {
+		calls.Go(func() error { return n.call(http.MethodPost, "/api/v1/metrics/"+name+"/fold", struct{}{}, new(any)) })
+	}
+	return calls.Wait()
+}
+
 // rawSamples returns a line for each sample that promtool reads for a range selector.
 func rawSamples(t *testing.T, addr, selector string, at time.Time) (lines []string) {
 	var matrix model.Matrix
@@ -97,9 +108,17 @@ remote_write: [{url: %q, queue_config: {batch_send_deadline: 200ms, max_backoff:
 	balancer, hasKilled := startLoser(t, nodes)
 	addrs := freeAddrs(t, 2)
 	exporter, prometheus := addrs[0], addrs[1]
-	startProgram(t, "prometheus-node-exporter", "--web.listen-address", exporter, "--no-collector.systemd")
+	startExporter := func() (stop func()) {
+		return startProgram(t, "prometheus-node-exporter", "--web.listen-address", exporter, "--no-collector.systemd")
+	}
+	stopExporter := startExporter()
 	startProgram(t, "prometheus", "--web.listen-address", prometheus, "--storage.tsdb.path", t.TempDir(),
 		"--config.file", writeFile(t, fmt.Sprintf(config, exporter, balancer+"/api/v1/write")))
+	// After a failed scrape, Prometheus sends a staleness marker for each series.
+	eventually(t, "wait for a scrape", func() error { return nodes[1].hasValue(`up`, 1) })
+	stopExporter()
+	eventually(t, "wait for a failed scrape", func() error { return nodes[1].hasValue(`up`, 0) })
+	startExporter()
 	eventually(t, "wait for ten scrapes", func() error { return nodes[1].hasValue(`sum_over_time(up[1h]) >= bool 10`, 1) })
 	if !hasKilled() {
 		t.Fatal("the leader was not killed")
@@ -117,11 +136,7 @@ remote_write: [{url: %q, queue_config: {batch_send_deadline: 200ms, max_backoff:
 	eventually(t, "compare the open samples", compare)
 	var names struct{ Data []string }
 	must(t, nodes[1].call(http.MethodGet, "/api/v1/label/__name__/values", nil, &names))
-	for _, name := range names.Data {
-		eventually(t, "fold", func() error {
-			return nodes[1].call(http.MethodPost, "/api/v1/metrics/"+name+"/fold", struct{}{}, new(any))
-		})
-	}
+	eventually(t, "fold", func() error { return nodes[1].fold(names.Data) })
 	must(t, compare())
 	t.Logf("%d samples of %d metrics are the same", len(want), len(names.Data))
 

@@ -9,6 +9,7 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -35,22 +36,28 @@ func activityOf(t *testing.T, nodes ...*node) (_ *activity.Activity, writeKey st
 
 // leaderFirst returns the nodes, beginning with the leader of the only shard.
 func leaderFirst(t *testing.T, nodes []*node) []*node {
-	var status struct {
-		Nodes []struct {
-			ID   string `json:"node_id"`
-			HTTP string `json:"http_addr"`
-		}
-		Shards []struct{ Info struct{ Leader string } } // the catalog comes first
+	type member struct {
+		ID   string `json:"node_id"`
+		HTTP string `json:"http_addr"`
 	}
-	must(t, nodes[0].call(http.MethodGet, "/api/v1/cluster", nil, &status))
-	for _, member := range status.Nodes {
-		i := slices.IndexFunc(nodes, func(n *node) bool { return n.HTTP == member.HTTP })
-		if member.ID == status.Shards[1].Info.Leader {
-			return slices.Concat(nodes[i:], nodes[:i])
+	var leader member
+	// A new cluster is healthy before its only shard has been handed to the node with the smallest id.
+	eventually(t, "wait for the preferred leader", func() error {
+		var status struct {
+			Nodes  []member
+			Shards []struct{ Info struct{ Leader string } } // the catalog comes first
 		}
-	}
-	t.Fatalf("got the shards %+v, want a leader for shard 1", status.Shards)
-	return nil
+		if err := nodes[0].call(http.MethodGet, "/api/v1/cluster", nil, &status); err != nil {
+			return err
+		}
+		leader = slices.MinFunc(status.Nodes, func(a, b member) int { return strings.Compare(a.ID, b.ID) })
+		if got := status.Shards[1].Info.Leader; got != leader.ID {
+			return fmt.Errorf("got the leader %q, want %q", got, leader.ID)
+		}
+		return nil
+	})
+	i := slices.IndexFunc(nodes, func(n *node) bool { return n.HTTP == leader.HTTP })
+	return slices.Concat(nodes[i:], nodes[:i])
 }
 
 // startLoser starts a balancer and returns its URL. It uses the first node until that has stored a third request. Then it kills the
