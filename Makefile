@@ -202,9 +202,8 @@ chaos-tasks: ## follow TASKS (1000000) tasks through real processes under faults
 	TASKS=$${TASKS:-1000000} go test -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/chaos
 
 .PHONY: soak
-soak: ## idle nodes, and then all data types under faults for SOAK_MINUTES (120); draws bin/soak.svg; needs an idle machine
-	mkdir -p bin
-	SOAK_MINUTES=$${SOAK_MINUTES:-120} SOAK_CHART="$(CURDIR)/bin/soak.svg" go test -tags soak -count 1 -timeout 0 -v -run TestSoak ./cluster-tests/chaos
+soak: ## idle nodes, and then all data types under faults for SOAK_MINUTES (120); updates soak.md and soak.svg in SOAK_DIR (docs/results); needs an idle machine
+	SOAK_MINUTES=$${SOAK_MINUTES:-120} SOAK_DIR=$${SOAK_DIR:-$(CURDIR)/docs/results} go test -tags soak -count 1 -timeout 0 -v -run TestSoak ./cluster-tests/chaos
 
 .PHONY: sim-splits chaos-splits
 sim-splits: ## split the shards of simulated clusters under faults until OPS (10000000) operations are checked
@@ -218,6 +217,7 @@ suggest-scan: ## compare autocomplete with a plain scan for SCAN_QUERIES (100000
 	SCAN_QUERIES=$${SCAN_QUERIES:-100000} go test -count 1 -timeout 0 -v -run TestAnswersEqualAPlainScan ./rpc/types/suggest/rank
 
 MEASURE := cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md
+OVERVIEW := go run ./cluster-tests/results/overview docs/results
 
 .PHONY: bench-all bench bench-program
 bench-all: bench bench-splits bench-console ## replace all tables of docs/results/benchmarks.md in one run (50 minutes; needs redis-server)
@@ -232,6 +232,11 @@ bench: bench-program ## compare Holdfast with etcd, Redis, flagd and NATS (30 mi
 	$(MEASURE) -work counters $(BENCH_FLAGS)
 	$(MEASURE) -work tls $(BENCH_FLAGS)
 	$(MEASURE) -work bulk -rounds 5 $(BENCH_FLAGS)
+	$(OVERVIEW)
+
+.PHONY: bench-overview
+bench-overview: ## draw the chart and the table at the top of docs/results/benchmarks.md from the measured figures
+	$(OVERVIEW)
 
 bench-program:
 	cd cluster-tests/bench && go build -o ../../bin/holdfast-bench .
@@ -239,22 +244,27 @@ bench-program:
 .PHONY: bench-notifications
 bench-notifications: bench-program ## compare notifications with tasks and Postfix, and update docs/results/notifications.md (5 minutes; needs postfix and root)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/notifications.md -work notifications $(BENCH_FLAGS)
+	$(OVERVIEW)
 
 .PHONY: bench-files
 bench-files: bench-program ## compare uploads with tusd and with plain files, and update docs/results/files.md (8 minutes; needs weed, 30 GB of disk and 12 GB in /dev/shm)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/files.md -work files $(BENCH_FLAGS)
+	$(OVERVIEW)
 
 .PHONY: bench-activity
 bench-activity: bench-program ## compare activity events with PostgreSQL and DuckDB, and update docs/results/activity.md (7 minutes; needs both)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/activity.md -work activity $(BENCH_FLAGS)
+	$(OVERVIEW)
 
 .PHONY: bench-metrics
 bench-metrics: bench-program ## compare metrics with Prometheus and VictoriaMetrics, and update docs/results/metrics.md (8 minutes; needs both, and node_exporter)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/metrics.md -work metrics $(BENCH_FLAGS)
+	$(OVERVIEW)
 
 .PHONY: bench-suggest
 bench-suggest: bench-program ## compare autocomplete with Lucene and PostgreSQL, and update docs/results/autocomplete.md (8 minutes; that page says what it needs)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/autocomplete.md -work suggest $(BENCH_FLAGS)
+	$(OVERVIEW)
 
 .PHONY: bench-against
 bench-against: ## compare the speed of the work tree with REV, a git revision or a program, and print ratios (5 minutes)

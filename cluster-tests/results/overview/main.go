@@ -1,0 +1,118 @@
+// Command overview writes the chart and the table with which the benchmark page begins. It takes their figures from the pages in the
+// directory that is its argument, so it measures nothing itself.
+package main
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/results"
+)
+
+const (
+	mainPage  = "benchmarks.md"
+	chartFile = "benchmarks.svg"
+)
+
+func main() {
+	if len(os.Args) != 2 {
+		fmt.Fprintln(os.Stderr, "usage: overview docs/results")
+		os.Exit(2)
+	}
+	if err := write(os.Args[1]); err != nil {
+		fmt.Fprintln(os.Stderr, "overview:", err)
+		os.Exit(1)
+	}
+}
+
+func write(dir string) error {
+	rows, err := read(dir)
+	if err != nil {
+		return err
+	}
+	if err := os.WriteFile(filepath.Join(dir, chartFile), []byte(chart(rows)), 0o644); err != nil {
+		return err
+	}
+	return results.Write(filepath.Join(dir, mainPage), "overview", table(rows))
+}
+
+// source says where the two figures of a comparison are.
+type source struct {
+	work, peer string
+	// link is the page, with the heading if it has several.
+	link string
+	// pattern matches the page's text. It has a # for Holdfast's figure and then one for the peer's, and … for any text.
+	pattern string
+	// isTime is set if the figures are nanoseconds instead of rates.
+	isTime bool
+}
+
+func sources() []source {
+	const checks = "| check, 256 callers, a million keys | "
+	return []source{
+		{work: "rate-limit checks", peer: "etcd", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "etcd | #"},
+		{work: "rate-limit checks", peer: "Redis", link: mainPage + "#rate-limits", pattern: checks + "holdfast | # …" + checks + "redis | #"},
+		{work: "sessions validated", peer: "etcd", link: mainPage + "#sessions", pattern: "linearizable, 256 callers | holdfast | # …| etcd | #"},
+		{work: "sessions validated", peer: "Redis", link: mainPage + "#sessions", pattern: "linearizable, 256 callers | holdfast | # …| redis | #"},
+		{work: "links created", peer: "etcd", link: mainPage + "#short-links", pattern: "| create | holdfast | # …| etcd | #"},
+		{work: "flags evaluated", peer: "flagd", link: mainPage + "#feature-flags", pattern: "| targeting | # ns | …| # ns", isTime: true},
+		{work: "tasks completed", peer: "NATS JetStream", link: mainPage + "#task-queues", pattern: "| lifecycle | holdfast | # …| nats | #"},
+		{work: "additions to counters", peer: "Redis", link: mainPage + "#counters", pattern: "add to a counter | # …INCR | #"},
+		{work: "mails sent", peer: "Postfix", link: "notifications.md", pattern: "`smtp-sink` at # a second…they do at #"},
+		{work: "MiB uploaded to a bucket", peer: "tusd", link: "files.md", pattern: "in a bucket | # MiB/s | tusd | #"},
+		{work: "activity events", peer: "PostgreSQL", link: "activity.md", pattern: "takes # events a second, and PostgreSQL #"},
+		{work: "samples of metrics", peer: "three Prometheus", link: "metrics.md", pattern: "takes # samples a second…receivers take #"},
+		{work: "samples of metrics", peer: "one VictoriaMetrics", link: "metrics.md", pattern: "takes # samples a second…VictoriaMetrics #"},
+		{work: "lookups of suggestions", peer: "Lucene", link: "autocomplete.md", pattern: "makes # lookups a second, and Lucene #"},
+	}
+}
+
+// row is a comparison, with the rates of Holdfast and of the peer in a second.
+type row struct {
+	source
+	own, other float64
+}
+
+func (r row) ratio() float64 { return r.own / r.other }
+
+func read(dir string) (rows []row, _ error) {
+	wildcards := strings.NewReplacer("#", `(\d+)`, "…", `(?s:.*?)`)
+	for _, s := range sources() {
+		page, _, _ := strings.Cut(s.link, "#")
+		text, err := os.ReadFile(filepath.Join(dir, page))
+		if err != nil {
+			return nil, err
+		}
+		found := regexp.MustCompile(wildcards.Replace(regexp.QuoteMeta(s.pattern))).FindSubmatch(text)
+		if found == nil {
+			return nil, fmt.Errorf("%s has no text like %q: run its benchmark, or correct the pattern", page, s.pattern)
+		}
+		rows = append(rows, row{s, s.rate(found[1]), s.rate(found[2])})
+	}
+	return rows, nil
+}
+
+func (s source) rate(digits []byte) float64 {
+	figure, _ := strconv.ParseFloat(string(digits), 64) // the pattern admits only digits
+	if s.isTime {
+		return float64(time.Second) / figure
+	}
+	return figure
+}
+
+// table has only the rows of the main page, whose tables all come from one run.
+func table(rows []row) string {
+	var b strings.Builder
+	b.WriteString("| in a second | Holdfast | peer | its rate | Holdfast compared |\n| --- | ---: | --- | ---: | ---: |\n")
+	for _, r := range rows {
+		if heading, ok := strings.CutPrefix(r.link, mainPage); ok {
+			fmt.Fprintf(&b, "| [%s](%s) | %.0f | %s | %.0f | %.1f× |\n", r.work, heading, r.own, r.peer, r.other, r.ratio())
+		}
+	}
+	return b.String()
+}
