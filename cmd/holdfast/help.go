@@ -40,6 +40,7 @@ func inGroup(id string, commands ...func(*cli.CLI) *cobra.Command) (grouped []fu
 func names() []cli.Names {
 	return []cli.Names{
 		{Below: "policy", Placeholder: "POLICY", Method: "holdfast.v1.Policies/ListPolicies", Field: "name"},
+		{Below: "link", Placeholder: "CODE", Method: "holdfast.links.v1.Links/Search", Field: "short_code"},
 		{Below: "link domain", Placeholder: "NAME", Method: "holdfast.links.v1.Domains/ListDomains", Field: "name"},
 		{Below: "flag", Placeholder: "KEY", Method: "holdfast.flags.v1.Flags/List", Field: "key"},
 		{Below: "flag segment", Placeholder: "KEY", Method: "holdfast.flags.v1.Flags/ListSegments", Field: "key"},
@@ -53,6 +54,9 @@ func names() []cli.Names {
 		{Below: "activity", Placeholder: "PROJECT", Method: "holdfast.activity.v1.Activity/ListProjects", Field: "project"},
 		{Below: "metric", Placeholder: "METRIC", Method: "holdfast.metrics.v1.Metrics/ListMetrics", Field: "name"},
 		{Below: "metric database", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListDatabases"},
+		{Below: "metric rules", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListRules", Field: "name"},
+		{Below: "metric class", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListClasses", Field: "name"},
+		{Below: "metric receiver", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListReceivers", Field: "name"},
 		{Below: "suggest", Placeholder: "INDEX", Method: "holdfast.suggest.v1.Suggest/ListIndexes", Field: "index"},
 		{Below: "key", Placeholder: "NAME", Method: "holdfast.keys.v1.Keys/ListKeys", Field: "name"},
 	}

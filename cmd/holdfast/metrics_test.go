@@ -38,6 +38,8 @@ func TestMetricsOnTheCommandLine(t *testing.T) {
 	expect(`export heat{room="a"}`, fmt.Sprintf(`heat{room="a"} 20 %d.500 heat{room="a"} 1e+300 %d.000 # EOF`, at, at+60), cli.ExitDone)
 	expect("export sum(heat)", "only allowed for vector selectors", cli.ExitUsage)
 	expect("describe cold --type gauge", "cold gauge", cli.ExitDone)
+	expect("describe cold", "or else --clear", cli.ExitUsage)
+	expect("describe cold --clear", "cold", cli.ExitDone)
 
 	expect("class put short --match c* --keep-raw 2 --keep-1m 0", "short c* normal 100000 2 0 90 730 2557", cli.ExitDone)
 	expect("class list", "short c*", cli.ExitDone)

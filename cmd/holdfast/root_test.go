@@ -75,6 +75,30 @@ func TestExitCodes(t *testing.T) {
 	}
 }
 
+func TestAnEmptyFlagIsRefusedUnlessItMeansSomething(t *testing.T) {
+	refused := make(map[string]string)
+	for _, line := range []string{
+		"session sweep --type web --ip-range=", "flag kill banner --env=", "policy assign api ann --unlimited --to=", "limit reset ann --policy=",
+		"link delete home --domain=", "link create https://example.com --password=", "link export --user=", "notify send welcome --user ann --channel=",
+	} {
+		refused[line] = "is empty"
+	}
+	shell.CheckExit(t, cli.ExitUsage, refused)
+	for _, line := range []string{
+		"policy create cleared --rate 1 --window 1 --resource /a", "policy update cleared --resource= --description=", "policy delete cleared",
+		"queue configure cleared --rate-policy=", "queue remove cleared", "queue list --page-token=",
+	} {
+		shell.Must(t, strings.Fields(line)...)
+	}
+}
+
+func TestMistypedCommandsSayWhatToDo(t *testing.T) {
+	shell.CheckExit(t, cli.ExitUsage, map[string]string{
+		"queue lis": "did you mean list", "help queue nope": `unknown command "nope"`, "counter set c -5": "write -- before a negative number",
+	})
+	shell.CheckExit(t, cli.ExitRefused, map[string]string{"flag export --project mistyped": "there is no flag set mistyped/default"})
+}
+
 func TestShellCompletionOfOutputFormats(t *testing.T) {
 	var out strings.Builder
 	run(t.Context(), []string{"__complete", "cluster", "status", "-o", ""}, &out, io.Discard)
@@ -94,7 +118,10 @@ func TestExamplesInTheHelpAreValid(t *testing.T) {
 		}
 		if cmd.Parent() == nil || cmd.Parent().Name() != "completion" {
 			for line := range strings.Lines(cmd.Example) {
-				line, _, _ = strings.Cut(strings.TrimSpace(line), "   ") // an explanation may follow after three spaces
+				line, _, _ = strings.Cut(strings.TrimSpace(line), " # ") // an explanation must be a comment for the shell
+				if strings.Contains(strings.TrimSpace(line), "   ") {
+					t.Errorf("%q has an explanation without #", line)
+				}
 				if !strings.HasPrefix(line, "holdfast ") {
 					continue
 				}

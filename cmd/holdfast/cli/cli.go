@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -31,15 +32,15 @@ var formats = []string{"table", "json", "yaml"}
 func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) *cobra.Command) *cobra.Command {
 	c := &CLI{Stdout: stdout, Stderr: stderr}
 	root.SilenceErrors, root.SilenceUsage = true, true
-	root.PersistentPreRunE = func(*cobra.Command, []string) error {
+	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		if !slices.Contains(formats, c.Format) {
 			return UsageErrorf("-o %q: use table, json or yaml", c.Format)
 		}
-		return nil
+		return refuseEmpty(cmd)
 	}
 	root.SetOut(stdout)
 	root.SetErr(stderr)
-	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return UsageErrorf("%w", err) })
+	root.SetFlagErrorFunc(flagError)
 	root.PersistentFlags().StringSliceVar(&c.Addrs, "addr", defaultAddrs(), "gRPC addresses of one or more nodes, or set $HOLDFAST_ADDR")
 	root.PersistentFlags().StringVarP(&c.Format, "output", "o", "table", "output format: table, json or yaml")
 	c.credentials.addFlags(root.PersistentFlags())
@@ -56,13 +57,26 @@ func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) 
 	for _, sub := range root.Commands() {
 		if sub.Name() == "help" {
 			sub.Args = func(_ *cobra.Command, args []string) error {
-				_, _, err := root.Find(args)
+				cmd, rest, err := root.Find(args)
+				if err == nil && len(rest) > 0 && cmd.HasSubCommands() {
+					return unknownCommand(cmd, rest[0])
+				}
 				return err
 			}
 		}
 	}
 	usageOnBadArgs(root)
 	return root
+}
+
+// negativeNumber matches the error for an argument such as -5.
+var negativeNumber = regexp.MustCompile(`^unknown shorthand flag: '\d'`)
+
+func flagError(_ *cobra.Command, err error) error {
+	if negativeNumber.MatchString(err.Error()) {
+		return UsageErrorf("%w; write -- before a negative number, and the flags before that", err)
+	}
+	return UsageErrorf("%w", err)
 }
 
 func defaultAddrs() []string {
@@ -85,7 +99,7 @@ func usageOnBadArgs(cmd *cobra.Command) {
 	if cmd.RunE == nil && cmd.Run == nil {
 		cmd.RunE = func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
-				return UsageErrorf("unknown command %q for %q", args[0], cmd.CommandPath())
+				return unknownCommand(cmd, args[0])
 			}
 			return cmd.Help()
 		}
@@ -93,6 +107,14 @@ func usageOnBadArgs(cmd *cobra.Command) {
 	for _, sub := range cmd.Commands() {
 		usageOnBadArgs(sub)
 	}
+}
+
+func unknownCommand(parent *cobra.Command, name string) error {
+	parent.SuggestionsMinimumDistance = 2 // cobra sets it only for the root
+	if similar := parent.SuggestionsFor(name); len(similar) > 0 {
+		return UsageErrorf("unknown command %q for %q; did you mean %s?", name, parent.CommandPath(), strings.Join(similar, " or "))
+	}
+	return UsageErrorf("unknown command %q for %q", name, parent.CommandPath())
 }
 
 // Run executes a command line, prints its error and returns the exit code.

@@ -43,7 +43,7 @@ func completeBelow(parent *cobra.Command, placeholder string, complete cobra.Com
 	for _, cmd := range parent.Commands() {
 		completeBelow(cmd, placeholder, complete)
 		words := strings.Fields(cmd.Use)
-		if len(words) < 2 || strings.TrimSuffix(words[1], "...") != placeholder || cmd.Name() == "create" {
+		if len(words) < 2 || strings.Trim(words[1], "[].") != placeholder || cmd.Name() == "create" {
 			continue
 		}
 		later := cmd.ValidArgsFunction

@@ -1,19 +1,49 @@
 package cli
 
-import "github.com/spf13/cobra"
+import (
+	"slices"
 
-// RefuseEmpty returns an error if one of the named flags was given as "". It is for flags that narrow what a command
-// changes, so that a shell variable without a value does not make it change everything.
-func RefuseEmpty(cmd *cobra.Command, names ...string) error {
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// mayBeEmpty is the annotation that AllowEmpty sets.
+const mayBeEmpty = "may be empty"
+
+// AllowEmpty marks flags for which "" has a meaning of its own, such as removing a value.
+func AllowEmpty(cmd *cobra.Command, names ...string) {
 	for _, name := range names {
-		f := cmd.Flags().Lookup(name)
-		empty := f.Changed && f.Value.String() == ""
-		if request, is := f.Value.(*field); is { // it shows no value
-			empty = request.empty
-		}
-		if empty {
-			return UsageErrorf("--%s is empty: give it a value, or leave it out", name)
+		if err := cmd.Flags().SetAnnotation(name, mayBeEmpty, []string{"true"}); err != nil {
+			panic(err) // the flag does not exist
 		}
 	}
-	return nil
+}
+
+// refuseEmpty returns an error if a flag was given as "", which would mean the same as leaving it out. A shell variable without a value
+// could otherwise make a command change more than was meant.
+func refuseEmpty(cmd *cobra.Command) (err error) {
+	if cmd.Parent() == cmd.Root() { // servers check their own flags
+		return nil
+	}
+	// Loops over pages begin with an empty token, and the other flags select nothing to change.
+	harmless := []string{"page-token", "next", "reason", "description"}
+	cmd.Flags().Visit(func(f *pflag.Flag) {
+		isShared := cmd.Root().PersistentFlags().Lookup(f.Name) == f
+		if isEmpty(f.Value) && !isShared && f.Annotations[mayBeEmpty] == nil && !slices.Contains(harmless, f.Name) {
+			err = UsageErrorf("--%s is empty: give it a value, or leave it out", f.Name)
+		}
+	})
+	return err
+}
+
+func isEmpty(value pflag.Value) bool {
+	switch v := value.(type) {
+	case *field:
+		canBeCleared := v.HasPresence() || v.outer != nil
+		return v.empty && !canBeCleared && v.Kind() != protoreflect.BytesKind
+	case pflag.SliceValue:
+		return len(v.GetSlice()) == 0 || slices.Contains(v.GetSlice(), "")
+	}
+	return value.Type() == "string" && value.String() == ""
 }

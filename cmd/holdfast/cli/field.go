@@ -75,7 +75,7 @@ func (f *field) Type() string {
 		return "time"
 	case f.seconds || strings.HasSuffix(name, "_ms"):
 		return "duration"
-	case isSize(name) && f.Kind() != protoreflect.BytesKind:
+	case strings.HasSuffix(name, "_bytes") && f.Kind() != protoreflect.BytesKind:
 		return "size"
 	}
 	return f.Kind().String()

@@ -19,7 +19,9 @@ func AlsoAs(cmd *cobra.Command, names map[string]string) {
 // acceptSynonyms covers the flags that are named after fields of the API, where the data types differ. If a command has one flag
 // of a group, it accepts all its names.
 func acceptSynonyms(cmd *cobra.Command) {
-	for _, group := range [][]string{{"zone", "time-zone", "timezone"}, {"revision", "expected-revision"}, {"ttl", "expires-in"}} {
+	for _, group := range [][]string{
+		{"zone", "time-zone", "timezone"}, {"revision", "expected-revision"}, {"ttl", "expires-in"}, {"from", "start", "since"}, {"to", "end", "until"},
+	} {
 		var own []string
 		for _, name := range group {
 			if cmd.Flags().Lookup(name) != nil {

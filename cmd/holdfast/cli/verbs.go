@@ -33,8 +33,6 @@ type Verb struct {
 	// NAME=VALUE,NAME=VALUE for each message. Bytes take text or @FILE. With the key "delay in seconds", a field in
 	// seconds also takes a duration.
 	Flags map[string]string
-	// NotEmpty names the flags for RefuseEmpty.
-	NotEmpty []string
 	// Inherited maps request fields to the values of flags that a parent command has.
 	Inherited map[string]*string
 	// Columns are the fields to print in the table. They belong to the response, or to the messages in its list.
@@ -83,9 +81,6 @@ func (c *CLI) command(v Verb) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: v.Use, Short: v.Short, Example: v.Example, Args: countArgs(args), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, given []string) error {
-			if err := RefuseEmpty(cmd, v.NotEmpty...); err != nil {
-				return err
-			}
 			for name, value := range v.Inherited {
 				if err := newField(request, name).Set(*value); err != nil {
 					return UsageErrorf("--%s: %w", name, err)

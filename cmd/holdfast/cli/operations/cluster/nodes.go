@@ -95,7 +95,7 @@ func newRemove(c *cli.CLI) *cobra.Command {
 If the machine is lost, use --force: the other nodes then replace its replicas. The command fails if a shard or the
 catalog would lose its majority. A removed node cannot rejoin. To use the machine again, start a node with an empty data
 directory and --join.`,
-		Example: "  holdfast cluster remove n4\n  holdfast cluster remove n4 --force     the machine is lost", Args: cobra.ExactArgs(1), ValidArgsFunction: completeNode(c, 0),
+		Example: "  holdfast cluster remove n4\n  holdfast cluster remove n4 --force     # the machine is lost", Args: cobra.ExactArgs(1), ValidArgsFunction: completeNode(c, 0),
 	}
 	dryRun := dryRunFlag(cmd)
 	cmd.Flags().BoolVar(&force, "force", false, "the machine is lost: replace its replicas without draining it")

@@ -87,7 +87,7 @@ more replicas you can then restart any one node. Use --wait between the restarts
 Failing backups and paused work are only warnings.`,
 		Example: `  holdfast cluster health
   holdfast cluster health --wait 60s
-  holdfast cluster health --wait 60s --ignore settings_differ     while you change such a setting`, Args: cobra.NoArgs,
+  holdfast cluster health --wait 60s --ignore settings_differ     # while you change such a setting`, Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if wait < 0 {
 				return cli.UsageErrorf("--wait must be at least 0")

@@ -85,7 +85,7 @@ func (x *commands) newInit() *cobra.Command {
 		Use: "init", Short: "Create a CA and a join secret", Args: cobra.NoArgs,
 		Long: `init writes ca.crt, ca.key and join-secret. Clients need ca.crt, which is public. Keep ca.key off the nodes:
 whoever has it can issue certificates with any grants.`,
-		Example: "  holdfast cert init\n  holdfast cert init --join-secret-file secret     for a cluster that exists; see holdfast debug join-secret",
+		Example: "  holdfast cert init\n  holdfast cert init --join-secret-file secret     # for a cluster that exists; see holdfast debug join-secret",
 	}
 	secretFile := cmd.Flags().String("join-secret-file", "", "file with the join secret of an existing cluster")
 	return x.issuing(cmd, caDays, func(_ []string, lifetime time.Duration) ([]written, error) {
@@ -172,7 +172,7 @@ func (x *commands) newNode() *cobra.Command {
 
 List every host name and IP address that clients use, including the one that the node advertises. Without a list, a
 renewed certificate keeps its hosts, and a new one is for the host NAME. All are valid for localhost.`,
-		Example: "  holdfast cert node n1=10.0.0.1 n2=10.0.0.2,db2.example.com\n  holdfast cert node n1 n2     renew them",
+		Example: "  holdfast cert node n1=10.0.0.1 n2=10.0.0.2,db2.example.com\n  holdfast cert node n1 n2     # renew them",
 	}, leafDays, x.issueNodes)
 }
 

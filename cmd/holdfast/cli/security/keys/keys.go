@@ -47,7 +47,7 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 		cli.Verb{
 			Use: "quota NAME", Short: "Replace the limits for the requests of an API key on each node",
-			Example: "  holdfast key quota shop --requests-per-second 5000 --requests-in-progress 200\n  holdfast key quota shop     no limits",
+			Example: "  holdfast key quota shop --requests-per-second 5000 --requests-in-progress 200\n  holdfast key quota shop     # no limits",
 			Method:  service + "SetKeyQuota", Args: []string{"name"}, Columns: []string{"name", "requests_per_second", "requests_in_progress"},
 			Flags: map[string]string{
 				"requests_per_second":  "requests that each node begins in a second (default: no limit)",
@@ -127,7 +127,7 @@ func newRotate(c *cli.CLI) *cobra.Command {
 	q := new(pb.RotateKeyRequest)
 	cmd := &cobra.Command{
 		Use: "rotate NAME", Short: "Print a new secret for an API key; the old one stays valid for a while",
-		Example: "  holdfast key rotate shop --overlap 1h > shop.key.new\n  holdfast key rotate shop --overlap 0     after a leak",
+		Example: "  holdfast key rotate shop --overlap 1h > shop.key.new\n  holdfast key rotate shop --overlap 0     # after a leak",
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			q.Name = args[0]

@@ -91,6 +91,9 @@ func (s *scope) export() *cobra.Command {
 			if err != nil {
 				return err
 			}
+			if r.Revision == 0 { // an empty file would let apply --prune delete everything
+				return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("there is no flag set %s/%s: see holdfast flag sets", s.project, s.env)}
+			}
 			for _, flag := range r.LeftOut {
 				fmt.Fprintln(s.Stderr, "left out:", flag)
 			}

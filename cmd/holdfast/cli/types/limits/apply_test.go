@@ -1,6 +1,7 @@
 package limits
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"strings"
@@ -100,6 +101,21 @@ func TestPolicyApplyReportsWhatIsInvalid(t *testing.T) {
 		}
 		if out, errs, code := shell.Run(t, "policy", "apply", "-f", path, "--prune", "--dry-run"); code != cli.ExitUsage || !strings.Contains(errs, want) {
 			t.Errorf("%s: exit code %d, want %q\n%s%s", text, code, want, out, errs)
+		}
+	}
+}
+
+func TestAnExportInEitherFormatAppliesWithoutChanges(t *testing.T) {
+	shell.Must(t, "policy", "create", "exported", "--rate", "7", "--window", "1m")
+	t.Cleanup(func() { shell.RunAt(context.Background(), shell.Addrs()[0], "policy", "delete", "exported") })
+	for name, beginning := range map[string]string{"policies.yaml": "policies:", "policies.json": "{"} {
+		path := filepath.Join(t.TempDir(), name)
+		shell.Must(t, "policy", "export", path)
+		if text, err := os.ReadFile(path); err != nil || !strings.HasPrefix(string(text), beginning) {
+			t.Errorf("%s: got %q and the error %v, want a text that begins with %q", name, text, err, beginning)
+		}
+		if out := shell.Must(t, "policy", "apply", "-f", path); out != "no changes\n" {
+			t.Errorf("%s: got %q, want no changes", name, out)
 		}
 	}
 }

@@ -71,7 +71,7 @@ func newCheck(c *cli.CLI) *cobra.Command {
 		Short: "Check a request against its rate limits; exit code 1 if denied",
 		Example: `  holdfast limit check alice
   holdfast limit check alice --weight 5 -o json
-  holdfast limit check alice --peek         check without taking tokens`,
+  holdfast limit check alice --peek         # check without taking tokens`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := clientArg(&q, args); err != nil {

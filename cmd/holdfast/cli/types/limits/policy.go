@@ -207,6 +207,7 @@ func newPolicyUpdate(c *cli.CLI) *cobra.Command {
 	}
 	p.add(cmd)
 	cmd.Flags().Uint32Var(&revision, "expected-revision", 0, "fail if the policy has another revision")
+	cli.AllowEmpty(cmd, "scope", "resource", "calendar", "time-zone", "on-unavailable")
 	return cmd
 }
 

@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 
@@ -106,8 +108,9 @@ func parsePolicies(text []byte) ([]*pb.PolicySpec, error) {
 
 func newPolicyExport(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
-		Use: "export", Short: "Print all policies and their clients as a file for apply", Example: "  holdfast policy export > policies.yaml", Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
+		Use: "export [FILE]", Short: "Write all policies and their clients as a file for apply",
+		Example: "  holdfast policy export policies.yaml\n  holdfast policy export -o json", Args: cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
 			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
 				policies, err := allPolicies(ctx, s, &pb.ListPoliciesRequest{})
 				if err != nil {
@@ -128,7 +131,7 @@ func newPolicyExport(c *cli.CLI) *cobra.Command {
 					}
 					q.Policies = append(q.Policies, one)
 				}
-				return writeYAML(c, q)
+				return writePolicies(c, q, append(args, "-")[0])
 			})
 		},
 	}
@@ -158,14 +161,19 @@ func specOf(p *pb.Policy) *pb.PolicySpec {
 	return s
 }
 
-// writeYAML prints a message as YAML, with the fields in the order of the message.
-func writeYAML(c *cli.CLI, m proto.Message) error {
-	b, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(m)
+// writePolicies writes YAML, or JSON if the output format or the file's name asks for it. The path - means standard output.
+func writePolicies(c *cli.CLI, m proto.Message, path string) error {
+	b, err := protojson.MarshalOptions{UseProtoNames: true, Multiline: true}.Marshal(m)
 	if err != nil {
 		return fmt.Errorf("encode the policies: %w", err)
 	}
-	if b, err = yamljson.ToYAML(b); err != nil {
+	if c.Format == "json" || filepath.Ext(path) == ".json" {
+		b = append(b, '\n')
+	} else if b, err = yamljson.ToYAML(b); err != nil {
 		return fmt.Errorf("encode the policies: %w", err)
+	}
+	if path != "-" {
+		return os.WriteFile(path, b, 0o666)
 	}
 	_, err = c.Stdout.Write(b)
 	return err

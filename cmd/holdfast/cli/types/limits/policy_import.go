@@ -32,8 +32,8 @@ func newPolicyImport(c *cli.CLI) *cobra.Command {
 		Short: "Import rate limits for Envoy from a YAML file",
 		Long: `import reads the configuration of one domain, in the YAML format of Envoy's reference rate limit service, and replaces
 the cluster's limits for that domain. Envoy's rate_limit filter can then use the gRPC address of any node. If FILE is -,
-the command reads standard input.`,
-		Example: `  holdfast policy import edge.yaml --dry-run       only check the file
+the command reads standard input. For the files of policy export, use policy apply.`,
+		Example: `  holdfast policy import edge.yaml --dry-run       # only check the file
   holdfast policy import edge.yaml`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -71,6 +71,7 @@ exit code is then 1. Existing links are never changed, so it is safe to import a
 		},
 	}
 	cmd.Flags().StringVar(&domain, "domain", "", `put all links into this domain; "" is the default domain (default: as in the file)`)
+	cli.AllowEmpty(cmd, "domain")
 	cmd.Flags().StringVar(&user, "user", "", "owner of the links that have none")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "report what would happen, and create nothing")
 	return cmd

@@ -26,7 +26,7 @@ import (
 func (c *commands) newPush() *cobra.Command {
 	return &cobra.Command{
 		Use: "push FILE", Short: "Store the samples in a file in Prometheus' text format", Args: cobra.ExactArgs(1),
-		Long:    "With - as FILE, it is read from standard input. Lines without a time get the current one. If some lines are refused, the\nothers are stored, and the exit code is 1.",
+		Long:    "With - as FILE, it is read from standard input. Lines without a time get the current one. If some lines are refused, the\nothers are stored, and the exit code is 1. Times are in milliseconds, unlike those of metric export.",
 		Example: "  holdfast metric push samples.txt\n  curl -s localhost:9100/metrics | holdfast metric push -",
 		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
 			file := os.Stdin
@@ -81,7 +81,7 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 	progress.Done()
 	err := c.Print(&pb.PushedMetrics{Samples: uint32(stored)}, &cli.Table{Header: []string{"samples"}, Rows: [][]string{{fmt.Sprint(stored)}}})
 	if err == nil && isRefused {
-		return &cli.ExitError{Code: cli.ExitRefused, Err: errors.New("some lines were refused, and the others are stored")}
+		return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("some lines were refused, and %d samples are stored", stored)}
 	}
 	return err
 }
@@ -101,8 +101,11 @@ func (c *commands) newExport() *cobra.Command {
 			if start.IsZero() {
 				start = end.Add(-usualRange)
 			}
-			if !start.Before(end) || c.Format == "yaml" {
-				return cli.UsageErrorf("--start must be before --end, and --output table or json")
+			if !start.Before(end) {
+				return cli.UsageErrorf("--start must be before --end")
+			}
+			if c.Format == "yaml" {
+				return cli.UsageErrorf("an export has no form in YAML: use -o table or -o json")
 			}
 			return c.export(api.Export(ctx, args[0], start.Add(-time.Millisecond), end, resolution))
 		}),

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -37,23 +38,31 @@ func New(root *cli.CLI) *cobra.Command {
 		},
 		cli.Verb{Use: "delete METRIC", Short: "Delete all samples of a metric", Example: "  holdfast metric delete old_total", Method: "DeleteMetric", Args: metric},
 		cli.Verb{
-			Use: "describe METRIC", Short: "Override the metadata from senders; without flags, end that", Example: "  holdfast metric describe sent_bytes --type counter",
+			Use: "describe METRIC", Short: "Override the metadata from senders", Example: "  holdfast metric describe sent_bytes --type counter",
 			Method: "PutMetadata", Args: metric, Columns: []string{"metric", "type", "unit", "help"},
 			Flags: help{"type": "counter, gauge, histogram or summary", "unit": "such as seconds", "help as description": "what it measures"},
 		},
 	)
 	cmd.PersistentFlags().StringVar(&c.database, "database", "", "the database (default: the only one that the key may use, or default)")
 	cmd.AddCommand(c.newQuery(), c.newPush(), c.newExport(), c.newRules(), c.newClass(), c.newReceiver(), c.newDatabase())
-	cmd.PersistentPreRunE = func(cmd *cobra.Command, args []string) error {
-		if err := cli.RefuseEmpty(cmd, "database"); err != nil {
-			return err
-		}
-		return cmd.Root().PersistentPreRunE(cmd, args)
-	}
+	requireClear(cmd)
 	cmd.Example = `  echo 'backup_bytes{host="db1"} 52e6' | holdfast metric push -
   holdfast metric query 'sum by (job) (rate(http_requests_total[5m]))' --start 1h
   holdfast metric list --prefix backup_`
 	return cmd
+}
+
+// requireClear makes describe end an override only on request. Without flags, it looks like a command that only reads.
+func requireClear(parent *cobra.Command) {
+	describe, _, _ := parent.Find([]string{"describe"}) // New has added it
+	flags := describe.Flags()
+	clears := flags.Bool("clear", false, "end the override")
+	describe.PreRunE = func(*cobra.Command, []string) error {
+		if overrides := slices.ContainsFunc([]string{"type", "unit", "description"}, flags.Changed); overrides == *clears {
+			return cli.UsageErrorf("give --type, --unit or --description, or else --clear; holdfast metric list shows the metrics")
+		}
+		return nil
+	}
 }
 
 // parent is like CLI.Parent for methods of the service that are for the chosen database.

@@ -37,7 +37,7 @@ func newSend(c *cli.CLI) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			o.Template = args[0]
 			criteria, err := o.read()
-			if err = cmp.Or(err, cli.RefuseEmpty(cmd, "at", "local-time", "cron", "key")); err != nil {
+			if err != nil {
 				return err
 			}
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {

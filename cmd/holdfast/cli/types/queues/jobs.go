@@ -73,9 +73,6 @@ func startsJob(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Co
 	detach := cmd.Flags().Bool("no-wait", false, "return when the job has started")
 	cmd.ValidArgsFunction = cobra.NoFileCompletions
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if err := checkSelection(cmd, request); err != nil {
-			return err
-		}
 		request.Queue = args[0]
 		return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 			job, err := pb.NewQueuesClient(cl.Conn()).StartJob(ctx, request)
@@ -92,16 +89,6 @@ func startsJob(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Co
 		})
 	}
 	return cmd
-}
-
-// checkSelection refuses empty filters, such as those from an unset shell variable. They would select all tasks.
-func checkSelection(cmd *cobra.Command, r *pb.JobRequest) error {
-	for flag, value := range map[string]string{"state": r.State, "type": r.Type, "group": r.Group, "error-contains": r.ErrorContains} {
-		if value == "" && cmd.Flags().Changed(flag) {
-			return cli.UsageErrorf("--%s is empty: give it a value, or leave it out", flag)
-		}
-	}
-	return nil
 }
 
 // follow shows the progress of a job until it is done. It returns the last known state, also with an error.

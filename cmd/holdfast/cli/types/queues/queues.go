@@ -115,11 +115,11 @@ func queueVerbs() []cli.Verb {
 		},
 		{
 			Use: "pause QUEUE", Short: "Stop leases from a queue", Example: "  holdfast queue pause mail --type newsletter",
-			Method: "Queues/Pause", Args: queue, Flags: oneType, NotEmpty: []string{"type"}, Table: details,
+			Method: "Queues/Pause", Args: queue, Flags: oneType, Table: details,
 		},
 		{
 			Use: "resume QUEUE", Short: "End a pause", Example: "  holdfast queue resume mail --type newsletter",
-			Method: "Queues/Resume", Args: queue, Flags: oneType, NotEmpty: []string{"type"}, Table: details,
+			Method: "Queues/Resume", Args: queue, Flags: oneType, Table: details,
 		},
 		{
 			Use: "remove QUEUE", Short: "Delete the settings and statistics of a queue without tasks", Example: "  holdfast queue remove mail",

@@ -68,9 +68,6 @@ func newRevokeUser(c *cli.CLI) *cobra.Command {
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			q.UserId = args[0]
-			if err := cli.RefuseEmpty(cmd, "except", "login"); err != nil {
-				return err
-			}
 			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
 				return s.RevokeUser(ctx, q)
 			})

@@ -27,7 +27,7 @@ func New(c *cli.CLI) *cobra.Command {
 again later. Commands with a token argument read the token from standard input if the argument is -. This keeps it out of
 the shell history and the process list.`,
 		Example: `  holdfast session create ann --device os=iOS --ip 192.0.2.7 --remember-me
-  holdfast session validate -                 read the token from standard input
+  holdfast session validate -                 # read the token from standard input
   holdfast session list ann
   holdfast session revoke-user ann
   holdfast session sweep --type web --created-before 24h --dry-run`,

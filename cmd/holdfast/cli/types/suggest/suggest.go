@@ -56,7 +56,7 @@ func New(c *cli.CLI) *cobra.Command {
 		cli.Verb{
 			Use: "stats INDEX", Short: "Show searches, clicks and conversions, and compare the profiles", Method: service + "GetStats", Args: index, Table: statsTable,
 			Example: "  holdfast suggest stats shop --days 7\n  holdfast suggest stats shop --text MacBook",
-			Flags:   help{"text": "show the totals of one phrase", "days": "up to 90 (default 30)"}, NotEmpty: []string{"text"},
+			Flags:   help{"text": "show the totals of one phrase", "days": "up to 90 (default 30)"},
 		},
 	)
 	cmd.AddCommand(newImport(c), newBan(c), newRule(c), newUser(c))
