@@ -192,6 +192,26 @@ func (s *Settings[T, P]) Put(ctx context.Context, name string, value P, expected
 	return Setting[P]{name, value, stored.Revision, stored.Updated}, nil
 }
 
+// Update stores what next makes of the current setting, which is nil if there is none, and returns it. After a concurrent change, it
+// calls next again. next must not change its argument.
+func (s *Settings[T, P]) Update(ctx context.Context, name string, next func(old P) (P, error)) (P, error) {
+	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
+	defer cancel()
+	for {
+		if err := s.CatchUp(ctx); err != nil {
+			return nil, err
+		}
+		old, _ := s.Get(name)
+		value, err := next(old.Value)
+		if err != nil {
+			return nil, err
+		}
+		if _, err := s.Put(ctx, name, value, old.Revision); CodeOf(err) != fsm.Conflict {
+			return value, err
+		}
+	}
+}
+
 // Delete deletes a setting. It returns a NotFound error if there is none.
 func (s *Settings[T, P]) Delete(ctx context.Context, name string) error {
 	_, err := s.edit(ctx, catalog.SettingEdit{Name: name, Delete: true})

@@ -166,3 +166,13 @@ func TestASpaceStaysUntilItsWebhookHasAllEvents(t *testing.T) {
 		n.do("DELETE", "/spaces/s", nil).is(http.StatusOK)
 	})
 }
+
+func TestASpaceThatLosesItsScanOrItsTypesWarns(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.space(`"steps": ["scan"], "types": ["image/*"]`)
+		n.call("PUT", "/spaces/s", `{}`).is(http.StatusOK).has(
+			"warnings.0", "new files are no longer scanned: to keep the step scan, give it again",
+			"warnings.1", "the space now accepts files of any type: to keep its types, give them again",
+		)
+	})
+}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 )
@@ -114,5 +115,26 @@ func TestOpenSearchHasTheFormThatBrowsersRead(t *testing.T) {
 		n.call("GET", "/opensearch.xml", "").
 			says(http.StatusOK, `<Url type="application/x-suggestions+json" template="https://public.example/api/v1/suggest/shop%2Fen/opensearch?q={searchTerms}">`).
 			says(http.StatusOK, `<Url type="text/html" template="https://shop.example/?a&amp;q={searchTerms}">`)
+	})
+}
+
+func TestManyCallersCanPutTheSameSettingsAtOnce(t *testing.T) {
+	withNode(t, func(n *node) {
+		var callers sync.WaitGroup
+		answers := make([]answer, 16)
+		for i := range answers {
+			callers.Go(func() { answers[i] = n.call("PUT", "/settings", `{"min_users":50}`) })
+		}
+		callers.Wait()
+		for _, a := range answers {
+			a.is(http.StatusOK)
+		}
+	})
+}
+
+func TestSettingsThatLowerMinUsersByOmissionWarn(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "/settings", `{"min_users":50}`).is(http.StatusOK)
+		n.call("PUT", "/settings", `{"max_stale":20}`).says(http.StatusOK, "min_users is back at its default")
 	})
 }

@@ -10,7 +10,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
@@ -60,28 +59,18 @@ func (s *Set) Put(ctx context.Context, q *pb.ActivityProject) (*pb.ActivityProje
 		return nil, err
 	}
 	// Callers that create the same project at once must all get one write key.
-	for attempts := 3; ; attempts-- {
-		stored, revision, err := s.changed(ctx, q)
-		if err != nil {
-			return nil, err
-		}
-		_, err = s.settings.Put(ctx, q.Project, stored, revision)
-		if serve.CodeOf(err) != fsm.Conflict || attempts == 1 {
-			return stored.Project, err
-		}
-	}
+	stored, err := s.settings.Update(ctx, q.Project, func(old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
+		return s.changed(ctx, q, old)
+	})
+	return stored.GetProject(), err
 }
 
-// changed returns what a request makes of a project, and the revision that it replaces.
-func (s *Set) changed(ctx context.Context, q *pb.ActivityProject) (_ *pb.StoredActivityProject, revision uint64, _ error) {
-	if err := s.settings.CatchUp(ctx); err != nil {
-		return nil, 0, err
-	}
-	old, exists := s.settings.Get(q.Project)
-	stored := proto.CloneOf(old.Value)
+// changed returns what a request makes of a project. old is nil for a new one.
+func (s *Set) changed(ctx context.Context, q *pb.ActivityProject, old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
+	stored, exists := proto.CloneOf(old), old != nil
 	if !exists {
 		if err := s.checkShare(ctx); err != nil {
-			return nil, 0, err
+			return nil, err
 		}
 		stored = &pb.StoredActivityProject{Id: randomBytes(pages.OwnerSize), Secret: randomBytes(secretSize), Project: &pb.ActivityProject{
 			Project: q.Project, Partitions: cmp.Or(q.Partitions, defaultPartitions), RetentionDays: new(uint32(defaultRetention)), EventsPerSecond: defaultRate,
@@ -90,11 +79,11 @@ func (s *Set) changed(ctx context.Context, q *pb.ActivityProject) (_ *pb.StoredA
 	p := stored.Project
 	switch {
 	case stored.Deleting:
-		return nil, 0, serve.Errorf(serve.Conflict, "the project is being deleted: delete it again, and then create it")
+		return nil, serve.Errorf(serve.Conflict, "the project is being deleted: delete it again, and then create it")
 	case q.Partitions != 0 && q.Partitions != p.Partitions:
-		return nil, 0, serve.Errorf(serve.Conflict, "the project has %d partitions, which cannot change: create another project", p.Partitions)
+		return nil, serve.Errorf(serve.Conflict, "the project has %d partitions, which cannot change: create another project", p.Partitions)
 	case q.WriteKey != "" && q.WriteKey != p.WriteKey:
-		return nil, 0, serve.Invalidf("write_key cannot be chosen: leave it out, or set new_write_key")
+		return nil, serve.Invalidf("write_key cannot be chosen: leave it out, or set new_write_key")
 	}
 	if exists {
 		warn(ctx, q, p)
@@ -106,7 +95,7 @@ func (s *Set) changed(ctx context.Context, q *pb.ActivityProject) (_ *pb.StoredA
 	if !exists || q.NewWriteKey {
 		p.WriteKey = access.WriteKeyPrefix + rand.Text()
 	}
-	return stored, old.Revision, nil
+	return stored, nil
 }
 
 func (s *Set) checkShare(ctx context.Context) error {
@@ -159,16 +148,18 @@ func (s *Set) List(ctx context.Context, q *pb.ListActivityProjectsRequest) (*pb.
 
 // Delete closes a project, calls drop for its data, and then deletes its settings. So no data outlives what leads to it.
 func (s *Set) Delete(ctx context.Context, name string, drop func(context.Context, *Project) error) error {
-	if err := cmp.Or(checkName(name), s.settings.CatchUp(ctx)); err != nil {
+	if err := checkName(name); err != nil {
 		return err
 	}
-	old, exists := s.settings.Get(name)
-	if !exists {
-		return serve.Errorf(serve.NotFound, "there is no project %q", name)
-	}
-	stored := proto.CloneOf(old.Value)
-	stored.Deleting = true
-	if _, err := s.settings.Put(ctx, name, stored, old.Revision); err != nil {
+	stored, err := s.settings.Update(ctx, name, func(old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
+		if old == nil {
+			return nil, serve.Errorf(serve.NotFound, "there is no project %q", name)
+		}
+		closed := proto.CloneOf(old)
+		closed.Deleting = true
+		return closed, nil
+	})
+	if err != nil {
 		return err
 	}
 	if err := drop(ctx, newProject(stored)); err != nil {

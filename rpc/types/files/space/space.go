@@ -163,30 +163,34 @@ func (s *Set) Put(ctx context.Context, space *pb.FileSpace) (*pb.FileSpace, erro
 	if err := normalize(space); err != nil {
 		return nil, err
 	}
-	if err := s.Await(ctx, space.Space); err != nil {
+	var replaced *pb.FileSpace
+	// Callers that create the same space at once must agree on its epoch, or the tickets of one would be invalid.
+	stored, err := s.settings.Update(ctx, space.Space, func(old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
+		replaced = old.GetSpace()
+		return s.changed(ctx, proto.CloneOf(space), old)
+	})
+	if err != nil {
 		return nil, err
 	}
-	old, exists := s.settings.Get(space.Space)
-	stored := &pb.StoredFileSpace{Space: space, Epoch: cmp.Or(old.Value.GetEpoch(), rand.Text()[:epochSize])}
-	if err := s.setWebhook(ctx, stored, old.Value); err != nil {
+	s.warn(ctx, stored.Space, replaced)
+	return s.show(ctx, stored.Space), nil
+}
+
+// changed returns what is stored for a request. old is nil for a new space.
+func (s *Set) changed(ctx context.Context, space *pb.FileSpace, old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
+	stored := &pb.StoredFileSpace{Space: space, Epoch: cmp.Or(old.GetEpoch(), rand.Text()[:epochSize])}
+	if err := s.setWebhook(ctx, stored, old); err != nil {
 		return nil, err
 	}
-	if own := tenant.From(ctx, serve.Admin, secret.Area); !exists && !own.All() {
+	if own := tenant.From(ctx, serve.Admin, secret.Area); old == nil && !own.All() {
 		if err := s.settings.CheckShare(func(other serve.Setting[*pb.StoredFileSpace]) bool { return own.Owns(other.Name) }); err != nil {
 			return nil, err
 		}
 	}
-	if err := s.checkSteps(ctx, space, old.Value.GetSpace()); err != nil {
+	if err := s.checkSteps(ctx, space, old.GetSpace()); err != nil {
 		return nil, err
 	}
-	if err := s.signer.EnsureKey(ctx); err != nil {
-		return nil, err
-	}
-	if _, err := s.settings.Put(ctx, space.Space, stored, serve.AnyRevision); err != nil {
-		return nil, err
-	}
-	s.warn(ctx, space, old.Value.GetSpace())
-	return s.show(ctx, space), nil
+	return stored, s.signer.EnsureKey(ctx)
 }
 
 // setWebhook completes a space that replaces old, which may be nil. A tenant leaves the webhook as it is.
@@ -235,6 +239,12 @@ func (s *Set) warn(ctx context.Context, space, old *pb.FileSpace) {
 	}
 	if old != nil && scans && !slices.Contains(old.Steps, pb.Scan) && !space.ServeUnscanned {
 		serve.Warnf(ctx, "files that the space has already are not scanned, and so are no longer served: set serve_unscanned to serve them")
+	}
+	if slices.Contains(old.GetSteps(), pb.Scan) && !scans {
+		serve.Warnf(ctx, "new files are no longer scanned: to keep the step scan, give it again")
+	}
+	if len(old.GetTypes()) > 0 && len(space.Types) == 0 {
+		serve.Warnf(ctx, "the space now accepts files of any type: to keep its types, give them again")
 	}
 	if old.GetPublic() && !space.Public {
 		serve.Warnf(ctx, "caches may still serve the files from when the space was public: purge them")

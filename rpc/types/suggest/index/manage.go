@@ -80,19 +80,20 @@ func randomBytes(size int) []byte {
 
 // Put implements PutIndex.
 func (s *Set) Put(ctx context.Context, q *pb.SuggestIndex) (*pb.SuggestIndex, error) {
-	x := withDefaults(q)
-	if err := checkSettings(x); err != nil {
+	if err := checkSettings(withDefaults(q)); err != nil {
 		return nil, err
 	}
-	if err := s.indexes.CatchUp(ctx); err != nil {
-		return nil, err
-	}
-	old, exists := s.indexes.Get(q.Index)
-	stored := proto.CloneOf(old.Value)
+	stored, err := s.indexes.Update(ctx, q.Index, func(old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) { return s.changed(ctx, q, old) })
+	return stored.GetIndex(), err
+}
+
+// changed returns what a request makes of an index. old is nil for a new one.
+func (s *Set) changed(ctx context.Context, q *pb.SuggestIndex, old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) {
+	x, stored := withDefaults(q), proto.CloneOf(old)
 	switch {
 	case stored.GetDeleting():
 		return nil, serve.Errorf(serve.Conflict, "the index is being deleted: delete it again first")
-	case !exists:
+	case old == nil:
 		if err := s.indexes.CheckShare(ownedBy[*pb.StoredSuggestIndex](ctx)); err != nil {
 			return nil, err
 		}
@@ -105,9 +106,11 @@ func (s *Set) Put(ctx context.Context, q *pb.SuggestIndex) (*pb.SuggestIndex, er
 	if x.Public && x.MinUsers < 3 {
 		serve.Warnf(ctx, "with min_users %d, anyone can see what a single user searches for: raise it", x.MinUsers)
 	}
+	if before := stored.Index.GetMinUsers(); q.MinUsers == 0 && before > x.MinUsers {
+		serve.Warnf(ctx, "min_users is back at its default of %d: to keep %d, give it again", x.MinUsers, before)
+	}
 	stored.Index = x
-	_, err := s.indexes.Put(ctx, q.Index, stored, old.Revision)
-	return x, err
+	return stored, nil
 }
 
 // Get implements GetIndex.
@@ -141,16 +144,18 @@ func (s *Set) Delete(ctx context.Context, name string, drop func(context.Context
 	if err := cmp.Or(CheckName(name), s.CatchUp(ctx)); err != nil {
 		return err
 	}
-	old, exists := s.indexes.Get(name)
-	if !exists {
-		return ErrNotFound(name)
-	}
-	stored := proto.CloneOf(old.Value)
-	stored.Deleting = true
-	if _, err := s.indexes.Put(ctx, name, stored, old.Revision); err != nil {
+	stored, err := s.indexes.Update(ctx, name, func(old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) {
+		if old == nil {
+			return nil, ErrNotFound(name)
+		}
+		closed := proto.CloneOf(old)
+		closed.Deleting = true
+		return closed, nil
+	})
+	if err != nil {
 		return err
 	}
-	err := drop(ctx, Index{stored})
+	err = drop(ctx, Index{stored})
 	for _, rule := range s.RulesOf(name) {
 		if err == nil {
 			err = s.rules.Delete(ctx, rule.Name)
