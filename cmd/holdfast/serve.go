@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing/otlp"
 	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/operations/backup"
@@ -49,9 +50,9 @@ func newDev(c *cli.CLI) *cobra.Command {
 		Long: `dev runs a complete node on this machine, with Raft, storage and all APIs. The next start finds the data of this one
 in the data directory. Stop the node with Ctrl-C.`,
 		Example: `  holdfast dev
-  holdfast dev --demo                                    with the data and the load of a made-up shop
+  holdfast dev --demo                                    # with the data and the load of a made-up shop
   holdfast dev --nodes 3 --data /tmp/three
-  holdfast dev --http 127.0.0.1:0 --grpc 127.0.0.1:0     any free ports, printed in the ready line`,
+  holdfast dev --http 127.0.0.1:0 --grpc 127.0.0.1:0     # any free ports, printed in the ready line`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := cfg.load(cmd, os.LookupEnv); err != nil {
@@ -70,6 +71,9 @@ in the data directory. Stop the node with Ctrl-C.`,
 				err = cli.UsageErrorf("--nodes must be 1 to 9")
 			}
 			if err == nil {
+				err = cmp.Or(checkLayout(cfg.data, dev.nodes), checkDemo(cfg, dev))
+			}
+			if err == nil {
 				logVersion(logger)
 				cfg.warnMistakes(cmd.Flags(), os.Environ(), logger)
 				err = runDev(cmd.Context(), c, cfg, dev, logger)
@@ -83,6 +87,18 @@ in the data directory. Stop the node with Ctrl-C.`,
 	cmd.Flags().StringVar(&dev.clamd, "clamd", "", "address of clamd for the worker of files that dev starts, as HOST:PORT or the path of a socket")
 	groupFlags(cmd)
 	return cmd
+}
+
+// checkLayout returns an error if dev would overlook the data of an earlier start. A single node uses the directory itself, and
+// several nodes have a folder each.
+func checkLayout(data string, nodes int) error {
+	switch {
+	case nodes > 1 && datadir.HasNode(data):
+		return cli.UsageErrorf("%s has the data of a single node: leave out --nodes, or choose another --data", data)
+	case nodes == 1 && !datadir.HasNode(data) && datadir.HasNode(filepath.Join(data, "n1")):
+		return cli.UsageErrorf("%s has the data of several nodes: give --nodes as before, or choose another --data", data)
+	}
+	return nil
 }
 
 // runDev runs the nodes until ctx ends.
@@ -181,7 +197,7 @@ func printFirstSteps(c *cli.CLI, cfg *serverConfig, first *process.Process) {
 	}
 	fmt.Fprintf(c.Stdout, `
 Try in another terminal:
-  holdfast policy create --name api --rate 5 --window 60%[1]s
+  holdfast policy create api --rate 5 --window 1m%[1]s
   holdfast policy assign api alice%[1]s
   holdfast limit check alice%[1]s
   holdfast session create alice%[1]s

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -89,6 +90,21 @@ func TestDevAdjustsReplicasOfExistingData(t *testing.T) {
 			t.Errorf("%s ended with exit code %d", tt.line, code)
 		}
 	}
+}
+
+func TestDevNeitherOverlooksNorOverwritesEarlierData(t *testing.T) {
+	withNodeIn := func(folder string) string {
+		data := t.TempDir()
+		noError(t, os.MkdirAll(filepath.Join(data, folder), 0o700))
+		noError(t, os.WriteFile(filepath.Join(data, folder, "node.json"), nil, 0o600))
+		return " --data " + data
+	}
+	shell.CheckExit(t, cli.ExitUsage, map[string]string{
+		"dev --nodes 3" + withNodeIn("."):         "has the data of a single node",
+		"dev" + withNodeIn("n1"):                  "has the data of several nodes",
+		"dev --demo" + withNodeIn("."):            "the demo would overwrite",
+		"dev --demo --auth --data " + t.TempDir(): "neither TLS nor --auth",
+	})
 }
 
 // discard reads the remaining output, so that the command does not block on writing it.

@@ -56,6 +56,12 @@ func (id *identity) useLog(kind string) (changed bool, err error) {
 
 const identityFile = "node.json"
 
+// HasNode reports whether a node has used a directory of the operating system.
+func HasNode(dir string) bool {
+	_, err := vfs.Default.Stat(vfs.Default.PathJoin(dir, identityFile))
+	return err == nil
+}
+
 // NewID returns 128 random bits in hexadecimal.
 func NewID() string {
 	var b [16]byte

@@ -16,7 +16,7 @@ import (
 // visitInterval is the pause between two visits of the load.
 const visitInterval = 250 * time.Millisecond
 
-// filledKey is the counter that marks a cluster as filled.
+// filledKey is the counter of the parts that are filled.
 const filledKey = "demo/filled"
 
 // Shop is the made-up shop.
@@ -29,13 +29,15 @@ type Shop struct {
 	Log *slog.Logger
 }
 
-// Fill creates settings and a past for all data types, unless it has done so before. An interrupted call can be repeated.
+// Fill creates settings and a past for all data types, one part after the other. When ctx ends, it finishes the current part and
+// returns nil. A later call goes on with the next one.
 func (s *Shop) Fill(ctx context.Context) error {
-	filled, err := s.Client.Counters().Get(ctx, filledKey)
-	if err != nil || filled.Value > 0 {
+	calls := context.WithoutCancel(ctx)
+	filled, err := s.Client.Counters().Get(calls, filledKey)
+	if err != nil {
 		return err
 	}
-	for _, part := range []struct {
+	for i, part := range []struct {
 		name string
 		fill func(context.Context) error
 	}{
@@ -44,12 +46,17 @@ func (s *Shop) Fill(ctx context.Context) error {
 		{"activity", s.fillActivity}, {"metrics", s.fillMetrics}, {"autocomplete", s.fillSuggestions}, {"access", s.fillAccess},
 		{"approvals", s.fillApprovals}, {"the cluster's events", s.splitShard},
 	} {
-		if err := part.fill(ctx); err != nil {
+		if int64(i) < filled.Value || ctx.Err() != nil {
+			continue
+		}
+		if err := part.fill(calls); err != nil {
 			return fmt.Errorf("fill %s for the demo: %w", part.name, err)
 		}
+		if _, err := s.Client.Counters().Add(calls, filledKey, 1); err != nil {
+			return err
+		}
 	}
-	_, err = s.Client.Counters().Set(ctx, filledKey, 1)
-	return err
+	return nil
 }
 
 // Run lets customers visit the shop, and works on its tasks, until ctx ends.

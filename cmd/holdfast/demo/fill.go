@@ -31,11 +31,11 @@ import (
 func (s *Shop) fillLimits(ctx context.Context) error {
 	l := s.Client.Limits()
 	return errors.Join(
-		unlessExists(l.CreatePolicy(ctx, &limits.NewPolicy{Name: "api", RateLimit: 30, TimeWindow: 60, Description: "Requests of one customer"})),
+		unlessExists(l.CreatePolicy(ctx, &limits.NewPolicy{Name: "customers", RateLimit: 30, TimeWindow: 60, Description: "Requests of one customer"})),
 		unlessExists(l.CreatePolicy(ctx, &limits.NewPolicy{
-			Name: "login", Algorithm: "sliding_log", RateLimit: 5, TimeWindow: 300, Scope: "ip", Description: "Attempts from one address",
+			Name: "passwords", Algorithm: "sliding_log", RateLimit: 5, TimeWindow: 300, Scope: "ip", Description: "Attempts from one address",
 		})),
-		l.Assign(ctx, "api", "*"),
+		l.Assign(ctx, "customers", "*"),
 	)
 }
 
@@ -242,10 +242,10 @@ func (s *Shop) fillApprovals(ctx context.Context) error {
 		return err
 	}
 	defer own.Close()
-	if err := own.Approvals().Protect(ctx, "policy", "login"); err != nil {
+	if err := own.Approvals().Protect(ctx, "policy", "passwords"); err != nil {
 		return err
 	}
-	if err := own.Limits().Assign(ctx, "login", "*"); !errors.Is(err, client.ErrApprovalRequired) {
+	if err := own.Limits().Assign(ctx, "passwords", "*"); !errors.Is(err, client.ErrApprovalRequired) {
 		return err
 	}
 	return nil
