@@ -58,7 +58,7 @@ func TestTheShopUsesEveryDataType(t *testing.T) {
 	for line, want := range map[string]string{
 		"link list":                          `q=Desk\+Lamp`,
 		"limit status --ip 127.0.0.1":        `shop .*300 per 1m`,
-		"activity person shop ann":           `Order Completed`,
+		"activity person webshop ann":        `Order Completed`,
 		"metric query shop_requests_total>9": `instance=`,
 	} {
 		eventually(t, line, func() error {

@@ -2,10 +2,15 @@ package main
 
 import (
 	"net/http"
+	"regexp"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
+
+// plainWord matches the names of users and the ids of orders that every data type accepts.
+var plainWord = regexp.MustCompile(`^[\pL\pN][\pL\pN._@-]{0,39}$`)
 
 // userOf returns the user of a request, or "" for a visitor.
 func userOf(r *http.Request) string {
@@ -18,6 +23,9 @@ func userOf(r *http.Request) string {
 // logIn believes the visitor. A real shop checks a password first.
 func (s *shop) logIn(w http.ResponseWriter, r *http.Request) error {
 	login := sessions.Login{UserID: r.FormValue("user")}
+	if !plainWord.MatchString(login.UserID) {
+		return client.ErrInvalid
+	}
 	login.IP, login.Device = s.guard.Origin(r)
 	tokens, err := s.holdfast.Sessions().Create(r.Context(), login)
 	if err != nil {

@@ -22,7 +22,7 @@ import (
 )
 
 // name is the shop's policy, queue, space, project and index.
-const name = "shop"
+const name = "webshop"
 
 type shop struct {
 	holdfast *client.Client
@@ -45,7 +45,7 @@ func main() {
 }
 
 func run(ctx context.Context, addr, listen string) error {
-	c, err := client.Dial(ctx, client.Config{Addrs: []string{addr}, APIKey: os.Getenv("HOLDFAST_API_KEY")})
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{addr}, APIKey: os.Getenv("HOLDFAST_API_KEY"), Timeout: 5 * time.Second})
 	if err != nil {
 		return err
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net/http"
 	"strings"
 	"time"
@@ -26,8 +27,14 @@ type order struct {
 func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 	// A customer that closes the page must not stop the order between its steps.
 	ctx := context.WithoutCancel(r.Context())
-	o := order{ID: r.FormValue("order"), User: userOf(r), Product: r.FormValue("product")}
-	if o.User == "" {
+	product, err := productOf(r)
+	o := order{ID: r.FormValue("order"), User: userOf(r), Product: product}
+	switch {
+	case err != nil:
+		return err
+	case !plainWord.MatchString(o.ID):
+		return client.ErrInvalid
+	case o.User == "":
 		http.Error(w, "Please log in first.", http.StatusUnauthorized)
 		return nil
 	}
@@ -39,12 +46,13 @@ func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 		http.Error(w, "Sorry, it is sold out.", http.StatusConflict)
 		return nil
 	}
-	switch err := s.place(ctx, o); {
-	case errors.Is(err, client.ErrConflict): // the form was sent twice
+	err = s.place(ctx, o)
+	if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) { // there surely is no new order
 		if _, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), 1); err != nil {
 			return err
 		}
-	case err != nil:
+	}
+	if err := unlessExists(err); err != nil { // a form may be sent twice
 		return err
 	}
 	goHome(w, r)
@@ -57,12 +65,15 @@ func (s *shop) place(ctx context.Context, o order) error {
 	if err != nil {
 		return err
 	}
-	task := queues.NewTask{Queue: name, Type: "order", Payload: payload, FairnessKey: o.User, UniqueKey: o.ID, UniqueWindow: time.Hour}
+	task := queues.NewTask{Queue: name, Type: "order", Payload: payload, FairnessKey: o.User, UniqueKey: o.User + "/" + o.ID, UniqueWindow: time.Hour}
 	if _, err := s.holdfast.Queues().Enqueue(ctx, task); err != nil {
 		return err
 	}
 	properties := map[string]any{"product": o.Product, "price": catalog()[o.Product]}
-	return s.holdfast.Activity(name).Track(ctx, activity.Action{User: o.User, Event: "Order Completed", Properties: properties})
+	if err := s.holdfast.Activity(name).Track(ctx, activity.Action{User: o.User, Event: "Order Completed", Properties: properties}); err != nil {
+		slog.Warn("an order is missing in the statistics", "error", err)
+	}
+	return nil
 }
 
 // work fulfils orders until ctx ends.

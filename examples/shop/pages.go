@@ -84,8 +84,12 @@ func (s *shop) offers(ctx context.Context, query string) (offers []offer, _ erro
 
 // share answers with a short link to a product.
 func (s *shop) share(w http.ResponseWriter, r *http.Request) error {
+	product, err := productOf(r)
+	if err != nil {
+		return err
+	}
 	// A link cannot lead to a loopback address, so it names the place that the shop would have on the web.
-	target := "https://shop.example/?q=" + url.QueryEscape(r.FormValue("product"))
+	target := "https://shop.example/?q=" + url.QueryEscape(product)
 	link, err := s.holdfast.Links().Create(r.Context(), &links.CreateRequest{LongUrl: target, UserId: userOf(r)})
 	if err != nil {
 		return err

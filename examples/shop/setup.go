@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"net/http"
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/counters"
@@ -20,14 +21,29 @@ func catalog() map[string]int {
 
 func stockKey(product string) string { return "stock/" + product }
 
+// productOf returns the product in a form, or an error if it is not in the catalog.
+func productOf(r *http.Request) (string, error) {
+	product := r.FormValue("product")
+	if _, ok := catalog()[product]; !ok {
+		return "", client.ErrNotFound
+	}
+	return product, nil
+}
+
+// unlessExists drops the error for something that has been created before.
+func unlessExists(err error) error {
+	if errors.Is(err, client.ErrConflict) {
+		return nil
+	}
+	return err
+}
+
 // setUp creates the shop's settings, and puts two of each product into stock if it has none.
 func setUp(ctx context.Context, c *client.Client) error {
 	_, policyErr := c.Limits().CreatePolicy(ctx, &limits.NewPolicy{Name: name, Scope: "ip", RateLimit: 300, TimeWindow: 60})
-	if errors.Is(policyErr, client.ErrConflict) { // an earlier start has created it
-		policyErr = nil
-	}
 	_, flagErr := c.Flags("default").Put(ctx, &flags.PutRequest{
 		Key: "free-shipping", Definition: `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "on"}`,
+		Revision: new(uint32(0)), // a restart must not undo what a person has decided
 	})
 	_, templateErr := c.Notifications().PutTemplate(ctx, &notifications.Template{
 		TemplateId: "ordered", Channels: []string{notifications.InApp},
@@ -36,7 +52,7 @@ func setUp(ctx context.Context, c *client.Client) error {
 	_, spaceErr := c.Files().PutSpace(ctx, &files.Space{Space: name})
 	_, projectErr := c.Activity(name).Put(ctx, nil)
 	_, indexErr := c.Suggest(name).Put(ctx, &suggest.Settings{Language: "en"})
-	if err := errors.Join(policyErr, flagErr, templateErr, spaceErr, projectErr, indexErr); err != nil {
+	if err := errors.Join(unlessExists(policyErr), unlessExists(flagErr), templateErr, spaceErr, projectErr, indexErr); err != nil {
 		return err
 	}
 	for product := range catalog() {
