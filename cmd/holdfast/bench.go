@@ -95,11 +95,11 @@ A visitor that gets no answer or status 503 tries the next node, as a load balan
 Visits of short links have no credential, so the --address-rate of the nodes limits them from other machines.`,
 		Example: `  holdfast bench limit-check --clients 256 --duration 10s
   holdfast bench limit-check --clients 1 -o json
-  holdfast bench limit-check --rate 20000        measure latency at a fixed load
+  holdfast bench limit-check --rate 20000        # measure latency at a fixed load
   holdfast bench session-validate --clients 256
   holdfast bench session-validate --cached 500ms
-  holdfast bench link-redirect --keys 1          measure one viral link
-  holdfast bench queue --duration 2m             restart nodes meanwhile: no task may be lost`,
+  holdfast bench link-redirect --keys 1          # measure one viral link
+  holdfast bench queue --duration 2m             # restart nodes meanwhile: no task may be lost`,
 		Args:      cobra.ExactArgs(1),
 		ValidArgs: workloadNames(),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -39,7 +39,7 @@ With -o json, every line is an object. The first one has the shard, the applied 
 milliseconds) and the first and last index of the log. The others are entries: index, term, type (command, configuration,
 noop or barrier) and data in base64.`,
 		Example: `  holdfast debug log --data /var/lib/holdfast --shard 1
-  holdfast debug log --data /var/lib/holdfast --shard 0 -o json > catalog.log     the log of the catalog`,
+  holdfast debug log --data /var/lib/holdfast --shard 0 -o json > catalog.log     # the log of the catalog`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if c.Format == "yaml" {

@@ -22,7 +22,7 @@ func NewPolicy(c *cli.CLI) *cobra.Command {
 		Short: "Rate-limit policies: create, get, list, update, delete, assign, apply, import",
 		Example: `  holdfast policy create api --rate 100 --window 1m
   holdfast policy assign api alice bob
-  holdfast policy assign api '*'                  every client
+  holdfast policy assign api '*'                  # every client
   holdfast policy update api --rate 200
   holdfast policy apply -f policies.yaml
   holdfast policy history api`,
