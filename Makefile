@@ -81,7 +81,7 @@ vuln: ## check Go and the modules for known vulnerabilities; fails if it cannot 
 # The cache of go test does not see the program that the tests with real processes build, hence -count 1.
 .PHONY: test
 test: ## unit tests, three processes through a kill -9, and a short simulation; needs only Go (5 minutes)
-	@$(GO_TEST) -short -count 1 $(FIRST) ./cluster-tests/chaos $$(go list ./... | grep -vxFf <(go list $(SLOW_PACKAGES)))
+	@$(GO_TEST) -short -count 1 ./cluster-tests/sim $(FIRST) ./cluster-tests/chaos $$(go list ./... | grep -vxFf <(go list $(SLOW_PACKAGES)))
 
 .PHONY: test-type
 test-type: ## test one data type in all layers, as in T=queues (a minute)

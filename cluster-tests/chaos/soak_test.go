@@ -6,12 +6,19 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
+	"math"
 	"os"
+	"path/filepath"
+	"runtime"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/results"
 )
 
 func must(t *testing.T, what string, err error) {
@@ -25,6 +32,13 @@ func startUsual(t *testing.T) *Cluster {
 	c, err := Start(t, Options{Nodes: 3, Shards: 2, Direct: true, Checksum: checksumUsual})
 	must(t, "start the cluster", err)
 	return c
+}
+
+// publishSoak logs the figures of a test, and writes them to a section of soak.md in the directory SOAK_DIR.
+func publishSoak(t *testing.T, section, text string) {
+	text += fmt.Sprintf("\n%d CPUs, %s, %s, commit %s.\n", runtime.NumCPU(), runtime.Version(), time.Now().Format(time.DateOnly), results.Commit())
+	t.Log("\n" + text)
+	must(t, "publish the figures", results.Write(filepath.Join(os.Getenv("SOAK_DIR"), "soak.md"), section, text))
 }
 
 func TestSoakIdleNodesStaySmall(t *testing.T) {
@@ -45,7 +59,8 @@ func TestSoakIdleNodesStaySmall(t *testing.T) {
 		share += (u.cpuSeconds - before[i].cpuSeconds) / measuring.Seconds()
 		resident = max(resident, u.resident)
 	}
-	t.Logf("ready after %v; the largest node has %.0f MB; three nodes take %.1f %% of a core", ready.Round(time.Millisecond), resident/1e6, 100*share)
+	publishSoak(t, "idle", fmt.Sprintf("A node is ready %v after its start. The largest has %.1f MB resident, and all three take %.1f %% of a core.\n",
+		ready.Round(time.Millisecond), resident/1e6, 100*share))
 	if ready > maxReady || resident > maxResident || share > maxShare {
 		t.Errorf("want at most %v, %.0f MB and %.0f %%", maxReady, maxResident/1e6, 100*maxShare)
 	}
@@ -54,6 +69,8 @@ func TestSoakIdleNodesStaySmall(t *testing.T) {
 func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 	minutes, err := strconv.Atoi(os.Getenv("SOAK_MINUTES"))
 	must(t, "read SOAK_MINUTES", err)
+	// The SDK warns of each change that a killed node has not confirmed.
+	defer slog.SetLogLoggerLevel(slog.SetLogLoggerLevel(slog.LevelError))
 	c := startUsual(t)
 	cl, err := c.Dial(recovery)
 	must(t, "connect", err)
@@ -63,8 +80,10 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 	var load sync.WaitGroup
 	defer load.Wait()
 	defer stop()
-	for _, p := range probes(cl) {
-		load.Go(func() { p.run(ctx, t) })
+	all := probes(cl)
+	checked, unknown := make([]int, len(all)), make([]int, len(all))
+	for i, p := range all {
+		load.Go(func() { checked[i], unknown[i] = p.run(ctx, t) })
 	}
 
 	const steps = 240
@@ -81,15 +100,27 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 			events = append(events, event{step, name})
 		}
 	}
-	must(t, "draw the chart", os.WriteFile(os.Getenv("SOAK_CHART"), soakChart(samples, events, minutes), 0o644))
-	for i, n := range c.Nodes {
+	stop()
+	load.Wait()
+	must(t, "draw the chart", os.WriteFile(filepath.Join(os.Getenv("SOAK_DIR"), "soak.svg"), soakChart(samples, events, minutes), 0o644))
+
+	var page strings.Builder
+	page.WriteString("| data type | items checked | writes of unknown outcome |\n| --- | ---: | ---: |\n")
+	for i, p := range all {
+		line(&page, p.name, checked[i], unknown[i])
+	}
+	c.checkLevels(t, samples, &page)
+	for _, n := range c.Nodes {
 		for _, surprise := range n.Surprises() {
 			t.Error(surprise)
 		}
-		for _, g := range gauges() {
-			checkLevel(t, n.Name, g, g.series(samples, i))
-		}
 	}
+	outcome := "passed"
+	if t.Failed() {
+		outcome = "FAILED"
+	}
+	fmt.Fprintf(&page, "\nThe run of %d minutes has %s.\n", minutes, outcome)
+	publishSoak(t, "soak", page.String())
 }
 
 // event is something that happens to the cluster after a sample.
@@ -136,13 +167,20 @@ func (c *Cluster) restartAll() error {
 	return nil
 }
 
-// checkLevel compares the peak of the last quarter with the peak of the second. What grows steadily from 0 doubles between them.
-func checkLevel(t *testing.T, node string, g gauge, values []float64) {
+// checkLevels compares the peak of the last quarter with the peak of the second, and adds a table of both to page. What grows steadily
+// from 0 doubles between them.
+func (c *Cluster) checkLevels(t *testing.T, samples [][]usage, page *strings.Builder) {
 	const maxGrowth = 1.3
-	quarter := len(values) / 4
-	early, late := slices.Max(values[quarter:2*quarter]), slices.Max(values[3*quarter:])
-	t.Logf("%s, %s: %.0f in the second quarter, %.0f in the last", node, g.name, early, late)
-	if late > maxGrowth*early {
-		t.Errorf("%s, %s: it has not levelled off", node, g.name)
+	quarter := len(samples) / 4
+	page.WriteString("\n| peak | node | second quarter | last quarter |\n| --- | --- | ---: | ---: |\n")
+	for _, g := range gauges() {
+		for i, n := range c.Nodes {
+			values := g.series(samples, i)
+			early, late := slices.Max(values[quarter:2*quarter]), slices.Max(values[3*quarter:])
+			line(page, g.name, n.Name, math.Round(early), math.Round(late))
+			if late > maxGrowth*early {
+				t.Errorf("%s, %s: it has not levelled off", n.Name, g.name)
+			}
+		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/client/counters"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
@@ -29,9 +31,13 @@ const (
 	soakName = "soak"
 	// probeAge is the time between a write and its check. Each fault falls between many such pairs.
 	probeAge = 30 * time.Second
+	// retention is how long counters and completed tasks are kept.
+	retention = 2 * time.Minute
+	// soakUsers share the sessions, because each user keeps a history.
+	soakUsers = 200
 )
 
-// A probe keeps writing items of one data type. Later it checks each item and deletes it, so its data does not grow.
+// A probe keeps writing items of one data type. Later it checks each item. Items are then deleted or expire, so its data does not grow.
 type probe struct {
 	name     string
 	interval time.Duration
@@ -41,14 +47,14 @@ type probe struct {
 // verify checks an item, and returns an error if it is lost or has changed.
 type verify func(ctx context.Context) error
 
-// run writes until ctx ends, and then checks the remaining items.
-func (p probe) run(ctx context.Context, t *testing.T) {
+// run writes until ctx ends, and then checks the remaining items. It returns how many items it has checked, and how many writes had an
+// unknown outcome.
+func (p probe) run(ctx context.Context, t *testing.T) (checked, unknown int) {
 	type item struct {
 		at     time.Time
 		verify verify
 	}
 	var pending []item
-	var checked, unknown int
 	calls := context.WithoutCancel(ctx)
 	for n := 0; ctx.Err() == nil || len(pending) > 0; n++ {
 		if sleep.For(ctx, p.interval) == nil {
@@ -71,10 +77,10 @@ func (p probe) run(ctx context.Context, t *testing.T) {
 			pending, checked = pending[1:], checked+1
 		}
 	}
-	t.Logf("%s: %d items checked, %d writes of unknown outcome", p.name, checked, unknown)
 	if checked == 0 {
 		t.Errorf("%s: nothing was checked", p.name)
 	}
+	return checked, unknown
 }
 
 // found returns the error of a read, or an error if it has not found an item.
@@ -102,19 +108,21 @@ func prepareProbes(ctx context.Context, c *client.Client) error {
 		errorOf(c.Notifications().PutTemplate(ctx, &notifications.Template{
 			TemplateId: soakName, Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Language: "en", Title: "Hello", Body: "Hello"}},
 		})),
+		errorOf(c.Queues().Configure(ctx, soakName, queues.Settings{Retention: new(retention)})),
 		errorOf(c.Files().PutSpace(ctx, &files.Space{Space: soakName})),
 		errorOf(c.Activity(soakName).Put(ctx, nil)),
 		errorOf(c.Suggest(soakName).Put(ctx, &suggest.Settings{})),
 	)
 }
 
+// probes writes seldom where something stays for days: audit records of deletions, events and samples.
 func probes(c *client.Client) []probe {
 	const often, seldom = 20 * time.Millisecond, 500 * time.Millisecond
 	w := writer{c}
 	return []probe{
-		{"rate limits", often, w.limit}, {"sessions", often, w.session}, {"links", often, w.link}, {"flags", seldom, w.flag},
+		{"rate limits", often, w.limit}, {"sessions", often, w.session}, {"links", seldom, w.link}, {"flags", seldom, w.flag},
 		{"queues", often, w.task}, {"counters", often, w.counter}, {"notifications", seldom, w.notification}, {"files", seldom, w.file},
-		{"activity", seldom, w.event}, {"metrics", often, w.sample}, {"autocomplete", seldom, w.phrase},
+		{"activity", seldom, w.event}, {"metrics", seldom, w.sample}, {"autocomplete", seldom, w.phrase},
 	}
 }
 
@@ -128,11 +136,11 @@ func (w writer) limit(ctx context.Context, id string) (verify, error) {
 	}, errorOf(w.Limits().Check(ctx, limits.Request{Client: id}))
 }
 
-func (w writer) session(ctx context.Context, id string) (verify, error) {
-	login, err := w.Sessions().Create(ctx, sessions.Login{UserID: id})
+func (w writer) session(ctx context.Context, _ string) (verify, error) {
+	login, err := w.Sessions().Create(ctx, sessions.Login{UserID: fmt.Sprint("user-", rand.IntN(soakUsers))})
 	return func(ctx context.Context) error {
 		session, err := w.Sessions().Validate(ctx, login.Token)
-		return errors.Join(found(session.Valid, err), errorOf(w.Sessions().EraseUser(ctx, id)))
+		return errors.Join(found(session.Valid, err), errorOf(w.Sessions().Logout(ctx, login.Token)))
 	}, err
 }
 
@@ -157,15 +165,23 @@ func (w writer) task(ctx context.Context, id string) (verify, error) {
 	taskID, err := w.Queues().Enqueue(ctx, queues.NewTask{Queue: soakName, Payload: []byte(id)})
 	return func(ctx context.Context) error {
 		task, err := w.Queues().Task(ctx, taskID)
-		return errors.Join(found(err == nil && string(task.Payload) == id, err), w.Queues().DeleteTask(ctx, taskID))
+		return errors.Join(found(err == nil && string(task.Payload) == id, err), w.completeOldest(ctx))
 	}, err
+}
+
+func (w writer) completeOldest(ctx context.Context) error {
+	leased, err := w.Queues().Lease(ctx, queues.LeaseRequest{Queue: soakName})
+	if err := found(len(leased) == 1, err); err != nil {
+		return err
+	}
+	return errorOf(w.Queues().Complete(ctx, leased[0]))
 }
 
 func (w writer) counter(ctx context.Context, id string) (verify, error) {
 	return func(ctx context.Context) error {
 		counter, err := w.Counters().Get(ctx, id)
-		return errors.Join(found(counter.Value == 1, err), errorOf(w.Counters().Delete(ctx, id)))
-	}, errorOf(w.Counters().Add(ctx, id, 1))
+		return found(counter.Value == 1, err)
+	}, errorOf(w.Counters().Add(ctx, id, 1, counters.TTL(retention)))
 }
 
 func (w writer) notification(ctx context.Context, id string) (verify, error) {
