@@ -220,9 +220,9 @@ MEASURE := cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/re
 OVERVIEW := go run ./cluster-tests/results/overview docs/results
 
 .PHONY: bench-all bench bench-program
-bench-all: bench bench-splits bench-console ## replace all tables of docs/results/benchmarks.md in one run (50 minutes; needs redis-server)
+bench-all: bench bench-splits bench-console ## replace all tables of docs/results/benchmarks.md in one run (an hour; needs redis-server)
 
-bench: bench-program ## compare Holdfast with etcd, Redis, flagd and NATS (30 minutes; needs redis-server)
+bench: bench-program ## compare Holdfast with etcd, Redis, flagd and NATS (45 minutes; needs redis-server)
 	$(MEASURE) -work limits $(BENCH_FLAGS)
 	$(MEASURE) -work sessions $(BENCH_FLAGS)
 	$(MEASURE) -work links $(BENCH_FLAGS)
