@@ -206,11 +206,11 @@ soak: ## idle nodes, and then all data types under faults for SOAK_MINUTES (120)
 	SOAK_MINUTES=$${SOAK_MINUTES:-120} SOAK_DIR=$${SOAK_DIR:-$(CURDIR)/docs/results} go test -tags soak -count 1 -timeout 0 -v -run TestSoak ./cluster-tests/chaos
 
 .PHONY: sim-splits chaos-splits
-sim-splits: ## split the shards of simulated clusters under faults until OPS (10000000) operations are checked
-	OPS=$${OPS:-10000000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/sim
+sim-splits: ## split the shards of simulated clusters under faults until OPS (250000) operations of all data types are checked; with BURST=1024, most are checks of limits
+	OPS=$${OPS:-250000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/sim
 
-chaos-splits: ## split the shards of real processes under faults until OPS (10000000) operations are checked
-	OPS=$${OPS:-10000000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/chaos
+chaos-splits: ## split the shards of real processes under faults until OPS (100000) operations of all data types are checked; with BURST=2048, most are checks of limits
+	OPS=$${OPS:-100000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/chaos
 
 .PHONY: suggest-scan
 suggest-scan: ## compare autocomplete with a plain scan for SCAN_QUERIES (100000) queries on 20,000 changing phrases

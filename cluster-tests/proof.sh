@@ -40,9 +40,8 @@ run() {
 	local niceness=$1 part begun result settings
 	for part in "${@:2}"; do
 		[[ " ${chosen[*]} " == *" $part "* ]] || continue
-		# Real processes are much slower, so only the simulation has these tests at their full size.
+		# Real processes are much slower, so only the simulation has this test at its full size.
 		case $part in
-		chaos-splits) settings=OPS=${OPS:-2000000} ;;
 		chaos-tasks) settings=TASKS=${TASKS:-100000} ;;
 		*) settings= ;;
 		esac

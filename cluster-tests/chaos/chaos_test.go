@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
@@ -20,6 +21,7 @@ type settings struct {
 	minutes float64
 	kinds   []string
 	nodes   int
+	burst   int // see TestManySplits
 	seed    uint64
 	length  time.Duration // of a history
 	dir     string        // where the artefacts of every history are kept
@@ -41,7 +43,7 @@ func readSettings(t *testing.T) settings {
 	}
 	s := settings{
 		minutes: number("CHAOS_MINUTES"), length: time.Duration(number("CHAOS_SECONDS") * float64(time.Second)), nodes: int(number("CHAOS_NODES")), seed: uint64(number("CHAOS_SEED")),
-		dir: os.Getenv("CHAOS_DIR"), out: os.Getenv("CHAOS_OUT"),
+		dir: os.Getenv("CHAOS_DIR"), out: os.Getenv("CHAOS_OUT"), burst: int(number("BURST")),
 	}
 	if kinds := os.Getenv("CHAOS_KINDS"); kinds != "" {
 		s.kinds = strings.Split(kinds, ",")
@@ -73,7 +75,7 @@ const historyLength = 45 * time.Second
 
 // plan returns the plan for a kind of history.
 func (s *settings) plan(kind string, nodes int) *Plan {
-	p := &Plan{Name: kind, Kinds: []string{kind}, Nodes: nodes, Length: s.length}
+	p := &Plan{Name: kind, Kinds: []string{kind}, Nodes: nodes, Length: s.length, Even: true}
 	switch kind {
 	case mixed:
 		p.Kinds = nil
@@ -154,10 +156,11 @@ func TestChaos(t *testing.T) {
 	}
 	deadline := time.Now().Add(time.Duration(s.minutes * float64(time.Minute)))
 	sums := make(map[string]*tally)
-	for i := 0; i < len(kinds) || time.Now().Before(deadline); i++ { // each kind at least once
+	shares := make(models.Shares)
+	run := func(i int, types []models.Type) {
 		// Three and five nodes alternate. In the next round, each kind has the other number.
 		p := s.plan(kinds[i%len(kinds)], cmp.Or(s.nodes, []int{3, 5}[(i+i/len(kinds)*(len(kinds)+1))%2]))
-		p.Seed = s.seed + uint64(i)
+		p.Seed, p.Types = s.seed+uint64(i), types
 		name := fmt.Sprintf("%03d-%s-%d", i, p.Name, p.Nodes)
 		t.Logf("history %d, of %d kinds: %s, %d nodes; histories begin for another %v", i+1, len(kinds), p.Name, p.Nodes, max(0, time.Until(deadline)).Round(time.Second))
 		t.Run(name, func(t *testing.T) {
@@ -168,6 +171,7 @@ func TestChaos(t *testing.T) {
 				sums[p.Name] = newTally()
 			}
 			sums[p.Name].add(res)
+			shares.Add(res.Shares)
 			if s.out == "" {
 				return
 			}
@@ -175,6 +179,37 @@ func TestChaos(t *testing.T) {
 				t.Error(err)
 			}
 		})
+	}
+	i := 0
+	for ; i < len(kinds) || time.Now().Before(deadline); i++ { // each kind at least once
+		run(i, nil)
+	}
+	if len(s.kinds) == 0 {
+		catchUp(t, shares, func(types []models.Type) {
+			run(i, types)
+			i++
+		})
+	}
+	t.Log("\n" + shares.Table())
+}
+
+// catchUp runs further histories with the data types that have less than a twentieth of the operations, and fails the
+// test if that does not help. A type can fall short by chance: some faults leave much less time for work than others.
+// The histories must add to shares.
+func catchUp(t *testing.T, shares models.Shares, history func(types []models.Type)) {
+	t.Helper()
+	const most = 6
+	for n := 0; !t.Failed(); n++ {
+		names := shares.Lacking(all.Types())
+		switch {
+		case len(names) == 0:
+			return
+		case n == most:
+			t.Errorf("less than a twentieth of the operations were on %q: %v", names, shares)
+		default:
+			t.Logf("a further history follows, for %q", names)
+			history(models.Only(all.Types(), names))
+		}
 	}
 }
 

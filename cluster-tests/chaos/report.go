@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/results"
 )
 
@@ -36,13 +37,14 @@ type tally struct {
 
 	Gaps   map[string][]time.Duration // by kind of fault
 	Looked map[string]int             // what the data types' own checks examined
-	ByType map[string]int             // operations that were compared with the models, by data type
+	Shares models.Shares
+	ByType map[string]int // operations that were compared with the models, by data type
 }
 
 func newTally() *tally {
 	return &tally{
 		Date: time.Now().UTC().Format(time.DateOnly), Commit: results.Commit(), Gaps: make(map[string][]time.Duration), Looked: make(map[string]int), ByType: make(map[string]int),
-		Machine: fmt.Sprintf("%d CPUs, %s", runtime.NumCPU(), runtime.Version()),
+		Shares: make(models.Shares), Machine: fmt.Sprintf("%d CPUs, %s", runtime.NumCPU(), runtime.Version()),
 	}
 }
 
@@ -67,6 +69,7 @@ func (y *tally) add(r *Result) {
 	for name, n := range r.ByType {
 		y.ByType[name] += n
 	}
+	y.Shares.Add(r.Shares)
 	y.Violations += len(r.Violations)
 	for kind, gaps := range r.Gaps {
 		y.Gaps[kind] = append(y.Gaps[kind], gaps...)
@@ -89,7 +92,7 @@ func (y *tally) add(r *Result) {
 
 // sum adds up the figures of all kinds.
 func (f figures) sum() (all tally) {
-	all.Looked, all.ByType = make(map[string]int), make(map[string]int)
+	all.Looked, all.ByType, all.Shares = make(map[string]int), make(map[string]int), make(models.Shares)
 	for _, y := range f {
 		all.Histories += y.Histories
 		all.Faults += y.Faults
@@ -112,6 +115,7 @@ func (f figures) sum() (all tally) {
 		for name, n := range y.ByType {
 			all.ByType[name] += n
 		}
+		all.Shares.Add(y.Shares)
 		all.Violations += y.Violations
 		all.Healing = max(all.Healing, y.Healing)
 	}
@@ -150,6 +154,7 @@ func (f figures) page() string {
 	}
 	all := f.sum()
 	all.line(&b, "**all**", "")
+	b.WriteString("\n" + all.Shares.Table())
 	f.gaps(&b)
 	fmt.Fprintf(&b, "\n%d processes were killed with SIGKILL; in %d cases a leader was among them. Replicas received %d whole states. Measured on %s.\n\nAnswers that were checked:\n\n",
 		all.Kills, all.LeaderKills, all.Received, strings.Join(machines, " and "))

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
 // Result is the result of one history.
@@ -27,6 +28,8 @@ type Result struct {
 	Definite int `json:"definite"`
 	Unknown  int `json:"unknown"`
 	Failed   int `json:"failed"`
+	// Shares has the operations by data type.
+	Shares models.Shares `json:"shares"`
 	// Dropped is how many operations of patient clients failed or have an unknown outcome. Excused is how many of these
 	// met a fault that left no majority.
 	Dropped int `json:"dropped"`
@@ -99,6 +102,7 @@ func (r *run) finish(within time.Duration) *Result {
 	ops := r.w.history.Ops()
 	res := r.newResult()
 	res.Network, res.Length, res.Faults, res.Notes, res.Received = r.c.net.String(), r.w.now(), r.faults, r.notes, r.received
+	res.Shares = r.w.history.Counts()
 	for _, o := range ops {
 		switch o.Outcome {
 		case history.Definite:
@@ -151,6 +155,7 @@ func (r *run) finish(within time.Duration) *Result {
 	}
 	r.t.Logf("%d operations, %d of unknown outcome, %d failed, %d of them of patient clients; %d faults, %d elections; checked: %d operations by replay, %d by porcupine, %d log entries",
 		res.Definite, res.Unknown, res.Failed, res.Dropped, len(res.Faults), res.Elections, res.Replayed, res.Sampled, res.Entries)
+	r.t.Logf("operations by data type: %v", res.Shares)
 	for kind, gaps := range res.Gaps {
 		r.t.Logf("pauses in writes after %s, %s", kind, spread(gaps))
 	}
@@ -199,7 +204,6 @@ func (r *run) lastLook(within time.Duration) (settled map[uint32]uint64) {
 
 // strikesWithin is how soon after its beginning a fault stops writes, if it does. movesWithin is the same for planned
 // changes of a leader.
-// changed on purpose.
 const (
 	strikesWithin = 1500 * time.Millisecond
 	movesWithin   = 500 * time.Millisecond

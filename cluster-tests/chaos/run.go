@@ -28,6 +28,7 @@ type Plan struct {
 	Seed      uint64
 	Heartbeat time.Duration // 0 means the default
 	Think     time.Duration // between two steps of a caller, on average; 0 means the default
+	Even      bool          // varies Think, so that all Types get about the same number of operations
 	Pause     time.Duration // between two faults, at least; 0 means the default
 	Dir       string        // for the artefacts; if empty, they are kept only if the test fails
 	Bench     bool          // holdfast bench runs beside the other clients
@@ -178,7 +179,7 @@ func (r *run) work() error {
 	var working sync.WaitGroup
 	defer working.Wait()
 	defer cancel()
-	working.Go(func() { r.w.run(ctx, r.plan.Seed, cmp.Or(r.plan.Think, usualThink)) })
+	working.Go(func() { r.w.run(ctx, &r.plan) })
 	if r.plan.Bench {
 		working.Go(r.bench)
 	}

@@ -9,10 +9,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 )
 
-// This runs one history after another until OPS answers have been compared with the models.
+// This runs one history after another until OPS operations are checked. All data types get about the same number. With
+// BURST, most are checks of limits instead, that many at a time.
 func TestManySplits(t *testing.T) {
 	want, err := strconv.Atoi(os.Getenv("OPS"))
 	if err != nil {
@@ -21,23 +23,26 @@ func TestManySplits(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(7 << 30))
 	s := readSettings(t)
-	checked, splits, moved, faults, byType := 0, 0, 0, make(map[string]int), make(map[string]int)
-	for seed := s.seed; checked < want && !t.Failed(); seed++ {
+	splits, moved, faults, shares := 0, 0, make(map[string]int), make(models.Shares)
+	for seed := s.seed; shares.Total() < want && !t.Failed(); seed++ {
 		name := fmt.Sprint("splits-", seed)
 		t.Run(name, func(t *testing.T) {
 			p := s.plan(splitting, cmp.Or(s.nodes, 3))
-			p.Seed, p.Dir, p.Types = seed, artefacts(t, s.dir, name), all.InBursts(2048)
+			p.Seed, p.Dir = seed, artefacts(t, s.dir, name)
+			p.Types, p.Even = all.InBursts(cmp.Or(s.burst, all.SmallBurst)), s.burst == 0
 			p.Think, p.Pause = 100*time.Millisecond, 2500*time.Millisecond // leaves the CPUs to the bursts
 			res := Run(t, *p)
 			res.complain(t)
-			checked, splits, moved = checked+res.Replayed, splits+res.Splits, moved+res.Moved
+			splits, moved = splits+res.Splits, moved+res.Moved
+			shares.Add(res.Shares)
 			for _, f := range res.Faults {
 				faults[f.Kind]++
 			}
-			for name, n := range res.ByType {
-				byType[name] += n
-			}
 		})
-		t.Logf("so far %d answers checked by replay, %d splits, %d moved operations; by type, with local answers: %v; faults: %v", checked, splits, moved, byType, faults)
+		t.Logf("so far %d operations, %d splits, %d moved operations; faults: %v", shares.Total(), splits, moved, faults)
+	}
+	t.Log("\n" + shares.Table())
+	if names := shares.Lacking(all.Types()); s.burst == 0 && len(names) > 0 {
+		t.Errorf("less than a twentieth of the operations were on %q", names)
 	}
 }

@@ -1,6 +1,7 @@
 package chaos
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -12,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // usualThink is the time between two steps of a client, on average.
@@ -77,10 +79,10 @@ func (w *workload) await(n int) {
 }
 
 // run lets all clients work until ctx ends, and then waits for their last steps.
-func (w *workload) run(ctx context.Context, seed uint64, think time.Duration) {
+func (w *workload) run(ctx context.Context, plan *Plan) {
 	var working sync.WaitGroup
 	n := uint64(0)
-	for _, part := range w.parts {
+	for number, part := range w.parts {
 		for _, caller := range part.Callers() {
 			n++
 			w.callers.Add(1)
@@ -88,12 +90,16 @@ func (w *workload) run(ctx context.Context, seed uint64, think time.Duration) {
 			if cl == w.clients[2] {
 				name = hasty + name
 			}
-			by := w.process(name, cl, rand.New(rand.NewPCG(seed, n)))
+			by := w.process(name, cl, rand.New(rand.NewPCG(plan.Seed, n)))
 			working.Go(func() {
 				for ctx.Err() == nil {
 					_ = caller.Step(by) // the history records errors
 					w.steps.Add(1)
-					time.Sleep(time.Duration(by.Rand.ExpFloat64() * float64(think)))
+					think := cmp.Or(plan.Think, usualThink)
+					if plan.Even {
+						think = w.parts.Pace(number, w.history.Counts(), think)
+					}
+					_ = sleep.For(ctx, time.Duration(by.Rand.ExpFloat64()*float64(think))) // the loop ends with ctx
 				}
 			})
 		}

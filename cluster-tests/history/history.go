@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"sync"
@@ -65,10 +66,12 @@ type History struct {
 
 	mu  sync.Mutex
 	ops []*Op
+	// counts has the number of operations by data type.
+	counts map[string]int
 }
 
 // New starts a history.
-func New() *History { return &History{begin: time.Now()} }
+func New() *History { return &History{begin: time.Now(), counts: make(map[string]int)} }
 
 // Start returns when the history began. The times of its operations are relative to it.
 func (h *History) Start() time.Time { return h.begin }
@@ -85,7 +88,15 @@ func (h *History) Begin(process string, input Input) *Pending {
 	defer h.mu.Unlock()
 	op := &Op{Process: process, Call: time.Since(h.begin), Input: input}
 	h.ops = append(h.ops, op)
+	h.counts[input.DataType()]++
 	return &Pending{h, op}
+}
+
+// Counts returns how many operations have been called so far, by data type.
+func (h *History) Counts() map[string]int {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return maps.Clone(h.counts)
 }
 
 // End records the answer of the SDK.

@@ -25,6 +25,10 @@ type Load interface {
 	Callers() []Caller
 }
 
+// RealCallers is how many callers a load needs with real processes. There, each step waits for disks, and fewer callers
+// could not keep up with the other loads.
+const RealCallers = 4
+
 // Caller is a client that does one step after another.
 type Caller struct {
 	// Reads is set if the caller changes nothing.

@@ -28,30 +28,44 @@ type Type struct {
 	Sim, Chaos func() Load
 }
 
-// Pick returns the types for the run of a seed. Only some keep their loads: the first one, whose leases and policies
-// every run checks, and two or three others. More loads would leave too few operations for each. The other types stay in
-// the list, because nodes send commands of their own: the steps of a file are tasks.
+// Round is how many consecutive seeds Pick needs to use every load. The first seed of a round is a multiple of it.
+const Round = 3
+
+// Pick returns the types for the run of a seed. Only some keep their loads, because more would leave too few operations
+// for each: the first one, whose leases and policies every run checks, and a third of the others. Each of the others has
+// one run in every Round, in changing company.
 func Pick(types []Type, seed uint64) []Type {
-	var names []string // of types with a load
+	others := loaded(types)[1:]
+	rng := rand.New(rand.NewPCG(seed/Round, 0))
+	rng.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
+	var names []string
+	for place := int(seed % Round); place < len(others); place += Round {
+		names = append(names, others[place])
+	}
+	return Only(types, names)
+}
+
+// Only returns all types, but only the first one and the named ones keep their loads. The others stay in the list, because
+// nodes send commands of their own: the steps of a file are tasks.
+func Only(types []Type, names []string) []Type {
+	kept := slices.Clone(types)
+	for i, t := range kept {
+		if t.Name != types[0].Name && !slices.Contains(names, t.Name) {
+			kept[i].Sim, kept[i].Chaos = nil, nil
+		}
+	}
+	return kept
+}
+
+// loaded returns the names of the types that have a load.
+func loaded(types []Type) (names []string) {
 	for _, t := range types {
-		if t.Sim != nil || t.Chaos != nil {
+		hasLoad := t.Sim != nil || t.Chaos != nil
+		if hasLoad && !slices.Contains(names, t.Name) {
 			names = append(names, t.Name)
 		}
 	}
-	rng := rand.New(rand.NewPCG(seed, 0))
-	most := 3 + rng.IntN(2)
-	if len(names) <= most {
-		return types
-	}
-	others := names[1:]
-	rng.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
-	picked := slices.Clone(types)
-	for i, t := range picked {
-		if slices.Contains(others[most-1:], t.Name) {
-			picked[i].Sim, picked[i].Chaos = nil, nil
-		}
-	}
-	return picked
+	return names
 }
 
 // Model is the reference model of one data type in one shard. It only gets commands and operations of its type. Types

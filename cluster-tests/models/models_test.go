@@ -2,37 +2,42 @@ package models
 
 import (
 	"fmt"
-	"slices"
+	"maps"
 	"testing"
 
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-func TestEachRunKnowsAllTypesAndHasThreeOrFourLoads(t *testing.T) {
+func TestEachRoundHasEveryLoadOnceAndTheFirstInEveryRun(t *testing.T) {
 	load := func() Load { return nil }
-	withoutLoad := func(one Type) bool { return one.Sim == nil && one.Chaos == nil }
-	types := []Type{{Name: "first", Sim: load}, {Name: "without a load"}, {Name: "a", Sim: load}}
-	if got := slices.DeleteFunc(slices.Clone(Pick(types, 1)), withoutLoad); len(got) != 2 {
-		t.Errorf("of two types with a load, got %v, want both", got)
-	}
-	for i := range 7 {
+	types := []Type{{Name: "first", Sim: load}, {Name: "without a load"}}
+	want := map[string]int{"first": Round}
+	for i := range 10 {
 		types = append(types, Type{Name: fmt.Sprint("type ", i), Chaos: load})
+		want[fmt.Sprint("type ", i)] = 1
 	}
-	seen := make(map[string]int)
-	for seed := range uint64(100) {
-		got := Pick(types, seed)
-		if len(got) != len(types) {
-			t.Errorf("seed %d: got %d types, want all %d", seed, len(got), len(types))
+	met := make(map[[2]string]bool)
+	for round := range uint64(100) {
+		seen := make(map[string]int)
+		for seed := round * Round; seed < (round+1)*Round; seed++ {
+			got := Pick(types, seed)
+			names := loaded(got)
+			if len(got) != len(types) || len(names) < 4 || len(names) > 5 {
+				t.Fatalf("seed %d: got %d types and the loads %q, want %d types and 4 or 5 loads", seed, len(got), names, len(types))
+			}
+			for i, name := range names {
+				seen[name]++
+				for _, other := range names[:i] {
+					met[[2]string{other, name}] = true
+				}
+			}
 		}
-		if got = slices.DeleteFunc(got, withoutLoad); len(got) != 3 && len(got) != 4 {
-			t.Errorf("seed %d: got %d loads, want 3 or 4", seed, len(got))
-		}
-		for _, one := range got {
-			seen[one.Name]++
+		if !maps.Equal(seen, want) {
+			t.Fatalf("round %d: got %v, want %v", round, seen, want)
 		}
 	}
-	if len(seen) != len(types)-1 || seen["first"] != 100 {
-		t.Errorf("got %v, want each load, and the first one always", seen)
+	if pairs := len(want) * (len(want) - 1) / 2; len(met) != pairs {
+		t.Errorf("%d pairs of loads have met, want all %d", len(met), pairs)
 	}
 }
 

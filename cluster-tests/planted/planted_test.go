@@ -185,7 +185,7 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, error) {
 		opts.Types = []models.Type{limits.Type(), limits.Policies()}
 		opts.Think, opts.Duration = 20*time.Millisecond, time.Minute
 	case halved.name:
-		opts.Types, opts.SplitTo, opts.Think, opts.Duration = all.InBursts(8), 8, time.Second, time.Minute
+		opts.Types, opts.SplitTo, opts.Think, opts.Duration = all.InBursts(all.SmallBurst), 8, time.Second, time.Minute
 	case notified.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), notifications.Type()}
 		opts.Think, opts.Duration = time.Second, time.Minute

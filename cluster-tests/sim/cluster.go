@@ -39,6 +39,8 @@ type Options struct {
 	Duration time.Duration
 	// Think is how long each caller waits between two steps, on average.
 	Think time.Duration
+	// Even varies that wait, so that all Types get about the same number of operations.
+	Even bool
 	// TrailingEntries is how many entries the nodes keep in their logs after a snapshot.
 	TrailingEntries uint64
 	// Checksum is how often replicas compare their states, 5 s by default. A comparison writes the state to disk, so
@@ -70,6 +72,7 @@ const runTime = 10 * time.Minute
 // compared, and so rarely written. Every third is encrypted.
 func FromSeed(seed uint64) Options {
 	o := Options{Seed: seed, Nodes: 3, Shards: 2, Duration: runTime, Think: time.Second, TrailingEntries: 64, Types: models.Pick(all.Types(), seed)}
+	o.Even = true
 	o.Encrypted = seed%3 == 2
 	if seed%4 >= 2 {
 		o.Checksum = 45 * time.Second

@@ -12,6 +12,8 @@ import (
 
 	"github.com/holdfastdb/holdfast/cluster-tests/check"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/cluster-tests/results"
 )
 
@@ -23,6 +25,7 @@ type totals struct {
 	last     uint64
 	faults   map[string]int
 	ops      map[history.Outcome]int
+	shares   models.Shares
 	sum      Report // sums of the numbers
 	sampled  check.Sampled
 	violated map[string]int
@@ -30,7 +33,7 @@ type totals struct {
 }
 
 func newTotals() *totals {
-	return &totals{faults: make(map[string]int), ops: make(map[history.Outcome]int), violated: make(map[string]int)}
+	return &totals{faults: make(map[string]int), ops: make(map[history.Outcome]int), shares: make(models.Shares), violated: make(map[string]int)}
 }
 
 func (s *totals) add(r *Report, sampled *check.Sampled) {
@@ -46,6 +49,7 @@ func (s *totals) add(r *Report, sampled *check.Sampled) {
 	for outcome, n := range r.Ops {
 		s.ops[outcome] += n
 	}
+	s.shares.Add(r.Shares)
 	for _, v := range r.Violations {
 		s.violated[v.Kind]++
 	}
@@ -77,6 +81,14 @@ func (s *totals) faultCount() (sum int) {
 		sum += n
 	}
 	return sum
+}
+
+// wantEveryType fails the test if a data type has less than a twentieth of the operations.
+func (s *totals) wantEveryType(t *testing.T) {
+	t.Helper()
+	if names := s.shares.Lacking(all.Types()); len(names) > 0 {
+		t.Errorf("less than a twentieth of the operations were on %q: %v", names, s.shares)
+	}
 }
 
 // goalSpeed is how many virtual minutes should take one minute of CPU time.
@@ -129,6 +141,7 @@ func (s *totals) page() string {
 	for _, kind := range slices.Sorted(maps.Keys(s.violated)) {
 		row("of these, "+kind, "%d", s.violated[kind])
 	}
+	b.WriteString("\n" + s.shares.Table())
 	fmt.Fprintf(&b, "\n| fault | times |\n| --- | --- |\n")
 	for _, kind := range slices.Sorted(maps.Keys(s.faults)) {
 		row(kind, "%d", s.faults[kind])
@@ -141,14 +154,14 @@ func TestThePageHasTheFigures(t *testing.T) {
 	s := newTotals()
 	r := &Report{
 		Seed: 7, Faulted: 90 * time.Minute, Faults: map[string]int{"kill": 2, "power cut of all": 3}, Ops: map[history.Outcome]int{history.Unknown: 4},
-		Checked: 55, ByType: map[string]int{"sessions": 5}, Looked: map[string]int{"sums": 3}, Violations: []check.Violation{{Kind: check.KindLost}},
+		Shares: models.Shares{"links": 1, "files": 3}, Checked: 55, ByType: map[string]int{"sessions": 5}, Looked: map[string]int{"sums": 3}, Violations: []check.Violation{{Kind: check.KindLost}},
 	}
 	s.add(r, &check.Sampled{Operations: 9})
 	s.add(&Report{Seed: 8, Checked: 1}, &check.Sampled{})
 	s.used = 3 * time.Minute
 	text := s.page()
 	for _, want := range []string{
-		"| seeds | 2, from 7 to 8 |", "| 1.5 hours |", "(goal: 100) | 30: missed |", "power cuts | 3 |", "| 0; 0; 4 |", "with the models | 56;", "| sums | 3 |", "| answers and decisions about sessions | 5 |", "| violations | 1 |", "| of these, lost | 1 |", "| kill | 2 |",
+		"| seeds | 2, from 7 to 8 |", "| 1.5 hours |", "(goal: 100) | 30: missed |", "power cuts | 3 |", "| 0; 0; 4 |", "with the models | 56;", "| sums | 3 |", "| files | 3 | 75.0 % |", "| answers and decisions about sessions | 5 |", "| violations | 1 |", "| of these, lost | 1 |", "| kill | 2 |",
 	} {
 		if !strings.Contains(text, want) {
 			t.Errorf("the page lacks %q:\n%s", want, text)

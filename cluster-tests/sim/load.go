@@ -69,7 +69,7 @@ func patience(rng *rand.Rand) time.Duration {
 func (l *load) run(ctx context.Context) {
 	var working sync.WaitGroup
 	i := 0
-	for _, part := range l.parts {
+	for number, part := range l.parts {
 		for _, caller := range part.Callers() {
 			cl := l.clients[i%(len(l.clients)-1)]
 			if caller.Reads {
@@ -82,6 +82,9 @@ func (l *load) run(ctx context.Context) {
 					alarm := l.c.alarm()
 					_ = caller.Step(w) // the history records errors
 					think := l.c.opts.Think
+					if l.c.opts.Even {
+						think = l.parts.Pace(number, l.history.Counts(), think)
+					}
 					if hurried > 0 {
 						think = time.Millisecond
 					}

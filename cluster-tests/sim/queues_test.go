@@ -31,7 +31,7 @@ func TestManyTasks(t *testing.T) {
 		opts := FromSeed(seed)
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), tasks.InBatches(500)}
 		opts.Duration, opts.Pause, opts.Checksum = 2*time.Minute, 10*time.Second, 100*time.Second
-		opts.Think /= 2
+		opts.Think, opts.Even = opts.Think/2, false
 		simulate(t, opts, fmt.Sprint("make sim-tasks SIM_SEED=", seed), sum)
 	}
 	sum.used = cpu()

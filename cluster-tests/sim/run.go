@@ -23,6 +23,7 @@ type Report struct {
 	Healed   time.Duration // how long the cluster took to recover after the last fault
 	Faults   map[string]int
 	Ops      map[history.Outcome]int
+	Shares   models.Shares
 	Refusals map[string]int // why operations had no effect
 	Terms    int            // elections that led to a leader, over all groups
 	Installs int            // whole states sent to replicas that were too far behind
@@ -83,6 +84,7 @@ func (r *Report) String() string {
 		r.Seed, r.Faulted.Round(time.Second), r.FaultCount(), r.Calm.Round(time.Millisecond), r.Healed.Round(time.Millisecond), r.Ops[history.Definite], r.Ops[history.Failed], r.Ops[history.Unknown], r.Entries, r.Terms, r.Installs, r.Messages)
 	fmt.Fprintf(&b, "  checked: %d answers by the models, which could not answer %d of %d queries, %d decisions from leases, %d shard times, %d of them excused, %d changes seen by nodes, %d hashes of states\n",
 		r.Checked, r.Unclear, r.Queries, r.Lent, r.Timed, r.Excused, r.Watched, r.Sums)
+	fmt.Fprintf(&b, "  operations by data type: %v\n", r.Shares)
 	if r.Splits > 0 {
 		fmt.Fprintf(&b, "  %d splits, %d moved operations\n", r.Splits, r.Moved)
 	}
@@ -198,6 +200,7 @@ func (c *Cluster) simulate(r *Report) error {
 	ops := l.history.Ops()
 	r.Calm, found = judgeService(ops, l.history.Start(), n.spans, l.parts.MayFail)
 	r.Violations = append(r.Violations, found...)
+	r.Shares = l.history.Counts()
 	r.Faults, r.Ops, r.Refusals = n.applied, make(map[history.Outcome]int), make(map[string]int)
 	for _, op := range ops {
 		r.Ops[op.Outcome]++

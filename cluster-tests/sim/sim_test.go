@@ -3,6 +3,7 @@ package sim
 import (
 	"fmt"
 	"log/slog"
+	"math"
 	"os"
 	"path/filepath"
 	"runtime/debug"
@@ -12,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/cluster-tests/results"
 	"github.com/holdfastdb/holdfast/internal/testenv"
@@ -115,7 +117,8 @@ func TestSimulation(t *testing.T) {
 	hours, long := number(t, "SIM_HOURS")
 	switch {
 	case long:
-		first, seeds = uint64(time.Now().Unix()), int(hours*float64(time.Hour)/float64(runTime))+1
+		rounds := max(1, int(math.Ceil(hours*float64(time.Hour)/float64(models.Round*runTime))))
+		first, seeds = uint64(time.Now().Unix())/models.Round*models.Round, rounds*models.Round
 		if chosen {
 			first = uint64(seed)
 		}
@@ -144,6 +147,10 @@ func TestSimulation(t *testing.T) {
 	}
 	if !chosen && !long && (sum.sum.Faulted < 30*time.Minute || sum.faultCount() < 40) {
 		t.Error("less than 30 minutes and 40 faults were simulated")
+	}
+	// In a few rounds, the company of a type decides too much.
+	if seeds >= 6*models.Round {
+		sum.wantEveryType(t)
 	}
 	// In most counters, what follows an operation of unknown outcome cannot be checked.
 	if s := &sum.sampled; !chosen && (s.Operations < 500*seeds || s.Left*10 > s.Operations+s.Left) {

@@ -13,10 +13,12 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
-// withSplits returns the options of a seed in which one or two shards become twelve.
+// withSplits returns the options of a seed in which one or two shards become twelve. With a burst of 0, all data types
+// get about the same number of operations. Otherwise most are checks of limits, that many at a time.
 func withSplits(seed uint64, burst int) Options {
 	o := FromSeed(seed)
-	o.Shards, o.SplitTo, o.Types = 1+uint32(seed/4%2), 12, all.InBursts(burst)
+	o.Shards, o.SplitTo = 1+uint32(seed/4%2), 12
+	o.Types, o.Even = all.InBursts(cmp.Or(burst, all.SmallBurst)), burst == 0
 	o.Duration, o.Think, o.Pause, o.Churn = 2*time.Minute, 3*time.Second, 3*time.Second, seed%4 == 3
 	o.Checksum = max(o.Checksum, 15*time.Second)
 	return o
@@ -24,7 +26,7 @@ func withSplits(seed uint64, burst int) Options {
 
 func TestShardsSplitUnderFaults(t *testing.T) {
 	testenv.Slow(t)
-	opts, sum := withSplits(1, 8), newTotals()
+	opts, sum := withSplits(1, all.SmallBurst), newTotals()
 	opts.SplitTo, opts.Duration, opts.Think = 4, 70*time.Second, time.Second
 	opts.Faults = []string{"split while answers are lost", "split, leader killed at its entry", "splits during a short absence"}
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
@@ -33,7 +35,7 @@ func TestShardsSplitUnderFaults(t *testing.T) {
 	}
 }
 
-// This runs seeds from SIM_SEED on, one on each CPU, until OPS answers have been compared with the models.
+// This runs seeds from SIM_SEED on, one on each CPU, until OPS operations are checked. BURST is for withSplits.
 func TestManySplits(t *testing.T) {
 	want, ok := number(t, "OPS")
 	if !ok {
@@ -49,7 +51,7 @@ func TestManySplits(t *testing.T) {
 	more := func() bool {
 		sum.mu.Lock()
 		defer sum.mu.Unlock()
-		return sum.sum.Checked < int(want) && !t.Failed()
+		return sum.shares.Total() < int(want) && !t.Failed()
 	}
 	t.Run("runs", func(t *testing.T) {
 		for i := range min(runtime.GOMAXPROCS(0), 4, int(want)) {
@@ -57,11 +59,14 @@ func TestManySplits(t *testing.T) {
 				t.Parallel()
 				for more() {
 					seed := next.Add(1) - 1
-					simulate(t, withSplits(seed, cmp.Or(int(burst), 1024)), fmt.Sprint("make sim-splits OPS=1 SIM_SEED=", seed), sum)
+					simulate(t, withSplits(seed, int(burst)), fmt.Sprintf("make sim-splits OPS=1 BURST=%.0f SIM_SEED=%d", burst, seed), sum)
 				}
 			})
 		}
 	})
 	sum.used = cpu()
 	t.Logf("%d splits, %d operations that a shard refused as moved\n%s", sum.sum.Splits, sum.sum.Moved, sum.page())
+	if burst == 0 {
+		sum.wantEveryType(t)
+	}
 }

@@ -37,12 +37,15 @@ func WithoutFlags() []models.Type {
 	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, plain()...)
 }
 
+// SmallBurst is a size for InBursts with which the other data types can keep up with the checks of limits.
+const SmallBurst = 8
+
 // InBursts returns all data types, with loads that spread over all slots and make many calls at once. size is the number
 // of concurrent checks of limits. Other operations cost more, so there are fewer of them.
 func InBursts(size int) []models.Type {
 	return slices.Concat(
-		[]models.Type{limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(16 + size/64)},
+		[]models.Type{limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(min(size, 16) + size/64)},
 		plain(),
-		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32), notifications.Type(), activity.Type(), metrics.Type(), suggest.Type()},
+		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32), notifications.Type(), files.Type(), activity.Type(), metrics.Type(), suggest.Type()},
 	)
 }

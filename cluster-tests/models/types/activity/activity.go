@@ -5,6 +5,7 @@ package activity
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -31,11 +32,16 @@ const maxPeople, maxExports = 1500, 40
 
 // Type returns the data type.
 func Type() models.Type {
-	newLoad := func() models.Load { return &load{} }
-	return models.Type{Name: name, ID: pb.TypeID, Sim: newLoad, Chaos: newLoad}
+	with := func(senders int) func() models.Load {
+		return func() models.Load { return &load{senders: senders} }
+	}
+	return models.Type{Name: name, ID: pb.TypeID, Sim: with(0), Chaos: with(models.RealCallers)}
 }
 
 type load struct {
+	// senders are callers that only send, because exports and deletions keep the first caller waiting for seconds.
+	senders int
+
 	mu      sync.Mutex
 	people  []*person
 	exports int
@@ -92,7 +98,9 @@ func (*load) Prepare(ctx context.Context, by *models.Process) error {
 }
 
 // Callers implements models.Load.
-func (l *load) Callers() []models.Caller { return []models.Caller{{Step: l.step}} }
+func (l *load) Callers() []models.Caller {
+	return append([]models.Caller{{Step: l.step}}, slices.Repeat([]models.Caller{{Step: l.send}}, l.senders)...)
+}
 
 func (l *load) change(f func()) {
 	l.mu.Lock()

@@ -39,11 +39,15 @@ const (
 
 // Type returns the data type.
 func Type() models.Type {
-	newLoad := func() models.Load { return &load{} }
-	return models.Type{Name: name, ID: pb.TypeID, Sim: newLoad, Chaos: newLoad}
+	with := func(callers int) func() models.Load {
+		return func() models.Load { return &load{callers: callers} }
+	}
+	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(models.RealCallers)}
 }
 
 type load struct {
+	callers int
+
 	mu      sync.Mutex
 	uploads []*upload
 	large   int // how many of them have several blocks
@@ -84,7 +88,9 @@ func (*load) Prepare(ctx context.Context, by *models.Process) error {
 }
 
 // Callers implements models.Load.
-func (l *load) Callers() []models.Caller { return []models.Caller{{Step: l.step}} }
+func (l *load) Callers() []models.Caller {
+	return slices.Repeat([]models.Caller{{Step: l.step}}, l.callers)
+}
 
 // maxLarge keeps the large entries of a history below 2 MiB. After that much, nodes delete the beginning of their logs
 // whatever --trailing-entries says, and the checks need whole logs.

@@ -8,6 +8,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
@@ -16,7 +17,7 @@ import (
 // packs them into few frames, which makes them cheap.
 func Bursts(size int) models.Type {
 	newLoad := func() models.Load { return &burstLoad{size: size} }
-	return models.Type{Name: "bursts of checks", Sim: newLoad, Chaos: newLoad}
+	return models.Type{Name: limitsName, Sim: newLoad, Chaos: newLoad}
 }
 
 const (
@@ -69,6 +70,9 @@ func (l *burstLoad) step(by *models.Process) error {
 		return err
 	})
 }
+
+// Unclear implements models.Excuser. Bursts have no queries, and the load of Type judges its own.
+func (l *burstLoad) Unclear([]history.Op, []*history.Op) int { return 0 }
 
 // Finish implements models.Finisher: each counter has every acknowledged check once.
 func (l *burstLoad) Finish(ctx context.Context, by *models.Process) (j models.Judged) {

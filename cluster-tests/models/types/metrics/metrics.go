@@ -33,8 +33,10 @@ const metricCount, seriesCount, maxSamples, maxFolds = 3, 4, 3000, 60
 
 // Type returns the data type.
 func Type() models.Type {
-	newLoad := func() models.Load { return &load{} }
-	return models.Type{Name: name, ID: pb.TypeID, Sim: newLoad, Chaos: newLoad}
+	with := func(callers int) func() models.Load {
+		return func() models.Load { return &load{callers: callers} }
+	}
+	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(models.RealCallers)}
 }
 
 // key names a sample. Its time is in milliseconds since 1970.
@@ -49,6 +51,8 @@ func (k key) value() float64 { return float64(k.time%1000 + 1) }
 func metricName(i int) string { return fmt.Sprint("load", i) }
 
 type load struct {
+	callers int
+
 	mu sync.Mutex
 	// first is the time of the first sample, and each further one is a millisecond later.
 	first        int64
@@ -79,7 +83,9 @@ func (l *load) Prepare(ctx context.Context, by *models.Process) error {
 }
 
 // Callers implements models.Load.
-func (l *load) Callers() []models.Caller { return []models.Caller{{Step: l.step}} }
+func (l *load) Callers() []models.Caller {
+	return slices.Repeat([]models.Caller{{Step: l.step}}, l.callers)
+}
 
 func (l *load) change(f func()) {
 	l.mu.Lock()

@@ -24,8 +24,10 @@ const name = "notifications"
 
 // Type returns the data type.
 func Type() models.Type {
-	newLoad := func() models.Load { return &load{sink: &sink{got: make(map[target][]arrival)}} }
-	return models.Type{Name: name, ID: pb.TypeID, Sim: newLoad, Chaos: newLoad}
+	with := func(pairs int) func() models.Load {
+		return func() models.Load { return &load{pairs: pairs, sink: &sink{got: make(map[target][]arrival)}} }
+	}
+	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(models.RealCallers / 2)}
 }
 
 // The templates. Each message lists the numbers of its sends.
@@ -41,6 +43,7 @@ const frequencyCap = 2
 
 // load gives each step users of its own, so that the judge knows everything that could affect them.
 type load struct {
+	pairs  int // of callers
 	sink   *sink
 	serial atomic.Int64
 
@@ -103,7 +106,9 @@ func (l *load) Prepare(ctx context.Context, by *models.Process) error {
 }
 
 // Callers implements models.Load.
-func (l *load) Callers() []models.Caller { return []models.Caller{{Step: l.deliver}, {Step: l.stop}} }
+func (l *load) Callers() []models.Caller {
+	return slices.Repeat([]models.Caller{{Step: l.deliver}, {Step: l.stop}}, l.pairs)
+}
 
 func (l *load) newUsers(n int) (users []*user) {
 	l.mu.Lock()

@@ -44,8 +44,10 @@ const counted = "counted"
 
 // Type returns the data type.
 func Type() models.Type {
-	newLoad := func() models.Load { return &load{} }
-	return models.Type{Name: name, ID: pb.TypeID, Sim: newLoad, Chaos: newLoad}
+	with := func(callers int) func() models.Load {
+		return func() models.Load { return &load{callers: callers} }
+	}
+	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(models.RealCallers)}
 }
 
 // phrase is what was promised of a phrase. Its times are zero while nothing was.
@@ -61,6 +63,8 @@ type phrase struct {
 func prefixOf(group int) string { return fmt.Sprintf("p%03d-", group) }
 
 type load struct {
+	callers int
+
 	mu     sync.Mutex
 	groups [][]phrase
 	// imported has the groups whose import was answered.
@@ -95,7 +99,9 @@ func (l *load) Prepare(ctx context.Context, by *models.Process) error {
 }
 
 // Callers implements models.Load.
-func (l *load) Callers() []models.Caller { return []models.Caller{{Step: l.step}} }
+func (l *load) Callers() []models.Caller {
+	return slices.Repeat([]models.Caller{{Step: l.step}}, l.callers)
+}
 
 func (l *load) change(f func()) {
 	l.mu.Lock()

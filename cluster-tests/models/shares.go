@@ -1,0 +1,69 @@
+package models
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"time"
+)
+
+// leastShare is the smallest part of the operations that a data type may have in a long test.
+const leastShare = 1.0 / 20
+
+// Shares counts operations by data type.
+type Shares map[string]int
+
+// Add adds the counts of another history.
+func (s Shares) Add(other Shares) {
+	for name, n := range other {
+		s[name] += n
+	}
+}
+
+// Total returns the number of operations of all types.
+func (s Shares) Total() (sum int) {
+	for _, n := range s {
+		sum += n
+	}
+	return sum
+}
+
+// of returns the part of the operations that a type has, from 0 to 1.
+func (s Shares) of(name string) float64 {
+	return float64(s[name]) / float64(max(s.Total(), 1))
+}
+
+// Lacking returns the names of the types that have a load, but less than a twentieth of the operations.
+func (s Shares) Lacking(types []Type) []string {
+	return slices.DeleteFunc(loaded(types), func(name string) bool { return s.of(name) >= leastShare })
+}
+
+// Table returns the shares as a table in Markdown.
+func (s Shares) Table() string {
+	var b strings.Builder
+	b.WriteString("| data type | operations | share |\n| --- | ---: | ---: |\n")
+	for _, name := range slices.Sorted(maps.Keys(s)) {
+		fmt.Fprintf(&b, "| %s | %d | %.1f %% |\n", name, s[name], 100*s.of(name))
+	}
+	return b.String()
+}
+
+// Pace divides or multiplies a wait by at most these factors. A type that is ahead still has to meet the faults.
+const mostHaste, mostDelay = 32, 64
+
+// Pace returns how long a caller of one load should wait between two steps, so that the types of all loads get about the
+// same number of operations. With the average number so far, it waits for think. With a tenth more, it waits twice as long.
+func (l Loads) Pace(load int, sofar Shares, think time.Duration) time.Duration {
+	// The first few operations say little, so each type begins with some.
+	const headStart = 20
+	sum := 0
+	for _, one := range l {
+		sum += sofar[one.of.Name] + headStart
+	}
+	average := float64(sum) / float64(len(l))
+	lead := float64(sofar[l[load].of.Name]+headStart) / average
+	factor := min(max(math.Pow(lead, 8), 1.0/mostHaste), mostDelay)
+	return time.Duration(factor * float64(think))
+}
