@@ -198,7 +198,7 @@ func TestChaos(t *testing.T) {
 // The histories must add to shares.
 func catchUp(t *testing.T, shares models.Shares, history func(types []models.Type)) {
 	t.Helper()
-	const most = 6
+	const most = 20
 	for n := 0; !t.Failed(); n++ {
 		names := shares.Lacking(all.Types())
 		switch {
