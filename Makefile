@@ -29,9 +29,10 @@ SLOW_PACKAGES := ./cluster-tests/check ./cluster-tests/planted ./cluster-tests/s
 GO_TEST := go test -vet=off -timeout 30m -p $(TEST_PACKAGES)
 
 # With this GOGC, the compiler and the linker use more memory and less time.
-vet lint test test-type race test-slow test-clients test-console test-release: export GOGC ?= 300
-# Releases are built without cgo, and so are these tests. With cgo, each test binary that has Pebble needs a second linker.
-test test-type test-slow: export CGO_ENABLED := 0
+vet lint test test-type race test-slow-sim test-slow-real test-clients test-console test-release: export GOGC ?= 300
+# Releases are built without cgo, and so are these tests, which then share their compiled packages. With cgo, each test
+# binary that has Pebble needs a second linker.
+test test-type test-slow-sim test-slow-real test-clients test-console test-release: export CGO_ENABLED := 0
 
 .PHONY: help
 help: ## list the targets
@@ -87,6 +88,7 @@ test: ## unit tests, three processes through a kill -9, and a short simulation; 
 test-type: ## test one data type in all layers, as in T=queues (a minute)
 	@GO_TEST='$(GO_TEST) -short' cluster-tests/type.sh '$(T)'
 
+# .ci/run lists these parts too, to run them side by side.
 .PHONY: test-full
 test-full: race test-slow test-clients test-console test-release ## what make test leaves out: the five targets below
 
@@ -95,15 +97,19 @@ race: export GORACE ?= atexit_sleep_ms=0
 race: ## the unit tests of the packages with goroutines, with the race detector (needs a C compiler)
 	$(GO_TEST) -short -race $(FIRST) ./cluster-tests/sdk ./client/... ./node/... ./console/... ./rpc/... ./internal/... ./storage/...
 
-# The simulation runs in virtual time, so it can use the CPU that the tests with real processes leave idle.
-.PHONY: test-slow
-test-slow: ## the tests that call testenv.Slow, and SLOW_PACKAGES: more simulation, more chaos, the checkers, the SDK with whole nodes
-	@packages=$$(git grep --untracked -lF 'testenv.Slow(' -- '*_test.go' | xargs -n 1 dirname | sort -u | sed 's|^|./|' | grep -vx ./cluster-tests/sim); \
-	nice $(GO_TEST) -count 1 ./cluster-tests/sim & simulation=$$!; \
-	failed=0; \
-	$(GO_TEST) -p 1 -count 1 $$packages $(SLOW_PACKAGES) || failed=1; \
-	wait $$simulation || failed=1; \
-	exit $$failed
+# The names of the tests that call testenv.Slow, as a pattern, and their packages. make test has run all other tests of these.
+SLOW_TESTS = ^($(shell git grep --untracked -hE '^func |testenv[.]Slow' -- '*_test.go' | tr '()' '  ' | awk '/^func / {name = $$2; next} {print name}' | paste -sd '|'))$$
+WITH_SLOW_TESTS = $(sort $(dir $(shell git grep --untracked -lF testenv.Slow -- '*_test.go')))
+
+.PHONY: test-slow test-slow-real test-slow-sim
+test-slow: test-slow-sim test-slow-real ## the tests that call testenv.Slow, and SLOW_PACKAGES: more simulation, more chaos, the checkers, the SDK with whole nodes
+
+test-slow-sim:
+	$(GO_TEST) -count 1 -run '$(SLOW_TESTS)' ./cluster-tests/sim
+
+test-slow-real:
+	$(GO_TEST) -p 1 -count 1 -run '$(SLOW_TESTS)' $(addprefix ./,$(filter-out cluster-tests/sim/ cluster-tests/sdk/,$(WITH_SLOW_TESTS)))
+	$(GO_TEST) -p 1 -count 1 $(SLOW_PACKAGES)
 
 .PHONY: test-clients test-console test-release
 test-clients: ## the real clients of OpenFeature, beanstalkd, Prometheus, OpenTelemetry, tus and Segment, and SeaweedFS, clamd, ffmpeg and DuckDB with real processes
