@@ -1,8 +1,6 @@
 # The linters of make lint. Each one finds a class of bugs; gofmt takes care of style. contextcheck is not used, because it
 # also reports objects that are meant to live longer than the call that creates them.
 version: "2"
-run:
-  timeout: 15m
 linters:
   default: none
   enable:
