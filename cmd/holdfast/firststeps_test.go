@@ -126,6 +126,7 @@ func TestTheDemoHasDataOfEveryTypeAndShellsCompleteItsNames(t *testing.T) {
 		"metric query shop_orders_total":    "region",
 		"suggest try shop esspreso":         "Espresso",
 		"__complete policy get c":           "customers\n",
+		"__complete limit top --policy c":   "customers\n",
 		"__complete link get desk":          "desk-lamp\n",
 		"__complete metric rules get s":     "shop\n",
 		"__complete link domain get g":      "go.shop.example\n",

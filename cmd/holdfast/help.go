@@ -36,15 +36,15 @@ func inGroup(id string, commands ...func(*cli.CLI) *cobra.Command) (grouped []fu
 	return grouped
 }
 
-// names returns the lists from which shells complete arguments.
+// names returns the lists from which shells complete arguments and the values of flags.
 func names() []cli.Names {
 	return []cli.Names{
-		{Below: "policy", Placeholder: "POLICY", Method: "holdfast.v1.Policies/ListPolicies", Field: "name"},
+		{Below: "policy", Placeholder: "POLICY", Method: "holdfast.v1.Policies/ListPolicies", Field: "name", Flags: []string{"policy", "rate-policy"}},
 		{Below: "link", Placeholder: "CODE", Method: "holdfast.links.v1.Links/Search", Field: "short_code"},
 		{Below: "link domain", Placeholder: "NAME", Method: "holdfast.links.v1.Domains/ListDomains", Field: "name"},
-		{Below: "flag", Placeholder: "KEY", Method: "holdfast.flags.v1.Flags/List", Field: "key"},
+		{Below: "flag", Placeholder: "KEY", Method: "holdfast.flags.v1.Flags/List", Field: "key", Flags: []string{"flag"}},
 		{Below: "flag segment", Placeholder: "KEY", Method: "holdfast.flags.v1.Flags/ListSegments", Field: "key"},
-		{Below: "queue", Placeholder: "QUEUE", Method: "holdfast.queues.v1.Queues/ListQueues", Field: "queue"},
+		{Below: "queue", Placeholder: "QUEUE", Method: "holdfast.queues.v1.Queues/ListQueues", Field: "queue", Flags: []string{"queue"}},
 		{Below: "queue schedule", Placeholder: "NAME", Method: "holdfast.queues.v1.Schedules/ListSchedules", Field: "name"},
 		{Below: "queue workflow", Placeholder: "ID", Method: "holdfast.queues.v1.Workflows/ListWorkflows", Field: "workflow_id"},
 		{Below: "counter", Placeholder: "KEY", Method: "holdfast.counters.v1.Counters/List", Field: "key"},
@@ -53,7 +53,7 @@ func names() []cli.Names {
 		{Below: "file", Placeholder: "SPACE", Method: "holdfast.files.v1.Files/ListSpaces", Field: "space"},
 		{Below: "activity", Placeholder: "PROJECT", Method: "holdfast.activity.v1.Activity/ListProjects", Field: "project"},
 		{Below: "metric", Placeholder: "METRIC", Method: "holdfast.metrics.v1.Metrics/ListMetrics", Field: "name"},
-		{Below: "metric database", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListDatabases"},
+		{Below: "metric database", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListDatabases", Flags: []string{"database"}},
 		{Below: "metric rules", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListRules", Field: "name"},
 		{Below: "metric class", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListClasses", Field: "name"},
 		{Below: "metric receiver", Placeholder: "NAME", Method: "holdfast.metrics.v1.Metrics/ListReceivers", Field: "name"},

@@ -14,19 +14,22 @@ import (
 // completeTimeout is how long a shell waits for names.
 const completeTimeout = 2 * time.Second
 
-// Names says where a shell gets the names for the first argument of some commands.
+// Names says where a shell gets the names for the first argument of some commands, and for some flags.
 type Names struct {
 	// Below is the parent of the commands, such as "queue schedule". Placeholder is the argument in their usage lines.
 	Below, Placeholder string
 	// Method is the full name of a method whose response begins with a list. Field holds the name in the list's messages, and is
 	// empty for a list of texts.
 	Method, Field string
+	// Flags also take these names, in all commands.
+	Flags []string
 }
 
-// Complete lets shells complete names for the commands below top, and ignores the entries for other commands. Later entries
-// override earlier ones. It panics if a command, a method or a field does not exist.
+// Complete lets shells complete names for the commands below top. Of the entries for other commands, it uses only the flags.
+// Later entries override earlier ones. It panics if a command, a method or a field does not exist.
 func (c *CLI) Complete(top *cobra.Command, all []Names) {
 	for _, n := range all {
+		c.completeFlags(top, n)
 		words := strings.Fields(n.Below)
 		if words[0] != top.Name() {
 			continue
@@ -36,6 +39,17 @@ func (c *CLI) Complete(top *cobra.Command, all []Names) {
 			panic("there is no command " + n.Below)
 		}
 		completeBelow(parent, n.Placeholder, c.completion(n))
+	}
+}
+
+func (c *CLI) completeFlags(cmd *cobra.Command, n Names) {
+	for _, name := range n.Flags {
+		if cmd.Flags().Lookup(name) != nil || cmd.PersistentFlags().Lookup(name) != nil {
+			_ = cmd.RegisterFlagCompletionFunc(name, c.completion(n)) // it fails only if the flag has a function already
+		}
+	}
+	for _, child := range cmd.Commands() {
+		c.completeFlags(child, n)
 	}
 }
 
