@@ -41,7 +41,20 @@ func TestTheShopUsesEveryDataType(t *testing.T) {
 	b.submit("/login", "user", "ann")
 	b.awaitText("Hello, ann")
 	shows("/?q=esspreso", "Espresso Cups, 18 euros, 2 left")
-	b.submit("/buy")
+	sendOrder := func(id string, want int) {
+		t.Helper()
+		got := eval[int](b, `(() => {
+			const fields = new URLSearchParams(new FormData($('[action="/buy"]'))), request = new XMLHttpRequest()
+			fields.set('order', %s || fields.get('order'))
+			request.open('POST', '/buy', false)
+			request.send(fields)
+			return request.status
+		})()`, id)
+		check(t, expect(got == want, "the order %q got the status %d, want %d", id, got, want))
+	}
+	sendOrder("not an id", 400)
+	sendOrder("", 200)
+	b.submit("/buy") // the same form again, which must not take a second item
 	shows("/", "Your Espresso Cups is on its way")
 	b.awaitText("Espresso Cups, 18 euros, 1 left")
 	b.follow("Invoice for Espresso Cups")
