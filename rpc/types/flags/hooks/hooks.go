@@ -9,13 +9,11 @@ import (
 	"regexp"
 	"slices"
 	"sync"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/duty"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -83,19 +81,11 @@ func secretPlace(w *pb.StoredWebhook) []byte {
 
 // change edits the record of a webhook, which is empty if there is none. After a concurrent change, it calls edit again.
 func (s *Service) change(ctx context.Context, name string, edit func(*pb.StoredWebhook) error) error {
-	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
-	defer cancel()
-	for {
-		stored, _ := s.settings.Get(name)
-		w := cmp.Or(proto.CloneOf(stored.Value), &pb.StoredWebhook{})
-		if err := edit(w); err != nil {
-			return err
-		}
-		_, err := s.settings.Put(ctx, name, w, stored.Revision)
-		if serve.CodeOf(err) != fsm.Conflict || sleep.For(ctx, 20*time.Millisecond) != nil {
-			return err
-		}
-	}
+	_, err := s.settings.Update(ctx, name, func(old *pb.StoredWebhook) (*pb.StoredWebhook, error) {
+		w := cmp.Or(proto.CloneOf(old), &pb.StoredWebhook{})
+		return w, edit(w)
+	})
+	return err
 }
 
 func (s *Service) check(q *pb.PutWebhookRequest) error {

@@ -8,6 +8,7 @@ import (
 	"encoding/base64"
 	"fmt"
 	"io"
+	"math"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -44,6 +45,9 @@ type replica struct {
 }
 
 func (r replica) IsLeader() bool { return r.leads }
+
+// Applied is never behind, because the nodes share their catalog.
+func (replica) Applied() fsm.Applied { return fsm.Applied{Index: math.MaxUint64} }
 
 func (m *member) Replica(uint32) (serve.Replica, bool) { return replica{leads: m.leads.Load()}, true }
 

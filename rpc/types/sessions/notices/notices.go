@@ -5,10 +5,10 @@
 package notices
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/proto"
@@ -16,7 +16,6 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
-	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
@@ -95,23 +94,11 @@ func (s *service) current() *pb.NoticeSettings {
 
 // change stores the next version of the settings. After a concurrent change, it calls edit again.
 func (s *service) change(ctx context.Context, edit func(*pb.NoticeSettings) error) (*pb.NoticeSettings, error) {
-	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
-	defer cancel()
-	for {
-		next := &pb.NoticeSettings{}
-		stored, found := s.settings.Get(settingsName)
-		if found {
-			next = proto.CloneOf(stored.Value)
-		}
+	return s.settings.Update(ctx, settingsName, func(old *pb.NoticeSettings) (*pb.NoticeSettings, error) {
+		next := cmp.Or(proto.CloneOf(old), &pb.NoticeSettings{})
 		next.Version++
-		if err := edit(next); err != nil {
-			return nil, err
-		}
-		_, err := s.settings.Put(ctx, settingsName, next, stored.Revision)
-		if serve.CodeOf(err) != fsm.Conflict || sleep.For(ctx, 20*time.Millisecond) != nil {
-			return next, err
-		}
-	}
+		return next, edit(next)
+	})
 }
 
 // call runs a command or query in a shard.
