@@ -19,7 +19,7 @@ type Query struct {
 	CreatedBefore, CreatedAfter      time.Time
 	// Suspicious selects sessions that are flagged or require a step-up, Impersonated those with an impersonator.
 	Suspicious, Impersonated bool
-	// PageSize is 100 by default and at most 500.
+	// PageSize is 100 by default and at most 1000. A page has no more than 500 sessions.
 	PageSize uint32
 	// From is Page.Next of the previous page.
 	From string

@@ -33,7 +33,7 @@ func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, q
 	}
 	from, err := base64.RawURLEncoding.DecodeString(q.GetPageToken())
 	if err != nil || len(from) > MaxField+1 {
-		return "", Invalidf("page_token is not valid: use the next_page_token of the previous page")
+		return "", ErrPageToken
 	}
 	var page message.Listed
 	for _, keys := range rangesOf(patterns, max(q.GetPrefix(), string(from)), q.GetPrefix()+afterAll) {

@@ -1430,7 +1430,7 @@ type SearchSessionsRequest struct {
 	// Only sessions with an impersonator.
 	Impersonated bool   `protobuf:"varint,8,opt,name=impersonated,proto3" json:"impersonated,omitempty"`
 	Service      string `protobuf:"bytes,9,opt,name=service,proto3" json:"service,omitempty"`
-	// Maximum number of sessions: 1 to 500, 100 by default.
+	// Maximum number of sessions: 1 to 1000, 100 by default. A page has no more than 500.
 	PageSize uint32 `protobuf:"varint,10,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// next_page_token of the previous page.
 	PageToken     string `protobuf:"bytes,11,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`

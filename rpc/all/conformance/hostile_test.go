@@ -208,10 +208,11 @@ func (r *run) attack(s *sample) {
 		return
 	}
 	r.needsItsName(s)
+	r.limitsItsPages(s)
 	list := mutations(r.request(s).ProtoReflect().Descriptor(), 1)
 	// What must be refused goes first. Later, an accepted request may have used up the sample's target.
 	mustRefuse := func(m mutation) bool {
-		return m.never && !slices.Contains(strings.Split(s.value(tolerates), ","), m.field)
+		return m.never && !s.isTolerated(m.field)
 	}
 	for _, first := range []bool{true, false} {
 		for _, m := range list {
@@ -233,7 +234,7 @@ func (r *run) needsItsName(s *sample) {
 	}
 	m := q.ProtoReflect()
 	for _, f := range targets(m.Descriptor()) {
-		if m.Get(f).String() != q.RoutingKey() || slices.Contains(strings.Split(s.value(tolerates), ","), string(f.Name())) {
+		if m.Get(f).String() != q.RoutingKey() || s.isTolerated(string(f.Name())) {
 			continue
 		}
 		m.Clear(f)
@@ -242,6 +243,26 @@ func (r *run) needsItsName(s *sample) {
 		}
 		return
 	}
+}
+
+// limitsItsPages asks a list for the largest page, and for a larger one.
+func (r *run) limitsItsPages(s *sample) {
+	q := r.request(s)
+	f := q.ProtoReflect().Descriptor().Fields().ByName("page_size")
+	if f == nil || s.isTolerated("page_size") {
+		return
+	}
+	for size, want := range map[uint32]string{1000: "", 1001: serve.Invalid.Reason} {
+		q.ProtoReflect().Set(f, protoreflect.ValueOfUint32(size))
+		if got := r.send(call{sample: s, as: r.root, message: q}); got.reason != want {
+			r.t.Errorf("%s: %s with page_size %d got %v, want the reason %q: use serve.PageSize", s.place, s.op, size, got, want)
+		}
+	}
+}
+
+// isTolerated reports whether a note says that a field may have any value.
+func (s *sample) isTolerated(field string) bool {
+	return slices.Contains(strings.Split(s.value(tolerates), ","), field)
 }
 
 func (r *run) try(s *sample, m mutation, mustRefuse bool) {

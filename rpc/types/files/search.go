@@ -42,7 +42,7 @@ func (s *service) planSearch(ctx context.Context, q *pb.ListFilesRequest, user s
 	}
 	search.After, err = base64.RawURLEncoding.DecodeString(q.PageToken)
 	if q.PageToken != "" && (err != nil || len(search.After) != machine.CursorSize) {
-		c.Failf("page_token is not valid: use the next_page_token of the previous page")
+		c.Add(serve.ErrPageToken)
 	}
 	return search, c.Err
 }

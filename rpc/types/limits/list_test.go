@@ -51,7 +51,7 @@ func TestListsHaveTotals(t *testing.T) {
 	create(t, s, "web")
 	create(t, s, "api")
 	var clients []string
-	for i := range defaultPage + 1 {
+	for i := range 101 { // more than a page
 		clients = append(clients, fmt.Sprint(i))
 	}
 	n.shard.Do(catalog.Call(catalog.OpAssign, catalog.Assign{Policy: "api", Clients: clients}))

@@ -5,6 +5,7 @@ import (
 	"math"
 	"regexp"
 	"strings"
+	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -179,19 +180,14 @@ func (s *policies) GetPolicy(ctx context.Context, q *pb.GetPolicyRequest) (*pb.P
 	return policyMessage(&p), nil
 }
 
-const defaultPage = 100
-
-func pageSize(n uint32) int {
-	if n == 0 {
-		return defaultPage
-	}
-	return int(min(n, catalog.MaxPage))
-}
-
 // ListPolicies implements the service.
 func (s *policies) ListPolicies(ctx context.Context, q *pb.ListPoliciesRequest) (*pb.ListPoliciesResponse, error) {
 	if _, ok := catalog.ParsePolicyID(q.PageToken); q.PageToken != "" && !ok {
-		return nil, serve.Invalidf("page_token is not a next_page_token of an earlier response")
+		return nil, serve.ErrPageToken
+	}
+	size, err := serve.PageSize(q.PageSize)
+	if err != nil {
+		return nil, err
 	}
 	scope, err := policy.ParseScope(q.Scope)
 	if q.Scope != "" && err != nil {
@@ -200,7 +196,7 @@ func (s *policies) ListPolicies(ctx context.Context, q *pb.ListPoliciesRequest) 
 	if _, ok := limits.ParseAlgorithm(q.Algorithm); q.Algorithm != "" && !ok {
 		return nil, serve.Invalidf("algorithm %.64q: use one of %s", q.Algorithm, strings.Join(limits.Algorithms(), ", "))
 	}
-	page, total, err := s.page(ctx, catalog.Page{After: q.PageToken, Size: pageSize(q.PageSize)})
+	page, total, err := s.page(ctx, catalog.Page{After: q.PageToken, Size: size})
 	if err != nil {
 		return nil, err
 	}
@@ -404,6 +400,9 @@ func warnOfNames(ctx context.Context, p *catalog.Policy, a *catalog.Assign) {
 	if (a.Blocked || a.Unlimited) && (!p.Active || p.Shadow || p.Rollout < 100) {
 		serve.Warnf(ctx, "policy %s is inactive, in shadow mode or not rolled out to 100 %%, so this may have no effect", p.Name)
 	}
+	if a.To != 0 && a.To <= fsm.Time(time.Now().UnixMilli()) {
+		serve.Warnf(ctx, "effective_to has passed, so the assignment has no effect")
+	}
 	for _, name := range a.Clients {
 		network, isNetwork := policy.Network(name)
 		address, _, _ := strings.Cut(name, "/")
@@ -484,7 +483,11 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	page, err := serve.AskCatalog[catalog.Clients](ctx, s.node, catalog.Call(catalog.OpListClients, catalog.Page{Policy: ref, After: q.PageToken, Size: pageSize(q.PageSize)}))
+	size, err := serve.PageSize(q.PageSize)
+	if err != nil {
+		return nil, err
+	}
+	page, err := serve.AskCatalog[catalog.Clients](ctx, s.node, catalog.Call(catalog.OpListClients, catalog.Page{Policy: ref, After: q.PageToken, Size: size}))
 	if err != nil {
 		return nil, err
 	}

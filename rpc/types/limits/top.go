@@ -38,6 +38,10 @@ func (l *service) Top(ctx context.Context, q *pb.LimitTopRequest) (*pb.LimitTopR
 	if err != nil {
 		return nil, err
 	}
+	size, err := serve.PageSize(q.PageSize)
+	if err != nil {
+		return nil, err
+	}
 	all, missing, err := l.gatherTop(ctx, query)
 	if err != nil {
 		return nil, err
@@ -51,9 +55,9 @@ func (l *service) Top(ctx context.Context, q *pb.LimitTopRequest) (*pb.LimitTopR
 	if after != nil {
 		rows = slices.DeleteFunc(rows, func(row top.Row) bool { return top.Compare(row, *after) <= 0 })
 	}
-	if n := pageSize(q.PageSize); len(rows) > n {
-		rows = rows[:n]
-		token, err := json.Marshal(topCursor{query.Last, &rows[n-1]})
+	if len(rows) > size {
+		rows = rows[:size]
+		token, err := json.Marshal(topCursor{query.Last, &rows[size-1]})
 		if err != nil {
 			return nil, err
 		}

@@ -167,3 +167,13 @@ func TestAllSpellingsOfAnAddressAreOneAssignment(t *testing.T) {
 		}
 	}
 }
+
+func TestAnAssignmentThatHasEndedGetsAWarning(t *testing.T) {
+	s := newSite(t)
+	s.policy("p", "ip", "")
+	for year, want := range map[string]bool{"1999": true, "2100": false} {
+		if got := s.assign("p", "ann", `,"effective_to":"`+year+`-01-01T00:00:00Z"`); strings.Contains(got, "has passed") != want {
+			t.Errorf("%s: got the warnings %s, want one: %t", year, got, want)
+		}
+	}
+}

@@ -49,6 +49,7 @@ func (s *service) update(ctx context.Context, q *pb.UpdateRequest) (*pb.Link, er
 	if err != nil {
 		return nil, err
 	}
+	warnOfExpiry(ctx, q.ExpiresAt)
 	c := &pb.Edit{Address: a, Update: proto.CloneOf(q)}
 	c.Update.ShortCode, c.Update.Domain, c.Update.Password = "", "", nil
 	if q.Password != nil {

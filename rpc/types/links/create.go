@@ -4,6 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
 	"slices"
 
 	"github.com/zeebo/xxh3"
@@ -68,7 +71,15 @@ func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, er
 	if err != nil {
 		return nil, err
 	}
+	warnOfExpiry(ctx, q.ExpiresAt)
 	return s.show(l, originOf(ctx)), nil
+}
+
+// warnOfExpiry warns if a request makes a link expire in the past.
+func warnOfExpiry(ctx context.Context, at *timestamppb.Timestamp) {
+	if at != nil && at.AsTime().Before(time.Now()) {
+		serve.Warnf(ctx, "expires_at has passed, so the link refuses its visitors")
+	}
 }
 
 // insert executes a checked request, and returns the stored link.

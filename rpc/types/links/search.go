@@ -157,7 +157,7 @@ func (s *service) scanOf(q *pb.SearchRequest) (*pb.Scan, error) {
 	scan := &pb.Scan{UserId: q.UserId, Tags: q.Tag, FromMs: q.CreatedAfter.AsTime().UnixMilli()}
 	scan.After, err = base64.RawURLEncoding.Strict().DecodeString(q.PageToken)
 	if err != nil || len(scan.After) > maxTokenBytes || (q.PageToken != "" && !links.IsPosition(scan.After)) {
-		return nil, serve.Invalidf("page_token is not from an earlier response")
+		return nil, serve.ErrPageToken
 	}
 	if q.Domain != "" {
 		scan.Domain = new(domains.Stored(d))

@@ -27,7 +27,7 @@ func planGetInbox(q *pb.RecipientPageRequest, _ serve.Who) (serve.Step, error) {
 	c.Add(err)
 	before, err := parseItemID(cmp.Or(q.PageToken, "0"))
 	if err != nil {
-		c.Add(errPageToken)
+		c.Add(serve.ErrPageToken)
 	}
 	return shards.Step(machine.OpInbox, &state.ReadInbox{User: q.UserId, Id: before, Limit: uint32(size)}, showInbox), c.Err
 }

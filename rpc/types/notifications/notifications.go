@@ -166,14 +166,12 @@ func checkChannels(c *check.Fields, channels []string) {
 
 func accepted[R any](R) proto.Message { return &pb.Accepted{} }
 
-var errPageToken = serve.Invalidf("page_token is not valid: use the next_page_token of the previous page")
-
 // decodePageToken returns the position in a page_token.
 func decodePageToken(token string) ([]byte, error) {
 	const most = 64
 	position, err := base64.RawURLEncoding.DecodeString(token)
 	if err != nil || len(position) > most {
-		return nil, errPageToken
+		return nil, serve.ErrPageToken
 	}
 	return position, nil
 }

@@ -56,7 +56,7 @@ func (e *Engine) getQueue(ctx context.Context, q *pb.QueueRequest) (*pb.Queue, e
 func (e *Engine) listQueues(ctx context.Context, q *pb.ListQueuesRequest) (*pb.ListQueuesResponse, error) {
 	after, err := base64.RawURLEncoding.DecodeString(q.PageToken)
 	if err != nil || serve.CheckText("", string(after)) != nil {
-		return nil, serve.Invalidf("page_token is not the next_page_token of an earlier page")
+		return nil, serve.ErrPageToken
 	}
 	size, err := serve.PageSize(q.PageSize)
 	if err = cmp.Or(err, serve.CheckText("prefix", q.Prefix)); err != nil {
@@ -163,6 +163,11 @@ func (e *Engine) changeQueue(ctx context.Context, queue string, op uint8, comman
 func (e *Engine) deleteQueue(ctx context.Context, q *pb.DeleteQueueRequest) (*pb.Deleted, error) {
 	if err := CheckName("queue", q.Queue); err != nil {
 		return nil, err
+	}
+	// An error would be wrong for a repeated request, whose first attempt has deleted the queue.
+	info := &state.QueueInfo{}
+	if e.read(ctx, q.Queue, queues.OpGetQueue, &state.QueueRef{Queue: q.Queue}, info) == nil && !info.Exists {
+		serve.Warnf(ctx, "there is no queue %q: check the name", q.Queue)
 	}
 	if !q.Force {
 		return &pb.Deleted{}, e.change(ctx, q, q.Queue, queues.OpDeleteQueue, &state.QueueRef{Queue: q.Queue}, &state.Empty{})

@@ -68,6 +68,7 @@ func TestPausingANameThatDoesNotExistIsNoticed(t *testing.T) {
 		n.put("q", `{"type":"mail"}`)
 		n.send(404, "POST queues/typo/pause", "")
 		n.send(404, "POST queues/typo/resume", "")
+		same(t, "warnings for a wrong name", fmt.Sprint(n.send(200, "DELETE queues/qq", "")["warnings"]), `[there is no queue "qq": check the name]`)
 		same(t, "warnings for a type that exists", n.send(200, "POST queues/q/pause", `{"type":"mail"}`)["warnings"], nil)
 		same(t, "warnings", fmt.Sprint(n.send(200, "POST queues/q/pause", `{"type":"mial"}`)["warnings"]), `[queue "q" has no tasks of the type "mial": check the name]`)
 	})

@@ -153,7 +153,7 @@ func (e *Engine) listWorkflows(ctx context.Context, q *pb.ListWorkflowsRequest) 
 	c.Add(err)
 	after, err := base64.RawURLEncoding.DecodeString(q.PageToken)
 	if err != nil || len(after) > serve.MaxField {
-		c.Failf("page_token is not the next_page_token of an earlier page")
+		c.Add(serve.ErrPageToken)
 	}
 	if !slices.Contains([]string{"", "running", "completed", "failed", "cancelled"}, q.State) {
 		c.Failf("state %.40q: use running, completed, failed or cancelled", q.State)

@@ -1,7 +1,6 @@
 package sessions
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -14,9 +13,8 @@ import (
 )
 
 const (
-	defaultFound = 100
-	maxFound     = 500 // so that a page of the largest sessions fits into a gRPC message
-	maxScans     = 20  // pages that one call reads from shards
+	maxFound = 500 // so that a page of the largest sessions fits into a gRPC message
+	maxScans = 20  // pages that one call reads from shards
 )
 
 func parseSearch(q *pb.SearchSessionsRequest) (*filter, error) {
@@ -43,15 +41,20 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 	if err != nil {
 		return nil, err
 	}
+	size, err := serve.PageSize(q.PageSize)
+	if err != nil {
+		return nil, err
+	}
+	size = min(size, maxFound)
 	at, err := parseCursor(q.PageToken)
 	oneUser, user := q.UserId != "", userKey(q.UserId)
 	if oneUser && q.PageToken == "" { // the sessions of a user are adjacent
 		at = cursor{uint32(user.Slot()), sessions.Key{User: user}}
 	}
 	if err != nil || (oneUser && at.after.User != user) {
-		return nil, serve.Invalidf("page_token is not a next_page_token of the same search")
+		return nil, serve.ErrPageToken
 	}
-	m, size := &pb.SearchSessionsResponse{}, int(min(cmp.Or(q.PageSize, defaultFound), maxFound))
+	m := &pb.SearchSessionsResponse{}
 	if q.PageToken == "" && !oneUser && *f == (filter{kind: f.kind}) {
 		if m.Total, err = s.total(ctx, q.Type); err != nil {
 			return nil, err

@@ -89,7 +89,7 @@ func parsePlace(token string) (p place, _ error) {
 		return place{time: -1}, nil
 	}
 	if _, err := fmt.Sscanf(token, "%d.%x", &p.time, &p.ids); err != nil || token != p.token() {
-		return p, serve.Invalidf("page_token is not the next_page_token of an answer")
+		return p, serve.ErrPageToken
 	}
 	return p, nil
 }

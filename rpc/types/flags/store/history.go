@@ -28,7 +28,7 @@ func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kin
 	}
 	from, err := strconv.ParseUint(cmp.Or(position, "0"), 10, 32)
 	if err != nil {
-		return nil, errPageToken
+		return nil, serve.ErrPageToken
 	}
 	set, err := s.Current(ctx, id)
 	if err != nil {
@@ -79,7 +79,7 @@ func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.Hi
 	if number, item, _ := strings.Cut(position, " "); position != "" {
 		revision, err := strconv.ParseUint(number, 10, 32)
 		if err != nil {
-			return nil, errPageToken
+			return nil, serve.ErrPageToken
 		}
 		end = logEntry{min(uint32(revision), end.revision), item}
 	}

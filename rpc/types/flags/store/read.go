@@ -71,14 +71,12 @@ func itemOf(name eval.Name, v *pb.Version) *pb.Item {
 	}
 }
 
-var errPageToken = serve.Invalidf("page_token is not valid: use next_page_token of the previous page")
-
 func pageToken(position string) string { return base64.RawURLEncoding.EncodeToString([]byte(position)) }
 
 func parsePage(asked uint32, token string) (size int, position string, err error) {
 	text, err := base64.RawURLEncoding.DecodeString(token)
 	if err != nil {
-		return 0, "", errPageToken
+		return 0, "", serve.ErrPageToken
 	}
 	size, err = serve.PageSize(asked)
 	return size, string(text), err

@@ -57,6 +57,21 @@ func TestOnlyTargetsBelowTheBaseURLLeadBack(t *testing.T) {
 	})
 }
 
+func TestAnExpiryInThePastGetsAWarning(t *testing.T) {
+	run(t, settings{}, func(t *testing.T, s *site) {
+		for year, want := range map[string]bool{"1999": true, "2100": false} {
+			expiry := `"expires_at": "` + year + `-01-01T00:00:00Z"`
+			created := s.api("POST", "links", `{"long_url": "https://example.org/", "alias": "in-`+year+`", `+expiry+`}`, 200)
+			changed := s.api("PATCH", "links/in-"+year, `{`+expiry+`}`, 200)
+			for _, answer := range []map[string]any{created, changed} {
+				if got := fmt.Sprint(answer["warnings"]); strings.Contains(got, "has passed") != want {
+					t.Errorf("%s: got the warnings %s, want one: %t", year, got, want)
+				}
+			}
+		}
+	})
+}
+
 func TestANewDomainWarnsOfTheLinksThatItBlocks(t *testing.T) {
 	run(t, settings{}, func(t *testing.T, s *site) {
 		s.create("docs")

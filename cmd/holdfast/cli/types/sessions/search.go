@@ -55,7 +55,7 @@ func newSearch(c *cli.CLI) *cobra.Command {
 	f.StringVar(&q.Service, "service", "", "name of a service")
 	f.BoolVar(&q.Suspicious, "suspicious", false, "only sessions that are flagged or require a step-up")
 	f.BoolVar(&q.Impersonated, "impersonated", false, "only sessions with an impersonator")
-	f.Uint32Var(&q.PageSize, "page-size", 100, "number of sessions to list, up to 500")
+	f.Uint32Var(&q.PageSize, "page-size", 100, "number of sessions to list; a page has up to 500")
 	f.StringVar(&q.PageToken, "page-token", "", "continue a search with the same conditions")
 	return cmd
 }
