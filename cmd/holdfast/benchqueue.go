@@ -193,6 +193,10 @@ func (b *queueBench) cleanup(ctx context.Context) error {
 }
 
 func (b *queueBench) delete(ctx context.Context, queue string) error {
+	// A queue that never had a task does not exist, and its deletion would print a warning.
+	if q, err := b.api.Queue(ctx, queue); err == nil && q.GetTotals().GetEnqueued() == 0 {
+		return nil
+	}
 	if _, err := b.api.StartJob(ctx, queues.DeleteTasks, queues.Filter{Queue: queue, All: true}, 0); err != nil {
 		return err
 	}

@@ -7,6 +7,7 @@ import (
 	"net"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
@@ -50,7 +51,12 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 		return nil, err
 	}
 	cfg.Addrs, cfg.HTTPURLs = c.Addrs, c.HTTPURLs
-	cfg.OnWarning = func(_ context.Context, warning string) { c.Warnf("%s", warning) }
+	var printing sync.Mutex // some commands make several calls at once
+	cfg.OnWarning = func(_ context.Context, warning string) {
+		printing.Lock()
+		defer printing.Unlock()
+		c.Warnf("%s", warning)
+	}
 	cl, err := client.Dial(ctx, cfg)
 	switch {
 	case errors.Is(err, client.ErrInvalid):
