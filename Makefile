@@ -40,7 +40,7 @@ help: ## list the targets
 
 .PHONY: deps
 deps: ## download the modules
-	go mod download
+	for module in . $(MODULES); do go mod download -C $$module; done
 
 .PHONY: build
 build: ## build bin/holdfast
@@ -71,9 +71,15 @@ vet: ## check the format and run go vet, in all modules
 	for module in $(MODULES); do go vet -C $$module ./...; done
 
 .PHONY: lint
-lint: ## run golangci-lint with .golangci.yml, and actionlint (the first run builds them: a few minutes)
-	go run $(GOLANGCI_LINT) run ./...
-	go run $(ACTIONLINT)
+lint: bin/linters ## run golangci-lint with .golangci.yml, and actionlint (the first run builds them: a few minutes)
+	bin/linters/golangci-lint run ./...
+	bin/linters/actionlint
+
+bin/linters: Makefile
+	GOBIN=$(CURDIR)/$@.new go install $(GOLANGCI_LINT)
+	GOBIN=$(CURDIR)/$@.new go install $(ACTIONLINT)
+	rm -rf $@
+	mv $@.new $@
 
 .PHONY: vuln
 vuln: ## check Go and the modules for known vulnerabilities; fails if it cannot download their database
@@ -93,11 +99,12 @@ test-type: ## test one data type in all layers, as in T=queues (a minute)
 test-full: race test-slow test-clients test-console test-release ## what make test leaves out: the five targets below
 
 # With several processors, the timers of package synctest can crash the race detector (go.dev/issue/78156). It finds unordered
-# accesses with one processor too. The hostile fields are sent one at a time, so make test is enough for them.
+# accesses with one processor too.
+RACE_SKIPS = $(shell grep ^Test cluster-tests/race-skips.txt | paste -sd '|')
 .PHONY: race
 race: export GORACE ?= atexit_sleep_ms=0
 race: ## the unit tests of the packages with goroutines, with the race detector (needs a C compiler)
-	$(GO_TEST) -short -race -cpu 1 -skip 'TestConformance/.*/hostile_fields' $(FIRST) ./cluster-tests/sdk ./client/... ./node/... ./console/... ./rpc/... ./internal/... ./storage/...
+	$(GO_TEST) -short -race -cpu 1 -skip '$(RACE_SKIPS)' $(FIRST) ./cluster-tests/sdk ./client/... ./node/... ./console/... ./rpc/... ./internal/... ./storage/...
 
 # The names of the tests that call testenv.Slow, as a pattern, and their packages. make test has run all other tests of these.
 SLOW_TESTS = ^($(shell git grep --untracked -hE '^func |testenv[.]Slow' -- '*_test.go' | tr '()' '  ' | awk '/^func / {name = $$2; next} {print name}' | paste -sd '|'))$$
@@ -106,8 +113,9 @@ WITH_SLOW_TESTS = $(sort $(dir $(shell git grep --untracked -lF testenv.Slow -- 
 .PHONY: test-slow test-slow-real test-slow-sim
 test-slow: test-slow-sim test-slow-real ## the tests that call testenv.Slow, and SLOW_PACKAGES: more simulation, more chaos, the checkers, the SDK with whole nodes
 
+# On several processors, a simulated cluster spends much CPU on waking threads.
 test-slow-sim:
-	$(GO_TEST) -count 1 -run '$(SLOW_TESTS)' ./cluster-tests/sim
+	$(GO_TEST) -cpu 1 -count 1 -run '$(SLOW_TESTS)' ./cluster-tests/sim
 
 test-slow-real:
 	$(GO_TEST) -p 1 -count 1 -run '$(SLOW_TESTS)' $(addprefix ./,$(filter-out cluster-tests/sim/ cluster-tests/sdk/,$(WITH_SLOW_TESTS)))

@@ -164,28 +164,32 @@ func (f *family) step(group uint32) {
 
 func TestHalvesAreIndependentWhileTheirRowsMove(t *testing.T) {
 	for seed := range uint64(6) {
-		synctest.Test(t, func(t *testing.T) {
-			f := &family{T: t, Rand: rand.New(rand.NewPCG(seed, 0)), fs: vfs.NewCrashableMem(), want: []map[string]string{{}}}
-			f.open()
-			defer func() { f.ok(f.engine.Close()) }()
-			f.write(0, 12_000)
-			f.split(0)
-			if !f.engine.Shard(0).Moving() {
-				t.Fatal("Split has moved all rows, want that to happen later")
-			}
-			for range 40 {
-				f.step(uint32(f.IntN(len(f.want))))
-			}
-			time.Sleep(time.Minute)
-			for group, want := range f.want {
-				s := f.engine.Shard(uint32(group))
-				if s.Moving() {
-					t.Errorf("seed %d: group %d is still moving", seed, group)
-				}
-				v := s.View()
-				f.compare(v, want)
-				f.ok(v.Close())
-			}
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { checkHalves(t, seed) })
 		})
+	}
+}
+
+func checkHalves(t *testing.T, seed uint64) {
+	f := &family{T: t, Rand: rand.New(rand.NewPCG(seed, 0)), fs: vfs.NewCrashableMem(), want: []map[string]string{{}}}
+	f.open()
+	defer func() { f.ok(f.engine.Close()) }()
+	f.write(0, 12_000)
+	f.split(0)
+	if !f.engine.Shard(0).Moving() {
+		t.Fatal("Split has moved all rows, want that to happen later")
+	}
+	for range 40 {
+		f.step(uint32(f.IntN(len(f.want))))
+	}
+	time.Sleep(time.Minute)
+	for group, want := range f.want {
+		s := f.engine.Shard(uint32(group))
+		if s.Moving() {
+			t.Errorf("group %d is still moving", group)
+		}
+		v := s.View()
+		f.compare(v, want)
+		f.ok(v.Close())
 	}
 }
