@@ -59,7 +59,7 @@ func (r *row) charge(p *Params, now fsm.Time, n int64) {
 // differently, and bring it back.
 func (r *row) forgetPaid(now fsm.Time) {
 	if r.debt() != nil && now >= r.expires && len(r.holds) == 0 {
-		r.restart(r.alg)
+		r.restart(0) // not r.alg: a state that has never advanced cannot pass its tokens on to another algorithm
 	}
 }
 

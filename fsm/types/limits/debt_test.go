@@ -103,3 +103,37 @@ func TestAPaidDebtDoesNotComeBackWithALowerRate(t *testing.T) {
 		}
 	}
 }
+
+func TestTheAlgorithmCanChangeAfterADebtWasPaid(t *testing.T) {
+	for _, before := range counting {
+		for _, after := range everyAlgorithm {
+			s, l := newShard(t), tenASecond(after)
+			s.do(OpRecord, &RecordRequest{100, []Limit{tenASecond(before)}})
+			s.now += 20_000
+			if !s.peek(1, l).Allowed || !s.take(1, l).Allowed {
+				t.Errorf("%s, then %s: denied after the debt was paid", before, after)
+			}
+		}
+	}
+}
+
+func TestARefusedReservationLeavesAPaidDebtAsItIsStored(t *testing.T) {
+	s, paid, full := newShard(t), tenASecond(SlidingWindow), limit(2, params(FixedWindow, MaxRate, 1000))
+	s.do(OpRecord, &RecordRequest{100, []Limit{paid}})
+	s.reserve(1, 60_000, 1, full)
+	calls := make([]fsm.Call, 100)
+	for i := range calls {
+		calls[i] = call(OpReserve, &ReserveRequest{TTL: 60_000, TakeRequest: TakeRequest{1, []Limit{full}}})
+	}
+	for range MaxListed / len(calls) {
+		s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: calls}}})
+	}
+	s.now += 20_000
+	if r := s.do(OpReserve, &ReserveRequest{TTL: 1, TakeRequest: TakeRequest{1, []Limit{paid, full}}}); r.Code != fsm.Exhausted {
+		t.Fatalf("got %v, want a refusal", r.Code)
+	}
+	// This stores both counters, and the shard compares them with a machine that has just been opened.
+	if r := s.do(OpSettle, &SettleRequest{ID: 1, Mode: Confirm, Keys: []Key{paid.Key, full.Key}}); r.Code != fsm.OK {
+		t.Fatalf("got %v %s, want a settlement", r.Code, r.Body)
+	}
+}

@@ -49,7 +49,7 @@ func record(tx *fsm.Tx, q *RecordRequest) (*TakeResult, error) {
 			r.st.advance(p, d.now, r.out()) // a bucket cannot be more than full
 		}
 	}
-	t := &TakeResult{Allowed: d.weigh(0)}
+	t := &TakeResult{Allowed: d.reweigh(0)}
 	t.Limits = d.results(0, nil)
 	clear(d.short[:])
 	d.store(tx, q.Tokens > 0)

@@ -126,8 +126,16 @@ type decision struct {
 }
 
 // weigh advances the counters and marks those with fewer than weight free tokens. ok is true if none of them denies the
-// request. Shadow limits never do.
+// request. Shadow limits never do. It changes the rows in memory, so a command must not fail after it.
 func (d *decision) weigh(weight int64) (ok bool) {
+	for i := range d.limits {
+		d.rows[i].forgetPaid(d.now)
+	}
+	return d.reweigh(weight)
+}
+
+// reweigh is weigh for counters that may have a new debt, which their expiry does not include yet.
+func (d *decision) reweigh(weight int64) (ok bool) {
 	ok = true
 	for i := range d.limits {
 		l, r := &d.limits[i], d.rows[i]
@@ -185,7 +193,6 @@ func (d *decision) load(tx *fsm.Tx, limits []Limit) error {
 			return err
 		}
 		d.rows[i], limits[i].oldRules = r, tx.Level() < fsm.RulesLevel
-		r.forgetPaid(d.now)
 	}
 	return nil
 }
@@ -308,7 +315,6 @@ func peek(v *fsm.View, q *TakeRequest) (*TakeResult, error) {
 			return nil, err
 		}
 		d.rows[i] = r
-		r.forgetPaid(d.now)
 	}
 	t := &TakeResult{Allowed: d.weigh(int64(q.Weight))}
 	t.Limits = d.results(int64(q.Weight), nil)
