@@ -257,7 +257,7 @@ func TestReopenedMachineStoresAndReturnsTheSame(t *testing.T) {
 			s.now += drawStep(t, limits[0].Params)
 			weight := uint32(rapid.IntRange(0, 8).Draw(t, "weight"))
 			ttl := rapid.Int64Range(1, MaxLease).Draw(t, "ttl")
-			switch rapid.IntRange(0, 8).Draw(t, "op") {
+			switch rapid.IntRange(0, 10).Draw(t, "op") {
 			case 0, 1, 2:
 				if r := s.take(weight, limits...); r.Hold != 0 {
 					holds = append(holds, r.Hold)
@@ -280,6 +280,8 @@ func TestReopenedMachineStoresAndReturnsTheSame(t *testing.T) {
 				s.reset(keys...)
 			case 8:
 				s.sweep()
+			case 9, 10: // often beyond the rate, which leaves a debt
+				s.do(OpRecord, &RecordRequest{rapid.Int64Range(-10, 40).Draw(t, "tokens"), limits})
 			}
 			s.check()
 		}
