@@ -81,7 +81,7 @@ func (d *deal) enough(n int64) bool {
 func (d *deal) keep(taken bool) {
 	for i, one := range d.on {
 		if one.stored || (taken && !d.short[i]) {
-			one.gone = one.whole(d.m.Now)
+			one.gone, one.hadHolds = one.whole(d.m.Now), len(one.holds) > 0
 			d.put(d.m, d.asked[i].Key, one)
 		}
 	}
@@ -297,7 +297,7 @@ func (l *model) settle(m *models.Moment, q *limits.SettleRequest) (*limits.Settl
 		if one == nil || one.rules.Algorithm == 0 {
 			continue
 		}
-		if one.oldRules { // the counter has not kept its rules
+		if one.oldRules || !one.hadHolds { // the counter has not kept its rules
 			one.endReservations(m.Now)
 		} else {
 			one.bring(one.rules, m.Now)

@@ -30,6 +30,8 @@ type meter struct {
 	// oldRules means that the last command with rules was from below fsm.RulesLevel: there are no debts, and a sliding window
 	// rounds up.
 	oldRules bool
+	// hadHolds means that the last command with rules has left holds. Only then can a settlement advance the meter.
+	hadHolds bool
 	// The sliding log.
 	uses []use
 
