@@ -27,6 +27,12 @@ func TestARequestWithoutAMajoritySaysWhichNodesAreMissing(t *testing.T) {
 			err := a.Ready()
 			return err != nil && strings.Contains(err.Error(), advice)
 		})
+		// Ready may speak of the catalog, while the node still leads the shard.
+		eventually(t, "the shard has no leader", func() bool {
+			g, _ := a.Group(1)
+			leader, _ := g.Leader()
+			return leader == ""
+		})
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
 		_, _, err := a.Query(ctx, 1, []fsm.Call{takeCall(1, 1)})
