@@ -206,6 +206,10 @@ func (u *upload) judge(found []*sdk.File, read func(id string) ([]byte, error)) 
 			violate(Lost, "got %d other bytes and the error %v", len(data), err)
 			continue
 		}
+		if len(f.Steps) == 0 {
+			violate(Lost, "its step is missing")
+			continue
+		}
 		results = append(results, f.Steps[0].Reason)
 		if f.Steps[0].Reason == "" && slices.ContainsFunc(u.results, func(r string) bool { return r != "" }) {
 			violate(Lost, "the result of its step is missing")
