@@ -223,10 +223,23 @@ func (r *run) replace(n *Node) error {
 	r.t.Cleanup(func() { _ = cl.Close() }) // not earlier: at the end, every SDK must have the latest flags
 	for _, part := range r.w.parts {
 		by := r.w.process(fmt.Sprint("through replacement ", r.replaced), cl, rand.New(rand.NewPCG(r.plan.Seed, uint64(r.replaced))))
-		// A step may use an item that has ended. "Not found" is then its answer, which the checks of the history judge.
-		if failure := part.Callers()[0].Step(by); !errors.Is(failure, client.ErrNotFound) {
-			err = errors.Join(err, failure)
-		}
+		caller := part.Callers()[0]
+		err = errors.Join(err, awaitAnswer(func() error { return caller.Step(by) }))
+	}
+	return err
+}
+
+// awaitAnswer takes random steps of a workload until a shard has answered one, and returns an error if a step was not served.
+// A refusal is an answer too, which the checks of the history judge: a step may use an item that has ended or changed.
+func awaitAnswer(step func() error) error {
+	const mostSteps = 10
+	err := step()
+	// "Exhausted" proves nothing. It is a shard's answer to a user with too many sessions, and a node's refusal to serve.
+	for steps := 1; steps < mostSteps && errors.Is(err, client.ErrExhausted); steps++ {
+		err = step()
+	}
+	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrConflict) {
+		return nil
 	}
 	return err
 }
