@@ -22,6 +22,7 @@ func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
 		"it has other bytes":       {upload{id: "a", size: 1}, []*sdk.File{with("")}, Lost},
 		"an offset has gone back":  {upload{problems: []error{errors.New("offset")}}, nil, Lost},
 		"a result is missing":      {upload{id: "a", results: []string{"x", ""}}, []*sdk.File{with("")}, Lost},
+		"a step is missing":        {upload{id: "a"}, []*sdk.File{{State: pb.Ready}}, Lost},
 		"a step has two results":   {upload{id: "a", results: []string{"x", ""}}, []*sdk.File{with("y")}, Twice},
 		"a retry has made another": {upload{id: "a"}, []*sdk.File{with(""), with("")}, Twice},
 		"a deleted file is back":   {upload{id: "a", deleted: true, mayBeDeleted: true}, []*sdk.File{with("")}, Twice},
