@@ -171,7 +171,7 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 
 // Level is the feature level of this build. Each release with new commands or new stored formats raises it, so that
 // nothing enters the log that a member cannot read. A member that reads such an entry stops.
-const Level = 12
+const Level = 13
 
 // HealthLevel is the feature level from which operators can place leaders and set shard time back, and from which the
 // voters of the catalog depend on zones.

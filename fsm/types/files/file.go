@@ -90,26 +90,6 @@ func findOwn(r message.Reader, ref *state.Ref) (*state.File, error) {
 
 func readFile(v *fsm.View, ref *state.Ref) (*state.File, error) { return find(v, ref) }
 
-// findKeyed returns the file of an idempotency key, which may have expired, or nil.
-func findKeyed(r message.Reader, key []byte) (*state.File, error) {
-	if len(key) == 0 {
-		return nil, nil
-	}
-	row, err := keyed.Borrow(r, string(key))
-	if row == nil {
-		return nil, err
-	}
-	return files.Borrow(r, string(row.File))
-}
-
-func readKeyed(v *fsm.View, ref *state.Ref) (*state.File, error) {
-	f, err := findKeyed(v, ref.File)
-	if err == nil && !exists(f, v.Now()) {
-		return nil, errNoFile
-	}
-	return f, err
-}
-
 func readRow(v *fsm.View, ref *state.Ref) (*state.Appended, error) {
 	f, err := files.Borrow(v, string(ref.File))
 	return &state.Appended{File: f, Accepted: exists(f, v.Now())}, err
@@ -232,10 +212,7 @@ func remove(tx *fsm.Tx, f *state.File) error {
 	}
 	return change(tx, f, func() {
 		wasServed := IsComplete(f)
-		if len(f.Key) > 0 {
-			keyed.Delete(tx, string(f.Key))
-			f.Key = nil
-		}
+		releaseKey(tx, f)
 		f.Phase, f.Deadline, f.ExpiresAt, f.CheckAt = state.Phase_DELETED, 0, 0, 0
 		// The row may stay for days if the webhook is down, so it keeps nothing personal.
 		f.Name, f.Owner, f.Metadata, f.Tags, f.Readers, f.Words = "", "", nil, nil, nil, nil

@@ -64,9 +64,11 @@ const (
 var (
 	files = message.Table[state.File, *state.File]{Prefix: 'f'}   // id
 	pages = message.Table[state.Page, *state.Page]{Prefix: 'p'}   // upload, number
-	keyed = message.Table[state.Keyed, *state.Keyed]{Prefix: 'k'} // File.Key
 	todos = message.Table[state.Empty, *state.Empty]{Prefix: 'w'} // id
 	index = message.Table[state.Empty, *state.Empty]{Prefix: 'i'} // see indexKeys
+	keyed = message.Table[state.Keyed, *state.Keyed]{             // File.Key
+		Prefix: 'k', Until: func(k *state.Keyed) fsm.Time { return fsm.Time(k.KeepUntil) },
+	}
 
 	// These tables have no slot.
 	usages = message.Table[state.Usage, *state.Usage]{Prefix: 'u'} // space

@@ -1,6 +1,7 @@
 package files
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"fmt"
 	"math/rand/v2"
@@ -185,6 +186,76 @@ func TestUploadsAndUsageSurviveSplitsAndRestores(t *testing.T) {
 			}
 			if !proto.Equal(usage, want) || day.Started != count || found != count {
 				t.Errorf("got {%v}, {%v} and %d files, want {%v} and %d", usage, day, found, want, count)
+			}
+		}
+	})
+}
+
+// createKeyed reports whether a creation with an idempotency key has made its file.
+func (w *world) createKeyed(id, replaces []byte) bool {
+	f := &state.File{Id: id, Key: keyOf(id), Space: "s", Size: 1}
+	return bytes.Equal(do[state.File](w, OpCreate, &state.Create{File: f, Replaces: replaces}).Id, id)
+}
+
+// keyOf returns the same key for all files of a slot.
+func keyOf(id []byte) []byte { return inSlotOf(id, "key") }
+
+func inSlotOf(id []byte, name string) []byte { return append([]byte{id[0], id[1]}, idOf(name)[2:]...) }
+
+func TestOnlyARequestThatKnowsOfADeletionCanUseTheKeyAgain(t *testing.T) {
+	w, first := newWorld(t), idOf("first")
+	second, late := inSlotOf(first, "second"), inSlotOf(first, "late")
+	w.createKeyed(first, nil)
+	do[state.Empty](w, OpDelete, &state.Ref{File: first})
+	w.Pass(fsm.MaxDeadline)
+	if w.createKeyed(late, nil) {
+		t.Error("a request from before the deletion has created a file")
+	}
+	if !w.createKeyed(second, do[state.File](w, OpKeyed, &state.Ref{File: keyOf(first)}).Id) {
+		t.Error("a request from after the deletion has created no file")
+	}
+	w.Pass(tombstoneLifetime)
+	if got := do[state.File](w, OpKeyed, &state.Ref{File: keyOf(first)}); !bytes.Equal(got.Id, second) {
+		t.Errorf("after the time of the tombstone, the key has the file {%v}, want the second", got)
+	}
+	do[state.Empty](w, OpDelete, &state.Ref{File: second})
+	if w.createKeyed(late, first) {
+		t.Error("a request from between two deletions has created a file")
+	}
+	if rows := w.passDays(DaysKept + 1); rows != 0 {
+		t.Errorf("%d rows are left:\n%s", rows, w.Cluster[0].Dump())
+	}
+}
+
+func TestADeletionLeavesNoTombstoneWhileANodeIsOlder(t *testing.T) {
+	w, first := newWorld(t), idOf("first")
+	w.Cluster[0].Level = tombstoneLevel - 1
+	w.createKeyed(first, nil)
+	do[state.Empty](w, OpDelete, &state.Ref{File: first})
+	if !w.createKeyed(inSlotOf(first, "second"), nil) {
+		t.Error("a creation was refused that an older node accepts")
+	}
+}
+
+func TestATombstoneSurvivesSplitsAndRestoresAndThenExpires(t *testing.T) {
+	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+		w, round := &world{t: t}, 0
+		return func(c messagetest.Cluster) {
+			w.Cluster = c
+			round++
+			for i := range 12 {
+				id := idOf(i)
+				if round == 1 {
+					w.createKeyed(id, nil)
+					do[state.Empty](w, OpDelete, &state.Ref{File: id})
+				}
+				_, err := try[state.File](w, OpKeyed, &state.Ref{File: keyOf(id)})
+				if isKept := err == nil; isKept != (round <= 3) {
+					t.Fatalf("round %d: the search for a tombstone got the error %v", round, err)
+				}
+			}
+			if round == 3 {
+				w.Pass(tombstoneLifetime)
 			}
 		}
 	})

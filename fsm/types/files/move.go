@@ -106,7 +106,7 @@ type inventory struct {
 	pages, todos, keys, keyed int
 }
 
-// check implements fsm.Type.Check. Every row and every kept blob must belong to exactly one file.
+// check implements fsm.Type.Check. Every kept blob, and every row except a tombstone, must belong to exactly one file.
 func check(r kv.Reader, _ fsm.Time) error {
 	in := &inventory{view: fsm.NewView(r, pb.TypeID), blobs: make(map[string]int64)}
 	var problem error
@@ -114,13 +114,22 @@ func check(r kv.Reader, _ fsm.Time) error {
 		problem = in.add(f)
 		return problem == nil
 	})
-	if err := errors.Join(err, problem); err != nil {
+	if err := errors.Join(err, problem, in.addTombstones()); err != nil {
 		return err
 	}
 	return errors.Join(
 		in.expect(pages.Prefix, in.pages), in.expect(todos.Prefix, in.todos), in.expect(index.Prefix, in.keys),
 		in.expect(keyed.Prefix, in.keyed), blobs.Check(in.view, in.blobs),
 	)
+}
+
+func (in *inventory) addTombstones() error {
+	return keyed.Each(in.view, "", func(_ string, k *state.Keyed) bool {
+		if k.KeepUntil != 0 {
+			in.keyed++
+		}
+		return true
+	})
 }
 
 func (in *inventory) add(f *state.File) error {

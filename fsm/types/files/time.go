@@ -27,7 +27,7 @@ func nextSweep(f *state.File, now fsm.Time) int64 {
 }
 
 func sweeps(key []byte) bool {
-	return blobs.Sweeps(key) || (len(key) > 1 && (key[0] == files.Prefix || key[0] == days.Prefix))
+	return blobs.Sweeps(key) || (len(key) > 1 && (key[0] == files.Prefix || key[0] == keyed.Prefix || key[0] == days.Prefix))
 }
 
 func sweep(tx *fsm.Tx, key []byte) error {
@@ -36,6 +36,8 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		return message.ErrKey
 	case key[0] == files.Prefix:
 		return sweepFile(tx, string(key[1:]))
+	case key[0] == keyed.Prefix:
+		return keyed.Sweep(tx, key)
 	case key[0] == days.Prefix:
 		return days.Sweep(tx, key)
 	}
@@ -102,6 +104,8 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 				fsm.Move(r.Deadline, &s.ExpiresAt)
 			}
 		})
+	case keyed.Prefix:
+		return keyed.Rewind(tx, key, func(k *state.Keyed) { fsm.Move(r.Deadline, &k.KeepUntil) })
 	case days.Prefix:
 		return days.Rewind(tx, key, func(d *state.Day) { fsm.Move(r.Deadline, &d.KeepUntil) })
 	}

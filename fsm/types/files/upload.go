@@ -36,11 +36,14 @@ func create(tx *fsm.Tx, q *state.Create) (*state.File, error) {
 	if err != nil || exists(old, tx.Now()) {
 		return old, err
 	}
+	if isTombstone(old) && !bytes.Equal(old.Id, q.Replaces) { // the request is older than the deletion, and must not undo it
+		return old, nil
+	}
 	partials, err := findPartials(tx, f, q.Partials)
 	if err != nil {
 		return nil, err
 	}
-	if old != nil { // it has expired, and must give up the key
+	if old != nil && !isTombstone(old) { // it has expired, and must give up the key
 		if err := remove(tx, old); err != nil {
 			return nil, err
 		}

@@ -246,6 +246,25 @@ func TestARepeatedRequestWithAKeyFindsItsFile(t *testing.T) {
 	})
 }
 
+func TestALateAttemptDoesNotBringADeletedFileBack(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.space("")
+		// An empty file needs no room in the quota, so its creation has only two steps: the search for the key, and the command.
+		post := func() answer { return n.do("POST", "/spaces/s/files", strings.NewReader(""), "Idempotency-Key", "k") }
+		// In the second round, both attempts find the tombstone of the first.
+		for range 2 {
+			n.pass(time.Second)            // the leader's own steps must not be counted
+			n.BeforeStep(2, func(uint32) { // the caller repeats the request, and deletes the file
+				n.do("DELETE", "/files/"+post().field("file_id"), nil).is(http.StatusOK)
+			})
+			post().is(http.StatusServiceUnavailable)
+			n.usage().has("files", "0", "uploading", "0")
+		}
+		post().is(http.StatusOK)
+		n.usage().has("files", "1")
+	})
+}
+
 func TestALostAnswerOfTheShardLosesNoBytes(t *testing.T) {
 	withNode(t, func(n *node) {
 		data := random(300_000)

@@ -93,7 +93,9 @@ type Create struct {
 	// The partial uploads of which it is made.
 	Partials [][]byte `protobuf:"bytes,2,rep,name=partials,proto3" json:"partials,omitempty"`
 	// Set if it has all its bytes already.
-	Ending        *Ending `protobuf:"bytes,3,opt,name=ending,proto3" json:"ending,omitempty"`
+	Ending *Ending `protobuf:"bytes,3,opt,name=ending,proto3" json:"ending,omitempty"`
+	// The id of the deleted file that the node has found under the idempotency key. It needs feature level 13.
+	Replaces      []byte `protobuf:"bytes,4,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -145,6 +147,13 @@ func (x *Create) GetPartials() [][]byte {
 func (x *Create) GetEnding() *Ending {
 	if x != nil {
 		return x.Ending
+	}
+	return nil
+}
+
+func (x *Create) GetReplaces() []byte {
+	if x != nil {
+		return x.Replaces
 	}
 	return nil
 }
@@ -1091,11 +1100,12 @@ const file_holdfast_filestate_v1_ops_proto_rawDesc = "" +
 	"\x03Ref\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\fR\x04file\x12\x16\n" +
 	"\x06spaces\x18\x02 \x03(\tR\x06spaces\x12\x12\n" +
-	"\x04user\x18\x03 \x01(\tR\x04user\"\x8c\x01\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\"\xa8\x01\n" +
 	"\x06Create\x12/\n" +
 	"\x04file\x18\x01 \x01(\v2\x1b.holdfast.filestate.v1.FileR\x04file\x12\x1a\n" +
 	"\bpartials\x18\x02 \x03(\fR\bpartials\x125\n" +
-	"\x06ending\x18\x03 \x01(\v2\x1d.holdfast.filestate.v1.EndingR\x06ending\"\xb4\x02\n" +
+	"\x06ending\x18\x03 \x01(\v2\x1d.holdfast.filestate.v1.EndingR\x06ending\x12\x1a\n" +
+	"\breplaces\x18\x04 \x01(\fR\breplaces\"\xb4\x02\n" +
 	"\x06Append\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\fR\x04file\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12/\n" +

@@ -1177,8 +1177,10 @@ func (x *Day) GetKeepUntil() int64 {
 
 // Keyed names the file of an idempotency key.
 type Keyed struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	File          []byte                 `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	File  []byte                 `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
+	// Set if the file was deleted, from feature level 13 on. The row is then a tombstone, and expires at this time.
+	KeepUntil     int64 `protobuf:"varint,2,opt,name=keep_until,json=keepUntil,proto3" json:"keep_until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1218,6 +1220,13 @@ func (x *Keyed) GetFile() []byte {
 		return x.File
 	}
 	return nil
+}
+
+func (x *Keyed) GetKeepUntil() int64 {
+	if x != nil {
+		return x.KeepUntil
+	}
+	return 0
 }
 
 type Empty struct {
@@ -1358,9 +1367,11 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\bfinished\x18\x03 \x01(\x03R\bfinished\x12\x14\n" +
 	"\x05bytes\x18\x04 \x01(\x03R\x05bytes\x12\x1d\n" +
 	"\n" +
-	"keep_until\x18\x05 \x01(\x03R\tkeepUntil\"\x1b\n" +
+	"keep_until\x18\x05 \x01(\x03R\tkeepUntil\":\n" +
 	"\x05Keyed\x12\x12\n" +
-	"\x04file\x18\x01 \x01(\fR\x04file\"\a\n" +
+	"\x04file\x18\x01 \x01(\fR\x04file\x12\x1d\n" +
+	"\n" +
+	"keep_until\x18\x02 \x01(\x03R\tkeepUntil\"\a\n" +
 	"\x05Empty*+\n" +
 	"\x04Kind\x12\t\n" +
 	"\x05WHOLE\x10\x00\x12\v\n" +

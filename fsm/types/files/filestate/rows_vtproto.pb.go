@@ -1029,6 +1029,11 @@ func (m *Keyed) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.KeepUntil != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.KeepUntil))
+		i--
+		dAtA[i] = 0x10
+	}
 	if len(m.File) > 0 {
 		i -= len(m.File)
 		copy(dAtA[i:], m.File)
@@ -1490,6 +1495,9 @@ func (m *Keyed) SizeVT() (n int) {
 	l = len(m.File)
 	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	if m.KeepUntil != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.KeepUntil))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -4231,6 +4239,25 @@ func (m *Keyed) UnmarshalVT(dAtA []byte) error {
 				m.File = []byte{}
 			}
 			iNdEx = postIndex
+		case 2:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field KeepUntil", wireType)
+			}
+			m.KeepUntil = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.KeepUntil |= int64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -20,7 +20,8 @@ import (
 // Create gives a new file its id and stores it, without bytes. If it has a key, the upload of an earlier request is returned instead.
 func (s *Store) Create(ctx context.Context, f *state.File) (*Upload, error) {
 	identify(f)
-	if earlier, err := s.findEarlier(ctx, f); earlier != nil || err != nil { // first, because a repetition needs no room in the quota
+	q := &state.Create{File: f}
+	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil { // first, because a repetition needs no room in the quota
 		return earlier, err
 	}
 	if err := s.checkSize(f, f.Size); err != nil {
@@ -31,7 +32,6 @@ func (s *Store) Create(ctx context.Context, f *state.File) (*Upload, error) {
 		return nil, err
 	}
 	defer done()
-	q := &state.Create{File: f}
 	if f.Size == 0 && !f.Deferred {
 		if err := s.completeAtOnce(q, nil, sha256.New().Sum(nil)); err != nil {
 			return nil, err
@@ -62,8 +62,9 @@ func identify(f *state.File) {
 	}
 }
 
-// findEarlier returns the upload that has the key of f, or nil.
-func (s *Store) findEarlier(ctx context.Context, f *state.File) (*Upload, error) {
+// findEarlier returns the upload that has the key of a new file, or nil. If a deleted file had the key, it notes that in q.
+func (s *Store) findEarlier(ctx context.Context, q *state.Create) (*Upload, error) {
+	f := q.File
 	if f.Key == nil {
 		return nil, nil
 	}
@@ -73,6 +74,10 @@ func (s *Store) findEarlier(ctx context.Context, f *state.File) (*Upload, error)
 	}
 	if err != nil {
 		return nil, err
+	}
+	if earlier.Phase == state.Phase_DELETED {
+		q.Replaces = earlier.Id
+		return nil, nil
 	}
 	return s.repeat(f, earlier)
 }
@@ -103,7 +108,7 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 	}
 	f.Size, f.Joined = f.Offset, true
 	identify(f)
-	if earlier, err := s.findEarlier(ctx, f); earlier != nil || err != nil {
+	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil {
 		return earlier, err
 	}
 	if slices.ContainsFunc(partials, (*state.File).GetJoined) { // they have lost their heads
@@ -138,6 +143,9 @@ func (s *Store) create(ctx context.Context, q *state.Create) (*Upload, error) {
 		return nil, err
 	}
 	if !bytes.Equal(f.Id, q.File.Id) { // another request with the key was faster
+		if f.Phase == state.Phase_DELETED {
+			return nil, serve.Errorf(serve.Unavailable, "a file with this idempotency key was deleted meanwhile: try again to create a new one")
+		}
 		return s.repeat(q.File, f)
 	}
 	s.uploads.WithLabelValues(eventStarted).Inc()
