@@ -30,5 +30,5 @@ func (l *Links) StatsCSV(ctx context.Context, q *StatsRequest) ([]byte, error) {
 
 // DeleteStats deletes the statistics of a link. It also resets Link.Clicks, unless the link has a click limit.
 func (l *Links) DeleteStats(ctx context.Context, q *DeleteStatsRequest) (*DeleteStatsResponse, error) {
-	return conn.Call(ctx, l.c, conn.Idempotent, pb.NewStatisticsClient(l.c).DeleteStats, q)
+	return conn.Call(ctx, l.c, conn.Keyed, pb.NewStatisticsClient(l.c).DeleteStats, q)
 }

@@ -26,7 +26,7 @@ func (n *Notifications) PutDevice(ctx context.Context, d *Device) error {
 
 // DeleteDevice removes a device. It also succeeds if there is none.
 func (n *Notifications) DeleteDevice(ctx context.Context, user, device string) error {
-	return errorOf(conn.Call(ctx, n.c, conn.Idempotent, n.api.DeleteDevice, &pb.PushDeviceRequest{UserId: user, DeviceId: device}))
+	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.DeleteDevice, &pb.PushDeviceRequest{UserId: user, DeviceId: device}))
 }
 
 // PutPreferences replaces the preferences with the given categories and channels, and keeps all others. After it has
@@ -51,7 +51,7 @@ func (n *Notifications) Log(ctx context.Context, user string) iter.Seq2[*Logged,
 
 // Erase deletes a user's profile, devices, preferences, notifications and inbox.
 func (n *Notifications) Erase(ctx context.Context, user string) error {
-	return errorOf(conn.Call(ctx, n.c, conn.Idempotent, n.api.Erase, &pb.RecipientRequest{UserId: user}))
+	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.Erase, &pb.RecipientRequest{UserId: user}))
 }
 
 // Inbox returns up to 100 items of a user's inbox, newest first. pageToken is "", or the NextPageToken of the previous page.

@@ -59,7 +59,7 @@ func (q *Queues) Configure(ctx context.Context, queue string, s Settings) (*Queu
 		byType[taskType] = count(n)
 	}
 	seconds := time.Duration.Seconds
-	return conn.Call(ctx, q.c, conn.Idempotent, q.api().Configure, &pb.ConfigureRequest{
+	return conn.Call(ctx, q.c, conn.Keyed, q.api().Configure, &pb.ConfigureRequest{
 		Queue: queue, MaxAttempts: optional(s.MaxAttempts, count), Backoff: s.Backoff.proto(), Timeout: optional(s.Timeout, seconds),
 		MaxRunning: optional(s.MaxRunning, count), MaxRunningByType: byType, RatePolicy: s.RatePolicy,
 		Retention: optional(s.Retention, seconds), DeadRetention: optional(s.DeadRetention, seconds),
@@ -75,13 +75,13 @@ func (q *Queues) DeleteQueue(ctx context.Context, name string) error {
 
 // Pause stops leases of one type, or of the whole queue if taskType is empty. Tasks can still be enqueued and completed.
 func (q *Queues) Pause(ctx context.Context, queue, taskType string) error {
-	_, err := conn.Call(ctx, q.c, conn.Idempotent, q.api().Pause, &pb.PauseRequest{Queue: queue, Type: taskType})
+	_, err := conn.Call(ctx, q.c, conn.Keyed, q.api().Pause, &pb.PauseRequest{Queue: queue, Type: taskType})
 	return err
 }
 
 // Resume undoes Pause.
 func (q *Queues) Resume(ctx context.Context, queue, taskType string) error {
-	_, err := conn.Call(ctx, q.c, conn.Idempotent, q.api().Resume, &pb.PauseRequest{Queue: queue, Type: taskType})
+	_, err := conn.Call(ctx, q.c, conn.Keyed, q.api().Resume, &pb.PauseRequest{Queue: queue, Type: taskType})
 	return err
 }
 

@@ -34,7 +34,7 @@ func (q *Queues) PutSchedule(ctx context.Context, s NewSchedule) (*Schedule, err
 }
 
 func (q *Queues) putSchedule(ctx context.Context, s NewSchedule, keepQueue bool) (*Schedule, error) {
-	return conn.Call(ctx, q.c, conn.Idempotent, q.schedules().PutSchedule, &pb.PutScheduleRequest{
+	return conn.Call(ctx, q.c, conn.Keyed, q.schedules().PutSchedule, &pb.PutScheduleRequest{
 		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: s.Task.proto(), CatchUp: optional(s.CatchUp, count), KeepQueue: keepQueue,
 	})
 }
@@ -52,12 +52,12 @@ func (q *Queues) DeleteSchedule(ctx context.Context, name string) error {
 
 // PauseSchedule stops a schedule.
 func (q *Queues) PauseSchedule(ctx context.Context, name string) (*Schedule, error) {
-	return conn.Call(ctx, q.c, conn.Idempotent, q.schedules().PauseSchedule, &pb.ScheduleRequest{Name: name})
+	return conn.Call(ctx, q.c, conn.Keyed, q.schedules().PauseSchedule, &pb.ScheduleRequest{Name: name})
 }
 
 // ResumeSchedule continues a schedule with its next time. Times during the pause are left out.
 func (q *Queues) ResumeSchedule(ctx context.Context, name string) (*Schedule, error) {
-	return conn.Call(ctx, q.c, conn.Idempotent, q.schedules().ResumeSchedule, &pb.ScheduleRequest{Name: name})
+	return conn.Call(ctx, q.c, conn.Keyed, q.schedules().ResumeSchedule, &pb.ScheduleRequest{Name: name})
 }
 
 // RunSchedule enqueues the task of a schedule now, also if it is paused, and returns the task's id. The schedule's times stay.

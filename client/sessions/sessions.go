@@ -209,7 +209,7 @@ func (s *Sessions) ClearFlag(ctx context.Context, id string) error {
 		return err
 	}
 	defer s.cache.forgetUser(userOf(name))
-	_, err = conn.Call(ctx, s.c, conn.Idempotent, s.admin().ClearFlag, &pb.ClearSessionFlagRequest{SessionId: id})
+	_, err = conn.Call(ctx, s.c, conn.Keyed, s.admin().ClearFlag, &pb.ClearSessionFlagRequest{SessionId: id})
 	return err
 }
 
