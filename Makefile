@@ -218,8 +218,9 @@ chaos-tasks: ## follow TASKS (1000000) tasks through real processes under faults
 	TASKS=$${TASKS:-1000000} go test -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/chaos
 
 .PHONY: soak
-soak: ## idle nodes, and then all data types under faults for SOAK_MINUTES (120); updates soak.md and soak.svg in SOAK_DIR (docs/results); needs an idle machine
-	SOAK_MINUTES=$${SOAK_MINUTES:-120} SOAK_DIR=$${SOAK_DIR:-$(CURDIR)/docs/results} go test -tags soak -count 1 -timeout 0 -v -run TestSoak ./cluster-tests/chaos
+soak: ## idle nodes, and then all data types under faults for SOAK_MINUTES (120) with caches of SOAK_MEMORY (256MiB); updates soak.md and soak.svg in SOAK_DIR (docs/results); needs an idle machine
+	SOAK_MINUTES=$${SOAK_MINUTES:-120} SOAK_MEMORY=$${SOAK_MEMORY:-256MiB} SOAK_DIR=$${SOAK_DIR:-$(CURDIR)/docs/results} \
+		go test -tags soak -count 1 -timeout 0 -v -run TestSoak ./cluster-tests/chaos
 
 .PHONY: sim-splits chaos-splits
 sim-splits: ## split the shards of simulated clusters under faults until OPS (250000) operations of all data types are checked; with BURST=1024, most are checks of limits

@@ -71,6 +71,9 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 	must(t, "read SOAK_MINUTES", err)
 	// The SDK warns of each change that a killed node has not confirmed.
 	defer slog.SetLogLoggerLevel(slog.SetLogLoggerLevel(slog.LevelError))
+	// Caches of the default size would be filling for the whole run, which looks like a leak.
+	memory := os.Getenv("SOAK_MEMORY")
+	t.Setenv("HOLDFAST_MEMORY", memory)
 	c := startUsual(t)
 	cl, err := c.Dial(recovery)
 	must(t, "connect", err)
@@ -119,7 +122,7 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 	if t.Failed() {
 		outcome = "FAILED"
 	}
-	fmt.Fprintf(&page, "\nThe run of %d minutes has %s.\n", minutes, outcome)
+	fmt.Fprintf(&page, "\nThe run of %d minutes, with `--memory %s`, has %s.\n", minutes, memory, outcome)
 	publishSoak(t, "soak", page.String())
 }
 

@@ -6,6 +6,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"runtime"
 	"runtime/debug"
 	"strconv"
 	"syscall"
@@ -94,6 +95,9 @@ func cpu() time.Duration {
 
 // This is the simulation of make test: the most common faults, with every data type.
 func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
+	// As in make sim: on several processors, a simulated cluster spends much CPU on waking threads.
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	const seed = 1
 	opts := FromSeed(seed)
 	opts.Types = all.Types()
