@@ -82,6 +82,8 @@ func creationHeader(size int64, o UploadOptions) (http.Header, error) {
 	}
 	return tusHeader(
 		"Upload-Length", strconv.FormatInt(size, 10), "Upload-Metadata", strings.Join(entries, ","), "Idempotency-Key", cmp.Or(o.Key, rand.Text()),
+		// An attempt that is delayed in the network must not bring the file back after the caller has deleted it.
+		pb.HeaderReplaces, pb.ReplacesNone,
 	), nil
 }
 
@@ -107,6 +109,10 @@ type upload struct {
 
 func (u *upload) create(ctx context.Context, path string, header http.Header) error {
 	r, err := u.transfer.Send(ctx, http.MethodPost, path, header, nil, 0)
+	if refusal, ok := errors.AsType[*conn.StatusError](err); ok && refusal.Status == http.StatusPreconditionFailed {
+		header.Set(pb.HeaderReplaces, refusal.Header.Get(pb.HeaderFileID)) // for the next attempt
+		return fmt.Errorf("%w: %s", conn.ErrUnavailable, refusal.Detail)
+	}
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"bufio"
 	"bytes"
 	"context"
 	"fmt"
@@ -10,11 +11,13 @@ import (
 	"net/http"
 	"net/url"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -108,6 +111,47 @@ func TestNoAnsweredOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 		if got, err := io.ReadAll(content); err != nil || !bytes.Equal(got, data) {
 			b.t.Errorf("got %d other bytes and the error %v", len(got), err)
 		}
+	})
+}
+
+func TestARequestThatTheNetworkHasDelayedDoesNotBringADeletedFileBack(t *testing.T) {
+	withBrowser(t, func(b *browser) {
+		ctx, host, node := b.t.Context(), b.net.Host("10.0.2.1"), b.list()[0].ip
+		// The first HTTP connection ends in this test, which delivers its bytes later.
+		near, far := net.Pipe()
+		var diverted atomic.Bool
+		dial := func(ctx context.Context, addr string) (net.Conn, error) {
+			if strings.HasSuffix(addr, fmt.Sprint(":", httpPort)) && !diverted.Swap(true) {
+				return near, nil
+			}
+			return host.Dial(ctx, addr)
+		}
+		var delayed bytes.Buffer
+		var reading sync.WaitGroup
+		reading.Go(func() { _, _ = delayed.ReadFrom(far) }) // until the SDK gives up
+		sdk, err := client.Dial(ctx, client.Config{Addrs: []string{fmt.Sprint(node, ":", grpcPort)}, Dial: dial})
+		b.must(err)
+		defer sdk.Close()
+		uploadAndDelete := func() {
+			f, err := sdk.Files().Upload(ctx, "s", strings.NewReader("hello"), 5, files.UploadOptions{Key: "k"})
+			b.must(err)
+			b.must(sdk.Files().Delete(ctx, f.FileId))
+		}
+		uploadAndDelete()
+		reading.Wait()
+
+		late, err := host.Dial(ctx, fmt.Sprint(node, ":", httpPort))
+		b.must(err)
+		defer late.Close()
+		_, err = delayed.WriteTo(late)
+		b.must(err)
+		answer, err := http.ReadResponse(bufio.NewReader(late), nil)
+		b.must(err)
+		defer answer.Body.Close()
+		if answer.StatusCode != http.StatusPreconditionFailed {
+			b.t.Errorf("the late request got the status %d, want 412", answer.StatusCode)
+		}
+		uploadAndDelete() // a new call can use the key at once
 	})
 }
 

@@ -36,6 +36,7 @@ type StatusError struct {
 	Detail string
 	// IsTemporary is true if the answer has Retry-After.
 	IsTemporary bool
+	Header      http.Header
 }
 
 func (e *StatusError) Error() string { return fmt.Sprintf("%v: %s", e.Unwrap(), e.Detail) }
@@ -70,7 +71,7 @@ func statusError(r *http.Response) error {
 	if problem.Detail == "" {
 		problem.Detail = r.Status
 	}
-	return &StatusError{r.StatusCode, problem.Detail, r.Header.Get("Retry-After") != ""}
+	return &StatusError{r.StatusCode, problem.Detail, r.Header.Get("Retry-After") != "", r.Header}
 }
 
 // newTransport returns the transport for transfers. It has the TLS settings of the gRPC connections.

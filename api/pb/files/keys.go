@@ -54,6 +54,13 @@ const (
 // HeaderFileID has the id of the file in the answers to tus requests.
 const HeaderFileID = "Holdfast-File-Id"
 
+// HeaderReplaces makes a creation with an idempotency key conditional. It has the id of the deleted file that had the key, or
+// ReplacesNone. If another file with the key was deleted recently, the answer is 412 with the id of that file in HeaderFileID.
+const (
+	HeaderReplaces = "Holdfast-Replaces"
+	ReplacesNone   = "none"
+)
+
 // MaxWords is the number of words that one step can report.
 const MaxWords = 200
 

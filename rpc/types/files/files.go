@@ -163,10 +163,13 @@ func withStatus(h serve.Handler) serve.Handler {
 		}
 		kind := serve.Invalid
 		switch refusal.Status {
-		case http.StatusConflict, http.StatusForbidden:
+		case http.StatusConflict, http.StatusForbidden, http.StatusPreconditionFailed:
 			kind = serve.Conflict
 		case http.StatusGone:
 			kind = serve.NotFound
+		}
+		if refusal.FileID != "" {
+			w.Header().Set(pb.HeaderFileID, refusal.FileID)
 		}
 		return &runtime.HTTPStatusError{HTTPStatus: refusal.Status, Err: serve.StatusOf(serve.Errorf(kind, "%s", refusal.Reason))}
 	}

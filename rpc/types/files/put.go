@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -22,6 +23,9 @@ func (s *service) put(w http.ResponseWriter, r *http.Request) error {
 	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
 	key := r.Header.Get(serve.HeaderIdempotency)
 	if err := cmp.Or(err, serve.CheckQuery(r, "name", "owner", "sha256"), serve.CheckKey(key), checkPlainBody(r)); err != nil {
+		return err
+	}
+	if err := store.CheckReplaces(r.Header); err != nil {
 		return err
 	}
 	holder, query := secret.HolderOf(access.From(r.Context())), r.URL.Query()
@@ -71,7 +75,7 @@ func fill(r *http.Request, u *store.Upload) error {
 // receive stores a body that cannot be resumed.
 func (s *service) receive(r *http.Request, f *state.File) (*state.File, error) {
 	f.SingleRequest = true
-	u, err := s.store.Create(r.Context(), withLength(f, r))
+	u, err := s.store.Create(r.Context(), withLength(f, r), "")
 	mayExist := err == nil || serve.KindOf(err) == serve.OutcomeUnknown
 	if err == nil {
 		err = fill(r, u)
@@ -87,7 +91,7 @@ func (s *service) receive(r *http.Request, f *state.File) (*state.File, error) {
 
 // receiveOnce is like receive, for a request that may be repeated. It goes on where an earlier attempt has ended.
 func (s *service) receiveOnce(r *http.Request, f *state.File) (*state.File, error) {
-	u, err := s.store.Create(r.Context(), withLength(f, r))
+	u, err := s.store.Create(r.Context(), withLength(f, r), r.Header.Get(pb.HeaderReplaces))
 	if err != nil {
 		return nil, err
 	}

@@ -265,6 +265,38 @@ func TestALateAttemptDoesNotBringADeletedFileBack(t *testing.T) {
 	})
 }
 
+func TestAConditionalCreationMustNameTheDeletedFileOfItsKey(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.space("")
+		plain := func(header ...string) answer {
+			return n.do("POST", "/spaces/s/files", strings.NewReader("x"), header...)
+		}
+		resumable := func(header ...string) answer { return n.tryCreate(append(header, "Upload-Length", "1")...) }
+		for key, way := range map[string]struct {
+			post func(header ...string) answer
+			idOf func(answer) string
+		}{
+			"plain":     {plain, func(a answer) string { return a.field("file_id") }},
+			"resumable": {resumable, func(a answer) string { return a.upload().id }},
+		} {
+			post := func(replaces string) answer { return way.post("Idempotency-Key", key, "Holdfast-Replaces", replaces) }
+			known := "none"
+			for range 2 {
+				id := way.idOf(post(known))
+				if again := way.idOf(post(known)); again != id {
+					t.Errorf("%s: a repetition got the file %s, want %s", key, again, id)
+				}
+				n.do("DELETE", "/files/"+id, nil).is(http.StatusOK)
+				post(known).is(http.StatusPreconditionFailed, "Holdfast-File-Id", id)
+				n.usage().has("files", "0", "uploading", "0")
+				known = id
+			}
+			post("everything").is(http.StatusBadRequest)
+			way.post("Holdfast-Replaces", "none").is(http.StatusBadRequest)
+		}
+	})
+}
+
 func TestALostAnswerOfTheShardLosesNoBytes(t *testing.T) {
 	withNode(t, func(n *node) {
 		data := random(300_000)

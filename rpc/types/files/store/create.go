@@ -5,8 +5,12 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
+	"encoding/hex"
+	"fmt"
 	"math/rand/v2"
+	"net/http"
 	"slices"
+	"strings"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	records "github.com/holdfastdb/holdfast/fsm/blobs"
@@ -17,12 +21,44 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
+// CheckReplaces returns an error if the header pb.HeaderReplaces of a creation is malformed, or would have no effect.
+func CheckReplaces(h http.Header) error {
+	replaces := h.Get(pb.HeaderReplaces)
+	if replaces == "" {
+		return nil
+	}
+	if h.Get(serve.HeaderIdempotency) == "" {
+		return serve.Invalidf("%s needs an idempotency key", pb.HeaderReplaces)
+	}
+	id, err := hex.DecodeString(replaces)
+	isID := err == nil && len(id) == machine.IDSize
+	if !isID && replaces != pb.ReplacesNone {
+		return serve.Invalidf("%s must be the id of a file, or %q", pb.HeaderReplaces, pb.ReplacesNone)
+	}
+	return nil
+}
+
+// checkReplaced refuses a creation whose caller does not know that a file with its key was deleted. Its request may have been
+// delayed in the network, while a repetition has made that file.
+func checkReplaced(deleted []byte, replaces string) error {
+	id := hex.EncodeToString(deleted)
+	if id == "" || replaces == "" || strings.EqualFold(replaces, id) {
+		return nil
+	}
+	reason := fmt.Sprintf("a file with this idempotency key was deleted: to create a new one, send %s: %s", pb.HeaderReplaces, id)
+	return &Refusal{Status: http.StatusPreconditionFailed, Reason: reason, FileID: id}
+}
+
 // Create gives a new file its id and stores it, without bytes. If it has a key, the upload of an earlier request is returned instead.
-func (s *Store) Create(ctx context.Context, f *state.File) (*Upload, error) {
+// replaces is the header pb.HeaderReplaces, which may be empty.
+func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Upload, error) {
 	identify(f)
 	q := &state.Create{File: f}
 	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil { // first, because a repetition needs no room in the quota
 		return earlier, err
+	}
+	if err := checkReplaced(q.Replaces, replaces); err != nil {
+		return nil, err
 	}
 	if err := s.checkSize(f, f.Size); err != nil {
 		return nil, err

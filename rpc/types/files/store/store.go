@@ -67,16 +67,18 @@ func (s *Store) Metrics() []prometheus.Collector { return []prometheus.Collector
 type Refusal struct {
 	Status int
 	Reason string
+	// FileID is for the header pb.HeaderFileID of the answer. It may be empty.
+	FileID string
 }
 
 func (r *Refusal) Error() string { return r.Reason }
 
 func refusef(status int, format string, args ...any) error {
-	return &Refusal{status, fmt.Sprintf(format, args...)}
+	return &Refusal{Status: status, Reason: fmt.Sprintf(format, args...)}
 }
 
 // ErrOffset means that another request has changed the upload. The client must ask for the offset, and go on from there.
-var ErrOffset = &Refusal{http.StatusConflict, "another request has changed the upload: ask for its offset, and resume there"}
+var ErrOffset = &Refusal{Status: http.StatusConflict, Reason: "another request has changed the upload: ask for its offset, and resume there"}
 
 // Call returns an operation of the state machine with its request.
 func Call(op uint8, q proto.Message) fsm.Call { return calls.New(pb.TypeID, op, q) }

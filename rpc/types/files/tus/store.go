@@ -56,7 +56,7 @@ func (s dataStore) create(q *request, f *state.File, info tusd.FileInfo) (*store
 	if info.IsPartial {
 		f.Kind = state.Kind_PARTIAL
 	}
-	return s.store.Create(q.ctx, f)
+	return s.store.Create(q.ctx, f, q.replaces)
 }
 
 func (s dataStore) join(q *request, f *state.File, tokens []string) (*store.Upload, error) {

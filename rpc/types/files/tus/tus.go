@@ -65,6 +65,7 @@ type request struct {
 	// The other fields are set for a creation. loaded has the uploads to join, by their tokens.
 	space      *pb.FileSpace
 	owner, key string
+	replaces   string
 	loaded     map[string]*state.File
 	// metadata is Upload-Metadata, which tusd ignores in the IETF's protocol.
 	metadata map[string]string
@@ -85,12 +86,15 @@ func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 	if err := cmp.Or(serve.CheckQuery(r, "owner"), serve.CheckKey(key), checkMetadata(r.Header.Get("Upload-Metadata"))); err != nil {
 		return err
 	}
+	if err := store.CheckReplaces(r.Header); err != nil {
+		return err
+	}
 	if key != "" && r.ContentLength != 0 { // tusd would append the body of a repetition to the first one
 		return serve.Invalidf("a creation with an idempotency key must have no body: send the bytes with PATCH")
 	}
 	q := &request{
 		space: settings, key: key, owner: r.URL.Query().Get("owner"), loaded: make(map[string]*state.File),
-		metadata: tusd.ParseMetadataHeader(r.Header.Get("Upload-Metadata")),
+		replaces: r.Header.Get(pb.HeaderReplaces), metadata: tusd.ParseMetadataHeader(r.Header.Get("Upload-Metadata")),
 	}
 	err = s.serve(w, r, "", q)
 	// If the bytes of a creation fail, the client gets no URL and begins again. The upload must not keep its part of the quota.
@@ -184,7 +188,11 @@ func errorOf(err error) error {
 		return tusd.ErrMismatchOffset
 	}
 	if refusal, ok := errors.AsType[*store.Refusal](err); ok {
-		return tusd.NewError("ERR_UPLOAD_REFUSED", refusal.Reason, refusal.Status)
+		refused := tusd.NewError("ERR_UPLOAD_REFUSED", refusal.Reason, refusal.Status)
+		if refusal.FileID != "" {
+			refused.HTTPResponse.Header[pb.HeaderFileID] = refusal.FileID
+		}
+		return refused
 	}
 	kind, status := serve.KindOf(err), http.StatusServiceUnavailable
 	switch kind {
