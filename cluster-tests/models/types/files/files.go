@@ -42,7 +42,8 @@ func Type() models.Type {
 	with := func(callers int) func() models.Load {
 		return func() models.Load { return &load{callers: callers} }
 	}
-	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(models.RealCallers)}
+	// A transfer takes several requests but counts as one operation, and waits long for a silent node.
+	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(2 * models.RealCallers)}
 }
 
 type load struct {
