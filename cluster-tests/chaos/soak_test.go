@@ -74,6 +74,8 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 	// Caches of the default size would be filling for the whole run, which looks like a leak.
 	memory := os.Getenv("SOAK_MEMORY")
 	t.Setenv("HOLDFAST_MEMORY", memory)
+	// Near its limit, the garbage collector would work harder, and so hide a leak.
+	t.Setenv("GOMEMLIMIT", "off")
 	c := startUsual(t)
 	cl, err := c.Dial(recovery)
 	must(t, "connect", err)
