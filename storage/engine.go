@@ -64,9 +64,12 @@ type Engine struct {
 	guard     *fatal.Guard
 	reclaimed atomic.Pointer[time.Time] // when Reclaim was last called
 
-	moves   sync.Map      // by group: the *move in which it takes part
-	splits  atomic.Uint64 // grows after each addition to moves
-	movers  sync.WaitGroup
+	flushed    chan struct{} // wakes watchBlobs
+	smallBlobs atomic.Bool
+
+	moves   sync.Map       // by group: the *move in which it takes part
+	splits  atomic.Uint64  // grows after each addition to moves
+	work    sync.WaitGroup // the moves, and watchBlobs
 	closing chan struct{}
 }
 
@@ -93,7 +96,7 @@ func Open(opts Options) (*Engine, error) {
 	if opts.LargeValueBytes == 0 {
 		opts.LargeValueBytes = 4 << 10
 	}
-	e := &Engine{opts: opts, files: opts.FS, exports: make(chan struct{}, 1), closing: make(chan struct{})}
+	e := &Engine{opts: opts, files: opts.FS, exports: make(chan struct{}, 1), flushed: make(chan struct{}, 1), closing: make(chan struct{})}
 	if e.files == nil {
 		e.files = vfs.Default
 	}
@@ -122,11 +125,7 @@ func Open(opts Options) (*Engine, error) {
 		CompactionConcurrencyRange:  func() (int, int) { return 1, compactors },
 		FlushDelayDeleteRange:       5 * time.Second,
 		Logger:                      guard,
-		EventListener: &pebble.EventListener{FlushEnd: func(info pebble.FlushInfo) {
-			if info.Err == nil {
-				e.sealManifest()
-			}
-		}},
+		EventListener:               &pebble.EventListener{FlushEnd: e.afterFlush, BackgroundError: e.backgroundFailed},
 	}
 	if opts.FS == nil {
 		options.WithFSDefaults() // Pebble calls this itself only if FS is nil
@@ -162,6 +161,7 @@ func Open(opts Options) (*Engine, error) {
 	if opts.ReadOnly {
 		return e, nil
 	}
+	e.work.Go(e.watchBlobs)
 	// A crash during an export or an install leaves files that nothing refers to.
 	if err := e.files.RemoveAll(e.spool()); err != nil {
 		return nil, errors.Join(fmt.Errorf("remove old spool files: %w", err), e.Close())
@@ -183,6 +183,17 @@ func (e *Engine) Sync() error {
 	return nil
 }
 
+func (e *Engine) afterFlush(info pebble.FlushInfo) {
+	if info.Err != nil {
+		return
+	}
+	e.sealManifest()
+	select {
+	case e.flushed <- struct{}{}:
+	default:
+	}
+}
+
 // sealManifest renews the seal. If this fails, the previous seal stays valid for the part it covers.
 func (e *Engine) sealManifest() {
 	if err := e.seal.Renew(); err != nil {
@@ -196,7 +207,7 @@ func (e *Engine) Close() error {
 	e.once.Do(func() {
 		e.paced.Hurry()
 		close(e.closing)
-		e.movers.Wait()
+		e.work.Wait()
 		err = errors.Join(e.db.Close(), e.seal.Close())
 	})
 	if err != nil {

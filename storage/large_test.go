@@ -51,6 +51,45 @@ func TestCompactionsDoNotCopyLargeValues(t *testing.T) {
 	}
 }
 
+// trickle writes values of the given size to keys that are spread over the same range, and flushes after every four.
+func trickle(t *testing.T, s *Shard, flushes, size int) {
+	t.Helper()
+	random, value := rand.NewChaCha8([32]byte{}), make([]byte, size)
+	for flush := range flushes {
+		for i := range 4 {
+			_, _ = random.Read(value)
+			set(t, s, fmt.Sprint(i, "-", flush), string(value))
+		}
+		if err := s.e.db.Flush(); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(10 * time.Second) // for the compactions
+	}
+}
+
+func TestSmallBlobFilesAreMerged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := open(t, vfs.NewMem()).Shard(1)
+		trickle(t, s, 40, 5000)
+		if files := s.e.db.Metrics().BlobFiles.LiveCount; files > 8 {
+			t.Errorf("40 flushes have left %d blob files, want at most 8", files)
+		}
+		if rows := len(contentOf(t, s)); rows != 160 {
+			t.Errorf("got %d rows, want 160", rows)
+		}
+	})
+}
+
+func TestLargeBlobFilesAreNotMerged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := open(t, vfs.NewMem()).Shard(1)
+		trickle(t, s, 12, 250_000)
+		if m := s.e.db.Metrics(); m.Compact.Count == 0 || m.BlobFiles.LiveCount != 12 {
+			t.Errorf("got %d blob files after %d compactions, want one for each of 12 flushes", m.BlobFiles.LiveCount, m.Compact.Count)
+		}
+	})
+}
+
 func TestDeletedLargeValuesLeaveTheDiskAlthoughTheirFilesHaveOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		fs := vfs.NewMem()
@@ -141,6 +180,12 @@ func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
 		"view":   func(s *Shard) { _, _ = s.View().Get([]byte("0")) },
 		"scan":   func(s *Shard) { _, _ = held(s) },
 		"export": func(s *Shard) { _, _ = s.Export(t.Context(), func(kv.Reader) error { return nil }) },
+		"merge": func(s *Shard) {
+			for i := range 8 {
+				set(t, s, fmt.Sprint("-", i), strings.Repeat("x", 5000), fmt.Sprint("0-", i), strings.Repeat("x", 5000)) // around the damaged row
+				_ = s.Compact(t.Context())
+			}
+		},
 	}
 	for damage, change := range damages {
 		for read, do := range reads {

@@ -89,7 +89,7 @@ func (e *Engine) resumeMoves() error {
 		})
 		m.cursor = bytes.Clone(v[moveHeaderBytes:])
 		if !e.opts.ReadOnly {
-			e.movers.Go(m.run)
+			e.work.Go(m.run)
 		}
 	}
 	return it.Err()
@@ -135,7 +135,7 @@ func (s *Shard) Split(split kv.Split) error {
 		m.failed = fmt.Errorf("split group %d: %w", s.group, err)
 		return m.failed
 	}
-	s.e.movers.Go(m.run)
+	s.e.work.Go(m.run)
 	return nil
 }
 
