@@ -18,8 +18,11 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 )
 
-// refusal stands for a delay, and is a 503 at once.
-const refusal = -1
+// These stand for a delay, and are answers at once.
+const (
+	refusal      = -1 // 503
+	precondition = -2 // 412, without headers
+)
 
 // withDelays returns a client whose HTTP requests are answered after the delays, in turn, at whichever URL they arrive.
 func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.Files {
@@ -28,9 +31,12 @@ func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.File
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 		delay := delays[requests.Add(1)-1]
-		if delay == refusal {
+		switch {
+		case delay == refusal:
 			w.WriteHeader(http.StatusServiceUnavailable)
-		} else if sleep.For(r.Context(), delay) == nil {
+		case delay == precondition:
+			w.WriteHeader(http.StatusPreconditionFailed)
+		case sleep.For(r.Context(), delay) == nil:
 			_, _ = io.WriteString(w, "content")
 		}
 	})}
@@ -49,6 +55,16 @@ func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.File
 	}
 	t.Cleanup(func() { _ = c.Close() })
 	return c.Files()
+}
+
+func TestAnUploadIsNotRepeatedAfterAProxyHasRefusedItsPrecondition(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		api := withDelays(t, []string{"http://web1"}, []time.Duration{precondition})
+		_, err := api.Upload(t.Context(), "s", strings.NewReader("content"), 7, files.UploadOptions{})
+		if err == nil || !strings.Contains(err.Error(), "412") {
+			t.Errorf("got the error %v, want the proxy's answer", err)
+		}
+	})
 }
 
 func TestATransferLeavesASilentNodeEarlyIfThereIsAnother(t *testing.T) {

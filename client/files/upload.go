@@ -110,8 +110,10 @@ type upload struct {
 func (u *upload) create(ctx context.Context, path string, header http.Header) error {
 	r, err := u.transfer.Send(ctx, http.MethodPost, path, header, nil, 0)
 	if refusal, ok := errors.AsType[*conn.StatusError](err); ok && refusal.Status == http.StatusPreconditionFailed {
-		header.Set(pb.HeaderReplaces, refusal.Header.Get(pb.HeaderFileID)) // for the next attempt
-		return fmt.Errorf("%w: %s", conn.ErrUnavailable, refusal.Detail)
+		if deleted := refusal.Header.Get(pb.HeaderFileID); deleted != "" { // a proxy's refusal names no file
+			header.Set(pb.HeaderReplaces, deleted) // for the next attempt
+			return fmt.Errorf("%w: %s", conn.ErrUnavailable, refusal.Detail)
+		}
 	}
 	if err != nil {
 		return err

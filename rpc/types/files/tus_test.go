@@ -141,6 +141,7 @@ func TestPartialUploadsAreJoinedOnceWithoutMovingBytes(t *testing.T) {
 		n.do("GET", "/files/"+joined.id+"/content", nil, "Range", "bytes=69999-210000").is(http.StatusPartialContent).equals(whole[69_999:210_001])
 		n.usage().has("files", "1", "bytes", fmt.Sprint(len(whole)), "used_bytes", fmt.Sprint(len(whole)+1), "uploading", "1")
 		n.do("DELETE", "/files/"+joined.id, nil).is(http.StatusOK)
+		n.join(parts...).is(http.StatusBadRequest) // a late attempt does not bring the file back
 		n.expectNoBytes()
 	})
 }
@@ -292,6 +293,7 @@ func TestAConditionalCreationMustNameTheDeletedFileOfItsKey(t *testing.T) {
 				known = id
 			}
 			post("everything").is(http.StatusBadRequest)
+			post(known[2:]).is(http.StatusBadRequest)
 			way.post("Holdfast-Replaces", "none").is(http.StatusBadRequest)
 		}
 	})
