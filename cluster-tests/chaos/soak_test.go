@@ -115,6 +115,7 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 		line(&page, p.name, checked[i], unknown[i])
 	}
 	c.checkLevels(t, samples, &page)
+	checkRaftWAL(t, samples, &page)
 	for _, n := range c.Nodes {
 		for _, surprise := range n.Surprises() {
 			t.Error(surprise)
@@ -187,5 +188,17 @@ func (c *Cluster) checkLevels(t *testing.T, samples [][]usage, page *strings.Bui
 				t.Errorf("%s, %s: it has not levelled off", n.Name, g.name)
 			}
 		}
+	}
+}
+
+// checkRaftWAL checks the files that the gauge of the disk counts only in part, and adds their peak to page.
+func checkRaftWAL(t *testing.T, samples [][]usage, page *strings.Builder) {
+	peak := 0.0
+	for _, u := range slices.Concat(samples...) {
+		peak = max(peak, u.raftWAL)
+	}
+	fmt.Fprintf(page, "\nAll write-ahead files of a Raft log together had at most %.0f MB.\n", peak/1e6)
+	if peak == 0 || peak > mostRaftWAL {
+		t.Errorf("the write-ahead files of a Raft log had %.0f bytes, want some, and at most %d", peak, mostRaftWAL)
 	}
 }

@@ -18,7 +18,17 @@ import (
 // usage is what a node uses at one moment. Sizes are in bytes.
 type usage struct {
 	resident, disk, goroutines, files, cpuSeconds float64
+	// raftWAL is the part of disk in the write-ahead files of the Raft log.
+	raftWAL float64
 }
+
+// The Raft log reuses write-ahead files of a fixed size. It has a current file, the previous one and a spare, and keeps each further
+// one that it has needed since the node started. The most are the spare, four for memtables, and five that wait for their reuse.
+const (
+	walFileBytes = 32 << 20
+	leastRaftWAL = 3 * walFileBytes
+	mostRaftWAL  = 10 * walFileBytes
+)
 
 func (c *Cluster) usage(t *testing.T) (all []usage) {
 	t.Helper()
@@ -27,7 +37,7 @@ func (c *Cluster) usage(t *testing.T) (all []usage) {
 		must(t, "read the metrics of "+n.Name, err)
 		all = append(all, usage{
 			resident: metrics["process_resident_memory_bytes"], disk: sizeOfTree(n.data), goroutines: metrics["go_goroutines"],
-			files: metrics["process_open_fds"], cpuSeconds: metrics["process_cpu_seconds_total"],
+			files: metrics["process_open_fds"], cpuSeconds: metrics["process_cpu_seconds_total"], raftWAL: sizeOfRaftWAL(n.data),
 		})
 	}
 	return all
@@ -66,6 +76,14 @@ func sizeOfTree(dir string) (size float64) {
 	return size
 }
 
+func sizeOfRaftWAL(data string) (size float64) {
+	logs, _ := filepath.Glob(filepath.Join(data, "raft", "*.log")) // the pattern is valid
+	for _, path := range append(logs, filepath.Join(data, "raft", "spare")) {
+		size += sizeOfTree(path)
+	}
+	return size
+}
+
 // gauge is a quantity that must level off.
 type gauge struct {
 	name string
@@ -75,7 +93,8 @@ type gauge struct {
 func gauges() []gauge {
 	return []gauge{
 		{"memory in MB", func(u usage) float64 { return u.resident / 1e6 }},
-		{"disk in MB", func(u usage) float64 { return u.disk / 1e6 }},
+		// Further write-ahead files depend on timing during a start, so they would look like growth, or hide it.
+		{"disk in MB, with three write-ahead files", func(u usage) float64 { return (u.disk - max(0, u.raftWAL-leastRaftWAL)) / 1e6 }},
 		{"goroutines", func(u usage) float64 { return u.goroutines }},
 		{"open files", func(u usage) float64 { return u.files }},
 	}
