@@ -26,3 +26,10 @@ func For(ctx context.Context, d time.Duration) error {
 func Jittered(ctx context.Context, d time.Duration) error {
 	return For(ctx, d-rand.N(d/2+1))
 }
+
+// UntilTick returns the time until the clock shows the next multiple of period. Loops that wait in this way wake at the same
+// moments, and so wake an idle process once and not many times.
+func UntilTick(period time.Duration) time.Duration {
+	now := time.Now()
+	return now.Truncate(period).Add(period).Sub(now)
+}

@@ -47,3 +47,16 @@ func TestJitteredWaitsBetweenHalfAndAllOfItsTime(t *testing.T) {
 		}
 	})
 }
+
+func TestLoopsWithDifferentPeriodsTickTogether(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		time.Sleep(870 * time.Millisecond) // the clock of the bubble began at a full second
+		if short, long := UntilTick(250*time.Millisecond), UntilTick(time.Second); short != 130*time.Millisecond || long != short {
+			t.Errorf("got %v and %v, want 130ms for both", short, long)
+		}
+		time.Sleep(UntilTick(time.Second))
+		if next := UntilTick(time.Second); next != time.Second {
+			t.Errorf("at a tick, the next one is %v away, want 1s", next)
+		}
+	})
+}

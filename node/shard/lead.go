@@ -7,6 +7,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // sweepEvery is how often a leader checks for expired rows.
@@ -16,17 +17,10 @@ const sweepEvery = 500 * time.Millisecond
 // commands. Rows that are deleted late only take space on disk.
 const sweepBehind = 5000
 
-// untilTick returns the time until the next tick. All groups of a process tick at the same moment, so that it wakes up
-// once and not many times.
-func untilTick() time.Duration {
-	now := time.Now()
-	return now.Truncate(sweepEvery).Add(sweepEvery).Sub(now)
-}
-
 // watch follows this replica's leadership: it begins each term with a TermStart entry, deletes expired rows, and
 // restarts the Raft instance when necessary. It is the only goroutine that replaces the instance.
 func (g *Group) watch() {
-	tick := time.NewTimer(untilTick())
+	tick := time.NewTimer(sleep.UntilTick(sweepEvery))
 	defer tick.Stop()
 	for {
 		select {
@@ -40,7 +34,7 @@ func (g *Group) watch() {
 		case <-g.poke:
 			g.followState()
 		case <-tick.C:
-			tick.Reset(untilTick())
+			tick.Reset(sleep.UntilTick(sweepEvery))
 			g.followState()
 			g.endStuckTransfer()
 			for end := time.Now().Add(sweepEvery); g.IsLeader() && time.Now().Before(end); {

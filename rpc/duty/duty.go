@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -39,7 +40,7 @@ type tenure struct {
 func WhileLeading(ctx context.Context, n serve.Node, o Options, duties ...Duty) {
 	var running sync.WaitGroup
 	defer running.Wait()
-	tick := time.NewTicker(o.Interval)
+	tick := time.NewTimer(sleep.UntilTick(o.Interval))
 	defer tick.Stop()
 	led := LedShards(n)
 	if o.Catalog {
@@ -65,6 +66,7 @@ func WhileLeading(ctx context.Context, n serve.Node, o Options, duties ...Duty) 
 		}
 		select {
 		case <-tick.C:
+			tick.Reset(sleep.UntilTick(o.Interval))
 		case <-o.Wake:
 		case <-ctx.Done():
 			return

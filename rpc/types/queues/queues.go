@@ -45,8 +45,8 @@ var Type = serve.Type{
 	Open:    open,
 }
 
-// leadershipCheck is short, because workers cannot wait for tasks until a new leader has begun its duties.
-const leadershipCheck = 100 * time.Millisecond
+// leadershipCheck is how often the node looks which shards it leads. A worker that wants to wait for tasks makes it look at once.
+const leadershipCheck = 250 * time.Millisecond
 
 // Engine is the service of task queues on a node.
 type Engine struct {
