@@ -32,16 +32,9 @@ type diskWatch struct {
 }
 
 func (w diskWatch) run(ctx context.Context) {
-	ticks := time.NewTicker(diskEvery)
-	defer ticks.Stop()
 	// stalled counts ticks, so it leaves out the time for which the process was paused in the middle of a write.
 	var stalled time.Duration
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticks.C:
-		}
+	for sleep.For(ctx, sleep.UntilTick(diskEvery)) == nil {
 		pending := w.pending()
 		switch {
 		case pending > diskGone && stalled >= diskGone-diskStall:
@@ -82,7 +75,7 @@ func (n *Node) synced(took time.Duration) {
 // watchPresence stops the node if its data directory is deleted. It is separate from diskWatch, because it may hang with
 // the disk.
 func (n *Node) watchPresence() {
-	for sleep.Jittered(n.ctx, diskEvery) == nil {
+	for sleep.For(n.ctx, sleep.UntilTick(diskEvery)) == nil {
 		if err := n.dir.CheckPresent(); err != nil {
 			n.cfg.OnFatal(err)
 			return

@@ -255,7 +255,7 @@ func (n *Node) probeAbsent(t *catalog.Topology) {
 
 // absenceLoop looks after absent members.
 func (n *Node) absenceLoop() {
-	for sleep.Jittered(n.ctx, reconcileEvery) == nil {
+	for sleep.For(n.ctx, sleep.UntilTick(reconcileEvery)) == nil {
 		if t := n.topology.Load(); t != nil {
 			n.probeAbsent(t)
 			n.missAbsent(t)

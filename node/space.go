@@ -66,12 +66,12 @@ type spaceWatch struct {
 }
 
 func (w spaceWatch) run(ctx context.Context) {
-	for pause := w.look(); sleep.Jittered(ctx, pause) == nil; {
-		pause = w.look()
+	for period := w.look(); sleep.For(ctx, sleep.UntilTick(period)) == nil; {
+		period = w.look()
 	}
 }
 
-// look checks the free space and returns the time until the next check.
+// look checks the free space and returns the period of the following checks.
 func (w spaceWatch) look() time.Duration {
 	u, err := w.usage()
 	if err != nil {

@@ -76,10 +76,10 @@ func readHeap() heapUsage {
 }
 
 // A process is idle if it allocates less than idleAllocations in idleInterval. Above smallHeap, a collection is too expensive to
-// repeat that often.
+// repeat that often. Even a small one is a large part of an idle node's work, so the interval is long.
 const (
-	idleInterval    = 10 * time.Second
-	idleAllocations = 10 << 20
+	idleInterval    = 20 * time.Second
+	idleAllocations = 20 << 20
 	smallHeap       = maxBallast + 32<<20
 )
 
