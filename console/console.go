@@ -6,10 +6,12 @@ import (
 	"embed"
 	"fmt"
 	"html/template"
+	"io"
 	"net/http"
 	"path"
 	"regexp"
 	"strings"
+	"sync"
 	"sync/atomic"
 
 	"github.com/holdfastdb/holdfast/console/security/login"
@@ -41,7 +43,29 @@ func ValidPath(path string) bool { return validPath.MatchString(path) }
 
 type section struct {
 	page.Section
-	templates *template.Template
+	// templates parses them at its first call. All sections together would take megabytes of a node that shows no page.
+	templates func() (*template.Template, error)
+}
+
+func parseLayout() (*template.Template, error) {
+	return template.New("").Funcs(page.Funcs()).ParseFS(embedded, "*.html")
+}
+
+func (s *section) parse() (*template.Template, error) {
+	layout, err := parseLayout() // the handler's own layout cannot be cloned once it has been executed
+	if err != nil || s.Templates == nil {
+		return layout, err
+	}
+	return layout.Funcs(s.Funcs).ParseFS(s.Templates, "*.html")
+}
+
+// render writes the body of one of the section's views.
+func (s *section) render(w io.Writer, name string, data any) error {
+	templates, err := s.templates()
+	if err != nil {
+		return err
+	}
+	return templates.ExecuteTemplate(w, name, data)
 }
 
 type view struct {
@@ -82,7 +106,7 @@ func New(env serve.ConsoleEnv, o Options) (_ serve.Console, err error) {
 	if h.assets, err = loadAssets(); err != nil {
 		return nil, err
 	}
-	if h.layout, err = template.New("").Funcs(page.Funcs()).ParseFS(embedded, "*.html"); err != nil {
+	if h.layout, err = parseLayout(); err != nil {
 		return nil, err
 	}
 	sections := append(Sections(), h.searchSection(), h.login.Section())
@@ -95,13 +119,8 @@ func New(env serve.ConsoleEnv, o Options) (_ serve.Console, err error) {
 	return h, nil
 }
 
-func (h *handler) add(s *section) (err error) {
-	if s.templates, err = h.layout.Clone(); err == nil && s.Templates != nil {
-		_, err = s.templates.Funcs(s.Funcs).ParseFS(s.Templates, "*.html")
-	}
-	if err != nil {
-		return err
-	}
+func (h *handler) add(s *section) error {
+	s.templates = sync.OnceValues(s.parse)
 	for _, v := range s.Views {
 		if h.views[v.Path] != nil || v.Path == streamPath || page.Local(v.Path) != page.URL(v.Path) {
 			return fmt.Errorf("the path of the view %q is taken or invalid", v.Path)

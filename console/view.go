@@ -89,7 +89,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	}
 	if err == nil && other == nil && v.Template != "" {
 		var body bytes.Buffer
-		if err = v.section.templates.ExecuteTemplate(&body, v.Template, f.Page); err == nil {
+		if err = v.section.render(&body, v.Template, f.Page); err == nil {
 			f.Body = template.HTML(body.String()) // the output of html/template
 		}
 	}
