@@ -170,10 +170,8 @@ func (by trouble) tried(t *testing.T) []uint64 {
 	return []uint64{seed}
 }
 
-// run simulates a seed.
-func run(t *testing.T, by trouble, seed uint64) (*sim.Report, error) {
-	var report *sim.Report
-	var err error
+// options returns how a seed is simulated under this trouble.
+func (by trouble) options(seed uint64) sim.Options {
 	opts := sim.Options{
 		Seed: seed, Nodes: 3, Shards: 1, Duration: 2 * time.Minute, Think: 150 * time.Millisecond, TrailingEntries: by.trailing,
 		Faults: by.faults, Pause: 5 * time.Second, Checksum: by.checksum, Logger: slog.New(slog.DiscardHandler),
@@ -205,6 +203,11 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, error) {
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
 		opts.Think = time.Second
 	}
+	return opts
+}
+
+// run simulates a seed.
+func run(t *testing.T, opts sim.Options) (*sim.Report, error) {
 	if name := os.Getenv("SIM_LOG"); name != "" {
 		f, err := os.Create(name)
 		if err != nil {
@@ -213,6 +216,8 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, error) {
 		defer f.Close()
 		opts.Logger = slog.New(slog.NewTextHandler(f, nil))
 	}
+	var report *sim.Report
+	var err error
 	synctest.Test(t, func(*testing.T) { report, err = sim.Run(opts) })
 	for _, v := range report.Sample("", false).Violations { // porcupine runs after the simulation, so err lacks these
 		err = errors.Join(err, errors.New(v.String()))
@@ -253,7 +258,7 @@ func TestEveryPlantedBugIsFound(t *testing.T) {
 			defer plant.Set(plant.None)
 			for _, seed := range test.by.tried(t) {
 				if next := (setup{test.bug, test.by.name, seed}); next != last {
-					report, _ = run(t, test.by, seed) // the error repeats the violations
+					report, _ = run(t, test.by.options(seed)) // the error repeats the violations
 					last = next
 				}
 				found := byCheck(report)
@@ -294,7 +299,13 @@ func TestNothingIsFoundWithoutABug(t *testing.T) {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				t.Parallel() // only planted bugs are global
-				report, err := run(t, by, seed)
+				opts := by.options(seed)
+				report, err := run(t, opts)
+				if report.OnlyIdle() {
+					t.Logf("a longer run follows: %v", err)
+					opts.Duration *= 2
+					report, err = run(t, opts)
+				}
 				t.Log(report)
 				if err != nil {
 					t.Error(err)

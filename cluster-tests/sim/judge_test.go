@@ -179,6 +179,31 @@ func TestDifferencesBetweenNodesAreFound(t *testing.T) {
 	}
 }
 
+func TestOnlyARunWhoseOneFlawIsAnIdleCheckIsRepeated(t *testing.T) {
+	idle := func() *Report {
+		return &Report{
+			Faults: map[string]int{"kill": 1}, Ops: map[history.Outcome]int{history.Definite: 1000},
+			Checked: 900, Lent: 1, Looked: map[string]int{"sums": 0}, Timed: 1, Watched: 1, Sums: 1, Queries: 100,
+		}
+	}
+	if !idle().OnlyIdle() {
+		t.Errorf("the run is not repeated: %v", idle().enough())
+	}
+	for name, change := range map[string]func(r *Report){
+		"no check is idle":         func(r *Report) { r.Looked["sums"] = 1 },
+		"a violation":              func(r *Report) { r.found(check.KindNode, errors.New("one")) },
+		"no fault":                 func(r *Report) { r.Faults = nil },
+		"few operations succeeded": func(r *Report) { r.Ops[history.Unknown] = 200 },
+		"unanswered queries":       func(r *Report) { r.Unclear = 2 },
+	} {
+		r := idle()
+		change(r)
+		if r.OnlyIdle() {
+			t.Errorf("%s: the run is repeated", name)
+		}
+	}
+}
+
 // A run in which some check had nothing to examine fails, because it proves nothing.
 func TestARunThatChecksTooLittleFails(t *testing.T) {
 	good := func() *Report {

@@ -142,6 +142,15 @@ func (c *Cluster) damage() []check.Violation {
 	return append(r.Violations, c.broken...)
 }
 
+// errIdle says that a check of a data type had nothing to examine.
+var errIdle = errors.New("nothing was checked")
+
+// OnlyIdle reports whether the run has found no violation, but a check of a data type had nothing to examine. The callers
+// act at random, so that can happen by chance.
+func (r *Report) OnlyIdle() bool {
+	return len(r.Violations) == 0 && errors.Is(r.enough(), errIdle)
+}
+
 // enough returns an error if the run checked too little.
 func (r *Report) enough() error {
 	done, all := r.Ops[history.Definite], 0
@@ -157,7 +166,7 @@ func (r *Report) enough() error {
 	case r.Unclear*100 > r.Queries:
 		return fmt.Errorf("the models could not answer %d of %d queries", r.Unclear, r.Queries)
 	case len(idle) > 0:
-		return fmt.Errorf("nothing was checked: there were no %s", strings.Join(idle, ", no "))
+		return fmt.Errorf("%w: there were no %s", errIdle, strings.Join(idle, ", no "))
 	case len(unchecked) > 0:
 		return fmt.Errorf("no answer about %s was compared with the model", strings.Join(unchecked, ", "))
 	case r.Checked == 0 || r.Lent == 0 || r.Timed == 0 || r.Watched == 0 || r.Sums == 0:

@@ -30,9 +30,20 @@ func keeper(seed uint64) (dir string, chosen bool, err error) {
 	return dir, false, err
 }
 
-// simulate runs a seed in a bubble of its own. If the run fails or SIM_DIR is set, it keeps the nodes' log, the history
-// and porcupine's drawings. again is the command that repeats the run.
+// simulate runs a seed. If a check had nothing to examine, the seed runs once more, for twice as long, and fails if that
+// happens again. A violation fails either run. again is the command that repeats them.
 func simulate(t *testing.T, opts Options, again string, sum *totals) {
+	r := simulateOnce(t, opts, again, sum, (*Report).OnlyIdle)
+	if r.OnlyIdle() {
+		t.Logf("a longer run follows: %v", r.enough())
+		opts.Duration *= 2
+		simulateOnce(t, opts, again, sum, func(*Report) bool { return false })
+	}
+}
+
+// simulateOnce runs a seed in a bubble of its own. An error fails the test unless the run is excused. If the test fails or
+// SIM_DIR is set, it keeps the nodes' log, the history and porcupine's drawings.
+func simulateOnce(t *testing.T, opts Options, again string, sum *totals, excused func(*Report) bool) *Report {
 	seed := opts.Seed
 	dir, chosen, err := keeper(seed)
 	if err != nil {
@@ -52,7 +63,8 @@ func simulate(t *testing.T, opts Options, again string, sum *totals) {
 	var r *Report
 	synctest.Test(t, func(*testing.T) { r, err = Run(opts) })
 	t.Log(r)
-	if err != nil { // reported here, because a failure inside the bubble would end the test before the figures are added
+	// A failure inside the bubble would end the test before the figures are added.
+	if err != nil && !excused(r) {
 		t.Errorf("%s (repeats the faults, and mostly the failure): %v", again, err)
 	}
 	sampled := r.Sample(dir, chosen)
@@ -64,12 +76,13 @@ func simulate(t *testing.T, opts Options, again string, sum *totals) {
 	t.Logf("%v of real time", time.Since(wall).Round(time.Millisecond))
 	if !chosen && !t.Failed() {
 		_ = os.RemoveAll(dir)
-		return
+		return r
 	}
 	t.Logf("the nodes' log and the history are in %s", dir)
 	if err := r.Save(dir); err != nil {
 		t.Error(err)
 	}
+	return r
 }
 
 func number(t *testing.T, name string) (n float64, ok bool) {
@@ -103,7 +116,7 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 	opts.Types = all.Types()
 	opts.Faults = []string{"kill", "power cut at an entry", "answers lost", "leader replaced without noticing"}
 	opts.Duration, opts.Pause = 90*time.Second, 10*time.Second
-	// A check that finds nothing to examine fails the run. The rarest ones need many operations.
+	// The rarest checks need many operations to find something to examine.
 	opts.Think = 150 * time.Millisecond
 	sum := newTotals()
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
