@@ -2,20 +2,14 @@ package sdk_test
 
 import (
 	"cmp"
-	"encoding/json"
 	"fmt"
 	"math/rand/v2"
-	"net/http"
-	"net/http/httptest"
-	"sync/atomic"
 	"testing"
 
 	"github.com/open-feature/go-sdk/openfeature"
 
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/flags/provider"
-	"github.com/holdfastdb/holdfast/client/holdfasttest"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 func putPlainFlag(t *testing.T, f *flags.Flags, key string) {
@@ -70,39 +64,4 @@ func TestAnExperimentCountsUnitsOnceUntilItIsStopped(t *testing.T) {
 	for e, err := range f.Experiments(ctx) {
 		t.Errorf("got %v, %v, want no experiments", e, err)
 	}
-}
-
-func TestFlagWebhooksSurviveTheLeaderOfTheCatalog(t *testing.T) {
-	var up atomic.Bool
-	var received atomic.Uint32 // the last revision that arrived in order
-	receiver := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		var event struct{ Data struct{ Revision uint32 } }
-		if json.NewDecoder(r.Body).Decode(&event) != nil || !up.Load() {
-			w.WriteHeader(http.StatusServiceUnavailable)
-			return
-		}
-		received.CompareAndSwap(event.Data.Revision-1, event.Data.Revision)
-	}))
-	defer receiver.Close()
-	own := holdfasttest.Start(t, 3)
-	f := own.Client().Flags("shop")
-	if _, err := f.PutWebhook(t.Context(), &flags.PutWebhookRequest{Name: "audit", Url: receiver.URL}); err != nil {
-		t.Fatal(err)
-	}
-	putPlainFlag(t, f, "a")
-	putPlainFlag(t, f, "b")
-	eventually(t, "a backlog and an error", func() bool {
-		list, _ := f.Webhooks(t.Context())
-		return len(list) == 1 && list[0].Backlog == 2 && list[0].Error != ""
-	})
-	leader := 0
-	eventually(t, "a leader", func() bool {
-		leader = (leader + 1) % 3
-		n := own.Node(leader).Node
-		id, _, _ := n.Leader(serve.CatalogGroup)
-		return id == n.ID()
-	})
-	own.StopNode(leader)
-	up.Store(true)
-	eventually(t, "both revisions", func() bool { return received.Load() == 2 })
 }

@@ -21,7 +21,7 @@ import (
 )
 
 // The receiver verifies tokens with go-oidc, as a relying party does.
-func TestLogoutTokensAreValidAndSurviveTheirLeader(t *testing.T) {
+func TestLogoutTokensAreValidWithEitherKey(t *testing.T) {
 	const issuer = "https://id.example.com"
 	var (
 		verifier atomic.Pointer[oidc.IDTokenVerifier] // nil while the receiver is down
@@ -48,7 +48,7 @@ func TestLogoutTokensAreValidAndSurviveTheirLeader(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	own := holdfasttest.Start(t, 3)
+	own := holdfasttest.Start(t, 1)
 	s := own.Client().Sessions()
 	ended := make(map[string]string)
 	end := func(user string) {
@@ -74,27 +74,15 @@ func TestLogoutTokensAreValidAndSurviveTheirLeader(t *testing.T) {
 		list, _ := s.Receivers(t.Context())
 		return len(list) == 1 && list[0].Backlog == 20 && list[0].LastError != ""
 	})
-	leader := 0
-	eventually(t, "a leader", func() bool {
-		leader = (leader + 1) % 3
-		n := own.Node(leader).Node
-		shard, _ := n.ShardOf("user-0")
-		id, _, _ := n.Leader(shard)
-		return id == n.ID()
-	})
-	own.StopNode(leader)
 	config := &oidc.Config{ClientID: "wiki", SupportedSigningAlgs: []string{oidc.RS256, oidc.ES256}}
-	verifier.Store(oidc.NewVerifier(issuer, oidc.NewRemoteKeySet(t.Context(), own.URL((leader+1)%3)+"/.well-known/jwks.json"), config))
+	verifier.Store(oidc.NewVerifier(issuer, oidc.NewRemoteKeySet(t.Context(), own.URL(0)+"/.well-known/jwks.json"), config))
 	eventually(t, "tokens signed with the generated key", allAccepted)
 
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	must(key, err)
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	must(der, err)
-	eventually(t, "the key is set", func() bool { // the first call may go to the stopped node
-		_, err := s.SetLogoutKey(t.Context(), &sessions.SetLogoutKeyRequest{PrivateKey: string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))})
-		return err == nil
-	})
+	must(s.SetLogoutKey(t.Context(), &sessions.SetLogoutKeyRequest{PrivateKey: string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))}))
 	verifier.Store(oidc.NewVerifier(issuer, &oidc.StaticKeySet{PublicKeys: []crypto.PublicKey{key.Public()}}, config))
 	end("ann")
 	eventually(t, "a token signed with the issuer's key", allAccepted)

@@ -84,32 +84,6 @@ func TestRefreshGraceComesFromPolicy(t *testing.T) {
 	}
 }
 
-func TestConcurrentAttributeChangesAreMerged(t *testing.T) {
-	c := holdfasttest.Start(t, 3)
-	id := rest{t, c.URL(0)}.login("ann", "").id
-	path := "/api/v1/sessions/" + id + "/attributes"
-	var all sync.WaitGroup
-	for i := range 32 {
-		all.Go(func() {
-			var headers []string
-			if i%2 == 0 {
-				headers = []string{"Idempotency-Key", fmt.Sprint("change-", i)}
-			}
-			code, _, p := rest{t, c.URL(i % 3)}.do("PATCH", path, fmt.Sprintf(`{"set":{"name%d":%d}}`, i, i), headers...)
-			if code != http.StatusOK {
-				t.Errorf("set attribute %d: got %d %v", i, code, p)
-			}
-		})
-	}
-	all.Wait()
-	got := rest{t, c.URL(0)}.ok("GET", "/api/v1/sessions/"+id, "")["attributes"].(map[string]any)
-	for i := range 32 {
-		if got[fmt.Sprint("name", i)] != json.Number(fmt.Sprint(i)) {
-			t.Errorf("attribute %d: got %v, want %d", i, got[fmt.Sprint("name", i)], i)
-		}
-	}
-}
-
 func TestNumbersAreNeverRounded(t *testing.T) {
 	r := rest{t, holdfasttest.Start(t, 1).URL(0)}
 	path := "/api/v1/sessions/" + r.login("ann", "").id + "/attributes"

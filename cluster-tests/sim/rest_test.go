@@ -1,0 +1,127 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/client/sessions"
+)
+
+// restShop is three nodes with four shards, an SDK and an HTTP client.
+type restShop struct {
+	shop
+	http *http.Client
+}
+
+func withREST(t *testing.T, scene func(ctx context.Context, s restShop)) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
+		defer cancel()
+		withShop(ctx, t, 3, 4, func(s shop) {
+			host := s.net.Host(clientIPs[0])
+			dial := func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }
+			scene(ctx, restShop{s, &http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}})
+		})
+	})
+}
+
+func (s *server) url(path string) string { return fmt.Sprint("http://", s.ip, ":", httpPort, path) }
+
+// request sends JSON to a node, and checks the status of the answer. header has names and values in turns.
+func (s restShop) request(want int, to *server, method, path, body string, header ...string) {
+	s.t.Helper()
+	q, _ := http.NewRequestWithContext(s.t.Context(), method, to.url(path), strings.NewReader(body))
+	q.Header.Set("Content-Type", "application/json")
+	for i := 0; i < len(header); i += 2 {
+		q.Header.Set(header[i], header[i+1])
+	}
+	r, err := s.http.Do(q)
+	if err != nil {
+		s.t.Errorf("%s %s on %s: %v", method, path, to.name, err)
+		return
+	}
+	defer r.Body.Close()
+	if answer, err := io.ReadAll(r.Body); err != nil || r.StatusCode != want {
+		s.t.Errorf("%s %s on %s: got %d %.300s, %v; want %d", method, path, to.name, r.StatusCode, answer, err, want)
+	}
+}
+
+func TestConcurrentAttributeChangesAreMerged(t *testing.T) {
+	withREST(t, func(ctx context.Context, s restShop) {
+		id := need(s.sdk.Sessions().Create(ctx, sessions.Login{UserID: "ann"}))(s.t).SessionID
+		want := make(map[string]int)
+		var changing sync.WaitGroup
+		for i := range 32 {
+			want[fmt.Sprint("name", i)] = i
+			changing.Go(func() {
+				var header []string
+				if i%2 == 0 {
+					header = []string{"Idempotency-Key", fmt.Sprint("change-", i)}
+				}
+				change := fmt.Sprintf(`{"set":{"name%d":%d}}`, i, i)
+				s.request(http.StatusOK, s.list()[i%3], "PATCH", "/api/v1/sessions/"+id+"/attributes", change, header...)
+			})
+		}
+		changing.Wait()
+		s.expect("attributes", need(s.sdk.Sessions().Get(ctx, id))(s.t).Attributes, want)
+	})
+}
+
+func TestTopAddsUpAllNodesAndNamesMissingOnes(t *testing.T) {
+	withREST(t, func(ctx context.Context, s restShop) {
+		file := "{domain: edge, descriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 0}}]}"
+		need(limitspb.NewPoliciesClient(s.sdk.Conn()).ImportEnvoy(ctx, &limitspb.ImportEnvoyRequest{Yaml: file}))(s.t)
+		time.Sleep(time.Second) // until each node has the file
+		for _, node := range s.list() {
+			s.request(http.StatusTooManyRequests, node, "POST", "/json", `{"domain":"edge","descriptors":[{"entries":[{"key":"user","value":"eve"}]}]}`)
+		}
+		expect := func(denied uint64, missing ...string) {
+			s.t.Helper()
+			got := need(s.sdk.Limits().Top(ctx, limits.TopQuery{Domain: "edge"}))(s.t)
+			s.expect("clients", got.Clients, []limits.LimitedClient{{Client: "user=eve", Policy: "envoy:edge", Denied: denied}})
+			s.expect("all denials", got.TotalDenied, denied)
+			s.expect("missing nodes", got.MissingNodes, missing)
+		}
+		expect(3)
+		need(0, s.list()[2].stop())(s.t)
+		expect(2, "n3")
+	})
+}
+
+func TestARestartedNodeStreamsItsFlagsWithoutALeader(t *testing.T) {
+	withREST(t, func(ctx context.Context, s restShop) {
+		nodes := s.list()
+		large := strings.Repeat("x", 600_000) // needs several frames
+		definition := `{"state":"ENABLED","variants":{"on":"` + large + `","off":""},"defaultVariant":"on"}`
+		s.request(http.StatusOK, nodes[1], "PUT", "/api/v1/flags/shop/f", definition)
+		s.request(http.StatusOK, nodes[2], "POST", "/api/v1/flags/shop/f/kill", "")
+		for _, node := range slices.Backward(nodes) {
+			need(0, node.stop())(s.t)
+		}
+		nodes[2].start()
+		time.Sleep(2 * time.Second) // until it has opened its disk
+		conn := need(grpc.NewClient(fmt.Sprint("passthrough:///", nodes[2].ip, ":", grpcPort),
+			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(s.net.Host(clientIPs[1]).Dial)))(s.t)
+		defer conn.Close()
+		stream := need(flagspb.NewFlagsClient(conn).Watch(ctx, &flagspb.WatchRequest{Project: "shop"}))(s.t)
+		u := need(stream.Recv())(s.t)
+		if u.Revision != 2 || !u.Isolated || len(u.Items) != 1 || u.Items[0].KilledVariant != "off" || !strings.Contains(u.Items[0].Definition, large) {
+			s.t.Errorf("got %.300v, want the killed flag at revision 2 from an isolated node", u)
+		}
+	})
+}

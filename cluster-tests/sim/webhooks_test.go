@@ -1,0 +1,126 @@
+package sim
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/coreos/go-oidc/v3/oidc"
+
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// receiver is a real HTTP server for webhooks. It refuses all requests until open is called.
+type receiver struct {
+	url string
+
+	mu     sync.Mutex
+	isOpen bool
+	bodies []string
+}
+
+// newReceiver must be called outside of synctest.Test, because virtual time stands still while a goroutine of the test waits
+// for the real network. For the same reason, the receiver closes each connection after one request.
+func newReceiver(t *testing.T) *receiver {
+	r := &receiver{}
+	server := httptest.NewUnstartedServer(r)
+	server.Config.SetKeepAlivesEnabled(false)
+	server.Start()
+	t.Cleanup(server.Close)
+	r.url = server.URL
+	return r
+}
+
+func (r *receiver) ServeHTTP(w http.ResponseWriter, q *http.Request) {
+	body, err := io.ReadAll(q.Body)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if err != nil || !r.isOpen {
+		w.WriteHeader(http.StatusServiceUnavailable)
+		return
+	}
+	r.bodies = append(r.bodies, string(body))
+}
+
+func (r *receiver) open() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.isOpen = true
+}
+
+// accepted returns the bodies of the accepted requests, in order.
+func (r *receiver) accepted() []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.bodies)
+}
+
+func TestFlagWebhooksSurviveTheLeaderOfTheCatalog(t *testing.T) {
+	audit := newReceiver(t)
+	withREST(t, func(ctx context.Context, s restShop) {
+		f := s.sdk.Flags("shop")
+		need(f.PutWebhook(ctx, &flags.PutWebhookRequest{Name: "audit", Url: audit.url}))(s.t)
+		for _, key := range []string{"a", "b"} {
+			need(f.Put(ctx, &flags.PutRequest{Key: key, Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))(s.t)
+		}
+		time.Sleep(5 * time.Second)
+		if list := need(f.Webhooks(ctx))(s.t); len(list) != 1 || list[0].Backlog != 2 || list[0].Error == "" {
+			s.t.Fatalf("got %v, want a backlog of 2 and an error", list)
+		}
+
+		need(0, s.leader(serve.CatalogGroup).stop())(s.t)
+		audit.open()
+		time.Sleep(30 * time.Second)
+		var revisions []uint32
+		for _, body := range audit.accepted() {
+			var event struct{ Data struct{ Revision uint32 } }
+			need(0, json.Unmarshal([]byte(body), &event))(s.t)
+			revisions = append(revisions, event.Data.Revision)
+		}
+		s.expect("revisions", revisions, []uint32{1, 2})
+	})
+}
+
+func TestLogoutNoticesSurviveTheirLeader(t *testing.T) {
+	const issuer, users = "https://id.example.com", 20
+	wiki := newReceiver(t)
+	withREST(t, func(ctx context.Context, s restShop) {
+		logins := s.sdk.Sessions()
+		need(logins.PutReceiver(ctx, &sessions.PutReceiverRequest{Name: "wiki", Url: wiki.url, Protocol: "oidc", Issuer: issuer, Audience: "wiki"}))(s.t)
+		ended := make(map[string]string) // users by session
+		for i := range users {
+			user := fmt.Sprint("user-", i)
+			login := need(logins.Create(ctx, sessions.Login{UserID: user}))(s.t)
+			need(logins.Logout(ctx, login.Token))(s.t)
+			ended[login.SessionID] = user
+		}
+		time.Sleep(5 * time.Second)
+		if list := need(logins.Receivers(ctx))(s.t); len(list) != 1 || list[0].Backlog != users || list[0].LastError == "" {
+			s.t.Fatalf("got %v, want a backlog of %d and an error", list, users)
+		}
+
+		shard, _ := s.list()[0].running().Node.ShardOf("user-0")
+		need(0, s.leader(shard).stop())(s.t)
+		wiki.open()
+		time.Sleep(30 * time.Second)
+		keys := oidc.NewRemoteKeySet(oidc.ClientContext(ctx, s.http), s.leader(shard).url("/.well-known/jwks.json"))
+		verifier := oidc.NewVerifier(issuer, keys, &oidc.Config{ClientID: "wiki", SupportedSigningAlgs: []string{oidc.RS256, oidc.ES256}})
+		notified := make(map[string]string)
+		for _, body := range wiki.accepted() {
+			form := need(url.ParseQuery(body))(s.t)
+			token := need(verifier.VerifyLogout(ctx, form.Get("logout_token")))(s.t)
+			notified[token.SessionID] = token.Subject
+		}
+		s.expect("users by session", notified, ended)
+	})
+}
