@@ -62,7 +62,7 @@ func (r rest) ok(method, path, body string, headers ...string) map[string]any {
 	r.t.Helper()
 	code, _, fields := r.do(method, path, body, headers...)
 	if code != http.StatusOK {
-		r.t.Fatalf("%s %s %s: got %d %v, want 200", method, path, body, code, fields)
+		r.t.Fatalf("%s %s %.500s: got %d %.500s, want 200", method, path, body, code, fmt.Sprint(fields))
 	}
 	return fields
 }
