@@ -3,14 +3,18 @@ package rpc
 import (
 	"context"
 	"slices"
+	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/singleflight"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -32,10 +36,40 @@ func (s *Server) ready() error {
 	return s.notReady()
 }
 
+// probeEvery is how long a probe may take, and how long its success counts.
+const probeEvery = time.Second
+
+// leaderProbe finds out whether this node reaches the leader of the catalog. Callers share probes and their success, because
+// they need no credential.
+type leaderProbe struct {
+	probing   singleflight.Group
+	succeeded atomic.Pointer[time.Time] // when the last successful probe began
+}
+
+// reaches reports whether a request has lately got to the leader and back. It takes at most probeEvery.
+func (p *leaderProbe) reaches(ctx context.Context, node serve.Node) bool {
+	if at := p.succeeded.Load(); at != nil && time.Since(*at) < probeEvery {
+		return true
+	}
+	_, err, _ := p.probing.Do("", func() (any, error) {
+		// The probe goes on if its first caller leaves, because others may wait for it.
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeEvery)
+		defer cancel()
+		begun := time.Now()
+		_, _, err := node.Query(ctx, serve.CatalogGroup, nil)
+		if err == nil {
+			p.succeeded.Store(&begun)
+		}
+		return nil, err
+	})
+	return err == nil
+}
+
 // healthService implements grpc.health.v1.Health.
 type healthService struct {
 	grpc_health_v1.UnimplementedHealthServer
 	server *Server
+	leader *leaderProbe
 }
 
 // healthShare is the share of the budget for health checks, which have no principal.
@@ -53,7 +87,7 @@ func (s *Server) registerHealth() {
 			return handle(srv, ctx, func(m any) error { return receive(budget.With(ctx, claim), decode, codec.Target{Message: m}) }, next)
 		}
 	}
-	s.GRPC.RegisterService(&d, healthService{server: s})
+	s.GRPC.RegisterService(&d, healthService{server: s, leader: new(leaderProbe)})
 }
 
 func (h healthService) state() *grpc_health_v1.HealthCheckResponse {
@@ -64,11 +98,16 @@ func (h healthService) state() *grpc_health_v1.HealthCheckResponse {
 }
 
 // Check implements the service.
-func (h healthService) Check(_ context.Context, q *grpc_health_v1.HealthCheckRequest) (*grpc_health_v1.HealthCheckResponse, error) {
-	if q.Service == "" || slices.Contains(h.server.serviceNames(), protoreflect.FullName(q.Service)) {
-		return h.state(), nil
+func (h healthService) Check(ctx context.Context, q *grpc_health_v1.HealthCheckRequest) (*grpc_health_v1.HealthCheckResponse, error) {
+	if q.Service != "" && !slices.Contains(h.server.serviceNames(), protoreflect.FullName(q.Service)) {
+		return nil, status.Errorf(codes.NotFound, "no service %.200q", q.Service)
 	}
-	return nil, status.Errorf(codes.NotFound, "no service %.200q", q.Service)
+	state := h.state()
+	isThorough := len(metadata.ValueFromIncomingContext(ctx, pb.HeaderThorough)) > 0
+	if isThorough && state.Status == grpc_health_v1.HealthCheckResponse_SERVING && !h.leader.reaches(ctx, h.server.open.Load().node) {
+		state.Status = grpc_health_v1.HealthCheckResponse_NOT_SERVING
+	}
+	return state, nil
 }
 
 // Watch implements the service.

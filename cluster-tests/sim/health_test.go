@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"context"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -8,9 +9,13 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/peer"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // ailments are faults that last until they are cured.
@@ -187,4 +192,49 @@ func TestOnlyANodeThatMayBeCutOffIsNotReady(t *testing.T) {
 		time.Sleep(30 * time.Second)
 		staysReady(all[:2]...) // nor has the catalog, but no other node is running
 	})
+}
+
+// The SDK repeats a costly read only if the first node fails a health check. A node that is cut off stays ready for a while.
+func TestACostlyReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.T) {
+	testenv.Slow(t)
+	const patience = 5 * time.Second // enough for an election, and less than a node stays ready
+	partitions := []struct {
+		name               string
+		incoming, outgoing bool
+	}{{"both ways", true, true}, {"cannot receive", true, false}, {"cannot send", false, true}}
+	for _, p := range partitions {
+		for role, leads := range map[string]bool{"leads the catalog": true, "follows": false} {
+			t.Run(p.name+", "+role, func(t *testing.T) {
+				operate(t, Options{Nodes: 5, Shards: 2}, func(o *operator) {
+					o.awaitReady() // until its first successful check, a node is not ready without a leader
+					first, other := o.askedFirst()
+					leader := other.running().Node
+					if leads {
+						leader = first.running().Node
+					}
+					o.must(leader.Transfer(o.t.Context(), serve.CatalogGroup, leader.ID()))
+					defer o.cutOff(first, p.incoming, p.outgoing)()
+					ctx, cancel := context.WithTimeout(o.t.Context(), patience)
+					defer cancel()
+					for _, err := range o.sdk.Counters().List(ctx, "") {
+						o.must(err)
+					}
+				})
+			})
+		}
+	}
+}
+
+// askedFirst returns the server to which the SDK sends calls outside of frames, and another one that votes in the catalog.
+func (o *operator) askedFirst() (first, other *server) {
+	var asked peer.Peer
+	o.ok(pb.NewDataClient(o.sdk.Conn()).ClusterMap(o.t.Context(), &pb.ClusterMapRequest{}, grpc.Peer(&asked)))
+	for _, s := range o.list() {
+		if strings.HasPrefix(asked.Addr.String(), s.ip+":") {
+			first = s
+		} else if other == nil {
+			other = s
+		}
+	}
+	return first, other
 }

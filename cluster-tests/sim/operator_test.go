@@ -156,10 +156,18 @@ func (o *operator) led(s *server) (groups int) {
 }
 
 // isolate cuts a server off from the others, until heal is called.
-func (o *operator) isolate(s *server) (heal func()) {
+func (o *operator) isolate(s *server) (heal func()) { return o.cutOff(s, true, true) }
+
+// cutOff is like isolate, but can leave one direction open.
+func (o *operator) cutOff(s *server, incoming, outgoing bool) (heal func()) {
 	var links []network.Link
 	for _, other := range o.list() {
-		links = append(links, network.Link{From: s.ip, To: other.ip}, network.Link{From: other.ip, To: s.ip})
+		if incoming {
+			links = append(links, network.Link{From: other.ip, To: s.ip})
+		}
+		if outgoing {
+			links = append(links, network.Link{From: s.ip, To: other.ip})
+		}
 	}
 	for _, l := range links {
 		o.net.Cut(l)

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
@@ -39,13 +40,14 @@ func (c *Conn) awaitIllness(ctx context.Context, addr string) error {
 	return ctx.Err()
 }
 
-// isIll reports whether a node does not answer a health check, or says that another one could serve better.
+// isIll reports whether a node does not answer a thorough health check, or fails it.
 func (c *Conn) isIll(ctx context.Context, addr string) bool {
 	node, err := c.node(addr)
 	if err != nil {
 		return true
 	}
-	ctx, cancel := context.WithTimeout(ctx, checkEvery)
+	// A node that is cut off from the others passes a plain check for longer than the default timeout.
+	ctx, cancel := context.WithTimeout(WithHeader(ctx, pb.HeaderThorough, "yes"), checkEvery)
 	defer cancel()
 	health, err := grpc_health_v1.NewHealthClient(node).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
 	isSilent := status.Code(err) == codes.DeadlineExceeded || status.Code(err) == codes.Unavailable

@@ -1,0 +1,86 @@
+package rpc
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// probed is a node that is ready, and counts its queries.
+type probed struct {
+	ready
+	isCutOff atomic.Bool
+	queries  atomic.Int32
+}
+
+func (p *probed) Query(ctx context.Context, _ uint32, _ []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	p.queries.Add(1)
+	if p.isCutOff.Load() {
+		<-ctx.Done()
+	}
+	time.Sleep(time.Millisecond)
+	return nil, fsm.Applied{}, ctx.Err()
+}
+
+// passes reports whether the service passes a check with the given headers.
+func passes(ctx context.Context, h healthService, headers ...string) bool {
+	r, _ := h.Check(metadata.NewIncomingContext(ctx, metadata.Pairs(headers...)), &grpc_health_v1.HealthCheckRequest{})
+	return r.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING
+}
+
+func healthOf(node *probed) healthService {
+	s := &Server{}
+	s.open.Store(&services{node: node})
+	return healthService{server: s, leader: new(leaderProbe)}
+}
+
+func TestOnlyAThoroughCheckFailsAsSoonAsTheNodeIsCutOff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		node := &probed{}
+		h := healthOf(node)
+		for _, isCutOff := range []bool{false, true, false} {
+			node.isCutOff.Store(isCutOff)
+			time.Sleep(probeEvery)
+			if got := passes(t.Context(), h, pb.HeaderThorough, "yes"); got == isCutOff {
+				t.Errorf("cut off is %t, and the thorough check passes: %t", isCutOff, got)
+			}
+			if !passes(t.Context(), h) {
+				t.Errorf("cut off is %t, and the plain check fails", isCutOff)
+			}
+		}
+	})
+}
+
+func TestManyThoroughChecksCauseOneQueryEachSecond(t *testing.T) {
+	const seconds = 5
+	for _, isCutOff := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			node := &probed{}
+			node.isCutOff.Store(isCutOff)
+			h := healthOf(node)
+			end := time.Now().Add(seconds * time.Second)
+			var callers sync.WaitGroup
+			for range 50 {
+				callers.Go(func() {
+					for time.Now().Before(end) {
+						passes(t.Context(), h, pb.HeaderThorough, "yes")
+						time.Sleep(10 * time.Millisecond)
+					}
+				})
+			}
+			callers.Wait()
+			if got := node.queries.Load(); got != seconds {
+				t.Errorf("cut off is %t: got %d queries, want %d", isCutOff, got, seconds)
+			}
+		})
+	}
+}
