@@ -71,6 +71,7 @@ type Conn struct {
 
 	operations sync.Pool     // of *operation; not global, because their channels must stay in one synctest bubble
 	refreshing chan struct{} // a mutex with a context: full while a goroutine fetches the cluster map
+	fetches    int           // how often nextToAsk had to choose; guarded by refreshing
 	refreshed  time.Time     // when the cluster map was last fetched; guarded by mu
 }
 

@@ -97,12 +97,30 @@ func (c *Conn) refresh(ctx context.Context) error {
 			return err
 		}
 	}
-	maps, err := c.askForMap(ctx)
+	addrs := c.nextToAsk()
+	maps, err := c.askForMap(ctx, addrs)
 	if len(maps) == 0 {
+		if ctx.Err() == nil { // a short deadline says nothing about the nodes
+			for _, addr := range addrs {
+				c.silent.note(addr) // so that the next fetch asks others
+			}
+		}
 		return err
 	}
 	c.learn(maps)
 	return nil
+}
+
+// nextToAsk returns the addresses for a fetch of the map: the best candidates, and one of the others in turn. The best ones may
+// be dead, except for a node with an old map. The caller must hold c.refreshing.
+func (c *Conn) nextToAsk() []string {
+	addrs := c.candidates(c.routes.Load().addrs)
+	if len(addrs) <= mostAsked {
+		return addrs
+	}
+	best, others := addrs[:mostAsked-1], addrs[mostAsked-1:]
+	c.fetches++
+	return append(slices.Clip(best), others[c.fetches%len(others)])
 }
 
 // mapAge is the age at which the cluster map is fetched again. Otherwise a client that makes few calls, or only calls
@@ -135,7 +153,7 @@ func (c *Conn) keepMap(ctx context.Context) {
 }
 
 // askForMap asks several nodes for the cluster map. A single node might be cut off from the others and have an old map.
-func (c *Conn) askForMap(ctx context.Context) (maps []*pb.ClusterMapResponse, failed error) {
+func (c *Conn) askForMap(ctx context.Context, addrs []string) (maps []*pb.ClusterMapResponse, failed error) {
 	type answer struct {
 		m   *pb.ClusterMapResponse
 		err error
@@ -144,8 +162,6 @@ func (c *Conn) askForMap(ctx context.Context) (maps []*pb.ClusterMapResponse, fa
 	defer asking.Wait()
 	ctx, cancel := context.WithTimeout(ctx, mapTimeout)
 	defer cancel()
-	addrs := c.candidates(c.routes.Load().addrs)
-	addrs = addrs[:min(len(addrs), mostAsked)]
 	answers := make(chan answer, len(addrs))
 	for _, addr := range addrs {
 		asking.Go(func() {

@@ -2,14 +2,21 @@ package conn_test
 
 import (
 	"context"
+	"fmt"
+	"net"
+	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
@@ -89,4 +96,85 @@ func TestALateCallGetsPastSeveralSilentNodes(t *testing.T) {
 			}
 		}
 	})
+}
+
+// behindDeadAddresses returns a client that tries some nodes only after many configured addresses at which nothing runs, because
+// these nodes were late once. They must be the first ones of the cluster. death is what a connection to such an address does.
+func behindDeadAddresses(t *testing.T, f *fake.Cluster, death func(context.Context) error, late ...string) *client.Client {
+	f.Mu.Lock()
+	for _, name := range late {
+		f.Nodes[name].Flags = putter{put: staySilent}
+	}
+	f.Mu.Unlock()
+	cfg := client.Config{Addrs: f.Seeds()}
+	for i := range 14 {
+		cfg.Addrs = append(cfg.Addrs, fmt.Sprint("dead", i))
+	}
+	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+		if strings.HasPrefix(addr, "dead") {
+			return nil, death(ctx)
+		}
+		return f.Dial(ctx, addr)
+	}
+	c, err := client.Dial(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = c.Close() })
+	for range late {
+		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+		_, err := flagspb.NewFlagsClient(c.Conn()).Put(ctx, &flagspb.PutRequest{})
+		cancel()
+		if status.Code(err) != codes.DeadlineExceeded {
+			t.Fatalf("got %v, want no answer", err)
+		}
+	}
+	return c
+}
+
+// believing returns a function that makes a map name one leader for all shards.
+func believing(leader string, term uint64) func(*corepb.ClusterMapResponse) {
+	return func(m *corepb.ClusterMapResponse) {
+		for _, s := range m.Shards {
+			s.Leader, s.Term = leader, term
+		}
+	}
+}
+
+func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
+	deaths := map[string]func(context.Context) error{
+		"refusing": func(context.Context) error { return syscall.ECONNREFUSED },
+		"silent":   staySilent,
+	}
+	for name, death := range deaths {
+		t.Run(name+", and no other node answers", func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := fake.New(t, "n1", "n2", "n3")
+				c := behindDeadAddresses(t, f, death, "n1", "n2", "n3")
+				for _, change := range [][2]string{{"n1", "n2"}, {"n2", "n3"}} {
+					f.Lead(1, change[1])
+					f.Lead(2, change[1])
+					f.Nodes[change[0]].Stop()
+					if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+						t.Errorf("got %v, want the answer of %s", err, change[1])
+					}
+				}
+			})
+		})
+		t.Run(name+", and another node answers with an old map", func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := fake.New(t, "n1", "n2", "n3")
+				c := behindDeadAddresses(t, f, death, "n1", "n2")
+				f.Mu.Lock()
+				f.Nodes["n2"].Stale, f.Nodes["n3"].Stale = believing("n2", 2), believing("n1", 1)
+				f.Mu.Unlock()
+				f.Lead(1, "n2")
+				f.Lead(2, "n2")
+				f.Nodes["n1"].Stop()
+				if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+					t.Errorf("got %v, want the answer of n2", err)
+				}
+			})
+		})
+	}
 }
