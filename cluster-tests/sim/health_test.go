@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
@@ -213,6 +215,7 @@ func TestACostlyReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.T) {
 						leader = first.running().Node
 					}
 					o.must(leader.Transfer(o.t.Context(), serve.CatalogGroup, leader.ID()))
+					o.passesAThoroughCheck() // or else the SDK would repeat every late call
 					defer o.cutOff(first, p.incoming, p.outgoing)()
 					ctx, cancel := context.WithTimeout(o.t.Context(), patience)
 					defer cancel()
@@ -222,6 +225,15 @@ func TestACostlyReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.T) {
 				})
 			})
 		}
+	}
+}
+
+// passesAThoroughCheck fails the test unless the node that the SDK asks first passes a thorough health check.
+func (o *operator) passesAThoroughCheck() {
+	ctx := metadata.AppendToOutgoingContext(o.t.Context(), pb.HeaderThorough, "yes")
+	health, err := grpc_health_v1.NewHealthClient(o.sdk.Conn()).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
+	if health.GetStatus() != grpc_health_v1.HealthCheckResponse_SERVING {
+		o.t.Errorf("got %v, %v from a healthy node, want SERVING", health, err)
 	}
 }
 
