@@ -3,11 +3,15 @@ package node
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
 )
 
 const (
@@ -84,11 +88,32 @@ func (r *router) relays(nodeID string) bool {
 	return ok && time.Now().Before(until.(time.Time))
 }
 
-// serveRelay passes on a request to a leader.
+// serveRelay passes on a request to a leader, unless another node has become the leader. A caller without a replica may have
+// missed the gossip about that, and would go on waiting for a silent node.
 func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error) {
 	parts := bytes.SplitN(request, []byte{0}, 3)
 	if len(parts) != 3 || (string(parts[1]) != callPropose && string(parts[1]) != callQuery && !bytes.HasPrefix(parts[1], []byte(callLeader))) {
 		return nil, errMalformed
 	}
-	return r.call(r.tracer.Send(r.tracer.Receive(ctx)), string(parts[0]), string(parts[1]), parts[2])
+	leader, method, request := string(parts[0]), string(parts[1]), parts[2]
+	group, n := binary.Uvarint(request)
+	if n <= 0 || group > math.MaxUint32 {
+		return nil, errMalformed
+	}
+	successor := func() string {
+		if node := r.follows(uint32(group)); node != leader {
+			return node
+		}
+		return ""
+	}
+	if node := successor(); node != "" {
+		return writeAnswer(nil, &elsewhereError{leader: node}), nil
+	}
+	ctx, cancel := waitWhile(ctx, func() bool { return successor() == "" })
+	defer cancel()
+	answer, err := r.call(r.tracer.Send(r.tracer.Receive(ctx)), leader, method, request)
+	if err != nil && successor() != "" { // only an answer makes the caller try again
+		return writeAnswer(nil, fmt.Errorf("%w: the leader has changed", fsm.ErrOutcomeUnknown)), nil
+	}
+	return answer, err
 }

@@ -19,6 +19,7 @@ func cutOffRouter(refusal error) *router {
 		}
 		return writeAnswer(&fsm.FrameOutcome{Index: 7}, refusal), nil
 	}}
+	c.local = func(uint32) (replica, bool) { return &fakeReplica{leader: "b/1"}, true }
 	return &router{
 		nodeID:  "a",
 		local:   func(uint32) (replica, bool) { return nil, false },
@@ -47,6 +48,38 @@ func TestALeaderThatIsCutOffFromOneNodeIsReachedThroughAnother(t *testing.T) {
 			}
 		}
 	})
+}
+
+// Gossip tells node a only of the old leader b, which is silent. Node c has a replica, and wins the election.
+func TestANodeThatMissedTheGossipLeavesASilentLeaderForTheNextOne(t *testing.T) {
+	for name, election := range map[string]time.Duration{"before the relay": 0, "during the relay": 3 * relayAfter} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				begun := time.Now()
+				nodes := &fakeNodes{routers: map[string]*router{}, frozen: "b"}
+				a, c := nodes.add("a", nil, "b"), nodes.add("c", nil, "b")
+				c.local = func(uint32) (replica, bool) {
+					if time.Since(begun) < election {
+						return &fakeReplica{leader: "b/1"}, true
+					}
+					return &fakeReplica{leading: true, leader: "c/2", propose: echoOutcome}, true
+				}
+				direct := a.call
+				a.call = func(ctx context.Context, to, method string, request []byte) ([]byte, error) {
+					if method == callRelay {
+						return c.serveRelay(ctx, request)
+					}
+					return direct(ctx, to, method, request)
+				}
+				ctx, cancel := context.WithTimeout(t.Context(), max(election, relayAfter)+2*leaderCheck)
+				defer cancel()
+				out, err := a.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: []fsm.Call{{Body: []byte("x")}}})
+				if err != nil || out.Index != 9 {
+					t.Errorf("got entry %d and error %v, want entry 9 from the new leader", out.Index, err)
+				}
+			})
+		})
+	}
 }
 
 func TestARelayNeverHidesOrDoublesAnExecution(t *testing.T) {

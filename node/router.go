@@ -195,10 +195,8 @@ func (r *router) askLeader(ctx context.Context, group uint32, method string, req
 // ask calls the leader, and gives up when another node leads: a frozen leader keeps its connections but never answers.
 // The node of a detour may be frozen too, which causes no election. So ask only waits for it for detourPatience.
 func (r *router) ask(ctx context.Context, group uint32, leader, method string, request []byte, repeatable bool) ([]byte, error) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
 	believed, begun := r.leads(group), time.Now()
-	worthWaiting := func() bool {
+	ctx, cancel := waitWhile(ctx, func() bool {
 		switch r.leads(group) {
 		case leader, "":
 			return true
@@ -206,7 +204,17 @@ func (r *router) ask(ctx context.Context, group uint32, leader, method string, r
 			return time.Since(begun) < detourPatience
 		}
 		return false
+	})
+	defer cancel()
+	if repeatable {
+		return r.callOrRelay(ctx, group, leader, method, request)
 	}
+	return r.call(ctx, leader, method, request)
+}
+
+// waitWhile returns a context that ends when worthWaiting returns false. It calls that function every leaderCheck.
+func waitWhile(ctx context.Context, worthWaiting func() bool) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
 	go func() {
 		tick := time.NewTicker(leaderCheck)
 		defer tick.Stop()
@@ -219,22 +227,27 @@ func (r *router) ask(ctx context.Context, group uint32, leader, method string, r
 		}
 		cancel()
 	}()
-	if repeatable {
-		return r.callOrRelay(ctx, group, leader, method, request)
-	}
-	return r.call(ctx, leader, method, request)
+	return ctx, cancel
 }
 
 // leads returns the node that leads a group as far as this node knows, or "".
 func (r *router) leads(group uint32) string {
-	if g, here := r.local(group); here {
-		if id, _ := g.Leader(); id != "" {
-			node := nodeOf(id)
-			return node
-		}
+	if node := r.follows(group); node != "" {
+		return node
 	}
 	node, _ := r.hint(group)
 	return node
+}
+
+// follows returns the node that leads a group according to this node's replica, or "". Unlike gossip, a replica forgets a
+// leader that has become silent.
+func (r *router) follows(group uint32) string {
+	if g, here := r.local(group); here {
+		if id, _ := g.Leader(); id != "" {
+			return nodeOf(id)
+		}
+	}
+	return ""
 }
 
 // The first byte of an answer to a call between nodes.
