@@ -199,7 +199,7 @@ func TestOnlyANodeThatMayBeCutOffIsNotReady(t *testing.T) {
 // The SDK repeats a costly read only if the first node fails a health check. A node that is cut off stays ready for a while.
 func TestACostlyReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.T) {
 	testenv.Slow(t)
-	const patience = 5 * time.Second // enough for an election, and less than a node stays ready
+	const patience = 8 * time.Second // enough for an election with a split vote, and less than a node stays ready
 	partitions := []struct {
 		name               string
 		incoming, outgoing bool
