@@ -47,7 +47,8 @@ func Type() models.Type {
 	with := func(callers int) func() models.Load {
 		return func() models.Load { return &load{callers: callers} }
 	}
-	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(models.RealCallers)}
+	// A ban or a deletion waits for all nodes, so this load needs more callers than others for its share of the operations.
+	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(4 * models.RealCallers)}
 }
 
 // phrase is what was promised of a phrase. Its times are zero while nothing was.
