@@ -19,9 +19,7 @@ var faults = []fault{
 	{"power cut, unsynced data kept", 1, true, powerCut(100)},
 	{"kill all", 1, false, crashAll((*server).kill)},
 	{"power cut of all", 2, false, crashAll(func(s *server) bool { return s.powerCut(50) })},
-	{"long absence", 2, true, func(n *nemesis) func(context.Context) bool {
-		return crash(n.server(), (*server).kill, n.between(60*time.Second, 120*time.Second))
-	}},
+	{"long absence", 2, true, longAbsence},
 	{"rolling restart", 1, false, rollingRestart},
 	{"partition", 4, true, partition(true, true)},
 	{"partition, cannot receive", 2, true, partition(true, false)},
@@ -53,6 +51,15 @@ func crash(s *server, end func(*server) bool, absence time.Duration) func(contex
 		s.start()
 		return done
 	}
+}
+
+func longAbsence(n *nemesis) func(context.Context) bool {
+	longest := 2 * time.Minute
+	// A cluster of one or two nodes can neither serve nor grow without one of them, so a short run would check almost nothing.
+	if n.c.opts.Begin < 3 {
+		longest = min(longest, n.c.opts.Duration/4)
+	}
+	return crash(n.server(), (*server).kill, n.between(longest/2, longest))
 }
 
 func powerCut(survives int) func(*nemesis) func(context.Context) bool {

@@ -125,6 +125,18 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 	}
 }
 
+// With this seed, the first fault is a long absence of the only node.
+func TestALongAbsenceOfTheOnlyNodeDoesNotFillAShortRun(t *testing.T) {
+	testenv.Slow(t)
+	opts, sum := FromSeed(1798691026), newTotals()
+	opts.Types = models.Only(all.Types(), nil)
+	opts.Duration, opts.Pause, opts.Think = 2*time.Minute, 10*time.Second, 200*time.Millisecond
+	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
+	if sum.faults["long absence"] == 0 {
+		t.Errorf("got the faults %v, want a long absence: choose another seed", sum.faults)
+	}
+}
+
 // By default, this runs a few seeds. SIM_SEED runs only that seed. SIM_HOURS runs that much virtual time, beginning
 // with SIM_SEED or a new seed.
 func TestSimulation(t *testing.T) {
