@@ -51,7 +51,7 @@ func (p *leaderProbe) reaches(ctx context.Context, node serve.Node) bool {
 	if at := p.succeeded.Load(); at != nil && time.Since(*at) < probeEvery {
 		return true
 	}
-	_, err, _ := p.probing.Do("", func() (any, error) {
+	result := p.probing.DoChan("", func() (any, error) {
 		// The probe goes on if its first caller leaves, because others may wait for it.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeEvery)
 		defer cancel()
@@ -62,7 +62,12 @@ func (p *leaderProbe) reaches(ctx context.Context, node serve.Node) bool {
 		}
 		return nil, err
 	})
-	return err == nil
+	select {
+	case r := <-result:
+		return r.Err == nil
+	case <-ctx.Done(): // the caller's place among healthStreams is free again
+		return false
+	}
 }
 
 // healthService implements grpc.health.v1.Health.

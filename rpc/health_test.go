@@ -84,3 +84,18 @@ func TestManyThoroughChecksCauseOneQueryEachSecond(t *testing.T) {
 		})
 	}
 }
+
+func TestAThoroughCheckEndsWhenItsCallerLeaves(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		node := &probed{}
+		node.isCutOff.Store(true)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+		defer cancel()
+		begun := time.Now()
+		passes(ctx, healthOf(node), pb.HeaderThorough, "yes")
+		if took := time.Since(begun); took > time.Millisecond {
+			t.Errorf("the check took %v, want the millisecond of its caller", took)
+		}
+		time.Sleep(2 * probeEvery) // until the probe has ended
+	})
+}
