@@ -166,9 +166,9 @@ func (a *Activity) Rejected(ctx context.Context) ([]*Rejection, error) {
 }
 
 // Import stores up to 10,000 lines of a file, with at most 3 MiB together. linesBefore is the number of lines before them in the
-// file. Repeating it counts no event twice, if the events have timestamps.
+// file. Repeating it counts no event twice, if the events have timestamps. The others get the time of the call.
 func (a *Activity) Import(ctx context.Context, format string, lines []string, linesBefore int) (*Imported, error) {
-	q := &pb.ActivityImportRequest{Project: a.project, Format: format, Lines: lines, LinesBefore: uint64(linesBefore)}
+	q := &pb.ActivityImportRequest{Project: a.project, Format: format, Lines: lines, LinesBefore: uint64(linesBefore), Time: timestamp(time.Now())}
 	return conn.Call(ctx, a.c, conn.CostlyLasting, a.api.Import, q)
 }
 

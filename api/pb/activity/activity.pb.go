@@ -328,7 +328,9 @@ type ActivityImportRequest struct {
 	// At most 10,000. Empty ones are skipped.
 	Lines []string `protobuf:"bytes,3,rep,name=lines,proto3" json:"lines,omitempty"`
 	// The number of lines of the file before these. It is a part of the message ids that the import makes up.
-	LinesBefore   uint64 `protobuf:"varint,4,opt,name=lines_before,json=linesBefore,proto3" json:"lines_before,omitempty"`
+	LinesBefore uint64 `protobuf:"varint,4,opt,name=lines_before,json=linesBefore,proto3" json:"lines_before,omitempty"`
+	// The timestamp of events that have none. The default is the time of their arrival, with which a repetition can count them twice.
+	Time          *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=time,proto3" json:"time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -389,6 +391,13 @@ func (x *ActivityImportRequest) GetLinesBefore() uint64 {
 		return x.LinesBefore
 	}
 	return 0
+}
+
+func (x *ActivityImportRequest) GetTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Time
+	}
+	return nil
 }
 
 type ActivityImportResponse struct {
@@ -2285,12 +2294,13 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"\x89\x01\n" +
 	"\x1cListActivityProjectsResponse\x12A\n" +
 	"\bprojects\x18\x01 \x03(\v2%.holdfast.activity.v1.ActivityProjectR\bprojects\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x8e\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xbe\x01\n" +
 	"\x15ActivityImportRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\aproject\x12\x1c\n" +
 	"\x06format\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x06format\x12\x14\n" +
 	"\x05lines\x18\x03 \x03(\tR\x05lines\x12!\n" +
-	"\flines_before\x18\x04 \x01(\x04R\vlinesBefore\"x\n" +
+	"\flines_before\x18\x04 \x01(\x04R\vlinesBefore\x12.\n" +
+	"\x04time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\"x\n" +
 	"\x16ActivityImportResponse\x12\x16\n" +
 	"\x06stored\x18\x01 \x01(\rR\x06stored\x12F\n" +
 	"\brejected\x18\x02 \x03(\v2*.holdfast.activity.v1.ActivityRejectedLineR\brejected\"D\n" +
@@ -2511,73 +2521,74 @@ var file_holdfast_activity_v1_activity_proto_goTypes = []any{
 	(*ActivityFile)(nil),                 // 29: holdfast.activity.v1.ActivityFile
 	(*StoredActivityProject)(nil),        // 30: holdfast.activity.v1.StoredActivityProject
 	nil,                                  // 31: holdfast.activity.v1.ActivityQuestion.WeightsEntry
-	(*structpb.Value)(nil),               // 32: google.protobuf.Value
-	(*timestamppb.Timestamp)(nil),        // 33: google.protobuf.Timestamp
+	(*timestamppb.Timestamp)(nil),        // 32: google.protobuf.Timestamp
+	(*structpb.Value)(nil),               // 33: google.protobuf.Value
 }
 var file_holdfast_activity_v1_activity_proto_depIdxs = []int32{
 	0,  // 0: holdfast.activity.v1.ListActivityProjectsResponse.projects:type_name -> holdfast.activity.v1.ActivityProject
-	7,  // 1: holdfast.activity.v1.ActivityImportResponse.rejected:type_name -> holdfast.activity.v1.ActivityRejectedLine
-	32, // 2: holdfast.activity.v1.ActivityFilter.value:type_name -> google.protobuf.Value
-	8,  // 3: holdfast.activity.v1.ActivityStep.filters:type_name -> holdfast.activity.v1.ActivityFilter
-	33, // 4: holdfast.activity.v1.ActivityQuestion.from:type_name -> google.protobuf.Timestamp
-	33, // 5: holdfast.activity.v1.ActivityQuestion.to:type_name -> google.protobuf.Timestamp
-	8,  // 6: holdfast.activity.v1.ActivityQuestion.filters:type_name -> holdfast.activity.v1.ActivityFilter
-	9,  // 7: holdfast.activity.v1.ActivityQuestion.steps:type_name -> holdfast.activity.v1.ActivityStep
-	9,  // 8: holdfast.activity.v1.ActivityQuestion.start:type_name -> holdfast.activity.v1.ActivityStep
-	9,  // 9: holdfast.activity.v1.ActivityQuestion.goal:type_name -> holdfast.activity.v1.ActivityStep
-	31, // 10: holdfast.activity.v1.ActivityQuestion.weights:type_name -> holdfast.activity.v1.ActivityQuestion.WeightsEntry
-	12, // 11: holdfast.activity.v1.ActivityAnswer.trend:type_name -> holdfast.activity.v1.ActivityTrendRow
-	13, // 12: holdfast.activity.v1.ActivityAnswer.funnel:type_name -> holdfast.activity.v1.ActivityFunnelRow
-	14, // 13: holdfast.activity.v1.ActivityAnswer.paths:type_name -> holdfast.activity.v1.ActivityPathRow
-	15, // 14: holdfast.activity.v1.ActivityAnswer.schema:type_name -> holdfast.activity.v1.ActivitySchemaRow
-	16, // 15: holdfast.activity.v1.ActivityAnswer.variants:type_name -> holdfast.activity.v1.ActivityVariant
-	33, // 16: holdfast.activity.v1.ActivityTrendRow.time:type_name -> google.protobuf.Timestamp
-	33, // 17: holdfast.activity.v1.ActivitySchemaRow.first_seen:type_name -> google.protobuf.Timestamp
-	33, // 18: holdfast.activity.v1.ActivitySchemaRow.last_seen:type_name -> google.protobuf.Timestamp
-	33, // 19: holdfast.activity.v1.ActivityEvent.time:type_name -> google.protobuf.Timestamp
-	33, // 20: holdfast.activity.v1.ActivityEvent.device_time:type_name -> google.protobuf.Timestamp
-	33, // 21: holdfast.activity.v1.ActivityEvent.received:type_name -> google.protobuf.Timestamp
-	33, // 22: holdfast.activity.v1.ActivityPersonRequest.from:type_name -> google.protobuf.Timestamp
-	33, // 23: holdfast.activity.v1.ActivityPersonRequest.to:type_name -> google.protobuf.Timestamp
-	17, // 24: holdfast.activity.v1.ActivityPerson.events:type_name -> holdfast.activity.v1.ActivityEvent
-	17, // 25: holdfast.activity.v1.ActivityStreamResponse.events:type_name -> holdfast.activity.v1.ActivityEvent
-	25, // 26: holdfast.activity.v1.ActivityRejections.events:type_name -> holdfast.activity.v1.ActivityRejection
-	33, // 27: holdfast.activity.v1.ActivityRejection.received:type_name -> google.protobuf.Timestamp
-	33, // 28: holdfast.activity.v1.ActivityExportRequest.from:type_name -> google.protobuf.Timestamp
-	33, // 29: holdfast.activity.v1.ActivityExportRequest.to:type_name -> google.protobuf.Timestamp
-	29, // 30: holdfast.activity.v1.ActivityExport.files:type_name -> holdfast.activity.v1.ActivityFile
-	0,  // 31: holdfast.activity.v1.StoredActivityProject.project:type_name -> holdfast.activity.v1.ActivityProject
-	0,  // 32: holdfast.activity.v1.Activity.PutProject:input_type -> holdfast.activity.v1.ActivityProject
-	1,  // 33: holdfast.activity.v1.Activity.GetProject:input_type -> holdfast.activity.v1.ActivityRequest
-	1,  // 34: holdfast.activity.v1.Activity.DeleteProject:input_type -> holdfast.activity.v1.ActivityRequest
-	3,  // 35: holdfast.activity.v1.Activity.ListProjects:input_type -> holdfast.activity.v1.ListActivityProjectsRequest
-	5,  // 36: holdfast.activity.v1.Activity.Import:input_type -> holdfast.activity.v1.ActivityImportRequest
-	10, // 37: holdfast.activity.v1.Activity.Query:input_type -> holdfast.activity.v1.ActivityQuestion
-	18, // 38: holdfast.activity.v1.Activity.GetPerson:input_type -> holdfast.activity.v1.ActivityPersonRequest
-	20, // 39: holdfast.activity.v1.Activity.ErasePerson:input_type -> holdfast.activity.v1.EraseActivityPersonRequest
-	1,  // 40: holdfast.activity.v1.Activity.GetDeletions:input_type -> holdfast.activity.v1.ActivityRequest
-	22, // 41: holdfast.activity.v1.Activity.Stream:input_type -> holdfast.activity.v1.ActivityStreamRequest
-	1,  // 42: holdfast.activity.v1.Activity.ListRejected:input_type -> holdfast.activity.v1.ActivityRequest
-	26, // 43: holdfast.activity.v1.Activity.Export:input_type -> holdfast.activity.v1.ActivityExportRequest
-	28, // 44: holdfast.activity.v1.Activity.DropFile:input_type -> holdfast.activity.v1.ActivityFileRequest
-	0,  // 45: holdfast.activity.v1.Activity.PutProject:output_type -> holdfast.activity.v1.ActivityProject
-	0,  // 46: holdfast.activity.v1.Activity.GetProject:output_type -> holdfast.activity.v1.ActivityProject
-	2,  // 47: holdfast.activity.v1.Activity.DeleteProject:output_type -> holdfast.activity.v1.DeletedActivityProject
-	4,  // 48: holdfast.activity.v1.Activity.ListProjects:output_type -> holdfast.activity.v1.ListActivityProjectsResponse
-	6,  // 49: holdfast.activity.v1.Activity.Import:output_type -> holdfast.activity.v1.ActivityImportResponse
-	11, // 50: holdfast.activity.v1.Activity.Query:output_type -> holdfast.activity.v1.ActivityAnswer
-	19, // 51: holdfast.activity.v1.Activity.GetPerson:output_type -> holdfast.activity.v1.ActivityPerson
-	21, // 52: holdfast.activity.v1.Activity.ErasePerson:output_type -> holdfast.activity.v1.ActivityDeletions
-	21, // 53: holdfast.activity.v1.Activity.GetDeletions:output_type -> holdfast.activity.v1.ActivityDeletions
-	23, // 54: holdfast.activity.v1.Activity.Stream:output_type -> holdfast.activity.v1.ActivityStreamResponse
-	24, // 55: holdfast.activity.v1.Activity.ListRejected:output_type -> holdfast.activity.v1.ActivityRejections
-	27, // 56: holdfast.activity.v1.Activity.Export:output_type -> holdfast.activity.v1.ActivityExport
-	29, // 57: holdfast.activity.v1.Activity.DropFile:output_type -> holdfast.activity.v1.ActivityFile
-	45, // [45:58] is the sub-list for method output_type
-	32, // [32:45] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	32, // 1: holdfast.activity.v1.ActivityImportRequest.time:type_name -> google.protobuf.Timestamp
+	7,  // 2: holdfast.activity.v1.ActivityImportResponse.rejected:type_name -> holdfast.activity.v1.ActivityRejectedLine
+	33, // 3: holdfast.activity.v1.ActivityFilter.value:type_name -> google.protobuf.Value
+	8,  // 4: holdfast.activity.v1.ActivityStep.filters:type_name -> holdfast.activity.v1.ActivityFilter
+	32, // 5: holdfast.activity.v1.ActivityQuestion.from:type_name -> google.protobuf.Timestamp
+	32, // 6: holdfast.activity.v1.ActivityQuestion.to:type_name -> google.protobuf.Timestamp
+	8,  // 7: holdfast.activity.v1.ActivityQuestion.filters:type_name -> holdfast.activity.v1.ActivityFilter
+	9,  // 8: holdfast.activity.v1.ActivityQuestion.steps:type_name -> holdfast.activity.v1.ActivityStep
+	9,  // 9: holdfast.activity.v1.ActivityQuestion.start:type_name -> holdfast.activity.v1.ActivityStep
+	9,  // 10: holdfast.activity.v1.ActivityQuestion.goal:type_name -> holdfast.activity.v1.ActivityStep
+	31, // 11: holdfast.activity.v1.ActivityQuestion.weights:type_name -> holdfast.activity.v1.ActivityQuestion.WeightsEntry
+	12, // 12: holdfast.activity.v1.ActivityAnswer.trend:type_name -> holdfast.activity.v1.ActivityTrendRow
+	13, // 13: holdfast.activity.v1.ActivityAnswer.funnel:type_name -> holdfast.activity.v1.ActivityFunnelRow
+	14, // 14: holdfast.activity.v1.ActivityAnswer.paths:type_name -> holdfast.activity.v1.ActivityPathRow
+	15, // 15: holdfast.activity.v1.ActivityAnswer.schema:type_name -> holdfast.activity.v1.ActivitySchemaRow
+	16, // 16: holdfast.activity.v1.ActivityAnswer.variants:type_name -> holdfast.activity.v1.ActivityVariant
+	32, // 17: holdfast.activity.v1.ActivityTrendRow.time:type_name -> google.protobuf.Timestamp
+	32, // 18: holdfast.activity.v1.ActivitySchemaRow.first_seen:type_name -> google.protobuf.Timestamp
+	32, // 19: holdfast.activity.v1.ActivitySchemaRow.last_seen:type_name -> google.protobuf.Timestamp
+	32, // 20: holdfast.activity.v1.ActivityEvent.time:type_name -> google.protobuf.Timestamp
+	32, // 21: holdfast.activity.v1.ActivityEvent.device_time:type_name -> google.protobuf.Timestamp
+	32, // 22: holdfast.activity.v1.ActivityEvent.received:type_name -> google.protobuf.Timestamp
+	32, // 23: holdfast.activity.v1.ActivityPersonRequest.from:type_name -> google.protobuf.Timestamp
+	32, // 24: holdfast.activity.v1.ActivityPersonRequest.to:type_name -> google.protobuf.Timestamp
+	17, // 25: holdfast.activity.v1.ActivityPerson.events:type_name -> holdfast.activity.v1.ActivityEvent
+	17, // 26: holdfast.activity.v1.ActivityStreamResponse.events:type_name -> holdfast.activity.v1.ActivityEvent
+	25, // 27: holdfast.activity.v1.ActivityRejections.events:type_name -> holdfast.activity.v1.ActivityRejection
+	32, // 28: holdfast.activity.v1.ActivityRejection.received:type_name -> google.protobuf.Timestamp
+	32, // 29: holdfast.activity.v1.ActivityExportRequest.from:type_name -> google.protobuf.Timestamp
+	32, // 30: holdfast.activity.v1.ActivityExportRequest.to:type_name -> google.protobuf.Timestamp
+	29, // 31: holdfast.activity.v1.ActivityExport.files:type_name -> holdfast.activity.v1.ActivityFile
+	0,  // 32: holdfast.activity.v1.StoredActivityProject.project:type_name -> holdfast.activity.v1.ActivityProject
+	0,  // 33: holdfast.activity.v1.Activity.PutProject:input_type -> holdfast.activity.v1.ActivityProject
+	1,  // 34: holdfast.activity.v1.Activity.GetProject:input_type -> holdfast.activity.v1.ActivityRequest
+	1,  // 35: holdfast.activity.v1.Activity.DeleteProject:input_type -> holdfast.activity.v1.ActivityRequest
+	3,  // 36: holdfast.activity.v1.Activity.ListProjects:input_type -> holdfast.activity.v1.ListActivityProjectsRequest
+	5,  // 37: holdfast.activity.v1.Activity.Import:input_type -> holdfast.activity.v1.ActivityImportRequest
+	10, // 38: holdfast.activity.v1.Activity.Query:input_type -> holdfast.activity.v1.ActivityQuestion
+	18, // 39: holdfast.activity.v1.Activity.GetPerson:input_type -> holdfast.activity.v1.ActivityPersonRequest
+	20, // 40: holdfast.activity.v1.Activity.ErasePerson:input_type -> holdfast.activity.v1.EraseActivityPersonRequest
+	1,  // 41: holdfast.activity.v1.Activity.GetDeletions:input_type -> holdfast.activity.v1.ActivityRequest
+	22, // 42: holdfast.activity.v1.Activity.Stream:input_type -> holdfast.activity.v1.ActivityStreamRequest
+	1,  // 43: holdfast.activity.v1.Activity.ListRejected:input_type -> holdfast.activity.v1.ActivityRequest
+	26, // 44: holdfast.activity.v1.Activity.Export:input_type -> holdfast.activity.v1.ActivityExportRequest
+	28, // 45: holdfast.activity.v1.Activity.DropFile:input_type -> holdfast.activity.v1.ActivityFileRequest
+	0,  // 46: holdfast.activity.v1.Activity.PutProject:output_type -> holdfast.activity.v1.ActivityProject
+	0,  // 47: holdfast.activity.v1.Activity.GetProject:output_type -> holdfast.activity.v1.ActivityProject
+	2,  // 48: holdfast.activity.v1.Activity.DeleteProject:output_type -> holdfast.activity.v1.DeletedActivityProject
+	4,  // 49: holdfast.activity.v1.Activity.ListProjects:output_type -> holdfast.activity.v1.ListActivityProjectsResponse
+	6,  // 50: holdfast.activity.v1.Activity.Import:output_type -> holdfast.activity.v1.ActivityImportResponse
+	11, // 51: holdfast.activity.v1.Activity.Query:output_type -> holdfast.activity.v1.ActivityAnswer
+	19, // 52: holdfast.activity.v1.Activity.GetPerson:output_type -> holdfast.activity.v1.ActivityPerson
+	21, // 53: holdfast.activity.v1.Activity.ErasePerson:output_type -> holdfast.activity.v1.ActivityDeletions
+	21, // 54: holdfast.activity.v1.Activity.GetDeletions:output_type -> holdfast.activity.v1.ActivityDeletions
+	23, // 55: holdfast.activity.v1.Activity.Stream:output_type -> holdfast.activity.v1.ActivityStreamResponse
+	24, // 56: holdfast.activity.v1.Activity.ListRejected:output_type -> holdfast.activity.v1.ActivityRejections
+	27, // 57: holdfast.activity.v1.Activity.Export:output_type -> holdfast.activity.v1.ActivityExport
+	29, // 58: holdfast.activity.v1.Activity.DropFile:output_type -> holdfast.activity.v1.ActivityFile
+	46, // [46:59] is the sub-list for method output_type
+	33, // [33:46] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_activity_v1_activity_proto_init() }

@@ -36,6 +36,7 @@ func (c *Collector) commit(ctx context.Context, batch *store.Batch) error {
 func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*pb.ActivityImportResponse, error) {
 	var fields check.Fields
 	fields.AtMost("lines", len(q.Lines), pb.MaxImportLines, "entries")
+	timestamp := fields.Time("time", q.Time)
 	read := readSegmentLine
 	switch cmp.Or(q.Format, pb.FormatSegment) {
 	case pb.FormatSegment:
@@ -48,7 +49,10 @@ func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*p
 	if err := cmp.Or(fields.Err, err); err != nil {
 		return nil, err
 	}
-	a := &segment.Arrival{Received: time.Now().UnixMilli(), KeepsTimes: true, Visitors: c.web.Visitors, DropProperties: p.Settings.DropProperties}
+	a := &segment.Arrival{
+		Received: time.Now().UnixMilli(), Timestamp: timestamp, KeepsTimes: true,
+		Visitors: c.web.Visitors, DropProperties: p.Settings.DropProperties,
+	}
 	batch, r := store.NewBatch(p, a.Received), &pb.ActivityImportResponse{}
 	for i, line := range q.Lines {
 		if line = strings.TrimSpace(line); line == "" {

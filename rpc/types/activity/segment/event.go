@@ -41,6 +41,8 @@ const (
 type Arrival struct {
 	// Received is in milliseconds since 1970.
 	Received int64
+	// Timestamp is for events that have none, in milliseconds since 1970. 0 means Received.
+	Timestamp int64
 	// KeepsTimes ignores sentAt, as an import must.
 	KeepsTimes bool
 	// Type is for events that have none.
@@ -190,7 +192,8 @@ func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
 }
 
 func (m *message) setTimes(e *event.Event, a *Arrival, behind int64) (reason string) {
-	e.Time, e.DeviceTime = a.Received, a.Received
+	e.DeviceTime = cmp.Or(a.Timestamp, a.Received)
+	e.Time = min(e.DeviceTime, a.Received)
 	own := m.timestamp
 	if isAbsent(own) {
 		own = m.original

@@ -1,0 +1,31 @@
+package sim
+
+import (
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/activity"
+	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	"github.com/holdfastdb/holdfast/internal/testenv"
+)
+
+// Copies of an event are only recognized within an hour of the clock, so the two attempts must agree on its time.
+func TestAnImportThatTheSDKRepeatsInTheNextHourCountsOnce(t *testing.T) {
+	testenv.Slow(t)
+	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
+		o.awaitReady()
+		ctx, shop := o.t.Context(), o.sdk.Activity("shop")
+		o.ok(shop.Put(ctx, nil))
+		nextHour := time.Now().Truncate(time.Hour).Add(time.Hour)
+		time.Sleep(time.Until(nextHour) - time.Second)
+		first, _ := o.askedFirst()
+		o.net.Cut(network.Link{From: first.ip, To: clientIPs[0]})
+		o.ok(shop.Import(ctx, activity.FormatSegment, []string{`{"type":"track","userId":"ann","event":"Paid"}`}, 0))
+		o.net.HealAll()
+		person, err := shop.Person(ctx, "ann", time.Time{}, time.Time{})
+		o.must(err)
+		if len(person.Events) != 1 {
+			o.t.Errorf("got %d events, want 1", len(person.Events))
+		}
+	})
+}
