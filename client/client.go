@@ -47,7 +47,11 @@ import (
 // Config configures a Client. Only Addrs is required.
 type Config struct {
 	// Addrs are the gRPC addresses of one or more nodes. The client discovers the other nodes. It refreshes its list of
-	// nodes every 15 to 19 seconds, even when it is idle.
+	// nodes every 15 to 19 seconds, even when it is idle. It must be able to reach all nodes, because it sends operations
+	// straight to their leaders.
+	//
+	// The client stays with the cluster that it finds first. It moves to another cluster at these addresses only if no node of
+	// its own answers, and if it has never seen both run at the same time.
 	Addrs []string
 	// HTTPURLs are the base URLs for the bytes of files, such as https://holdfast.example.com. By default, the client uses the
 	// HTTP ports that the nodes advertise, with TLS if its gRPC connections have it. Creds does not apply to them.

@@ -89,6 +89,10 @@ func (s *Server) Identify(ctx context.Context, c access.Credential, required boo
 
 // identifyCall adds the principal to the context of a gRPC call.
 func (s *Server) identifyCall(ctx context.Context) (context.Context, error) {
+	// This comes first, because the SDK does not try another node after a refusal of its credential.
+	if err := s.checkClusterOfCall(ctx); err != nil {
+		return nil, serve.StatusOf(err)
+	}
 	token, err := tokenOf(metadata.ValueFromIncomingContext(ctx, "authorization"), metadata.ValueFromIncomingContext(ctx, "x-api-key"))
 	if err != nil {
 		return nil, serve.StatusOf(err)

@@ -136,7 +136,8 @@ func New(o Options) *Server {
 	s.registerHealth()
 	s.routes, s.transfers = newPublicRoutes(o.Types), newTransfers(o.Types)
 	reflection.Register(s.GRPC)
-	s.HTTP, s.Public = retriedIntakes(o.Types, admitted(s.withRoutes(true, s.front()))), admitted(s.visit(true))
+	s.HTTP = retriedIntakes(o.Types, admitted(s.forThisCluster(s.withRoutes(true, s.front()))))
+	s.Public = admitted(s.visit(true))
 	s.Routes = admitted(s.withRoutes(false, http.HandlerFunc(noRoute)))
 	return s
 }

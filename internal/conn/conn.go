@@ -54,6 +54,10 @@ type Conn struct {
 	lost   sync.Map     // addresses of nodes that a recovery of the cluster has left behind
 	polls  atomic.Int32 // calls of LongPoll in progress
 
+	received   receivedMaps
+	neighbours map[string]bool // the origins of other clusters that have run beside this one; guarded by refreshing
+	isChecking atomic.Bool     // whether suspect is checking a node
+
 	transport *http.Transport // of transfers
 
 	online   chan struct{} // closed when a node has answered for the first time
@@ -101,6 +105,7 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	c := &Conn{
 		cfg: cfg, conns: make(map[string]*grpc.ClientConn), streams: make(map[string]*stream), lanes: make(map[laneKey]*lane),
 		refreshing: make(chan struct{}, 1), online: make(chan struct{}), outdated: make(chan struct{}, 1),
+		neighbours: make(map[string]bool),
 	}
 	var err error
 	if c.creds, err = cfg.transport(); err == nil {
@@ -218,6 +223,7 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 		// help.
 		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(codec.GRPC{}), grpc.MaxCallRecvMsgSize(math.MaxInt32)),
 		grpc.WithInitialWindowSize(1 << 20), grpc.WithInitialConnWindowSize(4 << 20),
+		grpc.WithPerRPCCredentials(clusterHeader{c}),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithChainUnaryInterceptor(c.passWarnings),
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -25,19 +26,43 @@ const maxHedged = 4
 // checkEvery is the pause between the health checks of a node whose answer is late, and how long each may take.
 const checkEvery = time.Second
 
+// destination is the node that has a call. Invoke changes it when it passes over a node that cannot be reached.
+type destination struct{ addr atomic.Pointer[string] }
+
+// destinationKey is the key of a *destination in the context of a call.
+type destinationKey struct{}
+
+func (d *destination) set(addr string) { d.addr.Store(&addr) }
+
+func (d *destination) get() string { return *d.addr.Load() }
+
 // waiter waits for as long as a node may keep a call to itself. It returns an error if ctx ends first.
-type waiter func(ctx context.Context, addr string) error
+type waiter func(ctx context.Context, to *destination) error
 
 // awaitDelay is the waiter for calls that are quick on a healthy node.
-func awaitDelay(ctx context.Context, _ string) error { return sleep.For(ctx, hedgeDelay) }
+func awaitDelay(ctx context.Context, _ *destination) error { return sleep.For(ctx, hedgeDelay) }
 
 // awaitIllness is the waiter for calls that can take long on a healthy node.
-func (c *Conn) awaitIllness(ctx context.Context, addr string) error {
-	err := awaitDelay(ctx, addr)
-	for err == nil && !c.isIll(ctx, addr) {
+func (c *Conn) awaitIllness(ctx context.Context, to *destination) error {
+	err := awaitDelay(ctx, to)
+	for err == nil && !c.isIll(ctx, to.get()) {
 		err = sleep.For(ctx, checkEvery)
 	}
 	return ctx.Err()
+}
+
+// suspect checks a node in the background, so that later calls avoid it if it is ill. Checks are checkEvery apart.
+func (c *Conn) suspect(addr string) {
+	if c.isChecking.Swap(true) {
+		return
+	}
+	c.Go(func(ctx context.Context) {
+		defer c.isChecking.Store(false)
+		if c.isIll(ctx, addr) {
+			c.silent.note(addr)
+		}
+		_ = sleep.For(ctx, checkEvery) // fails only when the Conn is closed
+	})
 }
 
 // isIll reports whether a node does not answer a thorough health check, or fails it.
@@ -57,9 +82,9 @@ func (c *Conn) isIll(ctx context.Context, addr string) bool {
 // hedge is one attempt of Call, for calls on c that may run twice at the same time. When wait returns, it also
 // calls another node, because a node that has lost its power or its peers stays silent until the deadline. The first
 // call goes on, because it may just be slow.
-func hedge[R any](ctx context.Context, c *Conn, wait waiter, call func(context.Context) (R, error)) (R, error) {
+func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait waiter, call func(context.Context) (R, error)) (R, error) {
 	type answer struct {
-		from string
+		from *destination
 		r    R
 		err  error
 	}
@@ -68,13 +93,14 @@ func hedge[R any](ctx context.Context, c *Conn, wait waiter, call func(context.C
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	answers := make(chan answer, maxHedged)
-	var pending []string // the nodes that have a call
+	var pending []*destination
 	send := func() {
-		addr := c.known()[0] // where Invoke sends it
-		pending = append(pending, addr)
+		to := new(destination)
+		to.set(c.known()[0])
+		pending = append(pending, to)
 		calls.Go(func() {
-			r, err := call(ctx)
-			answers <- answer{addr, r, err}
+			r, err := call(context.WithValue(ctx, destinationKey{}, to))
+			answers <- answer{to, r, err}
 		})
 	}
 	send()
@@ -91,17 +117,20 @@ func hedge[R any](ctx context.Context, c *Conn, wait waiter, call func(context.C
 		select {
 		case <-late:
 			stopWaiting()
-			for _, addr := range pending {
-				c.silent.note(addr)
+			for _, to := range pending {
+				c.silent.note(to.get())
 			}
 			if len(pending) < max(2, min(maxHedged, len(c.known()))) { // a single address may lead to several nodes
 				send()
 			}
 		case a := <-answers:
 			stopWaiting()
-			if err, _ := unaryError(a.err); errors.Is(err, ErrOutcomeUnknown) {
+			err, _ := unaryError(a.err)
+			// That one node refuses the credential does not say what became of the write at another.
+			isInconclusive := errors.Is(err, ErrUnavailable) || (Denied(err) && effect.writes())
+			if errors.Is(err, ErrOutcomeUnknown) {
 				lost = a.err
-			} else if !errors.Is(err, ErrUnavailable) {
+			} else if !isInconclusive {
 				return a.r, a.err
 			}
 			i := slices.Index(pending, a.from)

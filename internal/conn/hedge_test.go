@@ -88,3 +88,23 @@ func TestACostlyCallGoesToASecondNodeOnlyIfTheFirstIsIll(t *testing.T) {
 		})
 	}
 }
+
+func TestCallsWithShortDeadlinesLeaveANodeOnlyIfItIsIll(t *testing.T) {
+	twoCalls := func(ctx context.Context, a *activity.Activity) error {
+		short, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
+		defer cancel()
+		if _, err := a.Query(short, nil); err == nil {
+			return errors.New("the first call has succeeded")
+		}
+		time.Sleep(2 * time.Second)
+		_, err := a.Query(ctx, nil)
+		return err
+	}
+	for condition, want := range map[string]int{healthy: 1, cutOff: 2, silent: 2} {
+		synctest.Test(t, func(t *testing.T) {
+			if asked, err := askTwoNodes(t, condition, twoCalls); asked != want || err != nil {
+				t.Errorf("the first node is %s: got %v from %d nodes, want %d nodes", condition, err, asked, want)
+			}
+		})
+	}
+}

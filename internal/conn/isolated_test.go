@@ -123,3 +123,22 @@ func TestClientsDiscoverNewNodes(t *testing.T) {
 		}
 	})
 }
+
+func TestTheNewLeaderIsFoundAlthoughAnIsolatedNodeAnswersMuchSooner(t *testing.T) {
+	for _, believes := range []string{"n1", ""} {
+		for _, delay := range []time.Duration{60 * time.Millisecond, 300 * time.Millisecond, 1500 * time.Millisecond} {
+			synctest.Test(t, func(t *testing.T) {
+				f := isolated(t, believes, true)
+				f.On("n1", fake.Always(fake.Silence))
+				slowDown(f, delay, "n2", "n3")
+				c := connect(f, 0)
+				for range 3 {
+					if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+						t.Errorf("n1 believes in %q, and the others answer after %v: %v", believes, delay, err)
+					}
+					time.Sleep(time.Minute)
+				}
+			})
+		}
+	}
+}

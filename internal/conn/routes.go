@@ -3,12 +3,10 @@ package conn
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"iter"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -21,7 +19,6 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
-	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // routes contains the nodes and shards of the cluster. It is immutable; learn and hint replace it.
@@ -63,160 +60,6 @@ func (c *Conn) ShardOf(routingKey string) uint32 {
 
 // ShardAt returns the shard of a slot.
 func (c *Conn) ShardAt(slot uint16) uint32 { return c.routes.Load().shardAt(slot) }
-
-// refreshPause is the minimum time between two fetches of the cluster map, so that clients do not overload a cluster in
-// trouble.
-const refreshPause = 50 * time.Millisecond
-
-const (
-	// mostAsked is the maximum number of nodes that are asked for the map at the same time.
-	mostAsked  = 5
-	mapTimeout = 2 * time.Second
-	// mapGrace is how long to wait for other nodes after the first answer.
-	mapGrace = 50 * time.Millisecond
-)
-
-// refresh fetches the cluster map. Concurrent callers share one fetch.
-func (c *Conn) refresh(ctx context.Context) error {
-	asked := time.Now()
-	select {
-	case c.refreshing <- struct{}{}:
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-	defer func() { <-c.refreshing }()
-	c.mu.Lock()
-	fresh := c.refreshed.After(asked)
-	since := time.Since(c.refreshed)
-	c.mu.Unlock()
-	if fresh {
-		return nil
-	}
-	if since < refreshPause {
-		if err := sleep.For(ctx, refreshPause-since); err != nil {
-			return err
-		}
-	}
-	addrs := c.nextToAsk()
-	maps, err := c.askForMap(ctx, addrs)
-	if len(maps) == 0 {
-		if ctx.Err() == nil { // a short deadline says nothing about the nodes
-			for _, addr := range addrs {
-				c.silent.note(addr) // so that the next fetch asks others
-			}
-		}
-		return err
-	}
-	c.learn(maps)
-	return nil
-}
-
-// nextToAsk returns the addresses for a fetch of the map: the best candidates, and one of the others in turn. The best ones may
-// be dead, except for a node with an old map. The caller must hold c.refreshing.
-func (c *Conn) nextToAsk() []string {
-	addrs := c.candidates(c.routes.Load().addrs)
-	if len(addrs) <= mostAsked {
-		return addrs
-	}
-	best, others := addrs[:mostAsked-1], addrs[mostAsked-1:]
-	c.fetches++
-	return append(slices.Clip(best), others[c.fetches%len(others)])
-}
-
-// mapAge is the age at which the cluster map is fetched again. Otherwise a client that makes few calls, or only calls
-// one node, would not learn about new nodes, and could lose the cluster when that node goes away.
-const mapAge = 15 * time.Second
-
-// keepMap refreshes the cluster map when it is older than mapAge or lacks a shard, until the Conn is closed.
-func (c *Conn) keepMap(ctx context.Context) {
-	for c.Offline() != nil && c.reach(ctx, -1) != nil {
-		if sleep.For(ctx, mapAge) != nil { // the credential was refused, but it may be replaced
-			return
-		}
-	}
-	for {
-		c.mu.Lock()
-		age := time.Since(c.refreshed)
-		c.mu.Unlock()
-		if age >= mapAge {
-			_ = c.refresh(ctx) // on an error, the next round tries again
-			age = 0
-		}
-		select {
-		case <-ctx.Done():
-			return
-		case <-c.outdated:
-			_ = c.refresh(ctx) // on an error, the next response asks for it again
-		case <-time.After(mapAge - age + rand.N(mapAge/4)): // random, so that clients do not ask at the same time
-		}
-	}
-}
-
-// askForMap asks several nodes for the cluster map. A single node might be cut off from the others and have an old map.
-func (c *Conn) askForMap(ctx context.Context, addrs []string) (maps []*pb.ClusterMapResponse, failed error) {
-	type answer struct {
-		m   *pb.ClusterMapResponse
-		err error
-	}
-	var asking sync.WaitGroup
-	defer asking.Wait()
-	ctx, cancel := context.WithTimeout(ctx, mapTimeout)
-	defer cancel()
-	answers := make(chan answer, len(addrs))
-	for _, addr := range addrs {
-		asking.Go(func() {
-			m, err := c.mapOf(ctx, addr)
-			if denial := Denial(err); denial != nil {
-				err = denial
-			} else if err != nil {
-				err = fmt.Errorf("%s: %w", addr, c.explain(err))
-			}
-			answers <- answer{m, err}
-		})
-	}
-	failed = errors.New("fetch the cluster map")
-	var grace <-chan time.Time
-	for range addrs {
-		select {
-		case a := <-answers:
-			if a.err != nil {
-				if Denied(a.err) {
-					failed = a.err
-				} else if !Denied(failed) {
-					failed = fmt.Errorf("%w; %w", failed, a.err)
-				}
-				continue
-			}
-			maps = append(maps, a.m)
-			if grace == nil {
-				t := time.NewTimer(mapGrace)
-				defer t.Stop()
-				grace = t.C
-			}
-		case <-grace:
-			return maps, failed
-		}
-	}
-	return maps, failed
-}
-
-func (c *Conn) mapOf(ctx context.Context, addr string) (*pb.ClusterMapResponse, error) {
-	conn, err := c.node(addr)
-	if err != nil {
-		return nil, err
-	}
-	m, err := pb.NewDataClient(conn).ClusterMap(ctx, &pb.ClusterMapRequest{})
-	if err == nil && len(m.Shards) == 0 {
-		err = errors.New("the node has no shard map yet")
-	}
-	if err == nil && clusterid.Replaces(c.ClusterID(), m.ClusterId) {
-		c.lost.Store(addr, true)
-		err = errors.New("the cluster was recovered without this node")
-	} else if err == nil {
-		c.lost.Delete(addr)
-	}
-	return m, err
-}
 
 // known returns the candidates without lost nodes, which would serve old data.
 func (c *Conn) known() []string {
@@ -354,6 +197,9 @@ func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc
 		if conn, err = c.node(addr); err != nil {
 			return err
 		}
+		if to, ok := ctx.Value(destinationKey{}).(*destination); ok {
+			to.set(addr)
+		}
 		var sentTo peer.Peer // set if there was a connection
 		begun := time.Now()
 		err = conn.Invoke(ctx, method, q, r, append(slices.Clip(opts), grpc.Peer(&sentTo))...)
@@ -367,6 +213,8 @@ func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc
 		late := s.Code() == codes.DeadlineExceeded && time.Since(begun) >= hedgeDelay // a short deadline says nothing about the node
 		if s.Code() == codes.Unavailable || late {
 			c.silent.note(addr) // the next call tries another node first
+		} else if s.Code() == codes.DeadlineExceeded {
+			c.suspect(addr)
 		}
 		switch {
 		case s.Code() != codes.Unavailable || len(s.Details()) > 0: // only errors from a node have details

@@ -2,6 +2,7 @@ package conn_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"strings"
@@ -19,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // putter is a node's service for flags. Put returns the error of the function.
@@ -177,4 +179,41 @@ func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestARefusedCredentialAtASecondNodeDoesNotDecideAWrite(t *testing.T) {
+	refuses := func(context.Context) error { return fake.CallError(t, codes.Unauthenticated, "UNAUTHENTICATED") }
+	isSlow := func(context.Context) error {
+		time.Sleep(3 * time.Second)
+		return nil
+	}
+	cases := map[string]struct {
+		first func(context.Context) error
+		want  error
+	}{"slow": {isSlow, nil}, "silent": {staySilent, client.ErrOutcomeUnknown}, "refusing": {refuses, client.ErrUnauthenticated}}
+	for name, c := range cases {
+		synctest.Test(t, func(t *testing.T) {
+			if err := twoNodes(t, c.first, refuses)(conn.Keyed); !errors.Is(err, c.want) {
+				t.Errorf("the first node is %s: got %v, want %v", name, err, c.want)
+			}
+		})
+	}
+}
+
+func TestACostlyCallThatPassesOverADeadNodeRunsOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1", "n2")
+		var runs atomic.Int32
+		f.Nodes["n2"].Flags = putter{put: func(ctx context.Context) error {
+			runs.Add(1)
+			return sleep.For(ctx, 6*time.Second)
+		}}
+		c := connect(f, 0).Conn().(*conn.Conn)
+		f.Nodes["n1"].Stop()
+		synctest.Wait()
+		_, err := conn.Call(t.Context(), c, conn.CostlyLasting, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
+		if err != nil || runs.Load() != 1 {
+			t.Errorf("got %v after %d runs, want one that succeeds", err, runs.Load())
+		}
+	})
 }

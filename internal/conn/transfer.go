@@ -16,6 +16,7 @@ import (
 
 	"google.golang.org/grpc/status"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
@@ -188,6 +189,7 @@ func (t *Transfer) request(ctx context.Context, method, path string, header http
 	if q.Header = header.Clone(); q.Header == nil {
 		q.Header = make(http.Header)
 	}
+	q.Header.Set(pb.HeaderCluster, t.c.ClusterID())
 	if !t.c.hasToken() {
 		return q, nil
 	}

@@ -59,9 +59,9 @@ func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect
 	err = c.retry(ctx, wait, effect, func(ctx context.Context) (err error) {
 		switch effect {
 		case QuickRead, Keyed, Lasting:
-			r, err = hedge(ctx, c, awaitDelay, send)
+			r, err = hedge(ctx, c, effect, awaitDelay, send)
 		case ReadOnly, CostlyLasting:
-			r, err = hedge(ctx, c, c.awaitIllness, send)
+			r, err = hedge(ctx, c, effect, c.awaitIllness, send)
 		case NotIdempotent, Idempotent: // a late attempt could undo a later write
 			r, err = send(ctx)
 		}

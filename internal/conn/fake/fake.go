@@ -28,6 +28,7 @@ import (
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Cluster is a fake cluster. Its only state is a window with the results of executed frames. The address of a node is
@@ -176,12 +177,14 @@ func (f *Cluster) Lead(shard uint32, name string) {
 }
 
 // ClusterMap implements the Data service. The map includes stopped nodes.
-func (n *Node) ClusterMap(context.Context, *corepb.ClusterMapRequest) (*corepb.ClusterMapResponse, error) {
+func (n *Node) ClusterMap(ctx context.Context, _ *corepb.ClusterMapRequest) (*corepb.ClusterMapResponse, error) {
 	f := n.f
 	f.Mu.Lock()
 	slow := n.Slow
 	f.Mu.Unlock()
-	time.Sleep(slow)
+	if err := sleep.For(ctx, slow); err != nil {
+		return nil, err
+	}
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
 	f.mapCalls++

@@ -1,0 +1,48 @@
+package sdk_test
+
+import (
+	"context"
+	"net"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/client/holdfasttest"
+)
+
+func TestANodeAtTheAddressOfAMemberRefusesTheCallsOfAnotherCluster(t *testing.T) {
+	foreign := holdfasttest.Start(t, 1)
+	// The configured address leads to the right cluster, and those in its map lead to the foreign one.
+	const configured = "configured:7400"
+	targets := map[string]string{
+		configured:                 cluster.Addrs()[0],
+		cluster.Addrs()[0]:         foreign.Addrs()[0],
+		cluster.Node(0).HTTPAddr(): foreign.Node(0).HTTPAddr(),
+	}
+	dial := func(ctx context.Context, addr string) (net.Conn, error) {
+		return (&net.Dialer{}).DialContext(ctx, "tcp", targets[addr])
+	}
+	c, err := client.Dial(t.Context(), client.Config{Addrs: []string{configured}, Dial: dial, Timeout: time.Second})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+
+	_, err = pb.NewFlagsClient(c.Conn()).Put(t.Context(), &pb.PutRequest{})
+	if status.Code(err) != codes.Unavailable {
+		t.Errorf("a single call: got %v, want a refusal", err)
+	}
+	if _, err := c.Counters().Add(t.Context(), t.Name(), 1); err == nil {
+		t.Error("a frame was executed")
+	}
+	_, err = c.Files().Upload(t.Context(), "none", strings.NewReader("x"), 1, files.UploadOptions{})
+	if err == nil || !strings.Contains(err.Error(), "another cluster") {
+		t.Errorf("an upload: got %v, want a refusal", err)
+	}
+}

@@ -1,0 +1,227 @@
+package conn
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+// refreshPause is the minimum time between two fetches of the cluster map, so that clients do not overload a cluster in
+// trouble.
+const refreshPause = 50 * time.Millisecond
+
+const (
+	// mostAsked is the maximum number of nodes that are asked for the map at the same time.
+	mostAsked  = 5
+	mapTimeout = 2 * time.Second
+	// mapGrace is how long to wait for other nodes after the first answer. Later answers count in the next fetch.
+	mapGrace = 50 * time.Millisecond
+)
+
+// refresh fetches the cluster map. Concurrent callers share one fetch.
+func (c *Conn) refresh(ctx context.Context) error {
+	asked := time.Now()
+	select {
+	case c.refreshing <- struct{}{}:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	defer func() { <-c.refreshing }()
+	c.mu.Lock()
+	fresh := c.refreshed.After(asked)
+	since := time.Since(c.refreshed)
+	c.mu.Unlock()
+	if fresh {
+		return nil
+	}
+	if since < refreshPause {
+		if err := sleep.For(ctx, refreshPause-since); err != nil {
+			return err
+		}
+	}
+	addrs := c.nextToAsk()
+	maps, err := c.askForMap(ctx, addrs)
+	if len(maps) > 0 && !slices.ContainsFunc(maps, c.isOwn) {
+		maps, err = c.confirmReplacement(ctx, maps)
+	}
+	if len(maps) == 0 {
+		if ctx.Err() == nil { // a short deadline says nothing about the nodes
+			for _, addr := range addrs {
+				c.silent.note(addr) // so that the next fetch asks others
+			}
+		}
+		return err
+	}
+	if slices.ContainsFunc(maps, c.isOwn) {
+		maps = c.withLateMaps(maps)
+	}
+	c.learn(maps)
+	return nil
+}
+
+// nextToAsk returns the addresses for a fetch of the map: the best candidates, and one of the others in turn. The best ones may
+// be dead, except for a node with an old map. The caller must hold c.refreshing.
+func (c *Conn) nextToAsk() []string {
+	addrs := c.candidates(c.routes.Load().addrs)
+	if len(addrs) <= mostAsked {
+		return addrs
+	}
+	best, others := addrs[:mostAsked-1], addrs[mostAsked-1:]
+	c.fetches++
+	return append(slices.Clip(best), others[c.fetches%len(others)])
+}
+
+// mapAge is the age at which the cluster map is fetched again. Otherwise a client that makes few calls, or only calls
+// one node, would not learn about new nodes, and could lose the cluster when that node goes away.
+const mapAge = 15 * time.Second
+
+// keepMap refreshes the cluster map when it is older than mapAge or lacks a shard, until the Conn is closed.
+func (c *Conn) keepMap(ctx context.Context) {
+	for c.Offline() != nil && c.reach(ctx, -1) != nil {
+		if sleep.For(ctx, mapAge) != nil { // the credential was refused, but it may be replaced
+			return
+		}
+	}
+	for {
+		c.mu.Lock()
+		age := time.Since(c.refreshed)
+		c.mu.Unlock()
+		if age >= mapAge {
+			_ = c.refresh(ctx) // on an error, the next round tries again
+			age = 0
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-c.outdated:
+			_ = c.refresh(ctx) // on an error, the next response asks for it again
+		case <-time.After(mapAge - age + rand.N(mapAge/4)): // random, so that clients do not ask at the same time
+		}
+	}
+}
+
+// askForMap asks several nodes for the cluster map. A single node might be cut off from the others and have an old map.
+func (c *Conn) askForMap(ctx context.Context, addrs []string) (maps []*pb.ClusterMapResponse, failed error) {
+	type answer struct {
+		m   *pb.ClusterMapResponse
+		err error
+	}
+	answers := make(chan answer, len(addrs))
+	for _, addr := range addrs {
+		// The request outlives this function, because only distant nodes may know the new leader.
+		c.Go(func(ctx context.Context) {
+			m, err := c.mapOf(ctx, addr)
+			if denial := Denial(err); denial != nil {
+				err = denial
+			} else if err != nil {
+				err = fmt.Errorf("%s: %w", addr, c.explain(err))
+			} else {
+				c.received.put(addr, m)
+			}
+			answers <- answer{m, err}
+		})
+	}
+	failed = errors.New("fetch the cluster map")
+	var grace <-chan time.Time
+	for range addrs {
+		select {
+		case a := <-answers:
+			if a.err != nil {
+				if Denied(a.err) {
+					failed = a.err
+				} else if !Denied(failed) {
+					failed = fmt.Errorf("%w; %w", failed, a.err)
+				}
+				continue
+			}
+			maps = append(maps, a.m)
+			if grace == nil && c.isOwn(a.m) {
+				t := time.NewTimer(mapGrace)
+				defer t.Stop()
+				grace = t.C
+			}
+		case <-grace:
+			return maps, failed
+		case <-ctx.Done():
+			if !Denied(failed) {
+				failed = fmt.Errorf("%w; waiting for %v: %w", failed, addrs, ctx.Err())
+			}
+			return maps, failed
+		case <-c.Done():
+			return nil, ErrClosed
+		}
+	}
+	return maps, failed
+}
+
+func (c *Conn) mapOf(ctx context.Context, addr string) (*pb.ClusterMapResponse, error) {
+	conn, err := c.node(addr)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, mapTimeout)
+	defer cancel()
+	m, err := pb.NewDataClient(conn).ClusterMap(ctx, &pb.ClusterMapRequest{})
+	if err == nil && len(m.Shards) == 0 {
+		err = errors.New("the node has no shard map yet")
+	}
+	if err == nil && clusterid.Replaces(c.ClusterID(), m.ClusterId) {
+		c.lost.Store(addr, true)
+		err = errors.New("the cluster was recovered without this node")
+	} else if err == nil {
+		c.lost.Delete(addr)
+	}
+	return m, err
+}
+
+// withLateMaps returns those of the fresh maps that belong to the client's cluster, and the ones that came too late for an earlier
+// fetch. At least one fresh map must be of that cluster. The caller must hold c.refreshing.
+func (c *Conn) withLateMaps(fresh []*pb.ClusterMapResponse) []*pb.ClusterMapResponse {
+	maps := slices.DeleteFunc(fresh, func(m *pb.ClusterMapResponse) bool { return !c.isOwn(m) })
+	for _, r := range c.received.take() {
+		isOutdated := time.Since(r.at) > mapTimeout || clusterid.Replaces(c.ClusterID(), r.m.ClusterId)
+		switch {
+		case !c.isOwn(r.m):
+			c.neighbours[originOf(r.m)] = true
+			c.silent.note(r.addr)
+		case !isOutdated && !slices.Contains(maps, r.m):
+			maps = append(maps, r.m)
+		}
+	}
+	return maps
+}
+
+// receivedMaps has the last map from each address, until a fetch takes it.
+type receivedMaps struct {
+	mu   sync.Mutex
+	list []receivedMap
+}
+
+type receivedMap struct {
+	addr string
+	at   time.Time
+	m    *pb.ClusterMapResponse
+}
+
+func (r *receivedMaps) put(addr string, m *pb.ClusterMapResponse) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.list = slices.DeleteFunc(r.list, func(old receivedMap) bool { return old.addr == addr })
+	r.list = append(r.list, receivedMap{addr, time.Now(), m})
+}
+
+func (r *receivedMaps) take() []receivedMap {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	list := r.list
+	r.list = nil
+	return list
+}
