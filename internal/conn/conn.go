@@ -61,7 +61,7 @@ type Conn struct {
 	transport *http.Transport // of transfers
 
 	online   chan struct{} // closed when a node has answered for the first time
-	outdated chan struct{} // signals that a node knows more shards
+	outdated chan struct{} // signals that the cluster map should be fetched
 
 	ctx  context.Context
 	stop context.CancelFunc

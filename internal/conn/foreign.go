@@ -32,8 +32,10 @@ func (c *Conn) confirmReplacement(ctx context.Context, foreign []*pb.ClusterMapR
 	case slices.ContainsFunc(maps, c.isOwn):
 		return maps, nil
 	case ctx.Err() != nil: // a member might still answer
+		c.refreshSoon() // without a caller's deadline
 		return nil, err
 	}
+	c.received.take() // the old cluster's maps must not make it a neighbour of the new one
 	return foreign, nil
 }
 

@@ -12,6 +12,7 @@ import (
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
@@ -99,5 +100,34 @@ func TestAClientMovesToAClusterThatHasReplacedItsOwn(t *testing.T) {
 		c.own.Nodes["n1"].Stop()
 		c.hasAppeared.Store(true)
 		c.expectWrite(t, 0, 1)
+	})
+}
+
+func TestAClientReturnsToItsFirstClusterIfTheReplacementIsUndone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startTwoClusters(t, "n1", "n2")
+		slowDown(c.own, time.Second, "n2") // so that a late map is left over
+		time.Sleep(25 * time.Second)
+		c.own.Nodes["n1"].Stop()
+		c.own.Nodes["n2"].Stop()
+		c.hasAppeared.Store(true)
+		c.expectWrite(t, 0, 1)
+		time.Sleep(time.Minute)
+		c.foreign.Nodes["foreign"].Stop()
+		c.own.Add("n1")
+		c.expectWrite(t, 1, 1)
+	})
+}
+
+func TestAClientThatHasTriedAllNodesForAStreamFetchesTheMap(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		c := connect(f, 0).Conn().(*conn.Conn)
+		before := f.Asked()
+		_ = slices.Collect(c.Nodes())
+		time.Sleep(time.Second)
+		if got := f.Asked() - before; got != 1 {
+			t.Errorf("got %d fetches, want 1", got)
+		}
 	})
 }

@@ -83,7 +83,15 @@ func (c *Conn) nextToAsk() []string {
 // one node, would not learn about new nodes, and could lose the cluster when that node goes away.
 const mapAge = 15 * time.Second
 
-// keepMap refreshes the cluster map when it is older than mapAge or lacks a shard, until the Conn is closed.
+// refreshSoon makes keepMap fetch the cluster map.
+func (c *Conn) refreshSoon() {
+	select {
+	case c.outdated <- struct{}{}:
+	default:
+	}
+}
+
+// keepMap refreshes the cluster map when it is older than mapAge and after refreshSoon, until the Conn is closed.
 func (c *Conn) keepMap(ctx context.Context) {
 	for c.Offline() != nil && c.reach(ctx, -1) != nil {
 		if sleep.For(ctx, mapAge) != nil { // the credential was refused, but it may be replaced
@@ -110,30 +118,17 @@ func (c *Conn) keepMap(ctx context.Context) {
 
 // askForMap asks several nodes for the cluster map. A single node might be cut off from the others and have an old map.
 func (c *Conn) askForMap(ctx context.Context, addrs []string) (maps []*pb.ClusterMapResponse, failed error) {
-	type answer struct {
-		m   *pb.ClusterMapResponse
-		err error
-	}
-	answers := make(chan answer, len(addrs))
+	answers := make(chan mapAnswer, len(addrs))
 	for _, addr := range addrs {
-		// The request outlives this function, because only distant nodes may know the new leader.
-		c.Go(func(ctx context.Context) {
-			m, err := c.mapOf(ctx, addr)
-			if denial := Denial(err); denial != nil {
-				err = denial
-			} else if err != nil {
-				err = fmt.Errorf("%s: %w", addr, c.explain(err))
-			} else {
-				c.received.put(addr, m)
-			}
-			answers <- answer{m, err}
-		})
+		c.Go(func(context.Context) { answers <- c.askNode(ctx, addr) })
 	}
+	awaited := slices.Clone(addrs)
 	failed = errors.New("fetch the cluster map")
 	var grace <-chan time.Time
 	for range addrs {
 		select {
 		case a := <-answers:
+			awaited = slices.DeleteFunc(awaited, func(addr string) bool { return addr == a.addr })
 			if a.err != nil {
 				if Denied(a.err) {
 					failed = a.err
@@ -152,7 +147,7 @@ func (c *Conn) askForMap(ctx context.Context, addrs []string) (maps []*pb.Cluste
 			return maps, failed
 		case <-ctx.Done():
 			if !Denied(failed) {
-				failed = fmt.Errorf("%w; waiting for %v: %w", failed, addrs, ctx.Err())
+				failed = fmt.Errorf("%w; waiting for %v: %w", failed, awaited, ctx.Err())
 			}
 			return maps, failed
 		case <-c.Done():
@@ -162,13 +157,36 @@ func (c *Conn) askForMap(ctx context.Context, addrs []string) (maps []*pb.Cluste
 	return maps, failed
 }
 
+type mapAnswer struct {
+	addr string
+	m    *pb.ClusterMapResponse
+	err  error
+}
+
+// askNode asks one node for the map. It goes on after ctx has ended, because only distant nodes may know the new leader.
+func (c *Conn) askNode(ctx context.Context, addr string) mapAnswer {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), mapTimeout)
+	defer cancel()
+	stop := context.AfterFunc(c.ctx, cancel)
+	defer stop()
+	before := c.ClusterID()
+	m, err := c.mapOf(ctx, addr)
+	switch denial := Denial(err); {
+	case denial != nil:
+		err = denial
+	case err != nil:
+		err = fmt.Errorf("%s: %w", addr, c.explain(err))
+	case c.isOwn(m) || c.ClusterID() == before: // otherwise it is from the cluster that the client has just left
+		c.received.put(addr, m)
+	}
+	return mapAnswer{addr, m, err}
+}
+
 func (c *Conn) mapOf(ctx context.Context, addr string) (*pb.ClusterMapResponse, error) {
 	conn, err := c.node(addr)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, mapTimeout)
-	defer cancel()
 	m, err := pb.NewDataClient(conn).ClusterMap(ctx, &pb.ClusterMapRequest{})
 	if err == nil && len(m.Shards) == 0 {
 		err = errors.New("the node has no shard map yet")
@@ -193,7 +211,7 @@ func (c *Conn) withLateMaps(fresh []*pb.ClusterMapResponse) []*pb.ClusterMapResp
 			c.neighbours[originOf(r.m)] = true
 			c.silent.note(r.addr)
 		case !isOutdated && !slices.Contains(maps, r.m):
-			maps = append(maps, r.m)
+			maps = slices.Insert(maps, 0, r.m) // within a term, the last map names the leader
 		}
 	}
 	return maps

@@ -92,6 +92,7 @@ func (c *Conn) Nodes() iter.Seq[grpc.ClientConnInterface] {
 				return
 			}
 		}
+		c.refreshSoon() // no node was of lasting use, so the nodes or the whole cluster may have been replaced
 	}
 }
 

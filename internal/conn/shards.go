@@ -41,9 +41,6 @@ func (r *routes) slotsOf(shard uint32) (first, last uint16, ok bool) {
 // sawShards makes keepMap fetch the cluster map if a node knows more shards. Until then, nodes forward operations.
 func (c *Conn) sawShards(n uint32) {
 	if int(n) > len(c.routes.Load().shards) {
-		select {
-		case c.outdated <- struct{}{}:
-		default:
-		}
+		c.refreshSoon()
 	}
 }
