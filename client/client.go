@@ -46,9 +46,9 @@ import (
 
 // Config configures a Client. Only Addrs is required.
 type Config struct {
-	// Addrs are the gRPC addresses of one or more nodes. The client discovers the other nodes. It refreshes its list of
-	// nodes every 15 to 19 seconds, even when it is idle. It must be able to reach all nodes, because it sends operations
-	// straight to their leaders.
+	// Addrs are the gRPC addresses of one or more nodes. The client discovers the other nodes. Even when it is idle, one
+	// node tells it when others join, move or leave. It also refreshes its list of nodes every 15 to 19 seconds.
+	// It must be able to reach all nodes, because it sends operations straight to their leaders.
 	//
 	// The client stays with the cluster that it finds first. It moves to another cluster at these addresses only if no node of
 	// its own answers, and if it has never seen both run at the same time.

@@ -127,6 +127,7 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 		return nil, err
 	}
 	c.Go(c.keepMap)
+	c.Go(c.watchNodes)
 	return c, nil
 }
 
@@ -242,4 +243,16 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 	}
 	c.conns[addr] = conn
 	return conn, nil
+}
+
+// retireLocked forgets the connection to an address, and closes it when the calls in progress have had time to finish.
+// The Conn must not be closed.
+func (c *Conn) retireLocked(addr string) {
+	conn := c.conns[addr]
+	delete(c.conns, addr)
+	delete(c.streams, addr)
+	c.work.Go(func() {
+		_ = sleep.For(c.ctx, maxTimeout)
+		_ = conn.Close()
+	})
 }

@@ -79,8 +79,8 @@ func (c *Conn) nextToAsk() []string {
 	return append(slices.Clip(best), others[c.fetches%len(others)])
 }
 
-// mapAge is the age at which the cluster map is fetched again. Otherwise a client that makes few calls, or only calls
-// one node, would not learn about new nodes, and could lose the cluster when that node goes away.
+// mapAge is the age at which the cluster map is fetched again. watchNodes is faster, but the node that it watches
+// may be cut off from the others, or run an older program.
 const mapAge = 15 * time.Second
 
 // refreshSoon makes keepMap fetch the cluster map.
@@ -106,6 +106,7 @@ func (c *Conn) keepMap(ctx context.Context) {
 			_ = c.refresh(ctx) // on an error, the next round tries again
 			age = 0
 		}
+		c.retireFormerNodes()
 		select {
 		case <-ctx.Done():
 			return
@@ -200,8 +201,8 @@ func (c *Conn) mapOf(ctx context.Context, addr string) (*pb.ClusterMapResponse, 
 	return m, err
 }
 
-// withLateMaps returns those of the fresh maps that belong to the client's cluster, and the ones that came too late for an earlier
-// fetch. At least one fresh map must be of that cluster. The caller must hold c.refreshing.
+// withLateMaps adds the maps that arrived after an earlier fetch had stopped waiting. It drops the maps of other clusters.
+// At least one fresh map must belong to the client's cluster. The caller must hold c.refreshing.
 func (c *Conn) withLateMaps(fresh []*pb.ClusterMapResponse) []*pb.ClusterMapResponse {
 	maps := slices.DeleteFunc(fresh, func(m *pb.ClusterMapResponse) bool { return !c.isOwn(m) })
 	for _, r := range c.received.take() {

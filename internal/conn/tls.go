@@ -9,7 +9,6 @@ import (
 	"net"
 	"strings"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
@@ -107,14 +106,9 @@ func (c *Conn) reconnect() {
 	if c.closed {
 		return
 	}
-	old := c.conns
-	c.conns, c.streams = make(map[string]*grpc.ClientConn), make(map[string]*stream)
-	c.work.Go(func() {
-		_ = sleep.For(c.ctx, maxTimeout)
-		for _, conn := range old {
-			_ = conn.Close()
-		}
-	})
+	for addr := range c.conns {
+		c.retireLocked(addr)
+	}
 }
 
 // ErrHandshake means that the TLS settings of client and node do not match.

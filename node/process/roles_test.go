@@ -371,7 +371,7 @@ func TestStreamsEndWhenTheirKeyIsRevoked(t *testing.T) {
 	streams := make(map[string]grpc.ClientStream)
 	for method, q := range map[string]proto.Message{
 		corepb.Data_Frames_FullMethodName: &corepb.FrameRequest{}, sessionspb.Sessions_Follow_FullMethodName: &sessionspb.FollowRequest{Shard: 1, Ping: 1},
-		"/flagd.sync.v1.FlagSyncService/SyncFlags": nil, "/flagd.evaluation.v2.Service/EventStream": nil,
+		"/flagd.sync.v1.FlagSyncService/SyncFlags": nil, "/flagd.evaluation.v2.Service/EventStream": nil, corepb.Data_WatchNodes_FullMethodName: nil,
 	} {
 		st, err := g.conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: q != nil, ServerStreams: true}, method)
 		if err == nil {

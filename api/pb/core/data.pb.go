@@ -996,6 +996,87 @@ func (x *ReplicaInfo) GetRole() string {
 	return ""
 }
 
+type WatchNodesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchNodesRequest) Reset() {
+	*x = WatchNodesRequest{}
+	mi := &file_holdfast_v1_data_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchNodesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchNodesRequest) ProtoMessage() {}
+
+func (x *WatchNodesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_data_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchNodesRequest.ProtoReflect.Descriptor instead.
+func (*WatchNodesRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{11}
+}
+
+type WatchNodesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The gRPC addresses in this node's cluster map, sorted. A client whose map has other addresses should fetch it again.
+	GrpcAddrs     []string `protobuf:"bytes,1,rep,name=grpc_addrs,json=grpcAddrs,proto3" json:"grpc_addrs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchNodesResponse) Reset() {
+	*x = WatchNodesResponse{}
+	mi := &file_holdfast_v1_data_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchNodesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchNodesResponse) ProtoMessage() {}
+
+func (x *WatchNodesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_data_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchNodesResponse.ProtoReflect.Descriptor instead.
+func (*WatchNodesResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *WatchNodesResponse) GetGrpcAddrs() []string {
+	if x != nil {
+		return x.GrpcAddrs
+	}
+	return nil
+}
+
 var File_holdfast_v1_data_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_data_proto_rawDesc = "" +
@@ -1088,11 +1169,17 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\tR\treplicaId\x12\x12\n" +
-	"\x04role\x18\x03 \x01(\tR\x04role2\x9a\x01\n" +
+	"\x04role\x18\x03 \x01(\tR\x04role\"\x13\n" +
+	"\x11WatchNodesRequest\"3\n" +
+	"\x12WatchNodesResponse\x12\x1d\n" +
+	"\n" +
+	"grpc_addrs\x18\x01 \x03(\tR\tgrpcAddrs2\xeb\x01\n" +
 	"\x04Data\x12C\n" +
 	"\x06Frames\x12\x19.holdfast.v1.FrameRequest\x1a\x1a.holdfast.v1.FrameResponse(\x010\x01\x12M\n" +
 	"\n" +
-	"ClusterMap\x12\x1e.holdfast.v1.ClusterMapRequest\x1a\x1f.holdfast.v1.ClusterMapResponseB1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
+	"ClusterMap\x12\x1e.holdfast.v1.ClusterMapRequest\x1a\x1f.holdfast.v1.ClusterMapResponse\x12O\n" +
+	"\n" +
+	"WatchNodes\x12\x1e.holdfast.v1.WatchNodesRequest\x1a\x1f.holdfast.v1.WatchNodesResponse0\x01B1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
 
 var (
 	file_holdfast_v1_data_proto_rawDescOnce sync.Once
@@ -1107,7 +1194,7 @@ func file_holdfast_v1_data_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_v1_data_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_holdfast_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_holdfast_v1_data_proto_goTypes = []any{
 	(FrameError_Reason)(0),     // 0: holdfast.v1.FrameError.Reason
 	(*FrameRequest)(nil),       // 1: holdfast.v1.FrameRequest
@@ -1121,6 +1208,8 @@ var file_holdfast_v1_data_proto_goTypes = []any{
 	(*NodeInfo)(nil),           // 9: holdfast.v1.NodeInfo
 	(*ShardInfo)(nil),          // 10: holdfast.v1.ShardInfo
 	(*ReplicaInfo)(nil),        // 11: holdfast.v1.ReplicaInfo
+	(*WatchNodesRequest)(nil),  // 12: holdfast.v1.WatchNodesRequest
+	(*WatchNodesResponse)(nil), // 13: holdfast.v1.WatchNodesResponse
 }
 var file_holdfast_v1_data_proto_depIdxs = []int32{
 	2,  // 0: holdfast.v1.FrameRequest.ops:type_name -> holdfast.v1.Op
@@ -1133,10 +1222,12 @@ var file_holdfast_v1_data_proto_depIdxs = []int32{
 	11, // 7: holdfast.v1.ShardInfo.replicas:type_name -> holdfast.v1.ReplicaInfo
 	1,  // 8: holdfast.v1.Data.Frames:input_type -> holdfast.v1.FrameRequest
 	7,  // 9: holdfast.v1.Data.ClusterMap:input_type -> holdfast.v1.ClusterMapRequest
-	3,  // 10: holdfast.v1.Data.Frames:output_type -> holdfast.v1.FrameResponse
-	8,  // 11: holdfast.v1.Data.ClusterMap:output_type -> holdfast.v1.ClusterMapResponse
-	10, // [10:12] is the sub-list for method output_type
-	8,  // [8:10] is the sub-list for method input_type
+	12, // 10: holdfast.v1.Data.WatchNodes:input_type -> holdfast.v1.WatchNodesRequest
+	3,  // 11: holdfast.v1.Data.Frames:output_type -> holdfast.v1.FrameResponse
+	8,  // 12: holdfast.v1.Data.ClusterMap:output_type -> holdfast.v1.ClusterMapResponse
+	13, // 13: holdfast.v1.Data.WatchNodes:output_type -> holdfast.v1.WatchNodesResponse
+	11, // [11:14] is the sub-list for method output_type
+	8,  // [8:11] is the sub-list for method input_type
 	8,  // [8:8] is the sub-list for extension type_name
 	8,  // [8:8] is the sub-list for extension extendee
 	0,  // [0:8] is the sub-list for field type_name
@@ -1153,7 +1244,7 @@ func file_holdfast_v1_data_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_data_proto_rawDesc), len(file_holdfast_v1_data_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   11,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Data_Frames_FullMethodName     = "/holdfast.v1.Data/Frames"
 	Data_ClusterMap_FullMethodName = "/holdfast.v1.Data/ClusterMap"
+	Data_WatchNodes_FullMethodName = "/holdfast.v1.Data/WatchNodes"
 )
 
 // DataClient is the client API for Data service.
@@ -34,6 +35,8 @@ type DataClient interface {
 	Frames(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FrameRequest, FrameResponse], error)
 	// ClusterMap returns the nodes, the shards and their leaders.
 	ClusterMap(ctx context.Context, in *ClusterMapRequest, opts ...grpc.CallOption) (*ClusterMapResponse, error)
+	// WatchNodes sends the addresses of the nodes at once, and again when they change. The stream ends when this node stops.
+	WatchNodes(ctx context.Context, in *WatchNodesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchNodesResponse], error)
 }
 
 type dataClient struct {
@@ -67,6 +70,25 @@ func (c *dataClient) ClusterMap(ctx context.Context, in *ClusterMapRequest, opts
 	return out, nil
 }
 
+func (c *dataClient) WatchNodes(ctx context.Context, in *WatchNodesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchNodesResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Data_ServiceDesc.Streams[1], Data_WatchNodes_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[WatchNodesRequest, WatchNodesResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Data_WatchNodesClient = grpc.ServerStreamingClient[WatchNodesResponse]
+
 // DataServer is the server API for Data service.
 // All implementations must embed UnimplementedDataServer
 // for forward compatibility.
@@ -78,6 +100,8 @@ type DataServer interface {
 	Frames(grpc.BidiStreamingServer[FrameRequest, FrameResponse]) error
 	// ClusterMap returns the nodes, the shards and their leaders.
 	ClusterMap(context.Context, *ClusterMapRequest) (*ClusterMapResponse, error)
+	// WatchNodes sends the addresses of the nodes at once, and again when they change. The stream ends when this node stops.
+	WatchNodes(*WatchNodesRequest, grpc.ServerStreamingServer[WatchNodesResponse]) error
 	mustEmbedUnimplementedDataServer()
 }
 
@@ -93,6 +117,9 @@ func (UnimplementedDataServer) Frames(grpc.BidiStreamingServer[FrameRequest, Fra
 }
 func (UnimplementedDataServer) ClusterMap(context.Context, *ClusterMapRequest) (*ClusterMapResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ClusterMap not implemented")
+}
+func (UnimplementedDataServer) WatchNodes(*WatchNodesRequest, grpc.ServerStreamingServer[WatchNodesResponse]) error {
+	return status.Error(codes.Unimplemented, "method WatchNodes not implemented")
 }
 func (UnimplementedDataServer) mustEmbedUnimplementedDataServer() {}
 func (UnimplementedDataServer) testEmbeddedByValue()              {}
@@ -140,6 +167,17 @@ func _Data_ClusterMap_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Data_WatchNodes_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(WatchNodesRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(DataServer).WatchNodes(m, &grpc.GenericServerStream[WatchNodesRequest, WatchNodesResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Data_WatchNodesServer = grpc.ServerStreamingServer[WatchNodesResponse]
+
 // Data_ServiceDesc is the grpc.ServiceDesc for Data service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -158,6 +196,11 @@ var Data_ServiceDesc = grpc.ServiceDesc{
 			Handler:       _Data_Frames_Handler,
 			ServerStreams: true,
 			ClientStreams: true,
+		},
+		{
+			StreamName:    "WatchNodes",
+			Handler:       _Data_WatchNodes_Handler,
+			ServerStreams: true,
 		},
 	},
 	Metadata: "holdfast/v1/data.proto",

@@ -71,6 +71,7 @@ type Node struct {
 	Sweep  func(*sessionspb.RevokeMatchingRequest) (*sessionspb.RevokeMatchingResponse, error)
 	Put    func(*sessionspb.PutSessionPolicyRequest) (*sessionspb.SessionPolicy, error)
 	Flags  flagspb.FlagsServer // only Watch and Put are called
+	Watch  func(corepb.Data_WatchNodesServer) error
 	Follow func(grpc.BidiStreamingServer[sessionspb.FollowRequest, sessionspb.FollowResponse]) error
 }
 
@@ -203,6 +204,17 @@ func (n *Node) ClusterMap(ctx context.Context, _ *corepb.ClusterMapRequest) (*co
 		n.Stale(m)
 	}
 	return m, nil
+}
+
+// WatchNodes implements the Data service. Without Node.Watch, the node answers as an older program does.
+func (n *Node) WatchNodes(q *corepb.WatchNodesRequest, st corepb.Data_WatchNodesServer) error {
+	n.f.Mu.Lock()
+	watch := n.Watch
+	n.f.Mu.Unlock()
+	if watch == nil {
+		return n.UnimplementedDataServer.WatchNodes(q, st)
+	}
+	return watch(st)
 }
 
 // Frames implements the Data service.

@@ -31,7 +31,13 @@ func Type(n Node, f *frames.Server) *serve.Type {
 	return &serve.Type{Area: access.Cluster, Services: Services, Open: func(env serve.Env) (*serve.Service, error) {
 		shareWarnings(n, env.Table.Services())
 		w := s.watch()
-		return &serve.Service{Metrics: []prometheus.Collector{w}, Close: w.close, Ops: []serve.Op{
+		a := newAnnouncer(n.Topology, env.Closing)
+		stopAnnouncing := n.WatchCatalog(a.update)
+		stop := func() {
+			stopAnnouncing()
+			w.close()
+		}
+		return &serve.Service{Metrics: []prometheus.Collector{w}, Close: stop, Ops: []serve.Op{
 			serve.Handled("Status", 0, serve.Read, serve.Traffic, s.Status),
 			serve.Handled("Health", 0, serve.Read, serve.Traffic, s.Health),
 			serve.Handled("Events", 0, serve.Read, serve.Traffic, s.Events),
@@ -45,6 +51,7 @@ func Type(n Node, f *frames.Server) *serve.Type {
 			serve.Handled("SkipEntry", 0, serve.Admin, serve.ConfigChange, s.SkipEntry),
 			serve.Handled("ResetTime", 0, serve.Admin, serve.ConfigChange, s.ResetTime),
 			serve.Handled("ClusterMap", 0, serve.Read, serve.Traffic, s.ClusterMap).ForAnyCaller(),
+			serve.Stream("WatchNodes", serve.Read, serve.Traffic, a.WatchNodes).ForAnyCaller(),
 			serve.Stream("Frames", serve.Read, serve.Traffic, f.Frames).ForAnyCaller(),
 		}}, nil
 	}}

@@ -1,0 +1,74 @@
+package cluster
+
+import (
+	"slices"
+	"sync"
+
+	"google.golang.org/grpc"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// announcer tells SDKs the addresses of the nodes. Other changes of the catalog do not wake their streams.
+type announcer struct {
+	topology func() *catalog.Topology
+	closing  <-chan struct{} // closed when streams must end
+
+	mu      sync.Mutex
+	addrs   []string      // sorted; replaced as a whole
+	changed chan struct{} // closed when addrs is replaced
+}
+
+func newAnnouncer(topology func() *catalog.Topology, closing <-chan struct{}) *announcer {
+	return &announcer{topology: topology, closing: closing, changed: make(chan struct{})}
+}
+
+// update reads the addresses, and wakes the streams if they have changed.
+func (a *announcer) update() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	t := a.topology()
+	if t == nil {
+		return
+	}
+	var addrs []string
+	for i := range t.Nodes {
+		if t.Nodes[i].State != catalog.Removed {
+			addrs = append(addrs, t.Nodes[i].GRPC)
+		}
+	}
+	slices.Sort(addrs)
+	if !slices.Equal(addrs, a.addrs) {
+		a.addrs = addrs
+		close(a.changed)
+		a.changed = make(chan struct{})
+	}
+}
+
+// WatchNodes implements the service.
+func (a *announcer) WatchNodes(st grpc.BidiStreamingServer[pb.WatchNodesRequest, pb.WatchNodesResponse]) error {
+	if _, err := st.Recv(); err != nil {
+		return err
+	}
+	a.update() // the catalog may not have changed since the node started
+	for {
+		a.mu.Lock()
+		addrs, changed := a.addrs, a.changed
+		a.mu.Unlock()
+		if len(addrs) == 0 {
+			return serve.ErrNoTopology
+		}
+		if err := st.Send(&pb.WatchNodesResponse{GrpcAddrs: addrs}); err != nil {
+			return err
+		}
+		select {
+		case <-changed:
+		case <-a.closing:
+			return nil
+		case <-st.Context().Done():
+			return nil
+		}
+	}
+}
