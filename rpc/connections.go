@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/peer"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/strangers"
@@ -252,6 +253,9 @@ func beginCall(ctx context.Context, method string) (*connection, error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok || method == grpc_health_v1.Health_Check_FullMethodName {
 		return nil, nil
+	}
+	if method == pb.Data_WatchNodes_FullMethodName {
+		return nil, nil // even an idle SDK has this stream, and can do without it
 	}
 	return begin(p.Addr)
 }

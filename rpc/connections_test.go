@@ -11,6 +11,10 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"google.golang.org/grpc/peer"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
 // pipes is a listener for connections made with connect.
@@ -86,6 +90,19 @@ func TestNewConnectionReplacesLongestIdleOne(t *testing.T) {
 		time.Sleep(time.Second)
 		if closed(clients[0]) {
 			t.Error("the connection that was idle for the shortest time is closed")
+		}
+	})
+}
+
+func TestAConnectionThatOnlyWatchesTheNodesLeavesRoomForOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, p, accepted := bound(t, 1)
+		for _, method := range []string{pb.Data_WatchNodes_FullMethodName, pb.Data_Frames_FullMethodName} {
+			p.connect(t)
+			ctx := peer.NewContext(t.Context(), &peer.Peer{Addr: (<-accepted).RemoteAddr()})
+			if _, err := beginCall(ctx, method); err != nil {
+				t.Errorf("%s: %v", method, err)
+			}
 		}
 	})
 }

@@ -2,51 +2,67 @@ package conn
 
 import (
 	"context"
+	"errors"
+	"io"
 	"math/rand/v2"
 	"slices"
 	"time"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/status"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// watchPause is the time before each round of watchNodes. It also spares short commands the stream.
-const watchPause = time.Second
+const (
+	// watchDelay is the time before the first watch of the nodes. It spares short commands the stream.
+	watchDelay = time.Second
+	// watchPause is the shortest time between two watches.
+	watchPause = 200 * time.Millisecond
+)
 
 // watchNodes keeps a stream to one node, until ctx ends. The client must learn of new addresses before those that it knows go away.
 func (c *Conn) watchNodes(ctx context.Context) {
-	for pause := watchPause; sleep.For(ctx, pause) == nil; {
-		pause = watchPause
-		addrs := c.routes.Load().addrs
-		for _, i := range rand.Perm(len(addrs))[:min(len(addrs), mostAsked)] {
-			err := c.watchAt(ctx, addrs[i])
-			if code := status.Code(err); Denial(err) != nil || code == codes.Unimplemented || code == codes.ResourceExhausted {
-				pause = mapAge // a refusal is likely to last
-				break
-			}
+	for pause := watchDelay; sleep.For(ctx, pause) == nil; {
+		begun := time.Now()
+		hasStopped := errors.Is(c.watchAnyNode(ctx), io.EOF)
+		if hasStopped || time.Since(begun) > mapAge {
+			pause = watchPause
+		} else {
+			pause = min(2*pause, mapAge) // nodes may refuse the stream, or close idle connections to make room
 		}
 	}
 }
 
+// watchAnyNode tries random nodes until one answers. It returns why the last stream has ended.
+func (c *Conn) watchAnyNode(ctx context.Context) (err error) {
+	addrs := c.routes.Load().addrs
+	order := rand.Perm(len(addrs))
+	for _, i := range order[:min(len(order), mostAsked)] {
+		var hasAnswered bool
+		if hasAnswered, err = c.watchAt(ctx, addrs[i]); hasAnswered {
+			break // addrs may be outdated by now
+		}
+	}
+	return err
+}
+
 // watchAt makes keepMap fetch the cluster map whenever a node announces other addresses. It returns why the stream has ended.
-func (c *Conn) watchAt(ctx context.Context, addr string) error {
+func (c *Conn) watchAt(ctx context.Context, addr string) (hasAnswered bool, _ error) {
 	node, err := c.node(addr)
 	if err != nil {
-		return err
+		return false, err
 	}
 	st, err := pb.NewDataClient(node).WatchNodes(ctx, &pb.WatchNodesRequest{})
 	if err != nil {
-		return err
+		return false, err
 	}
 	for {
 		announced, err := st.Recv()
 		if err != nil {
-			return err
+			return hasAnswered, err
 		}
+		hasAnswered = true
 		known := slices.Sorted(slices.Values(c.routes.Load().addrs))
 		if !slices.Equal(announced.GrpcAddrs, known) {
 			c.refreshSoon()

@@ -46,9 +46,9 @@ func TestOnlyAnAnnouncementOfOtherAddressesCausesAFetchOfTheMap(t *testing.T) {
 	}
 }
 
-func TestTheWatchOfNodesIsRepeatedEachSecondUnlessItWasRefused(t *testing.T) {
+func TestTheWatchOfNodesBacksOffUnlessANodeHasEndedItInOrder(t *testing.T) {
 	for code, want := range map[codes.Code]int32{
-		codes.OK: 20, codes.Unavailable: 20, codes.Unimplemented: 2, codes.Unauthenticated: 2, codes.ResourceExhausted: 2,
+		codes.OK: 98, codes.Unavailable: 4, codes.Unimplemented: 4, codes.Unauthenticated: 4, codes.ResourceExhausted: 4,
 	} {
 		withConn(t, func(t *testing.T, f *fake.Cluster, _ *conn.Conn) {
 			var streams atomic.Int32

@@ -18,7 +18,11 @@ func frames(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMapResponse, err
 	return &pb.ClusterMapResponse{}, nil
 }
 
+// watchNodes is the method of the service that these tests do not vary.
+func watchNodes() serve.Op { return serve.Handled("WatchNodes", 3, serve.Read, serve.Traffic, frames) }
+
 func opened(ops ...serve.Op) (*serve.Table, error) {
+	ops = append(ops, watchNodes())
 	return serve.Open(serve.Env{Node: members{}}, serve.Type{
 		Area:  access.Limits,
 		State: fsm.Type{ID: 9, Name: "toy"}, Services: []protoreflect.FullName{"holdfast.v1.Data"},
@@ -97,6 +101,7 @@ func (newcomer) Topology() *catalog.Topology { return nil }
 
 func TestOperationIsUnavailableUntilTheNodeKnowsTheCluster(t *testing.T) {
 	ops := []serve.Op{serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, frames), serve.Handled("Frames", 2, serve.Read, serve.Traffic, frames)}
+	ops = append(ops, watchNodes())
 	table, err := serve.Open(serve.Env{Node: newcomer{}}, serve.Type{
 		Area:  access.Limits,
 		State: fsm.Type{ID: 9, Name: "toy"}, Services: []protoreflect.FullName{"holdfast.v1.Data"},
