@@ -148,7 +148,7 @@ func (p *peer) open(which int) (*stream, error) {
 	if s := p.streams[which]; s != nil && s.conn == conn && s.ctx.Err() == nil {
 		return s, nil
 	}
-	s := &stream{n: p.n, to: p.id, which: which, conn: conn, queue: newQueue(p.n.cfg.Heartbeat * 3 / 10), calls: make(map[uint64]*call)}
+	s := &stream{n: p.n, to: p.id, which: which, conn: conn, queue: newQueue(p.n.cfg.Heartbeat / ticksPerHeartbeat), calls: make(map[uint64]*call)}
 	s.ctx, s.end = context.WithCancel(p.n.outgoing(p.n.ctx, p.id))
 	addr := p.addr
 	if !p.n.spawn(func() { s.run(p.n.log.With("peer", p.id, "address", addr)) }) {

@@ -24,6 +24,7 @@ type pipeline struct {
 	ready  chan raft.AppendFuture // appends with their responses
 	done   chan struct{}
 	once   sync.Once
+	commit uint64 // the commit index of the last append; Raft sends them one at a time
 }
 
 // AppendEntriesPipeline implements raft.Transport.
@@ -86,7 +87,7 @@ func (p *pipeline) append(q *raft.AppendEntriesRequest, a *raft.AppendEntriesRes
 	}
 	f := &appendFuture{start: time.Now(), request: q, answer: a}
 	var err error
-	if f.call, err = p.g.start(p.target, q); err != nil {
+	if f.call, err = p.send(q); err != nil {
 		_ = p.Close()
 		return nil, err
 	}
@@ -98,6 +99,15 @@ func (p *pipeline) append(q *raft.AppendEntriesRequest, a *raft.AppendEntriesRes
 		}
 	}
 	return f, nil
+}
+
+// send starts an append that has a slot. In an idle group, Raft repeats the commit index again and again. Such an append is
+// patient, but only if it is alone: several of them could take all slots, and the next entry would wait too.
+func (p *pipeline) send(q *raft.AppendEntriesRequest) (*call, error) {
+	q = p.g.committed(q)
+	repeats := len(q.Entries) == 0 && q.LeaderCommitIndex == p.commit
+	p.commit = q.LeaderCommitIndex
+	return p.g.start(p.target, q, repeats && len(p.slots) == 1)
 }
 
 // collect waits for the responses, in order.

@@ -6,6 +6,8 @@ import (
 	"runtime"
 	"sync"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // errQueueFull means that the other node reads too slowly.
@@ -19,8 +21,8 @@ type queue struct {
 	closed bool
 	timed  bool // a timer for patient frames is running
 	wake   chan struct{}
-	// patience is how long a heartbeat can wait for those of other groups. Raft sends ten heartbeats per group in a
-	// heartbeat timeout. With a message for each, they would cause most of the load of idle nodes.
+	// patience is how long a frame without news can wait for others. Raft sends such frames at random times, several times a
+	// second for each replica. With a message for each, they would cause most of the load of idle nodes.
 	patience time.Duration
 }
 
@@ -33,6 +35,10 @@ const (
 	// one would end the stream, and would then be sent again on the next stream.
 	maxMessage = 2 * maxQueued
 )
+
+// ticksPerHeartbeat is how often patient frames are sent within Config.Heartbeat. Raft pauses for up to a fifth of its
+// timeout after a heartbeat, so on a fast network the next one is ready for the next tick.
+const ticksPerHeartbeat = 4
 
 func newQueue(patience time.Duration) *queue {
 	return &queue{wake: make(chan struct{}, 1), patience: patience}
@@ -49,7 +55,8 @@ func (q *queue) push(f *frame) error {
 	return nil
 }
 
-// pushPatient adds a frame that can wait for others.
+// pushPatient adds a frame that can wait for others. All queues send such frames on the same tick of the clock, so that an
+// idle process wakes once for all of them.
 func (q *queue) pushPatient(f *frame) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -58,7 +65,7 @@ func (q *queue) pushPatient(f *frame) error {
 	}
 	if !q.timed {
 		q.timed = true
-		time.AfterFunc(q.patience, q.poke)
+		time.AfterFunc(sleep.UntilTick(q.patience), q.poke)
 	}
 	return nil
 }

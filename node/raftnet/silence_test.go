@@ -140,7 +140,7 @@ func TestAnsweredHeartbeatEndsSilence(t *testing.T) {
 func TestHeartbeatToSilentReplicaIsSentImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const timeout = 3 * time.Second
-		patience := newQueue(timeout * 3 / 10).patience
+		const patience = timeout / ticksPerHeartbeat
 		b := inProcess()
 		a, c := startNode(t, b, "a", Config{Heartbeat: timeout}), startNode(t, b, "c", Config{})
 		defer a.close()

@@ -144,12 +144,13 @@ func nodeOf(replica string) string {
 // appendTimeout is the timeout of an append, which waits for the follower's disk.
 const appendTimeout = 10 * time.Second
 
-func (g *GroupTransport) start(target raft.ServerID, request any) (*call, error) {
+// start sends a request. A patient one waits for the next message to its node: see queue.pushPatient.
+func (g *GroupTransport) start(target raft.ServerID, request any, patient bool) (*call, error) {
 	p, err := g.n.peer(nodeOf(string(target)))
 	if err != nil {
 		return nil, err
 	}
-	which, patient := beatConn, false
+	which := beatConn
 	if q, ok := request.(*raft.AppendEntriesRequest); ok {
 		// After Raft has stepped down, it still sends heartbeats until its last append ends. These would prevent the
 		// followers from electing a new leader.
@@ -159,9 +160,7 @@ func (g *GroupTransport) start(target raft.ServerID, request any) (*call, error)
 		if g.n.cfg.DiskStalled != nil && g.n.cfg.DiskStalled() {
 			return nil, errDiskStalled
 		}
-		if isHeartbeat(q) {
-			patient = g.silent.heard(target, q.Term) == nil // if the replica is silent, an append waits for the response
-		} else {
+		if !isHeartbeat(q) {
 			which, request = entryConn, g.committed(q)
 		}
 	}
@@ -199,7 +198,11 @@ func (g *GroupTransport) stored(request, answer any, done func(error)) {
 }
 
 func (g *GroupTransport) ask(target raft.ServerID, request, answer any, timeout time.Duration) error {
-	c, err := g.start(target, request)
+	patient := false
+	if q, ok := request.(*raft.AppendEntriesRequest); ok && isHeartbeat(q) {
+		patient = g.silent.heard(target, q.Term) == nil // if the replica is silent, an append waits for the response
+	}
+	c, err := g.start(target, request, patient)
 	if err != nil {
 		return err
 	}
