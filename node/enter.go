@@ -102,7 +102,21 @@ func (n *Node) record() catalog.Node {
 	}
 }
 
+// awaitFirstElection waits until the catalog has a leader, or should have one. With a long heartbeat timeout, that takes longer
+// than a command may wait.
+func (n *Node) awaitFirstElection(ctx context.Context) {
+	// Raft starts an election after a little more than two timeouts at the latest.
+	ctx, cancel := context.WithTimeout(ctx, 3*n.heartbeat())
+	defer cancel()
+	for sleep.For(ctx, retryMin) == nil {
+		if _, _, ok := n.Leader(catalogGroup); ok {
+			return
+		}
+	}
+}
+
 func (n *Node) makeCluster(ctx context.Context) error {
+	n.awaitFirstElection(ctx)
 	call := catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{
 		ClusterID: n.ClusterID(), Shards: n.cfg.Shards, Replicas: n.cfg.Replicas, Node: n.record(),
 	})

@@ -21,6 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -71,6 +72,7 @@ type virtual struct {
 	net      *network.Network
 	machines []*machine
 	trailing uint64
+	timing   shard.Timing
 	counts   [counterKeys]int
 	closing  sync.WaitGroup
 	// onCommit is called before a machine applies an entry.
@@ -132,7 +134,7 @@ func (c *virtual) start(machines ...*machine) {
 		cfg := Config{
 			Name: m.ip, Dir: "data", FS: m.disk, Peer: peer, Gossip: m.host.Addr(2), GossipTransport: packets, Dial: m.host.Dial,
 			Bootstrap: len(c.machines) == 1, JoinSecret: strings.Repeat("5e", 32), Shards: 1, Replicas: 3, Types: counters(),
-			TrailingEntries: c.trailing, LogBytes: 256 << 10, Memory: 64 << 20, Logger: testLogger(m.ip),
+			Timing: c.timing, TrailingEntries: c.trailing, LogBytes: 256 << 10, Memory: 64 << 20, Logger: testLogger(m.ip),
 			OnFatal: func(err error) {
 				if !errors.Is(err, net.ErrClosed) { // a crash closes the listener
 					c.t.Error(err)
