@@ -22,6 +22,9 @@ type Type struct {
 	// the load checks the answers.
 	ID    uint8
 	Model func() Model
+	// Machine is required for a type with an ID and no model. It only tells which commands a split has moved: their
+	// repetitions count among the commands of an entry, and so change the ids that other types make.
+	Machine func() fsm.Type
 	// Sim and Chaos make the load for simulated clusters and for real processes; nil for none. They may be the same.
 	// Two different ones pay off if waiting matters: it costs nothing in a simulation, but real processes have only a
 	// minute.

@@ -16,7 +16,7 @@ type Shard struct {
 	ID        uint32
 	Models    map[uint8]Model
 	named     map[string]Model // by the name of the data type
-	unmodeled [256]bool        // by the number of the data type: its commands are skipped
+	unmodeled [256]*fsm.Type   // by the number of the data type: its commands are skipped
 
 	Index uint64
 	Now   fsm.Time
@@ -66,7 +66,7 @@ func NewShard(types []Type, id uint32) *Shard {
 			m := t.Model()
 			s.Models[t.ID], s.named[t.Name] = m, m
 		} else if t.ID != 0 {
-			s.unmodeled[t.ID] = true
+			s.unmodeled[t.ID] = new(t.Machine())
 		}
 	}
 	return s
@@ -165,27 +165,36 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 	}
 	sender := cmp.Or(s.Senders[f.Client], f.Client)
 	done := make([]Execution, 0, len(f.Calls))
+	var moved []int
 	for i, call := range f.Calls {
 		x := Execution{Shard: s.ID, Index: s.Index, Place: place + i, Time: s.Now, Call: call, Result: fsm.Result{Code: fsm.Skipped}}
-		if (call.Type != 0 || call.Op != 0) && !s.unmodeled[call.Type] {
+		if machine := s.unmodeled[call.Type]; machine != nil {
+			if s.hasMoved(machine, call) {
+				moved = append(moved, i)
+			}
+		} else if call.Type != 0 || call.Op != 0 {
 			m := s.Models[call.Type]
 			if m == nil {
 				return fmt.Errorf("no model of data type %d", call.Type)
 			}
 			var err error
 			if !s.mayExecute(&x) {
-				x.Result.Code, s.Moved[id] = fsm.Moved, append(s.Moved[id], i)
+				x.Result.Code = fsm.Moved
+				moved = append(moved, i)
 			} else if x.Result, err = m.Apply(s.moment(call.Type, first+i, sender), call); err != nil {
 				return err
 			}
 		}
 		done = append(done, x)
 	}
+	if len(moved) > 0 {
+		s.Moved[id] = append(s.Moved[id], moved...)
+	}
 	if f.Client == [16]byte{} {
 		return nil
 	}
 	if isOneShot(f.Client) {
-		if len(done) == 1 && done[0].Result.Code == fsm.Moved {
+		if len(done) == 1 && len(moved) == 1 {
 			return nil // its number can be used again
 		}
 		for _, x := range done {

@@ -96,6 +96,15 @@ func (s *Shard) mayExecute(x *Execution) bool {
 	return s.has(slots)
 }
 
+// hasMoved reports whether the shard lacks slots of a command that no model knows.
+func (s *Shard) hasMoved(machine *fsm.Type, call fsm.Call) bool {
+	if s.slots == AllSlots() {
+		return false
+	}
+	slots, ok := machine.Touched(call)
+	return ok && !s.slots.Covers(slots)
+}
+
 func (s *Shard) has(slots []uint16) bool {
 	return !slices.ContainsFunc(slots, func(slot uint16) bool { return !s.slots.Has(slot) })
 }

@@ -188,7 +188,7 @@ func (by trouble) options(seed uint64) sim.Options {
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), notifications.Type()}
 		opts.Think, opts.Duration = time.Second, time.Minute
 	case uploaded.name:
-		opts.Types = []models.Type{limits.Type(), limits.Policies(), {ID: queues.Type().ID}, files.Type()} // steps are tasks
+		opts.Types = []models.Type{limits.Type(), limits.Policies(), {ID: queues.Type().ID, Machine: queues.Type().Machine}, files.Type()} // steps are tasks
 		opts.Think, opts.Duration = time.Second, time.Minute
 	case tracked.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), activity.Type()}

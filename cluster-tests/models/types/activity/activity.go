@@ -12,6 +12,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	sdk "github.com/holdfastdb/holdfast/client/activity"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 )
 
 const name, project = "activity", "load"
@@ -35,7 +36,7 @@ func Type() models.Type {
 	with := func(senders int) func() models.Load {
 		return func() models.Load { return &load{senders: senders} }
 	}
-	return models.Type{Name: name, ID: pb.TypeID, Sim: with(0), Chaos: with(models.RealCallers)}
+	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(0), Chaos: with(models.RealCallers)}
 }
 
 type load struct {

@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	sdk "github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 )
 
 const (
@@ -43,7 +44,7 @@ func Type() models.Type {
 		return func() models.Load { return &load{callers: callers} }
 	}
 	// A transfer takes several requests but counts as one operation, and waits long for a silent node.
-	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(2 * models.RealCallers)}
+	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(2 * models.RealCallers)}
 }
 
 type load struct {

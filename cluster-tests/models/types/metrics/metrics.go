@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	sdk "github.com/holdfastdb/holdfast/client/metrics"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 )
 
 const name, database = "metrics", "load"
@@ -36,7 +37,7 @@ func Type() models.Type {
 	with := func(callers int) func() models.Load {
 		return func() models.Load { return &load{callers: callers} }
 	}
-	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(models.RealCallers)}
+	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(models.RealCallers)}
 }
 
 // key names a sample. Its time is in milliseconds since 1970.

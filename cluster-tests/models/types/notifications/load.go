@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	sdk "github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 )
 
 const name = "notifications"
@@ -27,7 +28,7 @@ func Type() models.Type {
 	with := func(pairs int) func() models.Load {
 		return func() models.Load { return &load{pairs: pairs, sink: &sink{got: make(map[target][]arrival)}} }
 	}
-	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(models.RealCallers / 2)}
+	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(models.RealCallers / 2)}
 }
 
 // The templates. Each message lists the numbers of its sends.

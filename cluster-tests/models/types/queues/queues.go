@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
 )
 
 const name = "queues"
@@ -22,7 +23,7 @@ func Type() models.Type { return InBatches(4) }
 // InBatches returns the data type with a load that enqueues and leases up to size tasks in one call.
 func InBatches(size int) models.Type {
 	newLoad := func() models.Load { return &load{batch: size} }
-	return models.Type{Name: name, ID: pb.TypeID, Sim: newLoad, Chaos: newLoad}
+	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad, Chaos: newLoad}
 }
 
 // gpu returns the labels that some tasks require.

@@ -17,6 +17,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	sdk "github.com/holdfastdb/holdfast/client/suggest"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/protocol/warning"
 	"github.com/holdfastdb/holdfast/internal/sleep"
@@ -48,7 +49,7 @@ func Type() models.Type {
 		return func() models.Load { return &load{callers: callers} }
 	}
 	// A ban or a deletion waits for all nodes, so this load needs more callers than others for its share of the operations.
-	return models.Type{Name: name, ID: pb.TypeID, Sim: with(1), Chaos: with(4 * models.RealCallers)}
+	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(4 * models.RealCallers)}
 }
 
 // phrase is what was promised of a phrase. Its times are zero while nothing was.
