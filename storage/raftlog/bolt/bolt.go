@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -104,6 +105,8 @@ type log struct {
 	p     *Provider
 	path  string
 	group uint32
+	// newest is the entry that was stored last, or nil. A leader reads it for every append, even in an idle group.
+	newest atomic.Pointer[raft.Log]
 
 	mu        sync.Mutex
 	votedTerm uint64 // of a vote that will be written with its candidate
@@ -174,11 +177,23 @@ func (l *log) StoreLogs(entries []*raft.Log) error {
 		}
 		sealed[i], refs[i] = l.seal(&encrypted), &sealed[i]
 	}
-	return l.p.timed(func() error { return l.BoltStore.StoreLogs(refs) })
+	l.newest.Store(nil) // the write may replace it, even if it fails
+	if err := l.p.timed(func() error { return l.BoltStore.StoreLogs(refs) }); err != nil {
+		return err
+	}
+	if len(entries) > 0 {
+		newest := *entries[len(entries)-1]
+		l.newest.Store(&newest)
+	}
+	return nil
 }
 
 // GetLog implements raft.LogStore.
 func (l *log) GetLog(index uint64, out *raft.Log) error {
+	if newest := l.newest.Load(); newest != nil && newest.Index == index {
+		*out = *newest
+		return nil
+	}
 	switch err := l.BoltStore.GetLog(index, out); {
 	case err == nil:
 		if err := l.open(index, out); err != nil {
@@ -194,6 +209,9 @@ func (l *log) GetLog(index uint64, out *raft.Log) error {
 
 // DeleteRange implements raft.LogStore.
 func (l *log) DeleteRange(lowest, highest uint64) error {
+	if newest := l.newest.Load(); newest != nil && newest.Index <= highest {
+		l.newest.Store(nil)
+	}
 	return l.p.timed(func() error { return l.BoltStore.DeleteRange(lowest, highest) })
 }
 

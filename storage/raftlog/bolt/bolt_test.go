@@ -2,6 +2,7 @@ package bolt
 
 import (
 	"encoding/hex"
+	"errors"
 	"testing"
 
 	"github.com/hashicorp/raft"
@@ -28,6 +29,39 @@ func TestAFailedWriteIsFatal(t *testing.T) {
 	}
 	if err := l.StoreLog(&raft.Log{Index: 2, Term: 1}); err == nil || fatal == nil {
 		t.Errorf("a write to a closed file: %v, fatal: %v", err, fatal)
+	}
+}
+
+func TestTheNewestEntryIsReadFromMemoryUntilItIsReplacedOrDeleted(t *testing.T) {
+	p, err := Open(Options{Dir: t.TempDir()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	opened, err := p.Open(1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer opened.Close()
+	l := opened.(*log)
+	var got raft.Log
+	for term := uint64(1); term <= 2; term++ {
+		err := errors.Join(l.StoreLogs([]*raft.Log{{Index: 1, Term: term}, {Index: 2, Term: term}}), l.DeleteRange(1, 1))
+		if err != nil {
+			t.Fatal(err)
+		}
+		before := l.Stats().TxN
+		if err := l.GetLog(2, &got); err != nil || got.Term != term {
+			t.Errorf("the entry has term %d, %v; want %d", got.Term, err, term)
+		}
+		if reads := l.Stats().TxN - before; reads != 0 {
+			t.Errorf("the file was read %d times, want 0", reads)
+		}
+	}
+	if err := l.DeleteRange(2, 2); err != nil {
+		t.Fatal(err)
+	}
+	if err := l.GetLog(2, &got); !errors.Is(err, raft.ErrLogNotFound) {
+		t.Errorf("reading the deleted entry: %v, want %v", err, raft.ErrLogNotFound)
 	}
 }
 
