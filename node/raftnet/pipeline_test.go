@@ -53,6 +53,18 @@ func TestOnlyAppendsWithoutNewsWaitForTheTick(t *testing.T) {
 	}
 }
 
+// acceptAppends answers every request with success in term 9, until the test ends.
+func acceptAppends(t *testing.T, to *GroupTransport) {
+	for {
+		select {
+		case rpc := <-to.Consumer():
+			rpc.Respond(&raft.AppendEntriesResponse{Term: 9, Success: true}, nil)
+		case <-t.Context().Done():
+			return
+		}
+	}
+}
+
 // answeredPipeline returns a pipeline to a replica that accepts everything at once.
 func answeredPipeline(t *testing.T, log Durability) raft.AppendPipeline {
 	b := inProcess()
@@ -62,16 +74,7 @@ func answeredPipeline(t *testing.T, log Durability) raft.AppendPipeline {
 	from, to := a.Group(group, "a/1", log), c.Group(group, "c/1", nil)
 	from.Attach(leadState{state: raft.Leader})
 	to.Attach(fixedState{term: 9, last: 40})
-	go func() {
-		for {
-			select {
-			case rpc := <-to.Consumer():
-				rpc.Respond(&raft.AppendEntriesResponse{Term: 9, Success: true}, nil)
-			case <-t.Context().Done():
-				return
-			}
-		}
-	}()
+	go acceptAppends(t, to)
 	p, err := from.AppendEntriesPipeline("c/1", "c/1")
 	if err != nil {
 		t.Fatal(err)

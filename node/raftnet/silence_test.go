@@ -156,16 +156,7 @@ func TestHeartbeatToSilentReplicaIsSentImmediately(t *testing.T) {
 			}
 			return time.Since(begin)
 		}
-		go func() {
-			for {
-				select {
-				case rpc := <-to.Consumer():
-					rpc.Respond(&raft.AppendEntriesResponse{Term: 9, Success: true}, nil)
-				case <-t.Context().Done():
-					return
-				}
-			}
-		}()
+		go acceptAppends(t, to)
 		beat() // connects
 		from.silent.begin("c/1", 9)
 		if took := beat(); took >= patience {
