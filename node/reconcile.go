@@ -49,15 +49,20 @@ func (n *Node) wake() {
 }
 
 func (n *Node) reconcileLoop() {
-	ticks := time.NewTicker(reconcileEvery)
-	defer ticks.Stop()
+	tick := time.NewTimer(sleep.UntilTick(reconcileEvery))
+	defer tick.Stop()
+	var rested time.Time              // when the pause after the last round ends
 	led := make(map[uint32]time.Time) // since when this node leads each group
 	for {
 		select {
 		case <-n.ctx.Done():
 			return
 		case <-n.poke:
-		case <-ticks.C:
+		case <-tick.C:
+			tick.Reset(sleep.UntilTick(reconcileEvery))
+		}
+		if sleep.For(n.ctx, time.Until(rested)) != nil {
+			return
 		}
 		if n.readTopology() {
 			_ = n.watchers.NotifyAndWait(n.ctx) // fails only if the node closes
@@ -77,9 +82,7 @@ func (n *Node) reconcileLoop() {
 		n.openAssigned(t)
 		n.prepareReplicas(t)
 		n.reconcileGroups(t, led)
-		if sleep.Jittered(n.ctx, time.Duration(len(t.Shards))*restPerShard) != nil {
-			return
-		}
+		rested = time.Now().Add(time.Duration(len(t.Shards)) * restPerShard)
 	}
 }
 

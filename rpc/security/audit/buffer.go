@@ -55,7 +55,7 @@ func startBuffer(n serve.Node, log *slog.Logger) *buffer {
 		running.Wait()
 	}}
 	running.Go(func() {
-		for age := flushInterval; sleep.For(ctx, flushInterval) == nil; age += flushInterval {
+		for age := flushInterval; sleep.For(ctx, sleep.UntilTick(flushInterval)) == nil; age += flushInterval {
 			b.flush(ctx, age%window == 0)
 		}
 	})

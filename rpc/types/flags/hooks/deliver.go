@@ -34,7 +34,7 @@ var errDeleted = errors.New("the webhook was deleted")
 // supervise is the duty of the catalog's leader: it runs a goroutine for each webhook.
 func (s *Service) supervise(ctx context.Context, _ uint32, _ serve.Replica) {
 	workers := make(map[uint64]context.CancelFunc)
-	for sleep.For(ctx, poll) == nil {
+	for sleep.For(ctx, sleep.UntilTick(poll)) == nil {
 		all := s.settings.All()
 		if len(all) > 0 && !s.flags.Ready() {
 			all = nil
