@@ -4,8 +4,6 @@ go 1.26.8
 
 replace github.com/holdfastdb/holdfast => ../..
 
-replace github.com/hashicorp/go-metrics => github.com/hashicorp/go-metrics v0.6.1
-
 require (
 	github.com/aws/aws-sdk-go-v2 v1.47.3
 	github.com/aws/aws-sdk-go-v2/service/s3 v1.97.3

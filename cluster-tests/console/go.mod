@@ -4,8 +4,6 @@ go 1.26.8
 
 replace github.com/holdfastdb/holdfast => ../..
 
-replace github.com/hashicorp/go-metrics => github.com/hashicorp/go-metrics v0.6.1
-
 require (
 	github.com/chromedp/cdproto v0.161.4
 	github.com/chromedp/chromedp v0.24.8

@@ -4,8 +4,6 @@ go 1.26.8
 
 replace github.com/holdfastdb/holdfast => ../..
 
-replace github.com/hashicorp/go-metrics => github.com/hashicorp/go-metrics v0.6.1
-
 require (
 	github.com/VictoriaMetrics/metricsql v0.87.6
 	github.com/aws/aws-sdk-go-v2 v1.47.3
