@@ -11,7 +11,7 @@ SIM_DIR ?=
 BENCH_FLAGS ?=
 PLATFORMS ?= linux_amd64 linux_arm64 darwin_amd64 darwin_arm64
 # The previous release, and where its program is put.
-FROM ?= b01553cd
+FROM ?= c09ad55a
 PREVIOUS := $(CURDIR)/bin/holdfast-previous
 # Modules with heavy dependencies, which the main module must not have.
 MODULES := cluster-tests/bench cluster-tests/console cluster-tests/install cluster-tests/peers examples/queues/outbox
@@ -184,13 +184,16 @@ upgrade: previous ## upgrade real clusters under load and faults; FROM is a git 
 golden-data: previous ## let the release FROM write a data directory and a backup, which make test then opens
 	UPGRADE_FROM='$(PREVIOUS)' go test -count 1 -run 'TestRecordARelease|OfEveryRelease' ./cmd/holdfast
 
+# Old revisions are built with the Raft libraries that this revision uses, because they pin a version that we no longer accept.
+RAFT_FAMILY = $(shell go list -m -f '-require={{.Path}}@{{.Version}}' $(addprefix github.com/hashicorp/,raft memberlist go-metrics))
 .PHONY: previous
 previous:
 	@mkdir -p bin; \
 	if [ -f '$(FROM)' ]; then install '$(FROM)' '$(PREVIOUS)'; exit; fi; \
 	source=$$(mktemp -d); trap 'rm -r "$$source"' EXIT; \
 	git archive '$(FROM)' | tar -x -C "$$source"; \
-	go build -C "$$source" -pgo=off -trimpath -o '$(PREVIOUS)' ./cmd/holdfast
+	go mod edit -C "$$source" -dropreplace=github.com/hashicorp/go-metrics $(RAFT_FAMILY); \
+	go build -C "$$source" -mod=mod -pgo=off -trimpath -o '$(PREVIOUS)' ./cmd/holdfast
 
 .PHONY: planted
 planted: ## plant one bug after another and check that the simulation finds it; RUN='TestEvery.*/skip_dedup' and PLANTED_SEED=N select

@@ -171,7 +171,11 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 
 // Level is the feature level of this build. Each release with new commands or new stored formats raises it, so that
 // nothing enters the log that a member cannot read. A member that reads such an entry stops.
-const Level = 13
+const Level = 14
+
+// IsolationLevel is the feature level that added ownership of bucket prefixes, rotation of signing keys, default byte
+// quotas and held upgrades; docs/operations/upgrade.md has the whole list.
+const IsolationLevel = 14
 
 // HealthLevel is the feature level from which operators can place leaders and set shard time back, and from which the
 // voters of the catalog depend on zones.
