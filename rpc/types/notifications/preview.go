@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/render"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
 func previewNames(q *pb.NotificationPreviewRequest) []string {
@@ -41,12 +42,12 @@ func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest)
 	}
 	plan := planOf(template.Source)
 	variant := machine.VariantOf(plan, q.UserId)
-	out, err := template.Render(render.Input{
+	out, err := template.Render(ctx, render.Input{
 		Variant: variant.GetName(), Language: user.Profile.GetLanguage(), Variables: [][]byte{variables}, WithHTML: slices.Contains(plan.Channels, pb.Email),
 		Attribute: func(name string) (string, bool) { return machine.AttributeOf(user, name) },
 	})
 	if err != nil {
-		return nil, serve.Invalidf("%v", err)
+		return nil, shards.RenderError(ctx, err)
 	}
 	r := &pb.NotificationPreview{Variant: variant.GetName(), Language: out.Language}
 	due := at + variant.GetDelay() + plan.Digest

@@ -194,8 +194,8 @@ func (s *service) planJob(ctx context.Context, q order, j *state.Job) error {
 	if plan.Lifetime = cmp.Or(lifetime, held+machine.Day); plan.Lifetime <= held {
 		return serve.Invalidf("expires_in must be above %v seconds, for which the template's digest or variants hold a notification back", serve.Seconds(held))
 	}
-	if err := template.Check(variables, slices.Contains(plan.Channels, pb.Email)); err != nil {
-		return serve.Invalidf("%v", err)
+	if err := template.Check(ctx, variables, slices.Contains(plan.Channels, pb.Email)); err != nil {
+		return shards.RenderError(ctx, err)
 	}
 	j.Plan = plan
 	return s.planStart(ctx, q, j)

@@ -20,7 +20,6 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
-	"github.com/holdfastdb/holdfast/rpc/types/notifications/render"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
@@ -42,8 +41,8 @@ func (s *service) putTemplate(ctx context.Context, t *pb.Template) (*pb.Template
 	if err := checkTemplate(t); err != nil {
 		return nil, err
 	}
-	if _, err := render.Compile(t); err != nil {
-		return nil, serve.Invalidf("%v", err)
+	if err := s.templates.Check(ctx, t); err != nil {
+		return nil, err
 	}
 	request, err := shards.Begin(ctx, s.node, t)
 	if err != nil {

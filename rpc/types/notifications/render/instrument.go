@@ -118,6 +118,7 @@ func (w *walker) list(list *parse.ListNode) (c cost) {
 			turn := w.list(n.List)
 			w.countSteps(n.List, turn.size)
 			c.add(w.pipe(n.Pipe), cost{escaping: 2 * turn.escaping, depth: turn.depth}, w.list(n.ElseList))
+			w.countKeys(n.Pipe)
 		case *parse.TemplateNode:
 			c.add(w.pipe(n.Pipe), w.call(n))
 		}
@@ -154,6 +155,13 @@ func (w *walker) argument(node parse.Node) cost {
 	}
 	size := len(node.String()) + 1
 	return cost{size: size, escaping: float64(size)}
+}
+
+// countKeys appends "| loop" to the pipeline of a range.
+func (w *walker) countKeys(pipe *parse.PipeNode) {
+	at := pipe.Position()
+	name := parse.NewIdentifier(loopFunction).SetTree(w.tree).SetPos(at)
+	pipe.Cmds = append(pipe.Cmds, &parse.CommandNode{NodeType: parse.NodeCommand, Pos: at, Args: []parse.Node{name}})
 }
 
 // countSteps puts {{$_ := step SIZE}} at the beginning of a list. A declaration prints nothing, so HTML is not affected.

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"text/template"
 	"text/template/parse"
-	"time"
 
 	"golang.org/x/text/language"
 )
@@ -37,6 +36,7 @@ type program struct {
 
 	input                  *Input
 	steps, executed, built int
+	sorted                 int
 	output                 []byte
 }
 
@@ -66,7 +66,7 @@ func (p *program) parseText(name, source string) (executable, error) {
 	if _, err := instrument(trees); err != nil {
 		return nil, err
 	}
-	return t.Funcs(template.FuncMap{stepFunction: p.step}), nil
+	return t.Funcs(template.FuncMap{stepFunction: p.step, loopFunction: p.loop}), nil
 }
 
 func (p *program) parseHTML(name, source string) (executable, error) {
@@ -87,12 +87,13 @@ func (p *program) parseHTML(name, source string) (executable, error) {
 	if escaping > float64(maxEscaping*len(source)) {
 		return nil, fmt.Errorf("template: %s: loops and calls of templates are nested too deep for HTML", name)
 	}
-	return t.Funcs(html.FuncMap{stepFunction: p.step}), nil
+	return t.Funcs(html.FuncMap{stepFunction: p.step, loopFunction: p.loop}), nil
 }
 
 // run renders one text.
 func (p *program) run(text executable, in *Input, data map[string]any) (string, error) {
-	p.input, p.steps, p.executed, p.built = in, 0, 0, 0
+	p.input = in
+	p.steps, p.executed, p.built, p.sorted = 0, 0, 0, 0
 	defer func() { p.input, p.output = nil, nil }()
 	if err := text.Execute(p, data); err != nil {
 		return "", explain(err)
@@ -152,35 +153,15 @@ func (p *program) step(size int) (string, error) {
 	return "", p.input.watch.tick(1 + size/bytesPerTick)
 }
 
-const (
-	// maxTime is how long the texts of one message, or of one check, may take. The counts cannot see the work within Go's own
-	// functions, such as sorting a large object for a loop.
-	maxTime = time.Second
-	// The clock is read once in ticksPerLook writes and steps, so never for small texts. A large step counts as several.
-	ticksPerLook, bytesPerTick = 64, 64
-	// maxInterval is the most that counts between two looks, so that a stalled process does not fail a message.
-	maxInterval = maxTime / 4
-)
+// loopFunction is added after parsing, like stepFunction. It gets what a loop ranges over, and returns it.
+const loopFunction = "loop"
 
-var errSlow = errors.New("the template takes too long for these variables")
-
-// stopwatch measures the time that texts take.
-type stopwatch struct {
-	ticks    int
-	lookedAt time.Time
-	spent    time.Duration
-}
-
-func (s *stopwatch) tick(count int) error {
-	if s.ticks += count; s.ticks < ticksPerLook {
-		return nil
+// loop counts the keys of an object, which a loop sorts before its first turn even if that turn breaks.
+func (p *program) loop(over any) (any, error) {
+	object, _ := over.(map[string]any)
+	p.sorted += len(object)
+	if p.sorted > maxSteps {
+		return nil, errSteps
 	}
-	now := time.Now()
-	if !s.lookedAt.IsZero() {
-		s.spent += min(now.Sub(s.lookedAt), maxInterval)
-	}
-	if s.ticks, s.lookedAt = 0, now; s.spent > maxTime {
-		return errSlow
-	}
-	return nil
+	return over, p.input.watch.tick(len(object))
 }

@@ -5,6 +5,7 @@ package render
 import (
 	"bytes"
 	"cmp"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -25,7 +26,8 @@ import (
 type Template struct {
 	Source *pb.Template
 	// variants has the texts by the name of their variant. The template's own texts have the name "".
-	variants map[string]*translations
+	variants  map[string]*translations
+	scheduler *Scheduler
 }
 
 // translations are the texts of a variant in all its languages.
@@ -41,10 +43,13 @@ type translation struct {
 	programs sync.Pool // of *program, each of which renders one message at a time
 }
 
-// Compile checks and prepares a template. Errors name the field and the line.
-func Compile(source *pb.Template) (*Template, error) {
-	t := &Template{Source: source, variants: make(map[string]*translations)}
-	trial := &Input{}
+// Compile checks and prepares a template. Errors name the field and the line. Like the methods of Template, it also fails
+// when ctx ends, which says nothing about the template.
+func (s *Scheduler) Compile(ctx context.Context, source *pb.Template) (*Template, error) {
+	t := &Template{Source: source, variants: make(map[string]*translations), scheduler: s}
+	trial := &Input{watch: s.start(ctx)}
+	defer trial.watch.releaseSlot()
+
 	if err := t.add("", "content", source.Content, trial); err != nil {
 		return nil, err
 	}
@@ -108,7 +113,7 @@ type Input struct {
 	// WithHTML says whether Output.HTML is needed.
 	WithHTML bool
 
-	watch stopwatch
+	watch *stopwatch
 }
 
 // Output has the texts of a message.
@@ -118,7 +123,10 @@ type Output struct {
 }
 
 // Render renders a message.
-func (t *Template) Render(in Input) (Output, error) {
+func (t *Template) Render(ctx context.Context, in Input) (Output, error) {
+	in.watch = t.scheduler.start(ctx)
+	defer in.watch.releaseSlot()
+
 	all := cmp.Or(t.variants[in.Variant], t.variants[""])
 	if all == nil {
 		return Output{}, fmt.Errorf("the template has no variant %q", in.Variant)
@@ -138,8 +146,10 @@ func (t *Template) Render(in Input) (Output, error) {
 }
 
 // Check renders the variables in every language and variant, and returns the first error.
-func (t *Template) Check(variables []byte, withHTML bool) error {
-	in := Input{Variables: [][]byte{variables}, WithHTML: withHTML}
+func (t *Template) Check(ctx context.Context, variables []byte, withHTML bool) error {
+	in := Input{Variables: [][]byte{variables}, WithHTML: withHTML, watch: t.scheduler.start(ctx)}
+	defer in.watch.releaseSlot()
+
 	data, err := t.data(in.Variables)
 	if err != nil {
 		return err

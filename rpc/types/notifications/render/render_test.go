@@ -1,8 +1,11 @@
 package render
 
 import (
+	"context"
 	"fmt"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -12,11 +15,11 @@ import (
 )
 
 func renderBody(language, body, variables string) (string, error) {
-	t, err := Compile(&pb.Template{Content: []*pb.Content{{Language: language, Body: body}}})
+	t, err := NewScheduler().Compile(context.Background(), &pb.Template{Content: []*pb.Content{{Language: language, Body: body}}})
 	if err != nil {
 		return "", fmt.Errorf("compile: %w", err)
 	}
-	out, err := t.Render(Input{Variables: [][]byte{[]byte(variables)}})
+	out, err := t.Render(context.Background(), Input{Variables: [][]byte{[]byte(variables)}})
 	return out.Body, err
 }
 
@@ -54,7 +57,7 @@ func TestMistakesAreFoundWhenATemplateIsCompiled(t *testing.T) {
 		"too deep for HTML":     {Html: strings.Repeat(`{{range .x}}`, 40) + strings.Repeat(`{{end}}`, 40)},
 		"not a language tag":    {Language: "not a tag", Body: "x"},
 	} {
-		if _, err := Compile(&pb.Template{Content: []*pb.Content{c}}); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := NewScheduler().Compile(context.Background(), &pb.Template{Content: []*pb.Content{c}}); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v: got %v, want an error with %q", c, err, want)
 		}
 	}
@@ -90,12 +93,12 @@ func TestWorkThatNoCountSeesIsEndedByTheClock(t *testing.T) {
 		"stalled once":      {func(call int) time.Duration { return map[int]time.Duration{500: time.Hour}[call] }, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			compiled, err := Compile(&pb.Template{Content: []*pb.Content{{Body: `{{range 5000}}{{attribute "a"}}{{end}}`}}})
+			compiled, err := NewScheduler().Compile(context.Background(), &pb.Template{Content: []*pb.Content{{Body: `{{range 5000}}{{attribute "a"}}{{end}}`}}})
 			if err != nil {
 				t.Fatal(err)
 			}
 			calls := 0
-			_, err = compiled.Render(Input{Attribute: func(string) (string, bool) {
+			_, err = compiled.Render(context.Background(), Input{Attribute: func(string) (string, bool) {
 				calls++
 				time.Sleep(c.delay(calls))
 				return "x", true
@@ -107,16 +110,84 @@ func TestWorkThatNoCountSeesIsEndedByTheClock(t *testing.T) {
 	}
 }
 
+func TestALoopPaysForSortingAnObjectEvenIfItBreaks(t *testing.T) {
+	var keys []string
+	for i := range 2500 {
+		keys = append(keys, fmt.Sprintf(`"k%d": 1`, i))
+	}
+	variables := `{"o": {` + strings.Join(keys, ",") + `}}`
+
+	if got, err := renderBody("en", `{{range $k, $v := .o}}{{$k}}{{break}}{{end}}`, variables); got != "k0" || err != nil {
+		t.Errorf("one loop: got %q and %v, want k0", got, err)
+	}
+	if _, err := renderBody("en", `{{range 60}}{{range $.o}}{{break}}{{end}}{{end}}`, variables); err == nil || !strings.Contains(err.Error(), errSteps.Error()) {
+		t.Errorf("60 loops: got %v, want %v", err, errSteps)
+	}
+}
+
+// renderSlowly renders a text with 500 calls that take a millisecond each. busy counts the calls that are in progress.
+func renderSlowly(ctx context.Context, t *Template, busy *atomic.Int64) error {
+	_, err := t.Render(ctx, Input{Attribute: func(string) (string, bool) {
+		busy.Add(1)
+		time.Sleep(time.Millisecond)
+		busy.Add(-1)
+		return "x", true
+	}})
+	return err
+}
+
+func TestSlowRenderingsShareOneSlotAndEndWithTheirContext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		scheduler := &Scheduler{slots: make(chan struct{}, 1)}
+		compile := func(body string) *Template {
+			compiled, err := scheduler.Compile(t.Context(), &pb.Template{Content: []*pb.Content{{Body: body}}})
+			if err != nil {
+				t.Fatal(err)
+			}
+			return compiled
+		}
+		slow, fast := compile(`{{range 500}}{{attribute "a"}}{{end}}`), compile(`{{range 500}}x{{end}}`)
+
+		ctx, cancel := context.WithCancel(t.Context())
+		var busy atomic.Int64
+		var renderings sync.WaitGroup
+		for range 32 {
+			renderings.Go(func() {
+				if err := renderSlowly(ctx, slow, &busy); err == nil || !strings.Contains(err.Error(), context.Canceled.Error()) {
+					t.Errorf("got %v, want the rendering cancelled", err)
+				}
+			})
+		}
+
+		// This is longer than maxTime, which waiting for the slot must not use up.
+		time.Sleep(3 * time.Second)
+		synctest.Wait()
+		if got := busy.Load(); got != 1 {
+			t.Errorf("%d slow renderings run at a time, want 1", got)
+		}
+		began := time.Now()
+		if _, err := fast.Render(t.Context(), Input{}); err != nil || time.Since(began) != 0 {
+			t.Errorf("a fast rendering: got %v after %v, want it done at once", err, time.Since(began))
+		}
+
+		cancel()
+		renderings.Wait()
+		if took := time.Since(began); took > 100*time.Millisecond {
+			t.Errorf("the renderings ended %v after their context", took)
+		}
+	})
+}
+
 func FuzzTemplatesStayWithinTheirLimits(f *testing.F) {
 	for _, body := range hostile {
 		f.Add(body, `{"x": [1, {"y": null}]}`)
 	}
 	f.Fuzz(func(t *testing.T, text, variables string) {
-		compiled, err := Compile(&pb.Template{Content: []*pb.Content{{Title: "x", Body: text, Html: text}}})
+		compiled, err := NewScheduler().Compile(context.Background(), &pb.Template{Content: []*pb.Content{{Title: "x", Body: text, Html: text}}})
 		if err != nil {
 			return
 		}
-		out, err := compiled.Render(Input{Variables: [][]byte{[]byte(variables)}, WithHTML: true})
+		out, err := compiled.Render(context.Background(), Input{Variables: [][]byte{[]byte(variables)}, WithHTML: true})
 		if err == nil && (len(out.Body) > 3*maxOutput || !utf8.ValidString(out.Body+out.HTML)) {
 			t.Errorf("got %d bytes, or a text that is not UTF-8", len(out.Body))
 		}

@@ -38,11 +38,13 @@ func (t *term) compose(ctx context.Context, d *delivery, fits func(*channel.Mess
 		return nil, postpone(t.now()+unreadyDelay.Milliseconds(), machine.ReasonRetry)
 	}
 	for {
-		m, err := t.render(template, d)
+		m, err := t.render(ctx, template, d)
 		count := len(d.work.Notifications)
 		switch {
 		case err == nil && fits(m):
 			return m, nil
+		case ctx.Err() != nil: // the rendering was cancelled, which is no fault of the template
+			return nil, postpone(t.now()+unreadyDelay.Milliseconds(), machine.ReasonRetry)
 		case count > 1:
 			d.work.Notifications = d.work.Notifications[:count/2]
 		case err != nil:
@@ -53,7 +55,7 @@ func (t *term) compose(ctx context.Context, d *delivery, fits func(*channel.Mess
 	}
 }
 
-func (t *term) render(template *render.Template, d *delivery) (*channel.Message, error) {
+func (t *term) render(ctx context.Context, template *render.Template, d *delivery) (*channel.Message, error) {
 	n, user := d.notification, d.work.User
 	unsubscribe := func() string {
 		return t.Tickets.UnsubscribeLink(tickets.OptOut{User: n.User, Category: d.plan.Category, Channel: d.Channel})
@@ -71,7 +73,7 @@ func (t *term) render(template *render.Template, d *delivery) (*channel.Message,
 		in.Variables = append(in.Variables, member.Plan.Variables)
 		expires = min(expires, member.ExpiresAt)
 	}
-	out, err := template.Render(in)
+	out, err := template.Render(ctx, in)
 	if err != nil {
 		return nil, err
 	}

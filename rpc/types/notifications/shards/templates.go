@@ -2,6 +2,7 @@ package shards
 
 import (
 	"context"
+	"fmt"
 	"sync"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
@@ -16,7 +17,8 @@ const maxCached = 8 << 20
 
 // Templates reads templates, and keeps their versions in memory. It is safe for concurrent use.
 type Templates struct {
-	node serve.Node
+	node      serve.Node
+	scheduler *render.Scheduler
 
 	mu       sync.Mutex
 	versions map[[2]string]*render.Template // by id and version
@@ -35,7 +37,7 @@ type readers struct {
 
 // NewTemplates returns an empty cache.
 func NewTemplates(n serve.Node) *Templates {
-	return &Templates{node: n, versions: make(map[[2]string]*render.Template), readers: make(map[string]*readers)}
+	return &Templates{node: n, scheduler: render.NewScheduler(), versions: make(map[[2]string]*render.Template), readers: make(map[string]*readers)}
 }
 
 // Current returns the version of a template that is current at some moment during the call.
@@ -98,11 +100,27 @@ func (t *Templates) Version(ctx context.Context, id, version string) (*render.Te
 	if err != nil {
 		return nil, err
 	}
-	if compiled, err = render.Compile(source); err != nil {
-		return nil, serve.Invalidf("the stored template cannot be used: %v", err)
+	if compiled, err = t.scheduler.Compile(ctx, source); err != nil {
+		return nil, RenderError(ctx, fmt.Errorf("the stored template cannot be used: %w", err))
 	}
 	t.keep(key, compiled)
 	return compiled, nil
+}
+
+// Check returns an error of the kind serve.Invalid if a template cannot be compiled.
+func (t *Templates) Check(ctx context.Context, source *pb.Template) error {
+	if _, err := t.scheduler.Compile(ctx, source); err != nil {
+		return RenderError(ctx, err)
+	}
+	return nil
+}
+
+// RenderError gives an error of package render its kind: serve.Unavailable if ctx has ended, and otherwise serve.Invalid.
+func RenderError(ctx context.Context, err error) error {
+	if ctx.Err() != nil {
+		return serve.Errorf(serve.Unavailable, "the template was not rendered in time: retry, or simplify the template")
+	}
+	return serve.Invalidf("%v", err)
 }
 
 func (t *Templates) keep(key [2]string, compiled *render.Template) {

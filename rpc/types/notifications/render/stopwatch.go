@@ -1,0 +1,96 @@
+package render
+
+import (
+	"context"
+	"errors"
+	"runtime"
+	"time"
+)
+
+const (
+	// maxTime is how long the texts of one message, or of one check, may take. The counts cannot see the work within Go's own
+	// functions, such as comparing long texts.
+	maxTime = time.Second
+	// The clock is read once in ticksPerLook writes and steps, so never for small texts. A large step counts as several.
+	ticksPerLook, bytesPerTick = 64, 64
+	// maxInterval is the most that counts between two looks, so that a stalled process does not fail a message.
+	maxInterval = maxTime / 4
+	// timeSlice is how long a rendering runs before it needs a slot, and how long it then keeps the slot.
+	timeSlice = 2 * time.Millisecond
+)
+
+var errSlow = errors.New("the template takes too long for these variables")
+
+// Scheduler keeps slow renderings from using all processors of a node. They share a few concurrency slots round-robin, so a slow
+// template delays another one by time slices, and not by whole renderings. Fast renderings need no slot. It is safe for
+// concurrent use.
+type Scheduler struct{ slots chan struct{} }
+
+// NewScheduler returns a Scheduler with a slot for every four processors, and at least one.
+func NewScheduler() *Scheduler {
+	return &Scheduler{slots: make(chan struct{}, max(runtime.GOMAXPROCS(0)/4, 1))}
+}
+
+// stopwatch measures the time that the texts of one call take, not counting waits for a slot.
+type stopwatch struct {
+	ctx       context.Context
+	scheduler *Scheduler
+	hasSlot   bool
+
+	ticks    int
+	lookedAt time.Time
+	spent    time.Duration
+	// sliceBegan is the value of spent when the current time slice began.
+	sliceBegan time.Duration
+}
+
+// start returns a stopwatch. The caller must call releaseSlot when it is done.
+func (s *Scheduler) start(ctx context.Context) *stopwatch { return &stopwatch{ctx: ctx, scheduler: s} }
+
+func (s *stopwatch) tick(count int) error {
+	s.ticks += count
+	if s.ticks < ticksPerLook {
+		return nil
+	}
+	s.ticks = 0
+
+	now := time.Now()
+	if !s.lookedAt.IsZero() {
+		s.spent += min(now.Sub(s.lookedAt), maxInterval)
+	}
+	s.lookedAt = now
+
+	switch {
+	case s.spent > maxTime:
+		return errSlow
+	case s.spent-s.sliceBegan >= timeSlice:
+		return s.nextSlice()
+	}
+	return nil
+}
+
+// nextSlice waits behind the other slow renderings.
+func (s *stopwatch) nextSlice() error {
+	s.releaseSlot()
+	if err := s.ctx.Err(); err != nil {
+		return err
+	}
+
+	select {
+	case s.scheduler.slots <- struct{}{}:
+		s.hasSlot = true
+	case <-s.ctx.Done():
+		return s.ctx.Err()
+	}
+
+	s.sliceBegan = s.spent
+	s.lookedAt = time.Now()
+	return nil
+}
+
+func (s *stopwatch) releaseSlot() {
+	if s.hasSlot {
+		<-s.scheduler.slots
+		s.hasSlot = false
+	}
+}
