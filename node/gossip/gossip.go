@@ -146,7 +146,7 @@ func Start(cfg Config) (*Gossip, error) {
 	// memberlist.Create calls the delegates, which use the queue, so it must exist before.
 	g.queue = memberlist.TransmitLimitedQueue{RetransmitMult: 3, NumNodes: g.aliveCount}
 	if cfg.Transport == nil {
-		sockets, err := listen(host, port, mc.Logger)
+		sockets, err := listen(host, port, len(mc.SecretKey) > 0, mc.Logger)
 		if err != nil {
 			return nil, fmt.Errorf("start gossip on %s: %w", cfg.Bind, err)
 		}

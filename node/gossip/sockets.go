@@ -5,6 +5,7 @@ import (
 	"log"
 	"net"
 	"sync"
+	"time"
 
 	"github.com/hashicorp/memberlist"
 )
@@ -14,25 +15,29 @@ import (
 const maxStreams = 16
 
 // sockets is memberlist's own transport with a limit on incoming connections. Each new connection closes the one that
-// came maxStreams before it.
+// came maxStreams before it. It also applies the checks of filter.go.
 type sockets struct {
 	*memberlist.NetTransport
+	isEncrypted bool
+
 	streams chan net.Conn
+	packets chan *memberlist.Packet
 	done    chan struct{}
 	work    sync.WaitGroup
 }
 
 // listen opens the UDP and TCP sockets of an address.
-func listen(host string, port int, logger *log.Logger) (s *sockets, err error) {
+func listen(host string, port int, isEncrypted bool, logger *log.Logger) (s *sockets, err error) {
 	tries := 1
 	if port == 0 {
 		tries = 10 // a port that is free for TCP may be taken for UDP
 	}
-	s = &sockets{streams: make(chan net.Conn), done: make(chan struct{})}
+	s = &sockets{isEncrypted: isEncrypted, streams: make(chan net.Conn), packets: make(chan *memberlist.Packet), done: make(chan struct{})}
 	for range tries {
 		s.NetTransport, err = memberlist.NewNetTransport(&memberlist.NetTransportConfig{BindAddrs: []string{host}, BindPort: port, Logger: logger})
 		if err == nil {
 			s.work.Go(s.pass)
+			s.work.Go(s.passPackets)
 			return s, nil
 		}
 	}
@@ -49,7 +54,7 @@ func (s *sockets) pass() {
 			}
 			recent[i] = c
 			select {
-			case s.streams <- c:
+			case s.streams <- s.checked(c):
 			case <-s.done:
 				_ = c.Close()
 				return
@@ -59,6 +64,40 @@ func (s *sockets) pass() {
 		}
 	}
 }
+
+func (s *sockets) passPackets() {
+	for {
+		select {
+		case packet := <-s.NetTransport.PacketCh():
+			if !isAcceptablePacket(packet.Buf, s.isEncrypted) {
+				continue
+			}
+			select {
+			case s.packets <- packet:
+			case <-s.done:
+				return
+			}
+		case <-s.done:
+			return
+		}
+	}
+}
+
+func (s *sockets) checked(c net.Conn) net.Conn {
+	return &checkedConn{Conn: c, isEncrypted: s.isEncrypted}
+}
+
+// DialAddressTimeout implements memberlist.NodeAwareTransport. memberlist makes all its connections with it.
+func (s *sockets) DialAddressTimeout(addr memberlist.Address, timeout time.Duration) (net.Conn, error) {
+	c, err := s.NetTransport.DialAddressTimeout(addr, timeout)
+	if err != nil {
+		return nil, err
+	}
+	return s.checked(c), nil
+}
+
+// PacketCh implements memberlist.Transport.
+func (s *sockets) PacketCh() <-chan *memberlist.Packet { return s.packets }
 
 // StreamCh implements memberlist.Transport.
 func (s *sockets) StreamCh() <-chan net.Conn { return s.streams }

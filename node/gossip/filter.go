@@ -1,0 +1,146 @@
+package gossip
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"io"
+	"net"
+
+	"github.com/hashicorp/go-msgpack/v2/codec"
+)
+
+// memberlist acts on some fields of a message that anyone can set, so the sockets check them first.
+//
+// With a key:
+//   - It buffers a stream of up to 20 MiB before it decrypts it.
+//   - The encryption version is not authenticated, and version 0 removes padding without checking its length. So a genuine
+//     message whose version was changed causes a panic. Anyone can get such a message, because errors are sent encrypted.
+//
+// Without a key, on loopback:
+//   - It allocates what the header of a stream announces, and decompresses without a limit.
+
+// The types of messages, which are their first bytes.
+const (
+	pingMessage       = 0
+	ackMessage        = 2
+	pushPullMessage   = 6
+	compoundMessage   = 7
+	compressedMessage = 9
+	encryptedMessage  = 10
+	checksumMessage   = 12
+	errorMessage      = 13
+)
+
+const (
+	// encryptionVersion is the first byte of an encrypted payload. An encrypted packet is just such a payload.
+	encryptionVersion = 1
+	// maxStreamBytes has room for the leaders of the most shards, and for more than a thousand nodes.
+	maxStreamBytes = 1 << 20
+	// maxStreamNodes is more than fit into maxStreamBytes.
+	maxStreamNodes = 8192
+)
+
+var errBadStream = errors.New("the stream is too large, or is of a kind that members do not send")
+
+func isAcceptablePacket(packet []byte, isEncrypted bool) bool {
+	if isEncrypted {
+		return len(packet) > 0 && packet[0] == encryptionVersion
+	}
+
+	const checksumSize = 4
+	if len(packet) > checksumSize && packet[0] == checksumMessage {
+		packet = packet[1+checksumSize:]
+	}
+	return isUncompressed(packet)
+}
+
+// isUncompressed reports whether a message is complete, and neither it nor any of its parts is compressed.
+func isUncompressed(message []byte) bool {
+	if len(message) < 2 || message[0] == compressedMessage {
+		return false
+	}
+	if message[0] != compoundMessage {
+		return true
+	}
+
+	// A compound message has the number of its parts, two bytes for the length of each, and then the parts.
+	count, rest := int(message[1]), message[2:]
+	if len(rest) < 2*count {
+		return false
+	}
+	lengths, parts := rest[:2*count], rest[2*count:]
+	for i := range count {
+		length := int(binary.BigEndian.Uint16(lengths[2*i:]))
+		if length > len(parts) || !isUncompressed(parts[:length]) {
+			return false
+		}
+		parts = parts[length:]
+	}
+	return true
+}
+
+// checkedConn fails the first Read unless the header of the stream is acceptable. A stream has one message in each direction.
+type checkedConn struct {
+	net.Conn
+	isEncrypted bool
+	rest        io.Reader // nil until the header was checked
+}
+
+func (c *checkedConn) Read(b []byte) (int, error) {
+	if c.rest == nil {
+		var header bytes.Buffer
+		limited := io.LimitReader(c.Conn, maxStreamBytes)
+		if err := checkHeader(io.TeeReader(limited, &header), c.isEncrypted); err != nil {
+			return 0, err
+		}
+		c.rest = io.MultiReader(&header, limited)
+	}
+	return c.rest.Read(b)
+}
+
+func checkHeader(stream io.Reader, isEncrypted bool) error {
+	var kind [1]byte
+	if _, err := io.ReadFull(stream, kind[:]); err != nil {
+		return err
+	}
+
+	switch {
+	case kind[0] == encryptedMessage:
+		return checkEncrypted(stream)
+	case isEncrypted:
+		return errBadStream
+	case kind[0] == pushPullMessage:
+		return checkPushPull(stream)
+	case kind[0] == pingMessage, kind[0] == ackMessage, kind[0] == errorMessage:
+		return nil
+	}
+	return errBadStream
+}
+
+func checkEncrypted(stream io.Reader) error {
+	var header struct {
+		Length  uint32
+		Version uint8
+	}
+	if err := binary.Read(stream, binary.BigEndian, &header); err != nil {
+		return err
+	}
+
+	if header.Length > maxStreamBytes || header.Version != encryptionVersion {
+		return errBadStream
+	}
+	return nil
+}
+
+func checkPushPull(stream io.Reader) error {
+	var header struct{ Nodes, UserStateLen int }
+	if err := codec.NewDecoder(stream, &codec.MsgpackHandle{}).Decode(&header); err != nil {
+		return err
+	}
+
+	if header.Nodes > maxStreamNodes || header.UserStateLen > maxStreamBytes {
+		return errBadStream
+	}
+	return nil
+}
