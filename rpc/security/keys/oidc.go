@@ -3,6 +3,7 @@ package keys
 import (
 	"cmp"
 	"context"
+	"crypto/ed25519"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -48,7 +49,44 @@ const (
 
 // algorithms has no HMAC, with which a public key could be used to sign.
 var algorithms = []jose.SignatureAlgorithm{
-	jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512, jose.EdDSA,
+	jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512, jose.EdDSA, algEd25519,
+}
+
+// algEd25519 is the name that RFC 9864 gives to EdDSA with the curve Ed25519. Package jose knows only the older one.
+const algEd25519 jose.SignatureAlgorithm = "Ed25519"
+
+// ed25519Verifier implements jose.OpaqueVerifier for both names.
+type ed25519Verifier ed25519.PublicKey
+
+// VerifyPayload implements jose.OpaqueVerifier.
+func (key ed25519Verifier) VerifyPayload(payload, signature []byte, alg jose.SignatureAlgorithm) error {
+	if !isEd25519(string(alg)) {
+		return jose.ErrUnsupportedAlgorithm
+	}
+	if !ed25519.Verify(ed25519.PublicKey(key), payload, signature) {
+		return jose.ErrCryptoFailure
+	}
+	return nil
+}
+
+func isEd25519(alg string) bool { return alg == string(jose.EdDSA) || alg == string(algEd25519) }
+
+// verifiedClaims returns the claims of a token if a key has signed it.
+func verifiedClaims(token *jwt.JSONWebToken, key *jose.JSONWebKey) (claims map[string]any, ok bool) {
+	alg := token.Headers[0].Algorithm
+	isSynonym := isEd25519(key.Algorithm) && isEd25519(alg)
+	if key.Algorithm != "" && key.Algorithm != alg && !isSynonym {
+		return nil, false
+	}
+
+	verifier := key.Key
+	if public, isEdwards := key.Key.(ed25519.PublicKey); isEdwards {
+		verifier = ed25519Verifier(public)
+	}
+	if token.Claims(verifier, &claims) != nil {
+		return nil, false
+	}
+	return claims, true
 }
 
 // rulePattern allows "=" on both sides, as in the names of LDAP groups.
@@ -122,16 +160,13 @@ func (p *provider) verify(ctx context.Context, text, audience string) (*access.P
 	if p.keys.Load() == nil && !p.fetch.first.wait(ctx) && !p.fetch.request().wait(ctx) {
 		return nil, nil, nil, serve.Errorf(serve.Unavailable, "this node cannot get the signing keys of the OIDC provider: try again")
 	}
-	source, header := p.fetch, &token.Headers[0]
+	keyID := token.Headers[0].KeyID
 	for thumbprint, key := range *p.keys.Load() {
-		if header.KeyID != "" {
-			if header.KeyID != key.KeyID {
-				continue
-			}
-			source = nil // the key is known, so a newer set would not help
+		if keyID != "" && keyID != key.KeyID {
+			continue
 		}
-		var all map[string]any
-		if (key.Algorithm != "" && key.Algorithm != header.Algorithm) || token.Claims(key.Key, &all) != nil {
+		all, ok := verifiedClaims(token, key)
+		if !ok {
 			continue
 		}
 		principal, err := p.principal(claims.Subject, all)
@@ -142,7 +177,9 @@ func (p *provider) verify(ctx context.Context, text, audience string) (*access.P
 		principal.Valid = func() bool { return !time.Now().After(ends) && (*p.keys.Load())[thumbprint] != nil }
 		return principal, all, nil, nil
 	}
-	return nil, nil, source, refusal("the token was not signed by the OIDC provider")
+
+	// A newer set of keys may help even if the id is known, because a provider can replace a key and keep its id.
+	return nil, nil, p.fetch, refusal("the token was not signed by the OIDC provider")
 }
 
 func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims, audience string) error {

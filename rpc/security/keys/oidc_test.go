@@ -32,6 +32,8 @@ type object = map[string]any
 type issuer struct {
 	down         atomic.Bool
 	key, fetches atomic.Int64
+	// keepsID makes it publish each key with the id of key 0.
+	keepsID atomic.Bool
 }
 
 func signingKey(n int64) *jose.JSONWebKey {
@@ -45,7 +47,11 @@ func (i *issuer) RoundTrip(q *http.Request) (*http.Response, error) {
 	document := object{"issuer": issuerURL, "jwks_uri": issuerURL + "/keys"}
 	if q.URL.Path == "/keys" {
 		i.fetches.Add(1)
-		document = object{"keys": []any{object{"kty": "future"}, signingKey(i.key.Load()).Public()}}
+		key := signingKey(i.key.Load()).Public()
+		if i.keepsID.Load() {
+			key.KeyID = "0"
+		}
+		document = object{"keys": []any{object{"kty": "future"}, key}}
 	}
 	w := httptest.NewRecorder()
 	err := json.NewEncoder(w).Encode(document)
@@ -159,6 +165,36 @@ func TestSigningKeysFollowTheProviderThroughOutages(t *testing.T) {
 		i.down.Store(true)
 		time.Sleep(2 * fetchInterval)
 		m.login("down again", token(t, 1, nil), ok)
+	})
+}
+
+func TestASigningKeyThatIsReplacedUnderItsIDIsFetchedAtOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		provider := new(issuer)
+		provider.keepsID.Store(true)
+		m, old := start(t, provider.options()), token(t, 0, nil)
+		m.login("before", old, ok)
+
+		provider.key.Store(1)
+		time.Sleep(fetchPause)
+		m.login("the new key", sign(t, jose.EdDSA, jose.JSONWebKey{KeyID: "0", Key: signingKey(1).Key}, "JWT", nil), ok)
+		m.login("the old key", old, serve.Unauthenticated)
+	})
+}
+
+func TestTheAlgorithmCanHaveTheNameEd25519(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		signedAs := func(alg string, key int64) string {
+			header := base64.RawURLEncoding.EncodeToString(fmt.Appendf(nil, `{"alg":%q,"kid":"0"}`, alg))
+			text := header + "." + strings.Split(token(t, 0, nil), ".")[1]
+			signature := ed25519.Sign(signingKey(key).Key.(ed25519.PrivateKey), []byte(text))
+			return text + "." + base64.RawURLEncoding.EncodeToString(signature)
+		}
+
+		m := start(t, new(issuer).options())
+		m.login("Ed25519", signedAs("Ed25519", 0), ok)
+		m.login("another key", signedAs("Ed25519", 1), serve.Unauthenticated)
+		m.login("another algorithm", signedAs("RS256", 0), serve.Unauthenticated)
 	})
 }
 

@@ -25,7 +25,7 @@ import (
 
 const (
 	fetchInterval = 5 * time.Minute
-	// fetchPause limits the requests that tokens with unknown keys cause.
+	// fetchPause limits the requests that tokens with unknown keys or wrong signatures cause.
 	fetchPause   = 5 * time.Second
 	fetchTimeout = 10 * time.Second
 	maxDocument  = 1 << 20
