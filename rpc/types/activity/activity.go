@@ -64,7 +64,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	return &serve.Service{
 		Ops: s.ops(), Metrics: append(slices.Concat(s.collector.Metrics(), duties.Metrics()), s.store.Blobs.Metrics()),
 		Caps:     []serve.Cap{s.projects.Cap(), s.asker.Cap(), {Name: "activity_waiting", Max: maxWaiting, Used: s.waiting.Used}},
-		Findings: s.store.Blobs.Findings,
+		Findings: func() []serve.Finding { return append(s.store.Blobs.Findings(), s.asker.Findings()...) },
 		Close: func() {
 			duties.Close()
 			s.projects.Close()

@@ -49,11 +49,17 @@ type node struct {
 	isBehind atomic.Bool
 }
 
-func withNode(t *testing.T, test func(n *node)) { run(t, false, test) }
+func withNode(t *testing.T, test func(n *node)) { setup{}.run(t, test) }
 
-func run(t *testing.T, withBucket bool, test func(n *node)) {
+// setup configures a node. memory is the value of --memory in bytes, or 0.
+type setup struct {
+	withBucket bool
+	memory     int
+}
+
+func (s setup) run(t *testing.T, test func(n *node)) {
 	flags := blobs.Defaults()
-	if withBucket {
+	if s.withBucket {
 		t.Setenv("AWS_ACCESS_KEY_ID", "id")
 		t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
 		flags.Keep = time.Hour
@@ -67,6 +73,7 @@ func run(t *testing.T, withBucket bool, test func(n *node)) {
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
 			env.Node, env.Options = lagging{env.Node, &n.isBehind}, []serve.Options{flags}
 			env.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) { return network.DialContext(ctx) }
+			env.Memory = s.memory
 			var err error
 			n.service, err = open(env)
 			return n.service, err

@@ -90,16 +90,21 @@ func (s *service) deleteDatabase(ctx context.Context, q *pb.MetricDatabaseReques
 	return &pb.DeletedMetricItem{}, nil
 }
 
-func (s *service) fold(ctx context.Context, q *pb.MetricRequest) (r *pb.FoldedMetric, _ error) {
+func (s *service) fold(ctx context.Context, q *pb.MetricRequest) (*pb.FoldedMetric, error) {
 	d, err := s.databaseOf(ctx, q)
 	if err != nil {
 		return nil, err
 	}
+
+	var r *pb.FoldedMetric
 	err = s.engine.InTurn(ctx, d, 0, func(ctx context.Context, _ *query.Source) (err error) {
 		r, err = s.leader.Fold(ctx, d, q.Metric)
 		return err
 	})
-	return r, err
+	if err != nil {
+		return nil, err
+	}
+	return r, nil
 }
 
 func (s *service) putMetadata(ctx context.Context, q *pb.MetricMetadata) (*pb.MetricMetadata, error) {

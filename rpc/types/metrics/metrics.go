@@ -62,7 +62,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		s.close()
 		return nil, err
 	}
-	s.engine, s.receiver = query.New(env, s.Databases, s.Store, queriesAtOnce), receive.New(s.Databases, s.Writer)
+	s.engine, s.receiver = query.New(env, s.Databases, s.Store, "PromQL queries", queriesAtOnce), receive.New(s.Databases, s.Writer)
 	s.leader, s.runner = leader.Start(env, s.Databases, s.Store), rules.Start(env, s.Parts)
 	s.closers = append(s.closers, s.leader.Close, s.runner.Close)
 	return &serve.Service{
@@ -70,7 +70,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		Metrics:  append(slices.Concat(s.leader.Metrics(), s.runner.Metrics()), s.Writer.Metrics(), s.Store.Blobs.Metrics()),
 		Caps:     append(s.Databases.Caps(), s.Files.Cap(), s.Receivers.Cap(), s.Writer.Cap(), s.engine.Turns.Cap("metric_queries")),
 		Effects:  s.effects,
-		Findings: s.Store.Blobs.Findings,
+		Findings: s.findings,
 		Close:    s.close,
 	}, nil
 }
@@ -100,6 +100,10 @@ func (s *service) close() {
 	for _, f := range slices.Backward(s.closers) {
 		f()
 	}
+}
+
+func (s *service) findings() []serve.Finding {
+	return slices.Concat(s.Store.Blobs.Findings(), s.engine.Turns.Findings(), s.runner.Findings())
 }
 
 func (s *service) effects(_ context.Context, by func(author string) bool) ([]serve.Effect, error) {

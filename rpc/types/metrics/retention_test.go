@@ -214,7 +214,7 @@ func TestANodeThatLacksTheLatestClassesFoldsButExpiresNothing(t *testing.T) {
 }
 
 func TestOldSegmentsMoveIntoTheBucketAndLeaveItWithTheirMetric(t *testing.T) {
-	run(t, true, func(n *node) {
+	setup{withBucket: true}.run(t, func(n *node) {
 		objects := func() int {
 			list, err := n.objects.ListBucket("bytes", nil, gofakes3.ListBucketPage{})
 			n.must(err)

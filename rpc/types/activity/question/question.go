@@ -5,7 +5,6 @@ package question
 import (
 	"cmp"
 	"context"
-	"errors"
 	"math"
 	"slices"
 	"time"
@@ -40,20 +39,23 @@ var (
 type Asker struct {
 	store *store.Store
 	// memory is what one question may use, in bytes.
-	memory   int
-	turns    *turns.Turns
-	draining <-chan struct{}
+	memory int
+	turns  *turns.Turns
 }
 
 // New returns an Asker.
 func New(env serve.Env, s *store.Store) *Asker {
 	const least, inTests = 128 << 20, 1 << 30
 	const atOnce, maxWaiting = 2, 128
-	return &Asker{store: s, memory: max(cmp.Or(env.Memory, inTests)/4, least), turns: turns.New(atOnce, maxWaiting), draining: env.Draining}
+	slots := turns.New(turns.Config{Work: "activity queries", Slots: atOnce, MaxPending: maxWaiting, Draining: env.Draining})
+	return &Asker{store: s, memory: max(cmp.Or(env.Memory, inTests)/4, least), turns: slots}
 }
 
 // Cap returns the cap on the questions that run or wait.
 func (a *Asker) Cap() serve.Cap { return a.turns.Cap("activity_questions") }
+
+// Findings implements serve.Service.Findings.
+func (a *Asker) Findings() []serve.Finding { return a.turns.Findings() }
 
 // consumer gets the events of a scan.
 type consumer interface {
@@ -139,12 +141,16 @@ func (a *Asker) Query(ctx context.Context, p *project.Project, q *pb.ActivityQue
 	}
 	s.columns, s.consumer = plan.columns, chosen
 	answer := &pb.ActivityAnswer{Kind: q.Kind}
-	return answer, a.inTurn(ctx, func(ctx context.Context) error {
+	err := a.turns.Run(ctx, maxTime, errTooSlow, func(ctx context.Context) error {
 		if err := s.run(ctx); err != nil {
 			return err
 		}
 		return chosen.answer(ctx, answer)
 	})
+	if err != nil {
+		return nil, err
+	}
+	return answer, nil
 }
 
 func (p *planner) refuseOtherFields(q *pb.ActivityQuestion, k kind) {
@@ -155,24 +161,4 @@ func (p *planner) refuseOtherFields(q *pb.ActivityQuestion, k kind) {
 		}
 		return true
 	})
-}
-
-// inTurn waits until the node may run another question, and calls f with its deadline.
-func (a *Asker) inTurn(ctx context.Context, f func(context.Context) error) error {
-	ctx, end := serve.LongPoll(ctx, turns.MaxWait+maxTime)
-	defer end()
-	ctx, stop := serve.UntilClosed(ctx, a.draining)
-	defer stop()
-	release, err := a.turns.Take(ctx)
-	if err != nil {
-		return err
-	}
-	defer release()
-	ctx, cancel := context.WithTimeoutCause(ctx, maxTime, errTooSlow)
-	defer cancel()
-	err = f(ctx)
-	if err != nil && errors.Is(context.Cause(ctx), errTooSlow) {
-		return errTooSlow
-	}
-	return err
 }

@@ -50,7 +50,7 @@ func (a *Asker) Person(ctx context.Context, p *project.Project, q *pb.ActivityPe
 	}
 	t := &timeline{id: id, people: newPeople()}
 	s := &scan{Asker: a, Range: wanted, project: p, columns: event.All, includesBots: true, people: t.people, consumer: t, person: id}
-	if err := a.inTurn(ctx, s.run); err != nil {
+	if err := a.turns.Run(ctx, maxTime, errTooSlow, s.run); err != nil {
 		return nil, err
 	}
 	return t.page(after, size), nil

@@ -246,6 +246,9 @@ func normalize(s sample.Sample) (problem string) {
 	if err := h.Validate(); err != nil {
 		return fmt.Sprintf("a histogram is not valid: %.200v", err)
 	}
+	if !sample.IsZeroThreshold(h.ZeroThreshold) {
+		return "a histogram is not valid: its zero threshold must be a finite number that is not negative"
+	}
 	h.Compact(0)
 	sample.ForgetResetHint(h)
 	return ""

@@ -35,7 +35,7 @@ func searchOf(c *call) search {
 }
 
 // find calls add for the labels of each series that a selector matches, or of all series if there is none. add returns how many
-// bytes it adds to the answer.
+// bytes it adds to the answer. After an error, add may still be running.
 func (a *API) find(c *call, s search, add func(labels.Labels) int) error {
 	if c.Err != nil {
 		return c.Err
@@ -84,8 +84,11 @@ func (a *API) series(c *call) (any, error) {
 		}
 		return size
 	})
+	if err != nil {
+		return nil, err
+	}
 	slices.SortFunc(all, labels.Compare)
-	return cut(c, all, s.limit), err
+	return cut(c, all, s.limit), nil
 }
 
 // textSet collects distinct texts.
@@ -106,7 +109,10 @@ func (a *API) labelNames(c *call) (any, error) {
 		one.Range(func(l labels.Label) { size += names.add(l.Name) })
 		return size
 	})
-	return cut(c, slices.Sorted(maps.Keys(names)), s.limit), err
+	if err != nil {
+		return nil, err
+	}
+	return cut(c, slices.Sorted(maps.Keys(names)), s.limit), nil
 }
 
 func (a *API) labelValues(c *call) (_ any, err error) {
@@ -121,7 +127,10 @@ func (a *API) labelValues(c *call) (_ any, err error) {
 	} else {
 		err = a.find(c, s, func(one labels.Labels) int { return values.add(one.Get(name)) })
 	}
-	return cut(c, slices.Sorted(maps.Keys(values)), s.limit), err
+	if err != nil {
+		return nil, err
+	}
+	return cut(c, slices.Sorted(maps.Keys(values)), s.limit), nil
 }
 
 // eachMetric calls f for the metrics of the database, in the order of their names.

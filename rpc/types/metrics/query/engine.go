@@ -52,17 +52,19 @@ type Engine struct {
 	databases *database.Set
 	store     *store.Store
 	// memory is what one query may read, in bytes.
-	memory   int
-	draining <-chan struct{}
+	memory int
 }
 
-// New returns an Engine that runs some queries at a time.
-func New(env serve.Env, databases *database.Set, s *store.Store, atOnce int) *Engine {
+// New returns an Engine that runs some queries at a time. work names them in the cluster's health.
+func New(env serve.Env, databases *database.Set, s *store.Store, work string, atOnce int) *Engine {
 	const maxWaiting, leastMemory, bytesPerSample = 512, 256 << 20, 256
 	memory := max(store.MemoryOf(env), leastMemory)
 	return &Engine{
-		Turns: turns.New(atOnce, maxWaiting), databases: databases, store: s, memory: memory / 4, draining: env.Draining,
-		engine: newEngine(memory / bytesPerSample),
+		Turns:     turns.New(turns.Config{Work: work, Slots: atOnce, MaxPending: maxWaiting, Draining: env.Draining}),
+		engine:    newEngine(memory / bytesPerSample),
+		databases: databases,
+		store:     s,
+		memory:    memory / 4,
 	}
 }
 
@@ -93,33 +95,21 @@ type Result struct {
 	Warnings, Infos []string
 }
 
-// InTurn waits until the node may run another query, and calls f with the series of a database. timeout may be 0.
+// InTurn waits until the node may run another query, and calls f with the series of a database. timeout may be 0. After an error, f
+// may still be running; see turns.Turns.Run.
 func (e *Engine) InTurn(ctx context.Context, d database.Database, timeout time.Duration, f func(context.Context, *Source) error) error {
-	ctx, end := serve.LongPoll(ctx, turns.MaxWait+MaxTime)
-	defer end()
-	ctx, stop := serve.UntilClosed(ctx, e.draining)
-	defer stop()
-	release, err := e.Turns.Take(ctx)
-	if err != nil {
-		return err
-	}
-	defer release()
-	ctx, cancel := context.WithTimeoutCause(ctx, min(cmp.Or(timeout, MaxTime), MaxTime), ErrTimeout)
-	defer cancel()
-	switch err := f(ctx, e.Source(ctx, d)); {
-	case err == nil || ctx.Err() == nil:
-		return err
-	case errors.Is(context.Cause(ctx), ErrTimeout):
-		return ErrTimeout
-	}
-	return serve.Errorf(serve.Unavailable, "the query was interrupted: ask again")
+	return e.Turns.Run(ctx, min(cmp.Or(timeout, MaxTime), MaxTime), ErrTimeout, func(ctx context.Context) error {
+		return f(ctx, e.Source(ctx, d))
+	})
 }
 
 // Run runs a query. It sees every sample that was acknowledged before.
-func (e *Engine) Run(ctx context.Context, q Request) (r Result, _ error) {
+func (e *Engine) Run(ctx context.Context, q Request) (Result, error) {
 	if err := q.check(); err != nil {
-		return r, err
+		return Result{}, err
 	}
+
+	var r Result
 	err := e.InTurn(ctx, q.Database, q.Timeout, func(ctx context.Context, source *Source) error {
 		source.resolution, source.onlyRaw = q.Resolution.Milliseconds(), q.OnlyRaw
 		source.lookback = cmp.Or(q.Lookback.Milliseconds(), machine.Lookback)
@@ -127,6 +117,8 @@ func (e *Engine) Run(ctx context.Context, q Request) (r Result, _ error) {
 		if err != nil {
 			return err
 		}
+		source.instrument(query.Statement().(*parser.EvalStmt).Expr)
+
 		// The query is not closed, because that would give the memory of its result to other queries.
 		done := query.Exec(ctx)
 		if done.Err != nil {
@@ -137,7 +129,10 @@ func (e *Engine) Run(ctx context.Context, q Request) (r Result, _ error) {
 		r.Warnings, r.Infos = done.Warnings.AsStrings(q.Expr, maxNotes, maxNotes)
 		return source.Meter(sizeOf(r.Value))
 	})
-	return r, err
+	if err != nil {
+		return Result{}, err
+	}
+	return r, nil
 }
 
 func (q *Request) check() error {
@@ -169,7 +164,13 @@ func (e *Engine) prepare(ctx context.Context, source *Source, q Request) (promql
 	// With count_values, each sample can become a series.
 	maxSamples := float64(e.memory) / (seriesCost + float64(ownLabels) + source.cost.made.of(ownLabels))
 	maxSamples = min(maxSamples, maxMatching/max(source.cost.matching.of(longestNumber), 1))
-	return q.prepareIn(ctx, newEngine(int(maxSamples)), source)
+	if query, err = q.prepareIn(ctx, newEngine(int(maxSamples)), source); err != nil {
+		return nil, err
+	}
+
+	// The cost refers to the nodes of the syntax tree, which is a new one.
+	source.cost, err = inspect(query.Statement().(*parser.EvalStmt), ownLabels)
+	return query, err
 }
 
 func (q *Request) prepareIn(ctx context.Context, engine *promql.Engine, source *Source) (query promql.Query, err error) {

@@ -4,11 +4,12 @@ import (
 	"cmp"
 	"strings"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// The engine counts only samples, and looks at the time only between series or steps. This file limits what else a short expression
-// can make it hold or do. Amounts are floats, which do not overflow.
+// The engine counts only samples, and some of its loops cannot be interrupted. This file limits what else a short expression can
+// make it hold or do. Amounts are floats, which do not overflow.
 
 const (
 	// maxCopies is how often the labels that a query makes for a series may contain its own, and maxMade is for their other bytes.
@@ -16,8 +17,9 @@ const (
 	maxSubquerySteps   = 1_000_000
 	// maxVisits is how many points a function may read for one series, in all its ranges together.
 	maxVisits = 5e8
-	// maxMatching is for the bytes that label_replace reads, times the instructions of its regular expressions.
-	maxMatching = 4e9
+	// maxMatching is for the bytes that label_replace reads, times the instructions of its regular expressions. It cannot be
+	// interrupted.
+	maxMatching = 3e8
 )
 
 // extent is a size that depends on a series: some copies of its labels, and some bytes.
@@ -33,12 +35,20 @@ func (e extent) of(labelBytes int) float64 { return e.copies*float64(labelBytes)
 
 // cost says what a query does for each series that it selects.
 type cost struct {
-	// made is for the labels that it makes, and matching for maxMatching.
-	made, matching extent
+	// made is for the labels that it makes.
+	made extent
+	// matching is for maxMatching. Its copies are of the longest value among the labels in read.
+	matching extent
+	// read has the names of the labels that label_replace and label_join read.
+	read map[string]bool
 	// countedSteps is the number of steps at which count_values can make a new series of it.
 	countedSteps float64
+	// buffers has the buffering of each selector, by its first matcher. largestBuffer is in bytes.
+	buffers       map[*labels.Matcher]buffering
+	largestBuffer int
 
-	problem error
+	patterns patternBudget
+	problem  error
 }
 
 // grid has the times at which a part of a query is evaluated, in seconds. step is 0 for a single time.
@@ -61,12 +71,22 @@ func (g grid) checkVisits(points, length float64) error {
 
 // inspect returns the cost of a query. ownLabels is the size in bytes of the labels that it can make without a series.
 func inspect(statement *parser.EvalStmt, ownLabels int) (cost, error) {
-	var c cost
-	c.visit(statement.Expr, grid{statement.End.Sub(statement.Start).Seconds(), statement.Interval.Seconds()})
+	c := cost{read: make(map[string]bool), buffers: make(map[*labels.Matcher]buffering)}
+	c.visit(statement.Expr, grid{statement.End.Sub(statement.Start).Seconds(), statement.Interval.Seconds()}, buffering{})
 	if c.made.copies > maxCopies || c.made.bytes > maxMade {
 		return c, executionf("label_join and label_replace together could make labels more than %d times as long: use fewer of them", maxCopies)
 	}
 	return c, cmp.Or(c.problem, checkMatching(c.matching.of(ownLabels)))
+}
+
+// longestRead returns the size of the longest value of a series that label_replace or label_join reads, in bytes.
+func (c *cost) longestRead(series labels.Labels) (longest int) {
+	series.Range(func(l labels.Label) {
+		if c.read[l.Name] {
+			longest = max(longest, len(l.Value))
+		}
+	})
+	return longest
 }
 
 func checkMatching(work float64) error {
@@ -85,8 +105,10 @@ func (v values) raise(name string, e extent) {
 	v[name] = extent{max(v[name].copies, e.copies, 1), max(v[name].bytes, e.bytes)}
 }
 
-func (c *cost) visit(node parser.Node, at grid) values {
+func (c *cost) visit(node parser.Node, at grid, above buffering) values {
 	switch node := node.(type) {
+	case *parser.VectorSelector:
+		c.buffers[node.LabelMatchers[0]] = above
 	case *parser.SubqueryExpr:
 		outer := at
 		at = grid{outer.span + node.Range.Seconds(), cmp.Or(node.Step, subqueryStep).Seconds()}
@@ -97,11 +119,12 @@ func (c *cost) visit(node parser.Node, at grid) values {
 	case *parser.AggregateExpr:
 		if node.Op == parser.COUNT_VALUES {
 			c.countedSteps += at.steps()
+			c.largestBuffer = max(c.largestBuffer, bufferSize(at))
 		}
 	}
 	var made values
 	for child := range parser.ChildrenIter(node) {
-		inner := c.visit(child, at)
+		inner := c.visit(child, at, above.below(node, at))
 		if len(inner) > len(made) {
 			made, inner = inner, made
 		}
@@ -122,15 +145,18 @@ func (c *cost) addCall(call *parser.Call, made values) values {
 	switch args := call.Args; call.Func.Name {
 	case "label_join":
 		for _, name := range args[source:] {
+			c.read[textOf(name)] = true
 			value = value.plus(made.of(name)).plus(extent{bytes: float64(len(textOf(args[text])))})
 		}
 	case "label_replace":
+		c.read[textOf(args[source])] = true
 		replacement, read := textOf(args[text]), made.of(args[source])
 		value = read.times(strings.Count(replacement, "$")).plus(extent{bytes: float64(len(replacement))})
-		c.matching = c.matching.plus(read.times(SizeOfPattern(textOf(args[pattern]))))
-		if err := checkPatterns(textOf(args[pattern])); err != nil {
+		if err := c.patterns.add(textOf(args[pattern])); err != nil {
 			c.problem = executionf("label_replace: %v", err)
+			return made
 		}
+		c.matching = c.matching.plus(read.times(SizeOfPattern(textOf(args[pattern]))))
 	default:
 		return made
 	}

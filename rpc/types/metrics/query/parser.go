@@ -2,8 +2,11 @@ package query
 
 import (
 	"errors"
+	"regexp"
 	"regexp/syntax"
+	"strconv"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql/parser"
@@ -57,16 +60,65 @@ func patternsIn(expr string) (patterns []string) {
 	return patterns
 }
 
-// checkPatterns returns an error if regular expressions are much larger than their texts once they are compiled.
+// checkPatterns returns an error if regular expressions are too expensive to compile.
 func checkPatterns(patterns ...string) error {
-	room := 1000
+	var budget patternBudget
 	for _, pattern := range patterns {
-		room += 2*len(pattern) - SizeOfPattern(pattern)
+		if err := budget.add(pattern); err != nil {
+			return err
+		}
 	}
-	if room < 0 {
+	return nil
+}
+
+const (
+	// maxClassWork is for classWork. Parsing cannot be interrupted.
+	maxClassWork = 500_000
+	// maxGrowth is how many more instructions regular expressions may have than twice their bytes.
+	maxGrowth = 1000
+)
+
+// patternBudget sums up the cost of compiling the regular expressions of a query.
+type patternBudget struct{ classWork, growth int }
+
+func (b *patternBudget) add(pattern string) error {
+	b.classWork += classWork(pattern)
+	if b.classWork > maxClassWork {
+		return errors.New(`the regular expressions have too many large character classes: use fewer \p classes, or narrower ranges with (?i)`)
+	}
+
+	b.growth += SizeOfPattern(pattern) - 2*len(pattern)
+	if b.growth > maxGrowth {
 		return errors.New("the regular expressions repeat too much: use * or + instead of large counts such as {999}")
 	}
 	return nil
+}
+
+var (
+	foldFlag = regexp.MustCompile(`\(\?[a-zA-Z-]*i`)
+	// rangeEnd matches what may be the end of a range beyond Latin-1, such as the "-я" in [а-я], as a character or in hexadecimal.
+	rangeEnd = regexp.MustCompile(`-(?:([^\x00-\xff])|\\x\{([0-9a-fA-F]+)\})`)
+)
+
+// classWork estimates, without parsing, how many characters the parser visits for the classes of a regular expression. It copies
+// the table of each Unicode class, and with (?i) it looks up the other cases of each character in a range.
+func classWork(pattern string) int {
+	const unicodeClass, lastWithCases = 2000, 0x1ffff
+	work := unicodeClass * (strings.Count(pattern, `\p`) + strings.Count(pattern, `\P`))
+	if !foldFlag.MatchString(pattern) {
+		return work
+	}
+
+	for _, match := range rangeEnd.FindAllStringSubmatch(pattern, -1) {
+		character, hexadecimal := match[1], match[2]
+		last, _ := utf8.DecodeRuneInString(character)
+		if hexadecimal != "" {
+			number, _ := strconv.ParseInt(hexadecimal, 16, 32) // on overflow, it is the largest value
+			last = rune(number)
+		}
+		work += int(min(last, lastWithCases))
+	}
+	return work
 }
 
 // SizeOfPattern returns about how many instructions a regular expression has, or 0 if it is not valid.
@@ -77,6 +129,9 @@ func SizeOfPattern(pattern string) int {
 	}
 	return sizeOfTree(tree)
 }
+
+// ParsingCost estimates the work of parsing a regular expression, in characters. Check it before SizeOfPattern, which parses.
+func ParsingCost(pattern string) int { return len(pattern) + classWork(pattern) }
 
 func sizeOfTree(tree *syntax.Regexp) int {
 	size := 1

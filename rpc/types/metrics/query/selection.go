@@ -191,7 +191,7 @@ func (s *series) Labels() labels.Labels { return s.Series.Labels }
 // Iterator implements storage.Series.
 func (s *series) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 	samples, fill, err := s.of.read(s.ID)
-	if err := cmp.Or(err, s.of.checkVisits(samples, fill)); err != nil {
+	if err := cmp.Or(err, s.of.checkVisits(samples, fill), s.of.source.countBuckets(samples)); err != nil {
 		return rollup.NewIterator(nil, fill, s.of.source.fail(err))
 	}
 	return rollup.NewIterator(samples, fill, nil)

@@ -1,7 +1,6 @@
 package query
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -41,12 +40,14 @@ type Source struct {
 	mu                     sync.Mutex
 	used, reserved, series int
 	matched                float64 // for maxMatching
+	longestRead            int     // see cost.longestRead
+	buckets                map[bucket]bool
 	failed                 error
 }
 
 // Source returns the series of a database, without waiting for a turn.
 func (e *Engine) Source(ctx context.Context, d database.Database) *Source {
-	s := &Source{engine: e, ctx: ctx, database: d, now: time.Now().UnixMilli()}
+	s := &Source{engine: e, ctx: ctx, database: d, now: time.Now().UnixMilli(), buckets: make(map[bucket]bool)}
 	s.Names = sync.OnceValues(func() ([]*state.Named, error) { return e.store.Names(ctx, d, s.Meter) })
 	return s
 }
@@ -76,19 +77,47 @@ func (s *Source) Meter(bytes int) error {
 // count counts the series that a selector has found.
 func (s *Source) count(found []store.Series) error {
 	var size, matching float64
+	longestRead := 0
 	for _, one := range found {
-		own := int(one.Labels.ByteSize())
+		own, read := int(one.Labels.ByteSize()), s.cost.longestRead(one.Labels)
 		size += s.cost.made.of(own) + s.cost.countedSteps*float64(own)*(1+s.cost.made.copies)
-		matching += s.cost.matching.of(own)
+		matching += s.cost.matching.of(read)
+		longestRead = max(longestRead, read)
 	}
+
 	s.mu.Lock()
-	s.series, s.matched = s.series+len(found), s.matched+matching
-	isTooMany, matching := s.series > maxSeries, s.matched
+	s.series += len(found)
+	s.longestRead = max(s.longestRead, longestRead)
+	isTooMany := s.series > maxSeries
 	s.mu.Unlock()
 	if isTooMany {
 		return executionf("the query selects more than 500,000 series: add matchers")
 	}
-	return cmp.Or(checkMatching(matching), s.Meter(int(min(size, float64(s.engine.memory+1)))))
+	return s.charge(size, matching)
+}
+
+// countJoined counts the pairs of a join. Their results can be larger than any selected series, and functions may copy them.
+func (s *Source) countJoined(d demand) error {
+	const pairSize = 128 // bytes, in the maps of the engine
+	size := d.otherSize + d.pairs*(pairSize+s.cost.made.bytes)
+	size += d.resultSize * (1 + s.cost.made.copies) * (1 + s.cost.countedSteps)
+
+	s.mu.Lock()
+	longestRead := s.longestRead
+	s.mu.Unlock()
+	return s.charge(size, d.pairs*s.cost.matching.of(longestRead))
+}
+
+// charge adds bytes to the memory of the query, and work for maxMatching.
+func (s *Source) charge(size, matching float64) error {
+	s.mu.Lock()
+	s.matched += matching
+	matched := s.matched
+	s.mu.Unlock()
+	if err := checkMatching(matched); err != nil {
+		return err
+	}
+	return s.Meter(int(min(size, float64(s.engine.memory+1))))
 }
 
 // fail keeps the first error, whose kind the engine may hide, and returns err.
@@ -209,6 +238,9 @@ func (q querier) Select(ctx context.Context, _ bool, hints *storage.SelectHints,
 		if one != nil {
 			set.add(one)
 		}
+	}
+	if err := s.Meter(s.cost.buffers[matchers[0]].sizeFor(set.rest)); err != nil {
+		return storage.ErrSeriesSet(s.fail(err))
 	}
 	if len(selections) > 1 {
 		slices.SortFunc(set.rest, func(a, b *series) int { return labels.Compare(a.Series.Labels, b.Series.Labels) })

@@ -54,7 +54,7 @@ type Runner struct {
 func Start(env serve.Env, parts Parts) *Runner {
 	const atOnce = 2
 	r := &Runner{Parts: parts, node: env.Node, log: env.Log, client: webhook.NewClient(env.Dial)}
-	r.engine = query.New(env, parts.Databases, parts.Store, atOnce)
+	r.engine = query.New(env, parts.Databases, parts.Store, "the queries of metric rules", atOnce)
 	base, _ := url.Parse(env.Web.PublicURL) // the flag was checked
 	r.base = cmp.Or(base, new(url.URL))
 	counter := func(name, help string) *prometheus.CounterVec {
@@ -80,6 +80,9 @@ func Start(env serve.Env, parts Parts) *Runner {
 func (r *Runner) Metrics() []prometheus.Collector {
 	return []prometheus.Collector{r.evaluations, r.messages, r.skipped}
 }
+
+// Findings implements serve.Service.Findings.
+func (r *Runner) Findings() []serve.Finding { return r.engine.Turns.Findings() }
 
 // Close ends all work.
 func (r *Runner) Close() {

@@ -181,6 +181,9 @@ func (e *expander) query(ctx context.Context, expr string, _ time.Time) (promql.
 // compile charges a regular expression for matching a text.
 func (e *expander) compile(pattern, text string) (*regexp.Regexp, error) {
 	const bytesPerUnit = 16
+	if err := e.spend(query.ParsingCost(pattern)); err != nil {
+		return nil, err
+	}
 	if err := e.spend(query.SizeOfPattern(pattern) * (1 + len(text)/bytesPerUnit)); err != nil {
 		return nil, err
 	}

@@ -133,5 +133,7 @@ func (r *record) sample() (Sample, error) {
 	if message.Unmarshal(r.value) != nil {
 		return Sample{}, ErrDamaged
 	}
-	return Sample{T: r.time, H: message.ToFloatHistogram()}, nil
+	h := message.ToFloatHistogram()
+	repairZeroThreshold(h)
+	return Sample{T: r.time, H: h}, nil
 }

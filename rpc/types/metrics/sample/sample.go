@@ -40,6 +40,17 @@ func (s Sample) Size() int {
 // Stale returns the marker that says that a series has ended.
 func Stale(t int64) Sample { return Sample{T: t, F: math.Float64frombits(value.StaleNaN)} }
 
+// IsZeroThreshold reports whether a value is valid as the zero threshold of a histogram. Prometheus' Validate does not check
+// that, and with NaN its addition of histograms never ends.
+func IsZeroThreshold(threshold float64) bool { return threshold >= 0 && !math.IsInf(threshold, 1) }
+
+// repairZeroThreshold replaces an invalid zero threshold, which feature level 13 accepted, in a histogram that was just decoded.
+func repairZeroThreshold(h *histogram.FloatHistogram) {
+	if !IsZeroThreshold(h.ZeroThreshold) {
+		h.ZeroThreshold = 0
+	}
+}
+
 // IsStale reports whether s is such a marker.
 func (s Sample) IsStale() bool { return s.H == nil && value.IsStaleNaN(s.F) }
 

@@ -109,6 +109,29 @@ func TestPagesAndSegmentsKeepEachBit(t *testing.T) {
 }
 
 // Stored samples must stay readable, also with a later version of Prometheus' chunks.
+func TestAStoredHistogramWithTheZeroThresholdNaNCanBeAdded(t *testing.T) {
+	bad := histogramOf(0, 1)
+	bad.ZeroThreshold = math.NaN()
+	stored := []Sample{{T: 1000, H: bad}}
+
+	read, err := readPage(pageOf(stored))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if read, err = appendSegment(read, segmentsOf(t, stored)[0].Data); err != nil || len(read) != 2 {
+		t.Fatalf("got %d samples and %v, want one from the page and one from the segment", len(read), err)
+	}
+
+	for _, s := range read {
+		if s.H.ZeroThreshold != 0 {
+			t.Fatalf("got the zero threshold %v, want 0", s.H.ZeroThreshold)
+		}
+		if sum, _, _, err := histogramOf(0, 1).Add(s.H); err != nil || sum.Count != 2 {
+			t.Errorf("got the sum %v and %v, want the count 2", sum, err)
+		}
+	}
+}
+
 func TestStoredFormatsStayTheSame(t *testing.T) {
 	checkRoundTrips(t, example())
 	fsmtest.GoldenFile(t, "page.hex", hex.EncodeToString(pageOf(example()))+"\n")

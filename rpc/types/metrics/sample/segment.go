@@ -168,6 +168,7 @@ func (c Chunk) AppendTo(samples []Sample) (_ []Sample, size int, _ error) {
 		} else {
 			s.T, s.H = it.AtFloatHistogram(nil)
 			ForgetResetHint(s.H)
+			repairZeroThreshold(s.H)
 		}
 		samples, size = append(samples, s), size+s.Size()
 	}

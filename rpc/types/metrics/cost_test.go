@@ -1,0 +1,116 @@
+package metrics
+
+import (
+	"fmt"
+	"math"
+	"net/http"
+	"runtime"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/prompb"
+)
+
+func histogramSeries(name, instance string, at time.Time, h *histogram.FloatHistogram) prompb.TimeSeries {
+	return prompb.TimeSeries{
+		Labels:     labelsOf("__name__", name, "i", instance),
+		Histograms: []prompb.Histogram{prompb.FromFloatHistogram(at.UnixMilli(), h)},
+	}
+}
+
+// wideHistogram returns a histogram with adjacent buckets from an index on.
+func wideHistogram(first, buckets int) *histogram.FloatHistogram {
+	h := &histogram.FloatHistogram{Schema: 8, Count: float64(buckets), PositiveSpans: []histogram.Span{{Offset: int32(first), Length: uint32(buckets)}}}
+	for range buckets {
+		h.PositiveBuckets = append(h.PositiveBuckets, 1)
+	}
+	return h
+}
+
+// pushSeries stores series of a metric with the label i, each with one sample at zero.
+func (n *node) pushSeries(name string, count int) {
+	var lines strings.Builder
+	for i := range count {
+		fmt.Fprintf(&lines, "%s{i=\"%d\"} 1 %d\n", name, i, n.zero.UnixMilli())
+	}
+	n.push(lines.String()).is(http.StatusNoContent)
+}
+
+// allocatedBy returns the bytes that the process allocates while f runs.
+func allocatedBy(f func()) uint64 {
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	f()
+	runtime.ReadMemStats(&after)
+	return after.TotalAlloc - before.TotalAlloc
+}
+
+func TestAHistogramWithAnInvalidZeroThresholdIsRejected(t *testing.T) {
+	withNode(t, func(n *node) {
+		for _, threshold := range []float64{math.NaN(), math.Inf(1), -1} {
+			h := wideHistogram(0, 1)
+			h.ZeroThreshold = threshold
+			n.send(histogramSeries("h", "1", n.zero, h)).says(http.StatusBadRequest, "zero threshold")
+		}
+	})
+}
+
+func TestAQueryIsRejectedBeforeItMultipliesItsInput(t *testing.T) {
+	setup{memory: 256 << 20}.run(t, func(n *node) {
+		n.pushSeries("m", 5000)
+		n.write(`wide{text="`+strings.Repeat("x", 16_000)+`"} 1`, `narrow{text="`+strings.Repeat("x", 1000)+`"} 1`)
+		n.send(histogramSeries("h", "1", n.zero, wideHistogram(0, 2048))).is(http.StatusNoContent)
+
+		const memory = 64 << 20 // of one query
+		for _, expr := range []string{
+			`count(m * on() group_left(text) wide)`,
+			`count(wide * on() group_right() m)`,
+			`count(m > ignoring(i, text) group_left() wide)`,
+			`count(m * on() group_left() h)`,
+			`count(label_join(m * on() group_left(text) narrow, "a", ""` + strings.Repeat(`, "text"`, 100) + `))`,
+			`count_over_time(abs(m)[50000m:10m])`,
+			`count_over_time(sum by (i) (m)[50000m:10m])`,
+			`count_over_time(count_values("v", vector(time()))[5000s:1s])`,
+		} {
+			allocated := allocatedBy(func() { n.ask(expr, 0).says(http.StatusUnprocessableEntity, "needs more than the 64 MiB") })
+			if allocated > memory {
+				t.Errorf("%.60s allocated %d MiB, want at most %d", expr, allocated>>20, memory>>20)
+			}
+		}
+
+		n.expect(`count(m * on() group_left(text) narrow)`, 0, "5000")
+		n.expect(`count(m + on(i) m)`, 0, "5000")
+		n.expect(`sum_over_time(sum(m)[50000m:10m])`, 0, "5000")
+	})
+}
+
+func TestHistogramsWithTooManyDifferentBucketsAreNotAdded(t *testing.T) {
+	withNode(t, func(n *node) {
+		for i := range 40 {
+			n.send(
+				histogramSeries("apart", fmt.Sprint(i), n.zero, wideHistogram(-2048*i, 2048)),
+				histogramSeries("alike", fmt.Sprint(i), n.zero, wideHistogram(-i, 2048)),
+			).is(http.StatusNoContent)
+		}
+		n.ask("sum(apart)", 0).says(http.StatusUnprocessableEntity, "different buckets")
+		n.expect("histogram_count(sum(alike))", 0, "81920")
+	})
+}
+
+func TestARegularExpressionThatIsSlowToParseIsRejected(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.write(`a{x="Я"} 1`)
+		for _, pattern := range []string{
+			"(?i)" + strings.Repeat("[B-\U0001e942]", 1900),
+			"(?si:" + strings.Repeat(`[B-\x{01e942}]`, 1000) + ")",
+			"[" + strings.Repeat(`\pL`, 5000) + "]",
+		} {
+			n.ask("a{x=~`"+pattern+"`}", 0).says(http.StatusBadRequest, "large character classes")
+			n.form("/series", "match[]", "a{x=~`"+pattern+"`}").says(http.StatusBadRequest, "large character classes")
+			n.ask("label_replace(a, 'x', '', 'x', `"+pattern+"`)", 0).says(http.StatusUnprocessableEntity, "large character classes")
+		}
+		n.expect("a{x=~`(?i)[а-я]|[\\x{4e00}-\\x{9fa5}]|\\pN`}", 0, "1")
+	})
+}

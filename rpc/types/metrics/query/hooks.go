@@ -1,0 +1,90 @@
+package query
+
+import (
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+	"github.com/prometheus/prometheus/util/annotations"
+)
+
+// The engine evaluates all steps of a range function for one series, and all series of a join for one step, without looking at
+// its context or its memory. Its only extension point is the table promql.FunctionCalls, whose functions get no context. So a
+// query attaches a hook to the arguments of a call, and the functions in the table run that hook first.
+
+// hookFunction returns its argument. The parser does not know it, so only instrument can put it into a query.
+const hookFunction = "holdfast_hook"
+
+// hook is called with the instant vectors of each evaluation of a call. An error ends the query.
+type hook struct {
+	parser.Expr // nil: the engine never sees a hook
+	run         func([]promql.Vector) error
+}
+
+// The table belongs to the library, and must not change once queries run.
+func init() {
+	promql.FunctionCalls[hookFunction] = func(vectors []promql.Vector, _ promql.Matrix, _ parser.Expressions, helper *promql.EvalNodeHelper) (promql.Vector, annotations.Annotations) {
+		return append(helper.Out, vectors[0]...), nil
+	}
+
+	for name, call := range promql.FunctionCalls {
+		if call != nil { // the engine itself implements the others
+			promql.FunctionCalls[name] = withHook(call)
+		}
+	}
+}
+
+func withHook(call promql.FunctionCall) promql.FunctionCall {
+	return func(vectors []promql.Vector, matrix promql.Matrix, args parser.Expressions, helper *promql.EvalNodeHelper) (promql.Vector, annotations.Annotations) {
+		if h := hookOf(args); h != nil {
+			if err := h.run(vectors); err != nil {
+				panic(err) // this is how functions fail: the engine recovers, and returns the error
+			}
+		}
+		return call(vectors, matrix, args, helper)
+	}
+}
+
+// attach stores a hook in the spare capacity of the arguments. The engine would evaluate a further argument, and rejects types of
+// nodes that it does not know.
+func attach(call *parser.Call, run func([]promql.Vector) error) {
+	count := len(call.Args)
+	call.Args = append(call.Args, &hook{run: run})[:count]
+}
+
+func hookOf(args parser.Expressions) *hook {
+	if cap(args) == len(args) {
+		return nil
+	}
+	h, _ := args[:len(args)+1][len(args)].(*hook)
+	return h
+}
+
+// observed returns an expression with the same value as operand, which passes the vector of each step to observe.
+func observed(operand parser.Expr, observe func(promql.Vector) error) parser.Expr {
+	call := &parser.Call{
+		Func:     &parser.Function{Name: hookFunction, ArgTypes: []parser.ValueType{parser.ValueTypeVector}, ReturnType: parser.ValueTypeVector},
+		Args:     parser.Expressions{operand},
+		PosRange: operand.PositionRange(),
+	}
+	attach(call, func(vectors []promql.Vector) error { return observe(vectors[0]) })
+	return call
+}
+
+// instrument makes every function of a query end with its context, and lets joins and count_values count their memory.
+func (s *Source) instrument(node parser.Node) {
+	for child := range parser.ChildrenIter(node) {
+		s.instrument(child)
+	}
+
+	switch node := node.(type) {
+	case *parser.Call:
+		attach(node, func([]promql.Vector) error { return s.ctx.Err() })
+	case *parser.BinaryExpr:
+		if canMultiplyLabels(node) {
+			s.meterJoin(node)
+		}
+	case *parser.AggregateExpr:
+		if node.Op == parser.COUNT_VALUES {
+			s.meterCountValues(node, s.cost.largestBuffer)
+		}
+	}
+}

@@ -1,0 +1,49 @@
+package query
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/prometheus/prometheus/promql/parser"
+)
+
+// countdown is a context that is cancelled after some calls of Err, so that a test needs no clock.
+type countdown struct {
+	context.Context
+	left int
+}
+
+func (c *countdown) Err() error {
+	c.left--
+	if c.left < 0 {
+		return context.Canceled
+	}
+	return nil
+}
+
+func TestARangeFunctionEndsAtTheStepInWhichItsQueryIsCancelled(t *testing.T) {
+	// Each has a constant subquery, for which vector is called once, and 1,001 steps of a range function.
+	for _, expr := range []string{
+		"quantile_over_time(0.5, vector(1)[1h:1s])",
+		"1 + sum(stddev_over_time(vector(1)[1h:1s]))",
+		"abs(predict_linear(vector(1)[1m:1s], 60))",
+	} {
+		ctx := &countdown{Context: t.Context(), left: 100}
+		engine := &Engine{engine: newEngine(1 << 20), memory: 64 << 20}
+		source := &Source{engine: engine, ctx: ctx}
+
+		q := Request{Expr: expr, Start: time.Unix(10_000, 0), End: time.Unix(11_000, 0), Step: time.Second}
+		query, err := engine.prepare(t.Context(), source, q)
+		if err != nil {
+			t.Fatal(err)
+		}
+		source.instrument(query.Statement().(*parser.EvalStmt).Expr)
+
+		// The context of the engine never ends, so only a hook can stop it.
+		if err := query.Exec(t.Context()).Err; !errors.Is(err, context.Canceled) || ctx.left != -1 {
+			t.Errorf("%s: got %v after %d further steps, want it cancelled at once", expr, err, -1-ctx.left)
+		}
+	}
+}
