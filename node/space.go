@@ -180,13 +180,13 @@ func lacksSpace(replicas []catalog.Replica, diskOf func(nodeID string) (alive, f
 	return anyFull && withSpace <= voters/2
 }
 
-// reclaimLoop frees the space of deleted rows while the disk is nearly full. It frees old log entries earlier, so that
-// logs alone cause no refusals.
+// reclaimLoop frees the space of deleted rows and old log entries while the disk is low on space. It must run whenever
+// writes are rejected, because Pebble by itself compacts only when it gets new data.
 func (n *Node) reclaimLoop() {
 	var before map[uint32]uint64 // applied indexes one pause ago; followers may still need later entries
 	for pause := reclaimEvery; sleep.Jittered(n.ctx, pause) == nil; {
 		begin := time.Now()
-		if free, ok := n.DiskFree(); n.full.Load() || (ok && free < 2*n.disk.reserve()) {
+		if free, ok := n.DiskFree(); n.full.Load() || n.low.Load() || (ok && free < 2*n.disk.reserve()) {
 			if err := n.reclaim(before); err != nil && n.ctx.Err() == nil {
 				n.log.Warn("could not free disk space", "error", err)
 			}
@@ -209,8 +209,6 @@ func (n *Node) reclaim(before map[uint32]uint64) error {
 			errs = append(errs, store.Reclaim(n.ctx))
 		}
 	}
-	if n.full.Load() {
-		errs = append(errs, n.state.Reclaim(n.ctx))
-	}
+	errs = append(errs, n.state.Reclaim(n.ctx))
 	return errors.Join(errs...)
 }

@@ -35,7 +35,7 @@ const (
 // Durations in milliseconds.
 const (
 	stagedFor = 24 * 3600 * 1000
-	// readersFor is how long a dropped blob can still be read.
+	// readersFor is how long a dropped blob can still be read, unless OpPurge deletes it earlier.
 	readersFor = 10 * 60 * 1000
 )
 
@@ -82,6 +82,9 @@ func Ops() []fsm.Op {
 		message.Command(OpForget, "forget_blob", forget).Essential(),
 		message.Query(OpRead, "read_blob", read),
 		message.Scan(OpTrash, "blob_trash", listTrash).WholeShard(),
+
+		message.Command(OpPurge, "purge_blob", purge).Essential().Since(fsm.IsolationLevel),
+		message.Scan(OpListDropped, "dropped_blobs", listDropped).WholeShard().Since(fsm.IsolationLevel),
 	}
 }
 
@@ -175,10 +178,7 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 	if err != nil || r.GetUntil() == 0 || r.Until > int64(tx.Now()) {
 		return err
 	}
-	for index := range r.Blocks {
-		tx.Delete(blockKey(id, index))
-	}
-	records.Delete(tx, string(id))
+	deleteRows(tx, id, r)
 	if r.InBucket {
 		object := &state.Object{Blob: id}
 		if r.WasKept {

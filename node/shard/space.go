@@ -12,8 +12,11 @@ func (g *Group) withinSpace(f *fsm.Frame) (*fsm.Frame, error) {
 		return g.cfg.Registry.OnlyEssential(f)
 	case g.cfg.DiskFull != nil && g.cfg.DiskFull() && !g.cfg.Registry.Essential(f):
 		return nil, fsm.ErrDiskFull // the caller retries with the next leader
-	case g.cfg.LowSpace != nil && g.cfg.LowSpace():
+	case g.LowOnSpace():
 		return g.cfg.Registry.WithoutBulk(f)
 	}
 	return f, nil
 }
+
+// LowOnSpace reports whether the group rejects bulk data because its disks are low on space.
+func (g *Group) LowOnSpace() bool { return g.cfg.LowSpace != nil && g.cfg.LowSpace() }

@@ -161,6 +161,8 @@ func (l leading) ReadLocal([]fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 }
 func (l leading) Overloaded() bool { return l.busy }
 
+func (leading) LowOnSpace() bool { return false }
+
 func (l leading) ProposeAsync(_ context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
 	l.frames, l.done = append(l.frames, f), done
 	return nil

@@ -75,6 +75,8 @@ type Replica interface {
 	Now() fsm.Time
 	// Overloaded reports whether a new frame would have to wait too long and should be refused.
 	Overloaded() bool
+	// LowOnSpace reports whether the group rejects bulk data because its disks are low on space.
+	LowOnSpace() bool
 	// ProposeAsync executes a frame and then calls done once, unless it returns an error. done must not block. The
 	// frame must not change until done is called. After that, the replica no longer uses it. ctx is only used for tracing.
 	ProposeAsync(ctx context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error

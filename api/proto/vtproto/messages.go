@@ -74,6 +74,7 @@ var groups = []group{
 			"notificationstate/v1/rows.proto": wholeFile,
 
 			"blobstate/v1/blobs.proto": wholeFile,
+			"blobstate/v1/purge.proto": wholeFile,
 			"filestate/v1/ops.proto":   wholeFile,
 			"filestate/v1/rows.proto":  wholeFile,
 

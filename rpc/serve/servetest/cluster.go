@@ -39,6 +39,8 @@ type Cluster struct {
 	Asked atomic.Int64 // number of queries to all shards
 	// Full makes all shards refuse what is not essential, as on nearly full disks.
 	Full atomic.Bool
+	// Low makes all replicas report that they are low on disk space.
+	Low atomic.Bool
 	// Unowned counts the records that shards were asked to keep without an owner; see fsm.Frame.
 	Unowned atomic.Int64
 
@@ -331,6 +333,8 @@ func (r replica) Applied() fsm.Applied { return r.s.Machine.Applied() }
 func (r replica) Now() fsm.Time { return Now() }
 
 func (r replica) Overloaded() bool { return false }
+
+func (r replica) LowOnSpace() bool { return r.s.Low.Load() }
 
 func (r replica) ProposeAsync(_ context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
 	done(r.s.propose(f))

@@ -65,7 +65,7 @@ func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 	l.stop = stop
 	l.stopWatch = duty.WhenUsed(env.Node, project.Settings.Name, func() {
 		l.work.Go(func() {
-			duty.WhileLeading(ctx, l.node, duty.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash)
+			duty.WhileLeading(ctx, l.node, duty.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
 		})
 	})
 	return l

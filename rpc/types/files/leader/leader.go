@@ -54,7 +54,7 @@ func Start(env serve.Env, bytes *blobs.Store, spaces *space.Set, signer *secret.
 	l.stop = stop
 	l.stopWatch = duty.WhenUsed(env.Node, secret.Settings.Name, func() {
 		l.work.Go(func() {
-			duty.WhileLeading(ctx, l.node, duty.Options{Interval: leadershipCheck}, l.lead, bytes.EmptyTrash)
+			duty.WhileLeading(ctx, l.node, duty.Options{Interval: leadershipCheck}, l.lead, bytes.EmptyTrash, bytes.PurgeWhenLow)
 		})
 	})
 	return l

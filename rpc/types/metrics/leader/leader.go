@@ -66,7 +66,7 @@ func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 	l.stop = stop
 	l.stopWatch = duty.WhenUsed(env.Node, database.Settings.Name, func() {
 		l.work.Go(func() {
-			duty.WhileLeading(ctx, l.node, duty.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash)
+			duty.WhileLeading(ctx, l.node, duty.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
 		})
 	})
 	return l

@@ -1,0 +1,58 @@
+package blobs
+
+import (
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
+)
+
+// The numbers of the operations that free disk space early. They need fsm.IsolationLevel.
+const (
+	OpPurge       = 60  // Purge → Nothing
+	OpListDropped = 123 // ListDropped → Dropped
+)
+
+// droppedPage is the most records that OpListDropped reads.
+const droppedPage = 1000
+
+// isPurgeable reports whether a blob takes disk space only for the sake of its last readers.
+func isPurgeable(r *state.Record) bool {
+	return r.GetPhase() == state.Record_DROPPED && r.Blocks > 0
+}
+
+func listDropped(v *fsm.View, q *state.ListDropped) (*state.Dropped, error) {
+	found := &state.Dropped{}
+	read := 0
+	err := records.Each(v, string(q.After), func(id string, r *state.Record) bool {
+		if isPurgeable(r) {
+			found.Blobs = append(found.Blobs, []byte(id))
+		}
+
+		read++
+		if read == droppedPage {
+			found.Next = []byte(id)
+		}
+		return read < droppedPage
+	})
+	return found, err
+}
+
+// purge is safe to repeat.
+func purge(tx *fsm.Tx, q *state.Purge) (*state.Nothing, error) {
+	r, err := records.Borrow(tx, string(q.Blob))
+	if err != nil {
+		return nil, err
+	}
+
+	if isPurgeable(r) {
+		deleteRows(tx, q.Blob, r)
+	}
+	return &state.Nothing{}, nil
+}
+
+// deleteRows deletes the record of a blob, and its blocks.
+func deleteRows(tx *fsm.Tx, id []byte, r *state.Record) {
+	for index := range r.Blocks {
+		tx.Delete(blockKey(id, index))
+	}
+	records.Delete(tx, string(id))
+}

@@ -1,0 +1,64 @@
+package blobs
+
+import (
+	"context"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/blobs"
+	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+)
+
+// purgeEvery is how often a leader looks, in its memory, whether its shard is low on disk space.
+const purgeEvery = 5 * time.Second
+
+// PurgeWhenLow is the duty.Duty that deletes dropped blobs at once while their shard is low on disk space. Their grace period
+// only lets downloads and queries finish, which matters less than the writes of all tenants.
+func (s *Store) PurgeWhenLow(ctx context.Context, _ uint32, r serve.Replica) {
+	for sleep.For(ctx, sleep.UntilTick(purgeEvery)) == nil {
+		if !r.LowOnSpace() || !serve.AllHaveLevel(s.node, fsm.IsolationLevel) {
+			continue
+		}
+
+		began := time.Now()
+		if err := s.purgeDropped(ctx, r); err != nil && ctx.Err() == nil {
+			s.log.Debug("could not delete dropped blobs early; will retry", "error", err)
+		}
+
+		// A pass reads all records, so a shard with many blobs rests longer.
+		_ = sleep.For(ctx, time.Since(began)) // the loop ends with ctx
+	}
+}
+
+func (s *Store) purgeDropped(ctx context.Context, r serve.Replica) error {
+	const parallel = 16
+	list := &state.ListDropped{}
+	for {
+		dropped, err := calls.Ask[state.Dropped](ctx, r, calls.New(s.typeID, machine.OpListDropped, list))
+		if err != nil {
+			return err
+		}
+
+		var purges errgroup.Group
+		purges.SetLimit(parallel)
+		for _, id := range dropped.Blobs {
+			purges.Go(func() error {
+				_, err := calls.At[state.Nothing](ctx, s.node, machine.SlotOf(id), calls.New(s.typeID, machine.OpPurge, &state.Purge{Blob: id}))
+				return err
+			})
+		}
+		if err := purges.Wait(); err != nil {
+			return err
+		}
+
+		if len(dropped.Next) == 0 {
+			return nil
+		}
+		list.After = dropped.Next
+	}
+}
