@@ -78,6 +78,9 @@ var (
 	ErrOutcomeUnknown = errors.New("outcome unknown: the command may have been executed")
 )
 
+// ErrHalted matches an error that wraps one of the above if the cause is that the shard has halted; see Fault.
+var ErrHalted = errors.New("the shard has halted")
+
 // Safe reports whether err guarantees that the frame had no effect and will have none. It returns false for errors that
 // wrap ErrOutcomeUnknown, whatever else they wrap.
 func Safe(err error) bool {

@@ -137,12 +137,17 @@ func (m *Machine) executeOne(tx *Tx, i int, call Call) (Code, error) {
 		return Unapplied, nil
 	}
 	m.at.typeID, m.at.op = call.Type, call.Op
+	m.at.body = call.Body
 	if call.Type == 0 && call.Op == 0 {
 		return Skipped, nil
 	}
 	if call.Type == 0 && call.Op == opDiskFull {
 		m.value = append(m.value, diskFullMessage...)
 		return Exhausted, nil
+	}
+	if call.Type == 0 && call.Op == opBlocked {
+		m.value = append(m.value, blockedMessage...)
+		return Unapplied, nil
 	}
 	op, ok := m.reg.Lookup(call.Type, call.Op)
 	if !ok || op.Query {

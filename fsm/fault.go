@@ -36,8 +36,10 @@ type Fault struct {
 	Command string
 	Reason  string
 
-	cause error
-	stack []byte
+	cause     error
+	stack     []byte
+	target    Target
+	hasTarget bool
 }
 
 func (f *Fault) Error() string {
@@ -75,13 +77,15 @@ const skippedMessage = "the command had no effect: it stopped its shard, and an 
 // progress is the part of an entry that is being applied.
 type progress struct {
 	Place
-	typeID, op uint8 // of the call; op is 0 for a sweep
+	typeID, op uint8  // of the call; op is 0 for a sweep
+	body       []byte // of the call
 }
 
 // enter moves to a part of the entry, and reports whether it must be left out.
 func (m *Machine) enter(frame, call int) (skipped bool) {
 	m.at.Frame, m.at.Call = uint32(frame), uint32(call)
 	m.at.typeID, m.at.op = 0, 0
+	m.at.body = nil
 	if len(m.skips) == 0 || !slices.Contains(m.skips, m.at.Place) {
 		return false
 	}
@@ -114,6 +118,12 @@ func (m *Machine) fault(err error) error {
 	if p, ok := errors.AsType[*panicError](err); ok {
 		f.stack = p.stack
 	}
+
+	// Decoding the call may be what has panicked. It then has no target.
+	_ = contain(nil, func() error {
+		f.target, f.hasTarget = m.reg.TargetOf(Call{Type: m.at.typeID, Op: m.at.op, Body: m.at.body})
+		return nil
+	})
 	return f
 }
 

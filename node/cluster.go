@@ -167,7 +167,9 @@ type Status struct {
 	DiskSpare *uint64 `json:",omitempty"`
 	// CertificateExpiry is the result of Config.CertificateExpiry.
 	CertificateExpiry time.Time `json:",omitzero"`
-	Version           string    `json:",omitempty"`
+	// CertificateExpired is the result of Config.CertificateExpired.
+	CertificateExpired bool   `json:",omitempty"`
+	Version            string `json:",omitempty"`
 	// DiskHangs is true while a write to its Raft logs takes so long that it does not lead.
 	DiskHangs bool `json:",omitempty"`
 	// SyncTime is the usual duration of a sync of its Raft logs.
@@ -204,7 +206,12 @@ func (n *Node) statusWithoutGroups() Status {
 	if n.cfg.CertificateExpiry != nil {
 		s.CertificateExpiry = n.cfg.CertificateExpiry()
 	}
+	s.CertificateExpired = n.certificateExpired()
 	return s
+}
+
+func (n *Node) certificateExpired() bool {
+	return n.cfg.CertificateExpired != nil && n.cfg.CertificateExpired()
 }
 
 // serveStatus answers with the replica of the group in the request, or with all replicas if the request is empty.

@@ -48,7 +48,7 @@ func (n *Node) AskLeader(ctx context.Context, group uint32, topic string, reques
 		}
 		relay = !longPoll || errors.Is(err, errNoAnswer)
 		if stop := sleep.Jittered(ctx, pause); stop != nil {
-			return nil, fmt.Errorf("shard %d: %w", group, errors.Join(err, stop))
+			return nil, n.withCause(group, fmt.Errorf("shard %d: %w", group, errors.Join(err, stop)))
 		}
 	}
 }

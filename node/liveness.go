@@ -59,9 +59,10 @@ func (n *Node) view() placement.View {
 
 // outage is the error of a request to a shard that has too few voters up, or has halted.
 type outage struct {
-	group uint32
-	why   string
-	error // the error of the last attempt
+	group  uint32
+	why    string
+	isHalt bool
+	error  // the error of the last attempt
 }
 
 func (e *outage) Error() string {
@@ -74,16 +75,19 @@ func (e *outage) Error() string {
 
 func (e *outage) Unwrap() error { return e.error }
 
+// Is is for package errors.
+func (e *outage) Is(target error) bool { return e.isHalt && target == fsm.ErrHalted } //nolint:errorlint // this is the comparison
+
 // withCause adds to the error of a request that its group has no majority or has halted, if that is the case.
 func (n *Node) withCause(group uint32, err error) error {
 	if !errors.Is(err, fsm.ErrNotLeader) && !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		return err
 	}
 	if why := n.withoutMajority(group); why != "" {
-		return &outage{group, "has no majority: " + why, err}
+		return &outage{group: group, why: "has no majority: " + why, error: err}
 	}
 	if why := n.haltOf(group); why != "" {
-		return &outage{group, why, err}
+		return &outage{group: group, why: why, isHalt: true, error: err}
 	}
 	return err
 }
@@ -195,6 +199,9 @@ type serving struct {
 // Serving returns an error if another node could serve requests better than this one. An outage that all nodes share is
 // no reason: a balancer would then also stop the requests that still work.
 func (n *Node) Serving() error {
+	if n.certificateExpired() {
+		return errors.New("the certificate of this node has expired, so clients cannot connect: replace the file that its log names")
+	}
 	if !n.serving.begun.Load() {
 		if err := n.readyExcept(func(group uint32) bool { return n.withoutMajority(group) != "" }); err != nil {
 			return err

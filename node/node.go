@@ -115,6 +115,8 @@ type Config struct {
 	Version string
 	// CertificateExpiry returns when the first certificate for clients expires, or the zero time. It may be nil.
 	CertificateExpiry func() time.Time
+	// CertificateExpired reports whether the node's own certificate has expired, so that clients cannot connect. It may be nil.
+	CertificateExpired func() bool
 	// OnWaiting is called with the reason, again and again, while the start waits for other nodes. It must not block.
 	OnWaiting func(reason error)
 	// Memory is roughly how many bytes all caches of the node use together; 0 means 1 GiB. Requests in progress and

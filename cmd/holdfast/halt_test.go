@@ -5,6 +5,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -73,6 +74,19 @@ func TestADamagedBackupHaltsOneShardUntilItsCommandIsSkipped(t *testing.T) {
 		t.Fatal("the lease of a task without a row has succeeded")
 	}
 
+	// Workers poll the damaged queue until the test ends.
+	polling, stopPolling := context.WithCancel(t.Context())
+	var workers sync.WaitGroup
+	defer workers.Wait()
+	defer stopPolling()
+	for range 4 {
+		workers.Go(func() {
+			for sleep.For(polling, 50*time.Millisecond) == nil {
+				s.RunAt(polling, s.Cluster.Addrs()[0], "queue", "lease", "mail")
+			}
+		})
+	}
+
 	advice := regexp.MustCompile(`command queues.lease failed .* run holdfast (cluster skip \d+ \d+)`)
 	var found []string
 	for found == nil && sleep.For(t.Context(), 200*time.Millisecond) == nil {
@@ -80,13 +94,20 @@ func TestADamagedBackupHaltsOneShardUntilItsCommandIsSkipped(t *testing.T) {
 		found = advice.FindStringSubmatch(stdout + stderr)
 	}
 	s.Must(t, "key", "create", "still-works", "--grant", "read")
+	if _, stderr, code := s.Run(t, "backup", "create", t.TempDir()); code == 0 || !strings.Contains(stderr, "has halted") {
+		t.Errorf("a backup during the halt: exit code %d, %s", code, stderr)
+	}
 	skip := strings.Fields(found[1])
 	if _, stderr, code := s.Run(t, skip...); code == 0 || !strings.Contains(stderr, "--yes") {
 		t.Errorf("without confirmation: exit code %d, %s", code, stderr)
 	}
 	s.Must(t, append(skip, "--yes")...)
 	s.Must(t, "cluster", "health", "--wait", "1m")
+	if _, stderr, code := s.Run(t, "queue", "lease", "mail"); code == 0 || !strings.Contains(stderr, "blocked for a few minutes") {
+		t.Errorf("a lease after the skip: exit code %d, %s", code, stderr)
+	}
 	s.Must(t, "queue", "pause", "mail")
+	s.Must(t, "cluster", "health", "--wait", "1m")
 	if out := s.Must(t, "audit", "list"); !strings.Contains(out, "SkipEntry") {
 		t.Errorf("the audit log lacks the skip:\n%s", out)
 	}

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // A replica that cannot apply an entry halts. It returns to the state before that entry and applies nothing more, but it
@@ -78,6 +80,9 @@ func (m *machine) whileHalted(l *raft.Log) error {
 	m.turn.Lock()
 	m.Skip(place)
 	m.turn.Unlock()
+	if fault := m.halted.Load(); fault != nil && fault.Place == place {
+		m.block(fault)
+	}
 	m.halted.Store(nil)
 	err := m.eachEntry(l.Index, func(l *raft.Log) error {
 		if err := m.apply([]*raft.Log{l}, make([]any, 1)); err != nil {
@@ -104,7 +109,60 @@ func (g *Group) onHalt(f *fsm.Fault) {
 // Skip makes all replicas leave out the part of an entry at which they have halted. It must be called on Raft's leader.
 // gone reports whether the node of a replica was removed for good. All others must answer, because one of them may have
 // applied the entry.
+//
+// Commands with the same target that were in the log before the call are skipped too if they fail, each with the same checks.
+// Later ones are blocked; see blockFor.
 func (g *Group) Skip(ctx context.Context, index uint64, gone func(replicaID string) bool) error {
+	first, last := g.Halted(), g.raft().LastIndex()
+	if err := g.skipOne(ctx, index, gone); err != nil {
+		return err
+	}
+
+	// The skip that was asked for has succeeded. If these do not, the cluster's health shows the next halt.
+	const patience = 3 * time.Second
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	for next := g.Halted(); next != nil && next.Index <= last && haveSameTarget(first, next); next = g.Halted() {
+		if err := g.skipRepetition(ctx, next.Index, gone); err != nil {
+			g.log.Warn("could not skip a repetition of a skipped command", "index", next.Index, "error", err)
+			break
+		}
+	}
+	return nil
+}
+
+// skipRepetition is like skipOne, but waits for the other replicas to apply the previous skip and to halt again.
+func (g *Group) skipRepetition(ctx context.Context, index uint64, gone func(replicaID string) bool) error {
+	// Followers learn that an entry is committed with the next one, and otherwise only after seconds.
+	in := g.current.Load()
+	if !in.acquire() {
+		return fsm.ErrNotLeader
+	}
+	if err := in.wait(ctx, g.append(&fsm.Entry{Kind: fsm.Nudge}, 16)); err != nil {
+		return fromRaft(err)
+	}
+
+	const pause = 5 * time.Millisecond
+	for {
+		err := g.skipOne(ctx, index, gone)
+		if !errors.Is(err, errNotHalted) || sleep.For(ctx, pause) != nil {
+			return err
+		}
+	}
+}
+
+func haveSameTarget(a, b *fsm.Fault) bool {
+	if a == nil {
+		return false
+	}
+	targetA, okA := a.Target()
+	targetB, okB := b.Target()
+	return okA && okB && targetA == targetB
+}
+
+var errNotHalted = errors.New("is not known to have halted at the same command")
+
+func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID string) bool) error {
 	in := g.current.Load()
 	term := in.raft.CurrentTerm()
 	fault := g.Halted()
@@ -120,7 +178,7 @@ func (g *Group) Skip(ctx context.Context, index uint64, gone func(replicaID stri
 	statuses := g.cfg.Ask(ctx, others)
 	for _, id := range others {
 		if s := statuses[id]; s.Halted == nil || s.Halted.Place != fault.Place {
-			return fmt.Errorf("replica %s is not known to have halted at the same command", id)
+			return fmt.Errorf("replica %s %w", id, errNotHalted)
 		}
 	}
 	if !in.acquire() {

@@ -31,6 +31,7 @@ type machine struct {
 	onCommit   func([]*raft.Log)
 	onFatal    func(error)
 	onHalt     func(*fsm.Fault)
+	blocked    atomic.Pointer[blocklist]
 	entryStore raft.LogStore
 	halted     atomic.Pointer[fsm.Fault] // see halt.go
 	// restored is called after a received state has replaced the old one.

@@ -287,6 +287,7 @@ func (g *Group) ProposeAsync(ctx context.Context, f *fsm.Frame, done func(fsm.Fr
 	if err != nil {
 		return err
 	}
+	f = g.withoutBlocked(f)
 	step := g.cfg.Tracer.Step(ctx, "propose", g.cfg.Group)
 	if err = g.proposer.submit(f, step, done); err != nil {
 		step.End(err)

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/backup"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -54,7 +55,7 @@ func (s *service) cut(ctx context.Context, encryptionDecided bool) (*cut, error)
 		if errors.Is(err, errPlain) || errors.Is(err, errRestoring) {
 			return nil, err
 		}
-		if attempt == attempts {
+		if attempt == attempts || errors.Is(err, fsm.ErrHalted) { // a halt waits for an operator
 			return nil, serve.Errorf(serve.Unavailable, "the backup could not start; check the cluster's health and try again: %v", err)
 		}
 		if err := s.sleep(ctx, retryPause); err != nil {

@@ -15,8 +15,9 @@ func newSkip(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "skip SHARD ENTRY", Short: "Let a halted shard go on without the command that it cannot apply",
 		Long: `A shard halts if none of its replicas can apply a log entry. holdfast cluster health then names the shard and the entry.
-skip leaves out only the command that failed, which has no effect. It does not repair the cause, so the same kind of
-command can halt the shard again. Without --yes, skip only shows what it would leave out.`,
+skip leaves out the command that failed, which has no effect, and failing repetitions of it that are already in the log.
+For five minutes, the shard then rejects that command for the same queue or key. skip does not repair the cause, so use
+that time to pause the queue or stop the clients. Without --yes, skip only shows what it would leave out.`,
 		Example: "  holdfast cluster skip 2 1407\n  holdfast cluster skip 2 1407 --yes", Args: cobra.ExactArgs(2),
 	}
 	yes := cmd.Flags().Bool("yes", false, "skip the command")
@@ -45,5 +46,5 @@ func (o *operation) skip(ctx context.Context, q *pb.SkipEntryRequest) error {
 	if q.DryRun {
 		return fmt.Errorf("nothing was changed: repeat this with --yes to skip %s", what)
 	}
-	return o.Print(r, lines("skipped "+what, "see holdfast cluster health: a later command may halt the shard again"))
+	return o.Print(r, lines("skipped "+what, "stop the clients that send this command now, or it may halt the shard again: see holdfast cluster health"))
 }

@@ -1,0 +1,50 @@
+package shard
+
+import (
+	"slices"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// blockFor is how long after a skip the commands with the same target are rejected. Without that, a client that polls would halt
+// the shard again before an operator's pause gets into the log.
+const blockFor = 5 * time.Minute
+
+// blocklist has the targets of the commands that were skipped lately. It is not replicated state: each replica keeps its own, and
+// only the leader's has an effect.
+type blocklist struct {
+	targets []fsm.Target
+	until   time.Time
+}
+
+// block adds the command of a fault to the blocklist. Only the goroutine that applies entries calls it.
+func (m *machine) block(f *fsm.Fault) {
+	target, ok := f.Target()
+	if !ok {
+		return
+	}
+
+	targets := m.blockedTargets()
+	if !slices.Contains(targets, target) {
+		targets = append(slices.Clone(targets), target)
+	}
+	m.blocked.Store(&blocklist{targets: targets, until: time.Now().Add(blockFor)})
+}
+
+func (m *machine) blockedTargets() []fsm.Target {
+	list := m.blocked.Load()
+	if list == nil || time.Now().After(list.until) {
+		return nil
+	}
+	return list.targets
+}
+
+// withoutBlocked returns the frame to propose instead of f.
+func (g *Group) withoutBlocked(f *fsm.Frame) *fsm.Frame {
+	targets := g.machine.blockedTargets()
+	if len(targets) == 0 || g.cfg.Level() < fsm.IsolationLevel {
+		return f
+	}
+	return g.cfg.Registry.Without(f, targets)
+}
