@@ -75,6 +75,8 @@ type virtual struct {
 	timing   shard.Timing
 	counts   [counterKeys]int
 	closing  sync.WaitGroup
+	// configure changes the configuration of each node. It may be nil.
+	configure func(*Config)
 	// onCommit is called before a machine applies an entry.
 	onCommit atomic.Pointer[func(m *machine, group uint32, l *raft.Log)]
 }
@@ -150,6 +152,9 @@ func (c *virtual) start(machines ...*machine) {
 		}
 		for _, other := range c.running() {
 			cfg.Join = append(cfg.Join, other.host.Addr(2))
+		}
+		if c.configure != nil {
+			c.configure(&cfg)
 		}
 		m.Node, err = Open(c.ctx, cfg)
 		c.must(err)

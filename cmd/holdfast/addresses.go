@@ -25,6 +25,7 @@ func (c *serverConfig) listeners() (list []serve.Listener) {
 	for _, o := range c.types {
 		list = append(list, o.Listeners()...)
 	}
+	c.tls.addACME(list)
 	return list
 }
 

@@ -100,11 +100,13 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.Var(&c.trustedProxies, "trusted-proxies", "addresses or networks of the proxies whose X-Forwarded-For names a visitor")
 	f.StringVar(&c.geoip, "geoip", "", "MaxMind database (.mmdb) with the countries of visitors, for rules and statistics")
 	c.credentials.add(f)
-	serve.MustAgree(f, "oidc-issuer", "oidc-audience")
 	f.BoolVar(&c.auth, "auth", false, "require credentials on loopback addresses too; use it behind a proxy on this machine")
 	f.Var(&c.anonymous, "anonymous", "grants for callers without a credential, such as read:cluster,read:flags:web/*")
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
 	f.StringSliceVar(&c.origins, "ofrep-origins", nil, "origins of web pages that may evaluate feature flags (CORS), such as https://app.example.com; * for all")
+	// These decide what a client may do, which must not depend on the node that it reaches.
+	serve.MustAgree(f, "oidc-issuer", "oidc-audience", "oidc-jwks", "oidc-grant", "oidc-claim", "oidc-person-claim", "oidc-client-id")
+	serve.MustAgree(f, "auth", "anonymous", "trusted-proxies", "ofrep-origins")
 	f.IntVar(&c.shards, "shards", 2, "number of shards of a new cluster; they split as it grows")
 	f.StringVar(&c.raftLog, "raft-log", "pebble", "storage of the Raft logs: pebble (one database for all shards) or boltdb (one file per shard)")
 	f.Uint64Var(&c.trailingEntries, "trailing-entries", 4096, "applied entries to keep in each Raft log, so that a restarted node can catch up without a snapshot")
@@ -156,8 +158,8 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	defer func() {
 		c.monitor = monitor.Options{History: true, Settings: from.settings(cmd.LocalFlags())}
 		for _, s := range c.monitor.Settings {
-			if serve.Agreed(flags.Lookup(s.Name)) {
-				c.agreed = append(c.agreed, node.Setting{Name: s.Name, Value: cmp.Or(s.Value, notSet)})
+			if f := flags.Lookup(s.Name); serve.Agreed(f) {
+				c.agreed = append(c.agreed, node.Setting{Name: s.Name, Value: cmp.Or(canonical(f, s.Value), notSet)})
 			}
 		}
 	}()
@@ -190,6 +192,22 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	}
 	from.note(flags, "file")
 	return nil
+}
+
+// canonical returns the text by which nodes compare a flag, given the text that may be shown. The order of a list has no effect.
+func canonical(f *pflag.Flag, shown string) string {
+	var items []string
+	switch list := f.Value.(type) {
+	case pflag.SliceValue:
+		items = list.GetSlice()
+	case *grantList, *networks:
+		items = strings.Split(list.String(), ",")
+	}
+
+	if strings.Join(items, ",") != shown { // it is no list, or is hidden
+		return shown
+	}
+	return strings.Join(slices.Compact(slices.Sorted(slices.Values(items))), ",")
 }
 
 // setFromYAML sets flags from a flat YAML mapping; keys are flag names, with - or _.

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"fmt"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -44,6 +45,31 @@ func TestFlagsOverrideTheEnvironmentWhichOverridesTheFile(t *testing.T) {
 	}
 	if c.name != "flag" || c.raftLog != "boltdb" || c.zone != "z1" || c.shards != 16 || !c.bootstrap || len(c.join) != 2 {
 		t.Errorf("got %+v", c)
+	}
+}
+
+func TestNodesCompareTheSettingsThatDecideAboutAccess(t *testing.T) {
+	agreed := func(flags string) string {
+		c, err := loadConfig(t, strings.Fields(flags), nil, "")
+		if err != nil {
+			t.Fatal(err)
+		}
+		return fmt.Sprint(c.agreed)
+	}
+
+	for _, flags := range []string{
+		"--oidc-grant ops=admin", "--oidc-claim sub", "--oidc-person-claim email", "--oidc-jwks https://id.example/keys", "--oidc-client-id console",
+		"--auth", "--anonymous read:cluster", "--trusted-proxies 10.0.0.0/8", "--ofrep-origins *",
+	} {
+		if agreed(flags) == agreed("") {
+			t.Errorf("%s does not differ from the default", flags)
+		}
+	}
+
+	one := agreed("--oidc-grant a=admin --oidc-grant b=read --anonymous read:cluster,read:flags")
+	other := agreed("--oidc-grant b=read --oidc-grant a=admin --anonymous read:flags,read:cluster")
+	if one != other {
+		t.Errorf("the order of lists matters:\n%s\n%s", one, other)
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -301,10 +302,58 @@ func TestUnprotectedListenersNeedAFlag(t *testing.T) {
 		"dev --tls-dir a --insecure":                           "--tls-optional",
 		"dev --tls":                                            "for clients",
 		"dev --acme-domains a.example":                         "--acme-cache",
+		"dev --acme-domains a.example --acme-cache a":          "add --redirect or --public",
+		"dev --public :1":                                      "--public-cert, --acme-domains, or --plaintext public",
+		"dev --public :1 --public-cert a":                      "--public-key",
 		"cert node ../n1":                                      "NAME=HOST",
 		"cert node n1=10.0.0.1:7400":                           "without a port",
 		"cert client a --grant root":                           "--grant",
 	})
+}
+
+func TestEachPublicListenerCanHaveCertificatesForBrowsers(t *testing.T) {
+	const acme = " --acme-domains a.example --acme-cache a"
+	for flags, want := range map[string]string{
+		"--public :1 --public-cert a --public-key b":            "public",
+		"--public :1" + acme:                                    "public",
+		"--public :1 --redirect :2" + acme:                      "redirect public",
+		"--public :1 --redirect :2 --plaintext redirect" + acme: "public",
+		"--public :1 --redirect :2 --plaintext public" + acme:   "redirect",
+		"--public 127.0.0.1:1 --redirect :2" + acme:             "redirect",
+	} {
+		c, err := loadConfig(t, strings.Fields(flags), nil, "")
+		if err == nil {
+			err = c.check()
+		}
+		if err != nil {
+			t.Errorf("%s: %v", flags, err)
+			continue
+		}
+
+		secured := slices.DeleteFunc([]string{"redirect", "public"}, func(name string) bool { return !c.secures(name) })
+		if got := strings.Join(secured, " "); got != want {
+			t.Errorf("%s: got TLS on %q, want %q", flags, got, want)
+		}
+	}
+}
+
+func TestEachPublicListenerServesItsOwnCertificate(t *testing.T) {
+	testenv.Slow(t)
+	c := newTLSCluster(t)
+	c.cert("node n1 links=go.example routes=notify.example")
+	c.start("--bootstrap --replicas 1 " +
+		"--redirect 127.0.0.1:0 --redirect-cert DIR/nodes/links/node.crt --redirect-key DIR/nodes/links/node.key " +
+		"--public 127.0.0.1:0 --public-cert DIR/nodes/routes/node.crt --public-key DIR/nodes/routes/node.key")
+
+	// Without a name in the handshake, the listener's first certificate is the default.
+	for listener, want := range map[string]string{"redirect": "go.example", "public": "notify.example"} {
+		conn, err := tls.Dial("tcp", c.nodes[0][listener], c.config(""))
+		c.check(err)
+		if got := conn.ConnectionState().PeerCertificates[0].DNSNames; !slices.Contains(got, want) {
+			t.Errorf("--%s: got a certificate for %v, want %s", listener, got, want)
+		}
+		c.check(conn.Close())
+	}
 }
 
 func TestTheStartsInTheDocumentationAreAccepted(t *testing.T) {

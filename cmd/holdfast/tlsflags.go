@@ -29,6 +29,7 @@ type tlsFlags struct {
 	insecure, optional       bool
 	plaintext                []string
 	limits                   strangers.Limits
+	acme                     servertls.ACME
 }
 
 func (t *tlsFlags) add(f *pflag.FlagSet, listeners []serve.Listener) {
@@ -39,6 +40,10 @@ func (t *tlsFlags) add(f *pflag.FlagSet, listeners []serve.Listener) {
 	f.BoolVar(&t.optional, "tls-optional", false, "also accept gRPC and HTTP without TLS, while clients move to TLS")
 	f.BoolVar(&t.insecure, "insecure", false, "serve other machines without TLS; they still need credentials")
 	f.StringSliceVar(&t.plaintext, "plaintext", nil, "listeners that stay without TLS: "+strings.Join(namesOf(listeners), ", "))
+	f.StringSliceVar(&t.acme.Domains, "acme-domains", nil, "domains for which --redirect and --public get certificates by ACME; accepts the terms of the CA")
+	f.StringVar(&t.acme.Cache, "acme-cache", "", "directory for the keys and certificates of --acme-domains, shared by the nodes that serve them")
+	f.StringVar(&t.acme.Email, "acme-email", "", "contact address for the ACME account")
+	f.StringVar(&t.acme.Directory, "acme-directory", "", "URL of the ACME directory (default Let's Encrypt)")
 	f.IntVar(&t.limits.Connections, "address-connections", strangers.DefaultConnections, "connections of one IP address to a port; a quarter of them without a credential")
 	f.IntVar(&t.limits.Rate, "address-rate", strangers.DefaultRate, "requests per second without a credential from one IP address to a port")
 }
@@ -68,8 +73,37 @@ func (t *tlsFlags) check(names []string) error {
 		return cli.UsageErrorf("--address-connections must be at least %d", minAddressConnections)
 	case t.limits.Rate < minAddressRate:
 		return cli.UsageErrorf("--address-rate must be at least %d", minAddressRate)
+	case (len(t.acme.Domains) == 0) != (t.acme.Cache == ""):
+		return cli.UsageErrorf("--acme-domains and --acme-cache need each other")
+	}
+
+	for _, domain := range t.acme.Domains {
+		if !strings.Contains(domain, ".") || strings.ContainsAny(domain, ":/@* ") || net.ParseIP(domain) != nil {
+			return cli.UsageErrorf("--acme-domains %q: use a domain without scheme, port and wildcard, such as go.example.com", domain)
+		}
 	}
 	return nil
+}
+
+// addACME gives the settings of ACME to the public listeners that use them.
+func (t *tlsFlags) addACME(listeners []serve.Listener) {
+	mayUse := func(l serve.Listener) bool {
+		return l.Public != nil && l.Addr != "" && !slices.Contains(t.plaintext, l.Name)
+	}
+	hasRedirect := slices.ContainsFunc(listeners, func(l serve.Listener) bool { return mayUse(l) && !l.Public.Routes })
+
+	for _, l := range listeners {
+		if !mayUse(l) {
+			continue
+		}
+
+		// If the domains can be meant for --redirect alone, a --public that may serve plain text does so: a proxy expects that.
+		mayBePlain := !exposed(l.Addr) || t.insecure
+		if l.Public.Routes && hasRedirect && mayBePlain {
+			continue
+		}
+		l.Public.ACME = t.acme
+	}
 }
 
 // tlsConfig converts the flags that have passed tlsFlags.check.
@@ -94,6 +128,11 @@ func (c *serverConfig) checkTLS() error {
 	if err := c.tls.check(namesOf(c.listeners())); err != nil {
 		return err
 	}
+	usesACME := func(l serve.Listener) bool { return l.Public != nil && l.Public.UsesACME() }
+	if len(c.tls.acme.Domains) > 0 && !slices.ContainsFunc(c.listeners(), usesACME) {
+		return cli.UsageErrorf("--acme-domains is for the public listeners: add --redirect or --public, without --plaintext for it")
+	}
+
 	const private = "--insecure if the network is private"
 	errs := []error{c.checkSecured("grpc", c.grpc, private), c.checkSecured("http", c.http, private)}
 	for _, l := range c.listeners() {
@@ -121,9 +160,9 @@ func (c *serverConfig) checkSecured(flag, addr, advice string) error {
 func (c *serverConfig) checkPublic(l serve.Listener) error {
 	switch own := l.Public.HasCertificates(); {
 	case own && slices.Contains(c.tls.plaintext, l.Name):
-		return cli.UsageErrorf("--plaintext %[1]s contradicts --%[1]s-cert and --acme-domains: remove one of them", l.Name)
+		return cli.UsageErrorf("--plaintext %[1]s contradicts --%[1]s-cert: remove one of them", l.Name)
 	case own && l.Addr == "":
-		return cli.UsageErrorf("--%[1]s-cert and --acme-domains are for the public listener: add --%[1]s", l.Name)
+		return cli.UsageErrorf("--%[1]s-cert is for a public listener: add --%[1]s", l.Name)
 	}
 	return c.checkSecured(l.Name, l.Addr, fmt.Sprintf("--%[1]s-cert, --acme-domains, or --plaintext %[1]s if a proxy ends TLS", l.Name))
 }

@@ -50,8 +50,12 @@ type guard struct {
 // newGuard reads the certificates, and adds to cfg what follows from them.
 func newGuard(cfg *Config) (*guard, error) {
 	for _, l := range cfg.Listeners {
-		if l.Public.HasCertificates() {
-			cfg.TLS.Public, cfg.TLS.ACME = l.Public.Certificates, l.Public.ACME
+		if l.Public == nil {
+			continue
+		}
+		cfg.TLS.Public = slices.Concat(cfg.TLS.Public, l.Public.Certificates)
+		if l.Public.UsesACME() {
+			cfg.TLS.ACME = l.Public.ACME
 		}
 	}
 	certs, err := servertls.Load(cfg.TLS.Config, cfg.Node.Logger)
@@ -62,6 +66,7 @@ func newGuard(cfg *Config) (*guard, error) {
 		cfg.Hosts = slices.Concat(cfg.Hosts, leaf.DNSNames)
 	}
 	cfg.Node.CertificateExpiry, cfg.Limits.Proxies = certs.Expiry, cfg.TrustedProxies
+	cfg.Node.CertificateExpired = certs.NodeExpired
 	return &guard{cfg: cfg, certs: certs, refusals: prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_listener_refusals_total", Help: "Connections and requests that a limit or a failed TLS handshake has ended.",
 	}, []string{"listener", "reason"})}, nil
@@ -96,7 +101,7 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	case name == "http":
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "http/1.1")
 	default: // a serve.PublicPort
-		port.Config, port.Optional, places = g.certs.Public(), false, min(files, maxVisitors)
+		port.Config, port.Optional, places = g.publicConfig(name), false, min(files, maxVisitors)
 		isForRoutes := func(l serve.Listener) bool { return l.Name == name && l.Public.Routes }
 		if slices.ContainsFunc(g.cfg.Listeners, isForRoutes) { // callers with a ticket or a write key need connections too
 			places = min(max(files/2, 1), maxVisitors)
@@ -110,6 +115,13 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 		return l
 	}
 	return g.secure(name, l, port)
+}
+
+// publicConfig returns the TLS configuration of the serve.PublicPort with a name.
+func (g *guard) publicConfig(name string) *tls.Config {
+	i := slices.IndexFunc(g.cfg.Listeners, func(l serve.Listener) bool { return l.Name == name })
+	public := g.cfg.Listeners[i].Public
+	return g.certs.Public(public.Certificates, public.UsesACME())
 }
 
 func (g *guard) limit(name string, l net.Listener, places int) net.Listener {

@@ -2,6 +2,7 @@ package serve
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/http"
@@ -64,7 +65,40 @@ type PublicPort struct {
 	URL    string
 
 	Certificates []servertls.Pair
-	ACME         servertls.ACME
+	// ACME is the same for all ports that use it. The node sets it, and not the data type.
+	ACME servertls.ACME
+}
+
+// UsesACME reports whether the port gets certificates by ACME.
+func (p *PublicPort) UsesACME() bool { return len(p.ACME.Domains) > 0 }
+
+// CertificateFlags are the flags --NAME-cert and --NAME-key of a PublicPort. Errors name them, so each such port must have them.
+type CertificateFlags struct {
+	listener    string
+	certs, keys []string
+}
+
+// Add adds the flags for the listener with a name.
+func (c *CertificateFlags) Add(f *pflag.FlagSet, listener string) {
+	c.listener = listener
+	f.StringSliceVar(&c.certs, listener+"-cert", nil, "certificate files for --"+listener+", selected by the name that a visitor asks for")
+	f.StringSliceVar(&c.keys, listener+"-key", nil, "key files of --"+listener+"-cert, in the same order")
+}
+
+// Check returns an error unless each certificate has a key.
+func (c *CertificateFlags) Check() error {
+	if len(c.certs) != len(c.keys) {
+		return fmt.Errorf("each --%[1]s-cert needs one --%[1]s-key", c.listener)
+	}
+	return nil
+}
+
+// Pairs returns the value for PublicPort.Certificates.
+func (c *CertificateFlags) Pairs() (pairs []servertls.Pair) {
+	for i := range min(len(c.certs), len(c.keys)) {
+		pairs = append(pairs, servertls.Pair{Cert: c.certs[i], Key: c.keys[i]})
+	}
+	return pairs
 }
 
 // HasCertificates reports whether the port has certificates of its own.

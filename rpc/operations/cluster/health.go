@@ -25,7 +25,7 @@ const (
 // health returns the cluster's health according to the survey and the warnings of services.
 func (s *survey) health(warnings []serve.Finding) *pb.ClusterHealth {
 	h := &pb.ClusterHealth{State: stateHealthy, ZoneMayFail: s.zoneMayFail()}
-	spare := len(s.t.Nodes)
+	spare := s.spareForClients()
 	for i := range s.groups {
 		g := &s.groups[i]
 		spare = min(spare, g.spare())
@@ -61,6 +61,7 @@ func (s *survey) health(warnings []serve.Finding) *pb.ClusterHealth {
 	}
 	add("clock_wrong", false, s.wrongClocks())
 	add("shard_time", false, s.wrongShardTimes())
+	add("certificate_expired", false, s.expiredCertificates())
 	add("settings_differ", false, s.differentSettings())
 	if unneeded { // otherwise it is plain why a zone may not fail
 		add("zone_at_risk", !s.outlook.ZonesSuffice, s.zoneAtRisk())
@@ -251,15 +252,32 @@ func (s *survey) heldDeliveries() []string {
 	return []string{"webhooks, logout notices, notifications and alerts are paused after a restore: when the old cluster has stopped, run holdfast backup resume"}
 }
 
+// spareForClients returns how many nodes may fail until clients can connect to none. Nodes whose certificates have expired still
+// vote, so the majorities do not show that.
+func (s *survey) spareForClients() int {
+	usable := 0
+	for _, status := range s.answers {
+		if !status.CertificateExpired {
+			usable++
+		}
+	}
+	return usable - 1
+}
+
+func (s *survey) expiredCertificates() []string {
+	return s.certificateAdvice("expired", func(left time.Duration) bool { return left < 0 })
+}
+
 func (s *survey) expiringCertificates() []string {
+	return s.certificateAdvice("expires", func(left time.Duration) bool { return left >= 0 && left < certs.ExpiryWarning })
+}
+
+// certificateAdvice returns advice about each node for whose first certificate to expire the time that is left matches.
+func (s *survey) certificateAdvice(verb string, matches func(left time.Duration) bool) []string {
 	var list []string
 	for i := range s.t.Nodes {
 		n := &s.t.Nodes[i]
-		if expiry := s.answers[n.ID].CertificateExpiry; !expiry.IsZero() && time.Until(expiry) < certs.ExpiryWarning {
-			verb := "expires"
-			if time.Now().After(expiry) {
-				verb = "expired"
-			}
+		if expiry := s.answers[n.ID].CertificateExpiry; !expiry.IsZero() && matches(time.Until(expiry)) {
 			list = append(list, fmt.Sprintf("a certificate of %s %s at %s: replace the file that its log names", n.Name, verb, expiry.UTC().Format(time.RFC3339)))
 		}
 	}

@@ -72,6 +72,16 @@ func (c *scene) place(group uint32, voters int) {
 	}
 }
 
+// expire gives nodes a certificate that expires after some time.
+func (c *scene) expire(after time.Duration, names ...string) {
+	for _, name := range names {
+		status := c.answers["id-"+name]
+		status.CertificateExpiry = time.Now().Add(after)
+		status.CertificateExpired = after < 0
+		c.answers["id-"+name] = status
+	}
+}
+
 // down makes a node not answer. away is how long gossip has not seen it.
 func (c *scene) down(name string, away time.Duration) {
 	delete(c.answers, "id-"+name)
@@ -150,6 +160,9 @@ func TestHealth(t *testing.T) {
 		"unfinished upgrade":                 {3, 3, func(c *scene) { c.t.Nodes[0].Level++ }, stateHealthy, 1, "upgrade n2 and n3"},
 		"unfinished restore":                 {3, 3, func(c *scene) { c.restore.Phase = fsm.Loading }, stateUnavailable, 0, "a restore is unfinished"},
 		"restore without resume":             {3, 3, func(c *scene) { c.restore.Held = true }, stateHealthy, 1, "holdfast backup resume"},
+		"certificate that expires soon":      {3, 3, func(c *scene) { c.expire(time.Hour, "n2") }, stateHealthy, 1, "a certificate of n2 expires at"},
+		"one expired certificate":            {3, 3, func(c *scene) { c.expire(-time.Hour, "n2") }, stateDegraded, 1, "a certificate of n2 expired at"},
+		"two expired certificates":           {3, 3, func(c *scene) { c.expire(-time.Hour, "n2", "n3") }, stateDegraded, 0, "a certificate of n3 expired at"},
 		"five replicas":                      {5, 5, nil, stateHealthy, 2, ""},
 		"one replica by choice":              {1, 1, nil, stateHealthy, 0, ""},
 		"one node for three replicas":        {1, 3, nil, stateUnderReplicated, 0, "only 1 node can have one: add 2 nodes, or run holdfast cluster replicas 1"},

@@ -93,7 +93,9 @@ type NodeStatus struct {
 	DiskSpare *uint64
 	// CertificateExpiry is zero without TLS.
 	CertificateExpiry time.Time
-	Version           string
+	// CertificateExpired is true if its own certificate has expired, so that clients cannot connect.
+	CertificateExpired bool
+	Version            string
 	// DiskHangs is true while a write has not returned for seconds.
 	DiskHangs bool
 	// SlowSync is the usual duration of a write to its disk if that is slow, and otherwise 0.

@@ -13,34 +13,55 @@ import (
 	"golang.org/x/crypto/acme"
 	"golang.org/x/crypto/acme/autocert"
 	"golang.org/x/sync/semaphore"
+
+	"github.com/holdfastdb/holdfast/internal/certs"
 )
 
-// Public returns the configuration for the public listener. It selects the certificate by the name that the client asks
-// for. Other names get the first public certificate, or the node's if the listener has none of its own.
-func (c *Certificates) Public() *tls.Config {
-	config := &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"http/1.1"}, GetCertificate: c.publicFor}
+// publicPair is a certificate of a public listener.
+type publicPair struct {
+	paths Pair
+	*certs.Files[certs.Pair]
+}
+
+// Public returns the configuration for a public listener. It selects a certificate by the name that the client asks for, among
+// those of all public listeners. Other names get the first of own, which are the listener's entries in Config.Public. If there are
+// none, they get the node's certificate, unless the listener uses ACME.
+func (c *Certificates) Public(own []Pair, usesACME bool) *tls.Config {
+	var preferred, others []publicPair
+	for _, paths := range own {
+		i := slices.IndexFunc(c.public, func(pair publicPair) bool { return pair.paths == paths })
+		preferred = append(preferred, c.public[i])
+	}
+	for _, pair := range c.public {
+		if !slices.Contains(own, pair.paths) {
+			others = append(others, pair)
+		}
+	}
+	candidates := slices.Concat(preferred, others)
+
+	config := &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"http/1.1"}}
 	if c.acme != nil {
 		config.NextProtos = append(config.NextProtos, acme.ALPNProto)
 	}
-	return config
-}
-
-func (c *Certificates) publicFor(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-	if name := strings.ToLower(hello.ServerName); c.acme != nil && c.acme.waiting[name] != nil {
-		return c.acme.get(name, hello)
-	}
-	for _, pair := range c.public {
-		if cert := &pair.Current().Certificate; hello.SupportsCertificate(cert) == nil {
-			return cert, nil
+	config.GetCertificate = func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+		if name := strings.ToLower(hello.ServerName); c.acme != nil && c.acme.waiting[name] != nil {
+			return c.acme.get(name, hello)
 		}
+		for _, pair := range candidates {
+			if cert := &pair.Current().Certificate; hello.SupportsCertificate(cert) == nil {
+				return cert, nil
+			}
+		}
+
+		switch {
+		case len(preferred) > 0:
+			return &preferred[0].Current().Certificate, nil
+		case usesACME || c.node == nil:
+			return nil, errors.New("no certificate for this name")
+		}
+		return &c.node.Current().Certificate, nil
 	}
-	switch {
-	case len(c.public) > 0:
-		return &c.public[0].Current().Certificate, nil
-	case c.acme != nil:
-		return nil, errors.New("no certificate for this name")
-	}
-	return &c.node.Current().Certificate, nil
+	return config
 }
 
 // ACME configures certificates from a CA such as Let's Encrypt. The node answers TLS-ALPN-01 challenges.

@@ -24,7 +24,7 @@ type Config struct {
 	Node Pair
 	// ClientCA is a file with the authorities of client certificates.
 	ClientCA string
-	// Public and ACME replace Node on the public listener.
+	// Public and ACME have the certificates of all public listeners.
 	Public []Pair
 	ACME   ACME
 }
@@ -37,7 +37,7 @@ type Certificates struct {
 	log      *slog.Logger
 	node     *certs.Files[certs.Pair]   // may be nil
 	clientCA *certs.Files[certs.Bundle] // may be nil
-	public   []*certs.Files[certs.Pair]
+	public   []publicPair
 	acme     *acmeSource // may be nil
 	files    []*file
 
@@ -78,12 +78,15 @@ func Load(cfg Config, log *slog.Logger) (_ *Certificates, err error) {
 		}
 		c.add(&file{path: cfg.ClientCA, reload: c.clientCA.Reload, expiry: func() time.Time { return c.clientCA.Current().Expiry }})
 	}
-	for _, p := range cfg.Public {
+	for i, p := range cfg.Public {
+		if slices.Index(cfg.Public, p) < i { // two listeners use it
+			continue
+		}
 		pair, err := c.loadPair(p)
 		if err != nil {
 			return nil, fmt.Errorf("read a certificate of the public listener: %w", err)
 		}
-		c.public = append(c.public, pair)
+		c.public = append(c.public, publicPair{paths: p, Files: pair})
 	}
 	if len(cfg.ACME.Domains) > 0 {
 		c.acme = newACME(cfg.ACME, c.expiry, log)
@@ -118,6 +121,11 @@ func (c *Certificates) Expiry() time.Time {
 		return time.Time{}
 	}
 	return slices.MinFunc(c.files, func(a, b *file) int { return a.expiry().Compare(b.expiry()) }).expiry()
+}
+
+// NodeExpired reports whether the node has a certificate, and that or one in its chain has expired.
+func (c *Certificates) NodeExpired() bool {
+	return c.node != nil && time.Now().After(c.node.Current().Expiry)
 }
 
 // Metrics returns the metrics of the certificates.

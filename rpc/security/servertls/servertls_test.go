@@ -71,7 +71,7 @@ func (s *site) writePair(name string, c authority.Issued) Pair {
 func (s *site) start(port Port) {
 	s.certs = must(Load(s.cfg, slog.New(slog.NewTextHandler(must(os.Create(s.write("log"))), nil))))
 	if port.Config, port.Failed = s.certs.Private(tls.VerifyClientCertIfGiven), func() {}; s.cfg.HasPublic() {
-		port.Config = s.certs.Public()
+		port.Config = s.certs.Public(s.cfg.Public, len(s.cfg.ACME.Domains) > 0)
 	}
 	l := s.certs.Listen(s.lis, port)
 	s.t.Cleanup(func() { _ = l.Close() })

@@ -20,6 +20,8 @@ type Flags struct {
 	Addr string
 	// URL is empty if links lead to the node itself.
 	URL string
+
+	certificates serve.CertificateFlags
 }
 
 // AddFlags implements serve.Options.
@@ -27,10 +29,15 @@ func (o *Flags) AddFlags(f *pflag.FlagSet) {
 	f.StringVar(&o.Addr, "public", "", "public address that serves only what browsers and providers need: routes with a ticket, links in notifications, uploads and shares, such as :8081")
 	f.StringVar(&o.URL, "public-url", "", "URL at which the internet reaches --public, such as https://notify.example.com; the same on all nodes")
 	serve.MustAgree(f, "public-url")
+	o.certificates.Add(f, "public")
 }
 
 // Check implements serve.Options.
 func (o *Flags) Check() error {
+	if err := o.certificates.Check(); err != nil {
+		return err
+	}
+
 	const maxURL = 128 // links must fit into a line of a mail header
 	if o.URL == "" {
 		return nil
@@ -44,6 +51,6 @@ func (o *Flags) Check() error {
 
 // Listeners implements serve.Options.
 func (o *Flags) Listeners() []serve.Listener {
-	port := &serve.PublicPort{Routes: true, URL: strings.TrimRight(o.URL, "/")}
+	port := &serve.PublicPort{Routes: true, URL: strings.TrimRight(o.URL, "/"), Certificates: o.certificates.Pairs()}
 	return []serve.Listener{{Name: "public", Addr: o.Addr, Public: port}}
 }

@@ -3,14 +3,11 @@ package links
 import (
 	"errors"
 	"fmt"
-	"net"
-	"strings"
 	"time"
 
 	"github.com/spf13/pflag"
 
 	"github.com/holdfastdb/holdfast/internal/bytesize"
-	"github.com/holdfastdb/holdfast/rpc/security/servertls"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/links/clicks"
 	"github.com/holdfastdb/holdfast/rpc/types/links/redirect"
@@ -29,8 +26,7 @@ type Options struct {
 	// Addr is the address of the public listener, or empty.
 	Addr string
 
-	certFiles, keyFiles []string
-	acme                servertls.ACME
+	certificates serve.CertificateFlags
 }
 
 // NewOptions returns the defaults.
@@ -44,12 +40,7 @@ func NewOptions() *Options {
 // AddFlags implements serve.Options.
 func (o *Options) AddFlags(f *pflag.FlagSet) {
 	f.StringVar(&o.Addr, "redirect", "", "public address that serves short links and nothing else, such as :8080")
-	f.StringSliceVar(&o.certFiles, "redirect-cert", nil, "certificate files for --redirect, selected by the name that a visitor asks for")
-	f.StringSliceVar(&o.keyFiles, "redirect-key", nil, "key files of --redirect-cert, in the same order")
-	f.StringSliceVar(&o.acme.Domains, "acme-domains", nil, "domains for which --redirect gets certificates by ACME; accepts the terms of the CA")
-	f.StringVar(&o.acme.Cache, "acme-cache", "", "directory for the keys and certificates of --acme-domains, shared by the nodes that serve them")
-	f.StringVar(&o.acme.Email, "acme-email", "", "contact address for the ACME account")
-	f.StringVar(&o.acme.Directory, "acme-directory", "", "URL of the ACME directory (default Let's Encrypt)")
+	o.certificates.Add(f, "redirect")
 	f.DurationVar(&o.Staleness, "link-staleness", o.Staleness, "how long a node redirects from memory without an answer from the link's shard; the same on all nodes")
 	serve.MustAgree(f, "link-staleness")
 	f.Var((*bytesize.Size)(&o.CacheBytes), "link-cache", "memory for visited short links, in addition to --memory (default half of --memory, at most 512MiB)")
@@ -69,24 +60,12 @@ func (o *Options) Check() error {
 		return errors.New("--link-misses must be 0 or more")
 	case o.ClickRetention < 24*time.Hour:
 		return errors.New("--click-retention must be at least 24h")
-	case len(o.certFiles) != len(o.keyFiles):
-		return errors.New("each --redirect-cert needs one --redirect-key")
-	case (len(o.acme.Domains) == 0) != (o.acme.Cache == ""):
-		return errors.New("--acme-domains and --acme-cache need each other")
 	}
-	for _, domain := range o.acme.Domains {
-		if !strings.Contains(domain, ".") || strings.ContainsAny(domain, ":/@* ") || net.ParseIP(domain) != nil {
-			return fmt.Errorf("--acme-domains %q: use a domain without scheme, port and wildcard, such as go.example.com", domain)
-		}
-	}
-	return nil
+	return o.certificates.Check()
 }
 
 // Listeners implements serve.Options.
 func (o *Options) Listeners() []serve.Listener {
-	port := &serve.PublicPort{ACME: o.acme}
-	for i := range min(len(o.certFiles), len(o.keyFiles)) {
-		port.Certificates = append(port.Certificates, servertls.Pair{Cert: o.certFiles[i], Key: o.keyFiles[i]})
-	}
+	port := &serve.PublicPort{Certificates: o.certificates.Pairs()}
 	return []serve.Listener{{Name: "redirect", Addr: o.Addr, Public: port}}
 }
