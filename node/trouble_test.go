@@ -154,9 +154,9 @@ func TestDeletingDataOnALowDiskLetsWritesResume(t *testing.T) {
 		for key := 0; key < stored; key += 2 {
 			c.must(m.do(opDelete, key))
 		}
-		time.Sleep(30 * time.Second)
+		time.Sleep(90 * time.Second) // a file is rewritten once it is a minute old
 		if err := m.do(opStore, 0); err != nil {
-			t.Errorf("30 s after half of %d values were deleted: %v", stored, err)
+			t.Errorf("90 s after half of %d values were deleted: %v", stored, err)
 		}
 	})
 }

@@ -16,9 +16,6 @@ import (
 // rewrite.
 const blobAge = time.Minute
 
-// urgentBlobAge replaces blobAge while writes wait for disk space.
-const urgentBlobAge = 5 * time.Second
-
 // smallBlobBytes is the mean size below which blob files are merged. Each flush makes new ones, however few large values it has.
 const smallBlobBytes = 512 << 10
 
@@ -38,9 +35,9 @@ func (e *Engine) watchBlobs() {
 
 // separation keeps large values in blob files. Compactions then copy only references to them.
 func (e *Engine) separation() pebble.ValueSeparationPolicy {
-	garbage, age := 0.25, blobAge
+	garbage := 0.25
 	if at := e.reclaimed.Load(); at != nil && time.Since(*at) < 2*blobAge { // the disk is low on space
-		garbage, age = 0.01, urgentBlobAge
+		garbage = 0.01
 	}
 	// A compaction copies the values if its keys are spread over more files than this. Reads do not gain from that, because they
 	// take one large value at a time.
@@ -49,7 +46,7 @@ func (e *Engine) separation() pebble.ValueSeparationPolicy {
 		spread = 4
 	}
 	return pebble.ValueSeparationPolicy{
-		Enabled: true, MinimumSize: e.opts.LargeValueBytes, TargetGarbageRatio: garbage, RewriteMinimumAge: age,
+		Enabled: true, MinimumSize: e.opts.LargeValueBytes, TargetGarbageRatio: garbage, RewriteMinimumAge: blobAge,
 		MaxBlobReferenceDepth: spread,
 	}
 }

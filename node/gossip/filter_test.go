@@ -138,7 +138,7 @@ func TestAPacketWithAChangedEncryptionVersionDoesNotCrashANode(t *testing.T) {
 	defer eavesdropper.Close()
 
 	// The last byte of the message would be taken for the length of its padding.
-	if err := g.list.SendTo(eavesdropper.LocalAddr(), []byte{255}); err != nil { //nolint:staticcheck // the address is no member
+	if err := g.list.SendTo(eavesdropper.LocalAddr(), bytes.Repeat([]byte{255}, 32)); err != nil { //nolint:staticcheck // the address is no member
 		t.Fatal(err)
 	}
 	packet := make([]byte, 1500)
