@@ -74,7 +74,7 @@ func startCluster(t *testing.T) *cluster {
 	if err := errors.Join(storeErr, err); err != nil {
 		t.Fatal(err)
 	}
-	c := &cluster{api: pb.NewMetricsClient(nodes.Conn), databases: databases, writer: ingest.New(env, databases, s), engine: query.New(env, databases, s, 1)}
+	c := &cluster{api: pb.NewMetricsClient(nodes.Conn), databases: databases, writer: ingest.New(env, databases, s), engine: query.New(env, databases, s, "test queries", 1)}
 	t.Cleanup(func() {
 		c.writer.Close()
 		databases.Close()
