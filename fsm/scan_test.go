@@ -10,7 +10,15 @@ import (
 // An answer from the store, without a flush, must equal the one from memory whenever Unstored allows it. The memory is so small
 // that rows are evicted, so this also shows that the cache never takes a stored row for absent.
 func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
-	saved := 0
+	// This case shows that the property below does not hold merely because every scan asks for a flush.
+	r := newTold(t, memoryFor(1000))
+	r.frame(Frame{Calls: []Call{tell(opTell, "a", 1)}})
+	r.flush()
+	r.frame(Frame{Calls: []Call{call(opAppendRow, "other", 1)}})
+	if r.m.unflushed == 0 || r.m.Unstored([]Call{tell(opAsk, "a", 0)}) {
+		t.Error("a scan needs a flush after a change of another type")
+	}
+
 	rapid.Check(t, func(rt *rapid.T) {
 		r := newTold(t, memoryFor(rapid.SampledFrom([]int{4, 1000}).Draw(rt, "rows")))
 		model := make(map[string][]uint64)
@@ -41,9 +49,6 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 				if r.m.Unstored(calls) {
 					return
 				}
-				if r.m.unflushed > 0 {
-					saved++
-				}
 				results, at, err := r.reg.Scan(r.store.View(), r.m.Applied(), calls)
 				if got := r.answer(results, err); got != want || at.Index != r.m.Applied().Index {
 					rt.Fatalf("a scan finds %s at entry %d, want %s at %d", got, at.Index, want, r.m.Applied().Index)
@@ -51,9 +56,6 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 			},
 		})
 	})
-	if saved == 0 {
-		t.Error("every scan after a change needed a flush")
-	}
 }
 
 func TestARowThatEndsBeforeAFlushIsNeverWritten(t *testing.T) {
