@@ -24,6 +24,8 @@ const chart = deploy + "helm/holdfast"
 type manifests struct {
 	set            apps.StatefulSet
 	clients, nodes core.Service
+	public         core.Service
+	workers        apps.Deployment
 	budget         policy.PodDisruptionBudget
 	certificate    struct {
 		Spec struct {
@@ -52,6 +54,7 @@ func render(t *testing.T, values ...string) *manifests {
 		unknown, err := strict.UnmarshalStrict(text, map[string]any{
 			"apps/v1 StatefulSet holdfast": &m.set, "policy/v1 PodDisruptionBudget holdfast": &m.budget,
 			"v1 Service holdfast": &m.clients, "v1 Service holdfast-nodes": &m.nodes,
+			"v1 Service holdfast-public": &m.public, "apps/v1 Deployment holdfast-file-worker": &m.workers,
 		}[id])
 		if err != nil || len(unknown) > 0 {
 			t.Fatalf("%s: %v %v", id, err, unknown)
@@ -77,6 +80,28 @@ func TestTheObjectsOfTheChartFitTogether(t *testing.T) {
 		"the founder asks all pods":             strings.Count(strings.Join(pod.Spec.Containers[0].Args, " "), ".local:7402") == 5,
 		"pods mount the issued certificate":     pod.Spec.Volumes[1].Secret.SecretName == m.certificate.Spec.SecretName,
 		"the certificate is valid for all pods": slices.Contains(m.certificate.Spec.DNSNames, "*."+set.ServiceName+".default.svc.cluster.local"),
+	} {
+		if !holds {
+			t.Errorf("not true: %s", rule)
+		}
+	}
+}
+
+func TestTheChartHasWhatFilesNeed(t *testing.T) {
+	t.Parallel()
+	m := render(t, "public.enabled=true", "public.url=https://files.example.com", "public.serviceType=LoadBalancer", "fileWorker.replicas=2",
+		"envFrom[0].secretRef.name=bucket", "env[0].name=AWS_REGION", "env[0].value=here", "serviceAccountName=bucket")
+	pod, worker := m.set.Spec.Template, m.workers.Spec.Template
+	node := pod.Spec.Containers[0]
+
+	isPublic := func(p core.ContainerPort) bool {
+		return p.Name == m.public.Spec.Ports[0].TargetPort.String() && slices.Contains(node.Args, fmt.Sprint("--public=:", p.ContainerPort))
+	}
+	for rule, holds := range map[string]bool{
+		"the public Service reaches the listener": maps.Equal(m.public.Spec.Selector, pod.Labels) && slices.ContainsFunc(node.Ports, isPublic),
+		"nodes get the bucket's variables":        node.EnvFrom[0].SecretRef.Name == "bucket" && node.Env[len(node.Env)-1].Name == "AWS_REGION",
+		"no Service selects a worker":             worker.Labels["app.kubernetes.io/name"] != pod.Labels["app.kubernetes.io/name"],
+		"a worker gets only the CA":               len(worker.Spec.Volumes[1].Secret.Items) == 1,
 	} {
 		if !holds {
 			t.Errorf("not true: %s", rule)
@@ -146,7 +171,7 @@ func (c *container) probe(p *core.Probe, want string) {
 func TestPodsKeepTheirClusterWithNewAddressesAndALostVolume(t *testing.T) {
 	t.Parallel()
 	need(t, "curl")
-	m, n := render(t, "extraArgs={--shards=2,--heartbeat=500ms}"), newNetwork(t)
+	m, n := render(t, "extraArgs={--shards=2,--heartbeat=500ms}", "holdUpgrade=true", "public.enabled=true", "public.url=https://example.com"), newNetwork(t)
 	addPods(n, &m.set, prepare(t, "Kubernetes"))
 	pods, spec := n.containers, m.set.Spec.Template.Spec.Containers[0]
 	for _, c := range pods {

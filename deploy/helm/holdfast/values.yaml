@@ -20,6 +20,37 @@ tls:
 # More flags of holdfast start. For example: [--shards=16, --encryption-keys=/secrets/keys.json]
 extraArgs: []
 
+# More environment variables of the nodes, in the form of a container's env and envFrom. For example, a Secret with
+# AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY for --bucket: envFrom: [{secretRef: {name: bucket}}]
+env: []
+envFrom: []
+# An existing ServiceAccount of the nodes, for example one with a role for the bucket.
+serviceAccountName: ""
+
+# Keeps the previous feature level after a rolling update, until holdfast cluster finalize: see docs/operations/upgrade.md.
+holdUpgrade: false
+
+# The listener for browsers: uploads, share links, inboxes, activity events and autocomplete. It gets the Service RELEASE-public.
+public:
+  enabled: false
+  # Where the internet reaches it. Links in mails and share links begin with this.
+  url: ""
+  serviceType: ClusterIP
+
+# Pods that run holdfast file worker, for scans, thumbnails and the other steps of files.
+fileWorker:
+  replicas: 0
+  # Existing Secret whose file api.key has a key with the grants admin:files and write:queues:files. Default: RELEASE-file-worker.
+  secretName: ""
+  # An image that also has ffmpeg and pdftotext, for the steps video and text. Default: the image of the nodes.
+  image: ""
+  # For example: [--clamd=clamav:3310]
+  extraArgs: []
+  # The worker decodes files from the internet, so keep a limit on its memory.
+  resources:
+    requests: {cpu: "1", memory: 1Gi}
+    limits: {memory: 5Gi}
+
 storage:
   size: 20Gi
   className: ""

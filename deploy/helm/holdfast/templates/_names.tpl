@@ -10,3 +10,12 @@
 {{- define "holdfast.tlsSecret" -}}
 {{ .Values.tls.secretName | default (print .Release.Name "-tls") }}
 {{- end }}
+
+{{- define "holdfast.image" -}}
+{{ required "set image.repository to where you pushed the image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- end }}
+
+{{/* These differ from the nodes' labels, so that no Service selects a worker. */}}
+{{- define "holdfast.workerLabels" -}}
+{app.kubernetes.io/name: holdfast-file-worker, app.kubernetes.io/instance: {{ quote .Release.Name }}}
+{{- end }}

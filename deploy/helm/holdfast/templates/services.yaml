@@ -23,3 +23,21 @@ spec:
   selector: {{ include "holdfast.labels" . }}
   ports:
     - {name: grpc, port: 7400, targetPort: grpc}
+{{- if .Values.public.enabled }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-public
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{ include "holdfast.labels" . }}
+spec:
+  type: {{ .Values.public.serviceType }}
+  {{- if ne .Values.public.serviceType "ClusterIP" }}
+  # Nodes divide their limits by client address, which other policies would hide.
+  externalTrafficPolicy: Local
+  {{- end }}
+  selector: {{ include "holdfast.labels" . }}
+  ports:
+    - {name: public, port: 443, targetPort: public}
+{{- end }}

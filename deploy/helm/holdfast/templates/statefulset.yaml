@@ -23,6 +23,9 @@ spec:
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
       automountServiceAccountToken: false
+      {{- with .Values.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       # Their variables could begin with HOLDFAST_, like the node's settings.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 60
@@ -46,7 +49,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: holdfast
-          image: "{{ required "set image.repository to where you pushed the image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ include "holdfast.image" . | quote }}
           args:
             - start
             - --name=$(POD_NAME)
@@ -64,6 +67,13 @@ spec:
             - --tls-cert=/tls/tls.crt
             - --tls-key=/tls/tls.key
             - --log-format=json
+            {{- if .Values.holdUpgrade }}
+            - --hold-upgrade
+            {{- end }}
+            {{- if .Values.public.enabled }}
+            - --public=:7481
+            - {{ required "set public.url to where the internet reaches the listener" .Values.public.url | print "--public-url=" | quote }}
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -74,11 +84,18 @@ spec:
             - {name: HOLDFAST_ADDR, value: "$(POD_NAME).{{ $domain }}:7400"}
             - {name: HOLDFAST_TLS_CA, value: /tls/ca.crt}
             - {name: HOLDFAST_API_KEY_FILE, value: /secrets/admin.key}
+            {{- range .Values.env }}
+            - {{ toJson . }}
+            {{- end }}
+          envFrom: {{ toJson .Values.envFrom }}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: https, containerPort: 7480}
             - {name: peer, containerPort: 7401}
             - {name: gossip, containerPort: 7402}
+            {{- if .Values.public.enabled }}
+            - {name: public, containerPort: 7481}
+            {{- end }}
           livenessProbe:
             httpGet: {scheme: HTTPS, port: 7480, path: /healthz}
             timeoutSeconds: 5
