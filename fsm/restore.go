@@ -16,7 +16,7 @@ const (
 	opLoad          = 3  // see Load
 	OpCommitRestore = 4  // lifts the fence
 	OpEndRestore    = 5  // notes in the catalog that all shards have committed
-	OpResume        = 6  // clears Held
+	OpResume        = 6  // clears Held, and replaces entries of Restored
 	OpInspect       = 64 // returns the state, with the requested types that have data as Occupied
 )
 
@@ -45,13 +45,70 @@ type Restore struct {
 	Types []uint8 `json:",omitempty"`
 	// Base is added to log indexes, so that ids made from Tx.Index are greater than all restored ones.
 	Base uint64 `json:",omitempty"`
-	// Held is true while nothing may be sent to webhooks and receivers of logout notices.
+	// Held is true while no data type may call other services. It is only used while PerType is false.
 	Held bool `json:",omitempty"`
+
+	// PerType is true once Restored lists all data types that came from a backup. Restores below IsolationLevel did not
+	// record them. Only the catalog has these two fields; read them with Of.
+	PerType  bool           `json:",omitempty"`
+	Restored []RestoredType `json:",omitempty"`
 
 	Cursor   []byte  `json:",omitempty"` // where OpClear continues
 	Loads    uint64  `json:",omitempty"` // number of the last Load
 	Pieces   uint8   `json:",omitempty"` // stored pieces of an incomplete Load
 	Occupied []uint8 `json:",omitempty"` // only in the result of OpInspect
+}
+
+// RestoredType is the state of a data type that came from a backup.
+type RestoredType struct {
+	ID uint8
+	// Held is true while the type must not call other services.
+	Held bool `json:",omitempty"`
+	// DropBefore is 0, or the time before which held deliveries must have been due to be dropped instead of sent.
+	DropBefore Time `json:",omitempty"`
+	// Sources has an entry for each folder from which the type has inherited objects.
+	Sources []ObjectSource `json:",omitempty"`
+}
+
+// ObjectSource says which bucket has the objects of a folder.
+type ObjectSource struct {
+	Folder string `json:",omitempty"`
+	// Bucket is a value like that of --bucket. Empty means the node's own --bucket.
+	Bucket string `json:",omitempty"`
+}
+
+// Of returns the state of a data type, given the catalog's Restore. restored is false if its data did not come from a backup.
+func (r *Restore) Of(typeID uint8) (_ RestoredType, restored bool) {
+	if !r.PerType {
+		// It is unknown which types were restored, so all count. Their objects are in the cluster's own bucket.
+		if r.Backup == "" && !r.Held {
+			return RestoredType{ID: typeID}, false
+		}
+		return RestoredType{ID: typeID, Held: r.Held, Sources: []ObjectSource{{}}}, true
+	}
+
+	for _, t := range r.Restored {
+		if t.ID == typeID {
+			return t, true
+		}
+	}
+	return RestoredType{ID: typeID}, false
+}
+
+// record adds or replaces the entries that a command has for single data types.
+func (r *Restore) record(q *Restore) {
+	if !q.PerType {
+		return
+	}
+	r.PerType = true
+	r.Held = false
+
+	// Views of the state may share the old slice.
+	r.Restored = slices.Clone(r.Restored)
+	for _, next := range q.Restored {
+		r.Restored = slices.DeleteFunc(r.Restored, func(t RestoredType) bool { return t.ID == next.ID })
+		r.Restored = append(r.Restored, next)
+	}
 }
 
 // Append appends the encoding.
@@ -199,7 +256,9 @@ func beginRestore(tx *Tx, q *Restore) (Restore, error) {
 	slices.Sort(types)
 	m.restore = Restore{
 		Backup: q.Backup, Attempt: q.Attempt, Phase: Clearing, Types: slices.Compact(types), Base: max(old.Base, q.Base), Held: old.Held,
+		PerType: old.PerType, Restored: old.Restored,
 	}
+	m.restore.record(q)
 	return m.saveRestore(), nil
 }
 
@@ -221,6 +280,7 @@ func commitRestore(tx *Tx, q *Restore) (Restore, error) {
 	if r.Phase, r.Held = q.Phase, r.Held || q.Held; r.Phase == Idle {
 		r.Types = nil
 	}
+	r.record(q)
 	return m.saveRestore(), nil
 }
 
@@ -232,10 +292,11 @@ func endRestore(tx *Tx, q *Restore) (Restore, error) {
 	return tx.m.saveRestore(), nil
 }
 
-func resume(tx *Tx, _ *Restore) (Restore, error) {
+func resume(tx *Tx, q *Restore) (Restore, error) {
 	if tx.m.restore.Phase != Idle {
 		return Restore{}, Errorf(Conflict, "the restore is unfinished: wait for it, or run it again")
 	}
 	tx.m.restore.Held = false
+	tx.m.restore.record(q)
 	return tx.m.saveRestore(), nil
 }

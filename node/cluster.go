@@ -168,6 +168,8 @@ type Status struct {
 	// CertificateExpiry is the result of Config.CertificateExpiry.
 	CertificateExpiry time.Time `json:",omitzero"`
 	Version           string    `json:",omitempty"`
+	// Level is the feature level of its build. Builds below fsm.IsolationLevel leave it out.
+	Level int `json:",omitempty"`
 	// DiskHangs is true while a write to its Raft logs takes so long that it does not lead.
 	DiskHangs bool `json:",omitempty"`
 	// SyncTime is the usual duration of a sync of its Raft logs.
@@ -198,7 +200,7 @@ func (n *Node) LocalStatus() Status {
 }
 
 func (n *Node) statusWithoutGroups() Status {
-	s := Status{NodeID: n.ID(), DiskFull: n.full.Load(), DiskLow: n.low.Load(), DiskSpare: n.spare.Load(), Version: n.cfg.Version}
+	s := Status{NodeID: n.ID(), DiskFull: n.full.Load(), DiskLow: n.low.Load(), DiskSpare: n.spare.Load(), Version: n.cfg.Version, Level: fsm.Level}
 	s.SyncTime, s.ClockAhead, s.ClockDisputed = n.syncs.Usual(), -n.rightTimeAhead(), n.clockDisputed.Load()
 	s.Silent, s.Settings, s.DiskHangs = n.Silent(), n.cfg.Settings, n.diskPending() > diskStall
 	if n.cfg.CertificateExpiry != nil {

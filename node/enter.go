@@ -59,6 +59,9 @@ func (n *Node) enter(ctx context.Context) error {
 		if err := n.setIdentity(id); err != nil {
 			return err
 		}
+		if n.cfg.HoldUpgrade { // the node has joined with its own level, because it did not know the cluster's
+			n.work.Go(n.register)
+		}
 	}
 	n.wake()
 	return nil
@@ -140,13 +143,16 @@ func (n *Node) command(ctx context.Context, call fsm.Call) ([]byte, error) {
 	return out.Results[0].Body, nil
 }
 
-// register updates this node's addresses in the catalog if they have changed with a restart.
+// register updates this node's addresses and feature level in the catalog if they have changed with a restart.
 func (n *Node) register() {
 	for {
 		if t := n.topology.Load(); t != nil {
 			known, ok := t.Node(n.ID())
 			mine := n.record()
 			mine.State, mine.Joined, mine.NoLeaders = known.State, known.Joined, known.NoLeaders
+			if n.cfg.HoldUpgrade {
+				mine.Level = t.Level()
+			}
 			if ok && known == mine {
 				return
 			}

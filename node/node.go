@@ -76,6 +76,9 @@ type Config struct {
 	// Founder lets this node create the cluster if all nodes of Join answer and none belongs to a cluster. Join must
 	// list all nodes, including this one, and only one of them may be the founder.
 	Founder bool
+	// HoldUpgrade makes the node publish the cluster's feature level instead of its own, so that the level rises only when
+	// an operator finalizes the upgrade.
+	HoldUpgrade bool
 	// Join lists gossip addresses of the cluster to join.
 	Join []string
 	// Shards and Replicas are the number of shards of a new cluster, and of replicas of each shard.

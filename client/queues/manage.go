@@ -6,8 +6,11 @@ import (
 	"iter"
 	"time"
 
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // The statistics of a queue, and the progress of an action on many tasks. queues.proto describes their fields.
@@ -109,6 +112,34 @@ func (q *Queues) ResumeRestored(ctx context.Context) (queues, schedules int, err
 		}
 	}
 	return queues, schedules, nil
+}
+
+// CancelRestored cancels the tasks that were due before a time, in all queues that a restore has paused, and returns their
+// number. Call it before ResumeRestored, so that workers do not repeat what the original cluster has done. After an error,
+// another call cancels the rest.
+func (q *Queues) CancelRestored(ctx context.Context, dueBefore time.Time) (cancelled int, _ error) {
+	const poll = 100 * time.Millisecond
+	for queue, err := range q.List(ctx, "") {
+		if err != nil {
+			return cancelled, err
+		}
+		if !queue.Restored {
+			continue
+		}
+
+		// The workers of running tasks belong to the original cluster, so their leases need not be waited for.
+		req := &pb.JobRequest{Queue: queue.Queue, Action: string(CancelTasks), DueBefore: timestamppb.New(dueBefore), Force: true}
+		job, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.api().StartJob, req)
+		for err == nil && !job.Done {
+			_ = sleep.For(ctx, poll) // if ctx has ended, the next call fails
+			job, err = q.Job(ctx, job.Queue, job.JobId)
+		}
+		if err != nil {
+			return cancelled, err
+		}
+		cancelled += int(job.Changed)
+	}
+	return cancelled, nil
 }
 
 // Filter selects the tasks of a queue that match all fields that are set. Queue is required.

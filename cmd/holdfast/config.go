@@ -64,6 +64,7 @@ type serverConfig struct {
 	join, hosts, origins     []string
 	shards, replicas         int
 	zone                     string
+	holdUpgrade              bool
 	raftLog                  string
 	trailingEntries          uint64
 	snapshotRate, memory     byteSize
@@ -111,7 +112,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.Var(&c.memory, "memory", "memory for the caches of the node, such as 2GiB (default a quarter of the machine's or container's)")
 	f.Var(&c.memoryShares, "memory-shares", "how the data types share the memory for rows, such as sessions=4,queues=2 (default 1 for each)")
 	c.ring.add(f)
-	f.StringVar(&c.sessionKeys, "session-keys", "", "file with the keys that encrypt session data; see holdfast session keys")
+	f.StringVar(&c.sessionKeys, "session-keys", "", "file with the keys that encrypt session data, stored secrets and objects in the bucket; the same on all nodes; see holdfast session keys")
 	c.tls.add(f, c.listeners())
 	c.console.add(f)
 	f.BoolVar(&c.pprof, "pprof", false, "serve profiles under /debug/pprof/ on the HTTP address")
@@ -140,6 +141,7 @@ func (c *serverConfig) flags(f *pflag.FlagSet) {
 	c.backup.Add(f)
 	c.snapshotRate = 32 << 20
 	f.Var(&c.snapshotRate, "snapshot-rate", "bytes per second for sending snapshots to new or outdated replicas, such as 32MiB; 0 for unlimited")
+	f.BoolVar(&c.holdUpgrade, "hold-upgrade", false, "keep the cluster's feature level until holdfast cluster finalize, so that all nodes can run a new version and still go back")
 	f.StringVar(&c.zone, "zone", "", "failure domain of the node, such as a rack or data center; replicas are spread over zones")
 	f.StringVar(&c.joinSecretFile, "join-secret-file", "", "file with the cluster's join secret; needed to join from another machine")
 }

@@ -70,7 +70,7 @@ type topic struct{ title, patterns string }
 func topics() []topic {
 	return []topic{
 		{"Node", "name data config demo nodes help"},
-		{"Cluster", "bootstrap founder join* zone shards replicas"},
+		{"Cluster", "bootstrap founder join* zone shards replicas hold-upgrade"},
 		{"Addresses", "grpc http peer* gossip advertise host public* trusted-proxies address-*"},
 		{"TLS", "tls-* insecure plaintext"},
 		{"Credentials", "auth anonymous admin-key-file oidc-*"},

@@ -414,7 +414,7 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join, Founder: c.founder == c.name,
 			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb", Encryption: c.encryption(), Version: buildVersion().Version,
 			TrailingEntries: c.trailingEntries, SnapshotRate: int(c.snapshotRate), Memory: c.nodeMemory(),
-			MemoryWeights: c.memoryShares.weights, Timing: c.timing(), Logger: logger, CPUTime: threadTime,
+			MemoryWeights: c.memoryShares.weights, Timing: c.timing(), Logger: logger, CPUTime: threadTime, HoldUpgrade: c.holdUpgrade,
 		},
 	}
 }

@@ -9,6 +9,7 @@ package blobs
 import (
 	"encoding/binary"
 	"errors"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
@@ -29,7 +30,8 @@ const (
 	// IDSize includes the slot, with which an id begins.
 	IDSize    = 16
 	BlockSize = 128 << 10
-	MaxSize   = 32 << 20
+	// MaxSize limits new blobs. Releases below fsm.IsolationLevel stored larger ones.
+	MaxSize = 32 << 20
 )
 
 // Durations in milliseconds.
@@ -44,8 +46,8 @@ const TrashEvent = "T"
 
 // The prefixes are capital letters, which the tables of the owner must not use.
 var (
-	records = message.Table[state.Record, *state.Record]{Prefix: 'B'}   // id
-	trash   = message.Table[state.Nothing, *state.Nothing]{Prefix: 'T'} // see trashKey
+	records = message.Table[state.Record, *state.Record]{Prefix: 'B'}       // id
+	trash   = message.Table[state.Discarded, *state.Discarded]{Prefix: 'T'} // see trashKey
 )
 
 // blockPrefix begins the keys of blocks: id, index. They bypass the cache of rows, which they would only flush.
@@ -75,14 +77,21 @@ func SlotOf(id []byte) uint16 {
 	return binary.BigEndian.Uint16(id)
 }
 
+const trashName = "blob_trash"
+
 // Ops returns the operations.
 func Ops() []fsm.Op {
 	return []fsm.Op{
 		message.Command(OpWrite, "write_blob", write).Bulk(),
 		message.Command(OpForget, "forget_blob", forget).Essential(),
 		message.Query(OpRead, "read_blob", read),
-		message.Scan(OpTrash, "blob_trash", listTrash).WholeShard(),
+		message.Scan(OpTrash, trashName, listTrash).WholeShard(),
 	}
+}
+
+// UsedBy reports whether a data type stores blobs.
+func UsedBy(t *fsm.Type) bool {
+	return slices.ContainsFunc(t.Ops, func(op fsm.Op) bool { return op.Number == OpTrash && op.Name == trashName })
 }
 
 // Touches returns the slot of a request of this package, or false for any other request.
@@ -101,6 +110,9 @@ func write(tx *fsm.Tx, q *state.Write) (*state.Nothing, error) {
 		return nil, err
 	}
 	if r == nil && q.Record != nil {
+		if tx.Level() >= fsm.IsolationLevel && (q.Record.Size > MaxSize || !isConsistent(q.Record)) {
+			return nil, fsm.Errorf(fsm.Invalid, "a blob has at most %d bytes, and one checksum for each block", MaxSize)
+		}
 		r = q.Record
 		expire(tx, q.Blob, r, stagedFor)
 	}
@@ -113,6 +125,12 @@ func write(tx *fsm.Tx, q *state.Write) (*state.Nothing, error) {
 		records.Keep(tx, string(q.Blob), r)
 	}
 	return &state.Nothing{}, nil
+}
+
+// isConsistent is the rule for records that writes and restores share.
+func isConsistent(r *state.Record) bool {
+	blocks := BlocksOf(r.Size)
+	return len(r.Checksums) == int(blocks) && r.Blocks <= blocks
 }
 
 // expire stores a record that is deleted after a time.
@@ -184,7 +202,7 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 		if r.WasKept {
 			object.Since = int64(tx.Now())
 		}
-		trash.Keep(tx, trashKey(object), &state.Nothing{})
+		trash.Keep(tx, trashKey(object), &state.Discarded{Folder: r.Folder})
 		tx.Emit([]byte(TrashEvent))
 	}
 	return nil
@@ -222,7 +240,12 @@ const trashPage = 64
 
 func listTrash(v *fsm.View, q *state.ReadTrash) (*state.Trash, error) {
 	found := &state.Trash{}
-	err := trash.Each(v, "", func(key string, _ *state.Nothing) bool {
+	after := ""
+	if q.After != nil {
+		after = trashKey(q.After)
+	}
+
+	err := trash.Each(v, after, func(key string, row *state.Discarded) bool {
 		since := int64(binary.BigEndian.Uint64([]byte(key[:timeSize])))
 		wait := since + q.Age - int64(v.Now())
 		if since == 0 {
@@ -232,7 +255,7 @@ func listTrash(v *fsm.View, q *state.ReadTrash) (*state.Trash, error) {
 			found.Wait = new(max(wait, 0))
 			return false
 		}
-		found.Objects = append(found.Objects, &state.Object{Blob: []byte(key[timeSize:]), Since: since})
+		found.Objects = append(found.Objects, &state.Object{Blob: []byte(key[timeSize:]), Since: since, Folder: row.Folder})
 		return true
 	})
 	return found, err

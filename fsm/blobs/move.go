@@ -49,11 +49,43 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 	if err != nil {
 		return err
 	}
-	if r.Size > MaxSize || len(r.Checksums) != int(BlocksOf(r.Size)) || r.Blocks > BlocksOf(r.Size) {
+	// Older releases stored blobs above MaxSize, but their replicas reject them here.
+	isTooLarge := r.Size > MaxSize && tx.Level() < fsm.IsolationLevel
+	if isTooLarge || !isConsistent(r) {
 		return message.ErrKey
 	}
 	records.Keep(tx, string(key[1:]), r)
 	return nil
+}
+
+// Reference is a row that names an object in a bucket.
+type Reference struct {
+	Folder string
+	ID     []byte
+	// Record is nil if the object may be missing, because its upload is unfinished or its blob was deleted.
+	Record *state.Record
+}
+
+// ReferenceIn returns the object that a row of a type with blobs names. ok is false for other rows, and for malformed ones.
+func ReferenceIn(key, value []byte) (_ Reference, ok bool) {
+	if !Owns(key) || key[0] == blockPrefix {
+		return Reference{}, false
+	}
+
+	if key[0] == trash.Prefix {
+		row, err := trash.Decode(value)
+		return Reference{Folder: row.GetFolder(), ID: key[1+timeSize:]}, err == nil
+	}
+
+	r, err := records.Decode(value)
+	if err != nil || !r.InBucket || !isConsistent(r) {
+		return Reference{}, false
+	}
+	ref := Reference{Folder: r.Folder, ID: key[1:]}
+	if r.Phase == state.Record_KEPT && r.Size > 0 {
+		ref.Record = r
+	}
+	return ref, true
 }
 
 // Rewind implements fsm.Type.Rewind.

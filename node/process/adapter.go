@@ -66,6 +66,7 @@ func (a adapter) Statuses(ctx context.Context) map[string]cluster.NodeStatus {
 		status := cluster.NodeStatus{
 			DiskFull: s.DiskFull, DiskLow: s.DiskLow, DiskSpare: s.DiskSpare, CertificateExpiry: s.CertificateExpiry, Version: s.Version,
 			Replicas: replicaStatuses(s.Groups), ClockAhead: s.ClockAhead, ClockDisputed: s.ClockDisputed, Silent: s.Silent, DiskHangs: s.DiskHangs,
+			Level: s.Level,
 		}
 		if latency.Slower(s.SyncTime, 0) {
 			status.SlowSync = s.SyncTime

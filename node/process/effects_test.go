@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc/codes"
@@ -54,8 +55,11 @@ func TestRevokingAKeyListsAndPausesWhatItHasSetUp(t *testing.T) {
 	}
 	want := []string{"key child by key:k0, paused false", "schedule shop/a by key:k0, paused true", "schedule shop/b by key:child of key:k0, paused true",
 		"schedule shop/c by key:gone of key:k0, paused true"}
-	if !slices.Equal(got, want) || revoked.Effects.Incomplete {
-		t.Errorf("got %q, %q; want %q", got, revoked.Effects.Error, want)
+	if !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+	if effects := revoked.Effects; !effects.Incomplete || !strings.Contains(effects.Error, "key child") {
+		t.Errorf("got the error %q, want one that names the key that still works", effects.Error)
 	}
 	if got := revoked.Effects.FreedRecords; got < 4 {
 		t.Errorf("freed %d records, want at least two for each request of the key and of its child", got)

@@ -21,6 +21,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/blobs"
 	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
@@ -32,9 +33,14 @@ var ErrDamaged = errors.New("the stored bytes are missing or damaged; the node's
 type Store struct {
 	node   serve.Node
 	log    *slog.Logger
-	typeID uint8
-	bucket *bucket // nil if there is none
-	keep   time.Duration
+	sealer *seal.Sealer
+
+	typeID   uint8
+	typeName string
+	buckets  *Buckets
+	keep     time.Duration
+
+	collectors sync.Map // its keys are the *collector of the shards that this node leads
 
 	turns    sync.Map // by shard: a channel that is full while a large frame is on its way
 	failing  sync.Map // by cause: when a call to the bucket failed, unless a later one has succeeded
@@ -44,26 +50,28 @@ type Store struct {
 
 // Open returns the store of a data type whose state machine has the operations of package fsm/blobs. The caller must call Close.
 func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
-	flags := serve.OptionsOf(env, Defaults)
-	s := &Store{node: env.Node, log: env.Log, typeID: owner.ID, keep: flags.Keep}
+	flags := OptionsOf(env)
+	s := &Store{
+		node: env.Node, log: env.Log, sealer: env.Seal,
+		typeID: owner.ID, typeName: owner.Name, buckets: NewBuckets(flags.Bucket, env.Dial), keep: flags.Keep,
+	}
+	env.Node.HandleGather(owner.Name+takeoverTopic, s.onTakeover)
+
 	s.failures = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_" + owner.Name + "_blob_failures_total", Help: "Calls to the bucket that failed, and reads that found damaged bytes.",
 	}, []string{"cause"})
 	for _, cause := range []string{causePut, causeGet, causeDelete, causeDamaged} {
 		s.failures.WithLabelValues(cause)
 	}
-	if flags.Bucket != "" {
-		s.bucket, err = openBucket(flags.Bucket, owner.Name, env)
+
+	if s.HasBucket() {
+		_, err = s.buckets.open(Dir{})
 	}
 	return s, err
 }
 
 // Close closes the connections to the bucket.
-func (s *Store) Close() {
-	if s.bucket != nil {
-		s.bucket.transport.CloseIdleConnections()
-	}
-}
+func (s *Store) Close() { s.buckets.Close() }
 
 // Metrics returns the store's metrics.
 func (s *Store) Metrics() prometheus.Collector { return s.failures }
@@ -73,26 +81,49 @@ func (s *Store) Findings() (findings []serve.Finding) {
 	const recent = 5 * time.Minute
 	s.failing.Range(func(_, at any) bool {
 		if time.Since(at.(time.Time)) < recent {
-			findings = []serve.Finding{{Kind: "bucket_failing", Advice: "calls to the bucket fail on " + serve.ThisNode + ": check --bucket and the AWS_ variables; the log has the answer"}}
+			findings = []serve.Finding{{Kind: "bucket_failing", Advice: "calls to the bucket fail on " + serve.ThisNode + ": check --bucket, the AWS_ variables and --session-keys; the log has the error"}}
 		}
 		return true
 	})
+
+	if s.hasForeignTrash() {
+		findings = append(findings, serve.Finding{Kind: "bucket_not_owned", Advice: "deleted objects stay in the bucket, because another cluster owns them: " +
+			"if this cluster has replaced that one, run holdfast backup take-over"})
+	}
 	return findings
 }
 
 // HasBucket reports whether new blobs go to a bucket.
-func (s *Store) HasBucket() bool { return s.bucket != nil }
+func (s *Store) HasBucket() bool { return s.buckets.own != "" }
 
-// ObjectURL returns where a blob is in the bucket, as s3://NAME/KEY, or "" if it is in the cluster.
+// ObjectURL returns where a blob is in the bucket, as s3://NAME/KEY. It returns "" if the blob is in the cluster, or if its object
+// is encrypted and so of no use to other programs.
 func (s *Store) ObjectURL(ctx context.Context, id []byte) (string, error) {
-	if s.bucket == nil {
+	if !s.HasBucket() {
 		return "", nil
 	}
+
 	found, err := s.find(ctx, &state.Read{Blob: id})
-	if err != nil || !found.Record.InBucket {
+	if err != nil {
 		return "", err
 	}
-	return "s3://" + s.bucket.name + "/" + s.bucket.key(id), nil
+	if !found.Record.InBucket || len(found.Record.SealedKey) > 0 {
+		return "", nil
+	}
+
+	d, err := s.directoryOf(found.Record)
+	if err != nil {
+		return "", err
+	}
+	return d.url(d.key(id)), nil
+}
+
+func (s *Store) directoryOf(record *state.Record) (directory, error) {
+	layout, err := LayoutOf(s.node, s.typeID, s.typeName)
+	if err != nil {
+		return directory{}, err
+	}
+	return s.buckets.open(layout.dir(record.Folder))
 }
 
 // NewID returns a random id in a slot.
@@ -108,24 +139,38 @@ func checksum(block []byte) uint32 { return crc32.Checksum(block, crc32.MakeTabl
 // Put stages a blob of 1 byte to blobs.MaxSize in a slot, and returns its id. class is a storage class of the bucket, or "".
 // The blob expires unless a command keeps it. After an error, a retry is safe.
 func (s *Store) Put(ctx context.Context, slot uint16, data []byte, class string) (id []byte, _ error) {
-	if s.bucket == nil {
+	if !s.HasBucket() {
 		return s.PutInCluster(ctx, slot, data)
 	}
+
+	record, err := recordOf(data)
+	if err != nil {
+		return nil, err
+	}
 	id = NewID(slot)
-	return id, s.putObject(ctx, id, recordOf(data), data, class)
+	return id, s.putObject(ctx, id, record, data, class)
 }
 
-func recordOf(data []byte) *state.Record {
+func recordOf(data []byte) (*state.Record, error) {
+	if len(data) > machine.MaxSize {
+		return nil, fmt.Errorf("store a blob of %d bytes: the maximum is %d", len(data), machine.MaxSize)
+	}
+
 	record := &state.Record{Size: uint32(len(data))}
 	for block := range slices.Chunk(data, machine.BlockSize) {
 		record.Checksums = append(record.Checksums, checksum(block))
 	}
-	return record
+	return record, nil
 }
 
 // PutInCluster is like Put, but does not use the bucket.
 func (s *Store) PutInCluster(ctx context.Context, slot uint16, data []byte) (id []byte, _ error) {
-	id, record := NewID(slot), recordOf(data)
+	record, err := recordOf(data)
+	if err != nil {
+		return nil, err
+	}
+
+	id = NewID(slot)
 	for i, block := range slices.Collect(slices.Chunk(data, machine.BlockSize)) {
 		if err := s.writeBlock(ctx, &state.Write{Blob: id, Record: record, Index: uint32(i), Data: block}); err != nil {
 			return nil, err
@@ -136,15 +181,57 @@ func (s *Store) PutInCluster(ctx context.Context, slot uint16, data []byte) (id 
 }
 
 func (s *Store) putObject(ctx context.Context, id []byte, record *state.Record, data []byte, class string) error {
-	record.InBucket = true
+	c, err := s.place(id, record)
+	if err != nil {
+		return err
+	}
+	d, err := s.directoryOf(record)
+	if err != nil {
+		return err
+	}
+
+	// The record comes first, so that no object is ever unknown.
 	staging, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	// The record comes first, so that no object is ever unknown.
 	call := calls.New(s.typeID, machine.OpWrite, &state.Write{Blob: id, Record: record})
 	if _, err := calls.At[state.Nothing](staging, s.node, machine.SlotOf(id), call); err != nil {
 		return err
 	}
-	return s.failed(ctx, causePut, id, s.bucket.put(ctx, id, data, class))
+
+	return s.failed(ctx, causePut, id, d.put(ctx, d.key(id), c.body(data), class))
+}
+
+// place sets the fields of a record that say where and how its object is stored.
+func (s *Store) place(id []byte, record *state.Record) (objectCipher, error) {
+	record.InBucket = true
+	if !serve.AllHaveLevel(s.node, fsm.IsolationLevel) { // older nodes know neither folders nor encryption
+		return objectCipher{}, nil
+	}
+
+	layout, err := LayoutOf(s.node, s.typeID, s.typeName)
+	if err != nil {
+		return objectCipher{}, err
+	}
+	record.Folder = layout.home()
+
+	var c objectCipher
+	if s.sealer.Encrypts() {
+		c, record.SealedKey, err = newObjectCipher(s.sealer, id)
+	}
+	return c, err
+}
+
+// readObject returns whole blocks of a blob in the bucket.
+func (s *Store) readObject(ctx context.Context, id []byte, record *state.Record, start, size int64) ([]byte, error) {
+	c, err := openObjectCipher(s.sealer, id, record.SealedKey)
+	if err != nil {
+		return nil, err
+	}
+	d, err := s.directoryOf(record)
+	if err != nil {
+		return nil, err
+	}
+	return c.read(ctx, d, id, start, size)
 }
 
 // blockTimeout includes the wait for the blocks of other callers.
@@ -208,7 +295,7 @@ func (s *Store) Read(ctx context.Context, id []byte, offset int64, blocks int) (
 	}
 	size, data := min(int64(blocks)*machine.BlockSize, int64(found.Record.Size)-start), found.Data
 	if found.Record.InBucket {
-		data, err = s.bucket.get(ctx, id, start, size)
+		data, err = s.readObject(ctx, id, found.Record, start, size)
 		if err := s.failed(ctx, causeGet, id, err); err != nil {
 			return nil, err
 		}
@@ -271,7 +358,7 @@ func (s *Store) failed(ctx context.Context, cause string, id []byte, err error) 
 	if now, last := time.Now().Unix(), s.loggedAt.Load(); now-last >= logEvery && s.loggedAt.CompareAndSwap(last, now) {
 		s.log.Error("cannot use the bytes of a blob", "cause", cause, "blob", hex.EncodeToString(id), "error", err)
 	}
-	if cause == causeDamaged || errors.Is(err, errNoBucket) {
+	if cause == causeDamaged || errors.Is(err, errNoBucket) || errors.Is(err, errNoKey) {
 		return fmt.Errorf("read a blob: %w", err)
 	}
 	return serve.Errorf(serve.Unavailable, "the bucket has failed; the node's log has its answer")

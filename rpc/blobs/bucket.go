@@ -1,16 +1,17 @@
 package blobs
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"os"
 	"path"
+	"sync"
 	"time"
 
 	"github.com/minio/minio-go/v7"
@@ -24,69 +25,139 @@ const bucketTimeout = time.Minute
 
 var errNoBucket = serve.Errorf(serve.Unavailable, "the bytes are in a bucket, but this node has none: start all nodes with --bucket")
 
-// bucket has the objects of one data type. A nil bucket fails all calls.
-type bucket struct {
-	client       minio.Core
+// Dir is where the objects of one data type are that one cluster has written: BUCKET/PREFIX/FOLDER/TYPE/.
+type Dir struct {
+	// Bucket is a value like that of --bucket. Empty means the default bucket of Buckets.
+	Bucket string
+	// Folder is empty unless the cluster was restored from a backup.
+	Folder string
+	// Type is the name of the data type's state machine.
+	Type string
+}
+
+// Dial opens a network connection.
+type Dial func(ctx context.Context, network, address string) (net.Conn, error)
+
+// Buckets has the S3 clients for a default bucket, and for those from which a restored cluster reads. All use the
+// credentials in the AWS_ variables. It is safe for concurrent use.
+type Buckets struct {
+	own  string
+	dial Dial
+
+	mu      sync.Mutex
+	clients map[string]*client // by the value of --bucket
+}
+
+// NewBuckets returns clients with a default bucket, which may be empty. dial is nil except in tests. The caller must call Close.
+func NewBuckets(own string, dial Dial) *Buckets {
+	return &Buckets{own: own, dial: dial, clients: make(map[string]*client)}
+}
+
+// Close closes the idle connections.
+func (b *Buckets) Close() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, c := range b.clients {
+		c.transport.CloseIdleConnections()
+	}
+}
+
+// open returns a directory with the client for its bucket.
+func (b *Buckets) open(d Dir) (directory, error) {
+	text := cmp.Or(d.Bucket, b.own)
+	if text == "" {
+		return directory{}, errNoBucket
+	}
+
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	c := b.clients[text]
+	if c == nil {
+		var err error
+		if c, err = newClient(text, b.dial); err != nil {
+			return directory{}, err
+		}
+		b.clients[text] = c
+	}
+	return directory{c, path.Join(c.prefix, d.Folder, d.Type)}, nil
+}
+
+// client reaches one prefix of one bucket.
+type client struct {
+	s3           minio.Core
 	transport    *http.Transport
 	name, prefix string
 }
 
-func openBucket(text, folder string, env serve.Env) (*bucket, error) {
+func newClient(text string, dial Dial) (*client, error) {
 	l, err := parseLocation(text)
 	if err != nil {
 		return nil, err
 	}
+
 	secure := l.endpoint.Scheme == "https"
 	transport, err := minio.DefaultTransport(secure)
 	if err != nil {
 		return nil, fmt.Errorf("set up TLS for the bucket: %w", err)
 	}
 	transport.MaxIdleConnsPerHost = 128
-	if env.Dial != nil {
-		transport.DialContext, transport.Proxy = env.Dial, nil
+	if dial != nil {
+		transport.DialContext = dial
+		transport.Proxy = nil
 	}
+
 	// The last one asks for the role of the pod or the instance.
 	sources := []credentials.Provider{&credentials.EnvAWS{}, &credentials.FileAWSCredentials{}, &credentials.IAM{Client: &http.Client{Timeout: 5 * time.Second}}}
-	client, err := minio.NewCore(l.endpoint.Host, &minio.Options{
+	s3, err := minio.NewCore(l.endpoint.Host, &minio.Options{
 		Creds: credentials.NewChainCredentials(sources), Secure: secure, Transport: transport, MaxRetries: 3,
 		Region: cmp.Or(l.region, os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION")),
 	})
 	if err != nil {
 		return nil, fmt.Errorf("--bucket: %w", err)
 	}
-	return &bucket{*client, transport, l.name, path.Join(l.prefix, folder)}, nil
+	return &client{*s3, transport, l.name, l.prefix}, nil
 }
 
-func (b *bucket) key(id []byte) string { return path.Join(b.prefix, hex.EncodeToString(id)) }
+// directory is an open Dir.
+type directory struct {
+	*client
+	path string
+}
 
-func (b *bucket) put(ctx context.Context, id, data []byte, class string) error {
+func (d directory) key(id []byte) string { return path.Join(d.path, hex.EncodeToString(id)) }
+
+// url returns a key as s3://NAME/KEY.
+func (c *client) url(key string) string { return "s3://" + c.name + "/" + key }
+
+// put stores an object. class is a storage class, or "".
+func (c *client) put(ctx context.Context, key string, body *io.SectionReader, class string) error {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
+
 	// The record has checksums, so the signature need not cover the bytes.
 	options := minio.PutObjectOptions{StorageClass: class, DisableContentSha256: true}
-	_, err := b.client.PutObject(ctx, b.name, b.key(id), bytes.NewReader(data), int64(len(data)), "", "", options)
+	_, err := c.s3.PutObject(ctx, c.name, key, body, body.Size(), "", "", options)
 	return err
 }
 
 // get returns size bytes from an offset. It returns ErrDamaged if the object is missing or too short.
-func (b *bucket) get(ctx context.Context, id []byte, offset, size int64) ([]byte, error) {
-	if b == nil {
-		return nil, errNoBucket
-	}
+func (c *client) get(ctx context.Context, key string, offset, size int64) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
+
 	var options minio.GetObjectOptions
 	if err := options.SetRange(offset, offset+size-1); err != nil {
 		return nil, err
 	}
-	body, info, _, err := b.client.GetObject(ctx, b.name, b.key(id), options)
-	if refusal, ok := errors.AsType[minio.ErrorResponse](err); ok && (refusal.Code == minio.NoSuchKey || refusal.Code == minio.InvalidRange) {
+	body, info, _, err := c.s3.GetObject(ctx, c.name, key, options)
+	if code := codeOf(err); code == minio.NoSuchKey || code == minio.InvalidRange {
 		return nil, ErrDamaged
 	}
 	if err != nil {
 		return nil, err
 	}
 	defer body.Close()
+
 	if info.Size >= 0 && info.Size < size {
 		return nil, ErrDamaged
 	}
@@ -95,9 +166,12 @@ func (b *bucket) get(ctx context.Context, id []byte, offset, size int64) ([]byte
 	return data, err
 }
 
-func (b *bucket) delete(ctx context.Context, id []byte) error {
-	if b == nil {
-		return errNoBucket
-	}
-	return b.client.RemoveObject(ctx, b.name, b.key(id), minio.RemoveObjectOptions{})
+func (c *client) delete(ctx context.Context, key string) error {
+	return c.s3.RemoveObject(ctx, c.name, key, minio.RemoveObjectOptions{})
+}
+
+// codeOf returns the S3 error code, or "".
+func codeOf(err error) string {
+	response, _ := errors.AsType[minio.ErrorResponse](err)
+	return response.Code
 }

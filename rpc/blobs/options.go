@@ -12,7 +12,18 @@ import (
 )
 
 // Type declares the flags for the bucket.
-var Type = serve.Type{Options: func() serve.Options { return Defaults() }}
+var Type = serve.Type{
+	Options: func() serve.Options { return Defaults() },
+	Open: func(env serve.Env) (*serve.Service, error) {
+		if OptionsOf(env).Bucket != "" && !env.Seal.Encrypts() {
+			env.Log.Warn("objects in the bucket are not encrypted, and --encryption-keys does not cover them: give all nodes the same --session-keys")
+		}
+		return &serve.Service{}, nil
+	},
+}
+
+// OptionsOf returns a node's settings for blobs.
+func OptionsOf(env serve.Env) *Flags { return serve.OptionsOf(env, Defaults) }
 
 // Flags are a node's settings for blobs.
 type Flags struct {

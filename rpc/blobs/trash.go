@@ -3,6 +3,7 @@ package blobs
 import (
 	"context"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -22,47 +23,139 @@ const (
 	maxTrashWait = time.Hour
 )
 
+// trashKey is the only key in the queue of a collector.
+const trashKey = "trash"
+
+// collector deletes the objects in the trash of one shard while this node leads it.
+type collector struct {
+	*Store
+	replica serve.Replica
+	queue   *duty.Queue
+
+	// Objects of another owner stay in the trash, so that they are deleted after a takeover. cursor is the last of them, or nil.
+	// Reading from there keeps them from being read again in each round.
+	cursor      atomic.Pointer[state.Object]
+	cursorSince time.Time
+}
+
 // EmptyTrash is the duty.Duty that deletes the objects of expired blobs.
 func (s *Store) EmptyTrash(ctx context.Context, _ uint32, r serve.Replica) {
-	const key = "trash"
-	queue := duty.NewQueue(ctx, func(ctx context.Context, _ string) (time.Duration, error) { return s.deleteSome(ctx, r) })
+	c := &collector{Store: s, replica: r}
+	c.queue = duty.NewQueue(ctx, func(ctx context.Context, _ string) (time.Duration, error) { return c.deleteSome(ctx) })
+	s.collectors.Store(c, nil)
+	defer s.collectors.Delete(c)
+
 	isTrash := func(e fsm.Event) bool { return e.Type == s.typeID && string(e.Body) == machine.TrashEvent }
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 || slices.ContainsFunc(events, isTrash) {
-			queue.Add(key)
+			c.queue.Add(trashKey)
 		}
 	})
 	defer stop()
-	queue.Add(key)
-	queue.Wait()
+
+	c.queue.Add(trashKey)
+	c.queue.Wait()
 }
 
-func (s *Store) deleteSome(ctx context.Context, r serve.Replica) (time.Duration, error) {
-	// After a restore, the old cluster may still use the objects.
-	if err := serve.AwaitDeliveries(ctx, s.node, s.typeID); err != nil {
-		return 0, err
+// onTakeover makes all collectors start again from the oldest object.
+func (s *Store) onTakeover([]byte) ([]byte, error) {
+	for key := range s.collectors.Range {
+		c := key.(*collector)
+		c.cursor.Store(nil)
+		c.queue.Add(trashKey)
 	}
-	trash, err := calls.Ask[state.Trash](ctx, r, calls.New(s.typeID, machine.OpTrash, &state.ReadTrash{Age: s.keep.Milliseconds()}))
+	return nil, nil
+}
+
+// hasForeignTrash reports whether objects are due for deletion that belong to another cluster.
+func (s *Store) hasForeignTrash() bool {
+	for key := range s.collectors.Range {
+		if key.(*collector).cursor.Load() != nil {
+			return true
+		}
+	}
+	return false
+}
+
+// deleteSome works on one page of the trash, and returns when to look again.
+func (c *collector) deleteSome(ctx context.Context) (time.Duration, error) {
+	// Objects that were never kept enter the trash before the cursor.
+	if time.Since(c.cursorSince) >= maxTrashWait {
+		c.cursor.Store(nil)
+		c.cursorSince = time.Now()
+	}
+
+	req := &state.ReadTrash{Age: c.keep.Milliseconds(), After: c.cursor.Load()}
+	trash, err := calls.Ask[state.Trash](ctx, c.replica, calls.New(c.typeID, machine.OpTrash, req))
 	if err != nil {
 		return 0, err
 	}
+
+	lastForeign, err := c.deleteOwned(ctx, trash.Objects)
+	if err != nil {
+		return trashRetry, nil //nolint:nilerr // the objects stay in the trash for the next round
+	}
+	if lastForeign != nil {
+		c.cursor.CompareAndSwap(req.After, lastForeign)
+	}
+
+	switch {
+	case trash.Wait != nil:
+		return min(time.Duration(*trash.Wait)*time.Millisecond, maxTrashWait), nil
+	case c.cursor.Load() != nil:
+		return maxTrashWait, nil
+	}
+	return duty.Done, nil
+}
+
+// deleteOwned deletes those objects that the cluster owns, and returns the last of the others.
+func (c *collector) deleteOwned(ctx context.Context, objects []*state.Object) (lastForeign *state.Object, _ error) {
+	if len(objects) == 0 {
+		return nil, nil
+	}
+
+	// With a stale catalog, a node of a restored cluster would act as the original.
+	if err := serve.AwaitCatalog(ctx, c.node); err != nil {
+		return nil, err
+	}
+	layout, err := LayoutOf(c.node, c.typeID, c.typeName)
+	if err != nil {
+		return nil, err
+	}
+
+	owned := make(map[string]bool) // by folder
+	for _, object := range objects {
+		if _, known := owned[object.Folder]; known {
+			continue
+		}
+		if owned[object.Folder], err = c.buckets.owns(ctx, layout, object.Folder); err != nil {
+			return nil, c.failed(ctx, causeDelete, object.Blob, err)
+		}
+	}
+
 	const parallel = 8
 	var deletions errgroup.Group
 	deletions.SetLimit(parallel)
-	for _, object := range trash.Objects {
-		deletions.Go(func() error {
-			if err := s.failed(ctx, causeDelete, object.Blob, s.bucket.delete(ctx, object.Blob)); err != nil {
-				return err
-			}
-			_, err := calls.At[state.Nothing](ctx, s.node, machine.SlotOf(object.Blob), calls.New(s.typeID, machine.OpForget, object))
-			return err
-		})
+	for _, object := range objects {
+		if !owned[object.Folder] {
+			lastForeign = object
+			continue
+		}
+		deletions.Go(func() error { return c.delete(ctx, layout.dir(object.Folder), object) })
 	}
-	switch hasFailed := deletions.Wait() != nil; {
-	case hasFailed:
-		return trashRetry, nil //nolint:nilerr // the objects stay in the trash for the next round
-	case trash.Wait == nil:
-		return duty.Done, nil
+	return lastForeign, deletions.Wait()
+}
+
+// delete deletes an object, and then its row in the trash.
+func (c *collector) delete(ctx context.Context, dir Dir, object *state.Object) error {
+	d, err := c.buckets.open(dir)
+	if err == nil {
+		err = d.delete(ctx, d.key(object.Blob))
 	}
-	return min(time.Duration(*trash.Wait)*time.Millisecond, maxTrashWait), nil
+	if err := c.failed(ctx, causeDelete, object.Blob, err); err != nil {
+		return err
+	}
+
+	_, err = calls.At[state.Nothing](ctx, c.node, machine.SlotOf(object.Blob), calls.New(c.typeID, machine.OpForget, object))
+	return err
 }

@@ -20,6 +20,10 @@ import (
 type Settings[T any, P messageOf[T]] struct {
 	node Node
 	kind string
+	// level is the feature level that all members need before a value is stored. valid is SettingKind.Valid.
+	level int
+	valid func(P) bool
+
 	stop func()
 	list atomic.Pointer[[]Setting[P]]
 
@@ -39,30 +43,54 @@ type Setting[P any] struct {
 type SettingKind[T any, P messageOf[T]] struct {
 	// Name is a noun for error messages, such as "link domain". It is stored and must never change.
 	Name string
-	// Valid checks a value from a backup. It is nil if the type can use any value that can be decoded.
+	// Level is the feature level in which the kind was added, if that is later than the level of its data type.
+	Level int
+	// Valid checks each value that is stored or restored. It is nil if the type can use any value that can be decoded.
 	Valid func(P) bool
 	// Delivers reports whether a value makes the cluster call other services; see AwaitDeliveries. It may be nil.
 	Delivers func(P) bool
+	// Renew changes a value on its way from a backup into a cluster, so that the copy does not share a secret with the
+	// original. It may be nil.
+	Renew func(P)
 }
 
 // AnySettingKind is a SettingKind of any message.
 type AnySettingKind interface {
 	// Kind returns the name.
 	Kind() string
-	// Inspect applies Valid and Delivers to an encoded value.
-	Inspect(value []byte) (valid, delivers bool)
+	// Inspect decodes a value, and applies Valid and Delivers. The message is nil if the value is invalid.
+	Inspect(value []byte) (_ proto.Message, delivers bool)
+	// Renewed applies Renew to a valid value.
+	Renewed(value []byte) ([]byte, error)
 }
 
 // Kind implements AnySettingKind.
 func (k SettingKind[T, P]) Kind() string { return k.Name }
 
 // Inspect implements AnySettingKind.
-func (k SettingKind[T, P]) Inspect(value []byte) (valid, delivers bool) {
+func (k SettingKind[T, P]) Inspect(value []byte) (_ proto.Message, delivers bool) {
 	m := P(new(T))
 	if proto.Unmarshal(value, m) != nil {
-		return false, false
+		return nil, false
 	}
-	return k.Valid == nil || k.Valid(m), k.Delivers != nil && k.Delivers(m)
+	if k.Valid != nil && !k.Valid(m) {
+		return nil, false
+	}
+	return m, k.Delivers != nil && k.Delivers(m)
+}
+
+// Renewed implements AnySettingKind.
+func (k SettingKind[T, P]) Renewed(value []byte) ([]byte, error) {
+	if k.Renew == nil {
+		return value, nil
+	}
+
+	m := P(new(T))
+	if err := proto.Unmarshal(value, m); err != nil {
+		return nil, fmt.Errorf("decode a %s: %w", k.Name, err)
+	}
+	k.Renew(m)
+	return proto.Marshal(m)
 }
 
 // AnyRevision makes Settings.Put replace whatever is stored.
@@ -80,7 +108,7 @@ func (k SettingKind[T, P]) Open(env Env) (*Settings[T, P], error) {
 	if env.Types.SettingKind(kind) == nil {
 		return nil, fmt.Errorf("no type declares the settings %q, so a backup with them could not be restored: add them to Type.Settings", kind)
 	}
-	s := &Settings[T, P]{node: env.Node, kind: kind}
+	s := &Settings[T, P]{node: env.Node, kind: kind, level: max(k.Level, env.Types.settingLevel(kind)), valid: k.Valid}
 	s.list.Store(new([]Setting[P]))
 	s.stop = env.Node.WatchCatalog(func() {
 		if err := s.refresh(); err != nil {
@@ -212,6 +240,24 @@ func (s *Settings[T, P]) Update(ctx context.Context, name string, next func(old 
 	}
 }
 
+// Pause implements Effect.Pause for a setting whose pause was added in fsm.IsolationLevel. mark gets a copy of the value.
+func (s *Settings[T, P]) Pause(ctx context.Context, name string, mark func(P)) error {
+	// An older node would ignore the mark.
+	if !AllHaveLevel(s.node, fsm.IsolationLevel) {
+		return fmt.Errorf("%w: pausing a %s; delete it instead", fsm.ErrTooNew, s.kind)
+	}
+
+	_, err := s.Update(ctx, name, func(old P) (P, error) {
+		if old == nil {
+			return nil, fsm.Errorf(fsm.NotFound, "no %s %q", s.kind, name)
+		}
+		paused := proto.CloneOf(old)
+		mark(paused)
+		return paused, nil
+	})
+	return err
+}
+
 // Delete deletes a setting. It returns a NotFound error if there is none.
 func (s *Settings[T, P]) Delete(ctx context.Context, name string) error {
 	_, err := s.edit(ctx, catalog.SettingEdit{Name: name, Delete: true})
@@ -232,7 +278,15 @@ func (s *Settings[T, P]) DeleteOnce(ctx context.Context, c Caller, name string) 
 	return s.editOnce(ctx, c, catalog.SettingEdit{Name: name, Delete: true})
 }
 
+// encode rejects a value that would make backups of the cluster impossible to restore, by this version or by its oldest member.
 func (s *Settings[T, P]) encode(value P) ([]byte, error) {
+	if s.level > fsm.MinLevel && !AllHaveLevel(s.node, s.level) {
+		return nil, fmt.Errorf("%w: the %s", fsm.ErrTooNew, s.kind)
+	}
+	if s.valid != nil && !s.valid(value) {
+		return nil, Invalidf("the %s is incomplete or has an invalid field", s.kind)
+	}
+
 	b, err := proto.Marshal(value)
 	if err != nil {
 		return nil, Invalidf("the %s: %v", s.kind, err)

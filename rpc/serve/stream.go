@@ -22,6 +22,9 @@ func (t *Table) Stream(method string, st grpc.ServerStream) error {
 	ctx, cancel := WhileValid(st.Context())
 	defer cancel()
 	_, err := o.around(ctx, nil, func(ctx context.Context) (proto.Message, error) {
+		if err := o.checkLevel(); err != nil {
+			return nil, err
+		}
 		return nil, o.stream(guardedStream{StreamWith(ctx, st), o, access.From(ctx)})
 	})
 	if errors.Is(context.Cause(ctx), errCredentialEnded) {

@@ -32,7 +32,8 @@ type Table struct {
 	all     []*operation
 	hook    Hook
 	opened  []*Service
-	adding  sync.RWMutex // held by Add while it changes methods, which Env.API may already read
+	byArea  map[access.Area]*Service // of the data types
+	adding  sync.RWMutex             // held by Add while it changes methods, which Env.API may already read
 }
 
 // operation is an Op with its data type.
@@ -65,6 +66,7 @@ type Operations struct {
 // Open opens the services of all data types.
 func Open(env Env, types ...Type) (*Table, error) {
 	t := &Table{node: env.Node, log: cmp.Or(env.Log, slog.New(slog.DiscardHandler)), tracer: env.Tracer, methods: make(map[string]*operation), types: make(map[uint32]*Operations)}
+	t.byArea = make(map[access.Area]*Service)
 	env.API, env.Table, env.Types = API(t), t, types
 	for i := range types {
 		if err := t.Add(env, &types[i]); err != nil {
@@ -89,6 +91,9 @@ func (t *Table) Add(env Env, typ *Type) error {
 	t.adding.Lock()
 	defer t.adding.Unlock()
 	t.opened = append(t.opened, s)
+	if typ.isData() && typ.ID() != 0 {
+		t.byArea[typ.Area] = s
+	}
 	f := &Operations{
 		Name: typ.State.Name, Area: typ.Area, table: t, id: typ.State.ID, state: typ.State,
 		ops: make(map[uint32]*operation), names: make(map[uint32]string), batch: s.Batch, redeem: s.Redeem,
@@ -210,6 +215,9 @@ func (f *Operations) SpanName(number uint32) string { return f.ops[number].spanN
 // Services returns the opened services, which may have metrics and functions for shutdown.
 func (t *Table) Services() []*Service { return t.opened }
 
+// ServiceOf returns the service of a data type, or nil.
+func (t *Table) ServiceOf(area access.Area) *Service { return t.byArea[area] }
+
 // Caps returns the caps of all services.
 func (t *Table) Caps() (caps []Cap) {
 	for _, s := range t.opened {
@@ -307,6 +315,11 @@ func (o *operation) known() error {
 	if o.rule.Area != access.Cluster && o.of.table.node.Topology() == nil {
 		return ErrNoTopology
 	}
+	return o.checkLevel()
+}
+
+// checkLevel returns an error until all members of the cluster have the feature level of the operation.
+func (o *operation) checkLevel() error {
 	if o.Level > 0 && !AllHaveLevel(o.of.table.node, o.Level) {
 		return fmt.Errorf("%w: %s", fsm.ErrTooNew, o.Method)
 	}
@@ -330,7 +343,12 @@ func (t *Table) Handlers() map[string]Handler {
 			continue
 		}
 		handlers[o.Method] = func(w http.ResponseWriter, r *http.Request) error {
-			_, err := o.guard(r.Context(), r, func(ctx context.Context) (proto.Message, error) { return nil, o.http(w, r.WithContext(ctx)) })
+			_, err := o.guard(r.Context(), r, func(ctx context.Context) (proto.Message, error) {
+				if err := o.checkLevel(); err != nil {
+					return nil, err
+				}
+				return nil, o.http(w, r.WithContext(ctx))
+			})
 			return err
 		}
 	}

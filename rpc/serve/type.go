@@ -49,6 +49,8 @@ type Type struct {
 	Intakes []string
 	// Settings are the kinds of settings that it keeps in the catalog.
 	Settings []AnySettingKind
+	// PausedByLoad is true if State.Load pauses restored work, so that the type does not use AwaitDeliveries.
+	PausedByLoad bool
 	// Metrics are needed if the names of its metrics do not begin with holdfast_AREA_, or if tenants may see some series.
 	Metrics []MetricFamily
 	// Options returns the defaults of its flags and listeners. It is nil if the type has none.
@@ -168,6 +170,11 @@ type Service struct {
 	// it returns what it has found so far. Both are optional.
 	Caps    []Cap
 	Effects func(ctx context.Context, by func(principal string) bool) ([]Effect, error)
+	// HeldWork lists what would go on if the type were resumed after a restore. With an error, it returns what it has found
+	// so far. Types that call other services need it.
+	HeldWork func(context.Context) ([]HeldWork, error)
+	// RotateSigningKey is ticket.Keeper.Rotate, for types that sign tickets.
+	RotateSigningKey func(ctx context.Context, revokePrevious bool) (rotated bool, _ error)
 	// Findings returns what the cluster's health should mention about this node. It must not wait for other nodes, and is
 	// optional.
 	Findings func() []Finding
@@ -281,6 +288,8 @@ type Effect struct {
 	// By is the name of the principal.
 	By     string
 	Paused bool
-	// Pause is nil if the effect can only be deleted. It needs the role Admin.
+	// Pause stops the effect. It needs the role Admin.
 	Pause func(context.Context) error
+	// Cancels is true if the effect cannot be resumed after Pause.
+	Cancels bool
 }

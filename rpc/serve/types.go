@@ -15,8 +15,8 @@ import (
 // Types is a list of declarations. Its methods derive what the rest of the program needs to know about them.
 type Types []Type
 
-// id returns the number under which the data of a type is stored, or 0 if it has none.
-func (t *Type) id() uint8 {
+// ID returns the number under which the data of a type is stored, or 0 if it has none.
+func (t *Type) ID() uint8 {
 	id := cmp.Or(t.State.ID, t.Catalog.ID)
 	if id == 0 && len(t.Settings) > 0 {
 		return catalog.TypeID
@@ -105,8 +105,8 @@ func (all Types) Parts() (parts Parts) {
 		if !t.isData() && t.Catalog.ID != 0 { // the audit log and approvals share an area
 			name = t.Catalog.Name
 		}
-		if t.id() != 0 {
-			parts = append(parts, Part{name, t.id()})
+		if t.ID() != 0 {
+			parts = append(parts, Part{name, t.ID()})
 		}
 	}
 	slices.SortFunc(parts, func(a, b Part) int { return cmp.Compare(a.ID, b.ID) })
@@ -145,7 +145,7 @@ func (parts Parts) IDs(names []string) (ids []uint8, _ error) {
 func (all Types) SettingOwners() (owners catalog.Owners) {
 	for _, t := range all {
 		for _, kind := range t.Settings {
-			owners = append(owners, catalog.SettingOwner{Kind: kind.Kind(), TypeID: t.id()})
+			owners = append(owners, catalog.SettingOwner{Kind: kind.Kind(), TypeID: t.ID()})
 		}
 	}
 	return owners
@@ -161,6 +161,16 @@ func (all Types) SettingKind(name string) AnySettingKind {
 		}
 	}
 	return nil
+}
+
+// settingLevel returns the feature level of the type that declares a kind of settings.
+func (all Types) settingLevel(name string) int {
+	for _, t := range all {
+		if slices.ContainsFunc(t.Settings, func(kind AnySettingKind) bool { return kind.Kind() == name }) {
+			return t.level()
+		}
+	}
+	return 0
 }
 
 // MetricFamily describes some metrics of a data type. Callers who may read its whole area may see them.

@@ -49,6 +49,8 @@ type Manifest struct {
 	// Version is the version of the node that made the backup. Level is the feature level of its cluster.
 	Version string `json:"version"`
 	Level   int    `json:"level"`
+	// Bucket is the cluster's --bucket. It is empty if there was none, and in backups of nodes below feature level 14.
+	Bucket string `json:"bucket,omitempty"`
 	// Encryption is nil for a plain backup.
 	Encryption *Encryption `json:"encryption,omitempty"`
 	Shards     []Shard     `json:"shards"`
@@ -146,8 +148,8 @@ func decodeManifest(text []byte) (*Manifest, *envelope, error) {
 
 // check returns an error unless a cluster could have made the manifest.
 func (m *Manifest) check() error {
-	if !printable(m.ID + m.ClusterID + m.Version) {
-		return errors.New("invalid id or version")
+	if !printable(m.ID + m.ClusterID + m.Version + m.Bucket) {
+		return errors.New("invalid id, version or bucket")
 	}
 	if !m.complete() {
 		return errors.New("it does not have the catalog and each slot exactly once")

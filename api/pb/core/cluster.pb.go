@@ -1621,6 +1621,95 @@ func (x *SplitShardResponse) GetFinished() bool {
 	return false
 }
 
+type FinalizeUpgradeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinalizeUpgradeRequest) Reset() {
+	*x = FinalizeUpgradeRequest{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeUpgradeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeUpgradeRequest) ProtoMessage() {}
+
+func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
+func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{24}
+}
+
+type FinalizeUpgradeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The feature level of the cluster before and after the call.
+	PreviousLevel uint32 `protobuf:"varint,1,opt,name=previous_level,json=previousLevel,proto3" json:"previous_level,omitempty"`
+	Level         uint32 `protobuf:"varint,2,opt,name=level,proto3" json:"level,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinalizeUpgradeResponse) Reset() {
+	*x = FinalizeUpgradeResponse{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeUpgradeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeUpgradeResponse) ProtoMessage() {}
+
+func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
+func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *FinalizeUpgradeResponse) GetPreviousLevel() uint32 {
+	if x != nil {
+		return x.PreviousLevel
+	}
+	return 0
+}
+
+func (x *FinalizeUpgradeResponse) GetLevel() uint32 {
+	if x != nil {
+		return x.Level
+	}
+	return 0
+}
+
 type ResetTimeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only check the request and list the shards, without changing anything.
@@ -1631,7 +1720,7 @@ type ResetTimeRequest struct {
 
 func (x *ResetTimeRequest) Reset() {
 	*x = ResetTimeRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[24]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1643,7 +1732,7 @@ func (x *ResetTimeRequest) String() string {
 func (*ResetTimeRequest) ProtoMessage() {}
 
 func (x *ResetTimeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[24]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1656,7 +1745,7 @@ func (x *ResetTimeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetTimeRequest.ProtoReflect.Descriptor instead.
 func (*ResetTimeRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ResetTimeRequest) GetDryRun() bool {
@@ -1678,7 +1767,7 @@ type ResetTimeResponse struct {
 
 func (x *ResetTimeResponse) Reset() {
 	*x = ResetTimeResponse{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[25]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1690,7 +1779,7 @@ func (x *ResetTimeResponse) String() string {
 func (*ResetTimeResponse) ProtoMessage() {}
 
 func (x *ResetTimeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[25]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1703,7 +1792,7 @@ func (x *ResetTimeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetTimeResponse.ProtoReflect.Descriptor instead.
 func (*ResetTimeResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ResetTimeResponse) GetNow() *timestamppb.Timestamp {
@@ -1731,7 +1820,7 @@ type ShardTime struct {
 
 func (x *ShardTime) Reset() {
 	*x = ShardTime{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[26]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1743,7 +1832,7 @@ func (x *ShardTime) String() string {
 func (*ShardTime) ProtoMessage() {}
 
 func (x *ShardTime) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[26]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1756,7 +1845,7 @@ func (x *ShardTime) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardTime.ProtoReflect.Descriptor instead.
 func (*ShardTime) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShardTime) GetShard() uint32 {
@@ -1910,7 +1999,11 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"split_slot\x18\x04 \x01(\rR\tsplitSlot\x12\x1b\n" +
 	"\tlast_slot\x18\x05 \x01(\rR\blastSlot\x12\x1a\n" +
-	"\bfinished\x18\x06 \x01(\bR\bfinished\"+\n" +
+	"\bfinished\x18\x06 \x01(\bR\bfinished\"\x18\n" +
+	"\x16FinalizeUpgradeRequest\"V\n" +
+	"\x17FinalizeUpgradeResponse\x12%\n" +
+	"\x0eprevious_level\x18\x01 \x01(\rR\rpreviousLevel\x12\x14\n" +
+	"\x05level\x18\x02 \x01(\rR\x05level\"+\n" +
 	"\x10ResetTimeRequest\x12\x17\n" +
 	"\adry_run\x18\x01 \x01(\bR\x06dryRun\"q\n" +
 	"\x11ResetTimeResponse\x12,\n" +
@@ -1918,8 +2011,7 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x06shards\x18\x02 \x03(\v2\x16.holdfast.v1.ShardTimeR\x06shards\"9\n" +
 	"\tShardTime\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
-	"\x06offset\x18\x02 \x01(\x01R\x06offset2\xe9\n" +
-	"\n" +
+	"\x06offset\x18\x02 \x01(\x01R\x06offset2\xed\v\n" +
 	"\aCluster\x12h\n" +
 	"\x06Status\x12!.holdfast.v1.ClusterStatusRequest\x1a\".holdfast.v1.ClusterStatusResponse\"\x17\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/cluster\x12g\n" +
 	"\x06Health\x12!.holdfast.v1.ClusterHealthRequest\x1a\x1a.holdfast.v1.ClusterHealth\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/cluster/health\x12o\n" +
@@ -1934,7 +2026,8 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"SplitShard\x12\x1e.holdfast.v1.SplitShardRequest\x1a\x1f.holdfast.v1.SplitShardResponse\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/shards/{shard}/split\x12z\n" +
 	"\tSkipEntry\x12\x1d.holdfast.v1.SkipEntryRequest\x1a\x1e.holdfast.v1.SkipEntryResponse\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/cluster/shards/{shard}/skip\x12q\n" +
-	"\tResetTime\x12\x1d.holdfast.v1.ResetTimeRequest\x1a\x1e.holdfast.v1.ResetTimeResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/cluster/reset-timeB1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
+	"\tResetTime\x12\x1d.holdfast.v1.ResetTimeRequest\x1a\x1e.holdfast.v1.ResetTimeResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/cluster/reset-time\x12\x81\x01\n" +
+	"\x0fFinalizeUpgrade\x12#.holdfast.v1.FinalizeUpgradeRequest\x1a$.holdfast.v1.FinalizeUpgradeResponse\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/api/v1/cluster/finalizeB1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
 
 var (
 	file_holdfast_v1_cluster_proto_rawDescOnce sync.Once
@@ -1948,52 +2041,54 @@ func file_holdfast_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_holdfast_v1_cluster_proto_rawDescData
 }
 
-var file_holdfast_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_holdfast_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_holdfast_v1_cluster_proto_goTypes = []any{
-	(*ClusterStatusRequest)(nil),   // 0: holdfast.v1.ClusterStatusRequest
-	(*ClusterStatusResponse)(nil),  // 1: holdfast.v1.ClusterStatusResponse
-	(*ClusterSettings)(nil),        // 2: holdfast.v1.ClusterSettings
-	(*ClusterHealthRequest)(nil),   // 3: holdfast.v1.ClusterHealthRequest
-	(*ClusterHealth)(nil),          // 4: holdfast.v1.ClusterHealth
-	(*HealthFinding)(nil),          // 5: holdfast.v1.HealthFinding
-	(*ShardStatus)(nil),            // 6: holdfast.v1.ShardStatus
-	(*ReplicaStatus)(nil),          // 7: holdfast.v1.ReplicaStatus
-	(*ClusterEventsRequest)(nil),   // 8: holdfast.v1.ClusterEventsRequest
-	(*ClusterEventsResponse)(nil),  // 9: holdfast.v1.ClusterEventsResponse
-	(*ClusterEvent)(nil),           // 10: holdfast.v1.ClusterEvent
-	(*DrainRequest)(nil),           // 11: holdfast.v1.DrainRequest
-	(*UndrainRequest)(nil),         // 12: holdfast.v1.UndrainRequest
-	(*RemoveNodeRequest)(nil),      // 13: holdfast.v1.RemoveNodeRequest
-	(*PlanRequest)(nil),            // 14: holdfast.v1.PlanRequest
-	(*ConfigureRequest)(nil),       // 15: holdfast.v1.ConfigureRequest
-	(*PlacementPlan)(nil),          // 16: holdfast.v1.PlacementPlan
-	(*PlacementStep)(nil),          // 17: holdfast.v1.PlacementStep
-	(*TransferLeaderRequest)(nil),  // 18: holdfast.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil), // 19: holdfast.v1.TransferLeaderResponse
-	(*SkipEntryRequest)(nil),       // 20: holdfast.v1.SkipEntryRequest
-	(*SkipEntryResponse)(nil),      // 21: holdfast.v1.SkipEntryResponse
-	(*SplitShardRequest)(nil),      // 22: holdfast.v1.SplitShardRequest
-	(*SplitShardResponse)(nil),     // 23: holdfast.v1.SplitShardResponse
-	(*ResetTimeRequest)(nil),       // 24: holdfast.v1.ResetTimeRequest
-	(*ResetTimeResponse)(nil),      // 25: holdfast.v1.ResetTimeResponse
-	(*ShardTime)(nil),              // 26: holdfast.v1.ShardTime
-	(*NodeInfo)(nil),               // 27: holdfast.v1.NodeInfo
-	(*ShardInfo)(nil),              // 28: holdfast.v1.ShardInfo
-	(*timestamppb.Timestamp)(nil),  // 29: google.protobuf.Timestamp
+	(*ClusterStatusRequest)(nil),    // 0: holdfast.v1.ClusterStatusRequest
+	(*ClusterStatusResponse)(nil),   // 1: holdfast.v1.ClusterStatusResponse
+	(*ClusterSettings)(nil),         // 2: holdfast.v1.ClusterSettings
+	(*ClusterHealthRequest)(nil),    // 3: holdfast.v1.ClusterHealthRequest
+	(*ClusterHealth)(nil),           // 4: holdfast.v1.ClusterHealth
+	(*HealthFinding)(nil),           // 5: holdfast.v1.HealthFinding
+	(*ShardStatus)(nil),             // 6: holdfast.v1.ShardStatus
+	(*ReplicaStatus)(nil),           // 7: holdfast.v1.ReplicaStatus
+	(*ClusterEventsRequest)(nil),    // 8: holdfast.v1.ClusterEventsRequest
+	(*ClusterEventsResponse)(nil),   // 9: holdfast.v1.ClusterEventsResponse
+	(*ClusterEvent)(nil),            // 10: holdfast.v1.ClusterEvent
+	(*DrainRequest)(nil),            // 11: holdfast.v1.DrainRequest
+	(*UndrainRequest)(nil),          // 12: holdfast.v1.UndrainRequest
+	(*RemoveNodeRequest)(nil),       // 13: holdfast.v1.RemoveNodeRequest
+	(*PlanRequest)(nil),             // 14: holdfast.v1.PlanRequest
+	(*ConfigureRequest)(nil),        // 15: holdfast.v1.ConfigureRequest
+	(*PlacementPlan)(nil),           // 16: holdfast.v1.PlacementPlan
+	(*PlacementStep)(nil),           // 17: holdfast.v1.PlacementStep
+	(*TransferLeaderRequest)(nil),   // 18: holdfast.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),  // 19: holdfast.v1.TransferLeaderResponse
+	(*SkipEntryRequest)(nil),        // 20: holdfast.v1.SkipEntryRequest
+	(*SkipEntryResponse)(nil),       // 21: holdfast.v1.SkipEntryResponse
+	(*SplitShardRequest)(nil),       // 22: holdfast.v1.SplitShardRequest
+	(*SplitShardResponse)(nil),      // 23: holdfast.v1.SplitShardResponse
+	(*FinalizeUpgradeRequest)(nil),  // 24: holdfast.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil), // 25: holdfast.v1.FinalizeUpgradeResponse
+	(*ResetTimeRequest)(nil),        // 26: holdfast.v1.ResetTimeRequest
+	(*ResetTimeResponse)(nil),       // 27: holdfast.v1.ResetTimeResponse
+	(*ShardTime)(nil),               // 28: holdfast.v1.ShardTime
+	(*NodeInfo)(nil),                // 29: holdfast.v1.NodeInfo
+	(*ShardInfo)(nil),               // 30: holdfast.v1.ShardInfo
+	(*timestamppb.Timestamp)(nil),   // 31: google.protobuf.Timestamp
 }
 var file_holdfast_v1_cluster_proto_depIdxs = []int32{
-	27, // 0: holdfast.v1.ClusterStatusResponse.nodes:type_name -> holdfast.v1.NodeInfo
+	29, // 0: holdfast.v1.ClusterStatusResponse.nodes:type_name -> holdfast.v1.NodeInfo
 	6,  // 1: holdfast.v1.ClusterStatusResponse.shards:type_name -> holdfast.v1.ShardStatus
 	4,  // 2: holdfast.v1.ClusterStatusResponse.health:type_name -> holdfast.v1.ClusterHealth
 	2,  // 3: holdfast.v1.ClusterStatusResponse.settings:type_name -> holdfast.v1.ClusterSettings
 	5,  // 4: holdfast.v1.ClusterHealth.findings:type_name -> holdfast.v1.HealthFinding
-	28, // 5: holdfast.v1.ShardStatus.info:type_name -> holdfast.v1.ShardInfo
+	30, // 5: holdfast.v1.ShardStatus.info:type_name -> holdfast.v1.ShardInfo
 	7,  // 6: holdfast.v1.ShardStatus.replicas:type_name -> holdfast.v1.ReplicaStatus
 	10, // 7: holdfast.v1.ClusterEventsResponse.events:type_name -> holdfast.v1.ClusterEvent
-	29, // 8: holdfast.v1.ClusterEvent.at:type_name -> google.protobuf.Timestamp
+	31, // 8: holdfast.v1.ClusterEvent.at:type_name -> google.protobuf.Timestamp
 	17, // 9: holdfast.v1.PlacementPlan.steps:type_name -> holdfast.v1.PlacementStep
-	29, // 10: holdfast.v1.ResetTimeResponse.now:type_name -> google.protobuf.Timestamp
-	26, // 11: holdfast.v1.ResetTimeResponse.shards:type_name -> holdfast.v1.ShardTime
+	31, // 10: holdfast.v1.ResetTimeResponse.now:type_name -> google.protobuf.Timestamp
+	28, // 11: holdfast.v1.ResetTimeResponse.shards:type_name -> holdfast.v1.ShardTime
 	0,  // 12: holdfast.v1.Cluster.Status:input_type -> holdfast.v1.ClusterStatusRequest
 	3,  // 13: holdfast.v1.Cluster.Health:input_type -> holdfast.v1.ClusterHealthRequest
 	8,  // 14: holdfast.v1.Cluster.Events:input_type -> holdfast.v1.ClusterEventsRequest
@@ -2005,21 +2100,23 @@ var file_holdfast_v1_cluster_proto_depIdxs = []int32{
 	18, // 20: holdfast.v1.Cluster.TransferLeader:input_type -> holdfast.v1.TransferLeaderRequest
 	22, // 21: holdfast.v1.Cluster.SplitShard:input_type -> holdfast.v1.SplitShardRequest
 	20, // 22: holdfast.v1.Cluster.SkipEntry:input_type -> holdfast.v1.SkipEntryRequest
-	24, // 23: holdfast.v1.Cluster.ResetTime:input_type -> holdfast.v1.ResetTimeRequest
-	1,  // 24: holdfast.v1.Cluster.Status:output_type -> holdfast.v1.ClusterStatusResponse
-	4,  // 25: holdfast.v1.Cluster.Health:output_type -> holdfast.v1.ClusterHealth
-	9,  // 26: holdfast.v1.Cluster.Events:output_type -> holdfast.v1.ClusterEventsResponse
-	16, // 27: holdfast.v1.Cluster.Drain:output_type -> holdfast.v1.PlacementPlan
-	16, // 28: holdfast.v1.Cluster.Undrain:output_type -> holdfast.v1.PlacementPlan
-	16, // 29: holdfast.v1.Cluster.RemoveNode:output_type -> holdfast.v1.PlacementPlan
-	16, // 30: holdfast.v1.Cluster.Plan:output_type -> holdfast.v1.PlacementPlan
-	16, // 31: holdfast.v1.Cluster.Configure:output_type -> holdfast.v1.PlacementPlan
-	19, // 32: holdfast.v1.Cluster.TransferLeader:output_type -> holdfast.v1.TransferLeaderResponse
-	23, // 33: holdfast.v1.Cluster.SplitShard:output_type -> holdfast.v1.SplitShardResponse
-	21, // 34: holdfast.v1.Cluster.SkipEntry:output_type -> holdfast.v1.SkipEntryResponse
-	25, // 35: holdfast.v1.Cluster.ResetTime:output_type -> holdfast.v1.ResetTimeResponse
-	24, // [24:36] is the sub-list for method output_type
-	12, // [12:24] is the sub-list for method input_type
+	26, // 23: holdfast.v1.Cluster.ResetTime:input_type -> holdfast.v1.ResetTimeRequest
+	24, // 24: holdfast.v1.Cluster.FinalizeUpgrade:input_type -> holdfast.v1.FinalizeUpgradeRequest
+	1,  // 25: holdfast.v1.Cluster.Status:output_type -> holdfast.v1.ClusterStatusResponse
+	4,  // 26: holdfast.v1.Cluster.Health:output_type -> holdfast.v1.ClusterHealth
+	9,  // 27: holdfast.v1.Cluster.Events:output_type -> holdfast.v1.ClusterEventsResponse
+	16, // 28: holdfast.v1.Cluster.Drain:output_type -> holdfast.v1.PlacementPlan
+	16, // 29: holdfast.v1.Cluster.Undrain:output_type -> holdfast.v1.PlacementPlan
+	16, // 30: holdfast.v1.Cluster.RemoveNode:output_type -> holdfast.v1.PlacementPlan
+	16, // 31: holdfast.v1.Cluster.Plan:output_type -> holdfast.v1.PlacementPlan
+	16, // 32: holdfast.v1.Cluster.Configure:output_type -> holdfast.v1.PlacementPlan
+	19, // 33: holdfast.v1.Cluster.TransferLeader:output_type -> holdfast.v1.TransferLeaderResponse
+	23, // 34: holdfast.v1.Cluster.SplitShard:output_type -> holdfast.v1.SplitShardResponse
+	21, // 35: holdfast.v1.Cluster.SkipEntry:output_type -> holdfast.v1.SkipEntryResponse
+	27, // 36: holdfast.v1.Cluster.ResetTime:output_type -> holdfast.v1.ResetTimeResponse
+	25, // 37: holdfast.v1.Cluster.FinalizeUpgrade:output_type -> holdfast.v1.FinalizeUpgradeResponse
+	25, // [25:38] is the sub-list for method output_type
+	12, // [12:25] is the sub-list for method input_type
 	12, // [12:12] is the sub-list for extension type_name
 	12, // [12:12] is the sub-list for extension extendee
 	0,  // [0:12] is the sub-list for field type_name
@@ -2042,7 +2139,7 @@ func file_holdfast_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_cluster_proto_rawDesc), len(file_holdfast_v1_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,18 +19,19 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Cluster_Status_FullMethodName         = "/holdfast.v1.Cluster/Status"
-	Cluster_Health_FullMethodName         = "/holdfast.v1.Cluster/Health"
-	Cluster_Events_FullMethodName         = "/holdfast.v1.Cluster/Events"
-	Cluster_Drain_FullMethodName          = "/holdfast.v1.Cluster/Drain"
-	Cluster_Undrain_FullMethodName        = "/holdfast.v1.Cluster/Undrain"
-	Cluster_RemoveNode_FullMethodName     = "/holdfast.v1.Cluster/RemoveNode"
-	Cluster_Plan_FullMethodName           = "/holdfast.v1.Cluster/Plan"
-	Cluster_Configure_FullMethodName      = "/holdfast.v1.Cluster/Configure"
-	Cluster_TransferLeader_FullMethodName = "/holdfast.v1.Cluster/TransferLeader"
-	Cluster_SplitShard_FullMethodName     = "/holdfast.v1.Cluster/SplitShard"
-	Cluster_SkipEntry_FullMethodName      = "/holdfast.v1.Cluster/SkipEntry"
-	Cluster_ResetTime_FullMethodName      = "/holdfast.v1.Cluster/ResetTime"
+	Cluster_Status_FullMethodName          = "/holdfast.v1.Cluster/Status"
+	Cluster_Health_FullMethodName          = "/holdfast.v1.Cluster/Health"
+	Cluster_Events_FullMethodName          = "/holdfast.v1.Cluster/Events"
+	Cluster_Drain_FullMethodName           = "/holdfast.v1.Cluster/Drain"
+	Cluster_Undrain_FullMethodName         = "/holdfast.v1.Cluster/Undrain"
+	Cluster_RemoveNode_FullMethodName      = "/holdfast.v1.Cluster/RemoveNode"
+	Cluster_Plan_FullMethodName            = "/holdfast.v1.Cluster/Plan"
+	Cluster_Configure_FullMethodName       = "/holdfast.v1.Cluster/Configure"
+	Cluster_TransferLeader_FullMethodName  = "/holdfast.v1.Cluster/TransferLeader"
+	Cluster_SplitShard_FullMethodName      = "/holdfast.v1.Cluster/SplitShard"
+	Cluster_SkipEntry_FullMethodName       = "/holdfast.v1.Cluster/SkipEntry"
+	Cluster_ResetTime_FullMethodName       = "/holdfast.v1.Cluster/ResetTime"
+	Cluster_FinalizeUpgrade_FullMethodName = "/holdfast.v1.Cluster/FinalizeUpgrade"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -84,6 +85,9 @@ type ClusterClient interface {
 	// What has expired stays expired, and no schedule fires twice. A shard whose time goes back serves no requests until it has
 	// changed its rows; Health shows that. It is refused while clocks differ or a shard has no leader, and can be repeated.
 	ResetTime(ctx context.Context, in *ResetTimeRequest, opts ...grpc.CallOption) (*ResetTimeResponse, error)
+	// FinalizeUpgrade raises the feature level of a cluster whose nodes run with --hold-upgrade. Afterwards, older versions
+	// cannot use its data. It fails unless all members are up and run the new version, and can be repeated.
+	FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error)
 }
 
 type clusterClient struct {
@@ -214,6 +218,16 @@ func (c *clusterClient) ResetTime(ctx context.Context, in *ResetTimeRequest, opt
 	return out, nil
 }
 
+func (c *clusterClient) FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FinalizeUpgradeResponse)
+	err := c.cc.Invoke(ctx, Cluster_FinalizeUpgrade_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ClusterServer is the server API for Cluster service.
 // All implementations must embed UnimplementedClusterServer
 // for forward compatibility.
@@ -265,6 +279,9 @@ type ClusterServer interface {
 	// What has expired stays expired, and no schedule fires twice. A shard whose time goes back serves no requests until it has
 	// changed its rows; Health shows that. It is refused while clocks differ or a shard has no leader, and can be repeated.
 	ResetTime(context.Context, *ResetTimeRequest) (*ResetTimeResponse, error)
+	// FinalizeUpgrade raises the feature level of a cluster whose nodes run with --hold-upgrade. Afterwards, older versions
+	// cannot use its data. It fails unless all members are up and run the new version, and can be repeated.
+	FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }
 
@@ -310,6 +327,9 @@ func (UnimplementedClusterServer) SkipEntry(context.Context, *SkipEntryRequest) 
 }
 func (UnimplementedClusterServer) ResetTime(context.Context, *ResetTimeRequest) (*ResetTimeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ResetTime not implemented")
+}
+func (UnimplementedClusterServer) FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FinalizeUpgrade not implemented")
 }
 func (UnimplementedClusterServer) mustEmbedUnimplementedClusterServer() {}
 func (UnimplementedClusterServer) testEmbeddedByValue()                 {}
@@ -548,6 +568,24 @@ func _Cluster_ResetTime_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_FinalizeUpgrade_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FinalizeUpgradeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).FinalizeUpgrade(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_FinalizeUpgrade_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).FinalizeUpgrade(ctx, req.(*FinalizeUpgradeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Cluster_ServiceDesc is the grpc.ServiceDesc for Cluster service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -602,6 +640,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ResetTime",
 			Handler:    _Cluster_ResetTime_Handler,
+		},
+		{
+			MethodName: "FinalizeUpgrade",
+			Handler:    _Cluster_FinalizeUpgrade_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -51,6 +51,8 @@ type FileSpace struct {
 	WebhookUrl string `protobuf:"bytes,12,opt,name=webhook_url,json=webhookUrl,proto3" json:"webhook_url,omitempty"`
 	// Signs these events: whsec_ and 24 to 64 bytes in base64. It is never returned, and stays if it is left out.
 	WebhookSecret string `protobuf:"bytes,13,opt,name=webhook_secret,json=webhookSecret,proto3" json:"webhook_secret,omitempty"`
+	// Output only: key revoke --pause has paused the webhook. Its events wait until the space is stored again.
+	WebhookPaused bool `protobuf:"varint,20,opt,name=webhook_paused,json=webhookPaused,proto3" json:"webhook_paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -174,6 +176,13 @@ func (x *FileSpace) GetWebhookSecret() string {
 		return x.WebhookSecret
 	}
 	return ""
+}
+
+func (x *FileSpace) GetWebhookPaused() bool {
+	if x != nil {
+		return x.WebhookPaused
+	}
+	return false
 }
 
 // ImageSize describes a derived image. It fits into width and height, keeps its proportions, and is never enlarged.
@@ -1845,56 +1854,11 @@ func (x *StoredFileSpace) GetEpoch() string {
 	return ""
 }
 
-// StoredFileKey signs tickets and secret URLs. It is not a part of the API.
-type StoredFileKey struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StoredFileKey) Reset() {
-	*x = StoredFileKey{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StoredFileKey) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StoredFileKey) ProtoMessage() {}
-
-func (x *StoredFileKey) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StoredFileKey.ProtoReflect.Descriptor instead.
-func (*StoredFileKey) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{24}
-}
-
-func (x *StoredFileKey) GetKey() []byte {
-	if x != nil {
-		return x.Key
-	}
-	return nil
-}
-
 var File_holdfast_files_v1_files_proto protoreflect.FileDescriptor
 
 const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xdf\x03\n" +
+	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x86\x04\n" +
 	"\tFileSpace\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12!\n" +
 	"\tmax_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01R\bmaxBytes\x12%\n" +
@@ -1912,7 +1876,8 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"expireDays\x12%\n" +
 	"\vwebhook_url\x18\f \x01(\tB\x04\x88\xc3$\x05R\n" +
 	"webhookUrl\x12%\n" +
-	"\x0ewebhook_secret\x18\r \x01(\tR\rwebhookSecret\"}\n" +
+	"\x0ewebhook_secret\x18\r \x01(\tR\rwebhookSecret\x12%\n" +
+	"\x0ewebhook_paused\x18\x14 \x01(\bR\rwebhookPaused\"}\n" +
 	"\tImageSize\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\x1a\n" +
 	"\x05width\x18\x02 \x01(\rB\x04\x88\xc3$\x01R\x05width\x12\x1c\n" +
@@ -2057,9 +2022,7 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x05space\x18\x01 \x01(\v2\x1c.holdfast.files.v1.FileSpaceR\x05space\x12#\n" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x14\n" +
-	"\x05epoch\x18\x04 \x01(\tR\x05epoch\"!\n" +
-	"\rStoredFileKey\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key2\xf0\f\n" +
+	"\x05epoch\x18\x04 \x01(\tR\x05epoch2\xf0\f\n" +
 	"\x05Files\x12i\n" +
 	"\bPutSpace\x12\x1c.holdfast.files.v1.FileSpace\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\x1a\x16/api/v1/spaces/{space}\x12m\n" +
 	"\bGetSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileSpace\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/spaces/{space}\x12s\n" +
@@ -2092,7 +2055,7 @@ func file_holdfast_files_v1_files_proto_rawDescGZIP() []byte {
 	return file_holdfast_files_v1_files_proto_rawDescData
 }
 
-var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_holdfast_files_v1_files_proto_goTypes = []any{
 	(*FileSpace)(nil),              // 0: holdfast.files.v1.FileSpace
 	(*ImageSize)(nil),              // 1: holdfast.files.v1.ImageSize
@@ -2118,31 +2081,30 @@ var file_holdfast_files_v1_files_proto_goTypes = []any{
 	(*FileShare)(nil),              // 21: holdfast.files.v1.FileShare
 	(*FileStepReport)(nil),         // 22: holdfast.files.v1.FileStepReport
 	(*StoredFileSpace)(nil),        // 23: holdfast.files.v1.StoredFileSpace
-	(*StoredFileKey)(nil),          // 24: holdfast.files.v1.StoredFileKey
-	nil,                            // 25: holdfast.files.v1.FileInfo.MetadataEntry
-	nil,                            // 26: holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	nil,                            // 27: holdfast.files.v1.FileStepReport.MetadataEntry
-	(*timestamppb.Timestamp)(nil),  // 28: google.protobuf.Timestamp
+	nil,                            // 24: holdfast.files.v1.FileInfo.MetadataEntry
+	nil,                            // 25: holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	nil,                            // 26: holdfast.files.v1.FileStepReport.MetadataEntry
+	(*timestamppb.Timestamp)(nil),  // 27: google.protobuf.Timestamp
 }
 var file_holdfast_files_v1_files_proto_depIdxs = []int32{
 	1,  // 0: holdfast.files.v1.FileSpace.images:type_name -> holdfast.files.v1.ImageSize
 	0,  // 1: holdfast.files.v1.ListFileSpacesResponse.spaces:type_name -> holdfast.files.v1.FileSpace
 	7,  // 2: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
 	8,  // 3: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
-	28, // 4: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
+	27, // 4: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
 	14, // 5: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
 	16, // 6: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
 	17, // 7: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
-	25, // 8: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
+	24, // 8: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
 	21, // 9: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
-	28, // 10: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
-	28, // 11: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
-	28, // 12: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
-	26, // 13: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	28, // 14: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
-	28, // 15: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
-	28, // 16: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
-	27, // 17: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
+	27, // 10: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
+	27, // 11: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
+	27, // 12: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
+	25, // 13: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	27, // 14: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
+	27, // 15: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
+	27, // 16: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
+	26, // 17: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
 	0,  // 18: holdfast.files.v1.StoredFileSpace.space:type_name -> holdfast.files.v1.FileSpace
 	0,  // 19: holdfast.files.v1.Files.PutSpace:input_type -> holdfast.files.v1.FileSpace
 	2,  // 20: holdfast.files.v1.Files.GetSpace:input_type -> holdfast.files.v1.FileSpaceRequest
@@ -2191,7 +2153,7 @@ func file_holdfast_files_v1_files_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_files_v1_files_proto_rawDesc), len(file_holdfast_files_v1_files_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1607,7 +1607,9 @@ type MetricReceiver struct {
 	// Up to 16 labels that each alert gets, for example to tell databases apart.
 	Labels map[string]string `protobuf:"bytes,5,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Only in answers: the principal that has put it last.
-	Author        string `protobuf:"bytes,6,opt,name=author,proto3" json:"author,omitempty"`
+	Author string `protobuf:"bytes,6,opt,name=author,proto3" json:"author,omitempty"`
+	// Output only: key revoke --pause has paused the receiver. It gets no alerts until it is stored again.
+	Paused        bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1682,6 +1684,13 @@ func (x *MetricReceiver) GetAuthor() string {
 		return x.Author
 	}
 	return ""
+}
+
+func (x *MetricReceiver) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
 }
 
 type MetricReceiverRequest struct {
@@ -2068,14 +2077,15 @@ const file_holdfast_metrics_v1_metrics_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a>\n" +
 	"\x10AnnotationsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x9a\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb2\x02\n" +
 	"\x0eMetricReceiver\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12 \n" +
 	"\bdatabase\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\bdatabase\x12\x18\n" +
 	"\x04kind\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x04kind\x12\x16\n" +
 	"\x03url\x18\x04 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12G\n" +
 	"\x06labels\x18\x05 \x03(\v2/.holdfast.metrics.v1.MetricReceiver.LabelsEntryR\x06labels\x12\x16\n" +
-	"\x06author\x18\x06 \x01(\tR\x06author\x1a9\n" +
+	"\x06author\x18\x06 \x01(\tR\x06author\x12\x16\n" +
+	"\x06paused\x18\a \x01(\bR\x06paused\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"1\n" +

@@ -2877,7 +2877,9 @@ type Provider struct {
 	// For webpush: the hosts to which subscriptions may lead, such as "*.push.example.com".
 	Hosts []string `protobuf:"bytes,7,rep,name=hosts,proto3" json:"hosts,omitempty"`
 	// Set by the server, for webpush: the applicationServerKey for browsers.
-	PublicKey     string `protobuf:"bytes,8,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`
+	PublicKey string `protobuf:"bytes,8,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`
+	// Output only: key revoke --pause has paused the provider. It gets no messages until it is stored again.
+	Paused        bool `protobuf:"varint,9,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2966,6 +2968,13 @@ func (x *Provider) GetPublicKey() string {
 		return x.PublicKey
 	}
 	return ""
+}
+
+func (x *Provider) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
 }
 
 type ListProvidersRequest struct {
@@ -3152,51 +3161,6 @@ func (x *StoredProvider) GetAuthor() string {
 		return x.Author
 	}
 	return ""
-}
-
-// StoredTicketKey is a setting in the catalog. It is not a part of the API.
-type StoredTicketKey struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StoredTicketKey) Reset() {
-	*x = StoredTicketKey{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StoredTicketKey) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StoredTicketKey) ProtoMessage() {}
-
-func (x *StoredTicketKey) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StoredTicketKey.ProtoReflect.Descriptor instead.
-func (*StoredTicketKey) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{47}
-}
-
-func (x *StoredTicketKey) GetKey() []byte {
-	if x != nil {
-		return x.Key
-	}
-	return nil
 }
 
 var File_holdfast_notifications_v1_notifications_proto protoreflect.FileDescriptor
@@ -3449,7 +3413,7 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\vInboxTicket\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
 	"\n" +
-	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xea\x01\n" +
+	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\x82\x02\n" +
 	"\bProvider\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04kind\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04kind\x12\x16\n" +
@@ -3460,7 +3424,8 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"ratePolicy\x12\x1a\n" +
 	"\x05hosts\x18\a \x03(\tB\x04\x88\xc3$\x01R\x05hosts\x12\x1d\n" +
 	"\n" +
-	"public_key\x18\b \x01(\tR\tpublicKey\"\x16\n" +
+	"public_key\x18\b \x01(\tR\tpublicKey\x12\x16\n" +
+	"\x06paused\x18\t \x01(\bR\x06paused\"\x16\n" +
 	"\x14ListProvidersRequest\"Z\n" +
 	"\x15ListProvidersResponse\x12A\n" +
 	"\tproviders\x18\x01 \x03(\v2#.holdfast.notifications.v1.ProviderR\tproviders\"+\n" +
@@ -3469,9 +3434,7 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x0eStoredProvider\x12?\n" +
 	"\bprovider\x18\x01 \x01(\v2#.holdfast.notifications.v1.ProviderR\bprovider\x12#\n" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
-	"\x06author\x18\x03 \x01(\tR\x06author\"#\n" +
-	"\x0fStoredTicketKey\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key2\xc2\x1d\n" +
+	"\x06author\x18\x03 \x01(\tR\x06author2\xc2\x1d\n" +
 	"\rNotifications\x12~\n" +
 	"\x04Send\x12&.holdfast.notifications.v1.SendRequest\x1a'.holdfast.notifications.v1.SendResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/send\x12~\n" +
 	"\x04Bulk\x12&.holdfast.notifications.v1.BulkRequest\x1a'.holdfast.notifications.v1.BulkResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/bulk\x12\x9a\x01\n" +
@@ -3514,7 +3477,7 @@ func file_holdfast_notifications_v1_notifications_proto_rawDescGZIP() []byte {
 	return file_holdfast_notifications_v1_notifications_proto_rawDescData
 }
 
-var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 49)
 var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*Accepted)(nil),                   // 0: holdfast.notifications.v1.Accepted
 	(*SendRequest)(nil),                // 1: holdfast.notifications.v1.SendRequest
@@ -3563,57 +3526,56 @@ var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*ListProvidersResponse)(nil),      // 44: holdfast.notifications.v1.ListProvidersResponse
 	(*ProviderRequest)(nil),            // 45: holdfast.notifications.v1.ProviderRequest
 	(*StoredProvider)(nil),             // 46: holdfast.notifications.v1.StoredProvider
-	(*StoredTicketKey)(nil),            // 47: holdfast.notifications.v1.StoredTicketKey
-	nil,                                // 48: holdfast.notifications.v1.UserSegment.CriteriaEntry
-	nil,                                // 49: holdfast.notifications.v1.Recipient.AttributesEntry
-	(*structpb.Struct)(nil),            // 50: google.protobuf.Struct
-	(*timestamppb.Timestamp)(nil),      // 51: google.protobuf.Timestamp
-	(*Template)(nil),                   // 52: holdfast.notifications.v1.Template
-	(*Preference)(nil),                 // 53: holdfast.notifications.v1.Preference
-	(*PreferenceSettings)(nil),         // 54: holdfast.notifications.v1.PreferenceSettings
-	(*structpb.ListValue)(nil),         // 55: google.protobuf.ListValue
+	nil,                                // 47: holdfast.notifications.v1.UserSegment.CriteriaEntry
+	nil,                                // 48: holdfast.notifications.v1.Recipient.AttributesEntry
+	(*structpb.Struct)(nil),            // 49: google.protobuf.Struct
+	(*timestamppb.Timestamp)(nil),      // 50: google.protobuf.Timestamp
+	(*Template)(nil),                   // 51: holdfast.notifications.v1.Template
+	(*Preference)(nil),                 // 52: holdfast.notifications.v1.Preference
+	(*PreferenceSettings)(nil),         // 53: holdfast.notifications.v1.PreferenceSettings
+	(*structpb.ListValue)(nil),         // 54: google.protobuf.ListValue
 }
 var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
-	50, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
-	51, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	51, // 2: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
+	49, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
+	50, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	50, // 2: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
 	3,  // 3: holdfast.notifications.v1.SendResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
 	5,  // 4: holdfast.notifications.v1.BulkRequest.user_segment:type_name -> holdfast.notifications.v1.UserSegment
-	50, // 5: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
-	51, // 6: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	48, // 7: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
+	49, // 5: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
+	50, // 6: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	47, // 7: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
 	3,  // 8: holdfast.notifications.v1.BulkResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
-	50, // 9: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
-	51, // 10: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
+	49, // 9: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
+	50, // 10: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
 	9,  // 11: holdfast.notifications.v1.NotificationPreview.deliveries:type_name -> holdfast.notifications.v1.PreviewDelivery
-	51, // 12: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
+	50, // 12: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
 	12, // 13: holdfast.notifications.v1.JobStatus.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	51, // 14: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
-	51, // 15: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
+	50, // 14: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
+	50, // 15: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
 	11, // 16: holdfast.notifications.v1.ListOpenJobsResponse.jobs:type_name -> holdfast.notifications.v1.JobStatus
-	52, // 17: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
+	51, // 17: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
 	21, // 18: holdfast.notifications.v1.TemplateStats.days:type_name -> holdfast.notifications.v1.TemplateDay
 	22, // 19: holdfast.notifications.v1.TemplateStats.variants:type_name -> holdfast.notifications.v1.VariantCounts
 	12, // 20: holdfast.notifications.v1.TemplateDay.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	49, // 21: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
+	48, // 21: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
 	25, // 22: holdfast.notifications.v1.Recipient.devices:type_name -> holdfast.notifications.v1.PushDevice
 	26, // 23: holdfast.notifications.v1.PushDevice.subscription:type_name -> holdfast.notifications.v1.PushSubscription
 	27, // 24: holdfast.notifications.v1.PushSubscription.keys:type_name -> holdfast.notifications.v1.PushKeys
-	53, // 25: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
+	52, // 25: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
 	31, // 26: holdfast.notifications.v1.Preferences.preferences:type_name -> holdfast.notifications.v1.CategoryPreferences
 	32, // 27: holdfast.notifications.v1.CategoryPreferences.channels:type_name -> holdfast.notifications.v1.ChannelPreference
-	54, // 28: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
+	53, // 28: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
 	35, // 29: holdfast.notifications.v1.NotificationLog.notifications:type_name -> holdfast.notifications.v1.LoggedNotification
 	36, // 30: holdfast.notifications.v1.LoggedNotification.deliveries:type_name -> holdfast.notifications.v1.LoggedDelivery
-	51, // 31: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
-	51, // 32: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
-	51, // 33: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
+	50, // 31: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
+	50, // 32: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
+	50, // 33: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
 	38, // 34: holdfast.notifications.v1.Inbox.items:type_name -> holdfast.notifications.v1.InboxItem
-	51, // 35: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
-	51, // 36: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
+	50, // 35: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
+	50, // 36: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
 	42, // 37: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
 	42, // 38: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
-	55, // 39: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
+	54, // 39: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
 	1,  // 40: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
 	4,  // 41: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
 	7,  // 42: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
@@ -3621,7 +3583,7 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	10, // 44: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
 	13, // 45: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
 	15, // 46: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
-	52, // 47: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
+	51, // 47: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
 	16, // 48: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
 	16, // 49: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
 	17, // 50: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
@@ -3647,8 +3609,8 @@ var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
 	11, // 70: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
 	14, // 71: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
 	0,  // 72: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
-	52, // 73: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
-	52, // 74: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
+	51, // 73: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
+	51, // 74: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
 	0,  // 75: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
 	18, // 76: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
 	20, // 77: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
@@ -3687,7 +3649,7 @@ func file_holdfast_notifications_v1_notifications_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notifications_v1_notifications_proto_rawDesc), len(file_holdfast_notifications_v1_notifications_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   50,
+			NumMessages:   49,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1419,7 +1419,9 @@ type JobRequest struct {
 	// Allows a job without a filter, which selects all tasks of the queue.
 	All bool `protobuf:"varint,11,opt,name=all,proto3" json:"all,omitempty"`
 	// Ends the leases of running tasks first; see TaskRequest.
-	Force         bool `protobuf:"varint,12,opt,name=force,proto3" json:"force,omitempty"`
+	Force bool `protobuf:"varint,12,opt,name=force,proto3" json:"force,omitempty"`
+	// Only unfinished tasks that were due, or had been leased, before this time.
+	DueBefore     *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=due_before,json=dueBefore,proto3" json:"due_before,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1536,6 +1538,13 @@ func (x *JobRequest) GetForce() bool {
 		return x.Force
 	}
 	return false
+}
+
+func (x *JobRequest) GetDueBefore() *timestamppb.Timestamp {
+	if x != nil {
+		return x.DueBefore
+	}
+	return nil
 }
 
 type GetJobRequest struct {
@@ -1871,7 +1880,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x05tasks\x18\x01 \x03(\v2\x18.holdfast.queues.v1.TaskR\x05tasks\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"\xc9\x03\n" +
+	"\x06_total\"\x8a\x04\n" +
 	"\n" +
 	"JobRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
@@ -1886,7 +1895,9 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x05limit\x18\n" +
 	" \x01(\rB\x04\x88\xc3$\x01H\x00R\x05limit\x88\x01\x01\x12\x16\n" +
 	"\x03all\x18\v \x01(\bB\x04\x88\xc3$\x01R\x03all\x12\x1a\n" +
-	"\x05force\x18\f \x01(\bB\x04\x88\xc3$\x01R\x05forceB\b\n" +
+	"\x05force\x18\f \x01(\bB\x04\x88\xc3$\x01R\x05force\x12?\n" +
+	"\n" +
+	"due_before\x18\r \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\tdueBeforeB\b\n" +
 	"\x06_limit\"H\n" +
 	"\rGetJobRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1b\n" +
@@ -1983,43 +1994,44 @@ var file_holdfast_queues_v1_queues_proto_depIdxs = []int32{
 	24, // 15: holdfast.queues.v1.ListTasksResponse.tasks:type_name -> holdfast.queues.v1.Task
 	23, // 16: holdfast.queues.v1.JobRequest.created_after:type_name -> google.protobuf.Timestamp
 	23, // 17: holdfast.queues.v1.JobRequest.created_before:type_name -> google.protobuf.Timestamp
-	23, // 18: holdfast.queues.v1.Job.started_at:type_name -> google.protobuf.Timestamp
-	23, // 19: holdfast.queues.v1.Job.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 20: holdfast.queues.v1.Queues.GetQueue:input_type -> holdfast.queues.v1.QueueRequest
-	12, // 21: holdfast.queues.v1.Queues.ListQueues:input_type -> holdfast.queues.v1.ListQueuesRequest
-	5,  // 22: holdfast.queues.v1.Queues.Configure:input_type -> holdfast.queues.v1.ConfigureRequest
-	3,  // 23: holdfast.queues.v1.Queues.DeleteQueue:input_type -> holdfast.queues.v1.DeleteQueueRequest
-	14, // 24: holdfast.queues.v1.Queues.Pause:input_type -> holdfast.queues.v1.PauseRequest
-	14, // 25: holdfast.queues.v1.Queues.Resume:input_type -> holdfast.queues.v1.PauseRequest
-	15, // 26: holdfast.queues.v1.Queues.ListTasks:input_type -> holdfast.queues.v1.ListTasksRequest
-	15, // 27: holdfast.queues.v1.Queues.ListDead:input_type -> holdfast.queues.v1.ListTasksRequest
-	17, // 28: holdfast.queues.v1.Queues.StartJob:input_type -> holdfast.queues.v1.JobRequest
-	17, // 29: holdfast.queues.v1.Queues.Redrive:input_type -> holdfast.queues.v1.JobRequest
-	17, // 30: holdfast.queues.v1.Queues.Discard:input_type -> holdfast.queues.v1.JobRequest
-	18, // 31: holdfast.queues.v1.Queues.GetJob:input_type -> holdfast.queues.v1.GetJobRequest
-	18, // 32: holdfast.queues.v1.Queues.StopJob:input_type -> holdfast.queues.v1.GetJobRequest
-	0,  // 33: holdfast.queues.v1.Queues.SetDefaultQuota:input_type -> holdfast.queues.v1.Quota
-	1,  // 34: holdfast.queues.v1.Queues.GetDefaultQuota:input_type -> holdfast.queues.v1.GetDefaultQuotaRequest
-	7,  // 35: holdfast.queues.v1.Queues.GetQueue:output_type -> holdfast.queues.v1.Queue
-	13, // 36: holdfast.queues.v1.Queues.ListQueues:output_type -> holdfast.queues.v1.ListQueuesResponse
-	7,  // 37: holdfast.queues.v1.Queues.Configure:output_type -> holdfast.queues.v1.Queue
-	4,  // 38: holdfast.queues.v1.Queues.DeleteQueue:output_type -> holdfast.queues.v1.Deleted
-	7,  // 39: holdfast.queues.v1.Queues.Pause:output_type -> holdfast.queues.v1.Queue
-	7,  // 40: holdfast.queues.v1.Queues.Resume:output_type -> holdfast.queues.v1.Queue
-	16, // 41: holdfast.queues.v1.Queues.ListTasks:output_type -> holdfast.queues.v1.ListTasksResponse
-	16, // 42: holdfast.queues.v1.Queues.ListDead:output_type -> holdfast.queues.v1.ListTasksResponse
-	19, // 43: holdfast.queues.v1.Queues.StartJob:output_type -> holdfast.queues.v1.Job
-	19, // 44: holdfast.queues.v1.Queues.Redrive:output_type -> holdfast.queues.v1.Job
-	19, // 45: holdfast.queues.v1.Queues.Discard:output_type -> holdfast.queues.v1.Job
-	19, // 46: holdfast.queues.v1.Queues.GetJob:output_type -> holdfast.queues.v1.Job
-	19, // 47: holdfast.queues.v1.Queues.StopJob:output_type -> holdfast.queues.v1.Job
-	0,  // 48: holdfast.queues.v1.Queues.SetDefaultQuota:output_type -> holdfast.queues.v1.Quota
-	0,  // 49: holdfast.queues.v1.Queues.GetDefaultQuota:output_type -> holdfast.queues.v1.Quota
-	35, // [35:50] is the sub-list for method output_type
-	20, // [20:35] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	23, // 18: holdfast.queues.v1.JobRequest.due_before:type_name -> google.protobuf.Timestamp
+	23, // 19: holdfast.queues.v1.Job.started_at:type_name -> google.protobuf.Timestamp
+	23, // 20: holdfast.queues.v1.Job.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 21: holdfast.queues.v1.Queues.GetQueue:input_type -> holdfast.queues.v1.QueueRequest
+	12, // 22: holdfast.queues.v1.Queues.ListQueues:input_type -> holdfast.queues.v1.ListQueuesRequest
+	5,  // 23: holdfast.queues.v1.Queues.Configure:input_type -> holdfast.queues.v1.ConfigureRequest
+	3,  // 24: holdfast.queues.v1.Queues.DeleteQueue:input_type -> holdfast.queues.v1.DeleteQueueRequest
+	14, // 25: holdfast.queues.v1.Queues.Pause:input_type -> holdfast.queues.v1.PauseRequest
+	14, // 26: holdfast.queues.v1.Queues.Resume:input_type -> holdfast.queues.v1.PauseRequest
+	15, // 27: holdfast.queues.v1.Queues.ListTasks:input_type -> holdfast.queues.v1.ListTasksRequest
+	15, // 28: holdfast.queues.v1.Queues.ListDead:input_type -> holdfast.queues.v1.ListTasksRequest
+	17, // 29: holdfast.queues.v1.Queues.StartJob:input_type -> holdfast.queues.v1.JobRequest
+	17, // 30: holdfast.queues.v1.Queues.Redrive:input_type -> holdfast.queues.v1.JobRequest
+	17, // 31: holdfast.queues.v1.Queues.Discard:input_type -> holdfast.queues.v1.JobRequest
+	18, // 32: holdfast.queues.v1.Queues.GetJob:input_type -> holdfast.queues.v1.GetJobRequest
+	18, // 33: holdfast.queues.v1.Queues.StopJob:input_type -> holdfast.queues.v1.GetJobRequest
+	0,  // 34: holdfast.queues.v1.Queues.SetDefaultQuota:input_type -> holdfast.queues.v1.Quota
+	1,  // 35: holdfast.queues.v1.Queues.GetDefaultQuota:input_type -> holdfast.queues.v1.GetDefaultQuotaRequest
+	7,  // 36: holdfast.queues.v1.Queues.GetQueue:output_type -> holdfast.queues.v1.Queue
+	13, // 37: holdfast.queues.v1.Queues.ListQueues:output_type -> holdfast.queues.v1.ListQueuesResponse
+	7,  // 38: holdfast.queues.v1.Queues.Configure:output_type -> holdfast.queues.v1.Queue
+	4,  // 39: holdfast.queues.v1.Queues.DeleteQueue:output_type -> holdfast.queues.v1.Deleted
+	7,  // 40: holdfast.queues.v1.Queues.Pause:output_type -> holdfast.queues.v1.Queue
+	7,  // 41: holdfast.queues.v1.Queues.Resume:output_type -> holdfast.queues.v1.Queue
+	16, // 42: holdfast.queues.v1.Queues.ListTasks:output_type -> holdfast.queues.v1.ListTasksResponse
+	16, // 43: holdfast.queues.v1.Queues.ListDead:output_type -> holdfast.queues.v1.ListTasksResponse
+	19, // 44: holdfast.queues.v1.Queues.StartJob:output_type -> holdfast.queues.v1.Job
+	19, // 45: holdfast.queues.v1.Queues.Redrive:output_type -> holdfast.queues.v1.Job
+	19, // 46: holdfast.queues.v1.Queues.Discard:output_type -> holdfast.queues.v1.Job
+	19, // 47: holdfast.queues.v1.Queues.GetJob:output_type -> holdfast.queues.v1.Job
+	19, // 48: holdfast.queues.v1.Queues.StopJob:output_type -> holdfast.queues.v1.Job
+	0,  // 49: holdfast.queues.v1.Queues.SetDefaultQuota:output_type -> holdfast.queues.v1.Quota
+	0,  // 50: holdfast.queues.v1.Queues.GetDefaultQuota:output_type -> holdfast.queues.v1.Quota
+	36, // [36:51] is the sub-list for method output_type
+	21, // [21:36] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queues_v1_queues_proto_init() }

@@ -1906,51 +1906,6 @@ func (x *StoredSuggestIndex) GetShare() string {
 	return ""
 }
 
-// StoredSuggestKey signs tickets. It is not a part of the API.
-type StoredSuggestKey struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StoredSuggestKey) Reset() {
-	*x = StoredSuggestKey{}
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[28]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StoredSuggestKey) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StoredSuggestKey) ProtoMessage() {}
-
-func (x *StoredSuggestKey) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_suggest_v1_suggest_proto_msgTypes[28]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StoredSuggestKey.ProtoReflect.Descriptor instead.
-func (*StoredSuggestKey) Descriptor() ([]byte, []int) {
-	return file_holdfast_suggest_v1_suggest_proto_rawDescGZIP(), []int{28}
-}
-
-func (x *StoredSuggestKey) GetKey() []byte {
-	if x != nil {
-		return x.Key
-	}
-	return nil
-}
-
 var File_holdfast_suggest_v1_suggest_proto protoreflect.FileDescriptor
 
 const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
@@ -2099,9 +2054,7 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"experiment\x18\x04 \x01(\rR\n" +
 	"experiment\x12\x1a\n" +
 	"\bdeleting\x18\x05 \x01(\bR\bdeleting\x12\x14\n" +
-	"\x05share\x18\x06 \x01(\tR\x05share\"$\n" +
-	"\x10StoredSuggestKey\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key2\xb2\x11\n" +
+	"\x05share\x18\x06 \x01(\tR\x05share2\xb2\x11\n" +
 	"\aSuggest\x12O\n" +
 	"\bComplete\x12!.holdfast.suggest.v1.SuggestQuery\x1a .holdfast.suggest.v1.Suggestions\x12}\n" +
 	"\bPutIndex\x12!.holdfast.suggest.v1.SuggestIndex\x1a!.holdfast.suggest.v1.SuggestIndex\"+\x82\xd3\xe4\x93\x02%:\x01*\x1a /api/v1/suggest/{index}/settings\x12\x81\x01\n" +
@@ -2136,7 +2089,7 @@ func file_holdfast_suggest_v1_suggest_proto_rawDescGZIP() []byte {
 	return file_holdfast_suggest_v1_suggest_proto_rawDescData
 }
 
-var file_holdfast_suggest_v1_suggest_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_holdfast_suggest_v1_suggest_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_holdfast_suggest_v1_suggest_proto_goTypes = []any{
 	(*SuggestDone)(nil),                 // 0: holdfast.suggest.v1.SuggestDone
 	(*SuggestQuery)(nil),                // 1: holdfast.suggest.v1.SuggestQuery
@@ -2166,8 +2119,7 @@ var file_holdfast_suggest_v1_suggest_proto_goTypes = []any{
 	(*SuggestTicketRequest)(nil),        // 25: holdfast.suggest.v1.SuggestTicketRequest
 	(*SuggestTicket)(nil),               // 26: holdfast.suggest.v1.SuggestTicket
 	(*StoredSuggestIndex)(nil),          // 27: holdfast.suggest.v1.StoredSuggestIndex
-	(*StoredSuggestKey)(nil),            // 28: holdfast.suggest.v1.StoredSuggestKey
-	(*timestamppb.Timestamp)(nil),       // 29: google.protobuf.Timestamp
+	(*timestamppb.Timestamp)(nil),       // 28: google.protobuf.Timestamp
 }
 var file_holdfast_suggest_v1_suggest_proto_depIdxs = []int32{
 	3,  // 0: holdfast.suggest.v1.Suggestions.suggestions:type_name -> holdfast.suggest.v1.Suggestion
@@ -2178,10 +2130,10 @@ var file_holdfast_suggest_v1_suggest_proto_depIdxs = []int32{
 	15, // 5: holdfast.suggest.v1.SuggestEvents.events:type_name -> holdfast.suggest.v1.SuggestEvent
 	18, // 6: holdfast.suggest.v1.SuggestStats.top:type_name -> holdfast.suggest.v1.SuggestTop
 	19, // 7: holdfast.suggest.v1.SuggestStats.profiles:type_name -> holdfast.suggest.v1.SuggestProfileStats
-	29, // 8: holdfast.suggest.v1.SuggestRule.from:type_name -> google.protobuf.Timestamp
-	29, // 9: holdfast.suggest.v1.SuggestRule.until:type_name -> google.protobuf.Timestamp
+	28, // 8: holdfast.suggest.v1.SuggestRule.from:type_name -> google.protobuf.Timestamp
+	28, // 9: holdfast.suggest.v1.SuggestRule.until:type_name -> google.protobuf.Timestamp
 	21, // 10: holdfast.suggest.v1.SuggestRules.rules:type_name -> holdfast.suggest.v1.SuggestRule
-	29, // 11: holdfast.suggest.v1.SuggestTicket.expires_at:type_name -> google.protobuf.Timestamp
+	28, // 11: holdfast.suggest.v1.SuggestTicket.expires_at:type_name -> google.protobuf.Timestamp
 	5,  // 12: holdfast.suggest.v1.StoredSuggestIndex.index:type_name -> holdfast.suggest.v1.SuggestIndex
 	1,  // 13: holdfast.suggest.v1.Suggest.Complete:input_type -> holdfast.suggest.v1.SuggestQuery
 	5,  // 14: holdfast.suggest.v1.Suggest.PutIndex:input_type -> holdfast.suggest.v1.SuggestIndex
@@ -2236,7 +2188,7 @@ func file_holdfast_suggest_v1_suggest_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_suggest_v1_suggest_proto_rawDesc), len(file_holdfast_suggest_v1_suggest_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -86,7 +86,11 @@ type Record struct {
 	// When it is deleted; 0 while it is kept.
 	Until int64 `protobuf:"varint,6,opt,name=until,proto3" json:"until,omitempty"`
 	// The number of blocks that the shard has.
-	Blocks        uint32 `protobuf:"varint,7,opt,name=blocks,proto3" json:"blocks,omitempty"`
+	Blocks uint32 `protobuf:"varint,7,opt,name=blocks,proto3" json:"blocks,omitempty"`
+	// The folder of the object below the bucket's prefix. It is empty unless a restored cluster wrote the object.
+	Folder string `protobuf:"bytes,8,opt,name=folder,proto3" json:"folder,omitempty"`
+	// The key that encrypts the object, itself encrypted by package seal. It is empty for a plain object.
+	SealedKey     []byte `protobuf:"bytes,9,opt,name=sealed_key,json=sealedKey,proto3" json:"sealed_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -168,6 +172,20 @@ func (x *Record) GetBlocks() uint32 {
 		return x.Blocks
 	}
 	return 0
+}
+
+func (x *Record) GetFolder() string {
+	if x != nil {
+		return x.Folder
+	}
+	return ""
+}
+
+func (x *Record) GetSealedKey() []byte {
+	if x != nil {
+		return x.SealedKey
+	}
+	return nil
 }
 
 // Write stores a block. The first one also has the record. For a blob in a bucket, there is only the record.
@@ -357,7 +375,9 @@ type Object struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Blob  []byte                 `protobuf:"bytes,1,opt,name=blob,proto3" json:"blob,omitempty"`
 	// Since when; 0 if no backup refers to it.
-	Since         int64 `protobuf:"varint,2,opt,name=since,proto3" json:"since,omitempty"`
+	Since int64 `protobuf:"varint,2,opt,name=since,proto3" json:"since,omitempty"`
+	// Record.folder.
+	Folder        string `protobuf:"bytes,3,opt,name=folder,proto3" json:"folder,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -406,17 +426,71 @@ func (x *Object) GetSince() int64 {
 	return 0
 }
 
+func (x *Object) GetFolder() string {
+	if x != nil {
+		return x.Folder
+	}
+	return ""
+}
+
+// Discarded is a row of the trash. Its key has the rest of the Object.
+type Discarded struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Folder        string                 `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Discarded) Reset() {
+	*x = Discarded{}
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Discarded) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Discarded) ProtoMessage() {}
+
+func (x *Discarded) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Discarded.ProtoReflect.Descriptor instead.
+func (*Discarded) Descriptor() ([]byte, []int) {
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Discarded) GetFolder() string {
+	if x != nil {
+		return x.Folder
+	}
+	return ""
+}
+
 // ReadTrash asks for the objects that have been in the trash for some milliseconds.
 type ReadTrash struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Age           int64                  `protobuf:"varint,1,opt,name=age,proto3" json:"age,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Age   int64                  `protobuf:"varint,1,opt,name=age,proto3" json:"age,omitempty"`
+	// If set, the list begins after this object.
+	After         *Object `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadTrash) Reset() {
 	*x = ReadTrash{}
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[5]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -428,7 +502,7 @@ func (x *ReadTrash) String() string {
 func (*ReadTrash) ProtoMessage() {}
 
 func (x *ReadTrash) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[5]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -441,7 +515,7 @@ func (x *ReadTrash) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadTrash.ProtoReflect.Descriptor instead.
 func (*ReadTrash) Descriptor() ([]byte, []int) {
-	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ReadTrash) GetAge() int64 {
@@ -449,6 +523,13 @@ func (x *ReadTrash) GetAge() int64 {
 		return x.Age
 	}
 	return 0
+}
+
+func (x *ReadTrash) GetAfter() *Object {
+	if x != nil {
+		return x.After
+	}
+	return nil
 }
 
 type Trash struct {
@@ -462,7 +543,7 @@ type Trash struct {
 
 func (x *Trash) Reset() {
 	*x = Trash{}
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -474,7 +555,7 @@ func (x *Trash) String() string {
 func (*Trash) ProtoMessage() {}
 
 func (x *Trash) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -487,7 +568,7 @@ func (x *Trash) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Trash.ProtoReflect.Descriptor instead.
 func (*Trash) Descriptor() ([]byte, []int) {
-	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Trash) GetObjects() []*Object {
@@ -512,7 +593,7 @@ type Nothing struct {
 
 func (x *Nothing) Reset() {
 	*x = Nothing{}
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -524,7 +605,7 @@ func (x *Nothing) String() string {
 func (*Nothing) ProtoMessage() {}
 
 func (x *Nothing) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -537,14 +618,14 @@ func (x *Nothing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Nothing.ProtoReflect.Descriptor instead.
 func (*Nothing) Descriptor() ([]byte, []int) {
-	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{8}
 }
 
 var File_holdfast_blobstate_v1_blobs_proto protoreflect.FileDescriptor
 
 const file_holdfast_blobstate_v1_blobs_proto_rawDesc = "" +
 	"\n" +
-	"!holdfast/blobstate/v1/blobs.proto\x12\x15holdfast.blobstate.v1\"\x87\x02\n" +
+	"!holdfast/blobstate/v1/blobs.proto\x12\x15holdfast.blobstate.v1\"\xbe\x02\n" +
 	"\x06Record\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\rR\x04size\x12\x1c\n" +
 	"\tchecksums\x18\x02 \x03(\aR\tchecksums\x12\x1b\n" +
@@ -552,7 +633,10 @@ const file_holdfast_blobstate_v1_blobs_proto_rawDesc = "" +
 	"\bwas_kept\x18\x04 \x01(\bR\awasKept\x129\n" +
 	"\x05phase\x18\x05 \x01(\x0e2#.holdfast.blobstate.v1.Record.PhaseR\x05phase\x12\x14\n" +
 	"\x05until\x18\x06 \x01(\x03R\x05until\x12\x16\n" +
-	"\x06blocks\x18\a \x01(\rR\x06blocks\"*\n" +
+	"\x06blocks\x18\a \x01(\rR\x06blocks\x12\x16\n" +
+	"\x06folder\x18\b \x01(\tR\x06folder\x12\x1d\n" +
+	"\n" +
+	"sealed_key\x18\t \x01(\fR\tsealedKey\"*\n" +
 	"\x05Phase\x12\n" +
 	"\n" +
 	"\x06STAGED\x10\x00\x12\b\n" +
@@ -569,12 +653,16 @@ const file_holdfast_blobstate_v1_blobs_proto_rawDesc = "" +
 	"\x05count\x18\x03 \x01(\rR\x05count\"S\n" +
 	"\x06Blocks\x125\n" +
 	"\x06record\x18\x01 \x01(\v2\x1d.holdfast.blobstate.v1.RecordR\x06record\x12\x12\n" +
-	"\x04data\x18\x02 \x01(\fR\x04data\"2\n" +
+	"\x04data\x18\x02 \x01(\fR\x04data\"J\n" +
 	"\x06Object\x12\x12\n" +
 	"\x04blob\x18\x01 \x01(\fR\x04blob\x12\x14\n" +
-	"\x05since\x18\x02 \x01(\x03R\x05since\"\x1d\n" +
+	"\x05since\x18\x02 \x01(\x03R\x05since\x12\x16\n" +
+	"\x06folder\x18\x03 \x01(\tR\x06folder\"#\n" +
+	"\tDiscarded\x12\x16\n" +
+	"\x06folder\x18\x01 \x01(\tR\x06folder\"R\n" +
 	"\tReadTrash\x12\x10\n" +
-	"\x03age\x18\x01 \x01(\x03R\x03age\"b\n" +
+	"\x03age\x18\x01 \x01(\x03R\x03age\x123\n" +
+	"\x05after\x18\x02 \x01(\v2\x1d.holdfast.blobstate.v1.ObjectR\x05after\"b\n" +
 	"\x05Trash\x127\n" +
 	"\aobjects\x18\x01 \x03(\v2\x1d.holdfast.blobstate.v1.ObjectR\aobjects\x12\x17\n" +
 	"\x04wait\x18\x02 \x01(\x03H\x00R\x04wait\x88\x01\x01B\a\n" +
@@ -594,7 +682,7 @@ func file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_blobstate_v1_blobs_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_blobstate_v1_blobs_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_holdfast_blobstate_v1_blobs_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_holdfast_blobstate_v1_blobs_proto_goTypes = []any{
 	(Record_Phase)(0), // 0: holdfast.blobstate.v1.Record.Phase
 	(*Record)(nil),    // 1: holdfast.blobstate.v1.Record
@@ -602,20 +690,22 @@ var file_holdfast_blobstate_v1_blobs_proto_goTypes = []any{
 	(*Read)(nil),      // 3: holdfast.blobstate.v1.Read
 	(*Blocks)(nil),    // 4: holdfast.blobstate.v1.Blocks
 	(*Object)(nil),    // 5: holdfast.blobstate.v1.Object
-	(*ReadTrash)(nil), // 6: holdfast.blobstate.v1.ReadTrash
-	(*Trash)(nil),     // 7: holdfast.blobstate.v1.Trash
-	(*Nothing)(nil),   // 8: holdfast.blobstate.v1.Nothing
+	(*Discarded)(nil), // 6: holdfast.blobstate.v1.Discarded
+	(*ReadTrash)(nil), // 7: holdfast.blobstate.v1.ReadTrash
+	(*Trash)(nil),     // 8: holdfast.blobstate.v1.Trash
+	(*Nothing)(nil),   // 9: holdfast.blobstate.v1.Nothing
 }
 var file_holdfast_blobstate_v1_blobs_proto_depIdxs = []int32{
 	0, // 0: holdfast.blobstate.v1.Record.phase:type_name -> holdfast.blobstate.v1.Record.Phase
 	1, // 1: holdfast.blobstate.v1.Write.record:type_name -> holdfast.blobstate.v1.Record
 	1, // 2: holdfast.blobstate.v1.Blocks.record:type_name -> holdfast.blobstate.v1.Record
-	5, // 3: holdfast.blobstate.v1.Trash.objects:type_name -> holdfast.blobstate.v1.Object
-	4, // [4:4] is the sub-list for method output_type
-	4, // [4:4] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	5, // 3: holdfast.blobstate.v1.ReadTrash.after:type_name -> holdfast.blobstate.v1.Object
+	5, // 4: holdfast.blobstate.v1.Trash.objects:type_name -> holdfast.blobstate.v1.Object
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_blobstate_v1_blobs_proto_init() }
@@ -623,14 +713,14 @@ func file_holdfast_blobstate_v1_blobs_proto_init() {
 	if File_holdfast_blobstate_v1_blobs_proto != nil {
 		return
 	}
-	file_holdfast_blobstate_v1_blobs_proto_msgTypes[6].OneofWrappers = []any{}
+	file_holdfast_blobstate_v1_blobs_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_blobstate_v1_blobs_proto_rawDesc), len(file_holdfast_blobstate_v1_blobs_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

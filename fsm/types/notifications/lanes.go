@@ -187,3 +187,57 @@ func workOf(v *fsm.View, e entry, now int64) (*state.Work, error) {
 	w.Capped, err = isCapped(v, w.User, n, d, now)
 	return w, err
 }
+
+// waitingPage is the number of entries that one query for waiting deliveries reads.
+const waitingPage = 2000
+
+// findWaiting counts the unfinished deliveries of each job. It reads the lanes, because a job is no longer open once it has
+// added all its notifications.
+func findWaiting(v *fsm.View, q *state.FindWaiting) (*state.Waiting, error) {
+	keys, err := keysOf(v, entries.Prefix, "", string(q.From), waitingPage+1)
+	if err != nil {
+		return nil, err
+	}
+
+	found := &state.Waiting{}
+	if len(keys) > waitingPage {
+		found.Next = []byte(keys[waitingPage])
+		keys = keys[:waitingPage]
+	}
+
+	byID := make(map[string]*state.WaitingJob)
+	for _, key := range keys {
+		e, ok := parseEntry(key)
+		if ok && IsJobLane(e.lane) {
+			continue
+		}
+
+		// The subject ends with the id of the notification and the index of the delivery.
+		start := len(e.subject) - 1 - notificationIDSize
+		if !ok || start < 0 {
+			return nil, errEntry
+		}
+		id := JobOf([]byte(e.subject[start:]))
+
+		waiting := byID[string(id)]
+		if waiting == nil {
+			if waiting, err = newWaitingJob(v, id, e.due); err != nil {
+				return nil, err
+			}
+			byID[string(id)] = waiting
+			found.Jobs = append(found.Jobs, waiting)
+		}
+		waiting.Deliveries++
+		waiting.Due = min(waiting.Due, e.due)
+	}
+	return found, nil
+}
+
+func newWaitingJob(v *fsm.View, id []byte, due int64) (*state.WaitingJob, error) {
+	waiting := &state.WaitingJob{Id: id, Due: due}
+	j, err := jobOf(v, id)
+	if j != nil {
+		waiting.Job = summary(j)
+	}
+	return waiting, err
+}

@@ -30,6 +30,7 @@ const (
 	ReasonAcknowledged = "acknowledged"
 	ReasonNotNeeded    = "not_needed"
 	ReasonErased       = "erased"
+	ReasonDropped      = "dropped"
 
 	ReasonExpired  = "expired"
 	ReasonRefused  = "refused"

@@ -46,6 +46,7 @@ const (
 	OpFindWork  = 74 // FindWork → FoundWork
 	OpLog       = 75 // ReadLog → Log
 	OpInbox     = 76 // ReadInbox → InboxPage
+	OpWaiting   = 77 // FindWaiting → Waiting
 )
 
 // Durations in milliseconds.
@@ -94,6 +95,7 @@ func Type() fsm.Type {
 			message.Scan(OpFindWork, "find_work", findWork).WholeShard(),
 			message.Scan(OpLog, "log", readLog),
 			message.Query(OpInbox, "inbox", readInbox),
+			message.Scan(OpWaiting, "waiting", findWaiting).WholeShard().Since(fsm.IsolationLevel),
 		},
 	}
 }

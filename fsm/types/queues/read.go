@@ -141,7 +141,19 @@ func matches(f *state.Filter, t *state.Task) bool {
 		(f.Type == "" || f.Type == t.Type) &&
 		(f.Group == "" || f.Group == t.Group) &&
 		strings.Contains(t.Error, f.ErrorContains) &&
-		t.CreatedAt > f.CreatedAfter && (f.CreatedBefore == 0 || t.CreatedAt < f.CreatedBefore)
+		t.CreatedAt > f.CreatedAfter && (f.CreatedBefore == 0 || t.CreatedAt < f.CreatedBefore) &&
+		(f.DueBefore == 0 || wasDueBefore(t, f.DueBefore))
+}
+
+// wasDueBefore reports whether an unfinished task could have run before a time.
+func wasDueBefore(t *state.Task, at int64) bool {
+	if finished(t.State) || t.State == state.State_WAITING {
+		return false
+	}
+
+	// A lease that ends after a restore moves RunAt, although the task was running in the backup.
+	wasLeased := t.Fence > 0 && t.CreatedAt < at && t.RunAt != t.ChosenRunAt
+	return t.RunAt < at || wasLeased
 }
 
 // idsAfter returns the next ids of the tasks in a state, or in any state for NONE.

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
@@ -33,6 +34,7 @@ func TestConformance(t *testing.T) {
 			t.Run("restore", func(t *testing.T) { sub.in(t, checkRestore) })
 			t.Run("tenants", func(t *testing.T) { sub.in(t, checkTenants) })
 			t.Run("full disk", func(t *testing.T) { sub.in(t, checkFullDisk) })
+			t.Run("older member", func(t *testing.T) { sub.in(t, checkOlderMember) })
 			t.Run("shares", func(t *testing.T) { sub.in(t, checkShares) })
 			t.Run("hostile fields", sub.checkHostileFields)
 		})
@@ -115,6 +117,31 @@ func checkSnapshot(r *run) {
 			shard.InstallSnapshot()
 		}
 		r.expect(s, r.send(call{sample: s, as: r.root}), "The shards have just installed a snapshot. A state machine must pass each row that it changes to Put or Keep.")
+	})
+}
+
+// checkOlderMember sends each request first while a member of the cluster is too old for the data type. The request must store
+// nothing, or the old version could not restore the cluster's backups, and it must fail so that clients retry it.
+func checkOlderMember(r *run) {
+	level := max(r.typ.State.Level, r.typ.Catalog.Level)
+	if level <= fsm.MinLevel {
+		return // every supported version has the type
+	}
+
+	current := r.Topology()
+	mixed := *current
+	mixed.Nodes = append(slices.Clone(current.Nodes), catalog.Node{ID: "old", Level: level - 1})
+
+	r.each(r.samples, func(s *sample) {
+		var got answer
+		r.SetTopology(&mixed)
+		changed := r.changes(func() { got = r.send(call{sample: s, as: r.root}) })
+		r.SetTopology(current)
+
+		if changed || (!s.fails() && got.reason != serve.Unavailable.Reason) {
+			r.t.Fatalf("%s: with a member of level %d, %s got %v and changed rows: %v; want UNAVAILABLE and no change", s.place, level-1, s.op, got, changed)
+		}
+		r.plain(s)
 	})
 }
 

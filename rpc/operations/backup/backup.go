@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/backup"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	format "github.com/holdfastdb/holdfast/storage/backup"
@@ -71,13 +72,15 @@ func Type(o Options, types []serve.Type) serve.Type {
 type service struct {
 	node    Node // nil in clusters without Raft, which tests use
 	version string
+	bucket  string
 	names   []string
 	closing <-chan struct{}
 	running chan struct{} // semaphore
 }
 
 func open(env serve.Env, o Options, names []string) *serve.Service {
-	s := &service{version: o.Version, names: names, closing: env.Closing, running: make(chan struct{}, maxBackups)}
+	bucket := blobs.OptionsOf(env)
+	s := &service{version: o.Version, bucket: bucket.Bucket, names: names, closing: env.Closing, running: make(chan struct{}, maxBackups)}
 	out := &serve.Service{Ops: []serve.Op{serve.Stream("Backup", serve.Admin, serve.ConfigChange, s.serve)}}
 	if s.node, _ = env.Node.(Node); s.node == nil {
 		return out
@@ -87,6 +90,7 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 	var work sync.WaitGroup
 	if o.Schedule.Dir != "" {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
+		j.checkRetention(bucket)
 		out.Metrics, out.Findings = j.metrics(), j.findings
 		work.Go(func() { j.run(ctx) })
 	}
@@ -128,6 +132,7 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 	}
 	defer c.release(ctx)
 	c.header.Version, c.header.TypeNames = s.version, s.names
+	c.header.Bucket = s.bucket
 	if err := send(&pb.BackupPart{Header: c.header}); err != nil {
 		return err
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"os"
 	"path/filepath"
 	"sync/atomic"
@@ -14,6 +15,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	format "github.com/holdfastdb/holdfast/storage/backup"
 	"github.com/holdfastdb/holdfast/storage/backup/save"
@@ -47,6 +49,8 @@ type job struct {
 	source                     save.Source
 	success, failure, duration prometheus.Gauge
 	failing                    atomic.Bool // the last attempt has failed
+	// neededKeep is 0, or the --bucket-keep that the oldest backup needs if the node has less.
+	neededKeep time.Duration
 }
 
 func newJob(s Schedule, log *slog.Logger, topology func() *catalog.Topology, source save.Source) *job {
@@ -65,11 +69,32 @@ func (j *job) metrics() []prometheus.Collector {
 	return []prometheus.Collector{j.success, j.failure, j.duration}
 }
 
-func (j *job) findings() []serve.Finding {
-	if !j.failing.Load() {
-		return nil
+// oldest returns how old a backup can become before it is pruned, if none is missed.
+func (s *Schedule) oldest() time.Duration {
+	const day = 24 * time.Hour
+	return max(time.Duration(s.Keep.Last)*s.Every, time.Duration(s.Keep.Daily)*max(day, s.Every))
+}
+
+// checkRetention warns if backups are kept for longer than the objects that they refer to. Call it before run.
+func (j *job) checkRetention(bucket *blobs.Flags) {
+	if bucket.Bucket == "" || j.oldest() <= bucket.Keep {
+		return
 	}
-	return []serve.Finding{{Kind: "backup_failing", Advice: "scheduled backups fail on " + serve.ThisNode + ": the log has the reason, such as a lack of space or permissions in --backup-dir"}}
+	j.neededKeep = j.oldest()
+	j.log.Warn("backups are kept for longer than deleted objects, so the older ones cannot be restored completely: raise --bucket-keep",
+		"bucket_keep", bucket.Keep, "oldest_backup", j.neededKeep)
+}
+
+func (j *job) findings() (list []serve.Finding) {
+	if j.failing.Load() {
+		list = append(list, serve.Finding{Kind: "backup_failing", Advice: "scheduled backups fail on " + serve.ThisNode +
+			": the log has the reason, such as a lack of space or permissions in --backup-dir"})
+	}
+	if j.neededKeep > 0 {
+		list = append(list, serve.Finding{Kind: "backup_outlives_objects", Advice: fmt.Sprintf("the older backups of %s lack objects that were deleted since: "+
+			"start all nodes with --bucket-keep %.0fh, or keep fewer backups", serve.ThisNode, math.Ceil(j.neededKeep.Hours()))})
+	}
+	return list
 }
 
 func (j *job) run(ctx context.Context) {

@@ -3,6 +3,7 @@ package backup
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"strings"
 	"sync"
@@ -16,6 +17,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/backup"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	format "github.com/holdfastdb/holdfast/storage/backup"
 )
 
@@ -128,4 +130,27 @@ func TestAScheduleLeavesTheBackupsOfAnotherClusterAlone(t *testing.T) {
 			t.Errorf("the last failure is %v old and the last success %v, want only a failure", failure, success)
 		}
 	})
+}
+
+func TestBackupsThatOutliveTheirObjectsAreReported(t *testing.T) {
+	const day = 24 * time.Hour
+	for name, test := range map[string]struct {
+		every  time.Duration
+		keep   format.Retention
+		bucket blobs.Flags
+		want   string
+	}{
+		"the defaults":       {time.Hour, format.Retention{Last: 24, Daily: 7}, blobs.Flags{Bucket: "s3://b", Keep: 7 * day}, ""},
+		"no bucket":          {time.Hour, format.Retention{Daily: 30}, blobs.Flags{Keep: 7 * day}, ""},
+		"many daily backups": {time.Hour, format.Retention{Daily: 30}, blobs.Flags{Bucket: "s3://b", Keep: 7 * day}, "--bucket-keep 720h"},
+		"rare backups":       {day, format.Retention{Last: 24}, blobs.Flags{Bucket: "s3://b", Keep: 7 * day}, "--bucket-keep 576h"},
+	} {
+		j := newJob(Schedule{Every: test.every, Keep: test.keep}, slog.New(slog.DiscardHandler), nil, nil)
+		j.checkRetention(&test.bucket)
+
+		got := j.findings()
+		if (len(got) > 0) != (test.want != "") || !strings.Contains(fmt.Sprint(got), test.want) {
+			t.Errorf("%s: got the health issues %v, want %q", name, got, test.want)
+		}
+	}
 }

@@ -50,6 +50,7 @@ func Type(n Node, f *frames.Server) *serve.Type {
 			serve.Handled("SplitShard", 0, serve.Admin, serve.ConfigChange, s.SplitShard),
 			serve.Handled("SkipEntry", 0, serve.Admin, serve.ConfigChange, s.SkipEntry),
 			serve.Handled("ResetTime", 0, serve.Admin, serve.ConfigChange, s.ResetTime),
+			serve.Handled("FinalizeUpgrade", 0, serve.Admin, serve.ConfigChange, s.FinalizeUpgrade),
 			serve.Handled("ClusterMap", 0, serve.Read, serve.Traffic, s.ClusterMap).ForAnyCaller(),
 			serve.Stream("WatchNodes", serve.Read, serve.Traffic, a.WatchNodes).ForAnyCaller(),
 			serve.Stream("Frames", serve.Read, serve.Traffic, f.Frames).ForAnyCaller(),

@@ -73,6 +73,7 @@ func (s *survey) health(warnings []serve.Finding) *pb.ClusterHealth {
 	add("split_unfinished", true, unfinishedSplits(s.t))
 	add("certificate_expires", true, s.expiringCertificates())
 	add("upgrade_unfinished", true, s.olderNodes())
+	add("upgrade_held", true, s.heldUpgrade())
 	if h.State == stateHealthy && slices.ContainsFunc(h.Findings, func(f *pb.HealthFinding) bool { return !f.Warning }) {
 		h.State = stateDegraded
 	}
@@ -245,10 +246,11 @@ func (s *survey) unfinishedRestore() []string {
 }
 
 func (s *survey) heldDeliveries() []string {
-	if !s.restore.Held {
+	isHeld := func(t fsm.RestoredType) bool { return t.Held }
+	if !s.restore.Held && !slices.ContainsFunc(s.restore.Restored, isHeld) {
 		return nil
 	}
-	return []string{"webhooks, logout notices, notifications and alerts are paused after a restore: when the old cluster has stopped, run holdfast backup resume"}
+	return []string{"deliveries are paused after a restore: holdfast backup status lists them; when the old cluster has stopped, run holdfast backup resume"}
 }
 
 func (s *survey) expiringCertificates() []string {
@@ -283,25 +285,6 @@ func (s *survey) behind() []string {
 		}
 	}
 	return list
-}
-
-// olderNodes returns advice about nodes that keep the cluster at a lower feature level than others have.
-func (s *survey) olderNodes() []string {
-	members := slices.DeleteFunc(slices.Clone(s.t.Nodes), func(n catalog.Node) bool { return n.State == catalog.Removed })
-	newest := 0
-	for i := range members {
-		newest = max(newest, members[i].Level)
-	}
-	var names []string
-	for i := range members {
-		if members[i].Level < newest {
-			names = append(names, members[i].Name)
-		}
-	}
-	if len(names) == 0 {
-		return nil
-	}
-	return []string{"new features are off until all nodes have the new version: upgrade " + listed(names)}
 }
 
 // incomplete returns advice about groups that still get replicas.

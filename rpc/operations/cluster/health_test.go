@@ -146,7 +146,12 @@ func TestHealth(t *testing.T) {
 		mayFail         uint32
 		advice          string // part of the advice, or "" for none
 	}{
-		"three nodes":                        {3, 3, nil, stateHealthy, 1, ""},
+		"three nodes":                     {3, 3, nil, stateHealthy, 1, ""},
+		"held upgrade":                    {1, 1, func(c *scene) { c.report("n1", func(s *NodeStatus) { s.Level = 1 }) }, stateHealthy, 0, "run holdfast cluster finalize"},
+		"unfinished upgrade that is held": {3, 3, func(c *scene) { c.report("n1", func(s *NodeStatus) { s.Level = 1 }) }, stateHealthy, 1, "upgrade n2 and n3"},
+		"an issue that two services of a node report": {1, 1, func(c *scene) {
+			c.warnings = map[string][]byte{"id-n1": []byte(`[{"Kind":"k","Advice":"on {node}: it fails"},{"Kind":"k","Advice":"on {node}: it fails"}]`)}
+		}, stateHealthy, 0, "on n1: it fails"},
 		"unfinished upgrade":                 {3, 3, func(c *scene) { c.t.Nodes[0].Level++ }, stateHealthy, 1, "upgrade n2 and n3"},
 		"unfinished restore":                 {3, 3, func(c *scene) { c.restore.Phase = fsm.Loading }, stateUnavailable, 0, "a restore is unfinished"},
 		"restore without resume":             {3, 3, func(c *scene) { c.restore.Held = true }, stateHealthy, 1, "holdfast backup resume"},

@@ -94,6 +94,8 @@ type NodeStatus struct {
 	// CertificateExpiry is zero without TLS.
 	CertificateExpiry time.Time
 	Version           string
+	// Level is the feature level of its build, or 0 if the node does not report it.
+	Level int
 	// DiskHangs is true while a write has not returned for seconds.
 	DiskHangs bool
 	// SlowSync is the usual duration of a write to its disk if that is slow, and otherwise 0.

@@ -59,7 +59,9 @@ func (s *service) examine(ctx context.Context) (*survey, *pb.ClusterHealth) {
 	}
 	var warnings []serve.Finding
 	for _, w := range slices.SortedFunc(maps.Keys(nodes), func(a, b serve.Finding) int { return cmp.Compare(a.Advice, b.Advice) }) {
+		// Several services of one node can report the same issue.
 		slices.Sort(nodes[w])
+		nodes[w] = slices.Compact(nodes[w])
 		warnings = append(warnings, serve.Finding{Kind: w.Kind, Advice: strings.ReplaceAll(w.Advice, serve.ThisNode, listed(nodes[w]))})
 	}
 	return found, found.health(warnings)

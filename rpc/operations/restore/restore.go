@@ -4,6 +4,7 @@ package restore
 
 import (
 	"context"
+	"fmt"
 	"math"
 	"slices"
 	"strings"
@@ -16,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -33,19 +35,24 @@ var Type = serve.Type{
 	Services: []protoreflect.FullName{"holdfast.restore.v1.Restore"},
 	REST:     []serve.Gateway{serve.REST(pb.RegisterRestoreHandlerClient, pb.NewRestoreClient)},
 	Open: func(env serve.Env) (*serve.Service, error) {
-		s := &service{env}
-		return &serve.Service{Ops: []serve.Op{
+		s := &service{env, blobs.NewBuckets(blobs.OptionsOf(env).Bucket, env.Dial)}
+		return &serve.Service{Close: s.buckets.Close, Ops: []serve.Op{
+			serve.Handled("CheckObjects", 0, serve.Admin, serve.Traffic, s.checkObjects),
 			serve.Handled("BeginRestore", 0, serve.Admin, serve.ConfigChange, s.begin),
 			serve.Handled("ClearGroup", 0, serve.Admin, serve.Traffic, s.clear),
 			serve.Handled("LoadRows", 0, serve.Admin, serve.Traffic, s.load),
 			serve.Handled("FinishRestore", 0, serve.Admin, serve.ConfigChange, s.finish),
 			serve.Handled("ResumeDeliveries", 0, serve.Admin, serve.ConfigChange, s.resume),
 			serve.Handled("GetRestore", 0, serve.Admin, serve.Traffic, s.get),
+			serve.Handled("TakeOverObjects", 0, serve.Admin, serve.ConfigChange, s.takeOver),
 		}}, nil
 	},
 }
 
-type service struct{ serve.Env }
+type service struct {
+	serve.Env
+	buckets *blobs.Buckets
+}
 
 // step runs an operation of the machine. A command in the catalog returns when all live nodes have applied it.
 func (s *service) step(ctx context.Context, group uint32, op uint8, q fsm.Restore) (r fsm.Restore, err error) {
@@ -92,6 +99,15 @@ func (s *service) checkBackup(ctx context.Context, q *pb.BeginRestoreRequest) er
 	if level := s.Node.Topology().Level(); int64(q.Level) > int64(level) {
 		return serve.Invalidf("the backup has feature level %d and the cluster has %d: upgrade all nodes first", q.Level, level)
 	}
+	if q.BackupId != "" && q.ClientLevel < fsm.IsolationLevel && serve.AllHaveLevel(s.Node, fsm.IsolationLevel) {
+		return serve.Invalidf("this command line is too old to give the restored cluster its own keys and objects: use the version of the nodes")
+	}
+	for _, key := range q.Keys {
+		if !s.Seal.HasKey(key.Id) {
+			return serve.Invalidf("the backup has %.64s, encrypted with a key that this cluster lacks (id %d): start all nodes with "+
+				"the --session-keys of the old cluster, restore the other types with --type, or pass --accept-missing", key.UsedBy, key.Id)
+		}
+	}
 	for _, sample := range q.Samples {
 		if _, err := s.Seal.Open(sample.Sealed, sample.Place); err != nil {
 			return serve.Invalidf("sessions in the backup are encrypted with a key that this cluster lacks: " +
@@ -127,6 +143,7 @@ func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.Res
 		return nil, err
 	}
 	if last.Phase == fsm.Committed {
+		// The catalog has the state of the types since its commit.
 		if _, err := s.finish(ctx, &pb.FinishRestoreRequest{Attempt: last.Attempt}); err != nil {
 			return nil, err
 		}
@@ -153,13 +170,17 @@ func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.Res
 	for _, state := range append(states, last) {
 		next.Attempt = max(next.Attempt, state.Attempt+1)
 	}
-	if _, err := s.step(ctx, serve.CatalogGroup, fsm.OpBeginRestore, next); err != nil {
+	inCatalog := s.perType(next, &last)
+	if _, err := s.step(ctx, serve.CatalogGroup, fsm.OpBeginRestore, inCatalog); err != nil {
 		return nil, err
 	}
 	if _, err := s.inShards(ctx, fsm.OpBeginRestore, next); err != nil {
 		return nil, err
 	}
 	r := &pb.RestoreAttempt{Attempt: next.Attempt}
+	if inCatalog.PerType {
+		r.Level = uint32(max(s.Node.Topology().Level(), fsm.IsolationLevel))
+	}
 	for _, shard := range s.Node.Topology().Shards {
 		r.Shards = append(r.Shards, &pb.RestoreShard{Id: shard.ID, FirstSlot: uint32(shard.First), LastSlot: uint32(shard.Last)})
 	}
@@ -220,7 +241,10 @@ func (s *service) finish(ctx context.Context, q *pb.FinishRestoreRequest) (*pb.R
 	}
 	// Without the restored catalog.Cluster, this node refuses old session tokens. That is no reason to fail.
 	_ = s.awaitTopology(ctx, func(own, latest *catalog.Topology) bool { return own.Cluster.Epoch < latest.Cluster.Epoch })
-	commit := fsm.Restore{Attempt: q.Attempt, Phase: fsm.Committed, Held: q.HoldDeliveries}
+	commit, err := s.commitOf(q)
+	if err != nil {
+		return nil, err
+	}
 	if _, err := s.step(ctx, serve.CatalogGroup, fsm.OpCommitRestore, commit); err != nil {
 		return nil, err
 	}
@@ -228,6 +252,51 @@ func (s *service) finish(ctx context.Context, q *pb.FinishRestoreRequest) (*pb.R
 		return nil, err
 	}
 	return s.statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpEndRestore, attempt))
+}
+
+// commitOf returns the command that commits a restore in the catalog.
+func (s *service) commitOf(req *pb.FinishRestoreRequest) (fsm.Restore, error) {
+	commit := fsm.Restore{Attempt: req.Attempt, Phase: fsm.Committed}
+	if len(req.Types) == 0 {
+		commit.Held = req.HoldDeliveries
+		return commit, nil
+	}
+	if !serve.AllHaveLevel(s.Node, fsm.IsolationLevel) {
+		return commit, fmt.Errorf("%w: the state of single restored types", fsm.ErrTooNew)
+	}
+
+	commit.PerType = true
+	for _, t := range req.Types {
+		ids, err := s.Types.Parts().IDs([]string{t.Type})
+		if err != nil {
+			return commit, serve.Invalidf("%v", err)
+		}
+
+		restored := fsm.RestoredType{ID: ids[0], Held: t.Held}
+		for _, source := range t.Sources {
+			if err := checkSource(source); err != nil {
+				return commit, err
+			}
+			restored.Sources = append(restored.Sources, fsm.ObjectSource{Folder: source.Folder, Bucket: source.Bucket})
+		}
+		commit.Restored = append(commit.Restored, restored)
+	}
+	return commit, nil
+}
+
+// perType returns a command for the catalog that also converts the state of an older restore, once the feature level allows it.
+func (s *service) perType(command fsm.Restore, state *fsm.Restore) fsm.Restore {
+	command.PerType = state.PerType || serve.AllHaveLevel(s.Node, fsm.IsolationLevel)
+	if state.PerType || !command.PerType {
+		return command
+	}
+
+	for _, part := range s.Types.Parts() {
+		if entry, restored := state.Of(part.ID); restored {
+			command.Restored = append(command.Restored, entry)
+		}
+	}
+	return command
 }
 
 func lacksShards(own, latest *catalog.Topology) bool { return len(own.Shards) < len(latest.Shards) }
@@ -246,14 +315,28 @@ func (s *service) awaitTopology(ctx context.Context, behind func(own, latest *ca
 	return nil
 }
 
-func (s *service) resume(ctx context.Context, _ *pb.ResumeDeliveriesRequest) (*pb.RestoreStatus, error) {
-	return s.statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpResume, fsm.Restore{}))
-}
-
-func (s *service) get(ctx context.Context, _ *pb.GetRestoreRequest) (*pb.RestoreStatus, error) {
-	return s.statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpInspect, fsm.Restore{}))
+func (s *service) get(ctx context.Context, req *pb.GetRestoreRequest) (*pb.RestoreStatus, error) {
+	state, err := s.step(ctx, serve.CatalogGroup, fsm.OpInspect, fsm.Restore{})
+	status, err := s.statusOf(state, err)
+	if err == nil && req.List {
+		status.Held = s.heldWork(ctx, &state)
+	}
+	return status, err
 }
 
 func (s *service) statusOf(r fsm.Restore, err error) (*pb.RestoreStatus, error) {
-	return &pb.RestoreStatus{BackupId: r.Backup, Unfinished: r.Phase != fsm.Idle, FencedTypes: s.names(r.Types), DeliveriesHeld: r.Held}, err
+	if err != nil {
+		return nil, err
+	}
+
+	status := &pb.RestoreStatus{
+		BackupId: r.Backup, Unfinished: r.Phase != fsm.Idle, FencedTypes: s.names(r.Types), Level: uint32(s.Node.Topology().Level()),
+	}
+	for _, t := range s.Types.Data() {
+		if entry, _ := r.Of(t.ID()); entry.Held && s.delivers(&t) {
+			status.HeldTypes = append(status.HeldTypes, string(t.Area))
+		}
+	}
+	status.DeliveriesHeld = len(status.HeldTypes) > 0
+	return status, nil
 }

@@ -72,7 +72,7 @@ func (s *service) effects(ctx context.Context, q *pb.StopEffectsRequest) *pb.Eff
 	}
 	answer.Total = uint32(len(found))
 	for _, e := range found[:min(len(found), maxEffects)] {
-		answer.List = append(answer.List, &pb.Effect{Kind: e.Kind, Name: e.Name, Author: e.By, Paused: e.Paused})
+		answer.List = append(answer.List, &pb.Effect{Kind: e.Kind, Name: e.Name, Author: e.By, Paused: e.Paused, Cancelled: e.Paused && e.Cancels})
 	}
 	if err := errors.Join(errs...); err != nil {
 		answer.Incomplete, answer.Error = true, err.Error()
@@ -87,6 +87,7 @@ func (s *service) findEffects(ctx context.Context, id string) (found []serve.Eff
 	for _, r := range s.store.current.Load().descendants(id) {
 		authors[r.id] = true
 		if r.Key.RevokedAt == nil && !slices.ContainsFunc(r.grants, hiddenFrom(caller)) {
+			// It has no Pause: revoking cannot be undone, and the keys that an admin has created may run all services.
 			found = append(found, serve.Effect{Area: access.Keys, Kind: "key", Name: r.Key.Name, By: r.Key.CreatedBy})
 		}
 	}
@@ -136,15 +137,21 @@ func (v *version) descendants(id string) (list []*record) {
 	return list
 }
 
-// pauseAll pauses the effects that can be paused, and marks them.
+// pauseAll pauses effects and marks them. It returns an error unless all of them have stopped.
 func pauseAll(ctx context.Context, effects []serve.Effect) error {
 	var pauses errgroup.Group
 	pauses.SetLimit(parallelPauses)
+	var unstoppable []string
 	for i := range effects {
 		e := &effects[i]
-		if e.Pause == nil || e.Paused {
+		if e.Paused {
 			continue
 		}
+		if e.Pause == nil {
+			unstoppable = append(unstoppable, e.Kind+" "+e.Name)
+			continue
+		}
+
 		pauses.Go(func() error {
 			if caller := access.From(ctx); !mayOn(caller, access.Admin, *e) {
 				return serve.Deny(caller, access.Admin, e.Area, e.Scope)
@@ -154,7 +161,12 @@ func pauseAll(ctx context.Context, effects []serve.Effect) error {
 			return err
 		})
 	}
-	return pauses.Wait()
+
+	err := pauses.Wait()
+	if len(unstoppable) > 0 {
+		err = errors.Join(err, fmt.Errorf("%d cannot be paused and must be revoked, such as the %s", len(unstoppable), unstoppable[0]))
+	}
+	return err
 }
 
 func (s *service) freeRecords(ctx context.Context, id string) (uint32, error) {

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -102,6 +103,7 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 			serve.Handled("RotateKey", 0, serve.Admin, serve.ConfigChange, s.RotateKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
 			serve.Handled("CreateAccessKey", 0, serve.Admin, serve.ConfigChange, s.CreateAccessKey).
 				ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys").Since(accessKeyLevel),
+			serve.Handled("RotateSigningKeys", 0, serve.Admin, serve.ConfigChange, s.RotateSigningKeys).Since(fsm.IsolationLevel),
 			serve.Handled("SetKeyQuota", 0, serve.Admin, serve.ConfigChange, s.SetKeyQuota).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys").Since(quotaLevel),
 			serve.Handled("RevokeKey", 0, serve.Admin, serve.ConfigChange, s.RevokeKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
 			serve.Handled("ListEffects", 0, serve.Read, serve.Traffic, s.ListEffects),

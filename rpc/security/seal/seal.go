@@ -3,7 +3,10 @@
 // were configured stays readable.
 package seal
 
-import "errors"
+import (
+	"encoding/binary"
+	"errors"
+)
 
 // Values of the first byte. They are stored and must not change.
 const (
@@ -56,11 +59,17 @@ func (s *Sealer) Open(sealed, place []byte) ([]byte, error) {
 	return nil, ErrUnreadable
 }
 
-// KeyOf returns the bytes with which a key ring marks the key of sealed data, or "" if the data is not encrypted.
-func KeyOf(sealed []byte) string {
+// HasKey reports whether the Sealer can decrypt with a key of the ring.
+func (s *Sealer) HasKey(id uint32) bool {
+	ring, ok := s.aead.(interface{ Has(id uint32) bool })
+	return ok && ring.Has(id)
+}
+
+// KeyOf returns the id of the key that has encrypted sealed data. ok is false if the data is not encrypted.
+func KeyOf(sealed []byte) (id uint32, ok bool) {
 	const header = 6 // our byte, the ring's format, and the key's id
 	if len(sealed) < header || sealed[0] != encrypted {
-		return ""
+		return 0, false
 	}
-	return string(sealed[1:header])
+	return binary.BigEndian.Uint32(sealed[2:header]), true
 }

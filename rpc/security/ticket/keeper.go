@@ -3,76 +3,158 @@ package ticket
 import (
 	"context"
 	"crypto/rand"
+	"errors"
+	"slices"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-const keyName = "key"
+const (
+	settingName = "key"
+	keySize     = 32
+	// maxKeys bounds the work of verifying a ticket, which tries each key.
+	maxKeys = 32
+)
 
-// Keeper has the key of one data type's tickets. The key is a setting, so that a backup restores it with that type.
+// Kind is a kind of settings with signing keys.
+type Kind = serve.SettingKind[pb.StoredSigningKeys, *pb.StoredSigningKeys]
+
+// Settings declares the signing keys of a data type. name is stored, and must never change.
+//
+// A restore adds a key. So the restored cluster accepts the tickets of the original, but the original does not accept its.
+func Settings(name string) Kind {
+	return Kind{Name: name, Renew: func(stored *pb.StoredSigningKeys) {
+		stored.Keys = slices.Insert(keysOf(stored), 0, newKey())
+	}}
+}
+
+func newKey() []byte {
+	key := make([]byte, keySize)
+	_, _ = rand.Read(key) // never fails
+	return key
+}
+
+// keysOf returns the keys that verify, beginning with the one that signs. stored may be nil.
+func keysOf(stored *pb.StoredSigningKeys) [][]byte {
+	if len(stored.GetKeys()) == 0 && len(stored.GetSecret()) > 0 {
+		return [][]byte{stored.Secret}
+	}
+	return stored.GetKeys()
+}
+
+// Keeper signs and verifies the tickets of one data type. Its keys are a setting, so that a backup restores them with
+// that type. It is safe for concurrent use.
 type Keeper struct {
-	get   func() []byte
-	put   func(ctx context.Context, key []byte) error
-	await func(ctx context.Context, name string) error
-	stop  func()
+	settings *serve.Settings[pb.StoredSigningKeys, *pb.StoredSigningKeys]
 }
 
-// stored is a setting with a key.
-type stored[T any] interface {
-	*T
-	proto.Message
-	GetKey() []byte
-}
-
-// Keep follows the key in a kind of settings until Close is called. wrap returns the setting for a new key.
-func Keep[T any, P stored[T]](env serve.Env, kind serve.SettingKind[T, P], wrap func(key []byte) P) (*Keeper, error) {
+// Keep follows the keys until Close is called.
+func Keep(env serve.Env, kind Kind) (*Keeper, error) {
 	settings, err := kind.Open(env)
 	if err != nil {
 		return nil, err
 	}
-	get := func() []byte {
-		setting, _ := settings.Get(keyName)
-		return setting.Value.GetKey()
-	}
-	put := func(ctx context.Context, key []byte) error {
-		_, err := settings.Put(ctx, keyName, wrap(key), 0)
-		return err
-	}
-	return &Keeper{get, put, settings.Await, settings.Close}, nil
+	return &Keeper{settings}, nil
 }
 
-// Close stops following the key.
-func (k *Keeper) Close() { k.stop() }
+// Close stops following the keys.
+func (k *Keeper) Close() { k.settings.Close() }
 
-// Key returns the key, or nil if this node has none.
-func (k *Keeper) Key() []byte { return k.get() }
+func (k *Keeper) stored() *pb.StoredSigningKeys {
+	setting, _ := k.settings.Get(settingName)
+	return setting.Value
+}
+
+// Secret returns a key for hashes that must not change with a rotation, or nil. It must not be used for signatures.
+func (k *Keeper) Secret() []byte { return k.stored().GetSecret() }
+
+// Keys returns the keys whose signatures are valid. The caller must not change them.
+func (k *Keeper) Keys() [][]byte { return keysOf(k.stored()) }
+
+// SigningKey returns the key for new signatures, or nil if this node has none.
+func (k *Keeper) SigningKey() []byte {
+	keys := k.Keys()
+	if len(keys) == 0 {
+		return nil
+	}
+	return keys[0]
+}
 
 // HasKey reports whether this node can make tickets.
-func (k *Keeper) HasKey() bool { return len(k.get()) > 0 }
+func (k *Keeper) HasKey() bool { return len(k.Secret()) > 0 }
 
-// AwaitKey makes sure that this node has the key if there is one. Call it before a ticket is checked.
-func (k *Keeper) AwaitKey(ctx context.Context) error { return k.await(ctx, keyName) }
+// Sign signs a ticket with the current key.
+func (k *Keeper) Sign(t Ticket) string { return Sign(k.SigningKey(), t) }
 
-// EnsureKey creates the key if there is none, and waits until this node has it.
+// Verify is like the function Verify, for all keys that were not revoked.
+func (k *Keeper) Verify(area access.Area, action, text string) (Ticket, error) {
+	for _, key := range k.Keys() {
+		t, err := Verify(key, area, action, text)
+		if !errors.Is(err, ErrInvalid) {
+			return t, err
+		}
+	}
+	return Ticket{}, ErrInvalid
+}
+
+// AwaitKey makes sure that this node has the keys if there are any. Call it before a ticket is checked.
+func (k *Keeper) AwaitKey(ctx context.Context) error { return k.settings.Await(ctx, settingName) }
+
+// EnsureKey creates a key if there is none, and waits until this node has it.
 func (k *Keeper) EnsureKey(ctx context.Context) error {
 	if k.HasKey() {
 		return nil
 	}
-	key := make([]byte, 32)
-	_, _ = rand.Read(key) // never fails
-	err := k.put(ctx, key)
+
+	_, err := k.settings.Put(ctx, settingName, &pb.StoredSigningKeys{Secret: newKey()}, 0)
 	if err != nil && serve.CodeOf(err) != fsm.Conflict { // after a conflict, another node has created one
 		return serve.Errorf(serve.Unavailable, "cannot store the key for tickets: %v", err)
 	}
+
 	for !k.HasKey() {
 		if err := sleep.For(ctx, 10*time.Millisecond); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// Rotate makes a new key sign. Earlier keys still verify unless revokePrevious is true. rotated is false if the data type
+// has no key yet. After an error, a retry is safe.
+func (k *Keeper) Rotate(ctx context.Context, revokePrevious bool) (rotated bool, _ error) {
+	if err := k.settings.CatchUp(ctx); err != nil {
+		return false, err
+	}
+	if !k.HasKey() {
+		return false, nil
+	}
+	if len(k.Keys()) >= maxKeys && !revokePrevious {
+		return false, serve.Errorf(serve.Conflict, "%d signing keys are valid, the maximum: rotate with revoke_previous", maxKeys)
+	}
+
+	// All live nodes must accept the new key before the first one signs with it.
+	key := newKey()
+	err := k.change(ctx, func(keys [][]byte) [][]byte { return append(keys, key) })
+	if err != nil {
+		return false, err
+	}
+
+	err = k.change(ctx, func(keys [][]byte) [][]byte {
+		previous := slices.DeleteFunc(keys, func(other []byte) bool { return revokePrevious || slices.Equal(other, key) })
+		return slices.Insert(previous, 0, key)
+	})
+	return err == nil, err
+}
+
+// change stores what edit makes of a copy of the list of keys.
+func (k *Keeper) change(ctx context.Context, edit func(keys [][]byte) [][]byte) error {
+	_, err := k.settings.Update(ctx, settingName, func(old *pb.StoredSigningKeys) (*pb.StoredSigningKeys, error) {
+		return &pb.StoredSigningKeys{Secret: old.GetSecret(), Keys: edit(slices.Clone(keysOf(old)))}, nil
+	})
+	return err
 }

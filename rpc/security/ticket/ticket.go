@@ -1,5 +1,5 @@
 // Package ticket signs and verifies tickets: credentials that allow one action on one name. Browsers and links in mails get
-// tickets instead of API keys. A ticket is not encrypted, and cannot be revoked.
+// tickets instead of API keys. A ticket is not encrypted, and can only be revoked together with its signing key.
 package ticket
 
 import (

@@ -11,6 +11,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/security/ticket"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/collect"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/leader"
@@ -34,7 +35,7 @@ var Type = serve.Type{
 		{Pattern: collect.SendRoute, AnyOrigin: true}, {Pattern: collect.SettingsRoute, AnyOrigin: true}, {Pattern: fileRoute, AnyOrigin: true},
 	},
 	Transfers: []string{collect.SendRoute, fileRoute},
-	Settings:  []serve.AnySettingKind{project.Settings},
+	Settings:  []serve.AnySettingKind{project.Settings, keySettings},
 	Open:      open,
 }
 
@@ -45,6 +46,7 @@ type service struct {
 	env       serve.Env
 	projects  *project.Set
 	store     *store.Store
+	tickets   *ticket.Keeper
 	collector *collect.Collector
 	asker     *question.Asker
 	waiting   tenant.Places
@@ -59,14 +61,20 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		s.store.Close()
 		return nil, err
 	}
+	if s.tickets, err = ticket.Keep(env, keySettings); err != nil {
+		s.projects.Close()
+		s.store.Close()
+		return nil, err
+	}
 	s.collector, s.asker = collect.New(env, s.projects, s.store), question.New(env, s.store)
 	duties := leader.Start(env, s.projects, s.store)
 	return &serve.Service{
 		Ops: s.ops(), Metrics: append(slices.Concat(s.collector.Metrics(), duties.Metrics()), s.store.Blobs.Metrics()),
 		Caps:     []serve.Cap{s.projects.Cap(), s.asker.Cap(), {Name: "activity_waiting", Max: maxWaiting, Used: s.waiting.Used}},
-		Findings: s.store.Blobs.Findings,
+		Findings: s.store.Blobs.Findings, RotateSigningKey: s.rotateSigningKey,
 		Close: func() {
 			duties.Close()
+			s.tickets.Close()
 			s.projects.Close()
 			s.store.Close()
 		},

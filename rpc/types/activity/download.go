@@ -35,6 +35,49 @@ var (
 	errReplaced = serve.Errorf(serve.Gone, "the file was replaced: ask for the export again")
 )
 
+// keySettings has the keys that sign the URLs of exports. Until a cluster has one, the secret of the project signs them.
+var keySettings = func() ticket.Kind {
+	kind := ticket.Settings("activity export key")
+	kind.Level = fsm.IsolationLevel
+	return kind
+}()
+
+// ensureKey must be called before urlOf.
+func (s *service) ensureKey(ctx context.Context) error {
+	if !serve.AllHaveLevel(s.env.Node, fsm.IsolationLevel) {
+		return nil
+	}
+	return s.tickets.EnsureKey(ctx)
+}
+
+// rotateSigningKey implements serve.Service.RotateSigningKey. It creates the first key, so that the secrets of projects no
+// longer verify.
+func (s *service) rotateSigningKey(ctx context.Context, revokePrevious bool) (rotated bool, _ error) {
+	if s.projects.Cap().Used() > 0 {
+		if err := s.ensureKey(ctx); err != nil {
+			return false, err
+		}
+	}
+	return s.tickets.Rotate(ctx, revokePrevious)
+}
+
+// sign returns the ticket for a file. The action names the project, because all projects have the same keys.
+func (s *service) sign(p *project.Project, t ticket.Ticket) string {
+	if !s.tickets.HasKey() {
+		return ticket.Sign(p.Secret(), t)
+	}
+	t.Action += string(p.ID())
+	return s.tickets.Sign(t)
+}
+
+// verify is the inverse of sign.
+func (s *service) verify(p *project.Project, text string) (ticket.Ticket, error) {
+	if !s.tickets.HasKey() {
+		return ticket.Verify(p.Secret(), Area, downloadAction, text)
+	}
+	return s.tickets.Verify(Area, downloadAction+string(p.ID()), text)
+}
+
 // urlOf returns the URL of a file. Without --public-url, it leads where a REST request was sent.
 func (s *service) urlOf(ctx context.Context, p *project.Project, f exported) string {
 	base := s.env.Web.PublicURL
@@ -45,7 +88,7 @@ func (s *service) urlOf(ctx context.Context, p *project.Project, f exported) str
 		}
 	}
 	details := []string{strconv.Itoa(f.partition), fmt.Sprint(f.Bytes), fmt.Sprint(f.applied)}
-	signed := ticket.Sign(p.Secret(), ticket.Ticket{Area: Area, Action: downloadAction, Name: string(f.Blob), Details: details, Expires: time.Now().Add(urlLifetime)})
+	signed := s.sign(p, ticket.Ticket{Area: Area, Action: downloadAction, Name: string(f.Blob), Details: details, Expires: time.Now().Add(urlLifetime)})
 	return base + "/api/v1/activity/" + url.PathEscape(p.Settings.Project) + "/files/" + signed + "/" + f.name
 }
 
@@ -59,7 +102,7 @@ func (s *service) download(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	t, err := ticket.Verify(p.Secret(), Area, downloadAction, r.PathValue("ticket"))
+	t, err := s.verify(p, r.PathValue("ticket"))
 	if err != nil {
 		return errURL
 	}

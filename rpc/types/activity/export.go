@@ -70,6 +70,9 @@ func (s *service) export(ctx context.Context, p *project.Project, q *pb.Activity
 	if err != nil {
 		return nil, err
 	}
+	if err := s.ensureKey(ctx); err != nil {
+		return nil, err
+	}
 	r := &pb.ActivityExport{}
 	for _, f := range slices.Concat(identities, files) {
 		object, err := s.store.Blobs.ObjectURL(ctx, f.Blob)

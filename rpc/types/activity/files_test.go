@@ -3,13 +3,19 @@ package activity
 import (
 	"crypto/rand"
 	"fmt"
+	"math/rand/v2"
 	"net/http"
 	"slices"
 	"strings"
 	"testing"
 	"time"
+	"unicode/utf8"
+
+	"github.com/tidwall/gjson"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -321,5 +327,44 @@ func TestADeletedProjectLeavesNothingToItsSuccessor(t *testing.T) {
 		if rows := n.rows(); len(rows) != 0 {
 			t.Errorf("got the rows %q, want none", rows)
 		}
+	})
+}
+
+func TestEventsThatDoNotCompressAreFlushedToFilesThatFitIntoABlob(t *testing.T) {
+	testenv.Slow(t)
+	withNode(t, func(n *node) {
+		// Random code points of all lengths use nearly all values of a byte, so they hardly compress.
+		random := rand.New(rand.NewPCG(1, 1))
+		noise := func() string {
+			var text []byte
+			for len(text) < 32_000 {
+				limits := []int32{0x7f, 0x7ff, 0xd7ff, 0x10ffff}
+				if r := random.Int32N(limits[random.IntN(len(limits))]); r >= ' ' && r != '"' && r != '\\' && utf8.ValidRune(r) {
+					text = utf8.AppendRune(text, r)
+				}
+			}
+			return `"a":"` + string(text) + `"`
+		}
+
+		const batches, eventsEach = 8, 140
+		for range batches {
+			var events []string
+			for range eventsEach {
+				events = append(events, n.event("A", "/phone", ago(0), noise()))
+			}
+			n.send(events...)
+		}
+
+		total := 0
+		for _, file := range gjson.Parse(n.call("POST", "/export", "{}").is(http.StatusOK).get("files")).Array() {
+			total += int(file.Get("bytes").Int())
+			if size := file.Get("bytes").Int(); size > blobs.MaxSize {
+				t.Errorf("a file has %d bytes, want at most %d", size, blobs.MaxSize)
+			}
+		}
+		if total <= blobs.MaxSize {
+			t.Errorf("the files have %d bytes, which would fit into one blob: send more", total)
+		}
+		n.expectTotals(batches*eventsEach, 1)
 	})
 }

@@ -58,7 +58,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		s.Close()
 		return nil, err
 	}
-	webhooks, err := hooks.Open(env, s, nil)
+	webhooks, err := hooks.Open(env, s)
 	if err != nil {
 		trials.Close()
 		s.Close()
@@ -71,6 +71,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		Metrics:  append(s.Metrics(), served.Metrics()),
 		Caps:     append(s.Caps(), webhooks.Cap(), trials.Cap()),
 		Effects:  webhooks.Effects,
+		HeldWork: webhooks.HeldWork,
 		Leave:    served.Leave,
 		Close: func() {
 			served.Close()

@@ -70,6 +70,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		Metrics:  append(slices.Concat(s.leader.Metrics(), s.runner.Metrics()), s.Writer.Metrics(), s.Store.Blobs.Metrics()),
 		Caps:     append(s.Databases.Caps(), s.Files.Cap(), s.Receivers.Cap(), s.Writer.Cap(), s.engine.Turns.Cap("metric_queries")),
 		Effects:  s.effects,
+		HeldWork: s.Receivers.HeldWork,
 		Findings: s.Store.Blobs.Findings,
 		Close:    s.close,
 	}, nil

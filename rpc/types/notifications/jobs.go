@@ -135,21 +135,28 @@ func (s *service) cancel(ctx context.Context, q *pb.NotificationJobRequest) (*pb
 		serve.Warnf(ctx, "the job had already completed, so there was nothing to cancel")
 		return r, nil
 	}
+	if err := s.cancelJob(ctx, found.Job); err != nil {
+		return nil, err
+	}
+	return s.status(ctx, q)
+}
+
+// cancelJob ends a job and its waiting deliveries. It is safe to repeat.
+func (s *service) cancelJob(ctx context.Context, j *state.Job) error {
 	// The markers come first, so that a job never looks cancelled while a shard still sends.
-	ref := &state.JobRef{Job: found.Job.Id}
-	if found.Job.User == "" {
+	ref := &state.JobRef{Job: j.Id}
+	if j.User == "" {
 		err := serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
 			_, err := shards.In[state.Empty](ctx, s.node, shard, machine.OpMarkCancelled, ref)
 			return err
 		})
 		if err != nil {
-			return nil, fmt.Errorf("the job may be cancelled in part; cancel it again: %w", err)
+			return fmt.Errorf("the job may be cancelled in part; cancel it again: %w", err)
 		}
 	}
-	if _, err := shards.Do[state.Empty](ctx, s.node, machine.OpCancelJob, ref); err != nil {
-		return nil, err
-	}
-	return s.status(ctx, q)
+
+	_, err := shards.Do[state.Empty](ctx, s.node, machine.OpCancelJob, ref)
+	return err
 }
 
 // mayCancel reports whether a caller who may send a job's template may also cancel the job. Tenants can share a template.
@@ -205,25 +212,6 @@ func (s *service) listOpenJobs(ctx context.Context, q *pb.ListOpenJobsRequest) (
 		r.Jobs = append(r.Jobs, shown)
 	}
 	return r, err
-}
-
-// effects implements serve.Service.Effects.
-func (s *service) effects(ctx context.Context, by func(principal string) bool) ([]serve.Effect, error) {
-	effects := s.providers.Effects(by)
-	if !s.tickets.HasKey() { // notifications were never used
-		return effects, nil
-	}
-	for q := (&state.ListJobs{Limit: 1000}); ; {
-		jobs, last, err := s.openJobs(ctx, q)
-		for _, j := range jobs {
-			if by(j.Author) {
-				effects = append(effects, serve.Effect{Area: Area, Scope: j.Plan.Template, Kind: "notification job", Name: hex.EncodeToString(j.Id), By: j.Author})
-			}
-		}
-		if q.After = last; last == nil {
-			return effects, err
-		}
-	}
 }
 
 var receiptTypes = map[string]state.Receipt_Type{

@@ -96,11 +96,9 @@ func (s *service) bulk(ctx context.Context, q *pb.BulkRequest) (*pb.BulkResponse
 
 // createJob stores a job, or returns the one that an earlier attempt of the request has stored.
 func (s *service) createJob(ctx context.Context, q order, a *audience) (*state.Job, error) {
-	j := &state.Job{Cron: q.GetCron()}
+	j := &state.Job{Cron: q.GetCron(), Author: serve.Author(ctx, s.node)}
 	if len(a.users) == 1 && j.Cron == "" {
 		j.User = a.users[0]
-	} else {
-		j.Author = serve.Author(ctx, s.node)
 	}
 	request, err := s.identify(ctx, q, j)
 	if err != nil {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/base64"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -248,6 +249,10 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 			c.Failf("action %.40q: use retry, cancel or delete", q.Action)
 		}
 		command := &state.StartJob{Queue: c.queue(q.Queue), Action: state.Job_Action(action), Filter: c.filter(q, impliedState), Limit: c.positive("limit", q.Limit)}
+		command.Filter.DueBefore = c.TimeUp("due_before", q.DueBefore)
+		if q.DueBefore != nil && !serve.AllHaveLevel(e.node, fsm.IsolationLevel) {
+			c.Add(fmt.Errorf("%w: due_before", fsm.ErrTooNew))
+		}
 		if command.Filter.SizeVT() == 0 && len(q.TaskIds) == 0 && !q.All {
 			c.Failf("the job has no filter: select tasks, for example by state or type, or set all to true")
 		}

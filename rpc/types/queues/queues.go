@@ -43,6 +43,8 @@ var Type = serve.Type{
 	JSON:    restjson.Form{},
 	Metrics: []serve.MetricFamily{{Prefix: "holdfast_queue_", Label: "queue", Shared: func(queue string) bool { return queue == otherQueues }}},
 	Open:    open,
+
+	PausedByLoad: true,
 }
 
 // leadershipCheck is how often the node looks which shards it leads. A worker that wants to wait for tasks makes it look at once.
@@ -97,6 +99,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	})
 	return &serve.Service{
 		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, Findings: e.findings,
+		HeldWork: e.heldWork,
 		Close: func() {
 			cancel()
 			e.work.Wait()

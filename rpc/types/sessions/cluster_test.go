@@ -33,7 +33,7 @@ func newSmall(t testing.TB, keys seal.AEAD) *small {
 		if c.sessions, err = open(env); err != nil {
 			return nil, err
 		}
-		return c.sessions.withNotices(env, nil)
+		return c.sessions.withNotices(env)
 	}
 	c.Cluster = servetest.New(t, keys, own)
 	c.SessionsClient = pb.NewSessionsClient(c.Conn)

@@ -4,14 +4,13 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
 )
 
-// withNotices returns the operations of sessions and of logout notices. dial is nil except in tests.
-func (s *service) withNotices(env serve.Env, dial webhook.Dialer) (*serve.Service, error) {
+// withNotices returns the operations of sessions and of logout notices.
+func (s *service) withNotices(env serve.Env) (*serve.Service, error) {
 	own := s.service()
-	n, err := notices.Open(env, s.describeNotice, dial)
+	n, err := notices.Open(env, s.describeNotice)
 	if err != nil {
 		own.Close()
 		return nil, err
@@ -19,6 +18,7 @@ func (s *service) withNotices(env serve.Env, dial webhook.Dialer) (*serve.Servic
 	both := *own
 	both.Ops, both.Metrics = append(both.Ops, n.Ops...), append(both.Metrics, n.Metrics...)
 	both.Caps, both.Effects = n.Caps, n.Effects
+	both.HeldWork = n.HeldWork
 	both.Close = func() {
 		n.Close()
 		own.Close()

@@ -55,11 +55,12 @@ func withHooks(t *testing.T, status func(string, notices.Ended) int, test func(*
 			if h.sessions, err = open(env); err != nil {
 				return nil, err
 			}
-			return h.sessions.withNotices(env, func(context.Context, string, string) (net.Conn, error) {
+			env.Dial = func(context.Context, string, string) (net.Conn, error) {
 				near, far := net.Pipe()
 				go h.serve(far)
 				return near, nil
-			})
+			}
+			return h.sessions.withNotices(env)
 		}
 		h.Cluster = servetest.New(t, keys, own)
 		defer h.Close()

@@ -41,7 +41,7 @@ var Type = serve.Type{
 		if err != nil {
 			return nil, err
 		}
-		return s.withNotices(env, nil)
+		return s.withNotices(env)
 	},
 }
 

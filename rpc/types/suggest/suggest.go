@@ -93,7 +93,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	if s.indexes, err = index.Open(env); err != nil {
 		return nil, err
 	}
-	if s.tickets, err = ticket.Keep(env, keySettings, func(key []byte) *pb.StoredSuggestKey { return &pb.StoredSuggestKey{Key: key} }); err != nil {
+	if s.tickets, err = ticket.Keep(env, keySettings); err != nil {
 		s.indexes.Close()
 		return nil, err
 	}
@@ -102,7 +102,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	s.declareMetrics()
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.redeem, Metrics: []prometheus.Collector{s.queries, s.events, s.copies.Metrics()},
-		Findings: s.copies.Findings, Caps: append(s.indexes.Caps(), s.copies.Cap()),
+		Findings: s.copies.Findings, Caps: append(s.indexes.Caps(), s.copies.Cap()), RotateSigningKey: s.tickets.Rotate,
 		Close: func() {
 			s.collector.Close()
 			s.copies.Close()

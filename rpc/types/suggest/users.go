@@ -131,7 +131,7 @@ func (s *service) userOf(ctx context.Context, x index.Index, user string) rank.U
 	return cached.User
 }
 
-var keySettings = serve.SettingKind[pb.StoredSuggestKey, *pb.StoredSuggestKey]{Name: "suggest ticket key"}
+var keySettings = ticket.Settings("suggest ticket key")
 
 const ticketAction = "user"
 
@@ -146,7 +146,7 @@ func (s *service) createTicket(ctx context.Context, x index.Index, q *pb.Suggest
 		return nil, err
 	}
 	t := ticket.Ticket{Area: Area, Action: ticketAction, Name: q.Index, Details: []string{q.User, string(x.Id)}, Expires: time.Now().Add(ttl).Truncate(time.Second)}
-	return &pb.SuggestTicket{Ticket: ticket.Sign(s.tickets.Key(), t), ExpiresAt: timestamppb.New(t.Expires)}, nil
+	return &pb.SuggestTicket{Ticket: s.tickets.Sign(t), ExpiresAt: timestamppb.New(t.Expires)}, nil
 }
 
 // redeem implements serve.Service.Redeem.
@@ -154,7 +154,7 @@ func (s *service) redeem(ctx context.Context, text string) (*access.Principal, e
 	if err := s.tickets.AwaitKey(ctx); err != nil {
 		return nil, err
 	}
-	t, err := ticket.Verify(s.tickets.Key(), Area, ticketAction, text)
+	t, err := s.tickets.Verify(Area, ticketAction, text)
 	if err != nil {
 		return nil, serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", err)
 	}

@@ -78,7 +78,7 @@ func To(ctx context.Context, dir string, source Source, o Options) (Result, erro
 }
 
 func manifest(h *pb.BackupHeader) backup.Manifest {
-	m := backup.Manifest{Created: h.Created.AsTime(), ClusterID: h.ClusterId, Version: h.Version, Level: int(h.Level)}
+	m := backup.Manifest{Created: h.Created.AsTime(), ClusterID: h.ClusterId, Version: h.Version, Level: int(h.Level), Bucket: h.Bucket}
 	for _, s := range h.Shards {
 		m.Shards = append(m.Shards, backup.Shard{
 			ID: s.Id, First: uint16(s.FirstSlot), Last: uint16(s.LastSlot), Index: s.Index, Term: s.Term, Time: s.Time,

@@ -147,7 +147,9 @@ type BackupHeader struct {
 	// The catalog has id 0 and comes first.
 	Shards []*BackupShard `protobuf:"bytes,5,rep,name=shards,proto3" json:"shards,omitempty"`
 	// The names of the data types, indexed by the first byte of their keys.
-	TypeNames     []string `protobuf:"bytes,6,rep,name=type_names,json=typeNames,proto3" json:"type_names,omitempty"`
+	TypeNames []string `protobuf:"bytes,6,rep,name=type_names,json=typeNames,proto3" json:"type_names,omitempty"`
+	// The node's --bucket, or empty.
+	Bucket        string `protobuf:"bytes,7,opt,name=bucket,proto3" json:"bucket,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -222,6 +224,13 @@ func (x *BackupHeader) GetTypeNames() []string {
 		return x.TypeNames
 	}
 	return nil
+}
+
+func (x *BackupHeader) GetBucket() string {
+	if x != nil {
+		return x.Bucket
+	}
+	return ""
 }
 
 type BackupShard struct {
@@ -322,7 +331,7 @@ const file_holdfast_backup_v1_backup_proto_rawDesc = "" +
 	"BackupPart\x128\n" +
 	"\x06header\x18\x01 \x01(\v2 .holdfast.backup.v1.BackupHeaderR\x06header\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x12\n" +
-	"\x04rows\x18\x03 \x01(\fR\x04rows\"\xeb\x01\n" +
+	"\x04rows\x18\x03 \x01(\fR\x04rows\"\x83\x02\n" +
 	"\fBackupHeader\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
@@ -331,7 +340,8 @@ const file_holdfast_backup_v1_backup_proto_rawDesc = "" +
 	"\acreated\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\acreated\x127\n" +
 	"\x06shards\x18\x05 \x03(\v2\x1f.holdfast.backup.v1.BackupShardR\x06shards\x12\x1d\n" +
 	"\n" +
-	"type_names\x18\x06 \x03(\tR\ttypeNames\"\x97\x01\n" +
+	"type_names\x18\x06 \x03(\tR\ttypeNames\x12\x16\n" +
+	"\x06bucket\x18\a \x01(\tR\x06bucket\"\x97\x01\n" +
 	"\vBackupShard\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x1d\n" +
 	"\n" +

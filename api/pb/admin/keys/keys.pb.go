@@ -851,12 +851,14 @@ func (x *Effects) GetError() string {
 
 type Effect struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// schedule, webhook, logout receiver or key.
+	// For example schedule, webhook, notification job or key.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// The principal that set it up.
-	Author        string `protobuf:"bytes,3,opt,name=author,proto3" json:"author,omitempty"`
-	Paused        bool   `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`
+	Author string `protobuf:"bytes,3,opt,name=author,proto3" json:"author,omitempty"`
+	Paused bool   `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`
+	// A notification job cannot be paused, and is cancelled instead.
+	Cancelled     bool `protobuf:"varint,5,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -919,6 +921,167 @@ func (x *Effect) GetPaused() bool {
 	return false
 }
 
+func (x *Effect) GetCancelled() bool {
+	if x != nil {
+		return x.Cancelled
+	}
+	return false
+}
+
+type RotateSigningKeysRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Data types, such as files. The default is all that have a signing key.
+	Types []string `protobuf:"bytes,1,rep,name=types,proto3" json:"types,omitempty"`
+	// Rejects everything that earlier keys have signed, including share links and the unsubscribe links in sent mail.
+	RevokePrevious bool `protobuf:"varint,2,opt,name=revoke_previous,json=revokePrevious,proto3" json:"revoke_previous,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *RotateSigningKeysRequest) Reset() {
+	*x = RotateSigningKeysRequest{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RotateSigningKeysRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RotateSigningKeysRequest) ProtoMessage() {}
+
+func (x *RotateSigningKeysRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RotateSigningKeysRequest.ProtoReflect.Descriptor instead.
+func (*RotateSigningKeysRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *RotateSigningKeysRequest) GetTypes() []string {
+	if x != nil {
+		return x.Types
+	}
+	return nil
+}
+
+func (x *RotateSigningKeysRequest) GetRevokePrevious() bool {
+	if x != nil {
+		return x.RevokePrevious
+	}
+	return false
+}
+
+type RotateSigningKeysResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The data types that have a new key. A type that has never signed anything has no key.
+	Types         []string `protobuf:"bytes,1,rep,name=types,proto3" json:"types,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RotateSigningKeysResponse) Reset() {
+	*x = RotateSigningKeysResponse{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RotateSigningKeysResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RotateSigningKeysResponse) ProtoMessage() {}
+
+func (x *RotateSigningKeysResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RotateSigningKeysResponse.ProtoReflect.Descriptor instead.
+func (*RotateSigningKeysResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *RotateSigningKeysResponse) GetTypes() []string {
+	if x != nil {
+		return x.Types
+	}
+	return nil
+}
+
+// StoredSigningKeys has the signing keys of one data type. It is a setting in the catalog, and not a part of the API.
+type StoredSigningKeys struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first key. It is the input of hashes that must stay stable, so it is never replaced.
+	Secret []byte `protobuf:"bytes,1,opt,name=secret,proto3" json:"secret,omitempty"`
+	// The first one signs, and all of them verify. If the list is empty, secret does both.
+	Keys          [][]byte `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StoredSigningKeys) Reset() {
+	*x = StoredSigningKeys{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoredSigningKeys) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoredSigningKeys) ProtoMessage() {}
+
+func (x *StoredSigningKeys) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoredSigningKeys.ProtoReflect.Descriptor instead.
+func (*StoredSigningKeys) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *StoredSigningKeys) GetSecret() []byte {
+	if x != nil {
+		return x.Secret
+	}
+	return nil
+}
+
+func (x *StoredSigningKeys) GetKeys() [][]byte {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
 type WhoAmIRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -927,7 +1090,7 @@ type WhoAmIRequest struct {
 
 func (x *WhoAmIRequest) Reset() {
 	*x = WhoAmIRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -939,7 +1102,7 @@ func (x *WhoAmIRequest) String() string {
 func (*WhoAmIRequest) ProtoMessage() {}
 
 func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -952,7 +1115,7 @@ func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIRequest.ProtoReflect.Descriptor instead.
 func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{15}
 }
 
 // Identity describes a caller.
@@ -968,7 +1131,7 @@ type Identity struct {
 
 func (x *Identity) Reset() {
 	*x = Identity{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -980,7 +1143,7 @@ func (x *Identity) String() string {
 func (*Identity) ProtoMessage() {}
 
 func (x *Identity) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -993,7 +1156,7 @@ func (x *Identity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Identity.ProtoReflect.Descriptor instead.
 func (*Identity) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Identity) GetName() string {
@@ -1039,7 +1202,7 @@ type Login struct {
 
 func (x *Login) Reset() {
 	*x = Login{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1051,7 +1214,7 @@ func (x *Login) String() string {
 func (*Login) ProtoMessage() {}
 
 func (x *Login) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1064,7 +1227,7 @@ func (x *Login) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Login.ProtoReflect.Descriptor instead.
 func (*Login) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Login) GetId() string {
@@ -1138,7 +1301,7 @@ type ListLoginsRequest struct {
 
 func (x *ListLoginsRequest) Reset() {
 	*x = ListLoginsRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1150,7 +1313,7 @@ func (x *ListLoginsRequest) String() string {
 func (*ListLoginsRequest) ProtoMessage() {}
 
 func (x *ListLoginsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1163,7 +1326,7 @@ func (x *ListLoginsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLoginsRequest.ProtoReflect.Descriptor instead.
 func (*ListLoginsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{18}
 }
 
 type ListLoginsResponse struct {
@@ -1176,7 +1339,7 @@ type ListLoginsResponse struct {
 
 func (x *ListLoginsResponse) Reset() {
 	*x = ListLoginsResponse{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[16]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1188,7 +1351,7 @@ func (x *ListLoginsResponse) String() string {
 func (*ListLoginsResponse) ProtoMessage() {}
 
 func (x *ListLoginsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[16]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1201,7 +1364,7 @@ func (x *ListLoginsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLoginsResponse.ProtoReflect.Descriptor instead.
 func (*ListLoginsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListLoginsResponse) GetLogins() []*Login {
@@ -1220,7 +1383,7 @@ type EndLoginRequest struct {
 
 func (x *EndLoginRequest) Reset() {
 	*x = EndLoginRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[17]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1232,7 +1395,7 @@ func (x *EndLoginRequest) String() string {
 func (*EndLoginRequest) ProtoMessage() {}
 
 func (x *EndLoginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[17]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1245,7 +1408,7 @@ func (x *EndLoginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndLoginRequest.ProtoReflect.Descriptor instead.
 func (*EndLoginRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *EndLoginRequest) GetId() string {
@@ -1277,7 +1440,7 @@ type StoredLogin struct {
 
 func (x *StoredLogin) Reset() {
 	*x = StoredLogin{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[18]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1289,7 +1452,7 @@ func (x *StoredLogin) String() string {
 func (*StoredLogin) ProtoMessage() {}
 
 func (x *StoredLogin) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[18]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1302,7 +1465,7 @@ func (x *StoredLogin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredLogin.ProtoReflect.Descriptor instead.
 func (*StoredLogin) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *StoredLogin) GetTokenSha256() []byte {
@@ -1389,7 +1552,7 @@ type StoredKey struct {
 
 func (x *StoredKey) Reset() {
 	*x = StoredKey{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[19]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1401,7 +1564,7 @@ func (x *StoredKey) String() string {
 func (*StoredKey) ProtoMessage() {}
 
 func (x *StoredKey) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[19]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1414,7 +1577,7 @@ func (x *StoredKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredKey.ProtoReflect.Descriptor instead.
 func (*StoredKey) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *StoredKey) GetKey() *Key {
@@ -1452,7 +1615,7 @@ type StoredSecret struct {
 
 func (x *StoredSecret) Reset() {
 	*x = StoredSecret{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[20]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1464,7 +1627,7 @@ func (x *StoredSecret) String() string {
 func (*StoredSecret) ProtoMessage() {}
 
 func (x *StoredSecret) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[20]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1477,7 +1640,7 @@ func (x *StoredSecret) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSecret.ProtoReflect.Descriptor instead.
 func (*StoredSecret) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *StoredSecret) GetSha256() []byte {
@@ -1587,12 +1750,21 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\n" +
 	"incomplete\x18\x04 \x01(\bR\n" +
 	"incomplete\x12\x14\n" +
-	"\x05error\x18\x05 \x01(\tR\x05error\"`\n" +
+	"\x05error\x18\x05 \x01(\tR\x05error\"~\n" +
 	"\x06Effect\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x16\n" +
-	"\x06paused\x18\x04 \x01(\bR\x06paused\"\x0f\n" +
+	"\x06paused\x18\x04 \x01(\bR\x06paused\x12\x1c\n" +
+	"\tcancelled\x18\x05 \x01(\bR\tcancelled\"e\n" +
+	"\x18RotateSigningKeysRequest\x12\x1a\n" +
+	"\x05types\x18\x01 \x03(\tB\x04\x88\xc3$\x01R\x05types\x12-\n" +
+	"\x0frevoke_previous\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\x0erevokePrevious\"1\n" +
+	"\x19RotateSigningKeysResponse\x12\x14\n" +
+	"\x05types\x18\x01 \x03(\tR\x05types\"?\n" +
+	"\x11StoredSigningKeys\x12\x16\n" +
+	"\x06secret\x18\x01 \x01(\fR\x06secret\x12\x12\n" +
+	"\x04keys\x18\x02 \x03(\fR\x04keys\"\x0f\n" +
 	"\rWhoAmIRequest\"N\n" +
 	"\bIdentity\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
@@ -1638,12 +1810,14 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\x06sha256\x18\x01 \x01(\fR\x06sha256\x123\n" +
 	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt\x12\"\n" +
 	"\raccess_key_id\x18\x03 \x01(\tR\vaccessKeyId\x120\n" +
-	"\x14sealed_access_secret\x18\x04 \x01(\fR\x12sealedAccessSecret2\xbc\t\n" +
+	"\x14sealed_access_secret\x18\x04 \x01(\fR\x12sealedAccessSecret2\xd3\n" +
+	"\n" +
 	"\x04Keys\x12_\n" +
 	"\tCreateKey\x12\".holdfast.keys.v1.CreateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x17\x82\xd3\xe4\x93\x02\x11:\x01*\"\f/api/v1/keys\x12g\n" +
 	"\bListKeys\x12!.holdfast.keys.v1.ListKeysRequest\x1a\".holdfast.keys.v1.ListKeysResponse\"\x14\x82\xd3\xe4\x93\x02\x0e\x12\f/api/v1/keys\x12m\n" +
 	"\tRotateKey\x12\".holdfast.keys.v1.RotateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/keys/{name}/rotate\x12}\n" +
-	"\x0fCreateAccessKey\x12(.holdfast.keys.v1.CreateAccessKeyRequest\x1a\x15.holdfast.keys.v1.Key\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/keys/{name}/access-key\x12p\n" +
+	"\x0fCreateAccessKey\x12(.holdfast.keys.v1.CreateAccessKeyRequest\x1a\x15.holdfast.keys.v1.Key\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/keys/{name}/access-key\x12\x94\x01\n" +
+	"\x11RotateSigningKeys\x12*.holdfast.keys.v1.RotateSigningKeysRequest\x1a+.holdfast.keys.v1.RotateSigningKeysResponse\"&\x82\xd3\xe4\x93\x02 :\x01*\"\x1b/api/v1/signing-keys/rotate\x12p\n" +
 	"\vSetKeyQuota\x12$.holdfast.keys.v1.SetKeyQuotaRequest\x1a\x15.holdfast.keys.v1.Key\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\x1a\x19/api/v1/keys/{name}/quota\x12c\n" +
 	"\tRevokeKey\x12\".holdfast.keys.v1.RevokeKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/keys/{name}\x12s\n" +
 	"\vListEffects\x12$.holdfast.keys.v1.ListEffectsRequest\x1a\x19.holdfast.keys.v1.Effects\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/keys/{name}/effects\x12{\n" +
@@ -1665,75 +1839,80 @@ func file_holdfast_keys_v1_keys_proto_rawDescGZIP() []byte {
 	return file_holdfast_keys_v1_keys_proto_rawDescData
 }
 
-var file_holdfast_keys_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_holdfast_keys_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_holdfast_keys_v1_keys_proto_goTypes = []any{
-	(*Key)(nil),                    // 0: holdfast.keys.v1.Key
-	(*CreateKeyRequest)(nil),       // 1: holdfast.keys.v1.CreateKeyRequest
-	(*ListKeysRequest)(nil),        // 2: holdfast.keys.v1.ListKeysRequest
-	(*ListKeysResponse)(nil),       // 3: holdfast.keys.v1.ListKeysResponse
-	(*RotateKeyRequest)(nil),       // 4: holdfast.keys.v1.RotateKeyRequest
-	(*CreateAccessKeyRequest)(nil), // 5: holdfast.keys.v1.CreateAccessKeyRequest
-	(*SetKeyQuotaRequest)(nil),     // 6: holdfast.keys.v1.SetKeyQuotaRequest
-	(*RevokeKeyRequest)(nil),       // 7: holdfast.keys.v1.RevokeKeyRequest
-	(*ListEffectsRequest)(nil),     // 8: holdfast.keys.v1.ListEffectsRequest
-	(*StopEffectsRequest)(nil),     // 9: holdfast.keys.v1.StopEffectsRequest
-	(*Effects)(nil),                // 10: holdfast.keys.v1.Effects
-	(*Effect)(nil),                 // 11: holdfast.keys.v1.Effect
-	(*WhoAmIRequest)(nil),          // 12: holdfast.keys.v1.WhoAmIRequest
-	(*Identity)(nil),               // 13: holdfast.keys.v1.Identity
-	(*Login)(nil),                  // 14: holdfast.keys.v1.Login
-	(*ListLoginsRequest)(nil),      // 15: holdfast.keys.v1.ListLoginsRequest
-	(*ListLoginsResponse)(nil),     // 16: holdfast.keys.v1.ListLoginsResponse
-	(*EndLoginRequest)(nil),        // 17: holdfast.keys.v1.EndLoginRequest
-	(*StoredLogin)(nil),            // 18: holdfast.keys.v1.StoredLogin
-	(*StoredKey)(nil),              // 19: holdfast.keys.v1.StoredKey
-	(*StoredSecret)(nil),           // 20: holdfast.keys.v1.StoredSecret
-	(*timestamppb.Timestamp)(nil),  // 21: google.protobuf.Timestamp
+	(*Key)(nil),                       // 0: holdfast.keys.v1.Key
+	(*CreateKeyRequest)(nil),          // 1: holdfast.keys.v1.CreateKeyRequest
+	(*ListKeysRequest)(nil),           // 2: holdfast.keys.v1.ListKeysRequest
+	(*ListKeysResponse)(nil),          // 3: holdfast.keys.v1.ListKeysResponse
+	(*RotateKeyRequest)(nil),          // 4: holdfast.keys.v1.RotateKeyRequest
+	(*CreateAccessKeyRequest)(nil),    // 5: holdfast.keys.v1.CreateAccessKeyRequest
+	(*SetKeyQuotaRequest)(nil),        // 6: holdfast.keys.v1.SetKeyQuotaRequest
+	(*RevokeKeyRequest)(nil),          // 7: holdfast.keys.v1.RevokeKeyRequest
+	(*ListEffectsRequest)(nil),        // 8: holdfast.keys.v1.ListEffectsRequest
+	(*StopEffectsRequest)(nil),        // 9: holdfast.keys.v1.StopEffectsRequest
+	(*Effects)(nil),                   // 10: holdfast.keys.v1.Effects
+	(*Effect)(nil),                    // 11: holdfast.keys.v1.Effect
+	(*RotateSigningKeysRequest)(nil),  // 12: holdfast.keys.v1.RotateSigningKeysRequest
+	(*RotateSigningKeysResponse)(nil), // 13: holdfast.keys.v1.RotateSigningKeysResponse
+	(*StoredSigningKeys)(nil),         // 14: holdfast.keys.v1.StoredSigningKeys
+	(*WhoAmIRequest)(nil),             // 15: holdfast.keys.v1.WhoAmIRequest
+	(*Identity)(nil),                  // 16: holdfast.keys.v1.Identity
+	(*Login)(nil),                     // 17: holdfast.keys.v1.Login
+	(*ListLoginsRequest)(nil),         // 18: holdfast.keys.v1.ListLoginsRequest
+	(*ListLoginsResponse)(nil),        // 19: holdfast.keys.v1.ListLoginsResponse
+	(*EndLoginRequest)(nil),           // 20: holdfast.keys.v1.EndLoginRequest
+	(*StoredLogin)(nil),               // 21: holdfast.keys.v1.StoredLogin
+	(*StoredKey)(nil),                 // 22: holdfast.keys.v1.StoredKey
+	(*StoredSecret)(nil),              // 23: holdfast.keys.v1.StoredSecret
+	(*timestamppb.Timestamp)(nil),     // 24: google.protobuf.Timestamp
 }
 var file_holdfast_keys_v1_keys_proto_depIdxs = []int32{
-	21, // 0: holdfast.keys.v1.Key.created_at:type_name -> google.protobuf.Timestamp
-	21, // 1: holdfast.keys.v1.Key.expires_at:type_name -> google.protobuf.Timestamp
-	21, // 2: holdfast.keys.v1.Key.rotated_at:type_name -> google.protobuf.Timestamp
-	21, // 3: holdfast.keys.v1.Key.overlap_ends_at:type_name -> google.protobuf.Timestamp
-	21, // 4: holdfast.keys.v1.Key.revoked_at:type_name -> google.protobuf.Timestamp
-	21, // 5: holdfast.keys.v1.Key.last_used_at:type_name -> google.protobuf.Timestamp
+	24, // 0: holdfast.keys.v1.Key.created_at:type_name -> google.protobuf.Timestamp
+	24, // 1: holdfast.keys.v1.Key.expires_at:type_name -> google.protobuf.Timestamp
+	24, // 2: holdfast.keys.v1.Key.rotated_at:type_name -> google.protobuf.Timestamp
+	24, // 3: holdfast.keys.v1.Key.overlap_ends_at:type_name -> google.protobuf.Timestamp
+	24, // 4: holdfast.keys.v1.Key.revoked_at:type_name -> google.protobuf.Timestamp
+	24, // 5: holdfast.keys.v1.Key.last_used_at:type_name -> google.protobuf.Timestamp
 	10, // 6: holdfast.keys.v1.Key.effects:type_name -> holdfast.keys.v1.Effects
-	21, // 7: holdfast.keys.v1.CreateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
+	24, // 7: holdfast.keys.v1.CreateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
 	0,  // 8: holdfast.keys.v1.ListKeysResponse.keys:type_name -> holdfast.keys.v1.Key
-	21, // 9: holdfast.keys.v1.RotateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
+	24, // 9: holdfast.keys.v1.RotateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
 	11, // 10: holdfast.keys.v1.Effects.list:type_name -> holdfast.keys.v1.Effect
-	21, // 11: holdfast.keys.v1.Login.created_at:type_name -> google.protobuf.Timestamp
-	21, // 12: holdfast.keys.v1.Login.last_used_at:type_name -> google.protobuf.Timestamp
-	21, // 13: holdfast.keys.v1.Login.expires_at:type_name -> google.protobuf.Timestamp
-	14, // 14: holdfast.keys.v1.ListLoginsResponse.logins:type_name -> holdfast.keys.v1.Login
-	21, // 15: holdfast.keys.v1.StoredLogin.authenticated_at:type_name -> google.protobuf.Timestamp
+	24, // 11: holdfast.keys.v1.Login.created_at:type_name -> google.protobuf.Timestamp
+	24, // 12: holdfast.keys.v1.Login.last_used_at:type_name -> google.protobuf.Timestamp
+	24, // 13: holdfast.keys.v1.Login.expires_at:type_name -> google.protobuf.Timestamp
+	17, // 14: holdfast.keys.v1.ListLoginsResponse.logins:type_name -> holdfast.keys.v1.Login
+	24, // 15: holdfast.keys.v1.StoredLogin.authenticated_at:type_name -> google.protobuf.Timestamp
 	0,  // 16: holdfast.keys.v1.StoredKey.key:type_name -> holdfast.keys.v1.Key
-	20, // 17: holdfast.keys.v1.StoredKey.secrets:type_name -> holdfast.keys.v1.StoredSecret
-	21, // 18: holdfast.keys.v1.StoredSecret.ends_at:type_name -> google.protobuf.Timestamp
+	23, // 17: holdfast.keys.v1.StoredKey.secrets:type_name -> holdfast.keys.v1.StoredSecret
+	24, // 18: holdfast.keys.v1.StoredSecret.ends_at:type_name -> google.protobuf.Timestamp
 	1,  // 19: holdfast.keys.v1.Keys.CreateKey:input_type -> holdfast.keys.v1.CreateKeyRequest
 	2,  // 20: holdfast.keys.v1.Keys.ListKeys:input_type -> holdfast.keys.v1.ListKeysRequest
 	4,  // 21: holdfast.keys.v1.Keys.RotateKey:input_type -> holdfast.keys.v1.RotateKeyRequest
 	5,  // 22: holdfast.keys.v1.Keys.CreateAccessKey:input_type -> holdfast.keys.v1.CreateAccessKeyRequest
-	6,  // 23: holdfast.keys.v1.Keys.SetKeyQuota:input_type -> holdfast.keys.v1.SetKeyQuotaRequest
-	7,  // 24: holdfast.keys.v1.Keys.RevokeKey:input_type -> holdfast.keys.v1.RevokeKeyRequest
-	8,  // 25: holdfast.keys.v1.Keys.ListEffects:input_type -> holdfast.keys.v1.ListEffectsRequest
-	9,  // 26: holdfast.keys.v1.Keys.StopEffects:input_type -> holdfast.keys.v1.StopEffectsRequest
-	12, // 27: holdfast.keys.v1.Keys.WhoAmI:input_type -> holdfast.keys.v1.WhoAmIRequest
-	15, // 28: holdfast.keys.v1.Keys.ListLogins:input_type -> holdfast.keys.v1.ListLoginsRequest
-	17, // 29: holdfast.keys.v1.Keys.EndLogin:input_type -> holdfast.keys.v1.EndLoginRequest
-	0,  // 30: holdfast.keys.v1.Keys.CreateKey:output_type -> holdfast.keys.v1.Key
-	3,  // 31: holdfast.keys.v1.Keys.ListKeys:output_type -> holdfast.keys.v1.ListKeysResponse
-	0,  // 32: holdfast.keys.v1.Keys.RotateKey:output_type -> holdfast.keys.v1.Key
-	0,  // 33: holdfast.keys.v1.Keys.CreateAccessKey:output_type -> holdfast.keys.v1.Key
-	0,  // 34: holdfast.keys.v1.Keys.SetKeyQuota:output_type -> holdfast.keys.v1.Key
-	0,  // 35: holdfast.keys.v1.Keys.RevokeKey:output_type -> holdfast.keys.v1.Key
-	10, // 36: holdfast.keys.v1.Keys.ListEffects:output_type -> holdfast.keys.v1.Effects
-	10, // 37: holdfast.keys.v1.Keys.StopEffects:output_type -> holdfast.keys.v1.Effects
-	13, // 38: holdfast.keys.v1.Keys.WhoAmI:output_type -> holdfast.keys.v1.Identity
-	16, // 39: holdfast.keys.v1.Keys.ListLogins:output_type -> holdfast.keys.v1.ListLoginsResponse
-	14, // 40: holdfast.keys.v1.Keys.EndLogin:output_type -> holdfast.keys.v1.Login
-	30, // [30:41] is the sub-list for method output_type
-	19, // [19:30] is the sub-list for method input_type
+	12, // 23: holdfast.keys.v1.Keys.RotateSigningKeys:input_type -> holdfast.keys.v1.RotateSigningKeysRequest
+	6,  // 24: holdfast.keys.v1.Keys.SetKeyQuota:input_type -> holdfast.keys.v1.SetKeyQuotaRequest
+	7,  // 25: holdfast.keys.v1.Keys.RevokeKey:input_type -> holdfast.keys.v1.RevokeKeyRequest
+	8,  // 26: holdfast.keys.v1.Keys.ListEffects:input_type -> holdfast.keys.v1.ListEffectsRequest
+	9,  // 27: holdfast.keys.v1.Keys.StopEffects:input_type -> holdfast.keys.v1.StopEffectsRequest
+	15, // 28: holdfast.keys.v1.Keys.WhoAmI:input_type -> holdfast.keys.v1.WhoAmIRequest
+	18, // 29: holdfast.keys.v1.Keys.ListLogins:input_type -> holdfast.keys.v1.ListLoginsRequest
+	20, // 30: holdfast.keys.v1.Keys.EndLogin:input_type -> holdfast.keys.v1.EndLoginRequest
+	0,  // 31: holdfast.keys.v1.Keys.CreateKey:output_type -> holdfast.keys.v1.Key
+	3,  // 32: holdfast.keys.v1.Keys.ListKeys:output_type -> holdfast.keys.v1.ListKeysResponse
+	0,  // 33: holdfast.keys.v1.Keys.RotateKey:output_type -> holdfast.keys.v1.Key
+	0,  // 34: holdfast.keys.v1.Keys.CreateAccessKey:output_type -> holdfast.keys.v1.Key
+	13, // 35: holdfast.keys.v1.Keys.RotateSigningKeys:output_type -> holdfast.keys.v1.RotateSigningKeysResponse
+	0,  // 36: holdfast.keys.v1.Keys.SetKeyQuota:output_type -> holdfast.keys.v1.Key
+	0,  // 37: holdfast.keys.v1.Keys.RevokeKey:output_type -> holdfast.keys.v1.Key
+	10, // 38: holdfast.keys.v1.Keys.ListEffects:output_type -> holdfast.keys.v1.Effects
+	10, // 39: holdfast.keys.v1.Keys.StopEffects:output_type -> holdfast.keys.v1.Effects
+	16, // 40: holdfast.keys.v1.Keys.WhoAmI:output_type -> holdfast.keys.v1.Identity
+	19, // 41: holdfast.keys.v1.Keys.ListLogins:output_type -> holdfast.keys.v1.ListLoginsResponse
+	17, // 42: holdfast.keys.v1.Keys.EndLogin:output_type -> holdfast.keys.v1.Login
+	31, // [31:43] is the sub-list for method output_type
+	19, // [19:31] is the sub-list for method input_type
 	19, // [19:19] is the sub-list for extension type_name
 	19, // [19:19] is the sub-list for extension extendee
 	0,  // [0:19] is the sub-list for field type_name
@@ -1751,7 +1930,7 @@ func file_holdfast_keys_v1_keys_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_keys_v1_keys_proto_rawDesc), len(file_holdfast_keys_v1_keys_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   21,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,17 +19,18 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Keys_CreateKey_FullMethodName       = "/holdfast.keys.v1.Keys/CreateKey"
-	Keys_ListKeys_FullMethodName        = "/holdfast.keys.v1.Keys/ListKeys"
-	Keys_RotateKey_FullMethodName       = "/holdfast.keys.v1.Keys/RotateKey"
-	Keys_CreateAccessKey_FullMethodName = "/holdfast.keys.v1.Keys/CreateAccessKey"
-	Keys_SetKeyQuota_FullMethodName     = "/holdfast.keys.v1.Keys/SetKeyQuota"
-	Keys_RevokeKey_FullMethodName       = "/holdfast.keys.v1.Keys/RevokeKey"
-	Keys_ListEffects_FullMethodName     = "/holdfast.keys.v1.Keys/ListEffects"
-	Keys_StopEffects_FullMethodName     = "/holdfast.keys.v1.Keys/StopEffects"
-	Keys_WhoAmI_FullMethodName          = "/holdfast.keys.v1.Keys/WhoAmI"
-	Keys_ListLogins_FullMethodName      = "/holdfast.keys.v1.Keys/ListLogins"
-	Keys_EndLogin_FullMethodName        = "/holdfast.keys.v1.Keys/EndLogin"
+	Keys_CreateKey_FullMethodName         = "/holdfast.keys.v1.Keys/CreateKey"
+	Keys_ListKeys_FullMethodName          = "/holdfast.keys.v1.Keys/ListKeys"
+	Keys_RotateKey_FullMethodName         = "/holdfast.keys.v1.Keys/RotateKey"
+	Keys_CreateAccessKey_FullMethodName   = "/holdfast.keys.v1.Keys/CreateAccessKey"
+	Keys_RotateSigningKeys_FullMethodName = "/holdfast.keys.v1.Keys/RotateSigningKeys"
+	Keys_SetKeyQuota_FullMethodName       = "/holdfast.keys.v1.Keys/SetKeyQuota"
+	Keys_RevokeKey_FullMethodName         = "/holdfast.keys.v1.Keys/RevokeKey"
+	Keys_ListEffects_FullMethodName       = "/holdfast.keys.v1.Keys/ListEffects"
+	Keys_StopEffects_FullMethodName       = "/holdfast.keys.v1.Keys/StopEffects"
+	Keys_WhoAmI_FullMethodName            = "/holdfast.keys.v1.Keys/WhoAmI"
+	Keys_ListLogins_FullMethodName        = "/holdfast.keys.v1.Keys/ListLogins"
+	Keys_EndLogin_FullMethodName          = "/holdfast.keys.v1.Keys/EndLogin"
 )
 
 // KeysClient is the client API for Keys service.
@@ -48,6 +49,8 @@ type KeysClient interface {
 	// CreateAccessKey gives an API key an access key id and a secret for clients of SQS, in place of those that it had since its
 	// last rotation. They have the key's grants, and end with the key's present secret.
 	CreateAccessKey(ctx context.Context, in *CreateAccessKeyRequest, opts ...grpc.CallOption) (*Key, error)
+	// RotateSigningKeys replaces the keys that sign tickets, share links and the links in notifications. It needs the grant admin.
+	RotateSigningKeys(ctx context.Context, in *RotateSigningKeysRequest, opts ...grpc.CallOption) (*RotateSigningKeysResponse, error)
 	// SetKeyQuota replaces the quota of an API key. It needs the grant admin.
 	SetKeyQuota(ctx context.Context, in *SetKeyQuotaRequest, opts ...grpc.CallOption) (*Key, error)
 	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone. The answer lists what
@@ -108,6 +111,16 @@ func (c *keysClient) CreateAccessKey(ctx context.Context, in *CreateAccessKeyReq
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Key)
 	err := c.cc.Invoke(ctx, Keys_CreateAccessKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *keysClient) RotateSigningKeys(ctx context.Context, in *RotateSigningKeysRequest, opts ...grpc.CallOption) (*RotateSigningKeysResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RotateSigningKeysResponse)
+	err := c.cc.Invoke(ctx, Keys_RotateSigningKeys_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -200,6 +213,8 @@ type KeysServer interface {
 	// CreateAccessKey gives an API key an access key id and a secret for clients of SQS, in place of those that it had since its
 	// last rotation. They have the key's grants, and end with the key's present secret.
 	CreateAccessKey(context.Context, *CreateAccessKeyRequest) (*Key, error)
+	// RotateSigningKeys replaces the keys that sign tickets, share links and the links in notifications. It needs the grant admin.
+	RotateSigningKeys(context.Context, *RotateSigningKeysRequest) (*RotateSigningKeysResponse, error)
 	// SetKeyQuota replaces the quota of an API key. It needs the grant admin.
 	SetKeyQuota(context.Context, *SetKeyQuotaRequest) (*Key, error)
 	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone. The answer lists what
@@ -237,6 +252,9 @@ func (UnimplementedKeysServer) RotateKey(context.Context, *RotateKeyRequest) (*K
 }
 func (UnimplementedKeysServer) CreateAccessKey(context.Context, *CreateAccessKeyRequest) (*Key, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateAccessKey not implemented")
+}
+func (UnimplementedKeysServer) RotateSigningKeys(context.Context, *RotateSigningKeysRequest) (*RotateSigningKeysResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RotateSigningKeys not implemented")
 }
 func (UnimplementedKeysServer) SetKeyQuota(context.Context, *SetKeyQuotaRequest) (*Key, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetKeyQuota not implemented")
@@ -348,6 +366,24 @@ func _Keys_CreateAccessKey_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(KeysServer).CreateAccessKey(ctx, req.(*CreateAccessKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Keys_RotateSigningKeys_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RotateSigningKeysRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).RotateSigningKeys(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_RotateSigningKeys_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).RotateSigningKeys(ctx, req.(*RotateSigningKeysRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -500,6 +536,10 @@ var Keys_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CreateAccessKey",
 			Handler:    _Keys_CreateAccessKey_Handler,
+		},
+		{
+			MethodName: "RotateSigningKeys",
+			Handler:    _Keys_RotateSigningKeys_Handler,
 		},
 		{
 			MethodName: "SetKeyQuota",

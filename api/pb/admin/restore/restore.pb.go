@@ -11,6 +11,7 @@ import (
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -22,6 +23,239 @@ const (
 	// Verify that runtime/protoimpl is sufficiently up-to-date.
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
+
+type CheckObjectsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The data type, such as files.
+	Type   string        `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
+	Source *ObjectSource `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`
+	// At most 256.
+	Objects       []*StoredObject `protobuf:"bytes,3,rep,name=objects,proto3" json:"objects,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckObjectsRequest) Reset() {
+	*x = CheckObjectsRequest{}
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckObjectsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckObjectsRequest) ProtoMessage() {}
+
+func (x *CheckObjectsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckObjectsRequest.ProtoReflect.Descriptor instead.
+func (*CheckObjectsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *CheckObjectsRequest) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *CheckObjectsRequest) GetSource() *ObjectSource {
+	if x != nil {
+		return x.Source
+	}
+	return nil
+}
+
+func (x *CheckObjectsRequest) GetObjects() []*StoredObject {
+	if x != nil {
+		return x.Objects
+	}
+	return nil
+}
+
+// ObjectSource says where the objects of one folder are.
+type ObjectSource struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The folder below the prefix. It is empty for the objects of a cluster that was not restored.
+	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
+	// A value like that of --bucket. Empty means the cluster's own --bucket.
+	Bucket        string `protobuf:"bytes,2,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ObjectSource) Reset() {
+	*x = ObjectSource{}
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ObjectSource) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ObjectSource) ProtoMessage() {}
+
+func (x *ObjectSource) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ObjectSource.ProtoReflect.Descriptor instead.
+func (*ObjectSource) Descriptor() ([]byte, []int) {
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ObjectSource) GetFolder() string {
+	if x != nil {
+		return x.Folder
+	}
+	return ""
+}
+
+func (x *ObjectSource) GetBucket() string {
+	if x != nil {
+		return x.Bucket
+	}
+	return ""
+}
+
+// StoredObject is what a backup knows of an object.
+type StoredObject struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The size in bytes and the CRC-32C of the last block, both before encryption.
+	Size         uint32 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
+	LastChecksum uint32 `protobuf:"fixed32,3,opt,name=last_checksum,json=lastChecksum,proto3" json:"last_checksum,omitempty"`
+	// Empty for a plain object.
+	SealedKey     []byte `protobuf:"bytes,4,opt,name=sealed_key,json=sealedKey,proto3" json:"sealed_key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StoredObject) Reset() {
+	*x = StoredObject{}
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoredObject) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoredObject) ProtoMessage() {}
+
+func (x *StoredObject) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoredObject.ProtoReflect.Descriptor instead.
+func (*StoredObject) Descriptor() ([]byte, []int) {
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *StoredObject) GetId() []byte {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *StoredObject) GetSize() uint32 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *StoredObject) GetLastChecksum() uint32 {
+	if x != nil {
+		return x.LastChecksum
+	}
+	return 0
+}
+
+func (x *StoredObject) GetSealedKey() []byte {
+	if x != nil {
+		return x.SealedKey
+	}
+	return nil
+}
+
+type CheckObjectsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The URLs of the objects that are missing or damaged.
+	Missing       []string `protobuf:"bytes,1,rep,name=missing,proto3" json:"missing,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckObjectsResponse) Reset() {
+	*x = CheckObjectsResponse{}
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckObjectsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckObjectsResponse) ProtoMessage() {}
+
+func (x *CheckObjectsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckObjectsResponse.ProtoReflect.Descriptor instead.
+func (*CheckObjectsResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *CheckObjectsResponse) GetMissing() []string {
+	if x != nil {
+		return x.Missing
+	}
+	return nil
+}
 
 type BeginRestoreRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -35,14 +269,18 @@ type BeginRestoreRequest struct {
 	// The latest shard time in the backup.
 	TimeMs int64 `protobuf:"varint,5,opt,name=time_ms,json=timeMs,proto3" json:"time_ms,omitempty"`
 	// Samples of session data that the node must be able to decrypt.
-	Samples       []*SealedSample `protobuf:"bytes,6,rep,name=samples,proto3" json:"samples,omitempty"`
+	Samples []*SealedSample `protobuf:"bytes,6,rep,name=samples,proto3" json:"samples,omitempty"`
+	// The feature level of the client. From level 14 on, a restore gives the cluster new signing keys.
+	ClientLevel uint32 `protobuf:"varint,7,opt,name=client_level,json=clientLevel,proto3" json:"client_level,omitempty"`
+	// The keys of --session-keys that the node must have.
+	Keys          []*RequiredKey `protobuf:"bytes,8,rep,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BeginRestoreRequest) Reset() {
 	*x = BeginRestoreRequest{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[0]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -54,7 +292,7 @@ func (x *BeginRestoreRequest) String() string {
 func (*BeginRestoreRequest) ProtoMessage() {}
 
 func (x *BeginRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[0]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -67,7 +305,7 @@ func (x *BeginRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRestoreRequest.ProtoReflect.Descriptor instead.
 func (*BeginRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{0}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *BeginRestoreRequest) GetBackupId() string {
@@ -112,6 +350,73 @@ func (x *BeginRestoreRequest) GetSamples() []*SealedSample {
 	return nil
 }
 
+func (x *BeginRestoreRequest) GetClientLevel() uint32 {
+	if x != nil {
+		return x.ClientLevel
+	}
+	return 0
+}
+
+func (x *BeginRestoreRequest) GetKeys() []*RequiredKey {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+type RequiredKey struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// What is encrypted with it, such as "notification provider".
+	UsedBy        string `protobuf:"bytes,2,opt,name=used_by,json=usedBy,proto3" json:"used_by,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RequiredKey) Reset() {
+	*x = RequiredKey{}
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RequiredKey) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RequiredKey) ProtoMessage() {}
+
+func (x *RequiredKey) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RequiredKey.ProtoReflect.Descriptor instead.
+func (*RequiredKey) Descriptor() ([]byte, []int) {
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *RequiredKey) GetId() uint32 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *RequiredKey) GetUsedBy() string {
+	if x != nil {
+		return x.UsedBy
+	}
+	return ""
+}
+
 type SealedSample struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Sealed        []byte                 `protobuf:"bytes,1,opt,name=sealed,proto3" json:"sealed,omitempty"`
@@ -122,7 +427,7 @@ type SealedSample struct {
 
 func (x *SealedSample) Reset() {
 	*x = SealedSample{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[1]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -134,7 +439,7 @@ func (x *SealedSample) String() string {
 func (*SealedSample) ProtoMessage() {}
 
 func (x *SealedSample) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[1]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -147,7 +452,7 @@ func (x *SealedSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealedSample.ProtoReflect.Descriptor instead.
 func (*SealedSample) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{1}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SealedSample) GetSealed() []byte {
@@ -170,14 +475,16 @@ type RestoreAttempt struct {
 	// Ordered by slot.
 	Shards []*RestoreShard `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
 	// An interrupted restore of this backup had loaded everything, and is now finished.
-	Finished      bool `protobuf:"varint,3,opt,name=finished,proto3" json:"finished,omitempty"`
+	Finished bool `protobuf:"varint,3,opt,name=finished,proto3" json:"finished,omitempty"`
+	// The feature level of the cluster, if it records restored types one by one; otherwise 0.
+	Level         uint32 `protobuf:"varint,4,opt,name=level,proto3" json:"level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RestoreAttempt) Reset() {
 	*x = RestoreAttempt{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[2]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -189,7 +496,7 @@ func (x *RestoreAttempt) String() string {
 func (*RestoreAttempt) ProtoMessage() {}
 
 func (x *RestoreAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[2]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -202,7 +509,7 @@ func (x *RestoreAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreAttempt.ProtoReflect.Descriptor instead.
 func (*RestoreAttempt) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{2}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RestoreAttempt) GetAttempt() uint64 {
@@ -226,6 +533,13 @@ func (x *RestoreAttempt) GetFinished() bool {
 	return false
 }
 
+func (x *RestoreAttempt) GetLevel() uint32 {
+	if x != nil {
+		return x.Level
+	}
+	return 0
+}
+
 type RestoreShard struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -237,7 +551,7 @@ type RestoreShard struct {
 
 func (x *RestoreShard) Reset() {
 	*x = RestoreShard{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[3]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -249,7 +563,7 @@ func (x *RestoreShard) String() string {
 func (*RestoreShard) ProtoMessage() {}
 
 func (x *RestoreShard) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[3]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -262,7 +576,7 @@ func (x *RestoreShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreShard.ProtoReflect.Descriptor instead.
 func (*RestoreShard) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RestoreShard) GetId() uint32 {
@@ -297,7 +611,7 @@ type ClearGroupRequest struct {
 
 func (x *ClearGroupRequest) Reset() {
 	*x = ClearGroupRequest{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[4]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -309,7 +623,7 @@ func (x *ClearGroupRequest) String() string {
 func (*ClearGroupRequest) ProtoMessage() {}
 
 func (x *ClearGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[4]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -322,7 +636,7 @@ func (x *ClearGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearGroupRequest.ProtoReflect.Descriptor instead.
 func (*ClearGroupRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ClearGroupRequest) GetAttempt() uint64 {
@@ -348,7 +662,7 @@ type ClearGroupResponse struct {
 
 func (x *ClearGroupResponse) Reset() {
 	*x = ClearGroupResponse{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[5]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -360,7 +674,7 @@ func (x *ClearGroupResponse) String() string {
 func (*ClearGroupResponse) ProtoMessage() {}
 
 func (x *ClearGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[5]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -373,7 +687,7 @@ func (x *ClearGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearGroupResponse.ProtoReflect.Descriptor instead.
 func (*ClearGroupResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ClearGroupResponse) GetDone() bool {
@@ -401,7 +715,7 @@ type LoadRowsRequest struct {
 
 func (x *LoadRowsRequest) Reset() {
 	*x = LoadRowsRequest{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[6]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -413,7 +727,7 @@ func (x *LoadRowsRequest) String() string {
 func (*LoadRowsRequest) ProtoMessage() {}
 
 func (x *LoadRowsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[6]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -426,7 +740,7 @@ func (x *LoadRowsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadRowsRequest.ProtoReflect.Descriptor instead.
 func (*LoadRowsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LoadRowsRequest) GetAttempt() uint64 {
@@ -479,7 +793,7 @@ type LoadRowsResponse struct {
 
 func (x *LoadRowsResponse) Reset() {
 	*x = LoadRowsResponse{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[7]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -491,7 +805,7 @@ func (x *LoadRowsResponse) String() string {
 func (*LoadRowsResponse) ProtoMessage() {}
 
 func (x *LoadRowsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[7]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -504,21 +818,23 @@ func (x *LoadRowsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadRowsResponse.ProtoReflect.Descriptor instead.
 func (*LoadRowsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{12}
 }
 
 type FinishRestoreRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Attempt uint64                 `protobuf:"varint,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// Send nothing to webhooks and receivers until ResumeDeliveries.
+	// Below feature level 14: no data type calls other services until ResumeDeliveries.
 	HoldDeliveries bool `protobuf:"varint,2,opt,name=hold_deliveries,json=holdDeliveries,proto3" json:"hold_deliveries,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// From feature level 14 on: the restored types.
+	Types         []*RestoredType `protobuf:"bytes,3,rep,name=types,proto3" json:"types,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FinishRestoreRequest) Reset() {
 	*x = FinishRestoreRequest{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[8]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -530,7 +846,7 @@ func (x *FinishRestoreRequest) String() string {
 func (*FinishRestoreRequest) ProtoMessage() {}
 
 func (x *FinishRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[8]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -543,7 +859,7 @@ func (x *FinishRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishRestoreRequest.ProtoReflect.Descriptor instead.
 func (*FinishRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *FinishRestoreRequest) GetAttempt() uint64 {
@@ -560,15 +876,88 @@ func (x *FinishRestoreRequest) GetHoldDeliveries() bool {
 	return false
 }
 
+func (x *FinishRestoreRequest) GetTypes() []*RestoredType {
+	if x != nil {
+		return x.Types
+	}
+	return nil
+}
+
+type RestoredType struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Type  string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
+	// It calls no other service until ResumeDeliveries.
+	Held bool `protobuf:"varint,2,opt,name=held,proto3" json:"held,omitempty"`
+	// Where its inherited objects are.
+	Sources       []*ObjectSource `protobuf:"bytes,3,rep,name=sources,proto3" json:"sources,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoredType) Reset() {
+	*x = RestoredType{}
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoredType) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoredType) ProtoMessage() {}
+
+func (x *RestoredType) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoredType.ProtoReflect.Descriptor instead.
+func (*RestoredType) Descriptor() ([]byte, []int) {
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *RestoredType) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *RestoredType) GetHeld() bool {
+	if x != nil {
+		return x.Held
+	}
+	return false
+}
+
+func (x *RestoredType) GetSources() []*ObjectSource {
+	if x != nil {
+		return x.Sources
+	}
+	return nil
+}
+
 type ResumeDeliveriesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The default is all data types.
+	Types []string `protobuf:"bytes,1,rep,name=types,proto3" json:"types,omitempty"`
+	// Held work that was due before this time is dropped. It must not be in the future.
+	DropDueBefore *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=drop_due_before,json=dropDueBefore,proto3" json:"drop_due_before,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ResumeDeliveriesRequest) Reset() {
 	*x = ResumeDeliveriesRequest{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[9]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -580,7 +969,7 @@ func (x *ResumeDeliveriesRequest) String() string {
 func (*ResumeDeliveriesRequest) ProtoMessage() {}
 
 func (x *ResumeDeliveriesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[9]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -593,18 +982,274 @@ func (x *ResumeDeliveriesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeDeliveriesRequest.ProtoReflect.Descriptor instead.
 func (*ResumeDeliveriesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ResumeDeliveriesRequest) GetTypes() []string {
+	if x != nil {
+		return x.Types
+	}
+	return nil
+}
+
+func (x *ResumeDeliveriesRequest) GetDropDueBefore() *timestamppb.Timestamp {
+	if x != nil {
+		return x.DropDueBefore
+	}
+	return nil
+}
+
+type HeldType struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Type  string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
+	// The first 100 entries, those that are due first, and the number of all.
+	Work  []*HeldWork `protobuf:"bytes,2,rep,name=work,proto3" json:"work,omitempty"`
+	Total uint32      `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
+	// The sum of HeldWork.waiting over all entries.
+	Waiting uint32 `protobuf:"varint,4,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	// Set if the list is incomplete.
+	Error         string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeldType) Reset() {
+	*x = HeldType{}
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeldType) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeldType) ProtoMessage() {}
+
+func (x *HeldType) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeldType.ProtoReflect.Descriptor instead.
+func (*HeldType) Descriptor() ([]byte, []int) {
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *HeldType) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *HeldType) GetWork() []*HeldWork {
+	if x != nil {
+		return x.Work
+	}
+	return nil
+}
+
+func (x *HeldType) GetTotal() uint32 {
+	if x != nil {
+		return x.Total
+	}
+	return 0
+}
+
+func (x *HeldType) GetWaiting() uint32 {
+	if x != nil {
+		return x.Waiting
+	}
+	return 0
+}
+
+func (x *HeldType) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+type HeldWork struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// For example queue, schedule, webhook or notification job.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// The number of its tasks or messages that wait. Absent if they are not counted.
+	Waiting *uint32 `protobuf:"varint,3,opt,name=waiting,proto3,oneof" json:"waiting,omitempty"`
+	// When the first of them is due, if that is known.
+	DueAt         *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=due_at,json=dueAt,proto3" json:"due_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeldWork) Reset() {
+	*x = HeldWork{}
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeldWork) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeldWork) ProtoMessage() {}
+
+func (x *HeldWork) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeldWork.ProtoReflect.Descriptor instead.
+func (*HeldWork) Descriptor() ([]byte, []int) {
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *HeldWork) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *HeldWork) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *HeldWork) GetWaiting() uint32 {
+	if x != nil && x.Waiting != nil {
+		return *x.Waiting
+	}
+	return 0
+}
+
+func (x *HeldWork) GetDueAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.DueAt
+	}
+	return nil
+}
+
+type TakeOverObjectsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only list the folders, without changing anything.
+	DryRun        bool `protobuf:"varint,1,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TakeOverObjectsRequest) Reset() {
+	*x = TakeOverObjectsRequest{}
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TakeOverObjectsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TakeOverObjectsRequest) ProtoMessage() {}
+
+func (x *TakeOverObjectsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TakeOverObjectsRequest.ProtoReflect.Descriptor instead.
+func (*TakeOverObjectsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *TakeOverObjectsRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type TakeOverObjectsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The URLs of the folders that belonged to another cluster.
+	Folders       []string `protobuf:"bytes,1,rep,name=folders,proto3" json:"folders,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TakeOverObjectsResponse) Reset() {
+	*x = TakeOverObjectsResponse{}
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TakeOverObjectsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TakeOverObjectsResponse) ProtoMessage() {}
+
+func (x *TakeOverObjectsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TakeOverObjectsResponse.ProtoReflect.Descriptor instead.
+func (*TakeOverObjectsResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *TakeOverObjectsResponse) GetFolders() []string {
+	if x != nil {
+		return x.Folders
+	}
+	return nil
 }
 
 type GetRestoreRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Also list the work that waits, which reads all shards.
+	List          bool `protobuf:"varint,1,opt,name=list,proto3" json:"list,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetRestoreRequest) Reset() {
 	*x = GetRestoreRequest{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[10]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -616,7 +1261,7 @@ func (x *GetRestoreRequest) String() string {
 func (*GetRestoreRequest) ProtoMessage() {}
 
 func (x *GetRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[10]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -629,7 +1274,14 @@ func (x *GetRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRestoreRequest.ProtoReflect.Descriptor instead.
 func (*GetRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *GetRestoreRequest) GetList() bool {
+	if x != nil {
+		return x.List
+	}
+	return false
 }
 
 type RestoreStatus struct {
@@ -637,16 +1289,23 @@ type RestoreStatus struct {
 	// Empty if there was no restore, or if it was undone.
 	BackupId string `protobuf:"bytes,1,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
 	// A restore is running or was interrupted.
-	Unfinished     bool     `protobuf:"varint,2,opt,name=unfinished,proto3" json:"unfinished,omitempty"`
-	FencedTypes    []string `protobuf:"bytes,3,rep,name=fenced_types,json=fencedTypes,proto3" json:"fenced_types,omitempty"`
-	DeliveriesHeld bool     `protobuf:"varint,4,opt,name=deliveries_held,json=deliveriesHeld,proto3" json:"deliveries_held,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	Unfinished  bool     `protobuf:"varint,2,opt,name=unfinished,proto3" json:"unfinished,omitempty"`
+	FencedTypes []string `protobuf:"bytes,3,rep,name=fenced_types,json=fencedTypes,proto3" json:"fenced_types,omitempty"`
+	// Some data type is held.
+	DeliveriesHeld bool `protobuf:"varint,4,opt,name=deliveries_held,json=deliveriesHeld,proto3" json:"deliveries_held,omitempty"`
+	// The data types that call no other service until ResumeDeliveries.
+	HeldTypes []string `protobuf:"bytes,5,rep,name=held_types,json=heldTypes,proto3" json:"held_types,omitempty"`
+	// The feature level of the cluster. Nodes below level 14 send 0.
+	Level uint32 `protobuf:"varint,6,opt,name=level,proto3" json:"level,omitempty"`
+	// The work that waits, if the request asked for it.
+	Held          []*HeldType `protobuf:"bytes,7,rep,name=held,proto3" json:"held,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RestoreStatus) Reset() {
 	*x = RestoreStatus{}
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[11]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -658,7 +1317,7 @@ func (x *RestoreStatus) String() string {
 func (*RestoreStatus) ProtoMessage() {}
 
 func (x *RestoreStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[11]
+	mi := &file_holdfast_restore_v1_restore_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -671,7 +1330,7 @@ func (x *RestoreStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreStatus.ProtoReflect.Descriptor instead.
 func (*RestoreStatus) Descriptor() ([]byte, []int) {
-	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_restore_v1_restore_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RestoreStatus) GetBackupId() string {
@@ -702,25 +1361,67 @@ func (x *RestoreStatus) GetDeliveriesHeld() bool {
 	return false
 }
 
+func (x *RestoreStatus) GetHeldTypes() []string {
+	if x != nil {
+		return x.HeldTypes
+	}
+	return nil
+}
+
+func (x *RestoreStatus) GetLevel() uint32 {
+	if x != nil {
+		return x.Level
+	}
+	return 0
+}
+
+func (x *RestoreStatus) GetHeld() []*HeldType {
+	if x != nil {
+		return x.Held
+	}
+	return nil
+}
+
 var File_holdfast_restore_v1_restore_proto protoreflect.FileDescriptor
 
 const file_holdfast_restore_v1_restore_proto_rawDesc = "" +
 	"\n" +
-	"!holdfast/restore/v1/restore.proto\x12\x13holdfast.restore.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xdc\x01\n" +
+	"!holdfast/restore/v1/restore.proto\x12\x13holdfast.restore.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xa1\x01\n" +
+	"\x13CheckObjectsRequest\x12\x12\n" +
+	"\x04type\x18\x01 \x01(\tR\x04type\x129\n" +
+	"\x06source\x18\x02 \x01(\v2!.holdfast.restore.v1.ObjectSourceR\x06source\x12;\n" +
+	"\aobjects\x18\x03 \x03(\v2!.holdfast.restore.v1.StoredObjectR\aobjects\"J\n" +
+	"\fObjectSource\x12\x1c\n" +
+	"\x06folder\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x06folder\x12\x1c\n" +
+	"\x06bucket\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x06bucket\"v\n" +
+	"\fStoredObject\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\fR\x02id\x12\x12\n" +
+	"\x04size\x18\x02 \x01(\rR\x04size\x12#\n" +
+	"\rlast_checksum\x18\x03 \x01(\aR\flastChecksum\x12\x1d\n" +
+	"\n" +
+	"sealed_key\x18\x04 \x01(\fR\tsealedKey\"0\n" +
+	"\x14CheckObjectsResponse\x12\x18\n" +
+	"\amissing\x18\x01 \x03(\tR\amissing\"\xb5\x02\n" +
 	"\x13BeginRestoreRequest\x12!\n" +
 	"\tbackup_id\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\bbackupId\x12\x1a\n" +
 	"\x05types\x18\x02 \x03(\tB\x04\x88\xc3$\x01R\x05types\x12\x1a\n" +
 	"\x05level\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\x05level\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x12\x17\n" +
 	"\atime_ms\x18\x05 \x01(\x03R\x06timeMs\x12;\n" +
-	"\asamples\x18\x06 \x03(\v2!.holdfast.restore.v1.SealedSampleR\asamples\"<\n" +
+	"\asamples\x18\x06 \x03(\v2!.holdfast.restore.v1.SealedSampleR\asamples\x12!\n" +
+	"\fclient_level\x18\a \x01(\rR\vclientLevel\x124\n" +
+	"\x04keys\x18\b \x03(\v2 .holdfast.restore.v1.RequiredKeyR\x04keys\"6\n" +
+	"\vRequiredKey\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\rR\x02id\x12\x17\n" +
+	"\aused_by\x18\x02 \x01(\tR\x06usedBy\"<\n" +
 	"\fSealedSample\x12\x16\n" +
 	"\x06sealed\x18\x01 \x01(\fR\x06sealed\x12\x14\n" +
-	"\x05place\x18\x02 \x01(\fR\x05place\"\x81\x01\n" +
+	"\x05place\x18\x02 \x01(\fR\x05place\"\x97\x01\n" +
 	"\x0eRestoreAttempt\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\x04R\aattempt\x129\n" +
 	"\x06shards\x18\x02 \x03(\v2!.holdfast.restore.v1.RestoreShardR\x06shards\x12\x1a\n" +
-	"\bfinished\x18\x03 \x01(\bR\bfinished\"Z\n" +
+	"\bfinished\x18\x03 \x01(\bR\bfinished\x12\x14\n" +
+	"\x05level\x18\x04 \x01(\rR\x05level\"Z\n" +
 	"\fRestoreShard\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x1d\n" +
 	"\n" +
@@ -739,20 +1440,50 @@ const file_holdfast_restore_v1_restore_proto_rawDesc = "" +
 	"\x04more\x18\x05 \x01(\bR\x04more\x12\x1f\n" +
 	"\vsource_slot\x18\x06 \x01(\rR\n" +
 	"sourceSlot\"\x12\n" +
-	"\x10LoadRowsResponse\"Y\n" +
+	"\x10LoadRowsResponse\"\x92\x01\n" +
 	"\x14FinishRestoreRequest\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\x04R\aattempt\x12'\n" +
-	"\x0fhold_deliveries\x18\x02 \x01(\bR\x0eholdDeliveries\"\x19\n" +
-	"\x17ResumeDeliveriesRequest\"\x13\n" +
-	"\x11GetRestoreRequest\"\x98\x01\n" +
+	"\x0fhold_deliveries\x18\x02 \x01(\bR\x0eholdDeliveries\x127\n" +
+	"\x05types\x18\x03 \x03(\v2!.holdfast.restore.v1.RestoredTypeR\x05types\"\x7f\n" +
+	"\fRestoredType\x12\x18\n" +
+	"\x04type\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x18\n" +
+	"\x04held\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\x04held\x12;\n" +
+	"\asources\x18\x03 \x03(\v2!.holdfast.restore.v1.ObjectSourceR\asources\"\x7f\n" +
+	"\x17ResumeDeliveriesRequest\x12\x1a\n" +
+	"\x05types\x18\x01 \x03(\tB\x04\x88\xc3$\x01R\x05types\x12H\n" +
+	"\x0fdrop_due_before\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rdropDueBefore\"\x97\x01\n" +
+	"\bHeldType\x12\x12\n" +
+	"\x04type\x18\x01 \x01(\tR\x04type\x121\n" +
+	"\x04work\x18\x02 \x03(\v2\x1d.holdfast.restore.v1.HeldWorkR\x04work\x12\x14\n" +
+	"\x05total\x18\x03 \x01(\rR\x05total\x12\x18\n" +
+	"\awaiting\x18\x04 \x01(\rR\awaiting\x12\x14\n" +
+	"\x05error\x18\x05 \x01(\tR\x05error\"\x90\x01\n" +
+	"\bHeldWork\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1d\n" +
+	"\awaiting\x18\x03 \x01(\rH\x00R\awaiting\x88\x01\x01\x121\n" +
+	"\x06due_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x05dueAtB\n" +
+	"\n" +
+	"\b_waiting\"7\n" +
+	"\x16TakeOverObjectsRequest\x12\x1d\n" +
+	"\adry_run\x18\x01 \x01(\bB\x04\x88\xc3$\x01R\x06dryRun\"3\n" +
+	"\x17TakeOverObjectsResponse\x12\x18\n" +
+	"\afolders\x18\x01 \x03(\tR\afolders\"'\n" +
+	"\x11GetRestoreRequest\x12\x12\n" +
+	"\x04list\x18\x01 \x01(\bR\x04list\"\x80\x02\n" +
 	"\rRestoreStatus\x12\x1b\n" +
 	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x12\x1e\n" +
 	"\n" +
 	"unfinished\x18\x02 \x01(\bR\n" +
 	"unfinished\x12!\n" +
 	"\ffenced_types\x18\x03 \x03(\tR\vfencedTypes\x12'\n" +
-	"\x0fdeliveries_held\x18\x04 \x01(\bR\x0edeliveriesHeld2\xfd\x04\n" +
-	"\aRestore\x12]\n" +
+	"\x0fdeliveries_held\x18\x04 \x01(\bR\x0edeliveriesHeld\x12\x1d\n" +
+	"\n" +
+	"held_types\x18\x05 \x03(\tR\theldTypes\x12\x14\n" +
+	"\x05level\x18\x06 \x01(\rR\x05level\x121\n" +
+	"\x04held\x18\a \x03(\v2\x1d.holdfast.restore.v1.HeldTypeR\x04held2\xf7\x06\n" +
+	"\aRestore\x12c\n" +
+	"\fCheckObjects\x12(.holdfast.restore.v1.CheckObjectsRequest\x1a).holdfast.restore.v1.CheckObjectsResponse\x12]\n" +
 	"\fBeginRestore\x12(.holdfast.restore.v1.BeginRestoreRequest\x1a#.holdfast.restore.v1.RestoreAttempt\x12]\n" +
 	"\n" +
 	"ClearGroup\x12&.holdfast.restore.v1.ClearGroupRequest\x1a'.holdfast.restore.v1.ClearGroupResponse\x12W\n" +
@@ -760,7 +1491,8 @@ const file_holdfast_restore_v1_restore_proto_rawDesc = "" +
 	"\rFinishRestore\x12).holdfast.restore.v1.FinishRestoreRequest\x1a\".holdfast.restore.v1.RestoreStatus\x12\x87\x01\n" +
 	"\x10ResumeDeliveries\x12,.holdfast.restore.v1.ResumeDeliveriesRequest\x1a\".holdfast.restore.v1.RestoreStatus\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\"\x16/api/v1/restore/resume\x12q\n" +
 	"\n" +
-	"GetRestore\x12&.holdfast.restore.v1.GetRestoreRequest\x1a\".holdfast.restore.v1.RestoreStatus\"\x17\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/restoreB=Z;github.com/holdfastdb/holdfast/api/pb/admin/restore;restoreb\x06proto3"
+	"GetRestore\x12&.holdfast.restore.v1.GetRestoreRequest\x1a\".holdfast.restore.v1.RestoreStatus\"\x17\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/restore\x12\x92\x01\n" +
+	"\x0fTakeOverObjects\x12+.holdfast.restore.v1.TakeOverObjectsRequest\x1a,.holdfast.restore.v1.TakeOverObjectsResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/restore/take-overB=Z;github.com/holdfastdb/holdfast/api/pb/admin/restore;restoreb\x06proto3"
 
 var (
 	file_holdfast_restore_v1_restore_proto_rawDescOnce sync.Once
@@ -774,41 +1506,65 @@ func file_holdfast_restore_v1_restore_proto_rawDescGZIP() []byte {
 	return file_holdfast_restore_v1_restore_proto_rawDescData
 }
 
-var file_holdfast_restore_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_holdfast_restore_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_holdfast_restore_v1_restore_proto_goTypes = []any{
-	(*BeginRestoreRequest)(nil),     // 0: holdfast.restore.v1.BeginRestoreRequest
-	(*SealedSample)(nil),            // 1: holdfast.restore.v1.SealedSample
-	(*RestoreAttempt)(nil),          // 2: holdfast.restore.v1.RestoreAttempt
-	(*RestoreShard)(nil),            // 3: holdfast.restore.v1.RestoreShard
-	(*ClearGroupRequest)(nil),       // 4: holdfast.restore.v1.ClearGroupRequest
-	(*ClearGroupResponse)(nil),      // 5: holdfast.restore.v1.ClearGroupResponse
-	(*LoadRowsRequest)(nil),         // 6: holdfast.restore.v1.LoadRowsRequest
-	(*LoadRowsResponse)(nil),        // 7: holdfast.restore.v1.LoadRowsResponse
-	(*FinishRestoreRequest)(nil),    // 8: holdfast.restore.v1.FinishRestoreRequest
-	(*ResumeDeliveriesRequest)(nil), // 9: holdfast.restore.v1.ResumeDeliveriesRequest
-	(*GetRestoreRequest)(nil),       // 10: holdfast.restore.v1.GetRestoreRequest
-	(*RestoreStatus)(nil),           // 11: holdfast.restore.v1.RestoreStatus
+	(*CheckObjectsRequest)(nil),     // 0: holdfast.restore.v1.CheckObjectsRequest
+	(*ObjectSource)(nil),            // 1: holdfast.restore.v1.ObjectSource
+	(*StoredObject)(nil),            // 2: holdfast.restore.v1.StoredObject
+	(*CheckObjectsResponse)(nil),    // 3: holdfast.restore.v1.CheckObjectsResponse
+	(*BeginRestoreRequest)(nil),     // 4: holdfast.restore.v1.BeginRestoreRequest
+	(*RequiredKey)(nil),             // 5: holdfast.restore.v1.RequiredKey
+	(*SealedSample)(nil),            // 6: holdfast.restore.v1.SealedSample
+	(*RestoreAttempt)(nil),          // 7: holdfast.restore.v1.RestoreAttempt
+	(*RestoreShard)(nil),            // 8: holdfast.restore.v1.RestoreShard
+	(*ClearGroupRequest)(nil),       // 9: holdfast.restore.v1.ClearGroupRequest
+	(*ClearGroupResponse)(nil),      // 10: holdfast.restore.v1.ClearGroupResponse
+	(*LoadRowsRequest)(nil),         // 11: holdfast.restore.v1.LoadRowsRequest
+	(*LoadRowsResponse)(nil),        // 12: holdfast.restore.v1.LoadRowsResponse
+	(*FinishRestoreRequest)(nil),    // 13: holdfast.restore.v1.FinishRestoreRequest
+	(*RestoredType)(nil),            // 14: holdfast.restore.v1.RestoredType
+	(*ResumeDeliveriesRequest)(nil), // 15: holdfast.restore.v1.ResumeDeliveriesRequest
+	(*HeldType)(nil),                // 16: holdfast.restore.v1.HeldType
+	(*HeldWork)(nil),                // 17: holdfast.restore.v1.HeldWork
+	(*TakeOverObjectsRequest)(nil),  // 18: holdfast.restore.v1.TakeOverObjectsRequest
+	(*TakeOverObjectsResponse)(nil), // 19: holdfast.restore.v1.TakeOverObjectsResponse
+	(*GetRestoreRequest)(nil),       // 20: holdfast.restore.v1.GetRestoreRequest
+	(*RestoreStatus)(nil),           // 21: holdfast.restore.v1.RestoreStatus
+	(*timestamppb.Timestamp)(nil),   // 22: google.protobuf.Timestamp
 }
 var file_holdfast_restore_v1_restore_proto_depIdxs = []int32{
-	1,  // 0: holdfast.restore.v1.BeginRestoreRequest.samples:type_name -> holdfast.restore.v1.SealedSample
-	3,  // 1: holdfast.restore.v1.RestoreAttempt.shards:type_name -> holdfast.restore.v1.RestoreShard
-	0,  // 2: holdfast.restore.v1.Restore.BeginRestore:input_type -> holdfast.restore.v1.BeginRestoreRequest
-	4,  // 3: holdfast.restore.v1.Restore.ClearGroup:input_type -> holdfast.restore.v1.ClearGroupRequest
-	6,  // 4: holdfast.restore.v1.Restore.LoadRows:input_type -> holdfast.restore.v1.LoadRowsRequest
-	8,  // 5: holdfast.restore.v1.Restore.FinishRestore:input_type -> holdfast.restore.v1.FinishRestoreRequest
-	9,  // 6: holdfast.restore.v1.Restore.ResumeDeliveries:input_type -> holdfast.restore.v1.ResumeDeliveriesRequest
-	10, // 7: holdfast.restore.v1.Restore.GetRestore:input_type -> holdfast.restore.v1.GetRestoreRequest
-	2,  // 8: holdfast.restore.v1.Restore.BeginRestore:output_type -> holdfast.restore.v1.RestoreAttempt
-	5,  // 9: holdfast.restore.v1.Restore.ClearGroup:output_type -> holdfast.restore.v1.ClearGroupResponse
-	7,  // 10: holdfast.restore.v1.Restore.LoadRows:output_type -> holdfast.restore.v1.LoadRowsResponse
-	11, // 11: holdfast.restore.v1.Restore.FinishRestore:output_type -> holdfast.restore.v1.RestoreStatus
-	11, // 12: holdfast.restore.v1.Restore.ResumeDeliveries:output_type -> holdfast.restore.v1.RestoreStatus
-	11, // 13: holdfast.restore.v1.Restore.GetRestore:output_type -> holdfast.restore.v1.RestoreStatus
-	8,  // [8:14] is the sub-list for method output_type
-	2,  // [2:8] is the sub-list for method input_type
-	2,  // [2:2] is the sub-list for extension type_name
-	2,  // [2:2] is the sub-list for extension extendee
-	0,  // [0:2] is the sub-list for field type_name
+	1,  // 0: holdfast.restore.v1.CheckObjectsRequest.source:type_name -> holdfast.restore.v1.ObjectSource
+	2,  // 1: holdfast.restore.v1.CheckObjectsRequest.objects:type_name -> holdfast.restore.v1.StoredObject
+	6,  // 2: holdfast.restore.v1.BeginRestoreRequest.samples:type_name -> holdfast.restore.v1.SealedSample
+	5,  // 3: holdfast.restore.v1.BeginRestoreRequest.keys:type_name -> holdfast.restore.v1.RequiredKey
+	8,  // 4: holdfast.restore.v1.RestoreAttempt.shards:type_name -> holdfast.restore.v1.RestoreShard
+	14, // 5: holdfast.restore.v1.FinishRestoreRequest.types:type_name -> holdfast.restore.v1.RestoredType
+	1,  // 6: holdfast.restore.v1.RestoredType.sources:type_name -> holdfast.restore.v1.ObjectSource
+	22, // 7: holdfast.restore.v1.ResumeDeliveriesRequest.drop_due_before:type_name -> google.protobuf.Timestamp
+	17, // 8: holdfast.restore.v1.HeldType.work:type_name -> holdfast.restore.v1.HeldWork
+	22, // 9: holdfast.restore.v1.HeldWork.due_at:type_name -> google.protobuf.Timestamp
+	16, // 10: holdfast.restore.v1.RestoreStatus.held:type_name -> holdfast.restore.v1.HeldType
+	0,  // 11: holdfast.restore.v1.Restore.CheckObjects:input_type -> holdfast.restore.v1.CheckObjectsRequest
+	4,  // 12: holdfast.restore.v1.Restore.BeginRestore:input_type -> holdfast.restore.v1.BeginRestoreRequest
+	9,  // 13: holdfast.restore.v1.Restore.ClearGroup:input_type -> holdfast.restore.v1.ClearGroupRequest
+	11, // 14: holdfast.restore.v1.Restore.LoadRows:input_type -> holdfast.restore.v1.LoadRowsRequest
+	13, // 15: holdfast.restore.v1.Restore.FinishRestore:input_type -> holdfast.restore.v1.FinishRestoreRequest
+	15, // 16: holdfast.restore.v1.Restore.ResumeDeliveries:input_type -> holdfast.restore.v1.ResumeDeliveriesRequest
+	20, // 17: holdfast.restore.v1.Restore.GetRestore:input_type -> holdfast.restore.v1.GetRestoreRequest
+	18, // 18: holdfast.restore.v1.Restore.TakeOverObjects:input_type -> holdfast.restore.v1.TakeOverObjectsRequest
+	3,  // 19: holdfast.restore.v1.Restore.CheckObjects:output_type -> holdfast.restore.v1.CheckObjectsResponse
+	7,  // 20: holdfast.restore.v1.Restore.BeginRestore:output_type -> holdfast.restore.v1.RestoreAttempt
+	10, // 21: holdfast.restore.v1.Restore.ClearGroup:output_type -> holdfast.restore.v1.ClearGroupResponse
+	12, // 22: holdfast.restore.v1.Restore.LoadRows:output_type -> holdfast.restore.v1.LoadRowsResponse
+	21, // 23: holdfast.restore.v1.Restore.FinishRestore:output_type -> holdfast.restore.v1.RestoreStatus
+	21, // 24: holdfast.restore.v1.Restore.ResumeDeliveries:output_type -> holdfast.restore.v1.RestoreStatus
+	21, // 25: holdfast.restore.v1.Restore.GetRestore:output_type -> holdfast.restore.v1.RestoreStatus
+	19, // 26: holdfast.restore.v1.Restore.TakeOverObjects:output_type -> holdfast.restore.v1.TakeOverObjectsResponse
+	19, // [19:27] is the sub-list for method output_type
+	11, // [11:19] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_restore_v1_restore_proto_init() }
@@ -816,13 +1572,14 @@ func file_holdfast_restore_v1_restore_proto_init() {
 	if File_holdfast_restore_v1_restore_proto != nil {
 		return
 	}
+	file_holdfast_restore_v1_restore_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_restore_v1_restore_proto_rawDesc), len(file_holdfast_restore_v1_restore_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

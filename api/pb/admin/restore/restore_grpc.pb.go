@@ -19,12 +19,14 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
+	Restore_CheckObjects_FullMethodName     = "/holdfast.restore.v1.Restore/CheckObjects"
 	Restore_BeginRestore_FullMethodName     = "/holdfast.restore.v1.Restore/BeginRestore"
 	Restore_ClearGroup_FullMethodName       = "/holdfast.restore.v1.Restore/ClearGroup"
 	Restore_LoadRows_FullMethodName         = "/holdfast.restore.v1.Restore/LoadRows"
 	Restore_FinishRestore_FullMethodName    = "/holdfast.restore.v1.Restore/FinishRestore"
 	Restore_ResumeDeliveries_FullMethodName = "/holdfast.restore.v1.Restore/ResumeDeliveries"
 	Restore_GetRestore_FullMethodName       = "/holdfast.restore.v1.Restore/GetRestore"
+	Restore_TakeOverObjects_FullMethodName  = "/holdfast.restore.v1.Restore/TakeOverObjects"
 )
 
 // RestoreClient is the client API for Restore service.
@@ -33,6 +35,8 @@ const (
 //
 // Restore has the steps of "holdfast backup restore". All of them need the grant admin, and can be repeated.
 type RestoreClient interface {
+	// CheckObjects reads the end of some objects in a bucket, and compares it with their records. It changes nothing.
+	CheckObjects(ctx context.Context, in *CheckObjectsRequest, opts ...grpc.CallOption) (*CheckObjectsResponse, error)
 	// BeginRestore fences data types that have no data, or takes over from an interrupted restore.
 	BeginRestore(ctx context.Context, in *BeginRestoreRequest, opts ...grpc.CallOption) (*RestoreAttempt, error)
 	// ClearGroup deletes some rows of earlier attempts. It must be called for each group until it is done.
@@ -41,10 +45,14 @@ type RestoreClient interface {
 	LoadRows(ctx context.Context, in *LoadRowsRequest, opts ...grpc.CallOption) (*LoadRowsResponse, error)
 	// FinishRestore lifts the fence.
 	FinishRestore(ctx context.Context, in *FinishRestoreRequest, opts ...grpc.CallOption) (*RestoreStatus, error)
-	// ResumeDeliveries lets a restored cluster call flag webhooks and send logout notices and notifications.
+	// ResumeDeliveries lets restored data types call webhooks and send back-channel logouts, notifications and alerts.
+	// Queues and schedules are resumed through their own services.
 	ResumeDeliveries(ctx context.Context, in *ResumeDeliveriesRequest, opts ...grpc.CallOption) (*RestoreStatus, error)
 	// GetRestore describes the last restore.
 	GetRestore(ctx context.Context, in *GetRestoreRequest, opts ...grpc.CallOption) (*RestoreStatus, error)
+	// TakeOverObjects makes this cluster the owner of the objects that it has inherited from a backup. From then on it deletes
+	// those that it no longer needs, and their previous owner deletes none.
+	TakeOverObjects(ctx context.Context, in *TakeOverObjectsRequest, opts ...grpc.CallOption) (*TakeOverObjectsResponse, error)
 }
 
 type restoreClient struct {
@@ -53,6 +61,16 @@ type restoreClient struct {
 
 func NewRestoreClient(cc grpc.ClientConnInterface) RestoreClient {
 	return &restoreClient{cc}
+}
+
+func (c *restoreClient) CheckObjects(ctx context.Context, in *CheckObjectsRequest, opts ...grpc.CallOption) (*CheckObjectsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckObjectsResponse)
+	err := c.cc.Invoke(ctx, Restore_CheckObjects_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
 }
 
 func (c *restoreClient) BeginRestore(ctx context.Context, in *BeginRestoreRequest, opts ...grpc.CallOption) (*RestoreAttempt, error) {
@@ -115,12 +133,24 @@ func (c *restoreClient) GetRestore(ctx context.Context, in *GetRestoreRequest, o
 	return out, nil
 }
 
+func (c *restoreClient) TakeOverObjects(ctx context.Context, in *TakeOverObjectsRequest, opts ...grpc.CallOption) (*TakeOverObjectsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(TakeOverObjectsResponse)
+	err := c.cc.Invoke(ctx, Restore_TakeOverObjects_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // RestoreServer is the server API for Restore service.
 // All implementations must embed UnimplementedRestoreServer
 // for forward compatibility.
 //
 // Restore has the steps of "holdfast backup restore". All of them need the grant admin, and can be repeated.
 type RestoreServer interface {
+	// CheckObjects reads the end of some objects in a bucket, and compares it with their records. It changes nothing.
+	CheckObjects(context.Context, *CheckObjectsRequest) (*CheckObjectsResponse, error)
 	// BeginRestore fences data types that have no data, or takes over from an interrupted restore.
 	BeginRestore(context.Context, *BeginRestoreRequest) (*RestoreAttempt, error)
 	// ClearGroup deletes some rows of earlier attempts. It must be called for each group until it is done.
@@ -129,10 +159,14 @@ type RestoreServer interface {
 	LoadRows(context.Context, *LoadRowsRequest) (*LoadRowsResponse, error)
 	// FinishRestore lifts the fence.
 	FinishRestore(context.Context, *FinishRestoreRequest) (*RestoreStatus, error)
-	// ResumeDeliveries lets a restored cluster call flag webhooks and send logout notices and notifications.
+	// ResumeDeliveries lets restored data types call webhooks and send back-channel logouts, notifications and alerts.
+	// Queues and schedules are resumed through their own services.
 	ResumeDeliveries(context.Context, *ResumeDeliveriesRequest) (*RestoreStatus, error)
 	// GetRestore describes the last restore.
 	GetRestore(context.Context, *GetRestoreRequest) (*RestoreStatus, error)
+	// TakeOverObjects makes this cluster the owner of the objects that it has inherited from a backup. From then on it deletes
+	// those that it no longer needs, and their previous owner deletes none.
+	TakeOverObjects(context.Context, *TakeOverObjectsRequest) (*TakeOverObjectsResponse, error)
 	mustEmbedUnimplementedRestoreServer()
 }
 
@@ -143,6 +177,9 @@ type RestoreServer interface {
 // pointer dereference when methods are called.
 type UnimplementedRestoreServer struct{}
 
+func (UnimplementedRestoreServer) CheckObjects(context.Context, *CheckObjectsRequest) (*CheckObjectsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckObjects not implemented")
+}
 func (UnimplementedRestoreServer) BeginRestore(context.Context, *BeginRestoreRequest) (*RestoreAttempt, error) {
 	return nil, status.Error(codes.Unimplemented, "method BeginRestore not implemented")
 }
@@ -160,6 +197,9 @@ func (UnimplementedRestoreServer) ResumeDeliveries(context.Context, *ResumeDeliv
 }
 func (UnimplementedRestoreServer) GetRestore(context.Context, *GetRestoreRequest) (*RestoreStatus, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetRestore not implemented")
+}
+func (UnimplementedRestoreServer) TakeOverObjects(context.Context, *TakeOverObjectsRequest) (*TakeOverObjectsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method TakeOverObjects not implemented")
 }
 func (UnimplementedRestoreServer) mustEmbedUnimplementedRestoreServer() {}
 func (UnimplementedRestoreServer) testEmbeddedByValue()                 {}
@@ -180,6 +220,24 @@ func RegisterRestoreServer(s grpc.ServiceRegistrar, srv RestoreServer) {
 		t.testEmbeddedByValue()
 	}
 	s.RegisterService(&Restore_ServiceDesc, srv)
+}
+
+func _Restore_CheckObjects_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckObjectsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RestoreServer).CheckObjects(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Restore_CheckObjects_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RestoreServer).CheckObjects(ctx, req.(*CheckObjectsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
 }
 
 func _Restore_BeginRestore_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
@@ -290,6 +348,24 @@ func _Restore_GetRestore_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Restore_TakeOverObjects_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(TakeOverObjectsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RestoreServer).TakeOverObjects(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Restore_TakeOverObjects_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RestoreServer).TakeOverObjects(ctx, req.(*TakeOverObjectsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Restore_ServiceDesc is the grpc.ServiceDesc for Restore service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -297,6 +373,10 @@ var Restore_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "holdfast.restore.v1.Restore",
 	HandlerType: (*RestoreServer)(nil),
 	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "CheckObjects",
+			Handler:    _Restore_CheckObjects_Handler,
+		},
 		{
 			MethodName: "BeginRestore",
 			Handler:    _Restore_BeginRestore_Handler,
@@ -320,6 +400,10 @@ var Restore_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetRestore",
 			Handler:    _Restore_GetRestore_Handler,
+		},
+		{
+			MethodName: "TakeOverObjects",
+			Handler:    _Restore_TakeOverObjects_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

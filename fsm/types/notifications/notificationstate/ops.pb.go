@@ -89,7 +89,7 @@ func (x Receipt_Type) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Receipt_Type.Descriptor instead.
 func (Receipt_Type) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{32, 0}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{35, 0}
 }
 
 type PutTemplate struct {
@@ -1487,6 +1487,176 @@ func (x *Jobs) GetLast() []byte {
 	return nil
 }
 
+// FindWaiting asks for the jobs that have waiting deliveries in a shard.
+type FindWaiting struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Waiting.next of the previous page.
+	From          []byte `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindWaiting) Reset() {
+	*x = FindWaiting{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindWaiting) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindWaiting) ProtoMessage() {}
+
+func (x *FindWaiting) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindWaiting.ProtoReflect.Descriptor instead.
+func (*FindWaiting) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *FindWaiting) GetFrom() []byte {
+	if x != nil {
+		return x.From
+	}
+	return nil
+}
+
+type Waiting struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A job can appear on several pages.
+	Jobs []*WaitingJob `protobuf:"bytes,1,rep,name=jobs,proto3" json:"jobs,omitempty"`
+	// Empty on the last page.
+	Next          []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Waiting) Reset() {
+	*x = Waiting{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Waiting) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Waiting) ProtoMessage() {}
+
+func (x *Waiting) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Waiting.ProtoReflect.Descriptor instead.
+func (*Waiting) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *Waiting) GetJobs() []*WaitingJob {
+	if x != nil {
+		return x.Jobs
+	}
+	return nil
+}
+
+func (x *Waiting) GetNext() []byte {
+	if x != nil {
+		return x.Next
+	}
+	return nil
+}
+
+type WaitingJob struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Id         []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Deliveries uint32                 `protobuf:"varint,2,opt,name=deliveries,proto3" json:"deliveries,omitempty"`
+	// When the first of them is due.
+	Due int64 `protobuf:"varint,3,opt,name=due,proto3" json:"due,omitempty"`
+	// Without its large parts. Absent if another shard has the job.
+	Job           *Job `protobuf:"bytes,4,opt,name=job,proto3" json:"job,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WaitingJob) Reset() {
+	*x = WaitingJob{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WaitingJob) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WaitingJob) ProtoMessage() {}
+
+func (x *WaitingJob) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WaitingJob.ProtoReflect.Descriptor instead.
+func (*WaitingJob) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *WaitingJob) GetId() []byte {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *WaitingJob) GetDeliveries() uint32 {
+	if x != nil {
+		return x.Deliveries
+	}
+	return 0
+}
+
+func (x *WaitingJob) GetDue() int64 {
+	if x != nil {
+		return x.Due
+	}
+	return 0
+}
+
+func (x *WaitingJob) GetJob() *Job {
+	if x != nil {
+		return x.Job
+	}
+	return nil
+}
+
 // Target names a delivery, or several that are sent as a digest.
 type Target struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1499,7 +1669,7 @@ type Target struct {
 
 func (x *Target) Reset() {
 	*x = Target{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1511,7 +1681,7 @@ func (x *Target) String() string {
 func (*Target) ProtoMessage() {}
 
 func (x *Target) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1524,7 +1694,7 @@ func (x *Target) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Target.ProtoReflect.Descriptor instead.
 func (*Target) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Target) GetUser() string {
@@ -1569,7 +1739,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1581,7 +1751,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1594,7 +1764,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Step) GetTarget() *Target {
@@ -1710,7 +1880,7 @@ type Postpone struct {
 
 func (x *Postpone) Reset() {
 	*x = Postpone{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1722,7 +1892,7 @@ func (x *Postpone) String() string {
 func (*Postpone) ProtoMessage() {}
 
 func (x *Postpone) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1735,7 +1905,7 @@ func (x *Postpone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Postpone.ProtoReflect.Descriptor instead.
 func (*Postpone) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Postpone) GetUntil() int64 {
@@ -1769,7 +1939,7 @@ type Begin struct {
 
 func (x *Begin) Reset() {
 	*x = Begin{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1781,7 +1951,7 @@ func (x *Begin) String() string {
 func (*Begin) ProtoMessage() {}
 
 func (x *Begin) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1794,7 +1964,7 @@ func (x *Begin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Begin.ProtoReflect.Descriptor instead.
 func (*Begin) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Begin) GetAttempt() uint64 {
@@ -1822,7 +1992,7 @@ type End struct {
 
 func (x *End) Reset() {
 	*x = End{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1834,7 +2004,7 @@ func (x *End) String() string {
 func (*End) ProtoMessage() {}
 
 func (x *End) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1847,7 +2017,7 @@ func (x *End) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use End.ProtoReflect.Descriptor instead.
 func (*End) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *End) GetState() State {
@@ -1883,7 +2053,7 @@ type Stepped struct {
 
 func (x *Stepped) Reset() {
 	*x = Stepped{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1895,7 +2065,7 @@ func (x *Stepped) String() string {
 func (*Stepped) ProtoMessage() {}
 
 func (x *Stepped) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1908,7 +2078,7 @@ func (x *Stepped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stepped.ProtoReflect.Descriptor instead.
 func (*Stepped) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Stepped) GetDone() bool {
@@ -1944,7 +2114,7 @@ type Report struct {
 
 func (x *Report) Reset() {
 	*x = Report{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1956,7 +2126,7 @@ func (x *Report) String() string {
 func (*Report) ProtoMessage() {}
 
 func (x *Report) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1969,7 +2139,7 @@ func (x *Report) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Report.ProtoReflect.Descriptor instead.
 func (*Report) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Report) GetTarget() *Target {
@@ -2040,7 +2210,7 @@ type Gone struct {
 
 func (x *Gone) Reset() {
 	*x = Gone{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2052,7 +2222,7 @@ func (x *Gone) String() string {
 func (*Gone) ProtoMessage() {}
 
 func (x *Gone) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2065,7 +2235,7 @@ func (x *Gone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gone.ProtoReflect.Descriptor instead.
 func (*Gone) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{31}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Gone) GetAddress() string {
@@ -2099,7 +2269,7 @@ type Receipt struct {
 
 func (x *Receipt) Reset() {
 	*x = Receipt{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2111,7 +2281,7 @@ func (x *Receipt) String() string {
 func (*Receipt) ProtoMessage() {}
 
 func (x *Receipt) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2124,7 +2294,7 @@ func (x *Receipt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Receipt.ProtoReflect.Descriptor instead.
 func (*Receipt) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{32}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Receipt) GetUser() string {
@@ -2180,7 +2350,7 @@ type ReadLog struct {
 
 func (x *ReadLog) Reset() {
 	*x = ReadLog{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2192,7 +2362,7 @@ func (x *ReadLog) String() string {
 func (*ReadLog) ProtoMessage() {}
 
 func (x *ReadLog) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2205,7 +2375,7 @@ func (x *ReadLog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLog.ProtoReflect.Descriptor instead.
 func (*ReadLog) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{33}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ReadLog) GetUser() string {
@@ -2240,7 +2410,7 @@ type Log struct {
 
 func (x *Log) Reset() {
 	*x = Log{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2252,7 +2422,7 @@ func (x *Log) String() string {
 func (*Log) ProtoMessage() {}
 
 func (x *Log) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2265,7 +2435,7 @@ func (x *Log) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Log.ProtoReflect.Descriptor instead.
 func (*Log) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{34}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Log) GetNotifications() []*Notification {
@@ -2296,7 +2466,7 @@ type ReadInbox struct {
 
 func (x *ReadInbox) Reset() {
 	*x = ReadInbox{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2308,7 +2478,7 @@ func (x *ReadInbox) String() string {
 func (*ReadInbox) ProtoMessage() {}
 
 func (x *ReadInbox) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2321,7 +2491,7 @@ func (x *ReadInbox) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadInbox.ProtoReflect.Descriptor instead.
 func (*ReadInbox) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{35}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ReadInbox) GetUser() string {
@@ -2363,7 +2533,7 @@ type InboxPage struct {
 
 func (x *InboxPage) Reset() {
 	*x = InboxPage{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2375,7 +2545,7 @@ func (x *InboxPage) String() string {
 func (*InboxPage) ProtoMessage() {}
 
 func (x *InboxPage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2388,7 +2558,7 @@ func (x *InboxPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxPage.ProtoReflect.Descriptor instead.
 func (*InboxPage) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{36}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *InboxPage) GetItems() []*InboxEntry {
@@ -2424,7 +2594,7 @@ type MarkRead struct {
 
 func (x *MarkRead) Reset() {
 	*x = MarkRead{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2436,7 +2606,7 @@ func (x *MarkRead) String() string {
 func (*MarkRead) ProtoMessage() {}
 
 func (x *MarkRead) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2449,7 +2619,7 @@ func (x *MarkRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkRead.ProtoReflect.Descriptor instead.
 func (*MarkRead) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{37}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *MarkRead) GetUser() string {
@@ -2483,7 +2653,7 @@ type ReadDays struct {
 
 func (x *ReadDays) Reset() {
 	*x = ReadDays{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2495,7 +2665,7 @@ func (x *ReadDays) String() string {
 func (*ReadDays) ProtoMessage() {}
 
 func (x *ReadDays) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2508,7 +2678,7 @@ func (x *ReadDays) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDays.ProtoReflect.Descriptor instead.
 func (*ReadDays) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{38}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ReadDays) GetTemplate() string {
@@ -2536,7 +2706,7 @@ type Days struct {
 
 func (x *Days) Reset() {
 	*x = Days{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2548,7 +2718,7 @@ func (x *Days) String() string {
 func (*Days) ProtoMessage() {}
 
 func (x *Days) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2561,7 +2731,7 @@ func (x *Days) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Days.ProtoReflect.Descriptor instead.
 func (*Days) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{39}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Days) GetDays() []*Totals {
@@ -2672,7 +2842,20 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\x05limit\x18\x03 \x01(\rR\x05limit\"R\n" +
 	"\x04Jobs\x126\n" +
 	"\x04jobs\x18\x01 \x03(\v2\".holdfast.notificationstate.v1.JobR\x04jobs\x12\x12\n" +
-	"\x04last\x18\x02 \x01(\fR\x04last\"\\\n" +
+	"\x04last\x18\x02 \x01(\fR\x04last\"!\n" +
+	"\vFindWaiting\x12\x12\n" +
+	"\x04from\x18\x01 \x01(\fR\x04from\"\\\n" +
+	"\aWaiting\x12=\n" +
+	"\x04jobs\x18\x01 \x03(\v2).holdfast.notificationstate.v1.WaitingJobR\x04jobs\x12\x12\n" +
+	"\x04next\x18\x02 \x01(\fR\x04next\"\x84\x01\n" +
+	"\n" +
+	"WaitingJob\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1e\n" +
+	"\n" +
+	"deliveries\x18\x02 \x01(\rR\n" +
+	"deliveries\x12\x10\n" +
+	"\x03due\x18\x03 \x01(\x03R\x03due\x124\n" +
+	"\x03job\x18\x04 \x01(\v2\".holdfast.notificationstate.v1.JobR\x03job\"\\\n" +
 	"\x06Target\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12$\n" +
 	"\rnotifications\x18\x02 \x03(\fR\rnotifications\x12\x18\n" +
@@ -2772,7 +2955,7 @@ func file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_notificationstate_v1_ops_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_notificationstate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_holdfast_notificationstate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_holdfast_notificationstate_v1_ops_proto_goTypes = []any{
 	(Receipt_Type)(0),                // 0: holdfast.notificationstate.v1.Receipt.Type
 	(*PutTemplate)(nil),              // 1: holdfast.notificationstate.v1.PutTemplate
@@ -2799,81 +2982,86 @@ var file_holdfast_notificationstate_v1_ops_proto_goTypes = []any{
 	(*Lanes)(nil),                    // 22: holdfast.notificationstate.v1.Lanes
 	(*ListJobs)(nil),                 // 23: holdfast.notificationstate.v1.ListJobs
 	(*Jobs)(nil),                     // 24: holdfast.notificationstate.v1.Jobs
-	(*Target)(nil),                   // 25: holdfast.notificationstate.v1.Target
-	(*Step)(nil),                     // 26: holdfast.notificationstate.v1.Step
-	(*Postpone)(nil),                 // 27: holdfast.notificationstate.v1.Postpone
-	(*Begin)(nil),                    // 28: holdfast.notificationstate.v1.Begin
-	(*End)(nil),                      // 29: holdfast.notificationstate.v1.End
-	(*Stepped)(nil),                  // 30: holdfast.notificationstate.v1.Stepped
-	(*Report)(nil),                   // 31: holdfast.notificationstate.v1.Report
-	(*Gone)(nil),                     // 32: holdfast.notificationstate.v1.Gone
-	(*Receipt)(nil),                  // 33: holdfast.notificationstate.v1.Receipt
-	(*ReadLog)(nil),                  // 34: holdfast.notificationstate.v1.ReadLog
-	(*Log)(nil),                      // 35: holdfast.notificationstate.v1.Log
-	(*ReadInbox)(nil),                // 36: holdfast.notificationstate.v1.ReadInbox
-	(*InboxPage)(nil),                // 37: holdfast.notificationstate.v1.InboxPage
-	(*MarkRead)(nil),                 // 38: holdfast.notificationstate.v1.MarkRead
-	(*ReadDays)(nil),                 // 39: holdfast.notificationstate.v1.ReadDays
-	(*Days)(nil),                     // 40: holdfast.notificationstate.v1.Days
-	(*notifications.Template)(nil),   // 41: holdfast.notifications.v1.Template
-	(*Contact)(nil),                  // 42: holdfast.notificationstate.v1.Contact
-	(*notifications.Preference)(nil), // 43: holdfast.notifications.v1.Preference
-	(*Device)(nil),                   // 44: holdfast.notificationstate.v1.Device
-	(*Owner)(nil),                    // 45: holdfast.notificationstate.v1.Owner
-	(*Job)(nil),                      // 46: holdfast.notificationstate.v1.Job
-	(*Page)(nil),                     // 47: holdfast.notificationstate.v1.Page
-	(*Totals)(nil),                   // 48: holdfast.notificationstate.v1.Totals
-	(*Plan)(nil),                     // 49: holdfast.notificationstate.v1.Plan
-	(*Cursor)(nil),                   // 50: holdfast.notificationstate.v1.Cursor
-	(*Audience)(nil),                 // 51: holdfast.notificationstate.v1.Audience
-	(*Notification)(nil),             // 52: holdfast.notificationstate.v1.Notification
-	(*User)(nil),                     // 53: holdfast.notificationstate.v1.User
-	(*InboxEntry)(nil),               // 54: holdfast.notificationstate.v1.InboxEntry
-	(State)(0),                       // 55: holdfast.notificationstate.v1.State
-	(*InboxHead)(nil),                // 56: holdfast.notificationstate.v1.InboxHead
+	(*FindWaiting)(nil),              // 25: holdfast.notificationstate.v1.FindWaiting
+	(*Waiting)(nil),                  // 26: holdfast.notificationstate.v1.Waiting
+	(*WaitingJob)(nil),               // 27: holdfast.notificationstate.v1.WaitingJob
+	(*Target)(nil),                   // 28: holdfast.notificationstate.v1.Target
+	(*Step)(nil),                     // 29: holdfast.notificationstate.v1.Step
+	(*Postpone)(nil),                 // 30: holdfast.notificationstate.v1.Postpone
+	(*Begin)(nil),                    // 31: holdfast.notificationstate.v1.Begin
+	(*End)(nil),                      // 32: holdfast.notificationstate.v1.End
+	(*Stepped)(nil),                  // 33: holdfast.notificationstate.v1.Stepped
+	(*Report)(nil),                   // 34: holdfast.notificationstate.v1.Report
+	(*Gone)(nil),                     // 35: holdfast.notificationstate.v1.Gone
+	(*Receipt)(nil),                  // 36: holdfast.notificationstate.v1.Receipt
+	(*ReadLog)(nil),                  // 37: holdfast.notificationstate.v1.ReadLog
+	(*Log)(nil),                      // 38: holdfast.notificationstate.v1.Log
+	(*ReadInbox)(nil),                // 39: holdfast.notificationstate.v1.ReadInbox
+	(*InboxPage)(nil),                // 40: holdfast.notificationstate.v1.InboxPage
+	(*MarkRead)(nil),                 // 41: holdfast.notificationstate.v1.MarkRead
+	(*ReadDays)(nil),                 // 42: holdfast.notificationstate.v1.ReadDays
+	(*Days)(nil),                     // 43: holdfast.notificationstate.v1.Days
+	(*notifications.Template)(nil),   // 44: holdfast.notifications.v1.Template
+	(*Contact)(nil),                  // 45: holdfast.notificationstate.v1.Contact
+	(*notifications.Preference)(nil), // 46: holdfast.notifications.v1.Preference
+	(*Device)(nil),                   // 47: holdfast.notificationstate.v1.Device
+	(*Owner)(nil),                    // 48: holdfast.notificationstate.v1.Owner
+	(*Job)(nil),                      // 49: holdfast.notificationstate.v1.Job
+	(*Page)(nil),                     // 50: holdfast.notificationstate.v1.Page
+	(*Totals)(nil),                   // 51: holdfast.notificationstate.v1.Totals
+	(*Plan)(nil),                     // 52: holdfast.notificationstate.v1.Plan
+	(*Cursor)(nil),                   // 53: holdfast.notificationstate.v1.Cursor
+	(*Audience)(nil),                 // 54: holdfast.notificationstate.v1.Audience
+	(*Notification)(nil),             // 55: holdfast.notificationstate.v1.Notification
+	(*User)(nil),                     // 56: holdfast.notificationstate.v1.User
+	(*InboxEntry)(nil),               // 57: holdfast.notificationstate.v1.InboxEntry
+	(State)(0),                       // 58: holdfast.notificationstate.v1.State
+	(*InboxHead)(nil),                // 59: holdfast.notificationstate.v1.InboxHead
 }
 var file_holdfast_notificationstate_v1_ops_proto_depIdxs = []int32{
-	41, // 0: holdfast.notificationstate.v1.PutTemplate.template:type_name -> holdfast.notifications.v1.Template
-	42, // 1: holdfast.notificationstate.v1.PutProfile.profile:type_name -> holdfast.notificationstate.v1.Contact
-	43, // 2: holdfast.notificationstate.v1.PutPreferences.preferences:type_name -> holdfast.notifications.v1.Preference
-	44, // 3: holdfast.notificationstate.v1.StageDevice.device:type_name -> holdfast.notificationstate.v1.Device
-	44, // 4: holdfast.notificationstate.v1.Staged.dropped:type_name -> holdfast.notificationstate.v1.Device
-	44, // 5: holdfast.notificationstate.v1.Dropped.devices:type_name -> holdfast.notificationstate.v1.Device
-	45, // 6: holdfast.notificationstate.v1.Claim.owner:type_name -> holdfast.notificationstate.v1.Owner
-	46, // 7: holdfast.notificationstate.v1.CreateJob.job:type_name -> holdfast.notificationstate.v1.Job
-	47, // 8: holdfast.notificationstate.v1.StorePages.pages:type_name -> holdfast.notificationstate.v1.Page
-	46, // 9: holdfast.notificationstate.v1.JobState.job:type_name -> holdfast.notificationstate.v1.Job
-	48, // 10: holdfast.notificationstate.v1.JobState.totals:type_name -> holdfast.notificationstate.v1.Totals
-	49, // 11: holdfast.notificationstate.v1.FanOut.plan:type_name -> holdfast.notificationstate.v1.Plan
-	50, // 12: holdfast.notificationstate.v1.Advance.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	51, // 13: holdfast.notificationstate.v1.FindUsers.audience:type_name -> holdfast.notificationstate.v1.Audience
-	50, // 14: holdfast.notificationstate.v1.FindUsers.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	50, // 15: holdfast.notificationstate.v1.FoundUsers.next:type_name -> holdfast.notificationstate.v1.Cursor
+	44, // 0: holdfast.notificationstate.v1.PutTemplate.template:type_name -> holdfast.notifications.v1.Template
+	45, // 1: holdfast.notificationstate.v1.PutProfile.profile:type_name -> holdfast.notificationstate.v1.Contact
+	46, // 2: holdfast.notificationstate.v1.PutPreferences.preferences:type_name -> holdfast.notifications.v1.Preference
+	47, // 3: holdfast.notificationstate.v1.StageDevice.device:type_name -> holdfast.notificationstate.v1.Device
+	47, // 4: holdfast.notificationstate.v1.Staged.dropped:type_name -> holdfast.notificationstate.v1.Device
+	47, // 5: holdfast.notificationstate.v1.Dropped.devices:type_name -> holdfast.notificationstate.v1.Device
+	48, // 6: holdfast.notificationstate.v1.Claim.owner:type_name -> holdfast.notificationstate.v1.Owner
+	49, // 7: holdfast.notificationstate.v1.CreateJob.job:type_name -> holdfast.notificationstate.v1.Job
+	50, // 8: holdfast.notificationstate.v1.StorePages.pages:type_name -> holdfast.notificationstate.v1.Page
+	49, // 9: holdfast.notificationstate.v1.JobState.job:type_name -> holdfast.notificationstate.v1.Job
+	51, // 10: holdfast.notificationstate.v1.JobState.totals:type_name -> holdfast.notificationstate.v1.Totals
+	52, // 11: holdfast.notificationstate.v1.FanOut.plan:type_name -> holdfast.notificationstate.v1.Plan
+	53, // 12: holdfast.notificationstate.v1.Advance.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	54, // 13: holdfast.notificationstate.v1.FindUsers.audience:type_name -> holdfast.notificationstate.v1.Audience
+	53, // 14: holdfast.notificationstate.v1.FindUsers.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	53, // 15: holdfast.notificationstate.v1.FoundUsers.next:type_name -> holdfast.notificationstate.v1.Cursor
 	21, // 16: holdfast.notificationstate.v1.FoundWork.work:type_name -> holdfast.notificationstate.v1.Work
-	46, // 17: holdfast.notificationstate.v1.Work.job:type_name -> holdfast.notificationstate.v1.Job
-	47, // 18: holdfast.notificationstate.v1.Work.page:type_name -> holdfast.notificationstate.v1.Page
-	52, // 19: holdfast.notificationstate.v1.Work.notifications:type_name -> holdfast.notificationstate.v1.Notification
-	53, // 20: holdfast.notificationstate.v1.Work.user:type_name -> holdfast.notificationstate.v1.User
-	46, // 21: holdfast.notificationstate.v1.Jobs.jobs:type_name -> holdfast.notificationstate.v1.Job
-	25, // 22: holdfast.notificationstate.v1.Step.target:type_name -> holdfast.notificationstate.v1.Target
-	27, // 23: holdfast.notificationstate.v1.Step.postpone:type_name -> holdfast.notificationstate.v1.Postpone
-	28, // 24: holdfast.notificationstate.v1.Step.begin:type_name -> holdfast.notificationstate.v1.Begin
-	54, // 25: holdfast.notificationstate.v1.Step.item:type_name -> holdfast.notificationstate.v1.InboxEntry
-	29, // 26: holdfast.notificationstate.v1.Step.end:type_name -> holdfast.notificationstate.v1.End
-	55, // 27: holdfast.notificationstate.v1.End.state:type_name -> holdfast.notificationstate.v1.State
-	25, // 28: holdfast.notificationstate.v1.Report.target:type_name -> holdfast.notificationstate.v1.Target
-	29, // 29: holdfast.notificationstate.v1.Report.end:type_name -> holdfast.notificationstate.v1.End
-	32, // 30: holdfast.notificationstate.v1.Report.gone:type_name -> holdfast.notificationstate.v1.Gone
-	0,  // 31: holdfast.notificationstate.v1.Receipt.type:type_name -> holdfast.notificationstate.v1.Receipt.Type
-	52, // 32: holdfast.notificationstate.v1.Log.notifications:type_name -> holdfast.notificationstate.v1.Notification
-	54, // 33: holdfast.notificationstate.v1.InboxPage.items:type_name -> holdfast.notificationstate.v1.InboxEntry
-	56, // 34: holdfast.notificationstate.v1.InboxPage.head:type_name -> holdfast.notificationstate.v1.InboxHead
-	48, // 35: holdfast.notificationstate.v1.Days.days:type_name -> holdfast.notificationstate.v1.Totals
-	36, // [36:36] is the sub-list for method output_type
-	36, // [36:36] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	49, // 17: holdfast.notificationstate.v1.Work.job:type_name -> holdfast.notificationstate.v1.Job
+	50, // 18: holdfast.notificationstate.v1.Work.page:type_name -> holdfast.notificationstate.v1.Page
+	55, // 19: holdfast.notificationstate.v1.Work.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	56, // 20: holdfast.notificationstate.v1.Work.user:type_name -> holdfast.notificationstate.v1.User
+	49, // 21: holdfast.notificationstate.v1.Jobs.jobs:type_name -> holdfast.notificationstate.v1.Job
+	27, // 22: holdfast.notificationstate.v1.Waiting.jobs:type_name -> holdfast.notificationstate.v1.WaitingJob
+	49, // 23: holdfast.notificationstate.v1.WaitingJob.job:type_name -> holdfast.notificationstate.v1.Job
+	28, // 24: holdfast.notificationstate.v1.Step.target:type_name -> holdfast.notificationstate.v1.Target
+	30, // 25: holdfast.notificationstate.v1.Step.postpone:type_name -> holdfast.notificationstate.v1.Postpone
+	31, // 26: holdfast.notificationstate.v1.Step.begin:type_name -> holdfast.notificationstate.v1.Begin
+	57, // 27: holdfast.notificationstate.v1.Step.item:type_name -> holdfast.notificationstate.v1.InboxEntry
+	32, // 28: holdfast.notificationstate.v1.Step.end:type_name -> holdfast.notificationstate.v1.End
+	58, // 29: holdfast.notificationstate.v1.End.state:type_name -> holdfast.notificationstate.v1.State
+	28, // 30: holdfast.notificationstate.v1.Report.target:type_name -> holdfast.notificationstate.v1.Target
+	32, // 31: holdfast.notificationstate.v1.Report.end:type_name -> holdfast.notificationstate.v1.End
+	35, // 32: holdfast.notificationstate.v1.Report.gone:type_name -> holdfast.notificationstate.v1.Gone
+	0,  // 33: holdfast.notificationstate.v1.Receipt.type:type_name -> holdfast.notificationstate.v1.Receipt.Type
+	55, // 34: holdfast.notificationstate.v1.Log.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	57, // 35: holdfast.notificationstate.v1.InboxPage.items:type_name -> holdfast.notificationstate.v1.InboxEntry
+	59, // 36: holdfast.notificationstate.v1.InboxPage.head:type_name -> holdfast.notificationstate.v1.InboxHead
+	51, // 37: holdfast.notificationstate.v1.Days.days:type_name -> holdfast.notificationstate.v1.Totals
+	38, // [38:38] is the sub-list for method output_type
+	38, // [38:38] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_notificationstate_v1_ops_proto_init() }
@@ -2882,7 +3070,7 @@ func file_holdfast_notificationstate_v1_ops_proto_init() {
 		return
 	}
 	file_holdfast_notificationstate_v1_rows_proto_init()
-	file_holdfast_notificationstate_v1_ops_proto_msgTypes[25].OneofWrappers = []any{
+	file_holdfast_notificationstate_v1_ops_proto_msgTypes[28].OneofWrappers = []any{
 		(*Step_Schedule)(nil),
 		(*Step_Postpone)(nil),
 		(*Step_Begin)(nil),
@@ -2895,7 +3083,7 @@ func file_holdfast_notificationstate_v1_ops_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notificationstate_v1_ops_proto_rawDesc), len(file_holdfast_notificationstate_v1_ops_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   40,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

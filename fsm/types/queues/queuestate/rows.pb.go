@@ -2532,6 +2532,7 @@ type Filter struct {
 	ErrorContains string                 `protobuf:"bytes,4,opt,name=error_contains,json=errorContains,proto3" json:"error_contains,omitempty"`
 	CreatedAfter  int64                  `protobuf:"varint,5,opt,name=created_after,json=createdAfter,proto3" json:"created_after,omitempty"`
 	CreatedBefore int64                  `protobuf:"varint,6,opt,name=created_before,json=createdBefore,proto3" json:"created_before,omitempty"`
+	DueBefore     int64                  `protobuf:"varint,7,opt,name=due_before,json=dueBefore,proto3" json:"due_before,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2604,6 +2605,13 @@ func (x *Filter) GetCreatedAfter() int64 {
 func (x *Filter) GetCreatedBefore() int64 {
 	if x != nil {
 		return x.CreatedBefore
+	}
+	return 0
+}
+
+func (x *Filter) GetDueBefore() int64 {
+	if x != nil {
+		return x.DueBefore
 	}
 	return 0
 }
@@ -3111,14 +3119,16 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"started_at\x18\x01 \x01(\x03R\tstartedAt\x126\n" +
 	"\x06events\x18\x02 \x01(\v2\x1e.holdfast.queuestate.v1.EventsR\x06events\x12\x12\n" +
 	"\x04wait\x18\x03 \x03(\rR\x04wait\x12\x10\n" +
-	"\x03run\x18\x04 \x03(\rR\x03run\"\xda\x01\n" +
+	"\x03run\x18\x04 \x03(\rR\x03run\"\xf9\x01\n" +
 	"\x06Filter\x123\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x14\n" +
 	"\x05group\x18\x03 \x01(\tR\x05group\x12%\n" +
 	"\x0eerror_contains\x18\x04 \x01(\tR\rerrorContains\x12#\n" +
 	"\rcreated_after\x18\x05 \x01(\x03R\fcreatedAfter\x12%\n" +
-	"\x0ecreated_before\x18\x06 \x01(\x03R\rcreatedBefore\"\xe8\x02\n" +
+	"\x0ecreated_before\x18\x06 \x01(\x03R\rcreatedBefore\x12\x1d\n" +
+	"\n" +
+	"due_before\x18\a \x01(\x03R\tdueBefore\"\xe8\x02\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12:\n" +
 	"\arequest\x18\x02 \x01(\v2 .holdfast.queuestate.v1.StartJobR\arequest\x12\x14\n" +

@@ -2107,6 +2107,11 @@ func (m *Filter) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.DueBefore != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.DueBefore))
+		i--
+		dAtA[i] = 0x38
+	}
 	if m.CreatedBefore != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.CreatedBefore))
 		i--
@@ -3208,6 +3213,9 @@ func (m *Filter) SizeVT() (n int) {
 	}
 	if m.CreatedBefore != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.CreatedBefore))
+	}
+	if m.DueBefore != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.DueBefore))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -9050,6 +9058,25 @@ func (m *Filter) UnmarshalVT(dAtA []byte) error {
 				b := dAtA[iNdEx]
 				iNdEx++
 				m.CreatedBefore |= int64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 7:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field DueBefore", wireType)
+			}
+			m.DueBefore = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.DueBefore |= int64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}

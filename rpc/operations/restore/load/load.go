@@ -2,7 +2,10 @@
 package load
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"slices"
 	"strings"
 	"time"
 
@@ -16,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
@@ -42,14 +46,19 @@ func (e *UnfinishedError) Error() string {
 
 func (e *UnfinishedError) Unwrap() error { return e.error }
 
+// StepObjects is the step in which objects are checked.
+const StepObjects = "check objects"
+
 // Options configures Run.
 type Options struct {
 	// Types are the names of the data types to restore. The default is all that the cluster of the backup had.
 	Types []string
-	// AcceptDamaged restores rows although they do not agree; see CheckRows.
+	// AcceptDamaged restores rows although they do not agree; see ErrDisagree.
 	AcceptDamaged bool
-	// Progress is called after each row with the bytes of the backup that the step, "verify" or "restore", has read. It may
-	// be nil.
+	// AcceptMissing skips the checks of objects in the bucket, and of the keys of objects and secrets.
+	AcceptMissing bool
+	// Progress is called after each row with the bytes of the backup that a step has read, or with the number of objects
+	// that StepObjects has checked. It may be nil.
 	Progress func(step string, done, total int64)
 }
 
@@ -57,8 +66,12 @@ type Options struct {
 type Result struct {
 	Backup string `json:"backup"`
 	Types  []Size `json:"types"`
-	// DeliveriesHeld is true if webhooks, logout notices and notifications wait for ResumeDeliveries.
+	// DeliveriesHeld is true if some data type calls no other service until ResumeDeliveries.
 	DeliveriesHeld bool `json:"deliveriesHeld"`
+	// Objects is the number of objects in a bucket that the cluster has inherited.
+	Objects int64 `json:"objects"`
+	// OlderCluster is true if the cluster is below fsm.IsolationLevel, and so still signs with the keys of the original.
+	OlderCluster bool `json:"olderCluster,omitempty"`
 }
 
 // Size is what a backup has of a data type, including its entries in the expiry index.
@@ -71,15 +84,11 @@ type Size struct {
 // Run verifies a backup and then restores it. After an error, it can be called again.
 func Run(ctx context.Context, conn grpc.ClientConnInterface, b *backup.Backup, o Options) (Result, error) {
 	src := &source{Backup: b, Options: o}
-	if err := src.verify(ctx); err != nil {
+	api := pb.NewRestoreClient(conn)
+	if err := src.prepare(ctx, api); err != nil {
 		return Result{}, err
 	}
-	if !o.AcceptDamaged {
-		if err := CheckRows(ctx, b, src.types...); err != nil {
-			return Result{}, err
-		}
-	}
-	api := pb.NewRestoreClient(conn)
+
 	attempt, err := insist(ctx, api.BeginRestore, &src.begin)
 	if temporary(err) || status.Code(err) == codes.Canceled { // some groups may have begun
 		return Result{}, &UnfinishedError{err}
@@ -91,11 +100,70 @@ func Run(ctx context.Context, conn grpc.ClientConnInterface, b *backup.Backup, o
 	if err != nil {
 		return Result{}, &UnfinishedError{err}
 	}
-	r := Result{Backup: b.ID, DeliveriesHeld: state.DeliveriesHeld}
+
+	r := Result{Backup: b.ID, DeliveriesHeld: state.DeliveriesHeld, Objects: src.objects.needed(), OlderCluster: state.Level < fsm.IsolationLevel}
 	for _, t := range all.Types.Parts().With(src.types) {
 		r.Types = append(r.Types, Size{t.Name, src.sizes[t.ID].Rows, src.sizes[t.ID].Bytes})
 	}
 	return r, nil
+}
+
+// prepare runs all checks that change nothing in the cluster.
+func (s *source) prepare(ctx context.Context, api pb.RestoreClient) error {
+	if err := s.scan(ctx); err != nil {
+		return err
+	}
+	cluster, err := insist(ctx, api.GetRestore, &pb.GetRestoreRequest{})
+	if err != nil {
+		return err
+	}
+	if err := s.check(ctx, min(max(int(cluster.Level), s.Level, fsm.MinLevel), fsm.Level)); err != nil {
+		return err
+	}
+
+	if s.AcceptMissing {
+		s.begin.Keys = nil
+	}
+	if cluster.Level == 0 { // the node is too old to check objects
+		return nil
+	}
+
+	// The node reads the objects, because its credentials and keys are those that count.
+	check := func(ctx context.Context, dir blobs.Dir, objects []*pb.StoredObject) ([]string, error) {
+		req := &pb.CheckObjectsRequest{Type: dir.Type, Source: &pb.ObjectSource{Folder: dir.Folder, Bucket: dir.Bucket}, Objects: objects}
+		resp, err := insist(ctx, api.CheckObjects, req)
+		if err != nil {
+			return nil, errors.New(status.Convert(err).Message())
+		}
+		return resp.Missing, nil
+	}
+	s.locate(ctx, check)
+	if s.AcceptMissing {
+		return nil
+	}
+	return s.checkObjects(ctx, check)
+}
+
+// finishing returns the request that ends an attempt.
+func (s *source) finishing(attempt *pb.RestoreAttempt) *pb.FinishRestoreRequest {
+	req := &pb.FinishRestoreRequest{Attempt: attempt.Attempt}
+
+	// An older cluster has one switch for everything, which also keeps it from deleting the objects of the original.
+	if attempt.Level < fsm.IsolationLevel {
+		req.HoldDeliveries = slices.Contains(s.delivers[:], true) || len(s.objects.folders) > 0
+		return req
+	}
+
+	for _, part := range all.Types.Parts().With(s.types) {
+		restored := &pb.RestoredType{Type: part.Name, Held: s.delivers[part.ID]}
+		for _, f := range s.objects.folders {
+			if f.typeID == part.ID {
+				restored.Sources = append(restored.Sources, &pb.ObjectSource{Folder: f.dir.Folder, Bucket: f.dir.Bucket})
+			}
+		}
+		req.Types = append(req.Types, restored)
+	}
+	return req
 }
 
 // Abort undoes an unfinished restore. API keys and audit records that it has loaded stay.
@@ -108,9 +176,14 @@ func Abort(ctx context.Context, conn grpc.ClientConnInterface) (*pb.RestoreStatu
 	return complete(ctx, api, attempt, &source{Backup: new(backup.Backup)})
 }
 
-// ResumeDeliveries lets a restored cluster call flag webhooks and send logout notices and notifications.
-func ResumeDeliveries(ctx context.Context, conn grpc.ClientConnInterface) error {
-	_, err := insist(ctx, pb.NewRestoreClient(conn).ResumeDeliveries, &pb.ResumeDeliveriesRequest{})
+// Status returns the state of the cluster's last restore.
+func Status(ctx context.Context, conn grpc.ClientConnInterface) (*pb.RestoreStatus, error) {
+	return insist(ctx, pb.NewRestoreClient(conn).GetRestore, &pb.GetRestoreRequest{})
+}
+
+// ResumeDeliveries lets restored data types call other services. req may be nil to resume all of them and drop nothing.
+func ResumeDeliveries(ctx context.Context, conn grpc.ClientConnInterface, req *pb.ResumeDeliveriesRequest) error {
+	_, err := insist(ctx, pb.NewRestoreClient(conn).ResumeDeliveries, cmp.Or(req, &pb.ResumeDeliveriesRequest{}))
 	return err
 }
 
@@ -122,10 +195,11 @@ func complete(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAtte
 	if err := clearAll(ctx, api, attempt); err != nil {
 		return nil, err
 	}
+	src.start("restore")
 	if err := sendAll(ctx, api, attempt, src); err != nil {
 		return nil, err
 	}
-	return insist(ctx, api.FinishRestore, &pb.FinishRestoreRequest{Attempt: attempt.Attempt, HoldDeliveries: src.delivers})
+	return insist(ctx, api.FinishRestore, src.finishing(attempt))
 }
 
 func clearAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAttempt) error {

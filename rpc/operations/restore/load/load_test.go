@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -23,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 	"github.com/holdfastdb/holdfast/rpc/security/seal"
@@ -36,6 +38,10 @@ import (
 type cluster struct {
 	*servetest.Cluster
 	t *testing.T
+	// bucket is the value of --bucket.
+	bucket string
+	// stop stops the cluster before the test ends.
+	stop func()
 }
 
 // catalogLeader also leads the catalog, so that it calls webhooks.
@@ -45,19 +51,29 @@ func (n catalogLeader) Replica(group uint32) (serve.Replica, bool) {
 	return n.Node.Replica(max(group, 1))
 }
 
-func start(t *testing.T, keys seal.AEAD) cluster {
+func start(t *testing.T, keys seal.AEAD) cluster { return startWith(t, keys, "", nil) }
+
+// startWith is like start, with a bucket that may be empty and the way to other services.
+func startWith(t *testing.T, keys seal.AEAD, bucket string, dial blobs.Dial) cluster {
 	types := slices.Clone(all.Types)
 	for i, typ := range all.Types {
-		if typ.Area == access.Flags {
-			types[i].Open = func(env serve.Env) (*serve.Service, error) {
+		if typ.Open == nil {
+			continue
+		}
+		types[i].Open = func(env serve.Env) (*serve.Service, error) {
+			if typ.Area == access.Flags {
 				env.Node = catalogLeader{env.Node}
-				return typ.Open(env)
 			}
+			env.Dial = dial
+			env.Options = []serve.Options{&blobs.Flags{Bucket: bucket}}
+			return typ.Open(env)
 		}
 	}
+
 	c := servetest.New(t, keys, types...)
-	t.Cleanup(c.Close)
-	return cluster{c, t}
+	stop := sync.OnceFunc(c.Close)
+	t.Cleanup(stop)
+	return cluster{c, t, bucket, stop}
 }
 
 func must(t *testing.T, err error) {
@@ -117,7 +133,7 @@ func (c cluster) fill() cluster {
 func (c cluster) backup(edit func(key, value []byte) []byte) *backup.Backup {
 	t, dir := c.t, c.t.TempDir()
 	synctest.Wait()
-	m, views := backup.Manifest{Created: time.Now(), ClusterID: "old", Level: fsm.Level, Shards: []backup.Shard{{}}}, []kv.View{c.CatalogView()}
+	m, views := backup.Manifest{Created: time.Now(), ClusterID: "old", Level: fsm.Level, Bucket: c.bucket, Shards: []backup.Shard{{}}}, []kv.View{c.CatalogView()}
 	for _, s := range c.Map.Shards {
 		shard := c.Shards[s.ID]
 		must(t, shard.Machine.Flush())
@@ -158,6 +174,9 @@ func (c cluster) equals(old cluster) {
 	}
 }
 
+// beginCall is the number of the call that begins a restore. The one before it only reads the status.
+const beginCall = 2
+
 // faulty replaces the answer to one call.
 type faulty struct {
 	grpc.ClientConnInterface
@@ -179,7 +198,7 @@ func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
 		b, counter := old.backup(nil), &faulty{ClientConnInterface: start(t, nil).Conn}
 		_, err := Run(t.Context(), counter, b, Options{})
 		must(t, err)
-		for step := int32(1); step <= counter.calls.Load(); step++ {
+		for step := int32(beginCall); step <= counter.calls.Load(); step++ {
 			c := start(t, nil)
 			if step < counter.calls.Load() {
 				_, err = Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: step, err: errors.New("killed")}, b, Options{})
@@ -201,7 +220,7 @@ func TestARestoreThatTheCatalogHasCommittedOnlyFinishes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old, c := start(t, nil).fill(), start(t, nil)
 		src, api := &source{Backup: old.backup(nil)}, pb.NewRestoreClient(c.Conn)
-		must(t, src.verify(t.Context()))
+		must(t, src.scan(t.Context()))
 		attempt, err := api.BeginRestore(t.Context(), &src.begin)
 		must(t, err)
 		must(t, clearAll(t.Context(), api, attempt))
@@ -218,7 +237,7 @@ func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old, c := start(t, nil).fill(), start(t, nil)
 		b := old.backup(nil)
-		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: 1, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
+		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
 		refused(t, err, "the restore is unfinished")
 		overtaken := false
 		_, err = Run(t.Context(), c.Conn, b, Options{Progress: func(step string, _, _ int64) {
@@ -255,7 +274,7 @@ func TestTypesAreRestoredOneByOneAndKeepWhatTheClusterHas(t *testing.T) {
 	})
 }
 
-func TestAMalformedBackupCanBeUndone(t *testing.T) {
+func TestAMalformedRowFailsVerifyAndRestoreAlike(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old, c := start(t, nil).fill(), start(t, nil)
 		for _, prefix := range []string{"\x02p", "\x03", "\x06", "\x07", "\x08r", "\x09"} {
@@ -265,7 +284,18 @@ func TestAMalformedBackupCanBeUndone(t *testing.T) {
 				}
 				return value
 			})
-			_, err := Run(t.Context(), c.Conn, malformed, Options{AcceptDamaged: true}) // the nodes must refuse it too
+			_, err := Verify(t.Context(), malformed, VerifyOptions{})
+			refused(t, err, "malformed row")
+			_, err = Run(t.Context(), c.Conn, malformed, Options{AcceptDamaged: true})
+			refused(t, err, "malformed row")
+			c.rest("GET restore", `"unfinished":false`)
+
+			// The nodes reject the row too, and the restore can then be undone.
+			src, api := &source{Backup: malformed}, pb.NewRestoreClient(c.Conn)
+			must(t, src.scan(t.Context()))
+			attempt, err := api.BeginRestore(t.Context(), &src.begin)
+			must(t, err)
+			_, err = complete(t.Context(), api, attempt, src)
 			refused(t, err, "malformed row")
 			_, err = Abort(t.Context(), c.Conn)
 			must(t, err)
@@ -358,7 +388,8 @@ func TestDeliveriesWaitForResume(t *testing.T) {
 		old, c := start(t, ring), start(t, nil)
 		old.rest(`PUT flag-webhooks/shop/chat {"url":"https://example.org/hook"}`, ok)
 		old.rest(`PUT logout-receivers/app {"url":"https://example.org/hook"}`, ok)
-		must(t, c.restore(old.backup(nil)))
+		_, err = Run(t.Context(), c.Conn, old.backup(nil), Options{AcceptMissing: true})
+		must(t, err)
 		c.rest(newFlag, ok)
 		_, session := c.REST("POST", "/api/v1/sessions", `{"user_id":"ann"}`)
 		c.rest(fmt.Sprintf(`POST sessions/logout {"token":%q}`, session["token"]), ok)
@@ -366,7 +397,7 @@ func TestDeliveriesWaitForResume(t *testing.T) {
 			time.Sleep(10 * time.Second)
 			c.rest("GET flag-webhooks/shop", want)
 			c.rest("GET logout-receivers", want)
-			must(t, ResumeDeliveries(t.Context(), c.Conn))
+			must(t, ResumeDeliveries(t.Context(), c.Conn, nil))
 		}
 	})
 }
@@ -441,7 +472,7 @@ func TestARefusedRestoreKeepsTheLogins(t *testing.T) {
 func TestLimitsAreNotOpenDuringARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, c := start(t, nil).fill().backup(nil), start(t, nil)
-		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: 1, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
+		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
 		refused(t, err, "the restore is unfinished")
 		_, err = limitspb.NewLimitsClient(c.Conn).Check(t.Context(), &limitspb.CheckRequest{ClientId: "ann"})
 		if status.Code(err) != codes.Unavailable {

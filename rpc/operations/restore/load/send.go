@@ -8,6 +8,7 @@ import (
 	"sort"
 
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -26,16 +27,21 @@ type lane struct {
 	sent   chan struct{} // closed when the last request has succeeded; nil before the first
 }
 
+// loader receives rows. It is a cluster, or a dry run.
+type loader interface {
+	LoadRows(context.Context, *pb.LoadRowsRequest, ...grpc.CallOption) (*pb.LoadRowsResponse, error)
+}
+
 // sender sends the rows of one attempt.
 type sender struct {
-	api      pb.RestoreClient
+	api      loader
 	attempt  *pb.RestoreAttempt
 	requests *errgroup.Group
 	slots    map[uint8]func(key, value []byte) (uint16, bool)
 	lanes    []lane // one for each shard of the attempt, and then one for the catalog
 }
 
-func sendAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAttempt, src *source) (err error) {
+func sendAll(ctx context.Context, api loader, attempt *pb.RestoreAttempt, src *source) (err error) {
 	s := &sender{api: api, attempt: attempt, slots: make(map[uint8]func(key, value []byte) (uint16, bool))}
 	s.requests, ctx = errgroup.WithContext(ctx)
 	s.requests.SetLimit(parallel)
@@ -47,7 +53,6 @@ func sendAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAttem
 		s.lanes = append(s.lanes, lane{group: shard.Id})
 	}
 	s.lanes = append(s.lanes, lane{group: serve.CatalogGroup})
-	src.start("restore")
 	for i := 0; i < len(src.Shards) && err == nil; i++ {
 		err = s.sendShard(ctx, src, &src.Shards[i])
 	}
@@ -64,6 +69,15 @@ func (s *sender) sendShard(ctx context.Context, src *source, from *backup.Shard)
 		if expiry {
 			value = nil
 		}
+
+		// Nodes of older versions would sign with one key and verify with another.
+		if s.attempt.Level >= fsm.IsolationLevel {
+			var err error
+			if value, err = renewed(stored, value); err != nil {
+				return err
+			}
+		}
+
 		lanes, err := s.lanesFor(from, typeID, key, value)
 		for i := range lanes {
 			l := &lanes[i]

@@ -4,6 +4,11 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strconv"
+	"strings"
+
+	"google.golang.org/protobuf/reflect/protopath"
+	"google.golang.org/protobuf/reflect/protorange"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -11,23 +16,28 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions"
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
-// maxSamples keeps the samples of encrypted sessions within one request.
-const maxSamples = 32
+// maxKeys keeps the required keys and their samples within one request.
+const maxKeys = 256
 
-// source is a backup, with what verify has learned about it.
+// source is a backup, with what scan has learned about it.
 type source struct {
 	*backup.Backup
 	Options
 
-	owners   catalog.Owners
-	types    []uint8
-	begin    pb.BeginRestoreRequest
-	sizes    [256]Size
-	delivers bool // it has a setting that makes the cluster call other services
+	owners catalog.Owners
+	types  []uint8
+	begin  pb.BeginRestoreRequest
+	sizes  [256]Size
+	// delivers is true for the types with a setting that makes the cluster call other services.
+	delivers [256]bool
+	// restored is the catalog's record of the restores that the cluster of the backup had gone through.
+	restored fsm.Restore
+	objects  inventory
 
 	step        string
 	done, total int64
@@ -69,8 +79,8 @@ func (s *source) each(ctx context.Context, shard *backup.Shard, f func(key, valu
 	return nil
 }
 
-// verify reads everything that will be restored.
-func (s *source) verify(ctx context.Context) (err error) {
+// scan reads everything that will be restored, and notes what it depends on.
+func (s *source) scan(ctx context.Context) (err error) {
 	if s.Level > fsm.Level {
 		return fmt.Errorf("the backup has feature level %d and this program has %d: use holdfast %s or later", s.Level, fsm.Level, s.Version)
 	}
@@ -83,6 +93,9 @@ func (s *source) verify(ctx context.Context) (err error) {
 	}
 	s.owners = all.Types.SettingOwners()
 	s.begin.BackupId, s.begin.Level = s.ID, uint32(s.Level)
+	s.begin.ClientLevel = fsm.Level
+	s.objects = newInventory()
+
 	s.start("verify")
 	for _, shard := range s.Shards {
 		var earlier fsm.Restore
@@ -94,6 +107,9 @@ func (s *source) verify(ctx context.Context) (err error) {
 		})
 		if err != nil {
 			return err
+		}
+		if shard.ID == serve.CatalogGroup {
+			s.restored = earlier
 		}
 		if slices.ContainsFunc(s.types, earlier.Fences) {
 			return fmt.Errorf("backup %s was made during a restore and is incomplete: choose another one with --id", s.ID)
@@ -108,34 +124,84 @@ func (s *source) examine(stored, value []byte) error {
 	chosen := slices.Contains(s.types, typeID)
 	s.sizes[typeID].Rows++
 	s.sizes[typeID].Bytes += int64(len(stored) + len(value))
+
 	switch stored[0] {
 	case state.TypeID:
-		sessions.EachSealed(key, value, s.sample)
+		sessions.EachSealed(key, value, s.sampleSession)
 	case catalog.TypeID:
-		if kind, ok := catalog.SettingKind(key); ok && (chosen || typeID == 0) && !s.validSetting(kind, value) {
-			return fmt.Errorf("%w: it has an invalid setting of the kind %.64q", backup.ErrCorrupt, kind)
+		if kind, ok := catalog.SettingKind(key); ok && (chosen || typeID == 0) {
+			return s.examineSetting(typeID, kind, value)
+		}
+	default:
+		if ref, ok := s.objects.add(stored, value); ok {
+			s.requireKey(ref.Record.GetSealedKey(), "objects in a bucket")
 		}
 	}
 	return nil
 }
 
-// sample keeps one encrypted text for each key.
-func (s *source) sample(sealed, place []byte) {
-	id := seal.KeyOf(sealed)
-	known := func(x *pb.SealedSample) bool { return seal.KeyOf(x.Sealed) == id }
-	if id != "" && len(s.begin.Samples) < maxSamples && !slices.ContainsFunc(s.begin.Samples, known) {
+// examineSetting checks the value of a setting, which the catalog does not interpret.
+func (s *source) examineSetting(typeID uint8, name string, record []byte) error {
+	invalid := fmt.Errorf("%w: it has an invalid setting of the kind %.64q", backup.ErrCorrupt, name)
+	setting, err := catalog.Decode[catalog.Setting](record)
+	kind := all.Types.SettingKind(name)
+	if err != nil || kind == nil {
+		return invalid
+	}
+	value, delivers := kind.Inspect(setting.Value)
+	if value == nil {
+		return invalid
+	}
+
+	s.delivers[typeID] = s.delivers[typeID] || delivers
+
+	// By convention, the fields that package seal has encrypted are named sealed_*.
+	return protorange.Range(value.ProtoReflect(), func(v protopath.Values) error {
+		last := v.Index(-1)
+		field := last.Step.FieldDescriptor()
+		if sealed, isBytes := last.Value.Interface().([]byte); isBytes && field != nil && strings.HasPrefix(string(field.Name()), "sealed_") {
+			s.requireKey(sealed, "a secret of the kind "+strconv.Quote(name))
+		}
+		return nil
+	})
+}
+
+// requireKey notes the key of sealed data, unless the data is plain.
+func (s *source) requireKey(sealed []byte, usedBy string) {
+	id, encrypted := seal.KeyOf(sealed)
+	isKnown := func(key *pb.RequiredKey) bool { return key.Id == id }
+	if encrypted && len(s.begin.Keys) < maxKeys && !slices.ContainsFunc(s.begin.Keys, isKnown) {
+		s.begin.Keys = append(s.begin.Keys, &pb.RequiredKey{Id: id, UsedBy: usedBy})
+	}
+}
+
+// sampleSession keeps one encrypted text for each key. The node must decrypt these even with Options.AcceptMissing, because
+// sessions are of no use without their key.
+func (s *source) sampleSession(sealed, place []byte) {
+	id, encrypted := seal.KeyOf(sealed)
+	isKnown := func(sample *pb.SealedSample) bool {
+		other, _ := seal.KeyOf(sample.Sealed)
+		return other == id
+	}
+	if encrypted && len(s.begin.Samples) < maxKeys && !slices.ContainsFunc(s.begin.Samples, isKnown) {
 		s.begin.Samples = append(s.begin.Samples, &pb.SealedSample{Sealed: sealed, Place: place})
 	}
 }
 
-// validSetting checks the value of a setting, which the catalog does not interpret.
-func (s *source) validSetting(name string, record []byte) bool {
-	setting, err := catalog.Decode[catalog.Setting](record)
-	kind := all.Types.SettingKind(name)
-	if err != nil || kind == nil {
-		return false
+// renewed returns the value of a row as the restored cluster gets it; see serve.SettingKind.Renew.
+func renewed(stored, value []byte) ([]byte, error) {
+	name, isSetting := catalog.SettingKind(stored[1:])
+	if stored[0] != catalog.TypeID || !isSetting {
+		return value, nil
 	}
-	valid, delivers := kind.Inspect(setting.Value)
-	s.delivers = s.delivers || delivers
-	return valid
+
+	// scan has accepted the setting.
+	setting, err := catalog.Decode[catalog.Setting](value)
+	if err != nil {
+		return nil, err
+	}
+	if setting.Value, err = all.Types.SettingKind(name).Renewed(setting.Value); err != nil {
+		return nil, err
+	}
+	return catalog.Body[catalog.Setting]{V: setting}.Append(nil), nil
 }

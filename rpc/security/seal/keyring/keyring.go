@@ -170,8 +170,17 @@ func (r *Ring) AEAD() (seal.AEAD, error) {
 	if err != nil {
 		return nil, fmt.Errorf("use the keys: %w", err)
 	}
-	return a, nil
+	return cipher{a, r}, nil
 }
+
+// cipher lets package seal ask which keys its AEAD has.
+type cipher struct {
+	seal.AEAD
+	ring *Ring
+}
+
+// Has is Ring.Has.
+func (c cipher) Has(id uint32) bool { return c.ring.Has(id) }
 
 // Parse decodes a ring. Errors do not contain any part of the text, because it may have keys.
 func Parse(text []byte) (*Ring, error) {

@@ -141,8 +141,12 @@ func (r *rewriter) rewriteFiles(ctx context.Context, files []*state.File) error 
 			}
 		}
 	}
-	const maxEvents = 500_000 // anonymized ids can be longer than the real ones, and must still fit into a blob
-	return r.replace(ctx, "rewrite", slices.Collect(slices.Chunk(events, maxEvents)), &state.Replace{Drop: blobsOf(files)})
+
+	var lists [][]*event.Event
+	if len(events) > 0 {
+		lists = append(lists, events)
+	}
+	return r.replace(ctx, "rewrite", lists, &state.Replace{Drop: blobsOf(files)})
 }
 
 // isStale must read the ids, and cannot ask the Bloom filters, because markers have only hashes.

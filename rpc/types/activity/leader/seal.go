@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/holdfastdb/holdfast/fsm/blobs"
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
@@ -144,10 +145,10 @@ func monthOf(ms int64) int64 {
 	return int64(year)*12 + int64(month-1)
 }
 
-// replace stores a file for each list of events, and executes a change that adds them.
+// replace stores one or more files for each list of events, and executes a change that adds them.
 func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, q *state.Replace) error {
 	const atOnce = 4
-	made := make([]*state.File, len(lists))
+	made := make([][]*state.File, len(lists))
 	writers, writing := errgroup.WithContext(ctx)
 	writers.SetLimit(atOnce)
 	for i, events := range lists {
@@ -158,7 +159,7 @@ func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, 
 	}
 	failure := writers.Wait()
 	q.Partition, q.Version, q.Abandons = j.partition, j.row.Version, failure != nil
-	q.Add = slices.DeleteFunc(made, func(f *state.File) bool { return f == nil })
+	q.Add = slices.Concat(made...)
 	if failure != nil && len(q.Add) == 0 {
 		return failure
 	}
@@ -176,28 +177,48 @@ func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, 
 	return nil
 }
 
-// write sorts events, of which there must be some, and stages them as a file.
-func (j *job) write(ctx context.Context, events []*event.Event) (*state.File, error) {
+// write sorts events, of which there must be some, and stages them as a file, or as several if they exceed the size of a blob.
+// With an error, it returns the files that it has staged so far.
+func (j *job) write(ctx context.Context, events []*event.Event) ([]*state.File, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
+
 	rest := j.pauses(ctx)
 	sortByDevice(events, rest)
+	data, err := j.store.Writer.Events(events, rest)
+	if err != nil {
+		return nil, err
+	}
+
+	// Only encoding shows the size, because it depends on how well the events compress.
+	if len(data) > blobs.MaxSize && len(events) > 1 {
+		half := len(events) / 2
+		first, err := j.write(ctx, events[:half])
+		if err != nil {
+			return first, err
+		}
+		second, err := j.write(ctx, events[half:])
+		return append(first, second...), err
+	}
+
+	f := describe(events)
+	f.Bytes = uint32(len(data))
+	if f.Blob, err = j.store.Blobs.Put(ctx, pages.SlotOf(j.partition), data, ""); err != nil {
+		return nil, err
+	}
+	return []*state.File{f}, nil
+}
+
+// describe returns the row of a file with some events, without its blob.
+func describe(events []*event.Event) *state.File {
 	f := &state.File{Events: uint32(len(events)), MinTime: math.MaxInt64, MinDeviceTime: math.MaxInt64}
 	for _, e := range events {
 		f.RawBytes += uint32(e.Size())
 		f.MinTime, f.MaxTime = min(f.MinTime, e.Time), max(f.MaxTime, e.Time)
 		f.MinDeviceTime, f.MaxDeviceTime = min(f.MinDeviceTime, e.DeviceTime), max(f.MaxDeviceTime, e.DeviceTime)
 	}
-	data, err := j.store.Writer.Events(events, rest)
-	if err != nil {
-		return nil, err
-	}
-	f.Bytes = uint32(len(data))
-	if f.Blob, err = j.store.Blobs.Put(ctx, pages.SlotOf(j.partition), data, ""); err != nil {
-		return nil, err
-	}
-	return f, nil
+	return f
 }
 
 // sortByDevice sorts by device and time. Sorting only the distinct ids spares most comparisons of texts.

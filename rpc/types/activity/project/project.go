@@ -32,7 +32,6 @@ var Settings = serve.SettingKind[pb.StoredActivityProject, *pb.StoredActivityPro
 		return s.Project != nil && len(s.Id) == pages.OwnerSize && len(s.Secret) == secretSize && s.Project.Partitions > 0 &&
 			s.Project.EventsPerSecond > 0 && checkSettings(s.Project) == nil
 	},
-	Delivers: func(*pb.StoredActivityProject) bool { return true }, // it deletes objects in the bucket
 }
 
 // Project is a project as this node knows it. It is safe for concurrent use.

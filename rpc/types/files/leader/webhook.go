@@ -38,10 +38,22 @@ type eventData struct {
 func (t *term) announce(ctx context.Context, settings *pb.FileSpace, f *state.File) (isOver bool) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	if serve.AwaitDeliveries(ctx, t.node, pb.TypeID) != nil {
+
+	dropBefore, err := serve.AwaitDeliveries(ctx, t.node, pb.TypeID)
+	if err != nil {
 		return false
 	}
-	err := t.call(ctx, settings, f)
+	if f.NoticeSince < int64(dropBefore) {
+		t.notices.WithLabelValues("dropped").Inc()
+		return true
+	}
+
+	// The space may have changed during the wait.
+	if t.spaces.Of(f.Space).WebhookPaused {
+		return false
+	}
+
+	err = t.call(ctx, settings, f)
 	switch age := time.Duration(int64(t.replica.Now())-f.NoticeSince) * time.Millisecond; {
 	case err == nil:
 		t.notices.WithLabelValues("sent").Inc()

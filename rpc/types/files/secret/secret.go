@@ -1,5 +1,5 @@
 // Package secret makes and checks what gives access to files without an API key: tickets, and the URLs of uploads and shares.
-// All are signed with one key from the catalog, so nothing of them is stored.
+// All are signed with a key from the catalog, so nothing of them is stored.
 package secret
 
 import (
@@ -9,6 +9,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"net/netip"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -33,11 +34,8 @@ const (
 // ShareIDSize is the size of the id of a share in bytes.
 const ShareIDSize = 8
 
-// Settings has one value, the key. It is stored with the first space, so it also says that files are in use.
-var Settings = serve.SettingKind[pb.StoredFileKey, *pb.StoredFileKey]{
-	Name:     "key of file tickets",
-	Delivers: func(*pb.StoredFileKey) bool { return true }, // to webhooks, and to the bucket
-}
+// Settings has the signing keys. They are stored with the first space, so they also say that files are in use.
+var Settings = ticket.Settings("key of file tickets")
 
 // Signer is safe for concurrent use.
 type Signer struct {
@@ -47,13 +45,18 @@ type Signer struct {
 
 // Open follows the key until Close is called.
 func Open(env serve.Env) (*Signer, error) {
-	keeper, err := ticket.Keep(env, Settings, func(key []byte) *pb.StoredFileKey { return &pb.StoredFileKey{Key: key} })
+	keeper, err := ticket.Keep(env, Settings)
 	return &Signer{keeper, env.Web.PublicURL}, err
 }
 
 // Derive returns 16 bytes that only the cluster can compute from some texts, of which only the last may contain a NUL.
+// They stay the same when the signing key is rotated.
 func (s *Signer) Derive(purpose string, texts ...string) []byte {
-	mac := hmac.New(sha256.New, s.Key())
+	return derive(s.Secret(), purpose, texts...)
+}
+
+func derive(key []byte, purpose string, texts ...string) []byte {
+	mac := hmac.New(sha256.New, key)
 	mac.Write([]byte(purpose + "\x00" + strings.Join(texts, "\x00")))
 	return mac.Sum(nil)[:machine.IDSize]
 }
@@ -67,22 +70,24 @@ func (s *Signer) KeyOf(ctx context.Context, f *state.File, key string) []byte {
 }
 
 // token returns ids with their signature.
-func (s *Signer) token(purpose string, ids []byte) string {
-	return hex.EncodeToString(ids) + "." + hex.EncodeToString(s.Derive(purpose, string(ids)))
+func token(key []byte, purpose string, ids []byte) string {
+	return hex.EncodeToString(ids) + "." + hex.EncodeToString(derive(key, purpose, string(ids)))
 }
 
 // open is the inverse of token.
-func (s *Signer) open(purpose, token string, size int) (ids []byte, ok bool) {
-	text, _, _ := strings.Cut(token, ".")
+func (s *Signer) open(purpose, given string, size int) (ids []byte, ok bool) {
+	text, _, _ := strings.Cut(given, ".")
 	ids, err := hex.DecodeString(text)
-	if err != nil || len(ids) != size || !s.HasKey() {
+	if err != nil || len(ids) != size {
 		return nil, false
 	}
-	return ids, hmac.Equal([]byte(token), []byte(s.token(purpose, ids)))
+
+	hasSigned := func(key []byte) bool { return hmac.Equal([]byte(given), []byte(token(key, purpose, ids))) }
+	return ids, slices.ContainsFunc(s.Keys(), hasSigned)
 }
 
 // UploadToken returns what follows UploadPath in the URL of an upload.
-func (s *Signer) UploadToken(file []byte) string { return s.token("upload", file) }
+func (s *Signer) UploadToken(file []byte) string { return token(s.SigningKey(), "upload", file) }
 
 // UploadOf is the inverse of UploadToken.
 func (s *Signer) UploadOf(token string) (file []byte, ok bool) {
@@ -91,7 +96,7 @@ func (s *Signer) UploadOf(token string) (file []byte, ok bool) {
 
 // ShareURL returns the URL of a share.
 func (s *Signer) ShareURL(file, share []byte) string {
-	return s.base + SharePath + s.token("share", []byte(string(file)+string(share)))
+	return s.base + SharePath + token(s.SigningKey(), "share", []byte(string(file)+string(share)))
 }
 
 // ShareOf returns the ids in what follows SharePath.
@@ -124,7 +129,7 @@ type Holder struct {
 // Ticket returns a ticket for a user in a space.
 func (s *Signer) Ticket(space, epoch string, h Holder, expires time.Time) string {
 	details := []string{h.User, strconv.FormatInt(h.MaxBytes, 10), epoch}
-	return ticket.Sign(s.Key(), ticket.Ticket{Area: Area, Action: userAction, Name: space, Details: details, Expires: expires})
+	return s.Sign(ticket.Ticket{Area: Area, Action: userAction, Name: space, Details: details, Expires: expires})
 }
 
 // Redeem returns the principal of a ticket whose space still has its epoch. A transfer that has begun may outlast its ticket.
@@ -132,7 +137,7 @@ func (s *Signer) Redeem(ctx context.Context, text string, epochOf func(ctx conte
 	if err := s.AwaitKey(ctx); err != nil {
 		return nil, err
 	}
-	t, err := ticket.Verify(s.Key(), Area, userAction, text)
+	t, err := s.Verify(Area, userAction, text)
 	if err != nil {
 		return nil, refuseTicket(err)
 	}

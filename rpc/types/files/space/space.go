@@ -23,6 +23,7 @@ import (
 // Settings are the spaces, by name.
 var Settings = serve.SettingKind[pb.StoredFileSpace, *pb.StoredFileSpace]{
 	Name: "space", Valid: func(s *pb.StoredFileSpace) bool { return s.Space != nil },
+	Delivers: func(s *pb.StoredFileSpace) bool { return s.Space.WebhookUrl != "" },
 }
 
 // clusterQuota is the default quota without a bucket, in bytes.
@@ -197,11 +198,13 @@ func (s *Set) changed(ctx context.Context, space *pb.FileSpace, old *pb.StoredFi
 func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (err error) {
 	space, given := stored.Space, stored.Space.WebhookSecret
 	space.WebhookSecret = ""
+	space.WebhookPaused = false
 	if area := tenant.From(ctx, serve.Admin, secret.Area); !area.All() {
 		if space.WebhookUrl != "" || given != "" { // the nodes would call any address for the tenant
 			return area.Allow("*")
 		}
 		space.WebhookUrl = old.GetSpace().GetWebhookUrl()
+		space.WebhookPaused = old.GetSpace().GetWebhookPaused()
 		stored.SealedSecret, stored.Author = old.GetSealedSecret(), old.GetAuthor()
 		return nil
 	}
@@ -262,8 +265,25 @@ func (s *Set) Delete(ctx context.Context, name string) error { return s.settings
 func (s *Set) Effects(_ context.Context, by func(principal string) bool) (effects []serve.Effect, _ error) {
 	for _, stored := range s.settings.All() {
 		if stored.Value.Space.WebhookUrl != "" && by(stored.Value.Author) {
-			effects = append(effects, serve.Effect{Area: secret.Area, Kind: "webhook of a space", Name: stored.Name, By: stored.Value.Author})
+			effects = append(effects, serve.Effect{
+				Area: secret.Area, Kind: webhookKind, Name: stored.Name, By: stored.Value.Author, Paused: stored.Value.Space.WebhookPaused,
+				Pause: func(ctx context.Context) error {
+					return s.settings.Pause(ctx, stored.Name, func(next *pb.StoredFileSpace) { next.Space.WebhookPaused = true })
+				},
+			})
 		}
 	}
 	return effects, nil
+}
+
+const webhookKind = "webhook of a space"
+
+// HeldWork implements serve.Service.HeldWork. Counting the events would mean reading all files.
+func (s *Set) HeldWork(context.Context) (held []serve.HeldWork, _ error) {
+	for _, stored := range s.settings.All() {
+		if stored.Value.Space.WebhookUrl != "" {
+			held = append(held, serve.HeldWork{Kind: webhookKind, Name: stored.Name})
+		}
+	}
+	return held, nil
 }

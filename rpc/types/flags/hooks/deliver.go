@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -57,9 +58,11 @@ func (s *Service) supervise(ctx context.Context, _ uint32, _ serve.Replica) {
 
 // work delivers to one webhook until ctx ends or the webhook is deleted.
 func (s *Service) work(ctx context.Context, name string, id uint64) {
-	if serve.AwaitDeliveries(ctx, s.env.Node, flags.TypeID) != nil {
+	dropBefore, err := serve.AwaitDeliveries(ctx, s.env.Node, flags.TypeID)
+	if err != nil {
 		return
 	}
+
 	var retryAt time.Time
 	for backoff := poll; ; {
 		stored, found := s.settings.Get(name)
@@ -69,7 +72,7 @@ func (s *Service) work(ctx context.Context, name string, id uint64) {
 		// Replacing a webhook clears its error, and so ends the wait.
 		due := stored.Value.Webhook.Error == "" || !time.Now().Before(retryAt)
 		if due && !stored.Value.Webhook.Paused {
-			if s.round(ctx, name, stored.Value) {
+			if s.round(ctx, name, stored.Value, dropBefore) {
 				backoff = poll
 			} else {
 				retryAt, backoff = time.Now().Add(backoff), min(2*backoff, maxBackoff)
@@ -82,12 +85,12 @@ func (s *Service) work(ctx context.Context, name string, id uint64) {
 }
 
 // round delivers a batch of each environment, stores the outcome, and reports whether all of that succeeded.
-func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook) bool {
+func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook, dropBefore fsm.Time) bool {
 	var moved []backlog
 	var failure string
 	for _, b := range s.backlogs(w) {
 		before := b.delivered
-		err := s.deliver(ctx, w, &b)
+		err := s.deliver(ctx, w, &b, dropBefore)
 		if b.delivered > before {
 			moved = append(moved, b)
 		}
@@ -118,7 +121,8 @@ func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook) b
 }
 
 // deliver sends a batch of a backlog, and advances b.delivered past each revision that has arrived completely.
-func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog) error {
+// It skips the revisions from before dropBefore.
+func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog, dropBefore fsm.Time) error {
 	key, err := s.env.Seal.Open(w.SealedSecret, secretPlace(w))
 	if err != nil {
 		return fmt.Errorf("read the secret: %w", err)
@@ -130,6 +134,11 @@ func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog) 
 	if len(changes) == 0 { // the history no longer has them
 		b.delivered = b.latest
 	}
+	for len(changes) > 0 && changes[0].At.AsTime().UnixMilli() < int64(dropBefore) {
+		b.delivered = changes[0].Revision
+		changes = changes[1:]
+	}
+
 	for len(changes) > 0 {
 		event := nextEvent(b.id, changes)
 		body, err := protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}.Marshal(event)

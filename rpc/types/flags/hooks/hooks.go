@@ -45,14 +45,14 @@ type Service struct {
 	running  sync.WaitGroup
 }
 
-// Open starts the service. The caller must close it. dial is nil except in tests.
-func Open(env serve.Env, flags *store.Store, dial webhook.Dialer) (*Service, error) {
+// Open starts the service. The caller must close it.
+func Open(env serve.Env, flags *store.Store) (*Service, error) {
 	settings, err := Settings.Open(env)
 	if err != nil {
 		return nil, err
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	s := &Service{env: env, flags: flags, settings: settings, client: webhook.NewClient(dial), stop: stop}
+	s := &Service{env: env, flags: flags, settings: settings, client: webhook.NewClient(env.Dial), stop: stop}
 	s.running.Go(func() { duty.WhileLeading(ctx, env.Node, duty.Options{Catalog: true, Interval: poll}, s.supervise) })
 	return s, nil
 }
@@ -216,6 +216,18 @@ func (s *Service) Effects(_ context.Context, by func(string) bool) (found []serv
 		}
 	}
 	return found, nil
+}
+
+// HeldWork implements serve.Service.HeldWork.
+func (s *Service) HeldWork(context.Context) (held []serve.HeldWork, _ error) {
+	for _, stored := range s.settings.All() {
+		var revisions uint32
+		for _, b := range s.backlogs(stored.Value) {
+			revisions += b.latest - b.delivered
+		}
+		held = append(held, serve.HeldWork{Kind: "webhook", Name: stored.Name, Waiting: &revisions})
+	}
+	return held, nil
 }
 
 func (s *Service) pause(ctx context.Context, name string) error {

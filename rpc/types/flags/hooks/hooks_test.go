@@ -95,7 +95,8 @@ func run(t *testing.T, test func(*scene)) {
 		s := &scene{t: t, events: make(map[string][]*pb.ChangedFlags), ids: make(map[string]bool)}
 		for i := range s.nodes {
 			s.nodes[i].Node, env.Node = c, &s.nodes[i]
-			if s.Service, err = Open(env, sets, s.dial); err != nil {
+			env.Dial = s.dial
+			if s.Service, err = Open(env, sets); err != nil {
 				t.Fatal(err)
 			}
 			t.Cleanup(s.Close)

@@ -33,9 +33,8 @@ const maxName, MaxMetricName = 128, 256
 
 // Settings are the databases, by name.
 var Settings = serve.SettingKind[pb.StoredMetricDatabase, *pb.StoredMetricDatabase]{
-	Name:     "metric database",
-	Valid:    func(s *pb.StoredMetricDatabase) bool { return len(s.Id) == machine.DatabaseSize },
-	Delivers: func(*pb.StoredMetricDatabase) bool { return true }, // it deletes objects in the bucket
+	Name:  "metric database",
+	Valid: func(s *pb.StoredMetricDatabase) bool { return len(s.Id) == machine.DatabaseSize },
 }
 
 // Database is a database. A later one of the same name has another ID.

@@ -103,6 +103,7 @@ func (r *Receivers) Put(ctx context.Context, q *pb.MetricReceiver) (*pb.MetricRe
 		serve.Warnf(ctx, "another database sends to the same URL, so equal alerts of the two can resolve each other: give the receivers different labels")
 	}
 	q.Author = serve.Author(ctx, r.node)
+	q.Paused = false
 	_, err := r.settings.Put(ctx, q.Name, q, serve.AnyRevision)
 	return q, err
 }
@@ -111,10 +112,25 @@ func (r *Receivers) Put(ctx context.Context, q *pb.MetricReceiver) (*pb.MetricRe
 func (r *Receivers) Effects(by func(author string) bool) (effects []serve.Effect) {
 	for _, stored := range r.settings.All() {
 		if by(stored.Value.Author) {
-			effects = append(effects, serve.Effect{Area: database.Area, Kind: "receiver of alerts", Name: stored.Name, By: stored.Value.Author})
+			effects = append(effects, serve.Effect{
+				Area: database.Area, Kind: receiverKind, Name: stored.Name, By: stored.Value.Author, Paused: stored.Value.Paused,
+				Pause: func(ctx context.Context) error {
+					return r.settings.Pause(ctx, stored.Name, func(next *pb.MetricReceiver) { next.Paused = true })
+				},
+			})
 		}
 	}
 	return effects
+}
+
+const receiverKind = "receiver of alerts"
+
+// HeldWork implements serve.Service.HeldWork. Alerts describe the present, so receivers have no backlog to count or to drop.
+func (r *Receivers) HeldWork(context.Context) (held []serve.HeldWork, _ error) {
+	for _, stored := range r.settings.All() {
+		held = append(held, serve.HeldWork{Kind: receiverKind, Name: stored.Name})
+	}
+	return held, nil
 }
 
 // Get implements GetReceiver.

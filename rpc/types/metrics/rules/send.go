@@ -76,7 +76,7 @@ func (t *term) send(ctx context.Context, key string) time.Duration {
 	receiver, exists := t.Receivers.settings.Get(key[pages.IDSize:])
 	t.mu.Lock()
 	run := t.groups[key[:pages.IDSize]]
-	if !exists || run == nil || run.state == nil || run.group.isPaused() || receiver.Value.Database != run.database.Name {
+	if !exists || receiver.Value.Paused || run == nil || run.state == nil || run.group.isPaused() || receiver.Value.Database != run.database.Name {
 		t.mu.Unlock()
 		return duty.Done
 	}
@@ -105,7 +105,7 @@ func withLabels(alerts []Alert, added map[string]string) []Alert {
 }
 
 func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts []Alert, o *outlet, tick int64) {
-	if serve.AwaitDeliveries(ctx, t.node, pb.TypeID) != nil {
+	if _, err := serve.AwaitDeliveries(ctx, t.node, pb.TypeID); err != nil {
 		return
 	}
 	var body any

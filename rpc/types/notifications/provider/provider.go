@@ -77,7 +77,7 @@ func newProvider(config *pb.Provider, transport channel.Transport, log *slog.Log
 
 // Paused returns how long the provider is still paused, or 0.
 func (p *Provider) Paused() time.Duration {
-	if p.Transport == nil {
+	if p.Transport == nil || p.Config.Paused {
 		return maxPause
 	}
 	p.mu.Lock()

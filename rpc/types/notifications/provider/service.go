@@ -128,7 +128,12 @@ func (s *Set) Cap() serve.Cap { return s.settings.Cap("notification_providers", 
 func (s *Set) Effects(by func(principal string) bool) (effects []serve.Effect) {
 	for _, setting := range s.settings.All() {
 		if by(setting.Value.Author) {
-			effects = append(effects, serve.Effect{Area: tickets.Area, Kind: "notification provider", Name: setting.Name, By: setting.Value.Author})
+			effects = append(effects, serve.Effect{
+				Area: tickets.Area, Kind: "notification provider", Name: setting.Name, By: setting.Value.Author, Paused: setting.Value.Provider.Paused,
+				Pause: func(ctx context.Context) error {
+					return s.settings.Pause(ctx, setting.Name, func(next *pb.StoredProvider) { next.Provider.Paused = true })
+				},
+			})
 		}
 	}
 	return effects
@@ -144,6 +149,8 @@ func (s *Set) Findings() (list []serve.Finding) {
 		switch cause := p.causeOfPause(); {
 		case p.Transport == nil:
 			add(p, "cannot be used: give all nodes the same --session-keys, or store the provider again with its secret")
+		case p.Config.Paused:
+			add(p, "was paused when its author's key was revoked: delete it, or store it again")
 		case cause == channel.Denied.String():
 			add(p, "refuses its credentials: store it again with the right secret")
 		case cause == causePolicy:

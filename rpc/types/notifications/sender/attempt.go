@@ -240,7 +240,7 @@ func (t *term) recover(ctx context.Context, d *delivery) (moved bool, _ error) {
 	}
 	lost := channel.Result{Outcome: channel.Unknown, Detail: "the node that was sending it has not reported"}
 	r := &state.Report{Target: d.target(), Attempt: d.Attempt, End: endOf(lost), Tried: d.Tried, Done: d.Done}
-	if d.mayRepeat() {
+	if d.mayRepeat() && !t.drops(d) {
 		r.RetryAfter = 1
 	}
 	_, err := shards.Do[state.Dropped](ctx, t.Node, machine.OpReport, r)

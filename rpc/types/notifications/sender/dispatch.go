@@ -88,6 +88,9 @@ func (t *term) plan(d *delivery) (*state.Step, []option) {
 	if d.work.Forbidden {
 		return &state.Step{}, nil
 	}
+	if t.drops(d) {
+		return end(state.State_SKIPPED, machine.ReasonDropped, ""), nil
+	}
 	if d.notification.ExpiresAt == 0 {
 		start := t.startOf(d.plan, user)
 		if start > now {
@@ -121,6 +124,23 @@ func (t *term) plan(d *delivery) (*state.Step, []option) {
 		return postpone(now+t.downDelay(d, nil).Milliseconds(), machine.ReasonProviderDown), nil
 	}
 	return end(state.State_SKIPPED, machine.ReasonNoProvider, ""), nil
+}
+
+// drops reports whether a delivery was due before the cutoff that an operator has set after a restore.
+func (t *term) drops(d *delivery) bool {
+	cutoff := t.dropBefore.Load()
+	if cutoff == 0 {
+		return false
+	}
+
+	// Until a notification is scheduled, its deliveries are due as early as any time zone could need them.
+	if d.notification.ExpiresAt == 0 {
+		return t.startOf(d.plan, d.work.User) < cutoff
+	}
+
+	// Skipping a channel gives the next one its turn, with a new due time.
+	wasDropped := func(other *state.Delivery) bool { return other.Reason == machine.ReasonDropped }
+	return d.Due < cutoff || slices.ContainsFunc(d.notification.Deliveries, wasDropped)
 }
 
 // startOf returns when a plan begins for a user.

@@ -34,17 +34,12 @@ func (t *term) advance(ctx context.Context, w *state.Work) error {
 			j.Plan.Start = latestRun(schedule, j.Plan, t.now())
 		}
 	}
-	users, next, err := t.nextUsers(ctx, w)
+
+	next, err := t.fanOut(ctx, w)
 	if err != nil {
 		return err
 	}
-	err = serve.BySlot(ctx, t.Node, users, routing.Slot, func(ctx context.Context, shard uint32, part []string) error {
-		_, err := shards.In[state.Empty](ctx, t.Node, shard, machine.OpFanOut, &state.FanOut{Job: j.Id, Run: j.Run, Plan: j.Plan, Users: part})
-		return err
-	})
-	if err != nil {
-		return err
-	}
+
 	progress := &state.Advance{Job: j.Id, Steps: j.Steps, Cursor: next}
 	if schedule != nil {
 		if progress.Start = j.Plan.Start; next == nil {
@@ -53,6 +48,25 @@ func (t *term) advance(ctx context.Context, w *state.Work) error {
 	}
 	_, err = shards.Do[state.Empty](ctx, t.Node, machine.OpAdvance, progress)
 	return err
+}
+
+// fanOut adds the notifications for the users at the cursor of a job, and returns the next cursor, or nil at the end of the run.
+func (t *term) fanOut(ctx context.Context, w *state.Work) (next *state.Cursor, _ error) {
+	j := w.Job
+
+	// A run in local time begins at another moment for each user, so its deliveries are dropped one by one.
+	if !j.Plan.Local && j.Plan.Start < t.dropBefore.Load() {
+		return nil, nil
+	}
+
+	users, next, err := t.nextUsers(ctx, w)
+	if err != nil {
+		return nil, err
+	}
+	return next, serve.BySlot(ctx, t.Node, users, routing.Slot, func(ctx context.Context, shard uint32, part []string) error {
+		_, err := shards.In[state.Empty](ctx, t.Node, shard, machine.OpFanOut, &state.FanOut{Job: j.Id, Run: j.Run, Plan: j.Plan, Users: part})
+		return err
+	})
 }
 
 // latestRun returns the last time of a schedule that has come. The runs that an outage has missed become one.

@@ -67,9 +67,12 @@ func (t *term) wake(name string, due int64) {
 
 // serveLane works on one page of a lane, if its time has come.
 func (t *term) serveLane(ctx context.Context, name string) (time.Duration, error) {
-	if err := serve.AwaitDeliveries(ctx, t.Node, pb.TypeID); err != nil {
+	dropBefore, err := serve.AwaitDeliveries(ctx, t.Node, pb.TypeID)
+	if err != nil {
 		return 0, err
 	}
+	t.dropBefore.Store(int64(dropBefore))
+
 	now := t.now()
 	t.lanesMu.Lock()
 	l := t.lanes[name]

@@ -118,6 +118,8 @@ type term struct {
 	queue   *duty.Queue // of lanes
 	// knowsProviders is true once this node has all changes of the catalog from before the term.
 	knowsProviders atomic.Bool
+	// dropBefore is the result of serve.AwaitDeliveries.
+	dropBefore atomic.Int64
 
 	lanesMu sync.Mutex
 	lanes   map[string]*lane

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/ticket"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -35,11 +35,12 @@ const (
 	linkLifetime = 10 * 365 * 24 * time.Hour
 )
 
-// Settings has one value, the key. It is stored with the first template, so it also says that notifications are in use.
-var Settings = serve.SettingKind[pb.StoredTicketKey, *pb.StoredTicketKey]{
-	Name:     "key of notification tickets",
-	Delivers: func(*pb.StoredTicketKey) bool { return true },
-}
+// Settings has the signing keys. They are stored with the first template, so they also say that notifications are in use.
+var Settings = func() ticket.Kind {
+	kind := ticket.Settings("key of notification tickets")
+	kind.Delivers = func(*keyspb.StoredSigningKeys) bool { return true }
+	return kind
+}()
 
 // Signer makes and checks tickets. It is safe for concurrent use.
 type Signer struct {
@@ -49,12 +50,12 @@ type Signer struct {
 
 // Open follows the key until Close is called.
 func Open(env serve.Env) (*Signer, error) {
-	keeper, err := ticket.Keep(env, Settings, func(key []byte) *pb.StoredTicketKey { return &pb.StoredTicketKey{Key: key} })
+	keeper, err := ticket.Keep(env, Settings)
 	return &Signer{keeper, env.Web.PublicURL}, err
 }
 
 func (s *Signer) sign(action, user string, expires time.Time, details ...string) string {
-	return ticket.Sign(s.Key(), ticket.Ticket{Area: Area, Action: action, Name: user, Details: details, Expires: expires})
+	return s.Sign(ticket.Ticket{Area: Area, Action: action, Name: user, Details: details, Expires: expires})
 }
 
 func (s *Signer) link(path, user string, details ...string) string {
@@ -66,7 +67,7 @@ func (s *Signer) follow(r *http.Request, path string, details int) (ticket.Ticke
 	if err := s.AwaitKey(r.Context()); err != nil {
 		return ticket.Ticket{}, err
 	}
-	t, err := ticket.Verify(s.Key(), Area, path, r.URL.Query().Get("ticket"))
+	t, err := s.Verify(Area, path, r.URL.Query().Get("ticket"))
 	if err != nil || len(t.Details) != details {
 		return t, serve.Errorf(serve.PermissionDenied, "the link is incomplete, was changed, or is too old")
 	}
@@ -84,17 +85,21 @@ func (s *Signer) Redeem(ctx context.Context, text string) (*access.Principal, er
 	if err := s.AwaitKey(ctx); err != nil {
 		return nil, err
 	}
-	t, err := ticket.Verify(s.Key(), Area, inboxAction, text)
+	t, err := s.Verify(Area, inboxAction, text)
 	if err != nil {
 		return nil, serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", err)
 	}
 	// Each user has a share of its own. The name appears in the audit log, so it must not be the user's id.
-	mac := hmac.New(sha256.New, s.Key())
+	mac := hmac.New(sha256.New, s.Secret())
 	mac.Write([]byte("principal\x00" + t.Name))
 	return &access.Principal{
 		Name:   holderPrefix + hex.EncodeToString(mac.Sum(nil)[:8]),
 		Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}},
-		Valid:  func() bool { return time.Now().Before(t.Expires) },
+		// A stream ends when its ticket expires, or when the key that signed it is revoked.
+		Valid: func() bool {
+			_, err := s.Verify(Area, inboxAction, text)
+			return err == nil
+		},
 	}, nil
 }
 

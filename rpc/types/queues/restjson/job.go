@@ -19,7 +19,7 @@ func unmarshalJob(text []byte, job *pb.JobRequest) error {
 		return err
 	}
 	m := job.ProtoReflect()
-	for _, name := range []string{"task_ids", "state", "type", "group", "error_contains", "created_after", "created_before"} {
+	for _, name := range []string{"task_ids", "state", "type", "group", "error_contains", "created_after", "created_before", "due_before"} {
 		if f := m.Descriptor().Fields().ByTextName(name); !m.Has(f) && (fields[name] != nil || fields[f.JSONName()] != nil) {
 			return fmt.Errorf("%s is empty: give it a value, or leave it out", name)
 		}

@@ -98,7 +98,8 @@ func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica,
 			return
 		}
 	}
-	if serve.AwaitDeliveries(ctx, s.Node, sessions.TypeID) != nil {
+	dropBefore, err := serve.AwaitDeliveries(ctx, s.Node, sessions.TypeID)
+	if err != nil {
 		return
 	}
 	var running sync.WaitGroup
@@ -106,7 +107,7 @@ func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica,
 		if r.Receiver.Paused { // its notices wait, up to its backlog
 			continue
 		}
-		c := &courier{service: s, shard: shard, version: all.Version, to: r, failed: make(signal, 1)}
+		c := &courier{service: s, shard: shard, version: all.Version, to: r, failed: make(signal, 1), dropBefore: dropBefore}
 		if c.send = s.webhookSender(r); r.Receiver.Protocol == protocolOIDC {
 			c.send = s.tokenSender(r.Receiver, all.SealedKey)
 		}
@@ -141,6 +142,8 @@ type courier struct {
 	to      *pb.StoredReceiver
 	send    sender
 	failed  signal // there is something to retry
+
+	dropBefore fsm.Time // see serve.AwaitDeliveries
 }
 
 // deliverFresh makes the first attempt for each notice.
@@ -222,6 +225,10 @@ func (c *courier) attempt(ctx context.Context, retries bool) (*pb.Attempts, erro
 }
 
 func (c *courier) deliver(ctx context.Context, n *pb.Notice) (pb.Attempts_Outcome, error) {
+	if n.AtMs < int64(c.dropBefore) {
+		return pb.Attempts_FILTERED, nil
+	}
+
 	e, err := c.describe(n)
 	if err != nil {
 		return pb.Attempts_FAILED, fmt.Errorf("read the session: %w", err)

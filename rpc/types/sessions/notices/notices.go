@@ -56,13 +56,13 @@ type service struct {
 	describe func(*pb.Notice) (Ended, error)
 }
 
-// Open starts to deliver notices, and returns the operations. describe decrypts a notice. dial is nil except in tests.
-func Open(env serve.Env, describe func(*pb.Notice) (Ended, error), dial webhook.Dialer) (*serve.Service, error) {
+// Open starts to deliver notices, and returns the operations. describe decrypts a notice.
+func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Service, error) {
 	settings, err := Settings.Open(env)
 	if err != nil {
 		return nil, err
 	}
-	s := &service{Env: env, settings: settings, client: webhook.NewClient(dial), describe: describe}
+	s := &service{Env: env, settings: settings, client: webhook.NewClient(env.Dial), describe: describe}
 	ctx, stop := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() { s.supervise(ctx) })
@@ -76,7 +76,7 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error), dial webhook.
 		},
 		Metrics: []prometheus.Collector{newCollector(s)},
 		Caps:    []serve.Cap{{Name: "logout_receivers", Max: maxReceivers, Used: func() int64 { return int64(len(s.receivers())) }}},
-		Effects: s.effects,
+		Effects: s.effects, HeldWork: s.heldWork,
 		Close: func() {
 			stop()
 			running.Wait()

@@ -12,7 +12,6 @@ import (
 
 	sdk "github.com/holdfastdb/holdfast/client/admin/backup"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/rpc/operations/restore/load"
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
@@ -42,10 +41,11 @@ type summary struct {
 	Bytes     int64     `json:"bytes"`
 	Encrypted bool      `json:"encrypted"`
 	Key       uint32    `json:"key,omitempty"`
+	Bucket    string    `json:"bucket,omitempty"`
 }
 
 func summarize(m *backup.Manifest) summary {
-	s := summary{ID: m.ID, Created: m.Created, ClusterID: m.ClusterID, Version: m.Version, Shards: len(m.Shards) - 1}
+	s := summary{ID: m.ID, Created: m.Created, ClusterID: m.ClusterID, Version: m.Version, Shards: len(m.Shards) - 1, Bucket: m.Bucket}
 	s.Rows, s.Bytes = m.Size()
 	if m.Encryption != nil {
 		s.Encrypted, s.Key = true, m.Encryption.Key
@@ -122,78 +122,6 @@ func (t *target) create(ctx context.Context, c *cli.CLI, dir string) error {
 		WrittenBytes int64   `json:"writtenBytes"`
 		Seconds      float64 `json:"seconds"`
 	}{s, r.Written, took.Seconds()}, table)
-}
-
-func newVerify(c *cli.CLI) *cobra.Command {
-	var from source
-	cmd := &cobra.Command{
-		Use:   "verify DIR",
-		Short: "Read backups completely and check them",
-		Long: `verify reads every row of every backup in the directory, or of the one given with --id, and checks all checksums. It also
-checks that the rows of each data type agree with each other. It needs no cluster and writes nothing.
-The exit code is 1 unless all backups are intact.`,
-		Example: "  holdfast backup verify ./backups\n  holdfast backup verify ./encrypted --keys backup-keys.json",
-		Args:    cobra.ExactArgs(1),
-		RunE:    func(cmd *cobra.Command, args []string) error { return from.verifyAll(cmd.Context(), c, args[0]) },
-	}
-	from.add(cmd)
-	cmd.Flags().Lookup("id").Usage = "id of the only backup to check, from holdfast backup list"
-	return cmd
-}
-
-// verdict is the result of verifying a backup.
-type verdict struct {
-	ID     string `json:"id"`
-	Intact bool   `json:"intact"`
-	Rows   int64  `json:"rows"`
-	Bytes  int64  `json:"bytes"`
-	Error  string `json:"error,omitempty"`
-}
-
-func (s *source) verifyAll(ctx context.Context, c *cli.CLI, dir string) (failed error) {
-	ids, err := backup.IDs(dir)
-	if err != nil {
-		return err
-	}
-	if s.id != "" {
-		ids = []string{s.id}
-	}
-	var verdicts []verdict
-	t := &cli.Table{Header: []string{"id", "state", "rows", "size", "rate"}}
-	for _, id := range ids {
-		v, state, begin := verdict{ID: id, Intact: true}, "intact", time.Now()
-		switch err := v.verify(ctx, c, dir, &source{id, s.keys}); {
-		case ctx.Err() != nil:
-			return ctx.Err()
-		case errors.Is(err, backup.ErrNotFound) && id != ids[len(ids)-1]: // pruned in the meantime
-			continue
-		case err != nil:
-			v.Intact, v.Error, state = false, err.Error(), "failed"
-			failed = errors.Join(failed, fmt.Errorf("%s: %w", id, err))
-		}
-		verdicts = append(verdicts, v)
-		t.Add(id, state, fmt.Sprint(v.Rows), sizeText(v.Bytes), rateText(v.Bytes, time.Since(begin)))
-	}
-	return errors.Join(c.PrintValue(map[string]any{"backups": verdicts}, t), failed)
-}
-
-func (v *verdict) verify(ctx context.Context, c *cli.CLI, dir string, from *source) error {
-	b, err := from.open(ctx, dir)
-	if err != nil {
-		return err
-	}
-	defer b.Close()
-	_, total := b.Size()
-	bar := c.Progress(b.ID, total)
-	defer bar.Done()
-	err = b.Verify(ctx, func(bytes int) {
-		v.Rows, v.Bytes = v.Rows+1, v.Bytes+int64(bytes)
-		bar.Add(int64(bytes))
-	})
-	if err != nil {
-		return err
-	}
-	return load.CheckRows(ctx, b)
 }
 
 func newList(c *cli.CLI) *cobra.Command {

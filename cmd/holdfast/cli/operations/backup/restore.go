@@ -8,20 +8,18 @@ import (
 
 	"github.com/spf13/cobra"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
+	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/operations/restore/load"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
 // restoreCommands returns restore, and the commands for the time after it.
 func restoreCommands(c *cli.CLI) []*cobra.Command {
-	verbs := c.Parent("backup", "", cli.Verb{
-		Use: "status", Short: "Show the state of the cluster's last restore", Example: "  holdfast backup status",
-		Method: "holdfast.restore.v1.Restore/GetRestore", Vertical: true,
-		Columns: []string{"backup_id", "unfinished", "fenced_types", "deliveries_held"},
-	})
-	return append(verbs.Commands(), newRestore(c), newAbort(c), newResume(c))
+	return []*cobra.Command{newRestore(c), newStatus(c), newAbort(c), newResume(c), newTakeOver(c)}
 }
 
 func newRestore(c *cli.CLI) *cobra.Command {
@@ -34,7 +32,8 @@ func newRestore(c *cli.CLI) *cobra.Command {
 It needs the grant admin:*, and refuses to overwrite data. The chosen types are unavailable until it has finished. If it
 is interrupted, run it again.
 
-Queues, schedules, webhooks, logout notices, notifications and alerts stay paused until holdfast backup resume.`,
+Restored queues, schedules, webhooks, back-channel logouts, notifications and alerts stay paused until holdfast backup resume.
+The cluster reads the original's objects in the bucket, but deletes none of them until holdfast backup take-over.`,
 		Example: "  holdfast backup restore ./backups\n  holdfast backup restore ./backups --type links,flags",
 		Args:    cobra.ExactArgs(1),
 		RunE:    func(cmd *cobra.Command, args []string) error { return from.restore(cmd.Context(), c, args[0], o) },
@@ -42,6 +41,7 @@ Queues, schedules, webhooks, logout notices, notifications and alerts stay pause
 	from.add(cmd)
 	cmd.Flags().StringSliceVar(&o.Types, "type", nil, "restore only "+serve.Enumerate(all.Types.Parts().Names(), "or")+" (default all)")
 	cmd.Flags().BoolVar(&o.AcceptDamaged, "accept-damaged", false, "restore rows that do not agree with each other, although they can halt a shard")
+	cmd.Flags().BoolVar(&o.AcceptMissing, "accept-missing", false, "restore without checking that the objects in the bucket, and the keys of objects and secrets, are available")
 	return cmd
 }
 
@@ -63,7 +63,10 @@ func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, o load.Opt
 	o.Progress = restoreProgress(c, bar)
 	r, err := load.Run(ctx, cluster.Conn(), b, o)
 	bar.Done()
-	if errors.Is(err, load.ErrDisagree) {
+	if errors.Is(err, load.ErrMissing) {
+		return fmt.Errorf("%w; nothing was restored: check the nodes' --bucket and AWS_ variables, choose a newer backup, or pass --accept-missing", err)
+	}
+	if errors.Is(err, load.ErrDisagree) || errors.Is(err, backup.ErrCorrupt) {
 		return fmt.Errorf("%w; nothing was restored: choose another backup with --id, or other types with --type", err)
 	}
 	if _, unfinished := errors.AsType[*load.UnfinishedError](err); unfinished {
@@ -87,10 +90,16 @@ func restoreProgress(c *cli.CLI, bar *cli.Progress) func(step string, done, tota
 		if step != current {
 			current, begin, shown = step, time.Now(), time.Now()
 		}
-		if time.Since(shown) >= every {
-			shown = time.Now()
-			say(fmt.Sprintf("%s %s of %s, %s", step, sizeText(done), sizeText(total), rateText(done, time.Since(begin))))
+		if time.Since(shown) < every {
+			return
 		}
+
+		shown = time.Now()
+		if step == load.StepObjects {
+			say(fmt.Sprintf("%s %d of %d", step, done, total))
+			return
+		}
+		say(fmt.Sprintf("%s %s of %s, %s", step, sizeText(done), sizeText(total), rateText(done, time.Since(begin))))
 	}
 }
 
@@ -108,7 +117,13 @@ func printRestored(c *cli.CLI, r load.Result, took time.Duration) error {
 	}{r, took.Seconds()}, t)
 	fmt.Fprintf(c.Stderr, "Restored %s in %v, %s.\n", r.Backup, took.Round(time.Millisecond), rateText(bytes, took))
 	if paused {
-		fmt.Fprintln(c.Stderr, "Queues, schedules, webhooks, logout notices, notifications and alerts are paused. When the old cluster has stopped, run: holdfast backup resume")
+		fmt.Fprintln(c.Stderr, "Restored work is paused, and holdfast backup status lists it. When the old cluster has stopped, run: holdfast backup resume")
+	}
+	switch {
+	case r.OlderCluster:
+		c.Warnf("the cluster has an older feature level, so it signs tickets with the keys of the old cluster: after its upgrade, run holdfast key rotate-signing")
+	case r.Objects > 0:
+		fmt.Fprintf(c.Stderr, "%d objects in the bucket still belong to the old cluster. If this one replaces it, run: holdfast backup take-over\n", r.Objects)
 	}
 	return err
 }
@@ -137,30 +152,38 @@ func newAbort(c *cli.CLI) *cobra.Command {
 	}
 }
 
-func newResume(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
-		Use:   "resume",
-		Short: "Start the queues, schedules, webhooks, logout notices, notifications and alerts of a restored cluster",
-		Long: `resume starts what restore has paused. Queues and schedules that were already paused in the backup stay paused.
-It also lets the cluster delete objects in its bucket. Stop the old cluster first, or both will do the same work.`,
-		Example: "  holdfast backup resume",
+func newTakeOver(c *cli.CLI) *cobra.Command {
+	var yes bool
+	cmd := &cobra.Command{
+		Use:   "take-over",
+		Short: "Make a restored cluster the owner of the objects that it has inherited",
+		Long: `A restored cluster reads the objects of the original, but deletes none of them. After take-over it deletes those that
+it no longer needs, and the original deletes none. Use it when the restored cluster has replaced the original for good.
+Without --yes, take-over only shows what it would do.`,
+		Example: "  holdfast backup take-over\n  holdfast backup take-over --yes",
 		Args:    cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			cluster, err := c.Dial(cmd.Context())
+	}
+	cmd.Flags().BoolVar(&yes, "yes", false, "take the objects over")
+
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		return c.With(cmd.Context(), func(ctx context.Context, cluster *client.Client) error {
+			resp, err := pb.NewRestoreClient(cluster.Conn()).TakeOverObjects(ctx, &pb.TakeOverObjectsRequest{DryRun: !yes})
 			if err != nil {
 				return err
 			}
-			defer cluster.Close()
-			if err := load.ResumeDeliveries(cmd.Context(), cluster.Conn()); err != nil {
-				return cli.WithExitCode(err)
+			if len(resp.Folders) == 0 {
+				return c.Print(resp, &cli.Table{Rows: [][]string{{"The cluster already owns all its objects."}}})
 			}
-			queues, schedules, err := cluster.Queues().ResumeRestored(cmd.Context())
-			if err != nil {
-				return cli.WithExitCode(err)
+
+			t := &cli.Table{Header: []string{"folder"}}
+			for _, folder := range resp.Folders {
+				t.Add(folder)
 			}
-			t := &cli.Table{Header: []string{"queues", "schedules"}}
-			t.Add(fmt.Sprint(queues), fmt.Sprint(schedules))
-			return c.PrintValue(map[string]int{"queues": queues, "schedules": schedules}, t)
-		},
+			if !yes {
+				return errors.Join(c.Print(resp, t), errors.New("nothing was changed: if no other cluster needs these objects any more, repeat this with --yes"))
+			}
+			return c.Print(resp, t)
+		})
 	}
+	return cmd
 }

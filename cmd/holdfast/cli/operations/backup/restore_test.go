@@ -1,10 +1,14 @@
 package backup
 
 import (
+	"encoding/json"
+	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
+	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
@@ -26,4 +30,42 @@ func TestOldTokensAreValidAfterARestore(t *testing.T) {
 	target.CheckFormats(t, "backup restore --type keys "+dir, "backup status", "backup resume")
 	target.CheckExit(t, cli.ExitRefused, map[string]string{"backup restore " + dir: "already has data of", "backup abort": "nothing to undo"})
 	target.CheckExit(t, cli.ExitUsage, map[string]string{"backup restore --type cats " + dir: "no data type"})
+}
+
+func TestResumeCancelsTheTasksThatWereDue(t *testing.T) {
+	source, target := *shell, *shell
+	source.Cluster, target.Cluster = holdfasttest.Start(t, 1), holdfasttest.Start(t, 1)
+	ctx, original := t.Context(), source.ClientFor(t).Queues()
+	for _, task := range []queues.NewTask{{Type: "leased"}, {Type: "ready"}, {Type: "tomorrow", Delay: 24 * time.Hour}} {
+		task.Queue = "mail"
+		if _, err := original.Enqueue(ctx, task); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if _, err := original.Lease(ctx, queues.LeaseRequest{Queue: "mail", Max: 1}); err != nil {
+		t.Fatal(err)
+	}
+
+	dir := t.TempDir()
+	source.Must(t, "backup", "create", dir)
+	target.Must(t, "backup", "restore", dir)
+	isListed := func() bool {
+		return regexp.MustCompile(`queue +mail +3`).MatchString(target.Must(t, "backup", "status"))
+	}
+	target.Must(t, "backup", "resume", "--type", "notifications")
+	if !isListed() {
+		t.Error("the status does not list the paused queue with its three tasks")
+	}
+
+	var got resumed
+	if err := json.Unmarshal([]byte(target.Must(t, "backup", "resume", "--drop-due-before", "now", "-o", "json")), &got); err != nil {
+		t.Fatal(err)
+	}
+	queue, err := target.ClientFor(t).Queues().Queue(ctx, "mail")
+	if err != nil || got.CancelledTasks != 2 || queue.Paused || queue.Depth.Scheduled != 1 {
+		t.Errorf("got %+v, the queue %v and error %v; want two cancelled tasks, and one scheduled task in a running queue", got, queue, err)
+	}
+
+	target.CheckFormats(t, "backup take-over")
+	target.CheckExit(t, cli.ExitUsage, map[string]string{"backup resume --type=": "is empty", "backup resume --drop-due-before=": "use a duration"})
 }

@@ -21,7 +21,7 @@ import (
 // New returns the command key.
 func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.keys.v1.Keys/"
-	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, access-key, quota, revoke, effects, whoami",
+	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, rotate-signing, access-key, quota, revoke, effects, whoami",
 		cli.Verb{
 			Use: "revoke NAME", Short: "End an API key, or all client certificates with a name",
 			Example: "  holdfast key revoke shop\n  holdfast key revoke billing --certificate",
@@ -44,6 +44,15 @@ func New(c *cli.CLI) *cobra.Command {
 			Example: "  holdfast key stop-effects shop --pause --free-records", Method: service + "StopEffects", Args: []string{"name"},
 			Flags: map[string]string{"certificate": "NAME is the common name of client certificates", "pause": pauseHelp, "free_records": freeHelp},
 			Table: effectsTable, Refused: incomplete,
+		},
+		cli.Verb{
+			Use: "rotate-signing", Short: "Replace the keys that sign tickets, share links and the links in notifications",
+			Example: "  holdfast key rotate-signing\n  holdfast key rotate-signing --type files --revoke-previous     # after a leak",
+			Method:  service + "RotateSigningKeys", Table: rotatedTable,
+			Flags: map[string]string{
+				"types as type":   "only this data type: files, notifications, activity or suggest; repeatable",
+				"revoke_previous": "reject all that earlier keys have signed, including share links and the unsubscribe links in sent mail",
+			},
 		},
 		cli.Verb{
 			Use: "quota NAME", Short: "Replace the limits for the requests of an API key on each node",
@@ -213,12 +222,17 @@ func table(list ...*pb.Key) *cli.Table {
 }
 
 const (
-	pauseHelp = "pause its schedules, webhooks and logout receivers"
+	pauseHelp = "pause its schedules, webhooks, providers and receivers, and cancel its notification jobs; fails if anything goes on"
 	freeHelp  = "give the room of its retry records back to other callers"
 )
 
-// howToEnd has the commands for the kinds of effects that cannot be paused.
-var howToEnd = map[string]string{"notification job": "notify cancel", "notification provider": "notify provider delete"}
+func rotatedTable(m proto.Message) *cli.Table {
+	text := "Nothing has been signed yet, so there is no key to rotate."
+	if types := m.(*pb.RotateSigningKeysResponse).Types; len(types) > 0 {
+		text = "Rotated the signing keys of " + serve.Enumerate(types, "and") + "."
+	}
+	return &cli.Table{Rows: [][]string{{text}}}
+}
 
 func revokedTable(m proto.Message) *cli.Table {
 	key := m.(*pb.Key)
@@ -227,12 +241,14 @@ func revokedTable(m proto.Message) *cli.Table {
 	}
 	t := effectsTable(key.Effects)
 	t.Add("Revoked " + key.Name + ".")
-	canPause := func(e *pb.Effect) bool { return !e.Paused && e.Kind != "key" && howToEnd[e.Kind] == "" }
-	if key.Effects.Incomplete || slices.ContainsFunc(key.Effects.List, canPause) {
+	canPause := func(e *pb.Effect) bool { return !e.Paused && !isKey(e) }
+	if slices.ContainsFunc(key.Effects.List, canPause) || (key.Effects.Incomplete && !slices.ContainsFunc(key.Effects.List, isKey)) {
 		t.Add("To pause what goes on, run holdfast key stop-effects " + key.Name + " --pause")
 	}
 	return t
 }
+
+func isKey(e *pb.Effect) bool { return e.Kind == "key" }
 
 const noEffects = "Nothing that you may read was set up under this name."
 
@@ -243,10 +259,13 @@ func effectsTable(m proto.Message) *cli.Table {
 	t := &cli.Table{Header: []string{"kind", "name", "author", "state"}}
 	for _, e := range effects.List {
 		state := "goes on"
-		if e.Paused {
+		switch {
+		case e.Cancelled:
+			state = "cancelled"
+		case e.Paused:
 			state = "paused"
-		} else if command := howToEnd[e.Kind]; command != "" {
-			state = "goes on until holdfast " + command + " " + e.Name
+		case isKey(e):
+			state = "goes on until holdfast key revoke " + e.Name
 		}
 		t.Add(e.Kind, e.Name, e.Author, state)
 	}

@@ -72,7 +72,7 @@ func New(c *cli.CLI) *cobra.Command {
 
 func newSpace(c *cli.CLI) *cobra.Command {
 	name, columns := []string{"space"}, []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public"}
-	all := append([]string{"images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url"}, columns...)
+	all := append([]string{"images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url", "webhook_paused"}, columns...)
 	return c.Parent("space", "Manage spaces, which have the settings for their files",
 		cli.Verb{
 			Use: "put SPACE", Short: "Store a space, or replace it as a whole",

@@ -143,7 +143,7 @@ func (c *commands) newClass() *cobra.Command {
 }
 
 func (c *commands) newReceiver() *cobra.Command {
-	name, columns := []string{"name"}, []string{"name", "database", "kind", "url"}
+	name, columns := []string{"name"}, []string{"name", "database", "kind", "url", "paused"}
 	return c.parent("receiver", "Say where the alerts of a database go",
 		cli.Verb{
 			Use: "put NAME KIND URL", Short: "Create or replace a receiver; KIND is alertmanager or webhook", Method: "PutReceiver",

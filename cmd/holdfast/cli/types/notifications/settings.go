@@ -110,7 +110,7 @@ func statsTable(response proto.Message) *cli.Table {
 }
 
 func newProvider(c *cli.CLI) *cobra.Command {
-	columns := []string{"name", "kind", "url", "from", "rate_policy", "hosts", "public_key"}
+	columns := []string{"name", "kind", "url", "from", "rate_policy", "hosts", "public_key", "paused"}
 	cmd := c.Parent("provider", "Manage the services that carry messages",
 		cli.Verb{
 			Use: "put NAME", Short: "Store a provider; a channel tries its providers in the order of their names",

@@ -1,0 +1,199 @@
+package backup
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/operations/restore/load"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+func newStatus(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use:     "status",
+		Short:   "Show the state of the cluster's last restore, and the work that waits for backup resume",
+		Example: "  holdfast backup status",
+		Args:    cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return c.With(cmd.Context(), func(ctx context.Context, cluster *client.Client) error {
+				state, err := pb.NewRestoreClient(cluster.Conn()).GetRestore(ctx, &pb.GetRestoreRequest{List: true})
+				if err != nil {
+					return err
+				}
+				return c.Print(state, statusTable(state))
+			})
+		},
+	}
+}
+
+func statusTable(state *pb.RestoreStatus) *cli.Table {
+	t := &cli.Table{}
+	switch {
+	case state.Unfinished:
+		t.Add("The restore of " + state.BackupId + " is unfinished. These types are unavailable: " + strings.Join(state.FencedTypes, ", "))
+	case state.BackupId == "":
+		t.Add("No backup was restored into this cluster.")
+	default:
+		t.Add("Restored from " + state.BackupId + ".")
+	}
+
+	if len(state.Held) == 0 {
+		if state.DeliveriesHeld { // the node is too old to list the work
+			t.Add("Deliveries are paused until holdfast backup resume.")
+		}
+		return t
+	}
+
+	t.Add("This work is paused until holdfast backup resume:")
+	t.Add("TYPE", "KIND", "NAME", "WAITING", "DUE")
+	for _, held := range state.Held {
+		addHeld(t, held)
+	}
+	return t
+}
+
+func addHeld(t *cli.Table, held *pb.HeldType) {
+	for _, work := range held.Work {
+		waiting, due := "-", "-"
+		if work.Waiting != nil {
+			waiting = fmt.Sprint(*work.Waiting)
+		}
+		if work.DueAt != nil {
+			due = work.DueAt.AsTime().Format(time.RFC3339)
+		}
+		t.Add(held.Type, work.Kind, work.Name, waiting, due)
+	}
+
+	switch more := int(held.Total) - len(held.Work); {
+	case held.Error != "":
+		t.Add("The list of " + held.Type + " is incomplete: " + held.Error)
+	case more > 0:
+		t.Add(fmt.Sprintf("There are %d more of %s, with %d waiting in all.", more, held.Type, held.Waiting))
+	case held.Total == 0:
+		t.Add(held.Type, "-", "-", "0", "-")
+	}
+}
+
+// resumption has the flags of holdfast backup resume.
+type resumption struct {
+	types      []string
+	dropBefore string
+}
+
+func newResume(c *cli.CLI) *cobra.Command {
+	var r resumption
+	cmd := &cobra.Command{
+		Use:   "resume",
+		Short: "Start the queues, schedules, webhooks, back-channel logouts, notifications and alerts of a restored cluster",
+		Long: `resume starts what restore has paused; holdfast backup status lists it. Queues and schedules that were already paused in
+the backup stay paused. Stop the old cluster first, or both will do the same work.
+
+The old cluster has probably done the work that was due while it still ran. To avoid doing it again, pass the time at which
+that cluster stopped to --drop-due-before. Such tasks are cancelled, and such messages and webhook calls are skipped.`,
+		Example: "  holdfast backup resume\n  holdfast backup resume --type notifications --drop-due-before 2026-01-31T09:30:00Z",
+		Args:    cobra.NoArgs,
+		RunE:    func(cmd *cobra.Command, _ []string) error { return r.run(cmd.Context(), c, cmd.Flags().Changed) },
+	}
+	cmd.Flags().StringSliceVar(&r.types, "type", nil, "resume only these data types, such as queues,notifications (default all)")
+	cmd.Flags().StringVar(&r.dropBefore, "drop-due-before", "", "drop paused work that was due before this: now, an age such as 2h, or a time such as 2026-01-31T09:30:00Z")
+	return cmd
+}
+
+// request checks the flags. given reports whether a flag was on the command line.
+func (r *resumption) request(given func(flag string) bool) (*pb.ResumeDeliveriesRequest, error) {
+	if _, err := all.Types.Parts().IDs(r.types); err != nil {
+		return nil, cli.UsageErrorf("--type: %v", err)
+	}
+	if given("type") && len(r.types) == 0 {
+		return nil, cli.UsageErrorf("--type is empty: name a data type, or leave it out to resume all")
+	}
+
+	req := &pb.ResumeDeliveriesRequest{Types: r.types}
+	switch {
+	case r.dropBefore == "now":
+		req.DropDueBefore = timestamppb.Now()
+	case given("drop-due-before"):
+		at, err := cli.ParseTime(r.dropBefore, true)
+		if err != nil {
+			return nil, cli.UsageErrorf("--drop-due-before: %w", err)
+		}
+		req.DropDueBefore = timestamppb.New(at)
+	}
+	return req, nil
+}
+
+// resumed is the result of holdfast backup resume.
+type resumed struct {
+	// Types are the data types whose deliveries were held.
+	Types          []string `json:"types"`
+	Queues         int      `json:"queues"`
+	Schedules      int      `json:"schedules"`
+	CancelledTasks int      `json:"cancelledTasks"`
+}
+
+func (r *resumption) run(ctx context.Context, c *cli.CLI, given func(flag string) bool) error {
+	req, err := r.request(given)
+	if err != nil {
+		return err
+	}
+	cluster, err := c.Dial(ctx)
+	if err != nil {
+		return err
+	}
+	defer cluster.Close()
+
+	result, err := resume(ctx, cluster, req)
+	if err != nil {
+		return cli.WithExitCode(err)
+	}
+
+	deliveries := "-"
+	if len(result.Types) > 0 {
+		deliveries = strings.Join(result.Types, ",")
+	}
+	t := &cli.Table{Header: []string{"deliveries", "queues", "schedules", "cancelled tasks"}}
+	t.Add(deliveries, fmt.Sprint(result.Queues), fmt.Sprint(result.Schedules), fmt.Sprint(result.CancelledTasks))
+	return c.PrintValue(result, t)
+}
+
+func resume(ctx context.Context, cluster *client.Client, req *pb.ResumeDeliveriesRequest) (result resumed, _ error) {
+	isChosen := func(name string) bool { return len(req.Types) == 0 || slices.Contains(req.Types, name) }
+
+	// An older node would ignore the options, and resume everything.
+	before, err := load.Status(ctx, cluster.Conn())
+	if err != nil {
+		return result, err
+	}
+	if before.Level < fsm.IsolationLevel && (len(req.Types) > 0 || req.DropDueBefore != nil) {
+		return result, status.Error(codes.FailedPrecondition, "--type and --drop-due-before need the new version on all nodes, and a final upgrade")
+	}
+
+	if err := load.ResumeDeliveries(ctx, cluster.Conn(), req); err != nil {
+		return result, err
+	}
+	result.Types = slices.DeleteFunc(append([]string{}, before.HeldTypes...), func(name string) bool { return !isChosen(name) })
+	if !isChosen(string(access.Queues)) {
+		return result, nil
+	}
+
+	if req.DropDueBefore != nil {
+		if result.CancelledTasks, err = cluster.Queues().CancelRestored(ctx, req.DropDueBefore.AsTime()); err != nil {
+			return result, err
+		}
+	}
+	result.Queues, result.Schedules, err = cluster.Queues().ResumeRestored(ctx)
+	return result, err
+}

@@ -1,0 +1,35 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newFinalize(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "finalize", Short: "Make an upgrade final that the nodes hold with --hold-upgrade",
+		Long: `finalize raises the cluster's feature level to that of the new version, which turns on its new features. All nodes must
+be up and run that version. This cannot be undone: afterwards, the previous version cannot start on the data.`,
+		Example: "  holdfast cluster finalize", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.finalize(ctx) })
+		},
+	}
+}
+
+func (o *operation) finalize(ctx context.Context) error {
+	resp, err := call(ctx, o.cluster.FinalizeUpgrade, &pb.FinalizeUpgradeRequest{})
+	if err != nil {
+		return err
+	}
+
+	if resp.PreviousLevel == resp.Level {
+		return o.Print(resp, lines(fmt.Sprintf("the cluster already has feature level %d", resp.Level)))
+	}
+	return o.Print(resp, lines(fmt.Sprintf("the upgrade is final: the feature level has risen from %d to %d", resp.PreviousLevel, resp.Level)))
+}

@@ -1,0 +1,68 @@
+package blobs
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
+	machine "github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
+)
+
+// MaxChecked is the number of objects that one call of Check should get at most.
+const MaxChecked = 256
+
+// Check returns the URLs of the objects that are missing or damaged. It reads the last block of each, which shows that the
+// object is complete, and verifies that block unless sealer lacks its key. An error means that the bucket could not be read.
+func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject, sealer *seal.Sealer) (missing []string, _ error) {
+	d, err := b.open(dir)
+	if err != nil {
+		return nil, err
+	}
+
+	const parallel = 32
+	reads, ctx := errgroup.WithContext(ctx)
+	reads.SetLimit(parallel)
+	urls := make([]string, len(objects))
+	for i, object := range objects {
+		reads.Go(func() error {
+			err := d.check(ctx, object, sealer)
+			if errors.Is(err, ErrDamaged) {
+				urls[i] = d.url(d.key(object.Id))
+				return nil
+			}
+			return err
+		})
+	}
+
+	if err := reads.Wait(); err != nil {
+		return nil, fmt.Errorf("read the bucket at %s: %w", d.url(d.path), err)
+	}
+	return slices.DeleteFunc(urls, func(url string) bool { return url == "" }), nil
+}
+
+func (d directory) check(ctx context.Context, object *pb.StoredObject, sealer *seal.Sealer) error {
+	size := int64(object.Size)
+	c, err := openObjectCipher(sealer, object.Id, object.SealedKey)
+	if errors.Is(err, errNoKey) {
+		_, err := d.get(ctx, d.key(object.Id), encryptedSize(size)-1, 1)
+		return err
+	}
+	if err != nil {
+		return err
+	}
+
+	start := (size - 1) / machine.BlockSize * machine.BlockSize
+	block, err := c.read(ctx, d, object.Id, start, size-start)
+	if err != nil {
+		return err
+	}
+	if checksum(block) != object.LastChecksum {
+		return ErrDamaged
+	}
+	return nil
+}

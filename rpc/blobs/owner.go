@@ -1,0 +1,138 @@
+package blobs
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/minio/minio-go/v7"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Each Dir has one owner, and only the owner deletes objects there. The owner is the cluster that writes to the Dir, unless
+// another one has taken it over by storing its id in the object FOLDER/TYPE.owner. A restored cluster writes to a folder named
+// after itself, so it never shares a Dir with the original, even if both have the same --bucket.
+
+// takeoverTopic tells all nodes that the owner of a Dir has changed. It follows the name of the data type.
+const takeoverTopic = "/takeover"
+
+// Layout says where the objects of one data type are, from the view of one cluster.
+type Layout struct {
+	typeName string
+	// cluster is the id that the cluster keeps through recoveries.
+	cluster  string
+	restored bool
+	sources  []fsm.ObjectSource
+}
+
+// LayoutOf reads the layout from this node's replica of the catalog.
+func LayoutOf(n serve.Node, typeID uint8, typeName string) (Layout, error) {
+	topology := n.Topology()
+	if topology == nil {
+		return Layout{}, serve.ErrNoTopology
+	}
+	state, err := serve.ReadRestore(n)
+	if err != nil {
+		return Layout{}, err
+	}
+
+	inherited, restored := state.Of(typeID)
+	return Layout{typeName, clusterid.Parse(topology.Cluster.ID).Origin, restored, inherited.Sources}, nil
+}
+
+// home returns the folder that belongs to the cluster from the start.
+func (l Layout) home() string {
+	if l.restored {
+		return "clusters/" + l.cluster
+	}
+	return ""
+}
+
+// dir returns where the objects of a folder are.
+func (l Layout) dir(folder string) Dir {
+	d := Dir{Folder: folder, Type: l.typeName}
+	if i := slices.IndexFunc(l.sources, func(s fsm.ObjectSource) bool { return s.Folder == folder }); i >= 0 {
+		d.Bucket = l.sources[i].Bucket
+	}
+	return d
+}
+
+func (d directory) ownerKey() string { return d.path + ".owner" }
+
+// owns reports whether the cluster may delete the objects of a folder.
+func (b *Buckets) owns(ctx context.Context, l Layout, folder string) (bool, error) {
+	d, err := b.open(l.dir(folder))
+	if err != nil {
+		return false, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
+	defer cancel()
+
+	// S3 reports a missing key as AccessDenied unless the credentials may list the bucket.
+	body, _, _, err := d.s3.GetObject(ctx, d.name, d.ownerKey(), minio.GetObjectOptions{})
+	if code := codeOf(err); code == minio.NoSuchKey || code == minio.AccessDenied {
+		return folder == l.home(), nil
+	}
+	if err != nil {
+		return false, err
+	}
+	defer body.Close()
+
+	const maxID = 256 // bytes
+	owner, err := io.ReadAll(io.LimitReader(body, maxID))
+	return string(owner) == l.cluster, err
+}
+
+// TakeOver makes the cluster the owner of all folders in which a data type has objects, and returns the URLs of those that had
+// another owner. With dryRun, it changes nothing. After an error, a retry is safe.
+func (b *Buckets) TakeOver(ctx context.Context, n serve.Node, l Layout, dryRun bool) (taken []string, _ error) {
+	// The home folder is included, so that a cluster can take back what was taken from it.
+	folders := []string{l.home()}
+	for _, source := range l.sources {
+		folders = append(folders, source.Folder)
+	}
+
+	for _, folder := range folders {
+		if l.dir(folder).Bucket == "" && b.own == "" {
+			continue
+		}
+		url, err := b.takeOver(ctx, l, folder, dryRun)
+		if err != nil {
+			return taken, fmt.Errorf("take over the objects of %s: %w", l.typeName, err)
+		}
+		if url != "" {
+			taken = append(taken, url)
+		}
+	}
+
+	// A leader that misses this looks again after maxTrashWait.
+	if !dryRun {
+		n.Broadcast(ctx, l.typeName+takeoverTopic, nil)
+	}
+	return taken, nil
+}
+
+// takeOver returns the URL of a folder, or "" if the cluster owned it already.
+func (b *Buckets) takeOver(ctx context.Context, l Layout, folder string, dryRun bool) (url string, _ error) {
+	owned, err := b.owns(ctx, l, folder)
+	if err != nil {
+		return "", err
+	}
+	if owned {
+		return "", nil
+	}
+
+	d, err := b.open(l.dir(folder))
+	if err != nil {
+		return "", err
+	}
+	if !dryRun {
+		err = d.put(ctx, d.ownerKey(), io.NewSectionReader(strings.NewReader(l.cluster), 0, int64(len(l.cluster))), "")
+	}
+	return d.url(d.path) + "/", err
+}

@@ -1,0 +1,81 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// FinalizeUpgrade implements the service. It publishes the level that nodes with --hold-upgrade have withheld.
+func (s *service) FinalizeUpgrade(ctx context.Context, _ *pb.FinalizeUpgradeRequest) (*pb.FinalizeUpgradeResponse, error) {
+	statuses := s.node.Statuses(ctx)
+	t, err := serve.AskCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
+	if err != nil {
+		return nil, err
+	}
+
+	// All members are checked before the first record changes.
+	held := slices.DeleteFunc(members(&t), func(n catalog.Node) bool { return n.Level >= fsm.Level })
+	for _, n := range held {
+		status, responded := statuses[n.ID]
+		switch {
+		case !responded:
+			return nil, fsm.Errorf(fsm.Conflict, "cannot finalize the upgrade: %s is down; start it with the new version, or remove it", n.Name)
+		case status.Level < fsm.Level:
+			return nil, fsm.Errorf(fsm.Conflict, "cannot finalize the upgrade: %s runs an older version; upgrade it first", n.Name)
+		}
+	}
+
+	for _, n := range held {
+		n.Level = fsm.Level
+		if _, err := s.node.Catalog(ctx, catalog.Call(catalog.OpPutNode, n)); err != nil {
+			return nil, fmt.Errorf("raise the feature level of %s: %w", n.Name, err)
+		}
+	}
+	return &pb.FinalizeUpgradeResponse{PreviousLevel: uint32(t.Level()), Level: fsm.Level}, nil
+}
+
+// members returns a copy of the nodes that were not removed.
+func members(t *catalog.Topology) []catalog.Node {
+	return slices.DeleteFunc(slices.Clone(t.Nodes), func(n catalog.Node) bool { return n.State == catalog.Removed })
+}
+
+// buildLevel returns the feature level of a member's binary. The catalog has a lower one while the node holds an upgrade.
+func (s *survey) buildLevel(n catalog.Node) int { return max(n.Level, s.answers[n.ID].Level) }
+
+func (s *survey) newestLevel() (level int) {
+	for _, n := range members(s.t) {
+		level = max(level, s.buildLevel(n))
+	}
+	return level
+}
+
+// olderNodes returns advice about nodes whose binary has a lower feature level than others have.
+func (s *survey) olderNodes() []string {
+	var names []string
+	newest := s.newestLevel()
+	for _, n := range members(s.t) {
+		if s.buildLevel(n) < newest {
+			names = append(names, n.Name)
+		}
+	}
+
+	if len(names) == 0 {
+		return nil
+	}
+	return []string{"new features are off until all nodes have the new version: upgrade " + listed(names)}
+}
+
+// heldUpgrade returns advice if all nodes run the new version, but the cluster still has the old feature level.
+func (s *survey) heldUpgrade() []string {
+	if s.olderNodes() != nil || s.t.Level() >= s.newestLevel() {
+		return nil
+	}
+	return []string{fmt.Sprintf("the upgrade is held at feature level %d, so new features are off and the nodes can still go back: "+
+		"to make it final, run holdfast cluster finalize", s.t.Level())}
+}

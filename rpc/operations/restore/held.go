@@ -1,0 +1,103 @@
+package restore
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+)
+
+// maxListed is the number of entries that GetRestore returns for each data type.
+const maxListed = 100
+
+// delivers reports whether a data type calls other services, and waits for ResumeDeliveries before it does.
+func (s *service) delivers(t *serve.Type) bool {
+	return s.Table.ServiceOf(t.Area).HeldWork != nil && !t.PausedByLoad
+}
+
+// heldWork lists what waits in the data types that a restore has paused.
+func (s *service) heldWork(ctx context.Context, state *fsm.Restore) (held []*pb.HeldType) {
+	for _, t := range s.Types.Data() {
+		list := s.Table.ServiceOf(t.Area).HeldWork
+		entry, restored := state.Of(t.ID())
+		mayWait := entry.Held || (restored && t.PausedByLoad)
+		if list == nil || !mayWait || state.Fences(t.ID()) {
+			continue
+		}
+
+		work, err := list(ctx)
+		if len(work) > 0 || err != nil || s.delivers(&t) {
+			held = append(held, summarize(string(t.Area), work, err))
+		}
+	}
+	return held
+}
+
+// summarize returns the totals and the first entries of a type's held work. incomplete is the error of listing it, if any.
+func summarize(name string, work []serve.HeldWork, incomplete error) *pb.HeldType {
+	held := &pb.HeldType{Type: name, Total: uint32(len(work))}
+	if incomplete != nil {
+		held.Error = incomplete.Error()
+	}
+
+	slices.SortStableFunc(work, func(a, b serve.HeldWork) int { return cmp.Compare(a.Due, b.Due) })
+	for i, w := range work {
+		if w.Waiting != nil {
+			held.Waiting += *w.Waiting
+		}
+		if i < maxListed {
+			held.Work = append(held.Work, &pb.HeldWork{Kind: w.Kind, Name: w.Name, Waiting: w.Waiting, DueAt: serve.Timestamp(w.Due)})
+		}
+	}
+	return held
+}
+
+func (s *service) resume(ctx context.Context, req *pb.ResumeDeliveriesRequest) (*pb.RestoreStatus, error) {
+	chosen, err := s.Types.Parts().IDs(req.Types)
+	if err != nil {
+		return nil, serve.Invalidf("%v", err)
+	}
+	dropBefore, err := s.cutoff(req)
+	if err != nil {
+		return nil, err
+	}
+
+	state, err := s.step(ctx, serve.CatalogGroup, fsm.OpInspect, fsm.Restore{})
+	if err != nil {
+		return nil, err
+	}
+	command := s.perType(fsm.Restore{}, &state)
+	if !command.PerType && (len(chosen) > 0 || dropBefore != 0) {
+		return nil, fmt.Errorf("%w: resuming single types, and dropping what was due", fsm.ErrTooNew)
+	}
+
+	// A type that is already running keeps its entry, so a repeated call drops nothing that was sent to this cluster since.
+	for _, part := range s.Types.Parts() {
+		entry, _ := state.Of(part.ID)
+		isChosen := len(chosen) == 0 || slices.Contains(chosen, part.ID)
+		if command.PerType && entry.Held && isChosen {
+			entry.Held = false
+			entry.DropBefore = dropBefore
+			command.Restored = append(command.Restored, entry)
+		}
+	}
+	return s.statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpResume, command))
+}
+
+// cutoff returns drop_due_before as a shard time, or 0.
+func (s *service) cutoff(req *pb.ResumeDeliveriesRequest) (fsm.Time, error) {
+	var c check.Fields
+	cutoff := fsm.Time(c.Time("drop_due_before", req.DropDueBefore))
+	now := s.Node.Now(serve.CatalogGroup)
+
+	// A client that means "now" may have a clock that is slightly ahead.
+	if cutoff > now+fsm.Time(maxSkew.Milliseconds()) {
+		c.Failf("drop_due_before is in the future: use the time at which the old cluster stopped")
+	}
+	return min(cutoff, now), c.Err
+}

@@ -1,0 +1,201 @@
+package load
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// ErrMissing is wrapped by the error for a backup whose objects or keys are not available.
+var ErrMissing = errors.New("the backup depends on something that is missing")
+
+// samplesPerFolder is the number of objects that decide in which bucket a folder is.
+const samplesPerFolder = 8
+
+// checkFunc returns the URLs of the objects that are missing or damaged; see blobs.Buckets.Check.
+type checkFunc func(ctx context.Context, dir blobs.Dir, objects []*pb.StoredObject) (missing []string, _ error)
+
+// folder describes the objects that one cluster has written for one data type.
+type folder struct {
+	typeID uint8
+	// dir.Bucket is set by locate.
+	dir blobs.Dir
+	// needed counts the objects that the backup depends on, of which samples has the first ones.
+	needed  int64
+	samples []*pb.StoredObject
+}
+
+// inventory has the folders to which the rows of a backup refer.
+type inventory struct {
+	typeNames map[uint8]string // of the types with blobs
+	folders   []*folder
+}
+
+func newInventory() inventory {
+	inv := inventory{typeNames: make(map[uint8]string)}
+	states, _ := serve.States(all.Types)
+	for _, t := range states {
+		if machine.UsedBy(&t) {
+			inv.typeNames[t.ID] = t.Name
+		}
+	}
+	return inv
+}
+
+// find returns the object to which a row refers and its folder, or a nil folder if there is no such object.
+func (inv *inventory) find(stored, value []byte) (machine.Reference, *folder) {
+	typeID := stored[0]
+	if inv.typeNames[typeID] == "" || len(stored) == 1 {
+		return machine.Reference{}, nil
+	}
+	ref, ok := machine.ReferenceIn(stored[1:], value)
+	if !ok {
+		return machine.Reference{}, nil
+	}
+
+	for _, f := range inv.folders {
+		if f.typeID == typeID && f.dir.Folder == ref.Folder {
+			return ref, f
+		}
+	}
+	f := &folder{typeID: typeID, dir: blobs.Dir{Folder: ref.Folder, Type: inv.typeNames[typeID]}}
+	inv.folders = append(inv.folders, f)
+	return ref, f
+}
+
+// add counts the object to which a row refers. needed is false unless the backup depends on it.
+func (inv *inventory) add(stored, value []byte) (_ machine.Reference, needed bool) {
+	ref, f := inv.find(stored, value)
+	if ref.Record == nil {
+		return ref, false
+	}
+
+	f.needed++
+	if len(f.samples) < samplesPerFolder {
+		f.samples = append(f.samples, objectOf(ref))
+	}
+	return ref, true
+}
+
+// needed returns the number of objects that the backup depends on.
+func (inv *inventory) needed() (n int64) {
+	for _, f := range inv.folders {
+		n += f.needed
+	}
+	return n
+}
+
+func objectOf(ref machine.Reference) *pb.StoredObject {
+	r := ref.Record
+	return &pb.StoredObject{Id: slices.Clone(ref.ID), Size: r.Size, LastChecksum: r.Checksums[len(r.Checksums)-1], SealedKey: r.SealedKey}
+}
+
+// recordedBucket returns where the cluster of the backup read a folder, or "" if the backup does not say.
+func (s *source) recordedBucket(f *folder) string {
+	inherited, _ := s.restored.Of(f.typeID)
+	i := slices.IndexFunc(inherited.Sources, func(source fsm.ObjectSource) bool { return source.Folder == f.dir.Folder })
+	if i < 0 {
+		return s.Bucket
+	}
+	return cmp.Or(inherited.Sources[i].Bucket, s.Bucket)
+}
+
+// locate chooses the bucket of each folder: the default bucket of check, which may be a replica of the original one, or else the
+// one that the backup names. The one that has more of the samples wins.
+func (s *source) locate(ctx context.Context, check checkFunc) {
+	for _, f := range s.objects.folders {
+		found := func(bucket string) int {
+			f.dir.Bucket = bucket
+			missing, err := check(ctx, f.dir, f.samples)
+			if err != nil { // checkObjects reports it if this bucket is chosen nevertheless
+				return -1
+			}
+			return len(f.samples) - len(missing)
+		}
+
+		// A folder without samples has only deleted objects, which are where the backup says.
+		inDefault := found("")
+		recorded := s.recordedBucket(f)
+		hasAll := inDefault == len(f.samples) && inDefault > 0
+		if recorded == "" || hasAll || found(recorded) < inDefault {
+			f.dir.Bucket = ""
+		}
+	}
+}
+
+// checkObjects returns an error unless each object that the backup depends on is in its bucket. Call locate first.
+func (s *source) checkObjects(ctx context.Context, check checkFunc) error {
+	var done, missing int64
+	var example string
+	batches := make(map[*folder][]*pb.StoredObject)
+	flush := func(f *folder) error {
+		urls, err := check(ctx, f.dir, batches[f])
+		if err != nil {
+			return fmt.Errorf("%w: %w", ErrMissing, err)
+		}
+		if len(urls) > 0 {
+			example = urls[0]
+		}
+
+		missing += int64(len(urls))
+		done += int64(len(batches[f]))
+		delete(batches, f)
+		if s.Progress != nil {
+			s.Progress(StepObjects, done, s.objects.needed())
+		}
+		return nil
+	}
+
+	err := s.eachObject(ctx, func(f *folder, object *pb.StoredObject) error {
+		batches[f] = append(batches[f], object)
+		if len(batches[f]) < blobs.MaxChecked {
+			return nil
+		}
+		return flush(f)
+	})
+	if err != nil {
+		return err
+	}
+	for f := range batches {
+		if err := flush(f); err != nil {
+			return err
+		}
+	}
+
+	if missing > 0 {
+		return fmt.Errorf("%w: %d of its %d objects in the bucket are missing or damaged, such as %s", ErrMissing, missing, done, example)
+	}
+	return nil
+}
+
+// eachObject reads the rows again instead of keeping the objects from scan, because there can be many millions.
+func (s *source) eachObject(ctx context.Context, visit func(*folder, *pb.StoredObject) error) error {
+	for _, shard := range s.Shards {
+		for _, t := range shard.Types {
+			if !slices.ContainsFunc(s.objects.folders, func(f *folder) bool { return f.typeID == t.ID && f.needed > 0 }) {
+				continue
+			}
+
+			err := s.Rows(ctx, &t, func(stored, value []byte) error {
+				ref, f := s.objects.find(stored, value)
+				if ref.Record == nil {
+					return nil
+				}
+				return visit(f, objectOf(ref))
+			})
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,288 @@
+package load
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+)
+
+const newSpace = "PUT spaces/docs {}"
+
+func TestACopyReadsTheObjectsOfTheOriginalAndLeavesThemAlone(t *testing.T) {
+	for name, prefix := range map[string]string{"the same prefix": "prod", "another prefix": "staging", "no bucket": ""} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(t *testing.T, w *world) {
+				production := w.start("prod", nil)
+				production.rest(newSpace, ok)
+				inherited := production.upload("hello")
+				before := w.objects("prod/files/")
+
+				c := w.copyOf(production, prefix, nil)
+				must(t, ResumeDeliveries(t.Context(), c.Conn, nil))
+				c.expectContent(inherited, "hello")
+				own := c.upload("world")
+				c.expectContent(own, "world")
+				if got := w.objects("prod/files/"); !slices.Equal(got, before) {
+					t.Errorf("after an upload to the copy, the original has the objects %q, want %q", got, before)
+				}
+
+				// The copy's own object is behind the inherited one in the trash, and must not wait for it.
+				c.deleteFile(inherited)
+				c.deleteFile(own)
+				production.expectContent(inherited, "hello")
+				if got := w.objects(""); !slices.Equal(got, before) {
+					t.Errorf("got the objects %q, want only %q", got, before)
+				}
+				if got := c.healthIssues(); !slices.Equal(got, []string{"bucket_not_owned"}) {
+					t.Errorf("got the health issues %q, want one about the owner", got)
+				}
+			})
+		})
+	}
+}
+
+func TestAfterATakeoverOnlyTheNewOwnerDeletesObjects(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		old := w.start("prod", nil)
+		old.rest(newSpace, ok)
+		first, second := old.upload("first"), old.upload("second")
+		c := w.copyOf(old, "new", nil)
+		c.deleteFile(first)
+
+		c.rest(`POST restore/take-over {"dry_run":true}`, `"s3://bytes/prod/files/"`)
+		old.expectContent(first, "first")
+
+		// What the copy deleted before the takeover goes now.
+		c.rest("POST restore/take-over {}", `"s3://bytes/prod/files/"`)
+		time.Sleep(time.Second)
+		if got := w.objects("prod/files/"); len(got) != 1 {
+			t.Errorf("got the objects %q, want only that of the second file", got)
+		}
+		if got := c.healthIssues(); len(got) > 0 {
+			t.Errorf("got the health issues %q, want none", got)
+		}
+		c.rest("POST restore/take-over {}", `"folders":[]`)
+
+		old.deleteFile(second)
+		c.expectContent(second, "second")
+	})
+}
+
+func TestACopyOfACopyFindsTheObjectsOfBoth(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		first := w.start("a", nil)
+		first.rest(newSpace, ok)
+		fromFirst := first.upload("first")
+		second := w.copyOf(first, "b", nil)
+		fromSecond := second.upload("second")
+
+		third := w.copyOf(second, "c", nil)
+		third.expectContent(fromFirst, "first")
+		third.expectContent(fromSecond, "second")
+		third.deleteFile(fromSecond)
+		second.expectContent(fromSecond, "second")
+	})
+}
+
+func TestRestoringOneTypeLeavesAClusterTheOwnerOfItsOtherObjects(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		c := w.start("prod", nil)
+		c.rest(newSpace, ok)
+		file := c.upload("hello")
+		must(t, c.restore(w.start("", nil).fill().backup(nil), "links"))
+
+		c.deleteFile(file)
+		if got := w.objects(""); len(got) > 0 {
+			t.Errorf("got the objects %q, want none", got)
+		}
+	})
+}
+
+func TestACopyThatAnOlderVersionRestoredDeletesNoInheritedObject(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		production, c := w.start("prod", nil), w.start("prod", nil)
+		production.rest(newSpace, ok)
+		file := production.upload("hello")
+
+		upgraded := c.Topology()
+		older := *upgraded
+		older.Nodes = slices.Clone(older.Nodes)
+		older.Nodes[0].Level = fsm.IsolationLevel - 1
+		c.SetTopology(&older)
+		b := production.backup(nil)
+		b.Level = older.Level()
+		must(t, c.restore(b, "files"))
+		must(t, ResumeDeliveries(t.Context(), c.Conn, nil))
+
+		// A later restore converts the state, and must not forget the first one.
+		c.SetTopology(upgraded)
+		must(t, c.restore(w.start("", nil).fill().backup(nil), "links"))
+		c.deleteFile(file)
+		production.expectContent(file, "hello")
+	})
+}
+
+func TestARestoreUsesAReplicaOfTheBucketIfThatHasTheObjects(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		old := w.start("east", nil)
+		old.rest(newSpace, ok)
+		file := old.upload("hello")
+		b := old.backup(nil)
+
+		key := w.objects("east/")[0]
+		w.write(strings.Replace(key, "east/", "west/", 1), w.read(key))
+		_, err := w.s3.DeleteObject(bucketName, key)
+		must(t, err)
+
+		_, err = Verify(t.Context(), b, VerifyOptions{Bucket: bucketAt("west"), Dial: w.dial})
+		must(t, err)
+		c := w.start("west", nil)
+		must(t, c.restore(b))
+		c.expectContent(file, "hello")
+	})
+}
+
+func TestAMissingOrDamagedObjectFailsVerifyAndRestore(t *testing.T) {
+	for name, damage := range map[string]func(w *world, key string){
+		"deleted":   func(w *world, key string) { _, _ = w.s3.DeleteObject(bucketName, key) },
+		"truncated": func(w *world, key string) { w.write(key, w.read(key)[:2]) },
+		"changed":   func(w *world, key string) { w.write(key, bytes.ToUpper(w.read(key))) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(t *testing.T, w *world) {
+				old := w.start("prod", nil)
+				old.rest(newSpace, ok)
+				for i := range 2 * samplesPerFolder {
+					old.upload(fmt.Sprint("file ", i))
+				}
+				b := old.backup(nil)
+				_, err := Verify(t.Context(), b, VerifyOptions{Dial: w.dial})
+				must(t, err)
+
+				last := slices.Max(w.objects(""))
+				damage(w, last)
+				_, err = Verify(t.Context(), b, VerifyOptions{Dial: w.dial})
+				refused(t, err, "1 of its 16 objects in the bucket are missing or damaged, such as s3://bytes/"+last)
+
+				c := w.start("new", nil)
+				if err := c.restore(b); !errors.Is(err, ErrMissing) {
+					t.Fatalf("got error %v, want ErrMissing", err)
+				}
+				c.rest("GET restore", `"unfinished":false`)
+				_, err = Run(t.Context(), c.Conn, b, Options{AcceptMissing: true})
+				must(t, err)
+			})
+		})
+	}
+}
+
+func TestVerifySaysWhatItCouldNotCheck(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		ring := newRing(t)
+		old := w.start("prod", ring)
+		old.rest(newSpace, ok)
+		old.upload("hello")
+		b := old.backup(nil)
+		expect := func(options VerifyOptions, want Unchecked) {
+			t.Helper()
+			options.Dial = w.dial
+			got, err := Verify(t.Context(), b, options)
+			if err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
+				t.Errorf("got %+v and error %v, want %+v", got, err, want)
+			}
+		}
+
+		expect(VerifyOptions{SessionKeys: ring}, Unchecked{})
+		expect(VerifyOptions{}, Unchecked{SessionKeys: []uint32{ring.Primary()}})
+		expect(VerifyOptions{SessionKeys: ring, SkipObjects: true}, Unchecked{Objects: 1})
+
+		b.Bucket = "" // as in a backup of an older version
+		expect(VerifyOptions{SessionKeys: ring}, Unchecked{Objects: 1})
+		expect(VerifyOptions{SessionKeys: ring, Bucket: bucketAt("prod")}, Unchecked{})
+	})
+}
+
+func TestEveryKindOfSecretNeedsItsKeyInARestore(t *testing.T) {
+	const secret = `"whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA"`
+	for name, fill := range map[string]func(cluster){
+		"flag webhook":    func(c cluster) { c.rest(`PUT flag-webhooks/shop/chat {"url":"https://example.org/hook"}`, ok) },
+		"logout receiver": func(c cluster) { c.rest(`PUT logout-receivers/app {"url":"https://example.org/hook"}`, ok) },
+		"provider":        func(c cluster) { c.rest(newProvider, ok) },
+		"space": func(c cluster) {
+			c.rest(`PUT spaces/docs {"webhook_url":"https://example.org/hook","webhook_secret":`+secret+`}`, ok)
+		},
+		"access key": func(c cluster) {
+			c.rest(`POST keys {"name":"shop","grants":["write:queues"]}`, ok)
+			c.rest(`POST keys/shop/access-key {}`, ok)
+		},
+		"object": func(c cluster) {
+			c.rest(newSpace, ok)
+			c.upload("hello")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(t *testing.T, w *world) {
+				ring, other := newRing(t), newRing(t)
+				old := w.start("prod", ring)
+				fill(old)
+				b := old.backup(nil)
+
+				_, err := Verify(t.Context(), b, VerifyOptions{SessionKeys: other, Dial: w.dial})
+				refused(t, err, "which the session keys lack")
+				refused(t, w.start("prod", other).restore(b), "a key that this cluster lacks")
+				refused(t, w.start("prod", nil).restore(b), "a key that this cluster lacks")
+				must(t, w.start("prod", ring).restore(b))
+			})
+		})
+	}
+}
+
+func TestNewObjectsAreEncryptedAndPlainOnesStayReadable(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		var text strings.Builder
+		for i := 0; text.Len() < 20*blobs.BlockSize; i++ {
+			fmt.Fprintln(&text, "confidential line", i)
+		}
+		content := text.String()
+
+		withoutKeys := w.start("plain", nil)
+		withoutKeys.rest(newSpace, ok)
+		plain := withoutKeys.upload(content)
+		if !strings.Contains(withoutKeys.Logs.String(), "objects in the bucket are not encrypted") {
+			t.Error("the log does not say that the bucket is not encrypted")
+		}
+
+		ring := newRing(t)
+		c := w.copyOf(withoutKeys, "encrypted", ring)
+		encrypted := c.upload(content)
+		key := w.objects("encrypted/")[0]
+		stored := w.read(key)
+		if bytes.Contains(stored, []byte("confidential")) {
+			t.Error("the object has the plain text")
+		}
+
+		restored := w.copyOf(c, "", ring)
+		restored.expectContent(plain, content)
+		restored.expectContent(encrypted, content)
+
+		const from, to = 3*blobs.BlockSize - 5, 12*blobs.BlockSize + 5
+		path := "/api/v1/files/" + encrypted + "/content"
+		if resp := raw(t, c.Server.HTTP, "GET", path, "", "Range", fmt.Sprintf("bytes=%d-%d", from, to-1)); resp.Body.String() != content[from:to] {
+			t.Errorf("a range got status %d and %d bytes, which differ from the file", resp.Code, resp.Body.Len())
+		}
+
+		stored[0] ^= 1
+		w.write(key, stored)
+		if resp := raw(t, c.Server.HTTP, "GET", path, ""); resp.Code != http.StatusInternalServerError {
+			t.Errorf("a changed object got status %d, want 500", resp.Code)
+		}
+	})
+}

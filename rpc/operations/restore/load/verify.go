@@ -1,0 +1,86 @@
+package load
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/storage/backup"
+)
+
+// VerifyOptions configures Verify. All fields are optional.
+type VerifyOptions struct {
+	// Bucket is a value like that of --bucket. Objects are looked for there, and then in the bucket that the backup names.
+	Bucket string
+	// SkipObjects leaves the bucket unread.
+	SkipObjects bool
+	// SessionKeys are the keys with which the backup would be restored.
+	SessionKeys seal.AEAD
+	// Progress is described in Options.
+	Progress func(step string, done, total int64)
+	// Dial is nil except in tests.
+	Dial blobs.Dial
+}
+
+// Unchecked is what a backup depends on, and what Verify had no means to check.
+type Unchecked struct {
+	// Objects is the number of its objects in a bucket.
+	Objects int64 `json:"objects,omitempty"`
+	// SessionKeys are the ids of the keys that it needs.
+	SessionKeys []uint32 `json:"sessionKeys,omitempty"`
+}
+
+// Verify applies the checks of Run without a cluster. If it returns no error and nothing unchecked, the backup can be restored.
+// Errors wrap backup.ErrCorrupt, ErrDisagree or ErrMissing, unless the backup cannot be read.
+func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked Unchecked, _ error) {
+	src := &source{Backup: b, Options: Options{Progress: o.Progress}}
+	if err := src.scan(ctx); err != nil {
+		return unchecked, err
+	}
+	if err := src.check(ctx, fsm.Level); err != nil {
+		return unchecked, err
+	}
+
+	sealer := seal.New(o.SessionKeys)
+	for _, sample := range src.begin.Samples {
+		src.requireKey(sample.Sealed, "sessions")
+	}
+	for _, key := range src.begin.Keys {
+		switch {
+		case !sealer.Encrypts():
+			unchecked.SessionKeys = append(unchecked.SessionKeys, key.Id)
+		case !sealer.HasKey(key.Id):
+			return unchecked, fmt.Errorf("%w: it has %s, encrypted with the key %d, which the session keys lack", ErrMissing, key.UsedBy, key.Id)
+		}
+	}
+
+	// Backups of older versions do not name their bucket.
+	isLost := func(f *folder) bool { return f.needed > 0 && o.Bucket == "" && src.recordedBucket(f) == "" }
+	if o.SkipObjects || slices.ContainsFunc(src.objects.folders, isLost) {
+		unchecked.Objects = src.objects.needed()
+		return unchecked, nil
+	}
+
+	buckets := blobs.NewBuckets(o.Bucket, o.Dial)
+	defer buckets.Close()
+	check := func(ctx context.Context, dir blobs.Dir, objects []*pb.StoredObject) ([]string, error) {
+		return buckets.Check(ctx, dir, objects, sealer)
+	}
+	src.locate(ctx, check)
+	return unchecked, src.checkObjects(ctx, check)
+}
+
+// check returns an error unless a cluster of a feature level can load the rows and work with them. Call scan first.
+func (s *source) check(ctx context.Context, level int) error {
+	if err := s.rehearse(ctx, level); err != nil {
+		return err
+	}
+	if s.AcceptDamaged {
+		return nil
+	}
+	return checkRows(ctx, s.Backup, s.types...)
+}

@@ -1,0 +1,137 @@
+package notifications
+
+import (
+	"context"
+	"encoding/hex"
+	"maps"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+)
+
+const jobKind = "notification job"
+
+// effects implements serve.Service.Effects.
+func (s *service) effects(ctx context.Context, by func(principal string) bool) ([]serve.Effect, error) {
+	effects := s.providers.Effects(by)
+
+	jobs, err := s.unfinishedJobs(ctx, func(j *state.Job) bool { return by(j.Author) })
+	for _, waiting := range jobs {
+		j := waiting.Job
+		effects = append(effects, serve.Effect{
+			Area: Area, Scope: j.Plan.Template, Kind: jobKind, Name: hex.EncodeToString(j.Id), By: j.Author, Cancels: true,
+			Pause: func(ctx context.Context) error { return s.cancelJob(ctx, j) },
+		})
+	}
+	return effects, err
+}
+
+// heldWork implements serve.Service.HeldWork.
+func (s *service) heldWork(ctx context.Context) (held []serve.HeldWork, _ error) {
+	jobs, err := s.unfinishedJobs(ctx, func(*state.Job) bool { return true })
+	for _, waiting := range jobs {
+		count := waiting.Deliveries
+		if j := waiting.Job; j.Due != 0 {
+			count = max(count, j.EstimatedUsers) // it has not added all its deliveries yet
+		}
+		held = append(held, serve.HeldWork{Kind: jobKind, Name: hex.EncodeToString(waiting.Id), Waiting: &count, Due: fsm.Time(waiting.Due)})
+	}
+	return held, err
+}
+
+// unfinishedJobs returns the selected jobs that may still send something, ordered by id: those that have yet to add
+// notifications, and those whose deliveries wait. With an error, it returns what it has found so far.
+func (s *service) unfinishedJobs(ctx context.Context, selects func(*state.Job) bool) ([]*state.WaitingJob, error) {
+	if !s.tickets.HasKey() { // notifications were never used
+		return nil, nil
+	}
+
+	// Open jobs come first. One that ends meanwhile has added its deliveries by then, so it is not missed.
+	found := jobSet{selects: selects, byID: make(map[string]*state.WaitingJob)}
+	err := s.findOpenJobs(ctx, found)
+	if err == nil {
+		err = s.findWaitingJobs(ctx, found)
+	}
+
+	var list []*state.WaitingJob
+	for _, id := range slices.Sorted(maps.Keys(found.byID)) {
+		if waiting := found.byID[id]; found.wants(waiting.Job) {
+			list = append(list, waiting)
+		}
+	}
+	return list, err
+}
+
+// jobSet adds up what the shards report about jobs.
+type jobSet struct {
+	selects func(*state.Job) bool
+	byID    map[string]*state.WaitingJob
+}
+
+func (set jobSet) wants(j *state.Job) bool { return j != nil && !j.Cancelled && set.selects(j) }
+
+func (set jobSet) add(part *state.WaitingJob) {
+	if part.Job != nil && !set.wants(part.Job) {
+		return
+	}
+
+	sum := set.byID[string(part.Id)]
+	if sum == nil {
+		set.byID[string(part.Id)] = part
+		return
+	}
+	sum.Deliveries += part.Deliveries
+	sum.Due = min(sum.Due, part.Due)
+}
+
+func (s *service) findOpenJobs(ctx context.Context, found jobSet) error {
+	for req := (&state.ListJobs{Limit: 1000}); ; {
+		jobs, last, err := s.openJobs(ctx, req)
+		if err != nil {
+			return err
+		}
+
+		for _, j := range jobs {
+			found.add(&state.WaitingJob{Id: j.Id, Due: j.Due, Job: j})
+		}
+
+		if last == nil {
+			return nil
+		}
+		req.After = last
+	}
+}
+
+func (s *service) findWaitingJobs(ctx context.Context, found jobSet) error {
+	query := func(from []byte) fsm.Call { return shards.Call(machine.OpWaiting, &state.FindWaiting{From: from}) }
+	err := serve.EachPage(ctx, s.node, nil, query, func(_ uint32, body []byte) (next []byte, more bool, _ error) {
+		var page state.Waiting
+		if err := page.UnmarshalVT(body); err != nil {
+			return nil, false, err
+		}
+		for _, part := range page.Jobs {
+			found.add(part)
+		}
+		return page.Next, len(page.Next) > 0, nil
+	})
+	if err != nil {
+		return err
+	}
+
+	// The row of a job with several users can be in another shard than its deliveries.
+	for _, waiting := range found.byID {
+		if waiting.Job != nil {
+			continue
+		}
+		row, err := shards.Do[state.JobState](ctx, s.node, machine.OpJob, &state.JobRef{Job: waiting.Id})
+		if err != nil {
+			return err
+		}
+		waiting.Job = row.Job
+	}
+	return nil
+}

@@ -1,0 +1,62 @@
+package queues
+
+import (
+	"context"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// heldWork implements serve.Service.HeldWork.
+func (e *Engine) heldWork(ctx context.Context) ([]serve.HeldWork, error) {
+	held, err := e.restoredQueues(ctx)
+	if err != nil {
+		return held, err
+	}
+
+	schedules, err := e.restoredSchedules(ctx)
+	return append(held, schedules...), err
+}
+
+func (e *Engine) restoredQueues(ctx context.Context) (held []serve.HeldWork, _ error) {
+	for req := new(pb.ListQueuesRequest); ; {
+		page, err := e.listQueues(ctx, req)
+		if err != nil {
+			return held, err
+		}
+
+		for _, queue := range page.Queues {
+			if !queue.Restored {
+				continue
+			}
+			depth := queue.Depth
+			unfinished := depth.GetWaiting() + depth.GetScheduled() + depth.GetReady() + depth.GetRunning() + depth.GetRetrying()
+			held = append(held, serve.HeldWork{Kind: "queue", Name: queue.Queue, Waiting: &unfinished})
+		}
+
+		if page.NextPageToken == "" {
+			return held, nil
+		}
+		req.PageToken = page.NextPageToken
+	}
+}
+
+func (e *Engine) restoredSchedules(ctx context.Context) (held []serve.HeldWork, _ error) {
+	for req := new(pb.ListSchedulesRequest); ; {
+		page, err := e.listSchedules(ctx, req)
+		if err != nil {
+			return held, err
+		}
+
+		for _, schedule := range page.Schedules {
+			if schedule.Restored {
+				held = append(held, serve.HeldWork{Kind: "schedule", Name: schedule.Name})
+			}
+		}
+
+		if page.NextPageToken == "" {
+			return held, nil
+		}
+		req.PageToken = page.NextPageToken
+	}
+}
