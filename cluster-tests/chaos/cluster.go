@@ -48,6 +48,8 @@ func build(name string, flags ...string) (string, error) {
 // Release is an earlier version of the program. The zero value means this build.
 type Release struct {
 	Path string
+	// Flags are further flags of holdfast start, separated by spaces.
+	Flags string
 }
 
 // Options describe the cluster to start.
@@ -233,9 +235,12 @@ func (c *Cluster) Dial(timeout time.Duration) (*client.Client, error) {
 	return cl, nil
 }
 
-// command returns a command of the program that connects to the cluster.
+// command returns a command of the program that connects to the cluster, unless args name a node.
 func (c *Cluster) command(args ...string) *exec.Cmd {
-	return exec.CommandContext(context.Background(), c.binary, append(args, "--addr", strings.Join(c.Addrs(), ","))...)
+	if !slices.Contains(args, "--addr") {
+		args = append(args, "--addr", strings.Join(c.Addrs(), ","))
+	}
+	return exec.CommandContext(context.Background(), c.binary, args...)
 }
 
 // Status returns the cluster's status from any node that answers.
@@ -380,7 +385,7 @@ func (n *Node) command() *exec.Cmd {
 	args := slices.Concat(p.wrap, []string{
 		cmp.Or(n.release.Path, n.c.binary), "start", "--name", n.Name, "--data", n.data, "--log-format", "json", "--checksum-interval", cmp.Or(n.c.opts.Checksum, checksumEvery).String(),
 		"--grpc", p.grpc, "--http", p.http, "--peer", p.peer, "--gossip", p.gossip,
-	}, p.flags, n.join)
+	}, p.flags, n.join, strings.Fields(n.release.Flags))
 	if slices.Contains(args, "--insecure") {
 		args = append(args, "--anonymous", "admin")
 	}

@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/holdfastdb/holdfast/cluster-tests/check"
+	"github.com/holdfastdb/holdfast/cluster-tests/check/roundtrip"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
@@ -199,7 +201,22 @@ func (r *run) lastLook(within time.Duration) (settled map[uint32]uint64) {
 		return settled
 	}
 	r.compareStates()
+	r.checkRestore()
 	return settled
+}
+
+// checkRestore backs up the cluster, and compares a restored one with the backup.
+func (r *run) checkRestore() {
+	const timeout = 10 * time.Minute
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	defer cancel()
+
+	rows, err := roundtrip.Check(ctx, r.w.clients[0].Conn(), nil)
+	if err != nil {
+		r.violate("%s: %v", check.KindRestore, err)
+		return
+	}
+	r.t.Logf("%d rows were backed up, restored and compared", len(rows))
 }
 
 // strikesWithin is how soon after its beginning a fault stops writes, if it does. movesWithin is the same for planned

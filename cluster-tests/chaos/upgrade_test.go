@@ -217,3 +217,50 @@ func TestUpgradeByAddingANode(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+// All nodes run the new version and go back. After a second upgrade, a command makes it final.
+func TestUpgradeCanBeHeldUntilItIsFinalized(t *testing.T) {
+	old := previous(t)
+	if levelOf(t, old) == fsm.Level {
+		t.Skip("the previous release has the same feature level, so there is nothing to hold")
+	}
+	c, err := Start(t, Options{Nodes: 3, Release: old})
+	if err != nil {
+		t.Fatal(err)
+	}
+	stopBench := startBench(t, c, old.Path, "mixed")
+	defer stopBench()
+	time.Sleep(mixedFor)
+
+	install := func(release Release, nodes ...*Node) {
+		t.Helper()
+		for _, n := range nodes {
+			if err := n.install(release); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	expect := func(want string, args ...string) {
+		t.Helper()
+		if out, _ := c.command(args...).CombinedOutput(); !bytes.Contains(out, []byte(want)) { // some of these commands must fail
+			t.Fatalf("%v printed %q, want %q", args, out, want)
+		}
+	}
+
+	held := Release{Flags: "--hold-upgrade"}
+	install(held, c.Nodes[:2]...)
+	expect("n3 runs an older version", "cluster", "finalize", "--addr", c.Nodes[0].GRPC)
+	install(held, c.Nodes[2])
+	expect("the upgrade is held", "cluster", "health")
+	time.Sleep(mixedFor)
+	install(old, c.Nodes...)
+
+	install(held, c.Nodes...)
+	expect("the upgrade is final", "cluster", "finalize")
+
+	// The flag may stay, and does not lower the level again.
+	install(held, c.Nodes[0])
+	if err := c.waitUpgraded(); err != nil {
+		t.Error(err)
+	}
+}

@@ -49,6 +49,7 @@ const (
 	KindFlag      = models.BrokenFlag
 	KindSum       = models.BrokenSum
 	KindRows      = "rows"            // a shard has rows that the model no longer has, or the reverse
+	KindRestore   = "restore"         // the backup or the restored cluster differs from the original
 	KindDurable   = "durability"      // synced data is gone after a crash
 	KindHealth    = "health"          // a cluster without faults does not recover
 	KindService   = "service"         // operations failed although a majority was available

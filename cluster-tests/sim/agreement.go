@@ -8,6 +8,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 
+	"github.com/holdfastdb/holdfast/cluster-tests/check/roundtrip"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/shard"
@@ -135,4 +136,46 @@ func checkRows(id uint32, g *shard.Group) error {
 		}
 	}
 	return nil
+}
+
+// checkRestore compares the cluster with its backup, and that with a restored cluster.
+func (c *Cluster) checkRestore(l *load, r *Report) error {
+	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
+	defer cancel()
+
+	// Sweeps and leaders go on changing rows, so the backup is compared with the states just before and after it.
+	before, err := c.rows()
+	if err != nil {
+		return err
+	}
+	var after roundtrip.Rows
+	backedUp, err := roundtrip.Check(ctx, l.clients[0].Conn(), func() (err error) {
+		after, err = c.rows()
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	r.Restored = len(backedUp)
+	if err := backedUp.Between(before, after); err != nil {
+		return fmt.Errorf("the backup differs from the cluster: %w", err)
+	}
+	return nil
+}
+
+// rows reads the rows of all groups from their leaders.
+func (c *Cluster) rows() (roundtrip.Rows, error) {
+	rows := make(roundtrip.Rows)
+	for id := range c.shards() + 1 {
+		leader := c.leader(id)
+		if leader == nil {
+			return nil, fmt.Errorf("group %d has no leader", id)
+		}
+		group, _ := leader.running().Node.Group(id)
+		if err := rows.AddGroup(id, group); err != nil {
+			return nil, err
+		}
+	}
+	return rows, nil
 }

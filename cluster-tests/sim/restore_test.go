@@ -119,7 +119,7 @@ func (s shop) deliverNote(ctx context.Context, c customer) {
 	items := func() int { return len(need(s.sdk.Notifications().Inbox(ctx, c.name, ""))(s.t).Items) }
 	time.Sleep(noteDelay)
 	s.expect("items before the resume", items(), 0)
-	need(0, restore.ResumeDeliveries(ctx, s.sdk.Conn()))(s.t)
+	need(0, restore.ResumeDeliveries(ctx, s.sdk.Conn(), nil))(s.t)
 	time.Sleep(3 * time.Second)
 	s.expect("items after the resume", items(), 1)
 }

@@ -13,14 +13,13 @@ import (
 	metricspb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	suggestpb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/cluster-tests/check/roundtrip"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
-	"github.com/holdfastdb/holdfast/fsm/pages/pagestate"
 	"github.com/holdfastdb/holdfast/fsm/types/flags/usage"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
-	"github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
@@ -107,12 +106,8 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 				add(table{false, id, expiries}, string(key), nil)
 			case id == limits.TypeID:
 				add(table{false, id, 0}, string(key), value)
-			case slices.Contains([]uint8{activitypb.TypeID, metricspb.TypeID, suggestpb.TypeID}, id) && key[0] == pageHeads:
-				add(table{false, id, pageHeads}, string(key), withoutEra(t, value))
-			case id == metricspb.TypeID && key[0] == metricRows:
-				add(table{false, id, metricRows}, string(key), withoutEpoch(t, value))
 			default:
-				add(table{false, id, key[0]}, string(key), value)
+				add(table{false, id, key[0]}, string(key), need(roundtrip.WithoutGeneration(id, key[0], value))(t))
 			}
 		}
 	}
@@ -120,22 +115,6 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 }
 
 const pageHeads, metricRows = 'H', 'm'
-
-// withoutEra clears the only field of a partition's head that a restore must change.
-func withoutEra(t *testing.T, value []byte) []byte {
-	var head pagestate.Head
-	need(0, head.UnmarshalVT(value))(t)
-	head.Era = 0
-	return need(head.MarshalVT())(t)
-}
-
-// withoutEpoch clears the only field of a metric that a restore must change.
-func withoutEpoch(t *testing.T, value []byte) []byte {
-	var m metricstate.Metric
-	need(0, m.UnmarshalVT(value))(t)
-	m.Epoch = 0
-	return need(m.MarshalVT())(t)
-}
 
 // Tables of queues.
 const (

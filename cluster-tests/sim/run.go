@@ -41,6 +41,8 @@ type Report struct {
 	Unclear int // queries that the models could not answer although they should
 	Watched int // changes of the catalog that nodes saw
 	Sums    int // hashes of states that were compared with another replica's
+	// Restored is the number of rows that were compared after the final backup and restore.
+	Restored int
 	// Messages that the network lost, repeated or delayed.
 	Messages uint64
 	history  []history.Op // for Sample
@@ -84,6 +86,7 @@ func (r *Report) String() string {
 		r.Seed, r.Faulted.Round(time.Second), r.FaultCount(), r.Calm.Round(time.Millisecond), r.Healed.Round(time.Millisecond), r.Ops[history.Definite], r.Ops[history.Failed], r.Ops[history.Unknown], r.Entries, r.Terms, r.Installs, r.Messages)
 	fmt.Fprintf(&b, "  checked: %d answers by the models, which could not answer %d of %d queries, %d decisions from leases, %d shard times, %d of them excused, %d changes seen by nodes, %d hashes of states\n",
 		r.Checked, r.Unclear, r.Queries, r.Lent, r.Timed, r.Excused, r.Watched, r.Sums)
+	fmt.Fprintf(&b, "  %d rows were backed up, restored and compared\n", r.Restored)
 	fmt.Fprintf(&b, "  operations by data type: %v\n", r.Shares)
 	if r.Splits > 0 {
 		fmt.Fprintf(&b, "  %d splits, %d moved operations\n", r.Splits, r.Moved)
@@ -243,6 +246,7 @@ func (c *Cluster) judge(l *load, r *Report) error {
 	c.replay(l, agreed, r, &judged)
 	r.Violations = append(r.Violations, judged.Violations...)
 	r.Looked = judged.Looked
+	r.found(check.KindRestore, c.checkRestore(l, r))
 	return nil
 }
 

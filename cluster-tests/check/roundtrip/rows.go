@@ -1,0 +1,188 @@
+package roundtrip
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/zeebo/xxh3"
+
+	activitypb "github.com/holdfastdb/holdfast/api/pb/activity"
+	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	metricspb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	suggestpb "github.com/holdfastdb/holdfast/api/pb/suggest"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/pages/pagestate"
+	"github.com/holdfastdb/holdfast/fsm/security/audit"
+	"github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/node/shard"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Row names a row that a restore must copy.
+type Row struct {
+	InCatalog bool
+	// Expiry is true for an entry of the expiry index. Its time is not compared, because sweeps postpone it during a restore.
+	Expiry bool
+	Type   uint8
+	Key    string
+}
+
+// Rows has the hashes of the rows of a whole cluster, whichever shard they are in. It leaves out what a restore merges or
+// computes anew: the cluster's own records, the audit log, and shard-wide rows.
+type Rows map[Row]uint64
+
+// AddGroup adds the current rows of a replica.
+func (r Rows) AddGroup(id uint32, group *shard.Group) error {
+	view, err := group.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+
+	var failure error
+	err = fsm.ScanBackup(view, nil, func(key, value []byte) bool {
+		failure = r.add(id, key, value)
+		return failure == nil
+	})
+	return errors.Join(err, failure)
+}
+
+func (r Rows) add(group uint32, stored, value []byte) error {
+	typeID, key, expiry := fsm.OwnerOf(stored)
+	row := Row{InCatalog: group == serve.CatalogGroup, Expiry: expiry, Type: typeID, Key: string(key)}
+	if expiry {
+		value = nil
+	}
+	if !isCopied(row, value) {
+		return nil
+	}
+	if expiry {
+		r[row] = 0
+		return nil
+	}
+
+	value, err := normalized(row, value)
+	r[row] = xxh3.Hash(value)
+	return err
+}
+
+func isCopied(row Row, value []byte) bool {
+	switch {
+	case row.Type == 0, row.Type == audit.TypeID:
+		return false
+	case row.Type == catalog.TypeID:
+		return all.Types.SettingOwners().RestoredWith([]byte(row.Key)) != 0
+	case row.InCatalog:
+		return true
+	}
+
+	for i := range all.Types {
+		if state := &all.Types[i].State; state.ID == row.Type {
+			_, hasSlot := state.Slot([]byte(row.Key), value)
+			return hasSlot
+		}
+	}
+	return true
+}
+
+// The tables whose rows a restore changes.
+const (
+	pageHeads    = 'H'
+	metricRows   = 'm'
+	queueRows    = 'q'
+	scheduleRows = 0xE4
+)
+
+// normalized clears the fields of a row that a restore must change.
+func normalized(row Row, value []byte) ([]byte, error) {
+	switch table := row.Key[0]; {
+	case row.Type == catalog.TypeID:
+		return withoutSigningKeys(row, value)
+	case row.Type == queues.TypeID && table == queueRows:
+		return edited(value, func(q *queuestate.Queue) {
+			q.Paused, q.Restored = false, false
+			q.PausedUntil, q.PauseMs = 0, 0
+		})
+	case row.Type == queues.TypeID && table == scheduleRows:
+		return edited(value, func(s *queuestate.Schedule) {
+			s.Paused, s.Restored = false, false
+			s.Next = 0
+		})
+	}
+	return WithoutGeneration(row.Type, row.Key[0], value)
+}
+
+// WithoutGeneration clears the fields by which nodes tell a restored partition or metric from the original. table is the first
+// byte of the row's key.
+func WithoutGeneration(typeID, table byte, value []byte) ([]byte, error) {
+	switch {
+	case table == pageHeads && slices.Contains([]uint8{activitypb.TypeID, metricspb.TypeID, suggestpb.TypeID}, typeID):
+		return edited(value, func(h *pagestate.Head) { h.Era = 0 })
+	case table == metricRows && typeID == metricspb.TypeID:
+		return edited(value, func(m *metricstate.Metric) { m.Epoch = 0 })
+	}
+	return value, nil
+}
+
+// withoutSigningKeys keeps only the secret of a setting with signing keys.
+func withoutSigningKeys(row Row, value []byte) ([]byte, error) {
+	name, isSetting := catalog.SettingKind([]byte(row.Key))
+	if !isSetting {
+		return value, nil
+	}
+
+	setting, err := catalog.Decode[catalog.Setting](value)
+	if err != nil {
+		return nil, err
+	}
+	message, _ := all.Types.SettingKind(name).Inspect(setting.Value)
+	if keys, ok := message.(*keyspb.StoredSigningKeys); ok {
+		return keys.Secret, nil
+	}
+	return value, nil
+}
+
+type message[T any] interface {
+	*T
+	MarshalVT() ([]byte, error)
+	UnmarshalVT([]byte) error
+}
+
+func edited[T any, P message[T]](value []byte, edit func(P)) ([]byte, error) {
+	m := P(new(T))
+	if err := m.UnmarshalVT(value); err != nil {
+		return nil, err
+	}
+	edit(m)
+	return m.MarshalVT()
+}
+
+// Between returns an error unless r could be the state of a cluster at some moment between two others: a row that is the same
+// in both, or absent from both, must be so in r too. If the two are equal, r must equal them.
+func (r Rows) Between(before, after Rows) error {
+	var wrong []Row
+	for row, hash := range before {
+		later, stays := after[row]
+		got, found := r[row]
+		if stays && later == hash && (!found || got != hash) {
+			wrong = append(wrong, row)
+		}
+	}
+	for row := range r {
+		_, wasBefore := before[row]
+		_, isAfter := after[row]
+		if !wasBefore && !isAfter {
+			wrong = append(wrong, row)
+		}
+	}
+
+	if len(wrong) == 0 {
+		return nil
+	}
+	return fmt.Errorf("%d of %d rows are missing, changed or new, such as %#v", len(wrong), len(before), wrong[0])
+}

@@ -1,0 +1,25 @@
+package roundtrip
+
+import "testing"
+
+func TestOnlyRowsThatChangedMeanwhileMayDiffer(t *testing.T) {
+	stable, changing, deleted, added := Row{Key: "a"}, Row{Key: "b"}, Row{Key: "c"}, Row{Key: "d"}
+	before := Rows{stable: 1, changing: 1, deleted: 1}
+	after := Rows{stable: 1, changing: 3, added: 1}
+
+	for name, test := range map[string]struct {
+		rows  Rows
+		wrong bool
+	}{
+		"the earlier state":       {before, false},
+		"the later state":         {after, false},
+		"a state in between":      {Rows{stable: 1, changing: 2}, false},
+		"a stable row is missing": {Rows{changing: 1}, true},
+		"a stable row differs":    {Rows{stable: 2, changing: 1}, true},
+		"an unknown row":          {Rows{stable: 1, {Key: "e"}: 1}, true},
+	} {
+		if err := test.rows.Between(before, after); (err != nil) != test.wrong {
+			t.Errorf("%s: got error %v, want an error: %v", name, err, test.wrong)
+		}
+	}
+}
