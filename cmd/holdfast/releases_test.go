@@ -48,14 +48,28 @@ var samples = []struct{ writes, reads []string }{
 		[]string{"queue enqueue $name --type later --delay 24h", "queue enqueue $name --type now --payload 42"},
 		[]string{"queue tasks $name", "queue task $task_id", "queue timeline $task_id"},
 	},
+	{[]string{"counter add $name --delta 7"}, []string{"counter get $name"}},
+	{
+		[]string{"notify template put $name --channel in_app --body Hello", "notify send $name --user $name --at 24h"},
+		[]string{"notify template get $name", "notify status $job_id"},
+	},
+	{[]string{"file space put $name", "file put $name " + sampleFile("phrases.tsv")}, []string{"file list $name"}},
+	{[]string{"activity create $name", "activity import $name " + sampleFile("events.jsonl")}, []string{"activity get $name"}},
+	{
+		[]string{"metric class put $name --match heat --database $name", "metric push " + sampleFile("samples.txt") + " --database $name"},
+		[]string{"metric class list --database $name"},
+	},
+	{[]string{"suggest create $name", "suggest import $name " + sampleFile("phrases.tsv")}, []string{"suggest get $name"}},
 	{
 		[]string{"key create $name --grant admin:* --owner $name@example.com", "approval protect flag $name/prod/*"},
 		[]string{"key list", "approval protections", "audit list --kind config"},
 	},
 }
 
+func sampleFile(name string) string { return filepath.Join("testdata", "releases", "samples", name) }
+
 // volatile are the fields of answers that change with the port, or when a key or a session is used.
-var volatile = []string{"short_url", "last_used_at", "last_seen_at", "expires_at"}
+var volatile = []string{"short_url", "last_used_at", "last_seen_at", "expires_at", "url"}
 
 // recording is what a release answered about its data.
 type recording struct {
