@@ -147,7 +147,10 @@ func TestABackupHasOnlyRowsThatAnotherGroupCanUse(t *testing.T) {
 }
 
 func TestTheFormatsOfRestoresDoNotChange(t *testing.T) {
-	state := Restore{"id", 1, Loading, []uint8{3}, 4, true, []byte{5}, 6, 7, []uint8{8}}
+	state := Restore{"id", 1, Loading, []uint8{3}, 4, true, false, nil, []byte{5}, 6, 7, []uint8{8}}
 	l := Load{Attempt: 1, Number: 2, More: true, From: Origin{First: 300}, Rows: listRow("a", 1)}
 	fsmtest.GoldenFile(t, "restore.golden", fmt.Sprintf("%s\n%x\n", state.Append(nil), l.Call()))
+
+	perType := Restore{PerType: true, Restored: []RestoredType{{1, true, 2, []ObjectSource{{"folder", "bucket"}}}}}
+	fsmtest.GoldenFile(t, "restore-per-type.golden", fmt.Sprintf("%s\n", perType.Append(nil)))
 }

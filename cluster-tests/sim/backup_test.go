@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/admin/backup"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 	format "github.com/holdfastdb/holdfast/storage/backup"
 )
@@ -210,7 +211,7 @@ func TestAnEncryptedClusterGivesAPlainBackupOnlyOnRequest(t *testing.T) {
 
 func TestABackupIsRefusedDuringARestore(t *testing.T) {
 	withChain(t, false, func(t *testing.T, c *chain) {
-		api, q := restorepb.NewRestoreClient(c.sdk.Conn()), &restorepb.BeginRestoreRequest{BackupId: "old", Types: []string{"links"}}
+		api, q := restorepb.NewRestoreClient(c.sdk.Conn()), &restorepb.BeginRestoreRequest{BackupId: "old", Types: []string{"links"}, ClientLevel: fsm.Level}
 		for begin := time.Now(); ; time.Sleep(time.Second) { // leaders may still move
 			if _, err := api.BeginRestore(t.Context(), q); err == nil {
 				break

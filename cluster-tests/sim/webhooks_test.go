@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"net/http/httptest"
 	"net/url"
 	"slices"
 	"sync"
@@ -20,24 +19,29 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// receiver is a real HTTP server for webhooks. It refuses all requests until open is called.
+// receiver is an HTTP server for webhooks. It rejects all requests until open is called.
 type receiver struct {
-	url string
+	url   string
+	close func()
 
 	mu     sync.Mutex
 	isOpen bool
 	bodies []string
 }
 
-// newReceiver must be called outside of synctest.Test, because virtual time stands still while a goroutine of the test waits
-// for the real network. For the same reason, the receiver closes each connection after one request.
-func newReceiver(t *testing.T) *receiver {
-	r := &receiver{}
-	server := httptest.NewUnstartedServer(r)
-	server.Config.SetKeepAlivesEnabled(false)
-	server.Start()
-	t.Cleanup(server.Close)
-	r.url = server.URL
+// newReceiver starts a receiver in the simulated network. The caller must call close.
+func newReceiver(s restShop) *receiver {
+	host := s.net.Host(sinkIP)
+	r := &receiver{url: "http://" + host.Addr(httpPort)}
+	server := &http.Server{Handler: r, ReadHeaderTimeout: time.Minute}
+	listener := need(host.Listen(httpPort))(s.t)
+
+	var serving sync.WaitGroup
+	serving.Go(func() { _ = server.Serve(listener) })
+	r.close = func() {
+		_ = server.Close()
+		serving.Wait()
+	}
 	return r
 }
 
@@ -66,8 +70,10 @@ func (r *receiver) accepted() []string {
 }
 
 func TestFlagWebhooksSurviveTheLeaderOfTheCatalog(t *testing.T) {
-	audit := newReceiver(t)
 	withREST(t, func(ctx context.Context, s restShop) {
+		audit := newReceiver(s)
+		defer audit.close()
+
 		f := s.sdk.Flags("shop")
 		need(f.PutWebhook(ctx, &flags.PutWebhookRequest{Name: "audit", Url: audit.url}))(s.t)
 		for _, key := range []string{"a", "b"} {
@@ -93,8 +99,10 @@ func TestFlagWebhooksSurviveTheLeaderOfTheCatalog(t *testing.T) {
 
 func TestLogoutNoticesSurviveTheirLeader(t *testing.T) {
 	const issuer, users = "https://id.example.com", 20
-	wiki := newReceiver(t)
 	withREST(t, func(ctx context.Context, s restShop) {
+		wiki := newReceiver(s)
+		defer wiki.close()
+
 		logins := s.sdk.Sessions()
 		need(logins.PutReceiver(ctx, &sessions.PutReceiverRequest{Name: "wiki", Url: wiki.url, Protocol: "oidc", Issuer: issuer, Audience: "wiki"}))(s.t)
 		ended := make(map[string]string) // users by session

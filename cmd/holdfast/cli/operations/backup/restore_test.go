@@ -67,5 +67,5 @@ func TestResumeCancelsTheTasksThatWereDue(t *testing.T) {
 	}
 
 	target.CheckFormats(t, "backup take-over")
-	target.CheckExit(t, cli.ExitUsage, map[string]string{"backup resume --type=": "is empty", "backup resume --drop-due-before=": "use a duration"})
+	target.CheckExit(t, cli.ExitUsage, map[string]string{"backup resume --type=": "is empty", "backup resume --drop-due-before=soon": "use a duration"})
 }
