@@ -30,6 +30,8 @@ const maxStreams, healthStreams = 256, 8
 // other callers may share the connection through a proxy.
 const callerInterval = 90 * time.Second
 
+var errPublicConnections = fmt.Errorf("%w: this ticket or address has too many connections: close some of them", fsm.ErrOverloaded)
+
 var errStranger = fmt.Errorf("%w: too many requests without a credential from this address", fsm.ErrOverloaded)
 
 // strangerOf returns the connection of an HTTP request or a gRPC call if no credential was accepted on it yet, or nil.
@@ -51,34 +53,134 @@ func connectionOf(ctx context.Context) *connection {
 	return remote.connection
 }
 
-// trust records that the credential of a request was accepted. From now on, its connection counts towards the limit of
-// its Connections, and strangers cannot displace it. Callers without grants remain strangers, and so do anonymous ones
-// who may only look at the cluster. Other anonymous readers do once half of the limit is in use.
-func (s *Server) trust(ctx context.Context, p *access.Principal) {
+// trust records that the credential of a request was accepted. Clients without grants remain strangers, and so do anonymous ones
+// who may only look at the cluster. Other anonymous readers do once half of the limit is in use. It returns the error of
+// connection.trust.
+func (s *Server) trust(ctx context.Context, p *access.Principal) error {
 	c, isAnonymous := connectionOf(ctx), p.Name == access.AnonymousName
 	if c == nil || !slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return !isAnonymous || g.Area != access.Cluster }) {
-		return
+		return nil
 	}
-	if c.caller.Store(p); !c.uncounted.Load() {
-		return
+	if !isAnonymous {
+		return c.trust(p, p.Account())
 	}
+
+	if c.uncounted.Load() && p.ReadOnly() && c.all.isHalfFull() {
+		return nil
+	}
+	return c.trust(p, access.AccountOf(ctx))
+}
+
+// trust makes a connection, which may be nil, count towards the limit of its Connections, where strangers cannot displace it.
+//
+// A public account may find no room there. The connection then stays with the strangers. If it has left them already, or if the
+// listener has none, trust returns errPublicConnections.
+func (c *connection) trust(p *access.Principal, account access.Account) error {
+	if c == nil {
+		return nil
+	}
+	c.caller.Store(p)
+	if !account.Public && !c.uncounted.Load() && !c.isPublic.Load() {
+		return nil
+	}
+
 	l := c.all
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if isAnonymous && p.ReadOnly() && l.busy+l.idle.Len() >= l.working/2 {
-		return
+	switch {
+	case c.gone:
+		return nil
+	case !account.Public:
+		c.leavePublic()
+	case c.joinPublic(account.Name):
+	case c.uncounted.Load():
+		return nil
+	default:
+		return errPublicConnections
 	}
+	if !c.uncounted.Load() {
+		return nil
+	}
+
 	c.stranger.Trust()
-	if !c.uncounted.Swap(false) || c.gone {
-		return
-	}
-	if first := l.idle.Front(); first != nil && l.full() {
-		old, _ := first.Value.(*connection)
+	c.uncounted.Store(false)
+	if old := l.nextToClose(); old != nil && l.full() {
 		old.evict()
 	}
 	c.served = true
 	c.rest()
 	c.watchCaller(nil)
+	return nil
+}
+
+// joinPublic counts the connection against a public account, and reports whether there was room. The caller holds the
+// listener's mutex.
+func (c *connection) joinPublic(account string) bool {
+	l := c.all
+	if c.isPublic.Load() && c.account == account {
+		return true
+	}
+
+	// An account may have twice as many connections as it leaves free, and must not displace a client with a key.
+	free := l.maxPublic - l.public
+	if c.isPublic.Load() {
+		free++
+	}
+	if l.byAccount[account] >= 2*free || (c.uncounted.Load() && l.full()) {
+		victim := l.publicVictim(c, account)
+		if victim == nil {
+			return false
+		}
+		victim.evict()
+	}
+
+	c.leavePublic()
+	c.account = account
+	c.isPublic.Store(true)
+	l.public++
+	l.byAccount[account]++
+	return true
+}
+
+// leavePublic undoes joinPublic. The caller holds the listener's mutex.
+func (c *connection) leavePublic() {
+	if !c.isPublic.Swap(false) {
+		return
+	}
+
+	l := c.all
+	l.public--
+	l.byAccount[c.account]--
+	if l.byAccount[c.account] == 0 {
+		delete(l.byAccount, c.account)
+	}
+}
+
+// publicVictim returns the idle public connection that c may replace on behalf of an account, or nil. The caller holds the mutex.
+func (l *Connections) publicVictim(c *connection, account string) *connection {
+	var victim *connection
+	own := l.byAccount[account]
+	most := own
+
+	for e := l.idle.Front(); e != nil; e = e.Next() {
+		other, _ := e.Value.(*connection)
+		if other == c || !other.isPublic.Load() {
+			continue
+		}
+
+		// Closing a connection between two requests costs its client only a handshake.
+		isUnused := other.handlers.Load() == 0
+		if isUnused && (other.account == account || own < l.maxPublic/2) {
+			return other
+		}
+
+		// Otherwise the oldest stream or download of the largest account ends.
+		if n := l.byAccount[other.account]; n > most {
+			victim = other
+			most = n
+		}
+	}
+	return victim
 }
 
 // watchCaller closes the connection when two checks in a row find that its last credential has ended. The holder of a
@@ -120,9 +222,19 @@ func admitCall(ctx context.Context, info *tap.Info) (context.Context, error) {
 	return ctx, nil
 }
 
-// admitted applies the limits for strangers to HTTP requests.
-func admitted(next http.Handler) http.Handler {
+// admitted applies the limits for strangers to HTTP requests. It is the first handler of every listener, so it also replaces the
+// address of a trusted proxy by that of its client.
+func (s *Server) admitted(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if client, ok := s.forwardedClient(r); ok {
+			r = r.WithContext(r.Context()) // a handler must not change the request that it was given
+			r.RemoteAddr = client.String()
+		}
+		if c := connectionOf(r.Context()); c != nil {
+			c.handlers.Add(1)
+			defer c.handlers.Add(-1)
+		}
+
 		if len(r.Header) > maxHeaderNames {
 			w.Header().Set("Connection", "close")
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(serve.Invalidf("the request has more than %d headers", maxHeaderNames)))

@@ -116,7 +116,9 @@ func TestAConnectionEndsAfterItsLastCredential(t *testing.T) {
 		for range 3 { // each credential has ended for a while when the next one is shown
 			caller, end := access.Unrestricted("key:a"), time.Now().Add(time.Hour)
 			caller.Valid = func() bool { return time.Now().Before(end) }
-			s.trust(WithConnection(t.Context(), c), caller)
+			if err := s.trust(WithConnection(t.Context(), c), caller); err != nil {
+				t.Fatal(err)
+			}
 			time.Sleep(time.Hour + callerInterval - time.Second)
 		}
 		if _, err := begin(c.RemoteAddr()); err != nil || closed(client) {

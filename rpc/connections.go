@@ -40,21 +40,33 @@ var errConnections = fmt.Errorf("%w: the maximum number of connections is busy",
 // connection is busy while it has requests. The interceptors and handlers of this package count them.
 //
 // The connections of strangers on a strangers.Listener are limited there, and only count here after trust.
+// Those of public accounts have a lower limit together, and are closed before those of clients with a key.
 type Connections struct {
 	net.Listener
 	// working is the maximum number of busy connections.
 	working int
-	closed  chan struct{}
-	close   func() error
+	// maxPublic is the maximum number of connections, busy or idle, of all public accounts together.
+	maxPublic int
+	closed    chan struct{}
+	close     func() error
 
-	mu   sync.Mutex
-	idle list.List // of *connection; the first has been idle for longest
-	busy int
+	mu        sync.Mutex
+	idle      list.List // of *connection; the first has been idle for longest
+	busy      int
+	public    int
+	byAccount map[string]int // the connections of each public account
 }
 
-// Bound returns a listener with at most the given number of busy connections.
+// Bound returns a listener with at most the given number of busy connections. Public clients may use three quarters of them.
 func Bound(l net.Listener, working int) *Connections {
-	c := &Connections{Listener: l, working: working, closed: make(chan struct{})}
+	c := BoundPublic(l, working)
+	c.maxPublic = max(working*3/4, 1)
+	return c
+}
+
+// BoundPublic is like Bound, for a listener that serves only public clients. They may use all its connections.
+func BoundPublic(l net.Listener, working int) *Connections {
+	c := &Connections{Listener: l, working: working, maxPublic: working, closed: make(chan struct{}), byAccount: make(map[string]int)}
 	c.close = sync.OnceValue(c.shut)
 	return c
 }
@@ -94,11 +106,10 @@ func (l *Connections) admit(c *connection) (wait time.Duration, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.full() {
-		first := l.idle.Front()
-		if first == nil {
+		old := l.nextToClose()
+		if old == nil {
 			return 0, false
 		}
-		old, _ := first.Value.(*connection)
 		if age := time.Since(old.since); age < minIdle {
 			return minIdle - age, false
 		}
@@ -109,6 +120,32 @@ func (l *Connections) admit(c *connection) (wait time.Duration, ok bool) {
 }
 
 func (l *Connections) full() bool { return l.busy+l.idle.Len() >= l.working+healthReserve }
+
+func (l *Connections) isHalfFull() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.busy+l.idle.Len() >= l.working/2
+}
+
+// nextToClose returns the connection that has been idle for longest, or nil if all are busy. It spares clients with a key while
+// public clients have idle connections. The caller holds the mutex.
+func (l *Connections) nextToClose() *connection {
+	first := l.idle.Front()
+	if first == nil {
+		return nil
+	}
+
+	oldest, _ := first.Value.(*connection)
+	if oldest.caller.Load() == nil || l.public == 0 {
+		return oldest
+	}
+	for e := first; e != nil; e = e.Next() {
+		if c, _ := e.Value.(*connection); c.isPublic.Load() {
+			return c
+		}
+	}
+	return oldest
+}
 
 // Close implements net.Listener. It also closes connections that never had a request. Otherwise, a server that shuts
 // down would wait for their first one.
@@ -139,6 +176,10 @@ type connection struct {
 
 	stranger  *strangers.Conn
 	uncounted atomic.Bool // it still belongs to a stranger; changed with the listener's mutex
+
+	isPublic atomic.Bool  // its last request had a public account; changed with the listener's mutex
+	account  string       // the name of that account
+	handlers atomic.Int32 // HTTP requests in progress, including those that leave the connection idle
 
 	intake atomic.Pointer[intake]           // nil for HTTP
 	caller atomic.Pointer[access.Principal] // of the last credential that was accepted
@@ -178,6 +219,7 @@ func (c *connection) leave() {
 	if c.watch != nil {
 		c.watch.Stop()
 	}
+	c.leavePublic()
 	c.place, c.gone = nil, true
 }
 

@@ -1,13 +1,10 @@
 package rpc
 
 import (
+	"context"
 	"fmt"
-	"net"
 	"net/http"
-	"net/netip"
 	"strings"
-
-	"google.golang.org/grpc/peer"
 
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -27,7 +24,7 @@ func (s *Server) openConsole(env serve.Env, open *services) (err error) {
 	env.Table = open.table
 	env.API = serve.API(open.table)
 	open.console, err = s.options.Console(serve.ConsoleEnv{
-		Env: env, IdentifyRequest: s.identifyViewer, Trust: s.trust,
+		Env: env, IdentifyRequest: s.identifyViewer, Trust: s.trustViewer,
 	})
 	return err
 }
@@ -36,9 +33,15 @@ func (s *Server) openConsole(env serve.Env, open *services) (err error) {
 func (s *Server) identifyViewer(r *http.Request) (*http.Request, error) {
 	r, err := s.identifyRequest(r)
 	if err == nil {
-		budget.From(r.Context()).MoveTo(access.From(r.Context()).Share())
+		budget.From(r.Context()).MoveTo(access.AccountOf(r.Context()))
 	}
 	return r, err
+}
+
+// trustViewer is like identifyViewer, for a viewer who is known by a cookie.
+func (s *Server) trustViewer(ctx context.Context, p *access.Principal) {
+	budget.From(ctx).MoveTo(p.Account())
+	_ = s.trust(ctx, p) // fails only for public principals, which cannot log in
 }
 
 // withConsole serves the requests of the console, and sends all others to next.
@@ -51,8 +54,7 @@ func (s *Server) withConsole(next http.Handler) http.Handler {
 			next.ServeHTTP(w, r)
 			return
 		}
-		from, _ := netip.ParseAddrPort(r.RemoteAddr) // other networks than TCP have no address
-		r = r.WithContext(peer.NewContext(r.Context(), &peer.Peer{Addr: net.TCPAddrFromAddrPort(from)}))
+		r = r.WithContext(withPeer(r))
 		switch open := s.open.Load(); {
 		case open == nil:
 			w.Header().Set("Refresh", "2")

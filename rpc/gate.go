@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
+	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -97,6 +98,8 @@ func (s *Server) identifyCall(ctx context.Context) (context.Context, error) {
 	if err != nil {
 		return nil, serve.StatusOf(err)
 	}
+
+	ctx = s.withForwardedPeer(ctx)
 	var state *tls.ConnectionState
 	var from netip.AddrPort
 	if caller, ok := peer.FromContext(ctx); ok {
@@ -107,7 +110,7 @@ func (s *Server) identifyCall(ctx context.Context) (context.Context, error) {
 	}
 	p, err := s.Identify(ctx, credentialOf(token, state, from), s.options.Auth.GRPC)
 	if err == nil {
-		s.trust(ctx, p)
+		err = s.trust(ctx, p)
 	}
 	return access.With(ctx, p), serve.StatusOf(err)
 }
@@ -131,21 +134,64 @@ func (s *Server) identifyStream(service any, st grpc.ServerStream, info *grpc.St
 // identifyRequest adds the principal and its address to the context of an HTTP request. Requests from within the process
 // may already have a principal.
 func (s *Server) identifyRequest(r *http.Request) (*http.Request, error) {
-	from, _ := netip.ParseAddrPort(r.RemoteAddr) // other networks than TCP have no address
-	ctx := peer.NewContext(r.Context(), &peer.Peer{Addr: net.TCPAddrFromAddrPort(from)})
+	ctx := withPeer(r)
+	r = r.WithContext(ctx)
 	if access.From(ctx) != nil {
-		return r.WithContext(ctx), nil
+		return r, nil
 	}
 	token, err := tokenOf(r.Header["Authorization"], r.Header["X-Api-Key"])
 	if err != nil {
 		return r, err
 	}
-	p, err := s.Identify(ctx, credentialOf(token, r.TLS, from), s.options.Auth.HTTP)
+	p, err := s.Identify(ctx, credentialOf(token, r.TLS, clientOf(r)), s.options.Auth.HTTP)
 	if err != nil {
 		return r, err
 	}
-	s.trust(ctx, p)
-	return r.WithContext(access.With(ctx, p)), nil
+	return r.WithContext(access.With(ctx, p)), s.trust(ctx, p)
+}
+
+// forwardedClient returns the client that a trusted proxy names in a request. Its port is unknown, and so 0. It returns false if
+// the request did not come through such a proxy.
+func (s *Server) forwardedClient(r *http.Request) (netip.AddrPort, bool) {
+	if s.forwardedFor == nil || len(r.Header["X-Forwarded-For"]) == 0 {
+		return netip.AddrPort{}, false
+	}
+
+	client, ok := forwarded.Parse(s.forwardedFor(r))
+	direct, _ := forwarded.Parse(r.RemoteAddr)
+	return netip.AddrPortFrom(client, 0), ok && client != direct
+}
+
+// withForwardedPeer makes the client behind a trusted proxy the peer of a gRPC call. Server.admitted does the same for HTTP.
+func (s *Server) withForwardedPeer(ctx context.Context) context.Context {
+	direct, ok := peer.FromContext(ctx)
+	if !ok || s.forwardedFor == nil {
+		return ctx
+	}
+
+	header := http.Header{"X-Forwarded-For": metadata.ValueFromIncomingContext(ctx, "x-forwarded-for")}
+	client, ok := s.forwardedClient(&http.Request{RemoteAddr: direct.Addr.String(), Header: header})
+	if !ok {
+		return ctx
+	}
+
+	behind := *direct
+	behind.Addr = net.TCPAddrFromAddrPort(client)
+	if c := connectionOf(ctx); c != nil {
+		behind.Addr = remoteAddr{behind.Addr, c}
+	}
+	return peer.NewContext(ctx, &behind)
+}
+
+// clientOf returns the address of the client of a request. It is the zero value on other networks than TCP.
+func clientOf(r *http.Request) netip.AddrPort {
+	from, _ := netip.ParseAddrPort(r.RemoteAddr)
+	return netip.AddrPortFrom(from.Addr().Unmap(), from.Port())
+}
+
+// withPeer returns the context of an HTTP request, with the client's address in the place where gRPC calls have it.
+func withPeer(r *http.Request) context.Context {
+	return peer.NewContext(r.Context(), &peer.Peer{Addr: net.TCPAddrFromAddrPort(clientOf(r))})
 }
 
 // identified refuses requests without a principal, except those for public operations.

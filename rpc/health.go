@@ -17,6 +17,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -87,7 +88,7 @@ func (s *Server) registerHealth() {
 		handle := d.Methods[i].Handler
 		d.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 			// A small check needs no room, so that no caller can make the node look unhealthy.
-			claim := s.budget.Begin(healthShare)
+			claim := s.budget.Begin(access.Account{Name: healthShare})
 			defer claim.End()
 			return handle(srv, ctx, func(m any) error { return receive(budget.With(ctx, claim), decode, codec.Target{Message: m}) }, next)
 		}

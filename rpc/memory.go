@@ -38,11 +38,11 @@ func newBudget(memory int) *budget.Budget {
 	return budget.New(int64(cmp.Or(memory, defaultMemory))/2 + baseBudget)
 }
 
-// enter admits a request within the quota and the share of memory of its principal. Requests without a principal have one
-// share together. Unless there is an error, the caller must call leave and end the claim.
+// enter admits a request within the quota of its principal and the share of memory of its account. Unless there is an error, the
+// caller must call leave and end the claim.
 func (s *Server) enter(ctx context.Context) (_ *budget.Claim, leave func(), _ error) {
 	p := cmp.Or(access.From(ctx), new(access.Principal))
-	claim := s.budget.Begin(p.Share())
+	claim := s.budget.Begin(access.AccountOf(ctx))
 	leave = func() { p.Quota.Leave(1) }
 	if err := cmp.Or(p.Quota.Enter(1), claim.Try(requestMemory+headerMemory(ctx))); err != nil {
 		leave()
@@ -90,7 +90,11 @@ func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
 		}
 		defer leave()
 		defer claim.End()
-		r = r.WithContext(serve.WithAnswerCopies(budget.With(r.Context(), claim), copies))
+
+		w, r, detach := claim.Attach(w, r)
+		defer detach()
+
+		r = r.WithContext(serve.WithAnswerCopies(r.Context(), copies))
 		r.Body = &body{ReadCloser: cmp.Or[io.ReadCloser](r.Body, http.NoBody), ctx: r.Context()}
 		next.ServeHTTP(w, r)
 	})
@@ -182,6 +186,13 @@ func budgetMetrics(b *budget.Budget) []prometheus.Collector {
 			func(u budget.Usage) int64 { return u.Used }),
 		gauge("holdfast_request_memory_largest_share_bytes", "Estimated memory of the requests of the principal that uses most.",
 			func(u budget.Usage) int64 { return u.Largest }),
+		gauge("holdfast_public_request_memory_limit_bytes", "The part of the memory for requests that all public clients share.",
+			func(u budget.Usage) int64 { return u.PublicSize }),
+		gauge("holdfast_public_request_memory_bytes", "Estimated memory of the requests of public clients.",
+			func(u budget.Usage) int64 { return u.PublicUsed }),
+		prometheus.NewCounterFunc(prometheus.CounterOpts{
+			Name: "holdfast_public_requests_evicted_total", Help: "Requests of slow public clients that were ended to make room for others.",
+		}, func() float64 { return float64(b.Usage().Evicted) }),
 		prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: "holdfast_request_memory_refused_total", Help: "Requests and frames that were refused for lack of memory.",
 		}, func() float64 { return float64(b.Usage().Refused) }),

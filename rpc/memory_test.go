@@ -85,7 +85,7 @@ func withEcho(t *testing.T, test func(*testing.T, *budget.Budget, *grpc.ClientCo
 	synctest.Test(t, func(t *testing.T) {
 		b := newBudget(0)
 		echo := func(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-			claim, q := b.Begin("key:shop"), new(wrapperspb.BytesValue)
+			claim, q := b.Begin(access.Account{Name: "key:shop"}), new(wrapperspb.BytesValue)
 			claim.Add(1)
 			if err := receive(budget.With(ctx, claim), decode, codec.Target{Message: q}); err != nil {
 				claim.End()
@@ -144,7 +144,7 @@ func TestASlowRequestCountsAsALargeOneAndIsRefusedWithoutRoom(t *testing.T) {
 		if got := b.Usage().Used; got != maxRequest+1 {
 			t.Errorf("%d bytes are in use, want %d", got, maxRequest+1)
 		}
-		b.Begin("key:shop").Add(b.Usage().Size)
+		b.Begin(access.Account{Name: "key:shop"}).Add(b.Usage().Size)
 		if err := beginEcho(t, conn).RecvMsg(new(wrapperspb.BytesValue)); status.Code(err) != codes.ResourceExhausted {
 			t.Errorf("got %v, want RESOURCE_EXHAUSTED", err)
 		}
@@ -153,7 +153,7 @@ func TestASlowRequestCountsAsALargeOneAndIsRefusedWithoutRoom(t *testing.T) {
 
 func TestSmallAndEmptyAnswersEndTheirClaimsAtOnce(t *testing.T) {
 	withEcho(t, func(t *testing.T, b *budget.Budget, conn *grpc.ClientConn) {
-		b.Begin("key:other").Add(1)
+		b.Begin(access.Account{Name: "key:other"}).Add(1)
 		for _, size := range []int{0, 1, 1021, 1022, 5000} {
 			q, answer := wrapperspb.Bytes(make([]byte, size)), new(wrapperspb.BytesValue)
 			if err := conn.Invoke(t.Context(), "/test/Echo", q, answer); err != nil || len(answer.Value) != size {
@@ -171,7 +171,7 @@ func TestAnAnswerThatWasDroppedSilentlyEndsItsClaim(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBudget(0)
 		call := func() context.Context {
-			ctx, claim := withMarker(t.Context()), b.Begin("key:shop")
+			ctx, claim := withMarker(t.Context()), b.Begin(access.Account{Name: "key:shop"})
 			claim.Add(1)
 			endWhenGone(ctx, claim)
 			return ctx

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -81,12 +80,16 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 	c, _ := begin(addr)
 	if r.Method == http.MethodGet {
 		c.end()
-		claim := s.budget.Begin(access.From(r.Context()).Share())
+		claim := s.budget.Begin(access.AccountOf(r.Context()))
 		defer claim.End()
 		if err := claim.TryLasting(streamMemory + headerMemory(withHeaders(r.Context(), r.Header))); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 			return
 		}
+		w, r, detach := claim.Attach(w, r)
+		defer detach()
+		defer claim.Idle()()
+
 		ctx, cancel := context.WithCancel(r.Context())
 		defer cancel()
 		defer context.AfterFunc(s.httpStreams, cancel)()
@@ -105,9 +108,12 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 		writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 		return
 	}
-	claim := s.budget.Begin(caller.Share())
+
+	claim := s.budget.Begin(access.AccountOf(r.Context()))
 	defer claim.End()
-	open.protocol.ServeHTTP(w, r.WithContext(budget.With(r.Context(), claim)))
+	w, r, detach := claim.Attach(w, r)
+	defer detach()
+	open.protocol.ServeHTTP(w, r)
 }
 
 // waitOpen returns nil if the node does not open in time.

@@ -111,12 +111,16 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 	if open == nil {
 		return errStarting
 	}
+
+	r = r.WithContext(withPeer(r))
 	if route.Ticket && (!route.Optional || ticketOf(r) != "") {
 		p, err := open.table.Redeem(r.Context(), route.area, ticketOf(r))
 		if err != nil {
 			return err
 		}
-		s.trust(r.Context(), p)
+		if err := s.trust(r.Context(), p); err != nil {
+			return err
+		}
 		r = r.Clone(access.With(r.Context(), p))
 		query := r.URL.Query()
 		query.Del("ticket")

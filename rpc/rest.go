@@ -212,6 +212,9 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 	if s.Code() == codes.Unimplemented { // the path exists, but not with this method
 		p.Status = http.StatusMethodNotAllowed
 	}
+	if strings.Contains(s.Message(), errPublicConnections.Error()) { // or the rejected connection would keep its place
+		w.Header().Set("Connection", "close")
+	}
 	if p.Reason == serve.Unauthenticated.Reason {
 		challenge(w, r)
 	}

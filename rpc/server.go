@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/frames"
@@ -82,6 +83,8 @@ type Server struct {
 	closing        chan struct{} // closed when streams must end
 
 	local, anonymous *access.Principal
+	// forwardedFor returns the address of a client behind the trusted proxies. It is nil if there are none.
+	forwardedFor func(*http.Request) string
 }
 
 // services has the services of an open node.
@@ -107,7 +110,11 @@ const idleTime = 5 * time.Minute
 func New(o Options) *Server {
 	s := &Server{options: o, budget: newBudget(o.Memory), segments: make(segments), opened: make(chan struct{}), closing: make(chan struct{})}
 	s.httpStreams, s.EndHTTPStreams = context.WithCancel(context.Background())
-	s.local, s.anonymous = access.Unrestricted(access.LocalName), &access.Principal{Name: access.AnonymousName, Grants: o.Auth.Anonymous}
+	s.local = access.Unrestricted(access.LocalName)
+	s.anonymous = &access.Principal{Name: access.AnonymousName, Grants: o.Auth.Anonymous, Public: true}
+	if len(o.Web.TrustedProxies) > 0 {
+		s.forwardedFor = forwarded.XForwardedFor(o.Web.TrustedProxies...)
+	}
 	s.Starting("it is opening its data directory")
 	options := []grpc.ServerOption{
 		grpc.MaxRecvMsgSize(maxRequest), grpc.ForceServerCodecV2(codec.GRPC{}),
@@ -136,9 +143,9 @@ func New(o Options) *Server {
 	s.registerHealth()
 	s.routes, s.transfers = newPublicRoutes(o.Types), newTransfers(o.Types)
 	reflection.Register(s.GRPC)
-	s.HTTP = retriedIntakes(o.Types, admitted(s.forThisCluster(s.withRoutes(true, s.front()))))
-	s.Public = admitted(s.visit(true))
-	s.Routes = admitted(s.withRoutes(false, http.HandlerFunc(noRoute)))
+	s.HTTP = retriedIntakes(o.Types, s.admitted(s.forThisCluster(s.withRoutes(true, s.front()))))
+	s.Public = s.admitted(s.visit(true))
+	s.Routes = s.admitted(s.withRoutes(false, http.HandlerFunc(noRoute)))
 	return s
 }
 

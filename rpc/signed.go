@@ -4,15 +4,10 @@ import (
 	"bytes"
 	"context"
 	"io"
-	"net"
 	"net/http"
-	"net/netip"
 	"strings"
 	"sync"
 
-	"google.golang.org/grpc/peer"
-
-	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -31,7 +26,7 @@ func (s *Server) Signed(port *serve.SignedPort, required bool) http.Handler {
 		return port.Answer(local, w, r)
 	})))
 	identified := problems(func(w http.ResponseWriter, r *http.Request) error {
-		r, err := s.identifySigned(port, required, r)
+		r, err := s.identifySigned(port, required, w, r)
 		if err != nil {
 			answerBeforeBody(w, r)
 			return err
@@ -39,7 +34,7 @@ func (s *Server) Signed(port *serve.SignedPort, required bool) http.Handler {
 		busyHTTP(answer.ServeHTTP).ServeHTTP(w, r)
 		return nil
 	})
-	guarded := admitted(s.traced(s.options.Metrics.counted(http.MaxBytesHandler(newHosts(s.options.Hosts).only(identified), maxRequest))))
+	guarded := s.admitted(s.traced(s.options.Metrics.counted(http.MaxBytesHandler(newHosts(s.options.Hosts).only(identified), maxRequest))))
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		guarded.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), signedPortKey{}, port)))
 	})
@@ -47,16 +42,19 @@ func (s *Server) Signed(port *serve.SignedPort, required bool) http.Handler {
 
 // identifySigned is like identifyRequest. A signature covers the body, so that is read before the caller is known, but only for
 // an access key that exists.
-func (s *Server) identifySigned(port *serve.SignedPort, required bool, r *http.Request) (*http.Request, error) {
-	from, _ := netip.ParseAddrPort(r.RemoteAddr) // other networks than TCP have no address
-	r = r.WithContext(peer.NewContext(r.Context(), &peer.Peer{Addr: net.TCPAddrFromAddrPort(from)}))
-	claim := s.budget.Begin(lastShare(r.Context()))
+func (s *Server) identifySigned(port *serve.SignedPort, required bool, w http.ResponseWriter, r *http.Request) (*http.Request, error) {
+	r = r.WithContext(withPeer(r))
+	claim := s.budget.Begin(unverifiedAccount(r))
 	defer claim.End()
+
 	signature, err := port.Signature(r, sync.OnceValues(func() ([]byte, error) {
 		if c := connectionOf(r.Context()); c != nil && c.stranger != nil {
 			c.stranger.Allow(maxRequest)
 		}
-		text, err := io.ReadAll(&body{ReadCloser: r.Body, ctx: budget.With(r.Context(), claim)})
+
+		_, unverified, detach := claim.Attach(w, r)
+		defer detach()
+		text, err := io.ReadAll(&body{ReadCloser: unverified.Body, ctx: unverified.Context()})
 		r.Body = io.NopCloser(bytes.NewReader(text))
 		return text, err
 	}))
@@ -67,18 +65,24 @@ func (s *Server) identifySigned(port *serve.SignedPort, required bool, r *http.R
 	if signature != nil && !required && !strings.HasPrefix(signature.AccessKeyID, access.AccessKeyPrefix) {
 		signature = nil
 	}
-	p, err := s.Identify(r.Context(), access.Credential{Signature: signature, Addr: from.Addr().Unmap()}, required || signature != nil)
+	p, err := s.Identify(r.Context(), access.Credential{Signature: signature, Addr: clientOf(r).Addr()}, required || signature != nil)
 	if err != nil {
 		return r, err
 	}
-	s.trust(r.Context(), p)
-	return r.WithContext(access.With(r.Context(), p)), nil
+	return r.WithContext(access.With(r.Context(), p)), s.trust(r.Context(), p)
 }
 
-// lastShare returns the share of the last caller on the connection of a request. Strangers have one share together.
-func lastShare(ctx context.Context) string {
-	if c := connectionOf(ctx); c != nil && c.caller.Load() != nil {
-		return c.caller.Load().Share()
+// unverifiedAccount returns the account that is charged for a body until its signature is checked: that of the previous request
+// on the connection, or else that of the client's address.
+func unverifiedAccount(r *http.Request) access.Account {
+	c := connectionOf(r.Context())
+	if c == nil || c.caller.Load() == nil || c.caller.Load().Public {
+		return access.AccountOf(r.Context())
 	}
-	return ""
+
+	// The connection of a proxy carries the requests of many clients.
+	if r.RemoteAddr != c.RemoteAddr().String() {
+		return access.AccountOf(r.Context())
+	}
+	return c.caller.Load().Account()
 }

@@ -45,7 +45,7 @@ func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.St
 		}
 		sendUncompressed(ctx) // before the handler can send the headers
 	}
-	claim, needed := s.budget.Begin(access.From(ctx).Share()), streamMemory+headerMemory(ctx)
+	claim, needed := s.budget.Begin(access.AccountOf(ctx)), streamMemory+headerMemory(ctx)
 	if info.IsClientStream {
 		needed += streamWindow
 	}

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/peer"
 
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -51,9 +52,11 @@ func longPoll(ctx, caller context.Context, addr net.Addr, wait time.Duration) (c
 	stop := context.AfterFunc(caller, cancel)
 	remote, _ := addr.(remoteAddr)
 	remote.connection.end()
+	resume := budget.From(ctx).Idle()
 	return ctx, sync.OnceFunc(func() {
 		stop()
 		cancel()
+		resume()
 		remote.connection.resume()
 	})
 }

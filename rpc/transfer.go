@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -63,6 +62,10 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 		}
 		defer leave()
 		defer claim.End()
+
+		w, r, detach := claim.Attach(w, r)
+		defer detach()
+
 		t := &transfer{ResponseWriter: w, body: cmp.Or[io.ReadCloser](r.Body, http.NoBody), control: http.NewResponseController(w)}
 		if c := connectionOf(r.Context()); c != nil && !c.uncounted.Load() {
 			t.conn = c
@@ -71,9 +74,10 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 		ctx, end := serve.WhileValid(context.WithoutCancel(r.Context()))
 		defer end()
 		defer t.interruptAfter(ctx, s.httpStreams)()
-		ctx = serve.WithTrust(budget.With(r.Context(), claim), func(p *access.Principal) {
-			s.trust(r.Context(), p)
-			claim.MoveTo(p.Share())
+		request := r.Context()
+		ctx = serve.WithTrust(request, func(p *access.Principal) error {
+			claim.MoveTo(p.Account())
+			return connectionOf(request).trust(p, p.Account())
 		})
 		r = r.WithContext(ctx)
 		r.Body = t

@@ -85,6 +85,7 @@ func (p *Process) watch(g *guard, metrics *rpc.Metrics) {
 func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	port := servertls.Port{Optional: g.cfg.TLS.Optional, Refusal: useHTTPS}
 	places := min(max(files/4, 1), maxStrangers)
+	bound := rpc.Bound
 	isSigned := slices.ContainsFunc(g.cfg.Listeners, func(l serve.Listener) bool { return l.Name == name && l.Signed != nil })
 	switch {
 	case isSigned:
@@ -96,6 +97,7 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	case name == "http":
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "http/1.1")
 	default: // a serve.PublicPort
+		bound = rpc.BoundPublic
 		port.Config, port.Optional, places = g.certs.Public(), false, min(files, maxVisitors)
 		isForRoutes := func(l serve.Listener) bool { return l.Name == name && l.Public.Routes }
 		if slices.ContainsFunc(g.cfg.Listeners, isForRoutes) { // callers with a ticket or a write key need connections too
@@ -105,7 +107,7 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	if g.cfg.needsCredentials(l) {
 		l, files = g.limit(name, l, places), max(files-places, 1)
 	}
-	l = rpc.Bound(l, files)
+	l = bound(l, files)
 	if port.Config == nil || !g.cfg.Secures(name) {
 		return l
 	}

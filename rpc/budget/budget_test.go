@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
 const (
@@ -18,7 +19,7 @@ const (
 
 // fill reserves in steps for a principal until it is refused, and returns its claim with the total.
 func fill(b *Budget, principal string, step int64) (c *Claim, total int64) {
-	c = b.Begin(principal)
+	c = b.Begin(access.Account{Name: principal})
 	for c.Try(step) == nil {
 		total += step
 	}
@@ -46,7 +47,7 @@ func TestLargeReservationsLeaveRoomForSmallOnesOfTheSamePrincipal(t *testing.T) 
 
 func TestEachPrincipalGetsALittleOfABudgetThatIsUsedUp(t *testing.T) {
 	b := New(size)
-	b.Begin("shop").Add(2 * size)
+	b.Begin(access.Account{Name: "shop"}).Add(2 * size)
 	if _, got := fill(b, "bank", Small); got != floor {
 		t.Errorf("got %d bytes, want %d", got, floor)
 	}
@@ -58,7 +59,7 @@ func TestAReservationWaitsUntilThereIsRoom(t *testing.T) {
 		full, _ := fill(b, "shop", mib)
 		time.AfterFunc(time.Second, full.End)
 		begin := time.Now()
-		if err := b.Begin("shop").Reserve(t.Context(), mib); err != nil || time.Since(begin) != time.Second {
+		if err := b.Begin(access.Account{Name: "shop"}).Reserve(t.Context(), mib); err != nil || time.Since(begin) != time.Second {
 			t.Errorf("got %v after %v, want room after a second", err, time.Since(begin))
 		}
 		if got := b.Usage(); got.Used != mib || got.Largest != mib {
@@ -75,7 +76,7 @@ func TestOnlyFewReservationsWaitAndOnlyBriefly(t *testing.T) {
 		begin := time.Now()
 		for range maxWaiting + 1 {
 			go func() {
-				if err := b.Begin("shop").Reserve(t.Context(), mib); !errors.Is(err, fsm.ErrOverloaded) {
+				if err := b.Begin(access.Account{Name: "shop"}).Reserve(t.Context(), mib); !errors.Is(err, fsm.ErrOverloaded) {
 					t.Errorf("got %v, want fsm.ErrOverloaded", err)
 				}
 				waited <- time.Since(begin)
@@ -100,7 +101,7 @@ func TestClaimsThatAllNeedMoreTakeTurns(t *testing.T) {
 		b := New(size)
 		claims := make([]*Claim, 20)
 		for i := range claims { // all of them first, or an early one would still find room
-			claims[i] = b.Begin("shop")
+			claims[i] = b.Begin(access.Account{Name: "shop"})
 			claims[i].Add(5 * mib)
 		}
 		var all sync.WaitGroup
@@ -119,14 +120,14 @@ func TestClaimsThatAllNeedMoreTakeTurns(t *testing.T) {
 			})
 		}
 		all.Wait()
-		if b.used != 0 || len(b.shares) != 0 {
-			t.Errorf("%d bytes and %d shares are left, want none", b.used, len(b.shares))
+		if b.all.used != 0 || len(b.shares) != 0 {
+			t.Errorf("%d bytes and %d shares are left, want none", b.all.used, len(b.shares))
 		}
 	})
 }
 
 func TestARequestThatCanNeverFitIsInvalid(t *testing.T) {
-	err := New(size).Begin("shop").Reserve(t.Context(), size/2)
+	err := New(size).Begin(access.Account{Name: "shop"}).Reserve(t.Context(), size/2)
 	if refusal, ok := errors.AsType[*fsm.Error](err); !ok || refusal.Code != fsm.Invalid {
 		t.Errorf("got %v, want an error that does not invite a retry", err)
 	}
@@ -134,7 +135,7 @@ func TestARequestThatCanNeverFitIsInvalid(t *testing.T) {
 
 func TestAClaimThatHasEndedCountsNothing(t *testing.T) {
 	b := New(size)
-	c := b.Begin("shop")
+	c := b.Begin(access.Account{Name: "shop"})
 	c.Add(mib)
 	c.End()
 	c.Add(-mib)
@@ -147,19 +148,19 @@ func TestAClaimThatHasEndedCountsNothing(t *testing.T) {
 func TestIdleStreamsLeaveRoomForTheRequestsOfTheirPrincipal(t *testing.T) {
 	b := New(192 << 20)
 	var streams []*Claim
-	for c := b.Begin("shop"); c.TryLasting(32<<10) == nil; c = b.Begin("shop") {
+	for c := b.Begin(access.Account{Name: "shop"}); c.TryLasting(32<<10) == nil; c = b.Begin(access.Account{Name: "shop"}) {
 		streams = append(streams, c)
 	}
 	if len(streams) != 2048 {
 		t.Errorf("%d streams have fitted, want a third of the budget", len(streams))
 	}
-	if err := b.Begin("shop").Try(4 << 20); err != nil {
+	if err := b.Begin(access.Account{Name: "shop"}).Try(4 << 20); err != nil {
 		t.Errorf("a large request: %v", err)
 	}
 	for _, c := range streams {
 		c.End()
 	}
-	if err := b.Begin("shop").TryLasting(32 << 10); err != nil {
+	if err := b.Begin(access.Account{Name: "shop"}).TryLasting(32 << 10); err != nil {
 		t.Errorf("after the streams have ended: %v", err)
 	}
 }
@@ -167,23 +168,23 @@ func TestIdleStreamsLeaveRoomForTheRequestsOfTheirPrincipal(t *testing.T) {
 func TestTheStreamsOfOthersLeaveAPrincipalWithStreamsRoomForRequests(t *testing.T) {
 	b := New(192 << 20)
 	for _, principal := range []string{"shop", "a", "b", "c", "d", "e", "f", "g"} {
-		for b.Begin(principal).TryLasting(32<<10) == nil {
+		for b.Begin(access.Account{Name: principal}).TryLasting(32<<10) == nil {
 		}
 	}
-	if err := b.Begin("shop").Try(Small); err != nil {
+	if err := b.Begin(access.Account{Name: "shop"}).Try(Small); err != nil {
 		t.Errorf("a small request: %v", err)
 	}
-	if err := b.Begin("shop").Reserve(t.Context(), 8<<20); err != nil {
+	if err := b.Begin(access.Account{Name: "shop"}).Reserve(t.Context(), 8<<20); err != nil {
 		t.Errorf("a list: %v", err)
 	}
 }
 
 func TestAMovedClaimUsesTheOtherShare(t *testing.T) {
 	b := New(192 << 20)
-	viewer := b.Begin("")
-	b.Begin("").Add(96 << 20)
+	viewer := b.Begin(access.Account{Name: ""})
+	b.Begin(access.Account{Name: ""}).Add(96 << 20)
 	viewer.Add(100)
-	viewer.MoveTo("admin")
+	viewer.MoveTo(access.Account{Name: "admin"})
 	if err := viewer.Try(1 << 20); err != nil || b.Usage().Largest != 96<<20 {
 		t.Errorf("got %v and %+v, want room, and nothing left in the first share", err, b.Usage())
 	}

@@ -67,9 +67,43 @@ func (x *stream) reserveLists(ctx context.Context, w *work) (*budget.Claim, erro
 	if !slices.ContainsFunc(w.ops, func(o op) bool { return o.err == nil && o.of.IsList(o.method) }) {
 		return nil, nil
 	}
-	claim := x.s.budget.Begin(x.caller.Share())
+	claim := x.s.budget.Begin(x.account)
 	// The last list that is answered may begin just before the limit.
 	return claim, claim.Reserve(ctx, answerCopies*(fsm.MaxAnswerBytes+serve.MaxPageBytes))
+}
+
+// listPages limits the lists of a frame that are completed at the same time, because each of them can return a whole page.
+type listPages struct {
+	claim *budget.Claim
+	// reserved is the slot that reserveLists has paid for. The extra ones are used only while the budget has room for them.
+	reserved, extra chan struct{}
+}
+
+func newListPages(claim *budget.Claim) listPages {
+	const maxExtra = 3
+	return listPages{claim: claim, reserved: make(chan struct{}, 1), extra: make(chan struct{}, maxExtra)}
+}
+
+// take waits for a slot. It never waits for the budget, where frames that already hold memory would wait for each other.
+func (p listPages) take() (release func()) {
+	const pageMemory = answerCopies * serve.MaxPageBytes
+
+	select {
+	case p.reserved <- struct{}{}:
+		return func() { <-p.reserved }
+	case p.extra <- struct{}{}:
+	}
+
+	if p.claim.Try(pageMemory) == nil {
+		return func() {
+			p.claim.Add(-pageMemory)
+			<-p.extra
+		}
+	}
+
+	p.reserved <- struct{}{}
+	<-p.extra
+	return func() { <-p.reserved }
 }
 
 // reserveAnswer counts the memory for encoding the results of commands and of other queries. The caller must end the claim, which is nil if
@@ -82,7 +116,7 @@ func (x *stream) reserveAnswer(results []fsm.Result) (*budget.Claim, error) {
 	if size <= budget.Small {
 		return nil, nil
 	}
-	claim := x.s.budget.Begin(x.caller.Share())
+	claim := x.s.budget.Begin(x.account)
 	return claim, claim.Try(answerCopies * size)
 }
 

@@ -80,7 +80,7 @@ func TestFramesAreRefusedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 		s := newSDK(ctx, 1)
 		node := &leader{}
 		service := newServer(t, node)
-		others := service.budget.Begin(access.LocalName)
+		others := service.budget.Begin(access.Account{Name: access.LocalName})
 		others.Add(budgetSize/2 + 1)
 		go func() { _ = service.Frames(s) }()
 		q := asking(1)

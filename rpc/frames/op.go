@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/protobuf/proto"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -113,16 +115,38 @@ func (o *op) failure(ctx context.Context, d serve.Done, err error) error {
 	return err
 }
 
-// carry completes operations that take time or need other shards, several at a time, and adds their results.
-func (w *work) carry(ctx context.Context, which []int, results []*pb.OpResult) {
+var errFrameFull = fsm.Errorf(fsm.Exhausted, "%s", fsm.FrameFull)
+
+// carry completes operations that take time or need other shards, several at a time, and adds their results. These count
+// against the claim in ctx from the moment that they are built. The caller must have called reserveLists.
+//
+// As in a shard, reads fail with errFrameFull once the results have reached fsm.MaxAnswerBytes, and the SDK repeats them.
+func (w *work) carry(ctx context.Context, which []int, results []*pb.OpResult, isQuery bool) {
 	var running sync.WaitGroup
+	var size atomic.Int64
+	claim := budget.From(ctx)
 	slots := make(chan struct{}, maxElsewhere)
+	pages := newListPages(claim)
+
 	for _, i := range which {
+		o := &w.ops[i]
+		isList := o.of.IsList(o.method)
+
 		slots <- struct{}{}
 		running.Go(func() {
 			defer func() { <-slots }()
-			m, err := w.ops[i].batch.Complete(w.ops[i].request.Callers().Context(ctx), i, w.ops[i].done)
-			respond(results[i], m, w.ops[i].failure(ctx, w.ops[i].done, err))
+			if isList {
+				defer pages.take()()
+			}
+			if (isQuery || isList) && size.Load() >= fsm.MaxAnswerBytes {
+				fail(results[i], errFrameFull)
+				return
+			}
+
+			m, err := o.batch.Complete(o.request.Callers().Context(ctx), i, o.done)
+			respond(results[i], m, o.failure(ctx, o.done, err))
+			claim.Add(int64(len(results[i].Response)))
+			size.Add(int64(len(results[i].Response)))
 		})
 	}
 	running.Wait()

@@ -64,15 +64,16 @@ const (
 
 // stream is the stream of an SDK.
 type stream struct {
-	s      *Server
-	ctx    context.Context
-	caller *access.Principal
-	room   chan struct{} // one slot for each frame whose answer was not sent yet
-	work   sync.WaitGroup
-	mu     sync.Mutex
-	queue  []*reply
-	ended  bool
-	wake   chan struct{}
+	s       *Server
+	ctx     context.Context
+	caller  *access.Principal
+	account access.Account
+	room    chan struct{} // one slot for each frame whose answer was not sent yet
+	work    sync.WaitGroup
+	mu      sync.Mutex
+	queue   []*reply
+	ended   bool
+	wake    chan struct{}
 
 	memory atomic.Int64  // memory for its frames, in bytes
 	claim  *budget.Claim // has the same memory
@@ -83,8 +84,9 @@ type stream struct {
 }
 
 func newStream(ctx context.Context, s *Server) *stream {
+	account := access.AccountOf(ctx)
 	return &stream{
-		s: s, ctx: ctx, caller: access.From(ctx), claim: s.budget.Begin(access.From(ctx).Share()),
+		s: s, ctx: ctx, caller: access.From(ctx), account: account, claim: s.budget.Begin(account),
 		room: make(chan struct{}, maxFrames), wake: make(chan struct{}, 1), freed: make(chan struct{}, 1),
 	}
 }
@@ -415,9 +417,17 @@ func (x *stream) complete(q *pb.PackedFrame, w *work, r *reply, begin time.Time,
 			x.abandon(q, w, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
 			return
 		}
-		claim := x.s.budget.Begin(x.caller.Share())
+
+		lists, err := x.reserveLists(ctx, w)
+		defer lists.End()
+		if err != nil { // the shard has the results for the retry
+			x.abandon(q, w, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
+			return
+		}
+
+		claim := x.s.budget.Begin(x.account)
 		defer claim.End()
-		w.carry(budget.With(ctx, claim), elsewhere, r.Results)
+		w.carry(budget.With(ctx, claim), elsewhere, r.Results, false)
 		x.s.answered(q.Shard, w, r, begin)
 		x.answer(q, r)
 	}()
@@ -479,7 +489,11 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	r := x.s.replyOf(len(w.ops), answerBytes)
 	r.Id, r.Index, r.ShardTimeMs = q.Id, applied.Index, int64(applied.Time)
 	elsewhere := w.finish(x.ctx, r)
-	w.carry(ctx, elsewhere, r.Results)
+	if len(elsewhere) > 0 {
+		carried := x.s.budget.Begin(x.account)
+		defer carried.End()
+		w.carry(budget.With(ctx, carried), elsewhere, r.Results, true)
+	}
 	x.s.answered(q.Shard, w, r, begin)
 	if len(elsewhere) == 0 && !moved {
 		x.s.end(w)

@@ -190,7 +190,12 @@ func OwnerOf(n Node, p *access.Principal) uint64 {
 	if p == nil || p.Name == access.LocalName || p.Name == access.NodeName || !AllHaveLevel(n, fsm.SharesLevel) {
 		return 0
 	}
-	hash := sha256.Sum256([]byte(p.Share())) // a tenant must not find a name that has the share of another
+
+	share := p.Share()
+	if p.Public { // or each new ticket would get half of what is left
+		share = access.AnonymousName
+	}
+	hash := sha256.Sum256([]byte(share)) // a tenant must not find a name that has the share of another
 	return max(binary.LittleEndian.Uint64(hash[:]), 1)
 }
 

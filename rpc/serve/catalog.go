@@ -16,7 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
-// Address returns the address of the caller's connection, or "". Headers have no influence on it.
+// Address returns the address and port of the client, or "". Only a trusted proxy can name another client than itself, whose port
+// is then 0.
 func Address(ctx context.Context) string {
 	if p, ok := peer.FromContext(ctx); ok {
 		return p.Addr.String()

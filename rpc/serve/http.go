@@ -53,16 +53,18 @@ var surrogate = regexp.MustCompile(`(?i)\\ud[89a-f]`)
 type trustKey struct{}
 
 // WithTrust returns a context in which Trust calls f.
-func WithTrust(ctx context.Context, f func(*access.Principal)) context.Context {
+func WithTrust(ctx context.Context, f func(*access.Principal) error) context.Context {
 	return context.WithValue(ctx, trustKey{}, f)
 }
 
-// Trust is for a public operation in Type.Transfers that has accepted a request. It lifts the limits for strangers from the
-// connection, and counts the request against the share of p. It gives no rights.
-func Trust(ctx context.Context, p *access.Principal) {
-	if f, ok := ctx.Value(trustKey{}).(func(*access.Principal)); ok {
-		f(p)
+// Trust is for a public operation in Type.Transfers that has accepted a request. It lifts the limits for unauthenticated clients
+// from the connection, and charges the request to the account of p. It gives no rights. It returns an fsm.ErrOverloaded if the
+// account has too many connections.
+func Trust(ctx context.Context, p *access.Principal) error {
+	if f, ok := ctx.Value(trustKey{}).(func(*access.Principal) error); ok {
+		return f(p)
 	}
+	return nil
 }
 
 // CheckQuery refuses an HTTP request with other query parameters than the named ones, or with one of them twice.

@@ -27,6 +27,9 @@ type Principal struct {
 	Quota *Quota
 	// Details are set for the holder of a ticket. The data type of the ticket restricts the grants by them.
 	Details []string
+	// Public is set for a credential that anyone can obtain, such as a ticket, a write key or a share link, and for anonymous
+	// clients. See Account.
+	Public bool
 }
 
 // The names of principals without a credential.

@@ -45,37 +45,70 @@ func (c Cap) Check(caller Names, u Use) error {
 	return nil
 }
 
-// Places limits things that callers hold on one node for a while, such as long polls. A principal with a credential may
-// hold as many as it leaves free. It is safe for concurrent use.
+// Places limits things that clients hold on one node for a while, such as long polls. A principal with a credential may
+// hold as many as it leaves free. Public principals divide at most three quarters of the places by the same rule. It is safe for
+// concurrent use.
 type Places struct {
 	Max int64
+	// MaxPerPublic further limits each public credential, such as a ticket. 0 means no further limit.
+	MaxPerPublic int64
 
-	mu      sync.Mutex
-	used    int64
-	byShare map[string]int64
+	mu        sync.Mutex
+	used      int64
+	public    int64 // the part of used that public principals hold
+	byAccount map[access.Account]int64
 }
 
 // Take takes a place, if there is one for p. The caller must then call release.
 func (c *Places) Take(p *access.Principal) (release func(), ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	share, free := p.Share(), c.Max-c.used
-	if free <= 0 || (p.HasCredential() && c.byShare[share] >= free) {
+
+	if !c.hasRoomFor(p) {
 		return nil, false
 	}
-	if c.byShare == nil {
-		c.byShare = make(map[string]int64)
-	}
-	c.used++
-	c.byShare[share]++
+	c.add(p, 1)
 	return func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.used--
-		if c.byShare[share]--; c.byShare[share] == 0 {
-			delete(c.byShare, share)
-		}
+		c.add(p, -1)
 	}, true
+}
+
+func isPublic(p *access.Principal) bool { return p != nil && p.Public }
+
+func (c *Places) hasRoomFor(p *access.Principal) bool {
+	free := c.Max - c.used
+	if isPublic(p) {
+		free = min(free, c.Max-c.Max/4-c.public)
+	}
+
+	own := c.byAccount[p.Account()]
+	switch {
+	case free <= 0:
+		return false
+	case !p.HasCredential(): // it stands for many clients
+		return true
+	case isPublic(p) && c.MaxPerPublic > 0 && own >= c.MaxPerPublic:
+		return false
+	}
+	return own < free
+}
+
+func (c *Places) add(p *access.Principal, n int64) {
+	c.used += n
+	if isPublic(p) {
+		c.public += n
+	}
+
+	if c.byAccount == nil {
+		c.byAccount = make(map[access.Account]int64)
+	}
+	account := p.Account()
+	c.byAccount[account] += n
+	if c.byAccount[account] == 0 {
+		delete(c.byAccount, account)
+	}
 }
 
 // Used returns the number of places that are taken.

@@ -28,7 +28,7 @@ type Turns struct {
 }
 
 type turn struct {
-	// share is empty for callers without a credential, which cannot be told apart.
+	// share is empty for callers on a listener that needs no credential, which cannot be told apart.
 	share   string
 	granted chan struct{}
 }
@@ -51,7 +51,10 @@ func (t *Turns) Take(ctx context.Context) (release func(), _ error) {
 		return nil, errBusy
 	}
 	own := &turn{granted: make(chan struct{})}
-	if p.HasCredential() {
+	switch {
+	case p != nil && p.Public: // all public clients together get one half
+		own.share = access.AnonymousName
+	case p.HasCredential():
 		own.share = p.Share()
 	}
 	t.change(func() { t.waiting = append(t.waiting, own) })

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/collect"
@@ -45,6 +46,7 @@ type service struct {
 	env       serve.Env
 	projects  *project.Set
 	store     *store.Store
+	downloads *blobs.Downloads
 	collector *collect.Collector
 	asker     *question.Asker
 	waiting   tenant.Places
@@ -60,6 +62,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		return nil, err
 	}
 	s.collector, s.asker = collect.New(env, s.projects, s.store), question.New(env, s.store)
+	s.downloads = blobs.NewDownloads(s.store.Blobs, env.Memory)
 	duties := leader.Start(env, s.projects, s.store)
 	return &serve.Service{
 		Ops: s.ops(), Metrics: append(slices.Concat(s.collector.Metrics(), duties.Metrics()), s.store.Blobs.Metrics()),

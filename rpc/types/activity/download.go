@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/hex"
 	"fmt"
-	"io"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -16,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
-	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/ticket"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -67,7 +66,9 @@ func (s *service) download(w http.ResponseWriter, r *http.Request) error {
 	partition, _ := strconv.Atoi(t.Details[0])
 	size, _ := strconv.ParseInt(t.Details[1], 10, 64)
 	applied, _ := strconv.ParseUint(t.Details[2], 10, 64)
-	serve.Trust(ctx, &access.Principal{Name: "export:" + string(p.ID()), Grants: []access.Grant{{Role: access.Read, Area: Area, Pattern: p.Settings.Project}}})
+	if err := serve.Trust(ctx, &access.Principal{Name: "export:" + string(p.ID()), Public: true}); err != nil {
+		return err
+	}
 	blob := []byte(t.Name)
 	listed, err := store.Do[state.Listed](ctx, s.store, machine.OpFiles, &state.List{Partition: p.Partitions[partition], Only: [][]byte{blob}})
 	if err != nil {
@@ -81,12 +82,13 @@ func (s *service) download(w http.ResponseWriter, r *http.Request) error {
 }
 
 func (s *service) send(w http.ResponseWriter, r *http.Request, blob []byte, size int64) error {
-	const buffers = 2 << 20
-	ctx := r.Context()
-	if err := budget.From(ctx).Reserve(ctx, min(2*size, buffers)); err != nil {
+	download, err := s.downloads.Open(r.Context())
+	if err != nil {
 		return err
 	}
-	content := s.store.Blobs.Open(ctx, blob, size)
+	defer download.Close()
+
+	content := download.Section(blob, size)
 	// Once the answer has begun, an error can only cut it short.
 	switch _, err := content.ReadAt(make([]byte, 1), 0); {
 	case serve.CodeOf(err) == fsm.NotFound:
@@ -99,6 +101,6 @@ func (s *service) send(w http.ResponseWriter, r *http.Request, blob []byte, size
 	}
 	w.Header().Set("Content-Type", "application/vnd.apache.parquet")
 	w.Header().Set("Etag", `"`+hex.EncodeToString(blob)+`"`)
-	http.ServeContent(w, r, "", time.Time{}, io.NewSectionReader(content, 0, size))
+	blobs.ServeContent(w, r, time.Time{}, content)
 	return nil
 }

@@ -17,9 +17,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
 )
 
@@ -86,12 +86,16 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 		}
 	}
 	if access.From(ctx) == nil {
-		serve.Trust(ctx, secret.Visitor(f.Space, r.RemoteAddr))
+		if err := serve.Trust(ctx, access.Visitor(ctx)); err != nil {
+			return err
+		}
 	}
 	content, err := s.store.Open(ctx, f)
 	if err != nil {
 		return err
 	}
+	defer content.Close()
+
 	return send(w, r, f, content, caching)
 }
 
@@ -161,11 +165,15 @@ func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 	if err := obstacle(f, s.spaces.Of(f.Space)); err != nil {
 		return refuse(w, err)
 	}
-	serve.Trust(ctx, secret.Visitor(f.Space, r.RemoteAddr))
+	if err := serve.Trust(ctx, access.Visitor(ctx)); err != nil {
+		return err
+	}
 	content, err := s.store.Open(ctx, f)
 	if err != nil {
 		return err
 	}
+	defer content.Close()
+
 	if machine.ShareOf(f, shareID).MaxDownloads > 0 && r.Method != http.MethodHead {
 		// A download that cannot even begin must not count.
 		if _, err := content.Read(nil); err != nil && !errors.Is(err, io.EOF) {
@@ -212,7 +220,7 @@ func send(w http.ResponseWriter, r *http.Request, f *state.File, content *store.
 		"Etag": {`"` + hex.EncodeToString(f.Id) + `"`}, "Referrer-Policy": {"no-referrer"},
 		"X-Content-Type-Options": {"nosniff"}, "Content-Security-Policy": {"sandbox"},
 	}}
-	http.ServeContent(answer, r, "", time.UnixMilli(f.FinishedAt), content)
+	blobs.ServeContent(answer, r, time.UnixMilli(f.FinishedAt), content)
 	if err := content.Err(); err != nil && !answer.begun {
 		return err
 	}
@@ -277,6 +285,8 @@ func (s *service) thumbnail(ctx context.Context, q *pb.FileRequest) (*pb.FileThu
 	if err != nil {
 		return nil, err
 	}
+	defer content.Close()
+
 	jpeg, err := io.ReadAll(content)
 	return &pb.FileThumbnail{Jpeg: jpeg}, err
 }

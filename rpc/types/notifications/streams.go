@@ -28,6 +28,9 @@ const (
 	waitTopic  = "notifications.inbox"
 )
 
+// maxUserStreams limits the streams that the tickets of one user open on a node. A user needs one for each browser tab.
+const maxUserStreams = 32
+
 // streams serves the event streams of inboxes. Each waits for its next item with a long poll at the leader of its user.
 type streams struct {
 	node     serve.Node
@@ -39,7 +42,7 @@ type streams struct {
 }
 
 func newStreams(env serve.Env) *streams {
-	s := &streams{node: env.Node, draining: env.Draining, places: tenant.Places{Max: maxStreams}, waiters: make(map[string]map[chan struct{}]bool)}
+	s := &streams{node: env.Node, draining: env.Draining, places: tenant.Places{Max: maxStreams, MaxPerPublic: maxUserStreams}, waiters: make(map[string]map[chan struct{}]bool)}
 	env.Node.HandleLeader(waitTopic, s.waitAtLeader)
 	return s
 }
@@ -128,7 +131,8 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 	}
 	release, ok := s.places.Take(access.From(r.Context()))
 	if !ok {
-		return serve.Errorf(serve.Overloaded, "this node has too many streams of inboxes: connect to another one")
+		w.Header().Set("Connection", "close") // or the rejected connection would keep its place
+		return serve.Errorf(serve.Overloaded, "this node or this user has too many streams of inboxes: close some, or connect to another node")
 	}
 	defer release()
 	ctx, cancel := serve.LongPoll(r.Context(), streamTime)

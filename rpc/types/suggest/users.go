@@ -168,7 +168,7 @@ func (s *service) redeem(ctx context.Context, text string) (*access.Principal, e
 	// The name appears in the audit log, so it must not be the user's id.
 	hash := x.Hash(index.ForUser, t.Details[0])
 	grant := access.Grant{Role: access.Write, Area: Area, Pattern: t.Name}
-	return &access.Principal{Name: "ticket:" + hex.EncodeToString(hash[:8]), Grants: []access.Grant{grant}, Details: t.Details}, nil
+	return &access.Principal{Name: "ticket:" + hex.EncodeToString(hash[:8]), Grants: []access.Grant{grant}, Details: t.Details, Public: true}, nil
 }
 
 // holderOf returns the user of the caller's ticket, or "".

@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/netip"
 	"net/url"
 	"strconv"
 	"strings"
@@ -137,9 +136,11 @@ func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Projec
 		}
 		unpacked = maxBody
 	}
-	// Until the body has arrived, each address has a share of its own, so that slow senders only delay themselves.
-	if !c.projects.IsEmpty() {
-		serve.Trust(ctx, sender(r, netip.PrefixFrom(a.Address, min(a.Address.BitLen(), 64)).Masked().String()))
+	// The write key is the same for all visitors of a site, so a sender is known by its address.
+	if !c.projects.IsEmpty() && !isSmallFromBrowser(r) {
+		if err := serve.Trust(ctx, access.Visitor(ctx)); err != nil {
+			return nil, nil, err
+		}
 	}
 	body, err := readBody(r, unpacked)
 	if p != nil && errors.Is(err, errTooLarge) {
@@ -163,7 +164,6 @@ func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Projec
 	if request.IsTooLong() {
 		return nil, nil, errTooLarge
 	}
-	serve.Trust(ctx, sender(r, string(p.ID())))
 	return p, request, nil
 }
 
@@ -191,16 +191,11 @@ func (c *Collector) admit(ctx context.Context, key string) (*project.Project, er
 	return p, charge(p, nil)
 }
 
-// sender returns the principal for serve.Trust. Anyone may have a write key, so its connections count like anonymous readers.
-// Browsers with small bodies remain strangers, or their idle connections would leave no room for the batches of servers.
-func sender(r *http.Request, share string) *access.Principal {
+// isSmallFromBrowser reports whether a request can do with the limits for unauthenticated connections. Browsers stay within them,
+// or their idle connections would leave no room for the batches of servers.
+func isSmallFromBrowser(r *http.Request) bool {
 	const small = 32 << 10
-	p := &access.Principal{Name: access.AnonymousName, Founder: "sender:" + share}
-	isSmall := r.ContentLength >= 0 && r.ContentLength < small
-	if !isSmall || r.Header.Get("Origin") == "" {
-		p.Grants = []access.Grant{{Role: access.Read, Area: project.Area, Pattern: share}}
-	}
-	return p
+	return r.ContentLength >= 0 && r.ContentLength < small && r.Header.Get("Origin") != ""
 }
 
 // refuse chooses the status. Clients discard their events after 400, 401 and 413, and repeat them after 429 and 503.

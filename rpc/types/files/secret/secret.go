@@ -8,7 +8,6 @@ import (
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/hex"
-	"net/netip"
 	"strconv"
 	"strings"
 	"time"
@@ -145,7 +144,7 @@ func (s *Signer) Redeem(ctx context.Context, text string, epochOf func(ctx conte
 	}
 	// The name appears in the audit log, so it must not be the user's id.
 	name := "ticket:" + hex.EncodeToString(s.Derive("principal", t.Name, t.Details[0])[:8])
-	return &access.Principal{Name: name, Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}}, Details: t.Details}, nil
+	return &access.Principal{Name: name, Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}}, Details: t.Details, Public: true}, nil
 }
 
 func refuseTicket(reason error) error {
@@ -161,18 +160,8 @@ func HolderOf(p *access.Principal) Holder {
 	return Holder{p.Details[0], maxBytes}
 }
 
-// Guest returns the principal for serve.Trust when a secret URL was accepted. The guests of a user, or else of a space, have one
-// share of the node's memory.
+// Guest returns the principal for serve.Trust when the URL of an upload was accepted. The uploads of a user, or else of a space,
+// have one account.
 func Guest(space, owner string) *access.Principal {
-	return &access.Principal{Name: "guest:" + space + "\x00" + owner, Grants: []access.Grant{{Role: access.Read, Area: Area, Pattern: space}}}
-}
-
-// Visitor is like Guest, for a URL that anyone may have. Each address, or IPv6 network, has a share of its own in each space.
-func Visitor(space, remoteAddr string) *access.Principal {
-	from, _ := netip.ParseAddrPort(remoteAddr) // other networks than TCP have no address
-	ip := from.Addr().Unmap().WithZone("")
-	network := netip.PrefixFrom(ip, min(ip.BitLen(), 64)).Masked()
-	p := Guest(space, network.String())
-	p.Name, p.Founder = access.AnonymousName, p.Name // so the connection has no more rights than that of any anonymous reader
-	return p
+	return &access.Principal{Name: "guest:" + space + "\x00" + owner, Public: true}
 }

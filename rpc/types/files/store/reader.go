@@ -7,38 +7,35 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"github.com/holdfastdb/holdfast/fsm/blobs"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
-	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 )
-
-// maxAhead is the number of blocks that a Reader fetches at a time once it reads in sequence.
-const maxAhead = 8
 
 // Reader reads a finished file. It implements io.ReadSeeker.
 type Reader struct {
-	ctx   context.Context
-	store *Store
-	file  *state.File
-
-	offset int64
-	chunk  []byte // the verified bytes at the offset
-	ahead  int    // blocks
+	ctx      context.Context
+	store    *Store
+	file     *state.File
+	download *blobs.Download
+	offset   int64
 
 	page      *state.Page
 	pageStart int64
 	err       atomic.Pointer[error]
 }
 
-// Open returns a Reader. Its memory counts against the request of ctx until that ends.
+// Open returns a Reader, or the error of blobs.Downloads.Open. The caller must call Close.
 func (s *Store) Open(ctx context.Context, f *state.File) (*Reader, error) {
-	const copies = 2 // the answer of a query is encoded and decoded
-	if err := budget.From(ctx).Reserve(ctx, copies*min(f.Size, maxAhead*blobs.BlockSize)); err != nil {
+	download, err := s.downloads.Open(ctx)
+	if err != nil {
 		return nil, err
 	}
-	return &Reader{ctx: ctx, store: s, file: f, ahead: 1}, nil
+	return &Reader{ctx: ctx, store: s, file: f, download: download}, nil
 }
+
+// Close releases the bytes that were read ahead.
+func (r *Reader) Close() { r.download.Close() }
 
 // Err returns the error that has ended a Read, other than io.EOF. It may be called concurrently.
 func (r *Reader) Err() error {
@@ -59,7 +56,7 @@ func (r *Reader) Seek(offset int64, whence int) (int64, error) {
 	if offset < 0 {
 		return 0, errors.New("seek before the start of the file")
 	}
-	r.offset, r.chunk, r.ahead = offset, nil, 1
+	r.offset = offset
 	return offset, nil
 }
 
@@ -68,33 +65,31 @@ func (r *Reader) Read(p []byte) (int, error) {
 	if r.offset >= r.file.Size {
 		return 0, io.EOF
 	}
-	if len(r.chunk) == 0 {
-		if err := r.fetch(); err != nil {
-			r.err.Store(&err)
-			return 0, err
-		}
+
+	n, err := r.readPart(p)
+	if err != nil {
+		r.err.Store(&err)
+		return 0, err
 	}
-	n := copy(p, r.chunk)
-	r.chunk, r.offset = r.chunk[n:], r.offset+int64(n)
+
+	r.offset += int64(n)
 	r.store.bytes.WithLabelValues("out").Add(float64(n))
 	return n, nil
 }
 
-func (r *Reader) fetch() error {
+// readPart reads from the part that has the offset.
+func (r *Reader) readPart(p []byte) (int, error) {
 	part, within := r.locate()
 	if part == nil {
 		if err := r.loadPage(); err != nil {
-			return err
+			return 0, err
 		}
 		part, within = r.locate()
 	}
 	if part == nil {
-		return errGone
+		return 0, errGone
 	}
-	var err error
-	r.chunk, err = r.store.blobs.Read(r.ctx, part.Blob, within, r.ahead)
-	r.ahead = maxAhead
-	return err
+	return r.download.Read(p, part.Blob, within)
 }
 
 // locate returns the part with the offset and the position within it, or nil if the current page lacks it.

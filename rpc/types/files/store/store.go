@@ -27,11 +27,12 @@ const maxBuffers = 256 << 20
 
 // Store is safe for concurrent use.
 type Store struct {
-	node    serve.Node
-	blobs   *blobs.Store
-	spaces  *space.Set
-	quotas  quotas
-	buffers *semaphore.Weighted
+	node      serve.Node
+	blobs     *blobs.Store
+	downloads *blobs.Downloads
+	spaces    *space.Set
+	quotas    quotas
+	buffers   *semaphore.Weighted
 	// life ends with Close.
 	life  context.Context
 	close context.CancelFunc
@@ -44,6 +45,7 @@ type Store struct {
 func New(env serve.Env, bytes *blobs.Store, spaces *space.Set) *Store {
 	quarter := int64(cmp.Or(env.Memory, 4*maxBuffers) / 4)
 	s := &Store{node: env.Node, blobs: bytes, spaces: spaces, buffers: semaphore.NewWeighted(min(max(quarter, 2*maxPart), maxBuffers))}
+	s.downloads = blobs.NewDownloads(bytes, env.Memory)
 	s.life, s.close = context.WithCancel(context.Background())
 	s.bytes = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_files_bytes_total", Help: "Bytes of files that this node has stored (in) and sent (out).",

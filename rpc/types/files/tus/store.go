@@ -95,7 +95,9 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 		return nil, tusd.NewError("ERR_UPLOAD_REFUSED", "the file was refused: "+f.Reason, http.StatusGone)
 	}
 	if q.space == nil {
-		serve.Trust(q.ctx, secret.Guest(f.Space, f.Owner))
+		if err := serve.Trust(q.ctx, secret.Guest(f.Space, f.Owner)); err != nil {
+			return nil, errorOf(err)
+		}
 		q.describe(f)
 	} else {
 		q.loaded[token] = f

@@ -95,6 +95,7 @@ func (s *Signer) Redeem(ctx context.Context, text string) (*access.Principal, er
 		Name:   holderPrefix + hex.EncodeToString(mac.Sum(nil)[:8]),
 		Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}},
 		Valid:  func() bool { return time.Now().Before(t.Expires) },
+		Public: true,
 	}, nil
 }
 

@@ -1,0 +1,238 @@
+package budget
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"slices"
+	"time"
+)
+
+// A bound on the public pool protects clients with keys, but a few idle sockets could still hold that pool for minutes. So a
+// public request that finds no room evicts others that only wait for their clients, as a switch drops from its longest queue.
+
+const (
+	// A request body is stalled if fewer than minProgress bytes of it have arrived within stallTime.
+	stallTime   = 500 * time.Millisecond
+	minProgress = 4 << 10
+)
+
+// client is the state of an evictable request. The budget's mutex guards it.
+type client struct {
+	interrupt context.CancelFunc
+	// blocked is the number of writes and long polls in progress.
+	blocked int
+	// receiving is true from the first read of the body to the last.
+	receiving bool
+	// progressAt is when the body last made progress, and received is the number of bytes since then.
+	progressAt time.Time
+	received   int
+}
+
+func (cl *client) isStalled(now time.Time) bool {
+	return cl.receiving && now.Sub(cl.progressAt) >= stallTime
+}
+
+// makeRoom reports whether a claim may grow by n bytes. For a public claim, it evicts others if that is needed and allowed.
+func (b *Budget) makeRoom(c *Claim, n int64) bool {
+	if c.evicted {
+		return false
+	}
+
+	for !b.fits(c.share, n) {
+		victim := b.victimFor(c, n)
+		if victim == nil {
+			return false
+		}
+		b.evict(victim)
+	}
+	return true
+}
+
+// makeRoomFor repeats makeRoom for a reservation that still waits.
+func (b *Budget) makeRoomFor(w *waiter) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+
+	if slices.Contains(b.waiting, w) && b.makeRoom(w.claim, w.bytes) {
+		b.grant()
+	}
+}
+
+// victimFor returns the oldest claim that c may evict in the account that uses most, or nil.
+func (b *Budget) victimFor(c *Claim, n int64) *Claim {
+	if !c.share.account.Public {
+		return nil
+	}
+
+	var victim *Claim
+	now := time.Now()
+	for other := range b.evictable {
+		if !c.mayEvict(other, n, now) {
+			continue
+		}
+		if victim == nil || other.isEvictedBefore(victim) {
+			victim = other
+		}
+	}
+	return victim
+}
+
+func (c *Claim) isEvictedBefore(other *Claim) bool {
+	if c.share.used != other.share.used {
+		return c.share.used > other.share.used
+	}
+	return c.number < other.number
+}
+
+// mayEvict reports whether a claim that needs n more bytes may take them from another.
+func (c *Claim) mayEvict(other *Claim, n int64, now time.Time) bool {
+	switch {
+	case other == c, !other.share.account.Public:
+		return false
+	case !other.client.receiving && other.client.blocked == 0:
+		return false // it is being executed, so its memory would not be free at once
+	case other.share == c.share:
+		return other.client.isStalled(now)
+	case other.share.used >= c.share.used+n:
+		return true
+	}
+
+	// An account that uses much itself must not displace smaller ones.
+	return other.client.isStalled(now) && c.share.used <= floor
+}
+
+// evict interrupts a request. Its memory counts as free at once, because its handler only has to return.
+func (b *Budget) evict(c *Claim) {
+	c.add(-c.held)
+	c.addLasting(-c.lasting)
+	c.evicted = true
+	delete(b.evictable, c)
+	b.evicted++
+	c.client.interrupt()
+
+	// A reservation of the claim may be waiting. Others stay in line, so that the room goes to the request that has made it.
+	for i, w := range slices.Backward(b.waiting) {
+		if w.claim == c {
+			b.remove(i)
+			w.err = ErrFull
+			close(w.done)
+		}
+	}
+}
+
+// Attach connects a claim with its HTTP request, and returns the writer and the request for the handler. The context of the
+// request has the claim. The caller must call detach before it returns to the HTTP server.
+//
+// While the claim is public, the request can be evicted whenever it waits for its client. Its context is then cancelled, and its
+// reads and writes fail with ErrFull.
+func (c *Claim) Attach(w http.ResponseWriter, r *http.Request) (_ http.ResponseWriter, _ *http.Request, detach func()) {
+	ctx := With(r.Context(), c)
+	if !c.Account().Public {
+		return w, r.WithContext(ctx), func() {}
+	}
+
+	// The budget's mutex is held during an eviction, so the deadlines are set in another goroutine.
+	ctx, cancel := context.WithCancel(ctx)
+	evicted, interrupt := context.WithCancel(context.Background())
+	interrupted := make(chan struct{})
+	stop := context.AfterFunc(evicted, func() {
+		defer close(interrupted)
+		control := http.NewResponseController(w)
+		_ = control.SetReadDeadline(time.Now()) // an error means that the connection has no deadlines
+		_ = control.SetWriteDeadline(time.Now())
+		cancel()
+	})
+
+	c.budget.mu.Lock()
+	c.client = &client{interrupt: interrupt}
+	c.budget.evictable[c] = struct{}{}
+	c.budget.mu.Unlock()
+
+	r = r.WithContext(ctx)
+	if r.Body != nil && r.Body != http.NoBody {
+		r.Body = evictableBody{r.Body, c}
+	}
+	return evictableWriter{w, c}, r, func() {
+		if !stop() {
+			<-interrupted
+		}
+		interrupt()
+		cancel()
+	}
+}
+
+// update calls f with the state of an evictable request. It returns ErrFull if the request was evicted.
+func (c *Claim) update(f func(*client)) error {
+	if !c.lock() {
+		return nil
+	}
+	defer c.budget.mu.Unlock()
+
+	if c.evicted {
+		return ErrFull
+	}
+	if c.client != nil {
+		f(c.client)
+	}
+	return nil
+}
+
+// Idle marks a long poll or a stream as waiting for its client until resume is called. A public request can be evicted meanwhile.
+func (c *Claim) Idle() (resume func()) {
+	// An evicted request learns of that through its context.
+	_ = c.update(func(cl *client) { cl.blocked++ })
+	return func() { _ = c.update(func(cl *client) { cl.blocked-- }) }
+}
+
+// evictableBody records the progress of a request body.
+type evictableBody struct {
+	io.ReadCloser
+	claim *Claim
+}
+
+// Read implements io.Reader.
+func (b evictableBody) Read(p []byte) (int, error) {
+	err := b.claim.update(func(cl *client) {
+		if !cl.receiving {
+			cl.receiving = true
+			cl.progressAt = time.Now()
+		}
+	})
+	if err != nil {
+		return 0, err
+	}
+
+	n, readErr := b.ReadCloser.Read(p)
+	err = b.claim.update(func(cl *client) {
+		cl.receiving = readErr == nil
+		cl.received += n
+		if cl.received >= minProgress {
+			cl.received = 0
+			cl.progressAt = time.Now()
+		}
+	})
+	if err != nil {
+		return n, err
+	}
+	return n, readErr
+}
+
+// evictableWriter records when a response waits for its client.
+type evictableWriter struct {
+	http.ResponseWriter
+	claim *Claim
+}
+
+// Write implements http.ResponseWriter.
+func (w evictableWriter) Write(p []byte) (int, error) {
+	if err := w.claim.update(func(cl *client) { cl.blocked++ }); err != nil {
+		return 0, err
+	}
+	defer w.claim.update(func(cl *client) { cl.blocked-- }) //nolint:errcheck // the next write reports an eviction
+
+	return w.ResponseWriter.Write(p)
+}
+
+// Unwrap is for http.ResponseController.
+func (w evictableWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
