@@ -15,6 +15,9 @@ func (o Op) Essential() Op {
 	return o
 }
 
+// IsEssential reports whether the command was marked by Essential.
+func (o Op) IsEssential() bool { return o.essential }
+
 // Bulk returns the command, marked as one by which callers store data in bulk. It is refused long before the disks are
 // nearly full, so that there is space left for checks and logins.
 func (o Op) Bulk() Op {

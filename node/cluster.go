@@ -159,10 +159,11 @@ func (n *Node) serveCatalogAt(ctx context.Context, _ string, request []byte) ([]
 
 // Status is what a node reports about itself.
 type Status struct {
-	NodeID   string
-	DiskFull bool // the disk is nearly full
-	DiskLow  bool `json:",omitempty"` // it has no space for bulk data
-	Groups   []shard.Status
+	NodeID    string
+	DiskFull  bool // the disk is nearly full
+	DiskLow   bool `json:",omitempty"` // it has no space for bulk data
+	DiskTight bool `json:",omitempty"` // it has no space for the writes of public clients
+	Groups    []shard.Status
 	// DiskSpare is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
 	DiskSpare *uint64 `json:",omitempty"`
 	// CertificateExpiry is the result of Config.CertificateExpiry.
@@ -198,7 +199,7 @@ func (n *Node) LocalStatus() Status {
 }
 
 func (n *Node) statusWithoutGroups() Status {
-	s := Status{NodeID: n.ID(), DiskFull: n.full.Load(), DiskLow: n.low.Load(), DiskSpare: n.spare.Load(), Version: n.cfg.Version}
+	s := Status{NodeID: n.ID(), DiskFull: n.full.Load(), DiskLow: n.low.Load(), DiskTight: n.tight.Load(), DiskSpare: n.spare.Load(), Version: n.cfg.Version}
 	s.SyncTime, s.ClockAhead, s.ClockDisputed = n.syncs.Usual(), -n.rightTimeAhead(), n.clockDisputed.Load()
 	s.Silent, s.Settings, s.DiskHangs = n.Silent(), n.cfg.Settings, n.diskPending() > diskStall
 	if n.cfg.CertificateExpiry != nil {

@@ -202,10 +202,12 @@ type Node struct {
 	level atomic.Int64
 
 	// full reports that the disk is nearly full; see space.go.
-	full  atomic.Bool
-	low   atomic.Bool            // it has no space for bulk data
-	spare atomic.Pointer[uint64] // see Status.DiskSpare
-	disk  diskSize               // at the start
+	full         atomic.Bool
+	low          atomic.Bool            // it has no space for bulk data
+	tight        atomic.Bool            // it has no space for the writes of public clients
+	publicPaused atomic.Bool            // some shard depends on such a disk
+	spare        atomic.Pointer[uint64] // see Status.DiskSpare
+	disk         diskSize               // at the start
 
 	ctx  context.Context
 	stop context.CancelFunc

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -99,7 +100,11 @@ func (w spaceWatch) look() time.Duration {
 }
 
 func (n *Node) spaceWatch() spaceWatch {
-	return spaceWatch{usage: n.measureSpace, onUsage: n.noteLowSpace, full: &n.full, log: n.log, handOver: n.beginHandOver, tell: n.announceSpace}
+	onUsage := func(u vfs.DiskUsage) {
+		n.noteLowSpace(u)
+		n.notePublicSpace(u)
+	}
+	return spaceWatch{usage: n.measureSpace, onUsage: onUsage, full: &n.full, log: n.log, handOver: n.beginHandOver, tell: n.announceSpace}
 }
 
 func (n *Node) announceSpace() {
@@ -123,6 +128,60 @@ func (n *Node) noteLowSpace(u vfs.DiskUsage) {
 		n.log.Warn("the disk is low on space: tasks, links and other bulk data may be refused", "free_bytes", u.AvailBytes)
 	}
 	n.announceSpace()
+}
+
+// publicReserve returns the free space in bytes that writes of public clients must leave. Anyone can send those, so they stop
+// while clients with a key still have a margin for bulk data: a twentieth of the disk, but between 1 and 16 reserves.
+func (d diskSize) publicReserve() uint64 {
+	margin := min(max(uint64(d)/20, d.reserve()), 16*d.reserve())
+	return 2*d.reserve() + margin
+}
+
+// notePublicSpace decides whether this disk, and with it the cluster, has space for the writes of public clients.
+func (n *Node) notePublicSpace(u vfs.DiskUsage) {
+	size := diskSize(u.TotalBytes)
+	needed := size.publicReserve()
+	if n.tight.Load() {
+		needed += size.reserve() / 8
+	}
+
+	// Older nodes would reject the signature of an announcement with this flag.
+	tight := u.AvailBytes < needed && n.level.Load() >= fsm.IsolationLevel
+	if n.tight.Swap(tight) != tight {
+		if tight {
+			n.log.Warn("the disk is filling up: writes without an API key may be rejected; delete data or add disk space",
+				"free_bytes", u.AvailBytes, "needed_bytes", needed)
+		}
+		n.announceSpace()
+	}
+
+	n.publicPaused.Store(n.anyShardIsTight())
+}
+
+// anyShardIsTight reports whether the majority of any shard depends on a disk without space for public writes.
+func (n *Node) anyShardIsTight() bool {
+	t := n.Topology()
+	if t == nil {
+		return false
+	}
+
+	diskOf := func(nodeID string) (alive, tight bool) {
+		if nodeID == n.ID() {
+			return true, n.tight.Load()
+		}
+		m, _ := n.gossip.Member(nodeID)
+		return m.Alive, m.Meta.Tight
+	}
+	return slices.ContainsFunc(t.Shards, func(s catalog.Shard) bool { return lacksSpace(s.Replicas, diskOf) })
+}
+
+// PublicWritesPaused reports whether the disks have too little space for new data from public clients. It applies to all shards,
+// because one request with events or samples is spread over them.
+func (n *Node) PublicWritesPaused() bool { return n.publicPaused.Load() }
+
+// Essential reports whether all calls are accepted while disks are nearly full; see fsm.Op.Essential.
+func (n *Node) Essential(calls []fsm.Call) bool {
+	return n.shardReg.Essential(&fsm.Frame{Calls: calls})
 }
 
 // noSpace reports whether a shard accepts only essential commands, as far as this node knows.
@@ -186,7 +245,7 @@ func (n *Node) reclaimLoop() {
 	var before map[uint32]uint64 // applied indexes one pause ago; followers may still need later entries
 	for pause := reclaimEvery; sleep.Jittered(n.ctx, pause) == nil; {
 		begin := time.Now()
-		if free, ok := n.DiskFree(); n.full.Load() || (ok && free < 2*n.disk.reserve()) {
+		if free, ok := n.DiskFree(); n.full.Load() || n.tight.Load() || (ok && free < 2*n.disk.reserve()) {
 			if err := n.reclaim(before); err != nil && n.ctx.Err() == nil {
 				n.log.Warn("could not free disk space", "error", err)
 			}

@@ -80,6 +80,10 @@ func isAnonymousPage(route publicRoute, r *http.Request) bool {
 func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
 	served := s.traced(s.options.Metrics.counted(notStored(s.limitBody(exactPaths(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
 		route, _ := s.routes.find(r)
+		r = r.WithContext(withPeer(r))
+		if isAPI && !route.Ticket {
+			r = s.chargeToKey(r)
+		}
 		if err := s.serveRoute(route, w, r); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 		}
@@ -93,6 +97,22 @@ func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
 		}
 		served.ServeHTTP(w, r)
 	})
+}
+
+// chargeToKey charges a request to the account of its API key, JWT or certificate, if it has a valid one although its route needs
+// none. Otherwise the uploads of SDKs, which go to secret URLs, would compete with public clients.
+func (s *Server) chargeToKey(r *http.Request) *http.Request {
+	token, _ := tokenOf(r.Header["Authorization"], r.Header["X-Api-Key"])
+	credential := credentialOf(token, r.TLS, clientOf(r))
+	if strings.HasPrefix(token, ticket.Prefix) || (token == "" && credential.Certificate == nil) {
+		return r
+	}
+
+	p, err := s.Identify(r.Context(), credential, true)
+	if err != nil || len(p.Grants) == 0 || s.trust(r.Context(), p) != nil {
+		return r
+	}
+	return r.WithContext(access.WithAccount(r.Context(), p.Account()))
 }
 
 func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Request) error {
@@ -111,8 +131,6 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 	if open == nil {
 		return errStarting
 	}
-
-	r = r.WithContext(withPeer(r))
 	if route.Ticket && (!route.Optional || ticketOf(r) != "") {
 		p, err := open.table.Redeem(r.Context(), route.area, ticketOf(r))
 		if err != nil {

@@ -76,6 +76,9 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 		defer t.interruptAfter(ctx, s.httpStreams)()
 		request := r.Context()
 		ctx = serve.WithTrust(request, func(p *access.Principal) error {
+			if !claim.Account().Public { // see chargeToKey
+				return nil
+			}
 			claim.MoveTo(p.Account())
 			return connectionOf(request).trust(p, p.Account())
 		})

@@ -26,6 +26,8 @@ import (
 type (
 	// Project has the settings of a project.
 	Project = pb.ActivityProject
+	// Usage has the stored bytes of a project, and its quota.
+	Usage = pb.ActivityUsage
 	// Question is a question of any kind.
 	Question = pb.ActivityQuestion
 	// Answer has the rows for the kind of its question.
@@ -103,6 +105,11 @@ func (a *Activity) Put(ctx context.Context, settings *Project) (*Project, error)
 		return conn.Call(ctx, a.c, conn.NotIdempotent, a.api.PutProject, q)
 	}
 	return conn.Call(ctx, a.c, conn.Idempotent, a.api.PutProject, q)
+}
+
+// Usage returns how many bytes the project stores, and its quota. A full project rejects imports with client.ErrExhausted.
+func (a *Activity) Usage(ctx context.Context) (*Usage, error) {
+	return conn.Call(ctx, a.c, conn.QuickRead, a.api.GetUsage, a.request())
 }
 
 // Get returns the settings of the project, with its write key.

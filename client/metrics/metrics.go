@@ -20,6 +20,8 @@ import (
 
 // The messages of the API. api/proto/holdfast/metrics describes their fields.
 type (
+	// Usage has the stored bytes of a database, and its quota.
+	Usage = pb.MetricUsage
 	// Answer has the series that a query has found, and its warnings.
 	Answer = pb.MetricAnswer
 	// Series has labels, and values with their times in milliseconds since 1970.
@@ -162,6 +164,18 @@ func (m *Metrics) Delete(ctx context.Context, metric string) error {
 // Fold does now what leaders do by themselves: it compresses and rolls up the samples of a metric, and applies its retention.
 func (m *Metrics) Fold(ctx context.Context, metric string) (*Sizes, error) {
 	return conn.LongCall(ctx, m.c, longestWork, conn.CostlyLasting, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
+}
+
+// SetQuota limits the bytes that the database stores; 0 means no limit. It creates the database if that does not exist. A full
+// database rejects samples with client.ErrExhausted.
+func (m *Metrics) SetQuota(ctx context.Context, bytes int64) error {
+	_, err := conn.Call(ctx, m.c, conn.Idempotent, m.api.PutDatabase, &pb.MetricDatabase{Database: m.database, QuotaBytes: &bytes})
+	return err
+}
+
+// Usage returns how many bytes the database stores, and its quota. It returns client.ErrNotFound if there is no such database.
+func (m *Metrics) Usage(ctx context.Context) (*Usage, error) {
+	return conn.Call(ctx, m.c, conn.QuickRead, m.api.GetUsage, m.all())
 }
 
 func (m *Metrics) all() *pb.MetricDatabaseRequest {

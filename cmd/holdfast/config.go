@@ -97,7 +97,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 			c.types = append(c.types, o)
 		}
 	}
-	f.Var(&c.trustedProxies, "trusted-proxies", "addresses or networks of the proxies whose X-Forwarded-For names a visitor")
+	f.Var(&c.trustedProxies, "trusted-proxies", "addresses or networks of the proxies whose X-Forwarded-For names the client")
 	f.StringVar(&c.geoip, "geoip", "", "MaxMind database (.mmdb) with the countries of visitors, for rules and statistics")
 	c.credentials.add(f)
 	serve.MustAgree(f, "oidc-issuer", "oidc-audience")

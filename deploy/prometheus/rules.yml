@@ -288,7 +288,7 @@ groups:
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastfiledamaged
 
   - alert: HoldfastActivityRefused
-    expr: sum by (job, reason) (increase(holdfast_activity_refused_batches_total{reason=~"rate|unavailable"}[5m])) > 0
+    expr: sum by (job, reason) (increase(holdfast_activity_refused_batches_total{reason=~"rate|quota|unavailable"}[5m])) > 0
     for: 10m
     labels: {severity: warning}
     annotations:

@@ -44,8 +44,8 @@ const TrashEvent = "T"
 
 // The prefixes are capital letters, which the tables of the owner must not use.
 var (
-	records = message.Table[state.Record, *state.Record]{Prefix: 'B'}   // id
-	trash   = message.Table[state.Nothing, *state.Nothing]{Prefix: 'T'} // see trashKey
+	records = message.Table[state.Record, *state.Record]{Prefix: 'B'}             // id
+	trash   = message.Table[state.PendingBytes, *state.PendingBytes]{Prefix: 'T'} // see trashKey
 )
 
 // blockPrefix begins the keys of blocks: id, index. They bypass the cache of rows, which they would only flush.
@@ -148,10 +148,14 @@ func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
 }
 
 // Drop deletes a kept blob once its readers have had time to finish. Its object then goes into the trash.
-func Drop(tx *fsm.Tx, id []byte) error {
+func Drop(tx *fsm.Tx, id []byte) error { return DropFor(tx, id, "") }
+
+// DropFor is like Drop, for a blob whose size the owner has passed to AddPending. That is undone when its bytes are gone.
+func DropFor(tx *fsm.Tx, id []byte, account string) error {
 	r, err := records.Borrow(tx, string(id))
 	if r.GetPhase() == state.Record_KEPT {
 		r.Phase = state.Record_DROPPED
+		r.Account = account
 		expire(tx, id, r, readersFor)
 	}
 	return err
@@ -175,24 +179,28 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 	if err != nil || r.GetUntil() == 0 || r.Until > int64(tx.Now()) {
 		return err
 	}
-	for index := range r.Blocks {
-		tx.Delete(blockKey(id, index))
+	if err := deleteRows(tx, id, r); err != nil {
+		return err
 	}
-	records.Delete(tx, string(id))
 	if r.InBucket {
 		object := &state.Object{Blob: id}
 		if r.WasKept {
 			object.Since = int64(tx.Now())
 		}
-		trash.Keep(tx, trashKey(object), &state.Nothing{})
+		trash.Keep(tx, trashKey(object), pendingOf(r))
 		tx.Emit([]byte(TrashEvent))
 	}
 	return nil
 }
 
 func forget(tx *fsm.Tx, q *state.Object) (*state.Nothing, error) {
+	object, err := trash.Borrow(tx, trashKey(q))
+	if err != nil {
+		return nil, err
+	}
+
 	trash.Delete(tx, trashKey(q))
-	return &state.Nothing{}, nil
+	return &state.Nothing{}, AddPending(tx, object.GetAccount(), -object.GetBytes())
 }
 
 func read(v *fsm.View, q *state.Read) (*state.Blocks, error) {
@@ -222,7 +230,7 @@ const trashPage = 64
 
 func listTrash(v *fsm.View, q *state.ReadTrash) (*state.Trash, error) {
 	found := &state.Trash{}
-	err := trash.Each(v, "", func(key string, _ *state.Nothing) bool {
+	err := trash.Each(v, "", func(key string, _ *state.PendingBytes) bool {
 		since := int64(binary.BigEndian.Uint64([]byte(key[:timeSize])))
 		wait := since + q.Age - int64(v.Now())
 		if since == 0 {

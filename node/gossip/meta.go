@@ -16,6 +16,7 @@ type Meta struct {
 	Key       string `json:"k"`           // public key, for nodes whose catalog does not contain it yet
 	Full      bool   `json:"f,omitempty"` // the disk is nearly full
 	Low       bool   `json:"l,omitempty"` // the disk has no space for bulk data; only from fsm.SharesLevel on
+	Tight     bool   `json:"t,omitempty"` // the disk has no space for public writes; only from fsm.IsolationLevel on
 	Signature []byte `json:"s,omitempty"` // set when it is sent
 }
 
@@ -24,6 +25,7 @@ type Meta struct {
 func (m Meta) fits() error {
 	m.ClusterID, m.Full, m.Signature = strings.Repeat("0", 50), true, make([]byte, ed25519.SignatureSize)
 	m.Low = true
+	m.Tight = true
 	b, err := json.Marshal(m)
 	if err == nil && len(b) > memberlist.MetaMaxSize {
 		err = fmt.Errorf("the address for other nodes is %d bytes too long: shorten it", len(b)-memberlist.MetaMaxSize)

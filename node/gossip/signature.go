@@ -26,6 +26,9 @@ func (m *Meta) text(nodeID string) []byte {
 	if m.Low { // otherwise the text is the same as in older versions
 		parts = append(parts, "low")
 	}
+	if m.Tight {
+		parts = append(parts, "tight")
+	}
 	return []byte(strings.Join(parts, "\n"))
 }
 

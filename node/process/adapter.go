@@ -32,12 +32,27 @@ func (a adapter) Replica(group uint32) (serve.Replica, bool) { return a.Group(gr
 
 // Do implements cluster.Node.
 func (a adapter) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+	if err := a.checkSpace(ctx, group, calls); err != nil {
+		return fsm.FrameOutcome{}, err
+	}
 	return serve.Router{Groups: a.Node}.Do(ctx, group, calls)
 }
 
 // Propose implements cluster.Node.
 func (a adapter) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+	if err := a.checkSpace(ctx, group, f.Calls); err != nil {
+		return fsm.FrameOutcome{}, err
+	}
 	return serve.Router{Groups: a.Node}.Propose(ctx, group, f)
+}
+
+// checkSpace applies serve.CheckPublicWrite to all commands that add data to a shard, whatever their data type.
+func (a adapter) checkSpace(ctx context.Context, group uint32, calls []fsm.Call) error {
+	err := serve.CheckPublicWrite(ctx, a)
+	if err == nil || group == serve.CatalogGroup || a.Essential(calls) {
+		return nil
+	}
+	return err
 }
 
 // Query implements cluster.Node.
@@ -67,6 +82,7 @@ func (a adapter) Statuses(ctx context.Context) map[string]cluster.NodeStatus {
 			DiskFull: s.DiskFull, DiskLow: s.DiskLow, DiskSpare: s.DiskSpare, CertificateExpiry: s.CertificateExpiry, Version: s.Version,
 			Replicas: replicaStatuses(s.Groups), ClockAhead: s.ClockAhead, ClockDisputed: s.ClockDisputed, Silent: s.Silent, DiskHangs: s.DiskHangs,
 		}
+		status.DiskTight = s.DiskTight
 		if latency.Slower(s.SyncTime, 0) {
 			status.SlowSync = s.SyncTime
 		}

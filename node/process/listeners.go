@@ -104,6 +104,9 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 			places = min(max(files/2, 1), maxVisitors)
 		}
 	}
+	if name != "grpc" && name != "peer" { // the others serve HTTP/1.1, which has no flow control of its own
+		l = limitUnsent(l)
+	}
 	if g.cfg.needsCredentials(l) {
 		l, files = g.limit(name, l, places), max(files-places, 1)
 	}

@@ -62,6 +62,11 @@ func (x *stream) prepare(w *work, i int, packed []byte, q *pb.PackedFrame) (call
 	if call, o.err = o.batch.Prepare(i, in.Method, in.Request, serve.Who{Frame: q, Index: i, Principal: x.caller}); o.err != nil {
 		return fsm.Noop()
 	}
+	if x.account.Public && !q.Query {
+		if o.err = o.of.CheckPublicWrite(x.ctx, call); o.err != nil {
+			return fsm.Noop()
+		}
+	}
 	return call
 }
 
@@ -118,9 +123,9 @@ func (o *op) failure(ctx context.Context, d serve.Done, err error) error {
 var errFrameFull = fsm.Errorf(fsm.Exhausted, "%s", fsm.FrameFull)
 
 // carry completes operations that take time or need other shards, several at a time, and adds their results. These count
-// against the claim in ctx from the moment that they are built. The caller must have called reserveLists.
+// against the claim in ctx from the moment that they are built. For a query, the caller must have called reserveLists.
 //
-// As in a shard, reads fail with errFrameFull once the results have reached fsm.MaxAnswerBytes, and the SDK repeats them.
+// As in a shard, queries fail with errFrameFull once the results have reached fsm.MaxAnswerBytes, and the SDK repeats them.
 func (w *work) carry(ctx context.Context, which []int, results []*pb.OpResult, isQuery bool) {
 	var running sync.WaitGroup
 	var size atomic.Int64
@@ -130,7 +135,7 @@ func (w *work) carry(ctx context.Context, which []int, results []*pb.OpResult, i
 
 	for _, i := range which {
 		o := &w.ops[i]
-		isList := o.of.IsList(o.method)
+		isList := isQuery && o.of.IsList(o.method)
 
 		slots <- struct{}{}
 		running.Go(func() {
@@ -138,7 +143,7 @@ func (w *work) carry(ctx context.Context, which []int, results []*pb.OpResult, i
 			if isList {
 				defer pages.take()()
 			}
-			if (isQuery || isList) && size.Load() >= fsm.MaxAnswerBytes {
+			if isQuery && size.Load() >= fsm.MaxAnswerBytes {
 				fail(results[i], errFrameFull)
 				return
 			}

@@ -417,14 +417,6 @@ func (x *stream) complete(q *pb.PackedFrame, w *work, r *reply, begin time.Time,
 			x.abandon(q, w, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
 			return
 		}
-
-		lists, err := x.reserveLists(ctx, w)
-		defer lists.End()
-		if err != nil { // the shard has the results for the retry
-			x.abandon(q, w, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
-			return
-		}
-
 		claim := x.s.budget.Begin(x.account)
 		defer claim.End()
 		w.carry(budget.With(ctx, claim), elsewhere, r.Results, false)

@@ -85,6 +85,10 @@ func (c *Collector[T]) Close() {
 
 // Append returns when all items are committed. After an error, any of them may have been stored.
 func (c *Collector[T]) Append(ctx context.Context, items []Item[T]) error {
+	if err := serve.CheckPublicWrite(ctx, c.node); err != nil {
+		return err
+	}
+
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	done := make(chan error, len(items))

@@ -4,12 +4,15 @@ package serve
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -44,6 +47,8 @@ type Node interface {
 	CatalogStatus() (complete, led bool)
 	// Topology returns the cluster's topology as known to this node, or nil if it is not known yet.
 	Topology() *catalog.Topology
+	// PublicWritesPaused reports whether the disks are too full for new data from public clients; see CheckPublicWrite.
+	PublicWritesPaused() bool
 	// CatchUp waits until Topology shows all splits of a group that took effect before the call.
 	CatchUp(ctx context.Context, group uint32) error
 	// Leader returns the node that leads a group.
@@ -105,6 +110,35 @@ func AwaitCatalog(ctx context.Context, n Node) error {
 func AllHaveLevel(n Node, level int) bool {
 	t := n.Topology()
 	return t != nil && t.Level() >= level
+}
+
+// IsPublic reports whether ctx belongs to the request of a client without a credential, or with one that anyone can obtain.
+func IsPublic(ctx context.Context) bool {
+	if p := access.From(ctx); p != nil {
+		return p.Public
+	}
+	return budget.From(ctx).Account().Public // the node's own work has no principal either, but also no claim
+}
+
+var errPublicWrite = fmt.Errorf("writes without an API key are paused: %w", fsm.ErrDiskFull)
+
+// CheckPublicWrite returns an fsm.ErrDiskFull if the client of ctx is public, and the remaining disk space is reserved for clients
+// with a key. Node.Do and Node.Propose apply it, so it is only needed where a command leaves the context of its request.
+func CheckPublicWrite(ctx context.Context, n Node) error {
+	if n.PublicWritesPaused() && IsPublic(ctx) {
+		return errPublicWrite
+	}
+	return nil
+}
+
+// CheckPublicWrite is like the function of that name, for a command of this data type in a frame. Essential commands pass.
+func (f *Operations) CheckPublicWrite(ctx context.Context, c fsm.Call) error {
+	err := CheckPublicWrite(ctx, f.table.node)
+	isEssential := func(op fsm.Op) bool { return op.Number == c.Op && op.IsEssential() }
+	if err == nil || c.Op == 0 || slices.ContainsFunc(f.state.Ops, isEssential) {
+		return nil
+	}
+	return err
 }
 
 // HasShard reports whether the shard exists.

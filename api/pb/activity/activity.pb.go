@@ -43,8 +43,10 @@ type ActivityProject struct {
 	NewWriteKey bool `protobuf:"varint,7,opt,name=new_write_key,json=newWriteKey,proto3" json:"new_write_key,omitempty"`
 	// Only in PutProject: empties drop_properties. In REST, an empty list has the same effect.
 	DropNoProperties bool `protobuf:"varint,8,opt,name=drop_no_properties,json=dropNoProperties,proto3" json:"drop_no_properties,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The most bytes that the project may store; 0 means no limit. A new project gets 20 GiB, or 1 TiB if the nodes have a bucket.
+	QuotaBytes    *int64 `protobuf:"varint,9,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ActivityProject) Reset() {
@@ -133,6 +135,13 @@ func (x *ActivityProject) GetDropNoProperties() bool {
 	return false
 }
 
+func (x *ActivityProject) GetQuotaBytes() int64 {
+	if x != nil && x.QuotaBytes != nil {
+		return *x.QuotaBytes
+	}
+	return 0
+}
+
 type ActivityRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Project       string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
@@ -177,6 +186,60 @@ func (x *ActivityRequest) GetProject() string {
 	return ""
 }
 
+type ActivityUsage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The size of its files and identity links. Events that are not in a file yet count with their uncompressed size.
+	UsedBytes int64 `protobuf:"varint,1,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
+	// 0 means no limit.
+	QuotaBytes    int64 `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ActivityUsage) Reset() {
+	*x = ActivityUsage{}
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ActivityUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ActivityUsage) ProtoMessage() {}
+
+func (x *ActivityUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ActivityUsage.ProtoReflect.Descriptor instead.
+func (*ActivityUsage) Descriptor() ([]byte, []int) {
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ActivityUsage) GetUsedBytes() int64 {
+	if x != nil {
+		return x.UsedBytes
+	}
+	return 0
+}
+
+func (x *ActivityUsage) GetQuotaBytes() int64 {
+	if x != nil {
+		return x.QuotaBytes
+	}
+	return 0
+}
+
 type DeletedActivityProject struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -185,7 +248,7 @@ type DeletedActivityProject struct {
 
 func (x *DeletedActivityProject) Reset() {
 	*x = DeletedActivityProject{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[2]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -197,7 +260,7 @@ func (x *DeletedActivityProject) String() string {
 func (*DeletedActivityProject) ProtoMessage() {}
 
 func (x *DeletedActivityProject) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[2]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -210,7 +273,7 @@ func (x *DeletedActivityProject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletedActivityProject.ProtoReflect.Descriptor instead.
 func (*DeletedActivityProject) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{2}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{3}
 }
 
 type ListActivityProjectsRequest struct {
@@ -225,7 +288,7 @@ type ListActivityProjectsRequest struct {
 
 func (x *ListActivityProjectsRequest) Reset() {
 	*x = ListActivityProjectsRequest{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[3]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -237,7 +300,7 @@ func (x *ListActivityProjectsRequest) String() string {
 func (*ListActivityProjectsRequest) ProtoMessage() {}
 
 func (x *ListActivityProjectsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[3]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -250,7 +313,7 @@ func (x *ListActivityProjectsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListActivityProjectsRequest.ProtoReflect.Descriptor instead.
 func (*ListActivityProjectsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ListActivityProjectsRequest) GetPageSize() uint32 {
@@ -278,7 +341,7 @@ type ListActivityProjectsResponse struct {
 
 func (x *ListActivityProjectsResponse) Reset() {
 	*x = ListActivityProjectsResponse{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[4]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -290,7 +353,7 @@ func (x *ListActivityProjectsResponse) String() string {
 func (*ListActivityProjectsResponse) ProtoMessage() {}
 
 func (x *ListActivityProjectsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[4]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -303,7 +366,7 @@ func (x *ListActivityProjectsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListActivityProjectsResponse.ProtoReflect.Descriptor instead.
 func (*ListActivityProjectsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ListActivityProjectsResponse) GetProjects() []*ActivityProject {
@@ -337,7 +400,7 @@ type ActivityImportRequest struct {
 
 func (x *ActivityImportRequest) Reset() {
 	*x = ActivityImportRequest{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[5]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -349,7 +412,7 @@ func (x *ActivityImportRequest) String() string {
 func (*ActivityImportRequest) ProtoMessage() {}
 
 func (x *ActivityImportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[5]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -362,7 +425,7 @@ func (x *ActivityImportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityImportRequest.ProtoReflect.Descriptor instead.
 func (*ActivityImportRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ActivityImportRequest) GetProject() string {
@@ -411,7 +474,7 @@ type ActivityImportResponse struct {
 
 func (x *ActivityImportResponse) Reset() {
 	*x = ActivityImportResponse{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[6]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -423,7 +486,7 @@ func (x *ActivityImportResponse) String() string {
 func (*ActivityImportResponse) ProtoMessage() {}
 
 func (x *ActivityImportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[6]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -436,7 +499,7 @@ func (x *ActivityImportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityImportResponse.ProtoReflect.Descriptor instead.
 func (*ActivityImportResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ActivityImportResponse) GetStored() uint32 {
@@ -464,7 +527,7 @@ type ActivityRejectedLine struct {
 
 func (x *ActivityRejectedLine) Reset() {
 	*x = ActivityRejectedLine{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[7]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -476,7 +539,7 @@ func (x *ActivityRejectedLine) String() string {
 func (*ActivityRejectedLine) ProtoMessage() {}
 
 func (x *ActivityRejectedLine) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[7]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -489,7 +552,7 @@ func (x *ActivityRejectedLine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityRejectedLine.ProtoReflect.Descriptor instead.
 func (*ActivityRejectedLine) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ActivityRejectedLine) GetIndex() uint32 {
@@ -521,7 +584,7 @@ type ActivityFilter struct {
 
 func (x *ActivityFilter) Reset() {
 	*x = ActivityFilter{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[8]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -533,7 +596,7 @@ func (x *ActivityFilter) String() string {
 func (*ActivityFilter) ProtoMessage() {}
 
 func (x *ActivityFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[8]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -546,7 +609,7 @@ func (x *ActivityFilter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityFilter.ProtoReflect.Descriptor instead.
 func (*ActivityFilter) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ActivityFilter) GetField() string {
@@ -582,7 +645,7 @@ type ActivityStep struct {
 
 func (x *ActivityStep) Reset() {
 	*x = ActivityStep{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[9]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -594,7 +657,7 @@ func (x *ActivityStep) String() string {
 func (*ActivityStep) ProtoMessage() {}
 
 func (x *ActivityStep) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[9]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -607,7 +670,7 @@ func (x *ActivityStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityStep.ProtoReflect.Descriptor instead.
 func (*ActivityStep) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ActivityStep) GetEvent() string {
@@ -669,7 +732,7 @@ type ActivityQuestion struct {
 
 func (x *ActivityQuestion) Reset() {
 	*x = ActivityQuestion{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[10]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -681,7 +744,7 @@ func (x *ActivityQuestion) String() string {
 func (*ActivityQuestion) ProtoMessage() {}
 
 func (x *ActivityQuestion) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[10]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -694,7 +757,7 @@ func (x *ActivityQuestion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityQuestion.ProtoReflect.Descriptor instead.
 func (*ActivityQuestion) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ActivityQuestion) GetProject() string {
@@ -859,7 +922,7 @@ type ActivityAnswer struct {
 
 func (x *ActivityAnswer) Reset() {
 	*x = ActivityAnswer{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[11]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -871,7 +934,7 @@ func (x *ActivityAnswer) String() string {
 func (*ActivityAnswer) ProtoMessage() {}
 
 func (x *ActivityAnswer) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[11]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -884,7 +947,7 @@ func (x *ActivityAnswer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityAnswer.ProtoReflect.Descriptor instead.
 func (*ActivityAnswer) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ActivityAnswer) GetKind() string {
@@ -951,7 +1014,7 @@ type ActivityTrendRow struct {
 
 func (x *ActivityTrendRow) Reset() {
 	*x = ActivityTrendRow{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[12]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -963,7 +1026,7 @@ func (x *ActivityTrendRow) String() string {
 func (*ActivityTrendRow) ProtoMessage() {}
 
 func (x *ActivityTrendRow) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[12]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -976,7 +1039,7 @@ func (x *ActivityTrendRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityTrendRow.ProtoReflect.Descriptor instead.
 func (*ActivityTrendRow) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ActivityTrendRow) GetTime() *timestamppb.Timestamp {
@@ -1032,7 +1095,7 @@ type ActivityFunnelRow struct {
 
 func (x *ActivityFunnelRow) Reset() {
 	*x = ActivityFunnelRow{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[13]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1044,7 +1107,7 @@ func (x *ActivityFunnelRow) String() string {
 func (*ActivityFunnelRow) ProtoMessage() {}
 
 func (x *ActivityFunnelRow) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[13]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1057,7 +1120,7 @@ func (x *ActivityFunnelRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityFunnelRow.ProtoReflect.Descriptor instead.
 func (*ActivityFunnelRow) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ActivityFunnelRow) GetGroup() string {
@@ -1085,7 +1148,7 @@ type ActivityPathRow struct {
 
 func (x *ActivityPathRow) Reset() {
 	*x = ActivityPathRow{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[14]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1097,7 +1160,7 @@ func (x *ActivityPathRow) String() string {
 func (*ActivityPathRow) ProtoMessage() {}
 
 func (x *ActivityPathRow) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[14]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1110,7 +1173,7 @@ func (x *ActivityPathRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityPathRow.ProtoReflect.Descriptor instead.
 func (*ActivityPathRow) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ActivityPathRow) GetPath() []string {
@@ -1142,7 +1205,7 @@ type ActivitySchemaRow struct {
 
 func (x *ActivitySchemaRow) Reset() {
 	*x = ActivitySchemaRow{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[15]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1154,7 +1217,7 @@ func (x *ActivitySchemaRow) String() string {
 func (*ActivitySchemaRow) ProtoMessage() {}
 
 func (x *ActivitySchemaRow) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[15]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1167,7 +1230,7 @@ func (x *ActivitySchemaRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivitySchemaRow.ProtoReflect.Descriptor instead.
 func (*ActivitySchemaRow) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ActivitySchemaRow) GetEvent() string {
@@ -1231,7 +1294,7 @@ type ActivityVariant struct {
 
 func (x *ActivityVariant) Reset() {
 	*x = ActivityVariant{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[16]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1243,7 +1306,7 @@ func (x *ActivityVariant) String() string {
 func (*ActivityVariant) ProtoMessage() {}
 
 func (x *ActivityVariant) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[16]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1256,7 +1319,7 @@ func (x *ActivityVariant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityVariant.ProtoReflect.Descriptor instead.
 func (*ActivityVariant) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ActivityVariant) GetName() string {
@@ -1342,7 +1405,7 @@ type ActivityEvent struct {
 
 func (x *ActivityEvent) Reset() {
 	*x = ActivityEvent{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[17]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1354,7 +1417,7 @@ func (x *ActivityEvent) String() string {
 func (*ActivityEvent) ProtoMessage() {}
 
 func (x *ActivityEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[17]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1367,7 +1430,7 @@ func (x *ActivityEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityEvent.ProtoReflect.Descriptor instead.
 func (*ActivityEvent) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ActivityEvent) GetMessageId() string {
@@ -1492,7 +1555,7 @@ type ActivityPersonRequest struct {
 
 func (x *ActivityPersonRequest) Reset() {
 	*x = ActivityPersonRequest{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[18]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1504,7 +1567,7 @@ func (x *ActivityPersonRequest) String() string {
 func (*ActivityPersonRequest) ProtoMessage() {}
 
 func (x *ActivityPersonRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[18]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1517,7 +1580,7 @@ func (x *ActivityPersonRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityPersonRequest.ProtoReflect.Descriptor instead.
 func (*ActivityPersonRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ActivityPersonRequest) GetProject() string {
@@ -1577,7 +1640,7 @@ type ActivityPerson struct {
 
 func (x *ActivityPerson) Reset() {
 	*x = ActivityPerson{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[19]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1589,7 +1652,7 @@ func (x *ActivityPerson) String() string {
 func (*ActivityPerson) ProtoMessage() {}
 
 func (x *ActivityPerson) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[19]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1602,7 +1665,7 @@ func (x *ActivityPerson) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityPerson.ProtoReflect.Descriptor instead.
 func (*ActivityPerson) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ActivityPerson) GetAnonymousIds() []string {
@@ -1646,7 +1709,7 @@ type EraseActivityPersonRequest struct {
 
 func (x *EraseActivityPersonRequest) Reset() {
 	*x = EraseActivityPersonRequest{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[20]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1658,7 +1721,7 @@ func (x *EraseActivityPersonRequest) String() string {
 func (*EraseActivityPersonRequest) ProtoMessage() {}
 
 func (x *EraseActivityPersonRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[20]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1671,7 +1734,7 @@ func (x *EraseActivityPersonRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EraseActivityPersonRequest.ProtoReflect.Descriptor instead.
 func (*EraseActivityPersonRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *EraseActivityPersonRequest) GetProject() string {
@@ -1705,7 +1768,7 @@ type ActivityDeletions struct {
 
 func (x *ActivityDeletions) Reset() {
 	*x = ActivityDeletions{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[21]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1717,7 +1780,7 @@ func (x *ActivityDeletions) String() string {
 func (*ActivityDeletions) ProtoMessage() {}
 
 func (x *ActivityDeletions) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[21]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1730,7 +1793,7 @@ func (x *ActivityDeletions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityDeletions.ProtoReflect.Descriptor instead.
 func (*ActivityDeletions) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ActivityDeletions) GetPending() uint32 {
@@ -1754,7 +1817,7 @@ type ActivityStreamRequest struct {
 
 func (x *ActivityStreamRequest) Reset() {
 	*x = ActivityStreamRequest{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[22]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1766,7 +1829,7 @@ func (x *ActivityStreamRequest) String() string {
 func (*ActivityStreamRequest) ProtoMessage() {}
 
 func (x *ActivityStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[22]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1779,7 +1842,7 @@ func (x *ActivityStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityStreamRequest.ProtoReflect.Descriptor instead.
 func (*ActivityStreamRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ActivityStreamRequest) GetProject() string {
@@ -1813,7 +1876,7 @@ type ActivityStreamResponse struct {
 
 func (x *ActivityStreamResponse) Reset() {
 	*x = ActivityStreamResponse{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[23]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1825,7 +1888,7 @@ func (x *ActivityStreamResponse) String() string {
 func (*ActivityStreamResponse) ProtoMessage() {}
 
 func (x *ActivityStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[23]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1838,7 +1901,7 @@ func (x *ActivityStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityStreamResponse.ProtoReflect.Descriptor instead.
 func (*ActivityStreamResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ActivityStreamResponse) GetEvents() []*ActivityEvent {
@@ -1864,7 +1927,7 @@ type ActivityRejections struct {
 
 func (x *ActivityRejections) Reset() {
 	*x = ActivityRejections{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[24]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1876,7 +1939,7 @@ func (x *ActivityRejections) String() string {
 func (*ActivityRejections) ProtoMessage() {}
 
 func (x *ActivityRejections) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[24]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1889,7 +1952,7 @@ func (x *ActivityRejections) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityRejections.ProtoReflect.Descriptor instead.
 func (*ActivityRejections) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ActivityRejections) GetEvents() []*ActivityRejection {
@@ -1910,7 +1973,7 @@ type ActivityRejection struct {
 
 func (x *ActivityRejection) Reset() {
 	*x = ActivityRejection{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[25]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1922,7 +1985,7 @@ func (x *ActivityRejection) String() string {
 func (*ActivityRejection) ProtoMessage() {}
 
 func (x *ActivityRejection) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[25]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1935,7 +1998,7 @@ func (x *ActivityRejection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityRejection.ProtoReflect.Descriptor instead.
 func (*ActivityRejection) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ActivityRejection) GetReceived() *timestamppb.Timestamp {
@@ -1970,7 +2033,7 @@ type ActivityExportRequest struct {
 
 func (x *ActivityExportRequest) Reset() {
 	*x = ActivityExportRequest{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[26]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1982,7 +2045,7 @@ func (x *ActivityExportRequest) String() string {
 func (*ActivityExportRequest) ProtoMessage() {}
 
 func (x *ActivityExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[26]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1995,7 +2058,7 @@ func (x *ActivityExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityExportRequest.ProtoReflect.Descriptor instead.
 func (*ActivityExportRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ActivityExportRequest) GetProject() string {
@@ -2029,7 +2092,7 @@ type ActivityExport struct {
 
 func (x *ActivityExport) Reset() {
 	*x = ActivityExport{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[27]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2041,7 +2104,7 @@ func (x *ActivityExport) String() string {
 func (*ActivityExport) ProtoMessage() {}
 
 func (x *ActivityExport) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[27]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2054,7 +2117,7 @@ func (x *ActivityExport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityExport.ProtoReflect.Descriptor instead.
 func (*ActivityExport) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ActivityExport) GetFiles() []*ActivityFile {
@@ -2075,7 +2138,7 @@ type ActivityFileRequest struct {
 
 func (x *ActivityFileRequest) Reset() {
 	*x = ActivityFileRequest{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2087,7 +2150,7 @@ func (x *ActivityFileRequest) String() string {
 func (*ActivityFileRequest) ProtoMessage() {}
 
 func (x *ActivityFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[28]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2100,7 +2163,7 @@ func (x *ActivityFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityFileRequest.ProtoReflect.Descriptor instead.
 func (*ActivityFileRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ActivityFileRequest) GetProject() string {
@@ -2133,7 +2196,7 @@ type ActivityFile struct {
 
 func (x *ActivityFile) Reset() {
 	*x = ActivityFile{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2145,7 +2208,7 @@ func (x *ActivityFile) String() string {
 func (*ActivityFile) ProtoMessage() {}
 
 func (x *ActivityFile) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[29]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2158,7 +2221,7 @@ func (x *ActivityFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityFile.ProtoReflect.Descriptor instead.
 func (*ActivityFile) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ActivityFile) GetName() string {
@@ -2212,7 +2275,7 @@ type StoredActivityProject struct {
 
 func (x *StoredActivityProject) Reset() {
 	*x = StoredActivityProject{}
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[30]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2224,7 +2287,7 @@ func (x *StoredActivityProject) String() string {
 func (*StoredActivityProject) ProtoMessage() {}
 
 func (x *StoredActivityProject) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[30]
+	mi := &file_holdfast_activity_v1_activity_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2237,7 +2300,7 @@ func (x *StoredActivityProject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredActivityProject.ProtoReflect.Descriptor instead.
 func (*StoredActivityProject) Descriptor() ([]byte, []int) {
-	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_activity_v1_activity_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StoredActivityProject) GetProject() *ActivityProject {
@@ -2272,7 +2335,7 @@ var File_holdfast_activity_v1_activity_proto protoreflect.FileDescriptor
 
 const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\n" +
-	"#holdfast/activity/v1/activity.proto\x12\x14holdfast.activity.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xec\x02\n" +
+	"#holdfast/activity/v1/activity.proto\x12\x14holdfast.activity.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xa8\x03\n" +
 	"\x0fActivityProject\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\aproject\x12$\n" +
 	"\n" +
@@ -2283,10 +2346,18 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\twrite_key\x18\x05 \x01(\tR\bwriteKey\x120\n" +
 	"\x11events_per_second\x18\x06 \x01(\rB\x04\x88\xc3$\x01R\x0feventsPerSecond\x12\"\n" +
 	"\rnew_write_key\x18\a \x01(\bR\vnewWriteKey\x12,\n" +
-	"\x12drop_no_properties\x18\b \x01(\bR\x10dropNoPropertiesB\x11\n" +
-	"\x0f_retention_days\"1\n" +
+	"\x12drop_no_properties\x18\b \x01(\bR\x10dropNoProperties\x12*\n" +
+	"\vquota_bytes\x18\t \x01(\x03B\x04\x88\xc3$\x01H\x01R\n" +
+	"quotaBytes\x88\x01\x01B\x11\n" +
+	"\x0f_retention_daysB\x0e\n" +
+	"\f_quota_bytes\"1\n" +
 	"\x0fActivityRequest\x12\x1e\n" +
-	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\aproject\"\x18\n" +
+	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\aproject\"O\n" +
+	"\rActivityUsage\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\x01 \x01(\x03R\tusedBytes\x12\x1f\n" +
+	"\vquota_bytes\x18\x02 \x01(\x03R\n" +
+	"quotaBytes\"\x18\n" +
 	"\x16DeletedActivityProject\"Y\n" +
 	"\x1bListActivityProjectsRequest\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
@@ -2457,12 +2528,13 @@ const file_holdfast_activity_v1_activity_proto_rawDesc = "" +
 	"\aproject\x18\x01 \x01(\v2%.holdfast.activity.v1.ActivityProjectR\aproject\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x16\n" +
 	"\x06secret\x18\x03 \x01(\fR\x06secret\x12\x1a\n" +
-	"\bdeleting\x18\x04 \x01(\bR\bdeleting2\xb8\x0e\n" +
+	"\bdeleting\x18\x04 \x01(\bR\bdeleting2\xbb\x0f\n" +
 	"\bActivity\x12\x81\x01\n" +
 	"\n" +
 	"PutProject\x12%.holdfast.activity.v1.ActivityProject\x1a%.holdfast.activity.v1.ActivityProject\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\x1a\x1a/api/v1/activity/{project}\x12~\n" +
 	"\n" +
-	"GetProject\x12%.holdfast.activity.v1.ActivityRequest\x1a%.holdfast.activity.v1.ActivityProject\"\"\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/activity/{project}\x12\x88\x01\n" +
+	"GetProject\x12%.holdfast.activity.v1.ActivityRequest\x1a%.holdfast.activity.v1.ActivityProject\"\"\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/activity/{project}\x12\x80\x01\n" +
+	"\bGetUsage\x12%.holdfast.activity.v1.ActivityRequest\x1a#.holdfast.activity.v1.ActivityUsage\"(\x82\xd3\xe4\x93\x02\"\x12 /api/v1/activity/{project}/usage\x12\x88\x01\n" +
 	"\rDeleteProject\x12%.holdfast.activity.v1.ActivityRequest\x1a,.holdfast.activity.v1.DeletedActivityProject\"\"\x82\xd3\xe4\x93\x02\x1c*\x1a/api/v1/activity/{project}\x12\x8f\x01\n" +
 	"\fListProjects\x121.holdfast.activity.v1.ListActivityProjectsRequest\x1a2.holdfast.activity.v1.ListActivityProjectsResponse\"\x18\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/activity\x12\x91\x01\n" +
 	"\x06Import\x12+.holdfast.activity.v1.ActivityImportRequest\x1a,.holdfast.activity.v1.ActivityImportResponse\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/activity/{project}/import\x12\x82\x01\n" +
@@ -2487,105 +2559,108 @@ func file_holdfast_activity_v1_activity_proto_rawDescGZIP() []byte {
 	return file_holdfast_activity_v1_activity_proto_rawDescData
 }
 
-var file_holdfast_activity_v1_activity_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_holdfast_activity_v1_activity_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_holdfast_activity_v1_activity_proto_goTypes = []any{
 	(*ActivityProject)(nil),              // 0: holdfast.activity.v1.ActivityProject
 	(*ActivityRequest)(nil),              // 1: holdfast.activity.v1.ActivityRequest
-	(*DeletedActivityProject)(nil),       // 2: holdfast.activity.v1.DeletedActivityProject
-	(*ListActivityProjectsRequest)(nil),  // 3: holdfast.activity.v1.ListActivityProjectsRequest
-	(*ListActivityProjectsResponse)(nil), // 4: holdfast.activity.v1.ListActivityProjectsResponse
-	(*ActivityImportRequest)(nil),        // 5: holdfast.activity.v1.ActivityImportRequest
-	(*ActivityImportResponse)(nil),       // 6: holdfast.activity.v1.ActivityImportResponse
-	(*ActivityRejectedLine)(nil),         // 7: holdfast.activity.v1.ActivityRejectedLine
-	(*ActivityFilter)(nil),               // 8: holdfast.activity.v1.ActivityFilter
-	(*ActivityStep)(nil),                 // 9: holdfast.activity.v1.ActivityStep
-	(*ActivityQuestion)(nil),             // 10: holdfast.activity.v1.ActivityQuestion
-	(*ActivityAnswer)(nil),               // 11: holdfast.activity.v1.ActivityAnswer
-	(*ActivityTrendRow)(nil),             // 12: holdfast.activity.v1.ActivityTrendRow
-	(*ActivityFunnelRow)(nil),            // 13: holdfast.activity.v1.ActivityFunnelRow
-	(*ActivityPathRow)(nil),              // 14: holdfast.activity.v1.ActivityPathRow
-	(*ActivitySchemaRow)(nil),            // 15: holdfast.activity.v1.ActivitySchemaRow
-	(*ActivityVariant)(nil),              // 16: holdfast.activity.v1.ActivityVariant
-	(*ActivityEvent)(nil),                // 17: holdfast.activity.v1.ActivityEvent
-	(*ActivityPersonRequest)(nil),        // 18: holdfast.activity.v1.ActivityPersonRequest
-	(*ActivityPerson)(nil),               // 19: holdfast.activity.v1.ActivityPerson
-	(*EraseActivityPersonRequest)(nil),   // 20: holdfast.activity.v1.EraseActivityPersonRequest
-	(*ActivityDeletions)(nil),            // 21: holdfast.activity.v1.ActivityDeletions
-	(*ActivityStreamRequest)(nil),        // 22: holdfast.activity.v1.ActivityStreamRequest
-	(*ActivityStreamResponse)(nil),       // 23: holdfast.activity.v1.ActivityStreamResponse
-	(*ActivityRejections)(nil),           // 24: holdfast.activity.v1.ActivityRejections
-	(*ActivityRejection)(nil),            // 25: holdfast.activity.v1.ActivityRejection
-	(*ActivityExportRequest)(nil),        // 26: holdfast.activity.v1.ActivityExportRequest
-	(*ActivityExport)(nil),               // 27: holdfast.activity.v1.ActivityExport
-	(*ActivityFileRequest)(nil),          // 28: holdfast.activity.v1.ActivityFileRequest
-	(*ActivityFile)(nil),                 // 29: holdfast.activity.v1.ActivityFile
-	(*StoredActivityProject)(nil),        // 30: holdfast.activity.v1.StoredActivityProject
-	nil,                                  // 31: holdfast.activity.v1.ActivityQuestion.WeightsEntry
-	(*timestamppb.Timestamp)(nil),        // 32: google.protobuf.Timestamp
-	(*structpb.Value)(nil),               // 33: google.protobuf.Value
+	(*ActivityUsage)(nil),                // 2: holdfast.activity.v1.ActivityUsage
+	(*DeletedActivityProject)(nil),       // 3: holdfast.activity.v1.DeletedActivityProject
+	(*ListActivityProjectsRequest)(nil),  // 4: holdfast.activity.v1.ListActivityProjectsRequest
+	(*ListActivityProjectsResponse)(nil), // 5: holdfast.activity.v1.ListActivityProjectsResponse
+	(*ActivityImportRequest)(nil),        // 6: holdfast.activity.v1.ActivityImportRequest
+	(*ActivityImportResponse)(nil),       // 7: holdfast.activity.v1.ActivityImportResponse
+	(*ActivityRejectedLine)(nil),         // 8: holdfast.activity.v1.ActivityRejectedLine
+	(*ActivityFilter)(nil),               // 9: holdfast.activity.v1.ActivityFilter
+	(*ActivityStep)(nil),                 // 10: holdfast.activity.v1.ActivityStep
+	(*ActivityQuestion)(nil),             // 11: holdfast.activity.v1.ActivityQuestion
+	(*ActivityAnswer)(nil),               // 12: holdfast.activity.v1.ActivityAnswer
+	(*ActivityTrendRow)(nil),             // 13: holdfast.activity.v1.ActivityTrendRow
+	(*ActivityFunnelRow)(nil),            // 14: holdfast.activity.v1.ActivityFunnelRow
+	(*ActivityPathRow)(nil),              // 15: holdfast.activity.v1.ActivityPathRow
+	(*ActivitySchemaRow)(nil),            // 16: holdfast.activity.v1.ActivitySchemaRow
+	(*ActivityVariant)(nil),              // 17: holdfast.activity.v1.ActivityVariant
+	(*ActivityEvent)(nil),                // 18: holdfast.activity.v1.ActivityEvent
+	(*ActivityPersonRequest)(nil),        // 19: holdfast.activity.v1.ActivityPersonRequest
+	(*ActivityPerson)(nil),               // 20: holdfast.activity.v1.ActivityPerson
+	(*EraseActivityPersonRequest)(nil),   // 21: holdfast.activity.v1.EraseActivityPersonRequest
+	(*ActivityDeletions)(nil),            // 22: holdfast.activity.v1.ActivityDeletions
+	(*ActivityStreamRequest)(nil),        // 23: holdfast.activity.v1.ActivityStreamRequest
+	(*ActivityStreamResponse)(nil),       // 24: holdfast.activity.v1.ActivityStreamResponse
+	(*ActivityRejections)(nil),           // 25: holdfast.activity.v1.ActivityRejections
+	(*ActivityRejection)(nil),            // 26: holdfast.activity.v1.ActivityRejection
+	(*ActivityExportRequest)(nil),        // 27: holdfast.activity.v1.ActivityExportRequest
+	(*ActivityExport)(nil),               // 28: holdfast.activity.v1.ActivityExport
+	(*ActivityFileRequest)(nil),          // 29: holdfast.activity.v1.ActivityFileRequest
+	(*ActivityFile)(nil),                 // 30: holdfast.activity.v1.ActivityFile
+	(*StoredActivityProject)(nil),        // 31: holdfast.activity.v1.StoredActivityProject
+	nil,                                  // 32: holdfast.activity.v1.ActivityQuestion.WeightsEntry
+	(*timestamppb.Timestamp)(nil),        // 33: google.protobuf.Timestamp
+	(*structpb.Value)(nil),               // 34: google.protobuf.Value
 }
 var file_holdfast_activity_v1_activity_proto_depIdxs = []int32{
 	0,  // 0: holdfast.activity.v1.ListActivityProjectsResponse.projects:type_name -> holdfast.activity.v1.ActivityProject
-	32, // 1: holdfast.activity.v1.ActivityImportRequest.time:type_name -> google.protobuf.Timestamp
-	7,  // 2: holdfast.activity.v1.ActivityImportResponse.rejected:type_name -> holdfast.activity.v1.ActivityRejectedLine
-	33, // 3: holdfast.activity.v1.ActivityFilter.value:type_name -> google.protobuf.Value
-	8,  // 4: holdfast.activity.v1.ActivityStep.filters:type_name -> holdfast.activity.v1.ActivityFilter
-	32, // 5: holdfast.activity.v1.ActivityQuestion.from:type_name -> google.protobuf.Timestamp
-	32, // 6: holdfast.activity.v1.ActivityQuestion.to:type_name -> google.protobuf.Timestamp
-	8,  // 7: holdfast.activity.v1.ActivityQuestion.filters:type_name -> holdfast.activity.v1.ActivityFilter
-	9,  // 8: holdfast.activity.v1.ActivityQuestion.steps:type_name -> holdfast.activity.v1.ActivityStep
-	9,  // 9: holdfast.activity.v1.ActivityQuestion.start:type_name -> holdfast.activity.v1.ActivityStep
-	9,  // 10: holdfast.activity.v1.ActivityQuestion.goal:type_name -> holdfast.activity.v1.ActivityStep
-	31, // 11: holdfast.activity.v1.ActivityQuestion.weights:type_name -> holdfast.activity.v1.ActivityQuestion.WeightsEntry
-	12, // 12: holdfast.activity.v1.ActivityAnswer.trend:type_name -> holdfast.activity.v1.ActivityTrendRow
-	13, // 13: holdfast.activity.v1.ActivityAnswer.funnel:type_name -> holdfast.activity.v1.ActivityFunnelRow
-	14, // 14: holdfast.activity.v1.ActivityAnswer.paths:type_name -> holdfast.activity.v1.ActivityPathRow
-	15, // 15: holdfast.activity.v1.ActivityAnswer.schema:type_name -> holdfast.activity.v1.ActivitySchemaRow
-	16, // 16: holdfast.activity.v1.ActivityAnswer.variants:type_name -> holdfast.activity.v1.ActivityVariant
-	32, // 17: holdfast.activity.v1.ActivityTrendRow.time:type_name -> google.protobuf.Timestamp
-	32, // 18: holdfast.activity.v1.ActivitySchemaRow.first_seen:type_name -> google.protobuf.Timestamp
-	32, // 19: holdfast.activity.v1.ActivitySchemaRow.last_seen:type_name -> google.protobuf.Timestamp
-	32, // 20: holdfast.activity.v1.ActivityEvent.time:type_name -> google.protobuf.Timestamp
-	32, // 21: holdfast.activity.v1.ActivityEvent.device_time:type_name -> google.protobuf.Timestamp
-	32, // 22: holdfast.activity.v1.ActivityEvent.received:type_name -> google.protobuf.Timestamp
-	32, // 23: holdfast.activity.v1.ActivityPersonRequest.from:type_name -> google.protobuf.Timestamp
-	32, // 24: holdfast.activity.v1.ActivityPersonRequest.to:type_name -> google.protobuf.Timestamp
-	17, // 25: holdfast.activity.v1.ActivityPerson.events:type_name -> holdfast.activity.v1.ActivityEvent
-	17, // 26: holdfast.activity.v1.ActivityStreamResponse.events:type_name -> holdfast.activity.v1.ActivityEvent
-	25, // 27: holdfast.activity.v1.ActivityRejections.events:type_name -> holdfast.activity.v1.ActivityRejection
-	32, // 28: holdfast.activity.v1.ActivityRejection.received:type_name -> google.protobuf.Timestamp
-	32, // 29: holdfast.activity.v1.ActivityExportRequest.from:type_name -> google.protobuf.Timestamp
-	32, // 30: holdfast.activity.v1.ActivityExportRequest.to:type_name -> google.protobuf.Timestamp
-	29, // 31: holdfast.activity.v1.ActivityExport.files:type_name -> holdfast.activity.v1.ActivityFile
+	33, // 1: holdfast.activity.v1.ActivityImportRequest.time:type_name -> google.protobuf.Timestamp
+	8,  // 2: holdfast.activity.v1.ActivityImportResponse.rejected:type_name -> holdfast.activity.v1.ActivityRejectedLine
+	34, // 3: holdfast.activity.v1.ActivityFilter.value:type_name -> google.protobuf.Value
+	9,  // 4: holdfast.activity.v1.ActivityStep.filters:type_name -> holdfast.activity.v1.ActivityFilter
+	33, // 5: holdfast.activity.v1.ActivityQuestion.from:type_name -> google.protobuf.Timestamp
+	33, // 6: holdfast.activity.v1.ActivityQuestion.to:type_name -> google.protobuf.Timestamp
+	9,  // 7: holdfast.activity.v1.ActivityQuestion.filters:type_name -> holdfast.activity.v1.ActivityFilter
+	10, // 8: holdfast.activity.v1.ActivityQuestion.steps:type_name -> holdfast.activity.v1.ActivityStep
+	10, // 9: holdfast.activity.v1.ActivityQuestion.start:type_name -> holdfast.activity.v1.ActivityStep
+	10, // 10: holdfast.activity.v1.ActivityQuestion.goal:type_name -> holdfast.activity.v1.ActivityStep
+	32, // 11: holdfast.activity.v1.ActivityQuestion.weights:type_name -> holdfast.activity.v1.ActivityQuestion.WeightsEntry
+	13, // 12: holdfast.activity.v1.ActivityAnswer.trend:type_name -> holdfast.activity.v1.ActivityTrendRow
+	14, // 13: holdfast.activity.v1.ActivityAnswer.funnel:type_name -> holdfast.activity.v1.ActivityFunnelRow
+	15, // 14: holdfast.activity.v1.ActivityAnswer.paths:type_name -> holdfast.activity.v1.ActivityPathRow
+	16, // 15: holdfast.activity.v1.ActivityAnswer.schema:type_name -> holdfast.activity.v1.ActivitySchemaRow
+	17, // 16: holdfast.activity.v1.ActivityAnswer.variants:type_name -> holdfast.activity.v1.ActivityVariant
+	33, // 17: holdfast.activity.v1.ActivityTrendRow.time:type_name -> google.protobuf.Timestamp
+	33, // 18: holdfast.activity.v1.ActivitySchemaRow.first_seen:type_name -> google.protobuf.Timestamp
+	33, // 19: holdfast.activity.v1.ActivitySchemaRow.last_seen:type_name -> google.protobuf.Timestamp
+	33, // 20: holdfast.activity.v1.ActivityEvent.time:type_name -> google.protobuf.Timestamp
+	33, // 21: holdfast.activity.v1.ActivityEvent.device_time:type_name -> google.protobuf.Timestamp
+	33, // 22: holdfast.activity.v1.ActivityEvent.received:type_name -> google.protobuf.Timestamp
+	33, // 23: holdfast.activity.v1.ActivityPersonRequest.from:type_name -> google.protobuf.Timestamp
+	33, // 24: holdfast.activity.v1.ActivityPersonRequest.to:type_name -> google.protobuf.Timestamp
+	18, // 25: holdfast.activity.v1.ActivityPerson.events:type_name -> holdfast.activity.v1.ActivityEvent
+	18, // 26: holdfast.activity.v1.ActivityStreamResponse.events:type_name -> holdfast.activity.v1.ActivityEvent
+	26, // 27: holdfast.activity.v1.ActivityRejections.events:type_name -> holdfast.activity.v1.ActivityRejection
+	33, // 28: holdfast.activity.v1.ActivityRejection.received:type_name -> google.protobuf.Timestamp
+	33, // 29: holdfast.activity.v1.ActivityExportRequest.from:type_name -> google.protobuf.Timestamp
+	33, // 30: holdfast.activity.v1.ActivityExportRequest.to:type_name -> google.protobuf.Timestamp
+	30, // 31: holdfast.activity.v1.ActivityExport.files:type_name -> holdfast.activity.v1.ActivityFile
 	0,  // 32: holdfast.activity.v1.StoredActivityProject.project:type_name -> holdfast.activity.v1.ActivityProject
 	0,  // 33: holdfast.activity.v1.Activity.PutProject:input_type -> holdfast.activity.v1.ActivityProject
 	1,  // 34: holdfast.activity.v1.Activity.GetProject:input_type -> holdfast.activity.v1.ActivityRequest
-	1,  // 35: holdfast.activity.v1.Activity.DeleteProject:input_type -> holdfast.activity.v1.ActivityRequest
-	3,  // 36: holdfast.activity.v1.Activity.ListProjects:input_type -> holdfast.activity.v1.ListActivityProjectsRequest
-	5,  // 37: holdfast.activity.v1.Activity.Import:input_type -> holdfast.activity.v1.ActivityImportRequest
-	10, // 38: holdfast.activity.v1.Activity.Query:input_type -> holdfast.activity.v1.ActivityQuestion
-	18, // 39: holdfast.activity.v1.Activity.GetPerson:input_type -> holdfast.activity.v1.ActivityPersonRequest
-	20, // 40: holdfast.activity.v1.Activity.ErasePerson:input_type -> holdfast.activity.v1.EraseActivityPersonRequest
-	1,  // 41: holdfast.activity.v1.Activity.GetDeletions:input_type -> holdfast.activity.v1.ActivityRequest
-	22, // 42: holdfast.activity.v1.Activity.Stream:input_type -> holdfast.activity.v1.ActivityStreamRequest
-	1,  // 43: holdfast.activity.v1.Activity.ListRejected:input_type -> holdfast.activity.v1.ActivityRequest
-	26, // 44: holdfast.activity.v1.Activity.Export:input_type -> holdfast.activity.v1.ActivityExportRequest
-	28, // 45: holdfast.activity.v1.Activity.DropFile:input_type -> holdfast.activity.v1.ActivityFileRequest
-	0,  // 46: holdfast.activity.v1.Activity.PutProject:output_type -> holdfast.activity.v1.ActivityProject
-	0,  // 47: holdfast.activity.v1.Activity.GetProject:output_type -> holdfast.activity.v1.ActivityProject
-	2,  // 48: holdfast.activity.v1.Activity.DeleteProject:output_type -> holdfast.activity.v1.DeletedActivityProject
-	4,  // 49: holdfast.activity.v1.Activity.ListProjects:output_type -> holdfast.activity.v1.ListActivityProjectsResponse
-	6,  // 50: holdfast.activity.v1.Activity.Import:output_type -> holdfast.activity.v1.ActivityImportResponse
-	11, // 51: holdfast.activity.v1.Activity.Query:output_type -> holdfast.activity.v1.ActivityAnswer
-	19, // 52: holdfast.activity.v1.Activity.GetPerson:output_type -> holdfast.activity.v1.ActivityPerson
-	21, // 53: holdfast.activity.v1.Activity.ErasePerson:output_type -> holdfast.activity.v1.ActivityDeletions
-	21, // 54: holdfast.activity.v1.Activity.GetDeletions:output_type -> holdfast.activity.v1.ActivityDeletions
-	23, // 55: holdfast.activity.v1.Activity.Stream:output_type -> holdfast.activity.v1.ActivityStreamResponse
-	24, // 56: holdfast.activity.v1.Activity.ListRejected:output_type -> holdfast.activity.v1.ActivityRejections
-	27, // 57: holdfast.activity.v1.Activity.Export:output_type -> holdfast.activity.v1.ActivityExport
-	29, // 58: holdfast.activity.v1.Activity.DropFile:output_type -> holdfast.activity.v1.ActivityFile
-	46, // [46:59] is the sub-list for method output_type
-	33, // [33:46] is the sub-list for method input_type
+	1,  // 35: holdfast.activity.v1.Activity.GetUsage:input_type -> holdfast.activity.v1.ActivityRequest
+	1,  // 36: holdfast.activity.v1.Activity.DeleteProject:input_type -> holdfast.activity.v1.ActivityRequest
+	4,  // 37: holdfast.activity.v1.Activity.ListProjects:input_type -> holdfast.activity.v1.ListActivityProjectsRequest
+	6,  // 38: holdfast.activity.v1.Activity.Import:input_type -> holdfast.activity.v1.ActivityImportRequest
+	11, // 39: holdfast.activity.v1.Activity.Query:input_type -> holdfast.activity.v1.ActivityQuestion
+	19, // 40: holdfast.activity.v1.Activity.GetPerson:input_type -> holdfast.activity.v1.ActivityPersonRequest
+	21, // 41: holdfast.activity.v1.Activity.ErasePerson:input_type -> holdfast.activity.v1.EraseActivityPersonRequest
+	1,  // 42: holdfast.activity.v1.Activity.GetDeletions:input_type -> holdfast.activity.v1.ActivityRequest
+	23, // 43: holdfast.activity.v1.Activity.Stream:input_type -> holdfast.activity.v1.ActivityStreamRequest
+	1,  // 44: holdfast.activity.v1.Activity.ListRejected:input_type -> holdfast.activity.v1.ActivityRequest
+	27, // 45: holdfast.activity.v1.Activity.Export:input_type -> holdfast.activity.v1.ActivityExportRequest
+	29, // 46: holdfast.activity.v1.Activity.DropFile:input_type -> holdfast.activity.v1.ActivityFileRequest
+	0,  // 47: holdfast.activity.v1.Activity.PutProject:output_type -> holdfast.activity.v1.ActivityProject
+	0,  // 48: holdfast.activity.v1.Activity.GetProject:output_type -> holdfast.activity.v1.ActivityProject
+	2,  // 49: holdfast.activity.v1.Activity.GetUsage:output_type -> holdfast.activity.v1.ActivityUsage
+	3,  // 50: holdfast.activity.v1.Activity.DeleteProject:output_type -> holdfast.activity.v1.DeletedActivityProject
+	5,  // 51: holdfast.activity.v1.Activity.ListProjects:output_type -> holdfast.activity.v1.ListActivityProjectsResponse
+	7,  // 52: holdfast.activity.v1.Activity.Import:output_type -> holdfast.activity.v1.ActivityImportResponse
+	12, // 53: holdfast.activity.v1.Activity.Query:output_type -> holdfast.activity.v1.ActivityAnswer
+	20, // 54: holdfast.activity.v1.Activity.GetPerson:output_type -> holdfast.activity.v1.ActivityPerson
+	22, // 55: holdfast.activity.v1.Activity.ErasePerson:output_type -> holdfast.activity.v1.ActivityDeletions
+	22, // 56: holdfast.activity.v1.Activity.GetDeletions:output_type -> holdfast.activity.v1.ActivityDeletions
+	24, // 57: holdfast.activity.v1.Activity.Stream:output_type -> holdfast.activity.v1.ActivityStreamResponse
+	25, // 58: holdfast.activity.v1.Activity.ListRejected:output_type -> holdfast.activity.v1.ActivityRejections
+	28, // 59: holdfast.activity.v1.Activity.Export:output_type -> holdfast.activity.v1.ActivityExport
+	30, // 60: holdfast.activity.v1.Activity.DropFile:output_type -> holdfast.activity.v1.ActivityFile
+	47, // [47:61] is the sub-list for method output_type
+	33, // [33:47] is the sub-list for method input_type
 	33, // [33:33] is the sub-list for extension type_name
 	33, // [33:33] is the sub-list for extension extendee
 	0,  // [0:33] is the sub-list for field type_name
@@ -2597,14 +2672,14 @@ func file_holdfast_activity_v1_activity_proto_init() {
 		return
 	}
 	file_holdfast_activity_v1_activity_proto_msgTypes[0].OneofWrappers = []any{}
-	file_holdfast_activity_v1_activity_proto_msgTypes[16].OneofWrappers = []any{}
+	file_holdfast_activity_v1_activity_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_activity_v1_activity_proto_rawDesc), len(file_holdfast_activity_v1_activity_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   32,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Activity_PutProject_FullMethodName    = "/holdfast.activity.v1.Activity/PutProject"
 	Activity_GetProject_FullMethodName    = "/holdfast.activity.v1.Activity/GetProject"
+	Activity_GetUsage_FullMethodName      = "/holdfast.activity.v1.Activity/GetUsage"
 	Activity_DeleteProject_FullMethodName = "/holdfast.activity.v1.Activity/DeleteProject"
 	Activity_ListProjects_FullMethodName  = "/holdfast.activity.v1.Activity/ListProjects"
 	Activity_Import_FullMethodName        = "/holdfast.activity.v1.Activity/Import"
@@ -45,6 +46,8 @@ type ActivityClient interface {
 	PutProject(ctx context.Context, in *ActivityProject, opts ...grpc.CallOption) (*ActivityProject, error)
 	// GetProject returns a project.
 	GetProject(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*ActivityProject, error)
+	// GetUsage returns how much of its quota a project uses.
+	GetUsage(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*ActivityUsage, error)
 	// DeleteProject deletes a project with all its events. After an error, it must be repeated.
 	DeleteProject(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*DeletedActivityProject, error)
 	// ListProjects lists the projects that the caller may read, by name.
@@ -92,6 +95,16 @@ func (c *activityClient) GetProject(ctx context.Context, in *ActivityRequest, op
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ActivityProject)
 	err := c.cc.Invoke(ctx, Activity_GetProject_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *activityClient) GetUsage(ctx context.Context, in *ActivityRequest, opts ...grpc.CallOption) (*ActivityUsage, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ActivityUsage)
+	err := c.cc.Invoke(ctx, Activity_GetUsage_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -219,6 +232,8 @@ type ActivityServer interface {
 	PutProject(context.Context, *ActivityProject) (*ActivityProject, error)
 	// GetProject returns a project.
 	GetProject(context.Context, *ActivityRequest) (*ActivityProject, error)
+	// GetUsage returns how much of its quota a project uses.
+	GetUsage(context.Context, *ActivityRequest) (*ActivityUsage, error)
 	// DeleteProject deletes a project with all its events. After an error, it must be repeated.
 	DeleteProject(context.Context, *ActivityRequest) (*DeletedActivityProject, error)
 	// ListProjects lists the projects that the caller may read, by name.
@@ -257,6 +272,9 @@ func (UnimplementedActivityServer) PutProject(context.Context, *ActivityProject)
 }
 func (UnimplementedActivityServer) GetProject(context.Context, *ActivityRequest) (*ActivityProject, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetProject not implemented")
+}
+func (UnimplementedActivityServer) GetUsage(context.Context, *ActivityRequest) (*ActivityUsage, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetUsage not implemented")
 }
 func (UnimplementedActivityServer) DeleteProject(context.Context, *ActivityRequest) (*DeletedActivityProject, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteProject not implemented")
@@ -344,6 +362,24 @@ func _Activity_GetProject_Handler(srv interface{}, ctx context.Context, dec func
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ActivityServer).GetProject(ctx, req.(*ActivityRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Activity_GetUsage_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ActivityRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ActivityServer).GetUsage(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Activity_GetUsage_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ActivityServer).GetUsage(ctx, req.(*ActivityRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -560,6 +596,10 @@ var Activity_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetProject",
 			Handler:    _Activity_GetProject_Handler,
+		},
+		{
+			MethodName: "GetUsage",
+			Handler:    _Activity_GetUsage_Handler,
 		},
 		{
 			MethodName: "DeleteProject",

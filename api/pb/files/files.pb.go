@@ -29,7 +29,8 @@ type FileSpace struct {
 	Space string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
 	// The largest file. The default is 10 GiB.
 	MaxBytes int64 `protobuf:"varint,2,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	// The sum of all files and declared lengths. The default is 20 GiB, or no limit if the nodes have a bucket.
+	// The sum of all files and declared lengths. The default is 20 GiB, or 1 TiB if the nodes have a bucket. With a bucket, a
+	// space from before feature level 14 has no default.
 	QuotaBytes int64 `protobuf:"varint,3,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
 	// The allowed types, such as application/pdf or image/*. None means all.
 	Types []string `protobuf:"bytes,4,rep,name=types,proto3" json:"types,omitempty"`
@@ -449,9 +450,12 @@ type FileUsage struct {
 	// What counts against the quota: bytes, derived files, and the declared lengths of these uploads.
 	UsedBytes int64 `protobuf:"varint,6,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	// 0 means no limit.
-	QuotaBytes    int64 `protobuf:"varint,7,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	QuotaBytes int64 `protobuf:"varint,7,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
+	// Deleted files that are still stored, for their readers or for backups. With used_bytes, they may be three times the quota,
+	// or twice the quota for uploads without an API key.
+	PendingDeletionBytes int64 `protobuf:"varint,8,opt,name=pending_deletion_bytes,json=pendingDeletionBytes,proto3" json:"pending_deletion_bytes,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *FileUsage) Reset() {
@@ -529,6 +533,13 @@ func (x *FileUsage) GetUsedBytes() int64 {
 func (x *FileUsage) GetQuotaBytes() int64 {
 	if x != nil {
 		return x.QuotaBytes
+	}
+	return 0
+}
+
+func (x *FileUsage) GetPendingDeletionBytes() int64 {
+	if x != nil {
+		return x.PendingDeletionBytes
 	}
 	return 0
 }
@@ -1782,9 +1793,11 @@ type StoredFileSpace struct {
 	// The principal that has set the webhook.
 	Author string `protobuf:"bytes,3,opt,name=author,proto3" json:"author,omitempty"`
 	// Random; it stays until the space is deleted. Tickets contain it.
-	Epoch         string `protobuf:"bytes,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Epoch string `protobuf:"bytes,4,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// It was created at feature level 14 or later, and so has a default quota with a bucket too.
+	HasDefaultQuota bool `protobuf:"varint,5,opt,name=has_default_quota,json=hasDefaultQuota,proto3" json:"has_default_quota,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *StoredFileSpace) Reset() {
@@ -1843,6 +1856,13 @@ func (x *StoredFileSpace) GetEpoch() string {
 		return x.Epoch
 	}
 	return ""
+}
+
+func (x *StoredFileSpace) GetHasDefaultQuota() bool {
+	if x != nil {
+		return x.HasDefaultQuota
+	}
+	return false
 }
 
 // StoredFileKey signs tickets and secret URLs. It is not a part of the API.
@@ -1927,7 +1947,7 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x16ListFileSpacesResponse\x124\n" +
 	"\x06spaces\x18\x01 \x03(\v2\x1c.holdfast.files.v1.FileSpaceR\x06spaces\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x0e\n" +
-	"\fFileDeletion\"\xfd\x01\n" +
+	"\fFileDeletion\"\xb3\x02\n" +
 	"\tFileUsage\x12\x14\n" +
 	"\x05files\x18\x01 \x01(\x03R\x05files\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x126\n" +
@@ -1937,7 +1957,8 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
 	"used_bytes\x18\x06 \x01(\x03R\tusedBytes\x12\x1f\n" +
 	"\vquota_bytes\x18\a \x01(\x03R\n" +
-	"quotaBytes\"O\n" +
+	"quotaBytes\x124\n" +
+	"\x16pending_deletion_bytes\x18\b \x01(\x03R\x14pendingDeletionBytes\"O\n" +
 	"\rFileTypeUsage\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x14\n" +
 	"\x05files\x18\x02 \x01(\x03R\x05files\x12\x14\n" +
@@ -2052,12 +2073,13 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x06sha256\x18\a \x01(\tR\x06sha256\x1a;\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x98\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xc4\x01\n" +
 	"\x0fStoredFileSpace\x122\n" +
 	"\x05space\x18\x01 \x01(\v2\x1c.holdfast.files.v1.FileSpaceR\x05space\x12#\n" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x14\n" +
-	"\x05epoch\x18\x04 \x01(\tR\x05epoch\"!\n" +
+	"\x05epoch\x18\x04 \x01(\tR\x05epoch\x12*\n" +
+	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota\"!\n" +
 	"\rStoredFileKey\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key2\xf0\f\n" +
 	"\x05Files\x12i\n" +

@@ -23,6 +23,9 @@ const (
 	Metrics_Query_FullMethodName          = "/holdfast.metrics.v1.Metrics/Query"
 	Metrics_ListAlerts_FullMethodName     = "/holdfast.metrics.v1.Metrics/ListAlerts"
 	Metrics_ListDatabases_FullMethodName  = "/holdfast.metrics.v1.Metrics/ListDatabases"
+	Metrics_PutDatabase_FullMethodName    = "/holdfast.metrics.v1.Metrics/PutDatabase"
+	Metrics_GetDatabase_FullMethodName    = "/holdfast.metrics.v1.Metrics/GetDatabase"
+	Metrics_GetUsage_FullMethodName       = "/holdfast.metrics.v1.Metrics/GetUsage"
 	Metrics_DeleteDatabase_FullMethodName = "/holdfast.metrics.v1.Metrics/DeleteDatabase"
 	Metrics_ListMetrics_FullMethodName    = "/holdfast.metrics.v1.Metrics/ListMetrics"
 	Metrics_DeleteMetric_FullMethodName   = "/holdfast.metrics.v1.Metrics/DeleteMetric"
@@ -58,6 +61,12 @@ type MetricsClient interface {
 	ListAlerts(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricRuleStates, error)
 	// ListDatabases lists the databases that the caller may read, by name.
 	ListDatabases(ctx context.Context, in *ListMetricDatabasesRequest, opts ...grpc.CallOption) (*MetricDatabases, error)
+	// PutDatabase sets the quota of a database, and creates it if it does not exist. A write creates a database too.
+	PutDatabase(ctx context.Context, in *MetricDatabase, opts ...grpc.CallOption) (*MetricDatabase, error)
+	// GetDatabase returns the settings of a database.
+	GetDatabase(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricDatabase, error)
+	// GetUsage returns how much of its quota a database uses.
+	GetUsage(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricUsage, error)
 	// DeleteDatabase deletes a database with its samples, rules and classes. After an error, it must be repeated.
 	DeleteDatabase(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*DeletedMetricItem, error)
 	// ListMetrics lists the metrics of a database, by name.
@@ -136,6 +145,36 @@ func (c *metricsClient) ListDatabases(ctx context.Context, in *ListMetricDatabas
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(MetricDatabases)
 	err := c.cc.Invoke(ctx, Metrics_ListDatabases_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metricsClient) PutDatabase(ctx context.Context, in *MetricDatabase, opts ...grpc.CallOption) (*MetricDatabase, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MetricDatabase)
+	err := c.cc.Invoke(ctx, Metrics_PutDatabase_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metricsClient) GetDatabase(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricDatabase, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MetricDatabase)
+	err := c.cc.Invoke(ctx, Metrics_GetDatabase_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *metricsClient) GetUsage(ctx context.Context, in *MetricDatabaseRequest, opts ...grpc.CallOption) (*MetricUsage, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MetricUsage)
+	err := c.cc.Invoke(ctx, Metrics_GetUsage_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -328,6 +367,12 @@ type MetricsServer interface {
 	ListAlerts(context.Context, *MetricDatabaseRequest) (*MetricRuleStates, error)
 	// ListDatabases lists the databases that the caller may read, by name.
 	ListDatabases(context.Context, *ListMetricDatabasesRequest) (*MetricDatabases, error)
+	// PutDatabase sets the quota of a database, and creates it if it does not exist. A write creates a database too.
+	PutDatabase(context.Context, *MetricDatabase) (*MetricDatabase, error)
+	// GetDatabase returns the settings of a database.
+	GetDatabase(context.Context, *MetricDatabaseRequest) (*MetricDatabase, error)
+	// GetUsage returns how much of its quota a database uses.
+	GetUsage(context.Context, *MetricDatabaseRequest) (*MetricUsage, error)
 	// DeleteDatabase deletes a database with its samples, rules and classes. After an error, it must be repeated.
 	DeleteDatabase(context.Context, *MetricDatabaseRequest) (*DeletedMetricItem, error)
 	// ListMetrics lists the metrics of a database, by name.
@@ -383,6 +428,15 @@ func (UnimplementedMetricsServer) ListAlerts(context.Context, *MetricDatabaseReq
 }
 func (UnimplementedMetricsServer) ListDatabases(context.Context, *ListMetricDatabasesRequest) (*MetricDatabases, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListDatabases not implemented")
+}
+func (UnimplementedMetricsServer) PutDatabase(context.Context, *MetricDatabase) (*MetricDatabase, error) {
+	return nil, status.Error(codes.Unimplemented, "method PutDatabase not implemented")
+}
+func (UnimplementedMetricsServer) GetDatabase(context.Context, *MetricDatabaseRequest) (*MetricDatabase, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetDatabase not implemented")
+}
+func (UnimplementedMetricsServer) GetUsage(context.Context, *MetricDatabaseRequest) (*MetricUsage, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetUsage not implemented")
 }
 func (UnimplementedMetricsServer) DeleteDatabase(context.Context, *MetricDatabaseRequest) (*DeletedMetricItem, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteDatabase not implemented")
@@ -524,6 +578,60 @@ func _Metrics_ListDatabases_Handler(srv interface{}, ctx context.Context, dec fu
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(MetricsServer).ListDatabases(ctx, req.(*ListMetricDatabasesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metrics_PutDatabase_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MetricDatabase)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetricsServer).PutDatabase(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metrics_PutDatabase_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetricsServer).PutDatabase(ctx, req.(*MetricDatabase))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metrics_GetDatabase_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MetricDatabaseRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetricsServer).GetDatabase(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metrics_GetDatabase_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetricsServer).GetDatabase(ctx, req.(*MetricDatabaseRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Metrics_GetUsage_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MetricDatabaseRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MetricsServer).GetUsage(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Metrics_GetUsage_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MetricsServer).GetUsage(ctx, req.(*MetricDatabaseRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -856,6 +964,18 @@ var Metrics_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListDatabases",
 			Handler:    _Metrics_ListDatabases_Handler,
+		},
+		{
+			MethodName: "PutDatabase",
+			Handler:    _Metrics_PutDatabase_Handler,
+		},
+		{
+			MethodName: "GetDatabase",
+			Handler:    _Metrics_GetDatabase_Handler,
+		},
+		{
+			MethodName: "GetUsage",
+			Handler:    _Metrics_GetUsage_Handler,
 		},
 		{
 			MethodName: "DeleteDatabase",

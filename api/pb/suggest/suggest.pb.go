@@ -366,7 +366,10 @@ type SuggestIndex struct {
 	// Up to eight. A change begins a new experiment. Requests without a user get the first one.
 	Profiles []*SuggestProfile `protobuf:"bytes,6,rep,name=profiles,proto3" json:"profiles,omitempty"`
 	// The page with the results of your site, with {searchTerms} in place of the query. Browsers need it in the description for OpenSearch.
-	SearchUrl     string `protobuf:"bytes,7,opt,name=search_url,json=searchUrl,proto3" json:"search_url,omitempty"`
+	SearchUrl string `protobuf:"bytes,7,opt,name=search_url,json=searchUrl,proto3" json:"search_url,omitempty"`
+	// The most bytes that the phrases and users of the index may have; 0 means no limit. The default is the quota that the index has,
+	// or 20 GiB for a new one.
+	QuotaBytes    *int64 `protobuf:"varint,8,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -448,6 +451,13 @@ func (x *SuggestIndex) GetSearchUrl() string {
 		return x.SearchUrl
 	}
 	return ""
+}
+
+func (x *SuggestIndex) GetQuotaBytes() int64 {
+	if x != nil && x.QuotaBytes != nil {
+		return *x.QuotaBytes
+	}
+	return 0
 }
 
 // SuggestProfile has the weights for ranking. They are 0 to 10, where 0 switches a signal off. The default is 1.
@@ -1116,7 +1126,9 @@ type SuggestStats struct {
 	Phrases     float64 `protobuf:"fixed64,10,opt,name=phrases,proto3" json:"phrases,omitempty"`
 	MemoryBytes float64 `protobuf:"fixed64,11,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
 	// The number of phrases that too few users have searched for so far. At a million, no further ones are learned.
-	Learning      float64 `protobuf:"fixed64,12,opt,name=learning,proto3" json:"learning,omitempty"`
+	Learning float64 `protobuf:"fixed64,12,opt,name=learning,proto3" json:"learning,omitempty"`
+	// What counts against quota_bytes: phrases, including those that are being learned, and the searches and categories of users.
+	UsedBytes     float64 `protobuf:"fixed64,13,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1231,6 +1243,13 @@ func (x *SuggestStats) GetMemoryBytes() float64 {
 func (x *SuggestStats) GetLearning() float64 {
 	if x != nil {
 		return x.Learning
+	}
+	return 0
+}
+
+func (x *SuggestStats) GetUsedBytes() float64 {
+	if x != nil {
+		return x.UsedBytes
 	}
 	return 0
 }
@@ -1978,7 +1997,7 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\bcategory\x18\x04 \x01(\tR\bcategory\x12\x10\n" +
 	"\x03why\x18\x05 \x01(\tR\x03why\"1\n" +
 	"\x13SuggestIndexRequest\x12\x1a\n" +
-	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\"\x90\x02\n" +
+	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\"\xcc\x02\n" +
 	"\fSuggestIndex\x12\x1a\n" +
 	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\x12 \n" +
 	"\blanguage\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\blanguage\x12\x16\n" +
@@ -1987,7 +2006,10 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\tmax_stale\x18\x05 \x01(\x01B\x04\x88\xc3$\x01R\bmaxStale\x12?\n" +
 	"\bprofiles\x18\x06 \x03(\v2#.holdfast.suggest.v1.SuggestProfileR\bprofiles\x12#\n" +
 	"\n" +
-	"search_url\x18\a \x01(\tB\x04\x88\xc3$\x05R\tsearchUrl\"\xbd\x01\n" +
+	"search_url\x18\a \x01(\tB\x04\x88\xc3$\x05R\tsearchUrl\x12*\n" +
+	"\vquota_bytes\x18\b \x01(\x03B\x04\x88\xc3$\x01H\x00R\n" +
+	"quotaBytes\x88\x01\x01B\x0e\n" +
+	"\f_quota_bytes\"\xbd\x01\n" +
 	"\x0eSuggestProfile\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\x1f\n" +
 	"\x05share\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x00R\x05share\x88\x01\x01\x12%\n" +
@@ -2031,7 +2053,7 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\x13SuggestStatsRequest\x12\x1a\n" +
 	"\x05index\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05index\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x12\n" +
-	"\x04days\x18\x03 \x01(\rR\x04days\"\xb0\x03\n" +
+	"\x04days\x18\x03 \x01(\rR\x04days\"\xcf\x03\n" +
 	"\fSuggestStats\x12\x1a\n" +
 	"\bsearched\x18\x01 \x01(\x01R\bsearched\x12\x14\n" +
 	"\x05shown\x18\x02 \x01(\x01R\x05shown\x12\x18\n" +
@@ -2046,7 +2068,9 @@ const file_holdfast_suggest_v1_suggest_proto_rawDesc = "" +
 	"\aphrases\x18\n" +
 	" \x01(\x01R\aphrases\x12!\n" +
 	"\fmemory_bytes\x18\v \x01(\x01R\vmemoryBytes\x12\x1a\n" +
-	"\blearning\x18\f \x01(\x01R\blearning\"<\n" +
+	"\blearning\x18\f \x01(\x01R\blearning\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\r \x01(\x01R\tusedBytes\"<\n" +
 	"\n" +
 	"SuggestTop\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x1a\n" +
@@ -2229,6 +2253,7 @@ func file_holdfast_suggest_v1_suggest_proto_init() {
 	if File_holdfast_suggest_v1_suggest_proto != nil {
 		return
 	}
+	file_holdfast_suggest_v1_suggest_proto_msgTypes[5].OneofWrappers = []any{}
 	file_holdfast_suggest_v1_suggest_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

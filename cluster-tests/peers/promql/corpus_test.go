@@ -70,7 +70,7 @@ func startCluster(t *testing.T) *cluster {
 	nodes := servetest.New(t, nil, typ)
 	t.Cleanup(nodes.Close)
 	s, storeErr := store.Open(env)
-	databases, err := database.Open(env)
+	databases, err := database.Open(env, false)
 	if err := errors.Join(storeErr, err); err != nil {
 		t.Fatal(err)
 	}

@@ -25,15 +25,14 @@ const recent = 10 * time.Minute
 
 // Login identifies viewers.
 type Login struct {
-	env     serve.ConsoleEnv
-	logins  *keys.Logins
-	address func(*http.Request) string
+	env    serve.ConsoleEnv
+	logins *keys.Logins
 }
 
 // New returns the login of a node.
 func New(env serve.ConsoleEnv) (*Login, error) {
 	logins, err := keys.LoginsOf(env.Table)
-	return &Login{env, logins, forwarded.XForwardedFor(env.Web.TrustedProxies...)}, err
+	return &Login{env, logins}, err
 }
 
 // Section returns the pages.
@@ -120,7 +119,7 @@ func (l *Login) show(r *page.Request) (any, error) {
 }
 
 func (l *Login) browser(r *page.Request) keys.Browser {
-	addr, _ := forwarded.Parse(l.address(r.HTTP)) // other networks than TCP have no address
+	addr, _ := forwarded.Parse(r.HTTP.RemoteAddr) // other networks than TCP have no address
 	return keys.Browser{Addr: addr, UserAgent: r.HTTP.UserAgent()}
 }
 

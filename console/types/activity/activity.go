@@ -50,11 +50,16 @@ func listProjects(r *page.Request) (any, error) {
 func showProject(r *page.Request) (any, error) {
 	data := &struct {
 		Project   *pb.ActivityProject
+		Usage     *pb.ActivityUsage
 		Deletions *pb.ActivityDeletions
 		Rejected  []*pb.ActivityRejection
 	}{}
 	q := &pb.ActivityRequest{Project: r.Text("project")}
 	r.Title = "Project " + q.Project
+	r.Go("the usage", func(ctx context.Context) (err error) {
+		data.Usage, err = api(r).GetUsage(ctx, q)
+		return err
+	})
 	r.Go("the deletions", func(ctx context.Context) (err error) {
 		data.Deletions, err = api(r).GetDeletions(ctx, q)
 		return err

@@ -3,6 +3,7 @@ package metrics
 
 import (
 	"cmp"
+	"context"
 	"embed"
 	"math"
 	"slices"
@@ -82,6 +83,7 @@ type queryView struct {
 	Range  string
 	// Metrics is listed while there is no query.
 	Metrics *pb.MetricList
+	Usage   *pb.MetricUsage
 	// Problem says why the query has no answer. The page keeps its form, so that the user can correct it.
 	Problem string
 	Notes   []string
@@ -103,6 +105,10 @@ func showQuery(r *page.Request) (_ any, err error) {
 		return v, err
 	}
 	if r.Get("expr") == "" {
+		r.Go("the usage", func(ctx context.Context) (err error) {
+			v.Usage, err = api(r).GetUsage(ctx, &pb.MetricDatabaseRequest{Database: v.Database})
+			return page.UnlessAbsent(err)
+		})
 		v.Metrics, err = page.Load(r, api(r).ListMetrics, &pb.ListMetricsRequest{Database: v.Database, PageSize: pageSize, PageToken: r.Get("cursor")})
 		return v, err
 	}

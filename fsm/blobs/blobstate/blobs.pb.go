@@ -86,7 +86,9 @@ type Record struct {
 	// When it is deleted; 0 while it is kept.
 	Until int64 `protobuf:"varint,6,opt,name=until,proto3" json:"until,omitempty"`
 	// The number of blocks that the shard has.
-	Blocks        uint32 `protobuf:"varint,7,opt,name=blocks,proto3" json:"blocks,omitempty"`
+	Blocks uint32 `protobuf:"varint,7,opt,name=blocks,proto3" json:"blocks,omitempty"`
+	// Whose deleted bytes it counts as, from feature level 14 on; see DropFor. Only set in the phase DROPPED.
+	Account       string `protobuf:"bytes,8,opt,name=account,proto3" json:"account,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -168,6 +170,13 @@ func (x *Record) GetBlocks() uint32 {
 		return x.Blocks
 	}
 	return 0
+}
+
+func (x *Record) GetAccount() string {
+	if x != nil {
+		return x.Account
+	}
+	return ""
 }
 
 // Write stores a block. The first one also has the record. For a blob in a bucket, there is only the record.
@@ -406,6 +415,61 @@ func (x *Object) GetSince() int64 {
 	return 0
 }
 
+// PendingBytes is a number of deleted bytes that are still stored: those of one object in the trash, or all those of an account.
+type PendingBytes struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty in the row of an account, and for an object that counts for none.
+	Account string `protobuf:"bytes,1,opt,name=account,proto3" json:"account,omitempty"`
+	// A split leaves the row of an account with the parent, so the sum of one shard can be negative.
+	Bytes         int64 `protobuf:"zigzag64,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PendingBytes) Reset() {
+	*x = PendingBytes{}
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PendingBytes) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PendingBytes) ProtoMessage() {}
+
+func (x *PendingBytes) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PendingBytes.ProtoReflect.Descriptor instead.
+func (*PendingBytes) Descriptor() ([]byte, []int) {
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *PendingBytes) GetAccount() string {
+	if x != nil {
+		return x.Account
+	}
+	return ""
+}
+
+func (x *PendingBytes) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 // ReadTrash asks for the objects that have been in the trash for some milliseconds.
 type ReadTrash struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -416,7 +480,7 @@ type ReadTrash struct {
 
 func (x *ReadTrash) Reset() {
 	*x = ReadTrash{}
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[5]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -428,7 +492,7 @@ func (x *ReadTrash) String() string {
 func (*ReadTrash) ProtoMessage() {}
 
 func (x *ReadTrash) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[5]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -441,7 +505,7 @@ func (x *ReadTrash) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadTrash.ProtoReflect.Descriptor instead.
 func (*ReadTrash) Descriptor() ([]byte, []int) {
-	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ReadTrash) GetAge() int64 {
@@ -462,7 +526,7 @@ type Trash struct {
 
 func (x *Trash) Reset() {
 	*x = Trash{}
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -474,7 +538,7 @@ func (x *Trash) String() string {
 func (*Trash) ProtoMessage() {}
 
 func (x *Trash) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -487,7 +551,7 @@ func (x *Trash) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Trash.ProtoReflect.Descriptor instead.
 func (*Trash) Descriptor() ([]byte, []int) {
-	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Trash) GetObjects() []*Object {
@@ -512,7 +576,7 @@ type Nothing struct {
 
 func (x *Nothing) Reset() {
 	*x = Nothing{}
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -524,7 +588,7 @@ func (x *Nothing) String() string {
 func (*Nothing) ProtoMessage() {}
 
 func (x *Nothing) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -537,14 +601,14 @@ func (x *Nothing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Nothing.ProtoReflect.Descriptor instead.
 func (*Nothing) Descriptor() ([]byte, []int) {
-	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{8}
 }
 
 var File_holdfast_blobstate_v1_blobs_proto protoreflect.FileDescriptor
 
 const file_holdfast_blobstate_v1_blobs_proto_rawDesc = "" +
 	"\n" +
-	"!holdfast/blobstate/v1/blobs.proto\x12\x15holdfast.blobstate.v1\"\x87\x02\n" +
+	"!holdfast/blobstate/v1/blobs.proto\x12\x15holdfast.blobstate.v1\"\xa1\x02\n" +
 	"\x06Record\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\rR\x04size\x12\x1c\n" +
 	"\tchecksums\x18\x02 \x03(\aR\tchecksums\x12\x1b\n" +
@@ -552,7 +616,8 @@ const file_holdfast_blobstate_v1_blobs_proto_rawDesc = "" +
 	"\bwas_kept\x18\x04 \x01(\bR\awasKept\x129\n" +
 	"\x05phase\x18\x05 \x01(\x0e2#.holdfast.blobstate.v1.Record.PhaseR\x05phase\x12\x14\n" +
 	"\x05until\x18\x06 \x01(\x03R\x05until\x12\x16\n" +
-	"\x06blocks\x18\a \x01(\rR\x06blocks\"*\n" +
+	"\x06blocks\x18\a \x01(\rR\x06blocks\x12\x18\n" +
+	"\aaccount\x18\b \x01(\tR\aaccount\"*\n" +
 	"\x05Phase\x12\n" +
 	"\n" +
 	"\x06STAGED\x10\x00\x12\b\n" +
@@ -572,7 +637,10 @@ const file_holdfast_blobstate_v1_blobs_proto_rawDesc = "" +
 	"\x04data\x18\x02 \x01(\fR\x04data\"2\n" +
 	"\x06Object\x12\x12\n" +
 	"\x04blob\x18\x01 \x01(\fR\x04blob\x12\x14\n" +
-	"\x05since\x18\x02 \x01(\x03R\x05since\"\x1d\n" +
+	"\x05since\x18\x02 \x01(\x03R\x05since\">\n" +
+	"\fPendingBytes\x12\x18\n" +
+	"\aaccount\x18\x01 \x01(\tR\aaccount\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x12R\x05bytes\"\x1d\n" +
 	"\tReadTrash\x12\x10\n" +
 	"\x03age\x18\x01 \x01(\x03R\x03age\"b\n" +
 	"\x05Trash\x127\n" +
@@ -594,17 +662,18 @@ func file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_blobstate_v1_blobs_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_blobstate_v1_blobs_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_holdfast_blobstate_v1_blobs_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_holdfast_blobstate_v1_blobs_proto_goTypes = []any{
-	(Record_Phase)(0), // 0: holdfast.blobstate.v1.Record.Phase
-	(*Record)(nil),    // 1: holdfast.blobstate.v1.Record
-	(*Write)(nil),     // 2: holdfast.blobstate.v1.Write
-	(*Read)(nil),      // 3: holdfast.blobstate.v1.Read
-	(*Blocks)(nil),    // 4: holdfast.blobstate.v1.Blocks
-	(*Object)(nil),    // 5: holdfast.blobstate.v1.Object
-	(*ReadTrash)(nil), // 6: holdfast.blobstate.v1.ReadTrash
-	(*Trash)(nil),     // 7: holdfast.blobstate.v1.Trash
-	(*Nothing)(nil),   // 8: holdfast.blobstate.v1.Nothing
+	(Record_Phase)(0),    // 0: holdfast.blobstate.v1.Record.Phase
+	(*Record)(nil),       // 1: holdfast.blobstate.v1.Record
+	(*Write)(nil),        // 2: holdfast.blobstate.v1.Write
+	(*Read)(nil),         // 3: holdfast.blobstate.v1.Read
+	(*Blocks)(nil),       // 4: holdfast.blobstate.v1.Blocks
+	(*Object)(nil),       // 5: holdfast.blobstate.v1.Object
+	(*PendingBytes)(nil), // 6: holdfast.blobstate.v1.PendingBytes
+	(*ReadTrash)(nil),    // 7: holdfast.blobstate.v1.ReadTrash
+	(*Trash)(nil),        // 8: holdfast.blobstate.v1.Trash
+	(*Nothing)(nil),      // 9: holdfast.blobstate.v1.Nothing
 }
 var file_holdfast_blobstate_v1_blobs_proto_depIdxs = []int32{
 	0, // 0: holdfast.blobstate.v1.Record.phase:type_name -> holdfast.blobstate.v1.Record.Phase
@@ -623,14 +692,14 @@ func file_holdfast_blobstate_v1_blobs_proto_init() {
 	if File_holdfast_blobstate_v1_blobs_proto != nil {
 		return
 	}
-	file_holdfast_blobstate_v1_blobs_proto_msgTypes[6].OneofWrappers = []any{}
+	file_holdfast_blobstate_v1_blobs_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_blobstate_v1_blobs_proto_rawDesc), len(file_holdfast_blobstate_v1_blobs_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/blobs"
 	"github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
@@ -190,11 +191,14 @@ func TestALargePartitionIsDroppedInStepsAndRefusesLateCommands(t *testing.T) {
 
 // Old logs and databases must stay readable, so the files may only grow.
 func TestStoredFormatsStayTheSame(t *testing.T) {
-	w := newWorld(t)
-	w.append(linkOf("d", "ann", 1))
-	w.seal(w.list(OpFiles))
-	do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("bob"), Alias: "a"})
-	do[state.Empty](w, OpReject, &state.Reject{Partition: w.id, Rejections: []*state.Rejection{{Reason: "bad"}}})
-	fsmtest.GoldenFile(t, "rows.golden", w.Cluster[0].Dump())
+	for file, level := range map[string]int{"rows.golden": fsm.IsolationLevel - 1, "rows-level14.golden": fsm.IsolationLevel} {
+		w := newWorld(t)
+		w.Cluster[0].Level = level
+		w.append(linkOf("d", "ann", 1))
+		w.seal(w.list(OpFiles))
+		do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("bob"), Alias: "a"})
+		do[state.Empty](w, OpReject, &state.Reject{Partition: w.id, Rejections: []*state.Rejection{{Reason: "bad"}}})
+		fsmtest.GoldenFile(t, file, w.Cluster[0].Dump())
+	}
 	messagetest.GoldenFields(t, state.File_holdfast_activitystate_v1_activity_proto, pagestate.File_holdfast_pagestate_v1_pages_proto)
 }

@@ -11,7 +11,7 @@ import (
 )
 
 func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
-	p, err := open(tx, q.Partition)
+	p, err := openToChange(tx, q.Partition)
 	if err != nil {
 		return nil, err
 	}
@@ -41,7 +41,7 @@ func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
 }
 
 func reject(tx *fsm.Tx, q *state.Reject) (*state.Empty, error) {
-	p, err := open(tx, q.Partition)
+	p, err := openToChange(tx, q.Partition)
 	if err != nil {
 		return nil, err
 	}
@@ -57,7 +57,7 @@ func reject(tx *fsm.Tx, q *state.Reject) (*state.Empty, error) {
 
 // flush asks the leader to bring the files up to date.
 func flush(tx *fsm.Tx, q *state.Ref) (*state.Partition, error) {
-	p, err := open(tx, q.Partition)
+	p, err := openToChange(tx, q.Partition)
 	if err != nil {
 		return nil, err
 	}
@@ -90,8 +90,14 @@ func replace(tx *fsm.Tx, q *state.Replace) (*state.Replaced, error) {
 			return nil, err
 		}
 		files.Keep(tx, string(q.Partition)+string(f.Blob), f)
+		countBytes(p, int64(f.Bytes))
 	}
 	for _, blob := range q.Drop {
+		f, err := files.Borrow(tx, string(q.Partition)+string(blob))
+		if err != nil {
+			return nil, err
+		}
+		countBytes(p, -int64(f.GetBytes()))
 		if err := dropFile(tx, string(q.Partition), string(blob)); err != nil {
 			return nil, err
 		}

@@ -61,7 +61,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 		owned[string(f.Blob)] = int64(f.Bytes)
 		return true
 	})
-	return errors.Join(err, blobs.Check(v, owned), checkPartitions(v), checkLinks(v))
+	return errors.Join(err, blobs.Check(v, owned), checkPartitions(v), checkLinks(v), checkStoredBytes(v))
 }
 
 // checkPartitions makes sure that no open page was trimmed, and that the leader will seal them.

@@ -64,6 +64,7 @@ func link(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error
 	if old != nil {
 		devices.Delete(tx, partition+string(old.UserHash)+string(old.AnonymousHash))
 	}
+	countBytes(p, linkBytes(l)-linkBytes(old))
 	links.Keep(tx, partition+string(l.AnonymousHash), l)
 	devices.Keep(tx, partition+string(l.UserHash)+string(l.AnonymousHash), &state.Empty{})
 	return nil
@@ -87,7 +88,7 @@ const devicesPerForget = 256
 
 // forget marks an id, and replaces the links of its devices by markers. All events of a device are in the partition of its link.
 func forget(tx *fsm.Tx, q *state.Forget) (*state.Forgotten, error) {
-	p, err := open(tx, q.Partition)
+	p, err := openToChange(tx, q.Partition)
 	if err != nil {
 		return nil, err
 	}
@@ -106,8 +107,9 @@ func forget(tx *fsm.Tx, q *state.Forget) (*state.Forgotten, error) {
 		return nil, err
 	}
 	for _, device := range owned {
-		devices.Delete(tx, partition+string(q.Hash)+device)
-		links.Delete(tx, partition+device)
+		if err := deleteLink(tx, partition, p, device); err != nil {
+			return nil, err
+		}
 		if plant.On(plant.KeepDevices) {
 			continue
 		}
@@ -136,13 +138,8 @@ func mark(tx *fsm.Tx, p *state.Partition, q *state.Forget) error {
 	if _, err := extend(tx, partition, q.Hash, wanted); err != nil || len(q.AnonymousHash) == 0 {
 		return err
 	}
-	l, err := links.Borrow(tx, partition+string(q.AnonymousHash))
-	if err != nil {
+	if err := deleteLink(tx, partition, p, string(q.AnonymousHash)); err != nil {
 		return err
-	}
-	if l != nil {
-		devices.Delete(tx, partition+string(l.UserHash)+string(q.AnonymousHash))
-		links.Delete(tx, partition+string(q.AnonymousHash))
 	}
 	_, err = extend(tx, partition, q.AnonymousHash, wanted)
 	return err

@@ -104,6 +104,9 @@ func change(tx *fsm.Tx, f *state.File, edit func()) error {
 		notify(tx, f, pb.EventReady)
 	}
 	reindex(tx, keys, indexKeys(f))
+	if err := countAsPending(tx, f); err != nil {
+		return err
+	}
 	if err := retally(tx, f.Space, share, tallyOf(f)); err != nil {
 		return err
 	}

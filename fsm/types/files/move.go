@@ -35,7 +35,7 @@ func touches(_ uint8, request any) (fsm.Slots, bool) {
 
 func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 	switch {
-	case len(key) <= IDSize, key[0] == usages.Prefix, key[0] == days.Prefix:
+	case len(key) <= IDSize, key[0] == usages.Prefix, key[0] == days.Prefix, key[0] == blobs.PendingPrefix:
 		return 0, false
 	case blobs.Owns(key):
 		return blobs.RowSlot(key), true
@@ -66,6 +66,8 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return todos.Load(tx, key, value)
 	case table == index.Prefix && len(k) > CursorSize:
 		return index.Load(tx, key, value)
+	case table == blobs.PendingPrefix:
+		return blobs.LoadPending(tx, from, key, value)
 	case table == usages.Prefix:
 		part, err := usages.Decode(value)
 		if err != nil || !from.Heir {

@@ -14,6 +14,20 @@ func hasGarbage(f *state.File) bool {
 	return isOver && len(f.Segments) > 0
 }
 
+// countAsPending adds the bytes of a file that was just deleted or rejected to the pending deletions of its space.
+func countAsPending(tx *fsm.Tx, f *state.File) error {
+	if !hasGarbage(f) || f.CountsAsPending || tx.Level() < fsm.IsolationLevel {
+		return nil
+	}
+
+	var bytes int64
+	for _, segment := range f.Segments {
+		bytes += segment.Size
+	}
+	f.CountsAsPending = true
+	return blobs.AddPending(tx, f.Space, bytes)
+}
+
 // nextSweep returns when time alone changes a file, or 0 for never.
 func nextSweep(f *state.File, now fsm.Time) int64 {
 	end := EndOf(f)
@@ -68,6 +82,11 @@ func sweepFile(tx *fsm.Tx, id string) error {
 
 // dropLastPage does a bounded part of the work for a large file, so that other commands of the shard wait little.
 func dropLastPage(tx *fsm.Tx, f *state.File) error {
+	var account string
+	if f.CountsAsPending {
+		account = f.Space
+	}
+
 	segment := f.Segments[len(f.Segments)-1]
 	if last := len(segment.Pages) - 1; last >= 0 {
 		key := pageKey(segment.Upload, last)
@@ -79,7 +98,7 @@ func dropLastPage(tx *fsm.Tx, f *state.File) error {
 			if plant.On(plant.OrphanBlob) {
 				break
 			}
-			if err := blobs.Drop(tx, part.Blob); err != nil {
+			if err := blobs.DropFor(tx, part.Blob, account); err != nil {
 				return err
 			}
 		}

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 )
 
@@ -124,7 +125,12 @@ func readUsage(v *fsm.View, q *state.ReadUsage) (*state.Totals, error) {
 	if err != nil {
 		return nil, err
 	}
-	totals := &state.Totals{Usage: usage}
+	pending, err := blobs.Pending(v, q.Space)
+	if err != nil {
+		return nil, err
+	}
+
+	totals := &state.Totals{Usage: usage, PendingBytes: pending}
 	for back := range q.Days {
 		d, err := days.Get(v, dayKey(q.Space, uint32(v.Now()/Day)-back))
 		if err != nil {

@@ -80,6 +80,13 @@ func listNames(v *fsm.View, q *state.ListNames) (*state.Names, error) {
 			Partition: []byte(key[DatabaseSize:]), Entry: e, FirstHour: m.FirstHour, LastHour: m.LastHour,
 			ActiveSeries: ActiveSeries(m, HourOf(int64(v.Now()))),
 		}
+		if q.WithBytes {
+			var more int
+			if named.Bytes, more, problem = usedBytes(v, named.Partition, m); problem != nil {
+				return false
+			}
+			scanned += more
+		}
 		found.Metrics = append(found.Metrics, named)
 		if scanned += named.SizeVT(); scanned >= maxScanned/4 {
 			found.Next = []byte(key)

@@ -221,10 +221,13 @@ func TestALargeMetricIsDeletedInStepsAndALateFoldBringsNothingBack(t *testing.T)
 
 // Old logs and databases must stay readable, so the files may only grow.
 func TestStoredFormatsStayTheSame(t *testing.T) {
-	w := newWorld(t)
-	w.write(1)
-	w.fold(w.list(OpSegments))
-	do[state.Empty](w, OpTick, &state.Tick{Partition: w.id, Group: &state.Group{Tick: 1, State: []byte("alerts"), Until: w.now() + Day}})
-	fsmtest.GoldenFile(t, "rows.golden", w.shard().Dump())
+	for file, level := range map[string]int{"rows.golden": fsm.IsolationLevel - 1, "rows-level14.golden": fsm.IsolationLevel} {
+		w := newWorld(t)
+		w.shard().Level = level
+		w.write(1)
+		w.fold(w.list(OpSegments))
+		do[state.Empty](w, OpTick, &state.Tick{Partition: w.id, Group: &state.Group{Tick: 1, State: []byte("alerts"), Until: w.now() + Day}})
+		fsmtest.GoldenFile(t, file, w.shard().Dump())
+	}
 	messagetest.GoldenFields(t, state.File_holdfast_metricstate_v1_metrics_proto)
 }

@@ -78,7 +78,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 		}
 		return problem == nil
 	})
-	return errors.Join(err, problem, blobs.Check(v, owned), checkMetrics(v))
+	return errors.Join(err, problem, blobs.Check(v, owned), checkMetrics(v), checkStoredBytes(v))
 }
 
 // checkMetrics makes sure that each metric can be found, that no open page was trimmed, and that the leader will fold them.

@@ -88,11 +88,17 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
 			return err
 		}
 		segments.Keep(tx, segmentKey(scope, s), s)
+		countBytes(m, int64(s.Bytes))
 		if s.Level == 0 {
 			m.Longest = max(m.Longest, s.MaxTime-s.MinTime)
 		}
 	}
 	for _, s := range q.Drop {
+		stored, err := segments.Borrow(tx, segmentKey(scope, s))
+		if err != nil {
+			return err
+		}
+		countBytes(m, -int64(stored.GetBytes()))
 		segments.Delete(tx, segmentKey(scope, s))
 		if err := blobs.Drop(tx, s.Blob); err != nil {
 			return err
@@ -153,7 +159,7 @@ func deleteMetric(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
 	entries.Keep(tx, entryKey(m, q.Partition), &state.Entry{Name: e.GetName()})
 	m = &state.Metric{
 		Database: m.Database, Epoch: newEpoch(tx, m), Generation: m.Generation + 1, Swept: m.Swept, Folded: head.GetNext(), TidiedAt: int64(tx.Now()),
-		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels),
+		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels), StoredBytes: newCount(tx),
 	}
 	metrics.Keep(tx, string(q.Partition), m)
 	trimLater(tx, q.Partition, m)

@@ -20,7 +20,7 @@ func epochOf(tx *fsm.Tx, m *state.Metric) uint64 { return m.Epoch + tx.Recoverie
 
 func create(tx *fsm.Tx, q *state.Declare) *state.Metric {
 	m := &state.Metric{
-		Database: q.Database, Epoch: newEpoch(tx, nil), TidiedAt: int64(tx.Now()),
+		Database: q.Database, Epoch: newEpoch(tx, nil), TidiedAt: int64(tx.Now()), StoredBytes: newCount(tx),
 		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels),
 	}
 	entries.Keep(tx, entryKey(m, q.Partition), &state.Entry{Name: q.Entry.GetName()})
@@ -124,6 +124,9 @@ func renew(m *state.Metric, old, wanted *state.Series) *state.Series {
 		m.Active[i] -= min(m.Active[i], weightOf(old))
 	}
 	m.Active[0] += weightOf(wanted)
+	if old == nil {
+		countBytes(m, seriesBytes(wanted))
+	}
 	if old == nil || wanted.FirstHour < old.FirstHour || wanted.LastHour > old.LastHour {
 		m.SeriesVersion++
 	}
@@ -146,10 +149,12 @@ func prune(tx *fsm.Tx, q *state.Prune) (*state.Pruned, error) {
 		return r, err
 	}
 	var old []string
+	var freed int64
 	seen := 0
 	err = eachIn(tx, series, scopeOf(q.Partition, m.Generation), string(q.After), func(key string, s *state.Series) bool {
 		if s.LastHour < q.BeforeHour {
 			old = append(old, key)
+			freed += seriesBytes(s)
 		}
 		if seen++; seen == pruneStep {
 			r.Next = []byte(key)
@@ -162,6 +167,7 @@ func prune(tx *fsm.Tx, q *state.Prune) (*state.Pruned, error) {
 	for _, key := range old {
 		series.Delete(tx, key)
 	}
+	countBytes(m, -freed)
 	m.SeriesVersion += uint64(len(old))
 	if r.Next == nil {
 		m.FirstHour = min(max(m.FirstHour, q.BeforeHour), m.LastHour)

@@ -16,6 +16,9 @@ var defaults = message.Table[state.Settings, *state.Settings]{Prefix: 'd'}
 // taskOverhead is roughly what a task needs on disk without its payload, in bytes.
 const taskOverhead = 256
 
+// BuiltinMaxBytes is the quota of a queue that was created at fsm.IsolationLevel or later, unless an operator has set one.
+const BuiltinMaxBytes = 20 << 30
+
 // FollowUpFactor is how many times its quota a queue may hold before follow-ups for it are refused. If they were refused
 // at the quota, a full queue whose tasks have follow-ups could never be worked off.
 const FollowUpFactor = 2
@@ -26,14 +29,26 @@ func setDefaultQuota(tx *fsm.Tx, s *state.Settings) (*state.Settings, error) {
 		return nil, err
 	}
 	next := withDefaults(s, old)
+
+	// A default for the number of tasks must not lift the built-in quota of bytes.
+	if tx.Level() >= fsm.IsolationLevel && s.MaxBytes == nil && !hasMaxBytes(old) {
+		next.MaxBytes = nil
+	}
 	defaults.Put(tx, "", next)
 	return next, nil
 }
 
 func getDefaultQuota(v *fsm.View, _ *state.Empty) (*state.Settings, error) {
 	stored, err := defaults.Get(v, "")
-	return withDefaults(stored, nil), err
+	usual := withDefaults(stored, nil)
+	if !hasMaxBytes(stored) {
+		usual.MaxBytes = nil
+	}
+	return usual, err
 }
+
+// hasMaxBytes reports whether settings, which may be nil, set a limit of bytes or explicitly lift it.
+func hasMaxBytes(s *state.Settings) bool { return s != nil && s.MaxBytes != nil }
 
 // withDefaults returns the quota of own, with the limits that it lacks from usual. Both may be nil.
 func withDefaults(own, usual *state.Settings) *state.Settings {
@@ -48,6 +63,9 @@ func withDefaults(own, usual *state.Settings) *state.Settings {
 func (q *queue) quota() (tasks, bytes uint64, _ error) {
 	usual, err := defaults.Borrow(q.r, "")
 	tasks, bytes = usual.GetMaxTasks(), usual.GetMaxBytes()
+	if q.HasBuiltinQuota && !hasMaxBytes(usual) {
+		bytes = BuiltinMaxBytes
+	}
 	if q.Settings.MaxTasks != nil {
 		tasks = *q.Settings.MaxTasks
 	}

@@ -150,6 +150,9 @@ func (q *queue) key() string { return q.scope[:len(q.scope)-1] }
 
 // save stores the queue's row, including later changes by the same command.
 func (q *queue) save() {
+	if !q.exists && q.tx.Level() >= fsm.IsolationLevel {
+		q.HasBuiltinQuota = true
+	}
 	q.exists = true
 	queueRows.Keep(q.tx, q.key(), q.Queue)
 }

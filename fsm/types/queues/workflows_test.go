@@ -40,8 +40,12 @@ func relayed[R any, PR message.Of[R], Q any, PQ message.Of[Q]](r *relay, op uint
 	return answer
 }
 
-func newRelay(t *testing.T) *relay {
+func newRelay(t *testing.T) *relay { return newRelayAt(t, fsm.Level) }
+
+// newRelayAt creates the queues at a feature level.
+func newRelayAt(t *testing.T, level int) *relay {
 	r := &relay{Shard: messagetest.New(t, queues.Type()), t: t, workflow: &state.Workflow{Ref: &state.WorkflowRef{Slot: slotFor("w"), Id: "w"}}}
+	r.Level = level
 	for _, queue := range relayQueues {
 		relayed[state.Empty](r, queues.OpConfigure, &state.Configure{Queue: queue, Settings: &state.Settings{RetentionMs: new(int64)}})
 	}
@@ -189,8 +193,7 @@ func TestAScheduleFiresNeitherEarlyNorTwice(t *testing.T) {
 }
 
 func TestEncodingsOfWorkflowsAndSchedulesDoNotChange(t *testing.T) {
-	r := newRelay(t)
-	r.Level = fsm.MinLevel // later levels add the bytes of quotas
+	r := newRelayAt(t, fsm.MinLevel) // later levels add the bytes of quotas
 	r.add("a", "", state.Dependencies_FAIL)
 	r.add("b", "", state.Dependencies_SKIP, 0)
 	r.workflow.Members[1].Parents = append(r.workflow.Members[1].Parents, &state.MemberParent{Outside: &state.Parent{Id: 7}})

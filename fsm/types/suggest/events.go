@@ -191,11 +191,17 @@ func (c *change) changeUser(hash []byte, f func(*state.User)) error {
 	if u == nil {
 		c.tx.ExpireAt(append([]byte{users.Prefix}, key...), fsm.Time(now+idleFor))
 	}
+	c.totals.UserBytes -= int64(u.GetCountedBytes())
 	if u.GetUntil() <= now {
 		u = &state.User{}
 	}
 	u.Until = now + idleFor
 	f(u)
+
+	if c.tx.Level() >= fsm.IsolationLevel {
+		u.CountedBytes = uint32(len(key) + u.SizeVT())
+		c.totals.UserBytes += int64(u.CountedBytes)
+	}
 	users.Keep(c.tx, key, u)
 	return nil
 }
@@ -248,6 +254,33 @@ func putUser(tx *fsm.Tx, q *state.PutUser) (*state.Empty, error) {
 }
 
 func deleteUser(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
-	users.Delete(tx, string(q.Partition)+string(q.Hash))
-	return &state.Empty{}, nil
+	key := string(q.Partition) + string(q.Hash)
+	u, err := users.Borrow(tx, key)
+	if err != nil {
+		return nil, err
+	}
+
+	users.Delete(tx, key)
+	return &state.Empty{}, uncountUser(tx, q.Partition, u)
+}
+
+// uncountUser takes the row of a user, which may be nil, from the bytes of its partition.
+func uncountUser(tx *fsm.Tx, partition []byte, u *state.User) error {
+	if u.GetCountedBytes() == 0 {
+		return nil
+	}
+
+	p, err := partitions.Borrow(tx, string(partition))
+	if p == nil || p.DroppedUntil != 0 {
+		return err
+	}
+	p.UserBytes -= int64(u.CountedBytes)
+	partitions.Keep(tx, string(partition), p)
+	return nil
+}
+
+// UsedBytes returns what a partition, which may be nil, adds to the usage of its index.
+func UsedBytes(p *state.Partition) int64 {
+	const learningBytes = 256 // the row of a phrase with a few voters
+	return p.GetCost() + learningBytes*p.GetLearning() + p.GetUserBytes()
 }

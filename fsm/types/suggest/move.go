@@ -78,8 +78,15 @@ func check(r kv.Reader, _ fsm.Time) error {
 		}
 		return found[id]
 	}
+	allUsers := users
+	allUsers.Until = nil // expired rows count until they are swept
+
 	var problem error
 	err := errors.Join(
+		allUsers.Each(v, "", func(key string, u *state.User) bool {
+			totalsOf(key).UserBytes += int64(u.CountedBytes)
+			return true
+		}),
 		partitions.Each(v, "", func(key string, _ *state.Partition) bool { return totalsOf(key) != nil }),
 		published.Each(v, "", func(key string, e *state.Entry) bool {
 			if e.Published.GetText() == "" || e.Published.Normal != key[min(len(key), pages.IDSize):] {
@@ -117,6 +124,9 @@ func checkTotals(v *fsm.View, id string, found *state.Partition) error {
 	got, want := [...]int64{p.GetPhrases(), p.GetCost(), p.GetLearning()}, [...]int64{found.Phrases, found.Cost, found.Learning}
 	if got != want {
 		return fmt.Errorf("a partition counts %v phrases, bytes and learned phrases, but has %v", got, want)
+	}
+	if p.GetUserBytes() != found.UserBytes {
+		return fmt.Errorf("a partition counts %d bytes of users, but has %d", p.GetUserBytes(), found.UserBytes)
 	}
 	return nil
 }

@@ -229,10 +229,13 @@ func TestALargePartitionIsDroppedInStepsAndRefusesLateCommands(t *testing.T) {
 
 // Old logs and databases must stay readable, so the files may only grow.
 func TestStoredFormatsStayTheSame(t *testing.T) {
-	w := newWorld(t)
-	w.put(1, "a")
-	w.search("a", 1, 20, hashOf("report"))
-	w.search("new", 1, 1, nil)
-	fsmtest.GoldenFile(t, "rows.golden", w.shard().Dump())
+	for file, level := range map[string]int{"rows.golden": fsm.IsolationLevel - 1, "rows-level14.golden": fsm.IsolationLevel} {
+		w := newWorld(t)
+		w.shard().Level = level
+		w.put(1, "a")
+		w.search("a", 1, 20, hashOf("report"))
+		w.search("new", 1, 1, nil)
+		fsmtest.GoldenFile(t, file, w.shard().Dump())
+	}
 	messagetest.GoldenFields(t, state.File_holdfast_suggeststate_v1_suggest_proto)
 }

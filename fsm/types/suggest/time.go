@@ -50,11 +50,25 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	case key[0] == partitions.Prefix:
 		return sweepPartition(tx, string(key[1:]))
 	case key[0] == users.Prefix:
-		return users.Sweep(tx, key)
+		return sweepUser(tx, key)
 	case key[0] == receipts.Prefix:
 		return receipts.Sweep(tx, key)
 	}
 	return sweepPhrase(tx, key)
+}
+
+func sweepUser(tx *fsm.Tx, key []byte) error {
+	u, err := users.Borrow(tx, string(key[1:]))
+	if err != nil {
+		return err
+	}
+
+	if u.GetUntil() <= int64(tx.Now()) {
+		if err := uncountUser(tx, key[1:1+pages.IDSize], u); err != nil {
+			return err
+		}
+	}
+	return users.Sweep(tx, key)
 }
 
 func sweepPhrase(tx *fsm.Tx, key []byte) error {

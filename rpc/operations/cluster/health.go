@@ -232,6 +232,8 @@ func (s *survey) fullDisks() []string {
 			list = append(list, fmt.Sprintf("the disk of %s is nearly full, so new data may be refused: delete data or add disk space", n.Name))
 		} else if s.answers[n.ID].DiskLow {
 			list = append(list, fmt.Sprintf("the disk of %s is low on space, so tasks, links and other bulk data may be refused: delete data or add disk space", n.Name))
+		} else if s.answers[n.ID].DiskTight {
+			list = append(list, fmt.Sprintf("the disk of %s is filling up, so events and uploads without an API key may be rejected: delete data or add disk space", n.Name))
 		}
 	}
 	return list

@@ -86,9 +86,10 @@ type Outlook struct {
 
 // NodeStatus is the status that a node reports about itself.
 type NodeStatus struct {
-	DiskFull bool // the disk is nearly full
-	DiskLow  bool // it has no space for bulk data
-	Replicas []ReplicaStatus
+	DiskFull  bool // the disk is nearly full
+	DiskLow   bool // it has no space for bulk data
+	DiskTight bool // it has no space for the writes of public clients
+	Replicas  []ReplicaStatus
 	// DiskSpare is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
 	DiskSpare *uint64
 	// CertificateExpiry is zero without TLS.

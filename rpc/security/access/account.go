@@ -21,6 +21,13 @@ func (p *Principal) Account() Account {
 	return Account{Name: p.Share(), Public: p == nil || p.Public}
 }
 
+type accountKey struct{}
+
+// WithAccount returns a context for a request that is charged to an account without having the rights of its principal.
+func WithAccount(ctx context.Context, account Account) context.Context {
+	return context.WithValue(ctx, accountKey{}, account)
+}
+
 // AccountOf returns the account of a request. A client without any credential is known by its network address.
 func AccountOf(ctx context.Context) Account {
 	p := From(ctx)
@@ -28,17 +35,17 @@ func AccountOf(ctx context.Context) Account {
 		return p.Account()
 	}
 
+	if account, ok := ctx.Value(accountKey{}).(Account); ok {
+		return account
+	}
+
 	var from netip.AddrPort
 	if client, ok := peer.FromContext(ctx); ok && client.Addr != nil {
 		from, _ = netip.ParseAddrPort(client.Addr.String()) // other networks than TCP have no address
 	}
-	return AccountAt(from.Addr())
-}
 
-// AccountAt returns the public account of an IPv4 address, or of the /64 network of an IPv6 address, because a host can use
-// all addresses in that network.
-func AccountAt(addr netip.Addr) Account {
-	addr = addr.Unmap().WithZone("")
+	// A host can use all addresses of its IPv6 /64 network.
+	addr := from.Addr().Unmap().WithZone("")
 	network := netip.PrefixFrom(addr, min(addr.BitLen(), 64)).Masked()
 	return Account{Name: "address:" + network.String(), Public: true}
 }

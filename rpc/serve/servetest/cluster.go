@@ -192,6 +192,8 @@ func (c *Cluster) Broadcast(ctx context.Context, topic string, request []byte) b
 
 func (c *Cluster) AskAny(context.Context, string, []byte) ([]byte, bool) { return nil, false }
 
+func (c *Cluster) PublicWritesPaused() bool { return false }
+
 func (c *Cluster) HandleLeader(topic string, answer func(context.Context, uint32, []byte) ([]byte, error)) {
 	c.topics.Store(topic, answer)
 }

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
@@ -57,7 +58,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	if s.store, err = store.Open(env); err != nil {
 		return nil, err
 	}
-	if s.projects, err = project.Open(env); err != nil {
+	if s.projects, err = project.Open(env, s.store.Blobs.HasBucket()); err != nil {
 		s.store.Close()
 		return nil, err
 	}
@@ -82,6 +83,7 @@ func (s *service) ops() []serve.Op {
 	return []serve.Op{
 		serve.On(serve.Handled("PutProject", 0, serve.Admin, serve.ConfigChange, s.projects.Put), (*pb.ActivityProject).GetProject).ComparedBy(getProject),
 		serve.On(serve.Handled("GetProject", 0, serve.Read, serve.Traffic, s.projects.Get), named),
+		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, in(s, s.usage)), named).Since(fsm.IsolationLevel),
 		serve.On(serve.Handled("DeleteProject", 0, serve.Admin, serve.ConfigChange, s.deleteProject), named).ComparedBy(getProject),
 		serve.Handled("ListProjects", 0, serve.Read, serve.Traffic, s.projects.List).Filtered(),
 		serve.On(serve.Handled("Import", 0, serve.Write, serve.Traffic, s.collector.Import), (*pb.ActivityImportRequest).GetProject),
@@ -113,4 +115,9 @@ func in[Q interface{ GetProject() string }, R any](s *service, f func(context.Co
 
 func (s *service) deleteProject(ctx context.Context, q *pb.ActivityRequest) (*pb.DeletedActivityProject, error) {
 	return &pb.DeletedActivityProject{}, s.projects.Delete(ctx, q.Project, s.store.Drop)
+}
+
+func (s *service) usage(ctx context.Context, p *project.Project, _ *pb.ActivityRequest) (*pb.ActivityUsage, error) {
+	used, err := s.store.UsedBytes(ctx, p)
+	return &pb.ActivityUsage{UsedBytes: used, QuotaBytes: p.Settings.GetQuotaBytes()}, err
 }

@@ -100,11 +100,11 @@ func (s *service) usage(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileUs
 	if err != nil {
 		return nil, err
 	}
-	sum, days, err := s.store.Usage(ctx, q.Space, machine.DaysKept)
+	sum, err := s.store.Usage(ctx, q.Space, machine.DaysKept)
 	if err != nil {
 		return nil, err
 	}
-	r := &pb.FileUsage{Uploading: sum.Uploading, UsedBytes: store.UsedBytes(sum), QuotaBytes: s.spaces.QuotaOf(settings)}
+	r := &pb.FileUsage{Uploading: sum.Uploading, UsedBytes: sum.UsedBytes(), QuotaBytes: s.spaces.QuotaOf(settings), PendingDeletionBytes: sum.PendingBytes}
 	for _, t := range sum.Types {
 		r.Files, r.Bytes = r.Files+t.Files, r.Bytes+t.Bytes
 		r.Types = append(r.Types, &pb.FileTypeUsage{Type: t.ContentType, Files: t.Files, Bytes: t.Bytes})
@@ -112,8 +112,8 @@ func (s *service) usage(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileUs
 	slices.SortFunc(r.Types, func(a, b *pb.FileTypeUsage) int {
 		return cmp.Or(cmp.Compare(b.Bytes, a.Bytes), strings.Compare(a.Type, b.Type))
 	})
-	for _, number := range slices.Sorted(maps.Keys(days)) {
-		d, date := days[number], time.UnixMilli(int64(number)*machine.Day).UTC().Format(time.DateOnly)
+	for _, number := range slices.Sorted(maps.Keys(sum.Days)) {
+		d, date := sum.Days[number], time.UnixMilli(int64(number)*machine.Day).UTC().Format(time.DateOnly)
 		r.Days = append(r.Days, &pb.FileDay{Day: date, Started: d.Started, Finished: d.Finished, Bytes: d.Bytes})
 	}
 	return r, nil
@@ -124,7 +124,7 @@ func (s *service) deleteSpace(ctx context.Context, q *pb.FileSpaceRequest) (*pb.
 	if err != nil {
 		return nil, err
 	}
-	used, _, err := s.store.Usage(ctx, q.Space, 0)
+	used, err := s.store.Usage(ctx, q.Space, 0)
 	switch {
 	case err != nil:
 		return nil, err

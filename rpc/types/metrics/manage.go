@@ -33,10 +33,7 @@ func checkMetric(name string) error {
 
 // databaseOf returns the database of a request, which must exist.
 func (s *service) databaseOf(ctx context.Context, q *pb.MetricRequest) (database.Database, error) {
-	d, err := s.Databases.Find(ctx, q.Database)
-	if err == nil && d.ID == nil {
-		err = serve.Errorf(serve.NotFound, "there is no database %q", q.Database)
-	}
+	d, err := s.Databases.FindExisting(ctx, q.Database)
 	return d, cmp.Or(checkMetric(q.Metric), err)
 }
 
@@ -60,6 +57,16 @@ func (s *service) deleteMetric(ctx context.Context, q *pb.MetricRequest) (*pb.De
 		_, err = serve.Only(out)
 	}
 	return &pb.DeletedMetricItem{}, err
+}
+
+func (s *service) usage(ctx context.Context, q *pb.MetricDatabaseRequest) (*pb.MetricUsage, error) {
+	d, err := s.Databases.FindExisting(ctx, q.Database)
+	if err != nil {
+		return nil, err
+	}
+
+	used, err := s.Store.UsedBytes(ctx, d)
+	return &pb.MetricUsage{UsedBytes: used, QuotaBytes: s.Databases.QuotaOf(d.Name)}, err
 }
 
 func (s *service) deleteDatabase(ctx context.Context, q *pb.MetricDatabaseRequest) (*pb.DeletedMetricItem, error) {

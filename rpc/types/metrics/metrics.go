@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
+	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -80,7 +81,7 @@ func (s *service) openParts(env serve.Env) (err error) {
 		return err
 	}
 	s.closers = append(s.closers, s.Store.Close)
-	if s.Databases, err = database.Open(env); err != nil {
+	if s.Databases, err = database.Open(env, s.Store.Blobs.HasBucket()); err != nil {
 		return err
 	}
 	s.closers = append(s.closers, s.Databases.Close)
@@ -114,6 +115,9 @@ func (s *service) ops() []serve.Op {
 		inDatabase("ListAlerts", serve.Read, serve.Traffic, s.listAlerts),
 
 		serve.Handled("ListDatabases", 0, serve.Read, serve.Traffic, s.Databases.List).Filtered(),
+		inDatabase("PutDatabase", serve.Admin, serve.ConfigChange, s.Databases.Put).ComparedBy(pb.Metrics_GetDatabase_FullMethodName).Since(fsm.IsolationLevel),
+		inDatabase("GetDatabase", serve.Read, serve.Traffic, s.Databases.Get).Since(fsm.IsolationLevel),
+		inDatabase("GetUsage", serve.Read, serve.Traffic, s.usage).Since(fsm.IsolationLevel),
 		forDatabase("DeleteDatabase", serve.Admin, serve.ConfigChange, withoutDefault(choosing(s.deleteDatabase))),
 		inDatabase("ListMetrics", serve.Read, serve.Traffic, s.listMetrics),
 		inDatabase("DeleteMetric", serve.Admin, serve.DataChange, s.deleteMetric),

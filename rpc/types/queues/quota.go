@@ -192,6 +192,9 @@ func (e *Engine) getDefaultQuota(ctx context.Context, _ *pb.GetDefaultQuotaReque
 	if err := e.Do(ctx, 0, queues.OpGetDefaultQuota, &state.Empty{}, s); err != nil {
 		return nil, err
 	}
+	if s.MaxBytes == nil && serve.AllHaveLevel(e.node, fsm.IsolationLevel) {
+		s.MaxBytes = new(uint64(queues.BuiltinMaxBytes))
+	}
 	return &pb.Quota{MaxTasks: new(uint32(s.GetMaxTasks())), MaxBytes: new(float64(s.GetMaxBytes()))}, nil
 }
 

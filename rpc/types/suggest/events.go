@@ -54,9 +54,16 @@ func (s *service) report(ctx context.Context, x index.Index, q *pb.SuggestEvents
 			return nil, serve.Invalidf("event %d: %v; none was counted", i+1, err)
 		}
 	}
+
+	done, err := s.reserve(ctx, x, q)
+	if err != nil {
+		return nil, err
+	}
+	defer done()
+
 	id := requestID(ctx, q)
 	items := sum.items(id, s.maxCost())
-	err := s.collector.Append(ctx, items)
+	err = s.collector.Append(ctx, items)
 	for user := range sum.byUser {
 		s.users.forget(x.Hash(index.ForUser, user))
 	}

@@ -14,6 +14,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/suggest"
 	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
 	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/copies"
@@ -28,6 +29,8 @@ const (
 	maxPhraseBytes, maxCategory, maxAliases = 8 << 10, 64, 8
 	// maxIndexCost keeps the offsets of an index's texts within 32 bits.
 	maxIndexCost = 4 << 30
+	// usualGrowth is how much larger than a request its texts are together with their normal forms and hashes.
+	usualGrowth = 4
 )
 
 // inCommands divides some items.
@@ -47,8 +50,17 @@ func admit(ctx context.Context, q proto.Message, what string, count, most int) e
 	if count == 0 || count > most {
 		return serve.Invalidf("%s must have 1 to %d entries", what, most)
 	}
-	const usualGrowth = 4
 	return budget.From(ctx).Reserve(ctx, int64(usualGrowth*proto.Size(q)))
+}
+
+// reserve counts a request against the quota of an index; see quota.Tracker.Reserve.
+func (s *service) reserve(ctx context.Context, x index.Index, q proto.Message) (done func(), _ error) {
+	measure := func(ctx context.Context) (quota.Usage, error) {
+		sizes, err := copies.Locate(ctx, s.env.Node, x)
+		return quota.Usage{Used: sizes.UsedBytes()}, err
+	}
+	container := quota.Container{ID: string(x.Id), Kind: "index", Quota: x.Index.GetQuotaBytes(), Measure: measure}
+	return s.quotas.Reserve(ctx, container, int64(usualGrowth*proto.Size(q)))
 }
 
 // maxCost returns the memory that the phrases of a partition may need, in bytes.
@@ -110,6 +122,13 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, q *pb.SuggestPh
 	if len(r.Rejected) > 0 {
 		serve.Warnf(ctx, "%d phrases were rejected, such as number %d: %s", len(r.Rejected), r.Rejected[0].Number, r.Rejected[0].Reason)
 	}
+
+	done, err := s.reserve(ctx, x, q)
+	if err != nil {
+		return nil, err
+	}
+	defer done()
+
 	caller, err := serve.CallerOf(ctx, s.env.Node, q)
 	if err != nil {
 		return nil, err

@@ -76,6 +76,7 @@ func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (
 	}
 	r, rules := statsOf(sum), s.rulesOf(x)
 	r.Phrases, r.MemoryBytes, r.Profiles = float64(sizes.Phrases()), float64(sizes.Cost()), profilesOf(x, rows[:])
+	r.UsedBytes = float64(sizes.UsedBytes())
 	for _, p := range sizes {
 		r.Learning += float64(p.Partition.GetLearning())
 	}

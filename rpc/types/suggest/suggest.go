@@ -16,6 +16,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
 	"github.com/holdfastdb/holdfast/internal/bytesize"
 	"github.com/holdfastdb/holdfast/rpc/pages"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/ticket"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/copies"
@@ -74,6 +75,7 @@ func (o *Options) Check() error {
 func (*Options) Listeners() []serve.Listener { return nil }
 
 type service struct {
+	quotas    quota.Tracker
 	env       serve.Env
 	indexes   *index.Set
 	copies    *copies.Set

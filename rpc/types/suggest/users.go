@@ -43,6 +43,13 @@ func (s *service) putUser(ctx context.Context, x index.Index, q *pb.SuggestUser)
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
+	done, err := s.reserve(ctx, x, q)
+	if err != nil {
+		return nil, err
+	}
+	defer done()
+
 	defer s.users.forget(index.Hash(ref.Hash))
 	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpPutUser, &state.PutUser{Partition: ref.Partition, Hash: ref.Hash, Categories: q.Categories})
 	return q, err

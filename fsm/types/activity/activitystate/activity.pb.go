@@ -47,7 +47,9 @@ type Partition struct {
 	// The number of rejected events so far.
 	Rejected uint64 `protobuf:"varint,11,opt,name=rejected,proto3" json:"rejected,omitempty"`
 	// Set once its project is deleted: until when the row stays to refuse late commands.
-	DroppedUntil  int64 `protobuf:"varint,12,opt,name=dropped_until,json=droppedUntil,proto3" json:"dropped_until,omitempty"`
+	DroppedUntil int64 `protobuf:"varint,12,opt,name=dropped_until,json=droppedUntil,proto3" json:"dropped_until,omitempty"`
+	// The size of its files and links. Absent if the row was created before feature level 14.
+	StoredBytes   *int64 `protobuf:"varint,13,opt,name=stored_bytes,json=storedBytes,proto3,oneof" json:"stored_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -162,6 +164,13 @@ func (x *Partition) GetRejected() uint64 {
 func (x *Partition) GetDroppedUntil() int64 {
 	if x != nil {
 		return x.DroppedUntil
+	}
+	return 0
+}
+
+func (x *Partition) GetStoredBytes() int64 {
+	if x != nil && x.StoredBytes != nil {
+		return *x.StoredBytes
 	}
 	return 0
 }
@@ -1227,7 +1236,7 @@ var File_holdfast_activitystate_v1_activity_proto protoreflect.FileDescriptor
 
 const file_holdfast_activitystate_v1_activity_proto_rawDesc = "" +
 	"\n" +
-	"(holdfast/activitystate/v1/activity.proto\x12\x19holdfast.activitystate.v1\"\xed\x02\n" +
+	"(holdfast/activitystate/v1/activity.proto\x12\x19holdfast.activitystate.v1\"\xa6\x03\n" +
 	"\tPartition\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x16\n" +
 	"\x06sealed\x18\x02 \x01(\x04R\x06sealed\x12\x1f\n" +
@@ -1242,7 +1251,9 @@ const file_holdfast_activitystate_v1_activity_proto_rawDesc = "" +
 	"\tmerged_at\x18\n" +
 	" \x01(\x03R\bmergedAt\x12\x1a\n" +
 	"\brejected\x18\v \x01(\x04R\brejected\x12#\n" +
-	"\rdropped_until\x18\f \x01(\x03R\fdroppedUntil\"\xeb\x01\n" +
+	"\rdropped_until\x18\f \x01(\x03R\fdroppedUntil\x12&\n" +
+	"\fstored_bytes\x18\r \x01(\x03H\x00R\vstoredBytes\x88\x01\x01B\x0f\n" +
+	"\r_stored_bytes\"\xeb\x01\n" +
 	"\x04File\x12\x12\n" +
 	"\x04blob\x18\x01 \x01(\fR\x04blob\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\rR\x05bytes\x12\x16\n" +
@@ -1382,6 +1393,7 @@ func file_holdfast_activitystate_v1_activity_proto_init() {
 	if File_holdfast_activitystate_v1_activity_proto != nil {
 		return
 	}
+	file_holdfast_activitystate_v1_activity_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -48,6 +48,11 @@ func (m *Partition) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.StoredBytes != nil {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(*m.StoredBytes))
+		i--
+		dAtA[i] = 0x68
+	}
 	if m.DroppedUntil != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.DroppedUntil))
 		i--
@@ -1098,6 +1103,9 @@ func (m *Partition) SizeVT() (n int) {
 	if m.DroppedUntil != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.DroppedUntil))
 	}
+	if m.StoredBytes != nil {
+		n += 1 + protohelpers.SizeOfVarint(uint64(*m.StoredBytes))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -1747,6 +1755,26 @@ func (m *Partition) UnmarshalVT(dAtA []byte) error {
 					break
 				}
 			}
+		case 13:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field StoredBytes", wireType)
+			}
+			var v int64
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.StoredBytes = &v
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -996,9 +996,11 @@ func (x *ReadUsage) GetDays() uint32 {
 }
 
 type Totals struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Usage         *Usage                 `protobuf:"bytes,1,opt,name=usage,proto3" json:"usage,omitempty"`
-	Days          []*Day                 `protobuf:"bytes,2,rep,name=days,proto3" json:"days,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Usage *Usage                 `protobuf:"bytes,1,opt,name=usage,proto3" json:"usage,omitempty"`
+	Days  []*Day                 `protobuf:"bytes,2,rep,name=days,proto3" json:"days,omitempty"`
+	// The deleted bytes that are still stored. From feature level 14 on.
+	PendingBytes  int64 `protobuf:"zigzag64,3,opt,name=pending_bytes,json=pendingBytes,proto3" json:"pending_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1045,6 +1047,13 @@ func (x *Totals) GetDays() []*Day {
 		return x.Days
 	}
 	return nil
+}
+
+func (x *Totals) GetPendingBytes() int64 {
+	if x != nil {
+		return x.PendingBytes
+	}
+	return 0
 }
 
 // Ids is a page of ids. As a request, it has the last id of the previous page.
@@ -1167,10 +1176,11 @@ const file_holdfast_filestate_v1_ops_proto_rawDesc = "" +
 	"\x04last\x18\x02 \x01(\fR\x04last\"5\n" +
 	"\tReadUsage\x12\x14\n" +
 	"\x05space\x18\x01 \x01(\tR\x05space\x12\x12\n" +
-	"\x04days\x18\x02 \x01(\rR\x04days\"l\n" +
+	"\x04days\x18\x02 \x01(\rR\x04days\"\x91\x01\n" +
 	"\x06Totals\x122\n" +
 	"\x05usage\x18\x01 \x01(\v2\x1c.holdfast.filestate.v1.UsageR\x05usage\x12.\n" +
-	"\x04days\x18\x02 \x03(\v2\x1a.holdfast.filestate.v1.DayR\x04days\"\x17\n" +
+	"\x04days\x18\x02 \x03(\v2\x1a.holdfast.filestate.v1.DayR\x04days\x12#\n" +
+	"\rpending_bytes\x18\x03 \x01(\x12R\fpendingBytes\"\x17\n" +
 	"\x03Ids\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\fR\x03idsBDZBgithub.com/holdfastdb/holdfast/fsm/types/files/filestate;filestateb\x06proto3"
 

@@ -941,6 +941,11 @@ func (m *Totals) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.PendingBytes != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64((uint64(m.PendingBytes)<<1)^uint64((m.PendingBytes>>63))))
+		i--
+		dAtA[i] = 0x18
+	}
 	if len(m.Days) > 0 {
 		for iNdEx := len(m.Days) - 1; iNdEx >= 0; iNdEx-- {
 			size, err := m.Days[iNdEx].MarshalToSizedBufferVT(dAtA[:i])
@@ -1388,6 +1393,9 @@ func (m *Totals) SizeVT() (n int) {
 			l = e.SizeVT()
 			n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 		}
+	}
+	if m.PendingBytes != 0 {
+		n += 1 + protohelpers.SizeOfZigzag(uint64(m.PendingBytes))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -3920,6 +3928,27 @@ func (m *Totals) UnmarshalVT(dAtA []byte) error {
 				return err
 			}
 			iNdEx = postIndex
+		case 3:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field PendingBytes", wireType)
+			}
+			var v uint64
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			v = (v >> 1) ^ uint64((int64(v&1)<<63)>>63)
+			m.PendingBytes = int64(v)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -192,8 +192,10 @@ type File struct {
 	Fingerprint []byte `protobuf:"bytes,43,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
 	// No client can resume its upload.
 	SingleRequest bool `protobuf:"varint,44,opt,name=single_request,json=singleRequest,proto3" json:"single_request,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Its remaining parts count as the pending deletions of its space. From feature level 14 on.
+	CountsAsPending bool `protobuf:"varint,45,opt,name=counts_as_pending,json=countsAsPending,proto3" json:"counts_as_pending,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *File) Reset() {
@@ -530,6 +532,13 @@ func (x *File) GetFingerprint() []byte {
 func (x *File) GetSingleRequest() bool {
 	if x != nil {
 		return x.SingleRequest
+	}
+	return false
+}
+
+func (x *File) GetCountsAsPending() bool {
+	if x != nil {
+		return x.CountsAsPending
 	}
 	return false
 }
@@ -1269,8 +1278,7 @@ var File_holdfast_filestate_v1_rows_proto protoreflect.FileDescriptor
 
 const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\xe4\n" +
-	"\n" +
+	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\x90\v\n" +
 	"\x04File\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x14\n" +
 	"\x05space\x18\x02 \x01(\tR\x05space\x12\x14\n" +
@@ -1320,7 +1328,8 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\bannounce\x18) \x01(\bR\bannounce\x12\x10\n" +
 	"\x03key\x18* \x01(\fR\x03key\x12 \n" +
 	"\vfingerprint\x18+ \x01(\fR\vfingerprint\x12%\n" +
-	"\x0esingle_request\x18, \x01(\bR\rsingleRequest\"/\n" +
+	"\x0esingle_request\x18, \x01(\bR\rsingleRequest\x12*\n" +
+	"\x11counts_as_pending\x18- \x01(\bR\x0fcountsAsPending\"/\n" +
 	"\x05Entry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\"K\n" +

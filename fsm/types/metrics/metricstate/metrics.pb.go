@@ -57,7 +57,9 @@ type Metric struct {
 	// The largest distance between the first and the last time of a raw segment.
 	Longest int64 `protobuf:"varint,17,opt,name=longest,proto3" json:"longest,omitempty"`
 	// When its roll-ups and its retention were last brought up to date, or when it was created.
-	TidiedAt      int64 `protobuf:"varint,18,opt,name=tidied_at,json=tidiedAt,proto3" json:"tidied_at,omitempty"`
+	TidiedAt int64 `protobuf:"varint,18,opt,name=tidied_at,json=tidiedAt,proto3" json:"tidied_at,omitempty"`
+	// The size of the series and segments of its generation. Absent if that began before feature level 14.
+	StoredBytes   *int64 `protobuf:"varint,19,opt,name=stored_bytes,json=storedBytes,proto3,oneof" json:"stored_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -214,6 +216,13 @@ func (x *Metric) GetLongest() int64 {
 func (x *Metric) GetTidiedAt() int64 {
 	if x != nil {
 		return x.TidiedAt
+	}
+	return 0
+}
+
+func (x *Metric) GetStoredBytes() int64 {
+	if x != nil && x.StoredBytes != nil {
+		return *x.StoredBytes
 	}
 	return 0
 }
@@ -1449,7 +1458,9 @@ type ListNames struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Database []byte                 `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
 	// The next of the previous answer.
-	After         []byte `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	After []byte `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	// Asks for Named.bytes. From feature level 14 on.
+	WithBytes     bool `protobuf:"varint,3,opt,name=with_bytes,json=withBytes,proto3" json:"with_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1498,13 +1509,22 @@ func (x *ListNames) GetAfter() []byte {
 	return nil
 }
 
+func (x *ListNames) GetWithBytes() bool {
+	if x != nil {
+		return x.WithBytes
+	}
+	return false
+}
+
 type Named struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Partition     []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	Entry         *Entry                 `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
-	FirstHour     int32                  `protobuf:"varint,3,opt,name=first_hour,json=firstHour,proto3" json:"first_hour,omitempty"`
-	LastHour      int32                  `protobuf:"varint,4,opt,name=last_hour,json=lastHour,proto3" json:"last_hour,omitempty"`
-	ActiveSeries  uint32                 `protobuf:"varint,5,opt,name=active_series,json=activeSeries,proto3" json:"active_series,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Partition    []byte                 `protobuf:"bytes,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	Entry        *Entry                 `protobuf:"bytes,2,opt,name=entry,proto3" json:"entry,omitempty"`
+	FirstHour    int32                  `protobuf:"varint,3,opt,name=first_hour,json=firstHour,proto3" json:"first_hour,omitempty"`
+	LastHour     int32                  `protobuf:"varint,4,opt,name=last_hour,json=lastHour,proto3" json:"last_hour,omitempty"`
+	ActiveSeries uint32                 `protobuf:"varint,5,opt,name=active_series,json=activeSeries,proto3" json:"active_series,omitempty"`
+	// What the metric adds to the usage of its database.
+	Bytes         int64 `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1574,6 +1594,13 @@ func (x *Named) GetActiveSeries() uint32 {
 	return 0
 }
 
+func (x *Named) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 type Names struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Metrics []*Named               `protobuf:"bytes,1,rep,name=metrics,proto3" json:"metrics,omitempty"`
@@ -1631,7 +1658,7 @@ var File_holdfast_metricstate_v1_metrics_proto protoreflect.FileDescriptor
 
 const file_holdfast_metricstate_v1_metrics_proto_rawDesc = "" +
 	"\n" +
-	"%holdfast/metricstate/v1/metrics.proto\x12\x17holdfast.metricstate.v1\"\xfd\x03\n" +
+	"%holdfast/metricstate/v1/metrics.proto\x12\x17holdfast.metricstate.v1\"\xb6\x04\n" +
 	"\x06Metric\x12\x1a\n" +
 	"\bdatabase\x18\x01 \x01(\fR\bdatabase\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x1e\n" +
@@ -1656,7 +1683,9 @@ const file_holdfast_metricstate_v1_metrics_proto_rawDesc = "" +
 	"\x06rolled\x18\x0f \x03(\x03R\x06rolled\x12\x18\n" +
 	"\aexpired\x18\x10 \x03(\x03R\aexpired\x12\x18\n" +
 	"\alongest\x18\x11 \x01(\x03R\alongest\x12\x1b\n" +
-	"\ttidied_at\x18\x12 \x01(\x03R\btidiedAt\"\xb1\x01\n" +
+	"\ttidied_at\x18\x12 \x01(\x03R\btidiedAt\x12&\n" +
+	"\fstored_bytes\x18\x13 \x01(\x03H\x00R\vstoredBytes\x88\x01\x01B\x0f\n" +
+	"\r_stored_bytes\"\xb1\x01\n" +
 	"\x05Entry\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12=\n" +
 	"\bmetadata\x18\x02 \x01(\v2!.holdfast.metricstate.v1.MetadataR\bmetadata\x12\x1e\n" +
@@ -1754,17 +1783,20 @@ const file_holdfast_metricstate_v1_metrics_proto_rawDesc = "" +
 	"\x03era\x18\x04 \x01(\x04R\x03era\x12<\n" +
 	"\bsegments\x18\x05 \x03(\v2 .holdfast.metricstate.v1.SegmentR\bsegments\x127\n" +
 	"\x06series\x18\x06 \x03(\v2\x1f.holdfast.metricstate.v1.SeriesR\x06series\x12\x12\n" +
-	"\x04next\x18\a \x01(\fR\x04next\"=\n" +
+	"\x04next\x18\a \x01(\fR\x04next\"\\\n" +
 	"\tListNames\x12\x1a\n" +
 	"\bdatabase\x18\x01 \x01(\fR\bdatabase\x12\x14\n" +
-	"\x05after\x18\x02 \x01(\fR\x05after\"\xbc\x01\n" +
+	"\x05after\x18\x02 \x01(\fR\x05after\x12\x1d\n" +
+	"\n" +
+	"with_bytes\x18\x03 \x01(\bR\twithBytes\"\xd2\x01\n" +
 	"\x05Named\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\fR\tpartition\x124\n" +
 	"\x05entry\x18\x02 \x01(\v2\x1e.holdfast.metricstate.v1.EntryR\x05entry\x12\x1d\n" +
 	"\n" +
 	"first_hour\x18\x03 \x01(\x05R\tfirstHour\x12\x1b\n" +
 	"\tlast_hour\x18\x04 \x01(\x05R\blastHour\x12#\n" +
-	"\ractive_series\x18\x05 \x01(\rR\factiveSeries\"U\n" +
+	"\ractive_series\x18\x05 \x01(\rR\factiveSeries\x12\x14\n" +
+	"\x05bytes\x18\x06 \x01(\x03R\x05bytes\"U\n" +
 	"\x05Names\x128\n" +
 	"\ametrics\x18\x01 \x03(\v2\x1e.holdfast.metricstate.v1.NamedR\ametrics\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\fR\x04nextBJZHgithub.com/holdfastdb/holdfast/fsm/types/metrics/metricstate;metricstateb\x06proto3"
@@ -1832,6 +1864,7 @@ func file_holdfast_metricstate_v1_metrics_proto_init() {
 	if File_holdfast_metricstate_v1_metrics_proto != nil {
 		return
 	}
+	file_holdfast_metricstate_v1_metrics_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -1519,9 +1519,11 @@ type Queue struct {
 	// Set while a changed max_running_per_key has yet to be applied to the leases from this one on.
 	RecheckFrom *LeasePosition `protobuf:"bytes,20,opt,name=recheck_from,json=recheckFrom,proto3" json:"recheck_from,omitempty"`
 	// The queue is deleted when its jobs are done, unless it has got new tasks.
-	Deleting      bool `protobuf:"varint,21,opt,name=deleting,proto3" json:"deleting,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Deleting bool `protobuf:"varint,21,opt,name=deleting,proto3" json:"deleting,omitempty"`
+	// It was created at feature level 14 or later, and so has a byte quota even if none was set.
+	HasBuiltinQuota bool `protobuf:"varint,22,opt,name=has_builtin_quota,json=hasBuiltinQuota,proto3" json:"has_builtin_quota,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Queue) Reset() {
@@ -1697,6 +1699,13 @@ func (x *Queue) GetRecheckFrom() *LeasePosition {
 func (x *Queue) GetDeleting() bool {
 	if x != nil {
 		return x.Deleting
+	}
+	return false
+}
+
+func (x *Queue) GetHasBuiltinQuota() bool {
+	if x != nil {
+		return x.HasBuiltinQuota
 	}
 	return false
 }
@@ -2988,7 +2997,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"unique_key\x18\x02 \x01(\tR\tuniqueKey\x12\x1d\n" +
 	"\n" +
-	"held_until\x18\x03 \x01(\x03R\theldUntil\"\x8d\x06\n" +
+	"held_until\x18\x03 \x01(\x03R\theldUntil\"\xb9\x06\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12<\n" +
 	"\bsettings\x18\x02 \x01(\v2 .holdfast.queuestate.v1.SettingsR\bsettings\x12\x16\n" +
@@ -3011,7 +3020,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x05bytes\x18\x12 \x01(\x04R\x05bytes\x12\x1b\n" +
 	"\tlast_turn\x18\x13 \x01(\x04R\blastTurn\x12H\n" +
 	"\frecheck_from\x18\x14 \x01(\v2%.holdfast.queuestate.v1.LeasePositionR\vrecheckFrom\x12\x1a\n" +
-	"\bdeleting\x18\x15 \x01(\bR\bdeleting\">\n" +
+	"\bdeleting\x18\x15 \x01(\bR\bdeleting\x12*\n" +
+	"\x11has_builtin_quota\x18\x16 \x01(\bR\x0fhasBuiltinQuota\">\n" +
 	"\rLeasePosition\x12\x1d\n" +
 	"\n" +
 	"expires_at\x18\x01 \x01(\x04R\texpiresAt\x12\x0e\n" +

@@ -467,7 +467,9 @@ type Partition struct {
 	// It grows when phrases change without a page.
 	Epoch uint64 `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// Set once the index is deleted: until when this row refuses late commands.
-	DroppedUntil  int64 `protobuf:"varint,7,opt,name=dropped_until,json=droppedUntil,proto3" json:"dropped_until,omitempty"`
+	DroppedUntil int64 `protobuf:"varint,7,opt,name=dropped_until,json=droppedUntil,proto3" json:"dropped_until,omitempty"`
+	// The sum of User.counted_bytes.
+	UserBytes     int64 `protobuf:"varint,8,opt,name=user_bytes,json=userBytes,proto3" json:"user_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -547,6 +549,13 @@ func (x *Partition) GetEpoch() uint64 {
 func (x *Partition) GetDroppedUntil() int64 {
 	if x != nil {
 		return x.DroppedUntil
+	}
+	return 0
+}
+
+func (x *Partition) GetUserBytes() int64 {
+	if x != nil {
+		return x.UserBytes
 	}
 	return 0
 }
@@ -812,10 +821,12 @@ type User struct {
 	// Newest first.
 	Recent []*Search `protobuf:"bytes,2,rep,name=recent,proto3" json:"recent,omitempty"`
 	// What is counted of the user in an experiment.
-	Experiment    uint32 `protobuf:"varint,3,opt,name=experiment,proto3" json:"experiment,omitempty"`
-	Clicked       bool   `protobuf:"varint,4,opt,name=clicked,proto3" json:"clicked,omitempty"`
-	Converted     bool   `protobuf:"varint,5,opt,name=converted,proto3" json:"converted,omitempty"`
-	Until         int64  `protobuf:"varint,6,opt,name=until,proto3" json:"until,omitempty"`
+	Experiment uint32 `protobuf:"varint,3,opt,name=experiment,proto3" json:"experiment,omitempty"`
+	Clicked    bool   `protobuf:"varint,4,opt,name=clicked,proto3" json:"clicked,omitempty"`
+	Converted  bool   `protobuf:"varint,5,opt,name=converted,proto3" json:"converted,omitempty"`
+	Until      int64  `protobuf:"varint,6,opt,name=until,proto3" json:"until,omitempty"`
+	// What the row adds to Partition.user_bytes. It is 0 until the row changes at feature level 14 or later.
+	CountedBytes  uint32 `protobuf:"varint,7,opt,name=counted_bytes,json=countedBytes,proto3" json:"counted_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -888,6 +899,13 @@ func (x *User) GetConverted() bool {
 func (x *User) GetUntil() int64 {
 	if x != nil {
 		return x.Until
+	}
+	return 0
+}
+
+func (x *User) GetCountedBytes() uint32 {
+	if x != nil {
+		return x.CountedBytes
 	}
 	return 0
 }
@@ -1900,7 +1918,7 @@ const file_holdfast_suggeststate_v1_suggest_proto_rawDesc = "" +
 	"\x05until\x18\t \x01(\x03R\x05until\"1\n" +
 	"\x05Voter\x12\x12\n" +
 	"\x04hash\x18\x01 \x01(\x06R\x04hash\x12\x14\n" +
-	"\x05until\x18\x02 \x01(\x03R\x05until\"\xc8\x01\n" +
+	"\x05until\x18\x02 \x01(\x03R\x05until\"\xe7\x01\n" +
 	"\tPartition\x12\x18\n" +
 	"\aphrases\x18\x01 \x01(\x03R\aphrases\x12\x12\n" +
 	"\x04cost\x18\x02 \x01(\x03R\x04cost\x12\x1a\n" +
@@ -1909,7 +1927,9 @@ const file_holdfast_suggeststate_v1_suggest_proto_rawDesc = "" +
 	"trim_below\x18\x04 \x01(\x04R\ttrimBelow\x12\x17\n" +
 	"\atrim_at\x18\x05 \x01(\x03R\x06trimAt\x12\x14\n" +
 	"\x05epoch\x18\x06 \x01(\x04R\x05epoch\x12#\n" +
-	"\rdropped_until\x18\a \x01(\x03R\fdroppedUntil\"\xe6\x01\n" +
+	"\rdropped_until\x18\a \x01(\x03R\fdroppedUntil\x12\x1d\n" +
+	"\n" +
+	"user_bytes\x18\b \x01(\x03R\tuserBytes\"\xe6\x01\n" +
 	"\x05Stats\x121\n" +
 	"\x04days\x18\x01 \x03(\v2\x1d.holdfast.suggeststate.v1.DayR\x04days\x12/\n" +
 	"\x03top\x18\x02 \x03(\v2\x1d.holdfast.suggeststate.v1.TopR\x03top\x12\x1e\n" +
@@ -1928,7 +1948,7 @@ const file_holdfast_suggeststate_v1_suggest_proto_rawDesc = "" +
 	"\rProfileCounts\x12\x14\n" +
 	"\x05users\x18\x01 \x01(\x04R\x05users\x12\x18\n" +
 	"\aclicked\x18\x02 \x01(\x04R\aclicked\x12\x1c\n" +
-	"\tconverted\x18\x03 \x01(\x04R\tconverted\"\xce\x01\n" +
+	"\tconverted\x18\x03 \x01(\x04R\tconverted\"\xf3\x01\n" +
 	"\x04User\x12\x1e\n" +
 	"\n" +
 	"categories\x18\x01 \x03(\tR\n" +
@@ -1939,7 +1959,8 @@ const file_holdfast_suggeststate_v1_suggest_proto_rawDesc = "" +
 	"experiment\x12\x18\n" +
 	"\aclicked\x18\x04 \x01(\bR\aclicked\x12\x1c\n" +
 	"\tconverted\x18\x05 \x01(\bR\tconverted\x12\x14\n" +
-	"\x05until\x18\x06 \x01(\x03R\x05until\",\n" +
+	"\x05until\x18\x06 \x01(\x03R\x05until\x12#\n" +
+	"\rcounted_bytes\x18\a \x01(\rR\fcountedBytes\",\n" +
 	"\x06Search\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\"\x1f\n" +

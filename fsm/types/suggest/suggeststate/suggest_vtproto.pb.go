@@ -447,6 +447,11 @@ func (m *Partition) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.UserBytes != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.UserBytes))
+		i--
+		dAtA[i] = 0x40
+	}
 	if m.DroppedUntil != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.DroppedUntil))
 		i--
@@ -743,6 +748,11 @@ func (m *User) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.CountedBytes != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.CountedBytes))
+		i--
+		dAtA[i] = 0x38
 	}
 	if m.Until != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Until))
@@ -1868,6 +1878,9 @@ func (m *Partition) SizeVT() (n int) {
 	if m.DroppedUntil != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.DroppedUntil))
 	}
+	if m.UserBytes != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.UserBytes))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -1993,6 +2006,9 @@ func (m *User) SizeVT() (n int) {
 	}
 	if m.Until != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Until))
+	}
+	if m.CountedBytes != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.CountedBytes))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -3535,6 +3551,25 @@ func (m *Partition) UnmarshalVT(dAtA []byte) error {
 					break
 				}
 			}
+		case 8:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field UserBytes", wireType)
+			}
+			m.UserBytes = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.UserBytes |= int64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -4280,6 +4315,25 @@ func (m *User) UnmarshalVT(dAtA []byte) error {
 				b := dAtA[iNdEx]
 				iNdEx++
 				m.Until |= int64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 7:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field CountedBytes", wireType)
+			}
+			m.CountedBytes = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.CountedBytes |= uint32(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}

@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
@@ -36,27 +37,33 @@ const (
 
 // Collector is safe for concurrent use.
 type Collector struct {
-	projects  *project.Set
-	store     *store.Store
-	web       serve.Web
-	addressOf func(*http.Request) string
+	projects *project.Set
+	store    *store.Store
+	web      serve.Web
 
 	events, refusals *prometheus.CounterVec
 }
 
 // The values of the label reason.
-const reasonKey, reasonUnreadable, reasonSize, reasonRate, reasonUnavailable = "key", "unreadable", "size", "rate", "unavailable"
+const (
+	reasonKey         = "key"
+	reasonUnreadable  = "unreadable"
+	reasonSize        = "size"
+	reasonRate        = "rate"
+	reasonQuota       = "quota"
+	reasonUnavailable = "unavailable"
+)
 
 // New returns a Collector.
 func New(env serve.Env, projects *project.Set, s *store.Store) *Collector {
-	c := &Collector{projects: projects, store: s, web: env.Web, addressOf: forwarded.XForwardedFor(env.Web.TrustedProxies...)}
+	c := &Collector{projects: projects, store: s, web: env.Web}
 	c.events = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_events_total", Help: "Events that this node has stored, including copies, or has set aside as rejected.",
 	}, []string{"outcome"})
 	c.refusals = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_refused_batches_total", Help: "Requests with events that this node has refused as a whole.",
 	}, []string{"reason"})
-	for _, reason := range []string{reasonKey, reasonUnreadable, reasonSize, reasonRate, reasonUnavailable} {
+	for _, reason := range []string{reasonKey, reasonUnreadable, reasonSize, reasonRate, reasonQuota, reasonUnavailable} {
 		c.refusals.WithLabelValues(reason)
 	}
 	return c
@@ -97,7 +104,7 @@ func (c *Collector) Send(w http.ResponseWriter, r *http.Request) error {
 
 func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) {
 	a := &segment.Arrival{Received: time.Now().UnixMilli(), Type: kind, Agent: r.UserAgent(), Visitors: c.web.Visitors}
-	a.Address, _ = forwarded.Parse(c.addressOf(r)) // other networks than TCP have no address
+	a.Address, _ = forwarded.Parse(r.RemoteAddr) // other networks than TCP have no address
 	a.IsBrowser = strings.HasPrefix(a.Agent, "Mozilla/") && (len(r.PathValue("call")) == 1 || r.Header.Get("Origin") != "")
 	p, request, err := c.read(r, a)
 	if err != nil {
@@ -205,6 +212,8 @@ func (c *Collector) refuse(w http.ResponseWriter, err error) error {
 	switch {
 	case isRate:
 		status, reason, kind, wait = http.StatusTooManyRequests, reasonRate, serve.Exhausted, rate.wait
+	case errors.As(err, new(quota.ExceededError)):
+		status, reason, kind, wait = http.StatusTooManyRequests, reasonQuota, serve.Exhausted, time.Minute
 	case errors.Is(err, segment.ErrUnreadable):
 		status, reason, kind = http.StatusBadRequest, reasonUnreadable, serve.Invalid
 	case errors.Is(err, errTooLarge):

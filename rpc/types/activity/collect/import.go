@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/hex"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/url"
 	"slices"
@@ -15,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/accesslog"
 	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
@@ -66,6 +68,9 @@ func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*p
 	}
 	r.Stored = uint32(batch.Stored)
 	err = c.commit(ctx, batch)
+	if errors.As(err, new(quota.ExceededError)) {
+		return nil, err
+	}
 	if kind := serve.KindOf(err); kind.Retryable && kind != serve.DiskFull { // other partitions may have taken their events
 		return nil, fmt.Errorf("%w: repeat the import, which counts no event twice: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}

@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
 	"github.com/holdfastdb/holdfast/fsm/pages"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -55,7 +56,7 @@ func randomBytes(n int) []byte {
 
 // Put implements PutProject.
 func (s *Set) Put(ctx context.Context, q *pb.ActivityProject) (*pb.ActivityProject, error) {
-	if err := checkSettings(q); err != nil {
+	if err := cmp.Or(checkSettings(q), quota.Check(s.node, q.QuotaBytes)); err != nil {
 		return nil, err
 	}
 	// Callers that create the same project at once must all get one write key.
@@ -74,6 +75,7 @@ func (s *Set) changed(ctx context.Context, q *pb.ActivityProject, old *pb.Stored
 		}
 		stored = &pb.StoredActivityProject{Id: randomBytes(pages.OwnerSize), Secret: randomBytes(secretSize), Project: &pb.ActivityProject{
 			Project: q.Project, Partitions: cmp.Or(q.Partitions, defaultPartitions), RetentionDays: new(uint32(defaultRetention)), EventsPerSecond: defaultRate,
+			QuotaBytes: quota.Initial(s.node, s.hasBucket),
 		}}
 	}
 	p := stored.Project
@@ -89,6 +91,7 @@ func (s *Set) changed(ctx context.Context, q *pb.ActivityProject, old *pb.Stored
 		warn(ctx, q, p)
 	}
 	p.RetentionDays, p.EventsPerSecond = cmp.Or(q.RetentionDays, p.RetentionDays), cmp.Or(q.EventsPerSecond, p.EventsPerSecond)
+	p.QuotaBytes = cmp.Or(q.QuotaBytes, p.QuotaBytes)
 	if len(q.DropProperties) > 0 || q.DropNoProperties {
 		p.DropProperties = q.DropProperties
 	}

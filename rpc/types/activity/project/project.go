@@ -121,7 +121,9 @@ func (p *Project) Charge(events int) {
 
 // Set has all projects. It is safe for concurrent use.
 type Set struct {
-	settings *serve.Settings[pb.StoredActivityProject, *pb.StoredActivityProject]
+	node      serve.Node
+	hasBucket bool
+	settings  *serve.Settings[pb.StoredActivityProject, *pb.StoredActivityProject]
 
 	mu    sync.Mutex
 	index *index
@@ -134,9 +136,9 @@ type index struct {
 }
 
 // Open follows the projects until Close is called.
-func Open(env serve.Env) (*Set, error) {
+func Open(env serve.Env, hasBucket bool) (*Set, error) {
 	settings, err := Settings.Open(env)
-	return &Set{settings: settings, index: &index{}}, err
+	return &Set{node: env.Node, hasBucket: hasBucket, settings: settings, index: &index{}}, err
 }
 
 // Close stops following the projects.

@@ -89,7 +89,14 @@ func (b *Batch) reject(e *event.Event, reason string) {
 }
 
 // Commit returns when a majority has all events and rejections of a batch. After an error, it is safe to send them again.
+// It returns a quota.ExceededError if the project is full.
 func (s *Store) Commit(ctx context.Context, b *Batch) error {
+	done, err := s.reserve(ctx, b)
+	if err != nil {
+		return err
+	}
+	defer done()
+
 	var items []pages.Item[*chunk]
 	for i, list := range b.chunks {
 		for _, c := range list {

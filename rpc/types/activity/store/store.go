@@ -15,6 +15,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/pages"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/columnar"
@@ -32,6 +33,7 @@ type Store struct {
 	node      serve.Node
 	codec     *event.Codec
 	collector *pages.Collector[*chunk]
+	quotas    quota.Tracker
 }
 
 // Open returns a store. The caller must call Close.

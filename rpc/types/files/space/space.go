@@ -12,7 +12,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -24,9 +26,6 @@ import (
 var Settings = serve.SettingKind[pb.StoredFileSpace, *pb.StoredFileSpace]{
 	Name: "space", Valid: func(s *pb.StoredFileSpace) bool { return s.Space != nil },
 }
-
-// clusterQuota is the default quota without a bucket, in bytes.
-const clusterQuota = 20 << 30
 
 const epochSize = 8 // characters
 
@@ -78,10 +77,15 @@ func (s *Set) Of(name string) *pb.FileSpace {
 
 // QuotaOf returns the quota of a space in bytes, or 0 if it has none.
 func (s *Set) QuotaOf(space *pb.FileSpace) int64 {
-	if space.QuotaBytes == 0 && !s.hasBucket {
-		return clusterQuota
+	if space.QuotaBytes != 0 {
+		return space.QuotaBytes
 	}
-	return space.QuotaBytes
+
+	// An upgrade must not put a limit on a space that had none.
+	if stored, _ := s.settings.Get(space.Space); s.hasBucket && !stored.Value.GetHasDefaultQuota() {
+		return 0
+	}
+	return quota.Default(s.hasBucket)
 }
 
 // Ticket returns a ticket for a space that exists.
@@ -179,6 +183,7 @@ func (s *Set) Put(ctx context.Context, space *pb.FileSpace) (*pb.FileSpace, erro
 // changed returns what is stored for a request. old is nil for a new space.
 func (s *Set) changed(ctx context.Context, space *pb.FileSpace, old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
 	stored := &pb.StoredFileSpace{Space: space, Epoch: cmp.Or(old.GetEpoch(), rand.Text()[:epochSize])}
+	stored.HasDefaultQuota = old.GetHasDefaultQuota() || (old == nil && serve.AllHaveLevel(s.env.Node, fsm.IsolationLevel))
 	if err := s.setWebhook(ctx, stored, old); err != nil {
 		return nil, err
 	}

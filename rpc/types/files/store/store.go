@@ -17,6 +17,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/files/space"
@@ -31,7 +32,7 @@ type Store struct {
 	blobs     *blobs.Store
 	downloads *blobs.Downloads
 	spaces    *space.Set
-	quotas    quotas
+	quotas    quota.Tracker
 	buffers   *semaphore.Weighted
 	// life ends with Close.
 	life  context.Context

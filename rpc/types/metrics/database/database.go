@@ -14,12 +14,14 @@ import (
 
 	"github.com/zeebo/xxh3"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
@@ -121,6 +123,8 @@ func Choose(ctx context.Context, given ...string) (string, error) {
 
 // Set has all databases and classes. It is safe for concurrent use.
 type Set struct {
+	node      serve.Node
+	hasBucket bool
 	databases *serve.Settings[pb.StoredMetricDatabase, *pb.StoredMetricDatabase]
 	classes   *serve.Settings[pb.MetricClass, *pb.MetricClass]
 
@@ -129,8 +133,8 @@ type Set struct {
 }
 
 // Open follows the settings until Close is called.
-func Open(env serve.Env) (_ *Set, err error) {
-	s := &Set{index: &classIndex{}}
+func Open(env serve.Env, hasBucket bool) (_ *Set, err error) {
+	s := &Set{node: env.Node, hasBucket: hasBucket, index: &classIndex{}}
 	if s.databases, err = Settings.Open(env); err != nil {
 		return nil, err
 	}
@@ -171,18 +175,69 @@ func (s *Set) Create(ctx context.Context, name string) (Database, error) {
 	if err != nil || d.ID != nil {
 		return d, err
 	}
-	if err := s.databases.CheckShare(OwnedBy[*pb.StoredMetricDatabase](ctx)); err != nil {
+	stored, err := s.newDatabase(ctx)
+	if err != nil {
 		return d, err
 	}
-	id := make([]byte, machine.DatabaseSize)
-	_, _ = rand.Read(id) // never fails
-	_, err = s.databases.Put(ctx, name, &pb.StoredMetricDatabase{Id: id}, 0)
+	_, err = s.databases.Put(ctx, name, stored, 0)
 	if serve.CodeOf(err) != fsm.Conflict {
-		return Database{name, id}, err
+		return Database{name, stored.Id}, err
 	}
 	// Another request has created it.
 	if d, err = s.Find(ctx, name); err == nil && d.ID == nil {
 		err = serve.Errorf(serve.Unavailable, "the database was deleted while it was created: try again")
+	}
+	return d, err
+}
+
+// newDatabase returns the settings of a new database, if the client may have another one.
+func (s *Set) newDatabase(ctx context.Context) (*pb.StoredMetricDatabase, error) {
+	if err := s.databases.CheckShare(OwnedBy[*pb.StoredMetricDatabase](ctx)); err != nil {
+		return nil, err
+	}
+
+	id := make([]byte, machine.DatabaseSize)
+	_, _ = rand.Read(id) // never fails
+	return &pb.StoredMetricDatabase{Id: id, QuotaBytes: quota.Initial(s.node, s.hasBucket)}, nil
+}
+
+// QuotaOf returns the quota of a database in bytes, or 0 if it has none.
+func (s *Set) QuotaOf(name string) int64 {
+	stored, _ := s.databases.Get(name)
+	return stored.Value.GetQuotaBytes()
+}
+
+// Put implements PutDatabase.
+func (s *Set) Put(ctx context.Context, q *pb.MetricDatabase) (*pb.MetricDatabase, error) {
+	if err := quota.Check(s.node, q.QuotaBytes); err != nil {
+		return nil, err
+	}
+
+	stored, err := s.databases.Update(ctx, q.Database, func(old *pb.StoredMetricDatabase) (next *pb.StoredMetricDatabase, err error) {
+		if old != nil {
+			next = proto.CloneOf(old)
+		} else if next, err = s.newDatabase(ctx); err != nil {
+			return nil, err
+		}
+		next.QuotaBytes = cmp.Or(q.QuotaBytes, next.QuotaBytes)
+		return next, nil
+	})
+	return &pb.MetricDatabase{Database: q.Database, QuotaBytes: new(stored.GetQuotaBytes())}, err
+}
+
+// Get implements GetDatabase.
+func (s *Set) Get(ctx context.Context, q *pb.MetricDatabaseRequest) (*pb.MetricDatabase, error) {
+	if _, err := s.FindExisting(ctx, q.Database); err != nil {
+		return nil, err
+	}
+	return &pb.MetricDatabase{Database: q.Database, QuotaBytes: new(s.QuotaOf(q.Database))}, nil
+}
+
+// FindExisting is like Find, but returns a NotFound error if the database does not exist.
+func (s *Set) FindExisting(ctx context.Context, name string) (Database, error) {
+	d, err := s.Find(ctx, name)
+	if err == nil && d.ID == nil {
+		err = serve.Errorf(serve.NotFound, "there is no database %q", name)
 	}
 	return d, err
 }

@@ -14,6 +14,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
 	"github.com/holdfastdb/holdfast/rpc/pages"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
@@ -28,6 +29,8 @@ type Writer struct {
 	declared  *declared
 	names     *names
 	queue     *queue
+	store     *store.Store
+	quotas    quota.Tracker
 
 	samples *prometheus.CounterVec
 }
@@ -44,7 +47,7 @@ const outcomeStored, outcomeRefused, outcomeThinned = "stored", "refused", "thin
 // New returns a Writer. The caller must call Close.
 func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 	w := &Writer{
-		node: env.Node, databases: databases, collector: pages.New(env.Node, encode),
+		node: env.Node, databases: databases, store: s, collector: pages.New(env.Node, encode),
 		declared: newDeclared(store.MemoryOf(env) / 8), names: newNames(s), queue: newQueue(),
 	}
 	w.samples = prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -68,7 +71,7 @@ func (w *Writer) Cap() serve.Cap {
 }
 
 // Write returns when a majority has all samples of a batch that were not refused; see Batch.Refusal. After an error, any of them
-// may be stored, and it is safe to send them again.
+// may be stored, and it is safe to send them again. It returns a quota.ExceededError if the database is full.
 func (w *Writer) Write(ctx context.Context, d database.Database, b *Batch) error {
 	if b.err != nil {
 		return b.err
@@ -78,6 +81,13 @@ func (w *Writer) Write(ctx context.Context, d database.Database, b *Batch) error
 		return err
 	}
 	defer leave()
+
+	done, err := w.reserve(ctx, d, b)
+	if err != nil {
+		return err
+	}
+	defer done()
+
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 	for attempts := 3; ; attempts-- {
@@ -92,6 +102,24 @@ func (w *Writer) Write(ctx context.Context, d database.Database, b *Batch) error
 		}
 		w.declared.forget(a.parts) // one of them was deleted or restored
 	}
+}
+
+// reserve counts a batch against the quota of its database; see quota.Tracker.Reserve.
+func (w *Writer) reserve(ctx context.Context, d database.Database, b *Batch) (done func(), _ error) {
+	// The estimate assumes that all series are new. The next measurement corrects it.
+	const sampleBytes = 16
+	bytes := int64(b.accepted) * sampleBytes
+	for _, m := range b.metrics {
+		for _, s := range m.series {
+			bytes += int64(len(s.labels)) + machine.SeriesOverhead
+		}
+	}
+
+	measure := func(ctx context.Context) (quota.Usage, error) {
+		used, err := w.store.UsedBytes(ctx, d)
+		return quota.Usage{Used: used}, err
+	}
+	return w.quotas.Reserve(ctx, quota.Container{ID: string(d.ID), Kind: "database", Quota: w.databases.QuotaOf(d.Name), Measure: measure}, bytes)
 }
 
 // attempt is one attempt to write a batch.

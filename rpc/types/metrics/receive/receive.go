@@ -18,6 +18,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
@@ -71,6 +72,8 @@ func withStatus(err error) error {
 		status = http.StatusBadRequest
 	case serve.KindOf(err) == serve.DiskFull:
 		status, kind = http.StatusServiceUnavailable, serve.DiskFull
+	case errors.As(err, new(quota.ExceededError)): // after 429, Prometheus would drop the samples
+		status, kind = http.StatusServiceUnavailable, serve.Exhausted
 	case !isBad:
 		status, kind, err = http.StatusServiceUnavailable, serve.Unavailable, fmt.Errorf("send the samples again, which stores none twice: %w", err)
 	}

@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
@@ -42,6 +43,8 @@ func (c *Receiver) Push(ctx context.Context, q *pb.PushMetricsRequest) (*pb.Push
 		return &pb.PushedMetrics{Samples: uint32(b.Stored.Sum())}, b.Refusal()
 	case errors.Is(err, ingest.ErrTooLarge):
 		return nil, serve.Invalidf("%v", ingest.ErrTooLarge)
+	case errors.As(err, new(quota.ExceededError)):
+		return nil, err
 	case b != nil && kind != serve.DiskFull: // other shards may have taken their samples
 		return nil, fmt.Errorf("%w: send the samples again: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}

@@ -117,6 +117,23 @@ func (s *Store) Names(ctx context.Context, d database.Database, meter Meter) (al
 	return all, err
 }
 
+// UsedBytes returns what counts against the quota of a database. All nodes must have fsm.IsolationLevel.
+func (s *Store) UsedBytes(ctx context.Context, d database.Database) (int64, error) {
+	query := func(after []byte) fsm.Call {
+		return Call(machine.OpNames, &state.ListNames{Database: d.ID, After: after, WithBytes: true})
+	}
+
+	var used int64
+	err := serve.EachPage(ctx, s.node, nil, query, func(_ uint32, answer []byte) ([]byte, bool, error) {
+		page, err := calls.Decode[state.Names](answer, nil)
+		for _, named := range page.GetMetrics() {
+			used += named.Bytes
+		}
+		return page.GetNext(), len(page.GetNext()) > 0, err
+	})
+	return used, err
+}
+
 // Metric returns the row of a metric. Its field Metric is nil if there is none.
 func (s *Store) Metric(ctx context.Context, partition []byte) (*state.Listed, error) {
 	return Do[state.Listed](ctx, s, machine.OpMetric, &state.Ref{Partition: partition})

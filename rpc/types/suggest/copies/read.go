@@ -63,6 +63,14 @@ func (all Positions) Cost() (sum int64) {
 	return sum
 }
 
+// UsedBytes returns what counts against the quota of the index.
+func (all Positions) UsedBytes() (sum int64) {
+	for _, p := range all {
+		sum += machine.UsedBytes(p.GetPartition())
+	}
+	return sum
+}
+
 // Phrases returns their number.
 func (all Positions) Phrases() (sum int64) {
 	for _, p := range all {

@@ -145,13 +145,14 @@ func CheckName(name string) error {
 
 // Set has all indexes and their rules. It is safe for concurrent use.
 type Set struct {
+	node    serve.Node
 	indexes *serve.Settings[pb.StoredSuggestIndex, *pb.StoredSuggestIndex]
 	rules   *serve.Settings[pb.SuggestRule, *pb.SuggestRule]
 }
 
 // Open follows the settings until Close is called.
 func Open(env serve.Env) (_ *Set, err error) {
-	s := &Set{}
+	s := &Set{node: env.Node}
 	if s.indexes, err = Settings.Open(env); err != nil {
 		return nil, err
 	}

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
 	"github.com/holdfastdb/holdfast/fsm/pages"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -80,7 +81,7 @@ func randomBytes(size int) []byte {
 
 // Put implements PutIndex.
 func (s *Set) Put(ctx context.Context, q *pb.SuggestIndex) (*pb.SuggestIndex, error) {
-	if err := checkSettings(withDefaults(q)); err != nil {
+	if err := cmp.Or(checkSettings(withDefaults(q)), quota.Check(s.node, q.QuotaBytes)); err != nil {
 		return nil, err
 	}
 	stored, err := s.indexes.Update(ctx, q.Index, func(old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) { return s.changed(ctx, q, old) })
@@ -98,6 +99,9 @@ func (s *Set) changed(ctx context.Context, q *pb.SuggestIndex, old *pb.StoredSug
 			return nil, err
 		}
 		stored = &pb.StoredSuggestIndex{Id: randomBytes(pages.OwnerSize), Secret: randomBytes(secretSize), Share: access.From(ctx).Share()}
+		x.QuotaBytes = cmp.Or(x.QuotaBytes, quota.Initial(s.node, false))
+	default:
+		x.QuotaBytes = cmp.Or(x.QuotaBytes, stored.Index.QuotaBytes)
 	}
 	x.Language = language.Make(cmp.Or(q.Language, stored.Index.GetLanguage(), x.Language)).String()
 	if !slices.EqualFunc(x.Profiles, stored.Index.GetProfiles(), func(a, b *pb.SuggestProfile) bool { return proto.Equal(a, b) }) {

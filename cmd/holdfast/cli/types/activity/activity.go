@@ -25,7 +25,7 @@ const service = "holdfast.activity.v1.Activity/"
 
 // New returns the command activity.
 func New(c *cli.CLI) *cobra.Command {
-	name, columns := []string{"project"}, []string{"project", "write_key", "partitions", "retention_days", "drop_properties", "events_per_second"}
+	name, columns := []string{"project"}, []string{"project", "write_key", "partitions", "retention_days", "drop_properties", "events_per_second", "quota_bytes"}
 	cmd := c.Parent("activity", "Collect what users do, and ask about it",
 		cli.Verb{
 			Use: "create PROJECT", Short: "Create a project, or change the given settings", Example: "  holdfast activity create shop --drop-property email",
@@ -34,12 +34,17 @@ func New(c *cli.CLI) *cobra.Command {
 				"partitions": "1 to 256; it cannot change later (default 4)", "retention_days": "delete older events; 0 keeps all (default 365)",
 				"drop_properties as drop-property": "property to remove from new events; repeatable", "drop_no_properties": "remove no properties from now on",
 				"events_per_second": "what each node takes with the write key (default 200000)", "new_write_key": "replace the write key",
+				"quota_bytes": "the most bytes that it may store; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)",
 			},
 		},
 		cli.Verb{Use: "get PROJECT", Short: "Show a project with its write key", Example: "  holdfast activity get shop", Method: service + "GetProject", Args: name, Columns: columns, Vertical: true},
 		cli.Verb{
 			Use: "list", Short: "List projects", Example: "  holdfast activity list", Method: service + "ListProjects", Columns: columns[:4],
 			Flags: help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
+		},
+		cli.Verb{
+			Use: "usage PROJECT", Short: "Show how much of its quota a project uses", Example: "  holdfast activity usage shop",
+			Method: service + "GetUsage", Args: name, Columns: []string{"used_bytes", "quota_bytes"},
 		},
 		cli.Verb{Use: "delete PROJECT", Short: "Delete a project with all its events", Example: "  holdfast activity delete shop", Method: service + "DeleteProject", Args: name},
 		cli.Verb{

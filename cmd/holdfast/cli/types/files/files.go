@@ -150,6 +150,7 @@ func usageTable(response proto.Message) *cli.Table {
 	}
 	t.Add("unfinished and derived", fmt.Sprint(u.Uploading), sizeText(u.UsedBytes-u.Bytes))
 	t.Add("all", fmt.Sprint(u.Files+u.Uploading), sizeText(u.UsedBytes))
+	t.Add("deleted, still stored", "", sizeText(u.PendingDeletionBytes))
 	t.Add("quota", "", cli.BytesText(float64(u.QuotaBytes)))
 	return t
 }

@@ -88,7 +88,7 @@ func (c *commands) with(run func(ctx context.Context, api *metrics.Metrics, args
 }
 
 func (c *commands) newDatabase() *cobra.Command {
-	return c.parent("database", "List and delete databases; the first write creates one",
+	return c.parent("database", "Manage databases and their quotas; the first write creates one",
 		cli.Verb{
 			Use: "list", Short: "List databases", Example: "  holdfast metric database list", Method: service + "ListDatabases",
 			Flags: help{"page_size": "databases per page (default 100)", "page_token": "continue an earlier list"},
@@ -100,6 +100,15 @@ func (c *commands) newDatabase() *cobra.Command {
 				t.AddMore(r.(*pb.MetricDatabases).NextPageToken)
 				return t
 			},
+		},
+		cli.Verb{
+			Use: "put NAME", Short: "Set the quota of a database", Example: "  holdfast metric database put staging --quota-bytes 5000000000",
+			Method: service + "PutDatabase", Args: []string{"database"}, Columns: []string{"database", "quota_bytes"},
+			Flags: help{"quota_bytes": "the most bytes that it may store; 0 for no limit (default 20 GiB, or 1 TiB with a bucket)"},
+		},
+		cli.Verb{
+			Use: "usage NAME", Short: "Show how much of its quota a database uses", Example: "  holdfast metric database usage staging",
+			Method: service + "GetUsage", Args: []string{"database"}, Columns: []string{"used_bytes", "quota_bytes"},
 		},
 		cli.Verb{
 			Use: "delete NAME", Short: "Delete a database with its samples, rules and classes", Example: "  holdfast metric database delete staging",

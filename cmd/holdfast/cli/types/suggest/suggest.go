@@ -22,7 +22,7 @@ const service = "holdfast.suggest.v1.Suggest/"
 
 // New returns the command suggest.
 func New(c *cli.CLI) *cobra.Command {
-	index, settings := []string{"index"}, []string{"index", "language", "public", "min_users", "max_stale"}
+	index, settings := []string{"index"}, []string{"index", "language", "public", "min_users", "max_stale", "quota_bytes"}
 	cmd := c.Parent("suggest", "Complete what people type",
 		cli.Verb{
 			Use: "create INDEX", Short: "Create an index, or replace its settings", Method: service + "PutIndex", Args: index, Columns: settings,
@@ -33,6 +33,7 @@ func New(c *cli.CLI) *cobra.Command {
 				"max_stale in seconds": "how long a node answers from a copy that it cannot confirm (default 10s)",
 				"profiles as profile":  "name=NAME,share=1,trending=1,personal=1; repeat it for an experiment",
 				"search_url":           "the page with your results, with {searchTerms}, for browsers' search fields",
+				"quota_bytes":          "the most bytes of phrases and users; 0 for no limit (default: unchanged, or 20 GiB for a new index)",
 			},
 		},
 		cli.Verb{Use: "get INDEX", Short: "Show the settings of an index", Example: "  holdfast suggest get shop -o yaml", Method: service + "GetIndex", Args: index, Columns: settings},
@@ -82,6 +83,7 @@ func statsTable(r proto.Message) *cli.Table {
 	add := func(what string, count float64, note string) { t.Add(what, fmt.Sprintf("%.0f", count), note) }
 	if len(s.Profiles) > 0 { // it is for an index
 		add("phrases", s.Phrases, cli.BytesText(s.MemoryBytes)+" on each node")
+		add("stored bytes", s.UsedBytes, "")
 	}
 	add("searched", s.Searched, "")
 	add("shown", s.Shown, "")

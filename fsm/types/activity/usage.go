@@ -1,0 +1,77 @@
+package activity
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/pages"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+)
+
+// linkOverhead is the size in bytes of the keys of a link and of its row in devices.
+const linkOverhead = 80
+
+// openToChange is like open, for a command. A partition that it creates counts its stored bytes.
+func openToChange(tx *fsm.Tx, partition []byte) (*state.Partition, error) {
+	old, err := partitions.Borrow(tx, string(partition))
+	if err != nil {
+		return nil, err
+	}
+
+	p, err := open(tx, partition)
+	if err == nil && old == nil && tx.Level() >= fsm.IsolationLevel {
+		p.StoredBytes = new(int64(0))
+	}
+	return p, err
+}
+
+// countBytes adds to the stored bytes of a partition, unless that is older than the count.
+func countBytes(p *state.Partition, bytes int64) {
+	if p.StoredBytes != nil {
+		p.StoredBytes = new(*p.StoredBytes + bytes)
+	}
+}
+
+// linkBytes returns what a link, which may be nil, adds to the stored bytes.
+func linkBytes(l *state.Link) int64 {
+	if l == nil {
+		return 0
+	}
+	return int64(l.SizeVT()) + linkOverhead
+}
+
+// deleteLink deletes the link of an anonymous id, if there is one.
+func deleteLink(tx *fsm.Tx, partition string, p *state.Partition, anonymousHash string) error {
+	l, err := links.Borrow(tx, partition+anonymousHash)
+	if l == nil {
+		return err
+	}
+
+	countBytes(p, -linkBytes(l))
+	devices.Delete(tx, partition+string(l.UserHash)+anonymousHash)
+	links.Delete(tx, partition+anonymousHash)
+	return nil
+}
+
+// checkStoredBytes makes sure that the count of each partition is the sum over its files and links.
+func checkStoredBytes(v *fsm.View) error {
+	sums := make(map[string]int64)
+	filesErr := files.Each(v, "", func(key string, f *state.File) bool {
+		sums[key[:pages.IDSize]] += int64(f.Bytes)
+		return true
+	})
+	linksErr := links.Each(v, "", func(key string, l *state.Link) bool {
+		sums[key[:pages.IDSize]] += linkBytes(l)
+		return true
+	})
+
+	var problem error
+	err := partitions.Each(v, "", func(id string, p *state.Partition) bool {
+		if p.StoredBytes != nil && *p.StoredBytes != sums[id] {
+			problem = fmt.Errorf("a partition counts %d stored bytes, but has %d", *p.StoredBytes, sums[id])
+		}
+		return problem == nil
+	})
+	return errors.Join(filesErr, linksErr, err, problem)
+}

@@ -1,0 +1,167 @@
+package budget
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+func public(name any) access.Account { return access.Account{Name: fmt.Sprint(name), Public: true} }
+
+// fillPublic lets new public accounts take memory until the pool has no room for another.
+func fillPublic(b *Budget, step int64, each func(*Claim)) {
+	for i := int64(0); i < b.public.size/step-1; i++ {
+		c := b.Begin(public(i))
+		c.Add(step)
+		each(c)
+	}
+}
+
+// attached is a request whose client has sent nothing yet.
+type attached struct {
+	ctx    context.Context
+	body   io.Reader
+	client *io.PipeWriter
+}
+
+func attach(t *testing.T, c *Claim) attached {
+	from, client := io.Pipe()
+	_, r, detach := c.Attach(httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, "/", from))
+	t.Cleanup(func() {
+		_ = client.Close()
+		detach()
+	})
+	return attached{r.Context(), r.Body, client}
+}
+
+func (a attached) receive() { go func() { _, _ = io.Copy(io.Discard, a.body) }() }
+
+func (a attached) isEvicted() bool {
+	synctest.Wait()
+	return a.ctx.Err() != nil
+}
+
+func TestAnyNumberOfPublicAccountsGetAThirdOfTheBudget(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(size)
+		for i := range 2000 {
+			c := b.Begin(public(i))
+			_ = c.Reserve(t.Context(), mib) // most are rejected
+			_ = c.Try(Small)
+			_ = c.TryLasting(32 << 10)
+		}
+		if u := b.Usage(); u.Used > size/3 || u.Used < size/4 || u.PublicUsed != u.Used {
+			t.Errorf("public accounts use %d of %d bytes, and %d are reported; want up to a third", u.Used, size, u.PublicUsed)
+		}
+		if _, got := fill(b, "shop", mib); got < size/5 {
+			t.Errorf("a key then gets %d MiB for large requests, want a fifth of the budget", got/mib)
+		}
+	})
+}
+
+func TestAPublicAccountLeavesHalfOfThePoolToOthers(t *testing.T) {
+	b := New(size)
+	for c := b.Begin(public("eve")); c.Try(Small) == nil; {
+	}
+	if got := b.Usage().Used; got != size/6 {
+		t.Errorf("one account got %d MiB, want %d", got/mib, size/6/mib)
+	}
+}
+
+func TestAStalledBodyIsEvictedButNotOneThatMakesProgress(t *testing.T) {
+	for _, name := range []string{"eve", "ann"} {
+		t.Run("by "+name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				b := New(size)
+				moving, stalled := b.Begin(public("eve")), b.Begin(public("eve"))
+				moving.Add(Small)
+				stalled.Add(3 * Small)
+				b.Begin(public("busy")).Add(size/3 - 4*Small)
+
+				first, second := attach(t, moving), attach(t, stalled)
+				first.receive()
+				second.receive()
+				time.Sleep(stallTime)
+				_, _ = first.client.Write(make([]byte, minProgress))
+				synctest.Wait()
+
+				// ann would use more than eve, so eve's size alone is no reason.
+				newcomer := b.Begin(public(name))
+				if name == "ann" {
+					newcomer.Add(4 * Small)
+				}
+				_ = newcomer.Try(1)
+				if first.isEvicted() || !second.isEvicted() {
+					t.Errorf("evicted: the moving body %v, the stalled one %v; want only the stalled one", first.isEvicted(), second.isEvicted())
+				}
+				if err := stalled.Try(1); !errors.Is(err, ErrFull) {
+					t.Errorf("an evicted claim got %v for more memory, want ErrFull", err)
+				}
+			})
+		})
+	}
+}
+
+func TestAWaitingRequestEvictsBodiesThatStallLater(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(size)
+		fillPublic(b, 64<<10, func(c *Claim) { attach(t, c).receive() })
+		synctest.Wait()
+
+		began := time.Now()
+		if err := b.Begin(public("ann")).Reserve(t.Context(), Small); err != nil || time.Since(began) != stallTime {
+			t.Errorf("got %v after %v, want room after %v", err, time.Since(began), stallTime)
+		}
+	})
+}
+
+func TestOnlyASmallerAccountEvictsAnIdleStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(size)
+		var streams []attached
+		fillPublic(b, 64<<10, func(c *Claim) {
+			streams = append(streams, attach(t, c))
+		})
+		if err := b.Begin(public("ann")).Try(64 << 10); err == nil {
+			t.Fatal("a request that is being executed was evicted")
+		}
+
+		for c := range b.evictable {
+			c.Idle()
+		}
+		if err := b.Begin(public("eve")).Try(Small); err == nil {
+			t.Error("a larger account has displaced smaller ones")
+		}
+		if err := b.Begin(public("ann")).Try(64 << 10); err != nil || !streams[0].isEvicted() || b.Usage().Evicted != 1 {
+			t.Errorf("got %v and %d evictions, want room in place of the oldest stream", err, b.Usage().Evicted)
+		}
+	})
+}
+
+func TestARequestWithAKeyIsNeverEvicted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(size)
+		c := b.Begin(public("address"))
+		request := attach(t, c)
+		request.receive()
+		c.MoveTo(access.Account{Name: "key:shop"})
+		c.Add(size / 4)
+		time.Sleep(time.Minute)
+
+		fillPublic(b, Small, func(*Claim) {})
+		if err := b.Begin(public("ann")).Try(Small); err == nil {
+			t.Error("a full pool has granted memory")
+		}
+		if request.isEvicted() {
+			t.Error("the request was evicted after its key was accepted")
+		}
+	})
+}

@@ -1,0 +1,50 @@
+package store
+
+import (
+	"context"
+	"sync/atomic"
+
+	"github.com/holdfastdb/holdfast/rpc/quota"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
+)
+
+// UsedBytes returns what counts against the quota of a project.
+func (s *Store) UsedBytes(ctx context.Context, p *project.Project) (int64, error) {
+	var sum atomic.Int64
+	err := EachPartition(ctx, p, func(ctx context.Context, _ int, partition []byte) error {
+		bytes, err := s.bytesOf(ctx, partition)
+		sum.Add(bytes)
+		return err
+	})
+	return sum.Load(), err
+}
+
+func (s *Store) bytesOf(ctx context.Context, partition []byte) (int64, error) {
+	status, err := s.Status(ctx, partition)
+	if err != nil {
+		return 0, err
+	}
+
+	row := status.Partition
+	bytes := row.OpenWeight + row.GetStoredBytes()
+	if row.StoredBytes != nil || row.Version == 0 { // version 0 has no files
+		return bytes, nil
+	}
+
+	// A partition from before feature level 14 has no count. Its links are too many to list, so only its files count.
+	listed, err := s.List(ctx, partition)
+	for _, f := range listed.GetFiles() {
+		bytes += int64(f.Bytes)
+	}
+	return bytes, err
+}
+
+// reserve counts the events of a batch against the quota of their project; see quota.Tracker.Reserve.
+func (s *Store) reserve(ctx context.Context, b *Batch) (done func(), _ error) {
+	p := b.project
+	measure := func(ctx context.Context) (quota.Usage, error) {
+		used, err := s.UsedBytes(ctx, p)
+		return quota.Usage{Used: used}, err
+	}
+	return s.quotas.Reserve(ctx, quota.Container{ID: string(p.ID()), Kind: "project", Quota: p.Settings.GetQuotaBytes(), Measure: measure}, int64(b.Size))
+}
