@@ -37,7 +37,7 @@ const (
 )
 
 // One tenant sends the smallest requests with the largest effect. The node keeps its promise about memory, and serves
-// another tenant meanwhile.
+// another tenant meanwhile. So it does while clients attack with no credential, and with each public one.
 func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 	testenv.Slow(t)
 	if _, err := os.Stat("/proc/self/status"); err != nil {
@@ -50,15 +50,22 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 	n := startTarget(t)
 	shop := n.as(t, "shop")
 	storeLargeAnswers(t, shop)
+	shop.public = publishSite(t, n)
 	bank := newBystander(t, n)
 
 	var times []time.Duration
-	for _, a := range attacks(t) {
+	keyed := attacks(t)
+	for i, a := range append(keyed, publicAttacks()...) {
 		ctx, cancel := context.WithTimeout(t.Context(), attackTime)
 		attacker := startAttacker(t, a, shop)
 		var slowest time.Duration
 		for ctx.Err() == nil {
 			took, err := bank.work(t.Context())
+			if isPublic := i >= len(keyed); err == nil && isPublic {
+				var more []time.Duration
+				more, err = bank.largeWork(t.Context())
+				took = append(took, more...)
+			}
 			if err != nil {
 				t.Errorf("%s: another tenant: %v", a.name, err)
 				break
@@ -86,10 +93,15 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 // attackVariable makes the test program an attacker. It has the addresses, the key and the name of the attack.
 const attackVariable = "HOLDFAST_TEST_ATTACK"
 
+// publicVariable has the publicAccess of an attacker.
+const publicVariable = "HOLDFAST_TEST_PUBLIC"
+
 // startAttacker runs an attack in a process of its own. In this one, it would delay the other tenant's SDK.
 func startAttacker(t *testing.T, a attack, n target) *exec.Cmd {
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
 	cmd.Env = append(os.Environ(), attackVariable+"="+strings.Join([]string{n.http, n.grpc, n.beanstalk, n.key, a.name}, " "))
+	public, _ := json.Marshal(n.public) // cannot fail with these types
+	cmd.Env = append(cmd.Env, publicVariable+"="+string(public))
 	cmd.Stderr = os.Stderr
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -99,13 +111,18 @@ func startAttacker(t *testing.T, a attack, n target) *exec.Cmd {
 
 // beAttacker is the other side of startAttacker.
 func beAttacker(t *testing.T, order []string) {
-	all := attacks(t)
+	n := target{http: order[0], grpc: order[1], beanstalk: order[2], key: order[3]}
+	if err := json.Unmarshal([]byte(os.Getenv(publicVariable)), &n.public); err != nil {
+		t.Fatal(err)
+	}
+
+	all := append(attacks(t), publicAttacks()...)
 	a := all[slices.IndexFunc(all, func(a attack) bool { return a.name == order[4] })]
 	ctx, cancel := context.WithTimeout(t.Context(), attackTime)
 	defer cancel()
 	var running sync.WaitGroup
 	for range hostileConnections {
-		running.Go(func() { a.run(ctx, target{http: order[0], grpc: order[1], beanstalk: order[2], key: order[3]}) })
+		running.Go(func() { a.run(ctx, n) })
 	}
 	running.Wait()
 }
@@ -115,6 +132,7 @@ type target struct {
 	pid                   int
 	http, grpc, beanstalk string
 	key                   string
+	public                publicAccess
 }
 
 func startTarget(t *testing.T) target {
@@ -129,6 +147,7 @@ func startTarget(t *testing.T) target {
 	}
 	cmd := exec.CommandContext(t.Context(), program, "dev", "--data", filepath.Join(dir, "data"), "--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0",
 		"--beanstalk", "127.0.0.1:0", "--beanstalk-key-file", keyFile,
+		"--public", "127.0.0.1:0", "--sqs", "127.0.0.1:0", "--trusted-proxies", "127.0.0.1",
 		"--auth", "--admin-key-file", keyFile, "--shards", "1", "--memory", fmt.Sprint(hostileMemory, "MiB"))
 	out, err := cmd.StdoutPipe()
 	if err == nil {
@@ -144,6 +163,7 @@ func startTarget(t *testing.T) target {
 	}
 	address := func(name string) string { return regexp.MustCompile(name + `=(\S+)`).FindStringSubmatch(ready)[1] }
 	n.pid, n.http, n.grpc, n.beanstalk = cmd.Process.Pid, address("http"), address("grpc"), address("beanstalk")
+	n.public = publicAccess{Addr: address("public"), SQS: address("sqs")}
 	for range 100 { // until the admin key is stored
 		if _, err := n.send(t.Context(), http.DefaultClient, "GET", "whoami", nil); err == nil {
 			break
@@ -211,7 +231,9 @@ func (n target) as(t *testing.T, tenant string) target {
 // bystander is a second tenant. It makes ordinary calls through the SDK during the attacks.
 type bystander struct {
 	*client.Client
-	killed bool
+	killed    bool
+	rest      target
+	statement string // the path of a file
 }
 
 func newBystander(t *testing.T, admin target) *bystander {
@@ -223,7 +245,10 @@ func newBystander(t *testing.T, admin target) *bystander {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = c.Close() }) // the node may be gone already
-	return &bystander{Client: c}
+
+	bank.must(t, "PUT", "spaces/bank%2Fdocs", "{}")
+	statement := bank.field(t, "file_id", "POST", "spaces/bank%2Fdocs/files", noise(2<<20))
+	return &bystander{Client: c, rest: bank, statement: "files/" + statement + "/content"}
 }
 
 // work makes a check, a login, a logout, and a kill or its end. It returns the time of each call.

@@ -1,0 +1,220 @@
+package chaos
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// publicAccess is what anyone can learn from a web page. The attacker gets it in JSON, so its fields are exported.
+type publicAccess struct {
+	// Addr and SQS are the addresses of --public and --sqs.
+	Addr, SQS string
+	// Video, Share and Upload are the paths of a public file, of a share link and of an unfinished upload.
+	Video, Share, Upload  string
+	WriteKey, AccessKeyID string
+	// The tickets belong to different users.
+	FileTickets, InboxTickets, SuggestTickets []string
+}
+
+// ticketUsers is the number of accounts that the attacker has signed up for.
+const ticketUsers = 32
+
+// field returns a text from the response to a request.
+func (n target) field(t *testing.T, name, method, path, body string) string {
+	t.Helper()
+	var fields map[string]any
+	if err := json.Unmarshal(n.must(t, method, path, body), &fields); err != nil {
+		t.Fatal(err)
+	}
+	text, ok := fields[name].(string)
+	if !ok {
+		t.Fatalf("%s %s: got %v, want the field %s", method, path, fields, name)
+	}
+	return text
+}
+
+func pathOf(t *testing.T, link string) string {
+	u, err := url.Parse(link)
+	if err != nil || u.Path == "" {
+		t.Fatalf("got the link %q, %v", link, err)
+	}
+	return u.Path
+}
+
+// publishSite sets up the site of the tenant shop, and hands out one of each public credential.
+func publishSite(t *testing.T, admin target) publicAccess {
+	p := admin.public
+	p.WriteKey = admin.field(t, "write_key", "PUT", "activity/shop%2Fweb", "{}")
+	p.AccessKeyID = admin.field(t, "access_key_id", "POST", "keys/shop/access-key", "{}")
+
+	admin.must(t, "PUT", "spaces/shop%2Fmedia", `{"public": true}`)
+	video := admin.field(t, "file_id", "POST", "spaces/shop%2Fmedia/files", noise(8<<20))
+	p.Video = "/api/v1/files/" + video + "/content"
+	p.Share = pathOf(t, admin.field(t, "url", "POST", "files/"+video+"/shares", "{}"))
+	p.Upload = createUpload(t, admin)
+
+	admin.must(t, "PUT", "suggest/shop%2Fsearch/settings", `{"public": true}`)
+	for i := range ticketUsers {
+		user := fmt.Sprintf(`{"user_id": "u%d"}`, i)
+		p.FileTickets = append(p.FileTickets, admin.field(t, "ticket", "POST", "spaces/shop%2Fmedia/tickets", user))
+		p.InboxTickets = append(p.InboxTickets, admin.field(t, "ticket", "POST", fmt.Sprintf("users/u%d/inbox/ticket", i), "{}"))
+		p.SuggestTickets = append(p.SuggestTickets, admin.field(t, "ticket", "POST", fmt.Sprintf("suggest/shop%%2Fsearch/users/u%d/ticket", i), "{}"))
+	}
+	return p
+}
+
+// createUpload returns the path of an upload that has no bytes yet.
+func createUpload(t *testing.T, admin target) string {
+	q, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+admin.http+"/api/v1/spaces/shop%2Fmedia/uploads", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	q.Header = http.Header{"Authorization": {"Bearer " + admin.key}, "Tus-Resumable": {"1.0.0"}, "Upload-Length": {"100000000"}}
+
+	r, err := http.DefaultClient.Do(q)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Body.Close()
+	return pathOf(t, r.Header.Get("Location"))
+}
+
+// noise returns a text that does not compress well.
+func noise(size int) string {
+	raw := make([]byte, size/4*3)
+	_, _ = rand.Read(raw) // never fails
+	return base64.StdEncoding.EncodeToString(raw)
+}
+
+// publicAttacks use no credential, or one that anyone can get. Each connection claims another address through a trusted proxy.
+func publicAttacks() []attack {
+	const unfinished = "Content-Length: 4000000\r\n\r\n"
+	spaces := strings.Repeat(" ", 300_000)
+	basic := func(p publicAccess) string {
+		return "Authorization: Basic " + base64.StdEncoding.EncodeToString([]byte(p.WriteKey+":")) + "\r\n"
+	}
+	complete := func(body string) string { return fmt.Sprintf("Content-Length: %d\r\n\r\n%s", len(body), body) }
+	events := strings.Repeat(`,{"type":"track","event":"e","userId":"u","properties":{"a":"`+noise(20_000)+`"}}`, 50)
+	batch := complete(`{"batch":[` + events[1:] + `]}`)
+	searches := complete(`{"events":[` + strings.Repeat(`,{"type":"searched","text":"`+noise(200)+`"}`, 100)[1:] + `]}`)
+
+	return []attack{
+		held("no credential: batches that never end", 8, func(publicAccess, int) (string, string) {
+			return "POST /v1/batch", unfinished + spaces
+		}),
+		held("no credential: 2,048 downloads that are never read", 32, func(p publicAccess, _ int) (string, string) {
+			return "GET " + p.Video, "\r\n"
+		}),
+		held("share link: downloads that are never read", 8, func(p publicAccess, _ int) (string, string) {
+			return "GET " + p.Share, "\r\n"
+		}),
+		held("write key: batches that never end", 8, func(p publicAccess, _ int) (string, string) {
+			return "POST /v1/batch", basic(p) + unfinished + spaces
+		}),
+		held("write key: large batches", 2, func(p publicAccess, _ int) (string, string) {
+			return "POST /v1/batch", basic(p) + batch
+		}),
+		held("upload URL: parts that never end", 8, func(p publicAccess, _ int) (string, string) {
+			return "PATCH " + p.Upload, "Tus-Resumable: 1.0.0\r\nUpload-Offset: 0\r\nContent-Type: application/offset+octet-stream\r\n" + unfinished + spaces
+		}),
+		held("file tickets: uploads that never end", 8, func(p publicAccess, user int) (string, string) {
+			return "POST /api/v1/spaces/shop%2Fmedia/files?ticket=" + p.FileTickets[user], unfinished + spaces
+		}),
+		held("file tickets: lists", 8, func(p publicAccess, user int) (string, string) {
+			return "GET /api/v1/spaces/shop%2Fmedia/files?ticket=" + p.FileTickets[user], "\r\n"
+		}),
+		held("inbox tickets: streams", 32, func(p publicAccess, user int) (string, string) {
+			return fmt.Sprintf("GET /api/v1/users/u%d/inbox/stream?ticket=%s", user, p.InboxTickets[user]), "\r\n"
+		}),
+		held("autocomplete tickets: searches", 8, func(p publicAccess, user int) (string, string) {
+			return "POST /api/v1/suggest/shop%2Fsearch/events?ticket=" + p.SuggestTickets[user], searches
+		}),
+		toSQS(held("id of an access key: bodies that never end", 8, func(p publicAccess, _ int) (string, string) {
+			return "POST /", wrongSignature(p.AccessKeyID) + unfinished + spaces
+		})),
+	}
+}
+
+// held sends a request on a number of connections, and reads nothing. request returns the method with the path, and what follows
+// the first headers.
+func held(name string, connections int, request func(p publicAccess, user int) (route, rest string)) attack {
+	var sent atomic.Int32
+	return attack{name, func(ctx context.Context, n target) {
+		for range connections {
+			conn, err := new(net.Dialer).DialContext(ctx, "tcp", n.public.Addr)
+			if err != nil {
+				break
+			}
+			context.AfterFunc(ctx, func() { _ = conn.Close() })
+
+			// Small buffers keep the kernel from taking whole downloads off the node.
+			if tcp, ok := conn.(*net.TCPConn); ok {
+				_ = tcp.SetReadBuffer(4 << 10)
+			}
+
+			i := int(sent.Add(1))
+			route, rest := request(n.public, i%ticketUsers)
+			_, _ = fmt.Fprintf(conn, "%s HTTP/1.1\r\nHost: localhost\r\nX-Forwarded-For: 10.0.%d.%d\r\n", route, i/256, i%256)
+			_, _ = io.WriteString(conn, rest)
+			if i == 1 {
+				mustReachHandler(conn, route)
+			}
+		}
+		<-ctx.Done()
+	}}
+}
+
+// mustReachHandler fails the attacker if the node rejects a request for its path or its credential. Such an attack would test nothing.
+func mustReachHandler(conn net.Conn, route string) {
+	status := make([]byte, len("HTTP/1.1 200"))
+	_, _ = io.ReadFull(conn, status) // an unfinished request gets no response
+	if strings.HasPrefix(string(status), "HTTP/1.1 40") {
+		panic(fmt.Sprintf("%s: got %s", route, status))
+	}
+}
+
+func toSQS(a attack) attack {
+	return attack{a.name, func(ctx context.Context, n target) {
+		n.public.Addr = n.public.SQS
+		a.run(ctx, n)
+	}}
+}
+
+// wrongSignature returns headers that the node can only reject once it has the whole body.
+func wrongSignature(accessKeyID string) string {
+	date := time.Now().UTC().Format("20060102T150405Z")
+	return fmt.Sprintf("X-Amz-Date: %s\r\nX-Amz-Target: AmazonSQS.SendMessage\r\n"+
+		"Authorization: AWS4-HMAC-SHA256 Credential=%s/%s/r/sqs/aws4_request, SignedHeaders=host;x-amz-date;x-amz-target, Signature=%s\r\n",
+		date, accessKeyID, date[:8], strings.Repeat("0", 64))
+}
+
+// largeWork makes the calls that need much memory, which no public client may keep from a tenant. It returns the time of each.
+func (b *bystander) largeWork(ctx context.Context) (times []time.Duration, _ error) {
+	task := []byte(`{"payload": "` + strings.Repeat("x", 150_000) + `"}`)
+	for _, call := range []struct {
+		method, path string
+		body         []byte
+	}{
+		{"POST", "queues/bank%2Fq/tasks", task},
+		{"GET", "queues", nil},
+		{"GET", b.statement, nil},
+	} {
+		began := time.Now()
+		if _, err := b.rest.send(ctx, http.DefaultClient, call.method, call.path, call.body); err != nil {
+			return nil, err
+		}
+		times = append(times, time.Since(began))
+	}
+	return times, nil
+}
