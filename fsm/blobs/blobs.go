@@ -169,10 +169,14 @@ func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
 }
 
 // Drop deletes a kept blob once its readers have had time to finish. Its object then goes into the trash.
-func Drop(tx *fsm.Tx, id []byte) error {
+func Drop(tx *fsm.Tx, id []byte) error { return DropFor(tx, id, "") }
+
+// DropFor is like Drop, for a blob whose size the owner has passed to AddPending. That is undone when its bytes are gone.
+func DropFor(tx *fsm.Tx, id []byte, account string) error {
 	r, err := records.Borrow(tx, string(id))
 	if r.GetPhase() == state.Record_KEPT {
 		r.Phase = state.Record_DROPPED
+		r.Account = account
 		expire(tx, id, r, readersFor)
 	}
 	return err
@@ -196,21 +200,28 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 	if err != nil || r.GetUntil() == 0 || r.Until > int64(tx.Now()) {
 		return err
 	}
-	deleteRows(tx, id, r)
+	if err := deleteRows(tx, id, r); err != nil {
+		return err
+	}
 	if r.InBucket {
 		object := &state.Object{Blob: id}
 		if r.WasKept {
 			object.Since = int64(tx.Now())
 		}
-		trash.Keep(tx, trashKey(object), &state.Discarded{Folder: r.Folder})
+		trash.Keep(tx, trashKey(object), discarded(r))
 		tx.Emit([]byte(TrashEvent))
 	}
 	return nil
 }
 
 func forget(tx *fsm.Tx, q *state.Object) (*state.Nothing, error) {
+	object, err := trash.Borrow(tx, trashKey(q))
+	if err != nil {
+		return nil, err
+	}
+
 	trash.Delete(tx, trashKey(q))
-	return &state.Nothing{}, nil
+	return &state.Nothing{}, AddPending(tx, object.GetAccount(), -object.GetBytes())
 }
 
 func read(v *fsm.View, q *state.Read) (*state.Blocks, error) {

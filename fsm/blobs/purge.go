@@ -43,16 +43,8 @@ func purge(tx *fsm.Tx, q *state.Purge) (*state.Nothing, error) {
 		return nil, err
 	}
 
-	if isPurgeable(r) {
-		deleteRows(tx, q.Blob, r)
+	if !isPurgeable(r) {
+		return &state.Nothing{}, nil
 	}
-	return &state.Nothing{}, nil
-}
-
-// deleteRows deletes the record of a blob, and its blocks.
-func deleteRows(tx *fsm.Tx, id []byte, r *state.Record) {
-	for index := range r.Blocks {
-		tx.Delete(blockKey(id, index))
-	}
-	records.Delete(tx, string(id))
+	return &state.Nothing{}, deleteRows(tx, q.Blob, r)
 }

@@ -90,7 +90,9 @@ type Record struct {
 	// The folder of the object below the bucket's prefix. It is empty unless a restored cluster wrote the object.
 	Folder string `protobuf:"bytes,8,opt,name=folder,proto3" json:"folder,omitempty"`
 	// The key that encrypts the object, itself encrypted by package seal. It is empty for a plain object.
-	SealedKey     []byte `protobuf:"bytes,9,opt,name=sealed_key,json=sealedKey,proto3" json:"sealed_key,omitempty"`
+	SealedKey []byte `protobuf:"bytes,9,opt,name=sealed_key,json=sealedKey,proto3" json:"sealed_key,omitempty"`
+	// Whose deleted bytes it counts as, from feature level 14 on; see DropFor. Only set in the phase DROPPED.
+	Account       string `protobuf:"bytes,10,opt,name=account,proto3" json:"account,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -186,6 +188,13 @@ func (x *Record) GetSealedKey() []byte {
 		return x.SealedKey
 	}
 	return nil
+}
+
+func (x *Record) GetAccount() string {
+	if x != nil {
+		return x.Account
+	}
+	return ""
 }
 
 // Write stores a block. The first one also has the record. For a blob in a bucket, there is only the record.
@@ -435,8 +444,11 @@ func (x *Object) GetFolder() string {
 
 // Discarded is a row of the trash. Its key has the rest of the Object.
 type Discarded struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Folder        string                 `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Folder string                 `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
+	// Record.account, and the bytes that count for it until the object is deleted.
+	Account       string `protobuf:"bytes,2,opt,name=account,proto3" json:"account,omitempty"`
+	Bytes         int64  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -478,6 +490,66 @@ func (x *Discarded) GetFolder() string {
 	return ""
 }
 
+func (x *Discarded) GetAccount() string {
+	if x != nil {
+		return x.Account
+	}
+	return ""
+}
+
+func (x *Discarded) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+// PendingBytes is the number of deleted bytes of an account that are still stored.
+type PendingBytes struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A split leaves the row of an account with the parent, so the sum of one shard can be negative.
+	Bytes         int64 `protobuf:"zigzag64,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PendingBytes) Reset() {
+	*x = PendingBytes{}
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PendingBytes) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PendingBytes) ProtoMessage() {}
+
+func (x *PendingBytes) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PendingBytes.ProtoReflect.Descriptor instead.
+func (*PendingBytes) Descriptor() ([]byte, []int) {
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *PendingBytes) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 // ReadTrash asks for the objects that have been in the trash for some milliseconds.
 type ReadTrash struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -490,7 +562,7 @@ type ReadTrash struct {
 
 func (x *ReadTrash) Reset() {
 	*x = ReadTrash{}
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -502,7 +574,7 @@ func (x *ReadTrash) String() string {
 func (*ReadTrash) ProtoMessage() {}
 
 func (x *ReadTrash) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[6]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -515,7 +587,7 @@ func (x *ReadTrash) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadTrash.ProtoReflect.Descriptor instead.
 func (*ReadTrash) Descriptor() ([]byte, []int) {
-	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ReadTrash) GetAge() int64 {
@@ -543,7 +615,7 @@ type Trash struct {
 
 func (x *Trash) Reset() {
 	*x = Trash{}
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -555,7 +627,7 @@ func (x *Trash) String() string {
 func (*Trash) ProtoMessage() {}
 
 func (x *Trash) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[7]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -568,7 +640,7 @@ func (x *Trash) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Trash.ProtoReflect.Descriptor instead.
 func (*Trash) Descriptor() ([]byte, []int) {
-	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Trash) GetObjects() []*Object {
@@ -593,7 +665,7 @@ type Nothing struct {
 
 func (x *Nothing) Reset() {
 	*x = Nothing{}
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[8]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -605,7 +677,7 @@ func (x *Nothing) String() string {
 func (*Nothing) ProtoMessage() {}
 
 func (x *Nothing) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[8]
+	mi := &file_holdfast_blobstate_v1_blobs_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -618,14 +690,14 @@ func (x *Nothing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Nothing.ProtoReflect.Descriptor instead.
 func (*Nothing) Descriptor() ([]byte, []int) {
-	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP(), []int{9}
 }
 
 var File_holdfast_blobstate_v1_blobs_proto protoreflect.FileDescriptor
 
 const file_holdfast_blobstate_v1_blobs_proto_rawDesc = "" +
 	"\n" +
-	"!holdfast/blobstate/v1/blobs.proto\x12\x15holdfast.blobstate.v1\"\xbe\x02\n" +
+	"!holdfast/blobstate/v1/blobs.proto\x12\x15holdfast.blobstate.v1\"\xd8\x02\n" +
 	"\x06Record\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\rR\x04size\x12\x1c\n" +
 	"\tchecksums\x18\x02 \x03(\aR\tchecksums\x12\x1b\n" +
@@ -636,7 +708,9 @@ const file_holdfast_blobstate_v1_blobs_proto_rawDesc = "" +
 	"\x06blocks\x18\a \x01(\rR\x06blocks\x12\x16\n" +
 	"\x06folder\x18\b \x01(\tR\x06folder\x12\x1d\n" +
 	"\n" +
-	"sealed_key\x18\t \x01(\fR\tsealedKey\"*\n" +
+	"sealed_key\x18\t \x01(\fR\tsealedKey\x12\x18\n" +
+	"\aaccount\x18\n" +
+	" \x01(\tR\aaccount\"*\n" +
 	"\x05Phase\x12\n" +
 	"\n" +
 	"\x06STAGED\x10\x00\x12\b\n" +
@@ -657,9 +731,13 @@ const file_holdfast_blobstate_v1_blobs_proto_rawDesc = "" +
 	"\x06Object\x12\x12\n" +
 	"\x04blob\x18\x01 \x01(\fR\x04blob\x12\x14\n" +
 	"\x05since\x18\x02 \x01(\x03R\x05since\x12\x16\n" +
-	"\x06folder\x18\x03 \x01(\tR\x06folder\"#\n" +
+	"\x06folder\x18\x03 \x01(\tR\x06folder\"S\n" +
 	"\tDiscarded\x12\x16\n" +
-	"\x06folder\x18\x01 \x01(\tR\x06folder\"R\n" +
+	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x18\n" +
+	"\aaccount\x18\x02 \x01(\tR\aaccount\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\"$\n" +
+	"\fPendingBytes\x12\x14\n" +
+	"\x05bytes\x18\x01 \x01(\x12R\x05bytes\"R\n" +
 	"\tReadTrash\x12\x10\n" +
 	"\x03age\x18\x01 \x01(\x03R\x03age\x123\n" +
 	"\x05after\x18\x02 \x01(\v2\x1d.holdfast.blobstate.v1.ObjectR\x05after\"b\n" +
@@ -682,18 +760,19 @@ func file_holdfast_blobstate_v1_blobs_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_blobstate_v1_blobs_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_blobstate_v1_blobs_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_holdfast_blobstate_v1_blobs_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_holdfast_blobstate_v1_blobs_proto_goTypes = []any{
-	(Record_Phase)(0), // 0: holdfast.blobstate.v1.Record.Phase
-	(*Record)(nil),    // 1: holdfast.blobstate.v1.Record
-	(*Write)(nil),     // 2: holdfast.blobstate.v1.Write
-	(*Read)(nil),      // 3: holdfast.blobstate.v1.Read
-	(*Blocks)(nil),    // 4: holdfast.blobstate.v1.Blocks
-	(*Object)(nil),    // 5: holdfast.blobstate.v1.Object
-	(*Discarded)(nil), // 6: holdfast.blobstate.v1.Discarded
-	(*ReadTrash)(nil), // 7: holdfast.blobstate.v1.ReadTrash
-	(*Trash)(nil),     // 8: holdfast.blobstate.v1.Trash
-	(*Nothing)(nil),   // 9: holdfast.blobstate.v1.Nothing
+	(Record_Phase)(0),    // 0: holdfast.blobstate.v1.Record.Phase
+	(*Record)(nil),       // 1: holdfast.blobstate.v1.Record
+	(*Write)(nil),        // 2: holdfast.blobstate.v1.Write
+	(*Read)(nil),         // 3: holdfast.blobstate.v1.Read
+	(*Blocks)(nil),       // 4: holdfast.blobstate.v1.Blocks
+	(*Object)(nil),       // 5: holdfast.blobstate.v1.Object
+	(*Discarded)(nil),    // 6: holdfast.blobstate.v1.Discarded
+	(*PendingBytes)(nil), // 7: holdfast.blobstate.v1.PendingBytes
+	(*ReadTrash)(nil),    // 8: holdfast.blobstate.v1.ReadTrash
+	(*Trash)(nil),        // 9: holdfast.blobstate.v1.Trash
+	(*Nothing)(nil),      // 10: holdfast.blobstate.v1.Nothing
 }
 var file_holdfast_blobstate_v1_blobs_proto_depIdxs = []int32{
 	0, // 0: holdfast.blobstate.v1.Record.phase:type_name -> holdfast.blobstate.v1.Record.Phase
@@ -713,14 +792,14 @@ func file_holdfast_blobstate_v1_blobs_proto_init() {
 	if File_holdfast_blobstate_v1_blobs_proto != nil {
 		return
 	}
-	file_holdfast_blobstate_v1_blobs_proto_msgTypes[7].OneofWrappers = []any{}
+	file_holdfast_blobstate_v1_blobs_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_blobstate_v1_blobs_proto_rawDesc), len(file_holdfast_blobstate_v1_blobs_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   9,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

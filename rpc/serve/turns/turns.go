@@ -52,7 +52,7 @@ type Turns struct {
 }
 
 type query struct {
-	// share is empty for clients without a credential, which cannot be told apart.
+	// share is empty for clients on a listener that needs no credential, which cannot be told apart.
 	share   string
 	granted chan struct{}
 }
@@ -160,7 +160,10 @@ func (t *Turns) supervise(ctx context.Context, own *query, f func(context.Contex
 // acquire waits for a slot.
 func (t *Turns) acquire(ctx context.Context) (*query, error) {
 	own := &query{granted: make(chan struct{})}
-	if p := access.From(ctx); p.HasCredential() {
+	switch p := access.From(ctx); {
+	case p != nil && p.Public: // all public clients together get one half
+		own.share = access.AnonymousName
+	case p.HasCredential():
 		own.share = p.Share()
 	}
 	t.change(func() { t.waiting = append(t.waiting, own) })

@@ -9,7 +9,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/security/ticket"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -47,6 +49,7 @@ type service struct {
 	projects  *project.Set
 	store     *store.Store
 	tickets   *ticket.Keeper
+	downloads *blobs.Downloads
 	collector *collect.Collector
 	asker     *question.Asker
 	waiting   tenant.Places
@@ -57,7 +60,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	if s.store, err = store.Open(env); err != nil {
 		return nil, err
 	}
-	if s.projects, err = project.Open(env); err != nil {
+	if s.projects, err = project.Open(env, s.store.Blobs.HasBucket()); err != nil {
 		s.store.Close()
 		return nil, err
 	}
@@ -67,6 +70,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		return nil, err
 	}
 	s.collector, s.asker = collect.New(env, s.projects, s.store), question.New(env, s.store)
+	s.downloads = blobs.NewDownloads(s.store.Blobs, env.Memory)
 	duties := leader.Start(env, s.projects, s.store)
 	return &serve.Service{
 		Ops: s.ops(), Metrics: append(slices.Concat(s.collector.Metrics(), duties.Metrics()), s.store.Blobs.Metrics()),
@@ -88,6 +92,7 @@ func (s *service) ops() []serve.Op {
 	return []serve.Op{
 		serve.On(serve.Handled("PutProject", 0, serve.Admin, serve.ConfigChange, s.projects.Put), (*pb.ActivityProject).GetProject).ComparedBy(getProject),
 		serve.On(serve.Handled("GetProject", 0, serve.Read, serve.Traffic, s.projects.Get), named),
+		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, in(s, s.usage)), named).Since(fsm.IsolationLevel),
 		serve.On(serve.Handled("DeleteProject", 0, serve.Admin, serve.ConfigChange, s.deleteProject), named).ComparedBy(getProject),
 		serve.Handled("ListProjects", 0, serve.Read, serve.Traffic, s.projects.List).Filtered(),
 		serve.On(serve.Handled("Import", 0, serve.Write, serve.Traffic, s.collector.Import), (*pb.ActivityImportRequest).GetProject),
@@ -119,4 +124,9 @@ func in[Q interface{ GetProject() string }, R any](s *service, f func(context.Co
 
 func (s *service) deleteProject(ctx context.Context, q *pb.ActivityRequest) (*pb.DeletedActivityProject, error) {
 	return &pb.DeletedActivityProject{}, s.projects.Delete(ctx, q.Project, s.store.Drop)
+}
+
+func (s *service) usage(ctx context.Context, p *project.Project, _ *pb.ActivityRequest) (*pb.ActivityUsage, error) {
+	used, err := s.store.UsedBytes(ctx, p)
+	return &pb.ActivityUsage{UsedBytes: used, QuotaBytes: p.Settings.GetQuotaBytes()}, err
 }

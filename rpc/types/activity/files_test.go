@@ -3,7 +3,7 @@ package activity
 import (
 	"crypto/rand"
 	"fmt"
-	"math/rand/v2"
+	mathrand "math/rand/v2"
 	"net/http"
 	"slices"
 	"strings"
@@ -334,7 +334,7 @@ func TestEventsThatDoNotCompressAreFlushedToFilesThatFitIntoABlob(t *testing.T) 
 	testenv.Slow(t)
 	withNode(t, func(n *node) {
 		// Random code points of all lengths use nearly all values of a byte, so they hardly compress.
-		random := rand.New(rand.NewPCG(1, 1))
+		random := mathrand.New(mathrand.NewPCG(1, 1))
 		noise := func() string {
 			var text []byte
 			for len(text) < 32_000 {

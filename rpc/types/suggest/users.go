@@ -43,6 +43,13 @@ func (s *service) putUser(ctx context.Context, x index.Index, q *pb.SuggestUser)
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
+	done, err := s.reserve(ctx, x, q)
+	if err != nil {
+		return nil, err
+	}
+	defer done()
+
 	defer s.users.forget(index.Hash(ref.Hash))
 	_, err = index.Do[state.Empty](ctx, s.env.Node, machine.OpPutUser, &state.PutUser{Partition: ref.Partition, Hash: ref.Hash, Categories: q.Categories})
 	return q, err
@@ -168,7 +175,7 @@ func (s *service) redeem(ctx context.Context, text string) (*access.Principal, e
 	// The name appears in the audit log, so it must not be the user's id.
 	hash := x.Hash(index.ForUser, t.Details[0])
 	grant := access.Grant{Role: access.Write, Area: Area, Pattern: t.Name}
-	return &access.Principal{Name: "ticket:" + hex.EncodeToString(hash[:8]), Grants: []access.Grant{grant}, Details: t.Details}, nil
+	return &access.Principal{Name: "ticket:" + hex.EncodeToString(hash[:8]), Grants: []access.Grant{grant}, Details: t.Details, Public: true}, nil
 }
 
 // holderOf returns the user of the caller's ticket, or "".

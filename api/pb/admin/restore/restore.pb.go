@@ -1390,10 +1390,10 @@ const file_holdfast_restore_v1_restore_proto_rawDesc = "" +
 	"\x13CheckObjectsRequest\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x129\n" +
 	"\x06source\x18\x02 \x01(\v2!.holdfast.restore.v1.ObjectSourceR\x06source\x12;\n" +
-	"\aobjects\x18\x03 \x03(\v2!.holdfast.restore.v1.StoredObjectR\aobjects\"J\n" +
-	"\fObjectSource\x12\x1c\n" +
-	"\x06folder\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x06folder\x12\x1c\n" +
-	"\x06bucket\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x06bucket\"v\n" +
+	"\aobjects\x18\x03 \x03(\v2!.holdfast.restore.v1.StoredObjectR\aobjects\">\n" +
+	"\fObjectSource\x12\x16\n" +
+	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x16\n" +
+	"\x06bucket\x18\x02 \x01(\tR\x06bucket\"v\n" +
 	"\fStoredObject\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\rR\x04size\x12#\n" +

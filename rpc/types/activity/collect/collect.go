@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/netip"
 	"net/url"
 	"strconv"
 	"strings"
@@ -21,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
@@ -37,27 +37,33 @@ const (
 
 // Collector is safe for concurrent use.
 type Collector struct {
-	projects  *project.Set
-	store     *store.Store
-	web       serve.Web
-	addressOf func(*http.Request) string
+	projects *project.Set
+	store    *store.Store
+	web      serve.Web
 
 	events, refusals *prometheus.CounterVec
 }
 
 // The values of the label reason.
-const reasonKey, reasonUnreadable, reasonSize, reasonRate, reasonUnavailable = "key", "unreadable", "size", "rate", "unavailable"
+const (
+	reasonKey         = "key"
+	reasonUnreadable  = "unreadable"
+	reasonSize        = "size"
+	reasonRate        = "rate"
+	reasonQuota       = "quota"
+	reasonUnavailable = "unavailable"
+)
 
 // New returns a Collector.
 func New(env serve.Env, projects *project.Set, s *store.Store) *Collector {
-	c := &Collector{projects: projects, store: s, web: env.Web, addressOf: forwarded.XForwardedFor(env.Web.TrustedProxies...)}
+	c := &Collector{projects: projects, store: s, web: env.Web}
 	c.events = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_events_total", Help: "Events that this node has stored, including copies, or has set aside as rejected.",
 	}, []string{"outcome"})
 	c.refusals = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_refused_batches_total", Help: "Requests with events that this node has refused as a whole.",
 	}, []string{"reason"})
-	for _, reason := range []string{reasonKey, reasonUnreadable, reasonSize, reasonRate, reasonUnavailable} {
+	for _, reason := range []string{reasonKey, reasonUnreadable, reasonSize, reasonRate, reasonQuota, reasonUnavailable} {
 		c.refusals.WithLabelValues(reason)
 	}
 	return c
@@ -98,7 +104,7 @@ func (c *Collector) Send(w http.ResponseWriter, r *http.Request) error {
 
 func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) {
 	a := &segment.Arrival{Received: time.Now().UnixMilli(), Type: kind, Agent: r.UserAgent(), Visitors: c.web.Visitors}
-	a.Address, _ = forwarded.Parse(c.addressOf(r)) // other networks than TCP have no address
+	a.Address, _ = forwarded.Parse(r.RemoteAddr) // other networks than TCP have no address
 	a.IsBrowser = strings.HasPrefix(a.Agent, "Mozilla/") && (len(r.PathValue("call")) == 1 || r.Header.Get("Origin") != "")
 	p, request, err := c.read(r, a)
 	if err != nil {
@@ -137,9 +143,11 @@ func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Projec
 		}
 		unpacked = maxBody
 	}
-	// Until the body has arrived, each address has a share of its own, so that slow senders only delay themselves.
-	if !c.projects.IsEmpty() {
-		serve.Trust(ctx, sender(r, netip.PrefixFrom(a.Address, min(a.Address.BitLen(), 64)).Masked().String()))
+	// The write key is the same for all visitors of a site, so a sender is known by its address.
+	if !c.projects.IsEmpty() && !isSmallFromBrowser(r) {
+		if err := serve.Trust(ctx, access.Visitor(ctx)); err != nil {
+			return nil, nil, err
+		}
 	}
 	body, err := readBody(r, unpacked)
 	if p != nil && errors.Is(err, errTooLarge) {
@@ -163,7 +171,6 @@ func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Projec
 	if request.IsTooLong() {
 		return nil, nil, errTooLarge
 	}
-	serve.Trust(ctx, sender(r, string(p.ID())))
 	return p, request, nil
 }
 
@@ -191,16 +198,11 @@ func (c *Collector) admit(ctx context.Context, key string) (*project.Project, er
 	return p, charge(p, nil)
 }
 
-// sender returns the principal for serve.Trust. Anyone may have a write key, so its connections count like anonymous readers.
-// Browsers with small bodies remain strangers, or their idle connections would leave no room for the batches of servers.
-func sender(r *http.Request, share string) *access.Principal {
+// isSmallFromBrowser reports whether a request can do with the limits for unauthenticated connections. Browsers stay within them,
+// or their idle connections would leave no room for the batches of servers.
+func isSmallFromBrowser(r *http.Request) bool {
 	const small = 32 << 10
-	p := &access.Principal{Name: access.AnonymousName, Founder: "sender:" + share}
-	isSmall := r.ContentLength >= 0 && r.ContentLength < small
-	if !isSmall || r.Header.Get("Origin") == "" {
-		p.Grants = []access.Grant{{Role: access.Read, Area: project.Area, Pattern: share}}
-	}
-	return p
+	return r.ContentLength >= 0 && r.ContentLength < small && r.Header.Get("Origin") != ""
 }
 
 // refuse chooses the status. Clients discard their events after 400, 401 and 413, and repeat them after 429 and 503.
@@ -210,6 +212,8 @@ func (c *Collector) refuse(w http.ResponseWriter, err error) error {
 	switch {
 	case isRate:
 		status, reason, kind, wait = http.StatusTooManyRequests, reasonRate, serve.Exhausted, rate.wait
+	case errors.As(err, new(quota.ExceededError)):
+		status, reason, kind, wait = http.StatusTooManyRequests, reasonQuota, serve.Exhausted, time.Minute
 	case errors.Is(err, segment.ErrUnreadable):
 		status, reason, kind = http.StatusBadRequest, reasonUnreadable, serve.Invalid
 	case errors.Is(err, errTooLarge):

@@ -17,6 +17,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/files/space"
@@ -27,11 +28,12 @@ const maxBuffers = 256 << 20
 
 // Store is safe for concurrent use.
 type Store struct {
-	node    serve.Node
-	blobs   *blobs.Store
-	spaces  *space.Set
-	quotas  quotas
-	buffers *semaphore.Weighted
+	node      serve.Node
+	blobs     *blobs.Store
+	downloads *blobs.Downloads
+	spaces    *space.Set
+	quotas    quota.Tracker
+	buffers   *semaphore.Weighted
 	// life ends with Close.
 	life  context.Context
 	close context.CancelFunc
@@ -44,6 +46,7 @@ type Store struct {
 func New(env serve.Env, bytes *blobs.Store, spaces *space.Set) *Store {
 	quarter := int64(cmp.Or(env.Memory, 4*maxBuffers) / 4)
 	s := &Store{node: env.Node, blobs: bytes, spaces: spaces, buffers: semaphore.NewWeighted(min(max(quarter, 2*maxPart), maxBuffers))}
+	s.downloads = blobs.NewDownloads(bytes, env.Memory)
 	s.life, s.close = context.WithCancel(context.Background())
 	s.bytes = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_files_bytes_total", Help: "Bytes of files that this node has stored (in) and sent (out).",

@@ -95,6 +95,7 @@ func (s *Signer) Redeem(ctx context.Context, text string) (*access.Principal, er
 	return &access.Principal{
 		Name:   holderPrefix + hex.EncodeToString(mac.Sum(nil)[:8]),
 		Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}},
+		Public: true,
 		// A stream ends when its ticket expires, or when the key that signed it is revoked.
 		Valid: func() bool {
 			_, err := s.Verify(Area, inboxAction, text)
