@@ -226,6 +226,15 @@ func (n target) must(t *testing.T, method, path, body string) []byte {
 	return answer
 }
 
+func (n target) sdk(t *testing.T) *client.Client {
+	c, err := client.Dial(t.Context(), client.Config{Addrs: []string{n.grpc}, APIKey: n.key})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = c.Close() }) // the node may be gone already
+	return c
+}
+
 // as returns the node as a new tenant sees it.
 func (n target) as(t *testing.T, tenant string) target {
 	var created struct{ Secret string }
@@ -248,15 +257,9 @@ func newBystander(t *testing.T, admin target) *bystander {
 	bank := admin.as(t, "bank")
 	bank.must(t, "POST", "policies", `{"name": "bank/api", "rate_limit": 1000000, "time_window": 1}`)
 	bank.must(t, "PUT", "flags/bank/cart", `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "on"}`)
-	c, err := client.Dial(t.Context(), client.Config{Addrs: []string{bank.grpc}, APIKey: bank.key})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = c.Close() }) // the node may be gone already
-
 	bank.must(t, "PUT", "spaces/bank%2Fdocs", "{}")
 	statement := bank.field(t, "file_id", "POST", "spaces/bank%2Fdocs/files", noise(2<<20))
-	return &bystander{Client: c, rest: bank, statement: "files/" + statement + "/content"}
+	return &bystander{Client: bank.sdk(t), rest: bank, statement: "files/" + statement + "/content"}
 }
 
 // work makes a check, a login, a logout, and a kill or its end. It returns the time of each call.
