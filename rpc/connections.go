@@ -341,9 +341,29 @@ func busyHTTP(next http.HandlerFunc) http.Handler {
 		if c != nil && r.Body != nil && r.Body != http.NoBody {
 			r.Body = &trackedBody{r.Body, c}
 		}
+		if c != nil {
+			w = trackedWriter{w, c}
+		}
 		next(w, r)
 	})
 }
+
+// trackedWriter writes a response. The connection is idle while it waits for the client to read. Otherwise, clients that never
+// do would block others.
+type trackedWriter struct {
+	http.ResponseWriter
+	c *connection
+}
+
+// Write implements http.ResponseWriter.
+func (w trackedWriter) Write(p []byte) (int, error) {
+	w.c.end()
+	defer w.c.resume()
+	return w.ResponseWriter.Write(p)
+}
+
+// Unwrap is for http.ResponseController.
+func (w trackedWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 // trackedBody is the body of a request. The connection is idle while it waits for the client to send the body.
 // Otherwise, clients that never send it would block others.

@@ -67,9 +67,6 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 		defer detach()
 
 		t := &transfer{ResponseWriter: w, body: cmp.Or[io.ReadCloser](r.Body, http.NoBody), control: http.NewResponseController(w)}
-		if c := connectionOf(r.Context()); c != nil && !c.uncounted.Load() {
-			t.conn = c
-		}
 		// The end of the request's own context must not stop reading: the bytes before a broken connection count.
 		ctx, end := serve.WhileValid(context.WithoutCancel(r.Context()))
 		defer end()
@@ -95,7 +92,6 @@ type transfer struct {
 	http.ResponseWriter
 	body    io.ReadCloser
 	control *http.ResponseController
-	conn    *connection // nil unless the request keeps it busy
 	// interrupted is closed before the deadlines are set to the past.
 	interrupted chan struct{}
 }
@@ -162,13 +158,11 @@ func (t *transfer) WriteHeader(status int) {
 	t.ResponseWriter.WriteHeader(status)
 }
 
-// Write implements http.ResponseWriter. The connection is idle while it waits for the client, or slow readers would block others.
+// Write implements http.ResponseWriter.
 func (t *transfer) Write(p []byte) (int, error) {
 	_ = t.control.SetWriteDeadline(time.Now().Add(transferSilence)) // an error means that there is no deadline
 	if t.isInterrupted() {
 		return 0, errTransferEnded
 	}
-	t.conn.end()
-	defer t.conn.resume()
 	return t.ResponseWriter.Write(p)
 }
