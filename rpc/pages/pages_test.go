@@ -23,6 +23,8 @@ func (*slowShard) Topology() *catalog.Topology {
 	return &catalog.Topology{Shards: []catalog.Shard{{ID: 1, Last: 65535}}}
 }
 
+func (*slowShard) PublicWritesPaused() bool { return false }
+
 func (s *slowShard) Do(_ context.Context, _ uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
 	s.frames = append(s.frames, calls)
 	time.Sleep(10 * time.Millisecond)

@@ -14,8 +14,9 @@ func TestDeletedBytesGoAtOnceWhileAShardIsLowOnSpace(t *testing.T) {
 
 		n.do("DELETE", "/files/"+n.put("", data), nil).is(http.StatusOK)
 		n.pass(time.Minute)
-		if got := n.blobRows(); got != 2*rowsOfOne {
-			t.Errorf("with enough space: got %d rows, want %d, because downloads may be in progress", got, 2*rowsOfOne)
+		withDeleted := 2*rowsOfOne + 1 // one row has the sum of the deleted bytes
+		if got := n.blobRows(); got != withDeleted {
+			t.Errorf("with enough space: got %d rows, want %d, because downloads may be in progress", got, withDeleted)
 		}
 
 		n.Low.Store(true)
