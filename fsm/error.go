@@ -70,7 +70,7 @@ var (
 	// ErrDiskFull means that the remaining disk space is reserved for essential commands; see Op.Essential.
 	ErrDiskFull = errors.New(diskFullMessage)
 	// ErrTooNew means that a member of the cluster does not know the command yet.
-	ErrTooNew = errors.New("the command is newer than a node of the cluster: upgrade all nodes, then try again")
+	ErrTooNew = errors.New("the command is newer than a node of the cluster: upgrade all nodes, finalize the upgrade if it is held, then try again")
 	// ErrClosed means that the shard is stopping on this node.
 	ErrClosed = errors.New("the shard is closed on this node")
 	// ErrOutcomeUnknown means that the frame may have been executed or may still be. It is safe to send the same frame

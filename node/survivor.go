@@ -103,7 +103,7 @@ func (s survivor) report(ctx context.Context) (r recovery.Report, _ error) {
 		return r, err
 	}
 	r = recovery.Report{
-		Level: fsm.Level, Cluster: s.dir.ClusterID(), Node: s.ID(), Epoch: t.Cluster.Epoch,
+		Level: fsm.Level, ClusterLevel: t.Level(), Cluster: s.dir.ClusterID(), Node: s.ID(), Epoch: t.Cluster.Epoch,
 		Members: make(map[string]string), Replicas: make(map[uint32]recovery.Replica),
 	}
 	for _, n := range t.Nodes {

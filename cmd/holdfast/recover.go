@@ -10,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/cluster"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/recovery"
@@ -137,5 +138,8 @@ func planTable(p *recovery.Plan) *cli.Table {
 	t.Add()
 	t.Add("Survivors: " + strings.Join(p.Survivors, ", "))
 	t.Add("Removed for good: " + strings.Join(p.Removed, ", "))
+	if p.EndsLevel != 0 {
+		t.Add(fmt.Sprintf("This makes the upgrade final: the feature level rises from %d to %d. To keep the way back, recover with the old version.", p.EndsLevel, fsm.Level))
+	}
 	return t
 }

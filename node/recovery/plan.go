@@ -25,12 +25,13 @@ type Report struct {
 	Level   int    `json:"level"` // of the program that wrote the report
 	Cluster string `json:"cluster_id"`
 	Node    string `json:"node_id"`
-	// Epoch, Members, Shards and Splits come from the node's catalog. Members has names by node id.
-	Epoch    uint64             `json:"epoch"`
-	Members  map[string]string  `json:"members"`
-	Shards   []uint32           `json:"shards"`
-	Splits   []fsm.Division     `json:"splits,omitempty"`
-	Replicas map[uint32]Replica `json:"replicas"` // by group
+	// ClusterLevel, Epoch, Members, Shards and Splits come from the node's catalog. Members has names by node id.
+	ClusterLevel int                `json:"cluster_level"`
+	Epoch        uint64             `json:"epoch"`
+	Members      map[string]string  `json:"members"`
+	Shards       []uint32           `json:"shards"`
+	Splits       []fsm.Division     `json:"splits,omitempty"`
+	Replicas     map[uint32]Replica `json:"replicas"` // by group
 }
 
 // Replica describes a replica as of its last entry, which may not be committed.
@@ -63,6 +64,8 @@ type Plan struct {
 	Survivors []string `json:"survivors"` // names
 	Removed   []string `json:"removed"`   // names
 	Groups    []Group  `json:"shards"`    // the catalog is first
+	// EndsLevel is the feature level of the cluster if the recovery raises it, which makes an upgrade final. Otherwise it is 0.
+	EndsLevel int `json:"ends_level,omitempty"`
 	// Skipped describes the commands that Rewrite could not apply.
 	Skipped []string `json:"skipped,omitempty"`
 	// SkipFailing lets Rewrite leave out commands although another survivor may be able to apply them.
@@ -125,6 +128,9 @@ func NewPlan(reports []Report) (*Plan, error) {
 	sum := sha256.Sum256(text)
 	p := &Plan{Code: hex.EncodeToString(sum[:6]), reports: reports}
 	p.Cluster = clusterid.Recovered(newest.Cluster, p.Code)
+	if newest.ClusterLevel < fsm.Level {
+		p.EndsLevel = newest.ClusterLevel
+	}
 	for id, name := range newest.Members {
 		if _, ok := p.Report(id); ok {
 			p.Survivors = append(p.Survivors, name)

@@ -25,6 +25,16 @@ func TestALaterTermBeatsALongerLogInAnyOrder(t *testing.T) {
 	}
 }
 
+func TestAPlanSaysIfItMakesAnUpgradeFinal(t *testing.T) {
+	for level, want := range map[int]int{fsm.Level: 0, fsm.Level - 1: fsm.Level - 1} {
+		r := report("a", 2, 90)
+		r.ClusterLevel = level
+		if p, err := NewPlan([]Report{r}); err != nil || p.EndsLevel != want {
+			t.Errorf("at level %d: got %+v, %v, want EndsLevel %d", level, p, err, want)
+		}
+	}
+}
+
 func TestReportsThatAllowNoPlan(t *testing.T) {
 	a, b := report("a", 1, 1), report("b", 1, 1)
 	foreign, newer := b, b
