@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"iter"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -116,14 +117,14 @@ func (q *Queues) ResumeRestored(ctx context.Context) (queues, schedules int, err
 
 // CancelRestored cancels the tasks that were due before a time, in all queues that a restore has paused, and returns their
 // number. Call it before ResumeRestored, so that workers do not repeat what the original cluster has done. After an error,
-// another call cancels the rest.
-func (q *Queues) CancelRestored(ctx context.Context, dueBefore time.Time) (cancelled int, _ error) {
+// another call cancels the rest. The queues in except keep their tasks.
+func (q *Queues) CancelRestored(ctx context.Context, dueBefore time.Time, except ...string) (cancelled int, _ error) {
 	const poll = 100 * time.Millisecond
 	for queue, err := range q.List(ctx, "") {
 		if err != nil {
 			return cancelled, err
 		}
-		if !queue.Restored {
+		if !queue.Restored || slices.Contains(except, queue.Queue) {
 			continue
 		}
 

@@ -203,9 +203,16 @@ func (q *queue) useAttempt(t *state.Task, last bool, delayMs int64, c change) er
 	return q.place(t, c)
 }
 
+// byRestore is the actor in timelines for the end of a lease that was inherited from a backup.
+const byRestore = "(restore)"
+
 // expireLease ends an overdue lease.
 func (q *queue) expireLease(t *state.Task) error {
 	c := change{event: state.Transition_LEASE_EXPIRED}
+	if q.Restored && q.tx.Level() >= fsm.IsolationLevel {
+		c.by = byRestore
+	}
+
 	switch {
 	case t.State == state.State_CANCELLED:
 		return q.move(t, t.State, c)

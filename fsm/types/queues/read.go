@@ -151,9 +151,12 @@ func wasDueBefore(t *state.Task, at int64) bool {
 		return false
 	}
 
-	// A lease that ends after a restore moves RunAt, although the task was running in the backup.
-	wasLeased := t.Fence > 0 && t.CreatedAt < at && t.RunAt != t.ChosenRunAt
-	return t.RunAt < at || wasLeased
+	if t.RunAt < at {
+		return true
+	}
+
+	// A task that was running in the backup has a later RunAt once its lease has expired.
+	return slices.ContainsFunc(t.Timeline, func(step *state.Transition) bool { return step.By == byRestore && step.At >= t.Lease.GetStartedAt() })
 }
 
 // idsAfter returns the next ids of the tasks in a state, or in any state for NONE.

@@ -242,10 +242,15 @@ func (t *term) recover(ctx context.Context, d *delivery) (moved bool, _ error) {
 	}
 	lost := channel.Result{Outcome: channel.Unknown, Detail: "the node that was sending it has not reported"}
 	r := &state.Report{Target: d.target(), Attempt: d.Attempt, End: endOf(lost), Tried: d.Tried, Done: d.Done}
-	if d.mayRepeat() && !t.drops(d) {
+	isDropped, err := t.drops(ctx, d)
+	if err != nil {
+		return false, err
+	}
+	if d.mayRepeat() && !isDropped {
 		r.RetryAfter = 1
 	}
-	_, err := shards.Do[state.Dropped](ctx, t.Node, machine.OpReport, r)
+
+	_, err = shards.Do[state.Dropped](ctx, t.Node, machine.OpReport, r)
 	if err == nil {
 		t.metrics.attempts.WithLabelValues(d.Channel, lost.Outcome.String()).Inc()
 	}

@@ -9,8 +9,10 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/provider"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
@@ -49,7 +51,13 @@ func (d *delivery) target() *state.Target {
 
 // dispatch decides what happens to a delivery, and does it in the background. It waits only for a provider.
 func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
-	step, options := t.plan(d)
+	isDropped, err := t.drops(ctx, d)
+	if err != nil {
+		p.do(d.work, func() (bool, error) { return false, err })
+		return
+	}
+
+	step, options := t.plan(d, isDropped)
 	if step == nil && d.Channel == pb.InApp {
 		p.do(d.work, func() (bool, error) { return t.deliverToInbox(ctx, d) })
 		return
@@ -83,12 +91,12 @@ func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
 }
 
 // plan returns the step for a delivery that is not to be sent now, or else the ways to send it.
-func (t *term) plan(d *delivery) (*state.Step, []option) {
+func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 	now, user := t.now(), d.work.User
 	if d.work.Forbidden {
 		return &state.Step{}, nil
 	}
-	if t.drops(d) {
+	if isDropped {
 		return end(state.State_SKIPPED, machine.ReasonDropped, ""), nil
 	}
 	if d.notification.ExpiresAt == 0 {
@@ -126,21 +134,43 @@ func (t *term) plan(d *delivery) (*state.Step, []option) {
 	return end(state.State_SKIPPED, machine.ReasonNoProvider, ""), nil
 }
 
-// drops reports whether a delivery was due before the cutoff that an operator has set after a restore.
-func (t *term) drops(d *delivery) bool {
-	cutoff := t.dropBefore.Load()
-	if cutoff == 0 {
-		return false
+// drops reports whether a delivery is from before the cutoff that an operator has set after a restore, and was due by then.
+func (t *term) drops(ctx context.Context, d *delivery) (bool, error) {
+	// The inbox is a part of the cluster, so what the original has put there is lost and must be repeated.
+	cutoff, n := t.dropBefore.Load(), d.notification
+	if cutoff == 0 || d.Channel == pb.InApp {
+		return false, nil
 	}
 
-	// Until a notification is scheduled, its deliveries are due as early as any time zone could need them.
-	if d.notification.ExpiresAt == 0 {
+	switch {
+	case !t.wasDue(d, cutoff):
+		return false, nil
+	case n.CreatedAt < cutoff:
+		return true, nil
+	case n.Single:
+		return false, nil
+	}
+
+	// A job for many users adds their notifications later.
+	found, err := shards.Do[state.JobState](ctx, t.Node, machine.OpJob, &state.JobRef{Job: machine.JobOf(n.Id)})
+	if serve.CodeOf(err) == fsm.NotFound {
+		return false, nil
+	}
+	return found.GetJob() != nil && found.Job.CreatedAt < cutoff, err
+}
+
+// wasDue reports whether the original of a restored cluster could have sent a delivery before a time.
+func (t *term) wasDue(d *delivery, cutoff int64) bool {
+	// Due says nothing before a notification is scheduled, and nothing if that has happened only after the restore.
+	n := d.notification
+	isJustScheduled := d.plan.Local && d.Attempts == 0 && d.Reason == ""
+	if n.ExpiresAt == 0 || n.CreatedAt >= cutoff || isJustScheduled {
 		return t.startOf(d.plan, d.work.User) < cutoff
 	}
 
 	// Skipping a channel gives the next one its turn, with a new due time.
 	wasDropped := func(other *state.Delivery) bool { return other.Reason == machine.ReasonDropped }
-	return d.Due < cutoff || slices.ContainsFunc(d.notification.Deliveries, wasDropped)
+	return d.Due < cutoff || slices.ContainsFunc(n.Deliveries, wasDropped)
 }
 
 // startOf returns when a plan begins for a user.

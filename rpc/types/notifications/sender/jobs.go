@@ -53,12 +53,6 @@ func (t *term) advance(ctx context.Context, w *state.Work) error {
 // fanOut adds the notifications for the users at the cursor of a job, and returns the next cursor, or nil at the end of the run.
 func (t *term) fanOut(ctx context.Context, w *state.Work) (next *state.Cursor, _ error) {
 	j := w.Job
-
-	// A run in local time begins at another moment for each user, so its deliveries are dropped one by one.
-	if !j.Plan.Local && j.Plan.Start < t.dropBefore.Load() {
-		return nil, nil
-	}
-
 	users, next, err := t.nextUsers(ctx, w)
 	if err != nil {
 		return nil, err

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
+	filespb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -190,7 +191,8 @@ func resume(ctx context.Context, cluster *client.Client, req *pb.ResumeDeliverie
 	}
 
 	if req.DropDueBefore != nil {
-		if result.CancelledTasks, err = cluster.Queues().CancelRestored(ctx, req.DropDueBefore.AsTime()); err != nil {
+		// The steps of files store their results in the cluster, so the original's work is lost and must be repeated.
+		if result.CancelledTasks, err = cluster.Queues().CancelRestored(ctx, req.DropDueBefore.AsTime(), filespb.Queue); err != nil {
 			return result, err
 		}
 	}
