@@ -75,6 +75,8 @@ type ObjectSource struct {
 	Folder string `json:",omitempty"`
 	// Bucket is a value like that of --bucket. Empty means the node's own --bucket.
 	Bucket string `json:",omitempty"`
+	// Via is the id of the cluster of the backup if that had itself inherited the folder, and is empty otherwise.
+	Via string `json:",omitempty"`
 }
 
 // Of returns the state of a data type, given the catalog's Restore. restored is false if its data did not come from a backup.

@@ -151,6 +151,6 @@ func TestTheFormatsOfRestoresDoNotChange(t *testing.T) {
 	l := Load{Attempt: 1, Number: 2, More: true, From: Origin{First: 300}, Rows: listRow("a", 1)}
 	fsmtest.GoldenFile(t, "restore.golden", fmt.Sprintf("%s\n%x\n", state.Append(nil), l.Call()))
 
-	perType := Restore{PerType: true, Restored: []RestoredType{{1, true, 2, []ObjectSource{{"folder", "bucket"}}}}}
+	perType := Restore{PerType: true, Restored: []RestoredType{{1, true, 2, []ObjectSource{{"folder", "bucket", "via"}}}}}
 	fsmtest.GoldenFile(t, "restore-per-type.golden", fmt.Sprintf("%s\n", perType.Append(nil)))
 }

@@ -227,11 +227,17 @@ func (s *Store) readObject(ctx context.Context, id []byte, record *state.Record,
 	if err != nil {
 		return nil, err
 	}
-	d, err := s.directoryOf(record)
+	layout, err := LayoutOf(s.node, s.typeID, s.typeName)
 	if err != nil {
 		return nil, err
 	}
-	return c.read(ctx, d, id, start, size)
+
+	var data []byte
+	err = s.buckets.find(layout.dir(record.Folder), func(d directory) (err error) {
+		data, err = c.read(ctx, d, id, start, size)
+		return err
+	})
+	return data, err
 }
 
 // blockTimeout includes the wait for the blocks of other callers.

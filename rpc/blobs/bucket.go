@@ -82,6 +82,29 @@ func (b *Buckets) open(d Dir) (directory, error) {
 	return directory{c, path.Join(c.prefix, d.Folder, d.Type)}, nil
 }
 
+// find calls read with a directory. If that is in another bucket and read fails, it tries the same folder of the default bucket,
+// to which an operator may have moved inherited objects. The error is that of the first attempt.
+func (b *Buckets) find(dir Dir, read func(directory) error) error {
+	try := func() error {
+		d, err := b.open(dir)
+		if err != nil {
+			return err
+		}
+		return read(d)
+	}
+
+	err := try()
+	if err == nil || dir.Bucket == "" || b.own == "" || dir.Bucket == b.own {
+		return err
+	}
+
+	dir.Bucket = ""
+	if try() == nil {
+		return nil
+	}
+	return err
+}
+
 // client reaches one prefix of one bucket.
 type client struct {
 	s3           minio.Core

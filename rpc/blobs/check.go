@@ -30,7 +30,7 @@ func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject
 	urls := make([]string, len(objects))
 	for i, object := range objects {
 		reads.Go(func() error {
-			err := d.check(ctx, object, sealer)
+			err := b.find(dir, func(d directory) error { return d.check(ctx, object, sealer) })
 			if errors.Is(err, ErrDamaged) {
 				urls[i] = d.url(d.key(object.Id))
 				return nil

@@ -9,6 +9,7 @@ import (
 
 	"github.com/minio/minio-go/v7"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -53,13 +54,18 @@ func (l Layout) home() string {
 	return ""
 }
 
+// source returns what the restore has recorded about a folder. It is zero for the home folder.
+func (l Layout) source(folder string) fsm.ObjectSource {
+	i := slices.IndexFunc(l.sources, func(s fsm.ObjectSource) bool { return s.Folder == folder })
+	if i < 0 {
+		return fsm.ObjectSource{}
+	}
+	return l.sources[i]
+}
+
 // dir returns where the objects of a folder are.
 func (l Layout) dir(folder string) Dir {
-	d := Dir{Folder: folder, Type: l.typeName}
-	if i := slices.IndexFunc(l.sources, func(s fsm.ObjectSource) bool { return s.Folder == folder }); i >= 0 {
-		d.Bucket = l.sources[i].Bucket
-	}
-	return d
+	return Dir{Bucket: l.source(folder).Bucket, Folder: folder, Type: l.typeName}
 }
 
 func (d directory) ownerKey() string { return d.path + ".owner" }
@@ -70,69 +76,84 @@ func (b *Buckets) owns(ctx context.Context, l Layout, folder string) (bool, erro
 	if err != nil {
 		return false, err
 	}
+	taker, err := d.takenBy(ctx)
+	return err == nil && l.isOwner(folder, taker), err
+}
+
+// isOwner is like owns, for a result of takenBy.
+func (l Layout) isOwner(folder, taker string) bool {
+	if taker == "" {
+		return folder == l.home()
+	}
+	return taker == l.cluster
+}
+
+// takenBy returns the id of the cluster that has last taken the directory over, or "" if none has.
+func (d directory) takenBy(ctx context.Context) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
 
 	// S3 reports a missing key as AccessDenied unless the credentials may list the bucket.
 	body, _, _, err := d.s3.GetObject(ctx, d.name, d.ownerKey(), minio.GetObjectOptions{})
 	if code := codeOf(err); code == minio.NoSuchKey || code == minio.AccessDenied {
-		return folder == l.home(), nil
+		return "", nil
 	}
 	if err != nil {
-		return false, err
+		return "", err
 	}
 	defer body.Close()
 
 	const maxID = 256 // bytes
 	owner, err := io.ReadAll(io.LimitReader(body, maxID))
-	return string(owner) == l.cluster, err
+	return string(owner), err
 }
 
-// TakeOver makes the cluster the owner of all folders in which a data type has objects, and returns the URLs of those that had
-// another owner. With dryRun, it changes nothing. After an error, a retry is safe.
-func (b *Buckets) TakeOver(ctx context.Context, n serve.Node, l Layout, dryRun bool) (taken []string, _ error) {
+// TakeOver makes the cluster the owner of the folders in which a data type has objects. After an error, a retry is safe.
+func (b *Buckets) TakeOver(ctx context.Context, n serve.Node, l Layout, req *pb.TakeOverObjectsRequest) (*pb.TakeOverObjectsResponse, error) {
 	// The home folder is included, so that a cluster can take back what was taken from it.
 	folders := []string{l.home()}
 	for _, source := range l.sources {
 		folders = append(folders, source.Folder)
 	}
 
+	resp := &pb.TakeOverObjectsResponse{}
 	for _, folder := range folders {
 		if l.dir(folder).Bucket == "" && b.own == "" {
 			continue
 		}
-		url, err := b.takeOver(ctx, l, folder, dryRun)
-		if err != nil {
-			return taken, fmt.Errorf("take over the objects of %s: %w", l.typeName, err)
-		}
-		if url != "" {
-			taken = append(taken, url)
+		if err := b.takeOver(ctx, l, folder, req, resp); err != nil {
+			return nil, fmt.Errorf("take over the objects of %s: %w", l.typeName, err)
 		}
 	}
 
 	// A leader that misses this looks again after maxTrashWait.
-	if !dryRun {
+	if !req.DryRun {
 		n.Broadcast(ctx, l.typeName+takeoverTopic, nil)
 	}
-	return taken, nil
+	return resp, nil
 }
 
-// takeOver returns the URL of a folder, or "" if the cluster owned it already.
-func (b *Buckets) takeOver(ctx context.Context, l Layout, folder string, dryRun bool) (url string, _ error) {
-	owned, err := b.owns(ctx, l, folder)
-	if err != nil {
-		return "", err
-	}
-	if owned {
-		return "", nil
-	}
-
+// takeOver adds the URL of a folder to resp, unless the cluster owns the folder already.
+func (b *Buckets) takeOver(ctx context.Context, l Layout, folder string, req *pb.TakeOverObjectsRequest, resp *pb.TakeOverObjectsResponse) error {
 	d, err := b.open(l.dir(folder))
 	if err != nil {
-		return "", err
+		return err
 	}
-	if !dryRun {
-		err = d.put(ctx, d.ownerKey(), io.NewSectionReader(strings.NewReader(l.cluster), 0, int64(len(l.cluster))), "")
+	taker, err := d.takenBy(ctx)
+	if err != nil || l.isOwner(folder, taker) {
+		return err
 	}
-	return d.url(d.path) + "/", err
+
+	// Replacing a staging copy must not take production's objects.
+	url := d.url(d.path) + "/"
+	if via := l.source(folder).Via; via != "" && via != taker && !req.All {
+		resp.Skipped = append(resp.Skipped, url)
+		return nil
+	}
+
+	resp.Folders = append(resp.Folders, url)
+	if req.DryRun {
+		return nil
+	}
+	return d.put(ctx, d.ownerKey(), io.NewSectionReader(strings.NewReader(l.cluster), 0, int64(len(l.cluster))), "")
 }

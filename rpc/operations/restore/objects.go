@@ -19,7 +19,7 @@ func (s *service) typesWithBlobs() []fsm.Type {
 }
 
 func checkSource(source *pb.ObjectSource) error {
-	if err := cmp.Or(serve.CheckText("folder", source.GetFolder()), serve.CheckText("bucket", source.GetBucket())); err != nil {
+	if err := cmp.Or(serve.CheckText("folder", source.GetFolder()), serve.CheckText("bucket", source.GetBucket()), serve.CheckText("via", source.GetVia())); err != nil {
 		return err
 	}
 	if err := (&blobs.Flags{Bucket: source.GetBucket()}).Check(); err != nil {
@@ -70,11 +70,12 @@ func (s *service) takeOver(ctx context.Context, req *pb.TakeOverObjectsRequest) 
 		if err != nil {
 			return nil, err
 		}
-		taken, err := s.buckets.TakeOver(ctx, s.Node, layout, req.DryRun)
+		taken, err := s.buckets.TakeOver(ctx, s.Node, layout, req)
 		if err != nil {
 			return nil, serve.Errorf(serve.Conflict, "%v: check the nodes' AWS_ variables, and repeat the request", err)
 		}
-		resp.Folders = append(resp.Folders, taken...)
+		resp.Folders = append(resp.Folders, taken.Folders...)
+		resp.Skipped = append(resp.Skipped, taken.Skipped...)
 	}
 	return resp, nil
 }

@@ -277,7 +277,7 @@ func (s *service) commitOf(req *pb.FinishRestoreRequest) (fsm.Restore, error) {
 			if err := checkSource(source); err != nil {
 				return commit, err
 			}
-			restored.Sources = append(restored.Sources, fsm.ObjectSource{Folder: source.Folder, Bucket: source.Bucket})
+			restored.Sources = append(restored.Sources, fsm.ObjectSource{Folder: source.Folder, Bucket: source.Bucket, Via: source.Via})
 		}
 		commit.Restored = append(commit.Restored, restored)
 	}

@@ -88,6 +88,13 @@ func (k *Keeper) SigningKey() []byte {
 // HasKey reports whether this node can make tickets.
 func (k *Keeper) HasKey() bool { return len(k.Secret()) > 0 }
 
+// HasRevoked reports whether a rotation has ever revoked keys.
+func (k *Keeper) HasRevoked() bool {
+	stored := k.stored()
+	isFirst := func(key []byte) bool { return slices.Equal(key, stored.GetSecret()) }
+	return len(stored.GetSecret()) > 0 && !slices.ContainsFunc(keysOf(stored), isFirst)
+}
+
 // Sign signs a ticket with the current key.
 func (k *Keeper) Sign(t Ticket) string { return Sign(k.SigningKey(), t) }
 

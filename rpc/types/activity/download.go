@@ -3,6 +3,7 @@ package activity
 import (
 	"context"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -49,8 +50,8 @@ func (s *service) ensureKey(ctx context.Context) error {
 	return s.tickets.EnsureKey(ctx)
 }
 
-// rotateSigningKey implements serve.Service.RotateSigningKey. It creates the first key, so that the secrets of projects no
-// longer verify.
+// rotateSigningKey implements serve.Service.RotateSigningKey. It creates the first key, so that the secrets of projects can
+// be revoked.
 func (s *service) rotateSigningKey(ctx context.Context, revokePrevious bool) (rotated bool, _ error) {
 	if s.projects.Cap().Used() > 0 {
 		if err := s.ensureKey(ctx); err != nil {
@@ -69,12 +70,13 @@ func (s *service) sign(p *project.Project, t ticket.Ticket) string {
 	return s.tickets.Sign(t)
 }
 
-// verify is the inverse of sign.
+// verify is the inverse of sign. The secret of the project counts as the oldest key.
 func (s *service) verify(p *project.Project, text string) (ticket.Ticket, error) {
-	if !s.tickets.HasKey() {
+	t, err := s.tickets.Verify(Area, downloadAction+string(p.ID()), text)
+	if errors.Is(err, ticket.ErrInvalid) && !s.tickets.HasRevoked() {
 		return ticket.Verify(p.Secret(), Area, downloadAction, text)
 	}
-	return s.tickets.Verify(Area, downloadAction+string(p.ID()), text)
+	return t, err
 }
 
 // urlOf returns the URL of a file. Without --public-url, it leads where a REST request was sent.

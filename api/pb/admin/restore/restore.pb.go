@@ -92,7 +92,9 @@ type ObjectSource struct {
 	// The folder below the prefix. It is empty for the objects of a cluster that was not restored.
 	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
 	// A value like that of --bucket. Empty means the cluster's own --bucket.
-	Bucket        string `protobuf:"bytes,2,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	Bucket string `protobuf:"bytes,2,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	// The id of the cluster of the backup, if that had itself inherited the folder.
+	Via           string `protobuf:"bytes,3,opt,name=via,proto3" json:"via,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -137,6 +139,13 @@ func (x *ObjectSource) GetFolder() string {
 func (x *ObjectSource) GetBucket() string {
 	if x != nil {
 		return x.Bucket
+	}
+	return ""
+}
+
+func (x *ObjectSource) GetVia() string {
+	if x != nil {
+		return x.Via
 	}
 	return ""
 }
@@ -1152,7 +1161,9 @@ func (x *HeldWork) GetDueAt() *timestamppb.Timestamp {
 type TakeOverObjectsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only list the folders, without changing anything.
-	DryRun        bool `protobuf:"varint,1,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,1,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Also take the folders that the cluster of the backup did not own either.
+	All           bool `protobuf:"varint,2,opt,name=all,proto3" json:"all,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1194,10 +1205,19 @@ func (x *TakeOverObjectsRequest) GetDryRun() bool {
 	return false
 }
 
+func (x *TakeOverObjectsRequest) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
+}
+
 type TakeOverObjectsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The URLs of the folders that belonged to another cluster.
-	Folders       []string `protobuf:"bytes,1,rep,name=folders,proto3" json:"folders,omitempty"`
+	Folders []string `protobuf:"bytes,1,rep,name=folders,proto3" json:"folders,omitempty"`
+	// The URLs of the folders that were left to their owner, because the cluster of the backup was only a copy of it.
+	Skipped       []string `protobuf:"bytes,2,rep,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1235,6 +1255,13 @@ func (*TakeOverObjectsResponse) Descriptor() ([]byte, []int) {
 func (x *TakeOverObjectsResponse) GetFolders() []string {
 	if x != nil {
 		return x.Folders
+	}
+	return nil
+}
+
+func (x *TakeOverObjectsResponse) GetSkipped() []string {
+	if x != nil {
+		return x.Skipped
 	}
 	return nil
 }
@@ -1390,10 +1417,11 @@ const file_holdfast_restore_v1_restore_proto_rawDesc = "" +
 	"\x13CheckObjectsRequest\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x129\n" +
 	"\x06source\x18\x02 \x01(\v2!.holdfast.restore.v1.ObjectSourceR\x06source\x12;\n" +
-	"\aobjects\x18\x03 \x03(\v2!.holdfast.restore.v1.StoredObjectR\aobjects\">\n" +
+	"\aobjects\x18\x03 \x03(\v2!.holdfast.restore.v1.StoredObjectR\aobjects\"P\n" +
 	"\fObjectSource\x12\x16\n" +
 	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x16\n" +
-	"\x06bucket\x18\x02 \x01(\tR\x06bucket\"v\n" +
+	"\x06bucket\x18\x02 \x01(\tR\x06bucket\x12\x10\n" +
+	"\x03via\x18\x03 \x01(\tR\x03via\"v\n" +
 	"\fStoredObject\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\rR\x04size\x12#\n" +
@@ -1464,11 +1492,13 @@ const file_holdfast_restore_v1_restore_proto_rawDesc = "" +
 	"\awaiting\x18\x03 \x01(\rH\x00R\awaiting\x88\x01\x01\x121\n" +
 	"\x06due_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x05dueAtB\n" +
 	"\n" +
-	"\b_waiting\"7\n" +
+	"\b_waiting\"O\n" +
 	"\x16TakeOverObjectsRequest\x12\x1d\n" +
-	"\adry_run\x18\x01 \x01(\bB\x04\x88\xc3$\x01R\x06dryRun\"3\n" +
+	"\adry_run\x18\x01 \x01(\bB\x04\x88\xc3$\x01R\x06dryRun\x12\x16\n" +
+	"\x03all\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\x03all\"M\n" +
 	"\x17TakeOverObjectsResponse\x12\x18\n" +
-	"\afolders\x18\x01 \x03(\tR\afolders\"'\n" +
+	"\afolders\x18\x01 \x03(\tR\afolders\x12\x18\n" +
+	"\askipped\x18\x02 \x03(\tR\askipped\"'\n" +
 	"\x11GetRestoreRequest\x12\x12\n" +
 	"\x04list\x18\x01 \x01(\bR\x04list\"\x80\x02\n" +
 	"\rRestoreStatus\x12\x1b\n" +

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -239,5 +240,69 @@ func TestPausingTheEffectsOfAKeyStopsAllThatItLists(t *testing.T) {
 		c.rest(newProvider, ok)
 		time.Sleep(10 * time.Minute)
 		w.expectWebhooks("of another key")
+	})
+}
+
+func TestResumeKeepsInboxMessagesAndWhatIsSentLater(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		old := w.start("", nil).withNotifications()
+		old.rest(`PUT templates/note {"channels":["in_app","webhook"],"content":[{"title":"note","body":"{{.text}}"}]}`, ok)
+		old.rest(send("early", time.Minute, `"ann"`), ok)
+		old.rest(send("early", time.Minute, `"bob","eve"`), ok)
+		c := w.copyOf(old, "", nil)
+		old.stop()
+
+		time.Sleep(time.Hour)
+		past := time.Now().Add(-time.Minute).UTC().Format("2006-01-02T15:04")
+		must(t, ResumeDeliveries(t.Context(), c.Conn, &pb.ResumeDeliveriesRequest{DropDueBefore: timestamppb.Now()}))
+		w.expectWebhooks()
+		c.rest("GET users/ann/inbox", "early")
+		c.rest("GET users/bob/inbox", "early")
+
+		for _, users := range []string{`"ann"`, `"bob","eve"`} {
+			c.rest(`POST notifications/send {"template_id":"note","user_ids":[`+users+`],"variables":{"text":"new"},"local_time":"`+past+`"}`, ok)
+		}
+		w.expectWebhooks("new", "new", "new")
+	})
+}
+
+func TestAnExportFromBeforeTheUpgradeIsValidUntilItsKeyIsRevoked(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		c := w.start("", nil)
+		upgraded := c.Topology()
+		c.setLevel(fsm.IsolationLevel - 1)
+		c.rest("PUT activity/web {}", ok)
+		link := c.field("POST activity/web/export {}", "files.0.url")
+
+		c.SetTopology(upgraded)
+		c.rest("POST signing-keys/rotate {}", ok)
+		if !c.accepts(link) {
+			t.Error("the URL is rejected after a rotation")
+		}
+		c.rest(`POST signing-keys/rotate {"revoke_previous":true}`, ok)
+		if c.accepts(link) {
+			t.Error("the URL is accepted after a revocation")
+		}
+	})
+}
+
+func TestATaskCountsAsDueIfItWasRunningButNotIfItWaitedForARetry(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		old := w.start("", nil)
+		lease := func() (id, token string) {
+			id = old.field(`POST queues/mail/tasks {"type":"send"}`, "task_id")
+			return id, old.field(`POST lease {"queues":["mail"]}`, "tasks.0.lease_token")
+		}
+		running, _ := lease()
+		waiting, token := lease()
+		old.rest(fmt.Sprintf(`POST tasks/%s/fail {"lease_token":%q,"retry_after":86400}`, waiting, token), ok)
+		c := w.copyOf(old, "", nil)
+
+		cutoff := time.Now().Add(time.Second).UTC().Format(time.RFC3339)
+		c.sweep() // the lease expires, and the next attempt is due after the cutoff
+		c.rest(`POST queues/mail/jobs {"action":"cancel","due_before":"`+cutoff+`"}`, ok)
+		c.sweep()
+		c.rest("GET tasks/"+running, `"state":"cancelled"`)
+		c.rest("GET tasks/"+waiting, `"state":"retrying"`)
 	})
 }

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -17,6 +18,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
@@ -53,6 +55,9 @@ const StepObjects = "check objects"
 type Options struct {
 	// Types are the names of the data types to restore. The default is all that the cluster of the backup had.
 	Types []string
+	// Bucket is a value like that of --bucket. Objects that the cluster's own bucket lacks are looked for there, and then in the
+	// bucket that the backup names.
+	Bucket string
 	// AcceptDamaged restores rows although they do not agree; see ErrDisagree.
 	AcceptDamaged bool
 	// AcceptMissing skips the checks of objects in the bucket, and of the keys of objects and secrets.
@@ -117,7 +122,13 @@ func (s *source) prepare(ctx context.Context, api pb.RestoreClient) error {
 	if err != nil {
 		return err
 	}
-	if err := s.check(ctx, min(max(int(cluster.Level), s.Level, fsm.MinLevel), fsm.Level)); err != nil {
+
+	level := min(max(int(cluster.Level), s.Level, fsm.MinLevel), fsm.Level)
+	if err := s.check(ctx, level); err != nil {
+		if level < fsm.Level && s.check(ctx, fsm.Level) == nil {
+			return fmt.Errorf("the backup is intact, but has rows that a cluster of feature level %d rejects: "+
+				"upgrade all nodes, and run holdfast cluster finalize if the upgrade is held", level)
+		}
 		return err
 	}
 
@@ -157,9 +168,15 @@ func (s *source) finishing(attempt *pb.RestoreAttempt) *pb.FinishRestoreRequest 
 	for _, part := range all.Types.Parts().With(s.types) {
 		restored := &pb.RestoredType{Type: part.Name, Held: s.delivers[part.ID]}
 		for _, f := range s.objects.folders {
-			if f.typeID == part.ID {
-				restored.Sources = append(restored.Sources, &pb.ObjectSource{Folder: f.dir.Folder, Bucket: f.dir.Bucket})
+			if f.typeID != part.ID {
+				continue
 			}
+
+			source := &pb.ObjectSource{Folder: f.dir.Folder, Bucket: f.dir.Bucket}
+			if _, wasInherited := s.inherited(f); wasInherited {
+				source.Via = clusterid.Parse(s.ClusterID).Origin
+			}
+			restored.Sources = append(restored.Sources, source)
 		}
 		req.Types = append(req.Types, restored)
 	}

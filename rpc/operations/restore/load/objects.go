@@ -27,8 +27,9 @@ type checkFunc func(ctx context.Context, dir blobs.Dir, objects []*pb.StoredObje
 // folder describes the objects that one cluster has written for one data type.
 type folder struct {
 	typeID uint8
-	// dir.Bucket is set by locate.
-	dir blobs.Dir
+	// dir.Bucket is set by locate. alternatives are the other buckets that may have the objects, beginning with the best.
+	dir          blobs.Dir
+	alternatives []string
 	// needed counts the objects that the backup depends on, of which samples has the first ones.
 	needed  int64
 	samples []*pb.StoredObject
@@ -99,41 +100,77 @@ func objectOf(ref machine.Reference) *pb.StoredObject {
 	return &pb.StoredObject{Id: slices.Clone(ref.ID), Size: r.Size, LastChecksum: r.Checksums[len(r.Checksums)-1], SealedKey: r.SealedKey}
 }
 
-// recordedBucket returns where the cluster of the backup read a folder, or "" if the backup does not say.
-func (s *source) recordedBucket(f *folder) string {
-	inherited, _ := s.restored.Of(f.typeID)
-	i := slices.IndexFunc(inherited.Sources, func(source fsm.ObjectSource) bool { return source.Folder == f.dir.Folder })
+// inherited returns what the cluster of the backup had recorded about a folder. found is false if it wrote the folder itself.
+func (s *source) inherited(f *folder) (_ fsm.ObjectSource, found bool) {
+	restored, _ := s.restored.Of(f.typeID)
+	i := slices.IndexFunc(restored.Sources, func(source fsm.ObjectSource) bool { return source.Folder == f.dir.Folder })
 	if i < 0 {
-		return s.Bucket
+		return fsm.ObjectSource{}, false
 	}
-	return cmp.Or(inherited.Sources[i].Bucket, s.Bucket)
+	return restored.Sources[i], true
 }
 
-// locate chooses the bucket of each folder: the default bucket of check, which may be a replica of the original one, or else the
-// one that the backup names. The one that has more of the samples wins.
+// namedBuckets returns the buckets that the options and the backup name for a folder.
+func (s *source) namedBuckets(f *folder) []string {
+	source, _ := s.inherited(f)
+	named := []string{s.Options.Bucket, source.Bucket, s.Backup.Bucket}
+	return slices.Compact(slices.DeleteFunc(named, func(bucket string) bool { return bucket == "" }))
+}
+
+// locate chooses the bucket of each folder: the default bucket of check, which may be a replica of the original one, or else a
+// named one. The default wins if it has all samples, and otherwise the one that has the most.
 func (s *source) locate(ctx context.Context, check checkFunc) {
 	for _, f := range s.objects.folders {
-		found := func(bucket string) int {
-			f.dir.Bucket = bucket
-			missing, err := check(ctx, f.dir, f.samples)
-			if err != nil { // checkObjects reports it if this bucket is chosen nevertheless
-				return -1
-			}
-			return len(f.samples) - len(missing)
+		// A folder without samples has only deleted objects, which are where the backup says.
+		buckets := append(s.namedBuckets(f), "")
+		if len(f.samples) == 0 {
+			f.dir.Bucket = buckets[0]
+			continue
 		}
 
-		// A folder without samples has only deleted objects, which are where the backup says.
-		inDefault := found("")
-		recorded := s.recordedBucket(f)
-		hasAll := inDefault == len(f.samples) && inDefault > 0
-		if recorded == "" || hasAll || found(recorded) < inDefault {
-			f.dir.Bucket = ""
+		found := make(map[string]int)
+		count := func(bucket string) {
+			missing, err := check(ctx, blobs.Dir{Bucket: bucket, Folder: f.dir.Folder, Type: f.dir.Type}, f.samples)
+			if err == nil { // otherwise checkObjects reports it, if this bucket is chosen nevertheless
+				found[bucket] = len(f.samples) - len(missing)
+			}
 		}
+		if count(""); found[""] == len(f.samples) { // the other buckets may be in a region that is down
+			f.dir.Bucket, f.alternatives = "", s.namedBuckets(f)
+			continue
+		}
+
+		for _, bucket := range s.namedBuckets(f) {
+			count(bucket)
+		}
+		slices.SortStableFunc(buckets, func(a, b string) int { return cmp.Compare(found[b], found[a]) })
+		f.dir.Bucket, f.alternatives = buckets[0], buckets[1:]
 	}
 }
 
 // checkObjects returns an error unless each object that the backup depends on is in its bucket. Call locate first.
+//
+// The samples do not show that a replica lags behind. So a folder that lacks objects moves on to its next alternative.
 func (s *source) checkObjects(ctx context.Context, check checkFunc) error {
+	incomplete, firstErr := s.checkFolders(ctx, check)
+	for err := firstErr; err != nil; incomplete, err = s.checkFolders(ctx, check) {
+		if len(incomplete) == 0 {
+			return firstErr
+		}
+		for f := range incomplete {
+			if len(f.alternatives) == 0 {
+				return firstErr
+			}
+			f.dir.Bucket, f.alternatives = f.alternatives[0], f.alternatives[1:]
+		}
+	}
+	return nil
+}
+
+// checkFolders checks each object in the current bucket of its folder. With an error, it returns the folders that lack objects,
+// or none if a bucket could not be read.
+func (s *source) checkFolders(ctx context.Context, check checkFunc) (incomplete map[*folder]bool, _ error) {
+	incomplete = make(map[*folder]bool)
 	var done, missing int64
 	var example string
 	batches := make(map[*folder][]*pb.StoredObject)
@@ -143,7 +180,7 @@ func (s *source) checkObjects(ctx context.Context, check checkFunc) error {
 			return fmt.Errorf("%w: %w", ErrMissing, err)
 		}
 		if len(urls) > 0 {
-			example = urls[0]
+			example, incomplete[f] = urls[0], true
 		}
 
 		missing += int64(len(urls))
@@ -163,18 +200,18 @@ func (s *source) checkObjects(ctx context.Context, check checkFunc) error {
 		return flush(f)
 	})
 	if err != nil {
-		return err
+		return nil, err
 	}
 	for f := range batches {
 		if err := flush(f); err != nil {
-			return err
+			return nil, err
 		}
 	}
 
 	if missing > 0 {
-		return fmt.Errorf("%w: %d of its %d objects in the bucket are missing or damaged, such as %s", ErrMissing, missing, done, example)
+		return incomplete, fmt.Errorf("%w: %d of its %d objects in the bucket are missing or damaged, such as %s", ErrMissing, missing, done, example)
 	}
-	return nil
+	return nil, nil
 }
 
 // eachObject reads the rows again instead of keeping the objects from scan, because there can be many millions.

@@ -113,12 +113,9 @@ func TestACopyThatAnOlderVersionRestoredDeletesNoInheritedObject(t *testing.T) {
 		file := production.upload("hello")
 
 		upgraded := c.Topology()
-		older := *upgraded
-		older.Nodes = slices.Clone(older.Nodes)
-		older.Nodes[0].Level = fsm.IsolationLevel - 1
-		c.SetTopology(&older)
+		c.setLevel(fsm.IsolationLevel - 1)
 		b := production.backup(nil)
-		b.Level = older.Level()
+		b.Level = c.Topology().Level()
 		must(t, c.restore(b, "files"))
 		must(t, ResumeDeliveries(t.Context(), c.Conn, nil))
 
@@ -284,5 +281,90 @@ func TestNewObjectsAreEncryptedAndPlainOnesStayReadable(t *testing.T) {
 		if resp := raw(t, c.Server.HTTP, "GET", path, ""); resp.Code != http.StatusInternalServerError {
 			t.Errorf("a changed object got status %d, want 500", resp.Code)
 		}
+	})
+}
+
+func TestATakeoverTakesOnlyWhatTheClusterOfTheBackupOwned(t *testing.T) {
+	const production = `"s3://bytes/prod/files/"`
+	inWorld(t, func(t *testing.T, w *world) {
+		original := w.start("prod", nil)
+		original.rest(newSpace, ok)
+		file := original.upload("hello")
+		staging := w.copyOf(original, "staging", nil)
+
+		c := w.copyOf(staging, "next", nil)
+		c.rest("POST restore/take-over {}", `"folders":[],"skipped":[`+production+`]`)
+		c.deleteFile(file)
+		original.expectContent(file, "hello")
+		c.rest(`POST restore/take-over {"all":true,"dry_run":true}`, `"folders":[`+production+`]`)
+
+		// After a second disaster, the cluster of the backup has owned what it had inherited.
+		staging.rest("POST restore/take-over {}", `"folders":[`+production+`]`)
+		c.rest("POST restore/take-over {}", `"folders":[`+production+`]`)
+	})
+}
+
+// copyObjects copies objects to another prefix.
+func (w *world) copyObjects(keys []string, from, to string) {
+	for _, key := range keys {
+		w.write(to+strings.TrimPrefix(key, from), w.read(key))
+	}
+}
+
+func TestARestoreFindsTheObjectsThatAReplicaLacks(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		old := w.start("east", nil)
+		old.rest(newSpace, ok)
+		var files []string
+		for range 2 * samplesPerFolder {
+			files = append(files, old.upload("hello"))
+		}
+		b := old.backup(nil)
+
+		// Each object is the missing one in turn, so that it is sometimes among the samples and sometimes not.
+		for i := range files {
+			replica := fmt.Sprint("west", i)
+			w.copyObjects(slices.Delete(w.objects("east/"), i, i+1), "east", replica)
+			c := w.start(replica, nil)
+			must(t, c.restore(b))
+			for _, file := range files {
+				c.expectContent(file, "hello")
+			}
+		}
+	})
+}
+
+func TestInheritedObjectsCanBeMovedToTheClustersOwnBucket(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		old := w.start("old", nil)
+		old.rest(newSpace, ok)
+		file := old.upload("hello")
+		c := w.copyOf(old, "new", nil)
+
+		keys := w.objects("old/")
+		w.copyObjects(keys, "old", "new")
+		_, err := w.s3.DeleteObject(bucketName, keys[0])
+		must(t, err)
+
+		c.expectContent(file, "hello")
+		_, err = Verify(t.Context(), c.backup(nil), VerifyOptions{Dial: w.dial})
+		must(t, err)
+		w.copyOf(c, "third", nil).expectContent(file, "hello")
+	})
+}
+
+func TestAnOptionNamesTheBucketOfAnOlderBackup(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		old := w.start("prod", nil)
+		old.rest(newSpace, ok)
+		file := old.upload("hello")
+		b := old.backup(nil)
+		b.Bucket = ""
+
+		c := w.start("staging", nil)
+		refused(t, c.restore(b), "missing or damaged")
+		_, err := Run(t.Context(), c.Conn, b, Options{Bucket: bucketAt("prod")})
+		must(t, err)
+		c.expectContent(file, "hello")
 	})
 }

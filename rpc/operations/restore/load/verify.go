@@ -1,6 +1,7 @@
 package load
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -37,7 +38,7 @@ type Unchecked struct {
 // Verify applies the checks of Run without a cluster. If it returns no error and nothing unchecked, the backup can be restored.
 // Errors wrap backup.ErrCorrupt, ErrDisagree or ErrMissing, unless the backup cannot be read.
 func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked Unchecked, _ error) {
-	src := &source{Backup: b, Options: Options{Progress: o.Progress}}
+	src := &source{Backup: b, Options: Options{Bucket: o.Bucket, Progress: o.Progress}}
 	if err := src.scan(ctx); err != nil {
 		return unchecked, err
 	}
@@ -59,13 +60,13 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 	}
 
 	// Backups of older versions do not name their bucket.
-	isLost := func(f *folder) bool { return f.needed > 0 && o.Bucket == "" && src.recordedBucket(f) == "" }
+	isLost := func(f *folder) bool { return f.needed > 0 && len(src.namedBuckets(f)) == 0 }
 	if o.SkipObjects || slices.ContainsFunc(src.objects.folders, isLost) {
 		unchecked.Objects = src.objects.needed()
 		return unchecked, nil
 	}
 
-	buckets := blobs.NewBuckets(o.Bucket, o.Dial)
+	buckets := blobs.NewBuckets(cmp.Or(o.Bucket, b.Bucket), o.Dial)
 	defer buckets.Close()
 	check := func(ctx context.Context, dir blobs.Dir, objects []*pb.StoredObject) ([]string, error) {
 		return buckets.Check(ctx, dir, objects, sealer)

@@ -87,7 +87,9 @@ func (w *world) start(prefix string, keys seal.AEAD) cluster {
 func (w *world) copyOf(original cluster, prefix string, keys seal.AEAD) cluster {
 	w.t.Helper()
 	c := w.start(prefix, keys)
-	must(w.t, c.restore(original.backup(nil)))
+	b := original.backup(nil)
+	b.ClusterID = original.Topology().Cluster.ID
+	must(w.t, c.restore(b))
 	return c
 }
 
@@ -133,6 +135,14 @@ func newRing(t *testing.T) *keyring.Ring {
 	ring, err := keyring.New()
 	must(t, err)
 	return ring
+}
+
+// setLevel changes the feature level that the services see.
+func (c cluster) setLevel(level int) {
+	topology := *c.Topology()
+	topology.Nodes = slices.Clone(topology.Nodes)
+	topology.Nodes[0].Level = level
+	c.SetTopology(&topology)
 }
 
 // field sends a request like rest, and returns a field of the response.

@@ -40,6 +40,7 @@ The cluster reads the original's objects in the bucket, but deletes none of them
 	}
 	from.add(cmd)
 	cmd.Flags().StringSliceVar(&o.Types, "type", nil, "restore only "+serve.Enumerate(all.Types.Parts().Names(), "or")+" (default all)")
+	cmd.Flags().StringVar(&o.Bucket, "bucket", "", "another bucket that may have the objects, such as that of a backup below feature level 14")
 	cmd.Flags().BoolVar(&o.AcceptDamaged, "accept-damaged", false, "restore rows that do not agree with each other, although they can halt a shard")
 	cmd.Flags().BoolVar(&o.AcceptMissing, "accept-missing", false, "restore without checking that the objects in the bucket, and the keys of objects and secrets, are available")
 	return cmd
@@ -64,7 +65,7 @@ func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, o load.Opt
 	r, err := load.Run(ctx, cluster.Conn(), b, o)
 	bar.Done()
 	if errors.Is(err, load.ErrMissing) {
-		return fmt.Errorf("%w; nothing was restored: check the nodes' --bucket and AWS_ variables, choose a newer backup, or pass --accept-missing", err)
+		return fmt.Errorf("%w; nothing was restored: check the nodes' AWS_ variables, name the objects' bucket with --bucket, choose a newer backup, or pass --accept-missing", err)
 	}
 	if errors.Is(err, load.ErrDisagree) || errors.Is(err, backup.ErrCorrupt) {
 		return fmt.Errorf("%w; nothing was restored: choose another backup with --id, or other types with --type", err)
@@ -153,26 +154,31 @@ func newAbort(c *cli.CLI) *cobra.Command {
 }
 
 func newTakeOver(c *cli.CLI) *cobra.Command {
-	var yes bool
+	var yes, allFolders bool
 	cmd := &cobra.Command{
 		Use:   "take-over",
 		Short: "Make a restored cluster the owner of the objects that it has inherited",
 		Long: `A restored cluster reads the objects of the original, but deletes none of them. After take-over it deletes those that
 it no longer needs, and the original deletes none. Use it when the restored cluster has replaced the original for good.
-Without --yes, take-over only shows what it would do.`,
+It takes only what the cluster of the backup owned. Without --yes, take-over only shows what it would do.`,
 		Example: "  holdfast backup take-over\n  holdfast backup take-over --yes",
 		Args:    cobra.NoArgs,
 	}
 	cmd.Flags().BoolVar(&yes, "yes", false, "take the objects over")
+	cmd.Flags().BoolVar(&allFolders, "all", false, "if the backup is from a copy, also take the objects of that copy's original")
 
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		return c.With(cmd.Context(), func(ctx context.Context, cluster *client.Client) error {
-			resp, err := pb.NewRestoreClient(cluster.Conn()).TakeOverObjects(ctx, &pb.TakeOverObjectsRequest{DryRun: !yes})
+			resp, err := pb.NewRestoreClient(cluster.Conn()).TakeOverObjects(ctx, &pb.TakeOverObjectsRequest{DryRun: !yes, All: allFolders})
 			if err != nil {
 				return err
 			}
+
+			for _, folder := range resp.Skipped {
+				c.Warnf("%s stays with its owner, because the backup is from a copy of it: if that cluster is gone for good too, pass --all", folder)
+			}
 			if len(resp.Folders) == 0 {
-				return c.Print(resp, &cli.Table{Rows: [][]string{{"The cluster already owns all its objects."}}})
+				return c.Print(resp, &cli.Table{Rows: [][]string{{"There is nothing to take over."}}})
 			}
 
 			t := &cli.Table{Header: []string{"folder"}}
