@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/template"
 
+	"github.com/holdfastdb/holdfast/rpc/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/ingest"
@@ -51,8 +52,8 @@ func (e *evaluation) run(ctx context.Context) (*State, error) {
 	for _, r := range e.group.Rules {
 		began := time.Now()
 		alerts, err := e.evaluate(ctx, r)
-		isPassing := err != nil && serve.KindOf(err) != serve.Invalid && time.Since(time.UnixMilli(e.tick)) < retryFor
-		if isPassing || ctx.Err() != nil {
+		shouldRetry := isTemporary(err) && time.Since(time.UnixMilli(e.tick)) < retryFor
+		if shouldRetry || ctx.Err() != nil {
 			return nil, errors.Join(err, ctx.Err())
 		}
 		outcome, label := Outcome{Seconds: time.Since(began).Round(time.Millisecond).Seconds()}, "ok"
@@ -81,6 +82,16 @@ func (e *evaluation) run(ctx context.Context) (*State, error) {
 		delete(e.written, key)
 	}
 	return next, nil
+}
+
+// isTemporary reports whether repeating a tick may help. A retry delays the alerts of the whole group, so it is not worth waiting
+// for a full database or disk, which stays full until an operator acts or samples expire.
+func isTemporary(err error) bool {
+	if err == nil || errors.As(err, new(quota.ExceededError)) {
+		return false
+	}
+	kind := serve.KindOf(err)
+	return kind != serve.Invalid && kind != serve.DiskFull
 }
 
 // at returns the time of its queries and samples.
