@@ -70,9 +70,6 @@ func TestAQueryIsRejectedBeforeItMultipliesItsInput(t *testing.T) {
 			`count(m > ignoring(i, text) group_left() wide)`,
 			`count(m * on() group_left() h)`,
 			`count(label_join(m * on() group_left(text) narrow, "a", ""` + strings.Repeat(`, "text"`, 100) + `))`,
-			`count_over_time(abs(m)[50000m:10m])`,
-			`count_over_time(sum by (i) (m)[50000m:10m])`,
-			`count_over_time(count_values("v", vector(time()))[5000s:1s])`,
 		} {
 			allocated := allocatedBy(func() { n.ask(expr, 0).says(http.StatusUnprocessableEntity, "needs more than the 64 MiB") })
 			if allocated > memory {
@@ -83,6 +80,56 @@ func TestAQueryIsRejectedBeforeItMultipliesItsInput(t *testing.T) {
 		n.expect(`count(m * on() group_left(text) narrow)`, 0, "5000")
 		n.expect(`count(m + on(i) m)`, 0, "5000")
 		n.expect(`sum_over_time(sum(m)[50000m:10m])`, 0, "5000")
+	})
+}
+
+func TestShortLivedSeriesNeedMemoryOnlyForTheirSamples(t *testing.T) {
+	setup{memory: 256 << 20}.run(t, func(n *node) {
+		n.pushSeries("m", 2000)
+		n.pushSeries("few", 50)
+		var histograms []prompb.TimeSeries
+		for i := range 2000 {
+			histograms = append(histograms, histogramSeries("h", fmt.Sprint(i), n.zero, wideHistogram(0, 1)))
+		}
+		n.send(histograms...).is(http.StatusNoContent)
+
+		// One series after the other, so that a join makes new results at each step.
+		for j := range 50 {
+			at := n.zero.Add(time.Duration(j-50) * 10 * time.Minute)
+			n.push(fmt.Sprintf("changing{j=\"%d\"} 1 %d\n", j, at.UnixMilli())).is(http.StatusNoContent)
+		}
+
+		// With a buffer for all 5,000 steps, 2,000 series would need 160 MB.
+		const memory = 64 << 20 // of one query
+		for expr, want := range map[string]string{
+			`sum(abs(m))`:         "2000",
+			`sum(m * 100)`:        "200000",
+			`count(m > 0)`:        "2000",
+			`sum(topk(5, m))`:     "5",
+			`sum(sum by (i) (m))`: "2000",
+			`histogram_count(sum(h offset -24870m * 2))`:                            "4000",
+			`sum(abs(last_over_time(abs(last_over_time(m[1h]))[10m:1h])))`:          "2000",
+			`sum(last_over_time(few[1d] offset -1d) * on() group_left(j) changing)`: "50",
+		} {
+			allocated := allocatedBy(func() { n.expect("max_over_time(("+expr+")[25000m:5m])", 2*time.Hour, want) })
+			if allocated > memory {
+				t.Errorf("%s allocated %d MiB, want at most %d", expr, allocated>>20, memory>>20)
+			}
+		}
+	})
+}
+
+func TestOperandsThatWaitShareTheLimitOnSamples(t *testing.T) {
+	setup{memory: 256 << 20}.run(t, func(n *node) {
+		n.pushSeries("m", 100)
+
+		// It holds 400,000 samples for a while, and has none in the end.
+		const operand = `(last_over_time(m[1d] offset -1d) < 0)`
+		over := func(expr string) string { return "absent_over_time((" + expr + ")[4000s:1s])" }
+
+		n.expect(over(strings.Repeat(operand+" or ", 11)+operand), 0, "1")
+		nested := strings.Repeat(operand+" or (", 11) + operand + strings.Repeat(")", 11)
+		n.ask(over(nested), 0).says(http.StatusUnprocessableEntity, "too many samples")
 	})
 }
 

@@ -26,6 +26,9 @@ const (
 	MaxLength = 16 << 10
 )
 
+// bytesPerSample is how much of the memory of a query allows the engine to hold one sample.
+const bytesPerSample = 64
+
 // subqueryStep is for subqueries that name none.
 const subqueryStep = time.Minute
 
@@ -57,14 +60,14 @@ type Engine struct {
 
 // New returns an Engine that runs some queries at a time. work names them in the cluster's health.
 func New(env serve.Env, databases *database.Set, s *store.Store, work string, atOnce int) *Engine {
-	const maxWaiting, leastMemory, bytesPerSample = 512, 256 << 20, 256
-	memory := max(store.MemoryOf(env), leastMemory)
+	const maxWaiting, leastMemory = 512, 256 << 20
+	memory := max(store.MemoryOf(env), leastMemory) / 4
 	return &Engine{
 		Turns:     turns.New(turns.Config{Work: work, Slots: atOnce, MaxPending: maxWaiting, Draining: env.Draining}),
 		engine:    newEngine(memory / bytesPerSample),
 		databases: databases,
 		store:     s,
-		memory:    memory / 4,
+		memory:    memory,
 	}
 }
 
@@ -157,20 +160,26 @@ func (e *Engine) prepare(ctx context.Context, source *Source, q Request) (promql
 	if err != nil {
 		return nil, err
 	}
+
+	statement := query.Statement().(*parser.EvalStmt)
 	ownLabels := len(q.Expr) + longestNumber
-	if source.cost, err = inspect(query.Statement().(*parser.EvalStmt), ownLabels); err != nil || source.cost.countedSteps == 0 {
-		return query, err
-	}
-	// With count_values, each sample can become a series.
-	maxSamples := float64(e.memory) / (seriesCost + float64(ownLabels) + source.cost.made.of(ownLabels))
-	maxSamples = min(maxSamples, maxMatching/max(source.cost.matching.of(longestNumber), 1))
-	if query, err = q.prepareIn(ctx, newEngine(int(maxSamples)), source); err != nil {
+	if source.cost, err = inspect(statement, ownLabels); err != nil {
 		return nil, err
 	}
 
-	// The cost refers to the nodes of the syntax tree, which is a new one.
-	source.cost, err = inspect(query.Statement().(*parser.EvalStmt), ownLabels)
-	return query, err
+	usualSamples := float64(e.memory / bytesPerSample)
+	maxSamples := usualSamples * sampleShare(statement.Expr)
+	if source.cost.countedSteps > 0 { // with count_values, each sample can become a series
+		seriesSize := seriesCost + float64(ownLabels) + source.cost.made.of(ownLabels)
+		matching := max(source.cost.matching.of(longestNumber), 1)
+		maxSamples = min(maxSamples, float64(e.memory)/seriesSize, maxMatching/matching)
+	}
+	if maxSamples == usualSamples {
+		return query, nil
+	}
+
+	// The limit is an option of the engine, not of a query.
+	return q.prepareIn(ctx, newEngine(int(maxSamples)), source)
 }
 
 func (q *Request) prepareIn(ctx context.Context, engine *promql.Engine, source *Source) (query promql.Query, err error) {

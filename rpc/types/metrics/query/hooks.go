@@ -84,7 +84,7 @@ func (s *Source) instrument(node parser.Node) {
 		}
 	case *parser.AggregateExpr:
 		if node.Op == parser.COUNT_VALUES {
-			s.meterCountValues(node, s.cost.largestBuffer)
+			s.meterCountValues(node)
 		}
 	}
 }

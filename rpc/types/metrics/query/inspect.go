@@ -43,9 +43,6 @@ type cost struct {
 	read map[string]bool
 	// countedSteps is the number of steps at which count_values can make a new series of it.
 	countedSteps float64
-	// buffers has the buffering of each selector, by its first matcher. largestBuffer is in bytes.
-	buffers       map[*labels.Matcher]buffering
-	largestBuffer int
 
 	patterns patternBudget
 	problem  error
@@ -71,8 +68,8 @@ func (g grid) checkVisits(points, length float64) error {
 
 // inspect returns the cost of a query. ownLabels is the size in bytes of the labels that it can make without a series.
 func inspect(statement *parser.EvalStmt, ownLabels int) (cost, error) {
-	c := cost{read: make(map[string]bool), buffers: make(map[*labels.Matcher]buffering)}
-	c.visit(statement.Expr, grid{statement.End.Sub(statement.Start).Seconds(), statement.Interval.Seconds()}, buffering{})
+	c := cost{read: make(map[string]bool)}
+	c.visit(statement.Expr, grid{statement.End.Sub(statement.Start).Seconds(), statement.Interval.Seconds()})
 	if c.made.copies > maxCopies || c.made.bytes > maxMade {
 		return c, executionf("label_join and label_replace together could make labels more than %d times as long: use fewer of them", maxCopies)
 	}
@@ -105,10 +102,8 @@ func (v values) raise(name string, e extent) {
 	v[name] = extent{max(v[name].copies, e.copies, 1), max(v[name].bytes, e.bytes)}
 }
 
-func (c *cost) visit(node parser.Node, at grid, above buffering) values {
+func (c *cost) visit(node parser.Node, at grid) values {
 	switch node := node.(type) {
-	case *parser.VectorSelector:
-		c.buffers[node.LabelMatchers[0]] = above
 	case *parser.SubqueryExpr:
 		outer := at
 		at = grid{outer.span + node.Range.Seconds(), cmp.Or(node.Step, subqueryStep).Seconds()}
@@ -119,12 +114,11 @@ func (c *cost) visit(node parser.Node, at grid, above buffering) values {
 	case *parser.AggregateExpr:
 		if node.Op == parser.COUNT_VALUES {
 			c.countedSteps += at.steps()
-			c.largestBuffer = max(c.largestBuffer, bufferSize(at))
 		}
 	}
 	var made values
 	for child := range parser.ChildrenIter(node) {
-		inner := c.visit(child, at, above.below(node, at))
+		inner := c.visit(child, at)
 		if len(inner) > len(made) {
 			made, inner = inner, made
 		}

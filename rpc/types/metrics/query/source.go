@@ -98,7 +98,7 @@ func (s *Source) count(found []store.Series) error {
 
 // countJoined counts the pairs of a join. Their results can be larger than any selected series, and functions may copy them.
 func (s *Source) countJoined(d demand) error {
-	const pairSize = 128 // bytes, in the maps of the engine
+	const pairSize = 512 // bytes: the result is a series, with a small buffer and entries in the maps of the engine
 	size := d.otherSize + d.pairs*(pairSize+s.cost.made.bytes)
 	size += d.resultSize * (1 + s.cost.made.copies) * (1 + s.cost.countedSteps)
 
@@ -238,9 +238,6 @@ func (q querier) Select(ctx context.Context, _ bool, hints *storage.SelectHints,
 		if one != nil {
 			set.add(one)
 		}
-	}
-	if err := s.Meter(s.cost.buffers[matchers[0]].sizeFor(set.rest)); err != nil {
-		return storage.ErrSeriesSet(s.fail(err))
 	}
 	if len(selections) > 1 {
 		slices.SortFunc(set.rest, func(a, b *series) int { return labels.Compare(a.Series.Labels, b.Series.Labels) })

@@ -1,0 +1,72 @@
+package query
+
+import (
+	"slices"
+
+	"github.com/prometheus/prometheus/model/histogram"
+	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/holdfastdb/holdfast/rpc/types/metrics/sample"
+)
+
+// meterCountValues charges the query for the histograms that count_values turns into labels. Each is assumed to be new.
+func (s *Source) meterCountValues(e *parser.AggregateExpr) {
+	const textPerByte = 8
+	e.Expr = observed(e.Expr, func(vector promql.Vector) error {
+		size := 0
+		for _, one := range vector {
+			if one.H != nil {
+				size += textPerByte * one.H.Size()
+			}
+		}
+		return s.fail(s.Meter(size))
+	})
+}
+
+// maxDistinctBuckets limits the buckets of all native histograms of a query together. Adding histograms cannot be interrupted, and
+// its time grows with the square of the buckets of the sum. At the finest resolution, 18 powers of ten have 15,000 buckets.
+const maxDistinctBuckets = 1 << 16
+
+// bucket identifies a bucket of native histograms.
+type bucket struct {
+	schema, index int32
+	isNegative    bool
+}
+
+// countBuckets counts the distinct buckets in the samples of a series.
+func (s *Source) countBuckets(samples []sample.Sample) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	var previous *histogram.FloatHistogram
+	for _, one := range samples {
+		if one.H == nil || haveSameBuckets(one.H, previous) {
+			continue
+		}
+		previous = one.H
+
+		s.addBuckets(bucket{schema: one.H.Schema}, one.H.PositiveSpans)
+		s.addBuckets(bucket{schema: one.H.Schema, isNegative: true}, one.H.NegativeSpans)
+		if len(s.buckets) > maxDistinctBuckets {
+			return executionf("the histograms of the query have more than 65,536 different buckets: select fewer series")
+		}
+	}
+	return nil
+}
+
+func haveSameBuckets(h, other *histogram.FloatHistogram) bool {
+	return other != nil && h.Schema == other.Schema &&
+		slices.Equal(h.PositiveSpans, other.PositiveSpans) && slices.Equal(h.NegativeSpans, other.NegativeSpans)
+}
+
+// addBuckets adds the buckets of one side of a histogram. next has the index 0.
+func (s *Source) addBuckets(next bucket, spans []histogram.Span) {
+	for _, span := range spans {
+		next.index += span.Offset
+		for range span.Length {
+			s.buckets[next] = true
+			next.index++
+		}
+	}
+}
