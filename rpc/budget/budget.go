@@ -255,6 +255,20 @@ func (c *Claim) Try(n int64) error {
 	return nil
 }
 
+// TrySpare is like Try, for memory that the request can do without. It never evicts, and a failure does not count as a rejection.
+func (c *Claim) TrySpare(n int64) error {
+	if !c.lock() {
+		return nil
+	}
+	defer c.budget.mu.Unlock()
+
+	if c.evicted || !c.budget.fits(c.share, n) {
+		return ErrFull
+	}
+	c.add(n)
+	return nil
+}
+
 // TryLasting is like Try, for memory that a stream holds until the claim ends. All streams share two thirds of the
 // budget by the usual rule, so that idle ones cannot stop requests.
 func (c *Claim) TryLasting(n int64) error {

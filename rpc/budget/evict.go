@@ -22,6 +22,8 @@ type client struct {
 	interrupt context.CancelFunc
 	// blocked is the number of writes and long polls in progress.
 	blocked int
+	// busy is the number of calls of Claim.Busy that have not been resumed.
+	busy int
 	// receiving is true from the first read of the body to the last.
 	receiving bool
 	// progressAt is when the body last made progress, and received is the number of bytes since then.
@@ -30,7 +32,7 @@ type client struct {
 }
 
 func (cl *client) isStalled(now time.Time) bool {
-	return cl.receiving && now.Sub(cl.progressAt) >= stallTime
+	return cl.receiving && cl.busy == 0 && now.Sub(cl.progressAt) >= stallTime
 }
 
 // makeRoom reports whether a claim may grow by n bytes. For a public claim, it evicts others if that is needed and allowed.
@@ -95,7 +97,8 @@ func (c *Claim) mayEvict(other *Claim, n int64, now time.Time) bool {
 	case other.share == c.share:
 		return other.client.isStalled(now)
 	case other.share.used >= c.share.used+n:
-		return true
+		// A body that makes progress will free its memory by itself, and its client would only have to send it again.
+		return other.client.blocked > 0 || other.client.isStalled(now)
 	}
 
 	// An account that uses much itself must not displace smaller ones.
@@ -183,6 +186,19 @@ func (c *Claim) Idle() (resume func()) {
 	// An evicted request learns of that through its context.
 	_ = c.update(func(cl *client) { cl.blocked++ })
 	return func() { _ = c.update(func(cl *client) { cl.blocked-- }) }
+}
+
+// Busy marks a request as waiting for the node in the middle of its body, until resume is called. The body does not count as
+// stalled meanwhile, because its client cannot send what the handler does not read.
+func (c *Claim) Busy() (resume func()) {
+	// An evicted request learns of that from its next read.
+	_ = c.update(func(cl *client) { cl.busy++ })
+	return func() {
+		_ = c.update(func(cl *client) {
+			cl.busy--
+			cl.progressAt = time.Now()
+		})
+	}
 }
 
 // evictableBody records the progress of a request body.

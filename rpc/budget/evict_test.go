@@ -165,3 +165,57 @@ func TestARequestWithAKeyIsNeverEvicted(t *testing.T) {
 		}
 	})
 }
+
+// largeBody returns a request that has begun to receive its body, and uses the whole public pool.
+func largeBody(t *testing.T, b *Budget) (*Claim, attached) {
+	c := b.Begin(public("bob"))
+	c.Add(b.public.size)
+	request := attach(t, c)
+	request.receive()
+	synctest.Wait()
+	return c, request
+}
+
+func TestASmallerAccountEvictsABodyOnlyOnceItsClientStalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(size)
+		c, request := largeBody(t, b)
+		ann := b.Begin(public("ann"))
+		if ann.Try(1) == nil {
+			t.Fatal("a body that makes progress was evicted")
+		}
+
+		resume := c.Busy()
+		time.Sleep(time.Minute)
+		if ann.Try(1) == nil {
+			t.Fatal("a body was evicted while it waited for the node")
+		}
+		resume()
+		if ann.Try(1) == nil {
+			t.Fatal("a body was evicted before its client had time to go on")
+		}
+
+		time.Sleep(stallTime)
+		if err := ann.Try(1); err != nil || !request.isEvicted() {
+			t.Errorf("got %v, want room in place of the stalled body", err)
+		}
+	})
+}
+
+func TestSpareMemoryNeverEvicts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(size)
+		c, request := largeBody(t, b)
+		time.Sleep(stallTime)
+
+		ann := b.Begin(public("ann"))
+		if err := ann.TrySpare(mib); !errors.Is(err, ErrFull) || request.isEvicted() {
+			t.Errorf("got %v and %d evictions from a full pool, want ErrFull and none", err, b.Usage().Evicted)
+		}
+
+		c.End()
+		if err := ann.TrySpare(mib); err != nil || b.Usage().Used != mib {
+			t.Errorf("got %v and %d used bytes from an empty pool, want 1 MiB", err, b.Usage().Used)
+		}
+	})
+}
