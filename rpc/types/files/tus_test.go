@@ -323,25 +323,41 @@ func TestALostAnswerOfTheShardLosesNoBytes(t *testing.T) {
 	})
 }
 
-func TestUploadsWaitWhileTheBuffersAreUsedUp(t *testing.T) {
-	setup{memory: 1}.run(t, func(n *node) { // the node has two buffers of 8 MiB
-		var bodies []*io.PipeWriter
-		for range 2 {
-			body, _ := n.create(9 * mib).begin(0)
-			_, _ = body.Write(random(5 * mib))
-			bodies = append(bodies, body)
-		}
+func TestPublicUploadsWaitWhileTheirBuffersAreUsedUp(t *testing.T) {
+	setup{memory: 1}.run(t, func(n *node) { // public uploads have one buffer of 8 MiB
+		body, _ := n.create(9 * mib).begin(0)
+		defer body.Close()
+		_, _ = body.Write(random(5 * mib))
 		synctest.Wait()
+
 		begin := time.Now()
-		if n.put("", random(100)); time.Since(begin) > 0 {
+		n.create(100).patch(0, random(100)).is(http.StatusNoContent)
+		if time.Since(begin) > 0 {
 			n.t.Errorf("a small upload took %v, want no wait", time.Since(begin))
 		}
-		n.expectFile(n.put("", random(mib)), random(mib))
+		n.create(mib).patch(0, random(mib)).is(http.StatusNoContent)
 		if waited := time.Since(begin); waited != 5*time.Second {
 			n.t.Errorf("a large upload took %v, want the 5s until the parts of the others end", waited)
 		}
-		for _, body := range bodies {
-			_ = body.Close()
+	})
+}
+
+func TestPublicUploadsLeaveBuffersForUploadsWithAKey(t *testing.T) {
+	setup{memory: 1}.run(t, func(n *node) { // the node has 16 MiB of buffers
+		piece := random(530_000)
+		for range 20 {
+			body, _ := n.create(8 * mib).begin(0)
+			defer body.Close()
+			go func() { _, _ = body.Write(piece) }()
 		}
+		synctest.Wait()
+
+		n.as("write:files:s", func() {
+			began := time.Now()
+			n.put("", random(8*mib))
+			if took := time.Since(began); took >= time.Second {
+				n.t.Errorf("the upload with a key took %v, want no wait for the parts of public uploads", took)
+			}
+		})
 	})
 }

@@ -22,7 +22,7 @@ const (
 	readSize, growth = 16 << 10, 2
 	// A buffer takes its first freeSize bytes only from the caller's share. So small files never wait for the parts of others.
 	freeSize = 64 << 10
-	// From goodPart on, a part ends rather than waits for memory.
+	// From goodPart on, a part ends rather than waits for memory or evicts other requests.
 	goodPart = 1 << 20
 	// memoryWait is how long an upload without a buffer waits for one.
 	memoryWait = 30 * time.Second
@@ -38,7 +38,11 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 	}
 	defer claim.Add(-readSize)
 	start, piece := u.File.Offset, make([]byte, readSize)
-	p := &parts{ctx: ctx, upload: u, claim: claim, turn: make(chan struct{}, 1)}
+	p := &parts{ctx: ctx, upload: u, claim: claim, buffers: u.store.keyedBuffers, turn: make(chan struct{}, 1)}
+	if serve.IsPublic(ctx) {
+		p.buffers = u.store.publicBuffers
+	}
+
 	for {
 		n, readErr := body.Read(piece)
 		err := p.add(piece[:n], readErr != nil)
@@ -54,9 +58,10 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 
 // parts collects the bytes of one request. A timer stores them even while the client is silent.
 type parts struct {
-	ctx    context.Context
-	upload *Upload
-	claim  *budget.Claim
+	ctx     context.Context
+	upload  *Upload
+	claim   *budget.Claim
+	buffers buffers
 
 	turn  chan struct{} // a mutex that may be held during calls; it guards the upload and the fields below
 	data  []byte        // its capacity is reserved
@@ -101,17 +106,12 @@ func (p *parts) grow() {
 		p.err = tooLong(p.upload.File.Size)
 		return
 	}
-	size, wait := min(max(growth*cap(p.data), readSize), p.limit()), partTime-time.Since(p.began)
+
+	size := min(max(growth*cap(p.data), readSize), p.limit())
 	if len(p.data) >= goodPart && time.Since(p.began) < partTime/(maxPart/goodPart) { // the client will fill it, so spare the copies
 		size = p.limit()
 	}
-	switch {
-	case p.data == nil:
-		wait = memoryWait
-	case len(p.data) >= goodPart:
-		wait = 0
-	}
-	if !p.reserve(size, wait) {
+	if !p.reserve(size) {
 		if p.data == nil {
 			p.err = budget.ErrFull
 		}
@@ -128,17 +128,29 @@ func (p *parts) grow() {
 func pooled(capacity int) int64 { return int64(max(capacity-freeSize, 0)) }
 
 // reserve takes the memory for a larger buffer from the caller's share and from the node's buffers. The client has to wait meanwhile.
-func (p *parts) reserve(capacity int, wait time.Duration) bool {
+func (p *parts) reserve(capacity int) bool {
 	const poll = 50 * time.Millisecond
-	size, fromPool := int64(capacity-cap(p.data)), pooled(capacity)-pooled(cap(p.data))
+
+	take, wait := p.claim.Try, memoryWait
+	switch {
+	case len(p.data) >= goodPart:
+		take, wait = p.claim.TrySpare, 0
+	case p.data != nil:
+		// An upload without a buffer stays evictable, or such uploads could fill the public share and all wait for each other.
+		defer p.claim.Busy()()
+		wait = partTime - time.Since(p.began)
+	}
 	ctx, cancel := context.WithTimeout(p.ctx, wait)
 	defer cancel()
-	for p.claim.Try(size) != nil {
+
+	size := int64(capacity - cap(p.data))
+	for take(size) != nil {
 		if sleep.For(ctx, poll) != nil {
 			return false
 		}
 	}
-	if buffers := p.upload.store.buffers; fromPool > 0 && !buffers.TryAcquire(fromPool) && buffers.Acquire(ctx, fromPool) != nil {
+
+	if !p.buffers.acquire(ctx, pooled(capacity)-pooled(cap(p.data))) {
 		p.claim.Add(-size)
 		return false
 	}
@@ -158,9 +170,11 @@ func (p *parts) flush() {
 	if p.data == nil {
 		return
 	}
+	defer p.claim.Busy()()
+
 	p.timer.Stop()
 	p.err = cmp.Or(p.err, p.upload.append(p.ctx, p.data, nil))
-	p.upload.store.buffers.Release(pooled(cap(p.data)))
+	p.buffers.release(pooled(cap(p.data)))
 	p.claim.Add(-int64(cap(p.data)))
 	p.data = nil
 }

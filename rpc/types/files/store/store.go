@@ -2,13 +2,11 @@
 package store
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"net/http"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"golang.org/x/sync/semaphore"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
@@ -23,9 +21,6 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/space"
 )
 
-// maxBuffers is the most memory for the parts of all uploads of a node, in bytes.
-const maxBuffers = 256 << 20
-
 // Store is safe for concurrent use.
 type Store struct {
 	node      serve.Node
@@ -33,7 +28,9 @@ type Store struct {
 	downloads *blobs.Downloads
 	spaces    *space.Set
 	quotas    quota.Tracker
-	buffers   *semaphore.Weighted
+
+	keyedBuffers, publicBuffers buffers
+
 	// life ends with Close.
 	life  context.Context
 	close context.CancelFunc
@@ -44,8 +41,8 @@ type Store struct {
 
 // New returns a store. The caller must call Close.
 func New(env serve.Env, bytes *blobs.Store, spaces *space.Set) *Store {
-	quarter := int64(cmp.Or(env.Memory, 4*maxBuffers) / 4)
-	s := &Store{node: env.Node, blobs: bytes, spaces: spaces, buffers: semaphore.NewWeighted(min(max(quarter, 2*maxPart), maxBuffers))}
+	s := &Store{node: env.Node, blobs: bytes, spaces: spaces}
+	s.keyedBuffers, s.publicBuffers = newBuffers(env.Memory)
 	s.downloads = blobs.NewDownloads(bytes, env.Memory)
 	s.life, s.close = context.WithCancel(context.Background())
 	s.bytes = prometheus.NewCounterVec(prometheus.CounterOpts{

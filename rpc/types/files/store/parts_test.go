@@ -1,0 +1,24 @@
+package store
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+func TestAPartThatIsLargeEnoughEvictsNothingToGrow(t *testing.T) {
+	b := budget.New(192 << 20)
+	neighbor := b.Begin(access.Account{Name: "bob", Public: true})
+	neighbor.Add(b.Usage().PublicSize)
+	_, _, detach := neighbor.Attach(httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "/", nil))
+	defer detach()
+	defer neighbor.Idle()()
+
+	p := &parts{ctx: t.Context(), claim: b.Begin(access.Account{Name: "ann", Public: true}), data: make([]byte, goodPart)}
+	if grew := p.reserve(maxPart); grew || b.Usage().Evicted != 0 {
+		t.Errorf("the buffer grew: %v, after %d evictions; want neither", grew, b.Usage().Evicted)
+	}
+}
