@@ -37,12 +37,27 @@ func readBody(r *http.Request, maxUnpacked int) ([]byte, error) {
 		discard(r.Body)
 		return nil, err
 	}
-	if !bytes.HasPrefix(body, []byte{0x1f, 0x8b}) {
-		return body, nil
+
+	if bytes.HasPrefix(body, []byte{0x1f, 0x8b}) {
+		if body, err = gunzip(r.Context(), body, maxUnpacked); err != nil {
+			return nil, err
+		}
 	}
-	unpacker, err := gzip.NewReader(bytes.NewReader(body))
+
+	// Only the unpacked body is copied, so the copies are counted once its size is known.
+	if err := reserve(r.Context(), (copies-1)*len(body)); err != nil {
+		return nil, err
+	}
+	return body, nil
+}
+
+// gunzip unpacks a body, and releases the memory of the packed bytes.
+func gunzip(ctx context.Context, packed []byte, most int) (body []byte, _ error) {
+	defer budget.From(ctx).Add(-int64(len(packed)))
+
+	unpacker, err := gzip.NewReader(bytes.NewReader(packed))
 	if err == nil {
-		body, err = readAll(r.Context(), unpacker, maxUnpacked)
+		body, err = readAll(ctx, unpacker, most)
 	}
 	if isDamaged := err != nil && !errors.Is(err, errTooLarge) && serve.KindOf(err) == serve.Internal; isDamaged {
 		return nil, segment.ErrUnreadable
@@ -61,17 +76,14 @@ func discard(body io.Reader) {
 	}
 }
 
-// reserve counts memory against the request.
+// reserve counts memory against the request. A node with too little memory for a legal batch must not return errTooLarge, after
+// which the client would discard its events.
 func reserve(ctx context.Context, size int) error {
-	err := budget.From(ctx).Reserve(ctx, int64(size))
-	if serve.KindOf(err) == serve.Invalid { // there can never be room
-		return errTooLarge
-	}
-	return err
+	return budget.From(ctx).Reserve(ctx, int64(size))
 }
 
 func readAll(ctx context.Context, from io.Reader, most int) ([]byte, error) {
-	body, err := budget.ReadAll(ctx, from, most, copies)
+	body, err := budget.ReadAll(ctx, from, most, 1)
 	if errors.Is(err, budget.ErrTooLarge) {
 		return nil, errTooLarge
 	}

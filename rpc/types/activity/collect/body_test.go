@@ -1,0 +1,43 @@
+package collect
+
+import (
+	"bytes"
+	"errors"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"testing"
+
+	"github.com/klauspost/compress/gzip"
+
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+func TestALegalBodyIsNeverTooLargeForANodeWithLittleMemory(t *testing.T) {
+	// Random bytes are the worst case, because they are as large packed as unpacked.
+	data := make([]byte, maxBody-64<<10)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
+	var packed bytes.Buffer
+	packer := gzip.NewWriter(&packed)
+	_, err := packer.Write(data)
+	if err := errors.Join(err, packer.Close()); err != nil {
+		t.Fatal(err)
+	}
+
+	read := func(budgetSize int64) ([]byte, error) {
+		claim := budget.New(budgetSize).Begin(access.Account{Name: "visitor", Public: true})
+		defer claim.End()
+		ctx := budget.With(t.Context(), claim)
+		return readBody(httptest.NewRequestWithContext(ctx, http.MethodPost, "/", bytes.NewReader(packed.Bytes())), maxBody)
+	}
+
+	if body, err := read(128 << 20); err != nil || !bytes.Equal(body, data) {
+		t.Errorf("with the smallest budget of a node: got %d bytes and %v, want the whole body", len(body), err)
+	}
+
+	// A still smaller budget stands for events that are much larger than their body.
+	if _, err := read(96 << 20); err == nil || errors.Is(err, errTooLarge) {
+		t.Errorf("without enough memory: got %v, want an error after which the client keeps its events", err)
+	}
+}
