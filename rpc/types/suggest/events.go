@@ -55,7 +55,7 @@ func (s *service) report(ctx context.Context, x index.Index, q *pb.SuggestEvents
 		}
 	}
 
-	done, err := s.reserve(ctx, x, q)
+	done, err := s.reserve(ctx, x, sum.maxGrowth())
 	if err != nil {
 		return nil, err
 	}
@@ -166,6 +166,21 @@ func (sum *summary) vote(t *state.Tally, text, user string) {
 	if len(t.Voters) < int(sum.Index.Index.MinUsers) && !slices.Contains(t.Voters, voter) {
 		t.Voters = append(t.Voters, voter)
 	}
+}
+
+// maxGrowth estimates how many bytes the events add to the usage of the index if all their phrases and users are new.
+func (sum *summary) maxGrowth() int64 {
+	const userBytes = 64 // the key and the fields of a user's row, without searches
+	learningBytes := machine.UsedBytes(&state.Partition{Learning: 1})
+
+	var bytes int64
+	for _, t := range sum.byForm {
+		bytes += max(learningBytes, int64(t.Cost))
+	}
+	for _, v := range sum.byUser {
+		bytes += userBytes + int64(v.SizeVT())
+	}
+	return bytes
 }
 
 // group returns the value of Report.Group. Users are divided anew each day, so that an attacker does not hinder the same ones for long.

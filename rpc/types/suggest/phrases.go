@@ -53,14 +53,19 @@ func admit(ctx context.Context, q proto.Message, what string, count, most int) e
 	return budget.From(ctx).Reserve(ctx, int64(usualGrowth*proto.Size(q)))
 }
 
-// reserve counts a request against the quota of an index; see quota.Tracker.Reserve.
-func (s *service) reserve(ctx context.Context, x index.Index, q proto.Message) (done func(), _ error) {
+// reserve counts the bytes that a request may add against the quota of an index; see quota.Tracker.Reserve.
+func (s *service) reserve(ctx context.Context, x index.Index, bytes int64) (done func(), _ error) {
 	measure := func(ctx context.Context) (quota.Usage, error) {
 		sizes, err := copies.Locate(ctx, s.env.Node, x)
 		return quota.Usage{Used: sizes.UsedBytes()}, err
 	}
 	container := quota.Container{ID: string(x.Id), Kind: "index", Quota: x.Index.GetQuotaBytes(), Measure: measure}
-	return s.quotas.Reserve(ctx, container, int64(usualGrowth*proto.Size(q)))
+
+	// An operator cannot list the phrases that tickets have begun to teach, and so cannot make room for clients with a key.
+	if serve.IsPublic(ctx) {
+		container.Quota -= container.Quota / 2 // rounds up, because 0 means no limit
+	}
+	return s.quotas.Reserve(ctx, container, bytes)
 }
 
 // maxCost returns the memory that the phrases of a partition may need, in bytes.
@@ -106,6 +111,7 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, q *pb.SuggestPh
 	}
 	r := &pb.StoredSuggestPhrases{}
 	var lists [machine.Partitions][]*state.Import
+	var cost int64
 	for i, from := range q.Phrases {
 		one, err := importOf(from)
 		if err != nil {
@@ -114,6 +120,7 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, q *pb.SuggestPh
 		}
 		hash := x.Hash(index.ForPhrase, one.Phrase.Normal)
 		one.Hash, lists[hash.Partition()] = hash[:], append(lists[hash.Partition()], one)
+		cost += int64(one.Cost)
 		r.Stored++
 	}
 	if r.Stored == 0 {
@@ -123,7 +130,7 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, q *pb.SuggestPh
 		serve.Warnf(ctx, "%d phrases were rejected, such as number %d: %s", len(r.Rejected), r.Rejected[0].Number, r.Rejected[0].Reason)
 	}
 
-	done, err := s.reserve(ctx, x, q)
+	done, err := s.reserve(ctx, x, cost)
 	if err != nil {
 		return nil, err
 	}

@@ -3,10 +3,12 @@ package suggest
 import (
 	"fmt"
 	"net/http"
+	"strconv"
 	"testing"
 	"time"
 
 	"github.com/holdfastdb/holdfast/rpc/quota"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
 func TestTheUsersOfAnIndexCountAgainstItsQuota(t *testing.T) {
@@ -31,5 +33,51 @@ func TestTheUsersOfAnIndexCountAgainstItsQuota(t *testing.T) {
 		n.pass(time.Second)
 		n.call("GET", "/stats", "").has("used_bytes", empty)
 		n.post("/events", event).is(http.StatusOK)
+	})
+}
+
+// fillQuota posts requests with 50 new texts each until one is rejected, and returns the usage of the index in bytes.
+func (n *node) fillQuota(list string, item func(text string) object) int {
+	n.t.Helper()
+	for i := range 100 {
+		var items []object
+		for j := range 50 {
+			items = append(items, item(fmt.Sprintf("w%dx%d", i, j)))
+		}
+		if a := n.post("/"+list, object{list: items}); a.Code != http.StatusOK {
+			a.says(http.StatusTooManyRequests, "quota_bytes")
+			break
+		}
+	}
+
+	n.as = nil
+	n.pass(time.Second)
+	used, err := strconv.Atoi(n.call("GET", "/stats", "").get("used_bytes"))
+	n.must(err)
+	return used
+}
+
+func TestImportsStopAtTheQuota(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "/settings", `{"quota_bytes": 100000}`).is(http.StatusOK)
+		used := n.fillQuota("phrases", func(text string) object { return object{"text": text} })
+		if used < 80_000 || used > 100_000 {
+			n.t.Errorf("imports stopped at %d bytes, want just below the quota of 100,000", used)
+		}
+	})
+}
+
+func TestPublicEventsLeaveHalfOfTheQuota(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "/settings", `{"quota_bytes": 100000}`).is(http.StatusOK)
+		n.as = servetest.Principal(n.t, "visitor", "write:suggest:shop")
+		n.as.Public = true
+		used := n.fillQuota("events", func(text string) object { return object{"type": "searched", "text": text, "user": "eve"} })
+		if used < 30_000 || used > 50_000 {
+			n.t.Errorf("public events stopped at %d bytes, want just below half of the quota of 100,000", used)
+		}
+
+		n.add("paris*1")
+		n.report("searched", "paris", "ann")
 	})
 }

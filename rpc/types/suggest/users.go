@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/suggest"
@@ -44,7 +45,7 @@ func (s *service) putUser(ctx context.Context, x index.Index, q *pb.SuggestUser)
 		return nil, c.Err
 	}
 
-	done, err := s.reserve(ctx, x, q)
+	done, err := s.reserve(ctx, x, int64(usualGrowth*proto.Size(q)))
 	if err != nil {
 		return nil, err
 	}
