@@ -42,6 +42,9 @@ func TestResumeCancelsTheTasksThatWereDue(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	if _, err := original.Enqueue(ctx, queues.NewTask{Queue: "files", Type: "scan"}); err != nil { // it must not be cancelled
+		t.Fatal(err)
+	}
 	if _, err := original.Lease(ctx, queues.LeaseRequest{Queue: "mail", Max: 1}); err != nil {
 		t.Fatal(err)
 	}

@@ -13,7 +13,6 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
-	filespb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -21,6 +20,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/operations/restore/load"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
+
+// stepsQueue has the steps of files. They store their results in the cluster, so the original's work is lost and must be repeated.
+const stepsQueue = "files"
 
 func newStatus(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
@@ -191,8 +193,7 @@ func resume(ctx context.Context, cluster *client.Client, req *pb.ResumeDeliverie
 	}
 
 	if req.DropDueBefore != nil {
-		// The steps of files store their results in the cluster, so the original's work is lost and must be repeated.
-		if result.CancelledTasks, err = cluster.Queues().CancelRestored(ctx, req.DropDueBefore.AsTime(), filespb.Queue); err != nil {
+		if result.CancelledTasks, err = cluster.Queues().CancelRestored(ctx, req.DropDueBefore.AsTime(), stepsQueue); err != nil {
 			return result, err
 		}
 	}
