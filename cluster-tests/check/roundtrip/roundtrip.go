@@ -43,7 +43,7 @@ func Check(ctx context.Context, conn grpc.ClientConnInterface, afterBackup func(
 	if err != nil {
 		return nil, err
 	}
-	defer os.RemoveAll(dir)
+	defer func() { _ = os.RemoveAll(dir) }() // a leftover is only a temporary folder
 
 	if _, err := backup.Create(ctx, conn, dir, backup.Options{Plain: true}); err != nil {
 		return nil, fmt.Errorf("back up: %w", err)
