@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"os/exec"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -242,14 +243,14 @@ func TestUpgradeCanBeHeldUntilItIsFinalized(t *testing.T) {
 	}
 	expect := func(want string, args ...string) {
 		t.Helper()
-		if out, _ := c.command(args...).CombinedOutput(); !bytes.Contains(out, []byte(want)) { // some of these commands must fail
+		if out, _ := c.command(args...).CombinedOutput(); !regexp.MustCompile(want).Match(out) { // some of these commands must fail
 			t.Fatalf("%v printed %q, want %q", args, out, want)
 		}
 	}
 
 	held := Release{Flags: "--hold-upgrade"}
 	install(held, c.Nodes[:2]...)
-	expect("n3 runs an older version", "cluster", "finalize", "--addr", c.Nodes[0].GRPC)
+	expect("n3 runs an older version|the cluster is too old", "cluster", "finalize") // the second is the response of n3 itself
 	install(held, c.Nodes[2])
 	expect("the upgrade is held", "cluster", "health")
 	time.Sleep(mixedFor)
