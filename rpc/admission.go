@@ -53,7 +53,7 @@ func connectionOf(ctx context.Context) *connection {
 	return remote.connection
 }
 
-// trust records that the credential of a request was accepted. Clients without grants remain strangers, and so do anonymous ones
+// trust records that the credential of a request was accepted. Clients without grants still count as unauthenticated, and so do anonymous ones
 // who may only look at the cluster. Other anonymous readers do once half of the limit is in use. It returns the error of
 // connection.trust.
 func (s *Server) trust(ctx context.Context, p *access.Principal) error {
@@ -71,9 +71,9 @@ func (s *Server) trust(ctx context.Context, p *access.Principal) error {
 	return c.trust(p, access.AccountOf(ctx))
 }
 
-// trust makes a connection, which may be nil, count towards the limit of its Connections, where strangers cannot displace it.
+// trust makes a connection, which may be nil, count towards the limit of its Connections, where unauthenticated clients cannot evict it.
 //
-// A public account may find no room there. The connection then stays with the strangers. If it has left them already, or if the
+// A public account may be at its limit. The connection then still counts as unauthenticated. If it no longer does, or if the
 // listener has none, trust returns errPublicConnections.
 func (c *connection) trust(p *access.Principal, account access.Account) error {
 	if c == nil {
@@ -222,7 +222,7 @@ func admitCall(ctx context.Context, info *tap.Info) (context.Context, error) {
 	return ctx, nil
 }
 
-// admitted applies the limits for strangers to HTTP requests. It is the first handler of every listener, so it also replaces the
+// admitted applies the limits for unauthenticated clients to HTTP requests. It is the first handler of every listener, so it also replaces the
 // address of a trusted proxy by that of its client.
 func (s *Server) admitted(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -16,7 +16,7 @@ import (
 
 func public(name any) access.Account { return access.Account{Name: fmt.Sprint(name), Public: true} }
 
-// fillPublic lets new public accounts take memory until the pool has no room for another.
+// fillPublic lets new public accounts take memory until the pool is full.
 func fillPublic(b *Budget, step int64, each func(*Claim)) {
 	for i := int64(0); i < b.public.size/step-1; i++ {
 		c := b.Begin(public(i))
