@@ -90,7 +90,7 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 			add(table{true, key[0], key[1]}, key[1:], value)
 		}
 	}
-	shardWide := map[byte]string{sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r", notificationspb.TypeID: "ysx", filespb.TypeID: "ud"}
+	shardWide := map[byte]string{sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r", notificationspb.TypeID: "ysx", filespb.TypeID: "udD"}
 	for _, shard := range c.list()[0].running().Node.Topology().Shards {
 		for stored, value := range c.stateAt(t, shard.ID, index(shard.ID), types) {
 			id, key, expiry := fsm.OwnerOf([]byte(stored))
