@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/strangers"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -53,14 +55,39 @@ func connectionOf(ctx context.Context) *connection {
 	return remote.connection
 }
 
-// trust records that the credential of a request was accepted. Clients without grants still count as unauthenticated, and so do anonymous ones
-// who may only look at the cluster. Other anonymous readers do once half of the limit is in use. It returns the error of
-// connection.trust.
+type proxiedKey struct{}
+
+// beginProxied applies the limits per address to a request that a trusted proxy forwards for a client. The returned context
+// carries the request for proxiedOf.
+func beginProxied(ctx context.Context, client netip.Addr, usesConnection bool) (context.Context, error) {
+	c := connectionOf(ctx)
+	if c == nil || c.stranger == nil {
+		return ctx, nil
+	}
+
+	request, ok := c.stranger.BeginProxied(client, usesConnection)
+	if !ok {
+		return ctx, serve.StatusOf(errStranger)
+	}
+	return context.WithValue(ctx, proxiedKey{}, request), nil
+}
+
+// proxiedOf returns the request that beginProxied has admitted, or nil.
+func proxiedOf(ctx context.Context) *strangers.Proxied {
+	request, _ := ctx.Value(proxiedKey{}).(*strangers.Proxied)
+	return request
+}
+
+// trust records that the credential of a request was accepted. Clients without grants still count as unauthenticated, and so do
+// anonymous ones who may only look at the cluster. Other anonymous readers do once half of the limit is in use. It returns the
+// error of connection.trust.
 func (s *Server) trust(ctx context.Context, p *access.Principal) error {
 	c, isAnonymous := connectionOf(ctx), p.Name == access.AnonymousName
 	if c == nil || !slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return !isAnonymous || g.Area != access.Cluster }) {
 		return nil
 	}
+
+	proxiedOf(ctx).Trust()
 	if !isAnonymous {
 		return c.trust(p, p.Account())
 	}
@@ -204,9 +231,18 @@ func (c *connection) watchCaller(ended *access.Principal) {
 	})
 }
 
-// admitCall applies the limits for strangers to a gRPC call before it gets a goroutine.
-func admitCall(ctx context.Context, info *tap.Info) (context.Context, error) {
+// admitCall applies the limits for unauthenticated clients to a gRPC call before it gets a goroutine.
+func (s *Server) admitCall(ctx context.Context, info *tap.Info) (context.Context, error) {
 	ctx = withMarker(withHeaders(ctx, info.Header))
+
+	if client, ok := s.forwardedCaller(ctx, info.Header.Get("x-forwarded-for")); ok {
+		var err error
+		ctx, err = beginProxied(ctx, client.Addr(), false)
+		if err != nil {
+			return ctx, err
+		}
+	}
+
 	c := strangerOf(ctx)
 	if c == nil {
 		return ctx, nil
@@ -222,14 +258,22 @@ func admitCall(ctx context.Context, info *tap.Info) (context.Context, error) {
 	return ctx, nil
 }
 
-// admitted applies the limits for unauthenticated clients to HTTP requests. It is the first handler of every listener, so it also replaces the
-// address of a trusted proxy by that of its client.
+// admitted applies the limits for unauthenticated clients to HTTP requests. It is the first handler of every listener, so it also
+// replaces the address of a trusted proxy by that of its client.
 func (s *Server) admitted(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if client, ok := s.forwardedClient(r); ok {
-			r = r.WithContext(r.Context()) // a handler must not change the request that it was given
+			ctx, err := beginProxied(r.Context(), client.Addr(), true)
+			if err != nil {
+				writeProblem(ctx, nil, nil, w, r, err)
+				return
+			}
+			defer proxiedOf(ctx).End()
+
+			r = r.WithContext(ctx) // a copy, because a handler must not change the request that it was given
 			r.RemoteAddr = client.String()
 		}
+
 		if c := connectionOf(r.Context()); c != nil {
 			c.handlers.Add(1)
 			defer c.handlers.Add(-1)

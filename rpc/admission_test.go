@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"net/netip"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -17,6 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
@@ -151,3 +153,99 @@ func TestMetricsShowCallersWithoutACredential(t *testing.T) {
 	want("holdfast_anonymous_streams 0")
 	want("holdfast_anonymous_requests_total 1")
 }
+
+func TestTheRateOfAnAddressAppliesBehindATrustedProxy(t *testing.T) {
+	const burst = 40
+
+	loopback := []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
+	throughProxy := func(l net.Listener) net.Listener {
+		return Bound(strangers.Listen(fromLoopback{l}, 4, strangers.Limits{Rate: burst / 4}, func(string) {}), 4)
+	}
+	start := func() *Server {
+		return New(Options{
+			Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler),
+			Auth: Auth{HTTP: true, GRPC: true}, Web: serve.Web{TrustedProxies: loopback},
+		})
+	}
+
+	synctest.Test(t, func(t *testing.T) {
+		s := start()
+		s.open.Store(&services{
+			rest: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}),
+			authenticate: func(context.Context, access.Credential) (*access.Principal, error) {
+				return access.Unrestricted("key:a"), nil
+			},
+		})
+
+		p := make(pipes)
+		server := &http.Server{Handler: s.HTTP, ConnContext: WithConnection}
+		go func() { _ = server.Serve(throughProxy(p)) }()
+		defer server.Close()
+
+		conn := p.connect(t)
+		admitted := func(path, headers string) (n int) {
+			for range 100 {
+				_, _ = io.WriteString(conn, "GET "+path+" HTTP/1.1\r\nHost: localhost\r\n"+headers+"\r\n")
+				resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
+				if err != nil {
+					t.Fatal(err)
+				}
+				_ = resp.Body.Close()
+
+				if resp.StatusCode != http.StatusTooManyRequests {
+					n++
+				}
+			}
+			return n
+		}
+
+		// The first requests make the proxy's connection an authenticated one, which must not exempt the others.
+		if got := admitted("/work", "X-Forwarded-For: 192.0.2.1\r\nX-API-Key: a\r\n"); got != 100 {
+			t.Errorf("HTTP with a key: got %d requests, want 100", got)
+		}
+		for _, client := range []string{"192.0.2.1", "192.0.2.2"} {
+			if got := admitted("/healthz", "X-Forwarded-For: "+client+"\r\n"); got != burst {
+				t.Errorf("HTTP from %s: got %d requests, want %d", client, got, burst)
+			}
+		}
+	})
+
+	synctest.Test(t, func(t *testing.T) {
+		s := start()
+		l := memnet.Listen(1 << 16)
+		go func() { _ = s.GRPC.Serve(throughProxy(l)) }()
+		defer s.GRPC.Stop()
+
+		conn, err := grpc.NewClient("passthrough:node", grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+
+		admitted := 0
+		ctx := metadata.AppendToOutgoingContext(t.Context(), "x-forwarded-for", "192.0.2.1")
+		for range 100 {
+			_, err := grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
+			if status.Code(err) != codes.ResourceExhausted {
+				admitted++
+			}
+			synctest.Wait()
+		}
+		if admitted != burst {
+			t.Errorf("gRPC: got %d calls, want %d", admitted, burst)
+		}
+	})
+}
+
+// fromLoopback is a listener whose connections seem to come from a proxy on the same machine.
+type fromLoopback struct{ net.Listener }
+
+func (l fromLoopback) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	return loopbackConn{conn}, err
+}
+
+type loopbackConn struct{ net.Conn }
+
+func (loopbackConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1} }

@@ -162,19 +162,23 @@ func (s *Server) forwardedClient(r *http.Request) (netip.AddrPort, bool) {
 	return netip.AddrPortFrom(client, 0), ok && client != direct
 }
 
-// withForwardedPeer makes the client behind a trusted proxy the peer of a gRPC call. Server.admitted does the same for HTTP.
-func (s *Server) withForwardedPeer(ctx context.Context) context.Context {
+// forwardedCaller is like forwardedClient, for a gRPC call with the given values of x-forwarded-for.
+func (s *Server) forwardedCaller(ctx context.Context, forwardedFor []string) (netip.AddrPort, bool) {
 	direct, ok := peer.FromContext(ctx)
 	if !ok || s.forwardedFor == nil {
-		return ctx
+		return netip.AddrPort{}, false
 	}
+	return s.forwardedClient(&http.Request{RemoteAddr: direct.Addr.String(), Header: http.Header{"X-Forwarded-For": forwardedFor}})
+}
 
-	header := http.Header{"X-Forwarded-For": metadata.ValueFromIncomingContext(ctx, "x-forwarded-for")}
-	client, ok := s.forwardedClient(&http.Request{RemoteAddr: direct.Addr.String(), Header: header})
+// withForwardedPeer makes the client behind a trusted proxy the peer of a gRPC call. Server.admitted does the same for HTTP.
+func (s *Server) withForwardedPeer(ctx context.Context) context.Context {
+	client, ok := s.forwardedCaller(ctx, metadata.ValueFromIncomingContext(ctx, "x-forwarded-for"))
 	if !ok {
 		return ctx
 	}
 
+	direct, _ := peer.FromContext(ctx)
 	behind := *direct
 	behind.Addr = net.TCPAddrFromAddrPort(client)
 	if c := connectionOf(ctx); c != nil {

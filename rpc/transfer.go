@@ -77,6 +77,7 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 				return nil
 			}
 			claim.MoveTo(p.Account())
+			proxiedOf(request).Trust()
 			return connectionOf(request).trust(p, p.Account())
 		})
 		r = r.WithContext(ctx)

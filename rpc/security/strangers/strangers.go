@@ -38,7 +38,7 @@ type Limits struct {
 	Connections int
 	// Rate limits the requests of strangers per second.
 	Rate int
-	// Proxies have no such limits, because they connect for many callers. Neither has loopback.
+	// Proxies connect for many clients, so the limits apply to those clients instead; see Proxied. Loopback has no limits.
 	Proxies []netip.Prefix
 }
 
@@ -55,6 +55,7 @@ type Listener struct {
 	closed    bool
 	strangers list.List               // of *Conn; the first has been inactive for longest
 	addresses map[netip.Addr]*address // only those with open connections
+	proxied   map[netip.Addr]int      // unauthenticated requests in progress, by the client that a proxy names
 	paidUntil [buckets]time.Duration  // since began; the state of the generic cell rate algorithm
 }
 
@@ -70,7 +71,7 @@ func Listen(l net.Listener, places int, limits Limits, refused func(reason strin
 	limits.Connections, limits.Rate = cmp.Or(limits.Connections, DefaultConnections), cmp.Or(limits.Rate, DefaultRate)
 	return &Listener{
 		Listener: l, limits: limits, places: places, refused: refused,
-		seed: maphash.MakeSeed(), began: time.Now(), addresses: make(map[netip.Addr]*address),
+		seed: maphash.MakeSeed(), began: time.Now(), addresses: make(map[netip.Addr]*address), proxied: make(map[netip.Addr]int),
 	}
 }
 
@@ -95,18 +96,23 @@ func (l *Listener) Accept() (net.Conn, error) {
 }
 
 // keyOf returns false if the address has no limits.
-func (l *Listener) keyOf(remote net.Addr) (netip.Addr, bool) {
-	from, err := netip.ParseAddrPort(remote.String())
-	ip := from.Addr().Unmap().WithZone("")
-	if err != nil || ip.IsLoopback() || slices.ContainsFunc(l.limits.Proxies, func(p netip.Prefix) bool { return p.Contains(ip) }) {
+func (l *Listener) keyOf(ip netip.Addr) (netip.Addr, bool) {
+	ip = ip.Unmap().WithZone("")
+	if !ip.IsValid() || ip.IsLoopback() || slices.ContainsFunc(l.limits.Proxies, func(p netip.Prefix) bool { return p.Contains(ip) }) {
 		return ip, false
 	}
 	return netip.PrefixFrom(ip, min(ip.BitLen(), 64)).Masked().Addr(), true
 }
 
+// maxPerAddress returns how many unauthenticated connections one address may have.
+func (l *Listener) maxPerAddress() int {
+	return max(min(l.limits.Connections, l.places)/4, 1)
+}
+
 // count adds a connection to its address, or returns the limit that forbids it.
 func (l *Listener) count(c *Conn) (reason string) {
-	key, limited := l.keyOf(c.RemoteAddr())
+	remote, _ := netip.ParseAddrPort(c.RemoteAddr().String()) // other networks than TCP have no address
+	key, limited := l.keyOf(remote.Addr())
 	if !limited {
 		return ""
 	}
@@ -114,7 +120,7 @@ func (l *Listener) count(c *Conn) (reason string) {
 	defer l.mu.Unlock()
 	a := cmp.Or(l.addresses[key], &address{key: key})
 	var oldest *Conn
-	if a.open >= l.limits.Connections || len(a.strangers) >= max(min(l.limits.Connections, l.places)/4, 1) {
+	if a.open >= l.limits.Connections || len(a.strangers) >= l.maxPerAddress() {
 		if len(a.strangers) > 0 {
 			oldest = slices.MinFunc(a.strangers, func(x, y *Conn) int { return x.active.Compare(y.active) })
 		}

@@ -169,3 +169,44 @@ func TestAStrangerMaySendWhatItWasAllowed(t *testing.T) {
 		}
 	})
 }
+
+func TestAClientBehindAProxyHasTheLimitsOfItsOwnAddress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := open(100, Limits{Rate: 10, Connections: 8, Proxies: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}})
+		proxy, _ := p.connect("10.0.0.1")
+		proxy.Trust()
+		defer proxy.Close()
+
+		// admitted tries 100 requests, and calls finish on each one that is admitted.
+		admitted := func(client string, finish func(*Proxied)) (n int) {
+			for range 100 {
+				if request, ok := proxy.BeginProxied(netip.MustParseAddr(client), true); ok {
+					finish(request)
+					n++
+				}
+			}
+			return n
+		}
+
+		var unfinished []*Proxied
+		if got := admitted("192.0.2.1", func(r *Proxied) { unfinished = append(unfinished, r) }); got != 2 {
+			t.Errorf("got %d requests at a time, want a quarter of 8", got)
+		}
+		if got := admitted("192.0.2.2", (*Proxied).End); got != 40 {
+			t.Errorf("got %d requests in a row, want the burst of 40", got)
+		}
+		if got := admitted("192.0.2.3", (*Proxied).Trust); got != 100 {
+			t.Errorf("got %d requests with a credential, want all 100", got)
+		}
+		if direct, _ := p.connect("192.0.2.2"); direct != nil {
+			t.Error("a client has a second rate when it bypasses the proxy")
+		}
+
+		for _, request := range unfinished {
+			request.End()
+		}
+		if left := len(p.l.proxied); left != 0 {
+			t.Errorf("%d clients are still counted after their requests", left)
+		}
+	})
+}
