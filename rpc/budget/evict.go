@@ -15,6 +15,9 @@ const (
 	// A request body is stalled if fewer than minProgress bytes of it have arrived within stallTime.
 	stallTime   = 500 * time.Millisecond
 	minProgress = 4 << 10
+
+	// slowTime is how long a body that makes progress is safe from smaller accounts. The parts of an upload take less.
+	slowTime = 6 * time.Second
 )
 
 // client is the state of an evictable request. The budget's mutex guards it.
@@ -26,6 +29,8 @@ type client struct {
 	busy int
 	// receiving is true from the first read of the body to the last.
 	receiving bool
+	// receivingSince is when the request last began to wait for its client instead of the node.
+	receivingSince time.Time
 	// progressAt is when the body last made progress, and received is the number of bytes since then.
 	progressAt time.Time
 	received   int
@@ -33,6 +38,17 @@ type client struct {
 
 func (cl *client) isStalled(now time.Time) bool {
 	return cl.receiving && cl.busy == 0 && now.Sub(cl.progressAt) >= stallTime
+}
+
+// isSlow reports whether a body has stalled, or has kept its memory for long by sending just enough.
+func (cl *client) isSlow(now time.Time) bool {
+	return cl.isStalled(now) || (cl.receiving && cl.busy == 0 && now.Sub(cl.receivingSince) >= slowTime)
+}
+
+// restartClocks gives the client of a body its full time from now on.
+func (cl *client) restartClocks() {
+	cl.receivingSince = time.Now()
+	cl.progressAt = cl.receivingSince
 }
 
 // makeRoom reports whether a claim may grow by n bytes. For a public claim, it evicts others if that is needed and allowed.
@@ -97,8 +113,8 @@ func (c *Claim) mayEvict(other *Claim, n int64, now time.Time) bool {
 	case other.share == c.share:
 		return other.client.isStalled(now)
 	case other.share.used >= c.share.used+n:
-		// A body that makes progress will free its memory by itself, and its client would only have to send it again.
-		return other.client.blocked > 0 || other.client.isStalled(now)
+		// A body that arrives quickly will free its memory by itself, and its client would only have to send it again.
+		return other.client.blocked > 0 || other.client.isSlow(now)
 	}
 
 	// An account that uses much itself must not displace smaller ones.
@@ -196,7 +212,7 @@ func (c *Claim) Busy() (resume func()) {
 	return func() {
 		_ = c.update(func(cl *client) {
 			cl.busy--
-			cl.progressAt = time.Now()
+			cl.restartClocks()
 		})
 	}
 }
@@ -212,7 +228,7 @@ func (b evictableBody) Read(p []byte) (int, error) {
 	err := b.claim.update(func(cl *client) {
 		if !cl.receiving {
 			cl.receiving = true
-			cl.progressAt = time.Now()
+			cl.restartClocks()
 		}
 	})
 	if err != nil {

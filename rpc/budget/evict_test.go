@@ -202,6 +202,26 @@ func TestASmallerAccountEvictsABodyOnlyOnceItsClientStalls(t *testing.T) {
 	})
 }
 
+func TestASmallerAccountEvictsABodyThatTrickles(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(size)
+		_, request := largeBody(t, b)
+		ann := b.Begin(public("ann"))
+
+		for began := time.Now(); time.Since(began) < slowTime; time.Sleep(stallTime / 2) {
+			if ann.Try(1) == nil {
+				t.Fatalf("the body was evicted after %v", time.Since(began))
+			}
+			_, _ = request.client.Write(make([]byte, minProgress))
+			synctest.Wait()
+		}
+
+		if err := ann.Try(1); err != nil || !request.isEvicted() {
+			t.Errorf("got %v, want memory in place of the slow body", err)
+		}
+	})
+}
+
 func TestSpareMemoryNeverEvicts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
