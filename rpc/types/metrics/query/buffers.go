@@ -33,19 +33,27 @@ func init() {
 // each operand that is in memory counts as if it had reached the limit.
 func sampleShare(expr parser.Expr) float64 {
 	const usualOperands = 3 // as in a / (b + c)
-	return min(1, usualOperands/float64(liveOperands(expr)))
+	return min(1, usualOperands/float64(max(liveOperands(expr), 1)))
 }
 
 // liveOperands returns how many vectors the engine holds at once to evaluate a node, without the result.
 func liveOperands(node parser.Node) int {
-	// The left operand waits while the right one is evaluated.
-	if e, ok := node.(*parser.BinaryExpr); ok && e.VectorMatching != nil {
-		return max(liveOperands(e.LHS), 1+liveOperands(e.RHS))
+	most, waiting := 0, 0
+	if hasSeries(node) {
+		most = 1
 	}
 
-	most := 1
+	// The series of an operand or argument wait while the later ones are evaluated, also if those end in a scalar.
 	for child := range parser.ChildrenIter(node) {
-		most = max(most, liveOperands(child))
+		most = max(most, waiting+liveOperands(child))
+		if hasSeries(child) {
+			waiting++
+		}
 	}
 	return most
+}
+
+func hasSeries(node parser.Node) bool {
+	expr, ok := node.(parser.Expr)
+	return ok && (expr.Type() == parser.ValueTypeVector || expr.Type() == parser.ValueTypeMatrix)
 }
