@@ -160,7 +160,7 @@ func newTakeOver(c *cli.CLI) *cobra.Command {
 		Short: "Make a restored cluster the owner of the objects that it has inherited",
 		Long: `A restored cluster reads the objects of the original, but deletes none of them. After take-over it deletes those that
 it no longer needs, and the original deletes none. Use it when the restored cluster has replaced the original for good.
-It takes only what the cluster of the backup owned. Without --yes, take-over only shows what it would do.`,
+It takes only what the cluster of the backup wrote or still owns. Without --yes, take-over only shows what it would do.`,
 		Example: "  holdfast backup take-over\n  holdfast backup take-over --yes",
 		Args:    cobra.NoArgs,
 	}
@@ -175,7 +175,7 @@ It takes only what the cluster of the backup owned. Without --yes, take-over onl
 			}
 
 			for _, folder := range resp.Skipped {
-				c.Warnf("%s stays with its owner, because the backup is from a copy of it: if that cluster is gone for good too, pass --all", folder)
+				c.Warnf("%s stays with its owner, which is not the cluster of the backup: if that owner is gone for good too, pass --all", folder)
 			}
 			if len(resp.Folders) == 0 {
 				return c.Print(resp, &cli.Table{Rows: [][]string{{"There is nothing to take over."}}})
