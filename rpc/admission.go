@@ -55,27 +55,27 @@ func connectionOf(ctx context.Context) *connection {
 	return remote.connection
 }
 
-type proxiedKey struct{}
+type chargeKey struct{}
 
-// beginProxied applies the limits per address to a request that a trusted proxy forwards for a client. The returned context
-// carries the request for proxiedOf.
-func beginProxied(ctx context.Context, client netip.Addr, usesConnection bool) (context.Context, error) {
+// chargeAddress applies the limits per address to a single request; see strangers.Conn.BeginRequest. The returned context
+// carries the charge for chargeOf.
+func chargeAddress(ctx context.Context, client netip.Addr, needsSlot bool, isExempt func() bool) (context.Context, error) {
 	c := connectionOf(ctx)
 	if c == nil || c.stranger == nil {
 		return ctx, nil
 	}
 
-	request, ok := c.stranger.BeginProxied(client, usesConnection)
+	charge, ok := c.stranger.BeginRequest(client, needsSlot, isExempt)
 	if !ok {
-		return ctx, serve.StatusOf(errStranger)
+		return ctx, errStranger
 	}
-	return context.WithValue(ctx, proxiedKey{}, request), nil
+	return context.WithValue(ctx, chargeKey{}, charge), nil
 }
 
-// proxiedOf returns the request that beginProxied has admitted, or nil.
-func proxiedOf(ctx context.Context) *strangers.Proxied {
-	request, _ := ctx.Value(proxiedKey{}).(*strangers.Proxied)
-	return request
+// chargeOf returns what chargeAddress has charged for a request, or nil.
+func chargeOf(ctx context.Context) *strangers.Request {
+	charge, _ := ctx.Value(chargeKey{}).(*strangers.Request)
+	return charge
 }
 
 // trust records that the credential of a request was accepted. Clients without grants still count as unauthenticated, and so do
@@ -87,7 +87,7 @@ func (s *Server) trust(ctx context.Context, p *access.Principal) error {
 		return nil
 	}
 
-	proxiedOf(ctx).Trust()
+	chargeOf(ctx).Trust()
 	if !isAnonymous {
 		return c.trust(p, p.Account())
 	}
@@ -235,11 +235,19 @@ func (c *connection) watchCaller(ended *access.Principal) {
 func (s *Server) admitCall(ctx context.Context, info *tap.Info) (context.Context, error) {
 	ctx = withMarker(withHeaders(ctx, info.Header))
 
+	isHealthCheck := strings.Contains(info.FullMethodName, "grpc.health.v1.Health/")
+
 	if client, ok := s.forwardedCaller(ctx, info.Header.Get("x-forwarded-for")); ok {
+		// This function must not block, so it cannot check a credential. All calls except health checks fail if theirs is invalid.
+		hasCredential := func() bool {
+			token, _ := tokenOf(info.Header.Get("authorization"), info.Header.Get("x-api-key"))
+			return token != "" && !isHealthCheck
+		}
+
 		var err error
-		ctx, err = beginProxied(ctx, client.Addr(), false)
+		ctx, err = chargeAddress(ctx, client.Addr(), false, hasCredential)
 		if err != nil {
-			return ctx, err
+			return ctx, serve.StatusOf(err)
 		}
 	}
 
@@ -248,7 +256,7 @@ func (s *Server) admitCall(ctx context.Context, info *tap.Info) (context.Context
 		return ctx, nil
 	}
 	concurrent := maxStreams
-	if strings.Contains(info.FullMethodName, "grpc.health.v1.Health/") {
+	if isHealthCheck {
 		concurrent = healthStreams
 	}
 	if !c.stranger.Begin(concurrent) {
@@ -262,36 +270,67 @@ func (s *Server) admitCall(ctx context.Context, info *tap.Info) (context.Context
 // replaces the address of a trusted proxy by that of its client.
 func (s *Server) admitted(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if client, ok := s.forwardedClient(r); ok {
-			ctx, err := beginProxied(r.Context(), client.Addr(), true)
-			if err != nil {
-				writeProblem(ctx, nil, nil, w, r, err)
-				return
-			}
-			defer proxiedOf(ctx).End()
-
-			r = r.WithContext(ctx) // a copy, because a handler must not change the request that it was given
+		client, isProxied := s.forwardedClient(r)
+		if isProxied {
+			r = r.WithContext(r.Context()) // a handler must not change the request that it was given
 			r.RemoteAddr = client.String()
 		}
 
-		if c := connectionOf(r.Context()); c != nil {
+		c := connectionOf(r.Context())
+		if c != nil {
 			c.handlers.Add(1)
 			defer c.handlers.Add(-1)
 		}
 
 		if len(r.Header) > maxHeaderNames {
-			w.Header().Set("Connection", "close")
-			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(serve.Invalidf("the request has more than %d headers", maxHeaderNames)))
+			s.rejectAtEdge(w, r, serve.Invalidf("the request has more than %d headers", maxHeaderNames))
 			return
 		}
-		if c := strangerOf(r.Context()); c != nil {
+
+		// On these connections, the credential of an earlier request says nothing about this one.
+		if isProxied || (c != nil && c.isPublic.Load()) {
+			ctx, err := chargeAddress(r.Context(), clientOf(r).Addr(), isProxied, func() bool { return s.hasValidKey(r) })
+			if err != nil {
+				s.rejectAtEdge(w, r, err)
+				return
+			}
+			defer chargeOf(ctx).Release()
+			r = r.WithContext(ctx)
+		}
+
+		if c != nil && c.uncounted.Load() {
 			if !c.stranger.Begin(1) {
-				w.Header().Set("Connection", "close")
-				writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(errStranger))
+				s.rejectAtEdge(w, r, errStranger)
 				return
 			}
 			defer c.stranger.End()
 		}
 		next.ServeHTTP(w, r)
 	})
+}
+
+// hasValidKey reports whether a request has an API key or a JWT with grants. Such a client must not be locked out by
+// unauthenticated ones that share its address.
+func (s *Server) hasValidKey(r *http.Request) bool {
+	// A signature covers the body, so it cannot be checked yet. Such a port serves nothing before it has checked it.
+	if r.Context().Value(signedPortKey{}) != nil {
+		return r.Header.Get("Authorization") != ""
+	}
+
+	token, _ := tokenOf(r.Header["Authorization"], r.Header["X-Api-Key"])
+	if token == "" {
+		return false
+	}
+	p, err := s.Identify(r.Context(), credentialOf(token, nil, clientOf(r)), true)
+	return err == nil && len(p.Grants) > 0
+}
+
+// rejectAtEdge responds with an error before a request is routed. It closes the connection, which would otherwise stay open until
+// the client has sent the body.
+func (s *Server) rejectAtEdge(w http.ResponseWriter, r *http.Request, err error) {
+	if route, ok := s.routes.find(r); ok {
+		route.setCORSHeaders(w) // or a web page could not read the error
+	}
+	w.Header().Set("Connection", "close")
+	writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 }

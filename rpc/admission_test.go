@@ -182,6 +182,7 @@ func TestTheRateOfAnAddressAppliesBehindATrustedProxy(t *testing.T) {
 		go func() { _ = server.Serve(throughProxy(p)) }()
 		defer server.Close()
 
+		// admitted returns how many of 100 requests pass before the first rejection.
 		conn := p.connect(t)
 		admitted := func(path, headers string) (n int) {
 			for range 100 {
@@ -194,7 +195,14 @@ func TestTheRateOfAnAddressAppliesBehindATrustedProxy(t *testing.T) {
 
 				if resp.StatusCode != http.StatusTooManyRequests {
 					n++
+					continue
 				}
+				if !resp.Close {
+					t.Fatal("a rejected request keeps its connection")
+				}
+				_ = conn.Close()
+				conn = p.connect(t)
+				break
 			}
 			return n
 		}
@@ -203,10 +211,14 @@ func TestTheRateOfAnAddressAppliesBehindATrustedProxy(t *testing.T) {
 		if got := admitted("/work", "X-Forwarded-For: 192.0.2.1\r\nX-API-Key: a\r\n"); got != 100 {
 			t.Errorf("HTTP with a key: got %d requests, want 100", got)
 		}
-		for _, client := range []string{"192.0.2.1", "192.0.2.2"} {
+		for _, client := range []string{"192.0.2.2", "192.0.2.1"} {
 			if got := admitted("/healthz", "X-Forwarded-For: "+client+"\r\n"); got != burst {
 				t.Errorf("HTTP from %s: got %d requests, want %d", client, got, burst)
 			}
+		}
+
+		if got := admitted("/work", "X-Forwarded-For: 192.0.2.1\r\nX-API-Key: a\r\n"); got != 100 {
+			t.Errorf("HTTP with a key from an address that is over its rate: got %d requests, want 100", got)
 		}
 	})
 

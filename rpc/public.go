@@ -57,6 +57,13 @@ func mayBeRoute(r *http.Request) bool {
 
 func (route publicRoute) allowsOrigins() bool { return route.Ticket || route.AnyOrigin }
 
+func (route publicRoute) setCORSHeaders(w http.ResponseWriter) {
+	if route.allowsOrigins() {
+		w.Header().Set("Access-Control-Allow-Origin", "*")
+		w.Header().Set("Access-Control-Expose-Headers", "*")
+	}
+}
+
 func isPreflight(r *http.Request) bool {
 	return r.Method == http.MethodOptions && r.Header.Get("Access-Control-Request-Method") != ""
 }
@@ -116,10 +123,7 @@ func (s *Server) chargeToKey(r *http.Request) *http.Request {
 }
 
 func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Request) error {
-	if route.allowsOrigins() {
-		w.Header().Set("Access-Control-Allow-Origin", "*")
-		w.Header().Set("Access-Control-Expose-Headers", "*")
-	}
+	route.setCORSHeaders(w)
 	if isPreflight(r) {
 		w.Header().Set("Access-Control-Allow-Methods", "GET, HEAD, POST, PATCH, DELETE")
 		w.Header().Set("Access-Control-Allow-Headers", "Authorization, *") // the wildcard does not include that one

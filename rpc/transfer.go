@@ -71,13 +71,16 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 		ctx, end := serve.WhileValid(context.WithoutCancel(r.Context()))
 		defer end()
 		defer t.interruptAfter(ctx, s.httpStreams)()
+
 		request := r.Context()
+		isTrusted := false
 		ctx = serve.WithTrust(request, func(p *access.Principal) error {
 			if !claim.Account().Public { // see chargeToKey
 				return nil
 			}
 			claim.MoveTo(p.Account())
-			proxiedOf(request).Trust()
+			isTrusted = true
+			chargeOf(request).Release()
 			return connectionOf(request).trust(p, p.Account())
 		})
 		r = r.WithContext(ctx)
@@ -85,6 +88,11 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 		t.setReadDeadline(time.Time{}) // net/http would end the context at the deadline, even after the body
 		next.ServeHTTP(t, r)
 		t.setReadDeadline(time.Now().Add(transferGrace)) // net/http reads what is left of the body
+
+		// A write key can be in the body, so only the response shows whether the request had a valid credential.
+		if isTrusted && t.status != http.StatusBadRequest && t.status != http.StatusUnauthorized {
+			chargeOf(request).Trust()
+		}
 	})
 }
 
@@ -93,6 +101,7 @@ type transfer struct {
 	http.ResponseWriter
 	body    io.ReadCloser
 	control *http.ResponseController
+	status  int // of the response, or 0 for an implicit 200
 	// interrupted is closed before the deadlines are set to the past.
 	interrupted chan struct{}
 }
@@ -156,6 +165,7 @@ func (*transfer) Close() error { return nil }
 // WriteHeader implements http.ResponseWriter.
 func (t *transfer) WriteHeader(status int) {
 	_ = t.control.SetWriteDeadline(time.Now().Add(transferSilence)) // an error means that there is no deadline
+	t.status = status
 	t.ResponseWriter.WriteHeader(status)
 }
 

@@ -112,7 +112,9 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	if name != "grpc" && name != "peer" { // the others serve HTTP/1.1, which has no flow control of its own
 		l = limitUnsent(l)
 	}
-	if g.cfg.needsCredentials(l) {
+
+	// A proxy on this machine exposes a listener on loopback.
+	if g.cfg.needsCredentials(l) || len(g.cfg.TrustedProxies) > 0 {
 		l, files = g.limit(name, l, places), max(files-places, 1)
 	}
 	l = bound(l, files)

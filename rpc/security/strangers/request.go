@@ -2,87 +2,95 @@ package strangers
 
 import "net/netip"
 
-// Proxied is a request that a trusted proxy forwards. The proxy's connection carries requests of many clients, with and without
-// credentials, so the limits per address apply to each request instead of the connection.
+// Request is a request that counts against the limits of its client's address until its own credential is accepted. It is for
+// connections whose earlier requests prove nothing about the next one: those of a proxy, and those of public clients.
 //
 // All methods may be called on nil, which stands for a request that has no such limits.
-type Proxied struct {
+type Request struct {
 	listener *Listener
 	client   netip.Addr // as returned by keyOf
 
 	// Guarded by listener.mu.
 	holdsSlot bool
-	trusted   bool
+	refunded  bool
 }
 
-// BeginProxied charges a request that arrived on c to the client that the proxy names. It returns false if that client is over
-// its limit.
+// BeginRequest charges a request that arrived on c to the rate of a client. If needsSlot is true, the request occupies a
+// connection of a proxy, and also counts as an unauthenticated connection of the client until Release or Trust is called.
 //
-// If usesConnection is true, the request occupies a connection of the proxy, as with HTTP/1. It then also counts as an
-// unauthenticated connection of the client until Trust or End is called.
-func (c *Conn) BeginProxied(client netip.Addr, usesConnection bool) (*Proxied, bool) {
-	l := c.l
-	key, limited := l.keyOf(client)
+// If the client is over a limit, BeginRequest calls isExempt without holding a lock, and returns false unless that returns true.
+func (c *Conn) BeginRequest(client netip.Addr, needsSlot bool, isExempt func() bool) (*Request, bool) {
+	key, limited := c.l.keyOf(client)
 	if !limited {
 		return nil, true
 	}
 
+	request := &Request{listener: c.l, client: key, holdsSlot: needsSlot}
+	exceeded := request.charge()
+	if exceeded == "" {
+		return request, true
+	}
+	if isExempt() {
+		return nil, true
+	}
+
+	c.l.refused(exceeded)
+	return nil, false
+}
+
+// charge counts the request, or returns the name of the limit that forbids it.
+func (r *Request) charge() (exceeded string) {
+	l := r.listener
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	if usesConnection && l.proxied[key] >= l.maxPerAddress() {
-		l.refused("connections")
-		return nil, false
+	if r.holdsSlot && l.proxied[r.client] >= l.maxPerAddress() {
+		return "connections"
 	}
-	if !l.charge(&address{key: key}, 1) {
-		l.refused("rate")
-		return nil, false
+	if !l.charge(&address{key: r.client}, 1) {
+		return "rate"
 	}
 
-	if usesConnection {
-		l.proxied[key]++
+	if r.holdsSlot {
+		l.proxied[r.client]++
 	}
-	return &Proxied{listener: l, client: key, holdsSlot: usesConnection}, true
+	return ""
 }
 
-// Trust records that the credential of the request was accepted, and refunds the request to its client.
-func (p *Proxied) Trust() {
-	if p == nil {
+// Trust records that the credential of the request was accepted. It refunds the request to its client, and calls Release.
+func (r *Request) Trust() {
+	if r == nil {
 		return
 	}
+	r.Release()
 
-	l := p.listener
+	l := r.listener
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
-	if !p.trusted {
-		p.trusted = true
-		l.charge(&address{key: p.client}, -1)
+	if !r.refunded {
+		r.refunded = true
+		l.charge(&address{key: r.client}, -1)
 	}
-	p.releaseSlot()
 }
 
-// End is called when the request has finished.
-func (p *Proxied) End() {
-	if p == nil {
+// Release stops counting the request as a connection. It must be called when the request has finished, and may be called earlier.
+func (r *Request) Release() {
+	if r == nil {
 		return
 	}
 
-	p.listener.mu.Lock()
-	defer p.listener.mu.Unlock()
-	p.releaseSlot()
-}
+	l := r.listener
+	l.mu.Lock()
+	defer l.mu.Unlock()
 
-// releaseSlot stops counting the request as a connection. The caller holds listener.mu.
-func (p *Proxied) releaseSlot() {
-	if !p.holdsSlot {
+	if !r.holdsSlot {
 		return
 	}
-	p.holdsSlot = false
+	r.holdsSlot = false
 
-	counts := p.listener.proxied
-	counts[p.client]--
-	if counts[p.client] == 0 {
-		delete(counts, p.client)
+	l.proxied[r.client]--
+	if l.proxied[r.client] == 0 {
+		delete(l.proxied, r.client)
 	}
 }

@@ -38,7 +38,7 @@ type Limits struct {
 	Connections int
 	// Rate limits the requests of strangers per second.
 	Rate int
-	// Proxies connect for many clients, so the limits apply to those clients instead; see Proxied. Loopback has no limits.
+	// Proxies connect for many clients, so the limits apply to those clients instead; see Request. Loopback has no limits.
 	Proxies []netip.Prefix
 }
 

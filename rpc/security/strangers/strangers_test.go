@@ -178,9 +178,9 @@ func TestAClientBehindAProxyHasTheLimitsOfItsOwnAddress(t *testing.T) {
 		defer proxy.Close()
 
 		// admitted tries 100 requests, and calls finish on each one that is admitted.
-		admitted := func(client string, finish func(*Proxied)) (n int) {
+		admitted := func(client string, finish func(*Request)) (n int) {
 			for range 100 {
-				if request, ok := proxy.BeginProxied(netip.MustParseAddr(client), true); ok {
+				if request, ok := proxy.BeginRequest(netip.MustParseAddr(client), true, func() bool { return false }); ok {
 					finish(request)
 					n++
 				}
@@ -188,14 +188,14 @@ func TestAClientBehindAProxyHasTheLimitsOfItsOwnAddress(t *testing.T) {
 			return n
 		}
 
-		var unfinished []*Proxied
-		if got := admitted("192.0.2.1", func(r *Proxied) { unfinished = append(unfinished, r) }); got != 2 {
+		var unfinished []*Request
+		if got := admitted("192.0.2.1", func(r *Request) { unfinished = append(unfinished, r) }); got != 2 {
 			t.Errorf("got %d requests at a time, want a quarter of 8", got)
 		}
-		if got := admitted("192.0.2.2", (*Proxied).End); got != 40 {
+		if got := admitted("192.0.2.2", (*Request).Release); got != 40 {
 			t.Errorf("got %d requests in a row, want the burst of 40", got)
 		}
-		if got := admitted("192.0.2.3", (*Proxied).Trust); got != 100 {
+		if got := admitted("192.0.2.3", (*Request).Trust); got != 100 {
 			t.Errorf("got %d requests with a credential, want all 100", got)
 		}
 		if direct, _ := p.connect("192.0.2.2"); direct != nil {
@@ -203,7 +203,7 @@ func TestAClientBehindAProxyHasTheLimitsOfItsOwnAddress(t *testing.T) {
 		}
 
 		for _, request := range unfinished {
-			request.End()
+			request.Release()
 		}
 		if left := len(p.l.proxied); left != 0 {
 			t.Errorf("%d clients are still counted after their requests", left)
