@@ -66,7 +66,7 @@ vet: ## check the format and run go vet, in all modules
 	@unformatted=$$(git ls-files --cached --others --exclude-standard '*.go' | xargs -r gofmt -l); \
 	if [ -n "$$unformatted" ]; then echo "not formatted, run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
 	go vet ./...
-	go vet -tags planted ./internal/plant
+	go vet -tags planted ./internal/inject
 	go vet -tags soak ./cluster-tests/chaos
 	for module in $(MODULES); do go vet -C $$module ./...; done
 

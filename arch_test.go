@@ -164,7 +164,7 @@ func checkImports(f *file) (problems []string) {
 }
 
 // pureLeaves are the packages outside of fsm and api/pb that state machines may import.
-var pureLeaves = []string{"storage/kv", "storage/wire", "internal/plant", "internal/protocol/routing"}
+var pureLeaves = []string{"storage/kv", "storage/wire", "internal/inject", "internal/protocol/routing"}
 
 // maxLines limits the lines of a file. Blank lines do not count, so that paragraphs cost nothing.
 const maxLines = 600

@@ -38,7 +38,7 @@ func samples() []struct {
 		{"entry of a level", (&Entry{Kind: Commands, Time: 1233, Level: 300, Frames: []Frame{client}}).Append(nil)},
 		{"entry term start", (&Entry{Kind: TermStart, Time: 1233}).Append(nil)},
 		{"entry sweep", (&Entry{Kind: Sweep, Time: 1233}).Append(nil)},
-		{"entry nudge", (&Entry{Kind: Nudge, Time: 1233}).Append(nil)},
+		{"entry nudge", (&Entry{Kind: NoopEntry, Time: 1233}).Append(nil)},
 		{"entry checksum", (&Entry{Kind: OldChecksum, Time: 1233, Agreed: Sum{Index: 900, Hash: 0x0102030405060708}}).Append(nil)},
 		{"entry checksum, a replica differs", (&Entry{Kind: OldChecksum, Time: 1233, Agreed: Sum{Index: 900, Hash: 1}, Differ: 300}).Append(nil)},
 		{"entry checksum of level 5", (&Entry{Kind: Checksum, Time: 1233, Agreed: Sum{Index: 900, Hash: 1}, Differ: 300}).Append(nil)},

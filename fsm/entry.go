@@ -27,7 +27,7 @@ const (
 	Commands  EntryKind = 0 // frames of clients
 	TermStart EntryKind = 1 // first entry of a new leader; committing it commits all earlier entries
 	Sweep     EntryKind = 2 // deletes expired rows, a bounded number of them
-	Nudge     EntryKind = 3 // only advances shard time
+	NoopEntry EntryKind = 3 // only advances shard time
 	// OldChecksum is the Checksum of feature level 4, whose hash included the wording of errors. This build takes no
 	// part in it: like a Nudge, it only advances shard time.
 	OldChecksum EntryKind = 4

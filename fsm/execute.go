@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // applyFrame executes a frame at most once (I4), and writes what its client is told to out.
@@ -101,9 +101,9 @@ func (m *Machine) executeFrame(tx *Tx, f *Frame, out *FrameOutcome) (stored []by
 // always false in normal builds.
 func (m *Machine) plantedRepetition(answer *FrameOutcome) bool {
 	switch {
-	case plant.On(plant.SkipDedup):
+	case inject.On(inject.SkipDedup):
 		return answer.Replayed
-	case plant.On(plant.ApplyTwice): // only the entry that executed the frame, when a restart applies it again
+	case inject.On(inject.ApplyTwice): // only the entry that executed the frame, when a restart applies it again
 		return answer.Replayed && answer.Index == m.applied.Index
 	}
 	return false

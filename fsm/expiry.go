@@ -3,7 +3,7 @@ package fsm
 import (
 	"fmt"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -18,7 +18,7 @@ const fencedDelay = 30_000
 func (m *Machine) expireAt(typeID uint8, key []byte, at Time) {
 	at = max(at, m.applied.Time)
 	m.key = appendExpiryKey(m.key[:0], at, typeID, key)
-	if !plant.On(plant.LoseExpiry) {
+	if !inject.On(inject.LoseExpiry) {
 		m.set(m.key, nil)
 	}
 	if m.next == 0 || at < m.next {

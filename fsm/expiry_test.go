@@ -61,7 +61,7 @@ func TestSweepHandlesAtMostMaxSweepRows(t *testing.T) {
 func TestNextExpiryIsKnownAfterRestart(t *testing.T) {
 	r := newRig(t)
 	r.now = epoch + 100
-	r.apply(Entry{Kind: Nudge})
+	r.apply(Entry{Kind: NoopEntry})
 	r.frame(Frame{Calls: []Call{expiring("a", 1, 50)}})
 	r.flush()
 	r.reopen()

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"sync/atomic"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
@@ -109,7 +109,7 @@ func (m *Machine) Reload() error {
 	if err != nil {
 		return err
 	}
-	if plant.On(plant.ApplyTwice) {
+	if inject.On(inject.ApplyTwice) {
 		applied.Index -= min(applied.Index, 3)
 	}
 	if m.restore, err = ReadRestore(view); err != nil {

@@ -294,7 +294,7 @@ func TestShardTimeNeverGoesBack(t *testing.T) {
 	for _, stamp := range []Time{epoch, epoch + 10, epoch + 3, epoch + 10, epoch + 11} {
 		r.now = stamp
 		before := r.m.Applied().Time
-		out := r.apply(Entry{Kind: Nudge})
+		out := r.apply(Entry{Kind: NoopEntry})
 		if want := max(before, stamp); out.Time != want || r.m.Applied().Time != want {
 			t.Errorf("stamp %d after %d: time %d in the outcome and %d in the position, want %d", stamp, before, out.Time, r.m.Applied().Time, want)
 		}

@@ -107,10 +107,10 @@ func (m *Machine) Query(calls []Call) ([]Result, Applied, error) {
 // queryBytes is the expected size of an answer. Larger answers only cost an allocation.
 const queryBytes = 192
 
-// MaxAnswerBytes is the size of the answers after which the remaining queries of a frame are refused. They get the code
+// MaxResultBytes is the size of the answers after which the remaining queries of a frame are refused. They get the code
 // Exhausted with the message FrameFull, because older nodes would not understand a new code.
 const (
-	MaxAnswerBytes = 2 << 20
+	MaxResultBytes = 2 << 20
 	FrameFull      = "the answers to the other queries of the frame are too large: send this one again"
 )
 
@@ -131,7 +131,7 @@ func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, err
 			results[i] = Result{Code: Restoring, Body: []byte(rewinding)}
 			continue
 		}
-		if len(buf) >= MaxAnswerBytes && call.Type != 0 { // queries about the shard itself have tiny answers
+		if len(buf) >= MaxResultBytes && call.Type != 0 { // queries about the shard itself have tiny answers
 			results[i] = Result{Code: Exhausted, Body: []byte(FrameFull)}
 			continue
 		}

@@ -65,7 +65,7 @@ func TestARetryFromBeforeARewindGetsItsFirstResult(t *testing.T) {
 
 func TestOnlyASetBackEntryMovesTimeBack(t *testing.T) {
 	r := newRig(t)
-	r.apply(Entry{Kind: Nudge})
+	r.apply(Entry{Kind: NoopEntry})
 	r.now -= year
 	if r.apply(Entry{Kind: Sweep}); r.m.Applied().Time != epoch {
 		t.Errorf("an entry with an earlier time has moved shard time by %d", r.m.Applied().Time-epoch)

@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"math"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
@@ -73,7 +73,7 @@ func MovedSlots(err error) (s Slots, ok bool) {
 
 // checkSlots refuses a decoded request that touches slots of other shards.
 func (r *Registry) checkSlots(h Half, typeID, op uint8, request any) error {
-	if h.Index == 0 || plant.On(plant.AcceptMoved) {
+	if h.Index == 0 || inject.On(inject.AcceptMoved) {
 		return nil
 	}
 	t := r.byID[typeID]

@@ -6,7 +6,7 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
@@ -75,7 +75,7 @@ func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited [
 		client, isWindow = row, true
 	}
 	if isWindow {
-		return true, value, bytes.HasPrefix(client, oneShot[:]) && !plant.On(plant.NoWindows)
+		return true, value, bytes.HasPrefix(client, oneShot[:]) && !inject.On(inject.NoWindows)
 	}
 	if bytes.HasPrefix(key, []byte(prefixClientShare)) {
 		return true, value, false
@@ -85,7 +85,7 @@ func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited [
 		return true, value, true
 	}
 	if slot, ok := t.Slot(row, content); ok {
-		return slot < at || plant.On(plant.KeepMoved), value, slot >= at
+		return slot < at || inject.On(inject.KeepMoved), value, slot >= at
 	}
 	if isExpiry || t.Inherit == nil {
 		return true, value, true

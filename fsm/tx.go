@@ -4,7 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -35,8 +35,8 @@ type Tx struct {
 
 // Now returns the shard time of the entry being applied.
 func (tx *Tx) Now() Time {
-	if plant.On(plant.LocalClock) {
-		return Time(plant.Now())
+	if inject.On(inject.LocalClock) {
+		return Time(inject.Now())
 	}
 	return tx.m.applied.Time
 }

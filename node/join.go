@@ -168,7 +168,7 @@ func (n *Node) askMember(ctx context.Context, member string) (clusterID string, 
 		return "", fmt.Errorf("join: %w", err)
 	}
 	answer, err := n.net.Call(ctx, member, callJoin, request)
-	if errors.Is(err, raftnet.ErrRefused) {
+	if errors.Is(err, raftnet.ErrRejected) {
 		return "", fmt.Errorf("%w: to join from another machine or a cluster that needs credentials, pass the cluster's join secret with --join-secret-file", err)
 	}
 	if err != nil {
@@ -190,10 +190,10 @@ func (n *Node) askMember(ctx context.Context, member string) (clusterID string, 
 func (n *Node) serveJoin(ctx context.Context, from raftnet.Caller, request []byte) ([]byte, error) {
 	var q joinRequest
 	if err := json.Unmarshal(request, &q); err != nil {
-		return nil, fmt.Errorf("%w: malformed request to join: %w", raftnet.ErrRefused, err)
+		return nil, fmt.Errorf("%w: malformed request to join: %w", raftnet.ErrRejected, err)
 	}
 	if err := n.mayJoin(from, q.Proof); err != nil {
-		return nil, fmt.Errorf("%w: %w", raftnet.ErrRefused, err)
+		return nil, fmt.Errorf("%w: %w", raftnet.ErrRejected, err)
 	}
 	if q.Node.ID != from.NodeID || q.Node.Key != from.Key {
 		return nil, fmt.Errorf("node %s asks to add node %q, but a node can only add itself", from.NodeID, q.Node.ID)

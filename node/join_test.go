@@ -241,7 +241,7 @@ func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
 		if joined() || strings.Contains(said(), "another join secret") {
 			t.Errorf("with a wrong secret: %s", said())
 		}
-		if err := askAs(t, first(l.stranger(datadir.NewID(), nodes[0])), joinRequest{Proof: []byte("wrong")}, nodes[0]); !errors.Is(err, raftnet.ErrRefused) {
+		if err := askAs(t, first(l.stranger(datadir.NewID(), nodes[0])), joinRequest{Proof: []byte("wrong")}, nodes[0]); !errors.Is(err, raftnet.ErrRejected) {
 			t.Errorf("a wrong proof: %v", err)
 		}
 	})

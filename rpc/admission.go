@@ -15,7 +15,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/security/strangers"
+	"github.com/holdfastdb/holdfast/rpc/security/preauth"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -57,7 +57,7 @@ func connectionOf(ctx context.Context) *connection {
 
 type chargeKey struct{}
 
-// chargeAddress applies the limits per address to a single request; see strangers.Conn.BeginRequest. The returned context
+// chargeAddress applies the limits per address to a single request; see preauth.Conn.BeginRequest. The returned context
 // carries the charge for chargeOf.
 func chargeAddress(ctx context.Context, client netip.Addr, needsSlot bool, isExempt func() bool) (context.Context, error) {
 	c := connectionOf(ctx)
@@ -73,8 +73,8 @@ func chargeAddress(ctx context.Context, client netip.Addr, needsSlot bool, isExe
 }
 
 // chargeOf returns what chargeAddress has charged for a request, or nil.
-func chargeOf(ctx context.Context) *strangers.Request {
-	charge, _ := ctx.Value(chargeKey{}).(*strangers.Request)
+func chargeOf(ctx context.Context) *preauth.Request {
+	charge, _ := ctx.Value(chargeKey{}).(*preauth.Request)
 	return charge
 }
 

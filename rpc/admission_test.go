@@ -23,12 +23,12 @@ import (
 
 	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/security/strangers"
+	"github.com/holdfastdb/holdfast/rpc/security/preauth"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 func withStrangers(l net.Listener) net.Listener {
-	return Bound(strangers.Listen(l, 4, strangers.Limits{}, func(string) {}), 4)
+	return Bound(preauth.Listen(l, 4, preauth.Limits{}, func(string) {}), 4)
 }
 
 func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
@@ -159,7 +159,7 @@ func TestTheRateOfAnAddressAppliesBehindATrustedProxy(t *testing.T) {
 
 	loopback := []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
 	throughProxy := func(l net.Listener) net.Listener {
-		return Bound(strangers.Listen(fromLoopback{l}, 4, strangers.Limits{Rate: burst / 4}, func(string) {}), 4)
+		return Bound(preauth.Listen(fromLoopback{l}, 4, preauth.Limits{Rate: burst / 4}, func(string) {}), 4)
 	}
 	start := func() *Server {
 		return New(Options{

@@ -18,7 +18,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/security/strangers"
+	"github.com/holdfastdb/holdfast/rpc/security/preauth"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -39,7 +39,7 @@ var errConnections = fmt.Errorf("%w: the maximum number of connections is busy",
 // storage and for other nodes. A new connection beyond the limit replaces the one that has been idle for longest. A
 // connection is busy while it has requests. The interceptors and handlers of this package count them.
 //
-// The connections of strangers on a strangers.Listener are limited there, and only count here after trust.
+// The connections of strangers on a preauth.Listener are limited there, and only count here after trust.
 // Those of public accounts have a lower limit together, and are closed before those of clients with a key.
 type Connections struct {
 	net.Listener
@@ -79,7 +79,7 @@ func (l *Connections) Accept() (net.Conn, error) {
 			return nil, err
 		}
 		c := &connection{Conn: raw, all: l}
-		if s, ok := raw.(*strangers.Conn); ok && !s.Trusted() {
+		if s, ok := raw.(*preauth.Conn); ok && !s.Trusted() {
 			c.stranger = s
 			c.uncounted.Store(true)
 			return c, nil
@@ -174,7 +174,7 @@ type connection struct {
 	served   bool          // it has had a request
 	gone     bool          // it is closed and no longer counted
 
-	stranger  *strangers.Conn
+	stranger  *preauth.Conn
 	uncounted atomic.Bool // it still belongs to a stranger; changed with the listener's mutex
 
 	isPublic atomic.Bool  // its last request had a public account; changed with the listener's mutex

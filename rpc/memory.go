@@ -80,7 +80,7 @@ func isCompressed(ctx context.Context) bool {
 	return ok && st.RecvCompress() != "" && st.RecvCompress() != encoding.Identity
 }
 
-// budgeted gives each HTTP request a claim, and counts its body. copies is for serve.WithAnswerCopies.
+// budgeted gives each HTTP request a claim, and counts its body. copies is for serve.WithResponseCopies.
 func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		claim, leave, err := s.enter(withHeaders(r.Context(), r.Header))
@@ -94,7 +94,7 @@ func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
 		w, r, detach := claim.Attach(w, r)
 		defer detach()
 
-		r = r.WithContext(serve.WithAnswerCopies(r.Context(), copies))
+		r = r.WithContext(serve.WithResponseCopies(r.Context(), copies))
 		r.Body = &body{ReadCloser: cmp.Or[io.ReadCloser](r.Body, http.NoBody), ctx: r.Context()}
 		next.ServeHTTP(w, r)
 	})
@@ -195,6 +195,6 @@ func budgetMetrics(b *budget.Budget) []prometheus.Collector {
 		}, func() float64 { return float64(b.Usage().Evicted) }),
 		prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: "holdfast_request_memory_refused_total", Help: "Requests and frames that were refused for lack of memory.",
-		}, func() float64 { return float64(b.Usage().Refused) }),
+		}, func() float64 { return float64(b.Usage().Rejected) }),
 	}
 }

@@ -67,7 +67,7 @@ func TestABodyCountsWithWhatItBecomes(t *testing.T) {
 				t.Errorf("a large body of another principal: got %d %s, want 200", w.Code, w.Body)
 			}
 		})
-		if got := s.budget.Usage(); got.Used != 0 || got.Refused != 1 {
+		if got := s.budget.Usage(); got.Used != 0 || got.Rejected != 1 {
 			t.Errorf("afterwards: got %+v, want nothing in use and one refusal", got)
 		}
 	})

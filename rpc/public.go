@@ -149,7 +149,7 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 		r.URL.RawQuery = query.Encode()
 		if !s.isTransfer(r) {
 			kept := []string{"Accept", "Content-Type", "Last-Event-Id"}
-			if route.OwnReceipts { // otherwise it would be stored for a day
+			if route.OwnIdempotency { // otherwise it would be stored for a day
 				kept = append(kept, "Idempotency-Key")
 			}
 			r.Header = onlyHeaders(r.Header, kept...)

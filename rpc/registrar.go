@@ -92,7 +92,7 @@ func (s *Server) unary(ctx context.Context, method string, decode func(any) erro
 		return nil, err
 	}
 	defer leave()
-	ctx = serve.WithAnswerCopies(budget.With(ctx, claim), protobufCopies)
+	ctx = serve.WithResponseCopies(budget.With(ctx, claim), protobufCopies)
 	answer, err := s.call(ctx, t, method, begin, decode, next)
 	if err != nil {
 		claim.End()

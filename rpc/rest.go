@@ -187,7 +187,7 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 		err = httpErr.Err
 	}
 	if port, signed := r.Context().Value(signedPortKey{}).(*serve.SignedPort); signed {
-		port.Refuse(w, err)
+		port.Reject(w, err)
 		return
 	}
 	s := status.Convert(err)

@@ -24,7 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/frames"
 	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 )
@@ -39,7 +39,7 @@ type Options struct {
 	// Creds secures gRPC; nil means plain text.
 	Creds credentials.TransportCredentials
 	// Keys encrypts session data. If it is nil, session data is stored unencrypted.
-	Keys seal.AEAD
+	Keys fieldcrypt.AEAD
 	Log  *slog.Logger
 	// Profiles serves net/http/pprof at /debug/pprof/.
 	Profiles bool
@@ -163,7 +163,7 @@ func (s *Server) Open(n cluster.Node) error {
 	o := s.options
 	o.Web.Visitors = cmp.Or(o.Web.Visitors, new(visitor.Reader))
 	env := serve.Env{
-		Node: n, Log: o.Log, Tracer: o.Tracer, Seal: seal.New(o.Keys), Closing: s.closing, Draining: s.httpStreams.Done(),
+		Node: n, Log: o.Log, Tracer: o.Tracer, Cipher: fieldcrypt.New(o.Keys), Closing: s.closing, Draining: s.httpStreams.Done(),
 		Reserved: s.segments.reserved, Types: o.Types, Options: o.TypeOptions, Memory: o.Memory, Web: o.Web, Dial: o.Dial,
 	}
 	table, err := serve.Open(env, o.Types...)

@@ -23,7 +23,7 @@ func (s *Server) Signed(port *serve.SignedPort, required bool) http.Handler {
 			return err
 		}
 		s.options.Metrics.requests.total.WithLabelValues(string(port.Area)).Inc()
-		return port.Answer(local, w, r)
+		return port.Respond(local, w, r)
 	})))
 	identified := problems(func(w http.ResponseWriter, r *http.Request) error {
 		r, err := s.identifySigned(port, required, w, r)

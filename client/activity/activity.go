@@ -176,7 +176,7 @@ func (a *Activity) Rejected(ctx context.Context) ([]*Rejection, error) {
 // file. Repeating it counts no event twice, if the events have timestamps. The others get the time of the call.
 func (a *Activity) Import(ctx context.Context, format string, lines []string, linesBefore int) (*Imported, error) {
 	q := &pb.ActivityImportRequest{Project: a.project, Format: format, Lines: lines, LinesBefore: uint64(linesBefore), Time: timestamp(time.Now())}
-	return conn.Call(ctx, a.c, conn.CostlyLasting, a.api.Import, q)
+	return conn.Call(ctx, a.c, conn.ExpensiveLasting, a.api.Import, q)
 }
 
 // Batch has the next events of the stream, and the cursor after them.
@@ -204,7 +204,7 @@ func (a *Activity) Stream(ctx context.Context, cursor string) iter.Seq2[*Batch, 
 // leaves that end open.
 func (a *Activity) Export(ctx context.Context, from, to time.Time) ([]*File, error) {
 	q := &pb.ActivityExportRequest{Project: a.project, From: timestamp(from), To: timestamp(to)}
-	r, err := conn.LongCall(ctx, a.c, longestWork, conn.CostlyLasting, a.api.Export, q)
+	r, err := conn.LongCall(ctx, a.c, longestWork, conn.ExpensiveLasting, a.api.Export, q)
 	return r.GetFiles(), err
 }
 

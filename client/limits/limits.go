@@ -418,7 +418,7 @@ func (l *Limits) askLease(ctx context.Context, k leaseKey, q lease.Request) (lea
 
 // cannotDecide reports whether the failure mode of a policy applies after err.
 func cannotDecide(err error) bool {
-	if r, ok := errors.AsType[*conn.Refusal](err); ok && r.Reason == "DISK_FULL" {
+	if r, ok := errors.AsType[*conn.RejectedError](err); ok && r.Reason == "DISK_FULL" {
 		return true
 	}
 	return errors.Is(err, conn.ErrUnavailable) || errors.Is(err, conn.ErrOutcomeUnknown)

@@ -73,7 +73,7 @@ func (m *Metrics) Push(ctx context.Context, text string) (int, error) {
 // PushAt is like Push, with another time for the lines that have none.
 func (m *Metrics) PushAt(ctx context.Context, text string, at time.Time) (int, error) {
 	q := &pb.PushMetricsRequest{Database: m.database, Text: text, Time: timestamppb.New(at)}
-	r, err := conn.Call(ctx, m.c, conn.CostlyLasting, m.api.Push, q)
+	r, err := conn.Call(ctx, m.c, conn.ExpensiveLasting, m.api.Push, q)
 	return int(r.GetSamples()), err
 }
 
@@ -163,7 +163,7 @@ func (m *Metrics) Delete(ctx context.Context, metric string) error {
 
 // Fold does now what leaders do by themselves: it compresses and rolls up the samples of a metric, and applies its retention.
 func (m *Metrics) Fold(ctx context.Context, metric string) (*Sizes, error) {
-	return conn.LongCall(ctx, m.c, longestWork, conn.CostlyLasting, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
+	return conn.LongCall(ctx, m.c, longestWork, conn.ExpensiveLasting, m.api.Fold, &pb.MetricRequest{Database: m.database, Metric: metric})
 }
 
 // SetQuota limits the bytes that the database stores; 0 means no limit. It creates the database if that does not exist. A full

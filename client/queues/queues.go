@@ -247,7 +247,7 @@ func (q *Queues) onShard(ctx context.Context, shard, op uint32, request, respons
 
 // typed converts the refusals that have an error of their own in this package.
 func typed(err error) error {
-	if r, ok := errors.AsType[*conn.Refusal](err); ok {
+	if r, ok := errors.AsType[*conn.RejectedError](err); ok {
 		switch r.Reason {
 		case "LEASE_LOST":
 			return ErrLeaseLost

@@ -20,7 +20,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // binary builds the program once for all tests of this process. plantedBinary builds it with support for planted bugs.
@@ -73,7 +73,7 @@ type Options struct {
 	TrailingEntries   uint64
 	RaftLog, LogLevel string
 	// Bug is planted into all nodes.
-	Bug plant.Bug
+	Bug inject.Bug
 	// Release is the program with which the nodes begin, by default this build.
 	Release Release
 }
@@ -122,7 +122,7 @@ type Node struct {
 // if its cluster fails.
 func Start(t testing.TB, opts Options) (*Cluster, error) {
 	program := binary
-	if opts.Bug != plant.None {
+	if opts.Bug != inject.None {
 		program = plantedBinary
 	}
 	path, err := program()
@@ -402,7 +402,7 @@ func (n *Node) command() *exec.Cmd {
 		args = append(args, "--log-level", n.c.opts.LogLevel)
 	}
 	cmd := exec.CommandContext(context.Background(), args[0], args[1:]...)
-	if n.c.opts.Bug != plant.None {
+	if n.c.opts.Bug != inject.None {
 		cmd.Env = append(os.Environ(), fmt.Sprintf("HOLDFAST_PLANTED=%d", n.c.opts.Bug))
 	}
 	return cmd

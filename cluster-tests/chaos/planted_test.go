@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/cluster-tests/results"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // oracle is a check, identified by a text in its violations.
@@ -24,14 +24,14 @@ var (
 
 // plantedBugs has bugs, each with the checks that must all find it.
 var plantedBugs = []struct {
-	bug   plant.Bug
+	bug   inject.Bug
 	name  string
 	kinds []string
 	by    []oracle
 }{
-	{plant.SkipDedup, "a repeated frame is executed again", []string{"kill-leader", "vanish-leader", "kill-leader", "kill-leader", "vanish-leader", "kill-leader"}, []oracle{byCounts, byPorcupine, byReplay}},
-	{plant.AckBeforeQuorum, "writes are acknowledged before a follower has them", []string{"partition-leader", "vanish-leader"}, []oracle{byCounts, byPorcupine, byLogs}},
-	{plant.LocalClock, "a state machine reads the clock", []string{"kill-follower"}, []oracle{byStates}},
+	{inject.SkipDedup, "a repeated frame is executed again", []string{"kill-leader", "vanish-leader", "kill-leader", "kill-leader", "vanish-leader", "kill-leader"}, []oracle{byCounts, byPorcupine, byReplay}},
+	{inject.AckBeforeQuorum, "writes are acknowledged before a follower has them", []string{"partition-leader", "vanish-leader"}, []oracle{byCounts, byPorcupine, byLogs}},
+	{inject.LocalClock, "a state machine reads the clock", []string{"kill-follower"}, []oracle{byStates}},
 }
 
 // plantedRuns is how often the faults of a bug are applied at most. The counts see a lost write in only some of the runs.

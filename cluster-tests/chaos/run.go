@@ -13,7 +13,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // Plan describes one history.
@@ -33,7 +33,7 @@ type Plan struct {
 	Dir       string        // for the artefacts; if empty, they are kept only if the test fails
 	Bench     bool          // holdfast bench runs beside the other clients
 	RaftLog   string        // type of the nodes' Raft logs; empty means the default
-	Bug       plant.Bug     // planted into the nodes, for the checks to find
+	Bug       inject.Bug    // planted into the nodes, for the checks to find
 	ShortLogs bool          // the logs are cut, so that replicas that were away need whole states; such logs cannot be replayed
 	Types     []models.Type // that clients use; nil lets the seed choose
 	Release   Release       // with which the nodes begin

@@ -26,7 +26,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/suggest"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // trouble is a mix of faults under which certain bugs show. It has few others, so that runs can be short.
@@ -83,78 +83,78 @@ var (
 // bugs has, for each bug, the faults under which it shows, and the checks of which one must find it. Porcupine uses
 // only what callers saw.
 var bugs = []struct {
-	bug    plant.Bug
+	bug    inject.Bug
 	name   string
 	by     trouble
 	checks []string
 }{
-	{plant.SkipDedup, "skip dedup", retries, []string{check.KindSum, check.KindResult}},
-	{plant.ApplyTwice, "apply twice after restart", retries, []string{check.KindAgreement}},
-	{plant.LocalClock, "local clock in a state machine", retries, []string{check.KindAgreement, check.KindResult}},
-	{plant.LoseExpiry, "lose the expiry row", retries, []string{check.KindRows}},
-	{plant.FreeLease, "lease granted without deduction", retries, []string{check.KindResult}},
-	{plant.RefundTwice, "refund counted twice", retries, []string{check.KindSum, check.KindResult}},
-	{plant.ReadUnconfirmed, "read without confirming leadership", deposed, []string{check.KindOrder, check.KindResult}},
-	{plant.FollowerReads, "a follower serves a query", moved, []string{check.KindOrder, check.KindResult}},
-	{plant.FollowerReads, "a follower serves a query, found by porcupine", hurried, []string{check.KindSequence}},
-	{plant.AckBeforeQuorum, "ack before quorum", divided, []string{check.KindLost, check.KindAgreement}},
-	{plant.TruncateEarly, "truncate the log before the state is flushed", behind, []string{check.KindNode}},
-	{plant.SnapshotShort, "snapshot one entry short", outrun, []string{check.KindAgreement, check.KindSum, check.KindResult, check.KindNode}},
-	{plant.VoteUnsynced, "vote not synced", cuts, []string{check.KindDurable}},
-	{plant.VoteApart, "term and vote written apart", cuts, []string{check.KindDurable}},
-	{plant.LogUnsynced, "log not synced", cuts, []string{check.KindDurable}},
-	{plant.CountUnsynced, "the leader counts an entry before its disk has it", cuts, []string{check.KindDurable}},
-	{plant.OverSpend, "lease spent without counting", anything, []string{check.KindLease}},
-	{plant.SpendLate, "lease spent after its end", anything, []string{check.KindLease}},
-	{plant.AllowShort, "allowed with nothing left", anything, []string{check.KindPromise}},
-	{plant.FailOpen, "answered without the limits that apply", anything, []string{check.KindResult}},
-	{plant.WrongClock, "a leader's time is ahead", anything, []string{check.KindTime}},
-	{plant.MissChange, "a node misses changes of policies", anything, []string{check.KindWatch}},
-	{plant.ForgetPolicy, "a change of a policy acknowledged but not made", anything, []string{check.KindPolicy}},
-	{plant.RefuseDone, "refused after it was executed", anything, []string{check.KindEffect}},
-	{plant.KeepRevoked, "an ended session stays", retries, []string{check.KindResult}},
-	{plant.KeepRevoked, "an ended session stays, found without the logs", retries, []string{check.KindSession}},
-	{plant.KeepRevoked, "an ended session stays, found by porcupine", retries, []string{check.KindSequence}},
-	{plant.ForgiveReuse, "reuse of a refresh token is not noticed", retries, []string{check.KindResult}},
-	{plant.ForgiveReuse, "reuse of a refresh token is not noticed, found without the logs", retries, []string{check.KindSession}},
-	{plant.NoTombstone, "a deleted session is saved again", retries, []string{check.KindSession}},
-	{plant.OneTooMany, "one session more than allowed", retries, []string{check.KindSession}},
-	{plant.MissEnds, "the SDK misses that a session ended", retries, []string{check.KindLease, check.KindSession}},
-	{plant.KeepHistory, "the history of an erased user stays", retries, []string{check.KindSession}},
-	{plant.LoginApart, "a logout of a whole login ends one session", retries, []string{check.KindSession}},
-	{plant.DeviceMore, "one device more than allowed", retries, []string{check.KindSession}},
-	{plant.SpareNone, "an excepted session ends", retries, []string{check.KindSession}},
-	{plant.WrongReason, "a session has the wrong end reason", retries, []string{check.KindSession}},
-	{plant.MissBegins, "watchers miss new sessions", retries, []string{check.KindWatch}},
-	{plant.ResumeShort, "a resumed watch of flags skips a change", flagged, []string{check.KindFlag}},
-	{plant.DropFollowUp, "tasks: a follow-up is dropped", queued, []string{queues.Lost}},
-	{plant.CompleteTwice, "tasks: a task is completed twice", queued, []string{queues.Twice}},
-	{plant.ShareKey, "tasks: two share a unique key", queued, []string{queues.Twice}},
-	{plant.SkipDelay, "tasks: delays are ignored", queued, []string{queues.Early}},
-	{plant.SkipParents, "tasks: dependencies are ignored", queued, []string{queues.Early}},
-	{plant.SkipGroup, "tasks: groups are ignored", queued, []string{queues.Disorder}},
-	{plant.MissLane, "tasks: a lease passes over a task", queued, []string{queues.Disorder}},
-	{plant.StaleToken, "tasks: a token outlives its lease", queued, []string{queues.Fencing}},
-	{plant.SkipDedup, "tasks: skip dedup", unanswered, []string{queues.Twice}},
-	{plant.SkipDedup, "skip dedup, found by porcupine", unanswered, []string{check.KindSequence}},
-	{plant.IgnoreCap, "notifications: caps are ignored", notified, []string{notifications.Forbidden}},
-	{plant.IgnoreOptOut, "notifications: opt-outs are ignored", notified, []string{notifications.Forbidden}},
-	{plant.IgnoreMarker, "notifications: a cancelled job goes on", notified, []string{notifications.Forbidden}},
-	{plant.IgnoreAck, "notifications: an acknowledged one escalates", notified, []string{notifications.Forbidden}},
-	{plant.ReplaceResult, "files: a step has two results", uploaded, []string{files.Twice}},
-	{plant.LosePart, "files: a part is lost", uploaded, []string{files.Lost}},
-	{plant.OrphanBlob, "files: a blob is orphaned", uploaded, []string{check.KindRows}},
-	{plant.SealUnread, "activity: sealing skips a page", tracked, []string{activity.Lost}},
-	{plant.KeepCopies, "activity: a copy of a sealed event counts", tracked, []string{activity.Twice}},
-	{plant.KeepDevices, "activity: the devices of an erased user stay", tracked, []string{activity.Back}},
-	{plant.FoldUnread, "metrics: folding skips a page", measured, []string{metrics.Lost}},
-	{plant.LaterWriteWins, "metrics: a later write replaces a sample", measured, []string{metrics.Changed}},
-	{plant.SilentDeletion, "suggest: a deletion enters no page", typed, []string{suggest.Shown}},
-	{plant.DeafCopy, "suggest: a node ignores an announcement", typed, []string{suggest.Shown}},
-	{plant.NoReceipts, "suggest: a repeated report counts again", typed, []string{suggest.Miscounted}},
-	{plant.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
-	{plant.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
-	{plant.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
+	{inject.SkipDedup, "skip dedup", retries, []string{check.KindSum, check.KindResult}},
+	{inject.ApplyTwice, "apply twice after restart", retries, []string{check.KindAgreement}},
+	{inject.LocalClock, "local clock in a state machine", retries, []string{check.KindAgreement, check.KindResult}},
+	{inject.LoseExpiry, "lose the expiry row", retries, []string{check.KindRows}},
+	{inject.FreeLease, "lease granted without deduction", retries, []string{check.KindResult}},
+	{inject.RefundTwice, "refund counted twice", retries, []string{check.KindSum, check.KindResult}},
+	{inject.ReadUnconfirmed, "read without confirming leadership", deposed, []string{check.KindOrder, check.KindResult}},
+	{inject.FollowerReads, "a follower serves a query", moved, []string{check.KindOrder, check.KindResult}},
+	{inject.FollowerReads, "a follower serves a query, found by porcupine", hurried, []string{check.KindSequence}},
+	{inject.AckBeforeQuorum, "ack before quorum", divided, []string{check.KindLost, check.KindAgreement}},
+	{inject.TruncateEarly, "truncate the log before the state is flushed", behind, []string{check.KindNode}},
+	{inject.SnapshotShort, "snapshot one entry short", outrun, []string{check.KindAgreement, check.KindSum, check.KindResult, check.KindNode}},
+	{inject.VoteUnsynced, "vote not synced", cuts, []string{check.KindDurable}},
+	{inject.VoteApart, "term and vote written apart", cuts, []string{check.KindDurable}},
+	{inject.LogUnsynced, "log not synced", cuts, []string{check.KindDurable}},
+	{inject.CountUnsynced, "the leader counts an entry before its disk has it", cuts, []string{check.KindDurable}},
+	{inject.OverSpend, "lease spent without counting", anything, []string{check.KindLease}},
+	{inject.SpendLate, "lease spent after its end", anything, []string{check.KindLease}},
+	{inject.AllowShort, "allowed with nothing left", anything, []string{check.KindPromise}},
+	{inject.FailOpen, "answered without the limits that apply", anything, []string{check.KindResult}},
+	{inject.WrongClock, "a leader's time is ahead", anything, []string{check.KindTime}},
+	{inject.MissChange, "a node misses changes of policies", anything, []string{check.KindWatch}},
+	{inject.ForgetPolicy, "a change of a policy acknowledged but not made", anything, []string{check.KindPolicy}},
+	{inject.RefuseDone, "refused after it was executed", anything, []string{check.KindEffect}},
+	{inject.KeepRevoked, "an ended session stays", retries, []string{check.KindResult}},
+	{inject.KeepRevoked, "an ended session stays, found without the logs", retries, []string{check.KindSession}},
+	{inject.KeepRevoked, "an ended session stays, found by porcupine", retries, []string{check.KindSequence}},
+	{inject.ForgiveReuse, "reuse of a refresh token is not noticed", retries, []string{check.KindResult}},
+	{inject.ForgiveReuse, "reuse of a refresh token is not noticed, found without the logs", retries, []string{check.KindSession}},
+	{inject.NoTombstone, "a deleted session is saved again", retries, []string{check.KindSession}},
+	{inject.OneTooMany, "one session more than allowed", retries, []string{check.KindSession}},
+	{inject.MissEnds, "the SDK misses that a session ended", retries, []string{check.KindLease, check.KindSession}},
+	{inject.KeepHistory, "the history of an erased user stays", retries, []string{check.KindSession}},
+	{inject.LoginApart, "a logout of a whole login ends one session", retries, []string{check.KindSession}},
+	{inject.DeviceMore, "one device more than allowed", retries, []string{check.KindSession}},
+	{inject.SpareNone, "an excepted session ends", retries, []string{check.KindSession}},
+	{inject.WrongReason, "a session has the wrong end reason", retries, []string{check.KindSession}},
+	{inject.MissBegins, "watchers miss new sessions", retries, []string{check.KindWatch}},
+	{inject.ResumeShort, "a resumed watch of flags skips a change", flagged, []string{check.KindFlag}},
+	{inject.DropFollowUp, "tasks: a follow-up is dropped", queued, []string{queues.Lost}},
+	{inject.CompleteTwice, "tasks: a task is completed twice", queued, []string{queues.Twice}},
+	{inject.ShareKey, "tasks: two share a unique key", queued, []string{queues.Twice}},
+	{inject.SkipDelay, "tasks: delays are ignored", queued, []string{queues.Early}},
+	{inject.SkipParents, "tasks: dependencies are ignored", queued, []string{queues.Early}},
+	{inject.SkipGroup, "tasks: groups are ignored", queued, []string{queues.Disorder}},
+	{inject.MissLane, "tasks: a lease passes over a task", queued, []string{queues.Disorder}},
+	{inject.StaleToken, "tasks: a token outlives its lease", queued, []string{queues.Fencing}},
+	{inject.SkipDedup, "tasks: skip dedup", unanswered, []string{queues.Twice}},
+	{inject.SkipDedup, "skip dedup, found by porcupine", unanswered, []string{check.KindSequence}},
+	{inject.IgnoreCap, "notifications: caps are ignored", notified, []string{notifications.Forbidden}},
+	{inject.IgnoreOptOut, "notifications: opt-outs are ignored", notified, []string{notifications.Forbidden}},
+	{inject.IgnoreMarker, "notifications: a cancelled job goes on", notified, []string{notifications.Forbidden}},
+	{inject.IgnoreAck, "notifications: an acknowledged one escalates", notified, []string{notifications.Forbidden}},
+	{inject.ReplaceResult, "files: a step has two results", uploaded, []string{files.Twice}},
+	{inject.LosePart, "files: a part is lost", uploaded, []string{files.Lost}},
+	{inject.OrphanBlob, "files: a blob is orphaned", uploaded, []string{check.KindRows}},
+	{inject.SealUnread, "activity: sealing skips a page", tracked, []string{activity.Lost}},
+	{inject.KeepCopies, "activity: a copy of a sealed event counts", tracked, []string{activity.Twice}},
+	{inject.KeepDevices, "activity: the devices of an erased user stay", tracked, []string{activity.Back}},
+	{inject.FoldUnread, "metrics: folding skips a page", measured, []string{metrics.Lost}},
+	{inject.LaterWriteWins, "metrics: a later write replaces a sample", measured, []string{metrics.Changed}},
+	{inject.SilentDeletion, "suggest: a deletion enters no page", typed, []string{suggest.Shown}},
+	{inject.DeafCopy, "suggest: a node ignores an announcement", typed, []string{suggest.Shown}},
+	{inject.NoReceipts, "suggest: a repeated report counts again", typed, []string{suggest.Miscounted}},
+	{inject.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
+	{inject.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
+	{inject.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
 }
 
 // tried returns the seeds to run: those of the trouble, or the one in PLANTED_SEED.
@@ -237,7 +237,7 @@ func byCheck(report *sim.Report) map[string]int {
 // possible skips a test if the build cannot plant bugs.
 func possible(t *testing.T) {
 	t.Helper()
-	if !plant.Possible {
+	if !inject.Possible {
 		t.Skip("needs a build with the tag planted: run make planted")
 	}
 }
@@ -245,7 +245,7 @@ func possible(t *testing.T) {
 func TestEveryPlantedBugIsFound(t *testing.T) {
 	possible(t)
 	type setup struct {
-		bug     plant.Bug
+		bug     inject.Bug
 		trouble string
 		seed    uint64
 	}
@@ -254,8 +254,8 @@ func TestEveryPlantedBugIsFound(t *testing.T) {
 	var report *sim.Report
 	for _, test := range bugs {
 		t.Run(test.name, func(t *testing.T) {
-			plant.Set(test.bug)
-			defer plant.Set(plant.None)
+			inject.Set(test.bug)
+			defer inject.Set(inject.None)
 			for _, seed := range test.by.tried(t) {
 				if next := (setup{test.bug, test.by.name, seed}); next != last {
 					report, _ = run(t, test.by.options(seed)) // the error repeats the violations

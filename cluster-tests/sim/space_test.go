@@ -30,7 +30,7 @@ func fullDisks(s *workerScene, nodes []*server) {
 	must := func(_ any, err error) { t.Helper(); s.must(err) }
 	refused := func(_ any, err error) {
 		t.Helper()
-		if r, ok := errors.AsType[*conn.Refusal](err); !ok || r.Reason != "DISK_FULL" || !errors.Is(err, client.ErrExhausted) {
+		if r, ok := errors.AsType[*conn.RejectedError](err); !ok || r.Reason != "DISK_FULL" || !errors.Is(err, client.ErrExhausted) {
 			t.Errorf("got %v, want ErrExhausted with the reason DISK_FULL", err)
 		}
 	}

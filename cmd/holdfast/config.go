@@ -24,8 +24,8 @@ import (
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/operations/monitor"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
-	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -270,7 +270,7 @@ func (c *serverConfig) logger(w io.Writer) (*slog.Logger, error) {
 }
 
 // keys returns the keys that encrypt session data, or nil if there are none.
-func (c *serverConfig) keys() (seal.AEAD, error) {
+func (c *serverConfig) keys() (fieldcrypt.AEAD, error) {
 	ring, err := c.sessionRing()
 	if ring == nil {
 		return nil, err

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/process"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
 )
 
@@ -32,7 +32,7 @@ func startFileWorker(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *proc
 	program, isKnown := ctx.Value(programKey{}).(string)
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
-	stopWatch := duty.WhenUsed(p.Node, secret.Settings.Name, func() {
+	stopWatch := leaderjob.WhenUsed(p.Node, secret.Settings.Name, func() {
 		if !isKnown || p.NeedsCredentials() || cfg.secures("grpc") || cfg.secures("http") {
 			log.Warn("dev starts no worker for the steps of files if it has TLS or needs credentials: run holdfast file worker")
 			return

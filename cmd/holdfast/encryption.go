@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/keyfile"
 	"github.com/holdfastdb/holdfast/node/datadir"
-	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 	"github.com/holdfastdb/holdfast/storage/crypt"
 )
 

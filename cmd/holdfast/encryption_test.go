@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 )
 
 func TestEncryptionFromTheFirstKeyToItsRemoval(t *testing.T) {

@@ -15,8 +15,8 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/cert"
 	"github.com/holdfastdb/holdfast/node/process"
+	"github.com/holdfastdb/holdfast/rpc/security/preauth"
 	"github.com/holdfastdb/holdfast/rpc/security/servertls"
-	"github.com/holdfastdb/holdfast/rpc/security/strangers"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -28,7 +28,7 @@ type tlsFlags struct {
 	dir, cert, key, clientCA string
 	insecure, optional       bool
 	plaintext                []string
-	limits                   strangers.Limits
+	limits                   preauth.Limits
 	acme                     servertls.ACME
 }
 
@@ -44,8 +44,8 @@ func (t *tlsFlags) add(f *pflag.FlagSet, listeners []serve.Listener) {
 	f.StringVar(&t.acme.Cache, "acme-cache", "", "directory for the keys and certificates of --acme-domains, shared by the nodes that serve them")
 	f.StringVar(&t.acme.Email, "acme-email", "", "contact address for the ACME account")
 	f.StringVar(&t.acme.Directory, "acme-directory", "", "URL of the ACME directory (default Let's Encrypt)")
-	f.IntVar(&t.limits.Connections, "address-connections", strangers.DefaultConnections, "connections of one IP address to a port; a quarter of them without a credential")
-	f.IntVar(&t.limits.Rate, "address-rate", strangers.DefaultRate, "requests per second without a credential from one IP address to a port")
+	f.IntVar(&t.limits.Connections, "address-connections", preauth.DefaultConnections, "connections of one IP address to a port; a quarter of them without a credential")
+	f.IntVar(&t.limits.Rate, "address-rate", preauth.DefaultRate, "requests per second without a credential from one IP address to a port")
 }
 
 func namesOf(listeners []serve.Listener) (names []string) {

@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -34,7 +34,7 @@ func Changes(r kv.Reader, since uint64) (changes []Change, revision uint64, err 
 		if !found || ch.Revision != rev {
 			return nil, c.Revision, errBehind
 		}
-		if rev%8 == 0 && plant.On(plant.MissChange) {
+		if rev%8 == 0 && inject.On(inject.MissChange) {
 			continue
 		}
 		changes = append(changes, ch)

@@ -33,8 +33,8 @@ var resultErrors = map[codes.Code]error{
 	codes.Unauthenticated: ErrToken, codes.ResourceExhausted: ErrExhausted, codes.Unavailable: ErrUnavailable, codes.DeadlineExceeded: ErrOutcomeUnknown,
 }
 
-// Refusal is the error with which a node answered an operation. It wraps one of the errors above.
-type Refusal struct {
+// RejectedError is the error with which a node answered an operation. It wraps one of the errors above.
+type RejectedError struct {
 	// Reason and Holder are as in holdfast.v1.OpResult.
 	Reason, Holder string
 
@@ -42,8 +42,8 @@ type Refusal struct {
 	message string
 }
 
-func (r *Refusal) Error() string { return r.kind.Error() + ": " + r.message }
-func (r *Refusal) Unwrap() error { return r.kind }
+func (r *RejectedError) Error() string { return r.kind.Error() + ": " + r.message }
+func (r *RejectedError) Unwrap() error { return r.kind }
 
 // Denied reports whether err is an ErrUnauthenticated or an ErrPermission.
 func Denied(err error) bool {
@@ -64,9 +64,9 @@ func Denial(err error) error {
 func denial(code codes.Code, reason, message string) error {
 	switch {
 	case code == codes.PermissionDenied:
-		return &Refusal{Reason: reason, kind: ErrPermission, message: strings.TrimPrefix(message, "permission denied: ")}
+		return &RejectedError{Reason: reason, kind: ErrPermission, message: strings.TrimPrefix(message, "permission denied: ")}
 	case code == codes.Unauthenticated && reason != "TOKEN_REFUSED": // that is about the token of a session
-		return &Refusal{Reason: reason, kind: ErrUnauthenticated, message: message}
+		return &RejectedError{Reason: reason, kind: ErrUnauthenticated, message: message}
 	}
 	return nil
 }
@@ -77,7 +77,7 @@ func resultError(r *pb.OpResult) error {
 	}
 	if err := resultErrors[codes.Code(r.Code)]; err != nil {
 		message := strings.TrimPrefix(r.Message, "token not accepted: ") // ErrToken says so already
-		return &Refusal{Reason: r.Reason, Holder: r.Holder, kind: err, message: message}
+		return &RejectedError{Reason: r.Reason, Holder: r.Holder, kind: err, message: message}
 	}
 	return errors.New("holdfast: " + r.Message)
 }

@@ -120,7 +120,7 @@ func (c *Conn) lane(shard uint32, query bool) (*lane, error) {
 
 // Execute executes an operation on a given shard, exactly once, and returns the encoded response. If the error is an
 // ErrOutcomeUnknown, the operation may or may not have been executed.
-func (c *Conn) Execute(ctx context.Context, shard uint32, op Op, q proto.Message) (Answer, error) {
+func (c *Conn) Execute(ctx context.Context, shard uint32, op Op, q proto.Message) (Result, error) {
 	if c.cfg.Tracer != nil {
 		return c.executeTraced(ctx, shard, op, q)
 	}
@@ -128,22 +128,22 @@ func (c *Conn) Execute(ctx context.Context, shard uint32, op Op, q proto.Message
 }
 
 // execute repeats a query for which there was no room in the answer to its frame. Each frame answers at least one.
-func (c *Conn) execute(ctx context.Context, shard uint32, op Op, q proto.Message, traceparent string) (Answer, error) {
+func (c *Conn) execute(ctx context.Context, shard uint32, op Op, q proto.Message, traceparent string) (Result, error) {
 	for {
 		a, err := c.executeOnce(ctx, shard, op, q, traceparent)
-		if refusal, ok := errors.AsType[*Refusal](err); !ok || !op.query() || refusal.Reason != "FRAME_FULL" {
+		if refusal, ok := errors.AsType[*RejectedError](err); !ok || !op.query() || refusal.Reason != "FRAME_FULL" {
 			return a, err
 		}
 	}
 }
 
-func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Message, traceparent string) (Answer, error) {
+func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Message, traceparent string) (Result, error) {
 	if shard == noShard {
-		return Answer{}, errOffline
+		return Result{}, errOffline
 	}
 	l, err := c.lane(shard, op.query())
 	if err != nil {
-		return Answer{}, err
+		return Result{}, err
 	}
 	o := c.operations.Get().(*operation)
 	o.op, o.result, o.err, o.gone, o.sent, o.index = op, nil, nil, false, false, 0
@@ -152,13 +152,13 @@ func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Mes
 		o.since, o.until = time.Now(), until
 	}
 	if o.request, err = codec.Marshal(q); err != nil {
-		return Answer{}, fmt.Errorf("%w: %w", ErrInvalid, err)
+		return Result{}, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
 	if len(o.request) > maxRequest { // nodes would refuse the whole frame
-		return Answer{}, fmt.Errorf("%w: the request has %d bytes, at most %d are allowed", ErrInvalid, len(o.request), maxRequest)
+		return Result{}, fmt.Errorf("%w: the request has %d bytes, at most %d are allowed", ErrInvalid, len(o.request), maxRequest)
 	}
 	if err := l.enqueue(o); err != nil {
-		return Answer{}, err
+		return Result{}, err
 	}
 	select {
 	case <-o.done:
@@ -166,20 +166,20 @@ func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Mes
 		gone := o.leave(op.query())
 		l.trace(ctx, o)
 		if gone {
-			return Answer{}, fmt.Errorf("%w: %w", ErrUnavailable, ctx.Err())
+			return Result{}, fmt.Errorf("%w: %w", ErrUnavailable, ctx.Err())
 		}
-		return Answer{}, fmt.Errorf("%w: %w", ErrOutcomeUnknown, ctx.Err())
+		return Result{}, fmt.Errorf("%w: %w", ErrOutcomeUnknown, ctx.Err())
 	}
 	l.trace(ctx, o)
 	result, at, err := o.result, o.at, o.err
 	c.operations.Put(o)
 	if err != nil {
-		return Answer{}, err
+		return Result{}, err
 	}
 	if result.Code != 0 {
-		return Answer{}, resultError(result)
+		return Result{}, resultError(result)
 	}
-	return Answer{Response: result.Response, at: at}, nil
+	return Result{Response: result.Response, at: at}, nil
 }
 
 // leave records that the caller no longer waits. It returns true if the operation has no effect for certain.

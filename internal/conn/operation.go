@@ -51,18 +51,18 @@ func (c *Conn) ExecuteInto(ctx context.Context, shard uint32, op Op, q, r proto.
 	return a.Decode(r)
 }
 
-// Answer is the response of a shard to one operation.
-type Answer struct {
+// Result is the response of a shard to one operation.
+type Result struct {
 	// Response is the encoded message. It shares memory with the frame that contained it.
 	Response []byte
 	at       int64 // shard time in milliseconds
 }
 
 // Time returns the shard time of the answer.
-func (a Answer) Time() time.Time { return time.UnixMilli(a.at) }
+func (a Result) Time() time.Time { return time.UnixMilli(a.at) }
 
 // Decode decodes the response into r. Afterwards r shares memory with a.Response.
-func (a Answer) Decode(r proto.Message) error {
+func (a Result) Decode(r proto.Message) error {
 	if err := codec.Unmarshal(a.Response, r); err != nil {
 		return fmt.Errorf("holdfast: invalid response: %w", err)
 	}

@@ -211,7 +211,7 @@ func TestACostlyCallThatPassesOverADeadNodeRunsOnce(t *testing.T) {
 		c := connect(f, 0).Conn().(*conn.Conn)
 		f.Nodes["n1"].Stop()
 		synctest.Wait()
-		_, err := conn.Call(t.Context(), c, conn.CostlyLasting, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
+		_, err := conn.Call(t.Context(), c, conn.ExpensiveLasting, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
 		if err != nil || runs.Load() != 1 {
 			t.Errorf("got %v after %d runs, want one that succeeds", err, runs.Load())
 		}

@@ -30,7 +30,7 @@ func (c *Conn) Traceparent(ctx context.Context) string {
 }
 
 // executeTraced executes an operation in a span, which is named after the request message.
-func (c *Conn) executeTraced(ctx context.Context, shard uint32, op Op, q proto.Message) (Answer, error) {
+func (c *Conn) executeTraced(ctx context.Context, shard uint32, op Op, q proto.Message) (Result, error) {
 	ctx, end := c.cfg.Tracer.Start(ctx, strings.TrimSuffix(string(proto.MessageName(q)), "Request"))
 	parent := c.Traceparent(ctx)
 	if parent != "" && !strings.Contains("13579bdf", parent[traceparentBytes-1:]) { // the last bit means sampled

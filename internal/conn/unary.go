@@ -33,8 +33,8 @@ const (
 	// Lasting is for writes that nothing undoes, so that even a late repetition does no harm. If the answer is late, a second
 	// node is asked too.
 	Lasting
-	// CostlyLasting is like Lasting, but asks a second node only if the first one fails a health check.
-	CostlyLasting
+	// ExpensiveLasting is like Lasting, but asks a second node only if the first one fails a health check.
+	ExpensiveLasting
 )
 
 func (e Effect) writes() bool { return e != ReadOnly && e != QuickRead }
@@ -60,7 +60,7 @@ func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect
 		switch effect {
 		case QuickRead, Keyed, Lasting:
 			r, err = hedge(ctx, c, effect, awaitDelay, send)
-		case ReadOnly, CostlyLasting:
+		case ReadOnly, ExpensiveLasting:
 			r, err = hedge(ctx, c, effect, c.awaitIllness, send)
 		case NotIdempotent, Idempotent: // a late attempt could undo a later write
 			r, err = send(ctx)

@@ -12,8 +12,8 @@ import (
 
 	"github.com/holdfastdb/holdfast/rpc"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/preauth"
 	"github.com/holdfastdb/holdfast/rpc/security/servertls"
-	"github.com/holdfastdb/holdfast/rpc/security/strangers"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -132,7 +132,7 @@ func (g *guard) publicConfig(name string) *tls.Config {
 }
 
 func (g *guard) limit(name string, l net.Listener, places int) net.Listener {
-	return strangers.Listen(l, places, g.cfg.Limits, func(reason string) { g.refusals.WithLabelValues(name, reason).Inc() })
+	return preauth.Listen(l, places, g.cfg.Limits, func(reason string) { g.refusals.WithLabelValues(name, reason).Inc() })
 }
 
 func (g *guard) secure(name string, l net.Listener, port servertls.Port) net.Listener {
@@ -198,7 +198,7 @@ func (l trusting) Accept() (net.Conn, error) {
 }
 
 func trust(c net.Conn) {
-	if stranger, ok := c.(*strangers.Conn); ok {
+	if stranger, ok := c.(*preauth.Conn); ok {
 		stranger.Trust()
 	}
 }

@@ -24,10 +24,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/operations/backup"
 	"github.com/holdfastdb/holdfast/rpc/operations/monitor"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/preauth"
 	"github.com/holdfastdb/holdfast/rpc/security/servertls"
-	"github.com/holdfastdb/holdfast/rpc/security/strangers"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 )
@@ -49,7 +49,7 @@ type Config struct {
 	// TLS secures the listeners for clients.
 	TLS TLS
 	// Limits apply to each address that connects. Start sets its Proxies.
-	Limits strangers.Limits
+	Limits preauth.Limits
 	// TrustedProxies are the networks whose X-Forwarded-For header is believed.
 	TrustedProxies []netip.Prefix
 	// GeoIP is a MaxMind database with the countries of addresses. It is optional.
@@ -65,7 +65,7 @@ type Config struct {
 	// Profiles serves net/http/pprof.
 	Profiles bool
 	// Keys encrypts session data. If it is nil, session data is stored unencrypted.
-	Keys seal.AEAD
+	Keys fieldcrypt.AEAD
 	// Credentials configures the admin key and OIDC.
 	Credentials keys.Options
 	// Console configures the web console.

@@ -141,7 +141,7 @@ func TestTheResultsOfAFrameOfScansAreBounded(t *testing.T) {
 			postponed++
 		}
 	}
-	if size < fsm.MaxAnswerBytes || size > 3*fsm.MaxAnswerBytes || postponed < fsm.MaxOps-10 {
+	if size < fsm.MaxResultBytes || size > 3*fsm.MaxResultBytes || postponed < fsm.MaxOps-10 {
 		t.Errorf("got %d bytes, and %d scans to repeat; want a few pages, and the rest to repeat", size, postponed)
 	}
 }

@@ -189,7 +189,7 @@ func (g *guarded) overHTTP(route, key string, header ...string) string {
 	if strings.Contains(string(body), "no method") || (strings.Contains(route, "/ofrep/") && !strings.Contains(string(body), `"errorCode"`)) {
 		g.t.Errorf("%s: unexpected error %s", route, body)
 	}
-	if r.StatusCode == http.StatusForbidden || (r.StatusCode == http.StatusUnauthorized && !strings.Contains(string(body), serve.TokenRefused.Reason)) {
+	if r.StatusCode == http.StatusForbidden || (r.StatusCode == http.StatusUnauthorized && !strings.Contains(string(body), serve.TokenRejected.Reason)) {
 		return fmt.Sprint(r.StatusCode)
 	}
 	return admitted

@@ -21,8 +21,8 @@ import (
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
-	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 )
 
 // journal collects the log of a node.
@@ -38,7 +38,7 @@ func (j *journal) Write(b []byte) (int, error) {
 }
 
 // withNode starts a node with a data directory, calls f, and stops the node.
-func withNode(t *testing.T, dir string, keys seal.AEAD, j *journal, f func(ctx context.Context, cl *client.Client)) {
+func withNode(t *testing.T, dir string, keys fieldcrypt.AEAD, j *journal, f func(ctx context.Context, cl *client.Client)) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -88,7 +88,7 @@ func holders(t *testing.T, dir string, text []byte) (list []string) {
 	return list
 }
 
-func newKeys(t *testing.T) (*keyring.Ring, seal.AEAD) {
+func newKeys(t *testing.T) (*keyring.Ring, fieldcrypt.AEAD) {
 	t.Helper()
 	ring, err := keyring.New()
 	if err != nil {
@@ -97,7 +97,7 @@ func newKeys(t *testing.T) (*keyring.Ring, seal.AEAD) {
 	return ring, aead(t, ring)
 }
 
-func aead(t *testing.T, ring *keyring.Ring) seal.AEAD {
+func aead(t *testing.T, ring *keyring.Ring) fieldcrypt.AEAD {
 	t.Helper()
 	a, err := ring.AEAD()
 	if err != nil {
@@ -124,7 +124,7 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 	}
 	_, keys := newKeys(t)
 	for name, tt := range map[string]struct {
-		keys  seal.AEAD
+		keys  fieldcrypt.AEAD
 		found bool
 	}{"with keys": {keys, false}, "without": {nil, true}} {
 		t.Run(name, func(t *testing.T) {
@@ -199,7 +199,7 @@ func TestMissingKeysAreReported(t *testing.T) {
 		}
 	})
 	_, others := newKeys(t)
-	for name, wrong := range map[string]seal.AEAD{"other keys": others, "no keys": nil} {
+	for name, wrong := range map[string]fieldcrypt.AEAD{"other keys": others, "no keys": nil} {
 		withNode(t, dir, wrong, j, func(ctx context.Context, cl *client.Client) {
 			_, err := sessionspb.NewSessionsClient(cl.Conn()).Validate(ctx, &sessionspb.ValidateSessionRequest{Token: made.Token})
 			if !strings.Contains(status.Convert(err).Message(), "configure the same keys on all nodes") {

@@ -78,7 +78,7 @@ type Config struct {
 // Handler handles a call from another node. The caller gets the text of an error.
 type Handler func(ctx context.Context, from string, request []byte) ([]byte, error)
 
-// OpenHandler handles a call from a node that is not in any cluster. If the error wraps ErrRefused, the caller does not
+// OpenHandler handles a call from a node that is not in any cluster. If the error wraps ErrRejected, the caller does not
 // get its text.
 type OpenHandler func(ctx context.Context, from Caller, request []byte) ([]byte, error)
 
@@ -123,8 +123,8 @@ var (
 	ErrRemoved = errors.New("raftnet: the node was removed from its cluster")
 	// ErrOlderCopy means that another member has seen a later state of this node's data directory.
 	ErrOlderCopy = errors.New("raftnet: the data directory is an older copy")
-	// ErrRefused is returned (wrapped) by an OpenHandler that refuses a call, and by Call in the calling node.
-	ErrRefused = errors.New("raftnet: refused")
+	// ErrRejected is returned (wrapped) by an OpenHandler that refuses a call, and by Call in the calling node.
+	ErrRejected = errors.New("raftnet: refused")
 	// ErrNoMethod is returned (wrapped) by Call if the other node does not have the method.
 	ErrNoMethod = errors.New("raftnet: no such method")
 	// ErrUnreachable is returned (wrapped) by Call if there was no response. Errors of the other node's handler do not
@@ -284,7 +284,7 @@ func (n *Net) Call(ctx context.Context, nodeID, method string, request []byte) (
 		case codes.Unimplemented:
 			return nil, fmt.Errorf("%w: %q of node %s: %v", ErrNoMethod, method, nodeID, err) //nolint:errorlint // see above
 		case codes.PermissionDenied:
-			return nil, fmt.Errorf("%w: %w: call %s of node %s: see its log for the reason", ErrUnreachable, ErrRefused, method, nodeID)
+			return nil, fmt.Errorf("%w: %w: call %s of node %s: see its log for the reason", ErrUnreachable, ErrRejected, method, nodeID)
 		case codes.Unknown:
 			return nil, fmt.Errorf("call %s of node %s: %s", method, nodeID, s.Message())
 		}

@@ -7,7 +7,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // pipelineDepth is the maximum number of appends without a response. While the follower writes one, the next ones are
@@ -92,7 +92,7 @@ func (p *pipeline) append(q *raft.AppendEntriesRequest, a *raft.AppendEntriesRes
 		return nil, err
 	}
 	p.queue <- f // never blocks, because it has as much room as there are slots
-	if plant.On(plant.AckBeforeQuorum) {
+	if inject.On(inject.AckBeforeQuorum) {
 		select {
 		case p.ready <- &appendFuture{start: f.start, request: q, answer: &raft.AppendEntriesResponse{Term: q.Term, Success: true}}:
 		default:

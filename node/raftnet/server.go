@@ -77,7 +77,7 @@ func (n *Net) serveCall(st grpc.ServerStream) error {
 	}
 	answer, err := h(ctx, from, d.Rest())
 	switch {
-	case errors.Is(err, ErrRefused):
+	case errors.Is(err, ErrRejected):
 		return n.refuse(from.NodeID, err)
 	case err != nil:
 		return status.Error(codes.Unknown, err.Error())

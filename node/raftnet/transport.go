@@ -10,7 +10,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // RaftState has the methods of *raft.Raft that do not wait for its main loop.
@@ -171,7 +171,7 @@ func (g *GroupTransport) start(target raft.ServerID, request any, patient bool) 
 // committed returns a request whose commit index is not beyond the leader's own disk. Raft counts the leader for the
 // majority as soon as its log has returned, which may be before the entry is on disk.
 func (g *GroupTransport) committed(q *raft.AppendEntriesRequest) *raft.AppendEntriesRequest {
-	if g.log == nil || plant.On(plant.CountUnsynced) {
+	if g.log == nil || inject.On(inject.CountUnsynced) {
 		return q
 	}
 	durable := g.log.Durable()

@@ -172,7 +172,7 @@ func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip b
 // firstEntries returns the two entries with which a group continues: one that moves the state to its new index, and the
 // configuration with a single voter.
 func (p *Plan) firstEntries(g *Group) []fsm.LogEntry {
-	first := fsm.Entry{Kind: fsm.Nudge}
+	first := fsm.Entry{Kind: fsm.NoopEntry}
 	if g.ID == 0 { // the catalog also records the new cluster and where its shards are
 		first = fsm.Entry{Kind: fsm.Commands, Level: fsm.Level, Frames: []fsm.Frame{{Calls: []fsm.Call{p.catalogCall()}}}}
 	}

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // maxJump is how far a leader may move shard time forward without the agreement of another node. If its clock was wrong,
@@ -44,7 +44,7 @@ func (c *clock) start(trusted fsm.Time) {
 
 func (c *clock) set() {
 	c.base, c.since = fsm.Time(c.wall().UnixMilli()), time.Now()
-	if plant.On(plant.WrongClock) {
+	if inject.On(inject.WrongClock) {
 		c.base += 5000
 	}
 }

@@ -138,7 +138,7 @@ func (g *Group) skipRepetition(ctx context.Context, index uint64, gone func(repl
 	if !in.acquire() {
 		return fsm.ErrNotLeader
 	}
-	if err := in.wait(ctx, g.append(&fsm.Entry{Kind: fsm.Nudge}, 16)); err != nil {
+	if err := in.wait(ctx, g.append(&fsm.Entry{Kind: fsm.NoopEntry}, 16)); err != nil {
 		return fromRaft(err)
 	}
 

@@ -155,7 +155,7 @@ func (g *Group) NewEntry() {
 	}
 	go func() { // ends before the instance
 		defer in.release()
-		e := fsm.Entry{Kind: fsm.Nudge}
+		e := fsm.Entry{Kind: fsm.NoopEntry}
 		_ = in.raft.Apply(e.Append(nil), enqueueTimeout).Error() // if it fails, Raft sends the rest after its commit timeout
 	}()
 }

@@ -139,7 +139,7 @@ func (g *Group) endStuckTransfer() {
 		return
 	}
 	if g.IsLeader() { // otherwise followState has just tried to append an entry
-		_ = g.append(&fsm.Entry{Kind: fsm.Nudge}, 16).Error()
+		_ = g.append(&fsm.Entry{Kind: fsm.NoopEntry}, 16).Error()
 	}
 	if since := in.stuck.Load(); since != nil && time.Since(*since) > stuckBeats*g.cfg.Timing.Heartbeat {
 		g.follow(0)

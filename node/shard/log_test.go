@@ -25,7 +25,7 @@ func TestALogThatEndsBeforeAReceivedStateIsDeleted(t *testing.T) {
 		}
 		old.link.setCut(true)
 		for range 50 {
-			e := fsm.Entry{Kind: fsm.Nudge}
+			e := fsm.Entry{Kind: fsm.NoopEntry}
 			old.Group.raft().Apply(e.Append(nil), 0)
 		}
 		successor := c.leader(c.others(old)...)
@@ -35,7 +35,7 @@ func TestALogThatEndsBeforeAReceivedStateIsDeleted(t *testing.T) {
 		}
 		var last raft.ApplyFuture
 		for range 9000 {
-			e := fsm.Entry{Kind: fsm.Nudge}
+			e := fsm.Entry{Kind: fsm.NoopEntry}
 			last = successor.Group.raft().Apply(e.Append(nil), 0)
 		}
 		if err := last.Error(); err != nil {

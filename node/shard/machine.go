@@ -15,7 +15,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
@@ -172,7 +172,7 @@ func (m *machine) apply(logs []*raft.Log, answers []any) error {
 // durable waits until an entry is on this replica's disk. Raft may already have counted this replica for the quorum, so
 // a committed entry may be on too few disks.
 func (m *machine) durable(index uint64) error {
-	if m.log == nil || m.log.Durable() >= index || plant.On(plant.CountUnsynced) {
+	if m.log == nil || m.log.Durable() >= index || inject.On(inject.CountUnsynced) {
 		return nil
 	}
 	done := make(chan error, 1)
@@ -280,7 +280,7 @@ func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
 	if m.halted.Load() != nil { // Raft takes the entries for applied, and would delete them
 		return nil, errHalted
 	}
-	if plant.On(plant.TruncateEarly) {
+	if inject.On(inject.TruncateEarly) {
 		return fence{func() error { return nil }}, nil
 	}
 	at := m.position()

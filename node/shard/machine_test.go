@@ -44,7 +44,7 @@ func TestNothingIsAppliedBeforeItIsOnDiskHere(t *testing.T) {
 				before := m.Applied().Index
 				answers := make(chan []any, 1)
 				go func() {
-					answers <- m.ApplyBatch([]*raft.Log{{Index: before + 1, Term: 1, Data: (&fsm.Entry{Kind: fsm.Nudge, Time: 1}).Append(nil)}})
+					answers <- m.ApplyBatch([]*raft.Log{{Index: before + 1, Term: 1, Data: (&fsm.Entry{Kind: fsm.NoopEntry, Time: 1}).Append(nil)}})
 				}()
 				time.Sleep(time.Second)
 				if got := m.Applied().Index; got != before {

@@ -8,7 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -68,7 +68,7 @@ func (g *Group) View() (kv.View, error) {
 func (g *Group) sync(ctx context.Context) error {
 	r := g.raft()
 	term, ok := g.leading(r)
-	if (plant.On(plant.ReadUnconfirmed) && ok) || (plant.On(plant.FollowerReads) && !ok) {
+	if (inject.On(inject.ReadUnconfirmed) && ok) || (inject.On(inject.FollowerReads) && !ok) {
 		return nil
 	}
 	if !ok {
@@ -134,7 +134,7 @@ func (g *Group) nudge() {
 		if now == nil {
 			return
 		}
-		now.err = fromRaft(g.append(&fsm.Entry{Kind: fsm.Nudge}, 16).Error())
+		now.err = fromRaft(g.append(&fsm.Entry{Kind: fsm.NoopEntry}, 16).Error())
 		if g.HasHalted() { // the entry was not applied
 			now.err = fsm.ErrNotLeader
 		}

@@ -26,7 +26,7 @@ func TestTheLogIsKeptWhileAStateIsSent(t *testing.T) {
 				write := func() {
 					var last raft.ApplyFuture
 					for range 300 { // more than the log keeps after a snapshot
-						e := fsm.Entry{Kind: fsm.Nudge}
+						e := fsm.Entry{Kind: fsm.NoopEntry}
 						last = l.Group.raft().Apply(e.Append(nil), 0)
 					}
 					if err := last.Error(); err != nil {

@@ -199,13 +199,13 @@ func TestRaft697AReceivedStateReplacesAConflictingLog(t *testing.T) {
 		old.link.setCut(true)
 		const many = 9000
 		for range many + 200 {
-			e := fsm.Entry{Kind: fsm.Nudge}
+			e := fsm.Entry{Kind: fsm.NoopEntry}
 			old.Group.raft().Apply(e.Append(nil), 0)
 		}
 		successor := c.leader(c.others(old)...)
 		var futures []raft.ApplyFuture
 		for range many {
-			e := fsm.Entry{Kind: fsm.Nudge}
+			e := fsm.Entry{Kind: fsm.NoopEntry}
 			futures = append(futures, successor.Group.raft().Apply(e.Append(nil), 0))
 		}
 		if err := futures[many-1].Error(); err != nil {

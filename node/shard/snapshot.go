@@ -12,7 +12,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
@@ -83,7 +83,7 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 	if err != nil {
 		return nil, nil, fmt.Errorf("snapshot of group %d: %w", s.group.cfg.Group, err)
 	}
-	if plant.On(plant.SnapshotShort) {
+	if inject.On(inject.SnapshotShort) {
 		applied.Index++
 	}
 	m := meta(applied)

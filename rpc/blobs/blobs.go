@@ -21,7 +21,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/blobs"
 	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
@@ -33,7 +33,7 @@ var ErrDamaged = errors.New("the stored bytes are missing or damaged; the node's
 type Store struct {
 	node   serve.Node
 	log    *slog.Logger
-	sealer *seal.Sealer
+	sealer *fieldcrypt.Cipher
 
 	typeID   uint8
 	typeName string
@@ -52,7 +52,7 @@ type Store struct {
 func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
 	flags := OptionsOf(env)
 	s := &Store{
-		node: env.Node, log: env.Log, sealer: env.Seal,
+		node: env.Node, log: env.Log, sealer: env.Cipher,
 		typeID: owner.ID, typeName: owner.Name, buckets: NewBuckets(flags.Bucket, env.Dial), keep: flags.Keep,
 	}
 	env.Node.HandleGather(owner.Name+takeoverTopic, s.onTakeover)
@@ -76,18 +76,18 @@ func (s *Store) Close() { s.buckets.Close() }
 // Metrics returns the store's metrics.
 func (s *Store) Metrics() prometheus.Collector { return s.failures }
 
-// Findings implements serve.Service.Findings.
-func (s *Store) Findings() (findings []serve.Finding) {
+// HealthIssues implements serve.Service.HealthIssues.
+func (s *Store) HealthIssues() (findings []serve.HealthIssue) {
 	const recent = 5 * time.Minute
 	s.failing.Range(func(_, at any) bool {
 		if time.Since(at.(time.Time)) < recent {
-			findings = []serve.Finding{{Kind: "bucket_failing", Advice: "calls to the bucket fail on " + serve.ThisNode + ": check --bucket, the AWS_ variables and --session-keys; the log has the error"}}
+			findings = []serve.HealthIssue{{Kind: "bucket_failing", Advice: "calls to the bucket fail on " + serve.ThisNode + ": check --bucket, the AWS_ variables and --session-keys; the log has the error"}}
 		}
 		return true
 	})
 
 	if s.hasForeignTrash() {
-		findings = append(findings, serve.Finding{Kind: "bucket_not_owned", Advice: "deleted objects stay in the bucket, because another cluster owns them: " +
+		findings = append(findings, serve.HealthIssue{Kind: "bucket_not_owned", Advice: "deleted objects stay in the bucket, because another cluster owns them: " +
 			"if this cluster has replaced that one, run holdfast backup take-over"})
 	}
 	return findings

@@ -10,7 +10,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	machine "github.com/holdfastdb/holdfast/fsm/blobs"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 )
 
 // MaxChecked is the number of objects that one call of Check should get at most.
@@ -18,7 +18,7 @@ const MaxChecked = 256
 
 // Check returns the URLs of the objects that are missing or damaged. It reads the last block of each, which shows that the
 // object is complete, and verifies that block unless sealer lacks its key. An error means that the bucket could not be read.
-func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject, sealer *seal.Sealer) (missing []string, _ error) {
+func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject, sealer *fieldcrypt.Cipher) (missing []string, _ error) {
 	d, err := b.open(dir)
 	if err != nil {
 		return nil, err
@@ -45,7 +45,7 @@ func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject
 	return slices.DeleteFunc(urls, func(url string) bool { return url == "" }), nil
 }
 
-func (d directory) check(ctx context.Context, object *pb.StoredObject, sealer *seal.Sealer) error {
+func (d directory) check(ctx context.Context, object *pb.StoredObject, sealer *fieldcrypt.Cipher) error {
 	size := int64(object.Size)
 	c, err := openObjectCipher(sealer, object.Id, object.SealedKey)
 	if errors.Is(err, errNoKey) {

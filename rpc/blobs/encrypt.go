@@ -11,7 +11,7 @@ import (
 	"slices"
 
 	machine "github.com/holdfastdb/holdfast/fsm/blobs"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -32,11 +32,11 @@ func keyPlace(id []byte) []byte { return append([]byte("blob "), id...) }
 type objectCipher struct{ aead cipher.AEAD }
 
 // newObjectCipher draws the data key for a blob.
-func newObjectCipher(sealer *seal.Sealer, id []byte) (_ objectCipher, sealedKey []byte, _ error) {
+func newObjectCipher(sealer *fieldcrypt.Cipher, id []byte) (_ objectCipher, sealedKey []byte, _ error) {
 	key := make([]byte, dataKeySize)
 	_, _ = rand.Read(key) // never fails
 
-	sealedKey, err := sealer.Seal(key, keyPlace(id))
+	sealedKey, err := sealer.Encrypt(key, keyPlace(id))
 	if err != nil {
 		return objectCipher{}, nil, err
 	}
@@ -45,12 +45,12 @@ func newObjectCipher(sealer *seal.Sealer, id []byte) (_ objectCipher, sealedKey 
 }
 
 // openObjectCipher returns the cipher for the sealed key in a record, which is empty for a plain object.
-func openObjectCipher(sealer *seal.Sealer, id, sealedKey []byte) (objectCipher, error) {
+func openObjectCipher(sealer *fieldcrypt.Cipher, id, sealedKey []byte) (objectCipher, error) {
 	if len(sealedKey) == 0 {
 		return objectCipher{}, nil
 	}
 
-	key, err := sealer.Open(sealedKey, keyPlace(id))
+	key, err := sealer.Decrypt(sealedKey, keyPlace(id))
 	if err != nil {
 		return objectCipher{}, errNoKey
 	}

@@ -15,7 +15,7 @@ import (
 var Type = serve.Type{
 	Options: func() serve.Options { return Defaults() },
 	Open: func(env serve.Env) (*serve.Service, error) {
-		if OptionsOf(env).Bucket != "" && !env.Seal.Encrypts() {
+		if OptionsOf(env).Bucket != "" && !env.Cipher.Encrypts() {
 			env.Log.Warn("objects in the bucket are not encrypted, and --encryption-keys does not cover them: give all nodes the same --session-keys")
 		}
 		return &serve.Service{}, nil

@@ -17,7 +17,7 @@ import (
 // purgeEvery is how often a leader looks, in its memory, whether its shard is low on disk space.
 const purgeEvery = 5 * time.Second
 
-// PurgeWhenLow is the duty.Duty that deletes dropped blobs at once while their shard is low on disk space. Their grace period
+// PurgeWhenLow is the leaderjob.Job that deletes dropped blobs at once while their shard is low on disk space. Their grace period
 // only lets downloads and queries finish, which matters less than the writes of all tenants.
 func (s *Store) PurgeWhenLow(ctx context.Context, _ uint32, r serve.Replica) {
 	for sleep.For(ctx, sleep.UntilTick(purgeEvery)) == nil {

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/blobs"
 	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
@@ -30,7 +30,7 @@ const trashKey = "trash"
 type collector struct {
 	*Store
 	replica serve.Replica
-	queue   *duty.Queue
+	queue   *leaderjob.Queue
 
 	// Objects of another owner stay in the trash, so that they are deleted after a takeover. cursor is the last of them, or nil.
 	// Reading from there keeps them from being read again in each round.
@@ -38,10 +38,10 @@ type collector struct {
 	cursorSince time.Time
 }
 
-// EmptyTrash is the duty.Duty that deletes the objects of expired blobs.
+// EmptyTrash is the leaderjob.Job that deletes the objects of expired blobs.
 func (s *Store) EmptyTrash(ctx context.Context, _ uint32, r serve.Replica) {
 	c := &collector{Store: s, replica: r}
-	c.queue = duty.NewQueue(ctx, func(ctx context.Context, _ string) (time.Duration, error) { return c.deleteSome(ctx) })
+	c.queue = leaderjob.NewQueue(ctx, func(ctx context.Context, _ string) (time.Duration, error) { return c.deleteSome(ctx) })
 	s.collectors.Store(c, nil)
 	defer s.collectors.Delete(c)
 
@@ -105,7 +105,7 @@ func (c *collector) deleteSome(ctx context.Context) (time.Duration, error) {
 	case c.cursor.Load() != nil:
 		return maxTrashWait, nil
 	}
-	return duty.Done, nil
+	return leaderjob.Done, nil
 }
 
 // deleteOwned deletes those objects that the cluster owns, and returns the last of the others.

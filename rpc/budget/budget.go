@@ -117,8 +117,8 @@ type Usage struct {
 	Largest int64
 	// PublicSize and PublicUsed are the parts of Size and Used for all public accounts together.
 	PublicSize, PublicUsed int64
-	// Refused is the number of reservations that were refused so far.
-	Refused uint64
+	// Rejected is the number of reservations that were refused so far.
+	Rejected uint64
 	// Evicted is the number of public requests that were ended to make room so far.
 	Evicted uint64
 }
@@ -131,7 +131,7 @@ func (b *Budget) Usage() Usage {
 	u := Usage{
 		Size: b.all.size, Used: b.all.used,
 		PublicSize: b.public.size, PublicUsed: b.public.used,
-		Refused: b.refused, Evicted: b.evicted,
+		Rejected: b.refused, Evicted: b.evicted,
 	}
 	for _, s := range b.shares {
 		u.Largest = max(u.Largest, s.used)

@@ -69,7 +69,7 @@ func (x *stream) reserveLists(ctx context.Context, w *work) (*budget.Claim, erro
 	}
 	claim := x.s.budget.Begin(x.account)
 	// The last list that is answered may begin just before the limit.
-	return claim, claim.Reserve(ctx, answerCopies*(fsm.MaxAnswerBytes+serve.MaxPageBytes))
+	return claim, claim.Reserve(ctx, answerCopies*(fsm.MaxResultBytes+serve.MaxPageBytes))
 }
 
 // listPages limits the lists of a frame that are completed at the same time, because each of them can return a whole page.

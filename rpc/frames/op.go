@@ -125,7 +125,7 @@ var errFrameFull = fsm.Errorf(fsm.Exhausted, "%s", fsm.FrameFull)
 // carry completes operations that take time or need other shards, several at a time, and adds their results. These count
 // against the claim in ctx from the moment that they are built. For a query, the caller must have called reserveLists.
 //
-// As in a shard, queries fail with errFrameFull once the results have reached fsm.MaxAnswerBytes, and the SDK repeats them.
+// As in a shard, queries fail with errFrameFull once the results have reached fsm.MaxResultBytes, and the SDK repeats them.
 func (w *work) carry(ctx context.Context, which []int, results []*pb.OpResult, isQuery bool) {
 	var running sync.WaitGroup
 	var size atomic.Int64
@@ -143,7 +143,7 @@ func (w *work) carry(ctx context.Context, which []int, results []*pb.OpResult, i
 			if isList {
 				defer pages.take()()
 			}
-			if isQuery && size.Load() >= fsm.MaxAnswerBytes {
+			if isQuery && size.Load() >= fsm.MaxResultBytes {
 				fail(results[i], errFrameFull)
 				return
 			}

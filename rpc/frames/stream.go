@@ -19,7 +19,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -252,7 +252,7 @@ func (x *stream) frame(q *pb.PackedFrame) {
 		return
 	}
 	replica, here := s.node.Replica(q.Shard)
-	if !here || (!replica.IsLeader() && !(q.Query && plant.On(plant.FollowerReads))) {
+	if !here || (!replica.IsLeader() && !(q.Query && inject.On(inject.FollowerReads))) {
 		x.refuse(q, pb.FrameError_REASON_NOT_LEADER, "this node does not lead the shard")
 		return
 	}
@@ -360,7 +360,7 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 		x.failed(q, w, err)
 		return
 	}
-	if q.Seq%32 == 0 && plant.On(plant.RefuseDone) {
+	if q.Seq%32 == 0 && inject.On(inject.RefuseDone) {
 		out.Code = fsm.Expired
 	}
 	if out.Code != fsm.OK {

@@ -35,9 +35,9 @@ func (f *Operations) IsList(number uint32) bool {
 
 type copiesKey struct{}
 
-// WithAnswerCopies returns a context for a request whose answer needs that many times its size while it is encoded. 0 is
+// WithResponseCopies returns a context for a request whose answer needs that many times its size while it is encoded. 0 is
 // for calls within the node, whose answers do not count after they have returned.
-func WithAnswerCopies(ctx context.Context, copies int64) context.Context {
+func WithResponseCopies(ctx context.Context, copies int64) context.Context {
 	return context.WithValue(ctx, copiesKey{}, copies)
 }
 

@@ -41,7 +41,7 @@ var (
 	FrameFull        = Kind{codes.ResourceExhausted, "FRAME_FULL", true}
 	OutcomeUnknown   = Kind{codes.DeadlineExceeded, "OUTCOME_UNKNOWN", false}
 	Unavailable      = Kind{codes.Unavailable, "UNAVAILABLE", true}
-	TokenRefused     = Kind{codes.Unauthenticated, "TOKEN_REFUSED", false}
+	TokenRejected    = Kind{codes.Unauthenticated, "TOKEN_REFUSED", false}
 	Unauthenticated  = Kind{codes.Unauthenticated, "UNAUTHENTICATED", false}
 	PermissionDenied = Kind{codes.PermissionDenied, "PERMISSION_DENIED", false}
 	Internal         = Kind{codes.Internal, "INTERNAL", false}

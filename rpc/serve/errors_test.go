@@ -36,7 +36,7 @@ func TestStatusHasTheCodeReasonAndAdviceOfTheErrorTable(t *testing.T) {
 		"no leader":       {fsm.ErrNotLeader, codes.Unavailable, "UNAVAILABLE", true},
 		"closing":         {fsm.ErrClosed, codes.Unavailable, "UNAVAILABLE", true},
 		"timeout":         {context.DeadlineExceeded, codes.Unavailable, "UNAVAILABLE", true},
-		"refused token":   {serve.Errorf(serve.TokenRefused, "expired"), codes.Unauthenticated, "TOKEN_REFUSED", false},
+		"refused token":   {serve.Errorf(serve.TokenRejected, "expired"), codes.Unauthenticated, "TOKEN_REFUSED", false},
 		"anything else":   {errors.New("bug"), codes.Internal, "INTERNAL", false},
 		"another node's":  {status.Error(codes.DeadlineExceeded, "late"), codes.Internal, "INTERNAL", false}, // not a status of this request
 	} {
@@ -77,7 +77,7 @@ func TestDocumentedErrorTableIsComplete(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, k := range []serve.Kind{serve.Invalid, serve.NotFound, serve.Conflict, serve.LeaseLost, serve.Duplicate, serve.ApprovalRequired, serve.Exhausted, serve.DiskFull, serve.Expired, serve.Overloaded, serve.Unavailable, serve.OutcomeUnknown, serve.TokenRefused, serve.Unauthenticated, serve.PermissionDenied, serve.Internal} {
+	for _, k := range []serve.Kind{serve.Invalid, serve.NotFound, serve.Conflict, serve.LeaseLost, serve.Duplicate, serve.ApprovalRequired, serve.Exhausted, serve.DiskFull, serve.Expired, serve.Overloaded, serve.Unavailable, serve.OutcomeUnknown, serve.TokenRejected, serve.Unauthenticated, serve.PermissionDenied, serve.Internal} {
 		row := ""
 		for line := range strings.Lines(string(text)) {
 			if strings.HasPrefix(line, "| `"+k.Reason+"`") {

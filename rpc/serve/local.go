@@ -80,6 +80,6 @@ func (t *Table) CallAs(ctx context.Context, p *access.Principal, method string, 
 	if o == nil || o.request == nil {
 		return nil, noMethod(method)
 	}
-	ctx = WithAnswerCopies(ctx, 0)
+	ctx = WithResponseCopies(ctx, 0)
 	return o.call(access.With(metadata.NewIncomingContext(context.WithValue(ctx, whoKey{}, nil), nil), p), q)
 }

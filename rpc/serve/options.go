@@ -52,10 +52,10 @@ type SignedPort struct {
 	Area access.Area
 	// Signature returns the signature of a request, or nil if it has none. Its Verify may call body.
 	Signature func(r *http.Request, body func() ([]byte, error)) (*access.Signature, error)
-	// Answer handles a request whose context has a principal.
-	Answer func(Local, http.ResponseWriter, *http.Request) error
-	// Refuse answers a request with an error, of Answer or of the node.
-	Refuse func(http.ResponseWriter, error)
+	// Respond handles a request whose context has a principal.
+	Respond func(Local, http.ResponseWriter, *http.Request) error
+	// Reject answers a request with an error, of Answer or of the node.
+	Reject func(http.ResponseWriter, error)
 }
 
 // PublicPort serves the Site to anyone, and nothing else. Without its own certificates, it uses the node's certificate.

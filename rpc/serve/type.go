@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 )
 
 // Type declares a data type, or a service for the cluster's administration. Package rpc/all lists all of them, and
@@ -107,8 +107,8 @@ type Route struct {
 	Ticket bool
 	// Optional is for a route with Ticket whose operation is Public. It is also called without any credential.
 	Optional bool
-	// OwnReceipts passes the idempotency key on with a ticket too. It is for an operation that stores none in the records of shards.
-	OwnReceipts bool
+	// OwnIdempotency passes the idempotency key on with a ticket too. It is for an operation that stores none in the records of shards.
+	OwnIdempotency bool
 	// AnyOrigin lets pages of any origin use a route without Ticket.
 	AnyOrigin bool
 }
@@ -119,8 +119,8 @@ type Env struct {
 	Log  *slog.Logger
 	// Tracer is nil if tracing is off.
 	Tracer *tracing.Tracer
-	// Seal encrypts data that must not be readable on disk.
-	Seal *seal.Sealer
+	// Cipher encrypts data that must not be readable on disk.
+	Cipher *fieldcrypt.Cipher
 	// Closing is closed when streams must end.
 	Closing <-chan struct{}
 	// Draining is closed before Closing, when long polls must end.
@@ -175,17 +175,17 @@ type Service struct {
 	HeldWork func(context.Context) ([]HeldWork, error)
 	// RotateSigningKey is ticket.Keeper.Rotate, for types that sign tickets.
 	RotateSigningKey func(ctx context.Context, revokePrevious bool) (rotated bool, _ error)
-	// Findings returns what the cluster's health should mention about this node. It must not wait for other nodes, and is
+	// HealthIssues returns what the cluster's health should mention about this node. It must not wait for other nodes, and is
 	// optional.
-	Findings func() []Finding
+	HealthIssues func() []HealthIssue
 	// Leave is called when the node starts to shut down and still answers requests. Close is called when the service is
 	// no longer in use.
 	Leave func(context.Context)
 	Close func()
 }
 
-// Finding is a warning in the cluster's health. Equal findings of several nodes are shown once.
-type Finding struct {
+// HealthIssue is a warning in the cluster's health. Equal findings of several nodes are shown once.
+type HealthIssue struct {
 	// Kind is a stable name in snake_case, such as backup_failing.
 	Kind string
 	// Advice says what is wrong and what to do. Anyone who may read the cluster's status sees it, so it names no data.

@@ -10,7 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/hashicorp/raft"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // A key is the group's number (4 bytes, big-endian), a kind, and the name of a value or the index of an entry (8 bytes,
@@ -219,7 +219,7 @@ func (g *group) Set(key, value []byte) error {
 	}
 	switch {
 	case err != nil:
-	case vote && plant.On(plant.VoteUnsynced):
+	case vote && inject.On(inject.VoteUnsynced):
 		err = b.Commit(pebble.NoSync)
 	default:
 		err = g.s.commit(b)
@@ -258,7 +258,7 @@ func (g *group) read(key []byte) ([]byte, error) {
 // SetUint64 implements raft.StableStore. The term of a vote is written later with its candidate, which Raft sets next.
 func (g *group) SetUint64(key []byte, v uint64) error {
 	value := binary.BigEndian.AppendUint64(nil, v)
-	if string(key) == KeyVoteTerm && !plant.On(plant.VoteApart) {
+	if string(key) == KeyVoteTerm && !inject.On(inject.VoteApart) {
 		g.stable.Lock()
 		g.votedTerm = value
 		g.stable.Unlock()

@@ -8,7 +8,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // syncer makes the writes of all groups durable. Groups write their batches to the write-ahead log without waiting. One
@@ -177,7 +177,7 @@ func (s *syncer) sync() error {
 		s.before()
 	}
 	options := pebble.Sync
-	if plant.On(plant.LogUnsynced) {
+	if inject.On(inject.LogUnsynced) {
 		options = pebble.NoSync
 	}
 	if err := s.db.LogData(mark, options); err != nil {

@@ -108,7 +108,7 @@ func (s *Shard) Sweep() {
 // Outage lets some milliseconds pass without a leader.
 func (s *Shard) Outage(ms fsm.Time) {
 	s.t.Helper()
-	s.apply(fsm.Entry{Kind: fsm.Nudge})
+	s.apply(fsm.Entry{Kind: fsm.NoopEntry})
 	s.Now += ms
 	s.apply(fsm.Entry{Kind: fsm.TermStart, Level: s.Level})
 }
@@ -116,7 +116,7 @@ func (s *Shard) Outage(ms fsm.Time) {
 // Rewind sets the time back by some milliseconds.
 func (s *Shard) Rewind(ms fsm.Time) {
 	s.t.Helper()
-	s.apply(fsm.Entry{Kind: fsm.Nudge})
+	s.apply(fsm.Entry{Kind: fsm.NoopEntry})
 	s.Now -= ms
 	for s.apply(fsm.Entry{Kind: fsm.SetBack}); s.machine.Applied().Rewinding(); {
 		s.apply(fsm.Entry{Kind: fsm.Sweep})
@@ -171,7 +171,7 @@ func (s *Shard) Call(number uint8, body []byte) fsm.Result {
 	if number < firstQuery {
 		return s.apply(fsm.Entry{Frames: []fsm.Frame{{Calls: calls}}}).Frames[0].Results[0]
 	}
-	s.apply(fsm.Entry{Kind: fsm.Nudge}) // advances shard time to Now
+	s.apply(fsm.Entry{Kind: fsm.NoopEntry}) // advances shard time to Now
 	results, _, err := s.machine.Query(calls)
 	if err != nil {
 		s.t.Fatal(err)

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/blobs"
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
@@ -135,7 +135,7 @@ func seal(tx *fsm.Tx, p *state.Partition, q *state.Replace) error {
 		return err
 	}
 	p.Sealed = min(q.Sealed, head.GetNext())
-	if plant.On(plant.SealUnread) {
+	if inject.On(inject.SealUnread) {
 		p.Sealed = min(p.Sealed+1, head.GetNext())
 	}
 	p.OpenWeight, p.OpenedAt = max(p.OpenWeight-q.SealedWeight, 0), int64(tx.Now())

@@ -5,7 +5,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // ClockSlack is how far, in milliseconds, the time of a device is still taken for plausible.
@@ -110,7 +110,7 @@ func forget(tx *fsm.Tx, q *state.Forget) (*state.Forgotten, error) {
 		if err := deleteLink(tx, partition, p, device); err != nil {
 			return nil, err
 		}
-		if plant.On(plant.KeepDevices) {
+		if inject.On(inject.KeepDevices) {
 			continue
 		}
 		if _, err := extend(tx, partition, []byte(device), user); err != nil {

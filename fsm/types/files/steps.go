@@ -6,7 +6,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // The leader looks at running tasks and failed notices after a quarter of their age, within these bounds in milliseconds.
@@ -62,7 +62,7 @@ func report(tx *fsm.Tx, q *state.Report) (*state.File, error) {
 	switch {
 	case step == nil:
 		return nil, fsm.Errorf(fsm.NotFound, "the file has no step %+q", q.Step.Name)
-	case plant.On(plant.ReplaceResult):
+	case inject.On(inject.ReplaceResult):
 	case !isOpen(step) && (!step.Abandoned || q.Step.Abandoned || StateOf(f) == pb.Refused):
 		return f, nil
 	case isOpen(step) && !slices.Contains(DueSteps(f), step):

@@ -5,7 +5,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/blobs"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // hasGarbage reports whether a file still has bytes that must be dropped.
@@ -95,7 +95,7 @@ func dropLastPage(tx *fsm.Tx, f *state.File) error {
 			return err
 		}
 		for _, part := range page.GetParts() {
-			if plant.On(plant.OrphanBlob) {
+			if inject.On(inject.OrphanBlob) {
 				break
 			}
 			if err := blobs.DropFor(tx, part.Blob, account); err != nil {

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/blobs"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // The reasons for which the state machine refuses a file. They are stored.
@@ -179,7 +179,7 @@ func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (refusal string, err e
 	if needsPage && len(segment.Pages) == maxPages {
 		return reasonParts, nil
 	}
-	if plant.On(plant.LosePart) {
+	if inject.On(inject.LosePart) {
 		return "", blobs.Discard(tx, part.Blob)
 	}
 	kept, err := blobs.Keep(tx, part.Blob, part.Size)

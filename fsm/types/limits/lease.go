@@ -4,7 +4,7 @@ import (
 	"encoding/binary"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -171,7 +171,7 @@ func (d *decision) lease(g *LeaseResult, end fsm.Time) {
 			continue
 		}
 		_, at, _ := r.st.lease(&l.Params, d.now, end)
-		if !plant.On(plant.FreeLease) {
+		if !inject.On(inject.FreeLease) {
 			r.st.take(at, int64(g.Granted))
 		}
 		r.add(hold{kind: leased, id: g.ID, n: g.Granted, at: at, until: end})

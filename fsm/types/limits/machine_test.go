@@ -137,7 +137,7 @@ func (s *shard) reset(keys ...Key) uint32 {
 // peek queries the state at s.now, after advancing shard time to it.
 func (s *shard) peek(weight uint32, limits ...Limit) TakeResult {
 	s.t.Helper()
-	s.entry(fsm.Entry{Kind: fsm.Nudge})
+	s.entry(fsm.Entry{Kind: fsm.NoopEntry})
 	results, _, err := s.reg.Query(s.kept.View(), []fsm.Call{call(OpPeek, &TakeRequest{weight, limits})})
 	if err != nil {
 		s.t.Fatalf("peek: %v", err)

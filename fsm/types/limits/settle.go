@@ -5,7 +5,7 @@ import (
 	"errors"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
@@ -225,7 +225,7 @@ func (r *row) settle(at int, q *SettleRequest, now fsm.Time, s *SettleResult) {
 	}
 	if actual < h.n {
 		r.st.give(h.at, int64(h.n-actual))
-		if plant.On(plant.RefundTwice) {
+		if inject.On(inject.RefundTwice) {
 			r.st.give(h.at, int64(h.n-actual))
 		}
 		s.Refunded = max(s.Refunded, h.n-actual)

@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -140,7 +140,7 @@ func (d *decision) reweigh(weight int64) (ok bool) {
 	for i := range d.limits {
 		l, r := &d.limits[i], d.rows[i]
 		r.advance(&l.Params, d.now)
-		d.short[i] = r.st.free(&l.Params) < weight && !plant.On(plant.AllowShort)
+		d.short[i] = r.st.free(&l.Params) < weight && !inject.On(inject.AllowShort)
 		ok = ok && (!d.short[i] || l.Shadow)
 	}
 	return ok

@@ -5,7 +5,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/blobs"
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
@@ -128,7 +128,7 @@ func fold(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
 		return err
 	}
 	m.Folded = min(q.Folded, head.GetNext())
-	if plant.On(plant.FoldUnread) {
+	if inject.On(inject.FoldUnread) {
 		m.Folded = min(m.Folded+1, head.GetNext())
 	}
 	m.OpenWeight, m.OpenedAt = max(m.OpenWeight-q.FoldedWeight, 0), int64(tx.Now())

@@ -5,7 +5,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // route decides which deliveries have their turn. It runs after every change of a notification.
@@ -13,7 +13,7 @@ func route(n *state.Notification, now int64) {
 	switch {
 	case n.Cancelled:
 		skipWaiting(n, ReasonCancelled)
-	case n.Acknowledged && !plant.On(plant.IgnoreAck):
+	case n.Acknowledged && !inject.On(inject.IgnoreAck):
 		skipWaiting(n, ReasonAcknowledged)
 	case n.Plan.Priority == pb.Critical:
 		escalate(n, now)

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // ReportWithin is the time after which a leader takes an attempt that it does not know for lost, in milliseconds. A former
@@ -27,7 +27,7 @@ func Obstacle(u *state.User, plan *state.Plan, channel string) string {
 		hasAddress = slices.ContainsFunc(u.Devices, (*state.Device).GetActive)
 	}
 	switch {
-	case !plan.Mandatory && !Enabled(u, plan.Category, channel) && !plant.On(plant.IgnoreOptOut):
+	case !plan.Mandatory && !Enabled(u, plan.Category, channel) && !inject.On(inject.IgnoreOptOut):
 		return ReasonOptedOut
 	case !hasAddress:
 		return ReasonNoAddress
@@ -39,7 +39,7 @@ func Obstacle(u *state.User, plan *state.Plan, channel string) string {
 
 // forbids returns why a delivery must not begin, or "". It does not check the cap.
 func forbids(r message.Reader, u *state.User, n *state.Notification, channel string, now int64) (reason string, _ error) {
-	if !n.Single && !plant.On(plant.IgnoreMarker) {
+	if !n.Single && !inject.On(inject.IgnoreMarker) {
 		if marker, err := markers.Borrow(r, string(JobOf(n.Id))); err != nil || marker != nil {
 			return ReasonCancelled, err
 		}
@@ -129,7 +129,7 @@ func step(tx *fsm.Tx, q *state.Step) (*state.Stepped, error) {
 	switch {
 	case err != nil:
 		return nil, err
-	case capped && !plant.On(plant.IgnoreCap):
+	case capped && !inject.On(inject.IgnoreCap):
 		return &state.Stepped{Reason: ReasonCapped}, m.change(func(_ *state.Notification, d *state.Delivery) { giveUp(d, ReasonCapped) })
 	case q.Action == nil:
 		return &state.Stepped{}, nil

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/ordered"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // noLane is the lane of a new task, and of a dead one for which the queue had no room. It is stored. Such a task is not
@@ -226,7 +226,7 @@ func (h *head) offersWithoutKey() bool { return h.lane.Ready > h.lane.Keyed && h
 func (q *queue) heads(s *state.Selector) (heads []head) {
 	for _, typ := range q.typesFor(s) {
 		for _, lane := range typ.Lanes {
-			if plant.On(plant.MissLane) && len(lane.Requires) > 0 && len(heads) > 0 {
+			if inject.On(inject.MissLane) && len(lane.Requires) > 0 && len(heads) > 0 {
 				continue
 			}
 			if lane.Ready > 0 && qualifies(s, lane) {

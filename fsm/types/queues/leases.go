@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/security/pattern"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 func lease(tx *fsm.Tx, c *state.LeaseTasks) (*state.Leased, error) {
@@ -110,7 +110,7 @@ func openToken(tx *fsm.Tx, token *state.Token) (*queue, *state.Task, error) {
 		return nil, nil, LeaseLost(token.GetId())
 	case t != nil && token.Queue != "" && token.Queue != t.Queue:
 		return nil, nil, fsm.Errorf(fsm.NotFound, "task %d not found", t.Id)
-	case plant.On(plant.StaleToken) && t != nil && leased(t):
+	case inject.On(inject.StaleToken) && t != nil && leased(t):
 	case t.GetLease() == nil || t.Fence != token.Fence || subtle.ConstantTimeCompare(t.Lease.Secret, token.Secret) == 0:
 		return nil, nil, LeaseLost(token.GetId())
 	}
@@ -138,7 +138,7 @@ func complete(tx *fsm.Tx, c *state.Complete) (*state.Outcome, error) {
 	case err != nil:
 		return nil, err
 	case t.State == state.State_COMPLETED:
-		return &state.Outcome{Id: t.Id, State: t.State, Repeated: !plant.On(plant.CompleteTwice)}, nil
+		return &state.Outcome{Id: t.Id, State: t.State, Repeated: !inject.On(inject.CompleteTwice)}, nil
 	case t.State == state.State_CANCELLED && q.held(t) && q.newRules(): // the worker has stopped, so its group can go on
 		return &state.Outcome{Id: t.Id, State: t.State, Late: true}, q.endCancelled(t)
 	case t.State == state.State_CANCELLED:

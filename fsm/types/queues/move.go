@@ -9,7 +9,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/ordered"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 const (
@@ -111,9 +111,9 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 
 func (q *queue) stateInLine(t *state.Task, firstOfGroup bool, event state.Transition_Event) state.State {
 	switch {
-	case t.Blocked && !plant.On(plant.SkipParents), !firstOfGroup && !plant.On(plant.SkipGroup):
+	case t.Blocked && !inject.On(inject.SkipParents), !firstOfGroup && !inject.On(inject.SkipGroup):
 		return state.State_WAITING
-	case t.RunAt <= q.now, plant.On(plant.SkipDelay):
+	case t.RunAt <= q.now, inject.On(inject.SkipDelay):
 		return state.State_READY
 	case event == state.Transition_FAILED, event == state.Transition_LEASE_EXPIRED:
 		return state.State_RETRYING

@@ -11,7 +11,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
@@ -101,7 +101,7 @@ func (q *queue) accept(n *state.NewTask) error {
 	}
 	_, taken, err := q.holderOf(n.UniqueKey, max(q.now, q.anchor(n))) // the time of a schedule's shard may be a little ahead
 	switch {
-	case err != nil || plant.On(plant.DropFollowUp):
+	case err != nil || inject.On(inject.DropFollowUp):
 		return err
 	case taken:
 		return q.drop(n)

@@ -5,7 +5,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/security/pattern"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 var windows = message.Table[state.Window, *state.Window]{Prefix: 'h', Until: func(w *state.Window) fsm.Time { // by idKey
@@ -23,7 +23,7 @@ func (q *queue) checkUnique(key string) error {
 
 // holderOf returns the task that has taken a unique key at a time. The empty key is never taken.
 func (q *queue) holderOf(key string, at int64) (holder uint64, taken bool, _ error) {
-	if key == "" || plant.On(plant.ShareKey) {
+	if key == "" || inject.On(inject.ShareKey) {
 		return 0, false, nil
 	}
 	u, err := uniques.Borrow(q.r, q.scope+key)

@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
@@ -102,7 +102,7 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	if tx.Level() >= fsm.RulesLevel {
 		e.login, e.lapsed = r.login, !r.guest && (reason == Idle || reason == Expired || reason == Evicted)
 	}
-	if reason == Evicted && plant.On(plant.WrongReason) {
+	if reason == Evicted && inject.On(inject.WrongReason) {
 		e.reason = Revoked
 	}
 	if n := len(r.access.current); n > 0 {

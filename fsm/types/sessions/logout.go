@@ -4,7 +4,7 @@ import (
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -86,7 +86,7 @@ func logout(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 		return result, nil
 	case q.Scope == Everywhere:
 		ended, err = revokeUser(tx, &RevokeUserRequest{User: q.Session.User, Reason: LoggedOut})
-	case q.Scope == WholeLogin && r.login != 0 && !plant.On(plant.LoginApart):
+	case q.Scope == WholeLogin && r.login != 0 && !inject.On(inject.LoginApart):
 		ended, err = revokeUser(tx, &RevokeUserRequest{User: q.Session.User, Reason: LoggedOut, Login: r.login})
 	default:
 		ended, err = revoke(tx, &RevokeRequest{Reason: LoggedOut, Sessions: []Key{q.Session}})

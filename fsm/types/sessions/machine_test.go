@@ -135,7 +135,7 @@ func (s *shard) query(op uint8, q encoder) fsm.Result {
 	s.t.Helper()
 	if s.machine.Applied().Time != s.now {
 		events := s.events
-		s.entry(fsm.Entry{Kind: fsm.Nudge})
+		s.entry(fsm.Entry{Kind: fsm.NoopEntry})
 		s.events = events
 	}
 	calls := []fsm.Call{call(op, q)}

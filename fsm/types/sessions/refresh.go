@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -130,7 +130,7 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 		}
 		return &RefreshResult{Verdict: refusal}, nil
 	}
-	if find(r.refresh.current, &q.Token) == nil && !r.refresh.graceful(&q.Token, now) && !plant.On(plant.ForgiveReuse) {
+	if find(r.refresh.current, &q.Token) == nil && !r.refresh.graceful(&q.Token, now) && !inject.On(inject.ForgiveReuse) {
 		switch {
 		case q.Again == 0 && r.refresh.crowded(tx):
 			return &RefreshResult{Verdict: RotatedAway}, nil

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -88,7 +88,7 @@ func revoke(tx *fsm.Tx, q *RevokeRequest) (*Count, error) {
 			continue
 		}
 		c.N++
-		if plant.On(plant.KeepRevoked) {
+		if inject.On(inject.KeepRevoked) {
 			continue
 		}
 		if err := end(tx, k, r, q.Reason); err != nil {
@@ -132,7 +132,7 @@ func revokeUser(tx *fsm.Tx, q *RevokeUserRequest) (*Count, error) {
 		if err != nil {
 			return nil, err
 		}
-		if (e.number == q.Except && !plant.On(plant.SpareNone)) || (q.Login != 0 && r.login != q.Login) {
+		if (e.number == q.Except && !inject.On(inject.SpareNone)) || (q.Login != 0 && r.login != q.Login) {
 			continue
 		}
 		reason := r.over(tx.Now())
@@ -182,7 +182,7 @@ func purgeUser(tx *fsm.Tx, q *PurgeUserRequest) (*Count, error) {
 		}
 	}
 	for _, number := range u.ended {
-		if plant.On(plant.KeepHistory) {
+		if inject.On(inject.KeepHistory) {
 			break
 		}
 		tx.Delete(Key{q.User, number}.under(prefixEnded))

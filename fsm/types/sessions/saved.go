@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -131,7 +131,7 @@ func drop(tx *fsm.Tx, q *DropRequest) (*Done, error) {
 	if s == nil || s.dead {
 		return &Done{}, nil
 	}
-	if plant.On(plant.NoTombstone) {
+	if inject.On(inject.NoTombstone) {
 		tx.DeleteRow(key)
 		return &Done{s.until > tx.Now()}, nil
 	}

@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -101,7 +101,7 @@ func (u *user) excess(device uint64, sessions, devices int) []uint64 {
 			}
 		}
 		others := devices
-		if device != 0 && !plant.On(plant.DeviceMore) {
+		if device != 0 && !inject.On(inject.DeviceMore) {
 			others--
 		}
 		for i := range max(len(order)-others, 0) {
@@ -117,7 +117,7 @@ func (u *user) excess(device uint64, sessions, devices int) []uint64 {
 		}
 	}
 	for _, e := range u.live {
-		if sessions == 0 || left < sessions || (plant.On(plant.OneTooMany) && left == sessions) {
+		if sessions == 0 || left < sessions || (inject.On(inject.OneTooMany) && left == sessions) {
 			break
 		}
 		if !leaves[e.device] {

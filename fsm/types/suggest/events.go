@@ -6,7 +6,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // How long things are kept, in milliseconds. A phrase that was learned, and a user, stay for idleFor after their last event.
@@ -35,7 +35,7 @@ func count(tx *fsm.Tx, q *state.Count) (*state.Empty, error) {
 }
 
 func (c *change) report(r *state.Report) error {
-	if len(r.Id) > 0 && !plant.On(plant.NoReceipts) {
+	if len(r.Id) > 0 && !inject.On(inject.NoReceipts) {
 		if seen, err := receipts.Get(c.tx, c.id+string(r.Id)); seen != nil || err != nil {
 			return err
 		}

@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	state "github.com/holdfastdb/holdfast/fsm/types/suggest/suggeststate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // change is the work of one command on a partition.
@@ -148,7 +148,7 @@ func (c *change) remove(e *state.Entry) {
 	c.totals.Phrases--
 	c.totals.Cost -= int64(e.Cost)
 	c.stats.Top = slices.DeleteFunc(c.stats.Top, func(t *state.Top) bool { return t.Normal == normal })
-	if !plant.On(plant.SilentDeletion) {
+	if !inject.On(inject.SilentDeletion) {
 		c.page.Phrases = append(c.page.Phrases, &state.Phrase{Normal: normal})
 	}
 }

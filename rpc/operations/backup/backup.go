@@ -91,7 +91,7 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 	if o.Schedule.Dir != "" {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
 		j.checkRetention(bucket)
-		out.Metrics, out.Findings = j.metrics(), j.findings
+		out.Metrics, out.HealthIssues = j.metrics(), j.findings
 		work.Go(func() { j.run(ctx) })
 	}
 	out.Close = func() {

@@ -85,13 +85,13 @@ func (j *job) checkRetention(bucket *blobs.Flags) {
 		"bucket_keep", bucket.Keep, "oldest_backup", j.neededKeep)
 }
 
-func (j *job) findings() (list []serve.Finding) {
+func (j *job) findings() (list []serve.HealthIssue) {
 	if j.failing.Load() {
-		list = append(list, serve.Finding{Kind: "backup_failing", Advice: "scheduled backups fail on " + serve.ThisNode +
+		list = append(list, serve.HealthIssue{Kind: "backup_failing", Advice: "scheduled backups fail on " + serve.ThisNode +
 			": the log has the reason, such as a lack of space or permissions in --backup-dir"})
 	}
 	if j.neededKeep > 0 {
-		list = append(list, serve.Finding{Kind: "backup_outlives_objects", Advice: fmt.Sprintf("the older backups of %s lack objects that were deleted since: "+
+		list = append(list, serve.HealthIssue{Kind: "backup_outlives_objects", Advice: fmt.Sprintf("the older backups of %s lack objects that were deleted since: "+
 			"start all nodes with --bucket-keep %.0fh, or keep fewer backups", serve.ThisNode, math.Ceil(j.neededKeep.Hours()))})
 	}
 	return list

@@ -23,7 +23,7 @@ const (
 )
 
 // health returns the cluster's health according to the survey and the warnings of services.
-func (s *survey) health(warnings []serve.Finding) *pb.ClusterHealth {
+func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	h := &pb.ClusterHealth{State: stateHealthy, ZoneMayFail: s.zoneMayFail()}
 	spare := s.spareForClients()
 	for i := range s.groups {

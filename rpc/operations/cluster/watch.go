@@ -27,10 +27,10 @@ const (
 // shareWarnings lets other nodes ask for the warnings of this node's services.
 func shareWarnings(n Node, services []*serve.Service) {
 	n.HandleGather(topicWarnings, func([]byte) ([]byte, error) {
-		var all []serve.Finding
+		var all []serve.HealthIssue
 		for _, service := range services {
-			if service.Findings != nil {
-				all = append(all, service.Findings()...)
+			if service.HealthIssues != nil {
+				all = append(all, service.HealthIssues()...)
 			}
 		}
 		return json.Marshal(all)
@@ -49,20 +49,20 @@ func (s *service) examine(ctx context.Context) (*survey, *pb.ClusterHealth) {
 	case answers = <-gathered:
 	case <-late.C: // a service may wait for a disk that hangs
 	}
-	nodes := make(map[serve.Finding][]string) // names
+	nodes := make(map[serve.HealthIssue][]string) // names
 	for id, answer := range answers {
-		var list []serve.Finding
+		var list []serve.HealthIssue
 		_ = json.Unmarshal(answer, &list) // the rest is useful without it
 		for _, w := range list {
 			nodes[w] = append(nodes[w], found.name(id))
 		}
 	}
-	var warnings []serve.Finding
-	for _, w := range slices.SortedFunc(maps.Keys(nodes), func(a, b serve.Finding) int { return cmp.Compare(a.Advice, b.Advice) }) {
+	var warnings []serve.HealthIssue
+	for _, w := range slices.SortedFunc(maps.Keys(nodes), func(a, b serve.HealthIssue) int { return cmp.Compare(a.Advice, b.Advice) }) {
 		// Several services of one node can report the same issue.
 		slices.Sort(nodes[w])
 		nodes[w] = slices.Compact(nodes[w])
-		warnings = append(warnings, serve.Finding{Kind: w.Kind, Advice: strings.ReplaceAll(w.Advice, serve.ThisNode, listed(nodes[w]))})
+		warnings = append(warnings, serve.HealthIssue{Kind: w.Kind, Advice: strings.ReplaceAll(w.Advice, serve.ThisNode, listed(nodes[w]))})
 	}
 	return found, found.health(warnings)
 }

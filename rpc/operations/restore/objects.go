@@ -45,7 +45,7 @@ func (s *service) checkObjects(ctx context.Context, req *pb.CheckObjectsRequest)
 	if dir.Bucket != "" && !serve.AllHaveLevel(s.Node, fsm.IsolationLevel) {
 		return nil, serve.Errorf(serve.Conflict, "the cluster can read only its own --bucket until its upgrade is final")
 	}
-	missing, err := s.buckets.Check(ctx, dir, req.Objects, s.Seal)
+	missing, err := s.buckets.Check(ctx, dir, req.Objects, s.Cipher)
 	if err != nil {
 		return nil, serve.Errorf(serve.Conflict, "%v", err)
 	}

@@ -103,13 +103,13 @@ func (s *service) checkBackup(ctx context.Context, q *pb.BeginRestoreRequest) er
 		return serve.Invalidf("this command line is too old to give the restored cluster its own keys and objects: use the version of the nodes")
 	}
 	for _, key := range q.Keys {
-		if !s.Seal.HasKey(key.Id) {
+		if !s.Cipher.HasKey(key.Id) {
 			return serve.Invalidf("the backup has %.64s, encrypted with a key that this cluster lacks (id %d): start all nodes with "+
 				"the --session-keys of the old cluster, restore the other types with --type, or pass --accept-missing", key.UsedBy, key.Id)
 		}
 	}
 	for _, sample := range q.Samples {
-		if _, err := s.Seal.Open(sample.Sealed, sample.Place); err != nil {
+		if _, err := s.Cipher.Decrypt(sample.Sealed, sample.Place); err != nil {
 			return serve.Invalidf("sessions in the backup are encrypted with a key that this cluster lacks: " +
 				"start all nodes with the session keys of the old cluster, or restore the other types with --type")
 		}

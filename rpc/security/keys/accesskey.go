@@ -32,7 +32,7 @@ func (s *service) CreateAccessKey(ctx context.Context, q *pb.CreateAccessKeyRequ
 		return nil, err
 	}
 	id, text := newAccessKey()
-	sealed, err := s.sealer.Seal([]byte(text), accessSecretPlace(id))
+	sealed, err := s.sealer.Encrypt([]byte(text), accessSecretPlace(id))
 	if err != nil {
 		return nil, err
 	}
@@ -88,7 +88,7 @@ func (s *service) checkSignature(ctx context.Context, signature *access.Signatur
 	if found == nil {
 		return nil, s.store.leader, refusal("the access key id is unknown, or was replaced or revoked")
 	}
-	text, err := s.sealer.Open(found.sealed, accessSecretPlace(signature.AccessKeyID))
+	text, err := s.sealer.Decrypt(found.sealed, accessSecretPlace(signature.AccessKeyID))
 	if err != nil {
 		return nil, nil, serve.Errorf(serve.Unavailable, "this node cannot check the signature: the access key is %v", err)
 	}

@@ -16,7 +16,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -48,7 +48,7 @@ type service struct {
 	types    serve.Types
 	log      *slog.Logger
 	store    *store
-	sealer   *seal.Sealer
+	sealer   *fieldcrypt.Cipher
 	provider *provider // nil without OIDC
 	failures *failures
 	refused  prometheus.Counter
@@ -63,7 +63,7 @@ type service struct {
 
 func open(env serve.Env, o Options) (*serve.Service, error) {
 	s := &service{
-		types: env.Types, log: env.Log, sealer: env.Seal, failures: newFailures(), codeFailures: newFailures(), installed: make(chan struct{}),
+		types: env.Types, log: env.Log, sealer: env.Cipher, failures: newFailures(), codeFailures: newFailures(), installed: make(chan struct{}),
 		refused: prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_failed_logins_total", Help: "Credentials that this node did not accept."}),
 	}
 	var err error

@@ -45,10 +45,10 @@ func (c Cap) Check(caller Names, u Use) error {
 	return nil
 }
 
-// Places limits things that clients hold on one node for a while, such as long polls. A principal with a credential may
+// Semaphore limits things that clients hold on one node for a while, such as long polls. A principal with a credential may
 // hold as many as it leaves free. Public principals divide at most three quarters of the places by the same rule. It is safe for
 // concurrent use.
-type Places struct {
+type Semaphore struct {
 	Max int64
 	// MaxPerPublic further limits each public credential, such as a ticket. 0 means no further limit.
 	MaxPerPublic int64
@@ -60,7 +60,7 @@ type Places struct {
 }
 
 // Take takes a place, if there is one for p. The caller must then call release.
-func (c *Places) Take(p *access.Principal) (release func(), ok bool) {
+func (c *Semaphore) Take(p *access.Principal) (release func(), ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -77,7 +77,7 @@ func (c *Places) Take(p *access.Principal) (release func(), ok bool) {
 
 func isPublic(p *access.Principal) bool { return p != nil && p.Public }
 
-func (c *Places) hasRoomFor(p *access.Principal) bool {
+func (c *Semaphore) hasRoomFor(p *access.Principal) bool {
 	free := c.Max - c.used
 	if isPublic(p) {
 		free = min(free, c.Max-c.Max/4-c.public)
@@ -95,7 +95,7 @@ func (c *Places) hasRoomFor(p *access.Principal) bool {
 	return own < free
 }
 
-func (c *Places) add(p *access.Principal, n int64) {
+func (c *Semaphore) add(p *access.Principal, n int64) {
 	c.used += n
 	if isPublic(p) {
 		c.public += n
@@ -112,7 +112,7 @@ func (c *Places) add(p *access.Principal, n int64) {
 }
 
 // Used returns the number of places that are taken.
-func (c *Places) Used() int64 {
+func (c *Semaphore) Used() int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.used

@@ -9,7 +9,7 @@ import (
 )
 
 func TestTicketsDivideThreeQuartersOfThePlaces(t *testing.T) {
-	places := &tenant.Places{Max: 400, MaxPerPublic: 32}
+	places := &tenant.Semaphore{Max: 400, MaxPerPublic: 32}
 	takeAll := func(p *access.Principal) (taken int) {
 		for {
 			if _, ok := places.Take(p); !ok {

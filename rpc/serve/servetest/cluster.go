@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc"
 	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
@@ -104,13 +104,13 @@ const (
 const Shards = 3
 
 // New starts a cluster with the given data types. The test must call Close.
-func New(t testing.TB, keys seal.AEAD, types ...serve.Type) *Cluster {
+func New(t testing.TB, keys fieldcrypt.AEAD, types ...serve.Type) *Cluster {
 	t.Helper()
 	return WithShards(t, Shards, keys, types...)
 }
 
 // WithShards is like New, with another number of shards.
-func WithShards(t testing.TB, shards uint32, keys seal.AEAD, types ...serve.Type) *Cluster {
+func WithShards(t testing.TB, shards uint32, keys fieldcrypt.AEAD, types ...serve.Type) *Cluster {
 	t.Helper()
 	states, inCatalog := serve.States(types)
 	c := &Cluster{t: t, types: types, catalog: catalogtest.New(t, append(inCatalog, catalog.Type(serve.Types(types).SettingOwners()...))...), changed: make(map[*func()]bool), Shards: make(map[uint32]*Shard)}
@@ -434,7 +434,7 @@ func (s *Shard) query(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	s.step()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.apply(&fsm.Entry{Kind: fsm.Nudge, Time: Now()})
+	s.apply(&fsm.Entry{Kind: fsm.NoopEntry, Time: Now()})
 	return s.read(calls)
 }
 

@@ -32,5 +32,5 @@ func (s *Shard) InstallSnapshot() {
 func (s *Shard) SweepUntil(at fsm.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.apply(&fsm.Entry{Kind: fsm.Nudge, Time: at})
+	s.apply(&fsm.Entry{Kind: fsm.NoopEntry, Time: at})
 }

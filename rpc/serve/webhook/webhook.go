@@ -137,8 +137,8 @@ func (c *Client) Post(ctx context.Context, target string, header http.Header, bo
 	return err
 }
 
-// Answer is the response of a receiver.
-type Answer struct {
+// Response is the response of a receiver.
+type Response struct {
 	Status int
 	Header http.Header
 	// Body has at most 64 KiB. It is incomplete if the receiver was slow.
@@ -147,27 +147,27 @@ type Answer struct {
 
 // Exchange is like Post, but returns an answer with any status. After an error, sent reports whether the receiver may have
 // got the request.
-func (c *Client) Exchange(ctx context.Context, target string, header http.Header, body []byte) (_ Answer, sent bool, _ error) {
+func (c *Client) Exchange(ctx context.Context, target string, header http.Header, body []byte) (_ Response, sent bool, _ error) {
 	var wrote atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{WroteHeaders: func() { wrote.Store(true) }})
 	answer, err := c.exchange(ctx, target, header, body, answerTimeout)
 	return answer, wrote.Load(), err
 }
 
-func (c *Client) exchange(ctx context.Context, target string, header http.Header, body []byte, bodyWait time.Duration) (Answer, error) {
+func (c *Client) exchange(ctx context.Context, target string, header http.Header, body []byte, bodyWait time.Duration) (Response, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errTimeout)
 	defer cancel()
 	q, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
 	if err != nil {
-		return Answer{}, errors.New("the URL is not valid")
+		return Response{}, errors.New("the URL is not valid")
 	}
 	q.Header = header
 	r, err := c.transport.RoundTrip(q)
 	if err != nil {
-		return Answer{}, err
+		return Response{}, err
 	}
 	defer r.Body.Close()
-	answer := Answer{Status: r.StatusCode, Header: r.Header}
+	answer := Response{Status: r.StatusCode, Header: r.Header}
 	// Reading the body lets the connection be reused. After status 101, the body is the connection, which ignores ctx.
 	if r.StatusCode != http.StatusSwitchingProtocols && r.ContentLength != 0 {
 		defer time.AfterFunc(bodyWait, cancel).Stop()

@@ -1,5 +1,5 @@
 // Package activity is the service for activity events. Package collect takes them, package store keeps them, package leader turns
-// them into files, and package question answers questions. This package has deletions, the stream and the export.
+// them into files, and package query answers questions. This package has deletions, the stream and the export.
 package activity
 
 import (
@@ -18,7 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/activity/collect"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/leader"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
-	"github.com/holdfastdb/holdfast/rpc/types/activity/question"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/query"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
 
@@ -51,12 +51,12 @@ type service struct {
 	tickets   *ticket.Keeper
 	downloads *blobs.Downloads
 	collector *collect.Collector
-	asker     *question.Asker
-	waiting   tenant.Places
+	asker     *query.Engine
+	waiting   tenant.Semaphore
 }
 
 func open(env serve.Env) (_ *serve.Service, err error) {
-	s := &service{env: env, waiting: tenant.Places{Max: maxWaiting}}
+	s := &service{env: env, waiting: tenant.Semaphore{Max: maxWaiting}}
 	if s.store, err = store.Open(env); err != nil {
 		return nil, err
 	}
@@ -69,13 +69,13 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 		s.store.Close()
 		return nil, err
 	}
-	s.collector, s.asker = collect.New(env, s.projects, s.store), question.New(env, s.store)
+	s.collector, s.asker = collect.New(env, s.projects, s.store), query.New(env, s.store)
 	s.downloads = blobs.NewDownloads(s.store.Blobs, env.Memory)
 	duties := leader.Start(env, s.projects, s.store)
 	return &serve.Service{
 		Ops: s.ops(), Metrics: append(slices.Concat(s.collector.Metrics(), duties.Metrics()), s.store.Blobs.Metrics()),
 		Caps:             []serve.Cap{s.projects.Cap(), s.asker.Cap(), {Name: "activity_waiting", Max: maxWaiting, Used: s.waiting.Used}},
-		Findings:         func() []serve.Finding { return append(s.store.Blobs.Findings(), s.asker.Findings()...) },
+		HealthIssues:     func() []serve.HealthIssue { return append(s.store.Blobs.HealthIssues(), s.asker.HealthIssues()...) },
 		RotateSigningKey: s.rotateSigningKey,
 		Close: func() {
 			duties.Close()

@@ -17,12 +17,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
-	"github.com/holdfastdb/holdfast/rpc/types/activity/question"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/query"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
 
 func (s *service) erase(ctx context.Context, p *project.Project, q *pb.EraseActivityPersonRequest) (*pb.ActivityDeletions, error) {
-	if err := question.CheckID(q.Id); err != nil {
+	if err := query.CheckID(q.Id); err != nil {
 		return nil, err
 	}
 	alias := ""

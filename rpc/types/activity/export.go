@@ -20,7 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/columnar"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
-	"github.com/holdfastdb/holdfast/rpc/types/activity/question"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/query"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
 )
 
@@ -45,7 +45,7 @@ type exported struct {
 
 func (s *service) export(ctx context.Context, p *project.Project, q *pb.ActivityExportRequest) (*pb.ActivityExport, error) {
 	var c check.Fields
-	wanted := question.RangeOf(&c, q.From, q.To)
+	wanted := query.RangeOf(&c, q.From, q.To)
 	if c.Err != nil {
 		return nil, c.Err
 	}
@@ -124,7 +124,7 @@ func nameOf(f *state.File) string {
 }
 
 // eventFiles returns the files with events in a range.
-func eventFiles(lists []*state.Listed, wanted question.Range) (files []exported) {
+func eventFiles(lists []*state.Listed, wanted query.Range) (files []exported) {
 	for i, listed := range lists {
 		for _, f := range listed.Files {
 			if wanted.Overlaps(f.MinTime, f.MaxTime) {

@@ -89,13 +89,13 @@ func TestAFailingBucketIsAFindingAndCostsNeitherQuotaNorDownloads(t *testing.T) 
 		n.do("POST", "/spaces/s/uploads", strings.NewReader("abc"), "Tus-Resumable", "1.0.0", "Upload-Length", "300", "Content-Type", "application/offset+octet-stream").
 			is(http.StatusServiceUnavailable)
 		n.usage().has("used_bytes", "5")
-		if got := n.service.Findings(); len(got) != 1 {
+		if got := n.service.HealthIssues(); len(got) != 1 {
 			n.t.Errorf("got the findings %v, want one for the bucket", got)
 		}
 		n.bucketFails.Store(false)
 		n.visit("GET", share, nil).is(http.StatusOK)
-		if n.put("", []byte("abc")); len(n.service.Findings()) != 0 {
-			n.t.Errorf("got the findings %v although the bucket works again", n.service.Findings())
+		if n.put("", []byte("abc")); len(n.service.HealthIssues()) != 0 {
+			n.t.Errorf("got the findings %v although the bucket works again", n.service.HealthIssues())
 		}
 	})
 }

@@ -114,7 +114,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	closers = append(closers, duties.Close)
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.spaces.Redeem, Metrics: append(s.store.Metrics(), bytes.Metrics(), duties.Metrics()),
-		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, Findings: bytes.Findings, Close: closeAll,
+		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: bytes.HealthIssues, Close: closeAll,
 		HeldWork: s.spaces.HeldWork, RotateSigningKey: s.signer.Rotate,
 	}, nil
 }

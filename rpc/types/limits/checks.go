@@ -8,7 +8,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
@@ -96,7 +96,7 @@ func (b *checks) Prepare(i int, number uint32, request []byte, w serve.Who) (fsm
 		*p = plan{}
 	}
 	b.of[i] = check{p, w, err}
-	if w.Frame.Seq%32 == 0 && plant.On(plant.FailOpen) {
+	if w.Frame.Seq%32 == 0 && inject.On(inject.FailOpen) {
 		p.parts = nil
 	}
 	if len(p.parts) == 1 && b.limits.fitsFrame(p, w.Frame.Shard) {

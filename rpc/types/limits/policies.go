@@ -13,7 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/envoyrls"
@@ -259,7 +259,7 @@ func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePol
 	if policy.CountsAddresses(&old) && !policy.CountsAddresses(&p) {
 		serve.Warnf(ctx, "policy %s no longer counts by ip, so its assignments to addresses and networks no longer apply", p.Name)
 	}
-	if plant.On(plant.ForgetPolicy) {
+	if inject.On(inject.ForgetPolicy) {
 		return p, nil
 	}
 	return commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: p, Expected: from, Actor: serve.Actor(ctx)}))

@@ -104,7 +104,7 @@ func (s *service) fold(ctx context.Context, q *pb.MetricRequest) (*pb.FoldedMetr
 	}
 
 	var r *pb.FoldedMetric
-	err = s.engine.InTurn(ctx, d, 0, func(ctx context.Context, _ *query.Source) (err error) {
+	err = s.engine.WithSlot(ctx, d, 0, func(ctx context.Context, _ *query.Source) (err error) {
 		r, err = s.leader.Fold(ctx, d, q.Metric)
 		return err
 	})

@@ -67,13 +67,13 @@ func open(env serve.Env) (*serve.Service, error) {
 	s.leader, s.runner = leader.Start(env, s.Databases, s.Store), rules.Start(env, s.Parts)
 	s.closers = append(s.closers, s.leader.Close, s.runner.Close)
 	return &serve.Service{
-		Ops:      slices.Concat(s.ops(), s.httpOps()),
-		Metrics:  append(slices.Concat(s.leader.Metrics(), s.runner.Metrics()), s.Writer.Metrics(), s.Store.Blobs.Metrics()),
-		Caps:     append(s.Databases.Caps(), s.Files.Cap(), s.Receivers.Cap(), s.Writer.Cap(), s.engine.Turns.Cap("metric_queries")),
-		Effects:  s.effects,
-		HeldWork: s.Receivers.HeldWork,
-		Findings: s.findings,
-		Close:    s.close,
+		Ops:          slices.Concat(s.ops(), s.httpOps()),
+		Metrics:      append(slices.Concat(s.leader.Metrics(), s.runner.Metrics()), s.Writer.Metrics(), s.Store.Blobs.Metrics()),
+		Caps:         append(s.Databases.Caps(), s.Files.Cap(), s.Receivers.Cap(), s.Writer.Cap(), s.engine.Limiter.Cap("metric_queries")),
+		Effects:      s.effects,
+		HeldWork:     s.Receivers.HeldWork,
+		HealthIssues: s.findings,
+		Close:        s.close,
 	}, nil
 }
 
@@ -104,8 +104,8 @@ func (s *service) close() {
 	}
 }
 
-func (s *service) findings() []serve.Finding {
-	return slices.Concat(s.Store.Blobs.Findings(), s.engine.Turns.Findings(), s.runner.Findings())
+func (s *service) findings() []serve.HealthIssue {
+	return slices.Concat(s.Store.Blobs.HealthIssues(), s.engine.Limiter.HealthIssues(), s.runner.HealthIssues())
 }
 
 func (s *service) effects(_ context.Context, by func(author string) bool) ([]serve.Effect, error) {

@@ -252,10 +252,10 @@ func TestHealthNamesAProviderThatRefusesItsCredentials(t *testing.T) {
 		n.webhook("a", "").replies.add(reply{status: 401})
 		n.send("hook", "ann", "x")
 		n.settle()
-		if found := fmt.Sprint(n.service.Findings()); !strings.Contains(found, `"a" refuses its credentials`) {
+		if found := fmt.Sprint(n.service.HealthIssues()); !strings.Contains(found, `"a" refuses its credentials`) {
 			n.t.Errorf("got the findings %s, want one about the credentials", found)
 		}
 		n.pass(time.Minute)
-		n.want("the findings after a success", n.service.Findings(), "[]")
+		n.want("the findings after a success", n.service.HealthIssues(), "[]")
 	})
 }

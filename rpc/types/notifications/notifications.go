@@ -82,7 +82,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	})
 	return &serve.Service{
 		Ops: s.ops(), Redeem: signer.Redeem, Metrics: append(s.sender.Metrics(), providers),
-		Caps: []serve.Cap{providers.Cap(), s.streams.cap()}, Effects: s.effects, Findings: providers.Findings,
+		Caps: []serve.Cap{providers.Cap(), s.streams.cap()}, Effects: s.effects, HealthIssues: providers.HealthIssues,
 		HeldWork: s.heldWork, RotateSigningKey: signer.Rotate, Leave: s.sender.Leave,
 		Close: func() {
 			s.sender.Close()

@@ -35,14 +35,14 @@ const maxUserStreams = 32
 type streams struct {
 	node     serve.Node
 	draining <-chan struct{}
-	places   tenant.Places
+	places   tenant.Semaphore
 
 	mu      sync.Mutex
 	waiters map[string]map[chan struct{}]bool // at the leader, by user
 }
 
 func newStreams(env serve.Env) *streams {
-	s := &streams{node: env.Node, draining: env.Draining, places: tenant.Places{Max: maxStreams, MaxPerPublic: maxUserStreams}, waiters: make(map[string]map[chan struct{}]bool)}
+	s := &streams{node: env.Node, draining: env.Draining, places: tenant.Semaphore{Max: maxStreams, MaxPerPublic: maxUserStreams}, waiters: make(map[string]map[chan struct{}]bool)}
 	env.Node.HandleLeader(waitTopic, s.waitAtLeader)
 	return s
 }

@@ -15,7 +15,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -90,7 +90,7 @@ func (e *Engine) caps() []serve.Cap {
 // ledSchedules estimates the schedules of the cluster from the shards that this node leads. Names are spread by a hash.
 func (e *Engine) ledSchedules() int64 {
 	var found, slots int64
-	for shard, r := range duty.LedShards(e.node) {
+	for shard, r := range leaderjob.LedShards(e.node) {
 		own, _ := serve.SlotsOf(e.node, shard)
 		slots += int64(own.Last-own.First) + 1
 		for after, more := []byte(nil), true; more; more = len(after) > 0 {
@@ -108,7 +108,7 @@ func (e *Engine) ledSchedules() int64 {
 // ledOutbox combines the results of outbox.OpBacklog in the shards that this node leads.
 func (e *Engine) ledOutbox() *state.Channel {
 	sum := &state.Channel{}
-	for _, r := range duty.LedShards(e.node) {
+	for _, r := range leaderjob.LedShards(e.node) {
 		var one state.Channel
 		if readLocal(r, outbox.OpBacklog, &state.Empty{}, &one) == nil && one.Waiting > 0 {
 			sum.Waiting += one.Waiting

@@ -8,7 +8,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -111,7 +111,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	c.turn <- struct{}{}
 	defer func() { <-c.turn }()
 	var all []sample
-	for _, r := range duty.LedShards(c.engine.node) {
+	for _, r := range leaderjob.LedShards(c.engine.node) {
 		all = append(all, samplesOf(r)...)
 	}
 	c.reportNode(ch, all)
@@ -191,19 +191,19 @@ func samplesOf(r serve.Replica) (all []sample) {
 	return all
 }
 
-// findings implements serve.Service.Findings.
-func (e *Engine) findings() (list []serve.Finding) {
+// findings implements serve.Service.HealthIssues.
+func (e *Engine) findings() (list []serve.HealthIssue) {
 	var restored, paused bool
-	for _, r := range duty.LedShards(e.node) {
+	for _, r := range leaderjob.LedShards(e.node) {
 		for _, s := range samplesOf(r) {
 			restored, paused = restored || s.restored, paused || (s.forGood && !s.restored)
 		}
 	}
 	if restored {
-		list = append(list, serve.Finding{Kind: "work_paused", Advice: "queues and schedules are paused after a restore: when the old cluster has stopped, run holdfast backup resume"})
+		list = append(list, serve.HealthIssue{Kind: "work_paused", Advice: "queues and schedules are paused after a restore: when the old cluster has stopped, run holdfast backup resume"})
 	}
 	if paused {
-		list = append(list, serve.Finding{Kind: "work_paused", Advice: "queues are paused, so their tasks wait: holdfast queue list shows them, and holdfast queue resume starts them"})
+		list = append(list, serve.HealthIssue{Kind: "work_paused", Advice: "queues are paused, so their tasks wait: holdfast queue list shows them, and holdfast queue resume starts them"})
 	}
 	return list
 }

@@ -15,7 +15,7 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -65,7 +65,7 @@ type Engine struct {
 	work    sync.WaitGroup
 	elected chan struct{} // asks for an early check of leadership
 	rooms   sync.Map      // of *waiters.Room, by the shards that this node leads
-	polls   tenant.Places
+	polls   tenant.Semaphore
 	uses    *uses
 	census  census
 }
@@ -95,10 +95,10 @@ func open(env serve.Env) (*serve.Service, error) {
 		return e.uses.full(ctx, queue) != nil
 	}}
 	e.work.Go(func() {
-		duty.WhileLeading(ctx, e.node, duty.Options{Interval: leadershipCheck, Wake: e.elected}, e.keepRoom, deliveries.Run)
+		leaderjob.WhileLeading(ctx, e.node, leaderjob.Options{Interval: leadershipCheck, Wake: e.elected}, e.keepRoom, deliveries.Run)
 	})
 	return &serve.Service{
-		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, Findings: e.findings,
+		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, HealthIssues: e.findings,
 		HeldWork: e.heldWork,
 		Close: func() {
 			cancel()

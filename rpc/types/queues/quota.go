@@ -15,7 +15,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -38,7 +38,7 @@ const (
 // uses remembers how full queues are. A silent shard must not delay the commands of others, so it never waits for long.
 type uses struct {
 	engine *Engine
-	reads  *duty.Queue
+	reads  *leaderjob.Queue
 
 	mu      sync.Mutex
 	byQueue map[string]use
@@ -52,7 +52,7 @@ type use struct {
 
 func newUses(ctx context.Context, e *Engine) *uses {
 	u := &uses{engine: e, byQueue: make(map[string]use)}
-	u.reads = duty.NewQueue(ctx, u.read)
+	u.reads = leaderjob.NewQueue(ctx, u.read)
 	return u
 }
 
@@ -101,7 +101,7 @@ func (u *uses) lookUp(queue string) (known use, due bool) {
 
 func (u *uses) read(ctx context.Context, queue string) (time.Duration, error) {
 	u.refresh(ctx, queue) // if it fails, the next task for the queue asks again
-	return duty.Done, nil
+	return leaderjob.Done, nil
 }
 
 // refresh reads the use of a queue, and reports whether its shard has answered.

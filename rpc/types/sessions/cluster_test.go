@@ -11,7 +11,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
@@ -25,7 +25,7 @@ type small struct {
 }
 
 // newSmall starts a cluster.
-func newSmall(t testing.TB, keys seal.AEAD) *small {
+func newSmall(t testing.TB, keys fieldcrypt.AEAD) *small {
 	t.Helper()
 	c := &small{t: t}
 	own := Type

@@ -84,7 +84,7 @@ var verdictReasons = [...]string{
 
 // refuse returns the error for a token that is not valid.
 func refuse(reason string) error {
-	return serve.Errorf(serve.TokenRefused, "token not accepted: %s", reason)
+	return serve.Errorf(serve.TokenRejected, "token not accepted: %s", reason)
 }
 
 // planRefresh plans the exchange of a refresh token.
@@ -152,7 +152,7 @@ func (s *service) presenting(q proto.Message, w serve.Who, token sessions.Valida
 			return nil, err
 		}
 		moved, err := s.examine(ctx, &token, p, proved)
-		if err != nil && repeated && serve.KindOf(err) != serve.TokenRefused {
+		if err != nil && repeated && serve.KindOf(err) != serve.TokenRejected {
 			return nil, fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
 		}
 		if err != nil {

@@ -10,7 +10,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -156,10 +156,10 @@ func (f *follower) applied(index uint64, at fsm.Time, events []fsm.Event) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, e := range events {
-		if plant.On(plant.MissEnds) && e.Body[0] == byte(sessions.EventEnded) {
+		if inject.On(inject.MissEnds) && e.Body[0] == byte(sessions.EventEnded) {
 			continue
 		}
-		if plant.On(plant.MissBegins) && e.Body[0] == byte(sessions.EventCreated) && index%8 == 0 {
+		if inject.On(inject.MissBegins) && e.Body[0] == byte(sessions.EventCreated) && index%8 == 0 {
 			continue
 		}
 		if e.Type == sessions.TypeID && len(f.events) <= maxEvents {

@@ -181,7 +181,7 @@ func TestBadTokens(t *testing.T) {
 			if what == "logout" && strings.HasPrefix(token, "hfr_") {
 				continue // logout accepts refresh tokens
 			}
-			if err := call(); serve.KindOf(err) != serve.TokenRefused || (what != "refresh" && !strings.Contains(err.Error(), reason)) {
+			if err := call(); serve.KindOf(err) != serve.TokenRejected || (what != "refresh" && !strings.Contains(err.Error(), reason)) {
 				t.Errorf("%s with %.50s: got error %v, want TOKEN_REFUSED with %s", what, token, err, reason)
 			}
 		}

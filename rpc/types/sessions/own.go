@@ -25,7 +25,7 @@ func absent(k sessions.Key) sessions.Key {
 
 // CreateOwn starts a session with any bytes as its profile. If there are sessions.MaxSessions, the oldest one ends.
 func (s *service) CreateOwn(ctx context.Context, profile []byte, idle, life time.Duration) error {
-	sealed, err := s.sealer.Seal(profile, append(ownUser[:], profilePart...))
+	sealed, err := s.sealer.Encrypt(profile, append(ownUser[:], profilePart...))
 	if err != nil {
 		return err
 	}

@@ -37,7 +37,7 @@ func (s *service) planSave(q *pb.SavedSession, _ serve.Who) (serve.Step, error) 
 		return serve.Step{}, serve.Invalidf("expires_at_ms is missing")
 	}
 	c := sessions.SaveRequest{Token: h, Until: fsm.Time(q.ExpiresAtMs)}
-	if c.Sealed, err = s.sealer.Seal(q.Data, savedPlace(&h)); err != nil {
+	if c.Sealed, err = s.sealer.Encrypt(q.Data, savedPlace(&h)); err != nil {
 		return serve.Step{}, err
 	}
 	return serve.Step{Slot: slot, Call: call(sessions.OpSave, &c), Finish: savedDone}, nil
@@ -86,7 +86,7 @@ func (s *service) planFindSaved(q *pb.SavedSession, _ serve.Who) (serve.Step, er
 }
 
 func (s *service) savedMessage(v *sessions.Saved) (*pb.SavedSession, error) {
-	data, err := s.sealer.Open(v.Sealed, savedPlace(&v.Token))
+	data, err := s.sealer.Decrypt(v.Sealed, savedPlace(&v.Token))
 	if err != nil {
 		return nil, err
 	}

@@ -21,7 +21,7 @@ func (s *service) seal(m proto.Message, user sessions.UserKey, part string) ([]b
 	if err != nil {
 		return nil, serve.Invalidf("%s: %v", part, err)
 	}
-	return s.sealer.Seal(text, append(user[:], part...))
+	return s.sealer.Encrypt(text, append(user[:], part...))
 }
 
 // open decrypts a message but does not decode it. The result may refer to sealed.
@@ -29,7 +29,7 @@ func (s *service) open(sealed []byte, user sessions.UserKey, part string) ([]byt
 	if len(sealed) == 0 {
 		return nil, nil
 	}
-	return s.sealer.Open(sealed, append(user[:], part...))
+	return s.sealer.Decrypt(sealed, append(user[:], part...))
 }
 
 // openAs decrypts and decodes a message.

@@ -8,7 +8,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -117,7 +117,7 @@ func (s *service) total(ctx context.Context, typ string) (*float64, error) {
 // end the session.
 func (s *service) foundSession(i *sessions.Info) (*pb.Session, error) {
 	framed, err := s.framedSession(i)
-	if errors.Is(err, seal.ErrUnreadable) {
+	if errors.Is(err, fieldcrypt.ErrUnreadable) {
 		i.Profile = nil
 		framed, err = s.framedSession(i)
 	}

@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
 )
@@ -48,7 +48,7 @@ var Type = serve.Type{
 // service implements holdfast.v1.Sessions.
 type service struct {
 	node     serve.Node
-	sealer   *seal.Sealer
+	sealer   *fieldcrypt.Cipher
 	policies *policies
 	uses     *uses
 	changes  turns // serializes changes of attributes
@@ -63,7 +63,7 @@ func open(env serve.Env) (*service, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &service{node: env.Node, sealer: env.Seal, policies: policies, uses: newUses(env.Node, policies, env.Log), closing: env.Closing}, nil
+	return &service{node: env.Node, sealer: env.Cipher, policies: policies, uses: newUses(env.Node, policies, env.Log), closing: env.Closing}, nil
 }
 
 // service returns the operations. Their numbers in frames differ from those in the log.

@@ -217,7 +217,7 @@ func TestReusedRefreshTokenEndsSession(t *testing.T) {
 			t.Errorf("old access token: got reason %q, want rotated", c.reason(first.Token))
 		}
 		_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *first.RefreshToken})
-		if serve.KindOf(err) != serve.TokenRefused || !strings.Contains(err.Error(), "refresh_reuse") {
+		if serve.KindOf(err) != serve.TokenRejected || !strings.Contains(err.Error(), "refresh_reuse") {
 			t.Errorf("reused refresh token: got error %v, want TOKEN_REFUSED with refresh_reuse", err)
 		}
 		if c.reason(second.Token) == "" || c.reason(raced.Token) == "" || c.get(first.SessionId).Ended != "refresh_reuse" {

@@ -80,7 +80,7 @@ func TestScanOfSavedSessionsGoesOnInNewShards(t *testing.T) {
 		for i := range uint16(n) {
 			slot := i * (slots.Last / n)
 			q := &sessions.SaveRequest{Token: sessions.Hash{byte(slot >> 8), byte(slot), 1}, Until: math.MaxInt64}
-			q.Sealed, _ = c.sessions.sealer.Seal([]byte("data"), savedPlace(&q.Token))
+			q.Sealed, _ = c.sessions.sealer.Encrypt([]byte("data"), savedPlace(&q.Token))
 			if _, err := c.sessions.do(t.Context(), slot, call(sessions.OpSave, q)); err != nil {
 				t.Fatal(err)
 			}

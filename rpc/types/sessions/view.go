@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -262,7 +262,7 @@ func (s *service) listing(user sessions.UserKey, op uint8) serve.Step {
 			for i := range list.List {
 				var err error
 				m.Sessions[i], err = s.framedSession(&list.List[i])
-				if errors.Is(err, seal.ErrUnreadable) { // return it without data, so that it can be revoked
+				if errors.Is(err, fieldcrypt.ErrUnreadable) { // return it without data, so that it can be revoked
 					list.List[i].Profile, list.List[i].Attributes = nil, nil
 					m.Sessions[i], err = s.framedSession(&list.List[i])
 				}

@@ -45,7 +45,7 @@ var Type = serve.Type{
 		{Pattern: completeRoute, Ticket: true, Optional: true},
 		{Pattern: openSearchRoute, Ticket: true, Optional: true},
 		{Pattern: descriptionRoute, Ticket: true, Optional: true},
-		{Pattern: eventsRoute, Ticket: true, OwnReceipts: true},
+		{Pattern: eventsRoute, Ticket: true, OwnIdempotency: true},
 	},
 	Settings: []serve.AnySettingKind{index.Settings, index.RuleSettings, keySettings},
 	Options:  func() serve.Options { return new(Options) },
@@ -104,7 +104,7 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	s.declareMetrics()
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.redeem, Metrics: []prometheus.Collector{s.queries, s.events, s.copies.Metrics()},
-		Findings: s.copies.Findings, Caps: append(s.indexes.Caps(), s.copies.Cap()), RotateSigningKey: s.tickets.Rotate,
+		HealthIssues: s.copies.HealthIssues, Caps: append(s.indexes.Caps(), s.copies.Cap()), RotateSigningKey: s.tickets.Rotate,
 		Close: func() {
 			s.collector.Close()
 			s.copies.Close()

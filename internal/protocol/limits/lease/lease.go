@@ -12,7 +12,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // Request requests a lease.
@@ -250,7 +250,7 @@ func (b *bucket) take(now time.Time, weight uint32) (d Decision, err error, done
 // left removes expired leases and returns the number of tokens in the others.
 func (b *bucket) left(now time.Time) uint32 {
 	gone := 0
-	for gone < len(b.grants) && !plant.On(plant.SpendLate) && !now.Before(b.grants[gone].until) {
+	for gone < len(b.grants) && !inject.On(inject.SpendLate) && !now.Before(b.grants[gone].until) {
 		gone++
 	}
 	if gone > 0 {
@@ -266,7 +266,7 @@ func (b *bucket) left(now time.Time) uint32 {
 // use takes tokens from the leases that end first. Empty leases stay in the list until they end, because they are not
 // over for the shard.
 func (b *bucket) use(n uint32) {
-	if plant.On(plant.OverSpend) {
+	if inject.On(inject.OverSpend) {
 		return
 	}
 	for i := range b.grants {

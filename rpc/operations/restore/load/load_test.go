@@ -26,9 +26,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
-	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	"github.com/holdfastdb/holdfast/storage/backup"
@@ -51,10 +51,10 @@ func (n catalogLeader) Replica(group uint32) (serve.Replica, bool) {
 	return n.Node.Replica(max(group, 1))
 }
 
-func start(t *testing.T, keys seal.AEAD) cluster { return startWith(t, keys, "", nil) }
+func start(t *testing.T, keys fieldcrypt.AEAD) cluster { return startWith(t, keys, "", nil) }
 
 // startWith is like start, with a bucket that may be empty and the way to other services.
-func startWith(t *testing.T, keys seal.AEAD, bucket string, dial blobs.Dial) cluster {
+func startWith(t *testing.T, keys fieldcrypt.AEAD, bucket string, dial blobs.Dial) cluster {
 	types := slices.Clone(all.Types)
 	for i, typ := range all.Types {
 		if typ.Open == nil {

@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	state "github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/all"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions"
 	"github.com/holdfastdb/holdfast/storage/backup"
@@ -155,7 +155,7 @@ func (s *source) examineSetting(typeID uint8, name string, record []byte) error 
 
 	s.delivers[typeID] = s.delivers[typeID] || delivers
 
-	// By convention, the fields that package seal has encrypted are named sealed_*.
+	// By convention, the fields that package fieldcrypt has encrypted are named sealed_*.
 	return protorange.Range(value.ProtoReflect(), func(v protopath.Values) error {
 		last := v.Index(-1)
 		field := last.Step.FieldDescriptor()
@@ -168,7 +168,7 @@ func (s *source) examineSetting(typeID uint8, name string, record []byte) error 
 
 // requireKey notes the key of sealed data, unless the data is plain.
 func (s *source) requireKey(sealed []byte, usedBy string) {
-	id, encrypted := seal.KeyOf(sealed)
+	id, encrypted := fieldcrypt.KeyOf(sealed)
 	isKnown := func(key *pb.RequiredKey) bool { return key.Id == id }
 	if encrypted && len(s.begin.Keys) < maxKeys && !slices.ContainsFunc(s.begin.Keys, isKnown) {
 		s.begin.Keys = append(s.begin.Keys, &pb.RequiredKey{Id: id, UsedBy: usedBy})
@@ -178,9 +178,9 @@ func (s *source) requireKey(sealed []byte, usedBy string) {
 // sampleSession keeps one encrypted text for each key. The node must decrypt these even with Options.AcceptMissing, because
 // sessions are of no use without their key.
 func (s *source) sampleSession(sealed, place []byte) {
-	id, encrypted := seal.KeyOf(sealed)
+	id, encrypted := fieldcrypt.KeyOf(sealed)
 	isKnown := func(sample *pb.SealedSample) bool {
-		other, _ := seal.KeyOf(sample.Sealed)
+		other, _ := fieldcrypt.KeyOf(sample.Sealed)
 		return other == id
 	}
 	if encrypted && len(s.begin.Samples) < maxKeys && !slices.ContainsFunc(s.begin.Samples, isKnown) {

@@ -9,7 +9,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
@@ -20,7 +20,7 @@ type VerifyOptions struct {
 	// SkipObjects leaves the bucket unread.
 	SkipObjects bool
 	// SessionKeys are the keys with which the backup would be restored.
-	SessionKeys seal.AEAD
+	SessionKeys fieldcrypt.AEAD
 	// Progress is described in Options.
 	Progress func(step string, done, total int64)
 	// Dial is nil except in tests.
@@ -46,7 +46,7 @@ func Verify(ctx context.Context, b *backup.Backup, o VerifyOptions) (unchecked U
 		return unchecked, err
 	}
 
-	sealer := seal.New(o.SessionKeys)
+	sealer := fieldcrypt.New(o.SessionKeys)
 	for _, sample := range src.begin.Samples {
 		src.requireKey(sample.Sealed, "sessions")
 	}

@@ -21,8 +21,8 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
-	"github.com/holdfastdb/holdfast/rpc/security/seal"
-	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -74,7 +74,7 @@ func bucketAt(prefix string) string {
 }
 
 // start starts a cluster with an id of its own, and with a prefix in the bucket unless that is empty.
-func (w *world) start(prefix string, keys seal.AEAD) cluster {
+func (w *world) start(prefix string, keys fieldcrypt.AEAD) cluster {
 	c := startWith(w.t, keys, bucketAt(prefix), w.dial)
 	w.clusters++
 	topology := *c.Topology()
@@ -84,7 +84,7 @@ func (w *world) start(prefix string, keys seal.AEAD) cluster {
 }
 
 // copyOf restores a cluster into a new one.
-func (w *world) copyOf(original cluster, prefix string, keys seal.AEAD) cluster {
+func (w *world) copyOf(original cluster, prefix string, keys fieldcrypt.AEAD) cluster {
 	w.t.Helper()
 	c := w.start(prefix, keys)
 	b := original.backup(nil)
@@ -204,8 +204,8 @@ func (c cluster) sweep() {
 // healthIssues returns the kinds of the issues that the services report.
 func (c cluster) healthIssues() (kinds []string) {
 	for _, s := range c.Conn.Services() {
-		if s.Findings != nil {
-			for _, issue := range s.Findings() {
+		if s.HealthIssues != nil {
+			for _, issue := range s.HealthIssues() {
 				kinds = append(kinds, issue.Kind)
 			}
 		}

@@ -16,7 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
@@ -63,9 +63,9 @@ func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 	})
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
-	l.stopWatch = duty.WhenUsed(env.Node, project.Settings.Name, func() {
+	l.stopWatch = leaderjob.WhenUsed(env.Node, project.Settings.Name, func() {
 		l.work.Go(func() {
-			duty.WhileLeading(ctx, l.node, duty.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
+			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
 		})
 	})
 	return l
@@ -85,8 +85,8 @@ func (l *Leader) Close() {
 type term struct {
 	*Leader
 	replica serve.Replica
-	queue   *duty.Queue // of the ids of partitions
-	paces   sync.Map    // of *pace, by partition
+	queue   *leaderjob.Queue // of the ids of partitions
+	paces   sync.Map         // of *pace, by partition
 }
 
 // pace keeps the rewrites for deletions from taking much of the node's time.
@@ -103,9 +103,9 @@ const findAll = ""
 
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
-	t.queue = duty.NewQueue(ctx, func(brief context.Context, id string) (time.Duration, error) {
+	t.queue = leaderjob.NewQueue(ctx, func(brief context.Context, id string) (time.Duration, error) {
 		if id == findAll {
-			return duty.Done, t.scan(brief)
+			return leaderjob.Done, t.scan(brief)
 		}
 		return t.visit(ctx, id), nil // a rewrite takes longer than a request
 	})
@@ -146,9 +146,9 @@ func (t *term) visit(ctx context.Context, id string) time.Duration {
 	p := stored.(*pace)
 	wait, err := t.tend(ctx, []byte(id), p)
 	switch code := serve.CodeOf(err); {
-	case ctx.Err() != nil, code == fsm.Moved, code == fsm.NotFound && wait == duty.Done:
+	case ctx.Err() != nil, code == fsm.Moved, code == fsm.NotFound && wait == leaderjob.Done:
 		t.paces.Delete(id)
-		return duty.Done
+		return leaderjob.Done
 	case err == nil:
 		p.retry = 0
 		return wait
@@ -160,13 +160,13 @@ func (t *term) visit(ctx context.Context, id string) time.Duration {
 	return p.retry
 }
 
-// tend returns duty.Done with the error if the partition cannot be read.
+// tend returns leaderjob.Done with the error if the partition cannot be read.
 func (t *term) tend(ctx context.Context, id []byte, p *pace) (time.Duration, error) {
 	brief, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 	status, err := calls.Ask[state.Listed](brief, t.replica, store.Call(machine.OpPartition, &state.Ref{Partition: id}))
 	if err != nil {
-		return duty.Done, err
+		return leaderjob.Done, err
 	}
 	row := status.Partition
 	untilSeal, untilMerge := t.untilSeal(row), t.until(row.MergedAt, mergeEvery)

@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/pages/pagestate"
 	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
 	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
@@ -108,7 +108,7 @@ func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files [
 		}
 		rest()
 		for e := range table.All() {
-			if place, isCopy := places[copyKey(e)]; isCopy && place != erased && !plant.On(plant.KeepCopies) {
+			if place, isCopy := places[copyKey(e)]; isCopy && place != erased && !inject.On(inject.KeepCopies) {
 				kept[place] = nil
 			}
 		}

@@ -18,7 +18,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
@@ -52,9 +52,9 @@ func Start(env serve.Env, bytes *blobs.Store, spaces *space.Set, signer *secret.
 	}, []string{"outcome"})
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
-	l.stopWatch = duty.WhenUsed(env.Node, secret.Settings.Name, func() {
+	l.stopWatch = leaderjob.WhenUsed(env.Node, secret.Settings.Name, func() {
 		l.work.Go(func() {
-			duty.WhileLeading(ctx, l.node, duty.Options{Interval: leadershipCheck}, l.lead, bytes.EmptyTrash, bytes.PurgeWhenLow)
+			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheck}, l.lead, bytes.EmptyTrash, bytes.PurgeWhenLow)
 		})
 	})
 	return l
@@ -76,7 +76,7 @@ type term struct {
 	*Leader
 	replica serve.Replica
 	// Both queues have the ids of files. Those that wait for a webhook have their own, so that they delay no steps.
-	files, hooked *duty.Queue
+	files, hooked *leaderjob.Queue
 	// knowsSpaces is true once this node has all changes of the catalog from before the term.
 	knowsSpaces atomic.Bool
 }
@@ -86,13 +86,15 @@ const findAll = ""
 
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
-	t.files = duty.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
+	t.files = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
 		if id == findAll {
-			return duty.Done, t.scan(ctx)
+			return leaderjob.Done, t.scan(ctx)
 		}
-		return duty.Done, t.visit(ctx, id, false)
+		return leaderjob.Done, t.visit(ctx, id, false)
 	})
-	t.hooked = duty.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) { return duty.Done, t.visit(ctx, id, true) })
+	t.hooked = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
+		return leaderjob.Done, t.visit(ctx, id, true)
+	})
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 { // some were missed
 			t.files.Add(findAll)

@@ -110,7 +110,7 @@ func (s *Set) WebhookKey(name string) ([]byte, error) {
 	if len(stored.Value.GetSealedSecret()) == 0 {
 		return nil, nil
 	}
-	text, err := s.env.Seal.Open(stored.Value.SealedSecret, secretPlace(name))
+	text, err := s.env.Cipher.Decrypt(stored.Value.SealedSecret, secretPlace(name))
 	if err != nil {
 		return nil, err
 	}
@@ -218,7 +218,7 @@ func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (
 	}
 	stored.SealedSecret, stored.Author = old.GetSealedSecret(), serve.Author(ctx, s.env.Node)
 	if given != "" {
-		stored.SealedSecret, err = s.env.Seal.Seal([]byte(given), secretPlace(space.Space))
+		stored.SealedSecret, err = s.env.Cipher.Encrypt([]byte(given), secretPlace(space.Space))
 	}
 	return err
 }

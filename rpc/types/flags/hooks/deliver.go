@@ -123,7 +123,7 @@ func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook, d
 // deliver sends a batch of a backlog, and advances b.delivered past each revision that has arrived completely.
 // It skips the revisions from before dropBefore.
 func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog, dropBefore fsm.Time) error {
-	key, err := s.env.Seal.Open(w.SealedSecret, secretPlace(w))
+	key, err := s.env.Cipher.Decrypt(w.SealedSecret, secretPlace(w))
 	if err != nil {
 		return fmt.Errorf("read the secret: %w", err)
 	}

@@ -14,7 +14,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
@@ -53,7 +53,9 @@ func Open(env serve.Env, flags *store.Store) (*Service, error) {
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	s := &Service{env: env, flags: flags, settings: settings, client: webhook.NewClient(env.Dial), stop: stop}
-	s.running.Go(func() { duty.WhileLeading(ctx, env.Node, duty.Options{Catalog: true, Interval: poll}, s.supervise) })
+	s.running.Go(func() {
+		leaderjob.WhileLeading(ctx, env.Node, leaderjob.Options{Catalog: true, Interval: poll}, s.supervise)
+	})
 	return s, nil
 }
 
@@ -74,7 +76,7 @@ func (s *Service) Ops() []serve.Op {
 	}
 }
 
-// secretPlace is the place of a webhook's secret for package seal. It must not change.
+// secretPlace is the place of a webhook's secret for package fieldcrypt. It must not change.
 func secretPlace(w *pb.StoredWebhook) []byte {
 	return []byte("flag webhook " + w.Project + "/" + w.Webhook.Name)
 }
@@ -135,7 +137,7 @@ func (s *Service) put(ctx context.Context, q *pb.PutWebhookRequest) (*pb.PutWebh
 		if err != nil {
 			return serve.Invalidf("%v", err)
 		}
-		w.SealedSecret, err = s.env.Seal.Seal(key, secretPlace(w))
+		w.SealedSecret, err = s.env.Cipher.Encrypt(key, secretPlace(w))
 		return err
 	})
 }

@@ -10,7 +10,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -143,7 +143,7 @@ func (w *watcher) missed(r *replica) (items []*pb.Item, ok bool, err error) {
 	if err != nil || len(names) == maxResumed {
 		return nil, false, err
 	}
-	if plant.On(plant.ResumeShort) && len(names) > 0 {
+	if inject.On(inject.ResumeShort) && len(names) > 0 {
 		names = names[1:]
 	}
 	return delta(r.set, w.revision, names), true, nil

@@ -19,7 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
@@ -64,9 +64,9 @@ func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 	})
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
-	l.stopWatch = duty.WhenUsed(env.Node, database.Settings.Name, func() {
+	l.stopWatch = leaderjob.WhenUsed(env.Node, database.Settings.Name, func() {
 		l.work.Go(func() {
-			duty.WhileLeading(ctx, l.node, duty.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
+			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
 		})
 	})
 	return l
@@ -86,8 +86,8 @@ func (l *Leader) Close() {
 type term struct {
 	*Leader
 	replica serve.Replica
-	queue   *duty.Queue // of partitions
-	retries sync.Map    // by partition: the pause after its last failure
+	queue   *leaderjob.Queue // of partitions
+	retries sync.Map         // by partition: the pause after its last failure
 }
 
 // findAll is the key in term.queue that is no partition.
@@ -95,9 +95,9 @@ const findAll = ""
 
 func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 	t := &term{Leader: l, replica: r}
-	t.queue = duty.NewQueue(ctx, func(brief context.Context, partition string) (time.Duration, error) {
+	t.queue = leaderjob.NewQueue(ctx, func(brief context.Context, partition string) (time.Duration, error) {
 		if partition == findAll {
-			return duty.Done, t.scan(brief)
+			return leaderjob.Done, t.scan(brief)
 		}
 		return t.visit(ctx, partition), nil // a roll-up takes longer than a request
 	})
@@ -138,7 +138,7 @@ func (t *term) visit(ctx context.Context, partition string) time.Duration {
 	retry, _ := stored.(time.Duration)
 	switch {
 	case ctx.Err() != nil, serve.CodeOf(err) == fsm.Moved:
-		return duty.Done
+		return leaderjob.Done
 	case err == nil:
 		return wait
 	case errors.Is(err, errOvertaken):
@@ -157,7 +157,7 @@ func (t *term) tend(ctx context.Context, partition []byte) (time.Duration, error
 	defer cancel()
 	listed, err := calls.Ask[state.Listed](brief, t.replica, store.Call(machine.OpMetric, &state.Ref{Partition: partition}))
 	if err != nil || listed.Metric == nil {
-		return duty.Done, err
+		return leaderjob.Done, err
 	}
 	m := listed.Metric
 	untilTidy := t.until(m.TidiedAt, tidyEvery)

@@ -40,7 +40,7 @@ func (a *API) find(c *call, s search, add func(labels.Labels) int) error {
 	if c.Err != nil {
 		return c.Err
 	}
-	return a.Engine.InTurn(c.Context(), c.database, 0, func(ctx context.Context, source *query.Source) error {
+	return a.Engine.WithSlot(c.Context(), c.database, 0, func(ctx context.Context, source *query.Source) error {
 		selectors, err := query.Parser().ParseMetricSelectors(s.selectors)
 		if err != nil {
 			return serve.Invalidf("match[]: %.500v", err)

@@ -12,7 +12,7 @@ import (
 
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/serve/turns"
+	"github.com/holdfastdb/holdfast/rpc/serve/querylimit"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/store"
 )
@@ -48,8 +48,8 @@ func executionf(format string, args ...any) error {
 
 // Engine is safe for concurrent use.
 type Engine struct {
-	// Turns limits its queries.
-	Turns *turns.Turns
+	// Limiter limits its queries.
+	Limiter *querylimit.Limiter
 
 	engine    *promql.Engine
 	databases *database.Set
@@ -63,7 +63,7 @@ func New(env serve.Env, databases *database.Set, s *store.Store, work string, at
 	const maxWaiting, leastMemory = 512, 256 << 20
 	memory := max(store.MemoryOf(env), leastMemory) / 4
 	return &Engine{
-		Turns:     turns.New(turns.Config{Work: work, Slots: atOnce, MaxPending: maxWaiting, Draining: env.Draining}),
+		Limiter:   querylimit.New(querylimit.Config{Work: work, Slots: atOnce, MaxPending: maxWaiting, Draining: env.Draining}),
 		engine:    newEngine(memory / bytesPerSample),
 		databases: databases,
 		store:     s,
@@ -98,10 +98,10 @@ type Result struct {
 	Warnings, Infos []string
 }
 
-// InTurn waits until the node may run another query, and calls f with the series of a database. timeout may be 0. After an error, f
-// may still be running; see turns.Turns.Run.
-func (e *Engine) InTurn(ctx context.Context, d database.Database, timeout time.Duration, f func(context.Context, *Source) error) error {
-	return e.Turns.Run(ctx, min(cmp.Or(timeout, MaxTime), MaxTime), ErrTimeout, func(ctx context.Context) error {
+// WithSlot waits until the node may run another query, and calls f with the series of a database. timeout may be 0. After an error, f
+// may still be running; see querylimit.Limiter.Run.
+func (e *Engine) WithSlot(ctx context.Context, d database.Database, timeout time.Duration, f func(context.Context, *Source) error) error {
+	return e.Limiter.Run(ctx, min(cmp.Or(timeout, MaxTime), MaxTime), ErrTimeout, func(ctx context.Context) error {
 		return f(ctx, e.Source(ctx, d))
 	})
 }
@@ -113,7 +113,7 @@ func (e *Engine) Run(ctx context.Context, q Request) (Result, error) {
 	}
 
 	var r Result
-	err := e.InTurn(ctx, q.Database, q.Timeout, func(ctx context.Context, source *Source) error {
+	err := e.WithSlot(ctx, q.Database, q.Timeout, func(ctx context.Context, source *Source) error {
 		source.resolution, source.onlyRaw = q.Resolution.Milliseconds(), q.OnlyRaw
 		source.lookback = cmp.Or(q.Lookback.Milliseconds(), machine.Lookback)
 		query, err := e.prepare(ctx, source, q)

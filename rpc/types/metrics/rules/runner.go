@@ -14,7 +14,7 @@ import (
 
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
@@ -70,8 +70,8 @@ func Start(env serve.Env, parts Parts) *Runner {
 	})
 	ctx, stop := context.WithCancel(context.Background())
 	r.stop = stop
-	r.stopWatch = duty.WhenUsed(env.Node, FileSettings.Name, func() {
-		r.work.Go(func() { duty.WhileLeading(ctx, r.node, duty.Options{Interval: time.Second}, r.lead) })
+	r.stopWatch = leaderjob.WhenUsed(env.Node, FileSettings.Name, func() {
+		r.work.Go(func() { leaderjob.WhileLeading(ctx, r.node, leaderjob.Options{Interval: time.Second}, r.lead) })
 	})
 	return r
 }
@@ -81,8 +81,8 @@ func (r *Runner) Metrics() []prometheus.Collector {
 	return []prometheus.Collector{r.evaluations, r.messages, r.skipped}
 }
 
-// Findings implements serve.Service.Findings.
-func (r *Runner) Findings() []serve.Finding { return r.engine.Turns.Findings() }
+// HealthIssues implements serve.Service.HealthIssues.
+func (r *Runner) HealthIssues() []serve.HealthIssue { return r.engine.Limiter.HealthIssues() }
 
 // Close ends all work.
 func (r *Runner) Close() {

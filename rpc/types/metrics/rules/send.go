@@ -15,7 +15,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	"github.com/holdfastdb/holdfast/fsm/pages"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -78,14 +78,14 @@ func (t *term) send(ctx context.Context, key string) time.Duration {
 	run := t.groups[key[:pages.IDSize]]
 	if !exists || receiver.Value.Paused || run == nil || run.state == nil || run.group.isPaused() || receiver.Value.Database != run.database.Name {
 		t.mu.Unlock()
-		return duty.Done
+		return leaderjob.Done
 	}
 	o, tick := run.outlet(receiver.Name), run.state.Tick
 	alerts, wait := o.due(receiver.Value.Kind, run.state)
 	t.mu.Unlock()
 	switch {
 	case len(alerts) == 0:
-		return duty.Done
+		return leaderjob.Done
 	case wait == 0:
 		t.deliver(ctx, receiver.Value, withLabels(alerts, receiver.Value.Labels), o, tick)
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/pages"
 	machine "github.com/holdfastdb/holdfast/fsm/types/metrics"
 	state "github.com/holdfastdb/holdfast/fsm/types/metrics/metricstate"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics/database"
@@ -49,7 +49,7 @@ type term struct {
 // lane has the workers for the groups of one tenant, which therefore cannot keep others waiting.
 type lane struct {
 	// The keys of ticks are partitions. The keys of sends also have the name of a receiver.
-	ticks, sends *duty.Queue
+	ticks, sends *leaderjob.Queue
 	// expanding is full while a rule expands its templates.
 	expanding chan struct{}
 }
@@ -71,7 +71,9 @@ type running struct {
 
 func (r *Runner) lead(ctx context.Context, shard uint32, replica serve.Replica) {
 	t := &term{Runner: r, ctx: ctx, shard: shard, replica: replica, began: time.Now(), groups: make(map[string]*running), lanes: make(map[string]*lane)}
-	finds := duty.NewQueue(ctx, func(brief context.Context, _ string) (time.Duration, error) { return duty.Done, t.findGroups(brief) })
+	finds := leaderjob.NewQueue(ctx, func(brief context.Context, _ string) (time.Duration, error) {
+		return leaderjob.Done, t.findGroups(brief)
+	})
 	stop := r.node.WatchCatalog(func() { finds.Add("") }) // also after a split
 	defer stop()
 	finds.Add("")
@@ -87,8 +89,8 @@ func (t *term) laneOf(g *Group) *lane {
 	if t.lanes[g.share()] == nil {
 		// Their work may take longer than a request.
 		t.lanes[g.share()] = &lane{
-			ticks:     duty.NewQueue(t.ctx, func(_ context.Context, partition string) (time.Duration, error) { return t.visit(t.ctx, partition) }),
-			sends:     duty.NewQueue(t.ctx, func(_ context.Context, key string) (time.Duration, error) { return t.send(t.ctx, key), nil }),
+			ticks:     leaderjob.NewQueue(t.ctx, func(_ context.Context, partition string) (time.Duration, error) { return t.visit(t.ctx, partition) }),
+			sends:     leaderjob.NewQueue(t.ctx, func(_ context.Context, key string) (time.Duration, error) { return t.send(t.ctx, key), nil }),
 			expanding: make(chan struct{}, 1),
 		}
 	}
@@ -154,7 +156,7 @@ func (t *term) visit(ctx context.Context, partition string) (_ time.Duration, er
 	seen := *cmp.Or(run, new(running))
 	t.mu.Unlock()
 	if run == nil || seen.group.isPaused() {
-		return duty.Done, nil
+		return leaderjob.Done, nil
 	}
 	if seen.state == nil {
 		if seen.state, err = t.read(ctx, []byte(partition)); err != nil {
@@ -164,7 +166,7 @@ func (t *term) visit(ctx context.Context, partition string) (_ time.Duration, er
 	}
 	if seen.isGone && len(seen.state.Alerts)+len(seen.written) == 0 {
 		t.forget(partition)
-		return duty.Done, nil
+		return leaderjob.Done, nil
 	}
 	now := int64(t.replica.Now())
 	tick, skipped := nextTick(partition, seen.group, seen.state.Tick, now)

@@ -10,7 +10,7 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/value"
 
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // ErrDamaged means that stored bytes cannot be decoded.
@@ -57,7 +57,7 @@ func (s Sample) IsStale() bool { return s.H == nil && value.IsStaleNaN(s.F) }
 // Merge sorts samples by time, in place. Of several with the same time, it keeps the first.
 func Merge(samples []Sample) []Sample {
 	byTime := func(a, b Sample) int { return cmp.Compare(a.T, b.T) }
-	if plant.On(plant.LaterWriteWins) {
+	if inject.On(inject.LaterWriteWins) {
 		slices.Reverse(samples)
 	}
 	if !slices.IsSortedFunc(samples, byTime) {

@@ -95,7 +95,7 @@ func (t *apns) Send(ctx context.Context, m *Message) Result {
 	return t.post(ctx, m, t.url+"/3/device/"+url.PathEscape(m.Address), header, apnsPayload(m), judgeAPNs)
 }
 
-func judgeAPNs(a webhook.Answer, r *Result) {
+func judgeAPNs(a webhook.Response, r *Result) {
 	var answer struct {
 		Reason    string
 		Timestamp int64

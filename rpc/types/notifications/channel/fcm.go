@@ -144,7 +144,7 @@ func (t *fcm) send(ctx context.Context, m *Message, refused string) (_ Result, t
 	return t.post(ctx, m, t.url, header, body, judgeFCM), token
 }
 
-func judgeFCM(a webhook.Answer, r *Result) {
+func judgeFCM(a webhook.Response, r *Result) {
 	var answer struct {
 		Error struct {
 			Message string

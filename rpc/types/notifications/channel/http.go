@@ -20,7 +20,7 @@ type poster struct{ client *webhook.Client }
 func (p poster) Close() { p.client.Close() }
 
 // post sends a request. judge gets each answer that is not a success, with a Result that lacks only the Outcome.
-func (p poster) post(ctx context.Context, m *Message, target string, header http.Header, body []byte, judge func(webhook.Answer, *Result)) Result {
+func (p poster) post(ctx context.Context, m *Message, target string, header http.Header, body []byte, judge func(webhook.Response, *Result)) Result {
 	if !time.Now().Before(m.Expires) {
 		return expired()
 	}

@@ -89,7 +89,7 @@ func (t *twilio) Send(ctx context.Context, m *Message) Result {
 	return t.post(ctx, m, t.url+resource, header, []byte(form.Encode()), judgeTwilio)
 }
 
-func judgeTwilio(a webhook.Answer, r *Result) {
+func judgeTwilio(a webhook.Response, r *Result) {
 	var answer struct {
 		Code    int
 		Message string

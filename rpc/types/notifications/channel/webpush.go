@@ -151,7 +151,7 @@ func (t *webPush) Send(ctx context.Context, m *Message) Result {
 		"Ttl": {strconv.FormatInt(secondsLeft(m), 10)}, "Topic": {base64.RawURLEncoding.EncodeToString(m.ID[:])},
 		"Urgency": {[...]string{"very-low", "low", "normal", "high", "high"}[m.Priority-1]},
 	}
-	r := t.post(ctx, m, m.Address, header, body, func(a webhook.Answer, r *Result) {
+	r := t.post(ctx, m, m.Address, header, body, func(a webhook.Response, r *Result) {
 		switch r.Outcome = byStatus(a.Status); {
 		case a.Status == http.StatusNotFound, a.Status == http.StatusGone:
 			r.Outcome = Gone

@@ -94,7 +94,7 @@ func keepsSecret(old, next *pb.Provider) bool {
 }
 
 func (s *Set) store(ctx context.Context, p *pb.Provider) error {
-	sealed, err := s.env.Seal.Seal([]byte(p.Secret), secretPlace(p.Name))
+	sealed, err := s.env.Cipher.Encrypt([]byte(p.Secret), secretPlace(p.Name))
 	if err != nil {
 		return err
 	}
@@ -139,11 +139,11 @@ func (s *Set) Effects(by func(principal string) bool) (effects []serve.Effect) {
 	return effects
 }
 
-// Findings implements serve.Service.Findings.
-func (s *Set) Findings() (list []serve.Finding) {
+// HealthIssues implements serve.Service.HealthIssues.
+func (s *Set) HealthIssues() (list []serve.HealthIssue) {
 	add := func(p *Provider, problem string) {
 		advice := fmt.Sprintf("on %s, the provider of notifications %q %s", serve.ThisNode, p.Config.Name, problem)
-		list = append(list, serve.Finding{Kind: "notification_provider_unusable", Advice: advice})
+		list = append(list, serve.HealthIssue{Kind: "notification_provider_unusable", Advice: advice})
 	}
 	for _, p := range s.All() {
 		switch cause := p.causeOfPause(); {

@@ -82,7 +82,7 @@ func (s *Set) start(setting serve.Setting[*pb.StoredProvider]) *Provider {
 	config := proto.CloneOf(setting.Value.Provider)
 	config.Name = setting.Name
 	var transport channel.Transport
-	secret, err := s.env.Seal.Open(setting.Value.SealedSecret, secretPlace(setting.Name))
+	secret, err := s.env.Cipher.Decrypt(setting.Value.SealedSecret, secretPlace(setting.Name))
 	if err == nil {
 		config.Secret = string(secret)
 		transport, err = channel.Open(config, s.env.Dial)

@@ -12,7 +12,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -128,7 +128,7 @@ func isBulk(w *state.Work) bool {
 
 func delayUntil(wakeAt, now int64) time.Duration {
 	if wakeAt == never {
-		return duty.Done
+		return leaderjob.Done
 	}
 	return time.Duration(min(max(wakeAt-now, 0), maxSleep.Milliseconds())) * time.Millisecond
 }

@@ -18,7 +18,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/provider"
@@ -61,8 +61,10 @@ func Start(c Config) *Sender {
 	s := &Sender{Config: c, metrics: newMetrics(), running: make(map[uint64]bool)}
 	s.sending, s.stopSending = context.WithCancel(context.Background())
 	s.leading, s.stopLeading = context.WithCancel(s.sending)
-	s.stopWatch = duty.WhenUsed(c.Node, tickets.Settings.Name, func() {
-		s.work.Go(func() { duty.WhileLeading(s.leading, s.Node, duty.Options{Interval: leadershipCheck}, s.lead) })
+	s.stopWatch = leaderjob.WhenUsed(c.Node, tickets.Settings.Name, func() {
+		s.work.Go(func() {
+			leaderjob.WhileLeading(s.leading, s.Node, leaderjob.Options{Interval: leadershipCheck}, s.lead)
+		})
 	})
 	return s
 }
@@ -115,7 +117,7 @@ func (s *Sender) newAttempt() (attempt uint64, end func()) {
 type term struct {
 	*Sender
 	replica serve.Replica
-	queue   *duty.Queue // of lanes
+	queue   *leaderjob.Queue // of lanes
 	// knowsProviders is true once this node has all changes of the catalog from before the term.
 	knowsProviders atomic.Bool
 	// dropBefore is the result of serve.AwaitDeliveries.
@@ -139,7 +141,7 @@ func (s *Sender) runTerm(ctx context.Context, r serve.Replica) {
 	ctx, missed := context.WithCancel(ctx)
 	defer missed()
 	t := &term{Sender: s, replica: r, lanes: make(map[string]*lane)}
-	t.queue = duty.NewQueue(ctx, t.workOn)
+	t.queue = leaderjob.NewQueue(ctx, t.workOn)
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 {
 			missed()
@@ -172,9 +174,9 @@ func (t *term) workOn(ctx context.Context, key string) (time.Duration, error) {
 		for _, lane := range found.GetLanes() {
 			t.wake(lane, 0)
 		}
-		return duty.Done, err
+		return leaderjob.Done, err
 	case readCatalog:
-		return duty.Done, t.catchUpWithCatalog(ctx)
+		return leaderjob.Done, t.catchUpWithCatalog(ctx)
 	}
 	return t.serveLane(ctx, key)
 }

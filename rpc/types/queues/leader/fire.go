@@ -7,7 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/cron"
 )
@@ -24,10 +24,10 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	ref, s := schedules.RefOf(key), &state.Schedule{}
 	err := t.Do(ctx, uint16(ref.Slot), schedules.OpGet, ref, s)
 	if serve.CodeOf(err) == fsm.NotFound {
-		return duty.Done, nil
+		return leaderjob.Done, nil
 	}
 	if err != nil || s.Next == 0 {
-		return duty.Done, err
+		return leaderjob.Done, err
 	}
 	now := int64(t.replica.Now())
 	if now < s.Next {
@@ -50,7 +50,7 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	if !serve.AllHaveLevel(t.Node, fsm.RulesLevel) {
 		move.Missed, move.LastMissed = 0, 0
 	}
-	return duty.Done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event adds the key again
+	return leaderjob.Done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event adds the key again
 }
 
 // sleepFor returns how long to sleep for a time that is ms away. Timers do not follow corrections of the clock, so a long

@@ -19,7 +19,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -42,10 +42,10 @@ type term struct {
 	ctx       context.Context
 	shard     uint32
 	replica   serve.Replica
-	schedules *duty.Queue
+	schedules *leaderjob.Queue
 
 	mu       sync.Mutex
-	channels map[uint32]*duty.Queue // by target shard, so that a shard without a leader delays no other
+	channels map[uint32]*leaderjob.Queue // by target shard, so that a shard without a leader delays no other
 }
 
 // Run works for a shard until ctx ends.
@@ -60,9 +60,9 @@ func (c Config) Run(ctx context.Context, shard uint32, r serve.Replica) {
 func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 	ctx, missed := context.WithCancel(ctx)
 	defer missed()
-	t := &term{Config: c, ctx: ctx, shard: shard, replica: r, channels: make(map[uint32]*duty.Queue)}
-	t.schedules = duty.NewQueue(ctx, t.fire)
-	scans := duty.NewQueue(ctx, t.scan)
+	t := &term{Config: c, ctx: ctx, shard: shard, replica: r, channels: make(map[uint32]*leaderjob.Queue)}
+	t.schedules = leaderjob.NewQueue(ctx, t.fire)
+	scans := leaderjob.NewQueue(ctx, t.scan)
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 {
 			missed()
@@ -93,7 +93,7 @@ func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 
 // scan finds the work for which this node has seen no event.
 func (t *term) scan(ctx context.Context, _ string) (time.Duration, error) {
-	return duty.Done, errors.Join(
+	return leaderjob.Done, errors.Join(
 		t.eachKey(ctx, outbox.OpPending, t.addChannel),
 		t.eachKey(ctx, schedules.OpKeys, t.schedules.Add))
 }
@@ -136,9 +136,9 @@ func (t *term) addChannel(key string) {
 }
 
 // newDeliveries returns the work queue for the channels to one shard.
-func (t *term) newDeliveries() *duty.Queue {
+func (t *term) newDeliveries() *leaderjob.Queue {
 	inFlight := semaphore.NewWeighted(maxInFlight)
-	return duty.NewQueue(t.ctx, func(ctx context.Context, key string) (time.Duration, error) { return t.deliver(ctx, key, inFlight) })
+	return leaderjob.NewQueue(t.ctx, func(ctx context.Context, key string) (time.Duration, error) { return t.deliver(ctx, key, inFlight) })
 }
 
 // deliver moves the oldest messages of a channel to their target.
@@ -146,20 +146,20 @@ func (t *term) deliver(ctx context.Context, key string, inFlight *semaphore.Weig
 	c := outbox.ChannelOf(key)
 	delivery, received, left := &state.Delivery{}, &state.Cursor{}, &state.Channel{}
 	if err := t.Do(ctx, uint16(c.Source), outbox.OpRead, c, delivery); err != nil || len(delivery.Messages) == 0 {
-		return duty.Done, err
+		return leaderjob.Done, err
 	}
 	size := int64(delivery.SizeVT())
 	if err := inFlight.Acquire(ctx, size); err != nil {
-		return duty.Done, err
+		return leaderjob.Done, err
 	}
 	err := t.Do(ctx, uint16(c.Target), outbox.OpDeliver, delivery, received)
 	inFlight.Release(size)
 	if err != nil {
 		t.Log.Debug("cannot deliver queue messages; will retry", "shard", t.shard, "target_slot", c.Target, "error", err)
-		return duty.Done, err
+		return leaderjob.Done, err
 	}
 	if err := t.Do(ctx, uint16(c.Source), outbox.OpAcknowledge, received, left); err != nil || left.Acknowledged == left.Sent {
-		return duty.Done, err
+		return leaderjob.Done, err
 	}
 	return 0, nil
 }

@@ -43,7 +43,7 @@ func (*Flags) Check() error { return nil }
 
 // Listeners implements serve.Options.
 func (o *Flags) Listeners() []serve.Listener {
-	port := &serve.SignedPort{Area: queues.Type.Area, Signature: signatureOf, Answer: answer, Refuse: refuse}
+	port := &serve.SignedPort{Area: queues.Type.Area, Signature: signatureOf, Respond: answer, Reject: refuse}
 	return []serve.Listener{{Name: "sqs", Addr: o.Addr, Signed: port}}
 }
 

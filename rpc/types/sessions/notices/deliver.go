@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/sleep"
-	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -47,7 +47,7 @@ func (s *service) supervise(ctx context.Context) {
 	if sleep.For(ctx, checkEvery) != nil { // the request that stored the first receiver subscribes the shards itself
 		return
 	}
-	duty.WhileLeading(ctx, s.Node, duty.Options{Interval: checkEvery}, func(ctx context.Context, shard uint32, replica serve.Replica) {
+	leaderjob.WhileLeading(ctx, s.Node, leaderjob.Options{Interval: checkEvery}, func(ctx context.Context, shard uint32, replica serve.Replica) {
 		for ctx.Err() == nil {
 			s.leadUntilChanged(ctx, shard, replica)
 		}
@@ -122,7 +122,7 @@ type sender func(ctx context.Context, id string, at time.Time, e Ended) error
 
 func (s *service) webhookSender(r *pb.StoredReceiver) sender {
 	return func(ctx context.Context, id string, at time.Time, e Ended) error {
-		key, err := s.Seal.Open(r.SealedSecret, secretPlace(r.Receiver.Name))
+		key, err := s.Cipher.Decrypt(r.SealedSecret, secretPlace(r.Receiver.Name))
 		if err != nil {
 			return fmt.Errorf("read the secret: %w", err)
 		}

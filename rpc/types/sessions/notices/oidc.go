@@ -30,7 +30,7 @@ const (
 	logoutEvent = "http://schemas.openid.net/event/backchannel-logout"
 	tokenLife   = 2 * time.Minute
 
-	keyPlace = "logout key" // for package seal; must not change
+	keyPlace = "logout key" // for package fieldcrypt; must not change
 	maxPEM   = 8 << 10
 )
 
@@ -57,7 +57,7 @@ func (s *service) tokenSender(r *pb.Receiver, sealedKey []byte) sender {
 }
 
 func (s *service) signer(sealedKey []byte) (jose.Signer, error) {
-	text, err := s.Seal.Open(sealedKey, []byte(keyPlace))
+	text, err := s.Cipher.Decrypt(sealedKey, []byte(keyPlace))
 	if err != nil {
 		return nil, err
 	}
@@ -118,7 +118,7 @@ func (s *service) setKey(all *pb.NoticeSettings, key *jose.JSONWebKey) error {
 		}
 	}
 	all.PublicKeys = published
-	all.SealedKey, err = s.Seal.Seal(private, []byte(keyPlace))
+	all.SealedKey, err = s.Cipher.Encrypt(private, []byte(keyPlace))
 	return err
 }
 

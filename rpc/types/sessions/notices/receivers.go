@@ -29,7 +29,7 @@ const (
 
 var receiverName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
 
-// secretPlace is the place of a receiver's secret for package seal. It must not change.
+// secretPlace is the place of a receiver's secret for package fieldcrypt. It must not change.
 func secretPlace(name string) []byte { return []byte("logout receiver " + name) }
 
 // PutReceiver implements the service.
@@ -106,7 +106,7 @@ func (s *service) setSecret(r *pb.StoredReceiver, given string) (generated strin
 	if err != nil {
 		return "", serve.Invalidf("%v", err)
 	}
-	r.SealedSecret, err = s.Seal.Seal(key, secretPlace(r.Receiver.Name))
+	r.SealedSecret, err = s.Cipher.Encrypt(key, secretPlace(r.Receiver.Name))
 	return generated, err
 }
 

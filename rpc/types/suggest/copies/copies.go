@@ -14,7 +14,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/bytesize"
-	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/inject"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/suggest/index"
 )
@@ -51,7 +51,7 @@ func New(env serve.Env, indexes *index.Set, memory int64) *Set {
 	s.life, s.stop = context.WithCancel(context.Background())
 	s.loads = prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_suggest_loads_total", Help: "Indexes that this node has loaded as a whole."})
 	env.Node.HandleGather(topic, func(name []byte) ([]byte, error) {
-		if e := s.find(string(name)); e != nil && !plant.On(plant.DeafCopy) {
+		if e := s.find(string(name)); e != nil && !inject.On(inject.DeafCopy) {
 			e.invalidate()
 		}
 		return []byte{1}, nil
@@ -180,13 +180,13 @@ func (s *Set) victimFor(newcomer *entry) *entry {
 	return victim
 }
 
-// Findings implements serve.Service.Findings.
-func (s *Set) Findings() []serve.Finding {
+// HealthIssues implements serve.Service.HealthIssues.
+func (s *Set) HealthIssues() []serve.HealthIssue {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	for _, e := range s.byName {
 		if errors.As(e.latest.Load().failure, new(tooLarge)) && e.idleFor(time.Now()) < idleAfter {
-			return []serve.Finding{{Kind: "suggest_memory_full", Advice: serve.ThisNode + " cannot hold all indexes of autocomplete: raise --suggest-memory"}}
+			return []serve.HealthIssue{{Kind: "suggest_memory_full", Advice: serve.ThisNode + " cannot hold all indexes of autocomplete: raise --suggest-memory"}}
 		}
 	}
 	return nil

@@ -11,7 +11,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 )
 
 func TestCreateListPruneAndVerify(t *testing.T) {

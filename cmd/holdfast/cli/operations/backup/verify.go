@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/operations/restore/load"
-	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 

@@ -1,0 +1,72 @@
+// Package inject contains deliberate bugs, which show that the cluster tests can find them. Each bug is one line in the
+// code that it breaks. Without the build tag "planted", On is always false and the compiler removes that line.
+package inject
+
+// Bug is a deliberate bug.
+type Bug uint8
+
+// The bugs. None means that no bug is active.
+const (
+	None            Bug = iota
+	SkipDedup           // a frame that was already executed is executed again
+	ApplyTwice          // the stored position is older than the state, so a restart applies entries again
+	ReadUnconfirmed     // a leader answers queries without confirming that it still leads
+	FollowerReads       // a follower answers queries
+	TruncateEarly       // the log is truncated before the changes of its entries are on disk
+	AckBeforeQuorum     // a follower acknowledges entries before it has them
+	LocalClock          // a state machine reads the local clock
+	LoseExpiry          // rows that expire are missing from the expiry index
+	FreeLease           // a lease is granted without deducting its tokens
+	RefundTwice         // the unused part of a reservation is refunded twice
+	SnapshotShort       // a snapshot lacks the last entry that it claims to include
+	VoteUnsynced        // a vote is sent before it is on disk
+	VoteApart           // the term and the candidate of a vote are written separately (hashicorp/raft #661)
+	LogUnsynced         // an entry is acknowledged before it is on disk
+	CountUnsynced       // a leader counts itself for the quorum before the entry is on its disk
+	OverSpend           // the holder of a lease does not count the tokens that it spends
+	SpendLate           // a lease is used after it has expired
+	AllowShort          // a limit without remaining quota allows requests
+	FailOpen            // some checks are answered without applying their limits
+	WrongClock          // a leader stamps entries with times that are seconds ahead
+	MissChange          // a node misses some changes of the catalog
+	ForgetPolicy        // a policy change is acknowledged but not made
+	RefuseDone          // some frames that were executed are refused as too late
+	KeepRevoked         // revoking a session is acknowledged but has no effect
+	ForgiveReuse        // a refresh token that was exchanged long ago is accepted again
+	NoTombstone         // a saved session that was deleted can be saved again
+	OneTooMany          // a user may have one session more than allowed
+	MissEnds            // watchers of sessions do not learn when they end
+	KeepHistory         // the history of an erased user is kept
+	LoginApart          // logging out a login ends only one of its sessions
+	DeviceMore          // a user may have one device more than allowed
+	SpareNone           // ending all sessions except one ends that one too
+	WrongReason         // an evicted session is recorded as revoked
+	MissBegins          // watchers of sessions miss some new sessions
+	ResumeShort         // a watch of flags that resumes skips one of the changes that it has missed
+	DropFollowUp        // follow-ups of tasks are acknowledged but not enqueued
+	CompleteTwice       // a repeated completion of a task is accepted like the first
+	ShareKey            // a unique key is never taken
+	SkipDelay           // a task is ready before its time
+	SkipParents         // a task does not wait for its dependencies
+	SkipGroup           // a task does not wait for its group
+	MissLane            // a lease overlooks the tasks that require labels, if there are others
+	StaleToken          // the token of an earlier lease of a task is accepted
+	NoWindows           // the child of a split does not inherit the windows of one-shot clients
+	AcceptMoved         // the parent of a split executes calls for the slots of its child
+	KeepMoved           // the parent of a split keeps the rows of its child
+	IgnoreCap           // a notification begins although its user's cap is reached
+	IgnoreOptOut        // a notification begins although its user has opted out
+	IgnoreMarker        // the notifications of a cancelled job with several users begin
+	IgnoreAck           // a notification escalates although it was acknowledged
+	ReplaceResult       // a later report of a file's step replaces the first result
+	LosePart            // a part of a file is acknowledged, but its blob is discarded
+	OrphanBlob          // the blobs of a deleted file stay
+	SealUnread          // sealing moves on by one more page than the leader has read
+	KeepCopies          // an event is not compared with the ones in files
+	KeepDevices         // a deletion leaves the anonymous events of its user
+	FoldUnread          // folding moves on by one more page than the leader has read
+	LaterWriteWins      // of two samples with the same time, the later one counts
+	SilentDeletion      // the deletion of a phrase enters no page
+	NoReceipts          // a repeated report of searches counts again
+	DeafCopy            // a node ignores the announcement of a ban or a deletion
+)

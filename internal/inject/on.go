@@ -1,0 +1,22 @@
+//go:build planted
+
+package inject
+
+import (
+	"sync/atomic"
+	"time"
+)
+
+// Possible reports whether this build contains the bugs.
+const Possible = true
+
+var planted atomic.Uint32
+
+// Set activates b and deactivates any other bug.
+func Set(b Bug) { planted.Store(uint32(b)) }
+
+// On reports whether b is active.
+func On(b Bug) bool { return planted.Load() == uint32(b) }
+
+// Now is the clock of LocalClock, in milliseconds.
+func Now() int64 { return time.Now().UnixMilli() }

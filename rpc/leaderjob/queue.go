@@ -1,0 +1,124 @@
+package leaderjob
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// Done is the delay of a key that needs no more work until it is added again.
+	Done time.Duration = -1
+	// After errors, the delay doubles from minRetry to maxRetry.
+	minRetry, maxRetry = 10 * time.Millisecond, time.Second
+	maxWorkers         = 128
+)
+
+// Queue calls a function for keys, never twice at a time for the same key. It has no goroutines while it is idle.
+type Queue struct {
+	ctx context.Context
+	// work returns the delay after which it must be called again.
+	work func(ctx context.Context, key string) (time.Duration, error)
+	wg   sync.WaitGroup
+
+	mu      sync.Mutex
+	items   map[string]*item
+	ready   []string
+	workers int
+}
+
+type item struct {
+	active bool // in ready, or being worked on
+	added  bool // since the work began
+	retry  time.Duration
+	timer  *time.Timer
+}
+
+// NewQueue returns a queue that works until ctx ends. Each call of work has serve.RequestTimeout, and is repeated after
+// an error. The caller must call Wait.
+func NewQueue(ctx context.Context, work func(context.Context, string) (time.Duration, error)) *Queue {
+	return &Queue{ctx: ctx, work: work, items: make(map[string]*item)}
+}
+
+// Add ensures that work on the key begins soon. It does not block.
+func (q *Queue) Add(key string) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	it := q.items[key]
+	if it == nil {
+		it = &item{}
+		q.items[key] = it
+	}
+	it.added = true
+	if it.active || q.ctx.Err() != nil {
+		return
+	}
+	it.stopTimer()
+	it.active = true
+	q.ready = append(q.ready, key)
+	if q.workers < maxWorkers {
+		q.workers++
+		q.wg.Go(q.drain)
+	}
+}
+
+func (it *item) stopTimer() {
+	if it.timer != nil {
+		it.timer.Stop()
+	}
+}
+
+func (q *Queue) drain() {
+	for key, ok := q.take(); ok; key, ok = q.take() {
+		ctx, cancel := context.WithTimeout(q.ctx, serve.RequestTimeout)
+		delay, err := q.work(ctx, key)
+		cancel()
+		q.finish(key, delay, err)
+	}
+}
+
+// take returns the next key. If there is none, the worker must end.
+func (q *Queue) take() (key string, ok bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.ready) == 0 || q.ctx.Err() != nil {
+		q.workers--
+		return "", false
+	}
+	key, q.ready = q.ready[0], q.ready[1:]
+	q.items[key].added = false
+	return key, true
+}
+
+func (q *Queue) finish(key string, delay time.Duration, err error) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	it := q.items[key]
+	if err == nil {
+		it.retry = 0
+	} else {
+		it.retry = min(max(2*it.retry, minRetry), maxRetry)
+		delay = it.retry
+	}
+	switch {
+	case it.added || delay == 0:
+		q.ready = append(q.ready, key)
+	case delay == Done || q.ctx.Err() != nil:
+		delete(q.items, key)
+	default:
+		it.active, it.timer = false, time.AfterFunc(delay, func() { q.Add(key) })
+	}
+}
+
+// Wait waits for the end of the context and of all work.
+func (q *Queue) Wait() {
+	<-q.ctx.Done()
+	q.mu.Lock()
+	for _, it := range q.items {
+		it.stopTimer()
+	}
+	q.mu.Unlock()
+	q.wg.Wait()
+}

@@ -1,0 +1,197 @@
+package keyring_test
+
+import (
+	"bytes"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt"
+	"github.com/holdfastdb/holdfast/rpc/security/fieldcrypt/keyring"
+)
+
+func newRing(t *testing.T) *keyring.Ring {
+	t.Helper()
+	r, err := keyring.New()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return r
+}
+
+func sealer(t *testing.T, r *keyring.Ring) *fieldcrypt.Cipher {
+	t.Helper()
+	a, err := r.AEAD()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return fieldcrypt.New(a)
+}
+
+func step(t *testing.T, f func() (*keyring.Ring, error)) *keyring.Ring {
+	t.Helper()
+	r, err := f()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return r
+}
+
+func mustSeal(t *testing.T, s *fieldcrypt.Cipher, text, place string) []byte {
+	t.Helper()
+	b, err := s.Encrypt([]byte(text), []byte(place))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return b
+}
+
+func opens(s *fieldcrypt.Cipher, sealed []byte, place, want string) bool {
+	text, err := s.Decrypt(sealed, []byte(place))
+	return err == nil && string(text) == want
+}
+
+func TestOpenNeedsSameKeyAndPlace(t *testing.T) {
+	own, other := sealer(t, newRing(t)), sealer(t, newRing(t))
+	a, b := mustSeal(t, own, "secret", "here"), mustSeal(t, own, "secret", "here")
+	if bytes.Contains(a, []byte("secret")) || bytes.Equal(a, b) {
+		t.Errorf("got %q and %q, want different ciphertexts", a, b)
+	}
+	if !opens(own, a, "here", "secret") {
+		t.Error("cannot decrypt with the same key")
+	}
+	for i := range a {
+		changed := bytes.Clone(a)
+		changed[i] ^= 2 // the first byte must not become the value for plain text
+		if _, err := own.Decrypt(changed, []byte("here")); !errors.Is(err, fieldcrypt.ErrUnreadable) {
+			t.Errorf("byte %d changed: got error %v, want ErrUnreadable", i, err)
+		}
+	}
+	if _, err := own.Decrypt(a, []byte("there")); !errors.Is(err, fieldcrypt.ErrUnreadable) {
+		t.Errorf("another place: got error %v, want ErrUnreadable", err)
+	}
+	for name, s := range map[string]*fieldcrypt.Cipher{"other keys": other, "no keys": fieldcrypt.New(nil)} {
+		if _, err := s.Decrypt(a, []byte("here")); !errors.Is(err, fieldcrypt.ErrUnreadable) || !strings.Contains(err.Error(), "same keys") {
+			t.Errorf("with %s: got error %v, want ErrUnreadable", name, err)
+		}
+	}
+}
+
+// Data that was stored before keys were configured must stay readable.
+func TestUnencryptedDataStaysReadable(t *testing.T) {
+	if plain := mustSeal(t, fieldcrypt.New(nil), "known", "here"); !opens(sealer(t, newRing(t)), plain, "here", "known") {
+		t.Error("cannot read unencrypted data with keys")
+	}
+}
+
+func TestOldKeysStillDecryptAfterRotation(t *testing.T) {
+	first := newRing(t)
+	second := step(t, first.Rotate)
+	third := step(t, second.Rotate)
+	if keys := third.Keys(); len(keys) != 3 || keys[0].ID != first.Keys()[0].ID || keys[0].Primary || !keys[2].Primary || keys[1].Primary {
+		t.Errorf("got keys %v, want three with the last one primary", keys)
+	}
+	old := mustSeal(t, sealer(t, first), "old", "p")
+	fresh := mustSeal(t, sealer(t, third), "new", "p")
+	if !opens(sealer(t, third), old, "p", "old") || !opens(sealer(t, third), fresh, "p", "new") {
+		t.Error("the newest ring cannot decrypt old and new data")
+	}
+	if opens(sealer(t, second), fresh, "p", "new") {
+		t.Error("the older ring can decrypt new data, so the new key was not used")
+	}
+}
+
+// A cluster rotates keys in two steps, so that nodes can always decrypt each other's data.
+func TestPreparedKeyDecryptsBeforeItEncrypts(t *testing.T) {
+	first := newRing(t)
+	prepared := step(t, first.Prepare)
+	if _, err := prepared.Prepare(); err == nil {
+		t.Error("a second key was prepared")
+	}
+	rotated := step(t, prepared.Rotate)
+	if len(rotated.Keys()) != 2 || !rotated.Keys()[1].Primary {
+		t.Fatalf("got keys %v, want the prepared one as primary", rotated.Keys())
+	}
+	rings := []*fieldcrypt.Cipher{sealer(t, first), sealer(t, prepared), sealer(t, rotated)}
+	for i := range rings[:2] { // nodes with adjacent rings run at the same time
+		for _, pair := range [][2]*fieldcrypt.Cipher{{rings[i], rings[i+1]}, {rings[i+1], rings[i]}} {
+			if !opens(pair[1], mustSeal(t, pair[0], "x", "p"), "p", "x") {
+				t.Errorf("step %d: a node cannot decrypt the data of another one", i+1)
+			}
+		}
+	}
+}
+
+func TestFiles(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "keys.json")
+	first := newRing(t)
+	if err := first.Create(path); err != nil {
+		t.Fatal(err)
+	}
+	if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
+		t.Errorf("got mode %v, error %v; want 0600", info.Mode(), err)
+	}
+	if err := newRing(t).Create(path); !errors.Is(err, fs.ErrExist) {
+		t.Errorf("Create with an existing file: got error %v, want ErrExist", err)
+	}
+	read := step(t, func() (*keyring.Ring, error) { return keyring.Read(path) })
+	if !slices.Equal(read.Keys(), first.Keys()) {
+		t.Errorf("got keys %v, want %v", read.Keys(), first.Keys())
+	}
+	next := step(t, read.Rotate)
+	if err := os.WriteFile(path+".new", []byte("left behind"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	if err := next.Replace(path); err != nil {
+		t.Fatal(err)
+	}
+	read = step(t, func() (*keyring.Ring, error) { return keyring.Read(path) })
+	if !slices.Equal(read.Keys(), next.Keys()) || !opens(sealer(t, read), mustSeal(t, sealer(t, first), "x", "p"), "p", "x") {
+		t.Errorf("after Replace: got keys %v, want %v", read.Keys(), next.Keys())
+	}
+	if list, err := os.ReadDir(filepath.Dir(path)); err != nil || len(list) != 1 {
+		t.Errorf("got files %v, error %v; want one file", list, err)
+	}
+	if err := os.Chmod(path, 0o440); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := keyring.Read(path); err != nil {
+		t.Errorf("mode of a mounted secret: %v", err)
+	}
+	for _, mode := range []fs.FileMode{0o444, 0o640, 0o604, 0o620, 0o666} {
+		if err := os.Chmod(path, mode); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := keyring.Read(path); !errors.Is(err, keyring.ErrExposed) || !strings.Contains(err.Error(), "chmod 600") {
+			t.Errorf("mode %v: got error %v, want ErrExposed", mode, err)
+		}
+	}
+	if _, err := keyring.Read(path + "nope"); !errors.Is(err, fs.ErrNotExist) {
+		t.Errorf("missing file: got error %v, want ErrNotExist", err)
+	}
+}
+
+// The error must not repeat the text, because it may contain keys.
+func TestInvalidKeysetsAreRefused(t *testing.T) {
+	const secret = "GiBWyUfGgYk3RTRhj_LIUzSudIWlyjCftCOypTr0jCNSLg"
+	key := func(kind, value string) string {
+		return `{"primaryKeyId":1,"key":[{"keyData":{"typeUrl":"type.googleapis.com/google.crypto.tink.` + kind +
+			`","value":"` + value + `","keyMaterialType":"SYMMETRIC"},"status":"ENABLED","keyId":1,"outputPrefixType":"TINK"}]}`
+	}
+	if _, err := keyring.Parse([]byte(key("AesGcmKey", "GiBWyUfGgYk3RTRhj/LIUzSudIWlyjCftCOypTr0jCNSLg=="))); err != nil {
+		t.Fatalf("valid ring: %v", err)
+	}
+	for name, text := range map[string]string{
+		"nothing": "", "no JSON": secret, "no keys": "{}", "a key of 128 bits": key("AesGcmKey", "GhAAAAAAAAAAAAAAAAAAAAAA"),
+		"another cipher": key("ChaCha20Poly1305Key", "EiAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=="),
+		"no base64":      key("AesGcmKey", secret+"!"), "no primary": strings.Replace(key("AesGcmKey", "GiBWyUfGgYk3RTRhj/LIUzSudIWlyjCftCOypTr0jCNSLg=="), `Id":1`, `Id":2`, 1),
+	} {
+		if _, err := keyring.Parse([]byte(text)); !errors.Is(err, keyring.ErrInvalid) || strings.Contains(err.Error(), secret) {
+			t.Errorf("%s: got error %v, want ErrInvalid without the text", name, err)
+		}
+	}
+}

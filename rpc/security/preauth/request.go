@@ -1,0 +1,96 @@
+package preauth
+
+import "net/netip"
+
+// Request is a request that counts against the limits of its client's address until its own credential is accepted. It is for
+// connections whose earlier requests prove nothing about the next one: those of a proxy, and those of public clients.
+//
+// All methods may be called on nil, which stands for a request that has no such limits.
+type Request struct {
+	listener *Listener
+	client   netip.Addr // as returned by keyOf
+
+	// Guarded by listener.mu.
+	holdsSlot bool
+	refunded  bool
+}
+
+// BeginRequest charges a request that arrived on c to the rate of a client. If needsSlot is true, the request occupies a
+// connection of a proxy, and also counts as an unauthenticated connection of the client until Release or Trust is called.
+//
+// If the client is over a limit, BeginRequest calls isExempt without holding a lock, and returns false unless that returns true.
+func (c *Conn) BeginRequest(client netip.Addr, needsSlot bool, isExempt func() bool) (*Request, bool) {
+	key, limited := c.l.keyOf(client)
+	if !limited {
+		return nil, true
+	}
+
+	request := &Request{listener: c.l, client: key, holdsSlot: needsSlot}
+	exceeded := request.charge()
+	if exceeded == "" {
+		return request, true
+	}
+	if isExempt() {
+		return nil, true
+	}
+
+	c.l.refused(exceeded)
+	return nil, false
+}
+
+// charge counts the request, or returns the name of the limit that forbids it.
+func (r *Request) charge() (exceeded string) {
+	l := r.listener
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	if r.holdsSlot && l.proxied[r.client] >= l.maxPerAddress() {
+		return "connections"
+	}
+	if !l.charge(&address{key: r.client}, 1) {
+		return "rate"
+	}
+
+	if r.holdsSlot {
+		l.proxied[r.client]++
+	}
+	return ""
+}
+
+// Trust records that the credential of the request was accepted. It refunds the request to its client, and calls Release.
+func (r *Request) Trust() {
+	if r == nil {
+		return
+	}
+	r.Release()
+
+	l := r.listener
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	if !r.refunded {
+		r.refunded = true
+		l.charge(&address{key: r.client}, -1)
+	}
+}
+
+// Release stops counting the request as a connection. It must be called when the request has finished, and may be called earlier.
+func (r *Request) Release() {
+	if r == nil {
+		return
+	}
+
+	l := r.listener
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	if !r.holdsSlot {
+		return
+	}
+	r.holdsSlot = false
+
+	l.proxied[r.client]--
+	if l.proxied[r.client] == 0 {
+		delete(l.proxied, r.client)
+	}
+}

@@ -1,0 +1,232 @@
+package query
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/tidwall/gjson"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+)
+
+const (
+	propertyPrefix = "properties."
+	maxFilters     = 20
+)
+
+// field is a column, or a property.
+type field struct {
+	column event.Columns
+	// property is the name of a property, and nested its parts if it has dots.
+	property string
+	nested   []string
+}
+
+func (p *planner) field(what, name string) field {
+	p.Text(what, name)
+	f := field{column: event.Properties}
+	property, isProperty := strings.CutPrefix(name, propertyPrefix)
+	switch i := slices.Index(event.ColumnNames(), name); {
+	case isProperty && property != "":
+		if f.property = property; strings.Contains(property, ".") {
+			f.nested = strings.Split(property, ".")
+		}
+	case i >= 0:
+		f.column = 1 << i
+	default:
+		p.Failf("%s %.64q: use properties.NAME, or one of the columns %s", what, name, strings.Join(event.ColumnNames(), ", "))
+	}
+	p.columns |= f.column
+	p.mentionsBots = p.mentionsBots || f.column == event.Bot
+	return f
+}
+
+func (f *field) isTime() bool { return new(event.Event).Instant(f.column) != nil }
+
+// member returns the first member of an object that has a name.
+func member(object gjson.Result, name string) (found gjson.Result) {
+	if !object.IsObject() {
+		return found
+	}
+	object.ForEach(func(key, value gjson.Result) bool {
+		if key.Str == name {
+			found = value
+		}
+		return key.Str != name
+	})
+	return found
+}
+
+// value returns the field of an event as text, which is empty if it is missing or null. Times are milliseconds.
+func (f *field) value(e *event.Event) (text string, isNumber bool) {
+	switch {
+	case f.property != "":
+		return f.propertyOf(e)
+	case f.column == event.Bot:
+		return strconv.FormatBool(e.Bot), false
+	case e.Instant(f.column) != nil:
+		return strconv.FormatInt(*e.Instant(f.column), 10), true
+	}
+	return *e.Text(f.column), false
+}
+
+func (f *field) propertyOf(e *event.Event) (text string, isNumber bool) {
+	object := gjson.Parse(e.Properties)
+	found := member(object, f.property)
+	if !found.Exists() && f.nested != nil {
+		found = object
+		for _, name := range f.nested {
+			found = member(found, name)
+		}
+	}
+	if found.Type == gjson.String || found.Type == gjson.Null {
+		return found.Str, false
+	}
+	return found.Raw, found.Type == gjson.Number
+}
+
+// numberIn returns the finite number that a text stands for.
+func numberIn(text string) (_ float64, ok bool) {
+	if text == "" || strings.ContainsAny(text, "xX_") { // only Go writes numbers in that way
+		return 0, false
+	}
+	number, err := strconv.ParseFloat(text, 64)
+	return number, err == nil && !math.IsInf(number, 0) && !math.IsNaN(number)
+}
+
+// filter compares a field with a value.
+type filter struct {
+	field
+	op   string
+	text string
+	// number is set if the value is a number, or a text with one.
+	number *float64
+}
+
+func (p *planner) filter(q *pb.ActivityFilter) filter {
+	f := filter{field: p.field("the field of a filter", q.Field), op: cmp.Or(q.Op, "eq")}
+	if !slices.Contains([]string{"eq", "ne", "prefix", "gt", "lt"}, f.op) {
+		p.Failf("op %.64q: use eq, ne, prefix, gt or lt", q.Op)
+	}
+	switch value := q.Value.GetKind().(type) {
+	case *structpb.Value_StringValue:
+		f.text = value.StringValue
+	case *structpb.Value_NumberValue:
+		f.text = strconv.FormatFloat(value.NumberValue, 'f', -1, 64)
+	case *structpb.Value_BoolValue:
+		f.text = strconv.FormatBool(value.BoolValue)
+	case *structpb.Value_NullValue:
+	default:
+		p.Failf("the filter on %.64q needs a value: a text, a number, a boolean or null", q.Field)
+	}
+	p.AtMost("the value of a filter", len(f.text), 4096, "bytes")
+	if f.isTime() {
+		t, err := time.Parse(time.RFC3339, f.text)
+		if err != nil || f.op == "prefix" {
+			p.Failf("compare %s with a time such as 2027-01-31T12:00:00Z, by eq, ne, gt or lt", q.Field)
+		}
+		f.text = strconv.FormatInt(t.UnixMilli(), 10)
+	}
+	if number, ok := numberIn(f.text); ok {
+		f.number = &number
+	}
+	return f
+}
+
+func (f *filter) matches(e *event.Event) bool {
+	text, isNumber := f.value(e)
+	switch f.op {
+	case "eq":
+		return f.equals(text, isNumber)
+	case "ne":
+		return !f.equals(text, isNumber)
+	case "prefix":
+		return strings.HasPrefix(text, f.text)
+	case "gt":
+		return f.compare(text) > 0
+	}
+	return f.compare(text) < 0
+}
+
+// equals takes 1.0 for 1, but not the text "01". Integers that a float64 would round must have the same digits.
+func (f *filter) equals(text string, isNumber bool) bool {
+	const exactUpTo = 1 << 53
+	if !isNumber || f.number == nil || math.Abs(*f.number) >= exactUpTo {
+		return text == f.text
+	}
+	number, ok := numberIn(text)
+	return ok && number == *f.number
+}
+
+// compare returns 0 if the values have no order.
+func (f *filter) compare(text string) int {
+	if f.number == nil && text != "" {
+		return strings.Compare(text, f.text)
+	}
+	if number, ok := numberIn(text); ok {
+		return cmp.Compare(number, *f.number)
+	}
+	return 0
+}
+
+// condition selects events. Its zero value matches all.
+type condition struct {
+	name    string
+	filters []filter
+}
+
+func (p *planner) condition(name string, filters []*pb.ActivityFilter) condition {
+	p.AtMost("event", len(name), 512, "bytes")
+	p.AtMost("filters", len(filters), maxFilters, "entries")
+	c := condition{name: name}
+	if name != "" {
+		p.columns |= event.Name
+	}
+	for _, f := range filters[:min(len(filters), maxFilters)] {
+		c.filters = append(c.filters, p.filter(f))
+	}
+	return c
+}
+
+func (c *condition) matches(e *event.Event) bool {
+	if c.name != "" && c.name != e.Name {
+		return false
+	}
+	for i := range c.filters {
+		if !c.filters[i].matches(e) {
+			return false
+		}
+	}
+	return true
+}
+
+// grouping numbers the values of a field.
+type grouping struct {
+	numbering
+	by *field // nil for one group, whose name is empty
+}
+
+func (p *planner) grouping(name string) grouping {
+	if name == "" {
+		return grouping{}
+	}
+	f := p.field("group_by", name)
+	if f.isTime() {
+		p.Failf("group_by cannot be a time: use interval in a trend")
+	}
+	return grouping{by: &f}
+}
+
+func (g *grouping) groupOf(e *event.Event) int32 {
+	text := ""
+	if g.by != nil {
+		text, _ = g.by.value(e)
+	}
+	return g.of(text)
+}

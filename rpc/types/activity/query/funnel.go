@@ -1,0 +1,181 @@
+package query
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+)
+
+const maxSteps = 16
+
+// funnel keeps a moment for each event that could serve a step: its person, a bit for each such step, and its group if it
+// could serve the first one, or none.
+type funnel struct {
+	people  *people
+	steps   []condition
+	window  int64
+	groups  grouping
+	moments moments
+}
+
+func planFunnel(p *planner, q *pb.ActivityQuestion) analysis {
+	f := &funnel{people: p.people, groups: p.grouping(q.GroupBy)}
+	f.window = cmp.Or(p.Millis("window_seconds", q.WindowSeconds, 0, check.Century), day)
+	if len(q.Steps) == 0 || len(q.Steps) > maxSteps {
+		p.Failf("the funnel has %d steps: give it 1 to %d", len(q.Steps), maxSteps)
+		return f
+	}
+	for _, step := range q.Steps {
+		f.steps = append(f.steps, p.condition(step.Event, step.Filters))
+	}
+	return f
+}
+
+func (f *funnel) add(e *event.Event, matches bool) {
+	m := moment{time: e.Time, second: none}
+	for i := 0; matches && i < len(f.steps); i++ {
+		if f.steps[i].matches(e) {
+			m.first |= 1 << i
+		}
+	}
+	if m.first == 0 {
+		return
+	}
+	if m.first&1 == 1 {
+		m.second = f.groups.groupOf(e)
+	}
+	m.owner = f.people.of(e)
+	f.moments.add(m)
+}
+
+func (*funnel) endPartition() {}
+
+func (f *funnel) size() (int, error) {
+	if len(f.groups.texts) > maxRows || f.groups.bytes > serve.MaxPageBytes {
+		return 0, errTooLong
+	}
+	return f.moments.size(), nil
+}
+
+func (f *funnel) answer(ctx context.Context, into *pb.ActivityAnswer) error {
+	if f.groups.by == nil {
+		f.groups.of("") // so that a funnel without people has its row
+	}
+	rows := make([]*pb.ActivityFunnelRow, len(f.groups.texts))
+	for i, name := range f.groups.texts {
+		rows[i] = &pb.ActivityFunnelRow{Group: name, People: make([]uint32, len(f.steps))}
+	}
+	for own := range f.moments.byOwner(len(f.people.all.texts)) {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		reached, group := f.furthest(own)
+		for step := range reached {
+			rows[group].People[step]++
+		}
+	}
+	into.Funnel = slices.DeleteFunc(rows, func(row *pb.ActivityFunnelRow) bool { return row.People[0] == 0 && f.groups.by != nil })
+	slices.SortFunc(into.Funnel, func(a, b *pb.ActivityFunnelRow) int { return strings.Compare(a.Group, b.Group) })
+	return nil
+}
+
+// start is an event that has served the first step.
+type start struct {
+	time  int64
+	group int32
+}
+
+// furthest returns how many steps a person reaches from their best start, and its group. That is the latest start from which
+// they first got so far.
+func (f *funnel) furthest(own []moment) (reached int, group int32) {
+	// latest[n] is the latest start from which n steps were reached. A later start leaves more of the window.
+	var latest [maxSteps + 1]start
+	advance := func(instant []moment, n int, from start) {
+		for next, last := n+1, n+f.served(instant, n, from.group); next <= last; next++ {
+			if next > reached {
+				latest[next], reached, group = from, next, from.group
+			} else if from.time > latest[next].time {
+				latest[next] = from
+			}
+		}
+	}
+	for instant := range runs(own, 0) {
+		now, before := instant[0].time, latest
+		instant = f.thinned(instant)
+		// Later starts come first, and each attempt begins where it stood before this instant.
+		steps := reached
+		for _, m := range instant {
+			if m.second != none {
+				advance(instant, 0, start{now, m.second})
+			}
+		}
+		for n := 1; n <= steps; n++ {
+			if now-before[n].time <= f.window {
+				advance(instant, n, before[n])
+			}
+		}
+		if reached == len(f.steps) {
+			break
+		}
+	}
+	return reached, group
+}
+
+// thinned sorts the events of an instant by the names of their groups, so that the answer does not depend on the order of reading.
+// Of events that can serve the same steps, it keeps as many as there are steps.
+func (f *funnel) thinned(instant []moment) []moment {
+	if len(instant) == 1 {
+		return instant
+	}
+	nameOf := func(m moment) string {
+		if m.second == none {
+			return ""
+		}
+		return f.groups.texts[m.second]
+	}
+	counts := make(map[int32]int)
+	sorted := slices.SortedFunc(slices.Values(instant), func(a, b moment) int { return strings.Compare(nameOf(a), nameOf(b)) })
+	return slices.DeleteFunc(sorted, func(m moment) bool {
+		counts[m.first]++
+		return counts[m.first] > len(f.steps)
+	})
+}
+
+// served returns how many steps in a row, from a given one, can each get an event of their own from one instant.
+func (f *funnel) served(instant []moment, from int, group int32) int {
+	serves := func(m moment, step int) bool { return m.first>>step&1 == 1 && (step > 0 || m.second == group) }
+	if len(instant) == 1 {
+		if serves(instant[0], from) {
+			return 1
+		}
+		return 0
+	}
+	// This is Kuhn's algorithm for a bipartite matching. holder has the index of each step's event.
+	var holder [maxSteps]int
+	var visited []int
+	var assign func(step, end int) bool
+	assign = func(step, end int) bool {
+		for i, m := range instant {
+			if !serves(m, step) || slices.Contains(visited, i) {
+				continue
+			}
+			visited = append(visited, i)
+			if other := slices.Index(holder[from:end], i); other < 0 || assign(from+other, end) {
+				holder[step] = i
+				return true
+			}
+		}
+		return false
+	}
+	end := from
+	for end < len(f.steps) && assign(end, end) {
+		end, visited = end+1, visited[:0]
+	}
+	return end - from
+}

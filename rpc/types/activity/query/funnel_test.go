@@ -1,0 +1,49 @@
+package query
+
+import (
+	"math/rand/v2"
+	"testing"
+)
+
+// tryAll is the definition of a funnel: it tries every unused event for every step.
+func tryAll(own []moment, used []bool, step, steps int, start, previous, window int64) (reached int) {
+	reached = step
+	for i, m := range own {
+		if step == 0 {
+			start, previous = m.time, m.time
+		}
+		if step == steps || used[i] || m.first>>step&1 == 0 || m.time < previous || m.time-start > window {
+			continue
+		}
+		used[i] = true
+		reached = max(reached, tryAll(own, used, step+1, steps, start, m.time, window))
+		used[i] = false
+	}
+	return reached
+}
+
+func TestAFunnelFindsTheBestWayThroughRandomEvents(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
+	for range 30_000 {
+		f := &funnel{steps: make([]condition, 1+rng.IntN(5)), window: int64(rng.IntN(6))}
+		groups := []int32{f.groups.of("b"), f.groups.of("a")}
+		own, now := make([]moment, 1+rng.IntN(8)), int64(0)
+		for i := range own {
+			now += int64(rng.IntN(5) / 2)
+			own[i] = moment{time: now, first: rng.Int32N(1<<len(f.steps)) & rng.Int32N(1<<len(f.steps)), second: none}
+			if own[i].first&1 == 1 {
+				own[i].second = groups[rng.IntN(2)]
+			}
+		}
+		got, group := f.furthest(own)
+		want := tryAll(own, make([]bool, len(own)), 0, len(f.steps), 0, 0, f.window)
+		for i := range own {
+			if own[i].second != group {
+				own[i].first &^= 1
+			}
+		}
+		if inGroup := tryAll(own, make([]bool, len(own)), 0, len(f.steps), 0, 0, f.window); got != want || inGroup != want {
+			t.Fatalf("%d steps within %d for %v: got %d, and %d from its group; want %d", len(f.steps), f.window, own, got, inGroup, want)
+		}
+	}
+}

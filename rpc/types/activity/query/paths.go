@@ -1,0 +1,103 @@
+package query
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"slices"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+)
+
+const defaultDepth, maxDepth, maxPaths = 3, 10, 100
+
+// paths keeps a moment for each event of a partition: its device, its label or none, and its person if it can start a path, or none.
+type paths struct {
+	people *people
+	start  condition
+	depth  int
+
+	labels  numbering
+	moments moments
+	// found numbers paths. Each is the numbers of its labels, in four bytes each.
+	found numbering
+	taken pairs
+}
+
+func planPaths(p *planner, q *pb.ActivityQuestion) analysis {
+	p.columns |= event.Type | event.Name | event.Path
+	p.Between("depth", float64(cmp.Or(q.Depth, defaultDepth)), 1, maxDepth)
+	return &paths{people: p.people, start: p.condition(q.Start.GetEvent(), q.Start.GetFilters()), depth: int(cmp.Or(q.Depth, defaultDepth))}
+}
+
+func (p *paths) add(e *event.Event, matches bool) {
+	m := moment{time: e.Time, owner: p.people.deviceOf(e), first: none, second: none}
+	isStep := e.Type == event.Track || e.Type == event.Page || e.Type == event.Screen
+	isStart := p.start.matches(e) && (isStep || p.start.name != "")
+	if matches && (isStep || isStart) {
+		label := e.Name
+		if e.Type == event.Page || e.Type == event.Screen {
+			label = cmp.Or(e.Path, label)
+		}
+		m.first = p.labels.of(label)
+		if isStart {
+			m.second = p.people.of(e)
+		}
+	}
+	p.moments.add(m)
+}
+
+func (p *paths) endPartition() {
+	var steps []moment
+	for own := range p.moments.byOwner(len(p.people.devices.texts)) {
+		for session := range runs(own, sessionPause) {
+			steps = slices.DeleteFunc(append(steps[:0], session...), func(m moment) bool { return m.first == none })
+			p.follow(steps)
+		}
+	}
+}
+
+// follow counts the path from the first start in a session.
+func (p *paths) follow(steps []moment) {
+	// Within an instant, starts come first. Labels then decide, so that the answer does not depend on the order of reading.
+	for instant := range runs(steps, 0) {
+		slices.SortFunc(instant, func(a, b moment) int {
+			return cmp.Or(cmp.Compare(min(b.second, 0), min(a.second, 0)), strings.Compare(p.labels.texts[a.first], p.labels.texts[b.first]))
+		})
+	}
+	start := slices.IndexFunc(steps, func(m moment) bool { return m.second != none })
+	if start < 0 {
+		return
+	}
+	var path []byte
+	for _, m := range steps[start:min(start+1+p.depth, len(steps))] {
+		path = binary.BigEndian.AppendUint32(path, uint32(m.first))
+	}
+	p.taken.add(p.found.of(string(path)), steps[start].second)
+}
+
+func (p *paths) size() (int, error) {
+	return p.moments.size() + p.labels.bytes + p.found.bytes + p.taken.size(), nil
+}
+
+func (p *paths) answer(_ context.Context, into *pb.ActivityAnswer) error {
+	keepBest := func() {
+		slices.SortFunc(into.Paths, func(a, b *pb.ActivityPathRow) int {
+			return cmp.Or(cmp.Compare(b.People, a.People), slices.Compare(a.Path, b.Path))
+		})
+		into.Paths = into.Paths[:min(len(into.Paths), maxPaths)]
+	}
+	for i, people := range p.taken.count(len(p.found.texts)) {
+		row := &pb.ActivityPathRow{People: people}
+		for label := range slices.Chunk([]byte(p.found.texts[i]), 4) {
+			row.Path = append(row.Path, p.labels.texts[binary.BigEndian.Uint32(label)])
+		}
+		if into.Paths = append(into.Paths, row); len(into.Paths) == 10*maxPaths {
+			keepBest()
+		}
+	}
+	keepBest()
+	return nil
+}

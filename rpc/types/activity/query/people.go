@@ -1,0 +1,90 @@
+package query
+
+import (
+	"cmp"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+)
+
+// entryCost is about what an entry of a map with a text costs besides that text, in bytes.
+const entryCost = 80
+
+// numbering gives texts the numbers from 0, in the order in which it meets them. Its zero value is ready to use.
+type numbering struct {
+	numbers map[string]int32
+	texts   []string
+	bytes   int
+	last    int32
+}
+
+func (n *numbering) of(text string) int32 {
+	if len(n.texts) > 0 && n.texts[n.last] == text { // files are sorted by device, so the same text often comes again
+		return n.last
+	}
+	number, known := n.numbers[text]
+	if !known {
+		if n.numbers == nil {
+			n.numbers = make(map[string]int32)
+		}
+		text = strings.Clone(text) // or it would keep a whole column in memory
+		number = int32(len(n.texts))
+		n.numbers[text], n.texts = number, append(n.texts, text)
+		n.bytes += entryCost + len(text)
+	}
+	n.last = number
+	return number
+}
+
+// people numbers the people of a project, and the devices of the current partition.
+type people struct {
+	all, devices numbering
+	// recent has, for each device, the person of its last event that needed one.
+	recent []recentUser
+	// owners has the users of the current partition's anonymous ids.
+	owners     map[string]string
+	ownerBytes int
+}
+
+type recentUser struct {
+	person  int32 // or none
+	hasUser bool
+}
+
+func newPeople() *people { return &people{owners: make(map[string]string)} }
+
+func (p *people) link(anonymousID, userID string) {
+	p.owners[anonymousID] = userID
+	p.ownerBytes += entryCost + len(anonymousID) + len(userID)
+}
+
+func (p *people) endPartition() { *p = people{all: p.all, owners: make(map[string]string)} }
+
+func (p *people) size() int { return p.all.bytes + p.devices.bytes + p.ownerBytes }
+
+// idOf returns the id of the person of an event.
+func (p *people) idOf(e *event.Event) string {
+	if e.UserID != "" {
+		return e.UserID
+	}
+	return cmp.Or(p.owners[e.AnonymousID], e.AnonymousID)
+}
+
+// deviceOf returns the number of the device of an event.
+func (p *people) deviceOf(e *event.Event) int32 {
+	device := p.devices.of(e.DeviceID())
+	if int(device) == len(p.recent) {
+		p.recent = append(p.recent, recentUser{person: none})
+	}
+	return device
+}
+
+// of returns the number of the person of an event. People stay in memory until the end, so it is only for events that count.
+func (p *people) of(e *event.Event) int32 {
+	device := p.deviceOf(e)
+	r, hasUser := &p.recent[device], e.UserID != ""
+	if r.person == none || r.hasUser != hasUser || (hasUser && p.all.texts[r.person] != e.UserID) {
+		*r = recentUser{p.all.of(p.idOf(e)), hasUser}
+	}
+	return r.person
+}

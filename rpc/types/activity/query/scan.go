@@ -1,0 +1,188 @@
+package query
+
+import (
+	"context"
+	"iter"
+	"slices"
+	"sync"
+	"time"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/columnar"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
+)
+
+// scan passes the events of a project to a consumer.
+type scan struct {
+	*Engine
+	Range
+	project      *project.Project
+	columns      event.Columns
+	includesBots bool
+	filter       condition
+	people       *people
+	consumer     consumer
+	// person is set if only the events of one person matter. Links and files of others are then not read.
+	person string
+
+	// held is the memory for the markers of the current partition, in bytes.
+	held int
+}
+
+// What the parts of a partition cost in memory: bytes for each byte of open weight, and for each marker.
+const weightCost, markerCost = 3, 160
+
+func (s *scan) run(ctx context.Context) error {
+	s.From = max(s.From, s.project.Cutoff(time.Now().UnixMilli()))
+	lists := make([]*state.Listed, len(s.project.Partitions))
+	err := store.EachPartition(ctx, s.project, func(ctx context.Context, i int, partition []byte) (err error) {
+		lists[i], err = s.store.List(ctx, partition)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	events := 0
+	for _, listed := range lists {
+		for _, f := range s.inRange(listed.Files) {
+			events += int(f.Events)
+		}
+	}
+	if events > maxEvents && s.person == "" {
+		return serve.Invalidf("the files for this range have %d events, and a question reads at most %d: %s", events, maxEvents, useExport)
+	}
+	for i, listed := range lists {
+		if err := s.partition(ctx, s.project.Partitions[i], listed); err != nil {
+			return err
+		}
+		s.consumer.endPartition()
+		s.people.endPartition()
+	}
+	return s.check(ctx)
+}
+
+func (s *scan) inRange(files []*state.File) []*state.File {
+	return slices.DeleteFunc(slices.Clone(files), func(f *state.File) bool { return !s.Overlaps(f.MinTime, f.MaxTime) })
+}
+
+// check ends a question that has become too large or too slow.
+func (s *scan) check(ctx context.Context) error {
+	size, err := s.consumer.size()
+	if err != nil {
+		return err
+	}
+	if size+s.people.size()+s.held > s.memory {
+		return serve.Invalidf("the question needs more than the %d MiB that --memory leaves for one: %s", s.memory>>20, useExport)
+	}
+	return ctx.Err()
+}
+
+func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Listed) error {
+	if listed.End == 0 {
+		return nil
+	}
+	// Links come before markers. A deletion in between replaces links by markers, and must not leave the question with neither.
+	ids, err := s.readLinks(ctx, partition)
+	if err != nil {
+		return err
+	}
+	markers, err := s.store.Markers(ctx, s.project, partition)
+	if err != nil {
+		return err
+	}
+	if s.held = markers.Len() * markerCost; weightCost*int(listed.Partition.OpenWeight) > s.memory {
+		return serve.Errorf(serve.Unavailable, "too many events wait to be written to files: try again in a moment")
+	}
+	open, err := s.store.Unsealed(ctx, partition, listed, markers, listed.Partition.OpenWeight+1, func() {})
+	if err != nil {
+		return err
+	}
+	if err := s.add(ctx, slices.Values(open.Events), new(store.Markers)); err != nil {
+		return err
+	}
+	columns := s.columns | event.ForMarkers
+	if listed.Partition.Applied == listed.Partition.Marked {
+		columns, markers = s.columns, new(store.Markers)
+	}
+	for table, err := range s.tables(ctx, s.inRange(listed.Files), columns, ids) {
+		if err == nil && table != nil {
+			err = s.add(ctx, table.All(), markers)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// readLinks gives the links of a partition to s.people. With s.person, it returns the ids of that person.
+func (s *scan) readLinks(ctx context.Context, partition []byte) (ids []string, _ error) {
+	var only [][]byte
+	if s.person != "" {
+		hash := s.project.Hash(project.ForUser, s.person)
+		only, ids = [][]byte{hash[:]}, []string{s.person}
+	}
+	err := s.store.Each(ctx, machine.OpLinks, partition, only, func(page *state.Listed) error {
+		for _, l := range page.Links {
+			s.people.link(l.AnonymousId, l.UserId)
+			if s.person != "" {
+				ids = append(ids, l.AnonymousId)
+			}
+		}
+		return s.check(ctx)
+	})
+	return ids, err
+}
+
+func (s *scan) add(ctx context.Context, events iter.Seq[*event.Event], markers *store.Markers) error {
+	const checkEvery = 1024
+	seen := 0
+	for e := range events {
+		if seen++; seen%checkEvery == 0 {
+			if err := s.check(ctx); err != nil {
+				return err
+			}
+		}
+		isLeftOut := e.Time < s.From || e.Time >= s.To || (e.Bot && !s.includesBots)
+		if !isLeftOut && markers.Apply(e) != machine.Erased {
+			s.consumer.add(e, s.filter.matches(e))
+		}
+	}
+	return s.check(ctx)
+}
+
+// tables yields the needed columns of files. It reads the next ones meanwhile, which hides the delay of a bucket.
+func (s *scan) tables(ctx context.Context, files []*state.File, columns event.Columns, ids []string) iter.Seq2[*columnar.Table, error] {
+	type result struct {
+		table *columnar.Table
+		err   error
+	}
+	return func(yield func(*columnar.Table, error) bool) {
+		var readers sync.WaitGroup
+		defer readers.Wait()
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		const maxAhead, maxAheadBytes = 8, 2 * machine.SealWeight
+		var ahead []chan result
+		aheadBytes := 0
+		for i, f := range files {
+			for next := i + len(ahead); next < len(files) && len(ahead) < maxAhead && aheadBytes < maxAheadBytes; next++ {
+				done := make(chan result, 1)
+				ahead, aheadBytes = append(ahead, done), aheadBytes+int(files[next].RawBytes)
+				readers.Go(func() {
+					table, err := s.store.Read(ctx, files[next], columns, ids)
+					done <- result{table, err}
+				})
+			}
+			r := <-ahead[0]
+			ahead, aheadBytes = ahead[1:], aheadBytes-int(f.RawBytes)
+			if !yield(r.table, r.err) {
+				return
+			}
+		}
+	}
+}

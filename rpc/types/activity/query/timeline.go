@@ -1,0 +1,153 @@
+package query
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	machine "github.com/holdfastdb/holdfast/fsm/types/activity"
+	state "github.com/holdfastdb/holdfast/fsm/types/activity/activitystate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/project"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/store"
+)
+
+// maxListed is the number of events and of anonymous ids in an answer.
+const maxListed = 1000
+
+// timeline keeps the events of one person.
+type timeline struct {
+	id           string
+	people       *people
+	events       []*pb.ActivityEvent
+	anonymousIDs []string
+	bytes        int
+}
+
+// Person implements GetPerson.
+func (a *Engine) Person(ctx context.Context, p *project.Project, q *pb.ActivityPersonRequest) (*pb.ActivityPerson, error) {
+	var c check.Fields
+	c.Add(CheckID(q.Id))
+	size, err := serve.PageSize(cmp.Or(q.PageSize, maxListed))
+	c.Add(err)
+	after, err := parsePlace(q.PageToken)
+	c.Add(err)
+	wanted := RangeOf(&c, q.From, q.To)
+	if c.Err != nil {
+		return nil, c.Err
+	}
+	id, err := a.personOf(ctx, p, q.Id)
+	if err != nil {
+		return nil, err
+	}
+	t := &timeline{id: id, people: newPeople()}
+	s := &scan{Engine: a, Range: wanted, project: p, columns: event.All, includesBots: true, people: t.people, consumer: t, person: id}
+	if err := a.turns.Run(ctx, maxTime, errTooSlow, s.run); err != nil {
+		return nil, err
+	}
+	return t.page(after, size), nil
+}
+
+// personOf returns the user to whom an anonymous id belongs, or else the id.
+func (a *Engine) personOf(ctx context.Context, p *project.Project, id string) (string, error) {
+	asUser, asDevice := p.Hash(project.ForUser, id), p.Hash(project.ForDevice, id)
+	q := &state.List{Partition: p.Partitions[p.PartitionOf(id)], Only: [][]byte{asUser[:], asDevice[:]}}
+	listed, err := store.Do[state.Listed](ctx, a.store, machine.OpLinks, q)
+	if links := listed.GetLinks(); len(links) > 0 && links[0].AnonymousId == id {
+		return links[0].UserId, nil
+	}
+	return id, err
+}
+
+// place orders the events of a timeline. Unlike a position, it stays when older events arrive.
+type place struct {
+	time int64
+	ids  string
+}
+
+func placeOf(e *pb.ActivityEvent) place {
+	return place{e.Time.AsTime().UnixMilli(), e.MessageId + " " + e.AnonymousId}
+}
+
+func (p place) compare(other place) int {
+	return cmp.Or(cmp.Compare(p.time, other.time), strings.Compare(p.ids, other.ids))
+}
+
+func (p place) token() string { return fmt.Sprintf("%d.%x", p.time, p.ids) }
+
+// parsePlace returns a place before all events for an empty token.
+func parsePlace(token string) (p place, _ error) {
+	if token == "" {
+		return place{time: -1}, nil
+	}
+	if _, err := fmt.Sscanf(token, "%d.%x", &p.time, &p.ids); err != nil || token != p.token() {
+		return p, serve.ErrPageToken
+	}
+	return p, nil
+}
+
+// CheckID returns an error unless a text could be the id of a person. Events may have any characters in their ids.
+func CheckID(id string) error {
+	if id == "" || len(id) > serve.MaxField || !utf8.ValidString(id) {
+		return serve.Invalidf("id must have 1 to %d bytes of UTF-8", serve.MaxField)
+	}
+	return nil
+}
+
+func (t *timeline) add(e *event.Event, _ bool) {
+	if t.people.idOf(e) == t.id {
+		own := e.Clone()
+		t.events = append(t.events, own.Message())
+		t.bytes += 512 + own.Size()
+	}
+}
+
+func (t *timeline) endPartition() {
+	for id := range t.people.owners {
+		t.anonymousIDs = append(t.anonymousIDs, id)
+		t.bytes += len(id) + entryCost
+	}
+}
+
+func (t *timeline) size() (int, error) { return t.bytes, nil }
+
+func (t *timeline) page(after place, size int) *pb.ActivityPerson {
+	slices.Sort(t.anonymousIDs)
+	slices.SortFunc(t.events, func(a, b *pb.ActivityEvent) int { return placeOf(a).compare(placeOf(b)) })
+	t.numberSessions()
+	r, bytes := &pb.ActivityPerson{Id: t.id, AnonymousIds: t.anonymousIDs[:min(len(t.anonymousIDs), maxListed)]}, 0
+	for _, e := range t.events {
+		if placeOf(e).compare(after) <= 0 {
+			continue
+		}
+		if len(r.Events) == size || bytes >= serve.MaxPageBytes {
+			r.NextPageToken = placeOf(r.Events[len(r.Events)-1]).token()
+			break
+		}
+		r.Events = append(r.Events, e)
+		bytes += proto.Size(e)
+	}
+	return r
+}
+
+func (t *timeline) numberSessions() {
+	previous, sessions := make(map[string]*pb.ActivityEvent), uint32(0) // by device
+	for _, e := range t.events {
+		device := cmp.Or(e.AnonymousId, e.UserId)
+		if before := previous[device]; before != nil && e.Time.AsTime().Sub(before.Time.AsTime()).Milliseconds() <= sessionPause {
+			e.Session = before.Session
+		} else {
+			sessions++
+			e.Session = sessions
+		}
+		previous[device] = e
+	}
+}

@@ -1,0 +1,193 @@
+package query
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"strings"
+	"time"
+	_ "time/tzdata" // for machines without zone files
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/activity"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
+)
+
+// trend keeps a moment for each event of a partition: its device, its row or none, and its person.
+type trend struct {
+	people    *people
+	selected  condition
+	intervals intervals
+	groups    grouping
+	sum       *field
+	from      *timestamppb.Timestamp
+
+	moments  moments
+	numbers  map[cell]int32
+	rows     []trendRow
+	rowBytes int
+	present  pairs
+	sessions int // so far
+}
+
+type cell struct {
+	start int64
+	group int32
+}
+
+type trendRow struct {
+	cell
+	events, sessions uint32
+	sum              float64
+	// The row has counted this session and this person last.
+	session int
+	person  int32
+}
+
+// rowCost is about what a row of an answer needs besides its texts, in bytes.
+const rowCost = 50
+
+func planTrend(p *planner, q *pb.ActivityQuestion) analysis {
+	t := &trend{
+		people: p.people, selected: p.condition(q.Event, nil), intervals: p.intervals(q), groups: p.grouping(q.GroupBy),
+		from: q.From, numbers: make(map[cell]int32),
+	}
+	if q.Sum != "" {
+		t.sum = new(p.field("sum", propertyPrefix+strings.TrimPrefix(q.Sum, propertyPrefix)))
+	}
+	return t
+}
+
+func (t *trend) add(e *event.Event, matches bool) {
+	m := moment{time: e.Time, owner: t.people.deviceOf(e), first: none}
+	if matches && t.selected.matches(e) {
+		m.first = t.rowOf(cell{t.intervals.startOf(e.Time), t.groups.groupOf(e)})
+		m.second = t.people.of(e)
+		row := &t.rows[m.first]
+		row.events++
+		if t.sum != nil {
+			text, _ := t.sum.value(e)
+			if number, ok := numberIn(text); ok {
+				row.sum = min(max(row.sum+number, -math.MaxFloat64), math.MaxFloat64) // JSON has no infinity
+			}
+		}
+	}
+	t.moments.add(m)
+}
+
+func (t *trend) rowOf(c cell) int32 {
+	number, known := t.numbers[c]
+	if !known {
+		number = int32(len(t.rows))
+		t.numbers[c], t.rows = number, append(t.rows, trendRow{cell: c, person: none})
+		t.rowBytes += rowCost + len(t.groups.texts[c.group])
+	}
+	return number
+}
+
+func (t *trend) endPartition() {
+	for own := range t.moments.byOwner(len(t.people.devices.texts)) {
+		for session := range runs(own, sessionPause) {
+			t.sessions++
+			for _, m := range session {
+				if m.first != none {
+					t.count(m.first, m.second)
+				}
+			}
+		}
+	}
+}
+
+// count counts the current session and a person in a row.
+func (t *trend) count(number, person int32) {
+	row := &t.rows[number]
+	if row.session != t.sessions {
+		row.session = t.sessions
+		row.sessions++
+	}
+	if row.person != person { // which spares most repetitions
+		row.person = person
+		t.present.add(number, person)
+	}
+}
+
+func (t *trend) size() (int, error) {
+	if len(t.rows) > maxRows || t.rowBytes > serve.MaxPageBytes {
+		return 0, errTooLong
+	}
+	return t.moments.size() + t.present.size(), nil
+}
+
+func (t *trend) answer(_ context.Context, into *pb.ActivityAnswer) error {
+	people := t.present.count(len(t.rows))
+	for i, row := range t.rows {
+		shown := &pb.ActivityTrendRow{
+			Time: event.Timestamp(row.start), Group: t.groups.texts[row.group], Events: row.events, People: people[i], Sessions: row.sessions, Sum: row.sum,
+		}
+		if t.intervals.length == 0 {
+			shown.Time = t.from
+		}
+		into.Trend = append(into.Trend, shown)
+	}
+	slices.SortFunc(into.Trend, func(a, b *pb.ActivityTrendRow) int {
+		return cmp.Or(a.Time.AsTime().Compare(b.Time.AsTime()), strings.Compare(a.Group, b.Group))
+	})
+	return nil
+}
+
+// Lengths in milliseconds.
+const (
+	minute = 60 * 1000
+	hour   = 60 * minute
+	day    = 24 * hour
+)
+
+// intervals divides time by the clocks of a zone.
+type intervals struct {
+	// length is in milliseconds on the wall clock, or 0 for one interval.
+	length int64
+	zone   *time.Location
+	// midnights has the beginnings of days, by their number on the wall clock.
+	midnights map[int64]int64
+}
+
+func (p *planner) intervals(q *pb.ActivityQuestion) intervals {
+	length, known := map[string]int64{"": 0, "all": 0, "minute": minute, "hour": hour, "day": day}[q.Interval]
+	if !known {
+		p.Failf("interval %.64q: use minute, hour, day or all", q.Interval)
+	}
+	zone, err := time.LoadLocation(p.Text("zone", q.Zone))
+	if err != nil || q.Zone == "Local" || strings.HasSuffix(q.Zone, "localtime") { // nodes can differ in their local zone
+		p.Failf("zone %.64q: use a name such as Europe/Berlin", q.Zone)
+	}
+	return intervals{length, zone, make(map[int64]int64)}
+}
+
+func (in *intervals) wallClock(at int64) int64 {
+	_, offset := time.UnixMilli(at).In(in.zone).Zone()
+	return at + int64(offset)*1000 + day // the extra day keeps it positive
+}
+
+// startOf returns the beginning of the interval of a time. An hour that the clocks repeat is two intervals.
+func (in *intervals) startOf(at int64) int64 {
+	if in.length == 0 {
+		return 0
+	}
+	wall := in.wallClock(at)
+	if in.length < day {
+		return at - wall%in.length
+	}
+	start, known := in.midnights[wall/day]
+	if !known {
+		// The clocks may have changed since midnight, or skipped it.
+		start = at - at%minute - day - 2*hour
+		for in.wallClock(start)/day < wall/day {
+			start += minute
+		}
+		in.midnights[wall/day] = start
+	}
+	return start
+}
