@@ -113,7 +113,8 @@ func inSDK(pkg string) bool {
 
 // forbidden returns why the package from must not import the package to, or "".
 func forbidden(from, to string) string {
-	fromType, toType := dataTypeOf(from), dataTypeOf(to)
+	fromType := dataTypeOf(from)
+	toType := dataTypeOf(to)
 	// Tests of whole clusters and examples use any data type. The models of data types are no exception.
 	usesAnyType := fromType == "" && (within(from, "cluster-tests", "examples") || listsOfTypes[from] != "")
 	otherType := toType != "" && toType != fromType && !usesAnyType

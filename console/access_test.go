@@ -46,7 +46,8 @@ func TestAKeyIsCreatedRotatedAndRevoked(t *testing.T) {
 
 func TestASecondPersonApprovesAChange(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
-		ann, bob := c.loggedIn("ann", "admin"), c.loggedIn("bob", "admin:sessions")
+		ann := c.loggedIn("ann", "admin")
+		bob := c.loggedIn("bob", "admin:sessions")
 		list := ann.get("protections").has("is protected").submit("protection-add", "kind", "session-policy", "pattern", "web").submit("protection-add")
 		if _, err := sessionspb.NewSessionsClient(c.conn).PutPolicy(t.Context(), &sessionspb.PutSessionPolicyRequest{Type: "web", Burst: new(uint32(77))}); err == nil {
 			t.Fatal("the policy is not protected")

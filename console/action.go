@@ -63,7 +63,8 @@ func (h *handler) act(w http.ResponseWriter, r *http.Request, a *action) {
 	done.Warnings = append(done.Warnings, calls.warnings...)
 	calls.mu.Unlock()
 	if serve.KindOf(err) == serve.ApprovalRequired {
-		done, err = page.Done{Message: "Nothing has changed yet: " + page.Message(err), Held: true}, nil
+		done = page.Done{Message: "Nothing has changed yet: " + page.Message(err), Held: true}
+		err = nil
 	}
 	posted, next := page.Form{Path: a.Path, Values: r.Form}, cmp.Or(done.To, q.Back())
 	switch {

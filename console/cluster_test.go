@@ -129,7 +129,8 @@ func TestChartsShowTrafficAndSamplingWritesNothing(t *testing.T) {
 
 func TestDiagnosticsAndChangesOfTheClusterAreForAdmins(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
-		admin, other := c.as("admin:cluster"), c.as("write")
+		admin := c.as("admin:cluster")
+		other := c.as("write")
 		other.get("node?name=n1").status(http.StatusOK).lacks("Diagnostics", "Drain")
 		other.get("node-settings").status(http.StatusForbidden)
 		c.as("admin:links").get("cluster").status(http.StatusForbidden)

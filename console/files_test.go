@@ -31,7 +31,8 @@ func TestFilesAreShownWithPreviewsAndDeleted(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		c.get("files").status(200).has("no spaces yet")
 		must(pb.NewFilesClient(c.conn).PutSpace(t.Context(), &pb.FileSpace{Space: "photos"}))
-		photo, page := c.upload("POST", "spaces/photos/files?name="+url.QueryEscape(imageTag), "a"), c.upload("POST", "spaces/photos/files?owner=ann", "b")
+		photo := c.upload("POST", "spaces/photos/files?name="+url.QueryEscape(imageTag), "a")
+		page := c.upload("POST", "spaces/photos/files?owner=ann", "b")
 		c.upload("PUT", "files/"+photo+"/derived/thumbnail.jpg", "\xff\xd8\xff a picture")
 		c.upload("PUT", "files/"+page+"/derived/thumbnail.jpg", "<html><script>alert(1)</script>")
 

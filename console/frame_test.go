@@ -133,8 +133,10 @@ func TestOutcomesAreShownOnceOnThePageOfTheForm(t *testing.T) {
 
 func TestAnOutcomeIsValidOnAllNodesButOnlyForItsViewer(t *testing.T) {
 	runNodes(t, 3, func(_ *testing.T, c *site) {
-		ann, bob := c.as("read"), c.as("read")
-		ann.client.Jar, ann.client.CheckRedirect = nil, func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+		ann := c.as("read")
+		bob := c.as("read")
+		ann.client.Jar = nil
+		ann.client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 		cookie, _, _ := strings.Cut(ann.post("toy-drop", "_confirmed", "1").status(303).header.Get("Set-Cookie"), ";")
 		ann.with("Cookie", cookie).get("http://" + c.nodes[1].HTTPAddr() + "/console/toy").status(200).has("Dropped")
 		bob.with("Cookie", cookie).get("toy").status(200).lacks("Dropped")
@@ -177,7 +179,9 @@ func TestBadRequestsAreRefused(t *testing.T) {
 func TestRefreshesAreSharedOnlyWhereThatIsSafe(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		live := c.with("Holdfast-Live", "1")
-		ann, bob, eve := live.as("read:links"), live.as("read:links"), live.as("read:links:a*")
+		ann := live.as("read:links")
+		bob := live.as("read:links")
+		eve := live.as("read:links:a*")
 		for _, viewer := range []*site{ann, bob, eve} {
 			viewer.get("toy")
 		}
@@ -214,8 +218,10 @@ func TestRefreshesAreSharedOnlyWhereThatIsSafe(t *testing.T) {
 
 func TestIdenticalRefreshesShareAnAuditRecord(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
-		live, before := c.with("Holdfast-Live", "1"), 0
-		ann, bob := live.as("read"), live.as("read")
+		live := c.with("Holdfast-Live", "1")
+		before := 0
+		ann := live.as("read")
+		bob := live.as("read")
 		for _, test := range []struct {
 			name, path string
 			viewer     *site
@@ -317,7 +323,8 @@ func TestTheConsoleCanBeSwitchedOff(t *testing.T) {
 func TestTheFirstViewIsSmall(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		time.Sleep(30 * time.Second) // until the charts have points
-		paths, size := []string{"./"}, 0
+		paths := []string{"./"}
+		size := 0
 		for _, m := range regexp.MustCompile(`(?:<link [^>]*href|src)="([^":]*)"`).FindAllStringSubmatch(c.get("./").body, -1) {
 			paths = append(paths, m[1])
 		}

@@ -131,7 +131,8 @@ func (c *cache) entry(key string) (e *entry, first bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if now := time.Now().Unix(); now != c.second {
-		c.second, c.entries = now, make(map[string]*entry)
+		c.second = now
+		c.entries = make(map[string]*entry)
 	}
 	if e = c.entries[key]; e != nil {
 		return e, false

@@ -38,8 +38,10 @@ func (c *site) stranger() *site {
 
 // staying returns the same browser, which follows no redirects.
 func (c *site) staying() *site {
-	other, client := *c, *c.client
-	client.CheckRedirect, other.client = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, &client
+	other := *c
+	client := *c.client
+	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+	other.client = &client
 	return &other
 }
 
@@ -174,7 +176,8 @@ func TestALoginOutlastsTheQuorum(t *testing.T) {
 
 func TestTheAPIOfSessionsNeitherMakesNorEndsALogin(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
-		api, ann := sessionspb.NewSessionsClient(c.conn), c.loggedIn("ann", "admin")
+		api := sessionspb.NewSessionsClient(c.conn)
+		ann := c.loggedIn("ann", "admin")
 		for _, user := range []string{"holdfast console", "key:admin"} {
 			made := must(api.Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: user}))
 			c.stranger().with("Cookie", "holdfast="+made.Token).get("roles").leadsTo(loginForRoles)
@@ -196,7 +199,8 @@ func TestAnOldCookieDoesNotLockALoopbackConsole(t *testing.T) {
 
 func TestALoginNeedsAStepUpAndThenIdlesDespiteRefreshes(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
-		reader, absent := c.loggedIn("reader", "read"), c.loggedIn("absent", "read").with("Holdfast-Live", "1")
+		reader := c.loggedIn("reader", "read")
+		absent := c.loggedIn("absent", "read").with("Holdfast-Live", "1")
 		c.post("login", "key", c.adminKey)
 		create, thief := []string{"name", "x", "grants", "admin", "_back", "keys", "_confirmed", "1", "_name", "x"}, c.thief()
 		time.Sleep(11 * time.Minute)
@@ -257,7 +261,8 @@ func signID(key ed25519.PrivateKey, nonce string, changes idClaims) string {
 
 // authorize sends a browser to the provider. It returns the parameters that arrive there, and the URL of the way back.
 func (p *identityProvider) authorize(c *site, query string, key ed25519.PrivateKey, changes idClaims) (url.Values, string) {
-	q, code := must(url.Parse(c.staying().get("login-provider?"+query).status(303).header.Get("Location"))).Query(), rand.Text()
+	q := must(url.Parse(c.staying().get("login-provider?" + query).status(303).header.Get("Location"))).Query()
+	code := rand.Text()
 	p.codes.Store(code, authorization{q, signID(key, q.Get("nonce"), changes)})
 	return q, q.Get("redirect_uri") + "?code=" + code + "&state=" + q.Get("state")
 }

@@ -39,7 +39,8 @@ func (m messages) key() []byte {
 func messageCookie(r *http.Request) *http.Cookie {
 	c := &http.Cookie{Name: "holdfast-done", Path: "/", MaxAge: 30, HttpOnly: true, SameSite: http.SameSiteStrictMode}
 	if r.TLS != nil || r.Header.Get("X-Forwarded-Proto") == "https" {
-		c.Name, c.Secure = "__Host-"+c.Name, true
+		c.Name = "__Host-" + c.Name
+		c.Secure = true
 	}
 	return c
 }

@@ -25,7 +25,8 @@ func TestNotificationsAreFollowedCancelledAndErased(t *testing.T) {
 			}
 			return job.JobId
 		}
-		once, yearly := send(""), send("@yearly")
+		once := send("")
+		yearly := send("@yearly")
 		time.Sleep(time.Second)
 
 		c.get("notifications").has("notification-template?id=welcome", "in_app, email")

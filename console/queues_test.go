@@ -234,7 +234,8 @@ func TestRetryOfAllDeadTasksSurvivesTheLossOfTheirLeader(t *testing.T) {
 		shard, _ := c.nodes[0].Node.ShardOf("mail")
 		id, _, _ := c.nodes[0].Node.Leader(shard)
 		leader := slices.IndexFunc(c.nodes, func(p *process.Process) bool { return p.Node.ID() == id })
-		host, other := c.hosts[leader], c.nodes[(leader+1)%3]
+		host := c.hosts[leader]
+		other := c.nodes[(leader+1)%3]
 		for _, to := range c.hosts { // so that each step of the job takes time
 			c.net.SetQuality(network.Link{From: host.IP(), To: to.IP()}, network.Quality{Latency: 20 * time.Millisecond})
 		}

@@ -35,13 +35,15 @@ func TestASuspiciousSessionIsSeenOnAnyNodeAndEnded(t *testing.T) {
 		validate("")
 		time.Sleep(time.Second)
 		c.get("http://"+c.nodes[1].HTTPAddr()+"/console/sessions").status(200).has(s.SessionId, "network changed").lacks("onerror")
-		userURL, sessionURL := "session-user?user="+url.QueryEscape(imageTag), "session?id="+s.SessionId
+		userURL := "session-user?user=" + url.QueryEscape(imageTag)
+		sessionURL := "session?id=" + s.SessionId
 		c.get(userURL).status(200).has("flagged", "network changed").lacks("<img", "private-").golden("session-user", `ses_[\w-]+`)
 		c.get("session-search?suspicious=true").status(200).has(s.SessionId).lacks("<img", "private-", "End all that match")
 		c.get(sessionURL+"&reveal=1").has("private-mail", "private-print").lacks("<img")
 		c.get("search?q=" + s.SessionId).has(sessionURL)
 
-		viewer, tenant := c.as("read"), c.as("admin:sessions:acme/*")
+		viewer := c.as("read")
+		tenant := c.as("admin:sessions:acme/*")
 		for _, action := range strings.Fields("end step-up clear end-user end-matching policy-save") {
 			viewer.post("session-"+action, "id", s.SessionId, "user", imageTag, "type", "web", "_confirmed", "1").status(403)
 		}

@@ -43,7 +43,8 @@ func TestOneKeyCannotTakeAllStreams(t *testing.T) {
 			}
 			return func() { _ = r.Body.Close() }
 		}
-		tenant, operator := c.as("read:links:shop"), c.as("read")
+		tenant := c.as("read:links:shop")
+		operator := c.as("read")
 		for range 249 {
 			t.Cleanup(open(tenant, http.StatusOK))
 		}

@@ -65,7 +65,8 @@ func checkText(values url.Values) error {
 // show loads a view and draws it.
 func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query url.Values, o outcome) *response {
 	q, calls := h.request(w, r, query)
-	q.Title, q.Live = v.Title, v.Live
+	q.Title = v.Title
+	q.Live = v.Live
 	f := &frame{Done: o.done, Changes: h.changes.Load(), Refusal: page.Message(o.err)}
 	f.Page = &page.Page{Request: q, Path: v.Path, Result: o.done.Show, Posted: o.posted, Once: rand.Text()}
 	if serve.KindOf(o.err) == serve.OutcomeUnknown { // sending the form again must not act twice
@@ -128,7 +129,9 @@ func notAPage(data any) *response {
 // draw puts the layout around a page. Refreshes get only the main part, which does not name the viewer.
 func (h *handler) draw(f *frame, v *view, code int) *response {
 	h.navigate(f, v)
-	f.CSS, f.JS, f.OffersLogin = h.assets["console.css"].version, h.assets["console.js"].version, f.Principal != nil && f.Principal.Name == access.AnonymousName
+	f.CSS = h.assets["console.css"].version
+	f.JS = h.assets["console.js"].version
+	f.OffersLogin = f.Principal != nil && f.Principal.Name == access.AnonymousName
 	name := "layout"
 	if page.Background(f.HTTP) {
 		name = "layout-main"

@@ -39,8 +39,10 @@ func (r *rig) watchSums() *[]seen {
 // A replica that flushes after every entry and one that keeps all changes in memory have the same checksum at the same
 // entry.
 func TestChecksumsDependOnlyOnTheLog(t *testing.T) {
-	lazy, eager := newRig(t), newRig(t)
-	sums, eagerSums := lazy.watchSums(), eager.watchSums()
+	lazy := newRig(t)
+	eager := newRig(t)
+	sums := lazy.watchSums()
+	eagerSums := eager.watchSums()
 	entries := []Entry{
 		{Frames: []Frame{{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppendRow, "a", 1), expiring("b", 2, 50)}}}},
 		{Frames: []Frame{{Client: [16]byte{2}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppendRow, "a", 3)}}}},
@@ -125,7 +127,8 @@ func TestEveryDifferenceChangesTheHash(t *testing.T) {
 func TestHashStateStopsWhenPauseFails(t *testing.T) {
 	m := fsmtest.NewMemory()
 	m.Keys["a"], m.Keys["b"] = []byte("1"), []byte("2")
-	end, rows := errors.New("end"), 0
+	end := errors.New("end")
+	rows := 0
 	_, err := HashState(m.View(), func(bytes int) error {
 		if rows++; bytes != 4 {
 			t.Errorf("pause(%d), want pause(4)", bytes)

@@ -86,8 +86,10 @@ func clearSome(tx *Tx, q *Restore) (Restore, error) {
 		spans = append(spans, m.reg.spans(id)...)
 	}
 	slices.SortFunc(spans, func(a, b Span) int { return strings.Compare(a.Lower, b.Lower) })
-	from, n := string(r.Cursor), 0
-	r.Phase, r.Cursor = Loading, nil
+	from := string(r.Cursor)
+	n := 0
+	r.Phase = Loading
+	r.Cursor = nil
 	err := scan(m.batch, spans, from, func(key, _ []byte) bool {
 		if n++; n > maxScanned {
 			r.Phase, r.Cursor = Clearing, bytes.Clone(key)

@@ -136,7 +136,8 @@ func (m *Machine) executeOne(tx *Tx, i int, call Call) (Code, error) {
 		m.value = append(m.value, skippedMessage...)
 		return Unapplied, nil
 	}
-	m.at.typeID, m.at.op = call.Type, call.Op
+	m.at.typeID = call.Type
+	m.at.op = call.Op
 	m.at.body = call.Body
 	if call.Type == 0 && call.Op == 0 {
 		return Skipped, nil

@@ -83,8 +83,10 @@ type progress struct {
 
 // enter moves to a part of the entry, and reports whether it must be left out.
 func (m *Machine) enter(frame, call int) (skipped bool) {
-	m.at.Frame, m.at.Call = uint32(frame), uint32(call)
-	m.at.typeID, m.at.op = 0, 0
+	m.at.Frame = uint32(frame)
+	m.at.Call = uint32(call)
+	m.at.typeID = 0
+	m.at.op = 0
 	m.at.body = nil
 	if len(m.skips) == 0 || !slices.Contains(m.skips, m.at.Place) {
 		return false

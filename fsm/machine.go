@@ -115,14 +115,21 @@ func (m *Machine) Reload() error {
 	if m.restore, err = ReadRestore(view); err != nil {
 		return err
 	}
-	m.applied, m.swept = applied, 0
-	m.rows, m.clients, m.windows = newRowCache(m.reg.memory.rows), make(map[[16]byte]*client), nil
+	m.applied = applied
+	m.swept = 0
+	m.rows = newRowCache(m.reg.memory.rows)
+	m.clients = make(map[[16]byte]*client)
+	m.windows = nil
 	if err := m.rows.findEmpty(view); err != nil {
 		return err
 	}
-	m.clientBytes, m.events = 0, nil
-	m.batch, m.direct, m.unflushed = m.store.NewBatch(), 0, 0
-	m.touched, m.large = typeSet{}, 0
+	m.clientBytes = 0
+	m.events = nil
+	m.batch = m.store.NewBatch()
+	m.direct = 0
+	m.unflushed = 0
+	m.touched = typeSet{}
+	m.large = 0
 	if m.next, err = firstExpiry(view, 0); err != nil {
 		return err
 	}
@@ -170,7 +177,8 @@ func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 			}
 			return outcomes[:i], m.failed
 		}
-		outcomes[i].Events, m.events = m.events, nil
+		outcomes[i].Events = m.events
+		m.events = nil
 		m.unflushed += 1 + len(e.Data)
 	}
 	m.encodeSome(max(minEncoded, 2*(m.rows.dirty-changed)))
@@ -267,7 +275,8 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	}
 	m.at = progress{Place: Place{Index: e.Index}}
 	if m.enter(0, 0) {
-		m.applied.Index, m.applied.Term = e.Index, e.Term
+		m.applied.Index = e.Index
+		m.applied.Term = e.Term
 		return nil
 	}
 	entry, err := DecodeEntry(e.Data)
@@ -278,7 +287,8 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 		return err
 	}
 	before := m.applied
-	m.applied.Index, m.applied.Term = e.Index, e.Term
+	m.applied.Index = e.Index
+	m.applied.Term = e.Term
 	if !m.applied.Rewinding() {
 		m.applied.Time = max(m.applied.Time, entry.Time) // I2
 	}

@@ -53,7 +53,8 @@ type CacheUse struct {
 
 // CacheUse returns the memory use of each data type. It may be called at any time.
 func (m *Machine) CacheUse() []CacheUse {
-	reg, uses := m.budget.Load(), make([]CacheUse, len(m.cached))
+	reg := m.budget.Load()
+	uses := make([]CacheUse, len(m.cached))
 	for i := range uses {
 		uses[i] = CacheUse{Type: reg.types[i].Name, Bytes: int(m.cached[i].Load()), Share: reg.memory.rows[i].bytes}
 	}
@@ -83,7 +84,8 @@ const maxLarge = 128 << 10
 
 // divide splits the memory of one machine.
 func divide(b Budget, types []Type) memory {
-	bytes, total := b.Memory, 0
+	bytes := b.Memory
+	total := 0
 	for i := range types {
 		total += max(b.Weights[types[i].Name], 1)
 	}

@@ -109,13 +109,15 @@ func TestADataTypeBorrowsMemoryButEvictsNothingWithinOtherShares(t *testing.T) {
 }
 
 func TestBudgetsChangeNoOutcome(t *testing.T) {
-	large, small := newTold(t, defaultMemory), newTold(t, 0)
+	large := newTold(t, defaultMemory)
+	small := newTold(t, 0)
 	small.reg = small.reg.WithBudget(Budget{Memory: memoryFor(16), Weights: map[string]int{told().Name: 3}, Unstored: 300})
 	small.reopen()
 	for i := range 2000 {
 		call := tell(opTell, fmt.Sprint(i*i%97), 1)
 		if i/50%2 == 0 {
-			call.Type, call.Op = listType, opAppendRow
+			call.Type = listType
+			call.Op = opAppendRow
 		}
 		f := Frame{Calls: []Call{call}}
 		if got, want := small.frame(f), large.frame(f); !reflect.DeepEqual(got, want) {

@@ -37,7 +37,8 @@ func (m *Machine) beginTerm(previous Time) {
 	case previous >= o.To+OutageGrace: // otherwise the earlier outage goes on: not all holders have had their time
 		*o = Outage{From: previous}
 	case previous-o.To >= minOutage || o.CalmTo == 0: // in a shorter time, the timers of the last calm may not have fired
-		o.CalmFrom, o.CalmTo = o.To, previous
+		o.CalmFrom = o.To
+		o.CalmTo = previous
 	}
 	o.To = m.applied.Time
 }

@@ -290,7 +290,8 @@ func endRestore(tx *Tx, q *Restore) (Restore, error) {
 	if err := tx.m.restore.Expect(q.Attempt, Committed, Idle); err != nil {
 		return Restore{}, err
 	}
-	tx.m.restore.Phase, tx.m.restore.Types = Idle, nil
+	tx.m.restore.Phase = Idle
+	tx.m.restore.Types = nil
 	return tx.m.saveRestore(), nil
 }
 

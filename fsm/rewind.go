@@ -86,13 +86,15 @@ func (m *Machine) rewindSome(tx *Tx) error {
 		if first, err := firstExpiry(m.batch, m.swept); err != nil || (first != 0 && first <= r.From) {
 			return errors.Join(err, m.sweep(tx))
 		}
-		m.applied.Time, m.applied.Outage = r.To, Outage{}
+		m.applied.Time = r.To
+		m.applied.Outage = Outage{}
 	}
 	// The step reads the store, so nothing may be only in memory.
 	m.dropRows()
 	m.flushWindows()
 	clear(m.clients)
-	m.clientBytes, m.swept = 0, 0
+	m.clientBytes = 0
+	m.swept = 0
 	keys, err := m.keysToRewind()
 	if err != nil {
 		return fmt.Errorf("read the rows to rewind: %w", err)

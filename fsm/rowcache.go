@@ -182,7 +182,8 @@ func (c *rowCache) put(key []byte, row Row) {
 
 // full reports whether the cache must be flushed. Changed rows cannot be dropped before they are written.
 func (c *rowCache) full() bool {
-	used, exceeded := 0, false
+	used := 0
+	exceeded := false
 	for i := range c.types {
 		t := &c.types[i]
 		used += max(t.young.bytes, min(t.old.bytes, t.share))
@@ -211,11 +212,13 @@ func (c *rowCache) freeze(into kv.Writer) {
 	for i := range c.types {
 		t := &c.types[i]
 		for _, r := range t.dirty {
-			r.dirty, r.frozen = false, true
+			r.dirty = false
+			r.frozen = true
 		}
 		t.frozen, t.dirty = t.dirty, t.frozen[:0]
 	}
-	c.dirty, c.into = 0, into
+	c.dirty = 0
+	c.into = into
 	c.age()
 }
 
@@ -246,7 +249,8 @@ func (c *rowCache) encodeFrozen(t *typeRows, most int) int {
 }
 
 func (c *rowCache) write(r *cachedRow, w kv.Writer) {
-	r.dirty, r.frozen = false, false
+	r.dirty = false
+	r.frozen = false
 	size := 0
 	switch {
 	case r.row == nil && r.unstored:

@@ -38,7 +38,8 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 			"flush":               func(*rapid.T) { r.flush() },
 			"restart":             func(*rapid.T) { r.reopen() },
 			"read": func(rt *rapid.T) {
-				k, want := key.Draw(rt, "key"), "-"
+				k := key.Draw(rt, "key")
+				want := "-"
 				if model[k] != nil {
 					want = fmt.Sprint(model[k])
 				}
@@ -61,7 +62,8 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 func TestARowThatEndsBeforeAFlushIsNeverWritten(t *testing.T) {
 	c := newRowCache([]rowShare{{toldType, 1 << 20}})
 	c.types[0].whole = true
-	key, row := []byte{toldType, 'a'}, &numbers{1}
+	key := []byte{toldType, 'a'}
+	row := &numbers{1}
 	var written writeCount
 	for i, step := range []struct {
 		rows []Row

@@ -16,7 +16,8 @@ import (
 // Rows are encoded a few at a time while commands change other rows. The store must still hold the state at its applied
 // index, and commands and queries must see the newest state.
 func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
-	runs, partly := 0, 0
+	runs := 0
+	partly := 0
 	rapid.Check(t, func(rt *rapid.T) {
 		r := newTold(t, rapid.SampledFrom([]int{defaultMemory, memoryFor(8), memoryFor(2), 1}).Draw(rt, "memory"))
 		keys := []string{"a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p", "q", "r", "s", "t"}
@@ -59,7 +60,8 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 				continue
 			}
 			moments = append(moments, maps.Clone(state))
-			bytes, young := 0, &r.m.rows.byID[toldType].young
+			bytes := 0
+			young := &r.m.rows.byID[toldType].young
 			for _, row := range young.byKey {
 				bytes += rowOverhead + row.size
 			}

@@ -171,7 +171,8 @@ func (m *Machine) redirect(f *Frame, out *FrameOutcome) {
 	}
 	own := m.applied.Half.Slots()
 	if s, ok := m.reg.byID[f.Calls[0].Type].Touched(f.Calls[0]); ok && !own.Has(s.First) {
-		out.Code, out.Message = OK, ""
+		out.Code = OK
+		out.Message = ""
 		out.Results = []Result{{Code: Moved, Body: fmt.Appendf(nil, movedFormat, s.First, s.Last)}}
 	}
 }

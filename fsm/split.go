@@ -48,12 +48,14 @@ func (m *Machine) split(d Division, before Applied, out *Outcome) error {
 	}
 	lower.Half = Half{Division: d, Index: lower.Index}
 	upper := lower
-	upper.Half.Upper, upper.Clients = true, 0
+	upper.Half.Upper = true
+	upper.Clients = 0
 	err := store.Split(kv.Split{Child: d.Child, At: d.At, Divide: m.reg.Divide, Lower: lower.rows(), Upper: upper.rows()})
 	if err != nil {
 		return err
 	}
-	m.applied, out.Split = lower, true
+	m.applied = lower
+	out.Split = true
 	m.dropRows()
 	return nil
 }
@@ -68,11 +70,14 @@ func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited [
 	_, typeID, row, isExpiry := splitExpiryKey(key)
 	var content []byte
 	if !isExpiry {
-		typeID, row, content = key[0], key[1:], value
+		typeID = key[0]
+		row = key[1:]
+		content = value
 	}
 	client, isWindow := bytes.CutPrefix(key, []byte(prefixWindow))
 	if isExpiry && typeID == 0 {
-		client, isWindow = row, true
+		client = row
+		isWindow = true
 	}
 	if isWindow {
 		return true, value, bytes.HasPrefix(client, oneShot[:]) && !inject.On(inject.NoWindows)

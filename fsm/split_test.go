@@ -111,7 +111,8 @@ func TestOnlyOneShotClientsReuseTheNumberOfAMovedCall(t *testing.T) {
 }
 
 func TestASplitHappensOnceAndNotDuringARestore(t *testing.T) {
-	split, restoring := newSplitRig(t), newSplitRig(t)
+	split := newSplitRig(t)
+	restoring := newSplitRig(t)
 	restoring.beginRestore(1)
 	for i, r := range []*rig{split, split.split(), restoring} {
 		r.store.Child = nil
@@ -126,10 +127,12 @@ type failingSplit struct{ *fsmtest.Memory }
 func (failingSplit) Split(kv.Split) error { return errors.New("power cut") }
 
 func TestAnInterruptedSplitIsAppliedAgain(t *testing.T) {
-	want, r := newSplitRig(t), newSplitRig(t)
+	want := newSplitRig(t)
+	r := newSplitRig(t)
 	want.expect(OK, call(opAppendRow, "z", 1))
 	want.split()
-	r.m.store, r.log = failingSplit{r.store}, want.log
+	r.m.store = failingSplit{r.store}
+	r.log = want.log
 	if _, err := r.m.Apply(r.log); err == nil || r.m.Flush() == nil {
 		t.Fatal("the machine did not stop")
 	}
@@ -139,7 +142,8 @@ func TestAnInterruptedSplitIsAppliedAgain(t *testing.T) {
 }
 
 func TestFlushStepsAndBudgetsDoNotChangeTheState(t *testing.T) {
-	want, r := newRig(t), newRig(t)
+	want := newRig(t)
+	r := newRig(t)
 	for i := range 3000 {
 		c := call(opAppendRow, fmt.Sprint(i%1000), 1)
 		want.expect(OK, c)
@@ -162,7 +166,8 @@ func TestFlushStepsAndBudgetsDoNotChangeTheState(t *testing.T) {
 
 func TestTheFormatsOfSplitsDoNotChange(t *testing.T) {
 	half := Half{Division: halving.Division, Index: 300, Upper: true}
-	entry, row := halving.Append(nil), half.Append(nil)
+	entry := halving.Append(nil)
+	row := half.Append(nil)
 	if got := fmt.Sprintf("%x %x", entry, row); got != "01e4877253050000020000006d00ff 020000006d00ffac0201" {
 		t.Errorf("got %s", got)
 	}

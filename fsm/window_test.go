@@ -106,7 +106,8 @@ func TestClientIsDeletedOnceDuplicatesAreRefusedByDeadline(t *testing.T) {
 	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppend, "a", 1)}}
 	r.frame(f)
 	second := f
-	second.Seq, second.Deadline = 2, epoch+5000
+	second.Seq = 2
+	second.Deadline = epoch + 5000
 	r.frame(second)
 	forgotten := second.Deadline + 2*MaxDeadline
 	for _, at := range []Time{f.Deadline + 2*MaxDeadline, forgotten - 1} {
@@ -225,7 +226,8 @@ func TestOneShotIDsAreUniqueAndNotZero(t *testing.T) {
 	if OneShot([16]byte{}) == ([16]byte{}) {
 		t.Error("OneShot returned the zero id, which means no client")
 	}
-	a, b := OneShot([16]byte{4: 1}), OneShot([16]byte{4: 2})
+	a := OneShot([16]byte{4: 1})
+	b := OneShot([16]byte{4: 2})
 	if a == b || !isOneShot(&a) || isOneShot(&[16]byte{1}) {
 		t.Errorf("ids %x and %x are equal or not recognized as one-shots", a, b)
 	}

@@ -41,7 +41,8 @@ func (n *Node) growthLoop() {
 			}
 			w, now, busy := before[m], time.Now(), m.Busy()
 			w.Observe(&s, now.Sub(w.at), busy-w.busy, m.TakeSamples())
-			w.at, w.busy = now, busy
+			w.at = now
+			w.busy = busy
 			if err := n.grow(t, &s, &w.History); err != nil && n.ctx.Err() == nil {
 				n.log.Info("an automatic split failed and will be tried again", "shard", id, "error", err)
 				w = watched{}

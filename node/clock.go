@@ -189,7 +189,8 @@ func clockError(others []time.Duration) (ahead time.Duration, known bool) {
 			}
 		}
 		if agree > most || (agree == most && a.Abs() < ahead.Abs()) {
-			ahead, most = a, agree
+			ahead = a
+			most = agree
 		}
 	}
 	switch {

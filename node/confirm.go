@@ -63,8 +63,11 @@ func (l *confirmLane) add(q raftnet.TermQuery, answer chan<- termAnswer) {
 
 // next removes and returns all waiting questions.
 func (l *confirmLane) next() (queries []raftnet.TermQuery, askers [][]chan<- termAnswer) {
-	queries, askers = l.queries, l.askers
-	l.queries, l.places, l.askers = nil, nil, nil
+	queries = l.queries
+	askers = l.askers
+	l.queries = nil
+	l.places = nil
+	l.askers = nil
 	return queries, askers
 }
 
@@ -80,7 +83,8 @@ const confirmTimeout = 2 * time.Second
 // to questions that were sent after it was called.
 func (c *confirmer) confirm(ctx context.Context, check shard.TermCheck) error {
 	answers := make(chan termAnswer, len(check.Voters))
-	asked, needed := 0, len(check.Voters)/2+1
+	asked := 0
+	needed := len(check.Voters)/2 + 1
 	for _, voter := range check.Voters {
 		if voter == check.Self {
 			needed--

@@ -90,7 +90,8 @@ func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				reserve := min(reserve, total/4)
-				handedOver, told := 0, 0
+				handedOver := 0
+				told := 0
 				var full atomic.Bool
 				var free atomic.Uint64
 				free.Store(total) // the watch looks at once

@@ -149,7 +149,9 @@ func (n *Node) register() {
 		if t := n.topology.Load(); t != nil {
 			known, ok := t.Node(n.ID())
 			mine := n.record()
-			mine.State, mine.Joined, mine.NoLeaders = known.State, known.Joined, known.NoLeaders
+			mine.State = known.State
+			mine.Joined = known.Joined
+			mine.NoLeaders = known.NoLeaders
 			if n.cfg.HoldUpgrade {
 				mine.Level = t.Level()
 			}

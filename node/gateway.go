@@ -118,7 +118,8 @@ func (l *lane) acked() uint64 {
 func (l *lane) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*parcel) {
 	f := &fsm.Frame{Client: client, Seq: l.seq, Deadline: deadline}
 	f.AckUpTo = min(l.acked(), l.seq-1)
-	n, size := 0, 0
+	n := 0
+	size := 0
 	for _, p := range l.waiting {
 		for _, c := range p.calls {
 			size += len(c.Body) + 8

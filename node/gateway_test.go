@@ -47,7 +47,8 @@ func TestGatewayPacksWaitingCallersAndGivesEachItsOwnResults(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range callers {
 			wg.Go(func() {
-				a, b := fmt.Sprint("a", i), fmt.Sprint("b", i)
+				a := fmt.Sprint("a", i)
+				b := fmt.Sprint("b", i)
 				out, err := g.do(t.Context(), 3, []fsm.Call{{Type: 1, Op: 1, Body: []byte(a)}, {Type: 1, Op: 1, Body: []byte(b)}})
 				if err != nil || len(out.Results) != 2 || string(out.Results[0].Body) != a || string(out.Results[1].Body) != b {
 					t.Errorf("caller %d: %+v, %v", i, out, err)

@@ -130,10 +130,12 @@ func askAs(t *testing.T, s *raftnet.Net, q joinRequest, to *Node) error {
 func TestForgedRequestsToJoinChangeNothing(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		nodes, _ := l.startCluster(2)
-		n, victim := nodes[0], nodes[1]
+		n := nodes[0]
+		victim := nodes[1]
 		before, _ := n.Topology().Node(victim.ID())
 		forged := before
-		forged.GRPC, forged.Peer = "evil:1", "evil:2"
+		forged.GRPC = "evil:1"
+		forged.Peer = "evil:2"
 		s, key := l.stranger(victim.ID(), n)
 		for name, key := range map[string]string{"with its key": before.Key, "with another key": key, "without a key": ""} {
 			forged.Key = key

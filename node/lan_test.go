@@ -44,7 +44,9 @@ func (l *lan) attach(cfg *Config) {
 		l.t.Fatal(err)
 	}
 	cfg.Peer, cfg.Gossip, cfg.GossipTransport, cfg.Dial = peer, host.Addr(2), packets, host.Dial
-	cfg.Timing, cfg.LogBytes, cfg.Memory = shard.Timing{}, 256<<10, 64<<20
+	cfg.Timing = shard.Timing{}
+	cfg.LogBytes = 256 << 10
+	cfg.Memory = 64 << 20
 }
 
 // start is like startTestNode.

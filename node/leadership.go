@@ -37,7 +37,8 @@ func (n *Node) balanceLeadership(g *shard.Group, leadership *placement.Leadershi
 			replicas[nodeOf(m.ReplicaID)] = m.ReplicaID
 		}
 	}
-	voters, own := slices.Sorted(maps.Keys(replicas)), n.syncs.Usual()
+	voters := slices.Sorted(maps.Keys(replicas))
+	own := n.syncs.Usual()
 	preferred := leadership.Successors(g.ID(), voters, false)
 	for _, to := range leadership.Successors(g.ID(), voters, latency.Slower(own, 0)) {
 		better := func() bool {

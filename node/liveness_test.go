@@ -14,7 +14,8 @@ func TestARequestWithoutAMajoritySaysWhichNodesAreMissing(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		a := l.start("a", t.TempDir(), "")
 		defer a.Close()
-		b, c := l.start("b", t.TempDir(), a.GossipAddr()), l.start("c", t.TempDir(), a.GossipAddr())
+		b := l.start("b", t.TempDir(), a.GossipAddr())
+		c := l.start("c", t.TempDir(), a.GossipAddr())
 		defer b.Close()
 		defer c.Close()
 		eventually(t, "all have a vote", func() bool { return allVoters(a, b, c) })

@@ -259,7 +259,8 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 		cfg.PeerAddr = cfg.Peer.Addr().String()
 	}
 	n := &Node{cfg: cfg, memory: divide(cfg.Memory), log: cfg.Logger, groups: make(map[uint32]*member), withoutData: make(map[uint32]bool), slow: make(map[string]bool), poke: make(chan struct{}, 1), joins: make(chan struct{}, 1), clockNews: make(chan struct{}, 1), started: time.Now()}
-	n.reading, n.awaited = make(chan struct{}, 1), make(map[uint32]time.Time)
+	n.reading = make(chan struct{}, 1)
+	n.awaited = make(map[uint32]time.Time)
 	n.level.Store(fsm.MinLevel)
 	n.clockBase.Store(n.clockDrift())
 	n.ctx, n.stop = context.WithCancel(context.Background())

@@ -44,7 +44,8 @@ func (n *Node) keyOf(id string) (key string, member bool) {
 	member = true
 	if t := n.topology.Load(); t != nil {
 		if node, ok := t.Node(id); ok {
-			key, member = node.Key, node.State != catalog.Removed
+			key = node.Key
+			member = node.State != catalog.Removed
 		}
 	}
 	if key == "" {

@@ -72,7 +72,8 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 	<-done
 	if err != nil && relayed != nil {
 		r.relaying.Store(leader, time.Now().Add(relayFor))
-		answer, err = relayed, nil
+		answer = relayed
+		err = nil
 	}
 	if err == nil && sent {
 		if _, refusal := readAnswer(answer); refusal != nil {
@@ -95,7 +96,9 @@ func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error)
 	if len(parts) != 3 || (string(parts[1]) != callPropose && string(parts[1]) != callQuery && !bytes.HasPrefix(parts[1], []byte(callLeader))) {
 		return nil, errMalformed
 	}
-	leader, method, request := string(parts[0]), string(parts[1]), parts[2]
+	leader := string(parts[0])
+	method := string(parts[1])
+	request = parts[2]
 	group, n := binary.Uvarint(request)
 	if n <= 0 || group > math.MaxUint32 {
 		return nil, errMalformed

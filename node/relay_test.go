@@ -57,7 +57,8 @@ func TestANodeThatMissedTheGossipLeavesASilentLeaderForTheNextOne(t *testing.T) 
 			synctest.Test(t, func(t *testing.T) {
 				begun := time.Now()
 				nodes := &fakeNodes{routers: map[string]*router{}, frozen: "b"}
-				a, c := nodes.add("a", nil, "b"), nodes.add("c", nil, "b")
+				a := nodes.add("a", nil, "b")
+				c := nodes.add("c", nil, "b")
 				c.local = func(uint32) (replica, bool) {
 					if time.Since(begun) < election {
 						return &fakeReplica{leader: "b/1"}, true
@@ -102,7 +103,8 @@ func TestARelayNeverHidesOrDoublesAnExecution(t *testing.T) {
 
 // answerDirectly lets the leader of a cutOffRouter answer direct calls after a delay. It counts the relayed calls.
 func answerDirectly(r *router, delay time.Duration, refusal error) *atomic.Int32 {
-	relay, relayed := r.call, new(atomic.Int32)
+	relay := r.call
+	relayed := new(atomic.Int32)
 	r.call = func(ctx context.Context, to, method string, request []byte) ([]byte, error) {
 		if method == callRelay {
 			relayed.Add(1)

@@ -11,7 +11,8 @@ import (
 
 func TestANodeThatWasRemovedWhileItWasAwayEnds(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
-		nodes, dirs := make([]*Node, 3), make([]string, 3)
+		nodes := make([]*Node, 3)
+		dirs := make([]string, 3)
 		join := ""
 		for i, name := range []string{"n1", "n2", "n3"} {
 			dirs[i] = t.TempDir()

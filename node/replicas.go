@@ -60,7 +60,9 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 	noSpace := func() bool { return n.noSpace(group) }
 	var onApplied func(fsm.Applied)
 	if group == catalogGroup {
-		provider, registry, onApplied = n.catLogs, n.catReg, n.catalogApplied
+		provider = n.catLogs
+		registry = n.catReg
+		onApplied = n.catalogApplied
 		noSpace = nil // repairs, kills and audit records need the catalog
 	}
 	log, err := provider.Open(group)

@@ -77,7 +77,8 @@ const (
 // unknown outcome only if the frame has a client id, which prevents a second execution.
 func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	request := f.Append(binary.AppendUvarint(nil, uint64(group)))
-	unknown, begun := false, time.Now()
+	unknown := false
+	begun := time.Now()
 	for pause := retryMin; ; pause = min(2*pause, retryMax) {
 		out, err := r.proposeOnce(ctx, group, f, request)
 		if err == nil {
@@ -195,7 +196,8 @@ func (r *router) askLeader(ctx context.Context, group uint32, method string, req
 // ask calls the leader, and gives up when another node leads: a frozen leader keeps its connections but never answers.
 // The node of a detour may be frozen too, which causes no election. So ask only waits for it for detourPatience.
 func (r *router) ask(ctx context.Context, group uint32, leader, method string, request []byte, repeatable bool) ([]byte, error) {
-	believed, begun := r.leads(group), time.Now()
+	believed := r.leads(group)
+	begun := time.Now()
 	ctx, cancel := waitWhile(ctx, func() bool {
 		switch r.leads(group) {
 		case leader, "":

@@ -223,7 +223,9 @@ func (n *Node) diskOf(nodeID string) (alive, full bool) {
 // lacksSpace reports whether the majority of a shard depends on a nearly full disk. A full minority stops no writes,
 // like any other failure of a minority.
 func lacksSpace(replicas []catalog.Replica, diskOf func(nodeID string) (alive, full bool)) bool {
-	voters, withSpace, anyFull := 0, 0, false
+	voters := 0
+	withSpace := 0
+	anyFull := false
 	for _, r := range replicas {
 		if r.Role != catalog.Voter {
 			continue

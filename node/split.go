@@ -75,7 +75,8 @@ func (n *Node) finishSplit(t *catalog.Topology, child uint32) {
 
 // prepareReplicas divides the node's memory among the shards, and prepares the replicas that are about to split.
 func (n *Node) prepareReplicas(t *catalog.Topology) {
-	members, shards := n.members(), n.shards()
+	members := n.members()
+	shards := n.shards()
 	for i := range t.Shards {
 		s := &t.Shards[i]
 		m := members[s.ID]

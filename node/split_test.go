@@ -68,7 +68,8 @@ var splitSteps = map[string]step{
 
 // holdAt stops a machine before it applies an entry, until release is called.
 func (c *virtual) holdAt(who *machine, at step) (reached <-chan struct{}, release func()) {
-	hit, released := make(chan struct{}), make(chan struct{})
+	hit := make(chan struct{})
+	released := make(chan struct{})
 	tell := sync.OnceFunc(func() { close(hit) })
 	c.onCommit.Store(new(func(m *machine, group uint32, l *raft.Log) {
 		if m == who && at(group, l) {

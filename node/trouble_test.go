@@ -134,7 +134,8 @@ func TestDeletingDataOnALowDiskLetsWritesResume(t *testing.T) {
 	testenv.Slow(t)
 	const diskSize = 64 << 20
 	inTrouble(t, 1, func(cfg *Config) { cfg.FS = smallDisk{cfg.FS, diskSize} }, func(t *testing.T, c *virtual) {
-		m, stored := c.machines[0], 0
+		m := c.machines[0]
+		stored := 0
 		for rejected := 0; rejected < 100; time.Sleep(100 * time.Millisecond) {
 			switch err := m.do(opStore, stored); {
 			case err == nil:

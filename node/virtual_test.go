@@ -178,7 +178,8 @@ func (c *virtual) running() []*machine {
 
 // roles returns the leader of shard 1 and the other machines.
 func (c *virtual) roles() (leader *machine, others []*machine) {
-	all, i := c.running(), 0
+	all := c.running()
+	i := 0
 	eventually(c.t, "a leader", func() bool {
 		i = slices.IndexFunc(all, func(m *machine) bool { g, ok := m.Group(1); return ok && g.IsLeader() })
 		return i >= 0

@@ -82,7 +82,8 @@ func chargeOf(ctx context.Context) *preauth.Request {
 // anonymous ones who may only look at the cluster. Other anonymous readers do once half of the limit is in use. It returns the
 // error of connection.trust.
 func (s *Server) trust(ctx context.Context, p *access.Principal) error {
-	c, isAnonymous := connectionOf(ctx), p.Name == access.AnonymousName
+	c := connectionOf(ctx)
+	isAnonymous := p.Name == access.AnonymousName
 	if c == nil || !slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return !isAnonymous || g.Area != access.Cluster }) {
 		return nil
 	}

@@ -56,7 +56,9 @@ func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
 			time.Sleep(time.Second)
 			return c
 		}
-		known, reader, stranger := get("X-API-Key: a\r\n"), get(""), get("")
+		known := get("X-API-Key: a\r\n")
+		reader := get("")
+		stranger := get("")
 		for range 20 {
 			get("")
 		}
@@ -77,7 +79,8 @@ func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
 
 func TestAStrangerHasFewHealthStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, l := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Auth: Auth{GRPC: true}}), memnet.Listen(1<<16)
+		s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Auth: Auth{GRPC: true}})
+		l := memnet.Listen(1 << 16)
 		go func() { _ = s.GRPC.Serve(withStrangers(l)) }()
 		defer s.GRPC.Stop()
 		conn, err := grpc.NewClient("passthrough:node", grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -107,7 +110,8 @@ func TestAStrangerHasFewHealthStreams(t *testing.T) {
 
 func TestAConnectionEndsAfterItsLastCredential(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, p := new(Server), make(pipes, 1)
+		s := new(Server)
+		p := make(pipes, 1)
 		l := withStrangers(p)
 		defer l.Close()
 		client := p.connect(t)
@@ -116,7 +120,8 @@ func TestAConnectionEndsAfterItsLastCredential(t *testing.T) {
 			t.Fatal(err)
 		}
 		for range 3 { // each credential has ended for a while when the next one is shown
-			caller, end := access.Unrestricted("key:a"), time.Now().Add(time.Hour)
+			caller := access.Unrestricted("key:a")
+			end := time.Now().Add(time.Hour)
 			caller.Valid = func() bool { return time.Now().Before(end) }
 			if err := s.trust(WithConnection(t.Context(), c), caller); err != nil {
 				t.Fatal(err)

@@ -27,7 +27,8 @@ func (c *jsonCensus) count(text []byte) {
 		case c.escaped:
 			c.escaped = false
 		case c.quoted:
-			c.escaped, c.quoted = b == '\\', b != '"'
+			c.escaped = b == '\\'
+			c.quoted = b != '"'
 		case b > ' ':
 			c.countToken(b)
 		}

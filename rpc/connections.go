@@ -204,7 +204,8 @@ func (c *connection) evict() {
 
 // rest adds the connection to the end of the idle list. The caller holds the listener's mutex.
 func (c *connection) rest() {
-	c.place, c.since = c.all.idle.PushBack(c), time.Now()
+	c.place = c.all.idle.PushBack(c)
+	c.since = time.Now()
 }
 
 // leave stops counting the connection. The caller holds the listener's mutex.
@@ -220,7 +221,8 @@ func (c *connection) leave() {
 		c.watch.Stop()
 	}
 	c.leavePublic()
-	c.place, c.gone = nil, true
+	c.place = nil
+	c.gone = true
 }
 
 // Close implements net.Conn.

@@ -49,7 +49,8 @@ func closed(c net.Conn) bool {
 
 // bound starts a listener that accepts all connections.
 func bound(t *testing.T, working int) (*Connections, pipes, chan net.Conn) {
-	p, accepted := make(pipes), make(chan net.Conn, 100)
+	p := make(pipes)
+	accepted := make(chan net.Conn, 100)
 	l := Bound(p, working)
 	go func() {
 		for {
@@ -141,7 +142,8 @@ func TestCloseClosesConnectionsWithoutRequest(t *testing.T) {
 
 func TestHealthChecksWorkWhileAllConnectionsAreBusy(t *testing.T) {
 	s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler)})
-	busy, done := make(chan bool), make(chan bool)
+	busy := make(chan bool)
+	done := make(chan bool)
 	s.open.Store(&services{rest: http.HandlerFunc(func(http.ResponseWriter, *http.Request) { busy <- true; <-done })})
 	raw, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

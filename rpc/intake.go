@@ -74,7 +74,8 @@ func (in *intake) watch(of *budget.Claim) (end func()) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.streams == 0 {
-		in.claim, in.held = of.Sibling(), 0
+		in.claim = of.Sibling()
+		in.held = 0
 	}
 	in.streams++
 	return func() {
@@ -136,7 +137,8 @@ func (c *incomplete) scan(b []byte) {
 		var used int
 		switch {
 		case c.padded && c.data > 0:
-			used, c.padded = 1, false
+			used = 1
+			c.padded = false
 			c.skip = min(int(b[0]), c.data-1)
 			c.data -= 1 + c.skip
 		case c.data > 0:
@@ -162,11 +164,13 @@ func (c *incomplete) scan(b []byte) {
 
 func (c *incomplete) beginFrame() {
 	length := int(binary.BigEndian.Uint32(c.header) >> 8)
-	kind, flags := http2.FrameType(c.header[3]), http2.Flags(c.header[4])
+	kind := http2.FrameType(c.header[3])
+	flags := http2.Flags(c.header[4])
 	c.stream = binary.BigEndian.Uint32(c.header[5:]) & math.MaxInt32
 	c.header = c.header[:0]
 	if kind != http2.FrameData {
-		c.skip, c.ends = length, kind == http2.FrameRSTStream
+		c.skip = length
+		c.ends = kind == http2.FrameRSTStream
 		return
 	}
 	c.data, c.padded, c.ends = length, flags.Has(http2.FlagDataPadded), flags.Has(http2.FlagDataEndStream)
@@ -186,9 +190,11 @@ func (c *incomplete) receive(b []byte) {
 	for len(b) > 0 {
 		if m.missing == 0 {
 			used := min(messageHeaderBytes-len(m.header), len(b))
-			m.header, b = append(m.header, b[:used]...), b[used:]
+			m.header = append(m.header, b[:used]...)
+			b = b[used:]
 			if len(m.header) == messageHeaderBytes {
-				m.missing, m.header = int64(binary.BigEndian.Uint32(m.header[1:])), m.header[:0]
+				m.missing = int64(binary.BigEndian.Uint32(m.header[1:]))
+				m.header = m.header[:0]
 			}
 			continue
 		}

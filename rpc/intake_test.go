@@ -29,7 +29,8 @@ func TestIncompleteMessagesAreCountedExactly(t *testing.T) {
 			case 2:
 				err = frames.WritePing(false, [8]byte{})
 			default:
-				n, from := rapid.IntRange(0, 250).Draw(t, "bytes"), sent[stream]%len(message)
+				n := rapid.IntRange(0, 250).Draw(t, "bytes")
+				from := sent[stream] % len(message)
 				padding := rapid.SampledFrom([][]byte{nil, {}, make([]byte, 7)}).Draw(t, "padding")
 				err = frames.WriteDataPadded(stream, false, bytes.Repeat(message, 4)[from:from+n], padding)
 				sent[stream] += n

@@ -85,7 +85,8 @@ func withEcho(t *testing.T, test func(*testing.T, *budget.Budget, *grpc.ClientCo
 	synctest.Test(t, func(t *testing.T) {
 		b := newBudget(0)
 		echo := func(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
-			claim, q := b.Begin(access.Account{Name: "key:shop"}), new(wrapperspb.BytesValue)
+			claim := b.Begin(access.Account{Name: "key:shop"})
+			q := new(wrapperspb.BytesValue)
 			claim.Add(1)
 			if err := receive(budget.With(ctx, claim), decode, codec.Target{Message: q}); err != nil {
 				claim.End()
@@ -155,7 +156,8 @@ func TestSmallAndEmptyAnswersEndTheirClaimsAtOnce(t *testing.T) {
 	withEcho(t, func(t *testing.T, b *budget.Budget, conn *grpc.ClientConn) {
 		b.Begin(access.Account{Name: "key:other"}).Add(1)
 		for _, size := range []int{0, 1, 1021, 1022, 5000} {
-			q, answer := wrapperspb.Bytes(make([]byte, size)), new(wrapperspb.BytesValue)
+			q := wrapperspb.Bytes(make([]byte, size))
+			answer := new(wrapperspb.BytesValue)
 			if err := conn.Invoke(t.Context(), "/test/Echo", q, answer); err != nil || len(answer.Value) != size {
 				t.Fatalf("%d bytes came back as %d, %v", size, len(answer.Value), err)
 			}
@@ -171,7 +173,8 @@ func TestAnAnswerThatWasDroppedSilentlyEndsItsClaim(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBudget(0)
 		call := func() context.Context {
-			ctx, claim := withMarker(t.Context()), b.Begin(access.Account{Name: "key:shop"})
+			ctx := withMarker(t.Context())
+			claim := b.Begin(access.Account{Name: "key:shop"})
 			claim.Add(1)
 			endWhenGone(ctx, claim)
 			return ctx

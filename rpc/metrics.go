@@ -169,7 +169,8 @@ func (c *shardCollector) Describe(ch chan<- *prometheus.Desc) { prometheus.Descr
 
 // Collect implements prometheus.Collector.
 func (c *shardCollector) Collect(ch chan<- prometheus.Metric) {
-	cached, shares := make(map[string]int), make(map[string]int)
+	cached := make(map[string]int)
+	shares := make(map[string]int)
 	for _, s := range c.node.LocalReplicas() {
 		for _, use := range s.Caches {
 			cached[use.Type] += use.Bytes

@@ -196,7 +196,9 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 	for _, d := range s.Details() {
 		switch d := d.(type) {
 		case *errdetails.ErrorInfo:
-			p.Reason, p.Retryable, p.Holder = d.Reason, d.Metadata["retryable"] == "true", d.Metadata["holder"]
+			p.Reason = d.Reason
+			p.Retryable = d.Metadata["retryable"] == "true"
+			p.Holder = d.Metadata["holder"]
 		case *errdetails.RetryInfo:
 			w.Header().Set("Retry-After", limitheader.RetryAfter(d.RetryDelay.AsDuration()))
 		}

@@ -177,7 +177,8 @@ func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 			path[name] = strings.ReplaceAll(value, slashMark, "/")
 		}
 		if b, ok := r.Body.(*body); ok {
-			b.path, b.patch = path, r.Method == http.MethodPatch
+			b.path = path
+			b.patch = r.Method == http.MethodPatch
 		}
 		if err := cmp.Or(serve.CheckKey(r.Header.Get(serve.HeaderIdempotency)), checkScope(r), checkNoBody(r), checkNoEmptyCondition(r)); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))

@@ -71,7 +71,8 @@ func (u *unsent) check() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if u.marker != nil {
-		u.call, u.marker = weak.Make(u.marker), nil
+		u.call = weak.Make(u.marker)
+		u.marker = nil
 	}
 	collected := u.call != weak.Pointer[marker]{} && u.call.Value() == nil
 	switch {

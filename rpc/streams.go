@@ -45,7 +45,8 @@ func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.St
 		}
 		sendUncompressed(ctx) // before the handler can send the headers
 	}
-	claim, needed := s.budget.Begin(access.AccountOf(ctx)), streamMemory+headerMemory(ctx)
+	claim := s.budget.Begin(access.AccountOf(ctx))
+	needed := streamMemory + headerMemory(ctx)
 	if info.IsClientStream {
 		needed += streamWindow
 	}

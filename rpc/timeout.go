@@ -36,7 +36,8 @@ func boundedHTTP(h http.Handler) http.Handler {
 		ctx, cancel := context.WithTimeout(r.Context(), callTimeout)
 		defer cancel()
 		ctx = serve.WithExtender(ctx, func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
-			control, end := http.NewResponseController(w), time.Now().Add(wait+time.Minute)
+			control := http.NewResponseController(w)
+			end := time.Now().Add(wait + time.Minute)
 			_, _ = control.SetReadDeadline(end), control.SetWriteDeadline(end) // an error means that there is no deadline
 			addr, _ := ctx.Value(remoteKey{}).(net.Addr)
 			return longPoll(ctx, r.Context(), addr, wait)

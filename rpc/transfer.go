@@ -109,7 +109,8 @@ type transfer struct {
 // interruptAfter makes reads and writes fail when the credential ends, or a little after the shutdown begins, until stop is called.
 func (t *transfer) interruptAfter(credential, shutdown context.Context) (stop func()) {
 	t.interrupted = make(chan struct{})
-	done, stopped := make(chan struct{}), make(chan struct{})
+	done := make(chan struct{})
+	stopped := make(chan struct{})
 	go func() {
 		defer close(stopped)
 		select {

@@ -11,7 +11,8 @@ func TestATurnstileSpreadsABurstButHoldsNoFloodBack(t *testing.T) {
 	const work = time.Millisecond
 	for callers, want := range map[int]time.Duration{8: 7*(1+restFactor)*work + work, 1000: maxTurnWait + work} {
 		synctest.Test(t, func(t *testing.T) {
-			gate, begin := make(turnstile, 1), time.Now()
+			gate := make(turnstile, 1)
+			begin := time.Now()
 			var running sync.WaitGroup
 			for range callers {
 				running.Go(func() {

@@ -265,7 +265,8 @@ func (b *batch) over(stored kv.Iterator, from, to string) kv.Iterator {
 	merged := &mergedIter{stored: stored, own: own, more: true, to: to}
 	if !b.committing { // the batch may change while the iterator is in use
 		b.iterators++
-		b.shared, merged.countedBy = true, b
+		b.shared = true
+		merged.countedBy = b
 	}
 	return merged
 }
@@ -345,7 +346,8 @@ func (m *mergedIter) Next() bool {
 		}
 		m.more = m.own.Next() && m.own.Key() < m.to
 		if !w.deleted {
-			m.key, m.value = append(m.key[:0], key...), w.value
+			m.key = append(m.key[:0], key...)
+			m.value = w.value
 			return true
 		}
 	}
@@ -383,7 +385,8 @@ type view struct {
 func (s *Shard) View() kv.View {
 	for {
 		splits := s.e.splits.Load()
-		m, spans := s.move(), []pebble.KeyRange{s.span()}
+		m := s.move()
+		spans := []pebble.KeyRange{s.span()}
 		if m != nil {
 			spans = m.spans()
 		}

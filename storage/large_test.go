@@ -54,7 +54,8 @@ func TestCompactionsDoNotCopyLargeValues(t *testing.T) {
 // trickle writes values of the given size to keys that are spread over the same range, and flushes after every four.
 func trickle(t *testing.T, s *Shard, flushes, size int) {
 	t.Helper()
-	random, value := rand.NewChaCha8([32]byte{}), make([]byte, size)
+	random := rand.NewChaCha8([32]byte{})
+	value := make([]byte, size)
 	for flush := range flushes {
 		for i := range 4 {
 			_, _ = random.Read(value)
@@ -117,7 +118,8 @@ func TestDeletedLargeValuesLeaveTheDiskAlthoughTheirFilesHaveOthers(t *testing.T
 func TestLargeValuesSurviveInstallsRewritesAndPowerCuts(t *testing.T) {
 	for seed := range uint64(8) {
 		synctest.Test(t, func(t *testing.T) {
-			rng, fs := rand.New(rand.NewPCG(seed, 0)), vfs.NewCrashableMem()
+			rng := rand.New(rand.NewPCG(seed, 0))
+			fs := vfs.NewCrashableMem()
 			e := open(t, fs)
 			models := [3]map[string]string{{}, {}, {}}
 			for step := range 150 {
@@ -142,7 +144,8 @@ func TestLargeValuesSurviveInstallsRewritesAndPowerCuts(t *testing.T) {
 					e = open(t, fs)
 				default:
 					for range 4 {
-						key, value := fmt.Sprint(rng.IntN(20)), strings.Repeat(fmt.Sprint(step, "."), 2000*rng.IntN(3))
+						key := fmt.Sprint(rng.IntN(20))
+						value := strings.Repeat(fmt.Sprint(step, "."), 2000*rng.IntN(3))
 						set(t, s, key, value)
 						models[group][key] = value
 					}

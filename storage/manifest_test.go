@@ -47,7 +47,8 @@ func TestADamagedManifestIsRefusedOrLosesNothing(t *testing.T) {
 			return err, nil
 		}
 		defer e.Close()
-		view, other := e.Shard(1).View(), e.Shard(2).View()
+		view := e.Shard(1).View()
+		other := e.Shard(2).View()
 		defer view.Close()
 		defer other.Close()
 		if back := content(t, other); len(back) > 0 {

@@ -13,7 +13,8 @@ import (
 
 // incompressible is a value of 16 KiB that compression does not make smaller.
 var incompressible = func() string {
-	rng, b := testRNG(1), make([]byte, 16<<10)
+	rng := testRNG(1)
+	b := make([]byte, 16<<10)
 	for i := range b {
 		b[i] = byte(rng.Uint32())
 	}

@@ -47,7 +47,8 @@ func (s *Shard) exportDirect(ctx context.Context, v *view, x *Export) error {
 		return err
 	}
 	r := &tableReader{e: s.e, it: it, format: s.e.db.TableFormat()}
-	x.sources, x.Size = append(x.sources, r), streamHeaderBytes
+	x.sources = append(x.sources, r)
+	x.Size = streamHeaderBytes
 	tables := 0
 	for it.First(); it.Valid(); tables++ {
 		if err := errors.Join(ctx.Err(), r.build()); err != nil {

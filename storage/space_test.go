@@ -21,7 +21,9 @@ func (fullDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 
 // randomShard returns a shard with rows of 100 kB that cannot be compressed.
 func randomShard(t *testing.T, fs vfs.FS, rows int) *Shard {
-	s, random, value := open(t, fs).Shard(1), rand.NewChaCha8([32]byte{}), make([]byte, 100_000)
+	s := open(t, fs).Shard(1)
+	random := rand.NewChaCha8([32]byte{})
+	value := make([]byte, 100_000)
 	for i := range rows {
 		_, _ = random.Read(value)
 		set(t, s, fmt.Sprint(i), string(value))

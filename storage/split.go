@@ -77,7 +77,8 @@ func (e *Engine) resumeMoves() error {
 	}
 	defer it.Close()
 	for it.Next() {
-		key, v := it.Key(), it.Value()
+		key := it.Key()
+		v := it.Value()
 		if len(key) != prefixBytes || len(v) < moveHeaderBytes {
 			return fmt.Errorf("%w: record of a split", ErrCorrupt)
 		}

@@ -120,7 +120,8 @@ func (f *family) compare(r kv.Reader, want map[string]string) {
 	var lower, upper []byte
 	keys := slices.Sorted(maps.Keys(want))
 	if a, b := f.key(), f.key(); a < b {
-		lower, upper = []byte(a), []byte(b)
+		lower = []byte(a)
+		upper = []byte(b)
 		keys = slices.DeleteFunc(keys, func(k string) bool { return k < a || k >= b })
 	}
 	it, err := r.Iter(lower, upper)
@@ -148,7 +149,8 @@ func (f *family) step(group uint32) {
 	case 2, 3:
 		f.powerCut()
 	default:
-		before, want := s.View(), maps.Clone(f.want[group])
+		before := s.View()
+		want := maps.Clone(f.want[group])
 		defer before.Close()
 		switch {
 		case n < 8:

@@ -93,7 +93,8 @@ func (m *move) iter(snap reader, half *Shard, lower, upper []byte) (kv.Iterator,
 	if !moving || (upper != nil && bytes.Compare(upper, cursor) <= 0) {
 		return half.iter(snap, lower, upper)
 	}
-	isParent, from := half.group == m.parent.group, lower
+	isParent := half.group == m.parent.group
+	from := lower
 	if !isParent && bytes.Compare(from, cursor) < 0 {
 		from = cursor
 	}
@@ -159,7 +160,8 @@ type shareIter struct {
 func (s *shareIter) Next() (ok bool) {
 	for !ok && s.scanIter.Next() {
 		if s.settled {
-			s.value, ok = s.scanIter.Value(), s.half.group == s.m.parent.group
+			s.value = s.scanIter.Value()
+			ok = s.half.group == s.m.parent.group
 		} else {
 			s.value, ok = s.m.share(s.half, s.Key(), s.scanIter.Value())
 		}

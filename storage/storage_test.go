@@ -66,7 +66,8 @@ func between(t testing.TB, r kv.Reader, lower, upper []byte) map[string]string {
 		t.Fatal(err)
 	}
 	defer it.Close()
-	all, last := map[string]string{}, ""
+	all := map[string]string{}
+	last := ""
 	for it.Next() {
 		key := string(it.Key())
 		if len(all) > 0 && key <= last {
@@ -99,7 +100,8 @@ func TestABatchBehavesLikeAMapOnTopOfTheStoredContent(t *testing.T) {
 	group := uint32(0)
 	rapid.Check(t, func(rt *rapid.T) {
 		group++
-		s, model := e.Shard(group), map[string]string{}
+		s := e.Shard(group)
+		model := map[string]string{}
 		key := rapid.StringMatching(`[a-c]{0,2}`)
 		for range rapid.IntRange(1, 4).Draw(rt, "batches") {
 			b := s.NewBatch()
@@ -334,7 +336,8 @@ func TestAFailedCommitFailsTheBatchAfterIt(t *testing.T) {
 
 func TestShardsDoNotSeeEachOther(t *testing.T) {
 	e := open(t, vfs.NewMem())
-	a, b := e.Shard(1), e.Shard(2)
+	a := e.Shard(1)
+	b := e.Shard(2)
 	set(t, a, "k", "a", "\xff\xff\xff\xff", "last")
 	set(t, b, "k", "b", "", "")
 	want(t, a, map[string]string{"k": "a", "\xff\xff\xff\xff": "last"})
@@ -429,10 +432,12 @@ func install(t testing.TB, s *Shard, stream []byte) error {
 }
 
 func TestInstallReplacesTheWholeShardAndNothingElse(t *testing.T) {
-	from, to := open(t, vfs.NewMem()), open(t, vfs.NewMem())
+	from := open(t, vfs.NewMem())
+	to := open(t, vfs.NewMem())
 	model := map[string]string{}
 	for i := range 5000 {
-		k, v := fmt.Sprintf("key%05d", i*7%5000), fmt.Sprint("value", i)
+		k := fmt.Sprintf("key%05d", i*7%5000)
+		v := fmt.Sprint("value", i)
 		set(t, from.Shard(3), k, v)
 		model[k] = v
 	}
@@ -464,7 +469,8 @@ func TestInstallReplacesTheWholeShardAndNothingElse(t *testing.T) {
 }
 
 func TestADamagedStreamIsRefusedAndChangesNothing(t *testing.T) {
-	from, to := open(t, vfs.NewMem()), open(t, vfs.NewMem())
+	from := open(t, vfs.NewMem())
+	to := open(t, vfs.NewMem())
 	for i := range 100 {
 		set(t, from.Shard(1), fmt.Sprint("k", i), fmt.Sprint(i))
 	}
@@ -529,7 +535,8 @@ func TestAPowerCutDuringInstallLeavesOldOrNew(t *testing.T) {
 	snap()
 	for i, clone := range clones {
 		got := contentOf(t, open(t, clone).Shard(1))
-		isNew, isOld := maps.Equal(got, newContent), maps.Equal(got, map[string]string{"old": "1"})
+		isNew := maps.Equal(got, newContent)
+		isOld := maps.Equal(got, map[string]string{"old": "1"})
 		if i >= applied && !isNew {
 			t.Errorf("after Apply the content is %v", got)
 		}
@@ -570,7 +577,8 @@ func BenchmarkCommit(b *testing.B) {
 	}
 	defer e.Close()
 	s := e.Shard(1)
-	key, value := make([]byte, 17), make([]byte, 16)
+	key := make([]byte, 17)
+	value := make([]byte, 16)
 	b.ReportAllocs()
 	for i := 0; b.Loop(); i++ {
 		batch := s.NewBatch()

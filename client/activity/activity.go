@@ -133,7 +133,8 @@ func (a *Activity) Query(ctx context.Context, question *Question) (*Answer, erro
 
 // Person returns all events of a person in a range, oldest first. A zero time leaves that end open.
 func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*Person, error) {
-	q, all := &pb.ActivityPersonRequest{Project: a.project, Id: id, From: timestamp(from), To: timestamp(to)}, &Person{}
+	q := &pb.ActivityPersonRequest{Project: a.project, Id: id, From: timestamp(from), To: timestamp(to)}
+	all := &Person{}
 	for {
 		page, err := conn.LongCall(ctx, a.c, longestWork, conn.ReadOnly, a.api.GetPerson, q)
 		if err != nil {

@@ -80,7 +80,8 @@ func TestATransferLeavesASilentNodeEarlyIfThereIsAnother(t *testing.T) {
 			return content.Close()
 		},
 	}
-	one, two := []string{"http://web1"}, []string{"http://web1", "http://web2"}
+	one := []string{"http://web1"}
+	two := []string{"http://web1", "http://web2"}
 	const slow = 20 * time.Second
 	cases := map[string]struct {
 		urls   []string

@@ -116,14 +116,20 @@ func evaluate[T any](ctx context.Context, f *Flags, key string, fallback T, who 
 }
 
 func detailsOf[T any](r *rules, result *eval.Result, fallback T, convert converter[T]) (d Details[T]) {
-	d.Value, d.Metadata, d.Revision = fallback, result.Metadata, r.Revision
-	d.Reason, d.ErrorCode, d.ErrorDetails = result.Reason, result.ErrorCode, result.ErrorDetails
+	d.Value = fallback
+	d.Metadata = result.Metadata
+	d.Revision = r.Revision
+	d.Reason = result.Reason
+	d.ErrorCode = result.ErrorCode
+	d.ErrorDetails = result.ErrorDetails
 	switch {
 	case !r.Ready:
 		d.Reason, d.ErrorCode, d.ErrorDetails = eval.ReasonError, CodeNotReady, r.Err.Error()
 	case result.Variant != "":
 		if value, ok := convert(result.Value, result.JSON); ok {
-			d.Value, d.Variant, d.Split = value, result.Variant, result.Split
+			d.Value = value
+			d.Variant = result.Variant
+			d.Split = result.Split
 		} else {
 			d.Reason, d.ErrorCode, d.ErrorDetails = eval.ReasonError, CodeTypeMismatch, fmt.Sprintf("variant %q is not of type %T", result.Variant, value)
 		}

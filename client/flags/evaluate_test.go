@@ -23,7 +23,8 @@ func loaded(t *testing.T) *flagstest.Double {
 }
 
 func TestValuesHaveTheirTypeOrTheDefaultIsReturned(t *testing.T) {
-	d, ctx := loaded(t), t.Context()
+	d := loaded(t)
+	ctx := t.Context()
 	type size struct{ Width int }
 	d.Set("big", int64(1<<53+1))
 	d.Set("two", 2)
@@ -42,7 +43,9 @@ func TestValuesHaveTheirTypeOrTheDefaultIsReturned(t *testing.T) {
 }
 
 func TestStaticAndFractionalFlagsDoNotAllocate(t *testing.T) {
-	d, ctx, who := loaded(t), t.Context(), flags.Context{"targetingKey": "u2"}
+	d := loaded(t)
+	ctx := t.Context()
+	who := flags.Context{"targetingKey": "u2"}
 	equal(t, testing.AllocsPerRun(100, func() { d.Bool(ctx, "base", true, who) }), 0)
 	equal(t, testing.AllocsPerRun(100, func() { d.String(ctx, "banner", "", who) }), 0)
 }

@@ -72,7 +72,9 @@ func (f *Flags) apply(u *pb.Update) error {
 	}
 	switch before := old.now(); {
 	case continues && u.Isolated: // such a node may have no others to check its clock against
-		r.shardTime, r.received, r.floor = old.shardTime, old.received, old.floor
+		r.shardTime = old.shardTime
+		r.received = old.received
+		r.floor = old.floor
 	case continues && before.Sub(r.now()) <= maxDelay:
 		r.floor = before
 	}
@@ -107,7 +109,8 @@ func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
 			}
 			item = new(*old)
 		}
-		item.Revision, item.Killed = m.Revision, m.KilledVariant
+		item.Revision = m.Revision
+		item.Killed = m.KilledVariant
 		put, changed = append(put, item), append(changed, name)
 	}
 	if replace {

@@ -35,7 +35,8 @@ var (
 // watch keeps the rules current until ctx ends. It stays with a node for as long as that works.
 func (f *Flags) watch(ctx context.Context, o Option) {
 	for pause := minPause; ; pause = min(2*pause, maxPause) {
-		err, anyWorked := errSilent, false
+		err := errSilent
+		anyWorked := false
 		var denial error // watching goes on, because the credential or its grants may change
 		for node := range f.c.Nodes() {
 			began := time.Now()

@@ -172,7 +172,8 @@ func TestClientsHaveOneWatchEachAndSpreadOverTheNodes(t *testing.T) {
 
 func TestEvaluationsOnlyWaitAtTheStart(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
-		cl, began := fakeclient.Dial(c.Cluster, 0), time.Now()
+		cl := fakeclient.Dial(c.Cluster, 0)
+		began := time.Now()
 		time.AfterFunc(time.Second, func() { (<-c.watches).stream.Send(&pb.Update{Snapshot: true, Revision: 1, Items: flag("base", "on")}) })
 		equal(t, cl.Flags("slow", flags.File("testdata/flags.json")).Bool(t.Context(), "base", false, nil), true)
 		for range 3 {
@@ -221,7 +222,8 @@ func TestARolloutFollowsShardTimeAlsoWhileTheClusterIsAway(t *testing.T) {
 
 func TestAnOfflineClientUsesFilesUntilANodeAnswers(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
-		ctx, cache := t.Context(), filepath.Join(t.TempDir(), "missing", "cache")
+		ctx := t.Context()
+		cache := filepath.Join(t.TempDir(), "missing", "cache")
 		start := func(addr string) (*client.Client, *flags.Flags) {
 			cl, err := client.Dial(ctx, client.Config{Addrs: []string{addr}, Dial: c.Dial, AllowOffline: true})
 			if err != nil {
@@ -296,7 +298,8 @@ func TestTheFirstRulesComeFromAnIsolatedNodeOnlyIfThereIsNoOther(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			inCluster(t, func(t *testing.T, c *cluster) {
-				f, first := fakeclient.Dial(c.Cluster, 0).Flags("shop"), make(chan flags.Status)
+				f := fakeclient.Dial(c.Cluster, 0).Flags("shop")
+				first := make(chan flags.Status)
 				go func() { first <- f.Status(t.Context()) }()
 				for _, u := range nodes {
 					(<-c.watches).send(u)

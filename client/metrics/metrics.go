@@ -119,7 +119,8 @@ func (m *Metrics) ask(ctx context.Context, q *pb.MetricQuery) (*Answer, error) {
 func (m *Metrics) Export(ctx context.Context, selector string, start, end time.Time, resolution time.Duration) iter.Seq2[*Answer, error] {
 	const shortest, shortestWithPages, longest, smallAnswer = 1000, 60 * 1000, 24 * 3600 * 1000, 1 << 20 // milliseconds and bytes
 	return func(yield func(*Answer, error) bool) {
-		length, token := int64(longest/32), ""
+		length := int64(longest / 32)
+		token := ""
 		for after, last := start.UnixMilli(), end.UnixMilli(); after < last; {
 			length = min(length, last-after)
 			part, err := m.ask(ctx, &pb.MetricQuery{

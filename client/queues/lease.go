@@ -56,7 +56,8 @@ func (q *Queues) Wait(ctx context.Context, l LeaseRequest) error {
 	request.WaitSeconds = longPoll.Seconds()
 	for {
 		var r *pb.WaitResponse
-		begun, shard := time.Now(), q.c.ShardOf(l.Queue)
+		begun := time.Now()
+		shard := q.c.ShardOf(l.Queue)
 		_, last, _ := q.c.SlotsOf(shard)
 		err := q.c.LongPoll(ctx, shard, longPoll, func(ctx context.Context, node grpc.ClientConnInterface) (err error) {
 			r, err = pb.NewTasksClient(node).Wait(ctx, request)

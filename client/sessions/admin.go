@@ -73,7 +73,8 @@ func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[
 			at.Scanned += int(r.Scanned)
 			at.Matched += int(r.Revoked)
 			at.Unreadable += int(r.Unreadable)
-			at.Percent, at.Next = r.Percent, r.Next
+			at.Percent = r.Percent
+			at.Next = r.Next
 			if !yield(at, nil) || at.Next == "" {
 				return
 			}

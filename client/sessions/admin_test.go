@@ -121,7 +121,8 @@ func TestRevokeMatchingReturnsItsPositionWithAnError(t *testing.T) {
 					return nil, fake.CallError(t, tt.code, tt.reason)
 				})
 				c := fakeclient.Dial(f, 3*time.Second)
-				begun, steps := time.Now(), 0
+				begun := time.Now()
+				steps := 0
 				for at, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web, DryRun: tt.dry}) {
 					if steps++; steps == 1 {
 						continue

@@ -20,7 +20,9 @@ func TestTooLargeValuesAreRefusedByTheSDK(t *testing.T) {
 	f := fake.New(t, "n1")
 	token, id := newRegister(f).login("alice", nil)
 	c := fakeclient.Dial(f, 0)
-	s, ctx, large := c.Sessions(), t.Context(), strings.Repeat("x", 5<<20)
+	s := c.Sessions()
+	ctx := t.Context()
+	large := strings.Repeat("x", 5<<20)
 	largeValue := map[string]any{"a": large}
 	create := func(l sessions.Login) func() error {
 		return func() error { _, err := s.Create(ctx, l); return err }

@@ -262,7 +262,8 @@ func (k *cache) feed(shard uint32, slot uint16) *feed {
 		f = &feed{k: k, shard: shard, lowest: slot, highest: slot, byUser: make(map[UserKey][]*cached)}
 		k.feeds[shard] = f
 	}
-	f.lowest, f.highest = min(f.lowest, slot), max(f.highest, slot)
+	f.lowest = min(f.lowest, slot)
+	f.highest = max(f.highest, slot)
 	k.mu.Unlock()
 	return f
 }

@@ -179,8 +179,10 @@ func checkBound(t *testing.T, seed uint64, fault func(*register, *fake.Cluster))
 	begun := time.Now()
 	after := func(d time.Duration) <-chan time.Time { return time.After(d) }
 	span := func(most time.Duration) time.Duration { return time.Duration(chance.Int64N(int64(most))) }
-	at, broken := span(800*time.Millisecond), span(800*time.Millisecond)
-	revoke, breaks := after(at), after(broken)
+	at := span(800 * time.Millisecond)
+	broken := span(800 * time.Millisecond)
+	revoke := after(at)
+	breaks := after(broken)
 	var revoked time.Time
 	last := begun
 	for end := after(2500 * time.Millisecond); ; {

@@ -74,7 +74,8 @@ func (f *feed) noteMaxStale(bound time.Duration) {
 func (f *feed) add(e *cached) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	e.begun, e.stream = f.k.now(), f.stream
+	e.begun = f.k.now()
+	e.stream = f.stream
 	user := userOf(e.id)
 	f.byUser[user] = append(f.byUser[user], e)
 }
@@ -143,7 +144,8 @@ func (f *feed) run(ctx context.Context) {
 func (f *feed) look() bool {
 	now := f.k.now()
 	if bound := time.Duration(f.wanted.Swap(0)); bound > 0 {
-		f.last, f.every = now, max(minPing, min(bound/pingsInBound, maxPing))
+		f.last = now
+		f.every = max(minPing, min(bound/pingsInBound, maxPing))
 	}
 	return now-f.last < int64(feedIdle)
 }
@@ -226,7 +228,8 @@ func (s *eventStream) next(now int64) (number uint64, waited time.Duration) {
 		return 0, time.Duration(now - s.sent)
 	}
 	s.number++
-	s.sent, s.open = now, true
+	s.sent = now
+	s.open = true
 	return s.number, 0
 }
 

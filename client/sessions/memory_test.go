@@ -48,7 +48,8 @@ func (k *cache) count() (entries, bytes, indexed int) {
 		if sum != st.bytes {
 			panic("the size of a stripe is wrong")
 		}
-		entries, bytes = entries+len(st.entries), bytes+sum
+		entries += len(st.entries)
+		bytes += sum
 	}
 	for _, list := range k.feeds[1].byUser {
 		indexed += len(list)

@@ -101,7 +101,9 @@ func next(b []byte) (f field, rest []byte, err error) {
 	if n < 0 {
 		return f, nil, protowire.ParseError(n)
 	}
-	f.number, f.typ, b = number, typ, b[n:]
+	f.number = number
+	f.typ = typ
+	b = b[n:]
 	switch typ {
 	case protowire.BytesType:
 		f.v, n = protowire.ConsumeBytes(b)

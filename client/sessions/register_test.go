@@ -56,7 +56,8 @@ func newRegister(f *fake.Cluster) *register {
 	}
 	for _, n := range f.All() {
 		f.Mu.Lock()
-		n.Serve, n.Follow = r.serve, r.follow
+		n.Serve = r.serve
+		n.Follow = r.follow
 		f.Mu.Unlock()
 	}
 	return r
@@ -194,7 +195,8 @@ func (r *register) follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follo
 			return status.Error(codes.Unavailable, "no longer the leader")
 		case m := <-out:
 			r.mu.Lock()
-			latency, hangs := r.latency, r.hangs
+			latency := r.latency
+			hangs := r.hangs
 			r.mu.Unlock()
 			arrives := time.After(time.Until(m.left.Add(latency)))
 			if hangs {

@@ -47,7 +47,8 @@ func appendUUID(dst []byte, rng *rand.Rand) []byte {
 
 // eachEvent calls f for the events of a new batch. It reuses their memory.
 func eachEvent(f func(*tracked)) {
-	rng, e := rand.New(rand.NewPCG(rand.Uint64(), 0)), &tracked{}
+	rng := rand.New(rand.NewPCG(rand.Uint64(), 0))
+	e := &tracked{}
 	names := [...]string{"Product Viewed", "Product Viewed", "Product Viewed", "Product Viewed", "Products Searched", "Product Added", "Product Added", "Order Completed"}
 	for i := range eventsPerBatch {
 		if i%eventsPerVisit == 0 {
@@ -159,7 +160,8 @@ func (b *activityBench) compareCollecting(ctx context.Context) (float64, error) 
 			}
 		}
 	}
-	own, peer := medianOf(results[0], perSecond), medianOf(results[1], perSecond)
+	own := medianOf(results[0], perSecond)
+	peer := medianOf(results[1], perSecond)
 	b.note("With %d callers and batches of %d events of %d bytes, Holdfast takes %.0f events a second, and PostgreSQL %.0f: %.2f×.",
 		eventCallers, eventsPerBatch, len(appendBatch(nil))/eventsPerBatch, own*eventsPerBatch, peer*eventsPerBatch, own/peer)
 	return own, nil
@@ -214,9 +216,11 @@ func (b *activityBench) compareQuestions(ctx context.Context) error {
 	if err := b.h.command(ctx, &export, "activity", "export", "bench", dir); err != nil {
 		return err
 	}
-	events, size := 0, 0
+	events := 0
+	size := 0
 	for _, f := range export.Files {
-		events, size = events+f.Events, size+f.Bytes
+		events += f.Events
+		size += f.Bytes
 	}
 	b.note("%d events are sealed in %d files, with %.1f bytes for each.", events, len(export.Files)-1, float64(size)/float64(events))
 	steps := []*activity.Step{{Event: "Product Viewed"}, {Event: "Product Added"}, {Event: "Order Completed"}}
@@ -236,7 +240,8 @@ func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *acti
 		}
 		seconds[0], began = append(seconds[0], time.Since(began).Seconds()), time.Now()
 		cmd := exec.CommandContext(ctx, "duckdb", "-list", "-noheader", "-separator", " ", "-c", sql)
-		cmd.Dir, cmd.Stderr = dir, os.Stderr
+		cmd.Dir = dir
+		cmd.Stderr = os.Stderr
 		want, err := cmd.Output()
 		if err != nil {
 			return fmt.Errorf("run duckdb: %w", err)
@@ -246,7 +251,8 @@ func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *acti
 			return fmt.Errorf("the %s has %q, but DuckDB has %q", q.Kind, got, want)
 		}
 	}
-	own, peer := median(seconds[0]), median(seconds[1])
+	own := median(seconds[0])
+	peer := median(seconds[1])
 	b.note("A %s over all of them takes %.2f s, and %.2f s in DuckDB, with the same answer: %.2f× its time.", q.Kind, own, peer, own/peer)
 	return nil
 }

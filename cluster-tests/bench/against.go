@@ -76,7 +76,8 @@ func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer,
 	for round := range s.rounds {
 		ratios = append(ratios, fmt.Sprintf("%.2f", results[1][round].PerSecond/results[0][round].PerSecond))
 	}
-	other, this := medianOf(results[0], perSecond), medianOf(results[1], perSecond)
+	other := medianOf(results[0], perSecond)
+	this := medianOf(results[1], perSecond)
 	return fmt.Sprintf("%.0f | %.0f | %.2f× | %s | %s | %s", other, this, this/other, strings.Join(ratios, " "),
 		short(time.Duration(medianOf(results[0], p99))), short(time.Duration(medianOf(results[1], p99)))), nil
 }

@@ -155,7 +155,8 @@ func measureFirstView(ctx context.Context, _ *holdfastPeer, v *viewer) (string, 
 	if err != nil {
 		return "", err
 	}
-	assets, size := urlsIn(page.body, assetTag), page.size
+	assets := urlsIn(page.body, assetTag)
+	size := page.size
 	for _, at := range assets {
 		asset, err := v.get(ctx, at, false)
 		if err != nil {

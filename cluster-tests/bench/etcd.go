@@ -25,10 +25,15 @@ func etcdURL(node, kind int) string {
 // serveEtcd runs an etcd node in this process until ctx ends.
 func serveEtcd(ctx context.Context, node, nodes int, dir string) error {
 	cfg := embed.NewConfig()
-	cfg.Name, cfg.Dir, cfg.LogLevel = "e"+strconv.Itoa(node), dir, "fatal"
-	client, peer := mustURL(etcdURL(node, 0)), mustURL(etcdURL(node, 1))
-	cfg.ListenClientUrls, cfg.AdvertiseClientUrls = []url.URL{client}, []url.URL{client}
-	cfg.ListenPeerUrls, cfg.AdvertisePeerUrls = []url.URL{peer}, []url.URL{peer}
+	cfg.Name = "e" + strconv.Itoa(node)
+	cfg.Dir = dir
+	cfg.LogLevel = "fatal"
+	client := mustURL(etcdURL(node, 0))
+	peer := mustURL(etcdURL(node, 1))
+	cfg.ListenClientUrls = []url.URL{client}
+	cfg.AdvertiseClientUrls = []url.URL{client}
+	cfg.ListenPeerUrls = []url.URL{peer}
+	cfg.AdvertisePeerUrls = []url.URL{peer}
 	var members []string
 	for i := range nodes {
 		members = append(members, fmt.Sprintf("e%d=%s", i, etcdURL(i, 1)))
@@ -95,7 +100,8 @@ func (p *etcdPeer) increment(ctx context.Context, _, key int) error {
 		return err
 	}
 	for {
-		value, revision := 0, int64(0)
+		value := 0
+		revision := int64(0)
 		if len(got.Kvs) > 0 {
 			revision = got.Kvs[0].ModRevision
 			if value, err = strconv.Atoi(string(got.Kvs[0].Value)); err != nil {

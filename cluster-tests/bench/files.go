@@ -131,7 +131,8 @@ func (b *filesBench) compareRates(ctx context.Context, what, unit, peerName stri
 			rates[i] = append(rates[i], r)
 		}
 	}
-	ours, theirs := median(rates[0]), median(rates[1])
+	ours := median(rates[0])
+	theirs := median(rates[1])
 	fmt.Fprintf(&b.table, "| %s | %.0f %s | %s | %.0f %s | %.2f× |\n", what, ours, unit, peerName, theirs, unit, ours/theirs)
 	return nil
 }

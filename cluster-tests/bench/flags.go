@@ -87,7 +87,8 @@ func (s *settings) evaluationTime() time.Duration { return s.duration / 10 }
 
 // compareEvaluations compares the SDK with flagd's evaluator, on one core.
 func (s *settings) compareEvaluations(ctx context.Context, h *holdfastPeer) (string, error) {
-	sdk, text := h.client.Flags("evaluations"), document(0, len(flagKinds))
+	sdk := h.client.Flags("evaluations")
+	text := document(0, len(flagKinds))
 	written, err := sdk.Apply(ctx, &flags.ApplyRequest{Document: text})
 	if err != nil {
 		return "", err
@@ -137,7 +138,8 @@ func cost(d time.Duration, users []flags.Context, evaluate func(flags.Context) s
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)
-	n, begin := 0, time.Now()
+	n := 0
+	begin := time.Now()
 	for ; n == 0 || time.Since(begin) < d; n += len(users) {
 		for _, who := range users {
 			evaluate(who)
@@ -169,7 +171,8 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 	}
 	var delays []time.Duration
 	for end := time.Now().Add(time.Duration(s.rounds) * s.duration); len(delays) == 0 || time.Now().Before(end); time.Sleep(changePause) {
-		begin, late := time.Now(), time.After(flagTimeout)
+		begin := time.Now()
+		late := time.After(flagTimeout)
 		if _, err := h.client.Flags(project).Put(ctx, &flags.PutRequest{Key: flagKey(0), Definition: definition(len(delays))}); err != nil {
 			return "", err
 		}

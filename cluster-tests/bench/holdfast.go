@@ -68,7 +68,8 @@ func startCluster(ctx context.Context, dir string, nodes, shards int, secured bo
 func build(ctx context.Context, dir string) (string, error) {
 	binary := filepath.Join(dir, "holdfast")
 	cmd := exec.CommandContext(ctx, "go", "build", "-o", binary, "./cmd/holdfast")
-	cmd.Dir, cmd.Stderr = "../..", os.Stderr
+	cmd.Dir = "../.."
+	cmd.Stderr = os.Stderr
 	if err := cmd.Run(); err != nil {
 		return "", fmt.Errorf("build holdfast: %w", err)
 	}
@@ -87,7 +88,8 @@ type setup struct {
 
 // startNodes starts a cluster and waits until it has settled.
 func startNodes(ctx context.Context, c setup) (_ *holdfastPeer, err error) {
-	nodes, cfg := c.nodes, c.client
+	nodes := c.nodes
+	cfg := c.client
 	p := &holdfastPeer{names: keyNames(manyKeys)}
 	defer func() {
 		if err != nil {

@@ -80,7 +80,9 @@ func (b *metricsBench) compareIngest(ctx context.Context, stores ...*sampleStore
 			}
 		}
 	}
-	own, prometheus, victoria := medianOf(results[0], perSecond), medianOf(results[1], perSecond), medianOf(results[2], perSecond)
+	own := medianOf(results[0], perSecond)
+	prometheus := medianOf(results[1], perSecond)
+	victoria := medianOf(results[2], perSecond)
 	b.note("With %d callers and requests of %d samples, Holdfast takes %.0f samples a second. Three Prometheus receivers take %.0f (%.2f×), and one VictoriaMetrics %.0f (%.2f×).",
 		sampleCallers, samplesPerRequest, own*samplesPerRequest, prometheus*samplesPerRequest, own/prometheus, victoria*samplesPerRequest, own/victoria)
 	return own, nil
@@ -161,7 +163,8 @@ func (b *metricsBench) compareQuery(ctx context.Context, prometheus *sampleStore
 			}
 		}
 	}
-	own, peer := medianOf(results[0], p50), medianOf(results[1], p50)
+	own := medianOf(results[0], p50)
+	peer := medianOf(results[1], p50)
 	b.note("`%s` over 1,000 series and an hour takes p50 %s and p99 %s. Prometheus has p50 %s: %.2f× its time.",
 		expr, short(time.Duration(own)), short(time.Duration(medianOf(results[0], p99))), short(time.Duration(peer)), own/peer)
 	return nil
@@ -193,7 +196,9 @@ func (b *metricsBench) measureSize(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	api, first, samples := b.h.client.Metrics().In("size"), time.Now().Add(-time.Hour), 0
+	api := b.h.client.Metrics().In("size")
+	first := time.Now().Add(-time.Hour)
+	samples := 0
 	for scrape := range scrapes {
 		var text []byte
 		for host := range hosts {
@@ -212,7 +217,8 @@ func (b *metricsBench) measureSize(ctx context.Context) error {
 		}
 		fmt.Printf("holdfast  scrape %d of %d\r", scrape+1, scrapes)
 	}
-	size, service := uint64(0), pb.NewMetricsClient(b.h.client.Conn())
+	size := uint64(0)
+	service := pb.NewMetricsClient(b.h.client.Conn())
 	list, err := service.ListMetrics(ctx, &pb.ListMetricsRequest{Database: "size", PageSize: 1000})
 	if err != nil {
 		return err

@@ -67,7 +67,8 @@ func startNATS(ctx context.Context, dir string) (_ *natsPeer, err error) {
 		if err != nil {
 			return nil, err
 		}
-		p.servers, p.addrs[name] = append(p.servers, s), addrs[i]
+		p.servers = append(p.servers, s)
+		p.addrs[name] = addrs[i]
 	}
 	return p, nil
 }

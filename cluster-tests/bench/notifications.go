@@ -45,7 +45,8 @@ func (n *notifier) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // work sends a notification with a priority, and waits until the sink has it.
 func (n *notifier) work(priority uint32) load.Work {
 	return func(ctx context.Context, _, key int) error {
-		text, arrived := strconv.FormatInt(n.serial.Add(1), 10), make(chan struct{})
+		text := strconv.FormatInt(n.serial.Add(1), 10)
+		arrived := make(chan struct{})
 		n.waiting.Store(text, arrived)
 		defer n.waiting.Delete(text)
 		m := notifications.Message{Template: "hook", Priority: priority, Variables: map[string]string{"text": text}}
@@ -149,7 +150,8 @@ func (s *settings) measureBesideBulk(ctx context.Context, h *holdfastPeer, n *no
 			return "", err
 		}
 	}
-	begin, before := time.Now(), n.received.Load()
+	begin := time.Now()
+	before := n.received.Load()
 	length := time.Duration(s.rounds) * s.duration
 	var checks, critical load.Result
 	var both errgroup.Group

@@ -109,7 +109,9 @@ func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier
 	if err != nil {
 		return "", err
 	}
-	relay, peerSink, ownSink := addrs[0], addrs[1], addrs[2]
+	relay := addrs[0]
+	peerSink := addrs[1]
+	ownSink := addrs[2]
 	_, err = n.api.PutTemplate(ctx, &notifications.Template{
 		TemplateId: "mail", Channels: []string{notifications.Email},
 		Content: []*notifications.Content{{Title: "Hello {{.name}}", Body: strings.Repeat("A line of a mail.\n", mailBytes/18)}},

@@ -28,7 +28,8 @@ func startProcess(ctx context.Context, name string, args ...string) (*process, e
 
 func startProcessTo(ctx context.Context, out io.Writer, name string, args ...string) (*process, error) {
 	cmd := exec.CommandContext(ctx, name, args...)
-	cmd.Stdout, cmd.Stderr = out, os.Stderr
+	cmd.Stdout = out
+	cmd.Stderr = os.Stderr
 	return startCommand(cmd)
 }
 

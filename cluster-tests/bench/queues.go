@@ -188,7 +188,8 @@ type lifecycles struct {
 
 func (l *lifecycles) work(q taskQueue) load.Work {
 	return func(ctx context.Context, _, _ int) error {
-		n, done := l.serial.Add(1), make(chan error, 1)
+		n := l.serial.Add(1)
+		done := make(chan error, 1)
 		l.waiting.Store(n, done)
 		defer l.waiting.Delete(n)
 		if err := q.enqueue(ctx, payloadWith(n)); err != nil {
@@ -265,7 +266,8 @@ func (s *settings) measureBurst(ctx context.Context, h *holdfastPeer) (string, e
 		return "", err
 	}
 	due := time.Now().Add(20*time.Since(begin) + 4*time.Second).Truncate(time.Second)
-	q, note := h.queue("burst"), ""
+	q := h.queue("burst")
+	note := ""
 	late, err := lateness(ctx, q, func(ctx context.Context) (int, time.Time, error) {
 		err := q.fill(ctx, s.burst, due)
 		if over := time.Since(due); over > 0 {
@@ -305,7 +307,8 @@ func (s *settings) measureBacklog(ctx context.Context, h *holdfastPeer) (string,
 			clear(times[:])
 		}
 	}
-	few, many := median(times[0]), median(times[1])
+	few := median(times[0])
+	many := median(times[1])
 	return fmt.Sprintf("Leasing %d tasks takes %s from a queue of %d, and %s from a queue of %d: %.2f× (medians of %d leases). Filling the long queue in batches takes %.1f s.",
 		leaseBatch, short(time.Duration(few)), shortBacklog, short(time.Duration(many)), s.backlog, many/few, len(times[1]), filled.Seconds()), nil
 }

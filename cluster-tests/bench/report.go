@@ -132,14 +132,16 @@ func (t *report) markdown() string {
 
 // writeSection replaces the text between the marks of a section in a file. If there is no such section, it appends one.
 func writeSection(path, name, text string) error {
-	begin, end := "<!-- measured: "+name+" -->\n", "<!-- end: "+name+" -->\n"
+	begin := "<!-- measured: " + name + " -->\n"
+	end := "<!-- end: " + name + " -->\n"
 	section := begin + text + end
 	old, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
 	doc := string(old)
-	i, j := strings.Index(doc, begin), strings.Index(doc, end)
+	i := strings.Index(doc, begin)
+	j := strings.Index(doc, end)
 	if i < 0 || j < i {
 		doc += section
 	} else {

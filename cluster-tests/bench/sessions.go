@@ -149,7 +149,8 @@ func (p *redisPeer) sessions(st *store) {
 func (p *holdfastPeer) sessions(st *store) {
 	s := p.client.Sessions()
 	st.fill = func(ctx context.Context, n int) error {
-		p.tokens, p.ids = make([]string, n), make([]string, n)
+		p.tokens = make([]string, n)
+		p.ids = make([]string, n)
 		return inParallel(n, func(i int) error {
 			t, err := s.Create(ctx, p.login("user-"+strconv.Itoa(i)))
 			p.tokens[i], p.ids[i] = t.Token, t.SessionID
@@ -188,7 +189,9 @@ const busySessions = 10_000
 func (p *holdfastPeer) touchShare(ctx context.Context, l load.Load) (float64, error) {
 	// A use is only written if the last recorded one is at least a minute old. So there are no writes in the first
 	// minute.
-	l.Warmup, l.Duration, l.Keys = 65*time.Second, time.Minute, busySessions
+	l.Warmup = 65 * time.Second
+	l.Duration = time.Minute
+	l.Keys = busySessions
 	fmt.Println("holdfast  validating for two minutes")
 	begin := time.Now().Add(l.Warmup)
 	r := l.Run(ctx, func(ctx context.Context, _, key int) error { return p.validate(ctx, key) })

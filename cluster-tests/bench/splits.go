@@ -109,7 +109,8 @@ func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult
 				return err
 			}
 			fmt.Printf("split %-4s  longest write %-9s  %s\n", shard, short(p.Max), describe(p))
-			gaps, failed = append(gaps, p.Max), failed+p.Errors+p.Unknown
+			gaps = append(gaps, p.Max)
+			failed = failed + p.Errors + p.Unknown
 		}
 		return nil
 	})

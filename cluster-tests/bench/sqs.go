@@ -76,7 +76,8 @@ func (s *settings) compareLifecycles(ctx context.Context, h *holdfastPeer, table
 			fmt.Printf("round %d  %d  %s\n", round+1, i, describe(r))
 		}
 	}
-	own, foreign := median(rates[0]), median(rates[1])
+	own := median(rates[0])
+	foreign := median(rates[1])
 	fmt.Fprintf(table, "| %d callers | lifecycles/s | compared |\n| --- | --- | --- |\n| Go SDK | %.0f | |\n| SQS | %.0f | %.2f× |\n", sqsCallers, own, foreign, foreign/own)
 	return nil
 }
@@ -146,7 +147,8 @@ func sqsCycle(ctx context.Context, client *sqs.Client, url *string) (int, error)
 
 // compareFairnessKeys leases in turns from two queues of the same length.
 func (s *settings) compareFairnessKeys(ctx context.Context, h *holdfastPeer, text *strings.Builder) error {
-	api, keyCounts := h.client.Queues(), []int{1, fairKeys}
+	api := h.client.Queues()
+	keyCounts := []int{1, fairKeys}
 	for _, keys := range keyCounts {
 		tasks := make([]queues.NewTask, 2*fairKeys)
 		for i := range tasks {
@@ -168,7 +170,8 @@ func (s *settings) compareFairnessKeys(ctx context.Context, h *holdfastPeer, tex
 			times[i] = append(times[i], float64(time.Since(begin)))
 		}
 	}
-	one, many := median(times[0]), median(times[1])
+	one := median(times[0])
+	many := median(times[1])
 	fmt.Fprintf(text, "\nLeasing %d of %d tasks takes %s with one fairness key, and %s with %d: %.2f× (medians of %d leases).\n",
 		leaseBatch, 2*fairKeys, short(time.Duration(one)), short(time.Duration(many)), fairKeys, many/one, leases)
 	return nil

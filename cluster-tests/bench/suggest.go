@@ -160,7 +160,8 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 		_, err := pg.pool.Exec(ctx, `SELECT text FROM phrases WHERE text LIKE $1::text || '%' OR text % $1 ORDER BY weight DESC LIMIT 10`, b.queries[key].Wrong)
 		return err
 	}}
-	results, full := make([][]load.Result, len(works)+1), load.Load{Callers: suggestCallers, Keys: len(b.queries), Warmup: b.warmup, Duration: b.duration}
+	results := make([][]load.Result, len(works)+1)
+	full := load.Load{Callers: suggestCallers, Keys: len(b.queries), Warmup: b.warmup, Duration: b.duration}
 	for range b.rounds {
 		for i, work := range append(works, works[0]) {
 			l := full
@@ -174,7 +175,9 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 			}
 		}
 	}
-	own, bare, trigrams := medianOf(results[0], perSecond), medianOf(results[1], perSecond), medianOf(results[2], perSecond)
+	own := medianOf(results[0], perSecond)
+	bare := medianOf(results[1], perSecond)
+	trigrams := medianOf(results[2], perSecond)
 	b.note("Over HTTP, three nodes answer %.0f queries a second. A constant answer has %.0f (%.2f×), and PostgreSQL %.0f (%.0f×). At half of that, p99 is %s.",
 		own, bare, own/bare, trigrams, own/trigrams, short(time.Duration(medianOf(results[3], p99))))
 	return b.measureChange(ctx, h)
@@ -182,7 +185,8 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 
 // fill imports the phrases, and lets one node after the other load them.
 func (b *suggestBench) fill(ctx context.Context, h *holdfastPeer) error {
-	api, began := h.client.Suggest("bench"), time.Now()
+	api := h.client.Suggest("bench")
+	began := time.Now()
 	if _, err := api.Put(ctx, nil); err != nil {
 		return err
 	}
@@ -226,7 +230,8 @@ func (b *suggestBench) measureChange(ctx context.Context, h *holdfastPeer) error
 	const changes = 20
 	var slowest time.Duration
 	for i := range changes {
-		text, began := fmt.Sprint("change", i, "x"), time.Now()
+		text := fmt.Sprint("change", i, "x")
+		began := time.Now()
 		if _, err := h.client.Suggest("bench").Import(ctx, &suggest.Phrase{Text: text}); err != nil {
 			return err
 		}

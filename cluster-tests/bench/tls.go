@@ -25,7 +25,8 @@ func secure(ctx context.Context, binary, dir string) (flags []string, cfg client
 			return nil, cfg, fmt.Errorf("create certificates: %w: %s", err, out)
 		}
 	}
-	random, keyFile := make([]byte, 32), filepath.Join(certs, "admin.key")
+	random := make([]byte, 32)
+	keyFile := filepath.Join(certs, "admin.key")
 	_, _ = rand.Read(random) // never fails
 	cfg = client.Config{APIKey: fmt.Sprintf("hfk_%x", random), TLSFiles: client.TLSFiles{CA: filepath.Join(certs, "ca.crt")}}
 	flags = []string{"--auth", "--admin-key-file", keyFile, "--tls-dir", filepath.Join(certs, "nodes", "localhost")}

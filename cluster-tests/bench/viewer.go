@@ -90,7 +90,8 @@ func (v *viewer) get(ctx context.Context, at string, live bool) (s shown, _ erro
 	}
 	defer r.Body.Close()
 	s.body, err = io.ReadAll(r.Body)
-	s.took, s.size = time.Since(begin), len(s.body)
+	s.took = time.Since(begin)
+	s.size = len(s.body)
 	if err == nil && r.Header.Get("Content-Encoding") == "gzip" {
 		var z *gzip.Reader
 		if z, err = gzip.NewReader(bytes.NewReader(s.body)); err == nil {
@@ -111,7 +112,8 @@ func urlsIn(text []byte, tag *regexp.Regexp) (urls []string) {
 
 // crawl follows links. It returns the URLs of pages by their path, one for each set of parameters.
 func (v *viewer) crawl(ctx context.Context, todo ...string) (map[string][]string, error) {
-	pages, seen := map[string][]string{}, map[string]bool{}
+	pages := map[string][]string{}
+	seen := map[string]bool{}
 	for ; len(todo) > 0; todo = todo[1:] {
 		u, err := url.Parse(todo[0])
 		if err != nil {
@@ -145,7 +147,8 @@ func (v *viewer) watch(ctx context.Context, at string, refreshes *atomic.Int64) 
 	}
 	defer stream.Body.Close()
 	var version int64
-	loaded, lines := time.Now(), bufio.NewScanner(stream.Body)
+	loaded := time.Now()
+	lines := bufio.NewScanner(stream.Body)
 	for lines.Scan() {
 		var event map[string]int64
 		live := liveTag.FindSubmatch(page.body)

@@ -85,17 +85,25 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 			}
 		}
 	case boltdb:
-		p.Kinds, p.RaftLog = []string{"kill-leader", "kill-follower", "kill-all", "rolling-restart"}, "boltdb"
+		p.Kinds = []string{"kill-leader", "kill-follower", "kill-all", "rolling-restart"}
+		p.RaftLog = "boltdb"
 	case "fall-behind": // the leaders are killed afterwards, so that replicas that received the state lead
-		p.Kinds, p.Each, p.ShortLogs = []string{"fall-behind", "kill-leader", "kill-leader"}, true, true
+		p.Kinds = []string{"fall-behind", "kill-leader", "kill-leader"}
+		p.Each = true
+		p.ShortLogs = true
 	case "join": // the leaders are killed afterwards, so that new nodes lead
-		p.Kinds, p.Each = append(slices.Repeat([]string{"join"}, nodes-1), "kill-leader", "kill-leader"), true
+		p.Kinds = append(slices.Repeat([]string{"join"}, nodes-1), "kill-leader", "kill-leader")
+		p.Each = true
 	case splitting: // only one node loses its data, so that the others have the whole logs of the new shards
-		p.Kinds, p.Each = []string{"split", "split-kill-leader", "split-absent", "split-partition", "split-kill-all", "split-kill-leader", "split-wipe", "split"}, true
+		p.Kinds = []string{"split", "split-kill-leader", "split-absent", "split-partition", "split-kill-all", "split-kill-leader", "split-wipe", "split"}
+		p.Each = true
 	case splittingBehind:
-		p.Kinds, p.Each, p.ShortLogs = []string{"split-fall-behind", "split-kill-leader", "kill-leader"}, true, true
+		p.Kinds = []string{"split-fall-behind", "split-kill-leader", "kill-leader"}
+		p.Each = true
+		p.ShortLogs = true
 	case lan:
-		p.Kinds, p.Heartbeat = []string{"kill-leader", "transfer"}, lanTiming
+		p.Kinds = []string{"kill-leader", "transfer"}
+		p.Heartbeat = lanTiming
 	}
 	return p
 }
@@ -160,7 +168,8 @@ func TestChaos(t *testing.T) {
 	run := func(i int, types []models.Type) {
 		// Three and five nodes alternate. In the next round, each kind has the other number.
 		p := s.plan(kinds[i%len(kinds)], cmp.Or(s.nodes, []int{3, 5}[(i+i/len(kinds)*(len(kinds)+1))%2]))
-		p.Seed, p.Types = s.seed+uint64(i), types
+		p.Seed = s.seed + uint64(i)
+		p.Types = types
 		name := fmt.Sprintf("%03d-%s-%d", i, p.Name, p.Nodes)
 		t.Logf("history %d, of %d kinds: %s, %d nodes; histories begin for another %v", i+1, len(kinds), p.Name, p.Nodes, max(0, time.Until(deadline)).Round(time.Second))
 		t.Run(name, func(t *testing.T) {

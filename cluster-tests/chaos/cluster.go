@@ -155,7 +155,8 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 	}
 	t.Cleanup(c.stop)
 	for i, n := range all {
-		n.c, n.release = c, opts.Release
+		n.c = c
+		n.release = opts.Release
 		n.env = c.net.environment(i)
 		n.GRPC, n.log, n.data = n.env.grpcAt, filepath.Join(opts.Dir, n.Name+".log"), filepath.Join(opts.Dir, n.Name)
 		n.join = []string{"--bootstrap", "--shards", strconv.Itoa(opts.Shards), "--replicas", strconv.Itoa(cmp.Or(opts.Replicas, opts.Nodes))}
@@ -356,13 +357,16 @@ func (n *Node) start(cmd *exec.Cmd) error {
 	if err != nil {
 		return err
 	}
-	cmd.Stdout, cmd.Stderr = log, log
+	cmd.Stdout = log
+	cmd.Stderr = log
 	if err := cmd.Start(); err != nil {
 		return errors.Join(err, log.Close())
 	}
 	finished := make(chan struct{})
 	n.mu.Lock()
-	n.cmd, n.finished, n.doomed = cmd, finished, false
+	n.cmd = cmd
+	n.finished = finished
+	n.doomed = false
 	n.mu.Unlock()
 	go func() {
 		err := cmd.Wait() // usually an error, because the process was killed

@@ -151,9 +151,12 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 	if !r.plan.ShortLogs {
 		replayed := check.Replay(r.types, merged, ops)
 		violate(replayed.Violations)
-		res.Replayed, res.Unclear = replayed.Checked, replayed.Unclear
-		res.Splits, res.Moved = replayed.Splits, replayed.Moved
-		res.Lent, res.ByType = replayed.Lent, replayed.ByType
+		res.Replayed = replayed.Checked
+		res.Unclear = replayed.Unclear
+		res.Splits = replayed.Splits
+		res.Moved = replayed.Moved
+		res.Lent = replayed.Lent
+		res.ByType = replayed.ByType
 		if res.Replayed == 0 || res.Lent == 0 {
 			r.lack("too little was compared with the logs: %d answers and %d decisions from leases", res.Replayed, res.Lent)
 		}

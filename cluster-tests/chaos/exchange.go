@@ -21,7 +21,8 @@ const mostRemoving = time.Minute
 // old one is removed. In half of the cases, a third node is killed meanwhile.
 func (r *run) exchange() (func() error, error) {
 	fresh, i := r.c.later[0], r.rng.IntN(len(r.c.Nodes))
-	old, third := r.c.Nodes[i], r.c.Nodes[(i+1)%len(r.c.Nodes)]
+	old := r.c.Nodes[i]
+	third := r.c.Nodes[(i+1)%len(r.c.Nodes)]
 	r.describe(fresh.Name+" takes the place of "+old.Name, old)
 	fresh.join = r.joins(fresh)
 	if err := errors.Join(fresh.Start(), fresh.WaitReady(30*time.Second)); err != nil {

@@ -163,7 +163,8 @@ func (r *run) splitMinority() (func() error, error) {
 
 // cutOneWay cuts off a leader in one direction: it can only send, or only receive.
 func (r *run) cutOneWay(n *Node) (func() error, error) {
-	me, mute := r.number(n), r.rng.IntN(2) == 0
+	me := r.number(n)
+	mute := r.rng.IntN(2) == 0
 	text := " can only send"
 	if mute {
 		text = " can only receive"

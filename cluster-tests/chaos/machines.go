@@ -65,7 +65,8 @@ func (r *run) heatShard() (func() error, error) {
 	return func() error {
 		cancel()
 		calling.Wait()
-		served, seconds := make(map[uint32]int), (r.w.now() - begun).Seconds()
+		served := make(map[uint32]int)
+		seconds := (r.w.now() - begun).Seconds()
 		for _, o := range r.w.history.Ops() {
 			if o.Outcome == history.Definite && o.Return > begun {
 				served[o.Trace.Shard]++
@@ -255,7 +256,8 @@ func (r *run) join() (func() error, error) {
 	if err := n.Start(); err != nil {
 		return nil, err
 	}
-	r.c.Nodes, r.c.later = append(r.c.Nodes, n), r.c.later[1:]
+	r.c.Nodes = append(r.c.Nodes, n)
+	r.c.later = r.c.later[1:]
 	time.Sleep(time.Duration(r.rng.Int64N(int64(mostJoining))))
 	n.Kill()
 	return n.Start, nil
@@ -266,7 +268,8 @@ const shortLog = 64
 
 // leaveBehind stops a node until no log has the entries that it needs next, so that it must receive the whole states.
 func (r *run) leaveBehind(n *Node) (func() error, error) {
-	before, received := r.cuts(r.others(r.number(n))), r.said("raft: Installed remote snapshot", r.number(n))
+	before := r.cuts(r.others(r.number(n)))
+	received := r.said("raft: Installed remote snapshot", r.number(n))
 	r.describe("kill -9 "+n.Name+" until the logs are cut", n)
 	n.Kill()
 	return func() error {

@@ -115,7 +115,8 @@ func (n *namespaces) environment(node int) environment {
 // rule drops packets where they arrive. This process has no namespace of its own, so packets to it are dropped where
 // they leave.
 func (n *namespaces) rule(from, to int, match ...string) error {
-	at, args := n.name(to), []string{"-A", "PREROUTING", "-s", n.addr(from)}
+	at := n.name(to)
+	args := []string{"-A", "PREROUTING", "-s", n.addr(from)}
 	if to == clients {
 		at, args = n.name(from), []string{"-A", "OUTPUT", "-d", n.addr(to)}
 	}

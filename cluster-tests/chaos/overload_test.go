@@ -198,7 +198,8 @@ func TestOverloadPage(t *testing.T) {
 		}
 	}
 	other := f
-	f.normal, f.good = 2*time.Second, 900
+	f.normal = 2 * time.Second
+	f.good = 900
 	if page := page([]overload{f, other}); !strings.Contains(page, "700/s, 70 %: missed") || !strings.Contains(page, "served 70 %, 90 % of") {
 		t.Errorf("the page does not show the worse of two runs:\n%s", page)
 	}

@@ -67,7 +67,8 @@ func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
 		if at.gossip, err = p.reserve(proxyHost); err != nil {
 			return nil, err
 		}
-		at.gossipAt, at.flags = at.gossip, []string{"--advertise", proxyHost}
+		at.gossipAt = at.gossip
+		at.flags = []string{"--advertise", proxyHost}
 		p.environments = append(p.environments, at)
 	}
 	return p, nil
@@ -83,7 +84,8 @@ func newLoopback(nodes int) (*proxies, error) {
 				return nil, errors.Join(err, p.close())
 			}
 		}
-		at.grpcAt, at.gossipAt = at.grpc, at.gossip
+		at.grpcAt = at.grpc
+		at.gossipAt = at.gossip
 		p.environments = append(p.environments, at)
 	}
 	return p, err
@@ -201,7 +203,8 @@ func (p *proxies) copy(dst, src net.Conn, w way) {
 func (p *proxies) pass(w way, age time.Duration) error {
 	for {
 		p.mu.Lock()
-		c, changed := p.ways[w], p.changed
+		c := p.ways[w]
+		changed := p.changed
 		p.mu.Unlock()
 		if !c.cut && c.delay <= age {
 			return nil

@@ -29,7 +29,8 @@ func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
 	}
 	var printed, complaints bytes.Buffer
 	cmd := c.command("bench", "queue", "--clients", "8", "--duration", length.String(), "--warmup", "0s", "-o", "json")
-	cmd.Stdout, cmd.Stderr = &printed, &complaints
+	cmd.Stdout = &printed
+	cmd.Stderr = &complaints
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}

@@ -49,7 +49,8 @@ func newTally() *tally {
 }
 
 func (y *tally) add(r *Result) {
-	y.Network, y.Heartbeat = cmp.Or(r.Network, y.Network), r.Heartbeat
+	y.Network = cmp.Or(r.Network, y.Network)
+	y.Heartbeat = r.Heartbeat
 	y.Histories++
 	y.Faults += len(r.Faults)
 	y.Definite += r.Definite
@@ -92,7 +93,9 @@ func (y *tally) add(r *Result) {
 
 // sum adds up the figures of all kinds.
 func (f figures) sum() (all tally) {
-	all.Looked, all.ByType, all.Shares = make(map[string]int), make(map[string]int), make(models.Shares)
+	all.Looked = make(map[string]int)
+	all.ByType = make(map[string]int)
+	all.Shares = make(models.Shares)
 	for _, y := range f {
 		all.Histories += y.Histories
 		all.Faults += y.Faults
@@ -215,7 +218,8 @@ func (f figures) gaps(b *strings.Builder) {
 			if len(gaps) == 0 {
 				continue
 			}
-			p99, judged := "too few", slices.Max(gaps)
+			p99 := "too few"
+			judged := slices.Max(gaps)
 			if len(gaps) >= enough {
 				judged = quantile(gaps, 0.99)
 				p99 = judged.Round(time.Millisecond).String()

@@ -156,7 +156,8 @@ func (r *run) begin() (err error) {
 		opts.Begin = 1
 	}
 	if slices.ContainsFunc(r.list, func(n nemesis) bool { return n.spare }) {
-		opts.Begin, opts.Nodes = opts.Nodes, opts.Nodes+1
+		opts.Begin = opts.Nodes
+		opts.Nodes++
 		opts.Replicas = opts.Begin
 	}
 	if r.plan.ShortLogs {

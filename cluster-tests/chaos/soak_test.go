@@ -86,7 +86,8 @@ func TestSoakNothingIsLostAndNothingGrows(t *testing.T) {
 	defer load.Wait()
 	defer stop()
 	all := probes(cl)
-	checked, unknown := make([]int, len(all)), make([]int, len(all))
+	checked := make([]int, len(all))
+	unknown := make([]int, len(all))
 	for i, p := range all {
 		load.Go(func() { checked[i], unknown[i] = p.run(ctx, t) })
 	}
@@ -182,7 +183,8 @@ func (c *Cluster) checkLevels(t *testing.T, samples [][]usage, page *strings.Bui
 	for _, g := range gauges() {
 		for i, n := range c.Nodes {
 			values := g.series(samples, i)
-			early, late := slices.Max(values[quarter:2*quarter]), slices.Max(values[3*quarter:])
+			early := slices.Max(values[quarter : 2*quarter])
+			late := slices.Max(values[3*quarter:])
 			line(page, g.name, n.Name, math.Round(early), math.Round(late))
 			if late > maxGrowth*early {
 				t.Errorf("%s, %s: it has not levelled off", n.Name, g.name)

@@ -74,7 +74,8 @@ func (p probe) run(ctx context.Context, t *testing.T) (checked, unknown int) {
 			if err := pending[0].verify(calls); err != nil {
 				t.Errorf("%s: the item of %s: %v", p.name, pending[0].at.Format(time.TimeOnly), err)
 			}
-			pending, checked = pending[1:], checked+1
+			pending = pending[1:]
+			checked++
 		}
 	}
 	if checked == 0 {
@@ -207,7 +208,8 @@ func (w writer) file(ctx context.Context, id string) (verify, error) {
 
 // event leaves its item behind, like sample: the shortest retention is a day.
 func (w writer) event(ctx context.Context, id string) (verify, error) {
-	project, at := w.Activity(soakName), time.Now()
+	project := w.Activity(soakName)
+	at := time.Now()
 	return func(ctx context.Context) error {
 		person, err := project.Person(ctx, id, at.Add(-time.Second), at.Add(time.Second))
 		return found(len(person.GetEvents()) == 1, err)
@@ -224,7 +226,8 @@ func (w writer) sample(ctx context.Context, _ string) (verify, error) {
 }
 
 func (w writer) phrase(ctx context.Context, id string) (verify, error) {
-	index, text := w.Suggest(soakName), id+" exactly"
+	index := w.Suggest(soakName)
+	text := id + " exactly"
 	return func(ctx context.Context) error {
 		list, err := index.Complete(ctx, text)
 		isListed := slices.ContainsFunc(list, func(s *suggest.Suggestion) bool { return s.Text == text })

@@ -54,7 +54,8 @@ func (n *Node) plainMetrics(t *testing.T) (map[string]float64, error) {
 		return nil, err
 	}
 	defer r.Body.Close()
-	metrics, lines := make(map[string]float64), bufio.NewScanner(r.Body)
+	metrics := make(map[string]float64)
+	lines := bufio.NewScanner(r.Body)
 	for lines.Scan() {
 		name, text, _ := strings.Cut(lines.Text(), " ")
 		metrics[name], _ = strconv.ParseFloat(text, 64) // comments have no value
@@ -124,7 +125,8 @@ func soakChart(samples [][]usage, events []event, minutes int) []byte {
 		label(x, bottom+14+12*(i%2), "middle", "#555", e.name)
 	}
 	for i, g := range gauges() {
-		base, top := (i+1)*(panel+gap), 0.0
+		base := (i + 1) * (panel + gap)
+		top := 0.0
 		for node := range colors {
 			top = max(top, slices.Max(g.series(samples, node)))
 		}

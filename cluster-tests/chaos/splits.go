@@ -56,7 +56,8 @@ func (r *run) splitAlone() (func() error, error) {
 	}
 	r.describe(fmt.Sprintf("shard %d splits", shard))
 	child, took, err := r.split(shard)
-	r.c.opts.Shards, r.splitTime = max(r.c.opts.Shards, child), took
+	r.c.opts.Shards = max(r.c.opts.Shards, child)
+	r.splitTime = took
 	return func() error { return nil }, err
 }
 

@@ -23,17 +23,22 @@ func TestManySplits(t *testing.T) {
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(7 << 30))
 	s := readSettings(t)
-	splits, moved, faults, shares := 0, 0, make(map[string]int), make(models.Shares)
+	splits := 0
+	moved := 0
+	faults := make(map[string]int)
+	shares := make(models.Shares)
 	for seed := s.seed; shares.Total() < want && !t.Failed(); seed++ {
 		name := fmt.Sprint("splits-", seed)
 		t.Run(name, func(t *testing.T) {
 			p := s.plan(splitting, cmp.Or(s.nodes, 3))
 			p.Seed, p.Dir = seed, artefacts(t, s.dir, name)
-			p.Types, p.Even = all.InBursts(cmp.Or(s.burst, all.SmallBurst)), s.burst == 0
+			p.Types = all.InBursts(cmp.Or(s.burst, all.SmallBurst))
+			p.Even = s.burst == 0
 			p.Think, p.Pause = 100*time.Millisecond, 2500*time.Millisecond // leaves the CPUs to the bursts
 			res := Run(t, *p)
 			res.complain(t)
-			splits, moved = splits+res.Splits, moved+res.Moved
+			splits += res.Splits
+			moved += res.Moved
 			shares.Add(res.Shares)
 			for _, f := range res.Faults {
 				faults[f.Kind]++

@@ -62,7 +62,8 @@ func (r *run) compareStates() {
 	last[0] = 0 // any comparison of the catalog will do
 	// Sweeps and deliveries also add entries, so its index does not show whether an entry is the first or the second.
 	// It was the second if no other follows.
-	first, seen := make(map[uint32]uint64), make(map[uint32]time.Time)
+	first := make(map[uint32]uint64)
+	seen := make(map[uint32]time.Time)
 	err := r.c.wait(9*checksumEvery, "comparison of the last states", func() (pending error) {
 		for _, n := range r.c.Nodes {
 			m, err := n.metrics()

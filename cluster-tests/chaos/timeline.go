@@ -132,7 +132,8 @@ func (t *timeline) chart(buckets []bucket, x func(time.Duration) float64) {
 	var lines [3]strings.Builder
 	for i := range buckets {
 		b := &buckets[i]
-		left, width := x(time.Duration(i)*t.Bucket), x(t.Bucket)
+		left := x(time.Duration(i) * t.Bucket)
+		width := x(t.Bucket)
 		if len(b.took) == 0 {
 			continue
 		}

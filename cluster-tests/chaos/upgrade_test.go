@@ -105,7 +105,8 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 			if err := r.begin(); err != nil {
 				return r.unbegun(err)
 			}
-			up, back := switching("upgrade", old, Release{}, i == 0), switching("rollback", Release{}, old, i == 0)
+			up := switching("upgrade", old, Release{}, i == 0)
+			back := switching("rollback", Release{}, old, i == 0)
 			r.list = []nemesis{up, r.list[i], up, r.list[1-i], back, back, up, up, up, r.list[0]}
 			return r.history()
 		})
@@ -121,7 +122,8 @@ func startBench(t *testing.T, c *Cluster, program, workload string) (stop func()
 	var printed, complaints bytes.Buffer
 	cmd := exec.CommandContext(t.Context(), program, "bench", workload, "--addr", strings.Join(c.Addrs(), ","),
 		"--clients", "16", "--keys", "200", "--duration", "1h", "--warmup", "0s", "-o", "json")
-	cmd.Stdout, cmd.Stderr = &printed, &complaints
+	cmd.Stdout = &printed
+	cmd.Stderr = &complaints
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -141,7 +143,8 @@ func TestUpgradeFailsNoCall(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	stopNew, stopOld := startBench(t, c, c.binary, "mixed"), startBench(t, c, old.Path, "mixed")
+	stopNew := startBench(t, c, c.binary, "mixed")
+	stopOld := startBench(t, c, old.Path, "mixed")
 	time.Sleep(2 * mixedFor) // they create their data first
 	installAll := func(release Release) {
 		for _, n := range c.Nodes {
@@ -186,7 +189,8 @@ func TestUpgradeShutsOutOnlyLowerLevels(t *testing.T) {
 			return err
 		})
 	}
-	member, joiner := c.Nodes[0], c.later[0]
+	member := c.Nodes[0]
+	joiner := c.later[0]
 	must(cmp.Or(member.install(Release{}), c.waitUpgraded()))
 
 	if levelOf(t, old) == fsm.Level {

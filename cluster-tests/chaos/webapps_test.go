@@ -32,7 +32,8 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 			t.Error(err)
 		}
 	}
-	mux, all := http.NewServeMux(), c.Sessions()
+	mux := http.NewServeMux()
+	all := c.Sessions()
 
 	manager := scs.New()
 	scsstore.Use(manager, all.Saved(), scsstore.Users(all, "user"))
@@ -49,7 +50,8 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 	})))
 
 	store := gorillastore.New(all.Saved(), []byte("signing key"))
-	store.Users, store.UserKey = all, "user"
+	store.Users = all
+	store.UserKey = "user"
 	mux.HandleFunc("/gorilla/{do}", func(w http.ResponseWriter, r *http.Request) {
 		session, err := store.Get(r, "session")
 		check(err)

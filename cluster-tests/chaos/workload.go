@@ -72,7 +72,8 @@ func (w *workload) process(name string, cl *client.Client, rng *rand.Rand) *mode
 
 // await waits until the callers have done n more steps on average, but no longer than recovery.
 func (w *workload) await(n int) {
-	before, end := w.steps.Load(), w.now()+recovery
+	before := w.steps.Load()
+	end := w.now() + recovery
 	for w.steps.Load()-before < int64(n)*w.callers.Load() && w.now() < end {
 		time.Sleep(usualThink)
 	}

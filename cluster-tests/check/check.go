@@ -116,7 +116,8 @@ const afterEntry = math.MaxInt
 // It ignores the catalog, shard 0; see Merge and Watches. Operations of types without a model are skipped.
 func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Report {
 	r := &replay{types: types, shards: make(map[uint32]*models.Shard), alone: models.NewShard(types, 0)}
-	r.Rows, r.ByType = make(map[uint32]map[uint8]int), make(map[string]int)
+	r.Rows = make(map[uint32]map[uint8]int)
+	r.ByType = make(map[string]int)
 	r.oneShots = make(map[[16]byte][]models.Execution)
 	type spot struct {
 		shard uint32

@@ -24,12 +24,18 @@ func mixed(t *testing.T) *world {
 		w.peek("b")
 	}
 	lost := w.check("c") // it was executed, but its answer is lost
-	lost.Outcome, lost.Output, lost.Return = history.Unknown, nil, time.Hour
-	lost.Trace.Index, lost.Trace.Time = 0, time.Time{}
+	lost.Outcome = history.Unknown
+	lost.Output = nil
+	lost.Return = time.Hour
+	lost.Trace.Index = 0
+	lost.Trace.Time = time.Time{}
 	gone := w.begin(limits.KindCheck, "a") // it never reached the shard
-	gone.Outcome, gone.Return, gone.Trace = history.Unknown, time.Hour, client.Trace{Shard: theShard, Client: [16]byte{1}, Seq: 1000}
+	gone.Outcome = history.Unknown
+	gone.Return = time.Hour
+	gone.Trace = client.Trace{Shard: theShard, Client: [16]byte{1}, Seq: 1000}
 	failed := gone
-	failed.Outcome, failed.Trace.Seq = history.Failed, 1001
+	failed.Outcome = history.Failed
+	failed.Trace.Seq = 1001
 	local := w.begin(limits.KindCheck, "a")
 	local.Output = sdklimits.Decision{Allowed: true}
 	w.ops = append(w.ops, gone, failed, local)
@@ -81,7 +87,8 @@ func TestReplayFindsViolations(t *testing.T) {
 		{"an answer with a wrong time", "time", func(w *world) { w.ops[4].Trace.Time = w.ops[4].Trace.Time.Add(time.Millisecond) }},
 		{"a query of an old state", "order", func(w *world) {
 			old, late := w.ops[3], w.peek("b")
-			late.Trace, late.Output = old.Trace, old.Output
+			late.Trace = old.Trace
+			late.Output = old.Output
 		}},
 		{"an answer that no state explains", "result", func(w *world) {
 			w.ops[11].Output = w.ops[3].Output

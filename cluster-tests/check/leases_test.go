@@ -45,7 +45,8 @@ func TestHoldersMaySpendOnlyWhatTheyWereLent(t *testing.T) {
 			w.lease("a", 4)
 			w.spend("a", 1, 5*time.Millisecond)
 			w.check("b")
-			w.ops[len(w.ops)-1].Process, w.ops[len(w.ops)-1].Trace.Client = "q", [16]byte{2}
+			w.ops[len(w.ops)-1].Process = "q"
+			w.ops[len(w.ops)-1].Trace.Client = [16]byte{2}
 			w.ops[len(w.ops)-2].Process = "q"
 			w.ops = append(w.ops[:len(w.ops)-1:len(w.ops)-1], history.Op{Process: "q", Input: limits.Op{Kind: limits.KindCheck}, Trace: client.Trace{Shard: theShard, Client: [16]byte{2}, Seq: 1000}})
 		}, true},

@@ -101,7 +101,8 @@ func Watches(followers map[string][]Change) (violations []Violation) {
 			case !c.Whole && begun && c.Revision != at+1:
 				add("%s misses the revisions between %d and %d", name, at, c.Revision)
 			}
-			at, begun = max(at, c.Revision), true
+			at = max(at, c.Revision)
+			begun = true
 			if c.Whole {
 				continue
 			}

@@ -213,7 +213,8 @@ func both(t *testing.T) *world {
 
 // All checks work for a new data type as soon as it is in the list, without changes in any other package.
 func TestAllChecksWorkForANewDataType(t *testing.T) {
-	w, sequences := both(t), registerLoad{}.Sequences()
+	w := both(t)
+	sequences := registerLoad{}.Sequences()
 	r := Replay(withRegister(), map[uint32][]Entry{theShard: w.log}, w.ops)
 	if len(r.Violations) > 0 || r.Checked != 18 || r.Queries != 9 || r.Unclear != 0 || r.Rows[theShard][registerID] != 1 {
 		t.Errorf("%+v", r)
@@ -259,7 +260,8 @@ func TestAnUnlistedDataTypeIsReported(t *testing.T) {
 
 // A history can have operations of any data type, and saves the name of the type.
 func TestAHistoryHasOperationsOfAnyDataType(t *testing.T) {
-	h, dir := history.New(), t.TempDir()
+	h := history.New()
+	dir := t.TempDir()
 	if err := (registerLoad{}).Callers()[0].Step(&models.Process{Name: "p", Rand: rand.New(rand.NewPCG(1, 1)), History: h}); err != nil {
 		t.Fatal(err)
 	}

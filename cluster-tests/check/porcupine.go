@@ -140,7 +140,8 @@ func cut(ops []*history.Op) ([]*history.Op, time.Duration) {
 	for i, op := range part {
 		if op.Return >= until && op.Outcome == history.Definite {
 			open := *op
-			open.Outcome, open.Output = history.Unknown, nil
+			open.Outcome = history.Unknown
+			open.Output = nil
 			part[i] = &open
 		}
 	}
@@ -148,7 +149,8 @@ func cut(ops []*history.Op) ([]*history.Op, time.Duration) {
 }
 
 func tooLarge(ops []*history.Op) bool {
-	clients, unknown := make(map[string]bool), 0
+	clients := make(map[string]bool)
+	unknown := 0
 	for _, op := range ops {
 		clients[op.Process] = true
 		if op.Outcome == history.Unknown {

@@ -53,7 +53,9 @@ func TestOperationsOfUnknownOutcomeMayComeFirst(t *testing.T) {
 	lost := []*history.Op{w.check("new"), w.check("new")}
 	w.check("new")
 	for _, op := range lost {
-		op.Outcome, op.Output, op.Return = history.Unknown, nil, time.Hour
+		op.Outcome = history.Unknown
+		op.Output = nil
+		op.Return = time.Hour
 	}
 	ops := w.ops[len(w.ops)-3:]
 	if r := Porcupine(ops, byClient(rules)); len(r.Violations) > 0 || r.Operations != 3 {
@@ -73,7 +75,8 @@ func TestPorcupineFindsViolations(t *testing.T) {
 		"time that goes back":   func(w *world) { w.ops[5].Trace.Time = w.ops[5].Trace.Time.Add(-time.Second) },
 		"an operation of unknown outcome that counts twice": func(w *world) {
 			for _, op := range []*history.Op{w.check("x"), w.check("x")} {
-				op.Outcome, op.Return = history.Unknown, time.Hour
+				op.Outcome = history.Unknown
+				op.Return = time.Hour
 			}
 			w.check("x")
 			w.ops = append(w.ops[:len(w.ops)-2], w.ops[len(w.ops)-1])
@@ -157,7 +160,9 @@ func TestAnUndecidedHistoryIsAViolation(t *testing.T) {
 func TestHistoriesAreDrawnOnRequest(t *testing.T) {
 	w := mixed(t)
 	s := byClient(rules)
-	s.Dir, s.Draw, s.Keys = t.TempDir(), true, 2
+	s.Dir = t.TempDir()
+	s.Draw = true
+	s.Keys = 2
 	if r := Porcupine(w.ops[:len(w.ops)-1], s); r.Keys != 2 || len(r.Violations) > 0 {
 		t.Errorf("%+v", r)
 	}

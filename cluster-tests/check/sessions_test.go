@@ -105,7 +105,8 @@ func (v *visits) login() {
 	user := []string{"ann", "bob", "cid"}[v.rand.IntN(3)]
 	p := &visit{user: user, device: []string{"", "phone", "tablet", "desk"}[v.rand.IntN(4)], family: v.secret()}
 	p.key.User = fsmsessions.NewUserKey(routing.Slot(user), user)
-	access, refresh := v.secret(), v.secret()
+	access := v.secret()
+	refresh := v.secret()
 	q := &fsmsessions.CreateRequest{
 		User: p.key.User, Kind: fsmsessions.Web, Life: 60_000, Access: access.Hash(), Sessions: uint32(v.rand.IntN(4)), Devices: uint32(v.rand.IntN(3)),
 		Device: hashOf(p.device), Login: uint64(v.rand.IntN(2)), Evict: v.rand.IntN(3) > 0,
@@ -148,7 +149,9 @@ func (v *visits) validate(p *visit) {
 	v.ask(in, fsmsessions.OpValidate, &fsmsessions.ValidateRequest{Session: p.key, Token: s.Hash(), Attributes: true}, &i, func() sessions.Answer {
 		out := sessions.Answer{Valid: i.Verdict == fsmsessions.Valid, Reason: verdictTexts[i.Verdict], Ended: i.Reason.String()}
 		if out.Valid {
-			out.Session, out.Until, out.Version = in.Session, int64(i.Until), uint32(i.Version)
+			out.Session = in.Session
+			out.Until = int64(i.Until)
+			out.Version = uint32(i.Version)
 		}
 		return out
 	})
@@ -156,13 +159,18 @@ func (v *visits) validate(p *visit) {
 
 // exchange refreshes or rotates a session.
 func (v *visits) exchange(p *visit) {
-	access, next := v.secret(), v.secret()
-	in, op, kind := sessions.Op{Kind: sessions.KindRotate, Session: p.id().String()}, uint8(fsmsessions.OpRotate), sessiontoken.Access
+	access := v.secret()
+	next := v.secret()
+	in := sessions.Op{Kind: sessions.KindRotate, Session: p.id().String()}
+	op := uint8(fsmsessions.OpRotate)
+	kind := sessiontoken.Access
 	presented := of(v.rand, p.access)
 	var q interface{ Append([]byte) []byte } = &fsmsessions.RotateRequest{Session: p.key, Token: presented.Hash(), Access: access.Hash(), Proved: v.rand.IntN(2) == 0}
 	if len(p.refresh) > 0 && v.rand.IntN(4) > 0 {
 		presented = of(v.rand, p.refresh)
-		in.Kind, op, kind = sessions.KindRefresh, fsmsessions.OpRefresh, sessiontoken.Refresh
+		in.Kind = sessions.KindRefresh
+		op = fsmsessions.OpRefresh
+		kind = sessiontoken.Refresh
 		q = &fsmsessions.RefreshRequest{Session: p.key, Family: p.family.Hash(), Token: presented.Hash(), Access: access.Hash(), Next: next.Hash()}
 	}
 	in.Token = p.token(kind, presented)
@@ -230,9 +238,11 @@ func (v *visits) look(p *visit) {
 		})
 		return
 	}
-	op, list := uint8(fsmsessions.OpList), fsmsessions.Infos{}
+	op := uint8(fsmsessions.OpList)
+	list := fsmsessions.Infos{}
 	if in.Kind = sessions.KindList; v.rand.IntN(2) == 0 {
-		in.Kind, op = sessions.KindHistory, fsmsessions.OpHistory
+		in.Kind = sessions.KindHistory
+		op = fsmsessions.OpHistory
 	}
 	v.ask(in, op, &fsmsessions.ListRequest{User: p.key.User}, &list, func() (out sessions.Answer) {
 		for _, i := range list.List {
@@ -267,7 +277,8 @@ func (v *visits) aside(p *visit) {
 		op, q = fsmsessions.OpReissue, &fsmsessions.ReissueRequest{Session: p.key, At: v.now, Access: s.Hash()}
 		p.access = append(p.access, s)
 	case 2:
-		op, q = fsmsessions.OpAmend, &fsmsessions.AmendRequest{Session: p.key, Unflag: true}
+		op = fsmsessions.OpAmend
+		q = &fsmsessions.AmendRequest{Session: p.key, Unflag: true}
 	default:
 		op, q = fsmsessions.OpMark, &fsmsessions.MarkRequest{Session: p.key, Sign: fsmsessions.Burst, Act: fsmsessions.Act(1 + v.rand.IntN(3))}
 	}

@@ -17,7 +17,8 @@ import (
 func TestReplayFindsACommandThatTwoShardsExecuted(t *testing.T) {
 	const other, child = 2, 3 // other has never split, so it accepts every slot
 	sdk := [16]byte{1}
-	forward, step := serve.ForwardClient(sdk, theShard, 1, 0), serve.OperationClient(sdk, theShard, 1, 0)
+	forward := serve.ForwardClient(sdk, theShard, 1, 0)
+	step := serve.OperationClient(sdk, theShard, 1, 0)
 	for name, test := range map[string]struct {
 		moved   bool                // the frame reaches the parent after the split
 		senders map[uint32][16]byte // of the command's copies, by shard
@@ -46,7 +47,10 @@ func TestReplayFindsACommandThatTwoShardsExecuted(t *testing.T) {
 				logs[shard] = []Entry{{Index: next[shard], Term: 2, Data: e.Append(nil)}}
 			}
 			op := w.begin(limits.KindCheck, "a")
-			op.Outcome, op.Trace.Shard, op.Trace.Client, op.Trace.Seq = history.Unknown, theShard, sdk, 1
+			op.Outcome = history.Unknown
+			op.Trace.Shard = theShard
+			op.Trace.Client = sdk
+			op.Trace.Seq = 1
 			got := Replay(all.Types(), logs, []history.Op{op}).Violations
 			if (len(got) == 0) != (test.want == "") || !strings.Contains(fmt.Sprint(got), test.want) {
 				t.Errorf("got %v, want %q", got, test.want)

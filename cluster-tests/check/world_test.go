@@ -134,7 +134,8 @@ func (w *world) spend(key string, weight uint32, after time.Duration) {
 	op := w.begin(limits.KindLease, key)
 	in := op.Input.(limits.Op)
 	in.Request.Weight = weight
-	op.Input, op.Output = in, sdklimits.Decision{Allowed: true}
+	op.Input = in
+	op.Output = sdklimits.Decision{Allowed: true}
 	op.Call = time.Duration(w.now)*time.Millisecond + after
 	op.Return = op.Call
 	w.ops = append(w.ops, op)

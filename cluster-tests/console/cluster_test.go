@@ -77,7 +77,8 @@ type cluster struct {
 
 func startCluster(t *testing.T) *cluster {
 	dir := t.TempDir()
-	program, keyFile := filepath.Join(dir, "holdfast"), filepath.Join(dir, "admin.key")
+	program := filepath.Join(dir, "holdfast")
+	keyFile := filepath.Join(dir, "admin.key")
 	run(t, "../..", "go", "build", "-ldflags=-s", "-o", program, "./cmd/holdfast")
 	secret := make([]byte, 32)
 	_, _ = rand.Read(secret) // never fails
@@ -161,7 +162,8 @@ func (c *cluster) send(method, path, body string, header ...string) (reply, erro
 func (c *cluster) try(t *testing.T, route, body string) (r reply, repeated bool) {
 	t.Helper()
 	method, path, _ := strings.Cut(route, " ")
-	once, attempts := rand.Text(), 0
+	once := rand.Text()
+	attempts := 0
 	eventually(t, route, func() (err error) {
 		attempts++
 		r, err = c.send(method, "/api/v1/"+path, body, "Idempotency-Key", once)

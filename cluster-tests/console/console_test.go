@@ -169,7 +169,8 @@ func (b *tab) inspect(axe string) (problems []string) {
 }
 
 func (s *site) accessible(t *testing.T) {
-	axe, b := installAxe(t), s.admin(t, "search")
+	axe := installAxe(t)
+	b := s.admin(t, "search")
 	b.run(`Object.assign($('h1').style, {color: '#222', width: '500px'}); $('h1').after(document.createElement('input'))`)
 	got := strings.Join(b.inspect(axe), "\n")
 	if !strings.Contains(got, "overflow") || (axe != "" && (!strings.Contains(got, "dark: color-contrast") || !strings.Contains(got, "light: label"))) {

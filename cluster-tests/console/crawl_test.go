@@ -98,7 +98,8 @@ func parse(t *testing.T, at string, body []byte) *document {
 func valuesOf(form *html.Node) url.Values {
 	values := url.Values{}
 	for n := range form.Descendants() {
-		value, kind := attribute(n, "value"), attribute(n, "type")
+		value := attribute(n, "value")
+		kind := attribute(n, "type")
 		if !has(n, "value") {
 			value = textOf(n)
 		}

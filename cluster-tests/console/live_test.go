@@ -86,7 +86,8 @@ func (s *site) endOfLogin(t *testing.T) {
 			first.base = "http://" + s.n3.HTTP + "/console/" // REST calls go to another node
 			key := s.newKey(t, name, name, "read")
 			first.logIn(key, "search")
-			live, still := first.sibling(), first.sibling()
+			live := first.sibling()
+			still := first.sibling()
 			still.open("roles")
 			live.open("domains")
 			live.awaitLive()
@@ -114,7 +115,8 @@ func (s *site) behindProxy(t *testing.T) {
 			proxy.Start()
 			t.Cleanup(proxy.Close)
 
-			b, queue := s.stranger(t), fmt.Sprint("proxy-", name)
+			b := s.stranger(t)
+			queue := fmt.Sprint("proxy-", name)
 			b.base = proxy.URL + proxyPath
 			b.logIn(s.key, "")
 			b.follow("Queues")

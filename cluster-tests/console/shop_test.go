@@ -23,7 +23,8 @@ func startProgram(t *testing.T, program string, args ...string) string {
 }
 
 func TestTheShopUsesEveryDataType(t *testing.T) {
-	chromium, dir := startChromium(t), t.TempDir()
+	chromium := startChromium(t)
+	dir := t.TempDir()
 	holdfast := filepath.Join(dir, "holdfast")
 	run(t, "../..", "go", "build", "-ldflags=-s", "-o", dir, "./cmd/holdfast", "./examples/shop")
 	_, addr, _ := strings.Cut(startProgram(t, holdfast, "dev", "--data", filepath.Join(dir, "data"), "--http", anyPort, "--grpc", anyPort), "grpc=")

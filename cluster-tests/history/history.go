@@ -103,11 +103,13 @@ func (h *History) Counts() map[string]int {
 func (p *Pending) End(output any, trace client.Trace, err error) {
 	p.h.mu.Lock()
 	defer p.h.mu.Unlock()
-	p.op.Return, p.op.Trace = time.Since(p.h.begin), trace
+	p.op.Return = time.Since(p.h.begin)
+	p.op.Trace = trace
 	p.op.Ended = p.op.Return
 	switch {
 	case err == nil:
-		p.op.Outcome, p.op.Output = Definite, output
+		p.op.Outcome = Definite
+		p.op.Output = output
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		p.op.Outcome, p.op.Error = Unknown, err.Error()
 	default:

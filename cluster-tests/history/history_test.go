@@ -47,7 +47,8 @@ func TestUnknownOutcomesLastUntilTheEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := New()
 		time.Sleep(time.Second)
-		quick, lost := h.Begin("a", ask{1}), h.Begin("b", ask{2})
+		quick := h.Begin("a", ask{1})
+		lost := h.Begin("b", ask{2})
 		h.Begin("c", ask{3})
 		time.Sleep(time.Second)
 		quick.End(1, client.Trace{}, nil)

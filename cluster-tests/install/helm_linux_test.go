@@ -130,7 +130,8 @@ func addPods(n *network, set *apps.StatefulSet, secrets string) {
 		shell(t, volumes[v.Name], fmt.Sprintf("chgrp %d *; chmod %o *; chmod 755 .", *security.FSGroup, *v.Secret.DefaultMode))
 	}
 	for i := range *set.Spec.Replicas {
-		name, data := fmt.Sprint(set.Name, "-", i), t.TempDir()
+		name := fmt.Sprint(set.Name, "-", i)
+		data := t.TempDir()
 		shell(t, data, fmt.Sprintf("mkdir lost+found; chgrp %d .; chmod 2775 .", *security.FSGroup))
 		volumes[set.Spec.VolumeClaimTemplates[0].Name] = data
 		c := &container{
@@ -171,7 +172,8 @@ func (c *container) probe(p *core.Probe, want string) {
 func TestPodsKeepTheirClusterWithNewAddressesAndALostVolume(t *testing.T) {
 	t.Parallel()
 	need(t, "curl")
-	m, n := render(t, "extraArgs={--shards=2,--heartbeat=500ms}", "holdUpgrade=true", "public.enabled=true", "public.url=https://example.com"), newNetwork(t)
+	m := render(t, "extraArgs={--shards=2,--heartbeat=500ms}", "holdUpgrade=true", "public.enabled=true", "public.url=https://example.com")
+	n := newNetwork(t)
 	addPods(n, &m.set, prepare(t, "Kubernetes"))
 	pods, spec := n.containers, m.set.Spec.Template.Spec.Containers[0]
 	for _, c := range pods {

@@ -54,7 +54,8 @@ func Only(types []Type, names []string) []Type {
 	kept := slices.Clone(types)
 	for i, t := range kept {
 		if t.Name != types[0].Name && !slices.Contains(names, t.Name) {
-			kept[i].Sim, kept[i].Chaos = nil, nil
+			kept[i].Sim = nil
+			kept[i].Chaos = nil
 		}
 	}
 	return kept

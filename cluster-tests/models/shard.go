@@ -119,7 +119,8 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 	if err != nil {
 		return fmt.Errorf("entry %d: %w", index, err)
 	}
-	s.Now, s.OldRules = max(s.Now, e.Time), e.Level < fsm.RulesLevel
+	s.Now = max(s.Now, e.Time)
+	s.OldRules = e.Level < fsm.RulesLevel
 	if e.Kind == fsm.Sweep {
 		s.sweep()
 		return nil
@@ -127,7 +128,8 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 	if e.Kind == fsm.Split {
 		return s.split(e.Division)
 	}
-	executed, place := 0, 0
+	executed := 0
+	place := 0
 	for i := range e.Frames {
 		f := &e.Frames[i]
 		if s.admit(f) {
@@ -282,7 +284,8 @@ type dueRows []dueRow
 func (d dueRows) Len() int      { return len(d) }
 func (d dueRows) Swap(i, j int) { d[i], d[j] = d[j], d[i] }
 func (d dueRows) Less(i, j int) bool {
-	a, b := &d[i], &d[j]
+	a := &d[i]
+	b := &d[j]
 	switch {
 	case a.at != b.at:
 		return a.at < b.at

@@ -24,7 +24,8 @@ func TestTypesWithLessThanATwentiethAreLacking(t *testing.T) {
 func TestPaceGivesUnequalLoadsSimilarNumbersOfOperations(t *testing.T) {
 	perStep := []int{1, 10, 100}
 	loads := Loads{{of: Type{Name: "a"}}, {of: Type{Name: "b"}}, {of: Type{Name: "c"}}}
-	shares, next := make(Shares), make([]time.Duration, len(loads))
+	shares := make(Shares)
+	next := make([]time.Duration, len(loads))
 	for now := slices.Min(next); now < time.Hour; now = slices.Min(next) {
 		i := slices.Index(next, now)
 		shares[loads[i].of.Name] += perStep[i]

@@ -43,7 +43,10 @@ func (s *Shard) split(d fsm.Division) error {
 		return nil
 	}
 	child := NewShard(s.types, d.Child)
-	child.Parent, child.Born, child.Index, child.Now = s, s.Index, s.Index, s.Now
+	child.Parent = s
+	child.Born = s.Index
+	child.Index = s.Index
+	child.Now = s.Now
 	s.slots, child.slots = fsm.Slots{First: d.Whole.First, Last: d.At - 1}, fsm.Slots{First: d.At, Last: d.Whole.Last}
 	for id, w := range s.clients {
 		if isOneShot(id) { // other clients number their frames for each shard, and repeat them there

@@ -181,24 +181,33 @@ func (by trouble) options(seed uint64) sim.Options {
 		opts.Types = all.Types()
 	case hurried.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies()}
-		opts.Think, opts.Duration = 20*time.Millisecond, time.Minute
+		opts.Think = 20 * time.Millisecond
+		opts.Duration = time.Minute
 	case halved.name:
-		opts.Types, opts.SplitTo, opts.Think, opts.Duration = all.InBursts(all.SmallBurst), 8, time.Second, time.Minute
+		opts.Types = all.InBursts(all.SmallBurst)
+		opts.SplitTo = 8
+		opts.Think = time.Second
+		opts.Duration = time.Minute
 	case notified.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), notifications.Type()}
-		opts.Think, opts.Duration = time.Second, time.Minute
+		opts.Think = time.Second
+		opts.Duration = time.Minute
 	case uploaded.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), {ID: queues.Type().ID, Machine: queues.Type().Machine}, files.Type()} // steps are tasks
-		opts.Think, opts.Duration = time.Second, time.Minute
+		opts.Think = time.Second
+		opts.Duration = time.Minute
 	case tracked.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), activity.Type()}
-		opts.Think, opts.Duration = 500*time.Millisecond, time.Minute
+		opts.Think = 500 * time.Millisecond
+		opts.Duration = time.Minute
 	case measured.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), metrics.Type()}
-		opts.Think, opts.Duration = 500*time.Millisecond, time.Minute
+		opts.Think = 500 * time.Millisecond
+		opts.Duration = time.Minute
 	case typed.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), suggest.Type()}
-		opts.Think, opts.Duration = 500*time.Millisecond, time.Minute
+		opts.Think = 500 * time.Millisecond
+		opts.Duration = time.Minute
 	case queued.name, unanswered.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
 		opts.Think = time.Second

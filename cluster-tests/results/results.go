@@ -23,8 +23,10 @@ func Write(path, section, text string) error {
 }
 
 func replace(page, section, text string) string {
-	begin, end := "<!-- measured: "+section+" -->\n", "<!-- end: "+section+" -->\n"
-	i, j := strings.Index(page, begin), strings.Index(page, end)
+	begin := "<!-- measured: " + section + " -->\n"
+	end := "<!-- end: " + section + " -->\n"
+	i := strings.Index(page, begin)
+	j := strings.Index(page, end)
 	if i < 0 || j < i {
 		return page + begin + text + end
 	}

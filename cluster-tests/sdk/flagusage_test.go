@@ -21,7 +21,8 @@ func putPlainFlag(t *testing.T, f *flags.Flags, key string) {
 }
 
 func TestAClientReportsUsageWhenItIsClosed(t *testing.T) {
-	c, project := cluster.ClientFor(t), fmt.Sprint(rand.Uint64())
+	c := cluster.ClientFor(t)
+	project := fmt.Sprint(rand.Uint64())
 	putPlainFlag(t, c.Flags(project), "f")
 	for range 7 {
 		c.Flags(project).Bool(t.Context(), "f", false, nil)
@@ -37,7 +38,8 @@ func TestAClientReportsUsageWhenItIsClosed(t *testing.T) {
 }
 
 func TestAnExperimentCountsUnitsOnceUntilItIsStopped(t *testing.T) {
-	ctx, f := t.Context(), cluster.ClientFor(t).Flags(fmt.Sprint(rand.Uint64()), flags.Env("test"))
+	ctx := t.Context()
+	f := cluster.ClientFor(t).Flags(fmt.Sprint(rand.Uint64()), flags.Env("test"))
 	must := func(_ any, err error) {
 		t.Helper()
 		if err != nil {

@@ -334,7 +334,9 @@ func TestReleaseFreesASlot(t *testing.T) {
 func everyone(t *testing.T, scope string, n uint32, shadow bool) {
 	t.Helper()
 	p := yearly(n)
-	p.Name, p.Scope, p.Shadow = strings.ReplaceAll(t.Name()+"/"+scope, "+", "-"), scope, shadow
+	p.Name = strings.ReplaceAll(t.Name()+"/"+scope, "+", "-")
+	p.Scope = scope
+	p.Shadow = shadow
 	p.Resource = t.Name()
 	limit(t, p)
 	c, _ := dialCluster(t, 0)

@@ -12,7 +12,8 @@ import (
 
 func TestLinksAreCreatedResolvedChangedAndDeleted(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	l, ctx := c.Links(), t.Context()
+	l := c.Links()
+	ctx := t.Context()
 	const first, second = "https://example.com/first", "https://example.com/second"
 	for name, alias := range map[string]string{"an alias": "handbook", "a drawn code": ""} {
 		t.Run(name, func(t *testing.T) {
@@ -45,7 +46,8 @@ func TestLinksAreCreatedResolvedChangedAndDeleted(t *testing.T) {
 
 func TestLinksOfABatchAreFoundOnAllPagesAndErased(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	l, ctx := c.Links(), t.Context()
+	l := c.Links()
+	ctx := t.Context()
 	batch := &links.CreateBatchRequest{Links: []*links.CreateRequest{{LongUrl: "nonsense"}}}
 	var got, want []string
 	for i := range 7 {
@@ -71,7 +73,8 @@ func TestLinksOfABatchAreFoundOnAllPagesAndErased(t *testing.T) {
 
 func TestLinkDomainsAreClaimedAddedChangedAndDeleted(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	domains, ctx := c.Links().Domains(), t.Context()
+	domains := c.Links().Domains()
+	ctx := t.Context()
 	const name = "sdk.example"
 	if d, err := domains.Claim(ctx, name); err != nil || d.Verified || d.TxtValue == "" {
 		t.Fatalf("claim: %v, %v, want a TXT record to publish", d, err)

@@ -70,7 +70,8 @@ func TestQueuesSplitABatchAndKeepItsOrder(t *testing.T) {
 
 func TestQueuesReturnTypedErrors(t *testing.T) {
 	q, name := newQueue(t)
-	ctx, unique := t.Context(), queues.NewTask{Queue: name, UniqueKey: "k"}
+	ctx := t.Context()
+	unique := queues.NewTask{Queue: name, UniqueKey: "k"}
 	task := leasedTask(t, q, unique)
 	_, err := q.Enqueue(ctx, unique)
 	if d, ok := errors.AsType[*queues.DuplicateError](err); !ok || d.Holder != task.ID || !errors.Is(err, client.ErrConflict) {
@@ -169,7 +170,8 @@ func TestQueuesCancelAWorkflow(t *testing.T) {
 
 func TestQueuesChangeChosenTasksAndCount(t *testing.T) {
 	q, name := newQueue(t)
-	ctx, all := t.Context(), queues.Filter{Queue: name}
+	ctx := t.Context()
+	all := queues.Filter{Queue: name}
 	added, err := q.EnqueueBatch(ctx, name, []queues.NewTask{{}, {Group: "g"}, {Group: "g"}})
 	if err != nil {
 		t.Fatal(err)

@@ -13,7 +13,8 @@ func TestAFlashIsShownOnce(t *testing.T) {
 	store := gorillastore.New(cluster.ClientFor(t).Sessions().Saved(), []byte("signing key"))
 	var cookie *http.Cookie
 	for i, want := range []int{0, 1, 0} {
-		r, w := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil), httptest.NewRecorder()
+		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil)
+		w := httptest.NewRecorder()
 		if i > 0 {
 			r.AddCookie(cookie)
 		}

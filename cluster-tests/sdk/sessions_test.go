@@ -244,7 +244,9 @@ func TestSessionPoliciesAreReadAndChanged(t *testing.T) {
 	if err != nil || put.OnTwoNetworks != sessions.SignFlag || put.OnNetworkChange != sessions.SignIgnore || put.Revision != before+1 || put.IdleTimeout != sessions.NoIdleTimeout || put.MaxDevices != 5 || put.AbsoluteTimeout != p.AbsoluteTimeout {
 		t.Fatalf("%+v, %v", put, err)
 	}
-	put.IdleTimeout, put.MaxDevices, put.OnTwoNetworks = 24*time.Hour, sessions.NoLimit, sessions.SignIgnore
+	put.IdleTimeout = 24 * time.Hour
+	put.MaxDevices = sessions.NoLimit
+	put.OnTwoNetworks = sessions.SignIgnore
 	if put, err = s.PutPolicy(t.Context(), put); err != nil || put.MaxDevices != sessions.NoLimit || put.IdleTimeout != 24*time.Hour {
 		t.Errorf("read, changed and written back: %+v, %v", put, err)
 	}

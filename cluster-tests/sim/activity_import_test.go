@@ -14,7 +14,8 @@ func TestAnImportThatTheSDKRepeatsInTheNextHourCountsOnce(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
 		o.awaitReady()
-		ctx, shop := o.t.Context(), o.sdk.Activity("shop")
+		ctx := o.t.Context()
+		shop := o.sdk.Activity("shop")
 		o.ok(shop.Put(ctx, nil))
 		nextHour := time.Now().Truncate(time.Hour).Add(time.Hour)
 		time.Sleep(time.Until(nextHour) - time.Second)

@@ -69,7 +69,8 @@ var chainLink = regexp.MustCompile(`/chain(\d+)/`)
 
 // backUp makes a backup, checks it, and returns the length of the chain in it.
 func (c *chain) backUp(o backup.Options) (last int, _ error) {
-	ctx, before := c.t.Context(), int(c.length.Load())
+	ctx := c.t.Context()
+	before := int(c.length.Load())
 	r, err := backup.Create(ctx, c.sdk.Conn(), c.dir, o)
 	if err != nil {
 		return 0, err
@@ -211,7 +212,8 @@ func TestAnEncryptedClusterGivesAPlainBackupOnlyOnRequest(t *testing.T) {
 
 func TestABackupIsRefusedDuringARestore(t *testing.T) {
 	withChain(t, false, func(t *testing.T, c *chain) {
-		api, q := restorepb.NewRestoreClient(c.sdk.Conn()), &restorepb.BeginRestoreRequest{BackupId: "old", Types: []string{"links"}, ClientLevel: fsm.Level}
+		api := restorepb.NewRestoreClient(c.sdk.Conn())
+		q := &restorepb.BeginRestoreRequest{BackupId: "old", Types: []string{"links"}, ClientLevel: fsm.Level}
 		for begin := time.Now(); ; time.Sleep(time.Second) { // leaders may still move
 			if _, err := api.BeginRestore(t.Context(), q); err == nil {
 				break

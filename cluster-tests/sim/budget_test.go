@@ -128,7 +128,8 @@ func TestMainOperationsStayWithinTheirBudgets(t *testing.T) {
 			o.priceOf(op, &next, callers, 1) // opens streams and fills caches
 			got := o.priceOf(op, &next, callers, 8)
 			alone := o.priceOf(op, &next, 1, 32)
-			got.syncs, got.messages = alone.syncs, alone.messages
+			got.syncs = alone.syncs
+			got.messages = alone.messages
 			t.Logf("%s: %.1f", op.name, got)
 			if over := got.beyond(op.most); over != "" {
 				t.Errorf("%s costs too much: %s", op.name, over)
@@ -171,7 +172,8 @@ func (o *operator) priceOf(op budgeted, next *int, callers, each int) price {
 	}
 	running.Wait()
 	o.storeStates()
-	after, calls := o.spent(), float64(callers*each)
+	after := o.spent()
+	calls := float64(callers * each)
 	return price{
 		allocations: (after.allocations - before.allocations) / calls, logBytes: (after.logBytes - before.logBytes) / calls,
 		reads: (after.reads - before.reads) / calls, writes: (after.writes - before.writes) / calls,

@@ -32,13 +32,16 @@ func (c *Cluster) churn(ctx context.Context, n *nemesis) {
 	h := &churn{c: c, n: n, rng: rand.New(rand.NewPCG(c.opts.Seed, 4)), down: make(chan struct{}, 1)}
 	defer n.work.Wait()
 	for sleep.For(ctx, time.Duration(h.rng.Int64N(int64(5*time.Second)))) == nil {
-		what, change := "a node joins", h.join
+		what := "a node joins"
+		change := h.join
 		switch servers := len(c.list()); {
 		case servers <= leastServers:
 		case servers >= mostServers || h.rng.IntN(2) == 0:
-			what, change = "a node is drained and removed", h.drain
+			what = "a node is drained and removed"
+			change = h.drain
 			if h.rng.IntN(2) == 0 {
-				what, change = "a machine is lost and replaced", h.replace
+				what = "a machine is lost and replaced"
+				change = h.replace
 			}
 		}
 		bounded, cancel := context.WithTimeout(context.WithoutCancel(ctx), changeTime) // a change is finished even if the time is up
@@ -122,7 +125,8 @@ func (h *churn) disturb(but *server) {
 // active waits until a server is an active member.
 func (h *churn) active(ctx context.Context, s *server) error {
 	return h.until(ctx, nil, func(_ context.Context, p *process.Process) error {
-		of, known := s.running(), p.Node.Topology()
+		of := s.running()
+		known := p.Node.Topology()
 		if of == nil || known == nil {
 			return fmt.Errorf("%s has not joined", s.name)
 		}

@@ -44,7 +44,8 @@ func (h *clockHandler) Handle(ctx context.Context, r slog.Record) error {
 		lead := wrongLead{at: time.Now()}
 		for _, s := range h.c.list() {
 			skew := time.Duration(s.skew.Load())
-			lead.ahead, lead.behind = max(lead.ahead, skew), max(lead.behind, -skew)
+			lead.ahead = max(lead.ahead, skew)
+			lead.behind = max(lead.behind, -skew)
 		}
 		h.c.wrong.mu.Lock()
 		h.c.wrong.leads = append(h.c.wrong.leads, lead)
@@ -75,8 +76,10 @@ func judgeClocks(ops []history.Op, begin time.Time, leads []wrongLead) (judged, 
 		}
 		judged++
 		told := op.Trace.Time
-		late, early := begin.Add(op.Return+clockTolerance), begin.Add(op.Call-clockTolerance)
-		ahead, behind := told.Sub(late), early.Sub(told)
+		late := begin.Add(op.Return + clockTolerance)
+		early := begin.Add(op.Call - clockTolerance)
+		ahead := told.Sub(late)
+		behind := early.Sub(told)
 		if op.Trace.Query {
 			behind = 0
 		}

@@ -85,7 +85,8 @@ func FromSeed(seed uint64) Options {
 	case 2:
 		o.Begin = 1
 		if seed%8 == 6 {
-			o.Begin, o.Nodes = 2, 4
+			o.Begin = 2
+			o.Nodes = 4
 		}
 	}
 	return o

@@ -25,7 +25,8 @@ func stockKey() string {
 func TestStockIsSoldExactlyOnceWhileLeadersAreKilledAndItsShardSplits(t *testing.T) {
 	const stock, callers, attempts = 1000, 50, 2000
 	withWorker(t, 3, func(s *workerScene) {
-		ctx, key := s.t.Context(), stockKey()
+		ctx := s.t.Context()
+		key := stockKey()
 		_, err := s.consumer.Counters().Set(ctx, key, stock)
 		s.must(err)
 		var sdks []*counters.Counters

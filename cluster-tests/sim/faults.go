@@ -70,7 +70,8 @@ func powerCut(survives int) func(*nemesis) func(context.Context) bool {
 
 func crashAll(end func(*server) bool) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
-		order, absence := n.shuffled(), n.between(time.Second, 5*time.Second)
+		order := n.shuffled()
+		absence := n.between(time.Second, 5*time.Second)
 		return func(ctx context.Context) bool {
 			all := true
 			for _, s := range order {
@@ -86,7 +87,8 @@ func crashAll(end func(*server) bool) func(*nemesis) func(context.Context) bool 
 }
 
 func rollingRestart(n *nemesis) func(context.Context) bool {
-	order, pause := n.shuffled(), n.between(time.Second, 10*time.Second)
+	order := n.shuffled()
+	pause := n.between(time.Second, 10*time.Second)
 	return func(ctx context.Context) bool {
 		done := false
 		for _, s := range order {
@@ -185,7 +187,9 @@ func slowNetwork(n *nemesis) func(context.Context) bool {
 }
 
 func lossyNetwork(n *nemesis) func(context.Context) bool {
-	loss, repeat, late := n.rng.IntN(20), n.rng.IntN(20), n.rng.IntN(40)
+	loss := n.rng.IntN(20)
+	repeat := n.rng.IntN(20)
+	late := n.rng.IntN(40)
 	longest := n.between(10*time.Millisecond, 500*time.Millisecond)
 	d := n.between(5*time.Second, 30*time.Second)
 	return func(ctx context.Context) bool {
@@ -251,7 +255,8 @@ func (c *Cluster) loseAnswers() (end func()) {
 // second one comes.
 func together(first, second func(*nemesis) func(context.Context) bool) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
-		long, short := first(n), second(n)
+		long := first(n)
+		short := second(n)
 		return func(ctx context.Context) bool {
 			var both sync.WaitGroup
 			var done bool
@@ -271,7 +276,9 @@ func (s *server) currentDisk() *disk.Disk {
 }
 
 func slowDisk(n *nemesis) func(context.Context) bool {
-	s, latency, d := n.server(), n.between(5*time.Millisecond, 400*time.Millisecond), n.between(5*time.Second, 30*time.Second)
+	s := n.server()
+	latency := n.between(5*time.Millisecond, 400*time.Millisecond)
+	d := n.between(5*time.Second, 30*time.Second)
 	return func(ctx context.Context) bool {
 		k := s.currentDisk()
 		before := k.Delayed()
@@ -283,7 +290,8 @@ func slowDisk(n *nemesis) func(context.Context) bool {
 }
 
 func stalledDisk(n *nemesis) func(context.Context) bool {
-	s, d := n.server(), n.between(500*time.Millisecond, 12*time.Second)
+	s := n.server()
+	d := n.between(500*time.Millisecond, 12*time.Second)
 	return func(ctx context.Context) bool {
 		k := s.currentDisk()
 		before := k.Delayed()
@@ -297,7 +305,9 @@ func stalledDisk(n *nemesis) func(context.Context) bool {
 // failingDisk makes writes fail for a while, which may end the process. It is started again after the disk is repaired.
 func failingDisk(err error) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
-		s, d, absence := n.server(), n.between(time.Second, 15*time.Second), n.between(time.Second, 10*time.Second)
+		s := n.server()
+		d := n.between(time.Second, 15*time.Second)
+		absence := n.between(time.Second, 10*time.Second)
 		return func(ctx context.Context) bool {
 			k := s.currentDisk()
 			k.Fail(err)
@@ -342,7 +352,9 @@ func transfers(n *nemesis) func(context.Context) bool {
 // clockSkew makes a server's clock wrong for a while, by up to most in either direction.
 func clockSkew(most time.Duration) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
-		s, skew, d := n.server(), n.between(-most, most), n.between(5*time.Second, 60*time.Second)
+		s := n.server()
+		skew := n.between(-most, most)
+		d := n.between(5*time.Second, 60*time.Second)
 		return func(ctx context.Context) bool {
 			if len(n.c.list()) < 3 {
 				return false // with two clocks, nobody can tell which one is wrong
@@ -396,7 +408,8 @@ func powerCutAt(what disk.Write, most int) func(*nemesis) func(context.Context) 
 // deposedUnheard delays everything that a leader receives, but nothing that it sends, and moves its leadership. So the
 // next leader is at work while the old one still believes that it leads.
 func deposedUnheard(n *nemesis) func(context.Context) bool {
-	s, late := n.server(), n.between(400*time.Millisecond, 800*time.Millisecond)
+	s := n.server()
+	late := n.between(400*time.Millisecond, 800*time.Millisecond)
 	return func(ctx context.Context) bool {
 		p := s.running()
 		if p == nil || len(n.c.list()) == 1 {

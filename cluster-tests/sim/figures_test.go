@@ -40,9 +40,11 @@ func (s *totals) add(r *Report, sampled *check.Sampled) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.runs++; s.runs == 1 {
-		s.first, s.last = r.Seed, r.Seed
+		s.first = r.Seed
+		s.last = r.Seed
 	}
-	s.first, s.last = min(s.first, r.Seed), max(s.last, r.Seed)
+	s.first = min(s.first, r.Seed)
+	s.last = max(s.last, r.Seed)
 	for kind, n := range r.Faults {
 		s.faults[kind] += n
 	}
@@ -55,7 +57,8 @@ func (s *totals) add(r *Report, sampled *check.Sampled) {
 	}
 	t := &s.sum
 	t.Faulted += r.Faulted
-	t.Calm, t.Healed = max(t.Calm, r.Calm), max(t.Healed, r.Healed)
+	t.Calm = max(t.Calm, r.Calm)
+	t.Healed = max(t.Healed, r.Healed)
 	for to, from := range map[*int]int{
 		&t.Splits: r.Splits, &t.Moved: r.Moved,
 		&t.Terms: r.Terms, &t.Installs: r.Installs, &t.Entries: r.Entries, &t.Checked: r.Checked, &t.Lent: r.Lent,
@@ -66,7 +69,8 @@ func (s *totals) add(r *Report, sampled *check.Sampled) {
 	}
 	t.Messages += r.Messages
 	if t.Looked == nil {
-		t.Looked, t.ByType = make(map[string]int), make(map[string]int)
+		t.Looked = make(map[string]int)
+		t.ByType = make(map[string]int)
 	}
 	for name, n := range r.ByType {
 		t.ByType[name] += n
@@ -109,7 +113,8 @@ func (s *totals) page() string {
 	}
 	row("seeds", "%d, from %d to %d", s.runs, s.first, s.last)
 	row("virtual time under faults", "%.1f hours", s.sum.Faulted.Hours())
-	speed, verdict := s.sum.Faulted.Minutes()/max(s.used.Minutes(), 1e-9), "missed"
+	speed := s.sum.Faulted.Minutes() / max(s.used.Minutes(), 1e-9)
+	verdict := "missed"
 	if speed >= goalSpeed {
 		verdict = "met"
 	}

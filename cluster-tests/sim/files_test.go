@@ -116,7 +116,9 @@ func TestNoAnsweredOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 
 func TestARequestThatTheNetworkHasDelayedDoesNotBringADeletedFileBack(t *testing.T) {
 	withBrowser(t, func(b *browser) {
-		ctx, host, node := b.t.Context(), b.net.Host("10.0.2.1"), b.list()[0].ip
+		ctx := b.t.Context()
+		host := b.net.Host("10.0.2.1")
+		node := b.list()[0].ip
 		// The first HTTP connection ends in this test, which delivers its bytes later.
 		near, far := net.Pipe()
 		var diverted atomic.Bool
@@ -157,7 +159,8 @@ func TestARequestThatTheNetworkHasDelayedDoesNotBringADeletedFileBack(t *testing
 
 func TestAShareAllowsThreeDownloadsWhileLeadersAreKilled(t *testing.T) {
 	withBrowser(t, func(b *browser) {
-		ctx, api := b.t.Context(), b.consumer.Files()
+		ctx := b.t.Context()
+		api := b.consumer.Files()
 		f, err := api.Upload(ctx, "s", bytes.NewReader([]byte("hello")), 5, files.UploadOptions{})
 		b.must(err)
 		share, err := api.Share(ctx, f.FileId, time.Hour, 3)

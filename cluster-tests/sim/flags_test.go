@@ -99,7 +99,8 @@ func TestANodeThatIsCutOffServesItsLastFlags(t *testing.T) {
 	for i := range 3 { // one of them leads the catalog
 		t.Run(fmt.Sprint("n", i+1), func(t *testing.T) {
 			withFlags(t, func(w *flagSite, nodes []*server) {
-				lonely, others := nodes[i], []*server{nodes[(i+1)%3], nodes[(i+2)%3]}
+				lonely := nodes[i]
+				others := []*server{nodes[(i+1)%3], nodes[(i+2)%3]}
 				w.put(`"defaultVariant": "on"`)
 				before := w.agree(true, nodes...)
 				for _, s := range others {

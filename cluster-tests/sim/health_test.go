@@ -98,7 +98,8 @@ func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
 		for _, cure := range cures {
 			cure()
 		}
-		situation, cures = append(situation, "just cured"), nil
+		situation = append(situation, "just cured")
+		cures = nil
 		time.Sleep(time.Duration(rng.Int64N(int64(5 * time.Second))))
 	}
 	if h := o.health(); h.GetHealthy() {
@@ -114,7 +115,8 @@ func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
 			} else {
 				s.powerCut(50)
 			}
-			cures, promises = append(cures, s.start), 1
+			cures = append(cures, s.start)
+			promises = 1
 		}
 		if err := o.writeEveryType(); err != nil {
 			o.t.Fatalf("%s; health was {%v}, but: %v", strings.Join(situation, "; "), h, err)

@@ -78,7 +78,8 @@ func TestANodeThatKeepsGoingAwayGetsNoLeadershipBack(t *testing.T) {
 func TestOperatorsDecideWhereLeadersAre(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 3, Zones: "abc"}, func(o *operator) {
-		ctx, all := o.t.Context(), o.list()
+		ctx := o.t.Context()
+		all := o.list()
 		for group := range uint32(4) {
 			o.ok(o.api.TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: group, Node: "n2"}))
 		}
@@ -147,7 +148,8 @@ func TestAFlakyLinkCausesNoElection(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
 		time.Sleep(time.Minute) // until leadership is balanced
-		before, leader := o.terms(), o.leader(1)
+		before := o.terms()
+		leader := o.leader(1)
 		follower := o.list()[(slices.Index(o.list(), leader)+1)%3]
 		link := network.Link{From: follower.ip, To: leader.ip}
 		for round := range 40 {
@@ -166,7 +168,8 @@ func TestLatenciesBetweenRegions(t *testing.T) {
 	testenv.Slow(t)
 	const roundTrip = 70 * time.Millisecond
 	operate(t, Options{Nodes: 3, Shards: 3, Zones: "abc"}, func(o *operator) {
-		ctx, all := o.t.Context(), o.list()
+		ctx := o.t.Context()
+		all := o.list()
 		zones := map[string]string{clientIPs[0]: "a", clientIPs[1]: "b"} // by address
 		for _, s := range all {
 			zones[s.ip] = s.zone

@@ -118,7 +118,8 @@ func TestANodeThatIsCutOffStopsRedirectingAfterATakedown(t *testing.T) {
 	for i := range 3 { // one of them leads the shard
 		t.Run(fmt.Sprint("n", i+1), func(t *testing.T) {
 			withLink(t, func(w *site, nodes []*server) {
-				lonely, others := nodes[i], []*server{nodes[(i+1)%3], nodes[(i+2)%3]}
+				lonely := nodes[i]
+				others := []*server{nodes[(i+1)%3], nodes[(i+2)%3]}
 				w.warm(nodes...)
 				led := w.leader(1) == lonely
 				for _, s := range others {

@@ -49,7 +49,8 @@ const faultPauseMax = 25 * time.Second
 // run applies faults until ctx ends. When it returns, all faults have been undone.
 func (n *nemesis) run(ctx context.Context) {
 	defer n.work.Wait()
-	kinds, longest := faults, faultPauseMax
+	kinds := faults
+	longest := faultPauseMax
 	if n.c.opts.SplitTo > 0 {
 		kinds = splitFaults()
 	}
@@ -67,7 +68,8 @@ func (n *nemesis) run(ctx context.Context) {
 		if sleep.For(ctx, n.between(longest/5, longest)) != nil {
 			return
 		}
-		pick, chosen := n.rng.IntN(sum), 0
+		pick := n.rng.IntN(sum)
+		chosen := 0
 		for i, f := range kinds {
 			if pick -= f.weight; pick < 0 {
 				chosen = i

@@ -44,7 +44,8 @@ func (s *workerScene) killLeaderOf(key string) {
 
 func TestACapHoldsForSendsThroughAllNodesWhileTheLeaderIsKilled(t *testing.T) {
 	withWorker(t, 3, func(s *workerScene) {
-		ctx, api := s.t.Context(), s.putInboxTemplate()
+		ctx := s.t.Context()
+		api := s.putInboxTemplate()
 		s.must(api.PutPreferences(ctx, "ann", &notifications.Preference{Category: "*", Channel: "*", Settings: &notifications.Settings{FrequencyCap: 3}}))
 		var sending sync.WaitGroup
 		for i := range 50 {
@@ -80,7 +81,8 @@ func TestABulkSendReachesEachUserOnceThroughAKillAndASplit(t *testing.T) {
 	testenv.Slow(t)
 	users, _ := strconv.Atoi(cmp.Or(os.Getenv("BULK_USERS"), "8000"))
 	withWorker(t, 3, func(s *workerScene) {
-		ctx, api := s.t.Context(), s.putInboxTemplate()
+		ctx := s.t.Context()
+		api := s.putInboxTemplate()
 		eachUser := func(do func(user string) error) {
 			var all errgroup.Group
 			all.SetLimit(200)
@@ -137,7 +139,9 @@ func keyInSlot(slot uint16) string {
 
 func TestAJobCanBeCancelledWhileAnyNodeIsCutOff(t *testing.T) {
 	withWorker(t, 3, func(s *workerScene) {
-		ctx, api, o := s.t.Context(), s.putInboxTemplate(), &operator{Cluster: s.Cluster, t: s.t}
+		ctx := s.t.Context()
+		api := s.putInboxTemplate()
+		o := &operator{Cluster: s.Cluster, t: s.t}
 		for _, cut := range s.list() {
 			job, err := api.Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(time.Hour)}, "ann", "bob")
 			s.must(err)

@@ -30,8 +30,11 @@ func TestManyTasks(t *testing.T) {
 	for seed := cmp.Or(uint64(first), uint64(time.Now().Unix())); sum.sum.Looked[tasks.Followed] < int(want) && !t.Failed(); seed++ {
 		opts := FromSeed(seed)
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), tasks.InBatches(500)}
-		opts.Duration, opts.Pause, opts.Checksum = 2*time.Minute, 10*time.Second, 100*time.Second
-		opts.Think, opts.Even = opts.Think/2, false
+		opts.Duration = 2 * time.Minute
+		opts.Pause = 10 * time.Second
+		opts.Checksum = 100 * time.Second
+		opts.Think = opts.Think / 2
+		opts.Even = false
 		simulate(t, opts, fmt.Sprint("make sim-tasks SIM_SEED=", seed), sum)
 	}
 	sum.used = cpu()
@@ -53,7 +56,8 @@ func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		q, all := cl.Queues(), make([]queues.NewTask, total)
+		q := cl.Queues()
+		all := make([]queues.NewTask, total)
 		for i := range all {
 			all[i].MaxAttempts = 1000
 			// Workers stop when they find nothing for three seconds, so an expired lease must be retried at once.

@@ -123,7 +123,8 @@ func TestWorkflowsAndFollowUpsSurviveTheDeathOfLeaders(t *testing.T) {
 			if !slices.EqualFunc(task.Dependencies, want[:i], func(d *queues.Dependency, name string) bool { return string(d.Result) == name }) {
 				t.Errorf("%s: got the dependencies %v, want the results %v", name, task.Dependencies, want[:i])
 			}
-			task.Result, task.FollowUps = []byte(name), []queues.NewTask{{Queue: "audit", Type: name, DependsOn: []string{task.ID}}}
+			task.Result = []byte(name)
+			task.FollowUps = []queues.NewTask{{Queue: "audit", Type: name, DependsOn: []string{task.ID}}}
 			if _, err := sdk.Complete(ctx, task); err != nil {
 				t.Fatal(err)
 			}

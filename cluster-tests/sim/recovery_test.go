@@ -140,7 +140,8 @@ func TestOneSurvivorOfThreeContinuesWithoutTracesOfLostWrites(t *testing.T) {
 
 		d.cutPower(survivor)
 		site.put(`"defaultVariant": "off"`)
-		lostLease, lostLogin := d.lease(queue), login()
+		lostLease := d.lease(queue)
+		lostLogin := login()
 		_, lostTask := d.enqueue(1)
 
 		d.recoverWith(survivor)
@@ -201,7 +202,8 @@ func TestEachShardContinuesFromItsBestSurvivor(t *testing.T) {
 					return 0
 				}
 				left := slices.SortedStableFunc(slices.Values(d.list()), func(a, b *server) int { return holds(a, 1) - holds(b, 1) })[:survivors]
-				copies, kept := make(map[uint32]int), make(map[string]bool)
+				copies := make(map[uint32]int)
+				kept := make(map[string]bool)
 				for shard := uint32(1); shard <= 5; shard++ {
 					for _, s := range left {
 						copies[shard] += holds(s, shard)

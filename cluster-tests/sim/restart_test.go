@@ -48,7 +48,8 @@ func TestRollingRestartsInterruptWritesOnlyBriefly(t *testing.T) {
 // SDKs keep their streams open. A node that stops closes them, so it does not need its whole grace period of two seconds.
 func TestOpenStreamsDoNotDelayAStop(t *testing.T) {
 	underLoad(t, func(ctx context.Context, c *Cluster) {
-		s, begin := c.leader(1), time.Now()
+		s := c.leader(1)
+		begin := time.Now()
 		if err := s.stop(); err != nil {
 			t.Error(err)
 		}

@@ -29,7 +29,8 @@ func TestAFollowerThatComesBackGetsEntriesAtOnce(t *testing.T) {
 			g, _ := leader.running().Node.Group(1)
 			return g.Applied().Index
 		}
-		away, other := followers[0], followers[1]
+		away := followers[0]
+		other := followers[1]
 		for range 3 {
 			away.kill()
 			time.Sleep(7 * time.Second)
@@ -40,7 +41,8 @@ func TestAFollowerThatComesBackGetsEntriesAtOnce(t *testing.T) {
 			time.Sleep(time.Second)
 			other.kill()
 			time.Sleep(100 * time.Millisecond) // let writes in progress finish
-			before, begin := applied(), time.Now()
+			before := applied()
+			begin := time.Now()
 			for applied() < before+5 && time.Since(begin) < 20*time.Second {
 				time.Sleep(10 * time.Millisecond)
 			}

@@ -124,7 +124,8 @@ func Run(opts Options) (*Report, error) {
 	r := &Report{Seed: opts.Seed}
 	r.found(check.KindHealth, c.simulate(r))
 	r.found(check.KindNode, c.Stop())
-	r.Terms, r.Installs = c.record.terms(), c.record.installs
+	r.Terms = c.record.terms()
+	r.Installs = c.record.installs
 	for group := range c.shards() + 1 {
 		r.Entries += len(c.record.entries(group))
 	}
@@ -156,11 +157,13 @@ func (r *Report) OnlyIdle() bool {
 
 // enough returns an error if the run checked too little.
 func (r *Report) enough() error {
-	done, all := r.Ops[history.Definite], 0
+	done := r.Ops[history.Definite]
+	all := 0
 	for _, n := range r.Ops {
 		all += n
 	}
-	idle, unchecked := (&models.Judged{Looked: r.Looked}).Idle(), r.parts.Unchecked(r.ByType)
+	idle := (&models.Judged{Looked: r.Looked}).Idle()
+	unchecked := r.parts.Unchecked(r.ByType)
 	switch {
 	case r.FaultCount() == 0:
 		return errors.New("no fault was applied")
@@ -213,7 +216,9 @@ func (c *Cluster) simulate(r *Report) error {
 	r.Calm, found = judgeService(ops, l.history.Start(), n.spans, l.parts.MayFail)
 	r.Violations = append(r.Violations, found...)
 	r.Shares = l.history.Counts()
-	r.Faults, r.Ops, r.Refusals = n.applied, make(map[history.Outcome]int), make(map[string]int)
+	r.Faults = n.applied
+	r.Ops = make(map[history.Outcome]int)
+	r.Refusals = make(map[string]int)
 	for _, op := range ops {
 		r.Ops[op.Outcome]++
 		if op.Outcome == history.Failed {
@@ -256,8 +261,10 @@ const mostViolations = 10
 // replay checks every operation against the shards' logs and without them, and compares the number of rows with the
 // models.
 func (c *Cluster) replay(l *load, agreed map[uint32]*state, r *Report, own *models.Judged) {
-	begin, ops := l.history.Start(), l.history.Ops()
-	r.history, r.parts = ops, l.parts
+	begin := l.history.Start()
+	ops := l.history.Ops()
+	r.history = ops
+	r.parts = l.parts
 	logs := make(map[uint32][]check.Entry)
 	for shard := uint32(1); shard <= c.shards(); shard++ {
 		for _, e := range c.record.log(shard, begin) {
@@ -267,8 +274,12 @@ func (c *Cluster) replay(l *load, agreed map[uint32]*state, r *Report, own *mode
 		}
 	}
 	judged := check.Replay(c.opts.Types, logs, ops)
-	r.Checked, r.Lent, r.Queries, r.ByType = judged.Checked, judged.Lent, judged.Queries, judged.ByType
-	r.Splits, r.Moved = judged.Splits, judged.Moved
+	r.Checked = judged.Checked
+	r.Lent = judged.Lent
+	r.Queries = judged.Queries
+	r.ByType = judged.ByType
+	r.Splits = judged.Splits
+	r.Moved = judged.Moved
 	r.Unclear = l.parts.Unclear(ops, judged.UnclearOps)
 	own.Add(l.parts.Judge(ops, c.shardTimes(begin)))
 	r.Violations = append(r.Violations, judged.Violations...)

@@ -10,7 +10,10 @@ import (
 func (r *Report) Sample(dir string, draw bool) (all check.Sampled) {
 	for _, sequences := range r.parts.Sequences() {
 		s := check.Porcupine(r.history, check.Sampling{Sequences: sequences, Dir: dir, Draw: draw})
-		all.Keys, all.Operations, all.Skipped, all.Left = all.Keys+s.Keys, all.Operations+s.Operations, all.Skipped+s.Skipped, all.Left+s.Left
+		all.Keys += s.Keys
+		all.Operations += s.Operations
+		all.Skipped += s.Skipped
+		all.Left += s.Left
 		all.Violations = append(all.Violations, s.Violations...)
 	}
 	r.Violations = append(r.Violations, all.Violations...)

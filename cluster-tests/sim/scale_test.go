@@ -55,7 +55,8 @@ type meter struct {
 func (m meter) total() cost {
 	var mem runtime.MemStats
 	runtime.ReadMemStats(&mem)
-	peer, gossip := m.net.Sent(peerPort), m.net.Sent(gossipPort)
+	peer := m.net.Sent(peerPort)
+	gossip := m.net.Sent(gossipPort)
 	sum := cost{
 		virtualSeconds: time.Since(m.began).Seconds(), cpuSeconds: cpu().Seconds(), allocations: float64(mem.Mallocs),
 		peerMessages: float64(peer.Messages), peerBytes: float64(peer.Bytes),
@@ -90,14 +91,16 @@ func (m meter) measure(name string, f func()) cost {
 // leads returns the most shards that a node leads, and the sum of the leaders' terms.
 func (m meter) leads() (most int, terms uint64) {
 	for _, s := range m.list() {
-		p, count := s.running(), 0
+		p := s.running()
+		count := 0
 		if p == nil {
 			continue
 		}
 		for _, sh := range p.Node.Topology().Shards {
 			if g, ok := p.Node.Group(sh.ID); ok && g.IsLeader() {
 				_, term := g.Leader()
-				count, terms = count+1, terms+term
+				count++
+				terms += term
 			}
 		}
 		most = max(most, count)
@@ -231,7 +234,8 @@ func measureScale(t *testing.T, nodes, shards int) *scaleRun {
 
 // requests measures requests about the cluster. It leaves the cluster with a repair delay of ten seconds.
 func (r *scaleRun) requests(m meter) {
-	ctx, first := m.t.Context(), m.list()[0]
+	ctx := m.t.Context()
+	first := m.list()[0]
 	sdk, err := client.Dial(ctx, client.Config{Dial: m.net.Host("10.0.1.1").Dial, Addrs: []string{fmt.Sprintf("%s:%d", first.ip, grpcPort)}})
 	if err != nil {
 		m.t.Fatal(err)

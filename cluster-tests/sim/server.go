@@ -131,7 +131,8 @@ func (p *processRun) run(ctx context.Context) {
 			},
 		},
 	}
-	cfg.Node.Join, cfg.Node.Memory = s.join, s.c.opts.Memory
+	cfg.Node.Join = s.join
+	cfg.Node.Memory = s.c.opts.Memory
 	if s.c.opts.Encrypted {
 		cfg.Node.Encryption = datadir.Encryption{Ring: rotatingRing, Reload: 5 * time.Second}
 	}

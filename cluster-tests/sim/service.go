@@ -21,7 +21,8 @@ func judgeService(ops []history.Op, begin time.Time, spans []span, mayFail func(
 			storms = append(storms, [2]time.Duration{a.begin.Sub(begin), a.end.Sub(begin)})
 		}
 		for _, b := range spans[:i] {
-			from, to := later(a.begin, b.begin), earlier(a.end, b.end)
+			from := later(a.begin, b.begin)
+			to := earlier(a.end, b.end)
 			if from.Before(to) {
 				storms = append(storms, [2]time.Duration{from.Sub(begin), to.Sub(begin)})
 			}
@@ -34,7 +35,9 @@ func judgeService(ops []history.Op, begin time.Time, spans []span, mayFail func(
 		if end == 0 {
 			end = op.Return
 		}
-		calm, at, peace := time.Duration(0), op.Call, true
+		calm := time.Duration(0)
+		at := op.Call
+		peace := true
 		for _, s := range storms {
 			if s[0] < end {
 				calm = max(calm, s[0]-at)

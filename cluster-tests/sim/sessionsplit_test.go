@@ -20,7 +20,8 @@ func TestSessionCachesScansAndWatchesFollowSplits(t *testing.T) {
 			const users, bound = 32, time.Second
 			other := need(s.Dial(ctx, "10.0.1.8"))(t)
 			defer other.Close()
-			writer, reader := other.Sessions(), s.sdk.Sessions()
+			writer := other.Sessions()
+			reader := s.sdk.Sessions()
 			var watching sync.WaitGroup
 			var ended int
 			streams := make(map[uint32][]sessions.EventKind)

@@ -115,7 +115,8 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 	opts := FromSeed(seed)
 	opts.Types = all.Types()
 	opts.Faults = []string{"kill", "power cut at an entry", "answers lost", "leader replaced without noticing"}
-	opts.Duration, opts.Pause = 90*time.Second, 10*time.Second
+	opts.Duration = 90 * time.Second
+	opts.Pause = 10 * time.Second
 	// The rarest checks need many operations to find something to examine.
 	opts.Think = 150 * time.Millisecond
 	sum := newTotals()
@@ -128,9 +129,12 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 // With this seed, the first fault is a long absence of the only node.
 func TestALongAbsenceOfTheOnlyNodeDoesNotFillAShortRun(t *testing.T) {
 	testenv.Slow(t)
-	opts, sum := FromSeed(1798691026), newTotals()
+	opts := FromSeed(1798691026)
+	sum := newTotals()
 	opts.Types = models.Only(all.Types(), nil)
-	opts.Duration, opts.Pause, opts.Think = 2*time.Minute, 10*time.Second, 200*time.Millisecond
+	opts.Duration = 2 * time.Minute
+	opts.Pause = 10 * time.Second
+	opts.Think = 200 * time.Millisecond
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
 	if sum.faults["long absence"] == 0 {
 		t.Errorf("got the faults %v, want a long absence: choose another seed", sum.faults)
@@ -141,18 +145,21 @@ func TestALongAbsenceOfTheOnlyNodeDoesNotFillAShortRun(t *testing.T) {
 // with SIM_SEED or a new seed.
 func TestSimulation(t *testing.T) {
 	testenv.Slow(t)
-	first, seeds := uint64(1), 3
+	first := uint64(1)
+	seeds := 3
 	seed, chosen := number(t, "SIM_SEED")
 	hours, long := number(t, "SIM_HOURS")
 	switch {
 	case long:
 		rounds := max(1, int(math.Ceil(hours*float64(time.Hour)/float64(models.Round*runTime))))
-		first, seeds = uint64(time.Now().Unix())/models.Round*models.Round, rounds*models.Round
+		first = uint64(time.Now().Unix()) / models.Round * models.Round
+		seeds = rounds * models.Round
 		if chosen {
 			first = uint64(seed)
 		}
 	case chosen:
-		first, seeds = uint64(seed), 1
+		first = uint64(seed)
+		seeds = 1
 	}
 	// Most garbage is short-lived and the heap is small, so less frequent collections save CPU time.
 	defer debug.SetGCPercent(debug.SetGCPercent(400))

@@ -47,7 +47,8 @@ func fullDisks(s *workerScene, nodes []*server) {
 		}
 		return n
 	}
-	user, newLink := sessions.Login{UserID: "alice"}, &links.CreateRequest{LongUrl: "https://example.com/"}
+	user := sessions.Login{UserID: "alice"}
+	newLink := &links.CreateRequest{LongUrl: "https://example.com/"}
 	login, err := c.Sessions().Create(ctx, user)
 	s.must(err)
 	link, err := c.Links().Create(ctx, newLink)

@@ -161,7 +161,8 @@ func split(n *nemesis) func(context.Context) bool {
 // sometimes the catalog's.
 func splitAnd(step int, plan func(n *nemesis, leader *server) func(context.Context) bool) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
-		rng, delay := n.fork(), max(0, n.between(-2*time.Millisecond, 4*time.Millisecond))
+		rng := n.fork()
+		delay := max(0, n.between(-2*time.Millisecond, 4*time.Millisecond))
 		return func(ctx context.Context) bool {
 			sp := n.beginSplit(ctx, rng)
 			if !sp.await(step) {
@@ -192,7 +193,8 @@ func isolate(n *nemesis, s *server) func(context.Context) bool {
 // longer have the splits, and that it needs whole states.
 func splitWithout(absence time.Duration) func(*nemesis) func(context.Context) bool {
 	return func(n *nemesis) func(context.Context) bool {
-		s, one := n.server(), split(n)
+		s := n.server()
+		one := split(n)
 		return func(ctx context.Context) bool {
 			defer s.start()
 			if !s.kill() || !one(ctx) {
@@ -207,7 +209,8 @@ func splitWithout(absence time.Duration) func(*nemesis) func(context.Context) bo
 
 // splitUnanswered makes clients repeat, after a split, frames that were executed before it.
 func splitUnanswered(n *nemesis) func(context.Context) bool {
-	one, before := split(n), n.between(300*time.Millisecond, 1500*time.Millisecond)
+	one := split(n)
+	before := n.between(300*time.Millisecond, 1500*time.Millisecond)
 	return func(ctx context.Context) bool {
 		defer n.c.loseAnswers()()
 		hold(ctx, before)

@@ -17,17 +17,25 @@ import (
 // get about the same number of operations. Otherwise most are checks of limits, that many at a time.
 func withSplits(seed uint64, burst int) Options {
 	o := FromSeed(seed)
-	o.Shards, o.SplitTo = 1+uint32(seed/4%2), 12
-	o.Types, o.Even = all.InBursts(cmp.Or(burst, all.SmallBurst)), burst == 0
-	o.Duration, o.Think, o.Pause, o.Churn = 2*time.Minute, 3*time.Second, 3*time.Second, seed%4 == 3
+	o.Shards = 1 + uint32(seed/4%2)
+	o.SplitTo = 12
+	o.Types = all.InBursts(cmp.Or(burst, all.SmallBurst))
+	o.Even = burst == 0
+	o.Duration = 2 * time.Minute
+	o.Think = 3 * time.Second
+	o.Pause = 3 * time.Second
+	o.Churn = seed%4 == 3
 	o.Checksum = max(o.Checksum, 15*time.Second)
 	return o
 }
 
 func TestShardsSplitUnderFaults(t *testing.T) {
 	testenv.Slow(t)
-	opts, sum := withSplits(1, all.SmallBurst), newTotals()
-	opts.SplitTo, opts.Duration, opts.Think = 4, 70*time.Second, time.Second
+	opts := withSplits(1, all.SmallBurst)
+	sum := newTotals()
+	opts.SplitTo = 4
+	opts.Duration = 70 * time.Second
+	opts.Think = time.Second
 	opts.Faults = []string{"split while answers are lost", "split, leader killed at its entry", "splits during a short absence"}
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
 	if sum.sum.Splits < 2 {

@@ -86,7 +86,9 @@ func TestOneWrongClockAtBootDoesNoLastingHarm(t *testing.T) {
 func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 	testenv.Slow(t)
 	operate(t, Options{Nodes: 3, Shards: 2}, func(o *operator) {
-		ctx, q, users := o.t.Context(), o.sdk.Queues(), o.sdk.Sessions()
+		ctx := o.t.Context()
+		q := o.sdk.Queues()
+		users := o.sdk.Sessions()
 		login := func(life time.Duration) sessions.Tokens {
 			tokens, err := users.Create(ctx, sessions.Login{UserID: "alice", AbsoluteTimeout: life, IdleTimeout: life})
 			o.must(err)
@@ -102,7 +104,8 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 			o.must(err)
 			return tasks
 		}
-		expired, nextWeek := login(time.Hour), time.Now().Add(7*day).Truncate(time.Second)
+		expired := login(time.Hour)
+		nextWeek := time.Now().Add(7 * day).Truncate(time.Second)
 		link, err := o.sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: "https://example.com/", ExpiresAt: timestamppb.New(time.Now().Add(time.Hour))})
 		o.must(err)
 		o.ok(o.sdk.Counters().Add(ctx, "expired", 1, counters.TTL(time.Hour)))
@@ -117,7 +120,8 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 		o.reboot(ahead, o.list()...)
 		o.awaitHealthy()
 		time.Sleep(3 * time.Minute)
-		revoked, alive := login(day), login(10*time.Minute)
+		revoked := login(day)
+		alive := login(10 * time.Minute)
 		o.ok(users.Revoke(ctx, revoked.SessionID))
 		o.ok(q.Enqueue(ctx, queues.NewTask{Queue: "delayed", Delay: 5 * time.Minute}))
 		for range 6 { // for several steps of a rewind
@@ -196,7 +200,8 @@ func (o *operator) counter(key string) int64 {
 
 // keepAdding adds to a counter until stop is called, which returns the number of additions.
 func (o *operator) keepAdding(key string) (stop func() int64) {
-	stopped, total := make(chan struct{}), make(chan int64)
+	stopped := make(chan struct{})
+	total := make(chan int64)
 	go func() {
 		for added := int64(0); ; added++ {
 			select {

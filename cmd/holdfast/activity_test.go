@@ -18,7 +18,8 @@ func TestActivityOnTheCommandLine(t *testing.T) {
 			t.Errorf("%s: got %q and exit code %d, want %q and %d", line, got, code, want, wantCode)
 		}
 	}
-	source, exported := filepath.Join(dir, "events.jsonl"), filepath.Join(dir, "events")
+	source := filepath.Join(dir, "events.jsonl")
+	exported := filepath.Join(dir, "events")
 	noError(t, os.WriteFile(source, []byte(`{"type":"page","anonymousId":"d","timestamp":"2020-01-01T10:00:00Z","sentAt":"2020-01-01T10:00:00Z","properties":{"path":"/blog/a"}}
 {"type":"identify","anonymousId":"d","userId":"ann","timestamp":"2020-01-01T10:01:00Z"}
 not an event

@@ -21,13 +21,15 @@ func TestAnApprovedChangeIsInTheAuditLog(t *testing.T) {
 		return out
 	}
 	keyOf := func(person string) string {
-		file, out := filepath.Join(t.TempDir(), "key"), want("key create "+person+" --grant admin:limits --owner "+person, "hfk_")
+		file := filepath.Join(t.TempDir(), "key")
+		out := want("key create "+person+" --grant admin:limits --owner "+person, "hfk_")
 		if err := os.WriteFile(file, []byte(regexp.MustCompile(`hfk_\S+`).FindString(out)), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		return " --api-key-file " + file
 	}
-	author, approver := keyOf("author"), keyOf("approver")
+	author := keyOf("author")
+	approver := keyOf("approver")
 	want("policy create --name guarded --rate 10 --window 60", "guarded")
 	want("approval protect policy guarded"+author, "guarded")
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{"policy update guarded --rate 20" + author: "approval approve 1"})

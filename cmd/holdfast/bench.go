@@ -190,7 +190,8 @@ func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err er
 	if got.SampleError != nil {
 		fmt.Fprintln(c.Stderr, "example of an error:", got.SampleError)
 	}
-	result, table := resultOf(name, r, got), resultTable(name, r, got)
+	result := resultOf(name, r, got)
+	table := resultTable(name, r, got)
 	if r.tasks == nil {
 		return c.PrintValue(result, table)
 	}
@@ -286,7 +287,8 @@ func benchCheck(ctx context.Context, cl *client.Client, r *benchRun) (load.Work,
 	if err != nil {
 		return nil, nil, err
 	}
-	names, api := keyNames(r.keys), cl.Limits()
+	names := keyNames(r.keys)
+	api := cl.Limits()
 	return func(ctx context.Context, _, key int) error {
 		d, err := api.Check(ctx, limits.Request{Client: names[key], Resource: resource})
 		if err == nil && (!d.Allowed || d.Policy == "") {
@@ -301,7 +303,8 @@ func benchLease(ctx context.Context, cl *client.Client, r *benchRun) (load.Work,
 	if err != nil {
 		return nil, nil, err
 	}
-	names, api := keyNames(r.keys), cl.Limits()
+	names := keyNames(r.keys)
+	api := cl.Limits()
 	return func(ctx context.Context, _, key int) error {
 		d, err := api.Async(ctx, limits.Request{Client: names[key], Resource: resource})
 		if err == nil && (!d.Allowed || d.Fallback) {

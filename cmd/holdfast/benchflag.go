@@ -16,7 +16,8 @@ const benchProject = "holdfast-bench"
 
 // benchFlagEval evaluates a flag with a rule and a percentage split. The keys of the workload are users.
 func benchFlagEval(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
-	f, key := cl.Flags(benchProject), userNames(1)[0]
+	f := cl.Flags(benchProject)
+	key := userNames(1)[0]
 	item, err := f.Put(ctx, &flags.PutRequest{Key: key, Definition: `{
 		"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "off",
 		"targeting": {"if": [{"ends_with": [{"var": "email"}, "@staff.example"]}, "on", {"fractional": [["on", 25], ["off", 75]]}]}}`})

@@ -52,7 +52,8 @@ func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 	if len(addrs) == 0 {
 		return nil, nil, errors.New("no node with an HTTP port is up: see holdfast cluster status")
 	}
-	user, codes := userNames(1)[0], make([]string, r.keys)
+	user := userNames(1)[0]
+	codes := make([]string, r.keys)
 	err = each(ctx, r.keys, func(ctx context.Context, i int) error {
 		l, err := cl.Links().Create(ctx, benchLink(user, i))
 		codes[i] = l.GetShortCode()

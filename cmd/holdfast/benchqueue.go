@@ -115,7 +115,8 @@ func (b *queueBench) complete(ctx context.Context, t *queues.Task) error {
 		return fmt.Errorf("task %s has a payload that the benchmark did not send", t.ID)
 	}
 	r := &b.records[serial]
-	r.duplicate, r.completed = r.completed, true
+	r.duplicate = r.completed
+	r.completed = true
 	return nil
 }
 

@@ -70,7 +70,9 @@ func eraser(api *sessions.Sessions, users []string, made func(i int) bool) func(
 
 // benchValidate validates sessions that it creates first, one for each user.
 func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
-	users, tokens, api := userNames(r.keys), make([]string, r.keys), cl.Sessions()
+	users := userNames(r.keys)
+	tokens := make([]string, r.keys)
+	api := cl.Sessions()
 	cleanup := eraser(api, users, func(i int) bool { return tokens[i] != "" })
 	err := each(ctx, r.keys, func(ctx context.Context, i int) error {
 		t, err := api.Create(ctx, benchLogin(users[i]))
@@ -96,7 +98,9 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 
 // benchCreate creates sessions. The keys of the workload are users.
 func benchCreate(_ context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
-	users, made, api := userNames(r.keys), make([]atomic.Bool, r.keys), cl.Sessions()
+	users := userNames(r.keys)
+	made := make([]atomic.Bool, r.keys)
+	api := cl.Sessions()
 	return func(ctx context.Context, _, key int) error {
 		made[key].Store(true)
 		_, err := api.Create(ctx, benchLogin(users[key]))

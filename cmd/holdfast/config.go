@@ -288,7 +288,8 @@ func (c *serverConfig) keysSetting() (node.Setting, error) {
 	if ring == nil {
 		return s, err
 	}
-	s.Value, s.Accepts = fmt.Sprint("key ", ring.Primary()), []string{notSet}
+	s.Value = fmt.Sprint("key ", ring.Primary())
+	s.Accepts = []string{notSet}
 	for _, key := range ring.Keys() {
 		s.Accepts = append(s.Accepts, fmt.Sprint("key ", key.ID))
 	}

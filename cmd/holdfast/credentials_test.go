@@ -11,7 +11,8 @@ import (
 )
 
 func TestThePrintedAdminKeyManagesKeysAndCanBeReplaced(t *testing.T) {
-	data, addr := t.TempDir(), ""
+	data := t.TempDir()
+	addr := ""
 	// start returns the line after the ready line.
 	start := func(flags ...string) (string, func() int) {
 		stdout, stderr, stop := shell.Start(t, append([]string{"dev", "--auth", "--shards", "1", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", data}, flags...)...)
@@ -74,7 +75,8 @@ func TestIncompleteCredentialFlagsAreRefused(t *testing.T) {
 // Service managers save standard output, and the join secret gives access to all data.
 func TestStartDoesNotPrintTheJoinSecret(t *testing.T) {
 	const line = "start --bootstrap --auth --shards 1 --grpc 127.0.0.1:0 --http 127.0.0.1:0 --peer 127.0.0.1:0 --gossip 127.0.0.1:0 --data"
-	data, printed := t.TempDir(), ""
+	data := t.TempDir()
+	printed := ""
 	stdout, stderr, stop := shell.Start(t, append(strings.Fields(line), data)...)
 	defer stop()
 	go discard(stderr)

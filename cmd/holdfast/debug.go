@@ -124,7 +124,9 @@ var logTypes = map[raft.LogType]string{
 func logLines(c *cli.CLI, log *datadir.StoredLog) error {
 	out := json.NewEncoder(c.Stdout)
 	h := logHeader{Shard: log.Group, First: log.First, Last: log.Last}
-	h.Applied.Index, h.Applied.Term, h.Applied.Time = log.Applied.Index, log.Applied.Term, int64(log.Applied.Time)
+	h.Applied.Index = log.Applied.Index
+	h.Applied.Term = log.Applied.Term
+	h.Applied.Time = int64(log.Applied.Time)
 	if err := out.Encode(h); err != nil {
 		return fmt.Errorf("write the output: %w", err)
 	}
@@ -139,7 +141,10 @@ func logLines(c *cli.CLI, log *datadir.StoredLog) error {
 func logTable(c *cli.CLI, log *datadir.StoredLog) error {
 	t := &cli.Table{Header: []string{"index", "term", "type", "time", "frames", "calls", "bytes"}}
 	err := log.Entries(func(l *raft.Log) error {
-		kind, at, frames, calls := logTypes[l.Type], "", "", ""
+		kind := logTypes[l.Type]
+		at := ""
+		frames := ""
+		calls := ""
 		if l.Type == raft.LogCommand && len(l.Data) > 0 {
 			e, err := fsm.DecodeEntry(l.Data)
 			if err != nil {

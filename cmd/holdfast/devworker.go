@@ -61,6 +61,8 @@ func runFileWorker(ctx context.Context, c *cli.CLI, program string, args ...stri
 	if err != nil {
 		return err
 	}
-	cmd.Stderr, cmd.Cancel, cmd.WaitDelay = c.Stderr, input.Close, 3*time.Second
+	cmd.Stderr = c.Stderr
+	cmd.Cancel = input.Close
+	cmd.WaitDelay = 3 * time.Second
 	return cmd.Run()
 }

@@ -13,7 +13,8 @@ func TestSettingsHaveTheirOriginAndNoSecrets(t *testing.T) {
 	if err := os.WriteFile(file, []byte("name: c\nzone: c\nshards: 7\noidc_jwks: https://ann:secret@example.com\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	cfg, cmd := &serverConfig{}, &cobra.Command{}
+	cfg := &serverConfig{}
+	cmd := &cobra.Command{}
 	cfg.flags(cmd.Flags())
 	if err := cmd.ParseFlags([]string{"--name", "a", "--config", file, "--encryption-keys-command", "vault --token secret"}); err != nil {
 		t.Fatal(err)

@@ -124,7 +124,8 @@ func newEncryptionStatus(c *cli.CLI) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			state, key := "plain", "-"
+			state := "plain"
+			key := "-"
 			if s.Encrypted {
 				state, key = "encrypted", fmt.Sprint(s.RingKey)
 				if !s.Complete {

@@ -13,7 +13,8 @@ import (
 )
 
 func TestEncryptionFromTheFirstKeyToItsRemoval(t *testing.T) {
-	keys, dir := filepath.Join(t.TempDir(), "keys.json"), t.TempDir()
+	keys := filepath.Join(t.TempDir(), "keys.json")
+	dir := t.TempDir()
 	data := " --data " + dir
 	dev := "dev --shards 1 --grpc 127.0.0.1:0 --http 127.0.0.1:0" + data
 	run := func(flags ...string) {

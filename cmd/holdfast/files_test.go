@@ -20,7 +20,8 @@ func TestFilesOnTheCommandLine(t *testing.T) {
 			t.Errorf("%s: got %q and exit code %d, want %q and %d", line, got, code, want, wantCode)
 		}
 	}
-	source, copied := filepath.Join(dir, "note.txt"), filepath.Join(dir, "copy.txt")
+	source := filepath.Join(dir, "note.txt")
+	copied := filepath.Join(dir, "copy.txt")
 	noError(t, os.WriteFile(source, []byte("Hello"), 0o600))
 	expect("put notes "+source, "holdfast file space put", cli.ExitRefused)
 	expect("space put photos --type image/* --image name=a.png,width=10", "images has no effect", cli.ExitDone)

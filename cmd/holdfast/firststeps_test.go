@@ -22,7 +22,8 @@ func startDev(t *testing.T, text string, flags ...string) (http, grpc string) {
 	// Only a process of its own starts the worker for files.
 	cmd := exec.CommandContext(t.Context(), thisProgram(t), append([]string{"dev", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", t.TempDir()}, flags...)...)
 	cmd.Env, cmd.Stderr = append(os.Environ(), asProgram+"=1"), t.Output()
-	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(os.Interrupt) }, time.Minute
+	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
+	cmd.WaitDelay = time.Minute
 	pipe, err := cmd.StdoutPipe()
 	noError(t, err)
 	noError(t, cmd.Start())

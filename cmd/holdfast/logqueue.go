@@ -34,7 +34,8 @@ func (q *logQueue) Write(line []byte) (int, error) {
 	if busy && len(q.queued)+len(line) > maxQueuedLog {
 		q.lost++
 	} else {
-		q.queued, q.writing = append(q.queued, line...), true
+		q.queued = append(q.queued, line...)
+		q.writing = true
 	}
 	q.mu.Unlock()
 	if busy {
@@ -58,7 +59,8 @@ func (q *logQueue) Write(line []byte) (int, error) {
 // writeSome writes what is queued, and reports whether there was anything.
 func (q *logQueue) writeSome() bool {
 	q.mu.Lock()
-	text, lost := q.queued, q.lost
+	text := q.queued
+	lost := q.lost
 	q.queued, q.lost, q.writing = nil, 0, len(text) > 0 || lost > 0
 	q.mu.Unlock()
 	for line := range bytes.Lines(text) { // a pipe keeps only short writes apart from other processes' output

@@ -128,7 +128,8 @@ func (s *memoryShares) Set(text string) error {
 		}
 		weights[stored[name]] = weight
 	}
-	s.text, s.weights = text, weights
+	s.text = text
+	s.weights = weights
 	return nil
 }
 

@@ -33,7 +33,8 @@ func TestOnlyAnIdleAndSmallProcessReturnsItsMemory(t *testing.T) {
 		"large":          {idleAllocations / 2, smallHeap, 0},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			usage, freed := heapUsage{live: c.live}, 0
+			usage := heapUsage{live: c.live}
+			freed := 0
 			read := func() heapUsage {
 				usage.allocated += c.perInterval
 				return usage

@@ -18,7 +18,8 @@ func TestSettingsThatAreProbablyMistakesGetAWarning(t *testing.T) {
 		{"--data d1 --backup-dir d1/backups", "", "--backup-dir is inside --data"},
 		{"--data d1 --backup-dir d1-backups", "", ""},
 	} {
-		cfg, flags := new(serverConfig), pflag.NewFlagSet("", pflag.ContinueOnError)
+		cfg := new(serverConfig)
+		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
 		cfg.flags(flags)
 		if err := flags.Parse(strings.Fields(c.flags)); err != nil {
 			t.Fatal(err)

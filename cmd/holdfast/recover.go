@@ -122,7 +122,9 @@ func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, own recovery.
 func planTable(p *recovery.Plan) *cli.Table {
 	t := &cli.Table{Header: []string{"shard", "voters left", "continues on", "last entry", "may lose"}}
 	for _, g := range p.Groups {
-		name, voters, loss := fmt.Sprint(g.ID), fmt.Sprintf("%d of %d", g.Surviving, g.Voters), string(g.Loss)
+		name := fmt.Sprint(g.ID)
+		voters := fmt.Sprintf("%d of %d", g.Surviving, g.Voters)
+		loss := string(g.Loss)
 		if g.ID == 0 {
 			name = "catalog"
 		}
@@ -130,7 +132,8 @@ func planTable(p *recovery.Plan) *cli.Table {
 		case recovery.Recent:
 			loss = "writes since " + g.LastTime.Format("2006-01-02 15:04:05 MST")
 		case recovery.Everything:
-			voters, loss = "0", "EVERYTHING: it starts empty"
+			voters = "0"
+			loss = "EVERYTHING: it starts empty"
 		case recovery.Nothing:
 		}
 		t.Add(name, voters, g.Name, fmt.Sprint(g.LastIndex), loss)

@@ -119,7 +119,9 @@ func TestRecordARelease(t *testing.T) {
 		}
 		return answer
 	}
-	dir, level, recorded := t.TempDir(), 0, recording{Answers: make(map[string]any)}
+	dir := t.TempDir()
+	level := 0
+	recorded := recording{Answers: make(map[string]any)}
 	for round, signal := range []os.Signal{os.Interrupt, os.Kill} {
 		server := exec.CommandContext(t.Context(), program, "start", "--name", "n1", "--data", filepath.Join(dir, "data"), "--bootstrap", "--shards", "2", "--replicas", "1",
 			"--grpc", grpcAt, "--http", httpAt, "--peer", "127.0.0.1:0", "--gossip", "127.0.0.1:0")

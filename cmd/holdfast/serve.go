@@ -59,7 +59,9 @@ in the data directory. Stop the node with Ctrl-C.`,
 				return err
 			}
 			cfg.peer, cfg.gossip = "127.0.0.1:0", "127.0.0.1:0" // any free ports: no other process joins
-			cfg.name, cfg.heartbeat, cfg.replicas = "n1", devTiming.Heartbeat, dev.nodes
+			cfg.name = "n1"
+			cfg.heartbeat = devTiming.Heartbeat
+			cfg.replicas = dev.nodes
 			if dev.demo && !cfg.given("data") {
 				cfg.data = demoData
 			}
@@ -124,8 +126,11 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 	var seed string
 	for i := range nodes {
 		pc := cfg.process(logger)
-		pc.Node.Name, pc.Node.Unnamed, pc.Nodes = fmt.Sprintf("n%d", i+1), false, nodes
-		pc.Node.Timing, pc.Keys = devTiming, keys
+		pc.Node.Name = fmt.Sprintf("n%d", i+1)
+		pc.Node.Unnamed = false
+		pc.Nodes = nodes
+		pc.Node.Timing = devTiming
+		pc.Keys = keys
 		pc.Node.Memory /= nodes
 		if nodes > 1 {
 			pc.Node.Dir = filepath.Join(cfg.data, pc.Node.Name)
@@ -133,7 +138,9 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 		if i == 0 {
 			pc.Node.Bootstrap = true
 		} else {
-			pc.GRPC, pc.HTTP, pc.Listeners = "127.0.0.1:0", "127.0.0.1:0", nil
+			pc.GRPC = "127.0.0.1:0"
+			pc.HTTP = "127.0.0.1:0"
+			pc.Listeners = nil
 			pc.Node.Join, pc.Node.JoinSecret = []string{seed}, running[0].Node.JoinSecret()
 		}
 		pc.Node.Tracer = spans.Tracer(pc.Node.Name, pc.Node.Version)
@@ -187,7 +194,9 @@ Data: %s. Stop with Ctrl-C.
 `
 
 func printFirstSteps(c *cli.CLI, cfg *serverConfig, first *process.Process) {
-	addr, url, curl := addrFlag(first), "http://"+first.HTTPAddr(), ""
+	addr := addrFlag(first)
+	url := "http://" + first.HTTPAddr()
+	curl := ""
 	if cfg.secures("http") {
 		ca := cmp.Or(cfg.tlsConfig().ClientCA, "CA_FILE")
 		addr, curl, url = addr+" --tls-ca "+ca, "--cacert "+ca+" ", "https://"+first.HTTPAddr()
@@ -341,7 +350,8 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 // surviveSignals keeps the process running after SIGHUP, and when the reader of its log has gone.
 func surviveSignals(logger *slog.Logger) (stop func()) {
 	// signal.Ignore would also apply to the commands that the node starts.
-	hangUps, brokenPipes := make(chan os.Signal, 1), make(chan os.Signal, 1)
+	hangUps := make(chan os.Signal, 1)
+	brokenPipes := make(chan os.Signal, 1)
 	signal.Notify(hangUps, syscall.SIGHUP)
 	signal.Notify(brokenPipes, syscall.SIGPIPE)
 	go func() { // ends with stop

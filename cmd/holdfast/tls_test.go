@@ -139,7 +139,8 @@ func (c *tlsCluster) awaitAllNodes(what string, config *tls.Config, answer strin
 
 func TestKeysAndCertificatesRotateUnderLoadWithoutAFailedCall(t *testing.T) {
 	testenv.Slow(t)
-	c, ctx := newTLSCluster(t), t.Context()
+	c := newTLSCluster(t)
+	ctx := t.Context()
 	c.cert("node n1 n2 n3", "client shop --grant write:limits --owner before")
 	c.start("--bootstrap")
 	c.start("--join " + c.nodes[0]["gossip"])
@@ -149,7 +150,8 @@ func TestKeysAndCertificatesRotateUnderLoadWithoutAFailedCall(t *testing.T) {
 	c.admin("policy assign api *")
 	c.save("key", c.admin("key create app --grant write:limits"))
 	dial := func(cfg client.Config) *client.Client {
-		cfg.Addrs, cfg.Timeout = []string{c.nodes[0]["grpc"]}, time.Minute
+		cfg.Addrs = []string{c.nodes[0]["grpc"]}
+		cfg.Timeout = time.Minute
 		cl, err := client.Dial(ctx, cfg)
 		c.check(err)
 		t.Cleanup(func() { _ = cl.Close() })
@@ -159,7 +161,8 @@ func TestKeysAndCertificatesRotateUnderLoadWithoutAFailedCall(t *testing.T) {
 	token := client.TokenFile(filepath.Join(c.dir, "key"))
 	oldKey, err := token(ctx)
 	c.check(err)
-	byKey, byCert := dial(client.Config{TLSFiles: ca, Token: token}), dial(client.Config{TLSFiles: c.files("shop")})
+	byKey := dial(client.Config{TLSFiles: ca, Token: token})
+	byCert := dial(client.Config{TLSFiles: c.files("shop")})
 	stale := dial(client.Config{TLSFiles: ca, APIKey: oldKey})
 
 	var stopped atomic.Bool
@@ -212,7 +215,8 @@ func TestKeysAndCertificatesRotateUnderLoadWithoutAFailedCall(t *testing.T) {
 }
 
 func TestAllListenersUseTLS(t *testing.T) {
-	c, other := newTLSCluster(t), newTLSCluster(t)
+	c := newTLSCluster(t)
+	other := newTLSCluster(t)
 	c.cert("node n1 --days 20", "client reader --grant read", "client worker --grant write:queues")
 	c.start("--bootstrap --replicas 1 --redirect 127.0.0.1:0 --beanstalk :0 --beanstalk-key-file DIR/key")
 	n := c.nodes[0]

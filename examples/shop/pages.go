@@ -39,7 +39,8 @@ type offer struct {
 }
 
 func (s *shop) home(w http.ResponseWriter, r *http.Request) (err error) {
-	ctx, page := r.Context(), homePage{User: userOf(r), Query: r.FormValue("q")}
+	ctx := r.Context()
+	page := homePage{User: userOf(r), Query: r.FormValue("q")}
 	page.FreeShipping = s.holdfast.Flags("default").Bool(ctx, "free-shipping", false, flags.Context{"targetingKey": page.User})
 	if page.Offers, err = s.offers(ctx, page.Query); err != nil {
 		return err

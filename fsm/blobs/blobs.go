@@ -163,7 +163,9 @@ func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
 	if err != nil || !canKeep(r, size) {
 		return false, err
 	}
-	r.Phase, r.Until, r.WasKept = state.Record_KEPT, 0, true
+	r.Phase = state.Record_KEPT
+	r.Until = 0
+	r.WasKept = true
 	records.Keep(tx, string(id), r)
 	return true, nil
 }

@@ -97,7 +97,8 @@ func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 // blocks that the records name.
 func Check(v *fsm.View, owned map[string]int64) error {
 	var problem error
-	kept, blocks := 0, 0
+	kept := 0
+	blocks := 0
 	err := records.Each(v, "", func(id string, r *state.Record) bool {
 		blocks += int(r.Blocks)
 		size, hasOwner := owned[id]

@@ -53,7 +53,8 @@ func LoadPending(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 func discarded(r *state.Record) *state.Discarded {
 	row := &state.Discarded{Folder: r.Folder}
 	if r.Account != "" {
-		row.Account, row.Bytes = r.Account, int64(r.Size)
+		row.Account = r.Account
+		row.Bytes = int64(r.Size)
 	}
 	return row
 }

@@ -35,10 +35,13 @@ func formats() map[string]format {
 	const at = catalogtest.Start
 	cluster := Cluster{ID: "c1", Shards: 16, Replicas: 3, Created: at, Epoch: 9, Revision: 1 << 40, Policies: 12}
 	node := firstNode
-	node.State, node.Joined = Active, at
+	node.State = Active
+	node.Joined = at
 	shard := Shard{ID: 2, First: 100, Last: 65535, Epoch: 3, Gens: 7, Replicas: []Replica{{Node: "n1", Gen: 1, Role: Voter}, {Node: "n2", Gen: 7, Role: Learner}}}
 	newer := node
-	newer.State, newer.Key, newer.Level = Joining, "a2V5", 1
+	newer.State = Joining
+	newer.Key = "a2V5"
+	newer.Level = 1
 	moving := Shard{ID: 2, Epoch: 3, Gens: 2, Replicas: []Replica{{Node: "n1", Gen: 1, Role: Leaving}, {Node: "n2", Gen: 2, Role: Learner, Instead: "n1"}}}
 	event := Event{Number: 9, At: at, Shard: 2, Node: "n2", What: "replica added", Reason: "n1 was removed"}
 	policy := Policy{

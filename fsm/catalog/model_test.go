@@ -52,7 +52,8 @@ func (m *model) bootstrap(q Bootstrap, now fsm.Time) fsm.Code {
 	}
 	m.topology.Cluster = Cluster{ID: q.ClusterID, Shards: q.Shards, Replicas: q.Replicas, Created: now, Epoch: 1}
 	n := q.Node
-	n.State, n.Joined = Active, now
+	n.State = Active
+	n.Joined = now
 	m.topology.Nodes = []Node{n}
 	for i := range q.Shards {
 		first, last := SplitSlots(i, q.Shards)
@@ -73,7 +74,8 @@ func (m *model) node(id string) (*Node, int) {
 
 func (m *model) happened(e Event, now fsm.Time) {
 	m.topology.Cluster.Events++
-	e.Number, e.At = m.topology.Cluster.Events, now
+	e.Number = m.topology.Cluster.Events
+	e.At = now
 	m.events = append(m.events, e)
 }
 
@@ -97,11 +99,13 @@ func (m *model) putNode(q Node, now fsm.Time) fsm.Code {
 	}
 	switch {
 	case old == nil:
-		q.State, q.Joined = Joining, now
+		q.State = Joining
+		q.Joined = now
 		m.happened(Event{Node: q.ID, What: "node joins", Reason: "it asked to"}, now)
 		m.topology.Nodes = slices.Insert(m.topology.Nodes, i, q)
 	default:
-		q.State, q.Joined = old.State, old.Joined
+		q.State = old.State
+		q.Joined = old.Joined
 		if q == *old {
 			return fsm.OK
 		}
@@ -142,11 +146,13 @@ func (m *model) setCluster(q SetCluster, now fsm.Time) fsm.Code {
 	case q.Replicas < 0 || q.Replicas > 9:
 		return fsm.Invalid
 	}
-	replicas, after := cmp.Or(q.Replicas, c.Replicas), cmp.Or(q.RepairAfter, c.RepairAfter)
+	replicas := cmp.Or(q.Replicas, c.Replicas)
+	after := cmp.Or(q.RepairAfter, c.RepairAfter)
 	if replicas == c.Replicas && after == c.RepairAfter {
 		return fsm.OK
 	}
-	c.Replicas, c.RepairAfter = replicas, after
+	c.Replicas = replicas
+	c.RepairAfter = after
 	m.happened(Event{What: "settings changed", Reason: q.Reason}, now)
 	c.Epoch++
 	return fsm.OK
@@ -205,7 +211,8 @@ func (m *model) setReplica(q SetReplica, now fsm.Time) fsm.Code {
 			}
 			s.Replicas = slices.Delete(slices.Clone(s.Replicas), i, i+1)
 		} else {
-			s.Replicas[i].Role, s.Replicas[i].Instead = q.Role, ""
+			s.Replicas[i].Role = q.Role
+			s.Replicas[i].Instead = ""
 		}
 		m.moved(s, Event{Node: q.Node, What: "replica " + string(q.Role), Reason: q.Reason}, now)
 		return fsm.OK
@@ -237,7 +244,10 @@ func (m *model) create(q PolicyEdit, now fsm.Time) fsm.Code {
 	}
 	m.topology.Cluster.Policies++
 	p := q.Policy
-	p.Number, p.Revision, p.Created, p.Updated = m.topology.Cluster.Policies, 1, now, now
+	p.Number = m.topology.Cluster.Policies
+	p.Revision = 1
+	p.Created = now
+	p.Updated = now
 	m.policies[p.Number] = p
 	m.changed(Change{Policy: p.Number})
 	m.audit(p.Number, Audit{At: now, Actor: q.Actor, Action: "create", Revision: 1, Policy: &p})
@@ -253,7 +263,9 @@ func (m *model) update(q PolicyEdit, now fsm.Time) fsm.Code {
 	if other := m.find(p.Name); (q.Expected != 0 && q.Expected != old.Revision) || (other != 0 && other != p.Number) {
 		return fsm.Conflict
 	}
-	p.Revision, p.Created, p.Updated = old.Revision+1, old.Created, now
+	p.Revision = old.Revision + 1
+	p.Created = old.Created
+	p.Updated = now
 	m.policies[p.Number] = p
 	m.changed(Change{Policy: p.Number})
 	m.audit(p.Number, Audit{At: now, Actor: q.Actor, Action: "update", Revision: p.Revision, Policy: &p})
@@ -336,7 +348,8 @@ func (m *model) putSessionPolicy(q SessionPolicy, now fsm.Time) fsm.Code {
 	if !m.there() {
 		return fsm.NotFound
 	}
-	q.Updated, q.Revision = now, old.Revision+1
+	q.Updated = now
+	q.Revision = old.Revision + 1
 	m.sessions[q.Type] = q
 	m.changed(Change{Sessions: q.Type})
 	m.audit(sessionPolicyNumber, Audit{At: now, Actor: q.Actor, Action: "update", Detail: q.Type})

@@ -35,7 +35,8 @@ func TestKeyOfAMemberCannotChange(t *testing.T) {
 	c := setUp(t, 1)
 	done[Cluster](c, OpPutNode, joined("n2", "two"))
 	forged := joined("n2", "two")
-	forged.Key, forged.GRPC = "another", "evil:1"
+	forged.Key = "another"
+	forged.GRPC = "evil:1"
 	refused(c, OpPutNode, forged, fsm.Conflict)
 	forged.Key = ""
 	refused(c, OpPutNode, forged, fsm.Conflict)
@@ -92,7 +93,8 @@ func TestOnlyTheLatestEventsAreKept(t *testing.T) {
 }
 
 func TestClusterLevelIsTheLowestOfAllMembers(t *testing.T) {
-	old, removed := joined("a", "a"), joined("b", "b")
+	old := joined("a", "a")
+	removed := joined("b", "b")
 	old.Level, removed.Level, removed.State = fsm.Level-1, fsm.Level-2, Removed
 	topology := Topology{Nodes: []Node{joined("c", "c"), removed}}
 	equal(t, "without old members", topology.Level(), fsm.Level)

@@ -28,7 +28,10 @@ func TestCreateAndUpdatePolicies(t *testing.T) {
 	c := setUp(t, 1)
 	made := c.create("a")
 	want := samplePolicy("a")
-	want.Number, want.Revision, want.Created, want.Updated = 1, 1, c.Now, c.Now
+	want.Number = 1
+	want.Revision = 1
+	want.Created = c.Now
+	want.Updated = c.Now
 	equal(t, "created", made, want)
 	refused(c, OpCreatePolicy, PolicyEdit{Policy: samplePolicy("a")}, fsm.Conflict)
 	b := c.create("b")
@@ -37,7 +40,9 @@ func TestCreateAndUpdatePolicies(t *testing.T) {
 	c.Now += 5
 	edit := made
 	edit.Rate, edit.Created, edit.Updated, edit.Revision = 7, 1, 2, 99 // the caller can only set the rate
-	want.Rate, want.Revision, want.Updated = 7, 2, c.Now
+	want.Rate = 7
+	want.Revision = 2
+	want.Updated = c.Now
 	equal(t, "updated", done[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: edit}), want)
 	for _, name := range []string{"a", "p1"} {
 		equal(t, "by "+name, asked[Policy](c, OpGetPolicy, PolicyRef{Policy: name}), want)
@@ -61,7 +66,8 @@ func TestCreateAndUpdatePolicies(t *testing.T) {
 
 func TestDeletePolicyRemovesItsAssignments(t *testing.T) {
 	c := setUp(t, 1)
-	first, second := c.create("a"), c.create("b")
+	first := c.create("a")
+	second := c.create("b")
 	c.assignMany("a", []string{"x", "y", Everyone})
 	c.assignMany("b", []string{"x"})
 	refused(c, OpDeletePolicy, PolicyRef{Policy: "p9"}, fsm.NotFound)
@@ -255,7 +261,8 @@ func TestPagesReturnEachRecordOnce(t *testing.T) {
 		for after, more := "", true; more; {
 			page := asked[Clients](c, OpListClients, Page{Policy: "p7", After: after, Size: size})
 			for _, a := range page.List {
-				gotClients, after = append(gotClients, a.Client), a.Client
+				gotClients = append(gotClients, a.Client)
+				after = a.Client
 			}
 			more = page.More
 		}

@@ -48,12 +48,15 @@ func recoverCluster(tx *fsm.Tx, q *Body[Recover]) (none Body[Nothing], _ error) 
 		tx.Delete(numbered(prefixShard, s.ID))
 	}
 	for _, s := range q.V.Shards {
-		s.Epoch, s.Gens = old[s.ID].Epoch+1, max(s.Gens, old[s.ID].Gens)
+		s.Epoch = old[s.ID].Epoch + 1
+		s.Gens = max(s.Gens, old[s.ID].Gens)
 		set(tx, numbered(prefixShard, s.ID), s)
 	}
 	c.Shards = uint32(len(q.V.Shards))
 	event(tx, &c, Event{What: "cluster recovered", Reason: "cluster " + c.ID + " lost a majority"})
-	c.ID, c.Epoch, c.Policies = q.V.ClusterID, c.Epoch+skippedEpochs, c.Policies+skippedPolicies
+	c.ID = q.V.ClusterID
+	c.Epoch += skippedEpochs
+	c.Policies += skippedPolicies
 	set(tx, []byte(keyCluster), c)
 	return none, nil
 }

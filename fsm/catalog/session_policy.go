@@ -50,7 +50,8 @@ func putSessionPolicy(tx *fsm.Tx, q *Body[SessionPolicy]) (Body[SessionPolicy], 
 	if err != nil {
 		return Body[SessionPolicy]{}, err
 	}
-	q.V.Updated, q.V.Revision = tx.Now(), old.Revision+1
+	q.V.Updated = tx.Now()
+	q.V.Revision = old.Revision + 1
 	set(tx, key, q.V)
 	e.changed(Change{Sessions: q.V.Type})
 	return Body[SessionPolicy]{q.V}, e.end(sessionPolicyNumber, Audit{Actor: q.V.Actor, Action: "update", Detail: q.V.Type})

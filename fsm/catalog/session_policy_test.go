@@ -46,7 +46,8 @@ func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
 			refused(c, OpPutSessionPolicy, q, step.code)
 		} else {
 			got := done[SessionPolicy](c, OpPutSessionPolicy, q)
-			q.Updated, q.Revision = c.Now, step.revision
+			q.Updated = c.Now
+			q.Revision = step.revision
 			equal(t, step.name, got, q)
 			stored[step.policy] = q
 			feed = append(feed, Change{Revision: uint64(len(feed) + 1), Sessions: step.policy})

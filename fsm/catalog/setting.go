@@ -49,7 +49,8 @@ func (owners Owners) editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body
 			return none, err
 		}
 	}
-	key, kindKey := settingKey(q.Kind, q.Name), []byte(prefixSettingKind+q.Kind)
+	key := settingKey(q.Kind, q.Name)
+	kindKey := []byte(prefixSettingKind + q.Kind)
 	old, found, err := get[Setting](tx, key)
 	if err != nil {
 		return none, err

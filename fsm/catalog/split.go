@@ -24,7 +24,8 @@ func (s *Shard) Middle() uint16 { return s.First + (s.Last-s.First)/2 + 1 }
 // Halves returns the two shards that result from a split.
 func (s *Shard) Halves(split Split) (parent, child Shard) {
 	parent, child = *s, *s
-	parent.Last, parent.Split = split.At-1, nil
+	parent.Last = split.At - 1
+	parent.Split = nil
 	child.ID, child.Parent, child.First, child.Split = split.Child, s.ID, split.At, nil
 	child.Leader = "" // a split is meant to spread the load
 	return parent, child

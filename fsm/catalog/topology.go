@@ -194,7 +194,9 @@ func putNode(tx *fsm.Tx, q *Body[Node]) (Body[Cluster], error) {
 	case found && old.Key != n.Key:
 		return Body[Cluster]{}, fsm.Errorf(fsm.Conflict, "node %s is known by another key", n.ID)
 	case found:
-		n.State, n.Joined, n.NoLeaders = old.State, old.Joined, old.NoLeaders
+		n.State = old.State
+		n.Joined = old.Joined
+		n.NoLeaders = old.NoLeaders
 	default:
 		n.State, n.Joined = Joining, tx.Now()
 	}
@@ -372,7 +374,10 @@ func ReadTopology(r kv.Reader, known *Topology) (t Topology, found bool, err err
 	if known == nil {
 		known = &Topology{}
 	} else if known.Cluster.ID == t.Cluster.ID && known.Cluster.Epoch == t.Cluster.Epoch {
-		t.Nodes, t.nodeRows, t.Shards, t.shardRows = known.Nodes, known.nodeRows, known.Shards, known.shardRows
+		t.Nodes = known.Nodes
+		t.nodeRows = known.nodeRows
+		t.Shards = known.Shards
+		t.shardRows = known.shardRows
 		return t, true, nil
 	}
 	if t.Nodes, t.nodeRows, err = reread(r, prefixNode, known.Nodes, known.nodeRows); err != nil {

@@ -31,7 +31,8 @@ func TestBootstrapCreatesAClusterOnce(t *testing.T) {
 	made := done[Cluster](c, OpBootstrap, q)
 	equal(t, "cluster", made, Cluster{ID: "c1", Shards: 3, Replicas: 3, Created: c.Now, Epoch: 1})
 	node := firstNode
-	node.State, node.Joined = Active, c.Now
+	node.State = Active
+	node.Joined = c.Now
 	first := Replica{Node: "n1", Gen: 1, Role: Voter}
 	want := Topology{Cluster: made, Nodes: []Node{node}, Shards: []Shard{
 		{ID: 1, First: 0, Last: 21844, Epoch: 1, Gens: 1, Replicas: []Replica{first}},
@@ -41,7 +42,8 @@ func TestBootstrapCreatesAClusterOnce(t *testing.T) {
 	equal(t, "topology", c.topology(), want)
 
 	c.Now += 1000
-	q.Shards, q.Node.ID = 8, "n9"
+	q.Shards = 8
+	q.Node.ID = "n9"
 	equal(t, "the second bootstrap", done[Cluster](c, OpBootstrap, q), made)
 	q.ClusterID = "c2"
 	refused(c, OpBootstrap, q, fsm.Conflict)
@@ -91,14 +93,16 @@ func TestPutNodeAddsOrUpdatesANode(t *testing.T) {
 	joined := c.Now
 	second := Node{ID: "n2", Peer: "h2:3", State: Draining, Joined: 1, Level: fsm.Level}
 	equal(t, "epoch after a new node", done[Cluster](c, OpPutNode, second).Epoch, 2)
-	second.State, second.Joined = Joining, joined
+	second.State = Joining
+	second.Joined = joined
 	if got, ok := ptr(c.topology()).Node("n2"); !ok || got != second {
 		t.Errorf("new node: %+v", got)
 	}
 	c.Now += 10
 	equal(t, "epoch after the same again", done[Cluster](c, OpPutNode, second).Epoch, 2)
 	moved := second
-	moved.Peer, moved.Zone = "h3:3", "z2"
+	moved.Peer = "h3:3"
+	moved.Zone = "z2"
 	equal(t, "epoch after a move", done[Cluster](c, OpPutNode, moved).Epoch, 3)
 	if got, _ := ptr(c.topology()).Node("n2"); got != moved {
 		t.Errorf("moved node: %+v, want %+v", got, moved)

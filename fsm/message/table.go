@@ -59,7 +59,8 @@ func (t Table[T, P]) until(m P) fsm.Time {
 // Put stores a copy of m and schedules its expiry.
 func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 	key := t.key(k)
-	at, known := t.until(m), false
+	at := t.until(m)
+	known := false
 	if at != 0 { // each ExpireAt stores an index entry until that time, so avoid needless ones
 		old, err := tx.Row(key, decode[T, P])
 		if err == nil && old != nil {

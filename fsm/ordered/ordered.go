@@ -163,7 +163,8 @@ func (s Set) Insert(tx *fsm.Tx, k Key) error {
 		child = s.addPage(tx, root, right)
 	}
 	left := s.addPage(tx, root, &page{keys: root.keys, children: root.children})
-	root.keys, root.children = []Key{k}, []uint64{left, child}
+	root.keys = []Key{k}
+	root.children = []uint64{left, child}
 	return nil
 }
 
@@ -225,7 +226,8 @@ func (s Set) shorten(tx *fsm.Tx, root *page) error {
 			return err
 		}
 		tx.DeleteRow(s.key(root.children[0]))
-		root.keys, root.children = child.keys, child.children
+		root.keys = child.keys
+		root.children = child.children
 	}
 	return nil
 }

@@ -53,7 +53,8 @@ func TestSetBehavesLikeASortedSlice(t *testing.T) {
 			var model []Key
 			randomKey := func() Key { return Key{random.Uint64N(4) << 62, random.Uint64N(uint64(size))} }
 			compare := func(tx *fsm.Tx) error {
-				from, limit := randomKey(), random.IntN(size)
+				from := randomKey()
+				limit := random.IntN(size)
 				at, _ := slices.BinarySearchFunc(model, from, Key.Compare)
 				if got, err := set.From(tx, from, limit); !slices.Equal(got, model[at:min(at+limit, len(model))]) {
 					t.Fatalf("From(%v, %d) differs from the model; error %v", from, limit, err)

@@ -103,7 +103,8 @@ func Trim(tx *fsm.Tx, partition []byte, below uint64) (done bool, _ error) {
 	for _, number := range numbers {
 		tx.Delete(pageKey(partition, number))
 	}
-	head.First, done = min(below, head.Next), len(numbers) < trimStep
+	head.First = min(below, head.Next)
+	done = len(numbers) < trimStep
 	if !done {
 		head.First = numbers[len(numbers)-1] + 1
 	}

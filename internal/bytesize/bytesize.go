@@ -28,10 +28,12 @@ func (s *Size) String() string {
 
 // Set implements pflag.Value.
 func (s *Size) Set(text string) error {
-	digits, unit := text, 1
+	digits := text
+	unit := 1
 	for _, u := range byteUnits {
 		if rest, ok := strings.CutSuffix(text, u.name); ok {
-			digits, unit = rest, u.size
+			digits = rest
+			unit = u.size
 		}
 	}
 	n, err := strconv.Atoi(strings.TrimSpace(digits))

@@ -169,7 +169,9 @@ func (c *Conn) Close() error {
 		return nil
 	}
 	c.closed = true
-	lanes, streams, conns := c.lanes, c.streams, c.conns
+	lanes := c.lanes
+	streams := c.streams
+	conns := c.conns
 	c.mu.Unlock()
 	c.transport.CloseIdleConnections()
 	c.stop()

@@ -260,7 +260,8 @@ func TestCallsAfterCloseFail(t *testing.T) {
 		}
 	}
 	base := len(f.Log())
-	l, q := c.Limits(), subject(1)
+	l := c.Limits()
+	q := subject(1)
 	for name, do := range map[string]func() error{
 		"check":   func() error { _, err := l.Check(t.Context(), q); return err },
 		"peek":    func() error { _, err := l.Peek(t.Context(), q); return err },

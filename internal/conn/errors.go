@@ -52,7 +52,8 @@ func Denied(err error) bool {
 
 // Denial converts the error of a gRPC call to an ErrUnauthenticated or an ErrPermission. It returns nil if it is neither.
 func Denial(err error) error {
-	s, reason := status.Convert(err), ""
+	s := status.Convert(err)
+	reason := ""
 	for _, d := range s.Details() {
 		if info, ok := d.(*errdetails.ErrorInfo); ok {
 			reason = info.Reason

@@ -118,7 +118,8 @@ func (f *frame) attempt() {
 	}
 	f.mu.Lock()
 	f.turn++
-	ended, turn := f.ended, f.turn
+	ended := f.ended
+	turn := f.turn
 	f.sent = true
 	f.mu.Unlock()
 	if ended {
@@ -217,7 +218,8 @@ const (
 // it only sends the frame again.
 func (f *frame) retry(err error, pause time.Duration) {
 	f.mu.Lock()
-	f.last, f.sent = err, false
+	f.last = err
+	f.sent = false
 	f.rerouted = f.rerouted || pause <= 0
 	f.mu.Unlock()
 	f.tries++
@@ -246,7 +248,9 @@ func (f *frame) retry(err error, pause time.Duration) {
 // giveUp ends the frame without an answer. It does nothing if the frame has ended.
 func (f *frame) giveUp() {
 	f.mu.Lock()
-	ended, maybeReceived, err := f.ended, f.maybeReceived || f.sent, f.last
+	ended := f.ended
+	maybeReceived := f.maybeReceived || f.sent
+	err := f.last
 	f.ended = true // under the same lock as reading maybeReceived, so that no attempt starts in between
 	f.mu.Unlock()
 	if ended {
@@ -273,9 +277,11 @@ func (f *frame) succeed(r *pb.FrameResponse) {
 	}
 	for i, o := range f.ops {
 		o.mu.Lock()
-		o.index, o.at = r.Index, r.ShardTimeMs
+		o.index = r.Index
+		o.at = r.ShardTimeMs
 		if o.forwarded = r.Results[i].Forwarded; o.forwarded != nil {
-			o.index, o.at = o.forwarded.Index, o.forwarded.ShardTimeMs
+			o.index = o.forwarded.Index
+			o.at = o.forwarded.ShardTimeMs
 		}
 		o.mu.Unlock()
 		o.finish(r.Results[i], nil)

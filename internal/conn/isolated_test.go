@@ -34,7 +34,8 @@ func isolated(t *testing.T, believes string, noticed bool) *fake.Cluster {
 				return
 			}
 			for _, s := range m.Shards {
-				s.Leader, s.Term = believes, 1
+				s.Leader = believes
+				s.Term = 1
 			}
 			for _, other := range m.Nodes[1:] {
 				other.State = "down"

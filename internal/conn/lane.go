@@ -146,10 +146,17 @@ func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Mes
 		return Result{}, err
 	}
 	o := c.operations.Get().(*operation)
-	o.op, o.result, o.err, o.gone, o.sent, o.index = op, nil, nil, false, false, 0
-	o.until, o.parent = time.Time{}, traceparent
+	o.op = op
+	o.result = nil
+	o.err = nil
+	o.gone = false
+	o.sent = false
+	o.index = 0
+	o.until = time.Time{}
+	o.parent = traceparent
 	if until, bounded := ctx.Deadline(); bounded {
-		o.since, o.until = time.Now(), until
+		o.since = time.Now()
+		o.until = until
 	}
 	if o.request, err = codec.Marshal(q); err != nil {
 		return Result{}, fmt.Errorf("%w: %w", ErrInvalid, err)
@@ -171,7 +178,9 @@ func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Mes
 		return Result{}, fmt.Errorf("%w: %w", ErrOutcomeUnknown, ctx.Err())
 	}
 	l.trace(ctx, o)
-	result, at, err := o.result, o.at, o.err
+	result := o.result
+	at := o.at
+	err = o.err
 	c.operations.Put(o)
 	if err != nil {
 		return Result{}, err
@@ -240,7 +249,9 @@ func (l *lane) hopeless(o *operation, now time.Time) bool {
 // held.
 func (l *lane) pack() *frame {
 	var ops []*operation
-	size, n, now := 0, 0, time.Now()
+	size := 0
+	n := 0
+	now := time.Now()
 	var until time.Time // the latest deadline of the callers
 	bounded := true     // all callers have a deadline
 	for ; n < len(l.waiting) && len(ops) < maxOps; n++ {
@@ -254,7 +265,9 @@ func (l *lane) pack() *frame {
 		}
 		o.mu.Lock()
 		gone := o.gone
-		o.sent, o.seq, o.place = !gone, l.seq+1, len(ops)
+		o.sent = !gone
+		o.seq = l.seq + 1
+		o.place = len(ops)
 		o.mu.Unlock()
 		if !gone {
 			ops = append(ops, o)
@@ -290,7 +303,10 @@ func (l *lane) pack() *frame {
 	}
 	rows := make([]pb.Op, len(ops))
 	for i, o := range ops {
-		rows[i].Type, rows[i].Method, rows[i].Request, rows[i].Traceparent = o.op.Type, o.op.Number, o.request, o.parent
+		rows[i].Type = o.op.Type
+		rows[i].Method = o.op.Number
+		rows[i].Request = o.request
+		rows[i].Traceparent = o.parent
 		q.Ops[i] = &rows[i]
 	}
 	f := &frame{l: l, seq: l.seq, ops: ops, request: q, packed: now, until: until}
@@ -334,6 +350,7 @@ func (l *lane) close() {
 }
 
 func (o *operation) finish(r *pb.OpResult, err error) {
-	o.result, o.err = r, err
+	o.result = r
+	o.err = err
 	o.done <- struct{}{}
 }

@@ -438,7 +438,8 @@ func TestOperationsThatWouldMissTheirDeadlineAreNotSent(t *testing.T) {
 		defer cancel()
 		long, cancelLong := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancelLong()
-		impatient, patient := startCheck(short, c, subject(1)), startCheck(long, c, subject(1))
+		impatient := startCheck(short, c, subject(1))
+		patient := startCheck(long, c, subject(1))
 		time.Sleep(patience - took) // now impatient has less time left than two frames take
 		release()
 		if _, err := impatient.wait(t); !errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) {

@@ -74,7 +74,8 @@ func (c *Conn) nextToAsk() []string {
 	if len(addrs) <= mostAsked {
 		return addrs
 	}
-	best, others := addrs[:mostAsked-1], addrs[mostAsked-1:]
+	best := addrs[:mostAsked-1]
+	others := addrs[mostAsked-1:]
 	c.fetches++
 	return append(slices.Clip(best), others[c.fetches%len(others)])
 }

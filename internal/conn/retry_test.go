@@ -338,7 +338,8 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 				began := time.Now()
 				for i, s := range []*started{first, second, query} {
 					_, err := s.wait(t)
-					want, not := client.ErrOutcomeUnknown, client.ErrUnavailable
+					want := client.ErrOutcomeUnknown
+					not := client.ErrUnavailable
 					if i >= 1 {
 						want, not = not, want
 					}

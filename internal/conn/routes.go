@@ -139,7 +139,8 @@ func (r *routes) learnShards(maps []*pb.ClusterMapResponse, old *routes) {
 			reported = append(reported, m.Shards...)
 		}
 	}
-	terms, listed := make(map[uint32]uint64), make(map[uint32]bool)
+	terms := make(map[uint32]uint64)
+	listed := make(map[uint32]bool)
 	for _, s := range reported {
 		listed[s.Shard] = true
 		if addr := r.byNode[s.Leader]; addr != "" && s.Term >= terms[s.Shard] {

@@ -138,7 +138,8 @@ func behindDeadAddresses(t *testing.T, f *fake.Cluster, death func(context.Conte
 func believing(leader string, term uint64) func(*corepb.ClusterMapResponse) {
 	return func(m *corepb.ClusterMapResponse) {
 		for _, s := range m.Shards {
-			s.Leader, s.Term = leader, term
+			s.Leader = leader
+			s.Term = term
 		}
 	}
 }

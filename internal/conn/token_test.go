@@ -106,7 +106,8 @@ func TestDialChecksTheKey(t *testing.T) {
 			{client.Config{APIKey: "old"}, client.ErrInvalid},
 			{client.Config{Token: client.TokenFile("missing"), AllowPlaintextKey: true}, client.ErrUnavailable},
 		} {
-			test.cfg.Addrs, test.cfg.Dial = []string{"a"}, k.Dial
+			test.cfg.Addrs = []string{"a"}
+			test.cfg.Dial = k.Dial
 			if _, err := client.Dial(t.Context(), test.cfg); !errors.Is(err, test.want) {
 				t.Errorf("%+v: got %v, want %v", test.cfg, err, test.want)
 			}

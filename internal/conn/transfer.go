@@ -155,7 +155,8 @@ func (t *Transfer) Send(ctx context.Context, method, path string, header http.He
 		return nil, err
 	}
 	if size > 0 {
-		q.Body, q.ContentLength = io.NopCloser(&sentBody{body, w}), size
+		q.Body = io.NopCloser(&sentBody{body, w})
+		q.ContentLength = size
 	}
 	r, err := t.c.transport.RoundTrip(q)
 	if err != nil {
@@ -219,9 +220,11 @@ func (t *Transfer) Retry(ctx context.Context, err error) error {
 	}
 	isSilent := errors.Is(err, errStalled)
 	if isSilent { // nodes that have refused at once are a better choice than this one
-		t.failed, t.wasSilent = nil, true
+		t.failed = nil
+		t.wasSilent = true
 	}
-	t.failed, t.base = append(t.failed, t.base), ""
+	t.failed = append(t.failed, t.base)
+	t.base = ""
 	waited := time.Since(t.stalled)
 	if waited >= t.c.cfg.Timeout {
 		return err

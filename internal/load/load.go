@@ -56,7 +56,10 @@ func (l Load) Run(ctx context.Context, do Work) Result {
 	r := Result{Duration: max(0, min(time.Since(begin)-l.Warmup, l.Duration))}
 	for i := range tallies {
 		t := &tallies[i]
-		r.Ops, r.Errors, r.Unknown, r.Max = r.Ops+t.done, r.Errors+t.errors, r.Unknown+t.unknown, max(r.Max, t.max)
+		r.Ops += t.done
+		r.Errors += t.errors
+		r.Unknown += t.unknown
+		r.Max = max(r.Max, t.max)
 		if r.SampleError == nil {
 			r.SampleError = t.failure
 		}
@@ -82,7 +85,8 @@ type tally struct {
 
 // caller runs the loop of one caller.
 func (l Load) caller(ctx context.Context, begin time.Time, caller int, do Work, h *histogram) (t tally) {
-	from, to := begin.Add(l.Warmup), begin.Add(l.Warmup+l.Duration)
+	from := begin.Add(l.Warmup)
+	to := begin.Add(l.Warmup + l.Duration)
 	next := l.keys(caller)
 	sample := max(l.Sample, 1)
 	start := time.Now()
@@ -130,7 +134,8 @@ func (l Load) keys(caller int) func() int {
 		return func() int { return int(z.Uint64()) }
 	}
 	// Each caller goes through the keys with its own step, which is faster than a random generator.
-	key, step := caller*7919%keys, 1+2*(caller%50)
+	key := caller * 7919 % keys
+	step := 1 + 2*(caller%50)
 	return func() int {
 		key = (key + step) % keys
 		return key

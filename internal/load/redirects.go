@@ -33,7 +33,8 @@ func RedirectsTLS(addrs, codes []string, callers int, config *tls.Config) (work 
 	}
 	visitors := make([]visitor, callers)
 	for i := range visitors {
-		visitors[i].dial, visitors[i].at = dial, i%len(addrs)
+		visitors[i].dial = dial
+		visitors[i].at = i % len(addrs)
 	}
 	work = func(ctx context.Context, caller, key int) (err error) {
 		v := &visitors[caller]

@@ -9,7 +9,8 @@ import (
 
 func TestVisitorsMoveOnOnlyIfTheirServerIsUnavailable(t *testing.T) {
 	redirect := http.RedirectHandler("/target", http.StatusFound)
-	first, second := httptest.NewServer(http.NotFoundHandler()), httptest.NewServer(redirect)
+	first := httptest.NewServer(http.NotFoundHandler())
+	second := httptest.NewServer(redirect)
 	starting := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusServiceUnavailable) }))
 	defer starting.Close()
 	addrs := []string{first.Listener.Addr().String(), starting.Listener.Addr().String(), second.Listener.Addr().String()}

@@ -26,7 +26,8 @@ const (
 func (t *Tracer) Send(ctx context.Context) context.Context {
 	var b []byte
 	for _, c := range t.Callers(ctx) {
-		traceID, spanID := c.TraceID(), c.SpanID()
+		traceID := c.TraceID()
+		spanID := c.SpanID()
 		b = append(append(b, traceID[:]...), spanID[:]...)
 	}
 	if b == nil {

@@ -27,7 +27,8 @@ var encryptedFiles = []string{keyFile, keyFile + ".new", secretFile, secretFile 
 
 // openKeys sets d.keys, and encrypts the data directory if it is still plain.
 func (d *Dir) openKeys(ctx context.Context) (err error) {
-	disk, dir := d.disk, d.options.Path
+	disk := d.disk
+	dir := d.options.Path
 	if d.options.Encryption.Ring == nil {
 		_, err := readKeys(disk, dir, nil)
 		return err

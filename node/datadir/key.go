@@ -40,7 +40,8 @@ func (id *identity) openKey(filesystem vfs.FS, dir string) (key ed25519.PrivateK
 	if id.Key != "" && id.Key != public {
 		return nil, false, fmt.Errorf("%s contains the key of another node than %s: %s", path, identityFile, AdviceLost)
 	}
-	changed, id.Key = id.Key == "", public
+	changed = id.Key == ""
+	id.Key = public
 	return key, changed, nil
 }
 

@@ -65,11 +65,13 @@ func isUncompressed(message []byte) bool {
 	}
 
 	// A compound message has the number of its parts, two bytes for the length of each, and then the parts.
-	count, rest := int(message[1]), message[2:]
+	count := int(message[1])
+	rest := message[2:]
 	if len(rest) < 2*count {
 		return false
 	}
-	lengths, parts := rest[:2*count], rest[2*count:]
+	lengths := rest[:2*count]
+	parts := rest[2*count:]
 	for i := range count {
 		length := int(binary.BigEndian.Uint16(lengths[2*i:]))
 		if length > len(parts) || !isUncompressed(parts[:length]) {

@@ -227,7 +227,8 @@ func compressed(t *testing.T, size int) []byte {
 
 func TestALocalUserCannotTakeTheMemoryOfANodeOnLoopback(t *testing.T) {
 	const userMessage = 8
-	g, bomb := start(t, "a", "c1", nil), compressed(t, 12<<20)
+	g := start(t, "a", "c1", nil)
+	bomb := compressed(t, 12<<20)
 	for name, stream := range map[string][]byte{
 		"a long user message":    encoded(t, userMessage, map[string]any{"UserMsgLen": 1 << 46}),
 		"many nodes":             encoded(t, pushPullMessage, map[string]any{"Nodes": 1 << 20}),
@@ -253,7 +254,8 @@ func TestALocalUserCannotTakeTheMemoryOfANodeOnLoopback(t *testing.T) {
 }
 
 func TestANodeWithAnotherKeyLearnsWhyItCannotJoin(t *testing.T) {
-	g, stranger := startEncrypted(t, "a", "k"), startEncrypted(t, "b", "x")
+	g := startEncrypted(t, "a", "k")
+	stranger := startEncrypted(t, "b", "x")
 	if err := stranger.Join([]string{g.Addr()}); err == nil || !strings.Contains(err.Error(), "another join secret") {
 		t.Errorf("got %v, want an error about the join secret", err)
 	}

@@ -135,13 +135,19 @@ func Start(cfg Config) (*Gossip, error) {
 		members: make(map[string]Member), leads: make(map[uint32]Lead), changed: make(chan struct{}, 1),
 		learned: make(chan struct{}, 1),
 	}
-	mc.Name, mc.BindAddr, mc.BindPort, mc.AdvertisePort = cfg.NodeID, host, port, port
+	mc.Name = cfg.NodeID
+	mc.BindAddr = host
+	mc.BindPort = port
+	mc.AdvertisePort = port
 	mc.Transport = cfg.Transport
 	mc.EnableCompression = false // the messages are small: compressing them costs idle nodes more than it saves
 	mc.SuspicionMaxTimeoutMult = 2
 	mc.PushPullInterval = 15 * time.Second
 	mc.DeadNodeReclaimTime = time.Second // a node may return at another address: its key proves its identity
-	mc.Delegate, mc.Events, mc.Alive, mc.Merge = (*delegate)(g), (*events)(g), (*guard)(g), (*guard)(g)
+	mc.Delegate = (*delegate)(g)
+	mc.Events = (*events)(g)
+	mc.Alive = (*guard)(g)
+	mc.Merge = (*guard)(g)
 	mc.LogOutput, mc.Logger = nil, log.New(logWriter{cfg.Logger}, "", 0)
 	// memberlist.Create calls the delegates, which use the queue, so it must exist before.
 	g.queue = memberlist.TransmitLimitedQueue{RetransmitMult: 3, NumNodes: g.aliveCount}

@@ -70,7 +70,8 @@ func await(t *testing.T, what string, changed <-chan string, ok func() bool) {
 
 func TestNodesSeeEachOtherTheirDataAndTheirLeads(t *testing.T) {
 	changed := make(chan string, 100)
-	a, b := start(t, "a", "c1", changed), start(t, "b", "", changed)
+	a := start(t, "a", "c1", changed)
+	b := start(t, "b", "", changed)
 	a.Announce(3, 7)
 	if err := b.Join([]string{a.Addr()}); err != nil {
 		t.Fatal(err)
@@ -102,14 +103,16 @@ func TestKnownNodesAreCalledAtOnce(t *testing.T) {
 	t.Cleanup(func() { rejoinInterval = before }) // after the nodes are closed
 	rejoinInterval = time.Hour
 	changed := make(chan string, 100)
-	a, b := start(t, "a", "c1", changed), start(t, "b", "c1", changed)
+	a := start(t, "a", "c1", changed)
+	b := start(t, "b", "c1", changed)
 	b.SetKnown([]string{a.Addr()})
 	await(t, "b sees a", changed, func() bool { m, ok := b.Member("a"); return ok && m.Alive })
 }
 
 func TestNodesOfAnotherClusterAreNotAccepted(t *testing.T) {
 	changed := make(chan string, 100)
-	a, b := start(t, "a", "c1", changed), start(t, "b", "c2", changed)
+	a := start(t, "a", "c1", changed)
+	b := start(t, "b", "c2", changed)
 	_ = b.Join([]string{a.Addr()}) // memberlist may or may not return an error: only the members matter
 	if m, ok := a.Member("b"); ok {
 		t.Errorf("a accepted %+v", m)
@@ -220,7 +223,9 @@ func TestGossipBeyondLoopbackIsEncrypted(t *testing.T) {
 		t.Cleanup(func() { _ = g.Close() })
 		return g
 	}
-	a, b, other := begin("a", 1), begin("b", 1), begin("other", 2)
+	a := begin("a", 1)
+	b := begin("b", 1)
+	other := begin("other", 2)
 	if err := b.Join([]string{a.Addr()}); err != nil {
 		t.Errorf("with the same key: %v", err)
 	}

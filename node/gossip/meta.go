@@ -23,7 +23,9 @@ type Meta struct {
 // fits returns an error if the data is too long for memberlist, or will be when the node belongs to a cluster and its
 // disk is full.
 func (m Meta) fits() error {
-	m.ClusterID, m.Full, m.Signature = strings.Repeat("0", 50), true, make([]byte, ed25519.SignatureSize)
+	m.ClusterID = strings.Repeat("0", 50)
+	m.Full = true
+	m.Signature = make([]byte, ed25519.SignatureSize)
 	m.Low = true
 	m.Tight = true
 	b, err := json.Marshal(m)

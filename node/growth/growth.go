@@ -61,7 +61,8 @@ func (h *History) Observe(s *catalog.Shard, period, busy time.Duration, calls []
 }
 
 func spread(calls []fsm.Slots, middle uint16) bool {
-	lower, upper := 0, 0
+	lower := 0
+	upper := 0
 	for _, c := range calls {
 		if c.First < middle {
 			lower++

@@ -96,7 +96,8 @@ func (b *Book) Accept(nodeID string, h History) bool {
 func (b *Book) Retract() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.retracted, b.unsaved = true, true
+	b.retracted = true
+	b.unsaved = true
 	select {
 	case b.urgent <- struct{}{}:
 	default:
@@ -129,7 +130,8 @@ func (b *Book) Run(ctx context.Context, announce func()) {
 // save stores the record if it has changed, or with a new mark if advance is set. After a failure, the next call tries again.
 func (b *Book) save(advance bool) {
 	b.mu.Lock()
-	r, unsaved := Record{Own: b.record.Own, Seen: maps.Clone(b.record.Seen), Cluster: b.cluster()}, b.unsaved
+	r := Record{Own: b.record.Own, Seen: maps.Clone(b.record.Seen), Cluster: b.cluster()}
+	unsaved := b.unsaved
 	retracted := b.retracted
 	b.unsaved = false
 	b.mu.Unlock()

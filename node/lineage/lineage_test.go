@@ -51,7 +51,8 @@ func TestAnOlderCopyIsRefusedHoweverOftenItStarts(t *testing.T) {
 func TestACopyOfARunningNodeIsRefusedOnceTheOriginalHasWritten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var original, other dir
-		book, peer := original.open(), other.open()
+		book := original.open()
+		peer := other.open()
 		older := original
 		ctx, stop := context.WithTimeout(t.Context(), 2*Every)
 		defer stop()

@@ -89,7 +89,8 @@ func MayRemove(t *catalog.Topology, v View, node string, force bool) error {
 // agrees reports whether a shard can certainly change its group: a majority of its voters is alive, even if all dead
 // replicas that are joining or leaving are counted as voters.
 func agrees(s *catalog.Shard, v View) bool {
-	voters, alive := 0, 0
+	voters := 0
+	alive := 0
 	for _, r := range s.Replicas {
 		switch {
 		case !v.alive(r.Node):
@@ -104,7 +105,8 @@ func agrees(s *catalog.Shard, v View) bool {
 
 // majority reports whether a majority of the catalog's voters is alive.
 func majority(v View) bool {
-	voters, alive := 0, 0
+	voters := 0
+	alive := 0
 	for node, votes := range v.Catalog {
 		if votes {
 			voters++

@@ -79,7 +79,8 @@ func (g Group) out(r catalog.Replica) (Change, bool) {
 	votes, member := g.Members[r.ID()]
 	switch {
 	case !member:
-		c.Action, c.Role = Record, catalog.Gone
+		c.Action = Record
+		c.Role = catalog.Gone
 	case votes && !g.keepsMajority(r.ID()):
 		return Change{}, false
 	case r.ID() == g.Self:
@@ -94,7 +95,8 @@ func (g Group) out(r catalog.Replica) (Change, bool) {
 
 // keepsMajority reports whether a majority of the other voters is alive if one replica leaves.
 func (g Group) keepsMajority(without string) bool {
-	voters, alive := 0, 0
+	voters := 0
+	alive := 0
 	for id, votes := range g.Members {
 		if votes && id != without {
 			voters++

@@ -46,7 +46,8 @@ func candidates(t *catalog.Topology) [][]string {
 			switch rank := rankOf(&t.Cluster, nodes[r.Node], t.Shards[i].Leader); {
 			case r.Role != catalog.Voter || rank > best:
 			case rank < best:
-				best, all[i] = rank, []string{r.Node}
+				best = rank
+				all[i] = []string{r.Node}
 			default:
 				all[i] = append(all[i], r.Node)
 			}

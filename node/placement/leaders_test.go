@@ -59,7 +59,8 @@ func TestTheCatalogSurvivesAZoneInWhateverOrderNodesJoin(t *testing.T) {
 				}
 			}
 		}
-		voters, inZone := 0, make(map[string]int)
+		voters := 0
+		inZone := make(map[string]int)
 		for _, n := range top.Nodes {
 			if members[n.ID+"/1"] {
 				voters++

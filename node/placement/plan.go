@@ -40,7 +40,9 @@ type planner struct {
 // complete.
 func Plan(t *catalog.Topology, v View) []Step {
 	p := planner{t: t, v: v, fates: fates(t, v), load: make(map[string]int), calm: true}
-	p.nodes, p.incoming, p.takers = nodesByID(t), make(map[string]int), make(map[string][]string)
+	p.nodes = nodesByID(t)
+	p.incoming = make(map[string]int)
+	p.takers = make(map[string][]string)
 	takers := 0
 	for i := range t.Nodes {
 		if n := &t.Nodes[i]; n.State == catalog.Active && v.alive(n.ID) && !v.Full[n.ID] {
@@ -114,7 +116,8 @@ func (p *planner) add(s *catalog.Shard, node, instead, format string, args ...an
 
 // survives reports whether a majority of the voters is alive if one node is not counted.
 func survives(s *catalog.Shard, v View, without string) bool {
-	voters, alive := 0, 0
+	voters := 0
+	alive := 0
 	for _, r := range s.Replicas {
 		if r.Node == without || r.Role != catalog.Voter {
 			continue
@@ -142,7 +145,8 @@ func (p *planner) shard(s *catalog.Shard) {
 	if s.Split != nil {
 		return
 	}
-	worst, busy := -1, false
+	worst := -1
+	busy := false
 	for i, r := range s.Replicas {
 		switch {
 		case r.Role == catalog.Leaving:
@@ -248,7 +252,8 @@ func (p *planner) inZone(s *catalog.Shard, zone, without string) (count int) {
 // replicas of the shard, then with the fewest replicas overall, then with the smallest id.
 func (p *planner) target(s *catalog.Shard, without string) (string, bool) {
 	byLoad := func(a, b string) int { return cmp.Or(cmp.Compare(p.load[a], p.load[b]), cmp.Compare(a, b)) }
-	best, fewest := "", 0
+	best := ""
+	fewest := 0
 	for zone, nodes := range p.takers {
 		if !p.sorted {
 			slices.SortFunc(nodes, byLoad)
@@ -261,7 +266,8 @@ func (p *planner) target(s *catalog.Shard, without string) (string, bool) {
 			continue
 		}
 		if count := p.inZone(s, zone, without); best == "" || cmp.Or(cmp.Compare(count, fewest), byLoad(nodes[i], best)) < 0 {
-			best, fewest = nodes[i], count
+			best = nodes[i]
+			fewest = count
 		}
 	}
 	p.sorted = true

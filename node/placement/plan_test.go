@@ -69,7 +69,8 @@ func full(node string) placement.View { return placement.View{Full: map[string]b
 func told(steps []placement.Step) string {
 	var list []string
 	for _, s := range steps {
-		sign, instead := "+", ""
+		sign := "+"
+		instead := ""
 		if s.Leaves {
 			sign = "-"
 		}
@@ -224,7 +225,8 @@ func TestReplicasMoveOnlyAfterASplit(t *testing.T) {
 		for i := range topology.Shards {
 			topology.Shards[i].Split = new(catalog.Split)
 		}
-		now, later := placement.Plan(topology, placement.View{}), placement.Forecast(topology, placement.View{}, nil)
+		now := placement.Plan(topology, placement.View{})
+		later := placement.Forecast(topology, placement.View{}, nil)
 		if len(now) > 0 || len(later) == 0 {
 			t.Errorf("%s: got %v now and %v later, want only later steps", first, now, later)
 		}

@@ -74,7 +74,8 @@ func TestLeadershipMovesOnlyForABetterBalance(t *testing.T) {
 	} {
 		topology := &catalog.Topology{Nodes: nodes(tt.self, "b", "c"), Shards: shards("a b c", "a b c", "a b c", "a b c", "a b c", "a b c")}
 		leader := func(shard uint32) string { return tt.leaders[shard-1 : shard] }
-		l, got := placement.NewLeadership(topology, "a", leader), 0
+		l := placement.NewLeadership(topology, "a", leader)
+		got := 0
 		for _, s := range topology.Shards {
 			if successors := l.Successors(s.ID, nil, false); len(successors) > 0 && leader(s.ID) == "a" {
 				to := successors[0]

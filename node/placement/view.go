@@ -54,7 +54,8 @@ func RepairAfter(c *catalog.Cluster) time.Duration {
 // Partitioned reports whether more than a third of the nodes with replicas or votes are away. That may be a partition,
 // so no replicas are replaced until it ends.
 func Partitioned(t *catalog.Topology, v View) bool {
-	all, away := 0, 0
+	all := 0
+	away := 0
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
 		if n.State == catalog.Removed || (!v.alive(n.ID) && !hasReplicas(t, v, n.ID)) {

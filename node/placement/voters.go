@@ -22,7 +22,9 @@ func CatalogVoters(nodes, replicas int) int {
 // they are away, because they may come back.
 func VotersNeeded(t *catalog.Topology, v View) int {
 	judged := fates(t, v)
-	usable, active, zones := 0, 0, make(map[string]int)
+	usable := 0
+	active := 0
+	zones := make(map[string]int)
 	for _, n := range t.Nodes {
 		if n.State != catalog.Active {
 			continue
@@ -93,7 +95,8 @@ func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
 		}
 	}
 	want := VotersNeeded(t, v)
-	nodes, inZone := nodesByID(t), make(map[string]int)
+	nodes := nodesByID(t)
+	inZone := make(map[string]int)
 	for _, node := range voters {
 		inZone[nodes[node].Zone]++
 	}

@@ -72,7 +72,8 @@ func (w *world) has(group uint32, id string) bool {
 
 // majority reports whether a majority of a group's voters is alive.
 func (w *world) majority(group uint32) bool {
-	voters, alive := 0, 0
+	voters := 0
+	alive := 0
 	for id, votes := range w.groups[group] {
 		if votes {
 			voters++
@@ -125,7 +126,8 @@ func (w *world) set(s *catalog.Shard, node string, role catalog.Role) {
 		s.Replicas = slices.Delete(s.Replicas, i, i+1)
 		return
 	}
-	s.Replicas[i].Role, s.Replicas[i].Instead = role, ""
+	s.Replicas[i].Role = role
+	s.Replicas[i].Instead = ""
 }
 
 // plan runs a round of the catalog's leader.

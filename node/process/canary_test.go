@@ -195,7 +195,8 @@ func (g *guarded) withCanaries(method, path, body, key string) (status int, answ
 // plantOverHTTP sends the planted requests, also malformed and without the grant. It returns the secrets in the answers.
 func (g *guarded) plantOverHTTP(admin, tenant string) (secrets []string) {
 	form := regexp.MustCompile(`^(\S+) (\S+) ?(.*?)(?: (4\d*))?$`)
-	fields, values := regexp.MustCompile(`"(token|refresh_token|lease_token|secret|session_id|task_id|file_id)": ?"([^"]+)"`), []string(nil)
+	fields := regexp.MustCompile(`"(token|refresh_token|lease_token|secret|session_id|task_id|file_id)": ?"([^"]+)"`)
+	values := []string(nil)
 	for line := range strings.SplitSeq(planted, "\n") {
 		q := form.FindStringSubmatch(strings.NewReplacer(values...).Replace(line))
 		status, answer := g.withCanaries(q[1], q[2], q[3], admin)
@@ -255,7 +256,9 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 		c.Node.Tracer = spans.Tracer("n1", "")
 		c.Node.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	})
-	admin, tenant, wrong := g.key("admin"), g.key("admin:*:other/*"), keys.Generate()
+	admin := g.key("admin")
+	tenant := g.key("admin:*:other/*")
+	wrong := keys.Generate()
 	secrets := append(g.plantOverHTTP(admin, tenant), admin, tenant, wrong, canary, canaryIP, canaryNumber,
 		hex.EncodeToString([]byte(canary)), base64.StdEncoding.EncodeToString([]byte(canary)), base64.StdEncoding.EncodeToString([]byte(`"canar`)))
 	for _, command := range []string{"put 0 0 9 6\r\ncanary", "peek-ready", "pause-tube default 1", "put 0 0 9 2\r\ncanary", canary} {

@@ -27,7 +27,8 @@ func TestRevokingAKeyListsAndPausesWhatItHasSetUp(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	shop, bank := g.key("write:queues:shop/*", "admin:keys"), g.key("write:queues:bank/*")
+	shop := g.key("write:queues:shop/*", "admin:keys")
+	bank := g.key("write:queues:bank/*")
 	child, err := keyspb.NewKeysClient(g.conn).CreateKey(as(shop), &keyspb.CreateKeyRequest{Name: "child", Grants: []string{"write:queues:shop/*"}})
 	must(nil, err)
 	schedules := queuespb.NewSchedulesClient(g.conn)

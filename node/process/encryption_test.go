@@ -65,7 +65,8 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 		t.Fatal(err)
 	}
 	defer func() { _ = cl.Close() }()
-	store, value := cl.Sessions().Saved(), strings.Repeat(plantedValue, 200)
+	store := cl.Sessions().Saved()
+	value := strings.Repeat(plantedValue, 200)
 	for i := range n.saved.Load() {
 		if got, _, err := store.Find(ctx, fmt.Sprint(i)); err != nil || string(got) != value {
 			t.Fatalf("value %d: got %d bytes, %v; want %d bytes", i, len(got), err, len(value))

@@ -65,7 +65,8 @@ func newGuard(cfg *Config) (*guard, error) {
 	if leaf := certs.Leaf(); leaf != nil {
 		cfg.Hosts = slices.Concat(cfg.Hosts, leaf.DNSNames)
 	}
-	cfg.Node.CertificateExpiry, cfg.Limits.Proxies = certs.Expiry, cfg.TrustedProxies
+	cfg.Node.CertificateExpiry = certs.Expiry
+	cfg.Limits.Proxies = cfg.TrustedProxies
 	cfg.Node.CertificateExpired = certs.NodeExpired
 	return &guard{cfg: cfg, certs: certs, refusals: prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_listener_refusals_total", Help: "Connections and requests that a limit or a failed TLS handshake has ended.",
@@ -98,12 +99,15 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	case name == "peer": // package raftnet has its own TLS and its own limits for strangers
 		places = 0
 	case name == "grpc":
-		port.Config, port.Refusal = g.certs.Private(tls.VerifyClientCertIfGiven, "h2"), useTLS
+		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "h2")
+		port.Refusal = useTLS
 	case name == "http":
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "http/1.1")
 	default: // a serve.PublicPort
 		bound = rpc.BoundPublic
-		port.Config, port.Optional, places = g.publicConfig(name), false, min(files, maxVisitors)
+		port.Config = g.publicConfig(name)
+		port.Optional = false
+		places = min(files, maxVisitors)
 		isForRoutes := func(l serve.Listener) bool { return l.Name == name && l.Public.Routes }
 		if slices.ContainsFunc(g.cfg.Listeners, isForRoutes) { // callers with a ticket or a write key need connections too
 			places = min(max(files/2, 1), maxVisitors)
@@ -115,7 +119,8 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 
 	// A proxy on this machine exposes a listener on loopback.
 	if g.cfg.needsCredentials(l) || len(g.cfg.TrustedProxies) > 0 {
-		l, files = g.limit(name, l, places), max(files-places, 1)
+		l = g.limit(name, l, places)
+		files = max(files-places, 1)
 	}
 	l = bound(l, files)
 	if port.Config == nil || !g.cfg.Secures(name) {

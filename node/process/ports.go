@@ -86,10 +86,12 @@ func publicURL(cfg *Config, api net.Listener, ports []*port) (base string, given
 			return l.Public.URL, true
 		}
 	}
-	name, socket := "http", api
+	name := "http"
+	socket := api
 	for _, p := range ports {
 		if p.Public != nil && p.Public.Routes {
-			name, socket = p.Name, p.socket
+			name = p.Name
+			socket = p.socket
 		}
 	}
 	if cfg.Secures(name) {

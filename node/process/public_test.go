@@ -134,7 +134,8 @@ func TestTheResultsOfAFrameOfScansAreBounded(t *testing.T) {
 		}
 	}
 
-	size, postponed := 0, 0
+	size := 0
+	postponed := 0
 	for _, r := range send(true, scanMethod, &sessionspb.ScanSavedRequest{}, fsm.MaxOps) {
 		size += len(r.Response)
 		if r.Reason == serve.FrameFull.Reason {

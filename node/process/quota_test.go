@@ -41,7 +41,8 @@ func (g *guarded) refusals(key string) (n int) {
 
 func TestAQuotaAppliesToItsKeyOverAllProtocols(t *testing.T) {
 	g := startGuarded(t, nil)
-	shop, bank := g.key("write:*:shop/*"), g.key("write:*:bank/*")
+	shop := g.key("write:*:shop/*")
+	bank := g.key("write:*:bank/*")
 	for _, tt := range []struct {
 		perSecond uint32
 		key       string

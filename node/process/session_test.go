@@ -205,7 +205,8 @@ func TestAnyTokenCanLogOut(t *testing.T) {
 			t.Errorf("%s, second logout: got %v, want 0 ended sessions", name, got)
 		}
 	}
-	ann, bob := r.login("ann", ""), r.login("bob", "")
+	ann := r.login("ann", "")
+	bob := r.login("bob", "")
 	if code, _, p := r.do("POST", "/api/v1/sessions/logout", fmt.Sprintf(`{"token":%q,"refresh_token":%q}`, ann.access, bob.refresh)); code != http.StatusBadRequest {
 		t.Errorf("tokens of two sessions: got %d %v, want INVALID", code, p)
 	}

@@ -128,7 +128,8 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 		found bool
 	}{"with keys": {keys, false}, "without": {nil, true}} {
 		t.Run(name, func(t *testing.T) {
-			dir, j := t.TempDir(), &journal{}
+			dir := t.TempDir()
+			j := &journal{}
 			secrets := make(map[string][]byte)
 			withNode(t, dir, tt.keys, j, func(ctx context.Context, cl *client.Client) {
 				api := cl.Sessions()
@@ -167,7 +168,8 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 			})
 			for what, text := range canaries {
 				found := strings.Join(holders(t, dir, []byte(text)), " ")
-				inLog, inState := strings.Contains(found, "/raft/"), strings.Contains(found, "/state/")
+				inLog := strings.Contains(found, "/raft/")
+				inState := strings.Contains(found, "/state/")
 				replaced := what == "device" || what == "attribute" // the old value may no longer be in the state
 				if (tt.found && (!inLog || (!inState && !replaced))) || (!tt.found && found != "") {
 					t.Errorf("got the %s in files %q, want found %v", what, found, tt.found)
@@ -186,7 +188,8 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 }
 
 func TestMissingKeysAreReported(t *testing.T) {
-	dir, j := t.TempDir(), &journal{}
+	dir := t.TempDir()
+	j := &journal{}
 	ring, keys := newKeys(t)
 	rotated, err := ring.Rotate()
 	if err != nil {

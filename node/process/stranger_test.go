@@ -108,8 +108,12 @@ func wantNothing(t *testing.T, h http.Handler, request string) {
 func TestAStrangerGetsNothingFromAnyPort(t *testing.T) {
 	g := startGuarded(t, func(c *process.Config) {
 		const all = "0.0.0.0:0"
-		c.GRPC, c.HTTP, c.Peer, c.Node.Gossip = all, all, all, all
-		c.Auth, c.Advertise = false, "127.0.0.1"
+		c.GRPC = all
+		c.HTTP = all
+		c.Peer = all
+		c.Node.Gossip = all
+		c.Auth = false
+		c.Advertise = "127.0.0.1"
 		c.Listeners = append((&links.Options{Addr: all}).Listeners(), beanstalkAt(all, filepath.Join(t.TempDir(), "missing"))...)
 	})
 	t.Run("http and redirect", g.tryRoutes)
@@ -124,7 +128,10 @@ func TestAStrangerGetsNothingFromAnyPort(t *testing.T) {
 	t.Run("gossip", func(t *testing.T) {
 		for _, key := range [][]byte{nil, make([]byte, 32)} {
 			c := memberlist.DefaultLocalConfig()
-			c.BindAddr, c.BindPort, c.SecretKey, c.LogOutput = "127.0.0.1", 0, key, io.Discard
+			c.BindAddr = "127.0.0.1"
+			c.BindPort = 0
+			c.SecretKey = key
+			c.LogOutput = io.Discard
 			list, err := memberlist.Create(c)
 			if err != nil {
 				t.Fatal(err)
@@ -194,7 +201,8 @@ func (g *guarded) tryRoutes(t *testing.T) {
 }
 
 func (g *guarded) tryConsole(t *testing.T) {
-	views, actions := []string{"", "live", "search"}, []string{}
+	views := []string{"", "live", "search"}
+	actions := []string{}
 	for _, s := range console.Sections() {
 		for _, v := range s.Views {
 			views = append(views, v.Path)

@@ -175,7 +175,8 @@ func traceID(traceparent string) string { return traceparent[3:35] }
 func startPair(t *testing.T, first, second *tracing.Tracer) (leader, other *guarded) {
 	leader = startGuarded(t, func(c *process.Config) { c.Auth, c.Node.Tracer = false, first })
 	return leader, startGuarded(t, func(c *process.Config) {
-		c.Auth, c.Node.Tracer = false, second
+		c.Auth = false
+		c.Node.Tracer = second
 		c.Node.Name, c.Node.Bootstrap, c.Node.Join = "n2", false, []string{leader.Node.GossipAddr()}
 	})
 }
@@ -211,7 +212,8 @@ func TestATraceLeadsFromTheSDKToApplyAndToTheWorker(t *testing.T) {
 		t.Fatal(err)
 	}
 	entry := []string{":holdfast.queues.v1.NewTask", "n1:queues.Enqueue", "n1:propose", "n1:entry"}
-	replicate, apply := c.want(parent, append(entry, "n1:replicate")...), c.want(parent, append(entry, "n1:apply")...)
+	replicate := c.want(parent, append(entry, "n1:replicate")...)
+	apply := c.want(parent, append(entry, "n1:apply")...)
 	if replicate.EndTimeUnixNano != apply.StartTimeUnixNano {
 		t.Errorf("got %v and %v, want the second to start when the first ends", replicate, apply)
 	}

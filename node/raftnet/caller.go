@@ -65,14 +65,16 @@ func (n *Net) caller(ctx context.Context) (from Caller, member bool, err error) 
 	if p, ok := grpcpeer.FromContext(ctx); ok {
 		from.Addr = p.Addr
 		if s, ok := p.AuthInfo.(peerIdentity); ok {
-			from.Key, from.conn = s.key, s.conn
+			from.Key = s.key
+			from.conn = s.conn
 		}
 	}
 	if from.Key == "" || from.NodeID == "" || len(from.NodeID) > maxNodeID {
 		return from, false, n.refuse(from.NodeID, errors.New("it does not identify itself"))
 	}
 	key, member := n.cfg.KeyOf(from.NodeID)
-	mine, theirs := n.cfg.ClusterID(), first(headerCluster)
+	mine := n.cfg.ClusterID()
+	theirs := first(headerCluster)
 	switch {
 	case mine == "": // this node has not joined yet; this is normal, so it is not logged
 		return from, false, refusal
@@ -141,7 +143,8 @@ func (n *Net) refused(node string, err error) {
 	count, now := n.refusals.count, time.Now()
 	tell := now.Sub(n.refusals.logged) >= refusalPause
 	if tell {
-		n.refusals.logged, n.refusals.count = now, 0
+		n.refusals.logged = now
+		n.refusals.count = 0
 	}
 	n.mu.Unlock()
 	if tell {

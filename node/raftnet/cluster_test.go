@@ -14,7 +14,8 @@ import (
 func TestNodesCatchUpWithLargeEntriesAndSnapshots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()
-		a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+		a := startNode(t, b, "a", Config{})
+		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		defer c.close()
 		for _, n := range []*node{a, c} {
@@ -92,10 +93,12 @@ func TestPipelineRefusesLargeAppends(t *testing.T) {
 func TestHeartbeatsAreAnsweredWhileMainLoopIsBusy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()
-		a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+		a := startNode(t, b, "a", Config{})
+		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		defer c.close()
-		from, to := a.Group(group, "a/1", nil), c.Group(group, "c/1", nil)
+		from := a.Group(group, "a/1", nil)
+		to := c.Group(group, "c/1", nil)
 		to.Attach(fixedState{term: 5, last: 40}) // nothing reads its Consumer, like a busy main loop
 		beat := func(term uint64) (raft.AppendEntriesResponse, error) {
 			var answer raft.AppendEntriesResponse

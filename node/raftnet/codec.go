@@ -237,7 +237,8 @@ func decodeRequest(k kind, b []byte) (any, error) {
 		if size > 1<<62 || (q.SnapshotVersion > 0 && !readableConfiguration(q.Configuration)) {
 			d.Fail()
 		}
-		q.Size, q.Leader = int64(size), h.Addr
+		q.Size = int64(size)
+		q.Leader = h.Addr
 		request = q
 	default:
 		return nil, fmt.Errorf("%w: request of kind %d between nodes", wire.ErrCorrupt, k)

@@ -24,7 +24,8 @@ func (d *disk) hang() (again func()) {
 	return func() {
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		d.hung, d.pending = nil, time.Time{}
+		d.hung = nil
+		d.pending = time.Time{}
 		close(hung)
 	}
 }

@@ -72,7 +72,8 @@ func append1(g *GroupTransport, index uint64) <-chan error {
 
 func TestFollowerConfirmsEntriesAfterSync(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
 	d := new(lateDisk)
@@ -80,7 +81,8 @@ func TestFollowerConfirmsEntriesAfterSync(t *testing.T) {
 	to.Attach(fixedState{term: 1})
 	from := a.Group(group, "a/1", nil)
 	accept(t, to, true)
-	first, second := append1(from, 1), append1(from, 2)
+	first := append1(from, 1)
+	second := append1(from, 2)
 	eventually(t, "both are written before either is on disk", func() bool { return d.asked(1) != nil && d.asked(2) != nil })
 	select {
 	case err := <-first:
@@ -101,7 +103,8 @@ func TestFollowerConfirmsEntriesAfterSync(t *testing.T) {
 
 func TestRefusalDoesNotWaitForDisk(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
 	d := new(lateDisk)
@@ -118,11 +121,13 @@ func TestRefusalDoesNotWaitForDisk(t *testing.T) {
 
 func TestLeaderAnnouncesNoCommitBeyondItsDisk(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
 	d := new(lateDisk)
-	from, to := a.Group(group, "a/1", d), c.Group(group, "c/1", nil)
+	from := a.Group(group, "a/1", d)
+	to := c.Group(group, "c/1", nil)
 	to.Attach(fixedState{term: 1})
 	p, err := from.AppendEntriesPipeline("c/1", "c/1")
 	if err != nil {

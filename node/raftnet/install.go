@@ -133,7 +133,8 @@ func (t *transfer) watch(ctx context.Context) {
 	tick := time.NewTicker(installStall / 8)
 	defer tick.Stop()
 	begin := time.Now()
-	steps, since := t.steps.Load(), begin
+	steps := t.steps.Load()
+	since := begin
 	for {
 		select {
 		case <-ctx.Done():

@@ -50,10 +50,12 @@ func TestInstall(t *testing.T) {
 	defer func(d time.Duration) { installStall = d }(installStall)
 	installStall = 300 * time.Millisecond
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer c.close()
 	defer a.close()
-	from, to := a.Group(group, "a/1", nil), c.Group(group, "c/1", nil)
+	from := a.Group(group, "a/1", nil)
+	to := c.Group(group, "c/1", nil)
 	to.Attach(fixedState{term: 9})
 	install := func(q *raft.InstallSnapshotRequest, data io.Reader) (error, error) {
 		began := make(chan struct{})
@@ -125,10 +127,12 @@ func TestSnapshotTransferEndsWithLeadership(t *testing.T) {
 		defer func(d time.Duration) { installStall = d }(installStall)
 		installStall = 4 * time.Second
 		b := inProcess()
-		a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+		a := startNode(t, b, "a", Config{})
+		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		defer c.close()
-		from, to := a.Group(group, "a/1", nil), c.Group(group, "c/1", nil)
+		from := a.Group(group, "a/1", nil)
+		to := c.Group(group, "c/1", nil)
 		from.Attach(leadState{state: raft.Leader})
 		to.Attach(fixedState{term: 9})
 		done := make(chan error, 1)
@@ -150,9 +154,11 @@ func TestSnapshotTransferEndsWithLeadership(t *testing.T) {
 
 func TestCloseEndsWaitingRequests(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer c.close()
-	from, to := a.Group(group, "a/1", nil), c.Group(group, "c/1", nil)
+	from := a.Group(group, "a/1", nil)
+	to := c.Group(group, "c/1", nil)
 	to.Attach(fixedState{term: 1})
 	done := make(chan error, 1)
 	ask := func() {

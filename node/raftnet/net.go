@@ -276,7 +276,8 @@ func (n *Net) Call(ctx context.Context, nodeID, method string, request []byte) (
 	if err != nil {
 		return nil, err
 	}
-	in, out := encodeCall(method, request), []byte(nil)
+	in := encodeCall(method, request)
+	out := []byte(nil)
 	if err := conn.Invoke(n.outgoing(ctx, nodeID), methodCall, &in, &out); err != nil {
 		n.heed(err)
 		// Do not wrap err: its status is about this connection, and must not become the status of a client's request.

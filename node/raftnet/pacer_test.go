@@ -28,13 +28,15 @@ func TestSnapshotsShareRate(t *testing.T) {
 		t.Run(fmt.Sprintf("%d of %d bytes", tc.states, tc.size), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				b := inProcess()
-				a, c := startNode(t, b, "a", Config{SnapshotRate: rate}), startNode(t, b, "c", Config{})
+				a := startNode(t, b, "a", Config{SnapshotRate: rate})
+				c := startNode(t, b, "c", Config{})
 				defer a.close()
 				defer c.close()
 				var sending sync.WaitGroup
 				begin := time.Now()
 				for i := range tc.states {
-					from, to := a.Group(uint32(i), "a/1", nil), c.Group(uint32(i), "c/1", nil)
+					from := a.Group(uint32(i), "a/1", nil)
+					to := c.Group(uint32(i), "c/1", nil)
 					to.Attach(fixedState{term: 9})
 					got := drain(t, to, make(chan struct{}))
 					sending.Go(func() {
@@ -67,10 +69,12 @@ func TestLearnersGetEntriesAtSnapshotRate(t *testing.T) {
 	for to, want := range map[string]time.Duration{"c": 0, "d": 4 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
 			b := inProcess()
-			a, other := startNode(t, b, "a", Config{SnapshotRate: rate}), startNode(t, b, to, Config{})
+			a := startNode(t, b, "a", Config{SnapshotRate: rate})
+			other := startNode(t, b, to, Config{})
 			defer a.close()
 			defer other.close()
-			from, follower := a.Group(1, "a/1", nil), other.Group(1, to+"/1", nil)
+			from := a.Group(1, "a/1", nil)
+			follower := other.Group(1, to+"/1", nil)
 			from.Attach(withLearner{fixedState: fixedState{term: 9}})
 			follower.Attach(fixedState{term: 9})
 			done := make(chan struct{})

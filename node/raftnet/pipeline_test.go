@@ -68,10 +68,12 @@ func acceptAppends(t *testing.T, to *GroupTransport) {
 // answeredPipeline returns a pipeline to a replica that accepts everything at once.
 func answeredPipeline(t *testing.T, log Durability) raft.AppendPipeline {
 	b := inProcess()
-	a, c := startNode(t, b, "a", Config{Heartbeat: time.Second}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{Heartbeat: time.Second})
+	c := startNode(t, b, "c", Config{})
 	t.Cleanup(a.close)
 	t.Cleanup(c.close)
-	from, to := a.Group(group, "a/1", log), c.Group(group, "c/1", nil)
+	from := a.Group(group, "a/1", log)
+	to := c.Group(group, "c/1", nil)
 	from.Attach(leadState{state: raft.Leader})
 	to.Attach(fixedState{term: 9, last: 40})
 	go acceptAppends(t, to)

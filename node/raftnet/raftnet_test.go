@@ -86,7 +86,8 @@ func (b *book) newKey(t *testing.T, id string) ed25519.PrivateKey {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.keys == nil {
-		b.keys, b.removed = make(map[string]string), make(map[string]bool)
+		b.keys = make(map[string]string)
+		b.removed = make(map[string]bool)
 	}
 	b.keys[id] = KeyText(public)
 	return private
@@ -214,8 +215,12 @@ func (n *node) startRaft(t *testing.T, bootstrap ...string) {
 	replica := n.cfg.NodeID + "/1"
 	c := raft.DefaultConfig()
 	c.LocalID, c.Logger = raft.ServerID(replica), hclog.NewNullLogger()
-	c.HeartbeatTimeout, c.ElectionTimeout, c.LeaderLeaseTimeout = 300*time.Millisecond, 300*time.Millisecond, 300*time.Millisecond
-	c.CommitTimeout, c.TrailingLogs, c.SnapshotThreshold = cmp.Or(n.commit, 20*time.Millisecond), 5, 1<<40
+	c.HeartbeatTimeout = 300 * time.Millisecond
+	c.ElectionTimeout = 300 * time.Millisecond
+	c.LeaderLeaseTimeout = 300 * time.Millisecond
+	c.CommitTimeout = cmp.Or(n.commit, 20*time.Millisecond)
+	c.TrailingLogs = 5
+	c.SnapshotThreshold = 1 << 40
 	tr := n.Group(group, replica, nil)
 	tr.NewEntry = func() { tr.state().(*raft.Raft).Barrier(0) }
 	if len(bootstrap) > 0 {
@@ -336,7 +341,8 @@ func TestGroupSurvivesLossOfLeader(t *testing.T) {
 
 func TestCalls(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{ClusterID: func() string { return "one" }}), startNode(t, b, "c", Config{ClusterID: func() string { return "two" }})
+	a := startNode(t, b, "a", Config{ClusterID: func() string { return "one" }})
+	c := startNode(t, b, "c", Config{ClusterID: func() string { return "two" }})
 	d := startNode(t, b, "d", Config{ClusterID: func() string { return "one" }})
 	defer a.close()
 	defer c.close()
@@ -394,10 +400,12 @@ func (s fixedState) LastIndex() uint64   { return s.last }
 // be called, and a heartbeat with a newer term must wait for the main loop.
 func TestRaft695HeartbeatsDoNotBypassMainLoop(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
-	from, to := a.Group(group, "a/1", nil), c.Group(group, "c/1", nil)
+	from := a.Group(group, "a/1", nil)
+	to := c.Group(group, "c/1", nil)
 	to.Attach(fixedState{term: 5, last: 40})
 	var called atomic.Int32
 	to.SetHeartbeatHandler(func(raft.RPC) { called.Add(1) })
@@ -496,7 +504,8 @@ func TestRaft503NodeWithStalledDiskSendsNoAppends(t *testing.T) {
 // returned.
 func TestPipelineEndsWithConnection(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	c.Group(group, "c/1", nil).Attach(fixedState{term: 1}) // nothing reads its Consumer
 	p, err := a.Group(group, "a/1", nil).AppendEntriesPipeline("c/1", "c/1")
@@ -535,7 +544,8 @@ func TestPipelineEndsWithConnection(t *testing.T) {
 
 func TestRequestsForOldReplicaAreRefused(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
 	c.Group(group, "c/2", nil).Attach(fixedState{term: 1})

@@ -36,7 +36,10 @@ func inVirtualTime(t *testing.T, scene func(t *testing.T, b *book, leader, away,
 func (n *node) restart(t *testing.T, b *book) *node {
 	t.Helper()
 	back := startNode(t, b, n.cfg.NodeID, Config{})
-	back.commit, back.logs, back.snaps, back.fsm = n.commit, n.logs, n.snaps, &words{}
+	back.commit = n.commit
+	back.logs = n.logs
+	back.snaps = n.snaps
+	back.fsm = &words{}
 	back.startRaft(t)
 	return back
 }
@@ -127,10 +130,12 @@ func TestPipelineEndsIfRequestIsFull(t *testing.T) {
 func TestRaft612RejectedAppendEndsPipeline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()
-		a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+		a := startNode(t, b, "a", Config{})
+		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		defer c.close()
-		from, to := a.Group(group, "a/1", nil), c.Group(group, "c/1", nil)
+		from := a.Group(group, "a/1", nil)
+		to := c.Group(group, "c/1", nil)
 		from.Attach(leadState{state: raft.Leader})
 		go func() {
 			for {
@@ -161,7 +166,8 @@ func TestRaft612RejectedAppendEndsPipeline(t *testing.T) {
 func TestAppendWaitsForConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()
-		a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+		a := startNode(t, b, "a", Config{})
+		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		from := a.Group(group, "a/1", nil)
 		from.Attach(leadState{state: raft.Leader})

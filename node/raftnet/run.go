@@ -115,7 +115,8 @@ func (n *Net) runAt(nodeID, addr string) string {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(n.ctx, askRunTime)
 	defer cancel()
-	in, out := encodeCall(callRun, nil), []byte(nil)
+	in := encodeCall(callRun, nil)
+	out := []byte(nil)
 	if err := conn.Invoke(n.outgoing(ctx, nodeID), methodCall, &in, &out); err != nil {
 		return ""
 	}

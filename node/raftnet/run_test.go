@@ -9,7 +9,8 @@ import (
 // that only knows its address. When the first one has stopped, the second is accepted.
 func TestSecondProcessWithSameIdentityIsRefused(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	heard, never := startNode(t, b, "heard", Config{}), startNode(t, b, "never", Config{})
+	heard := startNode(t, b, "heard", Config{})
+	never := startNode(t, b, "never", Config{})
 	defer heard.close()
 	defer never.close()
 	heard.Handle("echo", echoTo)

@@ -33,7 +33,10 @@ var (
 
 // Register adds the service for other nodes to a gRPC server.
 func (n *Net) Register(s *grpc.Server) {
-	frames, install, fetch, call := framesDesc, installDesc, fetchDesc, grpc.StreamDesc{StreamName: "Call"}
+	frames := framesDesc
+	install := installDesc
+	fetch := fetchDesc
+	call := grpc.StreamDesc{StreamName: "Call"}
 	frames.Handler = func(srv any, st grpc.ServerStream) error { return n.serveFrames(st) }
 	install.Handler = func(srv any, st grpc.ServerStream) error { return n.serveInstall(st) }
 	fetch.Handler = func(srv any, st grpc.ServerStream) error { return n.serveFetch(st) }

@@ -14,7 +14,8 @@ import (
 
 // The first append fails, so the replica is silent and the second append waits.
 func TestAppendToSilentReplicaWaits(t *testing.T) {
-	follows, leadsAgain := RaftState(leadState{state: raft.Follower}), RaftState(leadState{fixedState: fixedState{term: 2}, state: raft.Leader})
+	follows := RaftState(leadState{state: raft.Follower})
+	leadsAgain := RaftState(leadState{fixedState: fixedState{term: 2}, state: raft.Leader})
 	append1 := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 1}
 	for name, tc := range map[string]struct {
 		end  func(n *Net, g *GroupTransport) // after 700 ms
@@ -104,10 +105,12 @@ func (c *copyOnDisk) Close() error {
 // The waiting append sends heartbeats itself.
 func TestAnsweredHeartbeatEndsSilence(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
-	from, to := a.Group(group, "a/1", nil), c.Group(group, "c/1", nil)
+	from := a.Group(group, "a/1", nil)
+	to := c.Group(group, "c/1", nil)
 	from.Attach(leadState{state: raft.Leader})
 	to.Attach(fixedState{term: 9, last: 40})
 	addr, _ := b.find("c")
@@ -142,10 +145,12 @@ func TestHeartbeatToSilentReplicaIsSentImmediately(t *testing.T) {
 		const timeout = 3 * time.Second
 		const patience = timeout / ticksPerHeartbeat
 		b := inProcess()
-		a, c := startNode(t, b, "a", Config{Heartbeat: timeout}), startNode(t, b, "c", Config{})
+		a := startNode(t, b, "a", Config{Heartbeat: timeout})
+		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		defer c.close()
-		from, to := a.Group(group, "a/1", nil), c.Group(group, "c/1", nil)
+		from := a.Group(group, "a/1", nil)
+		to := c.Group(group, "c/1", nil)
 		from.Attach(leadState{state: raft.Leader})
 		to.Attach(fixedState{term: 9, last: 40})
 		beat := func() time.Duration {
@@ -176,10 +181,12 @@ func TestHeartbeatToSilentReplicaIsSentImmediately(t *testing.T) {
 func TestDeposedLeaderSendsNoAppends(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()
-		a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+		a := startNode(t, b, "a", Config{})
+		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		defer c.close()
-		from, to := a.Group(group, "a/1", nil), c.Group(group, "c/1", nil)
+		from := a.Group(group, "a/1", nil)
+		to := c.Group(group, "c/1", nil)
 		to.Attach(fixedState{term: 9, last: 40})
 		for name, state := range map[string]RaftState{
 			"a follower": leadState{fixedState{term: 9}, raft.Follower}, "a candidate": leadState{fixedState{term: 9}, raft.Candidate},

@@ -59,12 +59,14 @@ func oneOfEach(t *testing.T, from *node, to string) map[string]error {
 // call methods of HandleOpen.
 func TestStrangersAreRefusedWithoutReason(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	c, joining := startNode(t, b, "c", inCluster("one")), startNode(t, b, "joining", inCluster(""))
+	c := startNode(t, b, "c", inCluster("one"))
+	joining := startNode(t, b, "joining", inCluster(""))
 	defer c.close()
 	defer joining.close()
 	var lines bytes.Buffer
 	c.log = slog.New(slog.NewTextHandler(&lines, nil))
-	g, early := c.Group(group, "c/1", nil), joining.Group(group, "joining/1", nil)
+	g := c.Group(group, "c/1", nil)
+	early := joining.Group(group, "joining/1", nil)
 	g.Attach(fixedState{term: 1})
 	early.Attach(fixedState{term: 1})
 	c.Handle("echo", echoTo)
@@ -128,7 +130,8 @@ func TestStreamEndsWhenNodeIsRemoved(t *testing.T) {
 	defer func(d time.Duration) { checkAgain = d }(checkAgain)
 	checkAgain = time.Millisecond
 	b := &book{addrs: map[string]string{}}
-	c, gone := startNode(t, b, "c", Config{}), startNode(t, b, "gone", Config{})
+	c := startNode(t, b, "c", Config{})
+	gone := startNode(t, b, "gone", Config{})
 	defer c.close()
 	defer gone.close()
 	ask := func() error {
@@ -156,7 +159,8 @@ func TestRemovedNodeIsInformed(t *testing.T) {
 	expelled := make(chan error, 10)
 	cfg := inCluster("one")
 	cfg.OnExpelled = func(reason error) { expelled <- reason }
-	c, gone := startNode(t, b, "c", inCluster("one")), startNode(t, b, "gone", cfg)
+	c := startNode(t, b, "c", inCluster("one"))
+	gone := startNode(t, b, "gone", cfg)
 	defer c.close()
 	defer gone.close()
 	c.Handle("echo", echoTo)
@@ -184,7 +188,9 @@ func TestRemovedNodeIsInformed(t *testing.T) {
 // Members can send large requests, even as their first one.
 func TestStrangersCanSendOnlySmallRequests(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	c, member, joining := startNode(t, b, "c", Config{}), startNode(t, b, "member", Config{}), startNode(t, b, "joining", inCluster(""))
+	c := startNode(t, b, "c", Config{})
+	member := startNode(t, b, "member", Config{})
+	joining := startNode(t, b, "joining", inCluster(""))
 	defer c.close()
 	defer member.close()
 	defer joining.close()
@@ -207,7 +213,8 @@ func TestStrangersCanSendOnlySmallRequests(t *testing.T) {
 // Half of the connections are idle, and half have an unknown key. Members must still be able to connect.
 func TestNumberOfStrangersIsLimited(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	c, member := startNode(t, b, "c", inCluster("one")), startNode(t, b, "member", inCluster("one"))
+	c := startNode(t, b, "c", inCluster("one"))
+	member := startNode(t, b, "member", inCluster("one"))
 	defer c.close()
 	defer member.close()
 	c.Handle("echo", echoTo)

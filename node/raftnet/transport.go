@@ -237,7 +237,8 @@ func (g *GroupTransport) append(id raft.ServerID, q *raft.AppendEntriesRequest, 
 	if err := g.awaitSign(id, &raft.AppendEntriesRequest{RPCHeader: q.RPCHeader, Term: q.Term}); err != nil {
 		return err
 	}
-	limit, learner := maxPiece, g.learner(id)
+	limit := maxPiece
+	learner := g.learner(id)
 	if learner {
 		limit = g.n.snapshotPacer.chunk(maxPiece)
 	}
@@ -275,16 +276,21 @@ func (g *GroupTransport) learner(id raft.ServerID) bool {
 // another leader.
 func pieces(q *raft.AppendEntriesRequest, limit int) []*raft.AppendEntriesRequest {
 	var list []*raft.AppendEntriesRequest
-	rest, size := *q, 0
+	rest := *q
+	size := 0
 	for i := 0; i < len(rest.Entries); i++ {
 		n := logBytes(rest.Entries[i])
 		if i > 0 && size+n > limit {
-			piece, last := rest, rest.Entries[i-1]
+			piece := rest
+			last := rest.Entries[i-1]
 			piece.Entries = rest.Entries[:i:i]
 			piece.LeaderCommitIndex = min(q.LeaderCommitIndex, last.Index)
 			list = append(list, &piece)
-			rest.Entries, rest.PrevLogEntry, rest.PrevLogTerm = rest.Entries[i:], last.Index, last.Term
-			i, size = 0, 0
+			rest.Entries = rest.Entries[i:]
+			rest.PrevLogEntry = last.Index
+			rest.PrevLogTerm = last.Term
+			i = 0
+			size = 0
 		}
 		size += n
 	}

@@ -30,7 +30,8 @@ func appendOf(prev uint64, sizes ...int) *raft.AppendEntriesRequest {
 func TestPiecesAreValidAppends(t *testing.T) {
 	q := appendOf(10, 100, 100, 5000, 1, 1, 900)
 	var entries []*raft.Log
-	prev, prevTerm := q.PrevLogEntry, q.PrevLogTerm
+	prev := q.PrevLogEntry
+	prevTerm := q.PrevLogTerm
 	list := pieces(q, 1000)
 	for i, p := range list {
 		if p.PrevLogEntry != prev || p.PrevLogTerm != prevTerm || p.Term != q.Term || len(p.Entries) == 0 {
@@ -43,7 +44,8 @@ func TestPiecesAreValidAppends(t *testing.T) {
 		if i < len(list)-1 && p.LeaderCommitIndex > last.Index {
 			t.Errorf("piece %d: got commit index %d, want at most its last entry %d", i, p.LeaderCommitIndex, last.Index)
 		}
-		prev, prevTerm = last.Index, last.Term
+		prev = last.Index
+		prevTerm = last.Term
 		entries = append(entries, p.Entries...)
 	}
 	if len(list) < 3 || !reflect.DeepEqual(entries, q.Entries) || list[len(list)-1].LeaderCommitIndex != q.LeaderCommitIndex {
@@ -140,7 +142,8 @@ func sendFrames(t *testing.T, from *node, to string, frames ...frame) error {
 
 func TestForgedFramesEndStream(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
 	g := c.Group(group, "c/1", nil)
@@ -166,7 +169,8 @@ func TestForgedFramesEndStream(t *testing.T) {
 // The stream must continue with other requests.
 func TestInvalidTermQueryIsRefused(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
 	c.Group(group, "c/1", nil).Attach(fixedState{term: 5})
@@ -230,7 +234,8 @@ func TestUnresponsiveNodeDoesNotDelayOthers(t *testing.T) {
 
 func TestNodeAtAddressOfAnotherIsNotAccepted(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
-	a, c := startNode(t, b, "a", Config{}), startNode(t, b, "c", Config{})
+	a := startNode(t, b, "a", Config{})
+	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
 	addr, _ := b.find("c")

@@ -155,7 +155,8 @@ func NewPlan(reports []Report) (*Plan, error) {
 // planGroup chooses the replica that would win an election.
 func planGroup(id uint32, reports []Report) Group {
 	source := slices.MaxFunc(reports, func(a, b Report) int {
-		x, y := a.Replicas[id], b.Replicas[id]
+		x := a.Replicas[id]
+		y := b.Replicas[id]
 		return cmp.Or(cmp.Compare(x.Term, y.Term), cmp.Compare(x.Index, y.Index))
 	})
 	best := source.Replicas[id]

@@ -17,7 +17,8 @@ func report(node string, term, index uint64) Report {
 }
 
 func TestALaterTermBeatsALongerLogInAnyOrder(t *testing.T) {
-	a, b := report("a", 2, 90), report("b", 3, 50)
+	a := report("a", 2, 90)
+	b := report("b", 3, 50)
 	one, err1 := NewPlan([]Report{a, b})
 	two, err2 := NewPlan([]Report{b, a})
 	if err1 != nil || err2 != nil || one.Code != two.Code || one.Groups[0].Node != "b" {
@@ -36,9 +37,12 @@ func TestAPlanSaysIfItMakesAnUpgradeFinal(t *testing.T) {
 }
 
 func TestReportsThatAllowNoPlan(t *testing.T) {
-	a, b := report("a", 1, 1), report("b", 1, 1)
-	foreign, newer := b, b
-	foreign.Cluster, newer.Level = "other", fsm.Level+1
+	a := report("a", 1, 1)
+	b := report("b", 1, 1)
+	foreign := b
+	newer := b
+	foreign.Cluster = "other"
+	newer.Level = fsm.Level + 1
 	for want, reports := range map[string][]Report{
 		"copy of the catalog": {report("a", 0, 0)},
 		"different clusters":  {a, foreign},

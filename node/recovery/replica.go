@@ -65,7 +65,8 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 	}
 	configuration := applied.Configuration
 	err = tail(ctx, log, applied, func(entry *raft.Log) error {
-		replica.Index, replica.Term = entry.Index, entry.Term
+		replica.Index = entry.Index
+		replica.Term = entry.Term
 		switch entry.Type {
 		case raft.LogConfiguration: // in Raft, the newest one applies, committed or not
 			configuration = entry.Data

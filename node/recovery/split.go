@@ -53,10 +53,15 @@ func (p *Plan) planGroups(newest *Report) error {
 		source, _ := p.Report(parent.Node)
 		if child.Loss == Everything && parent.Loss != Everything && source.Replicas[parent.ID].LastChild < d.Child {
 			// The parent still has the rows.
-			child.Node, child.LastIndex, child.LastTime, child.Loss = parent.Node, parent.LastIndex, parent.LastTime, Recent
+			child.Node = parent.Node
+			child.LastIndex = parent.LastIndex
+			child.LastTime = parent.LastTime
+			child.Loss = Recent
 		}
-		child.gen, child.term = max(child.gen, parent.gen), max(child.term, parent.term)
-		child.parent, child.slots = parent.ID, fsm.Slots{First: d.At, Last: d.Whole.Last}
+		child.gen = max(child.gen, parent.gen)
+		child.term = max(child.term, parent.term)
+		child.parent = parent.ID
+		child.slots = fsm.Slots{First: d.At, Last: d.Whole.Last}
 		parent.slots.Last, parent.splits = d.At-1, append(parent.splits, d)
 		p.Groups = append(p.Groups, child)
 	}

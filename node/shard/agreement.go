@@ -218,7 +218,8 @@ func (g *Group) agreed(own fsm.Sum) (agreed fsm.Sum, differ uint64) {
 			others = append(others, id)
 		}
 	}
-	votes, answers := map[uint64]int{own.Hash: 1}, 1
+	votes := map[uint64]int{own.Hash: 1}
+	answers := 1
 	if len(others) > 0 {
 		ctx, cancel := context.WithTimeout(g.ctx, askTimeout)
 		statuses := g.cfg.Ask(ctx, others)

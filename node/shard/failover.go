@@ -55,11 +55,13 @@ func (g *Group) unfit() bool {
 
 // preVote asks voters whether they would elect this replica in a term, and reports whether a majority of the group would.
 func (g *Group) preVote(ctx context.Context, term uint64, voters []string) bool {
-	r, self := g.raft(), []byte(g.cfg.ReplicaID)
+	r := g.raft()
+	self := []byte(g.cfg.ReplicaID)
 	var last raft.Log
 	if g.cfg.Log.GetLog(r.LastIndex(), &last) != nil { // the log is empty after a snapshot
 		applied := g.Applied()
-		last.Index, last.Term = applied.Index, applied.Term
+		last.Index = applied.Index
+		last.Term = applied.Term
 	}
 	q := &raft.RequestPreVoteRequest{
 		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: self, Addr: self},

@@ -198,7 +198,9 @@ func Open(cfg Config) (*Group, error) {
 		poke: make(chan struct{}, 1), redo: make(chan string, 1), members: make(chan struct{}, 1), rebuilt: make(chan rebuilt),
 	}
 	g.ctx, g.stop = context.WithCancel(context.Background())
-	m.restored, m.reserveChild, m.onHalt = g.restored, g.reserveChild, g.onHalt
+	m.restored = g.restored
+	m.reserveChild = g.reserveChild
+	m.onHalt = g.onHalt
 	g.agreement = &agreement{g: g}
 	m.OnChecksum(g.agreement.at)
 	g.snaps = &snapshotStore{group: g}

@@ -113,7 +113,8 @@ func (g *Group) onHalt(f *fsm.Fault) {
 // Commands with the same target that were in the log before the call are skipped too if they fail, each with the same checks.
 // Later ones are blocked; see blockFor.
 func (g *Group) Skip(ctx context.Context, index uint64, gone func(replicaID string) bool) error {
-	first, last := g.Halted(), g.raft().LastIndex()
+	first := g.Halted()
+	last := g.raft().LastIndex()
 	if err := g.skipOne(ctx, index, gone); err != nil {
 		return err
 	}

@@ -201,7 +201,8 @@ func TestReplicasThatHaltAtDifferentEntriesMeetAtTheLastOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{}, Timing{}, Timing{})
 		defer c.stop()
-		leader, early := c.leader(c.replicas[0]), c.replicas[2]
+		leader := c.leader(c.replicas[0])
+		early := c.replicas[2]
 		early.link.setCut(true)
 		if _, _, err := leader.add(trapFrame(opError)); err != nil {
 			t.Fatal(err)

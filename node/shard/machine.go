@@ -231,7 +231,8 @@ func (m *machine) flush() error {
 // them. A scan of one data type does not make a shard write the busy rows of another.
 func (m *machine) storeFor(calls []fsm.Call) (fsm.Applied, error) {
 	m.turn.Lock()
-	at, unstored := m.Applied(), m.Unstored(calls)
+	at := m.Applied()
+	unstored := m.Unstored(calls)
 	m.turn.Unlock()
 	if unstored {
 		return fsm.Applied{}, m.flushInSteps()

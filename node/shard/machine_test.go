@@ -37,10 +37,12 @@ func TestNothingIsAppliedBeforeItIsOnDiskHere(t *testing.T) {
 				time.Sleep(time.Minute) // until no entry is under way
 				var ended error
 				m := c.replicas[0].machine
-				log, onFatal := m.log, m.onFatal
+				log := m.log
+				onFatal := m.onFatal
 				defer func() { m.log, m.onFatal = log, onFatal }()
 				disk := lateDisk{make(chan error)}
-				m.log, m.onFatal = disk, func(err error) { ended = err }
+				m.log = disk
+				m.onFatal = func(err error) { ended = err }
 				before := m.Applied().Index
 				answers := make(chan []any, 1)
 				go func() {
@@ -65,7 +67,8 @@ func TestNothingIsAppliedBeforeItIsOnDiskHere(t *testing.T) {
 
 func TestCommandsOfQuietTypesAreNotReported(t *testing.T) {
 	quiet := sums()
-	quiet.ID, quiet.Quiet = sumType+1, true
+	quiet.ID = sumType + 1
+	quiet.Quiet = true
 	registry, err := fsm.New(sums(), quiet)
 	if err != nil {
 		t.Fatal(err)
@@ -83,7 +86,8 @@ func TestCommandsOfQuietTypesAreNotReported(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer m.Close()
-	loud, silent := call(opAdd, 1), call(opAdd, 1)
+	loud := call(opAdd, 1)
+	silent := call(opAdd, 1)
 	silent.Type = quiet.ID
 	for i, batch := range [][][]fsm.Call{{{silent}, {silent}}, {{silent, loud}}, {{loud}, {silent}}} {
 		var logs []*raft.Log

@@ -19,7 +19,8 @@ func TestAVoterThatAnotherDoesNotKnowYetIsElected(t *testing.T) {
 			c := newCluster(t, make([]Timing, 1)...)
 			defer c.stop()
 			leader := c.leader(c.replicas[0])
-			behind, added := c.learner("r2"), c.learner("r3")
+			behind := c.learner("r2")
+			added := c.learner("r3")
 			if old {
 				c.promote(behind)
 			}

@@ -167,9 +167,11 @@ func (p *proposer) nextSmall() []proposal {
 		p.spent += (now.Sub(p.taken) - p.spent) / 8
 		p.did += (float64(p.batch) - p.did) / 8
 	}
-	p.taken, p.batch = now, ops
+	p.taken = now
+	p.batch = ops
 	if len(p.waiting) == 0 {
-		p.emptied, p.taken = now, time.Time{}
+		p.emptied = now
+		p.taken = time.Time{}
 	}
 	p.ops -= ops
 	p.bytes -= size
@@ -197,7 +199,8 @@ func (p *proposer) run() {
 
 func (p *proposer) propose(proposals []proposal, bulk bool) batch {
 	e := fsm.Entry{Kind: fsm.Commands, Frames: make([]fsm.Frame, len(proposals))}
-	size, commands := 16, 0
+	size := 16
+	commands := 0
 	for i := range proposals {
 		e.Frames[i] = *proposals[i].frame
 		size += proposals[i].size
@@ -225,7 +228,8 @@ func (p *proposer) complete() {
 			case *fsm.Outcome:
 				out = r
 			case timedOutcome:
-				out, timed = r.outcome, r
+				out = r.outcome
+				timed = r
 			}
 			if out == nil || len(out.Frames) != len(b.proposals) {
 				err = fsm.ErrOutcomeUnknown // the replica has halted, or is stopping
@@ -262,7 +266,9 @@ func (p *proposer) close() {
 	p.mu.Lock()
 	p.closed = true
 	waiting := slices.Concat(p.waiting, p.bulk.waiting)
-	p.waiting, p.ops, p.bytes = nil, 0, 0
+	p.waiting = nil
+	p.ops = 0
+	p.bytes = 0
 	p.bulk = bulkQueue{}
 	p.mu.Unlock()
 	for i := range waiting {

@@ -23,7 +23,8 @@ func offer(p *proposer, f *fsm.Frame) error {
 // A burst, or a short halt of the disk, fills a queue that becomes empty again. All frames wait and are served.
 func TestAQueueThatWasEmptyRecentlyAcceptsABurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p, frame := newProposer(nil), &fsm.Frame{Calls: make([]fsm.Call, fsm.MaxOps)}
+		p := newProposer(nil)
+		frame := &fsm.Frame{Calls: make([]fsm.Call, fsm.MaxOps)}
 		submit := func() error { return offer(p, frame) }
 		const each = maxWait / 4 // time per entry
 		for round := range 3 {
@@ -54,7 +55,8 @@ func TestAQueueThatWasEmptyRecentlyAcceptsABurst(t *testing.T) {
 func TestAQueueThatIsNeverEmptyIsKeptShort(t *testing.T) {
 	for _, each := range []time.Duration{5 * time.Millisecond, 100 * time.Millisecond} { // time per entry
 		synctest.Test(t, func(t *testing.T) {
-			p, frame := newProposer(nil), &fsm.Frame{Calls: make([]fsm.Call, fsm.MaxOps)}
+			p := newProposer(nil)
+			frame := &fsm.Frame{Calls: make([]fsm.Call, fsm.MaxOps)}
 			begin := time.Now()
 			for time.Since(begin) < 10*time.Second {
 				for range 8 {

@@ -286,7 +286,8 @@ func TestOverloadIsRefusedAtOnceAndHasNoEffect(t *testing.T) {
 			}
 			return f
 		}
-		accepted, refused := 0, 0
+		accepted := 0
+		refused := 0
 		done := make(chan error, 200)
 		for i := range byte(150) {
 			err := l.ProposeAsync(t.Context(), big(i), func(_ fsm.FrameOutcome, err error) { done <- err })

@@ -16,8 +16,12 @@ func TestRaftAcceptsTheFirstAppendOfAChildTwice(t *testing.T) {
 		_, leader := raft.NewInmemTransport("leader")
 		_, follower := raft.NewInmemTransport("follower")
 		leader.Connect("follower", follower)
-		log, snaps, cfg := raft.NewInmemStore(), raft.NewInmemSnapshotStore(), raft.DefaultConfig()
-		cfg.LocalID, cfg.LogOutput, cfg.NoSnapshotRestoreOnStart = "follower", io.Discard, true
+		log := raft.NewInmemStore()
+		snaps := raft.NewInmemSnapshotStore()
+		cfg := raft.DefaultConfig()
+		cfg.LocalID = "follower"
+		cfg.LogOutput = io.Discard
+		cfg.NoSnapshotRestoreOnStart = true
 		if _, err := snaps.Create(1, split.Index, split.Term, raft.Configuration{}, 0, follower); err != nil {
 			t.Fatal(err)
 		}

@@ -33,7 +33,8 @@ func (a *attempts) add(term uint64, replicaID string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.term != term || a.to == nil {
-		a.term, a.to = term, make(map[string]bool)
+		a.term = term
+		a.to = make(map[string]bool)
 	}
 	a.to[replicaID] = true
 }

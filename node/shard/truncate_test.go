@@ -9,7 +9,8 @@ func TestATruncationKeepsItsEntryAlthoughOthersArriveMeanwhile(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer c.stop()
-		r, seq := c.leader(c.replicas...), uint64(0)
+		r := c.leader(c.replicas...)
+		seq := uint64(0)
 		add := func(entries int) {
 			for range entries {
 				seq++

@@ -16,7 +16,8 @@ type watcher struct {
 // replica receives a whole state, f is called without events, because those of the entries in it are missing.
 // The same happens at a split, after which the events of the upper slots are missing.
 func (g *Group) Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (stop func()) {
-	m, w := g.machine, &watcher{f}
+	m := g.machine
+	w := &watcher{f}
 	m.turn.Lock()
 	m.watchers = append(m.watchers, w)
 	m.turn.Unlock()

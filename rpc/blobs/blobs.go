@@ -247,7 +247,8 @@ const blockTimeout = 2 * serve.RequestTimeout
 func (s *Store) writeBlock(ctx context.Context, q *state.Write) error {
 	ctx, cancel := context.WithTimeout(ctx, blockTimeout)
 	defer cancel()
-	slot, call := machine.SlotOf(q.Blob), calls.New(s.typeID, machine.OpWrite, q)
+	slot := machine.SlotOf(q.Blob)
+	call := calls.New(s.typeID, machine.OpWrite, q)
 	for {
 		shard, err := serve.ShardAt(s.node, slot)
 		if err != nil {
@@ -299,7 +300,8 @@ func (s *Store) Read(ctx context.Context, id []byte, offset int64, blocks int) (
 	if err != nil {
 		return nil, err
 	}
-	size, data := min(int64(blocks)*machine.BlockSize, int64(found.Record.Size)-start), found.Data
+	size := min(int64(blocks)*machine.BlockSize, int64(found.Record.Size)-start)
+	data := found.Data
 	if found.Record.InBucket {
 		data, err = s.readObject(ctx, id, found.Record, start, size)
 		if err := s.failed(ctx, causeGet, id, err); err != nil {

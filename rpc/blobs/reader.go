@@ -53,7 +53,8 @@ func (r *ReaderAt) ReadAt(p []byte, offset int64) (n int, _ error) {
 func (r *ReaderAt) fetch(at, wanted int64) error {
 	start := at / machine.BlockSize * machine.BlockSize
 	if r.size <= blocksPerRead*machine.BlockSize { // for a small blob, one call costs less than several
-		start, wanted = 0, r.size
+		start = 0
+		wanted = r.size
 	}
 	if r.chunk != nil && start == r.start+int64(len(r.chunk)) { // it reads in sequence
 		wanted = r.size
@@ -64,6 +65,7 @@ func (r *ReaderAt) fetch(at, wanted int64) error {
 		r.err = err
 		return err
 	}
-	r.start, r.chunk = start, chunk
+	r.start = start
+	r.chunk = chunk
 	return nil
 }

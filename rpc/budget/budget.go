@@ -275,7 +275,8 @@ func (c *Claim) TryLasting(n int64) error {
 	if !c.lock() {
 		return nil
 	}
-	b, s := c.budget, c.share
+	b := c.budget
+	s := c.share
 	defer b.mu.Unlock()
 	if !b.fitsLasting(s, n) || !b.makeRoom(c, n) {
 		b.refused++
@@ -327,7 +328,8 @@ func (c *Claim) enqueue(n int64) (*waiter, error) {
 	if !c.lock() {
 		return nil, nil
 	}
-	b, s := c.budget, c.share
+	b := c.budget
+	s := c.share
 	defer b.mu.Unlock()
 
 	switch most := b.maxClaim(s); {

@@ -81,12 +81,14 @@ func TestAStalledBodyIsEvictedButNotOneThatMakesProgress(t *testing.T) {
 		t.Run("by "+name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				b := New(size)
-				moving, stalled := b.Begin(public("eve")), b.Begin(public("eve"))
+				moving := b.Begin(public("eve"))
+				stalled := b.Begin(public("eve"))
 				moving.Add(Small)
 				stalled.Add(3 * Small)
 				b.Begin(public("busy")).Add(size/3 - 4*Small)
 
-				first, second := attach(t, moving), attach(t, stalled)
+				first := attach(t, moving)
+				second := attach(t, stalled)
 				first.receive()
 				second.receive()
 				time.Sleep(stallTime)

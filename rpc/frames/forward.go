@@ -105,7 +105,8 @@ func (s *Server) forwardPart(ctx context.Context, q *pb.PackedFrame, p *part) er
 		if shard = next; q.Query {
 			var at fsm.Applied
 			out.Results, at, err = s.node.Query(ctx, shard, p.calls)
-			out.Index, out.Time = at.Index, at.Time
+			out.Index = at.Index
+			out.Time = at.Time
 		} else {
 			out, err = s.propose(ctx, shard, p)
 		}
@@ -119,7 +120,8 @@ func (s *Server) forwardPart(ctx context.Context, q *pb.PackedFrame, p *part) er
 	for i, result := range out.Results {
 		o := p.ops[i]
 		if o.done.Result = result; isExecuted(result) {
-			o.done.At, o.done.Replayed = out.Time, out.Replayed
+			o.done.At = out.Time
+			o.done.Replayed = out.Replayed
 			o.forwarded = &pb.Forwarded{Shard: shard, Index: out.Index, ShardTimeMs: int64(out.Time), Position: uint32(i)}
 		}
 	}

@@ -84,7 +84,8 @@ func TestFramesAreRefusedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 		others.Add(budgetSize/2 + 1)
 		go func() { _ = service.Frames(s) }()
 		q := asking(1)
-		q.Query, q.Seq = false, 1
+		q.Query = false
+		q.Seq = 1
 		s.frames <- q
 		if r := <-s.answers; r.Error.GetReason() != pb.FrameError_REASON_OVERLOADED || r.Error.RetryAfterMs == 0 || len(node.frames) != 0 {
 			t.Errorf("got answer %v and %d proposed frames, want OVERLOADED and none", r, len(node.frames))

@@ -67,7 +67,8 @@ func (m *Metrics) frame(shard uint32, ops []op, begin time.Time, traced bool) {
 	}
 	first := 0                  // of the current run of one data type
 	for i := 0; i < len(ops); { // most frames have runs of the same method
-		o, n := &ops[i], i+1
+		o := &ops[i]
+		n := i + 1
 		for n < len(ops) && ops[n].of == o.of && ops[n].method == o.method {
 			n++
 		}

@@ -73,7 +73,8 @@ func (x *stream) prepare(w *work, i int, packed []byte, q *pb.PackedFrame) (call
 // finish adds the results to the reply and returns the operations that must still be completed by carry.
 func (w *work) finish(ctx context.Context, r *reply) (elsewhere []int) {
 	for i := range w.ops {
-		o, d := &w.ops[i], w.ops[i].done
+		o := &w.ops[i]
+		d := w.ops[i].done
 		r.Results[i].Forwarded = o.forwarded
 		if o.err != nil {
 			o.err = o.failure(ctx, d, o.err)

@@ -100,7 +100,8 @@ func (s *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRes
 		return err
 	}
 	x := newStream(ctx, s)
-	written, stalled := make(chan struct{}), make(chan struct{})
+	written := make(chan struct{})
+	stalled := make(chan struct{})
 	s.streams.Go(func() {
 		defer func() {
 			x.work.Wait()
@@ -261,7 +262,10 @@ func (x *stream) frame(q *pb.PackedFrame) {
 	}
 	w := s.begin(len(q.Ops))
 	f := &w.frame
-	f.Client, f.Seq, f.AckUpTo, f.Deadline = clientOf(q), q.Seq, q.AckUpTo, fsm.Time(q.DeadlineMs)
+	f.Client = clientOf(q)
+	f.Seq = q.Seq
+	f.AckUpTo = q.AckUpTo
+	f.Deadline = fsm.Time(q.DeadlineMs)
 	for i, packed := range q.Ops {
 		f.Calls[i] = x.prepare(w, i, packed, q)
 	}
@@ -269,7 +273,8 @@ func (x *stream) frame(q *pb.PackedFrame) {
 	if x.owner == 0 { // the level of the cluster may have risen
 		x.owner = serve.OwnerOf(s.node, x.caller)
 	}
-	f.Fingerprint, f.Owner = fingerprint(q), x.owner
+	f.Fingerprint = fingerprint(q)
+	f.Owner = x.owner
 	if q.Query {
 		x.work.Go(func() { x.query(q, w, replica, begin) })
 		return
@@ -378,7 +383,10 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 		return
 	}
 	r := x.s.replyOf(len(w.ops), resultBytes)
-	r.Id, r.Index, r.ShardTimeMs, r.DeadlineMs = q.Id, out.Index, int64(out.Time), q.DeadlineMs
+	r.Id = q.Id
+	r.Index = out.Index
+	r.ShardTimeMs = int64(out.Time)
+	r.DeadlineMs = q.DeadlineMs
 	for i, result := range out.Results {
 		w.ops[i].done = serve.Done{Result: result, At: out.Time, Replayed: out.Replayed}
 	}
@@ -469,7 +477,8 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	for i := range w.ops {
 		w.ops[i].done = serve.Done{Result: fsm.Result{Code: fsm.Skipped}, At: applied.Time}
 		if w.frame.Calls[i].Type != 0 {
-			w.ops[i].done.Result, results = results[0], results[1:]
+			w.ops[i].done.Result = results[0]
+			results = results[1:]
 		}
 	}
 	if moved {
@@ -479,7 +488,9 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 		}
 	}
 	r := x.s.replyOf(len(w.ops), answerBytes)
-	r.Id, r.Index, r.ShardTimeMs = q.Id, applied.Index, int64(applied.Time)
+	r.Id = q.Id
+	r.Index = applied.Index
+	r.ShardTimeMs = int64(applied.Time)
 	elsewhere := w.finish(x.ctx, r)
 	if len(elsewhere) > 0 {
 		carried := x.s.budget.Begin(x.account)

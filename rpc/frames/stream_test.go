@@ -108,7 +108,8 @@ func TestStreamEndsOnShutdownAfterTheLastAnswer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		s := newSDK(ctx, 0)
-		service, closing := newServer(t, &leader{}), make(chan struct{})
+		service := newServer(t, &leader{})
+		closing := make(chan struct{})
 		service.closing = closing
 		done := make(chan error, 1)
 		go func() { done <- service.Frames(s) }()
@@ -164,7 +165,8 @@ func (l leading) Overloaded() bool { return l.busy }
 func (leading) LowOnSpace() bool { return false }
 
 func (l leading) ProposeAsync(_ context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
-	l.frames, l.done = append(l.frames, f), done
+	l.frames = append(l.frames, f)
+	l.done = done
 	return nil
 }
 
@@ -220,13 +222,15 @@ func TestMalformedOperationDoesNotAffectOthers(t *testing.T) {
 func TestFingerprintDependsOnTheOperations(t *testing.T) {
 	node := &leader{now: 1}
 	x := newStream(local(t.Context()), newServer(t, node))
-	wait, other := &pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: toyWait, Request: []byte("\x0a\x01a")}
+	wait := &pb.Op{Type: toyType, Method: toyWait}
+	other := &pb.Op{Type: toyType, Method: toyWait, Request: []byte("\x0a\x01a")}
 	seen := make(map[uint64]bool)
 	for _, ops := range [][]*pb.Op{{wait}, {other}, {wait, other}, {other, wait}, {wait, wait}} {
 		for i := range 2 {
 			x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...), Id: uint64(i), DeadlineMs: int64(i)})
 		}
-		first, again := node.frames[len(node.frames)-2].Fingerprint, node.frames[len(node.frames)-1].Fingerprint
+		first := node.frames[len(node.frames)-2].Fingerprint
+		again := node.frames[len(node.frames)-1].Fingerprint
 		if first != again || first == 0 || seen[first] {
 			t.Errorf("%v: got fingerprint %d, for a retry %d; earlier ones: %v", ops, first, again, seen)
 		}

@@ -26,7 +26,8 @@ func TestTheSpansOfAFrameAreLimitedAndAlwaysEnd(t *testing.T) {
 		"REASON_OVERLOADED": {err: fsm.ErrOverloaded},
 	} {
 		node, spans := &leader{now: 1}, tracetest.NewSpanRecorder()
-		s, provider := newServer(t, node), sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans), sdktrace.WithSampler(sdktrace.AlwaysSample()))
+		s := newServer(t, node)
+		provider := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans), sdktrace.WithSampler(sdktrace.AlwaysSample()))
 		s.tracer = tracing.New(provider, provider)
 		newStream(local(t.Context()), s).frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...)})
 		node.done(end.out, end.err)

@@ -52,7 +52,8 @@ func (s *Server) end(w *work) {
 		b.End()
 	}
 	clear(w.batches)
-	w.batches, w.callers = w.batches[:0], nil
+	w.batches = w.batches[:0]
+	w.callers = nil
 	clear(w.ops)
 	clear(w.frame.Calls)
 	s.works.Put(w)

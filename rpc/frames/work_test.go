@@ -15,7 +15,8 @@ func TestReusedWorkIsEmpty(t *testing.T) {
 		w.ops[i] = op{method: 1, err: fsm.ErrClosed}
 		w.frame.Calls[i] = fsm.Call{Type: 1, Body: []byte("somebody's")}
 	}
-	ops, calls := w.ops, w.frame.Calls
+	ops := w.ops
+	calls := w.frame.Calls
 	s.end(w)
 	for i := range ops {
 		if ops[i].err != nil || ops[i].method != 0 || calls[i].Body != nil {
@@ -42,9 +43,12 @@ func TestReusedReplyIsEmpty(t *testing.T) {
 			if o.Code != 0 || o.Message != "" || o.Response != nil {
 				t.Fatalf("result %d of %d is not empty: %v", i, n, o)
 			}
-			o.Code, o.Message, o.Response = 1, "m", []byte("x")
+			o.Code = 1
+			o.Message = "m"
+			o.Response = []byte("x")
 		}
-		r.Id, r.Error = 7, &pb.FrameError{Message: "e"}
+		r.Id = 7
+		r.Error = &pb.FrameError{Message: "e"}
 		s.sent(r)
 	}
 }

@@ -87,7 +87,8 @@ func (q *Queue) take() (key string, ok bool) {
 		q.workers--
 		return "", false
 	}
-	key, q.ready = q.ready[0], q.ready[1:]
+	key = q.ready[0]
+	q.ready = q.ready[1:]
 	q.items[key].added = false
 	return key, true
 }

@@ -167,7 +167,8 @@ func (c *Collector[T]) run(shard uint32) {
 func (c *Collector[T]) take(shard uint32) (frame [][]waiting[T], isFull bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	lane, room := c.lanes[shard], maxFrame
+	lane := c.lanes[shard]
+	room := maxFrame
 	for len(lane) > 0 && len(frame) < maxPagesPerFrame && lane[0].items[0].Size <= room {
 		q := lane[0]
 		lane = lane[1:]
@@ -193,9 +194,11 @@ func (q *queue[T]) take(room int) (page []waiting[T], size int) {
 	for len(q.items) > 0 && (size == 0 || size+q.items[0].Size <= room) {
 		item := q.items[0]
 		q.items[0] = waiting[T]{} // or the array would keep its memory
-		q.items, q.size = q.items[1:], q.size-item.Size
+		q.items = q.items[1:]
+		q.size -= item.Size
 		if item.request.Err() == nil {
-			page, size = append(page, item), size+item.Size
+			page = append(page, item)
+			size += item.Size
 		}
 	}
 	return page, size

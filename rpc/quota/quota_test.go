@@ -88,7 +88,8 @@ func (n nodeAt) Topology() *catalog.Topology {
 }
 
 func TestNoQuotaIsStoredWhileANodeIsOlder(t *testing.T) {
-	older, current := nodeAt{level: fsm.IsolationLevel - 1}, nodeAt{level: fsm.IsolationLevel}
+	older := nodeAt{level: fsm.IsolationLevel - 1}
+	current := nodeAt{level: fsm.IsolationLevel}
 	if got := Initial(older, false); got != nil {
 		t.Errorf("a new container got the quota %d, want none", *got)
 	}

@@ -97,7 +97,8 @@ func WhoOf(ctx context.Context) Who {
 // IdempotencyKey returns the idempotency key of a request, or "". Each principal with a credential has keys of its own.
 // Those who may only read have none, or they could fill the records of a shard for a day.
 func IdempotencyKey(ctx context.Context) string {
-	key, p := sentKey(ctx), access.From(ctx)
+	key := sentKey(ctx)
+	p := access.From(ctx)
 	switch {
 	case key == "" || p.ReadOnly():
 		return ""
@@ -206,7 +207,8 @@ func recordKey(ctx context.Context, n Node, owner uint64, key string, fingerprin
 	if !ok {
 		return fsm.FrameOutcome{}, fsm.ErrNotLeader
 	}
-	propose, slot := named(n, owner, key, xxh3.HashString128Seed(key, 1), fingerprint), routing.Slot(key)
+	propose := named(n, owner, key, xxh3.HashString128Seed(key, 1), fingerprint)
+	slot := routing.Slot(key)
 	for {
 		out, err := propose(ctx, home, CallID{Number: 1}, fsm.Noop())
 		if err != nil || hadSlot(n, home, slot, out.Index) {

@@ -42,7 +42,8 @@ func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, q
 		if err != nil {
 			return "", err
 		}
-		page.Rows, page.More = append(page.Rows, part.Rows...), part.More
+		page.Rows = append(page.Rows, part.Rows...)
+		page.More = part.More
 		if page.More {
 			break
 		}
@@ -75,7 +76,8 @@ func rangesOf(patterns []string, lower, upper string) (ranges []message.Range) {
 	}
 	slices.SortFunc(allowed, func(a, b message.Range) int { return strings.Compare(a.Lower, b.Lower) })
 	for _, r := range allowed {
-		r.Lower, r.Upper = max(r.Lower, lower), min(r.Upper, upper)
+		r.Lower = max(r.Lower, lower)
+		r.Upper = min(r.Upper, upper)
 		if r.Lower < r.Upper {
 			ranges = append(ranges, r)
 			lower = r.Upper // the next range may lie within this one
@@ -98,7 +100,8 @@ func listRange(ctx context.Context, n Node, query fsm.Call, keys message.Range) 
 		}
 		rows := append(first.Rows, l.Rows...)
 		slices.SortFunc(rows, func(a, b message.ListedRow) int { return strings.Compare(a.Key, b.Key) })
-		kept, size := 0, 0
+		kept := 0
+		size := 0
 		for kept < min(len(rows), keys.Limit) && rows[kept].Key <= complete && size < MaxPageBytes {
 			size += len(rows[kept].Key) + len(rows[kept].Value)
 			kept++

@@ -45,7 +45,8 @@ func (r Router) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.Fra
 			err = next.Err()
 		}
 		if first {
-			out.Index, out.Time = next.Index, next.Time
+			out.Index = next.Index
+			out.Time = next.Time
 		}
 		executed = executed || err == nil
 		return next.Results, err

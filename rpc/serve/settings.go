@@ -156,7 +156,8 @@ func (s *Settings[T, P]) All() []Setting[P] { return *s.list.Load() }
 // CheckShare returns an error if a caller may not add a setting. owns reports whether a setting counts against its share.
 // A caller with the whole area passes nil.
 func (s *Settings[T, P]) CheckShare(owns func(Setting[P]) bool) error {
-	list, own := s.All(), 0
+	list := s.All()
+	own := 0
 	for _, one := range list {
 		if owns != nil && owns(one) {
 			own++

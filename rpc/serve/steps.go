@@ -92,7 +92,8 @@ func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (_ fsm.Call
 		return fsm.Noop(), err
 	}
 	s := &b.list[i]
-	s.op, w.rule = o, &o.rule
+	s.op = o
+	w.rule = &o.rule
 	if o.watched.Load() {
 		if s.watched, err = o.readFramed(request); err != nil {
 			return fsm.Noop(), err
@@ -182,7 +183,8 @@ func (b *steps) Complete(ctx context.Context, i int, d Done) (_ proto.Message, e
 		return s.Complete(ctx, d)
 	}
 	c := s.op.describe(s.watched)
-	c.Executed, c.Replayed = d.Executed(), d.Replayed
+	c.Executed = d.Executed()
+	c.Replayed = d.Replayed
 	return b.of.table.hook.Around(ctx, c, func(ctx context.Context) (proto.Message, error) {
 		switch {
 		case s.later(d):

@@ -67,7 +67,9 @@ type Operations struct {
 func Open(env Env, types ...Type) (*Table, error) {
 	t := &Table{node: env.Node, log: cmp.Or(env.Log, slog.New(slog.DiscardHandler)), tracer: env.Tracer, methods: make(map[string]*operation), types: make(map[uint32]*Operations)}
 	t.byArea = make(map[access.Area]*Service)
-	env.API, env.Table, env.Types = API(t), t, types
+	env.API = API(t)
+	env.Table = t
+	env.Types = types
 	for i := range types {
 		if err := t.Add(env, &types[i]); err != nil {
 			t.Close()
@@ -389,7 +391,8 @@ func Run(ctx context.Context, n Node, q proto.Message, step Step, typeID uint8) 
 		if err != nil {
 			return nil, err
 		}
-		d.Result, d.At = results[0], applied.Time
+		d.Result = results[0]
+		d.At = applied.Time
 	default:
 		c, err := CallerOf(ctx, n, q)
 		if err != nil {

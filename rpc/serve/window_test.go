@@ -39,7 +39,8 @@ func forge(hash xxh3.Uint128, shard uint32) *corepb.PackedFrame {
 		if rest%4 != 0 {
 			continue
 		}
-		low, group := divide(rest/4, (p1-p4)/4), uint64(bits.ReverseBytes32(shard))
+		low := divide(rest/4, (p1-p4)/4)
+		group := uint64(bits.ReverseBytes32(shard))
 		seq := (low ^ 32*p1) - group
 		hi, lo := bits.Mul64((seq>>32<<32|group)^secret2, seq<<32>>32^secret3)
 		client := binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(nil, secret0), ((sum-low)^hi^lo)-secret0)
@@ -49,7 +50,8 @@ func forge(hash xxh3.Uint128, shard uint32) *corepb.PackedFrame {
 
 func TestAForgedFrameCannotReachTheResultOfAnIdempotencyKey(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
-		bank, shard := servetest.Principal(t, "bank", "write"), c.Of("a").ID
+		bank := servetest.Principal(t, "bank", "write")
+		shard := c.Of("a").ID
 		wantRemaining(t, c.As(bank), 9, "Idempotency-Key", "order-1")
 		ctx := metadata.NewIncomingContext(access.With(t.Context(), bank), metadata.Pairs(serve.HeaderIdempotency, "order-1"))
 		hash := xxh3.HashString128(serve.IdempotencyKey(ctx))
@@ -70,7 +72,9 @@ func TestAForgedFrameCannotReachTheResultOfAnIdempotencyKey(t *testing.T) {
 
 func TestReadersCannotUseUpTheClientsOfAShard(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
-		reader, ops, sent := servetest.Principal(t, "reader", "read"), []*corepb.Op{opOn(1, 1, "a")}, 0
+		reader := servetest.Principal(t, "reader", "read")
+		ops := []*corepb.Op{opOn(1, 1, "a")}
+		sent := 0
 		flood := func() (recorded int) {
 			for ; recorded < 2000; recorded++ {
 				sent++

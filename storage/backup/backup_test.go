@@ -151,7 +151,8 @@ func TestDamageIsFoundAndNotInherited(t *testing.T) {
 }
 
 func TestAnEncryptedBackupCannotBeReadOrForgedWithoutItsKey(t *testing.T) {
-	dir, ring := t.TempDir(), storagetest.Ring{1}
+	dir := t.TempDir()
+	ring := storagetest.Ring{1}
 	m, _ := write(t, dir, 0, ring, sample(0, 0))
 	name := m.Shards[1].Types[0].Chunks[0]
 	stored, err := os.ReadFile(chunkPath(dir, name))
@@ -202,7 +203,8 @@ func TestBackupsAfterARotationNeedOnlyTheNewKey(t *testing.T) {
 }
 
 func TestADirectoryRefusesBackupsThatWouldHideItsOwn(t *testing.T) {
-	dir, stranger := t.TempDir(), at(6)
+	dir := t.TempDir()
+	stranger := at(6)
 	write(t, dir, 5, nil, nil)
 	stranger.ClusterID = "other"
 	for name, m := range map[string]Manifest{"another cluster": stranger, "an earlier time": at(4)} {
@@ -264,7 +266,8 @@ func TestPruneKeepsTheLastAndTheDailyBackups(t *testing.T) {
 }
 
 func TestConcurrentWritersAndPruningLoseNoChunk(t *testing.T) {
-	dir, ring := t.TempDir(), storagetest.Ring{1}
+	dir := t.TempDir()
+	ring := storagetest.Ring{1}
 	var all sync.WaitGroup
 	for range 3 {
 		all.Go(func() {

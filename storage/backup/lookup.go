@@ -97,7 +97,8 @@ func (c *cursor) Next() bool {
 		before, _ := slices.BinarySearchFunc(c.rest, c.lower, func(row kv.Pair, key []byte) int { return bytes.Compare(row.Key, key) })
 		c.rest = c.rest[before:]
 	}
-	c.row, c.rest = c.rest[0], c.rest[1:]
+	c.row = c.rest[0]
+	c.rest = c.rest[1:]
 	return c.upper == nil || bytes.Compare(c.row.Key, c.upper) < 0
 }
 

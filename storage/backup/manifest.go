@@ -87,7 +87,8 @@ type Type struct {
 // Size returns the number of rows, and their size before compression.
 func (m *Manifest) Size() (rows, bytes int64) {
 	for t := range m.types {
-		rows, bytes = rows+t.Rows, bytes+t.Bytes
+		rows += t.Rows
+		bytes += t.Bytes
 	}
 	return rows, bytes
 }

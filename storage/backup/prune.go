@@ -84,7 +84,9 @@ func (r Retention) plan(dir string) (Pruned, map[string]bool, error) {
 	if err != nil && !errors.Is(err, ErrNotFound) {
 		return Pruned{}, nil, err
 	}
-	p, needed, days := Pruned{Kept: []string{}, Removed: []string{}}, make(map[string]bool), make(map[string]bool)
+	p := Pruned{Kept: []string{}, Removed: []string{}}
+	needed := make(map[string]bool)
+	days := make(map[string]bool)
 	for age := range ids {
 		m, _, err := readManifest(dir, ids[len(ids)-1-age])
 		if err != nil {

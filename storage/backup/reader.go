@@ -73,7 +73,9 @@ func (b *Backup) Rows(ctx context.Context, t *Type, f func(key, value []byte) er
 			if key[0] != t.ID || bytes.Compare(key, last) <= 0 {
 				return fmt.Errorf("%w: chunk %s is out of order", ErrCorrupt, name)
 			}
-			last, count, size = key, count+1, size+int64(len(key)+len(value))
+			last = key
+			count++
+			size += int64(len(key) + len(value))
 			return f(key, value)
 		})
 		if err != nil {

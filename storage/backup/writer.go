@@ -115,7 +115,8 @@ func (w *Writer) add(shard uint32, key, value []byte) error {
 		if err := w.flush(); err != nil {
 			return err
 		}
-		w.shard, w.last = w.shard+1, nil
+		w.shard++
+		w.last = nil
 	}
 	size := len(key) + len(value)
 	if w.shard == len(shards) || bytes.Compare(key, w.last) <= 0 || size > maxRow {
@@ -129,7 +130,8 @@ func (w *Writer) add(shard uint32, key, value []byte) error {
 		s.Types = append(s.Types, Type{ID: key[0]})
 	}
 	t := &s.Types[len(s.Types)-1]
-	t.Rows, t.Bytes = t.Rows+1, t.Bytes+int64(size)
+	t.Rows++
+	t.Bytes += int64(size)
 	w.last, w.rows = append(w.last[:0], key...), AppendRow(w.rows, key, value)
 	if w.codec.ends(len(w.rows), key, value) {
 		return w.flush()
@@ -157,7 +159,8 @@ func (w *Writer) flush() error {
 	w.folders[filepath.Dir(path)] = true // also for an existing chunk: its writer may have been interrupted
 	types := w.manifest.Shards[w.shard].Types
 	t := &types[len(types)-1]
-	t.Chunks, w.rows = append(t.Chunks, name), w.rows[:0]
+	t.Chunks = append(t.Chunks, name)
+	w.rows = w.rows[:0]
 	return nil
 }
 

@@ -43,7 +43,8 @@ func open(t *testing.T, disk vfs.FS, r ring) (*crypt.Keys, error) {
 }
 
 func write(disk vfs.FS, path, content string) {
-	f, dir := must(disk.Create(path, "")), must(disk.OpenDir(disk.PathDir(path)))
+	f := must(disk.Create(path, ""))
+	dir := must(disk.OpenDir(disk.PathDir(path)))
 	must(f.Write([]byte(content)))
 	check(f.Sync(), f.Close(), dir.Sync(), dir.Close())
 }
@@ -67,7 +68,8 @@ func leaks(disk vfs.FS, dir string) (found []string) {
 }
 
 func TestConversionAndRotationSurviveAPowerCutAtEveryStep(t *testing.T) {
-	mem, rng := vfs.NewCrashableMem(), rand.New(rand.NewPCG(1, 2))
+	mem := vfs.NewCrashableMem()
+	rng := rand.New(rand.NewPCG(1, 2))
 	check(mem.MkdirAll("/db/spool", 0o700))
 	files := map[string]string{"/secret": planted, "/db/1.log": strings.Repeat(planted, 700), "/db/marker": "", "/db/spool/a": planted}
 	for path, content := range files {
@@ -189,7 +191,8 @@ func (r *reuseLocked) ReuseForWrite(from, to string, category vfs.DiskWriteCateg
 
 // The power is cut before each sync, and half of the unsynced pages survive.
 func TestAcknowledgedEntriesSurvivePowerCuts(t *testing.T) {
-	mem, rng := vfs.NewCrashableMem(), rand.New(rand.NewPCG(1, 2))
+	mem := vfs.NewCrashableMem()
+	rng := rand.New(rand.NewPCG(1, 2))
 	keys := must(open(t, mem, ring{1}))
 	var acknowledged uint64
 	cuts := make(map[vfs.FS]uint64)
@@ -283,9 +286,13 @@ func TestSnapshotsAreEncryptedOnDisk(t *testing.T) {
 }
 
 func TestACopyOfABoltLogKeepsVoteAndEntries(t *testing.T) {
-	from, to, keys := t.TempDir(), t.TempDir(), must(open(t, vfs.NewMem(), ring{1}))
+	from := t.TempDir()
+	to := t.TempDir()
+	keys := must(open(t, vfs.NewMem(), ring{1}))
 	log := must(must(bolt.Open(bolt.Options{Dir: from})).Open(3))
-	term, voted, candidate := []byte("CurrentTerm"), []byte(raftlog.KeyVoteTerm), []byte(raftlog.KeyVoteCandidate)
+	term := []byte("CurrentTerm")
+	voted := []byte(raftlog.KeyVoteTerm)
+	candidate := []byte(raftlog.KeyVoteCandidate)
 	check(log.SetUint64(term, 7), log.SetUint64(voted, 6), log.Set(candidate, []byte("n2")),
 		log.StoreLogs([]*raft.Log{entry(1), entry(2), entry(9)}), log.DeleteRange(1, 1), log.Close())
 	check(bolt.EncryptCopy(keys, 3, from+"/group-3.db", to+"/group-3.db"))

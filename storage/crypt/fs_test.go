@@ -126,7 +126,8 @@ func FuzzHeader(f *testing.F) {
 		f.Add(flipped)
 	}
 	f.Fuzz(func(t *testing.T, header []byte) {
-		raw, page := vfs.NewMem(), make([]byte, 4096)
+		raw := vfs.NewMem()
+		page := make([]byte, 4096)
 		copy(page, header)
 		put(t, raw, "a", slices.Concat(page, content))
 		got, err := readStart(fixedKeys().FS(raw), "a", 100)

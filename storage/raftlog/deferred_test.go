@@ -119,7 +119,8 @@ func TestAReplacedEntryWaitsForItsOwnSync(t *testing.T) {
 		if err := l.StoreLogs(commands(2, 5, 6)); err != nil {
 			t.Fatal(err)
 		}
-		begin, told := time.Now(), make(map[uint64]time.Duration)
+		begin := time.Now()
+		told := make(map[uint64]time.Duration)
 		for _, index := range []uint64{4, 5, 6} {
 			d.When(index, func(error) { told[index] = time.Since(begin) })
 		}

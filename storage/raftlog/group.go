@@ -77,7 +77,8 @@ func (g *group) readBounds() error {
 	if err := errors.Join(err, it.Close()); err != nil {
 		return err
 	}
-	g.first, g.last = first, last
+	g.first = first
+	g.last = last
 	return nil
 }
 
@@ -298,7 +299,10 @@ func (g *group) Destroy() error {
 		return fmt.Errorf("remove log of group %d: %w", g.number, err)
 	}
 	g.releaseCache()
-	g.first, g.last, g.votedTerm, g.cache = 0, 0, nil, cache{}
+	g.first = 0
+	g.last = 0
+	g.votedTerm = nil
+	g.cache = cache{}
 	return nil
 }
 

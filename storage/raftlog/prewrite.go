@@ -93,7 +93,8 @@ func (p *prewriter) take(name string, category vfs.DiskWriteCategory) (f vfs.Fil
 func (p *prewriter) make() {
 	err := p.fill()
 	p.mu.Lock()
-	p.making, p.ready = false, err == nil
+	p.making = false
+	p.ready = err == nil
 	p.mu.Unlock()
 }
 

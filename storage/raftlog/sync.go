@@ -184,7 +184,10 @@ func (s *syncer) sync() error {
 		return err
 	}
 	s.mu.Lock()
-	s.synced, s.since, s.later, s.syncing = writes, s.later, time.Time{}, false
+	s.synced = writes
+	s.since = s.later
+	s.later = time.Time{}
+	s.syncing = false
 	var ready []waiter
 	rest := s.waiting[:0]
 	for _, w := range s.waiting {

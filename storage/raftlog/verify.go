@@ -40,7 +40,8 @@ func readMark(b []byte) uint64 {
 	if len(b) != batchHeader+2+size || b[batchHeader] != logDataKind || int(b[batchHeader+1]) != size {
 		return 0
 	}
-	name, number := b[batchHeader+2:][:len(markName)], b[batchHeader+2+len(markName):]
+	name := b[batchHeader+2:][:len(markName)]
+	number := b[batchHeader+2+len(markName):]
 	if string(name) != markName {
 		return 0
 	}

@@ -97,7 +97,8 @@ func TestDamageOfTheNewestLogIsNotTakenForACrash(t *testing.T) {
 			name := newestLog(t, disk, "log")
 			size := 0
 			copyDir(t, disk, "log", name, func(b []byte) { size = len(b) })
-			refused, intact := 0, 0
+			refused := 0
+			intact := 0
 			for range 100 {
 				at := rng.IntN(size)
 				damaged := copyDir(t, disk, "log", name, func(b []byte) { b[at] ^= 1 << rng.IntN(8) })

@@ -48,7 +48,8 @@ func SpoilManifests(t *testing.T, disk vfs.FS, dir string, every int, try func(v
 	if refused, lost := with(whole); refused != nil || lost != nil {
 		t.Fatalf("with the intact manifest: refused %v, lost %v", refused, lost)
 	}
-	count, tried := 0, 0
+	count := 0
+	tried := 0
 	for at := len(whole) - 1; at >= 0; at -= every {
 		flipped := bytes.Clone(whole)
 		flipped[at] ^= 0x40

@@ -112,7 +112,8 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 	})
 	t.Run("groups do not see each other", func(t *testing.T) {
 		p, _ := open(t)
-		a, b := group(t, p, 1), group(t, p, 2)
+		a := group(t, p, 1)
+		b := group(t, p, 2)
 		fill(t, a, 1, 3, 1)
 		must(t, a.Set([]byte("k"), []byte("a")))
 		bounds(t, b, 0, 0)
@@ -191,7 +192,8 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 				t.Fatal(err)
 			}
 			model := map[uint64]uint64{}
-			first, last := uint64(0), uint64(0)
+			first := uint64(0)
+			last := uint64(0)
 			for range rapid.IntRange(1, 12).Draw(t, "steps") {
 				switch {
 				case last == 0 || rapid.Bool().Draw(t, "store"):
@@ -224,7 +226,8 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 						delete(model, i)
 					}
 				}
-				first, last = 0, 0
+				first = 0
+				last = 0
 				for i := range model {
 					if first == 0 || i < first {
 						first = i

@@ -11,7 +11,9 @@ import (
 
 func TestDecodingReturnsWhatWasEncoded(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		u, v, w := rapid.Uint64().Draw(t, "u"), rapid.Int64().Draw(t, "v"), rapid.Uint32().Draw(t, "w")
+		u := rapid.Uint64().Draw(t, "u")
+		v := rapid.Int64().Draw(t, "v")
+		w := rapid.Uint32().Draw(t, "w")
 		text := rapid.String().Draw(t, "text")
 		b := binary.AppendUvarint(nil, u)
 		b = binary.AppendVarint(b, v)

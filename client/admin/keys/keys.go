@@ -59,7 +59,8 @@ func (k *Keys) List(ctx context.Context) ([]*Key, error) {
 		if err != nil {
 			return nil, err
 		}
-		list, q.PageToken = append(list, page.Keys...), page.NextPageToken
+		list = append(list, page.Keys...)
+		q.PageToken = page.NextPageToken
 		if q.PageToken == "" {
 			return list, nil
 		}

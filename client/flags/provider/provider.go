@@ -113,7 +113,10 @@ func (p *Provider) Track(ctx context.Context, event string, who openfeature.Eval
 }
 
 func resolution[T any](d flags.Details[T]) (r openfeature.GenericResolutionDetail[T]) {
-	r.Value, r.Variant, r.Reason, r.FlagMetadata = d.Value, d.Variant, openfeature.Reason(d.Reason), d.Metadata
+	r.Value = d.Value
+	r.Variant = d.Variant
+	r.Reason = openfeature.Reason(d.Reason)
+	r.FlagMetadata = d.Metadata
 	switch d.ErrorCode {
 	case "":
 	case flags.CodeNotReady:

@@ -14,7 +14,8 @@ import (
 )
 
 func TestOpenFeatureGetsValuesErrorsAndEvents(t *testing.T) {
-	d, ctx := flagstest.New(t), t.Context()
+	d := flagstest.New(t)
+	ctx := t.Context()
 	for key, value := range map[string]any{"b": true, "s": "x", "i": 7, "f": 0.5, "o": map[string]int{"a": 1}} {
 		d.SetFor(key, "ann", value)
 	}
@@ -22,7 +23,8 @@ func TestOpenFeatureGetsValuesErrorsAndEvents(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer openfeature.Shutdown()
-	c, ann := openfeature.NewDefaultClient(), openfeature.NewEvaluationContext("ann", nil)
+	c := openfeature.NewDefaultClient()
+	ann := openfeature.NewEvaluationContext("ann", nil)
 	got := fmt.Sprintln(c.Boolean(ctx, "b", false, ann), c.String(ctx, "s", "", ann), c.Int(ctx, "i", 0, ann), c.Float(ctx, "f", 0, ann), c.Object(ctx, "o", nil, ann))
 	if want := "true x 7 0.5 map[a:1]\n"; got != want {
 		t.Errorf("got %q, want %q", got, want)
@@ -60,7 +62,9 @@ func TestASlowReaderMissesNoChangeAndDelaysNone(t *testing.T) {
 
 func TestEventsFollowTheStatus(t *testing.T) {
 	away := errors.New("away")
-	none, stale, current := flags.Status{Err: away}, flags.Status{Ready: true, Err: away}, flags.Status{Ready: true}
+	none := flags.Status{Err: away}
+	stale := flags.Status{Ready: true, Err: away}
+	current := flags.Status{Ready: true}
 	for statuses, want := range map[[2]flags.Status]string{
 		{none, none}: "", {stale, stale}: "", {current, current}: "",
 		{none, current}: "PROVIDER_READY", {stale, current}: "PROVIDER_READY", {current, stale}: "PROVIDER_STALE",

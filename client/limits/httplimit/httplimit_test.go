@@ -45,7 +45,10 @@ func TestSetHeaders(t *testing.T) {
 				now,
 				change(func(s *limits.State) { s.PolicyName, s.Shadow = "watched", true }),
 				change(func(s *limits.State) {
-					s.PolicyName, s.Limit, s.Remaining, s.Window = "daily", 5000, 4900, 24*time.Hour
+					s.PolicyName = "daily"
+					s.Limit = 5000
+					s.Remaining = 4900
+					s.Window = 24 * time.Hour
 				}),
 			}},
 			resetIn: 30 * time.Second,

@@ -20,7 +20,8 @@ func ExampleStore_Renew() {
 	defer c.Close()
 	store := gorillastore.New(c.Sessions().Saved(), []byte("a random key of at least 32 bytes"))
 	store.Namespace = "blog"
-	store.Users, store.UserKey = c.Sessions(), "user_id"
+	store.Users = c.Sessions()
+	store.UserKey = "user_id"
 
 	login := func(w http.ResponseWriter, r *http.Request) {
 		session, err := store.Get(r, "session")

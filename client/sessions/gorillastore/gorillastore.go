@@ -109,7 +109,8 @@ func (s *Store) Get(r *http.Request, name string) (*sessions.Session, error) {
 func (s *Store) New(r *http.Request, name string) (*sessions.Session, error) {
 	session := sessions.NewSession(s, name)
 	options := s.Options
-	session.Options, session.IsNew = &options, true
+	session.Options = &options
+	session.IsNew = true
 	id, err := s.cookieID(r, name)
 	if id == "" {
 		return session, err
@@ -121,7 +122,8 @@ func (s *Store) New(r *http.Request, name string) (*sessions.Session, error) {
 	if err := s.Serializer.Deserialize(data, &session.Values); err != nil {
 		return session, fmt.Errorf("gorillastore: decode the values of session %q: %w", name, err)
 	}
-	session.ID, session.IsNew = id, false
+	session.ID = id
+	session.IsNew = false
 	return session, nil
 }
 

@@ -205,7 +205,8 @@ func TestLogoutEndsASessionThatCouldNotBeLoaded(t *testing.T) {
 func TestRenewKeepsTheValuesUnderANewID(t *testing.T) {
 	s := gorillastore.New(newMemory(), key)
 	visitor := login(t, s, "visitor")
-	r, w := request(visitor), httptest.NewRecorder()
+	r := request(visitor)
+	w := httptest.NewRecorder()
 	session := open(t, s, r)
 	before := session.ID
 	session.Values["page"] = "cart"
@@ -301,7 +302,8 @@ func TestSessionEndedAndSavedInOneRequestGetsANewID(t *testing.T) {
 	before := session.ID
 	session.Options.MaxAge = -1
 	save(t, r, session)
-	session.Options.MaxAge, session.Values["user"] = 60, "alice"
+	session.Options.MaxAge = 60
+	session.Values["user"] = "alice"
 	answer = save(t, r, session)
 	if again := open(t, s, request(answer)); again.Values["user"] != "alice" || again.ID == before {
 		t.Errorf("saved again: %v under the id %q, which was %q", again.Values, again.ID, before)
@@ -317,7 +319,9 @@ func TestResponsesWithACookieAreNotCached(t *testing.T) {
 
 func TestNamespacesSeparateApplicationsWithTheSameKey(t *testing.T) {
 	m := newMemory()
-	shop, blog, plain := gorillastore.New(m, key), gorillastore.New(m, key), gorillastore.New(m, key)
+	shop := gorillastore.New(m, key)
+	blog := gorillastore.New(m, key)
+	plain := gorillastore.New(m, key)
 	shop.Namespace, blog.Namespace = "shop", "blog"
 	for name, app := range map[string]*gorillastore.Store{"shop": shop, "blog": blog, "none": plain} {
 		answer := login(t, app, name)

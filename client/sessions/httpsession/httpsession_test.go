@@ -145,7 +145,8 @@ func equal(a, b sessions.ValidateOption) bool {
 
 func TestCookiesHaveAMaxAgeOnlyWithRememberMe(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		access, refresh := time.Now().Add(time.Hour), time.Now().Add(time.Hour*24)
+		access := time.Now().Add(time.Hour)
+		refresh := time.Now().Add(time.Hour * 24)
 		for name, tc := range map[string]struct {
 			tokens sessions.Tokens
 			want   []string
@@ -165,7 +166,10 @@ func TestCookiesHaveAMaxAgeOnlyWithRememberMe(t *testing.T) {
 		} {
 			w := httptest.NewRecorder()
 			guard := httpsession.New(known)
-			guard.Path, guard.SameSite, guard.Secure, guard.HttpOnly = "", 0, false, false
+			guard.Path = ""
+			guard.SameSite = 0
+			guard.Secure = false
+			guard.HttpOnly = false
 			guard.SetCookie(w, tc.tokens)
 			if got := w.Header()["Set-Cookie"]; !slices.Equal(got, tc.want) {
 				t.Errorf("%s: got %q, want %q", name, got, tc.want)
@@ -184,7 +188,11 @@ func TestCookieAttributes(t *testing.T) {
 	if got, want := w.Header().Get("Set-Cookie"), "session=good; Path=/; HttpOnly; Secure; SameSite=Lax"; got != want {
 		t.Errorf("default: got %q, want %q", got, want)
 	}
-	guard.Domain, guard.Path, guard.SameSite, guard.Secure, guard.HttpOnly = "example.com", "/app", http.SameSiteStrictMode, false, false
+	guard.Domain = "example.com"
+	guard.Path = "/app"
+	guard.SameSite = http.SameSiteStrictMode
+	guard.Secure = false
+	guard.HttpOnly = false
 	w = httptest.NewRecorder()
 	guard.SetCookie(w, sessions.Tokens{Token: "good"})
 	if got, want := w.Header().Get("Set-Cookie"), "session=good; Path=/app; Domain=example.com; SameSite=Strict"; got != want {
@@ -223,7 +231,8 @@ func TestLogoutEndsAllSessionsOfTheRequest(t *testing.T) {
 		"the cluster cannot be reached":  {"session=?", 3, false},
 	} {
 		sessions := answers{"ended": known["ended"], "one": known["good"], "two": known["good"]}
-		r, w := httptest.NewRequest(http.MethodPost, "/logout", nil), httptest.NewRecorder()
+		r := httptest.NewRequest(http.MethodPost, "/logout", nil)
+		w := httptest.NewRecorder()
 		r.Header.Set("Cookie", tc.cookies)
 		err := httpsession.New(sessions).Logout(w, r)
 		if len(sessions) != tc.left || (err == nil) != tc.cleared || (len(w.Result().Cookies()) == 2) != tc.cleared {
@@ -238,7 +247,8 @@ func TestSessionsOfOtherServicesAreRefused(t *testing.T) {
 	})
 	guard.Service = "shop"
 	for token, want := range map[string]int{"shop": http.StatusOK, "blog": http.StatusUnauthorized} {
-		r, w := httptest.NewRequest(http.MethodGet, "/", nil), httptest.NewRecorder()
+		r := httptest.NewRequest(http.MethodGet, "/", nil)
+		w := httptest.NewRecorder()
 		r.Header.Set("Authorization", "Bearer "+token)
 		if guard.Wrap(whoami).ServeHTTP(w, r); w.Code != want {
 			t.Errorf("session of service %s: got status %d, want %d", token, w.Code, want)

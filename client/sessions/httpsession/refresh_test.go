@@ -49,7 +49,8 @@ func refused(reason sessions.Reason) sessions.Validation {
 
 // serve returns the response to a request with these cookies.
 func serve(guard *httpsession.Guard, cookies string, change ...func(*http.Request)) *httptest.ResponseRecorder {
-	r, w := httptest.NewRequest(http.MethodGet, "/", nil), httptest.NewRecorder()
+	r := httptest.NewRequest(http.MethodGet, "/", nil)
+	w := httptest.NewRecorder()
 	r.Header.Set("Cookie", cookies)
 	for _, f := range change {
 		f(r)
@@ -185,7 +186,8 @@ func TestConcurrentRequestsShareOneRefresh(t *testing.T) {
 
 func TestLogoutWorksWithTheRefreshTokenAlone(t *testing.T) {
 	left := answers{"refresh": known["good"]}
-	r, w := httptest.NewRequest(http.MethodPost, "/logout", nil), httptest.NewRecorder()
+	r := httptest.NewRequest(http.MethodPost, "/logout", nil)
+	w := httptest.NewRecorder()
 	r.Header.Set("Cookie", "session_refresh=refresh")
 	if err := httpsession.New(left).Logout(w, r); err != nil || len(left) != 0 {
 		t.Errorf("remaining sessions %v, %v", left, err)

@@ -47,7 +47,8 @@ func (strict) Validate(_ context.Context, token string, options ...sessions.Vali
 // A newer node may refuse a device that this version of CheckDevice accepts.
 func TestValidationIsRetriedWithoutARefusedDevice(t *testing.T) {
 	guard := fromHeaders(strict{})
-	r, w := httptest.NewRequest(http.MethodGet, "/", nil), httptest.NewRecorder()
+	r := httptest.NewRequest(http.MethodGet, "/", nil)
+	w := httptest.NewRecorder()
 	r.Header.Set("Authorization", "Bearer good")
 	if guard.Wrap(whoami).ServeHTTP(w, r); w.Code != http.StatusOK {
 		t.Errorf("got status %d, want 200", w.Code)

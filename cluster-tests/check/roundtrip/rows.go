@@ -105,12 +105,15 @@ func normalized(row Row, value []byte) ([]byte, error) {
 		return withoutSigningKeys(row, value)
 	case row.Type == queues.TypeID && table == queueRows:
 		return edited(value, func(q *queuestate.Queue) {
-			q.Paused, q.Restored = false, false
-			q.PausedUntil, q.PauseMs = 0, 0
+			q.Paused = false
+			q.Restored = false
+			q.PausedUntil = 0
+			q.PauseMs = 0
 		})
 	case row.Type == queues.TypeID && table == scheduleRows:
 		return edited(value, func(s *queuestate.Schedule) {
-			s.Paused, s.Restored = false, false
+			s.Paused = false
+			s.Restored = false
 			s.Next = 0
 		})
 	}

@@ -3,7 +3,10 @@ package roundtrip
 import "testing"
 
 func TestOnlyRowsThatChangedMeanwhileMayDiffer(t *testing.T) {
-	stable, changing, deleted, added := Row{Key: "a"}, Row{Key: "b"}, Row{Key: "c"}, Row{Key: "d"}
+	stable := Row{Key: "a"}
+	changing := Row{Key: "b"}
+	deleted := Row{Key: "c"}
+	added := Row{Key: "d"}
 	before := Rows{stable: 1, changing: 1, deleted: 1}
 	after := Rows{stable: 1, changing: 3, added: 1}
 

@@ -55,7 +55,8 @@ func dialBeanstalk(t *testing.T, addr string) *beanstalk.Conn {
 }
 
 func TestBeanstalk(t *testing.T) {
-	program, dir := build(t), t.TempDir()
+	program := build(t)
+	dir := t.TempDir()
 	addr, stop := startDev(t, program, dir)
 	t.Run("same replies as beanstalkd", func(t *testing.T) { compareWithBeanstalkd(t, addr) }) // first: it compares counters
 	t.Run("go-beanstalk", func(t *testing.T) { useGoBeanstalk(t, addr) })
@@ -80,7 +81,8 @@ func TestBeanstalk(t *testing.T) {
 }
 
 func useGoBeanstalk(t *testing.T, addr string) {
-	producer, worker := dialBeanstalk(t, addr), dialBeanstalk(t, addr)
+	producer := dialBeanstalk(t, addr)
+	worker := dialBeanstalk(t, addr)
 	tube, watched := beanstalk.NewTube(producer, "go"), beanstalk.NewTubeSet(worker, "go", "idle")
 	if _, _, err := watched.Reserve(0); !errors.Is(err, beanstalk.ErrTimeout) {
 		t.Errorf("empty tubes: got %v, want a timeout", err)

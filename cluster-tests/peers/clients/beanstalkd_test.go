@@ -88,7 +88,9 @@ func (s *side) send(i int, text string) string {
 	must(s.t, s.conns[i].SetDeadline(time.Now().Add(time.Minute)))
 	_, err := fmt.Fprintf(s.conns[i], "%s\r\nuse end\r\nuse %s\r\n", text, s.tube)
 	must(s.t, err)
-	in, replies, end := bufio.NewReader(s.conns[i]), "", "USING end\r\nUSING "+s.tube+"\r\n"
+	in := bufio.NewReader(s.conns[i])
+	replies := ""
+	end := "USING end\r\nUSING " + s.tube + "\r\n"
 	for !strings.HasSuffix(replies, end) {
 		line, err := in.ReadString('\n')
 		if err != nil {
@@ -173,7 +175,8 @@ func (c *commander) malformed(job string) string {
 }
 
 func compareWithBeanstalkd(t *testing.T, addr string) {
-	reference, seen := startBeanstalkd(t), make(map[string]int)
+	reference := startBeanstalkd(t)
+	seen := make(map[string]int)
 	for seed := range *sequences {
 		tube := fmt.Sprint("tube", seed)
 		compareSequence(t, uint64(seed), &side{t: t, addr: addr, tube: tube}, &side{t: t, addr: reference, tube: tube}, seen)
@@ -205,7 +208,8 @@ func compareSequence(t *testing.T, seed uint64, holdfast, reference *side, seen 
 			history = append(history, fmt.Sprintf("%d reconnects", conn))
 		}
 		text := c.next(step, conn)
-		got, want := holdfast.send(conn, text), reference.send(conn, text)
+		got := holdfast.send(conn, text)
+		want := reference.send(conn, text)
 		history = append(history, fmt.Sprintf("%d %.60q: %.40q", conn, text, want))
 		if got != want {
 			t.Fatalf("sequence %d:\n%s\ngot  %.2000q\nwant %.2000q", seed, strings.Join(history, "\n"), got, want)

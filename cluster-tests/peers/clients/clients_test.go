@@ -29,8 +29,10 @@ func without(clients []client, name string) []client {
 }
 
 func TestRealClients(t *testing.T) {
-	packages, nodes := installNode(t), startCluster(t)
-	victim, survivor := nodes[0], nodes[1]
+	packages := installNode(t)
+	nodes := startCluster(t)
+	victim := nodes[0]
+	survivor := nodes[1]
 	document, err := os.ReadFile("testdata/flags.json")
 	if err != nil {
 		t.Fatal(err)
@@ -88,7 +90,8 @@ func TestRealClients(t *testing.T) {
 
 // keepAsking evaluates a flag that providers do not cache, until stop is called and once more.
 func keepAsking(t *testing.T, clients []client) (stop func()) {
-	stopping, result := make(chan struct{}), make(chan error)
+	stopping := make(chan struct{})
+	result := make(chan error)
 	ask := func() error { return expect(clients, "beta", "ann", false, answer{Value: "true"}) }
 	go func() {
 		for {

@@ -26,7 +26,8 @@ func oneOf[T any](rng *rand.Rand, choices ...T) T { return choices[rng.IntN(len(
 // session's pause apart.
 func randomEvents(rng *rand.Rand) (lines []string) {
 	for range 900 {
-		device, user := fmt.Sprint("d", rng.IntN(150)), ""
+		device := fmt.Sprint("d", rng.IntN(150))
+		user := ""
 		agent := oneOf(rng, "", "", "Mozilla/5.0 (X11; Linux x86_64; rv:130.0) Gecko/20100101 Firefox/130.0", "Googlebot/2.1")
 		at := firstEvent.Add(time.Duration(rng.IntN(4*24*60)) * time.Minute)
 		for range 1 + rng.IntN(12) {
@@ -57,7 +58,8 @@ func randomFilters(rng *rand.Rand) (filters []*activity.Filter, sql string) {
 			[4]string{"path", "prefix", "/a", "starts_with(path, '/a')"}, [4]string{"browser", "ne", "Firefox", "browser != 'Firefox'"},
 			[4]string{"properties.n", "gt", "2", "(properties->>'n')::INT > 2"}, [4]string{"properties.n", "lt", "8", "(properties->>'n')::INT < 8"},
 			[4]string{"properties.plan", "ne", "free", "(properties->>'plan') IS DISTINCT FROM 'free'"}, [4]string{"user_id", "eq", "", "user_id IS NULL"})
-		filters, sql = append(filters, activity.Where(f[0], f[1], f[2])), sql+" AND "+f[3]
+		filters = append(filters, activity.Where(f[0], f[1], f[2]))
+		sql = sql + " AND " + f[3]
 	}
 	return filters, sql
 }
@@ -136,7 +138,8 @@ func duckDB(t *testing.T, dir, sql string) string {
 // The answers are given while copies are open and deletions are pending, and again after a split and after a restore.
 func TestRandomQuestionsAgreeWithDuckDBOnTheExport(t *testing.T) {
 	inBothStores(t, func(t *testing.T, flags []string) {
-		rng, dir := rand.New(rand.NewPCG(uint64(len(flags)), 1)), t.TempDir()
+		rng := rand.New(rand.NewPCG(uint64(len(flags)), 1))
+		dir := t.TempDir()
 		n := startAlone(t, append(flags, "--shards", "3")...)
 		api, _ := activityOf(t, n)
 		lines := randomEvents(rng)
@@ -148,7 +151,8 @@ func TestRandomQuestionsAgreeWithDuckDBOnTheExport(t *testing.T) {
 		must(t, api.Anonymize(t.Context(), "u2"))
 		_, err = api.Import(t.Context(), activity.FormatSegment, lines[len(lines)/3:], 0)
 		must(t, err)
-		questions, script := make([]question, 150), ""
+		questions := make([]question, 150)
+		script := ""
 		for i := range questions {
 			questions[i] = randomQuestion(rng)
 			script += questions[i].sql + "; SELECT 'end';\n"

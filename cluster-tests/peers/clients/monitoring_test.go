@@ -45,7 +45,8 @@ func TestMonitoring(t *testing.T) {
 	program := build(t)
 	n, c := startLoadedNode(t, program)
 	t.Run("each protocol counts a request once", func(t *testing.T) { checkCounts(t, n, c) })
-	queries, documented := slices.Concat(alertQueries(t), dashboardQueries(t)), documentedMetrics(t)
+	queries := slices.Concat(alertQueries(t), dashboardQueries(t))
+	documented := documentedMetrics(t)
 	const clockOffset = "holdfast_clock_offset_seconds" // needs a second node, which could take shards away
 	var s scrape
 	eventually(t, "find the metrics of docs/operations/monitoring.md", func() (err error) {
@@ -100,7 +101,8 @@ func TestMonitoring(t *testing.T) {
 
 // startLoadedNode starts a node with every feature that has metrics, and uses each data type.
 func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
-	dir, ctx := t.TempDir(), t.Context()
+	dir := t.TempDir()
+	ctx := t.Context()
 	run(t, dir, program, "cert", "init")
 	run(t, dir, program, "cert", "node", "n1")
 	run(t, dir, program, "encryption", "create", "keys.json")
@@ -306,7 +308,8 @@ func alerts(t *testing.T) (all []rule) {
 }
 
 func TestMonitoringAlertsHaveAdviceAndTests(t *testing.T) {
-	advice, tests := readFile(t, repository+"docs/operations/operations.md"), readFile(t, repository+"deploy/prometheus/rules_test.yml")
+	advice := readFile(t, repository+"docs/operations/operations.md")
+	tests := readFile(t, repository+"deploy/prometheus/rules_test.yml")
 	for _, r := range alerts(t) {
 		if got, want := r.Annotations["runbook_url"], "/docs/operations/operations.md#"+strings.ToLower(r.Alert); !strings.HasSuffix(got, want) {
 			t.Errorf("%s links to %q, want %s", r.Alert, got, want)

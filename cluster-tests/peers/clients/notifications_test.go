@@ -29,7 +29,8 @@ func startPushService(t *testing.T) *node {
 
 func TestAPushServiceDecryptsWebPush(t *testing.T) {
 	type object = map[string]any
-	service, holdfast := startPushService(t), startCluster(t)[0]
+	service := startPushService(t)
+	holdfast := startCluster(t)[0]
 	var provider struct {
 		PublicKey string `json:"public_key"`
 	}

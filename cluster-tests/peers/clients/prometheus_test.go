@@ -107,7 +107,8 @@ remote_write: [{url: %q, queue_config: {batch_send_deadline: 200ms, max_backoff:
 	nodes := leaderFirst(t, startCluster(t))
 	balancer, hasKilled := startLoser(t, nodes)
 	addrs := freeAddrs(t, 2)
-	exporter, prometheus := addrs[0], addrs[1]
+	exporter := addrs[0]
+	prometheus := addrs[1]
 	startExporter := func() (stop func()) {
 		return startProgram(t, "prometheus-node-exporter", "--web.listen-address", exporter, "--no-collector.systemd")
 	}
@@ -151,7 +152,8 @@ remote_write: [{url: %q, queue_config: {batch_send_deadline: 200ms, max_backoff:
 }
 
 func TestAlertmanagerKeepsAnAlertThroughAKilledLeader(t *testing.T) {
-	nodes, manager := leaderFirst(t, startCluster(t)), &node{HTTP: freeAddrs(t, 1)[0]}
+	nodes := leaderFirst(t, startCluster(t))
+	manager := &node{HTTP: freeAddrs(t, 1)[0]}
 	startProgram(t, "prometheus-alertmanager", "--web.listen-address", manager.HTTP, "--cluster.listen-address=", "--storage.path", t.TempDir(),
 		"--config.file", writeFile(t, "route: {receiver: none}\nreceivers: [{name: none}]"))
 	rules := `groups: [{name: g, interval: 1s, rules: [{alert: Hot, expr: "heat > 5", for: 2s, annotations: {summary: "{{ $value }} degrees"}}]}]`

@@ -51,7 +51,8 @@ func goClient(t *testing.T, mode string, at *node, provider openfeature.FeatureP
 	t.Cleanup(openfeature.Shutdown)
 	c := openfeature.NewClient(domain)
 	return client{"Go " + mode, func(flag, user string, fallback any) answer {
-		ctx, who := t.Context(), openfeature.NewEvaluationContext(user, nil)
+		ctx := t.Context()
+		who := openfeature.NewEvaluationContext(user, nil)
 		switch fallback := fallback.(type) {
 		case bool:
 			return answerOf(c.BooleanValueDetails(ctx, flag, fallback, who))
@@ -106,7 +107,8 @@ func nodeClients(t *testing.T, dir string, at *node) (clients []client) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
-	questions, answers := json.NewEncoder(in), json.NewDecoder(out)
+	questions := json.NewEncoder(in)
+	answers := json.NewDecoder(out)
 	for _, mode := range []string{"ofrep", "rpc", "in-process"} {
 		clients = append(clients, client{"Node " + mode, func(flag, user string, fallback any) (a answer) {
 			err := questions.Encode(map[string]any{"mode": mode, "flag": flag, "user": user, "fallback": fallback})

@@ -90,7 +90,8 @@ func sendWithGo(t *testing.T, url, writeKey string, people int) {
 	must(t, err)
 	t.Cleanup(func() { _ = c.Close() }) // not earlier, because that ends its retries
 	for i := range people {
-		device, user := fmt.Sprint("device-", i), fmt.Sprint("user-", i)
+		device := fmt.Sprint("device-", i)
+		user := fmt.Sprint("user-", i)
 		must(t, errors.Join(
 			c.Enqueue(analytics.Page{AnonymousId: device}),
 			c.Enqueue(analytics.Identify{AnonymousId: device, UserId: user, Traits: analytics.Traits{"plan": "pro"}}),

@@ -6,7 +6,8 @@ import (
 )
 
 func TestTheStoreForExpressSessionAsATenant(t *testing.T) {
-	dir, n := install(t, "../../../examples/sessions"), startNode(t, build(t), "n1", "--bootstrap", "--shards", "1")
+	dir := install(t, "../../../examples/sessions")
+	n := startNode(t, build(t), "n1", "--bootstrap", "--shards", "1")
 	var key struct{ Secret string }
 	eventually(t, "create a key", func() error {
 		return n.call(http.MethodPost, "/api/v1/keys", map[string]any{"name": "web", "grants": []string{"write:sessions:express*"}}, &key)

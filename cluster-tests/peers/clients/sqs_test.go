@@ -80,7 +80,8 @@ func (s *seen) count(line string) int {
 func (s *seen) watch(t *testing.T, dir string, args ...string) io.Writer {
 	cmd := exec.CommandContext(t.Context(), args[0], args[1:]...)
 	cmd.Dir, cmd.Stderr = dir, t.Output()
-	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(os.Interrupt) }, 2*time.Second
+	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
+	cmd.WaitDelay = 2 * time.Second
 	in, inErr := cmd.StdinPipe()
 	out, outErr := cmd.StdoutPipe()
 	must(t, errors.Join(inErr, outErr, cmd.Start()))
@@ -136,7 +137,8 @@ func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
 	dir := install(t, "../../../examples/queues/node")
 	must(t, os.CopyFS(dir, os.DirFS("testdata/sqs")))
 	nodes := startCluster(t, "--sqs", anyPort)
-	client, s := useSQS(t, nodes), &seen{lines: map[string]int{}}
+	client := useSQS(t, nodes)
+	s := &seen{lines: map[string]int{}}
 	s.watch(t, dir, "celery", "--quiet", "-A", "app", "worker", "--concurrency", "2", "--prefetch-multiplier", "10", "--without-gossip", "--without-mingle")
 	producers := map[string]io.Writer{
 		"go": s.workInGo(t, client), "node": s.watch(t, dir, "node", "consumer.mjs"),
@@ -191,7 +193,8 @@ func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
 
 func TestTheExamplesForQueuesAndTheErrorsOfSQS(t *testing.T) {
 	useToolsBesideCelery(t)
-	scripts, python := install(t, "../../../examples/queues/node"), "../../../examples/queues/python"
+	scripts := install(t, "../../../examples/queues/node")
+	python := "../../../examples/queues/python"
 	client := useSQS(t, []*node{startNode(t, build(t), "n1", "--bootstrap", "--shards", "1", "--sqs", anyPort)})
 	s := &seen{lines: map[string]int{}}
 	run(t, scripts, "node", "send.mjs", "ann")

@@ -58,7 +58,8 @@ func (p processing) process(data []byte) *files.File { return p.await(p.upload(d
 func TestWhatClamdHasNotReadIsNeverClean(t *testing.T) {
 	const marker = "a marker that stands for a virus"
 	dir := t.TempDir()
-	socket, config := filepath.Join(dir, "socket"), filepath.Join(dir, "clamd.conf")
+	socket := filepath.Join(dir, "socket")
+	config := filepath.Join(dir, "clamd.conf")
 	must(t, os.WriteFile(filepath.Join(dir, "test.ndb"), fmt.Appendf(nil, "Test.Marker:0:*:%x\n", marker), 0o600))
 	must(t, os.WriteFile(config, fmt.Appendf(nil,
 		"Foreground yes\nLocalSocket %s\nDatabaseDirectory %s\nMaxFileSize 5M\nStreamMaxLength 20M\nAlertExceedsMax yes\n", socket, dir), 0o600))
@@ -145,7 +146,8 @@ trailer <</Root 1 0 R>>
 func TestVideosAreConvertedAndDocumentsAreFoundByTheirWords(t *testing.T) {
 	testenv.NeedProgram(t, "ffmpeg")
 	testenv.NeedProgram(t, "pdftotext")
-	p, dir := startWorker(t, &files.Space{Steps: []string{"video", "text"}}), t.TempDir()
+	p := startWorker(t, &files.Space{Steps: []string{"video", "text"}})
+	dir := t.TempDir()
 	run(t, dir, "ffmpeg", "-f", "lavfi", "-i", "testsrc=duration=1:size=161x121:rate=10", "-c:v", "libvpx", "odd.webm")
 	video, err := os.ReadFile(filepath.Join(dir, "odd.webm"))
 	must(t, err)
@@ -160,7 +162,8 @@ func TestVideosAreConvertedAndDocumentsAreFoundByTheirWords(t *testing.T) {
 		t.Errorf("got {%v} for a broken video, want a failed step with a reason", f)
 	}
 	for word, document := range map[string]string{"walruses": pdf, "GRÜßE": "Viele Grüße aus Köln", "müller": "Herr M\xfcller", "hi": "\xff\xfeh\x00i\x00"} {
-		want, got := []string{p.process([]byte(document)).FileId}, []string(nil)
+		want := []string{p.process([]byte(document)).FileId}
+		got := []string(nil)
 		for f, err := range p.api.List(t.Context(), &files.Query{Space: "s", Word: word}) {
 			must(t, err)
 			got = append(got, f.FileId)

@@ -96,7 +96,8 @@ func typeInChromium(t *testing.T, dir, settings string) string {
 }
 
 func TestSuggestionsOnThreeNodes(t *testing.T) {
-	example, nodes := install(t, "../../../examples/suggest"), leaderFirst(t, startCluster(t))
+	example := install(t, "../../../examples/suggest")
+	nodes := leaderFirst(t, startCluster(t))
 	run(t, example, "npm", "run", "build")
 	must(t, os.WriteFile(filepath.Join(example, "typist.html"), []byte(typist), 0o600))
 	call := func(method, path string, body, answer any) {

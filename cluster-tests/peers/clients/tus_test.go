@@ -130,7 +130,8 @@ func startKiller(t *testing.T, nodes []*node, after int) (_ *killer, url string)
 }
 
 func (k *killer) rewrite(r *httputil.ProxyRequest) {
-	r.Out.URL.Scheme, r.Out.URL.Host = "http", k.nodes[0].HTTP
+	r.Out.URL.Scheme = "http"
+	r.Out.URL.Host = k.nodes[0].HTTP
 	if k.passed.Load() >= k.after {
 		r.Out.URL.Host = k.nodes[1+rand.IntN(2)].HTTP
 	}
@@ -180,7 +181,8 @@ func TestClientsResumeThroughAKilledNode(t *testing.T) {
 	const size = 40 << 20
 	data := randomBytes(size)
 	digest := fmt.Sprintf("%x", sha256.Sum256(data))
-	script, example := install(t, "testdata/tus"), install(t, "../../../examples/files")
+	script := install(t, "testdata/tus")
+	example := install(t, "../../../examples/files")
 	run(t, example, "npm", "run", "build")
 	path := filepath.Join(example, "data.bin")
 	must(t, os.WriteFile(path, data, 0o600))
@@ -236,7 +238,9 @@ func startAlone(t *testing.T, flags ...string) *node {
 
 func TestAFileThatWasDeletedAfterABackupIsWholeAfterTheRestore(t *testing.T) {
 	inBothStores(t, func(t *testing.T, flags []string) {
-		old, data, dir := startAlone(t, flags...), randomBytes(9<<20), t.TempDir()
+		old := startAlone(t, flags...)
+		data := randomBytes(9 << 20)
+		dir := t.TempDir()
 		api := filesOf(t, &files.Space{Space: "s"}, old)
 		f, err := api.Upload(t.Context(), "s", bytes.NewReader(data), int64(len(data)), files.UploadOptions{})
 		must(t, err)
@@ -268,8 +272,10 @@ func TestALargeFileGoesThroughANodeWithLittleMemory(t *testing.T) {
 	must(t, err)
 	t.Setenv("GOGC", "") // make sets it for the compiler, and the node would inherit it
 	n := startAlone(t, startBucket(t)...)
-	api, content := filesOf(t, &files.Space{Space: "s"}, n), generated{randomBytes(1<<20 + 7)}
-	sent, received := sha256.New(), sha256.New()
+	api := filesOf(t, &files.Space{Space: "s"}, n)
+	content := generated{randomBytes(1<<20 + 7)}
+	sent := sha256.New()
+	received := sha256.New()
 	_, err = io.Copy(sent, io.NewSectionReader(content, 0, size))
 	must(t, err)
 	f, err := api.Upload(t.Context(), "s", content, size, files.UploadOptions{SHA256: fmt.Sprintf("%x", sent.Sum(nil))})

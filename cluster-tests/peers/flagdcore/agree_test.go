@@ -80,12 +80,16 @@ func ask(t *testing.T, set *eval.Set, flagd *evaluator.JSON, key, contextJSON st
 
 func TestRandomFlagsAgreeWithFlagd(t *testing.T) {
 	const count = 100_000
-	g, flags := generator{rand.New(rand.NewPCG(1, 2))}, &plainStore{}
+	g := generator{rand.New(rand.NewPCG(1, 2))}
+	flags := &plainStore{}
 	flagd := evaluator.NewJSON(logger.NewLogger(nil, false), flags)
 	base := loadHoldfast(t, `{"flags":{},"$evaluators":{"staff":`+staff+`}}`)
-	reasons, failures := map[string]int{}, 0
+	reasons := map[string]int{}
+	failures := 0
 	for i := range count {
-		key, targeting, attributes := fmt.Sprint("flag-", i), "{}", g.context()
+		key := fmt.Sprint("flag-", i)
+		targeting := "{}"
+		attributes := g.context()
 		if i%100 != 0 {
 			targeting = g.expand("@T", 2+g.IntN(3))
 		}
@@ -132,7 +136,8 @@ func (g generator) extendedDocument() string {
 
 func TestFlagdGivesOurAnswersFromOurDocument(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // flagd reads the clock itself
-		g, flags := generator{rand.New(rand.NewPCG(3, 4))}, &plainStore{}
+		g := generator{rand.New(rand.NewPCG(3, 4))}
+		flags := &plainStore{}
 		unvalidated := evaluator.NewJSON(logger.NewLogger(nil, false), flags)
 		const rounds = 60
 		omitted := 0

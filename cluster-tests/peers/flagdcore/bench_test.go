@@ -13,7 +13,8 @@ func BenchmarkEvaluate(b *testing.B) {
 		"targeting":{` + common + `,"targeting":{"if":[
 			{"and":[{"ends_with":[{"var":"email"},"@example.com"]},{"in":[{"var":"plan"},["team","pro"]]}]},"on","off"]}},
 		"fractional":{` + common + `,"targeting":{"fractional":[["on",25],["off",75]]}}}}`
-	set, flagd := loadHoldfast(b, document), loadFlagd(b, document)
+	set := loadHoldfast(b, document)
+	flagd := loadFlagd(b, document)
 	attributes := map[string]any{"targetingKey": "user-16", "email": "ada@example.com", "plan": "pro"}
 	for _, key := range []string{"static", "targeting", "fractional"} {
 		want := set.Evaluate(key, attributes, time.Now()).Variant

@@ -31,7 +31,8 @@ func TestTheCorpusPassesBeforeFolding(t *testing.T) { runCorpus(t, false) }
 func TestTheCorpusPassesAfterFolding(t *testing.T) { runCorpus(t, true) }
 
 func runCorpus(t *testing.T, folds bool) {
-	c, count := startCluster(t), 0
+	c := startCluster(t)
+	count := 0
 	c.folds = folds
 	engine := promqltest.NewTestEngine(t, false, 0, promqltest.DefaultMaxSamplesPerQuery)
 	promqltest.RunBuiltinTestsWithStorage(withoutStartTimes{t}, engine, func(t testing.TB) storage.Storage {
@@ -139,7 +140,8 @@ type querier struct {
 
 func (q querier) Select(ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher) storage.SeriesSet {
 	moved := *hints
-	moved.Start, moved.End = q.zero+hints.Start, q.zero+hints.End
+	moved.Start = q.zero + hints.Start
+	moved.End = q.zero + hints.End
 	return seriesSet{q.Querier.Select(ctx, sorted, &moved, matchers...), q.zero}
 }
 

@@ -33,7 +33,8 @@ func TestTheZTestAgreesWithTheChiSquaredTest(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	for range 10_000 {
 		rate := 0.05 + 0.9*r.Float64()
-		a, b := sample(r, rate), sample(r, rate+0.01*r.Float64())
+		a := sample(r, rate)
+		b := sample(r, rate+0.01*r.Float64())
 		want := pearson((a.Converted+b.Converted)/(a.Units+b.Units), a, b)
 		if _, got, _ := abtest.ZTest(a, b); !near(got, want, 1e-9) {
 			t.Fatalf("%v and %v: got p = %v, want %v", a, b, got, want)
@@ -44,7 +45,8 @@ func TestTheZTestAgreesWithTheChiSquaredTest(t *testing.T) {
 func TestTheIntervalOfARateEndsWhereTheChiSquaredTestRejects(t *testing.T) {
 	r := rand.New(rand.NewPCG(2, 2))
 	for range 10_000 {
-		s, confidence := sample(r, 0.05+0.9*r.Float64()), 0.5+0.4999*r.Float64()
+		s := sample(r, 0.05+0.9*r.Float64())
+		confidence := 0.5 + 0.4999*r.Float64()
 		e := abtest.Rate(s, confidence)
 		if low, high := pearson(e.Low, s), pearson(e.High, s); e.Low >= e.High || !near(low, 1-confidence, 1e-9) || !near(high, 1-confidence, 1e-9) {
 			t.Fatalf("%v: got %v with p = %v and %v, want %v", s, e, low, high, 1-confidence)
@@ -54,7 +56,8 @@ func TestTheIntervalOfARateEndsWhereTheChiSquaredTestRejects(t *testing.T) {
 
 func TestTheIntervalOfADifferenceHasItsConfidence(t *testing.T) {
 	const trials = 20_000
-	r, covered := rand.New(rand.NewPCG(3, 3)), 0.0
+	r := rand.New(rand.NewPCG(3, 3))
+	covered := 0.0
 	for range trials {
 		if e := abtest.Difference(sample(r, 0.12), sample(r, 0.1), 0.95); e.Low <= 0.02 && 0.02 <= e.High {
 			covered++

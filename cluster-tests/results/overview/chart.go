@@ -27,9 +27,13 @@ func chart(rows []row) string {
 	}
 	for i, r := range rows {
 		y, end := top+rowHeight*i, position(r.ratio())
-		left, right, color := equalAt, end, faster
+		left := equalAt
+		right := end
+		color := faster
 		if end < equalAt {
-			left, right, color = end, equalAt, slower
+			left = end
+			right = equalAt
+			color = slower
 		}
 		fmt.Fprintf(&b, `<rect x="%d" y="%d" width="%d" height="%d" fill="%s"/>`+"\n", left, y, right-left+1, barHeight, color)
 		label(10, y+12, "start", r.work+", beside "+r.peer)

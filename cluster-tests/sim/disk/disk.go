@@ -103,7 +103,8 @@ func (d *Disk) Delayed() int {
 func (d *Disk) Release() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.fault, d.end = nil, nil
+	d.fault = nil
+	d.end = nil
 	select {
 	case <-d.released:
 	default:
@@ -128,7 +129,8 @@ func (d *Disk) check(name string) (err error, dead bool) {
 // die ends the process that writes, and waits for Release.
 func (d *Disk) die(err error) {
 	d.mu.Lock()
-	end, released := d.end, d.released
+	end := d.end
+	released := d.released
 	d.mu.Unlock()
 	if end != nil {
 		end(err)

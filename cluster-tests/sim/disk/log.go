@@ -41,7 +41,9 @@ func (d *Disk) Stall() (end func()) {
 func (d *Disk) Wait() {
 	d.mu.Lock()
 	d.syncs++
-	slow, stalled, released := d.slow, d.stalled, d.released
+	slow := d.slow
+	stalled := d.stalled
+	released := d.released
 	if slow > 0 || stalled != nil {
 		d.delayed++
 	}
@@ -123,7 +125,8 @@ func (d *durability) When(index uint64, done func(error)) {
 // it.
 func (l *raftLog) settle(index uint64) {
 	l.mu.Lock()
-	n, last := 0, uint64(0)
+	n := 0
+	last := uint64(0)
 	for n < len(l.pending) && *l.pending[n] <= index {
 		last = max(last, *l.pending[n])
 		n++
@@ -181,7 +184,8 @@ func (l *raftLog) DeleteRange(lowest, highest uint64) error {
 }
 
 func (l *raftLog) Set(key, value []byte) error {
-	isVote, v := string(key) == raftlog.KeyVoteCandidate, vote{candidate: string(value)}
+	isVote := string(key) == raftlog.KeyVoteCandidate
+	v := vote{candidate: string(value)}
 	if isVote {
 		l.change(func(p *promise) {
 			v.term = p.half

@@ -111,7 +111,9 @@ const (
 func (d *Disk) CutAt(what Write, n int, cut func()) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.cutIn, d.cutAt, d.cut = what, n, cut
+	d.cutIn = what
+	d.cutAt = n
+	d.cut = cut
 }
 
 // stored counts down to the power cut.

@@ -83,7 +83,8 @@ func (n *Network) connect(from, to *Host, port int) (dialed, accepted *conn) {
 	from.nextPort++
 	there := &pipe{link: Link{from.ip, to.ip}, wake: make(chan struct{})}
 	back := &pipe{link: Link{to.ip, from.ip}, wake: make(chan struct{})}
-	a, b := address(from.ip, from.nextPort), address(to.ip, port)
+	a := address(from.ip, from.nextPort)
+	b := address(to.ip, port)
 	dialed = &conn{n: n, host: from, in: back, out: there, local: a, remote: b, port: port}
 	accepted = &conn{n: n, host: to, in: there, out: back, local: b, remote: a, port: port}
 	dialed.peer, accepted.peer = accepted, dialed
@@ -188,7 +189,9 @@ func (c *conn) Write(b []byte) (int, error) {
 			c.n.mu.Unlock()
 			return len(b), nil
 		}
-		room, broken, deadline := c.out.wake, c.in.wake, c.writeDeadline
+		room := c.out.wake
+		broken := c.in.wake
+		deadline := c.writeDeadline
 		c.n.mu.Unlock()
 		if err != nil {
 			return 0, err
@@ -350,7 +353,8 @@ func (h *Host) tryDial(ip string, port int) (*conn, time.Duration, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	target := n.hosts[ip]
-	there, back := n.link(Link{h.ip, ip}), n.link(Link{ip, h.ip})
+	there := n.link(Link{h.ip, ip})
+	back := n.link(Link{ip, h.ip})
 	switch {
 	case h.down:
 		return nil, 0, errDown

@@ -103,7 +103,8 @@ func (h *Host) Down(silent bool) {
 	n := h.n
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	h.down, h.silent = true, silent
+	h.down = true
+	h.silent = silent
 	for _, l := range h.listeners {
 		l.closeLocked()
 	}
@@ -203,7 +204,8 @@ func (n *Network) HealAll() {
 	n.mu.Lock()
 	links := make([]Link, 0, len(n.links))
 	for l, s := range n.links {
-		s.quality, s.cuts = Default, min(s.cuts, 1)
+		s.quality = Default
+		s.cuts = min(s.cuts, 1)
 		links = append(links, l)
 	}
 	n.mu.Unlock()

@@ -14,7 +14,8 @@ import (
 func inBubble(t *testing.T, f func(t *testing.T, n *Network, a, b *Host, dialed, accepted net.Conn)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New(1)
-		a, b := n.Host("10.0.0.1"), n.Host("10.0.0.2")
+		a := n.Host("10.0.0.1")
+		b := n.Host("10.0.0.2")
 		l, err := b.Listen(80)
 		if err != nil {
 			t.Fatal(err)

@@ -31,7 +31,8 @@ var formats = []string{"table", "json", "yaml"}
 // Root adds commands to the root command, and sets up the shared flags, usage errors and shell completion.
 func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) *cobra.Command) *cobra.Command {
 	c := &CLI{Stdout: stdout, Stderr: stderr}
-	root.SilenceErrors, root.SilenceUsage = true, true
+	root.SilenceErrors = true
+	root.SilenceUsage = true
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		if !slices.Contains(formats, c.Format) {
 			return UsageErrorf("-o %q: use table, json or yaml", c.Format)

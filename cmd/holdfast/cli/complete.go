@@ -83,7 +83,8 @@ func (c *CLI) completion(n Names) cobra.CompletionFunc {
 		nameOf = func(item protoreflect.Value) string { return item.Message().Get(field).String() }
 	}
 	return func(cmd *cobra.Command, _ []string, typed string) (names []string, _ cobra.ShellCompDirective) {
-		request, response := listRequest(method, cmd, typed), newMessage(method.Output())
+		request := listRequest(method, cmd, typed)
+		response := newMessage(method.Output())
 		ctx, cancel := context.WithTimeout(cmd.Context(), completeTimeout)
 		defer cancel()
 		err := c.With(ctx, func(ctx context.Context, cl *client.Client) error {

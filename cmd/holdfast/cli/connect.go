@@ -50,7 +50,8 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	cfg.Addrs, cfg.HTTPURLs = c.Addrs, c.HTTPURLs
+	cfg.Addrs = c.Addrs
+	cfg.HTTPURLs = c.HTTPURLs
 	var printing sync.Mutex // some commands make several calls at once
 	cfg.OnWarning = func(_ context.Context, warning string) {
 		printing.Lock()

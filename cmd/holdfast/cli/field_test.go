@@ -68,7 +68,8 @@ func TestFieldsAreSetFromText(t *testing.T) {
 		{"labels", "labels", "os=linux=6", `{"labels": {"os": "linux=6"}}`},
 	} {
 		m := newKinds(t)
-		f, want := newField(m, tt.name), m.New().Interface()
+		f := newField(m, tt.name)
+		want := m.New().Interface()
 		if err := protojson.Unmarshal([]byte(tt.want), want); err != nil {
 			t.Fatal(err)
 		}

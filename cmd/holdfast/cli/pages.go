@@ -15,8 +15,11 @@ const usualPageSize = 100
 // fillPage adds further pages to the response of a list until it has as many rows as were asked for. A node examines only
 // some thousand rows for one page, so a page with a filter can be short or empty.
 func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string, request, response protoreflect.Message) error {
-	in, out := request.Descriptor().Fields(), response.Descriptor().Fields()
-	size, token, next := in.ByName("page_size"), in.ByName("page_token"), out.ByName("next_page_token")
+	in := request.Descriptor().Fields()
+	out := response.Descriptor().Fields()
+	size := in.ByName("page_size")
+	token := in.ByName("page_token")
+	next := out.ByName("next_page_token")
 	if size == nil || token == nil || next == nil || !out.Get(0).IsList() {
 		return nil
 	}

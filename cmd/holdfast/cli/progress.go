@@ -63,7 +63,8 @@ func (p *Progress) Add(n int64) {
 func (p *Progress) Set(n, total int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.n, p.total = n, total
+	p.n = n
+	p.total = total
 	p.draw()
 }
 

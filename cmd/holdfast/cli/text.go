@@ -54,7 +54,8 @@ func BytesText(n float64) string {
 	}
 	units := []string{"B", "KiB", "MiB", "GiB", "TiB"}
 	for n >= 1024 && len(units) > 1 {
-		n, units = n/1024, units[1:]
+		n = n / 1024
+		units = units[1:]
 	}
 	if n >= 100 {
 		return fmt.Sprintf("%.0f %s", n, units[0])

@@ -143,7 +143,8 @@ func AddFlags(cmd *cobra.Command, request proto.Message, flags map[string]string
 		path, name, _ := strings.Cut(key, " as ")
 		path, seconds := strings.CutSuffix(path, " in seconds")
 		f := newField(request.ProtoReflect(), path)
-		f.seconds, f.isFlag = seconds, true
+		f.seconds = seconds
+		f.isFlag = true
 		flag := cmd.Flags().VarPF(f, cmp.Or(name, f.flagName()), "", help)
 		switch f.Kind() {
 		case protoreflect.BoolKind:

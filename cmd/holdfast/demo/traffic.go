@@ -56,7 +56,9 @@ func journey(user string, p product, end time.Time, depth int) (events []activit
 
 // visit is the nth visit of the load.
 func (s *Shop) visit(ctx context.Context, n int) error {
-	user, p, depth := someone(), popular(products()), funnelDepth()
+	user := someone()
+	p := popular(products())
+	depth := funnelDepth()
 	scraped := errorOf(s.Client.Limits().Check(ctx, limits.Request{Client: "scraper"})) // it keeps exceeding its limit
 	checkout := s.Client.Flags("default").BoolDetails(ctx, "new-checkout", false, flags.Context{"targetingKey": user})
 	err := errors.Join(scraped,
@@ -98,7 +100,8 @@ func (s *Shop) search(ctx context.Context, user string, p product) error {
 	index := s.Client.Suggest(name)
 	taken := &suggest.Event{Type: suggest.Searched, Text: p.title, User: user}
 	if oneIn(3) {
-		taken.Type, taken.Position = suggest.Clicked, 1
+		taken.Type = suggest.Clicked
+		taken.Position = 1
 	}
 	return cmp.Or(
 		errorOf(index.Complete(ctx, p.title[:typed])),

@@ -64,7 +64,8 @@ func drain(r *page.Request, dryRun bool) (c change, err error) {
 		Title: "Drain " + name, Button: "Drain", Name: name, Command: page.Command("cluster", "drain", name),
 		Steps: []string{"The node hands its replicas and its vote in the catalog to other nodes. A restart needs no drain."},
 	}
-	c.message, c.undo = "Draining "+name+".", &page.Form{Path: "node-undrain", Values: url.Values{"node": {name}}}
+	c.message = "Draining " + name + "."
+	c.undo = &page.Form{Path: "node-undrain", Values: url.Values{"node": {name}}}
 	c.steps, err = pb.NewClusterClient(r.Conn).Drain(r.Context(), &pb.DrainRequest{Node: name, DryRun: dryRun})
 	return c, err
 }
@@ -78,7 +79,8 @@ func undrain(r *page.Request, dryRun bool) (c change, err error) {
 }
 
 func remove(r *page.Request, dryRun bool) (c change, err error) {
-	name, force := r.Get("node"), r.Get("force") != ""
+	name := r.Get("node")
+	force := r.Get("force") != ""
 	c.Plan = page.Plan{
 		Title: "Remove " + name, Button: "Remove", Name: name, Command: page.Command("cluster", "remove", name),
 		Steps: []string{"The node leaves the cluster for good. It cannot come back with its data directory."},

@@ -29,7 +29,8 @@ const (
 
 func section(title string, views ...page.View) page.Section {
 	for i := range views {
-		views[i].Live, views[i].Shared = page.Numbers, true
+		views[i].Live = page.Numbers
+		views[i].Shared = true
 	}
 	return page.Section{Title: title, Area: access.Cluster, Templates: templates, Funcs: template.FuncMap{"seconds": graph.Seconds}, Views: views}
 }
@@ -49,7 +50,8 @@ func Section() page.Section {
 		page.View{Path: "node", Title: "Node", Template: "node", Load: showNode},
 		page.View{Path: "shard", Title: "Shard", Template: "shard", Load: showShard},
 	)
-	s.Actions, s.Search = actions(), search
+	s.Actions = actions()
+	s.Search = search
 	return s
 }
 

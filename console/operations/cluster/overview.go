@@ -91,9 +91,11 @@ func (s *state) Verdict(r *page.Request) verdict {
 	v := verdict{Class: "warn", Findings: first(all, summarySize), More: max(len(all)-summarySize, 0)}
 	switch h := s.Status.Health; {
 	case h.State == "unavailable":
-		v.Class, v.Sentence = "bad", "Some data is unavailable."
+		v.Class = "bad"
+		v.Sentence = "Some data is unavailable."
 	case slices.ContainsFunc(s.Nodes, func(n *node) bool { return n.Diverged > 0 }):
-		v.Class, v.Sentence = "bad", "The replicas of a shard differed within the last day. Keep the data directories, and read the logs of the nodes."
+		v.Class = "bad"
+		v.Sentence = "The replicas of a shard differed within the last day. Keep the data directories, and read the logs of the nodes."
 	case h.State == "under_replicated":
 		v.Sentence = "All data is available, but replicas are missing."
 	case len(all) > 0:
@@ -101,7 +103,8 @@ func (s *state) Verdict(r *page.Request) verdict {
 	case len(r.Missing()) > 0 || r.SilentNodes() != "":
 		v.Sentence = "No problem was found, but some answers are missing."
 	default:
-		v.Class, v.Sentence = "ok", "All is well."
+		v.Class = "ok"
+		v.Sentence = "All is well."
 	}
 	return v
 }

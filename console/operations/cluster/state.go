@@ -84,7 +84,8 @@ func (s *state) load(r *page.Request) error {
 	byID := make(map[string]*node)
 	for _, info := range s.Status.Nodes {
 		n := &node{NodeInfo: info}
-		s.Nodes, byID[n.NodeId] = append(s.Nodes, n), n
+		s.Nodes = append(s.Nodes, n)
+		byID[n.NodeId] = n
 		if n.Down() {
 			r.Silent(n.Name)
 		}
@@ -110,11 +111,13 @@ func (s *state) addShard(status *pb.ShardStatus, nodes map[string]*node) {
 		c := &replica{ReplicaStatus: r, Node: n.Name, Label: r.State}
 		switch {
 		case r.NodeId == status.Info.Leader:
-			x.Leader, c.Class = c, "info"
+			x.Leader = c
+			c.Class = "info"
 		case r.Role != "voter":
 			c.Label = r.Role
 		case r.State == "unreachable":
-			c.Label, c.Class = "silent", "bad"
+			c.Label = "silent"
+			c.Class = "bad"
 		case r.State != "follower" || r.GetLag() > maxLag:
 			c.Class = "warn"
 		}
@@ -139,13 +142,17 @@ func (s *state) addShard(status *pb.ShardStatus, nodes map[string]*node) {
 	}
 	switch {
 	case x.Leader == nil:
-		x.Problem, x.Class = "no leader", "bad"
+		x.Problem = "no leader"
+		x.Class = "bad"
 	case live < want:
-		x.Problem, x.Class = fmt.Sprintf("%d of %d voters", live, want), "warn"
+		x.Problem = fmt.Sprintf("%d of %d voters", live, want)
+		x.Class = "warn"
 	case x.Splitting:
-		x.Problem, x.Class = "splitting", "info"
+		x.Problem = "splitting"
+		x.Class = "info"
 	case x.ID != serve.CatalogGroup && int(voters) < len(x.Replicas):
-		x.Problem, x.Class = "moving", "info"
+		x.Problem = "moving"
+		x.Class = "info"
 	}
 	s.Shards = append(s.Shards, x)
 }

@@ -95,7 +95,8 @@ type settingRow struct {
 
 // Settings returns the settings whose names contain text. Settings that any node was given come first.
 func (d *reports) Settings(text string) (rows []settingRow) {
-	nodes, values := make(map[setting][]string), make(map[string][]setting)
+	nodes := make(map[setting][]string)
+	values := make(map[string][]setting)
 	given := make(map[string]int)
 	for _, n := range d.chosen {
 		for _, s := range n.Settings {
@@ -136,7 +137,9 @@ func (d *reports) Mixed() bool {
 
 // download is an action, so that a link on another site cannot start a recording.
 func download(r *page.Request) (page.Done, error) {
-	node, kind, ending := r.Get("node"), r.Get("kind"), "pprof"
+	node := r.Get("node")
+	kind := r.Get("kind")
+	ending := "pprof"
 	if kind == "trace" || kind == "flight" {
 		ending = "trace"
 	}

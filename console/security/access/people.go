@@ -46,7 +46,8 @@ func patterns(p *access.Principal, role access.Role, area access.Area) (list []s
 		return []string{"*"}
 	}
 	for _, g := range p.Grants {
-		g.Role, g.Area = role, area
+		g.Role = role
+		g.Area = area
 		if _, err := access.ParseGrant(g.String()); err == nil && p.Covers(g) && !slices.Contains(list, g.Pattern) { // some areas have no names
 			list = append(list, g.Pattern)
 		}

@@ -52,7 +52,8 @@ type viewerKey struct{}
 
 // Identify adds the principal to a request. Without a cookie, it identifies a request as REST does.
 func (l *Login) Identify(w http.ResponseWriter, r *http.Request) (*http.Request, error) {
-	token, use := loginCookie.read(r), keys.View
+	token := loginCookie.read(r)
+	use := keys.View
 	switch {
 	case token == "":
 		return l.env.IdentifyRequest(r)
@@ -109,7 +110,9 @@ func (l *Login) form(r *page.Request, next string, again bool, problem error) fo
 }
 
 func (l *Login) show(r *page.Request) (any, error) {
-	token, next, again := loginCookie.read(r.HTTP), r.Get("next"), r.Get("again") != ""
+	token := loginCookie.read(r.HTTP)
+	next := r.Get("next")
+	again := r.Get("again") != ""
 	if token != "" && next != "" && !again && r.HTTP.Method == http.MethodGet {
 		if _, err := l.logins.Check(r.Context(), token, keys.Refresh); err == nil { // another tab has logged in
 			return page.Redirect(page.Local(next)), nil

@@ -98,7 +98,8 @@ func showTrend(r *page.Request) (any, error) {
 		return v, err
 	}
 	if len(groups) > maxDrawnGroups { // their rows for each interval would be too many
-		q.GroupBy, groups = "", []string{""}
+		q.GroupBy = ""
+		groups = []string{""}
 	}
 	q.Interval = v.Period.interval
 	answer, err := v.ask(r, q)
@@ -154,9 +155,11 @@ func (v *view) points(now time.Time, q *pb.ActivityQuestion, rows []*pb.Activity
 			values[row.Time.Seconds] = of(row)
 		}
 	}
-	first, last := rows[0].Time.AsTime(), rows[len(rows)-1].Time.AsTime()
+	first := rows[0].Time.AsTime()
+	last := rows[len(rows)-1].Time.AsTime()
 	if q.From != nil {
-		first, last = q.From.AsTime(), now
+		first = q.From.AsTime()
+		last = now
 	}
 	if earliest := last.Truncate(v.Period.step).Add(-maxPoints * v.Period.step); first.Before(earliest) {
 		first = earliest

@@ -63,7 +63,8 @@ func change(r *page.Request) (page.Done, error) {
 		flags = append(flags, "--ttl="+ttl.String())
 	}
 	// Spaces at the ends of a key are a part of it.
-	key, client := r.Text("key"), pb.NewCountersClient(r.Conn)
+	key := r.Text("key")
+	client := pb.NewCountersClient(r.Conn)
 	var after *pb.Change
 	var command string
 	if r.Get("how") == "set" {

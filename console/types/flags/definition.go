@@ -149,7 +149,8 @@ func (it *item) Rules() (rules []rule) {
 		}
 		return "Otherwise"
 	}
-	args, position := branches(it.Def), 0
+	args := branches(it.Def)
+	position := 0
 	for pair := range slices.Chunk(args, 2) {
 		if position++; position > maxRules {
 			rules = append(rules, rule{Kind: "more", When: "If a later rule applies", Serve: "its variant: see the JSON"})
@@ -157,7 +158,8 @@ func (it *item) Rules() (rules []rule) {
 		}
 		r := rule{Kind: "rule", Position: position, When: rest(), Serve: result(pair[len(pair)-1])}
 		if len(pair) == 2 {
-			r.When, r.Up = "If "+condition(pair[0]), position-1
+			r.When = "If " + condition(pair[0])
+			r.Up = position - 1
 		}
 		if position < len(args)/2 {
 			r.Down = position + 1
@@ -180,7 +182,8 @@ func pretty(definition string) string {
 
 func indent(v any, newline string) string {
 	const width, deepest = 52, 16
-	flat, inner := jsonvalue.Format(v), newline+"  "
+	flat := jsonvalue.Format(v)
+	inner := newline + "  "
 	if (len(flat) <= width && newline != "\n") || len(newline) > deepest {
 		return flat
 	}

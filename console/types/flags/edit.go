@@ -39,7 +39,8 @@ func showEditor(r *page.Request, p place) (any, error) {
 	r.Need(func(ctx context.Context) error {
 		it, err := p.get(ctx, r, 0)
 		if err == nil {
-			d.Text, d.Revision = pretty(it.Definition), it.Revision
+			d.Text = pretty(it.Definition)
+			d.Revision = it.Revision
 			if seen := r.HTTP.PostForm.Get("revision"); seen != "" && seen != fmt.Sprint(it.Revision) {
 				d.Overtaken = it
 			}
@@ -189,7 +190,8 @@ func setState(r *page.Request, flag object) error {
 }
 
 func addRule(r *page.Request, flag object) error {
-	op, text := r.Get("op"), r.Get("value")
+	op := r.Get("op")
+	text := r.Get("value")
 	var value any = text
 	switch {
 	case op == "in":

@@ -106,7 +106,8 @@ func (p place) Command(verb string, options ...string) string {
 
 // commandWith is like Command, with arguments after the key.
 func (p place) commandWith(verb string, args []string, options ...string) string {
-	words, named := strings.Fields(choose(p, "flag ", "flag segment ")+verb), []string{"--project", p.Project, "--env", p.Env}
+	words := strings.Fields(choose(p, "flag ", "flag segment ") + verb)
+	named := []string{"--project", p.Project, "--env", p.Env}
 	for pair := range slices.Chunk(options, 2) {
 		if pair[1] != "" {
 			named = append(named, "--"+pair[0], pair[1])
@@ -129,7 +130,8 @@ func (p place) get(ctx context.Context, r *page.Request, revision uint32) (*pb.I
 
 func (p place) list(ctx context.Context, r *page.Request, q *pb.ListRequest) (*pb.ListResponse, error) {
 	c := pb.NewFlagsClient(r.Conn)
-	q.Project, q.Env = p.Project, p.Env
+	q.Project = p.Project
+	q.Env = p.Env
 	return choose(p, c.List, c.ListSegments)(ctx, q)
 }
 

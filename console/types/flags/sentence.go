@@ -121,7 +121,8 @@ func result(v any) string {
 func split(shares []any) (text string, ok bool) {
 	by := logic.TargetingKey
 	if _, isShare := shares[0].([]any); !isShare {
-		by, shares = operand(shares[0]), shares[1:]
+		by = operand(shares[0])
+		shares = shares[1:]
 	}
 	var total float64
 	for _, share := range shares {
@@ -149,7 +150,8 @@ func weight(share any) float64 {
 }
 
 func schedule(rollout object) string {
-	by, how := logic.TargetingKey, "in steps"
+	by := logic.TargetingKey
+	how := "in steps"
 	if v := rollout["bucketBy"]; v != nil && v != "" {
 		by = strings.Trim(operand(v), `"`)
 	}

@@ -68,7 +68,8 @@ func subject(r *page.Request) (any, error) {
 	if err := d.load(r); err != nil {
 		return nil, err
 	}
-	names, values := strings.Split(d.Policy.Scope, "+"), []string{r.Text("client")}
+	names := strings.Split(d.Policy.Scope, "+")
+	values := []string{r.Text("client")}
 	if len(names) > 1 {
 		values = strings.Split(values[0], " ")
 	}
@@ -144,9 +145,13 @@ func try(r *page.Request) (page.Done, error) {
 	if err := requestFields.Fill(q, given); err != nil {
 		return page.Done{}, err
 	}
-	decide, command, message := limits.Peek, "limit check --peek", "Checked without taking tokens."
+	decide := limits.Peek
+	command := "limit check --peek"
+	message := "Checked without taking tokens."
 	if r.Get("take") != "" {
-		decide, command, message = limits.Check, "limit check", "Checked as a real request."
+		decide = limits.Check
+		command = "limit check"
+		message = "Checked as a real request."
 	}
 	m, err := decide(r.Context(), q)
 	return page.Done{Message: message, Command: subjectCommand(command, requestFields, q), Show: &states{given, m.GetLimits(), m}}, err
@@ -168,7 +173,8 @@ func assignments(r *page.Request) (any, error) {
 	q := &pb.ListClientsRequest{PolicyId: r.Get("policy"), Contains: r.Get("q"), Blocked: r.Get("only") == "blocked", Unlimited: r.Get("only") == "unlimited"}
 	r.Need(func(ctx context.Context) error {
 		return d.Clients.fill(q.Contains != "" || q.Blocked || q.Unlimited, (*pb.Assignment).GetClientId, func(size uint32) (clientList, error) {
-			q.PageSize, q.PageToken = size, d.Clients.Next
+			q.PageSize = size
+			q.PageToken = d.Clients.Next
 			m, err := pb.NewPoliciesClient(r.Conn).ListClients(ctx, q)
 			return clientList{m.GetClients(), m.GetNextPageToken(), m.GetTotal()}, err
 		})
@@ -195,7 +201,8 @@ func assign(r *page.Request) (page.Done, error) {
 }
 
 func unassign(r *page.Request) (page.Done, error) {
-	name, id := r.Get("policy"), r.Text("client")
+	name := r.Get("policy")
+	id := r.Text("client")
 	m, err := pb.NewPoliciesClient(r.Conn).UnassignClients(r.Context(), &pb.UnassignClientsRequest{PolicyId: name, ClientIds: []string{id}})
 	return page.Done{Message: fmt.Sprintf("Assignments removed: %d.", m.GetUnassigned()), Command: form.Command("policy unassign", nil, name, id)}, err
 }

@@ -88,7 +88,9 @@ func (l *listing[T]) fill(filtered bool, tokenAfter func(T) string, read func(si
 		if err != nil {
 			return err
 		}
-		l.Rows, l.Next, l.Total = append(l.Rows, part.Rows...), part.Next, max(l.Total, part.Total)
+		l.Rows = append(l.Rows, part.Rows...)
+		l.Next = part.Next
+		l.Total = max(l.Total, part.Total)
 		if l.Next == "" || len(l.Rows) >= pageSize {
 			break
 		}

@@ -247,7 +247,8 @@ func describe(c *pb.PolicyChange, older []*pb.PolicyChange, current *pb.Policy) 
 	if c.Policy == nil {
 		return change{PolicyChange: c}
 	}
-	before, values := "", valuesOf(c.Policy)
+	before := ""
+	values := valuesOf(c.Policy)
 	if i := slices.IndexFunc(older, func(c *pb.PolicyChange) bool { return c.Policy != nil }); i >= 0 {
 		before = policyFields.Text(valuesOf(older[i].Policy))
 	}

@@ -112,7 +112,8 @@ func update(r *page.Request) (page.Done, error) {
 }
 
 func setActive(r *page.Request) (page.Done, error) {
-	active, message := r.Get("active") == "true", "Switched off "
+	active := r.Get("active") == "true"
+	message := "Switched off "
 	if active {
 		message = "Switched on "
 	}
@@ -138,7 +139,8 @@ func planTakeDown(r *page.Request) (page.Plan, error) {
 }
 
 func takeDown(r *page.Request) (page.Done, error) {
-	q, message := &pb.TakeDownRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Reason: r.Get("reason"), Lift: r.Get("lift") != ""}, "Took down "
+	q := &pb.TakeDownRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Reason: r.Get("reason"), Lift: r.Get("lift") != ""}
+	message := "Took down "
 	if q.Lift {
 		message = "Lifted the takedown of "
 	}

@@ -86,7 +86,8 @@ func (d *linkView) Series(now time.Time) chart.Lines {
 	for _, p := range d.Stats.Series {
 		byStart[p.Start] = p
 	}
-	clicks, visitors := chart.Series{Name: "clicks"}, chart.Series{Name: "visitors"}
+	clicks := chart.Series{Name: "clicks"}
+	visitors := chart.Series{Name: "visitors"}
 	for at := d.Period.start(now); !at.After(now); at = at.Add(d.Period.step) {
 		p := byStart[at.Format(time.RFC3339)]
 		clicks.Points = append(clicks.Points, chart.Point{At: at, Value: float64(p.GetClicks())})
@@ -123,9 +124,12 @@ func clicksFile(r *page.Request) (any, error) {
 
 // qrCode returns the image for the page, or a download if the request has a format.
 func qrCode(r *page.Request) (any, error) {
-	q, name := &pb.QRCodeRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Format: "svg"}, ""
+	q := &pb.QRCodeRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Format: "svg"}
+	name := ""
 	if format := r.Get("format"); format != "" {
-		q.Format, q.Size, name = format, qrDownload, "qr-"+q.ShortCode+"."+format
+		q.Format = format
+		q.Size = qrDownload
+		name = "qr-" + q.ShortCode + "." + format
 	}
 	image, err := pb.NewLinksClient(r.Conn).QRCode(r.Context(), q)
 	return page.File{Name: name, Type: image.GetContentType(), Data: image.GetData()}, err

@@ -78,7 +78,8 @@ func updateDomain(r *page.Request) (page.Done, error) {
 
 func planRemoveDomain(r *page.Request) (page.Plan, error) {
 	d, err := pb.NewDomainsClient(r.Conn).GetDomain(r.Context(), domainName(r))
-	name, effect := d.GetName(), "The domain and its settings are deleted. It must have no links."
+	name := d.GetName()
+	effect := "The domain and its settings are deleted. It must have no links."
 	if d.GetDefault() {
 		effect = "The default domain loses its name and keeps its links. Their short URLs change."
 	}

@@ -127,7 +127,8 @@ func (v *queryView) ask(r *page.Request) error {
 		return err
 	}
 	// The last step is now, so that the chart has a sample that has just arrived.
-	end, step := r.Now.Truncate(time.Millisecond), protocol.Step(r.Now.Add(-length), r.Now, 0)
+	end := r.Now.Truncate(time.Millisecond)
+	step := protocol.Step(r.Now.Add(-length), r.Now, 0)
 	start := end.Add(-length.Truncate(step))
 	q := &pb.MetricQuery{
 		Database: v.Database, Query: r.Get("expr"), Start: timestamppb.New(start), End: timestamppb.New(end), StepSeconds: step.Seconds(), PageSize: pageSize,

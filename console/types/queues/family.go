@@ -43,7 +43,8 @@ func familyOf(r *page.Request, t *pb.Task) *family {
 
 // walk reads the nearest relatives in one direction, a generation at a time. It also waits for the request's other calls.
 func walk(r *page.Request, t *pb.Task, next func(*pb.Task) []*pb.Task) *relative {
-	root, read := &relative{Task: t}, map[string]bool{}
+	root := &relative{Task: t}
+	read := map[string]bool{}
 	for generation := []*relative{root}; len(generation) > 0; {
 		var reading []*relative
 		for _, x := range generation {
@@ -75,7 +76,8 @@ func (x *relative) read(r *page.Request) {
 	r.Go("task "+x.TaskId, func(ctx context.Context) error {
 		t, err := pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: x.TaskId, OmitPayload: true})
 		err = page.UnlessAbsent(err)
-		x.Task, x.Unread = cmp.Or(t, x.Task), err != nil
+		x.Task = cmp.Or(t, x.Task)
+		x.Unread = err != nil
 		return err
 	})
 }

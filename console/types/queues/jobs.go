@@ -42,7 +42,8 @@ func planJob(r *page.Request) (page.Plan, error) {
 	if err != nil {
 		return page.Plan{}, err
 	}
-	count, action := page.Number(list.GetTotal()), actions[q.Action]
+	count := page.Number(list.GetTotal())
+	action := actions[q.Action]
 	if q.Group != "" || q.ErrorContains != "" || q.CreatedAfter != nil || q.CreatedBefore != nil {
 		count = "at most " + count
 	}

@@ -55,7 +55,8 @@ func listQueues(r *page.Request) (any, error) {
 		return d, err
 	}
 	slices.SortStableFunc(d.Queues, func(a, b *pb.Queue) int { return cmp.Compare(rank(b), rank(a)) })
-	d.Ranked, d.Queues = len(d.Queues), d.Queues[:min(len(d.Queues), pageSize)]
+	d.Ranked = len(d.Queues)
+	d.Queues = d.Queues[:min(len(d.Queues), pageSize)]
 	r.Costly = d.Ranked > pageSize
 	return d, nil
 }

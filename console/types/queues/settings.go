@@ -62,9 +62,11 @@ func planConfigure(r *page.Request) (page.Plan, error) {
 		Title: "Change the settings of " + change.Queue, Before: settings.Text(settings.Values(current)), After: settings.Text(settings.Values(after)),
 		Command: form.Command("queue configure", settings.Flags(change), change.Queue), Button: "Save",
 	}
-	was, is := current.GetDeadRetention(), after.GetDeadRetention()
+	was := current.GetDeadRetention()
+	is := after.GetDeadRetention()
 	if after.GetRetention() < current.GetRetention() || (is > 0 && (was == 0 || is < was)) {
-		plan.Steps, plan.Name = []string{"Finished tasks are deleted sooner. This cannot be undone."}, change.Queue
+		plan.Steps = []string{"Finished tasks are deleted sooner. This cannot be undone."}
+		plan.Name = change.Queue
 	}
 	return plan, nil
 }

@@ -53,7 +53,8 @@ func listTasks(r *page.Request) (any, error) {
 			if err != nil {
 				return err
 			}
-			d.ListTasksResponse, q.PageToken = list, list.NextPageToken
+			d.ListTasksResponse = list
+			q.PageToken = list.NextPageToken
 			r.Costly = r.Costly || (len(list.Tasks) < pageSize && q.PageToken != "") // the call examined all that it may
 			if len(list.Tasks) > 0 || q.PageToken == "" || time.Since(r.Now) > page.Patience/2 {
 				break
@@ -127,7 +128,8 @@ func workersOf(running []*pb.Task) []*worker {
 			}
 		}
 		if w.Longest == nil || leased.Before(w.Since) {
-			w.Longest, w.Since = t, leased
+			w.Longest = t
+			w.Since = leased
 		}
 	}
 	return slices.SortedFunc(maps.Values(byName), func(a, b *worker) int { return cmp.Or(a.Since.Compare(b.Since), cmp.Compare(a.Name, b.Name)) })

@@ -47,7 +47,8 @@ func find(r *page.Request) (any, error) {
 	if !r.Principal.MayAll(access.Admin, access.Sessions, "") {
 		return (*listing)(nil), nil
 	}
-	d, q := &listing{Next: r.Get("cursor")}, &pb.SearchSessionsRequest{}
+	d := &listing{Next: r.Get("cursor")}
+	q := &pb.SearchSessionsRequest{}
 	given, err := readFilter(r, searchFields, q)
 	if err == nil {
 		err = d.search(r, q)
@@ -64,7 +65,8 @@ func find(r *page.Request) (any, error) {
 // search makes one call, which checks a bounded number of sessions. Only later pages go on until they are full.
 func (d *listing) search(r *page.Request, q *pb.SearchSessionsRequest) error {
 	more := func(ctx context.Context) error {
-		q.PageSize, q.PageToken = uint32(pageSize-len(d.Sessions)), d.Next
+		q.PageSize = uint32(pageSize - len(d.Sessions))
+		q.PageToken = d.Next
 		m, err := pb.NewSessionsClient(r.Conn).Search(ctx, q)
 		if err == nil {
 			d.Sessions, d.Next, d.Total = append(d.Sessions, m.Sessions...), m.NextPageToken, int(m.GetTotal())
@@ -170,7 +172,8 @@ func sweep(r *page.Request) (page.Done, error) {
 		p.Rest = maps.Clone(r.Values) // with the confirmation
 		p.Rest.Set("next", q.Next)
 		p.Rest.Set("ended", fmt.Sprint(before+p.matched))
-		done.Show, done.To = p, "session-sweep"
+		done.Show = p
+		done.To = "session-sweep"
 	}
 	return done, nil
 }

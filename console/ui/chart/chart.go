@@ -65,7 +65,9 @@ func (c Lines) plot() (p plot, ok bool) {
 	for _, s := range c.Series {
 		for _, point := range s.Points {
 			if p.times = append(p.times, point.At); finite(point.Value) {
-				p.low, p.high, ok = min(p.low, point.Value), max(p.high, point.Value), true
+				p.low = min(p.low, point.Value)
+				p.high = max(p.high, point.Value)
+				ok = true
 			}
 		}
 	}

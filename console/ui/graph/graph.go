@@ -61,7 +61,8 @@ func Draw(r *page.Request, charts ...Chart) *Charts {
 	c := &Charts{span: spans[max(slices.IndexFunc(spans, func(s span) bool { return s.Value == r.Get("range") }), 0)]}
 	queries := make([]*Query, len(charts))
 	for i, x := range charts {
-		x.Query.Seconds, x.Query.Limit = c.span.seconds, maxLines
+		x.Query.Seconds = c.span.seconds
+		x.Query.Limit = maxLines
 		queries[i] = x.Query
 	}
 	r.Go("the charts", func(ctx context.Context) error {

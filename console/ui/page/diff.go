@@ -49,7 +49,9 @@ func signed(sign string, texts []string) (list []Line) {
 }
 
 func compare(a, b []string) []Line {
-	head, tail, both := 0, 0, min(len(a), len(b))
+	head := 0
+	tail := 0
+	both := min(len(a), len(b))
 	for head < both && a[head] == b[head] {
 		head++
 	}
@@ -75,15 +77,20 @@ func align(a, b []string) (list []Line) {
 			}
 		}
 	}
-	i, j := 0, 0
+	i := 0
+	j := 0
 	for i < len(a) && j < len(b) {
 		switch at := i*width + j; {
 		case a[i] == b[j]:
-			list, i, j = append(list, Line{" ", a[i]}), i+1, j+1
+			list = append(list, Line{" ", a[i]})
+			i++
+			j++
 		case common[at+width] >= common[at+1]:
-			list, i = append(list, Line{"-", a[i]}), i+1
+			list = append(list, Line{"-", a[i]})
+			i++
 		default:
-			list, j = append(list, Line{"+", b[j]}), j+1
+			list = append(list, Line{"+", b[j]})
+			j++
 		}
 	}
 	return slices.Concat(list, signed("-", a[i:]), signed("+", b[j:]))

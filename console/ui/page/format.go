@@ -74,7 +74,8 @@ func scaled(number any, step float64, units ...string) string {
 		return none
 	}
 	for math.Round(math.Abs(f)) >= step && len(units) > 1 {
-		f, units = f/step, units[1:]
+		f = f / step
+		units = units[1:]
 	}
 	return rounded(f) + units[0]
 }
@@ -146,7 +147,8 @@ func JSON(value any) string {
 
 // depth returns how deeply JSON text is nested.
 func depth(text []byte) (deepest int) {
-	d, open := json.NewDecoder(bytes.NewReader(text)), 0
+	d := json.NewDecoder(bytes.NewReader(text))
+	open := 0
 	d.UseNumber()
 	for token, err := d.Token(); err == nil; token, err = d.Token() {
 		switch token {

@@ -30,7 +30,8 @@ func (s *Memory) View() kv.View { return &view{root: s.root.Load()} }
 // Split implements fsm.Splitter. Existing batches do not see it, so the machine must be reloaded.
 func (s *Memory) Split(split kv.Split) error {
 	s.Child = new(Memory)
-	lower, upper := s.NewBatch(), s.Child.NewBatch()
+	lower := s.NewBatch()
+	upper := s.Child.NewBatch()
 	it, err := s.View().Iter(nil, nil)
 	if err != nil {
 		return err

@@ -90,7 +90,8 @@ func (c Cluster) Restore(n int) Cluster {
 		expiries := make(map[string][]byte)
 		store := latest.run(func(tx *fsm.Tx) {
 			for i, s := range c {
-				heir, last := targets.index(c.first(i)), targets.index(c.first(i+1)-1)
+				heir := targets.index(c.first(i))
+				last := targets.index(c.first(i+1) - 1)
 				for _, key := range slices.Sorted(maps.Keys(s.kept.Keys)) {
 					switch slot, ok := s.slot(key); {
 					case ok && c.At(slot) != s:
@@ -121,7 +122,8 @@ func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Clus
 		sizes     []int
 	}{"inherited rows": {true, []int{5, 3, 1}}, "splits": {false, []int{split, 3, split, 1}}} {
 		t.Run(name, func(t *testing.T) {
-			c, round := NewCluster(t, typ, 2), begin(t)
+			c := NewCluster(t, typ, 2)
+			round := begin(t)
 			for _, s := range c {
 				s.Inherited = series.inherited
 			}
@@ -145,9 +147,11 @@ func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Clus
 // copy whose time goes on.
 func (s *Shard) checkRewind() {
 	const year = 365 * 24 * 3600 * 1000
-	rewound, steady := s.over(s.Store()), s.over(s.Store())
+	rewound := s.over(s.Store())
+	steady := s.over(s.Store())
 	rewound.Rewind(10 * year)
-	got, want := Cluster{rewound}.Pass(3*year), Cluster{steady}.Pass(3*year)
+	got := Cluster{rewound}.Pass(3 * year)
+	want := Cluster{steady}.Pass(3 * year)
 	if s.Dated {
 		Cluster{rewound}.Pass(10 * year)
 		got, want = rewound.Expiries(), steady.Expiries()
@@ -159,7 +163,8 @@ func (s *Shard) checkRewind() {
 
 // loadDamaged passes damaged copies of all rows to Slot and Load, which must not panic, and must refuse some.
 func (s *Shard) loadDamaged() {
-	refused, unchecked := 0, *s
+	refused := 0
+	unchecked := *s
 	unchecked.typ.Check = nil
 	unchecked.run(func(tx *fsm.Tx) {
 		load := func(key string, value []byte) {

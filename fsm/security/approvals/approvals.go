@@ -185,7 +185,9 @@ func request(tx *fsm.Tx, q *pb.StoredApproval) (*pb.ApprovalRef, error) {
 	if err != nil {
 		return nil, err
 	}
-	a, pending, oldestClosed := q.Approval, 0, uint64(0)
+	a := q.Approval
+	pending := 0
+	oldestClosed := uint64(0)
 	for _, old := range list {
 		switch {
 		case old.State != Pending && old.State != Applying:
@@ -204,7 +206,8 @@ func request(tx *fsm.Tx, q *pb.StoredApproval) (*pb.ApprovalRef, error) {
 		forget(tx, keyOf(oldestClosed))
 	}
 	const stride = 1_000_000 // an approver may still have the id of a lost request
-	a.Id, a.State = max(last.GetId(), tx.Recoveries()*stride)+1, Pending
+	a.Id = max(last.GetId(), tx.Recoveries()*stride) + 1
+	a.State = Pending
 	a.CreatedAt, a.ExpiresAt = &timestamppb.Timestamp{Seconds: seconds(tx)}, &timestamppb.Timestamp{Seconds: seconds(tx) + pendingTime}
 	ref := &pb.ApprovalRef{Id: a.Id}
 	lastID.Keep(tx, "", ref)
@@ -252,7 +255,8 @@ func finish(tx *fsm.Tx, q *pb.ApprovalStep) (*pb.Approval, error) {
 		return a, err
 	}
 	if a.State, a.Reason = q.State, q.Reason; a.State == Pending {
-		a.DecidedBy, a.DecidedAt = "", nil
+		a.DecidedBy = ""
+		a.DecidedAt = nil
 	}
 	requests.Keep(tx, keyOf(a.Id), a)
 	return a, nil

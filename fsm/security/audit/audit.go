@@ -264,7 +264,9 @@ func list(v *fsm.View, q *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error
 			return nil, fsm.Errorf(fsm.Invalid, "page_token is not a next_page_token of an earlier response")
 		}
 	}
-	page, examined, size := &pb.ListRecordsResponse{}, 0, 0
+	page := &pb.ListRecordsResponse{}
+	examined := 0
+	size := 0
 	return page, records.Each(v, recordKey(before), func(_ string, r *pb.AuditRecord) bool {
 		if r.Id <= q.AfterId || expired(h, r, v.Now()) || millis(r.At) < millis(q.RecordedAfter) {
 			return false

@@ -29,7 +29,8 @@ func listed(t *testing.T, s *messagetest.Shard, outcome string) []*pb.AuditRecor
 }
 
 func TestFloodsEvictOnlyTheirOwnOldestRecords(t *testing.T) {
-	s, large := messagetest.New(t, Type()), strings.Repeat("x", 200<<10)
+	s := messagetest.New(t, Type())
+	large := strings.Repeat("x", 200<<10)
 	store(t, s, &pb.AuditRecord{Kind: Config, Outcome: "OK"})
 	var last uint64
 	for range 7 {

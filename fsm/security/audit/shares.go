@@ -53,7 +53,8 @@ func removeFromShare(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
 }
 
 func resize(tx *fsm.Tx, p *pb.Partition, principal string, s *pb.LogShare, size uint32) {
-	from, to := sizeKey(p, s.Bytes, principal), sizeKey(p, size, principal)
+	from := sizeKey(p, s.Bytes, principal)
+	to := sizeKey(p, size, principal)
 	if size == 0 {
 		tx.Delete(from)
 		shares.Delete(tx, shareKey(p, principal))

@@ -121,8 +121,10 @@ func TestADeletionCoversEventsFromANodeWhoseClockIsAhead(t *testing.T) {
 func TestADeviceFollowsItsFirstUser(t *testing.T) {
 	const devices = 6
 	for seed := range uint64(30) {
-		w, rng := newWorld(t), rand.New(rand.NewPCG(seed, 0))
-		first, deleteAt := make(map[string]*state.Link), rng.IntN(20)
+		w := newWorld(t)
+		rng := rand.New(rand.NewPCG(seed, 0))
+		first := make(map[string]*state.Link)
+		deleteAt := rng.IntN(20)
 		for round, time := range rng.Perm(20) {
 			if round == deleteAt {
 				do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("u0")})
@@ -133,7 +135,8 @@ func TestADeviceFollowsItsFirstUser(t *testing.T) {
 			}
 			w.append(l)
 		}
-		owners, marked := make(map[string]string), make(map[string]bool)
+		owners := make(map[string]string)
+		marked := make(map[string]bool)
 		for _, l := range w.list(OpLinks).Links {
 			owners[l.AnonymousId] = l.UserId
 		}
@@ -155,7 +158,8 @@ func TestADeviceFollowsItsFirstUser(t *testing.T) {
 
 func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		w, rounds := newWorld(t), 0
+		w := newWorld(t)
+		rounds := 0
 		return func(c messagetest.Cluster) {
 			w.Cluster = c
 			rounds++

@@ -21,7 +21,8 @@ func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
 	if err := pages.Append(tx, q.Partition, q.Page); err != nil {
 		return nil, err
 	}
-	before, marked := p.OpenWeight, p.Marked
+	before := p.OpenWeight
+	marked := p.Marked
 	for _, l := range q.Links {
 		if err := link(tx, string(q.Partition), p, l); err != nil {
 			return nil, err
@@ -29,7 +30,8 @@ func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
 	}
 	p.OpenWeight += int64(q.Weight)
 	p.Latest = max(p.Latest, q.Latest)
-	isFirst, fillsUp := p.OpenedAt == 0, before < SealWeight && p.OpenWeight >= SealWeight
+	isFirst := p.OpenedAt == 0
+	fillsUp := before < SealWeight && p.OpenWeight >= SealWeight
 	if isFirst {
 		p.OpenedAt = int64(tx.Now())
 	}
@@ -106,7 +108,8 @@ func replace(tx *fsm.Tx, q *state.Replace) (*state.Replaced, error) {
 		return nil, err
 	}
 	p.Version++
-	p.Applied, p.FlushesDone = max(p.Applied, q.Applied), max(p.FlushesDone, q.FlushesDone)
+	p.Applied = max(p.Applied, q.Applied)
+	p.FlushesDone = max(p.FlushesDone, q.FlushesDone)
 	if q.Merged {
 		p.MergedAt = int64(tx.Now())
 	}
@@ -140,7 +143,8 @@ func seal(tx *fsm.Tx, p *state.Partition, q *state.Replace) error {
 	}
 	p.OpenWeight, p.OpenedAt = max(p.OpenWeight-q.SealedWeight, 0), int64(tx.Now())
 	if p.Sealed >= head.GetNext() {
-		p.OpenWeight, p.OpenedAt = 0, 0
+		p.OpenWeight = 0
+		p.OpenedAt = 0
 	}
 	tx.ExpireAt(trimKey(q.Partition, p.Sealed), tx.Now()+SealedPagesFor)
 	return nil

@@ -97,7 +97,8 @@ func listLinks(v *fsm.View, q *state.List) (*state.Listed, error) {
 }
 
 func listPartitions(v *fsm.View, q *state.Ids) (*state.Ids, error) {
-	found, after := &state.Ids{}, ""
+	found := &state.Ids{}
+	after := ""
 	if len(q.Ids) > 0 {
 		after = string(q.Ids[0])
 	}

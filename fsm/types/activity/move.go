@@ -56,7 +56,8 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 
 // check implements fsm.Type.Check.
 func check(r kv.Reader, _ fsm.Time) error {
-	v, owned := fsm.NewView(r, pb.TypeID), make(map[string]int64)
+	v := fsm.NewView(r, pb.TypeID)
+	owned := make(map[string]int64)
 	err := files.Each(v, "", func(_ string, f *state.File) bool {
 		owned[string(f.Blob)] = int64(f.Bytes)
 		return true
@@ -85,7 +86,8 @@ func checkPartitions(v *fsm.View) (problem error) {
 
 // checkLinks makes sure that a deletion finds exactly the links of its user.
 func checkLinks(v *fsm.View) error {
-	unmatched, isSound := 0, true
+	unmatched := 0
+	isSound := true
 	var problem error
 	err := links.Each(v, "", func(key string, l *state.Link) bool {
 		var row *state.Empty

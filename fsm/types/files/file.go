@@ -98,7 +98,9 @@ func readRow(v *fsm.View, ref *state.Ref) (*state.Appended, error) {
 // change calls edit, which changes f and no other file. Then it stores f, and updates everything that follows from it: indexes,
 // totals, the notice, the leader's work and the expiry.
 func change(tx *fsm.Tx, f *state.File, edit func()) error {
-	keys, share, wasReady := indexKeys(f), tallyOf(f), StateOf(f) == pb.Ready
+	keys := indexKeys(f)
+	share := tallyOf(f)
+	wasReady := StateOf(f) == pb.Ready
 	edit()
 	if f.Announce && !wasReady && StateOf(f) == pb.Ready {
 		notify(tx, f, pb.EventReady)
@@ -173,7 +175,8 @@ func update(tx *fsm.Tx, q *state.Update) (*state.File, error) {
 
 // checkTimes returns an error if the caller may not set the expiry or the retention of an update.
 func checkTimes(tx *fsm.Tx, f *state.File, q *state.Update) error {
-	setsExpiry, setsRetention := slices.Contains(q.Fields, FieldExpiresAt), slices.Contains(q.Fields, FieldRetainUntil)
+	setsExpiry := slices.Contains(q.Fields, FieldExpiresAt)
+	setsRetention := slices.Contains(q.Fields, FieldRetainUntil)
 	expiry := q.Changes.ExpiresAt
 	postpones := f.ExpiresAt != 0 && (expiry == 0 || expiry > f.ExpiresAt)
 	shortens := f.RetainUntil > int64(tx.Now()) && q.Changes.RetainUntil < f.RetainUntil
@@ -216,10 +219,21 @@ func remove(tx *fsm.Tx, f *state.File) error {
 	return change(tx, f, func() {
 		wasServed := IsComplete(f)
 		releaseKey(tx, f)
-		f.Phase, f.Deadline, f.ExpiresAt, f.CheckAt = state.Phase_DELETED, 0, 0, 0
+		f.Phase = state.Phase_DELETED
+		f.Deadline = 0
+		f.ExpiresAt = 0
+		f.CheckAt = 0
 		// The row may stay for days if the webhook is down, so it keeps nothing personal.
-		f.Name, f.Owner, f.Metadata, f.Tags, f.Readers, f.Words = "", "", nil, nil, nil, nil
-		f.Steps, f.Shares, f.Head, f.HashState = nil, nil, nil, nil
+		f.Name = ""
+		f.Owner = ""
+		f.Metadata = nil
+		f.Tags = nil
+		f.Readers = nil
+		f.Words = nil
+		f.Steps = nil
+		f.Shares = nil
+		f.Head = nil
+		f.HashState = nil
 		if wasServed {
 			notify(tx, f, pb.EventDeleted)
 		}

@@ -86,7 +86,9 @@ func (w *world) passDays(n int) (rows int) {
 }
 
 func TestAnUploadLastsWhileBytesArriveAndAnAbandonedOneLeavesNothing(t *testing.T) {
-	w, slow, abandoned := newWorld(t), idOf("slow"), idOf("abandoned")
+	w := newWorld(t)
+	slow := idOf("slow")
+	abandoned := idOf("abandoned")
 	w.create(slow, 4)
 	w.create(abandoned, 4)
 	w.append(abandoned, 0, 4)
@@ -112,7 +114,8 @@ func TestAnUploadLastsWhileBytesArriveAndAnAbandonedOneLeavesNothing(t *testing.
 func TestRandomCommandsKeepOffsetsAndLeaveNoOrphan(t *testing.T) {
 	const count, size = 6, 3
 	for seed := range uint64(20) {
-		w, rng := newWorld(t), rand.New(rand.NewPCG(seed, 0))
+		w := newWorld(t)
+		rng := rand.New(rand.NewPCG(seed, 0))
 		offsets := make(map[int]int64)
 		for i := range count {
 			w.create(idOf(i), size)
@@ -170,7 +173,9 @@ func TestUploadsAndUsageSurviveSplitsAndRestores(t *testing.T) {
 				}
 			}
 			offset++
-			usage, day, found := &state.Usage{}, &state.Day{}, 0
+			usage := &state.Usage{}
+			day := &state.Day{}
+			found := 0
 			for _, s := range c {
 				totals, _ := messagetest.Do[state.Totals](s, OpUsage, &state.ReadUsage{Space: "s", Days: 1})
 				Merge(usage, totals.Usage)
@@ -203,8 +208,10 @@ func keyOf(id []byte) []byte { return inSlotOf(id, "key") }
 func inSlotOf(id []byte, name string) []byte { return append([]byte{id[0], id[1]}, idOf(name)[2:]...) }
 
 func TestOnlyARequestThatKnowsOfADeletionCanUseTheKeyAgain(t *testing.T) {
-	w, first := newWorld(t), idOf("first")
-	second, late := inSlotOf(first, "second"), inSlotOf(first, "late")
+	w := newWorld(t)
+	first := idOf("first")
+	second := inSlotOf(first, "second")
+	late := inSlotOf(first, "late")
 	w.createKeyed(first, nil)
 	do[state.Empty](w, OpDelete, &state.Ref{File: first})
 	w.Pass(fsm.MaxDeadline)
@@ -228,7 +235,8 @@ func TestOnlyARequestThatKnowsOfADeletionCanUseTheKeyAgain(t *testing.T) {
 }
 
 func TestADeletionLeavesNoTombstoneWhileANodeIsOlder(t *testing.T) {
-	w, first := newWorld(t), idOf("first")
+	w := newWorld(t)
+	first := idOf("first")
 	w.Cluster[0].Level = tombstoneLevel - 1
 	w.createKeyed(first, nil)
 	do[state.Empty](w, OpDelete, &state.Ref{File: first})
@@ -239,7 +247,8 @@ func TestADeletionLeavesNoTombstoneWhileANodeIsOlder(t *testing.T) {
 
 func TestATombstoneSurvivesSplitsAndRestoresAndThenExpires(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		w, round := &world{t: t}, 0
+		w := &world{t: t}
+		round := 0
 		return func(c messagetest.Cluster) {
 			w.Cluster = c
 			round++
@@ -263,7 +272,8 @@ func TestATombstoneSurvivesSplitsAndRestoresAndThenExpires(t *testing.T) {
 
 func TestALargeFileIsDroppedInSteps(t *testing.T) {
 	const size = 2*PartsPerPage + 1
-	w, id := newWorld(t), idOf("large")
+	w := newWorld(t)
+	id := idOf("large")
 	w.create(id, size)
 	for offset := range int64(size) {
 		w.append(id, offset, size)
@@ -280,7 +290,8 @@ func TestALargeFileIsDroppedInSteps(t *testing.T) {
 
 // Old logs and databases must stay readable, so the files may only grow.
 func TestStoredFormatsStayTheSame(t *testing.T) {
-	w, id := newWorld(t), idOf("golden")
+	w := newWorld(t)
+	id := idOf("golden")
 	w.create(id, 1)
 	w.append(id, 0, 1)
 	fsmtest.GoldenFile(t, "rows.golden", w.Cluster[0].Dump())

@@ -40,7 +40,8 @@ func TestOnlyFilesDeletedAfterTheUpgradeCountAsPending(t *testing.T) {
 
 func TestPendingBytesSurviveSplitsAndRestores(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		w, round := &world{t: t}, 0
+		w := &world{t: t}
+		round := 0
 		return func(c messagetest.Cluster) {
 			w.Cluster = c
 			if got := w.pendingBytes(); got != int64(8*round) {

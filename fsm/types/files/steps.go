@@ -41,7 +41,8 @@ func DueSteps(f *state.File) (due []*state.Step) {
 
 // wake gives the leader work for a file.
 func wake(tx *fsm.Tx, f *state.File) {
-	f.Todo, f.CheckAt = true, 0
+	f.Todo = true
+	f.CheckAt = 0
 	f.Revision++
 	todos.Keep(tx, string(f.Id), &state.Empty{})
 	tx.Emit(append([]byte(EventPrefix), f.Id...))
@@ -78,7 +79,10 @@ func report(tx *fsm.Tx, q *state.Report) (*state.File, error) {
 		}
 	}
 	return f, change(tx, f, func() {
-		step.State, step.Reason, step.Metadata, step.Abandoned = q.Step.State, q.Step.Reason, q.Step.Metadata, q.Step.Abandoned
+		step.State = q.Step.State
+		step.Reason = q.Step.Reason
+		step.Metadata = q.Step.Metadata
+		step.Abandoned = q.Step.Abandoned
 		f.Words = words
 		switch step.Name {
 		case pb.Digest:
@@ -99,7 +103,8 @@ func report(tx *fsm.Tx, q *state.Report) (*state.File, error) {
 func skipOpenSteps(f *state.File) {
 	for _, s := range f.Steps {
 		if isOpen(s) {
-			s.State, s.Reason = pb.Skipped, "the file was refused"
+			s.State = pb.Skipped
+			s.Reason = "the file was refused"
 		}
 	}
 }
@@ -116,7 +121,8 @@ func checked(tx *fsm.Tx, q *state.Checked) (*state.Empty, error) {
 	}
 	for _, started := range q.Started {
 		if s := StepOf(f, started.Name); s != nil && isOpen(s) {
-			s.State, s.Task = pb.Running, started.Task
+			s.State = pb.Running
+			s.Task = started.Task
 		}
 	}
 	if q.Noticed == f.Notice {

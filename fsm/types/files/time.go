@@ -103,7 +103,8 @@ func dropLastPage(tx *fsm.Tx, f *state.File) error {
 			}
 		}
 		pages.Delete(tx, key)
-		segment.Size, segment.Pages = segment.Pages[last], segment.Pages[:last]
+		segment.Size = segment.Pages[last]
+		segment.Pages = segment.Pages[:last]
 	}
 	if len(segment.Pages) == 0 {
 		f.Segments = f.Segments[:len(f.Segments)-1]

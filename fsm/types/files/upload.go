@@ -55,7 +55,9 @@ func create(tx *fsm.Tx, q *state.Create) (*state.File, error) {
 		// It stays without its bytes, so that a repeated request finds it.
 		err := change(tx, partial, func() {
 			f.Segments = append(f.Segments, partial.Segments...)
-			partial.Segments, partial.Head, partial.Joined = nil, nil, true
+			partial.Segments = nil
+			partial.Head = nil
+			partial.Joined = true
 		})
 		if err != nil {
 			return nil, err
@@ -135,10 +137,13 @@ func appendPart(tx *fsm.Tx, q *state.Append) (*state.Appended, error) {
 	}
 	err = change(tx, f, func() {
 		f.Offset += q.Part.GetSize()
-		f.HashState, f.Head, f.ContentType = q.HashState, q.Head, q.ContentType
+		f.HashState = q.HashState
+		f.Head = q.Head
+		f.ContentType = q.ContentType
 		f.Deadline = int64(tx.Now()) + lifetimeOf(f)
 		if q.Length != nil {
-			f.Size, f.Deferred = *q.Length, false
+			f.Size = *q.Length
+			f.Deferred = false
 		}
 	})
 	if err == nil && q.Ending != nil {
@@ -152,9 +157,11 @@ func continues(f *state.File, q *state.Append) bool {
 	if f.Phase != state.Phase_UPLOADING || f.Offset != q.Offset {
 		return false
 	}
-	size, deferred := f.Size, f.Deferred
+	size := f.Size
+	deferred := f.Deferred
 	if q.Length != nil {
-		size, deferred = *q.Length, false
+		size = *q.Length
+		deferred = false
 	}
 	if !f.Deferred && size != f.Size {
 		return false
@@ -206,7 +213,11 @@ func refuse(tx *fsm.Tx, f *state.File, reason string) error {
 	}
 	return change(tx, f, func() {
 		f.Phase, f.Reason, f.Deadline = state.Phase_REFUSED, reason, int64(tx.Now())+UploadLifetime
-		f.HashState, f.Head, f.Derived, f.Shares, f.RetainUntil = nil, nil, nil, nil, 0
+		f.HashState = nil
+		f.Head = nil
+		f.Derived = nil
+		f.Shares = nil
+		f.RetainUntil = 0
 	})
 }
 
@@ -221,13 +232,19 @@ func finish(tx *fsm.Tx, f *state.File, end *state.Ending) error {
 	}
 	now := int64(tx.Now())
 	err := change(tx, f, func() {
-		f.Phase, f.FinishedAt, f.Sha256, f.HashState = state.Phase_FINISHED, now, end.Sha256, nil
+		f.Phase = state.Phase_FINISHED
+		f.FinishedAt = now
+		f.Sha256 = end.Sha256
+		f.HashState = nil
 		if f.Kind != state.Kind_WHOLE {
 			return
 		}
-		f.Deadline, f.Steps, f.Announce = 0, end.Steps, end.Announce
+		f.Deadline = 0
+		f.Steps = end.Steps
+		f.Announce = end.Announce
 		if end.Lifetime != 0 {
-			f.ExpiresAt, f.ExpirySetAt = now+end.Lifetime, now
+			f.ExpiresAt = now + end.Lifetime
+			f.ExpirySetAt = now
 		}
 		if slices.ContainsFunc(f.Steps, isOpen) {
 			wake(tx, f)

@@ -98,7 +98,8 @@ func (p *pending) execute() (*pb.Receipt, error) {
 		return &pb.Receipt{Stale: true}, nil
 	case p.stale() || parent.Revision != p.ParentRevision:
 		if p.Writer != 0 { // without turns, a slow writer would lose against fast ones for ever
-			p.set.Writer, p.set.WriterUntil = p.Writer, now+turnTime
+			p.set.Writer = p.Writer
+			p.set.WriterUntil = now + turnTime
 		}
 		return &pb.Receipt{Stale: true}, nil
 	default:
@@ -121,7 +122,8 @@ func (p *pending) execute() (*pb.Receipt, error) {
 
 func (p *pending) endTurn() {
 	if p.set.Writer == p.Writer {
-		p.set.Writer, p.set.WriterUntil = 0, 0
+		p.set.Writer = 0
+		p.set.WriterUntil = 0
 	}
 }
 
@@ -144,11 +146,13 @@ func (p *pending) stale() bool {
 func (p *pending) reserve() error {
 	var count, bytes int64
 	for i, e := range p.Edits {
-		before, after := len(p.before[i].GetDefinition()), len(e.Definition)
+		before := len(p.before[i].GetDefinition())
+		after := len(e.Definition)
 		count += int64(min(after, 1) - min(before, 1))
 		bytes += int64(after - before)
 	}
-	used, most := p.all.Used, p.Capacity
+	used := p.all.Used
+	most := p.Capacity
 	isNew := p.set.Revision == 0 || p.set.Retired
 	switch {
 	case p.set.Revision == Latest-1:
@@ -190,7 +194,8 @@ func (p *pending) write() error {
 	if p.Isolation == pb.Isolation_ISOLATION_SET {
 		p.set.Barrier = p.set.Revision
 	}
-	keep, deletedFor := maxVersions, int64(keepDeleted)
+	keep := maxVersions
+	deletedFor := int64(keepDeleted)
 	if p.all.Used.HistoryBytes > p.Capacity.GetHistoryBytes()/2 {
 		keep = minVersions // old versions give way long before writes are refused
 		if p.tx.Level() >= fsm.SharesLevel {

@@ -213,7 +213,8 @@ func trim(tx *fsm.Tx, set, item string, row *pb.ItemRow, keep int) (freed int64)
 	for len(row.Revisions) > keep {
 		versions.Delete(tx, versionKey(set, row.Revisions[0], item))
 		freed += int64(row.Sizes[0])
-		row.Revisions, row.Sizes = row.Revisions[1:], row.Sizes[1:]
+		row.Revisions = row.Revisions[1:]
+		row.Sizes = row.Sizes[1:]
 	}
 	return freed
 }

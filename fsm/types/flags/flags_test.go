@@ -53,7 +53,8 @@ func (g group) do(op uint8, q proto.Message) string {
 // want commits, and expects a revision, "stale" or an error code.
 func (g group) want(want any, c *pb.Commit) {
 	g.T.Helper()
-	c.Set, c.Capacity = "s"+c.Set, g.capacity
+	c.Set = "s" + c.Set
+	c.Capacity = g.capacity
 	if got := g.do(OpCommit, c); got != fmt.Sprint(want) {
 		g.T.Fatalf("%v: got %s, want %v", c, got, want)
 	}
@@ -116,7 +117,8 @@ func (m *model) compare(t *rapid.T, rows *fsm.View) {
 	used := &pb.Capacity{Sets: int64(min(len(m.history), 1))} // a set without history no longer counts
 	for item, h := range m.history {
 		size := int64(len(h[len(h)-1].Definition))
-		used.Items, used.Bytes = used.Items+min(size, 1), used.Bytes+size
+		used.Items += min(size, 1)
+		used.Bytes += size
 		for _, v := range h {
 			used.HistoryBytes += int64(len(keyIn("s", item)) + v.SizeVT())
 		}
@@ -128,7 +130,8 @@ func (m *model) compare(t *rapid.T, rows *fsm.View) {
 
 func TestCommitsAgreeWithAModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		g, m := newGroup(t), &model{history: make(map[string][]*pb.Version)}
+		g := newGroup(t)
+		m := &model{history: make(map[string][]*pb.Version)}
 		for range 40 {
 			c := &pb.Commit{Base: m.revision - rapid.Uint32Max(m.revision).Draw(t, "lag"), Isolation: pb.Isolation(rapid.IntRange(0, 1).Draw(t, "isolation"))}
 			for _, item := range rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"a", "ab", "b", "c"}), 1, 2, rapid.ID).Draw(t, "items") {
@@ -178,7 +181,8 @@ func TestACommitIsStaleIfItsParentHasChanged(t *testing.T) {
 
 func TestAFullClusterOnlyRefusesGrowth(t *testing.T) {
 	g := newGroup(t)
-	g.capacity.Items, g.capacity.Bytes = 1, 3
+	g.capacity.Items = 1
+	g.capacity.Bytes = 3
 	g.want(1, &pb.Commit{Edits: edit("a", "x")})
 	g.want(fsm.Exhausted, &pb.Commit{Set: "2", Edits: edit("a", "")})
 	g.want(fsm.Exhausted, &pb.Commit{Edits: edit("b", "x")})
@@ -260,7 +264,12 @@ func compareEncodings(t *testing.T, level int, file string) {
 	g.want(1, c)
 	g.want("stale", &pb.Commit{Writer: 7, Edits: edit("b", "x")})
 	g.do(OpStage, &pb.Chunk{Upload: 1, Index: 2, Data: []byte("x")})
-	c.Base, c.Upload, c.Chunks, c.Writer, c.Parent, c.ParentRevision = 1, 2, 3, 4, "p", 5
+	c.Base = 1
+	c.Upload = 2
+	c.Chunks = 3
+	c.Writer = 4
+	c.Parent = "p"
+	c.ParentRevision = 5
 	messagetest.Golden(t, "commit", c)
 	var rows strings.Builder
 	it := must(g.rows().Iter(nil, nil))

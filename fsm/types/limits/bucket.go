@@ -33,10 +33,12 @@ func (s *size) known(p *Params, window fsm.Millis) int64 {
 // is not.
 func (s *size) resize(used int64, p *Params) int64 {
 	used = min(used, maxTokenTime)
-	before, full := tokenTime(s.burst, p.Window), tokenTime(int64(p.Burst), p.Window)
+	before := tokenTime(s.burst, p.Window)
+	full := tokenTime(int64(p.Burst), p.Window)
 	back := min(s.forgiven, max(full-before, 0))
 	kept := min(used+back, full+max(used-before, 0))
-	s.burst, s.forgiven = int64(p.Burst), min(s.forgiven+used-kept, maxTokenTime)
+	s.burst = int64(p.Burst)
+	s.forgiven = min(s.forgiven+used-kept, maxTokenTime)
 	return kept
 }
 

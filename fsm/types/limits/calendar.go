@@ -136,9 +136,11 @@ func civil(days int64) (year, month int64) {
 	yearOfEra := (dayOfEra - dayOfEra/1460 + dayOfEra/36_524 - dayOfEra/146_096) / 365
 	dayOfYear := dayOfEra - (365*yearOfEra + yearOfEra/4 - yearOfEra/100)
 	fromMarch := (5*dayOfYear + 2) / 153
-	year, month = yearOfEra+era*400, fromMarch+3
+	year = yearOfEra + era*400
+	month = fromMarch + 3
 	if month > 12 {
-		year, month = year+1, month-12
+		year++
+		month -= 12
 	}
 	return year, month
 }
@@ -146,7 +148,8 @@ func civil(days int64) (year, month int64) {
 // monthStart returns the start of a month. Month 13 is January of the next year.
 func monthStart(year, month int64) fsm.Time {
 	if month > 12 {
-		year, month = year+1, month-12
+		year++
+		month -= 12
 	}
 	if month <= 2 {
 		year--

@@ -11,7 +11,8 @@ import (
 func TestAlternatingRulesAllowNoMoreThanTheHigherLimit(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		small, large := limit(1, params(a, 10, long)), limit(1, params(a, 1000, long))
+		small := limit(1, params(a, 10, long))
+		large := limit(1, params(a, 1000, long))
 		admitted := 0
 		for range 100 {
 			s.take(1, small)
@@ -52,7 +53,8 @@ func TestReservationsSurviveAChangeOfAlgorithm(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		for _, b := range leasable {
 			s := newShard(t)
-			before, after := limit(1, params(a, 10, long)), limit(1, params(b, 10, long))
+			before := limit(1, params(a, 10, long))
+			after := limit(1, params(b, 10, long))
 			s.take(1, before)
 			s.reserve(7, 1000, 5, before)
 			s.wantRemaining(after, 4)

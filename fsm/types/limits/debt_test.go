@@ -40,7 +40,8 @@ func (s *shard) wantDeniedFor(l Limit, least, most fsm.Millis) {
 func TestEveryAlgorithmPaysOffADebtAtItsRate(t *testing.T) {
 	for _, a := range counting {
 		for _, parts := range []int64{1, 100} {
-			s, l := newShard(t), tenASecond(a)
+			s := newShard(t)
+			l := tenASecond(a)
 			for range parts {
 				s.do(OpRecord, &RecordRequest{10_000 / parts, []Limit{l}})
 			}
@@ -52,7 +53,8 @@ func TestEveryAlgorithmPaysOffADebtAtItsRate(t *testing.T) {
 func TestTheExcessOfLateWorkCountsFromNow(t *testing.T) {
 	for _, a := range counting {
 		for _, late := range []fsm.Time{2000, 600_000} { // within the reservation, and after it
-			s, l := newShard(t), tenASecond(a)
+			s := newShard(t)
+			l := tenASecond(a)
 			s.reserve(1, 60_000, 1, l)
 			s.now += late
 			s.settle(SettleRequest{ID: 1, Mode: Charge, Actual: 50, Keys: []Key{l.Key}})
@@ -62,7 +64,8 @@ func TestTheExcessOfLateWorkCountsFromNow(t *testing.T) {
 }
 
 func TestADebtGoesIntoTheFollowingMonths(t *testing.T) {
-	s, l := newShard(t), limit(1, Params{Algorithm: FixedWindow, Rate: 10, Window: Month.Window(), Calendar: Month})
+	s := newShard(t)
+	l := limit(1, Params{Algorithm: FixedWindow, Rate: 10, Window: Month.Window(), Calendar: Month})
 	s.do(OpRecord, &RecordRequest{45, []Limit{l}})
 	_, march := Month.window(epoch+90*day, 0) // epoch is in November
 	s.wantDeniedFor(l, fsm.Millis(march-epoch), fsm.Millis(march-epoch))
@@ -72,7 +75,8 @@ func TestADebtGoesIntoTheFollowingMonths(t *testing.T) {
 }
 
 func TestDeniedTokensAndALowerRateCreateNoDebt(t *testing.T) {
-	s, l := newShard(t), tenASecond(FixedWindow)
+	s := newShard(t)
+	l := tenASecond(FixedWindow)
 	l.CountDenied = true
 	s.take(1000, l)
 	l.Rate = 1
@@ -84,7 +88,8 @@ func TestDeniedTokensAndALowerRateCreateNoDebt(t *testing.T) {
 
 func TestSlidingWindowAllowsAnEvenPaceBelowTheRate(t *testing.T) {
 	for rate, pace := range map[uint32]fsm.Time{1: 1050, 2: 501, 7: 143} {
-		s, l := newShard(t), limit(1, params(SlidingWindow, rate, 1000))
+		s := newShard(t)
+		l := limit(1, params(SlidingWindow, rate, 1000))
 		for i := range 50 {
 			if s.now += pace; !s.take(1, l).Allowed {
 				t.Fatalf("%d a second: request %d of one each %d ms is denied", rate, i, pace)
@@ -95,7 +100,8 @@ func TestSlidingWindowAllowsAnEvenPaceBelowTheRate(t *testing.T) {
 
 func TestAPaidDebtDoesNotComeBackWithALowerRate(t *testing.T) {
 	for _, a := range counting {
-		s, l := newShard(t), tenASecond(a)
+		s := newShard(t)
+		l := tenASecond(a)
 		s.do(OpRecord, &RecordRequest{100, []Limit{l}})
 		s.now += 20_000
 		if l.Rate = 1; !s.peek(1, l).Allowed || !s.take(1, l).Allowed {
@@ -107,7 +113,8 @@ func TestAPaidDebtDoesNotComeBackWithALowerRate(t *testing.T) {
 func TestTheAlgorithmCanChangeAfterADebtWasPaid(t *testing.T) {
 	for _, before := range counting {
 		for _, after := range everyAlgorithm {
-			s, l := newShard(t), tenASecond(after)
+			s := newShard(t)
+			l := tenASecond(after)
 			s.do(OpRecord, &RecordRequest{100, []Limit{tenASecond(before)}})
 			s.now += 20_000
 			if !s.peek(1, l).Allowed || !s.take(1, l).Allowed {
@@ -118,7 +125,9 @@ func TestTheAlgorithmCanChangeAfterADebtWasPaid(t *testing.T) {
 }
 
 func TestARefusedReservationLeavesAPaidDebtAsItIsStored(t *testing.T) {
-	s, paid, full := newShard(t), tenASecond(SlidingWindow), limit(2, params(FixedWindow, MaxRate, 1000))
+	s := newShard(t)
+	paid := tenASecond(SlidingWindow)
+	full := limit(2, params(FixedWindow, MaxRate, 1000))
 	s.do(OpRecord, &RecordRequest{100, []Limit{paid}})
 	s.reserve(1, 60_000, 1, full)
 	calls := make([]fsm.Call, 100)

@@ -33,7 +33,8 @@ func (w *fixedWindow) advanceUTC(p *Params, now fsm.Time) {
 			w.skip(p, p.Calendar.number(start, length)-p.Calendar.number(w.start, length)-1)
 		}
 	}
-	w.start, w.end = start, end
+	w.start = start
+	w.end = end
 }
 
 // zonesDiffer is the largest difference between the times at which two nodes expect the same window to start. Nodes can
@@ -51,7 +52,8 @@ func (w *fixedWindow) advanceZoned(p *Params, now fsm.Time) {
 	case w.start > end-zonesDiffer: // another node has already started the next window: stay in it
 		start, end = w.start, w.start+end-start
 	}
-	w.start, w.end = start, end
+	w.start = start
+	w.end = end
 }
 
 func (w *fixedWindow) free(p *Params) int64 { return int64(p.Rate) - w.used(p) }

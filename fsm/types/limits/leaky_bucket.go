@@ -46,7 +46,9 @@ func (b *leakyBucket) follow(p *Params, now fsm.Time) {
 	default:
 		b.ahead = min(mulDivUp(b.ahead, p.Window, b.window), maxTokenTime)
 	}
-	b.window, b.rate, b.burst = p.Window, int64(p.Rate), int64(p.Burst)
+	b.window = p.Window
+	b.rate = int64(p.Rate)
+	b.burst = int64(p.Burst)
 }
 
 // elapse drains the bucket. Tokens that are out stay in the schedule, because they may still be used or given back.

@@ -115,7 +115,8 @@ func grantLease(tx *fsm.Tx, q *LeaseRequest) (*LeaseResult, error) {
 		g.Granted = d.share(q.Want)
 	}
 	if g.Granted > 0 {
-		g.ID, g.TTL = holdID(tx), int64(end-d.now)
+		g.ID = holdID(tx)
+		g.TTL = int64(end - d.now)
 		d.lease(g, end)
 	}
 	g.State = TakeResult{Allowed: g.Granted > 0, Limits: d.results(1, nil)}
@@ -154,7 +155,8 @@ func (d *decision) leaseEnd(end fsm.Time) (fsm.Time, bool) {
 func (d *decision) share(want uint32) uint32 {
 	granted := int64(want)
 	for i := range d.limits {
-		l, r := &d.limits[i], d.rows[i]
+		l := &d.limits[i]
+		r := d.rows[i]
 		free := r.st.free(&l.Params)
 		if d.short[i] = free < 1; !l.Shadow {
 			granted = min(granted, (free+1)/2)
@@ -165,7 +167,8 @@ func (d *decision) share(want uint32) uint32 {
 
 func (d *decision) lease(g *LeaseResult, end fsm.Time) {
 	for i := range d.limits {
-		l, r := &d.limits[i], d.rows[i]
+		l := &d.limits[i]
+		r := d.rows[i]
 		if r.st.free(&l.Params) < int64(g.Granted) {
 			d.short[i] = true // only shadow limits, which never deny
 			continue

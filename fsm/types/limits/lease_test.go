@@ -44,7 +44,8 @@ func TestLeaseGrantsAtMostWhatIsWanted(t *testing.T) {
 func TestLeaseOfSeveralLimitsFollowsTheLowest(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		wide, narrow := limit(1, params(a, 100, long)), limit(2, params(a, 2, long))
+		wide := limit(1, params(a, 100, long))
+		narrow := limit(2, params(a, 2, long))
 		if g := s.lease(50, 1000, nil, wide, narrow); g.Granted != 1 {
 			t.Fatalf("%+v", g)
 		}
@@ -85,7 +86,8 @@ func TestLeaseEndsWithTheWindow(t *testing.T) {
 
 func TestConcurrencyCannotBeLeased(t *testing.T) {
 	s := newShard(t)
-	tokens, slots := limit(1, params(TokenBucket, 10, long)), limit(2, params(Concurrency, 10, long))
+	tokens := limit(1, params(TokenBucket, 10, long))
+	slots := limit(2, params(Concurrency, 10, long))
 	if g := s.lease(4, 1000, nil, tokens, slots); g.Leasable || g.Granted != 0 || g.ID != 0 {
 		t.Fatalf("got %+v, want nothing leased", g)
 	}

@@ -195,7 +195,8 @@ func decodeLimit(d *wire.Decoder) Limit {
 	flags := d.Byte()
 	l.Algorithm = Algorithm(flags & limitAlgorithm)
 	l.Calendar = Calendar(flags & limitCalendar >> limitCalendarShift)
-	l.Shadow, l.CountDenied = flags&limitShadow != 0, flags&limitCountDenied != 0
+	l.Shadow = flags&limitShadow != 0
+	l.CountDenied = flags&limitCountDenied != 0
 	l.Policy = d.Uint32()
 	l.decodeNumbers(d)
 	return l

@@ -10,12 +10,14 @@ import (
 
 func TestMovedCountersDecideLikeCountersThatStay(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		still, random := messagetest.NewCluster(t, Type(), 1), rand.New(rand.NewPCG(1, 1))
+		still := messagetest.NewCluster(t, Type(), 1)
+		random := rand.New(rand.NewPCG(1, 1))
 		algorithms := []Algorithm{TokenBucket, SlidingWindow, SlidingLog, FixedWindow, LeakyBucket, Concurrency}
 		return func(c messagetest.Cluster) {
 			for range 100 {
 				n := random.IntN(64)
-				l, home := limit(byte(n), params(algorithms[n%len(algorithms)], 10, 3_600_000)), uint16(n<<10)
+				l := limit(byte(n), params(algorithms[n%len(algorithms)], 10, 3_600_000))
+				home := uint16(n << 10)
 				l.Home = Home{Slot: home, Known: !c[0].Inherited}
 				if l.Home.Known {
 					l.Owner = Owner(n % 3)
@@ -36,7 +38,8 @@ func TestMovedCountersDecideLikeCountersThatStay(t *testing.T) {
 
 func TestAUsedQuotaStaysUsedWhenTimeIsSetBackAcrossMidnight(t *testing.T) {
 	for _, p := range []Params{{Algorithm: FixedWindow, Rate: 1, Window: day, Calendar: Day}, {Algorithm: SlidingWindow, Rate: 1, Window: day}} {
-		s, q := messagetest.New(t, Type()), (&TakeRequest{1, []Limit{limit(1, p)}}).Append(nil)
+		s := messagetest.New(t, Type())
+		q := (&TakeRequest{1, []Limit{limit(1, p)}}).Append(nil)
 		s.Now = 20_000*day + 10*hour
 		s.Call(OpTake, q)
 		s.Rewind(day + 5*hour)

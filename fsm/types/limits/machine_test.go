@@ -77,7 +77,8 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 		s.t.Fatalf("entry %d at %d: the stores differ\n%x\n%x", s.index, s.now, s.kept.Keys, s.stored.Keys)
 	}
 	for i := range outs[0].Frames {
-		a, b := &outs[0].Frames[i], &again[0].Frames[i]
+		a := &outs[0].Frames[i]
+		b := &again[0].Frames[i]
 		if !bytes.Equal(fsm.AppendFrameOutcome(nil, a), fsm.AppendFrameOutcome(nil, b)) {
 			s.t.Fatalf("entry %d at %d: the results differ\n%+v\n%+v", s.index, s.now, a, b)
 		}

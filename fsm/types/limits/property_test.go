@@ -61,7 +61,8 @@ type use struct {
 
 // admits returns the maximum number of tokens in an interval of length t, multiplied by the window.
 func admits(p Params, t fsm.Time) int64 {
-	rate, span := int64(p.Rate), int64(t)
+	rate := int64(p.Rate)
+	span := int64(t)
 	switch p.Algorithm {
 	case TokenBucket, LeakyBucket:
 		return int64(p.Burst)*p.Window + rate*span
@@ -171,7 +172,8 @@ func (b *bounded) take() {
 }
 
 func (b *bounded) reserve() {
-	w, ttl := b.weight(), b.ttl()
+	w := b.weight()
+	ttl := b.ttl()
 	if r := b.shard.reserve(0, ttl, w, b.l); r.Allowed {
 		b.reserved[r.Hold], b.until[r.Hold] = b.add(b.now, w), b.now+fsm.Time(ttl)
 	}

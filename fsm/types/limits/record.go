@@ -39,7 +39,8 @@ func record(tx *fsm.Tx, q *RecordRequest) (*TakeResult, error) {
 	}
 	d.weigh(0)
 	for i := range d.limits {
-		p, r := &d.limits[i].Params, d.rows[i]
+		p := &d.limits[i].Params
+		r := d.rows[i]
 		switch {
 		case p.Algorithm == Concurrency:
 		case q.Tokens > 0:

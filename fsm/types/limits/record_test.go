@@ -51,7 +51,8 @@ func TestCountDeniedCountsDeniedTokens(t *testing.T) {
 			"reserve": func(s *shard, n uint32, l ...Limit) bool { return s.reserve(0, 1000, n, l...).Allowed },
 		} {
 			s := newShard(t)
-			strict, other := limit(1, params(a, 1000, long)), limit(2, params(a, 10_000, long))
+			strict := limit(1, params(a, 1000, long))
+			other := limit(2, params(a, 10_000, long))
 			strict.CountDenied = true
 			if !ask(s, 0, strict) || !ask(s, 700, strict, other) || !ask(s, 0, strict) {
 				t.Fatalf("%s: denied within the limit", name)

@@ -11,7 +11,8 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	if err != nil || stored == nil {
 		return err
 	}
-	c, back := stored.(*row), r.From-r.To
+	c := stored.(*row)
+	back := r.From - r.To
 	for i := range c.holds {
 		c.holds[i].at -= back
 		c.holds[i].until -= back

@@ -92,7 +92,8 @@ func (r *row) advance(p *Params, now fsm.Time) {
 		r.restart(p.Algorithm)
 		r.bringHolds(p, now)
 	}
-	out, ended := r.out(), 0
+	out := r.out()
+	ended := 0
 	var late []hold
 	for ended < len(r.holds) && r.holds[ended].until <= now {
 		h := &r.holds[ended]
@@ -136,7 +137,9 @@ func (r *row) remember(ended []hold, now fsm.Time) {
 		return
 	}
 	for _, h := range ended[max(len(ended)-maxOverdue, 0):] {
-		h.kind, h.n, h.until = overdue, 0, h.until+lateCharge
+		h.kind = overdue
+		h.n = 0
+		h.until += lateCharge
 		if h.until > now {
 			r.add(h)
 			r.expires = max(r.expires, h.until)
@@ -260,7 +263,8 @@ func (r *row) unusedAt(p *Params, now fsm.Time) fsm.Time {
 	var last fsm.Time
 	for i := range r.holds {
 		if h := &r.holds[i]; h.kind == leased {
-			lent, last = lent+int64(h.n), h.until
+			lent += int64(h.n)
+			last = h.until
 		}
 	}
 	if lent > 0 {
@@ -396,7 +400,8 @@ func decodeRow(b []byte) (fsm.Row, error) {
 		}
 	}
 	if head&rowHasDebt != 0 {
-		owed, due := d.Uvarint(), fsm.Time(d.Varint())
+		owed := d.Uvarint()
+		due := fsm.Time(d.Varint())
 		if st, ok := r.st.(debtState); ok && owed > 0 && owed <= maxDebt {
 			*st.debts() = debt{int64(owed), due}
 		} else {

@@ -58,7 +58,8 @@ func reserve(tx *fsm.Tx, q *ReserveRequest) (*TakeResult, error) {
 	weight := int64(q.Weight)
 	again := false
 	for i := range d.limits {
-		l, r := &d.limits[i], d.rows[i]
+		l := &d.limits[i]
+		r := d.rows[i]
 		// This ignores holds that have expired or that the change of the rules ends.
 		again = again || (r.open(id, Confirm, d.now) >= 0 && r.keepsReservations(l.Algorithm))
 	}
@@ -77,11 +78,13 @@ func reserve(tx *fsm.Tx, q *ReserveRequest) (*TakeResult, error) {
 			if d.short[i] {
 				continue
 			}
-			l, r := &d.limits[i], d.rows[i]
+			l := &d.limits[i]
+			r := d.rows[i]
 			r.st.take(d.now, weight)
 			h := hold{kind: reserved, id: id, n: q.Weight, at: d.now, until: d.now + fsm.Time(q.TTL)}
 			if l.Algorithm == Concurrency {
-				h.kind, h.until = slot, d.now+fsm.Time(l.Window)
+				h.kind = slot
+				h.until = d.now + fsm.Time(l.Window)
 			}
 			if at := r.find(id, false); at >= 0 { // an expired reservation with the same id
 				r.drop(at)

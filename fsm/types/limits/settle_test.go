@@ -142,7 +142,8 @@ func TestSettleRefundsExpiredReservations(t *testing.T) {
 func TestRepeatedReserveTakesTokensOnce(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		one, two := limit(1, params(a, 10, long)), limit(2, params(a, 10, long))
+		one := limit(1, params(a, 10, long))
+		two := limit(2, params(a, 10, long))
 		for range 3 {
 			r := s.reserve(77, 60_000, 4, one, two)
 			if !r.Allowed || r.Hold != 77 || r.Limits[0].Used != 4 || r.Limits[1].Used != 4 {
@@ -163,7 +164,8 @@ func TestRepeatedReserveTakesTokensOnce(t *testing.T) {
 func TestReserveTakesFromAllLimitsOrNone(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		wide, narrow := limit(1, params(a, 10, long)), limit(2, params(a, 3, long))
+		wide := limit(1, params(a, 10, long))
+		narrow := limit(2, params(a, 3, long))
 		r := s.reserve(7, 60_000, 4, wide, narrow)
 		if r.Allowed || r.Hold != 0 || !r.Limits[1].Denied || r.Limits[1].RetryIn != -1 {
 			t.Fatalf("%+v", r)
@@ -250,7 +252,8 @@ func TestSlotsAreFreedByReleaseOrExpiry(t *testing.T) {
 // A reserved slot is held for as long as the limit allows, not for the TTL of the reservation.
 func TestReservedSlotsLastForTheWindowOfTheLimit(t *testing.T) {
 	s := newShard(t)
-	slots, tokens := limit(1, params(Concurrency, 3, 10_000)), limit(2, params(TokenBucket, 100, long))
+	slots := limit(1, params(Concurrency, 3, 10_000))
+	tokens := limit(2, params(TokenBucket, 100, long))
 	r := s.reserve(0, 1000, 2, slots, tokens)
 	s.settle(SettleRequest{ID: r.Hold, Mode: Confirm, Keys: []Key{slots.Key, tokens.Key}})
 	s.now += 9999

@@ -11,7 +11,8 @@ import (
 func TestSimulatorMatchesMachine(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		rapid.Check(t, func(t *rapid.T) {
-			s, sim := newShard(t), NewSimulator()
+			s := newShard(t)
+			sim := NewSimulator()
 			s.withoutReopen = true
 			limits := []Limit{limit(1, drawParams(t, a, true)), limit(2, drawParams(t, a, true))}
 			limits[1].Shadow = rapid.Bool().Draw(t, "shadow")
@@ -19,7 +20,8 @@ func TestSimulatorMatchesMachine(t *testing.T) {
 				s.now += drawStep(t, limits[0].Params)
 				some := limits[rapid.IntRange(0, 1).Draw(t, "first"):]
 				weight := uint32(rapid.IntRange(0, 6).Draw(t, "weight"))
-				want, got := s.take(weight, some...), sim.Take(s.now, some, weight)
+				want := s.take(weight, some...)
+				got := sim.Take(s.now, some, weight)
 				if (want.Hold == 0) != (got.Hold == 0) {
 					t.Fatalf("got hold %d, want %d", got.Hold, want.Hold)
 				}

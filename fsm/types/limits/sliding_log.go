@@ -108,7 +108,8 @@ func (l *slidingLog) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Time 
 		return Never
 	}
 	// The missing tokens come from the oldest entries, from the debt, or from both.
-	missing, first := n-l.free(p), Never
+	missing := n - l.free(p)
+	first := Never
 	for i := 0; ; i++ {
 		if missing <= 0 {
 			return min(first, now)
@@ -119,7 +120,8 @@ func (l *slidingLog) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Time 
 		if i == len(l.entries) {
 			return first
 		}
-		missing, now = missing-l.entries[i].n, l.entries[i].at+fsm.Time(l.window)
+		missing -= l.entries[i].n
+		now = l.entries[i].at + fsm.Time(l.window)
 	}
 }
 

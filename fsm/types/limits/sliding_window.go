@@ -26,12 +26,16 @@ func (w *slidingWindow) advance(p *Params, now fsm.Time, _ int64) {
 		w.prev, w.cur = 0, w.prev+w.cur
 	case start == w.start:
 	case start == w.start+fsm.Time(w.window):
-		w.prev, w.cur = w.cur, 0
+		w.prev = w.cur
+		w.cur = 0
 	case start > w.start:
 		w.skip(p, int64(start-w.start)/w.window-2)
-		w.prev, w.cur = w.pay(int64(p.Rate)), 0
+		w.prev = w.pay(int64(p.Rate))
+		w.cur = 0
 	}
-	w.window, w.start, w.now = p.Window, start, now
+	w.window = p.Window
+	w.start = start
+	w.now = now
 	w.cur += w.pay(int64(p.Rate) - w.cur)
 }
 
@@ -93,10 +97,14 @@ func (w *slidingWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Ti
 		return now
 	}
 	// Find the first window that has room beside its own count and the debt, and what it has as prev.
-	start, prev, room := w.start, w.prev, rate-n-w.cur-w.owed
+	start := w.start
+	prev := w.prev
+	room := rate - n - w.cur - w.owed
 	if room < 0 {
 		full := w.windowsUntil(p, rate-n)
-		start, prev, room = windowsAfter(w.start, full+1, w.window), w.cur, rate-n-max(w.owed-full*rate, 0)
+		start = windowsAfter(w.start, full+1, w.window)
+		prev = w.cur
+		room = rate - n - max(w.owed-full*rate, 0)
 		if full > 0 {
 			prev = min(w.owed-(full-1)*rate, rate)
 		}
@@ -144,9 +152,11 @@ func (w *slidingWindow) append(dst []byte, base fsm.Time) []byte {
 func (w *slidingWindow) decode(d *wire.Decoder, base fsm.Time) {
 	w.window = decodeWindow(d)
 	w.start = base - fsm.Time(d.Varint())
-	prev, cur := d.Uvarint(), d.Uvarint()
+	prev := d.Uvarint()
+	cur := d.Uvarint()
 	if prev > 1<<62 || cur > 1<<62 {
 		d.Fail()
 	}
-	w.prev, w.cur = int64(prev), int64(cur)
+	w.prev = int64(prev)
+	w.cur = int64(cur)
 }

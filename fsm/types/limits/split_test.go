@@ -44,7 +44,8 @@ func requestsAt(homes ...uint16) map[uint8][]byte {
 	for i, home := range homes {
 		all[i].Home = Home{Slot: home, Known: true}
 	}
-	take, keys := TakeRequest{Weight: 1, Limits: all}, []Key{all[0].Key, all[1].Key}
+	take := TakeRequest{Weight: 1, Limits: all}
+	keys := []Key{all[0].Key, all[1].Key}
 	return map[uint8][]byte{
 		OpTake:    take.Append(nil),
 		OpPeek:    take.Append(nil),

@@ -96,7 +96,8 @@ func decodeTake(d *wire.Decoder, room []LimitResult) TakeResult {
 		t.Limits[i] = LimitResult{}
 		l := &t.Limits[i]
 		flags := d.Byte()
-		l.Denied, l.Shadow = flags&resultDenied != 0, flags&resultShadow != 0
+		l.Denied = flags&resultDenied != 0
+		l.Shadow = flags&resultShadow != 0
 		l.Policy, l.Remaining, l.Used = d.Uint32(), d.Uint32(), d.Uint32()
 		l.ResetIn = fsm.Millis(d.Uvarint())
 		if l.Denied {
@@ -138,7 +139,8 @@ func (d *decision) weigh(weight int64) (ok bool) {
 func (d *decision) reweigh(weight int64) (ok bool) {
 	ok = true
 	for i := range d.limits {
-		l, r := &d.limits[i], d.rows[i]
+		l := &d.limits[i]
+		r := d.rows[i]
 		r.advance(&l.Params, d.now)
 		d.short[i] = r.st.free(&l.Params) < weight && !inject.On(inject.AllowShort)
 		ok = ok && (!d.short[i] || l.Shadow)
@@ -154,7 +156,8 @@ func (d *decision) results(weight int64, room []LimitResult) []LimitResult {
 	}
 	results = results[:len(d.limits)]
 	for i := range d.limits {
-		l, r := &d.limits[i], d.rows[i]
+		l := &d.limits[i]
+		r := d.rows[i]
 		results[i] = LimitResult{
 			Policy: l.Policy, Shadow: l.Shadow, Denied: d.short[i],
 			Remaining: clamp(r.st.free(&l.Params)), Used: clamp(r.st.used(&l.Params)),
@@ -186,7 +189,8 @@ func (d *decision) load(tx *fsm.Tx, limits []Limit) error {
 	if err := requireHomes(tx.Slots(), limits[0].Home.Known); err != nil {
 		return err
 	}
-	d.now, d.limits = tx.Now(), limits
+	d.now = tx.Now()
+	d.limits = limits
 	for i := range limits {
 		r, err := load(tx, &limits[i].Key)
 		if err != nil {
@@ -291,7 +295,8 @@ func (d *decision) take(t *TakeResult, weight int64, id uint64, room []LimitResu
 			if d.short[i] {
 				continue
 			}
-			l, r := &d.limits[i], d.rows[i]
+			l := &d.limits[i]
+			r := d.rows[i]
 			r.st.take(d.now, weight)
 			if l.Algorithm == Concurrency && weight > 0 {
 				r.add(hold{kind: slot, id: id, n: uint32(weight), at: d.now, until: d.now + fsm.Time(l.Window)})

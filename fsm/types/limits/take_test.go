@@ -11,7 +11,8 @@ import (
 func TestTakeFromAllLimitsOrNone(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		wide, narrow := limit(1, params(a, 5, 3600_000)), limit(2, params(a, 2, 3600_000))
+		wide := limit(1, params(a, 5, 3600_000))
+		narrow := limit(2, params(a, 2, 3600_000))
 		if r := s.take(2, wide, narrow); !r.Allowed || r.Limits[0].Remaining != 3 || r.Limits[1].Remaining != 0 {
 			t.Fatalf("%+v", r)
 		}
@@ -46,7 +47,8 @@ func TestDeniedRequestOnNewCountersStoresNothing(t *testing.T) {
 func TestShadowLimitCountsButNeverDenies(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		shadow, real := limit(1, params(a, 2, 3600_000)), limit(2, params(a, 5, 3600_000))
+		shadow := limit(1, params(a, 2, 3600_000))
+		real := limit(2, params(a, 5, 3600_000))
 		shadow.Shadow = true
 		s.take(2, shadow, real)
 		r := s.take(2, shadow, real)
@@ -155,7 +157,8 @@ func TestUsageSurvivesAChangeOfRules(t *testing.T) {
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
-			before, after := limit(1, test.before), limit(1, test.after)
+			before := limit(1, test.before)
+			after := limit(1, test.after)
 			s.take(test.taken, before)
 			got := s.take(0, after).Limits[0]
 			if got.Remaining != test.remaining || got.Used != test.used {
@@ -171,7 +174,8 @@ func TestUsageSurvivesAChangeOfRules(t *testing.T) {
 func TestSweepDeletesOnlyUnusedCounters(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
-		brief, long := limit(1, params(a, 2, 1000)), limit(2, params(a, 2, 3600_000))
+		brief := limit(1, params(a, 2, 1000))
+		long := limit(2, params(a, 2, 3600_000))
 		s.take(2, brief)
 		s.take(2, long)
 		s.now += minLife

@@ -45,11 +45,14 @@ func (b *tokenBucket) follow(p *Params, now fsm.Time) {
 	switch b.window {
 	case p.Window:
 	case 0:
-		b.level, b.at = int64(p.Burst)*p.Window, now
+		b.level = int64(p.Burst) * p.Window
+		b.at = now
 	default:
 		b.level = rescale(b.level, p.Window, b.window)
 	}
-	b.window, b.rate, b.burst = p.Window, int64(p.Rate), int64(p.Burst)
+	b.window = p.Window
+	b.rate = int64(p.Rate)
+	b.burst = int64(p.Burst)
 }
 
 func (b *tokenBucket) elapse(now fsm.Time, out int64) {

@@ -19,7 +19,8 @@ func backfill(tx *fsm.Tx, q *pb.Backfill) (*pb.Head, error) {
 	}
 	var page []*pb.Link
 	err = rows.Each(tx, string(head.IndexedTo), func(key string, l *pb.Link) bool {
-		page, head.IndexedTo = append(page, l), []byte(key)
+		page = append(page, l)
+		head.IndexedTo = []byte(key)
 		return len(page) < maxBackfill
 	})
 	if err != nil {
@@ -35,7 +36,8 @@ func backfill(tx *fsm.Tx, q *pb.Backfill) (*pb.Head, error) {
 		}
 	}
 	if len(page) < maxBackfill {
-		head.Backfill, head.IndexedTo = false, nil
+		head.Backfill = false
+		head.IndexedTo = nil
 	}
 	heads.Put(tx, "", head)
 	return head, nil

@@ -184,7 +184,8 @@ func deleteStats(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
 	return withLink(tx, a, func(l *pb.Link) (*pb.Outcome, error) {
 		dropPeriods(tx, l)
 		if l.Private != nil {
-			l.Private.StatsId, l.Private.RecentVisits = 0, nil
+			l.Private.StatsId = 0
+			l.Private.RecentVisits = nil
 		}
 		if l.MaxClicks == nil {
 			l.Clicks = 0

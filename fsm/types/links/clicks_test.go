@@ -96,7 +96,8 @@ func TestDeletionLeavesNoPeriods(t *testing.T) {
 	for _, op := range []uint8{OpRemove, OpDeleteStats} {
 		rowsAfter := func(clicks int) int {
 			s := messagetest.New(t, Type())
-			ref, other := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "a"})), RefOf(mustInsert(t, s, &pb.Link{ShortCode: "b"}))
+			ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "a"}))
+			other := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "b"}))
 			clickHours(t, s, ref, clicks)
 			clickHours(t, s, other, 50)
 			must[pb.Outcome](t, s, op, &pb.Address{Code: "a"})
@@ -157,7 +158,8 @@ func TestASketchDoesNotDependOnTheOrderOfVisitors(t *testing.T) {
 	for _, n := range []uint64{2000, 20_000} {
 		mark := func(i uint64) uint32 { return Mark(i*0x9e3779b97f4a7c15&^(registers-1) | i/2) }
 		var want, got Registers
-		up, down := new(pb.Sketch), new(pb.Sketch)
+		up := new(pb.Sketch)
+		down := new(pb.Sketch)
 		for i := range n {
 			want.add(mark(i))
 			addMark(up, mark(i))

@@ -61,7 +61,9 @@ func recount(r message.Reader, s fsm.Slots, term string, c *pb.Count, limit int)
 		return nil
 	}
 	if c.ForeignSlots != foreignSlots(s) {
-		c.ForeignSlots, c.Counted, c.CountedTo = foreignSlots(s), 0, nil
+		c.ForeignSlots = foreignSlots(s)
+		c.Counted = 0
+		c.CountedTo = nil
 	}
 	it, err := entriesAfter(r, term, c.CountedTo)
 	if err != nil {
@@ -75,7 +77,9 @@ func recount(r message.Reader, s fsm.Slots, term string, c *pb.Count, limit int)
 			return nil
 		}
 	}
-	c.Links, c.Counted, c.CountedTo = c.Counted, 0, nil
+	c.Links = c.Counted
+	c.Counted = 0
+	c.CountedTo = nil
 	return it.Err()
 }
 

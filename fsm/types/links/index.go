@@ -99,7 +99,9 @@ func indexKey(term string, position []byte) []byte {
 
 // reindex updates the index when old becomes l. One of them may be nil.
 func reindex(tx *fsm.Tx, old, l *pb.Link) error {
-	before, after, position := terms(old), terms(l), Position(cmp.Or(old, l))
+	before := terms(old)
+	after := terms(l)
+	position := Position(cmp.Or(old, l))
 	for _, term := range before {
 		if !slices.Contains(after, term) {
 			tx.Delete(indexKey(term, position))

@@ -153,7 +153,8 @@ func edit(tx *fsm.Tx, q *pb.Edit) (*pb.Outcome, error) {
 func update(l *pb.Link, q *pb.UpdateRequest) {
 	cleared := func(field string) bool { return slices.Contains(q.Clear, field) }
 	if q.LongUrl != nil {
-		l.LongUrl, l.Private.RawUrl = *q.LongUrl, false
+		l.LongUrl = *q.LongUrl
+		l.Private.RawUrl = false
 	}
 	if q.ExpiresAt != nil || q.Permanent || cleared("expires_at") {
 		l.ExpiresAt = q.ExpiresAt

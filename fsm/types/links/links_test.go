@@ -128,8 +128,10 @@ func TestChangesAreListedUntilTheyAreOverwritten(t *testing.T) {
 }
 
 func TestEncodingsDoNotChange(t *testing.T) {
-	at, ref := timestamp(1_700_000_000_005), &pb.Ref{Domain: "go.example", FirstCode: "old", Id: 7}
-	a, pointer := &pb.Address{Domain: "go.example", Code: "new", Ref: ref}, &pb.Pointer{Ref: ref, Epoch: 2}
+	at := timestamp(1_700_000_000_005)
+	ref := &pb.Ref{Domain: "go.example", FirstCode: "old", Id: 7}
+	a := &pb.Address{Domain: "go.example", Code: "new", Ref: ref}
+	pointer := &pb.Pointer{Ref: ref, Epoch: 2}
 	rules := []*pb.Rule{{Device: "ios", Country: "CH", Language: "de", LongUrl: target}}
 	utm := &pb.UTM{Source: "s", Medium: "m", Campaign: "c", Term: "t", Content: "o"}
 	l := &pb.Link{

@@ -87,7 +87,8 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 			return err
 		}
 		_, err = changeHead(tx, func(h *pb.Head) {
-			h.LastId, h.RetentionDays = max(h.LastId, source.LastId), max(h.RetentionDays, source.RetentionDays)
+			h.LastId = max(h.LastId, source.LastId)
+			h.RetentionDays = max(h.RetentionDays, source.RetentionDays)
 		})
 		return err
 	case prefixLink:

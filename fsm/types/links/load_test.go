@@ -17,7 +17,8 @@ func scanAll(t *testing.T, c messagetest.Cluster, user string) (found int, total
 	for _, s := range c {
 		must[pb.Head](t, s, OpBackfill, &pb.Backfill{})
 		r := must[pb.Scanned](t, s, OpScan, &pb.Scan{UserId: user, Limit: 100})
-		found, total = found+len(r.Links), total+r.Total
+		found += len(r.Links)
+		total += r.Total
 	}
 	return found, total
 }
@@ -25,7 +26,8 @@ func scanAll(t *testing.T, c messagetest.Cluster, user string) (found int, total
 func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		random := rand.New(rand.NewPCG(1, 1))
-		live, used := make(map[string]*pb.Link), make(map[string]bool)
+		live := make(map[string]*pb.Link)
+		used := make(map[string]bool)
 		return func(c messagetest.Cluster) {
 			c[0].Dated = true // statistics
 			for _, l := range live {

@@ -58,7 +58,8 @@ func appendPeriods(v *fsm.View, r *pb.Periods, statsID uint64, visits []*pb.Visi
 			return fmt.Errorf("%w: clicks of a link: %w", fsm.ErrCorrupt, err)
 		}
 		if size >= maxScanned {
-			r.NextHour, to = p.FirstHour, p.FirstHour
+			r.NextHour = p.FirstHour
+			to = p.FirstHour
 			break
 		}
 		r.Periods = append(r.Periods, p)

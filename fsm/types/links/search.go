@@ -50,7 +50,8 @@ func scan(v *fsm.View, q *pb.Scan) (*pb.Scanned, error) {
 			r.StoppedAt = Position(last)
 			return false
 		}
-		size, last = size+l.SizeVT(), l
+		size += l.SizeVT()
+		last = l
 		if !gone(l, v.Now()) && matches(l, q) {
 			r.Links = append(r.Links, outcome(l, v.Now()).Link)
 		}
@@ -84,7 +85,8 @@ func rarestTerm(v *fsm.View, terms []string) (rarest string, lowest *pb.Count, e
 			return "", nil, err
 		}
 		if i == 0 || c.GetLinks() < lowest.GetLinks() {
-			rarest, lowest = term, c
+			rarest = term
+			lowest = c
 		}
 	}
 	return rarest, lowest, nil

@@ -44,7 +44,9 @@ func TestTotalsStayExactWhileTheyAreCountedAgain(t *testing.T) {
 	typ.Ops = append(typ.Ops, message.Command(opSmallStep, "small_step", func(tx *fsm.Tx, q *pb.Backfill) (*pb.Backfill, error) {
 		return q, repairCount(tx, allTerm, 2)
 	}))
-	c, live, random := messagetest.NewCluster(t, typ, 1), make(map[string]bool), rand.New(rand.NewPCG(1, 1))
+	c := messagetest.NewCluster(t, typ, 1)
+	live := make(map[string]bool)
+	random := rand.New(rand.NewPCG(1, 1))
 	for step := range 200 {
 		if step == 60 || step == 75 {
 			c = c.Split()

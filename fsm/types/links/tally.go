@@ -104,6 +104,7 @@ func addMark(s *pb.Sketch, mark uint32) {
 	if s.Marks = slices.Insert(s.Marks, i, mark); len(s.Marks) > maxMarks {
 		r := new(Registers)
 		r.Merge(s)
-		s.Marks, s.Registers = nil, r[:]
+		s.Marks = nil
+		s.Registers = r[:]
 	}
 }

@@ -26,8 +26,11 @@ func listSegments(v *fsm.View, q *state.List) (*state.Listed, error) {
 	if err != nil || found.Metric == nil || q.Level >= Levels {
 		return found, err
 	}
-	m, top, scanned := found.Metric, int(q.Level), 0
-	scope, level := scopeOf(q.Partition, m.Generation), top
+	m := found.Metric
+	top := int(q.Level)
+	scanned := 0
+	scope := scopeOf(q.Partition, m.Generation)
+	level := top
 	if q.WithSources {
 		level = 0
 	}
@@ -69,7 +72,8 @@ func listSeries(v *fsm.View, q *state.List) (*state.Listed, error) {
 }
 
 func listNames(v *fsm.View, q *state.ListNames) (*state.Names, error) {
-	found, scanned := &state.Names{}, 0
+	found := &state.Names{}
+	scanned := 0
 	var problem error
 	err := eachIn(v, entries, string(q.Database), string(q.After), func(key string, e *state.Entry) bool {
 		var m *state.Metric

@@ -146,10 +146,13 @@ func TestOtherLabelsCannotTakeTheIDOfASeries(t *testing.T) {
 func TestTheLimitCountsTheSeriesOfThreeHours(t *testing.T) {
 	const limit = 5
 	for seed := range uint64(20) {
-		w, rng, hours := newWorld(t), rand.New(rand.NewPCG(seed, 0)), make(map[uint64]int32)
+		w := newWorld(t)
+		rng := rand.New(rand.NewPCG(seed, 0))
+		hours := make(map[uint64]int32)
 		for step := range 60 {
 			w.Pass(fsm.Time(rng.IntN(4) / 3 * rng.IntN(200) * Minute))
-			id, hour := rng.Uint64N(12), HourOf(w.now())
+			id := rng.Uint64N(12)
+			hour := HourOf(w.now())
 			for old, last := range hours {
 				if last <= hour-activeHours {
 					delete(hours, old)
@@ -182,7 +185,8 @@ func TestOfTwoLeadersOnlyOneStoresATick(t *testing.T) {
 
 func TestAMetricSurvivesSplitsAndRestores(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		w, rounds := newWorld(t), 0
+		w := newWorld(t)
+		rounds := 0
 		return func(c messagetest.Cluster) {
 			w.Cluster = c
 			do[state.Empty](w, OpTick, &state.Tick{Partition: w.id, Previous: int64(rounds), Group: &state.Group{Tick: int64(rounds + 1), Until: w.now() + Day}})

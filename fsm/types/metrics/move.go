@@ -69,7 +69,8 @@ func loadMetric(tx *fsm.Tx, key, value []byte) error {
 
 // check implements fsm.Type.Check.
 func check(r kv.Reader, _ fsm.Time) error {
-	v, owned := fsm.NewView(r, pb.TypeID), make(map[string]int64)
+	v := fsm.NewView(r, pb.TypeID)
+	owned := make(map[string]int64)
 	var problem error
 	err := segments.Each(v, "", func(key string, s *state.Segment) bool {
 		owned[string(s.Blob)] = int64(s.Bytes)

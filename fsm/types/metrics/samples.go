@@ -25,7 +25,8 @@ func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
 	}
 	before := m.OpenWeight
 	m.OpenWeight += Weight(q.Page)
-	isFirst, fillsUp := m.OpenedAt == 0, before < FoldWeight && m.OpenWeight >= FoldWeight
+	isFirst := m.OpenedAt == 0
+	fillsUp := before < FoldWeight && m.OpenWeight >= FoldWeight
 	if isFirst {
 		m.OpenedAt = int64(tx.Now())
 	}
@@ -133,7 +134,8 @@ func fold(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
 	}
 	m.OpenWeight, m.OpenedAt = max(m.OpenWeight-q.FoldedWeight, 0), int64(tx.Now())
 	if m.Folded >= head.GetNext() {
-		m.OpenWeight, m.OpenedAt = 0, 0
+		m.OpenWeight = 0
+		m.OpenedAt = 0
 	}
 	trimLater(tx, q.Partition, m)
 	return nil

@@ -84,7 +84,8 @@ func describe(tx *fsm.Tx, key string, wanted *state.Entry) error {
 		}
 	}
 	if !e.Overridden {
-		e.Metadata, e.Sent = e.Sent, nil
+		e.Metadata = e.Sent
+		e.Sent = nil
 	}
 	entries.Keep(tx, key, e)
 	return nil
@@ -131,11 +132,14 @@ func renew(m *state.Metric, old, wanted *state.Series) *state.Series {
 		m.SeriesVersion++
 	}
 	s := cmp.Or(old, wanted)
-	s.FirstHour, s.LastHour, s.DeclaredHour = min(s.FirstHour, wanted.FirstHour), max(s.LastHour, wanted.LastHour), m.ActiveHour
+	s.FirstHour = min(s.FirstHour, wanted.FirstHour)
+	s.LastHour = max(s.LastHour, wanted.LastHour)
+	s.DeclaredHour = m.ActiveHour
 	if m.LastHour == 0 {
 		m.FirstHour = s.FirstHour
 	}
-	m.FirstHour, m.LastHour = min(m.FirstHour, s.FirstHour), max(m.LastHour, s.LastHour)
+	m.FirstHour = min(m.FirstHour, s.FirstHour)
+	m.LastHour = max(m.LastHour, s.LastHour)
 	return s
 }
 

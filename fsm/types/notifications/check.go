@@ -21,7 +21,8 @@ func check(r kv.Reader, _ fsm.Time) error {
 // checkLanes checks that the lanes have exactly the open jobs and deliveries, and the logs exactly the notifications.
 func checkLanes(v *fsm.View) error {
 	var problem error
-	wantEntries, wantLogged := 0, 0
+	wantEntries := 0
+	wantLogged := 0
 	expect := func(e entry) {
 		if e.lane == "" {
 			return
@@ -40,7 +41,8 @@ func checkLanes(v *fsm.View) error {
 			problem = errors.New("a notification is incomplete")
 			return false
 		}
-		active, standby := false, false
+		active := false
+		standby := false
 		for i, d := range n.Deliveries {
 			expect(deliveryEntry(key, n, i))
 			active = active || d.State == state.State_WAITING || d.State == state.State_SENDING

@@ -25,7 +25,8 @@ func stageDevice(tx *fsm.Tx, q *state.StageDevice) (*state.Staged, error) {
 	result := &state.Staged{}
 	for _, old := range removeDevices(tx, u, func(old *state.Device) bool { return old.Id == d.Id || old.Address == d.Address }) {
 		if old.Address == d.Address && old.Active {
-			d.Claim, d.Active = old.Claim, true
+			d.Claim = old.Claim
+			d.Active = true
 		} else {
 			result.Dropped = append(result.Dropped, old)
 		}

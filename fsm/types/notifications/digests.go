@@ -34,10 +34,13 @@ func joinDigest(tx *fsm.Tx, n *state.Notification, due int64) (closesAt int64, _
 	}
 	size := uint32(len(n.Plan.Variables))
 	if digest == nil || len(digest.Members) == maxDigestItems || open.Bytes+size > maxDigestBytes {
-		digest, open.Id, open.Bytes = &state.Digest{}, n.Id, 0
+		digest = &state.Digest{}
+		open.Id = n.Id
+		open.Bytes = 0
 	}
 	n.Digest = open.Id
-	digest.Members, digest.KeepUntil = append(digest.Members, n.Id), max(digest.KeepUntil, n.KeepUntil)
+	digest.Members = append(digest.Members, n.Id)
+	digest.KeepUntil = max(digest.KeepUntil, n.KeepUntil)
 	open.Bytes += size
 	digests.Put(tx, user+string(open.Id), digest)
 	openDigests.Put(tx, openKey, open)

@@ -17,7 +17,8 @@ func itemKey(user string, id uint64) string { return user + numberKey(id) }
 
 // addItem gives an item its id and stores it.
 func addItem(tx *fsm.Tx, user string, item *state.InboxEntry) error {
-	key, now := userKey(user), int64(tx.Now())
+	key := userKey(user)
+	now := int64(tx.Now())
 	head, err := inboxes.Borrow(tx, key)
 	if err != nil {
 		return err
@@ -29,7 +30,8 @@ func addItem(tx *fsm.Tx, user string, item *state.InboxEntry) error {
 	}
 	head.Last++
 	head.Unread++
-	item.Id, item.CreatedAt = head.Last, now
+	item.Id = head.Last
+	item.CreatedAt = now
 	inboxes.Keep(tx, key, head)
 	items.Keep(tx, itemKey(key, item.Id), item)
 	tx.Emit(append([]byte{inboxEvent}, user...))

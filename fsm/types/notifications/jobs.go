@@ -72,7 +72,8 @@ func createJob(tx *fsm.Tx, q *state.CreateJob) (*state.Job, error) {
 	case old != nil:
 		return summary(old), nil
 	}
-	j.CreatedAt, j.EstimatedStart = now, max(now, j.EstimatedStart)
+	j.CreatedAt = now
+	j.EstimatedStart = max(now, j.EstimatedStart)
 	if !j.Plan.Local {
 		j.Plan.Start = max(now, j.Plan.Start)
 	}

@@ -130,7 +130,8 @@ func findWork(v *fsm.View, q *state.FindWork) (*state.FoundWork, error) {
 			return nil, errEntry
 		}
 		if e.due > q.Until || i == int(q.Limit) || size >= maxAnswer {
-			found.Next, found.NextDue = []byte(position), e.due
+			found.Next = []byte(position)
+			found.NextDue = e.due
 			break
 		}
 		if inDigests[e.subject] {
@@ -154,7 +155,8 @@ func workOf(v *fsm.View, e entry, now int64) (*state.Work, error) {
 	if IsJobLane(e.lane) {
 		return jobWork(v, e.subject)
 	}
-	key, index := e.subject[:len(e.subject)-1], int(e.subject[len(e.subject)-1])
+	key := e.subject[:len(e.subject)-1]
+	index := int(e.subject[len(e.subject)-1])
 	n, err := notifications.Borrow(v, key)
 	if err != nil {
 		return nil, err

@@ -26,7 +26,8 @@ func mustDo[R any, P message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, c mes
 
 func TestCountsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 	const users = 20
-	job, cancelled := jobID("job", 1), jobID("job", 2)
+	job := jobID("job", 1)
+	cancelled := jobID("job", 2)
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		var runs uint64
 		return func(c messagetest.Cluster) {

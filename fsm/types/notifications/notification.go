@@ -85,7 +85,9 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 		for i, channel := range plan.Channels {
 			d := &state.Delivery{Channel: channel, UpdatedAt: now}
 			if i == 0 || !inTurns(plan) {
-				d.State, d.Reason, d.Due = state.State_WAITING, ReasonScheduled, start
+				d.State = state.State_WAITING
+				d.Reason = ReasonScheduled
+				d.Due = start
 			}
 			if plan.Local {
 				d.Due = max(now, start-EarliestZone)
@@ -106,7 +108,8 @@ func inTurns(plan *state.Plan) bool { return plan.First || plan.Priority == pb.C
 func schedule(tx *fsm.Tx, n *state.Notification, start int64) (err error) {
 	now := int64(tx.Now())
 	n.ExpiresAt = start + n.Plan.Lifetime
-	due, reason := max(now, start+n.Variant.GetDelay()), ""
+	due := max(now, start+n.Variant.GetDelay())
+	reason := ""
 	if due > now {
 		reason = ReasonScheduled
 	}
@@ -128,7 +131,8 @@ func change(tx *fsm.Tx, n *state.Notification, edit func() error) error {
 		entry entry
 		tally tally
 	}
-	key, now := notificationKey(n), int64(tx.Now())
+	key := notificationKey(n)
+	now := int64(tx.Now())
 	before := make([]snapshot, len(n.Deliveries), len(pb.Channels()))
 	for i, d := range n.Deliveries {
 		before[i] = snapshot{deliveryEntry(key, n, i), tallyOf(d)}
@@ -203,18 +207,27 @@ func wait(n *state.Notification, d *state.Delivery, due int64, reason string) {
 	if n.ExpiresAt != 0 {
 		due = min(due, n.ExpiresAt)
 	}
-	d.State, d.Due, d.Reason, d.Parked = state.State_WAITING, due, reason, ""
+	d.State = state.State_WAITING
+	d.Due = due
+	d.Reason = reason
+	d.Parked = ""
 }
 
 // finish gives a delivery its outcome. An earlier attempt that has succeeded, or may have, takes precedence over a failure.
 func finish(d *state.Delivery, outcome state.State, reason string) {
 	switch {
 	case d.PartlySent:
-		outcome, reason = state.State_SENT, ""
+		outcome = state.State_SENT
+		reason = ""
 	case outcome != state.State_SENT && d.Doubts > 0:
 		outcome = state.State_UNKNOWN
 	}
-	d.State, d.Reason, d.Due, d.Parked, d.Tried, d.Done = outcome, reason, 0, "", nil, nil
+	d.State = outcome
+	d.Reason = reason
+	d.Due = 0
+	d.Parked = ""
+	d.Tried = nil
+	d.Done = nil
 }
 
 // giveUp ends a delivery without a further attempt.
@@ -230,7 +243,8 @@ func giveUp(d *state.Delivery, reason string) {
 const maxLogPage = 1000
 
 func readLog(v *fsm.View, q *state.ReadLog) (*state.Log, error) {
-	user, limit := userKey(q.User), int(min(q.Limit, maxLogPage))
+	user := userKey(q.User)
+	limit := int(min(q.Limit, maxLogPage))
 	keys, err := keysOf(v, logEntries.Prefix, user, string(q.From), limit+1)
 	if err != nil {
 		return nil, err

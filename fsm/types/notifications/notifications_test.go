@@ -61,7 +61,8 @@ func (w *world) send(t *rapid.T) {
 }
 
 func (w *world) prefer(t *rapid.T) {
-	user, enabled := anyUser(t), pick(t, true, true, false)
+	user := anyUser(t)
+	enabled := pick(t, true, true, false)
 	p := &pb.Preference{Category: pb.Any, Channel: pb.Any, Enabled: &enabled, Settings: &pb.PreferenceSettings{FrequencyCap: testCap}}
 	do[state.User](t, w.s, OpPutPreferences, &state.PutPreferences{User: user, Preferences: []*pb.Preference{p}})
 	w.optedOut[user] = !enabled
@@ -133,7 +134,8 @@ func (w *world) act(t *rapid.T, work *state.Work) {
 }
 
 func (w *world) began(t *rapid.T, work *state.Work) {
-	now, user := int64(w.s.Now), work.User.Id
+	now := int64(w.s.Now)
+	user := work.User.Id
 	for _, n := range work.Notifications {
 		job := string(JobOf(n.Id))
 		if w.optedOut[user] || w.stopped[job] || w.stopped[user+job] || now >= n.ExpiresAt {

@@ -98,7 +98,8 @@ const (
 
 // countForCaps records that a message begins now.
 func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
-	key, now := userKey(u.Id), int64(tx.Now())
+	key := userKey(u.Id)
+	now := int64(tx.Now())
 	h, err := histories.Borrow(tx, key)
 	if err != nil {
 		return err
@@ -125,7 +126,8 @@ func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 		total -= len(kept[0].Times)
 		kept = kept[1:]
 	}
-	h.Series, h.KeepUntil = append(kept, own), now+Day
+	h.Series = append(kept, own)
+	h.KeepUntil = now + Day
 	histories.Keep(tx, key, h)
 	return nil
 }

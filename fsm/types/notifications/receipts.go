@@ -94,7 +94,9 @@ func applyReceipt(d *state.Delivery, q *state.Receipt) {
 		finish(d, state.State_SENT, "")
 		d.Detail = ""
 	case failure:
-		d.Doubts, d.PartlySent, d.Detail = 0, false, q.Detail
+		d.Doubts = 0
+		d.PartlySent = false
+		d.Detail = q.Detail
 		finish(d, state.State_FAILED, ReasonBounced)
 	case d.State != state.State_FAILED:
 		finish(d, state.State_SENT, "")

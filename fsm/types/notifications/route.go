@@ -33,7 +33,8 @@ func skipWaiting(n *state.Notification, reason string) {
 // escalate gives each channel its turn a while after the previous one, or at once if that one has no chance.
 func escalate(n *state.Notification, now int64) {
 	for i := 1; i < len(n.Deliveries); i++ {
-		previous, d := n.Deliveries[i-1], n.Deliveries[i]
+		previous := n.Deliveries[i-1]
+		d := n.Deliveries[i]
 		if d.State == state.State_STANDBY && (previous.ReachedTurn || !isOpen(previous)) {
 			wait(n, d, now+n.Plan.Escalate, ReasonEscalation)
 		}
@@ -55,10 +56,12 @@ func fallBack(n *state.Notification, now int64) {
 	}
 	for _, d := range n.Deliveries {
 		if isSpare(d) && now < n.ExpiresAt {
-			d.State, d.Reason = state.State_STANDBY, ""
+			d.State = state.State_STANDBY
+			d.Reason = ""
 		}
 	}
-	turn, reason := now, ""
+	turn := now
+	reason := ""
 	for _, d := range n.Deliveries {
 		waiting := d.State == state.State_WAITING && !d.PartlySent
 		switch {
@@ -71,7 +74,8 @@ func fallBack(n *state.Notification, now int64) {
 		case !isOpen(d), waiting && isStruggling(n, d):
 		case waiting && (d.Reason == ReasonRetry || d.Reason == ReasonProviderBusy):
 			// It gets half of the time that is left, so that the next channel has a chance too.
-			turn, reason = now+(n.ExpiresAt-now)/2, ReasonEarlierChannel
+			turn = now + (n.ExpiresAt-now)/2
+			reason = ReasonEarlierChannel
 		default:
 			return
 		}

@@ -195,14 +195,19 @@ func (m members) begin(u *state.User, q *state.Step) error {
 		}
 	}
 	return m.change(func(_ *state.Notification, d *state.Delivery) {
-		d.ReachedTurn, d.CountedAt = true, countedAt
+		d.ReachedTurn = true
+		d.CountedAt = countedAt
 		d.Attempts++
 		if item != nil {
 			finish(d, state.State_SENT, "")
-			d.Engagement, d.InboxId = state.Engagement_DELIVERED, item.Id
+			d.Engagement = state.Engagement_DELIVERED
+			d.InboxId = item.Id
 			return
 		}
-		d.State, d.Due, d.Reason, d.Parked = state.State_SENDING, now+ReportWithin, "", ""
+		d.State = state.State_SENDING
+		d.Due = now + ReportWithin
+		d.Reason = ""
+		d.Parked = ""
 		d.Attempt, d.Provider, d.Address = q.GetBegin().GetAttempt(), q.GetBegin().GetProvider(), AddressOf(u.Profile, m.channel)
 	})
 }
@@ -232,13 +237,15 @@ func report(tx *fsm.Tx, q *state.Report) (*state.Dropped, error) {
 		if outcome == state.State_UNKNOWN {
 			d.Doubts++
 		}
-		d.Detail, d.PartlySent = q.End.GetDetail(), d.PartlySent || q.PartlySent
+		d.Detail = q.End.GetDetail()
+		d.PartlySent = d.PartlySent || q.PartlySent
 		if q.RetryAfter == 0 {
 			finish(d, outcome, q.End.GetReason())
 			return
 		}
 		wait(n, d, int64(tx.Now())+q.RetryAfter, ReasonRetry)
-		d.Tried, d.Done = q.Tried, q.Done
+		d.Tried = q.Tried
+		d.Done = q.Done
 	})
 	if err != nil || q.Gone == nil {
 		return &state.Dropped{}, err

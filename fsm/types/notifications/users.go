@@ -79,7 +79,8 @@ func removeGone(tx *fsm.Tx, user, channel string, gone *state.Gone) (*state.Drop
 		case channel == pb.SMS: // a number that takes no texts may still take calls
 			profile.Phone, profile.VoicePhone = "", AddressOf(profile, pb.Voice)
 		case profile.Phone == gone.Address:
-			profile.Phone, profile.VoicePhone = "", ""
+			profile.Phone = ""
+			profile.VoicePhone = ""
 		default:
 			profile.VoicePhone = ""
 		}

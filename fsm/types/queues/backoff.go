@@ -28,7 +28,8 @@ func fullBackoff(b *state.Backoff) *state.Backoff {
 // fused multiply-add give different results on different processors.
 func backoffDelay(b *state.Backoff, attempt, random uint32, capJitter bool) int64 {
 	b = fullBackoff(b)
-	delay, factor := float64(*b.InitialMs), *b.Multiplier
+	delay := float64(*b.InitialMs)
+	factor := *b.Multiplier
 	for n := attempt - 1; n > 0 && delay > 0; n /= 2 {
 		if n%2 == 1 {
 			delay *= factor

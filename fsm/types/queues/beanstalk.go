@@ -175,9 +175,12 @@ func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, 
 	if err := q.advance(); err != nil {
 		return nil, err
 	}
-	r, set := &state.BeanstalkKicked{State: state.BeanstalkJob_DELAYED, Left: q.delayedJobs()}, setDelayed
+	r := &state.BeanstalkKicked{State: state.BeanstalkJob_DELAYED, Left: q.delayedJobs()}
+	set := setDelayed
 	if dead := q.Depth[state.State_DEAD]; c.State == state.BeanstalkJob_BURIED || (c.State == state.BeanstalkJob_NONE && dead > 0) {
-		r.State, r.Left, set = state.BeanstalkJob_BURIED, dead, setDead
+		r.State = state.BeanstalkJob_BURIED
+		r.Left = dead
+		set = setDead
 	}
 	keys, err := q.set(set).From(q.r, ordered.Key{}, maxSteps)
 	if err != nil {
@@ -235,7 +238,8 @@ func (q *queue) tube() *state.BeanstalkTube {
 		Total: q.Totals.Enqueued, Deletes: q.Totals.Deleted, Timeouts: q.Totals.LeasesExpired, Pauses: q.Totals.Paused,
 	}
 	if q.now < q.PausedUntil {
-		tube.Pause, tube.PauseLeft = q.PauseMs, q.PausedUntil-q.now
+		tube.Pause = q.PauseMs
+		tube.PauseLeft = q.PausedUntil - q.now
 	}
 	return tube
 }

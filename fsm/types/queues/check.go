@@ -68,17 +68,23 @@ func (c *checker) addQueue(row *state.Queue) error {
 	}
 	clear(row.Depth)
 	clear(row.ReadyByPriority)
-	row.Leases, row.Urgent, row.Bytes = 0, 0, 0
+	row.Leases = 0
+	row.Urgent = 0
+	row.Bytes = 0
 	for _, typ := range row.Types {
 		clear(typ.Depth)
 		typ.Leases = 0
 		for _, lane := range typ.Lanes {
-			lane.Tasks, lane.Ready, lane.Keyed, lane.Held = 0, 0, 0, 0
+			lane.Tasks = 0
+			lane.Ready = 0
+			lane.Keyed = 0
+			lane.Held = 0
 		}
 	}
 	blank := *q
 	blank.Queue = row
-	c.stored, c.counted[row.Name] = append(c.stored, q), &blank
+	c.stored = append(c.stored, q)
+	c.counted[row.Name] = &blank
 	return nil
 }
 
@@ -87,7 +93,8 @@ func (c *checker) addTask(t *state.Task) error {
 	if q == nil {
 		return errors.New("the queue does not exist")
 	}
-	typ, hadNoRoom := q.typeOf(t), t.Lane == noLane && t.State == state.State_DEAD
+	typ := q.typeOf(t)
+	hadNoRoom := t.Lane == noLane && t.State == state.State_DEAD
 	if lane := findLane(typ, t.Requires); !hadNoRoom && (lane == nil || lane.Number != t.Lane) {
 		return errors.New("wrong lane")
 	}
@@ -140,7 +147,8 @@ func (c *checker) addToShare(q *queue, t *state.Task) {
 	}
 	l := s.Lanes[i]
 	if l.Ready++; !found || t.Priority < l.Priority {
-		l.Priority, l.Head = t.Priority, t.Id
+		l.Priority = t.Priority
+		l.Head = t.Id
 	}
 }
 

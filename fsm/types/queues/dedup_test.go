@@ -11,7 +11,8 @@ import (
 
 func TestChildrenShareALargeResult(t *testing.T) {
 	const children = 40
-	q, result := newTestQueue(t), bytes.Repeat([]byte("x"), 200_000)
+	q := newTestQueue(t)
+	result := bytes.Repeat([]byte("x"), 200_000)
 	copies := func() (n int) {
 		for _, row := range q.Store().Keys {
 			n += bytes.Count(row, result)

@@ -73,10 +73,12 @@ func unknownParent(id uint64) *state.Parent { return &state.Parent{Id: id, Unkno
 // keepDependencies stores d, and sets the fields of t that follow from it.
 func (q *queue) keepDependencies(t *state.Task, d *state.Dependencies) {
 	dependencies.Keep(q.tx, idKey(t.Id), d)
-	list, output := 1, 0
+	list := 1
+	output := 0
 	t.Blocked = d.Held
 	for _, p := range d.Parents {
-		list, output = list+parentBytes+len(p.Name), output+int(p.OutputBytes)
+		list = list + parentBytes + len(p.Name)
+		output += int(p.OutputBytes)
 		t.Blocked = t.Blocked || verdict(d, p) != state.State_READY
 	}
 	t.DependencyBytes = uint32(list + min(output, inlineBytes))
@@ -109,7 +111,8 @@ func obstacle(d *state.Dependencies) (end state.State, reason string) {
 		return state.State_NONE, ""
 	}
 	p := d.Parents[i]
-	name, what := strconv.FormatUint(p.Id, 10), "ended as "+stateName(p.State)
+	name := strconv.FormatUint(p.Id, 10)
+	what := "ended as " + stateName(p.State)
 	if p.Name != "" {
 		name = fmt.Sprintf("%s (task %s)", p.Name, name)
 	}
@@ -232,7 +235,8 @@ func (q *queue) checkParents(t *state.Task) error {
 // updateLinks informs the children of a task that has moved, and deletes the dependencies of a deleted one.
 func (q *queue) updateLinks(t *state.Task, from, published state.State) error {
 	if finished(from) && unfinished(t.State) {
-		t.Revivals, t.RevivedFrom = t.Revivals+1, from
+		t.Revivals++
+		t.RevivedFrom = from
 	}
 	if err := publish(q.tx, t, published); err != nil || !hasDependencies(t) {
 		return err

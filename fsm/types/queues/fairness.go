@@ -128,7 +128,8 @@ func (q *queue) updateShareLane(s *state.Share, t *state.Task, more uint32) erro
 	if err != nil {
 		return err
 	}
-	l.Priority, l.Head = uint32(first.Rank), first.ID
+	l.Priority = uint32(first.Rank)
+	l.Head = first.ID
 	return q.joinTurns(s, l)
 }
 
@@ -250,7 +251,8 @@ func (q *queue) firstTurn(heads []head) (first ordered.Key, found bool, _ error)
 			return first, false, err
 		}
 		if !found || k.Compare(first) < 0 {
-			first, found = k, true
+			first = k
+			found = true
 		}
 	}
 	return first, found, nil

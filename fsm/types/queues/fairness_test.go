@@ -142,7 +142,8 @@ func TestBeanstalkSeesTasksWithAKeyAndObeysItsLimit(t *testing.T) {
 	q := newTestQueue(t)
 	q.configure(&state.Settings{MaxRunningPerKey: new(uint32(1))})
 	plain := q.add(&state.NewTask{Priority: 5000})
-	first, second := q.add(&state.NewTask{FairnessKey: "a", Priority: 1}), q.add(&state.NewTask{FairnessKey: "a", Priority: 1})
+	first := q.add(&state.NewTask{FairnessKey: "a", Priority: 1})
+	second := q.add(&state.NewTask{FairnessKey: "a", Priority: 1})
 	peek := func() uint64 {
 		return accepted[state.BeanstalkView](q, OpBeanstalkPeek, &state.BeanstalkPeek{Tube: "q", State: state.BeanstalkJob_READY}).Job.GetId()
 	}

@@ -28,7 +28,8 @@ func TestPromisedTasksBeyondTheLimitOfLanesAreDeadUntilThereIsRoom(t *testing.T)
 	dead := accepted[state.TaskList](q, OpListTasks, &state.ListTasks{Queue: "q", Filter: &state.Filter{State: state.State_DEAD}}).Tasks
 	q.equal("dead tasks", len(dead), 3)
 
-	a, b := dead[0].Task.Id, dead[1].Task.Id
+	a := dead[0].Task.Id
+	b := dead[1].Task.Id
 	q.act(OpDeleteTask, b)
 	refusedWith(q, "combinations", OpRetry, &state.TaskRef{Id: a})
 	q.act(OpDeleteTask, first)

@@ -29,7 +29,8 @@ func lease(tx *fsm.Tx, c *state.LeaseTasks) (*state.Leased, error) {
 }
 
 func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
-	heads, maxBytes := q.heads(c.Selector), int(min(cmp.Or(c.MaxBytes, MaxBytes), MaxBytes))
+	heads := q.heads(c.Selector)
+	maxBytes := int(min(cmp.Or(c.MaxBytes, MaxBytes), MaxBytes))
 	for size := 0; len(grants) < int(min(c.Max, MaxTasks)) && size < maxBytes; {
 		if len(grants) > 0 && q.effort >= maxEffort {
 			break
@@ -271,7 +272,8 @@ func release(tx *fsm.Tx, c *state.Release) (*state.Outcome, error) {
 		return outcome(t, q.endCancelled(t))
 	}
 	return outcome(t, q.place(t, change{event: state.Transition_RELEASED, by: t.Lease.Worker, edit: func() {
-		t.RunAt, t.DelayMs = q.now+c.DelayMs, c.DelayMs
+		t.RunAt = q.now + c.DelayMs
+		t.DelayMs = c.DelayMs
 		t.Priority = *cmp.Or(c.Priority, &t.Priority)
 		t.Releases++
 	}}))

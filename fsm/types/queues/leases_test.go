@@ -12,8 +12,10 @@ import (
 
 func TestLeasesGoByPriorityThenAgeAcrossLanes(t *testing.T) {
 	q := newTestQueue(t)
-	a, b := q.add(&state.NewTask{Type: "y", Priority: 5}), q.add(&state.NewTask{Type: "x", Priority: 5})
-	c, d := q.add(&state.NewTask{Type: "y", Priority: math.MaxUint32}), q.add(&state.NewTask{Type: "x", Priority: 1})
+	a := q.add(&state.NewTask{Type: "y", Priority: 5})
+	b := q.add(&state.NewTask{Type: "x", Priority: 5})
+	c := q.add(&state.NewTask{Type: "y", Priority: math.MaxUint32})
+	d := q.add(&state.NewTask{Type: "x", Priority: 1})
 	q.lease(d, a, b, c)
 	newer := q.add(&state.NewTask{Priority: 5})
 	q.Now += 1000 + 1200 // the lease, and the longest first backoff
@@ -23,7 +25,9 @@ func TestLeasesGoByPriorityThenAgeAcrossLanes(t *testing.T) {
 func TestWorkersGetOnlyTheirTypesAndLabels(t *testing.T) {
 	q := newTestQueue(t)
 	gpu := []*state.Pair{{Key: "gpu", Value: "yes"}}
-	special, plain, other := q.add(&state.NewTask{Type: "a", Requires: gpu}), q.add(&state.NewTask{Type: "a"}), q.add(&state.NewTask{Type: "b"})
+	special := q.add(&state.NewTask{Type: "a", Requires: gpu})
+	plain := q.add(&state.NewTask{Type: "a"})
+	other := q.add(&state.NewTask{Type: "b"})
 	q.leaseWith(leaseOf(&state.Selector{Types: []string{"a"}, Labels: []*state.Pair{{Key: "gpu", Value: "no"}}}), plain)
 	q.leaseWith(leaseOf(&state.Selector{Labels: gpu}), special, other)
 }
@@ -145,7 +149,9 @@ func TestExpiredTasksAreNotLeasedWhileTimersAreBehind(t *testing.T) {
 
 func TestGroupIsHeldThroughRetriesAndRejoinedAtItsEnd(t *testing.T) {
 	q := newTestQueue(t)
-	a, b, c := q.add(&state.NewTask{Group: "g", Priority: 9}), q.add(&state.NewTask{Group: "g"}), q.add(&state.NewTask{Group: "g"})
+	a := q.add(&state.NewTask{Group: "g", Priority: 9})
+	b := q.add(&state.NewTask{Group: "g"})
+	c := q.add(&state.NewTask{Group: "g"})
 	q.fail(&state.Fail{Token: q.lease(a)})
 	q.lease()
 	q.Now += 1000
@@ -169,7 +175,8 @@ func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			q, n := newTestQueue(t), &state.NewTask{Group: "g", UniqueKey: "k"}
+			q := newTestQueue(t)
+			n := &state.NewTask{Group: "g", UniqueKey: "k"}
 			token := q.lease(q.add(n))
 			q.act(OpCancel, token.Id)
 			next := q.add(n)
@@ -183,7 +190,8 @@ func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
 }
 
 func TestUniqueWindowOutlastsRetentionButNotDeletion(t *testing.T) {
-	q, n := newTestQueue(t), &state.NewTask{UniqueKey: "k", UniqueWindowMs: 2 * day}
+	q := newTestQueue(t)
+	n := &state.NewTask{UniqueKey: "k", UniqueWindowMs: 2 * day}
 	r := accepted[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(n, n)).Results
 	holder, _ := DuplicateOf(r[1].Error)
 	q.complete(q.lease(holder))
@@ -278,7 +286,8 @@ func TestOlderEntriesKeepTheirRulesForExpiredLeases(t *testing.T) {
 func TestForceEndsTheLeaseOfADeadWorker(t *testing.T) {
 	for op, want := range map[uint8]string{OpRetry: "READY", OpCancel: "CANCELLED", OpDeleteTask: "NONE"} {
 		q := newTestQueue(t)
-		first, second := q.add(&state.NewTask{Group: "g", MaxAttempts: 1}), q.add(&state.NewTask{Group: "g"})
+		first := q.add(&state.NewTask{Group: "g", MaxAttempts: 1})
+		second := q.add(&state.NewTask{Group: "g"})
 		token := q.lease(first)
 		q.equal("state", accepted[state.Outcome](q, op, &state.TaskRef{Id: first, Force: true}).State, want)
 		refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})

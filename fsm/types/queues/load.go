@@ -79,7 +79,10 @@ func loadQueue(tx *fsm.Tx, key string, value []byte) error {
 		return fmt.Errorf("%w: queue", fsm.ErrCorrupt)
 	}
 	if !q.Paused || q.PausedUntil != 0 {
-		q.Paused, q.Restored, q.PausedUntil, q.PauseMs = true, true, 0, 0
+		q.Paused = true
+		q.Restored = true
+		q.PausedUntil = 0
+		q.PauseMs = 0
 	}
 	queueRows.Keep(tx, key, q)
 	return nil

@@ -10,7 +10,8 @@ import (
 
 func TestAMovedQueueHasTheSameRows(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		moved, still := newRandomUser(t, 1), newRandomUser(t, 1)
+		moved := newRandomUser(t, 1)
+		still := newRandomUser(t, 1)
 		return func(c messagetest.Cluster) {
 			moved.Shard = c.At(routing.Slot("q"))
 			for _, u := range []*randomUser{moved, still} {

@@ -65,7 +65,8 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	q.count(typ, t, -1)
 	if t.Lane == noLane && to != state.State_NONE {
 		if q.checkLane(t.Type, t.Requires) != nil {
-			to, c.err = state.State_DEAD, storedNoLane
+			to = state.State_DEAD
+			c.err = storedNoLane
 		} else {
 			typ = q.ensureType(t.Type)
 			t.Lane = ensureLane(typ, t.Requires).Number
@@ -140,7 +141,9 @@ func (q *queue) enter(typ *state.TaskType, t *state.Task, to state.State, event 
 	if to == t.State {
 		return
 	}
-	t.State, t.FinishedAt, t.DeadPosition = to, 0, 0
+	t.State = to
+	t.FinishedAt = 0
+	t.DeadPosition = 0
 	t.Repairable = t.Repairable && to == state.State_SKIPPED
 	if finished(to) {
 		t.FinishedAt = q.now

@@ -126,7 +126,8 @@ func TestPausesStopLeases(t *testing.T) {
 	q := newTestQueue(t)
 	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Type: "a", Paused: true})
 	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Paused: true, LengthMs: 500})
-	a, b := q.add(&state.NewTask{Type: "a"}), q.add(&state.NewTask{Type: "b"})
+	a := q.add(&state.NewTask{Type: "a"})
+	b := q.add(&state.NewTask{Type: "b"})
 	q.lease()
 	q.Now += 500
 	q.equal("next timer", q.info().NextDueAt, q.Now)
@@ -138,7 +139,9 @@ func TestPausesStopLeases(t *testing.T) {
 func TestRunningTasksAreLimitedByQueueAndType(t *testing.T) {
 	q := newTestQueue(t)
 	q.configure(&state.Settings{MaxRunning: new(uint32(2))}, &state.Configure_TypeLimit{Type: "a", MaxRunning: 1})
-	a1, a2, b := q.add(&state.NewTask{Type: "a"}), q.add(&state.NewTask{Type: "a"}), q.add(&state.NewTask{Type: "b"})
+	a1 := q.add(&state.NewTask{Type: "a"})
+	a2 := q.add(&state.NewTask{Type: "a"})
+	b := q.add(&state.NewTask{Type: "b"})
 	q.add(&state.NewTask{Type: "b"})
 	q.complete(q.lease(a1, b))
 	q.lease(a2)
@@ -280,7 +283,8 @@ func TestJobObeysItsFilterAndLimit(t *testing.T) {
 
 func TestOnlyAnExplicitRequestLiftsADeadlineOrACancellation(t *testing.T) {
 	q := newTestQueue(t)
-	late, cancelled := q.add(&state.NewTask{ExpiresInMs: 500}), q.add(&state.NewTask{})
+	late := q.add(&state.NewTask{ExpiresInMs: 500})
+	cancelled := q.add(&state.NewTask{})
 	q.act(OpCancel, cancelled)
 	q.fail(&state.Fail{Token: q.lease(late), Permanent: true})
 	q.pass(500)

@@ -152,7 +152,8 @@ func (q *queue) addQuota(info *state.QueueInfo) error {
 		return err
 	}
 	if tasks != 0 || bytes != 0 { // older nodes do not know the fields
-		info.Queue.Settings.MaxTasks, info.Queue.Settings.MaxBytes = &tasks, &bytes
+		info.Queue.Settings.MaxTasks = &tasks
+		info.Queue.Settings.MaxBytes = &bytes
 	}
 	info.Outbox, err = outbox.Waiting(q.r, q.slot)
 	return err

@@ -36,8 +36,10 @@ func attemptCommand[R any, PR message.Of[R], Q any, PQ message.Of[Q]](u *randomU
 }
 
 func (u *randomUser) step() {
-	token, id := oneOf(u, u.tokens[max(0, len(u.tokens)-3):]...), oneOf(u, u.ids[max(0, len(u.ids)-8):]...)
-	typ, labels := oneOf(u, "", "a"), oneOf(u, nil, []*state.Pair{{Key: "gpu"}})
+	token := oneOf(u, u.tokens[max(0, len(u.tokens)-3):]...)
+	id := oneOf(u, u.ids[max(0, len(u.ids)-8):]...)
+	typ := oneOf(u, "", "a")
+	labels := oneOf(u, nil, []*state.Pair{{Key: "gpu"}})
 	ms := func() int64 { return oneOf[int64](u, 0, 0, 0, 300, 2500) }
 	rarely := oneOf(u, true, false, false, false)
 	switch op := oneOf[uint8](u, 0, 0, OpEnqueue, OpEnqueue, OpEnqueue, OpLease, OpLease, OpLease, OpComplete, OpFail, OpExtend,
@@ -87,7 +89,8 @@ func (u *randomUser) step() {
 
 // fairStep sends a command of FairLevel. It is apart from step, whose sequence the golden files record.
 func (u *randomUser) fairStep() {
-	token, id := oneOf(u, u.tokens[max(0, len(u.tokens)-3):]...), oneOf(u, u.ids[max(0, len(u.ids)-8):]...)
+	token := oneOf(u, u.tokens[max(0, len(u.tokens)-3):]...)
+	id := oneOf(u, u.ids[max(0, len(u.ids)-8):]...)
 	switch op := oneOf[uint8](u, OpEnqueue, OpEnqueue, OpEnqueue, OpLease, OpUpdateTask, OpProgress, OpSQSChange, OpConfigure); op {
 	case OpEnqueue:
 		key := oneOf(u, "", "", "k")
@@ -97,7 +100,8 @@ func (u *randomUser) fairStep() {
 		})).GetId())
 	case OpLease:
 		c := leaseOf(&state.Selector{})
-		c.Sqs, c.Max = true, 2
+		c.Sqs = true
+		c.Max = 2
 		for _, g := range attemptCommand[state.Leased](u, op, c).Grants {
 			u.tokens = append(u.tokens, &state.Token{Id: g.Id, Fence: g.Fence, Secret: c.Secret})
 		}
@@ -117,7 +121,8 @@ func TestRandomCommandsKeepInvariantsWakeWorkersAndLeaveNoRows(t *testing.T) {
 	for seed := range uint64(20) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			u := newRandomUser(t, seed)
-			worker, before := &state.Selector{Queue: "q", Types: oneOf(u, nil, []string{"a"})}, &state.Available{}
+			worker := &state.Selector{Queue: "q", Types: oneOf(u, nil, []string{"a"})}
+			before := &state.Available{}
 			for range 150 {
 				u.Events = nil
 				if seed%2 == 1 && oneOf(u, true, false) {

@@ -113,7 +113,8 @@ func listQueues(v *fsm.View, c *state.ListQueues) (*state.QueueList, error) {
 		if name := string(it.Key()[keyHeader:]); name > c.After && strings.HasPrefix(name, c.Prefix) && pattern.Allows(c.Within, name) {
 			i, _ := slices.BinarySearch(names, name)
 			if names = slices.Insert(names, i, name); len(names) > limit {
-				names, r.More = names[:limit], true
+				names = names[:limit]
+				r.More = true
 			}
 		}
 	}
@@ -208,7 +209,8 @@ func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
 	if err != nil {
 		return nil, err
 	}
-	r, size := &state.TaskList{Now: q.now, Total: q.countMatches(f)}, 0
+	r := &state.TaskList{Now: q.now, Total: q.countMatches(f)}
+	size := 0
 	for i, id := range ids {
 		if i == maxExamined || len(r.Tasks) == pageSize(c.Limit) || size >= MaxBytes {
 			r.Next = ids[i-1]

@@ -146,7 +146,8 @@ func createMember(tx *fsm.Tx, c *state.CreateMember) error {
 	if err != nil {
 		return err
 	}
-	to, first := inLine, change{event: state.Transition_ENQUEUED}
+	to := inLine
+	first := change{event: state.Transition_ENQUEUED}
 	holder, taken, err := q.holderOf(c.Task.UniqueKey, q.now)
 	if err != nil {
 		return err

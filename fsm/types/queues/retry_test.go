@@ -51,7 +51,8 @@ func TestATaskThatFailedThroughItsParentCanBeCancelled(t *testing.T) {
 
 func TestNeitherAKickNorAForcedRetryLiftsADeadline(t *testing.T) {
 	q := newTestQueue(t)
-	dead, running := q.add(&state.NewTask{ExpiresInMs: 10}), q.add(&state.NewTask{ExpiresInMs: 10})
+	dead := q.add(&state.NewTask{ExpiresInMs: 10})
+	running := q.add(&state.NewTask{ExpiresInMs: 10})
 	token := q.lease(dead, running)
 	q.fail(&state.Fail{Token: token, Permanent: true})
 	q.Now += 20

@@ -55,7 +55,9 @@ func rewindTask(tx *fsm.Tx, key string, r fsm.Rewind) error {
 	if err != nil {
 		return err
 	}
-	before, created, changed := entriesOf(t), fsm.Time(t.CreatedAt), fsm.Time(t.CreatedAt)
+	before := entriesOf(t)
+	created := fsm.Time(t.CreatedAt)
+	changed := fsm.Time(t.CreatedAt)
 	for _, step := range t.Timeline {
 		changed = fsm.Time(step.At)
 		fsm.Move(r.Past, &step.At)

@@ -77,7 +77,8 @@ func editCounters(tx *fsm.Tx, slot uint16) (*state.Counters, error) {
 		c = &state.Counters{}
 	}
 	floor := tx.Recoveries() * counterStride
-	c.Task, c.Job = max(c.Task, floor), max(c.Job, floor)
+	c.Task = max(c.Task, floor)
+	c.Job = max(c.Job, floor)
 	counters.Keep(tx, slotKey(slot), c)
 	return c, nil
 }

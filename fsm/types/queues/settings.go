@@ -73,7 +73,8 @@ func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
 		}
 	}
 	if c.DefaultQuota {
-		q.Settings.MaxTasks, q.Settings.MaxBytes = nil, nil
+		q.Settings.MaxTasks = nil
+		q.Settings.MaxBytes = nil
 	}
 	q.Deleting = false
 	if err := q.recheckKeys(maxSteps); err != nil {
@@ -89,9 +90,13 @@ func pause(tx *fsm.Tx, c *state.Pause) (*state.Empty, error) {
 		return &state.Empty{}, err
 	}
 	if c.Type == "" {
-		q.Paused, q.PausedUntil, q.PauseMs, q.Restored = c.Paused, 0, 0, false
+		q.Paused = c.Paused
+		q.PausedUntil = 0
+		q.PauseMs = 0
+		q.Restored = false
 		if c.Paused && c.LengthMs > 0 {
-			q.PausedUntil, q.PauseMs = q.now+c.LengthMs, c.LengthMs
+			q.PausedUntil = q.now + c.LengthMs
+			q.PauseMs = c.LengthMs
 		}
 	} else {
 		if c.Paused && q.findType(c.Type) == nil {

@@ -11,7 +11,8 @@ import (
 )
 
 func TestEveryOperationNamesItsSlots(t *testing.T) {
-	typ, tested := Type(), make(map[string]bool)
+	typ := Type()
+	tested := make(map[string]bool)
 	expect := func(want fsm.Slots, bounded bool, q proto.Message, name string) {
 		t.Helper()
 		body, _ := proto.Marshal(q)

@@ -53,7 +53,8 @@ func (q *queue) changedSQSSettings(changes *state.SQSSettings, keep bool) *state
 		return old
 	}
 	s := mergeSQSSettings(changes, old)
-	s.CreatedAt, s.ChangedAt = cmp.Or(old.GetCreatedAt(), q.now), q.now
+	s.CreatedAt = cmp.Or(old.GetCreatedAt(), q.now)
+	s.ChangedAt = q.now
 	return s
 }
 

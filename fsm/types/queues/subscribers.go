@@ -102,7 +102,8 @@ func notify(tx *fsm.Tx, s *state.Subscriber, p *state.Parent) error {
 		if onlyGone(p) {
 			return nil
 		}
-		target, p = routing.Slot(s.Workflow), &state.Parent{Id: p.Id, State: p.State}
+		target = routing.Slot(s.Workflow)
+		p = &state.Parent{Id: p.Id, State: p.State}
 	}
 	return outbox.Send(tx, uint16(p.Id), target, &state.Message{Kind: &state.Message_Notice{Notice: &state.Notice{To: s, Parent: p}}})
 }

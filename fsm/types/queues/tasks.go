@@ -87,7 +87,8 @@ func (q *queue) anchor(n *state.NewTask) int64 {
 
 // timesOf returns when a new task is due, and when it expires, or 0 if it does not.
 func (q *queue) timesOf(n *state.NewTask) (start, end int64) {
-	start, end = max(n.RunAt, q.anchor(n)+n.DelayMs, q.now), n.ExpiresAt
+	start = max(n.RunAt, q.anchor(n)+n.DelayMs, q.now)
+	end = n.ExpiresAt
 	if n.ExpiresInMs > 0 {
 		end = q.anchor(n) + n.ExpiresInMs
 	}
@@ -251,7 +252,10 @@ func (q *queue) retry(t *state.Task, by string) error {
 		}
 		t.Kicks++
 		if finished(t.State) {
-			t.Attempts, t.Disconnects, t.CancelRequested, t.Progress = 0, 0, false, nil
+			t.Attempts = 0
+			t.Disconnects = 0
+			t.CancelRequested = false
+			t.Progress = nil
 			q.inheritAgain(t)
 		}
 		if t.ExpiresAt <= q.now && !keepsDeadline {

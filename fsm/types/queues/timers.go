@@ -113,7 +113,9 @@ func (q *queue) advance() error {
 
 func (q *queue) endPause() {
 	if q.Paused && !q.paused() {
-		q.Paused, q.PausedUntil, q.PauseMs = false, 0, 0
+		q.Paused = false
+		q.PausedUntil = 0
+		q.PauseMs = 0
 		q.save()
 		q.wake()
 	}

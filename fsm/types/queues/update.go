@@ -83,9 +83,15 @@ func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
 			bodies.Delete(q.tx, idKey(t.Id))
 		}
 		since := t.RunAt
-		t.Priority, t.Origin, t.Attempts, t.UniqueUntil, t.Error, t.Progress = n.Priority, n.Origin, 0, 0, "", nil
+		t.Priority = n.Priority
+		t.Origin = n.Origin
+		t.Attempts = 0
+		t.UniqueUntil = 0
+		t.Error = ""
+		t.Progress = nil
 		q.fill(t, n)
-		t.ChosenRunAt, t.FromSqs = t.RunAt, false
+		t.ChosenRunAt = t.RunAt
+		t.FromSqs = false
 		if len(q.Jobs) > 0 {
 			t.NewerThanJob = slices.Max(q.Jobs)
 		}
@@ -98,7 +104,8 @@ func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
 // succeed adds a task that takes over the unique key of a running one. Its worker has the old contents, so refusing the
 // new ones would lose the last change.
 func (q *queue) succeed(running *state.Task, n *state.NewTask, by string) (*state.Task, error) {
-	running.UniqueKey, running.UniqueUntil = "", 0
+	running.UniqueKey = ""
+	running.UniqueUntil = 0
 	t, err := q.add(n, by)
 	running.ReplacedBy = t.GetId()
 	tasks.Keep(q.tx, idKey(running.Id), running)

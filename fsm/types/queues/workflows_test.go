@@ -82,7 +82,8 @@ func (r *relay) repeat(d *state.Delivery) {
 func (r *relay) work(queue string, kill bool) bool {
 	grants := relayed[state.Leased](r, queues.OpLease, &state.LeaseTasks{Selector: &state.Selector{Queue: queue}, Max: 1}).Grants
 	for _, g := range grants {
-		token, ref := &state.Token{Id: g.Id, Fence: g.Fence}, &state.TaskRef{Id: g.Id}
+		token := &state.Token{Id: g.Id, Fence: g.Fence}
+		ref := &state.TaskRef{Id: g.Id}
 		info := relayed[state.TaskInfo](r, queues.OpGetTask, ref)
 		name := info.Task.Origin.Name
 		m := r.workflow.Members[slices.IndexFunc(r.workflow.Members, func(m *state.Member) bool { return m.Name == name })]
@@ -133,7 +134,8 @@ func (r *relay) finish() {
 func TestAWorkflowCompletesWhateverTheOrderOfItsMessages(t *testing.T) {
 	for seed := range uint64(12) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
-			r, random := newRelay(t), rand.New(rand.NewPCG(seed, 0))
+			r := newRelay(t)
+			random := rand.New(rand.NewPCG(seed, 0))
 			for i := range uint32(5) {
 				parents := slices.DeleteFunc([]uint32{0, 1, 2, 3}[:i], func(uint32) bool { return random.IntN(2) == 0 })
 				r.add(anyOf(random, relayQueues...), anyOf(random, "g", ""), anyOf(random, state.Dependencies_FAIL, state.Dependencies_CONTINUE), parents...)

@@ -133,7 +133,8 @@ func rotate(tx *fsm.Tx, q *RotateRequest) (*RefreshResult, error) {
 	next.Hash = q.Access
 	if q.Family != (Hash{}) && r.refreshUntil != 0 {
 		r.replaced = append(r.replaced, proofOf(&r.family))
-		r.family, r.refresh = q.Family, ring{current: []token{{Hash: q.Refresh, line: next.line}}}
+		r.family = q.Family
+		r.refresh = ring{current: []token{{Hash: q.Refresh, line: next.line}}}
 	}
 	if len(q.Profile) > 0 {
 		r.profile = append([]byte(nil), q.Profile...)
@@ -141,7 +142,9 @@ func rotate(tx *fsm.Tx, q *RotateRequest) (*RefreshResult, error) {
 	r.retireAccess(now, func(*token) bool { return true })
 	r.flagged = r.flagged && !q.Proved
 	r.access = ring{current: []token{next}}
-	r.stepUp, r.seen, r.issued = r.stepUp && !q.Proved, now, now
+	r.stepUp = r.stepUp && !q.Proved
+	r.seen = now
+	r.issued = now
 	r.put(tx, q.Session)
 	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
 	return &RefreshResult{Verdict: Valid, Until: cmp.Or(next.end, r.until), RefreshUntil: r.refreshUntil}, nil

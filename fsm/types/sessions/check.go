@@ -36,7 +36,8 @@ func check(r kv.Reader, now fsm.Time) error {
 	if c, _ := stored.(*counts); applied.Half.Index == 0 && cmp.Or(c, &counts{}).active != active {
 		return fmt.Errorf("%v sessions are stored, but %v are counted", active, stored)
 	}
-	isLive, isEnded := make(map[Key]bool), make(map[Key]bool)
+	isLive := make(map[Key]bool)
+	isEnded := make(map[Key]bool)
 	err = each(v, prefixUser, func(key, value []byte) error {
 		var k UserKey
 		copy(k[:], key)

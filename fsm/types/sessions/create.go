@@ -65,8 +65,10 @@ func (q *CreateRequest) Append(dst []byte) []byte {
 func (q *CreateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	bits := d.Byte()
-	q.Evict, q.Guest = bits&createEvict != 0, bits&createGuest != 0
-	q.SessionsOfKind, q.DevicesOfKind = bits&createSessionsOfKind != 0, bits&createDevicesOfKind != 0
+	q.Evict = bits&createEvict != 0
+	q.Guest = bits&createGuest != 0
+	q.SessionsOfKind = bits&createSessionsOfKind != 0
+	q.DevicesOfKind = bits&createDevicesOfKind != 0
 	q.Kind = Kind(d.Byte())
 	q.User = decodeUser(&d)
 	q.Idle, q.Life = decodeMillis(&d), decodeMillis(&d)
@@ -132,7 +134,8 @@ func create(tx *fsm.Tx, q *CreateRequest) (*CreateResult, error) {
 	}
 	r.access.give(q.Access, r.lines)
 	if q.RefreshLife > 0 {
-		r.refreshUntil, r.family = now+fsm.Time(q.RefreshLife), q.Family
+		r.refreshUntil = now + fsm.Time(q.RefreshLife)
+		r.family = q.Family
 		r.refresh.give(q.Refresh, r.lines)
 	}
 	r.attributes = len(q.Attributes) > 0
@@ -172,7 +175,8 @@ type leaver struct {
 // admit returns the sessions that must end before the new one can start: first expired ones that were not swept yet,
 // then those beyond the limits. It changes nothing, and reads the user's sessions only if a limit may be exceeded.
 func admit(tx *fsm.Tx, u *user, q *CreateRequest) ([]leaver, error) {
-	sessions, devices := int(q.Sessions), int(q.Devices)
+	sessions := int(q.Sessions)
+	devices := int(q.Devices)
 	if sessions == 0 || sessions > MaxSessions {
 		sessions = MaxSessions
 	}

@@ -13,7 +13,10 @@ func TestCreateStoresTheRequestedSession(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", func(q *CreateRequest) {
 		remembered(q)
-		q.Kind, q.Login, q.Device, q.Attributes = Mobile, 5, 9, []byte("attributes")
+		q.Kind = Mobile
+		q.Login = 5
+		q.Device = 9
+		q.Attributes = []byte("attributes")
 	})
 	s.emitted(Event{Kind: EventCreated, Session: l.Key})
 	if l.User != keyOf("ada") || l.until != s.now+fsm.Time(hour) || l.refreshUntil != s.now+fsm.Time(30*day) {
@@ -56,7 +59,10 @@ func TestSessionsOfOneEntryHaveAscendingNumbers(t *testing.T) {
 // limited sets the device and the limits of a new session.
 func limited(device uint64, sessions, devices uint32, evict bool) func(*CreateRequest) {
 	return func(q *CreateRequest) {
-		q.Device, q.Sessions, q.Devices, q.Evict = device, sessions, devices, evict
+		q.Device = device
+		q.Sessions = sessions
+		q.Devices = devices
+		q.Evict = evict
 	}
 }
 

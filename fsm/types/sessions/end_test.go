@@ -10,7 +10,9 @@ import (
 
 func TestRevokeEndsOnlyTheGivenSessions(t *testing.T) {
 	s := newShard(t)
-	a, b, c := s.create("ada", nil), s.create("bob", remembered), s.create("bob", nil)
+	a := s.create("ada", nil)
+	b := s.create("bob", remembered)
+	c := s.create("bob", nil)
 	unknown := &login{Key: Key{keyOf("eve"), a.Number}}
 	if n := s.revoke(Revoked, a, b, a, unknown); n != 2 {
 		t.Errorf("%d sessions were revoked, want 2", n)
@@ -95,7 +97,8 @@ func TestRevokeUserEndsAllSessionsOrThoseOfALogin(t *testing.T) {
 func TestPurgeUserDeletesEverything(t *testing.T) {
 	s := newShard(t)
 	secrets := func(q *CreateRequest) { q.Attributes = []byte("secret") }
-	a, b := s.create("ada", secrets), s.create("ada", remembered)
+	a := s.create("ada", secrets)
+	b := s.create("ada", remembered)
 	gone := s.create("ada", secrets)
 	s.revoke(LoggedOut, gone)
 	if n := into[Count](s, s.do(OpPurgeUser, &PurgeUserRequest{keyOf("ada")})).N; n != 2 {
@@ -156,7 +159,8 @@ func TestOnlyTokenHoldersLearnTheReason(t *testing.T) {
 
 func TestHistoryKeepsEndedSessionsFor30Days(t *testing.T) {
 	s := newShard(t)
-	a, b := s.create("ada", nil), s.create("ada", nil)
+	a := s.create("ada", nil)
+	b := s.create("ada", nil)
 	s.create("bob", nil)
 	s.revoke(LoggedOut, b)
 	s.now += fsm.Time(30 * minute)

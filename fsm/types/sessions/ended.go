@@ -100,7 +100,8 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	}
 	e := ended{kind: r.kind, reason: reason, created: r.created, seen: r.seen, at: tx.Now(), profile: r.profile}
 	if tx.Level() >= fsm.RulesLevel {
-		e.login, e.lapsed = r.login, !r.guest && (reason == Idle || reason == Expired || reason == Evicted)
+		e.login = r.login
+		e.lapsed = !r.guest && (reason == Idle || reason == Expired || reason == Evicted)
 	}
 	if reason == Evicted && inject.On(inject.WrongReason) {
 		e.reason = Revoked

@@ -8,7 +8,8 @@ import (
 
 // Caches use a token until its reported expiry, so an exchanged token must be reported to expire with its grace period.
 func TestExchangedTokenExpiresWithItsGracePeriod(t *testing.T) {
-	old, next := Hash{1}, Hash{2}
+	old := Hash{1}
+	next := Hash{2}
 	r := &row{idle: 60_000, seen: 5_000, until: 1_000_000, lines: 1, access: ring{current: []token{{Hash: old, line: 1}}}}
 	if end := r.tokenEnd(&old); end != 65_000 {
 		t.Errorf("before the exchange the token expires at %d", end)

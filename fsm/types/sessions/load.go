@@ -121,7 +121,8 @@ func loadOutboxes(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 			o.Failures += source.Failures
 			o.Dropped += source.Dropped
 			if source.LastErrorAtMs > o.LastErrorAtMs {
-				o.LastError, o.LastErrorAtMs = source.LastError, source.LastErrorAtMs
+				o.LastError = source.LastError
+				o.LastErrorAtMs = source.LastErrorAtMs
 			}
 		})
 		if err != nil {

@@ -12,9 +12,11 @@ import (
 
 func TestMovedSessionsKeepTheirCountsAndNotices(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		kit, random := newShard(t), rand.New(rand.NewPCG(1, 1))
+		kit := newShard(t)
+		random := rand.New(rand.NewPCG(1, 1))
 		receivers := protoRequest{&pb.Subscriptions{Version: 2, List: []*pb.Subscription{{Receiver: 1, Reasons: 1 << Evicted, MaxBacklog: 100}}}}
-		live, evicted := make(map[UserKey]Key), make(map[Key]int)
+		live := make(map[UserKey]Key)
+		evicted := make(map[Key]int)
 		return func(c messagetest.Cluster) {
 			for _, s := range c {
 				s.Call(OpSubscribe, receivers.Append(nil))

@@ -16,7 +16,8 @@ func TestAnyTokenOfASessionCanEndIt(t *testing.T) {
 		"replaced by a rotation":        func(s *shard, l *login) Hash { old := l.access; s.rotate(l, l.access, false); return old },
 		"replaced by a refresh, unused": func(s *shard, l *login) Hash { old := l.access; s.refresh(l, l.refresh); s.touch(s.now, l); return old },
 		"of another tab": func(s *shard, l *login) Hash {
-			token, tab := l.refresh, *l
+			token := l.refresh
+			tab := *l
 			s.refresh(&tab, token)
 			s.refresh(l, token)
 			return tab.access
@@ -44,7 +45,9 @@ func TestAnyTokenOfASessionCanEndIt(t *testing.T) {
 
 func TestTokensOfOtherSessionsEndNothing(t *testing.T) {
 	s := newShard(t)
-	l, other, plain := s.create("ada", remembered), s.create("ada", remembered), s.create("ada", nil)
+	l := s.create("ada", remembered)
+	other := s.create("ada", remembered)
+	plain := s.create("ada", nil)
 	for _, h := range []Hash{other.access, other.family, l.refresh, s.secret(), {}} {
 		for _, one := range []*login{l, plain} {
 			if r := into[LogoutResult](s, s.do(OpLogout, &LogoutRequest{one.Key, h, Everywhere})); r.Verdict != UnknownToken || r.Ended.N != 0 {

@@ -301,7 +301,8 @@ func (s *shard) request(user string, change func(*CreateRequest)) *CreateRequest
 		change(q)
 	}
 	if q.RefreshLife == 0 {
-		q.Family, q.Refresh = Hash{}, Hash{}
+		q.Family = Hash{}
+		q.Refresh = Hash{}
 	}
 	return q
 }
@@ -356,7 +357,9 @@ func (s *shard) refresh(l *login, token Hash) RefreshResult {
 	q := &RefreshRequest{Session: l.Key, Family: l.family, Token: token, Access: s.secret(), Next: s.secret()}
 	r := into[RefreshResult](s, s.do(OpRefresh, q))
 	if r.Verdict == Valid {
-		l.access, l.refresh, l.until = q.Access, q.Next, r.Until
+		l.access = q.Access
+		l.refresh = q.Next
+		l.until = r.Until
 	}
 	return r
 }

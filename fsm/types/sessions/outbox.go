@@ -175,7 +175,8 @@ func recordAttempts(tx *fsm.Tx, a *pb.Attempts) (*pb.None, error) {
 		case pb.Attempts_DELIVERED:
 			o.Delivered++
 			if Backlog(o) == 0 {
-				o.LastError, o.LastErrorAtMs = "", 0
+				o.LastError = ""
+				o.LastErrorAtMs = 0
 			}
 		case pb.Attempts_FAILED:
 			o.Failures++

@@ -31,7 +31,8 @@ func (q *ValidateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	q.Session, q.Token = decodeKey(&d), decodeHash(&d)
 	mode := d.Byte()
-	q.Attributes, q.Family = mode == 1, mode == 2
+	q.Attributes = mode == 1
+	q.Family = mode == 2
 	return d.End("validate session")
 }
 
@@ -82,7 +83,8 @@ func (i *Info) decode(d *wire.Decoder) {
 	i.Session = decodeKey(d)
 	i.Verdict, i.Reason, i.Kind = Verdict(d.Byte()), Reason(d.Byte()), Kind(d.Byte())
 	bits := d.Byte()
-	i.Flagged, i.StepUp = bits&infoFlagged != 0, bits&infoStepUp != 0
+	i.Flagged = bits&infoFlagged != 0
+	i.StepUp = bits&infoStepUp != 0
 	for _, t := range [...]*fsm.Time{&i.Created, &i.Seen, &i.Until, &i.RefreshUntil} {
 		*t = fsm.Time(d.Varint())
 	}
@@ -113,7 +115,8 @@ func view(v *fsm.View, k Key) (*row, error) {
 
 // judge returns the verdict on an access token at time t.
 func (r *row) judge(h *Hash, t fsm.Time) Verdict {
-	fresh, graceful := find(r.access.current, h), r.access.graceful(h, t)
+	fresh := find(r.access.current, h)
+	graceful := r.access.graceful(h, t)
 	known := proven(r.replaced, h) || (r.lines == 0 && find(r.access.exchanged, h) != nil)
 	switch {
 	case fresh == nil && !graceful && !known:
@@ -165,7 +168,8 @@ func validate(v *fsm.View, q *ValidateRequest) (*Info, error) {
 		if err != nil {
 			return nil, err
 		}
-		i.Version, i.Attributes = a.version, a.sealed
+		i.Version = a.version
+		i.Attributes = a.sealed
 	}
 	return &i, nil
 }
@@ -232,7 +236,8 @@ func get(v *fsm.View, q *GetRequest) (*Info, error) {
 		if err != nil {
 			return nil, err
 		}
-		i.Version, i.Attributes = a.version, a.sealed
+		i.Version = a.version
+		i.Attributes = a.sealed
 		return &i, nil
 	}
 	if r != nil {
@@ -449,7 +454,9 @@ func (r *Counts) Decode(b []byte) error {
 		return err
 	}
 	c := stored.(*counts)
-	r.Active, r.Created, r.Ended = make(map[Kind]uint64), make(map[Kind]uint64), make(map[Reason]uint64)
+	r.Active = make(map[Kind]uint64)
+	r.Created = make(map[Kind]uint64)
+	r.Ended = make(map[Reason]uint64)
 	for k := Web; k <= kinds; k++ {
 		r.Active[k], r.Created[k] = c.active[k], c.created[k]
 	}

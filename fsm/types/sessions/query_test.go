@@ -68,7 +68,8 @@ func TestCountsByKindAndReason(t *testing.T) {
 		t.Errorf("empty shard: %+v", c)
 	}
 	kind := func(k Kind) func(*CreateRequest) { return func(q *CreateRequest) { q.Kind = k } }
-	web, mobile := s.create("ada", nil), s.create("ada", kind(Mobile))
+	web := s.create("ada", nil)
+	mobile := s.create("ada", kind(Mobile))
 	s.create("bob", kind(API))
 	s.create("ada", kind(API))
 	s.revoke(LoggedOut, web)
@@ -93,7 +94,8 @@ func TestCountsByKindAndReason(t *testing.T) {
 
 func TestListReturnsOnlyTheUsersLiveSessions(t *testing.T) {
 	s := newShard(t)
-	a, b := s.create("ada", nil), s.create("ada", remembered)
+	a := s.create("ada", nil)
+	b := s.create("ada", remembered)
 	c := s.create("bob", nil)
 	s.lists("ada", a, b)
 	s.lists("bob", c)

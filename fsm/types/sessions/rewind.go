@@ -37,7 +37,8 @@ func (r *row) rewind(by fsm.Rewind) {
 			*t = min(*t, by.From) - (by.From - by.To)
 		}
 	}
-	r.seen, r.issued = max(r.seen, r.created), max(r.issued, r.created)
+	r.seen = max(r.seen, r.created)
+	r.issued = max(r.issued, r.created)
 	fsm.Move(by.Deadline, &r.until, &r.refreshUntil)
 	for _, tokens := range [...][]token{r.access.current, r.access.exchanged, r.refresh.current, r.refresh.exchanged} {
 		for i := range tokens {

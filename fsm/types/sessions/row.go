@@ -151,7 +151,8 @@ func decodeRow(b []byte) (fsm.Row, error) {
 	var second uint64
 	if r.kind == 0 {
 		second = d.Uvarint()
-		r.kind, r.lines = Kind(second&rowKind), uint32(second>>rowLines)
+		r.kind = Kind(second & rowKind)
+		r.lines = uint32(second >> rowLines)
 		if r.lines == 0 || uint64(r.lines) != second>>rowLines {
 			d.Fail()
 		}

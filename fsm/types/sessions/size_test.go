@@ -20,7 +20,11 @@ func TestStoredSizeOfASessionIsLimited(t *testing.T) {
 		"web": {nil, false, false, 300},
 		"with everything": {func(q *CreateRequest) {
 			remembered(q)
-			q.Idle, q.Life, q.RefreshLife, q.Device, q.Login = day, 30*day, MaxLife, 1<<63, 1<<63
+			q.Idle = day
+			q.Life = 30 * day
+			q.RefreshLife = MaxLife
+			q.Device = 1 << 63
+			q.Login = 1 << 63
 		}, false, false, 300},
 		"refreshed":           {remembered, true, false, 370},
 		"refreshed, and used": {remembered, true, true, 300},

@@ -8,8 +8,10 @@ import (
 )
 
 func TestEveryOperationNamesItsSlots(t *testing.T) {
-	user, other := NewUserKey(7, "ann"), Key{User: NewUserKey(3, "bob")}
-	k, saved := Key{user, 1}, Hash{0, 7}
+	user := NewUserKey(7, "ann")
+	other := Key{User: NewUserKey(3, "bob")}
+	k := Key{user, 1}
+	saved := Hash{0, 7}
 	requests := map[uint8]encoder{
 		OpCreate: &CreateRequest{User: user, Kind: Web, Life: 1}, OpReissue: &ReissueRequest{Session: k},
 		OpRefresh: &RefreshRequest{Session: k}, OpRotate: &RotateRequest{Session: k}, OpLogout: &LogoutRequest{Session: k},
@@ -40,14 +42,17 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 }
 
 func TestHalvesAreConsistentAndCountEachSessionOnce(t *testing.T) {
-	parent, child := newShard(t), newShard(t)
+	parent := newShard(t)
+	child := newShard(t)
 	var moved Key
 	for _, slot := range []uint16{99, 100, 101} {
 		q := parent.request("", func(q *CreateRequest) { q.User, q.Attributes = NewUserKey(slot, "ann"), []byte("a") })
 		moved = into[CreateResult](parent, parent.do(OpCreate, q)).Session
 	}
 	parent.entry(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 2, Whole: fsm.Slots{Last: 200}, At: 100}})
-	child.kept, child.stored, child.index = parent.kept.Child, parent.stored.Child, parent.index
+	child.kept = parent.kept.Child
+	child.stored = parent.stored.Child
+	child.index = parent.index
 	child.machine = child.open(child.reg, child.kept)
 	var active, created uint64
 	for s, want := range map[*shard]fsm.Code{parent: fsm.Moved, child: fsm.OK} {
@@ -58,7 +63,8 @@ func TestHalvesAreConsistentAndCountEachSessionOnce(t *testing.T) {
 			t.Error(err)
 		}
 		n := into[Counts](s, s.query(OpCounts, &CountsRequest{}))
-		active, created = active+n.Active[Web], created+n.Created[Web]
+		active += n.Active[Web]
+		created += n.Created[Web]
 	}
 	if active != 2 || created != 3 {
 		t.Errorf("got %d active and %d created sessions, want 2 and 3", active, created)

@@ -349,7 +349,8 @@ func TestRefreshCanBeRepeatedAfterALostAnswer(t *testing.T) {
 	for name, test := range tests {
 		s := newShard(t)
 		l := s.create("ada", remembered)
-		token, lost := l.refresh, *l
+		token := l.refresh
+		lost := *l
 		s.refresh(l, token)
 		at := s.now
 		if s.now++; test.since {
@@ -418,7 +419,8 @@ func TestReusedRefreshTokenEndsTheSession(t *testing.T) {
 // Refresh tokens that the session has never issued can neither be used nor end it.
 func TestForeignRefreshTokensChangeNothing(t *testing.T) {
 	s := newShard(t)
-	l, other := s.create("ada", remembered), s.create("ada", remembered)
+	l := s.create("ada", remembered)
+	other := s.create("ada", remembered)
 	plain := s.create("ada", nil)
 	tests := map[string]struct{ of, with *login }{
 		"forged":                         {l, &login{Key: l.Key, family: s.secret(), refresh: s.secret()}},

@@ -141,7 +141,8 @@ func (c *change) learn(r *state.Report, t *state.Tally) error {
 	if e, err = c.stopLearning(t.Hash); err != nil {
 		return err
 	}
-	e.Cost, e.Until = t.Cost, now+idleFor
+	e.Cost = t.Cost
+	e.Until = now + idleFor
 	c.totals.Phrases++
 	c.totals.Cost += int64(t.Cost)
 	c.tx.ExpireAt(append([]byte{published.Prefix}, c.id+t.Normal...), fsm.Time(e.Until))
@@ -222,14 +223,17 @@ func (c *change) visit(experiment uint32, v *state.Visit) error {
 func (c *change) mark(u *state.User, experiment uint32, v *state.Visit) {
 	s := c.stats
 	if experiment > s.Experiment {
-		s.Experiment, s.Profiles = experiment, nil
+		s.Experiment = experiment
+		s.Profiles = nil
 	}
 	for len(s.Profiles) <= int(v.Profile) {
 		s.Profiles = append(s.Profiles, &state.ProfileCounts{})
 	}
 	counts := s.Profiles[v.Profile]
 	if u.Experiment != experiment {
-		u.Experiment, u.Clicked, u.Converted = experiment, false, false
+		u.Experiment = experiment
+		u.Clicked = false
+		u.Converted = false
 		counts.Users++
 	}
 	if v.Clicked && !u.Clicked {

@@ -69,7 +69,8 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 
 // check implements fsm.Type.Check.
 func check(r kv.Reader, _ fsm.Time) error {
-	v, found := fsm.NewView(r, pb.TypeID), make(map[string]*state.Partition)
+	v := fsm.NewView(r, pb.TypeID)
+	found := make(map[string]*state.Partition)
 	var ids []string
 	totalsOf := func(key string) *state.Partition {
 		id := key[:min(len(key), pages.IDSize)]
@@ -121,7 +122,8 @@ func checkTotals(v *fsm.View, id string, found *state.Partition) error {
 	if err != nil || p.GetDroppedUntil() != 0 {
 		return err
 	}
-	got, want := [...]int64{p.GetPhrases(), p.GetCost(), p.GetLearning()}, [...]int64{found.Phrases, found.Cost, found.Learning}
+	got := [...]int64{p.GetPhrases(), p.GetCost(), p.GetLearning()}
+	want := [...]int64{found.Phrases, found.Cost, found.Learning}
 	if got != want {
 		return fmt.Errorf("a partition counts %v phrases, bytes and learned phrases, but has %v", got, want)
 	}

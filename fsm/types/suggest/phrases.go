@@ -84,7 +84,8 @@ func put(tx *fsm.Tx, q *state.Put) (*state.Stored, error) {
 	if err != nil {
 		return nil, err
 	}
-	entries, cost := make([]*state.Entry, len(q.Imports)), c.totals.Cost
+	entries := make([]*state.Entry, len(q.Imports))
+	cost := c.totals.Cost
 	for i, one := range q.Imports {
 		if entries[i], err = published.Borrow(tx, c.id+one.Phrase.Normal); err != nil {
 			return nil, err
@@ -117,7 +118,10 @@ func (c *change) replace(e *state.Entry, one *state.Import) (err error) {
 	if hasSameTexts && e.Weight == one.Weight && e.Cost == one.Cost && !hasGrown(imported, e.Imported) {
 		return nil
 	}
-	e.Cost, e.Weight, e.Imported, e.Until = one.Cost, one.Weight, imported, 0
+	e.Cost = one.Cost
+	e.Weight = one.Weight
+	e.Imported = imported
+	e.Until = 0
 	c.publish(e, p)
 	c.rank(e)
 	return nil

@@ -90,7 +90,8 @@ func position(v *fsm.View, q *state.Ref) (*state.Position, error) {
 
 func list(v *fsm.View, q *state.List) (*state.Listed, error) {
 	const maxBytes = 128 << 10 // other commands of the shard wait meanwhile
-	found, size := &state.Listed{}, 0
+	found := &state.Listed{}
+	size := 0
 	err := published.Each(v, string(q.Partition)+q.After, func(key string, e *state.Entry) bool {
 		if !strings.HasPrefix(key, string(q.Partition)) {
 			return false

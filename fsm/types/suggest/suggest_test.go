@@ -75,10 +75,13 @@ func searchesIn(s *state.Sum, now fsm.Time, halfLife int64) float64 {
 // The model: a published sum is within a sixteenth of a doubling of the exact one, however many searches it has.
 func TestAPublishedSumFollowsTheSumOfPowers(t *testing.T) {
 	for seed := range uint64(10) {
-		w, rng, want := newWorld(t), rand.New(rand.NewPCG(seed, 0)), 1.0
+		w := newWorld(t)
+		rng := rand.New(rand.NewPCG(seed, 0))
+		want := 1.0
 		w.put(1, "a")
 		for range 100 {
-			passed, count := rng.Int64N(1<<rng.IntN(33)), 1+rng.Uint64N(1<<rng.IntN(14))
+			passed := rng.Int64N(1 << rng.IntN(33))
+			count := 1 + rng.Uint64N(1<<rng.IntN(14))
 			w.Pass(fsm.Time(passed))
 			w.search("a", 1, count, nil)
 			want = want*math.Exp2(-float64(passed)/Slow) + float64(count)
@@ -105,9 +108,12 @@ func TestOnlyAGrowthOfASixteenthOfADoublingMakesAPage(t *testing.T) {
 // The model: the pages lead to the list, and a phrase is published after its import, or after three users within 30 days.
 func TestThePagesAndTheListHaveThePublishedPhrases(t *testing.T) {
 	for seed := range uint64(20) {
-		w, rng := newWorld(t), rand.New(rand.NewPCG(seed, 0))
-		want, votes := make(map[string]bool), make(map[string]map[uint64]fsm.Time)
-		followed, cursor := make(map[string]string), uint64(0)
+		w := newWorld(t)
+		rng := rand.New(rand.NewPCG(seed, 0))
+		want := make(map[string]bool)
+		votes := make(map[string]map[uint64]fsm.Time)
+		followed := make(map[string]string)
+		cursor := uint64(0)
 		for range 80 {
 			w.Pass(fsm.Time(rng.IntN(4) * Day))
 			switch text, user, choice := fmt.Sprint(rng.IntN(4)), rng.Uint64N(5), rng.IntN(10); {
@@ -189,7 +195,8 @@ func TestPagesStayForTenMinutesAndThenGo(t *testing.T) {
 
 func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		w, rounds := newWorld(t), uint64(0)
+		w := newWorld(t)
+		rounds := uint64(0)
 		return func(c messagetest.Cluster) {
 			w.Cluster = c
 			rounds++

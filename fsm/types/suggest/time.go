@@ -72,7 +72,8 @@ func sweepUser(tx *fsm.Tx, key []byte) error {
 }
 
 func sweepPhrase(tx *fsm.Tx, key []byte) error {
-	table, partition := published, key[1:1+pages.IDSize]
+	table := published
+	partition := key[1 : 1+pages.IDSize]
 	if key[0] == learning.Prefix {
 		table = learning
 	}

@@ -349,7 +349,8 @@ func (f *Cluster) First(reactions ...func(*corepb.FrameRequest) Reaction) func(*
 		mu.Lock()
 		react := f.Execute
 		if len(reactions) > 0 {
-			react, reactions = reactions[0], reactions[1:]
+			react = reactions[0]
+			reactions = reactions[1:]
 		}
 		mu.Unlock()
 		return react(q)

@@ -43,7 +43,8 @@ func ParseFilters(texts []string) ([]*pb.ActivityFilter, error) {
 // after a semicolon.
 func ParseStep(text string) (*pb.ActivityStep, error) {
 	parts := strings.Split(text, ";")
-	name, conditions := strings.TrimSpace(parts[0]), parts[1:]
+	name := strings.TrimSpace(parts[0])
+	conditions := parts[1:]
 	if strings.HasPrefix(name, "/") {
 		onPath := &pb.ActivityFilter{Field: "path", Op: "eq", Value: structpb.NewStringValue(strings.TrimSuffix(name, "*"))}
 		if strings.HasSuffix(name, "*") {

@@ -29,7 +29,8 @@ func RewriteJSON(response proto.Message, usual []byte) ([]byte, error) {
 // unquoteProperties replaces the text of each member "properties" by the JSON in it. Numbers keep all their digits.
 func unquoteProperties(usual []byte) ([]byte, error) {
 	var text bytes.Buffer
-	in, out := jsontext.NewDecoder(bytes.NewBuffer(usual)), jsontext.NewEncoder(&text, jsontext.AllowDuplicateNames(true))
+	in := jsontext.NewDecoder(bytes.NewBuffer(usual))
+	out := jsontext.NewEncoder(&text, jsontext.AllowDuplicateNames(true))
 	for isProperties := false; ; {
 		token, err := in.ReadToken()
 		if err != nil {

@@ -36,6 +36,7 @@ func Replaces(id, old string) bool {
 	if id == old {
 		return false
 	}
-	a, b := Parse(id), Parse(old)
+	a := Parse(id)
+	b := Parse(old)
 	return a.Origin == b.Origin && a.Recoveries > b.Recoveries
 }

@@ -113,7 +113,8 @@ func FuzzUnmarshal(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		// If both decoders accept the input, they must decode the same message.
 		for _, empty := range []proto.Message{&corepb.FrameRequest{}, &corepb.PackedFrame{}, &corepb.FrameResponse{}, &limitspb.CheckRequest{}, &limitspb.CheckResponse{}, &limitspb.LeaseRequest{}} {
-			theirs, own := empty.ProtoReflect().New().Interface(), empty.ProtoReflect().New().Interface()
+			theirs := empty.ProtoReflect().New().Interface()
+			own := empty.ProtoReflect().New().Interface()
 			if codec.Unmarshal(b, own) != nil || proto.Unmarshal(b, theirs) != nil {
 				// The generated functions return an error for known fields with another type, which the protobuf
 				// library treats as unknown fields. And they accept strings that are not UTF-8, which the services

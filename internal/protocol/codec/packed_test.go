@@ -12,7 +12,8 @@ import (
 
 // SDKs encode frames as FrameRequest, and nodes decode them as PackedFrame. Both must describe the same bytes.
 func TestPackedFrameMatchesFrameRequest(t *testing.T) {
-	sent, read := (&pb.FrameRequest{}).ProtoReflect().Descriptor().Fields(), (&pb.PackedFrame{}).ProtoReflect().Descriptor().Fields()
+	sent := (&pb.FrameRequest{}).ProtoReflect().Descriptor().Fields()
+	read := (&pb.PackedFrame{}).ProtoReflect().Descriptor().Fields()
 	if sent.Len() != read.Len() {
 		t.Errorf("FrameRequest has %d fields, PackedFrame %d", sent.Len(), read.Len())
 	}

@@ -35,7 +35,8 @@ func UnknownField(name string, d protoreflect.MessageDescriptor) error {
 }
 
 func checkMessage(text []byte, m protoreflect.Message, path []string) error {
-	d, in := m.Descriptor(), json.NewDecoder(bytes.NewReader(text))
+	d := m.Descriptor()
+	in := json.NewDecoder(bytes.NewReader(text))
 	if first, _ := in.Token(); first != json.Delim('{') {
 		return fmt.Errorf("invalid value for %s: use %s", cmp.Or(strings.Join(path, "."), "the request"), object(d))
 	}
@@ -86,7 +87,8 @@ func wrongType(err error) bool {
 }
 
 func checkList(text []byte, item protoreflect.Message, path []string) error {
-	in, name := json.NewDecoder(bytes.NewReader(text)), path[len(path)-1]
+	in := json.NewDecoder(bytes.NewReader(text))
+	name := path[len(path)-1]
 	_, err := in.Token()
 	for i := 0; err == nil && in.More(); i++ {
 		var value json.RawMessage

@@ -32,7 +32,8 @@ func checkLateAttempt(r *run, i, step int) (reached bool) {
 	send := func(key string) answer {
 		return r.inFirstShard(call{sample: s, as: r.root, key: key}, proto.Clone(q))
 	}
-	resume, ended := make(chan struct{}), make(chan struct{})
+	resume := make(chan struct{})
+	ended := make(chan struct{})
 	fired := r.BeforeStep(step, func(uint32) { <-resume })
 	go func() {
 		defer close(ended)

@@ -108,7 +108,8 @@ func (r *run) scan(view kv.View, f func(key, value []byte)) {
 // rows returns everything that the type has stored, in shards and in the catalog.
 func (r *run) rows() map[string]string {
 	synctest.Wait()
-	rows, owners := make(map[string]string), all.Types.SettingOwners()
+	rows := make(map[string]string)
+	owners := all.Types.SettingOwners()
 	add := func(group uint32, view kv.View) {
 		r.scan(view, func(stored, value []byte) {
 			id, key, isExpiry := fsm.OwnerOf(stored)

@@ -91,7 +91,8 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 	if o.Schedule.Dir != "" {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
 		j.checkRetention(bucket)
-		out.Metrics, out.HealthIssues = j.metrics(), j.findings
+		out.Metrics = j.metrics()
+		out.HealthIssues = j.findings
 		work.Go(func() { j.run(ctx) })
 	}
 	out.Close = func() {
@@ -131,7 +132,8 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 		return err
 	}
 	defer c.release(ctx)
-	c.header.Version, c.header.TypeNames = s.version, s.names
+	c.header.Version = s.version
+	c.header.TypeNames = s.names
 	c.header.Bucket = s.bucket
 	if err := send(&pb.BackupPart{Header: c.header}); err != nil {
 		return err

@@ -70,7 +70,8 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 	for _, s := range t.Shards {
 		shards = append(shards, &pb.BackupShard{Id: s.ID, FirstSlot: uint32(s.First), LastSlot: uint32(s.Last)})
 	}
-	c.header, c.leaders = &pb.BackupHeader{ClusterId: t.Cluster.ID, Shards: shards}, make([]leader, len(shards))
+	c.header = &pb.BackupHeader{ClusterId: t.Cluster.ID, Shards: shards}
+	c.leaders = make([]leader, len(shards))
 
 	// Leaders are found first, so that a shard without one does not pause the others.
 	if err := c.each(ctx, func(ctx context.Context, i int) error {
@@ -104,7 +105,9 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 		if p.Restoring {
 			return errRestoring
 		}
-		shards[i].Index, shards[i].Term, shards[i].Time = p.Index, p.Term, p.Time
+		shards[i].Index = p.Index
+		shards[i].Term = p.Term
+		shards[i].Time = p.Time
 		if shards[i].Id == serve.CatalogGroup {
 			c.header.Level, c.header.Created = uint32(p.Level), timestamppb.Now()
 		} else if !p.Slots.Covers(t.Shards[i-1].Slots()) { // the catalog may not know yet
@@ -134,7 +137,8 @@ func (c *cut) each(ctx context.Context, step func(ctx context.Context, i int) er
 func (c *cut) ask(ctx context.Context, i int, q request) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
-	q.Cut, q.Group = c.id, c.header.Shards[i].Id
+	q.Cut = c.id
+	q.Group = c.header.Shards[i].Id
 	return c.node.Ask(ctx, c.leaders[i].Node, topic, q.encode())
 }
 

@@ -55,7 +55,8 @@ func (a *announcer) WatchNodes(st grpc.BidiStreamingServer[pb.WatchNodesRequest,
 	a.update() // the catalog may not have changed since the node started
 	for {
 		a.mu.Lock()
-		addrs, changed := a.addrs, a.changed
+		addrs := a.addrs
+		changed := a.changed
 		a.mu.Unlock()
 		if len(addrs) == 0 {
 			return serve.ErrNoTopology

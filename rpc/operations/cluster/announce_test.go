@@ -31,7 +31,8 @@ func (a *announcements) Send(r *pb.WatchNodesResponse) error {
 func TestSortedAddressesAreAnnouncedWhenTheyChangeUntilTheNodeStops(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := []catalog.Node{{GRPC: "b", State: catalog.Active}, {GRPC: "a", State: catalog.Active}}
-		closing, ended := make(chan struct{}), make(chan error)
+		closing := make(chan struct{})
+		ended := make(chan error)
 		a := newAnnouncer(func() *catalog.Topology { return &catalog.Topology{Nodes: nodes} }, closing)
 		var stream announcements
 		go func() { ended <- a.WatchNodes(&stream) }()

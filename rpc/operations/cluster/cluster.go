@@ -102,8 +102,10 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 			status.TimeOffset = new(found.timeOffset(g).Seconds())
 		}
 		if i > 0 { // the catalog comes first
-			status.Info.FirstSlot, status.Info.LastSlot = uint32(t.Shards[i-1].First), uint32(t.Shards[i-1].Last)
-			status.Parent, status.Splitting = t.Shards[i-1].Parent, t.Shards[i-1].Split != nil
+			status.Info.FirstSlot = uint32(t.Shards[i-1].First)
+			status.Info.LastSlot = uint32(t.Shards[i-1].Last)
+			status.Parent = t.Shards[i-1].Parent
+			status.Splitting = t.Shards[i-1].Split != nil
 		}
 		r.Shards = append(r.Shards, status)
 	}
@@ -116,8 +118,11 @@ func (g *groupSurvey) status() *pb.ShardStatus {
 	for _, x := range g.replicas {
 		m := &pb.ReplicaStatus{NodeId: x.node, Role: x.role, State: "unreachable"}
 		if x.answered {
-			m.State, m.Term = x.State, new(uint32(x.Term))
-			m.CommitIndex, m.AppliedIndex, m.SizeBytes = new(float64(x.Commit)), new(float64(x.Applied)), new(float64(x.SizeBytes))
+			m.State = x.State
+			m.Term = new(uint32(x.Term))
+			m.CommitIndex = new(float64(x.Commit))
+			m.AppliedIndex = new(float64(x.Applied))
+			m.SizeBytes = new(float64(x.SizeBytes))
 			if x.Halted != nil {
 				m.State = "halted"
 			}

@@ -31,7 +31,8 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 		spare = min(spare, g.spare())
 		switch {
 		case g.leader == "" || g.halted || g.rewinding || g.serving < majority(g.voters) || s.restore.Phase != fsm.Idle:
-			h.State, spare = stateUnavailable, 0
+			h.State = stateUnavailable
+			spare = 0
 		case !g.healthy() && h.State == stateHealthy:
 			h.State = stateUnderReplicated
 		}
@@ -214,7 +215,8 @@ func (s *survey) takers() int {
 }
 
 func (s *survey) tooFewNodes() []string {
-	active, want := 0, s.t.Cluster.Replicas
+	active := 0
+	want := s.t.Cluster.Replicas
 	for i := range s.t.Nodes {
 		if s.t.Nodes[i].State == catalog.Active {
 			active++

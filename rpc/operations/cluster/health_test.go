@@ -59,7 +59,8 @@ func (c *scene) place(group uint32, voters int) {
 		members = append(members, Member{ReplicaID: catalog.ReplicaID(c.t.Nodes[i].ID, 1), Voter: true})
 	}
 	for i := range voters {
-		id, state := c.t.Nodes[i].ID, "follower"
+		id := c.t.Nodes[i].ID
+		state := "follower"
 		if i == 0 {
 			state = "leader"
 		}

@@ -100,7 +100,8 @@ func (s *service) setNoLeaders(ctx context.Context, nodeID string, drained bool)
 }
 
 func (s *service) setLeaderZone(ctx context.Context, q *pb.ConfigureRequest) (*pb.PlacementPlan, error) {
-	t, zone := s.node.Topology(), q.GetLeaderZone()
+	t := s.node.Topology()
+	zone := q.GetLeaderZone()
 	switch {
 	case t == nil:
 		return nil, serve.ErrNoTopology

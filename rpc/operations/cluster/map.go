@@ -40,7 +40,8 @@ func nodeInfo(n Node, c *catalog.Node) *pb.NodeInfo {
 func shardInfo(n Node, c *catalog.Shard) *pb.ShardInfo {
 	r := &pb.ShardInfo{Shard: c.ID, FirstSlot: uint32(c.First), LastSlot: uint32(c.Last)}
 	if id, term, ok := n.Leader(c.ID); ok {
-		r.Leader, r.Term = id, term
+		r.Leader = id
+		r.Term = term
 	}
 	for _, x := range c.Replicas {
 		r.Replicas = append(r.Replicas, &pb.ReplicaInfo{NodeId: x.Node, ReplicaId: x.ID(), Role: string(x.Role)})

@@ -74,7 +74,8 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	}
 	gauge(c.shards, float64(len(t.Shards)))
 	gauge(c.splitting, float64(len(unfinishedSplits(t))))
-	members, alive := 0, 0
+	members := 0
+	alive := 0
 	for i := range t.Nodes {
 		if t.Nodes[i].State == catalog.Removed {
 			continue

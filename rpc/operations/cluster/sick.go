@@ -102,7 +102,8 @@ func (s *survey) zones() (zones []string) {
 // needing returns the groups that have no majority without the nodes of a zone.
 func (s *survey) needing(zone string) (groups []uint32) {
 	for i := range s.groups {
-		g, elsewhere := &s.groups[i], 0
+		g := &s.groups[i]
+		elsewhere := 0
 		for _, r := range g.replicas {
 			if n, _ := s.t.Node(r.node); r.live && n.Zone != zone {
 				elsewhere++

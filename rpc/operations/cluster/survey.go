@@ -105,8 +105,12 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 	}
 	members := newest.Members
 	if lead.ReplicaID != "" {
-		g.leader, g.term, members = nodeOf(lead.ReplicaID), lead.Term, lead.Members
-		g.halted, g.ahead, g.rewinding = lead.Halted != nil, lead.Ahead, lead.Rewinding
+		g.leader = nodeOf(lead.ReplicaID)
+		g.term = lead.Term
+		members = lead.Members
+		g.halted = lead.Halted != nil
+		g.ahead = lead.Ahead
+		g.rewinding = lead.Rewinding
 	}
 	roles := make(map[string]string)
 	for _, m := range members {
@@ -121,7 +125,8 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 		g.voters++
 		// A node that shuts down does not hand leadership over to a node that gossip considers dead.
 		follows := g.leader != "" && r.Term == g.term && (r.State == "follower" || r.State == "leader")
-		status, cutFrom := s.answers[r.node], s.cutOff[r.node]
+		status := s.answers[r.node]
+		cutFrom := s.cutOff[r.node]
 		writes := !status.DiskFull && !status.DiskLow && !status.DiskHangs && r.Halted == nil
 		serves := r.answered && follows && writes && r.lag <= maxLag && !s.unseen[r.node] && !slices.Contains(cutFrom, s.name(g.leader))
 		if serves {

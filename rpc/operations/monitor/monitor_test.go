@@ -129,7 +129,8 @@ func (c *cluster) want(q *pb.MetricQuery, want string) {
 func TestRatesAreCombinedOverNodes(t *testing.T) {
 	run(t, func(t *testing.T, c *cluster, n1, n2 *node) {
 		const m = "holdfast_ops_total"
-		one, two := n1.counter(m, "op"), n2.counter(m, "op")
+		one := n1.counter(m, "op")
+		two := n2.counter(m, "op")
 		one.WithLabelValues("get").Add(10)
 		two.WithLabelValues("get").Add(20)
 		time.Sleep(5 * time.Second)
@@ -226,7 +227,8 @@ func TestSeriesAreLimitedAndIdleOnesMakeRoom(t *testing.T) {
 func TestTenantsSeeOnlyTheirNames(t *testing.T) {
 	run(t, func(t *testing.T, c *cluster, n1, _ *node) {
 		const tasks, polls, decisions, disk = "holdfast_queue_tasks", "holdfast_queue_long_polls", "holdfast_limit_decisions_total", "holdfast_disk_free_bytes"
-		queues, policies := n1.gauge(tasks, "queue"), n1.counter(decisions, "policy")
+		queues := n1.gauge(tasks, "queue")
+		policies := n1.counter(decisions, "policy")
 		for _, name := range []string{"orders", "mail", "other"} {
 			queues.WithLabelValues(name).Set(1)
 		}

@@ -52,7 +52,8 @@ func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (
 	if len(q.Queries) > maxQueries || proto.Size(q) > maxQueryBytes {
 		return nil, serve.Invalidf("the request is too large: send at most %d queries and %d bytes", maxQueries, maxQueryBytes)
 	}
-	now, r := time.Now(), &pb.QueryMetricsResponse{}
+	now := time.Now()
+	r := &pb.QueryMetricsResponse{}
 	queries := make([]query, len(q.Queries))
 	for i, m := range q.Queries {
 		x := &queries[i]
@@ -95,7 +96,8 @@ func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (
 	for i, result := range r.Results {
 		merged := history.Merge(&queries[i].Query, lines[i])
 		if limit := int(cmp.Or(q.Queries[i].Limit, defaultLimit)); len(merged) > limit {
-			merged, result.Incomplete = merged[:limit], true
+			merged = merged[:limit]
+			result.Incomplete = true
 		}
 		for _, l := range merged {
 			result.Series = append(result.Series, &pb.MetricSeries{Name: l.Name, Values: l.Values, Latest: l.Latest})
@@ -123,7 +125,11 @@ func (q *query) parse(now time.Time, m *pb.MetricQuery) error {
 		return serve.Invalidf("both quantile and max are set: use one of them")
 	}
 	q.Window = history.NewWindow(now, span, int(cmp.Or(m.Points, maxPoints)))
-	q.Metric, q.By, q.Quantile, q.Max, q.Where = m.Metric, m.By, m.Quantile, m.Max, make(map[string][]string)
+	q.Metric = m.Metric
+	q.By = m.By
+	q.Quantile = m.Quantile
+	q.Max = m.Max
+	q.Where = make(map[string][]string)
 	for _, condition := range m.Where {
 		label, value, ok := strings.Cut(condition, "=")
 		if !ok {
@@ -164,7 +170,8 @@ func (s *service) answerMetrics(request []byte) ([]byte, error) {
 	if err := decode(request, &queries); err != nil {
 		return nil, err
 	}
-	now, parts := time.Now(), make([]part, len(queries))
+	now := time.Now()
+	parts := make([]part, len(queries))
 	for i := range queries {
 		q := &queries[i]
 		family, _ := s.types.MetricFamily(q.Metric)

@@ -115,7 +115,8 @@ func (s service) get(ctx context.Context, q *pb.ApprovalRef) (*pb.Approval, erro
 	if err != nil {
 		return nil, err
 	}
-	stored.Approval.Request, stored.Approval.Differences = change.JSON(request), stored.Change.Differences
+	stored.Approval.Request = change.JSON(request)
+	stored.Approval.Differences = stored.Change.Differences
 	return stored.Approval, nil
 }
 

@@ -100,14 +100,16 @@ func TestAKillNeedsNoApprovalButLiftingItDoes(t *testing.T) {
 func TestOnlyAnotherPersonWithTheRoleApproves(t *testing.T) {
 	run(t, func(t *testing.T, w *world) {
 		w.protect()
-		local, secondKey := w.As(access.Unrestricted(access.LocalName)), servetest.Principal(t, "second", "admin")
+		local := w.As(access.Unrestricted(access.LocalName))
+		secondKey := servetest.Principal(t, "second", "admin")
 		secondKey.Person = "ann"
 		w.expect(local, "PERMISSION_DENIED", "DELETE flags/shop/cart")
 		w.expect(w.ann, held, "DELETE flags/shop/cart")
 		for _, c := range []servetest.Caller{w.ann, w.As(secondKey), local, w.as("eve", "read")} {
 			w.expect(c, "PERMISSION_DENIED", approveFirst)
 		}
-		tenant, writer := w.as("tom", "admin:*:blog/*"), w.as("wes", "write:flags:shop/default")
+		tenant := w.as("tom", "admin:*:blog/*")
+		writer := w.as("wes", "write:flags:shop/default")
 		w.expect(tenant, "NOT_FOUND", approveFirst)
 		for _, list := range []string{"approvals", "protections"} {
 			if got := w.expect(tenant, "", "GET "+list); len(got[list].([]any)) > 0 {

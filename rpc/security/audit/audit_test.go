@@ -50,7 +50,8 @@ func TestChangesAreRecordedWithTheirDifference(t *testing.T) {
 			{`PUT audit/retention {"days":30}`, "/days: 365 > 30"},
 		} {
 			w.do(c[0])
-			r, got := w.records(&pb.ListRecordsRequest{Who: "ann", PageSize: 7})[0], ""
+			r := w.records(&pb.ListRecordsRequest{Who: "ann", PageSize: 7})[0]
+			got := ""
 			for _, d := range r.Differences {
 				got += fmt.Sprintf("%s %s: %s > %s\n", d.Target, d.Path, d.Before, d.After)
 			}

@@ -67,9 +67,11 @@ func (b *buffer) admit(s source) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if _, known := b.sources[s]; !known && len(b.sources) >= maxSources {
-		s.principal, s.person = "(others)", ""
+		s.principal = "(others)"
+		s.person = ""
 	}
-	t, most := b.sources[s], uint32(maxDetailed)
+	t := b.sources[s]
+	most := uint32(maxDetailed)
 	if s.kind == state.Data {
 		most = maxDetailedData
 	}
@@ -87,7 +89,8 @@ func (b *buffer) add(r *pb.AuditRecord) {
 	b.mu.Lock()
 	full := b.unsent >= 2*maxQueued
 	if !full {
-		b.queue, b.unsent = append(b.queue, r), b.unsent+1
+		b.queue = append(b.queue, r)
+		b.unsent++
 	}
 	b.mu.Unlock()
 	if full {
@@ -99,13 +102,15 @@ func (b *buffer) add(r *pb.AuditRecord) {
 func (b *buffer) settle(stored int, rest []*pb.AuditRecord) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.queue, b.unsent = append(rest, b.queue...), b.unsent-stored
+	b.queue = append(rest, b.queue...)
+	b.unsent -= stored
 }
 
 func (b *buffer) take(endWindow bool) (records []*pb.AuditRecord) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	records, b.queue = b.queue, nil
+	records = b.queue
+	b.queue = nil
 	if !endWindow || b.unsent >= maxQueued { // counts need no room while they wait
 		return records
 	}
@@ -113,7 +118,8 @@ func (b *buffer) take(endWindow bool) (records []*pb.AuditRecord) {
 		if t.counted > 0 {
 			r := s.record()
 			r.Count = t.counted
-			records, b.unsent = append(records, r), b.unsent+1
+			records = append(records, r)
+			b.unsent++
 		}
 	}
 	clear(b.sources)
@@ -132,7 +138,8 @@ func (b *buffer) flush(ctx context.Context, endWindow bool) {
 	case <-ctx.Done():
 		return
 	}
-	records, stored := b.take(endWindow), 0
+	records := b.take(endWindow)
+	stored := 0
 	for len(records) > 0 {
 		n := 0
 		for size := 0; n < len(records) && size < batchBytes; n++ {
@@ -144,7 +151,8 @@ func (b *buffer) flush(ctx context.Context, endWindow bool) {
 		if err != nil {
 			break
 		}
-		records, stored = records[n:], stored+n
+		records = records[n:]
+		stored += n
 	}
 	b.settle(stored, records)
 }

@@ -86,11 +86,13 @@ func outcomeOf(err error) string {
 }
 
 func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outcome string) *pb.AuditRecord {
-	r, hide := sourceOf(ctx, kind, c).record(), s.redactor()
+	r := sourceOf(ctx, kind, c).record()
+	hide := s.redactor()
 	r.Address, r.Outcome, r.Target = clean(serve.Address(ctx)), outcome, hide.target(c)
 	if c.Request != nil && kind != state.Denial {
 		if r.Request = hide.json(marksOf(c.Request), "", change.JSON(c.Request)); r.Request == "" || len(r.Request) > maxRequest {
-			r.Request, r.Incomplete = "", true
+			r.Request = ""
+			r.Incomplete = true
 		}
 	}
 	a := approvals.Applying(ctx)
@@ -101,7 +103,8 @@ func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outc
 // begin stores the record of a change of configuration, so that none takes effect without one.
 func (s *service) begin(ctx context.Context, c *serve.Call) (*intent, error) {
 	in := &intent{record: s.describe(ctx, state.Config, c, state.Started)}
-	wait, optional := serve.RequestTimeout, repairsCatalog(c)
+	wait := serve.RequestTimeout
+	optional := repairsCatalog(c)
 	if optional {
 		wait = shortWait
 	}
@@ -186,7 +189,8 @@ func (s *service) afterwards(ctx context.Context, kind string, c *serve.Call, ne
 }
 
 func (s *service) addDifferences(r *pb.AuditRecord, edits ...change.Edit) {
-	hide, size := s.redactor(), 0
+	hide := s.redactor()
+	size := 0
 	for _, e := range edits {
 		schema := schemaOf(e)
 		target := clean(strings.TrimSpace(e.Noun + " " + e.Name + " " + hide.pseudonym(e.Client)))

@@ -79,7 +79,8 @@ func (r redactor) json(schema change.Schema, pointer, text string) string {
 
 // pathOf cuts a JSON pointer where free keys begin.
 func pathOf(schema change.Schema, pointer string) string {
-	parts, shown := partsOf(pointer), ""
+	parts := partsOf(pointer)
+	shown := ""
 	for i, part := range parts {
 		if schema.Free(parts[:i]) {
 			break

@@ -51,7 +51,8 @@ func (b *buffer) admitCall(ctx context.Context, s source, q proto.Message, outco
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if time.Since(r.since) >= refreshPeriod {
-		r.since, r.recorded = time.Now(), make(map[[sha256.Size]byte]bool)
+		r.since = time.Now()
+		r.recorded = make(map[[sha256.Size]byte]bool)
 	}
 	if r.recorded[key] || !b.admit(s) {
 		return false

@@ -41,7 +41,8 @@ func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, e
 			return response, err
 		}
 		page := response.ProtoReflect()
-		found, next := find(page.Get(fieldOf(page, g.List)).List(), c.Request.ProtoReflect()), textOf(page, "next_page_token")
+		found := find(page.Get(fieldOf(page, g.List)).List(), c.Request.ProtoReflect())
+		next := textOf(page, "next_page_token")
 		if found != nil || next == "" {
 			return found, nil
 		}
@@ -71,7 +72,8 @@ func eachIdentifier(m, request protoreflect.Message, f func(protoreflect.FieldDe
 
 func find(list protoreflect.List, request protoreflect.Message) proto.Message {
 	for i := range list.Len() {
-		m, same := list.Get(i).Message(), true
+		m := list.Get(i).Message()
+		same := true
 		eachIdentifier(m, request, func(f protoreflect.FieldDescriptor, v protoreflect.Value) { same = same && m.Get(f).Equal(v) })
 		if same {
 			return m.Interface()

@@ -119,7 +119,8 @@ func (d *differences) objects(path []byte, a, b map[string]any) {
 
 // arrays shows an element that only one side has as added or removed, so that one new key of a segment is one difference.
 func (d *differences) arrays(path []byte, a, b []any) {
-	sharedA, sharedB := shared(a, b), shared(b, a)
+	sharedA := shared(a, b)
+	sharedB := shared(b, a)
 	for i, j := 0, 0; (i < len(a) || j < len(b)) && len(*d) <= maxDifferences; {
 		switch {
 		case j == len(b) || (i < len(a) && !sharedA[i] && sharedB[j]):
@@ -130,7 +131,8 @@ func (d *differences) arrays(path []byte, a, b []any) {
 			j++
 		default:
 			d.compare(child(path, strconv.Itoa(j)), a[i], b[j])
-			i, j = i+1, j+1
+			i++
+			j++
 		}
 	}
 }

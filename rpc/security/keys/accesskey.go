@@ -47,7 +47,8 @@ func (s *service) CreateAccessKey(ctx context.Context, q *pb.CreateAccessKeyRequ
 		if err := cmp.Or(covers(caller, old.grants), actsFor(caller, old.Key.Owner), s.checkExpiry(old.Key.ExpiresAt, v.expiryOf(caller))); err != nil {
 			return edit{}, err
 		}
-		next, holder.Grants = proto.CloneOf(old.StoredKey), old.grants
+		next = proto.CloneOf(old.StoredKey)
+		holder.Grants = old.grants
 		newest := next.Secrets[len(next.Secrets)-1]
 		next.Key.AccessKeyId, newest.AccessKeyId, newest.SealedAccessSecret = id, id, sealed
 		return edit{old.id, next}, nil
@@ -71,7 +72,8 @@ type accessKey struct {
 
 // addAccessKey adds the access key of a secret to a version that is being loaded.
 func (s *store) addAccessKey(v *version, of *secret, stored *pb.StoredSecret) {
-	id, p := stored.AccessKeyId, *of.principal
+	id := stored.AccessKeyId
+	p := *of.principal
 	p.Valid = func() bool {
 		current := s.current.Load().accessKeys[id]
 		return current != nil && s.use(current.of)

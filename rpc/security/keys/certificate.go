@@ -24,7 +24,8 @@ func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*a
 	p := &access.Principal{Name: idOf(c.Subject.CommonName, true)}
 	bound := v.records[p.Name]
 	if bound != nil {
-		p.Grants, p.Person = bound.grants, bound.Key.Owner
+		p.Grants = bound.grants
+		p.Person = bound.Key.Owner
 	} else if p.Grants, p.Person, err = carried(c); err != nil {
 		return nil, nil, refusal("the certificate has an invalid grant: " + err.Error())
 	}

@@ -59,7 +59,8 @@ func (s *service) checkStop(ctx context.Context, q *pb.StopEffectsRequest) error
 func (s *service) effects(ctx context.Context, q *pb.StopEffectsRequest) *pb.Effects {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	id, answer := idOf(q.Name, q.Certificate), new(pb.Effects)
+	id := idOf(q.Name, q.Certificate)
+	answer := new(pb.Effects)
 	var errs []error
 	if q.FreeRecords {
 		freed, err := s.freeRecords(ctx, id)

@@ -42,6 +42,7 @@ func (f *failures) exceeded(addr netip.Addr) bool {
 func (f *failures) add(addr netip.Addr) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	now, full := time.Since(f.start), f.bucket(addr)
+	now := time.Since(f.start)
+	full := f.bucket(addr)
 	*full = min(max(*full, now)+failureInterval, now+failureBurst*failureInterval)
 }

@@ -23,8 +23,10 @@ import (
 func TestAKeyEndsWhenItIsRevokedOrExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
-		a, b := m.key("a", "read"), m.create(&pb.CreateKeyRequest{Name: "b", Grants: []string{"write:flags"}, Owner: "ann", ExpiresAt: in(time.Minute)})
-		first, second := m.login("a", a, ok), m.login("b", b, ok)
+		a := m.key("a", "read")
+		b := m.create(&pb.CreateKeyRequest{Name: "b", Grants: []string{"write:flags"}, Owner: "ann", ExpiresAt: in(time.Minute)})
+		first := m.login("a", a, ok)
+		second := m.login("b", b, ok)
 		equal(t, "principal", fmt.Sprintln(second.Name, second.Person, second.Grants, second.Valid()), "key:b ann [write:flags:*] true\n")
 		synctest.Wait()
 		m.syncs.Store(0)
@@ -68,7 +70,8 @@ func TestARotationNeverExtendsAnEarlierSecret(t *testing.T) {
 		}
 		first := m.create(&pb.CreateKeyRequest{Name: "a", Grants: []string{"read"}, ExpiresAt: in(time.Minute)})
 		stream := m.login("before", first, ok)
-		second, third := rotate(600, ok), rotate(120, ok)
+		second := rotate(600, ok)
+		third := rotate(120, ok)
 		equal(t, "valid during the overlap", stream.Valid(), true)
 		time.Sleep(time.Minute)
 		m.login("after its own expiry", first, serve.Unauthenticated)
@@ -213,8 +216,11 @@ func TestASuppliedAdminKeyIsStoredOnce(t *testing.T) {
 func TestANodeWithAnOldCopyIsUnavailableRatherThanWrong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
-		kept, revoked := m.key("kept", "read"), m.key("revoked", "read")
-		joining, cutOff, restarted := m.another(Options{}), m.another(Options{}), m.another(Options{})
+		kept := m.key("kept", "read")
+		revoked := m.key("revoked", "read")
+		joining := m.another(Options{})
+		cutOff := m.another(Options{})
+		restarted := m.another(Options{})
 		cutOff.store.complete.Store(true) // or their first caller would load the shared catalog
 		restarted.store.complete.Store(true)
 		joining.joining.Store(true)

@@ -153,7 +153,8 @@ func (l *Logins) read(ctx context.Context) error {
 	for _, session := range sessions {
 		one := &login{new(pb.StoredLogin), session}
 		if one.UnmarshalVT(session.Profile) == nil && one.Cluster == cluster && len(one.TokenSha256) == sha256.Size {
-			set.list, set.tokens[digest(one.TokenSha256)] = append(set.list, one), one
+			set.list = append(set.list, one)
+			set.tokens[digest(one.TokenSha256)] = one
 		}
 	}
 	slices.SortFunc(set.list, func(a, b *login) int { return cmp.Compare(b.session.CreatedAtMs, a.session.CreatedAtMs) })
@@ -246,7 +247,8 @@ func (l *Logins) store(ctx context.Context, stored *pb.StoredLogin) error {
 // than it leaves free, the oldest of that tenant. The logins of revoked keys end too, so that they take no room.
 func (l *Logins) surplus(p *access.Principal) (ending []*login) {
 	var ofTenant []*login
-	free, own := maxAllLogins, 0
+	free := maxAllLogins
+	own := 0
 	for _, other := range l.current.Load().list {
 		holder := l.principal(other)
 		if other.Principal == p.Name {
@@ -303,7 +305,8 @@ func (l *Logins) Check(ctx context.Context, token string, use Use) (*Viewer, err
 
 // principal returns the principal of a login's credential. It returns nil if one is nil, or if either has ended.
 func (l *Logins) principal(one *login) *access.Principal {
-	store, provider := l.keys.store, l.keys.provider
+	store := l.keys.store
+	provider := l.keys.provider
 	switch {
 	case one == nil || store.now().UnixMilli() >= one.session.ExpiresAtMs:
 	case len(one.KeySelector) == len(selector{}):
@@ -330,7 +333,8 @@ func (l *Logins) list(ctx context.Context, _ *pb.ListLoginsRequest) (*pb.ListLog
 	if err != nil {
 		return nil, err
 	}
-	caller, answer := access.From(ctx), new(pb.ListLoginsResponse)
+	caller := access.From(ctx)
+	answer := new(pb.ListLoginsResponse)
 	for _, one := range all {
 		if p := l.principal(one); p != nil && sees(caller, p) {
 			answer.Logins = append(answer.Logins, one.describe(p))
@@ -353,7 +357,8 @@ func (l *Logins) end(ctx context.Context, q *pb.EndLoginRequest) (*pb.Login, err
 	if i := slices.IndexFunc(all, func(one *login) bool { return one.id() == q.Id }); i >= 0 {
 		found = all[i]
 	}
-	caller, p := access.From(ctx), l.principal(found)
+	caller := access.From(ctx)
+	p := l.principal(found)
 	switch own := p != nil && p.Name == caller.Name; {
 	case own:
 	case !caller.MayAll(access.Admin, access.Keys, ""):

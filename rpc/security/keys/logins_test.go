@@ -59,7 +59,8 @@ func (s *shard) EndOwn(_ context.Context, h *sessionspb.HeldSession) error {
 // withLogins runs a test with two nodes. Only b gets announcements.
 func withLogins(t *testing.T, test func(t *testing.T, a, b *member, s *shard)) {
 	synctest.Test(t, func(t *testing.T) {
-		a, s := start(t, Options{}), new(shard)
+		a := start(t, Options{})
+		s := new(shard)
 		b := a.another(Options{})
 		a.logins.sessions.Store(new(ownSessions(s)))
 		b.logins.sessions.Store(new(ownSessions(s)))
@@ -89,7 +90,8 @@ func TestALoginBeginsAndEndsOnAllNodes(t *testing.T) {
 			t.Errorf("the session has a secret: %q", stored)
 		}
 		a.login("the token as a credential", token, serve.Unauthenticated)
-		missed, told := a.viewer("on another node", token, View, ok), b.viewer("on its node", token, View, ok)
+		missed := a.viewer("on another node", token, View, ok)
+		told := b.viewer("on its node", token, View, ok)
 		want(t, "log out", errOf(b.logins.end(access.With(t.Context(), told.Principal), &pb.EndLoginRequest{Id: told.Login})), ok)
 		equal(t, "valid after the announcement", told.Valid(), false)
 		time.Sleep(loginInterval)
@@ -156,7 +158,8 @@ func TestUnknownTokensShareTheirReads(t *testing.T) {
 
 func TestAPrincipalDisplacesOnlyItsOwnLogins(t *testing.T) {
 	withLogins(t, func(t *testing.T, _, m *member, s *shard) {
-		other, key := m.enter(m.key("bob", "read")), m.key("ann", "read")
+		other := m.enter(m.key("bob", "read"))
+		key := m.key("ann", "read")
 		first := m.enter(key)
 		for range maxLogins {
 			m.enter(key)

@@ -84,7 +84,8 @@ func token(t testing.TB, key int64, changes object) string {
 
 func TestATokenHasTheGrantsOfItsGroupsUntilItExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, text := start(t, new(issuer).options()), token(t, 0, nil)
+		m := start(t, new(issuer).options())
+		text := token(t, 0, nil)
 		p := m.login("valid", text, ok)
 		equal(t, "principal", fmt.Sprintln(p.Name, p.Person, p.Grants), "oidc:ann ann [write:flags:*]\n")
 		time.Sleep(time.Hour + time.Minute)
@@ -96,8 +97,10 @@ func TestATokenHasTheGrantsOfItsGroupsUntilItExpires(t *testing.T) {
 func TestClaimsCanBeChosen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := new(issuer).options()
-		o.OIDC.Claim, o.OIDC.PersonClaim = "realm.roles", "email"
-		m, claims := start(t, o), object{"realm": object{"roles": []string{"ops"}}, "email": "ann@example.com"}
+		o.OIDC.Claim = "realm.roles"
+		o.OIDC.PersonClaim = "email"
+		m := start(t, o)
+		claims := object{"realm": object{"roles": []string{"ops"}}, "email": "ann@example.com"}
 		p := m.login("nested", token(t, 0, claims), ok)
 		equal(t, "principal", fmt.Sprintln(p.Person, p.Grants), "ann@example.com [admin:*:*]\n")
 		claims["email_verified"] = false
@@ -172,7 +175,8 @@ func TestASigningKeyThatIsReplacedUnderItsIDIsFetchedAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		provider := new(issuer)
 		provider.keepsID.Store(true)
-		m, old := start(t, provider.options()), token(t, 0, nil)
+		m := start(t, provider.options())
+		old := token(t, 0, nil)
 		m.login("before", old, ok)
 
 		provider.key.Store(1)
@@ -200,7 +204,8 @@ func TestTheAlgorithmCanHaveTheNameEd25519(t *testing.T) {
 
 func TestUnknownSigningKeysCauseFewFetches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		i, began := new(issuer), time.Now()
+		i := new(issuer)
+		began := time.Now()
 		m := start(t, i.options())
 		for n := range int64(20) {
 			_, err := m.authenticate(t.Context(), access.Credential{Token: token(t, n+1, nil)})

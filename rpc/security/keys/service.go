@@ -40,7 +40,8 @@ var secretForm = regexp.MustCompile(prefix + `[0-9A-Fa-f]{64}`)
 
 // CreateKey implements the method of that name.
 func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Key, error) {
-	caller, id := access.From(ctx), idOf(q.Name, q.Certificate)
+	caller := access.From(ctx)
+	id := idOf(q.Name, q.Certificate)
 	grants, err := s.newGrants(q.Grants)
 	switch {
 	case secretForm.MatchString(q.Owner), slices.ContainsFunc(q.Grants, secretForm.MatchString):
@@ -78,7 +79,8 @@ func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Ke
 			return edit{}, err
 		}
 		if creator := v.records[caller.Name]; creator != nil && !q.Certificate { // or a key could replace itself with one that has no quota
-			key.RequestsPerSecond, key.RequestsInProgress = creator.Key.RequestsPerSecond, creator.Key.RequestsInProgress
+			key.RequestsPerSecond = creator.Key.RequestsPerSecond
+			key.RequestsInProgress = creator.Key.RequestsInProgress
 		}
 		key.ExpiresAt = cmp.Or(q.ExpiresAt, v.expiryOf(caller))
 		return edit{id, stored}, s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))
@@ -100,7 +102,8 @@ const maxKeys = catalog.MaxSettings - revocationReserve
 
 // checkRoom returns an error if there is no room for a new key. A tenant may create as many as it leaves free.
 func (v *version) checkRoom(key *pb.Key) error {
-	free, own := maxKeys-len(v.list), 0
+	free := maxKeys - len(v.list)
+	own := 0
 	for _, r := range v.list {
 		if key.Founder != "" && r.Key.Founder == key.Founder {
 			own++
@@ -114,7 +117,8 @@ func (v *version) checkRoom(key *pb.Key) error {
 
 // RotateKey implements the method of that name.
 func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Key, error) {
-	caller, overlap := access.From(ctx), defaultOverlap
+	caller := access.From(ctx)
+	overlap := defaultOverlap
 	if err := checkName(caller, q.Name, false); err != nil {
 		return nil, err
 	}
@@ -149,7 +153,8 @@ func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Ke
 		if len(next.Secrets) >= maxSecrets {
 			return edit{}, serve.Errorf(serve.Conflict, "the key %q has %d valid secrets: wait until an overlap ends, or rotate with an overlap of 0", q.Name, maxSecrets)
 		}
-		text, key.AccessKeyId = addSecret(next), ""
+		text = addSecret(next)
+		key.AccessKeyId = ""
 		if old.Key.AccessKeyId != "" {
 			serve.Warnf(ctx, "the access key %s ends with the overlap: create a new one", old.Key.AccessKeyId)
 		}
@@ -172,7 +177,8 @@ func (s *service) SetKeyQuota(ctx context.Context, q *pb.SetKeyQuotaRequest) (*p
 			return edit{}, noKey(q.Name)
 		}
 		next = proto.CloneOf(old.StoredKey)
-		next.Key.RequestsPerSecond, next.Key.RequestsInProgress = q.RequestsPerSecond, q.RequestsInProgress
+		next.Key.RequestsPerSecond = q.RequestsPerSecond
+		next.Key.RequestsInProgress = q.RequestsInProgress
 		return edit{old.id, next}, nil
 	})
 	return next.GetKey(), err
@@ -180,7 +186,8 @@ func (s *service) SetKeyQuota(ctx context.Context, q *pb.SetKeyQuotaRequest) (*p
 
 // RevokeKey implements the method of that name.
 func (s *service) RevokeKey(ctx context.Context, q *pb.RevokeKeyRequest) (*pb.Key, error) {
-	caller, id := access.From(ctx), idOf(q.Name, q.Certificate)
+	caller := access.From(ctx)
+	id := idOf(q.Name, q.Certificate)
 	stop := &pb.StopEffectsRequest{Name: q.Name, Certificate: q.Certificate, Pause: q.Pause, FreeRecords: q.FreeRecords}
 	if err := cmp.Or(checkName(caller, q.Name, q.Certificate), s.checkStop(ctx, stop)); err != nil {
 		return nil, err
@@ -225,7 +232,8 @@ func (s *service) ListKeys(ctx context.Context, q *pb.ListKeysRequest) (*pb.List
 	if err != nil {
 		return nil, err
 	}
-	caller, answer := access.From(ctx), new(pb.ListKeysResponse)
+	caller := access.From(ctx)
+	answer := new(pb.ListKeysResponse)
 	hidden := hiddenFrom(caller)
 	var page []*record
 	for _, r := range v.list {

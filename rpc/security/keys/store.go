@@ -149,7 +149,8 @@ func (s *store) load() error {
 		if err != nil {
 			return fmt.Errorf("decode a key: %w", err)
 		}
-		v.list, v.records[r.id] = append(v.list, r), r
+		v.list = append(v.list, r)
+		v.records[r.id] = r
 		for _, stored := range r.Secrets {
 			var hash digest
 			copy(hash[:], stored.Sha256)
@@ -187,7 +188,8 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 		s.EndsAt = message.Moved(setting.Rewound.Deadline, s.EndsAt)
 	}
 	if old != nil && proto.Equal(old.Key.CreatedAt, r.Key.CreatedAt) {
-		r.used, r.quota = old.used, old.quota
+		r.used = old.used
+		r.quota = old.quota
 	}
 	r.quota.Set(r.Key.RequestsPerSecond, r.Key.RequestsInProgress)
 	if r.Key.Founder != "" {

@@ -135,7 +135,8 @@ func (l *Listener) count(c *Conn) (reason string) {
 		oldest.expel("displaced")
 	}
 	a.open++
-	c.from, l.addresses[key] = a, a
+	c.from = a
+	l.addresses[key] = a
 	return ""
 }
 
@@ -171,7 +172,8 @@ func (l *Listener) seat(c *Conn) (wait time.Duration) {
 		}
 		oldest.expel("displaced")
 	}
-	c.place, c.active = l.strangers.PushBack(c), time.Now()
+	c.place = l.strangers.PushBack(c)
+	c.active = time.Now()
 	c.unread.Store(maxBytes)
 	c.idle = time.AfterFunc(maxInactive, func() { c.timeOut("inactive") })
 	if c.from != nil {

@@ -97,7 +97,8 @@ func TestConnectionsOfAnAddress(t *testing.T) {
 		{"loopback", func(int) string { return "::1" }, false, 40},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			p, got := open(100, Limits{Connections: 16, Proxies: []netip.Prefix{netip.MustParsePrefix("192.168.0.0/16")}}), 0
+			p := open(100, Limits{Connections: 16, Proxies: []netip.Prefix{netip.MustParsePrefix("192.168.0.0/16")}})
+			got := 0
 			for i := range 40 {
 				if c, _ := p.connect(test.ip(i)); c != nil {
 					if got++; test.trust {

@@ -152,11 +152,15 @@ func rsaChain(roots *x509.CertPool) (c authority.Issued) {
 		next := &x509.Certificate{Subject: pkix.Name{CommonName: name}, NotBefore: time.Now(), NotAfter: time.Now().Add(year), IsCA: true, BasicConstraintsValid: true}
 		switch name {
 		case "root":
-			parent, signer = next, key
+			parent = next
+			signer = key
 		case "rsa":
-			key, next.IsCA, next.DNSNames = leafKey, false, []string{"node"}
+			key = leafKey
+			next.IsCA = false
+			next.DNSNames = []string{"node"}
 		}
-		parent, signer = must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, next, parent, key.Public(), signer)))), key
+		parent = must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, next, parent, key.Public(), signer))))
+		signer = key
 		if name == "root" {
 			roots.AddCert(parent)
 		} else {
@@ -171,7 +175,8 @@ func TestAKubernetesSecretIsReloaded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t)
 		link := func(target, name string) string {
-			temp, path := filepath.Join(s.dir, "temp"), filepath.Join(s.dir, name)
+			temp := filepath.Join(s.dir, "temp")
+			path := filepath.Join(s.dir, name)
 			must(0, os.Symlink(target, temp))
 			return must(path, os.Rename(temp, path))
 		}
@@ -188,7 +193,8 @@ func TestAKubernetesSecretIsReloaded(t *testing.T) {
 
 func TestConnectionsEndWithTheirClientCertificate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, other := newSite(t), must(authority.New(year))
+		s := newSite(t)
+		other := must(authority.New(year))
 		s.start(Port{})
 		client := func(ca *authority.Authority, lifetime time.Duration) func() net.Conn {
 			c := must(ca.Client(pkix.Name{CommonName: "ann"}, lifetime))
@@ -206,7 +212,9 @@ func TestConnectionsEndWithTheirClientCertificate(t *testing.T) {
 		s.write("ca.crt", s.ca.Cert, other.Cert)
 		resume := client(s.ca, year)
 		time.Sleep(3500 * time.Millisecond)
-		short, old, current := client(other, time.Minute)(), resume(), client(other, year)()
+		short := client(other, time.Minute)()
+		old := resume()
+		current := client(other, year)()
 		check := func(when string, want ...bool) {
 			if got := []bool{echoes(short), echoes(old), echoes(resume()), echoes(current)}; !slices.Equal(got, want) {
 				t.Errorf("%s: got short-lived, old CA, resumed, new CA %v, want %v", when, got, want)
@@ -247,7 +255,8 @@ func TestWhoIsAccepted(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			s := newSite(t)
 			s.start(Port{Optional: optional})
-			slow, began := s.dial(), time.Now()
+			slow := s.dial()
+			began := time.Now()
 			_, _ = slow.Write([]byte{handshakeRecord})
 			if got := echoes(s.dial()); got != optional {
 				t.Errorf("optional %v: got plain text accepted %v", optional, got)

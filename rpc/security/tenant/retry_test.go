@@ -49,7 +49,9 @@ func TestARetryWithMoreGrantsGetsTheFirstResult(t *testing.T) {
 // Callers can make fingerprints collide, and so have the result of one request read as that of another.
 func TestAStoredResultGivesNoAccessToOtherNames(t *testing.T) {
 	withTenants(t, func(shop, bank, _ caller) {
-		c, t, own := shop.cluster, shop.t, "shop/a"
+		c := shop.cluster
+		t := shop.t
+		own := "shop/a"
 		for c.Of(own) != c.Of("bank/a") {
 			own += "a"
 		}

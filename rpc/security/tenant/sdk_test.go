@@ -45,7 +45,8 @@ func TestTenantsUseTheSDK(t *testing.T) {
 		t.Cleanup(func() { _ = c.Close() })
 		return c
 	}
-	shop, bank := dial("shop"), dial("bank")
+	shop := dial("shop")
+	bank := dial("bank")
 	t.Run("limits", func(t *testing.T) { useLimits(t, shop, bank) })
 	t.Run("sessions", func(t *testing.T) { useSessions(t, shop.Sessions(), bank.Sessions()) })
 	t.Run("links", func(t *testing.T) { useLinks(t, shop.Links(), bank.Links()) })
@@ -56,7 +57,8 @@ func TestTenantsUseTheSDK(t *testing.T) {
 }
 
 func useLimits(t *testing.T, shop, bank *client.Client) {
-	ctx, policies := t.Context(), limitspb.NewPoliciesClient(shop.Conn())
+	ctx := t.Context()
+	policies := limitspb.NewPoliciesClient(shop.Conn())
 	_, err := policies.ApplyPolicies(ctx, &limitspb.ApplyPoliciesRequest{Policies: []*limitspb.PolicySpec{
 		{Name: "shop/rate", RateLimit: 1000, TimeWindow: 3600, Clients: []*limitspb.Assignment{{ClientId: "shop/a"}}},
 		{Name: "shop/slots", RateLimit: 1, TimeWindow: 3600, Algorithm: "concurrency"},
@@ -95,7 +97,8 @@ func useSessions(t *testing.T, shop, bank *sessions.Sessions) {
 }
 
 func useLinks(t *testing.T, shop, bank *links.Links) {
-	ctx, q := t.Context(), &links.CreateRequest{LongUrl: "https://example.org/", UserId: "shop/a", Alias: "sale"}
+	ctx := t.Context()
+	q := &links.CreateRequest{LongUrl: "https://example.org/", UserId: "shop/a", Alias: "sale"}
 	wantError(t, second(bank.Create(ctx, q)), client.ErrPermission)
 	wantError(t, second(shop.Create(ctx, q)), nil)
 	wantError(t, second(bank.Resolve(ctx, &links.ResolveRequest{ShortCode: "sale"})), client.ErrNotFound)

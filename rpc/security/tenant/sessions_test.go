@@ -9,7 +9,8 @@ func TestSessionsOfOthersDoNotExist(t *testing.T) {
 	withTenants(t, func(shop, bank, _ caller) {
 		login := bank.want(200, `POST sessions {"user_id":"bank/bob","remember_me":true}`)
 		session := fmt.Sprint(" sessions/", login["session_id"])
-		token, refresh := fmt.Sprintf(` {"token":%q}`, login["token"]), fmt.Sprintf(` {"refresh_token":%q}`, login["refresh_token"])
+		token := fmt.Sprintf(` {"token":%q}`, login["token"])
+		refresh := fmt.Sprintf(` {"refresh_token":%q}`, login["refresh_token"])
 		byID := []string{"GET" + session, "DELETE" + session + "/flag", "PATCH" + session + `/attributes {"set":{"a":1}}`}
 		byToken := []string{"POST sessions/refresh" + refresh, "POST sessions/logout" + refresh}
 

@@ -21,7 +21,8 @@ func Rate(s Sample, confidence float64) Estimate {
 // Difference returns the rate of a minus that of b. The interval is method 10 of Newcombe, "Interval estimation for the
 // difference between independent proportions" (1998).
 func Difference(a, b Sample, confidence float64) Estimate {
-	x, y := Rate(a, confidence), Rate(b, confidence)
+	x := Rate(a, confidence)
+	y := Rate(b, confidence)
 	d := x.Value - y.Value
 	return Estimate{d, d - math.Hypot(x.Value-x.Low, y.High-y.Value), d + math.Hypot(x.High-x.Value, y.Value-y.Low)}
 }
@@ -59,7 +60,8 @@ const Mismatch, MismatchBelow = "sample_ratio_mismatch", 0.001
 func RatioTest(units, weights []float64) (p float64, valid bool) {
 	var allUnits, allWeights, statistic float64
 	for i := range units {
-		allUnits, allWeights = allUnits+units[i], allWeights+weights[i]
+		allUnits += units[i]
+		allWeights += weights[i]
 	}
 	for i := range units {
 		expected := allUnits * weights[i] / allWeights

@@ -40,7 +40,8 @@ func (s *Schedule) Next(after time.Time) time.Time {
 	start := after.Add(-maxChange)
 	unseen := start.UTC().Add(offsetAt(start)) // the clocks have not yet shown this reading, or a later one
 	for {
-		offset, end := offsetAt(start), periodEnd(start)
+		offset := offsetAt(start)
+		end := periodEnd(start)
 		from := start.UTC().Add(offset)
 		if gap := from.Sub(unseen); gap > 0 && start.After(after) && (!hourly || gap%time.Hour != 0) && s.match(unseen).Before(from) {
 			return start
@@ -82,7 +83,8 @@ func (s *Schedule) match(from time.Time) time.Time {
 }
 
 func (s *Schedule) allowsDay(t time.Time) bool {
-	day, weekday := s.days.has(t.Day()), s.weekdays.has(int(t.Weekday()))
+	day := s.days.has(t.Day())
+	weekday := s.weekdays.has(int(t.Weekday()))
 	if s.eitherDay {
 		return day || weekday
 	}

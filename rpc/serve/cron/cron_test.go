@@ -142,7 +142,8 @@ func watchClock(s *Schedule, after time.Time) time.Time {
 	allows := func(t time.Time) bool { return s.hours.has(t.Hour()) && s.minutes.has(t.Minute()) }
 	now := after.Add(-4 * time.Hour).Truncate(time.Minute).In(s.zone)
 	for handled := read(now); ; now = now.Add(time.Minute) {
-		clock, due := read(now), false
+		clock := read(now)
+		due := false
 		for handled.Before(clock) {
 			handled = handled.Add(time.Minute)
 			due = due || allows(handled)
@@ -166,7 +167,8 @@ func TestNextAgreesWithWatchingTheClock(t *testing.T) {
 			_, change := time.Date(2020, time.Month(rapid.IntRange(1, 360).Draw(t, "month")), 1, 12, 0, 0, 0, s.zone).ZoneBounds()
 			after := change.Add(time.Duration(rapid.IntRange(-24, 16).Draw(t, "distance")) * 450 * time.Second)
 			for range 4 {
-				got, want := s.Next(after), watchClock(s, after)
+				got := s.Next(after)
+				want := watchClock(s, after)
 				if !got.Equal(want) {
 					t.Fatalf("in %s, Next(%v) = %v, want %v", zone, after, got, want)
 				}

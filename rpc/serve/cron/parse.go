@@ -116,7 +116,8 @@ func (f field) parse(item string) (values set, err error) {
 			return 0, fmt.Errorf("step %q is not from 1 to %d; use @every for other intervals", stepText, f.high+1)
 		}
 	}
-	first, last := f.low, f.high
+	first := f.low
+	last := f.high
 	if span != "*" {
 		from, to, ranged := strings.Cut(span, "-")
 		if first, err = f.value(from); err != nil {

@@ -38,7 +38,8 @@ func until(end <-chan struct{}) func(context.Context) error {
 func TestOneKeyCannotTakeBothSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		turns := New(Config{Slots: 2, MaxPending: 128})
-		endA, endB := make(chan struct{}), make(chan struct{})
+		endA := make(chan struct{})
+		endB := make(chan struct{})
 		defer close(endB)
 		start := func(name string, end chan struct{}) {
 			go func() { _ = turns.Run(as(t, name), time.Hour, errTimeout, until(end)) }()
@@ -95,7 +96,8 @@ func TestAQueryThatIgnoresItsDeadlineLosesItsSlotAndIsReported(t *testing.T) {
 
 func TestAStuckQueryDoesNotBlockShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		draining, end := make(chan struct{}), make(chan struct{})
+		draining := make(chan struct{})
+		end := make(chan struct{})
 		defer close(end)
 		turns := New(Config{Slots: 2, MaxPending: 128, Draining: draining})
 

@@ -105,9 +105,13 @@ func TestRetryFindsTheForwardedResultOrRulesItOut(t *testing.T) {
 		for _, fault := range []servetest.Fault{servetest.Lost, servetest.Answered} {
 			t.Run(fmt.Sprint(name, fault), func(t *testing.T) {
 				inWorld(t, func(_ *testing.T, w *world) {
-					second, third, want := test.refusal, "UNAVAILABLE", counts{}
+					second := test.refusal
+					third := "UNAVAILABLE"
+					want := counts{}
 					if fault == servetest.Answered {
-						second, third, want = "[1 1]", "[1 1]", counts{high: 1, top: 1}
+						second = "[1 1]"
+						third = "[1 1]"
+						want = counts{high: 1, top: 1}
 					}
 					w.Shard(w.Split(1)).FailNext(fault)
 					q := frame(opAdd, raw{high, top})
@@ -142,7 +146,8 @@ func TestPlaceholderInAFormerShardDoesNotHideTheResult(t *testing.T) {
 func TestFrameIsNotForwardedAfterTheChildHasForgottenIt(t *testing.T) {
 	inWorld(t, func(_ *testing.T, w *world) {
 		w.Split(1)
-		q, next := frame(opAdd, raw{top}), frame(opAdd, raw{low})
+		q := frame(opAdd, raw{top})
+		next := frame(opAdd, raw{low})
 		w.send(q, "[1]")
 		time.Sleep(2 * time.Minute)
 		next.Seq = 2 // keeps the client's window in the parent

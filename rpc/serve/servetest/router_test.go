@@ -63,7 +63,8 @@ func TestBatchesAndPagesCoverEachKeyOnceWheneverShardsSplit(t *testing.T) {
 	var keys []byte
 	want := make(counts)
 	for key := byte(0); key < 240; key += 15 {
-		keys, want[key] = append(keys, key), 1
+		keys = append(keys, key)
+		want[key] = 1
 	}
 	for step, reached := 1, true; reached && !t.Failed(); step++ {
 		inWorld(t, func(t *testing.T, w *world) {

@@ -51,7 +51,8 @@ func (s *Shard) split(at uint16) (child uint32) {
 		s.t.Fatalf("shard %d did not split at slot %d: %v", s.ID, at, err)
 	}
 	s.addShard(child, fsm.Slots{First: at, Last: s.slots.Last}, s.registry, s.Store.Child)
-	s.Shards[child].parent, s.slots.Last = s.ID, at-1
+	s.Shards[child].parent = s.ID
+	s.slots.Last = at - 1
 	for f := range s.watchers {
 		(*f)(out.Index, out.Time, nil)
 	}
@@ -83,7 +84,9 @@ func (c *Cluster) Publish() {
 	for i := range t.Shards {
 		s := &t.Shards[i]
 		now := c.Shards[s.ID]
-		s.First, s.Last, s.Parent = now.slots.First, now.slots.Last, now.parent
+		s.First = now.slots.First
+		s.Last = now.slots.Last
+		s.Parent = now.parent
 	}
 	c.topology.Store(&t)
 	c.mu.Unlock()

@@ -115,14 +115,16 @@ func parseAgent(header string) Agent {
 	a := Agent{Device: strings.ToLower(string(parsed.Device())), Browser: string(parsed.Browser()), System: string(parsed.OS())}
 	switch {
 	case strings.Contains(header, "Macintosh") && onIOS.MatchString(header):
-		a.Device, a.System = "tablet", string(agents.OSIOS)
+		a.Device = "tablet"
+		a.System = string(agents.OSIOS)
 	case parsed.OS() == agents.OSMacOS:
 		a.System = "macOS"
 	case parsed.OS() == agents.OSAndroid && a.Device == "mobile" && strings.Contains(header, "Safari/") && !strings.Contains(header, "Mobile"):
 		a.Device = "tablet" // browsers on Android say "Mobile" only on phones
 	}
 	if parsed.IsBot() || a == (Agent{}) || botSigns.MatchString(notBotSigns.Replace(strings.ToLower(header))) {
-		a.Device, a.Bot = "bot", true
+		a.Device = "bot"
+		a.Bot = true
 	}
 	return a
 }

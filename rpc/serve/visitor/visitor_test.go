@@ -27,7 +27,8 @@ func TestAgentsAreRecognized(t *testing.T) {
 		{"curl/8.5.0", Agent{Device: "bot", Bot: true}, ""},
 		{"", Agent{Device: "bot", Bot: true}, ""},
 	} {
-		got, rules := r.Agent(tt.header), ""
+		got := r.Agent(tt.header)
+		rules := ""
 		for _, device := range []string{"ios", "android", "mobile", "desktop"} {
 			if r.Agent(tt.header).Is(device) {
 				rules += device + " "
@@ -62,7 +63,8 @@ func FuzzHeadersGiveShortPlainValues(f *testing.F) {
 	for _, seed := range []string{"https://example.com/", "de-CH,en;q=0.5", "Mozilla/5.0 (Linux; Android 14; \xff) Chrome/1.2", "Mozilla/5.0 (X11; Linux x86_64; rv:1.0) Gecko/20100101 Firefox/1.0"} {
 		f.Add(seed)
 	}
-	r, plain := new(Reader), regexp.MustCompile(`^[\w .-]{0,100}$`)
+	r := new(Reader)
+	plain := regexp.MustCompile(`^[\w .-]{0,100}$`)
 	f.Fuzz(func(t *testing.T, header string) {
 		a := r.Agent(header)
 		for _, value := range []string{a.Device, a.Browser, a.System, Referrer(header), Language(header)} {

@@ -84,7 +84,8 @@ func NewClient(dial Dialer) *Client {
 		HTTP2: &http.HTTP2Config{SendPingTimeout: timeout}, // otherwise retries would reuse a dead connection
 	}
 	if dial == nil {
-		t.DialContext, t.Proxy = (&net.Dialer{Timeout: timeout}).DialContext, http.ProxyFromEnvironment
+		t.DialContext = (&net.Dialer{Timeout: timeout}).DialContext
+		t.Proxy = http.ProxyFromEnvironment
 	}
 	return &Client{t}
 }

@@ -34,7 +34,9 @@ func TestABatchWhoseAnswerWasLostCountsOnce(t *testing.T) {
 
 func TestCopiesOfSealedAndOfOpenEventsAreDropped(t *testing.T) {
 	inBothStores(t, func(n *node) {
-		a, b, c := n.event("A", "ann", ago(0)), n.event("B", "ann", ago(0)), n.event("C", "ann", ago(0))
+		a := n.event("A", "ann", ago(0))
+		b := n.event("B", "ann", ago(0))
+		c := n.event("C", "ann", ago(0))
 		n.send(a)
 		n.expectExported("m1")
 		n.send(a, b, c, c)

@@ -80,7 +80,8 @@ func (d *deletion) everywhere(ctx context.Context, id, alias string) (inEffect s
 
 // forget marks an id and all its devices in one partition.
 func (d *deletion) forget(ctx context.Context, i int, id, alias string) (inEffect string, _ error) {
-	asUser, asDevice := d.project.Hash(project.ForUser, id), d.project.Hash(project.ForDevice, id)
+	asUser := d.project.Hash(project.ForUser, id)
+	asDevice := d.project.Hash(project.ForDevice, id)
 	q := &state.Forget{Partition: d.project.Partitions[i], Hash: asUser[:], Alias: alias}
 	if d.project.PartitionOf(id) == i {
 		q.AnonymousHash = asDevice[:]

@@ -54,7 +54,8 @@ func (s *service) export(ctx context.Context, p *project.Project, q *pb.Activity
 		return nil, err
 	}
 	defer end()
-	lists, deadline := make([]*state.Listed, len(p.Partitions)), time.Now().Add(exportWait)
+	lists := make([]*state.Listed, len(p.Partitions))
+	deadline := time.Now().Add(exportWait)
 	err = store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) (err error) {
 		lists[i], err = s.flush(ctx, p, partition, deadline)
 		return err
@@ -139,7 +140,8 @@ func eventFiles(lists []*state.Listed, wanted query.Range) (files []exported) {
 // identities writes the links of all partitions to blobs that no command keeps, and that therefore expire after a day.
 func (s *service) identities(ctx context.Context, p *project.Project, applied uint64) (files []exported, _ error) {
 	var rows []columnar.Identity
-	size, reserved := 0, 0
+	size := 0
+	reserved := 0
 	write := func() error {
 		data, err := s.store.Writer.Identities(rows)
 		if err != nil {
@@ -150,7 +152,9 @@ func (s *service) identities(ctx context.Context, p *project.Project, applied ui
 			f.name = fmt.Sprintf("identities-%d.parquet", len(files)+1)
 		}
 		f.Blob, err = s.store.Blobs.Put(ctx, pages.SlotOf(p.Partitions[0]), data, "")
-		files, rows, size = append(files, f), rows[:0], 0
+		files = append(files, f)
+		rows = rows[:0]
+		size = 0
 		return err
 	}
 	add := func(page *state.Listed) error {

@@ -274,7 +274,8 @@ func TestTheStreamHasEachEventInOrderUntilItsCursorIsTooOld(t *testing.T) {
 			n.send(n.event("A", fmt.Sprint("u", i), ago(0), fmt.Sprintf(`"text":%q`, strings.Repeat("x", 30_000))))
 			time.Sleep(time.Millisecond)
 		}
-		cursor, next := start, 1
+		cursor := start
+		next := 1
 		for calls := 0; next <= count && calls < count; calls++ {
 			a := n.call("GET", "/stream?cursor="+cursor, "")
 			for id := range strings.SplitSeq(strings.Trim(a.get("events.#.message_id"), "[]"), ",") {
@@ -285,7 +286,8 @@ func TestTheStreamHasEachEventInOrderUntilItsCursorIsTooOld(t *testing.T) {
 			}
 			cursor = a.get("cursor")
 		}
-		late, began := n.event("Late", "ann", ago(0)), time.Now()
+		late := n.event("Late", "ann", ago(0))
+		began := time.Now()
 		time.AfterFunc(5*time.Second, func() { n.send(late) })
 		cursor = n.call("GET", "/stream?wait_seconds=30&cursor="+cursor, "").has("events.#.event", `["Late"]`).get("cursor")
 		if waited := time.Since(began); waited > 6*time.Second {
@@ -307,7 +309,8 @@ func TestADeletedProjectLeavesNothingToItsSuccessor(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.post("batch", batchOf(n.event("identify", "ann/d", ago(0)), n.event("A", "bob", ago(0)), "{}")).is(http.StatusOK)
 		n.call("DELETE", "/people/bob", "").is(http.StatusOK)
-		link, cursor := n.call("POST", "/export", "{}").get("files.1.url"), n.call("GET", "/stream", "").get("cursor")
+		link := n.call("POST", "/export", "{}").get("files.1.url")
+		cursor := n.call("GET", "/stream", "").get("cursor")
 		n.Shards[1].FailNext(servetest.Lost)
 		n.call("DELETE", "", "").says(http.StatusServiceUnavailable, "delete it again")
 		n.ask("trend", "").says(http.StatusNotFound, "delete it again")

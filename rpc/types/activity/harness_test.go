@@ -64,7 +64,8 @@ func run(t *testing.T, inBucket bool, test func(n *node)) {
 		}
 		typ := Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
-			env.Node, env.Options = lagging{env.Node, &n.isBehind}, []serve.Options{flags}
+			env.Node = lagging{env.Node, &n.isBehind}
+			env.Options = []serve.Options{flags}
 			env.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) { return bucket.DialContext(ctx) }
 			return open(env)
 		}

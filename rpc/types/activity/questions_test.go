@@ -172,7 +172,9 @@ func TestAnExperimentCountsGoalsAfterThePersonsFirstView(t *testing.T) {
 		}
 		var events []string
 		for i := range 200 {
-			who, variant, converted := fmt.Sprint("u", i), []string{"old", "new"}[i%2], []int{20, 40}[i%2]
+			who := fmt.Sprint("u", i)
+			variant := []string{"old", "new"}[i%2]
+			converted := []int{20, 40}[i%2]
 			events = append(events, n.event("Paid", who, ago(time.Hour)), view(who, variant, 30))
 			if i/2 < converted {
 				events = append(events, n.event("Paid", who, ago(time.Minute)))

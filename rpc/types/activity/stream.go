@@ -64,7 +64,8 @@ func decodeCursor(p *project.Project, cursor string) ([]position, error) {
 	if !isOwn {
 		return nil, errCursorGone
 	}
-	at, d := make([]position, len(p.Partitions)), wire.NewDecoder(rest)
+	at := make([]position, len(p.Partitions))
+	d := wire.NewDecoder(rest)
 	for i := range at {
 		at[i] = position{d.Uvarint(), d.Uvarint()}
 	}
@@ -82,7 +83,8 @@ func (s *service) begin(ctx context.Context, p *project.Project, cursor string) 
 	at := make([]position, len(p.Partitions))
 	return at, store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) error {
 		found, err := s.store.ReadPages(ctx, partition, 0, 0)
-		first, end := found.GetHead().GetFirst(), found.GetHead().GetNext()
+		first := found.GetHead().GetFirst()
+		end := found.GetHead().GetNext()
 		at[i] = position{found.GetHead().GetEra(), first}
 		switch cursor {
 		case pb.CursorNow:
@@ -205,8 +207,10 @@ func (s *service) merge(ctx context.Context, sources []source, at []position) er
 		if err := budget.From(ctx).Reserve(ctx, copies*int64(weight)); err != nil {
 			return err
 		}
-		at[i].next, sum = from.pages[0].Number+1, sum+weight
-		from.pages, from.arrival = from.pages[1:], 0
+		at[i].next = from.pages[0].Number + 1
+		sum += weight
+		from.pages = from.pages[1:]
+		from.arrival = 0
 	}
 	return nil
 }

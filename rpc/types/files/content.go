@@ -56,7 +56,8 @@ func obstacle(f *state.File, settings *pb.FileSpace) error {
 // mayInspect reports whether a caller gets a file in spite of an obstacle. Admins do, so that workers can scan it. Where no
 // credential is needed, every caller is an admin, and so must ask for that. All must for a file with a virus.
 func mayInspect(r *http.Request, f *state.File) bool {
-	p, asks := access.From(r.Context()), r.URL.Query().Get("unscanned") == "true"
+	p := access.From(r.Context())
+	asks := r.URL.Query().Get("unscanned") == "true"
 	if !machine.IsComplete(f) || !p.May(serve.Admin, Area, f.Space) {
 		return false
 	}
@@ -70,7 +71,8 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	settings, caching := s.spaces.Of(f.Space), neverCached
+	settings := s.spaces.Of(f.Space)
+	caching := neverCached
 	if settings.Public {
 		w.Header().Set("Access-Control-Allow-Origin", "*")
 	}
@@ -154,7 +156,8 @@ func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 	if !ok {
 		return serve.Errorf(serve.PermissionDenied, "the URL of the share is incomplete, or was changed")
 	}
-	ctx, ref := r.Context(), &state.ShareRef{Ref: &state.Ref{File: id}, Share: shareID}
+	ctx := r.Context()
+	ref := &state.ShareRef{Ref: &state.Ref{File: id}, Share: shareID}
 	f, err := store.Do[state.File](ctx, s.node, machine.OpShared, ref)
 	if err != nil {
 		return shareError(err)

@@ -251,7 +251,8 @@ func TestPagesOfASearchHaveEachFileOnceNewestFirst(t *testing.T) {
 func TestANodeThatIsBehindCatchesUpBeforeItRefusesOrAccepts(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.space(`"public": true, "types": ["text/*"]`)
-		id, image := n.put("", []byte("text")), n.create(len(pngStart))
+		id := n.put("", []byte("text"))
+		image := n.create(len(pngStart))
 		share := n.call("POST", "/files/"+id+"/shares", "{}").field("url")
 		ticket := n.call("POST", "/spaces/s/tickets", `{"user_id": "ann"}`).field("ticket")
 		for _, request := range []func(){

@@ -121,7 +121,8 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 
 func (s *service) ops() []serve.Op {
 	const getSpace = pb.Files_GetSpace_FullMethodName
-	named, inPath := (*pb.FileSpaceRequest).GetSpace, func(r *http.Request) string { return r.PathValue("space") }
+	named := (*pb.FileSpaceRequest).GetSpace
+	inPath := func(r *http.Request) string { return r.PathValue("space") }
 	ops := []serve.Op{
 		serve.On(serve.Handled("PutSpace", 0, serve.Admin, serve.ConfigChange, s.spaces.Put), (*pb.FileSpace).GetSpace).ComparedBy(getSpace),
 		serve.On(serve.Handled("GetSpace", 0, serve.Read, serve.Traffic, s.spaces.Get), named),

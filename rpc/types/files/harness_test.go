@@ -79,7 +79,10 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 		}
 		typ := Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
-			env.Dial, env.Web.PublicURL, env.Options, env.Memory = n.dial, publicURL, []serve.Options{flags}, s.memory
+			env.Dial = n.dial
+			env.Web.PublicURL = publicURL
+			env.Options = []serve.Options{flags}
+			env.Memory = s.memory
 			var err error
 			n.service, err = open(env)
 			return n.service, err
@@ -121,7 +124,8 @@ func (n *node) dial(ctx context.Context, _, address string) (net.Conn, error) {
 func (n *node) serve(address string, h http.Handler) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	l, server := memnet.Listen(mib), &http.Server{Handler: h, ReadHeaderTimeout: time.Minute}
+	l := memnet.Listen(mib)
+	server := &http.Server{Handler: h, ReadHeaderTimeout: time.Minute}
 	n.listeners[address] = l
 	go func() { _ = server.Serve(l) }()
 	n.t.Cleanup(func() { _ = server.Close() })

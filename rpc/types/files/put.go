@@ -28,7 +28,8 @@ func (s *service) put(w http.ResponseWriter, r *http.Request) error {
 	if err := store.CheckReplaces(r.Header); err != nil {
 		return err
 	}
-	holder, query := secret.HolderOf(access.From(r.Context())), r.URL.Query()
+	holder := secret.HolderOf(access.From(r.Context()))
+	query := r.URL.Query()
 	f, err := store.NewFile(settings, holder, store.Description{Name: query.Get("name"), Owner: query.Get("owner"), SHA256: query.Get("sha256")})
 	if err != nil {
 		return err
@@ -54,7 +55,8 @@ func checkPlainBody(r *http.Request) error {
 
 // withLength gives a new file the length of a request.
 func withLength(f *state.File, r *http.Request) *state.File {
-	f.Size, f.Deferred = max(r.ContentLength, 0), r.ContentLength < 0
+	f.Size = max(r.ContentLength, 0)
+	f.Deferred = r.ContentLength < 0
 	return f
 }
 

@@ -106,7 +106,8 @@ func (s *service) usage(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileUs
 	}
 	r := &pb.FileUsage{Uploading: sum.Uploading, UsedBytes: sum.UsedBytes(), QuotaBytes: s.spaces.QuotaOf(settings), PendingDeletionBytes: sum.PendingBytes}
 	for _, t := range sum.Types {
-		r.Files, r.Bytes = r.Files+t.Files, r.Bytes+t.Bytes
+		r.Files += t.Files
+		r.Bytes += t.Bytes
 		r.Types = append(r.Types, &pb.FileTypeUsage{Type: t.ContentType, Files: t.Files, Bytes: t.Bytes})
 	}
 	slices.SortFunc(r.Types, func(a, b *pb.FileTypeUsage) int {

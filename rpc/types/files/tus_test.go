@@ -239,7 +239,8 @@ func TestARepeatedRequestWithAKeyFindsItsFile(t *testing.T) {
 			n.t.Error("after a deletion, the key has given the old URL other bytes")
 		}
 
-		first, second := n.create(10, "Idempotency-Key", "t"), n.create(10, "Idempotency-Key", "t")
+		first := n.create(10, "Idempotency-Key", "t")
+		second := n.create(10, "Idempotency-Key", "t")
 		if first.url != second.url {
 			n.t.Errorf("got the uploads %s and %s, want one", first.url, second.url)
 		}

@@ -30,7 +30,8 @@ func newRESTAPI(t *testing.T) restAPI {
 func (a restAPI) want(status int, request, body string, parts ...string) string {
 	a.t.Helper()
 	method, path, _ := strings.Cut(request, " ")
-	q, w := httptest.NewRequest(method, "/api/v1/"+path, strings.NewReader(body)), httptest.NewRecorder()
+	q := httptest.NewRequest(method, "/api/v1/"+path, strings.NewReader(body))
+	w := httptest.NewRecorder()
 	q.Header.Set("Holdfast-Actor", "ann")
 	q.Header.Set("Idempotency-Key", a.idempotencyKey)
 	a.Server.HTTP.ServeHTTP(w, q)
@@ -108,7 +109,8 @@ func TestReferencesNeverDangle(t *testing.T) {
 }
 
 func TestOnlyLiftEndsAKill(t *testing.T) {
-	a, killed := newRESTAPI(t), `"killed_variant":"off"`
+	a := newRESTAPI(t)
+	killed := `"killed_variant":"off"`
 	a.want(200, "PUT flags/shop/f", switchFlag("on"))
 	a.want(400, "POST flags/shop/f/kill", `{"variant":"of"}`, "off, on")
 	a.want(200, "POST flags/shop/f/kill", "", killed, `"default_variant":"on"`)

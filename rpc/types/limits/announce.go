@@ -46,7 +46,8 @@ func (s *policies) announce(ctx context.Context, steps []step) error {
 			pin()
 			return fmt.Sprint(d.histories)
 		}
-		d.Kind, d.Affects = change.Policy, func() []string { return d.names }
+		d.Kind = change.Policy
+		d.Affects = func() []string { return d.names }
 		d.find = func(ref string) (catalog.Policy, error) {
 			if len(steps) == 1 { // the caller may name a policy that this node does not have yet
 				return s.get(ctx, ref)
@@ -168,7 +169,8 @@ func (d *description) domain(q catalog.Domain) error {
 	}
 	e := change.Edit{Noun: change.Envoy, Name: q.Name, After: lines(q.YAML), Schema: envoyLines{}}
 	old, _, err := catalog.FindDomain(d.view, q.Name)
-	e.Before, e.Revision = lines(old.YAML), uint64(old.Updated)
+	e.Before = lines(old.YAML)
+	e.Revision = uint64(old.Updated)
 	d.Kind, d.names, d.Edits = change.Envoy, append(d.names, q.Name), append(d.Edits, e)
 	return err
 }

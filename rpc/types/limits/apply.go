@@ -128,8 +128,12 @@ func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.
 	if old == nil {
 		a.add("create", want.Name, "", catalog.Call(catalog.OpCreatePolicy, edit))
 	} else {
-		want.Number, want.Created, want.Updated, want.Revision = old.Number, old.Created, old.Updated, old.Revision
-		edit.Policy, edit.Expected = want, old.Revision
+		want.Number = old.Number
+		want.Created = old.Created
+		want.Updated = old.Updated
+		want.Revision = old.Revision
+		edit.Policy = want
+		edit.Expected = old.Revision
 		changed := differences(policyMessage(old), policyMessage(&want))
 		// The burst can be the same now, but differ for clients that have a rate of their own.
 		if changed == "" && policy.DefaultBurst(old) != policy.DefaultBurst(&want) {

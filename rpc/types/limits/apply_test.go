@@ -152,7 +152,8 @@ func TestALongApplyIsContinuedByTheNextRequest(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			made, more = append(made, len(r.Changes)), r.Incomplete
+			made = append(made, len(r.Changes))
+			more = r.Incomplete
 		}
 		if !slices.Equal(made, []int{3, 3, 1}) {
 			t.Errorf("changes of each request: %v", made)

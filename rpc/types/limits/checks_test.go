@@ -33,7 +33,8 @@ func TestReusedChecksAreEmpty(t *testing.T) {
 			b.of[i].plan = b.plan()
 			b.of[i].plan.weight = uint32(i + 1)
 		}
-		of, plans := b.of, b.plans
+		of := b.of
+		plans := b.plans
 		for i := range of {
 			if of[i].plan.weight != uint32(i+1) { // plans must not move when others are added
 				t.Fatalf("plan %d of %d: got weight %d, want %d", i+1, n, of[i].plan.weight, i+1)

@@ -155,7 +155,8 @@ func (r *round) take(ctx context.Context, x *part) error {
 // reservedKeys returns the keys of the limits from which a part has reserved. Shadow limits with too few tokens are not
 // among them. If slots is true, it only returns concurrency limits, whose slots stay in use after a check.
 func (p *part) reservedKeys(slots bool) []limits.Key {
-	all, results := p.limits, p.result.Limits
+	all := p.limits
+	results := p.result.Limits
 	var keys []limits.Key
 	for j := range all {
 		if (slots && all[j].Algorithm != limits.Concurrency) ||

@@ -66,7 +66,8 @@ func (g *groups) Topology() *catalog.Topology {
 		t.Shards = append(t.Shards, catalog.Shard{ID: id, First: uint16(id), Last: uint16(id)})
 	}
 	slices.SortFunc(t.Shards, func(a, b catalog.Shard) int { return int(a.ID) - int(b.ID) })
-	t.Shards[0].First, t.Shards[len(t.Shards)-1].Last = 0, 1<<16-1
+	t.Shards[0].First = 0
+	t.Shards[len(t.Shards)-1].Last = 1<<16 - 1
 	return t
 }
 
@@ -350,7 +351,8 @@ func TestNoReservationsRemainWhenCallerLeaves(t *testing.T) {
 		all[1].Rate = second
 		ctx, leave := context.WithCancel(t.Context())
 		c := g.requestOf(1)
-		propose, first := c.Propose, atomic.Int32{}
+		propose := c.Propose
+		first := atomic.Int32{}
 		c.Propose = func(ctx context.Context, group uint32, s serve.CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 			if err := ctx.Err(); err != nil {
 				return fsm.FrameOutcome{}, err

@@ -55,7 +55,8 @@ func (d *description) crowds(s *assignmentSearch, stored []catalog.Policy, p *ca
 	beside := func(q *catalog.Policy) bool {
 		return q.Number != p.Number && q.Active && !q.Shadow && policy.Overlap(q, p)
 	}
-	changed, unchanged := 0, 0
+	changed := 0
+	unchanged := 0
 	for _, r := range d.rivals {
 		added := slices.ContainsFunc(r.added, func(a catalog.Assignment) bool { return a.Client == catalog.Everyone })
 		if r.allClients && (added || forAll[r.Number]) && beside(&r.Policy) {

@@ -50,7 +50,8 @@ const maxDomains, maxDomainMemory = 1000, 64 << 20
 
 // checkRoom returns an error if a domain does not fit beside the others.
 func (s *policies) checkRoom(names tenant.Names, d *envoyrls.Domain) error {
-	count, memory := tenant.Use{More: 1}, tenant.Use{More: d.Memory}
+	count := tenant.Use{More: 1}
+	memory := tenant.Use{More: d.Memory}
 	for name, other := range s.envoy.Domains() {
 		count.Add(1, names.Owns(name))
 		memory.Add(other.Memory, names.Owns(name))
@@ -77,8 +78,10 @@ const envoyPage = 2 << 20
 func (s *policies) ListEnvoy(ctx context.Context, q *pb.ListEnvoyRequest) (*pb.ListEnvoyResponse, error) {
 	view := s.node.CatalogView()
 	defer view.Close()
-	r, size := &pb.ListEnvoyResponse{}, 0
-	own, seen := namesOf(ctx, access.Read), uint32(0)
+	r := &pb.ListEnvoyResponse{}
+	size := 0
+	own := namesOf(ctx, access.Read)
+	seen := uint32(0)
 	err := catalog.DomainsAfter(catalog.View(view), q.PageToken, func(d catalog.Domain) bool {
 		if !own.Has(d.Name) {
 			return true

@@ -127,7 +127,8 @@ func (l *service) lease(q *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
 		return step, nil
 	}
 	if l.fitsFrame(p, w.Frame.Shard) {
-		step.Shard, step.Call = p.parts[0].group, call
+		step.Shard = p.parts[0].group
+		step.Call = call
 	}
 	return step, nil
 }

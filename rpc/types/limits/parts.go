@@ -51,7 +51,8 @@ func (p *plan) each(f func(*part) error) (err error) {
 
 // visit is like each, for some of the parts. It returns them as they are divided afterwards.
 func (p *plan) visit(parts []part, f func(*part) error) ([]part, error) {
-	divided, errs := make([][]part, len(parts)), make([]error, len(parts))
+	divided := make([][]part, len(parts))
+	errs := make([]error, len(parts))
 	var running sync.WaitGroup
 	for i := range parts {
 		running.Go(func() {
@@ -151,7 +152,8 @@ func (p *plan) merge() decision {
 	for i := range p.parts {
 		x := &p.parts[i]
 		x.narrow()
-		d.allowed, d.now = d.allowed && x.result.Allowed, max(d.now, x.time)
+		d.allowed = d.allowed && x.result.Allowed
+		d.now = max(d.now, x.time)
 		if len(x.result.Limits) != len(x.at) {
 			d.results = append(d.results, x.result.Limits...)
 			continue

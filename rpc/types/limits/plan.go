@@ -236,14 +236,18 @@ func (l *service) answerIn(room *answerRoom, p *plan, allowed bool, results []li
 	room.response.Reset()
 	room.states[0].Reset()
 	r := &room.response
-	r.Allowed, r.RemainingQuota = allowed, unlimited
+	r.Allowed = allowed
+	r.RemainingQuota = unlimited
 	if len(results) == 0 {
 		return r
 	}
-	states, resets := room.states[:], room.resets[:]
+	states := room.states[:]
+	resets := room.resets[:]
 	r.Limits = room.rows[:]
 	if n := len(results); n > 1 {
-		states, resets, r.Limits = make([]pb.LimitState, n), make([]timestamppb.Timestamp, n), make([]*pb.LimitState, n)
+		states = make([]pb.LimitState, n)
+		resets = make([]timestamppb.Timestamp, n)
+		r.Limits = make([]*pb.LimitState, n)
 	}
 	var decided *pb.LimitState
 	for i := range results {
@@ -262,7 +266,8 @@ func (l *service) answerIn(room *answerRoom, p *plan, allowed bool, results []li
 	if decided == nil { // only shadow limits
 		return r
 	}
-	r.ResetTime, r.PolicyApplied = decided.ResetTime, decided.PolicyId
+	r.ResetTime = decided.ResetTime
+	r.PolicyApplied = decided.PolicyId
 	if !allowed {
 		r.RetryAfter = decided.RetryAfter
 	}
@@ -278,7 +283,11 @@ func (l *service) fill(s *pb.LimitState, reset *timestamppb.Timestamp, p *plan, 
 	at := min(int64(now+fsm.Time(r.ResetIn)), serve.LastMoment)
 	*reset = timestamppb.Timestamp{Seconds: at / 1000, Nanos: int32(at%1000) * 1e6}
 	s.PolicyId = catalog.PolicyID(r.Policy)
-	s.RemainingQuota, s.CurrentUsage, s.Denied, s.Shadow, s.ResetTime = r.Remaining, r.Used, r.Denied, r.Shadow, reset
+	s.RemainingQuota = r.Remaining
+	s.CurrentUsage = r.Used
+	s.Denied = r.Denied
+	s.Shadow = r.Shadow
+	s.ResetTime = reset
 	if r.Denied {
 		s.RetryAfter = serve.Seconds(r.RetryIn)
 	}
@@ -300,5 +309,7 @@ func (l *service) fill(s *pb.LimitState, reset *timestamppb.Timestamp, p *plan, 
 		s.Limit, s.Window = found.Rate, serve.Seconds(found.WindowMS)
 		s.Concurrency = found.Algorithm == limits.Concurrency.String()
 	}
-	s.PolicyName, s.Scope, s.Calendar = found.Name, found.Scope, found.Calendar
+	s.PolicyName = found.Name
+	s.Scope = found.Scope
+	s.Calendar = found.Calendar
 }

@@ -231,7 +231,8 @@ func (s *policies) UpdatePolicy(ctx context.Context, q *pb.UpdatePolicyRequest) 
 		if getErr != nil || newer.Revision == p.Revision {
 			break // the conflict has another cause
 		}
-		p, err = newer, nil
+		p = newer
+		err = nil
 	}
 	return nil, err
 }
@@ -240,7 +241,8 @@ func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePol
 	if err := s.allowExclusive(namesOf(ctx, access.Admin), &p); err != nil {
 		return p, err
 	}
-	old, from := p, p.Revision
+	old := p
+	from := p.Revision
 	if q.ExpectedRevision != 0 {
 		from = q.ExpectedRevision
 	}
@@ -288,10 +290,12 @@ func merge(p *catalog.Policy, q *pb.UpdatePolicyRequest) (err error) {
 	case q.BurstCapacity != nil:
 		p.Burst, p.BurstGiven = *q.BurstCapacity, *q.BurstCapacity != 0
 	case policy.DefaultBurst(&old) || p.Algorithm != old.Algorithm:
-		p.Burst, p.BurstGiven = 0, false
+		p.Burst = 0
+		p.BurstGiven = false
 	default: // an inherited policy may have a burst that its algorithm does not use
 		if a, _ := limits.ParseAlgorithm(p.Algorithm); !a.Bursts() {
-			p.Burst, p.BurstGiven = 0, false
+			p.Burst = 0
+			p.BurstGiven = false
 		}
 	}
 	switch {

@@ -54,7 +54,8 @@ func (n *oneNode) Query(_ context.Context, _ uint32, calls []fsm.Call) ([]fsm.Re
 
 // A burst that was set by the user stays until it is set again or the algorithm changes.
 func TestUpdateKeepsBurst(t *testing.T) {
-	token, leaky := proto.String("token_bucket"), proto.String("leaky_bucket")
+	token := proto.String("token_bucket")
+	leaky := proto.String("leaky_bucket")
 	for name, tt := range map[string]struct {
 		algorithm string
 		burst     uint32
@@ -212,7 +213,8 @@ func TestInvalidTimestampsAreRefused(t *testing.T) {
 	for name, q := range map[string]*pb.AssignClientsRequest{
 		"from": {EffectiveFrom: &timestamppb.Timestamp{Seconds: 1 << 40}}, "to": {EffectiveTo: &timestamppb.Timestamp{Nanos: -1}},
 	} {
-		q.PolicyId, q.ClientIds = "api", []string{"a"}
+		q.PolicyId = "api"
+		q.ClientIds = []string{"a"}
 		if _, err := s.AssignClients(servetest.Context(t), q); serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), name) {
 			t.Errorf("%s: got error %v, want INVALID", name, err)
 		}

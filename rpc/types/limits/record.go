@@ -15,9 +15,11 @@ func (l *service) Record(ctx context.Context, q *pb.RecordRequest) (*pb.RecordRe
 	if q.Tokens == 0 || q.Tokens > limits.MaxRate || q.Tokens < -limits.MaxRate {
 		return nil, serve.Invalidf("tokens must be 1 to %d, or negative to return tokens", limits.MaxRate)
 	}
-	weight, sign := uint32(q.Tokens), int64(1)
+	weight := uint32(q.Tokens)
+	sign := int64(1)
 	if q.Tokens < 0 {
-		weight, sign = uint32(-q.Tokens), -1
+		weight = uint32(-q.Tokens)
+		sign = -1
 	}
 	p, err := l.planFor(namesOf(ctx, access.Write), &pb.CheckRequest{
 		ClientId: q.ClientId, ApiKey: q.ApiKey, Resource: q.Resource, Ip: q.Ip, Region: q.Region, Policies: q.Policies, Weight: &weight,

@@ -45,7 +45,8 @@ func (d *ruleDecisions) of(domain, path, detail string) *outcomes {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if len(d.rules) >= maxCounted && d.rules[key] == nil {
-		key, detail = ruleKey{others, others}, ""
+		key = ruleKey{others, others}
+		detail = ""
 	}
 	r := d.rules[key]
 	if r == nil {

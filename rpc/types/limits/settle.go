@@ -84,6 +84,7 @@ func (s *settlement) add(body []byte, err error) error {
 	}
 	r, err := limits.DecodeSettleResult(body)
 	s.found = true
-	s.result.Refunded, s.result.Charged = max(s.result.Refunded, r.Refunded), max(s.result.Charged, r.Charged)
+	s.result.Refunded = max(s.result.Refunded, r.Refunded)
+	s.result.Charged = max(s.result.Charged, r.Charged)
 	return err
 }

@@ -56,7 +56,8 @@ func withSplitRig(t *testing.T, at layout, test func(*splitRig)) {
 			{Scope: "region", Algorithm: "fixed_window", RateLimit: 10},
 			{Scope: "resource", Algorithm: "concurrency", RateLimit: 30},
 		} {
-			q.Name, q.TimeWindow = q.Scope, 3600
+			q.Name = q.Scope
+			q.TimeWindow = 3600
 			p, err := pb.NewPoliciesClient(c.Conn).CreatePolicy(t.Context(), q)
 			r.must(p, err)
 			r.q.Policies = append(r.q.Policies, p.PolicyId)
@@ -155,12 +156,14 @@ var splitOps = map[string]func(*splitRig) splitOp{
 	},
 	"commit": func(r *splitRig) splitOp { return commitOp(r, r.reserve()) },
 	"record": func(r *splitRig) splitOp {
-		q, a := &pb.RecordRequest{ClientId: r.q.ClientId, Region: r.q.Region, Resource: r.q.Resource, Tokens: 4}, &pb.RecordResponse{}
+		q := &pb.RecordRequest{ClientId: r.q.ClientId, Region: r.q.Region, Resource: r.q.Resource, Tokens: 4}
+		a := &pb.RecordResponse{}
 		return splitOp{"Record", methodRecord, q, a, func() bool { return usageOf(a.Limits) == "3 limits: 4 4 0" }, func() { r.wantUsed("4 4 0") }}
 	},
 	"reset": func(r *splitRig) splitOp {
 		r.reserve()
-		q, a := &pb.LimitResetRequest{ClientId: r.q.ClientId, Region: r.q.Region, Resource: r.q.Resource}, &pb.LimitResetResponse{}
+		q := &pb.LimitResetRequest{ClientId: r.q.ClientId, Region: r.q.Region, Resource: r.q.Resource}
+		a := &pb.LimitResetResponse{}
 		return splitOp{"Reset", 2, q, a, func() bool { return a.Reset_ == 3 }, func() { r.wantUsed("0 0 0") }}
 	},
 	"peek": func(r *splitRig) splitOp {
@@ -171,7 +174,8 @@ var splitOps = map[string]func(*splitRig) splitOp{
 }
 
 func commitOp(r *splitRig, token string) splitOp {
-	q, a := &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(5)}, &pb.CommitResponse{}
+	q := &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(5)}
+	a := &pb.CommitResponse{}
 	return splitOp{"Commit", 4, q, a, func() bool { return a.Charged == 2 && a.Refunded == 3 }, func() { r.wantUsed("5 5 0") }}
 }
 
@@ -300,7 +304,8 @@ func TestEnvoyCountsOnceAcrossASplit(t *testing.T) {
 func TestLeaseIsReturnedAfterASplit(t *testing.T) {
 	for _, published := range []bool{false, true} {
 		withSplitRig(t, moved, func(r *splitRig) {
-			check, a := &pb.CheckRequest{ClientId: r.q.ClientId, Policies: r.q.Policies[:1]}, &pb.LeaseResponse{}
+			check := &pb.CheckRequest{ClientId: r.q.ClientId, Policies: r.q.Policies[:1]}
+			a := &pb.LeaseResponse{}
 			r.must(nil, r.frame(1, methodLease, &pb.LeaseRequest{Check: check, Want: 8, TtlMs: 1000}, a))
 			if r.SplitAll(); published {
 				r.Publish()
@@ -334,7 +339,8 @@ func TestFrameForAFormerShardKeepsItsOrder(t *testing.T) {
 				r.t.Fatal(a.Error)
 			}
 			for i, want := range test.want {
-				got, at := &pb.CheckResponse{}, a.Results[i].Forwarded
+				got := &pb.CheckResponse{}
+				at := a.Results[i].Forwarded
 				r.must(got, proto.Unmarshal(a.Results[i].Response, got))
 				if usageOf(got.Limits) != "3 limits: "+want || at.GetShard() != child || int(at.Position) != i {
 					r.t.Errorf("method %d: got %s from %v, want %s from position %d in shard %d", test.method, usageOf(got.Limits), at, want, i, child)

@@ -107,7 +107,8 @@ func TestTopHidesAPIKeys(t *testing.T) {
 }
 
 func TestCountingAnAllowedCheckAllocatesNothing(t *testing.T) {
-	l, p := &service{decisions: newDecisions()}, &plan{}
+	l := &service{decisions: newDecisions()}
+	p := &plan{}
 	if n := testing.AllocsPerRun(100, func() { l.count(p, "api", "client+api_key", false, false) }); n != 0 {
 		t.Errorf("got %v allocations, want 0", n)
 	}

@@ -45,7 +45,8 @@ func readAccessLog(t *testing.T, path, geoip string) (list []loggedClick) {
 	defer db.Close()
 	agents := new(visitor.Reader)
 	for i, line := range strings.Split(strings.TrimSpace(string(text)), "\n") {
-		words, quoted := strings.Fields(line), strings.Split(line, `"`)
+		words := strings.Fields(line)
+		quoted := strings.Split(line, `"`)
 		if known := []string{"81.2.69.142", "89.160.20.112", "2001:218::1"}; i%100 < len(known) {
 			words[0] = known[i%100]
 		}
@@ -95,13 +96,15 @@ func TestTheClicksOfAnAccessLogGiveTheBreakdownsOfADirectCount(t *testing.T) {
 		for _, code := range codes {
 			mustCreate(t, pb.NewLinksClient(c.Conn), &pb.CreateRequest{Alias: code})
 		}
-		sent, begun := make(map[string][]loggedClick), time.Now()
+		sent := make(map[string][]loggedClick)
+		begun := time.Now()
 		for i, click := range log {
 			if paced {
 				time.Sleep(click.at.Sub(log[0].at).Truncate(time.Minute) - time.Since(begun))
 			}
 			code := codes[i%len(codes)]
-			w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "/"+code, nil)
+			w := httptest.NewRecorder()
+			r := httptest.NewRequest(http.MethodGet, "/"+code, nil)
 			r.RemoteAddr, r.Header, click.at = netip.AddrPortFrom(click.addr, 1).String(), click.header, time.Now()
 			if c.Server.HTTP.ServeHTTP(w, r); w.Code != http.StatusFound {
 				t.Fatalf("click %d: got status %d, want 302", i, w.Code)
@@ -120,7 +123,8 @@ func TestTheClicksOfAnAccessLogGiveTheBreakdownsOfADirectCount(t *testing.T) {
 
 func compareStats(t *testing.T, c *servetest.Cluster, q *pb.StatsRequest, interval time.Duration, clicks []loggedClick) {
 	t.Helper()
-	want, visitors := map[string]uint32{"link": uint32(len(clicks)), "bots": 0}, make(map[string]bool)
+	want := map[string]uint32{"link": uint32(len(clicks)), "bots": 0}
+	visitors := make(map[string]bool)
 	for _, click := range clicks {
 		if click.bot {
 			if q.ExcludeBots {

@@ -42,7 +42,8 @@ func (s *service) createBatch(ctx context.Context, q *pb.CreateBatchRequest) (*p
 	}
 	ctx, cancel := context.WithTimeout(ctx, left)
 	defer cancel()
-	lastStart, o := time.Now().Add(left*3/4), originOf(ctx)
+	lastStart := time.Now().Add(left * 3 / 4)
+	o := originOf(ctx)
 
 	r := &pb.CreateBatchResponse{Results: make([]*pb.CreateResult, len(q.Links))}
 	valid := s.checkEach(ctx, q, r, lastStart)

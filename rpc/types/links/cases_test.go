@@ -44,7 +44,8 @@ func newShortener(t *testing.T, blocked ...string) shortener {
 	typ := links.Type
 	typ.Open = func(env serve.Env) (*serve.Service, error) {
 		o := links.NewOptions()
-		o.BlockList, env.Options = list, []serve.Options{o}
+		o.BlockList = list
+		env.Options = []serve.Options{o}
 		return links.Type.Open(env)
 	}
 	s := shortener{t, servetest.New(t, nil, typ)}
@@ -143,7 +144,8 @@ func TestATargetWithAHiddenOrMissingHostIsRefused(t *testing.T) {
 }
 
 func TestABlockedAddressIsRefusedInEverySpelling(t *testing.T) {
-	open, guarded := newShortener(t), newShortener(t, "127.0.0.1", "169.254.169.254")
+	open := newShortener(t)
+	guarded := newShortener(t, "127.0.0.1", "169.254.169.254")
 	for _, host := range []string{
 		"2130706433", "0x7f.1", "0177.0.0.1", "127.1", "１２７.0.0.1", "%30x7f.1", "[::ffff:169.254.169.254]", "[::ffff:a9fe:a9fe]",
 	} {
@@ -246,7 +248,8 @@ func TestHEADHasTheHeadersOfGETAndIsNotCounted(t *testing.T) {
 
 func TestARenameDoesNotTakeTheCodeOfAnotherLink(t *testing.T) {
 	s := newShortener(t)
-	ann, bob := s.create(200, store+"ann", `"user_id": "ann"`), s.create(200, store+"bob", `"user_id": "bob"`)
+	ann := s.create(200, store+"ann", `"user_id": "ann"`)
+	bob := s.create(200, store+"bob", `"user_id": "bob"`)
 	s.api(409, "PATCH", "links/"+ann, fmt.Sprintf(`{"alias": %q, "long_url": %q}`, bob, store))
 	s.leads(get(ann), store+"ann")
 	s.leads(get(bob), store+"bob")

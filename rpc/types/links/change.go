@@ -51,7 +51,9 @@ func (s *service) update(ctx context.Context, q *pb.UpdateRequest) (*pb.Link, er
 	}
 	warnOfExpiry(ctx, q.ExpiresAt)
 	c := &pb.Edit{Address: a, Update: proto.CloneOf(q)}
-	c.Update.ShortCode, c.Update.Domain, c.Update.Password = "", "", nil
+	c.Update.ShortCode = ""
+	c.Update.Domain = ""
+	c.Update.Password = nil
 	if q.Password != nil {
 		hash, err := s.passwords.Hash(ctx, *q.Password)
 		if err != nil {
@@ -148,7 +150,8 @@ func (s *service) eraseUser(ctx context.Context, q *pb.EraseUserRequest) (*pb.Er
 		deleted, more, err := s.eraseIn(ctx, shard, q.UserId, begun)
 		mu.Lock()
 		defer mu.Unlock()
-		r.Deleted, r.More = r.Deleted+deleted, r.More || more
+		r.Deleted += deleted
+		r.More = r.More || more
 		return err
 	})
 	return &r, err
@@ -168,7 +171,8 @@ func (s *service) eraseIn(ctx context.Context, shard uint32, user string, begun 
 			tidied.Go(func() { s.tidy(ctx, a) })
 		}
 		tidied.Wait()
-		deleted, more = deleted+step.Deleted, step.More
+		deleted += step.Deleted
+		more = step.More
 	}
 	return deleted, more, nil
 }

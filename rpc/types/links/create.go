@@ -118,7 +118,8 @@ const termsPerQuery = 2048
 // for each link would take too long. The links that it finds have an address, but no settings.
 func (s *service) batchFinder(ctx context.Context, terms [][]byte) (finder, error) {
 	slices.SortFunc(terms, bytes.Compare)
-	before, newest := s.node.Topology(), make(map[string]*pb.Link)
+	before := s.node.Topology()
+	newest := make(map[string]*pb.Link)
 	for some := range slices.Chunk(slices.CompactFunc(terms, bytes.Equal), termsPerQuery) {
 		err := serve.EachShard(ctx, s.node, shards.Call(links.OpReusables, &pb.Terms{Terms: some}), func(_ uint32, answer []byte) error {
 			var found pb.Terms
@@ -165,7 +166,8 @@ const (
 // Concurrent requests to reuse the same link meet in one shard, which looks again before it creates one. If that shard
 // has split since the search began, the link may be in the other half, so the search is repeated.
 func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Insert, length uint32, f finder) (*pb.Link, error) {
-	slot, search := uint16(r.ID), c.Reuse
+	slot := uint16(r.ID)
+	search := c.Reuse
 	if c.Reuse {
 		slot = uint16(xxh3.HashString(links.ReuseTerm(c.Link)))
 	}
@@ -188,14 +190,17 @@ func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Inse
 		var out pb.Outcome
 		switch err := r.Do(ctx, shard.ID, links.OpInsert, c, &out); {
 		case serve.CodeOf(err) == fsm.Moved && len(s.node.Topology().Shards) > len(f.before.Shards):
-			f, search = s.singleFinder(), c.Reuse
+			f = s.singleFinder()
+			search = c.Reuse
 			continue
 		case err != nil || out.Link != nil:
 			return out.Link, err
 		case attempt > 0:
 			slot = nextSlot(f.before, slot)
 		}
-		attempt, n, search = attempt+1, manyCodes, false
+		attempt++
+		n = manyCodes
+		search = false
 	}
 	return nil, fsm.Errorf(fsm.Conflict, "almost all codes of %d characters are taken: use a greater code_length", length)
 }

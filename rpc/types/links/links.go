@@ -142,7 +142,8 @@ func handled[Q any, R proto.Message](w serve.Who, q Q, f func(context.Context, Q
 func (s *service) shortcut(slot uint16, call fsm.Call, slow serve.Step) serve.Step {
 	out := new(pb.Outcome)
 	var failed error
-	slow.Slot, slow.Call = slot, call
+	slow.Slot = slot
+	slow.Call = call
 	slow.Unfinished = func(d serve.Done) bool {
 		if failed = d.Err(); failed == nil {
 			failed = out.UnmarshalVT(d.Body)
@@ -180,7 +181,8 @@ func (s *service) resolve(ctx context.Context, q *pb.ResolveRequest) (*pb.Link, 
 
 // show turns a stored link into a response.
 func (s *service) show(l *pb.Link, o origin) *pb.Link {
-	l.HasPassword, l.Private = l.Private.GetPasswordHash() != "", nil
+	l.HasPassword = l.Private.GetPasswordHash() != ""
+	l.Private = nil
 	l.RedirectStatus = cmp.Or(l.RedirectStatus, http.StatusFound)
 	l.Active = cmp.Or(l.Active, new(true))
 	l.Domain = cmp.Or(l.Domain, s.domains.Default().Name)

@@ -77,7 +77,8 @@ func (s *service) find(ctx context.Context, role access.Role, q *pb.SearchReques
 	start := scan.After
 	// Links are spread evenly, so twice the share of a shard almost always fills the page in one round.
 	scan.Limit = uint32(min(most, 2*most/len(s.node.Topology().Shards)+8))
-	r, size := new(pb.SearchResponse), 0
+	r := new(pb.SearchResponse)
+	size := 0
 	full := func() bool { return len(r.Links) == most || size >= serve.MaxPageBytes }
 	for begun := time.Now(); ; {
 		pages, total, err := shards.ScanAll(ctx, s.node, scan)
@@ -131,7 +132,8 @@ func merge(pages []*pb.Scanned) (found []*pb.Link, reached []byte) {
 	for _, p := range pages {
 		for _, l := range p.Links {
 			if at := links.Position(l); reached == nil || bytes.Compare(at, reached) <= 0 {
-				found, positions[l] = append(found, l), at
+				found = append(found, l)
+				positions[l] = at
 			}
 		}
 	}

@@ -31,7 +31,8 @@ func atEachStep(t *testing.T, test func(*testing.T, *splitting)) {
 	t.Helper()
 	for s := (&splitting{step: 1, fired: true}); s.fired && !t.Failed(); s.step++ {
 		inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
-			s.Cluster, s.LinksClient = c, client
+			s.Cluster = c
+			s.LinksClient = client
 			test(t, s)
 		})
 	}
@@ -167,7 +168,8 @@ func TestRenameTakesEffectOnceAcrossSplits(t *testing.T) {
 	for _, slots := range [][]uint16{{lowerHalf, upperHalf}, {upperHalf, lowerHalf}, {upperHalf, lowerHalf, 20_000}} {
 		atEachStep(t, func(t *testing.T, s *splitting) {
 			mustCreate(t, s, &pb.CreateRequest{Alias: codeNear(slots[0]), Title: "title"})
-			from, to := codeNear(slots[len(slots)-2]), codeNear(slots[len(slots)-1])
+			from := codeNear(slots[len(slots)-2])
+			to := codeNear(slots[len(slots)-1])
 			if _, err := s.Update(t.Context(), &pb.UpdateRequest{ShortCode: codeNear(slots[0]), Alias: &from}); err != nil {
 				t.Fatal(err)
 			}
@@ -203,7 +205,8 @@ func TestPagesAreCompleteAcrossSplits(t *testing.T) {
 				for _, l := range page.Links {
 					seen[l.ShortCode] = true
 				}
-				listed, q.PageToken = listed+len(page.Links), page.NextPageToken
+				listed += len(page.Links)
+				q.PageToken = page.NextPageToken
 			}
 			return listed, nil
 		})

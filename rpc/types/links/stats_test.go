@@ -16,7 +16,8 @@ import (
 // clickFrom follows a link with a Referer header.
 func clickFrom(t *testing.T, c *servetest.Cluster, code, referrer string) {
 	t.Helper()
-	w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "/"+code, nil)
+	w := httptest.NewRecorder()
+	r := httptest.NewRequest(http.MethodGet, "/"+code, nil)
 	r.Header.Set("Referer", referrer)
 	if c.Server.HTTP.ServeHTTP(w, r); w.Code != http.StatusFound {
 		t.Fatalf("got status %d, want 302", w.Code)

@@ -74,7 +74,8 @@ func (s *service) summaryOf(found []*pb.Link) *pb.Summary {
 // warnOfBlocked warns of the caller's links that stop working because they lead to a domain of the service.
 func (s *service) warnOfBlocked(ctx context.Context, d *pb.Domain) {
 	text := "://" + d.Name
-	count, example := 0, ""
+	count := 0
+	example := ""
 	next, err := s.walk(ctx, &pb.SearchRequest{Text: text[:min(len(text), maxTextBytes)]}, func(found []*pb.Link) bool {
 		for _, l := range found {
 			if slices.ContainsFunc(targetsOf(l), func(to string) bool { return domains.Serves(d, to) }) {

@@ -105,7 +105,8 @@ func validText(text string) string { return strings.ToValidUTF8(text, "\uFFFD") 
 
 func answerOf(q *pb.MetricQuery, matrix promql.Matrix, notes []string) (*pb.MetricAnswer, error) {
 	const pointSize, labelCost = 15, 3 // labels get tags and lengths
-	r, size := &pb.MetricAnswer{SeriesCount: uint32(len(matrix))}, 0
+	r := &pb.MetricAnswer{SeriesCount: uint32(len(matrix))}
+	size := 0
 	for _, note := range notes {
 		r.Notes = append(r.Notes, validText(note))
 	}
@@ -141,7 +142,8 @@ func (s *service) listAlerts(ctx context.Context, q *pb.MetricDatabaseRequest) (
 	if err != nil {
 		return nil, err
 	}
-	r, size := &pb.MetricRuleStates{}, 0
+	r := &pb.MetricRuleStates{}
+	size := 0
 	for i, g := range groups {
 		for _, rule := range g.Rules {
 			active := states[i].Active(rule)

@@ -23,8 +23,10 @@ func (n *node) oddSeries(threshold, value float64, schema int8, offset int32) (a
 		}
 		if histogram.IsCustomBucketsSchema(odd.Schema) {
 			odd.CustomValues = []float64{threshold, value}
-			odd.ZeroThreshold, odd.ZeroCount = 0, 0
-			odd.NegativeSpans, odd.NegativeBuckets = nil, nil
+			odd.ZeroThreshold = 0
+			odd.ZeroCount = 0
+			odd.NegativeSpans = nil
+			odd.NegativeBuckets = nil
 		}
 		if step == 1 { // so that functions over time meet different layouts too
 			odd = wideHistogram(0, 3)

@@ -71,7 +71,8 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 		defer n.serveOutside(network)()
 		typ := Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
-			env.Node, env.Options = lagging{env.Node, &n.isBehind}, []serve.Options{flags}
+			env.Node = lagging{env.Node, &n.isBehind}
+			env.Options = []serve.Options{flags}
 			env.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) { return network.DialContext(ctx) }
 			env.Memory = s.memory
 			var err error

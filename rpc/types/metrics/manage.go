@@ -161,9 +161,11 @@ func (s *service) listMetrics(ctx context.Context, q *pb.ListMetricsRequest) (*p
 		return nil, err
 	}
 	all, err := s.engine.Source(ctx, d).Names()
-	r, bytes := &pb.MetricList{}, 0
+	r := &pb.MetricList{}
+	bytes := 0
 	for _, named := range all {
-		name, m := named.Entry.GetName(), named.Entry.GetMetadata()
+		name := named.Entry.GetName()
+		m := named.Entry.GetMetadata()
 		if name <= q.PageToken || !strings.HasPrefix(name, q.Prefix) {
 			continue
 		}

@@ -132,7 +132,8 @@ func TestAShortQueryCannotKeepItsTurnForMinutes(t *testing.T) {
 func TestCallsThatMakeLabelsMultiplyOnlyIfOneReadsTheOther(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.write(`a{x="1:2"} 1`)
-		nested, siblings := "a", "a"
+		nested := "a"
+		siblings := "a"
 		for i := range 20 {
 			nested = fmt.Sprintf(`label_replace(%s, "y%d", "$2-$1", "x", "(.*):(.*)")`, nested, i)
 			siblings += ` or label_replace(a, "x", "$1:$2", "x", "(.*):(.*)")`

@@ -84,8 +84,11 @@ func TestEachResolutionHasTheTotalsOfTheRawSamples(t *testing.T) {
 	for seed := range uint64(3) {
 		withNode(t, func(n *node) {
 			n.keep(400, 400, 400, 400, 400)
-			rng, began := rand.New(rand.NewPCG(seed, 0)), time.Now()
-			sum, largest, seen := 0, 0, make(map[int64]bool)
+			rng := rand.New(rand.NewPCG(seed, 0))
+			began := time.Now()
+			sum := 0
+			largest := 0
+			seen := make(map[int64]bool)
 			for range 12 {
 				var lines strings.Builder
 				for range 50 {

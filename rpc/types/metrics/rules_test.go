@@ -325,7 +325,8 @@ func TestALimitResolvesNoAlert(t *testing.T) {
 // manySeries returns lines for the metric a, with a label that does not compress.
 func manySeries(seed uint64, count, value, labelSize int) string {
 	var lines strings.Builder
-	label, rng := make([]byte, labelSize/2), rand.NewChaCha8([32]byte{byte(seed)})
+	label := make([]byte, labelSize/2)
+	rng := rand.NewChaCha8([32]byte{byte(seed)})
 	for range count {
 		_, _ = rng.Read(label) // never fails
 		fmt.Fprintf(&lines, "a{i=\"%x\"} %d\n", label, value)

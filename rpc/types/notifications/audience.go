@@ -123,7 +123,8 @@ func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) 
 			}
 			return err
 		}
-		command.First, command.Pages = j.Audience.Pages, nil
+		command.First = j.Audience.Pages
+		command.Pages = nil
 	}
 	return nil
 }

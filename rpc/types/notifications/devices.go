@@ -113,7 +113,8 @@ func checkPushKeys(c *check.Fields, keys *pb.PushKeys) (publicKey, auth []byte) 
 // checkProviderOf refuses a device that its provider cannot serve. The provider may also be added later.
 func (s *service) checkProviderOf(ctx context.Context, d *state.Device) error {
 	kind := provider.KindFor(d)
-	ofKind, named := s.providers.OfKind(kind), s.providers.Named(d.Provider)
+	ofKind := s.providers.OfKind(kind)
+	named := s.providers.Named(d.Provider)
 	switch {
 	case s.providers.ForDevice(d) != nil:
 		if d.Provider == "" && len(ofKind) > 1 {

@@ -48,7 +48,8 @@ func TestANotificationExpiresInsteadOfArrivingLate(t *testing.T) {
 func TestAFailingProviderIsPausedAndTheNextOneIsUsed(t *testing.T) {
 	for answer, tries := range map[reply]int{{status: 500}: 5, {status: 401}: 1, {status: 429, retryAfter: "60"}: 1} {
 		withHook(t, func(n *node) {
-			first, second := n.webhook("a", ""), n.webhook("b", "")
+			first := n.webhook("a", "")
+			second := n.webhook("b", "")
 			n.settle()
 			first.always.Store(&answer)
 			for range 10 {
@@ -103,7 +104,8 @@ func TestARateHoldsAndUrgentMessagesGetTheNextToken(t *testing.T) {
 func TestAProviderWithoutTokensOverflowsToTheNext(t *testing.T) {
 	withHook(t, func(n *node) {
 		n.call("POST", "/policies", `{"name": "slow", "rate_limit": 5, "time_window": 3600, "burst_capacity": 5}`)
-		first, second := n.webhook("a", "slow"), n.webhook("b", "")
+		first := n.webhook("a", "slow")
+		second := n.webhook("b", "")
 		n.sendMany("hook", 100, "")
 		n.pass(2 * time.Second)
 		n.want("requests", []int{first.count(), second.count()}, "[5 95]")
@@ -113,7 +115,8 @@ func TestAProviderWithoutTokensOverflowsToTheNext(t *testing.T) {
 func TestAMessageThatFailedDoesNotWaitForAProviderWithoutTokens(t *testing.T) {
 	withHook(t, func(n *node) {
 		n.call("POST", "/policies", `{"name": "slow", "rate_limit": 1, "time_window": 3600, "burst_capacity": 1}`)
-		first, second := n.webhook("a", "slow"), n.webhook("b", "")
+		first := n.webhook("a", "slow")
+		second := n.webhook("b", "")
 		n.send("hook", "ann", "takes the only token")
 		n.settle()
 		second.always.Store(&reply{status: 503})

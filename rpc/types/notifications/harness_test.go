@@ -37,7 +37,9 @@ func startNode(t *testing.T) *node {
 	n := &node{t: t, listeners: make(map[string]*memnet.Listener)}
 	typ := Type
 	typ.Open = func(env serve.Env) (*serve.Service, error) {
-		env.Dial, env.Web.PublicURL, env.Web.PublicURLGiven = n.dial, publicURL, true
+		env.Dial = n.dial
+		env.Web.PublicURL = publicURL
+		env.Web.PublicURLGiven = true
 		var err error
 		n.service, err = open(env)
 		return n.service, err
@@ -226,7 +228,8 @@ func (r *recorded[T]) take() (item T) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.list) > 0 {
-		item, r.list = r.list[0], r.list[1:]
+		item = r.list[0]
+		r.list = r.list[1:]
 	}
 	return item
 }

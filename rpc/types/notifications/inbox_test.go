@@ -94,7 +94,9 @@ func TestAStreamHasEachNewItemAndResumes(t *testing.T) {
 			if err != nil {
 				n.t.Fatal(err)
 			}
-			bodies, ids, ended = new(recorded[string]), new(recorded[string]), new(atomic.Bool)
+			bodies = new(recorded[string])
+			ids = new(recorded[string])
+			ended = new(atomic.Bool)
 			go func() {
 				defer r.Body.Close()
 				for lines := bufio.NewScanner(r.Body); lines.Scan(); {

@@ -107,7 +107,8 @@ func (s *service) callback(w http.ResponseWriter, r *http.Request) error {
 	if p == nil || !channel.SignedByTwilio(p.Config.Secret, link, r.PostForm, r.Header.Get("X-Twilio-Signature")) {
 		return serve.Errorf(serve.PermissionDenied, "X-Twilio-Signature is missing or wrong")
 	}
-	status, code := cmp.Or(r.PostForm.Get("MessageStatus"), r.PostForm.Get("CallStatus")), r.PostForm.Get("ErrorCode")
+	status := cmp.Or(r.PostForm.Get("MessageStatus"), r.PostForm.Get("CallStatus"))
+	code := r.PostForm.Get("ErrorCode")
 	receipt := &state.Receipt{
 		User: c.User, Id: c.Notification, Channel: c.Channel, Attempt: c.Attempt, Type: twilioReceipts[status],
 		Detail: strings.ToValidUTF8(strings.TrimSpace(fmt.Sprintf("%.20s %.10s", status, code)), ""),

@@ -44,7 +44,8 @@ func showDelivery(d *state.Delivery) *pb.LoggedDelivery {
 	}
 	switch {
 	case d.State == state.State_STANDBY:
-		r.State, r.Reason = "pending", machine.ReasonEarlierChannel
+		r.State = "pending"
+		r.Reason = machine.ReasonEarlierChannel
 	case d.State == state.State_WAITING:
 		r.State, r.DueAt = "pending", timestamp(d.Due)
 	case d.Engagement != state.Engagement_NONE:

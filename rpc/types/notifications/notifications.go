@@ -94,7 +94,9 @@ func open(env serve.Env) (*serve.Service, error) {
 
 func (s *service) ops() []serve.Op {
 	const providerList = pb.Notifications_ListProviders_FullMethodName
-	user, page, template := (*pb.RecipientRequest).GetUserId, (*pb.RecipientPageRequest).GetUserId, (*pb.TemplateRequest).GetTemplateId
+	user := (*pb.RecipientRequest).GetUserId
+	page := (*pb.RecipientPageRequest).GetUserId
+	template := (*pb.TemplateRequest).GetTemplateId
 	return []serve.Op{
 		serve.OnAll(serve.Handled("Send", pb.FrameSend, serve.Write, serve.Traffic, s.send), sendNames),
 		serve.OnAll(serve.Handled("Bulk", 0, serve.Write, serve.DataChange, s.bulk), bulkNames),

@@ -108,7 +108,8 @@ func TestATokenBelongsToTheUserWhoHasRegisteredItLast(t *testing.T) {
 
 func TestEachDeviceGetsAMessageOnceWhileAnotherProviderIsDown(t *testing.T) {
 	withNode(t, func(n *node) {
-		apple, google := n.apns(), n.fcm()
+		apple := n.apns()
+		google := n.fcm()
 		n.template("push", `"channels": ["push"]`)
 		n.device("ann", "tablet", "android", "token")
 		n.device("ann", "phone", "ios", "ab12")

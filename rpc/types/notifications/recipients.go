@@ -159,7 +159,8 @@ func checkPreference(c *check.Fields, place string, given *pb.Preference) *pb.Pr
 	if given.Channel != pb.Any {
 		c.Add(checkChannel(place+".channel", given.Channel))
 	}
-	from, until := given.Settings.GetQuietHoursStart(), given.Settings.GetQuietHoursEnd()
+	from := given.Settings.GetQuietHoursStart()
+	until := given.Settings.GetQuietHoursEnd()
 	if from != "" || until != "" {
 		_, fromErr := walltime.ParseClock(from)
 		_, untilErr := walltime.ParseClock(until)

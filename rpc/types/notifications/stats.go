@@ -34,7 +34,8 @@ func (s *service) stats(ctx context.Context, q *pb.TemplateStatsRequest) (*pb.Te
 	if err != nil {
 		return nil, err
 	}
-	r, all := &pb.TemplateStats{}, &state.Totals{}
+	r := &pb.TemplateStats{}
+	all := &state.Totals{}
 	for _, day := range slices.Sorted(maps.Keys(days)) {
 		shown := &pb.TemplateDay{Date: time.UnixMilli(int64(day) * machine.Day).UTC().Format(time.DateOnly)}
 		for _, name := range pb.Channels() {
@@ -81,9 +82,11 @@ func compareVariants(variants []*pb.TemplateVariant, all *state.Totals) (list []
 		}
 		list = append(list, sum)
 	}
-	compared, converted := "read", (*pb.VariantCounts).GetRead
+	compared = "read"
+	converted := (*pb.VariantCounts).GetRead
 	if slices.ContainsFunc(list, func(v *pb.VariantCounts) bool { return v.Clicked > 0 }) {
-		compared, converted = "clicked", (*pb.VariantCounts).GetClicked
+		compared = "clicked"
+		converted = (*pb.VariantCounts).GetClicked
 	}
 	sample := func(v *pb.VariantCounts) abtest.Sample {
 		return abtest.Sample{Units: float64(v.Sent), Converted: float64(converted(v))}

@@ -43,7 +43,8 @@ func (e *Engine) admitSchedule(ctx context.Context, name string) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.names[name] && len(c.names) >= maxSchedules/2 { // up to here, all callers leave enough free
-		caller, use := tenant.From(ctx, access.Write, access.Queues), tenant.Use{More: 1}
+		caller := tenant.From(ctx, access.Write, access.Queues)
+		use := tenant.Use{More: 1}
 		for other := range c.names {
 			use.Add(1, caller.Owns(other))
 		}

@@ -67,7 +67,8 @@ func TestRequestsThatCannotHaveTheirEffectAreRefused(t *testing.T) {
 
 func TestACallerWaitsForAResult(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		id, began := n.put("q", `{}`), time.Now()
+		id := n.put("q", `{}`)
+		began := time.Now()
 		same(t, "state after the wait", n.send(200, "GET tasks/"+id+"/wait?wait_seconds=5", "")["state"], "ready")
 		same(t, "time of the wait", time.Since(began), 5*time.Second)
 

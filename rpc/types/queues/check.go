@@ -82,11 +82,13 @@ func (c *checker) pairs(what string, m map[string]string, most int) []*state.Pai
 	if c.AtMost(what, len(m), maxPairs, "entries"); len(m) == 0 || c.Err != nil {
 		return nil
 	}
-	list, size := make([]*state.Pair, 0, len(m)), 0
+	list := make([]*state.Pair, 0, len(m))
+	size := 0
 	for _, key := range slices.Sorted(maps.Keys(m)) {
 		c.Add(CheckName("a key of "+what, key))
 		c.Add(serve.CheckLongText("a value of "+what, m[key], most))
-		list, size = append(list, &state.Pair{Key: key, Value: m[key]}), size+len(key)+len(m[key])
+		list = append(list, &state.Pair{Key: key, Value: m[key]})
+		size = size + len(key) + len(m[key])
 	}
 	c.AtMost(what, size, most, "bytes")
 	return list

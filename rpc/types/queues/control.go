@@ -222,7 +222,8 @@ func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTa
 		var c checker
 		c.Add(err)
 		query := &state.ListTasks{Queue: c.queue(q.Queue), Filter: c.filter(q, impliedState), After: c.id("page_token", cmp.Or(q.PageToken, "0")), Limit: uint32(size)}
-		query.NewestFirst, query.OmitBodies = q.NewestFirst, q.OmitPayload
+		query.NewestFirst = q.NewestFirst
+		query.OmitBodies = q.OmitPayload
 		if c.Err != nil {
 			return nil, c.Err
 		}

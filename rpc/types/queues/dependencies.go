@@ -63,7 +63,8 @@ func distinct(list []string) (first []string) {
 	seen := make(map[string]bool, len(list))
 	for _, s := range list {
 		if !seen[s] {
-			first, seen[s] = append(first, s), true
+			first = append(first, s)
+			seen[s] = true
 		}
 	}
 	return first
@@ -128,7 +129,9 @@ func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command p
 		return s
 	}
 	parents := parentsToCheck(w.Principal, s.Slot, tasks)
-	slot, op, finish := s.Slot, s.Call.Op, s.Finish
+	slot := s.Slot
+	op := s.Call.Op
+	finish := s.Finish
 	if len(parents) > 0 {
 		s = serve.Step{}
 	}

@@ -95,10 +95,12 @@ func (b *batch) record(results []*state.Enqueued) {
 			b.refuse(classify(&fsm.Error{Code: fsm.Code(r.Code), Message: r.Error}), b.results[i])
 			continue
 		}
-		b.results[i].TaskId, b.results[i].Replaced = pb.ID(r.Id).String(), r.Replaced
+		b.results[i].TaskId = pb.ID(r.Id).String()
+		b.results[i].Replaced = r.Replaced
 		b.response.Enqueued++
 	}
-	b.tasks, b.results = b.tasks[n:], b.results[n:]
+	b.tasks = b.tasks[n:]
+	b.results = b.results[n:]
 }
 
 func (b *batch) chunk() []*state.NewTask {
@@ -142,7 +144,8 @@ func (e *Engine) enqueueBatch(ctx context.Context, q *pb.EnqueueBatchRequest) (*
 // sendBatch enqueues the valid tasks of a batch, one chunk after the other.
 func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b *batch) (*pb.EnqueueBatchResponse, error) {
 	for i := 0; len(b.tasks) > 0; i++ {
-		command, r := &state.Enqueue{Queue: queue, Tasks: b.chunk(), By: actor(ctx)}, &state.EnqueueResults{}
+		command := &state.Enqueue{Queue: queue, Tasks: b.chunk(), By: actor(ctx)}
+		r := &state.EnqueueResults{}
 		if err := e.call(ctx, c.Part(e.node, i), 1, routing.Slot(queue), queues.OpEnqueueBatch, command, r); err != nil {
 			if i == 0 {
 				return nil, err
@@ -150,7 +153,8 @@ func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b 
 			// The caller needs the ids of the earlier chunks. The later ones must not overtake this one.
 			rest := serve.Unavailable
 			if c.Repeated {
-				err, rest = fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err), serve.OutcomeUnknown
+				err = fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
+				rest = serve.OutcomeUnknown
 			}
 			b.refuse(err, b.results[:len(command.Tasks)]...)
 			b.refuse(serve.Errorf(rest, "not sent, because the shard failed at an earlier task"), b.results[len(command.Tasks):]...)

@@ -76,7 +76,8 @@ func newMember(t *pb.NewTask) (*state.Member, error) {
 		return nil, serve.Invalidf("a task of a workflow cannot have replace")
 	}
 	alone := proto.CloneOf(t)
-	alone.Name, alone.DependsOn = "", nil
+	alone.Name = ""
+	alone.DependsOn = nil
 	n, err := newTask(alone)
 	if err != nil {
 		return nil, err

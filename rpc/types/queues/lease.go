@@ -146,7 +146,8 @@ func (l *leasing) recall(ctx context.Context) (found bool, err error) {
 
 func (l *leasing) run(ctx context.Context) (err error) {
 	const pause = 5 * time.Millisecond // after other workers were faster
-	end, ready := time.Now().Add(l.wait), slices.Clone(l.queues)
+	end := time.Now().Add(l.wait)
+	ready := slices.Clone(l.queues)
 	if len(ready) > 1 || l.wait > 0 {
 		ready, err = l.ready(ctx, l.demand, end)
 	}
@@ -176,7 +177,8 @@ func (l *leasing) round(ctx context.Context, ready []string) {
 			l.drop(queue)
 			continue
 		}
-		s.command.Max, s.command.MaxBytes = l.max-uint32(len(l.tasks)), uint32(queues.MaxBytes-l.bytes)
+		s.command.Max = l.max - uint32(len(l.tasks))
+		s.command.MaxBytes = uint32(queues.MaxBytes - l.bytes)
 		tasks, err := s.takeWithin(ctx, !s.keep && (len(l.tasks) > 0 || i < len(ready)-1))
 		if err != nil {
 			l.failure = cmp.Or(l.failure, err)
@@ -199,7 +201,8 @@ func (l *leasing) drop(queue string) {
 
 // takeWithin is like takeOrLeave, but first reserves memory for the tasks. Once they are leased, they must be delivered.
 func (s *source) takeWithin(ctx context.Context, hurry bool) ([]*pb.Task, error) {
-	claim, most := budget.From(ctx), min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes))
+	claim := budget.From(ctx)
+	most := min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes))
 	if err := claim.Reserve(ctx, most); err != nil {
 		return nil, err
 	}

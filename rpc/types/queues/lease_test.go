@@ -36,7 +36,8 @@ func (n testNode) elsewhere() string {
 
 func TestAnIdleLongPollOutlastsTheCallTimeoutAndWritesNothing(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		begin, index := time.Now(), n.Of("q").Machine.Applied().Index
+		begin := time.Now()
+		index := n.Of("q").Machine.Applied().Index
 		same(t, "tasks", len(n.send(200, "POST lease", `{"queues":["q","r"],"wait_seconds":60}`)["tasks"].([]any)), 0)
 		same(t, "duration", time.Since(begin), time.Minute)
 		same(t, "log index", n.Of("q").Machine.Applied().Index, index)
@@ -196,7 +197,8 @@ func TestLeasesShareTheSizeOfTheirFrameAndNeedNoQuery(t *testing.T) {
 		for range 3 {
 			n.put("q", `{"payload":`+strings.Repeat("1", 100_000)+`}`)
 		}
-		asked, r := n.Asked.Load(), &pb.LeaseResponse{}
+		asked := n.Asked.Load()
+		r := &pb.LeaseResponse{}
 		same(t, "error", r.UnmarshalVT(n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(10))}, 100)[0].Response), nil)
 		same(t, "tasks of the first lease", len(r.Tasks), 2)
 		same(t, "payload", len(r.Tasks[0].Payload), 100_000)

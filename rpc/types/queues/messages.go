@@ -40,7 +40,8 @@ type Envelope struct {
 }
 
 func (v Envelope) addTo(t *state.NewTask) {
-	t.Sqs, t.DedupId = true, v.DedupID
+	t.Sqs = true
+	t.DedupId = v.DedupID
 	for name, value := range v.System {
 		t.Attributes = append(t.Attributes, &state.Attribute{Name: name, Type: "String", Value: value})
 	}

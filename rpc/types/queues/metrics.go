@@ -102,7 +102,8 @@ type sample struct {
 // Collect implements prometheus.Collector.
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	ch <- prometheus.MustNewConstMetric(c.polls, prometheus.GaugeValue, float64(c.engine.polls.Used()))
-	waiting, age := c.engine.ledOutbox(), 0.0
+	waiting := c.engine.ledOutbox()
+	age := 0.0
 	if waiting.Since != 0 {
 		age = max(seconds(int64(c.engine.node.Now(serve.CatalogGroup))-waiting.Since), 0)
 	}
@@ -124,7 +125,8 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 			c.reportNamed(ch, s)
 			continue
 		}
-		rest.queue, rest.oldest = otherQueues, max(rest.oldest, s.oldest)
+		rest.queue = otherQueues
+		rest.oldest = max(rest.oldest, s.oldest)
 		for j, n := range s.depth {
 			rest.depth[j] += n
 		}
@@ -180,11 +182,13 @@ func samplesOf(r serve.Replica) (all []sample) {
 		}
 		for _, info := range page.Queues {
 			s := sample{queue: info.Queue.Name, oldest: oldestReady(info, int64(r.Now())), paused: info.Queue.Paused, events: eventCountsOf(info.Queue.Totals)}
-			s.restored, s.forGood = info.Queue.Restored, info.Queue.Paused && info.Queue.PausedUntil == 0
+			s.restored = info.Queue.Restored
+			s.forGood = info.Queue.Paused && info.Queue.PausedUntil == 0
 			for i, n := range info.Queue.Depth {
 				s.depth[i], s.total = float64(n), s.total+float64(n)
 			}
-			all, query.After = append(all, s), s.queue
+			all = append(all, s)
+			query.After = s.queue
 		}
 		more = page.More
 	}

@@ -160,7 +160,9 @@ func (e *Engine) addQuota(ctx context.Context, q *pb.ConfigureRequest, command *
 	}
 	var c checker
 	quota := c.quota(q.MaxTasks, q.MaxBytes)
-	command.Settings.MaxTasks, command.Settings.MaxBytes, command.DefaultQuota = quota.MaxTasks, quota.MaxBytes, q.DefaultQuota
+	command.Settings.MaxTasks = quota.MaxTasks
+	command.Settings.MaxBytes = quota.MaxBytes
+	command.DefaultQuota = q.DefaultQuota
 	return cmp.Or(tenant.From(ctx, access.Admin, access.Queues).Allow("*"), c.Err) // or a tenant could lift its own quota
 }
 

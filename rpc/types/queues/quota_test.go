@@ -150,7 +150,8 @@ func TestATaskCanAlwaysBeReplacedByOneFollowUp(t *testing.T) {
 		}
 		n.send(200, "PATCH queues/q", `{"max_tasks": 1}`)
 		task := n.lease(&pb.LeaseRequest{Queue: "q"})[0]
-		path, token := "POST tasks/"+task.TaskId+"/complete", `"lease_token": "`+task.LeaseToken+`"`
+		path := "POST tasks/" + task.TaskId + "/complete"
+		token := `"lease_token": "` + task.LeaseToken + `"`
 		n.send(429, path, `{`+token+`, "follow_ups": [{}, {}]}`)
 		n.send(200, path, `{`+token+`, "follow_ups": [{"queue": "q"}]}`)
 	})

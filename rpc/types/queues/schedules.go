@@ -53,7 +53,8 @@ func (e *Engine) doNamed(ctx context.Context, request proto.Message, field, name
 
 // onSchedule executes an operation that returns a schedule.
 func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name string, op uint8, q proto.Message) (*pb.Schedule, error) {
-	s, task := &state.Schedule{}, &pb.NewTask{}
+	s := &state.Schedule{}
+	task := &pb.NewTask{}
 	if err := e.doNamed(ctx, request, "name", name, op, q, s); err != nil {
 		return nil, err
 	}
@@ -199,7 +200,8 @@ func (e *Engine) listSchedules(ctx context.Context, q *pb.ListSchedulesRequest) 
 	}
 	own := tenant.From(ctx, access.Read, access.Queues)
 	names = slices.DeleteFunc(names, func(name string) bool { return !own.Has(name) })
-	page, bytes := &pb.ListSchedulesResponse{}, 0
+	page := &pb.ListSchedulesResponse{}
+	bytes := 0
 	for i, name := range names {
 		if i == size || bytes >= serve.MaxPageBytes {
 			page.NextPageToken = names[i-1]

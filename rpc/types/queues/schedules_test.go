@@ -64,7 +64,8 @@ func TestAScheduleCatchesUpWithTheLatestTimes(t *testing.T) {
 
 func TestPausedAndDeletedSchedulesEnqueueNothing(t *testing.T) {
 	withFlow(t, func(f *flow) {
-		ctx, ref := f.t.Context(), &pb.ScheduleRequest{Name: f.a}
+		ctx := f.t.Context()
+		ref := &pb.ScheduleRequest{Name: f.a}
 		f.ok(f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "@daily", Queue: f.b}))
 		f.ok(f.PauseSchedule(ctx, ref))
 		f.ok(f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "* * * * *", Queue: f.b}))

@@ -128,7 +128,8 @@ func TestADeletedOrCancelledTaskFreesItsUniqueKeyAtOnce(t *testing.T) {
 
 func TestADelayLongerThanAnyLeaseIsDeliveredOnce(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		begin, deliveries := time.Now(), make(chan string, 4)
+		begin := time.Now()
+		deliveries := make(chan string, 4)
 		var workers sync.WaitGroup
 		for range 4 {
 			workers.Go(func() {
@@ -149,7 +150,8 @@ func TestADelayLongerThanAnyLeaseIsDeliveredOnce(t *testing.T) {
 func TestOneTaskOfAGroupAtATimeAlsoWithinOneCall(t *testing.T) {
 	withNode(t, func(_ *testing.T, n testNode) {
 		const a = `{"group":"A"}`
-		a1, a2 := n.put("q", a), n.put("q", a)
+		a1 := n.put("q", a)
+		a2 := n.put("q", a)
 		n.put("q", a)
 		first := n.expect(a1, n.put("q", `{"group":"B"}`))
 		n.put("q", a)
@@ -162,7 +164,8 @@ func TestOneTaskOfAGroupAtATimeAlsoWithinOneCall(t *testing.T) {
 func TestADeadTaskNoLongerHoldsUpItsGroup(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		n.send(200, "PUT queues/q", `{"max_attempts":2,"backoff":{"initial":0}}`)
-		a1, a2 := n.put("q", `{"group":"A"}`), n.put("q", `{"group":"A"}`)
+		a1 := n.put("q", `{"group":"A"}`)
+		a2 := n.put("q", `{"group":"A"}`)
 		n.report(200, "fail", n.expect(a1)[0])
 		n.report(200, "fail", n.expect(a1)[0])
 		same(t, "dead tasks", n.send(200, "GET queues/q/dead", "")["total"], 1.0)

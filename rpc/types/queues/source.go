@@ -48,7 +48,8 @@ func (e *Engine) planLease(q *pb.LeaseRequest, who serve.Who) (serve.Step, error
 	}
 	plan.Finish = func(d serve.Done) (proto.Message, error) { return &pb.LeaseResponse{}, d.Err() }
 	plan.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
-		s.caller, s.replayed = serve.Framed(e.node, who), d.Replayed
+		s.caller = serve.Framed(e.node, who)
+		s.replayed = d.Replayed
 		if d.Replayed && s.needsTokens() {
 			if err := s.recall(ctx); err != nil {
 				return nil, err
@@ -76,7 +77,8 @@ func (s *source) propose(ctx context.Context, recall bool) error {
 	out, err := s.execute(ctx, s.caller, serve.CallID{Number: s.number + 1, Recall: recall}, s.slot(), queues.OpLease, s.command, r)
 	if err == nil {
 		s.number++
-		s.leased, s.replayed = r, out.Replayed
+		s.leased = r
+		s.replayed = out.Replayed
 	}
 	return err
 }
@@ -103,7 +105,8 @@ func (s *source) take(ctx context.Context) ([]*pb.Task, error) {
 
 // finishWithin is like finish, but first reserves memory for the tasks. If there is none, it gives them back.
 func (s *source) finishWithin(ctx context.Context) ([]*pb.Task, error) {
-	claim, most := budget.From(ctx), min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes)+maxPayload, queues.MaxBytes)
+	claim := budget.From(ctx)
+	most := min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes)+maxPayload, queues.MaxBytes)
 	if err := claim.Reserve(ctx, most); err != nil {
 		s.release()
 		return nil, serve.Errorf(serve.Overloaded, "no memory for the tasks: %v", err)
@@ -120,7 +123,8 @@ func (s *source) finishWithin(ctx context.Context) ([]*pb.Task, error) {
 func (s *source) finish(ctx context.Context) ([]*pb.Task, error) {
 	if a := s.leased.Available; s.needsTokens() && !s.spent() {
 		err := s.Metered(ctx, s.command.Selector.Queue, a.RatePolicy, min(a.Count, s.command.Max), func(paid uint32) (uint32, error) {
-			s.command.RatePolicy, s.command.Max = a.RatePolicy, paid
+			s.command.RatePolicy = a.RatePolicy
+			s.command.Max = paid
 			err := s.propose(ctx, false)
 			return uint32(len(s.leased.Grants)), err
 		})
@@ -151,7 +155,8 @@ func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
 	if s.replayed {
 		now = list.Now
 	}
-	tasks, found := make([]*pb.Task, 0, len(grants)), list.Tasks
+	tasks := make([]*pb.Task, 0, len(grants))
+	found := list.Tasks
 	for _, g := range grants {
 		if len(found) == 0 || found[0].Task.Id != g.Id {
 			continue
@@ -160,7 +165,8 @@ func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
 		if info := found[0]; info.Task.Queue == s.command.Selector.Queue && info.Task.Fence == g.Fence && info.Task.Lease.GetExpiresAt() > list.Now {
 			info.Task.Timeline = nil
 			t := taskOf(info, now)
-			t.LeaseToken, t.Attempt = tokenOf(g, s.leased.Secret), g.Attempt
+			t.LeaseToken = tokenOf(g, s.leased.Secret)
+			t.Attempt = g.Attempt
 			tasks = append(tasks, t)
 		}
 		found = found[1:]
@@ -171,7 +177,8 @@ func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
 // readGranted reads the leased tasks. Any replica that has applied the lease can answer without a quorum. The fences
 // show whether it has: a log index would not, because the lease may have been forwarded to another shard.
 func (s *source) readGranted(ctx context.Context) (*state.TaskList, error) {
-	ids, list := &state.TaskIDs{Ids: make([]uint64, len(s.leased.Grants))}, &state.TaskList{}
+	ids := &state.TaskIDs{Ids: make([]uint64, len(s.leased.Grants))}
+	list := &state.TaskList{}
 	for i, g := range s.leased.Grants {
 		ids.Ids[i] = g.Id
 	}

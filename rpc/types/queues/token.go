@@ -37,7 +37,8 @@ func (c *checker) token(w serve.Who, taskID, queue, text string) *state.Token {
 	case parsed == nil || parsed.Id != t.Id:
 		c.Add(classify(queues.LeaseLost(t.Id)))
 	default:
-		t.Fence, t.Secret = parsed.Fence, parsed.Secret
+		t.Fence = parsed.Fence
+		t.Secret = parsed.Secret
 	}
 	return t
 }

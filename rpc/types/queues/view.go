@@ -83,7 +83,10 @@ func taskOf(info *state.TaskInfo, now int64) *pb.Task {
 func inspected(info *state.TaskInfo, now int64, omitPayload bool) *pb.Task {
 	t := taskOf(info, now)
 	if omitPayload {
-		t.Payload, t.Attributes, t.Result, t.TraceContext = nil, nil, nil, nil
+		t.Payload = nil
+		t.Attributes = nil
+		t.Result = nil
+		t.TraceContext = nil
 		for _, d := range t.Dependencies {
 			d.Result, d.ResultOmitted = nil, d.ResultOmitted || len(d.Result) > 0
 		}
@@ -112,7 +115,8 @@ func queueOf(info *state.QueueInfo) *pb.Queue {
 		Totals: eventsOf(q.Totals, 1), Rates: eventsOf(info.Recent, max(seconds(info.RecentMs), 1)),
 		WaitSeconds: latencyOf(info.Wait), RunSeconds: latencyOf(info.Run), OldestReadySeconds: oldestReady(info, info.Now),
 	}
-	r.Bytes, r.Outbox = float64(q.Bytes), uint32(info.Outbox)
+	r.Bytes = float64(q.Bytes)
+	r.Outbox = uint32(info.Outbox)
 	if s.MaxTasks != nil {
 		r.Settings.MaxTasks, r.Settings.MaxBytes = new(uint32(s.GetMaxTasks())), new(float64(s.GetMaxBytes()))
 	}

@@ -91,7 +91,8 @@ func (e *Engine) askLeaders(ctx context.Context, q *state.Poll, timeout time.Dur
 	defer asking.Wait()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	answers, failures := make(chan []string, len(byShard)), make(chan error, len(byShard))
+	answers := make(chan []string, len(byShard))
+	failures := make(chan error, len(byShard))
 	for shard, names := range byShard {
 		asking.Go(func() {
 			if names, err := e.askLeader(ctx, shard, &state.Poll{Queues: names, Filter: q.Filter, Max: q.Max, Block: q.Block, Linearizable: q.Linearizable}); err != nil {

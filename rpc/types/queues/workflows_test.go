@@ -160,7 +160,8 @@ func TestARedriveRevivesAllTasksThatFailedBecauseOfIt(t *testing.T) {
 
 func TestAWorkflowSentTwiceIsOne(t *testing.T) {
 	withFlow(t, func(f *flow) {
-		x, y := member("x", f.b), member("y", f.c, "x")
+		x := member("x", f.b)
+		y := member("y", f.c, "x")
 		first := f.submit(x, y)
 		x.TraceContext = map[string]string{"traceparent": "other"}
 		second := f.submit(y, x)
@@ -394,11 +395,13 @@ func TestACleanupWaitsForTheWorkerOfACancelledTask(t *testing.T) {
 
 func TestSkippedTasksStayWhileTheirDependencyCanBeRetried(t *testing.T) {
 	withFlow(t, func(f *flow) {
-		ctx, skipped := f.t.Context(), member("y", f.c, "x")
+		ctx := f.t.Context()
+		skipped := member("y", f.c, "x")
 		skipped.OnFailure = "skip"
 		f.ok(pb.NewQueuesClient(f.Conn).Configure(ctx, &pb.ConfigureRequest{Queue: f.c, Retention: new(1.0)}))
 		w := f.submit(member("x", f.b), skipped)
-		parent, child := &pb.TaskRequest{TaskId: w.Tasks[0].TaskId}, &pb.TaskRequest{TaskId: w.Tasks[1].TaskId}
+		parent := &pb.TaskRequest{TaskId: w.Tasks[0].TaskId}
+		child := &pb.TaskRequest{TaskId: w.Tasks[1].TaskId}
 		f.kill(f.take(f.b, 1)[0])
 		time.Sleep(time.Minute)
 		f.ok(f.Retry(ctx, parent))

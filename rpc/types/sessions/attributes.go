@@ -94,7 +94,8 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, q *pb.SetAt
 	if q.Version != nil {
 		change.Version = uint64(*q.Version)
 	}
-	before, after := &structpb.Struct{}, &structpb.Struct{}
+	before := &structpb.Struct{}
+	after := &structpb.Struct{}
 	if err := s.openAs(i.Attributes, k.User, attributesPart, before); err != nil {
 		return nil, err
 	}

@@ -74,7 +74,8 @@ func TestDeviceBinding(t *testing.T) {
 }
 
 func TestPolicyDecidesOnSuspiciousSigns(t *testing.T) {
-	home, away := from("192.0.2.7", fields("id", "a")), from("203.0.113.9", fields("id", "a"))
+	home := from("192.0.2.7", fields("id", "a"))
+	away := from("203.0.113.9", fields("id", "a"))
 	other := from("192.0.2.7", fields("id", "b"))
 	for _, there := range []func(*pb.ValidateSessionRequest){away, other} {
 		for act, want := range map[string]struct {

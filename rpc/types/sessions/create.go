@@ -98,11 +98,14 @@ func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Ste
 		c.Devices = *q.MaxDevices
 	}
 	if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
-		c.SessionsOfKind, c.DevicesOfKind = q.MaxSessions == nil && c.Sessions > 0, q.MaxDevices == nil && c.Devices > 0
+		c.SessionsOfKind = q.MaxSessions == nil && c.Sessions > 0
+		c.DevicesOfKind = q.MaxDevices == nil && c.Devices > 0
 		c.Guest = q.Impersonator != ""
 	}
 	if q.Impersonator != "" {
-		c.Sessions, c.Devices, c.Evict = 0, 0, false
+		c.Sessions = 0
+		c.Devices = 0
+		c.Evict = false
 	}
 	if c.Devices > 0 && c.Device == 0 {
 		return serve.Step{}, serve.Invalidf("the device is missing: it is required because users of %s sessions can have at most %d devices", policy.Type, c.Devices)

@@ -131,7 +131,8 @@ func (s *service) planRotate(q *pb.RotateSessionRequest, w serve.Who) (serve.Ste
 			c.Refresh, c.Family = t.refresh.Hash(), t.family.Hash()
 		}
 		if moved != nil {
-			c.Profile, c.Device = moved, p.hash
+			c.Profile = moved
+			c.Device = p.hash
 		}
 		return s.exchange(c.Session, call(sessions.OpRotate, &c), t, (*tokens).reissue)
 	}), nil

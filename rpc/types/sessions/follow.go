@@ -36,7 +36,8 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 	defer cancel()
 	f := &follower{wake: make(chan struct{}, 1), pings: make(chan uint64, 1)}
 	if own := tenant.From(ctx, access.Read, access.Sessions); !own.All() {
-		f.userID, f.sees = s.userID, own.Has
+		f.userID = s.userID
+		f.sees = own.Has
 	} else if first.WithUserIds {
 		f.userID = s.userID
 	}
@@ -204,7 +205,8 @@ func (f *follower) message(body []byte, index uint64, at fsm.Time) (*pb.SessionE
 // send sends the waiting events, and the answer to a ping if pong is not 0.
 func (f *follower) send(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse], pong uint64) error {
 	f.mu.Lock()
-	events, behind := f.events, f.behind
+	events := f.events
+	behind := f.behind
 	f.events = nil
 	f.mu.Unlock()
 	if behind {

@@ -150,7 +150,9 @@ func badTokens(t *testing.T, c *small) map[string]string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	foreign, forged, unknown := token, token, token
+	foreign := token
+	forged := token
+	unknown := token
 	foreign.Cluster = sessiontoken.ClusterOf("elsewhere")
 	forged.Secret[0]++
 	unknown.Session[20]++

@@ -61,7 +61,8 @@ func (s *service) changing(q proto.Message, w serve.Who, k sessions.Key, plan fu
 	if tenant.Of(w.Principal, access.Write, access.Sessions).All() {
 		step = plan(k)
 	}
-	finish, complete := step.Finish, step.Complete
+	finish := step.Finish
+	complete := step.Complete
 	step.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
 		switch {
 		case !d.Executed():

@@ -17,7 +17,8 @@ func (s *service) withNotices(env serve.Env) (*serve.Service, error) {
 	}
 	both := *own
 	both.Ops, both.Metrics = append(both.Ops, n.Ops...), append(both.Metrics, n.Metrics...)
-	both.Caps, both.Effects = n.Caps, n.Effects
+	both.Caps = n.Caps
+	both.Effects = n.Effects
 	both.HeldWork = n.HeldWork
 	both.Close = func() {
 		n.Close()

@@ -81,7 +81,8 @@ func (h *hooks) serve(conn net.Conn) {
 		if json.Unmarshal(body, &m) != nil {
 			return
 		}
-		id, mac := r.Header.Get("webhook-id"), hmac.New(sha256.New, []byte(hookKey))
+		id := r.Header.Get("webhook-id")
+		mac := hmac.New(sha256.New, []byte(hookKey))
 		fmt.Fprintf(mac, "%s.%s.%s", id, r.Header.Get("webhook-timestamp"), body)
 		if id != "end_"+m.Data.SessionID || r.Header.Get("webhook-signature") != "v1,"+base64.StdEncoding.EncodeToString(mac.Sum(nil)) {
 			h.t.Errorf("wrong id or signature in %v for %s", r.Header, body)

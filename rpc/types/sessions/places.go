@@ -60,7 +60,9 @@ func (p *places) seen(k sessions.Key, stored, from netip.Prefix, at fsm.Time) bo
 	}
 	both := from == e.before && at-e.changed <= movesWithin
 	if e.now != from {
-		e.before, e.now, e.changed = e.now, from, at
+		e.before = e.now
+		e.now = from
+		e.changed = at
 	}
 	e.used = max(e.used, at) // keep the entry while the session is used, or the next use would look like the first from there
 	p.away[k] = e

@@ -234,7 +234,8 @@ func TestTwoNetworksAreReportedAgainAfterStepUp(t *testing.T) {
 		defer c.Close()
 		c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnTwoNetworks: "step_up"})
 		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
-		token, refused := m.Token, 0
+		token := m.Token
+		refused := 0
 		for n := range 100 {
 			if c.reason(token, from([]string{"203.0.113.9", "192.0.2.7"}[n%2], nil)) != "" {
 				refused++

@@ -103,7 +103,9 @@ func (p *policies) refresh() error {
 	t := new(policyTable)
 	for k := sessions.Web; int(k) < len(kinds); k++ {
 		own := kinds[k].defaults
-		own.Type, own.OnLimit, own.IPBinding = kinds[k].name, onLimitRefuse, bindingOff
+		own.Type = kinds[k].name
+		own.OnLimit = onLimitRefuse
+		own.IPBinding = bindingOff
 		for i := range list {
 			if list[i].Type == own.Type {
 				two := own.OnTwoNetworks // an inherited policy may lack it

@@ -15,7 +15,8 @@ func TestSessionPolicies(t *testing.T) {
 	if err != nil || len(list.Policies) != 3 || list.Policies[0].Type != "web" || list.Policies[0].Revision != 0 || list.Policies[0].OnDeviceChange != "step_up" {
 		t.Fatalf("got policies %v, error %v; want the defaults", list, err)
 	}
-	seconds, sessions := 60.0, uint32(1)
+	seconds := 60.0
+	sessions := uint32(1)
 	first := c.policy(&pb.PutSessionPolicyRequest{Type: "web", IdleTimeout: &seconds, MaxSessions: &sessions, IpBinding: "subnet", OnLimit: "evict_oldest"})
 	second := c.policy(&pb.PutSessionPolicyRequest{Type: "web", AbsoluteTimeout: &seconds, ExpectedRevision: first.Revision})
 	if second.Revision != 2 || second.IdleTimeout != 60 || second.AbsoluteTimeout != 60 || second.OnDeviceChange != "step_up" || second.UpdatedAt == nil {
@@ -70,7 +71,8 @@ func TestOlderPolicyHasDefaultForTwoNetworks(t *testing.T) {
 		if p.OnTwoNetworks != want {
 			t.Errorf("%s, default: got %q, want %q", name, p.OnTwoNetworks, want)
 		}
-		p.OnTwoNetworks, p.Burst = "", 7
+		p.OnTwoNetworks = ""
+		p.Burst = 7
 		if _, err := c.Catalog(t.Context(), catalog.Call(catalog.OpPutSessionPolicy, p)); err != nil {
 			t.Fatal(err)
 		}

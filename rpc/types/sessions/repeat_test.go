@@ -70,7 +70,8 @@ func TestRetriedLoginUnderStricterPolicyHasUnknownOutcome(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
 		s := c.Of("alice")
-		login, one := &pb.CreateSessionRequest{UserId: "alice"}, uint32(1)
+		login := &pb.CreateSessionRequest{UserId: "alice"}
+		one := uint32(1)
 		if r := c.frame(s.ID, 1, methodCreateSession, login, &pb.SessionTokens{}); r.Code != 0 {
 			t.Fatal(r)
 		}

@@ -22,7 +22,9 @@ func parseSearch(q *pb.SearchSessionsRequest) (*filter, error) {
 	if err != nil {
 		return nil, err
 	}
-	f.service, f.suspicious, f.impersonated = q.Service, q.Suspicious, q.Impersonated
+	f.service = q.Service
+	f.suspicious = q.Suspicious
+	f.impersonated = q.Impersonated
 	if q.CreatedAfter != nil {
 		if err := q.CreatedAfter.CheckValid(); err != nil {
 			return nil, serve.Invalidf("created_after: %v", err)

@@ -42,7 +42,10 @@ func TestSearchFindsEachMatchingSessionOnce(t *testing.T) {
 		middle := timestamppb.Now()
 		for range 5 {
 			login := c.login("ann", func(q *pb.CreateSessionRequest) {
-				q.Login, q.Service, q.Impersonator, q.Ip = "sso", "shop", "bob", "192.0.2.1"
+				q.Login = "sso"
+				q.Service = "shop"
+				q.Impersonator = "bob"
+				q.Ip = "192.0.2.1"
 			})
 			if anns = append(anns, login.SessionId); len(anns) == 1 {
 				c.reason(login.Token, func(q *pb.ValidateSessionRequest) { q.Ip = "198.51.100.1" })

@@ -179,7 +179,10 @@ func BenchmarkValidateTokens(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	forged, near, unknown, foreign := valid, valid, valid, valid
+	forged := valid
+	near := valid
+	unknown := valid
+	foreign := valid
 	forged.Secret[0]++
 	near.Secret[31]++
 	unknown.Session[20]++

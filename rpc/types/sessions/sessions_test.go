@@ -22,7 +22,9 @@ func TestSessionsOverREST(t *testing.T) {
 	defer c.Close()
 	code, made := c.REST(http.MethodPost, "/api/v1/sessions", `{"user_id": "alice", "type": "web", "device": {"name": "phone"}, "ip": "192.0.2.7",
 		"remember_me": true, "idle_timeout": 600, "absolute_timeout": 3600, "attributes": {"role": "admin"}}`)
-	token, refresh, id := text(made["token"]), text(made["refresh_token"]), text(made["session_id"])
+	token := text(made["token"])
+	refresh := text(made["refresh_token"])
+	id := text(made["session_id"])
 	if code != http.StatusOK || !strings.HasPrefix(token, "hfs_") || !strings.HasPrefix(refresh, "hfr_") || !strings.HasPrefix(id, "ses_") || made["expires_at"] == nil {
 		t.Fatalf("create: got %d %v", code, made)
 	}
@@ -171,7 +173,8 @@ func TestLimitsOfAUser(t *testing.T) {
 	defer c.Close()
 	two := func(q *pb.CreateSessionRequest) { q.MaxSessions = proto.Uint32(2) }
 	evict := func(q *pb.CreateSessionRequest) { q.OnLimit = "evict_oldest" }
-	first, second := c.login("alice", two), c.login("alice", two)
+	first := c.login("alice", two)
+	second := c.login("alice", two)
 	if _, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "alice", MaxSessions: proto.Uint32(2)}); serve.KindOf(err) != serve.Exhausted {
 		t.Errorf("third session: got error %v, want EXHAUSTED", err)
 	}
@@ -208,7 +211,8 @@ func TestReusedRefreshTokenEndsSession(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
 		first := c.login("alice", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
-		second, raced := refreshed(t, c, *first.RefreshToken), refreshed(t, c, *first.RefreshToken)
+		second := refreshed(t, c, *first.RefreshToken)
+		raced := refreshed(t, c, *first.RefreshToken)
 		if c.reason(second.Token) != "" || c.reason(raced.Token) != "" {
 			t.Error("concurrent requests did not both get valid tokens")
 		}
@@ -231,7 +235,9 @@ func TestLogout(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
 	sso := func(q *pb.CreateSessionRequest) { q.Login = "sso" }
-	a, b, other := c.login("alice", sso), c.login("alice", sso), c.login("alice")
+	a := c.login("alice", sso)
+	b := c.login("alice", sso)
+	other := c.login("alice")
 	last := c.login("alice", sso)
 	for i, step := range []struct {
 		q       *pb.LogoutRequest

@@ -33,7 +33,8 @@ func (s *service) suspicion(i *sessions.Info, profile *pb.SessionProfile, p *pre
 		if err != nil {
 			return "", err
 		}
-		before, there := network(from), network(p.ip)
+		before := network(from)
+		there := network(p.ip)
 		inTurns = policy.onTwoNetworks != 0 && s.uses.places.seen(i.Session, before, there, now)
 		moved = before != there && s.acts(i, policy.onNetwork, now)
 	}
@@ -141,7 +142,8 @@ func (s *service) moved(k sessions.Key, profile *pb.SessionProfile, p *presentat
 		next.LoginIp = profile.Ip
 	}
 	if p.hash != 0 && p.hash != profile.DeviceHash {
-		next.Device, next.DeviceHash = p.device, p.hash
+		next.Device = p.device
+		next.DeviceHash = p.hash
 		if len(next.LoginDevice) == 0 {
 			next.LoginDevice = profile.Device
 		}

@@ -163,7 +163,8 @@ func (s *service) RevokeMatching(ctx context.Context, q *pb.RevokeMatchingReques
 			return m, nil
 		}
 	}
-	m.Next, m.Percent = at.String(), 100*float64(at.slot)/slotCount
+	m.Next = at.String()
+	m.Percent = 100 * float64(at.slot) / slotCount
 	if at.after != (sessions.Key{}) {
 		m.Percent = 100 * float64(at.after.User.Slot()) / slotCount
 	}
@@ -223,7 +224,9 @@ func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
 	if i.Session.User == ownUser {
 		return false, nil
 	}
-	profile, device, loginDevice := &pb.SessionProfile{}, &structpb.Struct{}, &structpb.Struct{}
+	profile := &pb.SessionProfile{}
+	device := &structpb.Struct{}
+	loginDevice := &structpb.Struct{}
 	if f.device != "" || f.from.IsValid() || f.service != "" || f.impersonated {
 		if err := s.openAs(i.Profile, i.Session.User, profilePart, profile); err != nil {
 			return false, err

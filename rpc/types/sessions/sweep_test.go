@@ -83,7 +83,11 @@ func TestRevokeMatchingContinuesFromCursor(t *testing.T) {
 		node := &slow{small: c, pause: matchTime}
 		c.sessions.node = node
 		for _, dry := range []bool{true, false} {
-			scanned, revoked, calls, percent, next := uint32(0), uint32(0), 0, 0.0, ""
+			scanned := uint32(0)
+			revoked := uint32(0)
+			calls := 0
+			percent := 0.0
+			next := ""
 			for {
 				calls++
 				node.fail = calls == 2
@@ -97,7 +101,10 @@ func TestRevokeMatchingContinuesFromCursor(t *testing.T) {
 				if err != nil || m.Percent <= percent {
 					t.Fatalf("got %v, error %v; want more than %v %%", m, err, percent)
 				}
-				scanned, revoked, percent, next = scanned+m.Scanned, revoked+m.Revoked, m.Percent, m.Next
+				scanned += m.Scanned
+				revoked += m.Revoked
+				percent = m.Percent
+				next = m.Next
 				if next == "" {
 					break
 				}

@@ -41,7 +41,8 @@ func (c *small) rotated(t *testing.T, q *pb.RotateSessionRequest) *pb.SessionTok
 func TestARotationReplacesAllRefreshTokens(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T, c *small) {
 		first := c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
-		owner, thief := refreshed(t, c, *first.RefreshToken), refreshed(t, c, *first.RefreshToken)
+		owner := refreshed(t, c, *first.RefreshToken)
+		thief := refreshed(t, c, *first.RefreshToken)
 		next := c.rotated(t, &pb.RotateSessionRequest{Token: owner.Token})
 		for _, old := range []*pb.SessionTokens{first, owner, thief} {
 			_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *old.RefreshToken})
@@ -151,7 +152,8 @@ func TestTheLimitsOfAPolicyCountItsTypeAndNoImpersonator(t *testing.T) {
 	one := new(uint32(1))
 	for _, policy := range []*pb.PutSessionPolicyRequest{{MaxSessions: one}, {MaxDevices: one}} {
 		inVirtualTime(t, func(t *testing.T, c *small) {
-			policy.Type, policy.OnLimit = "web", onLimitEvict
+			policy.Type = "web"
+			policy.OnLimit = onLimitEvict
 			if _, err := c.PutPolicy(t.Context(), policy); err != nil {
 				t.Fatal(err)
 			}

@@ -79,7 +79,8 @@ func newUses(n serve.Node, policies *policies, log *slog.Logger) *uses {
 			u.signs.WithLabelValues(name)
 		}
 	}
-	u.burst.hits, u.places.away = make(map[sessions.Key]*uint32), make(map[sessions.Key]place)
+	u.burst.hits = make(map[sessions.Key]*uint32)
+	u.places.away = make(map[sessions.Key]place)
 	u.ctx, u.stop = context.WithCancel(context.Background())
 	n.HandleGather(topicSigns, u.recent.report)
 	return u

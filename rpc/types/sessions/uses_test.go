@@ -27,7 +27,8 @@ func TestUsesAreStoredRarely(t *testing.T) {
 			for _, user := range users(50) {
 				tokens = append(tokens, c.login(user, idle(timeout)).Token)
 			}
-			before, validations := 0, 0
+			before := 0
+			validations := 0
 			for _, s := range c.Shards {
 				before += s.Entries
 			}
@@ -144,7 +145,8 @@ func TestBurstIsReportedOncePerWindow(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
 		c.policy(&pb.PutSessionPolicyRequest{Type: "web", Burst: proto.Uint32(100), OnBurst: "step_up"})
-		calm, m := c.login("bob"), c.login("alice")
+		calm := c.login("bob")
+		m := c.login("alice")
 		for range 100 {
 			if c.reason(calm.Token) != "" || c.reason(m.Token) != "" {
 				t.Fatal("the session is refused before the limit is exceeded")

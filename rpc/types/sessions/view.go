@@ -113,7 +113,8 @@ func (s *service) judged(i *sessions.Info, p *presentation, now fsm.Time) (*pb.H
 		session pb.HeldSession
 		profile pb.SessionProfile
 	}{}
-	m, profile := &room.answer, &room.profile
+	m := &room.answer
+	profile := &room.profile
 	if i.Verdict == sessions.UnknownToken || i.Verdict == sessions.RotatedAway {
 		m.Reason = verdictReasons[i.Verdict]
 		return m, nil // without a current token, the caller must not see the session
@@ -148,11 +149,19 @@ func (s *service) framedSession(i *sessions.Info) (*pb.HeldSession, error) {
 // fillFramed sets the fields of a HeldSession.
 func (s *service) fillFramed(m *pb.HeldSession, i *sessions.Info) error {
 	m.SessionId = i.Session.Append(make([]byte, 0, sessions.KeyBytes))
-	m.Type, m.CreatedAtMs, m.LastSeenAtMs = kinds[i.Kind].name, int64(i.Created), int64(i.Seen)
-	m.ExpiresAtMs, m.RefreshExpiresAtMs, m.IdleTimeoutMs = int64(i.Until), int64(i.RefreshUntil), i.Idle
-	m.Flagged, m.StepUpRequired, m.AttributesVersion = i.Flagged, i.StepUp, uint32(i.Version)
+	m.Type = kinds[i.Kind].name
+	m.CreatedAtMs = int64(i.Created)
+	m.LastSeenAtMs = int64(i.Seen)
+	m.ExpiresAtMs = int64(i.Until)
+	m.RefreshExpiresAtMs = int64(i.RefreshUntil)
+	m.IdleTimeoutMs = i.Idle
+	m.Flagged = i.Flagged
+	m.StepUpRequired = i.StepUp
+	m.AttributesVersion = uint32(i.Version)
 	if i.Verdict == sessions.Ended {
-		m.Ended, m.EndedAtMs, m.ExpiresAtMs = i.Reason.String(), int64(i.Until), 0
+		m.Ended = i.Reason.String()
+		m.EndedAtMs = int64(i.Until)
+		m.ExpiresAtMs = 0
 	}
 	var err error
 	if m.Profile, err = s.open(i.Profile, i.Session.User, profilePart); err != nil {
@@ -263,7 +272,8 @@ func (s *service) listing(user sessions.UserKey, op uint8) serve.Step {
 				var err error
 				m.Sessions[i], err = s.framedSession(&list.List[i])
 				if errors.Is(err, fieldcrypt.ErrUnreadable) { // return it without data, so that it can be revoked
-					list.List[i].Profile, list.List[i].Attributes = nil, nil
+					list.List[i].Profile = nil
+					list.List[i].Attributes = nil
 					m.Sessions[i], err = s.framedSession(&list.List[i])
 				}
 				if err != nil {

@@ -28,9 +28,11 @@ func queryOf(q *pb.SuggestQuery) (*rank.Query, error) {
 		c.Failf("input %.64q: use text or voice", q.Input)
 	}
 	for i := 0; i <= len(q.Alt) && c.Err == nil; i++ {
-		what, text := "q", q.Q
+		what := "q"
+		text := q.Q
 		if i > 0 {
-			what, text = "alt", q.Alt[i-1]
+			what = "alt"
+			text = q.Alt[i-1]
 		}
 		form, err := index.FormOf(what, text)
 		if c.Add(err); form != "" && !slices.Contains(r.Forms, form) {

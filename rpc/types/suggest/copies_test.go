@@ -74,7 +74,10 @@ func (n *node) expectAsLoaded(queries ...string) {
 		got, err := pb.NewSuggestClient(n.Conn).Complete(n.t.Context(), q)
 		n.must(err)
 		r, _ := queryOf(q)
-		r.View, r.Trends, r.Rules, r.Trending = c.View, c.Trends, c.Rules, 1
+		r.View = c.View
+		r.Trends = c.Trends
+		r.Rules = c.Rules
+		r.Trending = 1
 		want, _ := rank.Suggest(r)
 		if !proto.Equal(&pb.Suggestions{Suggestions: got.Suggestions}, &pb.Suggestions{Suggestions: want}) {
 			n.t.Fatalf("%q:\ngot  %v\nwant %v", text, got.Suggestions, want)
@@ -201,7 +204,8 @@ func TestManySmallIndexesOfOneTenantKeepNoOtherOut(t *testing.T) {
 			n.call("PUT", "/settings", "{}").is(http.StatusOK)
 			n.ask("a")
 		}
-		n.as, n.index = nil, "shop"
+		n.as = nil
+		n.index = "shop"
 		for range 2 {
 			n.ask("p").has("suggestions.#", "10")
 			n.pass(time.Second)

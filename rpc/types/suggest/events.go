@@ -37,7 +37,8 @@ type summary struct {
 }
 
 func (s *service) report(ctx context.Context, x index.Index, q *pb.SuggestEvents) (*pb.SuggestDone, error) {
-	most, holder := pb.MaxBatch, holderOf(ctx)
+	most := pb.MaxBatch
+	holder := holderOf(ctx)
 	if holder != "" {
 		most = maxTicketEvents
 	}
@@ -102,7 +103,8 @@ func (sum *summary) add(e *pb.SuggestEvent, user string) error {
 	if err != nil {
 		return err
 	}
-	t, isSearch := sum.tallyOf(form), e.Type == pb.Searched || e.Type == pb.Clicked
+	t := sum.tallyOf(form)
+	isSearch := e.Type == pb.Searched || e.Type == pb.Clicked
 	machine.AddCounts(t.Counts, countsOf(e))
 	if isSearch {
 		sum.vote(t, text, user)
@@ -111,7 +113,8 @@ func (sum *summary) add(e *pb.SuggestEvent, user string) error {
 		return nil
 	}
 	v := sum.visitOf(user)
-	v.Clicked, v.Converted = v.Clicked || e.Type == pb.Clicked, v.Converted || e.Type == pb.Converted
+	v.Clicked = v.Clicked || e.Type == pb.Clicked
+	v.Converted = v.Converted || e.Type == pb.Converted
 	if isSearch {
 		search := &state.Search{Id: index.Hash(t.Hash).Short(), Text: text}
 		others := slices.DeleteFunc(v.Searches, func(old *state.Search) bool { return old.Id == search.Id })
@@ -196,7 +199,8 @@ func (sum *summary) group() uint32 {
 func (sum *summary) items(id string, maxCost int64) (items []pages.Item[*state.Report]) {
 	const commandSize = 24 // without its report
 	for i := range machine.Partitions {
-		tallies, visits := inCommands(sum.tallies[i]), inCommands(sum.visits[i])
+		tallies := inCommands(sum.tallies[i])
+		visits := inCommands(sum.visits[i])
 		var reports []*state.Report
 		for _, part := range tallies {
 			reports = append(reports, &state.Report{Tallies: part, MinUsers: sum.Index.Index.MinUsers, MaxCost: maxCost, Group: sum.group()})

@@ -40,9 +40,11 @@ func withNode(t *testing.T, test func(n *node)) { withMemory(t, 0, test) }
 func withMemory(t *testing.T, memory bytesize.Size, test func(n *node)) {
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(time.Until(time.Date(2027, 1, 1, 12, 0, 0, 0, time.UTC)))
-		n, typ := &node{t: t, index: "shop"}, Type
+		n := &node{t: t, index: "shop"}
+		typ := Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
-			env.Options, env.Web.PublicURL = []serve.Options{&Options{Memory: memory}}, "https://public.example"
+			env.Options = []serve.Options{&Options{Memory: memory}}
+			env.Web.PublicURL = "https://public.example"
 			n.env = env
 			return open(env)
 		}

@@ -40,7 +40,8 @@ func inCommands[T proto.Message](items []T) (parts [][]T) {
 		for size := 0; count < min(len(items), itemsPerCommand) && size < fullCommand; count++ {
 			size += proto.Size(items[count])
 		}
-		parts, items = append(parts, items[:count]), items[count:]
+		parts = append(parts, items[:count])
+		items = items[count:]
 	}
 	return parts
 }

@@ -131,7 +131,8 @@ func TestABanHidesWholeWordsEverywhereAtOnce(t *testing.T) {
 func TestPinsAndBoostsApplyWithinTheirTimes(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.add("ipad*100", "iphone*10", "ipod*1")
-		from, until := time.Now().Add(time.Hour).Format(time.RFC3339), time.Now().Add(2*time.Hour).Format(time.RFC3339)
+		from := time.Now().Add(time.Hour).Format(time.RFC3339)
+		until := time.Now().Add(2 * time.Hour).Format(time.RFC3339)
 		n.rule("sale", fmt.Sprintf(`{"action":"pin","prefix":"ip","text":"iPhone 17","from":%q,"until":%q}`, from, until))
 		n.rule("up", `{"action":"boost","text":"iPod","factor":1000}`)
 		n.expect("ip", "ipod", "&limit=1")

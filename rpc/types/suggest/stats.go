@@ -74,7 +74,8 @@ func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (
 		}
 		top = append(top, row.Top...)
 	}
-	r, rules := statsOf(sum), s.rulesOf(x)
+	r := statsOf(sum)
+	rules := s.rulesOf(x)
 	r.Phrases, r.MemoryBytes, r.Profiles = float64(sizes.Phrases()), float64(sizes.Cost()), profilesOf(x, rows[:])
 	r.UsedBytes = float64(sizes.UsedBytes())
 	for _, p := range sizes {
@@ -97,7 +98,9 @@ func profilesOf(x index.Index, rows []*state.Stats) (all []*pb.SuggestProfileSta
 		for _, row := range rows {
 			if row.Experiment == x.Experiment && i < len(row.Profiles) {
 				counts := row.Profiles[i]
-				p.Users, p.Clicked, p.Converted = p.Users+float64(counts.Users), p.Clicked+float64(counts.Clicked), p.Converted+float64(counts.Converted)
+				p.Users += float64(counts.Users)
+				p.Clicked += float64(counts.Clicked)
+				p.Converted += float64(counts.Converted)
 			}
 		}
 		all = append(all, p)

@@ -99,7 +99,9 @@ func (c *userCache) entryFor(hash index.Hash) *cachedUser {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if time.Since(c.since) >= lifetime || c.size > maxSize {
-		c.since, c.size, c.byHash = time.Now(), 0, make(map[index.Hash]*cachedUser)
+		c.since = time.Now()
+		c.size = 0
+		c.byHash = make(map[index.Hash]*cachedUser)
 	}
 	if c.byHash[hash] == nil {
 		c.byHash[hash], c.size = &cachedUser{}, c.size+entryCost

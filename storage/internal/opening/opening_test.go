@@ -27,7 +27,8 @@ func (b *busy) Schedule(pebble.CompactionGrantHandle) bool {
 }
 
 func TestAWaitingCompactionStartsWhenTheDatabaseIsOpen(t *testing.T) {
-	s, db := opening.NewScheduler(), &busy{}
+	s := opening.NewScheduler()
+	db := &busy{}
 	s.Register(1, db)
 	if granted, _ := s.TrySchedule(); granted || db.started != 0 {
 		t.Error("a compaction started before the database was open")

@@ -53,7 +53,8 @@ func mostDeletions(levels [][]pebble.SSTableInfo) (key []byte) {
 	for _, tables := range levels {
 		for i := range tables {
 			if t := &tables[i]; t.Properties.NumDeletions > most {
-				key, most = t.Smallest.UserKey, t.Properties.NumDeletions
+				key = t.Smallest.UserKey
+				most = t.Properties.NumDeletions
 			}
 		}
 	}

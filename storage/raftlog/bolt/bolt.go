@@ -283,7 +283,8 @@ func (l *log) SetUint64(key []byte, v uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if string(key) == raftlog.KeyVoteTerm {
-		l.votedTerm, l.staged = v, true
+		l.votedTerm = v
+		l.staged = true
 		return nil
 	}
 	return l.set(key, binary.BigEndian.AppendUint64(nil, v))

@@ -206,7 +206,8 @@ func (p *pages) bucket(value []byte, f visit) error {
 
 // elements reads a page and returns the offset at which its last element ends.
 func (p *pages) elements(page []byte, within bounds, f visit) (end int, err error) {
-	kind, count := binary.NativeEndian.Uint16(page[8:]), int(binary.NativeEndian.Uint16(page[10:]))
+	kind := binary.NativeEndian.Uint16(page[8:])
+	count := int(binary.NativeEndian.Uint16(page[10:]))
 	end = pageHeader + count*elementBytes
 	if (kind != kindBranch && kind != kindLeaf) || end > len(page) || (count == 0 && (kind == kindBranch || within.first != nil)) {
 		return 0, p.l.corrupt("a page of kind %d with %d elements", kind, count)
@@ -220,12 +221,14 @@ func (p *pages) elements(page []byte, within bounds, f visit) (end int, err erro
 		end += int(size)
 		return b, nil
 	}
-	keys, values := make([][]byte, count), make([][]byte, count)
+	keys := make([][]byte, count)
+	values := make([][]byte, count)
 	for i := range count {
 		field := func(at int) uint32 {
 			return binary.NativeEndian.Uint32(page[pageHeader+i*elementBytes+at:])
 		}
-		at, size := field(4), field(8)
+		at := field(4)
+		size := field(8)
 		if kind == kindBranch {
 			at, size = field(0), field(4)
 		}

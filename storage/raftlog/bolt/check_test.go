@@ -71,7 +71,8 @@ func TestCheckAcceptsWhateverBoltDBWrites(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		first, next := uint64(1), uint64(1)
+		first := uint64(1)
+		next := uint64(1)
 		for range rapid.IntRange(1, 12).Draw(t, "steps") {
 			switch rapid.IntRange(0, 5).Draw(t, "step") {
 			case 0, 1:
@@ -137,7 +138,9 @@ func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 	const every = 53 // testing every bit would take minutes
 	whole := filepath.Join(t.TempDir(), "group-1.db")
 	good, entries := written(t, whole)
-	page, flipped, refused := os.Getpagesize(), 0, 0
+	page := os.Getpagesize()
+	flipped := 0
+	refused := 0
 	for at := 2 * page; at < len(good); at += page {
 		if kind := binary.NativeEndian.Uint16(good[at+8:]); (kind != kindBranch && kind != kindLeaf) || binary.NativeEndian.Uint64(good[at:]) != uint64(at/page) {
 			continue
@@ -181,7 +184,8 @@ func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 	}{
 		{"no buckets", buckets, func(p []byte) { p[10] = 0; clear(p[pageHeader:]) }},
 		{"one bucket", buckets, func(p []byte) {
-			first, second := element(p, 0), element(p, 1)
+			first := element(p, 0)
+			second := element(p, 1)
 			size := binary.NativeEndian.Uint32(second[8:]) + binary.NativeEndian.Uint32(second[12:])
 			from := pageHeader + elementBytes + binary.NativeEndian.Uint32(second[4:])
 			copy(first, second)
@@ -201,7 +205,8 @@ func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 		{"a page that is too long", kindLeaf, func(p []byte) { p[12]++ }},
 		{"a page that extends beyond the file", kindLeaf, func(p []byte) { p[15]++ }},
 		{"keys in the wrong order", kindLeaf, func(p []byte) {
-			first, second := element(p, 0), element(p, 1)
+			first := element(p, 0)
+			second := element(p, 1)
 			at := binary.NativeEndian.Uint32(first[4:])
 			binary.NativeEndian.PutUint32(first[4:], binary.NativeEndian.Uint32(second[4:])+elementBytes)
 			binary.NativeEndian.PutUint32(second[4:], at-elementBytes)
@@ -314,7 +319,8 @@ func written(t *testing.T, path string) (file []byte, entries []*raft.Log) {
 	}
 	random := rand.NewChaCha8([32]byte{1})
 	for i := range uint64(60) {
-		small, large := make([]byte, 900), make([]byte, 9000)
+		small := make([]byte, 900)
+		large := make([]byte, 9000)
 		_, _ = random.Read(small)
 		_, _ = random.Read(large)
 		two := []*raft.Log{{Index: 2*i + 1, Term: 1, Data: small, Extensions: []byte("of another layer")}, {Index: 2*i + 2, Term: 1, Data: large}}

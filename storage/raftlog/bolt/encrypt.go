@@ -77,12 +77,14 @@ func EncryptCopy(keys *crypt.Keys, group uint32, from, to string) (err error) {
 		if err := source.GetLog(index, e); err != nil {
 			return err
 		}
-		batch, size = append(batch, e), size+len(e.Data)
+		batch = append(batch, e)
+		size += len(e.Data)
 		if size >= copyBytes || i == len(entries)-1 {
 			if err := target.StoreLogs(batch); err != nil {
 				return err
 			}
-			batch, size = nil, 0
+			batch = nil
+			size = 0
 		}
 	}
 	return nil

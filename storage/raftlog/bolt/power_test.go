@@ -40,7 +40,8 @@ func torn(t *rapid.T, before, after []byte) []byte {
 	file := append(slices.Clone(before), make([]byte, len(after)-len(before))...)
 	metaEnd, dataSynced := 2*os.Getpagesize(), rapid.Bool().Draw(t, "data synced")
 	for at := 0; at < len(after); at += sector {
-		isMeta, written := at < metaEnd, after[at:at+sector]
+		isMeta := at < metaEnd
+		written := after[at : at+sector]
 		switch {
 		case bytes.Equal(file[at:at+sector], written), isMeta && !dataSynced:
 		case !isMeta && dataSynced, rapid.Bool().Draw(t, "sector arrived"):

@@ -76,7 +76,8 @@ func (f *userSessions) end(id string, why sessions.EndReason) bool {
 	if err != nil || s.Ended != "" {
 		return false
 	}
-	s.Ended, s.Attributes = why, nil
+	s.Ended = why
+	s.Attributes = nil
 	return true
 }
 

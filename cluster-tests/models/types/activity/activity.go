@@ -134,7 +134,8 @@ func (l *load) step(by *models.Process) error {
 
 // send sends the events of a new person, or the events of a known one, late or again.
 func (l *load) send(by *models.Process) error {
-	p, device := l.pick(by, by.Rand.IntN(2) == 0), by.Rand.IntN(2)
+	p := l.pick(by, by.Rand.IntN(2) == 0)
+	device := by.Rand.IntN(2)
 	err := by.Do(call{"events", p.number}, func(ctx context.Context) (any, error) {
 		_, err := by.Client.Activity(project).Import(ctx, sdk.FormatSegment, p.lines(device), 0)
 		return nil, err
@@ -214,7 +215,8 @@ func judge(people []*person, rows []*pb.ActivityTrendRow) (j models.Judged) {
 			j.Looked[lookedErased]++
 		}
 		for i, isAcknowledged := range p.acknowledged {
-			row, kind := byDevice[p.device(i)], ""
+			row := byDevice[p.device(i)]
+			kind := ""
 			switch {
 			case p.erased && row != nil:
 				kind = Back

@@ -42,7 +42,8 @@ func add(by *models.Process) error {
 	q := &pb.AddRequest{Key: pick(by), Delta: new(by.Rand.Int64N(7) - 3), Ttl: float64(by.Rand.IntN(3) * 10)}
 	options := []counters.AddOption{seconds(q.Ttl)}
 	if by.Rand.IntN(2) == 0 {
-		q.Min, q.Max = new(int64(0)), new(int64(5))
+		q.Min = new(int64(0))
+		q.Max = new(int64(5))
 		options = append(options, counters.Min(*q.Min), counters.Max(*q.Max))
 	}
 	return models.Send(by, name, pb.OpAdd, q, func(ctx context.Context, q *pb.AddRequest) (*pb.Change, error) {

@@ -112,7 +112,8 @@ func (l *load) newUpload(rng *rand.Rand) *upload {
 
 // step uploads a file, reports its step twice at once, and may delete it.
 func (l *load) step(by *models.Process) error {
-	u, api := l.newUpload(by.Rand), by.Client.Files()
+	u := l.newUpload(by.Rand)
+	api := by.Client.Files()
 	err := u.upload(by)
 	if err != nil { // as a program would after a restart
 		err = u.upload(by)
@@ -163,7 +164,8 @@ func (u *upload) upload(by *models.Process) error {
 // Finish implements models.Finisher.
 func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
 	j.Looked = map[string]int{lookedFiles: 0, lookedSteps: 0}
-	api, found := by.Client.Files(), make(map[string][]*sdk.File)
+	api := by.Client.Files()
+	found := make(map[string][]*sdk.File)
 	for f, err := range api.List(ctx, &sdk.Query{Space: space, PageSize: 1000}) {
 		if err != nil {
 			j.Violations = append(j.Violations, models.Violationf(Lost, "list the files: %v", err))

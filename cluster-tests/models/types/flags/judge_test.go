@@ -22,7 +22,8 @@ func correct() ([]history.Op, []view) {
 		{Input: wait{6}, Output: uint32(6)},
 	}
 	for i := range ops {
-		ops[i].Call, ops[i].Return = time.Duration(2*i), time.Duration(2*i+1)
+		ops[i].Call = time.Duration(2 * i)
+		ops[i].Return = time.Duration(2*i + 1)
 		if ops[i].Output != nil {
 			ops[i].Outcome = history.Definite
 		}

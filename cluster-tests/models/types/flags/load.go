@@ -56,7 +56,8 @@ func (l *load) record(v view) uint32 {
 
 // sdk returns the flags of a caller's SDK. From the first call on, all their updates are recorded.
 func (l *load) sdk(by *models.Process) *flags.Flags {
-	f, who := by.Client.Flags(project), "the SDK of "+by.Name
+	f := by.Client.Flags(project)
+	who := "the SDK of " + by.Name
 	if _, known := l.sdks.LoadOrStore(f, who); !known {
 		f.OnUpdate(func(flags.Update) { l.record(evaluate(context.Background(), f, who)) })
 	}

@@ -135,16 +135,20 @@ func (a *admissions) checkRate(burst int64) error {
 	if len(a.all) == 0 {
 		return nil
 	}
-	window, rate := a.rules.Window, int64(a.rules.Rate)
-	starts, ended := a.by(from), a.by(to)
+	window := a.rules.Window
+	rate := int64(a.rules.Rate)
+	starts := a.by(from)
+	ended := a.by(to)
 	ends := ended.sorted
 	begin := min(starts.sorted[0].from, ends[0].to) // subtracted from all times, so that products do not overflow
 	// The x that allows the least so far. x may be the end of an admission, because its tokens still count at that
 	// moment.
-	worst, at := int64(math.MaxInt64), begin
+	worst := int64(math.MaxInt64)
+	at := begin
 	consider := func(x fsm.Time) {
 		if w := ended.before(x)*window - rate*int64(x-begin); w < worst {
-			worst, at = w, x
+			worst = w
+			at = x
 		}
 	}
 	i := 0
@@ -163,7 +167,8 @@ func (a *admissions) checkRate(burst int64) error {
 
 // checkWindows checks that no window, wherever it begins, has more than rate tokens.
 func (a *admissions) checkWindows() error {
-	starts, ended := a.by(from), a.by(to)
+	starts := a.by(from)
+	ended := a.by(to)
 	for _, x := range starts.sorted {
 		y := x.from
 		begin := y - fsm.Time(a.rules.Window) + 1
@@ -194,7 +199,8 @@ func (a *admissions) checkFixed() error {
 
 // checkSlots checks that at most rate slots are in use at any time.
 func (a *admissions) checkSlots() error {
-	starts, ended := a.by(from), a.by(to)
+	starts := a.by(from)
+	ended := a.by(to)
 	for _, x := range starts.sorted {
 		if n := starts.before(x.from+1) - ended.before(x.from); n > int64(a.rules.Rate) {
 			return fmt.Errorf("%d slots are in use at %d, at most %d", n, x.from, a.rules.Rate)

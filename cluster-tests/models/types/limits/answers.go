@@ -90,7 +90,8 @@ func (l *model) Compare(op *history.Op, done []models.Execution) error {
 }
 
 func compareDecision(o *sdklimits.Decision, done []models.Execution) error {
-	allowed, decided := true, 0
+	allowed := true
+	decided := 0
 	var last limits.TakeResult
 	for _, x := range done {
 		if x.Call.Op == limits.OpSettle {

@@ -35,7 +35,9 @@ type burstLoad struct {
 // Prepare implements models.Preparer.
 func (l *burstLoad) Prepare(ctx context.Context, by *models.Process) error {
 	for _, q := range []*pb.CreatePolicyRequest{{Name: single}, {Name: paired}, {Name: "paired-by-address", Resource: paired, Scope: "ip"}} {
-		q.Algorithm, q.RateLimit, q.TimeWindow = "fixed_window", 10_000_000, neverEnds
+		q.Algorithm = "fixed_window"
+		q.RateLimit = 10_000_000
+		q.TimeWindow = neverEnds
 		if _, err := MakePolicy(ctx, by.Client, q); err != nil {
 			return err
 		}

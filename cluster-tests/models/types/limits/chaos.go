@@ -99,7 +99,8 @@ func (l *chaosLoad) Prepare(ctx context.Context, by *models.Process) error {
 	}
 	missing := len(l.shards) * (keysPerShard*epochs + 1)
 	for i := 0; missing > 0; i++ {
-		key, address := fmt.Sprintf("key-%d", i), fmt.Sprintf("10.1.%d.%d", i/250%250, i%250)
+		key := fmt.Sprintf("key-%d", i)
+		address := fmt.Sprintf("10.1.%d.%d", i/250%250, i%250)
 		if shard := shardOf(s.Shards, "client:"+key); len(l.keys[shard]) < keysPerShard*epochs {
 			l.keys[shard] = append(l.keys[shard], key)
 			missing--

@@ -81,7 +81,8 @@ func (d *deal) enough(n int64) bool {
 func (d *deal) keep(taken bool) {
 	for i, one := range d.on {
 		if one.stored || (taken && !d.short[i]) {
-			one.gone, one.hadHolds = one.whole(d.m.Now), len(one.holds) > 0
+			one.gone = one.whole(d.m.Now)
+			one.hadHolds = len(one.holds) > 0
 			d.put(d.m, d.asked[i].Key, one)
 		}
 	}
@@ -206,7 +207,8 @@ func (l *model) Apply(m *models.Moment, call fsm.Call) (fsm.Result, error) {
 }
 
 func (l *model) take(m *models.Moment, q *limits.TakeRequest) *limits.TakeResult {
-	d, n := l.deal(m, q.Limits), int64(q.Weight)
+	d := l.deal(m, q.Limits)
+	n := int64(q.Weight)
 	t := &limits.TakeResult{Allowed: d.enough(n)}
 	for i, one := range d.on {
 		if !t.Allowed || d.short[i] {
@@ -241,7 +243,9 @@ func (d *deal) crowded(n int64) bool {
 }
 
 func (l *model) reserve(m *models.Moment, q *limits.ReserveRequest) (*limits.TakeResult, fsm.Code) {
-	d, n, id := l.deal(m, q.Limits), int64(q.Weight), q.ID
+	d := l.deal(m, q.Limits)
+	n := int64(q.Weight)
+	id := q.ID
 	if id == 0 {
 		id = m.ID()
 	}
@@ -263,7 +267,8 @@ func (l *model) reserve(m *models.Moment, q *limits.ReserveRequest) (*limits.Tak
 		one.use(m.Now, n)
 		h := hold{reservation, id, n, m.Now, m.Now + fsm.Time(q.TTL)}
 		if one.rules.Algorithm == limits.Concurrency {
-			h.kind, h.until = slot, m.Now+fsm.Time(one.rules.Window)
+			h.kind = slot
+			h.until = m.Now + fsm.Time(one.rules.Window)
 		}
 		if at := one.find(id, false); at >= 0 {
 			one.drop(at) // it is overdue
@@ -377,7 +382,8 @@ func (l *model) lease(m *models.Moment, q *limits.LeaseRequest) (*limits.LeaseRe
 		g.Granted = tokens(granted)
 	}
 	if g.Granted > 0 {
-		g.ID, g.TTL = m.ID(), int64(end-m.Now)
+		g.ID = m.ID()
+		g.TTL = int64(end - m.Now)
 		lent := newLoaned(m, end-m.Now)
 		l.loans[g.ID] = lent
 		for i, one := range d.on {

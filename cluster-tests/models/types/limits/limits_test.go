@@ -236,7 +236,8 @@ func TestTheModelAgreesForEveryAlgorithm(t *testing.T) {
 	} {
 		t.Run(a.String(), func(t *testing.T) {
 			rapid.Check(t, func(t *rapid.T) {
-				b, p := newBoth(t), drawParams(t, a)
+				b := newBoth(t)
+				p := drawParams(t, a)
 				b.t = t
 				one := []limits.Limit{{Key: limits.Key{1}, Policy: 2, Params: p}}
 				for range rapid.IntRange(1, 40).Draw(t, "steps") {

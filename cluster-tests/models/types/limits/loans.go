@@ -95,13 +95,15 @@ func covered(steps []step) error {
 	slices.Sort(times)
 	var here, gone, least int64
 	var begin time.Duration
-	i, j := 0, 0
+	i := 0
+	j := 0
 	for _, t := range slices.Compact(times) {
 		for ; j < len(byFirst) && byFirst[j].first < t; j++ {
 			gone += byFirst[j].n
 		}
 		if gone < least || t == times[0] {
-			least, begin = gone, t
+			least = gone
+			begin = t
 		}
 		for ; i < len(byLast) && byLast[i].last <= t; i++ {
 			here += byLast[i].n

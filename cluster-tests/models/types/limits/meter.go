@@ -238,7 +238,8 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 	}
 	old := m.rules.Window
 	m.rules = rules
-	window, rate := rules.Window, int64(rules.Rate)
+	window := rules.Window
+	rate := int64(rules.Rate)
 	passed := max(int64(now-m.filled), 0)
 	if rules.Algorithm.Bursts() {
 		out = min(out, int64(rules.Burst)) // a larger burst may have allowed more
@@ -276,7 +277,8 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 		if m.start < start {
 			m.used = 0
 		}
-		m.start, m.end = start, end
+		m.start = start
+		m.end = end
 		m.used += m.pay(rate - m.used)
 	case limits.SlidingWindow:
 		start, _ := calendarWindow(limits.None, now, window)
@@ -287,9 +289,11 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 		case old != window:
 			m.before, m.used = 0, m.before+m.used
 		case start == m.start+fsm.Time(window):
-			m.before, m.used = m.used, 0
+			m.before = m.used
+			m.used = 0
 		case start > m.start:
-			m.before, m.used = 0, 0
+			m.before = 0
+			m.used = 0
 		}
 		m.start = start
 		m.used += m.pay(rate - m.used)
@@ -305,7 +309,8 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 // burst forgives counts again under a larger one.
 func (m *meter) moveBucket(rules limits.Params) {
 	old := m.rules
-	full, before := int64(rules.Burst)*rules.Window, int64(old.Burst)*rules.Window
+	full := int64(rules.Burst) * rules.Window
+	before := int64(old.Burst) * rules.Window
 	m.forgiven = scale(m.forgiven, rules.Window, old.Window, false)
 	var used int64
 	if old.Algorithm == limits.TokenBucket {
@@ -421,7 +426,8 @@ func (m *meter) credit(n int64) {
 		m.used = max(m.used-n, 0)
 	case limits.SlidingWindow:
 		part := min(n, m.used)
-		m.used, m.before = m.used-part, max(m.before-(n-part), 0)
+		m.used -= part
+		m.before = max(m.before-(n-part), 0)
 	case limits.SlidingLog:
 		slices.SortStableFunc(m.uses, func(a, b use) int { return cmp.Compare(a.at, b.at) })
 		for i := range slices.Backward(m.uses) {
@@ -460,9 +466,13 @@ func (m *meter) freeRounded(at fsm.Time, up bool) int64 {
 			free -= m.used
 		}
 	case limits.SlidingWindow:
-		before, used, start := m.before, m.used, m.start
+		before := m.before
+		used := m.used
+		start := m.start
 		if at >= start+fsm.Time(window) {
-			before, used, start = used, 0, start+fsm.Time(window)
+			before = used
+			used = 0
+			start += fsm.Time(window)
 		}
 		if left := window - int64(at-start); left > 0 {
 			free -= used + scale(before, left, window, up)
@@ -502,7 +512,8 @@ func (m *meter) whole(now fsm.Time) fsm.Time {
 	var last fsm.Time
 	for _, h := range m.holds {
 		if h.kind == loan {
-			lent, last = lent+h.n, h.until
+			lent += h.n
+			last = h.until
 		}
 	}
 	if lent > 0 {

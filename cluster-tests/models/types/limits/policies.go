@@ -65,7 +65,8 @@ func judgePolicies(ops []history.Op, changes []*pb.PolicyChange) (broken []model
 			rates[c.Revision] = c.Policy.RateLimit
 		}
 	}
-	asked, acknowledged := 0, 0
+	asked := 0
+	acknowledged := 0
 	for _, op := range ops {
 		in, ok := op.Input.(PolicyOp)
 		if !ok {

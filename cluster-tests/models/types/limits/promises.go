@@ -55,7 +55,8 @@ func betweenResets(ops []*history.Op) (parts [][]*history.Op) {
 	}
 	parts = make([][]*history.Op, len(resets)+1)
 	for _, op := range ops {
-		part, clear := 0, op.Input.(Op).Kind != KindReset
+		part := 0
+		clear := op.Input.(Op).Kind != KindReset
 		for _, r := range resets {
 			switch {
 			case op.Call > r.Return:

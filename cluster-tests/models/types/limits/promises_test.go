@@ -31,12 +31,15 @@ func TestOverAdmissionIsFoundInTheAnswers(t *testing.T) {
 	check := func(resource string, at fsm.Time) history.Op { return told(resource, KindCheck, at, true) }
 	lease := func(from, to time.Duration) history.Op {
 		op := told("bucket", KindLease, 0, true)
-		op.Trace, op.Call, op.Return = client.Trace{}, from*time.Millisecond, to*time.Millisecond
+		op.Trace = client.Trace{}
+		op.Call = from * time.Millisecond
+		op.Return = to * time.Millisecond
 		return op
 	}
 	release := func(at fsm.Time) history.Op { return told("slots", KindRelease, at, false) }
 	unknown := func(op history.Op) history.Op {
-		op.Outcome, op.Output = history.Unknown, nil
+		op.Outcome = history.Unknown
+		op.Output = nil
 		return op
 	}
 	for _, test := range []struct {

@@ -85,7 +85,8 @@ func (l *simLoad) Prepare(ctx context.Context, by *models.Process) error {
 
 // Callers implements models.Load: two of eight callers only read.
 func (l *simLoad) Callers() []models.Caller {
-	reader, writer := models.Caller{Reads: true, Step: l.read}, models.Caller{Step: l.step}
+	reader := models.Caller{Reads: true, Step: l.read}
+	writer := models.Caller{Step: l.step}
 	return append([]models.Caller{reader, reader}, slices.Repeat([]models.Caller{writer}, 6)...)
 }
 
@@ -132,7 +133,8 @@ func (l *simLoad) step(by *models.Process) (err error) {
 			time.Sleep(time.Duration(by.Rand.IntN(200)) * time.Millisecond)
 		}
 	case n < 88:
-		q.Resource, q.Weight = resourceSlots, 1
+		q.Resource = resourceSlots
+		q.Weight = 1
 		err = l.slot(by, q)
 	case n < 94:
 		_, err = decide(by, KindPeek, q)

@@ -64,7 +64,8 @@ func (*model) Compare(op *history.Op, done []models.Execution) error {
 	if strings.HasSuffix(got.ShortUrl, "/"+want.ShortCode) { // the host is that of some node
 		want.ShortUrl = got.ShortUrl
 	}
-	want.HasPassword, want.Private = want.Private.PasswordHash != "", nil
+	want.HasPassword = want.Private.PasswordHash != ""
+	want.Private = nil
 	want.Active, want.RedirectStatus = cmp.Or(want.Active, new(true)), cmp.Or(want.RedirectStatus, 302)
 	if !proto.Equal(got, want) {
 		return fmt.Errorf("the answer is {%v}, the model says {%v}", got, want)

@@ -20,7 +20,9 @@ func oneOf[T any](t *rapid.T, values ...T) T { return rapid.SampledFrom(values).
 func TestTheModelAnswersAsTheStateMachineDoes(t *testing.T) {
 	modelstest.Messages(t, links.Type(), Type(), func(t *rapid.T) (uint8, proto.Message) {
 		code := func() string { return oneOf(t, "a", "b", "c") }
-		domain, epoch, hash := oneOf(t, "", "", "", "go.example"), oneOf[uint32](t, 0, 0, 1, 2), oneOf(t, "", "", "", "hash")
+		domain := oneOf(t, "", "", "", "go.example")
+		epoch := oneOf[uint32](t, 0, 0, 1, 2)
+		hash := oneOf(t, "", "", "", "hash")
 		ref := &pb.Ref{Domain: domain, FirstCode: code(), Id: oneOf[uint64](t, 1, 1, 2, 3)}
 		a := &pb.Address{Domain: domain, Code: code(), Ref: oneOf(t, nil, ref)}
 		expiry := stamp(1_700_000_000_000 + oneOf[fsm.Time](t, 0, 3600_000))
@@ -67,7 +69,9 @@ func TestModelAndStateMachineForgetExpiredLinks(t *testing.T) {
 func TestTheFinalCheckFindsBrokenLinks(t *testing.T) {
 	link := func(code, title string) *pb.Link { return &pb.Link{ShortCode: code, Title: title} }
 	ops := []history.Op{{Input: models.Request{Type: name, Message: newLink("one")}, Output: link("xy", "one")}}
-	a, b, c := link("xy", "one"), link("alias", "two"), link("moved", moving.code(0))
+	a := link("xy", "one")
+	b := link("alias", "two")
+	c := link("moved", moving.code(0))
 	for want, listed := range map[string][]*pb.Link{
 		"has the codes":        {a, b, c, link("z", "two")},
 		"belongs to the links": {link("xy", "three"), a, b, c},

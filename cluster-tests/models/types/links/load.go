@@ -65,7 +65,9 @@ func (l *load) create(by *models.Process) error {
 		q = newLink(fmt.Sprint("reused-", l.reused.Add(1)/4))
 		q.Reuse = true
 	case 1:
-		q.Alias, q.UserId, q.Tags = shared.pick(by), by.Name, []string{"new"}
+		q.Alias = shared.pick(by)
+		q.UserId = by.Name
+		q.Tags = []string{"new"}
 		if by.Rand.IntN(4) == 0 {
 			q.ExpiresAt = timestamppb.Now()
 		}
@@ -78,7 +80,8 @@ func (l *load) create(by *models.Process) error {
 }
 
 func (l *load) change(by *models.Process) error {
-	sdk, p := by.Client.Links(), anyPool(by)
+	sdk := by.Client.Links()
+	p := anyPool(by)
 	q := &pb.UpdateRequest{ShortCode: p.pick(by), LongUrl: new(target(by.Rand.Uint32()))}
 	switch by.Rand.IntN(10) {
 	case 0:
@@ -92,7 +95,9 @@ func (l *load) change(by *models.Process) error {
 		}
 		return models.Send(by, name, links.OpEdit, down, sdk.TakeDown)
 	case 5:
-		q.Active, q.Tags, q.Clear = new(by.Rand.IntN(2) == 0), []string{by.Name}, []string{"expires_at"}
+		q.Active = new(by.Rand.IntN(2) == 0)
+		q.Tags = []string{by.Name}
+		q.Clear = []string{"expires_at"}
 	default:
 		q.Alias = new(p.pick(by))
 	}

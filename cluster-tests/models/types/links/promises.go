@@ -89,7 +89,8 @@ func judgeEnd(ops []history.Op, listed []*pb.Link, reached map[string]string) (j
 			broken("link %q was only renamed, but is lost", title)
 		}
 	}
-	drawn, renames := 0, 0
+	drawn := 0
+	renames := 0
 	for i := range ops {
 		l, ok := ops[i].Output.(*pb.Link)
 		if !ok {

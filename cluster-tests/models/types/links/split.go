@@ -16,7 +16,9 @@ import (
 // Divide implements models.Divider. A link is in the slot of its first code.
 func (m *model) Divide(at uint16) (models.Model, func(string) bool) {
 	child := newModel().(*model)
-	child.lastID, child.revision, child.indexed = m.lastID, m.revision, m.indexed
+	child.lastID = m.lastID
+	child.revision = m.revision
+	child.indexed = m.indexed
 	child.links = models.Extract(m.links, func(_ uint64, l *pb.Link) bool { return routing.Slot(firstCode(l)) >= at })
 	child.original = models.Extract(m.original, func(a address, _ *pb.Link) bool { return routing.Slot(a.code) >= at })
 	child.pointers = models.Extract(m.pointers, func(a address, _ *pb.Pointer) bool { return routing.Slot(a.code) >= at })

@@ -115,7 +115,8 @@ func (l *load) send(by *models.Process, metric int) error {
 	l.change(func() {
 		if l.sent < maxSamples {
 			fresh = append(fresh, key{metric, by.Rand.IntN(seriesCount), l.first + int64(l.sent)})
-			text, l.sent = line(fresh[0], fresh[0].value()), l.sent+1
+			text = line(fresh[0], fresh[0].value())
+			l.sent++
 		}
 		if len(l.acknowledged) > 0 {
 			text += line(l.acknowledged[by.Rand.IntN(len(l.acknowledged))], 0)
@@ -179,7 +180,8 @@ func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
 
 // judge gets the answer to a query for one metric, and the samples of all metrics that were acknowledged before.
 func judge(metric int, promised []key, answer []*sdk.Series) models.Judged {
-	found, problems := make(map[key]bool), make(map[string]key)
+	found := make(map[key]bool)
+	problems := make(map[string]key)
 	for _, s := range answer {
 		for i, at := range s.Times {
 			k := key{metric, int(s.Labels["s"][0] - '0'), at}

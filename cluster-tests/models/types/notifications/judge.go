@@ -202,7 +202,8 @@ func (v *verdict) checkStop(channel string) {
 		return
 	}
 	job := v.sends[0].job
-	before, after := deliveryOf(v.stopped, job, channel).GetAttempts(), deliveryOf(v.log, job, channel).GetAttempts()
+	before := deliveryOf(v.stopped, job, channel).GetAttempts()
+	after := deliveryOf(v.log, job, channel).GetAttempts()
 	if before == 0 {
 		v.Looked[lookedStopped]++
 	}

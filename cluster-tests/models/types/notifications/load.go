@@ -92,7 +92,8 @@ func (l *load) Prepare(ctx context.Context, by *models.Process) error {
 	if _, err := api.PutProvider(ctx, &sdk.Provider{Name: "sink", Kind: "webhook", Url: url}); err != nil {
 		return err
 	}
-	both, one := []string{sdk.InApp, sdk.Webhook}, []*sdk.Content{{Body: "{{.number}}"}}
+	both := []string{sdk.InApp, sdk.Webhook}
+	one := []*sdk.Content{{Body: "{{.number}}"}}
 	for _, t := range []*sdk.Template{
 		{TemplateId: plain, Channels: both, Content: one},
 		{TemplateId: digested, Channels: both, DigestSeconds: 0.5, Content: []*sdk.Content{{Body: "{{range .items}}{{.number}} {{end}}"}}},
@@ -146,7 +147,8 @@ func prefer(by *models.Process, u *user, p *sdk.Preference) error {
 
 // deliver sends notifications that must arrive, unless a cap forbids it.
 func (l *load) deliver(by *models.Process) error {
-	template, users := plain, l.newUsers(1)
+	template := plain
+	users := l.newUsers(1)
 	switch by.Rand.IntN(6) {
 	case 0:
 		template = digested
@@ -172,7 +174,9 @@ func (l *load) deliver(by *models.Process) error {
 // stop races an opt-out, a cancellation or an acknowledgement against the beginning of deliveries.
 func (l *load) stop(by *models.Process) error {
 	const optOut, cancel, acknowledge = 0, 1, 2
-	how, template, count := by.Rand.IntN(3), delayed, 1
+	how := by.Rand.IntN(3)
+	template := delayed
+	count := 1
 	switch how {
 	case cancel:
 		count += by.Rand.IntN(3)
@@ -185,7 +189,8 @@ func (l *load) stop(by *models.Process) error {
 		return err
 	}
 	time.Sleep(time.Duration(by.Rand.IntN(700)) * time.Millisecond)
-	api, first := by.Client.Notifications(), users[0]
+	api := by.Client.Notifications()
+	first := users[0]
 	for _, u := range users {
 		u.mayStop = true
 	}

@@ -45,10 +45,12 @@ func judge(ops []history.Op, final []*pb.Task, oldRules bool) models.Judged {
 
 // checkExistence checks that a task exists if and only if the call that had it took effect.
 func (g *ledger) checkExistence(t *task) {
-	must, may := t.answer.GetTaskId() != "", t.origin.Outcome == history.Unknown
+	must := t.answer.GetTaskId() != ""
+	may := t.origin.Outcome == history.Unknown
 	if q, ok := request(t.origin).(*pb.CompleteRequest); ok {
 		parent := g.byID[q.TaskId]
-		must, may = parent != nil && bytes.Equal(parent.final.Result, q.Result), false
+		must = parent != nil && bytes.Equal(parent.final.Result, q.Result)
+		may = false
 		g.Looked["follow-ups of tasks"]++
 	}
 	switch {
@@ -77,7 +79,8 @@ func (g *ledger) checkEnd(t *task) {
 			causes[afterFailure(t.NewTask)] = true
 		}
 	}
-	attempts, completions := f.Fence, 0
+	attempts := f.Fence
+	completions := 0
 	for _, l := range t.leases {
 		for _, op := range l.uses {
 			switch q := request(op).(type) {
@@ -125,7 +128,8 @@ func (g *ledger) checkLeases(t *task) {
 		}
 		g.checkDependencies(t, l)
 		g.checkToken(t, l)
-		c, fence = g.comeback(l), l.Fence
+		c = g.comeback(l)
+		fence = l.Fence
 	}
 }
 
@@ -189,7 +193,8 @@ func (g *ledger) checkPassedOver(t *task, ready comeback, leased *history.Op) {
 		if byIndex(op, leased) >= 0 {
 			return
 		}
-		q, got := request(op).(*pb.LeaseRequest), op.Output.(*pb.LeaseResponse).Tasks
+		q := request(op).(*pb.LeaseRequest)
+		got := op.Output.(*pb.LeaseResponse).Tasks
 		if !suits(t.NewTask, q) {
 			continue
 		}

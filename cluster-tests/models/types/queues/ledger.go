@@ -74,9 +74,11 @@ func newLedger(ops []history.Op, final []*pb.Task) *ledger {
 		for i, q := range tasks {
 			t := &task{NewTask: q, origin: op}
 			if r, ok := op.Output.(*pb.EnqueueBatchResponse); ok {
-				t.answer, t.placed = r.Results[i], inFrame
+				t.answer = r.Results[i]
+				t.placed = inFrame
 			}
-			g.tasks, byPayload[string(q.Payload)] = append(g.tasks, t), t
+			g.tasks = append(g.tasks, t)
+			byPayload[string(q.Payload)] = t
 		}
 	}
 	for i := range ops {
@@ -112,8 +114,10 @@ func newLedger(ops []history.Op, final []*pb.Task) *ledger {
 			g.Violations = append(g.Violations, models.Violationf(Twice, "this task exists twice, or was never enqueued: {%v}", f))
 			continue
 		}
-		t.final, t.cancels = f, cancels[f.TaskId]
-		g.stored, g.byID[f.TaskId] = append(g.stored, t), t
+		t.final = f
+		t.cancels = cancels[f.TaskId]
+		g.stored = append(g.stored, t)
+		g.byID[f.TaskId] = t
 	}
 	for _, polls := range g.polls {
 		slices.SortFunc(polls, byIndex)

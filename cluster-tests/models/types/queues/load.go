@@ -60,7 +60,8 @@ func send[R any, P models.Message[R], Q interface {
 	proto.Message
 	GetQueue() string
 }](by *models.Process, op uint8, q Q) (P, error) {
-	c, r := transport(by), P(new(R))
+	c := transport(by)
+	r := P(new(R))
 	return r, models.Send(by, name, op, q, func(ctx context.Context, q Q) (P, error) {
 		return r, c.ExecuteInto(ctx, c.ShardOf(q.GetQueue()), conn.Op{Type: pb.TypeID, Number: uint32(op)}, q, r)
 	})
@@ -74,7 +75,8 @@ func (l *load) unique() []byte { return fmt.Appendf(nil, "%09d", l.serial.Add(1)
 // step asks for slightly more tasks than it enqueues. So queues often have a backlog, but it does not grow.
 func (l *load) step(by *models.Process) error {
 	rng := by.Rand
-	queue, size := pick(rng, l.queues...), 1+rng.IntN(l.batch)
+	queue := pick(rng, l.queues...)
+	size := 1 + rng.IntN(l.batch)
 	if rng.IntN(3) == 0 {
 		return l.enqueue(by, queue, size)
 	}
@@ -240,7 +242,8 @@ func (l *load) readAll(ctx context.Context, by *models.Process) error {
 		}
 		all = append(all, tasks...)
 	}
-	l.final, l.read = all, true
+	l.final = all
+	l.read = true
 	return nil
 }
 

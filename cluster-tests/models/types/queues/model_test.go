@@ -86,8 +86,13 @@ func (m *model) holder(key string) *modelTask {
 
 // fill gives a task the contents and the times of a request.
 func (m *model) fill(t *modelTask, q *pb.NewTask) {
-	t.NewTask, t.created, t.due, t.expires = q, m.now, m.now+q.Delay, 0
-	t.used, t.retrying, t.percent = 0, false, 0
+	t.NewTask = q
+	t.created = m.now
+	t.due = m.now + q.Delay
+	t.expires = 0
+	t.used = 0
+	t.retrying = false
+	t.percent = 0
 	if q.ExpiresIn != nil {
 		t.expires = m.now + *q.ExpiresIn
 	}
@@ -105,7 +110,8 @@ func (m *model) enqueue(q *pb.NewTask) (holder *modelTask, replaced bool) {
 	case !q.Replace || holder.ended != "" || !canReplace(holder, q):
 		return holder, false
 	case holder.leased:
-		holder.UniqueKey, holder.outdated = "", true
+		holder.UniqueKey = ""
+		holder.outdated = true
 	default:
 		m.fill(holder, q)
 		holder.chosen = holder.due
@@ -158,7 +164,8 @@ func (m *model) admitsKey(key string) bool {
 
 // candidates returns the tasks of which a worker gets one next, by fairness key: each key's oldest of the most urgent priority.
 func (m *model) candidates(q *pb.LeaseRequest) map[string]*modelTask {
-	found, priority := map[string]*modelTask{}, uint32(math.MaxUint32)
+	found := map[string]*modelTask{}
+	priority := uint32(math.MaxUint32)
 	for _, t := range m.tasks {
 		isAdmitted := m.admits("") && m.admits(t.Type) && m.admitsKey(t.FairnessKey)
 		if !suits(t.NewTask, q) || m.state(t) != "ready" || !isAdmitted || *t.Priority > priority {
@@ -186,7 +193,9 @@ func (m *model) lease(q *pb.LeaseRequest, answer []*pb.Task, received bool) (lea
 		}
 		t := candidates[key]
 		t.fence++
-		t.leased, t.received, t.percent = true, received, 0
+		t.leased = true
+		t.received = received
+		t.percent = 0
 		t.length, t.timeout = q.GetLeaseSeconds(), m.now+cmp.Or(t.GetTimeout(), 24*3600)
 		if received {
 			t.timeout = max(t.timeout, m.now+t.length)
@@ -235,7 +244,9 @@ func (m *model) extend(t *modelTask, seconds float64) {
 }
 
 func (m *model) complete(t *modelTask, q *pb.CompleteRequest) {
-	t.leased, t.ended, t.result = false, "completed", q.Result
+	t.leased = false
+	t.ended = "completed"
+	t.result = q.Result
 	t.used++
 	m.settle()
 	for _, next := range q.FollowUps {
@@ -251,7 +262,8 @@ func (m *model) fail(t *modelTask, q *pb.FailRequest) {
 	if q.RetryAfter != nil {
 		delay = *q.RetryAfter
 	}
-	t.due, t.retrying = m.now+delay, true
+	t.due = m.now + delay
+	t.retrying = true
 	if t.used++; q.Permanent || t.used >= cmp.Or(t.GetMaxAttempts(), 25) {
 		t.ended = "dead"
 	}
@@ -265,7 +277,9 @@ func (t *modelTask) endIfOutdated() {
 }
 
 func (m *model) release(t *modelTask, delay float64) {
-	t.leased, t.due, t.retrying = false, m.now+delay, false
+	t.leased = false
+	t.due = m.now + delay
+	t.retrying = false
 	t.endIfOutdated()
 }
 
@@ -290,7 +304,10 @@ func (m *model) retry(t *modelTask) (ok bool) {
 	}
 	if t.ended != "" {
 		m.arrivals++
-		t.ended, t.used, t.arrival, t.percent = "", 0, m.arrivals, 0
+		t.ended = ""
+		t.used = 0
+		t.arrival = m.arrivals
+		t.percent = 0
 		if t.expires <= m.now {
 			t.expires = 0
 		}

@@ -117,9 +117,15 @@ func (p *pair) enqueue(t *rapid.T) { p.send(t, p.newTask(t)) }
 
 // replace enqueues a task that is like an earlier one.
 func (p *pair) replace(t *rapid.T) {
-	old, q := p.task(t), p.newTask(t)
-	q.Type, q.Group, q.FairnessKey, q.Requires = old.Type, old.Group, old.FairnessKey, old.Requires
-	q.UniqueKey, q.Replace, q.DependsOn = cmp.Or(old.UniqueKey, "k"), true, nil
+	old := p.task(t)
+	q := p.newTask(t)
+	q.Type = old.Type
+	q.Group = old.Group
+	q.FairnessKey = old.FairnessKey
+	q.Requires = old.Requires
+	q.UniqueKey = cmp.Or(old.UniqueKey, "k")
+	q.Replace = true
+	q.DependsOn = nil
 	p.send(t, q)
 }
 
@@ -146,7 +152,12 @@ func (p *pair) send(t *rapid.T, q *pb.NewTask) {
 // submit enqueues a workflow of one task, whose id is the task's payload.
 func (p *pair) submit(t *rapid.T) {
 	q := p.newTask(t)
-	q.Name, q.UniqueKey, q.UniqueWindow, q.DependsOn, q.ExpiresIn, q.Delay = "only", "", 0, nil, nil, 0
+	q.Name = "only"
+	q.UniqueKey = ""
+	q.UniqueWindow = 0
+	q.DependsOn = nil
+	q.ExpiresIn = nil
+	q.Delay = 0
 	q.Replace = false
 	begin := time.Now()
 	_, err := p.workflows.Submit(t.Context(), &pb.SubmitRequest{WorkflowId: string(q.Payload), Tasks: []*pb.NewTask{q}})
@@ -156,7 +167,8 @@ func (p *pair) submit(t *rapid.T) {
 }
 
 func (p *pair) cancelWorkflow(t *rapid.T) {
-	task, begin := p.task(t), time.Now()
+	task := p.task(t)
+	begin := time.Now()
 	if task.Name == "" {
 		t.Skip("this step needs a task of a workflow: draw another")
 	}
@@ -258,7 +270,8 @@ func (p *pair) fail(t *rapid.T) {
 }
 
 func (p *pair) extend(t *rapid.T) {
-	k, seconds := p.ticket(t), one(t, "seconds", nil, new(1.0), new(3.0))
+	k := p.ticket(t)
+	seconds := one(t, "seconds", nil, new(1.0), new(3.0))
 	r, err := p.tasks.Extend(t.Context(), &pb.ExtendRequest{TaskId: k.task.id, LeaseToken: k.token, LeaseSeconds: seconds})
 	if !accepted(t, err, k.valid()) {
 		return
@@ -270,14 +283,16 @@ func (p *pair) extend(t *rapid.T) {
 }
 
 func (p *pair) release(t *rapid.T) {
-	k, delay := p.ticket(t), one(t, "delay", 0, 1.0)
+	k := p.ticket(t)
+	delay := one(t, "delay", 0, 1.0)
 	if _, err := p.tasks.Release(t.Context(), &pb.ReleaseRequest{TaskId: k.task.id, LeaseToken: k.token, Delay: delay}); accepted(t, err, k.valid()) {
 		p.m.release(k.task, delay)
 	}
 }
 
 func (p *pair) progress(t *rapid.T) {
-	k, percent := p.ticket(t), one(t, "percent", 10.0, 90.0)
+	k := p.ticket(t)
+	percent := one(t, "percent", 10.0, 90.0)
 	if _, err := p.tasks.ReportProgress(t.Context(), &pb.ProgressRequest{TaskId: k.task.id, LeaseToken: k.token, Percent: &percent}); accepted(t, err, k.valid()) {
 		k.task.percent = percent
 	}
@@ -324,7 +339,8 @@ func (p *pair) deleteMessage(t *rapid.T) {
 }
 
 func (p *pair) changeVisibility(t *rapid.T) {
-	k, seconds := p.ticket(t), one(t, "seconds", 0, 1.0, 3.0)
+	k := p.ticket(t)
+	seconds := one(t, "seconds", 0, 1.0, 3.0)
 	fits := seconds == 0 || (k.task.ended == "" && p.m.now+seconds <= k.task.timeout)
 	switch {
 	case !p.changeMessage(t, k, new(int64(seconds*1000)), k.valid() && fits):
@@ -338,13 +354,17 @@ func (p *pair) changeVisibility(t *rapid.T) {
 // manage cancels, retries or deletes a task. The model does not cover the last two for tasks that take part in
 // dependencies.
 func (p *pair) manage(t *rapid.T) {
-	task, call, apply := p.task(t), p.tasks.Cancel, p.m.cancel
+	task := p.task(t)
+	call := p.tasks.Cancel
+	apply := p.m.cancel
 	if task.needs == nil && p.m.count(func(o *modelTask) bool { return slices.Contains(o.needs, task) }) == 0 {
 		switch one(t, "verb", "retry", "cancel", "delete") {
 		case "retry":
-			call, apply = p.tasks.Retry, p.m.retry
+			call = p.tasks.Retry
+			apply = p.m.retry
 		case "delete":
-			call, apply = p.tasks.DeleteTask, p.m.delete
+			call = p.tasks.DeleteTask
+			apply = p.m.delete
 		}
 	}
 	before := p.m.state(task)
@@ -356,14 +376,17 @@ func (p *pair) manage(t *rapid.T) {
 
 // control sets the pause and max_running of the queue or of a type, and the other limits of the queue.
 func (p *pair) control(t *rapid.T) {
-	typ, paused, most := one(t, "type", "a", ""), one(t, "paused", false, false, false, true), one[uint32](t, "max running", 0, 1, 2)
+	typ := one(t, "type", "a", "")
+	paused := one(t, "paused", false, false, false, true)
+	most := one[uint32](t, "max running", 0, 1, 2)
 	p.m.paused[typ], p.m.maxRunning[typ] = paused, most
 	q := &pb.ConfigureRequest{Queue: "q", MaxRunning: &most}
 	if typ != "" {
 		q = &pb.ConfigureRequest{Queue: "q", MaxRunningByType: map[string]uint32{typ: most}}
 	}
 	p.m.maxPerKey, p.m.maxReceives = one[uint32](t, "max per key", 0, 1, 2), one[uint32](t, "max receives", 0, 2)
-	q.MaxRunningPerKey, q.Sqs = &p.m.maxPerKey, &pb.SQSSettings{MaxReceives: &p.m.maxReceives}
+	q.MaxRunningPerKey = &p.m.maxPerKey
+	q.Sqs = &pb.SQSSettings{MaxReceives: &p.m.maxReceives}
 	_, err := p.queues.Configure(t.Context(), proto.CloneOf(q))
 	must(t, err)
 	call := p.queues.Resume
@@ -387,7 +410,8 @@ func (p *pair) same(t *rapid.T, got *pb.Task, want *modelTask) {
 	if got.Priority != *want.Priority || got.Progress.GetPercent() != want.percent {
 		t.Fatalf("got {%v}, want priority %d and %v percent", got, *want.Priority, want.percent)
 	}
-	wantState, attempt := p.m.state(want), want.used
+	wantState := p.m.state(want)
+	attempt := want.used
 	if wantState == "running" {
 		attempt++
 	}

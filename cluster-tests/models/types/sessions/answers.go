@@ -61,10 +61,12 @@ func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 		l := s.all[k]
 		i := &sessions.Info{Verdict: l.told(h, now)}
 		if i.Verdict != sessions.UnknownToken && i.Verdict != sessions.RotatedAway {
-			i.Session, i.Reason = k, l.ended
+			i.Session = k
+			i.Reason = l.ended
 		}
 		if i.Verdict == sessions.Valid {
-			i.Until, i.Version = l.tokenEnd(h), l.version
+			i.Until = l.tokenEnd(h)
+			i.Version = l.version
 		}
 		r = i
 	case KindList:
@@ -101,7 +103,9 @@ func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 		h := savedHash(in.Token)
 		found := &sessions.Saved{Token: h}
 		if kept := s.saved[h]; kept != nil && !kept.dropped && kept.until > now {
-			found.Found, found.Until, found.Sealed = true, kept.until, []byte(s.values[string(kept.sealed)])
+			found.Found = true
+			found.Until = kept.until
+			found.Sealed = []byte(s.values[string(kept.sealed)])
 		}
 		r = found
 	default:
@@ -120,7 +124,9 @@ func (s *model) about(id string, now fsm.Time) (*sessions.Info, error) {
 	switch l := s.all[i.Session]; {
 	case l == nil || (l.ended != 0 && !l.remembered):
 	case l.ended != 0:
-		i.Verdict, i.Reason, i.Until = sessions.Ended, l.ended, l.endedAt
+		i.Verdict = sessions.Ended
+		i.Reason = l.ended
+		i.Until = l.endedAt
 	case l.over(now) != 0:
 		i.Verdict, i.Reason, i.Until = sessions.Ended, l.over(now), l.end()
 	default:
@@ -188,14 +194,18 @@ func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, e
 	case KindLogin:
 		var r sessions.CreateResult
 		read(&r)
-		want.Session, want.Until, want.N = idOfSession(r.Session), int64(r.Until), int(r.Evicted)
+		want.Session = idOfSession(r.Session)
+		want.Until = int64(r.Until)
+		want.N = int(r.Evicted)
 		if err == nil {
 			err = s.given(r.Session, out)
 		}
 	case KindRefresh, KindRotate:
 		var r sessions.RefreshResult
 		read(&r)
-		want.Session, want.Reason, want.Until = in.Session, verdicts[r.Verdict], int64(r.Until)
+		want.Session = in.Session
+		want.Reason = verdicts[r.Verdict]
+		want.Until = int64(r.Until)
 		if k, _, bad := presented(in.Token); err == nil && bad == nil && r.Verdict == sessions.Valid {
 			err = s.given(k, out)
 		}
@@ -229,7 +239,9 @@ func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, e
 		read(&r)
 		want.Valid, want.Reason, want.Value, want.Ended = r.Verdict == sessions.Valid, verdicts[r.Verdict], out.Value, r.Reason.String()
 		if want.Valid {
-			want.Session, want.Until, want.Version = idOfSession(r.Session), int64(r.Until), uint32(r.Version)
+			want.Session = idOfSession(r.Session)
+			want.Until = int64(r.Until)
+			want.Version = uint32(r.Version)
 		}
 	case KindGet:
 		var r sessions.Info
@@ -259,7 +271,8 @@ func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, e
 	case KindFind:
 		var r sessions.Saved
 		read(&r)
-		want.Found, want.Value = r.Found, string(r.Sealed)
+		want.Found = r.Found
+		want.Value = string(r.Sealed)
 		if r.Found && want.Value == "" { // the outcome of the save is unknown
 			want.Value = out.Value
 		}

@@ -126,7 +126,8 @@ func (s *model) create(m *models.Moment, q *sessions.CreateRequest) (result, fsm
 	}
 	l.access.give(q.Access, l.lines, l.until)
 	if q.RefreshLife > 0 {
-		l.refreshUntil, l.family = m.Now+fsm.Time(q.RefreshLife), q.Family
+		l.refreshUntil = m.Now + fsm.Time(q.RefreshLife)
+		l.family = q.Family
 		l.refresh.give(q.Refresh, l.lines, 0)
 	}
 	if len(q.Attributes) > 0 {
@@ -254,12 +255,15 @@ func (s *model) exchange(m *models.Moment, q *sessions.RefreshRequest) (result, 
 	if presented != nil && !presented.exchanged {
 		line = presented.line
 		end := m.Now + fsm.Time(cmp.Or(q.Grace[l.kind-1], sessions.Grace))
-		presented.exchanged, presented.end = true, end
+		presented.exchanged = true
+		presented.end = end
 		l.replace(end, func(t *sessionToken) bool { return t.line == line || t.end <= m.Now })
 		l.issued = m.Now
 	}
 	s.happened(m, sdksessions.EventChanged, l.key, "")
-	l.lines, l.seen, l.until = max(l.lines, line), m.Now, max(l.until, min(m.Now+fsm.Time(l.life), l.refreshUntil))
+	l.lines = max(l.lines, line)
+	l.seen = m.Now
+	l.until = max(l.until, min(m.Now+fsm.Time(l.life), l.refreshUntil))
 	l.refresh.give(q.Next, line, 0)
 	l.access.give(q.Access, line, l.until)
 	return &sessions.RefreshResult{Verdict: sessions.Valid, Until: l.until, RefreshUntil: l.refreshUntil}, fsm.OK
@@ -288,9 +292,11 @@ func (s *model) rotate(m *models.Moment, q *sessions.RotateRequest) result {
 	s.happened(m, sdksessions.EventChanged, l.key, "")
 	end := presented.end
 	if l.refreshUntil != 0 && q.Family != (sessions.Hash{}) {
-		l.exchanged, l.family = append(l.exchanged, l.family), q.Family
+		l.exchanged = append(l.exchanged, l.family)
+		l.family = q.Family
 		for _, t := range l.refresh.list {
-			t.exchanged, t.end = true, m.Now
+			t.exchanged = true
+			t.end = m.Now
 		}
 		l.refresh.give(q.Refresh, presented.line, 0)
 	}
@@ -301,7 +307,8 @@ func (s *model) rotate(m *models.Moment, q *sessions.RotateRequest) result {
 	l.access.give(q.Access, presented.line, end)
 	l.seen, l.issued, l.device = m.Now, m.Now, cmp.Or(q.Device, l.device)
 	if q.Proved {
-		l.stepUp, l.flagged = false, false
+		l.stepUp = false
+		l.flagged = false
 	}
 	return &sessions.RefreshResult{Verdict: sessions.Valid, Until: end, RefreshUntil: l.refreshUntil}
 }
@@ -401,7 +408,8 @@ func (s *model) mark(m *models.Moment, q *sessions.MarkRequest) result {
 		s.end(m, l, sessions.Suspicious)
 	} else {
 		s.happened(m, sdksessions.EventChanged, l.key, "")
-		l.flagged, l.stepUp = true, l.stepUp || q.Act == sessions.AskAgain
+		l.flagged = true
+		l.stepUp = l.stepUp || q.Act == sessions.AskAgain
 	}
 	return &sessions.Done{Found: true}
 }
@@ -434,7 +442,8 @@ type savedLogin struct {
 }
 
 func (s *model) save(m *models.Moment, q *sessions.SaveRequest) (result, fsm.Code) {
-	before, until := s.saved[q.Token], min(q.Until, m.Now+fsm.Time(sessions.MaxLife))
+	before := s.saved[q.Token]
+	until := min(q.Until, m.Now+fsm.Time(sessions.MaxLife))
 	if before != nil && (before.dropped || before.until <= m.Now) {
 		return nil, fsm.Conflict
 	}

@@ -107,7 +107,8 @@ func (f *fates) mayEnd(id string, op *history.Op, why sessions.Reason) {
 // ended records that a session had ended when the operation returned.
 func (f *fates) ended(id string, op *history.Op) {
 	if one := f.of[id]; one != nil && op.Return < one.over {
-		one.over, one.by = op.Return, op
+		one.over = op.Return
+		one.by = op
 	}
 }
 

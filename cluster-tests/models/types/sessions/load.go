@@ -267,10 +267,14 @@ func (c *crowd) beginAt(by *models.Process, user, login string) (Answer, error) 
 	q := sessions.Login{UserID: user, RememberMe: true, IdleTimeout: sessions.NoIdleTimeout, AbsoluteTimeout: lasting, RefreshTimeout: lasting}
 	switch role {
 	case evictUser:
-		in.Most, in.Evict = mostSessions, true
-		q.MaxSessions, q.OnLimit = mostSessions, sessions.EvictOldest
+		in.Most = mostSessions
+		in.Evict = true
+		q.MaxSessions = mostSessions
+		q.OnLimit = sessions.EvictOldest
 	case refuseUser:
-		in.Most, q.MaxSessions, q.OnLimit = mostSessions, mostSessions, sessions.RefuseLogin
+		in.Most = mostSessions
+		q.MaxSessions = mostSessions
+		q.OnLimit = sessions.RefuseLogin
 	case briefUser:
 		q.IdleTimeout, q.AbsoluteTimeout, q.RefreshTimeout, q.RememberMe = briefIdle, briefLife, 2*briefLife, by.Rand.IntN(2) == 0
 		if !q.RememberMe {
@@ -281,13 +285,18 @@ func (c *crowd) beginAt(by *models.Process, user, login string) (Answer, error) 
 		in.Login = login
 		q.Login, q.Service = in.Login, fmt.Sprint("service-", by.Rand.IntN(2))
 	case movingUser, settled:
-		in.Device, in.MostDevices, in.Evict = fmt.Sprint("device-", by.Rand.IntN(devices)), mostDevices, role == movingUser
-		q.Device, q.MaxDevices, q.OnLimit = map[string]any{"id": in.Device}, mostDevices, sessions.RefuseLogin
+		in.Device = fmt.Sprint("device-", by.Rand.IntN(devices))
+		in.MostDevices = mostDevices
+		in.Evict = role == movingUser
+		q.Device = map[string]any{"id": in.Device}
+		q.MaxDevices = mostDevices
+		q.OnLimit = sessions.RefuseLogin
 		if in.Evict {
 			q.OnLimit = sessions.EvictOldest
 		}
 	default:
-		q.RememberMe, q.RefreshTimeout = false, 0
+		q.RememberMe = false
+		q.RefreshTimeout = 0
 	}
 	return c.ask(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		t, err := s.Create(ctx, q)

@@ -129,7 +129,8 @@ func (f *fates) mayHave(user string) (sessions, devices int) {
 	for i, id := range f.users[user] {
 		switch in := f.of[id].login.Input.(Op); {
 		case i == 0:
-			sessions, devices = in.Most, in.MostDevices
+			sessions = in.Most
+			devices = in.MostDevices
 		case in.Most != sessions || in.MostDevices != devices:
 			return 0, 0
 		}

@@ -68,7 +68,8 @@ func report(j *models.Judged, op *history.Op, format string, args ...any) {
 
 // judge checks one answer: a session that has ended is not valid, and one that nothing can have ended is.
 func (f *fates) judge(j *models.Judged, op *history.Op, in Op, out Answer) {
-	used, counts := []string{in.Session}, out.Reason == ""
+	used := []string{in.Session}
+	counts := out.Reason == ""
 	switch in.Kind {
 	case KindList:
 		used = out.List

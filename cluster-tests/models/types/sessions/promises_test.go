@@ -20,7 +20,9 @@ func saidAt(at int, in Op, out Answer) history.Op {
 
 // silent returns the operation with an unknown outcome.
 func silent(op history.Op) history.Op {
-	op.Outcome, op.Output, op.Return = history.Unknown, nil, time.Hour
+	op.Outcome = history.Unknown
+	op.Output = nil
+	op.Return = time.Hour
 	return op
 }
 

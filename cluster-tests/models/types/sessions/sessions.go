@@ -173,7 +173,10 @@ func (s *model) end(m *models.Moment, l *login, reason sessions.Reason) {
 	s.counted = true
 	u := s.user(l.key.User)
 	u.live = slices.DeleteFunc(u.live, func(other *login) bool { return other == l })
-	l.ended, l.endedAt, l.endedTold, l.version = reason, m.Now, m.Told, 0
+	l.ended = reason
+	l.endedAt = m.Now
+	l.endedTold = m.Told
+	l.version = 0
 	if reason == sessions.Erased {
 		return
 	}

@@ -133,7 +133,8 @@ func (g *game) create() {
 	p := &player{access: []sessions.Hash{q.Access}, profile: q.Profile, attributes: q.Attributes}
 	if q.RefreshLife > 0 {
 		q.Family, q.Refresh = g.secret(), g.secret()
-		p.family, p.refresh = q.Family, []sessions.Hash{q.Refresh}
+		p.family = q.Family
+		p.refresh = []sessions.Hash{q.Refresh}
 	}
 	r := g.do(sessions.OpCreate, q)
 	if r.Code != fsm.OK {
@@ -311,7 +312,8 @@ func (g *game) look(p *player) {
 
 // list compares the number of a user's active sessions and of those in the history.
 func (g *game) list(u sessions.UserKey) {
-	live, past := 0, 0
+	live := 0
+	past := 0
 	if of := g.model.users[u]; of != nil {
 		past = len(of.past)
 		for _, l := range of.live {
@@ -333,7 +335,9 @@ func (g *game) list(u sessions.UserKey) {
 
 // count compares the statistics.
 func (g *game) count() {
-	active, created, ended := make(map[sessions.Kind]uint64), make(map[sessions.Kind]uint64), make(map[sessions.Reason]uint64)
+	active := make(map[sessions.Kind]uint64)
+	created := make(map[sessions.Kind]uint64)
+	ended := make(map[sessions.Reason]uint64)
 	for _, l := range g.model.all {
 		created[l.kind]++
 		if l.ended == 0 {

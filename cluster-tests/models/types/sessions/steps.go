@@ -107,7 +107,8 @@ func (c *crowd) erase(by *models.Process) error {
 // leave begins one login at two services, logs out of the whole login at the first, and tries to use the session at the
 // second.
 func (c *crowd) leave(by *models.Process) error {
-	user, login := c.named(groupUser), fmt.Sprint("login-", by.Rand.IntN(logins))
+	user := c.named(groupUser)
+	login := fmt.Sprint("login-", by.Rand.IntN(logins))
 	var there [2]Answer
 	for i := range there {
 		var err error
@@ -115,7 +116,8 @@ func (c *crowd) leave(by *models.Process) error {
 			return err
 		}
 	}
-	here, other := &pass{user: user, id: there[0].Session, login: login}, &pass{user: user, id: there[1].Session, login: login}
+	here := &pass{user: user, id: there[0].Session, login: login}
+	other := &pass{user: user, id: there[1].Session, login: login}
 	time.Sleep(time.Millisecond) // so that by the recorded times, the logins returned before the logout
 	if err := c.logoutOf(by, here, there[0].Token, sessions.WholeLogin); err != nil {
 		return err
@@ -294,7 +296,8 @@ func (c *crowd) logout(by *models.Process, p *pass, token string, everywhere boo
 func (c *crowd) logoutOf(by *models.Process, p *pass, token string, also ...sessions.LogoutScope) error {
 	in := Op{Kind: KindLogout, User: p.user, Session: p.id, Token: token, Everywhere: slices.Contains(also, sessions.Everywhere)}
 	if slices.Contains(also, sessions.WholeLogin) {
-		in.WholeLogin, in.Login = true, p.login
+		in.WholeLogin = true
+		in.Login = p.login
 	}
 	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		n, err := s.Logout(ctx, token, also...)

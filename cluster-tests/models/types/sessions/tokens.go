@@ -47,7 +47,8 @@ func (g *sessionTokens) current() (list []*sessionToken) {
 func (l *login) replace(end fsm.Time, which func(*sessionToken) bool) {
 	for _, t := range l.access.current() {
 		if which(t) {
-			t.exchanged, t.end = true, min(t.end, end)
+			t.exchanged = true
+			t.end = min(t.end, end)
 			l.exchanged = append(l.exchanged, t.hash)
 		}
 	}

@@ -169,12 +169,14 @@ func (s *model) judgeWatch(shard uint32, told []WatchedEvent) (broken []models.V
 		switch {
 		case e.Shard != shard:
 		case e.Kind == sdksessions.EventFollowed:
-			followed, sure = true, false
+			followed = true
+			sure = false
 		case e.Kind == sdksessions.EventLost:
 			if sure && s.together(next) {
 				broken = append(broken, models.Violationf(models.BrokenWatch, "%s is missing before the shard is lost", s.events[next]))
 			}
-			followed, sure = false, false
+			followed = false
+			sure = false
 		default:
 			i, found := s.place(next, e.Event)
 			if !found {
@@ -184,7 +186,8 @@ func (s *model) judgeWatch(shard uint32, told []WatchedEvent) (broken []models.V
 			if i > next && (sure || s.together(i)) {
 				broken = append(broken, models.Violationf(models.BrokenWatch, "%s is missing before %s", s.events[i-1], e.Event))
 			}
-			next, sure = i+1, followed
+			next = i + 1
+			sure = followed
 		}
 	}
 	return broken

@@ -112,7 +112,8 @@ func (l *load) change(f func()) {
 }
 
 func (l *load) step(by *models.Process) error {
-	group, isFull := -1, false
+	group := -1
+	isFull := false
 	l.change(func() {
 		if isFull = len(l.groups) == maxGroups; len(l.imported) > 0 {
 			group = l.imported[by.Rand.IntN(len(l.imported))]
@@ -174,7 +175,8 @@ func (l *load) remove(by *models.Process, group, i int) error {
 	l.change(func() {
 		p = &l.groups[group][i]
 		if p.isDoomed = true; l.bans < maxBans && by.Rand.IntN(2) == 0 {
-			what, l.bans = "ban", l.bans+1
+			what = "ban"
+			l.bans++
 		}
 	})
 	var warns bool

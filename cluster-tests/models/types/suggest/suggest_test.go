@@ -9,7 +9,8 @@ import (
 
 func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
 	now := time.Unix(1e9, 0)
-	later, shown := now.Add(time.Second), []*sdk.Suggestion{{Text: "a"}}
+	later := now.Add(time.Second)
+	shown := []*sdk.Suggestion{{Text: "a"}}
 	for name, c := range map[string]struct {
 		promised phrase
 		answer   []*sdk.Suggestion

@@ -92,9 +92,12 @@ func (w *writer) value(n *yaml.Node, depth int) error {
 	if n.Kind == yaml.ScalarNode {
 		return w.scalar(n)
 	}
-	children, brackets, separators := n.Content, "[]", ",,"
+	children := n.Content
+	brackets := "[]"
+	separators := ",,"
 	if n.Kind == yaml.MappingNode {
-		brackets, separators = "{}", ",:"
+		brackets = "{}"
+		separators = ",:"
 		if children, err = w.pairs(n, depth); err != nil {
 			return err
 		}

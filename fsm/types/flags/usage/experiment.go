@@ -44,7 +44,8 @@ func borrow(tx *fsm.Tx, q *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err 
 func keep(tx *fsm.Tx, q *pb.UnitEvent, run *pb.RunRow, unit *pb.UnitRow) {
 	if q.Slot != nil {
 		unit.Variant = new(variantOf(run, unit))
-		unit.Slot, unit.Arm = q.Slot, 0
+		unit.Slot = q.Slot
+		unit.Arm = 0
 	}
 	runs.Keep(tx, runKey(q.Run), run)
 	units.Keep(tx, unitKey(q), unit)

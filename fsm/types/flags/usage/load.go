@@ -91,7 +91,8 @@ func loadUnit(tx *fsm.Tx, key string, value []byte) error {
 		if int(unit.Arm) >= len(run.GetSourceVariants()) {
 			return fmt.Errorf("%w: a unit of an experiment has no variant", fsm.ErrCorrupt)
 		}
-		unit.Variant, unit.Arm = new(run.SourceVariants[unit.Arm]), 0
+		unit.Variant = new(run.SourceVariants[unit.Arm])
+		unit.Arm = 0
 	}
 	if unit.Slot == nil { // it may be an unused copy from an earlier restore, so it replaces no other
 		if other, err := units.Borrow(tx, key); err != nil || other != nil {

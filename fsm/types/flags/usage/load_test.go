@@ -32,7 +32,8 @@ func sumOfTotals(t *testing.T, c messagetest.Cluster) map[string]uint32 {
 
 func TestMovedUnitsAreCountedOnceForTheirVariant(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
-		still, random := messagetest.NewCluster(t, Type(), 1), rand.New(rand.NewPCG(1, 1))
+		still := messagetest.NewCluster(t, Type(), 1)
+		random := rand.New(rand.NewPCG(1, 1))
 		return func(c messagetest.Cluster) {
 			both := func(slot uint16, op uint8, q interface{ MarshalVT() ([]byte, error) }) {
 				body, _ := q.MarshalVT()

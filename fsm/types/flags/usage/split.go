@@ -29,7 +29,8 @@ func inherit(key, value []byte) ([]byte, bool) {
 	}
 	run.Crossovers = 0
 	for _, arm := range run.Arms {
-		arm.Exposures, arm.Conversions = 0, nil
+		arm.Exposures = 0
+		arm.Conversions = nil
 	}
 	inherited, err := run.MarshalVT()
 	return inherited, err == nil

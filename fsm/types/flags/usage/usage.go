@@ -69,7 +69,8 @@ func report(tx *fsm.Tx, q *pb.UsageReport) (*pb.Acknowledged, error) {
 		}
 		save := served.Keep
 		if row == nil {
-			row, save = &pb.UsageRow{}, served.Put
+			row = &pb.UsageRow{}
+			save = served.Put
 		}
 		add(row, s, int64(tx.Now()))
 		save(tx, key, row)
@@ -94,7 +95,8 @@ func add(row *pb.UsageRow, s *pb.Served, now int64) {
 		v.Days, v.Counts = append(v.Days, today), append(v.Counts, 0)
 	}
 	for v.Days[0]+RetentionDays <= today {
-		v.Days, v.Counts = v.Days[1:], v.Counts[1:]
+		v.Days = v.Days[1:]
+		v.Counts = v.Counts[1:]
 	}
 	count := &v.Counts[len(v.Counts)-1]
 	*count += min(s.Count, math.MaxUint64-*count)
@@ -113,7 +115,8 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 			for _, later := range v.Counts[first+1:] {
 				v.Counts[first] += min(later, math.MaxUint64-v.Counts[first])
 			}
-			v.Days, v.Counts = append(v.Days[:first], today), v.Counts[:first+1]
+			v.Days = append(v.Days[:first], today)
+			v.Counts = v.Counts[:first+1]
 		}
 	}
 	return cmp.Or(served.Rewind(tx, key, moveUsage), runs.Rewind(tx, key, func(run *pb.RunRow) { fsm.Move(r.Past, &run.DroppedMs) }))
@@ -130,7 +133,8 @@ func read(v *fsm.View, q *pb.UsageQuery) (*pb.UsageRows, error) {
 		if q.Brief {
 			variants = variants[max(0, len(variants)-2):]
 			for _, variant := range variants {
-				variant.Days, variant.Counts = nil, nil
+				variant.Days = nil
+				variant.Counts = nil
 			}
 		}
 		r.Rows = append(r.Rows, &pb.UsageRow{Variants: variants})

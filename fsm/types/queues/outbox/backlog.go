@@ -59,7 +59,8 @@ func countDelivered(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) err
 	c.WaitingBytes -= min(c.WaitingBytes, uint64(m.SizeVT()))
 	c.Since = int64(tx.Now())
 	if c.Waiting == 0 {
-		c.WaitingBytes, c.Since = 0, 0
+		c.WaitingBytes = 0
+		c.Since = 0
 	}
 	n, err := Waiting(tx, source)
 	if n <= 1 {

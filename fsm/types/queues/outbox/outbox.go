@@ -123,7 +123,8 @@ func read(v *fsm.View, q *pb.Cursor) (*pb.Delivery, error) {
 		return nil, err
 	}
 	q.Received = c.GetAcknowledged()
-	d, size := &pb.Delivery{After: q}, 0
+	d := &pb.Delivery{After: q}
+	size := 0
 	carried := make(map[uint64]bool)
 	for n := q.Received + 1; n <= c.GetSent() && len(d.Messages) < maxMessages; n++ {
 		m, err := messages.Get(v, messageKey(k, n))

@@ -40,7 +40,9 @@ func TestChannelsContinueAfterARecovery(t *testing.T) {
 					must(messagetest.Do[pb.Empty](s, 1, &pb.Message{Kind: &pb.Message_Cancel{Cancel: n}}))
 				}
 			}
-			lost, source, target := messagetest.New(t, typ), messagetest.New(t, typ), messagetest.New(t, typ)
+			lost := messagetest.New(t, typ)
+			source := messagetest.New(t, typ)
+			target := messagetest.New(t, typ)
 			deliver := func(s *messagetest.Shard) {
 				d, err := messagetest.Do[pb.Delivery](s, OpRead, &pb.Cursor{})
 				must(d, err)

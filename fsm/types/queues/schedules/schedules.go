@@ -79,7 +79,8 @@ func put(tx *fsm.Tx, s *pb.Schedule) (*pb.Schedule, error) {
 	s.KeepQueue, s.Skipped, s.LastSkipped = false, old.GetSkipped(), old.GetLastSkipped()
 	s.Paused, s.Restored, s.Last, s.Updated = old.GetPaused(), old.GetRestored(), old.GetLast(), int64(tx.Now())
 	if old != nil && (old.Paused || (old.Cron == s.Cron && old.Zone == s.Zone)) {
-		s.Next, s.Rewound = old.Next, old.Rewound
+		s.Next = old.Next
+		s.Rewound = old.Rewound
 	}
 	s.First, s.GapFrom, s.GapUntil = old.GetFirst(), old.GetGapFrom(), old.GetGapUntil()
 	return store(tx, s), nil
@@ -158,8 +159,10 @@ func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 			return nil, err
 		}
 	}
-	s.Next, s.Rewound = q.Next, false
-	s.Skipped, s.LastSkipped = s.Skipped+uint64(q.Missed), max(s.LastSkipped, q.LastMissed)
+	s.Next = q.Next
+	s.Rewound = false
+	s.Skipped += uint64(q.Missed)
+	s.LastSkipped = max(s.LastSkipped, q.LastMissed)
 	store(tx, s)
 	return q.Schedule, nil
 }
@@ -169,7 +172,8 @@ func Skipped(tx *fsm.Tx, slot uint16, run *pb.Origin) error {
 	k := key(uint32(slot), run.Schedule)
 	s, err := table.Borrow(tx, k)
 	if s != nil {
-		s.Skipped, s.LastSkipped = s.Skipped+1, max(s.LastSkipped, run.OccurrenceAt)
+		s.Skipped++
+		s.LastSkipped = max(s.LastSkipped, run.OccurrenceAt)
 		table.Keep(tx, k, s)
 	}
 	return err
@@ -187,7 +191,8 @@ func noteGap(s *pb.Schedule, q *pb.MoveSchedule) {
 	case q.From == s.GapUntil:
 		s.GapUntil = until
 	case until-s.GapUntil >= s.GapUntil-s.GapFrom:
-		s.GapFrom, s.GapUntil = s.Last+1, until
+		s.GapFrom = s.Last + 1
+		s.GapUntil = until
 	}
 }
 
@@ -196,7 +201,8 @@ func noteGap(s *pb.Schedule, q *pb.MoveSchedule) {
 func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	return table.Rewind(tx, key, func(s *pb.Schedule) {
 		if now := int64(r.To); s.Next > now && max(s.Last, s.Updated, s.GapUntil) > now {
-			s.Next, s.Rewound = now, true
+			s.Next = now
+			s.Rewound = true
 			tx.Emit(append([]byte(Event), key[1:]...))
 		}
 		if now := int64(r.To); s.First > now { // it has only run while the time was wrong
@@ -227,7 +233,9 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		return err
 	}
 	if !s.Paused {
-		s.Paused, s.Restored, s.Next = true, true, 0
+		s.Paused = true
+		s.Restored = true
+		s.Next = 0
 	}
 	table.Keep(tx, string(key[1:]), s)
 	return nil

@@ -30,7 +30,9 @@ func StateOf(w *pb.Workflow, stateOf func(*pb.Member) pb.State) string {
 func list(v *fsm.View, q *pb.ListWorkflows) (*pb.WorkflowList, error) {
 	const slotBytes = 2
 	r := &pb.WorkflowList{}
-	examined, bytes, lastSlot := 0, 0, ""
+	examined := 0
+	bytes := 0
+	lastSlot := ""
 	err := table.Each(v, string(q.After), func(key string, w *pb.Workflow) bool {
 		// A slot without an id names no workflow, and comes before all rows of the slot.
 		if slot := key[:slotBytes]; slot != lastSlot && (examined >= maxExamined || bytes >= maxExaminedBytes) {

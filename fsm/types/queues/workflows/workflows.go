@@ -99,7 +99,9 @@ func create(tx *fsm.Tx, w *pb.Workflow, stage uint32) error {
 		}
 		t := m.Task
 		m.Task = nil
-		t.Queue, t.Origin, t.Dependencies.Held = m.Queue, &pb.Origin{WorkflowId: w.Ref.Id, Name: m.Name}, true
+		t.Queue = m.Queue
+		t.Origin = &pb.Origin{WorkflowId: w.Ref.Id, Name: m.Name}
+		t.Dependencies.Held = true
 		for _, p := range m.Parents {
 			parent := p.Outside
 			if parent == nil {
@@ -168,7 +170,8 @@ func Notice(tx *fsm.Tx, slot uint16, n *pb.Notice) error {
 	if err != nil || int(n.To.Index) >= len(w.GetMembers()) || w.Members[n.To.Index].Id != n.Parent.Id {
 		return err // the task's workflow has expired, and another one may have its id
 	}
-	w.Members[n.To.Index].State, w.ExpiresAt = n.Parent.State, 0
+	w.Members[n.To.Index].State = n.Parent.State
+	w.ExpiresAt = 0
 	if !slices.ContainsFunc(w.Members, func(m *pb.Member) bool { return m.State == pb.State_NONE }) {
 		w.ExpiresAt = int64(tx.Now()) + retention
 		tx.ExpireAt(append([]byte{Prefix}, k...), fsm.Time(w.ExpiresAt))

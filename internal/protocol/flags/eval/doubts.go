@@ -106,7 +106,8 @@ func isMilliseconds(v any) bool {
 }
 
 func doubtsOfSplit(args []any, condition bool) (doubts []string) {
-	alwaysTrue, noWeight := true, true
+	alwaysTrue := true
+	noWeight := true
 	for i, arg := range args {
 		share, isShare := arg.([]any)
 		if text, isText := arg.(string); isText && i == 0 {

@@ -176,15 +176,21 @@ func (it *Item) fixed(trace *logic.Trace) (d decision, ok bool) {
 	cause := "default"
 	switch f := it.flag; {
 	case it.Killed != "":
-		d, why, cause = decision{it.Killed, ReasonStatic}, "is killed", "kill"
+		d = decision{it.Killed, ReasonStatic}
+		why = "is killed"
+		cause = "kill"
 	case !f.enabled:
-		d, why, cause = decision{"", ReasonDisabled}, "is disabled", "state"
+		d = decision{"", ReasonDisabled}
+		why = "is disabled"
+		cause = "state"
 	case f.targeting != nil || f.rollout != nil || len(f.prerequisites) > 0:
 		return d, false
 	case f.fallback == "":
-		d, why = decision{"", ReasonDefault}, "has no rules and no default variant"
+		d = decision{"", ReasonDefault}
+		why = "has no rules and no default variant"
 	default:
-		d, why = decision{f.fallback, ReasonStatic}, "has no rules and serves its default variant"
+		d = decision{f.fallback, ReasonStatic}
+		why = "has no rules and serves its default variant"
 	}
 	if trace != nil {
 		trace.Addf("%s %s", it.Name, why)

@@ -20,7 +20,8 @@ const operationBytes, elementBytes = 32, 4
 // prerequisites, rollouts and kills become plain targeting. Flags for which that is not possible are left out.
 func (s *Set) Flagd() (document []byte, leftOut []string) {
 	var top, flags members
-	budget, segments := maxInlined, map[*Item]any{}
+	budget := maxInlined
+	segments := map[*Item]any{}
 	for item := range s.All(Flag, "") {
 		t := translator{set: s, segments: segments, root: item, limit: min(budget, maxInlinedPerFlag)}
 		if text := t.cached(); t.failed {
@@ -40,7 +41,8 @@ func (s *Set) Flagd() (document []byte, leftOut []string) {
 
 // LeftOut returns the keys among some flags that Flagd leaves out, without regard to the size of all others.
 func (s *Set) LeftOut(keys []string) (leftOut []string) {
-	budget, segments := maxInlined, map[*Item]any{}
+	budget := maxInlined
+	segments := map[*Item]any{}
 	for _, key := range keys {
 		if item := s.Get(Name{Flag, key}); item != nil {
 			t := translator{set: s, segments: segments, root: item, limit: min(budget, maxInlinedPerFlag)}
@@ -209,7 +211,8 @@ func (t *translator) serves(item *Item, variant string) any {
 
 // choice returns the targeting and the rollout of a flag as one rule.
 func (t *translator) choice(item *Item, fields map[string]any) any {
-	targeting, r := t.rule(item, fields["targeting"]), item.flag.rollout
+	targeting := t.rule(item, fields["targeting"])
+	r := item.flag.rollout
 	if r == nil {
 		return targeting
 	}

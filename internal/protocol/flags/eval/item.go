@@ -56,7 +56,9 @@ func (e *Error) Error() string {
 func located(name Name, text []byte, err error) error {
 	e := &Error{Name: name, Message: err.Error()}
 	if at, ok := errors.AsType[*jsonvalue.Error](err); ok {
-		e.Pointer, e.Line, e.Column = at.Pointer, at.Line, at.Column
+		e.Pointer = at.Pointer
+		e.Line = at.Line
+		e.Column = at.Column
 	}
 	if e.Line == 0 {
 		e.Line, e.Column = jsonvalue.Locate(text, e.Pointer)

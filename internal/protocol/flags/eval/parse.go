@@ -72,7 +72,8 @@ func ParseContext(text []byte) (map[string]any, error) {
 // compile makes an item of a definition, which it changes to the canonical form.
 func compile(name Name, definition any) (*Item, error) {
 	p := parser{item: &Item{Name: name}, used: map[Name]bool{}}
-	root, limit := field{value: definition}, maxDefinitionBytes
+	root := field{value: definition}
+	limit := maxDefinitionBytes
 	switch {
 	case name == Name{Kind: Settings}:
 		p.settings(root)
@@ -143,7 +144,8 @@ func (p *parser) object(f field, names ...string) object {
 	}
 	o := object{optional[map[string]any](p, f), f.pointer, map[string]string{}}
 	for _, key := range sortedKeys(o.values) {
-		name, v := cmp.Or(camelCase[key], key), o.values[key]
+		name := cmp.Or(camelCase[key], key)
+		v := o.values[key]
 		switch {
 		case !slices.Contains(names, name):
 			p.failf(jsonvalue.Member(f.pointer, key), "unknown field %.64q; the fields are %s", key, strings.Join(names, ", "))

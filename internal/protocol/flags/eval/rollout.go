@@ -95,7 +95,8 @@ func (p *parser) rollout(f field) *rollout {
 		}
 		percent, ok := s.values["percent"].(float64)
 		if whole, isWhole := s.values["percent"].(int64); isWhole {
-			percent, ok = float64(whole), true
+			percent = float64(whole)
+			ok = true
 		}
 		if !ok || percent < 0 || percent > 100 {
 			p.failf(s.get("percent").pointer, "step %d needs a percent from 0 to 100, not %s", i+1, logic.Describe(s.values["percent"]))

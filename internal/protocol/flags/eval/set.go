@@ -44,7 +44,9 @@ func (s *Set) With(revision uint32, put []*Item, remove []Name) *Set {
 	if s != nil {
 		s.copying.Lock()
 		next.flags, next.segments, next.settings = *s.flags.Copy(), *s.segments.Copy(), *s.settings.Copy()
-		next.users, next.timed, next.memory = *s.users.Copy(), s.timed, s.memory
+		next.users = *s.users.Copy()
+		next.timed = s.timed
+		next.memory = s.memory
 		s.copying.Unlock()
 	}
 	for _, name := range remove {

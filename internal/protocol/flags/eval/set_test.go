@@ -51,12 +51,15 @@ func TestEveryChainThatCheckAcceptsCanBeEvaluated(t *testing.T) {
 
 func TestWithLeavesEarlierSetsUnchanged(t *testing.T) {
 	template := parseItems(t, `{"flags":{"f":{ON,"targeting":{"$ref":"s"}}}}`)[0]
-	random, model, history := rand.New(rand.NewPCG(1, 1)), map[string]bool{}, map[*Set][]string{}
+	random := rand.New(rand.NewPCG(1, 1))
+	model := map[string]bool{}
+	history := map[*Set][]string{}
 	var set *Set
 	for i := range 10_000 {
 		item := *template
 		if item.Key = fmt.Sprint(random.IntN(1000)); random.IntN(10_000) > i { // first the set grows, then it shrinks
-			set, model[item.Key] = set.With(1, []*Item{&item}, nil), true
+			set = set.With(1, []*Item{&item}, nil)
+			model[item.Key] = true
 		} else {
 			set = set.With(1, nil, []Name{item.Name})
 			delete(model, item.Key)

@@ -112,7 +112,8 @@ func (s *stripe) drain(take func(key string, c *count)) {
 			next := c.next
 			if c.n > 0 {
 				take(key, c)
-				c.n, c.next = 0, kept
+				c.n = 0
+				c.next = kept
 				kept = c
 			}
 			c = next

@@ -10,8 +10,11 @@ import (
 )
 
 func TestEachEvaluationIsReportedOnce(t *testing.T) {
-	c, got, want := New(), make(map[string]uint64), make(map[string]uint64)
-	reports, failing := 0, true
+	c := New()
+	got := make(map[string]uint64)
+	want := make(map[string]uint64)
+	reports := 0
+	failing := true
 	send := func(q *pb.UsageReport) bool {
 		if len(q.Served) > pb.MaxServed {
 			t.Errorf("got a report with %d counts", len(q.Served))
@@ -26,7 +29,8 @@ func TestEachEvaluationIsReportedOnce(t *testing.T) {
 	}
 	var adding sync.WaitGroup
 	for i := range 8 {
-		env, variant := []string{"a", "b"}[i%2], []string{"on", "off"}[i/4]
+		env := []string{"a", "b"}[i%2]
+		variant := []string{"on", "off"}[i/4]
 		for n := range 300 {
 			want[env+strconv.Itoa(n)+variant] += 10
 		}

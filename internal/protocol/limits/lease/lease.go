@@ -228,7 +228,8 @@ func (t *Table[K]) bucket(s *shard[K], key K, now time.Time) *bucket {
 
 // take decides from the leases or the last answer. done is false if the shard must be asked first.
 func (b *bucket) take(now time.Time, weight uint32) (d Decision, err error, done bool) {
-	b.idle, b.used = false, now
+	b.idle = false
+	b.used = now
 	left := b.left(now)
 	if left >= weight {
 		b.taken += uint64(weight)
@@ -299,7 +300,8 @@ func (t *Table[K]) refill(s *shard[K], b *bucket, key K, weight uint32, now time
 		rate := float64(b.taken) * float64(t.ttl) / float64(max(passed, t.ttl/20))
 		b.want = uint32(min(max(rate*1.5, float64(b.want)/2, minWant), maxWant))
 	}
-	b.taken, b.since = 0, now
+	b.taken = 0
+	b.since = now
 	want := max(b.want, weight)
 	t.work.Go(func() {
 		ctx, cancel := context.WithTimeout(t.ctx, askTimeout)

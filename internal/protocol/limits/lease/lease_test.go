@@ -126,7 +126,8 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 			}
 			const limit = 500
 			w := newWindow(limit, time.Second)
-			w.up, w.down = delay, delay
+			w.up = delay
+			w.down = delay
 			w.lose = func() bool { mu.Lock(); defer mu.Unlock(); return random.IntN(50) == 0 }
 			passed := make(map[int64]int) // by window
 			var count sync.Mutex
@@ -186,7 +187,8 @@ func take(t *testing.T, table *Table[string]) Decision {
 func TestLeaseEndsBeforeShardEndsIt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWindow(1000, time.Hour)
-		w.up, w.down = func() time.Duration { return 100 * time.Millisecond }, func() time.Duration { return 200 * time.Millisecond }
+		w.up = func() time.Duration { return 100 * time.Millisecond }
+		w.down = func() time.Duration { return 200 * time.Millisecond }
 		table := New(w.ask, xxh3.HashString)
 		defer table.Close(t.Context())
 		sent := time.Now()

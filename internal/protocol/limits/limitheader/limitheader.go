@@ -29,7 +29,8 @@ func Set(h http.Header, limits []Limit) {
 	if len(limits) == 0 {
 		return
 	}
-	policies, states := make([]string, len(limits)), make([]string, len(limits))
+	policies := make([]string, len(limits))
+	states := make([]string, len(limits))
 	for i := range limits {
 		l := &limits[i]
 		name := strconv.Quote(l.Name)

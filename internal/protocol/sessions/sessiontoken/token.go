@@ -121,9 +121,13 @@ func (t *Token) String() string {
 // Parse decodes a token of the given kind and cluster. A zero cluster accepts tokens of any cluster.
 func Parse(text string, kind Kind, cluster Cluster) (Token, error) {
 	t := Token{Kind: kind}
-	prefix, other, size := prefixAccess, prefixRefresh, clusterBytes+IDBytes+SecretBytes+sumBytes
+	prefix := prefixAccess
+	other := prefixRefresh
+	size := clusterBytes + IDBytes + SecretBytes + sumBytes
 	if kind == Refresh {
-		prefix, other, size = prefixRefresh, prefixAccess, size+SecretBytes
+		prefix = prefixRefresh
+		other = prefixAccess
+		size += SecretBytes
 	}
 	if len(text) > MaxText {
 		return Token{}, ErrMalformed

@@ -51,8 +51,10 @@ func TestTokenFormatIsFixed(t *testing.T) {
 }
 
 func TestParse(t *testing.T) {
-	access, refresh := sample(Access), sample(Refresh)
-	a, r := access.String(), refresh.String()
+	access := sample(Access)
+	refresh := sample(Refresh)
+	a := access.String()
+	r := refresh.String()
 	flip := func(text string, i int) string {
 		b := []byte(text)
 		if b[i] == 'A' {
@@ -149,7 +151,8 @@ func TestClustersAndSecretsDiffer(t *testing.T) {
 	if here == other || here == (Cluster{}) {
 		t.Errorf("got clusters %x and %x, want different ones", here, other)
 	}
-	a, b := Secret{1}, Secret{2}
+	a := Secret{1}
+	b := Secret{2}
 	if a.Hash() == b.Hash() {
 		t.Error("different secrets have the same hash")
 	}

@@ -94,11 +94,13 @@ func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 	if h.totals != nil {
 		s.seconds = at.Sub(h.last).Seconds()
 	}
-	first, last := h.last.Round(Interval).Add(Interval), at.Round(Interval)
+	first := h.last.Round(Interval).Add(Interval)
+	last := at.Round(Interval)
 	if at.Sub(h.last) > maxPause || first.After(last) {
 		first = last
 	}
-	h.totals, h.last = make(map[string]float64, len(h.totals)), at
+	h.totals = make(map[string]float64, len(h.totals))
+	h.last = at
 	for _, m := range h.metrics {
 		for key, x := range m.series {
 			x.latest = 0
@@ -128,7 +130,8 @@ func (h *History) store(r ring, tick int64) {
 	i := r.slot(tick)
 	stale := h.slots[i].tick != tick
 	if stale {
-		h.slots[i].tick, h.slots[i].samples = tick, 0
+		h.slots[i].tick = tick
+		h.slots[i].samples = 0
 	}
 	h.slots[i].samples++
 	for _, m := range h.metrics {
@@ -158,7 +161,8 @@ func (s *sample) add(name string, m *dto.Metric) {
 	case m.Counter != nil:
 		s.count(name, m.Label, Bucket{}, m.Counter.GetValue())
 	case m.Histogram != nil:
-		from, below := 0.0, uint64(0)
+		from := 0.0
+		below := uint64(0)
 		for _, b := range m.Histogram.Bucket {
 			if !math.IsInf(b.GetUpperBound(), 1) {
 				s.count(name, m.Label, Bucket{from, b.GetUpperBound()}, float64(b.GetCumulativeCount()-below))

@@ -71,9 +71,11 @@ func (h *History) Read(now time.Time, q *Query, match func(label func(name strin
 			end := last - int64(q.Points-1-p)*each
 			for tick := end - each + 1; tick <= end; tick++ {
 				if i := r.slot(tick); h.slots[i].tick == tick {
-					sum, samples = sum+float64(x.sums[i]), samples+float64(h.slots[i].samples)
+					sum += float64(x.sums[i])
+					samples += float64(h.slots[i].samples)
 				} else if sampling && tick > newest { // the sample is late; without a value, the sum of all nodes would dip
-					sum, samples = sum+x.latest, samples+1
+					sum += x.latest
+					samples++
 				}
 			}
 			values[p] = sum / samples // NaN without samples

@@ -195,7 +195,8 @@ func (f *faulty) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.
 func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old := start(t, nil).fill()
-		b, counter := old.backup(nil), &faulty{ClientConnInterface: start(t, nil).Conn}
+		b := old.backup(nil)
+		counter := &faulty{ClientConnInterface: start(t, nil).Conn}
 		_, err := Run(t.Context(), counter, b, Options{})
 		must(t, err)
 		for step := int32(beginCall); step <= counter.calls.Load(); step++ {
@@ -218,7 +219,8 @@ func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
 
 func TestARestoreThatTheCatalogHasCommittedOnlyFinishes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		old, c := start(t, nil).fill(), start(t, nil)
+		old := start(t, nil).fill()
+		c := start(t, nil)
 		src, api := &source{Backup: old.backup(nil)}, pb.NewRestoreClient(c.Conn)
 		must(t, src.scan(t.Context()))
 		attempt, err := api.BeginRestore(t.Context(), &src.begin)
@@ -235,7 +237,8 @@ func TestARestoreThatTheCatalogHasCommittedOnlyFinishes(t *testing.T) {
 
 func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		old, c := start(t, nil).fill(), start(t, nil)
+		old := start(t, nil).fill()
+		c := start(t, nil)
 		b := old.backup(nil)
 		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
 		refused(t, err, "the restore is unfinished")
@@ -253,10 +256,12 @@ func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
 
 func TestTypesAreRestoredOneByOneAndKeepWhatTheClusterHas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, c := start(t, nil).fill().backup(nil), start(t, nil)
+		b := start(t, nil).fill().backup(nil)
+		c := start(t, nil)
 		c.rest(newPolicy("own"), ok)
 		c.rest(`POST keys {"name":"shop","grants":["admin"]}`, ok)
-		policies, keys := c.rest("GET policies", ok), c.rest("GET keys", ok)
+		policies := c.rest("GET policies", ok)
+		keys := c.rest("GET keys", ok)
 		refused(t, c.restore(b), "already has data of limits:")
 		must(t, c.restore(b, "links", "keys", "audit"))
 		c.rest("GET flags/shop/sale", "status 404")
@@ -276,7 +281,8 @@ func TestTypesAreRestoredOneByOneAndKeepWhatTheClusterHas(t *testing.T) {
 
 func TestAMalformedRowFailsVerifyAndRestoreAlike(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		old, c := start(t, nil).fill(), start(t, nil)
+		old := start(t, nil).fill()
+		c := start(t, nil)
 		for _, prefix := range []string{"\x02p", "\x03", "\x06", "\x07", "\x08r", "\x09"} {
 			malformed := old.backup(func(key, value []byte) []byte {
 				if strings.HasPrefix(string(key), prefix) {
@@ -367,7 +373,8 @@ func TestABackupThatTheClusterCannotUseChangesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ring, err := keyring.New()
 		must(t, err)
-		b, c := start(t, ring).fill().backup(nil), start(t, nil)
+		b := start(t, ring).fill().backup(nil)
+		c := start(t, nil)
 		must(t, start(t, ring).restore(b))
 		refused(t, c.restore(b), "a key that this cluster lacks")
 		b.Shards[1].Time = time.Now().Add(time.Hour).UnixMilli()
@@ -385,7 +392,8 @@ func TestDeliveriesWaitForResume(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ring, err := keyring.New()
 		must(t, err)
-		old, c := start(t, ring), start(t, nil)
+		old := start(t, ring)
+		c := start(t, nil)
 		old.rest(`PUT flag-webhooks/shop/chat {"url":"https://example.org/hook"}`, ok)
 		old.rest(`PUT logout-receivers/app {"url":"https://example.org/hook"}`, ok)
 		_, err = Run(t.Context(), c.Conn, old.backup(nil), Options{AcceptMissing: true})
@@ -440,7 +448,8 @@ func (c cluster) logIn() cluster {
 
 func TestLoginsOfTheConsoleDoNotPreventARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		old, c := start(t, nil).fill().logIn(), start(t, nil).logIn()
+		old := start(t, nil).fill().logIn()
+		c := start(t, nil).logIn()
 		must(t, c.restore(old.backup(nil)))
 		c.rest("GET users/ann/sessions", `"user_id":"ann"`)
 	})
@@ -449,7 +458,8 @@ func TestLoginsOfTheConsoleDoNotPreventARestore(t *testing.T) {
 func TestARefusedRestoreKeepsTheLogins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := start(t, nil).fill().backup(nil)
-		obstacles, users := map[string]string{newFlag: "flags"}, map[uint32]string{}
+		obstacles := map[string]string{newFlag: "flags"}
+		users := map[uint32]string{}
 		for i, c := 0, start(t, nil); len(users) < len(c.Map.Shards); i++ {
 			shard, _ := c.ShardOf(fmt.Sprint(i))
 			users[shard] = fmt.Sprint(i)
@@ -471,7 +481,8 @@ func TestARefusedRestoreKeepsTheLogins(t *testing.T) {
 
 func TestLimitsAreNotOpenDuringARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, c := start(t, nil).fill().backup(nil), start(t, nil)
+		b := start(t, nil).fill().backup(nil)
+		c := start(t, nil)
 		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
 		refused(t, err, "the restore is unfinished")
 		_, err = limitspb.NewLimitsClient(c.Conn).Check(t.Context(), &limitspb.CheckRequest{ClientId: "ann"})

@@ -144,7 +144,8 @@ func (s *source) locate(ctx context.Context, check checkFunc) {
 			count(bucket)
 		}
 		slices.SortStableFunc(buckets, func(a, b string) int { return cmp.Compare(found[b], found[a]) })
-		f.dir.Bucket, f.alternatives = buckets[0], buckets[1:]
+		f.dir.Bucket = buckets[0]
+		f.alternatives = buckets[1:]
 	}
 }
 
@@ -161,7 +162,8 @@ func (s *source) checkObjects(ctx context.Context, check checkFunc) error {
 			if len(f.alternatives) == 0 {
 				return firstErr
 			}
-			f.dir.Bucket, f.alternatives = f.alternatives[0], f.alternatives[1:]
+			f.dir.Bucket = f.alternatives[0]
+			f.alternatives = f.alternatives[1:]
 		}
 	}
 	return nil
@@ -180,7 +182,8 @@ func (s *source) checkFolders(ctx context.Context, check checkFunc) (incomplete 
 			return fmt.Errorf("%w: %w", ErrMissing, err)
 		}
 		if len(urls) > 0 {
-			example, incomplete[f] = urls[0], true
+			example = urls[0]
+			incomplete[f] = true
 		}
 
 		missing += int64(len(urls))

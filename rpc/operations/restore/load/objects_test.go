@@ -53,7 +53,8 @@ func TestAfterATakeoverOnlyTheNewOwnerDeletesObjects(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		old := w.start("prod", nil)
 		old.rest(newSpace, ok)
-		first, second := old.upload("first"), old.upload("second")
+		first := old.upload("first")
+		second := old.upload("second")
 		c := w.copyOf(old, "new", nil)
 		c.deleteFile(first)
 
@@ -108,7 +109,8 @@ func TestRestoringOneTypeLeavesAClusterTheOwnerOfItsOtherObjects(t *testing.T) {
 
 func TestACopyThatAnOlderVersionRestoredDeletesNoInheritedObject(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
-		production, c := w.start("prod", nil), w.start("prod", nil)
+		production := w.start("prod", nil)
+		c := w.start("prod", nil)
 		production.rest(newSpace, ok)
 		file := production.upload("hello")
 
@@ -227,7 +229,8 @@ func TestEveryKindOfSecretNeedsItsKeyInARestore(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			inWorld(t, func(t *testing.T, w *world) {
-				ring, other := newRing(t), newRing(t)
+				ring := newRing(t)
+				other := newRing(t)
 				old := w.start("prod", ring)
 				fill(old)
 				b := old.backup(nil)

@@ -104,9 +104,11 @@ func (s *sender) lanesFor(from *backup.Shard, typeID uint8, key, value []byte) (
 	if s.slots[typeID] == nil {
 		return nil, fmt.Errorf("shard %d has rows of data type %d, which cannot be restored into shards", from.ID, typeID)
 	}
-	first, last := from.First, from.Last
+	first := from.First
+	last := from.Last
 	if slot, ok := s.slots[typeID](key, value); ok {
-		first, last = slot, slot
+		first = slot
+		last = slot
 	}
 	at := func(slot uint16) int {
 		return sort.Search(len(shards)-1, func(i int) bool { return shards[i].LastSlot >= uint32(slot) })
@@ -121,7 +123,8 @@ func (s *sender) flush(ctx context.Context, l *lane, from *backup.Shard) {
 		rest -= len(piece)
 		l.number++
 		q := &pb.LoadRowsRequest{Attempt: s.attempt.Attempt, Group: l.group, Number: l.number, Rows: piece, More: rest > 0, SourceSlot: uint32(from.First)}
-		previous, sent := l.sent, make(chan struct{})
+		previous := l.sent
+		sent := make(chan struct{})
 		l.sent = sent
 		s.requests.Go(func() error {
 			if previous != nil {

@@ -50,7 +50,9 @@ func (s *source) needs(t *backup.Type) bool {
 
 // start begins a pass over the backup.
 func (s *source) start(step string) {
-	s.step, s.done, s.total = step, 0, 0
+	s.step = step
+	s.done = 0
+	s.total = 0
 	for _, shard := range s.Shards {
 		for _, t := range shard.Types {
 			if s.needs(&t) {
@@ -92,7 +94,8 @@ func (s *source) scan(ctx context.Context) (err error) {
 		return err
 	}
 	s.owners = all.Types.SettingOwners()
-	s.begin.BackupId, s.begin.Level = s.ID, uint32(s.Level)
+	s.begin.BackupId = s.ID
+	s.begin.Level = uint32(s.Level)
 	s.begin.ClientLevel = fsm.Level
 	s.objects = newInventory()
 
@@ -114,7 +117,8 @@ func (s *source) scan(ctx context.Context) (err error) {
 		if slices.ContainsFunc(s.types, earlier.Fences) {
 			return fmt.Errorf("backup %s was made during a restore and is incomplete: choose another one with --id", s.ID)
 		}
-		s.begin.Index, s.begin.TimeMs = max(s.begin.Index, earlier.Base+shard.Index), max(s.begin.TimeMs, shard.Time)
+		s.begin.Index = max(s.begin.Index, earlier.Base+shard.Index)
+		s.begin.TimeMs = max(s.begin.TimeMs, shard.Time)
 	}
 	return nil
 }

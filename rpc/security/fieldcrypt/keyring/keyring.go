@@ -107,7 +107,8 @@ func (r *Ring) next() (id uint32, prepared bool) {
 		case k.Primary:
 			prepared = false
 		case k.Enabled:
-			id, prepared = k.ID, true
+			id = k.ID
+			prepared = true
 		}
 	}
 	return id, prepared

@@ -56,8 +56,10 @@ func opens(s *fieldcrypt.Cipher, sealed []byte, place, want string) bool {
 }
 
 func TestOpenNeedsSameKeyAndPlace(t *testing.T) {
-	own, other := sealer(t, newRing(t)), sealer(t, newRing(t))
-	a, b := mustSeal(t, own, "secret", "here"), mustSeal(t, own, "secret", "here")
+	own := sealer(t, newRing(t))
+	other := sealer(t, newRing(t))
+	a := mustSeal(t, own, "secret", "here")
+	b := mustSeal(t, own, "secret", "here")
 	if bytes.Contains(a, []byte("secret")) || bytes.Equal(a, b) {
 		t.Errorf("got %q and %q, want different ciphertexts", a, b)
 	}

@@ -67,7 +67,8 @@ func gunzip(ctx context.Context, packed []byte, most int) (body []byte, _ error)
 
 // discard reads some more of a refused body, because many clients see no answer until they have sent everything.
 func discard(body io.Reader) {
-	began, buffer := time.Now(), make([]byte, 16<<10)
+	began := time.Now()
+	buffer := make([]byte, 16<<10)
 	for left := 4 * maxBody; left > 0 && time.Since(began) < 5*time.Second; {
 		n, err := body.Read(buffer)
 		if left -= n; err != nil {

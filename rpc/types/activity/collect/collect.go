@@ -111,7 +111,8 @@ func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) 
 		return nil, err
 	}
 	a.DropProperties = p.Settings.DropProperties
-	batch, reserved := store.NewBatch(p, a.Received), request.Size
+	batch := store.NewBatch(p, a.Received)
+	reserved := request.Size
 	for e, reason := range request.Events(a) {
 		batch.Add(e, reason)
 		// Events that share a context can be much larger than their body.
@@ -135,7 +136,8 @@ const chargedBytes = 1024
 
 // read returns a request whose write key is within its rate, and charges its size.
 func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Project, _ *segment.Request, err error) {
-	ctx, unpacked := r.Context(), maxKeyless
+	ctx := r.Context()
+	unpacked := maxKeyless
 	key, _, _ := r.BasicAuth()
 	if strings.HasPrefix(key, access.WriteKeyPrefix) { // any other is meant for a proxy
 		if p, err = c.admit(ctx, key); err != nil {
@@ -207,19 +209,34 @@ func isSmallFromBrowser(r *http.Request) bool {
 
 // refuse chooses the status. Clients discard their events after 400, 401 and 413, and repeat them after 429 and 503.
 func (c *Collector) refuse(w http.ResponseWriter, err error) error {
-	status, reason, kind, wait := http.StatusServiceUnavailable, reasonUnavailable, serve.Unavailable, time.Second
+	status := http.StatusServiceUnavailable
+	reason := reasonUnavailable
+	kind := serve.Unavailable
+	wait := time.Second
 	rate, isRate := errors.AsType[rateError](err)
 	switch {
 	case isRate:
-		status, reason, kind, wait = http.StatusTooManyRequests, reasonRate, serve.Exhausted, rate.wait
+		status = http.StatusTooManyRequests
+		reason = reasonRate
+		kind = serve.Exhausted
+		wait = rate.wait
 	case errors.As(err, new(quota.ExceededError)):
-		status, reason, kind, wait = http.StatusTooManyRequests, reasonQuota, serve.Exhausted, time.Minute
+		status = http.StatusTooManyRequests
+		reason = reasonQuota
+		kind = serve.Exhausted
+		wait = time.Minute
 	case errors.Is(err, segment.ErrUnreadable):
-		status, reason, kind = http.StatusBadRequest, reasonUnreadable, serve.Invalid
+		status = http.StatusBadRequest
+		reason = reasonUnreadable
+		kind = serve.Invalid
 	case errors.Is(err, errTooLarge):
-		status, reason, kind = http.StatusRequestEntityTooLarge, reasonSize, serve.Invalid
+		status = http.StatusRequestEntityTooLarge
+		reason = reasonSize
+		kind = serve.Invalid
 	case serve.KindOf(err) == serve.Unauthenticated, serve.CodeOf(err) == fsm.NotFound:
-		status, reason, kind = http.StatusUnauthorized, reasonKey, serve.Unauthenticated
+		status = http.StatusUnauthorized
+		reason = reasonKey
+		kind = serve.Unauthenticated
 	default:
 		err = fmt.Errorf("send the events again, which counts none twice: %w", err)
 	}

@@ -55,7 +55,8 @@ func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*p
 		Received: time.Now().UnixMilli(), Timestamp: timestamp, KeepsTimes: true,
 		Visitors: c.web.Visitors, DropProperties: p.Settings.DropProperties,
 	}
-	batch, r := store.NewBatch(p, a.Received), &pb.ActivityImportResponse{}
+	batch := store.NewBatch(p, a.Received)
+	r := &pb.ActivityImportResponse{}
 	for i, line := range q.Lines {
 		if line = strings.TrimSpace(line); line == "" {
 			continue

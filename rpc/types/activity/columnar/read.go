@@ -154,11 +154,13 @@ func (c *column) add(page parquet.Page, dictionary []string) {
 	case page.Dictionary() == nil:
 		c.texts = appendTexts(c.texts, page)
 	default:
-		indexes, isDefined := data.Int32(), page.DefinitionLevels()
+		indexes := data.Int32()
+		isDefined := page.DefinitionLevels()
 		for i := range page.NumValues() {
 			text := "" // for null, which has no index
 			if len(isDefined) == 0 || isDefined[i] == 1 {
-				text, indexes = dictionary[indexes[0]], indexes[1:]
+				text = dictionary[indexes[0]]
+				indexes = indexes[1:]
 			}
 			c.texts = append(c.texts, text)
 		}

@@ -97,10 +97,13 @@ var errDamaged = errors.New("a page of events is damaged")
 
 // decode appends the events in raw. Their texts share one copy of it.
 func decode(events []Event, raw []byte) ([]Event, error) {
-	all, at, isSound := string(raw), 0, true
+	all := string(raw)
+	at := 0
+	isSound := true
 	number := func() int64 {
 		value, n := binary.Varint(raw[at:])
-		at, isSound = at+max(n, 0), isSound && n > 0
+		at += max(n, 0)
+		isSound = isSound && n > 0
 		return value
 	}
 	for at < len(raw) {

@@ -169,7 +169,8 @@ func (t *term) tend(ctx context.Context, id []byte, p *pace) (time.Duration, err
 		return leaderjob.Done, err
 	}
 	row := status.Partition
-	untilSeal, untilMerge := t.untilSeal(row), t.until(row.MergedAt, mergeEvery)
+	untilSeal := t.untilSeal(row)
+	untilMerge := t.until(row.MergedAt, mergeEvery)
 	untilRewrite := untilMerge
 	if row.Applied < row.Marked {
 		if p.due.IsZero() {

@@ -103,9 +103,12 @@ func groups(files []*state.File, merges bool) (lists [][]*state.File) {
 				continue
 			}
 			if size+f.RawBytes > machine.SealWeight || len(small) == filesPerChange {
-				lists, small, size = append(lists, small), nil, 0
+				lists = append(lists, small)
+				small = nil
+				size = 0
 			}
-			small, size = append(small, f), size+f.RawBytes
+			small = append(small, f)
+			size += f.RawBytes
 		}
 		if len(small) > 0 {
 			lists = append(lists, small)

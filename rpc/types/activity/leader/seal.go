@@ -158,7 +158,9 @@ func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, 
 		})
 	}
 	failure := writers.Wait()
-	q.Partition, q.Version, q.Abandons = j.partition, j.row.Version, failure != nil
+	q.Partition = j.partition
+	q.Version = j.row.Version
+	q.Abandons = failure != nil
 	q.Add = slices.Concat(made...)
 	if failure != nil && len(q.Add) == 0 {
 		return failure
@@ -215,8 +217,10 @@ func describe(events []*event.Event) *state.File {
 	f := &state.File{Events: uint32(len(events)), MinTime: math.MaxInt64, MinDeviceTime: math.MaxInt64}
 	for _, e := range events {
 		f.RawBytes += uint32(e.Size())
-		f.MinTime, f.MaxTime = min(f.MinTime, e.Time), max(f.MaxTime, e.Time)
-		f.MinDeviceTime, f.MaxDeviceTime = min(f.MinDeviceTime, e.DeviceTime), max(f.MaxDeviceTime, e.DeviceTime)
+		f.MinTime = min(f.MinTime, e.Time)
+		f.MaxTime = max(f.MaxTime, e.Time)
+		f.MinDeviceTime = min(f.MinDeviceTime, e.DeviceTime)
+		f.MaxDeviceTime = max(f.MaxDeviceTime, e.DeviceTime)
 	}
 	return f
 }

@@ -68,7 +68,8 @@ func (s *Set) Put(ctx context.Context, q *pb.ActivityProject) (*pb.ActivityProje
 
 // changed returns what a request makes of a project. old is nil for a new one.
 func (s *Set) changed(ctx context.Context, q *pb.ActivityProject, old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
-	stored, exists := proto.CloneOf(old), old != nil
+	stored := proto.CloneOf(old)
+	exists := old != nil
 	if !exists {
 		if err := s.checkShare(ctx); err != nil {
 			return nil, err
@@ -133,7 +134,8 @@ func (s *Set) List(ctx context.Context, q *pb.ListActivityProjectsRequest) (*pb.
 	if err := cmp.Or(err, serve.CheckText("page_token", q.PageToken)); err != nil {
 		return nil, err
 	}
-	r, bytes := &pb.ListActivityProjectsResponse{}, 0
+	r := &pb.ListActivityProjectsResponse{}
+	bytes := 0
 	readable := tenant.From(ctx, serve.Read, Area)
 	for _, stored := range s.settings.All() {
 		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {

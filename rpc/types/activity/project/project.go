@@ -152,7 +152,8 @@ func (s *Set) IsEmpty() bool { return len(s.settings.All()) == 0 }
 func (s *Set) current() *index {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	all, old := s.settings.All(), s.index
+	all := s.settings.All()
+	old := s.index
 	if len(all) == len(old.of) && (len(all) == 0 || &all[0] == &old.of[0]) { // each change makes a new list
 		return old
 	}

@@ -74,7 +74,9 @@ func (x *experiment) add(e *event.Event, matches bool) {
 	s.hasOther = s.hasOther || (s.hasViewed && variant != s.variant)
 	order := cmp.Or(cmp.Compare(e.Time, s.firstView), cmp.Compare(x.variants.texts[variant], x.variants.texts[s.variant]))
 	if !s.hasViewed || order < 0 {
-		s.hasViewed, s.firstView, s.variant = true, e.Time, variant
+		s.hasViewed = true
+		s.firstView = e.Time
+		s.variant = variant
 	}
 }
 
@@ -104,7 +106,8 @@ func (x *experiment) answer(ctx context.Context, into *pb.ActivityAnswer) error 
 			into.Crossovers++
 		}
 	}
-	confidence, isMismatch := cmp.Or(x.question.Confidence, 0.95), x.checkRatio(ctx, samples)
+	confidence := cmp.Or(x.question.Confidence, 0.95)
+	isMismatch := x.checkRatio(ctx, samples)
 	control, hasControl := samples[x.question.Control]
 	if !hasControl && len(samples) > 0 {
 		serve.Warnf(ctx, "no person belongs to the control, so no variant has a verdict")

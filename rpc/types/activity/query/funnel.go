@@ -106,7 +106,8 @@ func (f *funnel) furthest(own []moment) (reached int, group int32) {
 		}
 	}
 	for instant := range runs(own, 0) {
-		now, before := instant[0].time, latest
+		now := instant[0].time
+		before := latest
 		instant = f.thinned(instant)
 		// Later starts come first, and each attempt begins where it stood before this instant.
 		steps := reached
@@ -175,7 +176,8 @@ func (f *funnel) served(instant []moment, from int, group int32) int {
 	}
 	end := from
 	for end < len(f.steps) && assign(end, end) {
-		end, visited = end+1, visited[:0]
+		end++
+		visited = visited[:0]
 	}
 	return end - from
 }

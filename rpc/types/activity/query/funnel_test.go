@@ -10,7 +10,8 @@ func tryAll(own []moment, used []bool, step, steps int, start, previous, window 
 	reached = step
 	for i, m := range own {
 		if step == 0 {
-			start, previous = m.time, m.time
+			start = m.time
+			previous = m.time
 		}
 		if step == steps || used[i] || m.first>>step&1 == 0 || m.time < previous || m.time-start > window {
 			continue
@@ -27,7 +28,8 @@ func TestAFunnelFindsTheBestWayThroughRandomEvents(t *testing.T) {
 	for range 30_000 {
 		f := &funnel{steps: make([]condition, 1+rng.IntN(5)), window: int64(rng.IntN(6))}
 		groups := []int32{f.groups.of("b"), f.groups.of("a")}
-		own, now := make([]moment, 1+rng.IntN(8)), int64(0)
+		own := make([]moment, 1+rng.IntN(8))
+		now := int64(0)
 		for i := range own {
 			now += int64(rng.IntN(5) / 2)
 			own[i] = moment{time: now, first: rng.Int32N(1<<len(f.steps)) & rng.Int32N(1<<len(f.steps)), second: none}

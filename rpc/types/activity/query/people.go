@@ -82,7 +82,8 @@ func (p *people) deviceOf(e *event.Event) int32 {
 // of returns the number of the person of an event. People stay in memory until the end, so it is only for events that count.
 func (p *people) of(e *event.Event) int32 {
 	device := p.deviceOf(e)
-	r, hasUser := &p.recent[device], e.UserID != ""
+	r := &p.recent[device]
+	hasUser := e.UserID != ""
 	if r.person == none || r.hasUser != hasUser || (hasUser && p.all.texts[r.person] != e.UserID) {
 		*r = recentUser{p.all.of(p.idOf(e)), hasUser}
 	}

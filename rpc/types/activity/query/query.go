@@ -139,7 +139,8 @@ func (a *Engine) Query(ctx context.Context, p *project.Project, q *pb.ActivityQu
 	if plan.mentionsBots && !q.IncludeBots {
 		serve.Warnf(ctx, "the events of bots are left out: set include_bots to count them")
 	}
-	s.columns, s.consumer = plan.columns, chosen
+	s.columns = plan.columns
+	s.consumer = chosen
 	answer := &pb.ActivityAnswer{Kind: q.Kind}
 	err := a.turns.Run(ctx, maxTime, errTooSlow, func(ctx context.Context) error {
 		if err := s.run(ctx); err != nil {

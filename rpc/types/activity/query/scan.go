@@ -106,7 +106,8 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 	}
 	columns := s.columns | event.ForMarkers
 	if listed.Partition.Applied == listed.Partition.Marked {
-		columns, markers = s.columns, new(store.Markers)
+		columns = s.columns
+		markers = new(store.Markers)
 	}
 	for table, err := range s.tables(ctx, s.inRange(listed.Files), columns, ids) {
 		if err == nil && table != nil {
@@ -124,7 +125,8 @@ func (s *scan) readLinks(ctx context.Context, partition []byte) (ids []string, _
 	var only [][]byte
 	if s.person != "" {
 		hash := s.project.Hash(project.ForUser, s.person)
-		only, ids = [][]byte{hash[:]}, []string{s.person}
+		only = [][]byte{hash[:]}
+		ids = []string{s.person}
 	}
 	err := s.store.Each(ctx, machine.OpLinks, partition, only, func(page *state.Listed) error {
 		for _, l := range page.Links {
@@ -172,14 +174,16 @@ func (s *scan) tables(ctx context.Context, files []*state.File, columns event.Co
 		for i, f := range files {
 			for next := i + len(ahead); next < len(files) && len(ahead) < maxAhead && aheadBytes < maxAheadBytes; next++ {
 				done := make(chan result, 1)
-				ahead, aheadBytes = append(ahead, done), aheadBytes+int(files[next].RawBytes)
+				ahead = append(ahead, done)
+				aheadBytes += int(files[next].RawBytes)
 				readers.Go(func() {
 					table, err := s.store.Read(ctx, files[next], columns, ids)
 					done <- result{table, err}
 				})
 			}
 			r := <-ahead[0]
-			ahead, aheadBytes = ahead[1:], aheadBytes-int(f.RawBytes)
+			ahead = ahead[1:]
+			aheadBytes -= int(f.RawBytes)
 			if !yield(r.table, r.err) {
 				return
 			}

@@ -57,7 +57,9 @@ func (s *schema) add(e *event.Event, matches bool) {
 			continue
 		}
 		u.events++
-		u.first, u.last, u.lastEvent = min(u.first, e.Time), max(u.last, e.Time), s.seen
+		u.first = min(u.first, e.Time)
+		u.last = max(u.last, e.Time)
+		u.lastEvent = s.seen
 		if t := typeOf(value); !slices.Contains(u.types, t) {
 			u.types = append(u.types, t)
 		}

@@ -58,7 +58,8 @@ func (a *Engine) Person(ctx context.Context, p *project.Project, q *pb.ActivityP
 
 // personOf returns the user to whom an anonymous id belongs, or else the id.
 func (a *Engine) personOf(ctx context.Context, p *project.Project, id string) (string, error) {
-	asUser, asDevice := p.Hash(project.ForUser, id), p.Hash(project.ForDevice, id)
+	asUser := p.Hash(project.ForUser, id)
+	asDevice := p.Hash(project.ForDevice, id)
 	q := &state.List{Partition: p.Partitions[p.PartitionOf(id)], Only: [][]byte{asUser[:], asDevice[:]}}
 	listed, err := store.Do[state.Listed](ctx, a.store, machine.OpLinks, q)
 	if links := listed.GetLinks(); len(links) > 0 && links[0].AnonymousId == id {
@@ -123,7 +124,8 @@ func (t *timeline) page(after place, size int) *pb.ActivityPerson {
 	slices.Sort(t.anonymousIDs)
 	slices.SortFunc(t.events, func(a, b *pb.ActivityEvent) int { return placeOf(a).compare(placeOf(b)) })
 	t.numberSessions()
-	r, bytes := &pb.ActivityPerson{Id: t.id, AnonymousIds: t.anonymousIDs[:min(len(t.anonymousIDs), maxListed)]}, 0
+	r := &pb.ActivityPerson{Id: t.id, AnonymousIds: t.anonymousIDs[:min(len(t.anonymousIDs), maxListed)]}
+	bytes := 0
 	for _, e := range t.events {
 		if placeOf(e).compare(after) <= 0 {
 			continue

@@ -70,7 +70,8 @@ type message struct {
 // message id is usable.
 func (r *Request) Events(a *Arrival) iter.Seq2[*event.Event, string] {
 	return func(yield func(*event.Event, string) bool) {
-		shared, behind := readContext(r.context), clockError(r.sentAt, a.Received)
+		shared := readContext(r.context)
+		behind := clockError(r.sentAt, a.Received)
 		var e event.Event
 		var m message
 		for raw := range r.messages() {
@@ -162,7 +163,8 @@ func isPlaceholder(id string) bool {
 }
 
 func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
-	e.Type, e.Name = cmp.Or(m.kind, a.Type), m.name
+	e.Type = cmp.Or(m.kind, a.Type)
+	e.Name = m.name
 	switch e.Type {
 	case event.Track:
 	case event.Page, event.Screen, event.Identify, event.Group, event.Alias:
@@ -289,7 +291,8 @@ func (v visit) describe(e *event.Event, a *Arrival, shared visit) {
 	hasAppAgent := e.Bot && (strings.Contains(agent, " CFNetwork/") || strings.HasPrefix(agent, "Dalvik/"))
 	isApp := v.isApp || shared.isApp || hasAppAgent
 	if isApp && (e.Bot || e.DeviceType == "") {
-		e.DeviceType, e.Bot = "mobile", false
+		e.DeviceType = "mobile"
+		e.Bot = false
 	}
 }
 
@@ -298,7 +301,9 @@ func Describe(e *event.Event, visitors *visitor.Reader, address netip.Addr, agen
 	e.Country = visitors.Country(address)
 	if agent != "" {
 		known := visitors.Agent(agent)
-		e.DeviceType, e.Browser, e.Bot = known.Device, known.Browser, known.Bot
+		e.DeviceType = known.Device
+		e.Browser = known.Browser
+		e.Bot = known.Bot
 	}
 }
 

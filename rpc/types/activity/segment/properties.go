@@ -53,7 +53,8 @@ func CleanProperties(raw string, drop []string) (clean, reason string) {
 func rewriteProperties(raw string, drop []string) (clean, reason string) {
 	var text bytes.Buffer
 	lenient := []jsontext.Options{jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)}
-	in, out := jsontext.NewDecoder(bytes.NewBufferString(raw), lenient...), jsontext.NewEncoder(&text, lenient...)
+	in := jsontext.NewDecoder(bytes.NewBufferString(raw), lenient...)
+	out := jsontext.NewEncoder(&text, lenient...)
 	for {
 		token, err := in.ReadToken()
 		container, position := in.StackIndex(in.StackDepth())

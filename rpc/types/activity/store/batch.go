@@ -61,14 +61,17 @@ func (b *Batch) Add(e *event.Event, reason string) string {
 		*list = append(*list, &chunk{raw: make([]byte, 0, usualBatch/len(b.chunks))})
 	}
 	c := (*list)[len(*list)-1]
-	sizeBefore, rawBefore := c.size, len(c.raw)
-	c.raw, c.latest = e.Append(c.raw), max(c.latest, e.Received)
+	sizeBefore := c.size
+	rawBefore := len(c.raw)
+	c.raw = e.Append(c.raw)
+	c.latest = max(c.latest, e.Received)
 	if e.DeviceTime <= e.Received+maxAhead { // a later copy gets this time, although the first one got that of its arrival
 		c.latest = max(c.latest, e.DeviceTime)
 	}
 	c.size += len(c.raw) - rawBefore
 	if e.Identifies() {
-		anonymous, user := b.project.Hash(project.ForDevice, e.AnonymousID), b.project.Hash(project.ForUser, e.UserID)
+		anonymous := b.project.Hash(project.ForDevice, e.AnonymousID)
+		user := b.project.Hash(project.ForUser, e.UserID)
 		l := &state.Link{
 			AnonymousHash: anonymous[:], UserHash: user[:], AnonymousId: e.AnonymousID, UserId: e.UserID, Time: e.Time, DeviceTime: e.DeviceTime,
 		}
@@ -116,7 +119,8 @@ func (s *Store) Commit(ctx context.Context, b *Batch) error {
 }
 
 func (s *Store) encode(partition string, chunks []*chunk) fsm.Call {
-	q, size := &state.Append{Partition: []byte(partition)}, 0
+	q := &state.Append{Partition: []byte(partition)}
+	size := 0
 	for _, c := range chunks {
 		size += len(c.raw)
 	}

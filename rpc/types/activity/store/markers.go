@@ -66,7 +66,8 @@ func (s *Store) MarkersFor(ctx context.Context, p *project.Project, partition []
 		}
 		return nil
 	}
-	subjects, aliases := make(map[subject]bool), make(map[subject]bool)
+	subjects := make(map[subject]bool)
+	aliases := make(map[subject]bool)
 	for i := range events {
 		subjects[subjectOf(&events[i])] = true
 	}

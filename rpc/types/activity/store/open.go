@@ -60,7 +60,8 @@ func (s *Store) Unsealed(ctx context.Context, partition []byte, listed *state.Li
 			if events, weight, err = s.Decode(events, page); err != nil {
 				return nil, err
 			}
-			u.End, u.Weight = page.Number+1, u.Weight+int64(weight)
+			u.End = page.Number + 1
+			u.Weight += int64(weight)
 			rest()
 		}
 	}
@@ -72,13 +73,15 @@ func (s *Store) Unsealed(ctx context.Context, partition []byte, listed *state.Li
 // copyKey is the same for all copies of an event. They have the same device, and the same time on it, whenever they arrive.
 func copyKey(e *event.Event) xxh3.Uint128 {
 	key := xxh3.HashString128(e.MessageID)
-	key.Hi, key.Lo = key.Hi+xxh3.HashString(e.DeviceID()), key.Lo+uint64(e.DeviceTime/Hour)
+	key.Hi += xxh3.HashString(e.DeviceID())
+	key.Lo += uint64(e.DeviceTime / Hour)
 	return key
 }
 
 // withoutCopies keeps the first copy of each event, unless it is erased or in a file.
 func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files []*state.File, markers *Markers, rest func()) ([]*event.Event, error) {
-	kept, times := make([]*event.Event, 0, len(events)), make([]int64, 0, len(events))
+	kept := make([]*event.Event, 0, len(events))
+	times := make([]int64, 0, len(events))
 	const erased = -1
 	places := make(map[xxh3.Uint128]int32, len(events)) // in kept
 	for i := range events {

@@ -147,7 +147,8 @@ func (s *Set) List(ctx context.Context, q *pb.ListFileSpacesRequest) (*pb.ListFi
 	if err := serve.CheckText("page_token", q.PageToken); err != nil {
 		return nil, err
 	}
-	r, bytes := &pb.ListFileSpacesResponse{}, 0
+	r := &pb.ListFileSpacesResponse{}
+	bytes := 0
 	readable := tenant.From(ctx, serve.Read, secret.Area)
 	for _, stored := range s.settings.All() {
 		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
@@ -201,7 +202,8 @@ func (s *Set) changed(ctx context.Context, space *pb.FileSpace, old *pb.StoredFi
 
 // setWebhook completes a space that replaces old, which may be nil. A tenant leaves the webhook as it is.
 func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (err error) {
-	space, given := stored.Space, stored.Space.WebhookSecret
+	space := stored.Space
+	given := stored.Space.WebhookSecret
 	space.WebhookSecret = ""
 	space.WebhookPaused = false
 	if area := tenant.From(ctx, serve.Admin, secret.Area); !area.All() {

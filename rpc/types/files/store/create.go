@@ -142,7 +142,8 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 		head = append(head, p.Head...)
 		f.Offset += p.Size
 	}
-	f.Size, f.Joined = f.Offset, true
+	f.Size = f.Offset
+	f.Joined = true
 	identify(f)
 	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil {
 		return earlier, err

@@ -37,7 +37,8 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 		return 0, err
 	}
 	defer claim.Add(-readSize)
-	start, piece := u.File.Offset, make([]byte, readSize)
+	start := u.File.Offset
+	piece := make([]byte, readSize)
 	p := &parts{ctx: ctx, upload: u, claim: claim, buffers: u.store.keyedBuffers, turn: make(chan struct{}, 1)}
 	if serve.IsPublic(ctx) {
 		p.buffers = u.store.publicBuffers
@@ -80,7 +81,8 @@ func (p *parts) add(piece []byte, isLast bool) error {
 			continue
 		}
 		n := min(len(piece), cap(p.data)-len(p.data))
-		p.data, piece = append(p.data, piece[:n]...), piece[n:]
+		p.data = append(p.data, piece[:n]...)
+		piece = piece[n:]
 		if len(p.data) == p.limit() {
 			p.flush()
 		}
@@ -131,10 +133,12 @@ func pooled(capacity int) int64 { return int64(max(capacity-freeSize, 0)) }
 func (p *parts) reserve(capacity int) bool {
 	const poll = 50 * time.Millisecond
 
-	take, wait := p.claim.Try, memoryWait
+	take := p.claim.Try
+	wait := memoryWait
 	switch {
 	case len(p.data) >= goodPart:
-		take, wait = p.claim.TrySpare, 0
+		take = p.claim.TrySpare
+		wait = 0
 	case p.data != nil:
 		// An upload without a buffer stays evictable, or such uploads could fill the public share and all wait for each other.
 		defer p.claim.Busy()()

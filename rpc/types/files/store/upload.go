@@ -94,7 +94,8 @@ func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *stat
 	for _, name := range settings.Steps {
 		step := &state.Step{Name: name, State: pb.Waiting}
 		if !isFor(name, contentType) {
-			step.State, step.Reason = pb.Skipped, "it is not for the type "+contentType
+			step.State = pb.Skipped
+			step.Reason = "it is not for the type " + contentType
 		}
 		end.Steps = append(end.Steps, step)
 	}
@@ -121,11 +122,14 @@ func (u *Upload) DeclareLength(ctx context.Context, length int64) error {
 
 // append adds a part, which may be empty, and may declare the length.
 func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
-	s, f := u.store, u.File
+	s := u.store
+	f := u.File
 	end := f.Offset + int64(len(data))
-	size, isKnown := f.Size, !f.Deferred
+	size := f.Size
+	isKnown := !f.Deferred
 	if length != nil {
-		size, isKnown = *length, true
+		size = *length
+		isKnown = true
 	}
 	if isKnown && end > size {
 		return tooLong(size)
@@ -171,7 +175,8 @@ func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
 		// The head grows over several parts, or a tiny first one could hide the type.
 		q.Head = slices.Concat(f.Head, data[:min(len(data), headSize-len(f.Head))])
 		if isComplete := len(q.Head) == headSize || isLast; isComplete && f.Kind != state.Kind_PARTIAL {
-			q.ContentType, q.Head = typeOf(q.Head), nil
+			q.ContentType = typeOf(q.Head)
+			q.Head = nil
 		}
 	}
 	if isLast {

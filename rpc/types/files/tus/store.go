@@ -52,7 +52,9 @@ func (s dataStore) NewUpload(ctx context.Context, info tusd.FileInfo) (tusd.Uplo
 }
 
 func (s dataStore) create(q *request, f *state.File, info tusd.FileInfo) (*store.Upload, error) {
-	f.Key, f.Size, f.Deferred = s.signer.KeyOf(q.ctx, f, q.key), info.Size, info.SizeIsDeferred
+	f.Key = s.signer.KeyOf(q.ctx, f, q.key)
+	f.Size = info.Size
+	f.Deferred = info.SizeIsDeferred
 	if info.IsPartial {
 		f.Kind = state.Kind_PARTIAL
 	}
@@ -126,7 +128,8 @@ func idText(f *state.File) string { return hex.EncodeToString(f.Id) }
 
 // GetInfo implements tusd.Upload.
 func (u *upload) GetInfo(context.Context) (tusd.FileInfo, error) {
-	f, signer := u.stored.File, u.server.signer
+	f := u.stored.File
+	signer := u.server.signer
 	info := tusd.FileInfo{
 		ID: signer.UploadToken(f.Id), Size: f.Size, SizeIsDeferred: f.Deferred, Offset: f.Offset, MetaData: make(tusd.MetaData),
 		IsPartial: f.Kind == state.Kind_PARTIAL, IsFinal: f.Kind == state.Kind_WHOLE && f.Joined,

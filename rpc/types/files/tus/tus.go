@@ -145,7 +145,8 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, path string, q *r
 	ctx, end := context.WithCancel(context.WithValue(r.Context(), requestKey{}, q))
 	defer end() // ends the goroutines of tusd
 	r = r.Clone(ctx)
-	r.URL.Path, r.Body = "/"+path, body{r.Body}
+	r.URL.Path = "/" + path
+	r.Body = body{r.Body}
 	s.handler.ServeHTTP(answer{w, r.Method}, r)
 	return nil
 }
@@ -194,7 +195,8 @@ func errorOf(err error) error {
 		}
 		return refused
 	}
-	kind, status := serve.KindOf(err), http.StatusServiceUnavailable
+	kind := serve.KindOf(err)
+	status := http.StatusServiceUnavailable
 	switch kind {
 	case serve.Invalid:
 		status = http.StatusBadRequest

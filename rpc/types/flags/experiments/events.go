@@ -63,7 +63,8 @@ func (s *Service) record(e *pb.StoredExperiment, op uint8, unit string, event *p
 	}
 	// The hash is stored and must not change. The run salts it, so that units cannot be matched between experiments.
 	hash := sha256.Sum256(append(binary.BigEndian.AppendUint64(nil, e.Run), unit...))
-	event.Run, event.Unit = e.Run, hash[:16]
+	event.Run = e.Run
+	event.Unit = hash[:16]
 	event.Slot = new(uint32(step.Slot))
 	step.Call, err = call(op, event)
 	return step, err

@@ -114,7 +114,8 @@ func (s *Service) start(ctx context.Context, q *pb.StartExperimentRequest) (*pb.
 		return nil, err
 	}
 	e := &pb.Experiment{Key: q.Key, Control: q.Control, Metrics: slices.Compact(slices.Sorted(slices.Values(q.Metrics))), StartedAt: timestamppb.New(s.flags.Now())}
-	run, weights := rand.Uint64(), weightList(set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), e)
+	run := rand.Uint64()
+	weights := weightList(set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), e)
 	old, found := s.settings.Get(nameOf(id, q.Key))
 	switch {
 	case !found:
@@ -128,7 +129,8 @@ func (s *Service) start(ctx context.Context, q *pb.StartExperimentRequest) (*pb.
 	case !slices.Equal(old.Value.Experiment.Metrics, e.Metrics):
 		return nil, fsm.Errorf(fsm.Conflict, "the experiment has the metrics %s: restart it to change them", strings.Join(old.Value.Experiment.Metrics, ", "))
 	default:
-		run, e.StartedAt = old.Value.Run, old.Value.Experiment.StartedAt
+		run = old.Value.Run
+		e.StartedAt = old.Value.Experiment.StartedAt
 		weights = old.Value.FirstWeights
 	}
 	_, err = s.settings.Put(ctx, nameOf(id, q.Key), &pb.StoredExperiment{Experiment: e, Run: run, FirstWeights: weights}, old.Revision)

@@ -27,7 +27,8 @@ func checkSampleRatio(r *pb.ExperimentResults, e *pb.StoredExperiment, flag *eva
 			weights = append(weights, w.Weight)
 		}
 		if p, valid := abtest.RatioTest(units, weights); valid && p >= r.GetSampleRatioPValue() {
-			r.SampleRatioPValue, r.SampleRatioMismatch = &p, p < abtest.MismatchBelow
+			r.SampleRatioPValue = &p
+			r.SampleRatioMismatch = p < abtest.MismatchBelow
 		}
 	}
 }

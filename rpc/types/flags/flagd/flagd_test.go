@@ -130,7 +130,8 @@ func TestEventsNameDependentFlags(t *testing.T) {
 
 func TestEventsWithoutSelectorCoverAllSets(t *testing.T) {
 	withCluster(t, func(t *testing.T, c *servetest.Cluster) {
-		all, other := events(t, c, ""), events(t, c, "flagSetId=other")
+		all := events(t, c, "")
+		other := events(t, c, "flagSetId=other")
 		apply(t, c, "shop", document)
 		all.expectChanges(t, "write alone", "write beta", "write child")
 		other.expectChanges(t)

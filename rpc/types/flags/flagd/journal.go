@@ -116,7 +116,9 @@ func changeOfType(name string) *structpb.Value {
 // changedFlags returns the type of change for each flag that may evaluate differently in the later set. That includes
 // flags whose segments, prerequisites or settings have changed.
 func changedFlags(before, after *eval.Set) map[string]*structpb.Value {
-	created, updated, deleted := changeOfType("write"), changeOfType("update"), changeOfType("delete")
+	created := changeOfType("write")
+	updated := changeOfType("update")
+	deleted := changeOfType("delete")
 	changes := make(map[string]*structpb.Value)
 	kept := after.Len(eval.Flag)
 	for name := range affected(before, after) {

@@ -64,7 +64,8 @@ func resolve[T any](ctx context.Context, s *service, q resolveRequest, typeName 
 	if result.JSON == "" {
 		return r, nil
 	}
-	r.value, r.variant = new(T), &result.Variant
+	r.value = new(T)
+	r.variant = &result.Variant
 	if json.Unmarshal([]byte(result.JSON), r.value) != nil {
 		return r, serve.Invalidf("the value of flag %q is not %s", q.GetFlagKey(), typeName)
 	}

@@ -35,7 +35,8 @@ func parseAlert(body []byte) alert {
 		}
 		a.firing = true
 		if since, _ := time.Parse(time.RFC3339, one.StartsAt); !since.Before(a.since) {
-			a.since, a.name = since, one.Labels.Alertname
+			a.since = since
+			a.name = one.Labels.Alertname
 		}
 	}
 	a.firing = a.firing && !calm(m.Status) && !calm(m.State)

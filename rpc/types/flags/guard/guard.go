@@ -168,7 +168,8 @@ func (g Guard) compare(ctx context.Context, q *pb.GetRequest, flag *pb.Item, rel
 	if err != nil {
 		return v, nil //nolint:nilerr // a kill also works for a definition of a newer version
 	}
-	off, now := current.ValueOf(current.OffVariant()), g.flags.Now()
+	off := current.ValueOf(current.OffVariant())
+	now := g.flags.Now()
 	served := reachOf(current, off, now)
 	v.offForAll = off != "" && within(served, offForAll)
 	if release.Revision == 1 {
@@ -233,7 +234,8 @@ func (g Guard) history(ctx context.Context, q *pb.GetRequest, since time.Time) (
 		if err != nil {
 			return nil, err
 		}
-		changes, next.PageToken = append(changes, page.Changes...), page.NextPageToken
+		changes = append(changes, page.Changes...)
+		next.PageToken = page.NextPageToken
 		if next.PageToken == "" || (lastRelease(changes) != nil && (since.IsZero() || changes[len(changes)-1].At.AsTime().Before(since))) {
 			return changes, nil
 		}

@@ -42,7 +42,8 @@ func TestTheGuardReadsLittleHistoryAndKillsIfTheClusterIsFull(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		g, q := New(s), &pb.GetRequest{Project: "p", Key: "f"}
+		g := New(s)
+		q := &pb.GetRequest{Project: "p", Key: "f"}
 		if changes, err := g.history(t.Context(), q, time.Time{}); len(changes) != 1 {
 			t.Errorf("got %v, %v, want the last change", changes, err)
 		}

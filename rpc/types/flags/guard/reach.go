@@ -103,7 +103,8 @@ func (b builder) rule(rule any, undecided *reach) *reach {
 func (b builder) split(shares []any, undecided *reach) *reach {
 	r := &reach{hashed: logic.TargetingKey, otherwise: undecided}
 	if _, isShare := shares[0].([]any); !isShare {
-		r.hashed, shares = textOf(shares[0]), shares[1:]
+		r.hashed = textOf(shares[0])
+		shares = shares[1:]
 	}
 	total := 0.0
 	for _, share := range shares {
@@ -160,9 +161,12 @@ func (ro *rollout) reach(to, from *reach, now time.Time) *reach {
 	for _, step := range ro.Steps {
 		switch share := step.Percent / 100; {
 		case !step.At.After(now):
-			least, most = share, share
+			least = share
+			most = share
 		case begun:
-			least, most, begun = min(least, share), max(most, share), false
+			least = min(least, share)
+			most = max(most, share)
+			begun = false
 		default:
 			most = max(most, share)
 		}

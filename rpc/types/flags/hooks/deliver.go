@@ -75,7 +75,8 @@ func (s *Service) work(ctx context.Context, name string, id uint64) {
 			if s.round(ctx, name, stored.Value, dropBefore) {
 				backoff = poll
 			} else {
-				retryAt, backoff = time.Now().Add(backoff), min(2*backoff, maxBackoff)
+				retryAt = time.Now().Add(backoff)
+				backoff = min(2*backoff, maxBackoff)
 			}
 		}
 		if sleep.For(ctx, poll) != nil {

@@ -120,7 +120,8 @@ func (s *scene) dial(context.Context, string, string) (net.Conn, error) {
 
 func (s *scene) receive(r *http.Request) bool {
 	body, _ := io.ReadAll(r.Body)
-	mac, id := hmac.New(sha256.New, []byte(key)), r.Header.Get("Webhook-Id")
+	mac := hmac.New(sha256.New, []byte(key))
+	id := r.Header.Get("Webhook-Id")
 	_, _ = fmt.Fprintf(mac, "%s.%s.%s", id, r.Header.Get("Webhook-Timestamp"), body)
 	var event pb.WebhookEvent
 	if err := protojson.Unmarshal(body, &event); err != nil || r.Header.Get("Webhook-Signature") != "v1,"+base64.StdEncoding.EncodeToString(mac.Sum(nil)) {

@@ -106,7 +106,8 @@ func (h *Handler) answerBulk(ctx context.Context, w http.ResponseWriter, id stor
 	}
 	w.Header().Set("Content-Type", "application/json")
 	_, _ = io.WriteString(w, `{"flags":[`)
-	encoder, separator := json.NewEncoder(w), ""
+	encoder := json.NewEncoder(w)
+	separator := ""
 	for key, r := range results {
 		_, _ = io.WriteString(w, separator)
 		if encoder.Encode(evaluationOf(key, r)) != nil {

@@ -21,7 +21,8 @@ func (h *Handler) serveEvents(w http.ResponseWriter, r *http.Request) {
 	events := sse.Start(w)
 	beats := time.NewTicker(sse.Heartbeat)
 	defer beats.Stop()
-	sent, beat := int64(-1), false
+	sent := int64(-1)
+	beat := false
 	for h.sets.Ready() { // without a copy, the stream ends and the client connects again
 		set, changed := h.sets.Set(id)
 		switch revision := int64(set.Revision()); {

@@ -87,7 +87,8 @@ func (n *fakeNode) AskAny(_ context.Context, _ string, q []byte) ([]byte, bool) 
 }
 
 func (n *fakeNode) post(path, body string, header ...string) *httptest.ResponseRecorder {
-	w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPost, flagsPath+path, strings.NewReader(body))
+	w := httptest.NewRecorder()
+	r := httptest.NewRequest(http.MethodPost, flagsPath+path, strings.NewReader(body))
 	if header != nil {
 		r.Header.Set(header[0], header[1])
 	}

@@ -137,7 +137,8 @@ func TestAllowedOriginsCanOnlyEvaluate(t *testing.T) {
 		{"GET", eventsPath, "https://other.example", 403, "Allow-Origin", ""},
 		{"POST", "/api/v1/flags/p/f/kill", allowedOrigin, 403, "Allow-Origin", ""},
 	} {
-		w, r := httptest.NewRecorder(), httptest.NewRequest(test.method, test.path, nil)
+		w := httptest.NewRecorder()
+		r := httptest.NewRequest(test.method, test.path, nil)
 		r.Header.Set("Origin", test.origin)
 		r.Header.Set("Access-Control-Request-Headers", "flagd-selector")
 		s.HTTP.ServeHTTP(w, r)

@@ -208,7 +208,8 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 			return nil, err
 		}
 	}
-	c.Request, c.Writer = a.requestID, a.writer
+	c.Request = a.requestID
+	c.Writer = a.writer
 	receipt, err := a.command(ctx, flags.OpCommit, c)
 	if err == nil {
 		a.hasTurn = receipt.Stale && a.writer != 0

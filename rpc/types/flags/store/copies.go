@@ -47,7 +47,8 @@ type watch struct {
 
 // Track makes ListCopies list a stream. The caller calls sent with each revision that it has sent, and at last end.
 func (s *Store) Track(ctx context.Context, id ID, protocol string) (sent func(revision uint32), end func()) {
-	w, all := &watch{id: id, protocol: protocol, started: timestamppb.Now()}, &s.watches
+	w := &watch{id: id, protocol: protocol, started: timestamppb.Now()}
+	all := &s.watches
 	if p := access.From(ctx); p != nil {
 		w.client = p.Name
 	}
@@ -110,19 +111,22 @@ func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.Li
 	}
 	ctx, cancel := context.WithTimeout(ctx, copyPatience)
 	defer cancel()
-	answers, r := s.node.Gather(ctx, topicCopy, []byte(id.String())), &pb.ListCopiesResponse{}
+	answers := s.node.Gather(ctx, topicCopy, []byte(id.String()))
+	r := &pb.ListCopiesResponse{}
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
 		c := &pb.NodeCopy{}
 		if answer, ok := answers[n.ID]; ok && proto.Unmarshal(answer, c) == nil {
 			c.Node = n.Name
-			r.Nodes, r.Revision = append(r.Nodes, c), max(r.Revision, c.Revision)
+			r.Nodes = append(r.Nodes, c)
+			r.Revision = max(r.Revision, c.Revision)
 		} else if n.State != catalog.Removed {
 			r.Silent = append(r.Silent, n.Name)
 		}
 		if !tenant.From(ctx, access.Write, access.Flags).Has(id.String()) { // keys that only read are often shipped in apps
 			for _, w := range c.Watchers {
-				w.Client, w.Address = "", ""
+				w.Client = ""
+				w.Address = ""
 			}
 		}
 	}

@@ -27,7 +27,8 @@ type draft struct {
 
 // prepare plans and validates a write against the node's copy.
 func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
-	base, settings := s.replica(w.id).set, eval.Name{Kind: eval.Settings}
+	base := s.replica(w.id).set
+	settings := eval.Name{Kind: eval.Settings}
 	c := &pb.Commit{Set: w.id.String(), Base: base.Revision()}
 	d := &draft{base: base, settings: base.Get(settings), commit: c}
 	if c.Base == 0 {
@@ -130,11 +131,13 @@ func (d *draft) put(definition *eval.Item, action, killed string) {
 		if old.JSON == definition.JSON {
 			return
 		}
-		action, killed = cmp.Or(action, "update"), old.Killed
+		action = cmp.Or(action, "update")
+		killed = old.Killed
 		d.touch(old)
 	}
 	item := *definition
-	item.Revision, item.Killed = d.base.Revision()+1, killed
+	item.Revision = d.base.Revision() + 1
+	item.Killed = killed
 	d.touch(&item)
 	d.written = append(d.written, &item)
 	d.commit.Edits = append(d.commit.Edits, &pb.Edit{

@@ -73,7 +73,8 @@ func (s *Store) ExplainAll(ctx context.Context, q *pb.ExplainAllRequest) (*pb.Ex
 	if err != nil {
 		return nil, err
 	}
-	r, bytes := &pb.ExplainAllResponse{}, 0
+	r := &pb.ExplainAllResponse{}
+	bytes := 0
 	for flag := range t.set.All(eval.Flag, after) {
 		if !matches(flag) {
 			continue

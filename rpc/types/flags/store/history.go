@@ -46,7 +46,8 @@ func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kin
 		if err := cmp.Or(err, ctx.Err()); err != nil {
 			return nil, err
 		}
-		room, v = list.add(describe(name, before, v)), before
+		room = list.add(describe(name, before, v))
+		v = before
 	}
 	r := &pb.HistoryResponse{Changes: list.changes}
 	if v != nil {
@@ -90,7 +91,8 @@ func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.Hi
 		return nil, err
 	}
 	var list changeList
-	r, room := &pb.HistoryResponse{}, true
+	r := &pb.HistoryResponse{}
+	room := true
 	for _, e := range slices.Backward(entries) {
 		if !room || len(list.changes) == size {
 			r.NextPageToken = pageToken(fmt.Sprint(end.revision, " ", end.item))
@@ -101,7 +103,8 @@ func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.Hi
 		if err := cmp.Or(err, beforeErr, ctx.Err()); err != nil {
 			return nil, err
 		}
-		room, end = list.add(describe(nameOf(e.item), before, v)), e
+		room = list.add(describe(nameOf(e.item), before, v))
+		end = e
 	}
 	r.Changes = list.changes
 	return r, nil
@@ -157,7 +160,8 @@ func (s *Store) LastRevisionBefore(id ID, items []*eval.Item, t time.Time) (revi
 		case err != nil:
 			return 0, err
 		case v != nil && v.Updated < t.UnixMilli():
-			revision, items = items[i].Revision, items[i+1:]
+			revision = items[i].Revision
+			items = items[i+1:]
 		default:
 			items = items[:i]
 		}

@@ -50,7 +50,8 @@ func (s testStore) onlySet() (only ID) {
 // putAs writes a flag as a principal with one grant, and returns the code of the error.
 func (s testStore) putAs(t *testing.T, grant, project, env string) fsm.Code {
 	q := putRequest("g", 1, "")
-	q.Project, q.Env = project, env
+	q.Project = project
+	q.Env = env
 	_, err := s.Put(access.With(t.Context(), servetest.Principal(t, "ann", grant)), q, eval.Flag)
 	if err != nil && serve.CodeOf(err) == fsm.OK {
 		t.Fatal(err)

@@ -119,7 +119,8 @@ func (s *Store) List(ctx context.Context, q *pb.ListRequest, kind eval.Kind) (*p
 }
 
 func filter(q *pb.ListRequest, kind eval.Kind) (func(*eval.Item) bool, error) {
-	text, state := strings.ToLower(q.Text), strings.ToLower(q.State)
+	text := strings.ToLower(q.Text)
+	state := strings.ToLower(q.State)
 	if state != "" && (kind != eval.Flag || !slices.Contains([]string{"enabled", "disabled", "killed"}, state)) {
 		return nil, serve.Invalidf("state %.40q: flags are enabled, disabled or killed, and segments have no state", q.State)
 	}

@@ -289,7 +289,8 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 			}
 			item = new(*previous)
 		}
-		item.Revision, item.Killed = v.Revision, v.KilledVariant
+		item.Revision = v.Revision
+		item.Killed = v.KilledVariant
 		put = append(put, item)
 	})
 	if err != nil {
@@ -308,12 +309,14 @@ func (s *Store) publish(loaded map[ID]*replica, totals *pb.CatalogRow) {
 	for id, r := range loaded {
 		old := s.sets[id]
 		if old == nil {
-			old, s.missing = s.missing, &replica{changed: make(chan struct{})}
+			old = s.missing
+			s.missing = &replica{changed: make(chan struct{})}
 		}
 		s.sets[id] = r
 		s.memory += r.set.Memory() - old.set.Memory()
 		close(old.changed)
 	}
 	close(s.advanced)
-	s.totals, s.advanced = totals, make(chan struct{})
+	s.totals = totals
+	s.advanced = make(chan struct{})
 }

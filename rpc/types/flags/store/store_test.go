@@ -89,7 +89,8 @@ func (s testStore) delete(key string) {
 
 // watch starts a watch. The returned function checks its next message, or the reason for which it ends.
 func (s testStore) watch(revision uint32, cluster string) func(want string) {
-	ctx, messages := s.t.Context(), make(chan string)
+	ctx := s.t.Context()
+	messages := make(chan string)
 	ended := make(chan string, 1)
 	go func() {
 		ended <- serve.KindOf(s.Watch(ctx, &pb.WatchRequest{Project: "shop", Revision: revision, ClusterId: cluster}, func(u *pb.Update) error {
@@ -177,7 +178,8 @@ func TestTheLoserOfARaceIsValidatedAgain(t *testing.T) {
 		_, err := s.Delete(s.t.Context(), &pb.DeleteRequest{Project: "shop", Key: "b"}, eval.Flag)
 		return err
 	}
-	needB, swap := put(putRequest("a", "", "b")), putRequest("a", "new", "")
+	needB := put(putRequest("a", "", "b"))
+	swap := putRequest("a", "new", "")
 	swap.Revision = new(uint32(1))
 	for want, race := range map[string][2]func(testStore) error{
 		"cycle": {needB, put(putRequest("b", "", "a"))}, "is used by": {needB, deleteB},

@@ -58,7 +58,8 @@ func (d *draft) warnOfDifferences(source *eval.Set, from ID, flag *eval.Item) {
 	}
 	differing := slices.SortedFunc(maps.Keys(source.Needed(flag.Uses()...)), func(a, b eval.Name) int { return cmp.Compare(storedName(a), storedName(b)) })
 	differing = slices.DeleteFunc(differing, func(name eval.Name) bool {
-		here, there := d.base.Get(name), source.Get(name)
+		here := d.base.Get(name)
+		there := source.Get(name)
 		return here != nil && here.JSON == there.JSON && here.Killed == there.Killed
 	})
 	if len(differing) > 0 {

@@ -94,10 +94,12 @@ func (w *watcher) update(r *replica, first bool) error {
 	if err != nil {
 		return err
 	}
-	items, from := slices.Values(missed), w.revision
+	items := slices.Values(missed)
+	from := w.revision
 	snapshot := !ok || (first && from == 0)
 	if snapshot {
-		items, from = allItems(r.set), 0
+		items = allItems(r.set)
+		from = 0
 		w.metrics.snapshots.Inc()
 	}
 	w.revision = r.set.Revision()

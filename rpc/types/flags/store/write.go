@@ -329,9 +329,11 @@ func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResp
 	}
 	var list changeList
 	for _, e := range d.commit.Edits {
-		name, before := nameOf(e.Item), &pb.Version{}
+		name := nameOf(e.Item)
+		before := &pb.Version{}
 		if old := d.base.Get(name); old != nil {
-			before.Definition, before.KilledVariant = old.JSON, old.Killed
+			before.Definition = old.JSON
+			before.KilledVariant = old.Killed
 		}
 		if !list.add(describe(name, before, &pb.Version{Definition: e.Definition, KilledVariant: e.KilledVariant, Action: e.Action})) {
 			break

@@ -94,11 +94,13 @@ func (s *Service) settled(id store.ID, set *eval.Set, flags iter.Seq[*eval.Item]
 
 // stale returns nil if more than one variant was reported since a time.
 func stale(row *pb.UsageRow, since time.Time) *pb.StaleFlag {
-	f, recent := &pb.StaleFlag{Reason: "unused"}, 0
+	f := &pb.StaleFlag{Reason: "unused"}
+	recent := 0
 	for _, v := range row.Variants {
 		f.LastReportedAt = serve.Timestamp(fsm.Time(v.LastMs))
 		if v.LastMs >= since.UnixMilli() {
-			f.Reason, f.Variant = "one_variant", v.Variant
+			f.Reason = "one_variant"
+			f.Variant = v.Variant
 			recent++
 		}
 	}

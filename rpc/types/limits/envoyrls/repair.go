@@ -29,7 +29,8 @@ func repair(b []byte, m protoreflect.MessageDescriptor) []byte {
 		}
 		field := m.Fields().ByNumber(number)
 		if kind != protowire.BytesType || field == nil {
-			repaired, b = append(repaired, b[:n+size]...), b[n+size:]
+			repaired = append(repaired, b[:n+size]...)
+			b = b[n+size:]
 			continue
 		}
 		value, _ := protowire.ConsumeBytes(b[n:])
@@ -39,7 +40,8 @@ func repair(b []byte, m protoreflect.MessageDescriptor) []byte {
 		case field.Kind() == protoreflect.MessageKind:
 			value = repair(value, field.Message())
 		}
-		repaired, b = protowire.AppendBytes(append(repaired, b[:n]...), value), b[n+size:]
+		repaired = protowire.AppendBytes(append(repaired, b[:n]...), value)
+		b = b[n+size:]
 	}
 	return repaired
 }

@@ -333,7 +333,8 @@ const unlimited = 1<<32 - 1
 // answer returns the response. The request is over the limit if any normal rule is, or if all rules in quota mode are.
 func (s *Service) answer(rules []found, results []limits.LimitResult) *rls.RateLimitResponse {
 	r := &rls.RateLimitResponse{OverallCode: rls.RateLimitResponse_OK}
-	quotas, quotasOver := 0, 0
+	quotas := 0
+	quotasOver := 0
 	for i := range rules {
 		st := s.status(&rules[i], &results[i])
 		r.Statuses = append(r.Statuses, st)

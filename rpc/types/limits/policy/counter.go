@@ -35,7 +35,9 @@ func ParseCounter(name []byte) (key limits.Key, policy uint32, client string) {
 	if len(name) < 5 {
 		return key, 0, ""
 	}
-	policy, field, rest := binary.BigEndian.Uint32(name), name[4], name[5:]
+	policy = binary.BigEndian.Uint32(name)
+	field := name[4]
+	rest := name[5:]
 	if size, n := binary.Uvarint(rest); field == 0 && n > 0 && size <= uint64(len(rest)-n) {
 		client = string(rest[n:][:size])
 	}

@@ -68,7 +68,8 @@ const clientsKept = 100_000
 func New(source Source) (*Resolver, error) {
 	r := &Resolver{source: source, clients: make(map[string][]catalog.Assignment), workspaces: sync.Pool{New: newWorkspace}}
 	r.index.Store(&index{})
-	r.networks.names, r.networks.scanned = make(map[netip.Prefix][]string), make(map[uint32]bool)
+	r.networks.names = make(map[netip.Prefix][]string)
+	r.networks.scanned = make(map[uint32]bool)
 	r.stop = source.WatchCatalog(func() {
 		// If this fails, the last index stays in use. The node itself stops if its catalog is unreadable.
 		_ = r.refresh()
@@ -333,7 +334,9 @@ func (r *Resolver) AppendBlocks(matches []Match, q Request, now func() fsm.Time)
 // offers at most limits.MaxLimits+1 of them, the oldest ones, because no more can decide a check. It skips policies for
 // which the client has an assignment of its own, because that one replaces the assignment to every client.
 func offerFirst(found []candidate, list []entry, q *Request, own []catalog.Assignment, given int, at *moment) []candidate {
-	class, priority, n := -1, int32(0), 0
+	class := -1
+	priority := int32(0)
+	n := 0
 	for i := range list {
 		e := &list[i]
 		if (e.class == class && (e.priority < priority || n > limits.MaxLimits)) || !e.applies(q, given) || !effective(&e.assignment, at) ||
@@ -343,7 +346,9 @@ func offerFirst(found []candidate, list []entry, q *Request, own []catalog.Assig
 		if e.class != class {
 			n = 0
 		}
-		class, priority, n = e.class, e.priority, n+1
+		class = e.class
+		priority = e.priority
+		n++
 		found = offer(found, candidate{e.rule, &e.assignment, e.priority, false})
 	}
 	return found

@@ -308,7 +308,8 @@ func TestRequestIsResolvedAtOneTime(t *testing.T) {
 			{Policy: name, Clients: []string{"a"}, To: change},   // would have ended if the clock was read again
 		}[i])
 	}
-	now, asked := catalogtest.Start, 0
+	now := catalogtest.Start
+	asked := 0
 	matches, err := resolver(t, s).Resolve(nil, &policy.Request{Client: "a"}, func() fsm.Time { now++; asked++; return now - 1 })
 	if err != nil || len(matches) != 1 || asked != 1 {
 		t.Errorf("got %d limits, error %v, clock read %d times; want 1 limit and 1 read", len(matches), err, asked)

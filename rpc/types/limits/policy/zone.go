@@ -39,9 +39,12 @@ func inZone(p limits.Params, zone *time.Location, now fsm.Time) limits.Params {
 		day -= (int(t.Weekday()) + 6) % 7 // to Monday
 		days = 7
 	case limits.Month:
-		day, months = 1, 1
+		day = 1
+		months = 1
 	case limits.Year:
-		month, day, years = time.January, 1, 1
+		month = time.January
+		day = 1
+		years = 1
 	default:
 		days = 1
 	}

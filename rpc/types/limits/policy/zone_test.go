@@ -27,7 +27,10 @@ func TestCalendarWindowsFollowTheTimeZone(t *testing.T) {
 	} {
 		s := newSource(t)
 		s.put("p", func(p *catalog.Policy) {
-			p.Algorithm, p.Burst, p.Calendar, p.TimeZone = "fixed_window", 0, tt.calendar, tt.zone
+			p.Algorithm = "fixed_window"
+			p.Burst = 0
+			p.Calendar = tt.calendar
+			p.TimeZone = tt.zone
 		})
 		s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 		now, err := time.Parse(time.RFC3339, tt.now)

@@ -102,7 +102,10 @@ func (r *Recorder) Add(minute int64, l Limit, client string, shadow bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.rows == nil || s.minute != minute {
-		s.minute, s.rounds, s.rows, s.totals = minute, 0, make(map[Key]*candidate), make(map[Limit]*Counts)
+		s.minute = minute
+		s.rounds = 0
+		s.rows = make(map[Key]*candidate)
+		s.totals = make(map[Limit]*Counts)
 	}
 	if len(s.totals) >= capacity && s.totals[l] == nil {
 		l = Limit{Policy: others}

@@ -132,7 +132,8 @@ func (c *Cache) lookup(k Key) (*Link, error) {
 	if err != nil {
 		return nil, err
 	}
-	l, s := Compact(out.Link), c.shard(home, out.Revision)
+	l := Compact(out.Link)
+	s := c.shard(home, out.Revision)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if out.Revision >= s.revision && s.slots.Has(slot) { // otherwise, a refresh may already have passed a change of this link
@@ -188,7 +189,8 @@ func (c *Cache) refresh(s *shard) {
 	ctx, cancel := context.WithTimeout(c.ctx, queryTimeout)
 	defer cancel()
 	s.mu.Lock()
-	since, invalidations := s.revision, s.invalidations
+	since := s.revision
+	invalidations := s.invalidations
 	s.mu.Unlock()
 	sent := time.Since(c.start)
 	var changes pb.Changes
@@ -204,7 +206,8 @@ func (c *Cache) refresh(s *shard) {
 	for _, a := range changes.Changed {
 		c.table.remove(Key{a.Domain, a.Code})
 	}
-	s.revision, s.slots = changes.Revision, covered
+	s.revision = changes.Revision
+	s.slots = covered
 	if s.invalidations == invalidations {
 		s.until.Store(int64(sent + c.staleness))
 	}

@@ -80,7 +80,8 @@ func (b *batch) add(c *Click, visitors *visitor.Reader, key []byte) {
 		return
 	}
 	if m := mark(c, key); len(g.marks) == 0 || g.marks[len(g.marks)-1] != m {
-		g.marks, b.bytes = append(g.marks, m), b.bytes+markBytes
+		g.marks = append(g.marks, m)
+		b.bytes += markBytes
 	}
 }
 

@@ -138,7 +138,8 @@ func (r *Recorder) Record(c Click) {
 	case r.queueBytes+size > maxQueueBytes:
 		r.drop("full", 1)
 	default:
-		r.queue, r.queueBytes = append(r.queue, c), r.queueBytes+size
+		r.queue = append(r.queue, c)
+		r.queueBytes += size
 		if !r.scheduled {
 			r.scheduled = true
 			r.work.Go(r.run)
@@ -151,7 +152,8 @@ func (r *Recorder) run() {
 	for sleep.For(r.ctx, interval) == nil {
 		r.queueMu.Lock()
 		if len(r.queue) == 0 {
-			r.queue, r.scheduled = nil, false
+			r.queue = nil
+			r.scheduled = false
 			r.queueMu.Unlock()
 			return
 		}

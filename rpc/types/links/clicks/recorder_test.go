@@ -116,7 +116,8 @@ func TestASilentShardDelaysNoOtherAndHasABoundedLane(t *testing.T) {
 		for f.cluster.Of(code) == f.cluster.Of("a") {
 			code += "b"
 		}
-		fast, slow := f.link("a"), f.link(code)
+		fast := f.link("a")
+		slow := f.link(code)
 		f.cluster.Of(code).Silent.Store(true)
 		const n = 40_000
 		for i := range n {
@@ -158,7 +159,8 @@ func TestCloseCommitsWhatFitsIntoTheQueue(t *testing.T) {
 }
 
 func TestAMarkDependsOnKeyLinkAddressAndAgent(t *testing.T) {
-	link, key := &pb.Ref{Id: 1}, []byte("key")
+	link := &pb.Ref{Id: 1}
+	key := []byte("key")
 	base := mark(&Click{Link: link}, key)
 	for name, got := range map[string]uint32{
 		"key":     mark(&Click{Link: link}, []byte("other")),

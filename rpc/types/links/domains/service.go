@@ -179,7 +179,9 @@ func (ds *Domains) verify(ctx context.Context, q *pb.DomainName) (*pb.Domain, er
 	if !slices.Contains(records, d.TxtValue) {
 		return nil, fsm.Errorf(fsm.Conflict, "%s has no TXT record %q: add it, wait until the DNS has it, and verify again", d.TxtName, d.TxtValue)
 	}
-	d.Verified, d.TxtName, d.TxtValue = true, "", ""
+	d.Verified = true
+	d.TxtName = ""
+	d.TxtValue = ""
 	return ds.put(ctx, d, revision)
 }
 
@@ -193,7 +195,9 @@ func (ds *Domains) list(ctx context.Context, q *pb.ListDomainsRequest) (*pb.List
 	if err != nil {
 		return nil, err
 	}
-	r, size, text := new(pb.ListDomainsResponse), 0, strings.ToLower(q.Text)
+	r := new(pb.ListDomainsResponse)
+	size := 0
+	text := strings.ToLower(q.Text)
 	own := tenant.From(ctx, access.Read, access.Links)
 	for _, s := range ds.settings.All() {
 		if !strings.Contains(s.Name, text) || (!s.Value.Default && !own.Has(s.Name)) {

@@ -22,7 +22,8 @@ func TestAClaimedDomainIsVerifiedOnlyByItsRecord(t *testing.T) {
 	typ.Services = append(typ.Services, "holdfast.links.v1.Domains")
 	c := servetest.New(t, nil, typ)
 	defer c.Close()
-	client, name := pb.NewDomainsClient(c.Conn), &pb.DomainName{Name: "go.example"}
+	client := pb.NewDomainsClient(c.Conn)
+	name := &pb.DomainName{Name: "go.example"}
 	d, err := client.ClaimDomain(t.Context(), name)
 	if err != nil {
 		t.Fatal(err)

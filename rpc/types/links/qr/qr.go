@@ -45,7 +45,8 @@ func Encode(text, correction string) (Code, error) {
 
 // PNG returns an image of size by size pixels. All modules have the same size; spare pixels widen the border.
 func (c Code) PNG(size int) ([]byte, error) {
-	scale, offset := size/len(c), size%len(c)/2
+	scale := size / len(c)
+	offset := size % len(c) / 2
 	if scale == 0 {
 		return nil, fmt.Errorf("size %d is too small for this QR code: use at least %d", size, len(c))
 	}

@@ -88,7 +88,8 @@ func (v *visit) location(l *cache.Link) []string {
 // firstMatch returns the first rule whose conditions the visitor meets, or nil. A rule with a language is passed over if
 // another one matches with a language that the visitor prefers.
 func (v *visit) firstMatch(rules []*pb.Rule) *pb.Rule {
-	country, languages := v.parts.Visitors.Country(v.addr), acceptedLanguages(v.r.Header)
+	country := v.parts.Visitors.Country(v.addr)
+	languages := acceptedLanguages(v.r.Header)
 	fits := func(r *pb.Rule) bool {
 		return (r.Country == "" || r.Country == country) && (r.Device == "" || v.parts.Visitors.Agent(v.header("User-Agent")).Is(r.Device))
 	}

@@ -199,7 +199,8 @@ func (v *visit) follow(l *cache.Link) {
 		return
 	case l.PasswordHash() != "" && l.PasswordHash() != v.unlocked:
 		if v.unlock(l.PasswordHash()) { // this can take seconds, in which the link may expire or be taken down
-			v.unlocked, v.now = l.PasswordHash(), time.Now()
+			v.unlocked = l.PasswordHash()
+			v.now = time.Now()
 			v.answer(v.find())
 		}
 		return
@@ -271,12 +272,15 @@ func (v *visit) admit(hash string) {
 
 // pass redirects the visitor and records the click.
 func (v *visit) pass(l *cache.Link, to []string, admitted bool) {
-	status, caching, referrer := int(l.Status), noStore, originOnly
+	status := int(l.Status)
+	caching := noStore
+	referrer := originOnly
 	switch {
 	case l.PasswordHash() != "" || (v.password != "" && len(v.r.PostForm) == 1):
 		// After 307 or 308, the browser would send the password to the target, even one that the link no longer has.
 		// A form with other fields is not ours, and is meant for the target.
-		status, referrer = http.StatusSeeOther, noReferrer
+		status = http.StatusSeeOther
+		referrer = noReferrer
 	case l.Conditions == nil && (status == http.StatusMovedPermanently || status == http.StatusPermanentRedirect):
 		caching = briefly
 	}

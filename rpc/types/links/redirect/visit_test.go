@@ -63,14 +63,16 @@ type settings struct {
 
 func run(t *testing.T, given settings, f func(*testing.T, *site)) {
 	o := links.NewOptions()
-	o.Misses, o.BlockList = cmp.Or(given.Misses, o.Misses), given.BlockList
+	o.Misses = cmp.Or(given.Misses, o.Misses)
+	o.BlockList = given.BlockList
 	visitors, err := visitor.Open(given.GeoIP)
 	if err != nil {
 		t.Fatal(err)
 	}
 	proxies := []netip.Prefix{netip.MustParsePrefix("192.0.2.1/32")} // httptest uses this address
 	synctest.Test(t, func(t *testing.T) {
-		s, typ := &site{t: t}, links.Type
+		s := &site{t: t}
+		typ := links.Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
 			s.net.Node, env.Node, env.Options = env.Node, &s.net, []serve.Options{o}
 			env.Web = serve.Web{TrustedProxies: proxies, Visitors: visitors, Addresses: given.Listeners}
@@ -102,7 +104,8 @@ func (s *site) create(alias string, fields ...string) {
 func (s *site) expect(request string, status int, location string, headers ...string) *httptest.ResponseRecorder {
 	s.t.Helper()
 	parts := append(strings.Fields(request), "")
-	q, w := httptest.NewRequest(parts[0], parts[1], strings.NewReader(parts[2])), httptest.NewRecorder()
+	q := httptest.NewRequest(parts[0], parts[1], strings.NewReader(parts[2]))
+	w := httptest.NewRecorder()
 	q.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	for i := 0; i < len(headers); i += 2 {
 		q.Header.Set(headers[i], headers[i+1])
@@ -385,7 +388,8 @@ func TestRedirectFromMemoryDoesNotAllocate(t *testing.T) {
 		s.handler = s.Server.Public
 		s.create("docs")
 		s.warm("docs")
-		q, w := httptest.NewRequest(http.MethodGet, "/docs", nil), httptest.NewRecorder()
+		q := httptest.NewRequest(http.MethodGet, "/docs", nil)
+		w := httptest.NewRecorder()
 		if got := testing.AllocsPerRun(1000, func() { s.handler.ServeHTTP(w, q) }); got != 0 || w.Code != http.StatusFound {
 			t.Errorf("got %v allocations and status %d, want 0 and 302", got, w.Code)
 		}

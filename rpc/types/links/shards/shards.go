@@ -144,7 +144,9 @@ func backfill(ctx context.Context, n serve.Node, shard uint32, q *pb.Scan) error
 // ScanAll searches all shards, and returns their answers with the sum of their totals.
 func ScanAll(ctx context.Context, n serve.Node, q *pb.Scan) (pages []*pb.Scanned, total uint32, err error) {
 	for again := true; again && err == nil; {
-		pages, total, again = nil, 0, false
+		pages = nil
+		total = 0
+		again = false
 		err = serve.EachShard(ctx, n, Call(links.OpScan, q), func(shard uint32, answer []byte) error {
 			page := new(pb.Scanned)
 			err := page.UnmarshalVT(answer)
@@ -152,7 +154,8 @@ func ScanAll(ctx context.Context, n serve.Node, q *pb.Scan) (pages []*pb.Scanned
 				again = true // all shards, because this one may split meanwhile
 				return backfill(ctx, n, shard, q)
 			}
-			pages, total = append(pages, page), total+page.Total
+			pages = append(pages, page)
+			total += page.Total
 			return err
 		})
 	}

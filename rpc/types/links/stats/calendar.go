@@ -78,7 +78,8 @@ func (c calendar) start(t time.Time) time.Time {
 // place returns the start of the interval in which a period is counted, and whether all of the period is in that
 // interval and in the range.
 func (c calendar) place(p *pb.Period) (start time.Time, exact bool) {
-	first, last := timeOf(p.FirstHour), timeOf(p.FirstHour+p.Hours).Add(-1)
+	first := timeOf(p.FirstHour)
+	last := timeOf(p.FirstHour + p.Hours).Add(-1)
 	exact = c.start(first).Equal(c.start(last)) && !first.Before(c.from) && last.Before(c.to)
 	if c.interval == "hour" {
 		return first, exact

@@ -100,7 +100,8 @@ type classIndex struct {
 func (s *Set) currentClasses() *classIndex {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	all, old := s.classes.All(), s.index
+	all := s.classes.All()
+	old := s.index
 	isSame := len(all) == len(old.of) && (len(all) == 0 || &all[0] == &old.of[0]) // each change makes a new list
 	if isSame && old.fallback != nil {
 		return old

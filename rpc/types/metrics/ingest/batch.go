@@ -106,7 +106,8 @@ func (b *Batch) Err() error { return b.err }
 func (b *Batch) grow(size int) {
 	const step, copies = 32 << 10, 3 // lists grow by doubling, and are copied into commands
 	if b.unmetered += size; b.unmetered >= step && b.err == nil {
-		b.err, b.unmetered = b.meter(copies*b.unmetered), 0
+		b.err = b.meter(copies * b.unmetered)
+		b.unmetered = 0
 	}
 }
 
@@ -162,7 +163,8 @@ func (b *Batch) Series(all []Label) {
 		b.err = ErrTooLarge
 	}
 	begin := len(b.labels)
-	b.current, b.name = nil, b.name[:0]
+	b.current = nil
+	b.name = b.name[:0]
 	if b.problem = b.encode(all); b.problem != "" || b.err != nil {
 		b.labels = b.labels[:begin]
 		return

@@ -51,7 +51,8 @@ func (a *attempt) declare(ctx context.Context) error {
 			for size := 0; len(wanted) > 0 && size < fullCommand; wanted = wanted[1:] {
 				q.Series, size = append(q.Series, wanted[0]), size+wanted[0].SizeVT()
 			}
-			all, metadata = append(all, declaration{p, q}), nil
+			all = append(all, declaration{p, q})
+			metadata = nil
 		}
 	}
 	if len(all) == 0 {
@@ -74,7 +75,8 @@ func (a *attempt) send(ctx context.Context, shard uint32, list []declaration) er
 		var frame []fsm.Call
 		for size := 0; len(frame) < min(len(list), commandsPerFrame) && size < fullFrame; {
 			call := store.Call(machine.OpDeclare, list[len(frame)].command)
-			frame, size = append(frame, call), size+len(call.Body)
+			frame = append(frame, call)
+			size += len(call.Body)
 		}
 		out, err := a.node.Do(ctx, shard, frame)
 		if err := cmp.Or(err, out.Err()); err != nil {
@@ -148,7 +150,9 @@ func (d *declared) metric(partition []byte, hour int32) *knownMetric {
 	defer d.mu.Unlock()
 	isNewHour := hour != d.hour && hour != d.hour-1 // a request may be from the hour that has just ended
 	if isNewHour || d.size > d.memory {
-		d.hour, d.size, d.metrics = hour, 0, make(map[string]*knownMetric)
+		d.hour = hour
+		d.size = 0
+		d.metrics = make(map[string]*knownMetric)
 	}
 	m := d.metrics[string(partition)]
 	if m == nil {
@@ -196,7 +200,8 @@ func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ 
 	p.epoch = m.epoch
 	byID := make(map[uint64]*state.Series)
 	for i, one := range p.series {
-		first, last := int32(math.MaxInt32), int32(0)
+		first := int32(math.MaxInt32)
+		last := int32(0)
 		for _, s := range p.samples[one.from:one.to] {
 			first, last = min(first, machine.HourOf(s.T)), max(last, machine.HourOf(s.T))
 		}
@@ -205,7 +210,8 @@ func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ 
 			continue
 		}
 		if again := byID[id]; again != nil {
-			again.FirstHour, again.LastHour = min(again.FirstHour, first), max(again.LastHour, last)
+			again.FirstHour = min(again.FirstHour, first)
+			again.LastHour = max(again.LastHour, last)
 			continue
 		}
 		byID[id] = &state.Series{Id: id, Labels: one.labels, FirstHour: first, LastHour: last}
@@ -214,7 +220,9 @@ func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ 
 	// Other nodes may have changed the metadata, so it is repeated each minute. Senders that disagree get only a few commands in that time.
 	const mostEachMinute = 4
 	if m.minute != minute {
-		m.metadata, m.described, m.minute = nil, 0, minute
+		m.metadata = nil
+		m.described = 0
+		m.minute = minute
 	}
 	if m.described >= mostEachMinute || proto.Equal(m.metadata, p.metadata) {
 		return wanted, nil
@@ -228,11 +236,14 @@ func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]str
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if epoch != m.epoch {
-		m.epoch, m.series, m.metadata = epoch, make(map[uint64]knownSeries), nil
+		m.epoch = epoch
+		m.series = make(map[uint64]knownSeries)
+		m.metadata = nil
 	}
 	if metadata := q.Entry.Metadata; metadata != nil {
 		size = metadata.SizeVT() - m.metadata.SizeVT()
-		m.metadata, m.described = metadata, m.described+1
+		m.metadata = metadata
+		m.described++
 	}
 	for _, s := range q.Series {
 		if refused[s.Id] != "" {
@@ -240,9 +251,11 @@ func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]str
 		}
 		known, ok := m.series[s.Id]
 		if !ok {
-			known.firstHour, size = s.FirstHour, size+seriesCost
+			known.firstHour = s.FirstHour
+			size += seriesCost
 		}
-		known.firstHour, known.lastHour = min(known.firstHour, s.FirstHour), max(known.lastHour, s.LastHour)
+		known.firstHour = min(known.firstHour, s.FirstHour)
+		known.lastHour = max(known.lastHour, s.LastHour)
 		m.series[s.Id] = known
 	}
 	return size

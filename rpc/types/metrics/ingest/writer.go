@@ -177,7 +177,8 @@ const fullRun = pages.MaxItem / 3
 
 func (a *attempt) appendRuns(items []pages.Item[*run], p *part) []pages.Item[*run] {
 	const commandSize = 48 // without its page
-	first, thins := len(items), a.isBurst && p.class.IsLow
+	first := len(items)
+	thins := a.isBurst && p.class.IsLow
 	for i, one := range p.series {
 		if p.refused[p.ids[i]] != "" {
 			continue

@@ -120,7 +120,8 @@ func (j *job) foldOnce(ctx context.Context) error {
 		if err != nil || listed.Metric.Folded >= listed.End {
 			return err
 		}
-		q, lists := &state.Change{}, make(map[uint64]*[]sample.Sample)
+		q := &state.Change{}
+		lists := make(map[uint64]*[]sample.Sample)
 		listOf := func(id uint64) *[]sample.Sample {
 			list := lists[id]
 			if list == nil {
@@ -164,7 +165,8 @@ func (j *job) stage(ctx context.Context, b *sample.Builder, level int) error {
 		}
 		cause := "rollup"
 		if row.Level = uint32(level); level == 0 {
-			row.FirstPage, cause = j.metric.Folded, "fold"
+			row.FirstPage = j.metric.Folded
+			cause = "fold"
 		}
 		j.staged = append(j.staged, row)
 		j.written.WithLabelValues(cause).Add(float64(row.Bytes))
@@ -175,8 +177,12 @@ func (j *job) stage(ctx context.Context, b *sample.Builder, level int) error {
 
 // change executes a change that adds the staged segments. If preparing it has failed, it discards them and returns that failure.
 func (j *job) change(ctx context.Context, q *state.Change, failure error) error {
-	q.Partition, q.Version, q.Epoch, q.Abandons = j.partition, j.metric.Version, j.metric.Epoch, failure != nil
-	q.Add, j.staged = j.staged, nil
+	q.Partition = j.partition
+	q.Version = j.metric.Version
+	q.Epoch = j.metric.Epoch
+	q.Abandons = failure != nil
+	q.Add = j.staged
+	j.staged = nil
 	if failure != nil && len(q.Add) == 0 {
 		return failure
 	}

@@ -68,7 +68,8 @@ func rolledUntil(level int, until int64) *state.Change {
 
 // rollUp makes the blocks of a level whose samples can no longer change.
 func (j *job) rollUp(ctx context.Context, level int) error {
-	block, final := machine.Block(level), j.metric.Closed
+	block := machine.Block(level)
+	final := j.metric.Closed
 	if level > 1 {
 		final = j.metric.Rolled[level-1]
 	}

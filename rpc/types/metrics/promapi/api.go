@@ -230,17 +230,21 @@ func (c *call) write(w http.ResponseWriter, data any) {
 }
 
 func writeError(w http.ResponseWriter, err error) {
-	status, errorType := http.StatusServiceUnavailable, "unavailable"
+	status := http.StatusServiceUnavailable
+	errorType := "unavailable"
 	_, cannotRun := errors.AsType[query.ExecutionError](err)
 	switch kind := serve.KindOf(err); {
 	case cannotRun:
-		status, errorType = http.StatusUnprocessableEntity, "execution"
+		status = http.StatusUnprocessableEntity
+		errorType = "execution"
 	case kind == serve.Invalid:
-		status, errorType = http.StatusBadRequest, "bad_data"
+		status = http.StatusBadRequest
+		errorType = "bad_data"
 	case errors.Is(err, query.ErrTimeout):
 		errorType = "timeout"
 	case kind == serve.Internal:
-		status, errorType = http.StatusInternalServerError, "internal"
+		status = http.StatusInternalServerError
+		errorType = "internal"
 	default:
 		w.Header().Set("Retry-After", "1")
 	}

@@ -38,7 +38,8 @@ func (a *API) run(c *call, q query.Request) (any, error) {
 		return nil, c.Err
 	}
 	r, err := a.Engine.Run(c.Context(), q)
-	c.warnings, c.infos = r.Warnings, r.Infos
+	c.warnings = r.Warnings
+	c.infos = r.Infos
 	switch v := r.Value.(type) {
 	case promql.Matrix:
 		r.Value = cut(c, v, limit)

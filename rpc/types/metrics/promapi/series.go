@@ -104,7 +104,8 @@ func (s textSet) add(text string) int {
 }
 
 func (a *API) labelNames(c *call) (any, error) {
-	s, names := searchOf(c), make(textSet)
+	s := searchOf(c)
+	names := make(textSet)
 	err := a.find(c, s, func(one labels.Labels) (size int) {
 		one.Range(func(l labels.Label) { size += names.add(l.Name) })
 		return size
@@ -116,7 +117,8 @@ func (a *API) labelNames(c *call) (any, error) {
 }
 
 func (a *API) labelValues(c *call) (_ any, err error) {
-	s, values := searchOf(c), make(textSet)
+	s := searchOf(c)
+	values := make(textSet)
 	name := model.UnescapeName(c.PathValue("name"), model.ValueEncodingEscaping)
 	if name == model.MetricNameLabel && len(s.selectors) == 0 {
 		err = a.eachMetric(c, func(named *state.Named) {
@@ -146,11 +148,13 @@ func (a *API) eachMetric(c *call, f func(*state.Named)) error {
 }
 
 func (a *API) metadata(c *call) (any, error) {
-	only, limit := c.text("metric"), c.limit("limit")
+	only := c.text("metric")
+	limit := c.limit("limit")
 	c.limit("limit_per_metric") // each metric has one entry
 	all := make(map[string][]map[string]string)
 	return all, a.eachMetric(c, func(named *state.Named) {
-		name, m := named.Entry.GetName(), named.Entry.GetMetadata()
+		name := named.Entry.GetName()
+		m := named.Entry.GetMetadata()
 		isWanted := only == "" || only == name
 		if isWanted && m.GetType() != "" && len(all) < limit {
 			all[name] = []map[string]string{{"type": m.Type, "help": m.Help, "unit": m.Unit}}
@@ -164,7 +168,9 @@ func (a *API) largest(c *call) (any, error) {
 		Value uint32 `json:"value"`
 	}
 	const usualLimit = 10
-	limit, counts, sum := c.limit("limit"), []count{}, uint64(0)
+	limit := c.limit("limit")
+	counts := []count{}
+	sum := uint64(0)
 	if limit == math.MaxInt {
 		limit = usualLimit
 	}

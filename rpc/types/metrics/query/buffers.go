@@ -38,7 +38,8 @@ func sampleShare(expr parser.Expr) float64 {
 
 // liveOperands returns how many vectors the engine holds at once to evaluate a node, without the result.
 func liveOperands(node parser.Node) int {
-	most, waiting := 0, 0
+	most := 0
+	waiting := 0
 	if hasSeries(node) {
 		most = 1
 	}

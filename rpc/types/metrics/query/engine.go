@@ -114,7 +114,8 @@ func (e *Engine) Run(ctx context.Context, q Request) (Result, error) {
 
 	var r Result
 	err := e.WithSlot(ctx, q.Database, q.Timeout, func(ctx context.Context, source *Source) error {
-		source.resolution, source.onlyRaw = q.Resolution.Milliseconds(), q.OnlyRaw
+		source.resolution = q.Resolution.Milliseconds()
+		source.onlyRaw = q.OnlyRaw
 		source.lookback = cmp.Or(q.Lookback.Milliseconds(), machine.Lookback)
 		query, err := e.prepare(ctx, source, q)
 		if err != nil {

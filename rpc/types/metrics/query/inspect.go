@@ -144,7 +144,8 @@ func (c *cost) addCall(call *parser.Call, made values) values {
 		}
 	case "label_replace":
 		c.read[textOf(args[source])] = true
-		replacement, read := textOf(args[text]), made.of(args[source])
+		replacement := textOf(args[text])
+		read := made.of(args[source])
 		value = read.times(strings.Count(replacement, "$")).plus(extent{bytes: float64(len(replacement))})
 		if err := c.patterns.add(textOf(args[pattern])); err != nil {
 			c.problem = executionf("label_replace: %v", err)

@@ -76,7 +76,8 @@ func (s *Source) meterJoin(e *parser.BinaryExpr) {
 	}
 	slices.Sort(j.names)
 
-	left, right := manySide, oneSide
+	left := manySide
+	right := oneSide
 	if j.matching.Card == parser.CardOneToMany {
 		left, right = right, left
 	}

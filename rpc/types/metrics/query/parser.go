@@ -110,7 +110,8 @@ func classWork(pattern string) int {
 	}
 
 	for _, match := range rangeEnd.FindAllStringSubmatch(pattern, -1) {
-		character, hexadecimal := match[1], match[2]
+		character := match[1]
+		hexadecimal := match[2]
 		last, _ := utf8.DecodeRuneInString(character)
 		if hexadecimal != "" {
 			number, _ := strconv.ParseInt(hexadecimal, 16, 32) // on overflow, it is the largest value

@@ -39,8 +39,10 @@ type selection struct {
 
 // levelFor returns the level that a query from a time on reads, and from when that level is kept. m may be nil.
 func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (chosen int, keptFrom int64) {
-	from, chosen = max(from, int64(m.GetFirstHour())*machine.Hour), -1
-	longest, longestFrom := -1, int64(0)
+	from = max(from, int64(m.GetFirstHour())*machine.Hour)
+	chosen = -1
+	longest := -1
+	longestFrom := int64(0)
 	for level, keep := range class.Keep {
 		if s.onlyRaw && level > 0 {
 			break
@@ -53,11 +55,13 @@ func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (c
 			since = max(since, m.Expired[level]+1)
 		}
 		if longest < 0 || since < longestFrom {
-			longest, longestFrom = level, since
+			longest = level
+			longestFrom = since
 		}
 		isBetter := chosen < 0 || machine.Step(level) <= s.resolution
 		if since <= from && isBetter {
-			chosen, keptFrom = level, since
+			chosen = level
+			keptFrom = since
 		}
 	}
 	if chosen < 0 {
@@ -68,7 +72,8 @@ func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (c
 
 // list lists the segments that a selector needs.
 func (s *Source) list(ctx context.Context, name string, from, to int64) (*state.List, *state.Listed, error) {
-	class, partition := s.engine.databases.ClassOf(s.database.Name, name), s.database.Partition(name)
+	class := s.engine.databases.ClassOf(s.database.Name, name)
+	partition := s.database.Partition(name)
 	var listed *state.Listed
 	for previous := (*state.List)(nil); ; {
 		level, keptFrom := s.levelFor(class, listed.GetMetric(), from)
@@ -90,14 +95,16 @@ func (s *Source) list(ctx context.Context, name string, from, to int64) (*state.
 
 // selectIn returns nil if a metric has neither series nor notes for a selector.
 func (s *Source) selectIn(ctx context.Context, name string, hints *storage.SelectHints, matchers []*labels.Matcher) (*selection, error) {
-	from, to := min(max(hints.Start, 0), serve.LastMoment), min(max(hints.End, -1), serve.LastMoment)
+	from := min(max(hints.Start, 0), serve.LastMoment)
+	to := min(max(hints.End, -1), serve.LastMoment)
 	q, listed, err := s.list(ctx, name, from, to)
 	if listed == nil {
 		return nil, err
 	}
 	found := &selection{source: s, level: int(q.Level), isCounter: store.IsCounter(listed.Entry)}
 	if hints.Range > 0 { // otherwise the function gets a subquery, or an instant vector
-		found.function, found.length = hints.Func, hints.Range
+		found.function = hints.Func
+		found.length = hints.Range
 	}
 	found.at = grid{float64(hints.End-hints.Start-hints.Range) / 1000, float64(hints.Step) / 1000}
 	found.lacksSamples = s.onlyRaw && q.From > max(from, int64(listed.Metric.FirstHour)*machine.Hour)

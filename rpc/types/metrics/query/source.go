@@ -185,7 +185,8 @@ func eachMetric[R any](ctx context.Context, s *Source, matchers []*labels.Matche
 func (s *Source) EachSeries(ctx context.Context, matchers []*labels.Matcher, from, to int64, f func([]store.Series) error) error {
 	var turn sync.Mutex
 	_, err := eachMetric(ctx, s, matchers, from, to, func(ctx context.Context, name string) (none struct{}, _ error) {
-		partition, used := s.database.Partition(name), 0
+		partition := s.database.Partition(name)
+		used := 0
 		listed, err := s.engine.store.Metric(ctx, partition)
 		if err != nil || listed.Metric == nil {
 			return none, err
@@ -265,7 +266,8 @@ func (s *seriesSet) Next() bool {
 	if len(s.rest) == 0 {
 		return false
 	}
-	s.at, s.rest = s.rest[0], s.rest[1:]
+	s.at = s.rest[0]
+	s.rest = s.rest[1:]
 	return true
 }
 

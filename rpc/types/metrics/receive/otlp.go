@@ -32,7 +32,8 @@ func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return withStatus(err)
 	}
-	response, marshal := &collector.ExportMetricsServiceResponse{}, proto.Marshal
+	response := &collector.ExportMetricsServiceResponse{}
+	marshal := proto.Marshal
 	if refusal := b.Refusal(); refusal != nil {
 		response.PartialSuccess = &collector.ExportMetricsPartialSuccess{RejectedDataPoints: int64(b.Refused), ErrorMessage: refusal.Error()}
 	}

@@ -62,18 +62,22 @@ func unsupported(format string, args ...any) error {
 // withStatus gives an error the status that makes senders do the right thing. It returns nil for nil.
 func withStatus(err error) error {
 	bad, isBad := errors.AsType[badInput](err)
-	status, kind := bad.status, serve.Invalid
+	status := bad.status
+	kind := serve.Invalid
 	switch {
 	case err == nil, serve.IsDenial(err):
 		return err
 	case errors.Is(err, ingest.ErrTooLarge), errors.Is(err, budget.ErrTooLarge):
-		status, err = http.StatusRequestEntityTooLarge, ingest.ErrTooLarge
+		status = http.StatusRequestEntityTooLarge
+		err = ingest.ErrTooLarge
 	case serve.KindOf(err) == serve.Invalid:
 		status = http.StatusBadRequest
 	case serve.KindOf(err) == serve.DiskFull:
-		status, kind = http.StatusServiceUnavailable, serve.DiskFull
+		status = http.StatusServiceUnavailable
+		kind = serve.DiskFull
 	case errors.As(err, new(quota.ExceededError)): // after 429, Prometheus would drop the samples
-		status, kind = http.StatusServiceUnavailable, serve.Exhausted
+		status = http.StatusServiceUnavailable
+		kind = serve.Exhausted
 	case !isBad:
 		status, kind, err = http.StatusServiceUnavailable, serve.Unavailable, fmt.Errorf("send the samples again, which stores none twice: %w", err)
 	}

@@ -129,9 +129,11 @@ func (r *reader) addSamples(series []byte, histograms protowire.Number) {
 			for f := range r.fields(f.bytes) {
 				switch f.number {
 				case value:
-					s.F, r.isDamaged = math.Float64frombits(f.value), f.kind != protowire.Fixed64Type
+					s.F = math.Float64frombits(f.value)
+					r.isDamaged = f.kind != protowire.Fixed64Type
 				case timestamp:
-					s.T, r.isDamaged = int64(f.value), f.kind != protowire.VarintType
+					s.T = int64(f.value)
+					r.isDamaged = f.kind != protowire.VarintType
 				}
 			}
 			r.batch.Add(s)
@@ -224,7 +226,8 @@ func (r *reader) addSeries1(series []byte) {
 
 func decodeVersion2(ctx context.Context, body []byte, b *ingest.Batch) error {
 	const ofVersion1, symbol, timeseries, symbolCost = 1, 4, 5, 24
-	r, count := &reader{batch: b}, 0
+	r := &reader{batch: b}
+	count := 0
 	for f := range r.fields(body) {
 		if f.number == symbol {
 			count++
@@ -288,7 +291,8 @@ func (r *reader) appendRefs(refs []uint64, f field) []uint64 {
 		if r.isDamaged = n < 0; r.isDamaged {
 			break
 		}
-		refs, packed = append(refs, ref), packed[n:]
+		refs = append(refs, ref)
+		packed = packed[n:]
 	}
 	return refs
 }

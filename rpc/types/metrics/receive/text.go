@@ -61,7 +61,8 @@ func decodeText(body []byte, b *ingest.Batch, now int64) error {
 	if bytes.Count(body, []byte("\n")) > 2*ingest.MaxSamples { // comments cost as much as samples
 		return ingest.ErrTooLarge
 	}
-	symbols, number := labels.NewSymbolTable(), 0
+	symbols := labels.NewSymbolTable()
+	number := 0
 	for line := range bytes.Lines(body) {
 		number++
 		line = bytes.TrimSpace(line)

@@ -81,7 +81,8 @@ func label(name, value string) ingest.Label {
 func (t *translator) labelsOf(attributes []*common.KeyValue) []ingest.Label {
 	attributes = attributes[:min(len(attributes), 2*ingest.MaxLabels)] // the batch refuses such a series anyway
 	slices.SortStableFunc(attributes, func(a, b *common.KeyValue) int { return cmp.Compare(a.Key, b.Key) })
-	namer, byName := otlptranslator.LabelNamer{PreserveMultipleUnderscores: true}, make(map[string][]byte)
+	namer := otlptranslator.LabelNamer{PreserveMultipleUnderscores: true}
+	byName := make(map[string][]byte)
 	for _, attribute := range attributes {
 		name, _ := namer.Build(attribute.Key) // after an error, the batch refuses the empty name
 		if len(byName[name]) > 0 {
@@ -173,9 +174,11 @@ func (t *translator) addMetric(m *otlp.Metric) {
 	case *otlp.Metric_Gauge:
 		addPoints(t.familyOf(m, otlptranslator.MetricTypeGauge, model.MetricTypeGauge, cumulative), data.Gauge.GetDataPoints(), addNumber)
 	case *otlp.Metric_Sum:
-		kind, shown := otlptranslator.MetricType(otlptranslator.MetricTypeNonMonotonicCounter), model.MetricTypeGauge
+		kind := otlptranslator.MetricType(otlptranslator.MetricTypeNonMonotonicCounter)
+		shown := model.MetricTypeGauge
 		if data.Sum.GetIsMonotonic() {
-			kind, shown = otlptranslator.MetricTypeMonotonicCounter, model.MetricTypeCounter
+			kind = otlptranslator.MetricTypeMonotonicCounter
+			shown = model.MetricTypeCounter
 		}
 		addPoints(t.familyOf(m, kind, shown, data.Sum.GetAggregationTemporality()), data.Sum.GetDataPoints(), addNumber)
 	case *otlp.Metric_Histogram:
@@ -219,7 +222,8 @@ func addPoints[P dataPoint](f family, points []P, add func(*point, P) string) {
 			f.batch.Refuse(1, f.name, problem)
 		}
 		if f.batch.Refused == refused {
-			f.first, f.last = min(f.first, at), max(f.last, at)
+			f.first = min(f.first, at)
+			f.last = max(f.last, at)
 		}
 		f.batch.Refused = min(f.batch.Refused, refused+1) // OTLP counts points, not samples
 	}

@@ -55,7 +55,8 @@ func (it *Iterator) Seek(t millis) chunkenc.ValueType {
 		it.kind = chunkenc.ValNone
 		return it.kind
 	}
-	it.at, it.kind = it.samples[it.next], chunkenc.ValFloat
+	it.at = it.samples[it.next]
+	it.kind = chunkenc.ValFloat
 	if it.fill.Every > 0 && it.next > 0 && !breaks(it.samples[it.next-1], it.at, it.fill.IsCounter) {
 		it.at = it.between(t)
 	}

@@ -98,7 +98,8 @@ func (s *State) explain(g *Group, now int64) {
 
 // adopt returns a state in which each rule with a new expression has the alerts of its predecessor.
 func (s *State) adopt(rules []*Rule) *State {
-	isCurrent, heirs := make(map[string]bool), make(map[string]string)
+	isCurrent := make(map[string]bool)
+	heirs := make(map[string]string)
 	for _, r := range slices.Backward(rules) {
 		isCurrent[r.Key] = true
 		if _, isOld := s.Outcomes[r.Key]; !isOld {
@@ -117,7 +118,8 @@ func (s *State) adopt(rules []*Rule) *State {
 
 // withUnseen is for a rule that has more results than were looked at. Its active alerts stay, and new ones only fill the room beside them.
 func withUnseen(active, found []Alert) []Alert {
-	all, index := slices.Clone(active), make(map[string]int)
+	all := slices.Clone(active)
+	index := make(map[string]int)
 	for i, a := range all {
 		index[a.Labels.String()], all[i].MissingSince = i, 0
 	}
@@ -139,9 +141,11 @@ func advance(r *Rule, active, found []Alert, tick int64) (next []Alert) {
 		before[a.Labels.String()] = a
 	}
 	for _, a := range found {
-		a.Rule, a.ActiveAt = r.Key, tick
+		a.Rule = r.Key
+		a.ActiveAt = tick
 		if old, goesOn := before[a.Labels.String()]; goesOn {
-			a.ActiveAt, a.FiredAt = old.ActiveAt, old.FiredAt
+			a.ActiveAt = old.ActiveAt
+			a.FiredAt = old.FiredAt
 			delete(before, a.Labels.String())
 		}
 		if a.FiredAt == 0 && tick-a.ActiveAt >= time.Duration(r.For).Milliseconds() {

@@ -56,9 +56,11 @@ func (e *evaluation) run(ctx context.Context) (*State, error) {
 		if shouldRetry || ctx.Err() != nil {
 			return nil, errors.Join(err, ctx.Err())
 		}
-		outcome, label := Outcome{Seconds: time.Since(began).Round(time.Millisecond).Seconds()}, "ok"
+		outcome := Outcome{Seconds: time.Since(began).Round(time.Millisecond).Seconds()}
+		label := "ok"
 		if err != nil {
-			outcome.Error, label = fmt.Sprintf("%.300v", err), "failed"
+			outcome.Error = fmt.Sprintf("%.300v", err)
+			label = "failed"
 		}
 		e.evaluations.WithLabelValues(label).Inc()
 		next.Outcomes[r.Key], next.Alerts = outcome, append(next.Alerts, alerts...)
@@ -219,8 +221,10 @@ func (e *evaluation) write(ctx context.Context, key string, results promql.Vecto
 	if len(results)+len(e.written[key]) == 0 {
 		return nil
 	}
-	b, at := ingest.NewBatch(store.Unmetered), e.at().UnixMilli()
-	written, present := make([]labels.Labels, len(results)), make(map[uint64]bool, len(results))
+	b := ingest.NewBatch(store.Unmetered)
+	at := e.at().UnixMilli()
+	written := make([]labels.Labels, len(results))
+	present := make(map[uint64]bool, len(results))
 	for i, s := range results {
 		b.SeriesOf(s.Metric)
 		b.Add(sample.Sample{T: at, F: s.F, H: s.H})

@@ -231,7 +231,9 @@ func (f *Files) groupsIn(settings []serve.Setting[*pb.StoredMetricRuleFile]) (al
 		if f.parsed[s.Name].revision != s.Revision {
 			groups, _ := parse(s.Value.File.Yaml) // it was checked before it was stored
 			for _, g := range groups {
-				g.File, g.stored, g.since = s.Value.File.Name, s.Value, int64(s.Updated)
+				g.File = s.Value.File.Name
+				g.stored = s.Value
+				g.since = int64(s.Updated)
 			}
 			f.parsed[s.Name] = parsedFile{s.Revision, groups}
 		}

@@ -55,7 +55,8 @@ func (o *outlet) due(kind string, s *State) (alerts []Alert, wait time.Duration)
 	for _, a := range s.Alerts {
 		isChanged := max(a.FiredAt, a.ResolvedAt) > o.delivered
 		if isRepeated := kind == pb.Alertmanager && a.State() == pb.Firing; isChanged || isRepeated {
-			alerts, lastChange = append(alerts, a), max(lastChange, a.FiredAt, a.ResolvedAt)
+			alerts = append(alerts, a)
+			lastChange = max(lastChange, a.FiredAt, a.ResolvedAt)
 		}
 	}
 	// An alert that fires again has the labels of its predecessor, which must not end it.
@@ -80,7 +81,8 @@ func (t *term) send(ctx context.Context, key string) time.Duration {
 		t.mu.Unlock()
 		return leaderjob.Done
 	}
-	o, tick := run.outlet(receiver.Name), run.state.Tick
+	o := run.outlet(receiver.Name)
+	tick := run.state.Tick
 	alerts, wait := o.due(receiver.Value.Kind, run.state)
 	t.mu.Unlock()
 	switch {
@@ -120,7 +122,8 @@ func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts 
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if o.sentAt, o.tried = time.Now(), tick; err == nil {
-		o.delivered, o.retry = tick, 0
+		o.delivered = tick
+		o.retry = 0
 		t.messages.WithLabelValues("ok").Inc()
 		return
 	}
@@ -173,13 +176,16 @@ func alertmanagerBody(alerts []Alert) (body []message) {
 // webhookBody returns what Alertmanager would send, in its version 4.
 func webhookBody(receiver, externalURL string, alerts []Alert) map[string]any {
 	const resolved = "resolved"
-	status, common := resolved, alerts[0].Labels.Map()
+	status := resolved
+	common := alerts[0].Labels.Map()
 	var messages []message
 	for _, a := range alerts {
-		m, set := messageOf(a), make(model.LabelSet)
+		m := messageOf(a)
+		set := make(model.LabelSet)
 		a.Labels.Range(func(l labels.Label) { set[model.LabelName(l.Name)] = model.LabelValue(l.Value) })
 		if m.Status, m.Fingerprint = resolved, set.Fingerprint().String(); a.ResolvedAt == 0 {
-			m.Status, status = pb.Firing, pb.Firing
+			m.Status = pb.Firing
+			status = pb.Firing
 		}
 		for name, value := range common {
 			if m.Labels[name] != value {

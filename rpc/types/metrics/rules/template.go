@@ -43,7 +43,8 @@ func instrument(text string) (string, error) {
 	if len(text) > maxText {
 		return "", errors.New("it has more than 8 KiB")
 	}
-	tree, all := syntax.New("alert"), make(map[string]*syntax.Tree)
+	tree := syntax.New("alert")
+	all := make(map[string]*syntax.Tree)
 	tree.Mode = syntax.SkipFuncCheck
 	if _, err := tree.Parse(variables+text, "", "", all); err != nil {
 		return "", err

@@ -121,12 +121,14 @@ func (t *term) findGroups(ctx context.Context) error {
 	maps.DeleteFunc(t.groups, func(partition string, _ *running) bool { return !slots.Has(pages.SlotOf([]byte(partition))) })
 	for partition, old := range t.groups {
 		if found[partition] == nil && !old.isGone {
-			old.group, old.isGone = old.group.withoutRules(int64(t.replica.Now())), true
+			old.group = old.group.withoutRules(int64(t.replica.Now()))
+			old.isGone = true
 		}
 	}
 	for partition, fresh := range found {
 		if old := t.groups[partition]; old != nil {
-			old.group, old.isGone = fresh.group, false
+			old.group = fresh.group
+			old.isGone = false
 		} else {
 			t.groups[partition], fresh.lane = fresh, t.laneOf(fresh.group)
 		}

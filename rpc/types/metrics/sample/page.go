@@ -27,7 +27,8 @@ func (r *Run) Add(id uint64, s Sample) {
 		r.MinTime = s.T
 	}
 	distance := 2 * (s.T - r.previous)
-	r.count, r.previous = r.count+1, s.T
+	r.count++
+	r.previous = s.T
 	r.records = binary.LittleEndian.AppendUint64(r.records, id)
 	if s.H == nil {
 		r.records = binary.LittleEndian.AppendUint64(binary.AppendVarint(r.records, distance), math.Float64bits(s.F))
@@ -109,7 +110,9 @@ func (r *record) read(b []byte) (rest []byte) {
 	if n <= 0 {
 		return nil
 	}
-	r.id, r.time, r.isHistogram = binary.LittleEndian.Uint64(b), r.time+distance>>1, distance&1 == 1
+	r.id = binary.LittleEndian.Uint64(b)
+	r.time += distance >> 1
+	r.isHistogram = distance&1 == 1
 	b = b[idSize+n:]
 	size := uint64(floatSize)
 	if r.isHistogram {

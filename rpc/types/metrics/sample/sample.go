@@ -81,7 +81,8 @@ func Between(samples []Sample, from, to int64) []Sample {
 // HintResets marks the histograms in sorted samples that continue their predecessors, as Prometheus' storage does.
 func HintResets(samples []Sample) {
 	for i := 1; i < len(samples); i++ {
-		previous, h := samples[i-1].H, samples[i].H
+		previous := samples[i-1].H
+		h := samples[i].H
 		if previous == nil || h == nil || previous.CounterResetHint == histogram.GaugeType {
 			continue
 		}

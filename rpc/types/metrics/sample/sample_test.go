@@ -92,7 +92,8 @@ func checkRoundTrips(t *testing.T, samples []Sample) {
 
 func TestPagesAndSegmentsKeepEachBit(t *testing.T) {
 	for seed := range uint64(50) {
-		rng, at := rand.New(rand.NewPCG(seed, 0)), int64(1.8e12)
+		rng := rand.New(rand.NewPCG(seed, 0))
+		at := int64(1.8e12)
 		var samples []Sample
 		for range 20 {
 			kind := rng.IntN(4)

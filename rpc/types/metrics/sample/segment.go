@@ -61,7 +61,9 @@ func (b *Builder) Add(id uint64, column Column, samples []Sample) error {
 			b.open = &Segment{MinTime: samples[0].T, MaxTime: samples[0].T, MinID: id}
 		}
 		s := b.open
-		s.MinTime, s.MaxTime, s.MaxID = min(s.MinTime, samples[0].T), max(s.MaxTime, samples[n-1].T), id
+		s.MinTime = min(s.MinTime, samples[0].T)
+		s.MaxTime = max(s.MaxTime, samples[n-1].T)
+		s.MaxID = id
 		s.Data = append(binary.LittleEndian.AppendUint64(s.Data, id), byte(column), byte(chunk.Encoding()))
 		s.Data = append(binary.AppendUvarint(s.Data, uint64(len(chunk.Bytes()))), chunk.Bytes()...)
 		if len(s.Data) >= segmentSize {
@@ -75,7 +77,8 @@ func (b *Builder) Add(id uint64, column Column, samples []Sample) error {
 // Finish moves the last segment to Full.
 func (b *Builder) Finish() {
 	if b.open != nil {
-		b.Full, b.open = append(b.Full, b.open), nil
+		b.Full = append(b.Full, b.open)
+		b.open = nil
 	}
 }
 

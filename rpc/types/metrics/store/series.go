@@ -70,7 +70,9 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 		return wanted.appendMatching(ctx, nil, known.series)
 	}
 	// All series are kept for the cache, unless they are too large for it.
-	all, size, borrowed := &seriesList{epoch: m.Epoch, version: m.SeriesVersion}, 0, 0
+	all := &seriesList{epoch: m.Epoch, version: m.SeriesVersion}
+	size := 0
+	borrowed := 0
 	defer func() { _ = meter(-borrowed) }() // an error is about other memory, whose owner gets it too
 	for more := true; more; more = len(q.After) > 0 {
 		page, err := s.nextSeries(ctx, q, listed)
@@ -81,7 +83,8 @@ func (s *Store) Series(ctx context.Context, partition []byte, listed *state.List
 		if found, err = wanted.appendMatching(ctx, found, page); err != nil {
 			return nil, err
 		}
-		matched, others := sizeOf(found[before:]), 0
+		matched := sizeOf(found[before:])
+		others := 0
 		if size += sizeOf(page); size <= s.maxList {
 			all.series, others = append(all.series, page...), sizeOf(page)-matched
 		}
@@ -104,7 +107,8 @@ func (s *Store) nextSeries(ctx context.Context, q *state.List, listed *state.Lis
 	if err != nil || page.Metric.GetEpoch() != listed.Metric.Epoch {
 		return nil, err
 	}
-	list, b := make([]Series, len(page.Series)), labels.NewScratchBuilder(0)
+	list := make([]Series, len(page.Series))
+	b := labels.NewScratchBuilder(0)
 	for i, row := range page.Series {
 		all, err := sample.DecodeLabels(&b, listed.Entry.GetName(), row.Labels)
 		if err != nil {

@@ -152,7 +152,8 @@ func (s *Store) Segments(ctx context.Context, q *state.List) (*state.Listed, err
 		case all == nil:
 			all = page
 		case page.Metric.GetVersion() != all.Metric.Version || page.Metric.GetEpoch() != all.Metric.Epoch:
-			all, q.After = nil, nil
+			all = nil
+			q.After = nil
 			continue
 		default:
 			all.Segments = append(all.Segments, page.Segments...)

@@ -64,7 +64,8 @@ func (t *apns) providerToken() (string, error) {
 		return t.token, nil
 	}
 	token, err := signJWT(t.key, t.keyID, map[string]any{"iss": t.team, "iat": now.Unix()})
-	t.token, t.issued = token, now
+	t.token = token
+	t.issued = now
 	return token, err
 }
 

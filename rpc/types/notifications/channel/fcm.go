@@ -129,7 +129,8 @@ func (t *fcm) send(ctx context.Context, m *Message, refused string) (_ Result, t
 	if err != nil {
 		return resultf(Retry, "cannot get an access token: %v", err), ""
 	}
-	id, priority := hex.EncodeToString(m.ID[:]), "NORMAL"
+	id := hex.EncodeToString(m.ID[:])
+	priority := "NORMAL"
 	if m.Priority >= 4 {
 		priority = "HIGH"
 	}
@@ -166,7 +167,8 @@ func judgeFCM(a webhook.Response, r *Result) {
 			r.Outcome = Gone
 			return
 		case d.ErrorCode == "THIRD_PARTY_AUTH_ERROR": // FCM's own key for Apple is wrong, which does not affect Android
-			r.Outcome, r.OfAddress = Retry, true
+			r.Outcome = Retry
+			r.OfAddress = true
 		}
 	}
 }

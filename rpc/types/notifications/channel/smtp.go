@@ -84,7 +84,8 @@ func openSMTP(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	}
 	port := "587"
 	if u.Scheme == "smtps" {
-		t.tls, port = tlsImplicit, "465"
+		t.tls = tlsImplicit
+		port = "465"
 	}
 	t.address = net.JoinHostPort(t.host, cmp.Or(u.Port(), port))
 	switch {
@@ -178,7 +179,8 @@ func (t *relay) logIn(client *smtp.Client) error {
 		return nil
 	}
 	_, offered := client.Extension("AUTH")
-	mechanisms, unencrypted := strings.Fields(strings.ToUpper(offered)), t.tls == tlsOff
+	mechanisms := strings.Fields(strings.ToUpper(offered))
+	unencrypted := t.tls == tlsOff
 	if slices.Contains(mechanisms, "LOGIN") && !slices.Contains(mechanisms, "PLAIN") {
 		return client.Auth(smtp.LoginAuth(t.user, t.password, t.host, unencrypted))
 	}

@@ -118,7 +118,8 @@ func (p *Provider) Record(r channel.Result) {
 	defer p.mu.Unlock()
 	switch {
 	case r.Outcome == channel.Sent:
-		p.failures, p.pause = 0, 0
+		p.failures = 0
+		p.pause = 0
 		if p.mayHaveRecovered() {
 			p.pausedUntil = time.Time{}
 		}
@@ -143,7 +144,8 @@ func (p *Provider) pauseFor(d time.Duration, cause string) {
 	if now.After(p.pausedUntil) {
 		p.log.Warn("a provider of notifications is paused; the logs of its recipients have its answers", "cause", cause, "pause", d)
 	}
-	p.pausedUntil, p.cause = now.Add(d), cause
+	p.pausedUntil = now.Add(d)
+	p.cause = cause
 }
 
 // Obstacle says why a provider cannot take a message now.

@@ -61,7 +61,8 @@ func (r *rate) take(ctx context.Context, priority uint32) (wait time.Duration, e
 		return precedence, nil
 	}
 	if time.Since(r.fetchedAt) > stockTime {
-		r.stock, r.batch = 0, 0
+		r.stock = 0
+		r.batch = 0
 	}
 	if r.stock == 0 && !time.Now().Before(r.notBefore) {
 		err = r.fetch(ctx)

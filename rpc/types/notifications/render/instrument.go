@@ -70,7 +70,8 @@ func (w *walker) template(name string) cost {
 	}
 	caller := w.tree
 	defer func() { w.tree = caller }()
-	w.tree, w.done[name] = w.trees[name], nil
+	w.tree = w.trees[name]
+	w.done[name] = nil
 	c := w.list(w.tree.Root)
 	w.countSteps(w.tree.Root, c.size)
 	w.done[name] = &c

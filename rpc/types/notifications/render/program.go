@@ -93,7 +93,10 @@ func (p *program) parseHTML(name, source string) (executable, error) {
 // run renders one text.
 func (p *program) run(text executable, in *Input, data map[string]any) (string, error) {
 	p.input = in
-	p.steps, p.executed, p.built, p.sorted = 0, 0, 0, 0
+	p.steps = 0
+	p.executed = 0
+	p.built = 0
+	p.sorted = 0
 	defer func() { p.input, p.output = nil, nil }()
 	if err := text.Execute(p, data); err != nil {
 		return "", explain(err)

@@ -146,7 +146,8 @@ func TestSlowRenderingsShareOneSlotAndEndWithTheirContext(t *testing.T) {
 			}
 			return compiled
 		}
-		slow, fast := compile(`{{range 500}}{{attribute "a"}}{{end}}`), compile(`{{range 500}}x{{end}}`)
+		slow := compile(`{{range 500}}{{attribute "a"}}{{end}}`)
+		fast := compile(`{{range 500}}x{{end}}`)
 
 		ctx, cancel := context.WithCancel(t.Context())
 		var busy atomic.Int64

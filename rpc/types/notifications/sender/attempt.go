@@ -56,7 +56,8 @@ func (t *term) compose(ctx context.Context, d *delivery, fits func(*channel.Mess
 }
 
 func (t *term) render(ctx context.Context, template *render.Template, d *delivery) (*channel.Message, error) {
-	n, user := d.notification, d.work.User
+	n := d.notification
+	user := d.work.User
 	unsubscribe := func() string {
 		return t.Tickets.UnsubscribeLink(tickets.OptOut{User: n.User, Category: d.plan.Category, Channel: d.Channel})
 	}
@@ -66,7 +67,8 @@ func (t *term) render(ctx context.Context, template *render.Template, d *deliver
 		Track:     func(url string) string { return t.Tickets.ClickLink(d.forTickets(), url) },
 	}
 	// The id covers all items. A digest with other items is another message, which a receiver must not drop.
-	id, expires := sha256.New(), int64(never)
+	id := sha256.New()
+	expires := int64(never)
 	id.Write([]byte(n.User + "\x00" + d.Channel + "\x00"))
 	for _, member := range d.work.Notifications {
 		id.Write(member.Id)
@@ -139,7 +141,9 @@ func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page)
 func (t *term) send(d *delivery, o option, m *channel.Message, attempt uint64) *state.Report {
 	t.began(d)
 	if o.device != nil {
-		m.Address, m.PublicKey, m.Auth = o.device.Address, o.device.PublicKey, o.device.Auth
+		m.Address = o.device.Address
+		m.PublicKey = o.device.PublicKey
+		m.Auth = o.device.Auth
 	}
 	if o.provider.Config.Kind == channel.Twilio {
 		m.Callback = t.Tickets.CallbackLink(tickets.Callback{Delivery: d.forTickets(), Attempt: attempt, Provider: o.provider.Config.Name})
@@ -164,9 +168,11 @@ func endOf(result channel.Result) *state.End {
 	end := &state.End{State: state.State_FAILED, Reason: machine.ReasonRefused, Detail: result.Detail}
 	switch result.Outcome {
 	case channel.Sent:
-		end.State, end.Reason = state.State_SENT, ""
+		end.State = state.State_SENT
+		end.Reason = ""
 	case channel.Unknown:
-		end.State, end.Reason = state.State_UNKNOWN, machine.ReasonNoAnswer
+		end.State = state.State_UNKNOWN
+		end.Reason = machine.ReasonNoAnswer
 	case channel.Gone:
 		end.Reason = machine.ReasonGone
 	}
@@ -184,7 +190,8 @@ func (t *term) planRetry(d *delivery, o option, result channel.Result, r *state.
 			r.Tried = append(r.Tried, o.key())
 		}
 	case o.device != nil || result.Outcome == channel.Declined:
-		r.Done, r.PartlySent = append(r.Done, o.key()), result.Outcome == channel.Sent
+		r.Done = append(r.Done, o.key())
+		r.PartlySent = result.Outcome == channel.Sent
 	default:
 		return
 	}
@@ -201,7 +208,8 @@ func (t *term) planRetry(d *delivery, o option, result channel.Result, r *state.
 	if len(options) == 1 || result.OfAddress { // otherwise the provider is paused, and the others need not wait
 		delay = max(delay, result.RetryAfter)
 	}
-	r.RetryAfter, r.Tried = withJitter(delay).Milliseconds(), nil
+	r.RetryAfter = withJitter(delay).Milliseconds()
+	r.Tried = nil
 }
 
 // backoff returns the delay after a number of earlier rounds through all options.

@@ -92,7 +92,8 @@ func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
 
 // plan returns the step for a delivery that is not to be sent now, or else the ways to send it.
 func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
-	now, user := t.now(), d.work.User
+	now := t.now()
+	user := d.work.User
 	if d.work.Forbidden {
 		return &state.Step{}, nil
 	}
@@ -137,7 +138,8 @@ func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 // drops reports whether a delivery is from before the cutoff that an operator has set after a restore, and was due by then.
 func (t *term) drops(ctx context.Context, d *delivery) (bool, error) {
 	// The inbox is a part of the cluster, so what the original has put there is lost and must be repeated.
-	cutoff, n := t.dropBefore.Load(), d.notification
+	cutoff := t.dropBefore.Load()
+	n := d.notification
 	if cutoff == 0 || d.Channel == pb.InApp {
 		return false, nil
 	}
@@ -200,7 +202,8 @@ func end(outcome state.State, reason, detail string) *state.Step {
 
 // step executes a step for a delivery, and reports whether its action was taken.
 func (t *term) step(ctx context.Context, d *delivery, step *state.Step) (done bool, _ error) {
-	step.Target, step.Revision = d.target(), d.work.User.Revision
+	step.Target = d.target()
+	step.Revision = d.work.User.Revision
 	result, err := shards.Do[state.Stepped](ctx, t.Node, machine.OpStep, step)
 	if err != nil {
 		return false, err

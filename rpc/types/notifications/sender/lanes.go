@@ -58,7 +58,8 @@ func (t *term) wake(name string, due int64) {
 		t.lanes[name] = l
 	}
 	sooner := due < l.wakeAt
-	l.added, l.wakeAt = min(l.added, due), min(l.wakeAt, due)
+	l.added = min(l.added, due)
+	l.wakeAt = min(l.wakeAt, due)
 	t.lanesMu.Unlock()
 	if sooner {
 		t.queue.Add(name)
@@ -85,18 +86,22 @@ func (t *term) serveLane(ctx context.Context, name string) (time.Duration, error
 		return delayUntil(wakeAt, now), nil
 	}
 	from := slices.MinFunc([][]byte{l.from, machine.PositionAt(l.added)}, bytes.Compare)
-	l.from, l.added, l.wakeAt = from, never, never
+	l.from = from
+	l.added = never
+	l.wakeAt = never
 	limit, rest := paceOf(name, l.inBulk)
 	t.lanesMu.Unlock()
 
 	p := &page{began: time.Now()}
 	next, wakeAt, err := t.servePage(ctx, &state.FindWork{Lane: name, From: from, Until: now, Limit: limit}, p)
 	if err != nil {
-		next, wakeAt = from, now
+		next = from
+		wakeAt = now
 	}
 	t.lanesMu.Lock()
 	defer t.lanesMu.Unlock()
-	l.from, l.wakeAt = next, min(l.wakeAt, wakeAt)
+	l.from = next
+	l.wakeAt = min(l.wakeAt, wakeAt)
 	l.inBulk = p.hasBulk && (wakeAt <= now || machine.IsJobLane(name))
 	if l.inBulk {
 		l.restUntil = time.Now().Add(min(rest*(time.Since(p.began)-p.providerWait), maxRest))
@@ -135,7 +140,8 @@ func delayUntil(wakeAt, now int64) time.Duration {
 
 // servePage works on the first entries that are due, and returns where and when to go on.
 func (t *term) servePage(ctx context.Context, q *state.FindWork, p *page) (next []byte, wakeAt int64, _ error) {
-	name, now := q.Lane, q.Until
+	name := q.Lane
+	now := q.Until
 	found, err := query[state.FoundWork](ctx, t, machine.OpFindWork, q)
 	// Attempts that are still running stay in their lane, and must not hide lost ones behind them.
 	for err == nil {
@@ -150,9 +156,11 @@ func (t *term) servePage(ctx context.Context, q *state.FindWork, p *page) (next 
 		t.Log.Debug("cannot work on notifications; will retry", "lane", name, "error", err)
 		return nil, 0, err
 	}
-	next, wakeAt = found.Next, found.NextDue
+	next = found.Next
+	wakeAt = found.NextDue
 	if next == nil {
-		next, wakeAt = machine.PositionAt(now), never
+		next = machine.PositionAt(now)
+		wakeAt = never
 	}
 	switch {
 	case p.left == nil:

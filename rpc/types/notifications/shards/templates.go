@@ -83,7 +83,8 @@ func (t *Templates) currentVersion(ctx context.Context, id string) (string, erro
 	if err != nil {
 		return "", err
 	}
-	r.answered, r.version = r.begun, ref.Version
+	r.answered = r.begun
+	r.version = ref.Version
 	return ref.Version, nil
 }
 

@@ -29,7 +29,8 @@ func checkDay(t *testing.T, day time.Time, zone *time.Location) {
 			_, offset := at.In(zone).Zone()
 			shown := at.Add(time.Duration(offset) * time.Second)
 			if wantFirst.IsZero() && !shown.Before(reading) {
-				wantFirst, wantLast = at, at
+				wantFirst = at
+				wantLast = at
 			}
 			if shown.Equal(reading) {
 				wantLast = at

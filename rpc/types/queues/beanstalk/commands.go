@@ -139,7 +139,8 @@ func (c *conn) kick(ctx context.Context, bound uint32) error {
 			break
 		}
 		total += r.Kicked
-		q.State, q.Bound = r.State, min(q.Bound-r.Kicked, r.Left)
+		q.State = r.State
+		q.Bound = min(q.Bound-r.Kicked, r.Left)
 	}
 	return c.reply("KICKED %d", total)
 }

@@ -10,7 +10,8 @@ import (
 
 func TestUnpausingATubeServesThoseAlreadyWaiting(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
-		p, c := w.dial(), w.dial()
+		p := w.dial()
+		c := w.dial()
 		id := p.put(10, 0, 60)
 		p.do("pause-tube default 3600", "PAUSED")
 		c.send("reserve")
@@ -23,7 +24,8 @@ func TestUnpausingATubeServesThoseAlreadyWaiting(t *testing.T) {
 
 func TestTimeToRunCountsAlthoughReserveHadAShorterTimeout(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
-		first, second := w.dial(), w.dial()
+		first := w.dial()
+		second := w.dial()
 		id := w.dial().put(10, 0, 2)
 		first.do("reserve-with-timeout 1", reserved(id))
 		time.Sleep(2600 * time.Millisecond)
@@ -35,8 +37,10 @@ func TestTimeToRunCountsAlthoughReserveHadAShorterTimeout(t *testing.T) {
 
 func TestDeadlineSoonOnlyIfNothingIsReady(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
-		p, c := w.dial(), w.dial()
-		a, b := p.put(10, 0, 2), p.put(10, 0, 60)
+		p := w.dial()
+		c := w.dial()
+		a := p.put(10, 0, 2)
+		b := p.put(10, 0, 60)
 		c.do("reserve", reserved(a))
 		time.Sleep(1300 * time.Millisecond)
 		c.do("reserve", reserved(b))
@@ -116,7 +120,8 @@ func TestReserveTakesTheMostUrgentJobOfAllWatchedTubes(t *testing.T) {
 func TestKickTakesBuriedJobsInOrderOfBurialAndThenDelayedOnes(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
 		c := w.dial()
-		a, b := c.put(1, 0, 60), c.put(1, 0, 60)
+		a := c.put(1, 0, 60)
+		b := c.put(1, 0, 60)
 		for _, id := range []string{b, a} {
 			c.do("reserve-job "+id, reserved(id))
 			c.do("bury "+id+" 1", "BURIED")
@@ -181,7 +186,8 @@ func TestAJobThatTheAPIHasLeasedIsReserved(t *testing.T) {
 func TestTwoTasksOfAGroupAreNeverReservedTogether(t *testing.T) {
 	run(t, func(t *testing.T, w *world) {
 		c := w.dial()
-		a, b := w.enqueue(&pb.NewTask{Group: "g"}), w.enqueue(&pb.NewTask{Group: "g"})
+		a := w.enqueue(&pb.NewTask{Group: "g"})
+		b := w.enqueue(&pb.NewTask{Group: "g"})
 		c.do("reserve", reserved(a))
 		c.do("reserve-job "+b, "NOT_FOUND")
 		c.do("bury "+a+" 1", "BURIED")
@@ -200,7 +206,8 @@ func TestTwoTasksOfAGroupAreNeverReservedTogether(t *testing.T) {
 func TestKickSkipsATaskWhoseUniqueKeyIsTaken(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
 		c := w.dial()
-		a, b := w.enqueue(&pb.NewTask{UniqueKey: "k"}), c.put(1, 0, 60)
+		a := w.enqueue(&pb.NewTask{UniqueKey: "k"})
+		b := c.put(1, 0, 60)
 		for _, id := range []string{a, b} {
 			c.do("reserve-job "+id, reserved(id))
 			c.do("bury "+id+" 1", "BURIED")

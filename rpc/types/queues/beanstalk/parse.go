@@ -114,7 +114,8 @@ func parseArguments(command string, s *scanner, maxJobSize int) (request, error)
 		q.timeout, s.bad = min(n, math.MaxUint32), errors.Is(err, strconv.ErrRange)
 	case "kick":
 		n, err := s.lenient()
-		q.bound, s.bad = uint32(min(uint64(n), math.MaxUint32)), err != nil
+		q.bound = uint32(min(uint64(n), math.MaxUint32))
+		s.bad = err != nil
 	case "quit":
 		s.rest = ""
 	}

@@ -36,11 +36,13 @@ func FuzzParse(f *testing.F) {
 	}
 	f.Add(strings.Repeat("x", maxLine-2) + "\r\n" + strings.Repeat("x", maxLine-1) + "\r\n\r\r\n\nkick -1x\r\nuse \x00\r\nrest")
 	f.Fuzz(func(t *testing.T, input string) {
-		in, lines := bufio.NewReader(strings.NewReader(input)), strings.Split(input, "\r\n")
+		in := bufio.NewReader(strings.NewReader(input))
+		lines := strings.Split(input, "\r\n")
 		for _, want := range lines[:len(lines)-1] {
 			var wantErr error
 			if len(want)+2 > maxLine {
-				want, wantErr = "", errBadFormat
+				want = ""
+				wantErr = errBadFormat
 			}
 			if got, err := readLine(in); got != want || !errors.Is(err, wantErr) {
 				t.Fatalf("got line %q, %v; want %q, %v", got, err, want, wantErr)

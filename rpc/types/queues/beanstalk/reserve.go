@@ -77,10 +77,12 @@ func (c *conn) waitLimit(timeout int64) (time.Time, refusal) {
 		timeout = math.MaxUint32
 	}
 	now := time.Now()
-	until, reason := now.Add(time.Duration(timeout)*time.Second), errTimedOut
+	until := now.Add(time.Duration(timeout) * time.Second)
+	reason := errTimedOut
 	for _, held := range c.reserved {
 		if soon := held.expires.Add(-safetyMargin); held.expires.After(now) && !soon.After(until) {
-			until, reason = soon, errDeadlineSoon
+			until = soon
+			reason = errDeadlineSoon
 		}
 	}
 	return until, reason

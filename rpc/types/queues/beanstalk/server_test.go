@@ -54,7 +54,8 @@ func TestAJobWhoseWorkersDisconnectAgainAndAgainIsBuried(t *testing.T) {
 
 func TestAClosedConnectionDoesNotReleaseTheLeaseOfAnother(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
-		first, second := w.dial(), w.dial()
+		first := w.dial()
+		second := w.dial()
 		id := first.put(1, 0, 5)
 		first.do("reserve", reserved(id))
 		time.Sleep(5 * time.Second)
@@ -153,7 +154,9 @@ func TestLargeBodiesShareMemoryForALimitedTime(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
 		free, _ := w.server.claim(transferMemory - 6000)
 		defer free()
-		c, slow, body := w.dial(), w.dial(), strings.Repeat("x", 5000)
+		c := w.dial()
+		slow := w.dial()
+		body := strings.Repeat("x", 5000)
 		c.send("put 1 0 600 5000\r\n" + body)
 		id := strings.TrimPrefix(c.read(), "INSERTED ")
 		slow.send("put 1 0 600 5000")

@@ -10,7 +10,8 @@ func TestIDsAndReservesSurviveASplit(t *testing.T) {
 	for step, reached := 1, true; reached; step++ {
 		run(t, func(_ *testing.T, w *world) {
 			fired := w.cluster.BeforeStep(step, func(uint32) { w.cluster.SplitAt(w.cluster.Of(defaultTube).ID, routing.Slot(defaultTube)) })
-			producer, worker := w.dial(), w.dial()
+			producer := w.dial()
+			worker := w.dial()
 			worker.send("reserve")
 			id := producer.put(1, 0, 60)
 			worker.expect(reserved(id))

@@ -79,7 +79,8 @@ func (c *conn) survey(ctx context.Context) (names map[string]bool, sum *state.Be
 		return nil, nil, err
 	}
 	defer c.server.surveys.Release(1)
-	names, sum = c.server.usage.names(maxListed), new(state.BeanstalkTube)
+	names = c.server.usage.names(maxListed)
+	sum = new(state.BeanstalkTube)
 	err = c.tubes.each(ctx, func(t *state.BeanstalkTube) {
 		if !vacant(t) && len(names) < maxListed {
 			names[t.Name] = true
@@ -112,7 +113,8 @@ func (c *conn) stats(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s, u := c.server, &c.server.usage
+	s := c.server
+	u := &c.server.usage
 	var commands []field
 	for _, name := range []string{
 		"put", "peek", "peek-ready", "peek-delayed", "peek-buried", "reserve", "reserve-with-timeout", "delete", "release",

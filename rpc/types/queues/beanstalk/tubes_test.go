@@ -13,7 +13,8 @@ const denied = string(errDenied)
 func TestAReadKeyChangesNoJob(t *testing.T) {
 	run(t, func(t *testing.T, w *world) {
 		c := w.dial()
-		held, id := c.put(0, 0, 60), c.put(1, 0, 60)
+		held := c.put(0, 0, 60)
+		id := c.put(1, 0, 60)
 		c.do("reserve", reserved(held))
 		w.caller.Store(servetest.Principal(t, "reader", "read"))
 		for _, command := range []string{

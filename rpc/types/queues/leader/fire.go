@@ -21,7 +21,8 @@ const (
 
 // fire enqueues the due tasks of a schedule, or returns how long to wait for them.
 func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
-	ref, s := schedules.RefOf(key), &state.Schedule{}
+	ref := schedules.RefOf(key)
+	s := &state.Schedule{}
 	err := t.Do(ctx, uint16(ref.Slot), schedules.OpGet, ref, s)
 	if serve.CodeOf(err) == fsm.NotFound {
 		return leaderjob.Done, nil
@@ -48,7 +49,8 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 		planDue(move, times, s, now)
 	}
 	if !serve.AllHaveLevel(t.Node, fsm.RulesLevel) {
-		move.Missed, move.LastMissed = 0, 0
+		move.Missed = 0
+		move.LastMissed = 0
 	}
 	return leaderjob.Done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event adds the key again
 }
@@ -75,11 +77,14 @@ func planDue(move *state.MoveSchedule, c *cron.Schedule, s *state.Schedule, now 
 		}
 		times, next = append(times, next), c.Next(time.UnixMilli(next)).UnixMilli()
 		if len(times) > int(s.CatchUp) && now-times[0] >= grace {
-			move.Missed, move.LastMissed, times = move.Missed+1, times[0], times[1:]
+			move.Missed++
+			move.LastMissed = times[0]
+			times = times[1:]
 		}
 	}
 	if len(times) > most {
 		times, next = times[:most], times[most]
 	}
-	move.Times, move.Next = times, next
+	move.Times = times
+	move.Next = next
 }

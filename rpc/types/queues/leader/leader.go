@@ -144,7 +144,9 @@ func (t *term) newDeliveries() *leaderjob.Queue {
 // deliver moves the oldest messages of a channel to their target.
 func (t *term) deliver(ctx context.Context, key string, inFlight *semaphore.Weighted) (time.Duration, error) {
 	c := outbox.ChannelOf(key)
-	delivery, received, left := &state.Delivery{}, &state.Cursor{}, &state.Channel{}
+	delivery := &state.Delivery{}
+	received := &state.Cursor{}
+	left := &state.Channel{}
 	if err := t.Do(ctx, uint16(c.Source), outbox.OpRead, c, delivery); err != nil || len(delivery.Messages) == 0 {
 		return leaderjob.Done, err
 	}

@@ -68,7 +68,8 @@ func escapeAt(text []byte) (size int, lone bool) {
 // would make them repeat the work.
 func repairText(text []byte) (repaired []byte) {
 	for rest := bytes.ToValidUTF8(text, []byte("\uFFFD")); len(rest) > 0; {
-		size, lone := 1, false
+		size := 1
+		lone := false
 		if rest[0] == '\\' {
 			size, lone = escapeAt(rest)
 		}

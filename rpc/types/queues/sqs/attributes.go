@@ -43,9 +43,11 @@ func parseAttributes(queue string, given map[string]string) (*pb.SQSSettings, er
 			valid = parseRedrivePolicy(value, s)
 		case name == "ContentBasedDeduplication" && queues.IsFIFO(queue):
 			on, err := strconv.ParseBool(value)
-			s.DeduplicateByContent, valid = &on, err == nil
+			s.DeduplicateByContent = &on
+			valid = err == nil
 		case name == "DeduplicationScope" && queues.IsFIFO(queue):
-			s.DeduplicateInGroup, valid = new(value == "messageGroup"), value == "messageGroup" || value == "queue"
+			s.DeduplicateInGroup = new(value == "messageGroup")
+			valid = value == "messageGroup" || value == "queue"
 		default:
 			return nil, fail(invalidAttributeName, "Holdfast cannot set the attribute %.100s for this queue", name)
 		}
@@ -59,7 +61,8 @@ func parseAttributes(queue string, given map[string]string) (*pb.SQSSettings, er
 // parseRedrivePolicy stores a policy in s, and reports whether it is valid. The empty text removes the policy.
 func parseRedrivePolicy(text string, s *pb.SQSSettings) bool {
 	if text == "" {
-		s.MaxReceives, s.DeadLetterQueue = new(uint32(0)), new("")
+		s.MaxReceives = new(uint32(0))
+		s.DeadLetterQueue = new("")
 		return true
 	}
 	var policy struct {
@@ -73,7 +76,8 @@ func parseRedrivePolicy(text string, s *pb.SQSSettings) bool {
 	parts := strings.SplitN(policy.Target, ":", nameIndex+1)
 	isARN := len(parts) > nameIndex && parts[0] == "arn" && parts[2] == "sqs" && parts[nameIndex] != ""
 	count, err := strconv.ParseUint(strings.Trim(string(policy.Count), `"`), 10, 32)
-	s.MaxReceives, s.DeadLetterQueue = new(uint32(count)), &parts[len(parts)-1]
+	s.MaxReceives = new(uint32(count))
+	s.DeadLetterQueue = &parts[len(parts)-1]
 	return err == nil && count > 0 && (isARN || policy.Target == "")
 }
 
@@ -121,7 +125,8 @@ func (c *call) redrivePolicyOf(s *pb.SQSSettings) string {
 
 // allAttributes returns the settings of a queue, and the attributes that callers can only read.
 func (c *call) allAttributes(info *pb.Queue, s *state.SQSSettings) map[string]string {
-	all, n := c.attributesOf(info.Queue, queues.SQSSettingsOf(s)), info.Depth
+	all := c.attributesOf(info.Queue, queues.SQSSettingsOf(s))
+	n := info.Depth
 	all["QueueArn"] = c.arnOf(info.Queue)
 	all["FifoQueue"] = ifFIFO(info.Queue, "true")
 	all["CreatedTimestamp"] = fmt.Sprint(s.CreatedAt / 1000)

@@ -33,7 +33,8 @@ func (q *change) command() (*state.SQSChanges_Change, error) {
 
 // apply executes changes in one command. It returns an error or nil for each, or an error for all.
 func (c *call) apply(ctx context.Context, queue string, changes []change) ([]error, error) {
-	command, errs := &state.SQSChanges{Queue: queue}, make([]error, len(changes))
+	command := &state.SQSChanges{Queue: queue}
+	errs := make([]error, len(changes))
 	var valid []int
 	for i := range changes {
 		one, err := changes[i].command()

@@ -100,7 +100,8 @@ func refuse(w http.ResponseWriter, err error) {
 	if errors.Is(err, serve.ErrNoCredential) {
 		err = fail(missingToken, "the request must be signed with an access key: get one with holdfast key access-key")
 	}
-	c, fault := codeOf(err), "Sender"
+	c := codeOf(err)
+	fault := "Sender"
 	if !c.isSenders() {
 		fault = "Receiver"
 	}

@@ -75,7 +75,8 @@ func (c *call) createQueue(ctx context.Context, q *createQueueRequest) (*onQueue
 
 // checkSame returns an error unless a queue has the attributes that are set in wanted.
 func (c *call) checkSame(queue string, has *state.SQSSettings, wanted *pb.SQSSettings) error {
-	present, given := c.attributesOf(queue, queues.SQSSettingsOf(has)), c.attributesOf(queue, wanted)
+	present := c.attributesOf(queue, queues.SQSSettingsOf(has))
+	given := c.attributesOf(queue, wanted)
 	for _, name := range slices.Sorted(maps.Keys(given)) {
 		if present[name] != given[name] {
 			return fail(queueNameExists, "the queue %q exists with another value of the attribute %s", queue, name)

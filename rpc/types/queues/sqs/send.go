@@ -143,7 +143,8 @@ func (c *call) send(ctx context.Context, to *onQueue, messages []*newMessage) (r
 	if err != nil {
 		return nil, nil, err
 	}
-	results, errs = make([]sent, len(messages)), make([]error, len(messages))
+	results = make([]sent, len(messages))
+	errs = make([]error, len(messages))
 	request := &pb.EnqueueBatchRequest{Queue: queue}
 	err = c.as(ctx, pb.Tasks_EnqueueBatch_FullMethodName, queue, request, func(s *state.SQSSettings) error {
 		var envelopes []queues.Envelope
@@ -205,7 +206,8 @@ func (c *call) sendMessageBatch(ctx context.Context, q *sendBatchRequest) (*batc
 	if err := checkBatch(q.Entries); err != nil {
 		return nil, err
 	}
-	messages, size := make([]*newMessage, len(q.Entries)), 0
+	messages := make([]*newMessage, len(q.Entries))
+	size := 0
 	for i := range q.Entries {
 		messages[i] = &q.Entries[i].newMessage
 		size += messages[i].size()

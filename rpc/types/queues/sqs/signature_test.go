@@ -64,22 +64,28 @@ func TestASignatureCoversAllThatDecidesWhatARequestDoes(t *testing.T) {
 func TestAnAccessKeyEndsWithItsSecretOrItsReplacement(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.signAs("shop", "read:queues")
-		oldID, oldSecret := n.keyID, n.secret
+		oldID := n.keyID
+		oldSecret := n.secret
 		n.newAccessKey("shop")
-		id, secret := n.keyID, n.secret
-		n.keyID, n.secret = oldID, oldSecret
+		id := n.keyID
+		secret := n.secret
+		n.keyID = oldID
+		n.secret = oldSecret
 		n.refused("InvalidClientTokenId", "replaced", "ListQueues", "")
 
 		n.rest("POST", "keys/shop/rotate", `{"overlap": 60}`)
 		n.newAccessKey("shop")
 		n.ok("ListQueues", "")
-		newID, newSecret := n.keyID, n.secret
-		n.keyID, n.secret = id, secret
+		newID := n.keyID
+		newSecret := n.secret
+		n.keyID = id
+		n.secret = secret
 		n.ok("ListQueues", "")
 		pass(time.Minute)
 		n.refused("InvalidClientTokenId", "rotated", "ListQueues", "")
 
-		n.keyID, n.secret = newID, newSecret
+		n.keyID = newID
+		n.secret = newSecret
 		n.rest("DELETE", "keys/shop", "")
 		n.refused("InvalidClientTokenId", "revoked", "ListQueues", "")
 	})

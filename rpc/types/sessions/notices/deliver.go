@@ -206,7 +206,8 @@ func (c *courier) attempt(ctx context.Context, retries bool) (*pb.Attempts, erro
 	if c.current().GetVersion() != c.version {
 		return nil, errOutdated
 	}
-	a.First, a.Outcomes = batch.First, make([]pb.Attempts_Outcome, len(batch.Notices))
+	a.First = batch.First
+	a.Outcomes = make([]pb.Attempts_Outcome, len(batch.Notices))
 	var requests errgroup.Group
 	requests.SetLimit(parallel)
 	for i, n := range batch.Notices {

@@ -48,7 +48,8 @@ func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver
 
 // ListReceivers implements the service.
 func (s *service) ListReceivers(ctx context.Context, _ *pb.ListReceiversRequest) (*pb.ListReceiversResponse, error) {
-	stored, shards := s.current().GetReceivers(), s.shards()
+	stored := s.current().GetReceivers()
+	shards := s.shards()
 	list := make([]*pb.Receiver, len(stored))
 	for i, r := range stored {
 		list[i] = proto.CloneOf(r.Receiver)

@@ -165,7 +165,9 @@ func (s *Set) reserve(e *entry, cost int64) error {
 // victimFor returns the copy that makes room for a newcomer, which may be that one: an idle copy, or else the largest one of the tenant that
 // has most. It needs the mutex.
 func (s *Set) victimFor(newcomer *entry) *entry {
-	now, victim, byShare := time.Now(), newcomer, make(map[string]int64)
+	now := time.Now()
+	victim := newcomer
+	byShare := make(map[string]int64)
 	for _, e := range s.byName {
 		if e.cost > 0 && e != newcomer && e.idleFor(now) >= idleAfter {
 			return e

@@ -89,14 +89,17 @@ func (e *entry) publish(next Copy) {
 
 // await returns a copy that has all announced changes, and is not older than maxStale.
 func (e *entry) await(ctx context.Context, maxStale time.Duration) (*Copy, error) {
-	announced, began := e.announced.Load(), time.Now()
+	announced := e.announced.Load()
+	began := time.Now()
 	e.usedAt.Store(int64(began.Sub(e.began)))
 	for now := began; ; now = time.Now() {
 		c := e.latest.Load()
 		isUsable := c.View != nil && c.confirmed >= announced && max(now.Sub(c.ConfirmedAt), now.Sub(c.catalogAt)) <= maxStale
-		patience, timeout := confirmWait, errStale
+		patience := confirmWait
+		timeout := errStale
 		if c.View == nil {
-			patience, timeout = loadWait, errLoading
+			patience = loadWait
+			timeout = errLoading
 		}
 		left := patience - now.Sub(began)
 		switch {

@@ -77,8 +77,13 @@ func (f *follower) refresh(ctx context.Context) {
 	f.next.tried = f.announced.Load()
 	err := f.refreshPhrases(ctx)
 	if _, hasNoRoom := errors.AsType[tooLarge](err); hasNoRoom {
-		f.corpus, f.merged, f.rising, f.compiled = nil, nil, rank.Rising{}, nil
-		f.next.View, f.next.Trends, f.next.Rules = nil, nil, nil
+		f.corpus = nil
+		f.merged = nil
+		f.rising = rank.Rising{}
+		f.compiled = nil
+		f.next.View = nil
+		f.next.Trends = nil
+		f.next.Rules = nil
 	}
 	if isAnnounced := f.next.tried > f.next.confirmed; err == nil && (isAnnounced || time.Since(f.next.catalogAt) >= catalogEvery) {
 		err = f.confirmCatalog(ctx)
@@ -88,7 +93,8 @@ func (f *follower) refresh(ctx context.Context) {
 		f.corpus.Bans = f.compiled.AllBans()
 		f.next.View, f.next.Trends = f.corpus.View(), f.rising.Trends(f.corpus.Bans)
 		if f.isChanged {
-			f.next.Rules, f.isChanged = f.compiled.In(f.next.View), false
+			f.next.Rules = f.compiled.In(f.next.View)
+			f.isChanged = false
 		}
 	}
 	if err != nil && f.next.failure == nil && ctx.Err() == nil {
@@ -114,7 +120,8 @@ func (f *follower) confirmCatalog(ctx context.Context) error {
 }
 
 func (f *follower) compileRules() {
-	current, now := f.set.indexes.RulesOf(f.index.Name()), time.Now()
+	current := f.set.indexes.RulesOf(f.index.Name())
+	now := time.Now()
 	isSame := func(a, b serve.Setting[*pb.SuggestRule]) bool { return a.Revision == b.Revision && a.Name == b.Name }
 	if f.compiled != nil && f.compiled.HoldAt(now) && slices.EqualFunc(current, f.rules, isSame) {
 		return
@@ -168,7 +175,8 @@ func (f *follower) catchUp(ctx context.Context) error {
 		f.corpus.Apply(converted)
 		f.isChanged = true
 	}
-	f.cursors, f.next.ConfirmedAt = ends, began
+	f.cursors = ends
+	f.next.ConfirmedAt = began
 	return nil
 }
 

@@ -137,7 +137,8 @@ func readAll(ctx context.Context, n serve.Node, x index.Index, sizes Positions, 
 				}
 				mu.Lock()
 				for _, p := range listed.Phrases {
-					phrases, q.After = append(phrases, rank.PhraseOf(p)), p.Normal
+					phrases = append(phrases, rank.PhraseOf(p))
+					q.After = p.Normal
 					rising.Note(p)
 				}
 				mu.Unlock()

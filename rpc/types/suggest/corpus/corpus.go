@@ -41,7 +41,8 @@ func (l *layer) hide(forms []string) {
 		if isShared {
 			own := make([]uint64, len(l.records)/64+1)
 			copy(own, l.hidden)
-			l.hidden, isShared = own, false
+			l.hidden = own
+			isShared = false
 		}
 		l.hidden[id/64] |= 1 << (id % 64)
 		l.live--
@@ -101,7 +102,8 @@ func (c *Corpus) Apply(changes []Phrase) {
 // mergeable returns the index from which the layers should become one with at most some phrases. It is beyond the last one if none should.
 func (c *Corpus) mergeable(most int) int {
 	const ratio = 4
-	from, live := len(c.layers), 0
+	from := len(c.layers)
+	live := 0
 	for i := len(c.layers) - 1; i >= c.frozen && live+c.layers[i].live <= most; i-- {
 		l := &c.layers[i]
 		isSmall := i < len(c.layers)-1 && l.live <= ratio*live
@@ -177,6 +179,7 @@ func (c *Corpus) EndMerge(m *Merge) {
 	for i := range m.result {
 		m.result[i].hide(changed)
 	}
-	c.layers, c.frozen = slices.Replace(c.layers, m.from, c.frozen, m.result...), 0
+	c.layers = slices.Replace(c.layers, m.from, c.frozen, m.result...)
+	c.frozen = 0
 	c.isCluttered.Store(false)
 }

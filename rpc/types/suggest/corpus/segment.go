@@ -35,7 +35,8 @@ func (p *Phrase) forms() iter.Seq2[int, string] {
 		for more, rest := yield(0, p.Normal), p.Aliases; more && rest != ""; {
 			var alias string
 			alias, rest, _ = strings.Cut(rest, "\x00")
-			more, at = yield(at, alias), at+len(alias)+1
+			more = yield(at, alias)
+			at = at + len(alias) + 1
 		}
 	}
 }
@@ -140,7 +141,8 @@ func (s *segment) phrase(id int) Phrase {
 	r := s.records[id]
 	rest := s.texts[r.at:]
 	take := func(size uint16) (text string) {
-		text, rest = rest[:size], rest[size:]
+		text = rest[:size]
+		rest = rest[size:]
 		return text
 	}
 	p := Phrase{Normal: take(r.normal), Aliases: take(r.aliases), Text: take(r.text), Category: take(r.category), Score: r.score}

@@ -87,7 +87,8 @@ func (x Index) Hash(purpose Purpose, text string) Hash {
 
 // ProfileOf returns the number of a user's profile. Each experiment divides the users anew.
 func (x Index) ProfileOf(user string) int {
-	profiles, sum := x.Index.Profiles, 0.0
+	profiles := x.Index.Profiles
+	sum := 0.0
 	if user == "" || len(profiles) == 1 {
 		return slices.IndexFunc(profiles, func(p *pb.SuggestProfile) bool { return p.GetShare() > 0 })
 	}

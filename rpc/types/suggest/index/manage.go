@@ -90,7 +90,8 @@ func (s *Set) Put(ctx context.Context, q *pb.SuggestIndex) (*pb.SuggestIndex, er
 
 // changed returns what a request makes of an index. old is nil for a new one.
 func (s *Set) changed(ctx context.Context, q *pb.SuggestIndex, old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) {
-	x, stored := withDefaults(q), proto.CloneOf(old)
+	x := withDefaults(q)
+	stored := proto.CloneOf(old)
 	switch {
 	case stored.GetDeleting():
 		return nil, serve.Errorf(serve.Conflict, "the index is being deleted: delete it again first")

@@ -29,7 +29,8 @@ func Form(text string) string {
 	}
 	var b strings.Builder
 	b.Grow(len(text))
-	base, hasGap := ' ', false
+	base := ' '
+	hasGap := false
 	for _, r := range text {
 		switch {
 		case unicode.IsSpace(r) || unicode.IsControl(r) || r == nonJoiner:

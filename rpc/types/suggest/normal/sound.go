@@ -6,7 +6,8 @@ import "strings"
 // of Lawrence Philips, "Hanging on the Metaphone" (1990). Digits stay as they are, and other characters are left out.
 func AppendSound(dst []byte, form string) []byte {
 	for text := range strings.FieldsFuncSeq(form, func(r rune) bool { return r == ' ' || r == '-' }) {
-		w, before := word(withoutSilentStart(text)), len(dst)
+		w := word(withoutSilentStart(text))
+		before := len(dst)
 		for i := range len(w) {
 			if isDouble := w.at(i-1) == w[i] && w[i] != 'c' && w[i] >= 'a'; !isDouble {
 				dst = append(dst, w.codeAt(i)...)

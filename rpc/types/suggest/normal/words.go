@@ -16,7 +16,8 @@ const firstWords, firstCharacters = 4, 8
 // Starts yields the offsets in a normal form from which it is found. The first one is 0.
 func Starts(form string) iter.Seq[int] {
 	return func(yield func(int) bool) {
-		words, characters := 0, 0
+		words := 0
+		characters := 0
 		for at, word := range segments(form) {
 			for i, r := range word {
 				if r >= utf8.RuneSelf && unicode.IsMark(r) {

@@ -186,7 +186,8 @@ func (r *ranking) add(m corpus.Match, kind string) bool {
 	}
 	c := candidate{Match: m, kind: kind, boost: r.Rules.boosts[m.Normal]}
 	if lift := r.Trends.lifts[m.Normal]; lift > 0 && r.Trending > 0 {
-		c.kind, c.trend = pb.Trending, int32(r.Trending*float64(lift))
+		c.kind = pb.Trending
+		c.trend = int32(r.Trending * float64(lift))
 	}
 	if slices.Contains(r.User.categories, m.Category) {
 		c.category = int32(r.Personal * categoryLift)
@@ -206,7 +207,8 @@ func (r *ranking) sort() {
 // allow sets what the patterns allow, and reports whether one of them is long enough for that.
 func (r *ranking) allow(edits int, anyStart bool) (isPossible bool) {
 	for _, p := range r.words {
-		p.Edits, p.AnyStart = min(edits, p.MaxEdits()), anyStart
+		p.Edits = min(edits, p.MaxEdits())
+		p.AnyStart = anyStart
 		isPossible = isPossible || p.Edits == edits
 	}
 	return isPossible

@@ -86,7 +86,8 @@ func (r *Rules) AllBans() corpus.Bans { return corpus.Bans{Version: r.banHash, H
 // In returns the rules for a query. Their phrases then have what the index knows of them.
 func (r *Rules) In(v *corpus.View) *Rules {
 	bound := *r
-	bound.pins, bound.lifted = slices.Clone(r.pins), nil
+	bound.pins = slices.Clone(r.pins)
+	bound.lifted = nil
 	for i, p := range r.pins {
 		if known, exists := v.Find(p.Normal); exists {
 			known.Text = p.Text

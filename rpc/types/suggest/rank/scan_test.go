@@ -20,7 +20,9 @@ func plainEdits(query, key []rune, isEditable []bool, most int) int {
 	const many = 3
 	// Each column is for one more character of the key.
 	var columns [3][32]int
-	before, previous, column := columns[0][:len(query)+1], columns[1][:len(query)+1], columns[2][:len(query)+1]
+	before := columns[0][:len(query)+1]
+	previous := columns[1][:len(query)+1]
+	column := columns[2][:len(query)+1]
 	for i := range query {
 		if column[i+1] = many; isEditable[i] {
 			column[i+1] = column[i] + 1
@@ -198,7 +200,8 @@ func (w *world) change(count, size int) {
 		}
 		w.plain[w.places[p.Normal]], changes = newPlain(p), append(changes, p)
 		if len(w.plain) > size {
-			i, last := w.rng.IntN(len(w.plain)), len(w.plain)-1
+			i := w.rng.IntN(len(w.plain))
+			last := len(w.plain) - 1
 			gone := w.plain[i].Normal
 			w.places[w.plain[last].Normal], w.plain[i] = i, w.plain[last]
 			w.plain, changes = w.plain[:last], append(changes, corpus.Phrase{Normal: gone})
@@ -221,7 +224,8 @@ func (w *world) query() string {
 	key := p.keys[w.rng.IntN(len(p.keys))]
 	query := slices.Clone(key[:1+w.rng.IntN(min(len(key), 16))])
 	for range w.rng.IntN(3) {
-		i, r := w.rng.IntN(len(query)), letters[w.rng.IntN(len(letters))]
+		i := w.rng.IntN(len(query))
+		r := letters[w.rng.IntN(len(letters))]
 		switch kind := w.rng.IntN(4); {
 		case kind == 0:
 			query[i] = r
@@ -239,7 +243,8 @@ func (w *world) query() string {
 func compareWithAScan(t *testing.T, size, queries int) {
 	w := &world{rng: rand.New(rand.NewPCG(1, 0)), corpus: corpus.New(nil, true), places: make(map[string]int)}
 	w.change(2*size, size)
-	q, compared := Query{Trends: new(Rising).Trends(corpus.Bans{}), Rules: Compile(nil, time.Now()), Limit: 10}, 0
+	q := Query{Trends: new(Rising).Trends(corpus.Bans{}), Rules: Compile(nil, time.Now()), Limit: 10}
+	compared := 0
 	for i := range queries {
 		if i%50 == 0 {
 			w.change(1+w.rng.IntN(size/20), size)
@@ -266,7 +271,8 @@ func compareWithAScan(t *testing.T, size, queries int) {
 
 // make suggest-scan sets SCAN_QUERIES, and the test then uses more phrases.
 func TestAnswersEqualAPlainScanWhilePhrasesChange(t *testing.T) {
-	size, queries := 6000, 1000
+	size := 6000
+	queries := 1000
 	if text := os.Getenv("SCAN_QUERIES"); text != "" {
 		var err error
 		if queries, err = strconv.Atoi(text); err != nil {

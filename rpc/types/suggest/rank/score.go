@@ -54,7 +54,8 @@ func (k *keyed) match(words, sounds []*tree.Pattern) (best corpus.Match, matches
 	for _, p := range sounds {
 		for _, key := range k.sounds {
 			if _, ok := p.Match(key); ok {
-				best, matches = corpus.Match{Phrase: k.Phrase, Edits: 1, Cost: corpus.EditCost}, true
+				best = corpus.Match{Phrase: k.Phrase, Edits: 1, Cost: corpus.EditCost}
+				matches = true
 			}
 		}
 	}
@@ -62,7 +63,8 @@ func (k *keyed) match(words, sounds []*tree.Pattern) (best corpus.Match, matches
 		for _, key := range k.keys {
 			edits, ok := p.Match(key.Text)
 			if cost := key.Cost + int32(edits)*corpus.EditCost; ok && (!matches || cost < best.Cost) {
-				best, matches = corpus.Match{Phrase: k.Phrase, Edits: edits, Cost: cost}, true
+				best = corpus.Match{Phrase: k.Phrase, Edits: edits, Cost: cost}
+				matches = true
 			}
 		}
 	}
@@ -126,14 +128,16 @@ func (r *Rising) Trends(bans corpus.Bans) *Trends {
 	if r.latest != nil && !r.isChanged && r.latest.at.Equal(now) && r.bans == bans.Version {
 		return r.latest
 	}
-	oneSlow, oneFast := oneSearch(now, machine.Slow), oneSearch(now, machine.Fast)
+	oneSlow := oneSearch(now, machine.Slow)
+	oneFast := oneSearch(now, machine.Fast)
 	// A lift only falls until the next change.
 	maps.DeleteFunc(r.byForm, func(_ string, t *trend) bool { return t.lift(oneSlow, oneFast) == 0 })
 	best := slices.SortedFunc(maps.Values(r.byForm), func(a, b *trend) int { return cmp.Or(cmp.Compare(b.fast, a.fast), strings.Compare(a.Normal, b.Normal)) })
 	if r.bans = bans.Version; r.bans != 0 {
 		best = slices.DeleteFunc(best, func(t *trend) bool { return bans.Has(t.Text, t.Normal) })
 	}
-	r.latest, r.isChanged = &Trends{at: now, best: best[:min(len(best), maxTrends)], lifts: make(map[string]int32)}, false
+	r.latest = &Trends{at: now, best: best[:min(len(best), maxTrends)], lifts: make(map[string]int32)}
+	r.isChanged = false
 	for _, t := range r.latest.best {
 		if r.latest.lifts[t.Normal] = t.lift(oneSlow, oneFast); t.keys == nil {
 			t.keyed = withKeys(t.Phrase)

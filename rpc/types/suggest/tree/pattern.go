@@ -108,7 +108,8 @@ func (p *Pattern) step(from, to *automaton, r rune) (isAlive bool) {
 	alive := to.reached[0]
 	for k := 1; k < old.levels; k++ {
 		mayEdit := old.reached[k-1] & editable
-		replacedOrMissing, surplus := mayEdit<<1|mayEdit, (to.reached[k-1]&p.editable)<<1
+		replacedOrMissing := mayEdit<<1 | mayEdit
+		surplus := (to.reached[k-1] & p.editable) << 1
 		to.reached[k] = (old.reached[k]&equal)<<1 | replacedOrMissing | surplus | (old.swapped[k]&equal)<<2
 		to.swapped[k] = mayEdit & ((equal & editable) >> 1)
 		alive |= to.reached[k] | to.swapped[k]

@@ -76,13 +76,15 @@ type walk struct {
 
 func (w *walk) add(index uint32, edits int) {
 	b := w.found
-	b.ID, b.Edits = index, max(b.Edits, edits)
+	b.ID = index
+	b.Edits = max(b.Edits, edits)
 	w.push(b)
 }
 
 // follow adds the node whose keys begin with the pattern.
 func (w *walk) follow() {
-	t, text := w.found.tree, w.pattern.text
+	t := w.found.tree
+	text := w.pattern.text
 	for n := &t.nodes[0]; n.kind&(leaf|equalKeys) == 0; {
 		r, _ := utf8.DecodeRuneInString(text[n.size:])
 		i := n.first
@@ -102,7 +104,8 @@ func (w *walk) follow() {
 }
 
 func (w *walk) visitChildren(parent *node, before *automaton) {
-	t, p := w.found.tree, w.pattern
+	t := w.found.tree
+	p := w.pattern
 	var a automaton // inside the loop, it would be allocated
 	for i, isLast := parent.first, false; !isLast && w.Budget >= 0; i++ {
 		n := &t.nodes[i]
@@ -128,7 +131,8 @@ func (s *Search) Next() (_ Match, ok bool) {
 	if len(s.open) == 0 || s.Budget < -reserve {
 		return Match{}, false
 	}
-	b, last := s.open[0], len(s.open)-1
+	b := s.open[0]
+	last := len(s.open) - 1
 	if s.open[0], s.open = s.open[last], s.open[:last]; last > 0 {
 		heap.Fix(&s.open, 0)
 	}

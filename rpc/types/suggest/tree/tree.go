@@ -96,7 +96,8 @@ func (t *Tree) addChildren(keys []Key, depth uint16) uint32 {
 	first := len(t.nodes)
 	for rest := keys; len(rest) > 0; {
 		size := t.groupSize(rest, depth)
-		t.nodes, rest = append(t.nodes, node{first: uint32(size)}), rest[size:]
+		t.nodes = append(t.nodes, node{first: uint32(size)})
+		rest = rest[size:]
 	}
 	end := len(t.nodes)
 	for i := first; i < end; i++ {
@@ -118,14 +119,16 @@ func (t *Tree) nodeFor(keys []Key, depth uint16) node {
 	if len(keys) == 1 {
 		return n
 	}
-	low, high := t.textOf(k), t.textOf(keys[len(keys)-1])
+	low := t.textOf(k)
+	high := t.textOf(keys[len(keys)-1])
 	for n.size = depth; n.size < k.Size && low[n.size] == high[n.size]; {
 		n.size++
 	}
 	for n.size < k.Size && !utf8.RuneStart(low[n.size]) {
 		n.size--
 	}
-	n.first, n.kind = t.addChildren(keys, n.size), 0
+	n.first = t.addChildren(keys, n.size)
+	n.kind = 0
 	if n.rank = t.nodes[n.first].rank; low == high {
 		n.kind = equalKeys
 	}

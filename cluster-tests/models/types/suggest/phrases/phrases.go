@@ -130,7 +130,8 @@ func (s *set) addCities(path string) error {
 			}
 			message = message[size:]
 		}
-		cities, rest = append(cities, c), rest[max(length, 0):]
+		cities = append(cities, c)
+		rest = rest[max(length, 0):]
 	}
 	slices.SortStableFunc(cities, func(a, b city) int { return cmp.Compare(b.population, a.population) })
 	for _, c := range cities {

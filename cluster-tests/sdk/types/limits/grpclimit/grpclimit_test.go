@@ -249,7 +249,8 @@ func TestWithoutADecisionCallsPassUnlessFailClosedIsSet(t *testing.T) {
 				t.Errorf("open, leased %v: %+v", leased, o)
 			}
 			l = grpclimit.New(broken(t), grpclimit.ByMetadata("x-api-key"))
-			l.Leased, l.FailClosed = leased, true
+			l.Leased = leased
+			l.FailClosed = true
 			c := serve(t, l)
 			// Not RESOURCE_EXHAUSTED: the caller did nothing wrong and may try another server.
 			if o := call(c, "anyone"); status.Code(o.err) != codes.Unavailable || o.messages != 0 || c.at.calls.Load() != 0 {

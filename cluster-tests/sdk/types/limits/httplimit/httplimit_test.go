@@ -179,7 +179,8 @@ func TestAKeyMayTakeMoreThanOneToken(t *testing.T) {
 	h := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) {
 		return limits.Request{Client: "weigher", Weight: 6}, true
 	}).Wrap(&served{})
-	first, second := get(h, ""), get(h, "")
+	first := get(h, "")
+	second := get(h, "")
 	if left, _ := numbers(t, first.Header().Get("RateLimit"), "weighed"); first.Code != 200 || left != 4 || second.Code != 429 {
 		t.Errorf("%d %v, then %d", first.Code, first.Header(), second.Code)
 	}
@@ -263,7 +264,8 @@ func TestASlotIsFreedWhenTheHandlerReturnsOrPanics(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, leased := range []bool{false, true} {
-		l, entered := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")), 0
+		l := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key"))
+		entered := 0
 		l.Leased = leased
 		h := l.Wrap(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 			if w := get(l.Wrap(&served{}), "key-of-slots"); w.Code != http.StatusTooManyRequests {

@@ -10,12 +10,15 @@ import (
 
 func TestAUserIsLoggedOutEverywhere(t *testing.T) {
 	store := gorillastore.New(sdk.Sessions().Saved(), []byte("a key of 32 bytes to sign cookies"))
-	store.Users, store.UserKey = sdk.Sessions(), "user"
+	store.Users = sdk.Sessions()
+	store.UserKey = "user"
 	store.Describe = func(r *http.Request, login *sessions.Login) {
 		login.Device = map[string]any{"user_agent": r.UserAgent()}
 	}
 	a := newApp(t, store)
-	laptop, phone, other := a.browser(t), a.browser(t), a.browser(t)
+	laptop := a.browser(t)
+	phone := a.browser(t)
+	other := a.browser(t)
 	a.get(t, laptop, "/login?user=carol")
 	a.get(t, phone, "/login?user=carol")
 	a.get(t, other, "/login?user=dave")

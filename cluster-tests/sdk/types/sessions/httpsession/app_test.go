@@ -85,7 +85,8 @@ func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 			var users sync.WaitGroup
 			for i := range 8 {
 				users.Go(func() {
-					b, user := browser(a, nil), fmt.Sprint("user", i)
+					b := browser(a, nil)
+					user := fmt.Sprint("user", i)
 					for range 3 {
 						get(t, b, a.URL+"/login?user="+user)
 						page(b, http.StatusOK, user)
@@ -105,7 +106,8 @@ func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 // The access token has expired, so the browser has deleted its cookie. Several tabs load pages from two processes of the
 // application at the same time. All of them use the same refresh token.
 func TestTabsStayLoggedInWhenTheAccessTokenHasExpired(t *testing.T) {
-	one, two := newApp(t, httpsession.New(sdk.Sessions())), newApp(t, httpsession.New(sdk.Sessions()))
+	one := newApp(t, httpsession.New(sdk.Sessions()))
+	two := newApp(t, httpsession.New(sdk.Sessions()))
 	b := browser(one, nil)
 	get(t, b, one.URL+"/login?user=alice&remember=1")
 	for range 5 {

@@ -197,7 +197,8 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 	for name, a := range apps {
 		for i := range visitors {
 			all.Go(func() {
-				b, user := browser(t), fmt.Sprint(name, i)
+				b := browser(t)
+				user := fmt.Sprint(name, i)
 				get(t, b, a.URL+"/login?user="+user)
 				var requests sync.WaitGroup
 				for range 4 {
@@ -220,7 +221,8 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 	}
 	all.Wait()
 	for name, a := range apps {
-		want, got := make(map[string]bool), make(map[string]bool)
+		want := make(map[string]bool)
+		got := make(map[string]bool)
 		for i := range visitors {
 			want[fmt.Sprint(name, i)] = true
 		}

@@ -17,11 +17,13 @@ import (
 // stay logged in, no saved data is lost, and a user who logs out stays logged out.
 func TestAWebApplicationSurvivesTheLossOfItsLeader(t *testing.T) {
 	cluster := holdfasttest.Start(t, 3)
-	all, other := cluster.Client().Sessions(), cluster.Client().Sessions()
+	all := cluster.Client().Sessions()
+	other := cluster.Client().Sessions()
 	one := newApp(t, all.Saved(), scsstore.Users(all, "user"))
 	two := newApp(t, other.Saved(), scsstore.Users(other, "user"))
 
-	alice, bob := browser(t), browser(t)
+	alice := browser(t)
+	bob := browser(t)
 	get(t, alice, one.URL+"/login?user=alice")
 	get(t, bob, one.URL+"/login?user=bob")
 	cookies := alice.Jar.Cookies(mustURL(t, one.URL))

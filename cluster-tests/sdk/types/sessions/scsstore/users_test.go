@@ -20,8 +20,12 @@ func TestAUserIsLoggedOutEverywhere(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			a := newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(name), scsstore.Users(sdk.Sessions(), "user"))
-			alice, bob := name+"-alice", name+"-bob"
-			laptop, phone, other, visitor := browser(t), browser(t), browser(t), browser(t)
+			alice := name + "-alice"
+			bob := name + "-bob"
+			laptop := browser(t)
+			phone := browser(t)
+			other := browser(t)
+			visitor := browser(t)
 			for b, user := range map[*http.Client]string{laptop: alice, phone: alice, other: bob} {
 				get(t, b, a.URL+"/count")
 				get(t, b, a.URL+"/login?user="+user)
@@ -73,7 +77,8 @@ func TestTheListOfAUserFollowsLoginsAndLogouts(t *testing.T) {
 	var all sync.WaitGroup
 	for i := range 8 {
 		all.Go(func() {
-			b, user := browser(t), fmt.Sprint("user", i)
+			b := browser(t)
+			user := fmt.Sprint("user", i)
 			for range 3 {
 				get(t, b, a.URL+"/login?user="+user)
 				var page sync.WaitGroup
@@ -112,7 +117,8 @@ func TestTheListOfAUserFollowsLoginsAndLogouts(t *testing.T) {
 func TestConcurrentRequestsCreateOneSessionOfTheUser(t *testing.T) {
 	before := newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(t.Name()))
 	now := newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(t.Name()), scsstore.Users(sdk.Sessions(), "user"))
-	b, user := browser(t), t.Name()
+	b := browser(t)
+	user := t.Name()
 	get(t, b, before.URL+"/login?user="+user)
 	for range 2 {
 		for _, late := range now.slowly(t, b, 16)() {

@@ -48,7 +48,8 @@ func summarize(m *backup.Manifest) summary {
 	s := summary{ID: m.ID, Created: m.Created, ClusterID: m.ClusterID, Version: m.Version, Shards: len(m.Shards) - 1, Bucket: m.Bucket}
 	s.Rows, s.Bytes = m.Size()
 	if m.Encryption != nil {
-		s.Encrypted, s.Key = true, m.Encryption.Key
+		s.Encrypted = true
+		s.Key = m.Encryption.Key
 	}
 	return s
 }
@@ -104,7 +105,8 @@ func (t *target) create(ctx context.Context, c *cli.CLI, dir string) error {
 		return err
 	}
 	defer cluster.Close()
-	bar, begin := c.Progress("backing up", 0), time.Now()
+	bar := c.Progress("backing up", 0)
+	begin := time.Now()
 	r, err := sdk.Create(ctx, cluster.Conn(), dir, sdk.Options{
 		Ring: ring, Plain: t.plain, Rate: int64(t.rate),
 		Progress: func(shard, shards int, bytes int64) {
@@ -115,7 +117,9 @@ func (t *target) create(ctx context.Context, c *cli.CLI, dir string) error {
 	if err != nil {
 		return cli.WithExitCode(err)
 	}
-	s, took, table := summarize(r.Manifest), time.Since(begin), summaryTable("written", "took", "rate")
+	s := summarize(r.Manifest)
+	took := time.Since(begin)
+	table := summaryTable("written", "took", "rate")
 	s.addTo(table, sizeText(r.Written), took.Round(time.Millisecond).String(), rateText(s.Bytes, took))
 	return c.PrintValue(struct {
 		summary
@@ -135,7 +139,8 @@ func newList(c *cli.CLI) *cobra.Command {
 			if len(list) == 0 {
 				return err
 			}
-			all, t := make([]summary, len(list)), summaryTable("version")
+			all := make([]summary, len(list))
+			t := summaryTable("version")
 			for i, m := range list {
 				all[i] = summarize(m)
 				all[i].addTo(t, m.Version)
@@ -162,9 +167,12 @@ func newPrune(c *cli.CLI) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			t, removed, freed := &cli.Table{}, "removed", "freed"
+			t := &cli.Table{}
+			removed := "removed"
+			freed := "freed"
 			if dryRun {
-				removed, freed = "would remove", "would free"
+				removed = "would remove"
+				freed = "would free"
 			}
 			for _, id := range p.Kept {
 				t.Add("kept", id)

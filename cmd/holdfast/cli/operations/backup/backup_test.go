@@ -36,7 +36,8 @@ func TestCreateListPruneAndVerify(t *testing.T) {
 }
 
 func TestAnEncryptedBackupNeedsItsKeys(t *testing.T) {
-	dir, file := t.TempDir(), filepath.Join(t.TempDir(), "keys.json")
+	dir := t.TempDir()
+	file := filepath.Join(t.TempDir(), "keys.json")
 	ring, err := keyring.New()
 	if err == nil {
 		err = ring.Create(file)

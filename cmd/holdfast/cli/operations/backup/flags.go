@@ -115,7 +115,8 @@ type ScheduleFlags struct {
 
 // Add adds the flags.
 func (s *ScheduleFlags) Add(f *pflag.FlagSet) {
-	s.flags, s.keep = f, backup.Retention{Last: 24, Daily: 7}
+	s.flags = f
+	s.keep = backup.Retention{Last: 24, Daily: 7}
 	f.StringVar(&s.dir, "backup-dir", "", "directory to which this node writes backups of the whole cluster; see holdfast backup")
 	f.DurationVar(&s.every, "backup-every", time.Hour, "time between two backups to --backup-dir")
 	addRetention(f, "backup-", &s.keep)

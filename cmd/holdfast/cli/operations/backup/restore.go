@@ -60,7 +60,8 @@ func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, o load.Opt
 		return err
 	}
 	defer cluster.Close()
-	bar, begin := c.Progress(b.ID, 0), time.Now()
+	bar := c.Progress(b.ID, 0)
+	begin := time.Now()
 	o.Progress = restoreProgress(c, bar)
 	r, err := load.Run(ctx, cluster.Conn(), b, o)
 	bar.Done()
@@ -81,9 +82,11 @@ func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, o load.Opt
 
 // restoreProgress updates the bar. Without a terminal, it prints a line from time to time.
 func restoreProgress(c *cli.CLI, bar *cli.Progress) func(step string, done, total int64) {
-	every, say := 100*time.Millisecond, bar.Say
+	every := 100 * time.Millisecond
+	say := bar.Say
 	if !cli.IsTerminal(c.Stderr) {
-		every, say = 2*time.Second, func(text string) { fmt.Fprintln(c.Stderr, text) }
+		every = 2 * time.Second
+		say = func(text string) { fmt.Fprintln(c.Stderr, text) }
 	}
 	var current string
 	var begin, shown time.Time
@@ -110,7 +113,8 @@ func printRestored(c *cli.CLI, r load.Result, took time.Duration) error {
 	paused := r.DeliveriesHeld
 	for _, size := range r.Types {
 		t.Add(size.Type, fmt.Sprint(size.Rows), sizeText(size.Bytes))
-		bytes, paused = bytes+size.Bytes, paused || (size.Type == "queues" && size.Rows > 0)
+		bytes += size.Bytes
+		paused = paused || (size.Type == "queues" && size.Rows > 0)
 	}
 	err := c.PrintValue(struct {
 		load.Result

@@ -18,7 +18,8 @@ func TestOldTokensAreValidAfterARestore(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	dir, target := t.TempDir(), *shell
+	dir := t.TempDir()
+	target := *shell
 	target.Cluster = holdfasttest.Start(t, 1)
 	shell.Must(t, "backup", "create", dir)
 	if out := target.Must(t, "backup", "restore", dir); !strings.Contains(out, "sessions") {
@@ -33,9 +34,11 @@ func TestOldTokensAreValidAfterARestore(t *testing.T) {
 }
 
 func TestResumeCancelsTheTasksThatWereDue(t *testing.T) {
-	source, target := *shell, *shell
+	source := *shell
+	target := *shell
 	source.Cluster, target.Cluster = holdfasttest.Start(t, 1), holdfasttest.Start(t, 1)
-	ctx, original := t.Context(), source.ClientFor(t).Queues()
+	ctx := t.Context()
+	original := source.ClientFor(t).Queues()
 	for _, task := range []queues.NewTask{{Type: "leased"}, {Type: "ready"}, {Type: "tomorrow", Delay: 24 * time.Hour}} {
 		task.Queue = "mail"
 		if _, err := original.Enqueue(ctx, task); err != nil {

@@ -70,7 +70,8 @@ func statusTable(state *pb.RestoreStatus) *cli.Table {
 
 func addHeld(t *cli.Table, held *pb.HeldType) {
 	for _, work := range held.Work {
-		waiting, due := "-", "-"
+		waiting := "-"
+		due := "-"
 		if work.Waiting != nil {
 			waiting = fmt.Sprint(*work.Waiting)
 		}

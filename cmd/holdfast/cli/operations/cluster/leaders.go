@@ -27,9 +27,11 @@ func newTransfer(c *cli.CLI) *cobra.Command {
 		if *release == (len(args) == 2) {
 			return cli.UsageErrorf("give either a NODE or --release")
 		}
-		q, text := &pb.TransferLeaderRequest{Shard: uint32(shard), Release: *release}, "the cluster chooses the leader of shard "+args[0]
+		q := &pb.TransferLeaderRequest{Shard: uint32(shard), Release: *release}
+		text := "the cluster chooses the leader of shard " + args[0]
 		if !*release {
-			q.Node, text = args[1], "shard "+args[0]+" is led by "+args[1]
+			q.Node = args[1]
+			text = "shard " + args[0] + " is led by " + args[1]
 		}
 		return operate(c, cmd, func(ctx context.Context, o *operation) error {
 			r, err := call(ctx, o.cluster.TransferLeader, q)
@@ -71,9 +73,11 @@ is back. Replicas stay spread over all zones. A shard that was moved with holdfa
 		if *anyZone == (len(args) == 1 && args[0] != "") {
 			return cli.UsageErrorf("give either a ZONE or --any; holdfast cluster status shows the current setting")
 		}
-		zone, text := "", "leaders spread over all zones"
+		zone := ""
+		text := "leaders spread over all zones"
 		if !*anyZone {
-			zone, text = args[0], "leaders move to zone "+args[0]
+			zone = args[0]
+			text = "leaders move to zone " + args[0]
 		}
 		return operate(c, cmd, func(ctx context.Context, o *operation) error {
 			plan, err := call(ctx, o.cluster.Configure, &pb.ConfigureRequest{LeaderZone: &zone})

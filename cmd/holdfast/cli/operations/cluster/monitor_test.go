@@ -11,7 +11,8 @@ import (
 )
 
 func TestCommandsThatInspectNodes(t *testing.T) {
-	c, file := holdfasttest.Start(t, 1), filepath.Join(t.TempDir(), "heap.pprof")
+	c := holdfasttest.Start(t, 1)
+	file := filepath.Join(t.TempDir(), "heap.pprof")
 	for _, step := range []struct {
 		line string
 		code int

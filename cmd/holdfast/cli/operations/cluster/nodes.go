@@ -48,7 +48,8 @@ const lateNode = 2 * time.Second
 // empty waits until a draining node has no replicas.
 func (o *operation) empty(ctx context.Context, node string) error {
 	o.interruptedHint = fmt.Sprintf("the cluster keeps draining %[1]s; to stop that, run holdfast cluster undrain %[1]s", node)
-	begun, undrained := time.Now(), false
+	begun := time.Now()
+	undrained := false
 	err := o.settle(ctx, "drain "+node, func(r *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int {
 		n := find(r, node)
 		if n == nil {

@@ -60,7 +60,9 @@ func call[Q, R any](ctx context.Context, f func(context.Context, Q, ...grpc.Call
 func (o *operation) settle(ctx context.Context, what string, left func(*pb.ClusterStatusResponse, *pb.PlacementPlan) int) error {
 	bar := o.Progress(what, 0)
 	defer bar.Done()
-	most, last, moved := 0, -1, time.Now()
+	most := 0
+	last := -1
+	moved := time.Now()
 	for {
 		status, err := call(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
 		var plan *pb.PlacementPlan

@@ -37,7 +37,8 @@ func (o *operation) split(ctx context.Context, shard uint32, dryRun bool) error 
 	if err != nil {
 		return err
 	}
-	lower, upper := fmt.Sprintf("slots %d-%d", r.FirstSlot, r.SplitSlot-1), fmt.Sprintf("slots %d-%d", r.SplitSlot, r.LastSlot)
+	lower := fmt.Sprintf("slots %d-%d", r.FirstSlot, r.SplitSlot-1)
+	upper := fmt.Sprintf("slots %d-%d", r.SplitSlot, r.LastSlot)
 	if dryRun {
 		return o.Print(r, lines(fmt.Sprintf("shard %d would keep %s, and a new shard would get %s", shard, lower, upper)))
 	}
@@ -81,7 +82,8 @@ It stays whole if nearly all of its data or load would end up in one half. New c
 	cmd.Flags().Var(&size, "size", "split shards of this size: at least 64MiB, or 0 for never")
 	cmd.Flags().DurationVar(&busy, "busy", 0, "split shards that are busy for this long: at least 1m, or 0 for never")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		q, off := &pb.ConfigureRequest{}, len(args) > 0
+		q := &pb.ConfigureRequest{}
+		off := len(args) > 0
 		if off && args[0] != "off" {
 			return cli.UsageErrorf("unknown argument %q: use off, or turn splits on with --size 4GiB --busy 10m", args[0])
 		}
@@ -116,7 +118,8 @@ func (o *operation) autoSplit(ctx context.Context, q *pb.ConfigureRequest) error
 	if q.SplitAfter != nil {
 		s.SplitAfter = *q.SplitAfter
 	}
-	bySize, byLoad := "off", "off"
+	bySize := "off"
+	byLoad := "off"
 	if size := bytesize.Size(s.SplitBytes); size > 0 {
 		bySize = "at " + size.String()
 	}

@@ -171,7 +171,9 @@ func nodeNames(r *pb.ClusterStatusResponse) map[string]string {
 }
 
 func statusTable(r *pb.ClusterStatusResponse) *cli.Table {
-	leads, replicas, catalog := map[string]int{}, map[string]int{}, map[string]string{}
+	leads := map[string]int{}
+	replicas := map[string]int{}
+	catalog := map[string]string{}
 	for _, s := range r.Shards {
 		for _, x := range s.Replicas {
 			if s.Info.Shard == 0 {
@@ -237,7 +239,9 @@ func shardsTable(r *pb.ClusterStatusResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"shard", "slots", "node", "role", "state", "term", "applied", "lag", "size", "split"}}
 	for _, s := range r.Shards {
 		for i, x := range s.Replicas {
-			shard, slots, split := "", "", ""
+			shard := ""
+			slots := ""
+			split := ""
 			if i == 0 {
 				split = splitText(s)
 				shard, slots = strconv.Itoa(int(s.Info.Shard)), fmt.Sprintf("%d-%d", s.Info.FirstSlot, s.Info.LastSlot)

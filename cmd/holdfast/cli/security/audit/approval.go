@@ -16,8 +16,10 @@ import (
 // NewApproval returns the command approval.
 func NewApproval(c *cli.CLI) *cobra.Command {
 	const service, example = "holdfast.approvals.v1.Approvals/", "  holdfast approval "
-	protection, id := []string{"kind", "pattern"}, []string{"id"}
-	columns, reason := []string{"id", "state", "target", "person", "created_at", "decided_by"}, help{"reason": "why"}
+	protection := []string{"kind", "pattern"}
+	id := []string{"id"}
+	columns := []string{"id", "state", "target", "person", "created_at", "decided_by"}
+	reason := help{"reason": "why"}
 	return c.Parent("approval", "Require a second person for changes of flags and policies",
 		cli.Verb{
 			Use: "protect KIND PATTERN", Short: "Protect a name or a prefix; KIND is flag, policy, envoy or session-policy",
@@ -49,7 +51,8 @@ func NewApproval(c *cli.CLI) *cobra.Command {
 }
 
 func approvalTable(response proto.Message) *cli.Table {
-	a, t := response.(*approvals.Approval), &cli.Table{}
+	a := response.(*approvals.Approval)
+	t := &cli.Table{}
 	t.Add("state", a.State)
 	t.Add("operation", path.Base(a.Method))
 	t.Add("protected", a.Target)

@@ -177,7 +177,8 @@ renewed certificate keeps its hosts, and a new one is for the host NAME. All are
 }
 
 func (x *commands) issueNodes(args []string, lifetime time.Duration) (list []written, _ error) {
-	names, hosts := make([]string, len(args)), make([][]string, len(args))
+	names := make([]string, len(args))
+	hosts := make([][]string, len(args))
 	for i, arg := range args {
 		var err error
 		if names[i], hosts[i], err = x.parseNode(arg); err != nil {

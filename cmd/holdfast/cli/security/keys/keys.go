@@ -204,7 +204,8 @@ func newList(c *cli.CLI) *cobra.Command {
 func table(list ...*pb.Key) *cli.Table {
 	t := &cli.Table{Header: []string{"name", "kind", "state", "grants", "owner", "expires", "last used"}}
 	for _, key := range list {
-		kind, state := "key", "valid"
+		kind := "key"
+		state := "valid"
 		if key.Certificate {
 			kind = "certificate"
 		}

@@ -25,7 +25,8 @@ const service = "holdfast.activity.v1.Activity/"
 
 // New returns the command activity.
 func New(c *cli.CLI) *cobra.Command {
-	name, columns := []string{"project"}, []string{"project", "write_key", "partitions", "retention_days", "drop_properties", "events_per_second", "quota_bytes"}
+	name := []string{"project"}
+	columns := []string{"project", "write_key", "partitions", "retention_days", "drop_properties", "events_per_second", "quota_bytes"}
 	cmd := c.Parent("activity", "Collect what users do, and ask about it",
 		cli.Verb{
 			Use: "create PROJECT", Short: "Create a project, or change the given settings", Example: "  holdfast activity create shop --drop-property email",

@@ -41,7 +41,8 @@ func newImport(c *cli.CLI) *cobra.Command {
 			"With - as FILE, it is read from standard input. Events keep their times. The exit code is 1 if any line was rejected.",
 		Example: "  holdfast activity import shop events.jsonl.gz\n  holdfast activity import site access.log --format access-log",
 		RunE: inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
-			file, size := os.Stdin, int64(0)
+			file := os.Stdin
+			size := int64(0)
 			if args[0] != "-" {
 				var err error
 				if file, err = os.Open(args[0]); err != nil {
@@ -98,7 +99,8 @@ func (i *importer) run(ctx context.Context, file io.Reader) error {
 		if err != nil && !isLast {
 			return err
 		}
-		i.lines, i.bytes = append(i.lines, line), i.bytes+len(line)
+		i.lines = append(i.lines, line)
+		i.bytes += len(line)
 		if isLast || i.bytes >= maxBatch || len(i.lines) == pb.MaxImportLines {
 			if err := i.send(ctx); err != nil || isLast {
 				return err
@@ -150,7 +152,8 @@ func newExport(c *cli.CLI) *cobra.Command {
 		}
 		var events, size int64
 		for _, f := range files {
-			events, size = events+int64(f.Events), size+int64(f.Bytes)
+			events += int64(f.Events)
+			size += int64(f.Bytes)
 		}
 		if err := download(ctx, api, files, args[0], c.Progress("downloading", size)); err != nil {
 			return fmt.Errorf("%w; run the same command again to go on", err)

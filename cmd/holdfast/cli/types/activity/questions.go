@@ -87,7 +87,9 @@ func zoneOf(q *pb.ActivityQuestion) *time.Location {
 }
 
 func trendTable(q *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Table {
-	zone, layout, largest := zoneOf(q), "2006-01-02 15:04 MST", uint32(0)
+	zone := zoneOf(q)
+	layout := "2006-01-02 15:04 MST"
+	largest := uint32(0)
 	if q.Interval == "day" {
 		layout = time.DateOnly
 	}
@@ -106,7 +108,8 @@ func trendTable(q *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Table 
 }
 
 func newFunnel(c *cli.CLI) *cobra.Command {
-	q, window := &pb.ActivityQuestion{Kind: pb.Funnel}, cli.Duration(24*time.Hour)
+	q := &pb.ActivityQuestion{Kind: pb.Funnel}
+	window := cli.Duration(24 * time.Hour)
 	cmd := &cobra.Command{
 		Use: "funnel PROJECT STEP...", Short: "Count the people who take steps in order", Long: stepHelp, Args: cobra.MinimumNArgs(2),
 		Example: "  holdfast activity funnel shop '/blog/*' 'Signed Up' 'Order Completed' --window 7d",
@@ -168,7 +171,8 @@ func newExperiment(c *cli.CLI) *cobra.Command {
 	cmd.Flags().Float64Var(&q.Confidence, "confidence", 0.95, "0.5 to 0.9999")
 	weights := cmd.Flags().StringToString("weight", nil, "VARIANT=NUMBER, the intended share of a variant; repeatable")
 	complete := func(args []string) (err error) {
-		q.ExperimentId, q.Weights = args[0], make(map[string]float64)
+		q.ExperimentId = args[0]
+		q.Weights = make(map[string]float64)
 		for name, weight := range *weights {
 			if q.Weights[name], err = strconv.ParseFloat(weight, 64); err != nil {
 				return fmt.Errorf("--weight %s=%s: use a number", name, weight)

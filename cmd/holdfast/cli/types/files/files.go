@@ -71,7 +71,8 @@ func New(c *cli.CLI) *cobra.Command {
 }
 
 func newSpace(c *cli.CLI) *cobra.Command {
-	name, columns := []string{"space"}, []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public"}
+	name := []string{"space"}
+	columns := []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public"}
 	all := append([]string{"images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url", "webhook_paused"}, columns...)
 	return c.Parent("space", "Manage spaces, which have the settings for their files",
 		cli.Verb{
@@ -104,7 +105,8 @@ func sizeText(bytes int64) string {
 }
 
 func infoTable(response proto.Message) *cli.Table {
-	f, t := response.(*pb.FileInfo), &cli.Table{}
+	f := response.(*pb.FileInfo)
+	t := &cli.Table{}
 	add := func(name string, value string) {
 		if value != "" {
 			t.Add(name, value)
@@ -144,7 +146,8 @@ func infoTable(response proto.Message) *cli.Table {
 }
 
 func usageTable(response proto.Message) *cli.Table {
-	u, t := response.(*pb.FileUsage), &cli.Table{Header: []string{"what", "files", "size"}}
+	u := response.(*pb.FileUsage)
+	t := &cli.Table{Header: []string{"what", "files", "size"}}
 	for _, byType := range u.Types {
 		t.Add(byType.Type, fmt.Sprint(byType.Files), sizeText(byType.Bytes))
 	}

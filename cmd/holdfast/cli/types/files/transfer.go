@@ -135,7 +135,8 @@ func get(ctx context.Context, c *cli.CLI, id, path, derived string, unscanned bo
 	var options []files.OpenOption
 	size := f.Size
 	if derived != "" {
-		options, size = append(options, files.Derived(derived)), 0
+		options = append(options, files.Derived(derived))
+		size = 0
 	}
 	if unscanned {
 		options = append(options, files.Unscanned{})

@@ -58,7 +58,8 @@ type call struct {
 // command returns a command that connects to the cluster and calls run. It takes the arguments that use names; one in
 // brackets is optional. Commands without a file have a deadline. The others may make any number of calls.
 func (s *scope) command(use, short, example string, run func(context.Context, call) error) *cobra.Command {
-	n, hasFile := strings.Count(use, " "), strings.Contains(use, "FILE")
+	n := strings.Count(use, " ")
+	hasFile := strings.Contains(use, "FILE")
 	cmd := &cobra.Command{Use: use, Short: short, Example: example, Args: cobra.ExactArgs(n)}
 	if strings.Contains(use, "[") {
 		cmd.Args = cobra.RangeArgs(n-1, n)

@@ -60,7 +60,8 @@ func (s *scope) put(k kind) *cobra.Command {
 	return bind(s.command("put KEY JSON|FILE", "Create or replace a "+k.name+"; a file has JSON or YAML, and - is standard input",
 		k.examples("put KEY '"+k.definition+"'", "put KEY KEY.yaml --revision 7 --reason launch"),
 		func(ctx context.Context, c call) (err error) {
-			q.Key, q.Definition = c.args[0], c.args[1]
+			q.Key = c.args[0]
+			q.Definition = c.args[1]
 			if strings.HasPrefix(strings.TrimSpace(q.Definition), "{") {
 				return s.printItem(k.put(c.flags, ctx, q))
 			}
@@ -89,7 +90,8 @@ func (s *scope) get(k kind) *cobra.Command {
 func (s *scope) list(k kind) *cobra.Command {
 	q := &pb.ListRequest{}
 	return bind(s.command("list", "List "+k.name+"s by key", k.examples("list", "list --project shop --text KEY"), func(ctx context.Context, c call) error {
-		q.Project, q.Env = s.project, s.env
+		q.Project = s.project
+		q.Env = s.env
 		r, err := k.list(c.api, ctx, q)
 		if err != nil {
 			return err
@@ -128,13 +130,16 @@ func (s *scope) deleteSet() (cmd *cobra.Command) {
 }
 
 func (s *scope) history(k kind) *cobra.Command {
-	q, short := &pb.HistoryRequest{}, "Show who changed a "+k.name+", when, why and how; without KEY, for the whole set"
+	q := &pb.HistoryRequest{}
+	short := "Show who changed a " + k.name + ", when, why and how; without KEY, for the whole set"
 	return bind(s.command("history [KEY]", short, k.examples("history KEY", "history"), func(ctx context.Context, c call) (err error) {
 		var r *pb.HistoryResponse
 		if len(c.args) == 0 {
 			r, err = c.api.SetHistory(ctx, &pb.SetHistoryRequest{Project: s.project, Env: s.env, PageSize: q.PageSize, PageToken: q.PageToken})
 		} else {
-			q.Project, q.Env, q.Key = s.project, s.env, c.args[0]
+			q.Project = s.project
+			q.Env = s.env
+			q.Key = c.args[0]
 			r, err = k.history(c.api, ctx, q)
 		}
 		if err != nil {
@@ -178,7 +183,9 @@ func (s *scope) explain() *cobra.Command {
 		`  holdfast flag explain banner --context '{"targetingKey":"ann","plan":"pro"}'
   holdfast flag explain banner --context '{"targetingKey":"ann"}' --at 48h`,
 		func(ctx context.Context, c call) error {
-			q.Project, q.Env, q.Key = s.project, s.env, c.args[0]
+			q.Project = s.project
+			q.Env = s.env
+			q.Key = c.args[0]
 			r, err := c.api.Explain(ctx, q)
 			if err != nil {
 				return err
@@ -202,7 +209,8 @@ func (s *scope) explainAll() *cobra.Command {
 	q := &pb.ExplainAllRequest{}
 	return bind(s.command("explain-all", "Evaluate all flags and show what decided each", `  holdfast flag explain-all --context '{"targetingKey":"ann"}'`,
 		func(ctx context.Context, c call) error {
-			q.Project, q.Env = s.project, s.env
+			q.Project = s.project
+			q.Env = s.env
 			r, err := c.api.ExplainAll(ctx, q)
 			if err != nil {
 				return err

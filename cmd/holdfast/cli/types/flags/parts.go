@@ -92,7 +92,8 @@ func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 	if err != nil {
 		return nil, err
 	}
-	p, named := &plan{base: base}, make(map[eval.Name]bool)
+	p := &plan{base: base}
+	named := make(map[eval.Name]bool)
 	var written, removed []eval.Name
 	for _, item := range items {
 		named[item.Name] = true
@@ -131,7 +132,8 @@ func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 
 // usedFirst returns the named items so that each comes after those that it uses.
 func usedFirst(set *eval.Set, names []eval.Name) (sorted []*eval.Item) {
-	wanted, seen := make(map[eval.Name]bool), make(map[eval.Name]bool)
+	wanted := make(map[eval.Name]bool)
+	seen := make(map[eval.Name]bool)
 	for _, name := range names {
 		wanted[name] = true
 	}

@@ -49,14 +49,17 @@ func itemTable(kind string, items ...*pb.Item) *cli.Table {
 			Rule                  json.RawMessage
 		}
 		_ = json.Unmarshal([]byte(item.Definition), &d) // a field of another shape only leaves its cell empty
-		revision, at := fmt.Sprint(item.Revision), cli.TimeText(item.UpdatedAt)
-		state, serves := strings.ToLower(d.State), cmp.Or(d.DefaultVariant, "code default")
+		revision := fmt.Sprint(item.Revision)
+		at := cli.TimeText(item.UpdatedAt)
+		state := strings.ToLower(d.State)
+		serves := cmp.Or(d.DefaultVariant, "code default")
 		switch {
 		case kind == "segment":
 			t.Add(item.Key, fmt.Sprint(len(d.Keys)), revision, at, shortened(string(d.Rule)))
 			continue
 		case item.KilledVariant != "":
-			state, serves = "killed", item.KilledVariant
+			state = "killed"
+			serves = item.KilledVariant
 		case state == "disabled":
 			serves = "code default"
 		case len(d.Targeting)+len(d.Rollout)+len(d.Prerequisites) > 0:

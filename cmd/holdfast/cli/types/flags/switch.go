@@ -49,7 +49,8 @@ func (s *scope) write(ctx context.Context, c call, q *pb.PutRequest, definition 
 	if err != nil {
 		return err
 	}
-	q.Key, q.Definition = c.args[0], string(text)
+	q.Key = c.args[0]
+	q.Definition = string(text)
 	return s.printItem(c.flags.Put(ctx, q))
 }
 

@@ -32,7 +32,8 @@ func (s *scope) usage() *cobra.Command {
 func (s *scope) stale() *cobra.Command {
 	q := &pb.ListStaleRequest{}
 	cmd := s.command("stale", "List flags that can be deleted: unused, or always the same variant", "  holdfast flag stale --days 60", func(ctx context.Context, c call) error {
-		r, t := &pb.ListStaleResponse{}, &cli.Table{Header: []string{"key", "reason", "variant", "last reported", "owners"}}
+		r := &pb.ListStaleResponse{}
+		t := &cli.Table{Header: []string{"key", "reason", "variant", "last reported", "owners"}}
 		for f, err := range c.flags.Stale(ctx, q.Days) {
 			if err != nil {
 				return err

@@ -157,7 +157,8 @@ func newPolicyList(c *cli.CLI) *cobra.Command {
 
 func allPolicies(ctx context.Context, s pb.PoliciesClient, q *pb.ListPoliciesRequest) (list []*pb.Policy, err error) {
 	for token := ""; ; {
-		q.PageSize, q.PageToken = maxPage, token
+		q.PageSize = maxPage
+		q.PageToken = token
 		r, err := s.ListPolicies(ctx, q)
 		if err != nil {
 			return nil, err

@@ -55,7 +55,8 @@ unless you use --prune. Policies without clients in the file keep all their clie
 					if err != nil {
 						return err
 					}
-					all.Changes, more = append(all.Changes, r.Changes...), r.Incomplete
+					all.Changes = append(all.Changes, r.Changes...)
+					more = r.Incomplete
 				}
 				t := &cli.Table{Header: []string{"change", "policy", "detail"}}
 				for _, one := range all.Changes {

@@ -67,7 +67,8 @@ func newPolicyDomains(c *cli.CLI) *cobra.Command {
 					if err != nil {
 						return err
 					}
-					r.Domains, r.NextPageToken = append(r.Domains, page.Domains...), page.NextPageToken
+					r.Domains = append(r.Domains, page.Domains...)
+					r.NextPageToken = page.NextPageToken
 				}
 				total := uint32(len(r.Domains))
 				r.Total = &total

@@ -22,7 +22,8 @@ func newExport(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast link export links.csv\n  holdfast link export --user ann --format json",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			file, write := fileOf(args), linkfile.WriteCSV
+			file := fileOf(args)
+			write := linkfile.WriteCSV
 			switch format := cmp.Or(format, extension(file), c.Format); format {
 			case "csv", "table":
 			case "json":
@@ -39,7 +40,8 @@ func newExport(c *cli.CLI) *cobra.Command {
 			if file == "" {
 				return cli.WithExitCode(write(c.Stdout, all))
 			}
-			n, progress := 0, c.Progress("exporting", 0)
+			n := 0
+			progress := c.Progress("exporting", 0)
 			counted := func(yield func(*links.CreateRequest, error) bool) {
 				all(func(l *links.CreateRequest, err error) bool {
 					n++

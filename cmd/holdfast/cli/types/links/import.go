@@ -125,7 +125,8 @@ type item struct {
 
 func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress) error {
 	defer progress.Done()
-	im.folders, im.planned = make(map[string]string), make(map[[2]string]*links.CreateRequest)
+	im.folders = make(map[string]string)
+	im.planned = make(map[[2]string]*links.CreateRequest)
 	for d, err := range im.links.Domains().List(ctx) {
 		if err != nil && !errors.Is(err, client.ErrPermission) {
 			return err
@@ -155,7 +156,8 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 				return err
 			}
 			progress.Set(int64(r.Offset), int64(len(data)))
-			batch, size = nil, 0
+			batch = nil
+			size = 0
 		}
 	}
 	return im.flush(ctx, batch)
@@ -232,7 +234,9 @@ func (im *importer) plan(batch []*item) {
 			}
 			continue
 		}
-		it.created, it.taken, it.Err = false, true, nil
+		it.created = false
+		it.taken = true
+		it.Err = nil
 		if first.LongUrl != it.Link.LongUrl || first.UserId != it.Link.UserId || protected(first) != protected(it.Link) {
 			it.Err = errTaken
 		}
@@ -269,11 +273,14 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 		for i, result := range r.GetResults() {
 			switch it, p := open[i], result.Error; {
 			case p == nil:
-				it.created, stalls = true, 0
+				it.created = true
+				stalls = 0
 			case p.Retryable || p.Reason == "OUTCOME_UNKNOWN":
 				err = fmt.Errorf("%w: line %d: %s", client.ErrUnavailable, it.Line, p.Detail)
 			default:
-				it.Err, it.taken, stalls = errors.New(p.Detail), p.Reason == "CONFLICT" && it.Link.Alias != "", 0
+				it.Err = errors.New(p.Detail)
+				it.taken = p.Reason == "CONFLICT" && it.Link.Alias != ""
+				stalls = 0
 			}
 		}
 		if stalls == maxStalls {

@@ -59,7 +59,10 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 	if _, err := api.Push(ctx, ""); err != nil {
 		return err
 	}
-	stored, linesBefore, isRefused, began := 0, 0, false, time.Now()
+	stored := 0
+	linesBefore := 0
+	isRefused := false
+	began := time.Now()
 	for isLast := false; !isLast; {
 		text, err := nextLines(r)
 		if isLast = errors.Is(err, io.EOF); err != nil && !isLast {
@@ -117,7 +120,9 @@ func (c *commands) newExport() *cobra.Command {
 }
 
 func (c *commands) export(parts iter.Seq2[*metrics.Answer, error]) error {
-	out, said, progress := bufio.NewWriter(c.Stdout), make(map[string]bool), c.Progress("exporting samples", 0)
+	out := bufio.NewWriter(c.Stdout)
+	said := make(map[string]bool)
+	progress := c.Progress("exporting samples", 0)
 	defer progress.Done()
 	for part, err := range parts {
 		if err != nil {

@@ -69,7 +69,8 @@ func requireClear(parent *cobra.Command) {
 func (c *commands) parent(use, short string, verbs ...cli.Verb) *cobra.Command {
 	for i, v := range verbs {
 		if method, isGlobal := strings.CutPrefix(v.Method, service); !isGlobal {
-			verbs[i].Method, verbs[i].Inherited = service+method, map[string]*string{"database": &c.database}
+			verbs[i].Method = service + method
+			verbs[i].Inherited = map[string]*string{"database": &c.database}
 		}
 	}
 	return c.Parent(use, short, verbs...)
@@ -152,7 +153,8 @@ func (c *commands) newClass() *cobra.Command {
 }
 
 func (c *commands) newReceiver() *cobra.Command {
-	name, columns := []string{"name"}, []string{"name", "database", "kind", "url", "paused"}
+	name := []string{"name"}
+	columns := []string{"name", "database", "kind", "url", "paused"}
 	return c.parent("receiver", "Say where the alerts of a database go",
 		cli.Verb{
 			Use: "put NAME KIND URL", Short: "Create or replace a receiver; KIND is alertmanager or webhook", Method: "PutReceiver",

@@ -129,7 +129,8 @@ func (c *commands) draw(series []*metrics.Series, r metrics.Range) error {
 // columns returns the largest value in each column of a chart, so that no spike is lost. It is NaN where a series has none.
 func columns(s *metrics.Series, r metrics.Range) []float64 {
 	all := slices.Repeat([]float64{math.NaN()}, chartWidth)
-	start, span := r.Start.UnixMilli(), max(r.End.Sub(r.Start).Milliseconds(), 1)
+	start := r.Start.UnixMilli()
+	span := max(r.End.Sub(r.Start).Milliseconds(), 1)
 	columnOf := func(t int64) int64 { return min(max(t-start, 0)*chartWidth/span, chartWidth-1) }
 	step := protocol.Step(r.Start, r.End, r.Step).Milliseconds()
 	for i, value := range s.Values {

@@ -20,7 +20,8 @@ var paging = help{"page_size": "entries per page (default 100)", "page_token": "
 
 // New returns the command notify.
 func New(c *cli.CLI) *cobra.Command {
-	job, user := []string{"job_id"}, []string{"user_id"}
+	job := []string{"job_id"}
+	user := []string{"user_id"}
 	cmd := c.Parent("notify", "Send notifications by push, e-mail, SMS, voice, inbox and webhook",
 		cli.Verb{
 			Use: "status JOB", Short: "Show the progress of a job", Example: "  holdfast notify status 6f1c0d2a9b7e4c3d8a5b1e0f2d4c6a8b",

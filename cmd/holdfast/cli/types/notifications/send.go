@@ -87,7 +87,8 @@ func (o *sendFlags) read() (criteria map[string][]string, _ error) {
 			variables[name] = value
 		}
 	}
-	o.Variables, o.ExpiresIn = variables, time.Duration(o.expiresIn)
+	o.Variables = variables
+	o.ExpiresIn = time.Duration(o.expiresIn)
 	if o.at == "" {
 		return criteria, nil
 	}

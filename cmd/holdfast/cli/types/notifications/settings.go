@@ -16,7 +16,8 @@ import (
 )
 
 func newTemplate(c *cli.CLI) *cobra.Command {
-	id, columns := []string{"template_id"}, []string{"template_id", "category", "channels", "priority", "mandatory", "route", "version"}
+	id := []string{"template_id"}
+	columns := []string{"template_id", "category", "channels", "priority", "mandatory", "route", "version"}
 	cmd := c.Parent("template", "Manage templates",
 		cli.Verb{
 			Use: "list", Short: "List templates", Example: "  holdfast notify template list --category offers",
@@ -42,7 +43,8 @@ func newTemplate(c *cli.CLI) *cobra.Command {
 }
 
 func newPutTemplate(c *cli.CLI) *cobra.Command {
-	given, content := &pb.Template{}, &pb.Content{}
+	given := &pb.Template{}
+	content := &pb.Content{}
 	var file string
 	cmd := &cobra.Command{
 		Use: "put TEMPLATE", Short: "Store a template, or replace it as a whole", Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,

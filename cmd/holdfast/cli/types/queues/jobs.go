@@ -39,7 +39,8 @@ func newJob(c *cli.CLI) *cobra.Command {
 			if filter.Limit, filter.Force = nil, false; !all && proto.Size(filter) == 0 {
 				return cli.UsageErrorf("select tasks with a filter such as --state or --type, or use --all")
 			}
-			request.Action, request.All = args[1], all
+			request.Action = args[1]
+			request.All = all
 			return nil
 		},
 	})

@@ -59,7 +59,8 @@ func joined(groups ...flags) flags {
 // parent is like cli.CLI.Parent for the services of queues. Payloads are printed as in the REST API.
 func parent(c *cli.CLI, use, short string, verbs ...cli.Verb) *cobra.Command {
 	for i := range verbs {
-		verbs[i].Method, verbs[i].Rewrite = "holdfast.queues.v1."+verbs[i].Method, restjson.Form{}.Rewrite
+		verbs[i].Method = "holdfast.queues.v1." + verbs[i].Method
+		verbs[i].Rewrite = restjson.Form{}.Rewrite
 	}
 	return c.Parent(use, short, verbs...)
 }

@@ -155,7 +155,8 @@ func overlay(old *pb.Schedule, changes *pb.PutScheduleRequest, given *pflag.Flag
 }
 
 func (r *cronRun) printTimes(c *cli.CLI, schedule *cron.Schedule, at time.Time) error {
-	times, t := make([]string, r.next), &cli.Table{Header: []string{"next run", "day"}}
+	times := make([]string, r.next)
+	t := &cli.Table{Header: []string{"next run", "day"}}
 	for i := range times {
 		times[i] = at.Format(time.RFC3339)
 		t.Add(times[i], at.Weekday().String())

@@ -15,7 +15,9 @@ import (
 )
 
 func taskVerbs() []cli.Verb {
-	id, lease, outcome := []string{"task_id"}, []string{"task_id", "lease_token"}, []string{"task_id", "state", "run_at"}
+	id := []string{"task_id"}
+	lease := []string{"task_id", "lease_token"}
+	outcome := []string{"task_id", "state", "run_at"}
 	details := []string{
 		"task_id", "queue", "type", "state", "priority", "attempt", "max_attempts", "progress", "payload", "attributes", "result", "error",
 		"group", "unique_key", "fairness_key", "requires", "worker_id", "lease_expires_at", "created_at", "run_at", "finished_at", "expires_at",
@@ -121,7 +123,9 @@ func newComplete(c *cli.CLI) *cobra.Command {
 					return err
 				}
 			}
-			request.TaskId, request.LeaseToken, request.FollowUps = args[0], args[1], file.Tasks
+			request.TaskId = args[0]
+			request.LeaseToken = args[1]
+			request.FollowUps = file.Tasks
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				r, err := pb.NewTasksClient(cl.Conn()).Complete(ctx, &request)
 				if err != nil {

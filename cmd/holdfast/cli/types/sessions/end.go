@@ -183,9 +183,11 @@ func sweepBy(c *cli.CLI, q *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchi
 			return err
 		}
 		bar.Add(int64((r.Percent - done.Percent) * percentScale))
-		done.Scanned, done.Matched = done.Scanned+uint64(r.Scanned), done.Matched+uint64(r.Revoked)
+		done.Scanned += uint64(r.Scanned)
+		done.Matched += uint64(r.Revoked)
 		done.Unreadable += uint64(r.Unreadable)
-		done.Percent, done.Next = r.Percent, r.Next
+		done.Percent = r.Percent
+		done.Next = r.Next
 	}
 	bar.Done()
 	if done.Unreadable > 0 {

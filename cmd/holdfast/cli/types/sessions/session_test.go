@@ -74,7 +74,8 @@ func TestASessionFromLoginToLogout(t *testing.T) {
 	}
 	shell.Must(t, "session", "revoke", other.ID)
 	refused(t, "revoked", "session", "validate", other.Token)
-	kept, left := logIn(t, "create", "sue"), logIn(t, "create", "sue")
+	kept := logIn(t, "create", "sue")
+	left := logIn(t, "create", "sue")
 	shell.Must(t, "session", "revoke-user", "sue", "--except", kept.ID)
 	shell.Must(t, "session", "validate", kept.Token)
 	refused(t, "revoked", "session", "validate", left.Token)

@@ -50,7 +50,8 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 			return fmt.Errorf("write the header: %w", err)
 		}
 	}
-	followed, lost := make(map[uint32]bool), make(map[uint32]bool)
+	followed := make(map[uint32]bool)
+	lost := make(map[uint32]bool)
 	for e := range cl.Sessions().Watch(ctx) {
 		switch {
 		case errors.Is(e.Err, client.ErrUnauthenticated), errors.Is(e.Err, client.ErrPermission):

@@ -81,7 +81,8 @@ type weights struct {
 
 // admits reports whether a phrase is new or heavier than before.
 func (w *weights) admits(p *suggest.Phrase) bool {
-	form, weight := normal.Form(p.Text), cmp.Or(p.Weight, 1)
+	form := normal.Form(p.Text)
+	weight := cmp.Or(p.Weight, 1)
 	if w.byForm[form] > 0 {
 		w.repeated++
 	}
@@ -100,7 +101,8 @@ func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string,
 	}
 	progress := c.Progress("importing phrases", 0)
 	defer progress.Done()
-	done, bad := &suggest.Imported{}, 0
+	done := &suggest.Imported{}
+	bad := 0
 	var batch []*suggest.Phrase
 	heaviest := &weights{byForm: make(map[string]float64)}
 	for number, isLast := 1, false; !isLast; number++ {
@@ -126,7 +128,9 @@ func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string,
 				return fmt.Errorf("%d phrases are surely stored: %w", done.Stored+stored.Stored, err)
 			}
 		}
-		done.Stored, bad, batch = done.Stored+stored.Stored, bad+len(stored.Rejected), batch[:0]
+		done.Stored += stored.Stored
+		bad += len(stored.Rejected)
+		batch = batch[:0]
 		progress.Add(int64(stored.Stored))
 	}
 	if progress.Done(); heaviest.repeated > 0 {

@@ -22,7 +22,8 @@ const service = "holdfast.suggest.v1.Suggest/"
 
 // New returns the command suggest.
 func New(c *cli.CLI) *cobra.Command {
-	index, settings := []string{"index"}, []string{"index", "language", "public", "min_users", "max_stale", "quota_bytes"}
+	index := []string{"index"}
+	settings := []string{"index", "language", "public", "min_users", "max_stale", "quota_bytes"}
 	cmd := c.Parent("suggest", "Complete what people type",
 		cli.Verb{
 			Use: "create INDEX", Short: "Create an index, or replace its settings", Method: service + "PutIndex", Args: index, Columns: settings,
@@ -66,7 +67,8 @@ func New(c *cli.CLI) *cobra.Command {
 }
 
 func suggestionsTable(r proto.Message) *cli.Table {
-	answer, t := r.(*pb.Suggestions), &cli.Table{Header: []string{"text", "kind", "edits", "category"}}
+	answer := r.(*pb.Suggestions)
+	t := &cli.Table{Header: []string{"text", "kind", "edits", "category"}}
 	explains := len(answer.Suggestions) > 0 && answer.Suggestions[0].Why != ""
 	if explains {
 		t.Header = append(t.Header, "why")
@@ -79,7 +81,8 @@ func suggestionsTable(r proto.Message) *cli.Table {
 
 func statsTable(r proto.Message) *cli.Table {
 	const barWidth = 30
-	s, t := r.(*pb.SuggestStats), &cli.Table{Header: []string{"what", "count", ""}}
+	s := r.(*pb.SuggestStats)
+	t := &cli.Table{Header: []string{"what", "count", ""}}
 	add := func(what string, count float64, note string) { t.Add(what, fmt.Sprintf("%.0f", count), note) }
 	if len(s.Profiles) > 0 { // it is for an index
 		add("phrases", s.Phrases, cli.BytesText(s.MemoryBytes)+" on each node")

@@ -147,7 +147,8 @@ func Keys(attribute string, keys []any, otherwise *Rule) *Rule {
 	rule := &Rule{root: node{op: keysOperator, value: setOf(keys), args: []node{variable}}, Timed: ReadsBuiltins(attribute)}
 	if otherwise != nil {
 		rule.root = node{op: operators["or"], args: []node{rule.root, otherwise.root}}
-		rule.Refs, rule.Timed = otherwise.Refs, rule.Timed || otherwise.Timed
+		rule.Refs = otherwise.Refs
+		rule.Timed = rule.Timed || otherwise.Timed
 	}
 	return rule
 }

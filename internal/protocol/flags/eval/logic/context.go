@@ -47,7 +47,8 @@ func (m *Machine) variable(n *node) (v any) {
 	if len(m.outer) == 0 {
 		return m.resolve(n)
 	}
-	data, outer := m.data, m.outer
+	data := m.data
+	outer := m.outer
 	m.outer = nil
 	if path := n.attribute(); !n.bare || (n.args[0].value != "" && !strings.HasPrefix(path, ".")) {
 		for i := 0; i < len(outer) && v == nil; i++ {

@@ -22,7 +22,8 @@ func (m *Machine) Bucket(by *Rule, flagKey any, total int64) (bucket int64, ok b
 	case by == nil:
 		hash, ok = m.hashTargetingKey()
 	case by.root.isCat():
-		hash, ok = m.hashCat(&by.root), true
+		hash = m.hashCat(&by.root)
+		ok = true
 	default:
 		hash, ok = m.hashValue(m.eval(&by.root))
 	}
@@ -51,7 +52,8 @@ func (m *Machine) fractional(n *node) any {
 			return nil
 		}
 	}
-	bucket, end := scale(hash, total), int64(0)
+	bucket := scale(hash, total)
+	end := int64(0)
 	for _, share := range shares {
 		variant, weight, _ := m.share(share)
 		if end += weight; bucket < end {

@@ -113,7 +113,8 @@ func murmur3(b []byte) uint32 {
 	scramble := func(word []byte) uint32 {
 		return bits.RotateLeft32(binary.LittleEndian.Uint32(word)*0xcc9e2d51, 15) * 0x1b873593
 	}
-	h, size := uint32(0), uint32(len(b))
+	h := uint32(0)
+	size := uint32(len(b))
 	for ; len(b) >= 4; b = b[4:] {
 		h = bits.RotateLeft32(h^scramble(b), 13)*5 + 0xe6546b64
 	}

@@ -62,7 +62,8 @@ func (m *Machine) inKeys(n *node) any {
 
 // contains is contains_all, contains_any and contains_none.
 func (m *Machine) contains(n *node, args []any) any {
-	all, none := n.op.name == "contains_all", n.op.name == "contains_none"
+	all := n.op.name == "contains_all"
+	none := n.op.name == "contains_none"
 	if len(args) != 2 {
 		return none
 	}

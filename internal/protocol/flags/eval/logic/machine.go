@@ -53,7 +53,11 @@ func (m *Machine) Run(rule *Rule, flagKey any) any {
 }
 
 func (m *Machine) start(flagKey any) {
-	m.flagKey, m.data, m.shared, m.stack, m.Drawn = flagKey, top{}, nil, m.stackRoom[:0], nil
+	m.flagKey = flagKey
+	m.data = top{}
+	m.shared = nil
+	m.stack = m.stackRoom[:0]
+	m.Drawn = nil
 }
 
 // Fail ends the evaluation with err, unless it has failed already.

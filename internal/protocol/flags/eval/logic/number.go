@@ -47,7 +47,8 @@ func asNumber(v any) (number, bool) {
 func parseCost(s string) int {
 	const cheapDigits, floatDigits, stepsPerDigit = 32, 350, 4
 	rest := strings.TrimLeft(s, "+-._0123456789")
-	digits, exponent := len(s)-len(rest), 0
+	digits := len(s) - len(rest)
+	exponent := 0
 	if digits > 0 && rest != "" && (rest[0] == 'e' || rest[0] == 'E') {
 		for _, c := range strings.TrimLeft(rest[1:], "+-") {
 			if c >= '0' && c <= '9' {
@@ -141,16 +142,20 @@ func (m *Machine) calculate(op string, a, b number) number {
 	var exact func(z, x, y *big.Int) *big.Int
 	switch op {
 	case "+":
-		f, exact = a.f+b.f, (*big.Int).Add
+		f = a.f + b.f
+		exact = (*big.Int).Add
 	case "-":
-		f, exact = a.f-b.f, (*big.Int).Sub
+		f = a.f - b.f
+		exact = (*big.Int).Sub
 	case "*":
-		f, exact = a.f*b.f, (*big.Int).Mul
+		f = a.f * b.f
+		exact = (*big.Int).Mul
 	case "%":
 		_, high := math.Frexp(a.f)
 		_, low := math.Frexp(b.f)
 		m.Spend(max(high-low, 0)) // Mod loops over the bits of the quotient
-		f, exact = math.Mod(a.f, b.f), (*big.Int).Rem
+		f = math.Mod(a.f, b.f)
+		exact = (*big.Int).Rem
 	default:
 		return number{f: a.f / b.f}
 	}
@@ -195,9 +200,11 @@ func (m *Machine) arithmetic(n *node, args []any) any {
 	case op == "-" && len(args) == 1:
 		return m.operand(args[0]).negated().value()
 	case op == "%":
-		result, args = m.operand(args[0]), args[1:2]
+		result = m.operand(args[0])
+		args = args[1:2]
 	case op != "+" && len(args) > 0:
-		result, args = m.operand(args[0]), args[1:]
+		result = m.operand(args[0])
+		args = args[1:]
 	}
 	for _, arg := range args {
 		result = m.calculate(n.op.name, result, m.operand(arg))

@@ -74,7 +74,8 @@ func (v version) compare(o version) int {
 			return c
 		}
 	}
-	a, b := v.prerelease, o.prerelease
+	a := v.prerelease
+	b := o.prerelease
 	if a == "" || b == "" {
 		return cmp.Compare(len(b), len(a)) // a release follows its prereleases
 	}

@@ -21,7 +21,8 @@ type Trace struct {
 // be nil.
 func (t *Trace) Decide(cause string, position int) {
 	if t != nil {
-		t.Cause, t.Position = cause, position
+		t.Cause = cause
+		t.Position = position
 	}
 }
 

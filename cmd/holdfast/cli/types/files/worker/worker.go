@@ -104,7 +104,8 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 	case err != nil:
 		return err
 	}
-	report.FileId, report.Name = task.FileID, name
+	report.FileId = task.FileID
+	report.Name = name
 	_, err = j.files.Report(ctx, report)
 	return err
 }
@@ -157,7 +158,8 @@ func missing(programs ...string) *files.Report {
 // execute runs a program in the job's directory, and returns the beginning of its output.
 func (j *job) execute(ctx context.Context, most int, program string, args ...string) ([]byte, error) {
 	cmd := exec.CommandContext(ctx, program, args...)
-	output, complaint := &beginning{room: most}, &beginning{room: maxReason}
+	output := &beginning{room: most}
+	complaint := &beginning{room: maxReason}
 	// The program needs none of the worker's secrets.
 	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = j.dir, []string{"PATH=" + os.Getenv("PATH")}, output, complaint
 	if err := cmd.Run(); err != nil {

@@ -17,7 +17,8 @@ func Documents(text []byte) [][]byte {
 }
 
 func documentsIn(n *node, text []byte) (found [][]byte) {
-	kind, spec := n.get("kind").text(), n.get("spec").get("flagSpec")
+	kind := n.get("kind").text()
+	spec := n.get("spec").get("flagSpec")
 	switch {
 	case n.isList():
 		for _, element := range n.children {

@@ -58,7 +58,8 @@ func WriteCSV(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
 }
 
 func cellsOf(l *links.CreateRequest) []string {
-	tags, status := strings.Join(l.Tags, "|"), ""
+	tags := strings.Join(l.Tags, "|")
+	status := ""
 	if slices.ContainsFunc(l.Tags, func(tag string) bool {
 		return tag == "" || tag != strings.TrimSpace(tag) || strings.ContainsAny(tag, "|,[")
 	}) {
@@ -67,7 +68,8 @@ func cellsOf(l *links.CreateRequest) []string {
 	if l.RedirectStatus != 0 {
 		status = fmt.Sprint(l.RedirectStatus)
 	}
-	past, u := l.Imported, l.Utm
+	past := l.Imported
+	u := l.Utm
 	return []string{
 		l.Alias, l.Domain, l.LongUrl, l.Title, tags, l.UserId, timeCell(past.GetCreatedAt()), fmt.Sprint(past.GetClicks()),
 		timeCell(l.ExpiresAt), optionalCell(l.MaxClicks), optionalCell(l.Active), status, fmt.Sprint(l.ForwardQuery),

@@ -75,7 +75,8 @@ func (r *jsonReader) next() int { return skip(r.data, int(r.InputOffset()), " \t
 
 // document reads an array of links, an object that contains them, or a single link.
 func (r *jsonReader) document(outermost bool) error {
-	start, wraps := r.next(), false
+	start := r.next()
+	wraps := false
 	if bytes.HasPrefix(r.data[start:], []byte("[")) {
 		return r.each(r.link)
 	}

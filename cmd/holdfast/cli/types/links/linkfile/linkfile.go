@@ -39,10 +39,13 @@ var sqlStart = regexp.MustCompile(`^(?i)(--|/\*|#\s|(INSERT|REPLACE)\s+(IGNORE|I
 func Read(data []byte) iter.Seq[Record] {
 	data = bytes.TrimPrefix(data, []byte("\ufeff"))
 	return func(yield func(Record) bool) {
-		line, counted := 1, 0
+		line := 1
+		counted := 0
 		found := func(offset int, r Record) bool {
-			line, counted = line+bytes.Count(data[counted:offset], []byte("\n")), offset
-			r.Line, r.Offset = line, offset
+			line += bytes.Count(data[counted:offset], []byte("\n"))
+			counted = offset
+			r.Line = line
+			r.Offset = offset
 			if r.Link != nil && r.Err == nil {
 				r.Warn(fit(r.Link)...)
 			}

@@ -212,7 +212,8 @@ func (r *row) time(name string) *timestamppb.Timestamp {
 
 // tags accepts a JSON array, or tags that are separated by | or else by commas.
 func (r *row) tags() []string {
-	text, separator := strings.TrimSpace(r.cell("tags")), ","
+	text := strings.TrimSpace(r.cell("tags"))
+	separator := ","
 	var array, tags []string
 	if strings.HasPrefix(text, "[") && json.Unmarshal([]byte(text), &array) == nil {
 		return array
