@@ -95,6 +95,7 @@ func dataTypeOf(pkg string) string {
 		name, _, _ := strings.Cut(rest, "/")
 		return name
 	}
+
 	for _, parent := range []string{"client/", "api/pb/", "internal/protocol/"} {
 		if rest, found := strings.CutPrefix(pkg, parent); found {
 			name, _, _ := strings.Cut(rest, "/")
@@ -115,6 +116,7 @@ func inSDK(pkg string) bool {
 func forbidden(from, to string) string {
 	fromType := dataTypeOf(from)
 	toType := dataTypeOf(to)
+
 	// Tests of whole clusters and examples use any data type. The models of data types are no exception.
 	usesAnyType := fromType == "" && (within(from, "cluster-tests", "examples") || listsOfTypes[from] != "")
 	otherType := toType != "" && toType != fromType && !usesAnyType
@@ -134,6 +136,7 @@ func forbidden(from, to string) string {
 	case slices.Contains(testKits, to) && !slices.Contains(testKits, from) && !within(from, "cluster-tests"):
 		return "only tests may import a test kit"
 	}
+
 	return ""
 }
 
@@ -152,10 +155,12 @@ func checkImports(f *file) (problems []string) {
 	if layerOf(f.dir()) < 0 {
 		return []string{f.path + ": this folder belongs to no layer"}
 	}
+
 	rule := forbidden
 	if f.test {
 		rule = forbiddenInTest
 	}
+
 	for _, pkg := range f.imports() {
 		if why := rule(f.dir(), pkg); why != "" {
 			problems = append(problems, fmt.Sprintf("%s imports %s: %s", f.path, pkg, why))
@@ -197,12 +202,14 @@ func checkFolders(files []*file) (problems []string) {
 			folders[dir] = true
 		}
 	}
+
 	subfolders := make(map[string]int)
 	for dir := range folders {
 		if dataTypeOf(dir) == "" || dataTypeOf(path.Dir(dir)) != "" { // each data type may have its folder
 			subfolders[path.Dir(dir)]++
 		}
 	}
+
 	for _, dir := range slices.Sorted(maps.Keys(folders)) {
 		if sources[dir] > maxFiles || subfolders[dir] > maxSubfolders {
 			problems = append(problems, fmt.Sprintf("%s has %d files and %d subfolders, at most %d and %d are allowed: group them",
@@ -233,10 +240,12 @@ func sourceFiles(t *testing.T) (files []*file) {
 		case d.IsDir() || !strings.HasSuffix(name, ".go") || !strings.ContainsRune(filepath.ToSlash(name), '/'):
 			return nil
 		}
+
 		text, err := os.ReadFile(name)
 		if err != nil {
 			return err
 		}
+
 		f, err := parse(filepath.ToSlash(name), string(text))
 		files = append(files, f)
 		return err
@@ -244,6 +253,7 @@ func sourceFiles(t *testing.T) (files []*file) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if len(files) < 100 {
 		t.Fatalf("found only %d files: run this in the module's root", len(files))
 	}
@@ -255,6 +265,7 @@ func TestArchitecture(t *testing.T) {
 	for _, problem := range checkFolders(files) {
 		t.Error(problem)
 	}
+
 	for name, rule := range rules {
 		t.Run(name, func(t *testing.T) {
 			for _, f := range files {
@@ -276,6 +287,7 @@ func TestEveryExceptionIsUsed(t *testing.T) {
 			}
 		}
 	}
+
 	for exception := range typeExceptions {
 		if !used[exception] {
 			t.Errorf("%s no longer imports %s: remove the exception", exception[0], exception[1])
@@ -290,6 +302,7 @@ func TestAFolderWithTooManyEntriesIsReported(t *testing.T) {
 			f, _ := parse(fmt.Sprintf(pattern, i), "package x")
 			files = append(files, f)
 		}
+
 		if full, over := checkFolders(files[:most]), checkFolders(files); len(full) != 0 || len(over) != 1 {
 			t.Errorf("%s: got %q for %d entries and %q for one more, want no problem and one", pattern, full, most, over)
 		}
@@ -372,6 +385,7 @@ func TestTheRulesFindViolations(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if problems := test.rule(f); (len(problems) > 0) != test.fails {
 				t.Errorf("fails %v, want %v: %v", len(problems) > 0, test.fails, problems)
 			}

@@ -26,6 +26,7 @@ func filesWith(t *testing.T, extensions ...string) map[string]string {
 		case d.IsDir() || !slices.Contains(extensions, filepath.Ext(name)):
 			return nil
 		}
+
 		text, err := os.ReadFile(name)
 		texts[name] = string(text)
 		return err
@@ -33,6 +34,7 @@ func filesWith(t *testing.T, extensions ...string) map[string]string {
 	if err != nil || len(texts) < 30 {
 		t.Fatalf("found %d files (%v): run this in the module's root", len(texts), err)
 	}
+
 	return texts
 }
 
@@ -68,14 +70,17 @@ func TestLinksBetweenPagesLeadSomewhere(t *testing.T) {
 			if hasScheme := strings.Contains(m[1], ":"); hasScheme {
 				continue
 			}
+
 			name, anchor, _ := strings.Cut(m[1], "#")
 			target := page
 			if name != "" {
 				target = filepath.Join(filepath.Dir(page), name)
 			}
+
 			if readme := filepath.Join(target, "README.md"); texts[readme] != "" {
 				target = readme // a link to a folder shows its README
 			}
+
 			if _, err := os.Stat(target); err != nil {
 				t.Errorf("%s links to %s, which does not exist", page, m[1])
 			} else if anchor != "" && texts[target] != "" && !slices.Contains(anchors(texts[target]), anchor) {
@@ -98,6 +103,7 @@ func missingPaths(dir, text string) (missing []string) {
 		if isPlaceholder || isRoute {
 			continue
 		}
+
 		exists := func(base string) bool {
 			found, _ := filepath.Glob(filepath.Join(base, name) + ".*") // a file with an unusual extension
 			_, err := os.Stat(filepath.Join(base, name))
@@ -107,6 +113,7 @@ func missingPaths(dir, text string) (missing []string) {
 			missing = append(missing, name)
 		}
 	}
+
 	return missing
 }
 
@@ -117,6 +124,7 @@ func TestPathsInPagesAndCommentsExist(t *testing.T) {
 			texts[f.path] += comment.Text()
 		}
 	}
+
 	for name, text := range texts {
 		for _, missing := range missingPaths(filepath.Dir(name), text) {
 			t.Errorf("%s mentions %s, which does not exist", name, missing)

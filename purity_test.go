@@ -56,6 +56,7 @@ func (m *machines) Import(importPath string) (*types.Package, error) {
 	if m.files[dir] == nil {
 		return nil, errors.New("not a state machine")
 	}
+
 	if m.checked[dir] == nil {
 		var code []*ast.File
 		for _, f := range m.files[dir] {
@@ -73,11 +74,13 @@ func checkPurity(files []*file) (problems []string) {
 		files: make(map[string][]*file), checked: make(map[string]*types.Package),
 		info: &types.Info{Types: make(map[ast.Expr]types.TypeAndValue)},
 	}
+
 	for _, f := range files {
 		if !f.test && !f.generated() && within(f.dir(), "fsm") && !slices.Contains(testKits, f.dir()) {
 			m.files[f.dir()] = append(m.files[f.dir()], f)
 		}
 	}
+
 	for _, dir := range slices.Sorted(maps.Keys(m.files)) {
 		_, _ = m.Import(module + dir)
 		for _, f := range m.files[dir] {
@@ -93,6 +96,7 @@ func (m *machines) check(f *file) (problems []string) {
 			problems = append(problems, fmt.Sprintf("%s: %s", places.Position(n.Pos()), problem))
 		}
 	}
+
 	imported := make(map[string]string) // paths by their names in the file
 	for _, spec := range f.code.Imports {
 		path, _ := strconv.Unquote(spec.Path.Value)
@@ -100,12 +104,14 @@ func (m *machines) check(f *file) (problems []string) {
 		if spec.Name != nil {
 			name = spec.Name.Name
 		}
+
 		imported[name] = path
 		allowed := strings.HasPrefix(path, module) || slices.Contains(pure, path) || (path == "sync/atomic" && f.path == publishes)
 		if !allowed || name == "." {
 			report(spec, "a state machine must not import "+path+": the same log must give the same state everywhere")
 		}
 	}
+
 	ast.Inspect(f.code, func(n ast.Node) bool {
 		switch n := n.(type) {
 		case *ast.GoStmt, *ast.SelectStmt, *ast.SendStmt:
@@ -124,8 +130,10 @@ func (m *machines) check(f *file) (problems []string) {
 				report(n, "the wording of an error may change in any release, so it must not reach a row; for the result of a batch, use ForResult")
 			}
 		}
+
 		return true
 	})
+
 	return problems
 }
 
@@ -151,6 +159,7 @@ func impureName(imported map[string]string, e *ast.SelectorExpr) string {
 	if !ok {
 		return ""
 	}
+
 	for _, rule := range impureNames {
 		if slices.Contains(strings.Fields(rule.packages), imported[pkg.Name]) && rule.names.MatchString(e.Sel.Name) {
 			return fmt.Sprintf("a state machine must not use %s.%s: %s", pkg.Name, e.Sel.Name, rule.why)

@@ -26,6 +26,7 @@ func TestEveryDataTypeIsInEveryLayer(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, folder := range folders {
 		name := folder.Name()
 		for list, layer := range listedIn {
@@ -37,16 +38,19 @@ func TestEveryDataTypeIsInEveryLayer(t *testing.T) {
 				t.Errorf("%s is missing in %s: write %s and list it there, as docs/design/data-types.md describes", name, list, layer+name)
 			}
 		}
+
 		page := name
 		if other, ok := pagesOf[name]; ok {
 			page = other
 		}
+
 		if _, err := os.Stat(path.Join("docs/types", page+".md")); err != nil {
 			t.Errorf("%s has no page for its users: write docs/types/%s.md", name, page)
 		}
 		if _, err := os.Stat("deploy/grafana/" + name + ".json"); err != nil {
 			t.Errorf("%s has no dashboard: write deploy/grafana/%s.json", name, name)
 		}
+
 		examples, _ := os.ReadFile("client/" + name + "/example_test.go")
 		if !strings.Contains(string(examples), "func Example") {
 			t.Errorf("%s has no example in its Go documentation: write client/%s/example_test.go", name, name)

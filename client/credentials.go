@@ -27,6 +27,7 @@ func TokenFile(path string) func(context.Context) (string, error) {
 			last.Store(&token)
 			return token, nil
 		}
+
 		if token := last.Load(); token != nil {
 			return *token, nil
 		}

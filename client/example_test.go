@@ -39,11 +39,13 @@ func Example() {
 func ExampleDial() {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
+
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}, Timeout: 2 * time.Second})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	d, err := c.Limits().Check(ctx, limits.Request{Client: "somebody without a policy"})
 	switch {
 	case errors.Is(err, client.ErrOutcomeUnknown):
@@ -51,6 +53,7 @@ func ExampleDial() {
 	case err != nil:
 		log.Fatal("no tokens were taken: ", err)
 	}
+
 	fmt.Println("allowed:", d.Allowed, "unlimited:", d.Remaining == limits.Unlimited)
 	// Prints: allowed: true unlimited: true
 }

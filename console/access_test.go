@@ -69,11 +69,13 @@ func TestAViewerIsRefusedEachFormOfAccessAndRecorded(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		viewer := c.loggedIn("vera", "read")
 		c.loggedIn("audit", "read") // its name confirms all plans
+
 		for _, path := range []string{"keys", "key?name=audit", "protections", "audit-retention"} {
 			if body := viewer.get(path).status(200).main(); hiddenInput.MatchString(body) {
 				t.Errorf("%s offers a form to a viewer:\n%s", path, body)
 			}
 		}
+
 		var recorded []string
 		for _, a := range access.Section().Actions {
 			viewer.post(a.Path, "name", "audit", "grants", "read", "id", "1", "days", "7", "_confirmed", "1", "_name", "audit").status(403)

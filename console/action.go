@@ -44,28 +44,34 @@ func (h *handler) act(w http.ResponseWriter, r *http.Request, a *action) {
 	if a.Public {
 		limit = maxPublicForm
 	}
+
 	if err := readForm(w, r, limit); err != nil {
 		h.refuse(w, r, err)
 		return
 	}
+
 	if !r.Form.Has(page.FieldBack) {
 		r.Form.Set(page.FieldBack, a.section.url())
 	}
 	if a.Plan != nil && !h.confirmed(w, r, a) {
 		return
 	}
+
 	q, calls := h.request(w, r, r.Form)
 	if q.Get(page.FieldOnce) != "" && !a.Public {
 		calls.once = fmt.Sprintf("%x", sha256.Sum256([]byte(a.Path+"?"+r.Form.Encode())))
 	}
+
 	done, err := a.Do(q)
 	calls.mu.Lock()
 	done.Warnings = append(done.Warnings, calls.warnings...)
 	calls.mu.Unlock()
+
 	if serve.KindOf(err) == serve.ApprovalRequired {
 		done = page.Done{Message: "Nothing has changed yet: " + page.Message(err), Held: true}
 		err = nil
 	}
+
 	posted, next := page.Form{Path: a.Path, Values: r.Form}, cmp.Or(done.To, q.Back())
 	switch {
 	case err != nil:
@@ -87,10 +93,12 @@ func (h *handler) answer(w http.ResponseWriter, r *http.Request, a *action, at s
 	at, _, _ = strings.Cut(at, "#")
 	path, query, _ := strings.Cut(strings.TrimPrefix(at, "./"), "?")
 	values, _ := url.ParseQuery(query) // it keeps the valid parameters
+
 	v := h.views[path]
 	if v == nil || (a.Public && !v.Public) {
 		v = &view{page.View{Title: cmp.Or(a.section.Title, "Holdfast")}, a.section}
 	}
+
 	h.show(w, r, v, values, o).send(w, r)
 }
 
@@ -102,22 +110,26 @@ func (h *handler) confirmed(w http.ResponseWriter, r *http.Request, a *action) b
 		h.answer(w, r, a, q.Back(), outcome{err: err, posted: page.Form{Path: a.Path, Values: r.Form}})
 		return false
 	}
+
 	if plan.Name != "" {
 		if to := h.login.StepUp(q); to != "" {
 			redirect(w, to)
 			return false
 		}
 	}
+
 	if q.Get(fieldConfirmed) != "" {
 		if plan.Name == "" || q.Get(fieldName) == strings.TrimSpace(plan.Name) {
 			return true
 		}
 		err = page.Invalidf("the name does not match: type %s to confirm", plan.Name)
 	}
+
 	values := maps.Clone(r.Form)
 	if err == nil { // after a wrong name, the form keeps the version of the first plan
 		maps.Copy(values, plan.Values)
 	}
+
 	values.Set(fieldConfirmed, "1")
 	values.Del(fieldName)
 	values.Del(page.FieldOnce)

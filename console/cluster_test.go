@@ -41,10 +41,12 @@ func TestEveryPageComesInTimeAndNamesAFrozenNode(t *testing.T) {
 	runNodes(t, 3, func(t *testing.T, c *site) {
 		c.awaitText("./", "All is well.").has("3 of 3").lacks("No answer")
 		c.post("shard-transfer", "shard", "0", "node", "n3").submit("shard-transfer").has("n3 leads the catalog.", "holdfast cluster transfer 0 n3")
+
 		for _, other := range []string{"127.0.0.1", "127.0.0.2"} {
 			c.net.Cut(network.Link{From: other, To: "127.0.0.3"})
 			c.net.Cut(network.Link{From: "127.0.0.3", To: other})
 		}
+
 		check := func(path string) {
 			begin := time.Now()
 			c.get(path).has("No answer from n3.")
@@ -52,9 +54,11 @@ func TestEveryPageComesInTimeAndNamesAFrozenNode(t *testing.T) {
 				t.Errorf("%s took %v, want at most 600ms", path, took)
 			}
 		}
+
 		for _, path := range []string{"stuck", "./", "node?name=n3", "shard?id=1", "diagnostics"} { // before gossip knows
 			check(path)
 		}
+
 		c.awaitText("./", "n3 has been down for")
 		for _, s := range console.Sections() {
 			for i, v := range s.Views {
@@ -63,6 +67,7 @@ func TestEveryPageComesInTimeAndNamesAFrozenNode(t *testing.T) {
 				}
 			}
 		}
+
 		c.awaitText("shards", "2 of 3 voters").has(">silent<")
 		c.get("node?name=n3").submit("node-remove").status(http.StatusOK).has("holdfast cluster remove n3 --force")
 	}, func(cfg *process.Config) {
@@ -90,6 +95,7 @@ func TestANodeIsDrainedAndRemovedAfterItsPlan(t *testing.T) {
 		c.awaitText("./", "All is well.")
 		c.get("node?name=n2").submit("node-drain").status(http.StatusConflict).has("no other node has room")
 		c.get("cluster").submit("cluster-replicas", "replicas", "1").has("remove a replica on").submit("cluster-replicas", "_name", "1").status(http.StatusOK)
+
 		plan := c.awaitText("node?name=n2", "leads 1 of its 1").submit("node-drain").has("add a replica on n1", "holdfast cluster drain n2")
 		c.get("node?name=n2").lacks("Undrain")
 		plan.submit("node-drain", "_name", "n2").has("Draining n2.").submit("node-undrain").submit("node-undrain").has("n2 takes replicas again.")
@@ -116,10 +122,12 @@ func TestChartsShowTrafficAndSamplingWritesNothing(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		shard, _ := c.nodes[0].Node.Group(1)
 		before := shard.Applied().Index
+
 		time.Sleep(30 * time.Second)
 		if n := shard.Applied().Index - before; n >= 6 {
 			t.Errorf("an idle shard got %d entries during 6 samples", n)
 		}
+
 		must(linkspb.NewLinksClient(c.conn).Create(t.Context(), &linkspb.CreateRequest{LongUrl: "https://example.com"}))
 		c.awaitText("./", "Requests per second, newest; links 0.2").has("Latency, p99, newest; links")
 		c.get("node?name=n1").has("Disk sync, p99, newest; n1")
@@ -134,21 +142,25 @@ func TestDiagnosticsAndChangesOfTheClusterAreForAdmins(t *testing.T) {
 		other.get("node?name=n1").status(http.StatusOK).lacks("Diagnostics", "Drain")
 		other.get("node-settings").status(http.StatusForbidden)
 		c.as("admin:links").get("cluster").status(http.StatusForbidden)
+
 		form := []string{"node", "n1", "kind", "heap", "shard", "1", "last_slot", "1", "replicas", "1", "_confirmed", "1"}
 		for _, a := range append(cluster.Section().Actions, page.Action{Path: "profile"}) {
 			other.post(a.Path, form...).status(http.StatusForbidden)
 		}
+
 		admin.get("node-settings").golden("node-settings")
 		admin.get("versions").has("go1.")
 		admin.get("profiles").submit("profile", "node", "n1", "kind", "flight").status(http.StatusConflict)
 		if file := admin.post("profile", form...); !strings.Contains(file.header.Get("Content-Disposition"), "holdfast-n1-heap-") || file.body == "" {
 			t.Errorf("got %v and %d bytes, want a download", file.header, len(file.body))
 		}
+
 		time.Sleep(5 * time.Second)
 		seen := make(map[string]bool)
 		for _, r := range must(auditpb.NewAuditClient(c.conn).ListRecords(t.Context(), &auditpb.ListRecordsRequest{})).Records {
 			seen[r.Operation+" "+r.Outcome] = true
 		}
+
 		if !seen["Inspect OK"] || !seen["Profile OK"] || !seen["Profile PERMISSION_DENIED"] {
 			t.Errorf("got the records %v, want Inspect, Profile and its denial", seen)
 		}
@@ -171,16 +183,19 @@ func (m *madeUpCluster) status() *corepb.ClusterStatusResponse {
 	for i := range m.nodes {
 		s.Nodes = append(s.Nodes, &corepb.NodeInfo{NodeId: name(i), Name: name(i), State: "up", Zone: "<a>"})
 	}
+
 	for i := range m.shards + 1 {
 		x := &corepb.ShardStatus{Info: &corepb.ShardInfo{Shard: uint32(i), Leader: name(i)}}
 		for j, state := range []string{"leader", "follower", "follower"} {
 			x.Replicas = append(x.Replicas, &corepb.ReplicaStatus{NodeId: name(i + j), Role: "voter", State: state, Lag: new(float64(j)), SizeBytes: new(2048.0)})
 		}
+
 		if i == m.shards {
 			x.Replicas = append(x.Replicas, &corepb.ReplicaStatus{NodeId: name(i + 3), Role: "learner", State: "follower", Term: new(uint32(1))})
 		}
 		s.Shards = append(s.Shards, x)
 	}
+
 	return s
 }
 
@@ -204,6 +219,7 @@ func (m *madeUpCluster) Invoke(_ context.Context, _ string, q, r any, _ ...grpc.
 			r.Results = append(r.Results, result)
 		}
 	}
+
 	return nil
 }
 

@@ -64,12 +64,14 @@ func (h *handler) request(w http.ResponseWriter, r *http.Request, values url.Val
 func (c *conn) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
 	own, _ := metadata.FromOutgoingContext(ctx)
 	md := metadata.Join(own, c.origin)
+
 	if c.once != "" {
 		c.mu.Lock()
 		c.calls[method]++
 		md.Append(serve.HeaderIdempotency, fmt.Sprint(c.once, method, c.calls[method]))
 		c.mu.Unlock()
 	}
+
 	// Services own their requests and may normalize them, while the view still reads its own.
 	request := proto.Clone(q.(proto.Message))
 	ctx = serve.WithWarnings(ctx)
@@ -79,6 +81,7 @@ func (c *conn) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.Ca
 		c.warnings = append(c.warnings, serve.Warnings(ctx)...)
 		c.mu.Unlock()
 	}
+
 	if serve.IsDenial(err) {
 		c.denied.Store(true)
 	}

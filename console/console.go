@@ -102,19 +102,23 @@ func New(env serve.ConsoleEnv, o Options) (_ serve.Console, err error) {
 	if h.login, err = login.New(env); err != nil {
 		return nil, err
 	}
+
 	h.messages = messages{env.Node, rand.Text()}
 	if h.assets, err = loadAssets(); err != nil {
 		return nil, err
 	}
+
 	if h.layout, err = parseLayout(); err != nil {
 		return nil, err
 	}
+
 	sections := append(Sections(), h.searchSection(), h.login.Section())
 	for _, s := range append(sections, o.Extra...) {
 		if err := h.add(&section{Section: s}); err != nil {
 			return nil, fmt.Errorf("console section %q: %w", s.Title, err)
 		}
 	}
+
 	h.stopWatch = env.Node.WatchCatalog(func() { h.changes.Add(1) })
 	return h, nil
 }
@@ -127,12 +131,14 @@ func (h *handler) add(s *section) error {
 		}
 		h.views[v.Path] = &view{v, s}
 	}
+
 	for _, a := range s.Actions {
 		if h.actions[a.Path] != nil || page.Local(a.Path) != a.Path {
 			return fmt.Errorf("the path of the action %q is taken or invalid", a.Path)
 		}
 		h.actions[a.Path] = &action{a, s}
 	}
+
 	h.sections = append(h.sections, s)
 	return nil
 }
@@ -147,6 +153,7 @@ func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	w.Header().Set("Referrer-Policy", "same-origin")
 	w.Header().Set("Cross-Origin-Resource-Policy", "same-origin")
+
 	name, below := strings.CutPrefix(r.URL.Path, h.path)
 	switch a := h.actions[name]; {
 	case !below:
@@ -170,11 +177,13 @@ func (h *handler) get(w http.ResponseWriter, r *http.Request, name string) {
 		a.serve(w, r)
 		return
 	}
+
 	v := h.views[name]
 	r, ok := h.identify(w, r, v != nil && v.Public)
 	if !ok {
 		return
 	}
+
 	switch first := h.firstSection(r); {
 	case h.IsStream(r):
 		h.stream(w, r)
@@ -196,6 +205,7 @@ func (h *handler) identify(w http.ResponseWriter, r *http.Request, public bool) 
 	if public {
 		return r, true
 	}
+
 	known, err := h.login.Identify(w, r)
 	switch {
 	case err == nil:
@@ -209,6 +219,7 @@ func (h *handler) identify(w http.ResponseWriter, r *http.Request, public bool) 
 		next := cmp.Or(strings.TrimPrefix(r.URL.Path, h.path), "./") + "?" + r.URL.RawQuery
 		redirect(w, page.URL("login", "next", page.Local(strings.TrimSuffix(next, "?"))))
 	}
+
 	return nil, false
 }
 

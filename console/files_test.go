@@ -18,6 +18,7 @@ func (c *site) upload(method, path, body string) string {
 		c.t.Fatal(err)
 	}
 	defer r.Body.Close()
+
 	var file struct {
 		ID string `json:"file_id"`
 	}

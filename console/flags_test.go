@@ -194,12 +194,15 @@ func TestFlagNamesAreText(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		const name = "-<img src=x onerror=alert(1)>/../% "
 		c.putFlag("prod", name, strings.ReplaceAll(`{"state":"ENABLED","variants":{"N":"N"},"description":"N","owners":["N"],"targeting":{"if":[{"var":"targetingKey"},"N"]}}`, `"N"`, `"`+name+`"`))
+
 		for _, path := range []string{"flag", "flag-edit", "flag-history", "flag-usage"} {
 			c.get(page.URL(path, "project", "shop", "env", "prod", "key", name, "user", name)).status(200).has(name).lacks("<img", "no such flag")
 		}
+
 		for _, path := range []string{"flag-set", "flag-test-all", "search"} {
 			c.get(path + flagSet + "&user=a&q=img").status(200).has(name).lacks("<img")
 		}
+
 		c.post("flag-kill"+flagSet, "key", name, "variant", name).has("-- '" + name + "'").lacks("<img")
 	})
 }
@@ -210,10 +213,12 @@ func TestFlagListsHavePages(t *testing.T) {
 		for i := range flags {
 			flags[i] = fmt.Sprintf(`"f%04d":%s`, i, booleanFlag(""))
 		}
+
 		must(flagspb.NewFlagsClient(c.conn).Apply(t.Context(), &flagspb.ApplyRequest{Project: "shop", Env: "prod", Document: `{"flags":{` + strings.Join(flags, ",") + "}}"}))
 		next := func(r *reply) *reply {
 			return c.get(html.UnescapeString(regexp.MustCompile(`rel="next" href="([^"]*)"`).FindStringSubmatch(r.body)[1]))
 		}
+
 		next(c.get("flag-set"+flagSet).has("10,000 in total", ">f0049<").lacks(">f0050<")).has(">f0050<").lacks(">f0049<")
 		next(c.get("flag-test-all" + flagSet + "&user=").has(">f0099<").lacks(">f0100<")).has(">f0100<").lacks(">f0099<")
 		c.get("flag-stale" + flagSet).has("is stale")
@@ -226,10 +231,12 @@ func TestFlagUsageAndExperiments(t *testing.T) {
 		c.get("flag-experiments" + flagSet).has("no experiments yet")
 		c.get("flag-usage"+flagQuery).has("No evaluation was reported").submit("flag-experiment-start", "control", "off", "metrics", "paid").status(200)
 		must(flagspb.NewFlagUsageClient(c.conn).ReportUsage(t.Context(), &flagspb.UsageReport{Project: "shop", Env: "prod", Served: []*flagspb.Served{{Key: "checkout", Variant: "on", Count: 1234567}}}))
+
 		experiments := flagspb.NewExperimentsClient(c.conn)
 		for i, variant := range []string{"on", "on", "off"} {
 			must(experiments.Expose(t.Context(), &flagspb.ExposeRequest{Project: "shop", Env: "prod", Key: "checkout", Unit: fmt.Sprint(i), Variant: variant}))
 		}
+
 		must(experiments.Convert(t.Context(), &flagspb.ConvertRequest{Project: "shop", Env: "prod", Key: "checkout", Unit: "0", Metric: "paid"}))
 		stopped := c.get("flag-usage"+flagQuery).has("1,234,567", "+50.00", "too few units").submit("flag-experiment-stop")
 		c.get("flag-experiments" + flagSet).has("stopped")

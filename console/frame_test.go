@@ -43,6 +43,7 @@ func withToy(cfg *process.Config) {
 		}
 		return loads.Add(1), nil
 	}
+
 	cfg.Console.Extra = []page.Section{{
 		Title: "Toy", Area: access.Links, Templates: fstest.MapFS{"toy.html": {Data: []byte(toyTemplate)}},
 		Views: []page.View{
@@ -64,6 +65,7 @@ func toySlow(r *page.Request) (any, error) {
 			return ctx.Err()
 		})
 	}
+
 	r.Go("three", func(context.Context) error { panic("broken") })
 	return "the rest", r.Wait()
 }
@@ -107,6 +109,7 @@ func TestAFormSentTwiceActsOnce(t *testing.T) {
 		for _, form := range []*reply{first, first, c.get("toy")} {
 			form.submit("toy-add", "url", "https://example.com/").status(200).has("Added")
 		}
+
 		lost := []string{"url", "https://example.com/", "lose", "yes"}
 		c.get("toy").submit("toy-add", lost...).status(504).submit("toy-add", lost...)
 		if got := must(linkspb.NewLinksClient(c.conn).Search(t.Context(), &linkspb.SearchRequest{})).Links; len(got) != 3 {
@@ -120,13 +123,16 @@ func TestOutcomesAreShownOnceOnThePageOfTheForm(t *testing.T) {
 		form := c.get("toy?q=a%2Fb")
 		form.submit("toy-add", "url", "<img src=x>").status(400).has(`value="<img src=x>"`).lacks("<img", "data-live")
 		form.submit("toy-add", "url", "https://example.com/"+strings.Repeat("&", 1000)).status(200).has("Added", "Undo")
+
 		done := form.submit("toy-add", "url", "https://example.com/?a").has("holdfast add 'https://example.com/?a'")
 		if done.url != form.url {
 			t.Errorf("the action led to %s, want %s", done.url, form.url)
 		}
+
 		if cookie := done.submit("toy-secret").has("s3cret").header.Get("Set-Cookie"); cookie != "" {
 			t.Errorf("the answer with the secret set the cookie %s", cookie)
 		}
+
 		c.get("toy").lacks("Added", "s3cret")
 	}, withToy)
 }
@@ -169,6 +175,7 @@ func TestBadRequestsAreRefused(t *testing.T) {
 		c.post("toy-public", "text", strings.Repeat("x", 40<<10)).status(400)
 		c.get("toy?q=%ff").status(400)
 		c.post("toy").status(405)
+
 		h := c.get("nothing").status(404).header
 		if !strings.HasPrefix(h.Get("Content-Security-Policy"), "default-src 'none'") || h.Get("Cache-Control") != "no-store" {
 			t.Errorf("got the headers %v, want a strict policy and no-store", h)
@@ -180,11 +187,13 @@ func TestRefreshesAreSharedOnlyWhereThatIsSafe(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		live := c.with("Holdfast-Live", "1")
 		ann := live.as("read:links")
+
 		bob := live.as("read:links")
 		eve := live.as("read:links:a*")
 		for _, viewer := range []*site{ann, bob, eve} {
 			viewer.get("toy")
 		}
+
 		for _, test := range []struct {
 			name, path string
 			second     *site
@@ -208,10 +217,12 @@ func TestRefreshesAreSharedOnlyWhereThatIsSafe(t *testing.T) {
 				time.Sleep(test.after)
 				shared = shared || first == test.second.get(test.path).status(200).main()
 			}
+
 			if shared != test.shared {
 				t.Errorf("%s: shared is %v, want %v", test.name, shared, test.shared)
 			}
 		}
+
 		ann.get("toy?call=denied").has(`data-pause="30000"`)
 	}, withToy)
 }
@@ -220,6 +231,7 @@ func TestIdenticalRefreshesShareAnAuditRecord(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		live := c.with("Holdfast-Live", "1")
 		before := 0
+
 		ann := live.as("read")
 		bob := live.as("read")
 		for _, test := range []struct {
@@ -239,6 +251,7 @@ func TestIdenticalRefreshesShareAnAuditRecord(t *testing.T) {
 			for range 3 {
 				test.viewer.get(test.path).status(200).has(`data-pause="0"`)
 			}
+
 			time.Sleep(3 * time.Second) // reads are recorded in batches
 			all := len(must(auditpb.NewAuditClient(c.conn).ListRecords(t.Context(), &auditpb.ListRecordsRequest{Area: "links"})).Records)
 			if got := all - before; got != test.want {
@@ -255,6 +268,7 @@ func TestTheStreamReportsChangesUntilTheCredentialEnds(t *testing.T) {
 		key := must(keys.CreateKey(t.Context(), &keyspb.CreateKeyRequest{Name: "viewer", Grants: []string{"read"}}))
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 		defer cancel()
+
 		q := must(http.NewRequestWithContext(ctx, http.MethodGet, c.base+"live", nil))
 		q.Header.Set("X-Api-Key", key.Secret)
 		r, err := c.client.Do(q)
@@ -262,6 +276,7 @@ func TestTheStreamReportsChangesUntilTheCredentialEnds(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer r.Body.Close()
+
 		stream := bufio.NewReader(r.Body)
 		versionAfter := func(events int) (catalog int) {
 			for range events {
@@ -269,16 +284,19 @@ func TestTheStreamReportsChangesUntilTheCredentialEnds(t *testing.T) {
 			}
 			return catalog
 		}
+
 		before := versionAfter(65) // longer than the server's timeouts
 		c.as("read")
 		if after := versionAfter(2); after <= before {
 			t.Errorf("the catalog has version %d after a change, and had %d", after, before)
 		}
+
 		must(keys.RevokeKey(ctx, &keyspb.RevokeKeyRequest{Name: "viewer"}))
 		revoked := time.Now()
 		if rest := string(must(io.ReadAll(stream))); !strings.Contains(rest, "event: ended") || time.Since(revoked) > time.Second {
 			t.Errorf("the stream ended after %v with %q, want the event ended within a second", time.Since(revoked), rest)
 		}
+
 		c.with("X-Api-Key", key.Secret).with("Holdfast-Live", "1").get("live").status(401)
 	})
 }
@@ -299,6 +317,7 @@ func (p pathProxy) RoundTrip(q *http.Request) (*http.Response, error) {
 	if !ok {
 		return nil, errors.New("the link leaves the path of the proxy")
 	}
+
 	q = q.Clone(q.Context())
 	q.URL.Path = "/ops/holdfast/" + rest
 	return p.next.RoundTrip(q)
@@ -310,6 +329,7 @@ func TestTheConsoleWorksBelowAnyPath(t *testing.T) {
 		c.get("/ops/holdfast").status(200)
 		c.client.Transport, c.base = pathProxy{c.client.Transport}, strings.Replace(c.base, "ops/holdfast", "outside", 1)
 		c.get("toy").submit("toy-add", "url", "https://example.com/").has("Added")
+
 		for _, m := range regexp.MustCompile(`(?:href|src)="([^":]*)"`).FindAllStringSubmatch(c.get("search").body, -1) {
 			c.get(m[1]).status(200).lacks(`href="/`, `action="/`, `src="/`, ` style=`)
 		}
@@ -325,16 +345,20 @@ func TestTheFirstViewIsSmall(t *testing.T) {
 		time.Sleep(30 * time.Second) // until the charts have points
 		paths := []string{"./"}
 		size := 0
+
 		for _, m := range regexp.MustCompile(`(?:<link [^>]*href|src)="([^":]*)"`).FindAllStringSubmatch(c.get("./").body, -1) {
 			paths = append(paths, m[1])
 		}
+
 		for _, path := range paths {
 			size += len(c.with("Accept-Encoding", "gzip").get(path).status(200).body)
 		}
+
 		if len(paths) != 3 || size > 60_000 {
 			t.Errorf("the first view needs %q with %d bytes, want 3 requests and at most 60 KB", paths, size)
 		}
 	})
+
 	if size := len(must(os.ReadFile("assets/console.css"))); size > 20_000 {
 		t.Errorf("the stylesheet has %d bytes, want at most 20 KB", size)
 	}
@@ -350,6 +374,7 @@ func TestEveryPageAndFormCopesWithoutInput(t *testing.T) {
 				t.Errorf("%s: got status %d:\n%s", r.url, r.code, r.main())
 			}
 		}
+
 		viewer := c.as("read")
 		for _, s := range console.Sections() {
 			for _, v := range s.Views {

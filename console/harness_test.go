@@ -69,8 +69,10 @@ func runNodes(t *testing.T, nodes int, test func(*testing.T, *site), options ...
 		for range nodes {
 			c.startNode(nodes, options)
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
+
 		for _, p := range c.nodes {
 			for p.Node.Ready() != nil {
 				if time.Sleep(100 * time.Millisecond); ctx.Err() != nil {
@@ -78,9 +80,11 @@ func runNodes(t *testing.T, nodes int, test func(*testing.T, *site), options ...
 				}
 			}
 		}
+
 		if c.nodes[0].NeedsCredentials() {
 			c.adminKey = must(c.nodes[0].FirstAdminKey(ctx))
 		}
+
 		c.connect()
 		test(t, c)
 	})
@@ -99,12 +103,15 @@ func (c *site) startNode(replicas int, options []func(*process.Config)) {
 			Gossip: host.Addr(7402), GossipTransport: must(host.Packets(7402)), Dial: host.Dial, Timing: shard.Timing{Heartbeat: time.Second},
 		},
 	}
+
 	if number > 1 {
 		cfg.Node.Join, cfg.Node.JoinSecret = []string{c.nodes[0].Node.GossipAddr()}, c.nodes[0].Node.JoinSecret()
 	}
+
 	for _, option := range options {
 		option(&cfg)
 	}
+
 	p, err := process.Start(c.t.Context(), cfg)
 	if err != nil {
 		c.t.Fatal(err)
@@ -125,6 +132,7 @@ func (c *site) connect() {
 	asAdmin := func(ctx context.Context, method string, q, r any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, o ...grpc.CallOption) error {
 		return invoke(metadata.AppendToOutgoingContext(ctx, "x-api-key", c.adminKey), method, q, r, cc, o...)
 	}
+
 	c.conn = must(grpc.NewClient("passthrough:///"+c.nodes[0].GRPCAddr(), grpc.WithContextDialer(host.Dial),
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithUnaryInterceptor(asAdmin)))
 	c.t.Cleanup(func() {
@@ -170,9 +178,11 @@ func (c *site) do(method, path, form string) *reply {
 	c.t.Helper()
 	q := must(http.NewRequestWithContext(c.t.Context(), method, must(must(url.Parse(c.base)).Parse(path)).String(), strings.NewReader(form)))
 	q.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+
 	for name := range c.header {
 		q.Header.Set(name, c.header.Get(name))
 	}
+
 	q.Host = c.header.Get("Host")
 	r, err := c.client.Do(q)
 	if err != nil {
@@ -244,6 +254,7 @@ func (r *reply) submit(action string, pairs ...string) *reply {
 	if !ok {
 		r.site.t.Fatalf("%s has no form for %s:\n%s", r.url, action, r.main())
 	}
+
 	form, _, _ = strings.Cut(form, "</form>")
 	for _, m := range hiddenInput.FindAllStringSubmatch(form, -1) {
 		pairs = append(pairs, html.UnescapeString(m[1]), html.UnescapeString(m[2]))
@@ -258,6 +269,7 @@ func (r *reply) golden(name string, ignore ...string) *reply {
 	for _, pattern := range ignore {
 		text = regexp.MustCompile(pattern).ReplaceAllString(text, "…")
 	}
+
 	golden(r.site.t, name, text)
 	return r
 }
@@ -265,12 +277,14 @@ func (r *reply) golden(name string, ignore ...string) *reply {
 func golden(t *testing.T, name, got string) {
 	t.Helper()
 	got = emptyLines.ReplaceAllString(strings.TrimSpace(got), "\n") + "\n"
+
 	path := filepath.Join("testdata", name+".html")
 	if *update {
 		if err := os.WriteFile(path, []byte(got), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if want, err := os.ReadFile(path); err != nil || got != string(want) {
 		t.Errorf("%s differs (%v); run the test with -update and review the change. Got:\n%s", path, err, got)
 	}

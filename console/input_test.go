@@ -12,19 +12,23 @@ func TestAPastedShortURLFindsItsLink(t *testing.T) {
 		c.post("link-create", "url", "https://example.com/plain", "alias", "docs").status(200)
 		c.post("domain-add", "name", "go.example.org").status(200)
 		c.post("link-create", "url", "https://example.com/branded", "alias", "docs", "domain", "go.example.org").status(200)
+
 		plain := must(linkspb.NewLinksClient(c.conn).Resolve(t.Context(), &linkspb.ResolveRequest{ShortCode: "docs"}))
 		for _, view := range []string{"links?q=", "search?q="} {
 			for _, text := range []string{plain.ShortUrl, "/docs"} {
 				c.get(view + url.QueryEscape(text)).has("example.com/plain").lacks("branded")
 			}
+
 			for _, text := range []string{"go.example.org/docs", "https://GO.example.org/docs?utm_source=mail#top"} {
 				c.get(view + url.QueryEscape(text)).has("branded").lacks("example.com/plain")
 			}
+
 			for _, text := range []string{"https://other.example/docs", "go.example.org/a/docs", "%/docs"} {
 				c.get(view+url.QueryEscape(text)).status(200).lacks("link?code=", "short URL:")
 			}
 			c.as("read:links:bob").get(view + "/docs").lacks("link?code=")
 		}
+
 		c.get("links?q=/docs&tag=other").lacks("link?code=")
 	})
 }

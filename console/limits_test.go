@@ -52,14 +52,17 @@ func TestADeniedClientIsFoundAndReset(t *testing.T) {
 		c.post("limit-assign", "policy", "api", "clients", "*").status(200)
 		request := []string{"client_id", imageTag, "resource", "/a/b"}
 		c.get("limit-check").submit("limit-try", request...).status(200).has(">Allowed<", "--peek")
+
 		for range 50 {
 			must(limitspb.NewLimitsClient(c.conn).Check(t.Context(), &limitspb.CheckRequest{ClientId: imageTag, Resource: "/a/b"}))
 			time.Sleep(time.Second)
 		}
+
 		list := c.get("limits").status(200).has(imageTag, ">49<").lacks("<img")
 		if !regexp.MustCompile(`num bad">(1|1\.0\d|0\.9\d*)<`).MatchString(list.body) {
 			t.Errorf("want about one denial per second:\n%s", list.main())
 		}
+
 		c.get("limit-denied?q=%3C").has(">49<")
 		c.get("limit-denied?q=z").has("No denials")
 		c.get("limit-check").submit("limit-try", request...).has(">Denied<").lacks("<img")
@@ -76,6 +79,7 @@ func TestAssignmentsOfALimitAreFilteredAcrossPages(t *testing.T) {
 		for i := range 1000 {
 			fmt.Fprintf(&ids, "c%03d\r\n", i)
 		}
+
 		list := c.get("limit-clients?policy=api").submit("limit-assign", "clients", ids.String()).has("1,000", "cursor=c049")
 		list.submit("limit-assign", "clients", "-x\nz", "blocked", "true").has("policy assign --block=true -- api -x z")
 		c.get("limit-clients?policy=api&q=c9").has("cursor=c949").lacks("c950")
@@ -93,6 +97,7 @@ func TestAnUploadedLogIsReplayedWithinBounds(t *testing.T) {
 			return c.with("Content-Type", w.FormDataContentType()).
 				do("POST", "limit-replay?_back=limit-draft&algorithm=fixed_window&rate_limit=2&time_window=60&key=user-agent", body.String())
 		}
+
 		zipped := func(text string, times int) string {
 			var b bytes.Buffer
 			w := gzip.NewWriter(&b)
@@ -100,6 +105,7 @@ func TestAnUploadedLogIsReplayedWithinBounds(t *testing.T) {
 			must(0, w.Close())
 			return strings.Repeat(b.String(), times)
 		}
+
 		line := `192.0.2.1 - - [17/May/2015:10:05:03 +0000] "GET / HTTP/1.1" 200 1 "-" "` + imageTag + "\"\n"
 		upload(c, "a.log", strings.Repeat(line, 5)+"junk").status(200).has("3 <small>60%", imageTag).lacks("<img").golden("limit-replay")
 		upload(c, "a.gz", zipped(strings.Repeat(line, 1000), 101)).status(400).has("more than 100,000 requests")

@@ -45,6 +45,7 @@ func TestALinkShowsItsClicksAndItsQRCode(t *testing.T) {
 		for _, referrer := range []string{"https://news.example/a", "https://news.example/b", imageTag} {
 			c.with("Referer", referrer).visitLink("docs").status(302)
 		}
+
 		c.awaitText("link?code=docs", "Clicks by hour, newest; clicks 3; visitors 1")
 		link := c.get("link?code=docs").has("news.example", "Countries", "mobile", `data-pause="0"`).lacks(imageTag)
 		link.clickOn("30 days").has("Clicks by day, newest; clicks 3")
@@ -63,6 +64,7 @@ func TestEditsOfALinkKeepWhatTheUserDidNotChange(t *testing.T) {
 		must(client.Create(t.Context(), &pb.CreateRequest{
 			LongUrl: "https://example.com/", Alias: "docs", Title: "old", Tags: []string{"a"}, MaxClicks: new(uint32(5)), Utm: &pb.UTM{Source: "poster"},
 		}))
+
 		old := c.get("link-edit?code=docs")
 		old.submit(action, "title", "old").status(400).has("no changes")
 		old.submit(action, "rules", "planet=mars").status(400).has("planet=mars")
@@ -70,10 +72,12 @@ func TestEditsOfALinkKeepWhatTheUserDidNotChange(t *testing.T) {
 			has("--expires-in=2030-01-02T03:04:00Z").lacks("sesame").clickOn("Settings").has(rule, `value="2030-01-02T03:04"`)
 		old.submit(action, "title", "mine").status(409)
 		old.submit(action, "title", "old", "tags", "", "max_clicks", "", "utm.medium", "print", "alias", "guide").status(200)
+
 		l := must(client.Resolve(t.Context(), &pb.ResolveRequest{ShortCode: "guide"}))
 		if l.Title != "new" || len(l.Tags) > 0 || l.MaxClicks != nil || l.Utm.Source != "poster" || l.Utm.Medium != "print" || !l.HasPassword || len(l.Rules) != 1 {
 			t.Errorf("got %v, want the changes of both editors", l)
 		}
+
 		c.get("link-edit?code=guide").submit(action, "utm.source", "", "utm.medium", "", "no_password", "on", "expires_at", "", "rules", "").status(200).
 			has("update guide --clear=expires_at --clear=rules --clear=utm --clear=password<")
 	})

@@ -37,9 +37,11 @@ type streams struct {
 func (s *streams) add(principal string, n int) (own, all int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.own == nil {
 		s.own = make(map[string]int)
 	}
+
 	s.all += n
 	if s.own[principal] += n; s.own[principal] == 0 {
 		delete(s.own, principal)
@@ -57,14 +59,17 @@ func (h *handler) IsStream(r *http.Request) bool {
 func (h *handler) stream(w http.ResponseWriter, r *http.Request) {
 	viewer := access.From(r.Context()).Name
 	defer h.streams.add(viewer, -1)
+
 	if own, all := h.streams.add(viewer, 1); own > maxOwnStreams || all > maxStreams {
 		h.refuse(w, r, serve.Errorf(serve.Overloaded, "a node serves %d viewers, and %d with the same credential: use another node", maxStreams, maxOwnStreams))
 		return
 	}
+
 	w.Header().Set("Content-Type", "text/event-stream")
 	w.Header().Set("X-Accel-Buffering", "no") // for nginx
 	control := http.NewResponseController(w)
 	_ = control.SetReadDeadline(time.Time{}) // an error means that there is no deadline
+
 	var sent int64
 	for serve.CheckValid(r.Context()) == nil {
 		now := time.Now()
@@ -76,6 +81,7 @@ func (h *handler) stream(w http.ResponseWriter, r *http.Request) {
 				return
 			}
 		}
+
 		select {
 		case <-time.After(now.Truncate(checkInterval).Add(checkInterval).Sub(now)):
 		case <-r.Context().Done():
@@ -84,6 +90,7 @@ func (h *handler) stream(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
+
 	_, _ = io.WriteString(w, "event: ended\ndata: {\"ended\":true}\n\n")
 }
 
@@ -91,14 +98,17 @@ func (h *handler) stream(w http.ResponseWriter, r *http.Request) {
 func (h *handler) refresh(w http.ResponseWriter, r *http.Request, v *view) *response {
 	r = r.WithContext(audit.WithRefresh(r.Context()))
 	load := func() *response { return h.show(w, r, v, r.URL.Query(), outcome{}) }
+
 	p := access.From(r.Context())
 	if p == nil || serve.CheckValid(r.Context()) != nil {
 		return load()
 	}
+
 	key := fmt.Sprintf("%d %q %q %q", h.changes.Load(), r.URL.RequestURI(), map[string][]string(originOf(r)), p.Grants)
 	if !v.Shared {
 		key += fmt.Sprintf(" %q %q", p.Name, p.Person)
 	}
+
 	e, first := h.cache.entry(key)
 	if !first {
 		if <-e.loaded; e.response != nil {
@@ -106,6 +116,7 @@ func (h *handler) refresh(w http.ResponseWriter, r *http.Request, v *view) *resp
 		}
 		return load()
 	}
+
 	defer close(e.loaded)
 	answer := load()
 	if answer.reusable && len(answer.body) <= maxCachedBytes && r.Context().Err() == nil {
@@ -130,10 +141,12 @@ type entry struct {
 func (c *cache) entry(key string) (e *entry, first bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if now := time.Now().Unix(); now != c.second {
 		c.second = now
 		c.entries = make(map[string]*entry)
 	}
+
 	if e = c.entries[key]; e != nil {
 		return e, false
 	}

@@ -78,16 +78,19 @@ func TestALoginLeadsBackAndOnlyIntoTheConsole(t *testing.T) {
 		form.submit("login", "key", c.adminKey).leadsTo("keys?q=ad").status(200).lacks(c.adminKey)
 		c.get("/api/v1/keys").status(401)
 		c.get("audit?operation=LogIn").has("key:admin from 127.0.0.100")
+
 		for _, next := range []string{"//evil.example", "https://evil.example", `/\evil.example`, "javascript:alert(1)", "../api", "keys/../..", "keys\r\nX: y"} {
 			if got := c.staying().post("login", "key", c.adminKey, "next", next).header.Get("Location"); got != "./" {
 				t.Errorf("next=%q: got to %q, want the first page", next, got)
 			}
 		}
+
 		for _, action := range []string{"login", "logout"} {
 			c.with("Sec-Fetch-Site", "same-site").post(action, "key", c.adminKey).status(403)
 			c.with("Origin", "http://evil.example").post(action, "key", c.adminKey).status(403)
 			c.with("Host", "evil.example").post(action, "key", c.adminKey).status(421)
 		}
+
 		c.get("logout")
 		c.get(loginForRoles).leadsTo("roles")
 	}, needLogin)
@@ -101,11 +104,13 @@ func TestTheCookieIsSecureIfTheBrowserUsesHTTPS(t *testing.T) {
 			if header == "Accept" {
 				want = "holdfast=; Path=/; HttpOnly; SameSite=Lax"
 			}
+
 			c.stranger().with("Cookie", got.Name+"="+got.Value).get("roles").leadsTo("roles")
 			if got.Value = ""; got.String() != want {
 				t.Errorf("with %s: got %q, want %q", header, got, want)
 			}
 		}
+
 		c.loggedIn("mallory", "read").thief().with("X-Forwarded-Proto", "https").get("roles").leadsTo(loginForRoles)
 		remote := c.with("Host", "192.0.2.1")
 		remote.get("login").has("without TLS")
@@ -121,6 +126,7 @@ func TestFailedLoginsAreLimitedForEachClient(t *testing.T) {
 				t.Fatal("70 failed logins were not limited")
 			}
 		}
+
 		c.with("X-Forwarded-For", "192.0.2.2").post("login", "key", c.adminKey, "next", "logins").has("192.0.2.2")
 	}, needLogin, func(c *process.Config) {
 		c.TrustedProxies = []netip.Prefix{netip.MustParsePrefix("127.0.0.100/32")}
@@ -139,14 +145,17 @@ func TestAnEndedLoginEndsTheStreamsOfAllNodesWithinASecond(t *testing.T) {
 			tab := own.thief()
 			tab.base = "http://" + c.nodes[1].HTTPAddr() + "/console/"
 			tab.get("roles").has("key:" + name)
+
 			q := must(http.NewRequestWithContext(t.Context(), http.MethodGet, tab.base+"live", http.NoBody))
 			q.Header = tab.header
 			stream, began := must(tab.client.Do(q)), time.Now() //nolint:bodyclose // read to its end, or closed by the timer
 			timeout := time.AfterFunc(time.Second, func() { _ = stream.Body.Close() })
+
 			end(own)
 			if events, err := io.ReadAll(stream.Body); !timeout.Stop() || !strings.Contains(string(events), "event: ended") {
 				t.Errorf("%s: got %q and error %v after %v, want the end within a second", name, events, err, time.Since(began))
 			}
+
 			_ = stream.Body.Close()
 			tab.with("Holdfast-Live", "1").get("roles").status(401)
 			tab.get("roles").leadsTo(loginForRoles)
@@ -158,10 +167,12 @@ func TestALoginOutlastsTheQuorum(t *testing.T) {
 	runNodes(t, 3, func(t *testing.T, c *site) {
 		ann := c.loggedIn("ann", "read")
 		ann.awaitText("./", "All is well.")
+
 		for _, other := range []string{"127.0.0.2", "127.0.0.3"} {
 			c.net.Cut(network.Link{From: other, To: "127.0.0.1"})
 			c.net.Cut(network.Link{From: "127.0.0.1", To: other})
 		}
+
 		for range 2 {
 			time.Sleep(3 * time.Second)
 			began := time.Now()
@@ -170,6 +181,7 @@ func TestALoginOutlastsTheQuorum(t *testing.T) {
 				t.Errorf("the overview took %v, want at most 600ms", took)
 			}
 		}
+
 		c.get("login").status(200).lacks("No answer from")
 	}, needLogin)
 }
@@ -178,10 +190,12 @@ func TestTheAPIOfSessionsNeitherMakesNorEndsALogin(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		api := sessionspb.NewSessionsClient(c.conn)
 		ann := c.loggedIn("ann", "admin")
+
 		for _, user := range []string{"holdfast console", "key:admin"} {
 			made := must(api.Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: user}))
 			c.stranger().with("Cookie", "holdfast="+made.Token).get("roles").leadsTo(loginForRoles)
 		}
+
 		must(api.PutPolicy(t.Context(), &sessionspb.PutSessionPolicyRequest{Type: "web", MaxSessions: new(uint32(1)), OnLimit: "refuse"}))
 		c.loggedIn("bob", "read")
 		must(api.RevokeMatching(t.Context(), &sessionspb.RevokeMatchingRequest{Type: "web"}))
@@ -234,13 +248,16 @@ const providerURL = "https://id.example.com"
 func (p *identityProvider) RoundTrip(r *http.Request) (*http.Response, error) {
 	w := httptest.NewRecorder()
 	w.Header().Set("Content-Type", "application/json")
+
 	answer := idClaims{
 		"issuer": providerURL, "jwks_uri": providerURL + "/keys", "authorization_endpoint": providerURL + "/auth", "token_endpoint": providerURL + "/token",
 		"keys": []jose.JSONWebKey{{KeyID: "1", Key: p.key.Public()}},
 	}
+
 	if r.URL.Path == "/token" {
 		stored, _ := p.codes.LoadAndDelete(r.FormValue("code"))
 		a, _ := stored.(authorization)
+
 		answer = idClaims{"access_token": "unused", "id_token": a.token}
 		if _, secret, _ := r.BasicAuth(); secret != "secret" || r.FormValue("redirect_uri") != a.request.Get("redirect_uri") ||
 			oauth2.S256ChallengeFromVerifier(r.FormValue("code_verifier")) != a.request.Get("code_challenge") {
@@ -248,6 +265,7 @@ func (p *identityProvider) RoundTrip(r *http.Request) (*http.Response, error) {
 			answer = idClaims{"error": "invalid_grant"}
 		}
 	}
+
 	err := json.NewEncoder(w).Encode(answer)
 	return w.Result(), err
 }
@@ -282,6 +300,7 @@ func TestALoginThroughOIDCOutlastsItsTokenAndStepsUpAtTheProvider(t *testing.T) 
 		time.Sleep(time.Minute)
 		c.get("roles").has("oidc:ann", "admin:*:*")
 		c.post("audit-retain", "days", "7").has("Log in again", "login-provider?again=1")
+
 		for age, want := range map[int64]string{3600: "Log in again", 0: "Older records are deleted"} {
 			q, back := p.authorize(c, "again=1&next=//evil.example", p.key, idClaims{"auth_time": time.Now().Unix() - age})
 			if to := c.staying().get(back).header.Get("Location"); q.Get("prompt") != "login" || q.Get("max_age") != "0" || to != "./" {
@@ -289,6 +308,7 @@ func TestALoginThroughOIDCOutlastsItsTokenAndStepsUpAtTheProvider(t *testing.T) 
 			}
 			c.post("audit-retain", "days", "7").has(want)
 		}
+
 		q, _ := p.authorize(c.with("Referer", "https://127.0.0.1:7480/ops/login?next=keys"), "", p.key, nil)
 		if got, want := q.Get("redirect_uri"), "https://127.0.0.1:7480/ops/login-callback"; got != want {
 			t.Errorf("behind a proxy: got the callback %q, want %q", got, want)

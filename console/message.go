@@ -51,6 +51,7 @@ func (m messages) signed(r *http.Request, text []byte) string {
 	if p := access.From(r.Context()); p != nil {
 		viewer = p.Name
 	}
+
 	mac := hmac.New(sha256.New, m.key())
 	mac.Write(fmt.Appendf(nil, "%q%s", viewer, text))
 	return base64.RawURLEncoding.EncodeToString(text) + "." + base64.RawURLEncoding.EncodeToString(mac.Sum(nil))
@@ -61,6 +62,7 @@ func (m messages) leave(w http.ResponseWriter, r *http.Request, d page.Done) {
 	if d.Message == "" {
 		return
 	}
+
 	first := d.Warnings[:min(len(d.Warnings), 1)]
 	for _, part := range []page.Done{d, {Message: d.Message, Undo: d.Undo, Warnings: first}, {Message: fmt.Sprintf("%.300s", d.Message), Warnings: first}} {
 		if text, err := json.Marshal(part); err == nil && len(text) <= maxMessage {
@@ -79,6 +81,7 @@ func (m messages) take(w http.ResponseWriter, r *http.Request) (d page.Done) {
 	if err != nil {
 		return d
 	}
+
 	c.MaxAge = -1
 	http.SetCookie(w, c)
 	encoded, _, _ := strings.Cut(sent.Value, ".")

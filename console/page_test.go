@@ -68,6 +68,7 @@ func TestChartsHaveTheirValuesAsText(t *testing.T) {
 	for i, v := range []float64{0, 1500, math.NaN(), 700, math.Inf(1)} {
 		points = append(points, chart.Point{At: time.Unix(int64(60*i), 0), Value: v})
 	}
+
 	golden(t, "charts", string(chart.Lines{Title: "Gaps", Series: []chart.Series{{Name: "<a>", Points: points}, {Name: "none"}}}.HTML()+
 		chart.Lines{Title: "One point", Series: []chart.Series{{Points: points[:1]}}}.HTML()+
 		chart.Lines{Title: "Empty"}.HTML()+

@@ -100,25 +100,31 @@ func TestTasksAndQueuesArePagedInTheChosenOrder(t *testing.T) {
 		for _, result := range c.enqueueCopies(120, &pb.NewTask{Queue: "z"}) {
 			want = append(want, result.TaskId)
 		}
+
 		c.leaseTasks("z", 30)
 		for _, order := range []string{"oldest", ""} {
 			first := c.get("tasks?queue=z&order=" + order).has("120 matching")
 			second := first.clickOn("Next page")
+
 			all := first.body + second.body + second.clickOn("Next page").lacks("Next page").body
 			var got []string
 			for _, m := range regexp.MustCompile(`<tr data-key="(\d+)"`).FindAllStringSubmatch(all, -1) {
 				got = append(got, m[1])
 			}
+
 			if !slices.Equal(got, want) {
 				t.Errorf("order %q: got %v, want %v", order, got, want)
 			}
 			slices.Reverse(want)
 		}
+
 		c.get("tasks?queue=z&created_before=1999-01-01T00:00").has("No task matches")
 		c.post("job-start", "queue", "z", "do", "delete", "created_before", "soon").status(400)
+
 		for i := range 50 {
 			c.enqueue(&pb.NewTask{Queue: fmt.Sprint("a", i)})
 		}
+
 		c.get("queues").lacks(">z<").clickOn("Largest backlog").has(">z<", "top 50 of 51", `data-pause="30000"`)
 	})
 }
@@ -157,13 +163,16 @@ func TestQueuePagesShowMarkupAsText(t *testing.T) {
 		const name = "-" + imageTag + "/../%"
 		task := &pb.NewTask{Queue: name, Type: imageTag, Payload: []byte(imageTag)}
 		id := c.enqueueCopies(3, task)[0].TaskId
+
 		for _, leased := range c.leaseTasks(name, 3)[:2] {
 			c.failTask(leased, imageTag)
 		}
+
 		must(pb.NewSchedulesClient(c.conn).PutSchedule(t.Context(), &pb.PutScheduleRequest{Name: name, Cron: "@yearly", Task: task}))
 		for _, path := range []string{"queues", "queue", "tasks", "queue-workers", "queue-settings", "task", "schedules", "schedule", "search"} {
 			c.get(page.URL(path, "queue", name, "name", name, "id", id, "payload", "show", "q", "-")).status(200).has(name).lacks("<img")
 		}
+
 		c.get("queues").clickOn(name).submit("queue-pause").has("holdfast queue pause -- '" + name + "'").lacks("<img")
 	})
 }
@@ -226,9 +235,11 @@ func TestRetryOfAllDeadTasksSurvivesTheLossOfTheirLeader(t *testing.T) {
 	runNodes(t, 3, func(t *testing.T, c *site) {
 		time.Sleep(time.Minute) // until all shards have three voters
 		c.enqueueCopies(10_000, &pb.NewTask{Queue: "mail", MaxAttempts: new(uint32(1))})
+
 		for range 10 {
 			c.leaseTasks("mail", 1000)
 		}
+
 		c.awaitText("queues", "10,000 dead")
 		plan := c.get("queues").clickOn("10,000 dead").submit("job-start", "do", "retry").has("match now: 10,000")
 		shard, _ := c.nodes[0].Node.ShardOf("mail")
@@ -236,9 +247,11 @@ func TestRetryOfAllDeadTasksSurvivesTheLossOfTheirLeader(t *testing.T) {
 		leader := slices.IndexFunc(c.nodes, func(p *process.Process) bool { return p.Node.ID() == id })
 		host := c.hosts[leader]
 		other := c.nodes[(leader+1)%3]
+
 		for _, to := range c.hosts { // so that each step of the job takes time
 			c.net.SetQuality(network.Link{From: host.IP(), To: to.IP()}, network.Quality{Latency: 20 * time.Millisecond})
 		}
+
 		c.base = "http://" + c.nodes[leader].HTTPAddr() + "/console/"
 		job := plan.submit("job-start").status(200).has("<progress")
 		c.get("queue-settings?queue=mail").has("Job 1</a> is in progress")

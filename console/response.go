@@ -37,13 +37,16 @@ func (a *response) send(w http.ResponseWriter, r *http.Request) {
 	for name, value := range a.header {
 		w.Header().Set(name, value)
 	}
+
 	body := a.body
+
 	// Another site could guess the contents of a page from its compressed size (BREACH).
 	foreign := strings.HasSuffix(r.Header.Get("Sec-Fetch-Site"), "-site")
 	if a.compressed != nil && !foreign && strings.Contains(r.Header.Get("Accept-Encoding"), "gzip") {
 		w.Header().Set("Content-Encoding", "gzip")
 		body = a.compressed()
 	}
+
 	w.WriteHeader(a.status)
 	_, _ = w.Write(body)
 }

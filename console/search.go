@@ -24,6 +24,7 @@ func (h *handler) search(r *page.Request) (any, error) {
 	if len(text) > maxSearchBytes {
 		return nil, page.Invalidf("the text has %d bytes, the maximum is %d", len(text), maxSearchBytes)
 	}
+
 	var pages []page.Hit
 	found := make([][]page.Hit, len(h.sections))
 	for i, s := range h.sections {
@@ -33,13 +34,16 @@ func (h *handler) search(r *page.Request) (any, error) {
 		if pages = append(pages, s.pages(text)...); s.Search == nil || text == "" {
 			continue
 		}
+
 		r.Go(s.Title, func(ctx context.Context) error {
 			own := &page.Request{HTTP: r.HTTP.WithContext(ctx), Conn: r.Conn, Principal: r.Principal, Now: r.Now, Types: r.Types, Values: r.Values}
 			hits, err := s.Search(own, text)
 			found[i] = hits[:min(len(hits), maxHits)]
+
 			for _, part := range own.Missing() {
 				r.Miss(s.Title, part)
 			}
+
 			switch statusOf(err) {
 			case http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound: // the text is not one of the viewer's names there
 				return nil
@@ -47,6 +51,7 @@ func (h *handler) search(r *page.Request) (any, error) {
 			return err
 		})
 	}
+
 	err := r.Wait()
 	var guesses []page.Hit
 	for _, hit := range slices.Concat(found...) {
@@ -56,6 +61,7 @@ func (h *handler) search(r *page.Request) (any, error) {
 			pages = append(pages, hit)
 		}
 	}
+
 	return append(pages, guesses...), err
 }
 

@@ -70,10 +70,12 @@ func TestSessionsAreCountedBeforeAFilterEndsThem(t *testing.T) {
 		for i := range 120 {
 			must(sessionspb.NewSessionsClient(c.conn).Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: fmt.Sprint("u", i), Ip: fmt.Sprintf("10.0.%d.1", i%2)}))
 		}
+
 		c.get("session-search?ip_range=x").has("neither an address", `value="x"`)
 		c.get("session-search?created_before=1h").has("No active session")
 		c.get("session-search?ip_range=10.0.1.0/24").has("Next page", "End all that match").lacks("10.0.0.1")
 		c.get("session-sweep").submit("session-end-matching").status(400)
+
 		plan := c.get("session-sweep").submit("session-end-matching", "ip_range", "10.0.1.0/24").has("matches 60 sessions.", "session sweep --ip-range=10.0.1.0/24")
 		plan.submit("session-end-matching").status(400)
 		c.get("session-search").has("120 in total")
@@ -116,10 +118,12 @@ func TestALongSweepContinuesWithTheSameFilter(t *testing.T) {
 				must(sessionspb.NewSessionsClient(c.conn).Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: fmt.Sprint("u", i), Ip: ip}))
 			}
 		}
+
 		create("10.0.0.1")
 		create("10.0.1.1")
 		time.Sleep(5 * time.Second)
 		create("10.0.1.2") // too young for the count, but not for an age that each round computes again
+
 		round := c.post("slow-sweep", "ip_range", "10.0.1.0/24", "created_before", "2s").has("in the first 25% of all sessions, so about").
 			submit("slow-sweep", "_name", "end sessions")
 		for _, percent := range []string{"25", "50", "75"} {
@@ -127,6 +131,7 @@ func TestALongSweepContinuesWithTheSameFilter(t *testing.T) {
 			round.body = strings.ReplaceAll(round.body, "session-end-matching", "slow-sweep")
 			round = round.submit("slow-sweep")
 		}
+
 		round.status(200).has("Ended 20 sessions.").lacks("Not finished")
 		c.get("session-search").has("40 in total").lacks("10.0.1.1")
 	}, withSlowSweep)
@@ -137,6 +142,7 @@ func TestTwoEditorsOfASessionPolicyDoNotOverwriteEachOther(t *testing.T) {
 		const save = "session-policy-save"
 		editor := c.get("session-policy?type=web").status(200)
 		editor.submit(save, "idle_timeout", "").status(400)
+
 		saved := editor.submit(save, "idle_timeout", "15m").has("session set-policy web --idle-timeout=15m").submit(save).has("<td>15m<")
 		editor.submit(save, "idle_timeout", "20m").status(409)
 		saved.submit(save).submit(save).has("<td>30m<") // undo

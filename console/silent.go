@@ -22,6 +22,7 @@ func (h *handler) findSilent(r *page.Request) (stop func()) {
 	if r.Principal == nil {
 		return func() {}
 	}
+
 	gossip, ok := h.env.Node.(interface{ Alive(nodeID string) bool })
 	if t := h.env.Node.Topology(); ok && t != nil {
 		for i := range t.Nodes {
@@ -30,6 +31,7 @@ func (h *handler) findSilent(r *page.Request) (stop func()) {
 			}
 		}
 	}
+
 	loading, cancel := context.WithCancel(r.Context())
 	var work sync.WaitGroup
 	work.Go(func() {
@@ -38,12 +40,15 @@ func (h *handler) findSilent(r *page.Request) (stop func()) {
 			return
 		case <-time.After(probeAfter):
 		}
+
 		ctx, cancel := context.WithTimeout(loading, probeFor)
 		defer cancel()
+
 		if answer, _ := pb.NewMonitorClient(h.env.API).QueryMetrics(ctx, &pb.QueryMetricsRequest{}); loading.Err() == nil {
 			r.Silent(answer.GetSilent()...)
 		}
 	})
+
 	return func() {
 		cancel()
 		work.Wait()

@@ -43,11 +43,14 @@ func TestOneKeyCannotTakeAllStreams(t *testing.T) {
 			}
 			return func() { _ = r.Body.Close() }
 		}
+
 		tenant := c.as("read:links:shop")
 		operator := c.as("read")
+
 		for range 249 {
 			t.Cleanup(open(tenant, http.StatusOK))
 		}
+
 		end := open(tenant, http.StatusOK)
 		open(tenant, http.StatusTooManyRequests)()
 		open(operator, http.StatusOK)()
@@ -61,10 +64,12 @@ func TestWithoutAQuorumListsDoNotClaimToBeEmpty(t *testing.T) {
 	runNodes(t, 3, func(_ *testing.T, c *site) {
 		c.awaitText("./", "All is well.")
 		reader := c.as("read:queues")
+
 		for _, other := range []string{"127.0.0.2", "127.0.0.3"} {
 			c.net.Cut(network.Link{From: other, To: "127.0.0.1"})
 			c.net.Cut(network.Link{From: "127.0.0.1", To: other})
 		}
+
 		time.Sleep(5 * time.Second)
 		c.get("./").has("The events could not be loaded.").lacks("No events", "All is well")
 		reader.get("search?q=mail").has("The search is incomplete").lacks("Nothing was found")
@@ -89,6 +94,7 @@ func TestWithoutMetricsTheOverviewDoesNotSayThatAllIsWell(t *testing.T) {
 		r.Conn = withoutMetrics{r.Conn}
 		return load(r)
 	}
+
 	run(t, func(_ *testing.T, c *site) {
 		c.awaitText("./", "All is well.")
 		c.get("blind").has("some answers are missing").lacks("All is well")
@@ -103,6 +109,7 @@ func TestTheChartOfAllQueuesCountsTheSmallOnes(t *testing.T) {
 				must(queuespb.NewTasksClient(c.conn).Enqueue(t.Context(), &queuespb.NewTask{Queue: fmt.Sprint("q", i)}))
 			}
 		}
+
 		c.awaitText("queues", "Events per second, newest; enqueued 24").lacks("100 largest")
 		c.as("read:queues:q*").get("queues").has("100 largest")
 	}, withMetricsHistory)

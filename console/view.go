@@ -69,9 +69,11 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	q.Live = v.Live
 	f := &frame{Done: o.done, Changes: h.changes.Load(), Refusal: page.Message(o.err)}
 	f.Page = &page.Page{Request: q, Path: v.Path, Result: o.done.Show, Posted: o.posted, Once: rand.Text()}
+
 	if serve.KindOf(o.err) == serve.OutcomeUnknown { // sending the form again must not act twice
 		f.Once = o.posted.Values.Get(page.FieldOnce)
 	}
+
 	err := checkText(query)
 	if err == nil && v.Load != nil {
 		stop := h.findSilent(q)
@@ -79,6 +81,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 		_ = q.Wait() // Load may have returned early
 		stop()
 	}
+
 	other := notAPage(f.Data)
 	switch {
 	case r.Method == http.MethodPost:
@@ -88,12 +91,14 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	case !page.Background(r):
 		f.Done = h.messages.take(w, r)
 	}
+
 	if err == nil && other == nil && v.Template != "" {
 		var body bytes.Buffer
 		if err = v.section.render(&body, v.Template, f.Page); err == nil {
 			f.Body = template.HTML(body.String()) // the output of html/template
 		}
 	}
+
 	if statusOf(err) == http.StatusInternalServerError {
 		h.env.Log.Error("a page of the console failed", "page", v.Path) // the error may quote user data; the page shows it
 	}
@@ -106,6 +111,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	if q.Costly || calls.denied.Load() { // each denial gets an audit record
 		f.Pause = costlyPause
 	}
+
 	answer := h.draw(f, v, statusOf(cmp.Or(o.err, err)))
 	answer.reusable = answer.status == http.StatusOK && q.Live != "" && !calls.recorded.Load()
 	return answer
@@ -133,9 +139,11 @@ func (h *handler) draw(f *frame, v *view, code int) *response {
 	f.JS = h.assets["console.js"].version
 	f.OffersLogin = f.Principal != nil && f.Principal.Name == access.AnonymousName
 	name := "layout"
+
 	if page.Background(f.HTTP) {
 		name = "layout-main"
 	}
+
 	var b bytes.Buffer
 	if err := h.layout.ExecuteTemplate(&b, name, f); err != nil {
 		return textResponse(http.StatusInternalServerError, "text/plain", []byte(err.Error()))
@@ -177,11 +185,13 @@ func (h *handler) navigate(f *frame, v *view) {
 			f.Nav = append(f.Nav, link{s.Title, s.url(), s == v.section})
 		}
 	}
+
 	for _, other := range v.section.Views {
 		if v.Tab && other.Tab {
 			f.Tabs = append(f.Tabs, link{other.Title, page.URL(other.Path), other.Path == v.Path})
 		}
 	}
+
 	if s := v.section; !v.Tab && s.listedFor(f.Principal) && s.url() != page.URL(v.Path) {
 		f.Parent = &link{Title: s.Title, URL: s.url()}
 	}

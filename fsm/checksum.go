@@ -30,10 +30,12 @@ func (m *Machine) checksum(e *Entry) error {
 	if m.onSum == nil {
 		return nil
 	}
+
 	m.unflushed++ // the applied index changed too, and it is part of the state
 	if err := m.Flush(); err != nil {
 		return err
 	}
+
 	m.onSum(m.applied.Index, e, m.store.View())
 	return nil
 }
@@ -47,6 +49,7 @@ func HashState(r kv.Reader, pause func(bytes int) error) (uint64, error) {
 		return 0, fmt.Errorf("hash state: %w", err)
 	}
 	defer it.Close()
+
 	h := xxh3.New()
 	var buf []byte
 	for it.Next() {
@@ -56,6 +59,7 @@ func HashState(r kv.Reader, pause func(bytes int) error) (uint64, error) {
 		if bytes.HasPrefix(it.Key(), []byte(prefixWindow)) {
 			value = withoutBodies(value)
 		}
+
 		buf = binary.AppendUvarint(buf, uint64(len(value)))
 		buf = append(buf, value...)
 		_, _ = h.Write(buf) // never fails
@@ -63,6 +67,7 @@ func HashState(r kv.Reader, pause func(bytes int) error) (uint64, error) {
 			return 0, err
 		}
 	}
+
 	if err := it.Err(); err != nil {
 		return 0, fmt.Errorf("hash state: %w", err)
 	}
@@ -76,10 +81,12 @@ func withoutBodies(stored []byte) []byte {
 	if err != nil {
 		return stored // damage must change the hash
 	}
+
 	results, _ := DecodeResults(slot.results) // decodeWindowSlot has checked them
 	for i := range results {
 		results[i].Body = nil
 	}
+
 	slot.results = AppendResults(nil, results)
 	return slot.append(nil)
 }

@@ -43,6 +43,7 @@ func TestChecksumsDependOnlyOnTheLog(t *testing.T) {
 	eager := newRig(t)
 	sums := lazy.watchSums()
 	eagerSums := eager.watchSums()
+
 	entries := []Entry{
 		{Frames: []Frame{{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppendRow, "a", 1), expiring("b", 2, 50)}}}},
 		{Frames: []Frame{{Client: [16]byte{2}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppendRow, "a", 3)}}}},
@@ -52,15 +53,18 @@ func TestChecksumsDependOnlyOnTheLog(t *testing.T) {
 		{Frames: []Frame{{Calls: []Call{call(opAppend, "c", 1)}}}},
 		{Kind: Checksum},
 	}
+
 	for _, e := range entries {
 		lazy.now, eager.now = lazy.now+20, eager.now+20
 		lazy.apply(e)
 		eager.apply(e)
 		eager.flush()
 	}
+
 	if len(*sums) != 3 || (*sums)[0].agreed != (Sum{Index: 7, Hash: 8}) || (*sums)[0].Index != 3 || (*sums)[2].Index != 7 {
 		t.Fatalf("%+v", *sums)
 	}
+
 	for i, s := range *sums {
 		if (*eagerSums)[i] != s {
 			t.Errorf("checksum %d is %+v without and %+v with a flush after every entry", i, s, (*eagerSums)[i])
@@ -69,6 +73,7 @@ func TestChecksumsDependOnlyOnTheLog(t *testing.T) {
 			t.Errorf("checksum %d equals the previous one, but the applied index differs", i)
 		}
 	}
+
 	// The view passed to OnChecksum must show the state at that entry.
 	lazy.apply(Entry{Frames: []Frame{{Calls: []Call{call(opAppend, "c", 2)}}}})
 	if got := hashOf(t, eager.store.View()); got != (*sums)[2].Hash {
@@ -82,12 +87,14 @@ func TestChecksumIsRepeatedAfterRestart(t *testing.T) {
 	sums := r.watchSums()
 	r.frame(Frame{Calls: []Call{call(opAppend, "a", 1)}})
 	r.apply(Entry{Kind: Checksum})
+
 	first := (*sums)[0]
 	r.store = fsmtest.NewMemory()
 	m, err := Open(r.reg, r.store)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r.m = m
 	sums = r.watchSums()
 	if _, err := m.Apply(r.log); err != nil {
@@ -96,6 +103,7 @@ func TestChecksumIsRepeatedAfterRestart(t *testing.T) {
 	if len(*sums) != 1 || (*sums)[0] != first {
 		t.Errorf("checksums after the restart are %+v, want only %+v", *sums, first)
 	}
+
 	r.reopen() // without OnChecksum the entry does nothing
 	r.apply(Entry{Kind: Checksum})
 	if got := r.m.Applied().Index; got != 3 {
@@ -111,6 +119,7 @@ func TestEveryDifferenceChangesTheHash(t *testing.T) {
 		}
 		return m
 	}
+
 	hashes := make(map[uint64]int)
 	for i, m := range []*fsmtest.Memory{
 		state(), state("a", ""), state("a", "b"), state("a", "b", "c", ""), state("a", "", "b", ""), state("ab", ""),
@@ -127,6 +136,7 @@ func TestEveryDifferenceChangesTheHash(t *testing.T) {
 func TestHashStateStopsWhenPauseFails(t *testing.T) {
 	m := fsmtest.NewMemory()
 	m.Keys["a"], m.Keys["b"] = []byte("1"), []byte("2")
+
 	end := errors.New("end")
 	rows := 0
 	_, err := HashState(m.View(), func(bytes int) error {

@@ -16,6 +16,7 @@ func (r *Registry) spans(typeID uint8) (spans []Span) {
 	for i := range r.types {
 		t := &r.types[i]
 		prefix := string([]byte{t.ID})
+
 		if t.Shared != nil {
 			for _, s := range t.Shared.Spans[typeID] {
 				spans = append(spans, Span{prefix + s.Lower, prefix + s.Upper})
@@ -33,20 +34,24 @@ func scan(r kv.Reader, spans []Span, from string, f func(key, value []byte) bool
 		if from >= s.Upper {
 			continue
 		}
+
 		it, err := r.Iter([]byte(max(s.Lower, from)), []byte(s.Upper))
 		if err != nil {
 			return err
 		}
+
 		more := true
 		for more && it.Next() {
 			more = f(it.Key(), it.Value())
 		}
+
 		err = it.Err()
 		_ = it.Close()
 		if err != nil || !more {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -57,6 +62,7 @@ func (r *Registry) occupied(reader kv.Reader, state *Restore, types []uint8) (oc
 		if state.Fences(id) {
 			continue
 		}
+
 		n := 0
 		err := scan(reader, r.spans(id), "", func(key, value []byte) bool {
 			if slot := r.byID[key[0]].Slot; slot != nil && n < maxScanned {
@@ -65,6 +71,7 @@ func (r *Registry) occupied(reader kv.Reader, state *Restore, types []uint8) (oc
 					return true
 				}
 			}
+
 			occupied = append(occupied, id)
 			return false
 		})
@@ -72,6 +79,7 @@ func (r *Registry) occupied(reader kv.Reader, state *Restore, types []uint8) (oc
 			return nil, err
 		}
 	}
+
 	return occupied, nil
 }
 
@@ -81,13 +89,16 @@ func clearSome(tx *Tx, q *Restore) (Restore, error) {
 	if err := r.Expect(q.Attempt, Clearing, Loading); err != nil || r.Phase == Loading {
 		return *r, err
 	}
+
 	spans := []Span{{prefixPiece, "\x00q"}, {prefixExpiry, "\x00y"}}
 	for _, id := range r.Types {
 		spans = append(spans, m.reg.spans(id)...)
 	}
+
 	slices.SortFunc(spans, func(a, b Span) int { return strings.Compare(a.Lower, b.Lower) })
 	from := string(r.Cursor)
 	n := 0
+
 	r.Phase = Loading
 	r.Cursor = nil
 	err := scan(m.batch, spans, from, func(key, _ []byte) bool {
@@ -95,10 +106,12 @@ func clearSome(tx *Tx, q *Restore) (Restore, error) {
 			r.Phase, r.Cursor = Clearing, bytes.Clone(key)
 			return false
 		}
+
 		if _, typeID, _, expiry := splitExpiryKey(key); !expiry || m.reg.fenced(r, typeID) {
 			m.del(key)
 		}
 		return true
 	})
+
 	return m.saveRestore(), err
 }

@@ -29,10 +29,12 @@ func samples() []struct {
 	results := []Result{{Body: []byte("fine")}, {Code: Conflict, Body: []byte("taken")}}
 	slot := windowSlot{seq: 300, ackUpTo: 299, deadline: 1234, retain: 5, fingerprint: 7, index: 1000, time: 1233, results: AppendResults(nil, results)}
 	applied := Applied{Index: 1000, Term: 3, Time: 1233, Clients: 2, ConfigIndex: 9, Configuration: []byte("voters")}
+
 	type sample = struct {
 		name string
 		b    []byte
 	}
+
 	return []sample{
 		{"entry of frames", (&Entry{Kind: Commands, Time: 1233, Frames: []Frame{anonymous, client}}).Append(nil)},
 		{"entry of a level", (&Entry{Kind: Commands, Time: 1233, Level: 300, Frames: []Frame{client}}).Append(nil)},
@@ -65,12 +67,14 @@ func TestEncodingsDoNotChange(t *testing.T) {
 	for _, s := range samples() {
 		fmt.Fprintf(&b, "%-18s %x\n", s.name, s.b)
 	}
+
 	path := filepath.Join("testdata", "encodings.golden")
 	if update() {
 		if err := os.WriteFile(path, []byte(b.String()), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
@@ -85,6 +89,7 @@ func TestExpiryKeysSortByTime(t *testing.T) {
 	for _, at := range []Time{0, 1, 255, 256, 1 << 32, 1_700_000_000_000, 1<<48 - 1} {
 		keys = append(keys, string(appendExpiryKey(nil, at, 7, []byte("k"))))
 	}
+
 	if !slices.IsSorted(keys) {
 		t.Errorf("keys are not in order: %x", keys)
 	}
@@ -94,6 +99,7 @@ func FuzzDecodeEntry(f *testing.F) {
 	for _, s := range samples() {
 		f.Add(s.b)
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		e, err := DecodeEntry(b)
 		if err != nil {
@@ -102,6 +108,7 @@ func FuzzDecodeEntry(f *testing.F) {
 			}
 			return
 		}
+
 		again, err := DecodeEntry(e.Append(nil))
 		if err != nil || !reflect.DeepEqual(e, again) {
 			t.Errorf("%+v became %+v: %v", e, again, err)
@@ -113,6 +120,7 @@ func FuzzDecodeFrame(f *testing.F) {
 	for _, s := range samples() {
 		f.Add(s.b)
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		frame, rest, err := DecodeFrame(b)
 		if err != nil {
@@ -121,6 +129,7 @@ func FuzzDecodeFrame(f *testing.F) {
 		if len(frame.Calls) > MaxOps || frame.Retain > MaxRetain {
 			t.Errorf("decoded frame exceeds MaxOps or MaxRetain: %+v", frame)
 		}
+
 		again, _, err := DecodeFrame(append(frame.Append(nil), rest...))
 		if err != nil || !reflect.DeepEqual(frame, again) {
 			t.Errorf("%+v became %+v: %v", frame, again, err)
@@ -132,6 +141,7 @@ func FuzzDecodeResults(f *testing.F) {
 	for _, s := range samples() {
 		f.Add(s.b)
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if results, err := DecodeResults(b); err == nil {
 			again, err := DecodeResults(AppendResults(nil, results))
@@ -139,6 +149,7 @@ func FuzzDecodeResults(f *testing.F) {
 				t.Errorf("%+v became %+v: %v", results, again, err)
 			}
 		}
+
 		if o, _, err := DecodeFrameOutcome(b); err == nil {
 			again, _, err := DecodeFrameOutcome(AppendFrameOutcome(nil, &o))
 			if err != nil || !reflect.DeepEqual(o, again) {
@@ -152,6 +163,7 @@ func FuzzDecodeStored(f *testing.F) {
 	for _, s := range samples() {
 		f.Add(s.b)
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if s, err := decodeWindowSlot(b); err == nil {
 			again, err := decodeWindowSlot(s.append(nil))
@@ -159,6 +171,7 @@ func FuzzDecodeStored(f *testing.F) {
 				t.Errorf("%+v became %+v: %v", s, again, err)
 			}
 		}
+
 		if at, id, key, ok := splitExpiryKey(b); ok && !bytes.Equal(appendExpiryKey(nil, at, id, key), b) {
 			t.Errorf("expiry key %x changes when it is decoded and encoded", b)
 		}

@@ -99,21 +99,25 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 func (e *Entry) Append(dst []byte) []byte {
 	start := len(dst)
 	version := byte(entryVersion)
+
 	switch {
 	case e.Differ != 0:
 		version = entryVersionDiffer
 	case e.Level != 0:
 		version = entryVersionLevel
 	}
+
 	dst = append(dst, version, 0, 0, 0, 0, byte(e.Kind))
 	dst = binary.AppendVarint(dst, int64(e.Time))
 	if version == entryVersionLevel {
 		dst = binary.AppendUvarint(dst, uint64(e.Level))
 	}
+
 	dst = binary.AppendUvarint(dst, uint64(len(e.Frames)))
 	for i := range e.Frames {
 		dst = e.Frames[i].Append(dst)
 	}
+
 	if e.Kind.hasSum() {
 		dst = binary.AppendUvarint(dst, e.Agreed.Index)
 		dst = binary.LittleEndian.AppendUint64(dst, e.Agreed.Hash)
@@ -121,12 +125,14 @@ func (e *Entry) Append(dst []byte) []byte {
 			dst = binary.AppendUvarint(dst, e.Differ)
 		}
 	}
+
 	if e.Kind == Split {
 		dst = e.Division.append(dst)
 	}
 	if e.Kind == Skip {
 		dst = binary.AppendUvarint(e.Skipping.append(dst), e.Skipping.Term)
 	}
+
 	sum := crc32.Checksum(dst[start+entryHeader:], castagnoli)
 	binary.LittleEndian.PutUint32(dst[start+1:], sum)
 	return dst
@@ -143,18 +149,22 @@ func DecodeEntry(b []byte) (Entry, error) {
 	if sum := crc32.Checksum(b[entryHeader:], castagnoli); sum != binary.LittleEndian.Uint32(b[1:]) {
 		return Entry{}, fmt.Errorf("%w: entry checksum", ErrCorrupt)
 	}
+
 	d := wire.NewDecoder(b[entryHeader:])
 	e := Entry{Kind: EntryKind(d.Byte()), Time: Time(d.Varint())}
+
 	if b[0] == entryVersionLevel {
 		e.Level = int(d.Uint32())
 		if e.Level == 0 || (e.Kind != Commands && e.Kind != Sweep && e.Kind != TermStart) {
 			d.Fail()
 		}
 	}
+
 	n := d.Count(1)
 	if e.Kind > SetBack {
 		return Entry{}, fmt.Errorf("%w: entry kind %d: upgrade this node", ErrCorrupt, e.Kind)
 	}
+
 	for range n {
 		f, rest, err := DecodeFrame(d.Rest())
 		if err != nil {
@@ -163,12 +173,14 @@ func DecodeEntry(b []byte) (Entry, error) {
 		d.Skip(rest)
 		e.Frames = append(e.Frames, f)
 	}
+
 	if e.Kind.hasSum() {
 		e.Agreed = Sum{Index: d.Uvarint(), Hash: d.Uint64()}
 		if b[0] == entryVersionDiffer {
 			e.Differ = d.Uvarint()
 		}
 	}
+
 	if e.Kind == Split {
 		e.Division = decodeDivision(&d)
 	}
@@ -178,6 +190,7 @@ func DecodeEntry(b []byte) (Entry, error) {
 	if (b[0] == entryVersionDiffer) != (e.Differ != 0) {
 		return Entry{}, fmt.Errorf("%w: entry of kind %d in format %d", ErrCorrupt, e.Kind, b[0])
 	}
+
 	return e, d.End("entry")
 }
 
@@ -197,20 +210,24 @@ func (f *Frame) Append(dst []byte) []byte {
 	case f.Retain != 0 || f.Fingerprint != 0:
 		kind = frameOfKey
 	}
+
 	if kind != frameAnonymous && f.Owner != 0 {
 		dst = binary.LittleEndian.AppendUint64(append(dst, kind+frameOwned), f.Owner)
 	} else {
 		dst = append(dst, kind)
 	}
+
 	if kind != frameAnonymous {
 		dst = append(dst, f.Client[:]...)
 		dst = binary.AppendUvarint(dst, f.Seq)
 		dst = binary.AppendUvarint(dst, f.AckUpTo)
 	}
+
 	if kind == frameOfKey {
 		dst = binary.AppendUvarint(dst, uint64(f.Retain))
 		dst = binary.LittleEndian.AppendUint64(dst, f.Fingerprint)
 	}
+
 	dst = binary.AppendVarint(dst, int64(f.Deadline))
 	dst = binary.AppendUvarint(dst, uint64(len(f.Calls)))
 	for _, c := range f.Calls {
@@ -226,6 +243,7 @@ func (f *Frame) Append(dst []byte) []byte {
 func DecodeFrame(b []byte) (Frame, []byte, error) {
 	var f Frame
 	d := wire.NewDecoder(b)
+
 	kind := d.Byte()
 	if kind > frameOwned {
 		kind -= frameOwned
@@ -233,9 +251,11 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 			d.Fail()
 		}
 	}
+
 	if kind > frameOfKey {
 		d.Fail()
 	}
+
 	if kind != frameAnonymous {
 		copy(f.Client[:], d.Bytes(16))
 		f.Seq, f.AckUpTo = d.Uvarint(), d.Uvarint()
@@ -243,6 +263,7 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 			d.Fail()
 		}
 	}
+
 	if kind == frameOfKey {
 		retain := d.Uvarint()
 		f.Fingerprint = d.Uint64()
@@ -251,19 +272,23 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 		}
 		f.Retain = Millis(retain)
 	}
+
 	f.Deadline = Time(d.Varint())
 	n := d.Count(3)
 	if n > MaxOps {
 		d.Fail()
 		n = 0
 	}
+
 	if n > 0 {
 		f.Calls = make([]Call, n)
 	}
+
 	for i := range f.Calls {
 		f.Calls[i] = Call{Type: d.Byte(), Op: d.Byte()}
 		f.Calls[i].Body = d.Bytes(d.Count(1))
 	}
+
 	if d.Bad() {
 		return Frame{}, nil, fmt.Errorf("%w: frame", ErrCorrupt)
 	}

@@ -59,6 +59,7 @@ func without(f *Frame, refused func(Call) bool) (*Frame, error) {
 	if isOneShot(&f.Client) || f.Retain != 0 {
 		return nil, ErrDiskFull
 	}
+
 	reduced := *f
 	reduced.Calls = slices.Clone(f.Calls)
 	for i, c := range f.Calls {

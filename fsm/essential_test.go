@@ -8,6 +8,7 @@ import (
 func TestAFullDiskRefusesOnlyNewCommandsThatAreNotEssential(t *testing.T) {
 	r := newTold(t, defaultMemory)
 	r.reg.ops[toldType][opForget].essential = true
+
 	onFullDisk := func(f Frame) FrameOutcome {
 		reduced, err := r.reg.OnlyEssential(&f)
 		if err != nil {
@@ -15,11 +16,13 @@ func TestAFullDiskRefusesOnlyNewCommandsThatAreNotEssential(t *testing.T) {
 		}
 		return r.frame(*reduced)
 	}
+
 	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch, Calls: []Call{tell(opTell, "a", 1)}}
 	r.frame(f)
 	if out := onFullDisk(f); !out.Replayed || out.Results[0].Code != OK {
 		t.Errorf("retry of an executed frame: got %+v, want its stored result", out)
 	}
+
 	f.Seq, f.Calls = 2, []Call{tell(opTell, "b", 1), Noop(), tell(opForget, "a", 0)}
 	if got := onFullDisk(f).Results; got[0].Code != Exhausted || got[1].Code != Skipped || got[2].Code != OK {
 		t.Errorf("mixed frame: got %v, want exhausted, skipped, ok", got)
@@ -27,10 +30,12 @@ func TestAFullDiskRefusesOnlyNewCommandsThatAreNotEssential(t *testing.T) {
 	if f.Calls[0].Type != toldType {
 		t.Error("the caller's frame was changed")
 	}
+
 	r.frame(f) // a late copy, after space was freed
 	if a, b := r.inMemory("a"), r.inMemory("b"); a != "-" || b != "-" {
 		t.Errorf("got the rows %s and %s, want none", a, b)
 	}
+
 	f.Client = OneShot(f.Client)
 	if _, err := r.reg.OnlyEssential(&f); !errors.Is(err, ErrDiskFull) {
 		t.Errorf("single request: got %v, want ErrDiskFull", err)

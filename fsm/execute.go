@@ -13,48 +13,58 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 	if f.Client == [16]byte{} {
 		return m.applyAnonymous(tx, f, out)
 	}
+
 	c, err := m.loadClient(f.Client)
 	if err != nil {
 		return err
 	}
+
 	// This is the test for exactly-once: a frame that the client's window knows, or refuses, is not executed.
 	answer, err := m.admit(c, f)
 	if err != nil {
 		return err
 	}
+
 	// During a rewind, a deadline that seems to have passed may lie in the future afterwards.
 	if (answer == nil || answer.Code == Expired) && m.refuseDuringRewind(out) {
 		return nil
 	}
+
 	if answer != nil && !m.plantedRepetition(answer) {
 		*out = *answer
 		m.redirect(f, out)
 		return nil
 	}
+
 	var room charge
 	if !c.known {
 		var refusal string
 		if room, refusal, err = m.findRoom(tx, f); err != nil {
 			return err
 		}
+
 		if refusal != "" {
 			*out = FrameOutcome{Code: Exhausted, Message: refusal, Index: m.applied.Index, Time: m.applied.Time}
 			m.redirect(f, out)
 			return nil
 		}
 	}
+
 	if m.refuseDuringRestore(f, out) {
 		return nil
 	}
+
 	stored, err := m.executeFrame(tx, f, out)
 	if err != nil {
 		return err
 	}
+
 	// A one-shot client may send another call under the number of a moved one, such as the part for this shard. So the
 	// number stays unused.
 	if f.Forwardable() && out.Results[0].Code == Moved {
 		return nil
 	}
+
 	// A request that found no room can be repeated with its idempotency key when there is some.
 	if f.Retain != 0 && len(f.Calls) == 1 && out.Results[0].Code == Exhausted && tx.Level() >= SharesLevel {
 		return nil
@@ -69,9 +79,11 @@ func (m *Machine) applyAnonymous(tx *Tx, f *Frame, out *FrameOutcome) error {
 		*out = FrameOutcome{Code: Expired, Message: "deadline passed", Index: m.applied.Index, Time: m.applied.Time}
 		return nil
 	}
+
 	if m.refuseDuringRewind(out) || m.refuseDuringRestore(f, out) {
 		return nil
 	}
+
 	_, err := m.executeFrame(tx, f, out)
 	return err
 }
@@ -119,11 +131,13 @@ func (m *Machine) execute(tx *Tx, calls []Call) ([]byte, []Result, error) {
 		if err != nil {
 			return nil, nil, err
 		}
+
 		stored = append(stored, byte(code))
 		stored = binary.AppendUvarint(stored, uint64(len(m.value)))
 		stored = append(stored, m.value...)
 		tx.op++
 	}
+
 	m.enter(int(m.at.Frame), 0)
 	results, err := DecodeResults(stored)
 	return stored, results, err
@@ -136,37 +150,45 @@ func (m *Machine) executeOne(tx *Tx, i int, call Call) (Code, error) {
 		m.value = append(m.value, skippedMessage...)
 		return Unapplied, nil
 	}
+
 	m.at.typeID = call.Type
 	m.at.op = call.Op
 	m.at.body = call.Body
 	if call.Type == 0 && call.Op == 0 {
 		return Skipped, nil
 	}
+
 	if call.Type == 0 && call.Op == opDiskFull {
 		m.value = append(m.value, diskFullMessage...)
 		return Exhausted, nil
 	}
+
 	if call.Type == 0 && call.Op == opBlocked {
 		m.value = append(m.value, blockedMessage...)
 		return Unapplied, nil
 	}
+
 	op, ok := m.reg.Lookup(call.Type, call.Op)
 	if !ok || op.Query {
 		return 0, fmt.Errorf("%w: no command %d of type %d: upgrade this node", ErrCorrupt, call.Op, call.Type)
 	}
+
 	if m.reg.fenced(&m.restore, call.Type) {
 		m.value = append(m.value, restoring...)
 		return Restoring, nil
 	}
+
 	if len(call.Body) >= bulkBytes {
 		m.large += len(call.Body)
 	}
+
 	tx.typeID = call.Type
 	body, err := op.apply(tx, call.Body, m.value)
 	if err == nil {
 		m.value = body
 		return OK, nil
 	}
+
 	var refusal *Error
 	if errors.As(err, &refusal) {
 		m.value = append(m.value[:0], refusal.Message...)

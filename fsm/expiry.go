@@ -38,11 +38,13 @@ func (m *Machine) sweep(tx *Tx) error {
 	if err != nil {
 		return fmt.Errorf("read expiry index: %w", err)
 	}
+
 	for i, row := range due {
 		m.del(row.index)
 		if m.enter(i+1, 0) {
 			continue
 		}
+
 		m.at.typeID = row.typeID
 		if row.typeID == 0 {
 			if err := m.sweepClient(row.key); err != nil {
@@ -50,20 +52,24 @@ func (m *Machine) sweep(tx *Tx) error {
 			}
 			continue
 		}
+
 		if m.reg.fenced(&m.restore, row.typeID) {
 			m.expireAt(row.typeID, row.key, m.applied.Time+fencedDelay)
 			continue
 		}
+
 		t, ok := m.reg.byID[row.typeID]
 		if !ok || t.Sweep == nil {
 			return fmt.Errorf("%w: type %d in the expiry index: upgrade this node", ErrCorrupt, row.typeID)
 		}
+
 		tx.typeID = row.typeID
 		if err := t.Sweep(tx, row.key); err != nil {
 			return err
 		}
 		tx.op++
 	}
+
 	m.enter(0, 0)
 	m.next, err = firstExpiry(m.batch, m.swept)
 	return err
@@ -77,6 +83,7 @@ func (m *Machine) due() ([]dueRow, error) {
 		return nil, err
 	}
 	defer it.Close()
+
 	var due []dueRow
 	for len(due) < MaxSweep && it.Next() {
 		index := append([]byte(nil), it.Key()...)
@@ -87,6 +94,7 @@ func (m *Machine) due() ([]dueRow, error) {
 		m.swept = at
 		due = append(due, dueRow{index: index, typeID: typeID, key: key})
 	}
+
 	return due, it.Err()
 }
 
@@ -97,9 +105,11 @@ func firstExpiry(r kv.Reader, from Time) (Time, error) {
 		return 0, err
 	}
 	defer it.Close()
+
 	if !it.Next() {
 		return 0, it.Err()
 	}
+
 	at, _, _, ok := splitExpiryKey(it.Key())
 	if !ok {
 		return 0, fmt.Errorf("%w: expiry index", ErrCorrupt)

@@ -10,6 +10,7 @@ func TestSweepDeletesOnlyExpiredRows(t *testing.T) {
 	for i, life := range []uint64{10, 20, 30} {
 		r.frame(Frame{Calls: []Call{expiring(fmt.Sprint(i), 1, life)}})
 	}
+
 	for _, step := range []struct {
 		at   Time
 		want string
@@ -22,6 +23,7 @@ func TestSweepDeletesOnlyExpiredRows(t *testing.T) {
 		if got := r.list("0") + r.list("1") + r.list("2"); got != step.want {
 			t.Errorf("after %d ms: %s, want %s", step.at, got, step.want)
 		}
+
 		next := r.m.NextExpiry()
 		if next != 0 {
 			next -= epoch
@@ -38,16 +40,19 @@ func TestSweepHandlesAtMostMaxSweepRows(t *testing.T) {
 	for i := range n {
 		r.frame(Frame{Calls: []Call{expiring(fmt.Sprint(i), 1, 1)}})
 	}
+
 	r.now += 10
 	for sweeps, left := range []int{n - MaxSweep, n - 2*MaxSweep, 0} {
 		r.apply(Entry{Kind: Sweep})
 		r.flush()
+
 		have := 0
 		for key := range r.store.Keys {
 			if key[0] == listType {
 				have++
 			}
 		}
+
 		if have != left {
 			t.Errorf("%d lists after %d sweeps, want %d", have, sweeps+1, left)
 		}
@@ -64,6 +69,7 @@ func TestNextExpiryIsKnownAfterRestart(t *testing.T) {
 	r.apply(Entry{Kind: NoopEntry})
 	r.frame(Frame{Calls: []Call{expiring("a", 1, 50)}})
 	r.flush()
+
 	r.reopen()
 	if next := r.m.NextExpiry(); next != epoch+150 {
 		t.Errorf("next expiry %d, want %d", next-epoch, 150)

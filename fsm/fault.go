@@ -88,9 +88,11 @@ func (m *Machine) enter(frame, call int) (skipped bool) {
 	m.at.typeID = 0
 	m.at.op = 0
 	m.at.body = nil
+
 	if len(m.skips) == 0 || !slices.Contains(m.skips, m.at.Place) {
 		return false
 	}
+
 	m.set(m.at.key(), nil)
 	return true
 }
@@ -101,6 +103,7 @@ func (m *Machine) confirmSkip(s Skipping) error {
 	if s.Term != m.applied.Term {
 		return nil
 	}
+
 	_, err := m.batch.Get(s.key())
 	if errors.Is(err, kv.ErrNotFound) {
 		return m.fault(fmt.Errorf("it skips a part of entry %d, which this replica has applied", s.Index))
@@ -134,6 +137,7 @@ func (m *Machine) describe() string {
 	if t := m.reg.byID[m.at.typeID]; t != nil {
 		name = t.Name
 	}
+
 	op, known := m.reg.Lookup(m.at.typeID, m.at.op)
 	switch {
 	case known:
@@ -145,6 +149,7 @@ func (m *Machine) describe() string {
 	case m.at.Frame != 0:
 		return "the record of a client"
 	}
+
 	return "the whole entry"
 }
 
@@ -169,10 +174,12 @@ func contain(stack func() []byte, f func() error) (err error) {
 		if value == nil {
 			return
 		}
+
 		p := &panicError{value: value}
 		if stack != nil {
 			p.stack = stack()
 		}
+
 		err = p
 	}()
 	return f()

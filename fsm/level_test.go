@@ -23,6 +23,7 @@ func levelRegistry(t *testing.T, inShard bool) *Registry {
 	if inShard {
 		typ.Slot = func(_, _ []byte) (uint16, bool) { return 0, false }
 	}
+
 	reg, err := New(typ)
 	if err != nil {
 		t.Fatal(err)
@@ -57,6 +58,7 @@ func TestOnlyEntriesOfKnownLevelsAreExecuted(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		e := Entry{Level: tt.level, Time: epoch, Frames: []Frame{{Calls: []Call{{Type: 1, Op: 1}}}}}
 		out, err := m.Apply([]LogEntry{{Index: 1, Term: 1, Data: e.Append(nil)}})
 		if tt.refusal != "" {
@@ -65,6 +67,7 @@ func TestOnlyEntriesOfKnownLevelsAreExecuted(t *testing.T) {
 			}
 			continue
 		}
+
 		if err != nil {
 			t.Fatalf("%+v: %v", tt, err)
 		}

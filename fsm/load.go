@@ -34,6 +34,7 @@ func (l *Load) Call() Call {
 	if l.From.Heir {
 		body[1] = 1
 	}
+
 	body = binary.AppendUvarint(body, uint64(l.From.First))
 	return Call{Op: opLoad, Body: append(body, l.Rows...)}
 }
@@ -77,12 +78,14 @@ func load(tx *Tx, q *Load) (Restore, error) {
 	if q.Number != r.Loads+1 {
 		return Restore{}, Errorf(Conflict, "rows of the restore are missing: run it again")
 	}
+
 	r.Loads++
 	q.From.Heir = q.From.Heir && tx.Slots().Has(q.From.First) // the node may have missed a split
 	err := tx.m.loadRows(tx, q)
 	if err != nil {
 		r.Phase = Failed
 	}
+
 	tx.m.saveRestore()
 	return Restore{}, err
 }
@@ -99,6 +102,7 @@ func (m *Machine) loadRows(tx *Tx, q *Load) error {
 		r.Pieces++
 		return nil
 	}
+
 	var rows []byte
 	for n := range r.Pieces {
 		piece, err := m.batch.Get(pieceKey(n))
@@ -108,6 +112,7 @@ func (m *Machine) loadRows(tx *Tx, q *Load) error {
 		rows = append(rows, piece...)
 		m.del(pieceKey(n))
 	}
+
 	r.Pieces = 0
 	for d := wire.NewDecoder(append(rows, q.Rows...)); len(d.Rest()) > 0; {
 		key := d.Bytes(d.Count(1))
@@ -115,10 +120,12 @@ func (m *Machine) loadRows(tx *Tx, q *Load) error {
 		if d.Bad() {
 			return Errorf(Invalid, "the backup has an incomplete row")
 		}
+
 		if err := m.loadRow(tx, q.From, key, value); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -128,6 +135,7 @@ func (m *Machine) loadRow(tx *Tx, from Origin, stored, value []byte) error {
 	if t == nil || (t.Shared == nil && !m.restore.Fences(typeID)) {
 		return Errorf(Invalid, "the backup has a row of data type %d, which is not being restored in this group", typeID)
 	}
+
 	var err error
 	switch tx.typeID = typeID; {
 	case len(key) == 0, expiry && (t.Sweep == nil || t.Shared != nil || (t.Sweeps != nil && !t.Sweeps(key))):
@@ -140,6 +148,7 @@ func (m *Machine) loadRow(tx *Tx, from Origin, stored, value []byte) error {
 	default:
 		tx.Set(key, value)
 	}
+
 	if errors.Is(err, ErrCorrupt) { // its text may differ between builds
 		return Errorf(Invalid, "the backup has a malformed row of %s", t.Name)
 	}
@@ -151,6 +160,7 @@ func (t *Type) CheckBackup(rows kv.Reader, slots Slots, now Time) error {
 	if t.Check == nil {
 		return nil
 	}
+
 	// Totals are exact only in shards that have never split, which a backup does not record.
 	applied := Applied{Time: now, Half: halfWith(slots)}
 	return contain(nil, func() error { return t.Check(withRows{rows, applied.rows()}, now) })

@@ -103,8 +103,10 @@ func (m *Machine) Reload() error {
 			return err
 		}
 	}
+
 	view := m.store.View()
 	defer view.Close()
+
 	applied, err := ReadApplied(view)
 	if err != nil {
 		return err
@@ -115,14 +117,17 @@ func (m *Machine) Reload() error {
 	if m.restore, err = ReadRestore(view); err != nil {
 		return err
 	}
+
 	m.applied = applied
 	m.swept = 0
 	m.rows = newRowCache(m.reg.memory.rows)
 	m.clients = make(map[[16]byte]*client)
 	m.windows = nil
+
 	if err := m.rows.findEmpty(view); err != nil {
 		return err
 	}
+
 	m.clientBytes = 0
 	m.events = nil
 	m.batch = m.store.NewBatch()
@@ -130,9 +135,11 @@ func (m *Machine) Reload() error {
 	m.unflushed = 0
 	m.touched = typeSet{}
 	m.large = 0
+
 	if m.next, err = firstExpiry(view, 0); err != nil {
 		return err
 	}
+
 	m.failed = nil
 	m.publish()
 	return nil
@@ -147,11 +154,13 @@ func (m *Machine) NextExpiry() Time { return Time(m.nextExpiry.Load()) }
 func (m *Machine) publish() {
 	applied := m.applied
 	m.published.Store(&applied)
+
 	if applied.Rewinding() { // sweeps carry it out
 		m.nextExpiry.Store(int64(applied.Time))
 	} else {
 		m.nextExpiry.Store(int64(m.next))
 	}
+
 	m.publishCacheUse()
 }
 
@@ -162,6 +171,7 @@ func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 	if m.failed != nil {
 		return nil, m.failed
 	}
+
 	changed := m.rows.dirty
 	outcomes := make([]Outcome, len(entries))
 	for i := range entries {
@@ -170,6 +180,7 @@ func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 		if e.Index <= m.applied.Index {
 			continue // I3: applied before a restart
 		}
+
 		if err := m.applyEntry(e, &outcomes[i]); err != nil {
 			m.failed = err
 			if _, named := errors.AsType[*Fault](err); !named {
@@ -177,16 +188,19 @@ func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 			}
 			return outcomes[:i], m.failed
 		}
+
 		outcomes[i].Events = m.events
 		m.events = nil
 		m.unflushed += 1 + len(e.Data)
 	}
+
 	m.encodeSome(max(minEncoded, 2*(m.rows.dirty-changed)))
 	if m.mustFlush() {
 		if err := m.beginFlush(); err != nil {
 			return nil, err
 		}
 	}
+
 	m.publish()
 	return outcomes, nil
 }
@@ -214,6 +228,7 @@ func (m *Machine) FlushSome(begin bool) (more bool, _ error) {
 			return false, err
 		}
 	}
+
 	m.encodeSome(minEncoded)
 	return m.sealed != nil, nil
 }
@@ -235,14 +250,17 @@ func (m *Machine) beginFlush() error {
 	if m.unflushed == 0 {
 		return nil
 	}
+
 	m.encodeSome(-1)
 	m.flushWindows()
 	m.value = appendApplied(m.value[:0], &m.applied)
 	m.batch.Set([]byte(keyApplied), m.value)
+
 	next, err := m.batch.Next()
 	if err != nil {
 		return fmt.Errorf("commit applied entries: %w", err)
 	}
+
 	m.rows.freeze(m.batch)
 	m.batch, m.sealed, m.direct, m.unflushed = next, m.batch, 0, 0
 	m.touched, m.sealedTouched = typeSet{}, m.touched
@@ -273,27 +291,33 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 		m.set([]byte(keyConfiguration), appendConfiguration(nil, &m.applied))
 		return nil
 	}
+
 	m.at = progress{Place: Place{Index: e.Index}}
 	if m.enter(0, 0) {
 		m.applied.Index = e.Index
 		m.applied.Term = e.Term
 		return nil
 	}
+
 	entry, err := DecodeEntry(e.Data)
 	if err != nil {
 		return m.fault(err)
 	}
+
 	if err := m.reg.checkLevel(&entry); err != nil {
 		return err
 	}
+
 	before := m.applied
 	m.applied.Index = e.Index
 	m.applied.Term = e.Term
 	if !m.applied.Rewinding() {
 		m.applied.Time = max(m.applied.Time, entry.Time) // I2
 	}
+
 	out.Time = m.applied.Time
 	tx := Tx{m: m, index: m.applied.Index, level: entry.Level}
+
 	switch entry.Kind {
 	case Sweep:
 		step := m.sweep
@@ -316,6 +340,7 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	case Skip:
 		return m.confirmSkip(entry.Skipping)
 	}
+
 	return m.fault(contain(m.reg.stack, func() error { return m.applyFrames(&tx, entry.Frames, out) }))
 }
 
@@ -323,6 +348,7 @@ func (m *Machine) applyFrames(tx *Tx, frames []Frame, out *Outcome) error {
 	if len(frames) == 0 {
 		return nil
 	}
+
 	out.Frames, out.Quiet = make([]FrameOutcome, len(frames)), m.quiet(frames)
 	for i := range frames {
 		if m.enter(i+1, 0) {
@@ -333,6 +359,7 @@ func (m *Machine) applyFrames(tx *Tx, frames []Frame, out *Outcome) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -370,6 +397,7 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 	if err != nil {
 		return a, fmt.Errorf("read applied index: %w", err)
 	}
+
 	d := wire.NewDecoder(value)
 	a.Index, a.Term, a.Time, a.Clients = d.Uvarint(), d.Uvarint(), Time(d.Varint()), d.Uvarint()
 	if len(d.Rest()) > 0 {
@@ -381,12 +409,14 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 	if len(d.Rest()) > 0 {
 		a.Outage = Outage{From: Time(d.Varint()), To: Time(d.Varint()), CalmFrom: Time(d.Varint()), CalmTo: Time(d.Varint())}
 	}
+
 	if err := d.End("applied index"); err != nil {
 		return Applied{}, err
 	}
 	if a.Half, err = readHalf(r); err != nil {
 		return Applied{}, err
 	}
+
 	value, err = r.Get([]byte(keyConfiguration))
 	if errors.Is(err, kv.ErrNotFound) {
 		return a, nil
@@ -394,6 +424,7 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 	if err != nil {
 		return Applied{}, fmt.Errorf("read configuration: %w", err)
 	}
+
 	d = wire.NewDecoder(value)
 	a.ConfigIndex = d.Uvarint()
 	a.Configuration = append([]byte(nil), d.Rest()...)
@@ -408,6 +439,7 @@ func appendApplied(dst []byte, a *Applied) []byte {
 	dst = binary.AppendUvarint(dst, a.Term)
 	dst = binary.AppendVarint(dst, int64(a.Time))
 	dst = binary.AppendUvarint(dst, a.Clients)
+
 	// The remaining fields are optional, but each needs the ones before it.
 	hasOutage := a.Outage != Outage{}
 	if a.OneShots != 0 || a.Rewinding() || hasOutage {
@@ -416,6 +448,7 @@ func appendApplied(dst []byte, a *Applied) []byte {
 	if a.Rewinding() || hasOutage {
 		dst = binary.AppendVarint(binary.AppendVarint(dst, int64(a.Rewind.From)), int64(a.Rewind.To))
 	}
+
 	if hasOutage {
 		for _, t := range [...]Time{a.Outage.From, a.Outage.To, a.Outage.CalmFrom, a.Outage.CalmTo} {
 			dst = binary.AppendVarint(dst, int64(t))

@@ -73,34 +73,41 @@ func lists() Type {
 		if len(old) == 0 && q.life > 0 {
 			tx.ExpireAt([]byte(q.key), tx.Now()+Time(q.life))
 		}
+
 		tx.Set([]byte(q.key), binary.AppendUvarint(bytes.Clone(old), q.number))
 		return &numbers{uint64(len(old)) + 1}, nil
 	}
+
 	growRow := func(tx *Tx, q *appendRequest) (*numbers, error) {
 		row, err := tx.Row([]byte("r"+q.key), decodeNumbers)
 		if err != nil {
 			return nil, err
 		}
+
 		n, _ := row.(*numbers)
 		if n == nil {
 			n = &numbers{}
 		}
+
 		*n = append(*n, q.number)
 		tx.PutRow([]byte("r"+q.key), n)
 		return &numbers{uint64(len(*n))}, nil
 	}
+
 	count := func(tx *Tx, _ *appendRequest) (*numbers, error) {
 		it, err := tx.Iter(nil, nil)
 		if err != nil {
 			return nil, err
 		}
 		defer it.Close()
+
 		n := uint64(0)
 		for it.Next() {
 			n++
 		}
 		return &numbers{n}, it.Err()
 	}
+
 	return Type{
 		ID: listType, Name: "list",
 		Ops: []Op{
@@ -121,6 +128,7 @@ func lists() Type {
 				if err != nil {
 					return nil, err
 				}
+
 				row, err := decodeNumbers(value)
 				n, _ := row.(*numbers)
 				return n, err
@@ -161,6 +169,7 @@ func newRig(t testing.TB) *rig {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := &rig{t: t, reg: reg, store: fsmtest.NewMemory(), now: epoch}
 	r.reopen()
 	return r
@@ -173,6 +182,7 @@ func (r *rig) reopen() {
 	if err != nil {
 		r.t.Fatal(err)
 	}
+
 	r.m = m
 	if _, err := m.Apply(r.log); err != nil {
 		r.t.Fatal(err)
@@ -221,6 +231,7 @@ func (r *rig) list(key string) string {
 	if results[0].Code == NotFound {
 		return "-"
 	}
+
 	row, err := decodeNumbers(results[0].Body)
 	if err != nil {
 		r.t.Fatal(err)
@@ -235,6 +246,7 @@ func TestRefusedCommandDoesNotAffectOthersInItsFrame(t *testing.T) {
 	for _, result := range out.Results {
 		codes = append(codes, result.Code)
 	}
+
 	if got := fmt.Sprint(codes); got != "[ok conflict skipped ok]" {
 		t.Errorf("got codes %s, want [ok conflict skipped ok]", got)
 	}
@@ -252,6 +264,7 @@ func TestMachineStopsAtEntryItCannotApply(t *testing.T) {
 	flipped[len(flipped)-1] ^= 1
 	newer := bytes.Clone(valid)
 	newer[0]++
+
 	entry := func(c Call) []byte { return (&Entry{Frames: []Frame{{Calls: []Call{c}}}}).Append(nil) }
 	for _, test := range []struct {
 		name    string
@@ -274,9 +287,11 @@ func TestMachineStopsAtEntryItCannotApply(t *testing.T) {
 			if err == nil {
 				t.Fatal("no error")
 			}
+
 			if got := errors.Is(err, ErrCorrupt); got != test.corrupt {
 				t.Errorf("errors.Is(err, ErrCorrupt) = %v, want %v: %v", got, test.corrupt, err)
 			}
+
 			// If it applied later entries, this one would be missing for good.
 			if _, again := r.m.Apply([]LogEntry{{Index: 2, Term: 1, Data: valid}}); again == nil {
 				t.Error("the next entry was applied")
@@ -307,12 +322,14 @@ func TestAppliedEntriesAreSkipped(t *testing.T) {
 	for i := range 5 {
 		r.apply(Entry{Frames: []Frame{{Calls: []Call{call(opAppend, "a", uint64(i)), call(opAppendRow, "a", uint64(i))}}}})
 	}
+
 	r.flush()
 	for range 2 { // first on the machine that applied them, then on a new one
 		outs, err := r.m.Apply(r.log)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for i := range outs {
 			if outs[i].Index != r.log[i].Index || outs[i].Frames != nil {
 				t.Errorf("entry %d was executed again: %+v", i+1, outs[i])
@@ -320,6 +337,7 @@ func TestAppliedEntriesAreSkipped(t *testing.T) {
 		}
 		r.reopen()
 	}
+
 	if got := r.list("a") + r.list("ra"); got != "[0 1 2 3 4][0 1 2 3 4]" {
 		t.Errorf("lists are %s", got)
 	}
@@ -338,10 +356,12 @@ func TestCrashLosesNoCommittedEntry(t *testing.T) {
 				Calls: []Call{call(opAppend, "a", uint64(i)), call(opAppendRow, "b", uint64(i))},
 			})
 		}
+
 		r.reopen()
 		if got := r.list("a") + r.list("rb"); got != "[0 1 2 3 4][0 1 2 3 4]" {
 			t.Errorf("flushed before entry %d: lists are %s", flushAt+1, got)
 		}
+
 		if again := r.frame(Frame{Client: [16]byte{1}, Seq: 5, Deadline: r.now + 1000, Calls: []Call{call(opAppend, "a", 9)}}); !again.Replayed {
 			t.Errorf("flushed before entry %d: a retried frame was executed again: %+v", flushAt+1, again)
 		}
@@ -369,6 +389,7 @@ func TestApplyWritesToTheStoreWhenALimitIsReached(t *testing.T) {
 				if _, err := r.m.Apply(r.log[len(r.log)-1:]); err != nil {
 					t.Fatal(err)
 				}
+
 				begun := r.m.sealed != nil || len(r.store.Keys) > 0
 				if begun && i < test.entries-2 {
 					t.Fatalf("written too early, after %d of %d entries", i+1, test.entries)
@@ -377,6 +398,7 @@ func TestApplyWritesToTheStoreWhenALimitIsReached(t *testing.T) {
 					return
 				}
 			}
+
 			t.Error("nothing was written")
 		})
 	}
@@ -394,12 +416,15 @@ func TestIterSeesUnwrittenRows(t *testing.T) {
 func TestConfigurationSurvivesRestart(t *testing.T) {
 	r := newRig(t)
 	r.apply(Entry{Kind: TermStart})
+
 	r.log = append(r.log, LogEntry{Index: 2, Term: 3, Configuration: []byte("who votes")})
 	if _, err := r.m.Apply(r.log[1:]); err != nil {
 		t.Fatal(err)
 	}
+
 	r.flush()
 	r.reopen()
+
 	a := r.m.Applied()
 	if a.Index != 2 || a.Term != 3 || a.ConfigIndex != 2 || string(a.Configuration) != "who votes" {
 		t.Errorf("position after the restart is %+v", a)

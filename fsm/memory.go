@@ -31,6 +31,7 @@ type Budget struct {
 func (m *Machine) SetBudget(b Budget) {
 	m.reg = m.reg.WithBudget(b)
 	m.budget.Store(m.reg)
+
 	used := 0
 	m.rows.most = 0
 	for i, s := range m.reg.memory.rows {
@@ -39,6 +40,7 @@ func (m *Machine) SetBudget(b Budget) {
 		m.rows.most += t.share
 		used += t.young.bytes + t.old.bytes
 	}
+
 	if used > 4*m.rows.most { // most is for one of two generations
 		m.dropRows()
 		m.publishCacheUse()
@@ -89,10 +91,12 @@ func divide(b Budget, types []Type) memory {
 	for i := range types {
 		total += max(b.Weights[types[i].Name], 1)
 	}
+
 	rows := make([]rowShare, len(types))
 	for i := range types {
 		rows[i] = rowShare{types[i].ID, bytes / 4 * 3 / total * max(b.Weights[types[i].Name], 1)}
 	}
+
 	return memory{
 		rows:    rows,
 		clients: bytes / 16,

@@ -20,25 +20,30 @@ func TestWindowCacheIsBoundedBySize(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for seq := range uint64(2) {
 			if err := m.record(c, &Frame{Client: id(i), Seq: seq + 1, Deadline: 1}, charge{}, results); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		sum := len(m.clients) * clientOverhead
 		for _, c := range m.clients {
 			for s := range c.slots {
 				sum += len(c.slots[s].results)
 			}
 		}
+
 		if m.clientBytes != sum || sum > m.reg.memory.clients+clientOverhead+2*len(results) {
 			t.Fatalf("after client %d clients take %d bytes, counted as %d", i, sum, m.clientBytes)
 		}
 	}
+
 	c, err := m.loadClient(id(0))
 	if err != nil || !c.known {
 		t.Fatalf("after reading the first client again: known is %v, error is %v", c.known, err)
 	}
+
 	if again, err := m.replay(id(0), &c.slots[2]); err != nil || !bytes.Equal(AppendResults(nil, again.Results), results) {
 		t.Errorf("the first client's results are not replayed: %v", err)
 	}
@@ -56,6 +61,7 @@ func TestRowCacheIsBoundedBySize(t *testing.T) {
 			c.put([]byte{1, byte(i >> 8), byte(i)}, &row)
 			c.flush(&c.types[0], fsmtest.NewMemory().NewBatch())
 		}
+
 		c.age()
 		if c.full() || c.types[0].young.bytes != 0 {
 			t.Errorf("a new generation begins with %d bytes, want 0", c.types[0].young.bytes)
@@ -75,6 +81,7 @@ func TestRowCacheCountsSizedRowsBeforeTheyAreWritten(t *testing.T) {
 	c := newRowCache([]rowShare{{'k', 1 << 20}})
 	c.put([]byte("k"), make(sizedRow, 1<<20))
 	before := c.types[0].young.bytes
+
 	c.flush(&c.types[0], fsmtest.NewMemory().NewBatch())
 	if want := rowOverhead + 1<<20; before != want || c.types[0].young.bytes != want {
 		t.Errorf("got %d bytes before the flush and %d after it, want %d", before, c.types[0].young.bytes, want)
@@ -84,6 +91,7 @@ func TestRowCacheCountsSizedRowsBeforeTheyAreWritten(t *testing.T) {
 func TestADataTypeBorrowsMemoryButEvictsNothingWithinOtherShares(t *testing.T) {
 	const share = 100 // rows in one generation
 	const bytes = 2 * share * rowOverhead
+
 	c := newRowCache([]rowShare{{1, bytes}, {2, bytes}, {3, bytes}})
 	rows := func(id uint8) int { return len(c.byID[id].young.byKey) + len(c.byID[id].old.byKey) }
 	read := func(id uint8, n int) {
@@ -94,15 +102,18 @@ func TestADataTypeBorrowsMemoryButEvictsNothingWithinOtherShares(t *testing.T) {
 			}
 		}
 	}
+
 	read(1, 3010)
 	if got := rows(1); got < 3*share {
 		t.Errorf("the only type in use has %d rows, want at least %d", got, 3*share)
 	}
+
 	read(2, share-1)
 	read(3, 10_000)
 	if got := rows(1); got < share || got > 2*share {
 		t.Errorf("the type that had borrowed has %d rows, want %d to %d", got, share, 2*share)
 	}
+
 	if got := rows(2); got != share-1 {
 		t.Errorf("the type within its share has %d rows, want all %d", got, share-1)
 	}
@@ -113,22 +124,26 @@ func TestBudgetsChangeNoOutcome(t *testing.T) {
 	small := newTold(t, 0)
 	small.reg = small.reg.WithBudget(Budget{Memory: memoryFor(16), Weights: map[string]int{told().Name: 3}, Unstored: 300})
 	small.reopen()
+
 	for i := range 2000 {
 		call := tell(opTell, fmt.Sprint(i*i%97), 1)
 		if i/50%2 == 0 {
 			call.Type = listType
 			call.Op = opAppendRow
 		}
+
 		f := Frame{Calls: []Call{call}}
 		if got, want := small.frame(f), large.frame(f); !reflect.DeepEqual(got, want) {
 			t.Fatalf("command %d: got %v, want %v", i, got, want)
 		}
 	}
+
 	large.flush()
 	small.flush()
 	if !reflect.DeepEqual(small.store.Keys, large.store.Keys) {
 		t.Error("the stored states differ")
 	}
+
 	if use := small.m.CacheUse(); use[1].Share != 3*use[0].Share || use[0].Bytes == 0 || use[1].Bytes == 0 {
 		t.Errorf("got %v, want rows of both types and shares of 1 to 3", use)
 	}

@@ -33,6 +33,7 @@ func (m *Machine) beginTerm(previous Time) {
 	if previous == 0 || m.applied.Time-previous < minOutage {
 		return
 	}
+
 	switch {
 	case previous >= o.To+OutageGrace: // otherwise the earlier outage goes on: not all holders have had their time
 		*o = Outage{From: previous}
@@ -40,5 +41,6 @@ func (m *Machine) beginTerm(previous Time) {
 		o.CalmFrom = o.To
 		o.CalmTo = previous
 	}
+
 	o.To = m.applied.Time
 }

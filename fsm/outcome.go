@@ -53,6 +53,7 @@ func AppendFrameOutcome(dst []byte, o *FrameOutcome) []byte {
 	if o.Replayed {
 		replayed = 1
 	}
+
 	dst = append(dst, byte(o.Code), replayed)
 	dst = binary.AppendUvarint(dst, o.Index)
 	dst = binary.AppendVarint(dst, int64(o.Time))
@@ -67,6 +68,7 @@ func DecodeFrameOutcome(b []byte) (FrameOutcome, []byte, error) {
 	o := FrameOutcome{Code: Code(d.Byte()), Replayed: d.Byte() == 1, Index: d.Uvarint(), Time: Time(d.Varint())}
 	o.Message = string(d.Bytes(d.Count(1)))
 	o.Results = decodeResults(&d)
+
 	if d.Bad() {
 		return FrameOutcome{}, nil, fmt.Errorf("%w: frame outcome", ErrCorrupt)
 	}
@@ -96,6 +98,7 @@ func decodeResults(d *wire.Decoder) []Result {
 	if n == 0 {
 		return nil
 	}
+
 	results := make([]Result, n)
 	for i := range results {
 		results[i].Code = Code(d.Byte())

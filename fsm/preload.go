@@ -28,31 +28,38 @@ func (v *View) preload(keys []string, decode func([]byte) (Row, error), add func
 			missing = append(missing, string(v.key))
 		}
 	}
+
 	if len(missing) < minPreload {
 		return nil
 	}
+
 	it, err := v.reader.Iter([]byte(missing[0]), []byte(missing[len(missing)-1]+"\x00"))
 	if err != nil {
 		return err
 	}
 	defer it.Close()
+
 	for it.Next() {
 		key := it.Key()
 		for missing[0] < string(key) {
 			missing = missing[1:]
 		}
+
 		if missing[0] != string(key) {
 			continue
 		}
+
 		value := it.Value()
 		if err := it.Err(); err != nil {
 			return err
 		}
+
 		row, err := decode(value)
 		if err != nil {
 			return err
 		}
 		add(key, row, len(value))
 	}
+
 	return it.Err()
 }

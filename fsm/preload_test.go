@@ -11,8 +11,10 @@ func TestPreloadCachesTheNamedRowsAndKeepsChangedOnes(t *testing.T) {
 	for _, key := range "abcdfgh" {
 		tx.Set([]byte{byte(key)}, []byte("stored"))
 	}
+
 	tx.PutRow([]byte("b"), sizedRow("changed"))
 	tx.DeleteRow([]byte("c"))
+
 	decode := func(b []byte) (Row, error) { return sizedRow(bytes.Clone(b)), nil }
 	if err := tx.Preload(strings.Fields("a b c d e g h i"), decode); err != nil {
 		t.Fatal(err)
@@ -20,6 +22,7 @@ func TestPreloadCachesTheNamedRowsAndKeepsChangedOnes(t *testing.T) {
 	if tx.Cached([]byte("f")) {
 		t.Error("a row that was not named is cached")
 	}
+
 	for key, want := range map[string]string{"a": "stored", "b": "changed", "c": "", "d": "stored", "g": "stored", "h": "stored"} {
 		cached := tx.Cached([]byte(key))
 		row, err := tx.Row([]byte(key), decode)

@@ -24,15 +24,18 @@ func told() Type {
 		if err != nil {
 			return nil, err
 		}
+
 		n, _ := row.(*numbers)
 		if n == nil {
 			n = &numbers{}
 		}
+
 		*n = append(*n, q.number)
 		tx.PutRow([]byte(q.key), n)
 		tx.Emit(fmt.Append(nil, q.key, q.number))
 		return &numbers{}, nil
 	}
+
 	return Type{
 		ID: toldType, Name: "told",
 		Ops: []Op{
@@ -77,6 +80,7 @@ func newTold(t *testing.T, memory int) *rig {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := &rig{t: t, reg: reg.Within(memory), store: fsmtest.NewMemory(), now: epoch}
 	r.reopen()
 	return r
@@ -91,6 +95,7 @@ func (r *rig) answer(results []Result, err error) string {
 	if results[0].Code == NotFound {
 		return "-"
 	}
+
 	row, err := decodeNumbers(results[0].Body)
 	if err != nil {
 		r.t.Fatal(err)
@@ -121,6 +126,7 @@ func TestPointQueriesSeeUnflushedChanges(t *testing.T) {
 			t.Errorf("the machine answers %s, want %s; the store has %s, want %s", m, memory, s, store)
 		}
 	}
+
 	expect("-", "-")
 	r.frame(Frame{Calls: []Call{tell(opTell, "a", 1)}})
 	expect("[1]", "-")
@@ -167,21 +173,25 @@ func TestPointQueriesStayWithinTheMemoryLimit(t *testing.T) {
 	for i := range keys {
 		r.frame(Frame{Calls: []Call{tell(opTell, name(i), uint64(i))}})
 	}
+
 	r.flush()
 	for round := range 3 {
 		for i := range keys {
 			if i%100 == 0 {
 				r.frame(Frame{Calls: []Call{tell(opTell, name(i), uint64(round))}})
 			}
+
 			want := fmt.Sprintf("[%d", i)
 			if got := r.inMemory(name(i)); got[:len(want)] != want {
 				t.Fatalf("%s is %s, want %s…", name(i), got, want)
 			}
+
 			if n, most := len(r.m.rows.byID[toldType].young.byKey)+len(r.m.rows.byID[toldType].old.byKey), 2*32+1; n > most {
 				t.Fatalf("%d rows are kept, at most %d are allowed", n, most)
 			}
 		}
 	}
+
 	r.flush()
 	if got, want := r.inStore(name(100)), "[100 0 1 2]"; got != want {
 		t.Errorf("the store has %s, want %s", got, want)
@@ -200,24 +210,30 @@ func events(out Outcome) string {
 func TestEventsAreEmittedOnceInLogOrder(t *testing.T) {
 	r := newTold(t, defaultMemory)
 	frame := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{tell(opTell, "a", 1), tell(opRefused, "", 0)}}
+
 	out := r.apply(Entry{Frames: []Frame{{Calls: []Call{tell(opTell, "b", 2)}}, frame}})
 	if got, want := events(out), "9:b2 9:a1 "; got != want {
 		t.Errorf("got events %q, want %q", got, want)
 	}
+
 	if out := r.apply(Entry{Frames: []Frame{frame}}); !out.Frames[0].Replayed || len(out.Events) != 0 {
 		t.Errorf("a retried frame was executed or emitted events: %+v", out)
 	}
+
 	r.append(Entry{Frames: []Frame{{Calls: []Call{tell(opTell, "c", 3)}}}})
 	r.append(Entry{Frames: []Frame{{Calls: []Call{call(opAppend, "d", 4)}}}})
 	r.append(Entry{Frames: []Frame{{Calls: []Call{tell(opTell, "e", 5)}}}})
+
 	outs, err := r.m.Apply(r.log) // includes the first two again
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	got := ""
 	for _, out := range outs {
 		got += events(out) + "| "
 	}
+
 	if want := "| | 9:c3 | | 9:e5 | "; got != want {
 		t.Errorf("got events %q, want %q", got, want)
 	}
@@ -230,6 +246,7 @@ func TestReloadDiscardsEvents(t *testing.T) {
 	if _, err := r.m.Apply([]LogEntry{{Index: 1, Term: 1, Data: broken.Append(nil)}}); err == nil {
 		t.Fatal("Apply did not return the command's error")
 	}
+
 	if _, _, err := r.m.Query([]Call{tell(opAsk, "a", 0)}); err == nil {
 		t.Error("a machine that has stopped answers queries")
 	}

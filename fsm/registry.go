@@ -31,32 +31,39 @@ func (r *Registry) WithBudget(b Budget) *Registry {
 func New(types ...Type) (*Registry, error) {
 	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divide(Budget{Memory: defaultMemory}, types)}
 	r.ops[0] = append(r.restoreOps(), halfOp()) // OpHalf has the next number
+
 	for i := range types {
 		t := &types[i]
 		if t.ID == 0 || t.ID == afterTypes[0] || t.Name == "" {
 			return nil, fmt.Errorf("data type %+q with the number %d: it needs a name and a number from 1 to 254", t.Name, t.ID)
 		}
+
 		if other := r.byID[t.ID]; other != nil {
 			return nil, fmt.Errorf("data type %+q: number %d belongs to %+q", t.Name, t.ID, other.Name)
 		}
+
 		r.byID[t.ID] = t
 		for _, op := range t.Ops {
 			if op.Number == 0 || op.Name == "" || (op.apply == nil) == (op.query == nil) {
 				return nil, fmt.Errorf("data type %+q: operation %d %+q is incomplete", t.Name, op.Number, op.Name)
 			}
+
 			for len(r.ops[t.ID]) <= int(op.Number) {
 				r.ops[t.ID] = append(r.ops[t.ID], Op{})
 			}
+
 			if other := r.ops[t.ID][op.Number]; other.Number != 0 {
 				return nil, fmt.Errorf("data type %+q: number %d of %+q belongs to %+q", t.Name, op.Number, op.Name, other.Name)
 			}
 			if err := t.checkRouting(&op); err != nil {
 				return nil, err
 			}
+
 			op.Level = max(op.Level, t.Level)
 			r.ops[t.ID][op.Number] = op
 		}
 	}
+
 	return r, nil
 }
 
@@ -123,25 +130,31 @@ func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, err
 			results[i] = Result{Code: Invalid, Body: fmt.Appendf(nil, "no query %d of type %d", call.Op, call.Type)}
 			continue
 		}
+
 		if r.fenced(restore, call.Type) {
 			results[i] = Result{Code: Restoring, Body: []byte(restoring)}
 			continue
 		}
+
 		if v.rewinding && call.Type != 0 {
 			results[i] = Result{Code: Restoring, Body: []byte(rewinding)}
 			continue
 		}
+
 		if len(buf) >= MaxResultBytes && call.Type != 0 { // queries about the shard itself have tiny answers
 			results[i] = Result{Code: Exhausted, Body: []byte(FrameFull)}
 			continue
 		}
+
 		v.typeID = call.Type
 		begin := len(buf)
+
 		var body []byte
 		err := contain(nil, func() (err error) {
 			body, err = op.query(v, call.Body, buf)
 			return err
 		})
+
 		var refusal *Error
 		switch {
 		case err == nil:
@@ -153,6 +166,7 @@ func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, err
 			return nil, fmt.Errorf("query %d of type %d: %w", call.Op, call.Type, err)
 		}
 	}
+
 	return results, nil
 }
 
@@ -161,14 +175,17 @@ func (r *Registry) checkLevel(e *Entry) error {
 	if e.Level > Level {
 		return fmt.Errorf("%w: an entry of feature level %d, this node has %d: upgrade it", ErrCorrupt, e.Level, Level)
 	}
+
 	executes := e.Kind == Sweep || len(e.Frames) > 0
 	if e.Level >= MinLevel || !executes {
 		return nil
 	}
+
 	isShard := slices.ContainsFunc(r.types, func(t Type) bool { return t.Slot != nil })
 	if e.Level == 0 && !isShard { // see Entry.Level
 		return nil
 	}
+
 	// This is not ErrCorrupt, because the advice for damaged data is to delete it.
 	return fmt.Errorf("the log has an entry of feature level %d, but this program needs level %d or higher: %s", e.Level, MinLevel, AdviceTooOld)
 }

@@ -35,15 +35,18 @@ func TestReloadClosesThePreviousBatch(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m, err := Open(reg, store)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for range 3 {
 		if err := m.Reload(); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if store.open != 1 {
 		t.Errorf("%d batches are open, want 1", store.open)
 	}

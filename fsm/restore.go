@@ -191,6 +191,7 @@ func (r *Registry) restoreOps() []Op {
 	} {
 		ops[op.Number] = op
 	}
+
 	return ops
 }
 
@@ -238,6 +239,7 @@ func beginRestore(tx *Tx, q *Restore) (Restore, error) {
 	case q.Base > maxBase:
 		return old, Errorf(Invalid, "the backup has an impossible log index")
 	}
+
 	for i := range m.reg.types {
 		if t := &m.reg.types[i]; t.Shared != nil && t.Shared.Begin != nil && len(q.Types) > 0 {
 			tx.typeID = t.ID
@@ -246,6 +248,7 @@ func beginRestore(tx *Tx, q *Restore) (Restore, error) {
 			}
 		}
 	}
+
 	m.dropRows()
 	occupied, err := m.reg.occupied(m.batch, &old, q.Types)
 	if err != nil {
@@ -254,12 +257,15 @@ func beginRestore(tx *Tx, q *Restore) (Restore, error) {
 	if len(occupied) > 0 {
 		return old, Errorf(Conflict, "a client has written data while the restore began: undo it with holdfast backup abort")
 	}
+
 	types := slices.Concat(old.Types, q.Types)
 	slices.Sort(types)
+
 	m.restore = Restore{
 		Backup: q.Backup, Attempt: q.Attempt, Phase: Clearing, Types: slices.Compact(types), Base: max(old.Base, q.Base), Held: old.Held,
 		PerType: old.PerType, Restored: old.Restored,
 	}
+
 	m.restore.record(q)
 	return m.saveRestore(), nil
 }
@@ -270,6 +276,7 @@ func commitRestore(tx *Tx, q *Restore) (Restore, error) {
 	if err := r.Expect(q.Attempt, Loading, Committed, Idle); err != nil || r.Phase != Loading {
 		return *r, err
 	}
+
 	m.dropRows()
 	for i := range m.reg.types {
 		if t := &m.reg.types[i]; t.Shared != nil && t.Shared.Commit != nil {
@@ -279,9 +286,11 @@ func commitRestore(tx *Tx, q *Restore) (Restore, error) {
 			}
 		}
 	}
+
 	if r.Phase, r.Held = q.Phase, r.Held || q.Held; r.Phase == Idle {
 		r.Types = nil
 	}
+
 	r.record(q)
 	return m.saveRestore(), nil
 }

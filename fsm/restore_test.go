@@ -48,20 +48,24 @@ func TestATypeIsFencedUntilItsRestoreIsCommitted(t *testing.T) {
 	r.flush()
 	r.reopen()
 	r.expect(Restoring, call(opAppend, "a", 2))
+
 	keyed := Frame{Client: [16]byte{15: 1}, Seq: 1, Deadline: epoch, Retain: MaxRetain, Calls: []Call{call(opAppend, "a", 3)}}
 	r.frame(keyed)
 	r.apply(Entry{Kind: Sweep})
+
 	read := []Call{call(opRead, "a", 0)}
 	fromMemory, _, _ := r.m.Query(read)
 	fromStore, _, _ := r.reg.Query(r.store.View(), read)
 	if fromMemory[0].Code != Restoring || fromStore[0].Code != Restoring {
 		t.Errorf("queries: got %v and %v, want restoring", fromMemory, fromStore)
 	}
+
 	r.expect(OK, restoreCall(OpCommitRestore, 1))
 	r.frame(keyed)
 	if got := r.list("a"); got != "[1 3]" {
 		t.Errorf("got %s, want the restored 1, and 3 from the repeated request", got)
 	}
+
 	r.now += fencedDelay
 	r.apply(Entry{Kind: Sweep})
 	if got := r.list("a"); got != "-" {
@@ -80,15 +84,19 @@ func TestARestoreDoesNotOverwriteData(t *testing.T) {
 func TestANewAttemptReplacesAllOfTheLastOne(t *testing.T) {
 	r := newRig(t)
 	r.beginRestore(1)
+
 	rows := expiryRow("a")
 	for i := range maxScanned + 10 {
 		rows = append(rows, listRow(fmt.Sprint(i), 1)...)
 	}
+
 	r.expect(OK, loadCall(1, 1, rows))
 	r.beginRestore(2)
+
 	for _, late := range []Call{loadCall(1, 1, rows), restoreCall(OpBeginRestore, 1), restoreCall(OpCommitRestore, 1)} {
 		r.expect(Conflict, late)
 	}
+
 	r.expect(OK, loadCall(2, 1, listRow("a", 2)))
 	r.expect(OK, restoreCall(OpCommitRestore, 2))
 	r.apply(Entry{Kind: Sweep})
@@ -108,6 +116,7 @@ func TestPiecesOfARowAreLoadedOnceAndInOrder(t *testing.T) {
 	r.reopen()
 	r.expect(OK, first)
 	r.expect(OK, loadCall(1, 2, row[5:]))
+
 	r.expect(OK, restoreCall(OpCommitRestore, 1))
 	if got := r.list("a"); got != "[1 2 3]" {
 		t.Errorf("got %s, want [1 2 3]", got)
@@ -133,6 +142,7 @@ func TestABackupHasOnlyRowsThatAnotherGroupCanUse(t *testing.T) {
 	r.expect(OK, restoreCall(OpCommitRestore, 1))
 	r.frame(Frame{Client: [16]byte{15: 1}, Seq: 1, Deadline: epoch, Retain: MaxRetain, Calls: []Call{call(opAppend, "a", 3)}})
 	r.flush()
+
 	row := string([]byte{listType, 'a'})
 	for from, want := range map[string]string{"": KeyRestore + prefixExpiry + row, KeyRestore + "\x00": prefixExpiry + row, row: row} {
 		got := ""

@@ -89,6 +89,7 @@ func (m *Machine) rewindSome(tx *Tx) error {
 		m.applied.Time = r.To
 		m.applied.Outage = Outage{}
 	}
+
 	// The step reads the store, so nothing may be only in memory.
 	m.dropRows()
 	m.flushWindows()
@@ -99,6 +100,7 @@ func (m *Machine) rewindSome(tx *Tx) error {
 	if err != nil {
 		return fmt.Errorf("read the rows to rewind: %w", err)
 	}
+
 	for i, key := range keys {
 		if m.enter(i+1, 0) {
 			continue
@@ -108,11 +110,13 @@ func (m *Machine) rewindSome(tx *Tx) error {
 		}
 		tx.op++
 	}
+
 	m.enter(0, 0)
 	if len(keys) == maxRewound {
 		m.set([]byte(keyRewound), append(keys[len(keys)-1], 0))
 		return nil
 	}
+
 	m.del([]byte(keyRewound))
 	m.applied.Rewind = Rewind{}
 	m.next, err = firstExpiry(m.batch, 0)
@@ -125,6 +129,7 @@ func (m *Machine) keysToRewind() (keys [][]byte, _ error) {
 	if err != nil && !errors.Is(err, kv.ErrNotFound) {
 		return nil, err
 	}
+
 	err = scan(m.batch, []Span{{prefixWindow, afterTypes}}, string(from), func(key, _ []byte) bool {
 		keys = append(keys, bytes.Clone(key))
 		return len(keys) < maxRewound
@@ -139,13 +144,16 @@ func (m *Machine) rewindKey(tx *Tx, key []byte) error {
 		m.expireAt(typeID, row, r.Deadline(at)) // the new key is before the old one, so no step finds it again
 		return nil
 	}
+
 	if bytes.HasPrefix(key, []byte(prefixWindow)) {
 		return m.rewindWindow(key)
 	}
+
 	t := m.reg.byID[key[0]]
 	if t == nil || t.Rewind == nil {
 		return nil
 	}
+
 	m.at.typeID, tx.typeID = t.ID, t.ID
 	return t.Rewind(tx, key[1:], r)
 }
@@ -155,6 +163,7 @@ func (m *Machine) rewindWindow(key []byte) error {
 	if err != nil {
 		return err
 	}
+
 	s, err := decodeWindowSlot(value)
 	if latest := m.applied.Rewind.To + retriesEnd; err == nil && s.deadline > latest {
 		s.deadline = latest

@@ -24,11 +24,13 @@ func (r *rig) finishRewind() {
 func TestRowsKeepTheirRemainingTimeInARewind(t *testing.T) {
 	r := newRig(t)
 	r.frame(Frame{Calls: []Call{expiring("expired", 1, 1000)}})
+
 	r.beginRewind(func() {
 		for i := range 2 * maxRewound {
 			r.frame(Frame{Calls: []Call{expiring(fmt.Sprint(i), 1, 500)}})
 		}
 	})
+
 	for steps := 0; r.m.Applied().Rewinding(); steps++ {
 		r.apply(Entry{Kind: Sweep})
 		if steps%2 == 1 { // a restart, after the state was written
@@ -36,6 +38,7 @@ func TestRowsKeepTheirRemainingTimeInARewind(t *testing.T) {
 			r.reopen()
 		}
 	}
+
 	if now, next := r.m.Applied().Time, r.m.NextExpiry(); now != epoch || next != epoch+500 {
 		t.Errorf("the time is %d and the next expiry %d, want 0 and 500", now-epoch, next-epoch)
 	}
@@ -48,15 +51,18 @@ func TestARetryFromBeforeARewindGetsItsFirstResult(t *testing.T) {
 	r := newRig(t)
 	first := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + year + 10_000, Calls: []Call{call(opAppend, "k", 1)}}
 	second := Frame{Client: [16]byte{1}, Seq: 2, Deadline: epoch + 10_000, Calls: []Call{call(opAppend, "k", 2)}}
+
 	r.beginRewind(func() { r.frame(first) })
 	if again, other := r.frame(first), r.frame(second); !again.Replayed || other.Code != Restoring {
 		t.Errorf("during the rewind: got %+v and %+v, want a replay and a refusal", again, other)
 	}
+
 	r.finishRewind()
 	r.now += 5000
 	if again, other := r.frame(first), r.frame(second); !again.Replayed || other.Code != OK || r.list("k") != "[1 2]" {
 		t.Errorf("afterwards: got %+v, %+v and the list %s", again, other, r.list("k"))
 	}
+
 	r.now += 2 * retriesEnd
 	if r.apply(Entry{Kind: Sweep}); r.m.Applied().Clients != 0 {
 		t.Error("the client's record is kept until the old time")
@@ -70,6 +76,7 @@ func TestOnlyASetBackEntryMovesTimeBack(t *testing.T) {
 	if r.apply(Entry{Kind: Sweep}); r.m.Applied().Time != epoch {
 		t.Errorf("an entry with an earlier time has moved shard time by %d", r.m.Applied().Time-epoch)
 	}
+
 	r.now += 2 * year
 	if r.apply(Entry{Kind: SetBack}); r.m.Applied().Rewinding() || r.m.Applied().Time != r.now {
 		t.Errorf("after a SetBack to a later time: %+v", r.m.Applied())

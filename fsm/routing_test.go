@@ -28,6 +28,7 @@ func TestACommandBelongsToTheSlotOfItsRoutingKeyUnlessItSaysOtherwise(t *testing
 	if got, ok := typ.Touched(call); !ok || got != OneSlot(routing.Slot("ann")) {
 		t.Errorf("got %v, %v, want slot %d", got, ok, routing.Slot("ann"))
 	}
+
 	typ = inShards(op.WholeShard())
 	if got, ok := typ.Touched(call); ok {
 		t.Errorf("with WholeShard: got %v, want no slots", got)
@@ -39,6 +40,7 @@ func TestACommandWithoutASlotIsRefusedAtTheStart(t *testing.T) {
 	if _, err := New(inShards(op)); err == nil || !strings.Contains(err.Error(), "RoutingKey") {
 		t.Errorf("got %v, want advice to add a routing key", err)
 	}
+
 	if _, err := New(inShards(op.WholeShard())); err != nil {
 		t.Errorf("with WholeShard: %v", err)
 	}
@@ -51,6 +53,7 @@ func TestOperationsHaveTheLevelOfTheirType(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	f := &Frame{Calls: []Call{{Type: 1, Op: 1}}}
 	if before, since := reg.Allowed(f, Level-1), reg.Allowed(f, Level); before || !since {
 		t.Errorf("got allowed %v before the level and %v with it, want false and true", before, since)

@@ -91,6 +91,7 @@ func (c *rowCache) lookup(key []byte) *cachedRow {
 	if r, ok := t.young.byKey[string(key)]; ok {
 		return r
 	}
+
 	r, ok := t.old.byKey[string(key)]
 	if ok {
 		t.enter(r)
@@ -117,15 +118,18 @@ func (c *rowCache) findEmpty(store kv.Reader) error {
 		if t == nil {
 			continue
 		}
+
 		it, err := typeIter(store, uint8(id), nil, nil)
 		if err != nil {
 			return err
 		}
+
 		t.whole = !it.Next()
 		if err := errors.Join(it.Err(), it.Close()); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -166,11 +170,13 @@ func (c *rowCache) put(key []byte, row Row) {
 		r = c.add(key, nil, 0)
 		r.unstored = c.absent(key)
 	}
+
 	if r.row == nil {
 		if sized, ok := row.(SizedRow); ok {
 			c.resize(r, sized.Size())
 		}
 	}
+
 	r.row = row
 	if !r.dirty {
 		r.dirty = true
@@ -197,9 +203,11 @@ func (c *rowCache) full() bool {
 func (c *rowCache) flush(t *typeRows, w kv.Writer) int {
 	c.encodeFrozen(t, -1)
 	n := len(t.dirty)
+
 	for _, r := range t.dirty {
 		c.write(r, w)
 	}
+
 	clear(t.dirty)
 	t.dirty = t.dirty[:0]
 	c.dirty -= n
@@ -217,6 +225,7 @@ func (c *rowCache) freeze(into kv.Writer) {
 		}
 		t.frozen, t.dirty = t.dirty, t.frozen[:0]
 	}
+
 	c.dirty = 0
 	c.into = into
 	c.age()
@@ -230,6 +239,7 @@ func (c *rowCache) encodeSome(most int) bool {
 			return false
 		}
 	}
+
 	c.into = nil
 	return true
 }
@@ -252,6 +262,7 @@ func (c *rowCache) write(r *cachedRow, w kv.Writer) {
 	r.dirty = false
 	r.frozen = false
 	size := 0
+
 	switch {
 	case r.row == nil && r.unstored:
 	case r.row == nil:
@@ -261,6 +272,7 @@ func (c *rowCache) write(r *cachedRow, w kv.Writer) {
 		w.Set([]byte(r.key), c.buf)
 		size = len(c.buf)
 	}
+
 	r.unstored = r.row == nil
 	c.resize(r, size)
 }
@@ -279,6 +291,7 @@ func (c *rowCache) age() {
 	if !c.full() {
 		return
 	}
+
 	for i := range c.types {
 		switch t := &c.types[i]; {
 		case t.young.bytes >= t.share:

@@ -40,10 +40,12 @@ func (r *Registry) Scan(reader kv.Reader, at Applied, calls []Call) ([]Result, A
 	if at.Index > applied.Index {
 		applied = at
 	}
+
 	restore, err := ReadRestore(reader)
 	if err != nil {
 		return nil, Applied{}, err
 	}
+
 	results, err := r.query(&View{reader: reader, now: applied.Time, reg: r, half: applied.Half, rewinding: applied.Rewinding()}, &restore, calls)
 	return results, applied, err
 }

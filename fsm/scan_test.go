@@ -43,13 +43,16 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 				if model[k] != nil {
 					want = fmt.Sprint(model[k])
 				}
+
 				if got := r.inMemory(k); got != want {
 					rt.Fatalf("%s is %s in memory, want %s", k, got, want)
 				}
+
 				calls := []Call{tell(opAsk, k, 0)}
 				if r.m.Unstored(calls) {
 					return
 				}
+
 				results, at, err := r.reg.Scan(r.store.View(), r.m.Applied(), calls)
 				if got := r.answer(results, err); got != want || at.Index != r.m.Applied().Index {
 					rt.Fatalf("a scan finds %s at entry %d, want %s at %d", got, at.Index, want, r.m.Applied().Index)
@@ -63,6 +66,7 @@ func TestARowThatEndsBeforeAFlushIsNeverWritten(t *testing.T) {
 	c := newRowCache([]rowShare{{toldType, 1 << 20}})
 	c.types[0].whole = true
 	key := []byte{toldType, 'a'}
+
 	row := &numbers{1}
 	var written writeCount
 	for i, step := range []struct {

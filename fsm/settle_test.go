@@ -24,12 +24,14 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 		state := map[string][]uint64{} // of the told type
 		rows := map[string]bool{}      // keys of the list type, which opCount counts
 		moments := []map[string][]uint64{{}}
+
 		show := func(numbers []uint64) string {
 			if numbers == nil {
 				return "-"
 			}
 			return fmt.Sprint(numbers)
 		}
+
 		runs++
 		for i := range rapid.IntRange(1, 150).Draw(rt, "steps") {
 			key := rapid.SampledFrom(keys).Draw(rt, "key")
@@ -59,23 +61,27 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 				r.reopen()
 				continue
 			}
+
 			moments = append(moments, maps.Clone(state))
 			bytes := 0
 			young := &r.m.rows.byID[toldType].young
 			for _, row := range young.byKey {
 				bytes += rowOverhead + row.size
 			}
+
 			if bytes != young.bytes {
 				rt.Fatalf("the young rows have %d bytes, and the cache counts %d", bytes, young.bytes)
 			}
 			if r.m.sealed != nil && frozenRows(r.m) > 0 {
 				partly++
 			}
+
 			stored := &rig{t: t, reg: r.reg, store: &fsmtest.Memory{Keys: r.store.Keys}}
 			applied, err := ReadApplied(stored.store.View())
 			if err != nil {
 				rt.Fatal(err)
 			}
+
 			for _, key := range keys {
 				if got, want := stored.inStore(key), show(moments[applied.Index][key]); got != want {
 					rt.Fatalf("the store is at entry %d of %d and has %[3]s = %[4]s, want %[5]s", applied.Index, len(moments)-1, key, got, want)
@@ -83,6 +89,7 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 			}
 		}
 	})
+
 	if runs >= 20 && partly < runs { // fewer runs happen while rapid replays a failure
 		t.Errorf("in %d runs, frozen rows were left after only %d entries: the test checks too little", runs, partly)
 	}
@@ -94,9 +101,11 @@ func TestApplyEncodesFewRowsAtATime(t *testing.T) {
 	for i := range 2 * minEncoded {
 		r.frame(Frame{Calls: []Call{call(opAppendRow, fmt.Sprint(i), 1)}})
 	}
+
 	if err := r.m.beginFlush(); err != nil {
 		t.Fatal(err)
 	}
+
 	for i, left := range []int{minEncoded, 0} {
 		if r.m.sealed == nil {
 			t.Fatalf("all rows are written after %d entries", i)
@@ -106,13 +115,16 @@ func TestApplyEncodesFewRowsAtATime(t *testing.T) {
 			t.Errorf("after %d entries %d rows are frozen, want %d", i+1, got, left)
 		}
 	}
+
 	if r.m.sealed != nil || len(r.store.Keys) != 2*minEncoded+1 {
 		t.Errorf("%d keys are written, want %d rows and the applied index", len(r.store.Keys), 2*minEncoded)
 	}
+
 	// Flush must write all rows at once.
 	if err := r.m.beginFlush(); err != nil {
 		t.Fatal(err)
 	}
+
 	r.frame(Frame{Calls: []Call{call(opRefuse, "", 0)}})
 	r.flush()
 	if got, want := r.list("rnext"), "[1 1]"; r.m.sealed != nil || got != want {
@@ -133,19 +145,23 @@ func TestEncodingKeepsUpWithChanges(t *testing.T) {
 			}
 			e.Frames = append(e.Frames, f)
 		}
+
 		r.apply(e)
 	}
+
 	const rows = 16 * minEncoded
 	change(0, rows)
 	if err := r.m.beginFlush(); err != nil {
 		t.Fatal(err)
 	}
+
 	for i := range 4 {
 		if r.m.sealed == nil {
 			t.Fatalf("all rows are written after %d entries", i)
 		}
 		change(rows*(1+i), rows/8)
 	}
+
 	if r.m.sealed != nil {
 		t.Errorf("after half as many changes, %d of %d rows are still frozen", frozenRows(r.m), rows)
 	}
@@ -159,15 +175,18 @@ func TestQueriesDoNotDisplaceUnwrittenRows(t *testing.T) {
 	for i := range stored {
 		r.frame(Frame{Calls: []Call{tell(opTell, name(i), 1)}})
 	}
+
 	r.flush()
 	var calls []Call
 	for i := range fresh {
 		calls = append(calls, tell(opTell, name(stored+i), 1))
 	}
+
 	r.frame(Frame{Calls: calls})
 	if waiting := frozenRows(r.m); waiting != fresh {
 		t.Fatalf("%d rows are frozen, want %d", waiting, fresh)
 	}
+
 	for i := range stored + fresh {
 		if got := r.inMemory(name(i)); got != "[1]" {
 			t.Errorf("%s is %s, want [1]", name(i), got)
@@ -182,12 +201,14 @@ func TestReloadDiscardsFrozenRows(t *testing.T) {
 	if err := r.m.beginFlush(); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := r.m.Wait(); err != nil {
 		t.Fatal(err)
 	}
 	if err := r.m.Reload(); err != nil {
 		t.Fatal(err)
 	}
+
 	r.flush()
 	if len(r.store.Keys) != 0 || r.m.Applied().Index != 0 || r.inMemory("a") != "-" {
 		t.Errorf("after Reload the store has %v, and the applied index is %d", r.store.Keys, r.m.Applied().Index)
@@ -210,20 +231,24 @@ func TestNothingIsWrittenAfterFailedReload(t *testing.T) {
 	if err := r.m.beginFlush(); err != nil {
 		t.Fatal(err)
 	}
+
 	r.m.store = broken{r.store}
 	if err := r.m.Reload(); err == nil {
 		t.Fatal("Reload succeeded on an unreadable store")
 	}
+
 	if err := r.m.Flush(); err == nil || len(r.store.Keys) != 0 {
 		t.Errorf("Flush returned %v, and the store has %v", err, r.store.Keys)
 	}
 	if _, err := r.m.Apply(r.log); err == nil {
 		t.Error("Apply succeeded after a failed Reload")
 	}
+
 	r.m.store = r.store
 	if err := r.m.Reload(); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := r.m.Apply(r.log); err != nil {
 		t.Errorf("Apply after a successful Reload: %v", err)
 	}

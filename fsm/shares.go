@@ -68,6 +68,7 @@ func (m *Machine) share(key []byte) (share, error) {
 	if err != nil {
 		return share{}, err
 	}
+
 	d := wire.NewDecoder(value)
 	s := share{generation: d.Uvarint(), counted: d.Uvarint(), freed: d.Uvarint()}
 	return s, d.End("share of records")
@@ -78,6 +79,7 @@ func (m *Machine) putShare(key []byte, s share) {
 		m.del(key)
 		return
 	}
+
 	value := binary.AppendUvarint(nil, s.generation)
 	value = binary.AppendUvarint(value, s.counted)
 	m.set(key, binary.AppendUvarint(value, s.freed))
@@ -87,11 +89,13 @@ func (m *Machine) putShare(key []byte, s share) {
 func (m *Machine) findRoom(tx *Tx, f *Frame) (_ charge, refusal string, err error) {
 	all, most := m.remembered(&f.Client)
 	var own share
+
 	if f.Owner != 0 {
 		if own, err = m.share(shareKey(isOneShot(&f.Client), f.Owner)); err != nil {
 			return charge{}, "", err
 		}
 	}
+
 	reserve := most / 16 // for the nodes themselves
 	switch {
 	case *all >= most:
@@ -101,6 +105,7 @@ func (m *Machine) findRoom(tx *Tx, f *Frame) (_ charge, refusal string, err erro
 	default:
 		return charge{owner: f.Owner, generation: own.generation}, "", nil
 	}
+
 	if tx.Level() >= SharesLevel && m.reg.Essential(f) {
 		return charge{uncounted: true}, "", nil
 	}
@@ -112,6 +117,7 @@ func (m *Machine) count(id [16]byte, c charge, added bool) error {
 	if c.uncounted {
 		return nil
 	}
+
 	step := func(n *uint64) {
 		if added {
 			*n++
@@ -119,22 +125,26 @@ func (m *Machine) count(id [16]byte, c charge, added bool) error {
 			*n--
 		}
 	}
+
 	all, _ := m.remembered(&id)
 	if c.owner == 0 {
 		step(all)
 		return nil
 	}
+
 	key := shareKey(isOneShot(&id), c.owner)
 	own, err := m.share(key)
 	if err != nil {
 		return err
 	}
+
 	if c.generation == own.generation {
 		step(all)
 		step(&own.counted)
 	} else {
 		step(&own.freed)
 	}
+
 	m.putShare(key, own)
 	return nil
 }
@@ -162,6 +172,7 @@ func free(tx *Tx, owner *Number) (Number, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	tx.m.applied.OneShots -= own.counted
 	tx.m.putShare(key, share{generation: own.generation + 1, freed: own.freed + own.counted})
 	return Number(own.counted), nil

@@ -39,6 +39,7 @@ func TestAnOwnerGetsAsManyRecordsAsItLeavesFree(t *testing.T) {
 	if got := r.fill(1, 50); got != 0 {
 		t.Errorf("after a restart, the first owner got %d more records", got)
 	}
+
 	if got := r.fill(2, 0); got != 3 {
 		t.Errorf("the second owner got %d of 6 records, want 3", got)
 	}
@@ -50,19 +51,23 @@ func TestAnOwnerGetsAsManyRecordsAsItLeavesFree(t *testing.T) {
 func TestEssentialCommandsNeedNoRoomAndTakeNone(t *testing.T) {
 	r := crowded(t)
 	before := r.m.Applied().OneShots
+
 	for key := range byte(50) {
 		if out := r.frame(withKey(1, 10+key, Noop())); out.Code != OK {
 			t.Fatalf("essential frame %d: %+v", key, out)
 		}
 	}
+
 	if out := r.frame(withKey(1, 10, Noop())); !out.Replayed {
 		t.Errorf("a retry got %+v, want the first results", out)
 	}
+
 	r.now = epoch + 100 + 2*MaxDeadline
 	r.apply(Entry{Kind: Sweep})
 	if out := r.frame(withKey(1, 10, Noop())); out.Code != Expired {
 		t.Errorf("a late retry got %+v, want that its record is gone", out)
 	}
+
 	if got := r.m.Applied().OneShots; got != before {
 		t.Errorf("%d records are counted, want %d", got, before)
 	}
@@ -71,21 +76,25 @@ func TestEssentialCommandsNeedNoRoomAndTakeNone(t *testing.T) {
 func TestFreedRecordsGiveTheirRoomBackOnce(t *testing.T) {
 	r := crowded(t)
 	others := r.m.Applied().OneShots - 6
+
 	var freed Number
 	if err := freed.Decode(r.frame(Frame{Calls: []Call{FreeRecords(1)}}).Results[0].Body); err != nil || freed != 6 {
 		t.Fatalf("freed %d records, %v; want 6", freed, err)
 	}
+
 	if got := r.fill(1, 50); got != 6 {
 		t.Errorf("afterwards, the owner got %d records, want 6", got)
 	}
 	if out := r.frame(withKey(1, 0, call(opAppend, "a", 1))); !out.Replayed {
 		t.Errorf("a retry got %+v, want the first results", out)
 	}
+
 	r.now = epoch + 100 + MaxRetain
 	r.apply(Entry{Kind: Sweep})
 	if got := r.m.Applied().OneShots; got != others {
 		t.Errorf("after their expiry, %d records are counted, want %d", got, others)
 	}
+
 	if _, err := r.m.batch.Get(shareKey(true, 1)); !errors.Is(err, kv.ErrNotFound) {
 		t.Errorf("the row of the share is left: %v", err)
 	}
@@ -114,11 +123,13 @@ func TestBulkDataIsRefusedAlone(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	large := make([]byte, bulkBytes)
 	f, err := reg.WithoutBulk(&Frame{Client: [16]byte{1}, Calls: []Call{{1, 1, nil}, {1, 2, nil}, {1, 1, large}, {1, 3, large}}})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for i, want := range []uint8{1, opDiskFull, opDiskFull, 3} {
 		if got := f.Calls[i].Op; got != want {
 			t.Errorf("call %d has become the operation %d, want %d", i, got, want)

@@ -76,10 +76,12 @@ func (r *Registry) checkSlots(h Half, typeID, op uint8, request any) error {
 	if h.Index == 0 || inject.On(inject.AcceptMoved) {
 		return nil
 	}
+
 	t := r.byID[typeID]
 	if t == nil { // an operation of the machine
 		return nil
 	}
+
 	if s, ok := t.touches(&r.ops[typeID][op], request); ok && !h.Slots().Covers(s) {
 		return Errorf(Moved, movedFormat, s.First, s.Last)
 	}
@@ -127,12 +129,14 @@ func (t *Type) touches(op *Op, request any) (s Slots, ok bool) {
 	if op.wholeShard {
 		return s, false
 	}
+
 	request = unwrap(request)
 	if t.Touches != nil {
 		if s, ok = t.Touches(op.Number, request); ok {
 			return s, true
 		}
 	}
+
 	if q, ok := request.(routed); ok {
 		return OneSlot(routing.Slot(q.RoutingKey())), true
 	}
@@ -169,6 +173,7 @@ func (m *Machine) redirect(f *Frame, out *FrameOutcome) {
 	if (out.Code != Expired && out.Code != Exhausted) || !f.Forwardable() || m.reg.byID[f.Calls[0].Type] == nil {
 		return
 	}
+
 	own := m.applied.Half.Slots()
 	if s, ok := m.reg.byID[f.Calls[0].Type].Touched(f.Calls[0]); ok && !own.Has(s.First) {
 		out.Code = OK

@@ -36,16 +36,19 @@ func (m *Machine) split(d Division, before Applied, out *Outcome) error {
 	if !m.applied.Half.Slots().Covers(d.Whole) || m.Restoring() || m.applied.Rewinding() {
 		return nil
 	}
+
 	store, ok := m.store.(Splitter)
 	if !ok {
 		return errors.New("this group cannot split")
 	}
+
 	// The store must get the entry's position only together with the split, or a restart could skip it.
 	lower := m.applied
 	m.applied = before
 	if err := m.Flush(); err != nil {
 		return err
 	}
+
 	lower.Half = Half{Division: d, Index: lower.Index}
 	upper := lower
 	upper.Half.Upper = true
@@ -54,6 +57,7 @@ func (m *Machine) split(d Division, before Applied, out *Outcome) error {
 	if err != nil {
 		return err
 	}
+
 	m.applied = lower
 	out.Split = true
 	m.dropRows()
@@ -69,32 +73,38 @@ func (a *Applied) rows() []kv.Pair {
 func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited []byte, moves bool) {
 	_, typeID, row, isExpiry := splitExpiryKey(key)
 	var content []byte
+
 	if !isExpiry {
 		typeID = key[0]
 		row = key[1:]
 		content = value
 	}
+
 	client, isWindow := bytes.CutPrefix(key, []byte(prefixWindow))
 	if isExpiry && typeID == 0 {
 		client = row
 		isWindow = true
 	}
+
 	if isWindow {
 		return true, value, bytes.HasPrefix(client, oneShot[:]) && !inject.On(inject.NoWindows)
 	}
 	if bytes.HasPrefix(key, []byte(prefixClientShare)) {
 		return true, value, false
 	}
+
 	t := r.byID[typeID]
 	if t == nil || t.Slot == nil {
 		return true, value, true
 	}
+
 	if slot, ok := t.Slot(row, content); ok {
 		return slot < at || inject.On(inject.KeepMoved), value, slot >= at
 	}
 	if isExpiry || t.Inherit == nil {
 		return true, value, true
 	}
+
 	inherited, moves = t.Inherit(row, value)
 	return true, inherited, moves
 }
@@ -112,6 +122,7 @@ func decodeDivision(in *wire.Decoder) (d Division) {
 	for _, slot := range []*uint16{&d.Whole.First, &d.At, &d.Whole.Last} {
 		*slot = uint16(in.Byte())<<8 | uint16(in.Byte())
 	}
+
 	if d.Child == 0 || d.At <= d.Whole.First || d.At > d.Whole.Last {
 		in.Fail()
 	}
@@ -123,6 +134,7 @@ func (h Half) Append(dst []byte) []byte {
 	if h.Index == 0 {
 		return dst
 	}
+
 	dst = binary.AppendUvarint(h.append(dst), h.Index)
 	if h.Upper {
 		return append(dst, 1)

@@ -19,6 +19,7 @@ func newSplitRig(t *testing.T) *rig {
 	typ := r.reg.byID[listType]
 	typ.Slot = func(key, _ []byte) (uint16, bool) { return uint16(key[len(key)-1]), key[0] != '*' }
 	typ.Inherit = func(key, value []byte) ([]byte, bool) { return value, string(key) != "*total" }
+
 	typ.Touches = func(_ uint8, request any) (Slots, bool) {
 		slot, ok := typ.Slot([]byte(request.(*appendRequest).key), nil)
 		return OneSlot(slot), ok
@@ -31,6 +32,7 @@ func (r *rig) split() *rig {
 	if !r.apply(halving).Split {
 		r.t.Fatal("the shard did not split")
 	}
+
 	child := &rig{t: r.t, reg: r.reg, store: r.store.Child, log: append([]LogEntry(nil), r.log...), now: r.now}
 	child.reopen()
 	return child
@@ -39,11 +41,13 @@ func (r *rig) split() *rig {
 func (r *rig) wantKeys(want string) {
 	r.t.Helper()
 	r.flush()
+
 	var got []string
 	it, _ := ViewOf(r.store.View(), listType, 0).Iter(nil, nil)
 	for it.Next() {
 		got = append(got, string(it.Key()))
 	}
+
 	if strings.Join(got, " ") != want {
 		r.t.Errorf("got keys %q, want %q", got, want)
 	}
@@ -54,16 +58,19 @@ func TestASplitDividesRowsAndExpiries(t *testing.T) {
 	parent.frame(Frame{Calls: []Call{
 		expiring("a", 1, 10), expiring("m", 1, 10), call(opAppendRow, "z", 1), expiring("*both", 1, 10), call(opAppend, "*total", 1),
 	}})
+
 	child := parent.split()
 	want := parent.m.Applied()
 	want.Half.Upper = true
 	if got := child.m.Applied(); !reflect.DeepEqual(got, want) {
 		t.Errorf("the child is at %+v, want %+v", got, want)
 	}
+
 	parent.expect(Moved, call(opAppendRow, "z", 2))
 	child.expect(Moved, call(opAppend, "l", 2))
 	parent.wantKeys("*both *total a")
 	child.wantKeys("*both m rz")
+
 	for r, left := range map[*rig]string{parent: "*total", child: "rz"} {
 		r.now += 10_000
 		r.apply(Entry{Kind: Sweep})
@@ -86,10 +93,12 @@ func TestFramesForAChildAreNumberedFromOne(t *testing.T) {
 	parent := newSplitRig(t)
 	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch, Calls: []Call{call(opAppend, "z", 1)}}
 	parent.frame(f)
+
 	child := parent.split()
 	if !parent.frame(f).Replayed {
 		t.Error("the parent has forgotten a frame")
 	}
+
 	if child.frame(f); child.list("z") != "[1 1]" || child.m.Applied().Clients != 1 {
 		t.Errorf("the child has list %s and %d clients, want [1 1] and 1", child.list("z"), child.m.Applied().Clients)
 	}
@@ -98,11 +107,13 @@ func TestFramesForAChildAreNumberedFromOne(t *testing.T) {
 func TestOnlyOneShotClientsReuseTheNumberOfAMovedCall(t *testing.T) {
 	r := newSplitRig(t)
 	r.split()
+
 	for client, want := range map[[16]byte]Code{{1}: Moved, OneShot([16]byte{}): OK} {
 		f := Frame{Client: client, Seq: 1, Deadline: epoch, Calls: []Call{call(opAppend, "z", 1)}}
 		if slots, _ := MovedSlots(r.frame(f).Results[0].Err()); slots != OneSlot('z') {
 			t.Errorf("got moved slots %v", slots)
 		}
+
 		f.Calls = []Call{call(opAppend, "a", 1)}
 		if got := r.frame(f).Results[0].Code; got != want {
 			t.Errorf("client %x: got %v, want %v", client, got, want)
@@ -114,6 +125,7 @@ func TestASplitHappensOnceAndNotDuringARestore(t *testing.T) {
 	split := newSplitRig(t)
 	restoring := newSplitRig(t)
 	restoring.beginRestore(1)
+
 	for i, r := range []*rig{split, split.split(), restoring} {
 		r.store.Child = nil
 		if r.reopen(); r.apply(halving).Split || r.store.Child != nil {
@@ -132,10 +144,12 @@ func TestAnInterruptedSplitIsAppliedAgain(t *testing.T) {
 	want.expect(OK, call(opAppendRow, "z", 1))
 	want.split()
 	r.m.store = failingSplit{r.store}
+
 	r.log = want.log
 	if _, err := r.m.Apply(r.log); err == nil || r.m.Flush() == nil {
 		t.Fatal("the machine did not stop")
 	}
+
 	if r.reopen(); !r.store.Equal(want.store) || !r.store.Child.Equal(want.store.Child) {
 		t.Error("the states differ after the restart")
 	}
@@ -151,6 +165,7 @@ func TestFlushStepsAndBudgetsDoNotChangeTheState(t *testing.T) {
 		if _, err := r.m.FlushSome(i%1000 == 999); err != nil {
 			t.Fatal(err)
 		}
+
 		if i == 2000 {
 			r.m.SetBudget(Budget{Memory: 64 << 10})
 			if use := r.m.CacheUse()[0]; use.Bytes > use.Share || use.Share > 64<<10 {
@@ -158,6 +173,7 @@ func TestFlushStepsAndBudgetsDoNotChangeTheState(t *testing.T) {
 			}
 		}
 	}
+
 	want.flush()
 	if r.flush(); !r.store.Equal(want.store) {
 		t.Error("the states differ")
@@ -171,12 +187,14 @@ func TestTheFormatsOfSplitsDoNotChange(t *testing.T) {
 	if got := fmt.Sprintf("%x %x", entry, row); got != "01e4877253050000020000006d00ff 020000006d00ffac0201" {
 		t.Errorf("got %s", got)
 	}
+
 	if got, err := DecodeEntry(entry); err != nil || !reflect.DeepEqual(got, halving) || !IsSplit(entry) {
 		t.Errorf("got %+v, %v", got, err)
 	}
 	if got, err := DecodeHalf(row); err != nil || got != half {
 		t.Errorf("got %+v, %v", got, err)
 	}
+
 	for _, d := range []Division{{0, Slots{0, 9}, 5}, {2, Slots{5, 9}, 5}, {2, Slots{0, 4}, 5}} {
 		if _, err := DecodeEntry((&Entry{Kind: Split, Division: d}).Append(nil)); !errors.Is(err, ErrCorrupt) {
 			t.Errorf("%+v: got %v, want ErrCorrupt", d, err)

@@ -87,18 +87,22 @@ func (tx *Tx) Row(key []byte, decode func([]byte) (Row, error)) (Row, error) {
 	if tx.m.rows.absent(full) {
 		return nil, nil
 	}
+
 	value, err := tx.m.batch.Get(full)
 	if errors.Is(err, kv.ErrNotFound) {
 		tx.m.rows.add(full, nil, 0).unstored = true
 		return nil, nil
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	row, err := decode(value)
 	if err != nil {
 		return nil, err
 	}
+
 	tx.m.rows.add(full, row, len(value))
 	return row, nil
 }
@@ -143,6 +147,7 @@ func (v *View) Row(key []byte, decode func([]byte) (Row, error)) (Row, error) {
 			return nil, nil
 		}
 	}
+
 	value, err := v.reader.Get(v.key)
 	if errors.Is(err, kv.ErrNotFound) {
 		return nil, nil
@@ -150,6 +155,7 @@ func (v *View) Row(key []byte, decode func([]byte) (Row, error)) (Row, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	row, err := decode(value)
 	if err != nil {
 		return nil, err
@@ -168,11 +174,13 @@ func (v *View) Iter(lower, upper []byte) (kv.Iterator, error) {
 func typeIter(r kv.Reader, typeID uint8, lower, upper []byte) (kv.Iterator, error) {
 	from := append([]byte{typeID}, lower...)
 	to := []byte{typeID + 1}
+
 	if upper != nil {
 		to = append([]byte{typeID}, upper...)
 	} else if typeID == 255 {
 		to = nil
 	}
+
 	it, err := r.Iter(from, to)
 	if err != nil {
 		return nil, err
@@ -223,6 +231,7 @@ func splitExpiryKey(full []byte) (at Time, typeID uint8, key []byte, ok bool) {
 	if len(full) < header+1 || string(full[:len(prefixExpiry)]) != prefixExpiry {
 		return 0, 0, nil, false
 	}
+
 	var b [8]byte
 	copy(b[8-expiryTimeBytes:], full[len(prefixExpiry):header])
 	return Time(binary.BigEndian.Uint64(b[:])), full[header], full[header+1:], true

@@ -130,12 +130,14 @@ func Command[Q any, P request[Q], R response](number uint8, name string, apply f
 		} else if q = new(Q); again {
 			tx.m.request = q
 		}
+
 		if err := P(q).Decode(body); err != nil {
 			return dst, err
 		}
 		if err := tx.m.reg.checkSlots(tx.m.applied.Half, tx.typeID, number, q); err != nil {
 			return dst, err
 		}
+
 		r, err := apply(tx, q)
 		if err != nil {
 			return dst, err
@@ -151,9 +153,11 @@ func QueryOp[Q any, P request[Q], R response](number uint8, name string, run fun
 		if err := P(&q).Decode(body); err != nil {
 			return dst, err
 		}
+
 		if err := v.reg.checkSlots(v.half, v.typeID, number, &q); err != nil {
 			return dst, err
 		}
+
 		r, err := run(v, &q)
 		if err != nil {
 			return dst, err

@@ -49,6 +49,7 @@ func (c *client) expiry() Time {
 		if s.seq == 0 {
 			continue
 		}
+
 		retain := s.retain
 		if retain == 0 {
 			retain = 2 * MaxDeadline
@@ -97,6 +98,7 @@ func decodeSlotHeader(b []byte) (_ windowSlot, results []byte, _ error) {
 	s := windowSlot{seq: d.Uvarint(), ackUpTo: d.Uvarint(), deadline: Time(d.Varint()), retain: Millis(d.Uvarint())}
 	s.fingerprint = d.Uint64()
 	s.index, s.time = d.Uvarint(), Time(d.Varint())
+
 	if d.Bad() || s.seq == 0 {
 		return windowSlot{}, nil, fmt.Errorf("%w: window slot", ErrCorrupt)
 	}
@@ -108,6 +110,7 @@ func decodeWindowSlot(b []byte) (windowSlot, error) {
 	if err != nil {
 		return s, err
 	}
+
 	s.results = slices.Clone(results)
 	if _, err := DecodeResults(s.results); err != nil {
 		return windowSlot{}, err
@@ -144,6 +147,7 @@ func (m *Machine) flushWindows() {
 		m.clientBytes -= len(s.results)
 		s.results = nil
 	}
+
 	m.windows = m.windows[:0]
 }
 
@@ -152,17 +156,20 @@ func (m *Machine) loadClient(id [16]byte) (*client, error) {
 	if c, ok := m.clients[id]; ok && m.clientBytes < m.reg.memory.clients {
 		return c, nil
 	}
+
 	if m.clientBytes >= m.reg.memory.clients {
 		m.flushWindows()
 		clear(m.clients) // rare, and cheap to read again
 		m.clientBytes = 0
 	}
+
 	c := &client{}
 	it, err := m.batch.Iter(appendWindowKey(nil, id, 0), appendWindowKey(nil, id, MaxWindow))
 	if err != nil {
 		return nil, err
 	}
 	defer it.Close()
+
 	for it.Next() {
 		slot := int(it.Key()[len(it.Key())-1])
 		s, _, err := decodeSlotHeader(it.Value())
@@ -172,9 +179,11 @@ func (m *Machine) loadClient(id [16]byte) (*client, error) {
 		c.slots[slot] = s
 		c.known = true
 	}
+
 	if err := it.Err(); err != nil {
 		return nil, err
 	}
+
 	m.clients[id] = c
 	m.clientBytes += clientOverhead
 	return c, nil
@@ -187,6 +196,7 @@ func (m *Machine) admit(c *client, f *Frame) (*FrameOutcome, error) {
 	refuse := func(code Code, format string, args ...any) (*FrameOutcome, error) {
 		return &FrameOutcome{Code: code, Message: fmt.Sprintf(format, args...), Index: m.applied.Index, Time: m.applied.Time}, nil
 	}
+
 	s := &c.slots[f.Seq%MaxWindow]
 	if s.seq == f.Seq {
 		if s.fingerprint != f.Fingerprint && s.fingerprint != 0 && f.Fingerprint != 0 {
@@ -194,6 +204,7 @@ func (m *Machine) admit(c *client, f *Frame) (*FrameOutcome, error) {
 		}
 		return m.replay(f.Client, s)
 	}
+
 	acked := c.acked()
 	switch {
 	case f.Seq <= acked || s.seq > f.Seq:
@@ -203,6 +214,7 @@ func (m *Machine) admit(c *client, f *Frame) (*FrameOutcome, error) {
 	case s.seq > max(acked, f.AckUpTo):
 		return refuse(WindowFull, "frame %d is still unacknowledged", s.seq)
 	}
+
 	return nil, nil
 }
 
@@ -218,6 +230,7 @@ func (m *Machine) replay(id [16]byte, s *windowSlot) (*FrameOutcome, error) {
 			return nil, err
 		}
 	}
+
 	results, err := DecodeResults(encoded)
 	return &FrameOutcome{Replayed: true, Index: s.index, Time: s.time, Results: results}, err
 }
@@ -228,6 +241,7 @@ func (m *Machine) record(c *client, f *Frame, room charge, results []byte) error
 	if room.uncounted {
 		retain = 0
 	}
+
 	slot := int(f.Seq % MaxWindow)
 	if !c.slots[slot].dirty {
 		m.windows = append(m.windows, changedWindow{f.Client, slot})
@@ -235,14 +249,17 @@ func (m *Machine) record(c *client, f *Frame, room charge, results []byte) error
 	if len(results) > largeResults {
 		m.unflushed += len(results)
 	}
+
 	m.clientBytes += len(results) - len(c.slots[slot].results)
 	c.slots[slot] = windowSlot{
 		seq: f.Seq, ackUpTo: f.AckUpTo, deadline: f.Deadline, retain: retain, fingerprint: f.Fingerprint,
 		index: m.applied.Index, time: m.applied.Time, results: results, dirty: true,
 	}
+
 	if c.known {
 		return nil
 	}
+
 	c.known = true
 	m.expireAt(0, room.append(f.Client[:]), c.expiry())
 	return m.count(f.Client, room, true)
@@ -253,11 +270,13 @@ func (m *Machine) sweepClient(key []byte) error {
 	if len(key) < 16 {
 		return fmt.Errorf("%w: client in the expiry index", ErrCorrupt)
 	}
+
 	id := [16]byte(key)
 	room, err := decodeCharge(key[len(id):])
 	if err != nil {
 		return err
 	}
+
 	c, err := m.loadClient(id)
 	if err != nil {
 		return err
@@ -265,19 +284,23 @@ func (m *Machine) sweepClient(key []byte) error {
 	if !c.known {
 		return nil
 	}
+
 	if at := c.expiry(); at > m.applied.Time {
 		m.expireAt(0, key, at)
 		return nil
 	}
+
 	if slices.ContainsFunc(c.slots[:], func(s windowSlot) bool { return s.dirty }) {
 		m.flushWindows() // it needs the client, which is deleted below
 	}
+
 	for i := range c.slots {
 		m.clientBytes -= len(c.slots[i].results)
 		if c.slots[i].seq != 0 {
 			m.del(appendWindowKey(nil, id, i))
 		}
 	}
+
 	m.clientBytes -= clientOverhead
 	delete(m.clients, id)
 	return m.count(id, room, false)

@@ -13,6 +13,7 @@ func TestFramesAreExecutedReplayedOrRefused(t *testing.T) {
 	frame := func(seq, ack uint64, deadline Time) Frame {
 		return Frame{Client: id, Seq: seq, AckUpTo: ack, Deadline: epoch + deadline, Calls: []Call{call(opAppend, "a", seq)}}
 	}
+
 	for _, test := range []struct {
 		name   string
 		before []Frame
@@ -40,12 +41,15 @@ func TestFramesAreExecutedReplayedOrRefused(t *testing.T) {
 					t.Fatalf("frame %d: %+v", f.Seq, out)
 				}
 			}
+
 			list := r.list("a")
 			r.now = epoch + test.at
+
 			out := r.frame(test.frame)
 			if out.Code != test.want || out.Replayed != test.replay {
 				t.Errorf("got code %v, replayed %v; want %v, %v: %s", out.Code, out.Replayed, test.want, test.replay, out.Message)
 			}
+
 			if executed := r.list("a") != list; executed != (test.want == OK && !test.replay) {
 				t.Errorf("the list is %s, and was %s before the frame", r.list("a"), list)
 			}
@@ -57,14 +61,17 @@ func TestFrameNumberReusedForAnotherRequestIsRefused(t *testing.T) {
 	r := newRig(t)
 	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Retain: 1000, Fingerprint: 5, Calls: []Call{call(opAppend, "a", 1)}}
 	r.frame(f)
+
 	f.Fingerprint = 6
 	if out := r.frame(f); out.Code != Conflict {
 		t.Errorf("another fingerprint: got %+v, want Conflict", out)
 	}
+
 	f.Fingerprint = 5
 	if out := r.frame(f); !out.Replayed {
 		t.Errorf("same fingerprint: got %+v, want the first results", out)
 	}
+
 	if got := r.list("a"); got != "[1]" {
 		t.Errorf("got list %s, want [1]", got)
 	}
@@ -88,10 +95,12 @@ func TestAnonymousFramesAreNotRecorded(t *testing.T) {
 	for range 2 {
 		r.frame(Frame{Deadline: epoch + 1, Calls: []Call{call(opAppend, "a", 1)}})
 	}
+
 	r.now += 2
 	if out := r.frame(Frame{Deadline: epoch + 1, Calls: []Call{call(opAppend, "a", 1)}}); out.Code != Expired {
 		t.Errorf("after its deadline: got %+v, want Expired", out)
 	}
+
 	if got := r.list("a"); got != "[1 1]" {
 		t.Errorf("got list %s, want [1 1]", got)
 	}
@@ -105,10 +114,12 @@ func TestClientIsDeletedOnceDuplicatesAreRefusedByDeadline(t *testing.T) {
 	r := newRig(t)
 	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppend, "a", 1)}}
 	r.frame(f)
+
 	second := f
 	second.Seq = 2
 	second.Deadline = epoch + 5000
 	r.frame(second)
+
 	forgotten := second.Deadline + 2*MaxDeadline
 	for _, at := range []Time{f.Deadline + 2*MaxDeadline, forgotten - 1} {
 		r.now = at
@@ -116,24 +127,29 @@ func TestClientIsDeletedOnceDuplicatesAreRefusedByDeadline(t *testing.T) {
 		if n := r.m.Applied().Clients; n != 1 {
 			t.Fatalf("the client was deleted too early, at %d", at-epoch)
 		}
+
 		if out := r.frame(second); !out.Replayed {
 			t.Errorf("duplicate at %d: got %+v, want the first results", at-epoch, out)
 		}
 	}
+
 	r.now = forgotten
 	r.apply(Entry{Kind: Sweep})
 	if n := r.m.Applied().Clients; n != 0 {
 		t.Errorf("%d clients are left after their expiry", n)
 	}
+
 	if out := r.frame(second); out.Code != Expired {
 		t.Errorf("duplicate after the client was deleted: got %+v, want Expired", out)
 	}
+
 	r.flush()
 	for key := range r.store.Keys {
 		if key[:2] == prefixWindow {
 			t.Errorf("window key %x was not deleted", key)
 		}
 	}
+
 	if got := r.list("a"); got != "[1 1]" {
 		t.Errorf("got list %s, want [1 1]", got)
 	}
@@ -149,10 +165,12 @@ func TestDeletingAClientDoesNotAffectOthers(t *testing.T) {
 		if written {
 			r.flush()
 		}
+
 		r.now = gone.Deadline + 2*MaxDeadline
 		stays := Frame{Client: [16]byte{2}, Seq: 1, Deadline: r.now + 1000, Calls: []Call{call(opAppend, "a", 2)}}
 		r.frame(stays)
 		r.apply(Entry{Kind: Sweep})
+
 		for range 2 {
 			if n := r.m.Applied().Clients; n != 1 {
 				t.Fatalf("written %v: %d clients are left, want 1", written, n)
@@ -163,6 +181,7 @@ func TestDeletingAClientDoesNotAffectOthers(t *testing.T) {
 			if out := r.frame(stays); !out.Replayed {
 				t.Errorf("written %v: duplicate of the other client: got %+v, want the first results", written, out)
 			}
+
 			r.flush()
 			for key := range r.store.Keys {
 				if key[:2] == prefixWindow && key[2] == 1 {
@@ -177,13 +196,16 @@ func TestDeletingAClientDoesNotAffectOthers(t *testing.T) {
 func TestNewClientsAreRefusedAtTheLimit(t *testing.T) {
 	r := newRig(t)
 	r.m.applied.Clients = MaxClients - 1
+
 	known := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
 	if out := r.frame(known); out.Code != OK {
 		t.Fatalf("last client below the limit: %+v", out)
 	}
+
 	if out := r.frame(Frame{Client: [16]byte{2}, Seq: 1, Deadline: epoch + 100, Calls: known.Calls}); out.Code != Exhausted {
 		t.Errorf("client above the limit: got %+v, want Exhausted", out)
 	}
+
 	known.Seq = 2
 	if out := r.frame(known); out.Code != OK {
 		t.Errorf("known client at the limit: %+v", out)
@@ -196,11 +218,13 @@ func TestOneShotClientsHaveTheirOwnLimit(t *testing.T) {
 	once := func(n byte) Frame {
 		return Frame{Client: OneShot([16]byte{0xff, 15: n << 1}), Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
 	}
+
 	stays := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Calls: []Call{call(opAppend, "a", 1)}}
 	r.m.applied.OneShots = MaxOneShots - 1
 	if out := r.frame(once(1)); out.Code != OK {
 		t.Fatalf("last one-shot client below the limit: %+v", out)
 	}
+
 	if out := r.frame(once(2)); out.Code != Exhausted {
 		t.Errorf("one-shot client above the limit: got %+v, want Exhausted", out)
 	}
@@ -210,11 +234,13 @@ func TestOneShotClientsHaveTheirOwnLimit(t *testing.T) {
 	if out := r.frame(once(1)); !out.Replayed {
 		t.Errorf("retry of a one-shot client: got %+v, want the first results", out)
 	}
+
 	r.flush()
 	r.reopen()
 	if a := r.m.Applied(); a.Clients != 1 || a.OneShots != MaxOneShots {
 		t.Errorf("after a restart: %d clients and %d one-shots", a.Clients, a.OneShots)
 	}
+
 	r.now = stays.Deadline + 2*MaxDeadline
 	r.apply(Entry{Kind: Sweep})
 	if a := r.m.Applied(); a.Clients != 0 || a.OneShots != MaxOneShots-1 {
@@ -226,6 +252,7 @@ func TestOneShotIDsAreUniqueAndNotZero(t *testing.T) {
 	if OneShot([16]byte{}) == ([16]byte{}) {
 		t.Error("OneShot returned the zero id, which means no client")
 	}
+
 	a := OneShot([16]byte{4: 1})
 	b := OneShot([16]byte{4: 2})
 	if a == b || !isOneShot(&a) || isOneShot(&[16]byte{1}) {
@@ -249,15 +276,18 @@ func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 		r := newRig(t)
 		r.reg = r.reg.Within(rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "memory"))
 		r.reopen()
+
 		var clients []*sender
 		for i := range rapid.IntRange(1, 3).Draw(rt, "clients") {
 			clients = append(clients, &sender{id: [16]byte{byte(i + 1)}, answers: make(map[uint64][]byte)})
 		}
+
 		var effects numbers // expected list
 		number := uint64(0)
 		for range rapid.IntRange(1, 60).Draw(rt, "steps") {
 			r.now += Time(rapid.SampledFrom([]int{0, 1, 50, 500, 30_000, 150_000}).Draw(rt, "passes"))
 			s := rapid.SampledFrom(clients).Draw(rt, "client")
+
 			switch rapid.SampledFrom([]string{"new", "new", "new", "retry", "retry", "restart", "flush", "sweep"}).Draw(rt, "step") {
 			case "new":
 				number++
@@ -265,6 +295,7 @@ func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 					Client: s.id, Seq: uint64(len(s.frames) + 1), AckUpTo: s.acked, Deadline: r.now + Time(rapid.IntRange(-10, 1000).Draw(rt, "deadline")),
 					Calls: []Call{call(opAppendRow, "", number), call(opRefuse, "", 0)},
 				}
+
 				s.frames = append(s.frames, f)
 				if rapid.Bool().Draw(rt, "lost") {
 					continue // it may be sent later, as a retry
@@ -286,19 +317,23 @@ func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 			case "sweep":
 				r.apply(Entry{Kind: Sweep})
 			}
+
 			if rapid.Bool().Draw(rt, "acknowledges") {
 				for s.acked+1 <= uint64(len(s.frames)) && s.answers[s.acked+1] != nil {
 					s.acked++
 				}
 			}
 		}
+
 		want := "-"
 		if len(effects) > 0 {
 			want = fmt.Sprint(effects)
 		}
+
 		if got := r.list("r"); got != want {
 			rt.Fatalf("list %s, want %s", got, want)
 		}
+
 		sameHoweverCut(rt, r)
 	})
 }
@@ -307,6 +342,7 @@ func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 func (s *sender) send(rt *rapid.T, r *rig, f Frame, number uint64, effects numbers) numbers {
 	out := r.frame(f)
 	answer := AppendResults(nil, out.Results)
+
 	known, executed := s.answers[f.Seq]
 	switch {
 	case out.Code != OK:
@@ -324,6 +360,7 @@ func (s *sender) send(rt *rapid.T, r *rig, f Frame, number uint64, effects numbe
 	case r.m.Applied().Time > f.Deadline:
 		rt.Fatalf("frame %d was executed after its deadline", f.Seq)
 	}
+
 	s.answers[f.Seq] = answer
 	return append(effects, number)
 }
@@ -334,6 +371,7 @@ func sameHoweverCut(rt *rapid.T, r *rig) {
 	other := newRig(r.t)
 	other.reg = other.reg.Within(rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "other memory"))
 	other.reopen()
+
 	for rest := r.log; len(rest) > 0; {
 		n := rapid.IntRange(1, len(rest)).Draw(rt, "cut")
 		if _, err := other.m.Apply(rest[:n]); err != nil {
@@ -344,6 +382,7 @@ func sameHoweverCut(rt *rapid.T, r *rig) {
 		}
 		rest = rest[n:]
 	}
+
 	other.flush()
 	if !r.store.Equal(other.store) {
 		rt.Fatalf("the states differ\n%x\n%x", r.store.Keys, other.store.Keys)

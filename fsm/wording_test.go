@@ -14,6 +14,7 @@ func hashAfterRefusal(t *testing.T, err *Error) uint64 {
 	if regErr != nil {
 		t.Fatal(regErr)
 	}
+
 	r := &rig{t: t, reg: reg, store: fsmtest.NewMemory(), now: epoch}
 	r.reopen()
 	r.frame(Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{{Type: 1, Op: 1, Body: []byte("{}")}}})
@@ -26,6 +27,7 @@ func TestTheCodeOfAnErrorIsHashedButNotItsWording(t *testing.T) {
 	if got := hashAfterRefusal(t, Errorf(Conflict, "the name is taken: choose another one")); got != first {
 		t.Errorf("with another wording: got the hash %x, want %x", got, first)
 	}
+
 	if got := hashAfterRefusal(t, Errorf(NotFound, "taken")); got == first {
 		t.Errorf("with another code: got the same hash %x", got)
 	}

@@ -35,14 +35,17 @@ func (n *Node) growthLoop() {
 			if t == nil || !m.IsLeader() {
 				continue
 			}
+
 			s, ok := shardOf(t, id)
 			if !ok {
 				continue
 			}
+
 			w, now, busy := before[m], time.Now(), m.Busy()
 			w.Observe(&s, now.Sub(w.at), busy-w.busy, m.TakeSamples())
 			w.at = now
 			w.busy = busy
+
 			if err := n.grow(t, &s, &w.History); err != nil && n.ctx.Err() == nil {
 				n.log.Info("an automatic split failed and will be tried again", "shard", id, "error", err)
 				w = watched{}
@@ -59,32 +62,39 @@ func (n *Node) grow(t *catalog.Topology, s *catalog.Shard, h *growth.History) er
 	if err != nil {
 		return err
 	}
+
 	overloaded := h.Overloaded(t, runtime.GOMAXPROCS(0))
 	if (!overloaded && !h.ShouldWeigh(t, size)) || !n.mayGrow(s, size) {
 		return nil
 	}
+
 	reason := "its load is high in both halves"
 	if !overloaded {
 		w, err := n.weight(s)
 		if err != nil {
 			return err
 		}
+
 		if !w.Oversized(n.recorded.Load()) {
 			n.log.Info("a large shard stays whole: its rows are below the size limit, or mostly in one half",
 				"shard", s.ID, "disk_bytes", size, "lower_bytes", w.Lower, "upper_bytes", w.Upper)
 			h.Postpone(t, size)
 			return nil
 		}
+
 		if !n.mayGrow(s, size) { // weighing can take minutes
 			return nil
 		}
 		reason = "it has reached the size limit"
 	}
+
 	ctx, cancel := context.WithTimeout(n.ctx, changeTimeout)
 	defer cancel()
+
 	if err := n.commandAndWait(ctx, catalog.Call(catalog.OpBeginSplit, catalog.BeginSplit{Shard: s.ID, Epoch: s.Epoch, Reason: reason})); err != nil {
 		return err
 	}
+
 	n.log.Info("began to split a shard", "shard", s.ID, "reason", reason)
 	return n.awaitTopology(ctx, func() bool { // the next decision must know of this split
 		now, _ := shardOf(n.recorded.Load(), s.ID)
@@ -96,8 +106,10 @@ func (n *Node) mayGrow(s *catalog.Shard, size uint64) bool {
 	if n.state.Shard(s.ID).Moving() {
 		return false
 	}
+
 	view := n.CatalogView()
 	defer view.Close()
+
 	restore, err := fsm.ReadRestore(view)
 	return err == nil && restore.Phase == fsm.Idle && growth.Allowed(n.recorded.Load(), s, func(node string) bool {
 		alive, full := n.diskOf(node)
@@ -109,6 +121,7 @@ func (n *Node) mayGrow(s *catalog.Shard, size uint64) bool {
 func (n *Node) haveRoom(s *catalog.Shard, size uint64) bool {
 	ctx, cancel := context.WithTimeout(n.ctx, changeTimeout)
 	defer cancel()
+
 	for _, r := range s.Replicas {
 		status, err := n.nodeStatus(ctx, r.Node, s.ID)
 		if err != nil || (status.DiskSpare != nil && *status.DiskSpare < size) {
@@ -133,14 +146,17 @@ func (n *Node) weight(s *catalog.Shard) (w growth.Weight, err error) {
 func (n *Node) weigh(s *catalog.Shard, from []byte, w *growth.Weight) (next []byte, err error) {
 	view := n.state.Shard(s.ID).View()
 	defer view.Close()
+
 	var read uint64
 	err = fsm.ScanBackup(view, from, func(key, value []byte) bool {
 		if read >= weighBytes {
 			next = bytes.Clone(key)
 			return false
 		}
+
 		size := uint64(len(key) + len(value))
 		read += size
+
 		switch stays, _, moves := n.shardReg.Divide(s.Middle(), key, value); {
 		case !moves:
 			w.Lower += size
@@ -149,5 +165,6 @@ func (n *Node) weigh(s *catalog.Shard, from []byte, w *growth.Weight) (next []by
 		}
 		return true
 	})
+
 	return next, err
 }

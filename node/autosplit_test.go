@@ -80,6 +80,7 @@ func TestAFewLargeEntriesGiveEnoughSamples(t *testing.T) {
 			leader, _ := c.roles()
 			g, _ := leader.Group(1)
 			g.TakeSamples()
+
 			for range entries {
 				_, err := leader.Do(c.ctx, 1, slices.Repeat(counterCall(opIncrement, 5), commands))
 				c.must(err)

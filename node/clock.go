@@ -30,6 +30,7 @@ const (
 func (n *Node) clockLoop() {
 	ticks := time.NewTimer(0)
 	defer ticks.Stop()
+
 	said := false
 	for {
 		select {
@@ -37,19 +38,23 @@ func (n *Node) clockLoop() {
 			return
 		case <-ticks.C:
 		}
+
 		others := n.readClocks()
 		drift := n.clockDrift()
 		offsets := make([]time.Duration, len(others))
 		for i, at := range others {
 			offsets[i] = aheadOf(at, drift)
 		}
+
 		if len(offsets) > 0 {
 			slices.Sort(offsets)
 			n.clockOffset.Store(new(-offsets[len(offsets)/2]))
 		}
+
 		n.vouch(others)
 		ahead, known := clockError(offsets)
 		n.clockDisputed.Store(!known && len(offsets) > 0)
+
 		t := n.topology.Load()
 		if known || (t != nil && len(t.Nodes) == 1) { // otherwise the previous result stays valid
 			n.clockBase.Store(drift)
@@ -59,12 +64,14 @@ func (n *Node) clockLoop() {
 			default:
 			}
 		}
+
 		switch wrong := n.clockWrong(); {
 		case !said && wrong:
 			n.log.Error("this node's clock differs from that of most others: it hands over leadership until the clock is corrected", "offset", -n.rightTimeAhead())
 		case said && !wrong:
 			n.log.Info("this node's clock is right again")
 		}
+
 		said = n.clockWrong()
 		if t == nil || len(offsets) < min(2, len(t.Nodes)-1) {
 			ticks.Reset(clockSoon)
@@ -103,6 +110,7 @@ func (n *Node) vouchedTime(ask bool) (time.Time, bool) {
 		n.vouch(n.askClocks(n.otherMembers())) // gossip may not have found them yet
 		began = n.vouched.Load()
 	}
+
 	if began == nil {
 		return time.Time{}, false
 	}
@@ -116,6 +124,7 @@ func (n *Node) readClocks() []time.Time {
 	if t == nil {
 		return nil
 	}
+
 	// Each node begins with its successors by id, so that all are asked equally often, on the same connections.
 	self := slices.IndexFunc(t.Nodes, func(node catalog.Node) bool { return node.ID == n.ID() })
 	var others []string
@@ -133,6 +142,7 @@ func sampleClocks(nodes []string, drift int64, ask func(nodes []string) []time.T
 	if len(nodes) <= clockSample {
 		return ask(nodes)
 	}
+
 	clocks := ask(nodes[:clockSample])
 	differs := func(at time.Time) bool { return aheadOf(at, drift).Abs() > maxClockOffset }
 	if len(clocks) <= clockSample/2 || slices.ContainsFunc(clocks, differs) {
@@ -145,6 +155,7 @@ func sampleClocks(nodes []string, drift int64, ask func(nodes []string) []time.T
 func (n *Node) askClocks(nodes []string) []time.Time {
 	ctx, cancel := context.WithTimeout(n.ctx, time.Second)
 	defer cancel()
+
 	var mu sync.Mutex
 	var asked sync.WaitGroup
 	var clocks []time.Time
@@ -153,6 +164,7 @@ func (n *Node) askClocks(nodes []string) []time.Time {
 			if _, err := n.net.ConfirmTerms(ctx, id, nil); err != nil {
 				return
 			}
+
 			if at, ok := n.clockOf(id); ok {
 				mu.Lock()
 				clocks = append(clocks, at)
@@ -188,11 +200,13 @@ func clockError(others []time.Duration) (ahead time.Duration, known bool) {
 				agree++
 			}
 		}
+
 		if agree > most || (agree == most && a.Abs() < ahead.Abs()) {
 			ahead = a
 			most = agree
 		}
 	}
+
 	switch {
 	case len(others) == 0:
 		return 0, false
@@ -239,9 +253,11 @@ func (n *Node) clockDrift() int64 { return n.cfg.Clock().UnixNano() - int64(time
 func (n *Node) clockFits(ctx context.Context, nodeID string) bool {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
+
 	if _, err := n.net.ConfirmTerms(ctx, nodeID, nil); err != nil {
 		return false
 	}
+
 	began, ok := n.clockOf(nodeID)
 	return !ok || (aheadOf(began, n.clockDrift())-n.rightTimeAhead()).Abs() <= maxClockOffset
 }
@@ -277,10 +293,12 @@ func (n *Node) clockKeeper(kept time.Duration) {
 			return
 		case <-n.clockNews:
 		}
+
 		ahead := n.rightTimeAhead()
 		if (ahead-kept).Abs() <= clockKeeps && (ahead == 0) == (kept == 0) {
 			continue
 		}
+
 		err := n.dir.KeepClock(ahead)
 		if err == nil {
 			kept = ahead
@@ -298,6 +316,7 @@ func (n *Node) recallClock() (kept time.Duration) {
 		n.log.Warn("could not read the stored verdict about this node's clock", "error", err)
 		return -1 // not a possible verdict, so that the next one replaces it
 	}
+
 	n.clockAhead.Store(int64(ahead))
 	return ahead
 }
@@ -320,6 +339,7 @@ func (n *Node) serveResetTime(ctx context.Context, _ string, request []byte) ([]
 	case n.clockWrong():
 		return nil, errors.New("the leader's clock is wrong")
 	}
+
 	n.log.Warn("an operator sets shard time to this node's clock", "group", group, "ahead", g.Status().Ahead)
 	return nil, g.ResetTime(ctx)
 }

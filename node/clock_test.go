@@ -44,6 +44,7 @@ func TestTheMedianClockIsNeverFoundWrong(t *testing.T) {
 		for i, rest := 0, n; i < len(clocks); i, rest = i+1, rest/5 {
 			clocks[i] = steps[rest%5]
 		}
+
 		median := slices.Sorted(slices.Values(clocks))[2]
 		self := slices.Index(clocks, median)
 		var others []time.Duration
@@ -52,6 +53,7 @@ func TestTheMedianClockIsNeverFoundWrong(t *testing.T) {
 				others = append(others, c-median)
 			}
 		}
+
 		if ahead, _ := clockError(others); ahead != 0 {
 			t.Fatalf("with clocks at %v the median is found wrong by %v", clocks, ahead)
 		}
@@ -65,14 +67,17 @@ func TestAWrongClockStaysWrongUntilItIsSetOrCompared(t *testing.T) {
 	n := &Node{cfg: Config{Clock: func() time.Time { return time.Now().Add(time.Duration(skew.Load())) }}, started: time.Now()}
 	skew.Store(int64(-time.Hour))
 	n.clockBase.Store(n.clockDrift())
+
 	n.clockAhead.Store(int64(time.Hour))
 	if ahead := n.rightTimeAhead().Round(time.Second); ahead != time.Hour {
 		t.Errorf("without a new comparison the right time is %v ahead, want 1h", ahead)
 	}
+
 	skew.Store(int64(-time.Minute))
 	if ahead := n.rightTimeAhead().Round(time.Second); ahead != time.Minute {
 		t.Errorf("with the clock set forward by 59 minutes the right time is %v ahead, want 1m", ahead)
 	}
+
 	skew.Store(0)
 	if n.clockWrong() {
 		t.Error("the clock is found wrong after it was corrected")
@@ -91,6 +96,7 @@ func TestAClockThatIsSetMayBeWrong(t *testing.T) {
 			t.Error(err)
 		}
 	}()
+
 	for set, wrong := range map[time.Duration]bool{0: false, 400 * time.Millisecond: false, time.Hour: true, -time.Hour: true} {
 		skew.Store(int64(set))
 		drift := time.Duration(n.clockDrift() - n.clockBase.Load())
@@ -155,15 +161,18 @@ func TestAVerdictThatCannotBeReadIsReplaced(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, "clock.json"), []byte("{"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	n := startTestNode(t, "n1", dir, "")
 	defer func() {
 		if err := n.Close(); err != nil {
 			t.Error(err)
 		}
 	}()
+
 	if n.clockWrong() {
 		t.Error("an unreadable verdict makes the clock wrong")
 	}
+
 	eventually(t, "a readable verdict replaces it", func() bool {
 		_, err := n.dir.KeptClock()
 		return err == nil

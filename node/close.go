@@ -27,11 +27,13 @@ func (n *Node) close() error {
 		n.gateway.close()
 	}
 	n.loop.Wait()
+
 	n.replicaLocks.wait() // after this no replica is opened
 	if n.reading != nil {
 		n.reading <- struct{}{} // nor is the topology read
 		<-n.reading
 	}
+
 	var errs []error
 	var closing sync.WaitGroup
 	var mu sync.Mutex
@@ -44,6 +46,7 @@ func (n *Node) close() error {
 		})
 	}
 	closing.Wait()
+
 	if n.peers != nil {
 		n.peers.Stop()
 	}
@@ -57,10 +60,12 @@ func (n *Node) close() error {
 		errs = append(errs, n.gossip.Close())
 	}
 	n.work.Wait()
+
 	n.replicaLocks.wait()
 	for _, m := range n.members() {
 		errs = append(errs, m.log.Close())
 	}
+
 	if n.logs != nil {
 		errs = append(errs, n.logs.Close())
 	}
@@ -70,5 +75,6 @@ func (n *Node) close() error {
 	if n.state != nil {
 		errs = append(errs, n.state.Close())
 	}
+
 	return errors.Join(errs...)
 }

@@ -60,6 +60,7 @@ func (n *Node) CatalogStatus() (complete, led bool) {
 	if t := n.topology.Load(); t != nil {
 		_, complete = t.Node(n.ID())
 	}
+
 	if g, ok := n.Group(catalogGroup); ok {
 		leader, _ := g.Leader()
 		led = leader != "" && g.Halted() == nil
@@ -73,6 +74,7 @@ func (n *Node) ShardOf(routingKey string) (uint32, bool) {
 	if t == nil {
 		return 0, false
 	}
+
 	slot := routing.Slot(routingKey)
 	for i := range t.Shards {
 		if s := &t.Shards[i]; slot >= s.First && slot <= s.Last {
@@ -108,9 +110,11 @@ func (n *Node) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := out.Results[0].Err(); err != nil {
 		return nil, err
 	}
+
 	n.SpreadCatalog(ctx, out.Index)
 	return out.Results[0].Body, nil
 }
@@ -124,18 +128,22 @@ func (n *Node) SpreadCatalog(ctx context.Context, index uint64) {
 	if t == nil {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, policyWait)
 	defer cancel()
+
 	request := binary.AppendUvarint(nil, index)
 	var asked sync.WaitGroup
 	if len(t.Nodes) > 1 {
 		// Followers learn of a commit with the next entry. If this one fails, they learn of it after Raft's commit timeout.
 		asked.Go(func() { _, _ = n.Do(ctx, catalogGroup, []fsm.Call{fsm.Noop()}) })
 	}
+
 	for _, node := range t.Nodes {
 		if !n.alive(node.ID) {
 			continue
 		}
+
 		asked.Go(func() {
 			if _, err := n.net.Call(ctx, node.ID, callCatalogAt, request); err != nil {
 				n.log.Warn("a node has not confirmed a change of the catalog", "peer", node.Name, "error", err)
@@ -151,6 +159,7 @@ func (n *Node) serveCatalogAt(ctx context.Context, _ string, request []byte) ([]
 	if used <= 0 || !ok {
 		return nil, errors.New("this node has no copy of the catalog")
 	}
+
 	if err := g.WaitApplied(ctx, index); err != nil {
 		return nil, err
 	}
@@ -207,9 +216,11 @@ func (n *Node) statusWithoutGroups() Status {
 	s.Level = fsm.Level
 	s.SyncTime, s.ClockAhead, s.ClockDisputed = n.syncs.Usual(), -n.rightTimeAhead(), n.clockDisputed.Load()
 	s.Silent, s.Settings, s.DiskHangs = n.Silent(), n.cfg.Settings, n.diskPending() > diskStall
+
 	if n.cfg.CertificateExpiry != nil {
 		s.CertificateExpiry = n.cfg.CertificateExpiry()
 	}
+
 	s.CertificateExpired = n.certificateExpired()
 	return s
 }
@@ -229,6 +240,7 @@ func (n *Node) serveStatus(_ context.Context, _ string, request []byte) ([]byte,
 			s.Groups = []shard.Status{g.Status()}
 		}
 	}
+
 	for i := range s.Groups {
 		// Every node is a member of the catalog's group. It is enough that the leader lists all learners.
 		if g := &s.Groups[i]; g.Group == catalogGroup && g.Leader != "" && g.Leader != g.ReplicaID {
@@ -244,6 +256,7 @@ func (n *Node) nodeStatus(ctx context.Context, nodeID string, group uint32) (Sta
 	if err != nil {
 		return Status{}, err
 	}
+
 	var s Status
 	if err := json.Unmarshal(answer, &s); err != nil {
 		return Status{}, fmt.Errorf("status of node %s: %w", nodeID, err)
@@ -263,6 +276,7 @@ func (n *Node) askReplicas(ctx context.Context, group uint32, replicaIDs []strin
 			if err != nil {
 				return
 			}
+
 			for _, s := range status.Groups {
 				if s.Group == group && s.ReplicaID == id {
 					mu.Lock()
@@ -299,6 +313,7 @@ func (n *Node) Leader(group uint32) (nodeID string, term uint64, ok bool) {
 			return node, term, true
 		}
 	}
+
 	lead, ok := n.gossip.Leader(group)
 	return lead.NodeID, lead.Term, ok
 }

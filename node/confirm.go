@@ -58,6 +58,7 @@ func (l *confirmLane) add(q raftnet.TermQuery, answer chan<- termAnswer) {
 		l.places[q] = place
 		l.queries, l.askers = append(l.queries, q), append(l.askers, nil)
 	}
+
 	l.askers[place] = append(l.askers[place], answer)
 }
 
@@ -93,11 +94,13 @@ func (c *confirmer) confirm(ctx context.Context, check shard.TermCheck) error {
 		asked++
 		c.enqueue(nodeOf(voter), raftnet.TermQuery{Group: check.Group, Replica: voter}, answers)
 	}
+
 	var failure error
 	for needed > 0 {
 		if asked < needed {
 			return fmt.Errorf("no majority confirms term %d of group %d: %w", check.Term, check.Group, failure)
 		}
+
 		select {
 		case a := <-answers:
 			asked--
@@ -113,21 +116,25 @@ func (c *confirmer) confirm(ctx context.Context, check shard.TermCheck) error {
 			return fmt.Errorf("confirm term %d of group %d: %w", check.Term, check.Group, ctx.Err())
 		}
 	}
+
 	return nil
 }
 
 func (c *confirmer) enqueue(node string, q raftnet.TermQuery, answer chan<- termAnswer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.ctx.Err() != nil {
 		answer <- termAnswer{err: fsm.ErrClosed} // the channel has room for every voter's answer
 		return
 	}
+
 	l := c.lanes[node]
 	if l == nil {
 		l = &confirmLane{}
 		c.lanes[node] = l
 	}
+
 	l.add(q, answer)
 	if !l.busy {
 		l.busy = true
@@ -141,12 +148,15 @@ func (c *confirmer) run(node string, l *confirmLane) {
 		queries, askers := l.next()
 		l.busy = len(queries) > 0
 		c.mu.Unlock()
+
 		if len(queries) == 0 {
 			return
 		}
+
 		ctx, cancel := context.WithTimeout(c.ctx, confirmTimeout)
 		terms, err := c.ask(ctx, node, queries)
 		cancel()
+
 		for i := range queries {
 			a := termAnswer{err: err}
 			if err == nil {

@@ -30,13 +30,16 @@ func (p *peers) ask(ctx context.Context, nodeID string, queries []raftnet.TermQu
 	if p.calls == nil {
 		p.calls = make(map[string][]int)
 	}
+
 	p.calls[nodeID] = append(p.calls[nodeID], len(queries))
 	p.mu.Unlock()
+
 	select {
 	case <-time.After(p.delay):
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	terms := make([]uint64, len(queries))
 	for i, q := range queries {
 		term, ok := p.terms[q.Replica]
@@ -97,19 +100,24 @@ func TestReadsShareTheRequestAfterTheRunningOne(t *testing.T) {
 				}
 			})
 		}
+
 		begin := time.Now()
 		confirm()
 		synctest.Wait()
 		time.Sleep(time.Millisecond)
+
 		for range 100 {
 			confirm()
 		}
 		running.Wait()
+
 		if took := time.Since(begin); took != 20*time.Millisecond {
 			t.Errorf("the reads took %v, want 20ms for two requests", took)
 		}
+
 		p.mu.Lock()
 		defer p.mu.Unlock()
+
 		for _, node := range []string{"b", "c"} {
 			if calls := p.calls[node]; len(calls) != 2 || calls[0] != 1 || calls[1] != 1 {
 				t.Errorf("node %s got requests with %v questions, want two with one question each", node, calls)
@@ -127,12 +135,14 @@ func TestAReadIsNotConfirmedByAnEarlierAnswer(t *testing.T) {
 			p.terms = map[string]uint64{"b/1": 6} // a new leader is elected right after the first answer
 			return terms, err
 		})
+
 		first := make(chan error, 1)
 		go func() { first <- c.confirm(t.Context(), check("a/1", "b/1")) }()
 		synctest.Wait()
 		if err := c.confirm(t.Context(), check("a/1", "b/1")); err == nil {
 			t.Error("the second read was confirmed by the answer to the first one")
 		}
+
 		if err := <-first; err != nil {
 			t.Errorf("the first read: %v", err)
 		}
@@ -145,17 +155,21 @@ func TestAReadDoesNotWaitLongForASilentNode(t *testing.T) {
 		c := newConfirmer("a", p.ask)
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
+
 		begin := time.Now()
 		if err := c.confirm(ctx, check("a/1", "b/1")); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("got error %v, want context.DeadlineExceeded", err)
 		}
+
 		if took := time.Since(begin); took != 50*time.Millisecond {
 			t.Errorf("returned after %v, want the 50ms of the context", took)
 		}
+
 		begin = time.Now()
 		if err := c.confirm(t.Context(), check("a/1", "b/1")); err == nil {
 			t.Error("confirmed without an answer")
 		}
+
 		if took := time.Since(begin); took > 2*confirmTimeout {
 			t.Errorf("without a deadline in the context it took %v", took)
 		}
@@ -170,6 +184,7 @@ func TestQuestionsOfAllGroupsShareARequest(t *testing.T) {
 		for i := range 30 {
 			q := check("a/1", "b/1")
 			q.Group = uint32(1 + i%10)
+
 			running.Go(func() {
 				if err := c.confirm(t.Context(), q); err != nil {
 					t.Error(err)
@@ -178,6 +193,7 @@ func TestQuestionsOfAllGroupsShareARequest(t *testing.T) {
 			synctest.Wait()
 		}
 		running.Wait()
+
 		if calls := p.calls["b"]; len(calls) != 2 || calls[1] != 10 {
 			t.Errorf("got requests with %v questions, want two, the second with 10", calls)
 		}
@@ -192,11 +208,13 @@ func TestClosingAConfirmerEndsItsGoroutines(t *testing.T) {
 		waiting := make(chan error, 1)
 		go func() { waiting <- c.confirm(t.Context(), check("a/1", "b/1")) }()
 		synctest.Wait()
+
 		begin := time.Now()
 		c.close()
 		if err := <-waiting; err == nil {
 			t.Error("confirmed without an answer")
 		}
+
 		if err := c.confirm(t.Context(), check("a/1", "b/1")); !errors.Is(err, fsm.ErrClosed) {
 			t.Errorf("confirm after close: error %v, want fsm.ErrClosed", err)
 		}

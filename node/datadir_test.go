@@ -23,11 +23,13 @@ func refused(t *testing.T, dir string, change func(*Config)) string {
 		t.Fatal(err)
 	}
 	defer lis.Close()
+
 	fatal := make(chan error, 100)
 	cfg := Config{
 		Name: "n1", Dir: dir, Peer: lis, Gossip: "127.0.0.1:0", Bootstrap: true, Shards: 4, Replicas: 3,
 		Types: []fsm.Type{limits.Type()}, OnFatal: func(err error) { fatal <- err },
 	}
+
 	change(&cfg)
 	n, err := Open(context.Background(), cfg)
 	if err == nil { // a shard's log is checked only when the catalog is known
@@ -54,21 +56,26 @@ func TestADataDirectoryWithAMissingPartIsRefused(t *testing.T) {
 			dir := t.TempDir()
 			kind := func(cfg *Config) { cfg.BoltLog = tt.bolt }
 			n := startTestNode(t, "n1", dir, "", kind)
+
 			eventually(t, "ready", func() bool { return n.Ready() == nil })
 			if err := n.Close(); err != nil {
 				t.Fatal(err)
 			}
+
 			gone, err := filepath.Glob(filepath.Join(dir, tt.missing))
 			if err != nil || len(gone) != 1 {
 				t.Fatalf("%s is %v, %v", tt.missing, gone, err)
 			}
+
 			aside := filepath.Join(t.TempDir(), "aside")
 			if err := os.Rename(gone[0], aside); err != nil {
 				t.Fatal(err)
 			}
+
 			if why := refused(t, dir, kind); !strings.Contains(why, tt.says) || !strings.Contains(why, "--join") {
 				t.Errorf("refused with %q, want %q and advice", why, tt.says)
 			}
+
 			again := func(cfg *Config) { cfg.BoltLog, cfg.Bootstrap = tt.bolt, false } // like a restart
 			if why := refused(t, dir, again); !strings.Contains(why, tt.says) || !strings.Contains(why, "--join") {
 				t.Errorf("without --bootstrap refused with %q, want %q and advice", why, tt.says)
@@ -95,6 +102,7 @@ func TestADamagedDataDirectoryIsRefusedWithAdvice(t *testing.T) {
 		}
 		return b
 	}
+
 	half := func(b []byte) []byte { return b[:len(b)/2] }
 	for file, damage := range map[string]func([]byte) []byte{
 		"catalog/group-0.db": half, "raft/MANIFEST-*": noise, "state/MANIFEST-*": noise, "state/*.sst": half,
@@ -103,17 +111,21 @@ func TestADamagedDataDirectoryIsRefusedWithAdvice(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
 			n := startTestNode(t, "n1", dir, "")
+
 			eventually(t, "ready", func() bool { return n.Ready() == nil })
 			if err := n.state.Shard(catalogGroup).Compact(t.Context()); err != nil {
 				t.Fatal(err)
 			}
+
 			if err := n.Close(); err != nil {
 				t.Fatal(err)
 			}
+
 			files, err := filepath.Glob(filepath.Join(dir, file))
 			if err != nil || len(files) == 0 {
 				t.Fatalf("no files %s: %v", file, err)
 			}
+
 			for _, path := range files {
 				b, err := os.ReadFile(path)
 				if err == nil {
@@ -123,6 +135,7 @@ func TestADamagedDataDirectoryIsRefusedWithAdvice(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			why := refused(t, dir, func(*Config) {})
 			if !strings.Contains(why, dir+" is damaged") || !strings.Contains(why, "--join") || strings.Contains(why, "\n") {
 				t.Errorf("refused with %q, want the damage and advice on one line", why)
@@ -138,11 +151,13 @@ func TestAnotherLogFormatIsRefused(t *testing.T) {
 	if err := n.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	lis, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer lis.Close()
+
 	n, err = Open(context.Background(), Config{
 		Name: "n1", Dir: dir, Peer: lis, Gossip: "127.0.0.1:0", Bootstrap: true, Shards: 4, Replicas: 3, BoltLog: true,
 		Types: []fsm.Type{limits.Type()},
@@ -151,6 +166,7 @@ func TestAnotherLogFormatIsRefused(t *testing.T) {
 		_ = n.Close()
 		t.Fatal("started with another log format")
 	}
+
 	if !strings.Contains(err.Error(), "--raft-log=pebble") {
 		t.Errorf("the error does not say what to do: %v", err)
 	}
@@ -163,9 +179,11 @@ func TestTheLevelOfAClusterIsStoredAndDoesNotFall(t *testing.T) {
 	dir := t.TempDir()
 	n := startTestNode(t, "n1", dir, "")
 	defer n.Close()
+
 	if id, err := os.ReadFile(filepath.Join(dir, "node.json")); !strings.Contains(string(id), fmt.Sprintf(`"level": %d,`, fsm.Level)) {
 		t.Errorf("the identity is %s (%v), want level %d", id, err, fsm.Level)
 	}
+
 	for _, older := range []catalog.Node{n.record(), {ID: "new", Name: "new", Peer: "127.0.0.1:1"}} {
 		older.Level = fsm.Level - 1
 		_, err := n.command(t.Context(), catalog.Call(catalog.OpPutNode, older))
@@ -180,16 +198,19 @@ func TestAnExistingDataDirectoryIsClosedToOthers(t *testing.T) {
 	if err := os.Chmod(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, start := range []string{"first", "second"} { // the second start finds all files of a node, and fails if ownFiles is incomplete
 		n := startTestNode(t, "n1", dir, "")
 		eventually(t, "ready", func() bool { return n.Ready() == nil })
 		if err := n.Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		info, err := os.Stat(dir)
 		if err != nil || info.Mode().Perm() != 0o700 {
 			t.Errorf("after the %s start: %v, %v", start, info.Mode(), err)
 		}
+
 		if err := os.Chmod(dir, 0o755); err != nil {
 			t.Fatal(err)
 		}

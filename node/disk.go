@@ -46,6 +46,7 @@ func (w diskWatch) run(ctx context.Context) {
 		case pending <= diskStall && stalled > 0:
 			w.log.Info("the disk answers again")
 		}
+
 		if pending > diskStall {
 			stalled += diskEvery
 		} else {

@@ -40,6 +40,7 @@ func TestAHangingDiskCostsLeadershipAndThenTheProcess(t *testing.T) {
 				var fatal error
 				ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 				defer cancel()
+
 				diskWatch{
 					pending: func() time.Duration {
 						if d := time.Since(begin) - 10*time.Second; d > 0 && d < tt.lasts {
@@ -55,6 +56,7 @@ func TestAHangingDiskCostsLeadershipAndThenTheProcess(t *testing.T) {
 					fatal: func(err error) { fatal = err },
 					log:   slog.New(slog.DiscardHandler),
 				}.run(ctx)
+
 				if handedOver != tt.handOver || first > 4*time.Second || (fatal != nil) != tt.fatal {
 					t.Errorf("handed over %d times, first after %v; fatal error: %v", handedOver, first, fatal)
 				}
@@ -68,6 +70,7 @@ func TestAProcessThatWasPausedDuringAWriteGoesOn(t *testing.T) {
 		begin := time.Now()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
+
 		diskWatch{
 			pending: func() time.Duration {
 				if running := time.Since(begin); running < 3*time.Second {
@@ -95,8 +98,10 @@ func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 				var full atomic.Bool
 				var free atomic.Uint64
 				free.Store(total) // the watch looks at once
+
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
+
 				go spaceWatch{
 					usage:    func() (vfs.DiskUsage, error) { return vfs.DiskUsage{AvailBytes: free.Load(), TotalBytes: total}, nil },
 					full:     &full,
@@ -104,6 +109,7 @@ func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 					tell:     func() { told++ },
 					log:      slog.New(slog.DiscardHandler),
 				}.run(ctx)
+
 				for i, step := range []struct {
 					free uint64
 					full bool
@@ -115,6 +121,7 @@ func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 						t.Errorf("step %d, %d bytes free: full is %t, want %t", i, step.free, full.Load(), step.full)
 					}
 				}
+
 				if handedOver != 1 || told != 2 {
 					t.Errorf("handed over %d times, want 1; announced %d changes, want 2", handedOver, told)
 				}
@@ -148,21 +155,26 @@ func TestANodeWithAFullDiskGetsNoReplicas(t *testing.T) {
 				}
 			}
 		}()
+
 		var disk atomic.Bool
 		disk.Store(true)
 		full := l.start("n2", t.TempDir(), nodes[0].gossip.Addr(), func(c *Config) { c.FS = fullDisk{vfs.Default, &disk} })
+
 		nodes = append(nodes, full)
 		for _, name := range []string{"n3", "n4"} {
 			nodes = append(nodes, l.start(name, t.TempDir(), nodes[0].gossip.Addr()))
 		}
+
 		replicas := func(n *Node) int { return placement.Replicas(nodes[0].Topology(), n.ID()) }
 		eventually(t, "all replicas are on the other nodes", func() bool {
 			shards := len(nodes[0].Topology().Shards)
 			return replicas(nodes[2]) == shards && replicas(nodes[3]) == shards
 		})
+
 		if got := replicas(full); got != 0 {
 			t.Errorf("the node with the full disk got %d replicas", got)
 		}
+
 		disk.Store(false)
 		eventually(t, "the node gets its share when it has free space", func() bool { return replicas(full) > 0 })
 	})
@@ -183,6 +195,7 @@ func TestADiskThatFailsEndsTheNode(t *testing.T) {
 				}
 				return nil
 			})}
+
 			why := make(chan error, 10)
 			n := startTestNode(t, "n1", "data", "", func(cfg *Config) {
 				cfg.FS = errorfs.Wrap(vfs.NewMem(), breaks)
@@ -191,10 +204,12 @@ func TestADiskThatFailsEndsTheNode(t *testing.T) {
 					select {}
 				}
 			})
+
 			eventually(t, "ready", func() bool { return n.Ready() == nil })
 			breaks.On()
 			acknowledged := make(chan error, 1)
 			go func() { acknowledged <- write(n) }() // ends with the test's process
+
 			select {
 			case err := <-why:
 				if !errors.Is(err, syscall.EIO) {
@@ -203,6 +218,7 @@ func TestADiskThatFailsEndsTheNode(t *testing.T) {
 			case err := <-acknowledged:
 				t.Errorf("the node continued after the write returned %v", err)
 			}
+
 			select {
 			case again := <-why:
 				t.Errorf("the node reported another reason: %v", again)

@@ -23,15 +23,18 @@ func (n *Node) enter(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
 		if err := n.openGroup(catalogGroup, 1, false); err != nil {
 			return err
 		}
+
 		n.readTopology()
 		if other != "" {
 			if err := n.refuseOtherCluster(other); err != nil {
 				return err
 			}
 		}
+
 		if n.topology.Load() == nil && (n.cfg.Bootstrap || n.cfg.Founder) && clusterid.Parse(n.ClusterID()).Recoveries == 0 {
 			// The process ended between the two steps of a bootstrap.
 			if err := n.makeCluster(ctx); err != nil {
@@ -49,9 +52,11 @@ func (n *Node) enter(ctx context.Context) error {
 			}
 			return n.bootstrap(ctx)
 		}
+
 		if err != nil {
 			return err
 		}
+
 		// The group comes first here, too: a node whose identity names a cluster must have a log.
 		if err := n.openGroup(catalogGroup, 1, false); err != nil {
 			return err
@@ -63,6 +68,7 @@ func (n *Node) enter(ctx context.Context) error {
 			n.work.Go(n.register)
 		}
 	}
+
 	n.wake()
 	return nil
 }
@@ -80,6 +86,7 @@ func (n *Node) bootstrap(ctx context.Context) error {
 	if err := n.makeCluster(ctx); err != nil {
 		return err
 	}
+
 	n.wake()
 	return nil
 }
@@ -88,7 +95,9 @@ func (n *Node) setIdentity(clusterID string) error {
 	if err := n.dir.SetClusterID(clusterID); err != nil {
 		return err
 	}
+
 	n.setCluster(clusterID)
+
 	// When many nodes join at once, gossip can be slow. The data is set anyway, and others get it with the next exchange.
 	if err := n.gossip.SetMeta(n.meta()); err != nil {
 		n.log.Warn("gossip has not announced this node's cluster yet", "error", err)
@@ -111,6 +120,7 @@ func (n *Node) awaitFirstElection(ctx context.Context) {
 	// Raft starts an election after a little more than two timeouts at the latest.
 	ctx, cancel := context.WithTimeout(ctx, 3*n.heartbeat())
 	defer cancel()
+
 	for sleep.For(ctx, retryMin) == nil {
 		if _, _, ok := n.Leader(catalogGroup); ok {
 			return
@@ -126,6 +136,7 @@ func (n *Node) makeCluster(ctx context.Context) error {
 	if _, err := n.command(ctx, call); err != nil {
 		return fmt.Errorf("create the cluster: %w", err)
 	}
+
 	n.log.Info("created a cluster", "cluster", n.ClusterID(), "shards", n.cfg.Shards)
 	n.readTopology()
 	return nil
@@ -137,6 +148,7 @@ func (n *Node) command(ctx context.Context, call fsm.Call) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := out.Results[0].Err(); err != nil {
 		return nil, err
 	}
@@ -152,12 +164,14 @@ func (n *Node) register() {
 			mine.State = known.State
 			mine.Joined = known.Joined
 			mine.NoLeaders = known.NoLeaders
+
 			if n.cfg.HoldUpgrade {
 				mine.Level = t.Level()
 			}
 			if ok && known == mine {
 				return
 			}
+
 			ctx, cancel := context.WithTimeout(n.ctx, 10*time.Second)
 			_, err := n.command(ctx, catalog.Call(catalog.OpPutNode, mine))
 			cancel()
@@ -166,6 +180,7 @@ func (n *Node) register() {
 			}
 			n.log.Info("could not update this node's addresses in the catalog, trying again", "error", err)
 		}
+
 		if sleep.Jittered(n.ctx, joinRetry) != nil {
 			return
 		}

@@ -17,9 +17,11 @@ func TestAClusterFormsWithTheLongestHeartbeat(t *testing.T) {
 			c.closing.Wait()
 			time.Sleep(5 * time.Minute) // for the timeouts of leadership transfers
 		}()
+
 		for range 3 {
 			c.add()
 		}
+
 		time.Sleep(3 * c.timing.Heartbeat) // for the shard's first election
 		c.incrementAll()
 		c.settle()

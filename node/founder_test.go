@@ -15,6 +15,7 @@ func gossiper(t *testing.T, clusterID string) *gossip.Gossip {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	g, err := gossip.Start(gossip.Config{
 		NodeID: datadir.NewID(), Bind: "127.0.0.1:0", Identity: private, Meta: gossip.Meta{ClusterID: clusterID, Key: raftnet.KeyText(public)},
 		KeyOf: func(string) (string, bool) { return "", false }, OnChange: func() {}, Logger: testLogger(t.Name()),
@@ -37,6 +38,7 @@ func TestAFounderNeedsAllNodesToBeNew(t *testing.T) {
 	if with(second) {
 		t.Error("it would create a cluster although two addresses lead to one node")
 	}
+
 	third := gossiper(t, "").Addr()
 	eventually(t, "three new nodes are enough", func() bool { return with(third) })
 	if with("127.0.0.1:1") {

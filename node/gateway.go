@@ -64,10 +64,12 @@ func (g *gateway) do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.F
 	if len(calls) > fsm.MaxOps {
 		return fsm.FrameOutcome{}, fmt.Errorf("%d operations in one request, but at most %d are allowed", len(calls), fsm.MaxOps)
 	}
+
 	p := &parcel{calls: calls, callers: g.tracer.Callers(ctx), done: make(chan struct{})}
 	if err := g.enqueue(group, p); err != nil {
 		return fsm.FrameOutcome{}, err
 	}
+
 	select {
 	case <-p.done:
 		return p.out, p.err
@@ -79,17 +81,21 @@ func (g *gateway) do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.F
 func (g *gateway) enqueue(group uint32, p *parcel) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	if g.closed {
 		return fsm.ErrClosed
 	}
+
 	l := g.lanes[group]
 	if l == nil {
 		l = &lane{group: group, open: make(map[uint64]bool)}
 		g.lanes[group] = l
 	}
+
 	if len(l.waiting) >= gatewayQueue {
 		return fsm.ErrOverloaded
 	}
+
 	l.waiting = append(l.waiting, p)
 	g.launch(l)
 	return nil
@@ -118,18 +124,22 @@ func (l *lane) acked() uint64 {
 func (l *lane) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*parcel) {
 	f := &fsm.Frame{Client: client, Seq: l.seq, Deadline: deadline}
 	f.AckUpTo = min(l.acked(), l.seq-1)
+
 	n := 0
 	size := 0
 	for _, p := range l.waiting {
 		for _, c := range p.calls {
 			size += len(c.Body) + 8
 		}
+
 		if n > 0 && (len(f.Calls)+len(p.calls) > fsm.MaxOps || size > fsm.MaxFrameBytes) {
 			break
 		}
+
 		f.Calls = append(f.Calls, p.calls...)
 		n++
 	}
+
 	parcels := l.waiting[:n:n]
 	l.waiting = l.waiting[n:]
 	return f, parcels
@@ -142,12 +152,14 @@ func (g *gateway) carry(l *lane, f *fsm.Frame, parcels []*parcel) {
 	for _, p := range parcels {
 		callers = append(callers, p.callers...)
 	}
+
 	ctx, cancel := context.WithTimeout(callers.Context(g.ctx), gatewayDeadline)
 	out, err := g.send(ctx, l.group, f)
 	cancel()
 	if err == nil {
 		err = out.Err()
 	}
+
 	at := 0
 	for _, p := range parcels {
 		p.err = err
@@ -158,8 +170,10 @@ func (g *gateway) carry(l *lane, f *fsm.Frame, parcels []*parcel) {
 		}
 		close(p.done)
 	}
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	delete(l.open, f.Seq)
 	if !g.closed {
 		g.launch(l)
@@ -170,6 +184,7 @@ func (g *gateway) carry(l *lane, f *fsm.Frame, parcels []*parcel) {
 func (g *gateway) close() {
 	g.mu.Lock()
 	g.closed = true
+
 	for _, l := range g.lanes {
 		for _, p := range l.waiting {
 			p.err = fsm.ErrClosed
@@ -177,6 +192,7 @@ func (g *gateway) close() {
 		}
 		l.waiting = nil
 	}
+
 	g.mu.Unlock()
 	g.stop()
 	g.work.Wait()

@@ -27,8 +27,10 @@ func (s *echoServer) send(ctx context.Context, _ uint32, f *fsm.Frame) (fsm.Fram
 			return fsm.FrameOutcome{}, ctx.Err()
 		}
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.frames = append(s.frames, *f)
 	var out fsm.FrameOutcome
 	for _, c := range f.Calls {
@@ -43,6 +45,7 @@ func TestGatewayPacksWaitingCallersAndGivesEachItsOwnResults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &echoServer{gate: make(chan struct{})}
 		g := newGateway([16]byte{1}, nil, groupTime, s.send)
+
 		const callers = 100
 		var wg sync.WaitGroup
 		for i := range callers {
@@ -56,12 +59,14 @@ func TestGatewayPacksWaitingCallersAndGivesEachItsOwnResults(t *testing.T) {
 			})
 		}
 		synctest.Wait()
+
 		close(s.gate)
 		wg.Wait()
 		g.close()
 		if len(s.frames) > gatewayFrames+1 {
 			t.Errorf("%d frames for %d callers that waited together", len(s.frames), callers)
 		}
+
 		seen := make(map[uint64]bool)
 		for _, f := range s.frames {
 			if seen[f.Seq] || f.Seq == 0 || f.AckUpTo >= f.Seq || len(f.Calls) > fsm.MaxOps {
@@ -81,11 +86,13 @@ func TestGatewayNeverHasMoreFramesUnderWayThanTheWindow(t *testing.T) {
 			if f.Seq == 1 {
 				<-slow // the oldest frame is stuck, later ones are not
 			}
+
 			mu.Lock()
 			highest = max(highest, f.Seq)
 			mu.Unlock()
 			return fsm.FrameOutcome{Results: make([]fsm.Result, len(f.Calls))}, nil
 		})
+
 		var wg sync.WaitGroup
 		for range 100 {
 			wg.Go(func() {
@@ -95,9 +102,11 @@ func TestGatewayNeverHasMoreFramesUnderWayThanTheWindow(t *testing.T) {
 			})
 			synctest.Wait() // one caller in each frame
 		}
+
 		if highest >= 1+fsm.MaxWindow {
 			t.Errorf("frame %d was sent while frame 1 was unanswered", highest)
 		}
+
 		close(slow)
 		wg.Wait()
 		g.close()
@@ -108,15 +117,18 @@ func TestGatewayRefusesAfterCloseAndWhenFull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &echoServer{gate: make(chan struct{})}
 		g := newGateway([16]byte{1}, nil, groupTime, s.send)
+
 		ctx, cancel := context.WithCancel(t.Context())
 		var wg sync.WaitGroup
 		for range gatewayQueue + gatewayFrames {
 			wg.Go(func() { _, _ = g.do(ctx, 1, []fsm.Call{{Type: 1, Op: 1}}) })
 		}
 		synctest.Wait()
+
 		if _, err := g.do(t.Context(), 1, []fsm.Call{{Type: 1, Op: 1}}); !errors.Is(err, fsm.ErrOverloaded) {
 			t.Errorf("full queue: %v", err)
 		}
+
 		g.close()
 		cancel()
 		wg.Wait()

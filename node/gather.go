@@ -51,6 +51,7 @@ func (n *Node) AskAny(ctx context.Context, topic string, request []byte) (answer
 		if !m.Alive || m.NodeID == n.ID() || m.Meta.ClusterID != n.ClusterID() {
 			continue
 		}
+
 		attempt, cancel := context.WithTimeout(ctx, gatherTimeout)
 		answer, err := n.net.Call(attempt, m.NodeID, callGather+topic, request)
 		cancel()
@@ -70,8 +71,10 @@ func (n *Node) callSome(ctx context.Context, method string, request []byte, incl
 	if t == nil {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
+
 	var mu sync.Mutex
 	var asked sync.WaitGroup
 	all := make(map[string][]byte)
@@ -79,6 +82,7 @@ func (n *Node) callSome(ctx context.Context, method string, request []byte, incl
 		if node.State == catalog.Removed || !include(node.ID) {
 			continue
 		}
+
 		asked.Go(func() {
 			if answer, err := n.net.Call(ctx, node.ID, method, request); err == nil {
 				mu.Lock()

@@ -29,6 +29,7 @@ func (n *Node) Skip(ctx context.Context, leader string, group uint32, index uint
 	if err != nil {
 		return fmt.Errorf("skip: %w", err)
 	}
+
 	answer, err := n.net.Call(ctx, leader, callSkip, request)
 	if err != nil {
 		return fmt.Errorf("skip: %w: %v", fsm.ErrOutcomeUnknown, err) //nolint:errorlint // callers must not match the network error
@@ -45,12 +46,14 @@ func (n *Node) serveSkip(ctx context.Context, _ string, request []byte) ([]byte,
 	if err := json.Unmarshal(request, &q); err != nil {
 		return nil, fmt.Errorf("skip: %w", err)
 	}
+
 	err := errNoLeader
 	if g, ok := n.Group(q.Group); ok {
 		err = g.Skip(ctx, q.Index, func(replicaID string) bool {
 			return n.isRemoved(replicaID) || slices.Contains(q.Gone, nodeOf(replicaID))
 		})
 	}
+
 	if err == nil || errors.Is(err, fsm.ErrOutcomeUnknown) {
 		return nil, err
 	}
@@ -82,6 +85,7 @@ func (n *Node) lendState(request []byte, w io.Writer) error {
 	if err := json.Unmarshal(request, &q); err != nil {
 		return fmt.Errorf("lend a state: %w", err)
 	}
+
 	g, ok := n.Group(q.Group)
 	if !ok {
 		return fmt.Errorf("this node has no replica of shard %d", q.Group)
@@ -95,6 +99,7 @@ func (n *Node) haltOf(group uint32) string {
 	if !ok {
 		return ""
 	}
+
 	if fault := g.Halted(); fault != nil {
 		return fmt.Sprintf("has halted at entry %d: see holdfast cluster health", fault.Index)
 	}

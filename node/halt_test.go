@@ -13,6 +13,7 @@ func (c *virtual) damage(m *machine) {
 	view, err := g.View() // stores what is only in memory
 	c.must(err)
 	c.must(view.Close())
+
 	batch := m.state.Shard(1).NewBatch()
 	batch.Set([]byte{counterType, 0}, []byte("not a number"))
 	next, err := batch.Next()
@@ -27,12 +28,14 @@ func TestAReplicaWithADamagedRowIsRebuiltOverTheNetwork(t *testing.T) {
 		c.damage(leader)
 		c.damage(others[0])
 		c.increment(others[1], 0)
+
 		for range 200 {
 			time.Sleep(100 * time.Millisecond)
 			if !slices.ContainsFunc(c.running(), func(m *machine) bool { return m.haltOf(1) != "" }) {
 				return
 			}
 		}
+
 		t.Error("a replica is still halted")
 	})
 }

@@ -59,6 +59,7 @@ func (n *Node) allNew() bool {
 			return false
 		}
 	}
+
 	alive := 0
 	for _, m := range n.gossip.Members() {
 		if m.Meta.ClusterID != "" {
@@ -68,6 +69,7 @@ func (n *Node) allNew() bool {
 			alive++
 		}
 	}
+
 	return alive >= len(n.cfg.Join)
 }
 
@@ -85,13 +87,16 @@ func (n *Node) join(ctx context.Context) (clusterID string, err error) {
 				return "", errAllNew
 			}
 		}
+
 		if n.cfg.OnWaiting != nil {
 			n.cfg.OnWaiting(err)
 		}
+
 		if reason := err.Error(); reason != told {
 			n.log.Info("waiting to join the cluster", "join", n.cfg.Join, "error", err)
 			told = reason
 		}
+
 		if stop := sleep.Jittered(ctx, joinRetry); stop != nil {
 			return "", fmt.Errorf("join: %w", errors.Join(err, stop))
 		}
@@ -104,10 +109,12 @@ func (n *Node) checkJoin() (otherCluster string, _ error) {
 	if len(n.cfg.Join) == 0 {
 		return "", nil
 	}
+
 	answer := make(chan error, 1)
 	n.work.Go(func() { answer <- n.gossip.Join(n.cfg.Join) })
 	late := time.NewTimer(checkJoinTime)
 	defer late.Stop()
+
 	select {
 	case err := <-answer:
 		var foreign *gossip.ForeignError
@@ -121,6 +128,7 @@ func (n *Node) checkJoin() (otherCluster string, _ error) {
 		}
 	case <-late.C:
 	}
+
 	return "", nil
 }
 
@@ -131,6 +139,7 @@ func (n *Node) refuseOtherCluster(other string) error {
 		n.log.Warn("the nodes at --join belong to another cluster: this node stays in its own", "join", n.cfg.Join, "other_cluster", other)
 		return nil
 	}
+
 	return fmt.Errorf("data directory %s belongs to cluster %s, but the nodes at --join %v belong to cluster %s: "+
 		"omit --join to start the node in its own cluster, or join the other one with a new --data directory",
 		n.cfg.Dir, n.ClusterID(), n.cfg.Join, other)
@@ -144,6 +153,7 @@ func (n *Node) askToJoin(ctx context.Context) (string, error) {
 		if m.Meta.ClusterID == "" || m.NodeID == n.ID() || !m.Alive {
 			continue
 		}
+
 		id, refused := n.askMember(ctx, m.NodeID)
 		if refused == nil {
 			return id, nil
@@ -152,21 +162,25 @@ func (n *Node) askToJoin(ctx context.Context) (string, error) {
 			err, reason = refused, !errors.Is(refused, raftnet.ErrUnreachable)
 		}
 	}
+
 	return "", err
 }
 
 func (n *Node) askMember(ctx context.Context, member string) (clusterID string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
+
 	key, _ := n.keyOf(member)
 	q := joinRequest{Node: n.record(), Unnamed: n.cfg.Unnamed}
 	if n.secret != "" {
 		q.Proof = joinProof(n.secret, proofOfJoiner, n.dir.PublicKey(), key)
 	}
+
 	request, err := json.Marshal(q)
 	if err != nil {
 		return "", fmt.Errorf("join: %w", err)
 	}
+
 	answer, err := n.net.Call(ctx, member, callJoin, request)
 	if errors.Is(err, raftnet.ErrRejected) {
 		return "", fmt.Errorf("%w: to join from another machine or a cluster that needs credentials, pass the cluster's join secret with --join-secret-file", err)
@@ -174,6 +188,7 @@ func (n *Node) askMember(ctx context.Context, member string) (clusterID string, 
 	if err != nil {
 		return "", err
 	}
+
 	var a joinAnswer
 	switch err := json.Unmarshal(answer, &a); {
 	case err != nil:
@@ -183,6 +198,7 @@ func (n *Node) askMember(ctx context.Context, member string) (clusterID string, 
 	case !hmac.Equal(a.Proof, joinProof(n.secret, proofOfMember, n.dir.PublicKey(), key)):
 		return "", fmt.Errorf("join: node %s does not know the join secret", member)
 	}
+
 	return a.Cluster.ID, n.keepSecret(n.secret)
 }
 
@@ -192,6 +208,7 @@ func (n *Node) serveJoin(ctx context.Context, from raftnet.Caller, request []byt
 	if err := json.Unmarshal(request, &q); err != nil {
 		return nil, fmt.Errorf("%w: malformed request to join: %w", raftnet.ErrRejected, err)
 	}
+
 	if err := n.mayJoin(from, q.Proof); err != nil {
 		return nil, fmt.Errorf("%w: %w", raftnet.ErrRejected, err)
 	}
@@ -201,18 +218,21 @@ func (n *Node) serveJoin(ctx context.Context, from raftnet.Caller, request []byt
 	if m, ok := n.gossip.Member(from.NodeID); !ok || !m.Alive || m.Meta.Key != from.Key {
 		return nil, errors.New("gossip does not know the node yet, or knows another one with its id")
 	}
+
 	select { // one at a time, so that each request sees the changes of the previous one
 	case n.joins <- struct{}{}:
 		defer func() { <-n.joins }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	if err := q.Node.CheckLevel(int(n.level.Load())); err != nil { // before a member is removed to make room
 		return nil, err
 	}
 	if err := n.makeRoom(ctx, &q); err != nil {
 		return nil, err
 	}
+
 	out, err := n.gateway.do(ctx, catalogGroup, []fsm.Call{catalog.Call(catalog.OpPutNode, q.Node)})
 	if err == nil {
 		err = out.Results[0].Err()
@@ -220,20 +240,24 @@ func (n *Node) serveJoin(ctx context.Context, from raftnet.Caller, request []byt
 	if err != nil {
 		return nil, err
 	}
+
 	var a joinAnswer
 	if a.Cluster, err = catalog.Decode[catalog.Cluster](out.Results[0].Body); err != nil {
 		return nil, err
 	}
+
 	if len(q.Proof) == 0 {
 		a.Secret = n.secret
 	} else {
 		a.Proof = joinProof(n.secret, proofOfMember, from.Key, n.dir.PublicKey())
 	}
+
 	if g, ok := n.Group(catalogGroup); ok {
 		if err := g.WaitApplied(ctx, out.Index); err != nil {
 			return nil, err
 		}
 	}
+
 	n.log.Info("added a node to the cluster", "name", q.Node.Name, "id", q.Node.ID, "peer", q.Node.Peer)
 	return json.Marshal(a)
 }
@@ -268,10 +292,12 @@ func isLoopback(addr net.Addr) bool {
 func (n *Node) makeRoom(ctx context.Context, q *joinRequest) error {
 	node := &q.Node
 	view := n.CatalogView()
+
 	t, _, err := catalog.ReadTopology(catalog.View(view), nil)
 	if err := errors.Join(err, view.Close()); err != nil {
 		return err
 	}
+
 	joining := 0
 	for _, other := range t.Nodes {
 		switch {
@@ -280,21 +306,26 @@ func (n *Node) makeRoom(ctx context.Context, q *joinRequest) error {
 		case other.State == catalog.Joining:
 			joining++
 		}
+
 		if other.Name != node.Name {
 			continue
 		}
+
 		if away := n.view().Away[other.ID]; away < namesakeAway || n.answers(ctx, other.ID) {
 			return fmt.Errorf("the name %s belongs to node %s at %s, which is alive or was a moment ago: choose another --name, or stop that node",
 				other.Name, other.ID, other.Peer)
 		}
+
 		if q.Unnamed {
 			return fmt.Errorf("the name %s belongs to node %s at %s, which is down: choose another --name, or start this node with --name %[1]s to replace that one for good",
 				other.Name, other.ID, other.Peer)
 		}
+
 		if err := n.SetNode(ctx, other.ID, catalog.Removed, true, "a new node with its name replaces it"); err != nil {
 			return fmt.Errorf("replace node %s, which has the name %s: %w", other.ID, other.Name, err)
 		}
 	}
+
 	if _, known := t.Node(node.ID); !known && joining >= maxJoining {
 		return fmt.Errorf("%d nodes are joining: wait until they have joined", joining)
 	}

@@ -33,16 +33,19 @@ import (
 func (l *lan) startCluster(count int) (nodes []*Node, dirs []string) {
 	t := l.t
 	t.Helper()
+
 	for i := range count {
 		join := ""
 		if i > 0 {
 			join = nodes[0].gossip.Addr()
 		}
+
 		dirs = append(dirs, t.TempDir())
 		n := l.start(fmt.Sprint("n", i+1), dirs[i], join)
 		t.Cleanup(func() { _ = n.Close() })
 		nodes = append(nodes, n)
 	}
+
 	eventually(t, "all replicas are there", func() bool { return allVoters(nodes...) })
 	return nodes, dirs
 }
@@ -69,16 +72,19 @@ func (b *logBuffer) String() string {
 func (l *lan) asking(name, join string, change ...func(*Config)) (joined func() bool, said func() string) {
 	t := l.t
 	t.Helper()
+
 	log := &logBuffer{}
 	cfg := Config{
 		Name: name, Dir: t.TempDir(), Join: []string{join}, Types: []fsm.Type{limits.Type()},
 		Logger:  slog.New(slog.NewTextHandler(log, nil)),
 		OnFatal: func(err error) { t.Error(err) },
 	}
+
 	l.attach(&cfg)
 	for _, f := range change {
 		f(&cfg)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	var opened atomic.Pointer[Node]
 	var opening sync.WaitGroup
@@ -87,6 +93,7 @@ func (l *lan) asking(name, join string, change ...func(*Config)) (joined func() 
 			opened.Store(n)
 		}
 	})
+
 	t.Cleanup(func() {
 		cancel()
 		opening.Wait()
@@ -106,6 +113,7 @@ func (l *lan) stranger(id string, to *Node) (*raftnet.Net, string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s := raftnet.New(raftnet.Config{
 		NodeID: id, Key: private, KeyOf: func(string) (string, bool) { return to.dir.PublicKey(), true },
 		Resolve: func(string) (string, bool) { return to.cfg.PeerAddr, true }, Dial: l.host().Dial,
@@ -120,6 +128,7 @@ func askAs(t *testing.T, s *raftnet.Net, q joinRequest, to *Node) error {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	_, err = s.Call(ctx, to.ID(), callJoin, request)
@@ -136,6 +145,7 @@ func TestForgedRequestsToJoinChangeNothing(t *testing.T) {
 		forged := before
 		forged.GRPC = "evil:1"
 		forged.Peer = "evil:2"
+
 		s, key := l.stranger(victim.ID(), n)
 		for name, key := range map[string]string{"with its key": before.Key, "with another key": key, "without a key": ""} {
 			forged.Key = key
@@ -143,6 +153,7 @@ func TestForgedRequestsToJoinChangeNothing(t *testing.T) {
 				t.Errorf("accepted %s", name)
 			}
 		}
+
 		goroutines := runtime.NumGoroutine()
 		for i := range 60 {
 			id := datadir.NewID()
@@ -152,10 +163,12 @@ func TestForgedRequestsToJoinChangeNothing(t *testing.T) {
 			}
 			s.Close()
 		}
+
 		eventually(t, "their goroutines end", func() bool { return runtime.NumGoroutine() < goroutines+30 })
 		if after, _ := n.Topology().Node(victim.ID()); after != before {
 			t.Errorf("the member is now %+v, was %+v", after, before)
 		}
+
 		g, _ := n.Group(catalogGroup)
 		if t2 := n.Topology(); len(t2.Nodes) != 2 || len(g.Members()) != 2 {
 			t.Errorf("%d nodes, %d members of the catalog's group", len(t2.Nodes), len(g.Members()))
@@ -173,6 +186,7 @@ func TestTheNumberOfJoiningNodesIsLimited(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		joined, said := l.asking("late", nodes[0].gossip.Addr())
 		eventually(t, "a refusal", func() bool { return strings.Contains(said(), "16 nodes are joining") })
 		if joined() {
@@ -186,6 +200,7 @@ func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	n, member := &Node{secret: datadir.NewSecret(), dir: dir}, dir.PublicKey()
 	local, remote := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}, &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)}
 	right := joinProof(n.secret, proofOfJoiner, "joiner", member)
@@ -209,6 +224,7 @@ func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
 			t.Errorf("%s: %v", tt.name, err)
 		}
 	}
+
 	old := &Node{dir: dir} // a member of a cluster without a secret
 	if old.mayJoin(raftnet.Caller{Key: "joiner", Addr: remote}, joinProof("", proofOfJoiner, "joiner", member)) == nil {
 		t.Error("a proof without a secret was accepted")
@@ -224,12 +240,14 @@ func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
 		if len(secret) != 64 {
 			t.Fatalf("the secret is %q, want 64 digits", secret)
 		}
+
 		for name, given := range map[string]string{"without": "", "with": secret + "\n"} {
 			dir := t.TempDir()
 			n := l.start(name, dir, nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = given })
 			defer n.Close()
 			dirs = append(dirs, dir)
 		}
+
 		for _, dir := range dirs {
 			path := filepath.Join(dir, "join-secret")
 			text, err := os.ReadFile(path)
@@ -238,11 +256,13 @@ func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
 				t.Errorf("kept %q, %v, %v", text, err, info.Mode())
 			}
 		}
+
 		joined, said := l.asking("wrong", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = datadir.NewSecret() })
 		eventually(t, "a refusal", func() bool { return strings.Contains(said(), "refused") })
 		if joined() || strings.Contains(said(), "another join secret") {
 			t.Errorf("with a wrong secret: %s", said())
 		}
+
 		if err := askAs(t, first(l.stranger(datadir.NewID(), nodes[0])), joinRequest{Proof: []byte("wrong")}, nodes[0]); !errors.Is(err, raftnet.ErrRejected) {
 			t.Errorf("a wrong proof: %v", err)
 		}
@@ -261,9 +281,11 @@ func TestANewNodeReplacesItsDeadNamesake(t *testing.T) {
 		if joined() {
 			t.Fatal("two live nodes have one name")
 		}
+
 		if err := nodes[2].Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		eventually(t, "the new node has joined", func() bool { return joined() })
 		eventually(t, "and has the replicas of the old one", func() bool {
 			topology := nodes[0].Topology()
@@ -284,6 +306,7 @@ func TestANodeWithADefaultNameReplacesNobody(t *testing.T) {
 		if err := nodes[2].Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		eventually(t, "a refusal that says how to replace it", func() bool { return joined() || strings.Contains(said(), "--name n3 to replace") })
 		if member, _ := nodes[0].Topology().Node(nodes[2].ID()); joined() || member.State != catalog.Active {
 			t.Errorf("joined: %v; the member that is down is %s", joined(), member.State)
@@ -298,15 +321,18 @@ func TestAMemberDoesNotStartInAnotherCluster(t *testing.T) {
 		if err := one[0].Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		why := refused(t, dirs[0], func(cfg *Config) {
 			l.attach(cfg)
 			cfg.Bootstrap, cfg.Join = false, []string{other[0].gossip.Addr()}
 		})
+
 		for _, id := range []string{one[0].ClusterID(), other[0].ClusterID(), "--join"} {
 			if !strings.Contains(why, id) {
 				t.Errorf("the refusal does not name %s: %s", id, why)
 			}
 		}
+
 		if err := l.start("n1", dirs[0], "127.0.0.1:1").Close(); err != nil { // no node answers there
 			t.Error(err)
 		}
@@ -320,24 +346,30 @@ func TestACopyOfANodeStopsWhileTheOriginalLives(t *testing.T) {
 		if err := nodes[2].Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		copied := filepath.Join(t.TempDir(), "copy")
 		if err := os.CopyFS(copied, os.DirFS(dirs[2])); err != nil {
 			t.Fatal(err)
 		}
+
 		original := l.start("n3", dirs[2], nodes[0].gossip.Addr())
 		eventually(t, "the original is back", func() bool { return allVoters(nodes[0], nodes[1], original) })
 		reasons := make(chan error, 100)
+
 		twin := l.start("n3", copied, nodes[0].gossip.Addr(), func(cfg *Config) { cfg.OnFatal = func(err error) { reasons <- err } })
 		if reason := <-reasons; !strings.Contains(reason.Error(), original.cfg.PeerAddr) || !strings.Contains(reason.Error(), "copy") {
 			t.Errorf("the original is at %s, the copy stops with: %v", original.cfg.PeerAddr, reason)
 		}
+
 		if err := errors.Join(twin.Close(), original.Close()); err != nil {
 			t.Fatal(err)
 		}
+
 		moved := filepath.Join(t.TempDir(), "moved") // the first copy is out of date by now
 		if err := os.CopyFS(moved, os.DirFS(dirs[2])); err != nil {
 			t.Fatal(err)
 		}
+
 		again := l.start("n3", moved, nodes[0].gossip.Addr())
 		defer again.Close()
 		eventually(t, "a new copy serves when the original is gone", func() bool { return allVoters(nodes[0], nodes[1], again) })

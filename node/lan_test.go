@@ -39,10 +39,12 @@ func (l *lan) attach(cfg *Config) {
 	if err != nil {
 		l.t.Fatal(err)
 	}
+
 	packets, err := host.Packets(2)
 	if err != nil {
 		l.t.Fatal(err)
 	}
+
 	cfg.Peer, cfg.Gossip, cfg.GossipTransport, cfg.Dial = peer, host.Addr(2), packets, host.Dial
 	cfg.Timing = shard.Timing{}
 	cfg.LogBytes = 256 << 10

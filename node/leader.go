@@ -23,6 +23,7 @@ func (n *Node) HandleLeader(topic string, answer func(ctx context.Context, group
 		if err != nil {
 			return writeAnswer(nil, err), nil
 		}
+
 		group, _ := binary.Uvarint(request)
 		body, err := answer(ctx, uint32(group), f.Calls[0].Body)
 		return writeAnswer(&fsm.FrameOutcome{Results: []fsm.Result{{Body: body}}}, err), nil
@@ -34,6 +35,7 @@ func (n *Node) HandleLeader(topic string, answer func(ctx context.Context, group
 func (n *Node) AskLeader(ctx context.Context, group uint32, topic string, request []byte, longPoll bool) ([]byte, error) {
 	f := fsm.Frame{Calls: []fsm.Call{{Body: request}}}
 	request = f.Append(binary.AppendUvarint(nil, uint64(group)))
+
 	// Silence is normal for a long poll, so it goes through another node only if there are other signs of a cut.
 	relay := !longPoll || n.router.relays(n.router.leads(group))
 	for pause := retryMin; ; pause = min(2*pause, retryMax) {
@@ -46,6 +48,7 @@ func (n *Node) AskLeader(ctx context.Context, group uint32, topic string, reques
 		case !errors.Is(err, fsm.ErrNotLeader):
 			return nil, fmt.Errorf("shard %d: %w", group, err)
 		}
+
 		relay = !longPoll || errors.Is(err, errNoAnswer)
 		if stop := sleep.Jittered(ctx, pause); stop != nil {
 			return nil, n.withCause(group, fmt.Errorf("shard %d: %w", group, errors.Join(err, stop)))
@@ -57,13 +60,16 @@ func (r *router) askTopic(ctx context.Context, group uint32, method string, requ
 	if g, here := r.local(group); !here || !g.IsLeader() {
 		return r.askLeader(ctx, group, method, request, relay, errNoAnswer)
 	}
+
 	answer, err := r.call(ctx, r.nodeID, method, request)
 	if err != nil {
 		return fsm.FrameOutcome{}, errors.Join(errNoAnswer, err)
 	}
+
 	if answer, err = readAnswer(answer); err != nil {
 		return fsm.FrameOutcome{}, err
 	}
+
 	out, _, err := fsm.DecodeFrameOutcome(answer)
 	return out, err
 }

@@ -37,6 +37,7 @@ func (n *Node) balanceLeadership(g *shard.Group, leadership *placement.Leadershi
 			replicas[nodeOf(m.ReplicaID)] = m.ReplicaID
 		}
 	}
+
 	voters := slices.Sorted(maps.Keys(replicas))
 	own := n.syncs.Usual()
 	preferred := leadership.Successors(g.ID(), voters, false)
@@ -51,6 +52,7 @@ func (n *Node) balanceLeadership(g *shard.Group, leadership *placement.Leadershi
 		if !slices.Contains(preferred, to) {
 			n.log.Warn("this node's disk is slow: handing leadership to a node with a faster one", "group", g.ID(), "sync", own)
 		}
+
 		n.change("hand leadership to the preferred node", func(ctx context.Context) error {
 			err := g.TransferLeadership(ctx, replicas[to])
 			if err == nil && g.ID() != catalogGroup {
@@ -69,11 +71,14 @@ func (n *Node) checkFit(ctx context.Context, g *shard.Group, replicaID string) (
 	if !n.alive(nodeID) {
 		return 0, errors.New("it is down")
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
+
 	if !n.caughtUp(ctx, g, replicaID) {
 		return 0, errors.New("it is behind: try again later")
 	}
+
 	status, err := n.nodeStatus(ctx, nodeID, catalogGroup)
 	switch {
 	case err != nil:
@@ -85,6 +90,7 @@ func (n *Node) checkFit(ctx context.Context, g *shard.Group, replicaID string) (
 	case !n.clockFits(ctx, nodeID):
 		return 0, errors.New("its clock is wrong: set it right first")
 	}
+
 	return status.SyncTime, nil
 }
 
@@ -95,6 +101,7 @@ func (n *Node) byRank(group uint32, replicaIDs []string) {
 	if t == nil || len(replicaIDs) == 0 {
 		return
 	}
+
 	slices.Sort(replicaIDs)
 	first := int(group) % len(replicaIDs)
 	copy(replicaIDs, slices.Concat(replicaIDs[first:], replicaIDs[:first]))
@@ -114,6 +121,7 @@ func (n *Node) preferLeaders(group uint32, replicaIDs []string) {
 			steady = append(steady, id)
 		}
 	}
+
 	copy(replicaIDs, append(steady, away...))
 }
 
@@ -124,12 +132,14 @@ func (n *Node) peerGone(nodeID string) {
 		if nodeOf(leader) != nodeID {
 			continue
 		}
+
 		var others []string
 		for _, member := range m.Members() {
 			if member.Voter && member.ReplicaID != leader {
 				others = append(others, member.ReplicaID)
 			}
 		}
+
 		n.byRank(group, others)
 		n.work.Go(func() { m.LeaderGone(leader, others) })
 	}
@@ -163,10 +173,12 @@ func (n *Node) askForTransfer(ctx context.Context, group uint32, nodeID string) 
 	if t := n.topology.Load(); t != nil && !slices.Contains(n.voters(group, t), nodeID) {
 		return fmt.Errorf("node %s has no vote in shard %d: see holdfast cluster shards", n.nameOf(nodeID), group)
 	}
+
 	request, err := json.Marshal(transferRequest{group, nodeID})
 	if err != nil {
 		return fmt.Errorf("transfer: %w", err)
 	}
+
 	if _, err = n.net.Call(ctx, leader, callTransfer, request); errors.Is(err, raftnet.ErrUnreachable) || errors.Is(err, raftnet.ErrNoAddress) {
 		return fmt.Errorf("transfer: %w: %v", errNoAnswer, err) //nolint:errorlint // callers must not match the network error
 	}
@@ -181,10 +193,12 @@ func (n *Node) serveTransfer(ctx context.Context, _ string, request []byte) ([]b
 	if err := json.Unmarshal(request, &q); err != nil {
 		return nil, fmt.Errorf("transfer: %w", err)
 	}
+
 	g, ok := n.Group(q.Group)
 	if !ok {
 		return nil, errNoLeader
 	}
+
 	for _, m := range g.Members() {
 		if nodeOf(m.ReplicaID) == q.NodeID && m.Voter {
 			theirs, err := n.checkFit(ctx, g, m.ReplicaID)
@@ -197,5 +211,6 @@ func (n *Node) serveTransfer(ctx context.Context, _ string, request []byte) ([]b
 			return nil, g.TransferLeadership(ctx, m.ReplicaID)
 		}
 	}
+
 	return nil, fmt.Errorf("node %s has no vote in shard %d", n.nameOf(q.NodeID), q.Group)
 }

@@ -25,6 +25,7 @@ type absences struct {
 func (a *absences) look(t *catalog.Topology, alive func(string) bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	away := make(map[string]time.Time)
 	for _, node := range t.Nodes {
 		if alive(node.ID) {
@@ -35,6 +36,7 @@ func (a *absences) look(t *catalog.Topology, alive func(string) bool) {
 			away[node.ID] = time.Now()
 		}
 	}
+
 	a.since = away
 }
 
@@ -44,11 +46,13 @@ func (n *Node) view() placement.View {
 	for _, m := range n.gossip.Members() {
 		v.Full[m.NodeID] = m.Meta.Full
 	}
+
 	n.absences.mu.Lock()
 	for node, since := range n.absences.since {
 		v.Away[node] = max(time.Since(since), 1)
 	}
 	n.absences.mu.Unlock()
+
 	if g, ok := n.Group(catalogGroup); ok {
 		for _, m := range g.Members() {
 			v.Catalog[nodeOf(m.ReplicaID)] = m.Voter
@@ -99,6 +103,7 @@ func (n *Node) withoutMajority(group uint32) string {
 	if t == nil {
 		return ""
 	}
+
 	var up, down []string
 	for _, id := range n.voters(group, t) {
 		name := n.nameOf(id)
@@ -108,6 +113,7 @@ func (n *Node) withoutMajority(group uint32) string {
 			down = append(down, name)
 		}
 	}
+
 	slices.Sort(down)
 	all := len(up) + len(down)
 	if len(up) > all/2 || all == 0 {
@@ -126,6 +132,7 @@ func (n *Node) voters(group uint32, t *catalog.Topology) (nodeIDs []string) {
 		}
 		return nodeIDs
 	}
+
 	for i := range t.Shards {
 		for _, r := range t.Shards[i].Replicas {
 			if t.Shards[i].ID == group && r.Role == catalog.Voter {
@@ -149,6 +156,7 @@ func (n *Node) readyExcept(excused func(group uint32) bool) error {
 	if n.ctx.Err() != nil {
 		return fsm.ErrClosed
 	}
+
 	check := func(group uint32) error {
 		g, ok := n.Group(group)
 		if !ok {
@@ -157,6 +165,7 @@ func (n *Node) readyExcept(excused func(group uint32) bool) error {
 		if g.HasHalted() { // the node forwards the group's requests, and serves all others
 			return nil
 		}
+
 		if leader, _ := g.Leader(); leader == "" {
 			if excused(group) {
 				return nil
@@ -168,11 +177,13 @@ func (n *Node) readyExcept(excused func(group uint32) bool) error {
 		} else if leader == g.ReplicaID() && !g.IsLeader() {
 			return fmt.Errorf("the leader of shard %d has just been elected", group)
 		}
+
 		return nil
 	}
 	if err := check(catalogGroup); err != nil {
 		return err
 	}
+
 	for i := range t.Shards {
 		for _, r := range t.Shards[i].Replicas {
 			if r.Node == n.ID() {
@@ -182,6 +193,7 @@ func (n *Node) readyExcept(excused func(group uint32) bool) error {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -202,15 +214,18 @@ func (n *Node) Serving() error {
 	if n.certificateExpired() {
 		return errors.New("the certificate of this node has expired, so clients cannot connect: replace the file that its log names")
 	}
+
 	if !n.serving.begun.Load() {
 		if err := n.readyExcept(func(group uint32) bool { return n.withoutMajority(group) != "" }); err != nil {
 			return err
 		}
 	}
+
 	g, ok := n.Group(catalogGroup)
 	if !ok || n.ctx.Err() != nil {
 		return fsm.ErrClosed
 	}
+
 	switch leader, _ := g.Leader(); {
 	case leader != "" || g.HasHalted():
 	case n.withoutMajority(catalogGroup) != "":
@@ -221,6 +236,7 @@ func (n *Node) Serving() error {
 	case time.Since(g.LastContact()) > cutOffBeats*n.heartbeat():
 		return errors.New("this node does not hear the leader of the catalog: check that other nodes reach its --peer address")
 	}
+
 	n.serving.begun.Store(true)
 	return nil
 }
@@ -257,6 +273,7 @@ func (n *Node) probeAbsent(t *catalog.Topology) {
 		}
 		probing.Wait()
 	}
+
 	n.serving.refusing.Store(refusing.Load())
 }
 

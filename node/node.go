@@ -245,6 +245,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	if cfg.Clock == nil {
 		cfg.Clock = time.Now
 	}
+
 	if cfg.OnFatal == nil {
 		cfg.OnFatal = func(err error) {
 			if errors.Is(err, ErrRemoved) { // the operator wanted this: a supervisor need not restart the process
@@ -255,9 +256,11 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 			os.Exit(1)
 		}
 	}
+
 	if cfg.PeerAddr == "" {
 		cfg.PeerAddr = cfg.Peer.Addr().String()
 	}
+
 	n := &Node{cfg: cfg, memory: divide(cfg.Memory), log: cfg.Logger, groups: make(map[uint32]*member), withoutData: make(map[uint32]bool), slow: make(map[string]bool), poke: make(chan struct{}, 1), joins: make(chan struct{}, 1), clockNews: make(chan struct{}, 1), started: time.Now()}
 	n.reading = make(chan struct{}, 1)
 	n.awaited = make(map[uint32]time.Time)
@@ -269,19 +272,23 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 			err = errors.Join(err, n.Close())
 		}
 	}()
+
 	n.cfg.OnFatal = func(err error) { cfg.OnFatal(datadir.Explain(cfg.Dir, err)) }
 	if err := n.openStorage(ctx); err != nil {
 		return nil, datadir.Explain(cfg.Dir, err)
 	}
+
 	kept := n.recallClock() // before any replica can be elected
 	if err := n.openNetwork(); err != nil {
 		return nil, err
 	}
+
 	space := n.spaceWatch()
 	space.look() // before other nodes learn of this one
 	if err := n.enter(ctx); err != nil {
 		return nil, datadir.Explain(cfg.Dir, err)
 	}
+
 	n.loop.Go(n.reconcileLoop)
 	n.work.Go(n.clockLoop)
 	n.work.Go(n.absenceLoop)
@@ -308,20 +315,24 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	if n.dir, err = datadir.Open(ctx, n.cfg.dirOptions()); err != nil {
 		return err
 	}
+
 	n.log = n.log.With("node", n.cfg.Name)
 	n.setCluster(n.dir.ClusterID())
 	if n.secret, err = n.dir.OpenSecret(n.cfg.JoinSecret, n.cfg.Bootstrap); err != nil {
 		return err
 	}
+
 	if n.catReg, err = fsm.New(append([]fsm.Type{catalog.Type(n.cfg.SettingOwners...)}, n.cfg.CatalogTypes...)...); err != nil {
 		return err
 	}
 	if n.shardReg, err = fsm.New(n.cfg.Types...); err != nil {
 		return err
 	}
+
 	slow := func(d time.Duration, path string) {
 		n.log.Warn("a write to the disk takes long", "duration", d, "path", path)
 	}
+
 	n.disk = n.measureDisk()
 	n.state, err = storage.Open(storage.Options{
 		FS: n.cfg.FS, Dir: n.dir.State().Path, Logger: n.log, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
@@ -331,12 +342,14 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	if err := n.openLineage(); err != nil { // the state's lock keeps other processes out
 		return err
 	}
 	if n.logs, err = n.openLogs(n.dir.ShardLogs(), slow); err != nil {
 		return err
 	}
+
 	n.catLogs, err = n.openLogs(n.dir.CatalogLog(), slow)
 	return err
 }
@@ -351,6 +364,7 @@ func (n *Node) openLogs(where datadir.Part, slow func(time.Duration, string)) (p
 			BeforeSync: n.cfg.BeforeSync, OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.entries, Keys: n.dir.Keys(),
 		})
 	}
+
 	if err != nil {
 		return nil, err // p would be a non-nil interface with a nil pointer
 	}
@@ -368,10 +382,12 @@ func (n *Node) openNetwork() (err error) {
 		Logger:      n.log, Heartbeat: n.cfg.Timing.Heartbeat, MaxAppendEntries: shard.MaxAppendEntries, SnapshotRate: n.cfg.SnapshotRate,
 		Tamper: n.cfg.Tamper, Clock: n.cfg.Clock, OnFetch: n.lendState,
 	})
+
 	n.router = &router{
 		nodeID: n.ID(), local: n.local, hint: n.gossipLeader, holders: n.holders, noSpace: n.noSpace, call: n.net.Call,
 		log: n.log, tracer: n.cfg.Tracer,
 	}
+
 	n.gateway = newGateway(randomID(), n.cfg.Tracer, n.Now, n.router.propose)
 	n.confirmer = newConfirmer(n.ID(), n.net.ConfirmTerms)
 	n.net.Handle(callPropose, func(ctx context.Context, _ string, q []byte) ([]byte, error) { return n.router.servePropose(ctx, q) })
@@ -383,10 +399,12 @@ func (n *Node) openNetwork() (err error) {
 	n.net.Handle(callTransfer, n.serveTransfer)
 	n.net.Handle(callSkip, n.serveSkip)
 	n.net.Handle(callResetTime, n.serveResetTime)
+
 	key, err := gossipKey(n.secret)
 	if err != nil {
 		return err
 	}
+
 	n.gossip, err = gossip.Start(gossip.Config{
 		NodeID: n.ID(), Bind: n.cfg.Gossip, Advertise: n.cfg.Advertise, Transport: n.cfg.GossipTransport, Key: key,
 		Join: n.cfg.Join, Identity: n.dir.PrivateKey(), KeyOf: n.keyInCatalog, Meta: n.meta(), OnChange: n.wake, OnMissed: n.missed, Logger: n.log,
@@ -394,8 +412,10 @@ func (n *Node) openNetwork() (err error) {
 	if err != nil {
 		return err
 	}
+
 	n.peers = grpc.NewServer(append(n.net.ServerOptions(), n.cfg.PeerOptions...)...)
 	n.net.Register(n.peers)
+
 	n.work.Go(func() {
 		if err := n.peers.Serve(n.cfg.Peer); err != nil && n.ctx.Err() == nil {
 			n.cfg.OnFatal(fmt.Errorf("serve other nodes: %w", err))
@@ -433,6 +453,7 @@ func (n *Node) local(group uint32) (replica, bool) {
 func (n *Node) Group(group uint32) (*shard.Group, bool) {
 	n.mu.RLock()
 	defer n.mu.RUnlock()
+
 	m, ok := n.groups[group]
 	if !ok {
 		return nil, false
@@ -443,6 +464,7 @@ func (n *Node) Group(group uint32) (*shard.Group, bool) {
 func (n *Node) members() map[uint32]*member {
 	n.mu.RLock()
 	defer n.mu.RUnlock()
+
 	groups := make(map[uint32]*member, len(n.groups))
 	for id, m := range n.groups {
 		groups[id] = m

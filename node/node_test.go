@@ -32,12 +32,15 @@ func startTestNode(t testing.TB, name, dir, join string, change ...func(*Config)
 		Timing: shard.Timing{Heartbeat: 300 * time.Millisecond, Commit: 50 * time.Millisecond},
 		Logger: testLogger(name), OnFatal: func(err error) { t.Error(err) },
 	}
+
 	if join != "" {
 		cfg.Join = []string{join}
 	}
+
 	for _, f := range change {
 		f(&cfg)
 	}
+
 	if cfg.Peer == nil {
 		lis, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -45,8 +48,10 @@ func startTestNode(t testing.TB, name, dir, join string, change ...func(*Config)
 		}
 		cfg.Peer = lis
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
+
 	n, err := Open(ctx, cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -79,10 +84,12 @@ func used(t testing.TB, n *Node, group uint32, key byte) uint32 {
 	call.Op = limits.OpPeek
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
+
 	results, _, err := n.Query(ctx, group, []fsm.Call{call})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r, err := limits.DecodeTakeResult(results[0].Body)
 	if err != nil {
 		t.Fatal(err)
@@ -96,10 +103,12 @@ func allVoters(nodes ...*Node) bool {
 		if t == nil || len(t.Nodes) != len(nodes) || n.Ready() != nil {
 			return false
 		}
+
 		for i := range t.Shards {
 			if len(t.Shards[i].Replicas) != len(nodes) {
 				return false
 			}
+
 			for _, r := range t.Shards[i].Replicas {
 				if r.Role != "voter" {
 					return false
@@ -107,6 +116,7 @@ func allVoters(nodes ...*Node) bool {
 			}
 		}
 	}
+
 	return true
 }
 
@@ -118,6 +128,7 @@ func TestOneNodeKeepsItsDataOverARestart(t *testing.T) {
 		if got := used(t, n, 1, 'k'); got != life*10 {
 			t.Fatalf("%d tokens used in life %d, want %d", got, life, life*10)
 		}
+
 		if _, err := n.Do(t.Context(), 1, []fsm.Call{takeCall('k', 10)}); err != nil {
 			t.Fatal(err)
 		}
@@ -164,12 +175,14 @@ func TestThreeNodesServeWhileAnyOneOfThemRestarts(t *testing.T) {
 					group := uint32(i%4 + 1)
 					try, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 					_, err := live(w).Do(try, group, []fsm.Call{takeCall('k', 1)})
+
 					cancel()
 					if err == nil {
 						mu.Lock()
 						acked[group]++
 						mu.Unlock()
 					}
+
 					if err != nil || !stopping.Load() {
 						time.Sleep(20 * time.Millisecond)
 					}
@@ -187,13 +200,16 @@ func TestThreeNodesServeWhileAnyOneOfThemRestarts(t *testing.T) {
 		for i := range nodes {
 			stopping.Store(true)
 			time.Sleep(30 * time.Millisecond)
+
 			gone := live(i)
 			if err := gone.Close(); err != nil {
 				t.Fatal(err)
 			}
+
 			stopping.Store(false)
 			before := total()
 			eventually(t, "writes go on without the node", func() bool { return total() > before+50 })
+
 			back := l.start(fmt.Sprint("n", i+1), dirs[i], nodes[(i+1)%3].gossip.Addr())
 			mu.Lock()
 			nodes[i] = back

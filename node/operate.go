@@ -21,6 +21,7 @@ func (n *Node) SetNode(ctx context.Context, nodeID string, state catalog.NodeSta
 			return err
 		}
 	}
+
 	_, err := n.command(ctx, catalog.Call(catalog.OpSetNode, catalog.SetNode{Node: nodeID, State: state, Reason: reason}))
 	return err
 }
@@ -31,6 +32,7 @@ func (n *Node) MayRemove(nodeID string, force bool) error {
 	if t == nil {
 		return fmt.Errorf("%w: the node does not know its cluster yet", fsm.ErrClosed)
 	}
+
 	if err := placement.MayRemove(t, n.view(), nodeID, force); err != nil {
 		return fsm.Errorf(fsm.Conflict, "%v", err)
 	}
@@ -73,6 +75,7 @@ func (n *Node) Outlook() Outlook {
 	if t == nil {
 		return Outlook{}
 	}
+
 	v := n.view()
 	return Outlook{
 		Away: v.Away, RepairAfter: placement.RepairAfter(&t.Cluster), Partitioned: placement.Partitioned(t, v),

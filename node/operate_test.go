@@ -24,6 +24,7 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		first := l.start("n1", t.TempDir(), "")
 		defer first.Close()
+
 		stopped := make(chan error, 1)
 		nodes := []*Node{first}
 		for _, name := range []string{"n2", "n3", "n4"} {
@@ -35,9 +36,11 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 					}
 				}
 			})
+
 			defer n.Close()
 			nodes = append(nodes, n)
 		}
+
 		whole := func(without string) bool {
 			t := first.Topology()
 			for _, s := range t.Shards {
@@ -47,23 +50,28 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 						voters++
 					}
 				}
+
 				if voters != 3 || len(s.Replicas) != 3 {
 					return false
 				}
 			}
 			return true
 		}
+
 		eventually(t, "all replicas", func() bool { return whole("") })
 		leaver := nodes[3]
 		eventually(t, "a share for the new node", func() bool { return placement.Replicas(first.Topology(), leaver.ID()) > 0 })
 		if err := first.SetNode(t.Context(), leaver.ID(), catalog.Removed, true, "test"); err == nil {
 			t.Error("a live node was removed with its replicas")
 		}
+
 		if err := first.SetNode(t.Context(), leaver.ID(), catalog.Draining, false, "test"); err != nil {
 			t.Fatal(err)
 		}
+
 		eventually(t, "the replicas elsewhere", func() bool { return whole(leaver.ID()) })
 		eventually(t, "no replica on the drained node", func() bool { return len(leaver.members()) == 1 })
+
 		eventually(t, "no data on the drained node", func() bool {
 			for _, s := range first.Topology().Shards {
 				view := leaver.state.Shard(s.ID).View()
@@ -75,6 +83,7 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 			}
 			return true
 		})
+
 		eventually(t, "the removal", func() bool { return first.SetNode(t.Context(), leaver.ID(), catalog.Removed, false, "test") == nil })
 		if err := <-stopped; !errors.Is(err, ErrRemoved) {
 			t.Errorf("the removed node stopped with %v, want ErrRemoved", err)
@@ -86,6 +95,7 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 func TestWatchersLearnOfSettingsFromTheLogAlone(t *testing.T) {
 	n := startTestNode(t, "n1", t.TempDir(), "")
 	defer n.Close()
+
 	var seen atomic.Uint64
 	defer n.WatchCatalog(func() {
 		view := n.CatalogView()
@@ -93,6 +103,7 @@ func TestWatchersLearnOfSettingsFromTheLogAlone(t *testing.T) {
 		revision, _ := catalog.SettingsRevision(catalog.View(view), "k")
 		seen.Store(revision)
 	})()
+
 	for want := uint64(1); want <= 3; want++ {
 		call := catalog.Call(catalog.OpEditSetting, catalog.SettingEdit{Kind: "k", Name: "a"})
 		if _, err := n.Do(t.Context(), catalogGroup, []fsm.Call{call}); err != nil {

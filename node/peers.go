@@ -30,6 +30,7 @@ func (n *Node) resolvePeer(id string) (string, bool) {
 	if m, ok := n.gossip.Member(id); ok && m.Meta.Peer != "" {
 		return m.Meta.Peer, true
 	}
+
 	if t := n.topology.Load(); t != nil {
 		if node, ok := t.Node(id); ok {
 			return node.Peer, true
@@ -48,6 +49,7 @@ func (n *Node) keyOf(id string) (key string, member bool) {
 			member = node.State != catalog.Removed
 		}
 	}
+
 	if key == "" {
 		m, _ := n.gossip.Member(id)
 		key = m.Meta.Key
@@ -79,6 +81,7 @@ func (n *Node) expelled(reason error) {
 		reason = fmt.Errorf("another process with the identity of this node runs at %s, so %s is a copy of its data directory: "+
 			"only one of them may run; to add a node, start it with an empty data directory and --join", twin.Addr, n.cfg.Dir)
 	}
+
 	n.cfg.OnFatal(reason)
 }
 
@@ -108,8 +111,10 @@ func (n *Node) announceLineage(filter func(nodeID string) bool) {
 	if t == nil {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(n.ctx, time.Second)
 	defer cancel()
+
 	var greeting sync.WaitGroup
 	for _, id := range n.voters(catalogGroup, t) {
 		if filter(id) {
@@ -125,6 +130,7 @@ func (n *Node) missAbsent(t *catalog.Topology) {
 	if len(t.Nodes) > few && !slices.Contains(n.voters(catalogGroup, t), n.ID()) { // a few senders are enough
 		return
 	}
+
 	for _, node := range t.Nodes {
 		if node.State != catalog.Removed && !n.alive(node.ID) {
 			proof := joinProof(n.secret, proofOfMissing, t.Cluster.ID, node.Name)
@@ -142,10 +148,12 @@ func (n *Node) missed(m gossip.Missed) {
 	if clusterid.Parse(t.Cluster.ID).Recoveries > 0 || n.wasRestored() { // then the sender is a leftover
 		return
 	}
+
 	// Any other sender could also join this node's cluster; see mayJoin.
 	if n.cfg.DistrustLoopback && !hmac.Equal(m.Proof, joinProof(n.secret, proofOfMissing, m.ClusterID, m.Name)) {
 		return
 	}
+
 	n.replaced.Do(func() {
 		n.cfg.OnFatal(fmt.Errorf("%w: cluster %.64s has a member %s at this address, but %s belongs to another cluster of only this node. "+
 			"If the member's disk is not mounted, mount it; if its data is lost, start with --join instead of --bootstrap and a new data directory. "+

@@ -51,6 +51,7 @@ func (n *Node) wake() {
 func (n *Node) reconcileLoop() {
 	tick := time.NewTimer(sleep.UntilTick(reconcileEvery))
 	defer tick.Stop()
+
 	var rested time.Time              // when the pause after the last round ends
 	led := make(map[uint32]time.Time) // since when this node leads each group
 	for {
@@ -61,21 +62,25 @@ func (n *Node) reconcileLoop() {
 		case <-tick.C:
 			tick.Reset(sleep.UntilTick(reconcileEvery))
 		}
+
 		if sleep.For(n.ctx, time.Until(rested)) != nil {
 			return
 		}
 		if n.readTopology() {
 			_ = n.watchers.NotifyAndWait(n.ctx) // fails only if the node closes
 		}
+
 		t := n.recorded.Load()
 		if t == nil {
 			continue
 		}
+
 		if self, ok := t.Node(n.ID()); ok && self.State == catalog.Removed {
 			n.HandOver(n.ctx)
 			n.cfg.OnFatal(ErrRemoved)
 			return
 		}
+
 		n.gossip.SetKnown(gossipAddrs(t, n.ID()))
 		n.absences.look(t, n.alive)
 		n.removeUnassigned(t)
@@ -91,17 +96,20 @@ func (n *Node) reconcileGroups(t *catalog.Topology, led map[uint32]time.Time) {
 	defer n.recordAll()
 	leadership := placement.NewLeadership(t, n.ID(), n.router.leads)
 	clear(n.slow)
+
 	for group, m := range n.members() {
 		if !m.IsLeader() {
 			delete(led, group)
 			continue
 		}
+
 		if led[group].IsZero() {
 			led[group] = time.Now()
 		}
 		if !m.Settled() { // otherwise the catalog could forget a replica that still has a vote
 			continue
 		}
+
 		settled := time.Since(led[group]) > settleBeats*n.heartbeat()
 		if group == catalogGroup {
 			if n.reconcileCatalog(m.Group, t); settled {
@@ -148,6 +156,7 @@ func (n *Node) asGroup(g *shard.Group) placement.Group {
 	for _, m := range g.Members() {
 		members[m.ReplicaID] = m.Voter
 	}
+
 	return placement.Group{
 		Self: g.ReplicaID(), Members: members, Alive: n.alive,
 		CaughtUp: func(replica string) bool {
@@ -163,6 +172,7 @@ func (n *Node) ask(nodeID string, question func() bool) bool {
 	if n.slow[nodeID] {
 		return false
 	}
+
 	begin := time.Now()
 	yes := question()
 	n.slow[nodeID] = time.Since(begin) >= slowAnswer
@@ -177,10 +187,12 @@ func (n *Node) reconcileCatalog(g *shard.Group, t *catalog.Topology) {
 	if change, ok := placement.Catalog(t, v, group); ok {
 		n.carryOut(g, nil, change)
 	}
+
 	for _, node := range t.Nodes {
 		if node.State != catalog.Joining {
 			continue
 		}
+
 		switch {
 		case placement.Abandoned(v, node.ID):
 			plan(n, catalog.OpSetNode, catalog.SetNode{Node: node.ID, State: catalog.Removed, Reason: "it went away before it had joined"})
@@ -188,6 +200,7 @@ func (n *Node) reconcileCatalog(g *shard.Group, t *catalog.Topology) {
 			plan(n, catalog.OpSetNode, catalog.SetNode{Node: node.ID, State: catalog.Active, Reason: "it has the catalog"})
 		}
 	}
+
 	for _, step := range placement.Plan(t, v) {
 		if step.Leaves {
 			plan(n, catalog.OpSetReplica, catalog.SetReplica{Shard: step.Shard, Epoch: step.Epoch, Node: step.Node, Role: catalog.Leaving, Reason: step.Reason})
@@ -203,10 +216,12 @@ func (n *Node) reconcileShard(g *shard.Group, s *catalog.Shard, leadership *plac
 		n.carryOut(g, s, change)
 		return
 	}
+
 	if s.Split != nil {
 		n.reconcileSplit(g, s)
 		return
 	}
+
 	if settled { // the replicas are as planned, so leadership can move
 		n.balanceLeadership(g, leadership)
 	}
@@ -236,11 +251,13 @@ func (n *Node) execute(ctx context.Context, g *shard.Group, c placement.Change) 
 			g.EndTerm("this replica must give up leadership, but no voter took it in this term")
 			return nil
 		}
+
 		if g.IsLeader() {
 			return errNoSuccessor
 		}
 		return nil
 	}
+
 	return fmt.Errorf("unknown action %q", c.Action)
 }
 
@@ -263,15 +280,18 @@ func (n *Node) commandAndWait(ctx context.Context, calls ...fsm.Call) error {
 	if err != nil {
 		return err
 	}
+
 	var refused []error
 	for _, r := range out.Results {
 		if err := r.Err(); err != nil {
 			refused = append(refused, err)
 		}
 	}
+
 	if len(refused) == len(calls) {
 		return errors.Join(refused...)
 	}
+
 	g, ok := n.Group(catalogGroup)
 	if !ok {
 		return fsm.ErrClosed
@@ -282,6 +302,7 @@ func (n *Node) commandAndWait(ctx context.Context, calls ...fsm.Call) error {
 func (n *Node) change(what string, do func(ctx context.Context) error) {
 	ctx, cancel := context.WithTimeout(n.ctx, changeTimeout)
 	defer cancel()
+
 	err := do(ctx)
 	switch {
 	case err == nil:
@@ -300,10 +321,12 @@ func nodeOf(replicaID string) string {
 func (n *Node) caughtUp(ctx context.Context, g *shard.Group, replicaID string) bool {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
+
 	status, err := n.nodeStatus(ctx, nodeOf(replicaID), g.ID())
 	if err != nil {
 		return false
 	}
+
 	for _, s := range status.Groups {
 		if s.ReplicaID == replicaID && s.Group == g.ID() {
 			return s.Halted == nil && s.Applied > 0 && s.Applied+promoteLag >= g.Applied().Index

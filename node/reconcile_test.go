@@ -49,10 +49,12 @@ func TestASlowNodeIsAskedOnceInARound(t *testing.T) {
 		question := func(node string, takes time.Duration) func() bool {
 			return func() bool { asked[node]++; time.Sleep(takes); return true }
 		}
+
 		for range 100 {
 			n.ask("slow", question("slow", time.Second))
 			n.ask("fast", question("fast", time.Millisecond))
 		}
+
 		if asked["slow"] != 1 || asked["fast"] != 100 {
 			t.Errorf("number of requests is %v, want 1 to the slow node and 100 to the fast one", asked)
 		}

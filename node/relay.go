@@ -32,10 +32,12 @@ var errOneOfTwo = errors.New("one copy of the request was refused, and the other
 func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method string, request []byte) ([]byte, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	var (
 		relayed []byte
 		sent    bool
 	)
+
 	done := make(chan struct{})
 	relay := func() {
 		defer close(done)
@@ -43,6 +45,7 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 		if len(others) == 0 || ctx.Err() != nil {
 			return
 		}
+
 		sent = true
 		answer, err := r.call(ctx, others[rand.IntN(len(others))], callRelay, append([]byte(leader+"\x00"+method+"\x00"), request...))
 		if err == nil {
@@ -52,10 +55,12 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 			}
 		}
 	}
+
 	delay := relayAfter
 	if r.relays(leader) {
 		delay = 0
 	}
+
 	start := time.AfterFunc(delay, relay)
 	answer, err := r.call(ctx, leader, method, request)
 	if err == nil {
@@ -66,15 +71,18 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 	} else {
 		defer time.AfterFunc(relayAfter, cancel).Stop() // the other node may be silent too
 	}
+
 	if start.Stop() {
 		relay()
 	}
+
 	<-done
 	if err != nil && relayed != nil {
 		r.relaying.Store(leader, time.Now().Add(relayFor))
 		answer = relayed
 		err = nil
 	}
+
 	if err == nil && sent {
 		if _, refusal := readAnswer(answer); refusal != nil {
 			return nil, fmt.Errorf("%w: %w", errOneOfTwo, refusal)
@@ -96,13 +104,16 @@ func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error)
 	if len(parts) != 3 || (string(parts[1]) != callPropose && string(parts[1]) != callQuery && !bytes.HasPrefix(parts[1], []byte(callLeader))) {
 		return nil, errMalformed
 	}
+
 	leader := string(parts[0])
 	method := string(parts[1])
 	request = parts[2]
+
 	group, n := binary.Uvarint(request)
 	if n <= 0 || group > math.MaxUint32 {
 		return nil, errMalformed
 	}
+
 	successor := func() string {
 		if node := r.follows(uint32(group)); node != leader {
 			return node
@@ -112,8 +123,10 @@ func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error)
 	if node := successor(); node != "" {
 		return writeAnswer(nil, &elsewhereError{leader: node}), nil
 	}
+
 	ctx, cancel := waitWhile(ctx, func() bool { return successor() == "" })
 	defer cancel()
+
 	answer, err := r.call(r.tracer.Send(r.tracer.Receive(ctx)), leader, method, request)
 	if err != nil && successor() != "" { // only an answer makes the caller try again
 		return writeAnswer(nil, fmt.Errorf("%w: the leader has changed", fsm.ErrOutcomeUnknown)), nil

@@ -19,6 +19,7 @@ func cutOffRouter(refusal error) *router {
 		}
 		return writeAnswer(&fsm.FrameOutcome{Index: 7}, refusal), nil
 	}}
+
 	c.local = func(uint32) (replica, bool) { return &fakeReplica{leader: "b/1"}, true }
 	return &router{
 		nodeID:  "a",
@@ -40,6 +41,7 @@ func TestALeaderThatIsCutOffFromOneNodeIsReachedThroughAnother(t *testing.T) {
 		r := cutOffRouter(nil)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
+
 		for _, want := range []time.Duration{relayAfter, 0} {
 			begun := time.Now()
 			out, err := r.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1})
@@ -58,6 +60,7 @@ func TestANodeThatMissedTheGossipLeavesASilentLeaderForTheNextOne(t *testing.T) 
 				begun := time.Now()
 				nodes := &fakeNodes{routers: map[string]*router{}, frozen: "b"}
 				a := nodes.add("a", nil, "b")
+
 				c := nodes.add("c", nil, "b")
 				c.local = func(uint32) (replica, bool) {
 					if time.Since(begun) < election {
@@ -65,6 +68,7 @@ func TestANodeThatMissedTheGossipLeavesASilentLeaderForTheNextOne(t *testing.T) 
 					}
 					return &fakeReplica{leading: true, leader: "c/2", propose: echoOutcome}, true
 				}
+
 				direct := a.call
 				a.call = func(ctx context.Context, to, method string, request []byte) ([]byte, error) {
 					if method == callRelay {
@@ -72,8 +76,10 @@ func TestANodeThatMissedTheGossipLeavesASilentLeaderForTheNextOne(t *testing.T) 
 					}
 					return direct(ctx, to, method, request)
 				}
+
 				ctx, cancel := context.WithTimeout(t.Context(), max(election, relayAfter)+2*leaderCheck)
 				defer cancel()
+
 				out, err := a.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: []fsm.Call{{Body: []byte("x")}}})
 				if err != nil || out.Index != 9 {
 					t.Errorf("got entry %d and error %v, want entry 9 from the new leader", out.Index, err)
@@ -111,6 +117,7 @@ func answerDirectly(r *router, delay time.Duration, refusal error) *atomic.Int32
 			time.Sleep(10 * time.Millisecond)
 			return relay(ctx, to, method, request)
 		}
+
 		select {
 		case <-time.After(delay):
 			return writeAnswer(&fsm.FrameOutcome{Index: 7}, refusal), nil
@@ -118,6 +125,7 @@ func answerDirectly(r *router, delay time.Duration, refusal error) *atomic.Int32
 			return nil, ctx.Err()
 		}
 	}
+
 	return relayed
 }
 
@@ -132,6 +140,7 @@ func TestAnOverloadedLeaderGetsAtMostTwoCopies(t *testing.T) {
 				relayed := answerDirectly(r, 2*relayAfter, tt.direct)
 				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 				defer cancel()
+
 				_, err := r.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1})
 				if !errors.Is(err, tt.want) || relayed.Load() != 1 {
 					t.Errorf("got error %v after %d relayed copies, want %v after 1", err, relayed.Load(), tt.want)
@@ -149,9 +158,11 @@ func TestADirectAnswerEndsRelaying(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		propose(1)
 		relayed := answerDirectly(r, time.Millisecond, nil)
 		propose(2)
+
 		propose(3)
 		if got := relayed.Load(); got != 1 {
 			t.Errorf("%d requests were relayed after the network recovered, want 1", got)

@@ -30,6 +30,7 @@ func (n *Node) openAssigned(t *catalog.Topology) {
 			_, child := s.Halves(*s.Split)
 			err = n.openShard(&child)
 		}
+
 		if err != nil {
 			n.cfg.OnFatal(err) // its files cannot be read
 			return
@@ -52,36 +53,44 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 	_, open := n.groups[group]
 	leaving := n.withoutData[group]
 	n.mu.RUnlock()
+
 	if open || leaving || n.ctx.Err() != nil {
 		return nil //nolint:nilerr // a stopping node needs no replica
 	}
+
 	shards := n.shards()
 	provider, registry := n.logs, n.shardReg.WithBudget(n.budget(shards))
 	noSpace := func() bool { return n.noSpace(group) }
 	var onApplied func(fsm.Applied)
+
 	if group == catalogGroup {
 		provider = n.catLogs
 		registry = n.catReg
 		onApplied = n.catalogApplied
 		noSpace = nil // repairs, kills and audit records need the catalog
 	}
+
 	log, err := provider.Open(group)
 	if err != nil {
 		return err
 	}
+
 	id := catalog.ReplicaID(n.ID(), gen)
 	if group != catalogGroup {
 		if log, err = n.claim(group, id, log); err != nil {
 			return err
 		}
 	}
+
 	if err := checkLog(group, log, n.state.Shard(group)); err != nil {
 		return errors.Join(err, log.Close())
 	}
+
 	var onCommit func([]*raft.Log)
 	if n.cfg.OnCommit != nil {
 		onCommit = func(entries []*raft.Log) { n.cfg.OnCommit(group, entries) }
 	}
+
 	durability := log.Defer()
 	transport := n.net.Group(group, id, durability)
 	transport.NewEntry = func() {
@@ -89,10 +98,12 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 			g.NewEntry()
 		}
 	}
+
 	timing := n.cfg.Timing
 	if timing.Commit == 0 && group != catalogGroup {
 		timing.Commit = shardCommit
 	}
+
 	g, err := shard.Open(shard.Config{
 		Group: group, ReplicaID: id, Registry: registry, State: n.state.Shard(group), Sync: n.state.Sync, Log: log, Durability: durability,
 		Transport: transport, Inject: transport.Inject, Attach: func(r *shard.Raft) { transport.Attach(r) }, Confirm: n.confirmer.confirm,
@@ -125,6 +136,7 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 	if err != nil {
 		return errors.Join(err, log.Close())
 	}
+
 	n.mu.Lock()
 	n.groups[group] = &member{Group: g, log: log, shards: shards}
 	delete(n.withoutData, group)
@@ -168,11 +180,14 @@ func (n *Node) removeIfUnassigned(s *catalog.Shard) error {
 	retire := m != nil && m.ReplicaID() != id
 	_, known := n.withoutData[s.ID]
 	look := m == nil && id == "" && !known
+
 	if retire {
 		delete(n.groups, s.ID)
 		n.withoutData[s.ID] = true
 	}
+
 	n.mu.Unlock()
+
 	switch {
 	case retire:
 		n.work.Go(func() { n.retire(s.ID, m) })
@@ -182,6 +197,7 @@ func (n *Node) removeIfUnassigned(s *catalog.Shard) error {
 		}
 		n.markEmpty(s.ID)
 	}
+
 	return nil
 }
 
@@ -191,10 +207,12 @@ func (n *Node) retire(group uint32, m *member) {
 	if err != nil {
 		n.log.Warn("could not close a replica cleanly", "shard", group, "error", err)
 	}
+
 	if err := n.destroy(group, m.log); err != nil {
 		n.cfg.OnFatal(err)
 		return
 	}
+
 	n.log.Info("removed a replica that moved to another node", "shard", group, "replica", m.ReplicaID())
 	n.markEmpty(group)
 	n.wake()
@@ -224,14 +242,17 @@ func (n *Node) removeRest(group uint32) error {
 	if err != nil {
 		return err
 	}
+
 	last, err := log.LastIndex()
 	if err != nil {
 		return errors.Join(err, log.Close())
 	}
+
 	term, err := log.GetUint64([]byte("CurrentTerm"))
 	if err != nil {
 		return errors.Join(err, log.Close())
 	}
+
 	view := n.state.Shard(group).View()
 	applied, err := fsm.ReadApplied(view)
 	_ = view.Close()
@@ -241,6 +262,7 @@ func (n *Node) removeRest(group uint32) error {
 	if last == 0 && term == 0 && applied.Index == 0 && !n.cfg.BoltLog { // with BoltDB, Open has created a file
 		return log.Close()
 	}
+
 	return n.destroy(group, log)
 }
 
@@ -254,6 +276,7 @@ func (n *Node) claim(group uint32, id string, log raftlog.Log) (raftlog.Log, err
 	if string(owner) == id {
 		return log, nil
 	}
+
 	if len(owner) > 0 {
 		n.log.Info("deleting the data of an earlier replica", "shard", group, "replica", string(owner))
 		if err := n.destroy(group, log); err != nil {
@@ -263,6 +286,7 @@ func (n *Node) claim(group uint32, id string, log raftlog.Log) (raftlog.Log, err
 			return nil, err
 		}
 	}
+
 	if err := log.Set([]byte(keyReplica), []byte(id)); err != nil {
 		return log, fmt.Errorf("store the owner of the log of shard %d: %w", group, err)
 	}
@@ -278,6 +302,7 @@ func checkLog(group uint32, log raftlog.Log, state *storage.Shard) error {
 	if err != nil {
 		return fmt.Errorf("group %d: %w", group, err)
 	}
+
 	term, err := log.GetUint64([]byte("CurrentTerm")) // the key of the Raft library
 	if err != nil {
 		return fmt.Errorf("read the term of group %d: %w", group, err)
@@ -288,5 +313,6 @@ func checkLog(group uint32, log raftlog.Log, state *storage.Shard) error {
 	if term == 0 && applied.Index > 0 {
 		return fmt.Errorf("the Raft log of group %d is empty, but its state is at entry %d: %s", group, applied.Index, datadir.AdviceLost)
 	}
+
 	return nil
 }

@@ -84,6 +84,7 @@ func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 		if err == nil {
 			return out, nil
 		}
+
 		switch {
 		case fsm.Safe(err):
 		case f.Client == [16]byte{}:
@@ -91,6 +92,7 @@ func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 		default:
 			unknown = true
 		}
+
 		var stop error
 		full := errors.Is(err, fsm.ErrDiskFull) && (time.Since(begun) > handOverTime || (r.noSpace != nil && r.noSpace(group)))
 		if !full && !errors.Is(err, fsm.ErrOverloaded) && !errors.Is(err, fsm.ErrTooNew) { // report these at once, or queues would grow everywhere
@@ -98,6 +100,7 @@ func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 				continue
 			}
 		}
+
 		if unknown { // an earlier attempt may have had an effect, whatever the last error says
 			return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w: %v", group, fsm.ErrOutcomeUnknown, errors.Join(err, stop)) //nolint:errorlint // callers must not match the last error
 		}
@@ -110,6 +113,7 @@ func (r *router) proposeOnce(ctx context.Context, group uint32, f *fsm.Frame, re
 	if here && g.IsLeader() {
 		return g.Propose(ctx, f)
 	}
+
 	out, err := r.askLeader(ctx, group, callPropose, request, f.Client != [16]byte{}, fsm.ErrOutcomeUnknown)
 	if err == nil {
 		r.heard(group, fsm.Applied{Index: out.Index, Time: out.Time})
@@ -120,6 +124,7 @@ func (r *router) proposeOnce(ctx context.Context, group uint32, f *fsm.Frame, re
 func (r *router) heard(group uint32, at fsm.Applied) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.times == nil {
 		r.times = make(map[uint32]fsm.Applied)
 	}
@@ -153,6 +158,7 @@ func (r *router) queryOnce(ctx context.Context, group uint32, calls []fsm.Call) 
 	if here && g.IsLeader() {
 		return g.Query(ctx, calls)
 	}
+
 	f := fsm.Frame{Calls: calls}
 	out, err := r.askLeader(ctx, group, callQuery, f.Append(binary.AppendUvarint(nil, uint64(group))), true, errNoAnswer)
 	return out.Results, fsm.Applied{Index: out.Index, Time: out.Time}, err
@@ -166,10 +172,13 @@ func (r *router) askLeader(ctx context.Context, group uint32, method string, req
 		r.search(group, leader, "")
 		return fsm.FrameOutcome{}, errNoLeader
 	}
+
 	step := r.tracer.Step(ctx, "forward", group)
 	defer func() { step.End(err) }()
+
 	answer, err := r.ask(r.tracer.Send(step.Context(ctx)), group, leader, method, request, repeatable)
 	var body []byte
+
 	if err == nil {
 		body, err = readAnswer(answer)
 	} else if !errors.Is(err, errOneOfTwo) {
@@ -178,17 +187,20 @@ func (r *router) askLeader(ctx context.Context, group uint32, method string, req
 		}
 		return fsm.FrameOutcome{}, fmt.Errorf("%w: node %s: %v", noAnswer, leader, err) //nolint:errorlint // callers must not match the network error
 	}
+
 	if other := (*elsewhereError)(nil); errors.As(err, &other) {
 		r.search(group, leader, other.leader)
 	} else if errors.Is(err, fsm.ErrNotLeader) {
 		r.search(group, leader, "")
 	}
+
 	if errors.Is(err, errOneOfTwo) {
 		err = fmt.Errorf("%w: node %s: %w", noAnswer, leader, err)
 	}
 	if err != nil {
 		return fsm.FrameOutcome{}, err
 	}
+
 	out, _, err := fsm.DecodeFrameOutcome(body)
 	return out, err
 }
@@ -207,6 +219,7 @@ func (r *router) ask(ctx context.Context, group uint32, leader, method string, r
 		}
 		return false
 	})
+
 	defer cancel()
 	if repeatable {
 		return r.callOrRelay(ctx, group, leader, method, request)
@@ -220,6 +233,7 @@ func waitWhile(ctx context.Context, worthWaiting func() bool) (context.Context, 
 	go func() {
 		tick := time.NewTicker(leaderCheck)
 		defer tick.Stop()
+
 		for worthWaiting() {
 			select {
 			case <-tick.C:
@@ -227,8 +241,10 @@ func waitWhile(ctx context.Context, worthWaiting func() bool) (context.Context, 
 				return
 			}
 		}
+
 		cancel()
 	}()
+
 	return ctx, cancel
 }
 
@@ -267,6 +283,7 @@ func readAnswer(b []byte) ([]byte, error) {
 	if len(b) == 0 {
 		return nil, fmt.Errorf("%w: empty answer", fsm.ErrOutcomeUnknown)
 	}
+
 	switch message := string(b[1:]); b[0] {
 	case answerOutcome:
 		return b[1:], nil
@@ -330,14 +347,17 @@ func (r *router) target(request []byte) (replica, *fsm.Frame, error) {
 	if n <= 0 || group > 1<<32-1 {
 		return nil, nil, errMalformed
 	}
+
 	f, rest, err := fsm.DecodeFrame(request[n:])
 	if err != nil || len(rest) != 0 {
 		return nil, nil, errMalformed
 	}
+
 	g, ok := r.local(uint32(group))
 	if ok && g.IsLeader() {
 		return g, &f, nil
 	}
+
 	if leader := r.leads(uint32(group)); leader != "" && leader != r.nodeID {
 		return nil, nil, &elsewhereError{leader: leader}
 	}

@@ -57,23 +57,28 @@ func (n *fakeNodes) add(id string, g *fakeReplica, hint string) *router {
 		},
 		log: slog.New(slog.DiscardHandler),
 	}
+
 	r.call = func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error) {
 		if method == callRelay {
 			return nil, errMalformed // relay_test.go tests relays
 		}
+
 		if n.failBefore > 0 {
 			n.failBefore--
 			return nil, errors.New("connection refused")
 		}
+
 		if nodeID == n.frozen {
 			<-ctx.Done()
 			return nil, ctx.Err()
 		}
+
 		n.callsServed++
 		serve := n.routers[nodeID].servePropose
 		if method == callQuery {
 			serve = n.routers[nodeID].serveQuery
 		}
+
 		answer, err := serve(ctx, request)
 		if n.failAfter > 0 {
 			n.failAfter--
@@ -81,6 +86,7 @@ func (n *fakeNodes) add(id string, g *fakeReplica, hint string) *router {
 		}
 		return answer, err
 	}
+
 	n.routers[id] = r
 	return r
 }
@@ -108,6 +114,7 @@ func TestRouterAsksTheLeaderAndRetriesWhatIsSafe(t *testing.T) {
 		"anonymous, the answer is lost":   {frame: anonymous, failAfter: 1, executed: 1, unknown: true},
 		"anonymous, the connection fails": {frame: anonymous, failBefore: 1, executed: 0, unknown: true},
 	}
+
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -120,9 +127,11 @@ func TestRouterAsksTheLeaderAndRetriesWhatIsSafe(t *testing.T) {
 					}
 					return echoOutcome(f)
 				}}, "")
+
 				a := nodes.add("a", &fakeReplica{leader: "b/1"}, "")
 				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 				defer cancel()
+
 				out, err := a.propose(ctx, 1, &tt.frame)
 				if tt.unknown != errors.Is(err, fsm.ErrOutcomeUnknown) || (err == nil && string(out.Results[0].Body) != "x") {
 					t.Errorf("%+v, %v", out, err)
@@ -144,6 +153,7 @@ func TestRouterFindsALeaderThatOnlyGossipKnows(t *testing.T) {
 	if err != nil || out.Index != 9 {
 		t.Errorf("%+v, %v", out, err)
 	}
+
 	results, applied, err := c.query(t.Context(), 1, []fsm.Call{{Type: 1, Op: 64, Body: []byte("q")}})
 	if err != nil || string(results[0].Body) != "q" || applied.Index != 5 || applied.Time != 6 {
 		t.Errorf("%+v, %+v, %v", results, applied, err)
@@ -187,11 +197,13 @@ func TestRouterWaitsForALeaderWithRoom(t *testing.T) {
 					}
 					return echoOutcome(f)
 				}}, "")
+
 				a := nodes.add("a", &fakeReplica{leader: "b/1"}, "")
 				_, err := a.propose(t.Context(), 1, &fsm.Frame{Calls: []fsm.Call{{Type: 1, Op: 1}}})
 				if served := err == nil; served != (room < time.Minute) || (!served && !errors.Is(err, fsm.ErrDiskFull)) {
 					t.Errorf("after %v: %v", time.Since(begin), err)
 				}
+
 				if took := time.Since(begin); took > 3*time.Second {
 					t.Errorf("propose took %v, want at most 3s", took)
 				}
@@ -216,14 +228,17 @@ func TestRouterLeavesAFrozenLeaderForTheNextOne(t *testing.T) {
 				time.AfterFunc(elected, func() {
 					mine.Store(&fakeReplica{leader: next + "/1", leading: next == "a", propose: echoOutcome})
 				})
+
 				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 				defer cancel()
+
 				begin := time.Now()
 				queried := make(chan error)
 				go func() {
 					_, _, err := a.query(ctx, 1, []fsm.Call{{Type: 1, Op: 64}})
 					queried <- err
 				}()
+
 				_, err := a.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: []fsm.Call{{Type: 1, Op: 1}}})
 				if err := errors.Join(err, <-queried); err != nil || time.Since(begin) > elected+2*leaderCheck {
 					t.Errorf("after %v: %v", time.Since(begin), err)
@@ -254,14 +269,18 @@ func TestRouterReturnsToTheLeaderFromAFrozenDetour(t *testing.T) {
 				a := nodes.add("a", &fakeReplica{leader: "b/1"}, "")
 				nodes.add("b", &fakeReplica{leading: true, propose: echoOutcome}, "")
 				nodes.add("c", &fakeReplica{leader: "b/1"}, "")
+
 				impatient, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 				defer cancel()
+
 				if err := send(impatient, a); err == nil {
 					t.Fatal("a request to a frozen leader succeeded")
 				}
+
 				nodes.frozen = "c"
 				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 				defer cancel()
+
 				begin := time.Now()
 				if err := send(ctx, a); err != nil || time.Since(begin) > 2*time.Second {
 					t.Errorf("got error %v after %v, want success within 2s", err, time.Since(begin))
@@ -279,12 +298,15 @@ func TestRouterHidesTheStatusOfAFailedConnection(t *testing.T) {
 		a.call = func(context.Context, string, string, []byte) ([]byte, error) {
 			return nil, status.Error(codes.DeadlineExceeded, "late")
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
+
 		var foreign interface{ GRPCStatus() *status.Status }
 		if _, _, err := a.query(ctx, 1, []fsm.Call{{Type: 1, Op: 64}}); !errors.Is(err, fsm.ErrNotLeader) || errors.As(err, &foreign) {
 			t.Errorf("query: %v", err)
 		}
+
 		_, err := a.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1})
 		if !errors.Is(err, fsm.ErrOutcomeUnknown) || errors.As(err, &foreign) {
 			t.Errorf("propose: %v", err)
@@ -308,9 +330,11 @@ func TestAnUnknownOutcomeStaysUnknown(t *testing.T) {
 					}
 					return fsm.FrameOutcome{}, later
 				}}, "")
+
 				a := nodes.add("a", &fakeReplica{leader: "b/1"}, "")
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
+
 				_, err := a.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: []fsm.Call{{Type: 1, Op: 1, Body: []byte("x")}}})
 				if !errors.Is(err, fsm.ErrOutcomeUnknown) || fsm.Safe(err) || errors.Is(err, later) {
 					t.Errorf("after an execution whose answer was lost: %v (safe: %v)", err, fsm.Safe(err))
@@ -318,10 +342,12 @@ func TestAnUnknownOutcomeStaysUnknown(t *testing.T) {
 			})
 		})
 	}
+
 	both := fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, fsm.ErrNotLeader)
 	if fsm.Safe(both) {
 		t.Error("an error that is both an unknown outcome and a refusal is safe")
 	}
+
 	if _, err := readAnswer(writeAnswer(nil, fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, fsm.ErrOverloaded))); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		t.Errorf("after encoding between nodes it is %v, want fsm.ErrOutcomeUnknown", err)
 	}
@@ -337,6 +363,7 @@ func TestAnswersBetweenNodesArePinned(t *testing.T) {
 	} {
 		text += hex.EncodeToString(b) + "\n"
 	}
+
 	golden(t, "answers.golden", text)
 }
 
@@ -358,13 +385,16 @@ func TestTheLeaderIsFoundBeforeGossipReportsIt(t *testing.T) {
 		nodes.add("a", &fakeReplica{}, "")
 		nodes.add("b", &fakeReplica{leading: true, propose: echoOutcome}, "")
 		nodes.add("c", &fakeReplica{}, "")
+
 		asker := nodes.add("d", nil, "a")
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
+
 		begin := time.Now()
 		if _, err := asker.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: []fsm.Call{{Type: 1, Op: 1}}}); err != nil {
 			t.Fatal(err)
 		}
+
 		if took := time.Since(begin); took > time.Second {
 			t.Errorf("finding the leader took %v, want at most 1s", took)
 		}
@@ -383,6 +413,7 @@ func golden(t *testing.T, name, got string) {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)

@@ -45,12 +45,15 @@ func (r *router) search(group uint32, asked, named string) {
 		}
 		named = others[rand.IntN(len(others))]
 	}
+
 	d := detour{believed: r.leads(group), next: named}
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.detours == nil {
 		r.detours = make(map[uint32]detour)
 	}
+
 	r.detours[group] = d
 }
 
@@ -60,12 +63,14 @@ func (n *Node) holders(group uint32) (nodes []string) {
 	if t == nil {
 		return nil
 	}
+
 	if s, ok := shardOf(t, group); ok {
 		for _, r := range s.Replicas {
 			nodes = append(nodes, r.Node)
 		}
 		return nodes
 	}
+
 	for _, node := range t.Nodes { // all members have a replica of the catalog
 		if node.State != catalog.Removed {
 			nodes = append(nodes, node.ID)

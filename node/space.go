@@ -81,6 +81,7 @@ func (w spaceWatch) look() time.Duration {
 	if w.onUsage != nil {
 		w.onUsage(u)
 	}
+
 	reserve := diskSize(u.TotalBytes).reserve()
 	switch full := w.full.Load(); {
 	case !full && u.AvailBytes < reserve:
@@ -93,6 +94,7 @@ func (w spaceWatch) look() time.Duration {
 		w.full.Store(false)
 		w.tell()
 	}
+
 	if u.AvailBytes < 4*reserve {
 		return tightEvery
 	}
@@ -120,6 +122,7 @@ func (n *Node) noteLowSpace(u vfs.DiskUsage) {
 	if n.low.Load() {
 		needed += reserve / 4
 	}
+
 	low := u.AvailBytes < needed && n.level.Load() >= fsm.SharesLevel
 	if n.low.Swap(low) == low {
 		return
@@ -127,6 +130,7 @@ func (n *Node) noteLowSpace(u vfs.DiskUsage) {
 	if low {
 		n.log.Warn("the disk is low on space: tasks, links and other bulk data may be refused", "free_bytes", u.AvailBytes)
 	}
+
 	n.announceSpace()
 }
 
@@ -194,6 +198,7 @@ func (n *Node) lowSpace(group uint32) bool {
 	if !n.low.Load() && !n.gossip.AnyFull() {
 		return false
 	}
+
 	return lacksSpace(n.replicasOf(group), func(nodeID string) (alive, low bool) {
 		if nodeID == n.ID() {
 			return true, n.low.Load()
@@ -230,6 +235,7 @@ func lacksSpace(replicas []catalog.Replica, diskOf func(nodeID string) (alive, f
 		if r.Role != catalog.Voter {
 			continue
 		}
+
 		voters++
 		switch alive, full := diskOf(r.Node); {
 		case alive && full:
@@ -238,6 +244,7 @@ func lacksSpace(replicas []catalog.Replica, diskOf func(nodeID string) (alive, f
 			withSpace++
 		}
 	}
+
 	return anyFull && withSpace <= voters/2
 }
 
@@ -252,6 +259,7 @@ func (n *Node) reclaimLoop() {
 				n.log.Warn("could not free disk space", "error", err)
 			}
 		}
+
 		pause = min(max(reclaimEvery, time.Since(begin)), time.Minute)
 		before = make(map[uint32]uint64)
 		for _, m := range n.members() {
@@ -265,11 +273,13 @@ func (n *Node) reclaim(before map[uint32]uint64) error {
 	for _, m := range n.members() {
 		errs = append(errs, m.TruncateLog(before[m.ID()]))
 	}
+
 	for _, logs := range []raftlog.Provider{n.logs, n.catLogs} {
 		if store, ok := logs.(*raftlog.Store); ok { // BoltDB reuses its pages, but never shrinks
 			errs = append(errs, store.Reclaim(n.ctx))
 		}
 	}
+
 	errs = append(errs, n.state.Reclaim(n.ctx))
 	return errors.Join(errs...)
 }

@@ -24,21 +24,26 @@ func (n *Node) SplitSlots(ctx context.Context, id uint32, slots fsm.Slots, reaso
 	if err != nil {
 		return 0, err
 	}
+
 	t, err := catalog.Decode[catalog.Topology](results[0].Body)
 	if err != nil {
 		return 0, err
 	}
+
 	s, _ := shardOf(&t, id) // the catalog refuses an unknown shard
 	if slots != (fsm.Slots{}) && slots != s.Slots() {
 		return 0, fsm.Errorf(fsm.Conflict, "shard %d has just been split: see holdfast cluster shards", id)
 	}
+
 	answer, err := n.Catalog(ctx, catalog.Call(catalog.OpBeginSplit, catalog.BeginSplit{Shard: id, Epoch: s.Epoch, Reason: reason}))
 	if err != nil {
 		return 0, err
 	}
+
 	if s, err = catalog.Decode[catalog.Shard](answer); err != nil {
 		return 0, err
 	}
+
 	child = s.Split.Child
 	err = n.awaitTopology(ctx, func() bool {
 		t := n.recorded.Load()
@@ -57,8 +62,10 @@ func (n *Node) reconcileSplit(g *shard.Group, s *catalog.Shard) {
 	if !g.Applied().Half.Slots().Covers(d.Whole) {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(n.ctx, changeTimeout)
 	defer cancel()
+
 	if err := g.Split(ctx, d); err != nil && !errors.Is(err, shard.ErrSplitLater) {
 		n.log.Info("a split failed and will be tried again", "shard", s.ID, "error", err)
 	}
@@ -83,10 +90,12 @@ func (n *Node) prepareReplicas(t *catalog.Topology) {
 		if m == nil {
 			continue
 		}
+
 		if m.shards != shards {
 			m.shards = shards
 			m.SetBudget(n.budget(shards))
 		}
+
 		if s.Split != nil && m.prepared != s.Split.Child {
 			m.prepared = s.Split.Child
 			m.PrepareSplit()
@@ -105,6 +114,7 @@ func (n *Node) awaitsParent(s *catalog.Shard, replicaID string) bool {
 		delete(n.awaited, s.ID)
 		return false
 	}
+
 	if n.awaited[s.ID].IsZero() {
 		n.awaited[s.ID] = time.Now()
 	}
@@ -127,16 +137,19 @@ func (c children) Replicated(h fsm.Half) bool {
 func (c children) Reserve(child uint32) (release func(), _ error) {
 	n := c.n
 	unlock := n.replicaLocks.lock(child)
+
 	s, recorded := shardOf(n.recorded.Load(), child)
 	if recorded && n.mine(&s) != catalog.ReplicaID(n.ID(), c.gen) {
 		unlock()
 		return nil, nil
 	}
+
 	if empty, err := n.closeIfEmpty(child); !empty || err != nil {
 		unlock()
 		n.wake()
 		return nil, err
 	}
+
 	return func() {
 		go func() { // Close waits for the lock
 			defer unlock()
@@ -151,6 +164,7 @@ func (c children) open(child uint32) error {
 	if err := c.n.openGroup(child, c.gen, false); err != nil {
 		return err
 	}
+
 	g, open := c.n.Group(child)
 	if parent, ok := c.n.Group(c.parent); open && ok && parent.IsLeader() {
 		return g.Campaign()
@@ -165,13 +179,16 @@ func (n *Node) closeIfEmpty(group uint32) (bool, error) {
 		if m.Applied().Index > 0 {
 			return false, nil
 		}
+
 		n.mu.Lock()
 		delete(n.groups, group)
 		n.mu.Unlock()
+
 		if err := errors.Join(m.Close(), m.log.Close()); err != nil {
 			return false, err
 		}
 	}
+
 	view := n.state.Shard(group).View() // a snapshot may have arrived just now
 	defer view.Close()
 	applied, err := fsm.ReadApplied(view)

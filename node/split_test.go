@@ -84,12 +84,14 @@ func (c *virtual) holdAt(who *machine, at step) (reached <-chan struct{}, releas
 func (c *virtual) crashAt(leader *machine, at step, victims ...*machine) {
 	reached, release := c.holdAt(leader, at)
 	defer release()
+
 	c.beginSplit(leader)
 	select {
 	case <-reached:
 	case <-c.ctx.Done():
 		c.t.Fatal("the step was not reached")
 	}
+
 	c.crash(victims...)
 }
 
@@ -100,11 +102,13 @@ func TestWritesGoOnDuringASplit(t *testing.T) {
 		share := g.Status().Caches[0].Share
 		var shardsAtGap atomic.Int64
 		defer g.Watch(func(uint64, fsm.Time, []fsm.Event) { shardsAtGap.Store(int64(len(leader.Topology().Shards))) })()
+
 		c.onCommit.Store(new(func(m *machine, group uint32, l *raft.Log) {
 			if m != leader && atSplitEntry(group, l) {
 				time.Sleep(20 * time.Millisecond) // the first requests for votes find no replica
 			}
 		}))
+
 		c.beginSplit(leader)
 		for len(others[0].recorded.Load().Shards) < 2 {
 			begin := time.Now()
@@ -113,9 +117,11 @@ func TestWritesGoOnDuringASplit(t *testing.T) {
 			}
 			time.Sleep(2 * time.Millisecond)
 		}
+
 		if got := shardsAtGap.Load(); got != 2 {
 			t.Errorf("the watcher saw %d shards at the split, want 2", got)
 		}
+
 		eventually(t, "half the memory", func() bool { return g.Status().Caches[0].Share == share/2 })
 	})
 }
@@ -130,6 +136,7 @@ func TestASplitSurvivesCrashesAtEachStep(t *testing.T) {
 				c.awaitShards(2)
 			})
 		})
+
 		t.Run(name+"/the leader is lost while a follower needs a snapshot", func(t *testing.T) {
 			inVirtualCluster(t, shortLog, func(_ *testing.T, c *virtual) {
 				leader, others := c.roles()
@@ -153,13 +160,16 @@ func TestTheOnlyCopyOfAChildIsSentBeforeItsParent(t *testing.T) {
 		c.truncateLogs()
 		c.crashAt(leader, atSplitEntry, others[1])
 		c.start(late)
+
 		unlock := late.replicaLocks.lock(2) // keeps the child closed
 		time.Sleep(30 * time.Second)
 		g, _ := late.Group(1)
+
 		skipped := g.Applied().Half.Index > 0
 		if unlock(); skipped {
 			t.Error("a replica skipped the split while only one had the child")
 		}
+
 		c.awaitShards(2)
 		c.replace(lost)
 	})
@@ -196,6 +206,7 @@ func TestANodeWithAStaleCatalogServesChildren(t *testing.T) {
 		stale := others[1]
 		_, release := c.holdAt(stale, splitSteps["begin"])
 		defer release()
+
 		c.split(1)
 		time.Sleep(3 * time.Second)
 		c.increment(stale, counterKeys-1)
@@ -227,11 +238,13 @@ func TestASplitWaitsForABackupAndFillsEmptyChildren(t *testing.T) {
 			}
 			time.Sleep(time.Second / 2)
 		}
+
 		for _, m := range c.machines {
 			if child, ok := m.Group(2); !ok || child.Status().Term != 0 || child.Applied().Index != 0 {
 				t.Errorf("%s: want an empty child that starts no election", m.ip)
 			}
 		}
+
 		c.awaitShards(2)
 	})
 }
@@ -242,6 +255,7 @@ func TestRecoveryAtEachStepOfASplit(t *testing.T) {
 			inVirtualCluster(t, longLog, func(_ *testing.T, c *virtual) {
 				leader, _ := c.roles()
 				c.crashAt(leader, at, c.machines...)
+
 				for range 2 { // the second time, with finished splits
 					c.recoverWith(leader)
 					c.split(1, 2)
@@ -259,6 +273,7 @@ func (c *virtual) recoverWith(survivor *machine) {
 	cfg := Config{Dir: "data", FS: survivor.disk, Types: counters()}
 	report, err := Report(c.ctx, cfg)
 	c.must(err)
+
 	plan, err := recovery.NewPlan([]recovery.Report{report})
 	c.must(err)
 	c.must(Recover(c.ctx, cfg, plan))
@@ -272,16 +287,20 @@ func TestRecoveryCompletesSplitsThatOnlyTheCatalogKnows(t *testing.T) {
 		g, _ := late.Group(1)
 		c.settle()
 		c.must(g.Close())
+
 		keepClosed := []func(){late.replicaLocks.lock(2), late.replicaLocks.lock(3)}
 		for _, id := range []uint32{1, 2} {
 			_, err := leader.Split(c.ctx, id, "test")
 			c.must(err)
 		}
+
 		c.awaitShards(3)
 		c.crash(late)
+
 		for _, unlock := range keepClosed {
 			unlock()
 		}
+
 		c.recoverWith(late)
 		c.awaitShards(3)
 		c.add()

@@ -28,6 +28,7 @@ func TestAnInterruptedFirstStartCanBeRepeated(t *testing.T) {
 			cuts = append(cuts, disk.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 100, RNG: rand.New(rand.NewPCG(1, 1))}))
 		}
 	}
+
 	n := startTestNode(t, "n1", "data", "", func(cfg *Config) {
 		cfg.FS = disk
 		cfg.OnSync = func(time.Duration) { cut() }
@@ -39,6 +40,7 @@ func TestAnInterruptedFirstStartCanBeRepeated(t *testing.T) {
 	if len(cuts) < 8 {
 		t.Fatalf("the first start was interrupted in only %d places", len(cuts))
 	}
+
 	for i, left := range cuts {
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
 			t.Parallel()
@@ -66,8 +68,10 @@ func TestAStartWithoutAClusterIsRefused(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
+
 		_, err = Open(ctx, Config{Name: "n1", Dir: dir, Peer: lis, Gossip: "127.0.0.1:0", Join: tt.join, Logger: testLogger("n1")})
 		if err == nil || !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("with --join %v: %v, want %q", tt.join, err, tt.want)

@@ -40,11 +40,13 @@ func Recover(ctx context.Context, cfg Config, p *recovery.Plan) error {
 		if err := s.begin(ctx, p); err != nil {
 			return err
 		}
+
 		for i := range p.Groups {
 			if err := s.recoverGroup(ctx, p, &p.Groups[i]); err != nil {
 				return fmt.Errorf("recover shard %d: %w", p.Groups[i].ID, err)
 			}
 		}
+
 		if err := s.removeCancelled(p); err != nil {
 			return err
 		}
@@ -55,12 +57,14 @@ func Recover(ctx context.Context, cfg Config, p *recovery.Plan) error {
 func withSurvivor(ctx context.Context, cfg Config, readOnly bool, f func(survivor) error) (err error) {
 	s := survivor{&Node{cfg: cfg, log: slog.New(slog.DiscardHandler), stop: func() {}}}
 	defer func() { err = errors.Join(err, s.Close()) }()
+
 	if s.dir, err = datadir.OpenStopped(ctx, cfg.dirOptions()); err != nil {
 		return err
 	}
 	if s.shardReg, err = fsm.New(cfg.Types...); err != nil {
 		return err
 	}
+
 	s.state, err = storage.Open(storage.Options{
 		Divide: s.shardReg.Divide,
 		FS:     cfg.FS, Dir: s.dir.State().Path, Keys: s.dir.Keys(), ReadOnly: readOnly, Logger: s.log, OnFatal: datadir.ExitUnreadable,
@@ -68,6 +72,7 @@ func withSurvivor(ctx context.Context, cfg Config, readOnly bool, f func(survivo
 	if err != nil {
 		return err
 	}
+
 	if s.logs, err = s.openLogs(s.dir.ShardLogs(), readOnly); err != nil {
 		return err
 	}
@@ -85,6 +90,7 @@ func (s survivor) openLogs(where datadir.Part, readOnly bool) (logs raftlog.Prov
 			FS: s.cfg.FS, Dir: where.Path, Keys: s.dir.Keys(), ReadOnly: readOnly, Logger: s.log, OnFatal: datadir.ExitUnreadable,
 		})
 	}
+
 	if err != nil {
 		return nil, err // logs would be a non-nil interface with a nil pointer
 	}
@@ -96,25 +102,32 @@ func (s survivor) report(ctx context.Context) (r recovery.Report, _ error) {
 		err := s.dir.ReadReport(&r)
 		return r, err
 	}
+
 	view := s.state.Shard(catalogGroup).View()
 	defer view.Close()
+
 	t, _, err := catalog.ReadTopology(catalog.View(view), nil)
 	if err != nil {
 		return r, err
 	}
+
 	r = recovery.Report{
 		Level: fsm.Level, ClusterLevel: t.Level(), Cluster: s.dir.ClusterID(), Node: s.ID(), Epoch: t.Cluster.Epoch,
 		Members: make(map[string]string), Replicas: make(map[uint32]recovery.Replica),
 	}
+
 	for _, n := range t.Nodes {
 		if n.State != catalog.Removed {
 			r.Members[n.ID] = n.Name
 		}
 	}
+
 	for _, shard := range t.Shards {
 		r.Shards = append(r.Shards, shard.ID)
 	}
+
 	r.Splits = recovery.Splits(&t)
+
 	// The catalog can lack shards after a split, and after an earlier recovery.
 	for group := range uint32(catalog.MaxShards + 1) {
 		replica, err := s.describe(ctx, group)
@@ -125,6 +138,7 @@ func (s survivor) report(ctx context.Context) (r recovery.Report, _ error) {
 			r.Replicas[group] = replica
 		}
 	}
+
 	return r, nil
 }
 
@@ -139,15 +153,18 @@ func (s survivor) describe(ctx context.Context, group uint32) (r recovery.Replic
 	if group != catalogGroup && s.dir.LacksLog(group) {
 		return r, nil
 	}
+
 	log, err := s.openLog(group)
 	if err != nil {
 		return r, err
 	}
 	defer func() { err = errors.Join(err, log.Close()) }()
+
 	if r, err = recovery.Describe(ctx, s.state.Shard(group), log); err != nil || group == catalogGroup {
 		r.Gen = 1
 		return r, err
 	}
+
 	owner, err := log.Get([]byte(keyReplica))
 	if err == nil {
 		_, err = fmt.Sscanf(string(owner), s.ID()+"/%d", &r.Gen)
@@ -165,10 +182,12 @@ func (s survivor) begin(ctx context.Context, p *recovery.Plan) error {
 	if err := s.dir.CheckRecovered(); err != nil {
 		return err
 	}
+
 	now, err := s.report(ctx)
 	if err != nil {
 		return err
 	}
+
 	if planned, _ := p.Report(now.Node); !reflect.DeepEqual(planned, now) {
 		return fmt.Errorf("the plan has no current report of %s: keep all survivors stopped, and make their reports again", s.cfg.Dir)
 	}
@@ -180,27 +199,33 @@ func (s survivor) recoverGroup(ctx context.Context, p *recovery.Plan, g *recover
 	if !chosen && g.ID != catalogGroup {
 		return nil // the node deletes its copy when it has received the new catalog
 	}
+
 	log, err := s.openLog(g.ID)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, log.Close()) }()
+
 	state := s.state.Shard(g.ID)
 	if !chosen {
 		return errors.Join(state.Destroy(), resetLog(log, 1))
 	}
+
 	types := s.cfg.Types
 	if g.ID == catalogGroup {
 		types = append([]fsm.Type{catalog.OfflineType(s.cfg.SettingOwners...)}, s.cfg.CatalogTypes...)
 	}
+
 	registry, err := fsm.New(types...)
 	if err != nil {
 		return err
 	}
+
 	term, err := p.Rewrite(ctx, g, registry, state, log)
 	if err != nil {
 		return err
 	}
+
 	if err := s.state.Sync(); err != nil {
 		return err
 	}
@@ -214,6 +239,7 @@ func (s survivor) removeCancelled(p *recovery.Plan) error {
 		if slices.ContainsFunc(p.Groups, func(g recovery.Group) bool { return g.ID == group }) {
 			continue
 		}
+
 		log, err := s.openLog(group)
 		if err == nil {
 			err = s.destroy(group, log)
@@ -222,6 +248,7 @@ func (s survivor) removeCancelled(p *recovery.Plan) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -229,6 +256,7 @@ func (s survivor) removeCancelled(p *recovery.Plan) error {
 func resetLog(log raftlog.Log, term uint64) error {
 	first, firstErr := log.FirstIndex()
 	last, lastErr := log.LastIndex()
+
 	current, err := log.GetUint64([]byte("CurrentTerm"))
 	if err = errors.Join(firstErr, lastErr, err); err == nil && last > 0 {
 		err = log.DeleteRange(first, last)

@@ -61,6 +61,7 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 					hashes[group], err = fsm.HashState(view, func(int) error { return nil })
 					must(errors.Join(err, view.Close()))
 				}
+
 				r, err = s.report(t.Context())
 				return err
 			}))
@@ -72,6 +73,7 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 			if r, _ := content(cut); r.Cluster != plan.Cluster && !reflect.DeepEqual(r, before) {
 				t.Fatalf("cut %d: got report %+v, want %+v", i, r, before)
 			}
+
 			dir, err := datadir.OpenStopped(t.Context(), datadir.Options{Path: "data", FS: cut})
 			must(err)
 			if dir.Recovering() != "" {
@@ -80,6 +82,7 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 					t.Fatalf("cut %d: the start returned %v, want advice to repeat the recovery", i, err)
 				}
 			}
+
 			must(Recover(t.Context(), config(cut), plan))
 			if got, hashes := content(cut); hashes != wantHashes || !reflect.DeepEqual(got, want) {
 				t.Fatalf("cut %d: got %+v with hashes %v, want %+v with %v", i, got, hashes, want, wantHashes)

@@ -23,40 +23,49 @@ func (n *Node) Topology() *catalog.Topology { return n.topology.Load() }
 func (n *Node) readTopology() bool {
 	n.reading <- struct{}{}
 	defer func() { <-n.reading }()
+
 	g, ok := n.Group(catalogGroup)
 	if !ok || g.Applied().Index == 0 || n.ctx.Err() != nil {
 		return false
 	}
+
 	view, err := g.View()
 	if err != nil {
 		return false // the node is stopping
 	}
 	defer view.Close()
+
 	old := n.recorded.Load()
 	t, found, err := catalog.ReadTopology(catalog.View(view), old)
 	if err != nil {
 		n.cfg.OnFatal(fmt.Errorf("read the catalog: %w", err))
 		return false
 	}
+
 	if !found || (old != nil && old.Cluster == t.Cluster) {
 		return false
 	}
+
 	if t.Level() < fsm.MinLevel {
 		n.cfg.OnFatal(fmt.Errorf("the cluster has feature level %d, but this program needs level %d or higher: %s", t.Level(), fsm.MinLevel, fsm.AdviceTooOld))
 		return false
 	}
+
 	if err := n.dir.KeepLevel(t.Level()); err != nil {
 		n.cfg.OnFatal(err)
 		return false
 	}
+
 	// After a crash, the node uses the stored topology to find the others. Only then can a leader tell it how much of
 	// its log is committed.
 	if err := n.state.Sync(); err != nil {
 		n.cfg.OnFatal(fmt.Errorf("store the topology: %w", err))
 	}
+
 	n.level.Store(int64(t.Level()))
 	n.splits.Lock()
 	defer n.splits.Unlock()
+
 	n.recorded.Store(&t)
 	n.splits.seen = slices.DeleteFunc(n.splits.seen, func(d fsm.Division) bool { return hasShard(&t, d.Child) })
 	n.topology.Store(withSplits(&t, n.splits.seen))
@@ -74,12 +83,15 @@ func (n *Node) sawSplit(h fsm.Half) {
 	if h.Index == 0 {
 		return
 	}
+
 	n.splits.Lock()
 	defer n.splits.Unlock()
+
 	t := n.recorded.Load()
 	if t == nil || hasShard(t, h.Child) || slices.Contains(n.splits.seen, h.Division) {
 		return
 	}
+
 	n.splits.seen = append(n.splits.seen, h.Division)
 	slices.SortFunc(n.splits.seen, func(a, b fsm.Division) int { return cmp.Compare(a.Child, b.Child) })
 	n.topology.Store(withSplits(t, n.splits.seen))
@@ -91,6 +103,7 @@ func withSplits(t *catalog.Topology, splits []fsm.Division) *catalog.Topology {
 	if len(splits) == 0 {
 		return t
 	}
+
 	next := *t
 	next.Shards = slices.Clone(t.Shards)
 	for _, d := range splits {
@@ -98,6 +111,7 @@ func withSplits(t *catalog.Topology, splits []fsm.Division) *catalog.Topology {
 		if i < 0 {
 			continue
 		}
+
 		split := catalog.Split{Child: d.Child, At: d.At}
 		parent, child := next.Shards[i].Halves(split)
 		parent.Split, child.Split = &split, &split
@@ -105,6 +119,7 @@ func withSplits(t *catalog.Topology, splits []fsm.Division) *catalog.Topology {
 		next.Shards = append(next.Shards, child)
 		next.Cluster.Shards++
 	}
+
 	slices.SortFunc(next.Shards, func(a, b catalog.Shard) int { return cmp.Compare(a.ID, b.ID) })
 	return &next
 }
@@ -115,13 +130,16 @@ func (n *Node) CatchUp(ctx context.Context, shard uint32) error {
 	if err != nil {
 		return err
 	}
+
 	if err := results[0].Err(); err != nil {
 		return err
 	}
+
 	half, err := fsm.DecodeHalf(results[0].Body)
 	if err != nil {
 		return err
 	}
+
 	n.sawSplit(half)
 	current := func() bool {
 		t := n.topology.Load()
@@ -139,6 +157,7 @@ func (n *Node) awaitTopology(ctx context.Context, done func() bool) error {
 		if n.ctx.Err() != nil {
 			return fsm.ErrClosed
 		}
+
 		if n.readTopology() {
 			n.catalogApplied(fsm.Applied{})
 		} else if err := sleep.Jittered(ctx, pause); err != nil {

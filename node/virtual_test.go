@@ -45,6 +45,7 @@ func counters() []fsm.Type {
 		err = errors.Join(err, n.Decode(value))
 		return n, err
 	}
+
 	return []fsm.Type{{
 		ID: counterType, Name: "counter",
 		Ops: []fsm.Op{
@@ -94,15 +95,18 @@ func inVirtualCluster(t *testing.T, trailing uint64, test func(t *testing.T, c *
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 		defer cancel()
+
 		c := &virtual{t: t, ctx: ctx, net: network.New(1), trailing: trailing}
 		defer func() {
 			c.crash(c.running()...)
 			c.closing.Wait()
 			time.Sleep(time.Minute) // for the timeouts of leadership transfers
 		}()
+
 		for range 3 {
 			c.add()
 		}
+
 		c.settle()
 		time.Sleep(10 * time.Second) // until the preferred node leads
 		c.incrementAll()
@@ -131,8 +135,10 @@ func (c *virtual) start(machines ...*machine) {
 		m.host = c.net.Host(m.ip)
 		peer, err := m.host.Listen(1)
 		c.must(err)
+
 		packets, err := m.host.Packets(2)
 		c.must(err)
+
 		cfg := Config{
 			Name: m.ip, Dir: "data", FS: m.disk, Peer: peer, Gossip: m.host.Addr(2), GossipTransport: packets, Dial: m.host.Dial,
 			Bootstrap: len(c.machines) == 1, JoinSecret: strings.Repeat("5e", 32), Shards: 1, Replicas: 3, Types: counters(),
@@ -150,12 +156,15 @@ func (c *virtual) start(machines ...*machine) {
 				}
 			},
 		}
+
 		for _, other := range c.running() {
 			cfg.Join = append(cfg.Join, other.host.Addr(2))
 		}
+
 		if c.configure != nil {
 			c.configure(&cfg)
 		}
+
 		m.Node, err = Open(c.ctx, cfg)
 		c.must(err)
 	}
@@ -184,6 +193,7 @@ func (c *virtual) roles() (leader *machine, others []*machine) {
 		i = slices.IndexFunc(all, func(m *machine) bool { g, ok := m.Group(1); return ok && g.IsLeader() })
 		return i >= 0
 	})
+
 	leader = all[i]
 	return leader, slices.Delete(all, i, i+1)
 }
@@ -201,11 +211,13 @@ func (c *virtual) increment(via *machine, key byte) {
 		shards := via.Topology().Shards
 		id := shards[slices.IndexFunc(shards, func(s catalog.Shard) bool { return s.Slots().Has(slotOfKey(key)) })].ID
 		out, err := via.Do(c.ctx, id, counterCall(opIncrement, key))
+
 		c.must(err)
 		if out.Results[0].Code == fsm.Moved {
 			c.must(via.CatchUp(c.ctx, id))
 			continue
 		}
+
 		if c.counts[key]++; string(out.Results[0].Body) != fmt.Sprint(c.counts[key]) {
 			c.t.Fatalf("counter %d in shard %d: got %s, want %d", key, id, out.Results[0].Body, c.counts[key])
 		}
@@ -228,6 +240,7 @@ func (c *virtual) unsettled() error {
 		if err := m.Ready(); err != nil {
 			return fmt.Errorf("%s: %w", m.ip, err)
 		}
+
 		for _, s := range m.Topology().Shards {
 			if err := c.checkShard(m, &s); err != nil {
 				return fmt.Errorf("%s, shard %+v: %w", m.ip, s, err)
@@ -244,6 +257,7 @@ func (c *virtual) checkShard(m *machine, s *catalog.Shard) error {
 	if s.MaySplit() != nil || len(s.Replicas) != 3 || slices.ContainsFunc(s.Replicas, down) {
 		return errors.New("it is changing")
 	}
+
 	g, open := m.Group(s.ID)
 	if !open {
 		view := m.state.Shard(s.ID).View()
@@ -254,18 +268,22 @@ func (c *virtual) checkShard(m *machine, s *catalog.Shard) error {
 		}
 		return err
 	}
+
 	if g.ReplicaID() != m.mine(s) {
 		return errors.New("a replica is left")
 	}
+
 	for key := range byte(counterKeys) {
 		results, _, err := g.ReadLocal(counterCall(opCount, key))
 		if err != nil {
 			return err
 		}
+
 		r, has := results[0], s.Slots().Has(slotOfKey(key))
 		if (has && string(r.Body) != fmt.Sprint(c.counts[key])) || (!has && r.Code != fsm.Moved) {
 			return fmt.Errorf("counter %d: got %s, want %d", key, r.Body, c.counts[key])
 		}
 	}
+
 	return nil
 }

@@ -51,6 +51,7 @@ func connectionOf(ctx context.Context) *connection {
 			addr = p.Addr
 		}
 	}
+
 	remote, _ := addr.(remoteAddr)
 	return remote.connection
 }
@@ -218,8 +219,10 @@ func (c *connection) watchCaller(ended *access.Principal) {
 	c.watch = time.AfterFunc(callerInterval, func() {
 		p := c.caller.Load()
 		valid := p.Valid == nil || p.Valid()
+
 		c.all.mu.Lock()
 		defer c.all.mu.Unlock()
+
 		switch {
 		case c.gone:
 		case valid:

@@ -41,10 +41,12 @@ func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
 				return access.Unrestricted("key:a"), nil
 			},
 		})
+
 		p := make(pipes)
 		server := &http.Server{Handler: s.HTTP, ConnContext: WithConnection}
 		go func() { _ = server.Serve(withStrangers(p)) }()
 		defer server.Close()
+
 		get := func(header string) net.Conn {
 			c := p.connect(t)
 			_, _ = io.WriteString(c, "GET /work HTTP/1.1\r\nHost: localhost\r\n"+header+"\r\n")
@@ -52,25 +54,31 @@ func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
 			if err != nil || r.StatusCode != http.StatusOK {
 				t.Fatalf("got %v, %v, want 200", r, err)
 			}
+
 			_ = r.Body.Close()
 			time.Sleep(time.Second)
 			return c
 		}
+
 		known := get("X-API-Key: a\r\n")
 		reader := get("")
 		stranger := get("")
+
 		for range 20 {
 			get("")
 		}
+
 		if closed(reader) {
 			t.Error("an anonymous reader was displaced although it came while there was room")
 		}
 		if closed(known) || !closed(stranger) {
 			t.Errorf("got closed %v with a key and %v without, want false and true", closed(known), closed(stranger))
 		}
+
 		for range 4 + healthReserve {
 			get("X-API-Key: a\r\n")
 		}
+
 		if !closed(known) {
 			t.Error("authenticated connections exceed their limit")
 		}
@@ -83,12 +91,14 @@ func TestAStrangerHasFewHealthStreams(t *testing.T) {
 		l := memnet.Listen(1 << 16)
 		go func() { _ = s.GRPC.Serve(withStrangers(l)) }()
 		defer s.GRPC.Stop()
+
 		conn, err := grpc.NewClient("passthrough:node", grpc.WithTransportCredentials(insecure.NewCredentials()),
 			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer conn.Close()
+
 		health := grpc_health_v1.NewHealthClient(conn)
 		for i := range 3000 { // together more than a stranger may send at a time
 			if _, err := health.Check(t.Context(), &grpc_health_v1.HealthCheckRequest{}); err != nil {
@@ -96,6 +106,7 @@ func TestAStrangerHasFewHealthStreams(t *testing.T) {
 			}
 			synctest.Wait()
 		}
+
 		for i := range healthStreams + 1 {
 			st, err := health.Watch(t.Context(), &grpc_health_v1.HealthCheckRequest{})
 			if err == nil {
@@ -114,11 +125,13 @@ func TestAConnectionEndsAfterItsLastCredential(t *testing.T) {
 		p := make(pipes, 1)
 		l := withStrangers(p)
 		defer l.Close()
+
 		client := p.connect(t)
 		c, err := l.Accept()
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for range 3 { // each credential has ended for a while when the next one is shown
 			caller := access.Unrestricted("key:a")
 			end := time.Now().Add(time.Hour)
@@ -128,6 +141,7 @@ func TestAConnectionEndsAfterItsLastCredential(t *testing.T) {
 			}
 			time.Sleep(time.Hour + callerInterval - time.Second)
 		}
+
 		if _, err := begin(c.RemoteAddr()); err != nil || closed(client) {
 			t.Fatalf("the connection was closed although its credential was renewed: %v", err)
 		}
@@ -140,6 +154,7 @@ func TestAConnectionEndsAfterItsLastCredential(t *testing.T) {
 func TestMetricsShowCallersWithoutACredential(t *testing.T) {
 	m := NewMetrics()
 	s := New(Options{Metrics: m, Log: slog.New(slog.DiscardHandler), Auth: Auth{GRPC: true, Anonymous: access.Unrestricted("").Grants}})
+
 	want := func(line string) {
 		t.Helper()
 		w := httptest.NewRecorder()
@@ -148,6 +163,7 @@ func TestMetricsShowCallersWithoutACredential(t *testing.T) {
 			t.Errorf("got %s, want the line %s", w.Body, line)
 		}
 	}
+
 	err := s.identifyStream(nil, serve.StreamWith(t.Context(), nil), &grpc.StreamServerInfo{}, func(any, grpc.ServerStream) error {
 		want("holdfast_anonymous_streams 1")
 		return nil
@@ -155,6 +171,7 @@ func TestMetricsShowCallersWithoutACredential(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want("holdfast_anonymous_streams 0")
 	want("holdfast_anonymous_requests_total 1")
 }
@@ -209,6 +226,7 @@ func TestTheRateOfAnAddressAppliesBehindATrustedProxy(t *testing.T) {
 				conn = p.connect(t)
 				break
 			}
+
 			return n
 		}
 

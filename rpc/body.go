@@ -47,6 +47,7 @@ func (b *body) agrees(m protoreflect.Message) error {
 		}
 		m.Set(f, protoreflect.ValueOfString(value))
 	}
+
 	for name, value := range b.path {
 		f := m.Descriptor().Fields().ByName(protoreflect.Name(name))
 		if f != nil && m.Has(f) && m.Get(f).String() != value {
@@ -60,6 +61,7 @@ func (b *body) Read(p []byte) (int, error) {
 	if b.refusal != nil {
 		return 0, b.refusal
 	}
+
 	n, err := b.ReadCloser.Read(p)
 	b.census.count(p[:n])
 	if b.refusal = b.reserve(); b.refusal != nil {
@@ -73,6 +75,7 @@ func (b *body) reserve() error {
 	if b.census.items > codec.MaxItems {
 		return serve.Invalidf("the body is too large: %v", codec.ErrItems)
 	}
+
 	needed := b.census.memory()
 	more := needed - b.reserved
 	if more <= 0 {
@@ -81,6 +84,7 @@ func (b *body) reserve() error {
 	if needed > budget.Small { // or a large body could use the room for small requests, piece by piece
 		more = max(more, 2*budget.Small)
 	}
+
 	b.reserved += more
 	return budget.From(b.ctx).Reserve(b.ctx, more)
 }
@@ -91,10 +95,12 @@ func (b *body) clearNulls(value []byte, m protoreflect.Message) error {
 	if !b.patch {
 		return nil
 	}
+
 	var values map[string]any
 	if err := json.Unmarshal(value, &values); err != nil {
 		return err
 	}
+
 	fields := m.Descriptor().Fields()
 	cleared := fields.ByName("clear")
 	for _, name := range slices.Sorted(maps.Keys(values)) {
@@ -107,6 +113,7 @@ func (b *body) clearNulls(value []byte, m protoreflect.Message) error {
 			m.Mutable(cleared).List().Append(protoreflect.ValueOfString(f.TextName()))
 		}
 	}
+
 	return nil
 }
 
@@ -133,22 +140,26 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 		if !is {
 			return fmt.Errorf("cannot decode a body into a %T", to)
 		}
+
 		var value json.RawMessage
 		if err := text.Decode(&value); errors.Is(err, io.EOF) {
 			value = json.RawMessage("{}")
 		} else if err != nil {
 			return explained(err)
 		}
+
 		switch m.(type) {
 		case *limitspb.CheckRequest, *limitspb.ReserveRequest:
 			value = serve.ReadableJSON(value)
 		}
+
 		if err := j.UnmarshalOptions.Unmarshal(value, m); err != nil {
 			return jsonerror.Explain(explained(err), value, m)
 		}
 		if err := exact.CheckJSON(value); err != nil && mayRound(m.ProtoReflect()) {
 			return err
 		}
+
 		switch _, err := text.Token(); {
 		case errors.Is(err, io.EOF):
 			if whole, counted := r.(*body); counted {
@@ -158,6 +169,7 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 		case err != nil && !errors.As(err, new(*json.SyntaxError)):
 			return err
 		}
+
 		return errors.New("the body must be a single JSON value, but more data follows it")
 	})
 }
@@ -201,6 +213,7 @@ func (w withForms) decodeForm(r io.Reader, m proto.Message, decode func([]byte) 
 	if whole, counted := r.(*body); counted {
 		return whole.agrees(m.ProtoReflect())
 	}
+
 	return nil
 }
 

@@ -22,6 +22,7 @@ func (c *jsonCensus) count(text []byte) {
 	if c.quoted && !c.escaped && bytes.IndexByte(text, '"') < 0 && bytes.IndexByte(text, '\\') < 0 {
 		return // the middle of a long string
 	}
+
 	for _, b := range text {
 		switch {
 		case c.escaped:
@@ -49,6 +50,7 @@ func (c *jsonCensus) countToken(b byte) {
 			c.items++
 		}
 	}
+
 	c.previous = b
 }
 

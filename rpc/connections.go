@@ -78,12 +78,14 @@ func (l *Connections) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		c := &connection{Conn: raw, all: l}
 		if s, ok := raw.(*preauth.Conn); ok && !s.Trusted() {
 			c.stranger = s
 			c.uncounted.Store(true)
 			return c, nil
 		}
+
 		wait, ok := l.admit(c)
 		for ; wait > 0; wait, ok = l.admit(c) {
 			select {
@@ -93,6 +95,7 @@ func (l *Connections) Accept() (net.Conn, error) {
 				return nil, net.ErrClosed
 			}
 		}
+
 		if ok {
 			return c, nil
 		}
@@ -105,16 +108,19 @@ func (l *Connections) Accept() (net.Conn, error) {
 func (l *Connections) admit(c *connection) (wait time.Duration, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if l.full() {
 		old := l.nextToClose()
 		if old == nil {
 			return 0, false
 		}
+
 		if age := time.Since(old.since); age < minIdle {
 			return minIdle - age, false
 		}
 		old.evict()
 	}
+
 	c.rest()
 	return 0, true
 }
@@ -154,8 +160,10 @@ func (l *Connections) Close() error { return l.close() }
 func (l *Connections) shut() error {
 	close(l.closed)
 	err := l.Listener.Close()
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	for e := l.idle.Front(); e != nil; e = e.Next() {
 		if c, _ := e.Value.(*connection); !c.served {
 			_ = c.Conn.Close()
@@ -217,9 +225,11 @@ func (c *connection) leave() {
 	default:
 		c.all.busy--
 	}
+
 	if c.watch != nil {
 		c.watch.Stop()
 	}
+
 	c.leavePublic()
 	c.place = nil
 	c.gone = true
@@ -249,12 +259,15 @@ func begin(addr net.Addr) (*connection, error) {
 	if !ok || remote.connection.uncounted.Load() {
 		return nil, nil // no Connections listener counts it
 	}
+
 	c := remote.connection
 	c.all.mu.Lock()
 	defer c.all.mu.Unlock()
+
 	if c.gone || (c.requests == 0 && c.all.busy >= c.all.working) {
 		return nil, serve.StatusOf(errConnections)
 	}
+
 	c.served = true
 	c.work()
 	return c, nil
@@ -275,8 +288,10 @@ func (c *connection) end() {
 	if c == nil {
 		return
 	}
+
 	c.all.mu.Lock()
 	defer c.all.mu.Unlock()
+
 	if c.requests--; c.requests == 0 && !c.gone {
 		c.all.busy--
 		c.rest()
@@ -340,12 +355,14 @@ func busyHTTP(next http.HandlerFunc) http.Handler {
 			return
 		}
 		defer c.end()
+
 		if c != nil && r.Body != nil && r.Body != http.NoBody {
 			r.Body = &trackedBody{r.Body, c}
 		}
 		if c != nil {
 			w = trackedWriter{w, c}
 		}
+
 		next(w, r)
 	})
 }

@@ -61,6 +61,7 @@ func bound(t *testing.T, working int) (*Connections, pipes, chan net.Conn) {
 			accepted <- c
 		}
 	}()
+
 	t.Cleanup(func() { _ = l.Close() })
 	return l, p, accepted
 }
@@ -72,22 +73,27 @@ func TestNewConnectionReplacesLongestIdleOne(t *testing.T) {
 		for range 2 + healthReserve {
 			clients = append(clients, p.connect(t))
 		}
+
 		first, err := begin((<-accepted).RemoteAddr())
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(time.Second)
 		clients = append(clients, p.connect(t))
 		synctest.Wait()
+
 		for i, c := range clients {
 			if closed(c) != (i == 1) {
 				t.Errorf("while connection 0 is busy: got connection %d closed %v, want %v", i, i != 1, i == 1)
 			}
 		}
+
 		first.end()
 		for range healthReserve + 1 { // closes all idle connections except the newest, which is connection 0
 			p.connect(t)
 		}
+
 		time.Sleep(time.Second)
 		if closed(clients[0]) {
 			t.Error("the connection that was idle for the shortest time is closed")
@@ -112,13 +118,16 @@ func TestNewConnectionsStayOpenForMinIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, p, _ := bound(t, 1)
 		first := p.connect(t)
+
 		for range healthReserve + 1 {
 			p.connect(t)
 		}
+
 		time.Sleep(minIdle / 2)
 		if closed(first) {
 			t.Errorf("the connection was closed after %v", minIdle/2)
 		}
+
 		time.Sleep(minIdle)
 		if !closed(first) {
 			t.Error("the connection is still open, although a new one waits")
@@ -133,6 +142,7 @@ func TestCloseClosesConnectionsWithoutRequest(t *testing.T) {
 		go func() { _, _ = l.Accept() }()
 		c := p.connect(t)
 		synctest.Wait()
+
 		_ = l.Close()
 		if !closed(c) {
 			t.Error("the connection is still open after the listener was closed")
@@ -145,13 +155,16 @@ func TestHealthChecksWorkWhileAllConnectionsAreBusy(t *testing.T) {
 	busy := make(chan bool)
 	done := make(chan bool)
 	s.open.Store(&services{rest: http.HandlerFunc(func(http.ResponseWriter, *http.Request) { busy <- true; <-done })})
+
 	raw, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	server := &http.Server{Handler: s.HTTP, ConnContext: WithConnection}
 	stopped := make(chan bool)
 	go func() { _ = server.Serve(Bound(raw, 1)); close(stopped) }()
+
 	get := func(path string) (int, string) {
 		client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
 		r, err := client.Get("http://" + raw.Addr().String() + path)
@@ -163,19 +176,23 @@ func TestHealthChecksWorkWhileAllConnectionsAreBusy(t *testing.T) {
 		text, _ := io.ReadAll(r.Body)
 		return r.StatusCode, string(text)
 	}
+
 	first := make(chan int)
 	go func() { code, _ := get("/work"); first <- code }()
 	<-busy
 	if code, text := get("/healthz"); code != http.StatusOK {
 		t.Errorf("health check: got %d %s, want 200", code, text)
 	}
+
 	if code, text := get("/work"); code != http.StatusTooManyRequests || !strings.Contains(text, `"OVERLOADED"`) {
 		t.Errorf("request beyond the limit: got %d %s, want 429 OVERLOADED", code, text)
 	}
+
 	done <- true
 	if code := <-first; code != http.StatusOK {
 		t.Errorf("first request: got %d, want 200", code)
 	}
+
 	_ = server.Close()
 	<-stopped
 }
@@ -189,20 +206,24 @@ func TestUnfinishedRequestsDoNotBlockOthers(t *testing.T) {
 		server := &http.Server{Handler: s.HTTP, ConnContext: WithConnection}
 		go func() { _ = server.Serve(Bound(p, working)) }()
 		defer server.Close()
+
 		post := func(body string) net.Conn {
 			c := p.connect(t)
 			_, _ = io.WriteString(c, "POST /work HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n"+body)
 			synctest.Wait()
 			return c
 		}
+
 		for range working {
 			post("{")
 		}
+
 		r, err := http.ReadResponse(bufio.NewReader(post("{}")), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer r.Body.Close()
+
 		if r.StatusCode != http.StatusOK {
 			t.Errorf("got %s while other clients have sent only a part of their requests, want 200", r.Status)
 		}

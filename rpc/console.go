@@ -20,6 +20,7 @@ func (s *Server) openConsole(env serve.Env, open *services) (err error) {
 	if s.segments[firstSegment(path)] {
 		return fmt.Errorf("cannot serve the console at %s: the API uses /%s; choose another --console-path", path, firstSegment(path))
 	}
+
 	s.segments.add(path)
 	env.Table = open.table
 	env.API = serve.API(open.table)
@@ -49,11 +50,13 @@ func (s *Server) withConsole(next http.Handler) http.Handler {
 	if s.options.ConsolePath == "" {
 		return next
 	}
+
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.HasPrefix(r.URL.Path+"/", s.options.ConsolePath) {
 			next.ServeHTTP(w, r)
 			return
 		}
+
 		r = r.WithContext(withPeer(r))
 		switch open := s.open.Load(); {
 		case open == nil:

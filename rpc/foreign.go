@@ -18,6 +18,7 @@ func (s *Server) checkCluster(ids []string) error {
 	if len(ids) == 0 || ids[0] == "" || open == nil { // a node that is not open serves no data
 		return nil
 	}
+
 	t := open.node.Topology()
 	if t == nil || clusterid.Parse(ids[0]).Origin == clusterid.Parse(t.Cluster.ID).Origin {
 		return nil

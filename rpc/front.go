@@ -14,6 +14,7 @@ import (
 func (s *Server) front() http.Handler {
 	mux := http.NewServeMux()
 	s.segments.handle(mux, "GET /healthz", func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("ok\n")) })
+
 	s.segments.handle(mux, "GET /readyz", func(w http.ResponseWriter, r *http.Request) {
 		if err := s.ready(); err != nil {
 			if r, _ := s.identifyRequest(r); !access.From(r.Context()).MayAll(access.Read, access.Cluster, "") {
@@ -22,8 +23,10 @@ func (s *Server) front() http.Handler {
 			http.Error(w, err.Error(), http.StatusServiceUnavailable)
 			return
 		}
+
 		_, _ = w.Write([]byte("ok\n"))
 	})
+
 	s.segments.handle(mux, "GET /metrics", s.identified(needs(access.Read, s.options.Metrics.Handler())))
 	mux.Handle("/", s.identified(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
 		open := s.open.Load()
@@ -33,6 +36,7 @@ func (s *Server) front() http.Handler {
 		}
 		open.rest.ServeHTTP(w, r)
 	})))
+
 	names := newHosts(s.options.Hosts)
 	guarded := names.only(s.withProtocol(sameOrigin(s.withConsole(exactPaths(mux)))))
 	return s.withSite(names, s.traced(s.options.Metrics.counted(notStored(s.limitBody(guarded, maxRequest)))))
@@ -57,6 +61,7 @@ func exactPaths(next http.Handler) http.Handler {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 			return
 		}
+
 		next.ServeHTTP(w, r)
 	})
 }

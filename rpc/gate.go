@@ -44,11 +44,13 @@ func tokenOf(authorization, apiKey []string) (string, error) {
 	if len(apiKey) == 1 {
 		token = strings.TrimSpace(apiKey[0])
 	}
+
 	if token == "" && len(authorization) == 1 {
 		if scheme, rest, _ := strings.Cut(authorization[0], " "); strings.EqualFold(scheme, "Bearer") {
 			token = strings.TrimSpace(rest)
 		}
 	}
+
 	if len(token) > maxToken {
 		return "", serve.Errorf(serve.Unauthenticated, "the credential has %d bytes, the maximum is %d", len(token), maxToken)
 	}
@@ -71,6 +73,7 @@ func (s *Server) Identify(ctx context.Context, c access.Credential, required boo
 	if !required && !strings.HasPrefix(c.Token, access.KeyPrefix) {
 		return s.local, nil
 	}
+
 	if c.Token == "" && c.Certificate == nil && c.Signature == nil {
 		if len(s.anonymous.Grants) == 0 {
 			return nil, serve.ErrNoCredential
@@ -78,6 +81,7 @@ func (s *Server) Identify(ctx context.Context, c access.Credential, required boo
 		s.options.Metrics.anonymousRequests.Inc()
 		return s.anonymous, nil
 	}
+
 	open := s.open.Load()
 	if open == nil {
 		return nil, errStarting
@@ -120,10 +124,12 @@ func (s *Server) identifyStream(service any, st grpc.ServerStream, info *grpc.St
 	if info.FullMethod == grpc_health_v1.Health_Watch_FullMethodName {
 		return handle(service, st)
 	}
+
 	ctx, err := s.identifyCall(st.Context())
 	if err != nil {
 		return err
 	}
+
 	if access.From(ctx) == s.anonymous {
 		s.options.Metrics.anonymousStreams.Inc()
 		defer s.options.Metrics.anonymousStreams.Dec()
@@ -139,10 +145,12 @@ func (s *Server) identifyRequest(r *http.Request) (*http.Request, error) {
 	if access.From(ctx) != nil {
 		return r, nil
 	}
+
 	token, err := tokenOf(r.Header["Authorization"], r.Header["X-Api-Key"])
 	if err != nil {
 		return r, err
 	}
+
 	p, err := s.Identify(ctx, credentialOf(token, r.TLS, clientOf(r)), s.options.Auth.HTTP)
 	if err != nil {
 		return r, err

@@ -52,10 +52,12 @@ func (p *leaderProbe) reaches(ctx context.Context, node serve.Node) bool {
 	if at := p.succeeded.Load(); at != nil && time.Since(*at) < probeEvery {
 		return true
 	}
+
 	result := p.probing.DoChan("", func() (any, error) {
 		// The probe goes on if its first caller leaves, because others may wait for it.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), probeEvery)
 		defer cancel()
+
 		begun := time.Now()
 		_, _, err := node.Query(ctx, serve.CatalogGroup, nil)
 		if err == nil {
@@ -63,6 +65,7 @@ func (p *leaderProbe) reaches(ctx context.Context, node serve.Node) bool {
 		}
 		return nil, err
 	})
+
 	select {
 	case r := <-result:
 		return r.Err == nil
@@ -93,6 +96,7 @@ func (s *Server) registerHealth() {
 			return handle(srv, ctx, func(m any) error { return receive(budget.With(ctx, claim), decode, codec.Target{Message: m}) }, next)
 		}
 	}
+
 	s.GRPC.RegisterService(&d, healthService{server: s, leader: new(leaderProbe)})
 }
 
@@ -108,6 +112,7 @@ func (h healthService) Check(ctx context.Context, q *grpc_health_v1.HealthCheckR
 	if q.Service != "" && !slices.Contains(h.server.serviceNames(), protoreflect.FullName(q.Service)) {
 		return nil, status.Errorf(codes.NotFound, "no service %.200q", q.Service)
 	}
+
 	state := h.state()
 	isThorough := len(metadata.ValueFromIncomingContext(ctx, pb.HeaderThorough)) > 0
 	if isThorough && state.Status == grpc_health_v1.HealthCheckResponse_SERVING && !h.leader.reaches(ctx, h.server.open.Load().node) {
@@ -120,6 +125,7 @@ func (h healthService) Check(ctx context.Context, q *grpc_health_v1.HealthCheckR
 func (h healthService) Watch(_ *grpc_health_v1.HealthCheckRequest, st grpc.ServerStreamingServer[grpc_health_v1.HealthCheckResponse]) error {
 	every := time.NewTicker(time.Second)
 	defer every.Stop()
+
 	last := grpc_health_v1.HealthCheckResponse_UNKNOWN
 	for {
 		if now := h.state(); now.Status != last {
@@ -128,6 +134,7 @@ func (h healthService) Watch(_ *grpc_health_v1.HealthCheckRequest, st grpc.Serve
 				return err
 			}
 		}
+
 		select {
 		case <-st.Context().Done():
 			return st.Context().Err()

@@ -67,6 +67,7 @@ func TestManyThoroughChecksCauseOneQueryEachSecond(t *testing.T) {
 			node := &probed{}
 			node.isCutOff.Store(isCutOff)
 			h := healthOf(node)
+
 			end := time.Now().Add(seconds * time.Second)
 			var callers sync.WaitGroup
 			for range 50 {
@@ -78,6 +79,7 @@ func TestManyThoroughChecksCauseOneQueryEachSecond(t *testing.T) {
 				})
 			}
 			callers.Wait()
+
 			if got := node.queries.Load(); got != seconds {
 				t.Errorf("cut off is %t: got %d queries, want %d", isCutOff, got, seconds)
 			}
@@ -91,11 +93,13 @@ func TestAThoroughCheckEndsWhenItsCallerLeaves(t *testing.T) {
 		node.isCutOff.Store(true)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 		defer cancel()
+
 		begun := time.Now()
 		passes(ctx, healthOf(node), pb.HeaderThorough, "yes")
 		if took := time.Since(begun); took > time.Millisecond {
 			t.Errorf("the check took %v, want the millisecond of its caller", took)
 		}
+
 		time.Sleep(2 * probeEvery) // until the probe has ended
 	})
 }

@@ -79,6 +79,7 @@ func ownPagesOnly(next http.HandlerFunc) http.HandlerFunc {
 			writeRefusal(w, r, http.StatusForbidden, foreignPage, r.Host)
 			return
 		}
+
 		next(w, r)
 	}
 }

@@ -65,6 +65,7 @@ func TestPagesOfOtherOriginsCannotChangeAnything(t *testing.T) {
 		for i := 0; i < len(test.headers); i += 2 {
 			q.Header.Set(test.headers[i], test.headers[i+1])
 		}
+
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, q)
 		if allowed := w.Code == http.StatusNoContent; allowed != test.allowed || (!allowed && (w.Code != http.StatusForbidden || !strings.Contains(w.Body.String(), `"INVALID"`))) {
@@ -78,14 +79,17 @@ func TestPagesOfOtherOriginsCannotStartProfiles(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for site, code := range map[string]int{"cross-site": http.StatusForbidden, "same-site": http.StatusForbidden, "none": http.StatusOK, "": http.StatusOK} {
 		for _, path := range []string{"/debug/pprof/", "/debug/pprof/profile?seconds=nothing", "/debug/pprof/trace?seconds=0.001"} {
 			if code == http.StatusOK && strings.Contains(path, "nothing") {
 				continue // an accepted one takes 30 seconds
 			}
+
 			q := httptest.NewRequest(http.MethodGet, path, nil)
 			q.Header.Set("Sec-Fetch-Site", site)
 			w := httptest.NewRecorder()
+
 			New(Options{Metrics: NewMetrics()}).identified(rest).ServeHTTP(w, q)
 			if w.Code != code {
 				t.Errorf("%s with Sec-Fetch-Site %q: got %d, want %d", path, site, w.Code, code)

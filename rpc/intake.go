@@ -41,6 +41,7 @@ func (c countingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credential
 	if err != nil || !known {
 		return conn, info, err
 	}
+
 	in := &intake{Conn: conn, incomplete: incomplete{skip: prefaceBytes, messages: make(map[uint32]*partial)}}
 	remote.connection.intake.Store(in)
 	return in, info, nil
@@ -71,12 +72,15 @@ func (in *intake) watch(of *budget.Claim) (end func()) {
 	if in == nil {
 		return func() {}
 	}
+
 	in.mu.Lock()
 	defer in.mu.Unlock()
+
 	if in.streams == 0 {
 		in.claim = of.Sibling()
 		in.held = 0
 	}
+
 	in.streams++
 	return func() {
 		in.mu.Lock()
@@ -101,6 +105,7 @@ func (in *intake) Read(b []byte) (int, error) {
 func (in *intake) reserve() bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
+
 	// The rest belongs to calls with one request, which count it themselves.
 	needed := min(in.incomplete.bytes, int64(in.streams)*maxRequest) / intakeStep * intakeStep
 	for ; in.held < needed; in.held += intakeStep {
@@ -108,6 +113,7 @@ func (in *intake) reserve() bool {
 			return false
 		}
 	}
+
 	in.claim.Add(needed - in.held)
 	in.held = needed
 	return true
@@ -154,6 +160,7 @@ func (c *incomplete) scan(b []byte) {
 				c.beginFrame()
 			}
 		}
+
 		b = b[used:]
 		if c.ends && c.data == 0 {
 			c.forget(c.stream)
@@ -168,11 +175,13 @@ func (c *incomplete) beginFrame() {
 	flags := http2.Flags(c.header[4])
 	c.stream = binary.BigEndian.Uint32(c.header[5:]) & math.MaxInt32
 	c.header = c.header[:0]
+
 	if kind != http2.FrameData {
 		c.skip = length
 		c.ends = kind == http2.FrameRSTStream
 		return
 	}
+
 	c.data, c.padded, c.ends = length, flags.Has(http2.FlagDataPadded), flags.Has(http2.FlagDataEndStream)
 }
 
@@ -187,6 +196,7 @@ func (c *incomplete) receive(b []byte) {
 		m = new(partial)
 		c.messages[c.stream] = m
 	}
+
 	for len(b) > 0 {
 		if m.missing == 0 {
 			used := min(messageHeaderBytes-len(m.header), len(b))
@@ -198,16 +208,19 @@ func (c *incomplete) receive(b []byte) {
 			}
 			continue
 		}
+
 		used := min(m.missing, int64(len(b)))
 		b = b[used:]
 		m.missing -= used
 		m.received += used
 		c.bytes += used
+
 		if m.missing == 0 {
 			c.bytes -= m.received
 			m.received = 0
 		}
 	}
+
 	if m.missing == 0 && len(m.header) == 0 {
 		delete(c.messages, c.stream)
 	}

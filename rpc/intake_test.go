@@ -14,11 +14,13 @@ func TestIncompleteMessagesAreCountedExactly(t *testing.T) {
 		const messageBytes = 100
 		message := append([]byte{0, 0, 0, 0, messageBytes}, make([]byte, messageBytes)...)
 		wire := bytes.NewBufferString(http2.ClientPreface)
+
 		frames := http2.NewFramer(wire, nil)
 		sent := make(map[uint32]int) // bytes, by stream
 		for range rapid.IntRange(0, 40).Draw(t, "frames") {
 			stream := uint32(rapid.IntRange(1, 3).Draw(t, "stream"))
 			var err error
+
 			switch rapid.IntRange(0, 9).Draw(t, "kind") {
 			case 0:
 				err = frames.WriteRSTStream(stream, http2.ErrCodeCancel)
@@ -35,18 +37,22 @@ func TestIncompleteMessagesAreCountedExactly(t *testing.T) {
 				err = frames.WriteDataPadded(stream, false, bytes.Repeat(message, 4)[from:from+n], padding)
 				sent[stream] += n
 			}
+
 			if err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		c := incomplete{skip: prefaceBytes, messages: make(map[uint32]*partial)}
 		for wire.Len() > 0 {
 			c.scan(wire.Next(rapid.IntRange(1, 300).Draw(t, "read")))
 		}
+
 		want := 0
 		for _, n := range sent {
 			want += max(n%len(message)-messageHeaderBytes, 0)
 		}
+
 		if c.bytes != int64(want) {
 			t.Fatalf("counted %d bytes, want %d", c.bytes, want)
 		}

@@ -44,6 +44,7 @@ func (s *Server) enter(ctx context.Context) (_ *budget.Claim, leave func(), _ er
 	p := cmp.Or(access.From(ctx), new(access.Principal))
 	claim := s.budget.Begin(access.AccountOf(ctx))
 	leave = func() { p.Quota.Leave(1) }
+
 	if err := cmp.Or(p.Quota.Enter(1), claim.Try(requestMemory+headerMemory(ctx))); err != nil {
 		leave()
 		claim.End()
@@ -63,6 +64,7 @@ func withHeaders(ctx context.Context, headers map[string][]string) context.Conte
 			size += copies * (len(name) + len(value) + perValue)
 		}
 	}
+
 	if size <= usual {
 		return ctx
 	}
@@ -117,6 +119,7 @@ func receive(ctx context.Context, decode func(any) error, q codec.Target) error 
 	if isCompressed(ctx) {
 		return inflate(ctx, decode, q)
 	}
+
 	claim := budget.From(ctx)
 	refusal := make(chan error, 1)
 	var release func()
@@ -127,17 +130,20 @@ func receive(ctx context.Context, decode func(any) error, q codec.Target) error 
 		}
 		refusal <- err
 	})
+
 	// The request may arrive while it is being refused. It must not be executed then.
 	arrived := sync.OnceValue(func() error {
 		if slow.Stop() {
 			return nil
 		}
+
 		err := <-refusal
 		if err == nil {
 			release()
 		}
 		return serve.StatusOf(err)
 	})
+
 	q.Admit = func(encoded, decoded int64) error {
 		if err := arrived(); err != nil {
 			return err
@@ -145,6 +151,7 @@ func receive(ctx context.Context, decode func(any) error, q codec.Target) error 
 		claim.Add(encoded) // while it waits
 		return claim.Reserve(ctx, decoded-encoded)
 	}
+
 	err := decodeRequest(decode, q)
 	return cmp.Or(arrived(), err)
 }
@@ -156,11 +163,13 @@ func inflate(ctx context.Context, decode func(any) error, q codec.Target) error 
 	if err := claim.Reserve(ctx, reserved); err != nil {
 		return serve.StatusOf(err)
 	}
+
 	q.Admit = func(encoded, decoded int64) error {
 		claim.Add(encoded - reserved)
 		reserved = 0
 		return claim.Reserve(ctx, decoded-encoded)
 	}
+
 	err := decodeRequest(decode, q)
 	claim.Add(-reserved)
 	return err
@@ -179,6 +188,7 @@ func budgetMetrics(b *budget.Budget) []prometheus.Collector {
 	gauge := func(name, help string, value func(budget.Usage) int64) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return float64(value(b.Usage())) })
 	}
+
 	return []prometheus.Collector{
 		gauge("holdfast_request_memory_limit_bytes", "Memory for requests in progress. One principal can use half of it.",
 			func(u budget.Usage) int64 { return u.Size }),

@@ -60,6 +60,7 @@ func TestABodyCountsWithWhatItBecomes(t *testing.T) {
 			if w.Code != http.StatusTooManyRequests || !strings.Contains(w.Body.String(), `"OVERLOADED"`) || w.Header().Get("Retry-After") == "" {
 				t.Errorf("a second body of %d KB: got %d %s, want OVERLOADED", len(heavy)>>10, w.Code, w.Body)
 			}
+
 			if w := post(t.Context(), s, "key:shop", `{"client_id": "ann"}`, nil); w.Code != http.StatusOK {
 				t.Errorf("a small body of the same principal: got %d %s, want 200", w.Code, w.Body)
 			}
@@ -67,6 +68,7 @@ func TestABodyCountsWithWhatItBecomes(t *testing.T) {
 				t.Errorf("a large body of another principal: got %d %s, want 200", w.Code, w.Body)
 			}
 		})
+
 		if got := s.budget.Usage(); got.Used != 0 || got.Rejected != 1 {
 			t.Errorf("afterwards: got %+v, want nothing in use and one refusal", got)
 		}
@@ -94,11 +96,13 @@ func withEcho(t *testing.T, test func(*testing.T, *budget.Budget, *grpc.ClientCo
 			}
 			return endAfterSending(ctx, claim, q), nil
 		}
+
 		server := grpc.NewServer(grpc.ForceServerCodecV2(codec.GRPC{}))
 		server.RegisterService(&grpc.ServiceDesc{ServiceName: "test", Methods: []grpc.MethodDesc{{MethodName: "Echo", Handler: echo}}}, nil)
 		listener := memnet.Listen(64 << 10)
 		go func() { _ = server.Serve(listener) }()
 		defer server.Stop()
+
 		conn, err := grpc.NewClient("passthrough:test", grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(64<<10),
 			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
 		if err != nil {
@@ -124,14 +128,17 @@ func TestAnAnswerCountsUntilTheClientHasReadIt(t *testing.T) {
 		if err := st.SendMsg(wrapperspb.Bytes(make([]byte, size))); err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(time.Second)
 		if got := b.Usage().Used; got < size {
 			t.Errorf("before the answer is read: %d bytes are in use, want at least %d", got, size)
 		}
+
 		if err := st.RecvMsg(new(wrapperspb.BytesValue)); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
+
 		if got := b.Usage().Used; got != 0 {
 			t.Errorf("afterwards: %d bytes are in use, want none", got)
 		}
@@ -145,6 +152,7 @@ func TestASlowRequestCountsAsALargeOneAndIsRefusedWithoutRoom(t *testing.T) {
 		if got := b.Usage().Used; got != maxRequest+1 {
 			t.Errorf("%d bytes are in use, want %d", got, maxRequest+1)
 		}
+
 		b.Begin(access.Account{Name: "key:shop"}).Add(b.Usage().Size)
 		if err := beginEcho(t, conn).RecvMsg(new(wrapperspb.BytesValue)); status.Code(err) != codes.ResourceExhausted {
 			t.Errorf("got %v, want RESOURCE_EXHAUSTED", err)
@@ -162,6 +170,7 @@ func TestSmallAndEmptyAnswersEndTheirClaimsAtOnce(t *testing.T) {
 				t.Fatalf("%d bytes came back as %d, %v", size, len(answer.Value), err)
 			}
 			synctest.Wait()
+
 			if got := b.Usage().Used; got != 1 {
 				t.Errorf("after an answer of %d bytes, %d are in use, want only the other principal's byte", size, got)
 			}
@@ -179,16 +188,20 @@ func TestAnAnswerThatWasDroppedSilentlyEndsItsClaim(t *testing.T) {
 			endWhenGone(ctx, claim)
 			return ctx
 		}
+
 		kept := call()
 		call()
+
 		for range 3 {
 			runtime.GC()
 			time.Sleep(unsentCheck)
 			synctest.Wait() // a check during a collection would keep the marker alive
 		}
+
 		if got := b.Usage().Used; got != 1 {
 			t.Errorf("%d claims are left, want the one whose call is still held", got)
 		}
+
 		runtime.KeepAlive(kept)
 	})
 }

@@ -60,6 +60,7 @@ func NewMetrics() *Metrics {
 			Name: "holdfast_anonymous_streams", Help: "Open gRPC streams that have the grants of --anonymous.",
 		}),
 	}
+
 	m.registry.MustRegister(m.frames, requests.total, requests.seconds, m.calls, m.http, m.sync, m.anonymousRequests, m.anonymousStreams,
 		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
@@ -109,12 +110,14 @@ func (m *Metrics) counted(h http.Handler) http.Handler {
 		begin := time.Now()
 		cw := &codeWriter{ResponseWriter: w, code: http.StatusOK}
 		h.ServeHTTP(cw, r)
+
 		method := r.Method
 		switch method {
 		case http.MethodGet, http.MethodHead, http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete:
 		default:
 			method = "other" // callers must not be able to create new label values
 		}
+
 		m.requests.tracer.Request(r.Context()).Observe(m.http.WithLabelValues(method, strconv.Itoa(cw.code)), time.Since(begin).Seconds())
 	})
 }
@@ -143,6 +146,7 @@ func newShardCollector(n cluster.Node) *shardCollector {
 	desc := func(name, help string) *prometheus.Desc {
 		return prometheus.NewDesc("holdfast_shard_"+name, help, []string{"shard"}, nil)
 	}
+
 	return &shardCollector{
 		node:    n,
 		leader:  desc("leader", "1 if this node leads the shard."),
@@ -176,15 +180,18 @@ func (c *shardCollector) Collect(ch chan<- prometheus.Metric) {
 			cached[use.Type] += use.Bytes
 			shares[use.Type] += use.Share
 		}
+
 		shard := strconv.Itoa(int(s.Group))
 		leads := 0.0
 		if s.State == "leader" {
 			leads = 1
 		}
+
 		halted := 0.0
 		if s.Halted != nil {
 			halted = 1
 		}
+
 		for _, v := range []struct {
 			desc  *prometheus.Desc
 			kind  prometheus.ValueType
@@ -206,6 +213,7 @@ func (c *shardCollector) Collect(ch chan<- prometheus.Metric) {
 			ch <- prometheus.MustNewConstMetric(v.desc, v.kind, v.value, shard)
 		}
 	}
+
 	for name, share := range shares {
 		ch <- prometheus.MustNewConstMetric(c.cached, prometheus.GaugeValue, float64(cached[name]), name)
 		ch <- prometheus.MustNewConstMetric(c.share, prometheus.GaugeValue, float64(share), name)
@@ -233,6 +241,7 @@ func recordCaps(n cluster.Node) []serve.Cap {
 		if t == nil {
 			return 0
 		}
+
 		for i := range t.Shards {
 			if r, here := n.Replica(t.Shards[i].ID); here {
 				most = max(most, int64(count(r.Applied())))
@@ -240,6 +249,7 @@ func recordCaps(n cluster.Node) []serve.Cap {
 		}
 		return most
 	}
+
 	return []serve.Cap{
 		{Name: "retry_records", Max: fsm.MaxOneShots, Used: func() int64 { return fullest(func(a fsm.Applied) uint64 { return a.OneShots }) }},
 		{Name: "sdk_clients", Max: fsm.MaxClients, Used: func() int64 { return fullest(func(a fsm.Applied) uint64 { return a.Clients }) }},

@@ -22,14 +22,17 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 	if i < 0 {
 		return next
 	}
+
 	p := s.options.Types[i].Protocol
 	s.segments.add(p.Prefix)
+
 	rule := &serve.Rule{Area: s.options.Types[i].Area, Role: access.Read, Scope: serve.Filtered}
 	denied := func(ctx context.Context, err error, names ...string) {
 		if open := s.open.Load(); open != nil {
 			open.table.Denied(ctx, &serve.Call{Info: serve.Info{Rule: *rule, Name: p.Name, PlainNames: p.PlainNames}, Names: names}, err)
 		}
 	}
+
 	protocol := allowOrigins(s.options.Origins, func(w http.ResponseWriter, r *http.Request) {
 		switch r, err := s.admitProtocol(rule, r); {
 		case serve.IsDenial(err):
@@ -47,6 +50,7 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 			s.serveProtocol(p, w, r.WithContext(ctx))
 		}
 	})
+
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasPrefix(r.URL.Path, p.Prefix) {
 			protocol.ServeHTTP(w, r)
@@ -138,14 +142,17 @@ func allowOrigins(origins []string, next http.HandlerFunc) http.Handler {
 			others(w, r)
 			return
 		}
+
 		h := w.Header()
 		h.Set("Vary", "Origin")
 		h.Set("Access-Control-Allow-Origin", origin)
+
 		if r.Method != http.MethodOptions {
 			h.Set("Access-Control-Expose-Headers", "ETag")
 			next(w, r)
 			return
 		}
+
 		h.Set("Access-Control-Allow-Methods", "GET, POST")
 		h.Set("Access-Control-Allow-Headers", r.Header.Get("Access-Control-Request-Headers"))
 		h.Set("Access-Control-Max-Age", "7200")

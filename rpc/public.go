@@ -41,10 +41,12 @@ func (all publicRoutes) find(r *http.Request) (publicRoute, bool) {
 	if !mayBeRoute(r) {
 		return publicRoute{}, false
 	}
+
 	meant := *r
 	if isPreflight(r) {
 		meant.Method = r.Header.Get("Access-Control-Request-Method")
 	}
+
 	_, pattern := all.mux.Handler(&meant)
 	route, ok := all.byPattern[pattern]
 	return route, ok && (route.allowsOrigins() || !isPreflight(r))
@@ -91,10 +93,12 @@ func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
 		if isAPI && !route.Ticket {
 			r = s.chargeToKey(r)
 		}
+
 		if err := s.serveRoute(route, w, r); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 		}
 	})), maxPublicRequest))))
+
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		route, found := s.routes.find(r)
 		usesKey := found && isAPI && route.Ticket && !isPreflight(r) && ticketOf(r) == "" && !isAnonymousPage(route, r)
@@ -102,6 +106,7 @@ func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
 			next.ServeHTTP(w, r)
 			return
 		}
+
 		served.ServeHTTP(w, r)
 	})
 }
@@ -131,22 +136,27 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 		w.WriteHeader(http.StatusNoContent)
 		return nil
 	}
+
 	open := s.open.Load()
 	if open == nil {
 		return errStarting
 	}
+
 	if route.Ticket && (!route.Optional || ticketOf(r) != "") {
 		p, err := open.table.Redeem(r.Context(), route.area, ticketOf(r))
 		if err != nil {
 			return err
 		}
+
 		if err := s.trust(r.Context(), p); err != nil {
 			return err
 		}
+
 		r = r.Clone(access.With(r.Context(), p))
 		query := r.URL.Query()
 		query.Del("ticket")
 		r.URL.RawQuery = query.Encode()
+
 		if !s.isTransfer(r) {
 			kept := []string{"Accept", "Content-Type", "Last-Event-Id"}
 			if route.OwnIdempotency { // otherwise it would be stored for a day
@@ -155,6 +165,7 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 			r.Header = onlyHeaders(r.Header, kept...)
 		}
 	}
+
 	open.rest.ServeHTTP(w, r)
 	return nil
 }

@@ -38,6 +38,7 @@ func (s streams) open(p *access.Principal) (client net.Conn, _ error) {
 	client = s.pipes.connect(s.t)
 	c, _ := (<-s.accepted).(*connection)
 	c.handlers.Add(1)
+
 	err := c.trust(p, p.Account())
 	if err != nil {
 		_ = c.Close()

@@ -23,11 +23,13 @@ func (s *Server) register(name protoreflect.FullName) {
 	if err != nil {
 		panic(fmt.Sprintf("register a gRPC service: %v", err)) // a mistake in the list of types
 	}
+
 	d := &grpc.ServiceDesc{ServiceName: string(name)}
 	for i := range methods.Len() {
 		m := methods.Get(i)
 		d.Metadata = m.ParentFile().Path() // for reflection
 		full := "/" + string(name) + "/" + string(m.Name())
+
 		if m.IsStreamingClient() || m.IsStreamingServer() {
 			d.Streams = append(d.Streams, grpc.StreamDesc{
 				StreamName: string(m.Name()), ClientStreams: m.IsStreamingClient(), ServerStreams: m.IsStreamingServer(),
@@ -35,6 +37,7 @@ func (s *Server) register(name protoreflect.FullName) {
 			})
 			continue
 		}
+
 		d.Methods = append(d.Methods, grpc.MethodDesc{
 			MethodName: string(m.Name()),
 			Handler: func(_ any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
@@ -42,6 +45,7 @@ func (s *Server) register(name protoreflect.FullName) {
 			},
 		})
 	}
+
 	s.GRPC.RegisterService(d, nil)
 }
 
@@ -82,15 +86,18 @@ func (s *Server) unary(ctx context.Context, method string, decode func(any) erro
 	if err == nil {
 		err = t.Admit(ctx, method)
 	}
+
 	var claim *budget.Claim
 	var leave func()
 	if err == nil {
 		claim, leave, err = s.enter(ctx)
 	}
+
 	if err != nil {
 		s.options.Metrics.called(method, begin, err, nil)
 		return nil, err
 	}
+
 	defer leave()
 	ctx = serve.WithResponseCopies(budget.With(ctx, claim), protobufCopies)
 	answer, err := s.call(ctx, t, method, begin, decode, next)
@@ -107,9 +114,11 @@ func (s *Server) call(ctx context.Context, t *serve.Table, method string, begin 
 	if err != nil {
 		return nil, serve.StatusOf(err)
 	}
+
 	if err := receive(ctx, decode, codec.Target{Message: q, Repair: repair}); err != nil {
 		return nil, err
 	}
+
 	return next(ctx, q, &grpc.UnaryServerInfo{FullMethod: method}, func(ctx context.Context, q any) (any, error) {
 		defer s.options.Metrics.requests.called(ctx, t.AreaOf(method), method, q, begin)
 		ctx = serve.WithWarnings(ctx)
@@ -117,6 +126,7 @@ func (s *Server) call(ctx context.Context, t *serve.Table, method string, begin 
 		if err != nil {
 			return nil, err
 		}
+
 		for _, text := range serve.Warnings(ctx) {
 			_ = grpc.SetTrailer(ctx, metadata.Pairs(warning.Trailer, warning.Encode(text))) // fails only if the caller has gone
 		}

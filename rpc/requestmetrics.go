@@ -50,6 +50,7 @@ func (m requestMetrics) called(ctx context.Context, area access.Area, method str
 		m.total.WithLabelValues(string(area)).Inc()
 		return
 	}
+
 	took := time.Since(begin)
 	m.answered(area, 1, took, m.tracer.Request(ctx))
 	if m.observer != nil {

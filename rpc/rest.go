@@ -34,6 +34,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	for pattern := range known {
 		s.segments.add(pattern)
 	}
+
 	options := []runtime.ServeMuxOption{
 		runtime.WithUnescapingMode(runtime.UnescapingModeAllCharacters),
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, withWarnings{withFiles{withForms{s.options.Types, jsonBody{&runtime.JSONPb{
@@ -58,6 +59,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 			return runtime.DefaultHeaderMatcher(name)
 		}),
 	}
+
 	gateways := []serve.Gateway{serve.REST(pb.RegisterClusterHandlerClient, pb.NewClusterClient)}
 	for _, t := range s.options.Types {
 		gateways = append(gateways, t.REST...)
@@ -65,6 +67,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 			options = append(options, runtime.WithForwardResponseOption(t.Respond))
 		}
 	}
+
 	gateway := runtime.NewServeMux(options...)
 	ctx := context.Background() // the generated functions do not use it later
 	for _, mount := range gateways {
@@ -72,8 +75,10 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 			return nil, fmt.Errorf("build the REST interface: %w", err)
 		}
 	}
+
 	mux := http.NewServeMux()
 	mux.Handle("/", boundedHTTP(s.budgeted(jsonCopies, forGateway(gateway))))
+
 	for pattern, handle := range table.Handlers() {
 		h := boundedHTTP(s.budgeted(jsonCopies, problems(handle)))
 		if slices.ContainsFunc(s.options.Types, func(t serve.Type) bool { return slices.Contains(t.Transfers, pattern) }) {
@@ -81,10 +86,12 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 		}
 		s.segments.handle(mux, pattern, h.ServeHTTP)
 	}
+
 	s.segments.handle(mux, "GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
 		_, _ = io.WriteString(w, openapi.Description)
 	})
+
 	for pattern, handle := range map[string]http.HandlerFunc{
 		"GET /debug/pprof/":        pprof.Index,
 		"GET /debug/pprof/profile": withoutReadDeadline(pprof.Profile),
@@ -95,6 +102,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 			mux.Handle(pattern, needs(access.Admin, ownPagesOnly(handle)))
 		}
 	}
+
 	return mux, nil
 }
 
@@ -142,10 +150,12 @@ func (m withWarnings) Marshal(v any) ([]byte, error) {
 	if !ok {
 		return m.Marshaler.Marshal(v)
 	}
+
 	object, err := m.Marshaler.Marshal(w.response)
 	if err != nil {
 		return nil, err
 	}
+
 	list, err := json.Marshal(w.warnings)
 	members := bytes.TrimSpace(bytes.TrimPrefix(object, []byte("{")))
 	if members[0] != '}' {
@@ -182,16 +192,20 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 	if b, ok := r.Body.(*body); ok && b.refusal != nil { // the gateway only keeps the text of a read error
 		err = serve.StatusOf(b.refusal)
 	}
+
 	httpErr, ok := err.(*runtime.HTTPStatusError) //nolint:errorlint // the library passes it unwrapped
 	if ok {
 		err = httpErr.Err
 	}
+
 	if port, signed := r.Context().Value(signedPortKey{}).(*serve.SignedPort); signed {
 		port.Reject(w, err)
 		return
 	}
+
 	s := status.Convert(err)
 	k := serve.KindOfStatus(s.Code())
+
 	p := problem{Status: runtime.HTTPStatusFromCode(s.Code()), Detail: s.Message(), Reason: k.Reason, Retryable: k.Retryable}
 	for _, d := range s.Details() {
 		switch d := d.(type) {
@@ -203,11 +217,13 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 			w.Header().Set("Retry-After", limitheader.RetryAfter(d.RetryDelay.AsDuration()))
 		}
 	}
+
 	if ok {
 		p.Status = httpErr.HTTPStatus
 	} else if strings.Contains(s.Message(), "request body too large") {
 		p.Status = http.StatusRequestEntityTooLarge
 	}
+
 	if p.Reason == serve.Gone.Reason {
 		p.Status = http.StatusGone
 	}
@@ -220,9 +236,11 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 	if p.Reason == serve.Unauthenticated.Reason {
 		challenge(w, r)
 	}
+
 	if p.Status == http.StatusForbidden && strangerOf(r.Context()) != nil { // a wrong signature in the URL
 		answerBeforeBody(w, r)
 	}
+
 	p.Type = "urn:holdfast:error:" + strings.ToLower(strings.ReplaceAll(p.Reason, "_", "-"))
 	p.Title = http.StatusText(p.Status)
 	w.Header().Set("Content-Type", "application/problem+json")

@@ -13,6 +13,7 @@ func retriedIntakes(types []serve.Type, next http.Handler) http.Handler {
 	for i := range types {
 		patterns = append(patterns, types[i].Intakes...)
 	}
+
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodPost && slices.Contains(patterns, "POST "+r.URL.Path) {
 			w = retriedAnswer{w}
@@ -31,6 +32,7 @@ func (w retriedAnswer) WriteHeader(status int) {
 	if status == http.StatusServiceUnavailable && w.Header().Get("Retry-After") == "" {
 		w.Header().Set("Retry-After", "1")
 	}
+
 	w.ResponseWriter.WriteHeader(status)
 }
 

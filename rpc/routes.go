@@ -76,11 +76,14 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 	default:
 		return // only available over gRPC
 	}
+
 	path := cmp.Or(rule.GetGet(), rule.GetDelete(), rule.GetPost(), rule.GetPut(), rule.GetPatch())
+
 	// In the gateway's patterns, {key} is {key=*}. {key=**} also matches slashes.
 	pattern := strings.ReplaceAll(strings.ReplaceAll(path, "}", "=*}"), "=**=*}", "=**}")
 	r := route{status: m.Output() == (&limitspb.CheckResponse{}).ProtoReflect().Descriptor()}
 	r.method = "/" + string(m.Parent().FullName()) + "/" + string(m.Name())
+
 	for i := range m.Input().Fields().Len() {
 		f := m.Input().Fields().Get(i)
 		scope := slices.Contains(scopes, f.TextName()) && f.Kind() == protoreflect.StringKind && !f.IsList()
@@ -88,6 +91,7 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 			r.query = append(r.query, string(f.Name()), f.JSONName())
 		}
 	}
+
 	t[method+" "+pattern] = r
 }
 
@@ -110,6 +114,7 @@ func matches(pattern, path string) bool {
 		}
 		return "[^/]*"
 	})
+
 	is, _ := regexp.MatchString("^"+expression+"$", path) // the expression is valid
 	return is
 }
@@ -126,6 +131,7 @@ func (t routeTable) methods(at string) []string {
 			}
 		}
 	}
+
 	slices.Sort(found)
 	return slices.Compact(found)
 }
@@ -143,10 +149,12 @@ func forGateway(next http.Handler) http.Handler {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(serve.Invalidf("the path of the URL is not UTF-8")))
 			return
 		}
+
 		marked := *r.WithContext(serve.WithWarnings(r.Context()))
 		if r.Method == http.MethodHead {
 			marked.Method = http.MethodGet // package http leaves out the body
 		}
+
 		at := *r.URL
 		at.RawPath = slashEscapes.Replace(at.RawPath)
 		marked.URL = &at
@@ -176,14 +184,17 @@ func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 		for name, value := range path {
 			path[name] = strings.ReplaceAll(value, slashMark, "/")
 		}
+
 		if b, ok := r.Body.(*body); ok {
 			b.path = path
 			b.patch = r.Method == http.MethodPatch
 		}
+
 		if err := cmp.Or(serve.CheckKey(r.Header.Get(serve.HeaderIdempotency)), checkScope(r), checkNoBody(r), checkNoEmptyCondition(r)); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 			return
 		}
+
 		if r.URL.RawQuery != "" {
 			pattern, _ := runtime.HTTPPattern(r.Context())
 			denied, err := t[r.Method+" "+pattern.String()].check(r.URL.RawQuery)
@@ -191,11 +202,13 @@ func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 				writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 				return
 			}
+
 			if b, ok := r.Body.(*body); ok {
 				b.query = scopesOf(r.URL.Query())
 			}
 			r = r.WithContext(serve.WithDenialStatus(r.Context(), denied))
 		}
+
 		next(w, r, path)
 	}
 }
@@ -216,6 +229,7 @@ func checkNoBody(r *http.Request) error {
 	if r.Method != http.MethodDelete || r.ContentLength == 0 {
 		return nil
 	}
+
 	const enough = 64
 	start, _ := io.ReadAll(io.LimitReader(r.Body, enough)) // a part that cannot be read has no fields
 	if strings.Trim(string(start), "{} \t\r\n") != "" {
@@ -229,6 +243,7 @@ func checkNoEmptyCondition(r *http.Request) error {
 	if r.Method != http.MethodDelete {
 		return nil
 	}
+
 	for name, values := range r.URL.Query() {
 		if slices.Contains(values, "") && !slices.Contains(scopes, name) {
 			return serve.Invalidf("the parameter %.64q is empty: give it a value, or leave it out", name)
@@ -262,6 +277,7 @@ func (r route) check(text string) (denied bool, err error) {
 	if err != nil {
 		return false, serve.Invalidf("the query of the URL: %v", err)
 	}
+
 	for name, values := range query {
 		switch {
 		case r.status && name == queryStatus:
@@ -274,5 +290,6 @@ func (r route) check(text string) (denied bool, err error) {
 			return false, serve.Invalidf("unknown query parameter %q: this call takes %s", name, r.parameters())
 		}
 	}
+
 	return denied, nil
 }

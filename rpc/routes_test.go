@@ -21,6 +21,7 @@ func TestRoutesHaveTheirQueryParameters(t *testing.T) {
 			t.Errorf("%s: got %v, found %t; want parameters %v", route, r, ok, query)
 		}
 	}
+
 	check := table[http.MethodPost+" /api/v1/ratelimit/check"]
 	for query, want := range map[string]struct{ denied, valid bool }{
 		"": {false, true}, "http_status=true": {true, true}, "http_status=0": {false, true}, "http_status": {false, false},

@@ -70,10 +70,12 @@ func (u *unsent) end() {
 func (u *unsent) check() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	if u.marker != nil {
 		u.call = weak.Make(u.marker)
 		u.marker = nil
 	}
+
 	collected := u.call != weak.Pointer[marker]{} && u.call.Value() == nil
 	switch {
 	case u.ended, collected, u.conn.isGone():
@@ -83,6 +85,7 @@ func (u *unsent) check() {
 	case u.conn != nil:
 		_ = u.conn.Close()
 	}
+
 	u.claim.End()
 }
 
@@ -93,6 +96,7 @@ func endAfterSending(ctx context.Context, claim *budget.Claim, answer any) any {
 		claim.End()
 		return answer
 	}
+
 	if isCompressed(ctx) {
 		sendUncompressed(ctx)
 	}

@@ -112,9 +112,11 @@ func New(o Options) *Server {
 	s.httpStreams, s.EndHTTPStreams = context.WithCancel(context.Background())
 	s.local = access.Unrestricted(access.LocalName)
 	s.anonymous = &access.Principal{Name: access.AnonymousName, Grants: o.Auth.Anonymous, Public: true}
+
 	if len(o.Web.TrustedProxies) > 0 {
 		s.forwardedFor = forwarded.XForwardedFor(o.Web.TrustedProxies...)
 	}
+
 	s.Starting("it is opening its data directory")
 	options := []grpc.ServerOption{
 		grpc.MaxRecvMsgSize(maxRequest), grpc.ForceServerCodecV2(codec.GRPC{}),
@@ -128,18 +130,23 @@ func New(o Options) *Server {
 		grpc.ChainStreamInterceptor(s.identifyStream, BusyStream, s.budgetedStream),
 		grpc.WaitForHandlers(true), // so that the state is not closed while handlers still read it
 	}
+
 	if o.Tracer != nil {
 		o.Metrics.requests.tracer = o.Tracer
 		options = append(options, grpc.UnaryInterceptor(tracedUnary)) // runs before the chain
 	}
+
 	if o.Creds == nil {
 		o.Creds = insecure.NewCredentials()
 	}
+
 	options = append(options, grpc.Creds(countingCredentials{o.Creds}))
 	s.GRPC = grpc.NewServer(options...)
+
 	for _, name := range s.serviceNames() {
 		s.register(name)
 	}
+
 	s.registerHealth()
 	s.routes, s.transfers = newPublicRoutes(o.Types), newTransfers(o.Types)
 	reflection.Register(s.GRPC)
@@ -162,29 +169,36 @@ func (s *Server) serviceNames() []protoreflect.FullName {
 func (s *Server) Open(n cluster.Node) error {
 	o := s.options
 	o.Web.Visitors = cmp.Or(o.Web.Visitors, new(visitor.Reader))
+
 	env := serve.Env{
 		Node: n, Log: o.Log, Tracer: o.Tracer, Cipher: fieldcrypt.New(o.Keys), Closing: s.closing, Draining: s.httpStreams.Done(),
 		Reserved: s.segments.reserved, Types: o.Types, Options: o.TypeOptions, Memory: o.Memory, Web: o.Web, Dial: o.Dial,
 	}
+
 	table, err := serve.Open(env, o.Types...)
 	if err != nil {
 		return err
 	}
+
 	open := &services{node: n, table: table, frames: frames.New(n, table, s.budget, o.Metrics.frames, o.Tracer, s.closing)}
 	if err := table.Add(env, cluster.Type(n, open.frames)); err != nil {
 		return err
 	}
+
 	if open.rest, err = s.newREST(table); err != nil {
 		return err
 	}
+
 	o.Metrics.registry.MustRegister(newShardCollector(n), cluster.NewCollector(n))
 	o.Metrics.registry.MustRegister(budgetMetrics(s.budget)...)
 	o.Metrics.registry.MustRegister(capMetrics(n, table)...)
+
 	for i := range o.Types {
 		if area := o.Types[i].Area; area != "" {
 			o.Metrics.requests.expect(area)
 		}
 	}
+
 	for _, service := range table.Services() {
 		o.Metrics.registry.MustRegister(service.Metrics...)
 		if service.Authenticate != nil {
@@ -197,10 +211,12 @@ func (s *Server) Open(n cluster.Node) error {
 			open.protocol = service.Protocol
 		}
 	}
+
 	if err := s.openConsole(env, open); err != nil {
 		table.Close()
 		return err
 	}
+
 	s.open.Store(open)
 	close(s.opened)
 	return nil
@@ -225,19 +241,23 @@ func (s *Server) Close(ctx context.Context) {
 			}
 		}
 	}
+
 	s.EndHTTPStreams()
 	close(s.closing)
+
 	stopped := make(chan struct{})
 	go func() {
 		s.GRPC.GracefulStop()
 		close(stopped)
 	}()
+
 	select {
 	case <-stopped:
 	case <-ctx.Done():
 		s.GRPC.Stop()
 		<-stopped
 	}
+
 	if open != nil {
 		if open.console != nil {
 			open.console.Close()

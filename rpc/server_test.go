@@ -21,6 +21,7 @@ func TestCallsHaveTimeout(t *testing.T) {
 		if serve.KindOf(err) != serve.Unavailable || time.Since(begin) != callTimeout {
 			t.Errorf("got error %v after %v, want UNAVAILABLE after %v", err, time.Since(begin), callTimeout)
 		}
+
 		begin = time.Now()
 		h := boundedHTTP(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
 		h.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "/", nil))

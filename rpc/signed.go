@@ -25,15 +25,18 @@ func (s *Server) Signed(port *serve.SignedPort, required bool) http.Handler {
 		s.options.Metrics.requests.total.WithLabelValues(string(port.Area)).Inc()
 		return port.Respond(local, w, r)
 	})))
+
 	identified := problems(func(w http.ResponseWriter, r *http.Request) error {
 		r, err := s.identifySigned(port, required, w, r)
 		if err != nil {
 			answerBeforeBody(w, r)
 			return err
 		}
+
 		busyHTTP(answer.ServeHTTP).ServeHTTP(w, r)
 		return nil
 	})
+
 	guarded := s.admitted(s.traced(s.options.Metrics.counted(http.MaxBytesHandler(newHosts(s.options.Hosts).only(identified), maxRequest))))
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		guarded.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), signedPortKey{}, port)))

@@ -45,18 +45,22 @@ func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.St
 		}
 		sendUncompressed(ctx) // before the handler can send the headers
 	}
+
 	claim := s.budget.Begin(access.AccountOf(ctx))
 	needed := streamMemory + headerMemory(ctx)
 	if info.IsClientStream {
 		needed += streamWindow
 	}
+
 	if err := claim.TryLasting(needed); err != nil {
 		claim.End()
 		return serve.StatusOf(err)
 	}
+
 	if info.IsClientStream {
 		defer intakeOf(ctx).watch(claim)()
 	}
+
 	counted := &countedStream{ServerStream: st, claim: claim, info: info, unsent: make(chan struct{}, maxUnsent)}
 	defer counted.end()
 	return handle(service, counted)
@@ -97,11 +101,13 @@ func (s *countedStream) RecvMsg(m any) error {
 	if !s.info.IsClientStream {
 		return receive(budget.With(s.Context(), s.claim), s.ServerStream.RecvMsg, q)
 	}
+
 	s.claim.Add(-s.held)
 	s.held = 0
 	if s.isFrames() { // valid frames need not be read twice
 		q.Unseen = 2 * fsm.MaxFrameBytes
 	}
+
 	q.Admit = s.admit
 	return decodeRequest(s.ServerStream.RecvMsg, q)
 }
@@ -121,22 +127,26 @@ func (s *countedStream) SendMsg(m any) error {
 	if ok {
 		size = int64(codec.Size(message))
 	}
+
 	untracked := !ok || (s.isFrames() && size < largeMessage) // tracking would slow down frames
 	s.untracked.Store(untracked)
 	if untracked {
 		return s.ServerStream.SendMsg(m)
 	}
+
 	select {
 	case s.unsent <- struct{}{}:
 	case <-s.Context().Done():
 		return status.FromContextError(s.Context().Err()).Err()
 	}
+
 	uncount, err := s.count(size)
 	released := sync.OnceFunc(func() {
 		uncount()
 		<-s.unsent
 		s.endIfSent()
 	})
+
 	if err == nil {
 		err = s.ServerStream.SendMsg(codec.Tracked{Message: message, Released: released})
 	}
@@ -151,6 +161,7 @@ func (s *countedStream) count(size int64) (uncount func(), _ error) {
 	if size < largeMessage {
 		return func() {}, nil
 	}
+
 	claim := s.claim.Sibling()
 	if s.isFrames() { // the answer is counted until now, and later frames are refused if there is no room
 		claim.Add(size)

@@ -32,16 +32,19 @@ func openCounted(t *testing.T, method string, messages, size int, options ...grp
 			return err
 		})
 	}
+
 	server := grpc.NewServer(grpc.ForceServerCodecV2(codec.GRPC{}), grpc.UnknownServiceHandler(send))
 	listener := memnet.Listen(64 << 10)
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(server.Stop)
+
 	conn, err := grpc.NewClient("passthrough:test", grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(64<<10),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = conn.Close() })
+
 	st, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, method, options...)
 	if err != nil {
 		t.Fatal(err)
@@ -58,6 +61,7 @@ func readAll(t *testing.T, b *budget.Budget, st grpc.ClientStream) {
 		err = st.RecvMsg(new(wrapperspb.BytesValue))
 	}
 	synctest.Wait()
+
 	if got := b.Usage().Used; got != 0 || !errors.Is(err, io.EOF) {
 		t.Errorf("the stream ended with %v and %d bytes in use, want EOF and none", err, got)
 	}

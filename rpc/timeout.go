@@ -21,6 +21,7 @@ const callTimeout = serve.RequestTimeout + 2*time.Second
 func bounded(caller context.Context, q any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	ctx, cancel := context.WithTimeout(caller, callTimeout)
 	defer cancel()
+
 	return handle(serve.WithExtender(ctx, func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
 		var addr net.Addr
 		if p, ok := peer.FromContext(caller); ok {
@@ -35,6 +36,7 @@ func boundedHTTP(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ctx, cancel := context.WithTimeout(r.Context(), callTimeout)
 		defer cancel()
+
 		ctx = serve.WithExtender(ctx, func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
 			control := http.NewResponseController(w)
 			end := time.Now().Add(wait + time.Minute)
@@ -42,6 +44,7 @@ func boundedHTTP(h http.Handler) http.Handler {
 			addr, _ := ctx.Value(remoteKey{}).(net.Addr)
 			return longPoll(ctx, r.Context(), addr, wait)
 		})
+
 		h.ServeHTTP(w, r.WithContext(ctx))
 	})
 }
@@ -53,6 +56,7 @@ func longPoll(ctx, caller context.Context, addr net.Addr, wait time.Duration) (c
 	stop := context.AfterFunc(caller, cancel)
 	remote, _ := addr.(remoteAddr)
 	remote.connection.end()
+
 	resume := budget.From(ctx).Idle()
 	return ctx, sync.OnceFunc(func() {
 		stop()

@@ -19,6 +19,7 @@ func tracedUnary(ctx context.Context, q any, _ *grpc.UnaryServerInfo, handle grp
 	if values := metadata.ValueFromIncomingContext(ctx, tracing.Header); len(values) > 0 {
 		parent = values[0]
 	}
+
 	ctx, request := tracing.Accept(ctx, "grpc", parent)
 	r, err := handle(ctx, q)
 	request.EndCall(status.Code(err))
@@ -30,11 +31,13 @@ func (s *Server) traced(next http.Handler) http.Handler {
 	if s.options.Tracer == nil {
 		return next
 	}
+
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if path := s.options.ConsolePath; path != "" && strings.HasPrefix(r.URL.Path, path) {
 			next.ServeHTTP(w, r)
 			return
 		}
+
 		ctx, request := tracing.Accept(r.Context(), "http", r.Header.Get(tracing.Header))
 		cw := &codeWriter{ResponseWriter: w, code: http.StatusOK}
 		next.ServeHTTP(cw, r.WithContext(ctx))

@@ -78,6 +78,7 @@ func (s *Server) transfer(next http.Handler) http.Handler {
 			if !claim.Account().Public { // see chargeToKey
 				return nil
 			}
+
 			claim.MoveTo(p.Account())
 			isTrusted = true
 			chargeOf(request).Release()
@@ -124,10 +125,12 @@ func (t *transfer) interruptAfter(credential, shutdown context.Context) (stop fu
 			case <-time.After(transferGrace):
 			}
 		}
+
 		close(t.interrupted)
 		t.setReadDeadline(time.Now())
 		_ = t.control.SetWriteDeadline(time.Now().Add(transferGrace)) // an upload can still get its answer
 	}()
+
 	return func() {
 		close(done)
 		<-stopped
@@ -153,6 +156,7 @@ func (t *transfer) Read(p []byte) (int, error) {
 	if t.isInterrupted() {
 		return 0, errTransferEnded
 	}
+
 	n, err := t.body.Read(p)
 	if err != nil {
 		t.setReadDeadline(time.Time{})

@@ -27,6 +27,7 @@ func (t turnstile) enter() (leave func()) {
 	case <-time.After(maxTurnWait):
 		return func() {}
 	}
+
 	begin := time.Now()
 	return func() {
 		time.AfterFunc(min(restFactor*time.Since(begin), maxRest), func() { <-t })

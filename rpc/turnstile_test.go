@@ -13,6 +13,7 @@ func TestATurnstileSpreadsABurstButHoldsNoFloodBack(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			gate := make(turnstile, 1)
 			begin := time.Now()
+
 			var running sync.WaitGroup
 			for range callers {
 				running.Go(func() {
@@ -21,6 +22,7 @@ func TestATurnstileSpreadsABurstButHoldsNoFloodBack(t *testing.T) {
 				})
 			}
 			running.Wait()
+
 			if took := time.Since(begin); took != want {
 				t.Errorf("%d callers took %v, want %v", callers, took, want)
 			}

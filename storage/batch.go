@@ -74,20 +74,24 @@ func (b *batch) Get(key []byte) ([]byte, error) {
 			w, ok = under.writes.Get(string(full))
 		}
 	}
+
 	if ok {
 		if w.deleted {
 			return nil, kv.ErrNotFound
 		}
 		return w.value, nil
 	}
+
 	b.release()
 	b.s.reads.Add(1)
+
 	if m := b.s.move(); m != nil {
 		snap := b.s.e.db.NewSnapshot()
 		defer snap.Close()
 		value, err := m.get(snap, b.s, key)
 		return value, b.s.e.stopIfDamaged(err)
 	}
+
 	value, closer, err := get(b.s.e.db, full)
 	b.pending = closer
 	return value, b.s.e.stopIfDamaged(err)
@@ -98,6 +102,7 @@ func (b *batch) under() (*batch, error) {
 	if b.before == nil {
 		return nil, nil
 	}
+
 	select {
 	case <-b.before.committed:
 		return nil, b.Wait()
@@ -114,6 +119,7 @@ func get(r reader, full []byte) ([]byte, io.Closer, error) {
 	if err != nil {
 		return nil, nil, fmt.Errorf("read: %w", err)
 	}
+
 	if len(value) == 0 { // this is also what Pebble returns for a damaged blob, whose error only Close reports
 		if err := closer.Close(); err != nil {
 			return nil, nil, fmt.Errorf("read: %w", err)
@@ -144,6 +150,7 @@ func (b *batch) Next() (kv.Batch, error) {
 	case b.before != nil && !b.before.committing:
 		return nil, errors.New("storage: the previous batch is not committed")
 	}
+
 	b.spent = true
 	b.release()
 	if err := b.Wait(); err != nil {
@@ -155,6 +162,7 @@ func (b *batch) Next() (kv.Batch, error) {
 func (b *batch) Commit() {
 	b.committing = true
 	b.s.writing.Store(b)
+
 	go func() { // Next, Wait and Close of the next batch wait for it
 		b.err = b.write()
 		close(b.committed)
@@ -179,10 +187,12 @@ func (b *batch) Wait() error {
 	if b.before == nil || !b.before.committing {
 		return nil
 	}
+
 	<-b.before.committed
 	if err := b.before.err; err != nil {
 		return err
 	}
+
 	b.before = nil
 	return nil
 }
@@ -193,8 +203,10 @@ func (b *batch) write() error {
 	for it := b.writes.Iter(); it.Next(); {
 		size += overhead + len(it.Key()) + len(it.Value().value)
 	}
+
 	p := b.s.e.db.NewBatchWithSize(size)
 	defer p.Close()
+
 	if m := b.s.move(); m != nil {
 		m.turn <- struct{}{}
 		defer func() { <-m.turn }()
@@ -204,20 +216,24 @@ func (b *batch) write() error {
 			}
 		}
 	}
+
 	var key []byte
 	for it := b.writes.Iter(); it.Next(); {
 		w := it.Value()
 		key = append(key[:0], it.Key()...)
 		var err error
+
 		if w.deleted {
 			err = p.Delete(key, nil)
 		} else {
 			err = p.Set(key, w.value, nil)
 		}
+
 		if err != nil {
 			return fmt.Errorf("fill batch of group %d: %w", b.s.group, err)
 		}
 	}
+
 	b.s.writes.Add(uint64(b.writes.Len()))
 	if err := p.Commit(pebble.NoSync); err != nil {
 		return fmt.Errorf("commit batch of group %d: %w", b.s.group, err)
@@ -236,10 +252,12 @@ func (b *batch) Iter(lower, upper []byte) (kv.Iterator, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	it, err := b.stored(lower, upper)
 	if err != nil {
 		return nil, err
 	}
+
 	from, to := string(append(slices.Clone(b.s.prefix), lower...)), string(b.s.upper(upper))
 	if under != nil {
 		it = under.over(it, from, to)
@@ -262,6 +280,7 @@ func (b *batch) over(stored kv.Iterator, from, to string) kv.Iterator {
 	if !own.Seek(from) || own.Key() >= to {
 		return stored
 	}
+
 	merged := &mergedIter{stored: stored, own: own, more: true, to: to}
 	if !b.committing { // the batch may change while the iterator is in use
 		b.iterators++
@@ -302,9 +321,11 @@ func (i *iterator) Next() (ok bool) {
 	} else {
 		i.started, ok = true, i.it.First()
 	}
+
 	if !ok {
 		return false
 	}
+
 	var err error
 	i.value, err = i.it.ValueAndErr() // Err returns it too
 	return i.e.stopIfDamaged(err) == nil
@@ -334,9 +355,11 @@ func (m *mergedIter) Next() bool {
 			m.valid = m.stored.Next()
 			m.ended = !m.valid
 		}
+
 		if !m.more {
 			return m.valid && m.takeStored()
 		}
+
 		key, w := m.own.Key()[prefixBytes:], m.own.Value()
 		if m.valid {
 			if string(m.stored.Key()) < key {
@@ -344,6 +367,7 @@ func (m *mergedIter) Next() bool {
 			}
 			m.valid = string(m.stored.Key()) != key // a write to the same key hides the stored value
 		}
+
 		m.more = m.own.Next() && m.own.Key() < m.to
 		if !w.deleted {
 			m.key = append(m.key[:0], key...)
@@ -390,6 +414,7 @@ func (s *Shard) View() kv.View {
 		if m != nil {
 			spans = m.spans()
 		}
+
 		snap := s.e.db.NewEventuallyFileOnlySnapshot(spans)
 		if s.e.splits.Load() == splits {
 			return &view{s: s, move: m, snap: snap}
@@ -411,6 +436,7 @@ func (v *view) Get(key []byte) ([]byte, error) {
 		value, err := v.move.get(v.snap, v.s, key)
 		return value, v.s.e.stopIfDamaged(err)
 	}
+
 	v.release()
 	v.key = append(append(v.key[:0], v.s.prefix...), key...)
 	value, closer, err := get(v.snap, v.key)

@@ -81,12 +81,14 @@ func Open(opts Options) (*Engine, error) {
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
+
 	if opts.OnFatal == nil {
 		opts.OnFatal = func(err error) {
 			opts.Logger.Error("state database failed, stopping the process", "error", err)
 			os.Exit(1)
 		}
 	}
+
 	if opts.CacheBytes == 0 {
 		opts.CacheBytes = 160 << 20
 	}
@@ -96,18 +98,22 @@ func Open(opts Options) (*Engine, error) {
 	if opts.LargeValueBytes == 0 {
 		opts.LargeValueBytes = 4 << 10
 	}
+
 	e := &Engine{opts: opts, files: opts.FS, exports: make(chan struct{}, 1), flushed: make(chan struct{}, 1), closing: make(chan struct{})}
 	if e.files == nil {
 		e.files = vfs.Default
 	}
+
 	e.files = opts.Keys.FS(e.files)
 	guard := fatal.New(opts.Logger, "state database", opts.OnFatal)
 	e.guard = guard
 	if err := manifest.Check(e.files, opts.Dir); err != nil {
 		return nil, fmt.Errorf("open state database %s: %w", opts.Dir, err)
 	}
+
 	cache := pebble.NewCache(opts.CacheBytes)
 	defer cache.Unref()
+
 	compactors := max(1, runtime.GOMAXPROCS(0)/2)
 	options := &pebble.Options{
 		FS:                          e.files,
@@ -127,9 +133,11 @@ func Open(opts Options) (*Engine, error) {
 		Logger:                      guard,
 		EventListener:               &pebble.EventListener{FlushEnd: e.afterFlush, BackgroundError: e.backgroundFailed},
 	}
+
 	if opts.FS == nil {
 		options.WithFSDefaults() // Pebble calls this itself only if FS is nil
 	}
+
 	e.paced = pace.New(guard.Disk(options.FS), int64(opts.MemTableBytes))
 	e.paced.Listen(options.EventListener)
 	options.FS = e.paced
@@ -137,22 +145,27 @@ func Open(opts Options) (*Engine, error) {
 	compactions := opening.NewScheduler()
 	options.Experimental.CompactionScheduler = compactions
 	options.Experimental.ValueSeparationPolicy = e.separation
+
 	if opts.OnDiskSlow != nil {
 		options.EventListener.DiskSlow = func(info pebble.DiskSlowInfo) { opts.OnDiskSlow(info.Duration, info.Path) }
 	}
+
 	for i := range options.Levels {
 		options.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
 		options.Levels[i].BlockSize = 16 << 10
 	}
+
 	db, err := pebble.Open(opts.Dir, options)
 	if err != nil {
 		return nil, fmt.Errorf("open state database %s: %w", opts.Dir, err)
 	}
+
 	e.db = db
 	guard.Opened()
 	if err := e.checkBlobs(); err != nil { // before a compaction can replace one
 		return nil, errors.Join(fmt.Errorf("open state database %s: %w", opts.Dir, err), e.Close())
 	}
+
 	compactions.Opened()
 	e.paced.Relax()
 	if err := e.resumeMoves(); err != nil {
@@ -161,7 +174,9 @@ func Open(opts Options) (*Engine, error) {
 	if opts.ReadOnly {
 		return e, nil
 	}
+
 	e.work.Go(e.watchBlobs)
+
 	// A crash during an export or an install leaves files that nothing refers to.
 	if err := e.files.RemoveAll(e.spool()); err != nil {
 		return nil, errors.Join(fmt.Errorf("remove old spool files: %w", err), e.Close())
@@ -187,6 +202,7 @@ func (e *Engine) afterFlush(info pebble.FlushInfo) {
 	if info.Err != nil {
 		return
 	}
+
 	e.sealManifest()
 	select {
 	case e.flushed <- struct{}{}:
@@ -210,6 +226,7 @@ func (e *Engine) Close() error {
 		e.work.Wait()
 		err = errors.Join(e.db.Close(), e.seal.Close())
 	})
+
 	if err != nil {
 		return fmt.Errorf("close state database: %w", err)
 	}
@@ -258,6 +275,7 @@ func (s *Shard) Size() (uint64, error) {
 func (s *Shard) Compact(ctx context.Context) error {
 	s.e.paced.Hurry()
 	defer s.e.paced.Relax()
+
 	if err := s.e.db.Flush(); err != nil {
 		return fmt.Errorf("flush before compaction: %w", err)
 	}
@@ -272,11 +290,14 @@ func (s *Shard) Destroy() error {
 	if err := s.finishMove(context.Background()); err != nil {
 		return err
 	}
+
 	s.e.paced.Hurry() // Pebble may have to write memtables first, and blocks all commits meanwhile
 	defer s.e.paced.Relax()
+
 	if err := s.e.db.Excise(context.Background(), s.span()); err != nil {
 		return fmt.Errorf("remove group %d: %w", s.group, err)
 	}
+
 	s.e.sealManifest()
 	return s.e.Sync()
 }

@@ -36,6 +36,7 @@ type life struct {
 func lives(t *testing.T) func(*testing.T) storagetest.Life {
 	source := open(t, vfs.NewMem()).Shard(1)
 	set(t, source, "a", "new", "b", "new")
+
 	stream := exported(t, source)
 	return func(t *testing.T) storagetest.Life {
 		l := &life{t: t, stream: stream}
@@ -55,11 +56,13 @@ func (l *life) Run(disk vfs.FS, fatal func(error)) error {
 	if err != nil {
 		return err
 	}
+
 	err = errors.Join(l.fill(e), e.Shard(0).Compact(context.Background()), l.commit(e, 2), l.install(e.Shard(1)),
 		l.export(e.Shard(0)), l.commit(e, 3), l.destroy(e.Shard(2)), l.look(e))
 	if err := errors.Join(err, e.Close()); err != nil {
 		return err
 	}
+
 	if e, err = openOn(disk, fatal); err != nil {
 		return err
 	}
@@ -78,9 +81,11 @@ func (l *life) fill(e *Engine) error {
 			return err
 		}
 	}
+
 	if err := l.commit(e, 1); err != nil {
 		return err
 	}
+
 	for _, of := range acknowledge { // one sync covers all shards
 		of()
 	}
@@ -92,11 +97,13 @@ func (l *life) commit(e *Engine, n int) (err error) {
 	if l.ended {
 		return nil
 	}
+
 	defer func() { l.ended = err != nil }()
 	var acknowledge func()
 	for i := range 3 {
 		row := fmt.Sprintf("row %d.%d", n, i)
 		acknowledge = l.shards[0].Change(func(c map[string]string) { c[row], c["last"] = described(make([]byte, 8<<10)), row })
+
 		b := e.Shard(0).NewBatch()
 		switch _, err := b.Get([]byte("last")); {
 		case errors.Is(err, kv.ErrNotFound):
@@ -106,15 +113,18 @@ func (l *life) commit(e *Engine, n int) (err error) {
 		case err != nil:
 			return errors.Join(err, b.Close())
 		}
+
 		b.Set([]byte(row), make([]byte, 8<<10))
 		b.Set([]byte("last"), []byte(row))
 		if err := written(b); err != nil {
 			return err
 		}
 	}
+
 	if err := e.Sync(); err != nil {
 		return err
 	}
+
 	acknowledge()
 	return nil
 }
@@ -124,10 +134,12 @@ func (l *life) install(s *Shard) error {
 		clear(c)
 		c["a"], c["b"] = "new", "new"
 	})
+
 	in, err := s.NewInstall()
 	if err != nil {
 		return err
 	}
+
 	if _, err = in.Write(l.stream); err == nil {
 		err = in.Finish()
 	}
@@ -140,6 +152,7 @@ func (l *life) install(s *Shard) error {
 	if err == nil {
 		acknowledge()
 	}
+
 	return errors.Join(err, in.Discard())
 }
 
@@ -149,19 +162,23 @@ func (l *life) export(s *Shard) error {
 	if err != nil {
 		return err
 	}
+
 	stream, err := io.ReadAll(x)
 	if err := errors.Join(err, x.Close()); err != nil {
 		return err
 	}
+
 	to, err := openOn(vfs.NewMem(), func(err error) { panic(err) })
 	if err != nil {
 		return err
 	}
 	defer to.Close()
+
 	if err := install(l.t, to.Shard(0), stream); err != nil {
 		l.t.Errorf("installing a complete stream: %v", err)
 		return nil
 	}
+
 	held, err := held(to.Shard(0))
 	if err := errors.Join(err, l.shards[0].Check(held, l.shards[0].Acknowledged())); err != nil {
 		l.t.Errorf("content of the stream: %v", err)
@@ -197,12 +214,14 @@ func (l *life) Acknowledged() func(left vfs.FS) error {
 	for _, h := range l.shards {
 		acknowledged = append(acknowledged, h.Acknowledged())
 	}
+
 	return func(left vfs.FS) (err error) {
 		e, err := openOn(left, func(err error) { panic(err) })
 		if err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, e.Close()) }()
+
 		for i, h := range l.shards {
 			held, err := held(e.Shard(uint32(i)))
 			if err == nil {
@@ -212,6 +231,7 @@ func (l *life) Acknowledged() func(left vfs.FS) error {
 				return fmt.Errorf("shard %d: %w", i, err)
 			}
 		}
+
 		return nil
 	}
 }
@@ -220,11 +240,13 @@ func (l *life) Acknowledged() func(left vfs.FS) error {
 func held(s *Shard) (map[string]string, error) {
 	v := s.View()
 	defer v.Close()
+
 	it, err := v.Iter(nil, nil)
 	if err != nil {
 		return nil, err
 	}
 	defer it.Close()
+
 	all := make(map[string]string)
 	for it.Next() {
 		all[string(it.Key())] = described(it.Value())

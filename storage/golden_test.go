@@ -23,10 +23,12 @@ var goldenContent = map[string]string{"": "of the empty key", "a": "1", "\xff\x0
 func goldenShard(t *testing.T) (*Engine, *Shard) {
 	t.Helper()
 	e := open(t, vfs.NewMem())
+
 	var pairs []string
 	for k, v := range goldenContent {
 		pairs = append(pairs, k, v)
 	}
+
 	set(t, e.Shard(0x010207), pairs...)
 	set(t, e.Shard(0x010208), "a", "of the next group")
 	return e, e.Shard(0x010207)
@@ -40,16 +42,19 @@ func TestTheLayoutOfTheStateIsPinned(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer it.Close()
+
 	var lines strings.Builder
 	for ok := it.First(); ok; ok = it.Next() {
 		fmt.Fprintf(&lines, "%x %x\n", it.Key(), it.Value())
 	}
+
 	const path = "testdata/state.golden"
 	if *update {
 		if err := os.WriteFile(path, []byte(lines.String()), 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
@@ -69,29 +74,35 @@ func TestTheStreamOfAStateIsPinned(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer x.Close()
+
 	stream, err := io.ReadAll(x)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if got := hex.EncodeToString(stream[:streamHeaderBytes]); got != "48465331"+"07020100"+"01000000" {
 		t.Errorf("the stream has the header %s", got)
 	}
+
 	const path = "testdata/stream.golden"
 	if *update {
 		if err := os.WriteFile(path, stream, 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	golden, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, sent := range map[string][]byte{"this version": stream, "the first version": golden} {
 		set(t, s, "old", "content", "a", "2")
 		in, err := s.NewInstall()
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := io.Copy(in, bytes.NewReader(sent)); err != nil {
 			t.Fatal(err)
 		}
@@ -101,6 +112,7 @@ func TestTheStreamOfAStateIsPinned(t *testing.T) {
 		if err := in.Apply(); err != nil {
 			t.Fatalf("a stream of %s: %v", name, err)
 		}
+
 		want(t, s, goldenContent)
 		want(t, e.Shard(0x010208), map[string]string{"a": "of the next group"})
 	}

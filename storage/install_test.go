@@ -31,20 +31,24 @@ func TestInstallSucceedsIfTemporaryFilesCannotBeDeleted(t *testing.T) {
 	e := open(t, files)
 	s := e.Shard(1)
 	set(t, s, "a", "old")
+
 	in, err := s.NewInstall()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := in.Write(stream); err != nil {
 		t.Fatal(err)
 	}
 	if err := in.Finish(); err != nil {
 		t.Fatal(err)
 	}
+
 	files.keeps.Store(true)
 	if err := in.Apply(); err != nil {
 		t.Errorf("Apply returned %v, want no error", err)
 	}
+
 	files.keeps.Store(false)
 	want(t, s, map[string]string{"a": "new"})
 }

@@ -39,12 +39,14 @@ func (e *Engine) separation() pebble.ValueSeparationPolicy {
 	if at := e.reclaimed.Load(); at != nil && time.Since(*at) < 2*blobAge { // the disk is low on space
 		garbage = 0.01
 	}
+
 	// A compaction copies the values if its keys are spread over more files than this. Reads do not gain from that, because they
 	// take one large value at a time.
 	spread := 1000
 	if e.smallBlobs.Load() { // copying costs little, and saves open files
 		spread = 4
 	}
+
 	return pebble.ValueSeparationPolicy{
 		Enabled: true, MinimumSize: e.opts.LargeValueBytes, TargetGarbageRatio: garbage, RewriteMinimumAge: blobAge,
 		MaxBlobReferenceDepth: spread,
@@ -72,6 +74,7 @@ func (e *Engine) checkBlobs() error {
 	if err != nil {
 		return err
 	}
+
 	names = slices.DeleteFunc(names, func(name string) bool { return !strings.HasSuffix(name, ".blob") })
 	if uint64(len(names)) < needed {
 		return fmt.Errorf("%w: it has %d of its %d blob files", ErrCorrupt, len(names), needed)

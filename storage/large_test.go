@@ -25,6 +25,7 @@ func blobBytes(t *testing.T, fs vfs.FS) (sum int64) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, name := range names {
 		if info, err := fs.Stat("state/" + name); err == nil && strings.HasSuffix(name, ".blob") {
 			sum += info.Size()
@@ -39,10 +40,12 @@ func TestCompactionsDoNotCopyLargeValues(t *testing.T) {
 		total := s.e.db.Metrics().Total()
 		return total.TableBytesCompacted + total.BlobBytesCompacted
 	}
+
 	before := compacted()
 	for i := range 40 { // the tables must be written again
 		set(t, s, fmt.Sprint(i, "-small"), "x")
 	}
+
 	if err := s.Compact(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -61,6 +64,7 @@ func trickle(t *testing.T, s *Shard, flushes, size int) {
 			_, _ = random.Read(value)
 			set(t, s, fmt.Sprint(i, "-", flush), string(value))
 		}
+
 		if err := s.e.db.Flush(); err != nil {
 			t.Fatal(err)
 		}
@@ -75,6 +79,7 @@ func TestSmallBlobFilesAreMerged(t *testing.T) {
 		if files := s.e.db.Metrics().BlobFiles.LiveCount; files > 8 {
 			t.Errorf("40 flushes have left %d blob files, want at most 8", files)
 		}
+
 		if rows := len(contentOf(t, s)); rows != 160 {
 			t.Errorf("got %d rows, want 160", rows)
 		}
@@ -100,6 +105,7 @@ func TestDeletedLargeValuesLeaveTheDiskAlthoughTheirFilesHaveOthers(t *testing.T
 				set(t, s, fmt.Sprint(i), "")
 			}
 		}
+
 		before := contentOf(t, s)
 		for range 3 { // as a node does while its disk is nearly full
 			if err := s.e.Reclaim(t.Context()); err != nil {
@@ -107,9 +113,11 @@ func TestDeletedLargeValuesLeaveTheDiskAlthoughTheirFilesHaveOthers(t *testing.T
 			}
 			time.Sleep(time.Minute)
 		}
+
 		if size := blobBytes(t, fs); size < 3_500_000 || size > 3_600_000 {
 			t.Errorf("blob files have %d bytes, want 35 rows of 100 kB", size)
 		}
+
 		want(t, s, before)
 	})
 }
@@ -120,12 +128,14 @@ func TestLargeValuesSurviveInstallsRewritesAndPowerCuts(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			rng := rand.New(rand.NewPCG(seed, 0))
 			fs := vfs.NewCrashableMem()
+
 			e := open(t, fs)
 			models := [3]map[string]string{{}, {}, {}}
 			for step := range 150 {
 				group := rng.IntN(len(models))
 				s := e.Shard(uint32(group))
 				var err error
+
 				switch rng.IntN(12) {
 				case 0:
 					err = s.Compact(t.Context())
@@ -151,6 +161,7 @@ func TestLargeValuesSurviveInstallsRewritesAndPowerCuts(t *testing.T) {
 					}
 					maps.DeleteFunc(models[group], func(_, value string) bool { return value == "" })
 				}
+
 				for group, model := range models {
 					if err != nil || !maps.Equal(contentOf(t, e.Shard(uint32(group))), model) {
 						t.Fatalf("seed %d, step %d: group %d differs from its model; error: %v", seed, step, group, err)
@@ -178,6 +189,7 @@ func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
 		"shortened": func(b []byte) []byte { return b[:len(b)/2] },
 		"missing":   func([]byte) []byte { return nil },
 	}
+
 	reads := map[string]func(*Shard){
 		"batch":  func(s *Shard) { _, _ = s.NewBatch().Get([]byte("0")) },
 		"view":   func(s *Shard) { _, _ = s.View().Get([]byte("0")) },
@@ -190,6 +202,7 @@ func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
 			}
 		},
 	}
+
 	for damage, change := range damages {
 		for read, do := range reads {
 			t.Run(damage+", "+read, func(t *testing.T) {
@@ -197,12 +210,14 @@ func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
 				if err := randomShard(t, fs, 1).e.Close(); err != nil {
 					t.Fatal(err)
 				}
+
 				changeBlobs(t, fs, change)
 				ended := make(chan error, 1)
 				end := func(err error) {
 					ended <- err
 					select {} // like the end of the process
 				}
+
 				go func() {
 					e, err := Open(Options{FS: fs, Dir: "state", OnFatal: end})
 					if err == nil {
@@ -210,6 +225,7 @@ func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
 					}
 					ended <- err
 				}()
+
 				if err := <-ended; !errors.Is(err, ErrCorrupt) && !errors.Is(err, pebble.ErrCorruption) {
 					t.Errorf("the process ended with %v, want an error about damage", err)
 				}
@@ -226,15 +242,19 @@ func changeBlobs(t *testing.T, fs vfs.FS, change func([]byte) []byte) {
 			t.Fatal(err)
 		}
 	}
+
 	names, err := fs.List("state")
 	must(err)
+
 	for _, name := range names {
 		if !strings.HasSuffix(name, ".blob") {
 			continue
 		}
+
 		f, err := fs.Open("state/" + name)
 		must(err)
 		content, err := io.ReadAll(f)
+
 		must(errors.Join(err, f.Close(), fs.Remove("state/"+name)))
 		if content = change(content); content != nil {
 			f, err = fs.Create("state/"+name, vfs.WriteCategoryUnspecified)

@@ -18,6 +18,7 @@ func flushedState(t *testing.T, disk vfs.FS) (rows int) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	set(t, e.Shard(2), "gone", "x")
 	for rows < 160 {
 		set(t, e.Shard(1), fmt.Sprintf("row %04d", rows), "x", "applied", fmt.Sprint(rows+1))
@@ -27,6 +28,7 @@ func flushedState(t *testing.T, disk vfs.FS) (rows int) {
 			}
 		}
 	}
+
 	if err := e.Shard(2).Destroy(); err != nil {
 		t.Fatal(err)
 	}
@@ -47,13 +49,16 @@ func TestADamagedManifestIsRefusedOrLosesNothing(t *testing.T) {
 			return err, nil
 		}
 		defer e.Close()
+
 		view := e.Shard(1).View()
 		other := e.Shard(2).View()
 		defer view.Close()
 		defer other.Close()
+
 		if back := content(t, other); len(back) > 0 {
 			return nil, errors.New("a deleted shard is back")
 		}
+
 		all := content(t, view)
 		if got, applied := len(all)-1, all["applied"]; got != rows || applied != fmt.Sprint(rows) {
 			return nil, fmt.Errorf("%d rows of %d, applied %s", got, rows, applied)

@@ -32,6 +32,7 @@ func fill(t *testing.T, e *Engine, disk *storagetest.Tables) {
 		}
 		set(t, e.Shard(1), fmt.Sprint(i), incompressible)
 	}
+
 	time.Sleep(51 * time.Millisecond)
 	if disk.Writing.Load() == 0 {
 		t.Error("a memtable that took more than a second to fill was written to a table at once")
@@ -46,26 +47,32 @@ func TestMemtablesAreWrittenSlowlyWhileTheEngineIsOpen(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		fill(t, e, disk)
 		start := time.Now()
 		if err := e.Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		if took := time.Since(start); took > 10*time.Millisecond {
 			t.Errorf("closing the engine took %v, want no pauses", took)
 		}
+
 		start = time.Now()
 		if e, err = Open(Options{FS: disk, Dir: "state", MemTableBytes: 2 << 20}); err != nil {
 			t.Fatal(err)
 		}
+
 		if took := time.Since(start); took > 10*time.Millisecond {
 			t.Errorf("opening the engine again took %v, want no pauses", took)
 		}
+
 		fill(t, e, disk)
 		start = time.Now()
 		if err := e.Shard(1).Compact(t.Context()); err != nil {
 			t.Fatal(err)
 		}
+
 		if took := time.Since(start); took > 10*time.Millisecond {
 			t.Errorf("compacting a shard took %v, want no pauses", took)
 		}
@@ -83,11 +90,14 @@ func TestAStalledWriteDoesNotWaitForPauses(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer e.Close()
+
 		fill(t, e, disk)
 		start := time.Now()
+
 		for i := range 640 { // 10 MiB, more than the memtables hold
 			set(t, e.Shard(1), fmt.Sprint("more", i), incompressible)
 		}
+
 		if took := time.Since(start); took > 0 {
 			t.Errorf("the writes took %v, want no pauses", took)
 		}

@@ -68,6 +68,7 @@ func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Expo
 	case <-ctx.Done():
 		return nil, fmt.Errorf("wait to export group %d: %w", s.group, ctx.Err())
 	}
+
 	x := &Export{fs: s.e.files}
 	if x.dir, err = s.e.newSpool("out", s.group); err != nil {
 		return nil, err
@@ -77,14 +78,17 @@ func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Expo
 			err = errors.Join(fmt.Errorf("export group %d: %w", s.group, err), x.Close())
 		}
 	}()
+
 	v, err := s.settledView(ctx)
 	if err != nil {
 		return nil, err
 	}
 	defer v.Close()
+
 	if err := read(v); err != nil {
 		return nil, err
 	}
+
 	size, err := s.Size()
 	if err != nil {
 		return nil, err
@@ -92,6 +96,7 @@ func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Expo
 	if !s.e.fits(2 * size) { // the size is only an estimate
 		return x, s.exportDirect(ctx, v, x)
 	}
+
 	tables, err := s.writeTables(ctx, v, x.dir)
 	if err != nil {
 		return nil, err
@@ -119,6 +124,7 @@ func (s *Shard) writeTables(ctx context.Context, v *view, dir string) ([]string,
 		return nil, err
 	}
 	defer it.Close()
+
 	var tables []string
 	var w *sstable.Writer
 	for ok := it.First(); ok; ok = it.Next() {
@@ -126,14 +132,17 @@ func (s *Shard) writeTables(ctx context.Context, v *view, dir string) ([]string,
 			if err := ctx.Err(); err != nil {
 				return nil, err
 			}
+
 			path := s.e.files.PathJoin(dir, strconv.Itoa(len(tables))+".sst")
 			f, err := s.e.files.Create(path, vfs.WriteCategoryUnspecified)
 			if err != nil {
 				return nil, err
 			}
+
 			w = sstable.NewWriter(objstorageprovider.NewFileWritable(f), sstable.WriterOptions{TableFormat: s.e.db.TableFormat()})
 			tables = append(tables, path)
 		}
+
 		value, err := it.ValueAndErr()
 		if s.e.stopIfDamaged(err) == nil {
 			err = w.Set(it.Key(), value)
@@ -141,6 +150,7 @@ func (s *Shard) writeTables(ctx context.Context, v *view, dir string) ([]string,
 		if err != nil {
 			return nil, errors.Join(err, w.Close())
 		}
+
 		if w.Raw().EstimatedSize() >= tableBytes {
 			if err := w.Close(); err != nil {
 				return nil, err
@@ -148,6 +158,7 @@ func (s *Shard) writeTables(ctx context.Context, v *view, dir string) ([]string,
 			w = nil
 		}
 	}
+
 	if w != nil {
 		if err := w.Close(); err != nil {
 			return nil, err
@@ -172,17 +183,20 @@ func (x *Export) open(group uint32, tables []string) error {
 		if err != nil {
 			return err
 		}
+
 		x.sources = append(x.sources, f)
 		sum := crc32.New(castagnoli)
 		n, err := io.Copy(sum, f)
 		if err != nil {
 			return err
 		}
+
 		head := binary.LittleEndian.AppendUint64(nil, uint64(n))
 		head = binary.LittleEndian.AppendUint32(head, sum.Sum32())
 		parts = append(parts, bytes.NewReader(head), io.NewSectionReader(f, 0, n))
 		x.Size += tableHeaderBytes + n
 	}
+
 	x.Reader = io.MultiReader(parts...)
 	return nil
 }
@@ -213,6 +227,7 @@ func (s *Shard) NewInstall() (*Install, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	f, err := s.e.files.Create(s.e.files.PathJoin(dir, "stream"), vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return nil, fmt.Errorf("receive group %d: %w", s.group, err)
@@ -237,17 +252,20 @@ func (in *Install) Finish() error {
 	if in.file == nil {
 		return nil
 	}
+
 	fs := in.s.e.files
 	err := errors.Join(in.file.Sync(), in.file.Close())
 	in.file = nil
 	if err != nil {
 		return fmt.Errorf("receive group %d: %w", in.s.group, err)
 	}
+
 	path := fs.PathJoin(in.dir, "stream")
 	f, err := fs.Open(path)
 	if err != nil {
 		return fmt.Errorf("receive group %d: %w", in.s.group, err)
 	}
+
 	err = in.split(f)
 	return errors.Join(err, f.Close(), fs.Remove(path))
 }
@@ -261,6 +279,7 @@ func (in *Install) split(r io.Reader) error {
 	if group != in.s.group {
 		return fmt.Errorf("%w: content of group %d sent for group %d", ErrCorrupt, group, in.s.group)
 	}
+
 	fs := in.s.e.files
 	for i := range tables {
 		path := fs.PathJoin(in.dir, strconv.Itoa(int(i))+".sst")
@@ -268,15 +287,18 @@ func (in *Install) split(r io.Reader) error {
 		if err != nil {
 			return fmt.Errorf("receive group %d: %w", in.s.group, err)
 		}
+
 		err = readTable(r, f)
 		if err == nil {
 			err = f.Sync()
 		}
+
 		if err = errors.Join(err, f.Close()); err != nil {
 			return err
 		}
 		in.tables = append(in.tables, path)
 	}
+
 	if n, _ := io.ReadFull(r, make([]byte, 1)); n != 0 {
 		return fmt.Errorf("%w: bytes after the last table", ErrCorrupt)
 	}
@@ -309,10 +331,12 @@ func readTable(r io.Reader, w io.Writer) error {
 	if _, err := io.ReadFull(r, head[:]); err != nil {
 		return unread("table header", err)
 	}
+
 	length := binary.LittleEndian.Uint64(head[:])
 	if length > 1<<40 {
 		return fmt.Errorf("%w: table of %d bytes", ErrCorrupt, length)
 	}
+
 	sum := crc32.New(castagnoli)
 	if _, err := io.CopyN(io.MultiWriter(sum, w), r, int64(length)); err != nil {
 		return unread(fmt.Sprintf("table of %d bytes", length), err)
@@ -331,23 +355,30 @@ func (in *Install) Apply() error {
 	if err := in.s.finishMove(context.Background()); err != nil {
 		return err
 	}
+
 	in.s.e.paced.Hurry() // see Destroy
 	defer in.s.e.paced.Relax()
+
 	db := in.s.e.db
 	var err error
+
 	if len(in.tables) == 0 {
 		err = db.Excise(context.Background(), in.s.span())
 	} else {
 		_, err = db.IngestAndExcise(context.Background(), slices.Clone(in.tables), nil, nil, in.s.span())
 	}
+
 	if err != nil {
 		return fmt.Errorf("install group %d: %w", in.s.group, err)
 	}
+
 	in.s.e.sealManifest()
+
 	// After a crash before this sync, the shard has either the old content or the new one, never a mixture.
 	if err := in.s.e.Sync(); err != nil {
 		return err
 	}
+
 	// The new content is in place, so this is no error of Apply. The next start deletes the files.
 	if err := in.Discard(); err != nil {
 		in.s.e.opts.Logger.Warn("could not remove the files of an installed state", "group", in.s.group, "error", err)

@@ -46,8 +46,10 @@ func (s *Shard) exportDirect(ctx context.Context, v *view, x *Export) error {
 	if err != nil {
 		return err
 	}
+
 	r := &tableReader{e: s.e, it: it, format: s.e.db.TableFormat()}
 	x.sources = append(x.sources, r)
+
 	x.Size = streamHeaderBytes
 	tables := 0
 	for it.First(); it.Valid(); tables++ {
@@ -57,9 +59,11 @@ func (s *Shard) exportDirect(ctx context.Context, v *view, x *Export) error {
 		x.Size += int64(r.table.Len())
 		r.table.Reset()
 	}
+
 	if err := it.Error(); err != nil {
 		return err
 	}
+
 	it.First()
 	x.Reader = io.MultiReader(bytes.NewReader(streamHeader(s.group, tables)), r)
 	return it.Error()
@@ -87,9 +91,11 @@ func (r *tableReader) build() error {
 		}
 		size += len(r.it.Key()) + len(value)
 	}
+
 	if err := errors.Join(r.it.Error(), w.Close()); err != nil {
 		return fmt.Errorf("build a table: %w", err)
 	}
+
 	head := binary.LittleEndian.AppendUint64(nil, uint64(len(file.Data())))
 	r.table.Write(binary.LittleEndian.AppendUint32(head, crc32.Checksum(file.Data(), castagnoli)))
 	r.table.Write(file.Data())
@@ -99,9 +105,11 @@ func (r *tableReader) build() error {
 func (r *tableReader) Read(b []byte) (int, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.it == nil {
 		return 0, fs.ErrClosed
 	}
+
 	if r.table.Len() == 0 && r.it.Valid() {
 		if err := r.build(); err != nil {
 			return 0, err

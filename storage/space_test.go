@@ -28,6 +28,7 @@ func randomShard(t *testing.T, fs vfs.FS, rows int) *Shard {
 		_, _ = random.Read(value)
 		set(t, s, fmt.Sprint(i), string(value))
 	}
+
 	if err := s.Compact(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -41,22 +42,27 @@ func TestAShardCanLeaveAFullDiskButNotEnterOne(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if files, err := x.fs.List(x.dir); err != nil || len(files) > 0 {
 		t.Errorf("got the temporary files %v and %v, want none", files, err)
 	}
+
 	set(t, from, "99", "changed after the export")
 	stream, err := io.ReadAll(x)
 	if err := errors.Join(err, x.Close()); err != nil || int64(len(stream)) != x.Size {
 		t.Fatalf("got %d bytes and %v, want %d", len(stream), err, x.Size)
 	}
+
 	to := open(t, vfs.NewMem()).Shard(1)
 	if err := install(t, to, stream); err != nil || !maps.Equal(contentOf(t, to), before) {
 		t.Errorf("the received content differs; error: %v", err)
 	}
+
 	in, err := from.NewInstall()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	_, err = in.Write(stream)
 	if err := errors.Join(err, in.Discard()); !errors.Is(err, ErrNoSpace) {
 		t.Errorf("receiving on a full disk: got %v, want ErrNoSpace", err)
@@ -69,6 +75,7 @@ func TestReclaimFreesTheSpaceOfDeletedRows(t *testing.T) {
 	for i := range 30 {
 		b.Delete(fmt.Append(nil, i))
 	}
+
 	if err := errors.Join(written(b), s.e.Reclaim(t.Context())); err != nil {
 		t.Fatal(err)
 	}

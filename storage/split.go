@@ -50,6 +50,7 @@ func (e *Engine) newMove(parent uint32, s *kv.Split) *move {
 	if !s.Discard {
 		e.moves.Store(s.Child, m)
 	}
+
 	e.splits.Add(1)
 	return m
 }
@@ -76,6 +77,7 @@ func (e *Engine) resumeMoves() error {
 		return err
 	}
 	defer it.Close()
+
 	for it.Next() {
 		key := it.Key()
 		v := it.Value()
@@ -85,6 +87,7 @@ func (e *Engine) resumeMoves() error {
 		if e.opts.Divide == nil {
 			return errors.New("storage: a split is under way, and Options.Divide is not set")
 		}
+
 		m := e.newMove(binary.BigEndian.Uint32(v), &kv.Split{
 			Child: binary.BigEndian.Uint32(append([]byte{0}, key...)), At: binary.BigEndian.Uint16(v[4:]), Discard: v[6] != 0, Divide: e.opts.Divide,
 		})
@@ -93,6 +96,7 @@ func (e *Engine) resumeMoves() error {
 			e.work.Go(m.run)
 		}
 	}
+
 	return it.Err()
 }
 
@@ -112,30 +116,38 @@ func (s *Shard) Split(split kv.Split) error {
 	if err := s.finishMove(context.Background()); err != nil {
 		return err
 	}
+
 	m := s.e.newMove(s.group, &split)
 	m.turn <- struct{}{}
 	defer func() { <-m.turn }()
+
 	p := s.e.db.NewBatch()
 	defer p.Close()
+
 	err := p.Set(m.key(), m.record(), nil)
 	for _, row := range slices.Concat(split.Lower, split.Upper) {
 		err = errors.Join(err, m.beforeWrite(p, row.Key))
 	}
+
 	for _, row := range split.Lower {
 		err = errors.Join(err, p.Set(slices.Concat(s.prefix, row.Key), row.Value, nil))
 	}
+
 	if !split.Discard {
 		for _, row := range split.Upper {
 			err = errors.Join(err, p.Set(slices.Concat(m.child.prefix, row.Key), row.Value, nil))
 		}
 	}
+
 	if err == nil {
 		err = p.Commit(pebble.Sync)
 	}
+
 	if err != nil {
 		m.failed = fmt.Errorf("split group %d: %w", s.group, err)
 		return m.failed
 	}
+
 	s.e.work.Go(m.run)
 	return nil
 }
@@ -145,10 +157,12 @@ func (m *move) beforeWrite(p *pebble.Batch, key []byte) error {
 	if m.done || m.failed != nil {
 		return m.failed
 	}
+
 	db := m.parent.e.db
 	if settled, err := m.settled(db, m.cursor, key); settled || err != nil {
 		return err
 	}
+
 	value, err := getCopy(db, slices.Concat(m.parent.prefix, key))
 	if err == nil {
 		err = m.settle(p, key, value)
@@ -179,6 +193,7 @@ func (m *move) run() {
 			return
 		case <-time.After(min(max(pause, time.Millisecond), time.Second)):
 		}
+
 		begin := time.Now()
 		done, err := m.step()
 		if err != nil {
@@ -205,6 +220,7 @@ func (s *Shard) finishMove(ctx context.Context) error {
 func (m *move) step() (bool, error) {
 	m.turn <- struct{}{}
 	defer func() { <-m.turn }()
+
 	if m.done || m.failed != nil {
 		return m.done, m.failed
 	}
@@ -221,8 +237,10 @@ func (m *move) advance() error {
 		return err
 	}
 	defer it.Close()
+
 	p := e.db.NewBatch()
 	defer p.Close()
+
 	for keys, size := 0, 0; it.Next(); keys++ {
 		if keys == stepKeys || size >= stepBytes {
 			m.cursor = bytes.Clone(it.Key())
@@ -231,19 +249,23 @@ func (m *move) advance() error {
 			}
 			return p.Commit(pebble.NoSync)
 		}
+
 		if size += len(it.Value()); !it.settled {
 			if err := m.settle(p, it.Key(), it.Value()); err != nil {
 				return err
 			}
 		}
 	}
+
 	if err := errors.Join(it.Err(), p.Delete(m.key(), nil), p.DeleteRange(m.mark(nil), m.marksEnd(), nil)); err != nil {
 		return err
 	}
+
 	// Synced, because Pebble makes the removal of either half durable without its write-ahead log.
 	if err := p.Commit(pebble.Sync); err != nil {
 		return err
 	}
+
 	m.done = true
 	e.moves.CompareAndDelete(m.parent.group, m)
 	e.moves.CompareAndDelete(m.child.group, m)

@@ -59,6 +59,7 @@ func (f *family) write(group uint32, n int) {
 			b.Set([]byte(key), []byte(f.want[group][key]))
 		}
 	}
+
 	f.compare(b, f.want[group])
 	next, err := b.Next()
 	f.ok(err)
@@ -72,6 +73,7 @@ func (f *family) split(group uint32) {
 		Child: uint32(len(f.want)), At: uint16(len(f.want)), Divide: divideByHash, Discard: f.IntN(4) == 0,
 		Lower: []kv.Pair{{Key: []byte(key), Value: []byte("lower")}}, Upper: []kv.Pair{{Key: []byte(key), Value: []byte("upper")}},
 	}
+
 	child := make(map[string]string)
 	for k, v := range f.want[group] {
 		stays, inherited, moves := divideByHash(s.At, []byte(k), []byte(v))
@@ -82,11 +84,13 @@ func (f *family) split(group uint32) {
 			delete(f.want[group], k)
 		}
 	}
+
 	f.want[group][key], child[key] = "lower", "upper"
 	if f.want = append(f.want, child); s.Discard {
 		clear(child)
 		f.write(s.Child, 5000)
 	}
+
 	f.ok(f.engine.Shard(group).Split(s))
 }
 
@@ -117,6 +121,7 @@ func (f *family) compare(r kv.Reader, want map[string]string) {
 			f.Fatalf("key %s: got %q and error %v, want %q", key, got, err, want[key])
 		}
 	}
+
 	var lower, upper []byte
 	keys := slices.Sorted(maps.Keys(want))
 	if a, b := f.key(), f.key(); a < b {
@@ -124,14 +129,17 @@ func (f *family) compare(r kv.Reader, want map[string]string) {
 		upper = []byte(b)
 		keys = slices.DeleteFunc(keys, func(k string) bool { return k < a || k >= b })
 	}
+
 	it, err := r.Iter(lower, upper)
 	f.ok(err)
 	defer it.Close()
+
 	for _, key := range keys {
 		if !it.Next() || string(it.Key()) != key || string(it.Value()) != want[key] {
 			f.Fatalf("the iterator did not return %s=%s next; error %v", key, want[key], it.Err())
 		}
 	}
+
 	if it.Next() {
 		f.Fatalf("got key %s, want the end", it.Key())
 	}
@@ -152,6 +160,7 @@ func (f *family) step(group uint32) {
 		before := s.View()
 		want := maps.Clone(f.want[group])
 		defer before.Close()
+
 		switch {
 		case n < 8:
 			f.split(group)
@@ -176,14 +185,17 @@ func checkHalves(t *testing.T, seed uint64) {
 	f := &family{T: t, Rand: rand.New(rand.NewPCG(seed, 0)), fs: vfs.NewCrashableMem(), want: []map[string]string{{}}}
 	f.open()
 	defer func() { f.ok(f.engine.Close()) }()
+
 	f.write(0, 12_000)
 	f.split(0)
 	if !f.engine.Shard(0).Moving() {
 		t.Fatal("Split has moved all rows, want that to happen later")
 	}
+
 	for range 40 {
 		f.step(uint32(f.IntN(len(f.want))))
 	}
+
 	time.Sleep(time.Minute)
 	for group, want := range f.want {
 		s := f.engine.Shard(uint32(group))

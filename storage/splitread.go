@@ -47,6 +47,7 @@ func (m *move) settled(r reader, cursor, key []byte) (bool, error) {
 	if bytes.Compare(key, cursor) < 0 {
 		return true, nil
 	}
+
 	_, err := getCopy(r, m.mark(key))
 	if errors.Is(err, kv.ErrNotFound) {
 		return false, nil
@@ -75,10 +76,12 @@ func (m *move) get(snap reader, half *Shard, key []byte) ([]byte, error) {
 	if settled {
 		return getCopy(snap, slices.Concat(half.prefix, key))
 	}
+
 	value, err := getCopy(snap, slices.Concat(m.parent.prefix, key))
 	if err != nil {
 		return nil, err
 	}
+
 	if value, ok := m.share(half, key, value); ok {
 		return value, nil
 	}
@@ -93,19 +96,23 @@ func (m *move) iter(snap reader, half *Shard, lower, upper []byte) (kv.Iterator,
 	if !moving || (upper != nil && bytes.Compare(upper, cursor) <= 0) {
 		return half.iter(snap, lower, upper)
 	}
+
 	isParent := half.group == m.parent.group
 	from := lower
 	if !isParent && bytes.Compare(from, cursor) < 0 {
 		from = cursor
 	}
+
 	rows, err := m.scan(snap, cursor, from, upper)
 	if err != nil {
 		return nil, err
 	}
+
 	shared := &shareIter{scanIter: rows, half: half}
 	if isParent {
 		return shared, nil
 	}
+
 	own, err := half.iter(snap, lower, upper)
 	if err != nil {
 		return nil, errors.Join(err, shared.Close())
@@ -127,10 +134,12 @@ func (m *move) scan(r reader, cursor, lower, upper []byte) (*scanIter, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	rows, err := m.parent.iter(r, lower, upper)
 	if err != nil {
 		return nil, errors.Join(err, marks.Close())
 	}
+
 	marks.First()
 	return &scanIter{Iterator: rows, m: m, marks: marks, cursor: cursor}, nil
 }
@@ -139,10 +148,12 @@ func (s *scanIter) Next() bool {
 	if !s.Iterator.Next() {
 		return false
 	}
+
 	key := s.Key()
 	if s.marks.Valid() && bytes.Compare(s.marks.Key()[2*prefixBytes:], key) < 0 {
 		s.marks.SeekGE(s.m.mark(key))
 	}
+
 	s.settled = bytes.Compare(key, s.cursor) < 0 || (s.marks.Valid() && bytes.Equal(s.marks.Key()[2*prefixBytes:], key))
 	return s.marks.Error() == nil
 }
@@ -185,6 +196,7 @@ func (u *unionIter) Next() bool {
 	} else if u.valid[u.at] {
 		u.valid[u.at] = u.of[u.at].Next()
 	}
+
 	u.at = 0
 	if !u.valid[0] || (u.valid[1] && bytes.Compare(u.of[1].Key(), u.of[0].Key()) < 0) {
 		u.at = 1

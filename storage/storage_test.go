@@ -38,6 +38,7 @@ func set(t testing.TB, s *Shard, pairs ...string) {
 			b.Set([]byte(pairs[i]), []byte(pairs[i+1]))
 		}
 	}
+
 	if err := written(b); err != nil {
 		t.Fatal(err)
 	}
@@ -66,6 +67,7 @@ func between(t testing.TB, r kv.Reader, lower, upper []byte) map[string]string {
 		t.Fatal(err)
 	}
 	defer it.Close()
+
 	all := map[string]string{}
 	last := ""
 	for it.Next() {
@@ -75,6 +77,7 @@ func between(t testing.TB, r kv.Reader, lower, upper []byte) map[string]string {
 		}
 		all[key], last = string(it.Value()), key
 	}
+
 	if err := it.Err(); err != nil {
 		t.Fatal(err)
 	}
@@ -101,6 +104,7 @@ func TestABatchBehavesLikeAMapOnTopOfTheStoredContent(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		group++
 		s := e.Shard(group)
+
 		model := map[string]string{}
 		key := rapid.StringMatching(`[a-c]{0,2}`)
 		for range rapid.IntRange(1, 4).Draw(rt, "batches") {
@@ -133,20 +137,25 @@ func TestABatchBehavesLikeAMapOnTopOfTheStoredContent(t *testing.T) {
 					if err != nil {
 						rt.Fatal(err)
 					}
+
 					if late := key.Draw(rt, "late key"); rapid.Bool().Draw(rt, "late") {
 						b.Set([]byte(late), []byte("late"))
 						inBatch[late] = "late"
 					}
+
 					if !maps.Equal(content(t, next), inBatch) {
 						rt.Fatalf("before the commit, the next batch holds %v, want %v", content(t, next), inBatch)
 					}
+
 					b.Commit()
 					b, model = next, maps.Clone(inBatch)
 				}
 			}
+
 			if !maps.Equal(content(t, b), inBatch) {
 				rt.Fatalf("batch holds %v, want %v", content(t, b), inBatch)
 			}
+
 			if rapid.Bool().Draw(rt, "commit") {
 				if err := written(b); err != nil {
 					rt.Fatal(err)
@@ -165,15 +174,19 @@ func TestABatchReadsUncommittedChangesOfThePreviousBatch(t *testing.T) {
 	e := open(t, vfs.NewMem())
 	s := e.Shard(1)
 	set(t, s, "changed", "old", "deleted", "old", "kept", "old")
+
 	first := s.NewBatch().(*batch)
 	first.Set([]byte("changed"), []byte("new"))
 	first.Set([]byte("both"), []byte("first"))
+
 	next, err := first.Next()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	b := next.(*batch)
 	b.Set([]byte("both"), []byte("second"))
+
 	expected := map[string]string{"changed": "new", "deleted": "old", "both": "second", "kept": "old"}
 	look := func(when string) {
 		t.Helper()
@@ -183,24 +196,29 @@ func TestABatchReadsUncommittedChangesOfThePreviousBatch(t *testing.T) {
 				t.Errorf("%s: %s is %q, %v; want %q", when, key, got, err, v)
 			}
 		}
+
 		if got := content(t, b); !maps.Equal(got, expected) {
 			t.Errorf("%s: the iterator returns %v, want %v", when, got, expected)
 		}
 	}
+
 	look("not committed")
 	first.Delete([]byte("deleted"))
 	delete(expected, "deleted")
 	look("changed late")
+
 	// These are the steps of Commit.
 	first.committing = true
 	look("under way")
 	first.err = first.write()
 	look("written")
 	close(first.committed)
+
 	look("committed")
 	if err := written(b); err != nil {
 		t.Fatal(err)
 	}
+
 	want(t, s, expected)
 }
 
@@ -208,23 +226,28 @@ func TestAnIteratorDoesNotSeeLaterChanges(t *testing.T) {
 	e := open(t, vfs.NewMem())
 	first := e.Shard(1).NewBatch()
 	first.Set([]byte("a"), []byte("1"))
+
 	b, err := first.Next()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	b.Set([]byte("c"), []byte("1"))
 	it, err := b.Iter(nil, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer it.Close()
+
 	first.Set([]byte("b"), []byte("2"))
 	b.Set([]byte("c"), []byte("2"))
 	b.Set([]byte("d"), []byte("2"))
+
 	seen := ""
 	for it.Next() {
 		seen += string(it.Key()) + string(it.Value()) + " "
 	}
+
 	if err := it.Err(); err != nil || seen != "a1 c1 " {
 		t.Errorf("the iterator returned %q, %v, want the content before the changes", seen, err)
 	}
@@ -238,18 +261,22 @@ func TestEachOpenIteratorKeepsItsOwnContent(t *testing.T) {
 		for i := range keys {
 			b.Set(fmt.Append(nil, i), []byte{round})
 		}
+
 		it, err := b.Iter(nil, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer it.Close()
+
 		iterators = append(iterators, it)
+
 		// Closing another iterator must not end the protection of this one.
 		other, err := b.Iter(nil, nil)
 		if err != nil || other.Close() != nil {
 			t.Fatal("cannot open and close an iterator:", err)
 		}
 	}
+
 	for round, it := range iterators {
 		own := 0
 		for it.Next() {
@@ -257,6 +284,7 @@ func TestEachOpenIteratorKeepsItsOwnContent(t *testing.T) {
 				own++
 			}
 		}
+
 		if own != keys {
 			t.Errorf("iterator %d saw %d values of its own round, want %d", round, own, keys)
 		}
@@ -269,18 +297,22 @@ func TestAClosedIteratorMakesNoWriteMoreExpensive(t *testing.T) {
 	for i := range 10_000 {
 		b.Set(fmt.Append(nil, i), nil)
 	}
+
 	key := []byte("5000")
 	write := func() { b.Set(key, nil) }
+
 	iterate := func() {
 		if it, err := b.Iter(nil, nil); err != nil || it.Close() != nil {
 			t.Fatal("cannot open and close an iterator:", err)
 		}
 	}
+
 	alone := testing.AllocsPerRun(100, write) + testing.AllocsPerRun(100, iterate)
 	inTurns := testing.AllocsPerRun(100, func() {
 		iterate()
 		write()
 	})
+
 	const pooled = 2 // the race detector makes the pools of Pebble lose some iterators
 	if inTurns > alone+pooled {
 		t.Errorf("an iterator and a write need %v allocations in turns, and %v by themselves", inTurns, alone)
@@ -292,10 +324,12 @@ func TestBatchesMustBeCommittedInOrder(t *testing.T) {
 	s := e.Shard(1)
 	first := s.NewBatch()
 	first.Set([]byte("k"), []byte("v"))
+
 	b, err := first.Next()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := b.Next(); err == nil {
 		t.Error("Next succeeded before the previous batch was committed")
 	}
@@ -305,6 +339,7 @@ func TestBatchesMustBeCommittedInOrder(t *testing.T) {
 	if err := errors.Join(b.Wait(), b.Close()); err != nil {
 		t.Error(err)
 	}
+
 	want(t, s, map[string]string{})
 }
 
@@ -320,6 +355,7 @@ func TestAFailedCommitFailsTheBatchAfterIt(t *testing.T) {
 		b.Set([]byte("k"), []byte("v"))
 		return b
 	}
+
 	for name, do := range map[string]func(b *batch) error{
 		"get":   func(b *batch) error { _, err := b.Get([]byte("x")); return err },
 		"iter":  func(b *batch) error { _, err := b.Iter(nil, nil); return err },
@@ -331,6 +367,7 @@ func TestAFailedCommitFailsTheBatchAfterIt(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	want(t, s, map[string]string{})
 }
 
@@ -341,10 +378,12 @@ func TestShardsDoNotSeeEachOther(t *testing.T) {
 	set(t, a, "k", "a", "\xff\xff\xff\xff", "last")
 	set(t, b, "k", "b", "", "")
 	want(t, a, map[string]string{"k": "a", "\xff\xff\xff\xff": "last"})
+
 	want(t, b, map[string]string{"k": "b"})
 	if err := a.Destroy(); err != nil {
 		t.Fatal(err)
 	}
+
 	want(t, a, map[string]string{})
 	want(t, b, map[string]string{"k": "b"})
 }
@@ -353,8 +392,10 @@ func TestAViewDoesNotSeeLaterChanges(t *testing.T) {
 	e := open(t, vfs.NewMem())
 	s := e.Shard(1)
 	set(t, s, "k", "1")
+
 	v := s.View()
 	defer v.Close()
+
 	set(t, s, "k", "2", "l", "3")
 	if got := content(t, v); !maps.Equal(got, map[string]string{"k": "1"}) {
 		t.Errorf("view shows %v", got)
@@ -366,6 +407,7 @@ func TestAPowerCutLeavesAPrefixOfCommitsWithAllSyncedOnes(t *testing.T) {
 		for cut := range 12 {
 			fs := vfs.NewCrashableMem()
 			e := open(t, fs)
+
 			s := e.Shard(1)
 			const fenceAt = 6
 			for i := range cut {
@@ -376,13 +418,16 @@ func TestAPowerCutLeavesAPrefixOfCommitsWithAllSyncedOnes(t *testing.T) {
 					}
 				}
 			}
+
 			clone := fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: survives, RNG: testRNG(uint64(cut))})
 			again := open(t, clone)
 			got := contentOf(t, again.Shard(1))
+
 			n := max(len(got)-1, 0)
 			if cut >= fenceAt && n < fenceAt {
 				t.Errorf("power cut after %d commits, %d%% of the unsynced data survives: only %d commits are left", cut, survives, n)
 			}
+
 			for i := range n {
 				if _, ok := got[fmt.Sprintf("k%02d", i)]; !ok || got["count"] != fmt.Sprint(n) {
 					t.Fatalf("power cut after %d commits: not a prefix: %v", cut, got)
@@ -399,6 +444,7 @@ func exported(t testing.TB, s *Shard) []byte {
 		t.Fatal(err)
 	}
 	defer x.Close()
+
 	b, err := io.ReadAll(x)
 	if err != nil {
 		t.Fatal(err)
@@ -420,11 +466,13 @@ func install(t testing.TB, s *Shard, stream []byte) error {
 			t.Error(err)
 		}
 	}()
+
 	for chunk := range slices.Chunk(stream, 777) {
 		if _, err := in.Write(chunk); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if err := in.Finish(); err != nil {
 		return err
 	}
@@ -471,27 +519,33 @@ func TestInstallReplacesTheWholeShardAndNothingElse(t *testing.T) {
 func TestADamagedStreamIsRefusedAndChangesNothing(t *testing.T) {
 	from := open(t, vfs.NewMem())
 	to := open(t, vfs.NewMem())
+
 	for i := range 100 {
 		set(t, from.Shard(1), fmt.Sprint("k", i), fmt.Sprint(i))
 	}
+
 	set(t, to.Shard(1), "k", "old")
 	stream := exported(t, from.Shard(1))
 	for at := range stream {
 		if at > 64 && at%13 != 0 && at < len(stream)-16 {
 			continue // test all bytes of the header, and some of the tables
 		}
+
 		damaged := bytes.Clone(stream)
 		damaged[at] ^= 0x40
 		if err := install(t, to.Shard(1), damaged); !errors.Is(err, ErrCorrupt) {
 			t.Fatalf("byte %d changed: error %v, want ErrCorrupt", at, err)
 		}
+
 		if err := install(t, to.Shard(1), stream[:at]); !errors.Is(err, ErrCorrupt) {
 			t.Fatalf("stream truncated to %d bytes: error %v, want ErrCorrupt", at, err)
 		}
 	}
+
 	if err := install(t, to.Shard(1), append(bytes.Clone(stream), 0)); !errors.Is(err, ErrCorrupt) {
 		t.Error("a stream with an extra byte was accepted")
 	}
+
 	want(t, to.Shard(1), map[string]string{"k": "old"})
 }
 
@@ -503,36 +557,45 @@ func TestAPowerCutDuringInstallLeavesOldOrNew(t *testing.T) {
 		newContent[k] = "1"
 		set(t, source.Shard(1), k, "1")
 	}
+
 	stream := exported(t, source.Shard(1))
 	fs := vfs.NewCrashableMem()
 	e := open(t, fs)
+
 	set(t, e.Shard(1), "old", "1")
 	if err := e.Sync(); err != nil {
 		t.Fatal(err)
 	}
+
 	var clones []*vfs.MemFS
 	snap := func() {
 		for p := range 3 {
 			clones = append(clones, fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: p * 50, RNG: testRNG(uint64(len(clones)))}))
 		}
 	}
+
 	in, err := e.Shard(1).NewInstall()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	snap()
 	if _, err := in.Write(stream); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := in.Finish(); err != nil {
 		t.Fatal(err)
 	}
+
 	snap()
 	if err := in.Apply(); err != nil {
 		t.Fatal(err)
 	}
+
 	applied := len(clones)
 	snap()
+
 	for i, clone := range clones {
 		got := contentOf(t, open(t, clone).Shard(1))
 		isNew := maps.Equal(got, newContent)
@@ -551,12 +614,14 @@ func FuzzReadStream(f *testing.F) {
 	set(f, e.Shard(1), "a", "1", "b", "2")
 	f.Add(exported(f, e.Shard(1)))
 	f.Add([]byte(streamMagic))
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r := bytes.NewReader(b)
 		_, tables, err := readStreamHeader(r)
 		if err != nil {
 			return
 		}
+
 		for range min(tables, 10) {
 			if err := readTable(r, io.Discard); err != nil {
 				if !errors.Is(err, ErrCorrupt) {
@@ -576,10 +641,12 @@ func BenchmarkCommit(b *testing.B) {
 		b.Fatal(err)
 	}
 	defer e.Close()
+
 	s := e.Shard(1)
 	key := make([]byte, 17)
 	value := make([]byte, 16)
 	b.ReportAllocs()
+
 	for i := 0; b.Loop(); i++ {
 		batch := s.NewBatch()
 		for j := range 34 {
@@ -590,6 +657,7 @@ func BenchmarkCommit(b *testing.B) {
 			}
 			batch.Set(key, value)
 		}
+
 		if err := written(batch); err != nil {
 			b.Fatal(err)
 		}

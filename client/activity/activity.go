@@ -140,6 +140,7 @@ func (a *Activity) Person(ctx context.Context, id string, from, to time.Time) (*
 		if err != nil {
 			return nil, err
 		}
+
 		all.Id, all.AnonymousIds, all.Events = page.Id, page.AnonymousIds, append(all.Events, page.Events...)
 		if q.PageToken = page.NextPageToken; q.PageToken == "" {
 			return all, nil
@@ -217,6 +218,7 @@ func (a *Activity) Open(ctx context.Context, f *File) (io.ReadCloser, error) {
 	if !found {
 		return nil, fmt.Errorf("%w: the file is not from an export", conn.ErrInvalid)
 	}
+
 	content, err := a.c.Download(ctx, prefix+rest)
 	if refusal, ok := errors.AsType[*conn.StatusError](err); ok && refusal.Status == http.StatusGone {
 		return nil, fmt.Errorf("%w: %s", conn.ErrGone, refusal.Detail)

@@ -39,6 +39,7 @@ func (a *Activity) Track(ctx context.Context, actions ...Action) (refused error)
 			}
 			lines[i] = string(line)
 		}
+
 		imported, err := a.Import(ctx, FormatSegment, lines, 0)
 		if err != nil {
 			return err
@@ -47,5 +48,6 @@ func (a *Activity) Track(ctx context.Context, actions ...Action) (refused error)
 			refused = cmp.Or(refused, fmt.Errorf("%w: an event was refused: %s", conn.ErrInvalid, imported.Rejected[0].Reason))
 		}
 	}
+
 	return refused
 }

@@ -45,6 +45,7 @@ func Network(ip string, bits int) string {
 	if !ok {
 		return ip
 	}
+
 	if network, err := a.Prefix(bits); err == nil && a.Is6() {
 		a = network.Addr()
 	}

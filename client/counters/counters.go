@@ -108,6 +108,7 @@ func (c *Counters) List(ctx context.Context, prefix string) iter.Seq2[Counter, e
 		r, err := conn.Call(ctx, c.c, conn.ReadOnly, pb.NewCountersClient(c.c).List, q)
 		return r.GetCounters(), r.GetNextPageToken(), err
 	})
+
 	return func(yield func(Counter, error) bool) {
 		all(func(r *pb.Counter, err error) bool { return yield(counterOf(r), err) })
 	}

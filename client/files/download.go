@@ -41,6 +41,7 @@ func (f *Files) Open(ctx context.Context, id string, options ...OpenOption) (io.
 	if id == "" {
 		return nil, fmt.Errorf("%w: the id of the file is empty", conn.ErrInvalid)
 	}
+
 	content, err := f.c.Download(ctx, filePath(id, options...))
 	if refusal, ok := errors.AsType[*conn.StatusError](err); ok && refusal.Status == http.StatusForbidden && refusal.IsTemporary {
 		err = fmt.Errorf("%w: %s", ErrWaiting, refusal.Detail)

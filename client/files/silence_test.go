@@ -28,6 +28,7 @@ const (
 func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.Files {
 	var requests atomic.Int32
 	web := memnet.Listen(1 << 16)
+
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
 		delay := delays[requests.Add(1)-1]
@@ -40,8 +41,10 @@ func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.File
 			_, _ = io.WriteString(w, "content")
 		}
 	})}
+
 	go func() { _ = server.Serve(web) }()
 	t.Cleanup(func() { _ = server.Close() })
+
 	cluster := fake.New(t, "n1")
 	dial := func(ctx context.Context, addr string) (net.Conn, error) {
 		if strings.HasPrefix(addr, "web") {
@@ -49,6 +52,7 @@ func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.File
 		}
 		return cluster.Dial(ctx, addr)
 	}
+
 	c, err := client.Dial(t.Context(), client.Config{Addrs: cluster.Seeds(), HTTPURLs: urls, Dial: dial})
 	if err != nil {
 		t.Fatal(err)
@@ -80,6 +84,7 @@ func TestATransferLeavesASilentNodeEarlyIfThereIsAnother(t *testing.T) {
 			return content.Close()
 		},
 	}
+
 	one := []string{"http://web1"}
 	two := []string{"http://web1", "http://web2"}
 	const slow = 20 * time.Second
@@ -93,6 +98,7 @@ func TestATransferLeavesASilentNodeEarlyIfThereIsAnother(t *testing.T) {
 		"all nodes are slow":                  {two, []time.Duration{slow, slow}, 6*time.Second + slow},
 		"the only node is slow":               {one, []time.Duration{slow}, slow},
 	}
+
 	for direction, transfer := range transfers {
 		for name, c := range cases {
 			t.Run(direction+" while "+name, func(t *testing.T) {

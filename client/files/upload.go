@@ -46,15 +46,18 @@ func (f *Files) Upload(ctx context.Context, space string, content io.ReaderAt, s
 	if err != nil {
 		return nil, err
 	}
+
 	path := "/api/v1/spaces/" + url.PathEscape(space) + "/uploads"
 	if o.Owner != "" {
 		path += "?owner=" + url.QueryEscape(o.Owner)
 	}
+
 	for err := u.create(ctx, path, header); err != nil; err = u.create(ctx, path, header) {
 		if err := u.transfer.Retry(ctx, err); err != nil {
 			return nil, fmt.Errorf("create an upload: %w", err)
 		}
 	}
+
 	for isKnown := o.Key == ""; u.offset < size; isKnown = false {
 		if err := u.send(ctx, isKnown); err != nil {
 			if err := u.transfer.Retry(ctx, err); err != nil {
@@ -68,11 +71,13 @@ func (f *Files) Upload(ctx context.Context, space string, content io.ReaderAt, s
 func creationHeader(size int64, o UploadOptions) (http.Header, error) {
 	metadata := make(map[string]string)
 	maps.Copy(metadata, o.Metadata)
+
 	for key, value := range map[string]string{"filename": o.Name, "sha256": o.SHA256} {
 		if value != "" {
 			metadata[key] = value
 		}
 	}
+
 	var entries []string
 	for key, value := range metadata {
 		if key == "" || strings.ContainsFunc(key, func(r rune) bool { return r <= ' ' || r == ',' || r > '~' }) {
@@ -80,6 +85,7 @@ func creationHeader(size int64, o UploadOptions) (http.Header, error) {
 		}
 		entries = append(entries, key+" "+base64.StdEncoding.EncodeToString([]byte(value)))
 	}
+
 	return tusHeader(
 		"Upload-Length", strconv.FormatInt(size, 10), "Upload-Metadata", strings.Join(entries, ","), "Idempotency-Key", cmp.Or(o.Key, rand.Text()),
 		// An attempt that is delayed in the network must not bring the file back after the caller has deleted it.
@@ -115,14 +121,17 @@ func (u *upload) create(ctx context.Context, path string, header http.Header) er
 			return fmt.Errorf("%w: %s", conn.ErrUnavailable, refusal.Detail)
 		}
 	}
+
 	if err != nil {
 		return err
 	}
+
 	defer r.Body.Close()
 	location, err := url.Parse(r.Header.Get("Location"))
 	if err != nil {
 		return errors.New("the node has answered with an invalid Location")
 	}
+
 	u.id, u.path = r.Header.Get(pb.HeaderFileID), location.Path // the path works on every node
 	u.transfer.Progress()
 	return nil
@@ -135,8 +144,10 @@ func (u *upload) send(ctx context.Context, isKnown bool) error {
 			return err
 		}
 	}
+
 	body := &source{SectionReader: io.NewSectionReader(u.content, u.offset, u.size-u.offset), sent: u.offset, end: u.size, progress: u.progress}
 	header := tusHeader("Content-Type", "application/offset+octet-stream", "Upload-Offset", strconv.FormatInt(u.offset, 10))
+
 	err := u.exchange(ctx, http.MethodPatch, header, body, body.Size())
 	if failure := body.err.Load(); failure != nil {
 		return fmt.Errorf("read the content: %w", *failure)
@@ -154,6 +165,7 @@ func (u *upload) exchange(ctx context.Context, method string, header http.Header
 	case err != nil:
 		return err
 	}
+
 	defer r.Body.Close()
 	offset, err := strconv.ParseInt(r.Header.Get("Upload-Offset"), 10, 64)
 	if err != nil || offset < u.offset || offset > u.size {
@@ -162,6 +174,7 @@ func (u *upload) exchange(ctx context.Context, method string, header http.Header
 	if offset > u.offset {
 		u.transfer.Progress()
 	}
+
 	u.offset = offset
 	return nil
 }

@@ -108,6 +108,7 @@ func evaluate[T any](ctx context.Context, f *Flags, key string, fallback T, who 
 	if r.timed { // reading the clock costs as much as a simple evaluation
 		now = r.now()
 	}
+
 	result := r.set.Evaluate(key, who, now)
 	if result.ErrorCode != CodeNotFound {
 		f.served.Add(f.project, f.env, key, result.Variant, 1)
@@ -122,6 +123,7 @@ func detailsOf[T any](r *rules, result *eval.Result, fallback T, convert convert
 	d.Reason = result.Reason
 	d.ErrorCode = result.ErrorCode
 	d.ErrorDetails = result.ErrorDetails
+
 	switch {
 	case !r.Ready:
 		d.Reason, d.ErrorCode, d.ErrorDetails = eval.ReasonError, CodeNotReady, r.Err.Error()
@@ -134,6 +136,7 @@ func detailsOf[T any](r *rules, result *eval.Result, fallback T, convert convert
 			d.Reason, d.ErrorCode, d.ErrorDetails = eval.ReasonError, CodeTypeMismatch, fmt.Sprintf("variant %q is not of type %T", result.Variant, value)
 		}
 	}
+
 	return d
 }
 

@@ -63,6 +63,7 @@ func TestObserversLearnOfDependentFlagsUntilTheyStop(t *testing.T) {
 	stop := d.OnUpdate(func(u flags.Update) { got = append(got, u.Flags...) })
 	d.Set("base", true)
 	stop()
+
 	d.Set("other", true)
 	if want := []string{"base", "child"}; !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)

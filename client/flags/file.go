@@ -19,21 +19,26 @@ import (
 func (f *Flags) fallBack(o Option, why error) {
 	f.publishing.Lock()
 	defer f.publishing.Unlock()
+
 	if f.rules.Load() != nil {
 		return
 	}
+
 	var set *eval.Set
 	var err error
+
 	if o.cache != "" {
 		if set, err = readDocument(o.cache, f.setName()); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			slog.Warn("holdfast: cannot read the cache file of flags", "path", o.cache, "err", err)
 		}
 	}
+
 	if set == nil && o.file != "" {
 		if set, err = readDocument(o.file, f.setName()); err != nil {
 			slog.Warn("holdfast: cannot read the file of flags", "path", o.file, "err", err)
 		}
 	}
+
 	f.publish(&rules{Status: Status{Ready: set != nil, Err: errors.Join(why, err)}, set: set, timed: set.DependsOnTime()}, namesOf(itemsOf(set)))
 }
 
@@ -53,13 +58,16 @@ func readDocument(path, name string) (*eval.Set, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if owner := eval.OwnerOf(text); owner != "" && owner != name {
 		return nil, fmt.Errorf("%s has the flags of %s, not of %s: give each set a file of its own", path, owner, name)
 	}
+
 	items, err := eval.ParseDocument(text)
 	if err != nil {
 		return nil, err
 	}
+
 	set := (*eval.Set)(nil).With(0, items, nil)
 	if err := set.Check(namesOf(items)); err != nil {
 		return nil, err
@@ -83,12 +91,15 @@ func (f *Flags) keepFile(ctx context.Context, path string) {
 			} else if !failing {
 				slog.Warn("holdfast: cannot write the cache file of flags", "path", path, "err", err)
 			}
+
 			failing = err != nil
 			_ = sleep.For(ctx, savePause)
 		}
+
 		if last {
 			return
 		}
+
 		select {
 		case <-next:
 		case <-ctx.Done():
@@ -101,10 +112,12 @@ func writeCache(path string, document []byte) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
+
 	file, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".*")
 	if err != nil {
 		return err
 	}
+
 	_, err = file.Write(document)
 	if err = errors.Join(err, file.Sync(), file.Close()); err == nil {
 		err = os.Rename(file.Name(), path)

@@ -65,11 +65,13 @@ func (s *Sets) Get(project string, options ...Option) *Flags {
 	for _, p := range options {
 		o.add(p)
 	}
+
 	env := cmp.Or(o.env, "default")
 	found, ok := s.sets.Load([2]string{project, env})
 	if !ok {
 		found, _ = s.sets.LoadOrStore([2]string{project, env}, &Flags{c: s.c, closed: s.c.Done(), project: project, env: env, served: tally.New(), changed: make(chan struct{})})
 	}
+
 	f := found.(*Flags)
 	if f.rules.Load() == nil {
 		f.mu.Lock()
@@ -116,10 +118,12 @@ func (f *Flags) start() {
 		f.mu.Lock()
 		o := f.options
 		f.mu.Unlock()
+
 		wait := cmp.Or(o.wait, defaultStartWait)
 		if f.c.Offline() != nil {
 			wait = 0 // Dial has waited already
 		}
+
 		f.c.Go(func(ctx context.Context) { f.watch(ctx, o) })
 		f.c.Go(func(ctx context.Context) {
 			if sleep.For(ctx, wait) == nil {
@@ -127,11 +131,13 @@ func (f *Flags) start() {
 				f.fallBack(o, errNoRules)
 			}
 		})
+
 		f.c.Go(func(ctx context.Context) {
 			for sleep.For(ctx, tally.Interval) == nil {
 				f.report(ctx)
 			}
 		})
+
 		if o.cache != "" {
 			f.c.Go(func(ctx context.Context) { f.keepFile(ctx, o.cache) })
 		}
@@ -150,6 +156,7 @@ func (f *Flags) current(ctx context.Context) *rules {
 	if r := f.rules.Load(); r != nil {
 		return r
 	}
+
 	f.start()
 	if next := f.next(); f.rules.Load() == nil {
 		select {
@@ -207,6 +214,7 @@ func (f *Flags) WaitFor(ctx context.Context, revision uint32) error {
 		if errors.Is(r.Err, conn.ErrInvalid) {
 			return r.Err
 		}
+
 		select {
 		case <-next:
 		case <-late:
@@ -235,6 +243,7 @@ func (f *Flags) OnUpdate(observe func(Update)) (stop func()) {
 	f.mu.Lock()
 	f.observers = append(slices.Clip(f.observers), &observe)
 	f.mu.Unlock()
+
 	f.start()
 	return func() {
 		f.mu.Lock()

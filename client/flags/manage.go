@@ -191,6 +191,7 @@ func (f *Flags) api() pb.FlagsClient { return pb.NewFlagsClient(f.c) }
 func addressed[Q proto.Message](f *Flags, q Q) Q {
 	m := q.ProtoReflect().New()
 	proto.Merge(m.Interface(), q)
+
 	for name, value := range map[protoreflect.Name]string{"project": f.project, "env": f.env} {
 		if field := m.Descriptor().Fields().ByName(name); field != nil {
 			m.Set(field, protoreflect.ValueOfString(value))

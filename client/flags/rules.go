@@ -46,10 +46,12 @@ func (f *Flags) apply(u *pb.Update) error {
 	received := time.Now()
 	f.publishing.Lock()
 	defer f.publishing.Unlock()
+
 	old := f.latest()
 	if old.watched && clusterid.Replaces(old.cluster, u.ClusterId) {
 		return fmt.Errorf("the node belongs to cluster %s, which was recovered without it", u.ClusterId)
 	}
+
 	continues := old.watched && old.cluster == u.ClusterId
 	var have uint32
 	if continues {
@@ -58,18 +60,22 @@ func (f *Flags) apply(u *pb.Update) error {
 	if u.Revision < have || (!u.Snapshot && u.FromRevision != have) {
 		return fmt.Errorf("the node sent revisions %d to %d, but the client has %d", u.FromRevision, u.Revision, have)
 	}
+
 	r := &rules{
 		Status: Status{Ready: true, Revision: u.Revision}, set: old.set, timed: old.timed, watched: true, cluster: u.ClusterId,
 		shardTime: time.UnixMilli(u.TimeMs), received: received,
 	}
+
 	if u.Isolated {
 		r.Err = old.Err // such a node is no proof that the rules are current
 	}
+
 	var changed []eval.Name
 	if !continues || u.Revision > have {
 		r.set, changed = patch(old.set, u, u.Snapshot || !continues)
 		r.timed = r.set.DependsOnTime()
 	}
+
 	switch before := old.now(); {
 	case continues && u.Isolated: // such a node may have no others to check its clock against
 		r.shardTime = old.shardTime
@@ -78,6 +84,7 @@ func (f *Flags) apply(u *pb.Update) error {
 	case continues && before.Sub(r.now()) <= maxDelay:
 		r.floor = before
 	}
+
 	f.publish(r, changed)
 	f.standby.Store(nil)
 	return nil
@@ -89,6 +96,7 @@ func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
 	for _, m := range u.Items {
 		sent[eval.Name{Kind: eval.Kind(m.Kind), Key: m.Key}] = m
 	}
+
 	var put []*eval.Item
 	var removed, changed []eval.Name
 	for name, m := range sent {
@@ -97,9 +105,11 @@ func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
 			removed = append(removed, name)
 			continue
 		}
+
 		if old != nil && old.Revision == m.Revision && old.JSON == m.Definition && old.Killed == m.KilledVariant {
 			continue
 		}
+
 		item, err := eval.Parse(name, []byte(m.Definition))
 		if err != nil {
 			// A definition from a newer version must not hold back other changes, nor a kill of its own flag.
@@ -109,10 +119,12 @@ func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
 			}
 			item = new(*old)
 		}
+
 		item.Revision = m.Revision
 		item.Killed = m.KilledVariant
 		put, changed = append(put, item), append(changed, name)
 	}
+
 	if replace {
 		for _, item := range itemsOf(set) {
 			if sent[item.Name] == nil {
@@ -139,9 +151,11 @@ func (f *Flags) publish(r *rules, changed []eval.Name) {
 	f.changed = make(chan struct{})
 	observers := f.observers
 	f.mu.Unlock()
+
 	if len(observers) == 0 || (r.set == old.set && (r.Err == nil) == (old.Err == nil)) {
 		return
 	}
+
 	u := Update{Status: r.Status, Previous: old.Status, Flags: affected(r.set, changed)}
 	for _, observe := range observers {
 		(*observe)(u)
@@ -156,8 +170,10 @@ func affected(set *eval.Set, changed []eval.Name) (keys []string) {
 		if seen[name] {
 			continue
 		}
+
 		seen[name] = true
 		changed = append(changed, set.Users(name)...)
+
 		switch name.Kind {
 		case eval.Flag:
 			keys = append(keys, name.Key)
@@ -167,6 +183,7 @@ func affected(set *eval.Set, changed []eval.Name) (keys []string) {
 			}
 		}
 	}
+
 	slices.Sort(keys)
 	return keys
 }

@@ -21,15 +21,18 @@ func TestUsageIsReportedAgainOnlyIfItWasNotCounted(t *testing.T) {
 						c.On(name, fake.Refuse(corepb.FrameError_REASON_NOT_LEADER, ""))
 					}
 				}
+
 				f.Bool(t.Context(), "f", false, nil)
 				time.Sleep(59 * time.Second)
 				equal(t, len(c.Log()), 0)
 				time.Sleep(time.Minute)
 				equal(t, len(c.Log()) > 0, true)
+
 				before := c.Effects()
 				for name := range c.Nodes {
 					c.On(name, c.Execute)
 				}
+
 				time.Sleep(5 * time.Minute)
 				equal(t, c.Effects()-before, want)
 			})

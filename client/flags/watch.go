@@ -46,6 +46,7 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 				f.fail(o, fmt.Errorf("%w: %s", conn.ErrInvalid, status.Convert(err).Message()))
 				return
 			}
+
 			denial = cmp.Or(conn.Denial(err), denial)
 			anyWorked = anyWorked || worked
 			if worked && time.Since(began) > maxPause {
@@ -55,10 +56,12 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 				return
 			}
 		}
+
 		if !anyWorked {
 			f.useStandby()
 			f.fail(o, cmp.Or(denial, fmt.Errorf("%w: cannot watch the flags: %w", conn.ErrUnavailable, err)))
 		}
+
 		if sleep.For(ctx, jitter(pause)) != nil {
 			return
 		}
@@ -69,19 +72,23 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 func (f *Flags) follow(ctx context.Context, node grpc.ClientConnInterface) (worked bool, _ error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	silent := time.AfterFunc(connectTimeout, func() { cancel(errSilent) })
 	defer silent.Stop()
+
 	have := f.latest()
 	stream, err := pb.NewFlagsClient(node).Watch(ctx, &pb.WatchRequest{Project: f.project, Env: f.env, Revision: have.Revision, ClusterId: have.cluster})
 	if err != nil {
 		return false, cmp.Or(context.Cause(ctx), err)
 	}
+
 	var partial *pb.Update
 	for silent.Reset(firstTimeout); ; silent.Reset(silenceTimeout) {
 		u, err := stream.Recv()
 		if err != nil {
 			return worked, cmp.Or(context.Cause(ctx), err)
 		}
+
 		silent.Stop() // compiling and observers may take long
 		if partial != nil {
 			if u.Revision != partial.Revision {
@@ -89,10 +96,12 @@ func (f *Flags) follow(ctx context.Context, node grpc.ClientConnInterface) (work
 			}
 			u.FromRevision, u.Snapshot, u.Items = partial.FromRevision, partial.Snapshot, append(partial.Items, u.Items...)
 		}
+
 		if u.More {
 			partial = u
 			continue
 		}
+
 		partial = nil
 		if u.Isolated && f.rules.Load() == nil {
 			if u.Revision >= f.standby.Load().GetRevision() {
@@ -100,12 +109,14 @@ func (f *Flags) follow(ctx context.Context, node grpc.ClientConnInterface) (work
 			}
 			return false, errIsolated
 		}
+
 		if err := f.apply(u); err != nil {
 			return worked, err
 		}
 		if u.Isolated {
 			return worked, errIsolated
 		}
+
 		worked = true
 		if !u.Snapshot && u.FromRevision == u.Revision && f.overdue.Load() > 0 {
 			return worked, errBehind
@@ -124,8 +135,10 @@ func (f *Flags) fail(o Option, err error) {
 	if errors.Is(err, conn.ErrInvalid) || conn.Denied(err) { // waiting does not help
 		f.fallBack(o, err)
 	}
+
 	f.publishing.Lock()
 	defer f.publishing.Unlock()
+
 	if old := f.rules.Load(); old != nil {
 		r := *old
 		r.Err = err

@@ -50,10 +50,12 @@ func (n node) Watch(q *pb.WatchRequest, stream pb.Flags_WatchServer) error {
 	if q.Project == "" {
 		return status.Error(codes.InvalidArgument, "no project")
 	}
+
 	select {
 	case n.c.watches <- watch{q, n.name, stream}:
 	case <-stream.Context().Done():
 	}
+
 	<-stream.Context().Done()
 	return nil
 }
@@ -94,6 +96,7 @@ func TestTheWatchLeavesABadNodeAndResumes(t *testing.T) {
 	sends := func(u *pb.Update) func(*cluster, *flags.Flags, watch) {
 		return func(_ *cluster, _ *flags.Flags, w watch) { w.send(u) }
 	}
+
 	off := flag("f", "off")
 	for name, fault := range map[string]func(*cluster, *flags.Flags, watch){
 		"dead": func(c *cluster, _ *flags.Flags, w watch) { c.Nodes[w.node].Stop() },
@@ -115,11 +118,13 @@ func TestTheWatchLeavesABadNodeAndResumes(t *testing.T) {
 			inCluster(t, func(t *testing.T, c *cluster) {
 				f, first := c.watching()
 				fault(c, f, first)
+
 				began := time.Now()
 				w := <-c.watches
 				if w.node == first.node || w.Revision != 5 || time.Since(began) > 100*time.Millisecond {
 					t.Errorf("moved from %s to %s after %v at revision %d, want another node at once, at 5", first.node, w.node, time.Since(began), w.Revision)
 				}
+
 				w.send(&pb.Update{FromRevision: 5, Revision: 6, Items: flag("g", "on")})
 				equal(t, f.Status(t.Context()), flags.Status{Ready: true, Revision: 6})
 				equal(t, f.Bool(t.Context(), "f", false, nil), true)
@@ -139,6 +144,7 @@ func TestASnapshotReplacesTheSetWhenItIsComplete(t *testing.T) {
 			}
 			return on
 		}
+
 		w.send(&pb.Update{ClusterId: "new", Snapshot: true, Revision: 2, Items: flag("g", "on"), More: true})
 		equal(t, values(), "f")
 		w.send(&pb.Update{ClusterId: "new", Snapshot: true, Revision: 2, Items: flag("h", "on")})
@@ -166,6 +172,7 @@ func TestClientsHaveOneWatchEachAndSpreadOverTheNodes(t *testing.T) {
 			used[(<-c.watches).node] = true
 			cl.Close()
 		}
+
 		equal(t, len(used), 3)
 	})
 }
@@ -176,9 +183,11 @@ func TestEvaluationsOnlyWaitAtTheStart(t *testing.T) {
 		began := time.Now()
 		time.AfterFunc(time.Second, func() { (<-c.watches).stream.Send(&pb.Update{Snapshot: true, Revision: 1, Items: flag("base", "on")}) })
 		equal(t, cl.Flags("slow", flags.File("testdata/flags.json")).Bool(t.Context(), "base", false, nil), true)
+
 		for range 3 {
 			equal(t, cl.Flags("silent").BoolDetails(t.Context(), "f", true, nil).ErrorCode, flags.CodeNotReady)
 		}
+
 		equal(t, errors.Is(cl.Flags("").WaitFor(t.Context(), 0), client.ErrInvalid), true)
 		cl.Close()
 		equal(t, cl.Flags("closed").Bool(t.Context(), "f", true, nil), true)
@@ -200,22 +209,27 @@ func TestARolloutFollowsShardTimeAlsoWhileTheClusterIsAway(t *testing.T) {
 			}
 			return fmt.Sprint(on)
 		}
+
 		start := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC).UnixMilli()
 		w.send(&pb.Update{FromRevision: 5, Revision: 6, TimeMs: start, Items: []*pb.Item{{Kind: "flag", Key: "ramp", Definition: `{
 			"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off","rollout":{"variant":"on","mode":"linear",
 			"steps":[{"at":"2030-01-01T00:00:00Z","percent":0},{"at":"2030-01-01T00:01:00Z","percent":25}]}}`}}})
 		equal(t, users(), "[]")
 		w.send(&pb.Update{FromRevision: 6, Revision: 6, TimeMs: start + 30_000})
+
 		half := users()
 		w.send(&pb.Update{FromRevision: 6, Revision: 6, TimeMs: start})
 		equal(t, users(), half)
+
 		for _, n := range c.All() {
 			n.Stop()
 		}
+
 		for _, d := range []time.Duration{time.Minute, 9 * time.Minute} {
 			time.Sleep(d)
 			equal(t, users(), "[16 22 25 29 33 34 35 36 38 39]")
 		}
+
 		equal(t, errors.Is(f.Status(t.Context()).Err, client.ErrUnavailable), true)
 	})
 }
@@ -266,6 +280,7 @@ func TestRetriesOfAWriteShareAnIdempotencyKey(t *testing.T) {
 			equal(t, err, nil)
 			equal(t, item.GetKey(), "shop/test")
 		}
+
 		if first, retry, next := <-c.keys, <-c.keys, <-c.keys; first != retry || first == next {
 			t.Errorf("got %s, %s and %s, want only the first two equal", first, retry, next)
 		}
@@ -291,6 +306,7 @@ func TestTheFirstRulesComeFromAnIsolatedNodeOnlyIfThereIsNoOther(t *testing.T) {
 	isolated := func(revision uint32) *pb.Update {
 		return &pb.Update{Snapshot: true, Revision: revision, Isolated: true}
 	}
+
 	for name, nodes := range map[string][]*pb.Update{
 		"another has a leader": {isolated(1), {Snapshot: true, Revision: 2}},
 		"none has a leader":    {isolated(1), isolated(2), isolated(1)},
@@ -301,9 +317,11 @@ func TestTheFirstRulesComeFromAnIsolatedNodeOnlyIfThereIsNoOther(t *testing.T) {
 				f := fakeclient.Dial(c.Cluster, 0).Flags("shop")
 				first := make(chan flags.Status)
 				go func() { first <- f.Status(t.Context()) }()
+
 				for _, u := range nodes {
 					(<-c.watches).send(u)
 				}
+
 				equal(t, (<-first).Revision, 2)
 			})
 		})

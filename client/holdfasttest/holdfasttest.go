@@ -38,10 +38,12 @@ func Start(t testing.TB, nodes int) *Cluster {
 	c := &Cluster{t: t, nodes: make([]*process.Process, nodes)}
 	dir := t.TempDir()
 	t.Cleanup(c.stopAll)
+
 	for i := range nodes {
 		c.dirs = append(c.dirs, filepath.Join(dir, fmt.Sprintf("n%d", i+1)))
 		c.StartNode(i)
 	}
+
 	c.WaitHealthy()
 	return c
 }
@@ -51,6 +53,7 @@ func (c *Cluster) StartNode(i int) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
+
 	cfg := process.Config{
 		GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0",
 		Node: node.Config{
@@ -63,13 +66,16 @@ func (c *Cluster) StartNode(i int) {
 			},
 		},
 	}
+
 	for _, p := range c.running() {
 		cfg.Node.Join = append(cfg.Node.Join, p.Node.GossipAddr())
 	}
+
 	p, err := process.Start(ctx, cfg)
 	if err != nil {
 		c.t.Fatalf("start node %d: %v", i+1, err)
 	}
+
 	c.mu.Lock()
 	c.nodes[i] = p
 	c.mu.Unlock()
@@ -82,8 +88,10 @@ func (c *Cluster) StopNode(i int) {
 	p := c.nodes[i]
 	c.nodes[i] = nil
 	c.mu.Unlock()
+
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
+
 	if err := p.Close(ctx); err != nil {
 		c.t.Errorf("stop node %d: %v", i+1, err)
 	}
@@ -92,6 +100,7 @@ func (c *Cluster) StopNode(i int) {
 func (c *Cluster) running() []*process.Process {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	var list []*process.Process
 	for _, p := range c.nodes {
 		if p != nil {
@@ -140,15 +149,18 @@ func (c *Cluster) unhealthy() error {
 		if err := p.Node.Ready(); err != nil {
 			return err
 		}
+
 		t := p.Node.Topology()
 		if len(t.Nodes) != len(c.nodes) {
 			return fmt.Errorf("%d of %d nodes have joined", len(t.Nodes), len(c.nodes))
 		}
+
 		for _, n := range t.Nodes {
 			if n.State == "joining" {
 				return fmt.Errorf("%s is joining", n.Name)
 			}
 		}
+
 		for _, s := range t.Shards {
 			voters := 0
 			for _, r := range s.Replicas {
@@ -156,11 +168,13 @@ func (c *Cluster) unhealthy() error {
 					voters++
 				}
 			}
+
 			if voters != min(3, len(c.nodes)) {
 				return fmt.Errorf("shard %d has %d voters", s.ID, voters)
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -175,6 +189,7 @@ func (c *Cluster) ClientFor(t testing.TB) *client.Client {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
+
 	cl, err := client.Dial(ctx, client.Config{Addrs: c.Addrs()})
 	if err != nil {
 		t.Fatalf("connect: %v", err)
@@ -190,6 +205,7 @@ func (c *Cluster) ClientFor(t testing.TB) *client.Client {
 func (c *Cluster) stopAll() {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
+
 	for i, p := range c.running() {
 		if err := p.Close(ctx); err != nil {
 			c.t.Errorf("stop node %d: %v", i+1, err)

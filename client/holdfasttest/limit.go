@@ -17,6 +17,7 @@ func (c *Cluster) Quota(policy, scope, who string, n uint32) (remove func()) {
 			c.t.Fatalf("policy %s: %v", policy, err)
 		}
 	}
+
 	cl, err := client.Dial(ctx, client.Config{Addrs: c.Addrs()})
 	must(err)
 	policies := limitspb.NewPoliciesClient(cl.Conn())
@@ -26,6 +27,7 @@ func (c *Cluster) Quota(policy, scope, who string, n uint32) (remove func()) {
 	must(err)
 	_, err = policies.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: policy, ClientIds: []string{who}})
 	must(err)
+
 	return func() {
 		_, err := policies.DeletePolicy(ctx, &limitspb.DeletePolicyRequest{PolicyId: policy})
 		must(err)

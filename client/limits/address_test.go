@@ -21,10 +21,12 @@ func TestAddressesAreNormalizedBeforeRouting(t *testing.T) {
 	for _, ip := range []string{"2001:db8::1", "2001:DB8::1", "2001:db8:0::1", "2001:db8::1%eth0"} {
 		_, _ = l.Check(t.Context(), limits.Request{IP: ip}) // only the requests matter here
 	}
+
 	frames := f.Log()
 	if len(frames) < 4 {
 		t.Fatalf("got %d frames, want at least 4", len(frames))
 	}
+
 	for _, frame := range frames {
 		var q pb.CheckRequest
 		if err := proto.Unmarshal(frame.Ops[0].Request, &q); err != nil {
@@ -34,6 +36,7 @@ func TestAddressesAreNormalizedBeforeRouting(t *testing.T) {
 			t.Errorf("got address %q on shard %d, want 2001:db8::1 on shard %d", q.Ip, frame.Shard, frames[0].Shard)
 		}
 	}
+
 	if _, err := l.Check(t.Context(), limits.Request{IP: strings.Repeat("1", 16<<20)}); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("invalid address: got %v, want ErrInvalid", err)
 	}

@@ -21,14 +21,18 @@ func TestAsyncDecidesFromALeaseWithoutTheCluster(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: lease}}}}}))
 		l := fakeclient.Dial(f, 0).Limits()
+
 		q := limits.Request{Client: "alice"}
 		if d, err := l.Async(t.Context(), q); err != nil || !d.Allowed || d.Remaining != 15 {
 			t.Fatalf("got %+v, %v; want 15 remaining", d, err)
 		}
+
 		f.On("n1", fake.Always(fake.Silence))
 		begin := time.Now()
+
 		d, err := l.Async(t.Context(), q)
 		if took := time.Since(begin); err != nil || !d.Allowed || d.Fallback || d.Remaining != 14 || took != 0 {
 			t.Errorf("got %+v, %v after %v; want 14 remaining at once", d, err, took)

@@ -103,10 +103,12 @@ func (q *Request) fit() error {
 	if q.IP == "" {
 		return nil
 	}
+
 	ip, err := subject.Address(q.IP)
 	if err != nil {
 		return fmt.Errorf("%w: ip: %w", conn.ErrInvalid, err)
 	}
+
 	q.IP = ip
 	return nil
 }
@@ -154,8 +156,10 @@ func (l *Limits) decide(ctx context.Context, q *Request, method uint32) (Decisio
 	if err := q.fit(); err != nil {
 		return Decision{}, err
 	}
+
 	r := pb.CheckResponseFromVTPool() // the decision keeps only strings from it, whose memory belongs to the frame
 	defer r.ReturnToVTPool()
+
 	if err := l.call(ctx, q.key(), method, q.message(), r); err != nil {
 		return Decision{}, err
 	}
@@ -175,6 +179,7 @@ func (l *Limits) Async(ctx context.Context, q Request) (Decision, error) {
 	if err := q.fit(); err != nil {
 		return Decision{}, err
 	}
+
 	key := leaseKey{q.Client, q.APIKey, q.Resource, q.IP, q.Region}
 	d, err := l.leases.Take(ctx, key, max(q.Weight, 1))
 	if err == lease.ErrNotLeasable { //nolint:errorlint // never wrapped, and this path is hot
@@ -189,6 +194,7 @@ func (l *Limits) Async(ctx context.Context, q Request) (Decision, error) {
 	} else if err != nil {
 		return Decision{}, leaseError(ctx, err)
 	}
+
 	return Decision{Allowed: d.Allowed, Remaining: d.Left, RetryAfter: d.Retry, Fallback: d.Fallback}, nil
 }
 
@@ -220,10 +226,12 @@ func (l *Limits) Status(ctx context.Context, q Request) ([]State, error) {
 	if err := q.fit(); err != nil {
 		return nil, err
 	}
+
 	policy, err := q.policy()
 	if err != nil {
 		return nil, err
 	}
+
 	m := &pb.LimitStatusRequest{ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, PolicyId: policy}
 	var r pb.LimitStatusResponse
 	if err := l.call(ctx, q.key(), methodStatus, m, &r); err != nil {
@@ -238,10 +246,12 @@ func (l *Limits) Reset(ctx context.Context, q Request) (int, error) {
 	if err := q.fit(); err != nil {
 		return 0, err
 	}
+
 	policy, err := q.policy()
 	if err != nil {
 		return 0, err
 	}
+
 	m := &pb.LimitResetRequest{ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, PolicyId: policy}
 	var r pb.LimitResetResponse
 	if err := l.call(ctx, q.key(), methodReset, m, &r); err != nil {
@@ -257,9 +267,11 @@ func (l *Limits) Record(ctx context.Context, q Request, tokens int32) ([]State, 
 	if err := q.fit(); err != nil {
 		return nil, err
 	}
+
 	m := &pb.RecordRequest{
 		ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, Policies: q.Policies, Tokens: tokens,
 	}
+
 	var r pb.RecordResponse
 	if err := l.call(ctx, q.key(), methodRecord, m, &r); err != nil {
 		return nil, err
@@ -284,6 +296,7 @@ func (l *Limits) Reserve(ctx context.Context, q Request, ttl time.Duration) (*Re
 	if err := q.fit(); err != nil {
 		return nil, err
 	}
+
 	m := &pb.ReserveRequest{Check: q.message(), TtlSeconds: uint32((ttl + time.Second - 1) / time.Second)}
 	var r pb.ReserveResponse
 	if err := l.call(ctx, q.key(), methodReserve, m, &r); err != nil {
@@ -356,6 +369,7 @@ func states(rows []*pb.LimitState) []State {
 	if len(rows) == 0 {
 		return nil
 	}
+
 	list := make([]State, len(rows))
 	for i, r := range rows {
 		list[i] = State{
@@ -393,14 +407,17 @@ func (l *Limits) askLease(ctx context.Context, k leaseKey, q lease.Request) (lea
 	for _, r := range q.Returns {
 		m.Returns = append(m.Returns, &pb.LeaseReturn{LeaseId: r.ID, Unused: r.Unused})
 	}
+
 	var r pb.LeaseResponse
 	if err := l.call(ctx, request.key(), methodLease, m, &r); err != nil {
 		return lease.Grant{}, err
 	}
+
 	g := lease.Grant{
 		ID: r.LeaseId, Granted: r.Granted, Valid: time.Duration(r.ValidMs) * time.Millisecond, Leasable: r.Leasable,
 		Fallback: lease.Fallback{Mode: fallbackModes[r.OnUnavailable]},
 	}
+
 	for _, s := range r.State.GetLimits() {
 		if s.Shadow {
 			continue
@@ -408,11 +425,13 @@ func (l *Limits) askLease(ctx context.Context, k leaseKey, q lease.Request) (lea
 		if s.Denied {
 			g.Retry = max(g.Retry, duration(s.RetryAfter))
 		}
+
 		// While the cluster is unreachable, only the strictest limit applies.
 		if g.Fallback.Rate == 0 || float64(s.Limit)/s.Window < float64(g.Fallback.Rate)/g.Fallback.Window.Seconds() {
 			g.Fallback.Rate, g.Fallback.Window, g.Fallback.Burst = s.Limit, duration(s.Window), s.Limit
 		}
 	}
+
 	return g, nil
 }
 

@@ -56,10 +56,12 @@ func (l *Limits) Top(ctx context.Context, q TopQuery) (TopPage, error) {
 	if err != nil {
 		return TopPage{}, err
 	}
+
 	page := TopPage{
 		NextPageToken: r.NextPageToken, TotalDenied: uint64(r.TotalDenied), TotalShadowDenied: uint64(r.TotalShadowDenied),
 		MaxError: uint64(r.MaxError), Since: moment(r.Since), MissingNodes: r.MissingNodes,
 	}
+
 	for _, c := range r.Clients {
 		page.Clients = append(page.Clients, LimitedClient{c.Client, c.Policy, uint64(c.Denied), uint64(c.ShadowDenied)})
 	}

@@ -46,7 +46,9 @@ func (l *Links) Create(ctx context.Context, q *CreateRequest) (*Link, error) {
 	if q.Alias != "" {
 		return conn.Do[Link](ctx, l.c, opCreate, q)
 	}
+
 	made := new(Link)
+
 	// The node draws a code that belongs to the shard. A random slot spreads links evenly.
 	if err := l.c.ExecuteInto(ctx, l.c.ShardAt(uint16(rand.Uint32())), opCreate, q, made); err != nil {
 		return nil, err

@@ -44,6 +44,7 @@ func (l *Links) Summarize(ctx context.Context, q *SearchRequest) (*Summary, erro
 		if err != nil {
 			return nil, err
 		}
+
 		all.Add(page, int(cmp.Or(q.GetPageSize(), pb.DefaultMostVisited)))
 		if token = page.NextPageToken; token == "" {
 			return all, nil

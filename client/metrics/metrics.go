@@ -127,20 +127,25 @@ func (m *Metrics) Export(ctx context.Context, selector string, start, end time.T
 				Database: m.database, Query: fmt.Sprintf("%s\n[%dms]", selector, length), End: timestamppb.New(time.UnixMilli(after + length)),
 				OnlyRaw: resolution == 0, MaxSourceResolutionSeconds: resolution.Seconds(), PageSize: math.MaxUint32, PageToken: token,
 			})
+
 			mayBeTooLarge := errors.Is(err, conn.ErrInvalid) && length > shortest
 			hasCostlyPages := part.GetNextPageToken() != "" && length > shortestWithPages
+
 			isTooLong := mayBeTooLarge || hasCostlyPages
 			if isTooLong && token == "" {
 				length /= 2
 				continue
 			}
+
 			if !yield(part, err) || err != nil {
 				return
 			}
+
 			isSmall := token == "" && proto.Size(part) < smallAnswer
 			if token = part.NextPageToken; token != "" {
 				continue
 			}
+
 			if after += length; isSmall {
 				length = min(2*length, longest)
 			}

@@ -88,6 +88,7 @@ func structOf(variables any) (*structpb.Struct, error) {
 	if variables == nil {
 		return nil, nil
 	}
+
 	s := &structpb.Struct{}
 	text, err := json.Marshal(variables)
 	if err == nil && string(text) != "null" {
@@ -120,13 +121,16 @@ func (n *Notifications) Send(ctx context.Context, m Message, users ...string) (*
 	if err != nil {
 		return nil, err
 	}
+
 	q := &pb.SendRequest{
 		TemplateId: m.Template, UserIds: users, Variables: variables, Priority: m.Priority, Channels: m.Channels,
 		ScheduledAt: timestampOf(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
 	}
+
 	if len(users) != 1 || m.Key != "" {
 		return start(ctx, n.c, m.Key, n.api.Send, q)
 	}
+
 	job := &Job{}
 	if err := n.c.ExecuteInto(ctx, n.c.ShardOf(users[0]), conn.Op{Type: pb.TypeID, Number: pb.FrameSend}, q, job); err != nil {
 		return nil, err
@@ -157,6 +161,7 @@ func (n *Notifications) bulk(ctx context.Context, m Message, segment *pb.UserSeg
 	if err != nil {
 		return nil, err
 	}
+
 	return start(ctx, n.c, m.Key, n.api.Bulk, &pb.BulkRequest{
 		TemplateId: m.Template, UserSegment: segment, Variables: variables, Priority: m.Priority, Channels: m.Channels,
 		ScheduledAt: timestampOf(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),

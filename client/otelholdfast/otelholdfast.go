@@ -53,8 +53,10 @@ func (t *Tracer) Middleware(next queues.Handler) queues.Handler {
 			attribute.String("messaging.message.id", task.ID), attribute.String("holdfast.task.type", task.Type),
 			attribute.Int("holdfast.task.attempt", task.Attempt),
 		))
+
 		ok := false // also after a panic
 		defer func() { finish(span, ok) }()
+
 		err := next(ctx, task)
 		ok = err == nil
 		return err

@@ -108,6 +108,7 @@ func traced(tasks []NewTask, trace map[string]string) []NewTask {
 	if trace == nil {
 		return tasks
 	}
+
 	tasks = slices.Clone(tasks)
 	for i := range tasks {
 		if tasks[i].TraceContext == nil {
@@ -140,8 +141,10 @@ func (r *run) heartbeat(ctx context.Context, t *Task, expiry time.Time) error {
 		if time.Until(expiry) <= 0 {
 			return ErrLeaseLost
 		}
+
 		valid, cancel := context.WithDeadline(ctx, expiry)
 		var err error
+
 		if sleep.For(valid, max(time.Until(expiry)/3, minHeartbeat)) == nil {
 			asked := time.Now()
 			var left time.Duration
@@ -149,11 +152,13 @@ func (r *run) heartbeat(ctx context.Context, t *Task, expiry time.Time) error {
 				expiry = asked.Add(left)
 			}
 		}
+
 		cancel()
 		if errors.Is(err, ErrCancelled) || errors.Is(err, ErrLeaseLost) {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -163,6 +168,7 @@ func (r *run) report(t *Task, outcome error) {
 	for failures := 0; ; failures++ {
 		err := r.send(t, outcome)
 		released := errors.As(outcome, new(postponed))
+
 		switch {
 		case err == nil:
 			return
@@ -189,10 +195,12 @@ func (r *run) send(t *Task, outcome error) error {
 		_, err := r.q.Complete(r.reporting, t)
 		return err
 	}
+
 	if delay, ok := errors.AsType[postponed](outcome); ok {
 		_, err := r.q.Release(r.reporting, t, time.Duration(delay))
 		return err
 	}
+
 	o, err := r.q.Fail(r.reporting, t, outcome)
 	if err == nil {
 		r.cfg.Logger.Warn("task failed", "queue", t.Queue, "type", t.Type, "task", t.ID, "attempt", t.Attempt, "state", string(o.State))

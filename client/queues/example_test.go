@@ -92,6 +92,7 @@ func ExampleQueues_Submit() {
 		if err != nil {
 			return err
 		}
+
 		fmt.Printf("%s orders\n", orders.Result)
 		stop()
 		return nil

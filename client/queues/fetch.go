@@ -28,16 +28,19 @@ func (r *run) fetch(queue string, slots *share) {
 		if misses > 0 {
 			err = r.q.Wait(r.leasing, request)
 		}
+
 		if errors.Is(err, conn.ErrExhausted) { // too many queues are waiting, so this one polls
 			_ = sleep.For(r.leasing, time.Second+rand.N(time.Second))
 			err = nil
 		}
+
 		if err == nil {
 			n, err = r.lease(request, slots)
 		}
 		if misses++; n > 0 {
 			misses = 0
 		}
+
 		switch {
 		case r.leasing.Err() != nil:
 			return
@@ -65,17 +68,21 @@ func (r *run) lease(request LeaseRequest, slots *share) (int, error) {
 	if err := r.leasing.Err(); err != nil {
 		return 0, err
 	}
+
 	yielded := make(chan struct{})
 	late := time.AfterFunc(leasePatience, func() {
 		slots.start(0)
 		close(yielded)
 	})
+
 	asked := time.Now()
+
 	// A stop does not cancel this call: the cluster may grant the leases anyway, and their expiry would use up attempts.
 	tasks, err := r.q.Lease(r.reporting, request)
 	if !late.Stop() {
 		<-yielded
 	}
+
 	started := slots.start(len(tasks))
 	for i, t := range tasks {
 		r.work.Go(func() {
@@ -85,9 +92,11 @@ func (r *run) lease(request LeaseRequest, slots *share) (int, error) {
 				outcome = r.attempt(t, asked)
 				slots.handled()
 			}
+
 			r.report(t, outcome)
 		})
 	}
+
 	return len(tasks), err
 }
 

@@ -54,11 +54,13 @@ const (
 func (q *Queues) Wait(ctx context.Context, l LeaseRequest) error {
 	request := l.proto()
 	request.WaitSeconds = longPoll.Seconds()
+
 	for {
 		var r *pb.WaitResponse
 		begun := time.Now()
 		shard := q.c.ShardOf(l.Queue)
 		_, last, _ := q.c.SlotsOf(shard)
+
 		err := q.c.LongPoll(ctx, shard, longPoll, func(ctx context.Context, node grpc.ClientConnInterface) (err error) {
 			r, err = pb.NewTasksClient(node).Wait(ctx, request)
 			return err
@@ -81,6 +83,7 @@ func (q *Queues) Complete(ctx context.Context, t *Task) (Outcome, error) {
 	for i := range t.FollowUps {
 		size += len(t.FollowUps[i].Payload)
 	}
+
 	if size > maxPayload { // the transport's error would name another limit
 		return Outcome{}, fmt.Errorf("%w: result and follow-ups have %d bytes, at most %d are allowed", conn.ErrInvalid, size, maxPayload)
 	}

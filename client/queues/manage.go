@@ -62,6 +62,7 @@ func (q *Queues) Configure(ctx context.Context, queue string, s Settings) (*Queu
 	for taskType, n := range s.MaxRunningByType {
 		byType[taskType] = count(n)
 	}
+
 	seconds := time.Duration.Seconds
 	return conn.Call(ctx, q.c, conn.Keyed, q.api().Configure, &pb.ConfigureRequest{
 		Queue: queue, MaxAttempts: optional(s.MaxAttempts, count), Backoff: s.Backoff.proto(), Timeout: optional(s.Timeout, seconds),
@@ -98,20 +99,24 @@ func (q *Queues) ResumeRestored(ctx context.Context) (queues, schedules int, err
 				queues++
 			}
 		}
+
 		if err != nil {
 			return queues, 0, err
 		}
 	}
+
 	for s, err := range q.Schedules(ctx, "") {
 		if s.GetRestored() {
 			if _, err = q.ResumeSchedule(ctx, s.Name); err == nil {
 				schedules++
 			}
 		}
+
 		if err != nil {
 			return queues, schedules, err
 		}
 	}
+
 	return queues, schedules, nil
 }
 
@@ -140,6 +145,7 @@ func (q *Queues) CancelRestored(ctx context.Context, dueBefore time.Time, except
 		}
 		cancelled += int(job.Changed)
 	}
+
 	return cancelled, nil
 }
 

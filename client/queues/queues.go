@@ -48,6 +48,7 @@ func (q *Queues) Enqueue(ctx context.Context, t NewTask) (id string, err error) 
 	if t.TraceContext == nil {
 		t.TraceContext = q.traceContext(ctx)
 	}
+
 	var r pb.EnqueueResponse
 	err = q.onShard(ctx, q.c.ShardOf(t.Queue), pb.FrameEnqueue, t.proto(), &r)
 	return r.TaskId, err
@@ -85,6 +86,7 @@ func (q *Queues) EnqueueBatch(ctx context.Context, queue string, tasks []NewTask
 		part := firstPart(tasks[done:])
 		err := q.enqueuePart(ctx, queue, part, results[done:done+len(part)])
 		done += len(part)
+
 		if err != nil && !errors.Is(err, conn.ErrInvalid) {
 			notSent := fmt.Errorf("%w: not sent, because an earlier part of the batch failed", conn.ErrUnavailable)
 			for ; done < len(tasks); done++ {
@@ -92,6 +94,7 @@ func (q *Queues) EnqueueBatch(ctx context.Context, queue string, tasks []NewTask
 			}
 		}
 	}
+
 	for i, r := range results {
 		if r.Err != nil {
 			return results, fmt.Errorf("task %d of the batch: %w", i, r.Err)
@@ -120,6 +123,7 @@ func (q *Queues) enqueuePart(ctx context.Context, queue string, part []*pb.NewTa
 	if err == nil && len(r.Results) != len(part) {
 		err = fmt.Errorf("%w: %d results for %d tasks", conn.ErrOutcomeUnknown, len(r.Results), len(part))
 	}
+
 	for i := range results {
 		switch {
 		case err != nil:
@@ -130,6 +134,7 @@ func (q *Queues) enqueuePart(ctx context.Context, queue string, part []*pb.NewTa
 			results[i].Err = batchError(r.Results[i])
 		}
 	}
+
 	return err
 }
 
@@ -159,20 +164,24 @@ func (q *Queues) Await(ctx context.Context, id string) (*Task, error) {
 	if !ok {
 		return nil, fmt.Errorf("%w: %q is not the id of a task", conn.ErrInvalid, id)
 	}
+
 	request := &pb.AwaitTaskRequest{TaskId: id, WaitSeconds: new(longPoll.Seconds())}
 	for {
 		var t *pb.Task
 		begun := time.Now()
+
 		err := q.c.LongPoll(ctx, q.c.ShardAt(parsed.Slot()), longPoll, func(ctx context.Context, node grpc.ClientConnInterface) (err error) {
 			t, err = pb.NewTasksClient(node).AwaitTask(ctx, request)
 			return err
 		})
+
 		switch {
 		case err == nil && t.FinishedAt != nil:
 			return taskOf(t), nil
 		case err != nil && !errors.Is(err, conn.ErrUnavailable) && !errors.Is(err, conn.ErrOutcomeUnknown):
 			return nil, err
 		}
+
 		if sleep.For(ctx, minPoll-time.Since(begun)) != nil || ctx.Err() != nil {
 			return nil, fmt.Errorf("holdfast: wait for task %s: %w", id, ctx.Err())
 		}

@@ -80,6 +80,7 @@ func (q *Queues) Preview(ctx context.Context, cron, zone string, after time.Time
 	if err != nil {
 		return nil, err
 	}
+
 	times := make([]time.Time, len(r.Times))
 	for i, text := range r.Times {
 		if times[i], err = time.Parse(time.RFC3339, text); err != nil {

@@ -46,6 +46,7 @@ func newSlots(limit, queues int, strict bool) *slots {
 func (s *slots) update(change func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	change()
 	for {
 		free, i := s.limit-s.running-s.reserved, slices.IndexFunc(s.waiting, s.eligible)
@@ -55,6 +56,7 @@ func (s *slots) update(change func()) {
 		if !s.strict {
 			free = max(free/len(s.waiting), 1)
 		}
+
 		q := s.waiting[i]
 		s.waiting = slices.Delete(s.waiting, i, i+1)
 		q.setReserved(min(free, maxLease))
@@ -84,6 +86,7 @@ func (q *share) reserve(ctx context.Context) int {
 		q.active = true
 		q.s.waiting = append(q.s.waiting, q)
 	})
+
 	select {
 	case n := <-q.granted:
 		return n

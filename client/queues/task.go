@@ -181,6 +181,7 @@ func (b *Backoff) proto() *pb.Backoff {
 	if b == nil {
 		return nil
 	}
+
 	atLeastZero := func(v float64) float64 { return max(v, 0) }
 	return &pb.Backoff{
 		Initial: optional(unlessZero(b.Initial.Seconds()), atLeastZero), Multiplier: unlessZero(b.Multiplier),

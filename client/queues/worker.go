@@ -90,6 +90,7 @@ func (q *Queues) NewWorker(cfg WorkerConfig) *Worker {
 	cfg.Lease = cmp.Or(cfg.Lease, 30*time.Second)
 	cfg.StopTimeout = cmp.Or(cfg.StopTimeout, 10*time.Second)
 	cfg.Logger = cmp.Or(cfg.Logger, slog.Default())
+
 	if cfg.ID == "" {
 		host, _ := os.Hostname() // the id is only a hint for people
 		cfg.ID = fmt.Sprintf("%s:%d", host, os.Getpid())

@@ -56,24 +56,29 @@ func (s *Sessions) RevokeMatching(ctx context.Context, filter Filter) iter.Seq2[
 		if !filter.CreatedBefore.IsZero() {
 			q.CreatedBefore = timestamppb.New(filter.CreatedBefore)
 		}
+
 		err := checkTexts(named{"type", q.Type}, named{"ip_range", q.IpRange}, named{"next", q.Next})
 		if len(q.Device) > maxDevice {
 			err = tooLarge("device", len(q.Device), maxDevice)
 		}
+
 		if err != nil {
 			yield(Sweep{Next: filter.From}, err)
 			return
 		}
+
 		for at := (Sweep{Next: filter.From}); ; {
 			r, err := s.sweep(ctx, q)
 			if err != nil {
 				yield(at, fmt.Errorf("revoke matching sessions: %w", err))
 				return
 			}
+
 			at.Scanned += int(r.Scanned)
 			at.Matched += int(r.Revoked)
 			at.Unreadable += int(r.Unreadable)
 			at.Percent = r.Percent
+
 			at.Next = r.Next
 			if !yield(at, nil) || at.Next == "" {
 				return
@@ -162,6 +167,7 @@ func (s *Sessions) Policies(ctx context.Context) ([]Policy, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	list := make([]Policy, len(r.Policies))
 	for i, m := range r.Policies {
 		list[i] = policyOf(m)
@@ -175,6 +181,7 @@ func (s *Sessions) Policy(ctx context.Context, of Type) (Policy, error) {
 	if err != nil {
 		return Policy{}, err
 	}
+
 	for _, p := range list {
 		if p.Type == of {
 			return p, nil
@@ -198,6 +205,7 @@ func (s *Sessions) PutPolicy(ctx context.Context, p Policy) (Policy, error) {
 		OnLimit: string(p.OnLimit), IpBinding: string(p.IPBinding), OnNetworkChange: string(p.OnNetworkChange),
 		OnTwoNetworks: string(p.OnTwoNetworks), OnDeviceChange: string(p.OnDeviceChange), OnBurst: string(p.OnBurst), Burst: limitOf(p.Burst), ExpectedRevision: p.Revision,
 	}
+
 	err := checkTexts(
 		named{"type", q.Type}, named{"on_limit", q.OnLimit}, named{"ip_binding", q.IpBinding}, named{"on_network_change", q.OnNetworkChange},
 		named{"on_two_networks", q.OnTwoNetworks}, named{"on_device_change", q.OnDeviceChange}, named{"on_burst", q.OnBurst},
@@ -205,6 +213,7 @@ func (s *Sessions) PutPolicy(ctx context.Context, p Policy) (Policy, error) {
 	if err != nil {
 		return Policy{}, err
 	}
+
 	r, err := conn.Call(ctx, s.c, conn.NotIdempotent, s.admin().PutPolicy, q)
 	if err != nil {
 		return Policy{}, err
@@ -219,6 +228,7 @@ func policyOf(m *pb.SessionPolicy) Policy {
 		}
 		return int(n)
 	}
+
 	p := Policy{
 		Type: Type(m.Type), IdleTimeout: duration(m.IdleTimeout), AbsoluteTimeout: duration(m.AbsoluteTimeout),
 		RefreshTimeout: duration(m.RefreshTimeout), RefreshGrace: duration(m.RefreshGrace), MaxSessions: bound(m.MaxSessions), MaxDevices: bound(m.MaxDevices),
@@ -229,5 +239,6 @@ func policyOf(m *pb.SessionPolicy) Policy {
 	if p.IdleTimeout == 0 {
 		p.IdleTimeout = NoIdleTimeout
 	}
+
 	return p
 }

@@ -37,6 +37,7 @@ func TestRevokeMatchingAddsUpItsSteps(t *testing.T) {
 			{Scanned: 500, Revoked: 3, Unreadable: 1, Percent: 40, Next: "there"}, {Scanned: 20, Revoked: 4, Percent: 100},
 		}[try-1], nil
 	})
+
 	c := fakeclient.Dial(f, 0)
 	before := time.UnixMilli(1_700_000_000_000)
 	var got []sessions.Sweep
@@ -48,12 +49,14 @@ func TestRevokeMatchingAddsUpItsSteps(t *testing.T) {
 		}
 		got = append(got, at)
 	}
+
 	want := []sessions.Sweep{
 		{Scanned: 500, Matched: 3, Unreadable: 1, Percent: 40, Next: "there"}, {Scanned: 520, Matched: 7, Unreadable: 1, Percent: 100},
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("%+v", got)
 	}
+
 	for i, next := range []string{"here", "there"} {
 		q := (*asked)[i]
 		if q.Next != next || q.Type != "api" || q.Device != "tv" || !q.CreatedBefore.AsTime().Equal(before) || q.IpRange != "192.0.2.0/24" || !q.DryRun {
@@ -65,10 +68,12 @@ func TestRevokeMatchingAddsUpItsSteps(t *testing.T) {
 func TestRevokeMatchingStopsWithItsLoop(t *testing.T) {
 	f := fake.New(t, "n1")
 	asked := onSweep(f, func(int) (*pb.RevokeMatchingResponse, error) { return &pb.RevokeMatchingResponse{Next: "on"}, nil })
+
 	c := fakeclient.Dial(f, 0)
 	for range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
 		break
 	}
+
 	if len(*asked) != 1 {
 		t.Errorf("got %d requests, want 1", len(*asked))
 	}
@@ -88,6 +93,7 @@ func TestRevokeMatchingRetriesFailedSteps(t *testing.T) {
 			}
 			return &pb.RevokeMatchingResponse{Revoked: 2, Percent: 100}, nil
 		})
+
 		c := fakeclient.Dial(f, 0)
 		for at, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
 			if err != nil || at.Matched != 2 || len(*asked) != 4 {
@@ -120,8 +126,10 @@ func TestRevokeMatchingReturnsItsPositionWithAnError(t *testing.T) {
 					}
 					return nil, fake.CallError(t, tt.code, tt.reason)
 				})
+
 				c := fakeclient.Dial(f, 3*time.Second)
 				begun := time.Now()
+
 				steps := 0
 				for at, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web, DryRun: tt.dry}) {
 					if steps++; steps == 1 {
@@ -131,6 +139,7 @@ func TestRevokeMatchingReturnsItsPositionWithAnError(t *testing.T) {
 						t.Errorf("%+v, %v", at, err)
 					}
 				}
+
 				if steps != 2 || time.Since(begun) > 3*time.Second {
 					t.Errorf("got %d steps in %v, want 2 within 3s", steps, time.Since(begun))
 				}
@@ -145,19 +154,23 @@ func TestRevokeMatchingClearsTheCache(t *testing.T) {
 		r := newRegister(f)
 		token, _ := r.login("alice", nil)
 		r.hangs = true // no event arrives
+
 		onSweep(f, func(int) (*pb.RevokeMatchingResponse, error) {
 			r.revoke(token)
 			return &pb.RevokeMatchingResponse{Revoked: 1}, nil
 		})
+
 		c := fakeclient.Dial(f, 0)
 		if v := validate(t, c, token, sessions.MaxStale(time.Hour)); !v.Valid {
 			t.Fatalf("%+v", v)
 		}
+
 		for _, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
 			if err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		if v := validate(t, c, token, sessions.MaxStale(time.Hour)); v.Valid {
 			t.Error("the revoked session is still valid")
 		}
@@ -186,6 +199,7 @@ func TestPutPolicyIsNotRetriedAfterAnUnknownOutcome(t *testing.T) {
 					}
 					return &pb.SessionPolicy{Type: "web"}, nil
 				}
+
 				_, err := fakeclient.Dial(f, 0).Sessions().PutPolicy(t.Context(), sessions.Policy{Type: sessions.Web})
 				if !errors.Is(err, tt.want) || tries != tt.tries {
 					t.Errorf("got %v after %d attempts", err, tries)
@@ -203,6 +217,7 @@ func TestCanceledPutPolicyHasAnUnknownOutcome(t *testing.T) {
 		<-t.Context().Done()
 		return nil, errors.New("too late")
 	}
+
 	_, err := fakeclient.Dial(f, 0).Sessions().PutPolicy(ctx, sessions.Policy{Type: sessions.Web})
 	if !errors.Is(err, client.ErrOutcomeUnknown) {
 		t.Errorf("got %v", err)

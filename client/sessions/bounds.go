@@ -69,13 +69,16 @@ func bounded(what string, m map[string]any, most int) (*structpb.Struct, error) 
 	if !isUTF8(m) { // object would put the string into its error, but it may be long or private
 		return nil, fmt.Errorf("%w: %s: a string is not UTF-8", conn.ErrInvalid, what)
 	}
+
 	o, err := object(what, m)
 	if err != nil {
 		return nil, err
 	}
+
 	if size := (*vtstruct.Struct)(o).SizeVT(); size > most {
 		return nil, tooLarge(what, size, most)
 	}
+
 	for _, v := range o.GetFields() {
 		if err := checkValue(v, maxDepth); err != nil {
 			return nil, fmt.Errorf("%w: %s: %w", conn.ErrInvalid, what, err)
@@ -101,6 +104,7 @@ func isUTF8(v any) bool {
 			}
 		}
 	}
+
 	return true
 }
 
@@ -111,11 +115,13 @@ func checkValue(v *structpb.Value, depth int) error {
 	if n := v.GetNumberValue(); math.IsNaN(n) || math.IsInf(n, 0) {
 		return errors.New("a number is not finite")
 	}
+
 	for _, one := range v.GetListValue().GetValues() {
 		if err := checkValue(one, depth-1); err != nil {
 			return err
 		}
 	}
+
 	for _, one := range v.GetStructValue().GetFields() {
 		if err := checkValue(one, depth-1); err != nil {
 			return err

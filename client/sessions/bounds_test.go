@@ -27,6 +27,7 @@ func TestTooLargeValuesAreRefusedByTheSDK(t *testing.T) {
 	create := func(l sessions.Login) func() error {
 		return func() error { _, err := s.Create(ctx, l); return err }
 	}
+
 	sweep := func(filter sessions.Filter) func() error {
 		return func() (err error) {
 			for _, err = range s.RevokeMatching(ctx, filter) {
@@ -34,10 +35,12 @@ func TestTooLargeValuesAreRefusedByTheSDK(t *testing.T) {
 			return err
 		}
 	}
+
 	many := make(map[string]any)
 	for i := range 65 {
 		many[fmt.Sprint(i)] = i
 	}
+
 	for name, tc := range map[string]struct {
 		limit int
 		call  func() error
@@ -98,6 +101,7 @@ func TestTooLargeValuesAreRefusedByTheSDK(t *testing.T) {
 			t.Errorf("%s: got %.200v, want an ErrInvalid with the limit %d", name, err, tc.limit)
 		}
 	}
+
 	if len(f.Log()) != 0 {
 		t.Errorf("frames were sent:\n%.1000s", f.Describe())
 	}
@@ -122,6 +126,7 @@ func TestCheckDeviceRefusesWhatNodesRefuse(t *testing.T) {
 			t.Errorf("%s: got %v, want an ErrInvalid without the value", name, err)
 		}
 	}
+
 	for name, device := range map[string]map[string]any{
 		"a name that is not UTF-8": {"\xff": "x"}, "a fingerprint that is a number": {"fingerprint": 1}, "an id that is a list": {"id": []any{}},
 	} {
@@ -129,6 +134,7 @@ func TestCheckDeviceRefusesWhatNodesRefuse(t *testing.T) {
 			t.Errorf("%s: got %v, want an ErrInvalid", name, err)
 		}
 	}
+
 	for name, device := range map[string]map[string]any{"nothing": nil, "values": {"a": nil, "b": []any{1, true}}, "deep": {"v": nested(15)}} {
 		if err := sessions.CheckDevice(device); err != nil {
 			t.Errorf("%s: %v", name, err)

@@ -65,6 +65,7 @@ func newCache(c *conn.Conn, size int) *cache {
 	if size <= 0 {
 		size = defaultBytes
 	}
+
 	k := &cache{c: c, born: time.Now(), room: size / cacheStripes, feeds: make(map[uint32]*feed)}
 	for i := range k.stripes {
 		k.stripes[i].entries = make(map[cacheKey]*cached)
@@ -80,14 +81,18 @@ func (k *cache) stripe(key *cacheKey) *cacheStripe { return &k.stripes[key[0]%ca
 func (k *cache) find(key *cacheKey, o *ValidateOption) (Validation, bool) {
 	now := k.now()
 	st := k.stripe(key)
+
 	st.mu.RLock()
 	e := st.entries[*key]
 	st.mu.RUnlock()
+
 	if e == nil {
 		return Validation{}, false
 	}
+
 	e.feed.noteMaxStale(o.stale)
 	proven := e.proven() // must be read before dead: otherwise a pong that arrived after an end event could confirm the entry
+
 	age := max(now-proven, 0)
 	if e.dead.Load() || age > int64(o.stale) || now >= e.until || !e.fits(o) {
 		return Validation{}, false
@@ -117,11 +122,13 @@ func sameDevice(stored, presented map[string]any) bool {
 	if len(stored) != len(presented) {
 		return false
 	}
+
 	for name, p := range presented {
 		s, ok := stored[name]
 		if !ok {
 			return false
 		}
+
 		switch p := p.(type) {
 		case string, bool, float64, nil:
 			if s != p {
@@ -137,6 +144,7 @@ func sameDevice(stored, presented map[string]any) bool {
 			}
 		}
 	}
+
 	return true
 }
 
@@ -147,6 +155,7 @@ func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *Validat
 	// In this order: a feed that starts without a MaxStale sends its second ping only after maxPing.
 	f.noteMaxStale(o.stale)
 	f.follow()
+
 	e := &cached{key: key, id: id, feed: f, ip: o.ip, bare: o.bare}
 	f.add(e)
 	return e
@@ -169,15 +178,19 @@ func (k *cache) fill(e *cached, v *validated) bool {
 		noted := v.at.Sub(v.Session.LastSeenAt)
 		life = min(life, max(min(minUnused, idle/4), min(idle/16, maxUnused)-noted))
 	}
+
 	e.until = e.begun + int64(life)
 	e.session = v.Session
 	e.device, _ = decodeObject(v.device) // cannot fail: it was just encoded
-	e.bytes = 768 + 6*v.size             // estimate for the maps and strings of the decoded response
+
+	e.bytes = 768 + 6*v.size // estimate for the maps and strings of the decoded response
 	if e.bytes > k.room/4 {
 		return false
 	}
+
 	st := k.stripe(&e.key)
 	var gone []*cached
+
 	st.mu.Lock()
 	alive := !e.dead.Load() // a later event will find the entry in the stripe
 	if alive {
@@ -185,13 +198,17 @@ func (k *cache) fill(e *cached, v *validated) bool {
 			st.remove(old)
 			gone = append(gone, old)
 		}
+
 		for st.bytes+e.bytes > k.room {
 			gone = append(gone, st.evict(k.now()))
 		}
+
 		st.entries[e.key] = e
 		st.bytes += e.bytes
 	}
+
 	st.mu.Unlock()
+
 	for _, old := range gone {
 		old.feed.remove(old)
 	}
@@ -215,15 +232,18 @@ func (st *cacheStripe) evict(now int64) *cached {
 		if victim == nil || !e.used.Load() {
 			victim = e
 		}
+
 		if n++; e.dead.Load() || now >= e.until {
 			victim = e
 			break
 		}
+
 		if n == evictionSample {
 			break
 		}
 		e.used.Store(false)
 	}
+
 	st.remove(victim)
 	return victim
 }
@@ -232,11 +252,13 @@ func (st *cacheStripe) evict(now int64) *cached {
 func (k *cache) forget(key *cacheKey) {
 	st := k.stripe(key)
 	st.mu.Lock()
+
 	e := st.entries[*key]
 	if e != nil {
 		st.remove(e)
 	}
 	st.mu.Unlock()
+
 	if e != nil {
 		e.feed.remove(e)
 	}
@@ -262,6 +284,7 @@ func (k *cache) feed(shard uint32, slot uint16) *feed {
 		f = &feed{k: k, shard: shard, lowest: slot, highest: slot, byUser: make(map[UserKey][]*cached)}
 		k.feeds[shard] = f
 	}
+
 	f.lowest = min(f.lowest, slot)
 	f.highest = max(f.highest, slot)
 	k.mu.Unlock()
@@ -273,13 +296,16 @@ func (k *cache) feed(shard uint32, slot uint16) *feed {
 func (k *cache) forgetUser(user UserKey) {
 	slot := uint16(user[0])<<8 | uint16(user[1])
 	var feeds []*feed // several if the user's shard has split
+
 	k.mu.Lock()
 	for _, f := range k.feeds {
 		if f.lowest <= slot && slot <= f.highest {
 			feeds = append(feeds, f)
 		}
 	}
+
 	k.mu.Unlock()
+
 	for _, f := range feeds {
 		f.end(user, nil)
 	}
@@ -290,6 +316,7 @@ func (k *cache) forgetUsers() {
 	k.mu.Lock()
 	feeds := slices.Collect(maps.Values(k.feeds))
 	k.mu.Unlock()
+
 	for _, f := range feeds {
 		f.mu.Lock()
 		users := slices.Collect(maps.Keys(f.byUser))

@@ -18,6 +18,7 @@ import (
 func TestValidateWithoutMaxStaleAsksTheCluster(t *testing.T) {
 	f := fake.New(t, "n1")
 	r := newRegister(f)
+
 	token, _ := r.login("alice", nil)
 	c := fakeclient.Dial(f, 0)
 	for n := range 3 {
@@ -28,6 +29,7 @@ func TestValidateWithoutMaxStaleAsksTheCluster(t *testing.T) {
 			t.Fatalf("%d validations reached the cluster, want %d", r.validations(), n+1)
 		}
 	}
+
 	r.revoke(token)
 	if v := validate(t, c, token); v.Valid || v.Reason != sessions.ReasonEnded || v.Session.Ended != sessions.EndedRevoked {
 		t.Errorf("after the revocation: %+v", v)
@@ -40,6 +42,7 @@ func TestWithoutAStreamCachedResultsExpireAfterMaxStale(t *testing.T) {
 		r := newRegister(f)
 		r.refuses = true
 		token, _ := r.login("alice", nil)
+
 		c := fakeclient.Dial(f, 0)
 		begun := time.Now()
 		for time.Since(begun) <= 500*time.Millisecond {
@@ -49,13 +52,16 @@ func TestWithoutAStreamCachedResultsExpireAfterMaxStale(t *testing.T) {
 			}
 			time.Sleep(time.Millisecond)
 		}
+
 		if r.validations() != 1 {
 			t.Errorf("%d validations reached the cluster within MaxStale, want 1", r.validations())
 		}
+
 		validate(t, c, token, sessions.MaxStale(500*time.Millisecond))
 		if r.validations() != 2 {
 			t.Errorf("the cluster was not asked a millisecond after MaxStale")
 		}
+
 		validate(t, c, token, sessions.MaxStale(10*time.Hour))
 		if validate(t, c, token); r.validations() != 3 {
 			t.Errorf("%d validations reached the cluster, want 3: MaxStale applies to each call", r.validations())
@@ -68,6 +74,7 @@ func TestPingsKeepCachedResultsFresh(t *testing.T) {
 		f := fake.New(t, "n1")
 		r := newRegister(f)
 		token, _ := r.login("alice", nil)
+
 		c := fakeclient.Dial(f, 0)
 		oldest := time.Duration(0)
 		for range 5500 { // less than a minute: after that, the cluster must record a use
@@ -75,6 +82,7 @@ func TestPingsKeepCachedResultsFresh(t *testing.T) {
 			oldest = max(oldest, v.Age)
 			time.Sleep(10 * time.Millisecond)
 		}
+
 		// The first validation starts before there is a stream, so pings cannot keep its result fresh.
 		if n := r.validations(); n > 2 {
 			t.Errorf("%d validations reached the cluster in 55 s", n)
@@ -90,12 +98,14 @@ func TestCacheRespectsShortIdleTimeouts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		r := newRegister(f)
+
 		token, _ := r.login("alice", func(s *pb.HeldSession) { s.IdleTimeoutMs = 1000 })
 		c := fakeclient.Dial(f, 0)
 		for range 100 {
 			validate(t, c, token, sessions.MaxStale(time.Minute))
 			time.Sleep(10 * time.Millisecond)
 		}
+
 		if n := r.validations(); n < 4 {
 			t.Errorf("%d validations reached the cluster within the idle timeout, want at least 4", n)
 		}
@@ -107,6 +117,7 @@ func fresh(t *testing.T, f *fake.Cluster, token string, bound time.Duration) *cl
 	t.Helper()
 	c := fakeclient.Dial(f, 0)
 	validate(t, c, token, sessions.MaxStale(bound))
+
 	for range 2 { // the first result is useless, because its validation started before the stream
 		time.Sleep(bound + 50*time.Millisecond)
 		validate(t, c, token, sessions.MaxStale(bound))
@@ -123,12 +134,14 @@ func TestEventsEndCachedSessionsAtOnce(t *testing.T) {
 		c := fresh(t, f, token, 300*time.Millisecond)
 		validate(t, c, token, sessions.MaxStale(time.Hour))
 		validate(t, c, other, sessions.MaxStale(time.Hour))
+
 		before := r.validations()
 		r.revoke(token)
 		synctest.Wait() // no time passes
 		if v := validate(t, c, token, sessions.MaxStale(time.Hour)); v.Valid {
 			t.Errorf("the revoked session is still valid: %+v", v)
 		}
+
 		if v := validate(t, c, other, sessions.MaxStale(time.Hour)); !v.Valid || r.validations() != before+1 {
 			t.Errorf("the user's other session: %+v, %d validations, want %d", v, r.validations(), before+1)
 		}
@@ -159,6 +172,7 @@ func TestMaxStaleHoldsUnderFaults(t *testing.T) {
 			r.cutStreams()
 		},
 	}
+
 	for name, fault := range faults {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(4) {
@@ -206,6 +220,7 @@ func checkBound(t *testing.T, seed uint64, fault func(*register, *fake.Cluster))
 			if !v.Valid {
 				continue
 			}
+
 			if last = asked; !revoked.IsZero() && asked.Sub(revoked) > bound {
 				t.Fatalf("seed %d: valid %v after the revocation; revoked after %v, fault after %v",
 					seed, asked.Sub(revoked), at, broken)
@@ -224,16 +239,19 @@ func TestResultsThatArriveAfterAnEndEventAreNotCached(t *testing.T) {
 		c := fresh(t, f, warm, 300*time.Millisecond)
 		hold := make(chan struct{})
 		r.set(func() { r.hold = hold })
+
 		answered := make(chan sessions.Validation)
 		go func() { answered <- validate(t, c, token, sessions.MaxStale(time.Hour)) }()
 		synctest.Wait()
 		r.set(func() { r.hold = nil })
 		r.revoke(token)
 		synctest.Wait()
+
 		close(hold)
 		if v := <-answered; !v.Valid {
 			t.Errorf("the session was valid during the call, but got %+v", v)
 		}
+
 		if v := validate(t, c, token, sessions.MaxStale(time.Hour)); v.Valid {
 			t.Errorf("the revoked session is valid, with a result that is %v old", v.Age)
 		}
@@ -259,6 +277,7 @@ func TestOwnChangesClearTheCacheWithoutEvents(t *testing.T) {
 			return err
 		},
 	}
+
 	for name, end := range ends {
 		t.Run(name, func(t *testing.T) {
 			f := fake.New(t, "n1")
@@ -266,10 +285,12 @@ func TestOwnChangesClearTheCacheWithoutEvents(t *testing.T) {
 			r.refuses = true
 			token, id := r.login("alice", nil)
 			c := fakeclient.Dial(f, 0)
+
 			validate(t, c, token, sessions.MaxStale(time.Hour))
 			if validate(t, c, token, sessions.MaxStale(time.Hour)); r.validations() != 1 {
 				t.Fatalf("%d validations", r.validations())
 			}
+
 			if err := end(c, token, id); err != nil {
 				t.Fatal(err)
 			}
@@ -288,6 +309,7 @@ func TestCachedSessionsAreValidatedBeforeTheyBecomeIdle(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := fake.New(t, "n1")
 				r := newRegister(f)
+
 				token, _ := r.login("alice", func(s *pb.HeldSession) { s.IdleTimeoutMs = tc.idle.Milliseconds() })
 				c := fakeclient.Dial(f, 0)
 				for n := 1; n <= 3; n++ {
@@ -297,6 +319,7 @@ func TestCachedSessionsAreValidatedBeforeTheyBecomeIdle(t *testing.T) {
 					if r.validations() != n {
 						t.Fatalf("%d validations, want %d", r.validations(), n)
 					}
+
 					time.Sleep(time.Millisecond)
 					r.set(func() { r.seen(token) })
 				}
@@ -317,12 +340,14 @@ func TestCachedResultsExpireWithTheSession(t *testing.T) {
 		token, _ := r.login("alice", func(s *pb.HeldSession) {
 			s.ExpiresAtMs = time.Now().Add(90 * time.Second).UnixMilli()
 		})
+
 		c := fakeclient.Dial(f, 0)
 		validate(t, c, token, sessions.MaxStale(time.Hour))
 		time.Sleep(88 * time.Second)
 		if validate(t, c, token, sessions.MaxStale(time.Hour)); r.validations() != 1 {
 			t.Fatalf("%d validations before the session expired, want 1", r.validations())
 		}
+
 		time.Sleep(2 * time.Second)
 		if validate(t, c, token, sessions.MaxStale(time.Hour)); r.validations() != 2 {
 			t.Error("the cluster was not asked after the session expired")
@@ -334,6 +359,7 @@ func TestCachedResultsAreOnlyUsedForTheSameOptions(t *testing.T) {
 	phone := func(extra any) sessions.ValidateOption {
 		return sessions.OnDevice(map[string]any{"id": "phone", "screen": 6, "n": extra})
 	}
+
 	for name, tc := range map[string]struct {
 		first, second []sessions.ValidateOption
 		asks          int
@@ -354,6 +380,7 @@ func TestCachedResultsAreOnlyUsedForTheSameOptions(t *testing.T) {
 			token, _ := r.login("alice", nil)
 			c := fakeclient.Dial(f, 0)
 			validate(t, c, token, append(tc.first, sessions.MaxStale(time.Hour))...)
+
 			validate(t, c, token, append(tc.second, sessions.MaxStale(time.Hour))...)
 			if r.validations() != tc.asks {
 				t.Errorf("%d validations, want %d", r.validations(), tc.asks)
@@ -368,6 +395,7 @@ func TestEventStreamsAreOnlyOpenWhileMaxStaleIsUsed(t *testing.T) {
 		r := newRegister(f)
 		token, _ := r.login("alice", nil)
 		c := fakeclient.Dial(f, 0)
+
 		open := func() int {
 			synctest.Wait()
 			r.mu.Lock()
@@ -377,17 +405,21 @@ func TestEventStreamsAreOnlyOpenWhileMaxStaleIsUsed(t *testing.T) {
 		if validate(t, c, token); open() != 0 {
 			t.Error("a stream is open although MaxStale was never used")
 		}
+
 		for range 50 {
 			validate(t, c, token, sessions.MaxStale(time.Second))
 			time.Sleep(10 * time.Second)
 		}
+
 		if open() != 1 || r.followed != 1 {
 			t.Errorf("%d of %d streams are open, want one of one", open(), r.followed)
 		}
+
 		time.Sleep(2 * time.Minute)
 		if open() != 0 {
 			t.Error("the stream is still open two minutes after the last use")
 		}
+
 		if validate(t, c, token, sessions.MaxStale(time.Second)); open() != 1 {
 			t.Error("no stream was opened when MaxStale was used again")
 		}
@@ -403,6 +435,7 @@ func TestEventStreamsAreOnlyOpenWhileMaxStaleIsUsed(t *testing.T) {
 func TestInvalidTokensAreRefusedWithoutTheCluster(t *testing.T) {
 	f := fake.New(t, "n1")
 	r := newRegister(f)
+
 	token, _ := r.login("alice", nil)
 	c := fakeclient.Dial(f, 0)
 	for text, want := range map[string]sessions.Reason{
@@ -416,6 +449,7 @@ func TestInvalidTokensAreRefusedWithoutTheCluster(t *testing.T) {
 			}
 		}
 	}
+
 	if len(f.Log()) != 0 {
 		t.Errorf("the cluster was asked:\n%s", f.Describe())
 	}
@@ -427,6 +461,7 @@ func TestCachedValidationsDoNotAllocate(t *testing.T) {
 	c := fakeclient.Dial(f, 0)
 	ctx := context.Background()
 	validate(t, c, token, sessions.MaxStale(time.Hour))
+
 	n := testing.AllocsPerRun(100, func() {
 		v, err := c.Sessions().Validate(ctx, token, sessions.MaxStale(time.Hour), sessions.FromIP(""))
 		if err != nil || !v.Valid {
@@ -443,6 +478,7 @@ func BenchmarkValidateFromMemory(b *testing.B) {
 	const users = 10_000
 	f := fake.New(b, "n1")
 	r := newRegister(f)
+
 	tokens := make([]string, users)
 	c := fakeclient.Dial(f, 0)
 	for i := range tokens {
@@ -451,8 +487,10 @@ func BenchmarkValidateFromMemory(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
+
 	b.ReportAllocs()
 	b.ResetTimer()
+
 	b.RunParallel(func(p *testing.PB) {
 		ctx := context.Background()
 		for i := 0; p.Next(); i++ {
@@ -462,5 +500,6 @@ func BenchmarkValidateFromMemory(b *testing.B) {
 			}
 		}
 	})
+
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "validations/s")
 }

@@ -45,10 +45,12 @@ func ExampleMaxStale() {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	login, err := c.Sessions().Create(ctx, sessions.Login{UserID: "bob"})
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	for range 3 {
 		v, err := c.Sessions().Validate(ctx, login.Token, sessions.MaxStale(500*time.Millisecond))
 		if err != nil {
@@ -95,20 +97,24 @@ func ExampleSessions_RevokeUser() {
 		log.Fatal(err)
 	}
 	defer c.Close()
+
 	var here sessions.Tokens
 	for range 3 {
 		if here, err = c.Sessions().Create(ctx, sessions.Login{UserID: "dave"}); err != nil {
 			log.Fatal(err)
 		}
 	}
+
 	n, err := c.Sessions().RevokeUser(ctx, "dave", sessions.Except(here.SessionID))
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	left, err := c.Sessions().List(ctx, "dave")
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	fmt.Println(n, "ended,", len(left), "left")
 	// Prints: 2 ended, 1 left
 }

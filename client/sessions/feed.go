@@ -110,6 +110,7 @@ func (f *feed) end(user UserKey, id *sessiontoken.ID) {
 		dead = append(dead, e)
 		return false
 	})
+
 	f.mu.Unlock()
 	f.k.bury(dead)
 }
@@ -130,6 +131,7 @@ var (
 func (f *feed) run(ctx context.Context) {
 	defer f.running.Store(false)
 	f.every, f.last = maxPing, f.k.now()
+
 	f.k.c.Follow(ctx, f.shard, func(ctx context.Context, leader grpc.ClientConnInterface) bool {
 		err := f.listen(ctx, leader)
 		f.mu.Lock()
@@ -157,23 +159,28 @@ type events = grpc.BidiStreamingClient[pb.FollowRequest, pb.FollowResponse]
 func (f *feed) listen(ctx context.Context, leader grpc.ClientConnInterface) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	st, err := pb.NewSessionsClient(leader).Follow(ctx)
 	if err != nil {
 		return err
 	}
+
 	s := &eventStream{}
 	var pings sync.WaitGroup
 	pings.Go(func() { cancel(f.ping(ctx, st, s)) })
 	defer pings.Wait()
+
 	for {
 		r, err := st.Recv()
 		if err != nil {
 			cancel(err)
 			return context.Cause(ctx)
 		}
+
 		for _, e := range r.Events {
 			f.happened(e)
 		}
+
 		if s.answered(r.Pong) {
 			f.mu.Lock()
 			f.stream = s
@@ -196,15 +203,18 @@ func (f *feed) happened(e *pb.SessionEvent) {
 func (f *feed) ping(ctx context.Context, st events, s *eventStream) error {
 	t := time.NewTimer(0)
 	defer t.Stop()
+
 	for {
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		case <-t.C:
 		}
+
 		if !f.look() {
 			return errIdle
 		}
+
 		t.Reset(f.every)
 		number, waited := s.next(f.k.now())
 		switch {
@@ -213,6 +223,7 @@ func (f *feed) ping(ctx context.Context, st events, s *eventStream) error {
 		case number == 0:
 			continue
 		}
+
 		if err := st.Send(&pb.FollowRequest{Shard: f.shard, Ping: number}); err != nil {
 			return err
 		}
@@ -224,9 +235,11 @@ func (f *feed) ping(ctx context.Context, st events, s *eventStream) error {
 func (s *eventStream) next(now int64) (number uint64, waited time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.open {
 		return 0, time.Duration(now - s.sent)
 	}
+
 	s.number++
 	s.sent = now
 	s.open = true
@@ -237,9 +250,11 @@ func (s *eventStream) next(now int64) (number uint64, waited time.Duration) {
 func (s *eventStream) answered(pong uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if !s.open || pong != s.number {
 		return false
 	}
+
 	s.open = false
 	s.confirmed.Store(s.sent)
 	return true

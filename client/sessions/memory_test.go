@@ -24,6 +24,7 @@ func remember(k *cache, token string, size int) bool {
 	v := &validated{
 		Validation: Validation{Valid: true, Session: &Session{ExpiresAt: now.Add(time.Hour)}}, size: size, at: now,
 	}
+
 	kept := k.fill(e, v)
 	if !kept {
 		e.feed.remove(e)
@@ -45,12 +46,15 @@ func (k *cache) count() (entries, bytes, indexed int) {
 		for _, e := range st.entries {
 			sum += e.bytes
 		}
+
 		if sum != st.bytes {
 			panic("the size of a stripe is wrong")
 		}
+
 		entries += len(st.entries)
 		bytes += sum
 	}
+
 	for _, list := range k.feeds[1].byUser {
 		indexed += len(list)
 	}
@@ -64,6 +68,7 @@ func TestCacheStaysWithinItsSize(t *testing.T) {
 		remember(k, fmt.Sprint(n), 100)
 		remember(k, fmt.Sprint(n/2), 100) // replace an entry
 	}
+
 	entries, bytes, indexed := k.count()
 	if bytes > room || bytes < room/2 {
 		t.Errorf("the cache uses %d of %d bytes", bytes, room)
@@ -71,6 +76,7 @@ func TestCacheStaysWithinItsSize(t *testing.T) {
 	if indexed != entries {
 		t.Errorf("%d entries, but %d in the index: evicted entries are still referenced", entries, indexed)
 	}
+
 	k.forgetAll(1)
 	if entries, bytes, indexed := k.count(); entries+bytes+indexed != 0 {
 		t.Errorf("after all sessions have ended: %d entries, %d bytes, %d in the index", entries, bytes, indexed)
@@ -83,6 +89,7 @@ func (k *cache) forgetAll(shard uint32) { k.feeds[shard].end(userOf(sessiontoken
 func TestEvictionPrefersUnusedEntries(t *testing.T) {
 	k := offline(1 << 20)
 	remember(k, "used", 100)
+
 	lost := 0
 	for n := range 20_000 {
 		if !k.holds("used") {
@@ -91,6 +98,7 @@ func TestEvictionPrefersUnusedEntries(t *testing.T) {
 		}
 		remember(k, fmt.Sprint(n), 100)
 	}
+
 	if lost > 20 {
 		t.Errorf("the used entry was evicted %d times", lost)
 	}

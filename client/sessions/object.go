@@ -19,6 +19,7 @@ func object(what string, m map[string]any) (*structpb.Struct, error) {
 	if m == nil {
 		return nil, nil
 	}
+
 	var o *structpb.Struct
 	err := exact.Check(m)
 	if err == nil {
@@ -54,6 +55,7 @@ func decodeObject(b []byte) (map[string]any, error) {
 	if len(b) == 0 {
 		return nil, nil
 	}
+
 	m, err := decodeFields(b, maxNested)
 	if err != nil {
 		return nil, fmt.Errorf("holdfast: invalid response: %w", err)
@@ -101,9 +103,11 @@ func next(b []byte) (f field, rest []byte, err error) {
 	if n < 0 {
 		return f, nil, protowire.ParseError(n)
 	}
+
 	f.number = number
 	f.typ = typ
 	b = b[n:]
+
 	switch typ {
 	case protowire.BytesType:
 		f.v, n = protowire.ConsumeBytes(b)
@@ -114,6 +118,7 @@ func next(b []byte) (f field, rest []byte, err error) {
 	default:
 		f.number, n = 0, protowire.ConsumeFieldValue(number, typ, b)
 	}
+
 	if n < 0 {
 		return f, nil, protowire.ParseError(n)
 	}
@@ -138,15 +143,18 @@ func decodeFields(b []byte, depth int) (map[string]any, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		if b = rest; f.number != structEntry {
 			continue
 		}
+
 		name, value, err := decodeEntry(f.v, depth)
 		if err != nil {
 			return nil, err
 		}
 		m[name] = value
 	}
+
 	return m, nil
 }
 
@@ -156,6 +164,7 @@ func decodeEntry(b []byte, depth int) (name string, value any, err error) {
 		if err != nil {
 			return "", nil, err
 		}
+
 		switch b = rest; f.number {
 		case entryName:
 			name = text(f.v)
@@ -165,6 +174,7 @@ func decodeEntry(b []byte, depth int) (name string, value any, err error) {
 			}
 		}
 	}
+
 	return name, value, nil
 }
 
@@ -172,14 +182,17 @@ func decodeValue(b []byte, depth int) (value any, err error) {
 	if depth == 0 {
 		return nil, errDepth
 	}
+
 	for len(b) > 0 {
 		f, rest, err := next(b)
 		if err != nil {
 			return nil, err
 		}
+
 		if b = rest; int(f.number) >= len(valueTypes) || f.typ != valueTypes[f.number] {
 			continue
 		}
+
 		switch f.number {
 		case valueNull:
 			value = nil
@@ -194,10 +207,12 @@ func decodeValue(b []byte, depth int) (value any, err error) {
 		case valueList:
 			value, err = decodeList(f.v, depth-1)
 		}
+
 		if err != nil {
 			return nil, err
 		}
 	}
+
 	return value, nil
 }
 
@@ -208,14 +223,17 @@ func decodeList(b []byte, depth int) ([]any, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		if b = rest; f.number != listElement {
 			continue
 		}
+
 		v, err := decodeValue(f.v, depth)
 		if err != nil {
 			return nil, err
 		}
 		list = append(list, v)
 	}
+
 	return list, nil
 }

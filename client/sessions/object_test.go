@@ -39,16 +39,19 @@ func FuzzValues(f *testing.F) {
 		f.Add(b)
 		f.Add(protowire.AppendVarint(protowire.AppendTag(b, 9, protowire.VarintType), 1))
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		_, _ = decodeObject(b)
 		var want structpb.Struct
 		if proto.Unmarshal(b, &want) != nil {
 			return
 		}
+
 		made, err := proto.Marshal(&want)
 		if err != nil || len(made) == 0 {
 			return
 		}
+
 		got, err := decodeObject(made)
 		if errors.Is(err, errDepth) {
 			return
@@ -70,6 +73,7 @@ func sameValues(a, b any) bool {
 		if !ok || len(a) != len(m) {
 			return false
 		}
+
 		for name, v := range a {
 			if w, there := m[name]; !there || !sameValues(v, w) {
 				return false
@@ -81,6 +85,7 @@ func sameValues(a, b any) bool {
 		if !ok || len(a) != len(l) {
 			return false
 		}
+
 		for i := range a {
 			if !sameValues(a[i], l[i]) {
 				return false
@@ -88,5 +93,6 @@ func sameValues(a, b any) bool {
 		}
 		return true
 	}
+
 	return reflect.DeepEqual(a, b)
 }

@@ -24,6 +24,7 @@ func (s *Sessions) PutReceiver(ctx context.Context, q *PutReceiverRequest) (secr
 	if q.Protocol != "oidc" && q.Secret == "" {
 		effect = conn.NotIdempotent // a retry would succeed without returning the secret
 	}
+
 	r, err := conn.Call(ctx, s.c, effect, pb.NewLogoutNoticesClient(s.c).PutReceiver, q)
 	secret = r.GetSecret()
 	if missing := r.GetMissingShards(); missing > 0 {

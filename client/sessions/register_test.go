@@ -54,6 +54,7 @@ func newRegister(f *fake.Cluster) *register {
 		f: f, answers: make(map[string]*pb.HeldValidation), streams: make(map[chan carried]struct{}),
 		cut: make(chan struct{}),
 	}
+
 	for _, n := range f.All() {
 		f.Mu.Lock()
 		n.Serve = r.serve
@@ -69,21 +70,26 @@ func (r *register) login(user string, change func(*pb.HeldSession)) (token, id s
 	slot, sum := xxh3.HashString(user)>>48, sha256.Sum256([]byte(user))
 	name[0], name[1] = byte(slot>>8), byte(slot)
 	copy(name[2:16], sum[:])
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	binary.BigEndian.PutUint64(name[16:], uint64(len(r.answers)+1))
 	t := sessiontoken.Token{Kind: sessiontoken.Access, Cluster: sessiontoken.ClusterOf("fake"), Session: name}
 	profile, err := proto.Marshal(&pb.SessionProfile{UserId: user})
 	if err != nil {
 		r.f.T.Fatal(err)
 	}
+
 	s := &pb.HeldSession{
 		SessionId: name[:], Type: "web", Profile: profile, ExpiresAtMs: time.Now().Add(1000 * time.Hour).UnixMilli(),
 		LastSeenAtMs: time.Now().UnixMilli(),
 	}
+
 	if change != nil {
 		change(s)
 	}
+
 	r.answers[t.String()] = &pb.HeldValidation{Valid: true, Session: s}
 	return t.String(), name.String()
 }
@@ -142,12 +148,14 @@ func (r *register) serve(q *corepb.FrameRequest) fake.Reaction {
 			}
 			m, hold = r.validate(v.Token)
 		}
+
 		b, err := proto.Marshal(m)
 		if err != nil {
 			r.f.T.Error(err)
 		}
 		a.Results = append(a.Results, &corepb.OpResult{Response: b})
 	}
+
 	if hold != nil {
 		<-hold
 	}
@@ -157,6 +165,7 @@ func (r *register) serve(q *corepb.FrameRequest) fake.Reaction {
 func (r *register) validate(token string) (*pb.HeldValidation, chan struct{}) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	r.asked++
 	if v := r.answers[token]; v != nil {
 		return v, r.hold
@@ -198,10 +207,12 @@ func (r *register) follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follo
 			latency := r.latency
 			hangs := r.hangs
 			r.mu.Unlock()
+
 			arrives := time.After(time.Until(m.left.Add(latency)))
 			if hangs {
 				arrives = nil
 			}
+
 			select {
 			case <-st.Context().Done():
 				continue
@@ -209,6 +220,7 @@ func (r *register) follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follo
 				continue
 			case <-arrives:
 			}
+
 			if err := st.Send(m.FollowResponse); err != nil {
 				return err
 			}

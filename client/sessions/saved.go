@@ -39,6 +39,7 @@ func ParseSavedKey(text string) (k SavedKey, ok bool) {
 	if !ok || len(digits) != hex.EncodedLen(len(k)) {
 		return SavedKey{}, false
 	}
+
 	if _, err := hex.Decode(k[:], []byte(digits)); err != nil {
 		return SavedKey{}, false
 	}
@@ -94,6 +95,7 @@ func (s *Saved) Scan(ctx context.Context) iter.Seq2[SavedSession, error] {
 					yield(SavedSession{}, fmt.Errorf("scan saved sessions: %w", err))
 					return
 				}
+
 				for _, m := range r.Sessions {
 					if !yield(savedSession(m), nil) {
 						return

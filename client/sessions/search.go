@@ -43,12 +43,14 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 		Type: string(query.Type), Device: query.Device, IpRange: query.IPRange, UserId: query.UserID, Service: query.Service,
 		Suspicious: query.Suspicious, Impersonated: query.Impersonated, PageSize: query.PageSize, PageToken: query.From,
 	}
+
 	if !query.CreatedBefore.IsZero() {
 		q.CreatedBefore = timestamppb.New(query.CreatedBefore)
 	}
 	if !query.CreatedAfter.IsZero() {
 		q.CreatedAfter = timestamppb.New(query.CreatedAfter)
 	}
+
 	err := checkTexts(
 		named{"type", q.Type}, named{"ip_range", q.IpRange}, named{"user_id", q.UserId}, named{"service", q.Service}, named{"page_token", q.PageToken},
 	)
@@ -58,14 +60,17 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 	if err != nil {
 		return Page{}, err
 	}
+
 	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Search, q)
 	if err != nil {
 		return Page{}, fmt.Errorf("search sessions: %w", err)
 	}
+
 	page := Page{Next: r.NextPageToken, Unreadable: int(r.Unreadable), Total: -1}
 	if r.Total != nil {
 		page.Total = int(*r.Total)
 	}
+
 	for _, m := range r.Sessions {
 		found := Session{
 			ID: m.SessionId, UserID: m.UserId, Type: Type(m.Type), CreatedAt: moment(m.CreatedAt), LastSeenAt: moment(m.LastSeenAt),
@@ -73,6 +78,7 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 			IP: m.Ip, OtherIP: m.OtherIp, IPBinding: IPBinding(m.IpBinding), DeviceBinding: m.DeviceBinding, Login: m.Login,
 			Service: m.Service, Impersonator: m.Impersonator, Flagged: m.Flagged, StepUpRequired: m.StepUpRequired, LoginIP: m.LoginIp,
 		}
+
 		if m.Device != nil {
 			found.Device = m.Device.AsMap()
 		}
@@ -81,5 +87,6 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 		}
 		page.Sessions = append(page.Sessions, found)
 	}
+
 	return page, nil
 }

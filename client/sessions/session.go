@@ -130,14 +130,17 @@ func (l *Login) message() (*pb.CreateSessionRequest, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	device, err := deviceObject(l.Device)
 	if err != nil {
 		return nil, err
 	}
+
 	attributes, err := attributesObject(l.Attributes)
 	if err != nil {
 		return nil, err
 	}
+
 	return &pb.CreateSessionRequest{
 		UserId: l.UserID, Type: string(l.Type), Device: device, Ip: l.IP, RememberMe: l.RememberMe,
 		IdleTimeout: seconds(l.IdleTimeout), AbsoluteTimeout: seconds(l.AbsoluteTimeout),
@@ -208,15 +211,19 @@ func session(m *pb.HeldSession) (*Session, error) {
 	if m == nil {
 		return nil, nil
 	}
+
 	var id sessiontoken.ID
 	if copy(id[:], m.SessionId) != len(id) || len(m.SessionId) != len(id) {
 		return nil, fmt.Errorf("holdfast: invalid response: a session id of %d bytes", len(m.SessionId))
 	}
+
 	p := pb.SessionProfileFromVTPool() // s keeps strings of p, whose memory belongs to the clone below
 	defer p.ReturnToVTPool()
+
 	if err := codec.Unmarshal(slices.Clone(m.Profile), p); err != nil {
 		return nil, fmt.Errorf("holdfast: invalid response: %w", err)
 	}
+
 	s := &Session{
 		ID: id.String(), UserID: p.UserId, Type: typeNamed(m.Type), CreatedAt: shardTime(m.CreatedAtMs),
 		LastSeenAt: shardTime(m.LastSeenAtMs), ExpiresAt: shardTime(m.ExpiresAtMs), RefreshExpiresAt: shardTime(m.RefreshExpiresAtMs),
@@ -225,13 +232,16 @@ func session(m *pb.HeldSession) (*Session, error) {
 		StepUpRequired: m.StepUpRequired, AttributesVersion: m.AttributesVersion, Ended: EndReason(strings.Clone(m.Ended)),
 		EndedAt: shardTime(m.EndedAtMs), LoginIP: p.LoginIp,
 	}
+
 	var err error
 	if s.Device, err = decodeObject(p.Device); err != nil {
 		return nil, err
 	}
+
 	if s.LoginDevice, err = decodeObject(p.LoginDevice); err != nil {
 		return nil, err
 	}
+
 	s.Attributes, err = decodeObject(slices.Clone(m.Attributes))
 	return s, err
 }

@@ -108,6 +108,7 @@ func (s *Sessions) Create(ctx context.Context, login Login) (Tokens, error) {
 	if err != nil {
 		return Tokens{}, err
 	}
+
 	var r pb.SessionTokens
 	if err := s.c.ExecuteInto(ctx, s.c.ShardOf(login.UserID), conn.Op{Type: typeID, Number: methodCreate}, q, &r); err != nil {
 		return Tokens{}, err
@@ -123,6 +124,7 @@ func (s *Sessions) Refresh(ctx context.Context, refreshToken string, where ...Va
 	if err != nil {
 		return Tokens{}, err
 	}
+
 	q := &pb.RefreshSessionRequest{RefreshToken: refreshToken}
 	if q.Ip, q.Device, err = origin(where); err != nil {
 		return Tokens{}, err
@@ -147,6 +149,7 @@ func (s *Sessions) rotate(ctx context.Context, q *pb.RotateSessionRequest, where
 	if err != nil {
 		return Tokens{}, err
 	}
+
 	if q.Ip, q.Device, err = origin(where); err != nil {
 		return Tokens{}, err
 	}
@@ -183,6 +186,7 @@ func (s *Sessions) Logout(ctx context.Context, token string, also ...LogoutScope
 	if err != nil {
 		return 0, errMalformed
 	}
+
 	q := &pb.LogoutRequest{Token: token}
 	for _, a := range also {
 		q.WholeLogin = q.WholeLogin || a == WholeLogin
@@ -233,6 +237,7 @@ func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...Rev
 			q.Login = o.login
 		}
 	}
+
 	if err := checkTexts(named{"user_id", userID}, named{"except", q.Except}, named{"login", q.Login}); err != nil {
 		return 0, err
 	}
@@ -254,6 +259,7 @@ func (s *Sessions) Get(ctx context.Context, id string) (*Session, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var r pb.HeldSession
 	if err := s.call(ctx, name.Slot(), methodGet, &pb.GetSessionRequest{SessionId: id}, &r); err != nil {
 		return nil, err
@@ -275,10 +281,12 @@ func (s *Sessions) list(ctx context.Context, userID string, method uint32) ([]*S
 	if err := checkTexts(named{"user_id", userID}); err != nil {
 		return nil, err
 	}
+
 	var r pb.HeldSessions
 	if err := s.c.ExecuteInto(ctx, s.c.ShardOf(userID), conn.Op{Type: typeID, Number: method}, &pb.ListSessionsRequest{UserId: userID}, &r); err != nil {
 		return nil, err
 	}
+
 	list := make([]*Session, len(r.Sessions))
 	for i, m := range r.Sessions {
 		var err error
@@ -311,11 +319,13 @@ func (s *Sessions) SetAttributes(ctx context.Context, id string, change Attribut
 	if err != nil {
 		return Attributes{}, err
 	}
+
 	set, err := attributesObject(change.Set)
 	if err != nil {
 		return Attributes{}, err
 	}
 	defer s.cache.forgetUser(userOf(name))
+
 	q := &pb.SetAttributesRequest{SessionId: id, Set: set, Remove: change.Remove, Version: change.IfVersion}
 	var r pb.SetAttributesResponse
 	if err := s.call(ctx, name.Slot(), methodSetAttributes, q, &r); err != nil {

@@ -25,6 +25,7 @@ func foreignToken(t *testing.T, token string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	parts.Cluster = sessiontoken.ClusterOf("another")
 	return parts.String()
 }
@@ -45,6 +46,7 @@ func sent(t *testing.T, f *fake.Cluster, m proto.Message) *corepb.FrameRequest {
 	if len(log) != 1 || len(log[0].Ops) != 1 || log[0].Ops[0].Type != 3 {
 		t.Fatalf("want one operation on sessions:\n%s", f.Describe())
 	}
+
 	if err := proto.Unmarshal(log[0].Ops[0].Request, m); err != nil {
 		t.Fatal(err)
 	}
@@ -58,6 +60,7 @@ func TestAllOperationsOfAUserGoToOneShard(t *testing.T) {
 		token, id = r.login(user, nil)
 		return f, fakeclient.Dial(f, 0), token, id
 	}
+
 	shards := make(map[uint32]bool)
 	for _, user := range []string{"alice", "bob", "carol", "dave", "erin"} {
 		calls := map[string]func(*sessions.Sessions, string, string) error{
@@ -82,6 +85,7 @@ func TestAllOperationsOfAUserGoToOneShard(t *testing.T) {
 				return err
 			},
 		}
+
 		var shard uint32
 		for name, call := range calls {
 			f, c, token, id := pair(t, user)
@@ -89,9 +93,11 @@ func TestAllOperationsOfAUserGoToOneShard(t *testing.T) {
 			if name == "get" {
 				f.On("n1", answer(t, &pb.HeldSession{SessionId: make([]byte, 24)}))
 			}
+
 			if err := call(c.Sessions(), token, id); err != nil {
 				t.Fatalf("%s: %v", name, err)
 			}
+
 			q := f.Log()[0]
 			if shard == 0 {
 				shard = q.Shard
@@ -105,6 +111,7 @@ func TestAllOperationsOfAUserGoToOneShard(t *testing.T) {
 		}
 		shards[shard] = true
 	}
+
 	if len(shards) != 2 {
 		t.Errorf("the test is useless: all users are on one shard")
 	}
@@ -117,6 +124,7 @@ func TestCreateSendsAllFieldsOfTheLogin(t *testing.T) {
 	f.On("n1", answer(t, &pb.SessionTokens{
 		SessionId: "id", Token: "access", RefreshToken: &refresh, ExpiresAt: timestamppb.New(expires), Evicted: 2,
 	}))
+
 	got, err := fakeclient.Dial(f, 0).Sessions().Create(t.Context(), sessions.Login{
 		UserID: "alice", Type: sessions.Mobile, Device: map[string]any{"id": "phone"}, IP: "10.0.0.1", RememberMe: true,
 		RefreshTimeout: time.Hour, IdleTimeout: sessions.NoIdleTimeout, Attributes: map[string]any{"cart": []any{1, "x"}},
@@ -125,10 +133,12 @@ func TestCreateSendsAllFieldsOfTheLogin(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	want := sessions.Tokens{SessionID: "id", Token: "access", RefreshToken: "refresh", ExpiresAt: expires, Evicted: 2}
 	if got != want {
 		t.Errorf("%+v, want %+v", got, want)
 	}
+
 	var q pb.CreateSessionRequest
 	sent(t, f, &q)
 	if q.GetIdleTimeout() != 0 || q.IdleTimeout == nil {
@@ -137,6 +147,7 @@ func TestCreateSendsAllFieldsOfTheLogin(t *testing.T) {
 	if q.AbsoluteTimeout != nil {
 		t.Error("AbsoluteTimeout was sent although it is not set")
 	}
+
 	if q.Type != "mobile" || q.Device.AsMap()["id"] != "phone" || q.GetRefreshTimeout() != 3600 || q.GetMaxSessions() != 3 || q.MaxDevices == nil || q.GetMaxDevices() != 0 ||
 		q.OnLimit != "evict_oldest" || q.IpBinding != "subnet" {
 		t.Errorf("%v", &q)
@@ -149,12 +160,14 @@ func TestSetAttributesWithAnotherVersionIsAConflict(t *testing.T) {
 	f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
 		{Code: uint32(codes.Aborted), Message: "the attributes are at version 8, not 7"},
 	}}}}))
+
 	_, err := fakeclient.Dial(f, 0).Sessions().SetAttributes(t.Context(), id, sessions.AttributeChange{
 		Set: map[string]any{"theme": "dark"}, Remove: []string{"cart"}, IfVersion: new(uint32(7)),
 	})
 	if !errors.Is(err, client.ErrConflict) {
 		t.Errorf("got %v, want a conflict", err)
 	}
+
 	var q pb.SetAttributesRequest
 	sent(t, f, &q)
 	if q.GetVersion() != 7 || q.Set.AsMap()["theme"] != "dark" || len(q.Remove) != 1 {
@@ -186,6 +199,7 @@ func TestInvalidTokensAndIDsAreRefusedByTheSDK(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", name, err, call.want)
 		}
 	}
+
 	if len(f.Log()) != 0 {
 		t.Errorf("the cluster was asked:\n%s", f.Describe())
 	}
@@ -209,6 +223,7 @@ func TestRefusedTokenIsAnErrToken(t *testing.T) {
 	f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
 		{Code: uint32(codes.Unauthenticated), Message: "token not accepted: rotated"},
 	}}}}))
+
 	_, err := fakeclient.Dial(f, 0).Sessions().Rotate(t.Context(), token)
 	if !errors.Is(err, client.ErrToken) {
 		t.Errorf("got %v", err)

@@ -24,6 +24,7 @@ func (s span) divide(c *conn.Conn) (parts []span) {
 			slices.Reverse(parts)
 			return parts
 		}
+
 		parts = append(parts, span{shard, first, s.end})
 		s.end = first
 	}

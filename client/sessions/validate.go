@@ -70,9 +70,11 @@ func origin(options []ValidateOption) (ip string, device *structpb.Struct, err e
 	for i := range options {
 		o.add(&options[i])
 	}
+
 	if err := checkTexts(named{"ip", o.ip}); err != nil {
 		return "", nil, err
 	}
+
 	device, err = deviceObject(o.device)
 	return o.ip, device, err
 }
@@ -84,10 +86,12 @@ func (s *Sessions) Validate(ctx context.Context, token string, options ...Valida
 	if err := s.c.Offline(); err != nil { // the cache has no shard to follow yet
 		return Validation{}, err
 	}
+
 	var o ValidateOption
 	for i := range options {
 		o.add(&options[i])
 	}
+
 	if o.stale <= 0 {
 		t, err := parse(token, sessiontoken.Access)
 		if err != nil {
@@ -96,9 +100,11 @@ func (s *Sessions) Validate(ctx context.Context, token string, options ...Valida
 		v, err := s.ask(ctx, s.c.ShardAt(t.Session.Slot()), token, &o)
 		return v.Validation, err
 	}
+
 	if len(token) > sessiontoken.MaxText {
 		return Validation{Reason: ReasonMalformed}, nil
 	}
+
 	var text [sessiontoken.MaxText]byte // on the stack
 	key := cacheKey(sha256.Sum256(text[:copy(text[:], token)]))
 	if v, ok := s.cache.find(&key, &o); ok {
@@ -113,6 +119,7 @@ func (s *Sessions) learn(ctx context.Context, token string, o ValidateOption, ke
 	if err != nil {
 		return Validation{Reason: ReasonMalformed}, nil //nolint:nilerr // a malformed token is an answer
 	}
+
 	shard := s.c.ShardAt(t.Session.Slot())
 	e := s.cache.begin(key, t.Session, shard, &o)
 	v, err := s.ask(ctx, shard, token, &o)
@@ -122,6 +129,7 @@ func (s *Sessions) learn(ctx context.Context, token string, o ValidateOption, ke
 	if err == nil && !v.Valid {
 		s.cache.forget(&key)
 	}
+
 	return v.Validation, err
 }
 
@@ -141,20 +149,25 @@ func (s *Sessions) ask(ctx context.Context, shard uint32, token string, o *Valid
 	if v.device, err = encodedDevice(o.device); err != nil {
 		return validated{}, err
 	}
+
 	q := &pb.PresentedToken{Token: token, Ip: o.ip, Device: v.device, WithoutAttributes: o.bare}
 	a, err := s.c.Execute(ctx, shard, conn.Op{Type: typeID, Number: methodValidate}, q)
 	if err != nil {
 		return validated{}, err
 	}
+
 	r := pb.HeldValidationFromVTPool()
 	defer r.ReturnToVTPool()
+
 	if err := a.Decode(r); err != nil {
 		return validated{}, err
 	}
+
 	v.Validation = Validation{Valid: r.Valid, Reason: Reason(strings.Clone(r.Reason))}
 	if v.Session, err = session(r.Session); err != nil {
 		return validated{}, err
 	}
+
 	v.size, v.at = len(a.Response), a.Time()
 	return v, nil
 }

@@ -72,17 +72,21 @@ func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 		if !s.c.WaitOnline(ctx) {
 			return
 		}
+
 		ctx, stop := context.WithCancel(ctx)
 		told := make(chan Event)
+
 		var watchers sync.WaitGroup
 		var start func(span)
 		start = func(part span) {
 			w := &watcher{span: part, c: s.c, told: told, start: start}
 			watchers.Go(func() { s.c.Follow(ctx, part.shard, w.listen) })
 		}
+
 		for _, part := range allSpans(s.c) {
 			start(part)
 		}
+
 		ended := make(chan struct{})
 		go func() {
 			watchers.Wait()
@@ -92,6 +96,7 @@ func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 			stop()
 			<-ended
 		}()
+
 		for {
 			select {
 			case e := <-told:
@@ -119,6 +124,7 @@ func (w *watcher) tell(ctx context.Context, e Event) {
 	if ctx.Err() != nil {
 		return // if both cases below are ready, select could choose the first one
 	}
+
 	select {
 	case w.told <- e:
 	case <-ctx.Done():
@@ -130,10 +136,12 @@ func (w *watcher) tell(ctx context.Context, e Event) {
 func (w *watcher) listen(ctx context.Context, leader grpc.ClientConnInterface) (again bool) {
 	parts := w.divide(w.c)
 	w.span = parts[0]
+
 	for _, part := range parts[1:] {
 		w.tell(ctx, Event{Kind: EventLost, Shard: part.shard, Err: fmt.Errorf("%w: it has just split from shard %d", conn.ErrUnavailable, w.shard)})
 		w.start(part)
 	}
+
 	if followed, err := w.follow(ctx, leader); followed {
 		w.tell(ctx, Event{Kind: EventLost, Err: err})
 	} else if denial := conn.Denial(err); denial != nil {
@@ -149,23 +157,29 @@ func (w *watcher) follow(ctx context.Context, leader grpc.ClientConnInterface) (
 	stream, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer cancel(nil)
 	defer context.AfterFunc(ctx, func() { cancel(context.Cause(ctx)) })()
+
 	st, err := pb.NewSessionsClient(leader).Follow(stream)
 	if err != nil {
 		return false, err
 	}
+
 	var pings sync.WaitGroup
 	defer pings.Wait()
 	defer cancel(nil)
+
 	pings.Go(func() { w.ping(stream, st) })
 	silent := time.AfterFunc(watchSilence, func() { cancel(errNoAnswer) })
 	defer silent.Stop()
+
 	for {
 		r, err := st.Recv()
 		if err != nil {
 			cancel(err)
 			return followed, context.Cause(stream)
 		}
+
 		silent.Stop() // time in the caller's loop does not count
+
 		// A new leader may repeat events of the previous one. All events of an entry are in the same response.
 		known := w.last
 		for _, e := range r.Events {
@@ -174,6 +188,7 @@ func (w *watcher) follow(ctx context.Context, leader grpc.ClientConnInterface) (
 				w.last = max(w.last, e.Index)
 			}
 		}
+
 		if r.Pong != 0 && !followed {
 			followed = true
 			w.tell(ctx, Event{Kind: EventFollowed})
@@ -188,6 +203,7 @@ func (w *watcher) ping(ctx context.Context, st events) {
 		if st.Send(&pb.FollowRequest{Shard: w.shard, Ping: n, WithUserIds: true, EndSlot: w.end}) != nil {
 			return // follow reports the reason
 		}
+
 		select {
 		case <-time.After(watchPing):
 		case <-ctx.Done():

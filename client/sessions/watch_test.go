@@ -18,6 +18,7 @@ import (
 func watched(t *testing.T, c *client.Client) (next func() (sessions.Event, bool)) {
 	t.Helper()
 	ctx, stop := context.WithCancel(t.Context())
+
 	events := make(chan sessions.Event, 100)
 	ended := make(chan struct{})
 	go func() {
@@ -26,10 +27,12 @@ func watched(t *testing.T, c *client.Client) (next func() (sessions.Event, bool)
 			events <- e
 		}
 	}()
+
 	t.Cleanup(func() {
 		stop()
 		<-ended
 	})
+
 	return func() (sessions.Event, bool) {
 		select {
 		case e := <-events:
@@ -49,6 +52,7 @@ func expect(t *testing.T, next func() (sessions.Event, bool), want ...string) {
 		if !ok {
 			break
 		}
+
 		got = append(got, fmt.Sprintf("%d %s %s", e.Shard, e.Kind, e.SessionID))
 		if want := sessions.UserKeyOf("alice"); e.SessionID != "" && e.User != want {
 			t.Errorf("the event has the user %x, want %x", e.User, want)
@@ -57,6 +61,7 @@ func expect(t *testing.T, next func() (sessions.Event, bool), want ...string) {
 			t.Errorf("%+v", e)
 		}
 	}
+
 	slices.Sort(got)
 	slices.Sort(want)
 	if !slices.Equal(got, want) {
@@ -72,22 +77,26 @@ func TestWatchYieldsEventsAndReportsGaps(t *testing.T) {
 		next := watched(t, fakeclient.Dial(f, 0))
 		expect(t, next, "1 followed ", "2 followed ")
 		r.revoke(token) // the fake sends the event on the streams of both shards
+
 		expect(t, next, "1 ended "+id, "2 ended "+id)
 		if e, ok := next(); ok {
 			t.Fatalf("unexpected event %+v", e)
 		}
+
 		r.cutStreams()
 		expect(t, next, "1 lost ", "2 lost ", "1 followed ", "2 followed ")
 		r.repeat(id) // as a new leader may do
 		if e, ok := next(); ok {
 			t.Fatalf("got the event twice: %+v", e)
 		}
+
 		r.set(func() { r.hangs = true })
 		begun := time.Now()
 		expect(t, next, "1 lost ", "2 lost ")
 		if silent := time.Since(begun); silent > 10*time.Second {
 			t.Errorf("a silent leader was noticed after %v, want at most 10s", silent)
 		}
+
 		r.set(func() { r.hangs = false })
 		expect(t, next, "1 followed ", "2 followed ")
 	})
@@ -100,12 +109,14 @@ func TestSlowLoopsDoNotLoseTheStream(t *testing.T) {
 		c := fakeclient.Dial(f, 0)
 		ctx, stop := context.WithTimeout(t.Context(), 3*time.Minute)
 		defer stop()
+
 		for e := range c.Sessions().Watch(ctx) {
 			if e.Kind != sessions.EventFollowed {
 				t.Errorf("%+v", e)
 			}
 			time.Sleep(time.Minute)
 		}
+
 		if ctx.Err() == nil {
 			t.Error("the watch ended by itself")
 		}
@@ -116,16 +127,19 @@ func TestWatchEndsWithTheLoopOrTheClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // fails if goroutines are left
 		f := fake.New(t, "n1")
 		newRegister(f)
+
 		c := fakeclient.Dial(f, 0)
 		for range c.Sessions().Watch(t.Context()) {
 			break
 		}
+
 		time.AfterFunc(time.Second, func() { _ = c.Close() })
 		for e := range c.Sessions().Watch(t.Context()) {
 			if e.Kind != sessions.EventFollowed && e.Kind != sessions.EventLost {
 				t.Errorf("%+v", e)
 			}
 		}
+
 		for e := range c.Sessions().Watch(t.Context()) {
 			t.Errorf("event of a closed client: %+v", e)
 		}

@@ -17,18 +17,22 @@ func Example() {
 		return
 	}
 	defer c.Close()
+
 	shop := c.Suggest("shop/en")
 	if _, err := shop.Put(ctx, &suggest.Settings{Language: "en"}); err != nil {
 		log.Print(err)
 		return
 	}
+
 	if _, err := shop.Import(ctx, &suggest.Phrase{Text: "MacBook Air", Weight: 900}, &suggest.Phrase{Text: "Macaroni"}); err != nil {
 		log.Print(err)
 		return
 	}
+
 	found, err := shop.Complete(ctx, "macbok")
 	for _, one := range found {
 		fmt.Println(one.Text)
 	}
+
 	fmt.Println(err, shop.Report(ctx, &suggest.Event{Type: suggest.Clicked, Text: "MacBook Air", User: "ann", Position: 1}))
 }

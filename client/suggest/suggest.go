@@ -114,15 +114,18 @@ func (x *Index) Import(ctx context.Context, phrases ...*Phrase) (*Imported, erro
 			next := phrases[done+len(q.Phrases)]
 			q.Phrases, size = append(q.Phrases, next), size+proto.Size(next)
 		}
+
 		r, err := conn.Call(ctx, x.c, conn.Keyed, x.api.PutPhrases, q)
 		if err != nil {
 			return all, err
 		}
+
 		for _, rejected := range r.Rejected {
 			rejected.Number += uint32(done)
 		}
 		all.Stored, all.Rejected, done = all.Stored+r.Stored, append(all.Rejected, r.Rejected...), done+len(q.Phrases)
 	}
+
 	return all, nil
 }
 

@@ -58,6 +58,7 @@ func eachEvent(f func(*tracked)) {
 				e.user = strconv.AppendUint(append(e.user, "user-"...), device/4, 10)
 			}
 		}
+
 		e.id, e.name = appendUUID(e.id[:0], rng), append(e.name[:0], names[rng.IntN(len(names))]...)
 		e.at = e.at.Add(time.Duration(rng.IntN(5000)) * time.Millisecond).Truncate(time.Millisecond)
 		product := rng.Int64N(1000)
@@ -99,15 +100,18 @@ func (b *activityBench) send(ctx context.Context, caller, _ int) error {
 	if err != nil {
 		return err
 	}
+
 	q.SetBasicAuth(b.key, "")
 	r, err := b.client.Do(q)
 	if err != nil {
 		return err
 	}
 	defer r.Body.Close()
+
 	if text, err := io.ReadAll(r.Body); err != nil || r.StatusCode != http.StatusOK {
 		return errors.Join(err, fmt.Errorf("%s: %s", r.Status, text))
 	}
+
 	b.stored.Add(eventsPerBatch)
 	return nil
 }
@@ -119,23 +123,29 @@ func (s *settings) measureActivity(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	if b.h, err = startNodes(ctx, setup{binary: binary, dir: filepath.Join(s.dir, "cluster"), nodes: 3}); err != nil {
 		return err
 	}
+
 	defer b.h.close()
 	fmt.Println("holdfast  nodes at", b.h.http)
+
 	project, err := b.h.client.Activity("bench").Put(ctx, nil)
 	if err := errors.Join(err, b.h.prepare(ctx)); err != nil {
 		return err
 	}
+
 	b.key = project.WriteKey
 	peak, err := b.compareCollecting(ctx)
 	if err != nil {
 		return err
 	}
+
 	if err := errors.Join(b.atHalf(ctx, peak), b.compareQuestions(ctx)); err != nil {
 		return err
 	}
+
 	text := fmt.Sprintf("%s%s; medians of %d rounds of %v.\n", &b.text, s.origin, s.rounds, s.duration)
 	if s.out == "" {
 		return nil
@@ -150,6 +160,7 @@ func (b *activityBench) compareCollecting(ctx context.Context) (float64, error) 
 		return 0, err
 	}
 	defer pg.close()
+
 	var results [2][]load.Result
 	for round := range b.rounds {
 		for i, send := range []load.Work{b.send, pg.insert} {
@@ -160,6 +171,7 @@ func (b *activityBench) compareCollecting(ctx context.Context) (float64, error) 
 			}
 		}
 	}
+
 	own := medianOf(results[0], perSecond)
 	peer := medianOf(results[1], perSecond)
 	b.note("With %d callers and batches of %d events of %d bytes, Holdfast takes %.0f events a second, and PostgreSQL %.0f: %.2f×.",
@@ -177,16 +189,20 @@ func (b *activityBench) atHalf(ctx context.Context, peak float64) error {
 			batches = append(batches, r)
 			return r.SampleError
 		})
+
 		r := load.Load{Callers: 64, Keys: tlsKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
 		if err := errors.Join(sending.Wait(), r.SampleError); err != nil {
 			return err
 		}
+
 		checks = append(checks, r)
 		fmt.Printf("holdfast  at half: batches p99 %s, checks p99 %s\n", short(batches[len(batches)-1].P99), short(r.P99))
 	}
+
 	of := func(rounds []load.Result, value func(load.Result) float64) string {
 		return short(time.Duration(medianOf(rounds, value)))
 	}
+
 	b.note("At half of that, a batch takes p50 %s and p99 %s. Beside it, 1,000 checks a second take p50 %s and p99 %s.",
 		of(batches, p50), of(batches, p99), of(checks, p50), of(checks, p99))
 	return nil
@@ -211,17 +227,20 @@ func (b *activityBench) compareQuestions(ctx context.Context) error {
 			return errors.Join(r.SampleError, ctx.Err())
 		}
 	}
+
 	dir := filepath.Join(b.dir, "export")
 	var export struct{ Files []struct{ Events, Bytes int } }
 	if err := b.h.command(ctx, &export, "activity", "export", "bench", dir); err != nil {
 		return err
 	}
+
 	events := 0
 	size := 0
 	for _, f := range export.Files {
 		events += f.Events
 		size += f.Bytes
 	}
+
 	b.note("%d events are sealed in %d files, with %.1f bytes for each.", events, len(export.Files)-1, float64(size)/float64(events))
 	steps := []*activity.Step{{Event: "Product Viewed"}, {Event: "Product Added"}, {Event: "Order Completed"}}
 	return errors.Join(
@@ -238,6 +257,7 @@ func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *acti
 		if err != nil {
 			return err
 		}
+
 		seconds[0], began = append(seconds[0], time.Since(began).Seconds()), time.Now()
 		cmd := exec.CommandContext(ctx, "duckdb", "-list", "-noheader", "-separator", " ", "-c", sql)
 		cmd.Dir = dir
@@ -246,11 +266,13 @@ func (b *activityBench) compareQuestion(ctx context.Context, dir string, q *acti
 		if err != nil {
 			return fmt.Errorf("run duckdb: %w", err)
 		}
+
 		seconds[1] = append(seconds[1], time.Since(began).Seconds())
 		if got := figuresOf(answer); got != string(want) {
 			return fmt.Errorf("the %s has %q, but DuckDB has %q", q.Kind, got, want)
 		}
 	}
+
 	own := median(seconds[0])
 	peer := median(seconds[1])
 	b.note("A %s over all of them takes %.2f s, and %.2f s in DuckDB, with the same answer: %.2f× its time.", q.Kind, own, peer, own/peer)

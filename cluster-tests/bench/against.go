@@ -27,10 +27,12 @@ func (s *settings) measureAgainst(ctx context.Context) error {
 	if s.other == "" {
 		return errors.New("-work against needs -other PROGRAM: use make bench-against REV=…")
 	}
+
 	own, err := build(ctx, s.dir)
 	if err != nil {
 		return err
 	}
+
 	var clusters [2]*holdfastPeer
 	for i, binary := range []string{s.other, own} {
 		dir := filepath.Join(s.dir, fmt.Sprint("cluster-", i))
@@ -39,8 +41,10 @@ func (s *settings) measureAgainst(ctx context.Context) error {
 		}
 		defer clusters[i].close()
 	}
+
 	var table strings.Builder
 	fmt.Fprintf(&table, "| holdfast bench | other, ops/s | this, ops/s | this compared | single rounds | other, p99 | this, p99 |\n|%s\n", strings.Repeat(" --- |", 7))
+
 	for _, work := range compared {
 		row, err := s.compareBuilds(ctx, clusters, work)
 		if err != nil {
@@ -48,6 +52,7 @@ func (s *settings) measureAgainst(ctx context.Context) error {
 		}
 		fmt.Fprintf(&table, "| `%s` | %s |\n", work, row)
 	}
+
 	fmt.Printf("\n%s\n%d rounds of %v each, medians; %d shards.\n", &table, s.rounds, s.duration, s.shards)
 	return nil
 }
@@ -59,6 +64,7 @@ func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer,
 	if help, err := clusters[0].output(ctx, "bench", "--help"); err != nil || !strings.Contains(help, workload) {
 		return "the other program lacks it | | | | |", err
 	}
+
 	var results [2][]load.Result
 	for turn := range 2 * s.rounds {
 		i := (turn + turn/2) % 2 // each goes first in every second round
@@ -69,13 +75,16 @@ func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer,
 		if r.Errors+r.Unknown > 0 {
 			return "", fmt.Errorf("%s: calls have failed", work)
 		}
+
 		fmt.Printf("round %d  %-5s  %-40s  %.0f/s\n", turn/2+1, [2]string{"other", "this"}[i], work, r.PerSecond)
 		results[i] = append(results[i], load.Result{PerSecond: r.PerSecond, P99: time.Duration(r.P99) * time.Microsecond})
 	}
+
 	var ratios []string
 	for round := range s.rounds {
 		ratios = append(ratios, fmt.Sprintf("%.2f", results[1][round].PerSecond/results[0][round].PerSecond))
 	}
+
 	other := medianOf(results[0], perSecond)
 	this := medianOf(results[1], perSecond)
 	return fmt.Sprintf("%.0f | %.0f | %.2f× | %s | %s | %s", other, this, this/other, strings.Join(ratios, " "),

@@ -33,13 +33,16 @@ func (s *settings) measureBulk(ctx context.Context) error {
 		return err
 	}
 	defer h.close()
+
 	cases := []struct {
 		name   string
 		rate   float64
 		rounds []load.Result // of the checks, except that PerSecond is the MiB/s of the tasks
 	}{{name: "alone"}, {name: "beside 2 MiB/s", rate: 2}, {name: "beside as much as is accepted", rate: unlimited}}
+
 	var table strings.Builder
 	fmt.Fprintf(&table, "| 1,000 checks a second | tasks, MiB/s | p50 | p99 |\n|%s\n", strings.Repeat(" --- |", 4))
+
 	for _, c := range cases {
 		for round := range s.rounds {
 			r, err := s.checksBeside(ctx, h, c.rate)
@@ -49,13 +52,16 @@ func (s *settings) measureBulk(ctx context.Context) error {
 			fmt.Printf("round %d  %-30s %5.1f MiB/s  p50 %v  p99 %v\n", round+1, c.name, r.PerSecond, r.P50, r.P99)
 			c.rounds = append(c.rounds, r)
 		}
+
 		fmt.Fprintf(&table, "| %s | %.1f | %s | %s |\n", c.name, medianOf(c.rounds, perSecond),
 			short(time.Duration(medianOf(c.rounds, p50))), short(time.Duration(medianOf(c.rounds, p99))))
 	}
+
 	written, err := s.writtenPerByte(ctx, h)
 	if err != nil {
 		return err
 	}
+
 	text := fmt.Sprintf("%s\nWithout checks, a node writes %.1f bytes to its disk for a byte of payload.\n\n%s; %d rounds of %v each, medians; %d shards.\n",
 		&table, written, s.origin, s.rounds, s.duration, s.shards)
 	fmt.Print("\n", text)
@@ -73,10 +79,12 @@ func (s *settings) checksBeside(ctx context.Context, h *holdfastPeer, rate float
 		sent, err = sendBulk(ctx, h.http[0], rate, length)
 		return err
 	})
+
 	r = load.Load{Callers: 64, Keys: tlsKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: 1000}.Run(ctx, h.check)
 	if err := g.Wait(); err != nil {
 		return r, err
 	}
+
 	r.PerSecond = float64(sent) / (1 << 20) / length.Seconds()
 	return r, r.SampleError
 }
@@ -87,10 +95,12 @@ func (s *settings) writtenPerByte(ctx context.Context, h *holdfastPeer) (float64
 	if err != nil {
 		return 0, err
 	}
+
 	sent, err := sendBulk(ctx, h.http[0], 8, 3*s.duration) // several memtables
 	if err != nil {
 		return 0, err
 	}
+
 	after, err := h.written()
 	return float64(after-before) / float64(len(h.nodes)) / float64(sent), err
 }
@@ -102,6 +112,7 @@ func (p *holdfastPeer) written() (sum int64, _ error) {
 		if err != nil {
 			return 0, err
 		}
+
 		_, value, _ := strings.Cut(string(counts), "\nwrite_bytes:")
 		var bytes int64
 		if _, err := fmt.Sscan(value, &bytes); err != nil {
@@ -118,9 +129,11 @@ func sendBulk(ctx context.Context, addr string, rate float64, length time.Durati
 	if rate == 0 {
 		return 0, nil
 	}
+
 	every := time.Duration(float64(time.Second) * bulkCallers * bulkPayload / (rate * (1 << 20)))
 	client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: bulkCallers}}
 	defer client.CloseIdleConnections()
+
 	var sent atomic.Int64
 	begin := time.Now()
 	g, ctx := errgroup.WithContext(ctx)
@@ -139,6 +152,7 @@ func sendBulk(ctx context.Context, addr string, rate float64, length time.Durati
 			return nil
 		})
 	}
+
 	err := g.Wait()
 	return sent.Load(), err
 }
@@ -150,15 +164,18 @@ func enqueueLarge(ctx context.Context, client *http.Client, url string) error {
 	if err != nil {
 		return err
 	}
+
 	q, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
 	if err != nil {
 		return err
 	}
+
 	r, err := client.Do(q)
 	if err != nil {
 		return err
 	}
 	defer r.Body.Close()
+
 	answer, err := io.ReadAll(r.Body)
 	if err == nil && r.StatusCode != http.StatusOK {
 		return fmt.Errorf("enqueue a large task: %s: %s", r.Status, answer)

@@ -33,13 +33,16 @@ func (s *settings) measureConsole(ctx context.Context) error {
 		return err
 	}
 	defer h.close()
+
 	if err := s.fillConsole(ctx, h); err != nil {
 		return err
 	}
+
 	v, err := h.newViewer(ctx, h.config.APIKey)
 	if err != nil {
 		return err
 	}
+
 	time.Sleep(2 * s.duration) // storage still compacts tables
 	var b strings.Builder
 	for _, measure := range []func(context.Context, *holdfastPeer, *viewer) (string, error){s.measurePages, measureSearch, measureFirstView, s.measureViewers} {
@@ -50,6 +53,7 @@ func (s *settings) measureConsole(ctx context.Context) error {
 		fmt.Println(text)
 		fmt.Fprintln(&b, text)
 	}
+
 	fmt.Fprintf(&b, "%s; %d nodes, %d shards, %d flags, %d sessions, %d links, %d queues with %d tasks, half of them in one queue.\n",
 		s.origin, s.nodes, s.shards, s.flags, s.sessions, consoleLinks, s.queues, s.backlog)
 	if s.out == "" {
@@ -66,6 +70,7 @@ func (s *settings) fillConsole(ctx context.Context, h *holdfastPeer) error {
 			return err
 		}
 	}
+
 	fmt.Printf("creating %d tasks\n", s.backlog)
 	each := s.backlog / 2 / s.queues
 	for i := range s.queues {
@@ -77,7 +82,9 @@ func (s *settings) fillConsole(ctx context.Context, h *holdfastPeer) error {
 			return err
 		}
 	}
+
 	fmt.Printf("creating %d sessions\n", s.sessions)
+
 	// Many callers fill the frames of many shards.
 	const parts = 8
 	var g errgroup.Group
@@ -89,9 +96,11 @@ func (s *settings) fillConsole(ctx context.Context, h *holdfastPeer) error {
 			})
 		})
 	}
+
 	if err := g.Wait(); err != nil {
 		return err
 	}
+
 	return inParallel(consoleLinks, func(i int) error {
 		_, err := h.client.Links().Create(ctx, &linkspb.CreateRequest{LongUrl: fmt.Sprint("https://example.com/", i)})
 		return errors.Join(err, h.check(ctx, 0, i))
@@ -104,9 +113,11 @@ func (s *settings) measurePages(ctx context.Context, _ *holdfastPeer, v *viewer)
 	if err != nil {
 		return "", err
 	}
+
 	fmt.Printf("measuring %d pages\n", len(pages))
 	var b strings.Builder
 	fmt.Fprintf(&b, "| page | requests | incomplete | p50 | p99 |\n|%s\n", strings.Repeat(" --- |", 5))
+
 	met := 0
 	for _, path := range slices.Sorted(maps.Keys(pages)) {
 		var times []time.Duration
@@ -120,14 +131,17 @@ func (s *settings) measurePages(ctx context.Context, _ *holdfastPeer, v *viewer)
 				incomplete++
 			}
 		}
+
 		slices.Sort(times)
 		n := len(times)
+
 		slow := times[(n*99+99)/100-1]
 		if slow <= pageTarget && incomplete == 0 {
 			met++
 		}
 		fmt.Fprintf(&b, "| `%s` | %d | %d | %s | %s |\n", path, n, incomplete, short(times[n/2]), short(slow))
 	}
+
 	fmt.Fprintf(&b, "\n%d of %d pages are always complete and meet the target of %v at p99.\n", met, len(pages), pageTarget)
 	return b.String(), nil
 }
@@ -145,6 +159,7 @@ func measureSearch(ctx context.Context, _ *holdfastPeer, v *viewer) (string, err
 		}
 		times[i] = page.took
 	}
+
 	slices.Sort(times)
 	return fmt.Sprintf("The first page of a session search without a match takes %s, and at most %s in %d requests. The target is 200ms.\n",
 		short(times[len(times)/2]), short(times[len(times)-1]), len(times)), nil
@@ -155,6 +170,7 @@ func measureFirstView(ctx context.Context, _ *holdfastPeer, v *viewer) (string, 
 	if err != nil {
 		return "", err
 	}
+
 	assets := urlsIn(page.body, assetTag)
 	size := page.size
 	for _, at := range assets {
@@ -164,6 +180,7 @@ func measureFirstView(ctx context.Context, _ *holdfastPeer, v *viewer) (string, 
 		}
 		size += asset.size
 	}
+
 	return fmt.Sprintf("The first view takes %d requests and %.1f KB, before the event stream. The target is 3 requests and 60 KB.\n",
 		1+len(assets), float64(size)/1000), nil
 }
@@ -175,28 +192,34 @@ func (s *settings) measureViewers(ctx context.Context, h *holdfastPeer, v *viewe
 	if len(sections) == 0 {
 		return "", errors.Join(errors.New("the overview has no navigation"), err)
 	}
+
 	time.Sleep(s.warmup)
 	length := 2 * s.duration
 	idle, err := cpuShares(h, length)
 	if err != nil {
 		return "", err
 	}
+
 	var watching sync.WaitGroup
 	defer watching.Wait()
+
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
+
 	var refreshes atomic.Int64
 	for i := range viewers {
 		key, err := h.client.Keys().Create(ctx, &keys.CreateRequest{Name: fmt.Sprint("viewer-", i), Grants: []string{"read"}})
 		if err != nil {
 			return "", err
 		}
+
 		v, err := h.newViewer(ctx, key.Secret)
 		if err != nil {
 			return "", err
 		}
 		watching.Go(func() { stop(v.watch(ctx, sections[i%len(sections)], &refreshes)) })
 	}
+
 	time.Sleep(s.warmup)
 	refreshes.Store(0)
 	busy, err := cpuShares(h, length)
@@ -214,12 +237,14 @@ func cpuShares(h *holdfastPeer, length time.Duration) (shares [2]float64, _ erro
 			if err != nil {
 				return err
 			}
+
 			time.Sleep(length)
 			after, _, err := part.usage()
 			shares[i] = 100 * float64(after-before) / float64(length)
 			return err
 		})
 	}
+
 	err := g.Wait()
 	return shares, err
 }

@@ -15,11 +15,13 @@ func (s *settings) measureCounters(ctx context.Context) error {
 		return err
 	}
 	defer h.close()
+
 	r, err := startRedis(ctx, s.dir)
 	if err != nil {
 		return err
 	}
 	defer r.close()
+
 	counters := h.client.Counters()
 	subjects := []struct {
 		name   string
@@ -33,12 +35,14 @@ func (s *settings) measureCounters(ctx context.Context) error {
 		{name: "Holdfast: check a rate limit", work: h.check},
 		{name: "Redis: INCR", work: func(ctx context.Context, _, key int) error { return r.client.Incr(ctx, h.names[key]).Err() }},
 	}
+
 	for _, subject := range subjects {
 		fmt.Println(subject.name, "- creating 1,000,000 keys")
 		if err := inParallel(manyKeys, func(i int) error { return subject.work(ctx, 0, i) }); err != nil {
 			return err
 		}
 	}
+
 	many := load.Load{Callers: manyCallers, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
 	for round := range s.rounds {
 		for i := range subjects {
@@ -47,12 +51,15 @@ func (s *settings) measureCounters(ctx context.Context) error {
 			fmt.Printf("round %d  %-30s %s\n", round+1, subjects[i].name, describe(result))
 		}
 	}
+
 	var table strings.Builder
 	fmt.Fprintf(&table, "| %d callers, a million keys, median of %d rounds | calls per second | p99 | counters in comparison |\n| --- | ---: | ---: | ---: |\n", manyCallers, s.rounds)
+
 	for _, subject := range subjects {
 		rate := medianOf(subject.rounds, perSecond)
 		fmt.Fprintf(&table, "| %s | %.0f | %.1f ms | %.2f× |\n", subject.name, rate, medianOf(subject.rounds, p99)/1e6, medianOf(subjects[0].rounds, perSecond)/rate)
 	}
+
 	fmt.Fprintf(&table, "\n%s; %d rounds of %v each; Holdfast with %d shards.\n", s.origin, s.rounds, s.duration, s.shards)
 	fmt.Print("\n", table.String())
 	if s.out != "" && ctx.Err() == nil {

@@ -34,10 +34,12 @@ func serveEtcd(ctx context.Context, node, nodes int, dir string) error {
 	cfg.AdvertiseClientUrls = []url.URL{client}
 	cfg.ListenPeerUrls = []url.URL{peer}
 	cfg.AdvertisePeerUrls = []url.URL{peer}
+
 	var members []string
 	for i := range nodes {
 		members = append(members, fmt.Sprintf("e%d=%s", i, etcdURL(i, 1)))
 	}
+
 	cfg.InitialCluster = strings.Join(members, ",")
 	cfg.QuotaBackendBytes = 8 << 30
 	e, err := embed.StartEtcd(cfg)
@@ -45,6 +47,7 @@ func serveEtcd(ctx context.Context, node, nodes int, dir string) error {
 		return fmt.Errorf("start etcd node %d: %w", node, err)
 	}
 	defer e.Close()
+
 	select {
 	case <-ctx.Done():
 		return nil
@@ -79,6 +82,7 @@ func startEtcd(ctx context.Context, dir string) (*etcdPeer, error) {
 		p.processes = append(p.processes, proc)
 		endpoints = append(endpoints, strings.TrimPrefix(etcdURL(i, 0), "http://"))
 	}
+
 	var err error
 	p.client, err = clientv3.New(clientv3.Config{
 		Endpoints: endpoints, DialTimeout: 20 * time.Second,
@@ -88,6 +92,7 @@ func startEtcd(ctx context.Context, dir string) (*etcdPeer, error) {
 		p.close()
 		return nil, fmt.Errorf("connect to etcd: %w", err)
 	}
+
 	return p, nil
 }
 
@@ -99,15 +104,18 @@ func (p *etcdPeer) increment(ctx context.Context, _, key int) error {
 	if err != nil {
 		return err
 	}
+
 	for {
 		value := 0
 		revision := int64(0)
+
 		if len(got.Kvs) > 0 {
 			revision = got.Kvs[0].ModRevision
 			if value, err = strconv.Atoi(string(got.Kvs[0].Value)); err != nil {
 				return err
 			}
 		}
+
 		txn, err := p.client.Txn(ctx).
 			If(clientv3.Compare(clientv3.ModRevision(name), "=", revision)).
 			Then(clientv3.OpPut(name, strconv.Itoa(value+1))).

@@ -99,15 +99,18 @@ func (s *settings) measureFiles(ctx context.Context) (err error) {
 func (b *filesBench) withCluster(ctx context.Context, flags []string, measure func(context.Context, *holdfastPeer, *uploader) error) error {
 	dir := filepath.Join(b.dir, "cluster")
 	defer func() { _ = os.RemoveAll(dir) }() // otherwise the next cluster fails to start
+
 	h, err := startNodes(ctx, setup{binary: b.binary, dir: dir, nodes: 3, flags: flags})
 	if err != nil {
 		return err
 	}
 	defer h.close()
+
 	_, err = h.client.Files().PutSpace(ctx, &files.Space{Space: "bench"})
 	if err := errors.Join(err, h.prepare(ctx)); err != nil {
 		return err
 	}
+
 	fmt.Println("holdfast  nodes at", h.http)
 	return measure(ctx, h, newUploader(uploadsPath, h.http...))
 }
@@ -131,6 +134,7 @@ func (b *filesBench) compareRates(ctx context.Context, what, unit, peerName stri
 			rates[i] = append(rates[i], r)
 		}
 	}
+
 	ours := median(rates[0])
 	theirs := median(rates[1])
 	fmt.Fprintf(&b.table, "| %s | %.0f %s | %s | %.0f %s | %.2f× |\n", what, ours, unit, peerName, theirs, unit, ours/theirs)
@@ -144,6 +148,7 @@ func (b *filesBench) largeRate(ctx context.Context, send transfer) (float64, err
 	for caller := range uploadCallers {
 		g.Go(func() error { return send(ctx, caller, b.data) })
 	}
+
 	err := g.Wait()
 	return uploadCallers * largeFile / (1 << 20) / time.Since(begin).Seconds(), err
 }
@@ -175,6 +180,7 @@ func (b *filesBench) inCluster(ctx context.Context, h *holdfastPeer, u *uploader
 func (b *filesBench) checksBesideUploads(ctx context.Context, h *holdfastPeer, u *uploader, store string) error {
 	uploading, stop := context.WithCancel(ctx)
 	defer stop()
+
 	var g errgroup.Group
 	g.Go(func() (err error) {
 		for err == nil {
@@ -182,11 +188,13 @@ func (b *filesBench) checksBesideUploads(ctx context.Context, h *holdfastPeer, u
 		}
 		return err
 	})
+
 	r := load.Load{Callers: 64, Keys: tlsKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, h.check)
 	stop()
 	if err := g.Wait(); !errors.Is(err, context.Canceled) {
 		return err
 	}
+
 	b.note("Beside uploads %s at full speed, for %v, 1,000 checks a second take p50 %s and p99 %s.", store, b.duration, short(r.P50), short(r.P99))
 	return r.SampleError
 }
@@ -196,6 +204,7 @@ func (b *filesBench) small(ctx context.Context, _ *holdfastPeer, u *uploader) er
 	if err := b.compareRates(ctx, "4 KiB, in the cluster", "files/s", "tusd", u.upload, b.tusd, b.smallRate); err != nil {
 		return err
 	}
+
 	times := make([]time.Duration, 500)
 	for i := range times {
 		var err error
@@ -203,6 +212,7 @@ func (b *filesBench) small(ctx context.Context, _ *holdfastPeer, u *uploader) er
 			return err
 		}
 	}
+
 	slices.Sort(times)
 	b.note("Resuming on another node, from HEAD to the answer for the next 4 KiB, takes p50 %s and p99 %s in %d tries.",
 		short(times[len(times)/2]), short(times[len(times)*99/100]), len(times))
@@ -214,14 +224,17 @@ func (b *filesBench) resume(ctx context.Context, u *uploader, host int) (time.Du
 	if err != nil {
 		return 0, err
 	}
+
 	if err := u.patch(ctx, host, path, 0, smallFile, bytes.NewReader(b.data[:smallFile])); err != nil {
 		return 0, err
 	}
+
 	begin := time.Now()
 	header, err := u.send(ctx, host+1, "HEAD", path, nil)
 	if err := errors.Join(err, checkOffset(header, smallFile)); err != nil {
 		return 0, err
 	}
+
 	err = u.patch(ctx, host+1, path, smallFile, 2*smallFile, bytes.NewReader(b.data[:smallFile]))
 	return time.Since(begin), err
 }
@@ -233,10 +246,12 @@ func (b *filesBench) slow(ctx context.Context, h *holdfastPeer, u *uploader) err
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
 		return err
 	}
+
 	nodes := len(h.nodes)
 	if limit.Max >= 65536 {
 		nodes = 1
 	}
+
 	errs := make([]error, uploads)
 	var all sync.WaitGroup
 	for i := range uploads {
@@ -250,18 +265,22 @@ func (b *filesBench) slow(ctx context.Context, h *holdfastPeer, u *uploader) err
 		})
 	}
 	all.Wait()
+
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", h.nodes[0].cmd.Process.Pid))
 	if err != nil {
 		return err
 	}
+
 	_, value, _ := strings.Cut(string(status), "VmHWM:")
 	var peakKiB int
 	if _, err := fmt.Sscan(value, &peakKiB); err != nil {
 		return err
 	}
+
 	if errs = slices.DeleteFunc(errs, func(err error) bool { return err == nil }); len(errs) > 0 {
 		fmt.Println("holdfast  a slow upload has failed:", errs[0])
 	}
+
 	b.note("Of 10,000 uploads at once, each with 1 KiB every %v for %v, %d fail. A node with %d of them has at most %d MB resident.",
 		pause, pieces*pause, len(errs), uploads/nodes, peakKiB<<10/1e6)
 	return ctx.Err()

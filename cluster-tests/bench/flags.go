@@ -59,11 +59,13 @@ func (s *settings) measureFlags(ctx context.Context) error {
 	if s.flags < 1 || s.sdks < 1 || s.rounds < 1 {
 		return errors.New("-flags, -sdks and -rounds must be at least 1")
 	}
+
 	h, err := startHoldfast(ctx, s.dir, s.shards)
 	if err != nil {
 		return err
 	}
 	defer h.close()
+
 	h.names = nil // collecting garbage would take longer, which is unfair to the system that allocates more
 	var b strings.Builder
 	for _, measure := range []func(context.Context, *holdfastPeer) (string, error){s.compareEvaluations, s.measureChanges, s.measureFlagMemory} {
@@ -74,6 +76,7 @@ func (s *settings) measureFlags(ctx context.Context) error {
 		fmt.Println(text)
 		fmt.Fprintln(&b, text)
 	}
+
 	fmt.Fprintf(&b, "%s; evaluations: %d rounds of %v each, medians.\n",
 		s.origin, s.rounds, s.evaluationTime())
 	if s.out != "" {
@@ -93,33 +96,40 @@ func (s *settings) compareEvaluations(ctx context.Context, h *holdfastPeer) (str
 	if err != nil {
 		return "", err
 	}
+
 	log := logger.NewLogger(nil, false)
 	state, err := flagdstore.NewStore(log, []string{"bench"})
 	if err != nil {
 		return "", err
 	}
+
 	flagd := evaluator.NewJSON(log, state)
 	if err := errors.Join(flagd.SetState(flagdsync.DataSync{Source: "bench", FlagData: text}), waitFor(ctx, sdk, written.Revision)); err != nil {
 		return "", err
 	}
+
 	var users []flags.Context
 	for i, name := range keyNames(1000) {
 		users = append(users, flags.Context{"targetingKey": name, "email": name + "@example.com", "plan": []string{"free", "pro"}[i%2]})
 	}
+
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	table := "| evaluation, one core | Holdfast | allocations | flagd | allocations | Holdfast compared |\n|" + strings.Repeat(" --- |", 6) + "\n"
 	for i, kind := range flagKinds {
 		key := flagKey(i)
 		own := func(who flags.Context) string { return sdk.BoolDetails(ctx, key, false, who).Variant }
+
 		peer := func(who flags.Context) string {
 			_, variant, _, _, _ := flagd.ResolveBooleanValue(ctx, "", key, who) // after an error, there is no variant
 			return variant
 		}
+
 		for _, who := range users {
 			if got, want := own(who), peer(who); got != want || got == "" {
 				return "", fmt.Errorf("the %s flag is %q for %v, but %q in flagd", kind, got, who, want)
 			}
 		}
+
 		var times, allocations [2][]float64
 		for range s.rounds {
 			for j, evaluate := range []func(flags.Context) string{own, peer} {
@@ -127,9 +137,11 @@ func (s *settings) compareEvaluations(ctx context.Context, h *holdfastPeer) (str
 				times[j], allocations[j] = append(times[j], ns), append(allocations[j], n)
 			}
 		}
+
 		table += fmt.Sprintf("| %s | %.0f ns | %.1f | %.0f ns | %.1f | %.1f× |\n", kind,
 			median(times[0]), median(allocations[0]), median(times[1]), median(allocations[1]), median(times[1])/median(times[0]))
 	}
+
 	return table, ctx.Err()
 }
 
@@ -138,6 +150,7 @@ func cost(d time.Duration, users []flags.Context, evaluate func(flags.Context) s
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)
+
 	n := 0
 	begin := time.Now()
 	for ; n == 0 || time.Since(begin) < d; n += len(users) {
@@ -145,6 +158,7 @@ func cost(d time.Duration, users []flags.Context, evaluate func(flags.Context) s
 			evaluate(who)
 		}
 	}
+
 	elapsed := time.Since(begin)
 	runtime.ReadMemStats(&after)
 	return float64(elapsed) / float64(n), float64(after.Mallocs-before.Mallocs) / float64(n)
@@ -160,15 +174,18 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 			return "", err
 		}
 		defer c.Close()
+
 		if err := waitFor(ctx, c.Flags(project), 0); err != nil {
 			return "", err
 		}
+
 		c.Flags(project).OnUpdate(func(u flags.Update) {
 			if u.Revision > u.Previous.Revision {
 				arrivals <- time.Now()
 			}
 		})
 	}
+
 	var delays []time.Duration
 	for end := time.Now().Add(time.Duration(s.rounds) * s.duration); len(delays) == 0 || time.Now().Before(end); time.Sleep(changePause) {
 		begin := time.Now()
@@ -176,6 +193,7 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 		if _, err := h.client.Flags(project).Put(ctx, &flags.PutRequest{Key: flagKey(0), Definition: definition(len(delays))}); err != nil {
 			return "", err
 		}
+
 		var last time.Duration
 		for reached := range s.sdks {
 			select {
@@ -189,6 +207,7 @@ func (s *settings) measureChanges(ctx context.Context, h *holdfastPeer) (string,
 		}
 		delays = append(delays, last)
 	}
+
 	slices.Sort(delays)
 	n := len(delays)
 	return fmt.Sprintf("From the call of a write until the last of %d SDKs has it: p50 %s, p99 %s, max %s (%d changes).\n",
@@ -202,12 +221,14 @@ func (s *settings) measureFlagMemory(ctx context.Context, h *holdfastPeer) (stri
 	if err != nil {
 		return "", err
 	}
+
 	begin := time.Now()
 	for i := 0; i < s.flags; i += batch {
 		if _, err := h.client.Flags("memory").Apply(ctx, &flags.ApplyRequest{Document: document(i, min(i+batch, s.flags))}); err != nil {
 			return "", err
 		}
 	}
+
 	took := time.Since(begin)
 	time.Sleep(s.warmup)
 	after, err := h.memory(ctx)

@@ -45,18 +45,22 @@ func startCluster(ctx context.Context, dir string, nodes, shards int, secured bo
 	if c.binary, err = build(ctx, dir); err != nil {
 		return nil, err
 	}
+
 	if secured {
 		if c.flags, c.client, err = secure(ctx, c.binary, dir); err != nil {
 			return nil, err
 		}
 	}
+
 	if shards != defaultShards {
 		c.flags = append(c.flags, "--shards", strconv.Itoa(shards))
 	}
+
 	p, err := startNodes(ctx, c)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := p.prepare(ctx); err != nil {
 		p.close()
 		return nil, err
@@ -70,6 +74,7 @@ func build(ctx context.Context, dir string) (string, error) {
 	cmd := exec.CommandContext(ctx, "go", "build", "-o", binary, "./cmd/holdfast")
 	cmd.Dir = "../.."
 	cmd.Stderr = os.Stderr
+
 	if err := cmd.Run(); err != nil {
 		return "", fmt.Errorf("build holdfast: %w", err)
 	}
@@ -96,16 +101,19 @@ func startNodes(ctx context.Context, c setup) (_ *holdfastPeer, err error) {
 			p.close()
 		}
 	}()
+
 	addrs, err := freeAddrs(5*nodes + 1)
 	if err != nil {
 		return nil, err
 	}
+
 	for i := range nodes {
 		a := addrs[i*4:]
 		args := []string{
 			"start", "--name", "n" + strconv.Itoa(i+1), "--data", filepath.Join(c.dir, "holdfast-"+strconv.Itoa(i+1)),
 			"--grpc", a[0], "--http", a[1], "--peer", a[2], "--gossip", a[3], "--log-level", "warn", "--pprof",
 		}
+
 		p.http = append(p.http, a[1])
 		if i == 0 {
 			p.grpc = a[0]
@@ -113,29 +121,36 @@ func startNodes(ctx context.Context, c setup) (_ *holdfastPeer, err error) {
 		} else {
 			args = append(args, "--join", addrs[3])
 		}
+
 		if i == 0 && c.redirects {
 			p.redirect = addrs[4*nodes]
 			args = append(args, "--redirect", p.redirect)
 		}
+
 		if c.sqs {
 			p.sqs = append(p.sqs, addrs[4*nodes+1+i])
 			args = append(args, "--sqs", p.sqs[i])
 		}
+
 		n, err := startProcessTo(ctx, nil, c.binary, append(args, c.flags...)...)
 		if err != nil {
 			return nil, err
 		}
 		p.nodes = append(p.nodes, n)
 	}
+
 	begin, cancel := context.WithTimeout(ctx, time.Duration(nodes)*20*time.Second)
 	defer cancel()
+
 	cfg.Addrs = addrs[:1]
 	for p.client, err = client.Dial(begin, cfg); errors.Is(err, client.ErrUnauthenticated); p.client, err = client.Dial(begin, cfg) {
 		time.Sleep(time.Second) // the node has not stored the admin key yet
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	p.config, p.limits = cfg, p.client.Limits()
 	return p, p.settle(begin)
 }
@@ -153,6 +168,7 @@ func (p *holdfastPeer) settle(ctx context.Context) error {
 				return nil
 			}
 		}
+
 		select {
 		case <-time.After(100 * time.Millisecond):
 		case <-ctx.Done():
@@ -168,6 +184,7 @@ func (p *holdfastPeer) prepare(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	_, err = policies.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: policy.PolicyId, ClientIds: []string{"*"}})
 	return err
 }
@@ -195,6 +212,7 @@ func (p *holdfastPeer) usage() (cpu time.Duration, largest int64, err error) {
 		if err != nil {
 			return 0, 0, err
 		}
+
 		// The process name in parentheses may contain spaces, so skip it; see proc(5).
 		_, rest, _ := strings.Cut(string(stat), ") ")
 		fields := strings.Fields(rest)
@@ -205,6 +223,7 @@ func (p *holdfastPeer) usage() (cpu time.Duration, largest int64, err error) {
 		cpu += time.Duration(user+system) * time.Second / ticksPerSecond
 		largest = max(largest, pages*int64(os.Getpagesize()))
 	}
+
 	return cpu, largest, nil
 }
 
@@ -214,6 +233,7 @@ func (p *holdfastPeer) memory(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	var largest int64
 	for _, addr := range p.http {
 		heap, err := liveHeap(ctx, addr)
@@ -231,15 +251,18 @@ func liveHeap(ctx context.Context, addr string) (bytes int64, err error) {
 	if err != nil {
 		return 0, err
 	}
+
 	r, err := http.DefaultClient.Do(q)
 	if err != nil {
 		return 0, err
 	}
 	defer r.Body.Close()
+
 	profile, err := io.ReadAll(r.Body)
 	if err != nil {
 		return 0, err
 	}
+
 	_, value, _ := strings.Cut(string(profile), "# HeapAlloc = ")
 	_, err = fmt.Sscan(value, &bytes)
 	return bytes, err

@@ -37,26 +37,31 @@ func (s *settings) measureLinks(ctx context.Context) error {
 	if s.links < 1 {
 		return errors.New("-links must be at least 1")
 	}
+
 	stored := min(s.links, maxStoredLinks)
 	size, err := bytesPerLink(ctx, s.dir, stored)
 	if err != nil {
 		return err
 	}
+
 	fmt.Printf("holdfast  %.0f bytes for a link\n", size)
 	h, err := startHoldfast(ctx, s.dir, s.shards)
 	if err != nil {
 		return err
 	}
 	defer h.close()
+
 	var b strings.Builder
 	fmt.Fprintf(&b, "| work, %d callers | system | ops/s | p50 | p99 | errors | Holdfast compared |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
 	codes, err := s.compareCreating(ctx, h, &b)
 	if err != nil {
 		return err
 	}
+
 	if err := s.compareRedirects(ctx, h, codes, &b); err != nil {
 		return err
 	}
+
 	fmt.Fprintf(&b, "\nOne of %d links takes %.0f bytes on disk after compaction, with its owner, its index entries and a URL of %d bytes.\n",
 		stored, size, len(longURL(stored)))
 	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards.\n",
@@ -74,6 +79,7 @@ func (s *settings) compareCreating(ctx context.Context, h *holdfastPeer, table *
 	if err != nil {
 		return nil, err
 	}
+
 	codes := make([]string, s.links)
 	var created, puts atomic.Int64
 	create := func(ctx context.Context, _, key int) error {
@@ -81,11 +87,13 @@ func (s *settings) compareCreating(ctx context.Context, h *holdfastPeer, table *
 		if err != nil {
 			return err
 		}
+
 		if i := int(created.Add(1)) - 1; i < len(codes) {
 			codes[i] = l.ShortCode
 		}
 		return nil
 	}
+
 	put := func(ctx context.Context, _, key int) error {
 		_, err := etcd.client.Put(ctx, codeOf(int(puts.Add(1))), longURL(key))
 		return err
@@ -93,10 +101,12 @@ func (s *settings) compareCreating(ctx context.Context, h *holdfastPeer, table *
 	if err = put(ctx, 0, 0); err == nil { // waits until etcd has a leader
 		err = s.compare(ctx, table, trial{"put", "etcd", manyKeys, put}, trial{"create", "holdfast", manyKeys, create})
 	}
+
 	etcd.close()
 	if err != nil {
 		return nil, err
 	}
+
 	missing := max(0, len(codes)-int(created.Load()))
 	fmt.Printf("holdfast  creating %d more links\n", missing)
 	return codes, inParallel(missing, func(i int) error { return create(ctx, 0, i) })
@@ -107,24 +117,30 @@ func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes 
 	if err != nil {
 		return err
 	}
+
 	server, err := startProcess(ctx, os.Args[0], "-serve-302", addrs[0])
 	if err != nil {
 		return err
 	}
 	defer server.stop()
+
 	bare, stopBare := load.Redirects(addrs, codes, manyCallers)
 	defer stopBare()
+
 	for begin := time.Now(); bare(ctx, 0, 0) != nil; time.Sleep(50 * time.Millisecond) {
 		if time.Since(begin) > 10*time.Second {
 			return errors.New("the bare HTTP server did not start")
 		}
 	}
+
 	visit, stop := load.Redirects([]string{h.redirect}, codes, manyCallers)
 	defer stop()
+
 	constant := trial{"constant 302", "net/http", 1, bare}
 	if err := s.compare(ctx, table, constant, trial{"redirect, one link", "holdfast", 1, visit}); err != nil {
 		return err
 	}
+
 	fmt.Println("holdfast  visiting each link once")
 	var visited atomic.Int64
 	begin := time.Now()
@@ -138,6 +154,7 @@ func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes 
 	if err != nil {
 		return err
 	}
+
 	what := fmt.Sprintf("redirect, %d links, %d visited before", len(codes), visited.Load())
 	return s.compare(ctx, table, constant, trial{what, "holdfast", len(codes), visit})
 }
@@ -158,6 +175,7 @@ func (s *settings) compare(ctx context.Context, table *strings.Builder, peer, ow
 			fmt.Printf("round %d  %-8s  %-20.20s %s\n", round+1, t.system, t.what, describe(r))
 		}
 	}
+
 	ratios := []string{"", fmt.Sprintf("%.2f×", medianOf(results[0], perSecond)/medianOf(results[1], perSecond))}
 	for i, r := range results {
 		fmt.Fprintf(table, "| %s | %s | %.0f | %s | %s | %d | %s |\n", trials[i].what, trials[i].system, medianOf(r, perSecond),

@@ -66,6 +66,7 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.views, "views", 200, "with -work console: requests for each page")
 	flags.IntVar(&s.events, "events", 10_000_000, "with -work activity: number of events for the questions")
 	flags.StringVar(&s.other, "other", "", "with -work against: the holdfast `program` to compare this build with")
+
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
 	constant := flags.String("serve-constant", "", "internal: answer all HTTP requests to `ADDR` with the same suggestions")
@@ -73,6 +74,7 @@ func run(ctx context.Context, args []string) error {
 	copies := flags.String("serve-copies", "", "internal: write each body that is sent to `ADDR` to three files in -dir")
 	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, sqs, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against")
 	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
+
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
@@ -85,6 +87,7 @@ func run(ctx context.Context, args []string) error {
 	if *bare != "" {
 		return serve302(ctx, *bare)
 	}
+
 	if *constant != "" {
 		return serveConstant(ctx, *constant)
 	}
@@ -94,8 +97,10 @@ func run(ctx context.Context, args []string) error {
 	if *copies != "" {
 		return serveCopies(ctx, *copies, s.dir)
 	}
+
 	s.origin = origin(ctx)
 	s.systems = strings.Split(*systems, ",")
+
 	if s.dir == "" {
 		temporary, err := os.MkdirTemp("", "holdfast-bench-*")
 		if err != nil {
@@ -104,6 +109,7 @@ func run(ctx context.Context, args []string) error {
 		defer func() { _ = os.RemoveAll(temporary) }()
 		s.dir = temporary
 	}
+
 	switch *work {
 	case "limits":
 		return s.measure(ctx)
@@ -142,6 +148,7 @@ func run(ctx context.Context, args []string) error {
 	case "splits":
 		return s.measureSplits(ctx)
 	}
+
 	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, sqs, counters, notifications, files, activity, metrics, suggest, tls, console, shards, splits, bulk or against", *work)
 }
 
@@ -186,6 +193,7 @@ func (s *settings) start(ctx context.Context) (systems []*system, h *holdfastPee
 			return systems, h, fmt.Errorf("unknown system %q: use holdfast, etcd or redis", name)
 		}
 	}
+
 	return systems, h, nil
 }
 
@@ -200,18 +208,22 @@ func (s *settings) measure(ctx context.Context) error {
 			}
 		}
 	}
+
 	defer stop(func(*system) bool { return true })
 	if err != nil {
 		return err
 	}
+
 	if h != nil {
 		fmt.Println("holdfast  creating 1,000,000 counters")
 		if err := inParallel(manyKeys, func(i int) error { return h.check(ctx, 0, i) }); err != nil {
 			return err
 		}
 	}
+
 	many := load.Load{Callers: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
 	one := load.Load{Callers: 1, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
+
 	few := load.Load{Callers: 256, Keys: 10_000, Warmup: s.warmup, Duration: s.duration}
 	t := &report{settings: s, systems: systems}
 	for round := range s.rounds {
@@ -219,6 +231,7 @@ func (s *settings) measure(ctx context.Context) error {
 			t.fewKeys = append(t.fewKeys, few.Run(ctx, h.check))
 			fmt.Printf("round %d  holdfast  check, 10,000 keys  %s\n", round+1, describe(t.fewKeys[round]))
 		}
+
 		for _, sys := range systems {
 			sys.many = append(sys.many, many.Run(ctx, sys.check))
 			fmt.Printf("round %d  %-8s  check, 256 callers  %s\n", round+1, sys.name, describe(sys.many[round]))
@@ -229,12 +242,14 @@ func (s *settings) measure(ctx context.Context) error {
 			}
 		}
 	}
+
 	if h != nil {
 		stop(func(sys *system) bool { return sys.name != "holdfast" }) // even idle servers use CPU time
 		if err := t.alone(ctx, h); err != nil {
 			return err
 		}
 	}
+
 	text := t.markdown()
 	fmt.Print("\n", text)
 	if s.out != "" {

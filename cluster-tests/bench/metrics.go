@@ -43,24 +43,31 @@ func (s *settings) measureMetrics(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	if b.h, err = startNodes(ctx, setup{binary: binary, dir: filepath.Join(s.dir, "cluster"), nodes: 3}); err != nil {
 		return err
 	}
+
 	defer b.h.close()
 	defer b.stopServers()
+
 	fmt.Println("holdfast  nodes at", b.h.http)
 	b.own = newSampleStore("holdfast", b.h.http, false)
+
 	prometheus, victoria, err := b.startPeers(ctx)
 	if err := errors.Join(err, b.h.prepare(ctx)); err != nil {
 		return err
 	}
+
 	if err := b.compareQuery(ctx, prometheus); err != nil {
 		return err
 	}
+
 	peak, err := b.compareIngest(ctx, b.own, prometheus, victoria)
 	if err != nil {
 		return err
 	}
+
 	b.stopServers()
 	if err := errors.Join(b.atHalf(ctx, peak), b.measureSize(ctx)); err != nil || s.out == "" {
 		return err
@@ -80,6 +87,7 @@ func (b *metricsBench) compareIngest(ctx context.Context, stores ...*sampleStore
 			}
 		}
 	}
+
 	own := medianOf(results[0], perSecond)
 	prometheus := medianOf(results[1], perSecond)
 	victoria := medianOf(results[2], perSecond)
@@ -98,16 +106,20 @@ func (b *metricsBench) atHalf(ctx context.Context, peak float64) error {
 			writes = append(writes, r)
 			return r.SampleError
 		})
+
 		r := load.Load{Callers: 64, Keys: tlsKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, b.h.check)
 		if err := errors.Join(sending.Wait(), r.SampleError); err != nil {
 			return err
 		}
+
 		checks = append(checks, r)
 		fmt.Printf("holdfast  at half: requests p99 %s, checks p99 %s\n", short(writes[len(writes)-1].P99), short(r.P99))
 	}
+
 	of := func(rounds []load.Result, value func(load.Result) float64) string {
 		return short(time.Duration(medianOf(rounds, value)))
 	}
+
 	b.note("At half of that, a request takes p50 %s and p99 %s. Beside it, 1,000 checks a second take p50 %s and p99 %s.",
 		of(writes, p50), of(writes, p99), of(checks, p50), of(checks, p99))
 	return nil
@@ -136,33 +148,40 @@ func (b *metricsBench) compareQuery(ctx context.Context, prometheus *sampleStore
 	}.Encode()
 	stores := []*sampleStore{b.own, prometheus}
 	var results [2][]load.Result
+
 	for _, s := range stores {
 		if err := b.fillForQuery(ctx, s, end.Add(-scrapes*scrapeInterval), scrapes); err != nil {
 			return err
 		}
+
 		var answer struct {
 			Data struct{ Result []struct{ Values []any } }
 		}
+
 		text, err := s.call(ctx, http.MethodGet, s.addrs[0]+path, nil)
 		if err := errors.Join(err, json.Unmarshal(text, &answer)); err != nil {
 			return err
 		}
+
 		if got := answer.Data.Result; len(got) != hosts || len(got[0].Values) != 241 {
 			return fmt.Errorf("%s has the wrong answer %.300s", s.name, text)
 		}
 	}
+
 	for round := range b.rounds {
 		for i, s := range stores {
 			r := load.Load{Callers: 1, Keys: 1, Warmup: b.warmup, Duration: b.duration}.Run(ctx, func(ctx context.Context, _, _ int) error {
 				_, err := s.call(ctx, http.MethodGet, s.addrs[round%len(s.addrs)]+path, nil)
 				return err
 			})
+
 			fmt.Printf("round %d  %-10s  queries  %s\n", round+1, s.name, describe(r))
 			if results[i] = append(results[i], r); r.SampleError != nil {
 				return r.SampleError
 			}
 		}
 	}
+
 	own := medianOf(results[0], p50)
 	peer := medianOf(results[1], p50)
 	b.note("`%s` over 1,000 series and an hour takes p50 %s and p99 %s. Prometheus has p50 %s: %.2f× its time.",
@@ -177,10 +196,12 @@ func withInstance(scrape []byte, host int, at time.Time) (text []byte, samples i
 		if line[0] == '#' || end < 0 {
 			continue
 		}
+
 		rest := bytes.TrimSpace(line[end+1:])
 		if line[end] == ' ' {
 			rest = slices.Concat([]byte("} "), rest)
 		}
+
 		text = fmt.Appendf(text, "%s{instance=\"host-%d\",%s %d\n", line[:end], host, rest, at.UnixMilli())
 		samples++
 	}
@@ -196,6 +217,7 @@ func (b *metricsBench) measureSize(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	api := b.h.client.Metrics().In("size")
 	first := time.Now().Add(-time.Hour)
 	samples := 0
@@ -206,10 +228,12 @@ func (b *metricsBench) measureSize(ctx context.Context) error {
 			if err != nil {
 				return err
 			}
+
 			lines, count := withInstance(page, host, first.Add(time.Duration(scrape)*scrapeInterval+time.Duration(host)*scrapeInterval/hosts))
 			if text, samples = append(text, lines...), samples+count; host%10 < 9 {
 				continue
 			}
+
 			if _, err := api.Push(ctx, string(text)); err != nil {
 				return err
 			}
@@ -217,12 +241,14 @@ func (b *metricsBench) measureSize(ctx context.Context) error {
 		}
 		fmt.Printf("holdfast  scrape %d of %d\r", scrape+1, scrapes)
 	}
+
 	size := uint64(0)
 	service := pb.NewMetricsClient(b.h.client.Conn())
 	list, err := service.ListMetrics(ctx, &pb.ListMetricsRequest{Database: "size", PageSize: 1000})
 	if err != nil {
 		return err
 	}
+
 	for _, m := range list.Metrics {
 		folded, err := service.Fold(ctx, &pb.MetricRequest{Database: "size", Metric: m.Name})
 		if err != nil {
@@ -230,6 +256,7 @@ func (b *metricsBench) measureSize(ctx context.Context) error {
 		}
 		size += folded.RawBytes
 	}
+
 	b.note("%d samples of node_exporter, in %d metrics, have %.2f bytes each once they are folded.", samples, len(list.Metrics), float64(size)/float64(samples))
 	return nil
 }

@@ -27,11 +27,13 @@ func serveNATS(ctx context.Context, config string) error {
 	if err != nil {
 		return err
 	}
+
 	options.NoSigs = true
 	s, err := server.NewServer(options)
 	if err != nil {
 		return err
 	}
+
 	s.Start()
 	<-ctx.Done()
 	s.Shutdown()
@@ -50,26 +52,32 @@ func startNATS(ctx context.Context, dir string) (_ *natsPeer, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	p := &natsPeer{addrs: map[string]string{}}
 	defer func() {
 		if err != nil {
 			p.close()
 		}
 	}()
+
 	for i := range 3 {
 		name := "nats-" + strconv.Itoa(i+1)
 		data := filepath.Join(dir, name)
+
 		config := fmt.Appendf(nil, natsConfig, name, addrs[i], data, addrs[3+i], addrs[3], addrs[4], addrs[5])
 		if err := os.WriteFile(data+".conf", config, 0o600); err != nil {
 			return nil, err
 		}
+
 		s, err := startProcess(ctx, os.Args[0], "-serve-nats", data+".conf")
 		if err != nil {
 			return nil, err
 		}
+
 		p.servers = append(p.servers, s)
 		p.addrs[name] = addrs[i]
 	}
+
 	return p, nil
 }
 
@@ -122,25 +130,31 @@ func (p *natsPeer) queue(ctx context.Context, name string) (*natsQueue, error) {
 func (p *natsPeer) create(ctx context.Context, name string) (*natsQueue, error) {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
+
 	js, err := p.connect("nats-1")
 	if err != nil {
 		return nil, err
 	}
+
 	stream, err := js.CreateStream(ctx, jetstream.StreamConfig{Name: name, Retention: jetstream.WorkQueuePolicy, Storage: jetstream.FileStorage, Replicas: 3})
 	if err != nil {
 		return nil, err
 	}
+
 	consumer, err := stream.CreateConsumer(ctx, jetstream.ConsumerConfig{Durable: "worker", AckPolicy: jetstream.AckExplicitPolicy})
 	if err != nil {
 		return nil, err
 	}
+
 	q := &natsQueue{name: name}
 	if q.producer, err = p.connectToLeader(stream.CachedInfo().Cluster); err != nil {
 		return nil, err
 	}
+
 	if js, err = p.connectToLeader(consumer.CachedInfo().Cluster); err != nil {
 		return nil, err
 	}
+
 	q.consumer, err = js.Consumer(ctx, name, "worker")
 	return q, err
 }
@@ -157,8 +171,10 @@ func (q *natsQueue) work(ctx context.Context, handle handler) error {
 	}
 	defer messages.Stop()
 	defer context.AfterFunc(ctx, messages.Stop)()
+
 	var running sync.WaitGroup // limited by the consumer's MaxAckPending
 	defer running.Wait()
+
 	for {
 		m, err := messages.Next()
 		if err != nil {

@@ -36,6 +36,7 @@ func (n *notifier) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
+
 	n.received.Add(1)
 	if arrived, ok := n.waiting.LoadAndDelete(m.Body); ok {
 		close(arrived.(chan struct{}))
@@ -49,10 +50,12 @@ func (n *notifier) work(priority uint32) load.Work {
 		arrived := make(chan struct{})
 		n.waiting.Store(text, arrived)
 		defer n.waiting.Delete(text)
+
 		m := notifications.Message{Template: "hook", Priority: priority, Variables: map[string]string{"text": text}}
 		if _, err := n.api.Send(ctx, m, n.users[key]); err != nil {
 			return err
 		}
+
 		select {
 		case <-arrived:
 			return nil
@@ -72,10 +75,12 @@ func (n *notifier) awaitOutcomes(ctx context.Context, template string) error {
 		if err != nil {
 			return err
 		}
+
 		var open uint32
 		for _, day := range stats.Days {
 			open += day.Deliveries[0].Pending
 		}
+
 		if open == 0 {
 			return nil
 		}
@@ -150,26 +155,32 @@ func (s *settings) measureBesideBulk(ctx context.Context, h *holdfastPeer, n *no
 			return "", err
 		}
 	}
+
 	begin := time.Now()
 	before := n.received.Load()
 	length := time.Duration(s.rounds) * s.duration
+
 	var checks, critical load.Result
 	var both errgroup.Group
 	both.Go(func() error {
 		checks = load.Load{Callers: 64, Keys: tlsKeys, Warmup: s.warmup, Duration: length, PerSecond: 1000}.Run(ctx, h.check)
 		return checks.SampleError
 	})
+
 	both.Go(func() error {
 		critical = load.Load{Callers: 64, Keys: manyKeys, Warmup: s.warmup, Duration: length, PerSecond: 20}.Run(ctx, n.work(5))
 		return critical.SampleError
 	})
+
 	if err := both.Wait(); err != nil {
 		return "", err
 	}
+
 	sent := n.received.Load() - before
 	if sent >= manyKeys {
 		return "", errors.New("the bulk send ended before the measurement did: use a shorter -duration")
 	}
+
 	return fmt.Sprintf("In the first %v of a send to a million users, %.0f webhooks arrive a second. Beside them, 1,000 checks a second take p50 %s and p99 %s, and "+
 		"20 notifications of priority 5 a second take p50 %s and p99 %s from the call to the webhook.",
 		length, float64(sent)/time.Since(begin).Seconds(), short(checks.P50), short(checks.P99), short(critical.P50), short(critical.P99)), nil

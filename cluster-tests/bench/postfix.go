@@ -63,6 +63,7 @@ func startPostfix(ctx context.Context, addr, sink string) (stop func(), _ error)
 	if err != nil {
 		return nil, err
 	}
+
 	_, sinkPort, _ := net.SplitHostPort(sink)
 	err = errors.Join(
 		os.Chmod(dir, 0o755), os.Mkdir(filepath.Join(dir, "queue"), 0o755),
@@ -72,10 +73,12 @@ func startPostfix(ctx context.Context, addr, sink string) (stop func(), _ error)
 	if err == nil {
 		err = runCommand(ctx, "postfix", "-c", dir, "start")
 	}
+
 	stop = func() {
 		_ = runCommand(context.WithoutCancel(ctx), "postfix", "-c", dir, "abort") // it fails if the start has failed
 		_ = os.RemoveAll(dir)
 	}
+
 	if err != nil {
 		stop()
 		return nil, fmt.Errorf("start Postfix, which needs the Debian package postfix and root: %w", err)
@@ -87,11 +90,13 @@ func startPostfix(ctx context.Context, addr, sink string) (stop func(), _ error)
 func mailRate(ctx context.Context, sink string, send func(context.Context) error) (float64, error) {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
 	defer cancel()
+
 	// The sink ends before it answers the last mail, which is then repeated. That is one in a round.
 	receiver := exec.CommandContext(ctx, "smtp-sink", "-u", "nobody", "-M", strconv.Itoa(mails), sink, "256")
 	if err := receiver.Start(); err != nil {
 		return 0, err
 	}
+
 	err := sleep.For(ctx, 500*time.Millisecond) // until it listens
 	begin := time.Now()
 	if err == nil {
@@ -100,6 +105,7 @@ func mailRate(ctx context.Context, sink string, send func(context.Context) error
 	if err != nil {
 		cancel()
 	}
+
 	err = errors.Join(err, receiver.Wait())
 	return mails / time.Since(begin).Seconds(), err
 }
@@ -109,9 +115,11 @@ func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier
 	if err != nil {
 		return "", err
 	}
+
 	relay := addrs[0]
 	peerSink := addrs[1]
 	ownSink := addrs[2]
+
 	_, err = n.api.PutTemplate(ctx, &notifications.Template{
 		TemplateId: "mail", Channels: []string{notifications.Email},
 		Content: []*notifications.Content{{Title: "Hello {{.name}}", Body: strings.Repeat("A line of a mail.\n", mailBytes/18)}},
@@ -121,29 +129,36 @@ func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier
 			return n.api.PutProfile(ctx, &notifications.Profile{UserId: n.users[i], Email: fmt.Sprint("user", i, "@example.com")})
 		})
 	}
+
 	if err != nil {
 		return "", err
 	}
+
 	var own, peer []float64
 	for round := range s.rounds {
 		stop, err := startPostfix(ctx, relay, peerSink)
 		if err != nil {
 			return "", err
 		}
+
 		rate, err := mailRate(ctx, peerSink, func(ctx context.Context) error {
 			return runCommand(ctx, "smtp-source", "-d", "-s", strconv.Itoa(mailSessions), "-m", strconv.Itoa(mails), "-l", strconv.Itoa(mailBytes),
 				"-f", "shop@example.com", "-t", "user@example.com", relay)
 		})
+
 		stop()
 		if peer = append(peer, rate); err != nil {
 			return "", err
 		}
+
 		if rate, err = n.ownMailRate(ctx, ownSink, round); err != nil {
 			return "", err
 		}
+
 		own = append(own, rate)
 		fmt.Printf("round %d  mails a second: postfix %.0f, holdfast %.0f\n", round+1, peer[round], rate)
 	}
+
 	return fmt.Sprintf("%d mails of %d bytes reach `smtp-sink` at %.0f a second, with a call for each. From `smtp-source` through one Postfix they do at %.0f: %.2f×.",
 		mails, mailBytes, median(own), median(peer), median(own)/median(peer)), nil
 }
@@ -154,6 +169,7 @@ func (n *notifier) ownMailRate(ctx context.Context, sink string, round int) (flo
 	if _, err := n.api.PutProvider(ctx, &notifications.Provider{Name: "mail", Kind: "smtp", Url: "smtp://" + sink + "?tls=off", From: from}); err != nil {
 		return 0, err
 	}
+
 	return mailRate(ctx, sink, func(ctx context.Context) error {
 		return inParallel(mails, func(i int) error {
 			_, err := n.api.Send(ctx, notifications.Message{Template: "mail", Variables: map[string]int{"name": i}}, n.users[i])

@@ -30,14 +30,17 @@ func postgresCommand(ctx context.Context, dir, name string, args ...string) (*ex
 	if len(found) == 0 {
 		return nil, errors.New("install the Debian package postgresql")
 	}
+
 	cmd := exec.CommandContext(ctx, found[len(found)-1], args...)
 	if cmd.Dir = dir; os.Geteuid() != 0 {
 		return cmd, nil
 	}
+
 	owner, err := user.Lookup("postgres")
 	if err != nil {
 		return nil, err
 	}
+
 	uid, _ := strconv.Atoi(owner.Uid) // they are numbers on Linux
 	gid, _ := strconv.Atoi(owner.Gid)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}}
@@ -49,14 +52,17 @@ func startPostgres(ctx context.Context) (_ *postgresPeer, err error) {
 	if p.dir, err = os.MkdirTemp("", "holdfast-bench-postgres-*"); err != nil {
 		return nil, err
 	}
+
 	if err := p.start(ctx); err != nil {
 		p.close()
 		return nil, fmt.Errorf("start PostgreSQL: %w", err)
 	}
+
 	rows := make([]string, eventsPerBatch)
 	for i := range rows {
 		rows[i] = fmt.Sprintf("($%d, $%d, $%d, $%d, $%d, '/shop/products', $%d)", 6*i+1, 6*i+2, 6*i+3, 6*i+4, 6*i+5, 6*i+6)
 	}
+
 	p.statement = "INSERT INTO events VALUES " + strings.Join(rows, ", ") + " ON CONFLICT DO NOTHING"
 	return p, nil
 }
@@ -66,24 +72,29 @@ func (p *postgresPeer) start(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	if out, err := create.CombinedOutput(); err != nil {
 		return fmt.Errorf("%w: %s", err, out)
 	}
+
 	addrs, err := freeAddrs(1)
 	if err != nil {
 		return err
 	}
+
 	_, port, _ := net.SplitHostPort(addrs[0])
 	serve, err := postgresCommand(ctx, p.dir, "postgres", "-D", "data", "-p", port, "-k", p.dir)
 	if err != nil {
 		return err
 	}
+
 	if p.server, err = startCommand(serve); err != nil {
 		return err
 	}
 	if p.pool, err = pgxpool.New(ctx, fmt.Sprintf("postgres://bench@%s/postgres?sslmode=disable&pool_max_conns=%d", addrs[0], eventCallers)); err != nil {
 		return err
 	}
+
 	return awaitSuccess(ctx, "create a table", func() error {
 		_, err := p.pool.Exec(ctx, `CREATE TABLE events (message_id text PRIMARY KEY, time timestamptz, event text, user_id text, anonymous_id text,
 			path text, properties jsonb)`)
@@ -108,5 +119,6 @@ func (p *postgresPeer) close() {
 	if p.server != nil {
 		p.server.stop()
 	}
+
 	_ = os.RemoveAll(p.dir) // it is temporary
 }

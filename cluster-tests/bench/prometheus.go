@@ -67,6 +67,7 @@ func (g *seriesGroup) nextBody() []byte {
 		series = appendField(append(series[:0], fields...), 2, sample)
 		g.raw = appendField(g.raw, 1, series)
 	}
+
 	g.next = g.next.Add(scrapeInterval)
 	return snappy.Encode(nil, g.raw)
 }
@@ -88,6 +89,7 @@ func newSampleStore(name string, addrs []string, toAll bool) *sampleStore {
 	for i := range metricsPerHost {
 		names = append(names, fmt.Sprintf("node_resource_%d_seconds_total", i))
 	}
+
 	first := time.Now().Add(-22 * time.Hour) // the samples advance much faster than the clock
 	for host := 0; host < hosts; host += hostsPerRequest {
 		s.groups = append(s.groups, newSeriesGroup(names, host, hostsPerRequest, first))
@@ -104,6 +106,7 @@ func (s *sampleStore) write(ctx context.Context, _, _ int) error {
 func (s *sampleStore) send(ctx context.Context, g *seriesGroup, number int) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	body := g.nextBody()
 	var sends errgroup.Group
 	for i, addr := range s.addrs {
@@ -123,12 +126,14 @@ func (s *sampleStore) call(ctx context.Context, method, target string, body []by
 	if err != nil {
 		return nil, err
 	}
+
 	q.Header.Set("Accept-Encoding", "identity")
 	r, err := s.client.Do(q)
 	if err != nil {
 		return nil, err
 	}
 	defer r.Body.Close()
+
 	text, err := io.ReadAll(r.Body)
 	if err != nil || r.StatusCode >= http.StatusMultipleChoices {
 		return nil, errors.Join(err, fmt.Errorf("%s answers %s: %.300s", s.name, r.Status, text))
@@ -144,10 +149,12 @@ func (b *metricsBench) startServer(ctx context.Context, program, ready string, a
 	if err := errors.Join(addrErr, dirErr); err != nil {
 		return "", err
 	}
+
 	p, err := startCommand(exec.CommandContext(ctx, program, args(addrs[0], dir)...))
 	if err != nil {
 		return "", err
 	}
+
 	b.servers = append(b.servers, p)
 	return addrs[0], awaitSuccess(ctx, "start "+program, func() error {
 		_, err := b.own.call(ctx, http.MethodGet, addrs[0]+ready, nil)
@@ -167,6 +174,7 @@ func (b *metricsBench) startPeers(ctx context.Context) (prometheus, victoria *sa
 		}
 		addrs = append(addrs, addr)
 	}
+
 	addr, err := b.startServer(ctx, "victoria-metrics", "/health", func(addr, dir string) []string {
 		return []string{"-httpListenAddr", addr, "-storageDataPath", filepath.Join(dir, "data")}
 	})

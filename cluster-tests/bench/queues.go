@@ -69,6 +69,7 @@ func (q holdfastQueue) enqueue(ctx context.Context, payload []byte) error {
 func (q holdfastQueue) work(ctx context.Context, handle handler) error {
 	var running errgroup.Group
 	running.SetLimit(workerTasks)
+
 	request := queues.LeaseRequest{Queue: q.name, Max: workerBatch}
 	for {
 		tasks, err := q.api.Lease(ctx, request)
@@ -78,6 +79,7 @@ func (q holdfastQueue) work(ctx context.Context, handle handler) error {
 		if err != nil {
 			return errors.Join(err, running.Wait())
 		}
+
 		for _, t := range tasks {
 			running.Go(func() error {
 				handle(t.Payload, func() error { return q.complete(ctx, t) })
@@ -96,11 +98,13 @@ func (q holdfastQueue) complete(ctx context.Context, t *queues.Task) error {
 func (q holdfastQueue) fill(ctx context.Context, n int, due time.Time) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(4)
+
 	for ; n > 0; n -= workerBatch {
 		tasks := make([]queues.NewTask, min(n, workerBatch))
 		for i := range tasks {
 			tasks[i] = queues.NewTask{Payload: payloadWith(due.UnixMilli()), RunAt: due}
 		}
+
 		g.Go(func() error {
 			_, err := q.api.EnqueueBatch(ctx, q.name, tasks)
 			return err
@@ -115,9 +119,11 @@ func withWorkers(ctx context.Context, handle handler, measure func(context.Conte
 	var workers sync.WaitGroup
 	defer workers.Wait()
 	defer cancel(nil)
+
 	for _, q := range from {
 		workers.Go(func() { cancel(q.work(ctx, handle)) })
 	}
+
 	err := measure(ctx)
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
@@ -130,16 +136,19 @@ func (s *settings) measureQueues(ctx context.Context) error {
 	if s.backlog < shortBacklog || s.burst < 1 {
 		return fmt.Errorf("-backlog must be at least %d, and -burst at least 1", shortBacklog)
 	}
+
 	h, err := startHoldfast(ctx, s.dir, s.shards)
 	if err != nil {
 		return err
 	}
 	defer h.close()
+
 	var b strings.Builder
 	fmt.Fprintf(&b, "| work, %d callers | system | ops/s | p50 | p99 | errors | Holdfast compared |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
 	if err := s.compareQueues(ctx, h, &b); err != nil {
 		return err
 	}
+
 	for _, measure := range []func(context.Context, *holdfastPeer) (string, error){s.measureDispatch, s.measureBurst, s.measureBacklog} {
 		text, err := measure(ctx, h)
 		if err != nil {
@@ -148,6 +157,7 @@ func (s *settings) measureQueues(ctx context.Context) error {
 		fmt.Println("holdfast ", text)
 		fmt.Fprintf(&b, "\n%s\n", text)
 	}
+
 	fmt.Fprintf(&b, "\n%s; table: %d rounds of %v each, medians; Holdfast with %d shards, NATS %s.\n",
 		s.origin, s.rounds, s.duration, s.shards, server.VERSION)
 	fmt.Print("\n", b.String())
@@ -163,18 +173,22 @@ func (s *settings) compareQueues(ctx context.Context, h *holdfastPeer, table *st
 		return err
 	}
 	defer n.close()
+
 	own := h.queue("tasks")
 	peer, err := n.queue(ctx, "tasks")
 	if err != nil {
 		return err
 	}
+
 	compare := func(ctx context.Context, what string, work func(taskQueue) load.Work) error {
 		return s.compare(ctx, table, trial{what, "nats", 1, work(peer)}, trial{what, "holdfast", 1, work(own)})
 	}
+
 	var l lifecycles
 	if err := withWorkers(ctx, l.handle, func(ctx context.Context) error { return compare(ctx, "lifecycle", l.work) }, own, peer); err != nil {
 		return err
 	}
+
 	return compare(ctx, "enqueue", func(q taskQueue) load.Work {
 		return func(ctx context.Context, _, _ int) error { return q.enqueue(ctx, payloadWith(0)) }
 	})
@@ -192,9 +206,11 @@ func (l *lifecycles) work(q taskQueue) load.Work {
 		done := make(chan error, 1)
 		l.waiting.Store(n, done)
 		defer l.waiting.Delete(n)
+
 		if err := q.enqueue(ctx, payloadWith(n)); err != nil {
 			return err
 		}
+
 		select {
 		case err := <-done:
 			return err
@@ -218,6 +234,7 @@ func (l *lifecycles) handle(payload []byte, complete func() error) {
 func lateness(ctx context.Context, q holdfastQueue, produce func(context.Context) (int, time.Time, error)) ([]time.Duration, error) {
 	var mu sync.Mutex
 	var late []time.Duration
+
 	var failure error
 	var handled atomic.Int64
 	handle := func(payload []byte, complete func() error) {
@@ -228,6 +245,7 @@ func lateness(ctx context.Context, q holdfastQueue, produce func(context.Context
 		late, failure = append(late, d), cmp.Or(failure, err)
 		handled.Add(1)
 	}
+
 	err := withWorkers(ctx, handle, func(ctx context.Context) error {
 		n, due, err := produce(ctx)
 		for ; err == nil && int(handled.Load()) < max(n, 1); err = ctx.Err() {
@@ -238,6 +256,7 @@ func lateness(ctx context.Context, q holdfastQueue, produce func(context.Context
 		}
 		return err
 	}, q)
+
 	slices.Sort(late)
 	return late, cmp.Or(err, failure)
 }
@@ -254,6 +273,7 @@ func (s *settings) measureDispatch(ctx context.Context, h *holdfastPeer) (string
 	if err != nil {
 		return "", err
 	}
+
 	n := len(late)
 	return fmt.Sprintf("From the due time of a task until a waiting worker has it: min %s, p50 %s, p99 %s, max %s (%d tasks, %d a second).",
 		short(late[0]), short(late[n/2]), short(late[n*99/100]), short(late[n-1]), n, duePerSecond), nil
@@ -265,6 +285,7 @@ func (s *settings) measureBurst(ctx context.Context, h *holdfastPeer) (string, e
 	if err := h.queue("estimate").fill(ctx, s.burst/10, begin.Add(24*time.Hour)); err != nil {
 		return "", err
 	}
+
 	due := time.Now().Add(20*time.Since(begin) + 4*time.Second).Truncate(time.Second)
 	q := h.queue("burst")
 	note := ""
@@ -278,6 +299,7 @@ func (s *settings) measureBurst(ctx context.Context, h *holdfastPeer) (string, e
 	if err != nil {
 		return "", err
 	}
+
 	return fmt.Sprintf("Of %d tasks that are due at the same moment, the last reaches the worker after %.2f s, while the worker completes the others.%s",
 		s.burst, late[len(late)-1].Seconds(), note), nil
 }
@@ -289,10 +311,12 @@ func (s *settings) measureBacklog(ctx context.Context, h *holdfastPeer) (string,
 	if err := both[0].fill(ctx, shortBacklog, time.Time{}); err != nil {
 		return "", err
 	}
+
 	begin := time.Now()
 	if err := both[1].fill(ctx, s.backlog, time.Time{}); err != nil {
 		return "", err
 	}
+
 	filled := time.Since(begin)
 	var times [2][]float64
 	for begin = time.Now(); times[1] == nil || time.Since(begin) < s.warmup+s.duration; {
@@ -303,10 +327,12 @@ func (s *settings) measureBacklog(ctx context.Context, h *holdfastPeer) (string,
 			}
 			times[i] = append(times[i], float64(d))
 		}
+
 		if time.Since(begin) < s.warmup {
 			clear(times[:])
 		}
 	}
+
 	few := median(times[0])
 	many := median(times[1])
 	return fmt.Sprintf("Leasing %d tasks takes %s from a queue of %d, and %s from a queue of %d: %.2f× (medians of %d leases). Filling the long queue in batches takes %.1f s.",

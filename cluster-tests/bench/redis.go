@@ -45,13 +45,16 @@ func startRedis(ctx context.Context, dir string) (*redisPeer, error) {
 		if err := os.MkdirAll(data, 0o700); err != nil {
 			return nil, err
 		}
+
 		args := []string{
 			"--port", strconv.Itoa(redisBasePort + i), "--dir", data, "--bind", "127.0.0.1", "--daemonize", "no",
 			"--appendonly", "yes", "--appendfsync", "always", "--save", "", "--loglevel", "warning",
 		}
+
 		if i > 0 {
 			args = append(args, "--replicaof", "127.0.0.1", strconv.Itoa(redisBasePort))
 		}
+
 		proc, err := startProcessTo(ctx, io.Discard, "redis-server", args...)
 		if err != nil {
 			p.close()
@@ -59,6 +62,7 @@ func startRedis(ctx context.Context, dir string) (*redisPeer, error) {
 		}
 		p.processes = append(p.processes, proc)
 	}
+
 	p.client = redis.NewClient(&redis.Options{Addr: fmt.Sprintf("127.0.0.1:%d", redisBasePort), PoolSize: 256})
 	deadline := time.Now().Add(20 * time.Second)
 	for {
@@ -66,6 +70,7 @@ func startRedis(ctx context.Context, dir string) (*redisPeer, error) {
 		if err == nil {
 			return p, nil
 		}
+
 		if time.Now().After(deadline) {
 			p.close()
 			return nil, fmt.Errorf("connect to redis: %w", err)

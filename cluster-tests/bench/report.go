@@ -34,6 +34,7 @@ func (t *report) alone(ctx context.Context, h *holdfastPeer) error {
 		many := load.Load{Callers: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration / 2}
 		peak := many.Run(ctx, h.check)
 		fmt.Printf("alone %d  holdfast  check, 256 callers  %s\n", round+1, describe(peak))
+
 		// With many callers, a slow check does not delay later ones, so the rate stays constant.
 		half := load.Load{Callers: 512, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: peak.PerSecond / 2}
 		t.half = append(t.half, half.Run(ctx, h.check))
@@ -58,6 +59,7 @@ func (t *report) alone(ctx context.Context, h *holdfastPeer) error {
 func rest(ctx context.Context, h *holdfastPeer) (float64, error) {
 	const settle, length = 15 * time.Second, 30 * time.Second // after a load, storage still compacts tables
 	fmt.Println("holdfast  idle for 45 s")
+
 	sleep := func(d time.Duration) error {
 		select {
 		case <-time.After(d):
@@ -69,6 +71,7 @@ func rest(ctx context.Context, h *holdfastPeer) (float64, error) {
 	if err := sleep(settle); err != nil {
 		return 0, err
 	}
+
 	before, _, err := h.usage()
 	if err == nil {
 		err = sleep(length)
@@ -76,6 +79,7 @@ func rest(ctx context.Context, h *holdfastPeer) (float64, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	after, _, err := h.usage()
 	return float64(after-before) / float64(length), err
 }
@@ -95,6 +99,7 @@ func (t *report) markdown() string {
 	row := func(cells ...string) { fmt.Fprintf(&b, "| %s |\n", strings.Join(cells, " | ")) }
 	row("work", "system", "ops/s", "p50", "p99", "Holdfast compared")
 	row("---", "---", "---", "---", "---", "---")
+
 	hf := t.find("holdfast")
 	for _, s := range t.systems {
 		ratio := ""
@@ -103,17 +108,20 @@ func (t *report) markdown() string {
 		}
 		row("check, 256 callers, a million keys", s.name, fmt.Sprintf("%.0f", medianOf(s.many, perSecond)), short(time.Duration(medianOf(s.many, p50))), short(time.Duration(medianOf(s.many, p99))), ratio)
 	}
+
 	for _, s := range t.systems {
 		what := "check, one caller"
 		if s.name == "etcd" {
 			what = "put, one caller"
 		}
+
 		ratio := ""
 		if hf != nil && s != hf {
 			ratio = fmt.Sprintf("%.2f of its p50", medianOf(hf.one, p50)/medianOf(s.one, p50))
 		}
 		row(what, s.name, fmt.Sprintf("%.0f", medianOf(s.one, perSecond)), short(time.Duration(medianOf(s.one, p50))), short(time.Duration(medianOf(s.one, p99))), ratio)
 	}
+
 	if hf != nil {
 		few := medianOf(t.fewKeys, perSecond)
 		ratio := fmt.Sprintf("%.2f× with a million", medianOf(hf.many, perSecond)/few)
@@ -125,6 +133,7 @@ func (t *report) markdown() string {
 		row("largest node with a million counters, resident", fmt.Sprintf("%d MB", t.resident/1_000_000))
 		row("three nodes soon after the load, share of one core together", fmt.Sprintf("%.1f %%", 100*t.idle))
 	}
+
 	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards; every system is three processes on loopback with every write synced.\n",
 		t.settings.origin, t.settings.rounds, t.settings.duration, t.settings.shards)
 	return b.String()
@@ -139,6 +148,7 @@ func writeSection(path, name, text string) error {
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
+
 	doc := string(old)
 	i := strings.Index(doc, begin)
 	j := strings.Index(doc, end)
@@ -164,7 +174,9 @@ func origin(ctx context.Context) string {
 	if err != nil { // a source archive has no history
 		return machine
 	}
+
 	text := machine + ", commit " + strings.TrimSpace(string(commit))
+
 	// The run itself changes the page with the results.
 	if exec.CommandContext(ctx, "git", "diff", "--quiet", "HEAD", "--", ":/", ":(top,exclude)docs").Run() != nil {
 		text += " with changes"

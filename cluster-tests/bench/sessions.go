@@ -31,20 +31,24 @@ func (s *settings) measureSessions(ctx context.Context) error {
 	for _, sys := range systems {
 		stores = append(stores, &store{name: sys.name, close: sys.close})
 	}
+
 	defer func() {
 		for _, st := range stores {
 			st.close()
 		}
 	}()
+
 	if err != nil {
 		return err
 	}
+
 	for i, sys := range systems {
 		sys.sessions(stores[i])
 		if err := stores[i].fill(ctx, manyKeys); err != nil {
 			return fmt.Errorf("create sessions on %s: %w", stores[i].name, err)
 		}
 	}
+
 	many := load.Load{Callers: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
 	for round := range s.rounds {
 		for _, st := range stores {
@@ -57,8 +61,10 @@ func (s *settings) measureSessions(ctx context.Context) error {
 			}
 		}
 	}
+
 	var cached load.Result
 	var bytes, writes float64
+
 	if h != nil {
 		own := load.Load{Callers: 2 * runtime.NumCPU(), Keys: busySessions, Warmup: s.warmup, Duration: s.duration, Sample: 64}
 		cached = own.Run(ctx, h.validateCached)
@@ -66,10 +72,12 @@ func (s *settings) measureSessions(ctx context.Context) error {
 		if writes, err = h.touchShare(ctx, many); err != nil {
 			return err
 		}
+
 		if bytes, err = bytesPerSession(ctx, s.dir); err != nil {
 			return err
 		}
 	}
+
 	text := s.sessionTable(stores, cached, writes, bytes)
 	fmt.Print("\n", text)
 	if s.out != "" {
@@ -83,6 +91,7 @@ func (s *settings) sessionTable(stores []*store, cached load.Result, writes, byt
 	row := func(cells ...string) { fmt.Fprintf(&b, "| %s |\n", strings.Join(cells, " | ")) }
 	row("work", "system", "ops/s", "p50", "p99", "Holdfast compared")
 	row("---", "---", "---", "---", "---", "---")
+
 	part := func(work map[string]string, of func(*store) []load.Result) {
 		for _, st := range stores {
 			ratio := ""
@@ -93,18 +102,21 @@ func (s *settings) sessionTable(stores []*store, cached load.Result, writes, byt
 			row(work[st.name], st.name, fmt.Sprintf("%.0f", medianOf(r, perSecond)), short(time.Duration(medianOf(r, p50))), short(time.Duration(medianOf(r, p99))), ratio)
 		}
 	}
+
 	part(map[string]string{
 		"holdfast": "validate, linearizable, 256 callers", "etcd": "linearizable get, 256 callers", "redis": "GET, 256 callers",
 	}, func(st *store) []load.Result { return st.valid })
 	part(map[string]string{
 		"holdfast": "create, 256 callers", "etcd": "put, 256 callers", "redis": "SET, 256 callers",
 	}, func(st *store) []load.Result { return st.made })
+
 	if cached.Ops > 0 {
 		row("validate 10,000 sessions from the SDK's memory, at most a second old, one process", "holdfast", fmt.Sprintf("%.0f", cached.PerSecond), short(cached.P50), short(cached.P99), "")
 		fmt.Fprintf(&b, "\n| Holdfast alone | |\n| --- | --- |\n")
 		row("writes for a hundred validations of 10,000 busy sessions", fmt.Sprintf("%.2f", 100*writes))
 		row("a session on disk, of a million, after compaction", fmt.Sprintf("%.0f bytes", bytes))
 	}
+
 	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards; every system is three processes on loopback with every write synced.\n",
 		s.origin, s.rounds, s.duration, s.shards)
 	return b.String()
@@ -120,6 +132,7 @@ func (p *etcdPeer) sessions(st *store) {
 			return err
 		})
 	}
+
 	st.validate = func(ctx context.Context, _, key int) error {
 		r, err := p.client.Get(ctx, "s"+strconv.Itoa(key))
 		if err == nil && len(r.Kvs) == 0 {
@@ -127,6 +140,7 @@ func (p *etcdPeer) sessions(st *store) {
 		}
 		return err
 	}
+
 	var next atomic.Int64
 	st.create = func(ctx context.Context, _, _ int) error {
 		_, err := p.client.Put(ctx, "n"+strconv.FormatInt(next.Add(1), 10), sessionValue)
@@ -139,6 +153,7 @@ func (p *redisPeer) sessions(st *store) {
 	st.fill = func(ctx context.Context, n int) error {
 		return inParallel(n, func(i int) error { return p.client.Set(ctx, "s"+strconv.Itoa(i), sessionValue, life).Err() })
 	}
+
 	st.validate = func(ctx context.Context, _, key int) error { return p.client.Get(ctx, "s"+strconv.Itoa(key)).Err() }
 	var next atomic.Int64
 	st.create = func(ctx context.Context, _, _ int) error {
@@ -157,6 +172,7 @@ func (p *holdfastPeer) sessions(st *store) {
 			return err
 		})
 	}
+
 	st.validate = func(ctx context.Context, _, key int) error { return p.validate(ctx, key) }
 	var next atomic.Int64
 	st.create = func(ctx context.Context, _, _ int) error {
@@ -193,8 +209,10 @@ func (p *holdfastPeer) touchShare(ctx context.Context, l load.Load) (float64, er
 	l.Duration = time.Minute
 	l.Keys = busySessions
 	fmt.Println("holdfast  validating for two minutes")
+
 	begin := time.Now().Add(l.Warmup)
 	r := l.Run(ctx, func(ctx context.Context, _, key int) error { return p.validate(ctx, key) })
+
 	var written atomic.Int64
 	err := inParallel(busySessions, func(i int) error {
 		one, err := p.client.Sessions().Get(ctx, p.ids[i])
@@ -218,9 +236,11 @@ func inParallel(n int, f func(i int) error) error {
 					return
 				}
 			}
+
 			errs <- nil
 		}()
 	}
+
 	var failure error
 	for range callers {
 		if err := <-errs; err != nil {

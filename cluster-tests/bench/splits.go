@@ -61,12 +61,14 @@ func (s *settings) bench(ctx context.Context, h *holdfastPeer, warmup, length ti
 func (s *settings) measureSplits(ctx context.Context) error {
 	var b strings.Builder
 	fmt.Fprintf(&b, "| round | splits | calls | failed | p99 of calls | write gap, median | longest | without a split |\n|%s\n", strings.Repeat(" --- |", 8))
+
 	var failure error
 	for round := range s.rounds {
 		r, gaps, err := s.splitTenTimes(ctx, filepath.Join(s.dir, fmt.Sprint("cluster-", round)))
 		if err != nil {
 			return err
 		}
+
 		sorted := slices.Sorted(slices.Values(gaps[1:]))
 		fmt.Fprintf(&b, "| %d | %d | %d | %d | %s | %s | %s | %s |\n", round+1, len(sorted), r.Ops, r.Errors+r.Unknown,
 			short(time.Duration(r.P99)*time.Microsecond), short(sorted[len(sorted)/2]), short(slices.Max(sorted)), short(gaps[0]))
@@ -74,6 +76,7 @@ func (s *settings) measureSplits(ctx context.Context) error {
 			failure = errors.New("calls have failed")
 		}
 	}
+
 	return errors.Join(failure, s.publish("splits", b.String(), fmt.Sprintf("a split every %v", s.duration)))
 }
 
@@ -84,14 +87,17 @@ func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult
 		return r, nil, err
 	}
 	defer h.close()
+
 	order := []string{"none", "1", "2", "1", "2", "3", "4", "1", "2", "3", "4"} // always one of the widest shards
 	length := time.Duration(len(order)+1) * s.duration
 	var failed uint64
+
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() (err error) {
 		r, err = s.bench(ctx, h, 0, length)
 		return err
 	})
+
 	g.Go(func() error {
 		begin := time.Now()
 		for i, shard := range order {
@@ -104,16 +110,20 @@ func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult
 			if len(probed) > 0 || time.Since(begin) > length {
 				err = errors.Join(err, errors.New("the load ended before the split: use a longer -duration"))
 			}
+
 			p := <-probed
 			if err != nil {
 				return err
 			}
+
 			fmt.Printf("split %-4s  longest write %-9s  %s\n", shard, short(p.Max), describe(p))
 			gaps = append(gaps, p.Max)
 			failed = failed + p.Errors + p.Unknown
 		}
+
 		return nil
 	})
+
 	err = g.Wait()
 	r.Errors += failed
 	return r, gaps, err
@@ -124,12 +134,14 @@ func (s *settings) measureShards(ctx context.Context) (err error) {
 	names := [2]string{"`--shards 1`", "default"}
 	var clusters [2]*holdfastPeer
 	var results [2][]load.Result
+
 	for i, shards := range []int{1, defaultShards} {
 		if clusters[i], err = startHoldfast(ctx, filepath.Join(s.dir, fmt.Sprint("cluster-", i)), shards); err != nil {
 			return err
 		}
 		defer clusters[i].close()
 	}
+
 	for turn := range 2 * s.rounds {
 		i := (turn + turn/2) % 2
 		r, err := s.bench(ctx, clusters[i], s.warmup, s.duration)
@@ -139,11 +151,14 @@ func (s *settings) measureShards(ctx context.Context) (err error) {
 		if r.Errors+r.Unknown > 0 {
 			return fmt.Errorf("%s: calls have failed", names[i])
 		}
+
 		fmt.Printf("round %d  %-12s  %.0f/s\n", turn/2+1, names[i], r.PerSecond)
 		results[i] = append(results[i], load.Result{PerSecond: r.PerSecond, P99: time.Duration(r.P99) * time.Microsecond})
 	}
+
 	var b strings.Builder
 	fmt.Fprintf(&b, "| flags | ops/s | p99 | compared with one shard |\n|%s\n", strings.Repeat(" --- |", 4))
+
 	for i, r := range results {
 		fmt.Fprintf(&b, "| %s | %.0f | %s | %.2f× |\n", names[i], medianOf(r, perSecond), short(time.Duration(medianOf(r, p99))),
 			medianOf(r, perSecond)/medianOf(results[0], perSecond))

@@ -30,18 +30,22 @@ func (s *settings) measureSQS(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	h, err := startNodes(ctx, setup{binary: binary, dir: s.dir, nodes: 3, sqs: true})
 	if err != nil {
 		return err
 	}
 	defer h.close()
+
 	var b strings.Builder
 	if err := s.compareLifecycles(ctx, h, &b); err != nil {
 		return err
 	}
+
 	if err := s.compareFairnessKeys(ctx, h, &b); err != nil {
 		return err
 	}
+
 	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians.\n", s.origin, s.rounds, s.duration)
 	fmt.Print("\n", b.String())
 	if s.out != "" {
@@ -58,6 +62,7 @@ func (s *settings) compareLifecycles(ctx context.Context, h *holdfastPeer, table
 	if err != nil {
 		return err
 	}
+
 	var rates [2][]float64
 	for round := range s.rounds {
 		for i, one := range []cycle{h.queue("own").cycle, overSQS} {
@@ -72,10 +77,12 @@ func (s *settings) compareLifecycles(ctx context.Context, h *holdfastPeer, table
 			if r.SampleError != nil {
 				return r.SampleError
 			}
+
 			rates[i] = append(rates[i], perSecond(r)*float64(tasks.Load())/float64(calls.Load()))
 			fmt.Printf("round %d  %d  %s\n", round+1, i, describe(r))
 		}
 	}
+
 	own := median(rates[0])
 	foreign := median(rates[1])
 	fmt.Fprintf(table, "| %d callers | lifecycles/s | compared |\n| --- | --- | --- |\n| Go SDK | %.0f | |\n| SQS | %.0f | %.2f× |\n", sqsCallers, own, foreign, foreign/own)
@@ -89,9 +96,11 @@ func (q holdfastQueue) cycle(ctx context.Context, _ int) (int, error) {
 	for i := range batch {
 		batch[i].Payload = []byte(textPayload())
 	}
+
 	if _, err := q.api.EnqueueBatch(ctx, q.name, batch); err != nil {
 		return 0, err
 	}
+
 	tasks, err := q.api.Lease(ctx, queues.LeaseRequest{Queue: q.name, Max: sqsBatch})
 	if err != nil {
 		return 0, err
@@ -104,18 +113,22 @@ func (p *holdfastPeer) cycleOverSQS(ctx context.Context) (cycle, error) {
 	if _, err := p.client.Keys().Create(ctx, &keys.CreateRequest{Name: "bench", Grants: []string{"admin:queues"}}); err != nil {
 		return nil, err
 	}
+
 	key, err := p.client.Keys().CreateAccessKey(ctx, "bench")
 	if err != nil {
 		return nil, err
 	}
+
 	credentials := aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {
 		return aws.Credentials{AccessKeyID: key.AccessKeyId, SecretAccessKey: key.SecretAccessKey}, nil
 	})
+
 	var clients []*sqs.Client
 	for _, addr := range p.sqs {
 		web := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: sqsCallers}}
 		clients = append(clients, sqs.New(sqs.Options{BaseEndpoint: aws.String("http://" + addr), Region: "local", Credentials: credentials, HTTPClient: web}))
 	}
+
 	queue, err := clients[0].CreateQueue(ctx, &sqs.CreateQueueInput{QueueName: aws.String("sqs")})
 	return func(ctx context.Context, caller int) (int, error) {
 		return sqsCycle(ctx, clients[caller%len(clients)], queue.QueueUrl)
@@ -127,17 +140,21 @@ func sqsCycle(ctx context.Context, client *sqs.Client, url *string) (int, error)
 	for i := range sqsBatch {
 		batch.Entries = append(batch.Entries, types.SendMessageBatchRequestEntry{Id: aws.String(strconv.Itoa(i)), MessageBody: aws.String(textPayload())})
 	}
+
 	if _, err := client.SendMessageBatch(ctx, batch); err != nil {
 		return 0, err
 	}
+
 	received, err := client.ReceiveMessage(ctx, &sqs.ReceiveMessageInput{QueueUrl: url, MaxNumberOfMessages: sqsBatch})
 	if err != nil || len(received.Messages) == 0 {
 		return 0, err
 	}
+
 	done := &sqs.DeleteMessageBatchInput{QueueUrl: url}
 	for _, m := range received.Messages {
 		done.Entries = append(done.Entries, types.DeleteMessageBatchRequestEntry{Id: m.MessageId, ReceiptHandle: m.ReceiptHandle})
 	}
+
 	deleted, err := client.DeleteMessageBatch(ctx, done)
 	if err != nil {
 		return 0, err
@@ -158,6 +175,7 @@ func (s *settings) compareFairnessKeys(ctx context.Context, h *holdfastPeer, tex
 			return err
 		}
 	}
+
 	const leases = 300
 	var times [2][]float64
 	for range leases {
@@ -170,6 +188,7 @@ func (s *settings) compareFairnessKeys(ctx context.Context, h *holdfastPeer, tex
 			times[i] = append(times[i], float64(time.Since(begin)))
 		}
 	}
+
 	one := median(times[0])
 	many := median(times[1])
 	fmt.Fprintf(text, "\nLeasing %d of %d tasks takes %s with one fairness key, and %s with %d: %.2f× (medians of %d leases).\n",

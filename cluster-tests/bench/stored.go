@@ -66,32 +66,38 @@ func bytesStored(ctx context.Context, dir string, typ fsm.Type, op uint8, comman
 		return 0, err
 	}
 	defer engine.Close()
+
 	registry, err := fsm.New(typ)
 	if err != nil {
 		return 0, err
 	}
+
 	shard := engine.Shard(1)
 	machine, err := fsm.Open(registry, shard)
 	if err != nil {
 		return 0, err
 	}
+
 	const start = 1_700_000_000_000
 	for i := 0; i < commands; i += batch {
 		f := fsm.Frame{Calls: make([]fsm.Call, min(batch, commands-i))}
 		for j := range f.Calls {
 			f.Calls[j] = fsm.Call{Type: typ.ID, Op: op, Body: request(i + j)}
 		}
+
 		e := fsm.Entry{Kind: fsm.Commands, Level: fsm.Level, Time: fsm.Time(start + i/100), Frames: []fsm.Frame{f}}
 		if _, err := machine.Apply([]fsm.LogEntry{{Index: uint64(i/batch + 1), Term: 1, Data: e.Append(nil)}}); err != nil {
 			return 0, err
 		}
 	}
+
 	if err := machine.Flush(); err != nil {
 		return 0, err
 	}
 	if err := shard.Compact(ctx); err != nil {
 		return 0, err
 	}
+
 	size, err := shard.Size()
 	return float64(size) / float64(commands), err
 }

@@ -40,6 +40,7 @@ func (s *settings) measureSuggest(ctx context.Context) error {
 	if err := b.readData(ctx); err != nil {
 		return err
 	}
+
 	if err := errors.Join(b.compareLookups(ctx), b.compareServers(ctx)); err != nil || s.out == "" {
 		return err
 	}
@@ -50,6 +51,7 @@ func (b *suggestBench) readData(ctx context.Context) (err error) {
 	if b.phrases, err = phrases.Million(ctx, "../models/types/suggest/phrases/testdata"); err != nil {
 		return err
 	}
+
 	wrong, err := phrases.Misspellings(b.phrases)
 	rng := rand.New(rand.NewPCG(1, 0))
 	for err == nil && len(b.queries) < suggestQueries {
@@ -60,6 +62,7 @@ func (b *suggestBench) readData(ctx context.Context) (err error) {
 		}
 		b.queries = append(b.queries, q)
 	}
+
 	return err
 }
 
@@ -68,15 +71,19 @@ func (b *suggestBench) compareLookups(ctx context.Context) error {
 	for _, p := range b.phrases {
 		fmt.Fprintf(&weights, "%s\t%.0f\n", normal.Form(p.Text), p.Weight)
 	}
+
 	for _, q := range b.queries {
 		fmt.Fprintf(&queries, "%s\t%s\n", q.Wrong, q.Right)
 	}
+
 	files := []string{filepath.Join(b.dir, "phrases"), filepath.Join(b.dir, "queries")}
 	if err := errors.Join(os.WriteFile(files[0], []byte(weights.String()), 0o600), os.WriteFile(files[1], []byte(queries.String()), 0o600)); err != nil {
 		return err
 	}
+
 	jars, _ := filepath.Glob("/usr/share/java/lucene-*-4.10*.jar") // the pattern is valid
 	x := phrases.NewIndex(b.phrases)
+
 	var own, peer []float64
 	var peerRecall float64
 	for range b.rounds {
@@ -84,15 +91,18 @@ func (b *suggestBench) compareLookups(ctx context.Context) error {
 		for began := time.Now(); time.Since(began) < b.duration; count++ {
 			x.Complete(b.queries[count%len(b.queries)].Wrong)
 		}
+
 		cmd := exec.CommandContext(ctx, "java", "-cp", strings.Join(jars, ":"), "testdata/Fuzzy.java", files[0], files[1], fmt.Sprint(b.duration.Seconds()))
 		cmd.Stderr = os.Stderr
 		out, err := cmd.Output()
+
 		var rate float64
 		if _, scanErr := fmt.Sscan(string(out), &rate, &peerRecall); errors.Join(err, scanErr) != nil {
 			return fmt.Errorf("run Lucene, which needs the Debian packages default-jdk-headless and liblucene4.10-java: %w", errors.Join(err, scanErr))
 		}
 		own, peer = append(own, float64(count)/b.duration.Seconds()), append(peer, rate)
 	}
+
 	recall := x.Recall(slices.DeleteFunc(slices.Clone(b.queries), func(q phrases.Misspelling) bool { return q.Right == "" }))
 	b.note("On one core, Holdfast makes %.0f lookups a second, and Lucene %.0f: %.2f×. They find %.1f %% and %.1f %% of the corrections. The index has %d MB.",
 		median(own), median(peer), median(own)/median(peer), 100*recall, 100*peerRecall, x.Bytes/1e6)
@@ -112,11 +122,13 @@ func (b *suggestBench) ask(ctx context.Context, addr, text string) (string, erro
 	if err != nil {
 		return "", err
 	}
+
 	r, err := b.client.Do(q)
 	if err != nil {
 		return "", err
 	}
 	defer r.Body.Close()
+
 	body, err := io.ReadAll(r.Body)
 	if r.StatusCode != http.StatusOK {
 		err = fmt.Errorf("%s: %s", r.Status, body)
@@ -139,27 +151,33 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 		return err
 	}
 	defer h.close()
+
 	if err := b.fill(ctx, h); err != nil {
 		return err
 	}
+
 	addrs, err := freeAddrs(1)
 	if err != nil {
 		return err
 	}
+
 	constant, err := startProcess(ctx, os.Args[0], "-serve-constant", addrs[0])
 	if err != nil {
 		return err
 	}
 	defer constant.stop()
+
 	pg, err := b.startTrigrams(ctx)
 	if err != nil {
 		return err
 	}
 	defer pg.close()
+
 	works := []load.Work{b.asking(h.http...), b.asking(addrs[0]), func(ctx context.Context, _, key int) error {
 		_, err := pg.pool.Exec(ctx, `SELECT text FROM phrases WHERE text LIKE $1::text || '%' OR text % $1 ORDER BY weight DESC LIMIT 10`, b.queries[key].Wrong)
 		return err
 	}}
+
 	results := make([][]load.Result, len(works)+1)
 	full := load.Load{Callers: suggestCallers, Keys: len(b.queries), Warmup: b.warmup, Duration: b.duration}
 	for range b.rounds {
@@ -168,6 +186,7 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 			if i == len(works) {
 				l.PerSecond = medianOf(results[0], perSecond) / 2
 			}
+
 			r := l.Run(ctx, work)
 			fmt.Printf("%-16s  %s\n", []string{"holdfast", "constant", "postgresql", "holdfast at half"}[i], describe(r))
 			if results[i] = append(results[i], r); r.SampleError != nil {
@@ -175,6 +194,7 @@ func (b *suggestBench) compareServers(ctx context.Context) error {
 			}
 		}
 	}
+
 	own := medianOf(results[0], perSecond)
 	bare := medianOf(results[1], perSecond)
 	trigrams := medianOf(results[2], perSecond)
@@ -190,9 +210,11 @@ func (b *suggestBench) fill(ctx context.Context, h *holdfastPeer) error {
 	if _, err := api.Put(ctx, nil); err != nil {
 		return err
 	}
+
 	if _, err := api.Import(ctx, b.phrases...); err != nil {
 		return err
 	}
+
 	imported := time.Since(began)
 	var seconds []float64
 	for _, addr := range h.http {
@@ -202,6 +224,7 @@ func (b *suggestBench) fill(ctx context.Context, h *holdfastPeer) error {
 		}
 		seconds = append(seconds, time.Since(began).Seconds())
 	}
+
 	b.note("The import takes %.0f s, and a node loads the index in %.1f s.", imported.Seconds(), median(seconds))
 	return nil
 }
@@ -211,12 +234,14 @@ func (b *suggestBench) startTrigrams(ctx context.Context) (*postgresPeer, error)
 	if err != nil {
 		return nil, err
 	}
+
 	_, err = pg.pool.Exec(ctx, `CREATE EXTENSION pg_trgm; CREATE TABLE phrases (text text, weight float8)`)
 	if err == nil {
 		_, err = pg.pool.CopyFrom(ctx, pgx.Identifier{"phrases"}, []string{"text", "weight"}, pgx.CopyFromSlice(len(b.phrases), func(i int) ([]any, error) {
 			return []any{normal.Form(b.phrases[i].Text), b.phrases[i].Weight}, nil
 		}))
 	}
+
 	if err == nil {
 		_, err = pg.pool.Exec(ctx, `CREATE INDEX ON phrases USING gin (text gin_trgm_ops); ANALYZE phrases`)
 	}
@@ -235,6 +260,7 @@ func (b *suggestBench) measureChange(ctx context.Context, h *holdfastPeer) error
 		if _, err := h.client.Suggest("bench").Import(ctx, &suggest.Phrase{Text: text}); err != nil {
 			return err
 		}
+
 		for _, addr := range h.http {
 			for body := ""; !strings.Contains(body, text); time.Sleep(time.Millisecond) {
 				var err error
@@ -245,6 +271,7 @@ func (b *suggestBench) measureChange(ctx context.Context, h *holdfastPeer) error
 		}
 		slowest = max(slowest, time.Since(began))
 	}
+
 	b.note("The slowest of %d new phrases reaches all nodes in %s.", changes, short(slowest))
 	return nil
 }

@@ -20,11 +20,13 @@ func secure(ctx context.Context, binary, dir string) (flags []string, cfg client
 	if err != nil {
 		return nil, cfg, err
 	}
+
 	for _, args := range [][]string{{"cert", "init"}, {"cert", "node", "localhost"}} {
 		if out, err := exec.CommandContext(ctx, binary, append(args, "--dir", certs)...).CombinedOutput(); err != nil {
 			return nil, cfg, fmt.Errorf("create certificates: %w: %s", err, out)
 		}
 	}
+
 	random := make([]byte, 32)
 	keyFile := filepath.Join(certs, "admin.key")
 	_, _ = rand.Read(random) // never fails
@@ -47,6 +49,7 @@ func (s *settings) measureTLS(ctx context.Context) error {
 		defer h.close()
 		sys.check = h.check
 	}
+
 	for round := range s.rounds {
 		for i := range systems {
 			sys := systems[(round+i)%len(systems)]
@@ -55,6 +58,7 @@ func (s *settings) measureTLS(ctx context.Context) error {
 			l.Callers = 1
 			one := l.Run(ctx, sys.check)
 			fmt.Printf("round %d  %-15s  %d callers  %s\n%26sone caller   %s\n", round+1, sys.name, manyCallers, describe(many), "", describe(one))
+
 			if ctx.Err() != nil {
 				return ctx.Err()
 			}
@@ -64,16 +68,20 @@ func (s *settings) measureTLS(ctx context.Context) error {
 			sys.many, sys.one = append(sys.many, many), append(sys.one, one)
 		}
 	}
+
 	var b strings.Builder
 	fmt.Fprintf(&b, "| callers | connection | checks/s | p50 | p99 | compared with plain |\n|%s\n", strings.Repeat(" --- |", 6))
+
 	row := func(callers int, name string, r, plain []load.Result) {
 		fmt.Fprintf(&b, "| %d | %s | %.0f | %s | %s | %.2f× |\n", callers, name, medianOf(r, perSecond),
 			short(time.Duration(medianOf(r, p50))), short(time.Duration(medianOf(r, p99))), medianOf(r, perSecond)/medianOf(plain, perSecond))
 	}
+
 	for _, sys := range systems {
 		row(manyCallers, sys.name, sys.many, systems[0].many)
 		row(1, sys.name, sys.one, systems[0].one)
 	}
+
 	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; %d shards, %d counters, an admin key.\n",
 		s.origin, s.rounds, s.duration, s.shards, tlsKeys)
 	fmt.Print("\n", b.String())

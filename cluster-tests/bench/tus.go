@@ -27,15 +27,18 @@ func (u *uploader) send(ctx context.Context, host int, method, path string, body
 	if err != nil {
 		return nil, err
 	}
+
 	q.Header.Set("Tus-Resumable", "1.0.0")
 	for i := 0; i < len(header); i += 2 {
 		q.Header.Set(header[i], header[i+1])
 	}
+
 	r, err := u.client.Do(q)
 	if err != nil {
 		return nil, err
 	}
 	defer r.Body.Close()
+
 	answer, err := io.ReadAll(r.Body)
 	if err == nil && r.StatusCode >= http.StatusMultipleChoices {
 		err = fmt.Errorf("%s of an upload: %s: %s", method, r.Status, answer)
@@ -49,6 +52,7 @@ func (u *uploader) create(ctx context.Context, host, size int) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	location, err := url.Parse(header.Get("Location"))
 	if err != nil {
 		return "", err

@@ -29,27 +29,32 @@ func startBucket(ctx context.Context, dir string) (_ *process, endpoint string, 
 	if _, err := exec.LookPath("weed"); err != nil {
 		return nil, "", fmt.Errorf("install SeaweedFS: %w", err)
 	}
+
 	parts := []string{"master", "volume", "filer", "s3"}
 	addrs, err := freeAddrs(2 * len(parts))
 	if err != nil {
 		return nil, "", err
 	}
+
 	args := []string{"-n", "19", "weed", "server", "-s3", "-dir", dir, "-ip", "127.0.0.1", "-master.volumeSizeLimitMB=1024", "-volume.max=100", "-s3.port.iceberg=0"}
 	for i, part := range parts {
 		_, port, _ := net.SplitHostPort(addrs[i])
 		_, grpcPort, _ := net.SplitHostPort(addrs[len(parts)+i])
 		args = append(args, "-"+part+".port="+port, "-"+part+".port.grpc="+grpcPort)
 	}
+
 	endpoint = "http://" + addrs[3]
 	err = errors.Join(os.Setenv("AWS_ACCESS_KEY_ID", bucketKey), os.Setenv("AWS_SECRET_ACCESS_KEY", bucketSecret),
 		os.Setenv("AWS_ENDPOINT_URL", endpoint))
 	if err != nil {
 		return nil, "", err
 	}
+
 	weed, err := startCommand(exec.CommandContext(ctx, "nice", args...)) // without its log, which is long
 	if err != nil {
 		return nil, "", err
 	}
+
 	err = awaitSuccess(ctx, "create a bucket", func() error {
 		_, err := bucketClient().CreateBucket(ctx, &s3.CreateBucketInput{Bucket: new(bucketName)})
 		return err
@@ -75,6 +80,7 @@ func serveTusd(ctx context.Context, addr string) error {
 	composer := tusd.NewStoreComposer()
 	s3store.New(bucketName, bucketClient()).UseIn(composer)
 	memorylocker.New().UseIn(composer)
+
 	h, err := tusd.NewHandler(tusd.Config{StoreComposer: composer, BasePath: "/", Logger: slog.New(slog.NewTextHandler(io.Discard, nil))})
 	if err != nil {
 		return err
@@ -102,6 +108,7 @@ func writeCopies(path string, body io.Reader) error {
 		defer f.Close()
 		copies, writers = append(copies, f), append(writers, f)
 	}
+
 	_, err := io.Copy(io.MultiWriter(writers...), body)
 	for _, f := range copies {
 		err = errors.Join(err, f.Sync())

@@ -43,6 +43,7 @@ func (p *holdfastPeer) newViewer(ctx context.Context, key string) (*viewer, erro
 	if err != nil {
 		return nil, err
 	}
+
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(ca)
 	jar, _ := cookiejar.New(nil) // never fails
@@ -53,6 +54,7 @@ func (p *holdfastPeer) newViewer(ctx context.Context, key string) (*viewer, erro
 		return nil, err
 	}
 	defer r.Body.Close()
+
 	if r.StatusCode != http.StatusOK {
 		return nil, fmt.Errorf("log in: %s", r.Status)
 	}
@@ -64,6 +66,7 @@ func (v *viewer) send(ctx context.Context, method, at string, form url.Values, l
 	if err != nil {
 		return nil, err
 	}
+
 	q.Header.Set("Accept-Encoding", "gzip")
 	q.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	if live {
@@ -89,15 +92,18 @@ func (v *viewer) get(ctx context.Context, at string, live bool) (s shown, _ erro
 		return s, err
 	}
 	defer r.Body.Close()
+
 	s.body, err = io.ReadAll(r.Body)
 	s.took = time.Since(begin)
 	s.size = len(s.body)
+
 	if err == nil && r.Header.Get("Content-Encoding") == "gzip" {
 		var z *gzip.Reader
 		if z, err = gzip.NewReader(bytes.NewReader(s.body)); err == nil {
 			s.body, err = io.ReadAll(z)
 		}
 	}
+
 	s.isPage = strings.HasPrefix(r.Header.Get("Content-Type"), "text/html")
 	s.complete = r.StatusCode == http.StatusOK && bytes.Contains(s.body, []byte(`<div id="problems"></div>`))
 	return s, err
@@ -119,10 +125,12 @@ func (v *viewer) crawl(ctx context.Context, todo ...string) (map[string][]string
 		if err != nil {
 			return nil, err
 		}
+
 		shape := fmt.Sprint(u.Path, slices.Sorted(maps.Keys(u.Query())))
 		if seen[shape] {
 			continue
 		}
+
 		seen[shape] = true
 		s, err := v.get(ctx, todo[0], false)
 		if err != nil {
@@ -132,6 +140,7 @@ func (v *viewer) crawl(ctx context.Context, todo ...string) (map[string][]string
 			pages[u.Path], todo = append(pages[u.Path], todo[0]), append(todo, urlsIn(s.body, linkTag)...)
 		}
 	}
+
 	return pages, nil
 }
 
@@ -141,11 +150,13 @@ func (v *viewer) watch(ctx context.Context, at string, refreshes *atomic.Int64) 
 	if err != nil {
 		return err
 	}
+
 	stream, err := v.send(ctx, http.MethodGet, "live", nil, true)
 	if err != nil {
 		return err
 	}
 	defer stream.Body.Close()
+
 	var version int64
 	loaded := time.Now()
 	lines := bufio.NewScanner(stream.Body)
@@ -155,6 +166,7 @@ func (v *viewer) watch(ctx context.Context, at string, refreshes *atomic.Int64) 
 		if live == nil || json.Unmarshal(bytes.TrimPrefix(lines.Bytes(), []byte("data: ")), &event) != nil {
 			continue
 		}
+
 		pause, _ := time.ParseDuration(string(live[2]) + "ms") // the pattern allows only digits
 		if next, age := event[string(live[1])], time.Since(loaded); age >= pause && (next != version || age > 30*time.Second) {
 			if page, err = v.get(ctx, at, true); err != nil {
@@ -164,5 +176,6 @@ func (v *viewer) watch(ctx context.Context, at string, refreshes *atomic.Int64) 
 			refreshes.Add(1)
 		}
 	}
+
 	return errors.Join(fmt.Errorf("the event stream has ended: %s", stream.Status), lines.Err())
 }

@@ -48,9 +48,11 @@ func storeLargeAnswers(t *testing.T, shop target) {
 		_, _ = rand.Read(payload) // never fails
 		shop.must(t, "POST", "queues/shop%2Fq/tasks", `{"payload_base64": "`+base64.StdEncoding.EncodeToString(payload)+`"}`)
 	}
+
 	for i := range 4 {
 		shop.must(t, "PUT", fmt.Sprint("flags/shop/big", i), `{"state": "ENABLED", "variants": {"on": "`+strings.Repeat("x", 900_000)+`"}, "defaultVariant": "on"}`)
 	}
+
 	for range 1000 {
 		shop.must(t, "POST", "sessions", `{"user_id": "shop/ann", "device": {"agent": "`+strings.Repeat("x", 2000)+`"}}`)
 	}
@@ -61,6 +63,7 @@ func attacks(t *testing.T) []attack {
 	envoy := func(descriptors string) string {
 		return `{"yaml": "domain: shop/edge\ndescriptors: [` + descriptors + `]"}`
 	}
+
 	return []attack{
 		overREST("REST: a million empty items", "POST", "links:batch", `{"links": [`+many("{}", 1_390_000)+`]}`),
 		overREST("REST: as many items as are decoded", "POST", "links:batch", `{"links": [`+many("{}", codec.MaxItems)+`]}`),
@@ -116,6 +119,7 @@ func overBeanstalk(name, text string) attack {
 			context.AfterFunc(ctx, func() { _ = conn.Close() })
 			_, _ = io.WriteString(conn, text)
 		}
+
 		<-ctx.Done()
 	}}
 }
@@ -137,6 +141,7 @@ func mostItemsOverGRPC() attack {
 		method  string
 		request proto.Message
 	}
+
 	var calls []call
 	eachMethod(func(name string, m protoreflect.MethodDescriptor) {
 		for i := range m.Input().Fields().Len() {
@@ -144,15 +149,18 @@ func mostItemsOverGRPC() attack {
 			if !f.IsList() || m.IsStreamingClient() {
 				continue
 			}
+
 			n := 2_000_000
 			if f.Message() != nil {
 				n = codec.MaxItems
 			}
+
 			q := new(emptypb.Empty)
 			q.ProtoReflect().SetUnknown(bytes.Repeat(protowire.AppendBytes(protowire.AppendTag(nil, f.Number(), protowire.BytesType), nil), n))
 			calls = append(calls, call{name, q})
 		}
 	})
+
 	var sent atomic.Int64
 	return overGRPC(fmt.Sprintf("gRPC: most items in %d lists, compressed", len(calls)), func(ctx context.Context, conn *grpc.ClientConn) {
 		for ctx.Err() == nil {
@@ -167,6 +175,7 @@ func eachMethod(visit func(name string, m protoreflect.MethodDescriptor)) {
 		if !strings.HasPrefix(string(file.Package()), "holdfast.") {
 			continue
 		}
+
 		for i := range file.Services().Len() {
 			service := file.Services().Get(i)
 			for j := range service.Methods().Len() {
@@ -217,10 +226,12 @@ func framesOfLists(t *testing.T) attack {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	frame := &pb.FrameRequest{
 		Client: []byte("0123456789abcdef"), Shard: 1, Query: true,
 		Ops: slices.Repeat([]*pb.Op{{Type: sessionsType, Method: listMethod, Request: request}}, fsm.MaxOps),
 	}
+
 	return overGRPC("frames: 512 large lists in each", func(ctx context.Context, conn *grpc.ClientConn) {
 		st, err := pb.NewDataClient(conn).Frames(ctx, grpc.MaxCallRecvMsgSize(1<<30))
 		for err == nil {
@@ -238,6 +249,7 @@ func incompleteRequests(name, method string) attack {
 		transport := &http.Transport{Protocols: new(http.Protocols), MaxConnsPerHost: 1}
 		transport.Protocols.SetUnencryptedHTTP2(true)
 		defer transport.CloseIdleConnections()
+
 		var streams sync.WaitGroup
 		for range 8 {
 			rest, end := io.Pipe()
@@ -246,6 +258,7 @@ func incompleteRequests(name, method string) attack {
 			if err != nil {
 				panic(err) // the URL is valid
 			}
+
 			q.Header = http.Header{"Authorization": {"Bearer " + n.key}, "Content-Type": {"application/grpc"}}
 			streams.Go(func() {
 				if r, err := transport.RoundTrip(q); err == nil {

@@ -37,13 +37,16 @@ func (r *run) bench() {
 		r.violate("holdfast bench: %v\n%s", err, printed)
 		return
 	}
+
 	var said struct{ Ops, Errors, Unknown uint64 }
 	if err := json.Unmarshal(printed, &said); err != nil {
 		r.violate("holdfast bench printed %q: %v", printed, err)
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
+
 	var counted uint64
 	for i := range benchKeys {
 		d, err := r.w.clients[0].Limits().Peek(ctx, sdklimits.Request{Client: fmt.Sprint("client-", i), Resource: benched})
@@ -53,6 +56,7 @@ func (r *run) bench() {
 		}
 		counted += uint64(d.Limits[0].Used)
 	}
+
 	r.t.Logf("holdfast bench: %d operations, %d of unknown outcome, %d failed; %d counted", said.Ops, said.Unknown, said.Errors, counted)
 	if said.Ops == 0 {
 		r.lack("holdfast bench reports no operation")

@@ -35,16 +35,19 @@ func readSettings(t *testing.T) settings {
 		if text == "" {
 			return 0
 		}
+
 		n, err := strconv.ParseFloat(text, 64)
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
 		return n
 	}
+
 	s := settings{
 		minutes: number("CHAOS_MINUTES"), length: time.Duration(number("CHAOS_SECONDS") * float64(time.Second)), nodes: int(number("CHAOS_NODES")), seed: uint64(number("CHAOS_SEED")),
 		dir: os.Getenv("CHAOS_DIR"), out: os.Getenv("CHAOS_OUT"), burst: int(number("BURST")),
 	}
+
 	if kinds := os.Getenv("CHAOS_KINDS"); kinds != "" {
 		s.kinds = strings.Split(kinds, ",")
 		for _, kind := range s.kinds {
@@ -53,6 +56,7 @@ func readSettings(t *testing.T) settings {
 			}
 		}
 	}
+
 	s.length = cmp.Or(s.length, historyLength)
 	if s.seed == 0 {
 		s.seed = uint64(time.Now().UnixNano()) % 1_000_000
@@ -105,6 +109,7 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 		p.Kinds = []string{"kill-leader", "transfer"}
 		p.Heartbeat = lanTiming
 	}
+
 	return p
 }
 
@@ -114,6 +119,7 @@ func (p *Plan) missing() error {
 	if err != nil {
 		return nil //nolint:nilerr // Run reports the unknown kind
 	}
+
 	for _, n := range list {
 		if n.needs != nil {
 			if err := n.needs(); err != nil {
@@ -149,10 +155,12 @@ func TestChaos(t *testing.T) {
 		})
 		return
 	}
+
 	kinds := slices.DeleteFunc(allKinds(), func(kind string) bool {
 		if !s.wants(kind) {
 			return true
 		}
+
 		err := s.plan(kind, 3).missing()
 		if err != nil {
 			t.Logf("skip %s: %v", kind, err)
@@ -162,6 +170,7 @@ func TestChaos(t *testing.T) {
 	if len(kinds) == 0 {
 		t.Skip("this machine can run none of the requested kinds")
 	}
+
 	deadline := time.Now().Add(time.Duration(s.minutes * float64(time.Minute)))
 	sums := make(map[string]*tally)
 	shares := make(models.Shares)
@@ -172,6 +181,7 @@ func TestChaos(t *testing.T) {
 		p.Types = types
 		name := fmt.Sprintf("%03d-%s-%d", i, p.Name, p.Nodes)
 		t.Logf("history %d, of %d kinds: %s, %d nodes; histories begin for another %v", i+1, len(kinds), p.Name, p.Nodes, max(0, time.Until(deadline)).Round(time.Second))
+
 		t.Run(name, func(t *testing.T) {
 			p.Dir = artefacts(t, s.dir, name)
 			res := Run(t, *p)
@@ -179,26 +189,31 @@ func TestChaos(t *testing.T) {
 			if sums[p.Name] == nil {
 				sums[p.Name] = newTally()
 			}
+
 			sums[p.Name].add(res)
 			shares.Add(res.Shares)
 			if s.out == "" {
 				return
 			}
+
 			if err := publish(s.out, p.Name, sums[p.Name]); err != nil { // at once, because the next history may be interrupted
 				t.Error(err)
 			}
 		})
 	}
+
 	i := 0
 	for ; i < len(kinds) || time.Now().Before(deadline); i++ { // each kind at least once
 		run(i, nil)
 	}
+
 	if len(s.kinds) == 0 {
 		catchUp(t, shares, func(types []models.Type) {
 			run(i, types)
 			i++
 		})
 	}
+
 	t.Log("\n" + shares.Table())
 }
 
@@ -246,10 +261,12 @@ func artefacts(t *testing.T, dir, name string) string {
 	if dir == "" {
 		return ""
 	}
+
 	dir = filepath.Join(dir, name)
 	if err := os.RemoveAll(dir); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}

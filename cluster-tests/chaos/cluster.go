@@ -37,6 +37,7 @@ func build(name string, flags ...string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	path := filepath.Join(dir, name)
 	args := slices.Concat([]string{"build", "-ldflags=-w", "-o", path}, flags, []string{"github.com/holdfastdb/holdfast/cmd/holdfast"})
 	if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {
@@ -125,14 +126,17 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 	if opts.Bug != inject.None {
 		program = plantedBinary
 	}
+
 	path, err := program()
 	if err != nil {
 		return nil, err
 	}
+
 	if opts.Dir == "" {
 		if opts.Dir, err = os.MkdirTemp("", "holdfast-chaos-*"); err != nil {
 			return nil, err
 		}
+
 		t.Cleanup(func() {
 			if t.Failed() {
 				t.Logf("the nodes' files are in %s", opts.Dir)
@@ -141,28 +145,34 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 			_ = os.RemoveAll(opts.Dir) // what cannot be deleted goes with the machine's temporary files
 		})
 	}
+
 	if opts.Shards == 0 {
 		opts.Shards = 4
 	}
+
 	var all []*Node
 	for i := range opts.Nodes { // before the network, which looks up their processes
 		all = append(all, &Node{Name: "n" + strconv.Itoa(i+1)})
 	}
+
 	begin := cmp.Or(opts.Begin, opts.Nodes)
 	c := &Cluster{t: t, opts: opts, binary: path, Nodes: all[:begin:begin], later: all[begin:]}
 	if c.net, err = newNetwork(opts, func(i int) int { return all[i].pid() }, t.Logf); err != nil {
 		return nil, err
 	}
 	t.Cleanup(c.stop)
+
 	for i, n := range all {
 		n.c = c
 		n.release = opts.Release
 		n.env = c.net.environment(i)
 		n.GRPC, n.log, n.data = n.env.grpcAt, filepath.Join(opts.Dir, n.Name+".log"), filepath.Join(opts.Dir, n.Name)
 		n.join = []string{"--bootstrap", "--shards", strconv.Itoa(opts.Shards), "--replicas", strconv.Itoa(cmp.Or(opts.Replicas, opts.Nodes))}
+
 		if i > 0 {
 			n.join = []string{"--join", c.net.environment(0).gossipAt}
 		}
+
 		if opts.Disks {
 			if err := os.Mkdir(n.data, 0o700); err != nil {
 				return nil, err
@@ -173,6 +183,7 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 			n.data = filepath.Join(n.disk.dir, "data")
 		}
 	}
+
 	for _, n := range c.Nodes {
 		if err := n.Start(); err != nil {
 			return nil, err
@@ -189,21 +200,25 @@ func (c *Cluster) stop() {
 		if n.disk != nil {
 			_ = n.disk.thaw() // a process that waits for its disk cannot be killed
 		}
+
 		n.Kill()
 		if !c.t.Failed() { // otherwise kept for debugging
 			_ = os.RemoveAll(n.data)
 		}
+
 		if n.disk != nil {
 			if err := n.disk.close(); err != nil {
 				c.t.Logf("the disk of %s: %v", n.Name, err)
 			}
 		}
+
 		if c.t.Failed() {
 			if text, err := os.ReadFile(n.log); err == nil {
 				c.t.Logf("log of %s:\n%s", n.Name, tail(string(text), 30))
 			}
 		}
 	}
+
 	if err := c.net.close(); err != nil {
 		c.t.Logf("network: %v", err)
 	}
@@ -228,6 +243,7 @@ func (c *Cluster) Addrs() []string {
 func (c *Cluster) Dial(timeout time.Duration) (*client.Client, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
+
 	cl, err := client.Dial(ctx, client.Config{Addrs: c.Addrs(), Timeout: timeout})
 	if err != nil {
 		return nil, err
@@ -248,6 +264,7 @@ func (c *Cluster) command(args ...string) *exec.Cmd {
 func (c *Cluster) Status(ctx context.Context) (*pb.ClusterStatusResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
+
 	cl, err := client.Dial(ctx, client.Config{Addrs: c.Addrs()})
 	if err != nil {
 		return nil, err
@@ -282,6 +299,7 @@ func allVote(s *pb.ClusterStatusResponse) error {
 			return fmt.Errorf("%s is %s", n.Name, n.State)
 		}
 	}
+
 	for _, shard := range s.Shards {
 		voters := 0
 		for _, replica := range shard.Info.Replicas {
@@ -289,6 +307,7 @@ func allVote(s *pb.ClusterStatusResponse) error {
 				voters++
 			}
 		}
+
 		want := len(s.Nodes)
 		if isCatalog := shard.Info.Shard == 0; isCatalog && want%2 == 0 {
 			want-- // its number of voters is odd
@@ -297,6 +316,7 @@ func allVote(s *pb.ClusterStatusResponse) error {
 			return fmt.Errorf("shard %d has %d voters on %d nodes, and the leader %q", shard.Info.Shard, voters, len(s.Nodes), shard.Info.Leader)
 		}
 	}
+
 	return nil
 }
 
@@ -316,10 +336,12 @@ func (c *Cluster) Leaders(ctx context.Context) (map[*Node][]uint32, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	nodes := make(map[string]*Node)
 	for _, info := range s.Nodes {
 		nodes[info.NodeId] = c.at(info.GrpcAddr)
 	}
+
 	leads := make(map[*Node][]uint32)
 	for _, shard := range s.Shards {
 		for _, replica := range shard.Replicas {
@@ -336,11 +358,13 @@ func (c *Cluster) wait(within time.Duration, what string, try func() error) erro
 	deadline := time.After(within)
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
+
 	for {
 		err := try()
 		if err == nil {
 			return nil
 		}
+
 		select {
 		case <-tick.C:
 		case <-deadline:
@@ -357,29 +381,35 @@ func (n *Node) start(cmd *exec.Cmd) error {
 	if err != nil {
 		return err
 	}
+
 	cmd.Stdout = log
 	cmd.Stderr = log
 	if err := cmd.Start(); err != nil {
 		return errors.Join(err, log.Close())
 	}
+
 	finished := make(chan struct{})
 	n.mu.Lock()
 	n.cmd = cmd
 	n.finished = finished
 	n.doomed = false
 	n.mu.Unlock()
+
 	go func() {
 		err := cmd.Wait() // usually an error, because the process was killed
 		_ = log.Close()
+
 		n.mu.Lock()
 		n.exit = err
 		if !n.doomed {
 			said, _ := os.ReadFile(n.log)
 			n.surprise = append(n.surprise, fmt.Sprintf("%s ended by itself: %v: %.500s", n.Name, err, tail(string(said), 1)))
 		}
+
 		n.mu.Unlock()
 		close(finished)
 	}()
+
 	return nil
 }
 
@@ -396,6 +426,7 @@ func (n *Node) command() *exec.Cmd {
 	if n.c.opts.Heartbeat > 0 {
 		args = append(args, "--heartbeat", n.c.opts.Heartbeat.String())
 	}
+
 	if n.c.opts.TrailingEntries > 0 {
 		args = append(args, "--trailing-entries", strconv.FormatUint(n.c.opts.TrailingEntries, 10))
 	}
@@ -405,6 +436,7 @@ func (n *Node) command() *exec.Cmd {
 	if n.c.opts.LogLevel != "" {
 		args = append(args, "--log-level", n.c.opts.LogLevel)
 	}
+
 	cmd := exec.CommandContext(context.Background(), args[0], args[1:]...)
 	if n.c.opts.Bug != inject.None {
 		cmd.Env = append(os.Environ(), fmt.Sprintf("HOLDFAST_PLANTED=%d", n.c.opts.Bug))
@@ -441,6 +473,7 @@ func (n *Node) Resume() { n.signal(syscall.SIGCONT) }
 func (n *Node) expectEnd() <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	n.doomed = true
 	if n.finished == nil { // never started
 		ended := make(chan struct{})
@@ -455,15 +488,19 @@ func (n *Node) Stop(within time.Duration) error {
 	if !n.Running() {
 		return nil
 	}
+
 	ended := n.expectEnd()
 	n.signal(syscall.SIGTERM)
+
 	select {
 	case <-ended:
 	case <-time.After(within):
 		return fmt.Errorf("%s did not stop within %v", n.Name, within)
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	if n.exit != nil {
 		return fmt.Errorf("%s did not exit cleanly: %w", n.Name, n.exit)
 	}
@@ -474,9 +511,11 @@ func (n *Node) Stop(within time.Duration) error {
 func (n *Node) Running() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	if n.cmd == nil {
 		return false
 	}
+
 	select {
 	case <-n.finished:
 		return false
@@ -507,15 +546,18 @@ func (n *Node) WaitReady(within time.Duration) error {
 	return n.c.wait(within, n.Name+" that is ready", func() error {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
+
 		q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.env.http+"/readyz", nil)
 		if err != nil {
 			return err
 		}
+
 		r, err := http.DefaultClient.Do(q)
 		if err != nil {
 			return err
 		}
 		defer r.Body.Close()
+
 		if r.StatusCode != http.StatusOK {
 			return errors.New(r.Status)
 		}

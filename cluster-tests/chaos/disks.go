@@ -18,16 +18,19 @@ func missingForDisks() error {
 	if os.Geteuid() != 0 {
 		return errors.New("a file system for each node needs root")
 	}
+
 	for _, program := range []string{"mkfs.ext4", "mount", "umount", "fsfreeze"} {
 		if _, err := exec.LookPath(program); err != nil {
 			return fmt.Errorf("a file system for each node needs the program %s", program)
 		}
 	}
+
 	dir, err := os.MkdirTemp("", "holdfast-chaos-disk-*")
 	if err != nil {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
+
 	d, err := newDisk(dir) // the kernel may have no loop devices
 	if err != nil {
 		return err
@@ -47,10 +50,12 @@ func newDisk(dir string) (*disk, error) {
 	if err := os.MkdirAll(d.dir, 0o700); err != nil {
 		return nil, err
 	}
+
 	f, err := os.Create(d.image)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := errors.Join(f.Truncate(diskBytes), f.Close()); err != nil {
 		return nil, err
 	}
@@ -69,6 +74,7 @@ func (d *disk) fill() error {
 		return err
 	}
 	defer f.Close()
+
 	block := make([]byte, 1<<20)
 	for size := len(block); size >= 4096; {
 		if _, err := f.Write(block[:size]); err != nil {

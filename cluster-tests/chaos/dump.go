@@ -53,17 +53,20 @@ func (r *run) dumpLogs() (logs []*replicaLog) {
 			_ = n.disk.thaw()
 		}
 	}
+
 	var stopping sync.WaitGroup
 	late := make([]error, len(r.c.Nodes))
 	for i, n := range r.c.Nodes {
 		stopping.Go(func() { late[i] = n.Stop(stopTime) })
 	}
 	stopping.Wait()
+
 	for i, n := range r.c.Nodes {
 		if late[i] != nil {
 			r.violate("%v", late[i])
 			n.Kill()
 		}
+
 		for shard := range uint32(r.c.opts.Shards + 1) {
 			l, err := r.dump(n, shard)
 			if err != nil {
@@ -73,6 +76,7 @@ func (r *run) dumpLogs() (logs []*replicaLog) {
 			logs = append(logs, l)
 		}
 	}
+
 	return logs
 }
 
@@ -85,11 +89,13 @@ func (r *run) dump(n *Node, shard uint32) (*replicaLog, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s", err, complaints.String())
 	}
+
 	lines := json.NewDecoder(bytes.NewReader(out))
 	var header struct{ Applied struct{ Index uint64 } }
 	if err := lines.Decode(&header); err != nil {
 		return nil, err
 	}
+
 	l := &replicaLog{shard: shard, node: n.Name, applied: header.Applied.Index, mayBeShort: n.shortLogs}
 	for lines.More() {
 		var e struct {
@@ -100,6 +106,7 @@ func (r *run) dump(n *Node, shard uint32) (*replicaLog, error) {
 		if err := lines.Decode(&e); err != nil {
 			return nil, err
 		}
+
 		kind, known := logTypes[e.Type]
 		if !known {
 			return nil, fmt.Errorf("entry %d has type %q", e.Index, e.Type)
@@ -108,6 +115,7 @@ func (r *run) dump(n *Node, shard uint32) (*replicaLog, error) {
 			l.entries = append(l.entries, check.Entry{Index: e.Index, Term: e.Term, Type: kind, Data: e.Data})
 		}
 	}
+
 	l.entries = check.Stamped(l.entries, r.w.history.Start())
 	return l, nil
 }
@@ -119,6 +127,7 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 			r.violate("%v", v)
 		}
 	}
+
 	byShard := make(map[uint32]map[string][]check.Entry)
 	for _, l := range logs {
 		// While they stop, some replicas may apply more entries than others.
@@ -129,18 +138,22 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 			r.violate("shard %d: %s has applied %d entries, has %d of them in its log, and had applied %d before it stopped",
 				l.shard, l.node, l.applied, len(l.entries), settled[l.shard])
 		}
+
 		if byShard[l.shard] == nil {
 			byShard[l.shard] = make(map[string][]check.Entry)
 		}
+
 		byShard[l.shard][l.node] = l.entries
 		res.Entries += len(l.entries)
 	}
+
 	merged := make(map[uint32][]check.Entry)
 	for shard, replicas := range byShard {
 		log, violations := check.Merge(shard, replicas)
 		violate(violations)
 		sums := comparisons(log)
 		res.Sums += sums
+
 		if sums == 0 && settled != nil {
 			r.violate("shard %d: its replicas never compared their states", shard)
 		}
@@ -148,6 +161,7 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 			merged[shard] = log
 		}
 	}
+
 	if !r.plan.ShortLogs {
 		replayed := check.Replay(r.types, merged, ops)
 		violate(replayed.Violations)
@@ -157,17 +171,21 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 		res.Moved = replayed.Moved
 		res.Lent = replayed.Lent
 		res.ByType = replayed.ByType
+
 		if res.Replayed == 0 || res.Lent == 0 {
 			r.lack("too little was compared with the logs: %d answers and %d decisions from leases", res.Replayed, res.Lent)
 		}
+
 		for _, name := range r.w.parts.Unchecked(res.ByType) {
 			r.lack("no answer about %s was compared with the model", name)
 		}
+
 		unclear := r.w.parts.Unclear(ops, replayed.UnclearOps)
 		if float64(unclear) > maxUnclear*float64(res.Replayed) {
 			r.violate("the models could not answer %d queries, while %d answers were checked; they should have answered %d of them", res.Unclear, res.Replayed, unclear)
 		}
 	}
+
 	r.judged.Add(r.w.parts.Judge(ops, r.shardTimes))
 	for _, sequences := range r.w.parts.Sequences() {
 		sampled := check.Porcupine(ops, check.Sampling{Sequences: sequences, Dir: r.c.opts.Dir})
@@ -178,10 +196,12 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 		res.Sampled += sampled.Operations
 		res.Unsampled += sampled.Left
 	}
+
 	violate(r.judged.Violations)
 	for _, what := range r.judged.Idle() {
 		r.lack("nothing was checked: there were no %s", what)
 	}
+
 	res.Looked = r.judged.Looked
 }
 
@@ -225,8 +245,10 @@ func (r *run) leaderChanges() (changes []leaderChange, err error) {
 		if err != nil {
 			return nil, err
 		}
+
 		lines := bufio.NewScanner(bytes.NewReader(text))
 		lines.Buffer(nil, 1<<20)
+
 		for lines.Scan() {
 			var line struct {
 				Time  time.Time
@@ -234,12 +256,14 @@ func (r *run) leaderChanges() (changes []leaderChange, err error) {
 				Group uint32
 				Term  uint64
 			}
+
 			if json.Unmarshal(lines.Bytes(), &line) != nil { // not from the logger
 				if crashed(lines.Bytes()) {
 					r.violate("%s: %s", n.Name, lines.Text())
 				}
 				continue
 			}
+
 			if line.Msg == "the states of two replicas differ" { // the metric is lost when the process ends
 				r.violate("%s: %s", n.Name, lines.Text())
 			}
@@ -251,6 +275,7 @@ func (r *run) leaderChanges() (changes []leaderChange, err error) {
 			}
 		}
 	}
+
 	slices.SortFunc(changes, func(a, b leaderChange) int { return int(a.at - b.at) })
 	return changes, nil
 }

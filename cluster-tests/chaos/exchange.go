@@ -25,9 +25,11 @@ func (r *run) exchange() (func() error, error) {
 	third := r.c.Nodes[(i+1)%len(r.c.Nodes)]
 	r.describe(fresh.Name+" takes the place of "+old.Name, old)
 	fresh.join = r.joins(fresh)
+
 	if err := errors.Join(fresh.Start(), fresh.WaitReady(30*time.Second)); err != nil {
 		return nil, err
 	}
+
 	killed := make(chan error, 1)
 	if r.rng.IntN(2) == 0 {
 		r.note(third.Name + " is killed meanwhile")
@@ -41,6 +43,7 @@ func (r *run) exchange() (func() error, error) {
 	} else {
 		killed <- nil
 	}
+
 	ended := old.expectEnd() // it stops by itself when it is removed
 	err := r.c.wait(mostRemoving, "removal of "+old.Name, func() error {
 		out, err := r.c.command("cluster", "remove", old.Name).CombinedOutput()
@@ -52,11 +55,13 @@ func (r *run) exchange() (func() error, error) {
 	if err := errors.Join(err, <-killed); err != nil {
 		return nil, err
 	}
+
 	select {
 	case <-ended:
 	case <-time.After(10 * time.Second):
 		return nil, fmt.Errorf("%s was removed but is still running", old.Name)
 	}
+
 	r.c.Nodes[i], r.c.later[0] = fresh, old
 	return func() error { return nil }, os.RemoveAll(old.data)
 }

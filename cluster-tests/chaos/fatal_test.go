@@ -17,6 +17,7 @@ func TestAHistoryThatDoesNotBeginHasAResult(t *testing.T) {
 	if len(res.Violations) != 1 || !strings.Contains(res.Violations[0], `no fault is named "earthquake"`) {
 		t.Errorf("got %q", res.Violations)
 	}
+
 	y := newTally()
 	y.add(res)
 	if page := (figures{"none": y}).page(); !strings.Contains(page, "| none | 1 |") || y.Violations != 1 {
@@ -31,12 +32,14 @@ func TestAHistoryThatBreaksOffIsChecked(t *testing.T) {
 	if err := r.begin(); err != nil {
 		t.Fatal(err)
 	}
+
 	r.list = []nemesis{{name: "no end", hold: 300 * time.Millisecond, serving: true, strike: func(r *run) (func() error, error) {
 		r.w.await(20)
 		r.describe("n2 goes for good", r.c.Nodes[1])
 		r.c.Nodes[1].Kill()
 		return func() error { return errors.New("it is not found") }, nil
 	}}}
+
 	res := r.history()
 	if len(res.Violations) == 0 || res.Violations[0] != "end of no end: it is not found" {
 		t.Errorf("got %q", res.Violations)

@@ -97,9 +97,11 @@ func (r *run) kill(nodes ...*Node) (func() error, error) {
 	for _, n := range nodes {
 		ended = append(ended, n.killNow())
 	}
+
 	for _, e := range ended {
 		<-e
 	}
+
 	return func() error {
 		var errs []error
 		for _, n := range nodes {
@@ -157,6 +159,7 @@ func (r *run) splitMinority() (func() error, error) {
 	for _, i := range few {
 		cut = append(cut, r.c.Nodes[i])
 	}
+
 	r.describe("a majority is cut off from "+names(cut), cut...)
 	return r.c.net.heal, r.separate(few, order[len(few):])
 }
@@ -169,6 +172,7 @@ func (r *run) cutOneWay(n *Node) (func() error, error) {
 	if mute {
 		text = " can only receive"
 	}
+
 	r.describe(n.Name+text, n)
 	var errs []error
 	for _, i := range r.others(me) {
@@ -178,6 +182,7 @@ func (r *run) cutOneWay(n *Node) (func() error, error) {
 			errs = append(errs, r.c.net.cut(i, me))
 		}
 	}
+
 	return r.c.net.heal, errors.Join(errs...)
 }
 
@@ -206,6 +211,7 @@ func (r *run) transfer() (func() error, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	shard := uint32(1 + r.rng.IntN(r.c.opts.Shards))
 	var to []*Node
 	for _, n := range r.c.Nodes {
@@ -213,15 +219,18 @@ func (r *run) transfer() (func() error, error) {
 			to = append(to, n)
 		}
 	}
+
 	target := to[r.rng.IntN(len(to))]
 	r.describe(fmt.Sprintf("leadership of shard %d moves to %s", shard, target.Name))
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
+
 	begun := r.w.now()
 	_, err = pb.NewClusterClient(r.w.clients[0].Conn()).TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: shard, Node: target.Name})
 	if err != nil { // for example because the target is behind
 		return nil, fmt.Errorf("%w: a transfer was refused: %w", errNothingDone, err)
 	}
+
 	r.planned(begun, shard)
 	return func() error { return nil }, nil
 }
@@ -235,14 +244,17 @@ func (r *run) rollingRestart() (func() error, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		begun := r.w.now()
 		if err := n.Stop(20 * time.Second); err != nil {
 			return nil, err
 		}
+
 		r.planned(begun, leads[n]...)
 		if err := n.Start(); err != nil {
 			return nil, err
 		}
+
 		if err := n.WaitReady(30 * time.Second); err != nil {
 			return nil, err
 		}
@@ -250,6 +262,7 @@ func (r *run) rollingRestart() (func() error, error) {
 			return nil, err
 		}
 	}
+
 	return func() error { return nil }, nil
 }
 
@@ -260,9 +273,11 @@ func (r *run) fillDisk(n *Node) (func() error, error) {
 	if !slices.ContainsFunc(others, func(o *Node) bool { return !o.shortLogs }) {
 		n = others[r.rng.IntN(len(others))]
 	}
+
 	n.shortLogs = true
 	r.describe("the disk of "+n.Name+" is full", n)
 	n.expectEnd()
+
 	return func() error {
 		if err := n.disk.free(); err != nil {
 			return err
@@ -275,6 +290,7 @@ func (r *run) fillDisk(n *Node) (func() error, error) {
 func (r *run) hangDisk(n *Node) (func() error, error) {
 	r.describe("the disk of "+n.Name+" hangs", n)
 	n.expectEnd()
+
 	return func() error {
 		if err := n.disk.thaw(); err != nil {
 			return err
@@ -289,9 +305,11 @@ func (n *Node) revive() error {
 	case <-n.expectEnd():
 	case <-time.After(2 * time.Second): // it may be about to end
 	}
+
 	if !n.Running() {
 		return n.Start()
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.doomed = false
@@ -305,12 +323,14 @@ func onLeader(strike func(*run, *Node) (func() error, error)) func(*run) (func()
 		if err != nil {
 			return nil, err
 		}
+
 		var list []*Node
 		for _, n := range r.c.Nodes {
 			if len(leads[n]) > 0 && n.Running() {
 				list = append(list, n)
 			}
 		}
+
 		if len(list) == 0 {
 			return nil, errors.New("no running node leads a shard")
 		}
@@ -334,15 +354,18 @@ func (r *run) leads() (leads map[*Node][]uint32, err error) {
 		if leads, err = r.c.Leaders(context.Background()); err != nil {
 			return err
 		}
+
 		n := 0
 		for _, shards := range leads {
 			n += len(shards)
 		}
+
 		if n != r.c.opts.Shards {
 			return fmt.Errorf("%d of %d shards have a leader", n, r.c.opts.Shards)
 		}
 		return nil
 	})
+
 	return leads, err
 }
 

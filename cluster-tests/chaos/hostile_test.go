@@ -59,6 +59,7 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 	for i, a := range append(keyed, publicAttacks()...) {
 		ctx, cancel := context.WithTimeout(t.Context(), attackTime)
 		attacker := startAttacker(t, a, shop)
+
 		var slowest time.Duration
 		for ctx.Err() == nil {
 			took, err := bank.work(t.Context())
@@ -67,15 +68,18 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 				more, err = bank.largeWork(t.Context())
 				took = append(took, more...)
 			}
+
 			if err != nil {
 				t.Errorf("%s: another tenant: %v", a.name, err)
 				break
 			}
 			slowest, times = max(slowest, slices.Max(took)), append(times, took...)
 		}
+
 		if err := attacker.Wait(); err != nil {
 			t.Fatalf("%s: the attacker: %v", a.name, err)
 		}
+
 		cancel()
 		peak := n.peakMemory(t)
 		t.Logf("%-48s peak so far %4d MiB, slowest call of the other tenant %v", a.name, peak, slowest.Round(time.Millisecond))
@@ -110,6 +114,7 @@ func startAttacker(t *testing.T, a attack, n target) *exec.Cmd {
 	cmd.Env = append(os.Environ(), attackVariable+"="+strings.Join([]string{n.http, n.grpc, n.beanstalk, n.key, a.name}, " "))
 	public, _ := json.Marshal(n.public) // cannot fail with these types
 	cmd.Env = append(cmd.Env, publicVariable+"="+string(public))
+
 	cmd.Stderr = os.Stderr
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -148,15 +153,18 @@ func startTarget(t *testing.T) target {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	n, dir := target{key: "hfk_" + strings.Repeat("0123456789abcdef", 4)}, t.TempDir()
 	keyFile := filepath.Join(dir, "admin.key")
 	if err := os.WriteFile(keyFile, []byte(n.key), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	cmd := exec.CommandContext(t.Context(), program, "dev", "--data", filepath.Join(dir, "data"), "--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0",
 		"--beanstalk", "127.0.0.1:0", "--beanstalk-key-file", keyFile,
 		"--public", "127.0.0.1:0", "--sqs", "127.0.0.1:0", "--trusted-proxies", "127.0.0.1",
 		"--auth", "--admin-key-file", keyFile, "--shards", "1", "--memory", fmt.Sprint(hostileMemory, "MiB"))
+
 	out, err := cmd.StdoutPipe()
 	if err == nil {
 		err = cmd.Start()
@@ -164,14 +172,17 @@ func startTarget(t *testing.T) target {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() { _ = cmd.Wait() }) // the end of the test's context has killed it
 	ready, err := bufio.NewReader(out).ReadString('\n')
 	if err != nil {
 		t.Fatalf("the node did not start: %v", err)
 	}
+
 	address := func(name string) string { return regexp.MustCompile(name + `=(\S+)`).FindStringSubmatch(ready)[1] }
 	n.pid, n.http, n.grpc, n.beanstalk = cmd.Process.Pid, address("http"), address("grpc"), address("beanstalk")
 	n.public = publicAccess{Addr: address("public"), SQS: address("sqs")}
+
 	for range 100 { // until the admin key is stored
 		if _, err := n.send(t.Context(), http.DefaultClient, "GET", "whoami", nil); err == nil {
 			break
@@ -188,6 +199,7 @@ func (n target) peakMemory(t *testing.T) int {
 	if found == nil {
 		t.Fatal("the node has ended")
 	}
+
 	kib, _ := strconv.Atoi(string(found[1]))
 	return kib >> 10
 }
@@ -197,16 +209,19 @@ func (n target) send(ctx context.Context, c *http.Client, method, path string, b
 	if !strings.HasPrefix(path, "/") {
 		path = "/api/v1/" + path
 	}
+
 	q, err := http.NewRequestWithContext(ctx, method, "http://"+n.http+path, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
+
 	q.Header.Set("Authorization", "Bearer "+n.key)
 	r, err := c.Do(q)
 	if err != nil {
 		return nil, err
 	}
 	defer r.Body.Close()
+
 	start, err := io.ReadAll(io.LimitReader(r.Body, 4<<10))
 	if err == nil {
 		_, err = io.Copy(io.Discard, r.Body)
@@ -290,5 +305,6 @@ func (b *bystander) work(ctx context.Context) (times []time.Duration, _ error) {
 		}
 		times = append(times, time.Since(begin))
 	}
+
 	return times, nil
 }

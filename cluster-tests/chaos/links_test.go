@@ -26,15 +26,19 @@ func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cl, err := c.Dial(0)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
+
 	if _, err := cl.Links().Create(ctx, &links.CreateRequest{Alias: "offer", LongUrl: "https://shop.example/", MaxClicks: new(uint32(limit))}); err != nil {
 		t.Fatal(err)
 	}
+
 	var leader *Node
 	for leader == nil {
 		leads, err := c.Leaders(ctx)
@@ -45,9 +49,11 @@ func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 			leader = n
 		}
 	}
+
 	survivors := slices.DeleteFunc(slices.Clone(c.Nodes), func(n *Node) bool { return n == leader })
 	transport := &http.Transport{MaxIdleConnsPerHost: visitors}
 	defer transport.CloseIdleConnections()
+
 	var passed atomic.Int64
 	visit := func(i int) (again bool) {
 		q, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+survivors[i%2].env.http+"/offer", nil)
@@ -57,6 +63,7 @@ func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 			return false
 		}
 		defer r.Body.Close()
+
 		switch r.StatusCode {
 		case http.StatusFound:
 			return passed.Add(1) <= limit
@@ -67,8 +74,10 @@ func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 		default:
 			t.Errorf("visitor %d: got %s, want 302, 410 or 503", i, r.Status)
 		}
+
 		return false
 	}
+
 	// The first answer kills the leader, while other clicks are under way. The early visitors cannot reach the limit, so
 	// the next leader decides on the last clicks.
 	killed := make(chan struct{})
@@ -80,6 +89,7 @@ func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 				visit(i)
 				kill()
 			}
+
 			<-killed
 			for again := true; again; {
 				again = visit(i)
@@ -87,6 +97,7 @@ func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 		})
 	}
 	visiting.Wait()
+
 	l, err := cl.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: "offer"})
 	if err != nil || passed.Load() != limit || l.Clicks != limit {
 		t.Errorf("%d visitors passed and the link has %d clicks (%v), want %d", passed.Load(), l.GetClicks(), err, limit)
@@ -100,16 +111,19 @@ func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cl, err := c.Dial(30 * time.Second)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var (
 		targets          sync.Map // by code
 		created, unknown atomic.Int64
 		faults           sync.Mutex // one node is down at a time
 		working          sync.WaitGroup
 	)
+
 	for caller := range callers {
 		working.Go(func() {
 			for i := 0; !t.Failed() && created.Load()+unknown.Load() < wanted; i++ {
@@ -119,13 +133,16 @@ func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
 					unknown.Add(1)
 					continue
 				}
+
 				if err != nil {
 					t.Error(err)
 					return
 				}
+
 				if other, taken := targets.LoadOrStore(l.ShortCode, q.LongUrl); taken || len(l.ShortCode) != 2 {
 					t.Errorf("code %q was given to %s and %s", l.ShortCode, other, q.LongUrl)
 				}
+
 				n := created.Add(1)
 				faults.Lock()
 				if n%killEvery == 0 {
@@ -140,12 +157,14 @@ func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
 		})
 	}
 	working.Wait()
+
 	var found, others int64
 	for q := (&pb.SearchRequest{PageSize: 1000}); ; {
 		page, err := pb.NewLinksClient(cl.Conn()).Search(t.Context(), q)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, l := range page.Links {
 			if want, _ := targets.Load(l.ShortCode); want == l.LongUrl {
 				found++
@@ -153,10 +172,12 @@ func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
 				others++
 			}
 		}
+
 		if q.PageToken = page.NextPageToken; q.PageToken == "" {
 			break
 		}
 	}
+
 	if found != created.Load() || found < wanted*9/10 || others > unknown.Load() {
 		t.Errorf("%d of %d acknowledged links have their codes, and there are %d other links after %d errors", found, created.Load(), others, unknown.Load())
 	}

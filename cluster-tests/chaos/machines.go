@@ -52,6 +52,7 @@ func (r *run) heatShard() (func() error, error) {
 	r.describe(fmt.Sprintf("%d callers use one key of shard %d", hotCallers, hot))
 	ctx, cancel := context.WithCancel(context.Background())
 	begun := r.w.now()
+
 	var calling sync.WaitGroup
 	pressers := r.w.parts.Pressers()
 	for i := range hotCallers {
@@ -62,16 +63,19 @@ func (r *run) heatShard() (func() error, error) {
 			}
 		})
 	}
+
 	return func() error {
 		cancel()
 		calling.Wait()
 		served := make(map[uint32]int)
 		seconds := (r.w.now() - begun).Seconds()
+
 		for _, o := range r.w.history.Ops() {
 			if o.Outcome == history.Definite && o.Return > begun {
 				served[o.Trace.Shard]++
 			}
 		}
+
 		for shard := uint32(1); shard <= uint32(r.c.opts.Shards); shard++ {
 			if float64(served[shard]) < minPerSecond/4*seconds {
 				r.violate("while shard %d was hot, shard %d served %d operations in %.1f s", hot, shard, served[shard], seconds)
@@ -88,8 +92,10 @@ func (r *run) limitFiles(n *Node) (func() error, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r.describe(fmt.Sprintf("%s has %d file descriptors and cannot open more", n.Name, len(open)), n)
 	n.expectEnd()
+
 	// Only the soft limit changes, because any process may raise that again.
 	limit := func(files string) error {
 		return shell("prlimit", "--pid", strconv.Itoa(n.pid()), "--nofile="+files+":")
@@ -97,6 +103,7 @@ func (r *run) limitFiles(n *Node) (func() error, error) {
 	if err := limit(strconv.Itoa(len(open))); err != nil {
 		return nil, err
 	}
+
 	var conns []net.Conn
 	for range 20 {
 		d := net.Dialer{Timeout: time.Second}
@@ -104,10 +111,12 @@ func (r *run) limitFiles(n *Node) (func() error, error) {
 			conns = append(conns, c)
 		}
 	}
+
 	return func() error {
 		for _, c := range conns {
 			_ = c.Close()
 		}
+
 		if n.Running() {
 			if err := limit(strconv.Itoa(10 * len(open))); err != nil && n.Running() {
 				return err
@@ -126,47 +135,58 @@ const rotEvery = 4096
 func (r *run) rot() (func() error, error) {
 	n := r.c.Nodes[r.rng.IntN(len(r.c.Nodes))]
 	r.describe("bits rot on "+n.Name, n)
+
 	// A start moves the rows in the state's write-ahead log into tables.
 	if err := errors.Join(n.Stop(stopTime), n.Start(), n.WaitReady(recovery), n.Stop(stopTime)); err != nil {
 		return nil, err
 	}
+
 	files, err := filepath.Glob(filepath.Join(n.data, "state", "*.sst"))
 	if err != nil || len(files) == 0 {
 		return nil, fmt.Errorf("%s has no tables: %w", n.Name, err)
 	}
+
 	for _, path := range files {
 		text, err := os.ReadFile(path)
 		if err != nil {
 			return nil, err
 		}
+
 		for i := rotEvery / 8; i < len(text); i += rotEvery {
 			text[i] ^= 0x10
 		}
+
 		if err := os.WriteFile(path, text, 0o600); err != nil {
 			return nil, err
 		}
 	}
+
 	said, err := os.ReadFile(n.log)
 	if err != nil {
 		return nil, err
 	}
+
 	return func() error {
 		if err := n.Start(); err != nil {
 			return err
 		}
+
 		select {
 		case <-n.expectEnd():
 		case <-time.After(4 * checksumEvery):
 			return fmt.Errorf("%s still runs with %d damaged tables", n.Name, len(files))
 		}
+
 		all, err := os.ReadFile(n.log)
 		if err != nil {
 			return err
 		}
+
 		last := tail(string(all[len(said):]), 1)
 		if !strings.Contains(strings.ToLower(last), "corrupt") {
 			return fmt.Errorf("%s ended, but did not say that its data is corrupt: %s", n.Name, last)
 		}
+
 		r.note(fmt.Sprintf("%s refuses its data: %.300s", n.Name, last))
 		return r.replace(n)
 	}, nil
@@ -191,16 +211,20 @@ func (r *run) replace(n *Node) error {
 	if err != nil {
 		return err
 	}
+
 	if err := os.RemoveAll(n.data); err != nil {
 		return err
 	}
+
 	n.join = r.joins(n)
 	if err := n.Start(); err != nil {
 		return err
 	}
+
 	if err := n.WaitReady(30 * time.Second); err != nil {
 		return err
 	}
+
 	after, err := os.ReadFile(identity)
 	if err != nil {
 		return err
@@ -208,6 +232,7 @@ func (r *run) replace(n *Node) error {
 	if bytes.Equal(before, after) {
 		return fmt.Errorf("%s came back with its old id but without its data", n.Name)
 	}
+
 	s, err := r.c.Status(context.Background())
 	if err != nil {
 		return err
@@ -215,13 +240,16 @@ func (r *run) replace(n *Node) error {
 	if len(s.Nodes) != len(r.c.Nodes) {
 		return fmt.Errorf("%s came back as a new node, but now there are %d nodes", n.Name, len(s.Nodes))
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
+
 	cl, err := client.Dial(ctx, client.Config{Addrs: []string{n.GRPC}})
 	if err != nil {
 		return fmt.Errorf("reach the cluster through the new %s: %w", n.Name, err)
 	}
 	r.t.Cleanup(func() { _ = cl.Close() }) // not earlier: at the end, every SDK must have the latest flags
+
 	for _, part := range r.w.parts {
 		by := r.w.process(fmt.Sprint("through replacement ", r.replaced), cl, rand.New(rand.NewPCG(r.plan.Seed, uint64(r.replaced))))
 		caller := part.Callers()[0]
@@ -235,10 +263,12 @@ func (r *run) replace(n *Node) error {
 func awaitAnswer(step func() error) error {
 	const mostSteps = 10
 	err := step()
+
 	// "Exhausted" proves nothing. It is a shard's answer to a user with too many sessions, and a node's refusal to serve.
 	for steps := 1; steps < mostSteps && errors.Is(err, client.ErrExhausted); steps++ {
 		err = step()
 	}
+
 	if errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrConflict) {
 		return nil
 	}
@@ -256,6 +286,7 @@ func (r *run) join() (func() error, error) {
 	if err := n.Start(); err != nil {
 		return nil, err
 	}
+
 	r.c.Nodes = append(r.c.Nodes, n)
 	r.c.later = r.c.later[1:]
 	time.Sleep(time.Duration(r.rng.Int64N(int64(mostJoining))))
@@ -272,6 +303,7 @@ func (r *run) leaveBehind(n *Node) (func() error, error) {
 	received := r.said("raft: Installed remote snapshot", r.number(n))
 	r.describe("kill -9 "+n.Name+" until the logs are cut", n)
 	n.Kill()
+
 	return func() error {
 		if err := r.c.wait(90*time.Second, "cut of all logs", func() error {
 			for log, count := range r.cuts(r.others(r.number(n))) {
@@ -283,9 +315,11 @@ func (r *run) leaveBehind(n *Node) (func() error, error) {
 		}); err != nil {
 			return err
 		}
+
 		if err := n.Start(); err != nil {
 			return err
 		}
+
 		return r.c.wait(recovery, "complete transfer of states", func() error {
 			got := r.said("raft: Installed remote snapshot", r.number(n)) - received
 			if got < r.c.opts.Shards {
@@ -318,6 +352,7 @@ func (r *run) said(text string, nodes ...int) (n int) {
 		if !slices.Contains(nodes, i) {
 			continue
 		}
+
 		log, err := os.ReadFile(node.log)
 		if err != nil {
 			r.violate("%v", err)

@@ -29,21 +29,25 @@ func newCgroup(limit int) (cgroup, error) {
 	if err != nil {
 		return "", err
 	}
+
 	for line := range strings.Lines(string(own)) {
 		_, path, ok := strings.Cut(strings.TrimSpace(line), ":memory:")
 		if !ok {
 			continue
 		}
+
 		dir, err := os.MkdirTemp(filepath.Join(memoryCgroups, path), "holdfast-chaos-*")
 		if err != nil {
 			return "", err
 		}
+
 		g := cgroup(dir)
 		if err := g.set("memory.limit_in_bytes", limit); err != nil {
 			return "", errors.Join(err, g.close())
 		}
 		return g, nil
 	}
+
 	return "", errors.New("the kernel does not limit memory with cgroup v1")
 }
 
@@ -60,6 +64,7 @@ func (g cgroup) killed() (n int, err error) {
 	if err != nil {
 		return 0, err
 	}
+
 	_, last, _ := bytes.Cut(text, []byte("oom_kill "))
 	_, err = fmt.Sscan(string(last), &n)
 	return n, err
@@ -71,6 +76,7 @@ func (g cgroup) close() error {
 	if err != nil {
 		return err
 	}
+
 	for pid := range strings.FieldsSeq(string(pids)) {
 		if n, err := strconv.Atoi(pid); err == nil {
 			_ = cgroup(filepath.Dir(string(g))).take(n) // it may have ended
@@ -95,11 +101,13 @@ func (r *run) starve(n *Node) (func() error, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r.describe(fmt.Sprintf("%s gets %d MiB more memory than it has", n.Name, memoryLeft>>20), n)
 	ended := n.expectEnd()
 	if err := g.take(n.pid()); err != nil {
 		return nil, errors.Join(err, g.close())
 	}
+
 	select {
 	case <-ended:
 		r.faults[len(r.faults)-1].From = r.w.now() // the pause in writes begins here
@@ -109,10 +117,12 @@ func (r *run) starve(n *Node) (func() error, error) {
 		}
 		return nil, fmt.Errorf("%w: %s did not need more memory", errNothingDone, n.Name)
 	}
+
 	killed, err := g.killed()
 	if err == nil && killed == 0 {
 		err = fmt.Errorf("%s ended, but the kernel did not kill it", n.Name)
 	}
+
 	if err := errors.Join(err, g.close()); err != nil {
 		return nil, err
 	}

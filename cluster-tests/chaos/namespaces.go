@@ -33,6 +33,7 @@ func newNamespaces(nodes int, dir string) (_ *namespaces, err error) {
 		id: fmt.Sprintf("hfc%d", os.Getpid()), subnet: fmt.Sprintf("10.%d.%d", 64+os.Getpid()/250%64, os.Getpid()%250),
 		nodes: nodes, secret: filepath.Join(dir, "join-secret"),
 	}
+
 	var secret [32]byte
 	_, _ = rand.Read(secret[:]) // never fails
 	if err := os.WriteFile(n.secret, []byte(hex.EncodeToString(secret[:])), 0o600); err != nil {
@@ -43,20 +44,24 @@ func newNamespaces(nodes int, dir string) (_ *namespaces, err error) {
 			err = errors.Join(fmt.Errorf("create network namespaces: %w", err), n.close())
 		}
 	}()
+
 	var outside, hub strings.Builder
 	fmt.Fprintf(&outside, "netns add %sh\nlink add %sv type veth peer name h0 netns %sh\n", n.id, n.id, n.id)
 	fmt.Fprintf(&outside, "addr add %s/24 dev %sv\nlink set %sv up\n", n.addr(clients), n.id, n.id)
 	fmt.Fprintf(&hub, "link add br0 type bridge\nlink set br0 up\nlink set h0 master br0\nlink set h0 up\n")
+
 	for i := range nodes {
 		fmt.Fprintf(&outside, "netns add %s\nlink add eth0 netns %s type veth peer name p%d netns %sh\n", n.name(i), n.name(i), i, n.id)
 		fmt.Fprintf(&hub, "link set p%d master br0\nlink set p%d up\n", i, i)
 	}
+
 	if err := feed(outside.String(), "ip", "-batch", "-"); err != nil {
 		return nil, err
 	}
 	if err := feed(hub.String(), "ip", "-n", n.id+"h", "-batch", "-"); err != nil {
 		return nil, err
 	}
+
 	for i := range nodes {
 		inside := fmt.Sprintf("addr add %s/24 dev eth0\nlink set eth0 up\nlink set lo up\n", n.addr(i))
 		if err := feed(inside, "ip", "-n", n.name(i), "-batch", "-"); err != nil {
@@ -75,9 +80,11 @@ func removeOrphans() {
 		if _, err := fmt.Sscanf(name, "hfc%d", &pid); err != nil {
 			continue
 		}
+
 		if _, err := os.Stat(fmt.Sprintf("/proc/%d", pid)); !errors.Is(err, os.ErrNotExist) {
 			continue
 		}
+
 		inside, _ := exec.Command("ip", "netns", "pids", name).Output()
 		for _, text := range strings.Fields(string(inside)) {
 			if node, err := strconv.Atoi(text); err == nil {
@@ -120,6 +127,7 @@ func (n *namespaces) rule(from, to int, match ...string) error {
 	if to == clients {
 		at, args = n.name(from), []string{"-A", "OUTPUT", "-d", n.addr(to)}
 	}
+
 	args = slices.Concat([]string{"netns", "exec", at, "iptables", "-w", "-t", "raw"}, args, match, []string{"-j", "DROP"})
 	return shell("ip", args...)
 }

@@ -47,6 +47,7 @@ func newNetwork(opts Options, pid func(node int) int, logf func(string, ...any))
 	case opts.Direct:
 		return newLoopback(opts.Nodes)
 	}
+
 	logf("no network namespaces (%v): nodes are on loopback, behind proxies that cut and delay their connections; gossip is never cut", missing)
 	return newProxies(opts.Nodes, pid)
 }
@@ -59,16 +60,19 @@ func missingForNamespaces() error {
 	if os.Geteuid() != 0 {
 		return errors.New("they need root")
 	}
+
 	for _, program := range []string{"ip", "iptables"} {
 		if _, err := exec.LookPath(program); err != nil {
 			return fmt.Errorf("they need the program %s: install iproute2 and iptables", program)
 		}
 	}
+
 	// The kernel may lack some of this.
 	name := fmt.Sprintf("hfp%d", os.Getpid())
 	if err := shell("ip", "netns", "add", name); err != nil {
 		return err
 	}
+
 	err := shell("ip", "netns", "exec", name, "iptables", "-w", "-t", "raw", "-A", "PREROUTING", "-m", "statistic", "--mode", "random", "--probability", "0.5", "-j", "DROP")
 	return errors.Join(err, shell("ip", "netns", "del", name))
 }

@@ -42,18 +42,22 @@ func TestOverload(t *testing.T) {
 	if s.minutes == 0 || !s.wants(overloaded) {
 		t.Skip("takes five minutes and both CPUs: make chaos runs it")
 	}
+
 	end := time.Now()
 	if len(s.kinds) == 1 { // otherwise the other kinds need the time
 		end = end.Add(time.Duration(s.minutes * float64(time.Minute)))
 	}
+
 	var runs []overload
 	undecided := func() bool { return len(runs) < 2 || 2*len(slowRuns(runs)) == len(runs) }
 	for n := 0; n == len(runs) && (undecided() || time.Now().Before(end)); n++ { // not after a run that was aborted
 		t.Run(fmt.Sprint("run ", n+1), func(t *testing.T) { runs = append(runs, tooMuch(t, &s)) })
 	}
+
 	if slow := slowRuns(runs); 2*len(slow) > len(runs) {
 		t.Errorf("%d of %d runs were too slow:\n%s", len(slow), len(runs), strings.Join(slow, "\n"))
 	}
+
 	if s.out != "" && len(runs) > 0 {
 		if err := results.Write(s.out, "overload", page(runs)); err != nil {
 			t.Error(err)
@@ -157,6 +161,7 @@ func page(runs []overload) string {
 	row := func(what, figure string, args ...any) {
 		fmt.Fprintf(&b, "| %s | %s |\n", what, fmt.Sprintf(figure, args...))
 	}
+
 	row(fmt.Sprintf("%d times the peak for %v, callers wait %v", overloadFactor, overloadTime, overloadPatient), "")
 	row("---", "---")
 	row(fmt.Sprintf("peak before and after: checks with %d frames of %d in flight in each of four shards", peakFrames, frameOps), "%.0f/s; %.0f/s", f.peak, f.after)
@@ -167,10 +172,12 @@ func page(runs []overload) string {
 	row("refused by the cluster", "%d", f.refused)
 	row("failed or answered too late", "%d", f.late)
 	row(fmt.Sprintf("not sent, because %d frames were in flight in a shard", wireSenders), "%d", f.unbegun)
+
 	normal := fmt.Sprintf("not within %v: missed", watched)
 	if f.normal >= 0 {
 		normal = fmt.Sprintf("%v: %s", f.normal.Round(time.Second), verdict(f.normal <= normalWithin))
 	}
+
 	row(fmt.Sprintf("latency is normal again after (goal: %v)", normalWithin), "%s", normal)
 	if len(runs) > 1 {
 		b.WriteString("\nThis is the worst run. The runs served")
@@ -181,6 +188,7 @@ func page(runs []overload) string {
 		}
 		b.WriteString(" of the mean peak in time.\n")
 	}
+
 	fmt.Fprintf(&b, "\n%d CPUs, of which the load generator used %.0f %%; %s, %s, commit %s.\n",
 		runtime.NumCPU(), 100*f.own, runtime.Version(), time.Now().UTC().Format(time.DateOnly), results.Commit())
 	return b.String()
@@ -197,12 +205,14 @@ func TestOverloadPage(t *testing.T) {
 			t.Errorf("no %q in:\n%s", want, page)
 		}
 	}
+
 	other := f
 	f.normal = 2 * time.Second
 	f.good = 900
 	if page := page([]overload{f, other}); !strings.Contains(page, "700/s, 70 %: missed") || !strings.Contains(page, "served 70 %, 90 % of") {
 		t.Errorf("the page does not show the worse of two runs:\n%s", page)
 	}
+
 	for _, want := range []string{"90 %: met", "| 2s: met |"} {
 		if page := page([]overload{f}); !strings.Contains(page, want) {
 			t.Errorf("no %q in:\n%s", want, page)

@@ -23,10 +23,12 @@ func TestPublishReplacesTheRowOfOneKind(t *testing.T) {
 	if err := os.WriteFile(path, []byte("before\n<!-- measured: chaos -->\nold\n<!-- end: chaos -->\nafter\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	one := &Result{
 		Name: "kill-leader", Nodes: 3, Definite: 10, Unknown: 1, Faults: []Fault{{Kind: "kill-leader", Led: []uint32{1}}},
 		Gaps: map[string][]time.Duration{"kill-leader": {time.Second, 3 * time.Second, 2 * time.Second}}, Network: "a network",
 	}
+
 	all := &Result{Name: "kill-all", Nodes: 5, Definite: 20, Failed: 2, Faults: []Fault{{Kind: "kill-all", Led: []uint32{1, 2}}}, Violations: []string{"x"}}
 	shows := func(kind string, histories []*Result, want ...string) {
 		t.Helper()
@@ -34,19 +36,23 @@ func TestPublishReplacesTheRowOfOneKind(t *testing.T) {
 		for _, r := range histories {
 			y.add(r)
 		}
+
 		if err := publish(path, kind, y); err != nil {
 			t.Fatal(err)
 		}
+
 		page, err := os.ReadFile(path)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, text := range append(want, "before\n<!-- measured: chaos -->\n", "<!-- end: chaos -->\nafter\n", results.Commit()) {
 			if !strings.Contains(string(page), text) {
 				t.Errorf("no %q in:\n%s", text, page)
 			}
 		}
 	}
+
 	shows("kill-leader", []*Result{one}, "| kill-leader | 1 | 1 | 0 | 10 | 1 | 0 | 0 |", "Not measured yet: kill-follower, kill-all,")
 	shows("kill-all", []*Result{all}, "| kill-leader | 1 | 1 | 0 | 10 | 1 | 0 | 0 |", "| kill-all | 1 | 1 | 0 | 20 | 0 | 2 | 0 |",
 		"| **all** | 2 | 2 | 0 | 30 | 1 | 2 | 0 |", "| 1 |  |\n", "6 processes were killed with SIGKILL; in 2 cases a leader was among them", "a network",
@@ -59,6 +65,7 @@ func TestTheLongestPauseCountsIfThereAreFewSamples(t *testing.T) {
 	few := &tally{Heartbeat: lanTiming, Gaps: map[string][]time.Duration{"kill-leader": {time.Second, 1600 * time.Millisecond}}}
 	many := &tally{Gaps: map[string][]time.Duration{"transfer": slices.Repeat([]time.Duration{90 * time.Millisecond}, 199)}}
 	many.Gaps["transfer"] = append(many.Gaps["transfer"], time.Second)
+
 	page := figures{"lan": few, "transfer": many}.page()
 	for _, want := range []string{
 		"| kill-leader | 300ms | 2 | 1.6s | too few | 1.6s | p99 ≤ 500ms: missed |", "| transfer | 1s | 200 | 90ms | 90ms | 1s | p99 ≤ 250ms: met |",
@@ -89,6 +96,7 @@ func TestAPauseBeginsWithItsFault(t *testing.T) {
 		op.Trace.Shard = 1
 		ops = append(ops, op)
 	}
+
 	if got := r.gaps(ops)["kill-leader"]; len(got) != 1 || got[0] != 2*time.Second {
 		t.Errorf("got %v, want 2s", got)
 	}
@@ -101,6 +109,7 @@ func TestTheTimelineShowsEverything(t *testing.T) {
 		Name: "kill-leader", Nodes: 3, Length: 10 * time.Second, Violations: []string{"a <violation>"}, Errors: map[string]int{"gone": 1}, Notes: []string{"a note"},
 		Faults: []Fault{{Kind: "kill-leader", What: "kill -9 n1", From: time.Second, To: 2 * time.Second, Recovered: 3 * time.Second, Led: []uint32{1}}},
 	}
+
 	ops := []history.Op{
 		operation(10, 20, history.Definite), operation(30, 9999, history.Unknown),
 		operation(40, 50, history.Failed),
@@ -108,15 +117,18 @@ func TestTheTimelineShowsEverything(t *testing.T) {
 	if err := writeTimeline(path, res, ops, []leaderChange{{at: 0, shard: 1, term: 2, node: "n1"}, {at: 2 * time.Second, shard: 1, term: 3, node: "n2"}}); err != nil {
 		t.Fatal(err)
 	}
+
 	page, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, want := range []string{"kill -9 n1", "a &lt;violation&gt;", "n2, term 3", "1 × gone", "what, called at 30ms", "a note", "<polyline"} {
 		if !strings.Contains(string(page), want) {
 			t.Errorf("no %q on the page", want)
 		}
 	}
+
 	for _, foreign := range []string{"http://", "https://", "src=", "ZgotmplZ", "NaN"} {
 		if strings.Contains(string(page), foreign) {
 			t.Errorf("%q on the page", foreign)
@@ -141,6 +153,7 @@ func TestOnlyFaultsWithoutAMajorityExcuseFailures(t *testing.T) {
 		{Kind: "kill-leader", From: 0, To: 2 * time.Second, Recovered: 3 * time.Second, Serving: true},
 		{Kind: "kill-all", From: 20 * time.Second, To: 21 * time.Second, Recovered: 25 * time.Second},
 	}
+
 	for _, tt := range []struct {
 		call, end int // in milliseconds
 		outcome   history.Outcome
@@ -178,9 +191,11 @@ func TestUnexpectedEndsOfNodesAreReported(t *testing.T) {
 			if err := n.start(exec.CommandContext(t.Context(), "sh", "-c", test.script)); err != nil {
 				t.Fatal(err)
 			}
+
 			for said := []byte(nil); len(said) == 0; time.Sleep(time.Millisecond) { // until it has started
 				said, _ = os.ReadFile(n.log)
 			}
+
 			if !test.stops {
 				<-n.finished
 			}

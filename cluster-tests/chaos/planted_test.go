@@ -43,9 +43,11 @@ func TestPlantedBugs(t *testing.T) {
 	if s.minutes == 0 || !s.wants(planted) {
 		t.Skip("builds the program again for each bug, four minutes: make chaos runs it, alone with CHAOS_KINDS=planted")
 	}
+
 	var page strings.Builder
 	line(&page, "bug", "faults", "violations", "found by (times)")
 	line(&page, "---", "---", "---", "---")
+
 	for i, b := range plantedBugs {
 		t.Run(strings.ReplaceAll(b.name, " ", "-"), func(t *testing.T) {
 			// A check that sees only some keys finds a bug only if a fault hits a request for one of them. So the faults are
@@ -54,6 +56,7 @@ func TestPlantedBugs(t *testing.T) {
 			isBlind := func(o oracle) bool {
 				return !slices.ContainsFunc(violations, func(v string) bool { return strings.Contains(v, o.says) })
 			}
+
 			for run := 0; run < plantedRuns && slices.ContainsFunc(b.by, isBlind); run++ {
 				// A cluster ends with its test, and the next one needs the names of its network.
 				t.Run(fmt.Sprint("run ", run+1), func(t *testing.T) {
@@ -64,6 +67,7 @@ func TestPlantedBugs(t *testing.T) {
 					violations = append(violations, res.Violations...)
 				})
 			}
+
 			var found []string
 			for _, o := range b.by {
 				n := 0
@@ -75,14 +79,17 @@ func TestPlantedBugs(t *testing.T) {
 						t.Logf("found by %s: %.300s", o.name, v)
 					}
 				}
+
 				if n == 0 {
 					t.Errorf("got %d violations, but none from %s: %.2000s", len(violations), o.name, violations)
 				}
 				found = append(found, fmt.Sprintf("%s: %d", o.name, n))
 			}
+
 			line(&page, b.name, strings.Join(b.kinds, ", "), len(violations), strings.Join(found, ", "))
 		})
 	}
+
 	if s.out != "" {
 		fmt.Fprintf(&page, "\n%s, commit %s.\n", time.Now().UTC().Format(time.DateOnly), results.Commit())
 		if err := results.Write(s.out, planted, page.String()); err != nil {

@@ -19,17 +19,21 @@ func TestTheCatalogKeepsItsWritesThroughPowerCutsOfARealFileSystem(t *testing.T)
 	if s.minutes == 0 || len(s.kinds) > 0 {
 		t.Skip("takes half a minute and needs root: make chaos runs it")
 	}
+
 	if err := missingForDisks(); err != nil {
 		t.Skip(err)
 	}
+
 	c, err := Start(t, Options{Nodes: 1, Shards: 1, Disks: true, Dir: artefacts(t, s.dir, "power")})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cl, err := c.Dial(0)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	n, policies := c.Nodes[0], limitspb.NewPoliciesClient(cl.Conn())
 	var acknowledged []string
 	for cut := range 8 {
@@ -43,21 +47,25 @@ func TestTheCatalogKeepsItsWritesThroughPowerCutsOfARealFileSystem(t *testing.T)
 				}
 			}
 		})
+
 		time.Sleep(500*time.Millisecond + rand.N(500*time.Millisecond))
 		n.Pause() // a machine without power sees no errors
 		err := n.disk.cutPower()
 		n.Kill()
 		stop()
 		writer.Wait()
+
 		if err := errors.Join(err, n.disk.powerOn(), n.Start(), n.WaitReady(30*time.Second)); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, name := range acknowledged[max(len(acknowledged)-50, 0):] {
 			if _, err := policies.GetPolicy(t.Context(), &limitspb.GetPolicyRequest{PolicyId: name}); err != nil {
 				t.Fatalf("after power cut %d: policy %s: %v", cut+1, name, err)
 			}
 		}
 	}
+
 	if t.Logf("%d writes were acknowledged", len(acknowledged)); len(acknowledged) < 8 {
 		t.Error("too few writes to show anything")
 	}
@@ -72,14 +80,17 @@ func TestWritesResumeSoonAfterALeaderIsKilled(t *testing.T) {
 	if s.minutes == 0 || len(s.kinds) > 0 {
 		t.Skip("takes two minutes: make chaos runs it")
 	}
+
 	c, err := Start(t, Options{Nodes: 3, Shards: 2, Direct: true, Checksum: checksumUsual, Dir: artefacts(t, s.dir, "failover")})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cl, err := c.Dial(0)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	writeAll := func() {
 		var writes sync.WaitGroup
 		for i := range 16 {
@@ -91,6 +102,7 @@ func TestWritesResumeSoonAfterALeaderIsKilled(t *testing.T) {
 		}
 		writes.Wait()
 	}
+
 	var pauses []time.Duration
 	for len(pauses) < failoverKills {
 		writeAll()
@@ -98,18 +110,22 @@ func TestWritesResumeSoonAfterALeaderIsKilled(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		i := slices.IndexFunc(c.Nodes, func(n *Node) bool { return slices.Contains(leaders[n], uint32(1+len(pauses)%2)) })
 		if i < 0 {
 			continue
 		}
+
 		begin := time.Now()
 		c.Nodes[i].Kill()
 		writeAll()
+
 		pauses = append(pauses, time.Since(begin).Round(time.Millisecond))
 		if err := errors.Join(c.Nodes[i].Start(), c.WaitHealthy(time.Minute)); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	slices.Sort(pauses)
 	t.Logf("writes paused for %v in the median, and at most %v: %v", pauses[failoverKills/2], pauses[failoverKills-1], pauses)
 	if most := pauses[failoverKills*9/10]; most >= time.Second {

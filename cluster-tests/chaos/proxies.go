@@ -53,11 +53,13 @@ func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
 			err = errors.Join(err, p.close())
 		}
 	}()
+
 	for i := range nodes {
 		var at environment
 		if at.grpc, at.grpcAt, err = p.serve(i, false); err != nil {
 			return nil, err
 		}
+
 		if at.peer, _, err = p.serve(i, true); err != nil {
 			return nil, err
 		}
@@ -67,10 +69,12 @@ func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
 		if at.gossip, err = p.reserve(proxyHost); err != nil {
 			return nil, err
 		}
+
 		at.gossipAt = at.gossip
 		at.flags = []string{"--advertise", proxyHost}
 		p.environments = append(p.environments, at)
 	}
+
 	return p, nil
 }
 
@@ -84,6 +88,7 @@ func newLoopback(nodes int) (*proxies, error) {
 				return nil, errors.Join(err, p.close())
 			}
 		}
+
 		at.grpcAt = at.grpc
 		at.gossipAt = at.gossip
 		p.environments = append(p.environments, at)
@@ -100,13 +105,16 @@ func (p *proxies) reserve(host string) (addr string, err error) {
 		if l, err = net.Listen("tcp", net.JoinHostPort("127.0.0.3", port)); err != nil {
 			continue
 		}
+
 		p.mu.Lock()
 		p.open = append(p.open, l)
 		p.mu.Unlock()
+
 		if l, err = net.Listen("tcp", net.JoinHostPort(host, port)); err == nil {
 			return l.Addr().String(), l.Close()
 		}
 	}
+
 	return "", fmt.Errorf("find a free port: %w", err)
 }
 
@@ -115,14 +123,17 @@ func (p *proxies) serve(node int, peers bool) (behind, front string, err error) 
 	if behind, err = p.reserve("127.0.0.1"); err != nil {
 		return "", "", err
 	}
+
 	front = strings.Replace(behind, "127.0.0.1", proxyHost, 1)
 	l, err := net.Listen("tcp", front)
 	if err != nil {
 		return "", "", err
 	}
+
 	p.mu.Lock()
 	p.open = append(p.open, l)
 	p.mu.Unlock()
+
 	p.work.Go(func() {
 		for {
 			c, err := l.Accept()
@@ -132,6 +143,7 @@ func (p *proxies) serve(node int, peers bool) (behind, front string, err error) 
 			p.work.Go(func() { p.carry(c, node, behind, peers) })
 		}
 	})
+
 	return behind, front, nil
 }
 
@@ -144,15 +156,18 @@ func (p *proxies) carry(caller net.Conn, to int, addr string, peers bool) {
 	if !p.keep(caller) {
 		return
 	}
+
 	defer p.drop(caller)
 	if p.pass(way{from, to}, 0) != nil {
 		return
 	}
+
 	node, err := net.DialTimeout("tcp", addr, time.Second)
 	if err != nil || !p.keep(node) {
 		return
 	}
 	defer p.drop(node)
+
 	var both sync.WaitGroup
 	both.Go(func() { p.copy(node, caller, way{from, to}) })
 	both.Go(func() { p.copy(caller, node, way{to, from}) })
@@ -180,11 +195,13 @@ func (p *proxies) copy(dst, src net.Conn, w way) {
 					return
 				}
 			}
+
 			if err != nil {
 				return
 			}
 		}
 	})
+
 	for c := range chunks {
 		if p.pass(w, time.Since(c.at)) != nil {
 			break
@@ -193,8 +210,10 @@ func (p *proxies) copy(dst, src net.Conn, w way) {
 			break
 		}
 	}
+
 	_ = src.Close() // this also ends the other direction and the reader
 	_ = dst.Close()
+
 	for range chunks { // until the reader has ended
 	}
 }
@@ -206,14 +225,17 @@ func (p *proxies) pass(w way, age time.Duration) error {
 		c := p.ways[w]
 		changed := p.changed
 		p.mu.Unlock()
+
 		if !c.cut && c.delay <= age {
 			return nil
 		}
+
 		var late <-chan time.Time
 		if !c.cut {
 			late = time.After(c.delay - age)
 			age = c.delay
 		}
+
 		select {
 		case <-late:
 		case <-changed:
@@ -229,18 +251,21 @@ func (p *proxies) owner(port int) int {
 	if inode == "" {
 		return clients
 	}
+
 	for node := range p.environments {
 		fds := fmt.Sprintf("/proc/%d/fd", p.pid(node))
 		entries, err := os.ReadDir(fds)
 		if err != nil {
 			continue
 		}
+
 		for _, e := range entries {
 			if target, _ := os.Readlink(fds + "/" + e.Name()); target == "socket:["+inode+"]" {
 				return node
 			}
 		}
 	}
+
 	return clients
 }
 
@@ -251,6 +276,7 @@ func socketOf(port int) string {
 		return ""
 	}
 	defer f.Close()
+
 	lines := bufio.NewScanner(f)
 	for lines.Scan() {
 		fields := strings.Fields(lines.Text())
@@ -264,10 +290,12 @@ func socketOf(port int) string {
 func (p *proxies) keep(c net.Conn) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.ctx.Err() != nil {
 		_ = c.Close()
 		return false
 	}
+
 	p.conns[c] = true
 	return true
 }
@@ -310,6 +338,7 @@ func (p *proxies) close() error {
 	for _, l := range p.open {
 		_ = l.Close()
 	}
+
 	for c := range p.conns {
 		_ = c.Close()
 	}

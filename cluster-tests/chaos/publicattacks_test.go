@@ -37,6 +37,7 @@ func (n target) field(t *testing.T, name, method, path, body string) string {
 	if err := json.Unmarshal(n.must(t, method, path, body), &fields); err != nil {
 		t.Fatal(err)
 	}
+
 	text, ok := fields[name].(string)
 	if !ok {
 		t.Fatalf("%s %s: got %v, want the field %s", method, path, fields, name)
@@ -171,6 +172,7 @@ func held(name string, connections int, request func(p publicAccess, user int) (
 				mustReachHandler(conn, route)
 			}
 		}
+
 		<-ctx.Done()
 	}}
 }
@@ -216,5 +218,6 @@ func (b *bystander) largeWork(ctx context.Context) (times []time.Duration, _ err
 		}
 		times = append(times, time.Since(began))
 	}
+
 	return times, nil
 }

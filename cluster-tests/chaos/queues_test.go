@@ -23,19 +23,24 @@ func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
 	if s := readSettings(t); s.minutes > 0 && s.wants("rolling-restart") {
 		length = s.length
 	}
+
 	c, err := Start(t, Options{Nodes: 3, Shards: 2, Heartbeat: lanTiming, Checksum: checksumUsual})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var printed, complaints bytes.Buffer
 	cmd := c.command("bench", "queue", "--clients", "8", "--duration", length.String(), "--warmup", "0s", "-o", "json")
 	cmd.Stdout = &printed
+
 	cmd.Stderr = &complaints
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait() }()
+
 	restarts := 0
 	for ; len(ended) == 0 && !t.Failed(); restarts++ {
 		time.Sleep(length / 16)
@@ -44,10 +49,12 @@ func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
 			t.Error(err)
 		}
 	}
+
 	var said struct{ Enqueued, Completed, Lost, Duplicates, Errors int }
 	if err := cmp.Or(<-ended, json.Unmarshal(printed.Bytes(), &said)); err != nil {
 		t.Fatalf("holdfast bench queue: %v\n%s%s", err, &printed, &complaints)
 	}
+
 	t.Logf("%d restarts: %+v", restarts, said)
 	if said.Enqueued == 0 || said.Completed != said.Enqueued || said.Lost+said.Duplicates+said.Errors > 0 {
 		t.Errorf("got %+v, want all tasks completed once, without errors", said)
@@ -60,10 +67,12 @@ func TestManyTasks(t *testing.T) {
 	if err != nil {
 		t.Skip("takes half an hour: run make chaos-tasks")
 	}
+
 	s := readSettings(t)
 	if s.kinds == nil {
 		s.kinds = []string{"kill-leader", "kill-follower", "kill-all", "pause-leader", "partition-leader", "vanish-leader", "transfer", "rolling-restart"}
 	}
+
 	var sum models.Judged
 	for seed, faults := s.seed, 0; sum.Looked[queues.Followed] < want && !t.Failed(); seed++ {
 		name := fmt.Sprint("tasks-", seed)
@@ -72,6 +81,7 @@ func TestManyTasks(t *testing.T) {
 				Name: "tasks", Kinds: s.kinds, Nodes: cmp.Or(s.nodes, 3), Length: s.length, Seed: seed, Dir: artefacts(t, s.dir, name),
 				Types: []models.Type{limits.Type(), queues.InBatches(500)},
 			})
+
 			res.complain(t)
 			sum.Add(models.Judged{Looked: res.Looked})
 			faults += len(res.Faults)

@@ -64,17 +64,22 @@ func (y *tally) add(r *Result) {
 	y.Sums += r.Sums
 	y.Elected += r.Elections
 	y.Received += r.Received
+
 	for what, n := range r.Looked {
 		y.Looked[what] += n
 	}
+
 	for name, n := range r.ByType {
 		y.ByType[name] += n
 	}
+
 	y.Shares.Add(r.Shares)
 	y.Violations += len(r.Violations)
+
 	for kind, gaps := range r.Gaps {
 		y.Gaps[kind] = append(y.Gaps[kind], gaps...)
 	}
+
 	for _, f := range r.Faults {
 		y.Healing = max(y.Healing, f.Healing())
 		switch f.Kind {
@@ -85,6 +90,7 @@ func (y *tally) add(r *Result) {
 		default:
 			continue
 		}
+
 		if len(f.Led) > 0 {
 			y.LeaderKills++
 		}
@@ -112,16 +118,20 @@ func (f figures) sum() (all tally) {
 		all.Sums += y.Sums
 		all.Elected += y.Elected
 		all.Received += y.Received
+
 		for what, n := range y.Looked {
 			all.Looked[what] += n
 		}
+
 		for name, n := range y.ByType {
 			all.ByType[name] += n
 		}
+
 		all.Shares.Add(y.Shares)
 		all.Violations += y.Violations
 		all.Healing = max(all.Healing, y.Healing)
 	}
+
 	return all
 }
 
@@ -145,8 +155,10 @@ func (f figures) page() string {
 		"kind", "histories", "faults", "elections", "operations", "unknown outcome", "failed", "not served in 10 s", "replayed", "by porcupine", "left out",
 		"states compared", "log entries compared", "longest recovery", "violations", "measured",
 	}
+
 	line(&b, head...)
 	line(&b, slices.Repeat([]any{"---"}, len(head))...)
+
 	var machines []string
 	for _, name := range slices.Sorted(maps.Keys(f)) {
 		y := f[name]
@@ -155,18 +167,22 @@ func (f figures) page() string {
 			machines = append(machines, m)
 		}
 	}
+
 	all := f.sum()
 	all.line(&b, "**all**", "")
 	b.WriteString("\n" + all.Shares.Table())
 	f.gaps(&b)
 	fmt.Fprintf(&b, "\n%d processes were killed with SIGKILL; in %d cases a leader was among them. Replicas received %d whole states. Measured on %s.\n\nAnswers that were checked:\n\n",
 		all.Kills, all.LeaderKills, all.Received, strings.Join(machines, " and "))
+
 	for _, name := range slices.Sorted(maps.Keys(all.ByType)) {
 		fmt.Fprintf(&b, "- %d operations on %s, compared with the model\n", all.ByType[name], name)
 	}
+
 	for _, what := range slices.Sorted(maps.Keys(all.Looked)) {
 		fmt.Fprintf(&b, "- %d %s\n", all.Looked[what], what)
 	}
+
 	missing := slices.DeleteFunc(allKinds(), func(kind string) bool { return f[kind] != nil })
 	if len(missing) > 0 {
 		fmt.Fprintf(&b, "\nNot measured yet: %s.\n", strings.Join(missing, ", "))
@@ -207,6 +223,7 @@ func (f figures) gaps(b *strings.Builder) {
 	b.WriteString("\n")
 	line(b, "pause in writes after", "`--heartbeat`", "times", "p50", "p99", "longest", "goal")
 	line(b, "---", "---", "---", "---", "---", "---", "---")
+
 	for _, n := range nemeses {
 		for _, heartbeat := range []time.Duration{0, lanTiming} {
 			var gaps []time.Duration
@@ -215,19 +232,23 @@ func (f figures) gaps(b *strings.Builder) {
 					gaps = append(gaps, f[name].Gaps[n.name]...)
 				}
 			}
+
 			if len(gaps) == 0 {
 				continue
 			}
+
 			p99 := "too few"
 			judged := slices.Max(gaps)
 			if len(gaps) >= enough {
 				judged = quantile(gaps, 0.99)
 				p99 = judged.Round(time.Millisecond).String()
 			}
+
 			goal := ""
 			if bound := goals[n.name][heartbeat]; bound > 0 {
 				goal = fmt.Sprintf("p99 ≤ %v: %s", bound, verdict(judged <= bound))
 			}
+
 			line(b, n.name, cmp.Or(heartbeat, time.Second), len(gaps), quantile(gaps, 0.5).Round(time.Millisecond), p99,
 				slices.Max(gaps).Round(time.Millisecond), goal)
 		}
@@ -243,11 +264,13 @@ func publish(page, kind string, y *tally) error {
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
+
 	if len(old) > 0 {
 		if err := json.Unmarshal(old, &all); err != nil {
 			return fmt.Errorf("%s: %w", data, err)
 		}
 	}
+
 	all[kind] = y
 	var b bytes.Buffer
 	for i, name := range slices.Sorted(maps.Keys(all)) { // one line for each kind, so that versions are easy to compare
@@ -257,6 +280,7 @@ func publish(page, kind string, y *tally) error {
 		}
 		fmt.Fprintf(&b, "%s\n%q: %s", map[bool]string{true: "{", false: ","}[i == 0], name, text)
 	}
+
 	b.WriteString("\n}\n")
 	return errors.Join(os.WriteFile(data, b.Bytes(), 0o644), results.Write(page, "chaos", all.page()))
 }

@@ -90,6 +90,7 @@ func (r *run) unbegun(err error) *Result {
 	if r.c == nil {
 		return res
 	}
+
 	// A call fails as soon as its node closes the connection, which is before the end of the process is known.
 	time.Sleep(time.Second)
 	for _, n := range r.c.Nodes {
@@ -105,6 +106,7 @@ func (r *run) finish(within time.Duration) *Result {
 	res := r.newResult()
 	res.Network, res.Length, res.Faults, res.Notes, res.Received = r.c.net.String(), r.w.now(), r.faults, r.notes, r.received
 	res.Shares = r.w.history.Counts()
+
 	for _, o := range ops {
 		switch o.Outcome {
 		case history.Definite:
@@ -114,21 +116,25 @@ func (r *run) finish(within time.Duration) *Result {
 		case history.Failed:
 			res.Failed++
 		}
+
 		if o.Error != "" {
 			res.Errors[o.Error]++
 			if strings.HasPrefix(o.Process, hasty) || r.w.parts.MayFail(&o) {
 				continue
 			}
+
 			res.Dropped++
 			if excused(&o, r.faults) {
 				res.Excused++
 			}
 		}
 	}
+
 	res.Gaps = r.gaps(ops)
 	if len(r.faults) == 0 {
 		r.violate("no fault was applied")
 	}
+
 	least := int(minPerSecond * res.Length.Seconds())
 	if r.plan.Tail > 0 { // the length depends on the machine
 		least = minDefinite
@@ -139,25 +145,30 @@ func (r *run) finish(within time.Duration) *Result {
 	if n := res.Dropped - res.Excused; n > 0 {
 		r.violate("%d operations of patient clients did not succeed although a majority was available: %v", n, res.Errors)
 	}
+
 	for _, n := range r.c.Nodes {
 		for _, s := range n.Surprises() {
 			r.violate("%s", s)
 		}
 	}
+
 	r.judge(res, ops, r.dumpLogs(), settled)
 	changes, err := r.leaderChanges()
 	if err != nil {
 		r.violate("read the nodes' logs: %v", err)
 	}
+
 	res.Elections = len(changes)
 	res.Violations = append([]string{}, r.violations...)
 	res.thin = r.shortfalls > 0 && r.shortfalls == len(r.violations)
 	if err := r.keep(res, ops, changes); err != nil {
 		r.t.Errorf("save the history: %v", err)
 	}
+
 	r.t.Logf("%d operations, %d of unknown outcome, %d failed, %d of them of patient clients; %d faults, %d elections; checked: %d operations by replay, %d by porcupine, %d log entries",
 		res.Definite, res.Unknown, res.Failed, res.Dropped, len(res.Faults), res.Elections, res.Replayed, res.Sampled, res.Entries)
 	r.t.Logf("operations by data type: %v", res.Shares)
+
 	for kind, gaps := range res.Gaps {
 		r.t.Logf("pauses in writes after %s, %s", kind, spread(gaps))
 	}
@@ -194,12 +205,14 @@ func (r *run) lastLook(within time.Duration) (settled map[uint32]uint64) {
 		r.violate("at the end: %v", err)
 		return nil
 	}
+
 	r.judged.Add(r.w.parts.Finish(context.Background(), r.w.process("last", r.w.clients[0], r.rng)))
 	settled, err := r.settle()
 	if err != nil {
 		r.violate("at the end: %v", err)
 		return settled
 	}
+
 	r.compareStates()
 	r.checkRestore()
 	return settled
@@ -235,9 +248,11 @@ func (r *run) gaps(ops []history.Op) map[string][]time.Duration {
 			writes[o.Trace.Shard] = append(writes[o.Trace.Shard], o.Return)
 		}
 	}
+
 	for _, times := range writes {
 		slices.Sort(times)
 	}
+
 	gaps := make(map[string][]time.Duration)
 	measure := func(kind string, shard uint32, at, within time.Duration) {
 		times := writes[shard]
@@ -246,15 +261,18 @@ func (r *run) gaps(ops []history.Op) map[string][]time.Duration {
 		for i = max(1, i); i < len(times) && times[i-1] <= at+within; i++ {
 			longest = max(longest, times[i]-times[i-1])
 		}
+
 		if longest >= 0 {
 			gaps[kind] = append(gaps[kind], longest)
 		}
 	}
+
 	for _, f := range r.faults {
 		for _, shard := range f.Led {
 			measure(f.Kind, shard, f.From, strikesWithin)
 		}
 	}
+
 	for _, h := range r.handovers {
 		measure(h.kind, h.shard, h.at, movesWithin)
 	}
@@ -285,6 +303,7 @@ func (r *run) keep(res *Result, ops []history.Op, changes []leaderChange) error 
 	if err != nil {
 		return err
 	}
+
 	if err := os.WriteFile(r.artefact("result.json"), b, 0o644); err != nil {
 		return err
 	}
@@ -294,5 +313,6 @@ func (r *run) keep(res *Result, ops []history.Op, changes []leaderChange) error 
 	if err := history.Save(r.c.opts.Dir, ops); err != nil {
 		return err
 	}
+
 	return writeTimeline(r.artefact("timeline.html"), res, ops, changes)
 }

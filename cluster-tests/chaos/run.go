@@ -120,6 +120,7 @@ func Run(t testing.TB, plan Plan) *Result {
 	if r.types == nil {
 		r.types = models.Pick(all.Types(), plan.Seed)
 	}
+
 	if err := r.begin(); err != nil {
 		return r.unbegun(err)
 	}
@@ -144,6 +145,7 @@ func (r *run) begin() (err error) {
 	if r.list, err = nemesesOf(r.plan.Kinds); err != nil {
 		return err
 	}
+
 	opts := Options{
 		Nodes: r.plan.Nodes, Dir: r.plan.Dir, Shards: r.plan.shards(), Heartbeat: r.plan.Heartbeat,
 		Disks:           slices.ContainsFunc(r.list, func(n nemesis) bool { return n.disks }),
@@ -152,21 +154,26 @@ func (r *run) begin() (err error) {
 		Bug:             r.plan.Bug,
 		Release:         r.plan.Release,
 	}
+
 	if slices.ContainsFunc(r.list, func(n nemesis) bool { return n.grows }) {
 		opts.Begin = 1
 	}
+
 	if slices.ContainsFunc(r.list, func(n nemesis) bool { return n.spare }) {
 		opts.Begin = opts.Nodes
 		opts.Nodes++
 		opts.Replicas = opts.Begin
 	}
+
 	if r.plan.ShortLogs {
 		opts.TrailingEntries, opts.LogLevel = shortLog, "debug" // Raft logs the states that it received at level debug
 	}
+
 	r.c, err = Start(r.t, opts)
 	if err != nil {
 		return err
 	}
+
 	r.t.Logf("%s, %d nodes, seed %d, %v", r.plan.Name, r.plan.Nodes, r.plan.Seed, r.c.net)
 	if r.w, err = newWorkload(r.c, r.types, r.plan.OldRules); err != nil || !r.plan.Bench {
 		return err
@@ -180,10 +187,12 @@ func (r *run) work() error {
 	var working sync.WaitGroup
 	defer working.Wait()
 	defer cancel()
+
 	working.Go(func() { r.w.run(ctx, &r.plan) })
 	if r.plan.Bench {
 		working.Go(r.bench)
 	}
+
 	if r.plan.Each {
 		for _, n := range r.list {
 			if err := r.strike(n); err != nil {
@@ -199,6 +208,7 @@ func (r *run) work() error {
 			}
 		}
 	}
+
 	r.w.await(r.plan.Tail)
 	time.Sleep(time.Second)
 	return nil
@@ -215,23 +225,28 @@ func (r *run) strike(n nemesis) error {
 		r.faults = r.faults[:len(r.faults)-1]
 		return nil
 	}
+
 	if err != nil {
 		return fmt.Errorf("%s: %w", n.name, err)
 	}
+
 	hold := n.hold
 	if r.plan.Each { // a short history
 		hold /= 2
 	}
+
 	time.Sleep(between(r.rng, hold))
 	if err := end(); err != nil {
 		return fmt.Errorf("end of %s: %w", n.name, err)
 	}
+
 	f.To = r.w.now()
 	err = r.recover(recovery)
 	f.Recovered = r.w.now()
 	if err != nil {
 		return fmt.Errorf("after %s (%s): %w", n.name, f.What, err)
 	}
+
 	r.t.Logf("%6.2fs  %-18s %s, for %v; recovered %v later", f.From.Seconds(), f.Kind, f.What,
 		f.Lasted().Round(time.Millisecond), f.Healing().Round(time.Millisecond))
 	return nil
@@ -256,24 +271,29 @@ func (r *run) settle() (map[uint32]uint64, error) {
 		if err != nil {
 			return err
 		}
+
 		for _, shard := range s.Shards {
 			id := shard.Info.Shard
 			if id == 0 { // the catalog, which changes by itself
 				continue
 			}
+
 			if applied[id] == 0 {
 				for _, replica := range shard.Replicas {
 					applied[id] = max(applied[id], uint64(replica.GetCommitIndex()))
 				}
 			}
+
 			for _, replica := range shard.Replicas {
 				if uint64(replica.GetAppliedIndex()) < applied[id] {
 					return fmt.Errorf("shard %d: a replica is at %.0f of %d", id, replica.GetAppliedIndex(), applied[id])
 				}
 			}
 		}
+
 		return nil
 	})
+
 	return applied, err
 }
 
@@ -283,14 +303,18 @@ func (r *run) describe(what string, victims ...*Node) {
 	if err != nil {
 		r.note("the leaders are unknown: " + err.Error())
 	}
+
 	f := &r.faults[len(r.faults)-1]
 	f.What = what
+
 	for _, n := range victims {
 		f.Led = append(f.Led, leads[n]...)
 	}
+
 	if r.described != nil {
 		r.described(f)
 	}
+
 	f.From = r.w.now()
 }
 

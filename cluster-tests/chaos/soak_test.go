@@ -147,6 +147,7 @@ func (c *Cluster) eventAt(t *testing.T, step int) (name string, cause func() err
 			return nil
 		}
 	}
+
 	switch {
 	case step == 10:
 		return "split", command("cluster", "split", "1")
@@ -162,6 +163,7 @@ func (c *Cluster) eventAt(t *testing.T, step int) (name string, cause func() err
 			return errors.Join(victim.Start(), victim.WaitReady(recovery))
 		}
 	}
+
 	return "", nil
 }
 
@@ -180,6 +182,7 @@ func (c *Cluster) checkLevels(t *testing.T, samples [][]usage, page *strings.Bui
 	const maxGrowth = 1.3
 	quarter := len(samples) / 4
 	page.WriteString("\n| peak | node | second quarter | last quarter |\n| --- | --- | ---: | ---: |\n")
+
 	for _, g := range gauges() {
 		for i, n := range c.Nodes {
 			values := g.series(samples, i)
@@ -199,6 +202,7 @@ func checkRaftWAL(t *testing.T, samples [][]usage, page *strings.Builder) {
 	for _, u := range slices.Concat(samples...) {
 		peak = max(peak, u.raftWAL)
 	}
+
 	fmt.Fprintf(page, "\nAll write-ahead files of a Raft log together had at most %.0f MB.\n", peak/1e6)
 	if peak == 0 || peak > mostRaftWAL {
 		t.Errorf("the write-ahead files of a Raft log had %.0f bytes, want some, and at most %d", peak, mostRaftWAL)

@@ -54,6 +54,7 @@ func (p probe) run(ctx context.Context, t *testing.T) (checked, unknown int) {
 		at     time.Time
 		verify verify
 	}
+
 	var pending []item
 	calls := context.WithoutCancel(ctx)
 	for n := 0; ctx.Err() == nil || len(pending) > 0; n++ {
@@ -67,9 +68,11 @@ func (p probe) run(ctx context.Context, t *testing.T) (checked, unknown int) {
 				t.Errorf("%s: write: %v", p.name, err)
 			}
 		}
+
 		if ctx.Err() != nil {
 			time.Sleep(time.Second)
 		}
+
 		for len(pending) > 0 && time.Since(pending[0].at) > probeAge {
 			if err := pending[0].verify(calls); err != nil {
 				t.Errorf("%s: the item of %s: %v", p.name, pending[0].at.Format(time.TimeOnly), err)
@@ -78,6 +81,7 @@ func (p probe) run(ctx context.Context, t *testing.T) (checked, unknown int) {
 			checked++
 		}
 	}
+
 	if checked == 0 {
 		t.Errorf("%s: nothing was checked", p.name)
 	}

@@ -49,17 +49,20 @@ func (n *Node) plainMetrics(t *testing.T) (map[string]float64, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r, err := http.DefaultClient.Do(q)
 	if err != nil {
 		return nil, err
 	}
 	defer r.Body.Close()
+
 	metrics := make(map[string]float64)
 	lines := bufio.NewScanner(r.Body)
 	for lines.Scan() {
 		name, text, _ := strings.Cut(lines.Text(), " ")
 		metrics[name], _ = strconv.ParseFloat(text, 64) // comments have no value
 	}
+
 	if metrics["process_resident_memory_bytes"] == 0 {
 		return nil, fmt.Errorf("the answer has the status %s and no samples", r.Status)
 	}
@@ -117,23 +120,28 @@ func soakChart(samples [][]usage, events []event, minutes int) []byte {
 	label := func(x, y int, anchor, color, text string) {
 		fmt.Fprintf(&b, `<text x="%d" y="%d" text-anchor="%s" fill="%s">%s</text>`+"\n", x, y, anchor, color, text)
 	}
+
 	fmt.Fprintf(&b, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="sans-serif" font-size="11">`, right+margin, bottom+gap)
 	fmt.Fprintln(&b, `<rect width="100%" height="100%" fill="white"/>`)
+
 	for i, e := range events {
 		x := margin + stepWidth*e.step
 		fmt.Fprintf(&b, `<path d="M%d %dV%d" stroke="#ddd"/>`, x, gap, bottom)
 		label(x, bottom+14+12*(i%2), "middle", "#555", e.name)
 	}
+
 	for i, g := range gauges() {
 		base := (i + 1) * (panel + gap)
 		top := 0.0
 		for node := range colors {
 			top = max(top, slices.Max(g.series(samples, node)))
 		}
+
 		label(margin, base-panel-8, "start", "black", g.name)
 		label(margin-6, base-panel+4, "end", "#555", fmt.Sprintf("%.0f", top))
 		label(margin-6, base, "end", "#555", "0")
 		fmt.Fprintf(&b, `<path d="M%d %dV%dH%d" fill="none" stroke="#555"/>`, margin, base-panel, base, right)
+
 		for node, color := range colors {
 			fmt.Fprintf(&b, `<polyline fill="none" stroke="%s" points="`, color)
 			for step, value := range g.series(samples, node) {
@@ -142,9 +150,11 @@ func soakChart(samples [][]usage, events []event, minutes int) []byte {
 			fmt.Fprintln(&b, `"/>`)
 		}
 	}
+
 	for node, color := range colors {
 		label(right-24*(len(colors)-1-node), gap-8, "end", color, fmt.Sprint("n", node+1))
 	}
+
 	label(right+4, bottom, "start", "#555", fmt.Sprint(minutes, " min"))
 	fmt.Fprintln(&b, "</svg>")
 	return b.Bytes()

@@ -19,6 +19,7 @@ func (r *run) widest() (uint32, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	shards := slices.DeleteFunc(s.Shards, func(s *pb.ShardStatus) bool { return s.Info.Shard == 0 })
 	return slices.MaxFunc(shards, func(a, b *pb.ShardStatus) int {
 		return int(a.Info.LastSlot-a.Info.FirstSlot) - int(b.Info.LastSlot-b.Info.FirstSlot)
@@ -38,6 +39,7 @@ func (r *run) split(shard uint32) (child int, took time.Duration, err error) {
 	if err != nil {
 		return 0, 0, err
 	}
+
 	err = r.c.wait(recovery, fmt.Sprint("shard ", child), func() error {
 		s, err := r.c.Status(context.Background())
 		if err == nil && len(s.Shards) <= child { // the catalog is one of them
@@ -54,6 +56,7 @@ func (r *run) splitAlone() (func() error, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r.describe(fmt.Sprintf("shard %d splits", shard))
 	child, took, err := r.split(shard)
 	r.c.opts.Shards = max(r.c.opts.Shards, child)
@@ -68,10 +71,12 @@ func duringSplit(strike func(*run, *Node) (func() error, error)) func(*run) (fun
 		if err != nil {
 			return nil, err
 		}
+
 		leads, err := r.leads()
 		if err != nil {
 			return nil, err
 		}
+
 		var child int
 		done := make(chan error, 1)
 		r.described = func(f *Fault) {
@@ -80,12 +85,15 @@ func duringSplit(strike func(*run, *Node) (func() error, error)) func(*run) (fun
 				child, _, err = r.split(shard)
 				done <- err
 			}()
+
 			delay := time.Duration(r.rng.Int64N(int64(max(r.splitTime, 30*time.Millisecond))))
 			f.What += fmt.Sprintf(", %v into a split of shard %d", delay.Round(time.Millisecond), shard)
 			time.Sleep(delay)
 		}
+
 		end, err := strike(r, r.c.Nodes[slices.IndexFunc(r.c.Nodes, func(n *Node) bool { return slices.Contains(leads[n], shard) })])
 		r.described = nil
+
 		return func() error {
 			err := errors.Join(end(), <-done)
 			r.c.opts.Shards = max(r.c.opts.Shards, child)
@@ -101,10 +109,12 @@ func splitDuring(strike func(*run) (func() error, error)) func(*run) (func() err
 		if err != nil {
 			return nil, err
 		}
+
 		end, err := strike(r)
 		if err != nil {
 			return nil, err
 		}
+
 		r.faults[len(r.faults)-1].What += fmt.Sprintf(", and shard %d splits", shard)
 		child, _, err := r.split(shard)
 		r.c.opts.Shards = max(r.c.opts.Shards, child)

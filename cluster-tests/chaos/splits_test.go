@@ -22,9 +22,11 @@ func TestManySplits(t *testing.T) {
 	}
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(7 << 30))
+
 	s := readSettings(t)
 	splits := 0
 	moved := 0
+
 	faults := make(map[string]int)
 	shares := make(models.Shares)
 	for seed := s.seed; shares.Total() < want && !t.Failed(); seed++ {
@@ -40,12 +42,14 @@ func TestManySplits(t *testing.T) {
 			splits += res.Splits
 			moved += res.Moved
 			shares.Add(res.Shares)
+
 			for _, f := range res.Faults {
 				faults[f.Kind]++
 			}
 		})
 		t.Logf("so far %d operations, %d splits, %d moved operations; faults: %v", shares.Total(), splits, moved, faults)
 	}
+
 	t.Log("\n" + shares.Table())
 	if names := shares.Lacking(all.Types()); s.burst == 0 && len(names) > 0 {
 		t.Errorf("less than a twentieth of the operations were on %q", names)

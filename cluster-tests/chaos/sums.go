@@ -20,24 +20,29 @@ import (
 func (n *Node) metrics() (map[string]map[uint32]float64, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 	defer cancel()
+
 	q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.env.http+"/metrics", nil)
 	if err != nil {
 		return nil, err
 	}
+
 	r, err := http.DefaultClient.Do(q)
 	if err != nil {
 		return nil, err
 	}
 	defer r.Body.Close()
+
 	text, err := io.ReadAll(r.Body)
 	if err != nil {
 		return nil, err
 	}
+
 	all := make(map[string]map[uint32]float64)
 	for l := range strings.Lines(string(text)) {
 		name, rest, ok := strings.Cut(strings.TrimSpace(l), `{shard="`)
 		number, value, ok2 := strings.Cut(rest, `"} `)
 		shard, err := strconv.ParseUint(number, 10, 32)
+
 		v, err2 := strconv.ParseFloat(value, 64)
 		if !ok || !ok2 || err != nil || err2 != nil {
 			continue
@@ -47,6 +52,7 @@ func (n *Node) metrics() (map[string]map[uint32]float64, error) {
 		}
 		all[name][uint32(shard)] = v
 	}
+
 	return all, nil
 }
 
@@ -59,7 +65,9 @@ func (r *run) compareStates() {
 			last[o.Shard()] = max(last[o.Shard()], o.Trace.Index)
 		}
 	}
+
 	last[0] = 0 // any comparison of the catalog will do
+
 	// Sweeps and deliveries also add entries, so its index does not show whether an entry is the first or the second.
 	// It was the second if no other follows.
 	first := make(map[uint32]uint64)
@@ -70,6 +78,7 @@ func (r *run) compareStates() {
 			if err != nil {
 				return fmt.Errorf("metrics of %s: %w", n.Name, err)
 			}
+
 			at := m["holdfast_shard_checksum_index"]
 			for shard, index := range last {
 				have := uint64(at[shard])
@@ -81,17 +90,20 @@ func (r *run) compareStates() {
 				}
 			}
 		}
+
 		return pending
 	})
 	if err != nil {
 		r.violate("%v", err)
 	}
+
 	for _, n := range r.c.Nodes {
 		m, err := n.metrics()
 		if err != nil {
 			r.violate("metrics of %s: %v", n.Name, err)
 			continue
 		}
+
 		for shard, times := range m["holdfast_shard_diverged_total"] {
 			if times != 0 {
 				r.violate("shard %d: %s found %.0f times that states of replicas differ", shard, n.Name, times)

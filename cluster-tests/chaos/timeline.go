@@ -82,14 +82,17 @@ func (t timeline) LeadersHeight() float64 { return 22 * float64(len(t.Leaders)) 
 func writeTimeline(path string, res *Result, ops []history.Op, changes []leaderChange) error {
 	t := timeline{Result: res, Width: chartWidth, Height: chartHeight, Bucket: max(100*time.Millisecond, (res.Length / 300).Round(50*time.Millisecond))}
 	scale := chartWidth / float64(res.Length)
+
 	x := func(d time.Duration) float64 { return float64(d) * scale }
 	for _, f := range res.Faults {
 		t.Faults = append(t.Faults, drawnFault{f, x(f.From), max(2, x(f.To-f.From)), max(0, x(f.Recovered-f.To))})
 	}
+
 	step := max(time.Second, (res.Length / 20).Round(time.Second))
 	for d := time.Duration(0); d < res.Length; d += step {
 		t.Seconds = append(t.Seconds, mark{x(d), fmt.Sprintf("%.0f s", d.Seconds())})
 	}
+
 	buckets := make([]bucket, res.Length/t.Bucket+1)
 	for _, o := range ops {
 		text := fmt.Sprintf("%s, called at %v: %s", o.Input.Describe(), o.Call.Round(time.Millisecond), o.Error)
@@ -103,24 +106,30 @@ func writeTimeline(path string, res *Result, ops []history.Op, changes []leaderC
 			t.Failures = append(t.Failures, mark{x(o.Return), text})
 		}
 	}
+
 	for i := range buckets {
 		slices.Sort(buckets[i].took)
 		t.MostOps = max(t.MostOps, len(buckets[i].took))
 		t.MostTook = max(t.MostTook, quantile(buckets[i].took, 1))
 	}
+
 	for d := time.Millisecond; share(d) < 1; d *= 10 {
 		t.Decades = append(t.Decades, mark{chartHeight - chartHeight*share(d), d.String()})
 	}
+
 	t.chart(buckets, x)
 	t.Leaders = drawLeaders(changes, res, x)
+
 	for text, n := range res.Errors {
 		t.Errors = append(t.Errors, fmt.Sprintf("%d × %s", n, text))
 	}
+
 	slices.Sort(t.Errors)
 	f, err := os.Create(path)
 	if err != nil {
 		return err
 	}
+
 	if err := timelineTemplate.Execute(f, t); err != nil {
 		return fmt.Errorf("draw the timeline: %w", err)
 	}
@@ -137,12 +146,15 @@ func (t *timeline) chart(buckets []bucket, x func(time.Duration) float64) {
 		if len(b.took) == 0 {
 			continue
 		}
+
 		h := chartHeight * float64(len(b.took)) / float64(t.MostOps)
 		t.Bars = append(t.Bars, bar{left, chartHeight - h, width, h})
+
 		for n, q := range []float64{0.5, 0.99, 1} {
 			fmt.Fprintf(&lines[n], "%.1f,%.1f ", left+width/2, chartHeight-chartHeight*share(quantile(b.took, q)))
 		}
 	}
+
 	t.P50, t.P99, t.Max = lines[0].String(), lines[1].String(), lines[2].String()
 }
 
@@ -159,6 +171,7 @@ func drawLeaders(changes []leaderChange, res *Result, x func(time.Duration) floa
 	for _, c := range changes {
 		byShard[c.shard] = append(byShard[c.shard], c)
 	}
+
 	for shard, list := range byShard {
 		row := drawnShard{Shard: shard}
 		for i, c := range list {
@@ -172,6 +185,7 @@ func drawLeaders(changes []leaderChange, res *Result, x func(time.Duration) floa
 		}
 		rows = append(rows, row)
 	}
+
 	slices.SortFunc(rows, func(a, b drawnShard) int { return int(a.Shard) - int(b.Shard) })
 	for i := range rows {
 		rows[i].Y = 22 * float64(i)

@@ -40,6 +40,7 @@ func levelOf(t *testing.T, r Release) int {
 	var version struct {
 		Level int `json:"feature_level"`
 	}
+
 	out, err := exec.CommandContext(t.Context(), r.Path, "version", "-o", "json").Output()
 	if err := cmp.Or(err, json.Unmarshal(out, &version)); err != nil {
 		t.Fatalf("%s version: %v", r.Path, err)
@@ -80,11 +81,13 @@ func switching(name string, from, to Release, leader bool) nemesis {
 		if err != nil {
 			return nil, err
 		}
+
 		nodes := slices.DeleteFunc(slices.Clone(r.c.Nodes), func(n *Node) bool { return n.release != from })
 		slices.SortStableFunc(nodes, func(a, b *Node) int { return len(leads[a]) - len(leads[b]) })
 		if leader {
 			slices.Reverse(nodes)
 		}
+
 		r.describe(fmt.Sprintf("%s, which leads %v", nodes[0].Name, leads[nodes[0]]), nodes[0])
 		return func() error { return nil }, nodes[0].install(to)
 	}}
@@ -101,10 +104,12 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 				Name: name, Kinds: []string{"kill-leader", "partition-leader"}, Each: true, Nodes: 3, Seed: s.seed + uint64(i),
 				Dir: artefacts(t, s.dir, name), Release: old, Tail: tail, OldRules: levelOf(t, old) < fsm.RulesLevel,
 			}
+
 			r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: typesOf(levelOf(t, old))}
 			if err := r.begin(); err != nil {
 				return r.unbegun(err)
 			}
+
 			up := switching("upgrade", old, Release{}, i == 0)
 			back := switching("rollback", Release{}, old, i == 0)
 			r.list = []nemesis{up, r.list[i], up, r.list[1-i], back, back, up, up, up, r.list[0]}
@@ -123,10 +128,12 @@ func startBench(t *testing.T, c *Cluster, program, workload string) (stop func()
 	cmd := exec.CommandContext(t.Context(), program, "bench", workload, "--addr", strings.Join(c.Addrs(), ","),
 		"--clients", "16", "--keys", "200", "--duration", "1h", "--warmup", "0s", "-o", "json")
 	cmd.Stdout = &printed
+
 	cmd.Stderr = &complaints
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	return func() (got benchFigures) {
 		err := cmp.Or(cmd.Process.Signal(os.Interrupt), cmd.Wait(), json.Unmarshal(printed.Bytes(), &got))
 		t.Logf("bench %s: %+v\n%s", workload, got, &complaints)
@@ -143,9 +150,11 @@ func TestUpgradeFailsNoCall(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	stopNew := startBench(t, c, c.binary, "mixed")
 	stopOld := startBench(t, c, old.Path, "mixed")
 	time.Sleep(2 * mixedFor) // they create their data first
+
 	installAll := func(release Release) {
 		for _, n := range c.Nodes {
 			if err := n.install(release); err != nil {
@@ -154,14 +163,17 @@ func TestUpgradeFailsNoCall(t *testing.T) {
 			time.Sleep(mixedFor)
 		}
 	}
+
 	installAll(Release{})
 	if err := c.waitUpgraded(); err != nil {
 		t.Error(err)
 	}
+
 	time.Sleep(mixedFor)
 	if levelOf(t, old) == fsm.Level { // only a higher level makes the upgrade final
 		installAll(old)
 	}
+
 	for _, got := range []benchFigures{stopOld(), stopNew()} {
 		if got.Enqueued == 0 || got.Completed < got.Enqueued {
 			t.Errorf("got %+v, want some tasks, all of them completed", got)
@@ -216,6 +228,7 @@ func TestUpgradeByAddingANode(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	joiner := c.later[0]
 	joiner.release = Release{}
 	if err := cmp.Or(joiner.Start(), joiner.WaitReady(recovery)); err != nil {

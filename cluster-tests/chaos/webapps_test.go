@@ -55,6 +55,7 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 	mux.HandleFunc("/gorilla/{do}", func(w http.ResponseWriter, r *http.Request) {
 		session, err := store.Get(r, "session")
 		check(err)
+
 		switch r.PathValue("do") {
 		case "login":
 			session.Values["user"] = r.FormValue("user")
@@ -125,6 +126,7 @@ func TestWebApplicationsSurviveAKilledNode(t *testing.T) {
 		app, user := []string{"scs", "gorilla", "plain"}[i%3], fmt.Sprint("user", i)
 		jar, err := cookiejar.New(nil)
 		must(err)
+
 		browser := &http.Client{Transport: server.Client().Transport, Jar: jar}
 		visit := func(page string, want int) string {
 			status, body := fetch(t, browser, server.URL+"/"+app+"/"+page+"?user="+user)
@@ -133,19 +135,23 @@ func TestWebApplicationsSurviveAKilledNode(t *testing.T) {
 			}
 			return body
 		}
+
 		loggedOut := http.StatusOK
 		if app == "plain" {
 			loggedOut = http.StatusUnauthorized
 		}
+
 		browsers.Go(func() {
 			for round := range rounds {
 				visit("login", http.StatusOK)
 				if round == rounds/2 {
 					kill()
 				}
+
 				if got := visit("me", http.StatusOK); got != user {
 					t.Errorf("%s: got user %q, want %q", app, got, user)
 				}
+
 				copied := jar.Cookies(site)
 				visit("logout", http.StatusOK)
 				jar.SetCookies(site, copied)
@@ -153,6 +159,7 @@ func TestWebApplicationsSurviveAKilledNode(t *testing.T) {
 					t.Errorf("%s: %s is logged in after a logout", app, user)
 				}
 			}
+
 			visit("me", http.StatusTooManyRequests)
 		})
 	}
@@ -165,11 +172,13 @@ func fetch(t *testing.T, browser *http.Client, address string) (int, string) {
 	if err != nil {
 		return 0, err.Error()
 	}
+
 	r, err := browser.Do(q)
 	if err != nil {
 		return 0, err.Error()
 	}
 	defer r.Body.Close()
+
 	body, err := io.ReadAll(r.Body)
 	if err != nil {
 		return 0, err.Error()

@@ -69,10 +69,12 @@ func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, er
 	if err != nil {
 		return nil, err
 	}
+
 	addrs := make(map[string]string)
 	for _, n := range m.Nodes {
 		addrs[n.NodeId] = n.GrpcAddr
 	}
+
 	ops := make(map[uint32][][]byte)
 	for key := 0; ; key++ {
 		name := fmt.Sprint("client-", key)
@@ -80,24 +82,29 @@ func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, er
 		if _, err := cl.Limits().Check(client.WithTrace(ctx, &at), limits.Request{Client: name, Resource: resource}); err != nil {
 			return nil, err
 		}
+
 		request, err := proto.Marshal(&limitspb.CheckRequest{ClientId: name, Resource: resource})
 		if err != nil {
 			return nil, err
 		}
+
 		op, err := proto.Marshal(&corepb.Op{Type: checkType, Method: checkMethod, Request: request})
 		if err != nil {
 			return nil, err
 		}
+
 		ops[at.Shard] = append(ops[at.Shard], op)
 		if key >= 1000 && len(ops) == len(m.Shards) {
 			break
 		}
 	}
+
 	for _, s := range m.Shards {
 		l := &wireShard{w: w, shard: s.Shard, free: make(chan *sender, wireSenders), addr: addrs[s.Leader]}
 		if l.addr == "" {
 			return nil, fmt.Errorf("shard %d has no leader", s.Shard)
 		}
+
 		for i := range wireSenders {
 			var id [16]byte
 			_, _ = rand.Read(id[:]) // never fails
@@ -109,6 +116,7 @@ func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, er
 		}
 		w.shards = append(w.shards, l)
 	}
+
 	return w, nil
 }
 
@@ -121,10 +129,13 @@ func (l *wireShard) begin(done func(r *corepb.FrameResponse, took time.Duration)
 	default:
 		return false
 	}
+
 	l.mu.Lock()
 	addr := l.addr
 	l.mu.Unlock()
+
 	old, begin := s.frame, time.Now()
+
 	// A frame must not change while it is being sent, so the next one is a new message.
 	s.frame = &corepb.PackedFrame{Client: old.Client, Shard: old.Shard, TimeoutMs: old.TimeoutMs, Ops: old.Ops, Seq: old.Seq + 1, AckUpTo: old.Seq}
 	l.w.to(wireEnd{addr, s.service}).send(s.frame, func(r *corepb.FrameResponse) {
@@ -133,9 +144,11 @@ func (l *wireShard) begin(done func(r *corepb.FrameResponse, took time.Duration)
 			l.addr = r.Error.LeaderHint
 			l.mu.Unlock()
 		}
+
 		l.free <- s
 		done(r, time.Since(begin))
 	})
+
 	return true
 }
 
@@ -149,10 +162,12 @@ func (w *wire) close() {
 func (w *wire) to(end wireEnd) *wireStream {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	s := w.streams[end]
 	if s == nil {
 		s = &wireStream{queue: make(chan *corepb.PackedFrame, 8*wireSenders), waiting: make(map[uint64]func(*corepb.FrameResponse))}
 		w.streams[end] = s
+
 		w.work.Go(func() {
 			err := s.run(w.ctx, end.addr)
 			w.mu.Lock()
@@ -162,6 +177,7 @@ func (w *wire) to(end wireEnd) *wireStream {
 			}
 		})
 	}
+
 	return s
 }
 
@@ -182,11 +198,14 @@ func (s *wireStream) send(q *corepb.PackedFrame, done func(*corepb.FrameResponse
 		q.Id = s.last
 		s.waiting[q.Id] = done
 	}
+
 	s.mu.Unlock()
+
 	if ended {
 		done(nil)
 		return
 	}
+
 	s.queue <- q // does not block: the queue has room for a frame of every sender
 }
 
@@ -196,23 +215,28 @@ func (s *wireStream) run(ctx context.Context, addr string) error {
 		waiting := s.waiting
 		s.waiting = nil
 		s.mu.Unlock()
+
 		for _, done := range waiting {
 			done(nil)
 		}
 	}()
+
 	conn, err := grpc.NewClient("passthrough:"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
+
 	ctx, cancel := context.WithCancel(ctx)
 	var writing sync.WaitGroup
 	defer writing.Wait()
 	defer cancel()
+
 	st, err := corepb.NewDataClient(conn).Frames(ctx)
 	if err != nil {
 		return err
 	}
+
 	writing.Go(func() {
 		for {
 			select {
@@ -225,15 +249,18 @@ func (s *wireStream) run(ctx context.Context, addr string) error {
 			}
 		}
 	})
+
 	for {
 		r, err := st.Recv()
 		if err != nil {
 			return err
 		}
+
 		s.mu.Lock()
 		done := s.waiting[r.Id]
 		delete(s.waiting, r.Id)
 		s.mu.Unlock()
+
 		if done != nil {
 			done(r)
 		}
@@ -252,6 +279,7 @@ type served struct {
 func (o *served) note(r *corepb.FrameResponse, took time.Duration) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+
 	o.answered += frameOps
 	switch {
 	case r.GetError().GetReason() == corepb.FrameError_REASON_OVERLOADED:
@@ -302,6 +330,7 @@ func (w *wire) offer(perSecond float64, length time.Duration) (*served, error) {
 	begin := time.Now()
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
+
 	for now := begin; now.Sub(begin) < length && w.ctx.Err() == nil; now = <-tick.C {
 		for due := int(now.Sub(begin).Seconds() * perSecond); o.due+frameOps <= due; o.due += frameOps {
 			if l := w.shards[o.due/frameOps%len(w.shards)]; !l.begin(o.note) {
@@ -309,10 +338,12 @@ func (w *wire) offer(perSecond float64, length time.Duration) (*served, error) {
 			}
 		}
 	}
+
 	for end := time.Now(); time.Since(end) < 30*time.Second; time.Sleep(10 * time.Millisecond) {
 		o.mu.Lock()
 		all := o.answered == o.begun()
 		o.mu.Unlock()
+
 		if all {
 			o.length = time.Since(begin)
 			w.mu.Lock()
@@ -320,5 +351,6 @@ func (w *wire) offer(perSecond float64, length time.Duration) (*served, error) {
 			return o, w.broken
 		}
 	}
+
 	return o, errors.New("some frames got no answer within 30 seconds, not even a refusal")
 }

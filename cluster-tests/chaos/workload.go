@@ -47,17 +47,22 @@ func newWorkload(c *Cluster, types []models.Type, oldRules bool) (*workload, err
 		}
 		w.clients = append(w.clients, cl)
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
+
 	servers := &models.Servers{Listen: func() (net.Listener, error) { return net.Listen("tcp", c.net.ownAddr()+":0") }}
 	c.t.Cleanup(func() { _ = servers.Close() })
+
 	first := w.process("first", w.clients[0], nil)
 	first.Serve = servers.Serve
+
 	for _, t := range types {
 		if err := w.parts.Start(ctx, first, t, t.Chaos); err != nil {
 			return nil, err
 		}
 	}
+
 	w.begin = w.history.Start()
 	return w, nil
 }
@@ -87,10 +92,12 @@ func (w *workload) run(ctx context.Context, plan *Plan) {
 		for _, caller := range part.Callers() {
 			n++
 			w.callers.Add(1)
+
 			cl, name := w.clients[n%uint64(len(w.clients))], fmt.Sprint("p", n)
 			if cl == w.clients[2] {
 				name = hasty + name
 			}
+
 			by := w.process(name, cl, rand.New(rand.NewPCG(plan.Seed, n)))
 			working.Go(func() {
 				for ctx.Err() == nil {

@@ -119,10 +119,12 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 	r.Rows = make(map[uint32]map[uint8]int)
 	r.ByType = make(map[string]int)
 	r.oneShots = make(map[[16]byte][]models.Execution)
+
 	type spot struct {
 		shard uint32
 		index uint64
 	}
+
 	spots := make(map[spot][]*history.Op)
 	for i := range ops {
 		if t := &ops[i].Trace; t.Index != 0 && ops[i].Outcome == history.Definite && r.alone.Of(&ops[i]) != nil {
@@ -130,6 +132,7 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 			spots[at] = append(spots[at], &ops[i])
 		}
 	}
+
 	for _, id := range sortedKeys(logs) {
 		if id == 0 {
 			continue
@@ -137,8 +140,10 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 		if r.shards[id] == nil {
 			r.shards[id] = models.NewShard(types, id)
 		}
+
 		s := r.shards[id]
 		r.answered(s, spots[spot{id, s.Born}])
+
 		for _, e := range logs[id] {
 			data := e.Data
 			if e.Type != raft.LogCommand {
@@ -147,6 +152,7 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 			if e.Index <= s.Born && len(data) == 0 {
 				continue
 			}
+
 			s.Told, r.told = e.Told, r.told || e.Told != 0
 			if err := s.Apply(e.Index, data); err != nil {
 				r.add(KindLog, nil, "shard %d: %v", id, err)
@@ -154,18 +160,22 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 			}
 			r.answered(s, spots[spot{id, e.Index}])
 		}
+
 		r.adopt(s, logs)
 		for client, done := range s.OneShots {
 			r.oneShots[client] = append(r.oneShots[client], done...)
 		}
+
 		r.Rows[id], r.Overdue = s.Rows(), max(r.Overdue, s.Overdue())
 		for _, broken := range s.Broken() {
 			r.add(KindInvariant, nil, "shard %d: %s", id, broken)
 		}
 	}
+
 	for i := range ops {
 		r.judge(&ops[i])
 	}
+
 	r.judgeLocal(ops)
 	r.checkRealTime()
 	return &r.Report
@@ -187,20 +197,24 @@ func (r *replay) answered(s *models.Shard, ops []*history.Op) {
 		if !ok || op.Trace.Query {
 			continue
 		}
+
 		frame := r.frameOf(op)
 		if op.Trace.Op >= len(frame) {
 			continue
 		}
+
 		if frame[op.Trace.Op].Result.Code != fsm.Moved {
 			observer.Observe(op, frame[op.Trace.Op:op.Trace.Op+1])
 		} else if done := r.forwarded(op, frame); len(done) > 0 {
 			observer.Observe(op, done)
 		}
 	}
+
 	for _, op := range ops {
 		if !op.Trace.Query {
 			continue
 		}
+
 		r.positions = append(r.positions, position{op, s.ID, s.Index, afterEntry})
 		r.checkTime(op, s.Now)
 		r.Queries++
@@ -208,6 +222,7 @@ func (r *replay) answered(s *models.Shard, ops []*history.Op) {
 			r.add(KindResult, op, "shard %d answered a query at entry %d, when it did not have the slot", s.ID, s.Index)
 			continue
 		}
+
 		m := s.Of(op)
 		result, ok := m.Query(s.Now, op)
 		if !ok {
@@ -215,6 +230,7 @@ func (r *replay) answered(s *models.Shard, ops []*history.Op) {
 			r.UnclearOps = append(r.UnclearOps, op)
 			continue
 		}
+
 		r.checked(op)
 		if err := m.Compare(op, []models.Execution{{Shard: s.ID, Index: s.Index, Time: s.Now, Result: result}}); err != nil {
 			r.add(KindResult, op, "query at entry %d: %v", s.Index, err)
@@ -243,6 +259,7 @@ func (r *replay) judge(op *history.Op) {
 	case history.Unknown:
 		r.Unknown++
 	}
+
 	m := r.alone.Of(op)
 	if m == nil {
 		if !slices.ContainsFunc(r.types, func(t models.Type) bool { return t.Name == op.Input.DataType() }) {
@@ -250,6 +267,7 @@ func (r *replay) judge(op *history.Op) {
 		}
 		return
 	}
+
 	var err error
 	if checker, ok := m.(models.AnswerChecker); ok {
 		err = checker.CheckAnswer(op)
@@ -257,6 +275,7 @@ func (r *replay) judge(op *history.Op) {
 	if err != nil {
 		r.add(KindResult, op, "%v", err)
 	}
+
 	if op.Trace.Shard == 0 {
 		r.Local++
 		local, ok := m.(models.LocalJudge)
@@ -265,21 +284,25 @@ func (r *replay) judge(op *history.Op) {
 		}
 		return
 	}
+
 	s := r.shards[op.Trace.Shard]
 	if s == nil || r.shards[op.Shard()] == nil {
 		r.add(KindLog, op, "there is no log of its shard")
 		return
 	}
+
 	if op.Trace.Query {
 		if op.Trace.MovedTo != 0 {
 			s = r.shards[op.Trace.MovedTo]
 			r.Moved++
 		}
+
 		if op.Outcome == history.Definite && (op.Trace.Index < max(s.Born, 1) || op.Trace.Index > s.Index) {
 			r.add(KindLost, op, "a query was answered at entry %d, but the log goes from %d to %d", op.Trace.Index, s.Born, s.Index)
 		}
 		return
 	}
+
 	frame := r.frameOf(op)
 	if frame == nil {
 		if op.Outcome == history.Definite {
@@ -287,29 +310,35 @@ func (r *replay) judge(op *history.Op) {
 		}
 		return
 	}
+
 	if op.Trace.Op >= len(frame) {
 		r.add(KindLog, op, "its frame has only %d operations", len(frame))
 		return
 	}
+
 	own, steps := frame[op.Trace.Op], r.oneShots[oneShotOf(op)]
 	if own.Result.Code == fsm.Moved {
 		r.Moved++
 	}
+
 	for _, x := range r.forwarded(op, frame) {
 		if own.Executed() {
 			r.add(KindInvariant, op, "forwarded to the shards %d and %d, and executed in both", own.Shard, x.Shard)
 		}
 		own = x
 	}
+
 	r.checkOnce(op, own, steps)
 	done := r.carriedOut(op, own, steps)
 	ordered := done
 	if marker, ok := m.(models.Marker); ok && marker.EndsWithOptionalMark(done) {
 		ordered = done[:len(done)-1]
 	}
+
 	for _, x := range ordered {
 		r.positions = append(r.positions, position{op, x.Shard, x.Index, x.Place})
 	}
+
 	switch op.Outcome {
 	case history.Unknown:
 		r.Executed++
@@ -321,12 +350,14 @@ func (r *replay) judge(op *history.Op) {
 		if !r.shards[op.Shard()].Continues(own) || op.Trace.Index != own.Index {
 			r.add(KindOrder, op, "the answer has entry %d, but the log has the operation at %d of shard %d", op.Trace.Index, own.Index, own.Shard)
 		}
+
 		r.checkTime(op, own.Time)
 		r.checked(op)
 		if _, refused := op.Output.(models.Refusal); !refused && len(done) == 1 && done[0].Result.Code != fsm.OK {
 			r.add(KindResult, op, "it succeeded, but the model refuses it: %s", done[0].Result.Code)
 			return
 		}
+
 		if err := s.Of(op).Compare(op, done); err != nil {
 			r.add(KindResult, op, "at entry %d: %v", own.Index, err)
 		}
@@ -338,6 +369,7 @@ func (r *replay) judgeLocal(ops []history.Op) {
 	if !r.told {
 		return
 	}
+
 	local := make(map[string][]*history.Op) // by data type
 	clients := make(map[string][16]byte)    // each process has one
 	for i := range ops {
@@ -348,19 +380,23 @@ func (r *replay) judgeLocal(ops []history.Op) {
 			clients[ops[i].Process] = ops[i].Trace.Client
 		}
 	}
+
 	holder := func(op *history.Op) (client [16]byte, ok bool) {
 		client, ok = clients[op.Process]
 		return client, ok
 	}
+
 	for _, id := range sortedKeys(r.shards) {
 		for _, t := range r.types {
 			m, ok := r.shards[id].Models[t.ID].(models.LocalJudge)
 			if !ok {
 				continue
 			}
+
 			judged, broken := m.JudgeLocal(id, local[t.Name], holder)
 			r.Lent += judged
 			r.ByType[t.Name] += judged
+
 			for _, b := range broken {
 				r.add(b.Kind, nil, "shard %d: %s", id, b.Detail)
 			}
@@ -373,11 +409,13 @@ func (r *replay) judgeLocal(ops []history.Op) {
 func (r *replay) carriedOut(op *history.Op, own models.Execution, steps []models.Execution) []models.Execution {
 	stepper, stepped := r.alone.Of(op).(models.Stepper)
 	var done []models.Execution
+
 	if own.Executed() {
 		if done = append(done, own); !stepped {
 			return done
 		}
 	}
+
 	done = append(done, steps...)
 	if stepped {
 		return stepper.Decisive(op, done)
@@ -391,12 +429,14 @@ func (r *replay) checkRealTime() {
 	for _, p := range r.positions {
 		byShard[p.shard] = append(byShard[p.shard], p)
 	}
+
 	r.addSplits(byShard)
 	for _, id := range sortedKeys(byShard) {
 		called := byShard[id]
 		returned := slices.Clone(called)
 		slices.SortFunc(called, func(a, b position) int { return int(a.op.Call - b.op.Call) })
 		slices.SortFunc(returned, func(a, b position) int { return int(a.op.Return - b.op.Return) })
+
 		var last *position // the last one in the log among those that had returned
 		next := 0
 		for i := range called {
@@ -406,6 +446,7 @@ func (r *replay) checkRealTime() {
 					last = q
 				}
 			}
+
 			if last != nil && p.before(last) {
 				r.add(KindOrder, p.op, "called after the operation of %s at entry %d had returned at %s, but comes before it in the log, at entry %d",
 					last.op.Process, last.index, last.op.Return, p.index)

@@ -23,6 +23,7 @@ func mixed(t *testing.T) *world {
 		}
 		w.peek("b")
 	}
+
 	lost := w.check("c") // it was executed, but its answer is lost
 	lost.Outcome = history.Unknown
 	lost.Output = nil
@@ -46,6 +47,7 @@ func TestAHistoryWithoutFaultsHasNoViolations(t *testing.T) {
 	w := mixed(t)
 	w.entry(fsm.Entry{Kind: fsm.Sweep})
 	w.log = append(w.log, Entry{Index: uint64(len(w.log) + 1), Term: 1, Type: raft.LogConfiguration, Data: []byte("of Raft")})
+
 	r := w.replay()
 	if len(r.Violations) > 0 {
 		t.Fatal(r.Violations)
@@ -143,10 +145,12 @@ func TestOperationsExecutedInOtherFramesAreFound(t *testing.T) {
 	}
 	done := w.entry(fsm.Entry{Frames: []fsm.Frame{elsewhere}}).Frames[0]
 	op.Output = w.decision(done.Results[0], done.Time)
+
 	w.ops = append(w.ops, op)
 	if r := w.replay(); len(r.Violations) > 0 {
 		t.Error(r.Violations)
 	}
+
 	w.log = w.log[:len(w.log)-1]
 	finds(t, w.replay().Violations, "result")
 }

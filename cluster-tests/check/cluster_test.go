@@ -41,6 +41,7 @@ func runOne(t *testing.T, load func(ctx context.Context, c *client.Client)) map[
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
+
 	dir := filepath.Join(t.TempDir(), "n1")
 	p, err := process.Start(ctx, process.Config{GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Node: node.Config{
 		Name: "n1", Dir: dir, Gossip: "127.0.0.1:0", Shards: 2, Replicas: 1, Bootstrap: true, Logger: slog.New(slog.DiscardHandler),
@@ -49,10 +50,12 @@ func runOne(t *testing.T, load func(ctx context.Context, c *client.Client)) map[
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{p.GRPCAddr()}})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	admin := limitspb.NewPoliciesClient(c.Conn())
 	for _, q := range policies {
 		q.Resource = q.Name
@@ -63,10 +66,12 @@ func runOne(t *testing.T, load func(ctx context.Context, c *client.Client)) map[
 			t.Fatal(err)
 		}
 	}
+
 	load(ctx, c)
 	if err := c.Close(); err != nil {
 		t.Error(err)
 	}
+
 	if err := p.Close(ctx); err != nil {
 		t.Error(err)
 	}
@@ -80,20 +85,24 @@ func storedLogs(t *testing.T, dir string, shards uint32) map[uint32][]Entry {
 		t.Fatal(err)
 	}
 	defer store.Close()
+
 	logs := make(map[uint32][]Entry)
 	for id := uint32(1); id <= shards; id++ {
 		log, err := store.Open(id)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		first, err := log.FirstIndex()
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		last, err := log.LastIndex()
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for i := first; i <= last; i++ {
 			var e raft.Log
 			if err := log.GetLog(i, &e); err != nil {
@@ -101,10 +110,12 @@ func storedLogs(t *testing.T, dir string, shards uint32) map[uint32][]Entry {
 			}
 			logs[id] = append(logs[id], Entry{Index: e.Index, Term: e.Term, Type: e.Type, Data: e.Data})
 		}
+
 		if err := log.Close(); err != nil {
 			t.Error(err)
 		}
 	}
+
 	return logs
 }
 
@@ -136,8 +147,10 @@ func (c *caller) step(ctx context.Context) {
 		Client: fmt.Sprint("client-", c.rng.IntN(3)), Resource: policies[c.rng.IntN(len(policies))].Name,
 		IP: fmt.Sprint("10.0.0.", c.rng.IntN(4)), Weight: uint32(1 + c.rng.IntN(3)),
 	}
+
 	l := c.c.Limits()
 	in := limits.Op{Kind: limits.KindCheck, Request: q, Limited: true}
+
 	switch n := c.rng.IntN(20); {
 	case n < 2:
 		in.Kind = limits.KindPeek
@@ -166,6 +179,7 @@ func (c *caller) step(ctx context.Context) {
 		if in.Kind = limits.KindRefund; n == 8 {
 			in.Kind = limits.KindCommit
 		}
+
 		c.do(ctx, in, func(ctx context.Context) (any, error) {
 			if n == 8 {
 				return nil, r.Commit(ctx, uint32(c.rng.IntN(4)))
@@ -206,10 +220,12 @@ func TestARealNodePassesAllChecks(t *testing.T) {
 		}
 		running.Wait()
 	})
+
 	ops := h.Ops()
 	for id := range logs {
 		logs[id] = Stamped(logs[id], h.Start())
 	}
+
 	r := Replay(all.Types(), logs, ops)
 	for i, v := range r.Violations {
 		if i == 10 {
@@ -217,6 +233,7 @@ func TestARealNodePassesAllChecks(t *testing.T) {
 		}
 		t.Error(v)
 	}
+
 	t.Logf("%d operations, %d checked, %d definite, %d failed, %d unknown, %d unclear", len(ops), r.Checked, r.Definite, r.Failed, r.Unknown, r.Unclear)
 	if r.Checked < 1500 || r.Definite < 1500 || r.Unclear > r.Queries/8 || r.Lent < 50 {
 		t.Errorf("too little was checked: %d of %d queries are unclear, %d decisions from leases were checked", r.Unclear, r.Queries, r.Lent)

@@ -25,6 +25,7 @@ func (f *Follower) Read(view kv.Reader) error {
 	case err != nil:
 		return fmt.Errorf("read changes after revision %d: %w", f.at, err)
 	}
+
 	for _, c := range changes {
 		f.seen = append(f.seen, Change{Revision: c.Revision, Value: c})
 		f.at = c.Revision

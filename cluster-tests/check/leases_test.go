@@ -60,10 +60,12 @@ func TestHoldersMaySpendOnlyWhatTheyWereLent(t *testing.T) {
 			w := newWorld(t)
 			w.check("a") // shows the model which limit applies
 			test.does(w)
+
 			r := Replay(all.Types(), map[uint32][]Entry{theShard: Stamped(w.log, time.UnixMilli(0))}, w.ops)
 			if r.Lent == 0 {
 				t.Error("no decision from a lease was checked")
 			}
+
 			if test.broken {
 				finds(t, r.Violations, KindLease)
 			} else if len(r.Violations) > 0 {

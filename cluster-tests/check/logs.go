@@ -24,6 +24,7 @@ func Merge(shard uint32, replicas map[string][]Entry) (log []Entry, violations [
 		Entry
 		by string
 	}
+
 	first := make(map[uint64]held)
 	for _, name := range sortedNames(replicas) {
 		before := uint64(0)
@@ -31,6 +32,7 @@ func Merge(shard uint32, replicas map[string][]Entry) (log []Entry, violations [
 			if before != 0 && e.Index != before+1 {
 				violations = append(violations, Violation{Kind: KindLog, Detail: fmt.Sprintf("shard %d: entry %d comes after entry %d on %s", shard, e.Index, before, name)})
 			}
+
 			before = e.Index
 			h, seen := first[e.Index]
 			if !seen {
@@ -38,6 +40,7 @@ func Merge(shard uint32, replicas map[string][]Entry) (log []Entry, violations [
 				log = append(log, e)
 				continue
 			}
+
 			if h.Term != e.Term || h.Type != e.Type || !bytes.Equal(h.Data, e.Data) {
 				violations = append(violations, Violation{Kind: KindAgreement, Detail: fmt.Sprintf(
 					"shard %d: entry %d is of term %d, %d bytes, type %d on %s and of term %d, %d bytes, type %d on %s",
@@ -45,6 +48,7 @@ func Merge(shard uint32, replicas map[string][]Entry) (log []Entry, violations [
 			}
 		}
 	}
+
 	slices.SortFunc(log, func(a, b Entry) int { return int(a.Index) - int(b.Index) })
 	return log, violations
 }
@@ -88,6 +92,7 @@ func Watches(followers map[string][]Change) (violations []Violation) {
 	add := func(format string, args ...any) {
 		violations = append(violations, Violation{Kind: KindWatch, Detail: fmt.Sprintf(format, args...)})
 	}
+
 	values := make(map[uint64]any)
 	for _, name := range sortedNames(followers) {
 		var at uint64
@@ -101,11 +106,13 @@ func Watches(followers map[string][]Change) (violations []Violation) {
 			case !c.Whole && begun && c.Revision != at+1:
 				add("%s misses the revisions between %d and %d", name, at, c.Revision)
 			}
+
 			at = max(at, c.Revision)
 			begun = true
 			if c.Whole {
 				continue
 			}
+
 			if value, seen := values[c.Revision]; !seen {
 				values[c.Revision] = c.Value
 			} else if value != c.Value {
@@ -113,6 +120,7 @@ func Watches(followers map[string][]Change) (violations []Violation) {
 			}
 		}
 	}
+
 	return violations
 }
 

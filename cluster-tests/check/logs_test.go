@@ -8,6 +8,7 @@ func TestDifferencesBetweenLogsAreFound(t *testing.T) {
 	if len(violations) > 0 || len(log) != 3 || log[0].Index != 1 || string(log[2].Data) != "z" {
 		t.Errorf("%v %v", log, violations)
 	}
+
 	for name, other := range map[string]Entry{
 		"other bytes": {Index: 2, Term: 1, Data: []byte("Y")}, "another term": {Index: 2, Term: 2, Data: []byte("y")},
 		"another type": {Index: 2, Term: 1, Type: 1, Data: []byte("y")},
@@ -16,6 +17,7 @@ func TestDifferencesBetweenLogsAreFound(t *testing.T) {
 			finds(t, Agreement(1, map[string][]Entry{"n1": a, "n2": {a[0], other}}), "agreement")
 		})
 	}
+
 	finds(t, Agreement(1, map[string][]Entry{"n1": {a[0], a[2]}}), "log")
 }
 

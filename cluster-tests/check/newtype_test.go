@@ -180,6 +180,7 @@ func (w *world) get() {
 	if err != nil {
 		w.t.Fatal(err)
 	}
+
 	op.Trace, op.Output = trace(at.Index, at.Time), w.answer(results[0])
 	op.Trace.Query = true
 	w.ops = append(w.ops, op)
@@ -190,6 +191,7 @@ func (w *world) answer(r fsm.Result) any {
 	if r.Code != fsm.OK {
 		return models.Refusal{Code: r.Code}
 	}
+
 	n := &wrapperspb.UInt32Value{}
 	if err := proto.Unmarshal(r.Body, n); err != nil {
 		w.t.Fatal(err)
@@ -201,12 +203,14 @@ func (w *world) answer(r fsm.Result) any {
 func both(t *testing.T) *world {
 	w := newWorld(t, registerMachine())
 	w.get()
+
 	for i := range uint32(4) {
 		w.set(i + 1)
 		w.check("a")
 		w.get()
 		w.peek("a")
 	}
+
 	w.set(1)
 	return w
 }
@@ -215,14 +219,17 @@ func both(t *testing.T) *world {
 func TestAllChecksWorkForANewDataType(t *testing.T) {
 	w := both(t)
 	sequences := registerLoad{}.Sequences()
+
 	r := Replay(withRegister(), map[uint32][]Entry{theShard: w.log}, w.ops)
 	if len(r.Violations) > 0 || r.Checked != 18 || r.Queries != 9 || r.Unclear != 0 || r.Rows[theShard][registerID] != 1 {
 		t.Errorf("%+v", r)
 	}
+
 	s := Porcupine(w.ops, Sampling{Sequences: sequences})
 	if len(s.Violations) > 0 || s.Operations != 10 || s.Keys != 1 {
 		t.Errorf("%+v", s)
 	}
+
 	for _, test := range []struct {
 		name, kind string
 		breaks     func(w *world)
@@ -265,6 +272,7 @@ func TestAHistoryHasOperationsOfAnyDataType(t *testing.T) {
 	if err := (registerLoad{}).Callers()[0].Step(&models.Process{Name: "p", Rand: rand.New(rand.NewPCG(1, 1)), History: h}); err != nil {
 		t.Fatal(err)
 	}
+
 	impatient := &models.Process{Name: "q", History: h, Patience: func(*rand.Rand) time.Duration { return 0 }}
 	send := func(ctx context.Context, n *wrapperspb.UInt32Value) (*wrapperspb.UInt32Value, error) {
 		return n, ctx.Err()
@@ -272,23 +280,28 @@ func TestAHistoryHasOperationsOfAnyDataType(t *testing.T) {
 	if err := models.Send(impatient, "register", registerSet, wrapperspb.UInt32(1), send); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("a caller that does not wait got %v, want %v", err, context.DeadlineExceeded)
 	}
+
 	refused := func(context.Context, *wrapperspb.UInt32Value) (*wrapperspb.UInt32Value, error) {
 		return nil, fmt.Errorf("it is 7: %w", client.ErrConflict)
 	}
 	if err := models.Send(impatient, "register", registerSet, wrapperspb.UInt32(1), refused); err != nil {
 		t.Errorf("got %v for a refusal, want an answer", err)
 	}
+
 	ops := h.Ops()
 	if len(ops) != 3 || ops[0].Outcome != history.Definite || ops[1].Outcome != history.Failed || ops[2].Output != (models.Refusal{Code: fsm.Conflict}) {
 		t.Errorf("%+v", ops)
 	}
+
 	if err := history.Save(dir, ops); err != nil {
 		t.Fatal(err)
 	}
+
 	text, err := os.ReadFile(filepath.Join(dir, history.File))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if want := `"type":"register","input":{"op":1,"message":{"value":`; strings.Count(string(text), "\n") != 3 || !strings.Contains(string(text), want) {
 		t.Errorf("no %s in %s", want, text)
 	}

@@ -67,6 +67,7 @@ func Porcupine(ops []history.Op, s Sampling) Sampled {
 			byKey[key] = append(byKey[key], &ops[i])
 		}
 	}
+
 	var mu sync.Mutex
 	var running sync.WaitGroup
 	slots := make(chan struct{}, atOnce)
@@ -74,21 +75,25 @@ func Porcupine(ops []history.Op, s Sampling) Sampled {
 		if s.Keys > 0 && r.Keys == s.Keys {
 			break
 		}
+
 		part, last := cut(before(byKey[key], s.Until))
 		r.Left += len(byKey[key]) - len(part)
 		if len(part) == 0 {
 			r.Skipped++
 			continue
 		}
+
 		model, ok := s.Model(key, part)
 		if !ok || tooLarge(part) {
 			r.Skipped++
 			r.Left += len(part)
 			continue
 		}
+
 		r.Keys++
 		r.Operations += len(part)
 		slots <- struct{}{}
+
 		running.Go(func() {
 			defer func() { <-slots }()
 			if v := s.check(key, model, part, last); v != nil {
@@ -110,6 +115,7 @@ func before(ops []*history.Op, until func(op *history.Op) bool) []*history.Op {
 	if until == nil {
 		return sorted
 	}
+
 	quiet := 0
 	var last time.Duration
 	for i, op := range sorted {
@@ -121,6 +127,7 @@ func before(ops []*history.Op, until func(op *history.Op) bool) []*history.Op {
 		}
 		last = max(last, op.Return)
 	}
+
 	return sorted
 }
 
@@ -132,9 +139,11 @@ func cut(ops []*history.Op) ([]*history.Op, time.Duration) {
 	for _, op := range part {
 		last = max(last, op.Return)
 	}
+
 	if len(part) <= maxKeyOps {
 		return part, last
 	}
+
 	until := part[maxKeyOps].Call
 	part = part[:maxKeyOps]
 	for i, op := range part {
@@ -145,6 +154,7 @@ func cut(ops []*history.Op) ([]*history.Op, time.Duration) {
 			part[i] = &open
 		}
 	}
+
 	return part, last
 }
 
@@ -169,21 +179,25 @@ func (s *Sampling) check(key string, model porcupine.Model, ops []*history.Op, l
 			id = len(clients)
 			clients[op.Process] = id
 		}
+
 		one := porcupine.Operation{ClientId: id, Input: op, Call: int64(op.Call), Return: int64(op.Return)}
 		if op.Outcome == history.Unknown {
 			one.Return = int64(last)
 		}
 		list = append(list, one)
 	}
+
 	timeout := s.Timeout
 	if timeout == 0 {
 		timeout = time.Minute
 	}
+
 	result, info := porcupine.CheckOperationsVerbose(model, list, timeout)
 	drawn := ""
 	if s.Dir != "" && (s.Draw || result != porcupine.Ok) {
 		drawn = s.draw(key, model, info)
 	}
+
 	switch result {
 	case porcupine.Ok:
 		return nil
@@ -202,10 +216,12 @@ func (s *Sampling) draw(key string, model porcupine.Model, info porcupine.Linear
 		}
 		return '_'
 	}, key)
+
 	path := filepath.Join(s.Dir, "linearizability-"+name+".html")
 	if err := os.MkdirAll(s.Dir, 0o755); err != nil {
 		return "; the drawing failed: " + err.Error()
 	}
+
 	if err := porcupine.VisualizePath(model, info, path); err != nil {
 		return "; the drawing failed: " + err.Error()
 	}

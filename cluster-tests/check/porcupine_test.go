@@ -40,6 +40,7 @@ func TestPorcupineAcceptsAHistoryWithoutFaults(t *testing.T) {
 	if len(r.Violations) > 0 || r.Keys != 3 || r.Operations != len(w.ops)-1 || r.Skipped != 0 {
 		t.Errorf("%+v", r)
 	}
+
 	// One operation has no shard, so its key is not supported.
 	if r := Porcupine(w.ops, byClient(rules)); r.Skipped != 1 || len(r.Violations) > 0 {
 		t.Errorf("%+v", r)
@@ -52,15 +53,18 @@ func TestOperationsOfUnknownOutcomeMayComeFirst(t *testing.T) {
 	w := mixed(t)
 	lost := []*history.Op{w.check("new"), w.check("new")}
 	w.check("new")
+
 	for _, op := range lost {
 		op.Outcome = history.Unknown
 		op.Output = nil
 		op.Return = time.Hour
 	}
+
 	ops := w.ops[len(w.ops)-3:]
 	if r := Porcupine(ops, byClient(rules)); len(r.Violations) > 0 || r.Operations != 3 {
 		t.Errorf("%+v", r)
 	}
+
 	// More operations than there were cannot count.
 	if r := Porcupine(ops[1:], byClient(rules)); len(r.Violations) != 1 {
 		t.Errorf("%+v", r)
@@ -85,9 +89,11 @@ func TestPorcupineFindsViolations(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := mixed(t)
 			breaks(w)
+
 			for i := range w.ops {
 				w.ops[i].Trace.Index = uint64(i)
 			}
+
 			s := byClient(rules)
 			s.Dir = filepath.Join(t.TempDir(), "artefacts")
 			finds(t, Porcupine(w.ops, s).Violations, "linearizability")
@@ -106,21 +112,25 @@ func TestOperationsThatAreLeftOutAreCounted(t *testing.T) {
 	if r := Porcupine(ops, s); r.Left != 0 || r.Enough() != nil {
 		t.Errorf("%+v, %v", r, r.Enough())
 	}
+
 	s.Until = func(op *history.Op) bool { return op == &ops[9] } // the fifth operation on b
 	r := Porcupine(ops, s)
 	if judged := len(ops) - r.Left; r.Operations != judged || r.Enough() == nil || len(r.Violations) > 0 {
 		t.Errorf("%+v, %v", r, r.Enough())
 	}
+
 	var keys []*history.Op
 	for i := range ops {
 		if k, _ := s.Key(&ops[i]); k == "b" {
 			keys = append(keys, &ops[i])
 		}
 	}
+
 	at := slices.Index(keys, &ops[9])
 	if part := before(keys, s.Until); len(part) != at {
 		t.Errorf("%d operations come before number %d", len(part), at)
 	}
+
 	keys[at-1].Return = ops[9].Call // still running when ops[9] begins
 	if part := before(keys, s.Until); len(part) != at-1 {
 		t.Errorf("%d operations surely come before number %d", len(part), at)
@@ -135,6 +145,7 @@ func TestPorcupineFindsAnAnswerWithoutALimit(t *testing.T) {
 	if r := Porcupine(w.ops, byClient(rules)); r.Skipped != 1 || r.Left == 0 {
 		t.Errorf("the limit is not known yet: %+v", r)
 	}
+
 	w.limited()
 	finds(t, Porcupine(w.ops, byClient(rules)).Violations, KindSequence)
 }
@@ -144,6 +155,7 @@ func TestAnUndecidedHistoryIsAViolation(t *testing.T) {
 	w := mixed(t)
 	s := byClient(rules)
 	s.Timeout = time.Millisecond
+
 	model := s.Model
 	s.Model = func(key string, ops []*history.Op) (porcupine.Model, bool) {
 		m, ok := model(key, ops)
@@ -154,6 +166,7 @@ func TestAnUndecidedHistoryIsAViolation(t *testing.T) {
 		}
 		return m, ok
 	}
+
 	finds(t, Porcupine(w.ops, s).Violations, "linearizability")
 }
 
@@ -162,10 +175,12 @@ func TestHistoriesAreDrawnOnRequest(t *testing.T) {
 	s := byClient(rules)
 	s.Dir = t.TempDir()
 	s.Draw = true
+
 	s.Keys = 2
 	if r := Porcupine(w.ops[:len(w.ops)-1], s); r.Keys != 2 || len(r.Violations) > 0 {
 		t.Errorf("%+v", r)
 	}
+
 	if _, err := os.Stat(filepath.Join(s.Dir, "linearizability-b.html")); err != nil {
 		t.Error(err)
 	}
@@ -178,19 +193,23 @@ func TestALongHistoryIsCutSafely(t *testing.T) {
 		at := time.Duration(i) * time.Millisecond
 		ops = append(ops, history.Op{Call: at, Return: at + 1500*time.Microsecond, Outcome: history.Definite, Output: i})
 	}
+
 	var all []*history.Op
 	for i := range ops {
 		all = append(all, &ops[len(ops)-1-i])
 	}
+
 	part, last := cut(all)
 	if len(part) != maxKeyOps || part[0].Output != 0 || last != ops[len(ops)-1].Return {
 		t.Fatalf("%d operations from %v to %s", len(part), part[0].Output, last)
 	}
+
 	for i, op := range part {
 		if want := i >= maxKeyOps-1; (op.Outcome == history.Unknown) != want {
 			t.Errorf("operation %d is %s", i, op.Outcome)
 		}
 	}
+
 	if ops[maxKeyOps-1].Outcome != history.Definite {
 		t.Error("the history itself was changed")
 	}
@@ -218,6 +237,7 @@ func TestARealNodeIsLinearizable(t *testing.T) {
 		}
 		running.Wait()
 	})
+
 	for resource, rules := range map[string]fsmlimits.Params{
 		"token": {Algorithm: fsmlimits.TokenBucket, Rate: 50, Window: 1000, Burst: 20},
 		"fixed": {Algorithm: fsmlimits.FixedWindow, Rate: 500, Window: fsmlimits.Year.Window(), Calendar: fsmlimits.Year},
@@ -228,6 +248,7 @@ func TestARealNodeIsLinearizable(t *testing.T) {
 			k, ok := key(op)
 			return k, ok && op.Input.(limits.Op).Request.Resource == resource
 		}
+
 		r := Porcupine(h.Ops(), s)
 		if len(r.Violations) > 0 || r.Keys != 5 || r.Operations < 500 {
 			t.Errorf("%s: %+v", resource, r)

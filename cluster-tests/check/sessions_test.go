@@ -57,15 +57,18 @@ func (v *visits) do(in sessions.Op, op uint8, q interface{ Append([]byte) []byte
 	f := v.frame(fsm.Call{Type: fsmsessions.TypeID, Op: op, Body: q.Append(nil)})
 	out := v.entry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
 	o.Trace = trace(out.Index, out.Time)
+
 	o.Trace.Seq = f.Seq
 	if out.Results[0].Code != fsm.OK {
 		o.Outcome, o.Error = history.Failed, out.Results[0].Code.String()
 		v.ops = append(v.ops, o)
 		return false
 	}
+
 	if err := r.Decode(out.Results[0].Body); err != nil {
 		v.t.Fatal(err)
 	}
+
 	o.Output = answer()
 	v.ops = append(v.ops, o)
 	return true
@@ -82,6 +85,7 @@ func (v *visits) ask(in sessions.Op, op uint8, q interface{ Append([]byte) []byt
 	if err != nil {
 		v.t.Fatal(err)
 	}
+
 	o.Trace = trace(at.Index, at.Time)
 	o.Trace.Query = true
 	o.Output = answer()
@@ -107,16 +111,19 @@ func (v *visits) login() {
 	p.key.User = fsmsessions.NewUserKey(routing.Slot(user), user)
 	access := v.secret()
 	refresh := v.secret()
+
 	q := &fsmsessions.CreateRequest{
 		User: p.key.User, Kind: fsmsessions.Web, Life: 60_000, Access: access.Hash(), Sessions: uint32(v.rand.IntN(4)), Devices: uint32(v.rand.IntN(3)),
 		Device: hashOf(p.device), Login: uint64(v.rand.IntN(2)), Evict: v.rand.IntN(3) > 0,
 	}
+
 	if v.rand.IntN(2) == 0 {
 		q.Idle = 15_000
 	}
 	if v.rand.IntN(2) == 0 {
 		q.RefreshLife, q.Refresh, q.Family = 90_000, refresh.Hash(), p.family.Hash()
 	}
+
 	var r fsmsessions.CreateResult
 	if v.do(sessions.Op{Kind: sessions.KindLogin, User: user}, fsmsessions.OpCreate, q, &r, func() sessions.Answer {
 		p.key = r.Session
@@ -165,6 +172,7 @@ func (v *visits) exchange(p *visit) {
 	op := uint8(fsmsessions.OpRotate)
 	kind := sessiontoken.Access
 	presented := of(v.rand, p.access)
+
 	var q interface{ Append([]byte) []byte } = &fsmsessions.RotateRequest{Session: p.key, Token: presented.Hash(), Access: access.Hash(), Proved: v.rand.IntN(2) == 0}
 	if len(p.refresh) > 0 && v.rand.IntN(4) > 0 {
 		presented = of(v.rand, p.refresh)
@@ -173,12 +181,14 @@ func (v *visits) exchange(p *visit) {
 		kind = sessiontoken.Refresh
 		q = &fsmsessions.RefreshRequest{Session: p.key, Family: p.family.Hash(), Token: presented.Hash(), Access: access.Hash(), Next: next.Hash()}
 	}
+
 	in.Token = p.token(kind, presented)
 	var r fsmsessions.RefreshResult
 	v.do(in, op, q, &r, func() sessions.Answer {
 		if r.Verdict != fsmsessions.Valid {
 			return sessions.Answer{Reason: verdictTexts[r.Verdict], Until: int64(r.Until)}
 		}
+
 		p.access = append(p.access, access)
 		if kind == sessiontoken.Refresh {
 			p.refresh = append(p.refresh, next)
@@ -191,6 +201,7 @@ func (v *visits) end(p *visit) {
 	in := sessions.Op{Session: p.id().String()}
 	var c fsmsessions.Count
 	counted := func() sessions.Answer { return sessions.Answer{N: int(c.N)} }
+
 	switch v.rand.IntN(4) {
 	case 0:
 		in.Kind = sessions.KindRevoke
@@ -210,6 +221,7 @@ func (v *visits) end(p *visit) {
 		if len(p.refresh) > 0 && v.rand.IntN(2) == 0 {
 			s = p.family
 		}
+
 		var r fsmsessions.LogoutResult
 		q := &fsmsessions.LogoutRequest{Session: p.key, Token: s.Hash(), Scope: fsmsessions.Scope(v.rand.IntN(3))}
 		v.do(in, fsmsessions.OpLogout, q, &r, func() sessions.Answer {
@@ -238,12 +250,14 @@ func (v *visits) look(p *visit) {
 		})
 		return
 	}
+
 	op := uint8(fsmsessions.OpList)
 	list := fsmsessions.Infos{}
 	if in.Kind = sessions.KindList; v.rand.IntN(2) == 0 {
 		in.Kind = sessions.KindHistory
 		op = fsmsessions.OpHistory
 	}
+
 	v.ask(in, op, &fsmsessions.ListRequest{User: p.key.User}, &list, func() (out sessions.Answer) {
 		for _, i := range list.List {
 			id := (&visit{key: i.Session}).id().String()
@@ -269,6 +283,7 @@ func (v *visits) change(p *visit) {
 func (v *visits) aside(p *visit) {
 	var q interface{ Append([]byte) []byte }
 	op := uint8(fsmsessions.OpTouch)
+
 	switch v.rand.IntN(4) {
 	case 0:
 		q = &fsmsessions.TouchRequest{Uses: []fsmsessions.Use{{Session: p.key, At: v.now - fsm.Time(v.rand.IntN(5000))}}}
@@ -282,6 +297,7 @@ func (v *visits) aside(p *visit) {
 	default:
 		op, q = fsmsessions.OpMark, &fsmsessions.MarkRequest{Session: p.key, Sign: fsmsessions.Burst, Act: fsmsessions.Act(1 + v.rand.IntN(3))}
 	}
+
 	v.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{{Type: fsmsessions.TypeID, Op: op, Body: q.Append(nil)}}}}})
 }
 
@@ -289,6 +305,7 @@ func (v *visits) framework() {
 	in := sessions.Op{Token: string(rune('a' + v.rand.IntN(5)))}
 	h := fsmsessions.Hash(sha256.Sum256([]byte(in.Token)))
 	var d fsmsessions.Done
+
 	switch v.rand.IntN(3) {
 	case 0:
 		in.Kind, in.Value = sessions.KindSave, time.Duration(v.now).String()
@@ -309,11 +326,13 @@ func (v *visits) framework() {
 func visited(t *testing.T, seed uint64, steps int) *visits {
 	v := &visits{world: newWorld(t, fsmsessions.Type()), rand: rand.New(rand.NewPCG(seed, 1)), devices: make(map[string]string)}
 	v.login()
+
 	for range steps {
 		if len(v.known) == 0 || v.rand.IntN(5) == 0 {
 			v.login()
 			continue
 		}
+
 		p := v.known[v.rand.IntN(len(v.known))]
 		switch v.rand.IntN(12) {
 		case 10, 11:
@@ -335,6 +354,7 @@ func visited(t *testing.T, seed uint64, steps int) *visits {
 			v.entry(fsm.Entry{Kind: fsm.Sweep})
 		}
 	}
+
 	return v
 }
 
@@ -346,14 +366,17 @@ func TestTheModelOfSessionsAnswersAsTheStateMachineDoes(t *testing.T) {
 		if len(r.Violations) > 0 || r.Unclear > 0 || r.Checked < 150 || r.Queries < 80 {
 			t.Fatalf("seed %d: %d checked, %d queries, %d unclear; %.3v", seed, r.Checked, r.Queries, r.Unclear, r.Violations[:min(3, len(r.Violations))])
 		}
+
 		it, err := v.store.View().Iter([]byte{fsmsessions.TypeID}, []byte{fsmsessions.TypeID + 1})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		rows := 0
 		for it.Next() {
 			rows++
 		}
+
 		if err := it.Close(); err != nil {
 			t.Fatal(err)
 		}
@@ -400,6 +423,7 @@ func TestAWrongAnswerAboutSessionsIsFound(t *testing.T) {
 					return
 				}
 			}
+
 			t.Error("there is no such operation")
 		})
 	}
@@ -424,12 +448,14 @@ func TestCachedSessionsMayOnlyBeAsOldAsAllowed(t *testing.T) {
 			v.do(in, fsmsessions.OpRevoke, &fsmsessions.RevokeRequest{Reason: fsmsessions.Revoked, Sessions: []fsmsessions.Key{p.key}}, &c, func() sessions.Answer {
 				return sessions.Answer{N: int(c.N)}
 			})
+
 			o := v.begin("", "")
 			o.Call = time.Duration(v.now)*time.Millisecond + test.after
 			o.Return = o.Call
 			o.Input = sessions.Op{Kind: sessions.KindValidate, Session: in.Session, Token: p.token(sessiontoken.Access, p.access[0]), Stale: 500 * time.Millisecond}
 			o.Output = sessions.Answer{Valid: true, Session: in.Session}
 			v.ops = append(v.ops, o)
+
 			r := Replay(all.Types(), map[uint32][]Entry{theShard: Stamped(v.log, time.UnixMilli(0))}, v.ops)
 			if r.Lent != 1 || (len(r.Violations) > 0) != test.broken {
 				t.Errorf("%d cached answers were checked, want 1; violations: %v", r.Lent, r.Violations)

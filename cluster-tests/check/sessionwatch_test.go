@@ -29,6 +29,7 @@ func (v *visits) followed() []sessions.WatchedEvent {
 			if err != nil {
 				v.t.Fatal(err)
 			}
+
 			one := sessions.Event{
 				Kind: eventKinds[e.Kind], Session: (&visit{key: e.Session}).id().String(), Reason: e.Reason.String() + signTexts[e.Mark],
 				At: int64(out.Time), Index: out.Index,
@@ -36,6 +37,7 @@ func (v *visits) followed() []sessions.WatchedEvent {
 			told = append(told, sessions.WatchedEvent{Shard: theShard, Event: one})
 		}
 	}
+
 	return told
 }
 
@@ -56,6 +58,7 @@ func TestTheModelOfSessionsHasAllEvents(t *testing.T) {
 		for _, e := range told {
 			kinds[e.Kind]++
 		}
+
 		if len(kinds) != 5 || len(told) < 100 {
 			t.Errorf("seed %d: %v", seed, kinds)
 		}
@@ -68,6 +71,7 @@ func TestTheModelOfSessionsHasAllEvents(t *testing.T) {
 func TestWrongEventsOfAWatchAreFound(t *testing.T) {
 	v := visited(t, 1, 500)
 	told := v.followed()
+
 	// at returns the first event of a kind that is alone in its entry, as are the next four. It skips the first events.
 	at := func(kind sdksessions.EventKind) int {
 		const after = 4
@@ -80,22 +84,27 @@ func TestWrongEventsOfAWatchAreFound(t *testing.T) {
 				return i
 			}
 		}
+
 		t.Fatalf("no entry has only the event %s", kind)
 		return 0
 	}
+
 	ended := at(sdksessions.EventEnded)
 	pair := slices.IndexFunc(told[1:], func(e sessions.WatchedEvent) bool { return e.Kind == sdksessions.EventSuspicious }) + 1 // the event after it is from the same entry
+
 	gap := func(kinds ...sdksessions.EventKind) (list []sessions.WatchedEvent) {
 		for _, kind := range kinds {
 			list = append(list, sessions.WatchedEvent{Shard: theShard, Event: sessions.Event{Kind: kind}})
 		}
 		return list
 	}
+
 	changed := func(i int, change func(e *sessions.WatchedEvent)) []sessions.WatchedEvent {
 		list := slices.Clone(told)
 		change(&list[i])
 		return list
 	}
+
 	for _, test := range []struct {
 		name   string
 		told   []sessions.WatchedEvent

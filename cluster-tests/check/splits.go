@@ -15,11 +15,13 @@ import (
 func (r *replay) adopt(parent *models.Shard, logs map[uint32][]Entry) {
 	senders := make(map[[16]byte][16]byte)
 	maps.Copy(senders, parent.Senders)
+
 	for frame, moved := range parent.Moved {
 		for _, i := range moved {
 			senders[serve.ForwardClient(frame.Client, parent.ID, frame.Seq, i)] = frame.Client
 		}
 	}
+
 	for _, child := range parent.Children {
 		if _, ok := logs[child.ID]; !ok || r.shards[child.ID] != nil {
 			r.add(KindLog, nil, "shard %d splits at entry %d, but shard %d exists already or has no log", parent.ID, child.Born, child.ID)
@@ -54,6 +56,7 @@ func (r *replay) forwarded(op *history.Op, frame []models.Execution) (found []mo
 	if own.Result.Code != fsm.Moved {
 		return nil
 	}
+
 	var names []models.FrameID
 	rank := -1
 	for i, x := range frame[:op.Trace.Op+1] {
@@ -65,6 +68,7 @@ func (r *replay) forwarded(op *history.Op, frame []models.Execution) (found []mo
 			rank++
 		}
 	}
+
 	for _, s := range r.shards {
 		for _, name := range names {
 			part := slices.DeleteFunc(slices.Clone(s.Done(name)), unmodeled)
@@ -89,6 +93,7 @@ func (r *replay) checkOnce(op *history.Op, own models.Execution, steps []models.
 	if _, stepped := r.alone.Of(op).(models.Stepper); stepped || len(steps) == 0 {
 		return
 	}
+
 	all := append([]models.Execution{own}, steps...)
 	for i, a := range all {
 		for _, b := range all[:i] {
@@ -107,12 +112,14 @@ func (r *replay) addSplits(byShard map[uint32][]position) {
 		if s.Parent == nil {
 			continue
 		}
+
 		var first *history.Op
 		for _, p := range byShard[id] {
 			if p.op.Outcome == history.Definite && (first == nil || p.op.Return < first.Return) {
 				first = p.op
 			}
 		}
+
 		if first != nil {
 			answer := &history.Op{Process: first.Process, Return: first.Return, Outcome: history.Definite} // Call is 0: nothing must precede it
 			byShard[s.Parent.ID] = append(byShard[s.Parent.ID], position{answer, s.Parent.ID, s.Born, 0})

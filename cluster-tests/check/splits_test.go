@@ -17,6 +17,7 @@ import (
 func TestReplayFindsACommandThatTwoShardsExecuted(t *testing.T) {
 	const other, child = 2, 3 // other has never split, so it accepts every slot
 	sdk := [16]byte{1}
+
 	forward := serve.ForwardClient(sdk, theShard, 1, 0)
 	step := serve.OperationClient(sdk, theShard, 1, 0)
 	for name, test := range map[string]struct {
@@ -64,6 +65,7 @@ func TestOnlyTheMarkOfASingleReservationMayFollowTheAnswer(t *testing.T) {
 		q := fsmlimits.ReserveRequest{ID: 7, TTL: 60_000, TakeRequest: fsmlimits.TakeRequest{Weight: 1, Limits: all}}
 		return fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpReserve, Body: q.Append(nil)}
 	}
+
 	a, c := limitsOf("a")[0], limitsOf("c")[0]
 	for name, test := range map[string]struct {
 		first    fsm.Call
@@ -84,18 +86,21 @@ func TestOnlyTheMarkOfASingleReservationMayFollowTheAnswer(t *testing.T) {
 			op := w.begin(limits.KindReserve, "a")
 			f := w.frame(fsm.Noop())
 			out := w.entry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
+
 			op.Trace = trace(out.Index, out.Time)
 			op.Trace.Seq = f.Seq
 			step := func(seq uint64, call fsm.Call) fsm.FrameOutcome {
 				sender := serve.OperationClient(op.Trace.Client, theShard, f.Seq, 0)
 				return w.entry(fsm.Entry{Frames: []fsm.Frame{{Client: sender, Seq: seq, Deadline: w.now + 10_000, Calls: []fsm.Call{call}}}}).Frames[0]
 			}
+
 			done := step(1, test.first)
 			d := w.decision(done.Results[0], done.Time)
 			d.Limits = slices.Repeat(d.Limits, test.limits) // all limits have the same rules
 			op.Output = d
 			w.ops = append(w.ops, op)
 			w.check("b")
+
 			late := fsmlimits.SettleRequest{ID: test.hold, Mode: test.mode, Keys: []fsmlimits.Key{a.Key}}
 			step(2, fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpSettle, Body: late.Append(nil)})
 			if got := w.replay().Violations; !test.accepted {

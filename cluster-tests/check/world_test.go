@@ -38,13 +38,16 @@ var rules = fsmlimits.Params{Algorithm: fsmlimits.FixedWindow, Rate: 5, Window: 
 func newWorld(t *testing.T, others ...fsm.Type) *world {
 	t.Helper()
 	w := &world{t: t, store: fsmtest.NewMemory(), now: 1_700_000_000_000}
+
 	var err error
 	if w.reg, err = fsm.New(append(others, fsmlimits.Type())...); err != nil {
 		t.Fatal(err)
 	}
+
 	if w.machine, err = fsm.Open(w.reg, w.store); err != nil {
 		t.Fatal(err)
 	}
+
 	w.entry(fsm.Entry{Kind: fsm.TermStart})
 	return w
 }
@@ -56,6 +59,7 @@ func (w *world) entry(e fsm.Entry) fsm.Outcome {
 	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
 		e.Level = fsm.Level
 	}
+
 	index := uint64(len(w.log) + 1)
 	data := e.Append(nil)
 	w.log = append(w.log, Entry{Index: index, Term: 1, Data: data})
@@ -66,6 +70,7 @@ func (w *world) entry(e fsm.Entry) fsm.Outcome {
 	if err != nil {
 		w.t.Fatal(err)
 	}
+
 	w.outcomes = append(w.outcomes, outs[0])
 	return outs[0]
 }
@@ -150,6 +155,7 @@ func (w *world) peek(key string) *history.Op {
 	if err != nil {
 		w.t.Fatal(err)
 	}
+
 	op.Trace = trace(at.Index, at.Time)
 	op.Trace.Query = true
 	op.Output = w.decision(results[0], at.Time)
@@ -168,6 +174,7 @@ func (w *world) decision(r fsm.Result, now fsm.Time) sdklimits.Decision {
 	if err != nil {
 		w.t.Fatal(err)
 	}
+
 	l := t.Limits[0]
 	row := sdklimits.State{
 		PolicyID: catalog.PolicyID(l.Policy), Limit: rules.Rate, Window: time.Duration(rules.Window) * time.Millisecond,
@@ -187,6 +194,7 @@ func finds(t *testing.T, violations []Violation, kind string) {
 	if len(violations) == 0 {
 		t.Errorf("got no violations, want %s", kind)
 	}
+
 	for _, v := range violations {
 		if v.Kind != kind {
 			t.Errorf("got another violation than %s: %s", kind, v)

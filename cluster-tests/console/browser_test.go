@@ -30,19 +30,23 @@ func startChromium(t *testing.T) context.Context {
 		if err != nil {
 			continue
 		}
+
 		ctx, stop := chromedp.NewExecAllocator(context.Background(), append(chromedp.DefaultExecAllocatorOptions[:],
 			chromedp.ExecPath(path), chromedp.NoSandbox, chromedp.DisableGPU, chromedp.StartTimeout(timeout),
 			chromedp.Flag("no-proxy-server", true), chromedp.Flag("host-resolver-rules", "MAP evil.example 127.0.0.1"))...)
 		t.Cleanup(stop)
+
 		ctx, stop = chromedp.NewContext(ctx)
 		t.Cleanup(stop)
 		check(t, chromedp.Do(ctx))
 		return ctx
 	}
+
 	const missing = "Chromium (Debian: chromium-headless-shell)"
 	if *full || *screenshots != "" {
 		t.Fatal(missing, "is not installed")
 	}
+
 	testenv.Missing(t, missing)
 	return nil
 }
@@ -69,6 +73,7 @@ func newTab(parent context.Context, t *testing.T, base string, options ...chrome
 			t.Errorf("the browser reports: %s", report)
 		}
 	})
+
 	check(t, chromedp.Do(ctx)) // the tab lives as long as the context of its first action
 	b.do(command(emulation.SetFocusEmulationEnabled, emulation.SetFocusEmulationEnabledParams{Enabled: true}))
 	b.emulate("light", wide)
@@ -81,6 +86,7 @@ func (b *tab) sibling() *tab { return newTab(b.ctx, b.t, b.base) }
 func (b *tab) note(event any) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	switch e := event.(type) {
 	case *runtime.EventExceptionThrown:
 		b.reports = append(b.reports, withJSON("%s", []any{e.ExceptionDetails}))
@@ -229,12 +235,14 @@ func (b *tab) submit(action string, fields ...string) {
 	b.t.Helper()
 	form := fmt.Sprintf("form[action=%q]", action)
 	b.await(`$(%s)`, form)
+
 	// One script does all of it, so that no live update comes between the steps.
 	b.navigate(func() {
 		b.run(`const form = $(%s), fields = %s ?? [];
 			while (fields.length) form.elements[fields.shift()].value = fields.shift();
 			form.querySelector('button').click()`, form, fields)
 	})
+
 	b.settle()
 }
 

@@ -80,6 +80,7 @@ func startCluster(t *testing.T) *cluster {
 	program := filepath.Join(dir, "holdfast")
 	keyFile := filepath.Join(dir, "admin.key")
 	run(t, "../..", "go", "build", "-ldflags=-s", "-o", program, "./cmd/holdfast")
+
 	secret := make([]byte, 32)
 	_, _ = rand.Read(secret) // never fails
 	c := &cluster{key: fmt.Sprintf("hfk_%x", secret)}
@@ -97,14 +98,17 @@ func startNode(t *testing.T, program, name string, flags ...string) *node {
 	log, err := os.Create(filepath.Join(dir, "log"))
 	check(t, err)
 	defer log.Close()
+
 	cmd := exec.CommandContext(t.Context(), program, append([]string{
 		"start", "--name", name, "--data", filepath.Join(dir, "data"), "--log-format", "json", "--auth",
 		"--grpc", anyPort, "--http", anyPort, "--peer", anyPort, "--gossip", anyPort,
 		"--join-secret-file", filepath.Join(filepath.Dir(program), "join.secret"),
 	}, flags...)...)
+
 	cmd.Stderr = log
 	check(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+
 	n := &node{process: cmd.Process}
 	eventually(t, "start "+name, func() error {
 		text, err := os.ReadFile(log.Name())
@@ -115,6 +119,7 @@ func startNode(t *testing.T, program, name string, flags ...string) *node {
 		}
 		return errors.Join(err, fmt.Errorf("no addresses in the log:\n%s", text))
 	})
+
 	return n
 }
 
@@ -144,10 +149,12 @@ func (c *cluster) send(method, path, body string, header ...string) (reply, erro
 	if err != nil {
 		return reply{}, err
 	}
+
 	q.Header.Set("Authorization", "Bearer "+c.key)
 	for i := 0; i < len(header); i += 2 {
 		q.Header.Set(header[i], header[i+1])
 	}
+
 	client := http.Client{Timeout: timeout, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
 	r, err := client.Do(q)
 	if err != nil {
@@ -162,6 +169,7 @@ func (c *cluster) send(method, path, body string, header ...string) (reply, erro
 func (c *cluster) try(t *testing.T, route, body string) (r reply, repeated bool) {
 	t.Helper()
 	method, path, _ := strings.Cut(route, " ")
+
 	once := rand.Text()
 	attempts := 0
 	eventually(t, route, func() (err error) {
@@ -176,6 +184,7 @@ func (c *cluster) try(t *testing.T, route, body string) (r reply, repeated bool)
 func (c *cluster) call(t *testing.T, route, body string, values ...any) []byte {
 	t.Helper()
 	r, repeated := c.try(t, route, withJSON(body, values))
+
 	// After a lost answer, the first attempt may have created or deleted the target.
 	if done := repeated && (r.status == http.StatusConflict || r.status == http.StatusNotFound); r.status >= 300 && !done {
 		t.Fatalf("%s: status %d: %s", route, r.status, r.body)
@@ -201,10 +210,12 @@ func decode[T any](t *testing.T, text []byte) (v T) {
 func (c *cluster) newKey(t *testing.T, name, owner string, grants ...string) string {
 	t.Helper()
 	type key struct{ Secret string }
+
 	k := decode[key](t, c.call(t, "POST keys", `{"name": %s, "owner": %s, "grants": %s}`, name, owner, grants))
 	if k.Secret == "" { // the first answer was lost
 		k = decode[key](t, c.call(t, "POST keys/"+name+"/rotate", `{}`))
 	}
+
 	c.awaitKey(t, k.Secret)
 	return k.Secret
 }

@@ -68,6 +68,7 @@ func within(t *testing.T, what string, took, limit time.Duration) {
 	if !*full {
 		return
 	}
+
 	t.Logf("%s: %v", what, took.Round(time.Millisecond))
 	if took > limit {
 		t.Errorf("%s took %v, want at most %v", what, took, limit)
@@ -111,6 +112,7 @@ func (s *site) eachPage(b *tab, n int, visit func(name string)) {
 		b.open(d.url)
 		visit(cmp.Or(d.path(), "overview"))
 	}
+
 	b.open("shard?id=1")
 	b.submit("shard-split")
 	b.await(`$('[name=_name]')`)
@@ -134,9 +136,11 @@ func installAxe(t *testing.T) string {
 		fmt.Println("npm is not installed: the console is not checked with axe-core")
 		return ""
 	}
+
 	dir := t.TempDir()
 	check(t, os.CopyFS(dir, os.DirFS("testdata")))
 	run(t, dir, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund", "--ignore-scripts")
+
 	text, err := os.ReadFile(filepath.Join(dir, "node_modules/axe-core/axe.min.js"))
 	check(t, err)
 	return string(text)
@@ -155,11 +159,13 @@ func (b *tab) inspect(axe string) (problems []string) {
 		if b.emulate(scheme, width); eval[bool](b, `document.documentElement.scrollWidth > innerWidth`) {
 			problems = append(problems, where+": overflow: the page is wider than the window")
 		}
+
 		if b.run(thinOut); axe != "" {
 			problems = append(problems, eval[[]string](b, `axe.run({runOnly: %s, preload: false, selectors: false, resultTypes: ['violations']}).then((r) =>
 				r.violations.map((v) => [%s, v.id, v.nodes[0].html.slice(0, 200), v.nodes[0].failureSummary].join(': ')))`, only, where)...)
 		}
 	}
+
 	_, err := attempt(b, chromedp.Evaluate[bool](axe+";true"))
 	check(b.t, err)
 	b.run(`for (const d of $$('details')) d.open = true`)
@@ -172,10 +178,12 @@ func (s *site) accessible(t *testing.T) {
 	axe := installAxe(t)
 	b := s.admin(t, "search")
 	b.run(`Object.assign($('h1').style, {color: '#222', width: '500px'}); $('h1').after(document.createElement('input'))`)
+
 	got := strings.Join(b.inspect(axe), "\n")
 	if !strings.Contains(got, "overflow") || (axe != "" && (!strings.Contains(got, "dark: color-contrast") || !strings.Contains(got, "light: label"))) {
 		t.Errorf("a spoiled page has the problems %q, want overflow, color-contrast and label", got)
 	}
+
 	s.eachPage(b, size(1, 4), func(name string) {
 		for _, problem := range b.inspect(axe) {
 			t.Errorf("%s%s, %s", name, eval[string](b, `location.search`), problem)
@@ -188,12 +196,14 @@ func (s *site) firstView(t *testing.T) {
 	b.do(command(network.SetCacheDisabled, network.SetCacheDisabledParams{CacheDisabled: true}))
 	b.run(`sessionStorage.paused = 'yes'`)
 	b.open("")
+
 	// The shared worker is the script again, which browsers take from their cache.
 	sizes := eval[map[string]int](b, `Object.fromEntries(performance.getEntries().filter((e) => e.transferSize).map((e) => [e.name, e.transferSize]))`)
 	total := 0
 	for _, bytes := range sizes {
 		total += bytes
 	}
+
 	if len(sizes) != 3 || total > 60_000 {
 		t.Errorf("the overview loads %v, want three files with at most 60 KB", sizes)
 	}
@@ -203,16 +213,20 @@ func TestScreenshots(t *testing.T) {
 	if *screenshots == "" {
 		t.Skip("use make screenshots")
 	}
+
 	s := newSite(t)
 	check(t, os.MkdirAll(*screenshots, 0o750))
+
 	for round := range 100 { // charts need a past
 		s.traffic(t, round)
 		time.Sleep(300 * time.Millisecond)
 	}
+
 	b := s.admin(t, "")
 	s.eachPage(b, 1, func(name string) {
 		s.traffic(t, 0)
 		b.run(`for (const d of $$('details.panel')) d.open = true`)
+
 		for _, width := range []int64{narrow, wide} {
 			for _, scheme := range []string{"dark", "light"} {
 				b.emulate(scheme, width)

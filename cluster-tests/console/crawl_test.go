@@ -64,6 +64,7 @@ func textOf(n *html.Node) string {
 func parse(t *testing.T, at string, body []byte) *document {
 	root, err := html.Parse(bytes.NewReader(body))
 	check(t, err)
+
 	d := &document{url: at, markup: map[string]bool{}}
 	for n := range root.Descendants() {
 		if n.Type != html.ElementNode {
@@ -72,11 +73,13 @@ func parse(t *testing.T, at string, body []byte) *document {
 		if has(n, "onerror") || has(n, "style") {
 			t.Errorf("%s has <%s %v>", at, n.Data, n.Attr)
 		}
+
 		action := cmp.Or(attribute(n, "action"), attribute(n, "formaction"))
 		target := cmp.Or(attribute(n, "href"), attribute(n, "src"), action)
 		if strings.HasPrefix(target, "/") || strings.HasPrefix(target, "..") {
 			t.Errorf("%s refers to %s, want a URL relative to the console", at, target)
 		}
+
 		d.markup[strings.Join([]string{n.Parent.Data, n.Data, attribute(n, "class"), action}, " ")] = true
 		switch {
 		case n.Data == "main":
@@ -91,6 +94,7 @@ func parse(t *testing.T, at string, body []byte) *document {
 			d.forms = append(d.forms, form{action, d.forms[len(d.forms)-1].values})
 		}
 	}
+
 	return d
 }
 
@@ -103,6 +107,7 @@ func valuesOf(form *html.Node) url.Values {
 		if !has(n, "value") {
 			value = textOf(n)
 		}
+
 		switch list := attribute(n.Parent, "name"); {
 		case n.Data == "option" && list != "" && (has(n, "selected") || !values.Has(list)):
 			values.Set(list, value)
@@ -111,6 +116,7 @@ func valuesOf(form *html.Node) url.Values {
 			values.Add(attribute(n, "name"), value)
 		}
 	}
+
 	return values
 }
 
@@ -125,16 +131,20 @@ func (c *cluster) crawl(t *testing.T, todo ...string) (pages []*document, paths 
 		if u.IsAbs() {
 			continue
 		}
+
 		isNew := !paths[u.Path]
 		paths[u.Path] = true
+
 		for name, values := range u.Query() {
 			if key := u.Path + "?" + name; len(tried[key]) < maxValues && !slices.Contains(tried[key], values[0]) {
 				tried[key], isNew = append(tried[key], values[0]), true
 			}
 		}
+
 		if !isNew {
 			continue
 		}
+
 		switch r, d := c.fetch(t, at); {
 		case r.status == http.StatusSeeOther:
 			todo = append(todo, r.header.Get("Location"))
@@ -144,6 +154,7 @@ func (c *cluster) crawl(t *testing.T, todo ...string) (pages []*document, paths 
 			pages, todo = append(pages, d), append(todo, d.links...)
 		}
 	}
+
 	return pages, paths
 }
 
@@ -165,6 +176,7 @@ func examples(pages []*document, n int) (chosen []*document) {
 	for _, d := range pages {
 		views[d.path()] = append(views[d.path()], d)
 	}
+
 	for _, path := range slices.Sorted(maps.Keys(views)) {
 		seen := map[string]bool{}
 		gain := func(d *document) (kinds int) {
@@ -175,6 +187,7 @@ func examples(pages []*document, n int) (chosen []*document) {
 			}
 			return kinds
 		}
+
 		for range n {
 			if best := slices.MaxFunc(views[path], func(a, b *document) int { return gain(a) - gain(b) }); gain(best) > 0 {
 				chosen = append(chosen, best)
@@ -182,5 +195,6 @@ func examples(pages []*document, n int) (chosen []*document) {
 			}
 		}
 	}
+
 	return chosen
 }

@@ -19,9 +19,11 @@ func (b *tab) tabTo(selector string) {
 		if eval[bool](b, `document.activeElement.matches(%s)`, "details:not([open]):has("+selector+") > summary") {
 			b.press(kb.Enter)
 		}
+
 		b.press(kb.Tab)
 		b.checkFocus()
 	}
+
 	b.t.Fatalf("Tab does not lead to %s at %s", selector, b)
 }
 
@@ -51,6 +53,7 @@ func (b *tab) find(name string) {
 		b.await(`$('#palette :is(.notice, .empty)') || $('#palette a')?.textContent.includes(%s)`, name)
 		return expect(eval[bool](b, `!$('#palette :is(.notice, .empty)')`), "no hit, or parts are missing")
 	})
+
 	b.enter()
 }
 

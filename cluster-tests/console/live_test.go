@@ -32,14 +32,18 @@ func (s *site) tenTabs(t *testing.T) {
 		b.open("domains")
 		tabs = append(tabs, b)
 	}
+
 	if got := eval[string](tabs[9], navigation+`.nextHopProtocol`); got != "http/1.1" {
 		t.Fatalf("the protocol is %s, want http/1.1", got)
 	}
+
 	s.call(t, "POST link-domains", `{"name": "seen-in-ten-tabs.example.com"}`)
 	begin := time.Now()
+
 	for _, b := range tabs {
 		b.awaitText("seen-in-ten-tabs")
 	}
+
 	within(t, "showing a change in ten tabs", time.Since(begin), 1500*time.Millisecond)
 }
 
@@ -54,11 +58,13 @@ func (s *site) typing(t *testing.T) {
 	b.press("i")
 	s.addQueue(t, "a-second-row")
 	b.awaitText("a-second-row")
+
 	type state struct {
 		Text                              string
 		Caret                             int
 		Focus, SameRow, Scrolled, InPlace bool
 	}
+
 	// The notice of a busy node moves the field until it goes away.
 	eventually(t, "compare the page", func() error {
 		got := eval[state](b, `({Text: field.value, Caret: field.selectionStart, Focus: field === document.activeElement, SameRow: row.isConnected,
@@ -86,16 +92,19 @@ func (s *site) endOfLogin(t *testing.T) {
 			first.base = "http://" + s.n3.HTTP + "/console/" // REST calls go to another node
 			key := s.newKey(t, name, name, "read")
 			first.logIn(key, "search")
+
 			live := first.sibling()
 			still := first.sibling()
 			still.open("roles")
 			live.open("domains")
 			live.awaitLive()
 			end(t, first)
+
 			begin := time.Now()
 			for _, b := range []*tab{live, still} {
 				b.await(`$('form[action=login]')`)
 			}
+
 			within(t, "asking for a login", time.Since(begin), time.Second)
 		})
 	}

@@ -52,8 +52,10 @@ func (s *site) otherSites(t *testing.T) {
 			fmt.Fprintf(w, `<!doctype html><form method="post" action="%s"><button>Win a prize</button></form>`, target)
 		}
 	}))
+
 	defer attacker.Close()
 	evil := strings.NewReplacer("127.0.0.1", "evil.example")
+
 	// From another port of the same host, the browser even sends the cookie.
 	for _, origin := range []string{evil.Replace(attacker.URL), attacker.URL} {
 		for _, target := range targets {
@@ -63,6 +65,7 @@ func (s *site) otherSites(t *testing.T) {
 			}
 		}
 	}
+
 	if s.queue(t, "mail").Paused {
 		t.Error("another site has paused a queue")
 	}
@@ -98,6 +101,7 @@ var typed = map[string]string{
 func (s *site) filledForm(t *testing.T, action string) url.Values {
 	values, err := url.ParseQuery(typed[action])
 	check(t, err)
+
 	for _, d := range s.pages {
 		if i := slices.IndexFunc(d.forms, func(f form) bool { return f.action == action }); i >= 0 {
 			shown := maps.Clone(d.forms[i].values)
@@ -114,6 +118,7 @@ func (b *tab) post(action string, values url.Values) (status int, d *document) {
 		Status int
 		Text   string
 	}
+
 	var a answer
 	eventually(b.t, "send "+action, func() error {
 		a = eval[answer](b, `fetch(%s, {method: 'POST', body: new URLSearchParams(%s)}).then(async (r) => ({Status: r.status, Text: await r.text()}))`,
@@ -127,16 +132,19 @@ func (b *tab) post(action string, values url.Values) (status int, d *document) {
 func (s *site) readerSendsForms(t *testing.T) {
 	b := s.stranger(t)
 	b.open("login")
+
 	var denied []string
 	for _, section := range console.Sections() {
 		for _, a := range section.Actions {
 			if slices.Contains(harmless, a.Path) {
 				continue
 			}
+
 			b.post("login", url.Values{"key": {s.newKey(t, "reader-"+a.Path, a.Path, "read")}, "next": {"search"}})
 			values := s.filledForm(t, a.Path)
 			values.Del("_once")
 			values.Set("_back", "search") // another page could be denied too
+
 			status, d := b.post(a.Path, values)
 			if i := slices.IndexFunc(d.forms, func(f form) bool { return f.values.Has("_confirmed") }); i >= 0 {
 				if name := nameToConfirm.FindStringSubmatch(d.text); name != nil {
@@ -144,6 +152,7 @@ func (s *site) readerSendsForms(t *testing.T) {
 				}
 				status, d = b.post(a.Path, d.forms[i].values)
 			}
+
 			if status != http.StatusForbidden {
 				t.Errorf("%s with %v: status %d, want 403 (see typed and harmless): %.130s", a.Path, values.Encode(), status, strings.Join(strings.Fields(d.text), " "))
 				continue
@@ -151,6 +160,7 @@ func (s *site) readerSendsForms(t *testing.T) {
 			denied = append(denied, a.Path)
 		}
 	}
+
 	eventually(t, "read the audit log", func() error {
 		for _, r := range decode[struct{ Records []struct{ Person string } }](t, s.call(t, "GET audit?kind=denial&page_size=1000", "")).Records {
 			denied = slices.DeleteFunc(denied, func(action string) bool { return action == r.Person })

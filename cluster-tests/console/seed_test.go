@@ -35,6 +35,7 @@ func (c *cluster) seed(t *testing.T) {
 	c.seedMetrics(t)
 	c.seedSuggest(t)
 	c.seedAccess(t)
+
 	for round := range 4 {
 		c.traffic(t, round)
 	}
@@ -50,12 +51,14 @@ func (c *cluster) seedLimits(t *testing.T) {
 		c.call(t, "POST policies", `{"name": %s, `+p.settings+`}`, p.name)
 		c.call(t, "PUT policies/"+p.name+"/clients", `{"client_ids": [%s]}`, p.client)
 	}
+
 	c.call(t, "PATCH policies/api-free", `{"rate_limit": 30}`)
 }
 
 func (c *cluster) seedSessions(t *testing.T) {
 	c.call(t, "PUT session-policies/web", `{"max_sessions": 10, "idle_timeout": 7200, "on_network_change": "flag", "on_device_change": "flag"}`)
 	c.call(t, "PUT logout-receivers/chat", `{"url": "http://127.0.0.1:1/logout"}`)
+
 	for i, s := range []struct{ user, kind, device string }{
 		{"ann", "web", "Firefox on Linux"},
 		{"ann", "mobile", "Pixel 9"},
@@ -66,6 +69,7 @@ func (c *cluster) seedSessions(t *testing.T) {
 		token := decode[struct{ Token string }](t, c.call(t, "POST sessions",
 			`{"user_id": %s, "type": %s, "ip": "192.0.2.7", "device": {"fingerprint": %[3]s, "name": %[3]s}, "attributes": {"plan": "pro", "note": %s}}`,
 			s.user, s.kind, s.device, hostile)).Token
+
 		switch i {
 		case 0, 4:
 			c.call(t, "POST sessions/validate", `{"token": %s, "ip": "203.0.113.9", "device": {"fingerprint": "another"}}`, token)
@@ -79,19 +83,23 @@ func (c *cluster) seedFlags(t *testing.T) {
 	for _, keys := range [][]string{{"ann"}, {"ann", "bob", hostile}} {
 		c.call(t, "PUT segments/shop/testers", `{"keys": %s}`, keys)
 	}
+
 	for _, variant := range []string{"off", "on"} {
 		c.call(t, "PUT flags/shop/dark-mode", plainFlag, variant, "A dark theme for the shop")
 	}
+
 	c.call(t, "PUT flags/shop/dark-mode?env=staging", plainFlag, "on", "A dark theme for the shop")
 	for _, share := range []int{10, 50} {
 		c.call(t, "PUT flags/shop/checkout", `{"reason": "more users", "state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "off",
 			"description": "Checkout on one page", "owners": ["payments"], "targeting": {"if": [
 				{"$ref": "testers"}, "on", {"in": [{"var": "country"}, ["CH", "NO"]]}, "off", {"fractional": [["on", %s], ["off", %s]]}]}}`, share, 100-share)
 	}
+
 	c.call(t, "PUT flags/shop/instant-search", `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "off",
 		"prerequisites": [{"flag": "dark-mode", "variant": "on"}],
 		"rollout": {"variant": "on", "mode": "linear", "steps": [{"at": %s, "percent": 1}, {"at": %s, "percent": 100}]}}`,
 		time.Now().AddDate(0, 0, -2).Truncate(time.Hour), time.Now().AddDate(0, 0, 5).Truncate(time.Hour))
+
 	c.call(t, "PUT flags/shop/"+longName, `{"reason": %[1]s, "state": "ENABLED", "variants": {"a": %[1]s, "off": ""},
 		"defaultVariant": "a", "description": %[1]s, "targeting": {"if": [{"==": [{"var": "name"}, %[1]s]}, "off"]}}`, hostile)
 	c.call(t, "PUT flags/shop/"+url.PathEscape(hostile), plainFlag, "off", "")
@@ -99,6 +107,7 @@ func (c *cluster) seedFlags(t *testing.T) {
 	c.call(t, "POST flags/shop/recommendations/kill", `{"reason": "the model is slow"}`)
 	c.call(t, "PUT flag-webhooks/shop/chat", `{"url": "http://127.0.0.1:1/flags"}`)
 	c.call(t, "PUT experiments/shop/checkout", `{"control": "off", "metrics": ["paid"]}`)
+
 	for i := range 12 {
 		unit := fmt.Sprint("user-", i)
 		c.call(t, "POST experiments/shop/checkout/exposures", `{"unit": %s, "variant": %s}`, unit, []string{"on", "off"}[i%2])
@@ -125,6 +134,7 @@ func (c *cluster) seedNotifications(t *testing.T) {
 func (c *cluster) seedFiles(t *testing.T) {
 	var thumbnail strings.Builder
 	check(t, jpeg.Encode(&thumbnail, image.NewGray(image.Rect(0, 0, 64, 48)), nil))
+
 	for _, space := range []string{"photos", longName, hostile} {
 		path := "spaces/" + url.PathEscape(space)
 		c.call(t, "PUT "+path, `{"steps": ["text"]}`)
@@ -145,8 +155,10 @@ func (c *cluster) seedActivity(t *testing.T) {
 			fmt.Sprintf(`{"type": "page", "anonymousId": "d%d", "timestamp": %q, "properties": {"path": "/pricing"}}`, i, at),
 			fmt.Sprintf(`{"type": "identify", "anonymousId": "d%d", "userId": %q, "timestamp": %q, "traits": {"note": %q}}`, i/2, user, at, hostile))
 	}
+
 	body, err := json.Marshal(map[string]any{"lines": lines})
 	check(t, err)
+
 	for _, project := range []string{"shop", longName, hostile} {
 		path := "activity/" + url.PathEscape(project)
 		c.call(t, "PUT "+path, `{"drop_properties": ["email"]}`)
@@ -170,6 +182,7 @@ func (c *cluster) seedMetrics(t *testing.T) {
 			fmt.Fprintf(&lines, "heat{room=%q} %d %d\n", room, 20+10*i+minute%7, time.Now().Add(-time.Duration(minute)*time.Minute).UnixMilli())
 		}
 	}
+
 	c.call(t, "POST import/prometheus", strings.ReplaceAll(lines.String(), "%", "%%"))
 	const rules = `[{alert: Hot, expr: 'last_over_time(heat[1d]) > 25', annotations: {summary: 'It is hot in {{ $labels.room }}'}}, {record: warmest, expr: max(heat)}]`
 	c.call(t, "PUT metric-rules/house", `{"yaml": "groups: [{name: rooms, rules: `+rules+`}]"}`)
@@ -185,9 +198,11 @@ func (c *cluster) seedQueues(t *testing.T) {
 	c.call(t, "POST queues/"+longName+"/pause", `{}`)
 	c.call(t, "POST workflows", `{"workflow_id": "order-17", "tasks": [{"name": "charge", "queue": "billing", "payload": {"cents": 1999}},
 		{"name": "pack", "queue": "warehouse"}, {"name": "ship", "queue": "warehouse", "depends_on": ["charge", "pack"]}]}`)
+
 	for _, name := range []string{"nightly-report", "cleanup"} {
 		c.call(t, "PUT schedules/"+name, `{"cron": "30 2 * * *", "zone": "Europe/Berlin", "queue": "reports", "payload": %s}`, hostile)
 	}
+
 	c.call(t, "POST schedules/cleanup/pause", `{}`)
 }
 
@@ -206,6 +221,7 @@ func (c *cluster) addDeadTasks(t *testing.T, queue, taskType string, n int) {
 	for range n / batch {
 		c.call(t, "POST queues/"+queue+"/tasks:batch", `{"tasks": %s}`, slices.Repeat([]map[string]any{{"type": taskType, "max_attempts": 1}}, batch))
 	}
+
 	for c.queue(t, queue).Depth.Ready > 0 {
 		c.call(t, "POST queues/"+queue+"/lease", `{"max": %s, "lease_seconds": 1}`, batch)
 	}
@@ -232,13 +248,16 @@ func (c *cluster) traffic(t *testing.T, round int) {
 	for _, client := range []string{"acme", "crawler-7", "crawler-7", hostile} {
 		c.try(t, "POST ratelimit/check", withJSON(`{"client_id": %s, "weight": 20}`, []any{client}))
 	}
+
 	c.call(t, "POST sessions", `{"user_id": %s, "type": "mobile"}`, fmt.Sprint("user-", round%5))
 	c.call(t, "POST flag-sets/shop/usage", `{"served": [{"key": "checkout", "variant": "on", "count": 120}, {"key": "checkout", "variant": "off", "count": 95}]}`)
 	c.work(t, "thumbnails", "complete", "")
+
 	agents := []string{
 		"Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0",
 		"Mozilla/5.0 (iPhone; CPU iPhone OS 18_0 like Mac OS X) AppleWebKit/605.1.15 (KHTML, like Gecko) Version/18.0 Mobile/15E148 Safari/604.1",
 	}
+
 	for i, referrer := range []string{"https://news.example.org/today", hostile, "https://mail.example.net/" + hostile} {
 		_, err := c.send("GET", "/sale", "", "Referer", referrer, "User-Agent", agents[i%2])
 		check(t, err)

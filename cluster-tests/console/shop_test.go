@@ -17,6 +17,7 @@ func startProgram(t *testing.T, program string, args ...string) string {
 	check(t, err)
 	check(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+
 	line, err := bufio.NewReader(out).ReadString('\n')
 	check(t, err)
 	return strings.TrimSpace(line)
@@ -51,6 +52,7 @@ func TestTheShopUsesEveryDataType(t *testing.T) {
 			request.send(fields)
 			return request.status
 		})()`, id)
+
 		check(t, expect(got == want, "the order %q got the status %d, want %d", id, got, want))
 	}
 	sendOrder("not an id", 400)

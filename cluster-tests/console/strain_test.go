@@ -25,17 +25,21 @@ func (s *site) manyFlags(t *testing.T) {
 		}
 		s.call(t, "POST flag-sets/large/apply", `{"flags": %s}`, flags)
 	}
+
 	b := s.admin(t, "search")
 	b.open("flag-set?project=large")
 	within(t, "the first page of flags", b.responseTime(), 100*time.Millisecond)
 	b.awaitText(key(0))
+
 	rows := eval[int](b, `$$('tbody tr').length`)
 	if rows > 100 {
 		t.Errorf("the first page has %d rows, want at most 100", rows)
 	}
+
 	b.follow("Next page")
 	b.follow(key(rows))
 	b.awaitText("about " + key(rows))
+
 	for i := range n {
 		if r, d := s.fetch(t, "flag?project=large&key="+key(i)); r.status != http.StatusOK || !strings.Contains(d.text, "about "+key(i)) {
 			t.Fatalf("%s has status %d: %s", d.url, r.status, d.text)
@@ -63,10 +67,12 @@ func (s *site) stoppedNode(t *testing.T) {
 			}
 		}
 	}
+
 	s.leadAll(t)
 	check(t, s.n3.process.Signal(syscall.SIGSTOP))
 	defer s.awaitHealth(t)
 	defer func() { check(t, s.n3.process.Signal(syscall.SIGCONT)) }()
+
 	for _, url := range urls {
 		// Until the node is known to be silent, and its shards have new leaders, pages must be quick all the same.
 		eventually(t, "open "+url, func() error {
@@ -99,6 +105,7 @@ func (s *site) retryAll(t *testing.T) {
 			r, _ := s.send("GET", "/api/v1/queues/imports", "") // after an error, it asks again
 			_ = json.Unmarshal(r.body, &q)
 		}
+
 		_ = s.n3.process.Kill()
 		seen <- q
 	}()

@@ -103,9 +103,11 @@ func (h *History) Counts() map[string]int {
 func (p *Pending) End(output any, trace client.Trace, err error) {
 	p.h.mu.Lock()
 	defer p.h.mu.Unlock()
+
 	p.op.Return = time.Since(p.h.begin)
 	p.op.Trace = trace
 	p.op.Ended = p.op.Return
+
 	switch {
 	case err == nil:
 		p.op.Outcome = Definite
@@ -121,6 +123,7 @@ func (p *Pending) End(output any, trace client.Trace, err error) {
 func (h *History) Ops() []Op {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	end := time.Since(h.begin)
 	ops := make([]Op, len(h.ops))
 	for i, op := range h.ops {
@@ -162,6 +165,7 @@ func Save(dir string, ops []Op) (err error) {
 		return fmt.Errorf("save history: %w", err)
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
+
 	w := bufio.NewWriter(f)
 	enc := json.NewEncoder(w)
 	for _, op := range ops {
@@ -170,6 +174,7 @@ func Save(dir string, ops []Op) (err error) {
 			Shard: op.Trace.Shard, MovedTo: op.Trace.MovedTo, Seq: op.Trace.Seq, Op: op.Trace.Op, Query: op.Trace.Query, Index: op.Trace.Index,
 			Type: op.Input.DataType(), Input: op.Input, Output: op.Output, Error: op.Error,
 		}
+
 		if op.Trace.Shard != 0 {
 			l.Client = hex.EncodeToString(op.Trace.Client[:])
 		}
@@ -180,5 +185,6 @@ func Save(dir string, ops []Op) (err error) {
 			return fmt.Errorf("save history: operation of %s: %w", op.Process, err)
 		}
 	}
+
 	return w.Flush()
 }

@@ -27,6 +27,7 @@ func TestComposeServicesFormACluster(t *testing.T) {
 		for key, value := range s.Environment {
 			c.env = append(c.env, key+"="+value)
 		}
+
 		for _, v := range s.Volumes {
 			c.mounts[v.Target] = v.Source
 		}

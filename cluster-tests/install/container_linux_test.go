@@ -35,10 +35,12 @@ func newNamespace(t *testing.T) namespace {
 	cmd := exec.Command("unshare", "--net", "--mount", "sh", "-ec", "ip link set lo up; echo; exec cat")
 	in, err := cmd.StdinPipe()
 	check(t, err)
+
 	out, err := cmd.StdoutPipe()
 	check(t, err)
 	check(t, cmd.Start())
 	t.Cleanup(func() { _, _ = in.Close(), cmd.Wait() })
+
 	_, err = bufio.NewReader(out).ReadByte()
 	check(t, err)
 	return namespace(strconv.Itoa(cmd.Process.Pid))
@@ -63,6 +65,7 @@ func newNetwork(t *testing.T) *network {
 	if exec.Command("unshare", "--net", "--mount", "sh", "-ec", probe).Run() != nil {
 		missing(t, "cannot create namespaces with a bridge: run as root")
 	}
+
 	n := &network{namespace: newNamespace(t), t: t, hosts: t.TempDir() + "/hosts"}
 	n.shell("/", `ip link add name hub address 02:00:00:00:00:01 up type bridge
 		ip address add 10.9.0.254/24 dev hub
@@ -101,6 +104,7 @@ func (n *network) add(c *container) {
 	t := n.t
 	c.network, c.ns, c.root, c.log = n, newNamespace(t), t.TempDir(), t.TempDir()+"/log"
 	c.mounts["/etc/hosts"], c.mounts["/proc"] = n.hosts, "/proc"
+
 	for line := range strings.Lines(strings.ReplaceAll(read(t, deploy+"Dockerfile"), "${TARGETARCH}", runtime.GOARCH)) {
 		switch instruction, rest, _ := strings.Cut(strings.TrimSpace(line), " "); instruction {
 		case "COPY":
@@ -116,10 +120,12 @@ func (n *network) add(c *container) {
 			c.args = append(entrypoint, c.args...)
 		}
 	}
+
 	script := fmt.Sprintf("umask 022; mount -t tmpfs -o mode=755 none %q\n", c.root)
 	for to, from := range c.mounts {
 		script += fmt.Sprintf("if [ -d %[1]q ]; then mkdir -p %[2]q; else install -D /dev/null %[2]q; fi; mount --rbind %[1]q %[2]q\n", from, c.root+to)
 	}
+
 	run(t, c.ns.enter("sh", "-ec", script+fmt.Sprintf("mount -o remount,ro %q", c.root))...)
 	n.shell("/", `ip link add name "v$1" up master hub type veth peer name eth0 netns "$1"`, string(c.ns))
 	c.move()
@@ -146,6 +152,7 @@ func (c *container) command(args ...string) *exec.Cmd {
 	for i := range args {
 		args[i] = strings.ReplaceAll(args[i], "$(POD_IP)", c.ip)
 	}
+
 	cmd := exec.Command(args[0], args[1:]...)
 	cmd.Env = slices.Concat(c.env, []string{"PATH=/usr/local/bin:" + os.Getenv("PATH")})
 	return cmd
@@ -155,6 +162,7 @@ func (c *container) start() {
 	log, err := os.Create(c.log)
 	check(c.network.t, err)
 	defer log.Close()
+
 	cmd := c.command(c.args...)
 	cmd.Stderr = log
 	check(c.network.t, cmd.Start())
@@ -184,10 +192,12 @@ func (c *container) exec(args ...string) (out []byte) {
 func (c *container) cluster() string {
 	t := c.network.t
 	t.Helper()
+
 	var status struct {
 		ID    string `json:"cluster_id"`
 		Nodes []any
 	}
+
 	eventually(t, func() error {
 		out := c.exec("holdfast", "cluster", "status", "-o", "json")
 		if json.Unmarshal(out, &status) != nil || status.ID == "" || len(status.Nodes) != len(c.network.containers) {

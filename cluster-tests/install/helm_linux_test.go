@@ -40,17 +40,20 @@ func render(t *testing.T, values ...string) *manifests {
 	need(t, "helm")
 	flags := []string{chart, "--namespace=default", "--kube-version=1.30.0", "--set", strings.Join(append(values, "image.repository=holdfast"), ",")}
 	run(t, append([]string{"helm", "lint", "--strict"}, flags...)...)
+
 	m := &manifests{}
 	for doc := range strings.SplitSeq(run(t, append([]string{"helm", "template", "holdfast"}, flags...)...), "\n---\n") {
 		text, err := yaml.YAMLToJSONStrict([]byte(doc))
 		check(t, err)
 		var head meta.PartialObjectMetadata
 		check(t, json.Unmarshal(text, &head))
+
 		id := head.APIVersion + " " + head.Kind + " " + head.Name
 		if id == "cert-manager.io/v1 Certificate holdfast" {
 			check(t, json.Unmarshal(text, &m.certificate))
 			continue
 		}
+
 		unknown, err := strict.UnmarshalStrict(text, map[string]any{
 			"apps/v1 StatefulSet holdfast": &m.set, "policy/v1 PodDisruptionBudget holdfast": &m.budget,
 			"v1 Service holdfast": &m.clients, "v1 Service holdfast-nodes": &m.nodes,
@@ -60,6 +63,7 @@ func render(t *testing.T, values ...string) *manifests {
 			t.Fatalf("%s: %v %v", id, err, unknown)
 		}
 	}
+
 	return m
 }
 
@@ -73,6 +77,7 @@ func TestTheObjectsOfTheChartFitTogether(t *testing.T) {
 			t.Errorf("got selector %v, want %v", selector, pod.Labels)
 		}
 	}
+
 	for rule, holds := range map[string]bool{
 		"pods start together":                   set.PodManagementPolicy == apps.ParallelPodManagement,
 		"pods have names before being ready":    set.ServiceName == m.nodes.Name && m.nodes.Spec.PublishNotReadyAddresses,
@@ -112,6 +117,7 @@ func TestTheChartHasWhatFilesNeed(t *testing.T) {
 func TestTheChartRefusesWrongValues(t *testing.T) {
 	t.Parallel()
 	need(t, "helm")
+
 	for name, value := range map[string]string{"nodes": "2", "replicaCount": "3", "image.repository": ""} {
 		out, err := exec.Command("helm", "template", chart, "--kube-version=1.30.0", "--set=image.repository=x", "--set="+name+"="+value).CombinedOutput()
 		if err == nil || !strings.Contains(string(out), name) {
@@ -129,18 +135,22 @@ func addPods(n *network, set *apps.StatefulSet, secrets string) {
 		volumes[v.Name] = secrets + "/" + v.Secret.SecretName
 		shell(t, volumes[v.Name], fmt.Sprintf("chgrp %d *; chmod %o *; chmod 755 .", *security.FSGroup, *v.Secret.DefaultMode))
 	}
+
 	for i := range *set.Spec.Replicas {
 		name := fmt.Sprint(set.Name, "-", i)
 		data := t.TempDir()
 		shell(t, data, fmt.Sprintf("mkdir lost+found; chgrp %d .; chmod 2775 .", *security.FSGroup))
 		volumes[set.Spec.VolumeClaimTemplates[0].Name] = data
+
 		c := &container{
 			host: fmt.Sprintf("%s.%s.%s.svc.cluster.local", name, set.Spec.ServiceName, set.Namespace),
 			user: fmt.Sprintf("%d:%d", *security.RunAsUser, *security.RunAsGroup), mounts: map[string]string{},
 		}
+
 		for _, m := range spec.VolumeMounts {
 			c.mounts[m.MountPath] = volumes[m.Name]
 		}
+
 		var variables []string
 		for _, e := range spec.Env {
 			value := strings.NewReplacer(variables...).Replace(e.Value)
@@ -149,6 +159,7 @@ func addPods(n *network, set *apps.StatefulSet, secrets string) {
 			}
 			variables, c.env = append(variables, "$("+e.Name+")", value), append(c.env, e.Name+"="+value)
 		}
+
 		for _, arg := range spec.Args {
 			c.args = append(c.args, strings.NewReplacer(variables...).Replace(arg))
 		}

@@ -109,11 +109,13 @@ func TestArchivesHaveTheirProgramAndItsNotices(t *testing.T) {
 		run(t, "tar", "-xzf", archive, "-C", dir, "holdfast", "NOTICES.txt", "CHANGELOG.md")
 		info, err := buildinfo.ReadFile(dir + "/holdfast")
 		check(t, err)
+
 		for _, s := range info.Settings {
 			if (s.Key == "GOOS" || s.Key == "GOARCH") && !strings.Contains(filepath.Base(archive), "_"+s.Value) {
 				t.Errorf("%s has a program for %s", archive, s.Value)
 			}
 		}
+
 		notices := read(t, dir+"/NOTICES.txt")
 		for _, m := range info.Deps {
 			if m.Replace != nil {
@@ -130,6 +132,7 @@ func TestTheDebianPackageInstallsRunsAndKeepsData(t *testing.T) {
 	t.Parallel()
 	need(t, "dpkg", "dpkg-deb", "useradd")
 	n := newNetwork(t)
+
 	// dpkg works in a directory of its own, and the package's scripts see a private /etc and /run.
 	n.shell(t.TempDir(), `
 		mkdir -p root/var/lib/dpkg root/var/lib/holdfast etc
@@ -156,6 +159,7 @@ func TestSystemdAcceptsTheUnit(t *testing.T) {
 	need(t, "systemd-analyze")
 	dir := t.TempDir()
 	unit := strings.Replace(read(t, deploy+"holdfast.service"), "/usr/bin/holdfast", program(t), 1)
+
 	check(t, os.WriteFile(dir+"/holdfast.service", []byte(unit), 0o644))
 	if out := shell(t, dir, "systemd-analyze verify ./holdfast.service 2>&1"); strings.Contains(out, "holdfast.service") {
 		t.Errorf("got warnings:\n%s", out)

@@ -21,6 +21,7 @@ func (j *Judged) Add(other Judged) {
 	if j.Looked == nil {
 		j.Looked = make(map[string]int)
 	}
+
 	for what, n := range other.Looked {
 		j.Looked[what] += n
 	}

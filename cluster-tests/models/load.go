@@ -112,11 +112,13 @@ type Process struct {
 func (p *Process) Do(in history.Input, call func(ctx context.Context) (any, error)) error {
 	var trace client.Trace
 	ctx := client.WithTrace(context.Background(), &trace)
+
 	if p.Patience != nil {
 		patient, cancel := context.WithTimeout(ctx, p.Patience(p.Rand))
 		defer cancel()
 		ctx = patient
 	}
+
 	pending := p.History.Begin(p.Name, in)
 	out, err := call(ctx)
 	pending.End(out, trace, err)
@@ -131,6 +133,7 @@ func (p *Process) Together(n int, step func(by *Process, i int) error) error {
 		helper.Name, helper.Rand, helper.helpers = fmt.Sprint(p.Name, ".", i), rand.New(rand.NewPCG(p.Rand.Uint64(), 0)), nil
 		p.helpers = append(p.helpers, &helper)
 	}
+
 	errs := make([]error, n)
 	var working sync.WaitGroup
 	for i := range n {

@@ -21,8 +21,10 @@ func (l *Loads) Start(ctx context.Context, by *Process, t Type, newLoad func() L
 	if newLoad == nil {
 		return nil
 	}
+
 	load := newLoad()
 	*l = append(*l, typedLoad{load, t})
+
 	if p, ok := load.(Preparer); ok {
 		if err := p.Prepare(ctx, by); err != nil {
 			return fmt.Errorf("prepare the cluster for %s: %w", t.Name, err)
@@ -76,6 +78,7 @@ func (l Loads) Unclear(ops []history.Op, unclear []*history.Op) (n int) {
 			n += e.Unclear(ops, unclear)
 			continue
 		}
+
 		for _, op := range unclear {
 			if op.Input.DataType() == one.of.Name {
 				n++

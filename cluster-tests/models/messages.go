@@ -32,6 +32,7 @@ func On[Q any, PQ Message[Q], R proto.Message](execute func(m *Moment, q PQ) (R,
 		if err := proto.Unmarshal(request, q); err != nil {
 			return fsm.Result{}, err
 		}
+
 		r, err := execute(m, q)
 		var refusal *fsm.Error
 		if errors.As(err, &refusal) {
@@ -70,6 +71,7 @@ func (Messages) Compare(op *history.Op, done []Execution) error {
 	if len(done) != 1 {
 		return fmt.Errorf("acknowledged, but the logs have %d commands for it, want 1", len(done))
 	}
+
 	want := done[0].Result
 	switch out := op.Output.(type) {
 	case Refusal:
@@ -80,6 +82,7 @@ func (Messages) Compare(op *history.Op, done []Execution) error {
 		if want.Code != fsm.OK {
 			return fmt.Errorf("the answer is {%v}, the model refuses it: %s", out, want.Code)
 		}
+
 		if !bytes.Equal(encode(out), want.Body) {
 			expected := out.ProtoReflect().New().Interface()
 			if err := proto.Unmarshal(want.Body, expected); err != nil {
@@ -90,6 +93,7 @@ func (Messages) Compare(op *history.Op, done []Execution) error {
 	default:
 		return fmt.Errorf("the answer has type %T", out)
 	}
+
 	return nil
 }
 

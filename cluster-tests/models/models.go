@@ -41,6 +41,7 @@ func Pick(types []Type, seed uint64) []Type {
 	others := loaded(types)[1:]
 	rng := rand.New(rand.NewPCG(seed/Round, 0))
 	rng.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
+
 	var names []string
 	for place := int(seed % Round); place < len(others); place += Round {
 		names = append(names, others[place])

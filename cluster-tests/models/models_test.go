@@ -16,6 +16,7 @@ func TestEachRoundHasEveryLoadOnceAndTheFirstInEveryRun(t *testing.T) {
 		types = append(types, Type{Name: fmt.Sprint("type ", i), Chaos: load})
 		want[fmt.Sprint("type ", i)] = 1
 	}
+
 	met := make(map[[2]string]bool)
 	for round := range uint64(100) {
 		seen := make(map[string]int)
@@ -25,6 +26,7 @@ func TestEachRoundHasEveryLoadOnceAndTheFirstInEveryRun(t *testing.T) {
 			if len(got) != len(types) || len(names) < 4 || len(names) > 5 {
 				t.Fatalf("seed %d: got %d types and the loads %q, want %d types and 4 or 5 loads", seed, len(got), names, len(types))
 			}
+
 			for i, name := range names {
 				seen[name]++
 				for _, other := range names[:i] {
@@ -32,10 +34,12 @@ func TestEachRoundHasEveryLoadOnceAndTheFirstInEveryRun(t *testing.T) {
 				}
 			}
 		}
+
 		if !maps.Equal(seen, want) {
 			t.Fatalf("round %d: got %v, want %v", round, seen, want)
 		}
 	}
+
 	if pairs := len(want) * (len(want) - 1) / 2; len(met) != pairs {
 		t.Errorf("%d pairs of loads have met, want all %d", len(met), pairs)
 	}
@@ -46,13 +50,16 @@ func TestRowsExpire(t *testing.T) {
 	at := func(now fsm.Time) *Moment {
 		return &Moment{Now: now, expire: func(key string, at fsm.Time) { due[key] = at }}
 	}
+
 	table := Table[fsm.Time]{Until: func(row fsm.Time) fsm.Time { return row }}
 	table.Put(at(1), "short", 5)
 	table.Put(at(1), "long", 9)
+
 	table.Put(at(1), "ever", 0)
 	if len(due) != 2 || due["short"] != 5 || due["long"] != 9 {
 		t.Errorf("got sweeps %v, want short at 5 and long at 9", due)
 	}
+
 	for _, test := range []struct {
 		key  string
 		now  fsm.Time
@@ -62,10 +69,12 @@ func TestRowsExpire(t *testing.T) {
 			t.Errorf("%s at %d: got %v, want %v", test.key, test.now, got, test.want)
 		}
 	}
+
 	clear(due)
 	for _, key := range []string{"short", "long", "ever", "none"} {
 		table.Sweep(at(5), key)
 	}
+
 	if table.Rows() != 2 || len(due) != 1 || due["long"] != 9 {
 		t.Errorf("after the sweep, got %d rows and sweeps %v, want 2 rows and long at 9", table.Rows(), due)
 	}

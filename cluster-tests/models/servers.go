@@ -22,6 +22,7 @@ func (s *Servers) Serve(h http.Handler) (url string, _ error) {
 	if err != nil {
 		return "", err
 	}
+
 	server := &http.Server{Handler: h}
 	s.all = append(s.all, server)
 	s.serving.Go(func() { _ = server.Serve(l) }) // it ends with Close

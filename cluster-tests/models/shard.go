@@ -61,6 +61,7 @@ func NewShard(types []Type, id uint32) *Shard {
 		done: make(map[FrameID][]Execution), OneShots: make(map[[16]byte][]Execution), Moved: make(map[FrameID][]int),
 		types: types, slots: AllSlots(),
 	}
+
 	for _, t := range types {
 		if t.Model != nil {
 			m := t.Model()
@@ -111,23 +112,28 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 	if index != s.Index+1 {
 		return fmt.Errorf("entry %d comes after entry %d: the log has a gap", index, s.Index)
 	}
+
 	s.Index = index
 	if len(data) == 0 {
 		return nil
 	}
+
 	e, err := fsm.DecodeEntry(data)
 	if err != nil {
 		return fmt.Errorf("entry %d: %w", index, err)
 	}
+
 	s.Now = max(s.Now, e.Time)
 	s.OldRules = e.Level < fsm.RulesLevel
 	if e.Kind == fsm.Sweep {
 		s.sweep()
 		return nil
 	}
+
 	if e.Kind == fsm.Split {
 		return s.split(e.Division)
 	}
+
 	executed := 0
 	place := 0
 	for i := range e.Frames {
@@ -140,6 +146,7 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 		}
 		place += len(f.Calls)
 	}
+
 	return nil
 }
 
@@ -148,14 +155,17 @@ func (s *Shard) admit(f *fsm.Frame) bool {
 	if f.Client == [16]byte{} {
 		return f.Deadline == 0 || s.Now <= f.Deadline
 	}
+
 	w, known := s.clients[f.Client]
 	if !known {
 		return s.Now <= f.Deadline && len(s.clients) < fsm.MaxClients
 	}
+
 	var acked uint64
 	for i := range w {
 		acked = max(acked, w[i].AckUpTo)
 	}
+
 	before := w[f.Seq%fsm.MaxWindow].Seq // the frame that f replaces in the window
 	return f.Seq > acked && before < f.Seq && s.Now <= f.Deadline && before <= max(acked, f.AckUpTo)
 }
@@ -165,6 +175,7 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 	if f.Client != [16]byte{} && f.Retain == 0 && s.executed(id) {
 		s.broken = append(s.broken, fmt.Sprintf("shard %d: frame %d of client %x is executed again at entry %d", s.ID, f.Seq, f.Client, s.Index))
 	}
+
 	sender := cmp.Or(s.Senders[f.Client], f.Client)
 	done := make([]Execution, 0, len(f.Calls))
 	var moved []int
@@ -179,6 +190,7 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 			if m == nil {
 				return fmt.Errorf("no model of data type %d", call.Type)
 			}
+
 			var err error
 			if !s.mayExecute(&x) {
 				x.Result.Code = fsm.Moved
@@ -189,28 +201,33 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 		}
 		done = append(done, x)
 	}
+
 	if len(moved) > 0 {
 		s.Moved[id] = append(s.Moved[id], moved...)
 	}
 	if f.Client == [16]byte{} {
 		return nil
 	}
+
 	if isOneShot(f.Client) {
 		if len(done) == 1 && len(moved) == 1 {
 			return nil // its number can be used again
 		}
+
 		for _, x := range done {
 			if x.Executed() {
 				s.OneShots[f.Client] = append(s.OneShots[f.Client], x)
 			}
 		}
 	}
+
 	s.done[id] = done
 	w, known := s.clients[f.Client]
 	if !known {
 		w = &window{}
 		s.clients[f.Client] = w
 	}
+
 	w[f.Seq%fsm.MaxWindow] = fsm.Frame{Seq: f.Seq, AckUpTo: f.AckUpTo, Deadline: f.Deadline, Retain: f.Retain}
 	if !known {
 		s.expire(0, string(f.Client[:]), w.end())
@@ -262,11 +279,13 @@ func (s *Shard) sweep() {
 		delete(s.listed, row)
 		rows = append(rows, row)
 	}
+
 	for _, row := range rows {
 		if row.typeID != 0 {
 			s.Models[row.typeID].(Sweeper).Sweep(s.moment(row.typeID, 0, [16]byte{}), row.key)
 			continue
 		}
+
 		id := [16]byte([]byte(row.key))
 		if w := s.clients[id]; w == nil {
 			continue

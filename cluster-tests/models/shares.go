@@ -62,6 +62,7 @@ func (l Loads) Pace(load int, sofar Shares, think time.Duration) time.Duration {
 	for _, one := range l {
 		sum += sofar[one.of.Name] + headStart
 	}
+
 	average := float64(sum) / float64(len(l))
 	lead := float64(sofar[l[load].of.Name]+headStart) / average
 	factor := min(max(math.Pow(lead, 8), 1.0/mostHaste), mostDelay)

@@ -42,29 +42,35 @@ func (s *Shard) split(d fsm.Division) error {
 	if !s.slots.Covers(d.Whole) {
 		return nil
 	}
+
 	child := NewShard(s.types, d.Child)
 	child.Parent = s
 	child.Born = s.Index
 	child.Index = s.Index
 	child.Now = s.Now
 	s.slots, child.slots = fsm.Slots{First: d.Whole.First, Last: d.At - 1}, fsm.Slots{First: d.At, Last: d.Whole.Last}
+
 	for id, w := range s.clients {
 		if isOneShot(id) { // other clients number their frames for each shard, and repeat them there
 			child.clients[id] = new(*w)
 		}
 	}
+
 	moved := make(map[uint8]func(string) bool)
 	for _, t := range s.types {
 		if t.Model == nil {
 			continue
 		}
+
 		m, ok := s.Models[t.ID].(Divider)
 		if !ok {
 			return fmt.Errorf("entry %d: the model of %s cannot split", s.Index, t.Name)
 		}
+
 		child.Models[t.ID], moved[t.ID] = m.Divide(d.At)
 		child.named[t.Name] = child.Models[t.ID]
 	}
+
 	for _, row := range s.due {
 		switch {
 		case row.typeID == 0 && isOneShot([16]byte([]byte(row.key))):
@@ -74,10 +80,12 @@ func (s *Shard) split(d fsm.Division) error {
 			delete(s.listed, row)
 		}
 	}
+
 	for _, half := range []*Shard{s, child} {
 		half.due = slices.Collect(maps.Keys(half.listed))
 		heap.Init(&half.due)
 	}
+
 	s.Children = append(s.Children, child)
 	return nil
 }
@@ -92,6 +100,7 @@ func (s *Shard) mayExecute(x *Execution) bool {
 	if s.slots == AllSlots() {
 		return true
 	}
+
 	slots := s.Models[x.Call.Type].(Divider).CommandSlots(x.Call)
 	if len(slots) > 0 {
 		x.Slots = fsm.Slots{First: slices.Min(slots), Last: slices.Max(slots)}

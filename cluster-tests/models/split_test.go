@@ -10,6 +10,7 @@ import (
 func TestAMovedCommandWithoutAModelLeavesItsNumberUnused(t *testing.T) {
 	const typeID, op = 9, 1
 	type slot = catalog.Body[uint16]
+
 	machine := func() fsm.Type {
 		return fsm.Type{
 			ID:      typeID,
@@ -17,6 +18,7 @@ func TestAMovedCommandWithoutAModelLeavesItsNumberUnused(t *testing.T) {
 			Touches: func(_ uint8, q any) (fsm.Slots, bool) { return fsm.OneSlot(q.(*slot).V), true },
 		}
 	}
+
 	for _, c := range []struct {
 		name   string
 		client [16]byte
@@ -37,6 +39,7 @@ func TestAMovedCommandWithoutAModelLeavesItsNumberUnused(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if got := s.admit(&frame); got != c.unused {
 			t.Errorf("%s: a repetition is admitted: %v, want %v", c.name, got, c.unused)
 		}

@@ -32,6 +32,7 @@ func (t *Table[R]) Put(m *Moment, key string, row R) {
 	if t.rows == nil {
 		t.rows = make(map[string]R)
 	}
+
 	t.rows[key] = row
 	if at := t.until(row); at != 0 {
 		m.Expire(key, at)
@@ -55,6 +56,7 @@ func (t *Table[R]) Sweep(m *Moment, key string) {
 	if !ok {
 		return
 	}
+
 	switch at := t.until(row); {
 	case at == 0:
 	case at > m.Now:

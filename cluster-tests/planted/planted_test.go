@@ -163,6 +163,7 @@ func (by trouble) tried(t *testing.T) []uint64 {
 	if text == "" {
 		return by.seeds
 	}
+
 	seed, err := strconv.ParseUint(text, 10, 64)
 	if err != nil {
 		t.Fatal(err)
@@ -176,6 +177,7 @@ func (by trouble) options(seed uint64) sim.Options {
 		Seed: seed, Nodes: 3, Shards: 1, Duration: 2 * time.Minute, Think: 150 * time.Millisecond, TrailingEntries: by.trailing,
 		Faults: by.faults, Pause: 5 * time.Second, Checksum: by.checksum, Logger: slog.New(slog.DiscardHandler),
 	}
+
 	switch by.name {
 	case flagged.name:
 		opts.Types = all.Types()
@@ -212,6 +214,7 @@ func (by trouble) options(seed uint64) sim.Options {
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
 		opts.Think = time.Second
 	}
+
 	return opts
 }
 
@@ -225,9 +228,11 @@ func run(t *testing.T, opts sim.Options) (*sim.Report, error) {
 		defer f.Close()
 		opts.Logger = slog.New(slog.NewTextHandler(f, nil))
 	}
+
 	var report *sim.Report
 	var err error
 	synctest.Test(t, func(*testing.T) { report, err = sim.Run(opts) })
+
 	for _, v := range report.Sample("", false).Violations { // porcupine runs after the simulation, so err lacks these
 		err = errors.Join(err, errors.New(v.String()))
 	}
@@ -258,6 +263,7 @@ func TestEveryPlantedBugIsFound(t *testing.T) {
 		trouble string
 		seed    uint64
 	}
+
 	// Adjacent rows that differ only in their checks share a run.
 	var last setup
 	var report *sim.Report
@@ -265,11 +271,13 @@ func TestEveryPlantedBugIsFound(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			inject.Set(test.bug)
 			defer inject.Set(inject.None)
+
 			for _, seed := range test.by.tried(t) {
 				if next := (setup{test.bug, test.by.name, seed}); next != last {
 					report, _ = run(t, test.by.options(seed)) // the error repeats the violations
 					last = next
 				}
+
 				found := byCheck(report)
 				for _, check := range test.checks {
 					if found[check] > 0 {
@@ -279,6 +287,7 @@ func TestEveryPlantedBugIsFound(t *testing.T) {
 				}
 				t.Logf("seed %d: found by %s\n%s", seed, counts(found), report)
 			}
+
 			t.Errorf("with the seeds %v, none of the checks %v found the bug", test.by.seeds, test.checks)
 		})
 	}
@@ -309,12 +318,14 @@ func TestNothingIsFoundWithoutABug(t *testing.T) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				t.Parallel() // only planted bugs are global
 				opts := by.options(seed)
+
 				report, err := run(t, opts)
 				if report.OnlyIdle() {
 					t.Logf("a longer run follows: %v", err)
 					opts.Duration *= 2
 					report, err = run(t, opts)
 				}
+
 				t.Log(report)
 				if err != nil {
 					t.Error(err)

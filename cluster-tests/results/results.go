@@ -16,6 +16,7 @@ func Write(path, section, text string) error {
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("read the page: %w", err)
 	}
+
 	if err := os.WriteFile(path, []byte(replace(string(old), section, text)), 0o644); err != nil {
 		return fmt.Errorf("write the page: %w", err)
 	}
@@ -25,6 +26,7 @@ func Write(path, section, text string) error {
 func replace(page, section, text string) string {
 	begin := "<!-- measured: " + section + " -->\n"
 	end := "<!-- end: " + section + " -->\n"
+
 	i := strings.Index(page, begin)
 	j := strings.Index(page, end)
 	if i < 0 || j < i {
@@ -40,6 +42,7 @@ var Commit = sync.OnceValue(func() string {
 	if err != nil {
 		return "unknown"
 	}
+
 	name := strings.TrimSpace(string(head))
 	changes, err := exec.Command("git", "status", "--porcelain", "--untracked-files=no", "--", ":/", ":!/docs").Output()
 	if err != nil || len(changes) > 0 {

@@ -21,6 +21,7 @@ func TestASectionIsReplacedBetweenItsMarks(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if err := Write(path, "a", "new\n"); err != nil {
 			t.Fatal(err)
 		}

@@ -18,8 +18,10 @@ func TestExamplesPrintWhatTheirCommentsSay(t *testing.T) {
 	for who, quota := range map[string]uint32{"alice": 2, "bob": 10, "carol": 1000, "dave": 1000, "erin": 1000, "key-1": 1, "key-2": 1} {
 		defer cluster.Quota("of-"+who, "client", who, quota)()
 	}
+
 	var overlay struct{ Replace map[string]string } // see go help build
 	overlay.Replace = make(map[string]string)
+
 	examples := 0
 	var packages []string
 	for _, pattern := range []string{"../../client/example*_test.go", "../../client/*/example*_test.go", "../../client/*/*/example*_test.go"} {
@@ -27,28 +29,34 @@ func TestExamplesPrintWhatTheirCommentsSay(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, name := range files {
 			text, err := os.ReadFile(name)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			here := strings.NewReplacer("// Prints:", "// Output:", "127.0.0.1:7400", cluster.Addrs()[0]).Replace(string(text))
 			examples += strings.Count(here, "// Output:")
 			original, err := filepath.Abs(name)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			overlay.Replace[original] = write(t, here)
 			packages = append(packages, filepath.Dir(original))
 		}
 	}
+
 	rows, err := json.Marshal(overlay)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cmd := exec.CommandContext(t.Context(), "go", "test", "-count=1", "-vet=off", "-v", "-run=^Example", "-overlay="+write(t, string(rows)))
 	cmd.Args = append(cmd.Args, packages...)
 	cmd.Dir = "../.."
+
 	out, err := cmd.CombinedOutput()
 	if passed := strings.Count(string(out), "--- PASS: Example"); err != nil || passed != examples || examples == 0 {
 		t.Errorf("%d of %d examples passed, %v\n%s", passed, examples, err, out)

@@ -24,12 +24,15 @@ func TestAClientReportsUsageWhenItIsClosed(t *testing.T) {
 	c := cluster.ClientFor(t)
 	project := fmt.Sprint(rand.Uint64())
 	putPlainFlag(t, c.Flags(project), "f")
+
 	for range 7 {
 		c.Flags(project).Bool(t.Context(), "f", false, nil)
 	}
+
 	if err := c.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	f := cluster.ClientFor(t).Flags(project)
 	eventually(t, "7 evaluations", func() bool {
 		u, err := f.Usage(t.Context(), "f", 0)
@@ -40,28 +43,35 @@ func TestAClientReportsUsageWhenItIsClosed(t *testing.T) {
 func TestAnExperimentCountsUnitsOnceUntilItIsStopped(t *testing.T) {
 	ctx := t.Context()
 	f := cluster.ClientFor(t).Flags(fmt.Sprint(rand.Uint64()), flags.Env("test"))
+
 	must := func(_ any, err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	putPlainFlag(t, f, "f")
 	must(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "f", Control: "off", Metrics: []string{"paid"}}))
+
 	for i := range 20 {
 		must(f.Expose(ctx, "f", fmt.Sprint(i%10), "on"))
 		must(f.Convert(ctx, "f", fmt.Sprint(i%4), "paid"))
 	}
+
 	var tracker openfeature.Tracker = provider.New(f)
 	for _, event := range []string{"exposure", "paid"} {
 		tracker.Track(ctx, event, openfeature.NewEvaluationContext("ann", nil), openfeature.NewTrackingEventDetails(0).Add("flag", "f").Add("variant", "on"))
 	}
+
 	must(f.StopExperiment(ctx, "f"))
 	must(f.Expose(ctx, "f", "late", "on"))
+
 	r, err := f.Results(ctx, &flags.ResultsRequest{Key: "f"})
 	if len(r.GetResults()) != 1 || r.Results[0].Exposures != 11 || r.Results[0].Conversions != 5 {
 		t.Errorf("got %v, %v, want 5 of 11", r, err)
 	}
+
 	must(nil, f.DeleteExperiment(ctx, "f"))
 	for e, err := range f.Experiments(ctx) {
 		t.Errorf("got %v, %v, want no experiments", e, err)

@@ -20,6 +20,7 @@ func TestAllHoldersOfLeasesTogetherNeverExceedTheLimit(t *testing.T) {
 	var mu sync.Mutex
 	passed := 0
 	began := time.Now()
+
 	var running sync.WaitGroup
 	clients := make([]*client.Client, holders)
 	for i := range clients {
@@ -32,9 +33,11 @@ func TestAllHoldersOfLeasesTogetherNeverExceedTheLimit(t *testing.T) {
 						t.Errorf("%+v, %v", d, err)
 						return
 					}
+
 					if !d.Allowed && d.RetryAfter <= 0 {
 						t.Errorf("denied without a time to wait: %+v", d)
 					}
+
 					if d.Allowed {
 						mu.Lock()
 						passed++
@@ -45,15 +48,18 @@ func TestAllHoldersOfLeasesTogetherNeverExceedTheLimit(t *testing.T) {
 		}
 	}
 	running.Wait()
+
 	if passed > 300 || passed == 0 {
 		t.Fatalf("%d passed a limit of 300", passed)
 	}
+
 	// Close returns unused tokens, so exactly the rest is available afterwards.
 	for _, c := range clients {
 		if err := c.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	// Only the tokens of leases that expired, which takes about a second, are lost.
 	took := time.Since(began)
 	if sum := passed + int(left(t, admin, q)); sum > 300 || (sum < 300 && took < 800*time.Millisecond) {
@@ -64,16 +70,19 @@ func TestAllHoldersOfLeasesTogetherNeverExceedTheLimit(t *testing.T) {
 func TestCloseReturnsTheUnusedTokensOfALease(t *testing.T) {
 	admin, _ := dialCluster(t, 0)
 	q := limit(t, yearly(10_000))
+
 	// If the lease expires before the close, there is nothing to return, and the round is repeated.
 	eventually(t, "a close in time", func() bool {
 		before := left(t, admin, q)
 		c, _ := dialCluster(t, 0)
 		began := time.Now()
+
 		for range 3 {
 			if d, err := c.Limits().Async(t.Context(), q); err != nil || !d.Allowed || d.Remaining < 3 {
 				t.Fatalf("%+v, %v", d, err)
 			}
 		}
+
 		held := before - left(t, admin, q)
 		if err := c.Close(); err != nil {
 			t.Fatal(err)
@@ -84,6 +93,7 @@ func TestCloseReturnsTheUnusedTokensOfALease(t *testing.T) {
 		if gone := before - left(t, admin, q); held <= 3 || gone != 3 {
 			t.Fatalf("three tokens were used; the lease took %d, and after the close %d are missing", held, gone)
 		}
+
 		return true
 	})
 }
@@ -107,6 +117,7 @@ func TestAsyncAllowsALargePartOfAnUnusedQuota(t *testing.T) {
 			if d, err := c.Limits().Async(t.Context(), q); err != nil || !d.Allowed {
 				t.Errorf("%+v, %v", d, err)
 			}
+
 			if d, err := c.Limits().Async(t.Context(), q); err != nil || d.Allowed {
 				t.Errorf("more than is left: %+v, %v", d, err)
 			}
@@ -121,6 +132,7 @@ func TestTheFallbackAppliesToLimitsThatCannotBeLeased(t *testing.T) {
 			c, n := dialCluster(t, 300*time.Millisecond)
 			q := limit(t, &limitspb.CreatePolicyRequest{Algorithm: "concurrency", RateLimit: 1000, TimeWindow: 600, OnUnavailable: mode})
 			decided(t, c, q)
+
 			n.cut()
 			if d, err := c.Limits().Async(t.Context(), q); err != nil || d.Allowed != allowed || !d.Fallback {
 				t.Errorf("%+v, %v", d, err)
@@ -144,6 +156,7 @@ func lose(t *testing.T, c *client.Client, n *network, q limits.Request) {
 	t.Helper()
 	decided(t, c, q)
 	n.cut()
+
 	eventually(t, "the fallback decides", func() bool {
 		d, err := c.Limits().Async(t.Context(), q)
 		if err != nil {
@@ -158,6 +171,7 @@ func TestTheFallbackOfThePolicyAppliesWhileTheClusterIsUnreachable(t *testing.T)
 	policy := func(mode string) *limitspb.CreatePolicyRequest {
 		return &limitspb.CreatePolicyRequest{Algorithm: "fixed_window", RateLimit: rate, TimeWindow: 1, OnUnavailable: mode}
 	}
+
 	// decide counts decisions of the fallback until enough returns true.
 	decide := func(t *testing.T, c *client.Client, q limits.Request, enough func(allowed, denied int) bool) (allowed, denied int) {
 		t.Helper()
@@ -175,17 +189,21 @@ func TestTheFallbackOfThePolicyAppliesWhileTheClusterIsUnreachable(t *testing.T)
 			}
 			return enough(allowed, denied)
 		})
+
 		return allowed, denied
 	}
+
 	t.Run("allow", func(t *testing.T) {
 		c, n := dialCluster(t, 300*time.Millisecond)
 		q := limit(t, policy("allow"))
 		lose(t, c, n, q)
+
 		q.Weight = 10 * rate // far beyond the limit
 		if _, denied := decide(t, c, q, func(allowed, denied int) bool { return allowed+denied == 100 }); denied > 0 {
 			t.Errorf("%d of 100 denied", denied)
 		}
 	})
+
 	t.Run("deny", func(t *testing.T) {
 		c, n := dialCluster(t, 300*time.Millisecond)
 		q := limit(t, policy("deny"))
@@ -194,11 +212,13 @@ func TestTheFallbackOfThePolicyAppliesWhileTheClusterIsUnreachable(t *testing.T)
 			t.Errorf("%d of 100 allowed", allowed)
 		}
 	})
+
 	t.Run("local", func(t *testing.T) {
 		c, n := dialCluster(t, 300*time.Millisecond)
 		q := limit(t, policy("local"))
 		began := time.Now()
 		lose(t, c, n, q)
+
 		// The bucket starts empty, so that the client does not use the limit twice, and fills at the policy's rate.
 		allowed, denied := decide(t, c, q, func(allowed, denied int) bool { return allowed >= 20 && denied > 0 })
 		if most := time.Since(began).Seconds()*rate + 1; float64(allowed) > most {
@@ -214,6 +234,7 @@ func TestTheClusterDecidesAgainWhenItIsReachable(t *testing.T) {
 	q := limit(t, p)
 	lose(t, c, n, q)
 	n.heal()
+
 	eventually(t, "a decision without the fallback", func() bool {
 		d, err := c.Limits().Async(t.Context(), q)
 		if err != nil {
@@ -228,6 +249,7 @@ func TestAnUnreachableClusterIsAnErrorIfThePolicyIsUnknown(t *testing.T) {
 	c, n := dialCluster(t, 300*time.Millisecond)
 	q := limit(t, yearly(10))
 	n.cut()
+
 	eventually(t, "the error", func() bool { // the first call may still use the dying connection
 		d, err := c.Limits().Async(t.Context(), q)
 		if err == nil || d.Allowed {
@@ -235,6 +257,7 @@ func TestAnUnreachableClusterIsAnErrorIfThePolicyIsUnknown(t *testing.T) {
 		}
 		return errors.Is(err, client.ErrUnavailable)
 	})
+
 	if _, err := c.Limits().Check(t.Context(), q); !errors.Is(err, client.ErrUnavailable) {
 		t.Errorf("check: %v", err)
 	}
@@ -245,20 +268,25 @@ func TestTheWaitForALeaseEndsWithAnErrorOfTheSDK(t *testing.T) {
 	q := limit(t, yearly(100))
 	c, n := dialCluster(t, 0)
 	n.cut()
+
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
+
 	if _, err := c.Limits().Async(ctx, q); !errors.Is(err, client.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("at the caller's deadline: %v", err)
 	}
+
 	waited := make(chan error, 1)
 	go func() {
 		_, err := c.Limits().Async(t.Context(), limits.Request{Client: "never seen"})
 		waited <- err
 	}()
+
 	time.Sleep(50 * time.Millisecond)
 	if err := c.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := <-waited; !errors.Is(err, client.ErrClosed) {
 		t.Errorf("at Close: %v", err)
 	}

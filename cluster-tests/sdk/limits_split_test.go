@@ -31,6 +31,7 @@ func TestLimitsStayExactWhileShardsSplit(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		callers.Go(func() {
 			checks := uint32(0)
 			for last := false; !last; checks++ {
@@ -40,9 +41,11 @@ func TestLimitsStayExactWhileShardsSplit(t *testing.T) {
 					return
 				}
 			}
+
 			if err := reservation.Commit(ctx, 5); err != nil {
 				t.Errorf("%s: commit: %v", q.Client, err)
 			}
+
 			got, err := api.Status(ctx, q)
 			if want := checks + 5; len(got) != 2 || got[0].Used != want || got[1].Used != want {
 				t.Errorf("%s: got %+v, %v; want %d tokens used in both limits", q.Client, got, err, want)

@@ -13,6 +13,7 @@ import (
 func TestLinksAreCreatedResolvedChangedAndDeleted(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	l := c.Links()
+
 	ctx := t.Context()
 	const first, second = "https://example.com/first", "https://example.com/second"
 	for name, alias := range map[string]string{"an alias": "handbook", "a drawn code": ""} {
@@ -21,10 +22,12 @@ func TestLinksAreCreatedResolvedChangedAndDeleted(t *testing.T) {
 			if err != nil || created.ShortCode == "" || (alias != "" && created.ShortCode != alias) {
 				t.Fatalf("create: %v, %v", created, err)
 			}
+
 			code := created.ShortCode
 			if _, err := l.Create(ctx, &links.CreateRequest{Alias: code, LongUrl: second}); !errors.Is(err, client.ErrConflict) {
 				t.Errorf("create it again: %v, want an ErrConflict", err)
 			}
+
 			if got, err := l.Resolve(ctx, &links.ResolveRequest{ShortCode: code}); err != nil || got.LongUrl != first {
 				t.Errorf("resolve: %v, %v, want %s", got, err, first)
 			}
@@ -37,6 +40,7 @@ func TestLinksAreCreatedResolvedChangedAndDeleted(t *testing.T) {
 			if _, err := l.Delete(ctx, &links.DeleteRequest{ShortCode: code}); err != nil {
 				t.Errorf("delete: %v", err)
 			}
+
 			if _, err := l.Resolve(ctx, &links.ResolveRequest{ShortCode: code}); !errors.Is(err, client.ErrNotFound) {
 				t.Errorf("resolve after the deletion: %v, want an ErrNotFound", err)
 			}
@@ -48,21 +52,25 @@ func TestLinksOfABatchAreFoundOnAllPagesAndErased(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	l := c.Links()
 	ctx := t.Context()
+
 	batch := &links.CreateBatchRequest{Links: []*links.CreateRequest{{LongUrl: "nonsense"}}}
 	var got, want []string
 	for i := range 7 {
 		want = append(want, fmt.Sprint("https://example.com/", i))
 		batch.Links = append(batch.Links, &links.CreateRequest{LongUrl: want[i], UserId: t.Name()})
 	}
+
 	if r, err := l.CreateBatch(ctx, batch); err != nil || r.Succeeded != 7 || r.Results[0].Error.GetReason() != "INVALID" {
 		t.Fatalf("got %v, %v, want an invalid link and 7 good ones", r, err)
 	}
+
 	for link, err := range l.Search(ctx, &links.SearchRequest{UserId: t.Name(), PageSize: 2}) {
 		if err != nil {
 			t.Fatal(err)
 		}
 		got = append(got, link.LongUrl)
 	}
+
 	if slices.Sort(got); !slices.Equal(got, want) {
 		t.Errorf("found %v, want %v", got, want)
 	}
@@ -75,16 +83,19 @@ func TestLinkDomainsAreClaimedAddedChangedAndDeleted(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	domains := c.Links().Domains()
 	ctx := t.Context()
+
 	const name = "sdk.example"
 	if d, err := domains.Claim(ctx, name); err != nil || d.Verified || d.TxtValue == "" {
 		t.Fatalf("claim: %v, %v, want a TXT record to publish", d, err)
 	}
+
 	if d, err := domains.Add(ctx, &links.DomainRequest{Name: name}); err != nil || !d.Verified {
 		t.Fatalf("add: %v, %v, want a verified domain", d, err)
 	}
 	if _, err := domains.Update(ctx, &links.DomainRequest{Name: name, CodeLength: new(uint32(5))}); err != nil {
 		t.Fatal(err)
 	}
+
 	lengths := make(map[string]uint32)
 	for d, err := range domains.List(ctx) {
 		if err != nil {
@@ -92,6 +103,7 @@ func TestLinkDomainsAreClaimedAddedChangedAndDeleted(t *testing.T) {
 		}
 		lengths[d.Name] = d.CodeLength
 	}
+
 	if lengths[name] != 5 {
 		t.Errorf("got the code lengths %v, want 5 for %s", lengths, name)
 	}

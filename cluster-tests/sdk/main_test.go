@@ -47,14 +47,17 @@ func limit(t *testing.T, p *limitspb.CreatePolicyRequest) limits.Request {
 	if p.Name == "" {
 		p.Name = strings.NewReplacer("#", "-", "=", "-").Replace(t.Name())
 	}
+
 	c, _ := dialCluster(t, 0)
 	policies := limitspb.NewPoliciesClient(c.Conn())
 	if _, err := policies.CreatePolicy(t.Context(), p); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := policies.AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: p.Name, ClientIds: []string{p.Name}}); err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		// The test's context has ended. If the test runs again, it creates the policy again.
 		if _, err := policies.DeletePolicy(context.Background(), &limitspb.DeletePolicyRequest{PolicyId: p.Name}); err != nil {
@@ -82,18 +85,23 @@ func (n *network) dial(ctx context.Context, addr string) (net.Conn, error) {
 	n.mu.Lock()
 	down := n.down
 	n.mu.Unlock()
+
 	if down {
 		return nil, errDown
 	}
+
 	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", addr)
 	if err != nil {
 		return nil, err
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	if n.down {
 		return nil, errors.Join(errDown, conn.Close())
 	}
+
 	n.conns = append(n.conns, conn)
 	return conn, nil
 }
@@ -102,10 +110,12 @@ func (n *network) dial(ctx context.Context, addr string) (net.Conn, error) {
 func (n *network) cut() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	n.down = true
 	for _, conn := range n.conns {
 		_ = conn.Close()
 	}
+
 	n.conns = nil
 }
 

@@ -20,6 +20,7 @@ func program(t *testing.T) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	_, after, found := strings.Cut(string(text), "```go\npackage main\n")
 	code, _, closed := strings.Cut(after, "```")
 	if !found || !closed {
@@ -39,6 +40,7 @@ func TestTheSDKDoesNotAddTheServerToItsUsersModules(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, code := range map[string]string{
 		"the program in README.md": program(t),
 		"every adapter": `package main
@@ -68,13 +70,16 @@ func main() {}
 				}
 				return string(out)
 			}
+
 			if err := os.WriteFile(filepath.Join(dir, "main.go"), []byte(code), 0o666); err != nil {
 				t.Fatal(err)
 			}
+
 			run("mod", "init", "x")
 			run("mod", "edit", "-require", module+"@v0.0.0", "-replace", module+"="+root)
 			run("mod", "tidy")
 			run("build", "-o", os.DevNull)
+
 			for dep := range strings.Lines(run("list", "-deps")) {
 				if dep = strings.TrimSpace(dep); server.MatchString(dep) {
 					t.Errorf("the program links %s", dep)

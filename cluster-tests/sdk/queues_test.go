@@ -33,6 +33,7 @@ func leasedTask(t *testing.T, q *queues.Queues, task queues.NewTask) *queues.Tas
 	if _, err := q.Enqueue(t.Context(), task); err != nil {
 		t.Fatal(err)
 	}
+
 	tasks, err := q.Lease(t.Context(), queues.LeaseRequest{Queue: task.Queue, Duration: time.Hour})
 	if len(tasks) != 1 {
 		t.Fatalf("got %d tasks, %v, want 1", len(tasks), err)
@@ -50,6 +51,7 @@ func TestQueuesSplitABatchAndKeepItsOrder(t *testing.T) {
 	if !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("got %v, want the first error, ErrInvalid", err)
 	}
+
 	refused := map[int]error{2: client.ErrInvalid, 3: client.ErrInvalid, 650: queues.ErrDuplicate}
 	var got, want []string
 	for i, r := range results {
@@ -60,9 +62,11 @@ func TestQueuesSplitABatchAndKeepItsOrder(t *testing.T) {
 			want = append(want, r.ID)
 		}
 	}
+
 	for _, task := range itemsOf(t, q.Tasks(t.Context(), queues.Filter{Queue: name})) {
 		got = append(got, task.ID)
 	}
+
 	if !slices.Equal(got, want) {
 		t.Errorf("got the tasks %v, want %v", got, want)
 	}
@@ -73,10 +77,12 @@ func TestQueuesReturnTypedErrors(t *testing.T) {
 	ctx := t.Context()
 	unique := queues.NewTask{Queue: name, UniqueKey: "k"}
 	task := leasedTask(t, q, unique)
+
 	_, err := q.Enqueue(ctx, unique)
 	if d, ok := errors.AsType[*queues.DuplicateError](err); !ok || d.Holder != task.ID || !errors.Is(err, client.ErrConflict) {
 		t.Errorf("a duplicate: got %v, want a conflict with the holder %s", err, task.ID)
 	}
+
 	if _, err := q.Release(ctx, task, time.Hour); err != nil {
 		t.Fatal(err)
 	}
@@ -89,6 +95,7 @@ func TestQueuesReturnTypedErrors(t *testing.T) {
 	if err := q.DeleteTask(ctx, task.ID); err != nil {
 		t.Fatal(err)
 	}
+
 	for id, want := range map[string]error{task.ID: client.ErrNotFound, "x": client.ErrInvalid} {
 		if _, err := q.Task(ctx, id); !errors.Is(err, want) {
 			t.Errorf("task %s: got %v, want %v", id, err, want)
@@ -102,28 +109,35 @@ func TestQueuesCanBeManaged(t *testing.T) {
 	if _, err := q.Configure(ctx, name, queues.Settings{MaxAttempts: new(1), Timeout: new(2 * time.Hour)}); err != nil {
 		t.Fatal(err)
 	}
+
 	task := leasedTask(t, q, queues.NewTask{Queue: name})
 	if o, err := q.Fail(ctx, task, errors.New("broken")); o.State != queues.Dead || task.Timeout != 2*time.Hour {
 		t.Fatalf("got %v, %v and the timeout %v, want dead and 2h", o, err, task.Timeout)
 	}
+
 	if job, err := q.Discard(ctx, queues.Filter{Queue: name, ErrorContains: "other"}); err != nil || job.Changed != 0 {
 		t.Errorf("Discard: got %v, %v, want no change", job, err)
 	}
+
 	job, err := q.Redrive(ctx, queues.Filter{Queue: name, ErrorContains: "broken"})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if job, err := q.Job(ctx, name, job.JobId); job.GetChanged() != 1 {
 		t.Errorf("Redrive: got %v, %v, want one change", job, err)
 	}
+
 	err = q.Pause(ctx, name, "")
 	if list := itemsOf(t, q.List(ctx, name)); len(list) != 1 || !list[0].Paused {
 		t.Errorf("Pause: got %v, %v, want one paused queue", list, err)
 	}
+
 	err = q.Resume(ctx, name, "")
 	if queue, _ := q.Queue(ctx, name); queue.GetPaused() || queue.GetBacklog() != 1 {
 		t.Errorf("Resume: got %v, %v, want no pause and a backlog of 1", queue, err)
 	}
+
 	if err := q.DeleteQueue(ctx, name); !errors.Is(err, client.ErrConflict) {
 		t.Errorf("DeleteQueue with a task: got %v, want ErrConflict", err)
 	}
@@ -132,17 +146,21 @@ func TestQueuesCanBeManaged(t *testing.T) {
 func TestQueuesManageSchedules(t *testing.T) {
 	q, name := newQueue(t)
 	ctx := t.Context()
+
 	times, err := q.Preview(ctx, "0 9 * * *", "Asia/Tokyo", time.Date(2030, 1, 1, 12, 0, 0, 0, time.UTC), 1)
 	if want := time.Date(2030, 1, 2, 0, 0, 0, 0, time.UTC); len(times) != 1 || !times[0].Equal(want) {
 		t.Errorf("Preview: got %v, %v, want %v", times, err, want)
 	}
+
 	if _, err := q.PutSchedule(ctx, queues.NewSchedule{Name: name, Cron: "@yearly", CatchUp: new(3)}); err != nil {
 		t.Fatal(err)
 	}
+
 	_, err = q.PauseSchedule(ctx, name)
 	if list := itemsOf(t, q.Schedules(ctx, name)); len(list) != 1 || !list[0].Paused || list[0].CatchUp != 3 {
 		t.Errorf("got %v, %v, want one paused schedule that catches up 3 times", list, err)
 	}
+
 	if s, err := q.ResumeSchedule(ctx, name); err != nil || s.Paused {
 		t.Errorf("ResumeSchedule: got %v, %v, want no pause", s, err)
 	}
@@ -159,9 +177,11 @@ func TestQueuesCancelAWorkflow(t *testing.T) {
 	if _, err := q.Submit(t.Context(), name, []queues.NewTask{{Name: "a", Queue: name}}); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := q.CancelWorkflow(t.Context(), name); err != nil {
 		t.Fatal(err)
 	}
+
 	eventually(t, "the task is cancelled", func() bool {
 		w, err := q.Workflow(t.Context(), name)
 		return err == nil && w.Tasks[0].State == string(queues.Cancelled)
@@ -176,12 +196,14 @@ func TestQueuesChangeChosenTasksAndCount(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := q.StartJobFor(ctx, queues.DeleteTasks, all, nil); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("no ids: got %v, want ErrInvalid", err)
 	}
 	if job, err := q.StartJobFor(ctx, queues.CancelTasks, all, []string{added[0].ID}); job.GetChanged() != 1 {
 		t.Errorf("one id: got %v, %v, want one change", job, err)
 	}
+
 	for f, want := range map[queues.Filter]int{
 		all: 3, {Queue: name, State: queues.Cancelled}: 1, {Queue: name, Group: "g"}: 2, {Queue: name, State: queues.Dead}: 0,
 	} {

@@ -38,9 +38,11 @@ func TestTheSDKAcceptsTheSameSizesAsTheNodes(t *testing.T) {
 			if login.UserID == "" {
 				login.UserID = t.Name()
 			}
+
 			device, _ := structpb.NewStruct(login.Device)
 			attributes, _ := structpb.NewStruct(login.Attributes)
 			_, err := c.Sessions().Create(t.Context(), login)
+
 			_, plain := service.Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: login.UserID, Device: device, Attributes: attributes})
 			if errors.Is(err, client.ErrInvalid) != (more == 1) || (status.Code(plain) == codes.InvalidArgument) != (more == 1) {
 				t.Errorf("%s, %d bytes too many: the SDK says %v, a node %v", name, more, err, plain)
@@ -54,6 +56,7 @@ func TestInvalidLoginsDoNotHarmOthers(t *testing.T) {
 	c, _ := dialCluster(t, 5*time.Minute)
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
+
 	var logins sync.WaitGroup
 	for i := range 10 {
 		logins.Go(func() {
@@ -62,6 +65,7 @@ func TestInvalidLoginsDoNotHarmOthers(t *testing.T) {
 				t.Errorf("a valid login: %v", err)
 			}
 		})
+
 		for _, invalid := range []sessions.Login{
 			{UserID: "\xff"}, {UserID: "a\x00"}, {UserID: "alice", IP: "192.0.2.7:5123"}, {UserID: "alice", Service: "\xff"},
 			{UserID: strings.Repeat("x", 5<<20)},

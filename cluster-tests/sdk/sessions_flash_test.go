@@ -18,6 +18,7 @@ func TestAFlashIsShownOnce(t *testing.T) {
 		if i > 0 {
 			r.AddCookie(cookie)
 		}
+
 		session, err := store.Get(r, "session")
 		if got := session.Flashes(); err != nil || len(got) != want {
 			t.Fatalf("request %d: got %v, %v; want %d flashes", i, got, err, want)

@@ -33,12 +33,14 @@ func TestLogoutTokensAreValidWithEitherKey(t *testing.T) {
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
 		}
+
 		token, err := v.VerifyLogout(r.Context(), r.PostFormValue("logout_token"))
 		if err != nil {
 			t.Log(err)
 			w.WriteHeader(http.StatusBadRequest)
 			return
 		}
+
 		accepted.Store(token.SessionID, token.Subject)
 	}))
 	defer receiver.Close()

@@ -34,6 +34,7 @@ func TestASavedSessionThatEndedCannotBeSavedAgain(t *testing.T) {
 		if err := errors.Join(s.Save(t.Context(), key, []byte("data"), soon()), end(key)); err != nil {
 			t.Fatal(err)
 		}
+
 		if err := s.Save(t.Context(), key, []byte("late"), soon()); !errors.Is(err, client.ErrConflict) {
 			t.Errorf("%s: got %v, want an ErrConflict", name, err)
 		}
@@ -46,10 +47,12 @@ func TestASavedSessionThatEndedCannotBeSavedAgain(t *testing.T) {
 func TestTheLargestSavedSession(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions().Saved()
+
 	data := bytes.Repeat([]byte{0}, 65280)
 	if err := s.Save(t.Context(), sessions.KeyOf(t.Name()), data, soon()); err != nil {
 		t.Fatal(err)
 	}
+
 	if got, found, err := s.Find(t.Context(), t.Name()); err != nil || !found || !bytes.Equal(got, data) {
 		t.Errorf("found %v with %d bytes, %v", found, len(got), err)
 	}

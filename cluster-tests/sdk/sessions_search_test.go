@@ -15,6 +15,7 @@ func TestSessionsAreSearchedWithTheSDKAndREST(t *testing.T) {
 	if _, err := s.RevokeUser(t.Context(), t.Name()); err != nil {
 		t.Fatal(err)
 	}
+
 	var ids []string
 	for range 2 {
 		login, err := s.Create(t.Context(), sessions.Login{UserID: t.Name(), Device: map[string]any{"os": "tv"}})
@@ -23,10 +24,12 @@ func TestSessionsAreSearchedWithTheSDKAndREST(t *testing.T) {
 		}
 		ids = append(ids, login.SessionID)
 	}
+
 	page, err := s.Search(t.Context(), sessions.Query{UserID: t.Name(), PageSize: 1})
 	if err != nil || len(page.Sessions) != 1 || page.Sessions[0].ID != ids[0] || page.Sessions[0].Device["os"] != "tv" {
 		t.Fatalf("got %+v, %v; want the first session", page, err)
 	}
+
 	query := url.Values{"user_id": {t.Name()}, "page_token": {page.Next}, "created_after": {"2020-01-01T00:00:00Z"}}
 	if status, body := fetch(t, http.DefaultClient, cluster.URL(0)+"/api/v1/sessions?"+query.Encode()); strings.Contains(body, ids[0]) || !strings.Contains(body, ids[1]) {
 		t.Errorf("got %d %s, want only the second session", status, body)
@@ -39,11 +42,13 @@ func fetch(t *testing.T, browser *http.Client, address string) (int, string) {
 	if err != nil {
 		return 0, err.Error()
 	}
+
 	r, err := browser.Do(q)
 	if err != nil {
 		return 0, err.Error()
 	}
 	defer r.Body.Close()
+
 	body, err := io.ReadAll(r.Body)
 	if err != nil {
 		return 0, err.Error()

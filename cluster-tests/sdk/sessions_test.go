@@ -37,6 +37,7 @@ func TestCachedValidationsAreFreshAndSeeRevocations(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	other, _ := dialCluster(t, 0)
 	login := beginSession(t, other)
+
 	const bound = 200 * time.Millisecond
 	reached := time.Now() // when the cluster last answered
 	eventually(t, "a cached answer that only a ping can have kept fresh", func() bool {
@@ -51,9 +52,11 @@ func TestCachedValidationsAreFreshAndSeeRevocations(t *testing.T) {
 		}
 		return asked.Sub(reached) > bound
 	})
+
 	if _, err := other.Sessions().Revoke(t.Context(), login.SessionID); err != nil {
 		t.Fatal(err)
 	}
+
 	eventually(t, "the revocation is seen although answers may be an hour old", func() bool {
 		return !validate(t, c, login.Token, sessions.MaxStale(time.Hour)).Valid
 	})
@@ -88,6 +91,7 @@ func TestAClientForgetsAtOnceWhatItEnds(t *testing.T) {
 			if v := validate(t, c, login.Token, sessions.MaxStale(time.Hour)); !v.Valid {
 				t.Fatalf("%+v", v)
 			}
+
 			if err := end(c.Sessions(), login, t.Name()); err != nil {
 				t.Fatal(err)
 			}
@@ -104,6 +108,7 @@ func TestATokenInItsGraceIsNotCachedForLonger(t *testing.T) {
 	if _, err := c.Sessions().Refresh(t.Context(), login.RefreshToken); err != nil {
 		t.Fatal(err)
 	}
+
 	v := validate(t, c, login.Token, sessions.MaxStale(time.Hour))
 	if left := time.Until(v.Session.ExpiresAt); !v.Valid || left > 11*time.Second {
 		t.Errorf("the old token is valid for another %v, want at most the grace of 10s", left)
@@ -117,6 +122,7 @@ func TestAFlagCanBeCleared(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	flagged := func() bool {
 		about, err := s.Get(t.Context(), login.SessionID)
 		if err != nil {
@@ -124,11 +130,13 @@ func TestAFlagCanBeCleared(t *testing.T) {
 		}
 		return about.Flagged
 	}
+
 	validate(t, c, login.Token, sessions.FromIP("203.0.113.9"))
 	eventually(t, "a use from another network is flagged", flagged)
 	if err := s.ClearFlag(t.Context(), login.SessionID); err != nil || flagged() {
 		t.Errorf("cleared: %v, %v", err, flagged())
 	}
+
 	if _, err := s.Revoke(t.Context(), login.SessionID); err != nil {
 		t.Fatal(err)
 	}
@@ -144,6 +152,7 @@ func TestTheRefreshGraceIsPartOfThePolicy(t *testing.T) {
 	if err != nil || before.RefreshGrace != 10*time.Second {
 		t.Fatalf("%+v, %v", before, err)
 	}
+
 	after, err := s.PutPolicy(t.Context(), sessions.Policy{Type: sessions.API, RefreshGrace: time.Minute})
 	if err != nil || after.RefreshGrace != time.Minute || after.RefreshTimeout != before.RefreshTimeout {
 		t.Errorf("%+v, %v", after, err)
@@ -154,6 +163,7 @@ func TestChangesOfDifferentAttributesAllSucceed(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	other, _ := dialCluster(t, 0)
 	login := beginSession(t, c)
+
 	const changes = 64
 	var all sync.WaitGroup
 	for i := range changes {
@@ -166,6 +176,7 @@ func TestChangesOfDifferentAttributesAllSucceed(t *testing.T) {
 		})
 	}
 	all.Wait()
+
 	about, err := c.Sessions().Get(t.Context(), login.SessionID)
 	if err != nil || len(about.Attributes) != changes {
 		t.Errorf("%d attributes, %v", len(about.Attributes), err)
@@ -178,6 +189,7 @@ func TestIntegersThatWouldLosePrecisionAreRefused(t *testing.T) {
 	if _, err := c.Sessions().Create(t.Context(), sessions.Login{UserID: t.Name(), Attributes: odd}); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("login: %v", err)
 	}
+
 	login := beginSession(t, c)
 	if _, err := c.Sessions().SetAttributes(t.Context(), login.SessionID, sessions.AttributeChange{Set: odd}); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("change: %v", err)
@@ -187,6 +199,7 @@ func TestIntegersThatWouldLosePrecisionAreRefused(t *testing.T) {
 func TestSavedSessionsAreFoundScannedAndDropped(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	s := c.Sessions().Saved()
+
 	ctx := t.Context()
 	want := make(map[sessions.SavedKey]string)
 	for _, name := range []string{"a", "b", "c", "d", "e", "f", "g", "h"} { // enough to have some in every shard
@@ -195,30 +208,36 @@ func TestSavedSessionsAreFoundScannedAndDropped(t *testing.T) {
 		if err := s.Save(ctx, sessions.KeyOf(token), []byte(name), time.Now().Add(time.Minute)); err != nil {
 			t.Fatal(err)
 		}
+
 		if b, found, err := s.Find(ctx, token); err != nil || !found || string(b) != name {
 			t.Fatalf("%q, %v, %v", b, found, err)
 		}
 	}
+
 	found := 0
 	var last sessions.SavedKey
 	for one, err := range s.Scan(ctx) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if name, mine := want[one.Key]; mine {
 			found++
 			if string(one.Data) != name || time.Until(one.ExpiresAt) > time.Minute {
 				t.Errorf("%q until %v under the key of %q", one.Data, one.ExpiresAt, name)
 			}
 		}
+
 		if string(last[:]) >= string(one.Key[:]) {
 			t.Error("the keys do not ascend")
 		}
 		last = one.Key
 	}
+
 	if found != len(want) {
 		t.Errorf("%d of %d were scanned", found, len(want))
 	}
+
 	for key := range want {
 		if there, err := s.Drop(ctx, key); err != nil || !there {
 			t.Errorf("drop: found %v, %v", there, err)
@@ -236,6 +255,7 @@ func TestSessionPoliciesAreReadAndChanged(t *testing.T) {
 	if err != nil || p.AbsoluteTimeout != 7*24*time.Hour || p.MaxSessions != sessions.NoLimit || p.OnDeviceChange != sessions.SignStepUp {
 		t.Fatalf("%+v, %v", p, err)
 	}
+
 	before := p.Revision
 	put, err := s.PutPolicy(t.Context(), sessions.Policy{
 		Type: sessions.Mobile, IdleTimeout: sessions.NoIdleTimeout, MaxDevices: 5, OnLimit: sessions.EvictOldest,
@@ -244,16 +264,19 @@ func TestSessionPoliciesAreReadAndChanged(t *testing.T) {
 	if err != nil || put.OnTwoNetworks != sessions.SignFlag || put.OnNetworkChange != sessions.SignIgnore || put.Revision != before+1 || put.IdleTimeout != sessions.NoIdleTimeout || put.MaxDevices != 5 || put.AbsoluteTimeout != p.AbsoluteTimeout {
 		t.Fatalf("%+v, %v", put, err)
 	}
+
 	put.IdleTimeout = 24 * time.Hour
 	put.MaxDevices = sessions.NoLimit
 	put.OnTwoNetworks = sessions.SignIgnore
 	if put, err = s.PutPolicy(t.Context(), put); err != nil || put.MaxDevices != sessions.NoLimit || put.IdleTimeout != 24*time.Hour {
 		t.Errorf("read, changed and written back: %+v, %v", put, err)
 	}
+
 	put.Revision--
 	if _, err := s.PutPolicy(t.Context(), put); !errors.Is(err, client.ErrConflict) {
 		t.Errorf("from an older revision: %v", err)
 	}
+
 	if _, err := s.Policy(t.Context(), "desk"); !errors.Is(err, client.ErrNotFound) {
 		t.Errorf("an unknown type: %v", err)
 	}
@@ -269,10 +292,12 @@ func TestRevokeMatchingEndsAndCountsSessions(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	before, err := s.Stats(t.Context())
 	if err != nil || before.Active[sessions.API] < 1 || before.Created[sessions.API] < 1 {
 		t.Fatalf("%+v, %v", before, err)
 	}
+
 	for _, dry := range []bool{true, false} {
 		var last sessions.Sweep
 		for at, err := range s.RevokeMatching(t.Context(), sessions.Filter{Device: t.Name(), DryRun: dry}) {
@@ -281,6 +306,7 @@ func TestRevokeMatchingEndsAndCountsSessions(t *testing.T) {
 			}
 			last = at
 		}
+
 		if last.Matched != 1 || last.Percent != 100 || last.Next != "" {
 			t.Errorf("dry %v: %+v", dry, last)
 		}
@@ -288,10 +314,12 @@ func TestRevokeMatchingEndsAndCountsSessions(t *testing.T) {
 			t.Errorf("dry %v: %+v", dry, v)
 		}
 	}
+
 	after, err := s.Stats(t.Context())
 	if err != nil || after.Ended[sessions.EndedRevoked] <= before.Ended[sessions.EndedRevoked] {
 		t.Errorf("%+v, %v", after, err)
 	}
+
 	for _, err := range s.RevokeMatching(t.Context(), sessions.Filter{}) {
 		if !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("without a condition: %v", err)
@@ -303,6 +331,7 @@ func TestRevokeMatchingEndsAndCountsSessions(t *testing.T) {
 func watched(t *testing.T, c *client.Client) (next func() (sessions.Event, bool)) {
 	t.Helper()
 	ctx, stop := context.WithCancel(t.Context())
+
 	events := make(chan sessions.Event, 100)
 	ended := make(chan struct{})
 	go func() {
@@ -311,10 +340,12 @@ func watched(t *testing.T, c *client.Client) (next func() (sessions.Event, bool)
 			events <- e
 		}
 	}()
+
 	t.Cleanup(func() {
 		stop()
 		<-ended
 	})
+
 	return func() (sessions.Event, bool) {
 		select {
 		case e := <-events:
@@ -337,10 +368,12 @@ func TestAWatchReceivesStartsAndEndsOfSessions(t *testing.T) {
 			followed[e.Shard] = true
 		}
 	}
+
 	login := beginSession(t, c)
 	if _, err := c.Sessions().Logout(t.Context(), login.Token); err != nil {
 		t.Fatal(err)
 	}
+
 	var last sessions.Event
 	for _, want := range []sessions.Event{{Kind: sessions.EventCreated}, {Kind: sessions.EventEnded, Reason: string(sessions.EndedLogout)}} {
 		e, ok := next()

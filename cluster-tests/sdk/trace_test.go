@@ -12,14 +12,17 @@ func TestATraceSaysWhereAnOperationWasExecuted(t *testing.T) {
 	q := limit(t, yearly(10))
 	var first, second, peek conn.Trace
 	begin := time.Now()
+
 	for _, trace := range []*conn.Trace{&first, &second} {
 		if _, err := c.Limits().Check(conn.WithTrace(t.Context(), trace), q); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if _, err := c.Limits().Peek(conn.WithTrace(t.Context(), &peek), q); err != nil {
 		t.Fatal(err)
 	}
+
 	switch {
 	case first.Shard == 0 || first.Shard != second.Shard || first.Client == [16]byte{} || first.Client != second.Client:
 		t.Errorf("two operations of one client on one subject: %+v, %+v", first, second)

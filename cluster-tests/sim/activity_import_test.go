@@ -17,12 +17,14 @@ func TestAnImportThatTheSDKRepeatsInTheNextHourCountsOnce(t *testing.T) {
 		ctx := o.t.Context()
 		shop := o.sdk.Activity("shop")
 		o.ok(shop.Put(ctx, nil))
+
 		nextHour := time.Now().Truncate(time.Hour).Add(time.Hour)
 		time.Sleep(time.Until(nextHour) - time.Second)
 		first, _ := o.askedFirst()
 		o.net.Cut(network.Link{From: first.ip, To: clientIPs[0]})
 		o.ok(shop.Import(ctx, activity.FormatSegment, []string{`{"type":"track","userId":"ann","event":"Paid"}`}, 0))
 		o.net.HealAll()
+
 		person, err := shop.Person(ctx, "ann", time.Time{}, time.Time{})
 		o.must(err)
 		if len(person.Events) != 1 {

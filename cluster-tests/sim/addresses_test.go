@@ -18,11 +18,14 @@ func TestNodesAtNewAddressesMeetInAnyOrder(t *testing.T) {
 			s.ip = fmt.Sprintf("10.0.1.%d", i+1)
 			s.join = []string{fmt.Sprintf("10.0.1.1:%d", gossipPort)}
 		}
+
 		first := c.list()[0]
 		first.join = []string{}
+
 		for _, s := range c.list()[1:] {
 			s.start()
 		}
+
 		time.Sleep(20 * time.Second) // their first calls have failed
 		first.start()
 		within(t, 30*time.Second, "all nodes serve at their new addresses", func() bool { return c.unhealthy() == nil })

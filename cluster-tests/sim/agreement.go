@@ -35,12 +35,14 @@ func (c *Cluster) checkAgreement(ctx context.Context) (map[uint32]*state, error)
 				agreed[group] = one
 				break
 			}
+
 			if stop := sleep.For(ctx, time.Second); !again || stop != nil {
 				errs = append(errs, fmt.Errorf("replicas of group %d: %w", group, errors.Join(err, stop)))
 				break
 			}
 		}
 	}
+
 	return agreed, errors.Join(errs...)
 }
 
@@ -53,14 +55,17 @@ func (c *Cluster) compare(group uint32) (first *state, again bool, err error) {
 		if p == nil {
 			return nil, true, fmt.Errorf("%s is not running", s.name)
 		}
+
 		g, ok := p.Node.Group(group)
 		if !ok {
 			continue
 		}
+
 		one, err := readState(s.name, g)
 		if err != nil {
 			return nil, true, err
 		}
+
 		count++
 		switch {
 		case first == nil:
@@ -71,6 +76,7 @@ func (c *Cluster) compare(group uint32) (first *state, again bool, err error) {
 			return nil, false, fmt.Errorf("the states of %s and %s differ at entry %d", first.server, one.server, one.index)
 		}
 	}
+
 	if count < 3 {
 		return nil, true, fmt.Errorf("only %d replicas", count)
 	}
@@ -83,15 +89,18 @@ func readState(server string, g *shard.Group) (_ *state, err error) {
 		return nil, err
 	}
 	defer view.Close()
+
 	at, err := fsm.ReadApplied(view)
 	if err != nil {
 		return nil, err
 	}
+
 	it, err := view.Iter(nil, nil)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, it.Close()) }()
+
 	one := &state{server: server, index: at.Index, rows: make(map[uint8]int)}
 	for it.Next() {
 		one.rows[it.Key()[0]]++
@@ -122,10 +131,12 @@ func checkRows(id uint32, g *shard.Group) error {
 		return err
 	}
 	defer view.Close()
+
 	at, err := fsm.ReadApplied(view)
 	if err != nil {
 		return err
 	}
+
 	types, _ := serve.States(all.Types)
 	for _, t := range types {
 		if t.Check == nil {
@@ -135,6 +146,7 @@ func checkRows(id uint32, g *shard.Group) error {
 			return fmt.Errorf("shard %d: %s: %w", id, t.Name, err)
 		}
 	}
+
 	return nil
 }
 
@@ -172,6 +184,7 @@ func (c *Cluster) rows() (roundtrip.Rows, error) {
 		if leader == nil {
 			return nil, fmt.Errorf("group %d has no leader", id)
 		}
+
 		group, _ := leader.running().Node.Group(id)
 		if err := rows.AddGroup(id, group); err != nil {
 			return nil, err

@@ -40,6 +40,7 @@ func withChain(t *testing.T, encrypted bool, scene func(*testing.T, *chain)) {
 		c.Cluster = New(Options{Seed: 1, Nodes: 3, Shards: 3, Encrypted: encrypted, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 		defer cancel()
+
 		err := c.Start(ctx)
 		if err == nil {
 			c.sdk, err = c.Dial(ctx, clientIPs[0])
@@ -47,6 +48,7 @@ func withChain(t *testing.T, encrypted bool, scene func(*testing.T, *chain)) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		defer func() {
 			if err := errors.Join(c.sdk.Close(), c.Stop()); err != nil {
 				t.Error(err)
@@ -75,10 +77,12 @@ func (c *chain) backUp(o backup.Options) (last int, _ error) {
 	if err != nil {
 		return 0, err
 	}
+
 	b, err := format.Open(ctx, c.dir, r.ID, nil)
 	if err != nil {
 		return 0, err
 	}
+
 	found := make(map[int]bool)
 	for _, s := range b.Shards {
 		for i := range s.Types {
@@ -91,6 +95,7 @@ func (c *chain) backUp(o backup.Options) (last int, _ error) {
 			}))
 		}
 	}
+
 	if len(found) != last || last < before {
 		c.t.Errorf("the backup has %d of the first %d links; %d were acknowledged before it began", len(found), last, before)
 	}
@@ -106,6 +111,7 @@ func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
 				if time.Since(begin) > 5*time.Minute {
 					t.Fatalf("%s does not lead shard %d", s.name, group)
 				}
+
 				if leader := c.leader(group); leader != nil {
 					from, _ := leader.running().Node.Group(group)
 					to, _ := s.running().Node.Group(group)
@@ -113,6 +119,7 @@ func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
 				}
 			}
 		}
+
 		var done atomic.Bool
 		var writer sync.WaitGroup
 		writer.Go(func() {
@@ -120,12 +127,14 @@ func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
 				c.extend(0)
 			}
 		})
+
 		// One slow link at a time: every leader commits quickly, but one hears late from the node that makes the backup.
 		for _, from := range c.list() {
 			for _, to := range c.list() {
 				if from == to {
 					continue
 				}
+
 				link := network.Link{From: from.ip, To: to.ip}
 				c.net.SetQuality(link, network.Quality{Latency: 200 * time.Millisecond})
 				if _, err := c.backUp(backup.Options{}); err != nil {
@@ -134,6 +143,7 @@ func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
 				c.net.SetQuality(link, network.Default)
 			}
 		}
+
 		done.Store(true)
 		writer.Wait()
 	})
@@ -190,6 +200,7 @@ func TestABackupStartsWhicheverNodeHasStopped(t *testing.T) {
 			if err := c.list()[i].stop(); err != nil {
 				t.Error(err)
 			}
+
 			time.Sleep(time.Second) // until the client has seen the connection close
 			if _, err := c.backUp(backup.Options{}); err != nil {
 				t.Errorf("without %s: %v", c.list()[i].name, err)
@@ -204,6 +215,7 @@ func TestAnEncryptedClusterGivesAPlainBackupOnlyOnRequest(t *testing.T) {
 		if _, err := c.backUp(backup.Options{}); err == nil || !strings.Contains(err.Error(), "encrypted at rest") {
 			t.Errorf("got %v, want a refusal", err)
 		}
+
 		if _, err := c.backUp(backup.Options{Plain: true}); err != nil {
 			t.Error(err)
 		}
@@ -221,6 +233,7 @@ func TestABackupIsRefusedDuringARestore(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if _, err := c.backUp(backup.Options{}); err == nil || !strings.Contains(err.Error(), "a restore is unfinished") {
 			t.Errorf("got %v, want a refusal", err)
 		}

@@ -45,6 +45,7 @@ func (o *operator) budgets() []budgeted {
 		value, _ := made.Load(n % budgetCallers)
 		return value.(string)
 	}
+
 	const flag = `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`
 	_, err := o.sdk.Notifications().PutTemplate(context.Background(), &notifications.Template{
 		TemplateId: "budget", Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Body: "Hello"}},
@@ -52,9 +53,11 @@ func (o *operator) budgets() []budgeted {
 	if err != nil {
 		o.t.Fatal(err)
 	}
+
 	if _, err := o.sdk.Files().PutSpace(context.Background(), &files.Space{Space: "budget"}); err != nil {
 		o.t.Fatal(err)
 	}
+
 	return []budgeted{
 		{name: "check a new client", most: price{54, 97, 0.2, 7.2, 3.8, 5}, do: func(ctx context.Context, n int) error {
 			return errorOf(o.check(ctx, fmt.Sprint("new-", n)))
@@ -124,12 +127,14 @@ func TestMainOperationsStayWithinTheirBudgets(t *testing.T) {
 			if op.single {
 				callers = 1
 			}
+
 			next := 0
 			o.priceOf(op, &next, callers, 1) // opens streams and fills caches
 			got := o.priceOf(op, &next, callers, 8)
 			alone := o.priceOf(op, &next, 1, 32)
 			got.syncs = alone.syncs
 			got.messages = alone.messages
+
 			t.Logf("%s: %.1f", op.name, got)
 			if over := got.beyond(op.most); over != "" {
 				t.Errorf("%s costs too much: %s", op.name, over)
@@ -145,6 +150,7 @@ func (p price) beyond(most price) string {
 			over = append(over, fmt.Sprintf("%.1f %s, but its budget is %g", got, name, limit))
 		}
 	}
+
 	compare("allocations", p.allocations, most.allocations)
 	compare("bytes of logs", p.logBytes, most.logBytes)
 	compare("reads from Pebble", p.reads, most.reads)
@@ -158,10 +164,12 @@ func (p price) beyond(most price) string {
 func (o *operator) priceOf(op budgeted, next *int, callers, each int) price {
 	o.storeStates()
 	before := o.spent()
+
 	var running sync.WaitGroup
 	for range callers {
 		first := *next
 		*next += each
+
 		running.Go(func() {
 			for n := first; n < first+each; n++ {
 				if err := op.do(o.t.Context(), n); err != nil {
@@ -171,6 +179,7 @@ func (o *operator) priceOf(op budgeted, next *int, callers, each int) price {
 		})
 	}
 	running.Wait()
+
 	o.storeStates()
 	after := o.spent()
 	calls := float64(callers * each)
@@ -186,6 +195,7 @@ func (o *operator) storeStates() {
 	leader, _ := o.leader(1).running().Node.Group(1)
 	last := leader.Applied().Index
 	leader.NewEntry() // it tells the followers what is committed
+
 	for _, s := range o.list() {
 		g, _ := s.running().Node.Group(1)
 		o.must(g.WaitApplied(o.t.Context(), last))
@@ -200,10 +210,12 @@ func (o *operator) spent() (sum price) {
 	var memory runtime.MemStats
 	runtime.ReadMemStats(&memory)
 	sum.allocations, sum.messages = float64(memory.Mallocs), float64(o.net.Sent(peerPort).Messages)
+
 	for _, s := range o.list() {
 		syncs, logBytes := s.currentDisk().Logged()
 		sum.syncs += float64(syncs)
 		sum.logBytes += float64(logBytes)
+
 		for group := range uint32(2) {
 			g, _ := s.running().Node.Group(group)
 			status := g.Status()
@@ -211,5 +223,6 @@ func (o *operator) spent() (sum price) {
 			sum.writes += float64(status.Writes)
 		}
 	}
+
 	return sum
 }

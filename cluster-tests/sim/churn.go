@@ -31,9 +31,11 @@ const changeTime = 5 * time.Minute
 func (c *Cluster) churn(ctx context.Context, n *nemesis) {
 	h := &churn{c: c, n: n, rng: rand.New(rand.NewPCG(c.opts.Seed, 4)), down: make(chan struct{}, 1)}
 	defer n.work.Wait()
+
 	for sleep.For(ctx, time.Duration(h.rng.Int64N(int64(5*time.Second)))) == nil {
 		what := "a node joins"
 		change := h.join
+
 		switch servers := len(c.list()); {
 		case servers <= leastServers:
 		case servers >= mostServers || h.rng.IntN(2) == 0:
@@ -44,20 +46,24 @@ func (c *Cluster) churn(ctx context.Context, n *nemesis) {
 				change = h.replace
 			}
 		}
+
 		bounded, cancel := context.WithTimeout(context.WithoutCancel(ctx), changeTime) // a change is finished even if the time is up
 		err := h.whole(bounded)
 		begin := time.Now()
+
 		if err == nil {
 			if c.opts.SplitTo > 0 {
 				h.splitMeanwhile(ctx, what)
 			}
 			err = change(bounded)
 		}
+
 		cancel()
 		if err != nil {
 			c.fail(fmt.Errorf("%s: %w", what, err))
 			return
 		}
+
 		n.count(what)
 		n.over(what, begin, true)
 	}
@@ -86,6 +92,7 @@ func (h *churn) until(ctx context.Context, but *server, f func(ctx context.Conte
 				return nil
 			}
 		}
+
 		if stop := sleep.For(ctx, 500*time.Millisecond); stop != nil {
 			return errors.Join(err, stop)
 		}
@@ -104,20 +111,25 @@ func (h *churn) disturb(but *server) {
 	if s == but || h.rng.IntN(3) > 0 {
 		return
 	}
+
 	wait, absence := time.Duration(h.rng.Int64N(int64(3*time.Second))), time.Duration(h.rng.Int64N(int64(10*time.Second)))
 	h.n.work.Go(func() {
 		time.Sleep(wait)
 		h.down <- struct{}{}
 		defer func() { <-h.down }()
+
 		begin := time.Now()
 		if s.kill() {
 			h.n.count("kill during a change of nodes")
 		}
+
 		time.Sleep(absence)
 		s.start()
+
 		for p := s.running(); s.up() && (p == nil || p.Node.Ready() != nil); p = s.running() {
 			time.Sleep(100 * time.Millisecond)
 		}
+
 		h.n.over("kill during a change of nodes", begin, true)
 	})
 }
@@ -130,6 +142,7 @@ func (h *churn) active(ctx context.Context, s *server) error {
 		if of == nil || known == nil {
 			return fmt.Errorf("%s has not joined", s.name)
 		}
+
 		if n, _ := known.Node(of.Node.ID()); n.State != catalog.Active {
 			return fmt.Errorf("%s is %q", s.name, n.State)
 		}
@@ -148,23 +161,28 @@ func (h *churn) join(ctx context.Context) error {
 func (h *churn) drain(ctx context.Context) error {
 	list := h.c.list()
 	s := list[h.rng.IntN(len(list))]
+
 	of := s.running()
 	if of == nil {
 		return nil // another fault has stopped it
 	}
+
 	id := of.Node.ID()
 	if err := h.set(ctx, s, id, catalog.Draining, false); err != nil {
 		return err
 	}
+
 	h.disturb(s)
 	if err := h.set(ctx, s, id, catalog.Removed, false); err != nil {
 		return err
 	}
+
 	for s.up() {
 		if err := sleep.For(ctx, 100*time.Millisecond); err != nil {
 			return fmt.Errorf("%s was removed but is still running: %w", s.name, err)
 		}
 	}
+
 	h.c.retire(s)
 	return nil
 }
@@ -174,15 +192,19 @@ func (h *churn) drain(ctx context.Context) error {
 func (h *churn) replace(ctx context.Context) error {
 	list := h.c.list()
 	s := list[h.rng.IntN(len(list))]
+
 	of := s.running()
 	if of == nil {
 		return nil
 	}
+
 	h.down <- struct{}{}
 	defer func() { <-h.down }()
+
 	id := of.Node.ID()
 	h.c.retire(s)
 	s.kill()
+
 	next := h.c.addServer()
 	if h.rng.IntN(2) == 0 {
 		next.node = s.node
@@ -193,6 +215,7 @@ func (h *churn) replace(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if err := h.active(ctx, next); err != nil {
 		return err
 	}
@@ -214,14 +237,17 @@ func (c *Cluster) retire(s *server) {
 	s.mu.Lock()
 	s.retired = true
 	s.mu.Unlock()
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	var rest []*server
 	for _, other := range c.servers {
 		if other != s {
 			rest = append(rest, other)
 		}
 	}
+
 	c.servers = rest
 }
 

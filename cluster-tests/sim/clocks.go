@@ -47,10 +47,12 @@ func (h *clockHandler) Handle(ctx context.Context, r slog.Record) error {
 			lead.ahead = max(lead.ahead, skew)
 			lead.behind = max(lead.behind, -skew)
 		}
+
 		h.c.wrong.mu.Lock()
 		h.c.wrong.leads = append(h.c.wrong.leads, lead)
 		h.c.wrong.mu.Unlock()
 	}
+
 	if !h.Handler.Enabled(ctx, r.Level) {
 		return nil
 	}
@@ -74,18 +76,21 @@ func judgeClocks(ops []history.Op, begin time.Time, leads []wrongLead) (judged, 
 		if op.Outcome != history.Definite || op.Trace.Index == 0 {
 			continue
 		}
+
 		judged++
 		told := op.Trace.Time
 		late := begin.Add(op.Return + clockTolerance)
 		early := begin.Add(op.Call - clockTolerance)
 		ahead := told.Sub(late)
 		behind := early.Sub(told)
+
 		if op.Trace.Query {
 			behind = 0
 		}
 		if ahead <= 0 && behind <= 0 {
 			continue
 		}
+
 		why := false
 		for _, lead := range leads {
 			// Shard time that is ahead stands still until the true time has caught up. It is never further behind than
@@ -93,12 +98,14 @@ func judgeClocks(ops []history.Op, begin time.Time, leads []wrongLead) (judged, 
 			wrong := ahead <= lead.ahead && behind <= lead.behind
 			why = why || (!lead.at.After(late) && wrong)
 		}
+
 		if why {
 			excused++
 			continue
 		}
 		violations = append(violations, check.Violation{Kind: check.KindTime, Op: op, Detail: "shard time is " + told.Sub(begin).String() + " after the history began, which no correct clock can have shown"})
 	}
+
 	return judged, excused, violations
 }
 
@@ -106,9 +113,11 @@ func judgeClocks(ops []history.Op, begin time.Time, leads []wrongLead) (judged, 
 func (c *Cluster) shardTimes(begin time.Time) models.ShardTimes {
 	c.wrong.mu.Lock()
 	defer c.wrong.mu.Unlock()
+
 	if len(c.wrong.leads) > 0 {
 		return nil
 	}
+
 	return func(d time.Duration) (earliest, latest fsm.Time) {
 		at := begin.Add(d)
 		return fsm.Time(at.Add(-clockTolerance).UnixMilli()), fsm.Time(at.Add(clockTolerance).UnixMilli())

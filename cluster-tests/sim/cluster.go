@@ -77,6 +77,7 @@ func FromSeed(seed uint64) Options {
 	if seed%4 >= 2 {
 		o.Checksum = 45 * time.Second
 	}
+
 	switch seed % 4 {
 	case 0:
 		o.Nodes = 5
@@ -89,6 +90,7 @@ func FromSeed(seed uint64) Options {
 			o.Nodes = 4
 		}
 	}
+
 	return o
 }
 
@@ -124,8 +126,10 @@ func New(opts Options) *Cluster {
 	if opts.Begin == 0 {
 		opts.Begin = opts.Nodes
 	}
+
 	c := &Cluster{opts: opts, net: network.New(opts.Seed), rng: rand.New(rand.NewPCG(opts.Seed, 2)), record: newRecord()}
 	c.wake.Store(new(make(chan struct{})))
+
 	for range opts.Begin {
 		c.addServer()
 	}
@@ -136,13 +140,16 @@ func New(opts Options) *Cluster {
 func (c *Cluster) addServer() *server {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	c.made++
 	number := c.made
 	name := fmt.Sprintf("n%d", number)
 	s := &server{c: c, name: name, node: name, ip: fmt.Sprintf("10.0.0.%d", number), log: slog.New(&clockHandler{c.opts.Logger.Handler(), c}).With("server", name), disk: disk.New()}
+
 	if number <= len(c.opts.Zones) {
 		s.zone = c.opts.Zones[number-1 : number]
 	}
+
 	c.servers = append(c.servers[:len(c.servers):len(c.servers)], s) // callers of list may still use the old slice
 	return s
 }
@@ -223,6 +230,7 @@ func (c *Cluster) unhealthy() error {
 		if p == nil {
 			return fmt.Errorf("%s is not running", s.name)
 		}
+
 		if err := p.Node.Ready(); err != nil {
 			return fmt.Errorf("%s: %w", s.name, err)
 		}
@@ -242,23 +250,28 @@ func spread(p *process.Process, nodes int) error {
 			members++
 		}
 	}
+
 	if members != nodes {
 		return fmt.Errorf("it knows %d active nodes", members)
 	}
+
 	for _, sh := range t.Shards {
 		if sh.Split != nil {
 			return fmt.Errorf("shard %d is splitting", sh.ID)
 		}
+
 		voters := 0
 		for _, r := range sh.Replicas {
 			if n, _ := t.Node(r.Node); r.Role == catalog.Voter && n.State == catalog.Active {
 				voters++
 			}
 		}
+
 		if voters != min(replicas, nodes) || len(sh.Replicas) != voters {
 			return fmt.Errorf("shard %d has %d voters", sh.ID, voters)
 		}
 	}
+
 	return nil
 }
 
@@ -267,18 +280,21 @@ func (c *Cluster) grow(ctx context.Context, n *nemesis, at []time.Duration) {
 	if len(at) == 0 {
 		return
 	}
+
 	begin := time.Now()
 	for _, d := range at {
 		hold(ctx, time.Until(begin.Add(d)))
 		c.addServer().start()
 		n.count("a node joins")
 	}
+
 	for sleep.For(ctx, time.Second) == nil {
 		p := c.list()[0].running()
 		if p != nil && spread(p, c.opts.Nodes) == nil {
 			break
 		}
 	}
+
 	n.over("the cluster grows", begin, true) // another fault in this time may stop the cluster: with two voters, both are needed
 }
 
@@ -307,6 +323,7 @@ func (c *Cluster) Stop() error {
 	}
 	stopping.Wait()
 	c.work.Wait()
+
 	time.Sleep(time.Minute) // goroutines of Raft's leadership transfers end with a time-out
 	c.mu.Lock()
 	defer c.mu.Unlock()

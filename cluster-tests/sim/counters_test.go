@@ -50,6 +50,7 @@ func TestStockIsSoldExactlyOnceWhileLeadersAreKilledAndItsShardSplits(t *testing
 					if err != nil {
 						s.t.Error(err)
 					}
+
 					done.Add(1)
 					if c.Applied {
 						mu.Lock()

@@ -12,8 +12,10 @@ func TestAnIdleClientSurvivesTheLossOfItsOnlyNodeSoonAfterOthersHaveJoined(t *te
 		time.Sleep(2 * time.Second) // the client begins to watch
 		s.addServer().start()
 		s.addServer().start()
+
 		ctx, cancel := context.WithTimeout(s.t.Context(), startTimeout)
 		defer cancel()
+
 		s.must(s.WaitHealthy(ctx)) // this usually ends before the next regular fetch of the map
 		first.kill()
 		s.fill("q", 1)

@@ -16,6 +16,7 @@ func TestRaft503ALeaderWhoseDiskHangsIsReplacedWithinTenSeconds(t *testing.T) {
 			if old == nil {
 				t.Fatalf("group %d has no leader", group)
 			}
+
 			release := old.currentDisk().Stall()
 			begin := time.Now()
 			var next *server
@@ -23,12 +24,14 @@ func TestRaft503ALeaderWhoseDiskHangsIsReplacedWithinTenSeconds(t *testing.T) {
 				time.Sleep(100 * time.Millisecond)
 				next = c.leader(group)
 			}
+
 			release()
 			if next == nil || next == old {
 				t.Errorf("group %d has no new leader after 10 s", group)
 			} else {
 				t.Logf("group %d: a new leader after %v", group, time.Since(begin))
 			}
+
 			if err := c.WaitHealthy(ctx); err != nil {
 				t.Error(err)
 			}

@@ -77,6 +77,7 @@ func crashAll(end func(*server) bool) func(*nemesis) func(context.Context) bool 
 			for _, s := range order {
 				all = end(s) && all
 			}
+
 			for _, s := range order {
 				hold(ctx, absence)
 				s.start()
@@ -110,6 +111,7 @@ func cut(n *nemesis, links []network.Link, d time.Duration) func(context.Context
 		for _, l := range links {
 			n.c.net.Cut(l)
 		}
+
 		hold(ctx, d)
 		for _, l := range links {
 			n.c.net.Heal(l)
@@ -135,9 +137,11 @@ func partition(incoming, outgoing bool) func(*nemesis) func(context.Context) boo
 				others = append(others, o.ip)
 			}
 		}
+
 		if n.rng.IntN(2) == 0 {
 			others = append(others, clientIPs...)
 		}
+
 		var links []network.Link
 		for _, ip := range others {
 			if incoming {
@@ -147,6 +151,7 @@ func partition(incoming, outgoing bool) func(*nemesis) func(context.Context) boo
 				links = append(links, network.Link{From: s.ip, To: ip})
 			}
 		}
+
 		return cut(n, links, n.between(time.Second, 25*time.Second))
 	}
 }
@@ -166,11 +171,13 @@ func every(c *Cluster, q network.Quality) (back func()) {
 			}
 		}
 	}
+
 	set := func(q network.Quality) {
 		for _, l := range links {
 			c.net.SetQuality(l, q)
 		}
 	}
+
 	set(q)
 	return func() { set(network.Default) }
 }
@@ -190,6 +197,7 @@ func lossyNetwork(n *nemesis) func(context.Context) bool {
 	loss := n.rng.IntN(20)
 	repeat := n.rng.IntN(20)
 	late := n.rng.IntN(40)
+
 	longest := n.between(10*time.Millisecond, 500*time.Millisecond)
 	d := n.between(5*time.Second, 30*time.Second)
 	return func(ctx context.Context) bool {
@@ -239,9 +247,11 @@ func (c *Cluster) loseAnswers() (end func()) {
 			links = append(links, network.Link{From: s.ip, To: ip})
 		}
 	}
+
 	for _, l := range links {
 		c.net.Cut(l)
 	}
+
 	c.hurry()
 	return func() {
 		for _, l := range links {
@@ -262,6 +272,7 @@ func together(first, second func(*nemesis) func(context.Context) bool) func(*nem
 			var done bool
 			both.Go(func() { done = long(ctx) })
 			hold(ctx, time.Second)
+
 			done2 := short(ctx)
 			both.Wait()
 			return done && done2
@@ -313,9 +324,11 @@ func failingDisk(err error) func(*nemesis) func(context.Context) bool {
 			k.Fail(err)
 			hold(ctx, d)
 			k.Fail(nil)
+
 			if k.Failures() > 0 {
 				hold(ctx, absence)
 			}
+
 			s.start()
 			return k.Failures() > 0
 		}
@@ -328,10 +341,12 @@ func transfers(n *nemesis) func(context.Context) bool {
 		group uint32
 		to    *server
 	}
+
 	var moves []move
 	for range 3 + n.rng.IntN(20) {
 		moves = append(moves, move{uint32(n.rng.IntN(int(n.c.shards()) + 1)), n.server()})
 	}
+
 	pause := n.between(10*time.Millisecond, 2*time.Second)
 	return func(ctx context.Context) bool {
 		done := false
@@ -340,6 +355,7 @@ func transfers(n *nemesis) func(context.Context) bool {
 			if p == nil {
 				continue
 			}
+
 			try, cancel := context.WithTimeout(ctx, 5*time.Second)
 			done = p.Node.Transfer(try, m.group, p.Node.ID()) == nil || done
 			cancel()
@@ -359,6 +375,7 @@ func clockSkew(most time.Duration) func(*nemesis) func(context.Context) bool {
 			if len(n.c.list()) < 3 {
 				return false // with two clocks, nobody can tell which one is wrong
 			}
+
 			up := s.running() != nil
 			s.skew.Store(int64(skew))
 			held := hold(ctx, d)
@@ -382,6 +399,7 @@ func powerCutAt(what disk.Write, most int) func(*nemesis) func(context.Context) 
 				close(done)
 			})
 			defer k.CutAt(what, 0, nil)
+
 			for group := range n.c.shards() + 1 {
 				if p := other.running(); p != nil {
 					try, cancel := context.WithTimeout(ctx, 2*time.Second)
@@ -389,8 +407,10 @@ func powerCutAt(what disk.Write, most int) func(*nemesis) func(context.Context) 
 					cancel()
 				}
 			}
+
 			t := time.NewTimer(10 * time.Second)
 			defer t.Stop()
+
 			select {
 			case <-done:
 			case <-t.C:
@@ -398,6 +418,7 @@ func powerCutAt(what disk.Write, most int) func(*nemesis) func(context.Context) 
 			case <-ctx.Done():
 				return false
 			}
+
 			hold(ctx, absence)
 			s.start()
 			return true
@@ -415,6 +436,7 @@ func deposedUnheard(n *nemesis) func(context.Context) bool {
 		if p == nil || len(n.c.list()) == 1 {
 			return false
 		}
+
 		var next *server
 		for _, o := range n.c.list() {
 			if o != s {
@@ -422,6 +444,7 @@ func deposedUnheard(n *nemesis) func(context.Context) bool {
 				n.c.net.SetQuality(network.Link{From: o.ip, To: s.ip}, network.Quality{Latency: late})
 			}
 		}
+
 		hold(ctx, time.Second)
 		done := false
 		for group := range n.c.shards() + 1 {
@@ -429,10 +452,12 @@ func deposedUnheard(n *nemesis) func(context.Context) bool {
 				try, cancel := context.WithTimeout(ctx, 5*time.Second)
 				err := p.Node.Transfer(try, group, next.running().Node.ID())
 				cancel()
+
 				// The old leader hears of the new one late, so it often reports an error although the transfer worked.
 				done = done || err == nil || next.leads(group)
 			}
 		}
+
 		hold(ctx, time.Second)
 		for _, o := range n.c.list() {
 			if o != s {

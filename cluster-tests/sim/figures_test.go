@@ -39,26 +39,33 @@ func newTotals() *totals {
 func (s *totals) add(r *Report, sampled *check.Sampled) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.runs++; s.runs == 1 {
 		s.first = r.Seed
 		s.last = r.Seed
 	}
+
 	s.first = min(s.first, r.Seed)
 	s.last = max(s.last, r.Seed)
+
 	for kind, n := range r.Faults {
 		s.faults[kind] += n
 	}
+
 	for outcome, n := range r.Ops {
 		s.ops[outcome] += n
 	}
+
 	s.shares.Add(r.Shares)
 	for _, v := range r.Violations {
 		s.violated[v.Kind]++
 	}
+
 	t := &s.sum
 	t.Faulted += r.Faulted
 	t.Calm = max(t.Calm, r.Calm)
 	t.Healed = max(t.Healed, r.Healed)
+
 	for to, from := range map[*int]int{
 		&t.Splits: r.Splits, &t.Moved: r.Moved,
 		&t.Terms: r.Terms, &t.Installs: r.Installs, &t.Entries: r.Entries, &t.Checked: r.Checked, &t.Lent: r.Lent,
@@ -67,14 +74,17 @@ func (s *totals) add(r *Report, sampled *check.Sampled) {
 	} {
 		*to += from
 	}
+
 	t.Messages += r.Messages
 	if t.Looked == nil {
 		t.Looked = make(map[string]int)
 		t.ByType = make(map[string]int)
 	}
+
 	for name, n := range r.ByType {
 		t.ByType[name] += n
 	}
+
 	for what, n := range r.Looked {
 		t.Looked[what] += n
 	}
@@ -107,17 +117,21 @@ func (s *totals) page() string {
 			cuts += n
 		}
 	}
+
 	fmt.Fprintf(&b, "| figure | |\n| --- | --- |\n")
 	row := func(what, format string, args ...any) {
 		fmt.Fprintf(&b, "| %s | %s |\n", what, fmt.Sprintf(format, args...))
 	}
+
 	row("seeds", "%d, from %d to %d", s.runs, s.first, s.last)
 	row("virtual time under faults", "%.1f hours", s.sum.Faulted.Hours())
 	speed := s.sum.Faulted.Minutes() / max(s.used.Minutes(), 1e-9)
+
 	verdict := "missed"
 	if speed >= goalSpeed {
 		verdict = "met"
 	}
+
 	row(fmt.Sprintf("virtual minutes per minute of CPU time (goal: %d)", goalSpeed), "%.0f: %s", speed, verdict)
 	row("faults that had an effect", "%d", s.faultCount())
 	row("of these, power cuts", "%d", cuts)
@@ -127,30 +141,38 @@ func (s *totals) page() string {
 	row("answers compared with the models", "%d; the models could not answer %d of %d queries", s.sum.Checked, s.sum.Unclear, s.sum.Queries)
 	row("operations checked by porcupine", "%d, on %d keys; %d operations and %d keys were left out", s.sampled.Operations, s.sampled.Keys, s.sampled.Left, s.sampled.Skipped)
 	row("decisions from leases, compared with the leases", "%d", s.sum.Lent)
+
 	for _, name := range slices.Sorted(maps.Keys(s.sum.ByType)) {
 		row("answers and decisions about "+name, "%d", s.sum.ByType[name])
 	}
+
 	for _, what := range slices.Sorted(maps.Keys(s.sum.Looked)) {
 		row(what, "%d", s.sum.Looked[what])
 	}
+
 	row("shard times compared with the true time", "%d; %d were wrong while a leader warned of its clock", s.sum.Timed, s.sum.Excused)
 	row("changes of the catalog seen by nodes", "%d", s.sum.Watched)
 	row("hashes of states compared", "%d", s.sum.Sums)
 	row("longest wait while at most one server had a fault", "%v", s.sum.Calm.Round(time.Millisecond))
 	row("recovery after the last fault", "%v at most", s.sum.Healed.Round(time.Millisecond))
+
 	violations := 0
 	for _, n := range s.violated {
 		violations += n
 	}
+
 	row("violations", "%d", violations)
 	for _, kind := range slices.Sorted(maps.Keys(s.violated)) {
 		row("of these, "+kind, "%d", s.violated[kind])
 	}
+
 	b.WriteString("\n" + s.shares.Table())
 	fmt.Fprintf(&b, "\n| fault | times |\n| --- | --- |\n")
+
 	for _, kind := range slices.Sorted(maps.Keys(s.faults)) {
 		row(kind, "%d", s.faults[kind])
 	}
+
 	fmt.Fprintf(&b, "\n%s, %s, commit %s.\n", runtime.Version(), time.Now().Format(time.DateOnly), results.Commit())
 	return b.String()
 }
@@ -161,9 +183,11 @@ func TestThePageHasTheFigures(t *testing.T) {
 		Seed: 7, Faulted: 90 * time.Minute, Faults: map[string]int{"kill": 2, "power cut of all": 3}, Ops: map[history.Outcome]int{history.Unknown: 4},
 		Shares: models.Shares{"links": 1, "files": 3}, Checked: 55, ByType: map[string]int{"sessions": 5}, Looked: map[string]int{"sums": 3}, Violations: []check.Violation{{Kind: check.KindLost}},
 	}
+
 	s.add(r, &check.Sampled{Operations: 9})
 	s.add(&Report{Seed: 8, Checked: 1}, &check.Sampled{})
 	s.used = 3 * time.Minute
+
 	text := s.page()
 	for _, want := range []string{
 		"| seeds | 2, from 7 to 8 |", "| 1.5 hours |", "(goal: 100) | 30: missed |", "power cuts | 3 |", "| 0; 0; 4 |", "with the models | 56;", "| sums | 3 |", "| files | 3 | 75.0 % |", "| answers and decisions about sessions | 5 |", "| violations | 1 |", "| of these, lost | 1 |", "| kill | 2 |",

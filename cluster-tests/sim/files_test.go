@@ -36,6 +36,7 @@ func withBrowser(t *testing.T, scene func(b *browser)) {
 			defer cancel()
 			return s.net.Host(clientIPs[2]).Dial(ctx, addr)
 		}
+
 		_, err := s.consumer.Files().PutSpace(s.t.Context(), &files.Space{Space: "s"})
 		s.must(err)
 		scene(&browser{s, &http.Client{Timeout: 15 * time.Second, Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}})
@@ -47,14 +48,17 @@ func (b *browser) send(to *server, method, target string, body []byte, header ..
 	u, _ := url.Parse(target) // it comes from a node
 	q, _ := http.NewRequestWithContext(b.t.Context(), method, fmt.Sprintf("http://%s:%d%s", to.ip, httpPort, u.Path), bytes.NewReader(body))
 	q.Header.Set("Tus-Resumable", "1.0.0")
+
 	for i := 0; i < len(header); i += 2 {
 		q.Header.Set(header[i], header[i+1])
 	}
+
 	r, err := b.client.Do(q)
 	if err != nil {
 		return 0, nil
 	}
 	defer r.Body.Close()
+
 	if _, err := io.Copy(io.Discard, r.Body); err != nil {
 		return 0, nil
 	}
@@ -68,17 +72,20 @@ func TestNoAnsweredOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 		data := make([]byte, 300*piece)
 		_, _ = rand.NewChaCha8([32]byte{}).Read(data)
 		_, created := b.send(b.list()[0], "POST", "/api/v1/spaces/s/uploads", nil, "Upload-Length", fmt.Sprint(len(data)))
+
 		var uploading sync.WaitGroup
 		var answered atomic.Int64
 		uploading.Go(func() {
 			for i := 0; answered.Load() < int64(len(data)) && !b.t.Failed(); i++ {
 				time.Sleep(50 * time.Millisecond)
 				to, at := b.list()[i%3], answered.Load()
+
 				status, header := b.send(to, "PATCH", created.Get("Location"), data[at:min(at+piece, int64(len(data)))],
 					"Content-Type", "application/offset+octet-stream", "Upload-Offset", fmt.Sprint(at))
 				if status == http.StatusConflict {
 					status, header = b.send(to, "HEAD", created.Get("Location"), nil)
 				}
+
 				switch offset, _ := strconv.ParseInt(header.Get("Upload-Offset"), 10, 64); {
 				case status/100 == 2 && offset >= at:
 					answered.Store(offset)
@@ -87,17 +94,21 @@ func TestNoAnsweredOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 				}
 			}
 		})
+
 		for round := range 6 {
 			for answered.Load() < int64(round+1)*40*piece && !b.t.Failed() {
 				time.Sleep(7 * time.Millisecond)
 			}
+
 			victims := b.list()[round/2 : round/2+1]
 			if round%2 == 1 {
 				victims = b.list()
 			}
+
 			for _, s := range victims {
 				s.powerCut(0)
 			}
+
 			time.Sleep(time.Second)
 			for _, s := range victims {
 				s.start()
@@ -105,9 +116,11 @@ func TestNoAnsweredOffsetGoesBackThroughKillsAndPowerCuts(t *testing.T) {
 			b.must(b.WaitHealthy(b.t.Context()))
 		}
 		uploading.Wait()
+
 		content, err := b.consumer.Files().Open(b.t.Context(), created.Get("Holdfast-File-Id"))
 		b.must(err)
 		defer content.Close()
+
 		if got, err := io.ReadAll(content); err != nil || !bytes.Equal(got, data) {
 			b.t.Errorf("got %d other bytes and the error %v", len(got), err)
 		}
@@ -163,11 +176,13 @@ func TestAShareAllowsThreeDownloadsWhileLeadersAreKilled(t *testing.T) {
 		api := b.consumer.Files()
 		f, err := api.Upload(ctx, "s", bytes.NewReader([]byte("hello")), 5, files.UploadOptions{})
 		b.must(err)
+
 		share, err := api.Share(ctx, f.FileId, time.Hour, 3)
 		b.must(err)
 		slot, _ := strconv.ParseUint(f.FileId[:4], 16, 16)
 		shard, err := serve.ShardAt(b.list()[0].running().Node, uint16(slot))
 		b.must(err)
+
 		var downloads sync.WaitGroup
 		var succeeded atomic.Int32
 		for i := range 50 {
@@ -178,6 +193,7 @@ func TestAShareAllowsThreeDownloadsWhileLeadersAreKilled(t *testing.T) {
 					time.Sleep(time.Duration(try*(i+1)) * 10 * time.Millisecond) // a node takes few connections of one stranger
 					status, _ = b.send(b.list()[(i+try)%3], "GET", share.Url, nil)
 				}
+
 				if status == http.StatusOK {
 					succeeded.Add(1)
 				} else if status != http.StatusGone {
@@ -185,10 +201,12 @@ func TestAShareAllowsThreeDownloadsWhileLeadersAreKilled(t *testing.T) {
 				}
 			})
 		}
+
 		time.Sleep(5 * time.Millisecond)
 		leader := b.leader(shard)
 		leader.kill()
 		downloads.Wait()
+
 		leader.start()
 		b.must(b.WaitHealthy(ctx))
 		if succeeded.Load() > 3 {

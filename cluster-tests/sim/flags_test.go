@@ -32,17 +32,21 @@ func withFlags(t *testing.T, scene func(w *flagSite, nodes []*server)) {
 				t.Error(err)
 			}
 		}()
+
 		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 		defer cancel()
+
 		if err := c.Start(ctx); err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(10 * time.Second) // until leadership is balanced
 		cl, err := c.Dial(ctx, clientIPs[1])
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer cl.Close()
+
 		host := c.net.Host(clientIPs[0])
 		dial := func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }
 		scene(&flagSite{site{c, t, &http.Transport{DialContext: dial, DisableKeepAlives: true}}, cl.Flags("default")}, c.list())
@@ -54,6 +58,7 @@ func (w *flagSite) put(members string) {
 	w.t.Helper()
 	ctx, cancel := context.WithTimeout(w.t.Context(), mostCalm)
 	defer cancel()
+
 	item, err := w.sdk.Put(ctx, &flags.PutRequest{Key: "ramp", Definition: `{"state": "ENABLED", "variants": {"on": true, "off": false}, ` + members + `}`})
 	if err == nil {
 		err = w.sdk.WaitFor(ctx, item.Revision)
@@ -68,14 +73,17 @@ func (w *flagSite) ofrep(s *server, user string) (on bool, etag string) {
 	w.t.Helper()
 	ctx, cancel := context.WithTimeout(w.t.Context(), mostHaste)
 	defer cancel()
+
 	url := fmt.Sprint("http://", s.ip, ":", httpPort, "/ofrep/v1/evaluate/flags")
 	q, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(`{"context": {"targetingKey": "`+user+`"}}`))
 	q.Header.Set("Content-Type", "application/json")
+
 	r, err := w.http.RoundTrip(q)
 	if err != nil {
 		w.t.Fatalf("OFREP on %s: %v", s.name, err)
 	}
 	defer r.Body.Close()
+
 	var answer struct{ Flags []struct{ Value *bool } }
 	if err := json.NewDecoder(r.Body).Decode(&answer); err != nil || r.StatusCode != http.StatusOK || len(answer.Flags) != 1 || answer.Flags[0].Value == nil {
 		w.t.Fatalf("OFREP on %s: got %d %v, %v, want 200 and one value", s.name, r.StatusCode, answer, err)
@@ -102,19 +110,23 @@ func TestANodeThatIsCutOffServesItsLastFlags(t *testing.T) {
 				lonely := nodes[i]
 				others := []*server{nodes[(i+1)%3], nodes[(i+2)%3]}
 				w.put(`"defaultVariant": "on"`)
+
 				before := w.agree(true, nodes...)
 				for _, s := range others {
 					w.net.Cut(network.Link{From: lonely.ip, To: s.ip})
 					w.net.Cut(network.Link{From: s.ip, To: lonely.ip})
 				}
+
 				for range 20 {
 					w.agree(true, nodes...)
 					time.Sleep(time.Second)
 				}
+
 				w.put(`"defaultVariant": "off"`)
 				w.agree(false, others...)
 				w.agree(true, lonely)
 				w.net.HealAll()
+
 				time.Sleep(mostCalm)
 				if after := w.agree(false, nodes...); after == before {
 					w.t.Errorf("got ETag %s after a change, want a new one", after)
@@ -129,9 +141,11 @@ func TestANodeThatRestartsAloneServesItsLastFlags(t *testing.T) {
 		w.put(`"defaultVariant": "off"`)
 		w.put(`"defaultVariant": "on"`)
 		want := w.agree(true, nodes...)
+
 		for _, s := range nodes {
 			s.powerCut(0)
 		}
+
 		for _, s := range nodes {
 			s.start()
 			for range 10 {
@@ -142,6 +156,7 @@ func TestANodeThatRestartsAloneServesItsLastFlags(t *testing.T) {
 			}
 			s.kill()
 		}
+
 		if !w.sdk.Bool(w.t.Context(), "ramp", false, nil) {
 			w.t.Error("the SDK without a cluster: got false, want true")
 		}
@@ -165,17 +180,20 @@ func (w *flagSite) enabled() map[string][]int {
 	for _, s := range w.list() {
 		users[s.name] = nil
 	}
+
 	for i := range 40 {
 		user := fmt.Sprint("user-", i)
 		if w.sdk.Bool(w.t.Context(), "ramp", false, flags.Context{"targetingKey": user}) {
 			users["SDK"] = append(users["SDK"], i)
 		}
+
 		for _, s := range w.list() {
 			if on, _ := w.ofrep(s, user); on {
 				users[s.name] = append(users[s.name], i)
 			}
 		}
 	}
+
 	return users
 }
 
@@ -187,6 +205,7 @@ func TestARolloutOfFlagsStopsAtItsEnd(t *testing.T) {
 		begin := time.Now().Add(5 * time.Second).Truncate(time.Second)
 		w.put(fmt.Sprintf(`"defaultVariant": "off", "rollout": {"variant": "on", "mode": "linear", "steps": [{"at": %q, "percent": 0}, {"at": %q, "percent": 25}]}`,
 			begin.Format(time.RFC3339), begin.Add(time.Minute).Format(time.RFC3339)))
+
 		var before map[string][]int
 		look := func(at time.Duration) {
 			now := w.enabled()
@@ -196,20 +215,25 @@ func TestARolloutOfFlagsStopsAtItsEnd(t *testing.T) {
 					w.t.Errorf("%s at %v: got %v after %v, want growth from none to %v within a minute", who, at, got, before[who], want)
 				}
 			}
+
 			before = now
 		}
+
 		for _, at := range []time.Duration{-4 * time.Second, 15 * time.Second, 30 * time.Second, 45 * time.Second, time.Minute, 10 * time.Minute} {
 			time.Sleep(time.Until(begin.Add(at)))
 			look(at)
 		}
+
 		const late = 31 * time.Hour // too long to simulate, so all nodes' clocks jump
 		for _, s := range nodes {
 			s.skew.Store(int64(late - time.Since(begin)))
 		}
+
 		time.Sleep(mostCalm)
 		if got := time.UnixMilli(int64(nodes[0].running().Node.Now(0))).Sub(begin); got < late {
 			w.t.Fatalf("the shard time is %v after the start, want %v", got, late)
 		}
+
 		look(late)
 	})
 }

@@ -22,18 +22,22 @@ func (c *Cluster) tamper(_ string, send func()) {
 		send()
 		return
 	}
+
 	if c.net.Chance(f.Loss) {
 		c.frame.lost.Add(1)
 		return
 	}
+
 	if c.net.Chance(f.Repeat) {
 		c.frame.repeated.Add(1)
 		time.AfterFunc(c.net.Within(f.MaxDelay), send)
 	}
+
 	if c.net.Chance(f.Late) {
 		c.frame.late.Add(1)
 		time.AfterFunc(c.net.Within(f.MaxDelay), send)
 		return
 	}
+
 	send()
 }

@@ -59,10 +59,12 @@ func TestWhatHealthSaysMayFailMayFail(t *testing.T) {
 	if !given {
 		rounds = 4
 	}
+
 	seed, given := number(t, "SIM_SEED")
 	if !given {
 		seed = float64(rand.Uint32())
 	}
+
 	for _, opts := range []Options{{Nodes: 3, Shards: 2}, {Nodes: 5, Shards: 3, Zones: "aaabc"}, {Nodes: 6, Shards: 2, Zones: "aabbcc"}, {Nodes: 7, Shards: 1}} {
 		opts.Seed = uint64(seed)
 		t.Run(fmt.Sprintf("%d nodes with SIM_SEED=%d", opts.Nodes, opts.Seed), func(t *testing.T) {
@@ -72,9 +74,11 @@ func TestWhatHealthSaysMayFailMayFail(t *testing.T) {
 				for round := range int(rounds) {
 					promises += o.tryPromise(rng, min(round, 1+rng.IntN(2))) // the first round has no fault
 				}
+
 				if promises == 0 {
 					t.Error("health never said that a node may fail")
 				}
+
 				t.Logf("%d promises in %v situations were kept", promises, rounds)
 			})
 		})
@@ -86,12 +90,14 @@ func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
 	servers := slices.Clone(o.list())
 	shuffle := func() { rng.Shuffle(len(servers), func(i, j int) { servers[i], servers[j] = servers[j], servers[i] }) }
 	shuffle()
+
 	var situation []string
 	var cures []func()
 	for i := range faults {
 		a := ailments[rng.IntN(len(ailments))]
 		situation, cures = append(situation, servers[i].name+": "+a.name), append(cures, a.cause(o, servers[i], servers[i+1]))
 	}
+
 	wrongClocks := strings.Count(strings.Join(situation, ""), "wrong clock")
 	time.Sleep(noticeTime)
 	if rng.IntN(3) == 0 { // health must also be right while the cluster recovers
@@ -102,12 +108,14 @@ func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
 		cures = nil
 		time.Sleep(time.Duration(rng.Int64N(int64(5 * time.Second))))
 	}
+
 	if h := o.health(); h.GetHealthy() {
 		shuffle()
 		victims := slices.DeleteFunc(slices.Clone(servers), func(s *server) bool { return !s.up() })[:h.MayFail]
 		if h.GetZoneMayFail() && rng.IntN(2) == 0 {
 			victims = o.inZone(rune(servers[0].zone[0]))
 		}
+
 		for _, s := range victims {
 			situation = append(situation, "then "+s.name+" stops")
 			if rng.IntN(2) == 0 {
@@ -115,16 +123,20 @@ func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
 			} else {
 				s.powerCut(50)
 			}
+
 			cures = append(cures, s.start)
 			promises = 1
 		}
+
 		if err := o.writeEveryType(); err != nil {
 			o.t.Fatalf("%s; health was {%v}, but: %v", strings.Join(situation, "; "), h, err)
 		}
 	}
+
 	for _, cure := range cures {
 		cure()
 	}
+
 	o.await("the cluster is healthy", func() bool {
 		h := o.health()
 		// Two wrong clocks that agree move shard time. Health then asks for a reset, which is repeated if it fails.
@@ -143,18 +155,22 @@ func TestNineNodesInThreeZonesLoseAnyZoneWithoutAFailedCall(t *testing.T) {
 			o.addServer().start()
 			o.must(o.WaitHealthy(o.t.Context()))
 		}
+
 		for _, zone := range "abc" {
 			o.await("a zone may fail", func() bool { h := o.health(); return h.GetHealthy() && h.GetZoneMayFail() })
 			o.awaitReady()
+
 			for _, s := range o.inZone(zone) {
 				s.powerCut(0)
 			}
+
 			o.must(o.writeEveryType())
 			for _, s := range o.list() {
 				if p := s.running(); p != nil {
 					o.must(p.Node.Serving())
 				}
 			}
+
 			for _, s := range o.inZone(zone) {
 				s.start()
 			}
@@ -174,13 +190,16 @@ func TestOnlyANodeThatMayBeCutOffIsNotReady(t *testing.T) {
 				}
 			}
 		}
+
 		o.awaitReady()
 		staysReady(all...)
 		heal := o.isolate(all[0])
+
 		staysReady(all[1:]...)
 		if all[0].running().Node.Serving() == nil {
 			t.Error("a node that is cut off from all others is ready")
 		}
+
 		heal()
 		o.awaitHealthy()
 		all[4].powerCut(0)
@@ -190,9 +209,11 @@ func TestOnlyANodeThatMayBeCutOffIsNotReady(t *testing.T) {
 		all[4].start()
 		o.awaitHealthy()
 		o.awaitReady()
+
 		for _, s := range all[2:] {
 			s.kill()
 		}
+
 		time.Sleep(30 * time.Second)
 		staysReady(all[:2]...) // nor has the catalog, but no other node is running
 	})
@@ -202,10 +223,12 @@ func TestOnlyANodeThatMayBeCutOffIsNotReady(t *testing.T) {
 func TestACostlyReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.T) {
 	testenv.Slow(t)
 	const patience = 8 * time.Second // enough for an election with a split vote, and less than a node stays ready
+
 	partitions := []struct {
 		name               string
 		incoming, outgoing bool
 	}{{"both ways", true, true}, {"cannot receive", true, false}, {"cannot send", false, true}}
+
 	for _, p := range partitions {
 		for role, leads := range map[string]bool{"leads the catalog": true, "follows": false} {
 			t.Run(p.name+", "+role, func(t *testing.T) {
@@ -216,11 +239,14 @@ func TestACostlyReadSucceedsAlthoughItsNodeIsCutOffFromTheOthers(t *testing.T) {
 					if leads {
 						leader = first.running().Node
 					}
+
 					o.must(leader.Transfer(o.t.Context(), serve.CatalogGroup, leader.ID()))
 					o.passesAThoroughCheck() // or else the SDK would repeat every late call
 					defer o.cutOff(first, p.incoming, p.outgoing)()
+
 					ctx, cancel := context.WithTimeout(o.t.Context(), patience)
 					defer cancel()
+
 					for _, err := range o.sdk.Counters().List(ctx, "") {
 						o.must(err)
 					}
@@ -243,6 +269,7 @@ func (o *operator) passesAThoroughCheck() {
 func (o *operator) askedFirst() (first, other *server) {
 	var asked peer.Peer
 	o.ok(pb.NewDataClient(o.sdk.Conn()).ClusterMap(o.t.Context(), &pb.ClusterMapRequest{}, grpc.Peer(&asked)))
+
 	for _, s := range o.list() {
 		if strings.HasPrefix(asked.Addr.String(), s.ip+":") {
 			first = s

@@ -26,6 +26,7 @@ func TestWrongShardTimesAreFound(t *testing.T) {
 			Trace: client.Trace{Shard: 1, Index: 9, Query: query, Time: begin.Add(told)},
 		}
 	}
+
 	said := []wrongLead{{at: begin.Add(time.Minute), ahead: time.Hour, behind: 30 * time.Second}}
 	for _, test := range []struct {
 		name  string
@@ -60,9 +61,11 @@ func TestLongWaitsWithAMajorityAreFound(t *testing.T) {
 	trouble := func(from, to time.Duration, few bool) span {
 		return span{"x", begin.Add(from * time.Second), begin.Add(to * time.Second), few}
 	}
+
 	waits := func(from, to time.Duration) history.Op {
 		return history.Op{Call: from * time.Second, Return: time.Hour, Ended: to * time.Second, Outcome: history.Definite}
 	}
+
 	nothing := func(*history.Op) bool { return false }
 	for _, test := range []struct {
 		name  string
@@ -94,6 +97,7 @@ func TestFailuresWithAMajorityAreFound(t *testing.T) {
 	fails := func(outcome history.Outcome, took time.Duration) history.Op {
 		return history.Op{Call: time.Minute, Return: time.Hour, Ended: time.Minute + took, Outcome: outcome}
 	}
+
 	storm := func(from, to time.Duration) []span { return []span{{"x", begin.Add(from), begin.Add(to), false}} }
 	for _, test := range []struct {
 		name    string
@@ -128,6 +132,7 @@ func TestOnlyErrorsOfTheDiskAreExcused(t *testing.T) {
 	if l.excuses(disk.EIO) {
 		t.Error("the disk has refused nothing, but its error is excused")
 	}
+
 	l.disk.Fail(disk.EIO)
 	if _, err := l.disk.Create("x", vfs.WriteCategoryUnspecified); !errors.Is(err, disk.EIO) {
 		t.Fatal(err)
@@ -144,11 +149,13 @@ func TestDifferencesBetweenNodesAreFound(t *testing.T) {
 		does(c)
 		r := &Report{}
 		c.judgeWatches(r)
+
 		for _, v := range append(r.Violations, c.broken...) {
 			kinds = append(kinds, v.Kind)
 		}
 		return kinds
 	}
+
 	sums := func(last uint64) func(c *Cluster) {
 		return func(c *Cluster) {
 			c.compareSum("n1", 1, fsm.Sum{Index: 5, Hash: 7})
@@ -160,9 +167,11 @@ func TestDifferencesBetweenNodesAreFound(t *testing.T) {
 	if found := kinds(sums(7)); len(found) != 0 {
 		t.Errorf("equal sums: %v", found)
 	}
+
 	if found := kinds(sums(9)); len(found) != 1 || found[0] != check.KindAgreement {
 		t.Errorf("different sums: %v", found)
 	}
+
 	ends := func(followers ...check.Follower) func(c *Cluster) {
 		return func(c *Cluster) {
 			for i, f := range followers {
@@ -170,10 +179,12 @@ func TestDifferencesBetweenNodesAreFound(t *testing.T) {
 			}
 		}
 	}
+
 	whole := check.FollowerAt
 	if found := kinds(ends(whole(3), whole(3))); len(found) != 0 {
 		t.Errorf("equal ends: %v", found)
 	}
+
 	if found := kinds(ends(whole(3), whole(2))); len(found) != 1 || found[0] != check.KindWatch {
 		t.Errorf("different ends: %v", found)
 	}
@@ -189,6 +200,7 @@ func TestOnlyARunWhoseOneFlawIsAnIdleCheckIsRepeated(t *testing.T) {
 	if !idle().OnlyIdle() {
 		t.Errorf("the run is not repeated: %v", idle().enough())
 	}
+
 	for name, change := range map[string]func(r *Report){
 		"no check is idle":         func(r *Report) { r.Looked["sums"] = 1 },
 		"a violation":              func(r *Report) { r.found(check.KindNode, errors.New("one")) },
@@ -215,6 +227,7 @@ func TestARunThatChecksTooLittleFails(t *testing.T) {
 	if err := good().enough(); err != nil {
 		t.Error(err)
 	}
+
 	for name, spoil := range map[string]func(r *Report){
 		"no fault": func(r *Report) { r.Faults = nil }, "few done": func(r *Report) { r.Ops[history.Unknown] = 200 },
 		"unclear": func(r *Report) { r.Unclear = 2 }, "no leases": func(r *Report) { r.Lent = 0 }, "a data type's check had nothing": func(r *Report) { r.Looked["sums"] = 0 },
@@ -225,6 +238,7 @@ func TestARunThatChecksTooLittleFails(t *testing.T) {
 			t.Errorf("%s: the run passed, want an error", name)
 		}
 	}
+
 	r := &Report{}
 	r.found(check.KindNode, errors.New("one"), nil)
 	if r.err() == nil || len(r.Violations) != 1 {

@@ -41,14 +41,17 @@ func TestLargeEntriesAreDeletedEarlyUnlessAReplicaLacksThem(t *testing.T) {
 		const tasks, kept = 64, 24 // at most 2 MiB arrive between two deletions
 		ids := o.enqueueLarge(nil, tasks)
 		time.Sleep(time.Second)
+
 		for _, s := range o.list() {
 			if n := o.logLength(s); n > kept {
 				t.Errorf("%s keeps %d entries that all replicas have, want at most %d", s.name, n, kept)
 			}
 		}
+
 		o.must(o.list()[2].stop())
 		o.enqueueLarge(ids, tasks)
 		time.Sleep(10 * time.Second)
+
 		for _, s := range o.list()[:2] {
 			if n := o.logLength(s); n < tasks {
 				t.Errorf("%s keeps %d entries while a replica is away, want the %d that it lacks", s.name, n, tasks)
@@ -68,14 +71,17 @@ func TestLargeTasksSurvivePowerCutsOfAllNodes(t *testing.T) {
 				for round := range 6 {
 					ids = o.enqueueLarge(ids, 16+round)
 					time.Sleep(time.Duration(round) * time.Millisecond)
+
 					for _, s := range o.list() {
 						s.powerCut(survives)
 					}
+
 					for _, s := range o.list() {
 						s.start()
 					}
 					o.awaitHealthy()
 				}
+
 				for n, id := range ids {
 					task, err := o.sdk.Queues().Task(o.t.Context(), id)
 					if err != nil || !bytes.Equal(task.Payload, largePayload(n)) {

@@ -65,12 +65,14 @@ func TestANodeThatKeepsGoingAwayGetsNoLeadershipBack(t *testing.T) {
 	operate(t, Options{Nodes: 3, Shards: 3}, func(o *operator) {
 		flapping := o.list()[2]
 		o.await("the node leads", func() bool { return o.led(flapping) > 0 })
+
 		for range 4 {
 			heal := o.isolate(flapping)
 			time.Sleep(5 * time.Second)
 			heal()
 			o.busy(14*time.Second, o.leadsNothing(flapping))
 		}
+
 		o.await("the node leads again", func() bool { return o.led(flapping) > 0 })
 	})
 }
@@ -137,6 +139,7 @@ func TestWritesResumeWithinHalfASecondAfterAProcessDies(t *testing.T) {
 				if took := o.slowestWrite(); took > 500*time.Millisecond {
 					t.Errorf("%d nodes, kill %d: a write took %v", nodes, i+1, took)
 				}
+
 				victim.start()
 				o.awaitHealthy()
 			}
@@ -150,6 +153,7 @@ func TestAFlakyLinkCausesNoElection(t *testing.T) {
 		time.Sleep(time.Minute) // until leadership is balanced
 		before := o.terms()
 		leader := o.leader(1)
+
 		follower := o.list()[(slices.Index(o.list(), leader)+1)%3]
 		link := network.Link{From: follower.ip, To: leader.ip}
 		for round := range 40 {
@@ -157,6 +161,7 @@ func TestAFlakyLinkCausesNoElection(t *testing.T) {
 			o.net.Reset(follower.ip, leader.ip)
 			o.busy(time.Second, func() {})
 		}
+
 		if after := o.terms(); after != before {
 			t.Errorf("there were %d elections", after-before)
 		}
@@ -174,6 +179,7 @@ func TestLatenciesBetweenRegions(t *testing.T) {
 		for _, s := range all {
 			zones[s.ip] = s.zone
 		}
+
 		for from := range zones {
 			for to := range zones {
 				if zones[from] != zones[to] {
@@ -181,9 +187,11 @@ func TestLatenciesBetweenRegions(t *testing.T) {
 				}
 			}
 		}
+
 		far, err := o.Dial(ctx, clientIPs[1])
 		o.must(err)
 		defer far.Close()
+
 		measure := func(what string, sdk *client.Client) (write time.Duration) {
 			var writes, reads time.Duration
 			const keys = 60
@@ -196,23 +204,28 @@ func TestLatenciesBetweenRegions(t *testing.T) {
 					writes, reads = writes+written.Sub(begin), reads+time.Since(written)
 				}
 			}
+
 			t.Logf("%s: a write takes %v and a read %v on average", what, (writes / keys).Round(time.Millisecond), (reads / keys).Round(time.Millisecond))
 			return writes / keys
 		}
+
 		time.Sleep(time.Minute)
 		measure("leaders spread", o.sdk)
 		o.ok(o.api.Configure(ctx, &pb.ConfigureRequest{LeaderZone: new("a")}))
 		o.await("zone a leads all groups", func() bool { return o.led(all[0]) == 4 })
+
 		before := o.terms()
 		if near := measure("caller in the leaders' zone", o.sdk); near > roundTrip*5/4 {
 			t.Errorf("a write in the leaders' zone takes %v, want one round trip", near)
 		}
+
 		if remote := measure("caller in another zone", far); remote > 2*roundTrip*5/4 {
 			t.Errorf("a write from another zone takes %v, want two round trips", remote)
 		}
 		if h := o.health(); !h.Healthy || !h.GetZoneMayFail() || o.terms() != before {
 			t.Errorf("got health {%v} and %d elections, want a calm and healthy cluster", h, o.terms()-before)
 		}
+
 		for _, end := range []struct {
 			how string
 			do  func()

@@ -34,15 +34,18 @@ func withLink(t *testing.T, scene func(w *site, nodes []*server)) {
 		c := New(Options{Seed: 1, Nodes: 3, Shards: 1, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 		defer cancel()
+
 		if err := c.Start(ctx); err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(10 * time.Second) // until leadership is balanced
 		host := c.net.Host(clientIPs[0])
 		w := &site{c, t, &http.Transport{DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }}}
 		w.change(c.list()[0], "POST", "", `{"alias": "docs", "long_url": "`+oldTarget+`"}`)
 		w.expect(http.StatusFound, oldTarget, c.list()...)
 		scene(w, c.list())
+
 		w.http.CloseIdleConnections()
 		if err := c.Stop(); err != nil {
 			t.Error(err)
@@ -92,6 +95,7 @@ func TestADeletedAliasIsFreeOnEveryNode(t *testing.T) {
 		w.change(nodes[0], "DELETE", "/docs", "")
 		w.expect(http.StatusNotFound, "", nodes...)
 		w.change(nodes[1], "POST", "", `{"alias": "docs", "long_url": "https://new.example/"}`)
+
 		for range 3 {
 			w.expect(http.StatusFound, "https://new.example/", nodes...)
 			time.Sleep(staleBound)
@@ -104,6 +108,7 @@ func TestLimitsThatAreAddedToALinkApplyOnEveryNode(t *testing.T) {
 		w.warm(nodes...) // six clicks so far
 		w.change(nodes[0], "PATCH", "/docs", `{"max_clicks": 2}`)
 		w.expect(http.StatusGone, "", nodes...)
+
 		end := time.Now().Add(2 * time.Second)
 		w.change(nodes[1], "PATCH", "/docs", fmt.Sprintf(`{"max_clicks": 8, "expires_at": %q}`, end.Format(time.RFC3339Nano)))
 		w.expect(http.StatusFound, oldTarget, nodes[2])
@@ -121,11 +126,13 @@ func TestANodeThatIsCutOffStopsRedirectingAfterATakedown(t *testing.T) {
 				lonely := nodes[i]
 				others := []*server{nodes[(i+1)%3], nodes[(i+2)%3]}
 				w.warm(nodes...)
+
 				led := w.leader(1) == lonely
 				for _, s := range others {
 					w.net.Cut(network.Link{From: lonely.ip, To: s.ip})
 					w.net.Cut(network.Link{From: s.ip, To: lonely.ip})
 				}
+
 				var visiting sync.WaitGroup
 				for n := range 20 {
 					visiting.Go(func() {
@@ -133,14 +140,17 @@ func TestANodeThatIsCutOffStopsRedirectingAfterATakedown(t *testing.T) {
 						w.expect(http.StatusServiceUnavailable, "", lonely)
 					})
 				}
+
 				w.expect(http.StatusFound, oldTarget, lonely) // from its copy
 				if led {
 					time.Sleep(5 * time.Second) // for an election
 				}
+
 				w.change(others[0], "POST", "/docs/takedown", `{"reason": "phishing"}`)
 				w.expect(http.StatusGone, "", others...)
 				w.expect(http.StatusServiceUnavailable, "", lonely)
 				visiting.Wait()
+
 				w.net.HealAll()
 				time.Sleep(mostCalm)
 				w.expect(http.StatusGone, "", nodes...)

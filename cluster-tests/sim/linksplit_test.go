@@ -31,6 +31,7 @@ func TestLinksAreCreatedRenamedAndTakenDownWhileShardsSplit(t *testing.T) {
 					if err == nil && i%2 == 0 {
 						l, err = sdk.Links().Update(ctx, &links.UpdateRequest{ShortCode: l.ShortCode, Alias: new(fmt.Sprint("new-", l.ShortCode))})
 					}
+
 					if err != nil {
 						t.Error(err)
 						return
@@ -45,6 +46,7 @@ func TestLinksAreCreatedRenamedAndTakenDownWhileShardsSplit(t *testing.T) {
 			if _, err := nodes[0].running().Node.Split(ctx, shard+1, "test"); err != nil {
 				t.Error(err)
 			}
+
 			w.change(nodes[shard], "POST", "/docs/takedown", `{}`)
 			w.expect(http.StatusGone, "", nodes...)
 			w.change(nodes[shard], "POST", "/docs/takedown", `{"lift": true}`)

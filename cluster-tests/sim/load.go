@@ -39,9 +39,11 @@ func startLoad(ctx context.Context, c *Cluster) (*load, error) {
 		}
 		l.clients = append(l.clients, cl)
 	}
+
 	first := l.process("w0", l.clients[0], c.random())
 	l.servers.Listen = func() (net.Listener, error) { return c.net.Host(sinkIP).Listen(httpPort) }
 	first.Serve = l.servers.Serve
+
 	for _, t := range c.opts.Types {
 		if err := l.parts.Start(ctx, first, t, t.Sim); err != nil {
 			return l, err
@@ -75,8 +77,10 @@ func (l *load) run(ctx context.Context) {
 			if caller.Reads {
 				cl = l.clients[len(l.clients)-1]
 			}
+
 			w := l.process(fmt.Sprintf("w%d", i+1), cl, rand.New(rand.NewPCG(l.c.opts.Seed, uint64(100+i))))
 			i++
+
 			working.Go(func() {
 				for hurried := 0; ctx.Err() == nil; hurried-- {
 					alarm := l.c.alarm()
@@ -88,6 +92,7 @@ func (l *load) run(ctx context.Context) {
 					if hurried > 0 {
 						think = time.Millisecond
 					}
+
 					select {
 					case <-time.After(time.Duration(w.Rand.ExpFloat64() * float64(think))):
 					case <-alarm:

@@ -54,20 +54,24 @@ func (n *nemesis) run(ctx context.Context) {
 	if n.c.opts.SplitTo > 0 {
 		kinds = splitFaults()
 	}
+
 	if only := n.c.opts.Faults; only != nil {
 		kinds = slices.DeleteFunc(slices.Clone(kinds), func(f fault) bool { return !slices.Contains(only, f.name) })
 	}
 	if n.c.opts.Pause != 0 {
 		longest = n.c.opts.Pause
 	}
+
 	sum := 0
 	for _, f := range kinds {
 		sum += f.weight
 	}
+
 	for {
 		if sleep.For(ctx, n.between(longest/5, longest)) != nil {
 			return
 		}
+
 		pick := n.rng.IntN(sum)
 		chosen := 0
 		for i, f := range kinds {
@@ -76,6 +80,7 @@ func (n *nemesis) run(ctx context.Context) {
 				break
 			}
 		}
+
 		f := kinds[chosen]
 		apply := f.plan(n)
 		done := make(chan struct{})
@@ -86,9 +91,11 @@ func (n *nemesis) run(ctx context.Context) {
 			if apply(ctx) {
 				n.count(f.name)
 			}
+
 			n.over(f.name, begin, f.few)
 			n.c.opts.Logger.Info("fault is over", "kind", f.name)
 		})
+
 		if n.rng.IntN(4) > 0 { // otherwise the next fault overlaps
 			<-done
 		}

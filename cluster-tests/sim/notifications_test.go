@@ -47,28 +47,34 @@ func TestACapHoldsForSendsThroughAllNodesWhileTheLeaderIsKilled(t *testing.T) {
 		ctx := s.t.Context()
 		api := s.putInboxTemplate()
 		s.must(api.PutPreferences(ctx, "ann", &notifications.Preference{Category: "*", Channel: "*", Settings: &notifications.Settings{FrequencyCap: 3}}))
+
 		var sending sync.WaitGroup
 		for i := range 50 {
 			addrs := []string{fmt.Sprintf("%s:%d", s.list()[i%3].ip, grpcPort)}
 			sdk, err := client.Dial(ctx, client.Config{Addrs: addrs, Timeout: time.Minute, Dial: s.net.Host(fmt.Sprint("10.0.2.", i+1)).Dial})
 			s.must(err)
 			defer sdk.Close()
+
 			sending.Go(func() {
 				time.Sleep(time.Duration(i) * 2 * time.Millisecond)
+
 				// With a key, the call goes to the SDK's own node instead of to the leader.
 				if _, err := sdk.Notifications().Send(ctx, notifications.Message{Template: "note", Key: []string{"", fmt.Sprint(i)}[i%2]}, "ann"); err != nil {
 					s.t.Error(err)
 				}
 			})
 		}
+
 		s.killLeaderOf("ann")
 		sending.Wait()
 		time.Sleep(5 * time.Second)
+
 		got := make(map[string]int)
 		for n, err := range api.Log(ctx, "ann") {
 			s.must(err)
 			got[n.Deliveries[0].State+" "+n.Deliveries[0].Reason]++
 		}
+
 		inbox, err := api.Inbox(ctx, "ann", "")
 		if want := map[string]int{"delivered ": 3, "skipped capped": 47}; err != nil || !maps.Equal(got, want) || len(inbox.Items) != 3 {
 			s.t.Errorf("got %v, the inbox {%v} and %v, want %v and three items", got, inbox, err, want)
@@ -83,6 +89,7 @@ func TestABulkSendReachesEachUserOnceThroughAKillAndASplit(t *testing.T) {
 	withWorker(t, 3, func(s *workerScene) {
 		ctx := s.t.Context()
 		api := s.putInboxTemplate()
+
 		eachUser := func(do func(user string) error) {
 			var all errgroup.Group
 			all.SetLimit(200)
@@ -91,17 +98,21 @@ func TestABulkSendReachesEachUserOnceThroughAKillAndASplit(t *testing.T) {
 			}
 			s.must(all.Wait())
 		}
+
 		eachUser(func(user string) error { return api.PutProfile(ctx, &notifications.Profile{UserId: user}) })
 		job, err := api.SendToAll(ctx, notifications.Message{Template: "note"})
 		s.must(err)
+
 		status := func() *notifications.Status {
 			status, err := api.Status(ctx, job.JobId)
 			s.must(err)
 			return status
 		}
+
 		for status().TotalRecipients == 0 {
 			time.Sleep(time.Millisecond)
 		}
+
 		reached := status().TotalRecipients
 		var splitting sync.WaitGroup
 		splitting.Go(func() { // the job is in the first shard now
@@ -109,16 +120,20 @@ func TestABulkSendReachesEachUserOnceThroughAKillAndASplit(t *testing.T) {
 				s.t.Log("the caller of the split has got:", err)
 			}
 		})
+
 		id, _ := hex.DecodeString(job.JobId)
 		s.killLeaderOf(keyInSlot(binary.BigEndian.Uint16(id)))
 		splitting.Wait()
+
 		for begin := time.Now(); status().Status != "completed" && time.Since(begin) < 10*time.Minute; {
 			time.Sleep(time.Second)
 		}
+
 		shards := len(s.list()[0].running().Node.Topology().Shards)
 		if got := status(); int(got.TotalRecipients) != users || int(got.Deliveries[0].Delivered) != users || int(reached) > users/2 || shards != 4 {
 			s.t.Errorf("got {%v} in %d shards, with %d recipients before the faults; want %d items in 4 shards", got, shards, reached, users)
 		}
+
 		eachUser(func(user string) error {
 			inbox, err := api.Inbox(ctx, user, "")
 			if err == nil && len(inbox.Items) != 1 {
@@ -145,14 +160,17 @@ func TestAJobCanBeCancelledWhileAnyNodeIsCutOff(t *testing.T) {
 		for _, cut := range s.list() {
 			job, err := api.Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(time.Hour)}, "ann", "bob")
 			s.must(err)
+
 			// The SDK begins with the node that is then cut off.
 			sdk, err := client.Dial(ctx, client.Config{Addrs: []string{fmt.Sprintf("%s:%d", cut.ip, grpcPort)}, Dial: s.net.Host("10.0.2.1").Dial})
 			s.must(err)
 			defer sdk.Close()
+
 			heal := o.isolate(cut)
 			if status, err := sdk.Notifications().Cancel(ctx, job.JobId); status.GetStatus() != "cancelled" {
 				s.t.Errorf("without %s: got {%v} and %v, want a cancelled job", cut.ip, status, err)
 			}
+
 			heal()
 			s.must(s.WaitHealthy(ctx))
 		}

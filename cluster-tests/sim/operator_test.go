@@ -38,19 +38,23 @@ func operate(t *testing.T, o Options, test func(o *operator)) {
 		if testing.Verbose() && os.Getenv("SIM_DIR") != "" {
 			o.Logger = slog.New(slog.NewTextHandler(t.Output(), nil))
 		}
+
 		op := &operator{Cluster: New(o), t: t}
 		defer func() {
 			if err := op.Stop(); err != nil {
 				t.Error(err)
 			}
 		}()
+
 		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 		defer cancel()
+
 		op.must(op.Start(ctx))
 		var err error
 		op.sdk, err = op.Dial(ctx, clientIPs[0])
 		op.must(err)
 		defer op.sdk.Close()
+
 		op.api = pb.NewClusterClient(op.sdk.Conn())
 		op.awaitHealthy()
 		policies := limitspb.NewPoliciesClient(op.sdk.Conn())
@@ -121,6 +125,7 @@ func (o *operator) check(ctx context.Context, client string) (limits.Decision, e
 func (o *operator) writeEveryType() error {
 	ctx, cancel := context.WithTimeout(o.t.Context(), 5*time.Minute)
 	defer cancel()
+
 	var errs []error
 	note := func(_ any, err error) { errs = append(errs, err) }
 	for range 3 * o.opts.Shards {
@@ -130,11 +135,13 @@ func (o *operator) writeEveryType() error {
 		note(o.sdk.Sessions().Create(ctx, sessions.Login{UserID: key}))
 		note(o.sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: "https://example.com/" + key}))
 		note(o.sdk.Queues().Enqueue(ctx, queues.NewTask{Queue: key}))
+
 		note(o.sdk.Counters().Add(ctx, key, 1))
 		if err := errors.Join(errs...); err != nil {
 			return err
 		}
 	}
+
 	definition := `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`
 	_, err := o.sdk.Flags("shop").Put(ctx, &flags.PutRequest{Key: fmt.Sprint("k", o.writes), Definition: definition})
 	return err
@@ -169,9 +176,11 @@ func (o *operator) cutOff(s *server, incoming, outgoing bool) (heal func()) {
 			links = append(links, network.Link{From: s.ip, To: other.ip})
 		}
 	}
+
 	for _, l := range links {
 		o.net.Cut(l)
 	}
+
 	return func() {
 		for _, l := range links {
 			o.net.Heal(l)

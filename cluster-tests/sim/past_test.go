@@ -15,9 +15,11 @@ import (
 func (o *operator) replaceDisk(s *server, d *disk.Disk) error {
 	stopped := make(chan error, 1)
 	s.doomed.Store(&stopped)
+
 	s.mu.Lock()
 	s.disk = d
 	s.mu.Unlock()
+
 	s.start()
 	select {
 	case err := <-stopped:
@@ -71,6 +73,7 @@ func TestAFounderWithoutItsDiskStopsWhateverItsClockSays(t *testing.T) {
 		all := o.list()
 		all[2].kill()
 		all[0].kill()
+
 		all[0].skew.Store(int64(-day))
 		if err := o.replaceDisk(all[0], disk.New()); !errors.Is(err, node.ErrSecondCluster) {
 			t.Errorf("the founder stopped with %v, want ErrSecondCluster", err)
@@ -86,6 +89,7 @@ func TestAFounderThatHasLostItsDiskStopsAndTheOthersGoOn(t *testing.T) {
 		if err := o.replaceDisk(all[0], disk.New()); !errors.Is(err, node.ErrSecondCluster) {
 			t.Fatalf("the founder stopped with %v, want ErrSecondCluster", err)
 		}
+
 		o.must(all[1].stop())
 		all[0].join = []string{}
 		all[0].start() // so that n2 finds the second cluster at --join

@@ -50,6 +50,7 @@ func TestALongPollWorksAtANodeWithoutAReplica(t *testing.T) {
 			go func() { answer <- post(outsider, "lease", `{"wait_seconds":60,"lease_seconds":3600}`) }()
 			time.Sleep(time.Second)
 			meanwhile()
+
 			begin := time.Now()
 			if got := <-answer; !strings.Contains(got, want) || time.Since(begin) > within {
 				t.Errorf("%s: got %s after %v, want %s within %v", name, got, time.Since(begin), want, within)

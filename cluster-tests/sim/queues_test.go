@@ -25,6 +25,7 @@ func TestManyTasks(t *testing.T) {
 	if !ok {
 		t.Skip("takes ten minutes or more: run make sim-tasks")
 	}
+
 	first, _ := number(t, "SIM_SEED")
 	sum := newTotals()
 	for seed := cmp.Or(uint64(first), uint64(time.Now().Unix())); sum.sum.Looked[tasks.Followed] < int(want) && !t.Failed(); seed++ {
@@ -37,6 +38,7 @@ func TestManyTasks(t *testing.T) {
 		opts.Even = false
 		simulate(t, opts, fmt.Sprint("make sim-tasks SIM_SEED=", seed), sum)
 	}
+
 	sum.used = cpu()
 	t.Log("\n" + sum.page())
 }
@@ -49,13 +51,16 @@ func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
 		c := New(Options{Seed: 1, Nodes: 3, Shards: 1, TrailingEntries: 4096, Checksum: time.Minute, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 		defer cancel()
+
 		if err := c.Start(ctx); err != nil {
 			t.Fatal(err)
 		}
+
 		cl, err := c.Dial(ctx, clientIPs[0])
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		q := cl.Queues()
 		all := make([]queues.NewTask, total)
 		for i := range all {
@@ -63,19 +68,23 @@ func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
 			// Workers stop when they find nothing for three seconds, so an expired lease must be retried at once.
 			all[i].Backoff = &queues.Backoff{Initial: -1}
 		}
+
 		if _, err := q.EnqueueBatch(ctx, "q", all); err != nil {
 			t.Error(err)
 		}
+
 		var (
 			mu               sync.Mutex
 			leased, accepted = make(map[string]int), make(map[string]int) // the last attempt, by task
 			refused          int
 			working          sync.WaitGroup
 		)
+
 		complete := func(task *queues.Task) {
 			_, err := q.Complete(ctx, task)
 			mu.Lock()
 			defer mu.Unlock()
+
 			leased[task.ID] = max(leased[task.ID], task.Attempt)
 			switch {
 			case errors.Is(err, queues.ErrLeaseLost) && strings.Contains(err.Error(), "lease was lost"):
@@ -86,6 +95,7 @@ func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
 				accepted[task.ID] = task.Attempt
 			}
 		}
+
 		for range workers {
 			rng := c.random()
 			working.Go(func() {
@@ -94,6 +104,7 @@ func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
 					if err != nil {
 						t.Error(err)
 					}
+
 					for _, task := range got {
 						idle = 0
 						at := task.LeaseExpiresAt.Add(time.Duration(rng.IntN(41)-20) * time.Millisecond)
@@ -103,6 +114,7 @@ func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
 				}
 			})
 		}
+
 		for kills := 0; kills < 2 && ctx.Err() == nil; {
 			time.Sleep(3 * time.Second)
 			if s := c.leader(1); s != nil && s.kill() {
@@ -112,14 +124,17 @@ func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
 			}
 		}
 		working.Wait()
+
 		if len(accepted) != total || refused < total/10 {
 			t.Errorf("%d completions were accepted and %d refused, want %d and at least %d", len(accepted), refused, total, total/10)
 		}
+
 		for id, attempt := range accepted {
 			if leased[id] != attempt {
 				t.Errorf("task %s had attempt %d after attempt %d was completed", id, leased[id], attempt)
 			}
 		}
+
 		if err := errors.Join(cl.Close(), c.Stop()); err != nil {
 			t.Error(err)
 		}

@@ -15,9 +15,11 @@ func (s *workerScene) moveQueue() {
 	s.t.Helper()
 	ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
 	defer cancel()
+
 	n := s.list()[0].running().Node
 	parent, _ := n.ShardOf("q")
 	child, err := n.Split(ctx, parent, "test")
+
 	s.must(err)
 	if got, _ := n.ShardOf("q"); got != child {
 		s.t.Fatalf("shard of the queue: got %d, want %d", got, child)
@@ -33,13 +35,16 @@ func TestAWorkerKeepsItsLeasesAndRunsEachTaskOnceAcrossSplits(t *testing.T) {
 			}
 			return sleep.For(ctx, 50*time.Millisecond)
 		}))
+
 		long := s.enqueue(queues.NewTask{Queue: "q", Type: "long"})
 		time.Sleep(time.Second)
 		s.moveQueue() // while the worker waits
 		s.expect(s.enqueue(queues.NewTask{Queue: "q"}), queues.Completed, 1, 3*time.Second)
+
 		last := s.fill("q", 300)
 		s.moveQueue() // while it works
 		s.expect(last, queues.Completed, 1, 30*time.Second)
+
 		s.expect(long, queues.Completed, 1, 30*time.Second)
 		if got := runs.Load(); got != 302 {
 			s.t.Errorf("got %d runs, want 302", got)
@@ -51,16 +56,19 @@ func TestWaitOutlastsASplitAndTheChildFiresSchedulesAndFinishesJobs(t *testing.T
 	withWorker(t, 1, func(s *workerScene) {
 		ctx, cancel := context.WithTimeout(s.t.Context(), 40*time.Second)
 		defer cancel()
+
 		_, err := s.producer.PutSchedule(ctx, queues.NewSchedule{Name: "q", Cron: "@every 20s", Task: queues.NewTask{Queue: "q", Type: "tick"}})
 		s.must(err)
 		woken := make(chan error, 1)
 		go func() {
 			woken <- s.consumer.Queues().Wait(ctx, queues.LeaseRequest{Queue: "q", Types: []string{"tick"}})
 		}()
+
 		s.fill("q", 5000)
 		_, err = s.producer.StartJob(ctx, queues.DeleteTasks, queues.Filter{Queue: "q", All: true}, 0)
 		s.must(err)
 		s.moveQueue()
+
 		s.must(<-woken)
 		if n, err := s.producer.Count(ctx, queues.Filter{Queue: "q"}); n != 1 {
 			s.t.Errorf("got %d tasks, %v; want only the scheduled one", n, err)

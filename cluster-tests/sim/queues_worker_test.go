@@ -37,14 +37,17 @@ func withWorker(t *testing.T, nodes int, scene func(s *workerScene)) {
 		s := &workerScene{Cluster: c, t: t}
 		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 		defer cancel()
+
 		s.must(c.Start(ctx))
 		t.Cleanup(func() { s.must(c.Stop()) })
+
 		dial := func(ip string) *client.Client {
 			sdk, err := c.Dial(ctx, ip)
 			s.must(err)
 			t.Cleanup(func() { _ = sdk.Close() })
 			return sdk
 		}
+
 		s.producer, s.consumer = dial(clientIPs[0]).Queues(), dial(clientIPs[1])
 		scene(s)
 	})
@@ -77,6 +80,7 @@ func (s *workerScene) worker(cfg queues.WorkerConfig, h queues.Handler) *queues.
 	if cfg.Queues == nil {
 		cfg.Queues = []string{"q"}
 	}
+
 	cfg.Logger = slog.New(slog.DiscardHandler)
 	w := s.consumer.Queues().NewWorker(cfg)
 	w.HandleDefault(h)
@@ -90,6 +94,7 @@ func (s *workerScene) run(w *queues.Worker) (stop func() error) {
 	var err error
 	running.Go(func() { err = w.Run(ctx) })
 	s.t.Cleanup(running.Wait)
+
 	return func() error {
 		cancel()
 		running.Wait()
@@ -130,11 +135,13 @@ func sleepingHandler(d time.Duration) queues.Handler {
 func (s *workerScene) blockingHandler() (h queues.Handler, endedWith func(error)) {
 	var cause atomic.Pointer[error]
 	cause.Store(new(error))
+
 	h = func(ctx context.Context, _ *queues.Task) error {
 		<-ctx.Done()
 		cause.Store(new(context.Cause(ctx)))
 		return ctx.Err()
 	}
+
 	return h, func(want error) {
 		s.t.Helper()
 		if got := *cause.Load(); !errors.Is(got, want) {
@@ -166,10 +173,12 @@ func TestWorkerReportsHowAHandlerEnded(t *testing.T) {
 		"large result":  {func(t *queues.Task) error { t.Result = make([]byte, 1<<20); return nil }, queues.Dead, 1, "at most 200000"},
 		"bad follow-up": {func(t *queues.Task) error { t.FollowUps = []queues.NewTask{{Priority: 11}}; return nil }, queues.Dead, 1, "priority"},
 	}
+
 	withWorker(t, 1, func(s *workerScene) {
 		s.run(s.worker(queues.WorkerConfig{Concurrency: 1}, func(_ context.Context, t *queues.Task) error {
 			return cases[string(t.Payload)].do(t)
 		}))
+
 		for name, want := range cases {
 			id := s.enqueue(queues.NewTask{
 				Queue: "q", Type: strings.ReplaceAll(name, " ", "-"), Payload: []byte(name), MaxAttempts: 3, Backoff: &queues.Backoff{Initial: time.Hour},
@@ -192,16 +201,20 @@ func TestWorkerRoutesByTypeThroughMiddleware(t *testing.T) {
 				}
 			})
 		}
+
 		w.Handle("echo", queues.JSON(func(_ context.Context, t *queues.Task, text string) error {
 			t.Result = append(t.Result, text...)
 			return nil
 		}))
+
 		other := s.enqueue(queues.NewTask{Queue: "q", Type: "other"})
 		s.run(w)
+
 		id := s.enqueue(queues.NewTask{Queue: "q", Type: "echo", Payload: []byte(`"3"`)})
 		if got := s.expect(id, queues.Completed, 1, time.Second).Result; string(got) != "123" {
 			s.t.Errorf("got the result %q, want 123", got)
 		}
+
 		s.expect(s.enqueue(queues.NewTask{Queue: "q", Type: "echo", Payload: []byte("{")}), queues.Dead, 1, time.Second)
 		s.expect(other, queues.Ready, 0, 0)
 	})
@@ -213,8 +226,10 @@ func TestWorkerPassesTheTraceToFollowUps(t *testing.T) {
 			t.FollowUps = []queues.NewTask{{Queue: "next"}}
 			return nil
 		}))
+
 		s.enqueue(queues.NewTask{Queue: "q", TraceContext: map[string]string{"traceparent": "x"}})
 		time.Sleep(2 * time.Second)
+
 		tasks, err := s.producer.Lease(s.t.Context(), queues.LeaseRequest{Queue: "next", Max: 2})
 		if len(tasks) != 1 || tasks[0].TraceContext["traceparent"] != "x" {
 			s.t.Errorf("got %+v, %v, want one task with the trace", tasks, err)
@@ -229,6 +244,7 @@ func TestWorkersShareAPeriodicTask(t *testing.T) {
 			cfg := queues.WorkerConfig{Schedules: []queues.NewSchedule{{Name: "tick", Cron: "@every 5s"}}}
 			s.run(s.worker(cfg, func(context.Context, *queues.Task) error { runs.Add(1); return nil }))
 		}
+
 		time.Sleep(16 * time.Second)
 		if n := runs.Load(); n != 3 && n != 4 {
 			s.t.Errorf("got %d runs, want 3 or 4", n)
@@ -240,11 +256,13 @@ func TestWorkerUsesItsConcurrencyAndNoMore(t *testing.T) {
 	withWorker(t, 1, func(s *workerScene) {
 		s.fill("a", 20)
 		s.fill("b", 2)
+
 		var started atomic.Int32
 		s.run(s.worker(queues.WorkerConfig{Queues: []string{"empty", "a", "b"}, Concurrency: 7}, func(ctx context.Context, _ *queues.Task) error {
 			started.Add(1)
 			return sleep.For(ctx, 2*time.Second)
 		}))
+
 		for _, want := range []int32{7, 14, 21, 22} {
 			time.Sleep(time.Second)
 			if got := started.Load(); got != want {
@@ -264,6 +282,7 @@ func TestWorkerServesQueuesInTurnsOrInOrder(t *testing.T) {
 			cfg := queues.WorkerConfig{Queues: []string{"a", "b"}, Concurrency: 1, StrictOrder: strict}
 			stop := s.run(s.worker(cfg, func(_ context.Context, t *queues.Task) error { got += t.Queue; return nil }))
 			time.Sleep(time.Second)
+
 			s.must(stop())
 			if !slices.Contains(want, got) {
 				s.t.Errorf("strict order %v: got %s, want one of %v", strict, got, want)
@@ -278,14 +297,18 @@ func TestWorkerServesMoreQueuesThanAConnectionHasStreams(t *testing.T) {
 		for i := range 270 {
 			cfg.Queues = append(cfg.Queues, fmt.Sprint("q", i))
 		}
+
 		var runs atomic.Int32
 		s.run(s.worker(cfg, func(context.Context, *queues.Task) error { runs.Add(1); return nil }))
 		time.Sleep(time.Second)
+
 		_, err := s.consumer.Queues().Queue(s.t.Context(), "q0") // needs a stream
 		s.must(err)
+
 		for _, name := range cfg.Queues {
 			s.fill(name, 1)
 		}
+
 		time.Sleep(3 * time.Second)
 		if got := int(runs.Load()); got != len(cfg.Queues) {
 			s.t.Errorf("got %d runs, want %d", got, len(cfg.Queues))
@@ -307,6 +330,7 @@ func TestWorkerStopsACancelledTaskAndFreesItsGroup(t *testing.T) {
 		first := s.enqueue(queues.NewTask{Queue: "q", Group: "g"})
 		second := s.enqueue(queues.NewTask{Queue: "q", Group: "g"})
 		s.expect(first, queues.Running, 1, time.Second)
+
 		_, err := s.producer.Cancel(s.t.Context(), first)
 		s.must(err)
 		s.expect(second, queues.Running, 1, 4*time.Second)
@@ -341,6 +365,7 @@ func TestWorkerStopFinishesOrReleasesTasks(t *testing.T) {
 		h, endedWith := s.blockingHandler()
 		w := s.worker(queues.WorkerConfig{Lease: time.Second, StopTimeout: 5 * time.Second}, h)
 		w.Handle("short", sleepingHandler(4*time.Second))
+
 		long := s.fill("q", 1)
 		short := s.enqueue(queues.NewTask{Queue: "q", Type: "short"})
 		stop := s.run(w)
@@ -359,10 +384,12 @@ func TestWorkerStopDoesNotWaitForAStuckHandler(t *testing.T) {
 			<-s.t.Context().Done()
 			return nil
 		}))
+
 		time.Sleep(time.Second)
 		if err := stop(); !errors.Is(err, queues.ErrStopped) {
 			s.t.Errorf("got %v, want ErrStopped", err)
 		}
+
 		s.expect(id, queues.Ready, 0, 0)
 	})
 }
@@ -372,6 +399,7 @@ func TestWorkerReleasesALeaseThatArrivesDuringTheStop(t *testing.T) {
 		id, err := s.consumer.Queues().Enqueue(s.t.Context(), queues.NewTask{Queue: "q"}) // also opens the stream
 		s.must(err)
 		s.net.Cut(network.Link{From: s.leaderOf("q").ip, To: clientIPs[1]})
+
 		stop := s.run(s.worker(queues.WorkerConfig{}, sleepingHandler(0)))
 		s.expect(id, queues.Running, 1, time.Second)
 		time.AfterFunc(time.Second, s.net.HealAll)
@@ -385,14 +413,17 @@ func TestWorkerCompletesATaskAfterAnOutage(t *testing.T) {
 		id := s.fill("q", 1)
 		s.run(s.worker(queues.WorkerConfig{Lease: time.Minute}, sleepingHandler(2*time.Second)))
 		time.Sleep(time.Second)
+
 		node := s.leaderOf("q")
 		node.kill()
 		time.Sleep(30 * time.Second) // longer than the client's timeout; a busy loop would stop the virtual clock
 		node.start()
+
 		time.Sleep(10 * time.Second)
 		if fence := s.expect(id, queues.Completed, 1, 0).Fence; fence != 1 {
 			s.t.Errorf("got %d leases, want 1", fence)
 		}
+
 		s.expect(s.fill("q", 1), queues.Completed, 1, 5*time.Second)
 	})
 }
@@ -404,6 +435,7 @@ func TestWorkerServesOtherQueuesWhileAShardIsSilent(t *testing.T) {
 			time.Sleep(10 * time.Second) // until leadership is balanced
 			other = fmt.Sprint("q", i)
 		}
+
 		s.fill("q", 100)
 		last := s.fill(other, 10)
 		s.run(s.worker(queues.WorkerConfig{Queues: []string{"q", other}, StrictOrder: true, Concurrency: 2}, sleepingHandler(200*time.Millisecond)))
@@ -428,6 +460,7 @@ func TestWorkerReturnsErrorsThatRetriesCannotFix(t *testing.T) {
 	withWorker(t, 1, func(s *workerScene) {
 		ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
 		defer cancel()
+
 		for _, cfg := range []queues.WorkerConfig{
 			{Queues: []string{}}, {Queues: []string{"q", ""}}, {Concurrency: -1}, {Lease: 30},
 			{Schedules: []queues.NewSchedule{{Name: "tick", Cron: "often"}}},
@@ -436,6 +469,7 @@ func TestWorkerReturnsErrorsThatRetriesCannotFix(t *testing.T) {
 				s.t.Errorf("%+v: got %v, want ErrInvalid", cfg, err)
 			}
 		}
+
 		time.AfterFunc(time.Second, func() { _ = s.consumer.Close() })
 		if err := s.worker(queues.WorkerConfig{}, sleepingHandler(0)).Run(ctx); !errors.Is(err, client.ErrClosed) {
 			s.t.Errorf("got %v, want ErrClosed", err)
@@ -453,12 +487,14 @@ func TestWorkerGivesAHungTaskOnlyOneSlot(t *testing.T) {
 			}
 			return nil
 		}))
+
 		s.enqueue(queues.NewTask{Queue: "q", Type: "hung", Timeout: time.Second})
 		time.Sleep(2 * time.Minute)
 		s.expect(s.enqueue(queues.NewTask{Queue: "q"}), queues.Completed, 1, time.Second)
 		if n := started.Load(); n != 1 {
 			t.Errorf("the hung handler was started %d times, want once", n)
 		}
+
 		s.enqueue(queues.NewTask{Queue: "q", Type: "hung", Timeout: time.Second})
 		time.Sleep(2 * time.Minute)
 		if err := stop(); !strings.Contains(fmt.Sprint(err), "all its handlers ignore their context") {
@@ -472,6 +508,7 @@ func TestWorkerKeepsWorkThatEndedDuringAnOutageLongerThanItsLease(t *testing.T) 
 		s.run(s.worker(queues.WorkerConfig{Lease: 5 * time.Second}, sleepingHandler(2*time.Second)))
 		id := s.enqueue(queues.NewTask{Queue: "q", MaxAttempts: 1})
 		s.expect(id, queues.Running, 1, time.Second)
+
 		node := s.leaderOf("q")
 		node.kill()
 		time.Sleep(time.Minute)
@@ -485,6 +522,7 @@ func TestWorkerDoesNotTakeOverTheScheduleOfAnotherQueue(t *testing.T) {
 		cleanup := []queues.NewSchedule{{Name: "cleanup", Cron: "@daily"}}
 		s.run(s.worker(queues.WorkerConfig{Schedules: cleanup}, sleepingHandler(0)))
 		time.Sleep(time.Second)
+
 		err := s.worker(queues.WorkerConfig{Queues: []string{"other"}, Schedules: cleanup}, sleepingHandler(0)).Run(s.t.Context())
 		if !errors.Is(err, client.ErrConflict) {
 			t.Errorf("got %v, want a conflict", err)

@@ -21,14 +21,17 @@ func withTwoSDKs(t *testing.T, scene func(ctx context.Context, t *testing.T, c *
 		c := New(Options{Seed: 1, Nodes: 3, Shards: 2, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 		defer cancel()
+
 		if err := c.Start(ctx); err != nil {
 			t.Fatal(err)
 		}
+
 		defer func() {
 			if err := c.Stop(); err != nil {
 				t.Error(err)
 			}
 		}()
+
 		var sdks [2]*queues.Queues
 		for i := range sdks {
 			sdk, err := c.Dial(ctx, clientIPs[i])
@@ -38,6 +41,7 @@ func withTwoSDKs(t *testing.T, scene func(ctx context.Context, t *testing.T, c *
 			defer sdk.Close()
 			sdks[i] = sdk.Queues()
 		}
+
 		scene(ctx, t, c, sdks)
 	})
 }
@@ -67,18 +71,22 @@ func TestTwoProcessesThatRegisterAScheduleGetOneRunForEachTime(t *testing.T) {
 			})
 		}
 		registering.Wait()
+
 		time.Sleep(time.Until(start.Add(2*time.Minute + 2*time.Millisecond)))
 		killLeaderOf(c, "report")
 		time.Sleep(time.Minute)
+
 		got, err := sdks[0].Lease(ctx, queues.LeaseRequest{Queue: "default", Max: 10})
 		if err != nil || len(got) != 3 {
 			t.Fatalf("got %d tasks and error %v, want 3 tasks", len(got), err)
 		}
+
 		for i, task := range got {
 			if want := start.Add(time.Duration(i+1) * time.Minute); !task.Occurrence.Equal(want) {
 				t.Errorf("task %d: got the occurrence %v, want %v", i, task.Occurrence, want)
 			}
 		}
+
 		if late := got[0].CreatedAt.Sub(got[0].Occurrence); late < 0 || late > 100*time.Millisecond {
 			t.Errorf("the first task is %v late, want 0 to 100ms", late)
 		}
@@ -94,6 +102,7 @@ func TestWorkflowsAndFollowUpsSurviveTheDeathOfLeaders(t *testing.T) {
 			name := fmt.Sprint("step", i)
 			chain, want = append(chain, queues.NewTask{Name: name, Queue: name, Group: "g", DependsOn: want}), append(want, name)
 		}
+
 		var submitting sync.WaitGroup
 		submitting.Go(func() {
 			for sleep.For(ctx, time.Second) == nil {
@@ -102,9 +111,11 @@ func TestWorkflowsAndFollowUpsSurviveTheDeathOfLeaders(t *testing.T) {
 				}
 			}
 		})
+
 		time.Sleep(time.Second + 15*time.Millisecond)
 		killLeaderOf(c, "chain")
 		submitting.Wait()
+
 		lease := func(queue string, n int) []*queues.Task {
 			request := queues.LeaseRequest{Queue: queue, Max: 10}
 			got, err := sdk.Lease(ctx, request)
@@ -113,28 +124,34 @@ func TestWorkflowsAndFollowUpsSurviveTheDeathOfLeaders(t *testing.T) {
 				more, err = sdk.Lease(ctx, request)
 				got = append(got, more...)
 			}
+
 			if err != nil || len(got) != n {
 				t.Fatalf("queue %s: got %d tasks and error %v, want %d tasks", queue, len(got), err, n)
 			}
 			return got
 		}
+
 		for i, name := range want {
 			task := lease(name, 1)[0]
 			if !slices.EqualFunc(task.Dependencies, want[:i], func(d *queues.Dependency, name string) bool { return string(d.Result) == name }) {
 				t.Errorf("%s: got the dependencies %v, want the results %v", name, task.Dependencies, want[:i])
 			}
+
 			task.Result = []byte(name)
 			task.FollowUps = []queues.NewTask{{Queue: "audit", Type: name, DependsOn: []string{task.ID}}}
 			if _, err := sdk.Complete(ctx, task); err != nil {
 				t.Fatal(err)
 			}
+
 			time.Sleep(time.Duration(i) * 2 * time.Millisecond) // for different steps of the delivery
 			killLeaderOf(c, name)
 		}
+
 		var got []string
 		for _, task := range lease("audit", len(want)) {
 			got = append(got, task.Type)
 		}
+
 		if slices.Sort(got); !slices.Equal(got, want) {
 			t.Errorf("got the follow-ups %v, want %v", got, want)
 		}

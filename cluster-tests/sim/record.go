@@ -50,16 +50,19 @@ const gap = 8
 func (r *record) committed(l *processRun, group uint32, entries []*raft.Log) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	known := r.groups[group]
 	if known == nil {
 		known = make(map[uint64]*raft.Log)
 		r.groups[group], r.highest = known, max(r.highest, group)
 	}
+
 	for _, e := range entries {
 		who := replica{l.s.name, group}
 		if last := r.last[who]; last > 0 && e.Index > last+gap {
 			r.installs++
 		}
+
 		r.last[who] = max(r.last[who], e.Index)
 		first := known[e.Index]
 		switch {
@@ -81,11 +84,13 @@ func (r *record) committed(l *processRun, group uint32, entries []*raft.Log) {
 func (r *record) entries(group uint32) []*raft.Log {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	known := r.groups[group]
 	var last uint64
 	for index := range known {
 		last = max(last, index)
 	}
+
 	list := make([]*raft.Log, last)
 	for i := range list {
 		e := known[uint64(i+1)]
@@ -102,6 +107,7 @@ func (r *record) log(group uint32, begin time.Time) (log []check.Entry) {
 	entries := r.entries(group)
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	for _, e := range entries {
 		one := check.Entry{Index: e.Index, Term: e.Term, Type: e.Type, Data: e.Data}
 		if first, ok := r.first[e]; ok {
@@ -116,6 +122,7 @@ func (r *record) log(group uint32, begin time.Time) (log []check.Entry) {
 func (r *record) terms() (count int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	for _, known := range r.groups {
 		terms := make(map[uint64]bool)
 		for _, e := range known {

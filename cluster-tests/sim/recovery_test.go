@@ -36,8 +36,10 @@ func withDisaster(t *testing.T, o Options, scene func(t *testing.T, d *disaster)
 		o.Seed, o.TrailingEntries, o.Checksum, o.Logger = 1, 4096, time.Hour, slog.New(slog.DiscardHandler)
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 		defer cancel()
+
 		d := &disaster{Cluster: New(o), t: t, ctx: ctx}
 		defer func() { d.must(d.Stop()) }()
+
 		d.must(d.Start(ctx))
 		time.Sleep(30 * time.Second) // until replicas are balanced
 		var err error
@@ -68,6 +70,7 @@ func (d *disaster) cutPower(servers ...*server) {
 func (d *disaster) recoverWith(survivors ...*server) *recovery.Plan {
 	d.t.Helper()
 	d.cutPower(d.list()...)
+
 	config := func(s *server) node.Config {
 		cfg := node.Config{Dir: "data", FS: s.disk}
 		cfg.Types, cfg.CatalogTypes = serve.States(all.Types)
@@ -77,21 +80,26 @@ func (d *disaster) recoverWith(survivors ...*server) *recovery.Plan {
 		}
 		return cfg
 	}
+
 	var reports []recovery.Report
 	for _, s := range survivors {
 		r, err := node.Report(d.ctx, config(s))
 		d.must(err)
 		reports = append(reports, r)
 	}
+
 	plan, err := recovery.NewPlan(reports)
 	d.must(err)
+
 	d.mu.Lock()
 	d.servers = survivors
 	d.mu.Unlock()
+
 	for _, s := range survivors {
 		d.must(node.Recover(d.ctx, config(s), plan))
 		s.disk = s.disk.Crash(0, d.random())
 	}
+
 	d.must(d.Start(d.ctx))
 	time.Sleep(30 * time.Second) // until the SDK has reconnected
 	return plan
@@ -111,6 +119,7 @@ func (d *disaster) enqueue(shard uint32) (queue, id string) {
 	for i := 0; queue == "" || 1+uint32(routing.Slot(queue))*d.opts.Shards>>16 != shard; i++ {
 		queue = fmt.Sprint("q", i)
 	}
+
 	id, err := d.sdk.Queues().Enqueue(d.ctx, queues.NewTask{Queue: queue, Type: "t"})
 	d.must(err)
 	return queue, id
@@ -149,6 +158,7 @@ func TestOneSurvivorOfThreeContinuesWithoutTracesOfLostWrites(t *testing.T) {
 			if !site.sdk.Bool(d.ctx, "ramp", false, flags.Context{}) {
 				t.Errorf("%s: the SDK has the flag of a lost revision", when)
 			}
+
 			for token, want := range map[string]bool{keptLogin.Token: true, lostLogin.Token: false} {
 				if v, err := d.sdk.Sessions().Validate(d.ctx, token); err != nil || v.Valid != want {
 					t.Errorf("%s: validation %+v, %v, want valid: %v", when, v, err, want)
@@ -201,6 +211,7 @@ func TestEachShardContinuesFromItsBestSurvivor(t *testing.T) {
 					}
 					return 0
 				}
+
 				left := slices.SortedStableFunc(slices.Values(d.list()), func(a, b *server) int { return holds(a, 1) - holds(b, 1) })[:survivors]
 				copies := make(map[uint32]int)
 				kept := make(map[string]bool)
@@ -211,15 +222,18 @@ func TestEachShardContinuesFromItsBestSurvivor(t *testing.T) {
 					_, id := d.enqueue(shard)
 					kept[id] = copies[shard] > 0
 				}
+
 				d.cutPower(left[0])
 				for shard := range copies {
 					_, id := d.enqueue(shard)
 					kept[id] = slices.ContainsFunc(left[1:], func(s *server) bool { return holds(s, shard) > 0 })
 				}
+
 				plan := d.recoverWith(left...)
 				if got := plan.Groups[0].Loss; (got == recovery.Nothing) != (survivors == 3) {
 					t.Errorf("with %d of 5 voters, the catalog may lose: %s", survivors, got)
 				}
+
 				d.growBack()
 				for _, g := range plan.Groups[1:] {
 					if want := []recovery.Loss{recovery.Everything, recovery.Recent, recovery.Nothing}[min(copies[g.ID], 2)]; g.Loss != want {
@@ -230,6 +244,7 @@ func TestEachShardContinuesFromItsBestSurvivor(t *testing.T) {
 						t.Errorf("the id %s was used again", id)
 					}
 				}
+
 				for id, want := range kept {
 					if _, err := d.sdk.Queues().Task(d.ctx, id); (err == nil) != want || (!want && !strings.Contains(err.Error(), "not found")) {
 						t.Errorf("task %s: got error %v, want it kept: %v", id, err, want)

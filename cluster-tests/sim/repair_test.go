@@ -18,9 +18,11 @@ func scene(t *testing.T, nodes int, play func(t *testing.T, ctx context.Context,
 		c := New(Options{Seed: 1, Nodes: nodes, Shards: 4, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(context.Background(), time.Hour)
 		defer cancel()
+
 		if err := c.Start(ctx); err != nil {
 			t.Fatal(err)
 		}
+
 		play(t, ctx, c)
 		if err := c.Stop(); err != nil {
 			t.Error(err)
@@ -58,6 +60,7 @@ func TestWipedNodesAreReplacedUnderTheirNames(t *testing.T) {
 					lose(c, s)
 				}
 			}
+
 			next := c.addServer()
 			next.node = name
 			next.start()
@@ -74,13 +77,16 @@ func TestNoCallFailsWhileNodesComeAndGo(t *testing.T) {
 		end := steadyLoad(ctx, t, c, 5*time.Second)
 		busy, cancel := context.WithTimeout(ctx, 30*time.Second)
 		defer cancel()
+
 		n := newNemesis(c)
 		c.churn(busy, n)
 		end()
+
 		changes := n.applied["a node joins"] + n.applied["a node is drained and removed"] + n.applied["a machine is lost and replaced"]
 		if changes < 3 {
 			t.Errorf("only %d changes", changes)
 		}
+
 		for _, v := range c.damage() {
 			t.Error(v)
 		}
@@ -96,12 +102,14 @@ func TestFiveNodesThatLoseTwoRepairThemselves(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for range 2 {
 			id := lose(c, c.list()[len(c.list())-1])
 			time.Sleep(after / 2)
 			if placement.Replicas(topology(c), id) == 0 {
 				t.Fatal("its replicas were moved although the node may still come back")
 			}
+
 			within(t, 2*time.Minute, "no replica on the lost node, and all elsewhere", func() bool {
 				return placement.Replicas(topology(c), id) == 0 && !short(topology(c))
 			})
@@ -115,6 +123,7 @@ func short(t *catalog.Topology) bool {
 		if len(s.Replicas) != t.Cluster.Replicas {
 			return true
 		}
+
 		for _, r := range s.Replicas {
 			if r.Role != catalog.Voter {
 				return true
@@ -144,9 +153,11 @@ func TestANodeLostWhileItJoinsIsForgotten(t *testing.T) {
 	scene(t, 1, func(t *testing.T, ctx context.Context, c *Cluster) {
 		lost := c.addServer()
 		lost.start()
+
 		for len(topology(c).Nodes) < 2 && ctx.Err() == nil {
 			time.Sleep(time.Millisecond) // not longer: soon it has votes in shards, and then both nodes are needed
 		}
+
 		c.retire(lost)
 		lost.kill()
 		c.addServer().start()

@@ -32,6 +32,7 @@ func withREST(t *testing.T, scene func(ctx context.Context, s restShop)) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 		defer cancel()
+
 		withShop(ctx, t, 3, 4, func(s shop) {
 			host := s.net.Host(clientIPs[0])
 			dial := func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }
@@ -47,15 +48,18 @@ func (s restShop) request(want int, to *server, method, path, body string, heade
 	s.t.Helper()
 	q, _ := http.NewRequestWithContext(s.t.Context(), method, to.url(path), strings.NewReader(body))
 	q.Header.Set("Content-Type", "application/json")
+
 	for i := 0; i < len(header); i += 2 {
 		q.Header.Set(header[i], header[i+1])
 	}
+
 	r, err := s.http.Do(q)
 	if err != nil {
 		s.t.Errorf("%s %s on %s: %v", method, path, to.name, err)
 		return
 	}
 	defer r.Body.Close()
+
 	if answer, err := io.ReadAll(r.Body); err != nil || r.StatusCode != want {
 		s.t.Errorf("%s %s on %s: got %d %.300s, %v; want %d", method, path, to.name, r.StatusCode, answer, err, want)
 	}
@@ -87,9 +91,11 @@ func TestTopAddsUpAllNodesAndNamesMissingOnes(t *testing.T) {
 		file := "{domain: edge, descriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 0}}]}"
 		need(limitspb.NewPoliciesClient(s.sdk.Conn()).ImportEnvoy(ctx, &limitspb.ImportEnvoyRequest{Yaml: file}))(s.t)
 		time.Sleep(time.Second) // until each node has the file
+
 		for _, node := range s.list() {
 			s.request(http.StatusTooManyRequests, node, "POST", "/json", `{"domain":"edge","descriptors":[{"entries":[{"key":"user","value":"eve"}]}]}`)
 		}
+
 		expect := func(denied uint64, missing ...string) {
 			s.t.Helper()
 			got := need(s.sdk.Limits().Top(ctx, limits.TopQuery{Domain: "edge"}))(s.t)
@@ -97,6 +103,7 @@ func TestTopAddsUpAllNodesAndNamesMissingOnes(t *testing.T) {
 			s.expect("all denials", got.TotalDenied, denied)
 			s.expect("missing nodes", got.MissingNodes, missing)
 		}
+
 		expect(3)
 		need(0, s.list()[2].stop())(s.t)
 		expect(2, "n3")
@@ -110,14 +117,17 @@ func TestARestartedNodeStreamsItsFlagsWithoutALeader(t *testing.T) {
 		definition := `{"state":"ENABLED","variants":{"on":"` + large + `","off":""},"defaultVariant":"on"}`
 		s.request(http.StatusOK, nodes[1], "PUT", "/api/v1/flags/shop/f", definition)
 		s.request(http.StatusOK, nodes[2], "POST", "/api/v1/flags/shop/f/kill", "")
+
 		for _, node := range slices.Backward(nodes) {
 			need(0, node.stop())(s.t)
 		}
+
 		nodes[2].start()
 		time.Sleep(2 * time.Second) // until it has opened its disk
 		conn := need(grpc.NewClient(fmt.Sprint("passthrough:///", nodes[2].ip, ":", grpcPort),
 			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(s.net.Host(clientIPs[1]).Dial)))(s.t)
 		defer conn.Close()
+
 		stream := need(flagspb.NewFlagsClient(conn).Watch(ctx, &flagspb.WatchRequest{Project: "shop"}))(s.t)
 		u := need(stream.Recv())(s.t)
 		if u.Revision != 2 || !u.Isolated || len(u.Items) != 1 || u.Items[0].KilledVariant != "off" || !strings.Contains(u.Items[0].Definition, large) {

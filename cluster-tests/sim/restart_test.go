@@ -27,18 +27,22 @@ func TestRollingRestartsInterruptWritesOnlyBriefly(t *testing.T) {
 			underLoad(t, func(ctx context.Context, c *Cluster) {
 				time.Sleep(10 * time.Second) // until leadership is balanced
 				end := steadyLoad(ctx, t, c, tc.gap)
+
 				last := c.leader(1)
 				servers := slices.DeleteFunc(slices.Clone(c.list()), func(s *server) bool { return s == last })
 				for _, s := range append(servers, last) {
 					if err := tc.end(s); err != nil {
 						t.Error(err)
 					}
+
 					time.Sleep(8 * time.Second)
 					s.start()
+
 					for c.unhealthy() != nil {
 						time.Sleep(10 * time.Millisecond)
 					}
 				}
+
 				end()
 			})
 		})
@@ -53,9 +57,11 @@ func TestOpenStreamsDoNotDelayAStop(t *testing.T) {
 		if err := s.stop(); err != nil {
 			t.Error(err)
 		}
+
 		if took := time.Since(begin); took > 1900*time.Millisecond {
 			t.Errorf("the stop took %v, want less than the grace period", took)
 		}
+
 		s.start()
 		if err := c.WaitHealthy(ctx); err != nil {
 			t.Error(err)
@@ -70,6 +76,7 @@ func steadyLoad(ctx context.Context, t *testing.T, c *Cluster, gap time.Duration
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	loaded, stop := context.WithCancel(ctx)
 	var working sync.WaitGroup
 	for i := range 4 {
@@ -78,6 +85,7 @@ func steadyLoad(ctx context.Context, t *testing.T, c *Cluster, gap time.Duration
 				call, cancel := context.WithTimeout(ctx, 10*time.Second)
 				_, err := cl.Limits().Check(call, limits.Request{Client: fmt.Sprintf("steady-%d", i)})
 				cancel()
+
 				now := time.Now()
 				if took := now.Sub(last); err != nil || took > gap {
 					t.Errorf("caller %d: %v without an answer, %v", i, took, err)
@@ -86,6 +94,7 @@ func steadyLoad(ctx context.Context, t *testing.T, c *Cluster, gap time.Duration
 			}
 		})
 	}
+
 	return func() {
 		stop()
 		working.Wait()

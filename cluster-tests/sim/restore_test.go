@@ -60,6 +60,7 @@ func withShop(ctx context.Context, t *testing.T, nodes int, shards uint32, scene
 			t.Error(err, damage)
 		}
 	}()
+
 	need(0, c.Start(ctx))(t)
 	time.Sleep(10 * time.Second) // until leadership is balanced
 	sdk := need(c.Dial(ctx, "10.0.1.9"))(t)
@@ -86,12 +87,14 @@ func (s shop) open(ctx context.Context) (list []customer) {
 			Name: "shop-" + scope, Scope: scope, Algorithm: "sliding_log", RateLimit: 10, TimeWindow: 3600,
 		}))(t)
 	}
+
 	need(f.Put(ctx, &flags.PutRequest{Key: "sale", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))(t)
 	need(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "sale", Control: "off", Metrics: []string{"paid"}}))(t)
 	need(q.PutSchedule(ctx, queues.NewSchedule{Name: "report", Cron: "0 12 * * *"}))(t)
 	need(q.Configure(ctx, "held", queues.Settings{MaxAttempts: new(3)}))(t)
 	need(0, q.Pause(ctx, "held", ""))(t)
 	need(q.Configure(ctx, "step0", queues.Settings{MaxAttempts: new(3)}))(t)
+
 	for i := range customers {
 		c := customer{name: fmt.Sprint("customer", i)}
 		c.request = limits.Request{Client: c.name, IP: fmt.Sprint("192.0.2.", i), Weight: 5, Policies: []string{"shop-client", "shop-ip"}}
@@ -104,6 +107,7 @@ func (s shop) open(ctx context.Context) (list []customer) {
 		need(s.sdk.Links().Create(ctx, &links.CreateRequest{Alias: c.name, UserId: c.name, LongUrl: oldTarget}))(t)
 		list = append(list, c)
 	}
+
 	s.click(ctx, list)
 	note := &notifications.Template{TemplateId: "note", Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Body: "Hello"}}}
 	need(s.sdk.Notifications().PutTemplate(ctx, note))(t)
@@ -131,6 +135,7 @@ func (s shop) click(ctx context.Context, list []customer) {
 	host := s.net.Host("10.0.1.8")
 	browser := &http.Transport{DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }}
 	defer browser.CloseIdleConnections()
+
 	for i := range clicks * len(list) {
 		url := fmt.Sprint("http://", s.list()[0].ip, ":", httpPort, "/", list[i/clicks].name)
 		q := need(http.NewRequestWithContext(ctx, http.MethodGet, url, nil))(s.t)
@@ -151,6 +156,7 @@ func (s shop) trade(ctx context.Context, working *sync.WaitGroup, c customer) {
 			}
 		}
 	})
+
 	working.Go(func() {
 		for i := 0; sleep.For(ctx, 20*time.Millisecond) == nil; i++ {
 			id := fmt.Sprint(c.name, "-", i)
@@ -170,16 +176,21 @@ func (s shop) trade(ctx context.Context, working *sync.WaitGroup, c customer) {
 func (s shop) backUpUnderLoad(ctx context.Context, dir string, list []customer) (want contents) {
 	l, err := startLoad(ctx, s.Cluster)
 	defer func() { _ = l.close() }()
+
 	need(0, err)(s.t)
 	var working sync.WaitGroup
 	defer working.Wait()
+
 	loaded, end := context.WithCancel(ctx)
 	defer end()
+
 	working.Go(func() { l.run(loaded) })
 	time.Sleep(5 * time.Second)
+
 	for _, c := range list {
 		s.trade(loaded, &working, c)
 	}
+
 	for range 10 {
 		time.Sleep(200 * time.Millisecond)
 		shards := need(backup.Create(ctx, s.sdk.Conn(), dir, backup.Options{}))(s.t).Shards
@@ -190,6 +201,7 @@ func (s shop) backUpUnderLoad(ctx context.Context, dir string, list []customer) 
 			return want
 		}
 	}
+
 	s.t.Fatalf("the load left the tables %+v empty", want.missing())
 	return nil
 }
@@ -245,10 +257,12 @@ func (s shop) finishWorkflows(ctx context.Context, want contents) {
 	_, schedules, err := q.ResumeRestored(ctx)
 	s.expect("resumed schedules", need(schedules, err)(t), 1)
 	s.expect("an older pause stays", need(q.Queue(ctx, "held"))(t).Paused, true)
+
 	once := make(map[string]int)
 	for key := range want[table{false, queuerows.TypeID, workflowRows}] {
 		once[key[3:]] = 1
 	}
+
 	for step := range steps {
 		runs := make(map[string]int)
 		for attempt := 0; len(runs) < len(once) && attempt < 60; attempt++ {
@@ -277,6 +291,7 @@ func TestABackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Minute)
 		defer cancel()
+
 		dir := t.TempDir()
 		var list []customer
 		var want contents
@@ -284,25 +299,31 @@ func TestABackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
 			list = s.open(ctx)
 			want = s.backUpUnderLoad(ctx, dir, list)
 		})
+
 		want.pause(t)
 		b := need(stored.Open(ctx, dir, "", nil))(t)
 		defer b.Close()
+
 		restored := func(s shop) {
 			need(restore.Run(ctx, s.sdk.Conn(), b, restore.Options{}))(t)
 			s.contentsAt(t, s.restoredAt).mustEqual(t, want)
 			s.resolveLinks(ctx, want)
+
 			for _, c := range list {
 				s.serve(ctx, c)
 			}
+
 			var results []uint32
 			for _, r := range need(s.sdk.Flags("restored").Results(ctx, &flags.ResultsRequest{Key: "sale"}))(t).Results {
 				results = append(results, r.Exposures, r.Conversions)
 			}
+
 			s.expect("exposures and conversions", results, slices.Repeat([]int{customers / 2}, 4))
 			s.deliverNote(ctx, list[0])
 			s.finishWorkflows(ctx, want)
 			s.contentsAt(t, func(group uint32) uint64 { return uint64(len(s.record.entries(group))) }) // checks slots and invariants
 		}
+
 		withShop(ctx, t, 4, 5, restored)
 		withShop(ctx, t, 1, 2, restored)
 	})

@@ -43,12 +43,14 @@ type contents map[table]map[string]string
 func (c *Cluster) stateAt(t *testing.T, group uint32, index uint64, types []fsm.Type) map[string][]byte {
 	t.Helper()
 	store := fsmtest.NewMemory()
+
 	m := need(fsm.Open(need(fsm.New(types...))(t), store))(t)
 	for _, e := range c.record.entries(group)[:index] {
 		if e.Type == raft.LogCommand {
 			need(m.Apply([]fsm.LogEntry{{Index: e.Index, Term: e.Term, Data: e.Data}}))(t)
 		}
 	}
+
 	need(0, m.Flush())(t)
 	for _, typ := range types {
 		if typ.Check != nil {
@@ -82,7 +84,9 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 		}
 		found[in][key] = string(value)
 	}
+
 	types, inCatalog := serve.States(all.Types)
+
 	// Policies with their names, clients and history; flags with their versions.
 	copied := map[byte]string{catalog.TypeID: "pmabh", usage.TypeID: "iv"}
 	for key, value := range c.stateAt(t, 0, index(0), append(inCatalog, catalog.Type(all.Types.SettingOwners()...))) {
@@ -90,6 +94,7 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 			add(table{true, key[0], key[1]}, key[1:], value)
 		}
 	}
+
 	shardWide := map[byte]string{sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r", notificationspb.TypeID: "ysx", filespb.TypeID: "udD"}
 	for _, shard := range c.list()[0].running().Node.Topology().Shards {
 		for stored, value := range c.stateAt(t, shard.ID, index(shard.ID), types) {
@@ -97,10 +102,12 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 			if id == 0 || strings.IndexByte(shardWide[id], key[0]) >= 0 {
 				continue
 			}
+
 			typ := types[slices.IndexFunc(types, func(typ fsm.Type) bool { return typ.ID == id })]
 			if slot, ok := typ.Slot(key, value); !ok || slot < shard.First || slot > shard.Last {
 				t.Fatalf("%s %q: got slot %d, %v in the shard of the slots %d to %d", typ.Name, key, slot, ok, shard.First, shard.Last)
 			}
+
 			switch {
 			case expiry:
 				add(table{false, id, expiries}, string(key), nil)
@@ -111,6 +118,7 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 			}
 		}
 	}
+
 	return found
 }
 
@@ -133,6 +141,7 @@ func (c contents) pause(t *testing.T) {
 		q.Paused, q.Restored = true, !q.Paused
 		rows[key] = string(need(q.MarshalVT())(t))
 	}
+
 	rows = c[table{false, queues.TypeID, scheduleRows}]
 	for key, value := range rows {
 		var s queuestate.Schedule
@@ -163,6 +172,7 @@ func (c contents) missing() (empty []table) {
 			}
 		}
 	}
+
 	return empty
 }
 
@@ -170,10 +180,12 @@ func (c contents) mustEqual(t *testing.T, want contents) {
 	t.Helper()
 	tables := maps.Clone(want)
 	maps.Copy(tables, c)
+
 	for in := range tables {
 		if len(c[in]) != len(want[in]) {
 			t.Errorf("table %+v: got %d rows, want %d", in, len(c[in]), len(want[in]))
 		}
+
 		for key, value := range want[in] {
 			if got, ok := c[in][key]; !ok || got != value {
 				t.Errorf("table %+v, key %q: got %q, %v, want %q", in, key, got, ok, value)

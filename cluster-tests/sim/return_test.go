@@ -19,40 +19,49 @@ func TestAFollowerThatComesBackGetsEntriesAtOnce(t *testing.T) {
 		if leader == nil {
 			t.Fatal("no leader")
 		}
+
 		var followers []*server
 		for _, s := range c.list() {
 			if s != leader {
 				followers = append(followers, s)
 			}
 		}
+
 		applied := func() uint64 {
 			g, _ := leader.running().Node.Group(1)
 			return g.Applied().Index
 		}
+
 		away := followers[0]
 		other := followers[1]
 		for range 3 {
 			away.kill()
 			time.Sleep(7 * time.Second)
 			away.start()
+
 			for away.running() == nil || away.running().Node.Ready() != nil {
 				time.Sleep(10 * time.Millisecond)
 			}
+
 			time.Sleep(time.Second)
 			other.kill()
 			time.Sleep(100 * time.Millisecond) // let writes in progress finish
+
 			before := applied()
 			begin := time.Now()
 			for applied() < before+5 && time.Since(begin) < 20*time.Second {
 				time.Sleep(10 * time.Millisecond)
 			}
+
 			if took := time.Since(begin); took > time.Second {
 				t.Errorf("no writes for %v, with two of three replicas alive", took)
 			}
+
 			other.start()
 			if err := c.WaitHealthy(ctx); err != nil {
 				t.Fatal(err)
 			}
+
 			if now := c.leader(1); now != leader {
 				t.Fatalf("%s no longer leads", leader.name)
 			}

@@ -66,6 +66,7 @@ func (r *Report) err() error {
 	for _, v := range r.Violations[:min(mostViolations, len(r.Violations))] {
 		errs = append(errs, errors.New(v.String()))
 	}
+
 	if more := len(r.Violations) - mostViolations; more > 0 {
 		errs = append(errs, fmt.Errorf("and %d more violations", more))
 	}
@@ -88,15 +89,19 @@ func (r *Report) String() string {
 		r.Checked, r.Unclear, r.Queries, r.Lent, r.Timed, r.Excused, r.Watched, r.Sums)
 	fmt.Fprintf(&b, "  %d rows were backed up, restored and compared\n", r.Restored)
 	fmt.Fprintf(&b, "  operations by data type: %v\n", r.Shares)
+
 	if r.Splits > 0 {
 		fmt.Fprintf(&b, "  %d splits, %d moved operations\n", r.Splits, r.Moved)
 	}
+
 	for _, what := range slices.Sorted(maps.Keys(r.Looked)) {
 		fmt.Fprintf(&b, "  %4d  %s\n", r.Looked[what], what)
 	}
+
 	for _, kind := range slices.Sorted(maps.Keys(r.Faults)) {
 		fmt.Fprintf(&b, "  %4d  %s\n", r.Faults[kind], kind)
 	}
+
 	for _, why := range slices.Sorted(maps.Keys(r.Refusals)) {
 		fmt.Fprintf(&b, "  %4d  failed: %s\n", r.Refusals[why], why)
 	}
@@ -126,9 +131,11 @@ func Run(opts Options) (*Report, error) {
 	r.found(check.KindNode, c.Stop())
 	r.Terms = c.record.terms()
 	r.Installs = c.record.installs
+
 	for group := range c.shards() + 1 {
 		r.Entries += len(c.record.entries(group))
 	}
+
 	net := c.net.Stats()
 	r.Messages = net.Lost + net.Repeated + c.frame.lost.Load() + c.frame.repeated.Load() + c.frame.late.Load()
 	c.judgeWatches(r)
@@ -162,6 +169,7 @@ func (r *Report) enough() error {
 	for _, n := range r.Ops {
 		all += n
 	}
+
 	idle := (&models.Judged{Looked: r.Looked}).Idle()
 	unchecked := r.parts.Unchecked(r.ByType)
 	switch {
@@ -178,29 +186,37 @@ func (r *Report) enough() error {
 	case r.Checked == 0 || r.Lent == 0 || r.Timed == 0 || r.Watched == 0 || r.Sums == 0:
 		return fmt.Errorf("a check had nothing to examine: %s", r)
 	}
+
 	return nil
 }
 
 func (c *Cluster) simulate(r *Report) error {
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
+
 	if err := c.Start(ctx); err != nil {
 		return err
 	}
+
 	l, err := startLoad(ctx, c)
 	if err != nil {
 		return errors.Join(err, l.close())
 	}
+
 	trouble, cancel := context.WithTimeout(context.Background(), c.opts.Duration)
 	defer cancel()
+
 	n := newNemesis(c)
 	var running sync.WaitGroup
+
 	var joins []time.Duration
 	for range c.opts.Nodes - c.opts.Begin {
 		joins = append(joins, n.between(0, c.opts.Duration/2))
 	}
+
 	slices.Sort(joins)
 	running.Go(func() { c.grow(trouble, n, joins) })
+
 	running.Go(func() {
 		if c.opts.Churn {
 			c.churn(trouble, n)
@@ -208,6 +224,7 @@ func (c *Cluster) simulate(r *Report) error {
 			n.run(trouble)
 		}
 	})
+
 	running.Go(func() { l.run(trouble) })
 	running.Wait()
 	r.Faulted = c.opts.Duration
@@ -217,6 +234,7 @@ func (c *Cluster) simulate(r *Report) error {
 	r.Violations = append(r.Violations, found...)
 	r.Shares = l.history.Counts()
 	r.Faults = n.applied
+
 	r.Ops = make(map[history.Outcome]int)
 	r.Refusals = make(map[string]int)
 	for _, op := range ops {
@@ -234,15 +252,19 @@ func (c *Cluster) judge(l *load, r *Report) error {
 	for _, s := range c.list() {
 		s.start()
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
+
 	begin := time.Now()
 	if err := c.WaitHealthy(ctx); err != nil {
 		return err
 	}
+
 	if r.Healed = time.Since(begin); r.Healed > mostHealing {
 		c.violate(check.KindHealth, "recovery after the last fault took %v", r.Healed)
 	}
+
 	time.Sleep(settle)
 	judged := l.parts.Finish(ctx, l.process("end", l.clients[0], c.random())) // before the states are compared, because watches make logs grow
 	agreed, err := c.checkAgreement(ctx)
@@ -265,6 +287,7 @@ func (c *Cluster) replay(l *load, agreed map[uint32]*state, r *Report, own *mode
 	ops := l.history.Ops()
 	r.history = ops
 	r.parts = l.parts
+
 	logs := make(map[uint32][]check.Entry)
 	for shard := uint32(1); shard <= c.shards(); shard++ {
 		for _, e := range c.record.log(shard, begin) {
@@ -273,6 +296,7 @@ func (c *Cluster) replay(l *load, agreed map[uint32]*state, r *Report, own *mode
 			}
 		}
 	}
+
 	judged := check.Replay(c.opts.Types, logs, ops)
 	r.Checked = judged.Checked
 	r.Lent = judged.Lent
@@ -286,9 +310,11 @@ func (c *Cluster) replay(l *load, agreed map[uint32]*state, r *Report, own *mode
 	var found []check.Violation
 	r.Timed, r.Excused, found = judgeClocks(ops, begin, c.wrong.leads)
 	r.Violations = append(r.Violations, found...)
+
 	if judged.Overdue > settle/2 { // models sweep when the log does, so their rows do not show that sweeps are missing
 		r.found(check.KindRows, fmt.Errorf("a row expired %v ago and was not swept", judged.Overdue))
 	}
+
 	for shard, at := range agreed {
 		for typeID, n := range judged.Rows[shard] {
 			if at.rows[typeID] != n {

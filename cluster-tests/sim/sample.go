@@ -16,6 +16,7 @@ func (r *Report) Sample(dir string, draw bool) (all check.Sampled) {
 		all.Left += s.Left
 		all.Violations = append(all.Violations, s.Violations...)
 	}
+
 	r.Violations = append(r.Violations, all.Violations...)
 	return all
 }

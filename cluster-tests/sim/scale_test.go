@@ -55,6 +55,7 @@ type meter struct {
 func (m meter) total() cost {
 	var mem runtime.MemStats
 	runtime.ReadMemStats(&mem)
+
 	peer := m.net.Sent(peerPort)
 	gossip := m.net.Sent(gossipPort)
 	sum := cost{
@@ -62,15 +63,19 @@ func (m meter) total() cost {
 		peerMessages: float64(peer.Messages), peerBytes: float64(peer.Bytes),
 		gossipMessages: float64(gossip.Messages), gossipBytes: float64(gossip.Bytes),
 	}
+
 	first := m.list()[0].running()
 	if first == nil {
 		return sum
 	}
+
 	g, _ := first.Node.Group(0)
 	sum[catalogEntries] = float64(g.Applied().Index)
+
 	for _, s := range first.Node.Topology().Shards {
 		sum[replicasCopied] += float64(s.Gens - 1)
 	}
+
 	_, terms := m.leads()
 	sum[shardTerms] = float64(terms)
 	return sum
@@ -80,10 +85,12 @@ func (m meter) total() cost {
 func (m meter) measure(name string, f func()) cost {
 	before := m.total()
 	f()
+
 	used := m.total()
 	for q := range used {
 		used[q] -= before[q]
 	}
+
 	m.t.Logf("%s: %.1f s of virtual time, %.1f s of CPU time", name, used[virtualSeconds], used[cpuSeconds])
 	return used
 }
@@ -96,6 +103,7 @@ func (m meter) leads() (most int, terms uint64) {
 		if p == nil {
 			continue
 		}
+
 		for _, sh := range p.Node.Topology().Shards {
 			if g, ok := p.Node.Group(sh.ID); ok && g.IsLeader() {
 				_, term := g.Leader()
@@ -105,6 +113,7 @@ func (m meter) leads() (most int, terms uint64) {
 		}
 		most = max(most, count)
 	}
+
 	return most, terms
 }
 
@@ -127,12 +136,14 @@ func (m meter) unbalanced() error {
 			return fmt.Errorf("%s is starting", s.name)
 		}
 	}
+
 	if err := spread(up[0].running(), len(m.list())); err != nil {
 		return err
 	}
 	if loads := slices.Sorted(maps.Values(m.loads())); len(loads) != len(up) || loads[len(loads)-1] > loads[0]+1 {
 		return fmt.Errorf("%d nodes have %v replicas", len(up), loads)
 	}
+
 	for _, s := range up {
 		if err := s.running().Node.Ready(); err != nil {
 			return fmt.Errorf("%s: %w", s.name, err)
@@ -151,6 +162,7 @@ func (m meter) converge(name string, event func()) cost {
 	used := m.measure(name, func() {
 		begin := time.Now()
 		event()
+
 		for err := m.unbalanced(); err != nil; err = m.unbalanced() {
 			m.mu.Lock()
 			failed := len(m.errs) > 0 // Stop reports them
@@ -160,6 +172,7 @@ func (m meter) converge(name string, event func()) cost {
 			}
 			time.Sleep(500 * time.Millisecond)
 		}
+
 		took = time.Since(begin)
 		for last := uint64(0); ; time.Sleep(quietTime) {
 			_, terms := m.leads()
@@ -171,6 +184,7 @@ func (m meter) converge(name string, event func()) cost {
 			}
 		}
 	})
+
 	used[virtualSeconds] = took.Seconds()
 	return used
 }
@@ -183,13 +197,16 @@ func (m meter) request(name string, f func() error) cost {
 			m.t.Fatalf("%s: %v", name, err)
 		}
 	}
+
 	do()
 	runtime.GC() // a collection of all nodes' memory would cost more than the requests
+
 	used := m.measure(name, func() {
 		for range times {
 			do()
 		}
 	})
+
 	for q := range used {
 		used[q] /= times
 	}
@@ -209,17 +226,20 @@ func measureScale(t *testing.T, nodes, shards int) *scaleRun {
 				t.Error(err)
 			}
 		}()
+
 		first := m.list()[0]
 		start := func(s *server) {
 			s.join = []string{fmt.Sprintf("%s:%d", first.ip, gossipPort)}
 			s.start()
 		}
+
 		r.form = m.converge("form", func() {
 			for _, s := range m.list() {
 				start(s)
 				time.Sleep(50 * time.Millisecond)
 			}
 		})
+
 		r.idle = m.measure("idle", func() { time.Sleep(20 * time.Second) })
 		r.connections = m.net.Connections()
 		r.requests(m)
@@ -229,6 +249,7 @@ func measureScale(t *testing.T, nodes, shards int) *scaleRun {
 		r.loss = m.converge("loss", func() { victim.powerCut(0) })
 		r.mostLeads, _ = m.leads()
 	})
+
 	return r
 }
 
@@ -241,12 +262,14 @@ func (r *scaleRun) requests(m meter) {
 		m.t.Fatal(err)
 	}
 	defer sdk.Close()
+
 	settings := catalog.SetCluster{RepairAfter: 10_000}
 	r.change = m.request("change", func() error {
 		settings.RepairAfter++
 		_, err := first.running().Node.Catalog(ctx, catalog.Call(catalog.OpSetCluster, settings))
 		return err
 	})
+
 	r.status = m.request("status", func() error {
 		status, err := pb.NewClusterClient(sdk.Conn()).Status(ctx, &pb.ClusterStatusRequest{})
 		if err == nil && !status.Healthy {
@@ -254,10 +277,12 @@ func (r *scaleRun) requests(m meter) {
 		}
 		return err
 	})
+
 	routes, err := pb.NewDataClient(sdk.Conn()).ClusterMap(ctx, &pb.ClusterMapRequest{})
 	if err != nil {
 		m.t.Fatal(err)
 	}
+
 	r.mapBytes = proto.Size(routes)
 }
 

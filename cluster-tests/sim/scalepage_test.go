@@ -16,6 +16,7 @@ func TestCostBySize(t *testing.T) {
 	if len(sizes) == 0 {
 		t.Skip("run with make scale")
 	}
+
 	commit := results.Commit()
 	var runs []*scaleRun
 	for _, size := range sizes {
@@ -23,8 +24,10 @@ func TestCostBySize(t *testing.T) {
 		if err != nil || nodes < replicas || nodes > 100 {
 			t.Fatalf("SCALE_NODES has %q: use numbers from %d to 100", size, replicas)
 		}
+
 		runs = append(runs, measureScale(t, nodes, 10*nodes))
 		page := fmt.Sprintf("Commit %s, %s, one run of each size.\n\n%s", commit, runtime.Version(), scaleTable(runs))
+
 		t.Log("\n" + page)
 		if out := os.Getenv("SCALE_OUT"); out != "" {
 			if err := results.Write(out, "scale", page); err != nil {
@@ -56,6 +59,7 @@ func (r *scaleRun) column() []scaleCell {
 	add := func(label string, decimals int, v float64) {
 		cells = append(cells, scaleCell{label, strconv.FormatFloat(v, 'f', decimals, 64)})
 	}
+
 	traffic := func(name string, c cost, per float64) {
 		title(name)
 		add("messages", 0, c[peerMessages]/per)
@@ -63,6 +67,7 @@ func (r *scaleRun) column() []scaleCell {
 		add("allocations", 0, c[allocations]/per)
 		add("CPU, ms", 1, c[cpuSeconds]*1000/per)
 	}
+
 	nodes := float64(r.nodes)
 	event := func(name string, c cost) {
 		title(name)
@@ -73,6 +78,7 @@ func (r *scaleRun) column() []scaleCell {
 		add("gossip per node, kB", 0, c[gossipBytes]/1000/nodes)
 		add("CPU per node, s", 2, c[cpuSeconds]/nodes)
 	}
+
 	nodeSeconds := nodes * r.idle[virtualSeconds]
 	traffic("Idle, per node and second", r.idle, nodeSeconds)
 	add("gossip messages", 1, r.idle[gossipMessages]/nodeSeconds)

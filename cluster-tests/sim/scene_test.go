@@ -23,26 +23,31 @@ func preparedUnderLoad(t *testing.T, prepare func(c *Cluster), scene func(ctx co
 		c := New(Options{Seed: 1, Nodes: 3, Shards: 1, Think: 100 * time.Millisecond, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
 		ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 		defer cancel()
+
 		prepare(c)
 		if err := c.Start(ctx); err != nil {
 			t.Fatal(err)
 		}
+
 		l, err := startLoad(ctx, c)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		loaded, end := context.WithCancel(ctx)
 		var working sync.WaitGroup
 		working.Go(func() { l.run(loaded) })
 		scene(ctx, c)
 		end()
 		working.Wait()
+
 		if err := l.close(); err != nil {
 			t.Error(err)
 		}
 		if err := c.Stop(); err != nil {
 			t.Error(err)
 		}
+
 		for _, v := range c.damage() {
 			t.Error(v)
 		}

@@ -80,9 +80,11 @@ type processRun struct {
 func (s *server) start() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.current != nil || s.retired {
 		return
 	}
+
 	p := &processRun{s: s, host: s.c.net.Host(s.ip), started: make(chan struct{})}
 	s.disk = s.disk.Reopen(p.broken)
 	p.disk = s.disk
@@ -99,6 +101,7 @@ func (p *processRun) run(ctx context.Context) {
 	if err != nil {
 		return // already killed
 	}
+
 	cfg := process.Config{
 		GRPC: p.host.Addr(grpcPort), HTTP: p.host.Addr(httpPort), Peer: p.host.Addr(peerPort),
 		Anonymous: access.Unrestricted(access.AnonymousName).Grants,
@@ -107,6 +110,7 @@ func (p *processRun) run(ctx context.Context) {
 			if err != nil {
 				return nil, err
 			}
+
 			number, err := strconv.Atoi(port)
 			if err != nil {
 				return nil, err
@@ -123,6 +127,7 @@ func (p *processRun) run(ctx context.Context) {
 			LargeValueBytes: largeValueBytes,
 			OnCommit: func(group uint32, entries []*raft.Log) {
 				p.disk.Applied(group, entries[len(entries)-1].Index)
+
 				// A killed process may still commit entries by itself if it is the only voter. One that is stopping still
 				// answers callers, so the record needs its entries now, and not when a follower applies them.
 				if !p.killed.Load() {
@@ -131,16 +136,19 @@ func (p *processRun) run(ctx context.Context) {
 			},
 		},
 	}
+
 	cfg.Node.Join = s.join
 	cfg.Node.Memory = s.c.opts.Memory
 	if s.c.opts.Encrypted {
 		cfg.Node.Encryption = datadir.Encryption{Ring: rotatingRing, Reload: 5 * time.Second}
 	}
+
 	for _, other := range s.c.list() {
 		if other != s && s.join == nil {
 			cfg.Node.Join = append(cfg.Node.Join, net.JoinHostPort(other.ip, strconv.Itoa(gossipPort)))
 		}
 	}
+
 	proc, err := process.Start(ctx, cfg)
 	if err != nil {
 		switch {
@@ -152,6 +160,7 @@ func (p *processRun) run(ctx context.Context) {
 		}
 		return
 	}
+
 	p.process = proc
 	if !s.c.opts.Unwatched {
 		s.c.work.Go(func() { p.follow(ctx) })
@@ -170,6 +179,7 @@ func (p *processRun) fatal(err error) {
 	if !p.alive() {
 		return // the goroutines of a killed process still notice that their network is gone
 	}
+
 	if expected := p.s.doomed.Load(); expected != nil {
 		select {
 		case *expected <- err:
@@ -178,6 +188,7 @@ func (p *processRun) fatal(err error) {
 	} else if !p.excuses(err) && !removed(err) {
 		p.s.c.fail(fmt.Errorf("%s cannot go on: %w", p.s.name, err))
 	}
+
 	p.s.c.work.Go(p.die)
 }
 
@@ -205,9 +216,11 @@ func (s *server) running() *process.Process {
 	s.mu.Lock()
 	p := s.current
 	s.mu.Unlock()
+
 	if p == nil {
 		return nil
 	}
+
 	select {
 	case <-p.started:
 		return p.process
@@ -244,6 +257,7 @@ func (s *server) crash(survives int, silent bool) bool {
 		s.mu.Unlock()
 		return false
 	}
+
 	s.current = nil
 	p.killed.Store(true)
 	p.host.Down(silent)
@@ -261,8 +275,10 @@ func (p *processRun) bury() {
 	if p.process == nil {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
+
 	if err := p.process.Close(ctx); err != nil && !errors.Is(err, context.DeadlineExceeded) {
 		p.s.log.Warn("cannot close a killed process", "error", err)
 	}
@@ -274,21 +290,27 @@ func (s *server) stop() error {
 	p := s.current
 	s.current = nil
 	s.mu.Unlock()
+
 	if p == nil {
 		return nil
 	}
+
 	<-p.started
 	p.end()
 	if p.process == nil {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
+
 	err := p.process.Close(ctx)
 	p.host.Down(false)
+
 	s.mu.Lock()
 	s.disk = p.disk
 	s.mu.Unlock()
+
 	if err != nil {
 		return fmt.Errorf("stop %s: %w", s.name, err)
 	}

@@ -20,6 +20,7 @@ func judgeService(ops []history.Op, begin time.Time, spans []span, mayFail func(
 		if !a.few {
 			storms = append(storms, [2]time.Duration{a.begin.Sub(begin), a.end.Sub(begin)})
 		}
+
 		for _, b := range spans[:i] {
 			from := later(a.begin, b.begin)
 			to := earlier(a.end, b.end)
@@ -28,6 +29,7 @@ func judgeService(ops []history.Op, begin time.Time, spans []span, mayFail func(
 			}
 		}
 	}
+
 	slices.SortFunc(storms, func(a, b [2]time.Duration) int { return int(a[0] - b[0]) })
 	for i := range ops {
 		op := &ops[i]
@@ -35,6 +37,7 @@ func judgeService(ops []history.Op, begin time.Time, spans []span, mayFail func(
 		if end == 0 {
 			end = op.Return
 		}
+
 		calm := time.Duration(0)
 		at := op.Call
 		peace := true
@@ -45,19 +48,23 @@ func judgeService(ops []history.Op, begin time.Time, spans []span, mayFail func(
 				peace = peace && s[1]+mostCalm < op.Call
 			}
 		}
+
 		if peace && op.Outcome != history.Definite && end-op.Call > mostHaste && !mayFail(op) {
 			violations = append(violations, check.Violation{
 				Kind: check.KindService, Op: op, Detail: "it did not succeed although at most one server had a fault: " + op.Error,
 			})
 		}
+
 		calm = max(calm, end-at)
 		longest = max(longest, calm)
+
 		if calm > mostCalm {
 			violations = append(violations, check.Violation{
 				Kind: check.KindService, Op: op, Detail: "it waited for " + calm.String() + " although at most one server had a fault",
 			})
 		}
 	}
+
 	return longest, violations
 }
 

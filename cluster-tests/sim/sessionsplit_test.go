@@ -16,6 +16,7 @@ func TestSessionCachesScansAndWatchesFollowSplits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 		defer cancel()
+
 		withShop(ctx, t, 3, 2, func(s shop) {
 			const users, bound = 32, time.Second
 			other := need(s.Dial(ctx, "10.0.1.8"))(t)

@@ -49,28 +49,34 @@ func simulateOnce(t *testing.T, opts Options, again string, sum *totals, excused
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	log, err := os.Create(filepath.Join(dir, "log.txt"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer log.Close()
+
 	level := slog.LevelInfo
 	if chosen {
 		level = slog.LevelDebug
 	}
+
 	opts.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: level}))
 	wall := time.Now()
 	var r *Report
 	synctest.Test(t, func(*testing.T) { r, err = Run(opts) })
 	t.Log(r)
+
 	// A failure inside the bubble would end the test before the figures are added.
 	if err != nil && !excused(r) {
 		t.Errorf("%s (repeats the faults, and mostly the failure): %v", again, err)
 	}
+
 	sampled := r.Sample(dir, chosen)
 	for _, v := range sampled.Violations {
 		t.Errorf("%s: %s", again, v)
 	}
+
 	sum.add(r, &sampled)
 	t.Logf("checked by porcupine: %d operations on %d keys; %d operations and %d keys were left out", sampled.Operations, sampled.Keys, sampled.Left, sampled.Skipped)
 	t.Logf("%v of real time", time.Since(wall).Round(time.Millisecond))
@@ -78,6 +84,7 @@ func simulateOnce(t *testing.T, opts Options, again string, sum *totals, excused
 		_ = os.RemoveAll(dir)
 		return r
 	}
+
 	t.Logf("the nodes' log and the history are in %s", dir)
 	if err := r.Save(dir); err != nil {
 		t.Error(err)
@@ -90,6 +97,7 @@ func number(t *testing.T, name string) (n float64, ok bool) {
 	if text == "" {
 		return 0, false
 	}
+
 	n, err := strconv.ParseFloat(text, 64)
 	if err != nil || n < 0 {
 		t.Fatalf("%s=%s: not a number", name, text)
@@ -111,12 +119,14 @@ func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 	// As in make sim: on several processors, a simulated cluster spends much CPU on waking threads.
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
+
 	const seed = 1
 	opts := FromSeed(seed)
 	opts.Types = all.Types()
 	opts.Faults = []string{"kill", "power cut at an entry", "answers lost", "leader replaced without noticing"}
 	opts.Duration = 90 * time.Second
 	opts.Pause = 10 * time.Second
+
 	// The rarest checks need many operations to find something to examine.
 	opts.Think = 150 * time.Millisecond
 	sum := newTotals()
@@ -135,6 +145,7 @@ func TestALongAbsenceOfTheOnlyNodeDoesNotFillAShortRun(t *testing.T) {
 	opts.Duration = 2 * time.Minute
 	opts.Pause = 10 * time.Second
 	opts.Think = 200 * time.Millisecond
+
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
 	if sum.faults["long absence"] == 0 {
 		t.Errorf("got the faults %v, want a long absence: choose another seed", sum.faults)
@@ -147,6 +158,7 @@ func TestSimulation(t *testing.T) {
 	testenv.Slow(t)
 	first := uint64(1)
 	seeds := 3
+
 	seed, chosen := number(t, "SIM_SEED")
 	hours, long := number(t, "SIM_HOURS")
 	switch {
@@ -161,9 +173,11 @@ func TestSimulation(t *testing.T) {
 		first = uint64(seed)
 		seeds = 1
 	}
+
 	// Most garbage is short-lived and the heap is small, so less frequent collections save CPU time.
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	before := cpu()
+
 	sum := newTotals()
 	t.Run("runs", func(t *testing.T) {
 		for i := range seeds {
@@ -174,6 +188,7 @@ func TestSimulation(t *testing.T) {
 			})
 		}
 	})
+
 	sum.used = cpu() - before
 	t.Log("\n" + sum.page())
 	if out := os.Getenv("SIM_OUT"); out != "" {
@@ -181,13 +196,16 @@ func TestSimulation(t *testing.T) {
 			t.Error(err)
 		}
 	}
+
 	if !chosen && !long && (sum.sum.Faulted < 30*time.Minute || sum.faultCount() < 40) {
 		t.Error("less than 30 minutes and 40 faults were simulated")
 	}
+
 	// In a few rounds, the company of a type decides too much.
 	if seeds >= 6*models.Round {
 		sum.wantEveryType(t)
 	}
+
 	// In most counters, what follows an operation of unknown outcome cannot be checked.
 	if s := &sum.sampled; !chosen && (s.Operations < 500*seeds || s.Left*10 > s.Operations+s.Left) {
 		t.Errorf("porcupine checked %d operations of %d runs and left out %d", s.Operations, seeds, s.Left)

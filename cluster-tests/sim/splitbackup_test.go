@@ -16,6 +16,7 @@ import (
 func (c *Cluster) splitInOrder(t *testing.T, shards ...uint32) {
 	ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 	defer cancel()
+
 	for _, id := range shards {
 		if _, err := c.list()[0].running().Node.Split(ctx, id, "test"); err != nil {
 			t.Errorf("split shard %d: %v", id, err)
@@ -29,6 +30,7 @@ func TestABackupDuringASplitHasBothHalves(t *testing.T) {
 		for range 60 {
 			c.extend(0)
 		}
+
 		for i := range 6 {
 			var splitting sync.WaitGroup
 			splitting.Go(func() { c.splitInOrder(t, uint32(i+1)) })
@@ -45,6 +47,7 @@ func TestABackupOfSplitShardsRestoresIntoOtherSplitShards(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Minute)
 		defer cancel()
+
 		dir := t.TempDir()
 		var list []customer
 		withShop(ctx, t, 1, 2, func(s shop) {
@@ -53,21 +56,26 @@ func TestABackupOfSplitShardsRestoresIntoOtherSplitShards(t *testing.T) {
 			s.splitInOrder(t, 2, 1, 4)
 			need(backup.Create(ctx, s.sdk.Conn(), dir, backup.Options{}))(t)
 		})
+
 		b := need(stored.Open(ctx, dir, "", nil))(t)
 		defer b.Close()
+
 		withShop(ctx, t, 3, 1, func(s shop) {
 			s.splitInOrder(t, 1, 1, 1)
 			need(restore.Run(ctx, s.sdk.Conn(), b, restore.Options{}))(t)
 			s.splitInOrder(t, 2)
 			s.sdk = need(s.Dial(ctx, "10.0.1.7"))(t)
 			defer s.sdk.Close()
+
 			for _, c := range list {
 				s.serve(ctx, c)
 			}
+
 			var exposures uint32
 			for _, r := range need(s.sdk.Flags("restored").Results(ctx, &flags.ResultsRequest{Key: "sale"}))(t).Results {
 				exposures += r.Exposures
 			}
+
 			s.expect("exposures", exposures, customers)
 		})
 	})

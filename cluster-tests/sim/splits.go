@@ -28,6 +28,7 @@ func splitFaults() []fault {
 		{"splits during a short absence", 15, true, splitWithout(0)},
 		{"splits during a long absence", 15, true, splitWithout(30 * time.Second)},
 	}
+
 	for step, name := range splitSteps {
 		list = append(list,
 			fault{"split, leader killed at " + name, 10, true, splitAnd(step, func(_ *nemesis, leader *server) func(context.Context) bool {
@@ -40,6 +41,7 @@ func splitFaults() []fault {
 			})},
 		)
 	}
+
 	for _, f := range faults {
 		list = append(list, fault{f.name, f.weight, f.few, brief(f.plan)})
 	}
@@ -77,20 +79,25 @@ func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitting {
 			shards = slices.Clone(t.Shards)
 		}
 	}
+
 	if len(shards) == 0 || n.c.shards() >= n.c.opts.SplitTo {
 		return nil
 	}
+
 	rng.Shuffle(len(shards), func(i, j int) { shards[i], shards[j] = shards[j], shards[i] })
 	widest := slices.MaxFunc(shards, func(a, b catalog.Shard) int { return int(a.Last-a.First) - int(b.Last-b.First) })
+
 	sp := &splitting{shard: widest.ID, done: make(chan struct{})}
 	for i := range sp.reached {
 		sp.reached[i] = make(chan struct{})
 	}
+
 	step, group := 0, uint32(0) // the next step is an entry of this group
 	n.c.record.observe(func(of uint32, e *raft.Log) (done bool) {
 		if of != group {
 			return false
 		}
+
 		switch step {
 		case 0:
 			group = sp.shard
@@ -103,18 +110,22 @@ func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitting {
 		default:
 			group = 0
 		}
+
 		if step <= 1 {
 			n.c.hurry()
 		}
+
 		close(sp.reached[step])
 		step++
 		return step == len(splitSteps)
 	})
+
 	first := rng.IntN(mostServers)
 	n.work.Go(func() {
 		defer close(sp.done)
 		ctx, cancel := context.WithTimeout(ctx, splitTime)
 		defer cancel()
+
 		for i := first; ctx.Err() == nil && !sp.has(1); i++ {
 			list := n.c.list()
 			if p := list[i%len(list)].running(); p != nil {
@@ -125,6 +136,7 @@ func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitting {
 			hold(ctx, 500*time.Millisecond)
 		}
 	})
+
 	return sp
 }
 
@@ -142,6 +154,7 @@ func (sp *splitting) await(step int) bool {
 	if sp == nil {
 		return false
 	}
+
 	select {
 	case <-sp.reached[step]:
 	case <-sp.done:
@@ -168,10 +181,12 @@ func splitAnd(step int, plan func(n *nemesis, leader *server) func(context.Conte
 			if !sp.await(step) {
 				return false
 			}
+
 			leader := n.c.leader(sp.shard)
 			if rng.IntN(4) == 0 {
 				leader = n.c.leader(0)
 			}
+
 			time.Sleep(delay)
 			return leader != nil && plan(&nemesis{c: n.c, rng: rng}, leader)(ctx)
 		}
@@ -200,6 +215,7 @@ func splitWithout(absence time.Duration) func(*nemesis) func(context.Context) bo
 			if !s.kill() || !one(ctx) {
 				return false
 			}
+
 			one(ctx)
 			hold(ctx, absence)
 			return true
@@ -227,6 +243,7 @@ func (h *churn) splitMeanwhile(ctx context.Context, change string) {
 		}
 		return
 	}
+
 	h.n.work.Go(func() {
 		hold(ctx, time.Duration(rng.Int64N(int64(3*time.Second))))
 		if h.n.beginSplit(ctx, rng).await(1) {

@@ -37,6 +37,7 @@ func TestShardsSplitUnderFaults(t *testing.T) {
 	opts.Duration = 70 * time.Second
 	opts.Think = time.Second
 	opts.Faults = []string{"split while answers are lost", "split, leader killed at its entry", "splits during a short absence"}
+
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
 	if sum.sum.Splits < 2 {
 		t.Errorf("got %d splits, want at least 2", sum.sum.Splits)
@@ -51,16 +52,19 @@ func TestManySplits(t *testing.T) {
 	}
 	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(5 << 30))
+
 	first, _ := number(t, "SIM_SEED")
 	burst, _ := number(t, "BURST")
 	var next atomic.Uint64
 	next.Store(cmp.Or(uint64(first), uint64(time.Now().Unix())))
+
 	sum := newTotals()
 	more := func() bool {
 		sum.mu.Lock()
 		defer sum.mu.Unlock()
 		return sum.shares.Total() < int(want) && !t.Failed()
 	}
+
 	t.Run("runs", func(t *testing.T) {
 		for i := range min(runtime.GOMAXPROCS(0), 4, int(want)) {
 			t.Run(fmt.Sprint(i), func(t *testing.T) {
@@ -72,6 +76,7 @@ func TestManySplits(t *testing.T) {
 			})
 		}
 	})
+
 	sum.used = cpu()
 	t.Logf("%d splits, %d operations that a shard refused as moved\n%s", sum.sum.Splits, sum.sum.Moved, sum.page())
 	if burst == 0 {

@@ -33,6 +33,7 @@ func (o *operator) reboot(ahead time.Duration, servers ...*server) {
 		s.powerCut(100)
 		s.skew.Store(0)
 	}
+
 	for _, s := range servers {
 		s.skew.Store(int64(ahead))
 		s.start()
@@ -49,6 +50,7 @@ func (o *operator) limitRefills() {
 				o.t.Fatalf("%s: got %+v, %v; want allowed %v", name, d, err, want)
 			}
 		}
+
 		time.Sleep(3 * time.Second)
 		if d, err := o.check(o.t.Context(), name); err != nil || !d.Allowed {
 			o.t.Fatalf("%s after 3 s: got %+v, %v; want it allowed", name, d, err)
@@ -66,15 +68,18 @@ func TestOneWrongClockAtBootDoesNoLastingHarm(t *testing.T) {
 			o.must(err)
 			time.Sleep(5 * time.Minute) // idle shards are then far behind
 			o.reboot(ahead, all[2])
+
 			all[0].start()
 			if h := o.awaitFinding("clock_wrong"); h.Healthy {
 				t.Errorf("got %v, want it unhealthy", h)
 			}
+
 			o.must(o.writeEveryType())
 			all[1].start()
 			time.Sleep(20 * time.Second)
 			all[2].skew.Store(0)
 			o.awaitHealthy()
+
 			o.limitRefills()
 			if v, err := o.sdk.Sessions().Validate(o.t.Context(), login.Token); err != nil || !v.Valid {
 				t.Errorf("a session of an hour: got %+v, %v", v, err)
@@ -210,6 +215,7 @@ func (o *operator) keepAdding(key string) (stop func() int64) {
 				return
 			case <-time.After(time.Millisecond):
 			}
+
 			if _, err := o.sdk.Counters().Add(o.t.Context(), key, 1); errors.Is(err, client.ErrUnavailable) {
 				added-- // it had no effect
 			} else if err != nil {
@@ -217,6 +223,7 @@ func (o *operator) keepAdding(key string) (stop func() int64) {
 			}
 		}
 	}()
+
 	return func() int64 {
 		close(stopped)
 		return <-total

@@ -20,17 +20,21 @@ func TestANodeWithAFullDiskLeadsNothing(t *testing.T) {
 		if full == nil {
 			t.Fatal("no leader")
 		}
+
 		full.currentDisk().Fill(true)
 		time.Sleep(5 * time.Second)
 		c.neverLeads(t, full)
 		serves(ctx, t, full)
+
 		leader := c.leader(1)
 		if leader == nil {
 			t.Fatal("no other leader")
 		}
+
 		if err := leader.running().Node.Transfer(ctx, 1, full.running().Node.ID()); err == nil {
 			t.Error("leadership was transferred to a node with a full disk")
 		}
+
 		full.currentDisk().Fill(false)
 		time.Sleep(time.Minute)
 		if !c.leadsAny(full) {
@@ -51,18 +55,21 @@ func TestANodeWithAWrongClockLeadsNothingAndServes(t *testing.T) {
 			}, func(ctx context.Context, c *Cluster) {
 				c.neverLeads(t, wrong)
 				serves(ctx, t, wrong)
+
 				for group := range c.opts.Shards + 1 {
 					g, _ := c.list()[0].running().Node.Group(group)
 					if d := fsm.Time(time.Now().UnixMilli()) - g.Applied().Time; d < -500 || d > 60_000 {
 						t.Errorf("the time of group %d is %d ms behind", group, d)
 					}
 				}
+
 				// With only two nodes, a comparison cannot show which clock is wrong. The node must use its stored verdict.
 				for _, s := range c.list() {
 					if err := s.stop(); err != nil {
 						t.Error(err)
 					}
 				}
+
 				wrong.start()
 				c.list()[0].start()
 				c.neverLeads(t, wrong)

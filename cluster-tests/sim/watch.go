@@ -51,6 +51,7 @@ func (p *processRun) follow(ctx context.Context) {
 	one := &watchedRun{name: fmt.Sprintf("%s, run %d", p.s.name, len(c.watch.runs)+1), server: p.s}
 	c.watch.runs = append(c.watch.runs, one)
 	c.watch.mu.Unlock()
+
 	compared := make(map[uint32]uint64) // last observed entry, by group
 	for sleep.For(ctx, watchEvery) == nil {
 		view := p.process.Node.CatalogView()
@@ -58,16 +59,19 @@ func (p *processRun) follow(ctx context.Context) {
 		if err != nil && p.disk.Failures() == 0 && p.alive() {
 			c.violate(check.KindWatch, "%s: %v", one.name, err)
 		}
+
 		for group := range c.shards() + 1 {
 			g, ok := p.process.Node.Group(group)
 			if !ok {
 				continue
 			}
+
 			status := g.Status()
 			if status.Diverged != 0 {
 				c.violate(check.KindAgreement, "%s found %d times that replicas of group %d differ", one.name, status.Diverged, group)
 				return
 			}
+
 			if status.Sum.Index > compared[group] {
 				compared[group] = status.Sum.Index
 				c.compareSum(one.name, group, status.Sum)
@@ -79,15 +83,18 @@ func (p *processRun) follow(ctx context.Context) {
 func (c *Cluster) compareSum(name string, group uint32, sum fsm.Sum) {
 	c.watch.mu.Lock()
 	defer c.watch.mu.Unlock()
+
 	if c.watch.sums == nil {
 		c.watch.sums = make(map[sumAt]sumOf)
 	}
+
 	at := sumAt{group, sum.Index}
 	first, seen := c.watch.sums[at]
 	if !seen {
 		c.watch.sums[at] = sumOf{sum.Hash, name}
 		return
 	}
+
 	c.watch.compared++
 	if first.hash != sum.Hash {
 		c.violate(check.KindAgreement, "group %d: the states of %s and %s differ at entry %d", group, first.by, name, sum.Index)
@@ -104,20 +111,25 @@ func (c *Cluster) judgeWatches(r *Report) {
 		last[one.server] = one
 		r.Watched += len(seen[one.name])
 	}
+
 	r.Violations = append(r.Violations, check.Watches(seen)...)
 	var newest uint64
+
 	for s := range last {
 		if !slices.Contains(c.list(), s) { // the server has left the cluster
 			delete(last, s)
 		}
 	}
+
 	for _, one := range last {
 		newest = max(newest, one.follower.At())
 	}
+
 	for _, one := range last {
 		if at := one.follower.At(); at != newest {
 			c.violate(check.KindWatch, "%s has seen the catalog only up to revision %d at the end, others up to %d", one.name, at, newest)
 		}
 	}
+
 	r.Sums = c.watch.compared
 }

@@ -49,10 +49,12 @@ func (r *receiver) ServeHTTP(w http.ResponseWriter, q *http.Request) {
 	body, err := io.ReadAll(q.Body)
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if err != nil || !r.isOpen {
 		w.WriteHeader(http.StatusServiceUnavailable)
 		return
 	}
+
 	r.bodies = append(r.bodies, string(body))
 }
 

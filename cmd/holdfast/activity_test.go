@@ -18,18 +18,23 @@ func TestActivityOnTheCommandLine(t *testing.T) {
 			t.Errorf("%s: got %q and exit code %d, want %q and %d", line, got, code, want, wantCode)
 		}
 	}
+
 	source := filepath.Join(dir, "events.jsonl")
 	exported := filepath.Join(dir, "events")
+
 	noError(t, os.WriteFile(source, []byte(`{"type":"page","anonymousId":"d","timestamp":"2020-01-01T10:00:00Z","sentAt":"2020-01-01T10:00:00Z","properties":{"path":"/blog/a"}}
 {"type":"identify","anonymousId":"d","userId":"ann","timestamp":"2020-01-01T10:01:00Z"}
 not an event
 {"type":"track","event":"Paid","userId":"ann","timestamp":"2020-01-02T09:00:00Z","properties":{"total":25}}
 {"type":"page","userId":"bob","timestamp":"2020-01-01T11:00:00Z","properties":{"path":"/blog/b"}}`), 0o600))
+
 	expect("trend shop", "holdfast activity create", cli.ExitRefused)
 	expect("create shop --retention-days 0", "hfw_", cli.ExitDone)
+
 	for range 2 {
 		expect("import shop "+source, "line 3 is rejected", cli.ExitRefused)
 	}
+
 	expect("rejected shop", "not an object in JSON", cli.ExitDone)
 	expect("trend shop", "2020-01-01 3 2 2 "+strings.Repeat("█", 30)+" 2020-01-02 1 1 1 "+strings.Repeat("█", 10), cli.ExitDone)
 	expect("trend shop --from 2020-01-02 --sum total -o json", `"sum": 25`, cli.ExitDone)
@@ -43,9 +48,11 @@ not an event
 	expect("person shop ann -o json", `"properties": { "total": 25 }`, cli.ExitDone)
 	expect("export shop "+exported, " 4 ", cli.ExitDone)
 	expect("forget shop ann --wait", "yet: 0", cli.ExitDone)
+
 	expect("export shop "+exported, "2 1 ", cli.ExitDone)
 	if left, err := os.ReadDir(exported); len(left) != 2 {
 		t.Errorf("got the files %v and %v, want the identities and one with the events of bob", left, err)
 	}
+
 	expect("delete shop", "done", cli.ExitDone)
 }

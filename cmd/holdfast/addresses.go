@@ -37,30 +37,36 @@ func (c *serverConfig) checkAddresses() error {
 			list = append(list, address{l.Name, l.Addr})
 		}
 	}
+
 	for i, a := range list {
 		if err := checkPort(a); err != nil {
 			return err
 		}
+
 		for _, b := range list[:i] {
 			if overlap(a.addr, b.addr) {
 				return cli.UsageErrorf("--%s %s and --%s %s use the same port: choose different ports", b.flag, b.addr, a.flag, a.addr)
 			}
 		}
 	}
+
 	own := 0
 	for _, addr := range c.join {
 		if err := checkPort(address{"join", addr}); err != nil {
 			return err
 		}
+
 		host, _, _ := net.SplitHostPort(addr)
 		here := addr == c.gossip || host == c.advertise || isWildcard(host) || !exposed(addr) // other machines use the same port
 		if here && overlap(addr, c.gossip) {
 			own++
 		}
 	}
+
 	if own > 0 && own == len(c.join) {
 		return cli.UsageErrorf("--join %s is this node's own --gossip address: use the gossip address of another node", strings.Join(c.join, ","))
 	}
+
 	for _, name := range c.hosts {
 		if name == "" || (strings.ContainsAny(name, ":/@* ") && net.ParseIP(name) == nil) {
 			return cli.UsageErrorf("--host %q: use a host name without scheme and port, for example db.example.com", name)
@@ -85,6 +91,7 @@ func checkPort(a address) error {
 	if err != nil {
 		return cli.UsageErrorf("--%s %q: use HOST:PORT", a.flag, a.addr)
 	}
+
 	if _, err := strconv.ParseUint(port, 10, 16); err != nil {
 		return cli.UsageErrorf("--%s %q: the port must be a number from 0 to 65535", a.flag, a.addr)
 	}
@@ -104,6 +111,7 @@ func (c *serverConfig) startError(err error) error {
 	if strings.Contains(err.Error(), "resource temporarily unavailable") || strings.Contains(err.Error(), "lock held") {
 		return fmt.Errorf("data directory %s is in use by another process: stop that process or choose another --data: %w", c.data, err)
 	}
+
 	var a address
 	var listen *process.ListenError
 	switch {
@@ -114,6 +122,7 @@ func (c *serverConfig) startError(err error) error {
 	default:
 		return err
 	}
+
 	var dns *net.DNSError
 	switch text := err.Error(); { // gossip's error has no type
 	case strings.Contains(text, syscall.EADDRINUSE.Error()):
@@ -125,5 +134,6 @@ func (c *serverConfig) startError(err error) error {
 	case errors.As(err, &dns):
 		return cli.UsageErrorf("--%s %s: %w", a.flag, a.addr, dns)
 	}
+
 	return err
 }

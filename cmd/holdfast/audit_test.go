@@ -20,6 +20,7 @@ func TestAnApprovedChangeIsInTheAuditLog(t *testing.T) {
 		}
 		return out
 	}
+
 	keyOf := func(person string) string {
 		file := filepath.Join(t.TempDir(), "key")
 		out := want("key create "+person+" --grant admin:limits --owner "+person, "hfk_")
@@ -28,6 +29,7 @@ func TestAnApprovedChangeIsInTheAuditLog(t *testing.T) {
 		}
 		return " --api-key-file " + file
 	}
+
 	author := keyOf("author")
 	approver := keyOf("approver")
 	want("policy create --name guarded --rate 10 --window 60", "guarded")
@@ -40,10 +42,12 @@ func TestAnApprovedChangeIsInTheAuditLog(t *testing.T) {
 	want("approval reject 2"+approver, "rejected")
 	want("audit list --who author --since 1h", "APPROVAL_REQUIRED")
 	want("audit retention --days 30", "30 days")
+
 	for line := range strings.Lines(want("audit export --target guarded", `"approved_by":"approver"`)) {
 		if !json.Valid([]byte(line)) {
 			t.Errorf("not a line of JSON: %s", line)
 		}
 	}
+
 	shell.CheckFormats(t, "audit list", "audit retention", "approval list", "approval protections", "approval get 1")
 }

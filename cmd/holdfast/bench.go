@@ -109,6 +109,7 @@ Visits of short links have no credential, so the --address-rate of the nodes lim
 			return runBench(cmd.Context(), c, args[0], &r)
 		},
 	}
+
 	f := cmd.Flags()
 	f.IntVar(&r.clients, "clients", 64, "number of concurrent callers")
 	f.IntVar(&r.keys, "keys", 0, "number of different clients, sessions, users, links or queues (default 10000; 8 for queue, 16 for limit-lease, 100000 for session-create)")
@@ -130,6 +131,7 @@ func (r *benchRun) complete(name string, keysGiven bool) error {
 	if !keysGiven {
 		r.keys = w.keys
 	}
+
 	switch {
 	case r.clients < 1:
 		return cli.UsageErrorf("--clients must be at least 1")
@@ -148,6 +150,7 @@ func (r *benchRun) complete(name string, keysGiven bool) error {
 	case r.rate != 0 && !isAbove(r.rate, 0):
 		return cli.UsageErrorf("--rate must be a number of operations per second, or 0 for as many as possible")
 	}
+
 	return nil
 }
 
@@ -161,14 +164,17 @@ func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err er
 		return err
 	}
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
+
 	if r.tls, err = c.VisitorTLS(ctx); err != nil {
 		return err
 	}
+
 	do, cleanup, err := workloads[name].make(ctx, cl, r)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, cleanup(context.WithoutCancel(ctx))) }()
+
 	bar := c.Progress("measuring "+name, int64(r.warmup+r.duration))
 	ticking, stop := context.WithCancel(ctx)
 	go func() {
@@ -177,27 +183,33 @@ func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err er
 			time.Sleep(100 * time.Millisecond)
 		}
 	}()
+
 	l := load.Load{
 		Callers: r.clients, Keys: r.keys, Warmup: r.warmup, Duration: r.duration, Zipf: r.zipf, PerSecond: r.rate,
 		Unknown: func(err error) bool { return errors.Is(err, client.ErrOutcomeUnknown) },
 	}
+
 	if name == "limit-lease" || name == "flag-eval" || r.cached > 0 {
 		l.Sample = 64
 	}
+
 	got := l.Run(ctx, do)
 	stop()
 	bar.Done()
 	if got.SampleError != nil {
 		fmt.Fprintln(c.Stderr, "example of an error:", got.SampleError)
 	}
+
 	result := resultOf(name, r, got)
 	table := resultTable(name, r, got)
 	if r.tasks == nil {
 		return c.PrintValue(result, table)
 	}
+
 	if result.TaskCounts, err = r.tasks.verify(context.WithoutCancel(ctx)); err != nil {
 		return errors.Join(c.PrintValue(result, table), fmt.Errorf("cannot verify the benchmark's tasks: %w", err))
 	}
+
 	result.addTo(table)
 	return errors.Join(c.PrintValue(result, table), result.violation())
 }
@@ -218,6 +230,7 @@ func resultTable(name string, r *benchRun, got load.Result) *cli.Table {
 		}
 		return d.Round(10 * time.Microsecond).String()
 	}
+
 	t.Add(name, strconv.Itoa(r.clients), fmt.Sprintf("%.0f", got.PerSecond), short(got.P50), short(got.P95), short(got.P99),
 		short(got.P999), strconv.FormatUint(got.Errors, 10), strconv.FormatUint(got.Unknown, 10))
 	return t
@@ -227,6 +240,7 @@ func resultTable(name string, r *benchRun, got load.Result) *cli.Table {
 func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
 	r.tasks = newQueueBench(cl, min(r.keys, benchQueues), r.stderr)
 	works := []load.Work{r.tasks.lifecycle}
+
 	cleanups := []func(context.Context) error{r.tasks.cleanup}
 	cleanupAll := func(ctx context.Context) (err error) {
 		for _, cleanup := range cleanups {
@@ -234,6 +248,7 @@ func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.Work,
 		}
 		return err
 	}
+
 	for _, prepare := range []workload{benchCheck, benchValidate, benchRedirect, benchFlagEval} {
 		do, cleanup, err := prepare(ctx, cl, r)
 		if err != nil {
@@ -241,6 +256,7 @@ func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.Work,
 		}
 		works, cleanups = append(works, do), append(cleanups, cleanup)
 	}
+
 	turns := make([]int, r.clients)
 	return func(ctx context.Context, caller, key int) error {
 		do := works[(caller+turns[caller])%len(works)]
@@ -254,6 +270,7 @@ func benchPolicy(ctx context.Context, cl *client.Client, given string) (resource
 	if given != "" {
 		return given, func(context.Context) error { return nil }, nil
 	}
+
 	policies := limitspb.NewPoliciesClient(cl.Conn())
 	resource = "bench-" + strconv.FormatInt(time.Now().UnixNano(), 36)
 	p, err := policies.CreatePolicy(ctx, &limitspb.CreatePolicyRequest{
@@ -263,10 +280,12 @@ func benchPolicy(ctx context.Context, cl *client.Client, given string) (resource
 	if err != nil {
 		return "", nil, err
 	}
+
 	cleanup = func(ctx context.Context) error {
 		_, err := policies.DeletePolicy(ctx, &limitspb.DeletePolicyRequest{PolicyId: p.PolicyId})
 		return err
 	}
+
 	if _, err := policies.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: p.PolicyId, ClientIds: []string{"*"}}); err != nil {
 		return "", nil, errors.Join(err, cleanup(ctx))
 	}
@@ -287,6 +306,7 @@ func benchCheck(ctx context.Context, cl *client.Client, r *benchRun) (load.Work,
 	if err != nil {
 		return nil, nil, err
 	}
+
 	names := keyNames(r.keys)
 	api := cl.Limits()
 	return func(ctx context.Context, _, key int) error {
@@ -303,6 +323,7 @@ func benchLease(ctx context.Context, cl *client.Client, r *benchRun) (load.Work,
 	if err != nil {
 		return nil, nil, err
 	}
+
 	names := keyNames(r.keys)
 	api := cl.Limits()
 	return func(ctx context.Context, _, key int) error {

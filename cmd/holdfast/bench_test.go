@@ -14,6 +14,7 @@ func TestBenchDeletesItsSessions(t *testing.T) {
 		}
 		return s.Active["web"]
 	}
+
 	before := active()
 	for _, line := range []string{"session-validate", "session-validate --cached 500ms", "session-create"} {
 		args := append([]string{"bench"}, strings.Fields(line)...)
@@ -23,6 +24,7 @@ func TestBenchDeletesItsSessions(t *testing.T) {
 			t.Errorf("bench %s: %s", line, out)
 		}
 	}
+
 	if after := active(); after != before {
 		t.Errorf("got %v sessions after the benchmark, want %v as before", after, before)
 	}
@@ -36,6 +38,7 @@ func TestBenchDeletesItsLinks(t *testing.T) {
 			t.Errorf("bench %s: %s", name, out)
 		}
 	}
+
 	if out := shell.Must(t, "link", "list", "-o", "json"); strings.Contains(out, "bench-") {
 		t.Errorf("links are left after the benchmark: %s", out)
 	}
@@ -47,6 +50,7 @@ func TestBenchDeletesItsFlag(t *testing.T) {
 	if err := json.Unmarshal([]byte(out), &r); err != nil || r.Ops == 0 || r.Errors+r.Unknown > 0 {
 		t.Errorf("bench flag-eval: %s", out)
 	}
+
 	if out := shell.Must(t, "flag", "list", "--project", benchProject, "-o", "json"); strings.Contains(out, "bench-") {
 		t.Errorf("a flag is left after the benchmark: %s", out)
 	}

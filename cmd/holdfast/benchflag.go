@@ -24,19 +24,24 @@ func benchFlagEval(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 	if err != nil {
 		return nil, nil, fmt.Errorf("create the benchmark's flag: %w", err)
 	}
+
 	cleanup := func(ctx context.Context) error {
 		_, err := f.Delete(ctx, &flags.DeleteRequest{Key: key})
 		return err
 	}
+
 	waiting, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
+
 	if err := f.WaitFor(waiting, item.Revision); err != nil {
 		return nil, nil, errors.Join(err, cleanup(context.WithoutCancel(ctx)))
 	}
+
 	users := make([]flags.Context, r.keys)
 	for i, name := range keyNames(r.keys) {
 		users[i] = flags.Context{"targetingKey": name, "email": name + "@example.com"}
 	}
+
 	return func(ctx context.Context, _, user int) error {
 		if d := f.BoolDetails(ctx, key, false, users[user]); d.Variant == "" {
 			return fmt.Errorf("the flag served no variant: %s %s", d.Reason, d.ErrorDetails)

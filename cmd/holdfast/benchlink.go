@@ -43,15 +43,18 @@ func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 	if err != nil {
 		return nil, nil, err
 	}
+
 	var addrs []string
 	for _, n := range status.Nodes {
 		if n.State == "up" && n.HttpAddr != "" {
 			addrs = append(addrs, n.HttpAddr)
 		}
 	}
+
 	if len(addrs) == 0 {
 		return nil, nil, errors.New("no node with an HTTP port is up: see holdfast cluster status")
 	}
+
 	user := userNames(1)[0]
 	codes := make([]string, r.keys)
 	err = each(ctx, r.keys, func(ctx context.Context, i int) error {
@@ -62,6 +65,7 @@ func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 	if err != nil {
 		return nil, nil, errors.Join(fmt.Errorf("create the benchmark's links: %w", err), eraseLinks(context.WithoutCancel(ctx), cl, user))
 	}
+
 	visit, stop := load.RedirectsTLS(addrs, codes, r.clients, r.tls)
 	return visit, func(ctx context.Context) error {
 		stop()

@@ -78,6 +78,7 @@ func (b *queueBench) lifecycle(ctx context.Context, _, key int) error {
 	if _, err := b.enqueue(ctx, queue); err != nil {
 		return err
 	}
+
 	tasks, err := b.api.Lease(ctx, queues.LeaseRequest{Queue: queue, Duration: benchTaskLease})
 	if err != nil {
 		return err
@@ -93,6 +94,7 @@ func (b *queueBench) enqueue(ctx context.Context, queue string) (id string, err 
 	serial := len(b.records)
 	b.records = append(b.records, taskRecord{})
 	b.mu.Unlock()
+
 	id, err = b.api.Enqueue(ctx, queues.NewTask{Queue: queue, Type: "bench", Payload: []byte(strconv.Itoa(serial))})
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -104,16 +106,19 @@ func (b *queueBench) complete(ctx context.Context, t *queues.Task) error {
 	_, err := b.api.Complete(ctx, t)
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	if err != nil {
 		if !errors.Is(err, queues.ErrLeaseLost) {
 			b.unsure = append(b.unsure, t)
 		}
 		return err
 	}
+
 	serial, err := strconv.Atoi(string(t.Payload))
 	if err != nil || serial < 0 || serial >= len(b.records) {
 		return fmt.Errorf("task %s has a payload that the benchmark did not send", t.ID)
 	}
+
 	r := &b.records[serial]
 	r.duplicate = r.completed
 	r.completed = true
@@ -124,24 +129,29 @@ func (b *queueBench) complete(ctx context.Context, t *queues.Task) error {
 func (b *queueBench) verify(ctx context.Context) (*TaskCounts, error) {
 	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
+
 	b.suspect = true
 	if err := retry(ctx, func() error { return b.drain(ctx) }); err != nil {
 		return nil, err
 	}
+
 	var n TaskCounts
 	for _, r := range b.records {
 		if r.acknowledged {
 			n.Enqueued++
 		}
+
 		if r.completed {
 			n.Completed++
 		} else if r.acknowledged {
 			n.Lost++
 		}
+
 		if r.duplicate {
 			n.Duplicates++
 		}
 	}
+
 	b.suspect = n.violation() != nil
 	return &n, nil
 }
@@ -153,14 +163,17 @@ func (b *queueBench) drain(ctx context.Context) error {
 	if err := b.completeAll(ctx, unsure); err != nil {
 		return err
 	} // a completion that took effect is confirmed again
+
 	return each(ctx, len(b.names), func(_ context.Context, i int) error { // one queue's error must not interrupt other leases
 		tasks, err := b.api.Lease(ctx, queues.LeaseRequest{Queue: b.names[i], Max: preparers, Duration: benchTaskLease})
 		if err != nil {
 			return err
 		}
+
 		if err := b.completeAll(ctx, tasks); err != nil {
 			return err
 		}
+
 		q, err := b.api.Queue(ctx, b.names[i])
 		if n := q.GetBacklog() + q.GetDepth().GetRetrying(); n > 0 {
 			return fmt.Errorf("queue %s has %d unfinished tasks", q.Queue, n)
@@ -185,8 +198,10 @@ func (b *queueBench) cleanup(ctx context.Context) error {
 		fmt.Fprintf(b.stderr, "the benchmark's queues are kept for inspection; the first is %s\n", b.names[0])
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, deleteTimeout)
 	defer cancel()
+
 	if err := each(ctx, len(b.names), func(ctx context.Context, i int) error { return b.delete(ctx, b.names[i]) }); err != nil {
 		fmt.Fprintf(b.stderr, "the benchmark's queues are not deleted yet (%v); see holdfast queue list --prefix bench-\n", err)
 	}
@@ -201,6 +216,7 @@ func (b *queueBench) delete(ctx context.Context, queue string) error {
 	if _, err := b.api.StartJob(ctx, queues.DeleteTasks, queues.Filter{Queue: queue, All: true}, 0); err != nil {
 		return err
 	}
+
 	return retry(ctx, func() error { // the queue cannot be deleted until the job is done
 		if err := b.api.DeleteQueue(ctx, queue); !errors.Is(err, client.ErrNotFound) {
 			return err

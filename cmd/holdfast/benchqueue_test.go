@@ -20,6 +20,7 @@ func TestBenchVerifiesAndDeletesItsQueues(t *testing.T) {
 			t.Errorf("bench %s: want 20 operations and %d tasks, got %s", name, want, out)
 		}
 	}
+
 	if out := shell.Must(t, "queue", "list"); strings.Contains(out, "bench-") {
 		t.Errorf("queues are left after the benchmark:\n%s", out)
 	}
@@ -32,6 +33,7 @@ func TestBenchNoticesLostAndDuplicatedTasks(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer cl.Close()
+
 	b := &queueBench{api: cl.Queues(), names: []string{"faulty"}, stderr: io.Discard}
 	var last string
 	for range 3 {
@@ -39,17 +41,21 @@ func TestBenchNoticesLostAndDuplicatedTasks(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	// Task 0 is completed without an answer, which is no violation. Task 1 is duplicated, and task 2 is lost.
 	if b.unsure, err = b.api.Lease(ctx, queues.LeaseRequest{Queue: "faulty"}); err != nil {
 		t.Fatal(err)
 	}
+
 	shell.Must(t, "queue", "complete", b.unsure[0].ID, b.unsure[0].LeaseToken)
 	shell.Must(t, "queue", "enqueue", "faulty", "--payload", "1")
 	shell.Must(t, "queue", "delete", last)
+
 	got, err := b.verify(ctx)
 	if want := (TaskCounts{Enqueued: 3, Completed: 2, Lost: 1, Duplicates: 1}); err != nil || *got != want {
 		t.Fatalf("got %+v, %v, want %+v", got, err, want)
 	}
+
 	if err := got.violation(); err == nil || cli.ExitCode(err) != cli.ExitRefused {
 		t.Errorf("got %v, want an error with exit code 1", err)
 	}

@@ -30,6 +30,7 @@ const preparers = 256
 func each(ctx context.Context, n int, do func(ctx context.Context, i int) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	var next atomic.Int64
 	var working sync.WaitGroup
 	for range min(preparers, n) {
@@ -74,6 +75,7 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 	tokens := make([]string, r.keys)
 	api := cl.Sessions()
 	cleanup := eraser(api, users, func(i int) bool { return tokens[i] != "" })
+
 	err := each(ctx, r.keys, func(ctx context.Context, i int) error {
 		t, err := api.Create(ctx, benchLogin(users[i]))
 		tokens[i] = t.Token
@@ -83,10 +85,12 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 		_ = cleanup(context.WithoutCancel(ctx)) // the first error is more useful
 		return nil, nil, fmt.Errorf("create the benchmark's sessions: %w", err)
 	}
+
 	var options []sessions.ValidateOption
 	if r.cached > 0 {
 		options = append(options, sessions.MaxStale(r.cached))
 	}
+
 	return func(ctx context.Context, _, key int) error {
 		v, err := api.Validate(ctx, tokens[key], options...)
 		if err == nil && !v.Valid {

@@ -91,6 +91,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringVar(&c.data, "data", "./holdfast-data", "data directory")
 	f.StringVar(&c.grpc, "grpc", "127.0.0.1:7400", "address for SDKs and gRPC clients")
 	f.StringVar(&c.http, "http", "127.0.0.1:7480", "address for REST, metrics and health")
+
 	for _, t := range all.Types {
 		if t.Options != nil {
 			o := t.Options()
@@ -98,6 +99,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 			c.types = append(c.types, o)
 		}
 	}
+
 	f.Var(&c.trustedProxies, "trusted-proxies", "addresses or networks of the proxies whose X-Forwarded-For names the client")
 	f.StringVar(&c.geoip, "geoip", "", "MaxMind database (.mmdb) with the countries of visitors, for rules and statistics")
 	c.credentials.add(f)
@@ -105,6 +107,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.Var(&c.anonymous, "anonymous", "grants for callers without a credential, such as read:cluster,read:flags:web/*")
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
 	f.StringSliceVar(&c.origins, "ofrep-origins", nil, "origins of web pages that may evaluate feature flags (CORS), such as https://app.example.com; * for all")
+
 	// These decide what a client may do, which must not depend on the node that it reaches.
 	serve.MustAgree(f, "oidc-issuer", "oidc-audience", "oidc-jwks", "oidc-grant", "oidc-claim", "oidc-person-claim", "oidc-client-id")
 	serve.MustAgree(f, "auth", "anonymous", "trusted-proxies", "ofrep-origins")
@@ -155,6 +158,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	if c.given("tls") || c.given("tls-ca") {
 		return cli.UsageErrorf("--tls and --tls-ca are for clients: a node needs --tls-dir, or --tls-cert and --tls-key")
 	}
+
 	from := make(origins)
 	from.note(flags, "flag")
 	defer func() {
@@ -165,33 +169,40 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 			}
 		}
 	}()
+
 	var errs []error
 	flags.VisitAll(func(f *pflag.Flag) {
 		if f.Changed || f.Name == "help" {
 			return
 		}
+
 		if v, ok := lookupEnv(variableOf(f.Name)); ok {
 			if err := flags.Set(f.Name, v); err != nil {
 				errs = append(errs, fmt.Errorf("environment variable for --%s: %w", f.Name, err))
 			}
 		}
 	})
+
 	if err := errors.Join(errs...); err != nil {
 		return &cli.ExitError{Code: cli.ExitUsage, Err: err}
 	}
+
 	from.note(flags, "environment")
 	c.ring.keyset, _ = lookupEnv(keysetVariable)
 	c.sessionKeyset, _ = lookupEnv(envPrefix + "SESSION_KEYSET")
 	if c.config == "" {
 		return nil
 	}
+
 	text, err := os.ReadFile(c.config)
 	if err != nil {
 		return &cli.ExitError{Code: cli.ExitUsage, Err: fmt.Errorf("read --config: %w", err)}
 	}
+
 	if err := setFromYAML(flags, text); err != nil {
 		return &cli.ExitError{Code: cli.ExitUsage, Err: fmt.Errorf("%s: %w", c.config, err)}
 	}
+
 	from.note(flags, "file")
 	return nil
 }
@@ -219,6 +230,7 @@ func setFromYAML(flags *pflag.FlagSet, text []byte) error {
 	if err := documents.Decode(&values); err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
+
 	for {
 		var more any
 		if err := documents.Decode(&more); errors.Is(err, io.EOF) {
@@ -227,6 +239,7 @@ func setFromYAML(flags *pflag.FlagSet, text []byte) error {
 			return errors.New("the file has a second YAML document: remove the line with ---")
 		}
 	}
+
 	var errs []error
 	for key, value := range values {
 		name := strings.ReplaceAll(key, "_", "-")
@@ -235,9 +248,11 @@ func setFromYAML(flags *pflag.FlagSet, text []byte) error {
 			errs = append(errs, fmt.Errorf("unknown key %q", key))
 			continue
 		}
+
 		if f.Changed || value == nil { // a key without a value has no effect
 			continue
 		}
+
 		if list, ok := value.([]any); ok {
 			parts := make([]string, len(list))
 			for i, v := range list {
@@ -245,10 +260,12 @@ func setFromYAML(flags *pflag.FlagSet, text []byte) error {
 			}
 			value = strings.Join(parts, ",")
 		}
+
 		if err := flags.Set(name, fmt.Sprint(value)); err != nil {
 			errs = append(errs, fmt.Errorf("key %q: %w", key, err))
 		}
 	}
+
 	slices.SortFunc(errs, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })
 	return errors.Join(errs...)
 }
@@ -259,6 +276,7 @@ func (c *serverConfig) logger(w io.Writer) (*slog.Logger, error) {
 	if err := level.UnmarshalText([]byte(c.logLevel)); err != nil {
 		return nil, cli.UsageErrorf("--log-level %q: use debug, info, warn or error", c.logLevel)
 	}
+
 	opts := &slog.HandlerOptions{Level: level}
 	switch c.logFormat {
 	case "text":
@@ -288,6 +306,7 @@ func (c *serverConfig) keysSetting() (node.Setting, error) {
 	if ring == nil {
 		return s, err
 	}
+
 	s.Value = fmt.Sprint("key ", ring.Primary())
 	s.Accepts = []string{notSet}
 	for _, key := range ring.Keys() {
@@ -318,6 +337,7 @@ func (c *serverConfig) check() error {
 	if err := c.credentials.load(); err != nil {
 		return err
 	}
+
 	switch {
 	case strings.TrimSpace(c.name) == "":
 		return cli.UsageErrorf("--name is empty: choose a name, for example n1")
@@ -348,11 +368,13 @@ func (c *serverConfig) check() error {
 	case c.heartbeat < minHeartbeat || c.heartbeat > maxHeartbeat:
 		return cli.UsageErrorf("--heartbeat must be %v to %v", minHeartbeat, maxHeartbeat)
 	}
+
 	for _, o := range c.types {
 		if err := o.Check(); err != nil {
 			return cli.UsageErrorf("%w", err)
 		}
 	}
+
 	if err := c.checkAddresses(); err != nil {
 		return err
 	}
@@ -366,6 +388,7 @@ func (c *serverConfig) checkReachable() error {
 			return cli.UsageErrorf("--%s %q: use a host name or an IP address, without a port", a.flag, a.addr)
 		}
 	}
+
 	for _, a := range c.addresses() {
 		if host, _, err := net.SplitHostPort(a.addr); err == nil && isWildcard(host) && c.advertise == "" {
 			return cli.UsageErrorf("--%s %s listens on all interfaces: add --advertise HOST, the host name or IP address at which others reach this node", a.flag, a.addr)

@@ -21,6 +21,7 @@ func loadConfig(t *testing.T, args []string, env map[string]string, file string)
 	t.Helper()
 	var c serverConfig
 	cmd := &cobra.Command{}
+
 	c.flags(cmd.Flags())
 	if file != "" {
 		path := filepath.Join(t.TempDir(), "holdfast.yaml")
@@ -29,6 +30,7 @@ func loadConfig(t *testing.T, args []string, env map[string]string, file string)
 		}
 		args = append(args, "--config", path)
 	}
+
 	if err := cmd.ParseFlags(args); err != nil {
 		t.Fatal(err)
 	}
@@ -106,15 +108,18 @@ func TestTimingSettings(t *testing.T) {
 	if err != nil || c.check() != nil {
 		t.Fatal(err, c.check())
 	}
+
 	if p := c.process(slog.New(slog.DiscardHandler)); p.Node.Timing.Heartbeat != 300*time.Millisecond || p.Node.TrailingEntries != 64 {
 		t.Errorf("got timing %v and %d trailing entries, want a heartbeat of 300ms and 64", p.Node.Timing, p.Node.TrailingEntries)
 	}
+
 	for flag, want := range map[string]time.Duration{"5m": 5 * time.Minute, "2s": 2 * time.Second, "0": -1} {
 		c, err := loadConfig(t, []string{"--checksum-interval", flag}, nil, "")
 		if err != nil || c.check() != nil || c.timing().Checksum != want {
 			t.Errorf("--checksum-interval %s: %v, %v, %v", flag, c.timing().Checksum, err, c.check())
 		}
 	}
+
 	for _, flag := range []string{"--heartbeat=1ms", "--heartbeat=2m", "--trailing-entries=0", "--checksum-interval=1ms"} {
 		if c, err := loadConfig(t, []string{flag}, nil, ""); err != nil || cli.ExitCode(c.check()) != cli.ExitUsage {
 			t.Errorf("%s: %v, %v", flag, err, c.check())
@@ -127,6 +132,7 @@ func TestHostNamesAreSetFromYAML(t *testing.T) {
 	if err != nil || c.check() != nil {
 		t.Fatal(err, c.check())
 	}
+
 	if got := c.process(slog.New(slog.DiscardHandler)).Hosts; !slices.Equal(got, []string{"db.example", "db"}) {
 		t.Errorf("got hosts %q, want db.example and db", got)
 	}
@@ -148,13 +154,16 @@ func TestFlagsWithoutEffectOnAnExistingClusterAreLogged(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var log bytes.Buffer
 		c.warnFixed(existing, slog.New(slog.NewTextHandler(&log, nil)))
+
 		for _, words := range tt.says {
 			if !strings.Contains(log.String(), words) {
 				t.Errorf("%v %s: %q is missing in %q", tt.args, tt.file, words, log.String())
 			}
 		}
+
 		if len(tt.says) == 0 && log.Len() > 0 {
 			t.Errorf("%v: %s", tt.args, log.String())
 		}
@@ -166,6 +175,7 @@ func FuzzConfigFile(f *testing.F) {
 	f.Add("name: n2\ndata: /var/lib/holdfast\njoin: [10.0.0.1:7402]\nzone: b\nraft_log: pebble\n")
 	f.Add("shards: 3\n")
 	f.Add("- a\n")
+
 	f.Fuzz(func(t *testing.T, file string) {
 		if _, err := loadConfig(t, nil, nil, file); err != nil && cli.ExitCode(err) != cli.ExitUsage {
 			t.Errorf("%q: exit code %d: %v", file, cli.ExitCode(err), err)
@@ -180,6 +190,7 @@ func TestSessionKeysComeFromOneSource(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, tt := range map[string]struct {
 		env  map[string]string
 		file string
@@ -197,6 +208,7 @@ func TestSessionKeysComeFromOneSource(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		err = c.check()
 		keys, keysErr := c.keys()
 		if err == nil {

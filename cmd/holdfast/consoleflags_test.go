@@ -12,6 +12,7 @@ func TestConsoleSettings(t *testing.T) {
 			t.Errorf("%q: got the path %q, want %q", file, got, want)
 		}
 	}
+
 	for _, flag := range []string{"--console=no", "--console-path=/", "--console-path=ops", "--console-path=/a/../b"} {
 		if c, err := loadConfig(t, []string{flag}, nil, ""); err == nil && c.check() == nil {
 			t.Errorf("%s was accepted", flag)

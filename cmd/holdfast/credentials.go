@@ -41,6 +41,7 @@ func (c *credentialFlags) load() error {
 	if c.OIDC.ClientID == "" && (c.clientSecretFile != "" || len(c.OIDC.Scopes) > 0) {
 		return cli.UsageErrorf("--oidc-client-secret-file and --oidc-scope need --oidc-client-id")
 	}
+
 	if c.clientSecretFile != "" {
 		text, err := os.ReadFile(c.clientSecretFile)
 		if err != nil {
@@ -48,13 +49,16 @@ func (c *credentialFlags) load() error {
 		}
 		c.OIDC.ClientSecret = strings.TrimSpace(string(text))
 	}
+
 	if c.adminKeyFile == "" {
 		return nil
 	}
+
 	text, err := os.ReadFile(c.adminKeyFile)
 	if err != nil {
 		return cli.UsageErrorf("read --admin-key-file: %w", err)
 	}
+
 	c.AdminKey = strings.TrimSpace(string(text))
 	if err := keys.CheckSecret(c.AdminKey); err != nil {
 		return cli.UsageErrorf("--admin-key-file %s: %w; create one with: echo hfk_$(openssl rand -hex 32)", c.adminKeyFile, err)
@@ -67,6 +71,7 @@ func printAdminKey(ctx context.Context, c *cli.CLI, p *process.Process) error {
 	if !p.NeedsCredentials() {
 		return nil
 	}
+
 	key, err := p.FirstAdminKey(ctx)
 	if key != "" {
 		fmt.Fprintf(c.Stdout, "holdfast: admin key, shown only once, for $HOLDFAST_API_KEY or --api-key-file: %s\n", key)

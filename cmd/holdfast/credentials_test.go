@@ -20,6 +20,7 @@ func TestThePrintedAdminKeyManagesKeysAndCanBeReplaced(t *testing.T) {
 		stdout.Scan()
 		_, addr, _ = strings.Cut(stdout.Text(), "grpc=")
 		stdout.Scan()
+
 		line := stdout.Text()
 		go discard(stdout)
 		return line, stop
@@ -79,10 +80,12 @@ func TestStartDoesNotPrintTheJoinSecret(t *testing.T) {
 	printed := ""
 	stdout, stderr, stop := shell.Start(t, append(strings.Fields(line), data)...)
 	defer stop()
+
 	go discard(stderr)
 	for !strings.Contains(printed, "hfk_") && stdout.Scan() { // the admin key comes last
 		printed += stdout.Text()
 	}
+
 	if secret := shell.Must(t, "debug", "join-secret", "--data", data); strings.Contains(printed, strings.TrimSpace(secret)) {
 		t.Errorf("got %q, want no join secret", printed)
 	}

@@ -45,10 +45,12 @@ noop or barrier) and data in base64.`,
 			if c.Format == "yaml" {
 				return cli.UsageErrorf("-o yaml is not supported here: use table or json")
 			}
+
 			ring, err := source.offline(cmd.Context())
 			if err != nil {
 				return err
 			}
+
 			log, err := datadir.OpenStoredLog(data, shard, ring)
 			if err != nil {
 				if strings.Contains(err.Error(), "resource temporarily unavailable") || strings.Contains(err.Error(), "lock held") {
@@ -56,6 +58,7 @@ noop or barrier) and data in base64.`,
 				}
 				return err
 			}
+
 			if c.Format == "json" {
 				err = logLines(c, log)
 			} else {
@@ -64,6 +67,7 @@ noop or barrier) and data in base64.`,
 			return errors.Join(err, log.Close())
 		},
 	}
+
 	cmd.Flags().StringVar(&data, "data", "./holdfast-data", "data directory of the node")
 	cmd.Flags().Uint32Var(&shard, "shard", 1, "number of the shard; 0 is the catalog")
 	source.add(cmd.Flags())
@@ -84,15 +88,18 @@ func newDebugJoinSecret(c *cli.CLI) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			secret, err := datadir.StoredJoinSecret(data, ring)
 			if err != nil {
 				return err
 			}
+
 			t := &cli.Table{}
 			t.Add(secret)
 			return c.PrintValue(map[string]string{"join_secret": secret}, t)
 		},
 	}
+
 	cmd.Flags().StringVar(&data, "data", "./holdfast-data", "data directory of the node")
 	source.add(cmd.Flags())
 	return cmd
@@ -127,9 +134,11 @@ func logLines(c *cli.CLI, log *datadir.StoredLog) error {
 	h.Applied.Index = log.Applied.Index
 	h.Applied.Term = log.Applied.Term
 	h.Applied.Time = int64(log.Applied.Time)
+
 	if err := out.Encode(h); err != nil {
 		return fmt.Errorf("write the output: %w", err)
 	}
+
 	return log.Entries(func(l *raft.Log) error {
 		if err := out.Encode(logEntry{Index: l.Index, Term: l.Term, Type: logTypes[l.Type], Data: l.Data}); err != nil {
 			return fmt.Errorf("write the output: %w", err)
@@ -145,27 +154,32 @@ func logTable(c *cli.CLI, log *datadir.StoredLog) error {
 		at := ""
 		frames := ""
 		calls := ""
+
 		if l.Type == raft.LogCommand && len(l.Data) > 0 {
 			e, err := fsm.DecodeEntry(l.Data)
 			if err != nil {
 				return fmt.Errorf("entry %d: %w", l.Index, err)
 			}
+
 			n := 0
 			for i := range e.Frames {
 				n += len(e.Frames[i].Calls)
 			}
+
 			kind, at = entryNames[e.Kind], time.UnixMilli(int64(e.Time)).UTC().Format(time.RFC3339Nano)
 			if e.Kind == fsm.Split {
 				kind = fmt.Sprintf("split: slots %d-%d to shard %d", e.Division.At, e.Division.Whole.Last, e.Division.Child)
 			}
 			frames, calls = strconv.Itoa(len(e.Frames)), strconv.Itoa(n)
 		}
+
 		t.Add(strconv.FormatUint(l.Index, 10), strconv.FormatUint(l.Term, 10), kind, at, frames, calls, strconv.Itoa(len(l.Data)))
 		return nil
 	})
 	if err != nil {
 		return err
 	}
+
 	t.Add()
 	t.Add(fmt.Sprintf("shard %d, applied up to entry %d of term %d, log from %d to %d", log.Group, log.Applied.Index, log.Applied.Term, log.First, log.Last))
 	return c.PrintTable(t)

@@ -22,9 +22,11 @@ func stoppedNode(t *testing.T, boltLog bool, check func(dir string)) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := p.WaitReady(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	check(dir)
 	if err := p.Close(t.Context()); err != nil {
 		t.Fatal(err)
@@ -46,10 +48,12 @@ func TestDebugLogPrintsAllEntriesOfAStoppedNode(t *testing.T) {
 					t.Errorf("while the node runs: exit code %d, want an error\n%s", code, errs)
 				}
 			})
+
 			out, errs, code := runDebug(t, "log", "--data", dir, "-o", "json")
 			if code != cli.ExitDone {
 				t.Fatalf("exit code %d: %s", code, errs)
 			}
+
 			lines := json.NewDecoder(strings.NewReader(out))
 			var h logHeader
 			if err := lines.Decode(&h); err != nil {
@@ -58,6 +62,7 @@ func TestDebugLogPrintsAllEntriesOfAStoppedNode(t *testing.T) {
 			if h.Shard != 1 || h.First != 1 || h.Last < 3 || h.Applied.Index != h.Last || h.Applied.Term == 0 {
 				t.Errorf("header %+v", h)
 			}
+
 			started := false
 			for index := h.First; index <= h.Last; index++ {
 				var e logEntry
@@ -67,6 +72,7 @@ func TestDebugLogPrintsAllEntriesOfAStoppedNode(t *testing.T) {
 				if e.Index != index || e.Type == "" {
 					t.Errorf("entry %d: %+v", index, e)
 				}
+
 				if e.Type == "command" {
 					decoded, err := fsm.DecodeEntry(e.Data)
 					if err != nil {
@@ -75,6 +81,7 @@ func TestDebugLogPrintsAllEntriesOfAStoppedNode(t *testing.T) {
 					started = started || decoded.Kind == fsm.TermStart
 				}
 			}
+
 			if lines.More() || !started {
 				t.Errorf("more lines than entries, or no entry that starts a term:\n%s", out)
 			}

@@ -31,6 +31,7 @@ func checkDemo(cfg *serverConfig, dev devFlags) error {
 	if cfg.auth || cfg.secures("grpc") || cfg.secures("http") {
 		return cli.UsageErrorf("%w", errDemoIsOpen)
 	}
+
 	isUsed := datadir.HasNode(cfg.data) || datadir.HasNode(filepath.Join(cfg.data, "n1"))
 	if _, err := os.Stat(filepath.Join(cfg.data, demoMark)); err != nil && isUsed {
 		return cli.UsageErrorf("%s has data that the demo would overwrite: choose another --data", cfg.data)
@@ -46,29 +47,35 @@ func runDemo(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Proc
 	if p.NeedsCredentials() {
 		return cli.UsageErrorf("%w", errDemoIsOpen)
 	}
+
 	// The demo has no receiver for its alerts, for example. That is no news to its user.
 	quietly := func(_ context.Context, warning string) {
 		logger.Debug("a call of the demo has a warning", "warning", warning)
 	}
+
 	cl, err := client.Dial(context.WithoutCancel(ctx), client.Config{Addrs: []string{p.GRPCAddr()}, OnWarning: quietly})
 	if err != nil {
 		return err
 	}
 	defer cl.Close()
+
 	shop := &demo.Shop{Client: cl, Addr: p.GRPCAddr(), URL: "http://" + p.HTTPAddr(), Log: logger}
 	if err := shop.Fill(ctx); err != nil || ctx.Err() != nil {
 		return err
 	}
+
 	first := "holdfast queue list" + addrFlag(p)
 	if path := cfg.console.options().Path; path != "" {
 		first = "open " + shop.URL + path
 	}
+
 	fmt.Fprintf(c.Stdout, `
 A made-up shop now uses all data types. Three things to try:
   1. %[1]s
   2. holdfast suggest try shop 'esspreso m' --explain%[2]s
   3. holdfast activity funnel shop 'Product Viewed' 'Product Added' 'Order Completed'%[2]s
 `, first, addrFlag(p))
+
 	fmt.Fprintf(c.Stdout, devFooter, cfg.data)
 	shop.Run(ctx)
 	return nil

@@ -37,6 +37,7 @@ func startFileWorker(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *proc
 			log.Warn("dev starts no worker for the steps of files if it has TLS or needs credentials: run holdfast file worker")
 			return
 		}
+
 		running.Go(func() {
 			for ctx.Err() == nil {
 				err := runFileWorker(ctx, c, program, "file", "worker", "--addr", p.GRPCAddr(), "--clamd", clamd, "--until-input-ends")
@@ -46,6 +47,7 @@ func startFileWorker(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *proc
 			}
 		})
 	})
+
 	return func() {
 		stopWatch()
 		cancel()
@@ -61,6 +63,7 @@ func runFileWorker(ctx context.Context, c *cli.CLI, program string, args ...stri
 	if err != nil {
 		return err
 	}
+
 	cmd.Stderr = c.Stderr
 	cmd.Cancel = input.Close
 	cmd.WaitDelay = 3 * time.Second

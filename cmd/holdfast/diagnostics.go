@@ -27,6 +27,7 @@ func (o origins) settings(flags *pflag.FlagSet) (list []*pb.NodeSetting) {
 		if f.Name == "help" {
 			return
 		}
+
 		value := f.Value.String()
 		if values, ok := f.Value.(pflag.SliceValue); ok {
 			value = strings.Join(values.GetSlice(), ",")
@@ -34,8 +35,10 @@ func (o origins) settings(flags *pflag.FlagSet) (list []*pb.NodeSetting) {
 		if value != "" && mayBeSecret(f.Name, value) {
 			value = "(hidden)"
 		}
+
 		list = append(list, &pb.NodeSetting{Name: f.Name, Value: strings.ToValidUTF8(value, "?"), Origin: cmp.Or(o[f.Name], "default")})
 	})
+
 	return list
 }
 
@@ -52,6 +55,7 @@ func (c *serverConfig) startRecorder() (stop func(), err error) {
 	if !c.flightRecorder {
 		return func() {}, nil
 	}
+
 	c.monitor.Recorder = trace.NewFlightRecorder(trace.FlightRecorderConfig{MinAge: 10 * time.Second, MaxBytes: 8 << 20})
 	if err := c.monitor.Recorder.Start(); err != nil {
 		return nil, fmt.Errorf("--flight-recorder: %w", err)

@@ -50,6 +50,7 @@ func (s *ringSource) load(ctx context.Context) (ring *keyring.Ring, err error) {
 	default:
 		return nil, cli.UsageErrorf("use only one of --encryption-keys, --encryption-keys-command and %s", keysetVariable)
 	}
+
 	if err != nil {
 		return nil, cli.UsageErrorf("%s: %w", name, err)
 	}
@@ -77,12 +78,14 @@ func (c *serverConfig) encryption() (e datadir.Encryption) {
 	case c.ring.command != "":
 		e.Reload = reloadKeyCommand
 	}
+
 	sessions, _ := c.sessionRing() // keys reports the error
 	e.Ring = func(ctx context.Context) (crypt.Ring, error) {
 		ring, err := c.ring.load(ctx)
 		if err != nil {
 			return nil, err
 		}
+
 		for _, k := range ring.Keys() {
 			if sessions != nil && sessions.Has(k.ID) {
 				return nil, cli.UsageErrorf("encryption key %d is also a session key, so removing it after a rotation would lose session data: "+
@@ -91,6 +94,7 @@ func (c *serverConfig) encryption() (e datadir.Encryption) {
 		}
 		return ring, nil
 	}
+
 	return e
 }
 
@@ -103,10 +107,12 @@ Keep the ring, and a copy of it, away from the data: without the ring, the data 
 		Example: `  holdfast encryption create keys.json
   holdfast encryption status --data /var/lib/holdfast`,
 	}
+
 	cmd.AddCommand(keyfile.Commands(c, "holdfast encryption", `rotate adds a key to the file and makes it the one that encrypts. Nodes that read the file change to the new key within
 seconds, without a restart, and then need no other key. Check that with status before you remove the old key.
 
 To make a copy of the new key before a node depends on it, run rotate --prepare, copy the file, and run rotate.`)...)
+
 	cmd.AddCommand(newEncryptionStatus(c), newEncryptionRemove(c))
 	return cmd
 }
@@ -124,22 +130,27 @@ func newEncryptionStatus(c *cli.CLI) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			state := "plain"
 			key := "-"
+
 			if s.Encrypted {
 				state, key = "encrypted", fmt.Sprint(s.RingKey)
 				if !s.Complete {
 					state = "converting"
 				}
 			}
+
 			t := &cli.Table{Header: []string{"state", "needs key"}}
 			t.Add(state, key)
+
 			return c.PrintValue(struct {
 				State string `json:"state"`
 				Key   uint32 `json:"key,omitempty"`
 			}{state, s.RingKey}, t)
 		},
 	}
+
 	cmd.Flags().StringVar(&data, "data", "./holdfast-data", "data directory of the node")
 	return cmd
 }
@@ -162,6 +173,7 @@ machines, or copies of a directory from before the rotation. Never use it on the
 			if len(dirs) == 0 && !force {
 				return cli.UsageErrorf("name the data directories that use this file with --data, or add --force if you have checked that none needs the key")
 			}
+
 			return keyfile.Change(c, args[0], func(ring *keyring.Ring) (*keyring.Ring, error) {
 				for _, dir := range dirs {
 					switch s, err := datadir.StoredEncryption(dir); {
@@ -177,6 +189,7 @@ machines, or copies of a directory from before the rotation. Never use it on the
 			})
 		},
 	}
+
 	cmd.Flags().StringArrayVar(&dirs, "data", nil, "data directory that must not need the key; may be repeated")
 	cmd.Flags().BoolVar(&force, "force", false, "allow removing the key without --data")
 	return cmd

@@ -13,6 +13,7 @@ import (
 func TestFilesOnTheCommandLine(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("XDG_CACHE_HOME", dir)
+
 	expect := func(line, want string, wantCode int) {
 		t.Helper()
 		stdout, stderr, code := shell.Run(t, strings.Fields("file "+line)...)
@@ -20,6 +21,7 @@ func TestFilesOnTheCommandLine(t *testing.T) {
 			t.Errorf("%s: got %q and exit code %d, want %q and %d", line, got, code, want, wantCode)
 		}
 	}
+
 	source := filepath.Join(dir, "note.txt")
 	copied := filepath.Join(dir, "copy.txt")
 	noError(t, os.WriteFile(source, []byte("Hello"), 0o600))
@@ -35,10 +37,12 @@ func TestFilesOnTheCommandLine(t *testing.T) {
 	expect("put notes "+source+" --owner ann", "no room for 5 more bytes", cli.ExitRefused)
 	expect("get "+file.ID, "Hello", cli.ExitDone)
 	expect("get "+file.ID+" "+copied, "", cli.ExitDone)
+
 	expect("get "+file.ID+" "+copied+" --derived none", "no derived file", cli.ExitRefused)
 	if got, err := os.ReadFile(copied); string(got) != "Hello" {
 		t.Errorf("got the copy %q and %v, want Hello", got, err)
 	}
+
 	expect("update "+file.ID+" --tag paid --retain-until 1h", "tags paid", cli.ExitDone)
 	expect("list notes --tag paid", "note.txt", cli.ExitDone)
 	expect("share "+file.ID+" --expires-in 1h --max-downloads 3", "/api/v1/shares/", cli.ExitDone)

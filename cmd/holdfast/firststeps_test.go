@@ -19,6 +19,7 @@ import (
 // startDev runs holdfast dev until the test ends. It returns when the output has a line with a text.
 func startDev(t *testing.T, text string, flags ...string) (http, grpc string) {
 	t.Helper()
+
 	// Only a process of its own starts the worker for files.
 	cmd := exec.CommandContext(t.Context(), thisProgram(t), append([]string{"dev", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", t.TempDir()}, flags...)...)
 	cmd.Env, cmd.Stderr = append(os.Environ(), asProgram+"=1"), t.Output()
@@ -28,6 +29,7 @@ func startDev(t *testing.T, text string, flags ...string) (http, grpc string) {
 	noError(t, err)
 	noError(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Wait() }) // it reports the end of the context
+
 	stdout := bufio.NewScanner(pipe)
 	for stdout.Scan() {
 		_, _ = fmt.Sscanf(stdout.Text(), "holdfast: ready http=%s grpc=%s", &http, &grpc) // only one line has this form
@@ -36,6 +38,7 @@ func startDev(t *testing.T, text string, flags ...string) (http, grpc string) {
 			return http, grpc
 		}
 	}
+
 	t.Fatal("dev has ended")
 	return "", ""
 }
@@ -53,11 +56,13 @@ func example(t *testing.T, page, heading string) (script, output string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	_, rest, _ := strings.Cut(string(text), heading)
 	block := regexp.MustCompile("(?s)```(?:sh)?\n(.*?)```").FindStringSubmatch(rest)[1]
 	if !strings.HasPrefix(block, "$ ") {
 		return block, ""
 	}
+
 	for line := range strings.Lines(block) {
 		if command, ok := strings.CutPrefix(line, "$ "); ok {
 			script += command
@@ -72,10 +77,12 @@ func TestTheFirstExampleOfEachPageWorksAsPrinted(t *testing.T) {
 	testenv.Slow(t)
 	testenv.NeedProgram(t, "curl")
 	testenv.NeedProgram(t, "jq")
+
 	pages := map[string]string{"README.md": "## Use"}
 	for name := range strings.FieldsSeq("rate-limits sessions links flags queues counters notifications files activity metrics autocomplete") {
 		pages["docs/types/"+name+".md"] = "# "
 	}
+
 	for page, heading := range pages {
 		t.Run(filepath.Base(page), func(t *testing.T) {
 			http, grpc := startDev(t, "ready")
@@ -87,6 +94,7 @@ func TestTheFirstExampleOfEachPageWorksAsPrinted(t *testing.T) {
 			if err != nil {
 				t.Fatalf("%v:\n%s\n%s", err, script, got)
 			}
+
 			// Numbers and shortened ids differ from run to run.
 			for _, word := range regexp.MustCompile(`[A-Za-z_]{3,}…?`).FindAllString(output, -1) {
 				if !strings.HasSuffix(word, "…") && !strings.Contains(string(got), word) {
@@ -105,6 +113,7 @@ func dirWithCat(t *testing.T) string {
 		t.Fatal(err)
 	}
 	defer cat.Close()
+
 	if err := jpeg.Encode(cat, image.NewGray(image.Rect(0, 0, 64, 48)), nil); err != nil {
 		t.Fatal(err)
 	}
@@ -115,6 +124,7 @@ func TestTheDemoHasDataOfEveryTypeAndShellsCompleteItsNames(t *testing.T) {
 	testenv.Slow(t)
 	_, addr := startDev(t, "Three things to try", "--demo")
 	t.Setenv("HOLDFAST_ADDR", addr)
+
 	for line, want := range map[string]string{
 		"limit top":                         "scraper",
 		"session list ann":                  "ses_",
@@ -148,6 +158,7 @@ func TestTheDemoHasDataOfEveryTypeAndShellsCompleteItsNames(t *testing.T) {
 			var out strings.Builder
 			root := newRoot(&out, &out)
 			root.SetArgs(strings.Fields(line))
+
 			err := root.ExecuteContext(t.Context())
 			if strings.Contains(out.String(), want) {
 				break

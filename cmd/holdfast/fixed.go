@@ -14,6 +14,7 @@ func (c *serverConfig) warnFixed(t *catalog.Topology, logger *slog.Logger) {
 			original++
 		}
 	}
+
 	if c.given("shards") && c.shards != original && c.shards != len(t.Shards) {
 		logger.Warn("--shards has no effect on an existing cluster: use holdfast cluster split", "flag", c.shards, "cluster", len(t.Shards))
 	}

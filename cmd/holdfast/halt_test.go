@@ -24,18 +24,22 @@ func withoutTasks(t *testing.T, from string) (dir string) {
 			t.Fatal(err)
 		}
 	}
+
 	b, err := backup.Open(t.Context(), from, "", nil)
 	must(err)
 	defer b.Close()
+
 	m := b.Manifest
 	m.Shards = slices.Clone(m.Shards)
 	for i := range m.Shards {
 		m.Shards[i].Types = nil
 	}
+
 	dir = t.TempDir()
 	w, err := backup.Create(t.Context(), dir, m, nil)
 	must(err)
 	defer w.Close()
+
 	for _, s := range b.Shards {
 		for i := range s.Types {
 			must(b.Rows(t.Context(), &s.Types[i], func(key, value []byte) error {
@@ -46,6 +50,7 @@ func withoutTasks(t *testing.T, from string) (dir string) {
 			}))
 		}
 	}
+
 	_, err = w.Commit(nil)
 	must(err)
 	return dir

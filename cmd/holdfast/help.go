@@ -96,6 +96,7 @@ func groupFlags(cmd *cobra.Command) {
 	cmd.SetUsageFunc(func(cmd *cobra.Command) error {
 		var text strings.Builder
 		fmt.Fprintf(&text, "Usage:\n  %s\n\nExamples:\n%s\n", cmd.UseLine(), cmd.Example)
+
 		listed := make(map[string]bool)
 		for _, t := range topics() {
 			set := pflag.NewFlagSet(t.title, pflag.ContinueOnError)
@@ -105,10 +106,12 @@ func groupFlags(cmd *cobra.Command) {
 					set.AddFlag(f)
 				}
 			})
+
 			if set.HasFlags() {
 				fmt.Fprintf(&text, "\n%s:\n%s", t.title, set.FlagUsages())
 			}
 		}
+
 		_, err := fmt.Fprint(cmd.OutOrStderr(), text.String())
 		return err
 	})

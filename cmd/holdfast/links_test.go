@@ -30,25 +30,30 @@ func TestPublicListenerNeedsNoOtherFlags(t *testing.T) {
 func TestDevServesOnlyLinksOnThePublicListener(t *testing.T) {
 	stdout, stderr, stop := shell.Start(t, "dev", "--shards", "1", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--redirect", "127.0.0.1:0", "--data", t.TempDir())
 	defer stop()
+
 	go discard(stderr)
 	if !stdout.Scan() {
 		t.Fatal("dev did not become ready")
 	}
+
 	_, rest, _ := strings.Cut(stdout.Text(), "grpc=")
 	addr, public, _ := strings.Cut(rest, " redirect=")
 	go discard(stdout)
 	if _, errs, _ := shell.RunAt(t.Context(), addr, "link", "create", "http://"+public+"/docs"); !strings.Contains(errs, "leads back") {
 		t.Errorf("a link to the listener: got %q, want a refusal", errs)
 	}
+
 	if _, errs, code := shell.RunAt(t.Context(), addr, "link", "create", "https://example.com/", "--alias", "docs"); code != cli.ExitDone {
 		t.Fatal(errs)
 	}
+
 	for path, want := range map[string]int{"/docs": 302, "/metrics": 404, "/healthz": 404, "/api/v1/links": 404} {
 		q, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+public+path, nil)
 		r, err := http.DefaultTransport.RoundTrip(q)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		_ = r.Body.Close()
 		if r.StatusCode != want {
 			t.Errorf("%s: got %d, want %d", path, r.StatusCode, want)

@@ -31,6 +31,7 @@ func (h uniqueKeys) Handle(ctx context.Context, r slog.Record) error {
 		attrs = append(attrs, a)
 		return true
 	})
+
 	attrs, _ = h.rename(attrs)
 	line := slog.NewRecord(r.Time, r.Level, r.Message, r.PC)
 	line.AddAttrs(attrs...)
@@ -67,6 +68,7 @@ func newLogger(c *cli.CLI, cfg *serverConfig) (*slog.Logger, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	logger, err := cfg.logger(&logQueue{out: c.Stderr, dropped: func(lines int) {
 		direct.Warn("lines of the log were dropped, because its reader was too slow", "lines", lines)
 	}})
@@ -78,6 +80,7 @@ func newLogger(c *cli.CLI, cfg *serverConfig) (*slog.Logger, error) {
 			grpclog.SetLoggerV2(grpclog.NewLoggerV2(io.Discard, io.Discard, io.Discard))
 		}
 	}
+
 	return logger, err
 }
 

@@ -37,18 +37,23 @@ func (q *logQueue) Write(line []byte) (int, error) {
 		q.queued = append(q.queued, line...)
 		q.writing = true
 	}
+
 	q.mu.Unlock()
+
 	if busy {
 		return len(line), nil
 	}
+
 	empty := make(chan struct{})
 	go func() { // ends when the queue is empty
 		defer close(empty)
 		for q.writeSome() {
 		}
 	}()
+
 	late := time.NewTimer(logPatience)
 	defer late.Stop()
+
 	select {
 	case <-empty:
 	case <-late.C:
@@ -63,9 +68,11 @@ func (q *logQueue) writeSome() bool {
 	lost := q.lost
 	q.queued, q.lost, q.writing = nil, 0, len(text) > 0 || lost > 0
 	q.mu.Unlock()
+
 	for line := range bytes.Lines(text) { // a pipe keeps only short writes apart from other processes' output
 		_, _ = q.out.Write(line) // there is no other place to report it
 	}
+
 	if lost > 0 {
 		q.dropped(lost)
 	}

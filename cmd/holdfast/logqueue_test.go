@@ -13,19 +13,23 @@ func TestABlockedLogStopsNoGoroutineAndCountsWhatItDrops(t *testing.T) {
 		r, w := io.Pipe()
 		dropped := 0
 		q := &logQueue{out: w, dropped: func(lines int) { dropped += lines }}
+
 		const lines = 3000
 		line, begin := strings.Repeat("x", 999)+"\n", time.Now()
 		for range lines {
 			_, _ = io.WriteString(q, line)
 		}
+
 		if took := time.Since(begin); took > logPatience {
 			t.Errorf("logging took %v", took)
 		}
+
 		var read strings.Builder
 		go func() { _, _ = io.Copy(&read, r) }()
 		synctest.Wait()
 		_ = w.Close()
 		synctest.Wait()
+
 		if kept := strings.Count(read.String(), line); kept+dropped != lines || read.Len() > maxQueuedLog+len(line) || kept < 1000 {
 			t.Errorf("%d lines were written and %d counted as dropped, of %d", kept, dropped, lines)
 		}

@@ -33,6 +33,7 @@ func machineMemory() int {
 			least = n
 		}
 	}
+
 	if least == 0 {
 		return unknownMemory
 	}
@@ -47,6 +48,7 @@ func (c *serverConfig) limitMemory() (restore func()) {
 	if os.Getenv("GOMEMLIMIT") != "" {
 		return func() {}
 	}
+
 	before := debug.SetMemoryLimit(2*int64(c.nodeMemory()) + fixedMemory)
 	release := holdBallast(min(c.nodeMemory()/16, maxBallast))
 	stop := shrinkWhenIdle(readHeap, debug.FreeOSMemory)
@@ -98,6 +100,7 @@ func shrinkWhenIdle(read func() heapUsage, free func()) (stop func()) {
 			before = now
 		}
 	})
+
 	return func() {
 		cancel()
 		watcher.Wait()
@@ -116,18 +119,21 @@ func (s *memoryShares) Set(text string) error {
 	for _, t := range all.Types.Data() {
 		stored[string(t.Area)] = t.State.Name
 	}
+
 	weights := make(map[string]int)
 	for _, pair := range strings.FieldsFunc(text, func(r rune) bool { return r == ',' }) {
 		name, number, _ := strings.Cut(strings.TrimSpace(pair), "=")
 		if stored[name] == "" {
 			return fmt.Errorf("unknown data type %q: use %s", name, serve.Enumerate(all.Types.DataAreas(), "or"))
 		}
+
 		weight, err := strconv.Atoi(number)
 		if err != nil || weight < 1 || weight > 100 {
 			return fmt.Errorf("use a weight from 1 to 100, such as %s=4", name)
 		}
 		weights[stored[name]] = weight
 	}
+
 	s.text = text
 	s.weights = weights
 	return nil

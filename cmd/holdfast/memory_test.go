@@ -16,6 +16,7 @@ func TestMemorySharesNameDataTypesWithWeights(t *testing.T) {
 	if err := s.Set("limits=2, sessions=100"); err != nil || !maps.Equal(s.weights, want) {
 		t.Errorf("got %v and %v, want %v", s.weights, err, want)
 	}
+
 	for _, bad := range []string{"limits", "limits=0", "limits=101", "links=1GiB", "tasks=1"} {
 		if s.Set(bad) == nil {
 			t.Errorf("%q was accepted", bad)
@@ -35,10 +36,12 @@ func TestOnlyAnIdleAndSmallProcessReturnsItsMemory(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			usage := heapUsage{live: c.live}
 			freed := 0
+
 			read := func() heapUsage {
 				usage.allocated += c.perInterval
 				return usage
 			}
+
 			stop := shrinkWhenIdle(read, func() { freed++ })
 			time.Sleep(3*idleInterval + time.Second)
 			stop()

@@ -25,6 +25,7 @@ var serviceLink = regexp.MustCompile(`_(SERVICE_HOST|SERVICE_PORT|PORT)(_|$)`)
 func (c *serverConfig) warnMistakes(flags *pflag.FlagSet, environ []string, logger *slog.Logger) {
 	known := make(map[string]bool)
 	flags.VisitAll(func(f *pflag.Flag) { known[variableOf(f.Name)] = true })
+
 	for _, pair := range environ {
 		name, _, _ := strings.Cut(pair, "=")
 		rest, ours := strings.CutPrefix(name, envPrefix)
@@ -32,6 +33,7 @@ func (c *serverConfig) warnMistakes(flags *pflag.FlagSet, environ []string, logg
 			logger.Warn("an environment variable is no setting and has no effect: compare it with the flags in --help", "variable", name)
 		}
 	}
+
 	if machine := machineMemory(); c.memory != 0 && 2*int(c.memory) > machine {
 		logger.Warn("the process may use twice the value of --memory, which is more than the machine or container has: lower it", "memory_bytes", int(c.memory), "machine_bytes", machine)
 	}

@@ -24,6 +24,7 @@ func TestSettingsThatAreProbablyMistakesGetAWarning(t *testing.T) {
 		if err := flags.Parse(strings.Fields(c.flags)); err != nil {
 			t.Fatal(err)
 		}
+
 		var log strings.Builder
 		cfg.warnMistakes(flags, []string{c.variable}, slog.New(slog.NewTextHandler(&log, nil)))
 		if got := log.String(); !strings.Contains(got, c.want) || (got == "") != (c.want == "") || strings.Contains(got, "ring.json") {

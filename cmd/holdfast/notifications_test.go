@@ -23,6 +23,7 @@ func TestNotificationsOnTheCommandLine(t *testing.T) {
 		for begin := time.Now(); !strings.Contains(got, want) && code == cli.ExitDone && time.Since(begin) < time.Minute; got, code = run(line) {
 			time.Sleep(20 * time.Millisecond)
 		}
+
 		if code != wantCode || !strings.Contains(got, want) {
 			t.Errorf("%s: got %q and exit code %d, want %q and %d", line, got, code, want, wantCode)
 		}

@@ -25,10 +25,12 @@ func wantQueue(t *testing.T, line string, wants ...string) {
 func leaseTask(t *testing.T, queue string) (id, lease string) {
 	t.Helper()
 	var r struct{ Tasks []map[string]any }
+
 	out := shell.Must(t, "queue", "lease", queue, "--wait", "1m", "--lease", "1h", "--worker", "ann", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &r); err != nil || len(r.Tasks) != 1 {
 		t.Fatalf("want one task, got %v\n%s", err, out)
 	}
+
 	id = r.Tasks[0]["task_id"].(string)
 	return id, id + " " + r.Tasks[0]["lease_token"].(string)
 }
@@ -68,12 +70,14 @@ func TestQueueCommandsControlAQueue(t *testing.T) {
 	wantQueue(t, "pause bulk", "paused true")
 	wantQueue(t, "resume bulk", "paused false")
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{"queue batch bulk " + fileWith(t, "[{unique_key: a}, {unique_key: a}]"): "1 of 2 tasks"})
+
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"queue batch bulk " + fileWith(t, "[{typo: a}]"): "typo",
 		"queue enqueue bulk --delay soon":                "duration",
 		"queue discard bulk --type=":                     "--type is empty",
 		"queue job start bulk delete":                    "--all",
 	})
+
 	wantQueue(t, "batch bulk "+fileWith(t, strings.Repeat("- type: a\n", 1200))+" -o json", `"enqueued": 1200`)
 	wantQueue(t, "job start bulk delete --all -o json", `"changed": 1201`, `"done": true`)
 	wantQueue(t, "remove bulk", "done")
@@ -84,6 +88,7 @@ func TestQueueWorkflowFromAFile(t *testing.T) {
 tasks:
   - {name: fetch, queue: steps, payload: {day: 2026-01-31}}
   - {name: store, queue: steps, depends_on: [fetch]}`)
+
 	wantQueue(t, "workflow submit "+file+" --id import-1", "import-1", "fetch", "store")
 	wantQueue(t, "workflow submit "+file+" --id import-1 -o json", `"existed": true`)
 	id, _ := leaseTask(t, "steps")
@@ -107,6 +112,7 @@ func TestQueueCronDryRunNeedsNoCluster(t *testing.T) {
 	if want := `["2026-03-29T03:00:00+02:00","2026-03-30T02:30:00+02:00"]`; code != cli.ExitDone || strings.Join(strings.Fields(out), "") != want {
 		t.Errorf("got exit code %d and %s%s, want %s", code, out, errs, want)
 	}
+
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"queue cron x --dry-run":                                      "schedule",
 		"queue cron x --schedule @daily --zone Mars":                  "time zone",

@@ -44,12 +44,15 @@ func startServer(t *testing.T, files int, args ...string) *server {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := s.cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	line, _ := bufio.NewReader(out).ReadString('\n')
 	go func() { s.done <- s.cmd.Wait() }()
 	t.Cleanup(func() { _ = s.cmd.Process.Kill() })
+
 	if _, err := fmt.Sscanf(line, "holdfast: ready http=%s grpc=%s", &s.http, &s.grpc); err != nil {
 		_ = s.cmd.Process.Kill()
 		<-s.done
@@ -62,6 +65,7 @@ func startServer(t *testing.T, files int, args ...string) *server {
 func (s *server) stop(t *testing.T) string {
 	t.Helper()
 	_ = s.cmd.Process.Signal(syscall.SIGTERM)
+
 	select {
 	case err := <-s.done:
 		if err != nil {
@@ -92,24 +96,29 @@ func TestIdleConnectionsDoNotBlockRequests(t *testing.T) {
 			_, _ = io.WriteString(c, test.says) // it may be closed already
 			idle = append(idle, c)
 		}
+
 		for _, path := range []string{"/healthz", "/api/v1/cluster"} {
 			r, err := client.Get("http://" + s.http + path)
 			if err != nil {
 				t.Errorf("%s: %v", name, err)
 				continue
 			}
+
 			_ = r.Body.Close()
 			if r.StatusCode != http.StatusOK {
 				t.Errorf("%s: %s answers %d", name, path, r.StatusCode)
 			}
 		}
+
 		if _, errs, code := shell.RunAt(t.Context(), s.grpc, "cluster", "nodes"); code != cli.ExitDone {
 			t.Errorf("%s: over gRPC: %s", name, errs)
 		}
+
 		for _, c := range idle {
 			_ = c.Close()
 		}
 	}
+
 	s.stop(t)
 }
 
@@ -131,6 +140,7 @@ func uniqueErr(d *json.Decoder) error {
 	if err != nil {
 		return err
 	}
+
 	seen := make(map[json.Token]bool)
 	switch token {
 	case json.Delim('{'), json.Delim('['):
@@ -145,12 +155,14 @@ func uniqueErr(d *json.Decoder) error {
 				}
 				seen[key] = true
 			}
+
 			if err := uniqueErr(d); err != nil {
 				return err
 			}
 		}
 		_, err = d.Token()
 	}
+
 	return err
 }
 
@@ -166,6 +178,7 @@ func TestJSONLogLinesAreObjects(t *testing.T) {
 		_, _ = io.ReadAll(c)
 		_ = c.Close()
 	}
+
 	var failed []byte
 	for _, test := range []struct {
 		flag, value string
@@ -179,10 +192,12 @@ func TestJSONLogLinesAreObjects(t *testing.T) {
 		}
 		failed = append(failed, out...)
 	}
+
 	log := s.stop(t)
 	if !regexp.MustCompile(`"msg":"grpc"`).MatchString(log) {
 		t.Errorf("gRPC's own log is missing:\n%s", log)
 	}
+
 	for line := range strings.Lines(log + string(failed)) {
 		if err := objectErr(line); err != nil {
 			t.Errorf("%v: %s", err, line)
@@ -211,6 +226,7 @@ func TestANodeStopsWhenItsDataDirectoryIsMovedAway(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	s := startServer(t, 1024, "--data", dir)
 	noError(t, os.Rename(dir, dir+".moved"))
+
 	select {
 	case err := <-s.done:
 		if err == nil || (!strings.Contains(s.log.String(), "no such file") && !strings.Contains(s.log.String(), "was deleted or moved")) {

@@ -28,6 +28,7 @@ func newCluster(c *cli.CLI) *cobra.Command {
 func newRecover(c *cli.CLI) *cobra.Command {
 	var cfg node.Config
 	var source ringSource
+
 	var report, skipFailing bool
 	var confirm string
 	cmd := &cobra.Command{
@@ -50,6 +51,7 @@ See docs/operations/recovery.md.`,
 			if report && (confirm != "" || len(files) > 0) {
 				return cli.UsageErrorf("--report only describes this node: omit --confirm and the files")
 			}
+
 			cfg.Encryption.Ring = source.offline
 			cfg.Types, cfg.CatalogTypes = serve.States(all.Types)
 			cfg.SettingOwners = all.Types.SettingOwners()
@@ -60,9 +62,11 @@ See docs/operations/recovery.md.`,
 			if report {
 				return json.NewEncoder(c.Stdout).Encode(own)
 			}
+
 			return runRecovery(cmd.Context(), c, cfg, own, files, confirm, skipFailing)
 		},
 	}
+
 	cmd.Flags().StringVar(&cfg.Dir, "data", "./holdfast-data", "data directory of the stopped node")
 	cmd.Flags().BoolVar(&report, "report", false, "print a description of this node's replicas as JSON, for the other survivors")
 	cmd.Flags().StringVar(&confirm, "confirm", "", "apply the plan with this code, and accept its losses")
@@ -77,6 +81,7 @@ func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, own recovery.
 		t.Add("This plan is already applied to " + cfg.Dir + ".")
 		return c.PrintValue(map[string]any{"code": confirm, "new_cluster_id": own.Cluster, "applied": true}, t)
 	}
+
 	reports := make([]recovery.Report, len(files))
 	for i, file := range files {
 		text, err := cli.ReadFile(file)
@@ -87,18 +92,23 @@ func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, own recovery.
 			return cli.UsageErrorf("%s is not the output of holdfast cluster recover --report", file)
 		}
 	}
+
 	if len(files) == 0 {
 		reports = append(reports, own)
 	}
+
 	plan, err := recovery.NewPlan(reports)
 	if err != nil {
 		return err
 	}
+
 	if _, ok := plan.Report(own.Node); !ok {
 		return cli.UsageErrorf("no report describes %s: pass the reports of all survivors, including this one", cfg.Dir)
 	}
+
 	plan.SkipFailing = skipFailing
 	t := planTable(plan)
+
 	switch confirm {
 	case "":
 		t.Add("Nothing was changed. To accept these losses, repeat the command on each survivor with --confirm " + plan.Code)
@@ -113,6 +123,7 @@ func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, own recovery.
 	default:
 		return cli.UsageErrorf("--confirm %s is not the code of this plan: pass the same reports on all survivors, or omit --confirm to see the plan", confirm)
 	}
+
 	return c.PrintValue(struct {
 		*recovery.Plan
 		Applied bool `json:"applied"`
@@ -128,6 +139,7 @@ func planTable(p *recovery.Plan) *cli.Table {
 		if g.ID == 0 {
 			name = "catalog"
 		}
+
 		switch g.Loss {
 		case recovery.Recent:
 			loss = "writes since " + g.LastTime.Format("2006-01-02 15:04:05 MST")
@@ -138,6 +150,7 @@ func planTable(p *recovery.Plan) *cli.Table {
 		}
 		t.Add(name, voters, g.Name, fmt.Sprint(g.LastIndex), loss)
 	}
+
 	t.Add()
 	t.Add("Survivors: " + strings.Join(p.Survivors, ", "))
 	t.Add("Removed for good: " + strings.Join(p.Removed, ", "))

@@ -38,6 +38,7 @@ func TestRecoverAnEncryptedDirectoryWithBoltLogs(t *testing.T) {
 			Name: name, Dir: filepath.Join(dir, name), Gossip: addr, Shards: 1, Replicas: 3, Bootstrap: join == nil, Join: join, BoltLog: true,
 			Timing: shard.Timing{Heartbeat: 300 * time.Millisecond}, Encryption: datadir.Encryption{Ring: ring.offline}, Logger: slog.New(slog.DiscardHandler),
 		}})
+
 		must(err)
 		for ; ; must(sleep.For(ctx, 10*time.Millisecond)) {
 			if p.Node.Ready() == nil {

@@ -108,17 +108,20 @@ func TestRecordARelease(t *testing.T) {
 	if program == "" {
 		t.Skip("writes golden files: run make golden-data")
 	}
+
 	const grpcAt, httpAt = "127.0.0.1:17600", "127.0.0.1:17680"
 	known := map[string]any{"secret": ""}
 	ask := func(line string) (answer map[string]any) {
 		cmd := exec.CommandContext(t.Context(), program, strings.Fields(line+" -o json --addr "+grpcAt)...)
 		cmd.Stderr, cmd.Env = t.Output(), []string{fmt.Sprint("HOLDFAST_API_KEY=", known["secret"])} // approvals need a key
+
 		out, err := cmd.Output()
 		if err := cmp.Or(err, json.Unmarshal(out, &answer)); err != nil {
 			t.Fatalf("%s: %v\n%s", line, err, out)
 		}
 		return answer
 	}
+
 	dir := t.TempDir()
 	level := 0
 	recorded := recording{Answers: make(map[string]any)}
@@ -127,13 +130,16 @@ func TestRecordARelease(t *testing.T) {
 			"--grpc", grpcAt, "--http", httpAt, "--peer", "127.0.0.1:0", "--gossip", "127.0.0.1:0")
 		noError(t, server.Start())
 		t.Cleanup(func() { _ = server.Wait() })
+
 		known["secret"] = ""
 		ask("cluster health --wait 60s")
 		level = levelAt(t, httpAt)
+
 		expand := func(line string) string {
 			known["name"] = []string{"stored", "logged"}[round]
 			return os.Expand(line, func(field string) string { return fmt.Sprint(known[field]) })
 		}
+
 		for _, s := range samples {
 			for _, line := range s.writes {
 				maps.Copy(known, ask(expand(line)))
@@ -142,15 +148,19 @@ func TestRecordARelease(t *testing.T) {
 				recorded.Answers[expand(line)] = nil
 			}
 		}
+
 		if signal == os.Kill {
 			ask("backup create " + filepath.Join(dir, "backup"))
 		}
+
 		for line := range recorded.Answers {
 			recorded.Answers[line] = ask(line)
 		}
+
 		noError(t, server.Process.Signal(signal))
 		_ = server.Wait() // an error if it was killed
 	}
+
 	recorded.Time = time.Now().UTC()
 	var archive bytes.Buffer
 	w := zip.NewWriter(&archive)
@@ -166,12 +176,15 @@ func levelAt(t *testing.T, addr string) int {
 	r, err := http.Get("http://" + addr + "/metrics")
 	noError(t, err)
 	defer r.Body.Close()
+
 	text, err := io.ReadAll(r.Body)
 	noError(t, err)
+
 	found := regexp.MustCompile(`holdfast_build_info.*level="(\d+)"`).FindSubmatch(text)
 	if found == nil {
 		t.Fatal("the metrics have no feature level")
 	}
+
 	level, err := strconv.Atoi(string(found[1]))
 	noError(t, err)
 	return level
@@ -186,12 +199,14 @@ func eachRelease(t *testing.T, test func(t *testing.T, dir string, recorded reco
 	for level := fsm.MinLevel; level <= fsm.Level; level++ {
 		names = append(names, levelName(level))
 	}
+
 	for _, name := range names {
 		text, err := os.ReadFile(releaseFile(name, ".json"))
 		isUnreleased := name == levelName(fsm.Level) && fsm.Level > fsm.MinLevel
 		if isUnreleased && os.IsNotExist(err) {
 			continue
 		}
+
 		var recorded recording
 		if err := cmp.Or(err, json.Unmarshal(text, &recorded)); err != nil {
 			t.Errorf("%v: run make golden-data FROM=<the release of %s>", err, name)
@@ -217,6 +232,7 @@ func TestDataOfEveryReleaseGivesTheSameAnswers(t *testing.T) {
 		for line, want := range recorded.Answers {
 			checkIncludes(t, line+": ", askAt(t, addr, line), want)
 		}
+
 		checkIncludes(t, "a new check: ", askAt(t, addr, "limit check stored"), map[string]any{"remaining_quota": 92.0})
 		self := map[string]any{"version": "new", "level": float64(fsm.Level)}
 		checkIncludes(t, "nodes: ", askAt(t, addr, "cluster nodes"), map[string]any{"nodes": []any{self}})
@@ -229,11 +245,13 @@ func TestBackupOfEveryReleaseGivesTheSameAnswers(t *testing.T) {
 		addr := startAt(t, t.TempDir(), recorded.Time)
 		askAt(t, addr, "backup restore "+filepath.Join(dir, "backup"))
 		askAt(t, addr, "backup resume")
+
 		for line, want := range recorded.Answers {
 			if !strings.HasPrefix(line, "audit list") { // the restore adds records
 				checkIncludes(t, line+": ", askAt(t, addr, line), want)
 			}
 		}
+
 		checkIncludes(t, "a new check: ", askAt(t, addr, "limit check stored"), map[string]any{"remaining_quota": 92.0})
 	}, inherited)
 }
@@ -246,13 +264,16 @@ func describeFiles(t *testing.T, dir string) map[string]string {
 		if err != nil {
 			return err
 		}
+
 		var content []byte
 		if !info.IsDir() {
 			content, err = os.ReadFile(path)
 		}
+
 		files[path] = fmt.Sprintf("%v %v %x", info.Mode(), info.ModTime(), sha256.Sum256(content))
 		return err
 	}))
+
 	return files
 }
 
@@ -269,6 +290,7 @@ func TestDataThatIsTooOldIsRefusedUntouched(t *testing.T) {
 func checkRefusedUntouched(t *testing.T, newCopy func() (dir string)) {
 	ring := filepath.Join(t.TempDir(), "ring.json")
 	shell.Must(t, "encryption", "create", ring)
+
 	const ports = " --grpc 127.0.0.1:0 --http 127.0.0.1:0"
 	const start = "start --name n1 --peer 127.0.0.1:0 --gossip 127.0.0.1:0" + ports
 	for _, line := range []string{
@@ -279,10 +301,12 @@ func checkRefusedUntouched(t *testing.T, newCopy func() (dir string)) {
 		before := describeFiles(t, dir)
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second) // ends a node that starts
 		_, errs, code := shell.RunAt(ctx, "127.0.0.1:1", strings.Fields(line+" --data "+dir)...)
+
 		cancel()
 		if code == 0 || !strings.Contains(errs, fsm.AdviceTooOld) {
 			t.Errorf("%s: got exit code %d and %q, want a refusal with advice", line, code, errs)
 		}
+
 		if after := describeFiles(t, dir); !maps.Equal(before, after) {
 			t.Errorf("%s: got the files %v, want %v", line, after, before)
 		}
@@ -296,13 +320,16 @@ func startAt(t *testing.T, dir string, written time.Time) (addr string) {
 	age := time.Since(written)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
+
 	const anyPort = "127.0.0.1:0"
 	p, err := process.Start(ctx, process.Config{GRPC: anyPort, HTTP: anyPort, Peer: anyPort, Node: node.Config{
 		Name: "n1", Dir: dir, Gossip: anyPort, Timing: devTiming, Version: "new", Bootstrap: true, Shards: 3, Replicas: 1,
 		Clock: func() time.Time { return time.Now().Add(-age) }, OnFatal: func(err error) { t.Error(err) },
 	}})
+
 	noError(t, err)
 	t.Cleanup(func() { noError(t, p.Close(context.Background())) })
+
 	noError(t, p.WaitReady(ctx))
 	noError(t, retry(ctx, func() error {
 		if self := p.Node.Topology().Nodes[0]; self.GRPC != p.GRPCAddr() || self.Level != fsm.Level {
@@ -330,6 +357,7 @@ func checkIncludes(t *testing.T, path string, got, want any) {
 			t.Errorf("%s is %v, want %v", path, got, want)
 			return
 		}
+
 		for i := range want {
 			checkIncludes(t, fmt.Sprintf("%s[%d]", path, i), list[i], want[i])
 		}

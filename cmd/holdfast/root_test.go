@@ -64,11 +64,13 @@ func TestExitCodes(t *testing.T) {
 		"bench session-create --cached 1s":                   "--cached is for session-validate",
 		"bench session-validate --cached -1s":                "--cached must be",
 	})
+
 	for _, addr := range []string{"", "nonsense", "127.0.0.1", "127.0.0.1:0", "127.0.0.1:grpc"} {
 		if _, errs, code := shell.RunAt(t.Context(), addr, "cluster", "status"); code != cli.ExitUsage || !strings.Contains(errs, "HOST:PORT") {
 			t.Errorf("--addr %s: exit code %d\n%s", addr, code, errs)
 		}
 	}
+
 	_, errs, code := shell.RunAt(t.Context(), "127.0.0.1:1", "cluster", "status")
 	if code != cli.ExitUnreachable || !strings.Contains(errs, "holdfast dev") || strings.Contains(errs, "holdfast: holdfast:") {
 		t.Errorf("without a node: exit code %d\n%s", code, errs)
@@ -83,6 +85,7 @@ func TestAnEmptyFlagIsRefusedUnlessItMeansSomething(t *testing.T) {
 	} {
 		refused[line] = "is empty"
 	}
+
 	shell.CheckExit(t, cli.ExitUsage, refused)
 	for _, line := range []string{
 		"policy create cleared --rate 1 --window 1 --resource /a", "policy update cleared --resource= --description=", "policy delete cleared",
@@ -116,6 +119,7 @@ func TestExamplesInTheHelpAreValid(t *testing.T) {
 		if cmd.Runnable() && !cmd.HasSubCommands() && cmd.Example == "" && !cmd.Hidden && cmd.Name() != "help" && cmd.Parent().Name() != "completion" {
 			t.Errorf("%s has no example", cmd.CommandPath())
 		}
+
 		if cmd.Parent() == nil || cmd.Parent().Name() != "completion" {
 			for line := range strings.Lines(cmd.Example) {
 				line, _, _ = strings.Cut(strings.TrimSpace(line), " # ") // an explanation must be a comment for the shell
@@ -125,21 +129,25 @@ func TestExamplesInTheHelpAreValid(t *testing.T) {
 				if !strings.HasPrefix(line, "holdfast ") {
 					continue
 				}
+
 				examples++
 				found, rest, err := root.Find(strings.Fields(line)[1:])
 				if err != nil || (found != cmd && found.Parent() != cmd) {
 					t.Errorf("example %q of %s runs %v, %v", line, cmd.CommandPath(), found.CommandPath(), err)
 					continue
 				}
+
 				if err := found.ParseFlags(rest); err != nil {
 					t.Errorf("%q: %v", line, err)
 				}
 			}
 		}
+
 		for _, sub := range cmd.Commands() {
 			walk(sub)
 		}
 	}
+
 	walk(root)
 	if examples < 15 {
 		t.Errorf("only %d examples", examples)

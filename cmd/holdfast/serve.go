@@ -58,23 +58,28 @@ in the data directory. Stop the node with Ctrl-C.`,
 			if err := cfg.load(cmd, os.LookupEnv); err != nil {
 				return err
 			}
+
 			cfg.peer, cfg.gossip = "127.0.0.1:0", "127.0.0.1:0" // any free ports: no other process joins
 			cfg.name = "n1"
 			cfg.heartbeat = devTiming.Heartbeat
 			cfg.replicas = dev.nodes
+
 			if dev.demo && !cfg.given("data") {
 				cfg.data = demoData
 			}
+
 			logger, err := newLogger(c, cfg)
 			if err != nil {
 				return err
 			}
+
 			if err = cfg.check(); err == nil && (dev.nodes < 1 || dev.nodes > 9) {
 				err = cli.UsageErrorf("--nodes must be 1 to 9")
 			}
 			if err == nil {
 				err = cmp.Or(checkLayout(cfg.data, dev.nodes), checkDemo(cfg, dev))
 			}
+
 			if err == nil {
 				logVersion(logger)
 				cfg.warnMistakes(cmd.Flags(), os.Environ(), logger)
@@ -83,6 +88,7 @@ in the data directory. Stop the node with Ctrl-C.`,
 			return cfg.logged(logger, err)
 		},
 	}
+
 	cfg.devFlags(cmd.Flags())
 	cmd.Flags().IntVar(&dev.nodes, "nodes", 1, "number of nodes to run in this process")
 	cmd.Flags().BoolVar(&dev.demo, "demo", false, "fill the node with the data of a made-up shop, and keep a light load on it; the default of --data is then "+demoData)
@@ -112,17 +118,22 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 	}
 	defer stopRecorder()
 	defer cfg.limitMemory()()
+
 	keys, err := cfg.keys()
 	if err != nil {
 		return err
 	}
+
 	cfg.tls.warn(logger, cfg.listeners())
 	spans := exportSpans(ctx, logger)
 	defer spans.Close()
+
 	start, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
+
 	var running []*process.Process
 	defer func() { err = errors.Join(err, stopAll(running)) }()
+
 	var seed string
 	for i := range nodes {
 		pc := cfg.process(logger)
@@ -132,9 +143,11 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 		pc.Node.Timing = devTiming
 		pc.Keys = keys
 		pc.Node.Memory /= nodes
+
 		if nodes > 1 {
 			pc.Node.Dir = filepath.Join(cfg.data, pc.Node.Name)
 		}
+
 		if i == 0 {
 			pc.Node.Bootstrap = true
 		} else {
@@ -143,31 +156,37 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 			pc.Listeners = nil
 			pc.Node.Join, pc.Node.JoinSecret = []string{seed}, running[0].Node.JoinSecret()
 		}
+
 		pc.Node.Tracer = spans.Tracer(pc.Node.Name, pc.Node.Version)
 		p, err := process.Start(start, pc)
 		if err != nil {
 			return cfg.startError(err)
 		}
+
 		running = append(running, p)
 		if i == 0 {
 			seed = p.Node.GossipAddr()
 		}
 	}
+
 	for _, p := range running {
 		if err := p.WaitReady(start); err != nil {
 			return err
 		}
 	}
+
 	first := running[0]
 	if err := replicate(start, first.Node, nodes); err != nil {
 		return err
 	}
+
 	cfg.warnFixed(first.Node.Topology(), logger)
 	fmt.Fprintln(c.Stdout, cfg.readyLine(first))
 	if err := printAdminKey(ctx, c, first); err != nil {
 		return err
 	}
 	defer startFileWorker(ctx, c, cfg, first, dev.clamd, logger)()
+
 	if dev.demo {
 		if err := runDemo(ctx, c, cfg, first, logger); err != nil {
 			return err
@@ -176,6 +195,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, dev devFlags, lo
 		printFirstSteps(c, cfg, first)
 		<-ctx.Done()
 	}
+
 	fmt.Fprintln(c.Stdout, "holdfast: stopping")
 	return nil
 }
@@ -201,9 +221,11 @@ func printFirstSteps(c *cli.CLI, cfg *serverConfig, first *process.Process) {
 		ca := cmp.Or(cfg.tlsConfig().ClientCA, "CA_FILE")
 		addr, curl, url = addr+" --tls-ca "+ca, "--cacert "+ca+" ", "https://"+first.HTTPAddr()
 	}
+
 	if path := cfg.console.options().Path; path != "" {
 		fmt.Fprintf(c.Stdout, "\nConsole: %s%s\n", url, path)
 	}
+
 	fmt.Fprintf(c.Stdout, `
 Try in another terminal:
   holdfast policy create api --rate 5 --window 1m%[1]s
@@ -214,6 +236,7 @@ Try in another terminal:
   holdfast queue enqueue mail --type welcome --payload '{"to":"alice"}'%[1]s
   curl -s %[2]s/api/v1/ratelimit/check -d '{"client_id":"alice"}'
 `, addr, curl+url)
+
 	fmt.Fprintf(c.Stdout, devFooter, cfg.data)
 }
 
@@ -245,9 +268,11 @@ func replicate(ctx context.Context, n *node.Node, nodes int) error {
 func stopAll(running []*process.Process) error {
 	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
+
 	for _, p := range running {
 		p.CloseForeign(ctx) // while the shards still have a quorum
 	}
+
 	var errs []error
 	for i := len(running) - 1; i >= 0; i-- {
 		errs = append(errs, running[i].Close(ctx))
@@ -275,10 +300,12 @@ Every flag can also be set in the YAML file or in the environment: --raft-log is
 			if err := cfg.load(cmd, os.LookupEnv); err != nil {
 				return err
 			}
+
 			logger, err := newLogger(c, cfg)
 			if err != nil {
 				return err
 			}
+
 			if err = errors.Join(cfg.check(), cfg.checkReachable()); err == nil {
 				logVersion(logger)
 				cfg.warnMistakes(cmd.Flags(), os.Environ(), logger)
@@ -287,6 +314,7 @@ Every flag can also be set in the YAML file or in the environment: --raft-log is
 			return cfg.logged(logger, err)
 		},
 	}
+
 	cfg.flags(cmd.Flags())
 	groupFlags(cmd)
 	return cmd
@@ -300,17 +328,21 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	defer stopRecorder()
 	defer cfg.limitMemory()()
 	defer surviveSignals(logger)()
+
 	pc := cfg.process(logger)
 	if pc.Node.JoinSecret, err = cfg.joinSecret(); err != nil {
 		return err
 	}
+
 	if pc.Keys, err = cfg.keys(); err != nil {
 		return err
 	}
+
 	keys, err := cfg.keysSetting()
 	if err != nil {
 		return err
 	}
+
 	pc.Node.Settings = append(cfg.agreed, keys)
 	if pc.Backup.Schedule, err = cfg.backup.Schedule(ctx, cfg.ring.given()); err != nil {
 		return err
@@ -318,9 +350,11 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	if pc.Keys == nil && !cfg.ring.given() {
 		logger.Warn("data is stored unencrypted: create a key file with holdfast encryption create and pass it with --encryption-keys")
 	}
+
 	cfg.tls.warn(logger, cfg.listeners())
 	spans := exportSpans(ctx, logger)
 	defer spans.Close()
+
 	pc.Node.Tracer = spans.Tracer(pc.Node.Name, pc.Node.Version)
 	p, err := process.Start(ctx, pc)
 	if err != nil {
@@ -329,19 +363,23 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 		}
 		return cfg.startError(err)
 	}
+
 	defer func() { err = errors.Join(err, stopAll([]*process.Process{p})) }()
 	logger.Info("started", "name", cfg.name, "http", p.HTTPAddr(), "grpc", p.GRPCAddr(), "gossip", p.Node.GossipAddr())
+
 	if err := p.WaitReady(ctx); err != nil {
 		if ctx.Err() != nil {
 			return nil // stopped before it was ready
 		}
 		return err
 	}
+
 	cfg.warnFixed(p.Node.Topology(), logger)
 	fmt.Fprintln(c.Stdout, cfg.readyLine(p))
 	if err := printAdminKey(ctx, c, p); err != nil {
 		return err
 	}
+
 	<-ctx.Done()
 	logger.Info("stopping")
 	return nil
@@ -354,11 +392,13 @@ func surviveSignals(logger *slog.Logger) (stop func()) {
 	brokenPipes := make(chan os.Signal, 1)
 	signal.Notify(hangUps, syscall.SIGHUP)
 	signal.Notify(brokenPipes, syscall.SIGPIPE)
+
 	go func() { // ends with stop
 		for range hangUps {
 			logger.Info("SIGHUP has no effect: certificates and key rings are reloaded when they change, and other settings need a restart")
 		}
 	}()
+
 	return func() {
 		signal.Stop(hangUps)
 		signal.Stop(brokenPipes)
@@ -385,6 +425,7 @@ func (c *serverConfig) joinSecret() (string, error) {
 	if c.joinSecretFile == "" {
 		return "", nil
 	}
+
 	text, err := os.ReadFile(c.joinSecretFile)
 	if err != nil {
 		return "", cli.UsageErrorf("read --join-secret-file: %w", err)

@@ -34,6 +34,7 @@ func TestStartWithoutSessionKeysWarnsOnce(t *testing.T) {
 	keys := filepath.Join(t.TempDir(), "keys.json")
 	shell.Must(t, "session", "keys", "create", keys)
 	shell.Must(t, "session", "keys", "rotate", keys)
+
 	addresses := strings.Fields("--grpc 127.0.0.1:0 --http 127.0.0.1:0")
 	others := strings.Fields("--peer 127.0.0.1:0 --gossip 127.0.0.1:0 --bootstrap")
 	for name, tt := range map[string]struct {
@@ -53,6 +54,7 @@ func TestStartWithoutSessionKeysWarnsOnce(t *testing.T) {
 			}
 			warned <- n
 		}()
+
 		if !stdout.Scan() || !strings.Contains(stdout.Text(), "ready") {
 			t.Fatalf("%s: %q", name, stdout.Text())
 		}
@@ -81,11 +83,13 @@ func TestDevAdjustsReplicasOfExistingData(t *testing.T) {
 		if !stdout.Scan() {
 			t.Fatalf("%s did not become ready", tt.line)
 		}
+
 		_, addr, _ := strings.Cut(stdout.Text(), "grpc=")
 		go discard(stdout)
 		if out, errs, code := shell.RunAt(t.Context(), addr, "cluster", "health", "--wait", tt.wait); code != tt.code {
 			t.Errorf("%s: exit code %d, want %d\n%s%s", tt.line, code, tt.code, out, errs)
 		}
+
 		if code := stop(); code != cli.ExitDone {
 			t.Errorf("%s ended with exit code %d", tt.line, code)
 		}
@@ -99,6 +103,7 @@ func TestDevNeitherOverlooksNorOverwritesEarlierData(t *testing.T) {
 		noError(t, os.WriteFile(filepath.Join(data, folder, "node.json"), nil, 0o600))
 		return " --data " + data
 	}
+
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"dev --nodes 3" + withNodeIn("."):         "has the data of a single node",
 		"dev" + withNodeIn("n1"):                  "has the data of several nodes",

@@ -8,11 +8,13 @@ func TestByteSizeFlag(t *testing.T) {
 		if err := s.Set(text); err != nil || int(s) != want {
 			t.Errorf("%s: %d, %v; want %d", text, s, err, want)
 		}
+
 		var again byteSize
 		if err := again.Set(s.String()); err != nil || again != s {
 			t.Errorf("%s: String returns %s, which parses as %d, %v", text, s.String(), again, err)
 		}
 	}
+
 	for _, text := range []string{"", "MiB", "-1", "32MB", "1.5GiB", "9999999999GiB"} {
 		s := byteSize(7)
 		if err := s.Set(text); err == nil || s != 7 {
@@ -28,6 +30,7 @@ func TestSnapshotRateIsSetFromYAML(t *testing.T) {
 			t.Errorf("%q: %d, %v, %v; want %d", file, c.snapshotRate, err, c.check(), want)
 		}
 	}
+
 	if c, err := loadConfig(t, []string{"--snapshot-rate", "32"}, nil, ""); err != nil || c.check() == nil {
 		t.Errorf("--snapshot-rate 32, without a unit, was accepted, %v", err)
 	}

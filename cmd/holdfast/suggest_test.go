@@ -17,6 +17,7 @@ func TestAutocompleteOnTheCommandLine(t *testing.T) {
 			t.Errorf("%s: got %q and exit code %d, want %q and %d", line, got, code, want, wantCode)
 		}
 	}
+
 	path := filepath.Join(t.TempDir(), "phrases.tsv")
 	noError(t, os.WriteFile(path, []byte("\ufeffMacBook\t900\tlaptops\tApple laptop\r\n\nMacaroni\nMace\tmany\n\xff\nMachete\t3"), 0o600))
 	expect("import shop/en "+path, "there is no index", cli.ExitRefused)

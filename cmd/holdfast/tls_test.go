@@ -66,18 +66,22 @@ func (c *tlsCluster) start(flags string) {
 	stdout, stderr, stop := shell.Start(c.t, c.args(fmt.Sprintf("start --name n%d --tls-dir DIR/nodes/n%[1]d --data DIR/data%[1]d --auth --shards 1 --heartbeat 500ms "+
 		"--grpc 127.0.0.1:0 --http 127.0.0.1:0 --peer 127.0.0.1:0 --gossip 127.0.0.1:0 %s", len(c.nodes)+1, flags))...)
 	c.t.Cleanup(func() { stop() })
+
 	var text string
 	for !strings.Contains(text, "msg=started") && stderr.Scan() {
 		text += stderr.Text() + "\n"
 	}
+
 	go discard(stderr)
 	if !stdout.Scan() {
 		c.t.Fatalf("the node did not start: %s", text)
 	}
+
 	addrs := make(map[string]string)
 	for _, m := range regexp.MustCompile(`(\w+)=\S+:(\d+)\b`).FindAllStringSubmatch(text+stdout.Text(), -1) {
 		addrs[m[1]] = "127.0.0.1:" + m[2]
 	}
+
 	go discard(stdout)
 	c.nodes = append(c.nodes, addrs)
 }
@@ -101,6 +105,7 @@ func (c *tlsCluster) files(name string) client.TLSFiles {
 func (c *tlsCluster) config(name string) *tls.Config {
 	roots, err := certs.LoadBundle(filepath.Join(c.dir, "ca.crt"))
 	c.check(err)
+
 	config := &tls.Config{RootCAs: roots.Current().Pool}
 	if name != "" {
 		pair, err := certs.LoadPair(c.files(name).Cert, c.files(name).Key, x509.ExtKeyUsageClientAuth)
@@ -178,6 +183,7 @@ func TestKeysAndCertificatesRotateUnderLoadWithoutAFailedCall(t *testing.T) {
 				if err == nil && i < 2 {
 					_, err = limitspb.NewPoliciesClient(cl.Conn()).ListPolicies(ctx, &limitspb.ListPoliciesRequest{})
 				}
+
 				if want := 10000 - calls[i].Add(1); err != nil || int64(d.Remaining) != want {
 					t.Errorf("caller %d: got %d remaining and error %v, want %d", i, d.Remaining, err, want)
 					return
@@ -244,10 +250,12 @@ func TestAllListenersUseTLS(t *testing.T) {
 		c.check(err)
 		_, _ = io.WriteString(conn, "reserve-with-timeout 0\r\nput 0 0 60 1\r\nx\r\n")
 		in := bufio.NewScanner(conn)
+
 		in.Scan() // the reply to reserve
 		if got := in.Scan() && strings.HasPrefix(in.Text(), "INSERTED"); got != want {
 			t.Errorf("beanstalk with certificate %q: got %q, want inserted %v", name, in.Text(), want)
 		}
+
 		if want {
 			c.admin("key revoke worker --certificate")
 			_ = conn.SetReadDeadline(time.Now().Add(time.Minute))
@@ -282,10 +290,12 @@ func TestCertKeepsHostsAndSecrets(t *testing.T) {
 	c.cert("node n1=10.0.0.1,db.example.com", "rotate-ca", "node n1", "retire-ca")
 	pair, err := tls.LoadX509KeyPair(c.dir+"/nodes/n1/node.crt", c.dir+"/nodes/n1/node.key")
 	c.check(err)
+
 	for _, host := range []string{"10.0.0.1", "db.example.com", "localhost"} {
 		_, err := pair.Leaf.Verify(x509.VerifyOptions{DNSName: host, Roots: c.config("").RootCAs})
 		c.check(err)
 	}
+
 	c.check(filepath.Walk(c.dir, func(path string, info os.FileInfo, err error) error {
 		text, _ := os.ReadFile(path)
 		if secret := strings.Contains(string(text), "PRIVATE") || info.Name() == "join-secret"; secret && info.Mode().Perm() != 0o600 {
@@ -293,6 +303,7 @@ func TestCertKeepsHostsAndSecrets(t *testing.T) {
 		}
 		return err
 	}))
+
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{"cert init --dir " + c.dir: "exists already", "cert node n1 --dir " + t.TempDir(): "cert init"})
 }
 
@@ -366,6 +377,7 @@ func TestTheStartsInTheDocumentationAreAccepted(t *testing.T) {
 	if len(starts) != 6 {
 		t.Fatalf("got %d commands and error %v, want 6", len(starts), err)
 	}
+
 	for _, start := range starts {
 		c, err := loadConfig(t, strings.Fields(start[1]), nil, "")
 		if err == nil {

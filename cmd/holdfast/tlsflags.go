@@ -184,9 +184,11 @@ func (t *tlsFlags) warn(log *slog.Logger, listeners []serve.Listener) {
 	if t.optional {
 		log.Warn("clients may connect without TLS: remove --tls-optional when all use it")
 	}
+
 	for _, name := range t.plaintext {
 		log.Warn("a listener has no TLS because of --plaintext", "listener", name)
 	}
+
 	for _, l := range listeners {
 		if l.Foreign != nil && l.Foreign.Open {
 			log.Warn("everyone who reaches a port can use its key", "flag", "--"+l.Name+"-open")

@@ -25,8 +25,10 @@ func buildVersion() version {
 	if !ok {
 		return v
 	}
+
 	v.Version = info.Main.Version
 	v.Go = info.GoVersion
+
 	for _, s := range info.Settings {
 		switch s.Key {
 		case "vcs.revision":

@@ -26,11 +26,13 @@ func (s *shop) logIn(w http.ResponseWriter, r *http.Request) error {
 	if !plainWord.MatchString(login.UserID) {
 		return client.ErrInvalid
 	}
+
 	login.IP, login.Device = s.guard.Origin(r)
 	tokens, err := s.holdfast.Sessions().Create(r.Context(), login)
 	if err != nil {
 		return err
 	}
+
 	s.guard.SetCookie(w, tokens)
 	goHome(w, r)
 	return nil

@@ -35,6 +35,7 @@ func main() {
 	addr := flag.String("addr", "127.0.0.1:7400", "gRPC address of a node; the API key is in $HOLDFAST_API_KEY")
 	listen := flag.String("listen", "127.0.0.1:8080", "address of the shop")
 	flag.Parse()
+
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	err := run(ctx, *addr, *listen)
 	stop()
@@ -112,6 +113,7 @@ func (s *shop) pushMetrics(ctx context.Context) error {
 		if _, err := s.holdfast.Metrics().Push(ctx, sample); err != nil && ctx.Err() == nil {
 			slog.Warn("the metrics were not stored", "error", err)
 		}
+
 		select {
 		case <-tick:
 		case <-ctx.Done():

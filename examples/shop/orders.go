@@ -38,23 +38,28 @@ func (s *shop) buy(w http.ResponseWriter, r *http.Request) error {
 		http.Error(w, "Please log in first.", http.StatusUnauthorized)
 		return nil
 	}
+
 	sale, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), -1, counters.Min(0))
 	if err != nil {
 		return err
 	}
+
 	if !sale.Applied {
 		http.Error(w, "Sorry, it is sold out.", http.StatusConflict)
 		return nil
 	}
+
 	err = s.place(ctx, o)
 	if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) { // there surely is no new order
 		if _, err := s.holdfast.Counters().Add(ctx, stockKey(o.Product), 1); err != nil {
 			return err
 		}
 	}
+
 	if err := unlessExists(err); err != nil { // a form may be sent twice
 		return err
 	}
+
 	goHome(w, r)
 	return nil
 }
@@ -65,10 +70,12 @@ func (s *shop) place(ctx context.Context, o order) error {
 	if err != nil {
 		return err
 	}
+
 	task := queues.NewTask{Queue: name, Type: "order", Payload: payload, FairnessKey: o.User, UniqueKey: o.User + "/" + o.ID, UniqueWindow: time.Hour}
 	if _, err := s.holdfast.Queues().Enqueue(ctx, task); err != nil {
 		return err
 	}
+
 	properties := map[string]any{"product": o.Product, "price": catalog()[o.Product]}
 	if err := s.holdfast.Activity(name).Track(ctx, activity.Action{User: o.User, Event: "Order Completed", Properties: properties}); err != nil {
 		slog.Warn("an order is missing in the statistics", "error", err)
@@ -90,6 +97,7 @@ func (s *shop) fulfil(ctx context.Context, t *queues.Task, o order) error {
 	if _, err := s.holdfast.Files().Upload(ctx, name, text, text.Size(), options); err != nil {
 		return err
 	}
+
 	message := notifications.Message{Template: "ordered", Variables: map[string]any{"product": o.Product}, Key: "ordered-" + t.ID}
 	_, err := s.holdfast.Notifications().Send(ctx, message, o.User)
 	return err
@@ -100,14 +108,17 @@ func (s *shop) invoice(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	if user := userOf(r); user == "" || file.Owner != user || file.Space != name {
 		return client.ErrNotFound
 	}
+
 	content, err := s.holdfast.Files().Open(r.Context(), file.FileId)
 	if err != nil {
 		return err
 	}
 	defer content.Close()
+
 	w.Header().Set("Content-Type", "text/plain")
 	_, err = io.Copy(w, content)
 	return err

@@ -51,6 +51,7 @@ func (s *shop) home(w http.ResponseWriter, r *http.Request) (err error) {
 	if page.Inbox, err = s.holdfast.Notifications().Inbox(ctx, page.User, ""); err != nil {
 		return err
 	}
+
 	for invoice, err := range s.holdfast.Files().List(ctx, &files.Query{Space: name, Owner: page.User}) {
 		if err != nil {
 			return err
@@ -68,11 +69,13 @@ func (s *shop) offers(ctx context.Context, query string) (offers []offer, _ erro
 		if err != nil {
 			return nil, err
 		}
+
 		products = nil
 		for _, suggestion := range found {
 			products = append(products, suggestion.Text)
 		}
 	}
+
 	for _, product := range products {
 		stock, err := s.holdfast.Counters().Get(ctx, stockKey(product))
 		if err != nil {
@@ -89,12 +92,14 @@ func (s *shop) share(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	// A link cannot lead to a loopback address, so it names the place that the shop would have on the web.
 	target := "https://shop.example/?q=" + url.QueryEscape(product)
 	link, err := s.holdfast.Links().Create(r.Context(), &links.CreateRequest{LongUrl: target, UserId: userOf(r)})
 	if err != nil {
 		return err
 	}
+
 	w.Header().Set("Content-Type", "text/plain")
 	_, err = fmt.Fprintln(w, link.ShortUrl)
 	return err

@@ -45,16 +45,20 @@ func setUp(ctx context.Context, c *client.Client) error {
 		Key: "free-shipping", Definition: `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "on"}`,
 		Revision: new(uint32(0)), // a restart must not undo what a person has decided
 	})
+
 	_, templateErr := c.Notifications().PutTemplate(ctx, &notifications.Template{
 		TemplateId: "ordered", Channels: []string{notifications.InApp},
 		Content: []*notifications.Content{{Language: "en", Title: "Your {{.product}} is on its way", Body: "Thank you for your order."}},
 	})
+
 	_, spaceErr := c.Files().PutSpace(ctx, &files.Space{Space: name})
 	_, projectErr := c.Activity(name).Put(ctx, nil)
+
 	_, indexErr := c.Suggest(name).Put(ctx, &suggest.Settings{Language: "en"})
 	if err := errors.Join(unlessExists(policyErr), unlessExists(flagErr), templateErr, spaceErr, projectErr, indexErr); err != nil {
 		return err
 	}
+
 	for product := range catalog() {
 		_, phraseErr := c.Suggest(name).Import(ctx, &suggest.Phrase{Text: product})
 		_, stockErr := c.Counters().Add(ctx, stockKey(product), 2, counters.Max(2))

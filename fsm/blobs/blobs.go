@@ -112,6 +112,7 @@ func write(tx *fsm.Tx, q *state.Write) (*state.Nothing, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if r == nil && q.Record != nil {
 		if tx.Level() >= fsm.IsolationLevel && (q.Record.Size > MaxSize || !isConsistent(q.Record)) {
 			return nil, fsm.Errorf(fsm.Invalid, "a blob has at most %d bytes, and one checksum for each block", MaxSize)
@@ -119,9 +120,11 @@ func write(tx *fsm.Tx, q *state.Write) (*state.Nothing, error) {
 		r = q.Record
 		expire(tx, q.Blob, r, stagedFor)
 	}
+
 	if r == nil || q.Index > r.Blocks {
 		return nil, fsm.Errorf(fsm.NotFound, "the earlier blocks of the blob are gone")
 	}
+
 	if q.Index == r.Blocks && !r.InBucket {
 		tx.Set(blockKey(q.Blob, q.Index), q.Data)
 		r.Blocks++
@@ -163,6 +166,7 @@ func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
 	if err != nil || !canKeep(r, size) {
 		return false, err
 	}
+
 	r.Phase = state.Record_KEPT
 	r.Until = 0
 	r.WasKept = true
@@ -202,9 +206,11 @@ func Sweep(tx *fsm.Tx, key []byte) error {
 	if err != nil || r.GetUntil() == 0 || r.Until > int64(tx.Now()) {
 		return err
 	}
+
 	if err := deleteRows(tx, id, r); err != nil {
 		return err
 	}
+
 	if r.InBucket {
 		object := &state.Object{Blob: id}
 		if r.WasKept {
@@ -234,6 +240,7 @@ func read(v *fsm.View, q *state.Read) (*state.Blocks, error) {
 	if r == nil {
 		return nil, fsm.Errorf(fsm.NotFound, "the blob was deleted")
 	}
+
 	found := &state.Blocks{Record: r}
 	for index := q.First; index < min(q.First+q.Count, r.Blocks); index++ {
 		block, err := v.Get(blockKey(q.Blob, index))
@@ -245,6 +252,7 @@ func read(v *fsm.View, q *state.Read) (*state.Blocks, error) {
 		}
 		found.Data = append(found.Data, block...)
 	}
+
 	return found, nil
 }
 
@@ -264,10 +272,12 @@ func listTrash(v *fsm.View, q *state.ReadTrash) (*state.Trash, error) {
 		if since == 0 {
 			wait = 0
 		}
+
 		if wait > 0 || len(found.Objects) == trashPage {
 			found.Wait = new(max(wait, 0))
 			return false
 		}
+
 		found.Objects = append(found.Objects, &state.Object{Blob: []byte(key[timeSize:]), Since: since, Folder: row.Folder})
 		return true
 	})

@@ -45,15 +45,18 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 	case trash.Prefix:
 		return trash.Load(tx, key, value)
 	}
+
 	r, err := records.Decode(value)
 	if err != nil {
 		return err
 	}
+
 	// Older releases stored blobs above MaxSize, but their replicas reject them here.
 	isTooLarge := r.Size > MaxSize && tx.Level() < fsm.IsolationLevel
 	if isTooLarge || !isConsistent(r) {
 		return message.ErrKey
 	}
+
 	records.Keep(tx, string(key[1:]), r)
 	return nil
 }
@@ -116,6 +119,7 @@ func Check(v *fsm.View, owned map[string]int64) error {
 	if err := errors.Join(err, problem); err != nil {
 		return err
 	}
+
 	if kept != len(owned) {
 		return fmt.Errorf("%d blobs are kept, want %d", kept, len(owned))
 	}
@@ -128,10 +132,12 @@ func checkBlocks(v *fsm.View, want int) error {
 		return err
 	}
 	defer it.Close()
+
 	got := 0
 	for it.Next() {
 		got++
 	}
+
 	if it.Err() == nil && got != want {
 		return fmt.Errorf("the shard has %d blocks of blobs, want %d", got, want)
 	}

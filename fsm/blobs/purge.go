@@ -33,6 +33,7 @@ func listDropped(v *fsm.View, q *state.ListDropped) (*state.Dropped, error) {
 		}
 		return read < droppedPage
 	})
+
 	return found, err
 }
 

@@ -53,26 +53,32 @@ func assign(tx *fsm.Tx, q *Body[Assign]) (Body[uint32], error) {
 	if err != nil {
 		return Body[uint32]{}, err
 	}
+
 	p, err := FindPolicy(tx, q.V.Policy)
 	if err != nil {
 		return Body[uint32]{}, err
 	}
+
 	if want := q.V.ExpectedRank; want != nil && *want != p.Rank() {
 		return Body[uint32]{}, errConcurrent(&p)
 	}
+
 	clients := distinct(q.V.Clients)
 	known, err := assignedAmong(tx, p.Number, clients)
 	if err != nil {
 		return Body[uint32]{}, err
 	}
+
 	if err := addToTotal(tx, List{ClientsOf: p.Number}, len(clients)-len(known)); err != nil {
 		return Body[uint32]{}, err
 	}
+
 	for _, client := range clients {
 		set(tx, assignmentKey(client, p.Number), q.V.Of(p.Number, client))
 		set(tx, clientKey(p.Number, client), Nothing{})
 		e.changed(Change{Client: client})
 	}
+
 	return Body[uint32]{uint32(len(clients))}, e.end(p.Number, Audit{
 		Actor: q.V.Actor, Action: "assign", Revision: p.Revision, Detail: summary(clients),
 	})
@@ -89,20 +95,25 @@ func unassign(tx *fsm.Tx, q *Body[Assign]) (Body[uint32], error) {
 	if err != nil {
 		return Body[uint32]{}, err
 	}
+
 	p, err := FindPolicy(tx, q.V.Policy)
 	if err != nil {
 		return Body[uint32]{}, err
 	}
+
 	gone, err := assignedAmong(tx, p.Number, distinct(q.V.Clients))
 	if err != nil {
 		return Body[uint32]{}, err
 	}
+
 	if err := addToTotal(tx, List{ClientsOf: p.Number}, -len(gone)); err != nil {
 		return Body[uint32]{}, err
 	}
+
 	for _, client := range gone {
 		e.removeAssignment(p.Number, client)
 	}
+
 	return Body[uint32]{uint32(len(gone))}, e.end(p.Number, Audit{
 		Actor: q.V.Actor, Action: "unassign", Revision: p.Revision, Detail: summary(gone),
 	})
@@ -176,6 +187,7 @@ func AnyAssigned(r kv.Reader) (bool, error) {
 			return any, err
 		}
 	}
+
 	return false, nil
 }
 
@@ -187,6 +199,7 @@ func ClientsOf(r kv.Reader, policy uint32, from string, limit int) (clients []st
 	if from != "" {
 		lower = append(bytes.Clone(prefix), from+"\x00"...)
 	}
+
 	err = each(r, lower, numbered(prefixClients, policy+1), func(key []byte, _ Nothing) bool {
 		if len(clients) == limit {
 			more = true

@@ -122,6 +122,7 @@ func (b *Body[T]) Decode(text []byte) error {
 	if err := d.Decode(&b.V); err != nil {
 		return fmt.Errorf("%w: %T: %w", fsm.ErrCorrupt, b.V, err)
 	}
+
 	if _, err := d.Token(); !errors.Is(err, io.EOF) {
 		return fmt.Errorf("%w: %T: trailing data", fsm.ErrCorrupt, b.V)
 	}
@@ -178,6 +179,7 @@ func get[T any](r kv.Reader, key []byte) (v T, found bool, err error) {
 	if err != nil {
 		return v, false, fmt.Errorf("read catalog: %w", err)
 	}
+
 	v, err = Decode[T](text)
 	return v, err == nil, err
 }
@@ -191,6 +193,7 @@ func each[T any](r kv.Reader, lower, upper []byte, f func(key []byte, v T) bool)
 		return fmt.Errorf("read catalog: %w", err)
 	}
 	defer it.Close()
+
 	for it.Next() {
 		v, err := Decode[T](it.Value())
 		if err != nil {
@@ -200,6 +203,7 @@ func each[T any](r kv.Reader, lower, upper []byte, f func(key []byte, v T) bool)
 			return nil
 		}
 	}
+
 	return it.Err()
 }
 

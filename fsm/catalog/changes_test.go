@@ -13,6 +13,7 @@ func TestChangesReachBackExactlyChangesKept(t *testing.T) {
 	c := setUp(t, 1)
 	c.OpenOnce = true
 	c.create("a")
+
 	clients := manyClients(MaxAssign)
 	for _, _, err := c.changes(0); !IsBehind(err); _, _, err = c.changes(0) {
 		if err != nil {
@@ -20,10 +21,12 @@ func TestChangesReachBackExactlyChangesKept(t *testing.T) {
 		}
 		c.assignMany("a", clients)
 	}
+
 	revision := c.topology().Cluster.Revision
 	if revision <= ChangesKept || revision > ChangesKept+MaxAssign {
 		t.Fatalf("the ring wrapped at revision %d", revision)
 	}
+
 	for since, behind := range map[uint64]bool{
 		0: true, revision - ChangesKept - 1: true, revision - ChangesKept: false, revision - 1: false, revision: false,
 		revision + 1: true, 1 << 63: true,
@@ -32,10 +35,12 @@ func TestChangesReachBackExactlyChangesKept(t *testing.T) {
 		if IsBehind(err) != behind || (!behind && err != nil) {
 			t.Fatalf("changes since %d of %d: %v", since, revision, err)
 		}
+
 		equal(t, "newest", newest, revision)
 		if behind {
 			continue
 		}
+
 		equal(t, "changes", len(list), revision-since)
 		for i, ch := range list {
 			rev := since + 1 + uint64(i)
@@ -53,10 +58,12 @@ func TestChangesReportAGapInTheRing(t *testing.T) {
 	for i := range 5 {
 		c.create(fmt.Sprint(i))
 	}
+
 	withRecord(c, numbered(prefixChange, 3), Change{Revision: 3 + ChangesKept})
 	if _, _, err := c.changes(2); !IsBehind(err) {
 		t.Errorf("across the gap: got error %v, want errBehind", err)
 	}
+
 	if list, _, err := c.changes(3); err != nil || len(list) != 2 {
 		t.Errorf("after the gap: got %v, %v; want 2 changes", list, err)
 	}
@@ -71,6 +78,7 @@ func TestUnknownFieldIsAnError(t *testing.T) {
 	c.Put([]byte("\x02"+keyCluster), []byte(`{"ID":"c1","Later":1}`))
 	v := c.View()
 	defer v.Close()
+
 	if _, _, err := ReadTopology(View(v), nil); !errors.Is(err, fsm.ErrCorrupt) {
 		t.Errorf("topology: got error %v, want ErrCorrupt", err)
 	}
@@ -103,6 +111,7 @@ func TestCheckFindsInconsistentIndexes(t *testing.T) {
 			c.create("a")
 			c.assignMany("a", []string{"x"})
 			c.Check()
+
 			spoil(c)
 			if err := Type().Check(c.View(), c.Now); err == nil {
 				t.Error("check does not notice it")

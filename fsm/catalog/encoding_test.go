@@ -44,18 +44,22 @@ func formats() map[string]format {
 	newer.Level = 1
 	moving := Shard{ID: 2, Epoch: 3, Gens: 2, Replicas: []Replica{{Node: "n1", Gen: 1, Role: Leaving}, {Node: "n2", Gen: 2, Role: Learner, Instead: "n1"}}}
 	event := Event{Number: 9, At: at, Shard: 2, Node: "n2", What: "replica added", Reason: "n1 was removed"}
+
 	policy := Policy{
 		Number: 12, Name: "a/b", Algorithm: "leaky_bucket", Rate: 100, WindowMS: 60_000, Burst: 20, Active: true, Shadow: true,
 		Rollout: 50, Priority: -3, Scope: "client+resource", Resource: "/v1/*", Calendar: "day", OnUnavailable: "deny",
 		Description: "<as&it\"is> é", Created: at, Updated: at + 1, Revision: 4,
 	}
+
 	plain := samplePolicy("plain")
 	assignment := Assignment{Policy: 12, Client: "a\x01b", Rate: 5, Priority: ptr(int32(0)), From: at, To: at + 1}
 	audit := Audit{At: at, Actor: "me", Action: "update", Revision: 4, Policy: &policy, Detail: "x and 2 more"}
+
 	sessions := SessionPolicy{
 		Type: "web", Idle: 1_800_000, Absolute: 86_400_000, Refresh: 2_592_000_000, Sessions: 5, Devices: 3, OnLimit: "evict_oldest",
 		IPBinding: "subnet", OnNetwork: "flag", OnTwoNetworks: "revoke", OnDevice: "step_up", OnBurst: "terminate", Burst: 100, Actor: "me", Updated: at, Revision: 7,
 	}
+
 	return map[string]format{
 		"bootstrap":            formatOf(Bootstrap{ClusterID: "c1", Shards: 16, Replicas: 3, Node: firstNode}),
 		"add_replica":          formatOf(AddReplica{Shard: 2, Epoch: 3, Node: "n2"}),
@@ -127,13 +131,16 @@ func TestGolden(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		want, err := os.ReadFile(path)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if got := string(f.text); got != strings.TrimSuffix(string(want), "\n") {
 			t.Errorf("%s: got\n%s\nwant\n%s", name, got, want)
 		}
+
 		back, err := f.parse(want)
 		if err != nil {
 			t.Errorf("%s: %v", name, err)
@@ -141,10 +148,12 @@ func TestGolden(t *testing.T) {
 			t.Errorf("%s is decoded as %+v, want %+v", name, back, f.sample)
 		}
 	}
+
 	files, err := filepath.Glob("testdata/*.json")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, path := range files {
 		if !known[path] {
 			t.Errorf("%s is no longer tested: keep the test as long as old logs may have this format", path)
@@ -159,6 +168,7 @@ func TestDecodeFailsForInvalidText(t *testing.T) {
 			"something after": string(f.text) + " 1", "twice": string(f.text) + " " + string(f.text), "bracket after": string(f.text) + "}",
 			"not JSON": "x", "another type": `"x"`, "empty": "",
 		}
+
 		if f.text[0] == '{' {
 			bad["a later field"] = `{"Later":1,` + string(f.text[1:])
 			if len(f.text) == 2 {
@@ -166,6 +176,7 @@ func TestDecodeFailsForInvalidText(t *testing.T) {
 			}
 			bad["cut"] = string(f.text[:len(f.text)-1])
 		}
+
 		for what, text := range bad {
 			if v, err := f.parse([]byte(text)); !errors.Is(err, fsm.ErrCorrupt) {
 				t.Errorf("%s, %s: got %+v and error %v, want ErrCorrupt", name, what, v, err)
@@ -180,6 +191,7 @@ func TestOperationNumbersAndNamesDoNotChange(t *testing.T) {
 	if typ.ID != 2 || typ.Name != "catalog" {
 		t.Errorf("type %d %s", typ.ID, typ.Name)
 	}
+
 	want := map[uint8]string{
 		1: "bootstrap", 2: "put_node", 3: "add_replica", 4: "set_replica", 5: "create_policy", 6: "update_policy",
 		7: "delete_policy", 8: "assign", 9: "unassign", 10: "put_domain", 11: "put_session_policy",
@@ -187,12 +199,14 @@ func TestOperationNumbersAndNamesDoNotChange(t *testing.T) {
 		18: "set_leader_zone", 19: "set_no_leaders", 20: "pin_leader",
 		64: "get_policy", 65: "list_policies", 66: "list_clients", 67: "history", 68: "topology", 69: "events",
 	}
+
 	for _, op := range typ.Ops {
 		if want[op.Number] != op.Name || op.Query != (op.Number >= 64) {
 			t.Errorf("operation %d: %+v", op.Number, op)
 		}
 		delete(want, op.Number)
 	}
+
 	if len(want) > 0 {
 		t.Errorf("missing: %v", want)
 	}
@@ -214,9 +228,11 @@ func FuzzDecode(f *testing.F) {
 	for _, sample := range all {
 		f.Add(sample.text)
 	}
+
 	f.Add([]byte(`{"Policy":{"Number":1},"Policy":{"Rate":2}}`))
 	f.Add([]byte("{\"Policy\":\"\xff\",\"Actor\":\"\\ud800\"}"))
 	f.Add([]byte(`null`))
+
 	f.Fuzz(func(t *testing.T, text []byte) {
 		for name, format := range all {
 			v, err := format.parse(text)
@@ -226,11 +242,13 @@ func FuzzDecode(f *testing.F) {
 				}
 				continue
 			}
+
 			first := format.again(v)
 			back, err := format.parse(first)
 			if err != nil {
 				t.Fatalf("%s: %s cannot be decoded again: %v", name, first, err)
 			}
+
 			if second := format.again(back); string(second) != string(first) {
 				t.Errorf("%s: %s becomes %s", name, first, second)
 			}

@@ -12,6 +12,7 @@ func setLeaderZone(tx *fsm.Tx, q *Body[SetLeaderZone]) (none Body[Nothing], _ er
 	if err != nil || c.LeaderZone == q.V.Zone {
 		return none, err
 	}
+
 	c.LeaderZone = q.V.Zone
 	putCluster(tx, c, Event{What: "settings changed", Reason: q.V.Reason})
 	return none, nil
@@ -29,6 +30,7 @@ func setNoLeaders(tx *fsm.Tx, q *Body[SetNoLeaders]) (none Body[Nothing], _ erro
 	if err != nil {
 		return none, err
 	}
+
 	n, found, err := get[Node](tx, []byte(prefixNode+q.V.Node))
 	switch {
 	case err != nil:
@@ -38,12 +40,14 @@ func setNoLeaders(tx *fsm.Tx, q *Body[SetNoLeaders]) (none Body[Nothing], _ erro
 	case n.NoLeaders == q.V.NoLeaders:
 		return none, nil
 	}
+
 	n.NoLeaders = q.V.NoLeaders
 	set(tx, []byte(prefixNode+n.ID), n)
 	what := "node may lead"
 	if n.NoLeaders {
 		what = "leaders drained"
 	}
+
 	putCluster(tx, c, Event{Node: n.ID, What: what, Reason: q.V.Reason})
 	return none, nil
 }
@@ -60,6 +64,7 @@ func pinLeader(tx *fsm.Tx, q *Body[PinLeader]) (none Body[Nothing], _ error) {
 	if err != nil {
 		return none, err
 	}
+
 	s, found, err := get[Shard](tx, numbered(prefixShard, q.V.Shard))
 	switch {
 	case err != nil:
@@ -72,10 +77,12 @@ func pinLeader(tx *fsm.Tx, q *Body[PinLeader]) (none Body[Nothing], _ error) {
 		s.Leader = q.V.Node // the shard's epoch stays, because plans for its replicas are still valid
 		set(tx, numbered(prefixShard, s.ID), s)
 	}
+
 	what := "leader pinned"
 	if q.V.Node == "" {
 		what = "leader released"
 	}
+
 	putCluster(tx, c, Event{Shard: q.V.Shard, Node: q.V.Node, What: what, Reason: q.V.Reason})
 	return none, nil
 }
@@ -92,6 +99,7 @@ func (t *Topology) PinnedLeader(group uint32) string {
 	if group == 0 {
 		return t.Cluster.CatalogLeader
 	}
+
 	for i := range t.Shards {
 		if t.Shards[i].ID == group {
 			return t.Shards[i].Leader

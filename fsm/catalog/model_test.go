@@ -50,11 +50,13 @@ func (m *model) bootstrap(q Bootstrap, now fsm.Time) fsm.Code {
 		}
 		return fsm.Conflict
 	}
+
 	m.topology.Cluster = Cluster{ID: q.ClusterID, Shards: q.Shards, Replicas: q.Replicas, Created: now, Epoch: 1}
 	n := q.Node
 	n.State = Active
 	n.Joined = now
 	m.topology.Nodes = []Node{n}
+
 	for i := range q.Shards {
 		first, last := SplitSlots(i, q.Shards)
 		m.topology.Shards = append(m.topology.Shards, Shard{
@@ -86,10 +88,12 @@ func (m *model) putNode(q Node, now fsm.Time) fsm.Code {
 	if q.Level < fsm.Level {
 		return fsm.Conflict
 	}
+
 	old, i := m.node(q.ID)
 	if old != nil && (old.State == Removed || old.Key != q.Key) {
 		return fsm.Conflict
 	}
+
 	if old == nil || old.Name != q.Name {
 		for _, n := range m.topology.Nodes {
 			if n.ID != q.ID && n.Name == q.Name && n.State != Removed {
@@ -97,6 +101,7 @@ func (m *model) putNode(q Node, now fsm.Time) fsm.Code {
 			}
 		}
 	}
+
 	switch {
 	case old == nil:
 		q.State = Joining
@@ -111,6 +116,7 @@ func (m *model) putNode(q Node, now fsm.Time) fsm.Code {
 		}
 		*old = q
 	}
+
 	m.topology.Cluster.Epoch++
 	return fsm.OK
 }
@@ -119,6 +125,7 @@ func (m *model) setNode(q SetNode, now fsm.Time) fsm.Code {
 	if !m.there() {
 		return fsm.NotFound
 	}
+
 	n, _ := m.node(q.Node)
 	switch {
 	case n == nil:
@@ -132,6 +139,7 @@ func (m *model) setNode(q SetNode, now fsm.Time) fsm.Code {
 	case n.State == Active && !slices.ContainsFunc(m.topology.Nodes, func(o Node) bool { return o.ID != n.ID && o.State == Active }):
 		return fsm.Conflict
 	}
+
 	n.State = q.State
 	m.happened(Event{Node: n.ID, What: "node " + string(q.State), Reason: q.Reason}, now)
 	m.topology.Cluster.Epoch++
@@ -146,11 +154,13 @@ func (m *model) setCluster(q SetCluster, now fsm.Time) fsm.Code {
 	case q.Replicas < 0 || q.Replicas > 9:
 		return fsm.Invalid
 	}
+
 	replicas := cmp.Or(q.Replicas, c.Replicas)
 	after := cmp.Or(q.RepairAfter, c.RepairAfter)
 	if replicas == c.Replicas && after == c.RepairAfter {
 		return fsm.OK
 	}
+
 	c.Replicas = replicas
 	c.RepairAfter = after
 	m.happened(Event{What: "settings changed", Reason: q.Reason}, now)
@@ -173,14 +183,17 @@ func (m *model) addReplica(q AddReplica, now fsm.Time) fsm.Code {
 	if code != fsm.OK {
 		return code
 	}
+
 	if n, _ := m.node(q.Node); n == nil || n.State != Active {
 		return fsm.Conflict
 	}
+
 	for _, r := range s.Replicas {
 		if r.Node == q.Node {
 			return fsm.Conflict
 		}
 	}
+
 	s.Gens++
 	s.Replicas = append(s.Replicas, Replica{Node: q.Node, Gen: s.Gens, Role: Learner, Instead: q.Instead})
 	m.moved(s, Event{Node: q.Node, What: "replica added", Reason: q.Reason}, now)
@@ -201,10 +214,12 @@ func (m *model) setReplica(q SetReplica, now fsm.Time) fsm.Code {
 	if code != fsm.OK {
 		return code
 	}
+
 	for i := range s.Replicas {
 		if s.Replicas[i].Node != q.Node {
 			continue
 		}
+
 		if q.Role == Gone {
 			if len(s.Replicas) == 1 {
 				return fsm.Conflict
@@ -214,9 +229,11 @@ func (m *model) setReplica(q SetReplica, now fsm.Time) fsm.Code {
 			s.Replicas[i].Role = q.Role
 			s.Replicas[i].Instead = ""
 		}
+
 		m.moved(s, Event{Node: q.Node, What: "replica " + string(q.Role), Reason: q.Reason}, now)
 		return fsm.OK
 	}
+
 	return fsm.NotFound
 }
 
@@ -227,6 +244,7 @@ func (m *model) find(idOrName string) uint32 {
 			return n
 		}
 	}
+
 	for n, p := range m.policies {
 		if p.Name == idOrName {
 			return n
@@ -242,6 +260,7 @@ func (m *model) create(q PolicyEdit, now fsm.Time) fsm.Code {
 	if m.find(q.Policy.Name) != 0 {
 		return fsm.Conflict
 	}
+
 	m.topology.Cluster.Policies++
 	p := q.Policy
 	p.Number = m.topology.Cluster.Policies
@@ -260,9 +279,11 @@ func (m *model) update(q PolicyEdit, now fsm.Time) fsm.Code {
 	if !found {
 		return fsm.NotFound
 	}
+
 	if other := m.find(p.Name); (q.Expected != 0 && q.Expected != old.Revision) || (other != 0 && other != p.Number) {
 		return fsm.Conflict
 	}
+
 	p.Revision = old.Revision + 1
 	p.Created = old.Created
 	p.Updated = now
@@ -277,10 +298,12 @@ func (m *model) delete(q PolicyRef, now fsm.Time) fsm.Code {
 	if n == 0 {
 		return fsm.NotFound
 	}
+
 	for _, client := range m.clients(n) {
 		delete(m.assignments, pair{n, client})
 		m.changed(Change{Client: client})
 	}
+
 	p := m.policies[n]
 	delete(m.policies, n)
 	m.changed(Change{Policy: n})
@@ -295,6 +318,7 @@ func (m *model) clients(number uint32) (list []string) {
 			list = append(list, p.client)
 		}
 	}
+
 	slices.Sort(list)
 	return list
 }
@@ -304,6 +328,7 @@ func (m *model) assign(q Assign, now fsm.Time, un bool) (fsm.Code, uint32) {
 	if n == 0 {
 		return fsm.NotFound, 0
 	}
+
 	var touched []string
 	for i, client := range q.Clients {
 		_, there := m.assignments[pair{n, client}]
@@ -312,6 +337,7 @@ func (m *model) assign(q Assign, now fsm.Time, un bool) (fsm.Code, uint32) {
 		}
 		touched = append(touched, client)
 	}
+
 	for _, client := range touched {
 		if un {
 			delete(m.assignments, pair{n, client})
@@ -320,6 +346,7 @@ func (m *model) assign(q Assign, now fsm.Time, un bool) (fsm.Code, uint32) {
 		}
 		m.changed(Change{Client: client})
 	}
+
 	action := map[bool]string{false: "assign", true: "unassign"}[un]
 	m.audit(n, Audit{At: now, Actor: q.Actor, Action: action, Revision: m.policies[n].Revision, Detail: summary(touched)})
 	return fsm.OK, uint32(len(touched))
@@ -329,12 +356,14 @@ func (m *model) putDomain(q Domain, now fsm.Time) fsm.Code {
 	if !m.there() {
 		return fsm.NotFound
 	}
+
 	m.domains[q.Name] = q.YAML
 	action := "import"
 	if q.YAML == "" {
 		action = "delete"
 		delete(m.domains, q.Name)
 	}
+
 	m.changed(Change{Domain: q.Name})
 	m.audit(domainNumber, Audit{At: now, Actor: q.Actor, Action: action, Detail: q.Name})
 	return fsm.OK
@@ -348,6 +377,7 @@ func (m *model) putSessionPolicy(q SessionPolicy, now fsm.Time) fsm.Code {
 	if !m.there() {
 		return fsm.NotFound
 	}
+
 	q.Updated = now
 	q.Revision = old.Revision + 1
 	m.sessions[q.Type] = q

@@ -19,6 +19,7 @@ func setNode(tx *fsm.Tx, q *Body[SetNode]) (Body[Node], error) {
 	if err != nil {
 		return Body[Node]{}, err
 	}
+
 	n, found, err := get[Node](tx, []byte(prefixNode+q.V.Node))
 	switch {
 	case err != nil:
@@ -32,6 +33,7 @@ func setNode(tx *fsm.Tx, q *Body[SetNode]) (Body[Node], error) {
 	case q.V.State != Active && q.V.State != Draining && q.V.State != Removed:
 		return Body[Node]{}, fsm.Errorf(fsm.Invalid, "a node cannot be made %+q", q.V.State)
 	}
+
 	if n.State == Active {
 		others, err := activeBeside(tx, n.ID)
 		if err != nil {
@@ -41,6 +43,7 @@ func setNode(tx *fsm.Tx, q *Body[SetNode]) (Body[Node], error) {
 			return Body[Node]{}, fsm.Errorf(fsm.Conflict, "node %s is the last one that takes replicas", n.ID)
 		}
 	}
+
 	n.State = q.V.State
 	putCluster(tx, c, Event{Node: n.ID, What: "node " + string(n.State), Reason: q.V.Reason})
 	set(tx, []byte(prefixNode+n.ID), n)
@@ -76,6 +79,7 @@ func setCluster(tx *fsm.Tx, q *Body[SetCluster]) (Body[Cluster], error) {
 	if q.V.Replicas < 0 || q.V.Replicas > MaxReplicas {
 		return Body[Cluster]{}, fsm.Errorf(fsm.Invalid, "a shard has 1 to %d replicas", MaxReplicas)
 	}
+
 	old := c
 	if q.V.Replicas != 0 {
 		c.Replicas = q.V.Replicas
@@ -83,10 +87,12 @@ func setCluster(tx *fsm.Tx, q *Body[SetCluster]) (Body[Cluster], error) {
 	if q.V.RepairAfter != 0 {
 		c.RepairAfter = q.V.RepairAfter
 	}
+
 	c.AutoSplit = c.AutoSplit.With(q.V.AutoSplit)
 	if c == old {
 		return Body[Cluster]{c}, nil
 	}
+
 	event(tx, &c, Event{What: "settings changed", Reason: q.V.Reason})
 	c.Epoch++
 	set(tx, []byte(keyCluster), c)
@@ -120,6 +126,7 @@ func events(v *fsm.View, q *Body[Page]) (Body[[]Event], error) {
 		list = append(list, e)
 		return true
 	})
+
 	slices.SortFunc(list, func(a, b Event) int { return int(int64(b.Number) - int64(a.Number)) })
 	return Body[[]Event]{list[:min(len(list), q.V.size())]}, err
 }

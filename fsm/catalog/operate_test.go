@@ -25,6 +25,7 @@ func TestNewNodeIsJoiningUntilItIsActivated(t *testing.T) {
 	if n, _ := ptr(c.topology()).Node("n2"); n.State != Joining {
 		t.Errorf("a new node is %s, want joining", n.State)
 	}
+
 	refused(c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"}, fsm.Conflict)
 	equal(t, "state", done[Node](c, OpSetNode, SetNode{Node: "n2", State: Active}).State, Active)
 	done[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"})
@@ -39,6 +40,7 @@ func TestKeyOfAMemberCannotChange(t *testing.T) {
 	forged.GRPC = "evil:1"
 	refused(c, OpPutNode, forged, fsm.Conflict)
 	forged.Key = ""
+
 	refused(c, OpPutNode, forged, fsm.Conflict)
 	if n, _ := ptr(c.topology()).Node("n2"); n.GRPC != "" {
 		t.Errorf("the forged address is stored: %+v", n)
@@ -75,6 +77,7 @@ func TestReplicaIsReplaced(t *testing.T) {
 	done[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2", Instead: "n1"})
 	equal(t, "Instead of the new voter", done[Shard](c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n2", Role: Voter}).Replicas[1].Instead, "")
 	done[Shard](c, OpSetReplica, SetReplica{Shard: 1, Epoch: 3, Node: "n1", Role: Leaving})
+
 	s := done[Shard](c, OpSetReplica, SetReplica{Shard: 1, Epoch: 4, Node: "n1", Role: Gone})
 	equal(t, "replicas", s.Replicas, []Replica{{Node: "n2", Gen: 2, Role: Voter}})
 	equal(t, "the next generation", done[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 5, Node: "n1"}).Replicas[1].Gen, 3)
@@ -85,10 +88,12 @@ func TestOnlyTheLatestEventsAreKept(t *testing.T) {
 	for i := range EventsKept + 5 {
 		done[Cluster](c, OpSetCluster, SetCluster{Replicas: 3 + 2*(i%2) - 2, Reason: fmt.Sprint("change ", i)})
 	}
+
 	all := asked[[]Event](c, OpEvents, Page{Size: MaxPage})
 	if len(all) != EventsKept || all[0].Reason != fmt.Sprint("change ", EventsKept+4) || all[len(all)-1].Number != all[0].Number-EventsKept+1 {
 		t.Errorf("got %d events, from %+v to %+v", len(all), all[0], all[len(all)-1])
 	}
+
 	equal(t, "a page", len(asked[[]Event](c, OpEvents, Page{Size: 3})), 3)
 }
 

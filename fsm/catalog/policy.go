@@ -128,6 +128,7 @@ func (e *edit) end(n uint32, a Audit) error {
 	if err != nil {
 		return err
 	}
+
 	set(e.tx, binary.BigEndian.AppendUint32(numbered(prefixHistory, n), last+1), a)
 	if first > 0 && last+1-first >= HistoryKept {
 		e.tx.Delete(binary.BigEndian.AppendUint32(numbered(prefixHistory, n), first))
@@ -143,12 +144,14 @@ func HistoryRange(r kv.Reader, n uint32) (first, last uint32, _ error) {
 		return 0, 0, fmt.Errorf("read history: %w", err)
 	}
 	defer it.Close()
+
 	for it.Next() {
 		last = binary.BigEndian.Uint32(it.Key()[len(prefix):])
 		if first == 0 {
 			first = last
 		}
 	}
+
 	if err := it.Err(); err != nil {
 		return 0, 0, fmt.Errorf("read history: %w", err)
 	}
@@ -192,10 +195,12 @@ func FindPolicy(r kv.Reader, idOrName string) (Policy, error) {
 			return p, err
 		}
 	}
+
 	n, found, err := get[uint32](r, []byte(prefixName+idOrName))
 	if err != nil {
 		return Policy{}, err
 	}
+
 	if found {
 		if p, found, err := get[Policy](r, numbered(prefixPolicy, n)); err != nil || found {
 			return p, err
@@ -220,13 +225,16 @@ func createPolicy(tx *fsm.Tx, q *Body[PolicyEdit]) (Body[Policy], error) {
 	if err != nil {
 		return Body[Policy]{}, err
 	}
+
 	p := q.V.Policy
 	if err := e.checkName(p.Name, 0); err != nil {
 		return Body[Policy]{}, err
 	}
+
 	if err := addToTotal(tx, List{}, 1); err != nil {
 		return Body[Policy]{}, err
 	}
+
 	e.c.Policies++
 	p.Number, p.Revision, p.Created, p.Updated = e.c.Policies, 1, tx.Now(), tx.Now()
 	set(tx, []byte(prefixName+p.Name), p.Number)
@@ -239,6 +247,7 @@ func updatePolicy(tx *fsm.Tx, q *Body[PolicyEdit]) (Body[Policy], error) {
 	if err != nil {
 		return Body[Policy]{}, err
 	}
+
 	p := q.V.Policy
 	old, found, err := get[Policy](tx, numbered(prefixPolicy, p.Number))
 	if err != nil {
@@ -250,6 +259,7 @@ func updatePolicy(tx *fsm.Tx, q *Body[PolicyEdit]) (Body[Policy], error) {
 	if q.V.Expected != 0 && q.V.Expected != old.Revision {
 		return Body[Policy]{}, fsm.Errorf(fsm.Conflict, "policy %s is at revision %d, not %d: read it again", p.ID(), old.Revision, q.V.Expected)
 	}
+
 	if want := q.V.ExpectedHistory; want != nil {
 		if _, last, err := HistoryRange(tx, p.Number); err != nil {
 			return Body[Policy]{}, err
@@ -257,14 +267,17 @@ func updatePolicy(tx *fsm.Tx, q *Body[PolicyEdit]) (Body[Policy], error) {
 			return Body[Policy]{}, errConcurrent(&p)
 		}
 	}
+
 	if err := e.checkName(p.Name, p.Number); err != nil {
 		return Body[Policy]{}, err
 	}
+
 	p.Revision, p.Created, p.Updated = old.Revision+1, old.Created, tx.Now()
 	if p.Name != old.Name {
 		tx.Delete([]byte(prefixName + old.Name))
 		set(tx, []byte(prefixName+p.Name), p.Number)
 	}
+
 	e.putPolicy(p)
 	return Body[Policy]{p}, e.end(p.Number, Audit{Actor: q.V.Actor, Action: "update", Revision: p.Revision, Policy: &p})
 }
@@ -283,10 +296,12 @@ func deletePolicy(tx *fsm.Tx, q *Body[PolicyRef]) (Body[Nothing], error) {
 	if err != nil {
 		return Body[Nothing]{}, err
 	}
+
 	p, err := FindPolicy(tx, q.V.Policy)
 	if err != nil {
 		return Body[Nothing]{}, err
 	}
+
 	clients, more, err := ClientsOf(tx, p.Number, "", deleteAtOnce)
 	if err != nil {
 		return Body[Nothing]{}, err
@@ -300,9 +315,11 @@ func deletePolicy(tx *fsm.Tx, q *Body[PolicyRef]) (Body[Nothing], error) {
 	if err := addToTotal(tx, List{ClientsOf: p.Number}, -len(clients)); err != nil {
 		return Body[Nothing]{}, err
 	}
+
 	for _, client := range clients {
 		e.removeAssignment(p.Number, client)
 	}
+
 	tx.Delete(numbered(prefixPolicy, p.Number))
 	tx.Delete([]byte(prefixName + p.Name))
 	e.changed(Change{Policy: p.Number})
@@ -323,6 +340,7 @@ func putDomain(tx *fsm.Tx, q *Body[Domain]) (Body[Nothing], error) {
 	if err != nil {
 		return Body[Nothing]{}, err
 	}
+
 	_, found, err := get[Domain](tx, []byte(prefixDomain+q.V.Name))
 	switch {
 	case err != nil:
@@ -331,9 +349,11 @@ func putDomain(tx *fsm.Tx, q *Body[Domain]) (Body[Nothing], error) {
 	case !found && q.V.YAML != "":
 		err = addToTotal(tx, List{Domains: true}, 1)
 	}
+
 	if err != nil {
 		return Body[Nothing]{}, err
 	}
+
 	action := "import"
 	if q.V.YAML == "" {
 		action = "delete"
@@ -342,6 +362,7 @@ func putDomain(tx *fsm.Tx, q *Body[Domain]) (Body[Nothing], error) {
 		q.V.Updated = tx.Now()
 		set(tx, []byte(prefixDomain+q.V.Name), q.V)
 	}
+
 	e.changed(Change{Domain: q.V.Name})
 	return Body[Nothing]{}, e.end(domainNumber, Audit{Actor: q.V.Actor, Action: action, Detail: q.V.Name})
 }
@@ -354,6 +375,7 @@ func check(r kv.Reader, now fsm.Time) error {
 	err := each(v, []byte(prefixAssignment), after([]byte(prefixAssignment)), func(key []byte, a Assignment) bool {
 		pairs++
 		_, back, err := get[Nothing](v, clientKey(a.Policy, a.Client))
+
 		_, policy, err2 := get[Policy](v, numbered(prefixPolicy, a.Policy))
 		if broken = errors.Join(err, err2); broken == nil && (!back || !policy || !bytes.Equal(key, assignmentKey(a.Client, a.Policy))) {
 			broken = fmt.Errorf("catalog: assignment of %+q to %s: key %+q, client listed: %t, policy exists: %t", a.Client, PolicyID(a.Policy), key, back, policy)
@@ -363,6 +385,7 @@ func check(r kv.Reader, now fsm.Time) error {
 	if err = errors.Join(err, broken); err != nil {
 		return err
 	}
+
 	if err := each(v, []byte(prefixPolicy), after([]byte(prefixPolicy)), func(_ []byte, p Policy) bool {
 		pairs++
 		owner, found, err := get[uint32](v, []byte(prefixName+p.Name))
@@ -373,18 +396,22 @@ func check(r kv.Reader, now fsm.Time) error {
 	}); err != nil || broken != nil {
 		return errors.Join(err, broken)
 	}
+
 	for _, prefix := range []string{prefixClients, prefixName} {
 		it, err := v.Iter([]byte(prefix), after([]byte(prefix)))
 		if err != nil {
 			return err
 		}
+
 		for it.Next() {
 			pairs--
 		}
+
 		if err := errors.Join(it.Err(), it.Close()); err != nil {
 			return err
 		}
 	}
+
 	if pairs != 0 {
 		return fmt.Errorf("catalog: %d assignments and policies are missing in the index of clients and names", pairs)
 	}

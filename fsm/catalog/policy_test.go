@@ -16,6 +16,7 @@ func TestPolicyIDHasOneSpelling(t *testing.T) {
 			t.Errorf("%s: %d %t", PolicyID(n), got, ok)
 		}
 	}
+
 	// Each policy has exactly one id. Other spellings of its number are not valid.
 	for _, id := range []string{"", "p", "p0", "p01", "p+1", "p-1", "p 1", "1", "P1", "p4294967296", "p1x", "pp1"} {
 		if n, ok := ParsePolicyID(id); ok {
@@ -104,6 +105,7 @@ func TestPolicyWithTooManyClientsCannotBeDeleted(t *testing.T) {
 	c := setUp(t, 1)
 	c.OpenOnce = true
 	c.create("a")
+
 	clients := manyClients(deleteAtOnce + 1)
 	c.assignMany("a", clients)
 	refused(c, OpDeletePolicy, PolicyRef{Policy: "a"}, fsm.Conflict)
@@ -118,6 +120,7 @@ func TestPolicyHistoryKeepsTheLatestEntries(t *testing.T) {
 	c.OpenOnce = true
 	p := c.create("a")
 	other := c.create("b")
+
 	for i := range HistoryKept + 50 {
 		p.Rate = uint32(i + 1)
 		done[Policy](c, OpUpdatePolicy, PolicyEdit{Policy: p, Actor: "tester"})
@@ -125,13 +128,16 @@ func TestPolicyHistoryKeepsTheLatestEntries(t *testing.T) {
 			equal(t, "the oldest when full", lines(c, "a")[HistoryKept-1].Action, "create")
 		}
 	}
+
 	audit := lines(c, "a")
 	equal(t, "lines", len(audit), HistoryKept)
+
 	for i := range audit {
 		if want := uint32(HistoryKept + 51 - i); audit[i].Revision != want || audit[i].Policy.Rate != want-1 {
 			t.Fatalf("line %d: %+v", i, audit[i])
 		}
 	}
+
 	equal(t, "lines of the other", len(lines(c, other.ID())), 1)
 }
 
@@ -162,6 +168,7 @@ func TestAssignAndUnassign(t *testing.T) {
 			equal(t, "the second of a", list[1], Assignment{Policy: 2, Client: "a"})
 			list = list[:1]
 		}
+
 		if len(list) != 1 || list[0].Client != client || list[0].Rate != uint32(i+1) || *list[0].Priority != int32(-i) ||
 			list[0].From != fsm.Time(i) || list[0].To != fsm.Time(i+100) {
 			t.Errorf("assignments of %q: %+v", client, list)
@@ -190,12 +197,15 @@ func TestDuplicateClientsInACommandCountOnce(t *testing.T) {
 	equal(t, "assigned", done[uint32](c, OpAssign, twice), 2)
 	equal(t, "unassigned", done[uint32](c, OpUnassign, twice), 2)
 	equal(t, "unassigned again", done[uint32](c, OpUnassign, twice), 0)
+
 	_, after, _ := c.changes(0)
 	equal(t, "changes", after-before, 4)
+
 	var details []string
 	for _, a := range lines(c, "a") {
 		details = append(details, a.Action+" "+a.Detail)
 	}
+
 	equal(t, "history", details, []string{"unassign no clients", "unassign x and 1 more", "assign x and 1 more", "create "})
 }
 
@@ -218,15 +228,18 @@ func TestDomainsAndTheirHistory(t *testing.T) {
 	done[Nothing](c, OpPutDomain, Domain{Name: "b", YAML: "1"})
 	done[Nothing](c, OpPutDomain, Domain{Name: "a", YAML: "2"})
 	done[Nothing](c, OpPutDomain, Domain{Name: "b", YAML: "3", Actor: "alice", Updated: 7})
+
 	a := Domain{Name: "a", YAML: "2", Updated: c.Now}
 	equal(t, "domains", read(c, allDomains), []Domain{a, {Name: "b", YAML: "3", Actor: "alice", Updated: c.Now}})
 	done[Nothing](c, OpPutDomain, Domain{Name: "b", Actor: "bob"})
 	done[Nothing](c, OpPutDomain, Domain{Name: "never"})
 	equal(t, "domains", read(c, allDomains), []Domain{a})
+
 	var lines []string
 	for _, a := range asked[[]Audit](c, OpHistory, PolicyRef{Policy: DomainHistory}) {
 		lines = append(lines, fmt.Sprintf("%s %s by %q", a.Action, a.Detail, a.Actor))
 	}
+
 	equal(t, "history", lines, []string{`delete never by ""`, `delete b by "bob"`, `import b by "alice"`, `import a by ""`, `import b by ""`})
 	list, revision, _ := c.changes(3)
 	equal(t, "changes", list, []Change{{Revision: 4, Domain: "b"}, {Revision: 5, Domain: "never"}})
@@ -240,11 +253,13 @@ func TestPagesReturnEachRecordOnce(t *testing.T) {
 	for i := range 300 { // so that numbers need more than one byte
 		names = append(names, c.create(fmt.Sprintf("policy-%d", i)).Name)
 	}
+
 	clients := append(manyClients(20), oddClients...)
 	c.assignMany("p7", clients)
 	c.assignMany("p6", []string{"other"})
 	c.assignMany("p8", []string{"other"})
 	slices.Sort(clients)
+
 	for _, size := range []int{-1, 0, 1, 2, 7, 34, 35, 36, 299, 300, 301, MaxPage + 1} {
 		var gotNames, gotClients []string
 		for after, more := "", true; more; {
@@ -252,11 +267,13 @@ func TestPagesReturnEachRecordOnce(t *testing.T) {
 			for _, p := range page.List {
 				gotNames, after = append(gotNames, p.Name), p.ID()
 			}
+
 			more = page.More
 			if len(page.List) > max(size, 1) || (more && len(page.List) != max(size, 1)) {
 				t.Fatalf("a page of size %d has %d policies", size, len(page.List))
 			}
 		}
+
 		equal(t, fmt.Sprintf("policies in pages of %d", size), gotNames, names)
 		for after, more := "", true; more; {
 			page := asked[Clients](c, OpListClients, Page{Policy: "p7", After: after, Size: size})
@@ -268,9 +285,11 @@ func TestPagesReturnEachRecordOnce(t *testing.T) {
 		}
 		equal(t, fmt.Sprintf("clients in pages of %d", size), gotClients, clients)
 	}
+
 	if r := c.Query(Call(OpListClients, Page{Policy: "p301", Size: 1})); r.Code != fsm.NotFound {
 		t.Errorf("clients of an unknown policy: got %v, want NotFound", r.Code)
 	}
+
 	after := asked[Policies](c, OpListPolicies, Page{After: PolicyID(math.MaxUint32), Size: 10})
 	equal(t, "policies after the last possible", len(after.List), 0)
 }
@@ -280,6 +299,7 @@ func TestPagesHaveAtMostMaxPageRecords(t *testing.T) {
 	c.OpenOnce = true
 	c.create("a")
 	c.assignMany("a", manyClients(MaxPage+1))
+
 	page := asked[Clients](c, OpListClients, Page{Policy: "a", Size: MaxPage + 1})
 	if len(page.List) != MaxPage || !page.More {
 		t.Errorf("got %d clients, more: %t; want %d and more", len(page.List), page.More, MaxPage)
@@ -289,6 +309,7 @@ func TestPagesHaveAtMostMaxPageRecords(t *testing.T) {
 func TestHistoryOfUnknownPolicyIsNotFound(t *testing.T) {
 	c := setUp(t, 1)
 	c.create("a")
+
 	for _, id := range []string{"p2", "b", "", PolicyID(math.MaxUint32), PolicyID(sessionPolicyNumber)} {
 		if r := c.Query(Call(OpHistory, PolicyRef{Policy: id})); r.Code != fsm.NotFound {
 			t.Errorf("history of %q: got %v, want NotFound", id, r.Code)

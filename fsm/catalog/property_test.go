@@ -29,6 +29,7 @@ func (f *follower) follow(r kv.Reader) error {
 	if err != nil {
 		return err
 	}
+
 	for _, c := range list {
 		if c.Policy != 0 {
 			p, found, err := get[Policy](r, numbered(prefixPolicy, c.Policy))
@@ -39,6 +40,7 @@ func (f *follower) follow(r kv.Reader) error {
 				delete(f.seen.policies, c.Policy)
 			}
 		}
+
 		if c.Client != "" {
 			list, err := AssignmentsOf(r, c.Client)
 			if err != nil {
@@ -48,23 +50,27 @@ func (f *follower) follow(r kv.Reader) error {
 				delete(f.seen.assignments, c.Client)
 			}
 		}
+
 		if c.Domain != "" {
 			delete(f.seen.domains, c.Domain)
 			all, err := allDomains(r)
 			if err != nil {
 				return err
 			}
+
 			for _, d := range all {
 				if d.Name == c.Domain {
 					f.seen.domains[d.Name] = d.YAML
 				}
 			}
 		}
+
 		if c.Sessions != "" {
 			all, err := SessionPolicies(r)
 			if err != nil {
 				return err
 			}
+
 			for _, p := range all {
 				if p.Type == c.Sessions {
 					f.seen.sessions[p.Type] = p
@@ -72,6 +78,7 @@ func (f *follower) follow(r kv.Reader) error {
 			}
 		}
 	}
+
 	f.revision = revision
 	return nil
 }
@@ -206,6 +213,7 @@ func (s *steps) assign(*rapid.T) {
 		Burst: rapid.Uint32Range(0, 2).Draw(s.t, "burst"), Blocked: rapid.Bool().Draw(s.t, "blocked"), Unlimited: rapid.Bool().Draw(s.t, "unlimited"),
 		From: draw[fsm.Time](s, "from", 0, s.c.Now), To: draw[fsm.Time](s, "to", 0, s.c.Now+1),
 	}
+
 	un := rapid.Bool().Draw(s.t, "un")
 	r := s.c.Do(Call(map[bool]uint8{false: OpAssign, true: OpUnassign}[un], q))
 	code, n := s.m.assign(q, s.c.Now, un)
@@ -225,6 +233,7 @@ func (s *steps) putSessionPolicy(*rapid.T) {
 		Type: draw(s, "type", "web", "mobile", "api"), Sessions: rapid.Uint32Range(0, 2).Draw(s.t, "sessions"),
 		Actor: draw(s, "actor", "", "me"), Revision: rapid.Uint32Range(0, 3).Draw(s.t, "revision"),
 	}
+
 	r := s.c.Do(Call(OpPutSessionPolicy, q))
 	if got, ok := same[SessionPolicy](s, r, s.m.putSessionPolicy(q, s.c.Now)); ok {
 		s.equal("session policy", got, s.m.sessions[q.Type])
@@ -239,11 +248,14 @@ func (s *steps) follow(*rapid.T) {
 	if i == len(s.followers) {
 		s.followers = append(s.followers, newFollower())
 	}
+
 	v := s.c.View()
 	defer v.Close()
+
 	if err := s.followers[i].follow(View(v)); err != nil {
 		s.t.Fatalf("follow: %v", err)
 	}
+
 	s.equal("what a follower sees", s.followers[i].seen, s.m.picture())
 }
 
@@ -251,6 +263,7 @@ func (s *steps) follow(*rapid.T) {
 func (s *steps) check(*rapid.T) {
 	s.c.Check()
 	s.equal("topology", s.c.topology(), s.m.topology)
+
 	for _, shard := range s.m.topology.Shards {
 		for _, r := range shard.Replicas {
 			key := string(rune(shard.ID)) + ReplicaID("", r.Gen)
@@ -260,29 +273,36 @@ func (s *steps) check(*rapid.T) {
 			s.ids[key] = r.Node
 		}
 	}
+
 	list, revision, err := s.c.changes(0)
 	if err != nil || revision != s.m.topology.Cluster.Revision || !slices.Equal(list, s.m.changes) {
 		s.t.Fatalf("changes up to %d: got %+v %v, want %+v", revision, list, err, s.m.changes)
 	}
+
 	happened := asked[[]Event](s.c, OpEvents, Page{Size: MaxPage})
 	slices.Reverse(happened)
 	s.equal("events", happened, append([]Event{}, s.m.events...))
+
 	want := s.m.picture()
 	got := newFollower().seen
 	for _, p := range read(s.c, AllPolicies) {
 		got.policies[p.Number] = p
 	}
+
 	for _, d := range read(s.c, allDomains) {
 		got.domains[d.Name] = d.YAML
 	}
+
 	for _, p := range read(s.c, SessionPolicies) {
 		got.sessions[p.Type] = p
 	}
+
 	for _, client := range fewClients {
 		if list := s.c.assignments(client); len(list) > 0 {
 			got.assignments[client] = list
 		}
 	}
+
 	s.equal("policies, assignments, domains and session policies", got, want)
 	for n, lines := range s.m.history {
 		name := PolicyID(n)
@@ -292,9 +312,11 @@ func (s *steps) check(*rapid.T) {
 		case sessionPolicyNumber:
 			name = SessionPolicyHistory
 		}
+
 		audit := asked[[]Audit](s.c, OpHistory, PolicyRef{Policy: name})
 		slices.Reverse(audit)
 		s.equal("history", audit, lines)
+
 		r := s.c.Query(Call(OpListClients, Page{Policy: PolicyID(n), Size: MaxPage}))
 		if _, there := s.m.policies[n]; there {
 			s.equal("clients", clientIDs(must[Clients](s.c, r).List), s.m.clients(n))
@@ -302,6 +324,7 @@ func (s *steps) check(*rapid.T) {
 			s.t.Fatalf("clients of a deleted policy: %v", r.Code)
 		}
 	}
+
 	for _, name := range []string{"a", "b", "ab", "p1", "p2"} {
 		r := s.c.Query(Call(OpGetPolicy, PolicyRef{Policy: name}))
 		if n := s.m.find(name); n != 0 {
@@ -321,6 +344,7 @@ func TestCatalogMatchesModel(t *testing.T) {
 		if rapid.IntRange(0, 9).Draw(t, "set up") > 0 { // otherwise most commands would be refused
 			s.bootstrap(t)
 		}
+
 		t.Repeat(map[string]func(*rapid.T){
 			"": s.check, "bootstrap": s.bootstrap, "put node": s.putNode, "set node": s.setNode, "set cluster": s.setCluster, "add replica": s.addReplica, "set replica": s.setReplica,
 			"create": s.create, "update": s.update, "delete": s.delete, "assign": s.assign, "assign more": s.assign,

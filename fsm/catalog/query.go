@@ -26,6 +26,7 @@ func Changes(r kv.Reader, since uint64) (changes []Change, revision uint64, err 
 	if c.Revision-since > ChangesKept || since > c.Revision {
 		return nil, c.Revision, errBehind
 	}
+
 	for rev := since + 1; rev <= c.Revision; rev++ {
 		ch, found, err := get[Change](r, numbered(prefixChange, uint32(rev%ChangesKept)))
 		if err != nil {
@@ -39,6 +40,7 @@ func Changes(r kv.Reader, since uint64) (changes []Change, revision uint64, err 
 		}
 		changes = append(changes, ch)
 	}
+
 	return changes, c.Revision, nil
 }
 
@@ -95,6 +97,7 @@ func listPolicies(v *fsm.View, q *Body[Page]) (Body[Policies], error) {
 	if n == math.MaxUint32 { // there is no higher number, and n+1 would overflow
 		return Body[Policies]{page}, nil
 	}
+
 	err := each(v, numbered(prefixPolicy, n+1), after([]byte(prefixPolicy)), func(_ []byte, p Policy) bool {
 		if page.More = len(page.List) == q.V.size(); page.More {
 			return false
@@ -116,10 +119,12 @@ func listClients(v *fsm.View, q *Body[Page]) (Body[Clients], error) {
 	if err != nil {
 		return Body[Clients]{}, err
 	}
+
 	clients, more, err := ClientsOf(v, p.Number, q.V.After, q.V.size())
 	if err != nil {
 		return Body[Clients]{}, err
 	}
+
 	page := Clients{More: more}
 	for _, client := range clients {
 		a, found, err := get[Assignment](v, assignmentKey(client, p.Number))
@@ -130,6 +135,7 @@ func listClients(v *fsm.View, q *Body[Page]) (Body[Clients], error) {
 			page.List = append(page.List, a)
 		}
 	}
+
 	return Body[Clients]{page}, nil
 }
 
@@ -142,6 +148,7 @@ func historyNumber(v *fsm.View, policy string) (uint32, error) {
 	case SessionPolicyHistory:
 		return sessionPolicyNumber, nil
 	}
+
 	n, isID := ParsePolicyID(policy)
 	p, err := FindPolicy(v, policy)
 	var refusal *fsm.Error
@@ -151,6 +158,7 @@ func historyNumber(v *fsm.View, policy string) (uint32, error) {
 	case !isID || n >= sessionPolicyNumber || !errors.As(err, &refusal): // higher numbers would overflow
 		return 0, err
 	}
+
 	return n, nil
 }
 
@@ -160,6 +168,7 @@ func history(v *fsm.View, q *Body[PolicyRef]) (Body[[]Audit], error) {
 	if err != nil {
 		return Body[[]Audit]{}, err
 	}
+
 	var list []Audit
 	if err := each(v, numbered(prefixHistory, n), numbered(prefixHistory, n+1), func(_ []byte, a Audit) bool {
 		list = append(list, a)
@@ -167,9 +176,11 @@ func history(v *fsm.View, q *Body[PolicyRef]) (Body[[]Audit], error) {
 	}); err != nil {
 		return Body[[]Audit]{}, err
 	}
+
 	if len(list) == 0 && n != domainNumber && n != sessionPolicyNumber {
 		return Body[[]Audit]{}, fsm.Errorf(fsm.NotFound, "no policy %+q", q.V.Policy)
 	}
+
 	slices.Reverse(list)
 	return Body[[]Audit]{list}, nil
 }

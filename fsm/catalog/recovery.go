@@ -32,6 +32,7 @@ func recoverCluster(tx *fsm.Tx, q *Body[Recover]) (none Body[Nothing], _ error) 
 	if err != nil {
 		return none, err
 	}
+
 	c := t.Cluster
 	for _, n := range t.Nodes {
 		if slices.Contains(q.V.Survivors, n.ID) {
@@ -42,16 +43,19 @@ func recoverCluster(tx *fsm.Tx, q *Body[Recover]) (none Body[Nothing], _ error) 
 		}
 		set(tx, []byte(prefixNode+n.ID), n)
 	}
+
 	old := make(map[uint32]Shard)
 	for _, s := range t.Shards {
 		old[s.ID] = s
 		tx.Delete(numbered(prefixShard, s.ID))
 	}
+
 	for _, s := range q.V.Shards {
 		s.Epoch = old[s.ID].Epoch + 1
 		s.Gens = max(s.Gens, old[s.ID].Gens)
 		set(tx, numbered(prefixShard, s.ID), s)
 	}
+
 	c.Shards = uint32(len(q.V.Shards))
 	event(tx, &c, Event{What: "cluster recovered", Reason: "cluster " + c.ID + " lost a majority"})
 	c.ID = q.V.ClusterID

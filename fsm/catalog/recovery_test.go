@@ -21,6 +21,7 @@ func TestARecoveryRaisesTheFeatureLevel(t *testing.T) {
 			t.Fatal(r.Err())
 		}
 	}
+
 	got, _, err := catalog.ReadTopology(catalog.View(s.View()), nil)
 	if err != nil || got.Level() != fsm.Level {
 		t.Errorf("got level %d (%v), want %d", got.Level(), err, fsm.Level)

@@ -47,6 +47,7 @@ func (owners Owners) shared() *fsm.Shared {
 		},
 		sessionsID: {span(sessionHistory), span(prefixSessionPolicy)},
 	}
+
 	for _, o := range owners {
 		if o.TypeID != TypeID { // the cluster keeps its own keys
 			spans[o.TypeID] = append(spans[o.TypeID], span(string(settingKey(o.Kind, ""))))
@@ -88,6 +89,7 @@ func (owners Owners) RestoredWith(key []byte) uint8 {
 	case prefixAssignment, prefixClients, prefixDomain, prefixTotal, prefixName, prefixPolicy:
 		return limitsID
 	}
+
 	return 0
 }
 
@@ -106,10 +108,12 @@ func (owners Owners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if string(key) == keyCluster {
 		return loadCluster(tx, value)
 	}
+
 	owner := owners.RestoredWith(key)
 	if owner == 0 || tx.Fence(owner) == nil {
 		return fsm.ErrCorrupt
 	}
+
 	var valid bool
 	switch string(key[:1]) {
 	case prefixAssignment:
@@ -131,14 +135,17 @@ func (owners Owners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 			return bytes.Equal(key, settingKey(s.Kind, s.Name)) && s.Revision < math.MaxInt64
 		})
 	}
+
 	if !valid {
 		return fsm.ErrCorrupt
 	}
+
 	if owner == TypeID {
 		if _, found, err := get[Setting](tx, key); found || err != nil {
 			return err
 		}
 	}
+
 	tx.Set(key, value)
 	return nil
 }
@@ -152,6 +159,7 @@ func loadCluster(tx *fsm.Tx, value []byte) error {
 	if err != nil {
 		return err
 	}
+
 	c, err := cluster(tx)
 	if err != nil {
 		return err
@@ -165,6 +173,7 @@ func loadCluster(tx *fsm.Tx, value []byte) error {
 	if tx.Fence(auditID) != nil {
 		c.AuditOrigin = cmp.Or(source.AuditOrigin, source.ID)
 	}
+
 	c.Epoch++
 	set(tx, []byte(keyCluster), c)
 	return nil
@@ -176,26 +185,33 @@ func (owners Owners) announce(tx *fsm.Tx) error {
 	if err != nil {
 		return err
 	}
+
 	c.Revision += ChangesKept + 1
 	set(tx, []byte(keyCluster), c)
+
 	for _, o := range owners {
 		if tx.Fence(o.TypeID) == nil {
 			continue
 		}
+
 		revision, err := SettingsRevision(tx, o.Kind)
 		if err != nil {
 			return err
 		}
+
 		list, err := Settings(tx, o.Kind)
 		if err != nil {
 			return err
 		}
+
 		for i := range list {
 			revision = max(revision, list[i].Revision)
 		}
+
 		if revision > 0 {
 			set(tx, []byte(prefixSettingKind+o.Kind), settingKind{Revision: revision + 1, Count: len(list)})
 		}
 	}
+
 	return nil
 }

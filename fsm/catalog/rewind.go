@@ -22,10 +22,12 @@ func rewindAssignment(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	if err != nil || r.Date(a.To) == a.To {
 		return err
 	}
+
 	e, err := begin(tx)
 	if err != nil {
 		return err
 	}
+
 	a.From, a.To = min(a.From, r.To-1), r.Date(a.To) // it must still begin before it ends
 	set(tx, key, a)
 	e.changed(Change{Client: a.Client})
@@ -38,11 +40,13 @@ func rewindSetting(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	if err != nil {
 		return err
 	}
+
 	kindKey := []byte(prefixSettingKind + s.Kind)
 	kind, _, err := get[settingKind](tx, kindKey)
 	if err != nil {
 		return err
 	}
+
 	kind.Revision++ // so that nodes read it again
 	s.Revision, s.Updated = kind.Revision, r.Past(s.Updated)
 	s.Rewound = fsm.Rewind{From: max(s.Rewound.From, r.From), To: min(cmp.Or(s.Rewound.To, r.To), r.To)}

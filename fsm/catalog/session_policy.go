@@ -46,10 +46,12 @@ func putSessionPolicy(tx *fsm.Tx, q *Body[SessionPolicy]) (Body[SessionPolicy], 
 	if q.V.Revision != 0 && q.V.Revision != old.Revision {
 		return Body[SessionPolicy]{}, fsm.Errorf(fsm.Conflict, "the policy of %s sessions has revision %d, not %d", q.V.Type, old.Revision, q.V.Revision)
 	}
+
 	e, err := begin(tx)
 	if err != nil {
 		return Body[SessionPolicy]{}, err
 	}
+
 	q.V.Updated = tx.Now()
 	q.V.Revision = old.Revision + 1
 	set(tx, key, q.V)

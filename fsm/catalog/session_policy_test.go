@@ -32,15 +32,18 @@ func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
 		{"another type with the revision of the first", "api", 3, fsm.Conflict, 0},
 		{"type with the same prefix", "webhook", 0, fsm.OK, 1},
 	}
+
 	c := setUp(t, 1)
 	equal(t, "policies before the first", len(read(c, SessionPolicies)), 0)
 	stored := make(map[string]SessionPolicy)
+
 	var feed []Change
 	var history []Audit // newest first
 	for i, step := range steps {
 		c.Now += 5
 		q := sampleSessions(step.policy)
 		q.Sessions, q.Actor, q.Revision = uint32(i+1), fmt.Sprint("actor ", i), step.expected
+
 		q.Updated = 7 // ignored: the state machine sets it
 		if step.code != fsm.OK {
 			refused(c, OpPutSessionPolicy, q, step.code)
@@ -53,14 +56,17 @@ func TestSessionPolicyChangesOnlyFromTheGivenRevision(t *testing.T) {
 			feed = append(feed, Change{Revision: uint64(len(feed) + 1), Sessions: step.policy})
 			history = append([]Audit{{At: c.Now, Actor: q.Actor, Action: "update", Detail: step.policy}}, history...)
 		}
+
 		list, revision, err := c.changes(0)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		equal(t, step.name+": changes", list, feed)
 		equal(t, step.name+": revision", revision, len(feed))
 		equal(t, step.name+": history", lines(c, SessionPolicyHistory), history)
 	}
+
 	equal(t, "all of them, by type", read(c, SessionPolicies), []SessionPolicy{stored["api"], stored["web"], stored["webhook"]})
 	c.Check()
 }
@@ -73,9 +79,11 @@ func TestSessionPoliciesHaveTheirOwnHistory(t *testing.T) {
 	done[Nothing](c, OpPutDomain, Domain{Name: "web", YAML: "1"})
 	equal(t, "entries of others", len(lines(c, SessionPolicyHistory)), 0)
 	done[SessionPolicy](c, OpPutSessionPolicy, sampleSessions("web"))
+
 	for of, want := range map[string]int{SessionPolicyHistory: 1, DomainHistory: 1, p.ID(): 1} {
 		equal(t, "entries of "+of, len(lines(c, of)), want)
 	}
+
 	if r := c.Query(Call(OpHistory, PolicyRef{Policy: PolicyID(sessionPolicyNumber)})); r.Code != fsm.NotFound {
 		t.Errorf("history by its internal number: got %v, want NotFound", r.Code)
 	}

@@ -49,12 +49,14 @@ func (owners Owners) editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body
 			return none, err
 		}
 	}
+
 	key := settingKey(q.Kind, q.Name)
 	kindKey := []byte(prefixSettingKind + q.Kind)
 	old, found, err := get[Setting](tx, key)
 	if err != nil {
 		return none, err
 	}
+
 	kind, _, err := get[settingKind](tx, kindKey)
 	switch {
 	case err != nil:
@@ -70,17 +72,20 @@ func (owners Owners) editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body
 	case !found && kind.Count >= MaxSettings:
 		return none, fsm.Errorf(fsm.Exhausted, "cannot add a %s: the maximum is %d; delete one first", q.Kind, MaxSettings)
 	}
+
 	kind.Revision++
 	s := Setting{Kind: q.Kind, Name: q.Name, Value: q.Value, Actor: q.Actor, Updated: tx.Now(), Revision: kind.Revision}
 	if !found {
 		kind.Count++
 	}
+
 	if q.Delete {
 		kind.Count--
 		tx.Delete(key)
 	} else {
 		set(tx, key, s)
 	}
+
 	set(tx, kindKey, kind)
 	return Body[Setting]{s}, nil
 }

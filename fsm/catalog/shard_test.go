@@ -57,6 +57,7 @@ func answer[A any](c *cat, r fsm.Result) (a A, code fsm.Code) {
 	if r.Code != fsm.OK {
 		return a, r.Code
 	}
+
 	a, err := Decode[A](r.Body)
 	if err != nil {
 		c.T.Fatalf("answer: %v", err)
@@ -69,6 +70,7 @@ func read[A any](c *cat, f func(kv.Reader) (A, error)) A {
 	c.T.Helper()
 	v := c.View()
 	defer v.Close()
+
 	a, err := f(View(v))
 	if err != nil {
 		c.T.Fatalf("read: %v", err)

@@ -57,12 +57,14 @@ func beginSplit(tx *fsm.Tx, q *Body[BeginSplit]) (none Body[Shard], _ error) {
 	if err != nil {
 		return none, err
 	}
+
 	if err := s.MaySplit(); err != nil {
 		return none, err
 	}
 	if tx.Restoring() {
 		return none, fsm.Errorf(fsm.Conflict, "shards cannot split during a restore")
 	}
+
 	var highest uint32
 	err = each(tx, []byte(prefixShard), after([]byte(prefixShard)), func(_ []byte, other Shard) bool {
 		if highest = max(highest, other.ID); other.Split != nil {
@@ -76,6 +78,7 @@ func beginSplit(tx *fsm.Tx, q *Body[BeginSplit]) (none Body[Shard], _ error) {
 	if highest >= MaxShards {
 		return none, fsm.Errorf(fsm.Exhausted, "a cluster has at most %d shards", MaxShards)
 	}
+
 	s.Split = &Split{Child: highest + 1, At: s.Middle()}
 	return putShard(tx, s, Event{What: "split begun", Reason: q.V.Reason})
 }
@@ -88,6 +91,7 @@ func finishSplit(tx *fsm.Tx, q *Body[FinishSplit]) (none Body[Shard], _ error) {
 	if err != nil || (found && child.Parent == q.V.Shard) {
 		return Body[Shard]{child}, err
 	}
+
 	s, _, err := get[Shard](tx, numbered(prefixShard, q.V.Shard))
 	if err != nil {
 		return none, err
@@ -95,10 +99,12 @@ func finishSplit(tx *fsm.Tx, q *Body[FinishSplit]) (none Body[Shard], _ error) {
 	if s.Split == nil || s.Split.Child != q.V.Child {
 		return none, fsm.Errorf(fsm.Conflict, "shard %d is not being split into shard %d", q.V.Shard, q.V.Child)
 	}
+
 	c, err := cluster(tx)
 	if err != nil {
 		return none, err
 	}
+
 	c.Shards++
 	c.Epoch++
 	s.Epoch++

@@ -12,13 +12,16 @@ func TestSplitsFinishInAnyOrder(t *testing.T) {
 	done[Shard](c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1, Reason: "large"})
 	done[Shard](c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1, Reason: "busy"})
 	refused(c, OpFinishSplit, FinishSplit{1, 4}, fsm.Conflict)
+
 	for _, q := range []FinishSplit{{2, 4}, {1, 3}, {2, 4}} {
 		done[Shard](c, OpFinishSplit, q)
 	}
+
 	var got [][]any
 	for _, s := range c.topology().Shards {
 		got = append(got, []any{s.ID, s.Parent, s.First, s.Last})
 	}
+
 	equal(t, "shards", got, "[[1 0 0 16383] [2 0 32768 49151] [3 1 16384 32767] [4 2 49152 65535]]")
 	equal(t, "count", c.topology().Cluster.Shards, 4)
 	equal(t, "events", c.topology().Cluster.Events, 4)
@@ -43,6 +46,7 @@ func TestSplitsAreLimited(t *testing.T) {
 		s = done[Shard](c, OpBeginSplit, BeginSplit{Shard: s.ID, Epoch: s.Epoch})
 		s = done[Shard](c, OpFinishSplit, FinishSplit{s.ID, s.Split.Child})
 	}
+
 	refused(c, OpBeginSplit, BeginSplit{Shard: s.ID, Epoch: s.Epoch}, fsm.Invalid)
 }
 

@@ -140,20 +140,24 @@ func bootstrap(tx *fsm.Tx, q *Body[Bootstrap]) (Body[Cluster], error) {
 	if err != nil {
 		return Body[Cluster]{}, err
 	}
+
 	if found {
 		if old.ID == q.V.ClusterID {
 			return Body[Cluster]{old}, nil
 		}
 		return Body[Cluster]{}, fsm.Errorf(fsm.Conflict, "this is cluster %s already", old.ID)
 	}
+
 	c := Cluster{ID: q.V.ClusterID, Shards: q.V.Shards, Replicas: q.V.Replicas, Created: tx.Now(), Epoch: 1}
 	if c.ID == "" || c.Shards < 1 || c.Shards > MaxShards || c.Replicas < 1 || q.V.Node.ID == "" {
 		return Body[Cluster]{}, fsm.Errorf(fsm.Invalid, "a cluster needs an id, 1 to %d shards, replicas and a node", MaxShards)
 	}
+
 	set(tx, []byte(keyCluster), c)
 	node := q.V.Node
 	node.State, node.Joined = Active, tx.Now()
 	set(tx, []byte(prefixNode+node.ID), node)
+
 	for i := range c.Shards {
 		s := Shard{ID: i + 1, Epoch: 1, Gens: 1, Replicas: []Replica{{Node: node.ID, Gen: 1, Role: Voter}}}
 		s.First, s.Last = SplitSlots(i, c.Shards)
@@ -177,14 +181,17 @@ func putNode(tx *fsm.Tx, q *Body[Node]) (Body[Cluster], error) {
 	if err != nil {
 		return Body[Cluster]{}, err
 	}
+
 	n := q.V
 	if n.ID == "" || n.Peer == "" {
 		return Body[Cluster]{}, fsm.Errorf(fsm.Invalid, "a node needs an id and an address")
 	}
+
 	// The cluster's level must not fall: the node could not even apply this entry.
 	if err := n.CheckLevel(tx.Level()); err != nil {
 		return Body[Cluster]{}, err
 	}
+
 	old, found, err := get[Node](tx, []byte(prefixNode+n.ID))
 	switch {
 	case err != nil:
@@ -200,17 +207,20 @@ func putNode(tx *fsm.Tx, q *Body[Node]) (Body[Cluster], error) {
 	default:
 		n.State, n.Joined = Joining, tx.Now()
 	}
+
 	if n.Name != old.Name {
 		if err := nameFree(tx, n); err != nil {
 			return Body[Cluster]{}, err
 		}
 	}
+
 	if n == old {
 		return Body[Cluster]{c}, nil
 	}
 	if !found {
 		event(tx, &c, Event{Node: n.ID, What: "node joins", Reason: "it asked to"})
 	}
+
 	c.Epoch++
 	set(tx, []byte(keyCluster), c)
 	set(tx, []byte(prefixNode+n.ID), n)
@@ -248,6 +258,7 @@ func addReplica(tx *fsm.Tx, q *Body[AddReplica]) (Body[Shard], error) {
 	if err != nil {
 		return Body[Shard]{}, err
 	}
+
 	n, found, err := get[Node](tx, []byte(prefixNode+q.V.Node))
 	if err != nil {
 		return Body[Shard]{}, err
@@ -258,6 +269,7 @@ func addReplica(tx *fsm.Tx, q *Body[AddReplica]) (Body[Shard], error) {
 	if slices.ContainsFunc(s.Replicas, func(r Replica) bool { return r.Node == n.ID }) {
 		return Body[Shard]{}, fsm.Errorf(fsm.Conflict, "node %s has a replica of shard %d already", n.ID, s.ID)
 	}
+
 	s.Gens++
 	s.Replicas = append(s.Replicas, Replica{Node: n.ID, Gen: s.Gens, Role: Learner, Instead: q.V.Instead})
 	return putShard(tx, s, Event{Node: n.ID, What: "replica added", Reason: q.V.Reason})
@@ -278,10 +290,12 @@ func setReplica(tx *fsm.Tx, q *Body[SetReplica]) (Body[Shard], error) {
 	if err != nil {
 		return Body[Shard]{}, err
 	}
+
 	i := slices.IndexFunc(s.Replicas, func(r Replica) bool { return r.Node == q.V.Node })
 	if i < 0 {
 		return Body[Shard]{}, fsm.Errorf(fsm.NotFound, "shard %d has no replica on node %s", s.ID, q.V.Node)
 	}
+
 	switch q.V.Role {
 	case Voter, Learner, Leaving:
 		s.Replicas[i].Role = q.V.Role
@@ -297,6 +311,7 @@ func setReplica(tx *fsm.Tx, q *Body[SetReplica]) (Body[Shard], error) {
 	default:
 		return Body[Shard]{}, fsm.Errorf(fsm.Invalid, "a replica cannot be %+q", q.V.Role)
 	}
+
 	return putShard(tx, s, Event{Node: q.V.Node, What: "replica " + string(q.V.Role), Reason: q.V.Reason})
 }
 
@@ -321,10 +336,12 @@ func putShard(tx *fsm.Tx, s Shard, e Event) (Body[Shard], error) {
 	if err != nil {
 		return Body[Shard]{}, err
 	}
+
 	if e.Reason != "" {
 		e.Shard = s.ID
 		event(tx, &c, e)
 	}
+
 	c.Epoch++
 	s.Epoch++
 	set(tx, []byte(keyCluster), c)
@@ -371,6 +388,7 @@ func ReadTopology(r kv.Reader, known *Topology) (t Topology, found bool, err err
 	if t.Cluster, found, err = get[Cluster](r, []byte(keyCluster)); err != nil || !found {
 		return t, found, err
 	}
+
 	if known == nil {
 		known = &Topology{}
 	} else if known.Cluster.ID == t.Cluster.ID && known.Cluster.Epoch == t.Cluster.Epoch {
@@ -380,9 +398,11 @@ func ReadTopology(r kv.Reader, known *Topology) (t Topology, found bool, err err
 		t.shardRows = known.shardRows
 		return t, true, nil
 	}
+
 	if t.Nodes, t.nodeRows, err = reread(r, prefixNode, known.Nodes, known.nodeRows); err != nil {
 		return t, false, err
 	}
+
 	t.Shards, t.shardRows, err = reread(r, prefixShard, known.Shards, known.shardRows)
 	return t, err == nil, err
 }
@@ -395,18 +415,21 @@ func reread[T any](r kv.Reader, prefix string, old []T, oldRows [][]byte) (recor
 		return nil, nil, fmt.Errorf("read catalog: %w", err)
 	}
 	defer it.Close()
+
 	records, rows = slices.Grow(records, len(old)), slices.Grow(rows, len(old))
 	for i := 0; it.Next(); i++ {
 		if i < len(oldRows) && bytes.Equal(oldRows[i], it.Value()) {
 			records, rows = append(records, old[i]), append(rows, oldRows[i])
 			continue
 		}
+
 		v, err := Decode[T](it.Value())
 		if err != nil {
 			return nil, nil, err
 		}
 		records, rows = append(records, v), append(rows, bytes.Clone(it.Value()))
 	}
+
 	return records, rows, it.Err()
 }
 

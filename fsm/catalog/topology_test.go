@@ -61,6 +61,7 @@ func TestCommandsNeedACluster(t *testing.T) {
 	refused(c, OpDeletePolicy, PolicyRef{Policy: "p1"}, fsm.NotFound)
 	refused(c, OpAssign, Assign{Policy: "p1", Clients: []string{"a"}}, fsm.NotFound)
 	refused(c, OpUnassign, Assign{Policy: "p1", Clients: []string{"a"}}, fsm.NotFound)
+
 	refused(c, OpPutDomain, Domain{Name: "d", YAML: "y"}, fsm.NotFound)
 	if list, revision, err := c.changes(5); list != nil || revision != 5 || err != nil {
 		t.Errorf("changes before the bootstrap: %v %d %v", list, revision, err)
@@ -78,6 +79,7 @@ func TestSplitSlotsCoversAllSlotsEvenly(t *testing.T) {
 			}
 			next = int(last) + 1
 		}
+
 		if next != Slots {
 			t.Fatalf("%d shards end at slot %d", n, next)
 		}
@@ -173,26 +175,31 @@ func TestTopologyOfAKnownEpochIsReused(t *testing.T) {
 		t.Helper()
 		v := c.View()
 		defer v.Close()
+
 		got, found, err := ReadTopology(View(v), known)
 		if err != nil || !found {
 			t.Fatalf("read: %v, found %v", err, found)
 		}
 		return got
 	}
+
 	first := read(nil)
 	withRecord(c, []byte(prefixNode+"x"), Node{ID: "x", Peer: "h"}) // without a new epoch, which no command does
 	equal(t, "nodes of a known epoch", len(read(&first).Nodes), len(first.Nodes))
 	c.create("p")
+
 	again := read(&first)
 	equal(t, "its revision", again.Cluster.Revision, first.Cluster.Revision+1)
 	equal(t, "its nodes", len(again.Nodes), len(first.Nodes))
 	equal(t, "its shards", len(again.Shards), 2)
+
 	other := first
 	other.Cluster.ID = "c2"
 	equal(t, "nodes, if another cluster is known", len(read(&other).Nodes), len(first.Nodes)+1)
 	addActive(c, "y")
 	equal(t, "nodes of the next epoch", len(read(&again).Nodes), len(first.Nodes)+2)
 	done[Shard](c, OpAddReplica, AddReplica{Shard: 2, Epoch: first.Shards[1].Epoch, Node: "y"})
+
 	next := read(&again)
 	equal(t, "replicas of the changed shard", len(next.Shards[1].Replicas), len(first.Shards[1].Replicas)+1)
 	equal(t, "the other shard is reused", &next.Shards[0].Replicas[0] == &first.Shards[0].Replicas[0], true)

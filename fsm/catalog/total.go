@@ -33,11 +33,13 @@ func Total(r kv.Reader, l List) (n int, err error) {
 	if total, stored, err := get[int](r, key); stored || err != nil {
 		return total, err
 	}
+
 	it, err := r.Iter(lower, upper)
 	if err != nil {
 		return 0, fmt.Errorf("read catalog: %w", err)
 	}
 	defer it.Close()
+
 	for it.Next() {
 		n++
 	}
@@ -52,10 +54,12 @@ func addToTotal(tx *fsm.Tx, l List, delta int) error {
 			return err
 		}
 	}
+
 	n, err := Total(tx, l)
 	if err != nil {
 		return err
 	}
+
 	if n += delta; n == 0 {
 		tx.Delete(key)
 	} else {

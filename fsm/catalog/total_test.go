@@ -25,6 +25,7 @@ func TestTotalsAreRightWithEntriesWithoutALevel(t *testing.T) {
 		{OpPutDomain, Domain{Name: "d"}, [3]int{2, 2, 0}},
 		{OpDeletePolicy, PolicyRef{Policy: "a"}, [3]int{1, 0, 0}},
 	}
+
 	for _, levels := range [][2]int{{0, fsm.Level}, {fsm.Level, 0}} {
 		for last := range steps {
 			c := setUp(t, 1)
@@ -32,6 +33,7 @@ func TestTotalsAreRightWithEntriesWithoutALevel(t *testing.T) {
 				if c.Level = levels[0]; i > last {
 					c.Level = levels[1]
 				}
+
 				done[any](c, step.op, step.body)
 				for j, l := range []List{{}, {ClientsOf: 1}, {Domains: true}} {
 					n, err := Total(View(c.View()), l)

@@ -33,6 +33,7 @@ func Golden[E Encoder](t *testing.T, codecs map[string]Codec[E]) {
 			name = kind + "_" + name
 			b := sample.Append(nil)
 			GoldenFile(t, name+".hex", hex.EncodeToString(b)+"\n")
+
 			back, err := c.Decode(b)
 			if err != nil {
 				t.Errorf("%s: %v", name, err)
@@ -54,6 +55,7 @@ func GoldenFile(t *testing.T, name, text string) {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile(path)
 	if err != nil {
 		t.Error(err)
@@ -73,6 +75,7 @@ func Truncated[E Encoder](t *testing.T, codecs map[string]Codec[E]) {
 					t.Errorf("%s_%s truncated to %d of %d bytes: got error %v, want ErrCorrupt", kind, name, n, len(whole), err)
 				}
 			}
+
 			if _, err := c.Decode(append(whole, 0)); !errors.Is(err, wire.ErrCorrupt) {
 				t.Errorf("%s_%s with a trailing byte: got error %v, want ErrCorrupt", kind, name, err)
 			}
@@ -86,6 +89,7 @@ func Fuzz[E Encoder](f *testing.F, c Codec[E], use func(E)) {
 	for _, sample := range c.Samples {
 		f.Add(sample.Append(nil))
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		first, err := c.Decode(b)
 		if err != nil {
@@ -94,14 +98,17 @@ func Fuzz[E Encoder](f *testing.F, c Codec[E], use func(E)) {
 			}
 			return
 		}
+
 		once := first.Append(nil)
 		second, err := c.Decode(once)
 		if err != nil {
 			t.Fatalf("%x was encoded again as %x, which cannot be decoded: %v", b, once, err)
 		}
+
 		if twice := second.Append(nil); !bytes.Equal(once, twice) {
 			t.Fatalf("encoded as %x, and after decoding as %x", once, twice)
 		}
+
 		use(first)
 	})
 }

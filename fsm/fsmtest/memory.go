@@ -38,9 +38,11 @@ func (s *Memory) Split(split kv.Split) error {
 			delete(s.Keys, key)
 		}
 	}
+
 	for _, row := range split.Lower {
 		s.Keys[string(row.Key)] = row.Value
 	}
+
 	for _, row := range split.Upper {
 		s.Child.Keys[string(row.Key)] = row.Value
 	}
@@ -112,6 +114,7 @@ func (b *batch) Iter(lower, upper []byte) (kv.Iterator, error) {
 	if b.before != nil {
 		b.before.apply(all)
 	}
+
 	b.apply(all)
 	it := &iterator{all: all}
 	for _, k := range slices.Sorted(maps.Keys(all)) {

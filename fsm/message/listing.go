@@ -47,6 +47,7 @@ func (l Listed) Append(dst []byte) []byte {
 	if l.More {
 		more = 1
 	}
+
 	dst = binary.AppendUvarint(append(dst, more), uint64(len(l.Rows)))
 	for _, row := range l.Rows {
 		dst = appendText(appendText(dst, row.Key), row.Value)
@@ -58,6 +59,7 @@ func (l Listed) Append(dst []byte) []byte {
 func (l *Listed) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	l.More = d.Byte() == 1
+
 	l.Rows = make([]ListedRow, d.Count(2))
 	for i := range l.Rows {
 		l.Rows[i].Key = decodeText(&d)
@@ -82,6 +84,7 @@ func Listing[T any, P Of[T]](number uint8, name string, t Table[T, P]) fsm.Op {
 				l.More = true
 				return false
 			}
+
 			value := body[T, P]{m}.Append(nil)
 			l.Rows = append(l.Rows, ListedRow{k, string(value)})
 			size += len(k) + len(value)

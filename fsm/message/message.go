@@ -31,6 +31,7 @@ func (b body[T, P]) Append(dst []byte) []byte {
 	if b.m == nil {
 		return dst
 	}
+
 	begin, size := len(dst), b.m.SizeVT()
 	dst = append(dst, make([]byte, size)...)
 	if _, err := b.m.MarshalToSizedBufferVT(dst[begin:]); err != nil {
@@ -52,6 +53,7 @@ func (b *body[T, P]) Decode(raw []byte) error {
 	if err := b.m.UnmarshalVT(raw); err != nil {
 		return fmt.Errorf("%w: %T: %w", fsm.ErrCorrupt, b.m, err)
 	}
+
 	if m := b.m.ProtoReflect(); !allKnown(m.Descriptor(), raw) && HasUnknown(m) {
 		return fmt.Errorf("%w: %T has a field of a later version: upgrade this node", fsm.ErrCorrupt, b.m)
 	}
@@ -74,6 +76,7 @@ func allKnown(d protoreflect.MessageDescriptor, raw []byte) bool {
 		if n < 0 {
 			return false
 		}
+
 		raw = raw[n:]
 		var f protoreflect.FieldDescriptor
 		if int(number) <= count {
@@ -85,6 +88,7 @@ func allKnown(d protoreflect.MessageDescriptor, raw []byte) bool {
 		if n = protowire.ConsumeFieldValue(number, kind, raw); n < 0 || f == nil {
 			return false
 		}
+
 		if kind == protowire.BytesType && f.Message() != nil {
 			if inner, _ := protowire.ConsumeBytes(raw); !allKnown(f.Message(), inner) {
 				return false
@@ -92,6 +96,7 @@ func allKnown(d protoreflect.MessageDescriptor, raw []byte) bool {
 		}
 		raw = raw[n:]
 	}
+
 	return true
 }
 
@@ -100,6 +105,7 @@ func HasUnknown(m protoreflect.Message) bool {
 	if len(m.GetUnknown()) > 0 {
 		return true
 	}
+
 	fields := m.Descriptor().Fields()
 	for i := range fields.Len() { // unlike m.Range, this reads only the fields that are messages
 		switch f := fields.Get(i); {
@@ -115,6 +121,7 @@ func HasUnknown(m protoreflect.Message) bool {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -127,6 +134,7 @@ func checkFields(d protoreflect.MessageDescriptor, seen map[protoreflect.FullNam
 	if seen[d.FullName()] {
 		return
 	}
+
 	seen[d.FullName()] = true
 	for i := range d.Fields().Len() {
 		f := d.Fields().Get(i)

@@ -42,6 +42,7 @@ func (t Table[T, P]) Get(r Reader, k string) (P, error) {
 	if err != nil || row == nil {
 		return nil, err
 	}
+
 	m := row.(body[T, P]).m
 	if at := t.until(m); at != 0 && at <= r.Now() {
 		return nil, nil
@@ -61,6 +62,7 @@ func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 	key := t.key(k)
 	at := t.until(m)
 	known := false
+
 	if at != 0 { // each ExpireAt stores an index entry until that time, so avoid needless ones
 		old, err := tx.Row(key, decode[T, P])
 		if err == nil && old != nil {
@@ -68,6 +70,7 @@ func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 			known = before != 0 && before <= at // then Sweep is already due by then, and schedules the later time
 		}
 	}
+
 	tx.PutRow(key, body[T, P]{proto.Clone(m).(P)})
 	if at != 0 && !known {
 		tx.ExpireAt(key, at)
@@ -109,6 +112,7 @@ func (t Table[T, P]) Sweep(tx *fsm.Tx, key []byte) error {
 	if err != nil || row == nil {
 		return err
 	}
+
 	switch at := t.until(row.(body[T, P]).m); {
 	case at == 0: // the row no longer expires
 	case at > tx.Now():
@@ -125,6 +129,7 @@ func (t Table[T, P]) Rewind(tx *fsm.Tx, key []byte, move func(P)) error {
 	if key[0] != t.Prefix {
 		return nil
 	}
+
 	m, err := t.Borrow(tx, string(key[1:]))
 	if m != nil {
 		move(m)
@@ -144,11 +149,13 @@ func (t Table[T, P]) each(r Reader, lower, upper []byte, f func(k string, m P) b
 		return err
 	}
 	defer it.Close()
+
 	for it.Next() {
 		var b body[T, P]
 		if err := b.Decode(it.Value()); err != nil {
 			return err
 		}
+
 		if at := t.until(b.m); at != 0 && at <= r.Now() {
 			continue
 		}
@@ -156,6 +163,7 @@ func (t Table[T, P]) each(r Reader, lower, upper []byte, f func(k string, m P) b
 			break
 		}
 	}
+
 	return it.Err()
 }
 

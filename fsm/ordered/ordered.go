@@ -59,6 +59,7 @@ func (p *page) find(k Key) (i int, found bool) {
 	default:
 		i, found = slices.BinarySearchFunc(p.keys, k, Key.Compare)
 	}
+
 	if found && !p.leaf() {
 		i++
 	}
@@ -75,6 +76,7 @@ func (p *page) Append(dst []byte) []byte {
 		dst = binary.AppendVarint(dst, int64(k.ID-previous.ID))
 		previous = k
 	}
+
 	for _, child := range p.children {
 		dst = binary.AppendUvarint(dst, child)
 	}
@@ -84,12 +86,14 @@ func (p *page) Append(dst []byte) []byte {
 func decodePage(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	p := &page{lastPage: d.Uvarint()}
+
 	p.keys = make([]Key, d.Count(2))
 	var k Key
 	for i := range p.keys {
 		k = Key{k.Rank + d.Uvarint(), k.ID + uint64(d.Varint())}
 		p.keys[i] = k
 	}
+
 	if len(d.Rest()) > 0 || len(p.keys) == 0 {
 		p.children = make([]uint64, len(p.keys)+1)
 		for i := range p.children {
@@ -127,6 +131,7 @@ func (s Set) descend(r message.Reader, k Key, path []step) (_ []step, found bool
 		if p == nil || err != nil {
 			return nil, false, err
 		}
+
 		at, found := p.find(k)
 		path = append(path, step{p, number, at})
 		if p.leaf() {
@@ -142,10 +147,12 @@ func (s Set) Insert(tx *fsm.Tx, k Key) error {
 	if found || err != nil {
 		return err
 	}
+
 	if len(path) == 0 {
 		tx.PutRow(s.key(rootPage), &page{keys: []Key{k}})
 		return nil
 	}
+
 	root := path[0].page
 	greatest := !slices.ContainsFunc(path, func(p step) bool { return p.at < len(p.keys) })
 	var child uint64
@@ -154,14 +161,17 @@ func (s Set) Insert(tx *fsm.Tx, k Key) error {
 		if !p.leaf() {
 			p.children = slices.Insert(p.children, p.at+1, child)
 		}
+
 		tx.PutRow(s.key(p.number), p.page)
 		if len(p.keys) <= maxKeys {
 			return nil
 		}
+
 		var right *page
 		k, right = p.split(greatest)
 		child = s.addPage(tx, root, right)
 	}
+
 	left := s.addPage(tx, root, &page{keys: root.keys, children: root.children})
 	root.keys = []Key{k}
 	root.children = []uint64{left, child}
@@ -175,6 +185,7 @@ func (p *page) split(atEnd bool) (bound Key, right *page) {
 	if atEnd {
 		at = maxKeys
 	}
+
 	bound, right = p.keys[at], &page{keys: append(make([]Key, 0, maxKeys+1), p.keys[at:]...)}
 	p.keys = p.keys[:at]
 	if !p.leaf() {
@@ -197,6 +208,7 @@ func (s Set) Delete(tx *fsm.Tx, k Key) error {
 	if !found || err != nil {
 		return err
 	}
+
 	for _, p := range slices.Backward(path) {
 		switch {
 		case p.leaf() && len(p.keys) > 1:
@@ -209,12 +221,14 @@ func (s Set) Delete(tx *fsm.Tx, k Key) error {
 			tx.DeleteRow(s.key(p.number))
 			continue
 		}
+
 		tx.PutRow(s.key(p.number), p.page)
 		if p.number == rootPage {
 			return s.shorten(tx, p.page)
 		}
 		break
 	}
+
 	return nil
 }
 
@@ -238,6 +252,7 @@ func (s Set) First(r message.Reader) (k Key, ok bool, err error) {
 	for p != nil && !p.leaf() {
 		p, err = s.load(r, p.children[0])
 	}
+
 	if p == nil {
 		return Key{}, false, err
 	}
@@ -254,11 +269,13 @@ func (s Set) collect(r message.Reader, number uint64, from Key, limit int, keys 
 	if p == nil {
 		return nil, err
 	}
+
 	at, _ := p.find(from)
 	if p.leaf() {
 		rest := p.keys[at:]
 		return append(keys, rest[:min(len(rest), limit-len(keys))]...), nil
 	}
+
 	for ; at < len(p.children) && len(keys) < limit && err == nil; at++ {
 		keys, err = s.collect(r, p.children[at], from, limit, keys)
 	}
@@ -275,6 +292,7 @@ func (s Set) collectBefore(r message.Reader, number uint64, end Key, limit int, 
 	if p == nil {
 		return nil, err
 	}
+
 	at, _ := p.find(end)
 	if p.leaf() {
 		for ; at > 0 && len(keys) < limit; at-- {
@@ -282,6 +300,7 @@ func (s Set) collectBefore(r message.Reader, number uint64, end Key, limit int, 
 		}
 		return keys, nil
 	}
+
 	for ; at >= 0 && len(keys) < limit && err == nil; at-- {
 		keys, err = s.collectBefore(r, p.children[at], end, limit, keys)
 	}

@@ -50,29 +50,35 @@ func TestSetBehavesLikeASortedSlice(t *testing.T) {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
 			random := rand.New(rand.NewPCG(1, uint64(size)))
 			s, inTx := newShard(t)
+
 			var model []Key
 			randomKey := func() Key { return Key{random.Uint64N(4) << 62, random.Uint64N(uint64(size))} }
 			compare := func(tx *fsm.Tx) error {
 				from := randomKey()
 				limit := random.IntN(size)
+
 				at, _ := slices.BinarySearchFunc(model, from, Key.Compare)
 				if got, err := set.From(tx, from, limit); !slices.Equal(got, model[at:min(at+limit, len(model))]) {
 					t.Fatalf("From(%v, %d) differs from the model; error %v", from, limit, err)
 				}
+
 				if got, err := set.From(tx, Key{}, math.MaxInt); !slices.Equal(got, model) {
 					t.Fatalf("the %d keys differ from the model's %d; error %v", len(got), len(model), err)
 				}
+
 				before := slices.Clone(model[max(at-limit, 0):at])
 				slices.Reverse(before)
 				if got, err := set.Before(tx, from, limit); !slices.Equal(got, before) {
 					t.Fatalf("Before(%v, %d) differs from the model; error %v", from, limit, err)
 				}
+
 				got, ok, err := set.First(tx)
 				if ok != (len(model) > 0) || (ok && got != model[0]) {
 					t.Fatalf("First returned %v, %v, want %v", got, ok, model[:min(1, len(model))])
 				}
 				return err
 			}
+
 			for round := range min(100, 3+20_000/size) {
 				keys := make([]Key, size)
 				for i := range keys {
@@ -95,6 +101,7 @@ func TestSetBehavesLikeASortedSlice(t *testing.T) {
 				model = slices.Delete(model, begin, end)
 				inTx(compare)
 			}
+
 			if inTx(each(model, set.Delete)); s.Rows() != 0 {
 				t.Errorf("the empty set has %d rows", s.Rows())
 			}
@@ -108,6 +115,7 @@ func TestAscendingKeysFillPagesAndTheTreeShrinksAgain(t *testing.T) {
 	for i := range keys {
 		keys[i].ID = uint64(i)
 	}
+
 	if inTx(each(keys, set.Insert)); s.Rows() != 11 {
 		t.Errorf("got %d pages, want 10 and the root", s.Rows())
 	}

@@ -71,6 +71,7 @@ func Append(tx *fsm.Tx, partition, data []byte) error {
 	if head == nil {
 		head = &state.Head{Era: max(uint64(tx.Now()), 1)}
 	}
+
 	// Readers may have seen the numbers of pages that a recovery has lost.
 	number := max(head.Next, tx.Recoveries()*fsm.RecoveryStride)
 	tx.Set(pageKey(partition, number), data)
@@ -88,26 +89,32 @@ func Trim(tx *fsm.Tx, partition []byte, below uint64) (done bool, _ error) {
 	if err != nil || head == nil || below <= head.First {
 		return true, err
 	}
+
 	it, err := tx.Iter(pageKey(partition, head.First), pageKey(partition, below))
 	if err != nil {
 		return false, err
 	}
 	defer it.Close()
+
 	var numbers []uint64
 	for len(numbers) < trimStep && it.Next() {
 		numbers = append(numbers, numberOf(it.Key()))
 	}
+
 	if it.Err() != nil {
 		return false, it.Err()
 	}
+
 	for _, number := range numbers {
 		tx.Delete(pageKey(partition, number))
 	}
+
 	head.First = min(below, head.Next)
 	done = len(numbers) < trimStep
 	if !done {
 		head.First = numbers[len(numbers)-1] + 1
 	}
+
 	heads.Keep(tx, string(partition), head)
 	return done, nil
 }
@@ -126,11 +133,13 @@ func read(v *fsm.View, q *state.Read) (*state.Pages, error) {
 	if err != nil || q.From >= head.GetNext() {
 		return &state.Pages{Head: head}, err
 	}
+
 	it, err := v.Iter(pageKey(q.Partition, max(q.From, head.First)), pageKey(q.Partition, head.Next))
 	if err != nil {
 		return nil, err
 	}
 	defer it.Close()
+
 	found := &state.Pages{Head: head}
 	for size := 0; size < int(q.MaxBytes) && it.Next(); {
 		page := &state.Page{Number: numberOf(it.Key()), Data: bytes.Clone(it.Value())}
@@ -160,6 +169,7 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		tx.Set(key, value)
 		return nil
 	}
+
 	head, err := heads.Decode(value)
 	if err != nil {
 		return err
@@ -167,6 +177,7 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 	if head.First > head.Next {
 		return message.ErrKey
 	}
+
 	// The cluster of the backup may have used the next numbers for other pages.
 	head.Era = max(head.Era+1, uint64(tx.Now()))
 	heads.Keep(tx, string(key[1:]), head)

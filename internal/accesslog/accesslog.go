@@ -36,28 +36,34 @@ func Parse(line string) (Line, error) {
 	if l.Address, line, ok = strings.Cut(line, " "); !ok || l.Address == "" {
 		return l, ErrFormat
 	}
+
 	if _, line, ok = strings.Cut(line, " "); !ok {
 		return l, ErrFormat
 	}
 	if l.User, line, ok = strings.Cut(line, " ["); !ok {
 		return l, ErrFormat
 	}
+
 	stamp, line, ok := strings.Cut(line, `] `)
 	if !ok {
 		return l, ErrFormat
 	}
+
 	var err error
 	if l.Time, err = time.Parse(clfTime, stamp); err != nil {
 		return l, fmt.Errorf("%w: %w", ErrFormat, err)
 	}
+
 	request, line, ok := cutQuoted(line)
 	if !ok {
 		return l, ErrFormat
 	}
+
 	l.Method, request, _ = strings.Cut(request, " ")
 	l.Path, _, _ = strings.Cut(request, " ")
 	status, _, _ := strings.Cut(strings.TrimLeft(line, " "), " ")
 	l.Status, _ = strconv.Atoi(status) // 0 if it is missing
+
 	if i := strings.IndexByte(line, '"'); i >= 0 {
 		if l.Referrer, line, ok = cutQuoted(line[i:]); ok {
 			l.UserAgent, _, _ = cutQuoted(strings.TrimLeft(line, " "))
@@ -71,6 +77,7 @@ func cutQuoted(s string) (field, rest string, ok bool) {
 	if !strings.HasPrefix(s, `"`) {
 		return "", s, false
 	}
+
 	for i := 1; i < len(s); i++ {
 		switch s[i] {
 		case '\\':

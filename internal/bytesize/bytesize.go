@@ -36,10 +36,12 @@ func (s *Size) Set(text string) error {
 			unit = u.size
 		}
 	}
+
 	n, err := strconv.Atoi(strings.TrimSpace(digits))
 	if err != nil || n < 0 || n > math.MaxInt/unit {
 		return errors.New("use a number of bytes, or one with KiB, MiB or GiB, such as 32MiB")
 	}
+
 	*s = Size(n * unit)
 	return nil
 }

@@ -54,11 +54,13 @@ func (f *Files[T]) Reload() (changed bool, err error) {
 			return false, err
 		}
 	}
+
 	settled := f.previous == nil || slices.EqualFunc(contents, f.previous, bytes.Equal)
 	f.previous = contents
 	if slices.EqualFunc(contents, f.contents, bytes.Equal) {
 		return false, nil
 	}
+
 	value, err := f.parse(contents)
 	if err != nil {
 		return false, fmt.Errorf("%s: %w", strings.Join(f.paths, " and "), err)
@@ -66,6 +68,7 @@ func (f *Files[T]) Reload() (changed bool, err error) {
 	if !settled {
 		return false, nil
 	}
+
 	f.contents = contents
 	f.current.Store(value)
 	return true, nil
@@ -90,6 +93,7 @@ func LoadPair(certFile, keyFile string, usage x509.ExtKeyUsage) (*Files[Pair], e
 		if last != nil && last.valid() && !p.valid() {
 			return nil, fmt.Errorf("the certificate is only valid from %s to %s", p.Leaf.NotBefore.Format(time.RFC3339), p.Leaf.NotAfter.Format(time.RFC3339))
 		}
+
 		last = p
 		return p, nil
 	}, certFile, keyFile)
@@ -105,13 +109,16 @@ func parsePair(cert, key []byte, usage x509.ExtKeyUsage) (*Pair, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if allowed := chain[0].ExtKeyUsage; len(allowed) > 0 && !slices.Contains(allowed, usage) && !slices.Contains(allowed, x509.ExtKeyUsageAny) {
 		return nil, fmt.Errorf("the certificate lacks the extended key usage %v: nodes and clients need different certificates", usage)
 	}
+
 	pair, err := tls.X509KeyPair(cert, key)
 	if err != nil {
 		return nil, err
 	}
+
 	pair.Leaf = chain[0]
 	return &Pair{Certificate: pair, Expiry: Expiry(chain)}, nil
 }

@@ -98,15 +98,18 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	if cfg.Timeout <= 0 {
 		cfg.Timeout = defaultTimeout
 	}
+
 	cfg.Timeout = min(cfg.Timeout, maxTimeout)
 	if cfg.AllowOffline && cfg.DialTimeout == 0 {
 		cfg.DialTimeout = time.Second
 	}
+
 	c := &Conn{
 		cfg: cfg, conns: make(map[string]*grpc.ClientConn), streams: make(map[string]*stream), lanes: make(map[laneKey]*lane),
 		refreshing: make(chan struct{}, 1), online: make(chan struct{}), outdated: make(chan struct{}, 1),
 		neighbours: make(map[string]bool),
 	}
+
 	var err error
 	if c.creds, err = cfg.transport(); err == nil {
 		err = c.checkToken()
@@ -114,18 +117,22 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
+
 	c.operations.New = func() any { return &operation{done: make(chan struct{}, 1)} }
 	_, _ = rand.Read(c.id[:]) // never fails: crypto/rand stops the process instead
 	c.ctx, c.stop = context.WithCancel(context.Background())
 	c.transport = c.newTransport()
 	c.routes.Store(offlineRoutes())
+
 	if cfg.TLSFiles != (TLSFiles{}) {
 		c.Go(c.reloadTLS)
 	}
+
 	if err := c.reach(ctx, cfg.DialTimeout); err != nil && (!cfg.AllowOffline || Denied(err)) {
 		_ = c.Close()
 		return nil, err
 	}
+
 	c.Go(c.keepMap)
 	c.Go(c.watchNodes)
 	return c, nil
@@ -136,11 +143,13 @@ func (c *Conn) reach(ctx context.Context, limit time.Duration) error {
 	if _, bounded := ctx.Deadline(); limit == 0 && !bounded {
 		limit = defaultDialTimeout
 	}
+
 	if limit > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, limit)
 		defer cancel()
 	}
+
 	begun := time.Now()
 	var reason error // from the last round that ctx did not cut short
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
@@ -154,6 +163,7 @@ func (c *Conn) reach(ctx context.Context, limit time.Duration) error {
 		if reason == nil || ctx.Err() == nil {
 			reason = err
 		}
+
 		if sleep.For(ctx, pause) != nil {
 			return fmt.Errorf("%w: no node answered within %v: %w (check that a cluster is running and that these are its gRPC addresses; "+
 				"`holdfast dev` starts one at 127.0.0.1:7400)", ErrUnavailable, time.Since(begun).Round(time.Millisecond), reason)
@@ -168,19 +178,24 @@ func (c *Conn) Close() error {
 		c.mu.Unlock()
 		return nil
 	}
+
 	c.closed = true
 	lanes := c.lanes
 	streams := c.streams
 	conns := c.conns
 	c.mu.Unlock()
+
 	c.transport.CloseIdleConnections()
 	c.stop()
+
 	for _, l := range lanes {
 		l.close()
 	}
+
 	for _, s := range streams {
 		s.cancel()
 	}
+
 	var errs []error
 	for _, conn := range conns {
 		errs = append(errs, conn.Close())
@@ -215,6 +230,7 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 	if conn := c.conns[addr]; conn != nil {
 		return conn, nil
 	}
+
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(c.creds),
 		grpc.WithConnectParams(grpc.ConnectParams{
@@ -230,6 +246,7 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 		grpc.WithDisableServiceConfig(),
 		grpc.WithChainUnaryInterceptor(c.passWarnings),
 	}
+
 	if c.hasToken() {
 		options = append(options, grpc.WithPerRPCCredentials(bearer{&c.cfg, c.checkPrivate(addr)}))
 	}
@@ -239,10 +256,12 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 	if c.cfg.Dial != nil {
 		options = append(options, grpc.WithContextDialer(c.cfg.Dial))
 	}
+
 	conn, err := grpc.NewClient("passthrough:///"+addr, options...)
 	if err != nil {
 		return nil, fmt.Errorf("%w: address %q: %w", ErrInvalid, addr, err)
 	}
+
 	c.conns[addr] = conn
 	return conn, nil
 }
@@ -253,6 +272,7 @@ func (c *Conn) retireLocked(addr string) {
 	conn := c.conns[addr]
 	delete(c.conns, addr)
 	delete(c.streams, addr)
+
 	c.work.Go(func() {
 		_ = sleep.For(c.ctx, maxTimeout)
 		_ = conn.Close()

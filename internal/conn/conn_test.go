@@ -36,6 +36,7 @@ func TestAnswersMayExceed4MiB(t *testing.T) {
 		}
 		return fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: b}}}}}
 	})
+
 	if _, err := connect(f, 5*time.Second).Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Error(err)
 	}
@@ -49,6 +50,7 @@ func TestDialTriesAllAddressesAndDiscoversOtherNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Fatal(err)
 	}
@@ -60,6 +62,7 @@ func TestDialTriesAllAddressesAndDiscoversOtherNodes(t *testing.T) {
 func TestDialWaitsForANodeThatIsStarting(t *testing.T) {
 	f := fake.New(t, "n1")
 	f.Nodes["n1"].NoMap = true
+
 	done := make(chan error, 1)
 	go func() {
 		c, err := client.Dial(t.Context(), client.Config{Addrs: []string{"n1"}, Dial: f.Dial})
@@ -68,15 +71,18 @@ func TestDialWaitsForANodeThatIsStarting(t *testing.T) {
 		}
 		done <- err
 	}()
+
 	f.Await("a second request for the cluster map", func() bool { return f.Asked() >= 2 })
 	select {
 	case err := <-done:
 		t.Fatalf("Dial did not wait: %v", err)
 	default:
 	}
+
 	f.Mu.Lock()
 	f.Nodes["n1"].NoMap = false
 	f.Mu.Unlock()
+
 	if err := <-done; err != nil {
 		t.Error(err)
 	}
@@ -87,12 +93,14 @@ func TestDialEndsWithItsContextAndLeaksNoGoroutines(t *testing.T) {
 		settled := goroutines(t)
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
+
 		_, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:1"}, Dial: func(context.Context, string) (net.Conn, error) {
 			return nil, errors.New("no route")
 		}})
 		if !errors.Is(err, client.ErrUnavailable) || !strings.Contains(err.Error(), "127.0.0.1:1") {
 			t.Errorf("got %v, want an ErrUnavailable with the address", err)
 		}
+
 		settled()
 	})
 }
@@ -103,6 +111,7 @@ func TestDialErrorListsAddressesAndReasons(t *testing.T) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
+
 	refused := func(context.Context, string) (net.Conn, error) { return nil, errors.New("connection refused") }
 	within := func(d time.Duration) func(*testing.T) context.Context {
 		return func(t *testing.T) context.Context {
@@ -111,6 +120,7 @@ func TestDialErrorListsAddressesAndReasons(t *testing.T) {
 			return ctx
 		}
 	}
+
 	for name, tt := range map[string]struct {
 		dial  func(context.Context, string) (net.Conn, error)
 		limit time.Duration
@@ -135,11 +145,13 @@ func TestDialErrorListsAddressesAndReasons(t *testing.T) {
 				if !errors.Is(err, client.ErrUnavailable) {
 					t.Fatalf("got %v", err)
 				}
+
 				for _, part := range []string{"192.0.2.1:7400", "192.0.2.2:7400", tt.want.String(), "holdfast dev"} {
 					if !strings.Contains(err.Error(), part) {
 						t.Errorf("error %q does not contain %q", err, part)
 					}
 				}
+
 				if name != "no response" && !strings.Contains(err.Error(), "connection refused") {
 					t.Errorf("error %q does not contain the reason", err)
 				}
@@ -162,6 +174,7 @@ func goroutines(t *testing.T) (settled func()) {
 			}
 			buf = make([]byte, 2*len(buf))
 		}
+
 		var ours []string
 		for _, stack := range strings.Split(all, "\n\n") {
 			if strings.Contains(stack, "holdfast/client.") || strings.Contains(stack, "http2Client") || strings.Contains(stack, "grpc.(*ClientConn)") {
@@ -170,6 +183,7 @@ func goroutines(t *testing.T) (settled func()) {
 		}
 		return len(ours), strings.Join(ours, "\n\n")
 	}
+
 	before, _ := count()
 	return func() {
 		t.Helper()
@@ -190,6 +204,7 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
 		f.Lead(2, "n2")
 		settled := goroutines(t)
+
 		c := connect(f, 0)
 		for shard := uint32(1); shard <= 2; shard++ {
 			if _, err := c.Limits().Check(t.Context(), subject(shard)); err != nil {
@@ -199,29 +214,35 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		f.On("n1", fake.Always(fake.Silence))
 		f.On("n2", fake.Always(fake.Cut)) // most of the time, its frame is between two attempts
 		base := len(f.Log())
 		first := startCheck(t.Context(), c, subject(1))
 		f.Await("the first frame", func() bool { return len(f.Log()) == base+1 })
+
 		retried := startCheck(t.Context(), c, subject(2))
 		f.Await("a retry", func() bool { return len(f.Log()) >= base+3 })
 		waits := startCheck(t.Context(), c, subject(1)) // not sent, because the first frame is unanswered
+
 		began := time.Now()
 		if err := c.Close(); err != nil {
 			t.Errorf("close: %v", err)
 		}
+
 		for i, s := range []*started{first, retried} {
 			if _, err := s.wait(t); !errors.Is(err, client.ErrOutcomeUnknown) {
 				t.Errorf("call %d was sent: got %v, want ErrOutcomeUnknown", i, err)
 			}
 		}
+
 		if _, err := waits.wait(t); !errors.Is(err, client.ErrClosed) || errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Errorf("the call was not sent: got %v, want ErrClosed", err)
 		}
 		if took := time.Since(began); took > 3*time.Second {
 			t.Errorf("Close took %v", took)
 		}
+
 		settled()
 	})
 }
@@ -232,13 +253,16 @@ func TestCloseEndsTheSearchForALeader(t *testing.T) {
 	settled := goroutines(t)
 	c := connect(f, 0)
 	s := startCheck(t.Context(), c, subject(1))
+
 	f.Await("the client looks for a leader", func() bool { return f.Asked() >= 2 })
 	if err := c.Close(); err != nil {
 		t.Errorf("close: %v", err)
 	}
+
 	if _, err := s.wait(t); !errors.Is(err, client.ErrClosed) {
 		t.Errorf("got %v", err)
 	}
+
 	settled()
 }
 
@@ -248,17 +272,20 @@ func TestCallsAfterCloseFail(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: reserved}}}}}))
 	c := connect(f, 0)
 	r, err := c.Limits().Reserve(t.Context(), subject(1), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for range 2 { // closing twice is no error
 		if err := c.Close(); err != nil {
 			t.Errorf("close: %v", err)
 		}
 	}
+
 	base := len(f.Log())
 	l := c.Limits()
 	q := subject(1)
@@ -285,6 +312,7 @@ func TestCallsAfterCloseFail(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	if n := len(f.Log()); n != base {
 		t.Errorf("%d frames were sent after Close", n-base)
 	}
@@ -300,11 +328,13 @@ func TestARequestThatCannotBeEncodedIsInvalid(t *testing.T) {
 func TestUnaryCallsTryTheNextNodeIfOneIsUnreachable(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
 	c := connect(f, 0)
+
 	var served atomic.Int32
 	f.Nodes["n2"].Create = func(q *limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 		served.Add(1)
 		return &limitspb.Policy{Name: q.Name}, nil
 	}
+
 	// A call that was sent just before the client noticed the broken connection has an unknown outcome. Later calls do
 	// not.
 	call := func() (err error) {
@@ -314,10 +344,12 @@ func TestUnaryCallsTryTheNextNodeIfOneIsUnreachable(t *testing.T) {
 		})
 		return err
 	}
+
 	f.Nodes["n1"].Stop()
 	if err := call(); err != nil || served.Load() != 1 {
 		t.Errorf("got %v, served %d times, want once", err, served.Load())
 	}
+
 	f.Nodes["n2"].Stop()
 	if err := call(); status.Code(err) != codes.Unavailable {
 		t.Errorf("without any node: got %v, want Unavailable", err)
@@ -329,10 +361,12 @@ func TestUnaryCallsReturnTheErrorOfTheNode(t *testing.T) {
 	f.Nodes["n1"].Create = func(*limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 		return nil, status.Error(codes.Aborted, "the name is taken")
 	}
+
 	f.Nodes["n2"].Create = func(*limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 		t.Error("the call was sent to a second node")
 		return &limitspb.Policy{}, nil
 	}
+
 	_, err := limitspb.NewPoliciesClient(connect(f, 0).Conn()).CreatePolicy(t.Context(), &limitspb.CreatePolicyRequest{})
 	if status.Code(err) != codes.Aborted || status.Convert(err).Message() != "the name is taken" {
 		t.Errorf("got %v", err)
@@ -343,15 +377,18 @@ func TestUnaryCallsReturnTheErrorOfTheNode(t *testing.T) {
 func TestUnaryCallsAreSentOnlyOnce(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
 	c := connect(f, 0)
+
 	f.Nodes["n1"].Create = func(*limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 		go f.Nodes["n1"].Stop() // Stop waits for this handler
 		<-t.Context().Done()
 		return nil, nil
 	}
+
 	f.Nodes["n2"].Create = func(*limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 		t.Error("the call was sent to a second node")
 		return &limitspb.Policy{}, nil
 	}
+
 	_, err := limitspb.NewPoliciesClient(c.Conn()).CreatePolicy(t.Context(), &limitspb.CreatePolicyRequest{})
 	if !errors.Is(err, client.ErrOutcomeUnknown) || status.Code(err) != codes.Unavailable {
 		t.Errorf("got %v", err)

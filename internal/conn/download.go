@@ -34,6 +34,7 @@ func (d *download) connect() error {
 	if d.offset > 0 {
 		header.Set("Range", fmt.Sprintf("bytes=%d-", d.offset))
 	}
+
 	for {
 		r, err := d.transfer.Send(d.ctx, http.MethodGet, d.path, header, nil, 0)
 		switch {
@@ -44,6 +45,7 @@ func (d *download) connect() error {
 			d.body = r.Body
 			return nil
 		}
+
 		if err := d.transfer.Retry(d.ctx, err); err != nil {
 			return err
 		}
@@ -63,11 +65,13 @@ func (d *download) Read(p []byte) (int, error) {
 		if err == nil || n > 0 { // the next read gets the error again
 			return n, nil
 		}
+
 		_ = d.body.Close()
 		if d.err = d.transfer.Retry(d.ctx, fmt.Errorf("%w: %w", ErrUnavailable, err)); d.err == nil {
 			d.err = d.connect()
 		}
 	}
+
 	return 0, fmt.Errorf("read a file at byte %d: %w", d.offset, d.err)
 }
 

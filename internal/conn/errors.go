@@ -76,6 +76,7 @@ func resultError(r *pb.OpResult) error {
 	if code := codes.Code(r.Code); code == codes.PermissionDenied || (code == codes.Unauthenticated && r.Reason == "UNAUTHENTICATED") {
 		return denial(code, r.Reason, r.Message)
 	}
+
 	if err := resultErrors[codes.Code(r.Code)]; err != nil {
 		message := strings.TrimPrefix(r.Message, "token not accepted: ") // ErrToken says so already
 		return &RejectedError{Reason: r.Reason, Holder: r.Holder, kind: err, message: message}

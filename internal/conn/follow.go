@@ -18,6 +18,7 @@ func (c *Conn) Follow(ctx context.Context, shard uint32, listen func(ctx context
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	defer context.AfterFunc(c.ctx, stop)()
+
 	for pause := followPause; ; pause = min(2*pause, maxFollowPause) {
 		began := time.Now()
 		if !listen(ctx, leader{c, shard}) {
@@ -62,12 +63,14 @@ func (l leader) NewStream(ctx context.Context, desc *grpc.StreamDesc, method str
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	late := time.AfterFunc(connectTimeout, func() { cancel(context.DeadlineExceeded) })
 	st, err := conn.NewStream(ctx, desc, method, opts...)
 	if !late.Stop() && err == nil {
 		err = context.DeadlineExceeded
 	}
+
 	if err != nil {
 		cancel(err)
 		return nil, err

@@ -26,6 +26,7 @@ func (c *Conn) confirmReplacement(ctx context.Context, foreign []*pb.ClusterMapR
 	if len(foreign) == 0 {
 		return nil, errNeighbour
 	}
+
 	// A fetch asks only some of the members.
 	maps, err := c.askForMap(ctx, c.routes.Load().addrs)
 	switch {
@@ -35,6 +36,7 @@ func (c *Conn) confirmReplacement(ctx context.Context, foreign []*pb.ClusterMapR
 		c.refreshSoon() // without a caller's deadline
 		return nil, err
 	}
+
 	c.received.take() // the old cluster's maps must not make it a neighbour of the new one
 	return foreign, nil
 }

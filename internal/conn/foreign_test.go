@@ -26,12 +26,14 @@ type twoClusters struct {
 func startTwoClusters(t *testing.T, members ...string) *twoClusters {
 	c := &twoClusters{own: fake.New(t, members...), foreign: fake.New(t, "foreign")}
 	c.foreign.Nodes["foreign"].Stale = func(m *corepb.ClusterMapResponse) { m.ClusterId, m.Epoch = "other", 100 }
+
 	dial := func(ctx context.Context, addr string) (net.Conn, error) {
 		if addr == "foreign" && c.hasAppeared.Load() {
 			return c.foreign.Dial(ctx, addr)
 		}
 		return c.own.Dial(ctx, addr)
 	}
+
 	var err error
 	if c.sdk, err = client.Dial(t.Context(), client.Config{Addrs: []string{members[0], "foreign"}, Dial: dial}); err != nil {
 		t.Fatal(err)
@@ -84,9 +86,11 @@ func TestAClientStaysWithItsClusterWhileAnyMemberAnswers(t *testing.T) {
 			c := startTwoClusters(t, members...)
 			c.own.Lead(1, survivor)
 			c.own.Lead(2, survivor)
+
 			for _, name := range slices.Concat(members[:i], members[i+1:]) {
 				c.own.Nodes[name].Stop()
 			}
+
 			c.hasAppeared.Store(true)
 			time.Sleep(5 * time.Minute)
 			c.expectWrite(t, 1, 0)
@@ -125,6 +129,7 @@ func TestAClientThatHasTriedAllNodesForAStreamFetchesTheMap(t *testing.T) {
 		c := connect(f, 0).Conn().(*conn.Conn)
 		before := f.Asked()
 		_ = slices.Collect(c.Nodes())
+
 		time.Sleep(time.Second)
 		if got := f.Asked() - before; got != 1 {
 			t.Errorf("got %d fetches, want 1", got)

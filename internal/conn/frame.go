@@ -58,9 +58,11 @@ var errSilent = errors.New("the node does not answer")
 func (f *frame) endAttempt(turn int) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	if f.turn != turn {
 		return false
 	}
+
 	f.turn++
 	if f.lookup != nil {
 		f.lookup.Stop()
@@ -72,6 +74,7 @@ func (f *frame) endAttempt(turn int) bool {
 func (f *frame) watch(addr string, turn int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	if f.turn == turn && !f.ended {
 		f.lookup = time.AfterFunc(patience, func() {
 			f.l.c.Go(func(context.Context) { f.look(addr, turn) })
@@ -84,14 +87,17 @@ func (f *frame) look(addr string, turn int) {
 	c := f.l.c
 	c.silent.note(addr)
 	f.refresh()
+
 	leader := c.routes.Load().leaders[f.l.shard]
 	if leader == addr {
 		f.watch(addr, turn)
 		return
 	}
+
 	if !f.endAttempt(turn) {
 		return
 	}
+
 	f.unsure()
 	if leader == "" {
 		f.retry(errSilent, 0)
@@ -116,20 +122,24 @@ func (f *frame) attempt() {
 		f.retry(errNoLeader, 0)
 		return
 	}
+
 	f.mu.Lock()
 	f.turn++
 	ended := f.ended
 	turn := f.turn
 	f.sent = true
 	f.mu.Unlock()
+
 	if ended {
 		return
 	}
+
 	// gRPC may still be sending the request of an earlier attempt, so each attempt needs its own copy.
 	q := &pb.FrameRequest{
 		Client: f.request.Client, Shard: f.request.Shard, Seq: f.request.Seq, AckUpTo: f.request.AckUpTo,
 		DeadlineMs: f.request.DeadlineMs, Ops: f.request.Ops, Query: f.request.Query, TimeoutMs: f.request.TimeoutMs,
 	}
+
 	err := c.send(addr, q, func(r *pb.FrameResponse, err error) {
 		if f.endAttempt(turn) {
 			f.answered(r, err)
@@ -177,6 +187,7 @@ func (f *frame) refused(r *pb.FrameResponse) {
 	if r.DeadlineMs != 0 {
 		f.request.DeadlineMs = r.DeadlineMs
 	}
+
 	err := errors.New(r.Error.Message)
 	switch r.Error.Reason {
 	case pb.FrameError_REASON_NOT_LEADER:
@@ -222,12 +233,14 @@ func (f *frame) retry(err error, pause time.Duration) {
 	f.sent = false
 	f.rerouted = f.rerouted || pause <= 0
 	f.mu.Unlock()
+
 	f.tries++
 	c := f.l.c
 	if time.Now().After(f.until) || c.ctx.Err() != nil {
 		c.work.Go(f.giveUp) // on a new goroutine, because the caller may hold the lane's lock
 		return
 	}
+
 	c.work.Go(func() {
 		if pause != atOnce {
 			d := min(retryMin<<min(f.tries-1, 10), retryMax)
@@ -237,10 +250,12 @@ func (f *frame) retry(err error, pause time.Duration) {
 			}
 			f.refresh()
 		}
+
 		if time.Now().After(f.until) {
 			f.giveUp()
 			return
 		}
+
 		f.attempt()
 	})
 }
@@ -253,12 +268,14 @@ func (f *frame) giveUp() {
 	err := f.last
 	f.ended = true // under the same lock as reading maybeReceived, so that no attempt starts in between
 	f.mu.Unlock()
+
 	if ended {
 		return
 	}
 	if err == nil {
 		err = errors.New("no answer in time")
 	}
+
 	switch {
 	case f.l.c.ctx.Err() != nil && !maybeReceived:
 		err = ErrClosed
@@ -267,6 +284,7 @@ func (f *frame) giveUp() {
 	default:
 		err = fmt.Errorf("%w: %w", ErrUnavailable, err)
 	}
+
 	f.release()
 	f.tell(err)
 }
@@ -275,6 +293,7 @@ func (f *frame) succeed(r *pb.FrameResponse) {
 	if !f.close() {
 		return
 	}
+
 	for i, o := range f.ops {
 		o.mu.Lock()
 		o.index = r.Index
@@ -283,6 +302,7 @@ func (f *frame) succeed(r *pb.FrameResponse) {
 			o.index = o.forwarded.Index
 			o.at = o.forwarded.ShardTimeMs
 		}
+
 		o.mu.Unlock()
 		o.finish(r.Results[i], nil)
 	}
@@ -306,6 +326,7 @@ func (f *frame) close() bool {
 	ended := f.ended
 	f.ended = true
 	f.mu.Unlock()
+
 	if !ended {
 		f.release()
 	}
@@ -318,15 +339,19 @@ func (f *frame) release() {
 	if f.lookup != nil {
 		f.lookup.Stop()
 	}
+
 	rerouted := f.rerouted
 	f.mu.Unlock()
+
 	l := f.l
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	f.end.Stop()
 	delete(l.open, f.seq)
 	if !rerouted { // the time for finding the leader says nothing about later frames
 		l.took += (time.Since(f.packed) - l.took) / 8
 	}
+
 	l.signal()
 }

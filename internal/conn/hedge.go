@@ -56,6 +56,7 @@ func (c *Conn) suspect(addr string) {
 	if c.isChecking.Swap(true) {
 		return
 	}
+
 	c.Go(func(ctx context.Context) {
 		defer c.isChecking.Store(false)
 		if c.isIll(ctx, addr) {
@@ -71,9 +72,11 @@ func (c *Conn) isIll(ctx context.Context, addr string) bool {
 	if err != nil {
 		return true
 	}
+
 	// A node that is cut off from the others passes a plain check for longer than the default timeout.
 	ctx, cancel := context.WithTimeout(WithHeader(ctx, pb.HeaderThorough, "yes"), checkEvery)
 	defer cancel()
+
 	health, err := grpc_health_v1.NewHealthClient(node).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
 	isSilent := status.Code(err) == codes.DeadlineExceeded || status.Code(err) == codes.Unavailable
 	return isSilent || health.GetStatus() == grpc_health_v1.HealthCheckResponse_NOT_SERVING
@@ -88,21 +91,26 @@ func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait waiter, call
 		r    R
 		err  error
 	}
+
 	var calls sync.WaitGroup
 	defer calls.Wait()
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	answers := make(chan answer, maxHedged)
 	var pending []*destination
 	send := func() {
 		to := new(destination)
 		to.set(c.known()[0])
 		pending = append(pending, to)
+
 		calls.Go(func() {
 			r, err := call(context.WithValue(ctx, destinationKey{}, to))
 			answers <- answer{to, r, err}
 		})
 	}
+
 	send()
 	var lost error // of a call that may have had an effect
 	for {
@@ -114,6 +122,7 @@ func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait waiter, call
 				close(late)
 			}
 		})
+
 		select {
 		case <-late:
 			stopWaiting()
@@ -126,6 +135,7 @@ func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait waiter, call
 		case a := <-answers:
 			stopWaiting()
 			err, _ := unaryError(a.err)
+
 			// That one node refuses the credential does not say what became of the write at another.
 			isInconclusive := errors.Is(err, ErrUnavailable) || (Denied(err) && effect.writes())
 			if errors.Is(err, ErrOutcomeUnknown) {
@@ -133,6 +143,7 @@ func hedge[R any](ctx context.Context, c *Conn, effect Effect, wait waiter, call
 			} else if !isInconclusive {
 				return a.r, a.err
 			}
+
 			i := slices.Index(pending, a.from)
 			pending = slices.Delete(pending, i, i+1)
 			if len(pending) == 0 {

@@ -31,16 +31,20 @@ func askTwoNodes(t *testing.T, condition string, call func(context.Context, *act
 			called = append(called, name)
 			isFirst := len(called) == 1
 			mu.Unlock()
+
 			if !isFirst {
 				return st.SendMsg(&grpc_health_v1.HealthCheckRequest{}) // an empty message is a valid answer to any call
 			}
+
 			<-st.Context().Done()
 			return st.Context().Err()
 		}
+
 		check := func(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 			mu.Lock()
 			isIll := info.FullMethod == grpc_health_v1.Health_Check_FullMethodName && slices.Index(called, name) == 0
 			mu.Unlock()
+
 			switch {
 			case isIll && condition == silent:
 				<-ctx.Done()
@@ -50,11 +54,14 @@ func askTwoNodes(t *testing.T, condition string, call func(context.Context, *act
 			}
 			return handle(ctx, q)
 		}
+
 		f.Nodes[name].Stop()
 		f.Add(name, grpc.UnknownServiceHandler(answer), grpc.UnaryInterceptor(check))
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), 8*time.Second)
 	defer cancel()
+
 	err := call(ctx, connect(f, 0).Activity("shop"))
 	mu.Lock()
 	defer mu.Unlock()
@@ -72,6 +79,7 @@ func TestACostlyCallGoesToASecondNodeOnlyIfTheFirstIsIll(t *testing.T) {
 			return err
 		},
 	}
+
 	for name, call := range calls {
 		for _, condition := range []string{cutOff, silent} {
 			synctest.Test(t, func(t *testing.T) {
@@ -80,6 +88,7 @@ func TestACostlyCallGoesToASecondNodeOnlyIfTheFirstIsIll(t *testing.T) {
 				}
 			})
 		}
+
 		synctest.Test(t, func(t *testing.T) {
 			asked, err := askTwoNodes(t, healthy, call)
 			if isLate := errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown); asked != 1 || !isLate {
@@ -93,13 +102,16 @@ func TestCallsWithShortDeadlinesLeaveANodeOnlyIfItIsIll(t *testing.T) {
 	twoCalls := func(ctx context.Context, a *activity.Activity) error {
 		short, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 		defer cancel()
+
 		if _, err := a.Query(short, nil); err == nil {
 			return errors.New("the first call has succeeded")
 		}
+
 		time.Sleep(2 * time.Second)
 		_, err := a.Query(ctx, nil)
 		return err
 	}
+
 	for condition, want := range map[string]int{healthy: 1, cutOff: 2, silent: 2} {
 		synctest.Test(t, func(t *testing.T) {
 			if asked, err := askTwoNodes(t, condition, twoCalls); asked != want || err != nil {

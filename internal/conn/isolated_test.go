@@ -22,26 +22,31 @@ func isolated(t *testing.T, believes string, noticed bool) *fake.Cluster {
 	f := fake.New(t, "n1", "n2", "n3")
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
+
 	for name, n := range f.Nodes {
 		n.Stale = func(m *corepb.ClusterMapResponse) {
 			for _, s := range m.Shards {
 				s.Term = 2
 			}
+
 			if name != "n1" {
 				if noticed {
 					m.Nodes[0].State = "down"
 				}
 				return
 			}
+
 			for _, s := range m.Shards {
 				s.Leader = believes
 				s.Term = 1
 			}
+
 			for _, other := range m.Nodes[1:] {
 				other.State = "down"
 			}
 		}
 	}
+
 	f.Leaders = map[uint32]string{1: "n2", 2: "n2"}
 	return f
 }
@@ -52,12 +57,15 @@ func TestTheMapOfAnIsolatedNodeIsIgnored(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := isolated(t, believes, false)
 				f.On("n1", fake.Refuse(corepb.FrameError_REASON_NOT_LEADER, ""))
+
 				f.Mu.Lock()
 				f.Nodes["n1"].Slow = 10 * time.Millisecond // so its map arrives last
 				f.Mu.Unlock()
+
 				c := connect(f, 0)
 				ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 				defer cancel()
+
 				if _, err := c.Limits().Check(ctx, subject(1)); err != nil {
 					t.Error(err)
 				}
@@ -73,25 +81,31 @@ func TestUnaryCallsTryAnotherNodeIfOneIsIsolated(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := isolated(t, "n1", noticed)
 				var asked atomic.Int32
+
 				f.Mu.Lock()
 				f.Nodes["n1"].Sweep = func(*sessionspb.RevokeMatchingRequest) (*sessionspb.RevokeMatchingResponse, error) {
 					asked.Add(1)
 					return nil, fake.CallError(t, codes.Unavailable, "UNAVAILABLE")
 				}
+
 				for _, name := range []string{"n2", "n3"} {
 					f.Nodes[name].Sweep = func(*sessionspb.RevokeMatchingRequest) (*sessionspb.RevokeMatchingResponse, error) {
 						return &sessionspb.RevokeMatchingResponse{Revoked: 1, Percent: 100}, nil
 					}
 				}
+
 				f.Mu.Unlock()
+
 				c := connect(f, 0, "n1", "n2", "n3")
 				ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 				defer cancel()
+
 				for at, err := range c.Sessions().RevokeMatching(ctx, sessions.Filter{Device: "tv"}) {
 					if err != nil || at.Matched != 1 {
 						t.Errorf("%+v, %v", at, err)
 					}
 				}
+
 				if n := asked.Load(); n > 1 || (noticed && n > 0) {
 					t.Errorf("the isolated node got %d calls", n)
 				}
@@ -114,10 +128,12 @@ func TestClientsDiscoverNewNodes(t *testing.T) {
 		if err := check(); err != nil {
 			t.Fatal(err)
 		}
+
 		f.Add("n2")
 		time.Sleep(20 * time.Second)
 		f.Lead(1, "n2")
 		f.Lead(2, "n2")
+
 		f.On("n1", fake.Always(fake.Death))
 		if err := check(); err != nil {
 			t.Errorf("after the configured node has failed: %v", err)
@@ -132,6 +148,7 @@ func TestTheNewLeaderIsFoundAlthoughAnIsolatedNodeAnswersMuchSooner(t *testing.T
 				f := isolated(t, believes, true)
 				f.On("n1", fake.Always(fake.Silence))
 				slowDown(f, delay, "n2", "n3")
+
 				c := connect(f, 0)
 				for range 3 {
 					if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {

@@ -28,18 +28,21 @@ func keysOfAttempts(t *testing.T, call func(*client.Client) error) (keys []strin
 		}
 		return nil
 	}
+
 	otherServices := func(_ any, st grpc.ServerStream) error {
 		if err := attempt(st.Context()); err != nil {
 			return err
 		}
 		return st.SendMsg(&emptypb.Empty{})
 	}
+
 	sessions := func(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 		if info.FullMethod == sessionspb.Sessions_ClearFlag_FullMethodName {
 			return &emptypb.Empty{}, attempt(ctx)
 		}
 		return handle(ctx, q)
 	}
+
 	f := fake.New(t, "n1")
 	f.Nodes["n1"].Stop()
 	f.Add("n1", grpc.UnknownServiceHandler(otherServices), grpc.UnaryInterceptor(sessions))

@@ -41,6 +41,7 @@ func (l *lane) room() bool {
 	case len(l.open) == 0:
 		return true
 	}
+
 	unacked := l.seq - l.acked()
 	large := len(l.open) < laneFrames && len(l.waiting) >= largeFrame && unacked < window/2
 	return (l.overdue && unacked < window-1) || large
@@ -53,6 +54,7 @@ func (l *lane) run() {
 			return
 		case <-l.wake:
 		}
+
 		runtime.Gosched()
 		l.mu.Lock()
 		l.launching = false
@@ -105,9 +107,11 @@ const (
 func (c *Conn) lane(shard uint32, query bool) (*lane, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.closed {
 		return nil, ErrClosed
 	}
+
 	key := laneKey{shard, query}
 	l := c.lanes[key]
 	if l == nil {
@@ -141,10 +145,12 @@ func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Mes
 	if shard == noShard {
 		return Result{}, errOffline
 	}
+
 	l, err := c.lane(shard, op.query())
 	if err != nil {
 		return Result{}, err
 	}
+
 	o := c.operations.Get().(*operation)
 	o.op = op
 	o.result = nil
@@ -154,10 +160,12 @@ func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Mes
 	o.index = 0
 	o.until = time.Time{}
 	o.parent = traceparent
+
 	if until, bounded := ctx.Deadline(); bounded {
 		o.since = time.Now()
 		o.until = until
 	}
+
 	if o.request, err = codec.Marshal(q); err != nil {
 		return Result{}, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
@@ -167,6 +175,7 @@ func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Mes
 	if err := l.enqueue(o); err != nil {
 		return Result{}, err
 	}
+
 	select {
 	case <-o.done:
 	case <-ctx.Done():
@@ -177,11 +186,13 @@ func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Mes
 		}
 		return Result{}, fmt.Errorf("%w: %w", ErrOutcomeUnknown, ctx.Err())
 	}
+
 	l.trace(ctx, o)
 	result := o.result
 	at := o.at
 	err = o.err
 	c.operations.Put(o)
+
 	if err != nil {
 		return Result{}, err
 	}
@@ -202,12 +213,14 @@ func (o *operation) leave(query bool) bool {
 func (l *lane) enqueue(o *operation) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if l.closed {
 		return ErrClosed
 	}
 	if len(l.waiting) >= laneWaiting {
 		return fmt.Errorf("%w: %d operations are waiting for one shard", ErrExhausted, laneWaiting)
 	}
+
 	l.waiting = append(l.waiting, o)
 	l.signal()
 	return nil
@@ -252,6 +265,7 @@ func (l *lane) pack() *frame {
 	size := 0
 	n := 0
 	now := time.Now()
+
 	var until time.Time // the latest deadline of the callers
 	bounded := true     // all callers have a deadline
 	for ; n < len(l.waiting) && len(ops) < maxOps; n++ {
@@ -260,15 +274,18 @@ func (l *lane) pack() *frame {
 			o.finish(nil, fmt.Errorf("%w: too many operations are waiting for the shard", ErrUnavailable))
 			continue
 		}
+
 		if size += len(o.request) + len(o.parent) + 16; size > maxBytes && len(ops) > 0 {
 			break
 		}
+
 		o.mu.Lock()
 		gone := o.gone
 		o.sent = !gone
 		o.seq = l.seq + 1
 		o.place = len(ops)
 		o.mu.Unlock()
+
 		if !gone {
 			ops = append(ops, o)
 			bounded = bounded && !o.until.IsZero()
@@ -277,30 +294,37 @@ func (l *lane) pack() *frame {
 			}
 		}
 	}
+
 	left := copy(l.waiting, l.waiting[n:])
 	clear(l.waiting[left:])
 	l.waiting = l.waiting[:left]
 	if len(ops) == 0 {
 		return nil
 	}
+
 	l.seq++
 	l.open[l.seq] = struct{}{}
 	l.overdue = false
+
 	if gap := lateAnswer * time.Duration(l.seq-l.acked()); l.late == nil {
 		l.late = time.AfterFunc(gap, l.hurry)
 	} else {
 		l.late.Reset(gap)
 	}
+
 	if last := now.Add(l.c.cfg.Timeout); !bounded || until.After(last) {
 		until = last
 	}
+
 	q := &pb.FrameRequest{
 		Client: l.c.id[:], Shard: l.shard, Query: l.query, TimeoutMs: uint32(max(until.Sub(now).Milliseconds(), 1)),
 		Ops: make([]*pb.Op, len(ops)),
 	}
+
 	if !l.query {
 		q.Seq, q.AckUpTo = l.seq, min(l.acked(), l.seq-1)
 	}
+
 	rows := make([]pb.Op, len(ops))
 	for i, o := range ops {
 		rows[i].Type = o.op.Type
@@ -309,6 +333,7 @@ func (l *lane) pack() *frame {
 		rows[i].Traceparent = o.parent
 		q.Ops[i] = &rows[i]
 	}
+
 	f := &frame{l: l, seq: l.seq, ops: ops, request: q, packed: now, until: until}
 	f.end = time.AfterFunc(l.c.cfg.Timeout, f.giveUp)
 	return f
@@ -327,6 +352,7 @@ func (l *lane) signal() {
 	if l.closed || l.launching || !l.room() {
 		return
 	}
+
 	l.launching = true
 	select {
 	case l.wake <- struct{}{}:
@@ -341,9 +367,11 @@ func (l *lane) close() {
 	if l.late != nil {
 		l.late.Stop()
 	}
+
 	waiting := l.waiting
 	l.waiting = nil
 	l.mu.Unlock()
+
 	for _, o := range waiting {
 		o.finish(nil, ErrClosed)
 	}

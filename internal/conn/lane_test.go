@@ -91,6 +91,7 @@ func sameFrame(a, b fake.Frame) error {
 	case a.Shard != b.Shard || a.AckUpTo != b.AckUpTo || a.Query != b.Query || a.TimeoutMs != b.TimeoutMs || len(a.Ops) != len(b.Ops):
 		return fmt.Errorf("%v, then %v", a.FrameRequest, b.FrameRequest)
 	}
+
 	for i := range a.Ops {
 		if !proto.Equal(a.Ops[i], b.Ops[i]) {
 			return fmt.Errorf("operation %d: %v, then %v", i, a.Ops[i], b.Ops[i])
@@ -104,6 +105,7 @@ func TestFrameNumbersAreConsecutiveAndUnique(t *testing.T) {
 	c := connect(f, 0)
 	const callers, each = 20, 25
 	var running sync.WaitGroup
+
 	var mu sync.Mutex
 	numbers := make(map[uint32]bool) // of the answers; every caller must get a different one
 	for range callers {
@@ -120,15 +122,18 @@ func TestFrameNumbersAreConsecutiveAndUnique(t *testing.T) {
 		})
 	}
 	running.Wait()
+
 	if len(numbers) != callers*each || f.Effects() != callers*each {
 		t.Errorf("%d answers and %d effects for %d calls", len(numbers), f.Effects(), callers*each)
 	}
+
 	frames := f.Log()
 	numbered := make(map[uint64]bool)
 	for _, q := range frames {
 		if numbered[q.Seq] || q.Seq == 0 || q.Seq > uint64(len(frames)) {
 			t.Errorf("frame number %d: not unique, or not from 1 to %d", q.Seq, len(frames))
 		}
+
 		numbered[q.Seq] = true
 		if len(q.Client) != 16 || !bytes.Equal(q.Client, frames[0].Client) {
 			t.Errorf("client id %x, before %x", q.Client, frames[0].Client)
@@ -152,6 +157,7 @@ func TestFramesAreNumberedPerShardExceptQueries(t *testing.T) {
 			}
 		}
 	}
+
 	next := map[uint32]uint64{1: 1, 2: 1}
 	for _, q := range f.Log() {
 		want := uint64(0)
@@ -159,10 +165,12 @@ func TestFramesAreNumberedPerShardExceptQueries(t *testing.T) {
 			want = next[q.Shard]
 			next[q.Shard]++
 		}
+
 		if q.Seq != want || q.AckUpTo != max(want, 1)-1 {
 			t.Errorf("shard %d, query %v: number %d, acknowledged %d, want %d", q.Shard, q.Query, q.Seq, q.AckUpTo, want)
 		}
 	}
+
 	if next[1] != 4 || next[2] != 4 {
 		t.Errorf("next frame numbers by shard: got %v, want 4 and 4", next)
 	}
@@ -175,6 +183,7 @@ func TestClientsHaveDifferentIDs(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if log := f.Log(); len(log) != 2 || bytes.Equal(log[0].Client, log[1].Client) {
 		t.Errorf("two clients have the same id:\n%s", f.Describe())
 	}
@@ -195,17 +204,21 @@ func TestCallsDuringAFrameShareTheNextFrame(t *testing.T) {
 	c := connect(f, 0)
 	release := held(f)
 	defer release()
+
 	calls := []*started{startCheck(t.Context(), c, subject(1))}
 	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+
 	for range largeFrame - 1 {
 		calls = append(calls, startCheck(t.Context(), c, subject(1)))
 	}
+
 	release()
 	for _, s := range calls {
 		if d, err := s.wait(t); err != nil || !d.Allowed {
 			t.Fatalf("%+v, %v", d, err)
 		}
 	}
+
 	if log := f.Log(); len(log) != 2 || len(log[1].Ops) != largeFrame-1 {
 		t.Errorf("want the calls in the second frame:\n%s", f.Describe())
 	}
@@ -228,8 +241,10 @@ func TestLargeFramesDoNotWaitForThePreviousFrame(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
 	f.On("n1", fake.Always(fake.Silence))
+
 	first := startCheck(t.Context(), c, subject(1))
 	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+
 	sent := []*started{first}
 	const mostFrames = 6
 	for n := 2; n <= mostFrames; n++ {
@@ -239,13 +254,16 @@ func TestLargeFramesDoNotWaitForThePreviousFrame(t *testing.T) {
 			t.Errorf("want %d calls in frame %d:\n%s", largeFrame, n, f.Describe())
 		}
 	}
+
 	waits := startLarge(t, c) // the maximum number of frames is unanswered
 	_ = c.Close()
+
 	for _, s := range sent {
 		if _, err := s.wait(t); !errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Fatalf("calls that were sent: got %v, want ErrOutcomeUnknown", err)
 		}
 	}
+
 	for _, s := range waits {
 		if _, err := s.wait(t); !errors.Is(err, client.ErrClosed) || errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Fatalf("calls that were not sent: got %v, want ErrClosed", err)
@@ -259,35 +277,43 @@ func TestLargeFramesUseOnlyHalfOfTheWindow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		c := connect(f, 0)
+
 		f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
 			if q.Seq == 1 {
 				return fake.Silence
 			}
 			return f.Execute(q)
 		})
+
 		ctx, stop := context.WithCancel(t.Context())
 		var running sync.WaitGroup
+
 		check := func() error {
 			_, err := c.Limits().Check(ctx, subject(1))
 			return err
 		}
+
 		running.Go(func() { _ = check() })
 		time.Sleep(time.Millisecond)
+
 		for range 2 * largeFrame {
 			running.Go(func() {
 				for check() == nil {
 				}
 			})
 		}
+
 		time.Sleep(100 * time.Millisecond)
 		const half = 8 // half of the window
 		if n := len(f.Log()); n != half {
 			t.Errorf("%d frames were sent at once, want %d", n, half)
 		}
+
 		time.Sleep(5 * time.Second)
 		if n := len(f.Log()); n <= half {
 			t.Errorf("still %d frames after 5 seconds, want more", n)
 		}
+
 		stop()
 		running.Wait()
 	})
@@ -298,16 +324,19 @@ func TestAFrameHasAtMost512Operations(t *testing.T) {
 	c := connect(f, 0)
 	release := held(f)
 	defer release()
+
 	var calls []*started
 	for range 1200 {
 		calls = append(calls, startCheck(t.Context(), c, subject(1)))
 	}
+
 	release()
 	for _, s := range calls {
 		if _, err := s.wait(t); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for _, q := range f.Log() {
 		if len(q.Ops) > 512 {
 			t.Errorf("a frame of %d operations", len(q.Ops))
@@ -321,18 +350,22 @@ func TestLargeRequestsAreSplitIntoSeveralFrames(t *testing.T) {
 	c := connect(f, 0)
 	release := held(f)
 	defer release()
+
 	q := subject(1)
 	q.Resource = string(bytes.Repeat([]byte("r"), 10<<10))
+
 	var calls []*started
 	for range 100 {
 		calls = append(calls, startCheck(t.Context(), c, q))
 	}
+
 	release()
 	for _, s := range calls {
 		if _, err := s.wait(t); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for _, q := range f.Log() {
 		if size := proto.Size(q.FrameRequest); size > 256<<10 {
 			t.Errorf("a frame of %d bytes with %d operations", size, len(q.Ops))
@@ -353,6 +386,7 @@ func TestErrorCodesBecomeErrorsOfTheSDK(t *testing.T) {
 			if err == nil || (want != nil && !errors.Is(err, want)) || !bytes.Contains([]byte(err.Error()), []byte("the reason")) {
 				t.Errorf("got %v, want %v", err, want)
 			}
+
 			if n := len(f.Log()); n != 1 {
 				t.Errorf("an operation with a result was sent %d times", n)
 			}
@@ -369,10 +403,12 @@ func TestInvalidAnswersFailTheCall(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			f := fake.New(t, "n1")
 			f.On("n1", f.First(fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{answer}})))
+
 			c := connect(f, 0)
 			if d, err := c.Limits().Check(t.Context(), subject(1)); err == nil {
 				t.Errorf("got %+v", d)
 			}
+
 			if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 				t.Errorf("the next call failed, too: %v", err)
 			}
@@ -384,6 +420,7 @@ func TestAnswersMayArriveInAnyOrder(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
 	var one, two *pb.FrameResponse
+
 	// The node answers both frames after it has received the second one. It sends an answer with an unknown id, then
 	// the second answer, then the first answer twice.
 	f.On("n1", f.First(
@@ -400,17 +437,20 @@ func TestAnswersMayArriveInAnyOrder(t *testing.T) {
 			return fake.Reaction{Answers: []*pb.FrameResponse{{Id: 1 << 40}, two, one, again}}
 		},
 	))
+
 	first := startCheck(t.Context(), c, subject(1))
 	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
 	rest := startLarge(t, c)
 	if d, err := first.wait(t); err != nil || d.Remaining != 11 {
 		t.Errorf("the first call got %+v, %v", d, err)
 	}
+
 	for _, s := range rest {
 		if d, err := s.wait(t); err != nil || d.Remaining != 22 {
 			t.Errorf("a call of the second frame got %+v, %v", d, err)
 		}
 	}
+
 	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Errorf("the next call failed: %v", err)
 	}
@@ -425,31 +465,39 @@ func TestOperationsThatWouldMissTheirDeadlineAreNotSent(t *testing.T) {
 			time.Sleep(took)
 			return f.Execute(q)
 		})
+
 		c := connect(f, 0)
 		for range 30 { // so that the lane knows how long a frame takes
 			if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		release := held(f)
 		first := startCheck(t.Context(), c, subject(1))
 		f.Await("a frame under way", func() bool { return len(f.Log()) == 31 })
+
 		short, cancel := context.WithTimeout(t.Context(), patience)
 		defer cancel()
+
 		long, cancelLong := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancelLong()
+
 		impatient := startCheck(short, c, subject(1))
 		patient := startCheck(long, c, subject(1))
 		time.Sleep(patience - took) // now impatient has less time left than two frames take
+
 		release()
 		if _, err := impatient.wait(t); !errors.Is(err, client.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("call without enough time: got %v, want ErrUnavailable", err)
 		}
+
 		for _, s := range []*started{first, patient} {
 			if _, err := s.wait(t); err != nil {
 				t.Errorf("call with enough time: %v", err)
 			}
 		}
+
 		if n := f.Effects(); n != 32 {
 			t.Errorf("%d operations were executed, want 32", n)
 		}

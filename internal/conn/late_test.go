@@ -17,6 +17,7 @@ func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", fake.Always(fake.Silence))
+
 		c := connect(f, 300*time.Millisecond)
 		for name, tt := range map[string]struct {
 			do   func(context.Context, limits.Request) (limits.Decision, error)
@@ -30,11 +31,13 @@ func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 				t.Errorf("%s: %v, want %v", name, err, tt.want)
 			}
 		}
+
 		// The lane continues, and acknowledges the first frame, because no caller waits for it any more.
 		f.On("n1", f.Execute)
 		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 			t.Fatal(err)
 		}
+
 		if log := f.Log(); log[len(log)-1].Seq != 2 || log[len(log)-1].AckUpTo != 1 {
 			t.Errorf("frames:\n%s", f.Describe())
 		}
@@ -49,15 +52,18 @@ func TestALateAnswerDoesNotBlockLaterCalls(t *testing.T) {
 		c := connect(f, 0)
 		late := startCheck(t.Context(), c, subject(1))
 		f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+
 		began := time.Now()
 		for range 3 {
 			if _, err := startCheck(t.Context(), c, subject(1)).wait(t); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		if took := time.Since(began); took > 8*time.Second {
 			t.Errorf("three calls took %v", took)
 		}
+
 		select {
 		case <-late.done:
 			t.Errorf("the first call has an answer: %v", late.err)
@@ -74,10 +80,12 @@ func TestRetriesRespectRetryAfter(t *testing.T) {
 			r.Answers[0].Error.RetryAfterMs = 400
 			return r
 		}))
+
 		began := time.Now()
 		if _, err := connect(f, 0).Limits().Check(t.Context(), subject(1)); err != nil {
 			t.Fatal(err)
 		}
+
 		if took := time.Since(began); took < 400*time.Millisecond {
 			t.Errorf("retried after %v, want at least 400ms", took)
 		}
@@ -101,20 +109,25 @@ func TestFramesHaveTheLastDeadlineOfTheirCallers(t *testing.T) {
 				ctx, cancel = context.WithTimeout(ctx, tt.patience)
 				defer cancel()
 			}
+
 			if _, err := c.Limits().Check(ctx, subject(1)); err != nil {
 				t.Fatal(err)
 			}
+
 			log := f.Log()
 			if got := time.Duration(log[len(log)-1].TimeoutMs) * time.Millisecond; got > tt.want || got < tt.want*3/4 {
 				t.Errorf("%s: the frame has a timeout of %v, want %v", tt.name, got, tt.want)
 			}
 		}
+
 		f.On("n1", fake.Always(fake.Refusal(pb.FrameError_REASON_OVERLOADED, "")))
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
+
 		if _, err := c.Limits().Check(ctx, subject(1)); !errors.Is(err, context.DeadlineExceeded) {
 			t.Error(err)
 		}
+
 		time.Sleep(time.Second) // the last attempt may still arrive
 		sent := len(f.Log())
 		time.Sleep(time.Second) // the pause between retries is at most 250 ms
@@ -133,27 +146,32 @@ func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
 			f.On("n1", fake.Always(fake.Silence))
 			c := connect(f, 0)
 			begin := time.Now()
+
 			call := start(func() (limits.Decision, error) {
 				if query {
 					return c.Limits().Peek(t.Context(), subject(1))
 				}
 				return c.Limits().Check(t.Context(), subject(1))
 			})
+
 			f.Await("a frame at the old leader", func() bool { return len(f.Log()) == 1 })
 			asked := f.Asked()
 			f.Await("a request for the cluster map", func() bool { return f.Asked() > asked })
 			if n := len(f.Log()); n != 1 {
 				t.Errorf("without a new leader, the frame was sent %d times, want once", n)
 			}
+
 			f.Lead(1, "n2")
 			f.Lead(2, "n2")
 			if _, err := call.wait(t); err != nil {
 				t.Fatal(err)
 			}
+
 			log := f.Log()
 			if len(log) != 2 || log[1].Node != "n2" || sameFrame(log[0], log[1]) != nil {
 				t.Errorf("want the same frame at the new leader:\n%s", f.Describe())
 			}
+
 			if took := time.Since(begin); took > 5*time.Second {
 				t.Errorf("it took %v", took)
 			}
@@ -166,6 +184,7 @@ func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
 		f.On("n1", fake.Always(fake.Silence))
+
 		c := connect(f, 0)
 		try := func() error {
 			ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
@@ -176,8 +195,10 @@ func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
 		if err := try(); !errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Fatalf("silent leader: got %v, want ErrOutcomeUnknown", err)
 		}
+
 		f.Lead(1, "n2")
 		f.Lead(2, "n2")
+
 		for begin := time.Now(); try() != nil; {
 			if time.Since(begin) > 5*time.Second {
 				t.Fatal("no call reached the new leader within 5s")
@@ -192,6 +213,7 @@ func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		c := connect(f, 0)
+
 		begin := time.Now()
 		f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
 			if time.Since(begin) < 3*time.Second {
@@ -199,18 +221,23 @@ func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 			}
 			return f.Execute(q)
 		})
+
 		if _, err := startCheck(t.Context(), c, subject(1)).wait(t); err != nil {
 			t.Fatal(err)
 		}
+
 		f.On("n1", f.First(func(q *pb.FrameRequest) fake.Reaction {
 			time.Sleep(400 * time.Millisecond)
 			return f.Execute(q)
 		}))
+
 		before := len(f.Log())
 		one := startCheck(t.Context(), c, subject(1))
 		f.Await("the slow frame", func() bool { return len(f.Log()) > before })
+
 		ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
 		defer cancel()
+
 		if _, err := startCheck(ctx, c, subject(1)).wait(t); err != nil { // sent after 250 ms, because the previous answer is late
 			t.Errorf("call with 0.45 s left: %v", err)
 		}
@@ -228,15 +255,18 @@ func TestALateAnswerOfTheOldLeaderIsIgnored(t *testing.T) {
 			<-late
 			return fake.Refusal(pb.FrameError_REASON_INVALID, "")
 		})
+
 		f.On("n2", func(q *pb.FrameRequest) fake.Reaction {
 			close(late)
 			time.Sleep(50 * time.Millisecond) // so that the answer of n1 arrives first
 			return f.Execute(q)
 		})
+
 		c := connect(f, 0)
 		call := startCheck(t.Context(), c, subject(1))
 		f.Await("a frame at the old leader", func() bool { return len(f.Log()) == 1 })
 		f.Lead(1, "n2")
+
 		f.Lead(2, "n2")
 		if d, err := call.wait(t); err != nil || !d.Allowed {
 			t.Errorf("%+v, %v", d, err)

@@ -27,28 +27,34 @@ func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, c
 	if c.polls.Add(1) > maxPolls {
 		return fmt.Errorf("%w: %d calls of this client are waiting already", ErrExhausted, maxPolls)
 	}
+
 	begun := c.routes.Load()
 	addr := begun.leaders[shard]
 	if addr == "" {
 		_ = c.refresh(ctx) // for the next call
 		return fmt.Errorf("%w: %w", ErrUnavailable, errNoLeader)
 	}
+
 	node, err := c.node(addr)
 	if err != nil {
 		return err
 	}
+
 	polling, cancel := context.WithTimeout(ctx, wait+c.cfg.Timeout)
 	var watching sync.WaitGroup
 	watching.Go(func() {
 		c.whileLeader(polling, shard, begun)
 		cancel()
 	})
+
 	err, said := unaryError(call(polling, node))
 	if errors.Is(err, ErrUnauthenticated) && c.cfg.Token != nil { // the token may have been replaced while the call waited
 		err, said = unaryError(call(polling, node))
 	}
+
 	cancel()
 	watching.Wait()
+
 	switch {
 	case !errors.Is(err, ErrUnavailable) && !errors.Is(err, ErrOutcomeUnknown):
 		return err
@@ -57,6 +63,7 @@ func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, c
 	case ctx.Err() != nil:
 		return fmt.Errorf("%w: %w", ErrUnavailable, ctx.Err())
 	}
+
 	_ = c.refresh(ctx) // for the next call
 	return fmt.Errorf("%w: lost the leader at %s: %s", ErrUnavailable, addr, said)
 }
@@ -68,6 +75,7 @@ func (c *Conn) whileLeader(ctx context.Context, shard uint32, begun *routes) {
 		_, now, _ := r.slotsOf(shard)
 		return now == last && r.leaders[shard] == begun.leaders[shard]
 	}
+
 	for unchanged(c.routes.Load()) && sleep.For(ctx, time.Second) == nil {
 		c.mu.Lock()
 		age := time.Since(c.refreshed)

@@ -53,15 +53,18 @@ func (c *Conn) watchAt(ctx context.Context, addr string) (hasAnswered bool, _ er
 	if err != nil {
 		return false, err
 	}
+
 	st, err := pb.NewDataClient(node).WatchNodes(ctx, &pb.WatchNodesRequest{})
 	if err != nil {
 		return false, err
 	}
+
 	for {
 		announced, err := st.Recv()
 		if err != nil {
 			return hasAnswered, err
 		}
+
 		hasAnswered = true
 		known := slices.Sorted(slices.Values(c.routes.Load().addrs))
 		if !slices.Equal(announced.GrpcAddrs, known) {
@@ -75,9 +78,11 @@ func (c *Conn) retireFormerNodes() {
 	wanted := c.candidates(c.routes.Load().addrs)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.closed {
 		return
 	}
+
 	for addr, conn := range c.conns {
 		// A node that is connected may be newer than the map.
 		if !slices.Contains(wanted, addr) && conn.GetState() != connectivity.Ready {

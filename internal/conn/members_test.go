@@ -37,6 +37,7 @@ func TestOnlyAnAnnouncementOfOtherAddressesCausesAFetchOfTheMap(t *testing.T) {
 				<-st.Context().Done()
 				return err
 			})
+
 			before := f.Asked()
 			time.Sleep(10 * time.Second)
 			if got := f.Asked() - before; got != test.fetches {
@@ -56,6 +57,7 @@ func TestTheWatchOfNodesBacksOffUnlessANodeHasEndedItInOrder(t *testing.T) {
 				streams.Add(1)
 				return status.Error(code, "because")
 			})
+
 			time.Sleep(20500 * time.Millisecond)
 			if got := streams.Load(); got != want {
 				t.Errorf("%v: got %d streams in 20 seconds, want %d", code, got, want)

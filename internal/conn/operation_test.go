@@ -39,6 +39,7 @@ func TestDoSendsTheRequestToTheShardOfItsRoutingKey(t *testing.T) {
 			if err != nil || !r.Allowed {
 				t.Fatalf("%+v: %v, %v", op, r, err)
 			}
+
 			log := f.Log()
 			frame := log[len(log)-1]
 			if frame.Shard != shard || len(frame.Ops) != 1 || frame.Ops[0].Type != op.Type || frame.Ops[0].Method != op.Number {
@@ -47,6 +48,7 @@ func TestDoSendsTheRequestToTheShardOfItsRoutingKey(t *testing.T) {
 			if frame.Query != (op.Number >= 64) {
 				t.Errorf("%+v was sent in a frame with query=%v", op, frame.Query)
 			}
+
 			var sent limitspb.CheckRequest
 			if err := proto.Unmarshal(frame.Ops[0].Request, &sent); err != nil || sent.ClientId != q.ClientId {
 				t.Errorf("the request arrived as %v, %v", &sent, err)
@@ -61,6 +63,7 @@ func TestDoExecutesACommandOnceIfTheAnswerIsLost(t *testing.T) {
 		f.Execute(q)
 		return fake.Cut
 	}))
+
 	q := routed{&limitspb.CheckRequest{ClientId: subject(1).Client}}
 	r, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, q)
 	if err != nil || r.RemainingQuota != 1 || f.Effects() != 1 {

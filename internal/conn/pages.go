@@ -11,11 +11,13 @@ func Pages[T any](first string, get func(token string) (items []*T, next string,
 				yield(nil, err)
 				return
 			}
+
 			for _, item := range items {
 				if !yield(item, nil) {
 					return
 				}
 			}
+
 			if token = next; token == "" {
 				return
 			}

@@ -34,24 +34,29 @@ func (c *Conn) refresh(ctx context.Context) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
 	defer func() { <-c.refreshing }()
 	c.mu.Lock()
 	fresh := c.refreshed.After(asked)
 	since := time.Since(c.refreshed)
 	c.mu.Unlock()
+
 	if fresh {
 		return nil
 	}
+
 	if since < refreshPause {
 		if err := sleep.For(ctx, refreshPause-since); err != nil {
 			return err
 		}
 	}
+
 	addrs := c.nextToAsk()
 	maps, err := c.askForMap(ctx, addrs)
 	if len(maps) > 0 && !slices.ContainsFunc(maps, c.isOwn) {
 		maps, err = c.confirmReplacement(ctx, maps)
 	}
+
 	if len(maps) == 0 {
 		if ctx.Err() == nil { // a short deadline says nothing about the nodes
 			for _, addr := range addrs {
@@ -60,9 +65,11 @@ func (c *Conn) refresh(ctx context.Context) error {
 		}
 		return err
 	}
+
 	if slices.ContainsFunc(maps, c.isOwn) {
 		maps = c.withLateMaps(maps)
 	}
+
 	c.learn(maps)
 	return nil
 }
@@ -74,6 +81,7 @@ func (c *Conn) nextToAsk() []string {
 	if len(addrs) <= mostAsked {
 		return addrs
 	}
+
 	best := addrs[:mostAsked-1]
 	others := addrs[mostAsked-1:]
 	c.fetches++
@@ -99,14 +107,17 @@ func (c *Conn) keepMap(ctx context.Context) {
 			return
 		}
 	}
+
 	for {
 		c.mu.Lock()
 		age := time.Since(c.refreshed)
 		c.mu.Unlock()
+
 		if age >= mapAge {
 			_ = c.refresh(ctx) // on an error, the next round tries again
 			age = 0
 		}
+
 		c.retireFormerNodes()
 		select {
 		case <-ctx.Done():
@@ -124,6 +135,7 @@ func (c *Conn) askForMap(ctx context.Context, addrs []string) (maps []*pb.Cluste
 	for _, addr := range addrs {
 		c.Go(func(context.Context) { answers <- c.askNode(ctx, addr) })
 	}
+
 	awaited := slices.Clone(addrs)
 	failed = errors.New("fetch the cluster map")
 	var grace <-chan time.Time
@@ -139,6 +151,7 @@ func (c *Conn) askForMap(ctx context.Context, addrs []string) (maps []*pb.Cluste
 				}
 				continue
 			}
+
 			maps = append(maps, a.m)
 			if grace == nil && c.isOwn(a.m) {
 				t := time.NewTimer(mapGrace)
@@ -156,6 +169,7 @@ func (c *Conn) askForMap(ctx context.Context, addrs []string) (maps []*pb.Cluste
 			return nil, ErrClosed
 		}
 	}
+
 	return maps, failed
 }
 
@@ -169,8 +183,10 @@ type mapAnswer struct {
 func (c *Conn) askNode(ctx context.Context, addr string) mapAnswer {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), mapTimeout)
 	defer cancel()
+
 	stop := context.AfterFunc(c.ctx, cancel)
 	defer stop()
+
 	before := c.ClusterID()
 	m, err := c.mapOf(ctx, addr)
 	switch denial := Denial(err); {
@@ -181,6 +197,7 @@ func (c *Conn) askNode(ctx context.Context, addr string) mapAnswer {
 	case c.isOwn(m) || c.ClusterID() == before: // otherwise it is from the cluster that the client has just left
 		c.received.put(addr, m)
 	}
+
 	return mapAnswer{addr, m, err}
 }
 
@@ -189,10 +206,12 @@ func (c *Conn) mapOf(ctx context.Context, addr string) (*pb.ClusterMapResponse, 
 	if err != nil {
 		return nil, err
 	}
+
 	m, err := pb.NewDataClient(conn).ClusterMap(ctx, &pb.ClusterMapRequest{})
 	if err == nil && len(m.Shards) == 0 {
 		err = errors.New("the node has no shard map yet")
 	}
+
 	if err == nil && clusterid.Replaces(c.ClusterID(), m.ClusterId) {
 		c.lost.Store(addr, true)
 		err = errors.New("the cluster was recovered without this node")

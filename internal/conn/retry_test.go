@@ -19,6 +19,7 @@ func TestAFrameIsExecutedOnceIfItsAnswerIsLost(t *testing.T) {
 		f.Execute(q)
 		return fake.Cut
 	}
+
 	f.On("n1", f.First(executeAndCut, executeAndCut))
 	c := connect(f, 0)
 	d, err := c.Limits().Check(t.Context(), subject(1))
@@ -28,15 +29,18 @@ func TestAFrameIsExecutedOnceIfItsAnswerIsLost(t *testing.T) {
 	if f.Effects() != 1 {
 		t.Errorf("executed %d times, want once", f.Effects())
 	}
+
 	log := f.Log()
 	if len(log) != 3 {
 		t.Fatalf("want three attempts:\n%s", f.Describe())
 	}
+
 	for _, q := range log[1:] {
 		if err := sameFrame(log[0], q); err != nil {
 			t.Error(err)
 		}
 	}
+
 	// The next frame has a new number.
 	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Fatal(err)
@@ -51,15 +55,18 @@ func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
 	c := connect(f, 0)
 	release := held(f)
 	defer release()
+
 	var calls []*started
 	for range 50 {
 		calls = append(calls, startCheck(t.Context(), c, subject(1)))
 	}
+
 	f.Await("a frame", func() bool { return len(f.Log()) > 0 })
 	f.On("n1", f.First(func(q *pb.FrameRequest) fake.Reaction {
 		f.Execute(q)
 		return fake.Cut
 	}))
+
 	release()
 	got := make(map[uint32]bool)
 	for _, s := range calls {
@@ -69,6 +76,7 @@ func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
 		}
 		got[d.Remaining] = true
 	}
+
 	if f.Effects() != 50 {
 		t.Errorf("%d operations were executed, want 50", f.Effects())
 	}
@@ -83,9 +91,11 @@ func TestRetriesKeepTheDeadlineFromTheFirstNode(t *testing.T) {
 		r.Answers[0].DeadlineMs = 123_456
 		return r
 	}, fake.Always(fake.Cut)))
+
 	if _, err := connect(f, 4*time.Second).Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Fatal(err)
 	}
+
 	log := f.Log()
 	if len(log) != 3 || log[0].DeadlineMs != 0 || log[1].DeadlineMs != 123_456 || log[2].DeadlineMs != 123_456 {
 		t.Errorf("deadlines of %d attempts: %v", len(log), log)
@@ -107,10 +117,12 @@ func TestTemporaryErrorsAreRetriedWithTheSameNumber(t *testing.T) {
 			if err != nil || d.Remaining != 1 {
 				t.Fatalf("%+v, %v", d, err)
 			}
+
 			log := f.Log()
 			if len(log) != 3 {
 				t.Fatalf("want three attempts:\n%s", f.Describe())
 			}
+
 			for _, q := range log[1:] {
 				if err := sameFrame(log[0], q); err != nil {
 					t.Error(err)
@@ -133,6 +145,7 @@ func TestPermanentErrorsAreNotRetried(t *testing.T) {
 			if !errors.Is(err, want) {
 				t.Errorf("got %v, want %v", err, want)
 			}
+
 			if n := len(f.Log()); n != 1 {
 				t.Errorf("sent %d times, want once", n)
 			}
@@ -149,6 +162,7 @@ func TestOverloadEndsInErrUnavailableAfterTheTimeout(t *testing.T) {
 		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Errorf("got %v", err)
 		}
+
 		if took := time.Since(began); took < 300*time.Millisecond {
 			t.Errorf("gave up after %v", took)
 		}
@@ -161,19 +175,23 @@ func TestOverloadEndsInErrUnavailableAfterTheTimeout(t *testing.T) {
 func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
 	f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, "n2"))
+
 	c := connect(f, 0)
 	for range 3 {
 		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	log := f.Log()
 	if len(log) != 4 || log[0].Node != "n1" || log[1].Node != "n2" || log[2].Node != "n2" || log[3].Node != "n2" {
 		t.Fatalf("want one frame to n1 and then all to n2:\n%s", f.Describe())
 	}
+
 	if err := sameFrame(log[0], log[1]); err != nil {
 		t.Error(err)
 	}
+
 	// The hint is only for shard 1.
 	if _, err := c.Limits().Check(t.Context(), subject(2)); err != nil {
 		t.Fatal(err)
@@ -187,10 +205,12 @@ func TestLeaderHintsMayNameNodesOutsideTheMap(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := connect(f, 0)
 	f.Add("n2")
+
 	f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, "n2"))
 	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Fatal(err)
 	}
+
 	if log := f.Log(); len(log) != 2 || log[1].Node != "n2" {
 		t.Errorf("frames:\n%s", f.Describe())
 	}
@@ -202,18 +222,22 @@ func TestNotLeaderWithoutAHintRefreshesTheMap(t *testing.T) {
 	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Fatal(err)
 	}
+
 	f.Add("n2") // joins after the client has connected
 	f.Lead(1, "n2")
 	f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, ""))
+
 	for range 2 {
 		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	log := f.Log()
 	if len(log) != 4 || log[1].Node != "n1" || log[2].Node != "n2" || log[3].Node != "n2" {
 		t.Fatalf("want one frame to n1 after the change and then all to n2:\n%s", f.Describe())
 	}
+
 	if err := sameFrame(log[1], log[2]); err != nil {
 		t.Error(err)
 	}
@@ -224,10 +248,12 @@ func TestCallsWaitForALeader(t *testing.T) {
 	f.Lead(1, "")
 	c := connect(f, 0)
 	s := startCheck(t.Context(), c, subject(1))
+
 	f.Await("the client looks for a leader", func() bool { return f.Asked() >= 3 })
 	if n := len(f.Log()); n != 0 {
 		t.Errorf("%d frames were sent without a leader", n)
 	}
+
 	f.Lead(1, "n1")
 	if _, err := s.wait(t); err != nil {
 		t.Fatal(err)
@@ -237,19 +263,23 @@ func TestCallsWaitForALeader(t *testing.T) {
 func TestAFrameIsExecutedOnceIfTheLeaderDies(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
 	c := connect(f, 0)
+
 	f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
 		f.Execute(q) // replicated before the node dies, so the new leader has the result
 		f.Lead(1, "n2")
 		return fake.Death
 	})
+
 	d, err := c.Limits().Check(t.Context(), subject(1))
 	if err != nil || d.Remaining != 1 || f.Effects() != 1 {
 		t.Fatalf("%+v, %v, %d effects", d, err, f.Effects())
 	}
+
 	log := f.Log()
 	if len(log) != 2 || log[1].Node != "n2" {
 		t.Fatalf("frames:\n%s", f.Describe())
 	}
+
 	if err := sameFrame(log[0], log[1]); err != nil {
 		t.Error(err)
 	}
@@ -264,6 +294,7 @@ func TestACommandSentToADyingNodeHasAnUnknownOutcome(t *testing.T) {
 		if !errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrUnavailable) {
 			t.Errorf("got %v", err)
 		}
+
 		if n := len(f.Log()); n != 1 {
 			t.Errorf("%d frames", n)
 		}
@@ -276,10 +307,12 @@ func TestACommandThatWasNeverSentIsUnavailable(t *testing.T) {
 		c := connect(f, 500*time.Millisecond)
 		f.Nodes["n1"].Stop()
 		synctest.Wait() // the client must have noticed: a frame written to a closing connection might arrive
+
 		_, err := c.Limits().Check(t.Context(), subject(1))
 		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Errorf("got %v", err)
 		}
+
 		if n := len(f.Log()); n != 0 {
 			t.Errorf("%d frames", n)
 		}
@@ -326,15 +359,18 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 				f := fake.New(t, "n1")
 				f.On("n1", fake.Always(fake.Silence))
 				c := connect(f, 0)
+
 				// The first command is sent and may be executed. The second one waits in the queue. The query has no effect
 				// anyway.
 				ctx := &ending{Context: t.Context(), done: make(chan struct{}), err: ended}
 				first := startCheck(ctx, c, subject(1))
 				f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+
 				second := startCheck(ctx, c, subject(1))
 				query := start(func() (limits.Decision, error) { return c.Limits().Peek(ctx, subject(1)) })
 				f.Await("the query", func() bool { return len(f.Log()) == 2 })
 				close(ctx.done)
+
 				began := time.Now()
 				for i, s := range []*started{first, second, query} {
 					_, err := s.wait(t)
@@ -347,6 +383,7 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 						t.Errorf("call %d: got %v, want %v", i, err, want)
 					}
 				}
+
 				if took := time.Since(began); took > 3*time.Second { // the client's own timeout is 10 seconds
 					t.Errorf("the calls returned after %v", took)
 				}
@@ -360,21 +397,25 @@ func TestCanceledCallsInTheQueueAreNotSent(t *testing.T) {
 	c := connect(f, 0)
 	release := held(f)
 	defer release()
+
 	calls := []*started{startCheck(t.Context(), c, subject(1))}
 	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
 	ctx, leave := context.WithCancel(t.Context())
 	left := startCheck(ctx, c, limits.Request{Client: subject(1).Client, Resource: "left"})
 	calls = append(calls, startCheck(t.Context(), c, subject(1)))
+
 	leave()
 	if _, err := left.wait(t); !errors.Is(err, client.ErrUnavailable) {
 		t.Errorf("canceled call: got %v, want ErrUnavailable", err)
 	}
+
 	release()
 	for _, s := range calls {
 		if _, err := s.wait(t); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if f.Effects() != 2 {
 		t.Errorf("%d operations were executed, want 2:\n%s", f.Effects(), f.Describe())
 	}

@@ -87,11 +87,13 @@ func (c *Conn) Nodes() iter.Seq[grpc.ClientConnInterface] {
 	return func(yield func(grpc.ClientConnInterface) bool) {
 		addrs := c.known()
 		rand.Shuffle(min(c.routes.Load().live, len(addrs)), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
+
 		for _, addr := range addrs {
 			if node, err := c.node(addr); err == nil && !yield(node) {
 				return
 			}
 		}
+
 		c.refreshSoon() // no node was of lasting use, so the nodes or the whole cluster may have been replaced
 	}
 }
@@ -103,6 +105,7 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 	m := slices.MaxFunc(maps, func(a, b *pb.ClusterMapResponse) int {
 		return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(nodesUp(a), nodesUp(b)))
 	})
+
 	r := &routes{cluster: m.ClusterId, byNode: make(map[string]string), leaders: make(map[uint32]string)}
 	var down []string
 	for _, n := range m.Nodes {
@@ -113,20 +116,24 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 			down = append(down, n.GrpcAddr)
 		}
 	}
+
 	r.live = len(r.addrs)
 	r.addrs = append(r.addrs, down...)
 	old := c.routes.Load()
 	r.learnShards(maps, old)
 	c.routes.Store(r)
+
 	if clusterid.Replaces(r.cluster, old.cluster) {
 		for _, addr := range old.addrs {
 			c.lost.Store(addr, true) // known keeps the survivors, because they are in the map
 		}
 	}
+
 	c.mu.Lock()
 	if c.refreshed.IsZero() {
 		close(c.online)
 	}
+
 	c.refreshed = time.Now()
 	c.mu.Unlock()
 }
@@ -139,6 +146,7 @@ func (r *routes) learnShards(maps []*pb.ClusterMapResponse, old *routes) {
 			reported = append(reported, m.Shards...)
 		}
 	}
+
 	terms := make(map[uint32]uint64)
 	listed := make(map[uint32]bool)
 	for _, s := range reported {
@@ -147,10 +155,12 @@ func (r *routes) learnShards(maps []*pb.ClusterMapResponse, old *routes) {
 			r.leaders[s.Shard], terms[s.Shard] = addr, s.Term
 		}
 	}
+
 	if old.cluster != r.cluster {
 		r.shards = mergeShards(reported)
 		return
 	}
+
 	r.shards = mergeShards(slices.Concat(old.shards, reported))
 	for _, s := range r.shards {
 		// A new shard usually elects the leader of its parent. A shard that these nodes do not know keeps its leader.
@@ -178,11 +188,13 @@ func (c *Conn) hint(shard uint32, addr string) {
 		if old.leaders[shard] == addr {
 			return
 		}
+
 		r := *old
 		r.leaders = make(map[uint32]string, len(old.leaders))
 		for s, a := range old.leaders {
 			r.leaders[s] = a
 		}
+
 		r.leaders[shard] = addr
 		if c.routes.CompareAndSwap(old, &r) {
 			return
@@ -199,25 +211,30 @@ func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc
 		if conn, err = c.node(addr); err != nil {
 			return err
 		}
+
 		if to, ok := ctx.Value(destinationKey{}).(*destination); ok {
 			to.set(addr)
 		}
+
 		var sentTo peer.Peer // set if there was a connection
 		begun := time.Now()
 		err = conn.Invoke(ctx, method, q, r, append(slices.Clip(opts), grpc.Peer(&sentTo))...)
 		s := status.Convert(err)
+
 		// gRPC reports a request that it cannot encode, such as text that is not UTF-8, as an internal error.
 		if m, ok := q.(proto.Message); ok && s.Code() == codes.Internal {
 			if _, malformed := codec.Marshal(m); malformed != nil {
 				return status.Errorf(codes.InvalidArgument, "malformed request: %v", malformed)
 			}
 		}
+
 		late := s.Code() == codes.DeadlineExceeded && time.Since(begun) >= hedgeDelay // a short deadline says nothing about the node
 		if s.Code() == codes.Unavailable || late {
 			c.silent.note(addr) // the next call tries another node first
 		} else if s.Code() == codes.DeadlineExceeded {
 			c.suspect(addr)
 		}
+
 		switch {
 		case s.Code() != codes.Unavailable || len(s.Details()) > 0: // only errors from a node have details
 			return err
@@ -225,6 +242,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc
 			return fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 		}
 	}
+
 	return err
 }
 
@@ -236,6 +254,7 @@ func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method stri
 		if conn, err = c.node(addr); err != nil {
 			return nil, err
 		}
+
 		var stream grpc.ClientStream
 		if stream, err = conn.NewStream(ctx, desc, method, opts...); status.Code(err) != codes.Unavailable {
 			return stream, err

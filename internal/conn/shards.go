@@ -15,6 +15,7 @@ func mergeShards(all []*pb.ShardInfo) (merged []*pb.ShardInfo) {
 	for _, s := range all {
 		ids[s.FirstSlot] = s.Shard
 	}
+
 	for i, first := range slices.Sorted(maps.Keys(ids)) {
 		if i > 0 {
 			merged[i-1].LastSlot = first - 1

@@ -34,6 +34,7 @@ func withConn(t *testing.T, test func(*testing.T, *fake.Cluster, *conn.Conn)) {
 func showSplit(f *fake.Cluster, parent, child uint32) {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
+
 	f.Nodes["n1"].Stale = func(m *corepb.ClusterMapResponse) {
 		s := m.Shards[slices.IndexFunc(m.Shards, func(s *corepb.ShardInfo) bool { return s.Shard == parent })]
 		m.Shards = append(m.Shards, &corepb.ShardInfo{Shard: child, FirstSlot: s.FirstSlot + 1<<14, LastSlot: s.LastSlot})
@@ -48,6 +49,7 @@ func TestForwardedAnswerLeadsToTheNewShard(t *testing.T) {
 			result := &corepb.OpResult{Forwarded: &corepb.Forwarded{Shard: 3, Index: 9, ShardTimeMs: 90, Position: 2}}
 			return fake.Reaction{Answers: []*corepb.FrameResponse{{Shards: 3, Index: 5, ShardTimeMs: 50, Results: []*corepb.OpResult{result}}}}
 		})
+
 		for _, shard := range []uint32{1, 3} {
 			var got conn.Trace
 			a, err := c.Execute(conn.WithTrace(t.Context(), &got), c.ShardAt(1<<14), conn.Op{Type: 1, Number: 1}, &limitspb.CheckRequest{})
@@ -66,6 +68,7 @@ func TestSplitsAreNeverForgotten(t *testing.T) {
 			showSplit(f, parent, parent+2)
 			time.Sleep(time.Minute)
 		}
+
 		if got, want := c.Shards(), []uint32{1, 3, 2, 4}; !slices.Equal(got, want) {
 			t.Errorf("got the shards %v, want %v", got, want)
 		}

@@ -32,6 +32,7 @@ func (s *silences) note(addr string) {
 func (s *silences) postpone(addrs []string) []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for _, silent := range s.recent {
 		if i := slices.Index(addrs, silent.addr); i >= 0 {
 			addrs = append(slices.Delete(addrs, i, i+1), silent.addr)

@@ -44,6 +44,7 @@ func twoNodes(t *testing.T, n1, n2 func(context.Context) error) func(conn.Effect
 	f.Mu.Lock()
 	f.Nodes["n1"].Flags, f.Nodes["n2"].Flags = putter{put: n1}, putter{put: n2}
 	f.Mu.Unlock()
+
 	c := connect(f, 0).Conn().(*conn.Conn)
 	return func(effect conn.Effect) error {
 		_, err := conn.Call(t.Context(), c, effect, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
@@ -61,6 +62,7 @@ func TestALateCallIsNotSentToASilentNodeTwice(t *testing.T) {
 			time.Sleep(3 * time.Second) // until the client has also called n2
 			return fake.CallError(t, codes.Unavailable, "UNAVAILABLE")
 		}
+
 		call := twoNodes(t, failsOnce, staySilent)
 		if err := call(conn.Keyed); err != nil {
 			t.Errorf("got %v, want the second answer of n1", err)
@@ -74,6 +76,7 @@ func TestTheNextCallAvoidsANodeThatWasSilentUntilTheDeadline(t *testing.T) {
 		if err := call(conn.NotIdempotent); err == nil {
 			t.Fatal("a call to a silent node succeeded")
 		}
+
 		if err := call(conn.NotIdempotent); err != nil {
 			t.Errorf("got %v, want the answer of n2", err)
 		}
@@ -87,8 +90,10 @@ func TestALateCallGetsPastSeveralSilentNodes(t *testing.T) {
 		for _, node := range f.Nodes {
 			node.Flags = putter{put: staySilent}
 		}
+
 		f.Nodes["n4"].Flags = putter{put: func(context.Context) error { return nil }}
 		f.Mu.Unlock()
+
 		c := connect(f, 0).Conn().(*conn.Conn)
 		for _, most := range []time.Duration{8 * time.Second, time.Second} { // the second call remembers all three
 			begin := time.Now()
@@ -108,21 +113,25 @@ func behindDeadAddresses(t *testing.T, f *fake.Cluster, death func(context.Conte
 		f.Nodes[name].Flags = putter{put: staySilent}
 	}
 	f.Mu.Unlock()
+
 	cfg := client.Config{Addrs: f.Seeds()}
 	for i := range 14 {
 		cfg.Addrs = append(cfg.Addrs, fmt.Sprint("dead", i))
 	}
+
 	cfg.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
 		if strings.HasPrefix(addr, "dead") {
 			return nil, death(ctx)
 		}
 		return f.Dial(ctx, addr)
 	}
+
 	c, err := client.Dial(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = c.Close() })
+
 	for range late {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		_, err := flagspb.NewFlagsClient(c.Conn()).Put(ctx, &flagspb.PutRequest{})
@@ -149,6 +158,7 @@ func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
 		"refusing": func(context.Context) error { return syscall.ECONNREFUSED },
 		"silent":   staySilent,
 	}
+
 	for name, death := range deaths {
 		t.Run(name+", and no other node answers", func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -164,13 +174,16 @@ func TestTheNewLeaderIsFoundBehindManyDeadAddresses(t *testing.T) {
 				}
 			})
 		})
+
 		t.Run(name+", and another node answers with an old map", func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := fake.New(t, "n1", "n2", "n3")
 				c := behindDeadAddresses(t, f, death, "n1", "n2")
+
 				f.Mu.Lock()
 				f.Nodes["n2"].Stale, f.Nodes["n3"].Stale = believing("n2", 2), believing("n1", 1)
 				f.Mu.Unlock()
+
 				f.Lead(1, "n2")
 				f.Lead(2, "n2")
 				f.Nodes["n1"].Stop()
@@ -188,10 +201,12 @@ func TestARefusedCredentialAtASecondNodeDoesNotDecideAWrite(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		return nil
 	}
+
 	cases := map[string]struct {
 		first func(context.Context) error
 		want  error
 	}{"slow": {isSlow, nil}, "silent": {staySilent, client.ErrOutcomeUnknown}, "refusing": {refuses, client.ErrUnauthenticated}}
+
 	for name, c := range cases {
 		synctest.Test(t, func(t *testing.T) {
 			if err := twoNodes(t, c.first, refuses)(conn.Keyed); !errors.Is(err, c.want) {
@@ -209,9 +224,11 @@ func TestACostlyCallThatPassesOverADeadNodeRunsOnce(t *testing.T) {
 			runs.Add(1)
 			return sleep.For(ctx, 6*time.Second)
 		}}
+
 		c := connect(f, 0).Conn().(*conn.Conn)
 		f.Nodes["n1"].Stop()
 		synctest.Wait()
+
 		_, err := conn.Call(t.Context(), c, conn.ExpensiveLasting, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
 		if err != nil || runs.Load() != 1 {
 			t.Errorf("got %v after %d runs, want one that succeeds", err, runs.Load())

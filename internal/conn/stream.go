@@ -40,15 +40,19 @@ func (c *Conn) send(addr string, q *pb.FrameRequest, done func(*pb.FrameResponse
 	if err != nil {
 		return err
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.broken != nil {
 		return s.broken
 	}
+
 	s.next++
 	q.Id = s.next
 	s.pending[q.Id] = done
 	s.queue = append(s.queue, q)
+
 	select {
 	case s.wake <- struct{}{}:
 	default:
@@ -62,16 +66,19 @@ const connectTimeout = 2 * time.Second
 func (c *Conn) stream(addr string) (*stream, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.closed {
 		return nil, ErrClosed
 	}
 	if s := c.streams[addr]; s != nil && s.ctx.Err() == nil {
 		return s, nil
 	}
+
 	conn, err := c.nodeLocked(addr)
 	if err != nil {
 		return nil, err
 	}
+
 	s := &stream{pending: make(map[uint64]func(*pb.FrameResponse, error)), wake: make(chan struct{}, 1)}
 	s.ctx, s.cancel = context.WithCancel(c.ctx)
 	c.streams[addr] = s
@@ -87,12 +94,15 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 	if !late.Stop() && err == nil {
 		err = context.DeadlineExceeded
 	}
+
 	if err != nil {
 		s.end(cmp.Or(Denial(err), fmt.Errorf("%w: %w", errNotSent, explain(err))))
 		return
 	}
+
 	var writer sync.WaitGroup
 	writer.Go(func() { s.write(st) })
+
 	for {
 		r, err := st.Recv()
 		if err != nil {
@@ -101,10 +111,12 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 			s.end(err)
 			break
 		}
+
 		s.mu.Lock()
 		done := s.pending[r.Id]
 		delete(s.pending, r.Id)
 		s.mu.Unlock()
+
 		if done != nil {
 			done(r, nil)
 		}
@@ -134,11 +146,13 @@ func (s *stream) write(st grpc.BidiStreamingClient[pb.FrameRequest, pb.FrameResp
 			return
 		case <-s.wake:
 		}
+
 		runtime.Gosched()
 		s.mu.Lock()
 		queue := s.queue
 		s.queue = nil
 		s.mu.Unlock()
+
 		for _, q := range queue {
 			if st.Send(q) != nil {
 				return // the stream has ended, and run reports the reason
@@ -154,6 +168,7 @@ func (s *stream) end(err error) {
 	pending := s.pending
 	s.pending = nil
 	s.mu.Unlock()
+
 	for _, done := range pending {
 		done(nil, err)
 	}

@@ -35,6 +35,7 @@ func (cfg *Config) transport() (_ credentials.TransportCredentials, err error) {
 	case (files.Cert == "") != (files.Key == ""):
 		return nil, errors.New("a client certificate needs both its file and the file of its key")
 	}
+
 	t := &reloadingTLS{base: &tls.Config{}}
 	if cfg.TLS != nil {
 		t.base = cfg.TLS.Clone()
@@ -42,11 +43,13 @@ func (cfg *Config) transport() (_ credentials.TransportCredentials, err error) {
 	if t.base.MinVersion == 0 {
 		t.base.MinVersion = tls.VersionTLS13
 	}
+
 	if files.CA != "" {
 		if t.roots, err = certs.LoadBundle(files.CA); err != nil {
 			return nil, fmt.Errorf("read the CA: %w", err)
 		}
 	}
+
 	if files.Cert != "" {
 		if t.pair, err = certs.LoadPair(files.Cert, files.Key, x509.ExtKeyUsageClientAuth); err != nil {
 			return nil, fmt.Errorf("read the client certificate: %w", err)
@@ -55,6 +58,7 @@ func (cfg *Config) transport() (_ credentials.TransportCredentials, err error) {
 			return &t.pair.Current().Certificate, nil
 		}
 	}
+
 	t.TransportCredentials = credentials.NewTLS(t.base)
 	return t, nil
 }
@@ -90,6 +94,7 @@ func (c *Conn) reloadTLS(ctx context.Context) {
 		if t.roots != nil {
 			_, _ = t.roots.Reload()
 		}
+
 		if t.pair != nil {
 			if changed, _ := t.pair.Reload(); changed {
 				c.reconnect()
@@ -103,9 +108,11 @@ func (c *Conn) reloadTLS(ctx context.Context) {
 func (c *Conn) reconnect() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.closed {
 		return
 	}
+
 	for addr := range c.conns {
 		c.retireLocked(addr)
 	}
@@ -137,15 +144,18 @@ func (c *Conn) explain(err error) error {
 	if status.Code(err) != codes.Unavailable {
 		return err
 	}
+
 	text := status.Convert(err).Message()
 	if !strings.HasPrefix(text, "connection error") && !strings.HasPrefix(text, "write ") {
 		return err
 	}
+
 	for _, h := range handshakeAdvice {
 		if i := strings.Index(text, h.sign); i >= 0 {
 			return fmt.Errorf("%w: %s (%s)", ErrHandshake, h.advice, strings.TrimSuffix(text[i:], `"`))
 		}
 	}
+
 	if c.plaintext() && !strings.Contains(text, "while dialing") {
 		return fmt.Errorf("the node closed the connection; if it uses TLS, pass its CA as --tls-ca or TLSFiles.CA (%w)", err)
 	}

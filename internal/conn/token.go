@@ -19,6 +19,7 @@ func (c *Conn) checkToken() error {
 	case c.cfg.APIKey != "" && c.cfg.Token != nil:
 		return errors.New("set either APIKey or Token")
 	}
+
 	for _, addr := range c.cfg.Addrs {
 		if err := c.checkPrivate(addr); err != nil {
 			return err
@@ -58,12 +59,14 @@ func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (_ map[stri
 	if b.exposed != nil {
 		return nil, status.Error(codes.Unauthenticated, b.exposed.Error())
 	}
+
 	token := b.cfg.APIKey
 	if b.cfg.Token != nil {
 		if token, err = b.cfg.Token(ctx); err != nil {
 			return nil, status.Errorf(codes.Unavailable, "get a token: %v", err)
 		}
 	}
+
 	token = strings.TrimSpace(token)
 	if token == "" || strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
 		return nil, status.Error(codes.Unauthenticated, "a key or token must be one word of ASCII characters")

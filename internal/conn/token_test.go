@@ -29,6 +29,7 @@ func newKeyed(t *testing.T) *keyed {
 	k.accepted.Store("old")
 	k.presented.Store("old")
 	k.Nodes["a"].Stop()
+
 	k.Add("a", grpc.UnaryInterceptor(func(ctx context.Context, q any, _ *grpc.UnaryServerInfo, h grpc.UnaryHandler) (any, error) {
 		if err := k.check(ctx); err != nil {
 			return nil, err
@@ -42,6 +43,7 @@ func newKeyed(t *testing.T) *keyed {
 		_ = h(srv, st)
 		return k.check(st.Context())
 	}))
+
 	return k
 }
 
@@ -73,9 +75,11 @@ func TestFramesWhenTheKeyEnds(t *testing.T) {
 					t.Fatal(err)
 				}
 				defer c.Close()
+
 				if !test.executed {
 					k.accepted.Store("new")
 				}
+
 				k.On("a", k.First(func(q *pb.FrameRequest) fake.Reaction {
 					k.Execute(q)
 					k.accepted.Store("new")
@@ -84,6 +88,7 @@ func TestFramesWhenTheKeyEnds(t *testing.T) {
 					}
 					return fake.Cut
 				}))
+
 				_, err = c.Limits().Check(t.Context(), limits.Request{Client: "alice"})
 				if (err != nil) != test.denied || errors.Is(err, client.ErrUnauthenticated) != test.denied ||
 					errors.Is(err, client.ErrOutcomeUnknown) != test.unknown || k.Effects() != test.effects {
@@ -123,6 +128,7 @@ func TestTheKeyDoesNotFollowTheClusterMapInPlainText(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
+
 		_, err = c.Limits().Check(t.Context(), limits.Request{Client: "alice"})
 		if err == nil || !strings.Contains(err.Error(), "plain text") || len(f.Log()) > 0 {
 			t.Errorf("got %v and %d frames, want a refusal to send the key", err, len(f.Log()))

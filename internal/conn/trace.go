@@ -41,15 +41,19 @@ func (l *lane) trace(ctx context.Context, o *operation) {
 	if !ok {
 		return
 	}
+
 	o.mu.Lock()
 	defer o.mu.Unlock()
+
 	if !o.sent {
 		return
 	}
+
 	*t = Trace{Shard: l.shard, Client: l.c.id, Op: o.place, Query: l.query}
 	if !l.query {
 		t.Seq = o.seq
 	}
+
 	if o.index != 0 {
 		t.Index, t.Time = o.index, time.UnixMilli(o.at)
 		t.MovedTo, t.MovedOp = o.forwarded.GetShard(), int(o.forwarded.GetPosition())

@@ -19,13 +19,16 @@ func TestTraceOfAnUnknownOutcomeIdentifiesTheFrame(t *testing.T) {
 		f := fake.New(t, "a")
 		c := connect(f, time.Second)
 		f.On("a", fake.Always(fake.Silence))
+
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
+
 		trace := conn.Trace{Index: 7}
 		_, err := c.Limits().Check(conn.WithTrace(ctx, &trace), subject(1))
 		if !errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Fatal(err)
 		}
+
 		sent := f.Log()[0]
 		if trace.Client != [16]byte(sent.Client) || trace.Seq != sent.Seq || trace.Shard != sent.Shard || trace.Index != 0 || !trace.Time.IsZero() {
 			t.Errorf("got %+v for frame %d on shard %d", trace, sent.Seq, sent.Shard)
@@ -38,11 +41,14 @@ func TestTraceOfAnUnsentOperationIsZero(t *testing.T) {
 		f := fake.New(t, "a")
 		c := connect(f, time.Second)
 		f.On("a", func(*pb.FrameRequest) fake.Reaction { return fake.Silence })
+
 		blocked, stop := context.WithCancel(t.Context())
 		first := startCheck(blocked, c, subject(1)) // the next call waits for its answer
 		f.Await("a frame", func() bool { return len(f.Log()) == 1 })
+
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 		defer cancel()
+
 		trace := conn.Trace{Index: 7}
 		if _, err := c.Limits().Check(conn.WithTrace(ctx, &trace), subject(1)); !errors.Is(err, client.ErrUnavailable) {
 			t.Fatal(err)
@@ -50,6 +56,7 @@ func TestTraceOfAnUnsentOperationIsZero(t *testing.T) {
 		if trace != (conn.Trace{}) {
 			t.Errorf("got %+v, want a zero Trace", trace)
 		}
+
 		stop()
 		if _, err := first.wait(t); !errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Error(err)

@@ -36,6 +36,7 @@ func (c *Conn) executeTraced(ctx context.Context, shard uint32, op Op, q proto.M
 	if parent != "" && !strings.Contains("13579bdf", parent[traceparentBytes-1:]) { // the last bit means sampled
 		parent = ""
 	}
+
 	a, err := c.execute(ctx, shard, op, q, parent)
 	end(err)
 	return a, err
@@ -47,6 +48,7 @@ func (c *Conn) invokeTraced(ctx context.Context, method string, q, r any, node *
 	if parent := c.Traceparent(ctx); parent != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "traceparent", parent)
 	}
+
 	err := invoke(ctx, method, q, r, node, opts...)
 	end(err)
 	return err

@@ -58,6 +58,7 @@ func (e *StatusError) Unwrap() error {
 	case http.StatusTooManyRequests:
 		return ErrUnavailable
 	}
+
 	if e.Status >= http.StatusInternalServerError {
 		return ErrUnavailable
 	}
@@ -69,6 +70,7 @@ func statusError(r *http.Response) error {
 	text, _ := io.ReadAll(io.LimitReader(r.Body, maxDetail)) // the status says enough
 	problem := struct{ Detail string }{strings.TrimSpace(string(text))}
 	_ = json.Unmarshal(text, &problem) // tus answers with plain text
+
 	if problem.Detail == "" {
 		problem.Detail = r.Status
 	}
@@ -83,6 +85,7 @@ func (c *Conn) newTransport() *http.Transport {
 		}
 		return (&net.Dialer{Timeout: mapTimeout}).DialContext(ctx, network, addr)
 	}
+
 	dialTLS := func(ctx context.Context, network, addr string) (net.Conn, error) {
 		config := &tls.Config{MinVersion: tls.VersionTLS12}
 		if own, ok := c.creds.(*reloadingTLS); ok {
@@ -91,12 +94,14 @@ func (c *Conn) newTransport() *http.Transport {
 		if config.ServerName == "" {
 			config.ServerName, _, _ = net.SplitHostPort(addr) // the transport has added a port
 		}
+
 		raw, err := dial(ctx, network, addr)
 		if err != nil {
 			return nil, err
 		}
 		return tls.Client(raw, config), nil // the transport does the handshake
 	}
+
 	const idle, connections, buffer = 30 * time.Second, 64, 64 << 10
 	return &http.Transport{
 		DialContext: dial, DialTLSContext: dialTLS, DisableCompression: true,
@@ -124,10 +129,12 @@ func (c *Conn) bases() (list []string) {
 	if len(c.cfg.HTTPURLs) > 0 {
 		return slices.Clone(c.cfg.HTTPURLs)
 	}
+
 	scheme := "https://"
 	if c.plaintext() {
 		scheme = "http://"
 	}
+
 	for _, addr := range c.routes.Load().httpAddrs {
 		list = append(list, scheme+addr)
 	}
@@ -143,31 +150,37 @@ func (t *Transfer) Send(ctx context.Context, method, path string, header http.He
 	if t.c.ctx.Err() != nil {
 		return nil, ErrClosed
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	w := &watchdog{cancel: cancel, limit: laterStall}
 	if !t.wasSilent && len(t.c.bases()) > 1 {
 		w.limit = firstStall
 	}
+
 	w.timer = time.AfterFunc(w.limit, func() { cancel(errStalled) })
 	q, err := t.request(ctx, method, path, header)
 	if err != nil {
 		w.end()
 		return nil, err
 	}
+
 	if size > 0 {
 		q.Body = io.NopCloser(&sentBody{body, w})
 		q.ContentLength = size
 	}
+
 	r, err := t.c.transport.RoundTrip(q)
 	if err != nil {
 		w.end()
 		return nil, fmt.Errorf("%w: %s: %w", ErrUnavailable, t.base, err)
 	}
+
 	r.Body = &receivedBody{r.Body, w}
 	if r.StatusCode/100 != 2 {
 		defer r.Body.Close()
 		return nil, statusError(r)
 	}
+
 	w.timer.Stop()
 	return r, nil
 }
@@ -183,25 +196,31 @@ func (t *Transfer) request(ctx context.Context, method, path string, header http
 		}
 		t.base = strings.TrimRight(all[rand.IntN(len(all))], "/")
 	}
+
 	q, err := http.NewRequestWithContext(ctx, method, t.base+path, nil)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
+
 	if q.Header = header.Clone(); q.Header == nil {
 		q.Header = make(http.Header)
 	}
+
 	q.Header.Set(pb.HeaderCluster, t.c.ClusterID())
 	if !t.c.hasToken() {
 		return q, nil
 	}
+
 	credential := bearer{cfg: &t.c.cfg}
 	if q.URL.Scheme == "http" {
 		credential.exposed = t.c.checkPlaintext(q.URL.Host, q.URL.Hostname())
 	}
+
 	values, err := credential.GetRequestMetadata(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s", resultErrors[status.Code(err)], status.Convert(err).Message())
 	}
+
 	q.Header.Set("Authorization", values["authorization"])
 	return q, nil
 }
@@ -218,17 +237,21 @@ func (t *Transfer) Retry(ctx context.Context, err error) error {
 	if t.stalled.IsZero() {
 		t.stalled = time.Now()
 	}
+
 	isSilent := errors.Is(err, errStalled)
 	if isSilent { // nodes that have refused at once are a better choice than this one
 		t.failed = nil
 		t.wasSilent = true
 	}
+
 	t.failed = append(t.failed, t.base)
 	t.base = ""
+
 	waited := time.Since(t.stalled)
 	if waited >= t.c.cfg.Timeout {
 		return err
 	}
+
 	if ended := sleep.For(ctx, min(max(waited/2, 20*time.Millisecond), time.Second)); ended != nil {
 		return fmt.Errorf("%w: %w", ended, err)
 	}

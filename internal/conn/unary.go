@@ -55,6 +55,7 @@ func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect
 	if effect == Keyed {
 		ctx = WithHeader(ctx, "idempotency-key", rand.Text())
 	}
+
 	send := func(ctx context.Context) (R, error) { return method(ctx, q) }
 	err = c.retry(ctx, wait, effect, func(ctx context.Context) (err error) {
 		switch effect {
@@ -67,6 +68,7 @@ func LongCall[Q, R any](ctx context.Context, c *Conn, wait time.Duration, effect
 		}
 		return err
 	})
+
 	return r, err
 }
 
@@ -84,29 +86,35 @@ func WithHeader(ctx context.Context, name, value string) context.Context {
 func (c *Conn) retry(ctx context.Context, wait time.Duration, effect Effect, call func(context.Context) error) error {
 	attempts, cancel := context.WithTimeout(ctx, c.cfg.Timeout+wait)
 	defer cancel()
+
 	ctx = attempts
 	if wait > 0 {
 		ctx, cancel = context.WithTimeout(attempts, c.cfg.Timeout)
 		defer cancel()
 	}
+
 	if err := ctx.Err(); err != nil {
 		return fmt.Errorf("%w: %w", ErrUnavailable, err)
 	}
+
 	unsure := false // an earlier attempt may have had an effect
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		err, said := unaryError(call(attempts))
 		if unsure && effect.writes() && Denied(err) {
 			return fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 		}
+
 		lost := errors.Is(err, ErrOutcomeUnknown)
 		if (!lost && !errors.Is(err, ErrUnavailable)) || (lost && effect == NotIdempotent) {
 			return err
 		}
+
 		unsure = unsure || lost
 		if sleep.For(ctx, pause) == nil {
 			_ = c.refresh(ctx) // to try another node if this one is down
 			continue
 		}
+
 		kind := ErrUnavailable
 		if unsure && effect.writes() {
 			kind = ErrOutcomeUnknown
@@ -120,13 +128,16 @@ func unaryError(err error) (_ error, said string) {
 	if err == nil || errors.Is(err, ErrClosed) {
 		return err, ""
 	}
+
 	said = status.Convert(err).Message()
 	if errors.Is(err, ErrOutcomeUnknown) { // the connection was lost
 		return err, said
 	}
+
 	if denial := Denial(err); denial != nil {
 		return denial, said
 	}
+
 	kind := resultErrors[status.Code(err)]
 	for _, d := range status.Convert(err).Details() {
 		if info, ok := d.(*errdetails.ErrorInfo); ok && (info.Reason == "OVERLOADED" || info.Reason == "EXPIRED") {
@@ -137,6 +148,7 @@ func unaryError(err error) (_ error, said string) {
 			kind = ErrGone
 		}
 	}
+
 	switch {
 	case status.Code(err) == codes.Canceled: // the call may have been executed
 		kind = ErrOutcomeUnknown

@@ -15,6 +15,7 @@ import (
 func (c *Conn) passWarnings(ctx context.Context, method string, q, r any, node *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	var trailer metadata.MD
 	err := invoke(ctx, method, q, r, node, append(slices.Clip(opts), grpc.Trailer(&trailer))...)
+
 	for _, value := range trailer.Get(warning.Trailer) {
 		if c.cfg.OnWarning != nil {
 			c.cfg.OnWarning(ctx, warning.Decode(value))

@@ -16,9 +16,11 @@ func init() {
 	if text == "" {
 		return
 	}
+
 	n, err := strconv.ParseUint(text, 10, 8)
 	if err != nil {
 		panic(fmt.Sprintf("%s: %v", Environment, err))
 	}
+
 	Set(Bug(n))
 }

@@ -47,12 +47,14 @@ type Result struct {
 func (l Load) Run(ctx context.Context, do Work) Result {
 	begin := time.Now()
 	times := make([]histogram, min(l.Callers, histograms))
+
 	tallies := make([]tally, l.Callers)
 	var running sync.WaitGroup
 	for caller := range l.Callers {
 		running.Go(func() { tallies[caller] = l.caller(ctx, begin, caller, do, &times[caller%len(times)]) })
 	}
 	running.Wait()
+
 	r := Result{Duration: max(0, min(time.Since(begin)-l.Warmup, l.Duration))}
 	for i := range tallies {
 		t := &tallies[i]
@@ -60,14 +62,17 @@ func (l Load) Run(ctx context.Context, do Work) Result {
 		r.Errors += t.errors
 		r.Unknown += t.unknown
 		r.Max = max(r.Max, t.max)
+
 		if r.SampleError == nil {
 			r.SampleError = t.failure
 		}
 	}
+
 	var all histogram
 	for i := range times {
 		all.merge(&times[i])
 	}
+
 	quantile := func(q float64) time.Duration { return min(all.quantile(q), r.Max) }
 	r.P50, r.P95, r.P99, r.P999 = quantile(0.50), quantile(0.95), quantile(0.99), quantile(0.999)
 	if r.Duration > 0 {
@@ -88,6 +93,7 @@ func (l Load) caller(ctx context.Context, begin time.Time, caller int, do Work, 
 	from := begin.Add(l.Warmup)
 	to := begin.Add(l.Warmup + l.Duration)
 	next := l.keys(caller)
+
 	sample := max(l.Sample, 1)
 	start := time.Now()
 	for n := 0; ; n++ {
@@ -100,13 +106,16 @@ func (l Load) caller(ctx context.Context, begin time.Time, caller int, do Work, 
 		case n%sample == 0:
 			start = time.Now()
 		}
+
 		if !start.Before(to) || ctx.Err() != nil {
 			return t
 		}
+
 		err := do(ctx, caller, next())
 		if err != nil && ctx.Err() != nil {
 			return t // the run was interrupted, so this is not an error of the cluster
 		}
+
 		switch {
 		case start.Before(from):
 		case err == nil:
@@ -133,6 +142,7 @@ func (l Load) keys(caller int) func() int {
 		z := rand.NewZipf(rand.New(rand.NewPCG(uint64(caller), 1)), l.Zipf, 1, uint64(keys-1))
 		return func() int { return int(z.Uint64()) }
 	}
+
 	// Each caller goes through the keys with its own step, which is faster than a random generator.
 	key := caller * 7919 % keys
 	step := 1 + 2*(caller%50)
@@ -181,6 +191,7 @@ func (h *histogram) quantile(q float64) time.Duration {
 	for i := range h.buckets {
 		count += h.buckets[i].Load()
 	}
+
 	rank := min(uint64(q*float64(count))+1, count)
 	for i := range h.buckets {
 		if seen += h.buckets[i].Load(); seen > 0 && seen >= rank {

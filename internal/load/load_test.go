@@ -17,10 +17,12 @@ func TestHistogramQuantilesAreAtMost4PercentTooHigh(t *testing.T) {
 			t.Errorf("%v is in the bucket that ends at %v", d, top)
 		}
 	}
+
 	var h histogram
 	for i := 1; i <= 1000; i++ {
 		h.add(time.Duration(i) * time.Microsecond)
 	}
+
 	if p := h.quantile(0.5); p < 500*time.Microsecond || p > 520*time.Microsecond {
 		t.Errorf("median %v", p)
 	}
@@ -49,6 +51,7 @@ func TestRunExcludesTheWarmUpAndReportsErrors(t *testing.T) {
 		if r.Ops != 600 || r.Errors != 200 || r.PerSecond != 300 || !errors.Is(r.SampleError, boom) {
 			t.Errorf("got %+v", r)
 		}
+
 		if r.P50 < 10*time.Millisecond || r.P50 > 11*time.Millisecond {
 			t.Errorf("median %v", r.P50)
 		}
@@ -59,6 +62,7 @@ func TestInterruptedRunReturnsItsResults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
+
 		l := Load{Callers: 1, Keys: 1, Warmup: time.Second, Duration: time.Hour}
 		r := l.Run(ctx, func(ctx context.Context, _, _ int) error { return sleep.For(ctx, 400*time.Millisecond) })
 		if r.Errors != 0 || r.Ops != 4 || r.PerSecond != 2 || r.Duration != 2*time.Second {

@@ -31,17 +31,20 @@ func RedirectsTLS(addrs, codes []string, callers int, config *tls.Config) (work 
 	if config != nil {
 		dial = (&tls.Dialer{NetDialer: dialer, Config: config}).DialContext
 	}
+
 	visitors := make([]visitor, callers)
 	for i := range visitors {
 		visitors[i].dial = dial
 		visitors[i].at = i % len(addrs)
 	}
+
 	work = func(ctx context.Context, caller, key int) (err error) {
 		v := &visitors[caller]
 		for range len(addrs) + 1 { // the first address twice: its server may have restarted since the last visit
 			if err = v.visit(ctx, addrs[v.at], codes[key]); err == nil {
 				return nil
 			}
+
 			v.close()
 			if errors.Is(err, errNoRedirect) || ctx.Err() != nil {
 				return err
@@ -50,6 +53,7 @@ func RedirectsTLS(addrs, codes []string, callers int, config *tls.Config) (work 
 		}
 		return err
 	}
+
 	return work, func() {
 		for i := range visitors {
 			visitors[i].close()
@@ -73,17 +77,20 @@ func (v *visitor) visit(ctx context.Context, addr, code string) (err error) {
 		}
 		v.answers = bufio.NewReader(v.conn)
 	}
+
 	if err := v.conn.SetDeadline(time.Now().Add(visitTimeout)); err != nil {
 		return err
 	}
 	if _, err := fmt.Fprintf(v.conn, "GET /%s HTTP/1.1\r\nHost: %s\r\nUser-Agent: %s\r\n\r\n", code, addr, browser); err != nil {
 		return err
 	}
+
 	r, err := http.ReadResponse(v.answers, nil)
 	if err != nil {
 		return err
 	}
 	defer r.Body.Close() // reads the rest of the response
+
 	if r.StatusCode == http.StatusServiceUnavailable {
 		return fmt.Errorf("GET %s/%s: status %s", addr, code, r.Status)
 	}

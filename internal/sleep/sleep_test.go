@@ -12,6 +12,7 @@ func TestForEndsAfterItsTimeOrWithItsContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
+
 		for _, step := range []struct {
 			asked, slept time.Duration
 			err          error
@@ -42,6 +43,7 @@ func TestJitteredWaitsBetweenHalfAndAllOfItsTime(t *testing.T) {
 			}
 			times[slept] = true
 		}
+
 		if len(times) < 50 {
 			t.Errorf("100 calls slept for only %d different times", len(times))
 		}
@@ -54,6 +56,7 @@ func TestLoopsWithDifferentPeriodsTickTogether(t *testing.T) {
 		if short, long := UntilTick(250*time.Millisecond), UntilTick(time.Second); short != 130*time.Millisecond || long != short {
 			t.Errorf("got %v and %v, want 130ms for both", short, long)
 		}
+
 		time.Sleep(UntilTick(time.Second))
 		if next := UntilTick(time.Second); next != time.Second {
 			t.Errorf("at a tick, the next one is %v away, want 1s", next)

@@ -30,6 +30,7 @@ func (t *Tracer) Send(ctx context.Context) context.Context {
 		spanID := c.SpanID()
 		b = append(append(b, traceID[:]...), spanID[:]...)
 	}
+
 	if b == nil {
 		return ctx
 	}
@@ -41,6 +42,7 @@ func (t *Tracer) Receive(ctx context.Context) context.Context {
 	if t == nil {
 		return ctx
 	}
+
 	var callers Callers
 	for _, value := range metadata.ValueFromIncomingContext(ctx, callersHeader) {
 		for b := []byte(value); len(b) >= callerBytes && len(callers) < MaxCallers; b = b[callerBytes:] {

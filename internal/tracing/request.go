@@ -44,6 +44,7 @@ func (t *Tracer) Begin(ctx context.Context, operation string) context.Context {
 	if r == nil || r.begun.Swap(true) {
 		return ctx
 	}
+
 	_, span := t.requests.Start(under(r.parent), operation, trace.WithSpanKind(trace.SpanKindServer),
 		trace.WithTimestamp(r.arrived), trace.WithAttributes(keyProtocol.String(r.protocol)))
 	if span.SpanContext().IsSampled() {
@@ -96,5 +97,6 @@ func (r *Request) Observe(histogram prometheus.Observer, value float64) {
 			return
 		}
 	}
+
 	histogram.Observe(value)
 }

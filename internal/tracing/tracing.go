@@ -111,15 +111,18 @@ func (t *Tracer) Entry(e Entry, waiting Step) {
 	if len(waiting) == 0 {
 		return
 	}
+
 	links := make([]trace.Link, min(len(waiting), MaxCallers))
 	for i := range links {
 		links[i].SpanContext = waiting[i].SpanContext()
 	}
+
 	ctx, entry := t.steps.Start(context.Background(), "entry", trace.WithTimestamp(e.Proposed), trace.WithLinks(links...),
 		trace.WithAttributes(keyShard.Int64(int64(e.Shard)), keyCommands.Int(e.Commands)))
 	for _, span := range waiting {
 		span.AddLink(trace.Link{SpanContext: entry.SpanContext()})
 	}
+
 	if e.Index != 0 {
 		entry.SetAttributes(keyIndex.Int64(int64(e.Index)))
 		_, replicate := t.steps.Start(ctx, "replicate", trace.WithTimestamp(e.Proposed))
@@ -127,5 +130,6 @@ func (t *Tracer) Entry(e Entry, waiting Step) {
 		_, apply := t.steps.Start(ctx, "apply", trace.WithTimestamp(e.Committed))
 		apply.End(trace.WithTimestamp(e.Applied))
 	}
+
 	end(entry, e.Index == 0)
 }

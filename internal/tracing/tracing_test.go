@@ -47,10 +47,12 @@ func TestAFailedEntryLinksToAllItsCallersAndHasNoApply(t *testing.T) {
 	tracer, spans := newTracer()
 	want := callers(3)
 	tracer.Entry(Entry{Proposed: time.Now()}, tracer.Step(want.Context(t.Context()), "propose", 1))
+
 	ended := spans.Ended()
 	if len(ended) != 1 || ended[0].Status().Code != codes.Error || ended[0].Parent().IsValid() {
 		t.Fatalf("got %v, want one failed span without a parent", tracetest.SpanStubsFromReadOnlySpans(ended))
 	}
+
 	if got := ended[0].Links(); !slices.EqualFunc(got, want, func(l sdk.Link, c trace.SpanContext) bool { return l.SpanContext.TraceID() == c.TraceID() }) {
 		t.Errorf("got the links %v, want one into each trace of %v", got, want)
 	}

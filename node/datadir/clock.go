@@ -34,6 +34,7 @@ func (d *Dir) KeptClock() (ahead time.Duration, err error) {
 	if err != nil {
 		return 0, fmt.Errorf("read %s: %w", path, err)
 	}
+
 	var kept clockVerdict
 	if err := json.Unmarshal(b, &kept); err != nil {
 		return 0, fmt.Errorf("%s is damaged: %w", path, err)

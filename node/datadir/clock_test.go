@@ -12,6 +12,7 @@ func TestAVerdictSurvivesAPowerCut(t *testing.T) {
 	if err := makeDir(disk, "data"); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, want := range []time.Duration{time.Hour, -16700 * time.Millisecond, 0} {
 		if err := newDir(Options{Path: "data", FS: disk}).KeepClock(want); err != nil {
 			t.Fatal(err)

@@ -73,33 +73,41 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 	if o.BoltLog && o.FS != nil {
 		return nil, errors.New("BoltDB needs the real file system: choose the other Raft log")
 	}
+
 	if err := makeDir(d.disk, o.Path); err != nil {
 		return nil, fmt.Errorf("make the data directory: %w", err)
 	}
+
 	id, found, err := loadIdentity(d.disk, o.Path)
 	if err != nil {
 		return nil, err
 	}
+
 	provenRecent, err := d.checkNotTooOld(ctx, id)
 	if err != nil {
 		return nil, err
 	}
+
 	if o.FS == nil { // other file systems have no owners and modes
 		if err := d.protect(); err != nil {
 			return nil, err
 		}
 	}
+
 	if err := id.checkRecovered(); err != nil {
 		return nil, err
 	}
+
 	format := logPebble
 	if o.BoltLog {
 		format = logBolt
 	}
+
 	newFormat, err := id.useLog(format)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := d.openKeys(ctx); err != nil {
 		return nil, err
 	}
@@ -109,23 +117,28 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 	if id.ClusterID == "" && !o.MayBeNew {
 		return nil, fmt.Errorf("data directory %s belongs to no cluster yet: start with --bootstrap to create a cluster, or with --join to join one", o.Path)
 	}
+
 	key, newKey, err := id.openKey(d.keys.FS(d.disk), o.Path)
 	if err != nil {
 		return nil, err
 	}
+
 	newLevel := id.ClusterID == "" && id.Level == 0
 	if newLevel {
 		id.Level = fsm.MinLevel
 	}
+
 	newMinLevel := provenRecent && id.MinLevel < fsm.MinLevel
 	if newMinLevel {
 		id.MinLevel = fsm.MinLevel
 	}
+
 	if newFormat || newKey || newLevel || newMinLevel {
 		if err := id.save(d.disk, o.Path); err != nil {
 			return nil, err
 		}
 	}
+
 	d.key = key
 	d.identity.Store(&id)
 	return d, nil
@@ -146,11 +159,13 @@ func (d *Dir) SetClusterID(clusterID string) error {
 func (d *Dir) change(edit func(*identity)) error {
 	d.saving.Lock()
 	defer d.saving.Unlock()
+
 	id := *d.identity.Load()
 	edit(&id)
 	if err := id.save(d.disk, d.options.Path); err != nil {
 		return err
 	}
+
 	d.identity.Store(&id)
 	return nil
 }

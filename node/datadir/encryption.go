@@ -33,19 +33,23 @@ func (d *Dir) openKeys(ctx context.Context) (err error) {
 		_, err := readKeys(disk, dir, nil)
 		return err
 	}
+
 	ring, err := d.options.Encryption.Ring(ctx)
 	if err != nil {
 		return err
 	}
+
 	// A running node holds the lock of the state database.
 	if err := disk.MkdirAll(disk.PathJoin(dir, stateDir), 0o700); err != nil {
 		return fmt.Errorf("make the data directory: %w", err)
 	}
+
 	lock, err := disk.Lock(disk.PathJoin(dir, stateDir, "LOCK"))
 	if err != nil {
 		return fmt.Errorf("lock data directory %s: %w", dir, err)
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
+
 	files := 0
 	d.keys, err = crypt.Open(ctx, crypt.Options{FS: disk, Dir: dir, Ring: ring, Names: encryptedFiles,
 		Copy: func(keys *crypt.Keys, from, to string) error {
@@ -61,6 +65,7 @@ func (d *Dir) openKeys(ctx context.Context) (err error) {
 	if err == nil {
 		d.options.Logger.Info("the data directory is encrypted", "key", d.keys.RingKey(), "rewritten_files", files)
 	}
+
 	return err
 }
 
@@ -78,6 +83,7 @@ func (d *Dir) FollowRing(ctx context.Context) {
 	if d.keys == nil || d.options.Encryption.Reload == 0 {
 		return
 	}
+
 	logged := ""
 	for sleep.Jittered(ctx, d.options.Encryption.Reload) == nil {
 		before := d.keys.RingKey()
@@ -85,6 +91,7 @@ func (d *Dir) FollowRing(ctx context.Context) {
 		if err == nil {
 			err = d.keys.Use(ring)
 		}
+
 		switch {
 		case ctx.Err() != nil:
 			return

@@ -17,6 +17,7 @@ func replaceFile(filesystem vfs.FS, dir, name string, b []byte) error {
 	if err := writeSynced(filesystem, path+".new", b); err != nil {
 		return err
 	}
+
 	// If the process stops here, the .new file stays until the next call replaces it.
 	if err := filesystem.Rename(path+".new", path); err != nil {
 		return err
@@ -35,9 +36,11 @@ func makeDir(filesystem vfs.FS, dir string) error {
 		}
 		above = append(above, filesystem.PathDir(last))
 	}
+
 	if err := filesystem.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
+
 	for _, parent := range above {
 		if err := durable.SyncDir(filesystem.OpenDir, parent); err != nil {
 			return err
@@ -61,6 +64,7 @@ func writeSynced(filesystem vfs.FS, path string, b []byte) error {
 	if err != nil {
 		return errors.Join(err, f.Close())
 	}
+
 	return errors.Join(f.Sync(), f.Close())
 }
 

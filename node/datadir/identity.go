@@ -50,6 +50,7 @@ func (id *identity) useLog(kind string) (changed bool, err error) {
 		id.RaftLog = kind
 		return true, nil
 	}
+
 	return false, fmt.Errorf("this data directory has Raft logs of the format %s, not %s: start with --raft-log=%s, or as a new node with an empty directory",
 		id.RaftLog, kind, id.RaftLog)
 }
@@ -79,6 +80,7 @@ func loadIdentity(filesystem vfs.FS, dir string) (id identity, found bool, err e
 	if err != nil {
 		return identity{}, false, fmt.Errorf("read %s: %w", path, err)
 	}
+
 	id, err = parseIdentity(b)
 	if errors.Is(err, errNoChecksum) {
 		return identity{}, false, errTooOld(dir)
@@ -86,6 +88,7 @@ func loadIdentity(filesystem vfs.FS, dir string) (id identity, found bool, err e
 	if err != nil {
 		return identity{}, false, fmt.Errorf("%s is damaged: %w: %s", path, err, AdviceLost)
 	}
+
 	if id.Level > fsm.Level {
 		return identity{}, false, fmt.Errorf("data directory %s has data of feature level %d, but this program has level %d: "+
 			"start the newer version again; to go back, restore a backup from before the upgrade into a new cluster", dir, id.Level, fsm.Level)
@@ -107,6 +110,7 @@ func checksumOf(b []byte) (string, error) {
 	if err := json.Unmarshal(b, &fields); err != nil {
 		return "", err
 	}
+
 	delete(fields, "checksum")
 	canonical, err := json.Marshal(fields)
 	if err != nil {
@@ -123,6 +127,7 @@ func parseIdentity(b []byte) (identity, error) {
 	if err := json.Unmarshal(b, &file); err != nil {
 		return identity{}, err
 	}
+
 	sum, err := checksumOf(b)
 	switch {
 	case err != nil:
@@ -134,6 +139,7 @@ func parseIdentity(b []byte) (identity, error) {
 	case len(file.NodeID) != 32:
 		return identity{}, fmt.Errorf("node_id has %d digits, want 32", len(file.NodeID))
 	}
+
 	file.RaftLog = strings.TrimSuffix(file.RaftLog, newerMark)
 	return file.identity, nil
 }
@@ -143,14 +149,17 @@ func (id identity) save(filesystem vfs.FS, dir string) error {
 	if id.Level >= fsm.MinLevel {
 		id.RaftLog += newerMark
 	}
+
 	b, err := json.Marshal(id)
 	if err != nil {
 		return fmt.Errorf("encode the node's identity: %w", err)
 	}
+
 	file := sealed{identity: id}
 	if file.Checksum, err = checksumOf(b); err != nil {
 		return fmt.Errorf("encode the node's identity: %w", err)
 	}
+
 	if b, err = json.MarshalIndent(file, "", "  "); err != nil {
 		return fmt.Errorf("encode the node's identity: %w", err)
 	}

@@ -38,45 +38,56 @@ func OpenStoredLog(dir string, group uint32, ring crypt.Ring) (_ *StoredLog, err
 			err = errors.Join(fmt.Errorf("log of group %d in %s: %w", group, dir, err), s.Close())
 		}
 	}()
+
 	if _, err := os.Stat(filepath.Join(dir, identityFile)); err != nil {
 		return nil, err
 	}
+
 	id, _, err := loadIdentity(vfs.Default, dir)
 	if err != nil {
 		return nil, err
 	}
+
 	given := func(context.Context) (crypt.Ring, error) { return ring, nil }
 	d := newDir(Options{Path: dir, Encryption: Encryption{Ring: given}})
 	if _, err := d.checkNotTooOld(context.Background(), id); err != nil {
 		return nil, err
 	}
+
 	keys, err := readKeys(vfs.Default, dir, ring)
 	if err != nil {
 		return nil, err
 	}
+
 	registry, err := fsm.New() // only the machine's own rows are read, so no data type is needed
 	if err != nil {
 		return nil, err
 	}
+
 	state, err := storage.Open(storage.Options{Divide: registry.Divide, Dir: filepath.Join(dir, stateDir), Keys: keys, ReadOnly: true, OnFatal: ExitUnreadable})
 	if err != nil {
 		return nil, err
 	}
+
 	s.close = append(s.close, state.Close)
 	view := state.Shard(group).View()
 	s.Applied, err = fsm.ReadApplied(view)
 	_ = view.Close()
+
 	if err != nil {
 		return nil, err
 	}
+
 	provider, err := openStoredLogs(dir, group, keys)
 	if err != nil {
 		return nil, err
 	}
+
 	s.close = append(s.close, provider.Close)
 	if s.log, err = provider.Open(group); err != nil {
 		return nil, err
 	}
+
 	s.close = append(s.close, s.log.Close)
 	var firstErr, lastErr error
 	s.First, firstErr = s.log.FirstIndex()
@@ -90,6 +101,7 @@ func openStoredLogs(dir string, group uint32, keys *crypt.Keys) (raftlog.Provide
 	if group == catalogGroup {
 		dir = filepath.Join(filepath.Dir(dir), "catalog")
 	}
+
 	if _, err := os.Stat(filepath.Join(dir, boltFile(group))); err == nil {
 		return bolt.Open(bolt.Options{Dir: dir, Keys: keys, ReadOnly: true})
 	}
@@ -112,6 +124,7 @@ func (s *StoredLog) Entries(f func(*raft.Log) error) error {
 		case err != nil:
 			return fmt.Errorf("log of group %d: %w", s.Group, err)
 		}
+
 		if err := f(&l); err != nil {
 			return err
 		}

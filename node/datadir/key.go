@@ -36,10 +36,12 @@ func (id *identity) openKey(filesystem vfs.FS, dir string) (key ed25519.PrivateK
 			return nil, false, fmt.Errorf("%s is damaged: %w: %s", path, err, AdviceLost)
 		}
 	}
+
 	public := publicKey(key)
 	if id.Key != "" && id.Key != public {
 		return nil, false, fmt.Errorf("%s contains the key of another node than %s: %s", path, identityFile, AdviceLost)
 	}
+
 	changed = id.Key == ""
 	id.Key = public
 	return key, changed, nil
@@ -50,6 +52,7 @@ func makeKey(filesystem vfs.FS, dir string) (ed25519.PrivateKey, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return nil, err
@@ -62,10 +65,12 @@ func parseKey(text []byte) (ed25519.PrivateKey, error) {
 	if block == nil {
 		return nil, errors.New("no key in PEM format")
 	}
+
 	parsed, err := x509.ParsePKCS8PrivateKey(block.Bytes)
 	if err != nil {
 		return nil, err
 	}
+
 	key, ok := parsed.(ed25519.PrivateKey)
 	if !ok {
 		return nil, fmt.Errorf("the key is a %T, want an Ed25519 key", parsed)

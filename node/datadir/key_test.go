@@ -14,11 +14,13 @@ func TestTheKeyNeverChanges(t *testing.T) {
 	if err := makeDir(disk, "data"); err != nil {
 		t.Fatal(err)
 	}
+
 	id := identity{NodeID: NewID()}
 	key, changed, err := id.openKey(disk, "data")
 	if err != nil || !changed || id.Key != publicKey(key) {
 		t.Fatalf("made %v, %v, %v", id.Key, changed, err)
 	}
+
 	left := disk.CrashClone(vfs.CrashCloneCfg{})
 	for name, id := range map[string]identity{"after a restart": id, "before the identity was written": {NodeID: id.NodeID}} {
 		again, changed, err := id.openKey(left, "data")
@@ -34,10 +36,12 @@ func TestAKeyThatIsNotTheNodesIsRefused(t *testing.T) {
 	if _, _, err := owner.openKey(disk, ""); err != nil {
 		t.Fatal(err)
 	}
+
 	stranger := identity{NodeID: NewID(), Key: "another"}
 	if _, _, err := stranger.openKey(disk, ""); err == nil || !strings.Contains(err.Error(), "another node") {
 		t.Errorf("the key of another node: %v", err)
 	}
+
 	if err := disk.Remove(keyFile); err != nil {
 		t.Fatal(err)
 	}
@@ -58,6 +62,7 @@ func TestOnlyTheOwnerMayReadTheKey(t *testing.T) {
 	if _, _, err := id.openKey(vfs.Default, dir); err != nil {
 		t.Fatal(err)
 	}
+
 	info, err := os.Stat(filepath.Join(dir, keyFile))
 	if err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("its mode is %v, %v", info.Mode(), err)

@@ -30,6 +30,7 @@ func (d *Dir) KeepLevel(level int) error {
 	if err := d.change(func(id *identity) { id.Level = level }); err != nil {
 		return err
 	}
+
 	d.options.Logger.Info("the cluster has reached a feature level; older versions can no longer use this data", "feature_level", level)
 	return nil
 }
@@ -44,6 +45,7 @@ func (d *Dir) checkNotTooOld(ctx context.Context, id identity) (proven bool, _ e
 	if id.MinLevel >= fsm.MinLevel || id.ClusterID == "" {
 		return true, nil
 	}
+
 	// The identity's level proves little. b01553cd stores it only when it first reads the topology, and also in older
 	// directories that it upgrades.
 	t, found, err := d.storedTopology(ctx)
@@ -57,6 +59,7 @@ func (d *Dir) checkNotTooOld(ctx context.Context, id identity) (proven bool, _ e
 	case t.Level() < fsm.MinLevel:
 		return false, errTooOld(d.options.Path)
 	}
+
 	// A node would stop at an old entry in its log, and so would each new replica to which it sends that entry.
 	hasOld, err := d.hasOldEntries(ctx, id, &t)
 	if hasOld {
@@ -71,14 +74,17 @@ func (d *Dir) hasOldEntries(ctx context.Context, id identity, t *catalog.Topolog
 	if err != nil {
 		return false, err
 	}
+
 	found, err := d.anyBeginsTooOld(d.CatalogLog(), keys, []uint32{catalogGroup})
 	if found || err != nil {
 		return found, err
 	}
+
 	var shards []uint32
 	for _, shard := range t.Shards {
 		shards = append(shards, shard.ID)
 	}
+
 	// The identity has the real format. Whether the flags agree with it is checked later.
 	return d.anyBeginsTooOld(Part{Path: d.path(raftDir), Bolt: id.RaftLog == logBolt}, keys, shards)
 }
@@ -90,23 +96,28 @@ func (d *Dir) anyBeginsTooOld(where Part, keys *crypt.Keys, groups []uint32) (fo
 	} else {
 		logs, err = raftlog.Open(raftlog.Options{FS: unlocked{d.disk}, Dir: where.Path, Keys: keys, ReadOnly: true, OnFatal: ExitUnreadable})
 	}
+
 	if err != nil {
 		return false, err
 	}
+
 	defer func() { err = errors.Join(err, logs.Close()) }()
 	for _, group := range groups {
 		if _, err := d.disk.Stat(d.disk.PathJoin(where.Path, boltFile(group))); where.Bolt && err != nil {
 			continue // this node has no replica of the shard
 		}
+
 		log, err := logs.Open(group)
 		if err != nil {
 			return false, err
 		}
+
 		found, err := beginsTooOld(group, log)
 		if err = errors.Join(err, log.Close()); found || err != nil {
 			return found, err
 		}
 	}
+
 	return false, nil
 }
 
@@ -118,6 +129,7 @@ func beginsTooOld(group uint32, log raftlog.Log) (bool, error) {
 	if err := errors.Join(firstErr, lastErr); err != nil {
 		return false, err
 	}
+
 	for index := max(first, 1); index <= last; index++ {
 		var stored raft.Log
 		err := log.GetLog(index, &stored)
@@ -130,16 +142,19 @@ func beginsTooOld(group uint32, log raftlog.Log) (bool, error) {
 		if stored.Type != raft.LogCommand {
 			continue
 		}
+
 		entry, err := fsm.DecodeEntry(stored.Data)
 		if err != nil {
 			return false, err
 		}
+
 		executes := entry.Kind == fsm.Sweep || len(entry.Frames) > 0
 		isUnstamped := group == catalogGroup && entry.Level == 0 // see fsm.Entry.Level
 		if executes && !isUnstamped {
 			return entry.Level < fsm.MinLevel, nil
 		}
 	}
+
 	return false, nil
 }
 
@@ -148,20 +163,24 @@ func (d *Dir) storedTopology(ctx context.Context) (t catalog.Topology, found boo
 	if exists, err := d.State().exists(d.disk); err != nil || !exists {
 		return t, false, err // checkParts reports a missing database
 	}
+
 	keys, err := d.storedKeys(ctx)
 	if err != nil {
 		return t, false, err
 	}
+
 	registry, err := fsm.New() // no shard is read, so no data type is needed
 	if err != nil {
 		return t, false, err
 	}
+
 	state, err := storage.Open(storage.Options{
 		FS: unlocked{d.disk}, Dir: d.path(stateDir), Keys: keys, Divide: registry.Divide, ReadOnly: true, OnFatal: ExitUnreadable,
 	})
 	if err != nil {
 		return t, false, err
 	}
+
 	view := state.Shard(catalogGroup).View()
 	t, found, err = catalog.ReadTopology(catalog.View(view), nil)
 	return t, found, errors.Join(err, view.Close(), state.Close())

@@ -17,6 +17,7 @@ func TestOlderProgramsRefuseADirectoryOnceTheLevelHasRisen(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, step := range []struct {
 		level int
 		this  bool // whether this program accepts the directory
@@ -24,11 +25,13 @@ func TestOlderProgramsRefuseADirectoryOnceTheLevelHasRisen(t *testing.T) {
 		if err := d.KeepLevel(step.level); err != nil {
 			t.Fatal(err)
 		}
+
 		var raw identity
 		b, _ := readFile(disk, d.path(identityFile))
 		if err := json.Unmarshal(b, &raw); err != nil || raw.RaftLog != logPebble+newerMark {
 			t.Errorf("%+v: a program below fsm.MinLevel reads the format %q (%v)", step, raw.RaftLog, err)
 		}
+
 		id, _, err := loadIdentity(disk, "data")
 		if step.this && id != *d.identity.Load() {
 			t.Errorf("%+v: got %+v (%v), want %+v", step, id, err, *d.identity.Load())
@@ -46,10 +49,12 @@ func TestAMemberWithoutALevelAndATopologyIsAccepted(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	state, err := storage.Open(storage.Options{FS: o.FS, Dir: d.State().Path})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := state.Close(); err != nil {
 		t.Fatal(err)
 	}

@@ -69,6 +69,7 @@ func (d *Dir) checkParts(id identity, found bool) error {
 				p.Path, identityFile, id.ClusterID, AdviceLost)
 		}
 	}
+
 	return nil
 }
 
@@ -78,12 +79,14 @@ func (p Part) exists(filesystem vfs.FS) (bool, error) {
 		if filesystem.PathBase(path) == catalogDir {
 			path = filesystem.PathJoin(path, boltFile(catalogGroup))
 		}
+
 		_, err := filesystem.Stat(path)
 		if errors.Is(err, fs.ErrNotExist) {
 			return false, nil
 		}
 		return err == nil, err
 	}
+
 	found, err := pebble.Peek(path, filesystem)
 	if errors.Is(err, fs.ErrNotExist) {
 		return false, nil

@@ -13,6 +13,7 @@ func TestDamageFoundWhileRunningIsReportedWithAdvice(t *testing.T) {
 	if why := Explain("d", found).Error(); !strings.Contains(why, "checksum mismatch") || !strings.Contains(why, "directory d is damaged") {
 		t.Errorf("damage: %s", why)
 	}
+
 	full := errors.New("no space left on device")
 	if why := Explain("d", full); why != full { //nolint:errorlint // the error must not be wrapped
 		t.Errorf("a full disk: %v", why)

@@ -24,22 +24,27 @@ func (d *Dir) protect() error {
 	if err != nil {
 		return fmt.Errorf("data directory: %w", err)
 	}
+
 	if uid, ok := ownerOf(info); ok && uid != os.Geteuid() {
 		d.options.Logger.Warn("the data directory belongs to another user, who can read and change all data: make the user of this process its owner",
 			"dir", dir, "owner", uid, "user", os.Geteuid())
 	}
+
 	if info.Mode().Perm()&0o077 == 0 {
 		return nil
 	}
+
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return fmt.Errorf("data directory: %w", err)
 	}
+
 	if i := slices.IndexFunc(entries, func(e fs.DirEntry) bool { return !slices.Contains(ownFiles, e.Name()) }); i >= 0 {
 		d.options.Logger.Warn("other users may read the data directory, and its mode was not changed because it contains other files: give the node a directory of its own",
 			"dir", dir, "mode", info.Mode().String(), "file", entries[i].Name())
 		return nil
 	}
+
 	if err := os.Chmod(dir, 0o700); err != nil {
 		d.options.Logger.Warn("other users may read the data directory: set its mode to 0700", "dir", dir, "mode", info.Mode().String(), "error", err)
 	}

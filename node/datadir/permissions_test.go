@@ -13,10 +13,12 @@ import (
 func protect(t *testing.T, dir string) (mode os.FileMode, logged string) {
 	t.Helper()
 	var lines bytes.Buffer
+
 	d := newDir(Options{Path: dir, Logger: slog.New(slog.NewTextHandler(&lines, nil))})
 	if err := d.protect(); err != nil {
 		t.Fatal(err)
 	}
+
 	info, err := os.Stat(dir)
 	if err != nil {
 		t.Fatal(err)
@@ -37,6 +39,7 @@ func TestADirectoryWithOtherFilesKeepsItsMode(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, "letter.txt"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	if mode, logged := protect(t, dir); mode != 0o755 || !strings.Contains(logged, "letter.txt") {
 		t.Errorf("mode %o, %q", mode, logged)
 	}
@@ -47,6 +50,7 @@ func TestADataDirectoryOfAnotherUserCausesAWarning(t *testing.T) {
 	if err := os.Chown(dir, 12345, -1); err != nil {
 		t.Skip("only root can give a directory away:", err)
 	}
+
 	if _, logged := protect(t, dir); !strings.Contains(logged, "level=WARN") || !strings.Contains(logged, "owner=12345") {
 		t.Errorf("logged %q", logged)
 	}

@@ -25,26 +25,32 @@ func OpenStopped(ctx context.Context, o Options) (_ *Dir, err error) {
 	if id.ClusterID == "" {
 		return nil, fmt.Errorf("%s is not the data directory of a member of a cluster: check --data", o.Path)
 	}
+
 	if info, err := os.Stat(d.path(identityFile)); err == nil && o.FS == nil {
 		if uid, ok := ownerOf(info); ok && uid != os.Geteuid() {
 			return nil, fmt.Errorf("data directory %s belongs to user %d: run this as that user, or the node cannot read the new files", o.Path, uid)
 		}
 	}
+
 	if _, err := d.checkNotTooOld(ctx, id); err != nil {
 		return nil, err
 	}
+
 	d.options.BoltLog = id.RaftLog == logBolt
 	if err := d.checkParts(id, true); err != nil {
 		return nil, err
 	}
+
 	lock, err := d.disk.Lock(d.path(stateDir, "LOCK"))
 	if err != nil {
 		return nil, fmt.Errorf("cannot lock data directory %s: stop the node first: %w", o.Path, err)
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }() // the state database takes it again
+
 	if d.keys, err = d.storedKeys(ctx); err != nil {
 		return nil, err
 	}
+
 	d.identity.Store(&id)
 	return d, nil
 }
@@ -73,6 +79,7 @@ func (d *Dir) BeginRecovery(code string, report any) error {
 	if err != nil {
 		return fmt.Errorf("store the report: %w", err)
 	}
+
 	return d.change(func(id *identity) {
 		id.Recovering = code
 		id.Level = fsm.Level // the recovery writes with the formats of this program

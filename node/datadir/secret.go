@@ -35,15 +35,18 @@ func (d *Dir) OpenSecret(given string, createsCluster bool) (string, error) {
 			return "", err
 		}
 	}
+
 	isMember := d.ClusterID() != ""
 	if !isMember && !createsCluster {
 		return given, nil // stored when the cluster has accepted it
 	}
+
 	path := d.path(secretFile)
 	kept, err := readSecret(d.keys.FS(d.disk), path, d.keys != nil)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return "", err
 	}
+
 	switch {
 	case kept != "" && (given == "" || given == kept):
 		return kept, nil
@@ -54,6 +57,7 @@ func (d *Dir) OpenSecret(given string, createsCluster bool) (string, error) {
 	case given == "":
 		given = NewSecret()
 	}
+
 	return given, d.KeepSecret(given)
 }
 

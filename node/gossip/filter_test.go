@@ -95,10 +95,12 @@ func checkStillWorks(t *testing.T, g *Gossip) {
 func downgradedError(t *testing.T, g *Gossip) []byte {
 	t.Helper()
 	const length = 64
+
 	response := exchange(t, g, streamHeader(length), make([]byte, length-1))
 	if len(response) < 6 || response[0] != encryptedMessage {
 		t.Fatalf("got %x, want an encrypted error", response)
 	}
+
 	response[5] = 0
 	return response
 }

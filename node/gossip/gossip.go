@@ -103,13 +103,16 @@ func Start(cfg Config) (*Gossip, error) {
 	if err != nil {
 		return nil, fmt.Errorf("gossip address %q: %w", cfg.Bind, err)
 	}
+
 	port, err := strconv.Atoi(portText)
 	if err != nil {
 		return nil, fmt.Errorf("gossip address %q: port: %w", cfg.Bind, err)
 	}
+
 	if err := cfg.Meta.fits(); err != nil {
 		return nil, err
 	}
+
 	mc := memberlist.DefaultLANConfig()
 	if cfg.Transport == nil {
 		ip, err := resolve(host)
@@ -122,6 +125,7 @@ func Start(cfg Config) (*Gossip, error) {
 		if !ip.IsLoopback() {
 			mc.SecretKey = cfg.Key
 		}
+
 		host = ip.String()
 		if cfg.Advertise != "" {
 			if ip, err = resolve(cfg.Advertise); err != nil {
@@ -130,11 +134,13 @@ func Start(cfg Config) (*Gossip, error) {
 			mc.AdvertiseAddr = ip.String()
 		}
 	}
+
 	g := &Gossip{
 		cfg: cfg, meta: cfg.Meta,
 		members: make(map[string]Member), leads: make(map[uint32]Lead), changed: make(chan struct{}, 1),
 		learned: make(chan struct{}, 1),
 	}
+
 	mc.Name = cfg.NodeID
 	mc.BindAddr = host
 	mc.BindPort = port
@@ -149,6 +155,7 @@ func Start(cfg Config) (*Gossip, error) {
 	mc.Alive = (*guard)(g)
 	mc.Merge = (*guard)(g)
 	mc.LogOutput, mc.Logger = nil, log.New(logWriter{cfg.Logger}, "", 0)
+
 	// memberlist.Create calls the delegates, which use the queue, so it must exist before.
 	g.queue = memberlist.TransmitLimitedQueue{RetransmitMult: 3, NumNodes: g.aliveCount}
 	if cfg.Transport == nil {
@@ -158,9 +165,11 @@ func Start(cfg Config) (*Gossip, error) {
 		}
 		mc.Transport, mc.BindPort, mc.AdvertisePort = sockets, sockets.GetAutoBindPort(), sockets.GetAutoBindPort()
 	}
+
 	if g.list, err = memberlist.Create(mc); err != nil {
 		return nil, errors.Join(fmt.Errorf("start gossip on %s: %w", cfg.Bind, err), mc.Transport.Shutdown())
 	}
+
 	ctx, stop := context.WithCancel(context.Background())
 	g.stop = stop
 	g.close = sync.OnceValue(g.shutdown)
@@ -193,6 +202,7 @@ func (g *Gossip) Join(addrs []string) error {
 		}
 		return err
 	}
+
 	return nil
 }
 
@@ -201,10 +211,12 @@ func (g *Gossip) Join(addrs []string) error {
 func (g *Gossip) SetKnown(addrs []string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	old := g.known
 	if slices.Equal(old, addrs) {
 		return
 	}
+
 	g.known = slices.Clone(addrs)
 	if slices.ContainsFunc(addrs, func(addr string) bool { return !slices.Contains(old, addr) }) {
 		select {
@@ -219,6 +231,7 @@ func (g *Gossip) SetMeta(meta Meta) error {
 	g.mu.Lock()
 	g.meta = meta
 	g.mu.Unlock()
+
 	if err := g.list.UpdateNode(5 * time.Second); err != nil {
 		return fmt.Errorf("gossip new node data: %w", err)
 	}
@@ -229,10 +242,12 @@ func (g *Gossip) SetMeta(meta Meta) error {
 func (g *Gossip) Members() []Member {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	all := make([]Member, 0, len(g.members))
 	for _, m := range g.members {
 		all = append(all, m)
 	}
+
 	slices.SortFunc(all, func(a, b Member) int { return cmp.Compare(a.NodeID, b.NodeID) })
 	return all
 }
@@ -304,6 +319,7 @@ func (g *Gossip) keep(lead Lead) {
 func (g *Gossip) aliveCount() int {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	alive := 0
 	for _, m := range g.members {
 		if m.Alive {
@@ -332,6 +348,7 @@ func (g *Gossip) rejoin(ctx context.Context) {
 	defer g.done.Done()
 	ticker := time.NewTicker(rejoinInterval)
 	defer ticker.Stop()
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -339,6 +356,7 @@ func (g *Gossip) rejoin(ctx context.Context) {
 		case <-g.learned:
 		case <-ticker.C:
 		}
+
 		if addrs := g.toCall(); len(addrs) > 0 {
 			if err := g.Join(addrs); err != nil {
 				g.cfg.Logger.DebugContext(ctx, "known nodes do not answer", "error", err)
@@ -352,10 +370,12 @@ func (g *Gossip) rejoin(ctx context.Context) {
 func (g *Gossip) toCall() []string {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	seen := make(map[string]bool, len(g.members))
 	for _, m := range g.members {
 		seen[m.Gossip] = seen[m.Gossip] || m.Alive
 	}
+
 	missing := slices.DeleteFunc(slices.Clone(g.known), func(addr string) bool { return seen[addr] })
 	if len(missing) == 0 && len(g.known) > 0 {
 		return nil
@@ -369,12 +389,14 @@ func (g *Gossip) update(n *memberlist.Node, alive bool) {
 		g.cfg.Logger.Warn("node sends unreadable data", "peer", n.Name, "error", err)
 		return
 	}
+
 	g.mu.Lock()
 	old, ok := g.members[n.Name]
 	m := Member{NodeID: n.Name, Gossip: n.Address(), Meta: meta, Alive: alive, Since: old.Since}
 	if !ok || old.Alive != alive {
 		m.Since = time.Now()
 	}
+
 	g.members[n.Name] = m
 	if m.Alive && (m.Meta.Full || m.Meta.Low) {
 		g.full.Add(1)
@@ -386,6 +408,7 @@ func (g *Gossip) update(n *memberlist.Node, alive bool) {
 		delete(g.members, n.Name) // it never became a member
 	}
 	g.mu.Unlock()
+
 	select {
 	case g.changed <- struct{}{}:
 	default: // a notification is already waiting
@@ -407,8 +430,10 @@ func (a *guard) NotifyAlive(n *memberlist.Node) error {
 	if err := json.Unmarshal(n.Meta, &meta); err != nil {
 		return fmt.Errorf("node %s: unreadable data: %w", n.Name, err)
 	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	if mine := a.meta.ClusterID; mine != "" && meta.ClusterID != "" && meta.ClusterID != mine {
 		return fmt.Errorf("node %s belongs to cluster %s, this one to %s", n.Name, meta.ClusterID, mine)
 	}
@@ -424,6 +449,7 @@ func (a *guard) NotifyMerge(nodes []*memberlist.Node) error {
 	a.mu.Lock()
 	mine := a.meta.ClusterID
 	a.mu.Unlock()
+
 	var foreign *ForeignError
 	for _, n := range nodes {
 		var meta Meta
@@ -435,6 +461,7 @@ func (a *guard) NotifyMerge(nodes []*memberlist.Node) error {
 		}
 		foreign = &ForeignError{meta.ClusterID}
 	}
+
 	if foreign == nil {
 		return nil
 	}
@@ -450,6 +477,7 @@ type delegate Gossip
 func (d *delegate) NodeMeta(limit int) []byte {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	meta := d.meta
 	meta.Signature = (*Gossip)(d).sign(meta.text(d.cfg.NodeID))
 	b, err := json.Marshal(meta)
@@ -478,10 +506,12 @@ func (d *delegate) GetBroadcasts(overhead, limit int) [][]byte {
 func (d *delegate) LocalState(bool) []byte {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	leads := make([]Lead, 0, len(d.leads))
 	for _, lead := range d.leads {
 		leads = append(leads, lead)
 	}
+
 	b, err := json.Marshal(leads)
 	if err != nil {
 		return nil
@@ -494,6 +524,7 @@ func (d *delegate) MergeRemoteState(b []byte, _ bool) {
 	if err := json.Unmarshal(b, &leads); err != nil {
 		return
 	}
+
 	for _, lead := range leads {
 		(*Gossip)(d).learn(lead)
 	}
@@ -529,6 +560,7 @@ func resolve(host string) (net.IP, error) {
 	if host == "" {
 		return net.IPv4zero, nil
 	}
+
 	addr, err := net.ResolveIPAddr("ip", host)
 	if err != nil {
 		return nil, err

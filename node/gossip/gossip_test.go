@@ -58,6 +58,7 @@ func await(t *testing.T, what string, changed <-chan string, ok func() bool) {
 	deadline := time.After(time.Minute)
 	poll := time.NewTicker(20 * time.Millisecond)
 	defer poll.Stop()
+
 	for !ok() {
 		select {
 		case <-changed:
@@ -101,6 +102,7 @@ func TestNodesSeeEachOtherTheirDataAndTheirLeads(t *testing.T) {
 func TestKnownNodesAreCalledAtOnce(t *testing.T) {
 	before := rejoinInterval
 	t.Cleanup(func() { rejoinInterval = before }) // after the nodes are closed
+
 	rejoinInterval = time.Hour
 	changed := make(chan string, 100)
 	a := start(t, "a", "c1", changed)
@@ -113,10 +115,12 @@ func TestNodesOfAnotherClusterAreNotAccepted(t *testing.T) {
 	changed := make(chan string, 100)
 	a := start(t, "a", "c1", changed)
 	b := start(t, "b", "c2", changed)
+
 	_ = b.Join([]string{a.Addr()}) // memberlist may or may not return an error: only the members matter
 	if m, ok := a.Member("b"); ok {
 		t.Errorf("a accepted %+v", m)
 	}
+
 	if m, ok := b.Member("a"); ok {
 		t.Errorf("b accepted %+v", m)
 	}
@@ -138,11 +142,13 @@ func TestContactBetweenTwoClustersIsLoggedOnce(t *testing.T) {
 		t.Cleanup(func() { _ = g.Close() })
 		clusters[i] = g
 	}
+
 	for range 3 {
 		if err := clusters[0].Join([]string{clusters[1].Addr()}); err == nil {
 			t.Error("the clusters have joined")
 		}
 	}
+
 	for i := range clusters {
 		if got := <-logs[i]; !strings.Contains(got, "received gossip from nodes of another cluster") {
 			t.Errorf("cluster %d logs %q", i, got)
@@ -181,6 +187,7 @@ func TestAHostNameIsResolvedBeforeListening(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if host, _, err := net.SplitHostPort(g.Addr()); err != nil || !net.ParseIP(host).IsLoopback() {
 			t.Errorf("gossip listens on %s, %v; want a loopback address", g.Addr(), err)
 		}
@@ -200,6 +207,7 @@ func TestTheAdvertisedHostIsAnnounced(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer g.Close()
+
 	if host, port, err := net.SplitHostPort(g.Addr()); err != nil || host != "192.0.2.7" || port == "0" {
 		t.Errorf("the announced address is %s, %v; want the host 192.0.2.7", g.Addr(), err)
 	}
@@ -223,12 +231,14 @@ func TestGossipBeyondLoopbackIsEncrypted(t *testing.T) {
 		t.Cleanup(func() { _ = g.Close() })
 		return g
 	}
+
 	a := begin("a", 1)
 	b := begin("b", 1)
 	other := begin("other", 2)
 	if err := b.Join([]string{a.Addr()}); err != nil {
 		t.Errorf("with the same key: %v", err)
 	}
+
 	if err := other.Join([]string{a.Addr()}); err == nil || !strings.Contains(err.Error(), "another join secret") {
 		t.Errorf("with another key: %v", err)
 	}
@@ -253,6 +263,7 @@ func FuzzMessages(f *testing.F) {
 	f.Add([]byte(`[{"g":3,"t":9,"n":"a"},{"g":3,"t":8,"n":"b"}]`))
 	f.Add([]byte(`[{"g":3,"t":4,"n":"b"}]`))
 	f.Add([]byte(`{"g":-1}`))
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		g := &Gossip{cfg: Config{KeyOf: noCatalog}, leads: map[uint32]Lead{3: {Group: 3, Term: 5, NodeID: "a"}}}
 		for range 2 {
@@ -272,6 +283,7 @@ func TestNewsOfALeaderIsPassedOnOnce(t *testing.T) {
 		cfg:   Config{Identity: keyOf("b"), KeyOf: func(id string) (string, bool) { return metaOf(id, "", "").Key, true }},
 		leads: map[uint32]Lead{3: {Group: 3, Term: 5, NodeID: "a"}},
 	}
+
 	tell := func(term uint64) {
 		lead := Lead{Group: 3, Term: term, NodeID: "b"}
 		lead.Signature = g.sign(lead.text())
@@ -279,8 +291,10 @@ func TestNewsOfALeaderIsPassedOnOnce(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		(*delegate)(g).NotifyMsg(message)
 	}
+
 	for _, tt := range []struct {
 		term   uint64
 		queued int
@@ -290,6 +304,7 @@ func TestNewsOfALeaderIsPassedOnOnce(t *testing.T) {
 			t.Errorf("after news of term %d, %d messages wait to be sent, want %d", tt.term, got, tt.queued)
 		}
 	}
+
 	g.queue.Reset()
 	if tell(6); g.queue.NumQueued() != 0 {
 		t.Error("a known lead was passed on again")
@@ -302,6 +317,7 @@ func TestJoiningAnAddressWithoutGossipReturnsAdvice(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Close()
+
 	go func() { // like another port of a node: it answers, but not with gossip
 		for {
 			c, err := l.Accept()
@@ -312,6 +328,7 @@ func TestJoiningAnAddressWithoutGossipReturnsAdvice(t *testing.T) {
 			_ = c.Close()
 		}
 	}()
+
 	g := start(t, "a", "", make(chan string, 100))
 	err = g.Join([]string{l.Addr().String()})
 	if err == nil || !strings.Contains(err.Error(), l.Addr().String()) || !strings.Contains(err.Error(), "--gossip") || strings.Contains(err.Error(), "\n") {
@@ -331,10 +348,12 @@ func TestSilentConnectionsAreClosedForNewOnes(t *testing.T) {
 		defer c.Close()
 		silent = append(silent, c)
 	}
+
 	_ = silent[0].SetReadDeadline(time.Now().Add(5 * time.Second)) // memberlist itself waits for ten seconds
 	if _, err := silent[0].Read(make([]byte, 1)); errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Error("the first of many silent connections is still open")
 	}
+
 	if err := start(t, "b", "", make(chan string, 100)).Join([]string{g.Addr()}); err != nil {
 		t.Errorf("joining while there are silent connections: %v", err)
 	}

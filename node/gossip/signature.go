@@ -52,16 +52,19 @@ func (g *Gossip) check(n *memberlist.Node, meta *Meta) error {
 	if len(n.Meta) > memberlist.MetaMaxSize || len(n.Name) > maxNodeID {
 		return errors.New("its data is too long")
 	}
+
 	// Every exchange of state repeats the data of all nodes. Stored data has been verified.
 	heard, known := g.members[n.Name]
 	verified := known && reflect.DeepEqual(&heard.Meta, meta)
 	if !verified && !signed(meta.Key, meta.text(n.Name), meta.Signature) {
 		return errors.New("its data is not signed with its key")
 	}
+
 	key, complete := g.cfg.KeyOf(n.Name)
 	if complete && key == "" && !heard.Alive && g.unknown() >= maxUnknown {
 		return fmt.Errorf("there are already %d nodes that are not members", maxUnknown)
 	}
+
 	if key = cmp.Or(key, heard.Meta.Key); key != "" && key != meta.Key {
 		return errors.New("its key differs from that of the known node with this id")
 	}

@@ -16,10 +16,12 @@ func tell(t *testing.T, to *Gossip, name string, meta Meta) error {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	n := &memberlist.Node{Name: name, Meta: b}
 	if err := (*guard)(to).NotifyAlive(n); err != nil {
 		return err
 	}
+
 	(*events)(to).NotifyUpdate(n)
 	return nil
 }
@@ -38,14 +40,17 @@ func TestOnlyANodeItselfCanChangeItsAddress(t *testing.T) {
 		"with a catalog": func(id string) (string, bool) { return map[string]string{"b": known}[id], true },
 		"without one":    noCatalog,
 	}
+
 	for name, catalog := range catalogs {
 		t.Run(name, func(t *testing.T) {
 			a := startWith(t, "a", "c1", make(chan string, 100), catalog)
 			if err := tell(t, a, "b", signedBy("b", "b", metaOf("b", "c1", "b:2"))); err != nil {
 				t.Fatalf("the node itself: %v", err)
 			}
+
 			moved := signedBy("b", "b", metaOf("b", "c1", "b:2"))
 			moved.Peer = "evil:1"
+
 			for what, forged := range map[string]Meta{
 				"unsigned":                   metaOf("b", "c1", "evil:1"),
 				"signed for other data":      moved,
@@ -56,6 +61,7 @@ func TestOnlyANodeItselfCanChangeItsAddress(t *testing.T) {
 					t.Errorf("accepted data that is %s", what)
 				}
 			}
+
 			if m, _ := a.Member("b"); m.Meta.Peer != "b:2" {
 				t.Errorf("b has the address %q, want b:2", m.Meta.Peer)
 			}
@@ -71,6 +77,7 @@ func TestOnlyMembersCanAnnounceThatTheyLead(t *testing.T) {
 	if err := tell(t, a, "ghost", signedBy("ghost", "ghost", metaOf("ghost", "", "ghost:2"))); err != nil {
 		t.Fatal(err)
 	}
+
 	hear := func(signer string, lead Lead) {
 		g := &Gossip{cfg: Config{Identity: keyOf(signer)}}
 		lead.Signature = g.sign(lead.text())
@@ -78,8 +85,10 @@ func TestOnlyMembersCanAnnounceThatTheyLead(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		(*delegate)(a).NotifyMsg(b)
 	}
+
 	hear("b", Lead{Group: 1, Term: 5, NodeID: "b"})
 	hear("ghost", Lead{Group: 1, Term: math.MaxUint64, NodeID: "b"})
 	hear("ghost", Lead{Group: 1, Term: math.MaxUint64, NodeID: "ghost"})
@@ -98,15 +107,18 @@ func TestUnknownNodesAreLimitedAndForgotten(t *testing.T) {
 			accepted++
 		}
 	}
+
 	if accepted != maxUnknown {
 		t.Errorf("%d accepted, want %d", accepted, maxUnknown)
 	}
+
 	for _, m := range a.Members() {
 		if m.NodeID != "a" {
 			b, _ := json.Marshal(m.Meta)
 			(*events)(a).NotifyLeave(&memberlist.Node{Name: m.NodeID, Meta: b})
 		}
 	}
+
 	if left := a.Members(); len(left) != 1 {
 		t.Errorf("%d nodes are left, want 1", len(left))
 	}

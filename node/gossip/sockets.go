@@ -32,6 +32,7 @@ func listen(host string, port int, isEncrypted bool, logger *log.Logger) (s *soc
 	if port == 0 {
 		tries = 10 // a port that is free for TCP may be taken for UDP
 	}
+
 	s = &sockets{isEncrypted: isEncrypted, streams: make(chan net.Conn), packets: make(chan *memberlist.Packet), done: make(chan struct{})}
 	for range tries {
 		s.NetTransport, err = memberlist.NewNetTransport(&memberlist.NetTransportConfig{BindAddrs: []string{host}, BindPort: port, Logger: logger})
@@ -41,6 +42,7 @@ func listen(host string, port int, isEncrypted bool, logger *log.Logger) (s *soc
 			return s, nil
 		}
 	}
+
 	return nil, fmt.Errorf("listen: %w", err)
 }
 
@@ -52,6 +54,7 @@ func (s *sockets) pass() {
 			if recent[i] != nil {
 				_ = recent[i].Close() // usually it is already closed
 			}
+
 			recent[i] = c
 			select {
 			case s.streams <- s.checked(c):
@@ -72,6 +75,7 @@ func (s *sockets) passPackets() {
 			if !isAcceptablePacket(packet.Buf, s.isEncrypted) {
 				continue
 			}
+
 			select {
 			case s.packets <- packet:
 			case <-s.done:

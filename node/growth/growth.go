@@ -53,6 +53,7 @@ func (h *History) Observe(s *catalog.Shard, period, busy time.Duration, calls []
 		*h = History{slots: s.Slots(), weighIn: firstWeighing}
 		return
 	}
+
 	h.weighIn -= period
 	h.busy += period
 	if float64(busy) < busyShare*float64(period) || !spread(calls, s.Middle()) {
@@ -82,6 +83,7 @@ func (h *History) Overloaded(t *catalog.Topology, cores int) bool {
 			nodes++
 		}
 	}
+
 	replicas := (len(t.Shards) + 1) * min(t.Cluster.Replicas, nodes)
 	after := time.Duration(t.Cluster.AutoSplit.Busy()) * time.Millisecond
 	return after > 0 && h.busy >= after && replicas*coresPerReplica <= nodes*cores

@@ -13,6 +13,7 @@ import (
 func cluster(nodes, shards int) *catalog.Topology {
 	t := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Shards: make([]catalog.Shard, shards)}
 	t.Shards[0] = catalog.Shard{ID: 1, Last: 99}
+
 	for i := range nodes {
 		t.Nodes = append(t.Nodes, catalog.Node{ID: fmt.Sprint("n", i+1), State: catalog.Active, Level: fsm.Level})
 		if i < 3 {
@@ -82,10 +83,12 @@ func TestOnlyLargeShardsAreWeighedAndRarely(t *testing.T) {
 	h := observed(c, long, nil)
 	got := []bool{h.ShouldWeigh(c, 4<<30-1), h.ShouldWeigh(c, 4<<30)}
 	h.Postpone(c, 4<<30)
+
 	for range 2 {
 		h.Observe(&c.Shards[0], weighEvery/2, 0, nil)
 		got = append(got, h.ShouldWeigh(c, 4<<30))
 	}
+
 	if want := []bool{false, true, false, true}; !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
@@ -117,6 +120,7 @@ func TestASplitStartsANewHistory(t *testing.T) {
 	c := cluster(3, 2)
 	h := observed(c, long, calls(50, 50))
 	c.Shards[0].Last = 49
+
 	h.Observe(&c.Shards[0], time.Hour, time.Hour, slices.Repeat([]fsm.Slots{{Last: 49}}, 20))
 	if h.Overloaded(c, 64) || h.ShouldWeigh(c, 1<<40) {
 		t.Errorf("got %+v, want an empty history", h)

@@ -27,10 +27,12 @@ type Meter struct {
 func (m *Meter) Observe(took time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if time.Since(m.begun) >= time.Second {
 		m.current, m.begun = (m.current+1)%periods, time.Now()
 		m.fastest[m.current] = took
 	}
+
 	m.fastest[m.current] = min(m.fastest[m.current], took)
 }
 

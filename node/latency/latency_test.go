@@ -24,6 +24,7 @@ func TestOnlyADiskThatStaysSlowIsSlow(t *testing.T) {
 					m.Observe(took)
 				}
 			}
+
 			if got := m.Usual(); got != step.want {
 				t.Errorf("after %d s with the syncs %v: got %v, want %v", step.seconds, step.syncs, got, step.want)
 			}

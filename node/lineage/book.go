@@ -42,6 +42,7 @@ func Open(r Record, cluster func() string, store func(Record) error) *Book {
 	if r.Cluster != cluster() || r.Seen == nil {
 		r.Seen = make(map[string]Mark)
 	}
+
 	const startLength = 8
 	b := &Book{start: rand.Text()[:startLength], cluster: cluster, store: store, record: r, urgent: make(chan struct{}, 1)}
 	b.save(true)
@@ -73,8 +74,10 @@ func (b *Book) Accept(nodeID string, h History) bool {
 	if b == nil || len(h) == 0 { // a version without histories
 		return true
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	seen, last := b.record.Seen[nodeID], h.Last()
 	switch {
 	case last.Start == seen.Start && last.Count <= seen.Count: // a request that the same process has begun earlier
@@ -87,6 +90,7 @@ func (b *Book) Accept(nodeID string, h History) bool {
 		default:
 		}
 	}
+
 	b.record.Seen[nodeID], b.unsaved = last, true
 	return true
 }
@@ -96,8 +100,10 @@ func (b *Book) Accept(nodeID string, h History) bool {
 func (b *Book) Retract() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	b.retracted = true
 	b.unsaved = true
+
 	select {
 	case b.urgent <- struct{}{}:
 	default:
@@ -112,6 +118,7 @@ func (b *Book) Run(ctx context.Context, announce func()) {
 	ticks := time.NewTicker(Every)
 	defer ticks.Stop()
 	defer b.save(false)
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -135,6 +142,7 @@ func (b *Book) save(advance bool) {
 	retracted := b.retracted
 	b.unsaved = false
 	b.mu.Unlock()
+
 	switch {
 	case retracted:
 		r.Own = slices.DeleteFunc(slices.Clone(r.Own), func(m Mark) bool { return m.Start == b.start })
@@ -143,13 +151,16 @@ func (b *Book) save(advance bool) {
 	case !unsaved:
 		return
 	}
+
 	err := b.store(r)
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	if err != nil {
 		b.unsaved = true
 		return
 	}
+
 	if !retracted { // until the process ends, other nodes must see the history that they have refused
 		b.record.Own = r.Own
 	}

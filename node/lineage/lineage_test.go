@@ -28,10 +28,12 @@ func TestAnOlderCopyIsRefusedHoweverOftenItStarts(t *testing.T) {
 	var original dir
 	peer := new(dir).open()
 	original.open()
+
 	older := original
 	if !peer.Accept("n1", original.open().Own()) {
 		t.Fatal("the original was refused")
 	}
+
 	for start := range 3 * maxStarts {
 		book := older.open()
 		if peer.Accept("n1", book.Own()) {
@@ -40,9 +42,11 @@ func TestAnOlderCopyIsRefusedHoweverOftenItStarts(t *testing.T) {
 		book.Retract()
 		book.save(false)
 	}
+
 	for range 3 * maxStarts {
 		original.open()
 	}
+
 	if !peer.Accept("n1", Parse(original.open().Own().String())) {
 		t.Error("the original was refused after many starts that the peer has missed")
 	}
@@ -56,12 +60,14 @@ func TestACopyOfARunningNodeIsRefusedOnceTheOriginalHasWritten(t *testing.T) {
 		older := original
 		ctx, stop := context.WithTimeout(t.Context(), 2*Every)
 		defer stop()
+
 		book.Written()
 		book.Run(ctx, func() { peer.Accept("n1", book.Own()) })
 		peer.Run(ctx, nil)
 		if other.open().Accept("n1", older.open().Own()) {
 			t.Error("the copy was accepted")
 		}
+
 		if other.cluster = "recovered"; !other.open().Accept("n1", older.open().Own()) {
 			t.Error("the copy was refused after a recovery")
 		}

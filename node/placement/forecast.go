@@ -12,6 +12,7 @@ import (
 func Forecast(t *catalog.Topology, v View, change func(*catalog.Topology)) []Step {
 	next := *t
 	next.Nodes = slices.Clone(t.Nodes)
+
 	next.Shards = slices.Clone(t.Shards)
 	for i := range next.Shards { // assume that running changes complete
 		s := &next.Shards[i]
@@ -21,20 +22,24 @@ func Forecast(t *catalog.Topology, v View, change func(*catalog.Topology)) []Ste
 			s.Replicas[j].Role = catalog.Voter
 		}
 	}
+
 	if change != nil {
 		change(&next)
 	}
+
 	var all []Step
 	for len(all) < maxForecast {
 		steps := Plan(&next, v)
 		if len(steps) == 0 {
 			break
 		}
+
 		for _, step := range steps {
 			apply(&next, step)
 		}
 		all = append(all, steps...)
 	}
+
 	return all
 }
 
@@ -47,9 +52,11 @@ func apply(t *catalog.Topology, step Step) {
 		if s.ID != step.Shard {
 			continue
 		}
+
 		s.Replicas = slices.DeleteFunc(s.Replicas, func(r catalog.Replica) bool {
 			return (step.Leaves && r.Node == step.Node) || (step.Instead != "" && r.Node == step.Instead)
 		})
+
 		if !step.Leaves {
 			s.Gens++
 			s.Replicas = append(s.Replicas, catalog.Replica{Node: step.Node, Gen: s.Gens, Role: catalog.Voter})
@@ -65,6 +72,7 @@ func MayRemove(t *catalog.Topology, v View, node string, force bool) error {
 	if !ok || n.State == catalog.Removed {
 		return nil // there is nothing to lose; the catalog answers the request
 	}
+
 	replicas := Replicas(t, node)
 	switch {
 	case !hasReplicas(t, v, node):
@@ -74,12 +82,14 @@ func MayRemove(t *catalog.Topology, v View, node string, force bool) error {
 	case !force:
 		return fmt.Errorf("%s is down and still holds %d replicas: if the machine is gone for good, use --force", name(t, node), replicas)
 	}
+
 	// Each group needs a majority to remove the dead replica.
 	for i := range t.Shards {
 		if _, has := find(&t.Shards[i], node); has && !agrees(&t.Shards[i], v) {
 			return fmt.Errorf("shard %d has no majority without %s: start that node, or others that hold the shard; if that is impossible, see holdfast cluster recover --help", t.Shards[i].ID, name(t, node))
 		}
 	}
+
 	if !majority(v) {
 		return fmt.Errorf("the catalog has no majority without %s: start that node, or others that are down; if that is impossible, see holdfast cluster recover --help", name(t, node))
 	}

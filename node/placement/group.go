@@ -61,6 +61,7 @@ func (g Group) toward(s *catalog.Shard, r catalog.Replica) (Change, bool) {
 	case votes || !g.CaughtUp(r.ID()):
 		return Change{}, false
 	}
+
 	if dead, ok := find(s, r.Instead); ok && !g.Alive(dead.Node) {
 		return g.out(dead)
 	}
@@ -90,6 +91,7 @@ func (g Group) out(r catalog.Replica) (Change, bool) {
 	default:
 		c.Action = Remove
 	}
+
 	return c, true
 }
 

@@ -53,6 +53,7 @@ func candidates(t *catalog.Topology) [][]string {
 			}
 		}
 	}
+
 	return all
 }
 
@@ -66,9 +67,11 @@ func Leaders(t *catalog.Topology) map[uint32]string {
 			a.led[best] = append(a.led[best], shard)
 		}
 	}
+
 	if t.Level() >= fsm.HealthLevel {
 		a.balance(t.Nodes)
 	}
+
 	chosen := make(map[uint32]string, len(t.Shards))
 	for node, shards := range a.led {
 		for _, shard := range shards {
@@ -90,6 +93,7 @@ func (a *assignment) balance(nodes []catalog.Node) {
 	for _, shards := range a.led {
 		most = max(most, len(shards))
 	}
+
 	for most > 1 {
 		var busiest []string
 		for i := range nodes {
@@ -97,6 +101,7 @@ func (a *assignment) balance(nodes []catalog.Node) {
 				busiest = append(busiest, nodes[i].ID)
 			}
 		}
+
 		if !a.relieve(busiest, most-2) {
 			most--
 		}
@@ -110,10 +115,12 @@ func (a *assignment) relieve(queue []string, few int) bool {
 		from  string
 		shard int
 	}
+
 	reached := make(map[string]handOver)
 	for _, node := range queue {
 		reached[node] = handOver{}
 	}
+
 	for ; len(queue) > 0; queue = queue[1:] {
 		node := queue[0]
 		if len(a.led[node]) <= few {
@@ -123,6 +130,7 @@ func (a *assignment) relieve(queue []string, few int) bool {
 			}
 			return true
 		}
+
 		for _, shard := range a.led[node] {
 			for _, next := range a.candidates[shard] {
 				if _, seen := reached[next]; !seen {
@@ -131,6 +139,7 @@ func (a *assignment) relieve(queue []string, few int) bool {
 			}
 		}
 	}
+
 	return false
 }
 
@@ -166,15 +175,18 @@ func (l *Leadership) Successors(group uint32, voters []string, sick bool) []stri
 	if sick {
 		own = unwanted
 	}
+
 	var better []string
 	for _, node := range voters {
 		if node != l.self && rank(node) < own && node != l.preferred[group] {
 			better = append(better, node)
 		}
 	}
+
 	slices.SortFunc(better, func(a, b string) int {
 		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(l.leads[a], l.leads[b]), cmp.Compare(a, b))
 	})
+
 	if to := l.preferred[group]; to != "" && to != l.self && (rank(to) < own || l.improvesBalance(to)) {
 		better = slices.Insert(better, 0, to)
 	}

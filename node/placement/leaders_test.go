@@ -29,11 +29,13 @@ func TestEveryNodeLeadsOneShardIfThatIsPossible(t *testing.T) {
 		for i := range top.Nodes {
 			top.Shards = append(top.Shards, catalog.Shard{ID: uint32(i + 1)})
 		}
+
 		for range 3 { // each node gets three replicas, so there is such an assignment
 			for i, n := range rapid.Permutation(top.Nodes).Draw(r, "nodes") {
 				top.Shards[i].Replicas = append(top.Shards[i].Replicas, catalog.Replica{Node: n.ID, Role: catalog.Voter})
 			}
 		}
+
 		leaders := placement.Leaders(top)
 		if distinct := slices.Compact(slices.Sorted(maps.Values(leaders))); len(distinct) != len(top.Nodes) {
 			r.Fatalf("only %d nodes lead: %v", len(distinct), leaders)
@@ -59,6 +61,7 @@ func TestTheCatalogSurvivesAZoneInWhateverOrderNodesJoin(t *testing.T) {
 				}
 			}
 		}
+
 		voters := 0
 		inZone := make(map[string]int)
 		for _, n := range top.Nodes {
@@ -67,6 +70,7 @@ func TestTheCatalogSurvivesAZoneInWhateverOrderNodesJoin(t *testing.T) {
 				inZone[n.Zone]++
 			}
 		}
+
 		survives := 2*slices.Max(slices.Collect(maps.Values(inZone))) < voters
 		want := strings.Contains(zones, "a") && strings.Contains(zones, "b") && strings.Contains(zones, "c")
 		if survives != want || placement.ZonesSuffice(top, placement.View{}) != want {
@@ -84,6 +88,7 @@ func TestTheBalancerLeavesAReplicaThatAnOperatorHasChosenAsLeader(t *testing.T) 
 		}
 		top.Shards = append(top.Shards, s)
 	}
+
 	if steps := placement.Plan(top, placement.View{}); len(steps) > 0 {
 		t.Errorf("got the steps %+v, want none", steps)
 	}

@@ -42,6 +42,7 @@ func Plan(t *catalog.Topology, v View) []Step {
 	p := planner{t: t, v: v, fates: fates(t, v), load: make(map[string]int), calm: true}
 	p.nodes = nodesByID(t)
 	p.incoming = make(map[string]int)
+
 	p.takers = make(map[string][]string)
 	takers := 0
 	for i := range t.Nodes {
@@ -50,6 +51,7 @@ func Plan(t *catalog.Topology, v View) []Step {
 			takers++
 		}
 	}
+
 	for i := range t.Shards {
 		busy := false
 		for _, r := range t.Shards[i].Replicas {
@@ -59,17 +61,21 @@ func Plan(t *catalog.Topology, v View) []Step {
 			if r.Role == catalog.Learner {
 				p.incoming[r.Node]++
 			}
+
 			busy = busy || r.Role != catalog.Voter
 			p.calm = p.calm && v.alive(r.Node)
 		}
+
 		if busy {
 			p.moving++
 		}
 	}
+
 	p.room = min(max(nodeChanges, takers), maxChanges) - p.moving
 	for i := range t.Shards {
 		p.shard(&t.Shards[i])
 	}
+
 	if p.calm && len(p.steps) == 0 {
 		p.balance(takers)
 	}
@@ -145,6 +151,7 @@ func (p *planner) shard(s *catalog.Shard) {
 	if s.Split != nil {
 		return
 	}
+
 	worst := -1
 	busy := false
 	for i, r := range s.Replicas {
@@ -165,6 +172,7 @@ func (p *planner) shard(s *catalog.Shard) {
 			worst = i
 		}
 	}
+
 	want := p.t.Cluster.Replicas
 	switch {
 	case busy:
@@ -190,6 +198,7 @@ func (p *planner) trim(s *catalog.Shard) {
 			}
 		}
 	}
+
 	p.leave(s, victim.Node, "shard %d has %d replicas and needs %d", s.ID, len(s.Replicas), p.t.Cluster.Replicas)
 }
 
@@ -202,6 +211,7 @@ func (p *planner) spare(s *catalog.Shard) func(a, b catalog.Replica) int {
 		}
 		return 1
 	}
+
 	return func(a, b catalog.Replica) int {
 		return cmp.Or(
 			cmp.Compare(p.fates[a.Node], p.fates[b.Node]), cmp.Compare(p.v.Away[a.Node], p.v.Away[b.Node]),
@@ -258,6 +268,7 @@ func (p *planner) target(s *catalog.Shard, without string) (string, bool) {
 		if !p.sorted {
 			slices.SortFunc(nodes, byLoad)
 		}
+
 		i := slices.IndexFunc(nodes, func(node string) bool {
 			_, has := find(s, node)
 			return !has
@@ -265,11 +276,13 @@ func (p *planner) target(s *catalog.Shard, without string) (string, bool) {
 		if i < 0 {
 			continue
 		}
+
 		if count := p.inZone(s, zone, without); best == "" || cmp.Or(cmp.Compare(count, fewest), byLoad(nodes[i], best)) < 0 {
 			best = nodes[i]
 			fewest = count
 		}
 	}
+
 	p.sorted = true
 	return best, best != ""
 }
@@ -289,6 +302,7 @@ func (p *planner) balance(takers int) {
 			idle = append(idle, s)
 		}
 	}
+
 	// Nodes above the mean give first. Other nodes would have to get a replica back later.
 	limit := min(max(nodeMoves, takers/2), maxChanges)
 	for _, keep := range []int{len(p.t.Shards) * want / max(takers, 1), 0} {
@@ -297,6 +311,7 @@ func (p *planner) balance(takers int) {
 				p.move(s, keep)
 			}
 		}
+
 		if p.moving > 0 {
 			return
 		}
@@ -314,6 +329,7 @@ func (p *planner) move(s *catalog.Shard, keep int) {
 	if to, ok := p.target(s, first); !ok || p.moveIfBetter(s, first, to, keep) {
 		return
 	}
+
 	// The busiest node may be alone in its zone. Other zones are still balanced within themselves.
 	for _, r := range s.Replicas {
 		if zone := p.zone(r.Node); zone != p.zone(first) {
@@ -329,6 +345,7 @@ func (p *planner) moveIfBetter(s *catalog.Shard, from, to string, keep int) bool
 	if p.incoming[to] >= nodeMoves {
 		return false
 	}
+
 	switch old, next := p.inZone(s, p.zone(from), from), p.inZone(s, p.zone(to), from); {
 	case next < old:
 		p.add(s, to, "", "zone %q has no replica of shard %d", p.zone(to), s.ID)
@@ -337,6 +354,7 @@ func (p *planner) moveIfBetter(s *catalog.Shard, from, to string, keep int) bool
 	default:
 		return false
 	}
+
 	p.addLoad(from, -1)
 	p.moving++
 	return true

@@ -27,6 +27,7 @@ func nodes(names ...string) []catalog.Node {
 		}
 		list = append(list, n)
 	}
+
 	return list
 }
 
@@ -36,6 +37,7 @@ func shard(id uint32, on string) catalog.Shard {
 	for _, name := range strings.Fields(on) {
 		s.Gens++
 		r := catalog.Replica{Node: name[:1], Gen: s.Gens, Role: catalog.Voter}
+
 		switch name[1:] {
 		case "?":
 			r.Role = catalog.Learner
@@ -138,6 +140,7 @@ func TestPlan(t *testing.T) {
 					t.Errorf("a step without its epoch or reason: %+v", s)
 				}
 			}
+
 			if got := told(steps); got != tt.want {
 				t.Errorf("planned %q, want %q", got, tt.want)
 			}
@@ -159,6 +162,7 @@ func TestTheNumberOfShardsThatChangeAtOnceIsLimited(t *testing.T) {
 	for range 40 {
 		list = append(list, "a b c")
 	}
+
 	topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Nodes: nodes("a", "b", "c!", "d"), Shards: shards(list...)}
 	if got := len(placement.Plan(topology, away("c", time.Minute))); got != 8 {
 		t.Errorf("%d of 40 shards are repaired at once, want 8", got)
@@ -190,6 +194,7 @@ func TestRemovalIsRefusedWhereItWouldCostAMajority(t *testing.T) {
 			}
 		})
 	}
+
 	topology.Shards = shards("a d")
 	v := away("b", time.Minute, "c", time.Minute)
 	v.Catalog = votes
@@ -225,6 +230,7 @@ func TestReplicasMoveOnlyAfterASplit(t *testing.T) {
 		for i := range topology.Shards {
 			topology.Shards[i].Split = new(catalog.Split)
 		}
+
 		now := placement.Plan(topology, placement.View{})
 		later := placement.Forecast(topology, placement.View{}, nil)
 		if len(now) > 0 || len(later) == 0 {

@@ -14,6 +14,7 @@ func balanced(nodes, empty int) *catalog.Topology {
 	for i := range nodes + empty {
 		t.Nodes = append(t.Nodes, catalog.Node{ID: fmt.Sprintf("n%03d", i), State: catalog.Active})
 	}
+
 	for i := range 10 * nodes {
 		s := catalog.Shard{ID: uint32(i + 1), Gens: 3}
 		for gen := range 3 {
@@ -31,6 +32,7 @@ func TestAJoinCopiesOnlyTheShareOfTheNewNode(t *testing.T) {
 			copies++
 		}
 	}
+
 	if want := 3000 / 101; copies != want {
 		t.Errorf("%d replicas are copied, want %d", copies, want)
 	}
@@ -74,6 +76,7 @@ func TestLeadershipMovesOnlyForABetterBalance(t *testing.T) {
 	} {
 		topology := &catalog.Topology{Nodes: nodes(tt.self, "b", "c"), Shards: shards("a b c", "a b c", "a b c", "a b c", "a b c", "a b c")}
 		leader := func(shard uint32) string { return tt.leaders[shard-1 : shard] }
+
 		l := placement.NewLeadership(topology, "a", leader)
 		got := 0
 		for _, s := range topology.Shards {
@@ -83,6 +86,7 @@ func TestLeadershipMovesOnlyForABetterBalance(t *testing.T) {
 				got++
 			}
 		}
+
 		if got != tt.want {
 			t.Errorf("%s: %d shards are handed over, want %d", name, got, tt.want)
 		}

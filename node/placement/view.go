@@ -61,6 +61,7 @@ func Partitioned(t *catalog.Topology, v View) bool {
 		if n.State == catalog.Removed || (!v.alive(n.ID) && !hasReplicas(t, v, n.ID)) {
 			continue
 		}
+
 		all++
 		if !v.alive(n.ID) {
 			away++
@@ -108,6 +109,7 @@ func fates(t *catalog.Topology, v View) map[string]fate {
 	if after > 0 && Partitioned(t, v) {
 		after = 0
 	}
+
 	judged := make(map[string]fate, len(t.Nodes))
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
@@ -118,5 +120,6 @@ func fates(t *catalog.Topology, v View) map[string]fate {
 			judged[n.ID] = moves
 		}
 	}
+
 	return judged
 }

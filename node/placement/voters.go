@@ -23,22 +23,26 @@ func CatalogVoters(nodes, replicas int) int {
 func VotersNeeded(t *catalog.Topology, v View) int {
 	judged := fates(t, v)
 	usable := 0
+
 	active := 0
 	zones := make(map[string]int)
 	for _, n := range t.Nodes {
 		if n.State != catalog.Active {
 			continue
 		}
+
 		active++
 		if judged[n.ID] == stays {
 			usable++
 			zones[n.Zone]++
 		}
 	}
+
 	most := CatalogVoters(max(usable, min(active, 3)), t.Cluster.Replicas)
 	if t.Level() < fsm.HealthLevel {
 		return most
 	}
+
 	// Fewer voters are better if only they survive the loss of a zone, and if they tolerate as many failures as a shard.
 	for voters := most; tolerated(voters) >= max(tolerated(t.Cluster.Replicas), 1); voters -= 2 {
 		if surviveAZone(voters, zones) {
@@ -94,18 +98,22 @@ func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
 			learners = append(learners, n.ID)
 		}
 	}
+
 	want := VotersNeeded(t, v)
 	nodes := nodesByID(t)
 	inZone := make(map[string]int)
 	for _, node := range voters {
 		inZone[nodes[node].Zone]++
 	}
+
 	crowd := func(node string) int { return inZone[nodes[node].Zone] }
+
 	// The voter that the group needs least comes first: lost, then draining, then in a crowded zone, and the leader last.
 	slices.SortFunc(voters, func(a, b string) int {
 		return cmp.Or(cmp.Compare(judged[b], judged[a]), cmp.Compare(v.Away[b], v.Away[a]), cmp.Compare(crowd(b), crowd(a)),
 			cmp.Compare(leads(g, a), leads(g, b)), cmp.Compare(b, a))
 	})
+
 	spare := ""
 	if len(voters) > 0 {
 		spare = voters[0]
@@ -113,6 +121,7 @@ func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
 	if judged[spare] != stays { // its successor may be in its zone
 		inZone[nodes[spare].Zone]--
 	}
+
 	slices.SortStableFunc(learners, func(a, b string) int { return cmp.Compare(crowd(a), crowd(b)) })
 	next := slices.IndexFunc(learners, func(node string) bool { return g.CaughtUp(replica(node)) })
 	betterZone := next >= 0 && spare != "" && v.alive(spare) && crowd(spare) > crowd(learners[next])+1
@@ -122,6 +131,7 @@ func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
 	case next >= 0 && (len(voters) < want || judged[spare] == moves || betterZone):
 		return Change{Action: Promote, Replica: replica(learners[next]), Node: learners[next]}, true
 	}
+
 	return Change{}, false
 }
 

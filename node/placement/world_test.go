@@ -30,10 +30,12 @@ func newWorld(t *rapid.T, nodes, shards, replicas int) *world {
 	w.top.Cluster.Replicas = replicas
 	w.join()
 	w.top.Nodes[0].State = catalog.Active
+
 	for i := range uint32(shards) {
 		w.top.Shards = append(w.top.Shards, catalog.Shard{ID: i + 1, Epoch: 1, Gens: 1, Replicas: []catalog.Replica{{Node: "a", Gen: 1, Role: catalog.Voter}}})
 		w.groups[i+1] = map[string]bool{"a/1": true}
 	}
+
 	w.old = w.copy()
 	for range nodes - 1 {
 		w.join()
@@ -93,9 +95,11 @@ func (w *world) leader(group uint32) (string, bool) {
 			live = append(live, id)
 		}
 	}
+
 	if !w.majority(group) {
 		return "", false
 	}
+
 	slices.Sort(live)
 	return rapid.SampledFrom(live).Draw(w.t, "leader"), true
 }
@@ -113,19 +117,23 @@ func (w *world) set(s *catalog.Shard, node string, role catalog.Role) {
 	if i < 0 {
 		return
 	}
+
 	s.Epoch++
 	if role == catalog.Gone {
 		if len(s.Replicas) == 1 {
 			w.t.Fatalf("shard %d forgets its last replica", s.ID)
 		}
+
 		id := s.Replicas[i].ID()
 		if w.groups[s.ID][id] {
 			w.t.Fatalf("the catalog forgets %s of group %d, which has a vote", id, s.ID)
 		}
+
 		delete(w.full, fmt.Sprint(s.ID, id)) // its node deletes the data
 		s.Replicas = slices.Delete(s.Replicas, i, i+1)
 		return
 	}
+
 	s.Replicas[i].Role = role
 	s.Replicas[i].Instead = ""
 }
@@ -136,11 +144,13 @@ func (w *world) plan() (steps int) {
 	if !ok {
 		return 0
 	}
+
 	v := w.view()
 	if c, ok := placement.Catalog(&w.top, v, w.group(0, leader)); ok {
 		steps++
 		w.carryOut(0, nil, c)
 	}
+
 	for i := range w.top.Nodes {
 		n := &w.top.Nodes[i]
 		if _, member := w.groups[0][n.ID+"/1"]; n.State == catalog.Joining && member && w.alive(n.ID) {
@@ -148,6 +158,7 @@ func (w *world) plan() (steps int) {
 			steps++
 		}
 	}
+
 	for _, step := range placement.Plan(&w.top, v) {
 		steps++
 		w.logs = append(w.logs, fmt.Sprintf("%+v", step))
@@ -156,10 +167,12 @@ func (w *world) plan() (steps int) {
 			w.set(s, step.Node, catalog.Leaving)
 			continue
 		}
+
 		s.Gens++
 		s.Epoch++
 		s.Replicas = append(s.Replicas, catalog.Replica{Node: step.Node, Gen: s.Gens, Role: catalog.Learner, Instead: step.Instead})
 	}
+
 	return steps
 }
 
@@ -176,10 +189,12 @@ func (w *world) lead(s *catalog.Shard) (steps int) {
 	if !ok {
 		return 0
 	}
+
 	c, ok := placement.Next(s, w.group(s.ID, leader))
 	if !ok {
 		return 0
 	}
+
 	w.carryOut(s.ID, s, c)
 	return 1
 }
@@ -187,6 +202,7 @@ func (w *world) lead(s *catalog.Shard) (steps int) {
 func (w *world) carryOut(group uint32, s *catalog.Shard, c placement.Change) {
 	w.logs = append(w.logs, fmt.Sprintf("group %d: %+v", group, c))
 	members := w.groups[group]
+
 	switch c.Action {
 	case placement.AddLearner:
 		members[c.Replica] = false
@@ -205,6 +221,7 @@ func (w *world) carryOut(group uint32, s *catalog.Shard, c placement.Change) {
 		}
 	case placement.HandOver: // any other voter leads next
 	}
+
 	if !w.majority(group) {
 		w.t.Fatalf("group %d has no majority after %+v: %v, away %v", group, c, members, w.away)
 	}
@@ -220,6 +237,7 @@ func (w *world) round(stale bool) (steps int) {
 		}
 		steps += w.lead(&s)
 	}
+
 	for group := range w.groups {
 		for id := range w.groups[group] {
 			if w.alive(id[:1]) && w.majority(group) && w.has(group, id) {
@@ -227,6 +245,7 @@ func (w *world) round(stale bool) (steps int) {
 			}
 		}
 	}
+
 	for node := range w.away {
 		w.away[node] += 10 * time.Second
 	}
@@ -289,22 +308,26 @@ func TestPlansNeverCostAMajorityAndComeToAnEnd(t *testing.T) {
 			w.old = w.copy()
 			w.round(true)
 		}
+
 		for _, n := range w.top.Nodes {
 			if n.State != catalog.Removed {
 				delete(w.away, n.ID)
 			}
 		}
+
 		quiet := 0
 		for round := 0; quiet < 3; round++ {
 			if round > 400 {
 				t.Fatalf("replicas still move after %d rounds: %s", round, w.logs[len(w.logs)-12:])
 			}
+
 			if w.round(false) == 0 {
 				quiet++
 			} else {
 				quiet = 0
 			}
 		}
+
 		w.checkEnd()
 	})
 }
@@ -315,6 +338,7 @@ func (w *world) checkEnd() {
 		if !w.majority(s.ID) {
 			continue // it lost its majority for good earlier
 		}
+
 		stay := 0
 		for _, r := range s.Replicas {
 			n, _ := w.top.Node(r.Node)
@@ -326,10 +350,12 @@ func (w *world) checkEnd() {
 			}
 			load[r.Node]++
 		}
+
 		if want := min(w.top.Cluster.Replicas, w.active()); stay < want || len(s.Replicas) > w.top.Cluster.Replicas || len(w.groups[s.ID]) != len(s.Replicas) {
 			w.t.Fatalf("shard %d ends with %+v and the group %v, want %d active voters", s.ID, s.Replicas, w.groups[s.ID], want)
 		}
 	}
+
 	for _, a := range w.top.Nodes {
 		for _, b := range w.top.Nodes {
 			if a.State == catalog.Active && b.State == catalog.Active && w.active() > w.top.Cluster.Replicas && load[a.ID] > load[b.ID]+2 {
@@ -337,6 +363,7 @@ func (w *world) checkEnd() {
 			}
 		}
 	}
+
 	votes := 0
 	for id, vote := range w.groups[0] {
 		n, _ := w.top.Node(id[:1])
@@ -347,6 +374,7 @@ func (w *world) checkEnd() {
 			votes++
 		}
 	}
+
 	if want := placement.CatalogVoters(w.active(), w.top.Cluster.Replicas); w.majority(0) && votes != want {
 		w.t.Fatalf("the catalog has %d voters on active nodes, want %d: %v", votes, want, w.groups[0])
 	}

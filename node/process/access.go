@@ -34,6 +34,7 @@ func (c *Config) auth(grpc, http net.Listener, ports []*port) (rpc.Auth, error) 
 			return rpc.Auth{}, fmt.Errorf("clients of --%[1]s cannot send credentials: pass an API key for them with --%[1]s-key-file", p.Name)
 		}
 	}
+
 	if len(c.Anonymous) > 0 {
 		c.Node.Logger.Warn("callers without a credential have the grants of --anonymous", "grants", fmt.Sprint(c.Anonymous))
 	}
@@ -48,6 +49,7 @@ func (p *Process) lentPrincipal(cfg *Config, at *port) func(context.Context) (*a
 	if at.Foreign.KeyFile != "" {
 		return (&keyFile{path: at.Foreign.KeyFile, server: p.server, log: p.log.With("flag", "--"+at.Name+"-key-file")}).principal
 	}
+
 	required := cfg.needsCredentials(at.socket)
 	return func(ctx context.Context) (*access.Principal, error) {
 		return p.server.Identify(ctx, access.Credential{}, required)
@@ -76,13 +78,16 @@ func (f *keyFile) read() *keyReading {
 	if r := f.last.Load(); r != nil && time.Since(r.at) < keyFileInterval {
 		return r
 	}
+
 	text, err := os.ReadFile(f.path)
 	r := &keyReading{key: strings.TrimSpace(string(text)), at: time.Now()}
+
 	if err != nil {
 		r.err = serve.Errorf(serve.Unauthenticated, "%v", err)
 	} else if r.key == "" {
 		r.err = serve.Errorf(serve.Unauthenticated, "the file is empty")
 	}
+
 	f.last.Store(r)
 	return r
 }
@@ -94,10 +99,12 @@ func (f *keyFile) principal(ctx context.Context) (_ *access.Principal, err error
 			f.log.Warn("the commands of a port are refused: check its key file", "error", err)
 		}
 	}()
+
 	r := f.read()
 	if r.err != nil {
 		return nil, r.err
 	}
+
 	p, err := f.server.Identify(ctx, access.Credential{Token: r.key}, true)
 	if serve.KindOf(err) == serve.Exhausted { // the key has failed many times
 		err = serve.Errorf(serve.Unauthenticated, "%v", err)
@@ -105,6 +112,7 @@ func (f *keyFile) principal(ctx context.Context) (_ *access.Principal, err error
 	if err != nil {
 		return nil, err
 	}
+
 	bound := *p
 	bound.Valid = func() bool { return f.read().key == r.key && (p.Valid == nil || p.Valid()) }
 	return &bound, nil

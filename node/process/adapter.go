@@ -83,15 +83,18 @@ func (a adapter) Statuses(ctx context.Context) map[string]cluster.NodeStatus {
 			Replicas: replicaStatuses(s.Groups), ClockAhead: s.ClockAhead, ClockDisputed: s.ClockDisputed, Silent: s.Silent, DiskHangs: s.DiskHangs,
 			CertificateExpired: s.CertificateExpired, Level: s.Level,
 		}
+
 		status.DiskTight = s.DiskTight
 		if latency.Slower(s.SyncTime, 0) {
 			status.SlowSync = s.SyncTime
 		}
+
 		for _, setting := range s.Settings {
 			status.Settings = append(status.Settings, cluster.Setting(setting))
 		}
 		all[id] = status
 	}
+
 	return all
 }
 
@@ -109,6 +112,7 @@ func replicaStatuses(groups []shard.Status) []cluster.ReplicaStatus {
 			Checksum: s.Sum.Index, Diverged: s.Diverged, Caches: s.Caches, Busy: s.Busy, Halted: s.Halted,
 			Ahead: s.Ahead, Rewinding: s.Rewinding,
 		}
+
 		for _, m := range s.Members {
 			list[i].Members = append(list[i].Members, cluster.Member(m))
 		}

@@ -17,6 +17,7 @@ func TestTheSDKRepeatsQueriesThatFindNoRoomInTheirFrame(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	var callers sync.WaitGroup
 	for range lists {
 		callers.Go(func() {

@@ -21,6 +21,7 @@ func TestBadInput(t *testing.T) {
 	c := holdfasttest.Start(t, 1)
 	r := rest{t, c.URL(0)}
 	r.ok("POST", "/api/v1/policies", `{"name":"taken","rate_limit":3,"time_window":60}`)
+
 	for name, tt := range map[string]struct {
 		method, path, body string
 		code               int
@@ -77,20 +78,24 @@ func TestBadInput(t *testing.T) {
 			if code != tt.code || h.Get("Content-Type") != "application/problem+json" || p["status"] != json.Number(fmt.Sprint(code)) {
 				t.Fatalf("got %d %s %v, want %d", code, h.Get("Content-Type"), p, tt.code)
 			}
+
 			if reason, _ := p["reason"].(string); reason != tt.reason || !strings.Contains(fmt.Sprint(p["detail"]), tt.says) || p["retryable"] != false {
 				t.Fatalf("got problem %v, want reason %q and %q", p, tt.reason, tt.says)
 			}
 		})
 	}
+
 	list := r.ok("GET", "/api/v1/policies?page_size=5", "")["policies"].([]any)
 	if len(list) != 1 || list[0].(map[string]any)["rate_limit"] != json.Number("3") {
 		t.Fatalf("got policies %v, want only the unchanged one", list)
 	}
+
 	r.ok("PATCH", "/api/v1/policies/taken", `{"policy_id":"taken","shadow":true}`) // a body may repeat values of the path
 	const form = "application/x-www-form-urlencoded"                               // curl sends this with every body
 	if code, _, p := r.do("POST", "/api/v1/ratelimit/status", `{"client_id":"a"}`, "Content-Type", form); code != http.StatusMethodNotAllowed {
 		t.Errorf("POST to a path that only supports GET: got %d %v, want 405", code, p)
 	}
+
 	// The gateway only forwards ASCII headers, so these requests would be executed without their keys.
 	for _, key := range []string{"a\xff", "schlüssel", "a\tb"} {
 		code, _, p := r.do("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, "Idempotency-Key", key)
@@ -107,11 +112,14 @@ func TestUndecodableFrameIsInvalid(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := st.SendMsg("anything"); err != nil {
 		t.Fatal(err)
 	}
+
 	var got []byte
 	err = st.RecvMsg(&got)
+
 	s := status.Convert(err)
 	if s.Code() != codes.InvalidArgument || len(s.Details()) == 0 || !strings.Contains(s.Message(), "malformed") {
 		t.Errorf("got %q, error %v with details %v; want INVALID_ARGUMENT", got, err, s.Details())
@@ -133,11 +141,13 @@ func TestDataAfterBodyIsRefused(t *testing.T) {
 	r := rest{t, c.URL(0)}
 	r.ok("POST", "/api/v1/policies", `{"name":"api","algorithm":"token_bucket","rate_limit":5,"time_window":3600}`)
 	r.ok("PUT", "/api/v1/policies/api/clients", `{"client_ids":["a"]}`)
+
 	for _, body := range []string{`{"client_id":"a"} {"client_id":"a"}`, `{"client_id":"a"}x`} {
 		if code, _, p := r.do("POST", "/api/v1/ratelimit/check", body); code != http.StatusBadRequest || p["reason"] != "INVALID" {
 			t.Errorf("%s: got %d %v, want INVALID", body, code, p)
 		}
 	}
+
 	if got := r.ok("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`); got["remaining_quota"] != json.Number("4") {
 		t.Errorf("got %v, want 4 tokens left because the others took none", got)
 	}

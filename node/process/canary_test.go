@@ -136,6 +136,7 @@ func isPublic(f protoreflect.FieldDescriptor) bool {
 	if f.ParentFile().Package() == "holdfast.activity.v1" && slices.Contains(publicOfActivity, name) {
 		return true
 	}
+
 	if f.ParentFile().Package() == "holdfast.metrics.v1" && slices.Contains(publicOfMetrics, name) {
 		return true
 	}
@@ -150,6 +151,7 @@ func plant(m protoreflect.Message, depth int) {
 	for i := range m.Descriptor().Fields().Len() {
 		f := m.Descriptor().Fields().Get(i)
 		v := protoreflect.ValueOfString(canary)
+
 		switch {
 		case f.IsMap() || (f.Message() != nil && depth == 0):
 			continue
@@ -165,6 +167,7 @@ func plant(m protoreflect.Message, depth int) {
 		case isPublic(f):
 			v = protoreflect.ValueOfString("public")
 		}
+
 		if f.IsList() {
 			m.Mutable(f).List().Append(v)
 		} else {
@@ -178,11 +181,13 @@ func (g *guarded) withCanaries(method, path, body, key string) (status int, answ
 	if err != nil {
 		g.t.Fatal(err)
 	}
+
 	q.Header = http.Header{
 		"X-Api-Key": {key}, "Cookie": {canary}, "User-Agent": {canary}, "Referer": {canary}, "X-Forwarded-For": {canaryIP},
 		"Idempotency-Key": {canary + rand.Text()}, "Flagd-Selector": {"flagSetId=shop"},
 		"Traceparent": {newTraceparent()}, "Tracestate": {"user=" + canary}, "Baggage": {"user=" + canary},
 	}
+
 	r, err := http.DefaultClient.Do(q)
 	if err != nil {
 		g.t.Fatal(err)
@@ -203,14 +208,17 @@ func (g *guarded) plantOverHTTP(admin, tenant string) (secrets []string) {
 		if want := cmp.Or(q[4], "2"); !strings.HasPrefix(fmt.Sprint(status), want) {
 			g.t.Errorf("%s: got %d %.300s, want a status that begins with %s", line, status, answer, want)
 		}
+
 		for _, f := range fields.FindAllStringSubmatch(answer, -1) {
 			if values = slices.Insert(values, 0, "$"+f[1], f[2]); f[1] != "task_id" && f[1] != "file_id" {
 				secrets = append(secrets, f[2])
 			}
 		}
+
 		g.withCanaries(q[1], q[2], q[3], tenant)
 		g.withCanaries(q[1], q[2], canary+q[3], admin)
 	}
+
 	return secrets
 }
 
@@ -221,6 +229,7 @@ func (g *guarded) plantOverGRPC(key string) {
 		if err != nil {
 			continue
 		}
+
 		plant(q.ProtoReflect(), 2)
 		g.overGRPC(op.Method, key, q, new(emptypb.Empty))
 		if request, _ := proto.Marshal(q); op.Number != 0 {
@@ -238,6 +247,7 @@ func (g *guarded) auditExport(key string) string {
 		g.t.Fatal(err)
 	}
 	defer cl.Close()
+
 	var b strings.Builder
 	for r, err := range cl.Audit().Records(g.t.Context(), &audit.Filter{}) {
 		if err != nil {
@@ -256,26 +266,32 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 		c.Node.Tracer = spans.Tracer("n1", "")
 		c.Node.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	})
+
 	admin := g.key("admin")
 	tenant := g.key("admin:*:other/*")
 	wrong := keys.Generate()
 	secrets := append(g.plantOverHTTP(admin, tenant), admin, tenant, wrong, canary, canaryIP, canaryNumber,
 		hex.EncodeToString([]byte(canary)), base64.StdEncoding.EncodeToString([]byte(canary)), base64.StdEncoding.EncodeToString([]byte(`"canar`)))
+
 	for _, command := range []string{"put 0 0 9 6\r\ncanary", "peek-ready", "pause-tube default 1", "put 0 0 9 2\r\ncanary", canary} {
 		firstLine(t, g.Addr("beanstalk"), command+"\r\n")
 	}
+
 	g.plantOverGRPC(admin)
 	g.plantOverGRPC(tenant)
 	g.want("401", "GET /metrics", wrong)
 	g.want("401", "GET /metrics", "hfk_"+canary)
+
 	for _, addr := range []string{g.HTTPAddr(), g.GRPCAddr()} {
 		firstLine(t, addr, strings.Repeat(canary, 9)+"\r\n\r\n")
 	}
+
 	_, metrics := g.withCanaries("GET", "/metrics", "", admin)
 	records := g.auditExport(admin)
 	if err := g.Close(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	all := log.text.String() + metrics + records + spans.text()
 	for _, part := range []string{
 		"level=INFO", `queue="mail"`, "Update sale OK", "Pause default OK", "GetTask default/", "PERMISSION_DENIED",
@@ -285,6 +301,7 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 			t.Errorf("the output lacks %q", part)
 		}
 	}
+
 	for line := range strings.Lines(all) {
 		if i := slices.IndexFunc(secrets, func(s string) bool { return strings.Contains(line, s) }); i >= 0 {
 			t.Errorf("%s is in: %s", secrets[i], line)
@@ -298,9 +315,11 @@ func TestInstalledKeysAndDenialsOfOFREPAreRecorded(t *testing.T) {
 	if _, err := keys.FirstAdminKey(t.Context(), g.local); err != nil { // waits until the key is stored
 		t.Fatal(err)
 	}
+
 	for _, grant := range []string{"read:links", "read:flags:other/*"} {
 		g.withCanaries("POST", "/ofrep/v1/evaluate/flags", "{}", g.key(grant))
 	}
+
 	want := regexp.MustCompile(`(?s)OFREP shop/default PERMISSION_DENIED.*OFREP  PERMISSION_DENIED.*InstallKey admin-\w+ OK`)
 	if got := g.auditExport(admin); !want.MatchString(got) || strings.Contains(got, admin) {
 		t.Errorf("got %s, want a match of %s and no secret", got, want)

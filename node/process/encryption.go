@@ -34,10 +34,12 @@ func (m encryptionMetrics) Collect(out chan<- prometheus.Metric) {
 	if !ok {
 		return
 	}
+
 	failed := 0.0
 	if m.node.DataDir().KeyReloadFailed() {
 		failed = 1
 	}
+
 	out <- prometheus.MustNewConstMetric(m.key, prometheus.GaugeValue, 1, strconv.FormatUint(uint64(id), 10))
 	out <- prometheus.MustNewConstMetric(m.failed, prometheus.GaugeValue, failed)
 }

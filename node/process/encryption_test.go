@@ -40,14 +40,17 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 	t := n.t
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
+
 	cfg := process.Config{GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Node: node.Config{
 		Name: "n1", Zone: plantedValue, Dir: n.dir, Gossip: "127.0.0.1:0", Shards: 1, Replicas: 1, Bootstrap: true, BoltLog: n.bolt,
 		LogBytes: 64 << 10, Timing: shard.Timing{Heartbeat: 100 * time.Millisecond, Commit: 50 * time.Millisecond},
 	}}
+
 	if ring != nil {
 		n.ring.Store(&ring)
 		cfg.Node.Encryption = datadir.Encryption{Reload: 10 * time.Millisecond, Ring: func(context.Context) (crypt.Ring, error) { return n.ring.Load(), nil }}
 	}
+
 	p, err := process.Start(ctx, cfg)
 	if err != nil {
 		return err
@@ -57,14 +60,17 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 			t.Error(err)
 		}
 	}()
+
 	if err := p.WaitReady(ctx); err != nil {
 		t.Fatal(err)
 	}
+
 	cl, err := client.Dial(ctx, client.Config{Addrs: []string{p.GRPCAddr()}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = cl.Close() }()
+
 	store := cl.Sessions().Saved()
 	value := strings.Repeat(plantedValue, 200)
 	for i := range n.saved.Load() {
@@ -72,6 +78,7 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 			t.Fatalf("value %d: got %d bytes, %v; want %d bytes", i, len(got), err, len(value))
 		}
 	}
+
 	var stop atomic.Bool
 	stopped := make(chan struct{})
 	go func() {
@@ -84,6 +91,7 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 			n.saved.Add(1)
 		}
 	}()
+
 	defer func() { stop.Store(true); <-stopped }()
 	if f != nil {
 		f(p)
@@ -95,6 +103,7 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 func (n *encryptedNode) reload(p *process.Process, ring storagetest.Ring, line string) {
 	n.t.Helper()
 	n.ring.Store(&ring)
+
 	enough := n.saved.Load() + 20
 	for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 		q, _ := http.NewRequestWithContext(n.t.Context(), http.MethodGet, "http://"+p.HTTPAddr()+"/metrics", nil)
@@ -102,12 +111,14 @@ func (n *encryptedNode) reload(p *process.Process, ring storagetest.Ring, line s
 		if err != nil {
 			n.t.Fatal(err)
 		}
+
 		text, _ := io.ReadAll(a.Body)
 		_ = a.Body.Close()
 		if strings.Contains(string(text), "\n"+line+"\n") && n.saved.Load() >= enough {
 			return
 		}
 	}
+
 	n.t.Fatalf("with the ring %v, writes stopped or the metrics never had %s", ring, line)
 }
 
@@ -127,11 +138,13 @@ func TestADataDirectoryIsEncryptedAndRotatedUnderLoad(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			for part, text := range planted {
 				if holders(t, filepath.Join(n.dir, part), []byte(text)) == nil {
 					t.Errorf("without encryption, the search finds nothing in %s", part)
 				}
 			}
+
 			err = n.run(storagetest.Ring{1}, func(p *process.Process) {
 				n.reload(p, storagetest.Ring{2}, "holdfast_encryption_reload_failed 1")
 				n.reload(p, storagetest.Ring{1, 2}, "holdfast_encryption_reload_failed 0")
@@ -141,16 +154,19 @@ func TestADataDirectoryIsEncryptedAndRotatedUnderLoad(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			for _, text := range planted {
 				if files := holders(t, n.dir, []byte(text)); files != nil {
 					t.Errorf("%q is in %v", text, files)
 				}
 			}
+
 			for _, ring := range []storagetest.Ring{nil, {2, 1}} {
 				if err := n.run(ring, nil); !errors.Is(err, crypt.ErrMissingKey) || !strings.Contains(err.Error(), "with key 3") {
 					t.Errorf("start with the ring %v: got %v, want an error that names key 3", ring, err)
 				}
 			}
+
 			if err := n.run(storagetest.Ring{3}, nil); err != nil {
 				t.Error(err)
 			}

@@ -33,6 +33,7 @@ func TestNodeWithoutCatalogAnswersOFREP(t *testing.T) {
 	if _, err := pb.NewFlagsClient(dial(t, c)).Put(t.Context(), flag); err != nil {
 		t.Fatal(err)
 	}
+
 	p, err := process.Start(t.Context(), process.Config{
 		Peer: "deaf", // the leader cannot send it the catalog
 		Listen: func(ctx context.Context, addr string) (net.Listener, error) {
@@ -48,6 +49,7 @@ func TestNodeWithoutCatalogAnswersOFREP(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer p.Close(t.Context())
+
 	if got := (rest{t, "http://" + p.HTTPAddr()}).ok("POST", "/ofrep/v1/evaluate/flags/f", "{}"); got["value"] != true {
 		t.Errorf("got %v, want the value true", got)
 	}
@@ -64,6 +66,7 @@ func TestShutdownEndsOFREPEventStreamsCleanly(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer r.Body.Close()
+
 	c.StopNode(0)
 	if text, err := io.ReadAll(r.Body); err != nil || !strings.Contains(string(text), "refetchEvaluation") {
 		t.Errorf("got %q, %v, want an event and the end of the stream", text, err)

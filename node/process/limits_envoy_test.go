@@ -68,6 +68,7 @@ func TestEnvoyCanReportCostAfterRequest(t *testing.T) {
 		}
 		e.ask(with(entry("tokens", "a"), 700), with(entry("user", "a"), 1))
 	}
+
 	if r := e.ask(with(entry("user", "a"), 0)); r.Statuses[0].LimitRemaining != 9 {
 		t.Errorf("got %v, want 9 left because denied requests take nothing", r)
 	}
@@ -77,10 +78,12 @@ func TestEnvoyCanReturnHits(t *testing.T) {
 	e := startEnvoy(t, users)
 	e.ask(with(entry("user", "a"), 5))
 	back := with(entry("user", "a"), 5)
+
 	back.IsNegativeHits = true
 	if r := e.ask(back); r.OverallCode != envoyOK || r.Statuses[0].LimitRemaining != 10 {
 		t.Errorf("after returning all hits: got %v, want 10 left", r)
 	}
+
 	e.ask(with(entry("user", "a"), 100))
 	if r := e.ask(back); r.OverallCode != envoyOK || r.Statuses[0].LimitRemaining != 0 {
 		t.Errorf("after returning hits beyond the limit: got %v, want 0 left", r)
@@ -94,15 +97,18 @@ func TestUnusualEnvoyRequestsAreLimited(t *testing.T) {
 		d.Limit = limit
 		return d
 	}
+
 	many := make([]*ratelimit.RateLimitDescriptor, 17)
 	for i := range many {
 		many[i] = entry("other", string(rune('a'+i)))
 	}
+
 	many[16] = entry("once", "many")
 	counted := make([]*ratelimit.RateLimitDescriptor, 40)
 	for i := range counted {
 		counted[i] = entry("once", string(rune('A'+i)))
 	}
+
 	for name, ds := range map[string][]*ratelimit.RateLimitDescriptor{
 		"a limit without a unit":        {own(&ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1})},
 		"a limit for several units":     {own(&ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1, Unit: typev3.RateLimitUnit_DAY, UnitMultiplier: wrapperspb.UInt32(300)})},
@@ -116,6 +122,7 @@ func TestUnusualEnvoyRequestsAreLimited(t *testing.T) {
 			}
 		}
 	}
+
 	if r := e.ask(make([]*ratelimit.RateLimitDescriptor, 1000)...); r.OverallCode != envoyOver {
 		t.Errorf("1000 descriptors: got %v, want OVER_LIMIT", r)
 	}
@@ -128,6 +135,7 @@ func TestEnvoyRequestsWithoutUTF8AreLimited(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	at := len(valid) - 1
 	for i, last := range []byte{0xff, 0xff, 0xfe} {
 		valid[at] = last
@@ -135,10 +143,12 @@ func TestEnvoyRequestsWithoutUTF8AreLimited(t *testing.T) {
 		if err := e.conn.Invoke(t.Context(), "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", valid, &answer, grpc.ForceCodec(rawBytes{})); err != nil {
 			t.Fatal(err)
 		}
+
 		var r rls.RateLimitResponse
 		if err := proto.Unmarshal(answer, &r); err != nil {
 			t.Fatal(err)
 		}
+
 		if want := []rls.RateLimitResponse_Code{envoyOK, envoyOver, envoyOK}[i]; r.OverallCode != want {
 			t.Errorf("request %d: got %v, want %v", i, &r, want)
 		}

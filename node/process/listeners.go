@@ -58,13 +58,16 @@ func newGuard(cfg *Config) (*guard, error) {
 			cfg.TLS.ACME = l.Public.ACME
 		}
 	}
+
 	certs, err := servertls.Load(cfg.TLS.Config, cfg.Node.Logger)
 	if err != nil {
 		return nil, err
 	}
+
 	if leaf := certs.Leaf(); leaf != nil {
 		cfg.Hosts = slices.Concat(cfg.Hosts, leaf.DNSNames)
 	}
+
 	cfg.Node.CertificateExpiry = certs.Expiry
 	cfg.Limits.Proxies = cfg.TrustedProxies
 	cfg.Node.CertificateExpired = certs.NodeExpired
@@ -78,10 +81,12 @@ func (p *Process) watch(g *guard, metrics *rpc.Metrics) {
 	for _, c := range append(g.certs.Metrics(), g.refusals) {
 		metrics.Register(c)
 	}
+
 	host, _, _ := net.SplitHostPort(g.cfg.Node.GRPC)
 	if leaf := g.certs.Leaf(); leaf != nil && leaf.VerifyHostname(host) != nil {
 		p.log.Warn("SDKs will refuse the node's certificate, which lacks the advertised host: issue another, or change --advertise", "host", host)
 	}
+
 	ctx, stop := context.WithCancel(context.Background())
 	p.stopReload = stop
 	p.work.Go(func() { g.certs.Run(ctx) })
@@ -108,6 +113,7 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 		port.Config = g.publicConfig(name)
 		port.Optional = false
 		places = min(files, maxVisitors)
+
 		isForRoutes := func(l serve.Listener) bool { return l.Name == name && l.Public.Routes }
 		if slices.ContainsFunc(g.cfg.Listeners, isForRoutes) { // callers with a ticket or a write key need connections too
 			places = min(max(files/2, 1), maxVisitors)
@@ -153,10 +159,12 @@ func (g *guard) protectForeign(p *port, files int, server *rpc.Server, lent func
 	if !g.cfg.Secures(name) {
 		return trusting{l}
 	}
+
 	auth := tls.NoClientCert
 	if !p.Foreign.Open && !isLoopback(p.socket) {
 		auth = tls.RequireAndVerifyClientCert
 	}
+
 	admit := func(ctx context.Context, raw net.Conn, state tls.ConnectionState) (valid func() bool, _ error) {
 		if auth != tls.NoClientCert {
 			from, _ := netip.ParseAddrPort(raw.RemoteAddr().String()) // other networks than TCP have no address
@@ -169,9 +177,11 @@ func (g *guard) protectForeign(p *port, files int, server *rpc.Server, lent func
 			}
 			valid = caller.Valid
 		}
+
 		trust(raw)
 		return valid, nil
 	}
+
 	return g.secure(name, l, servertls.Port{Config: g.certs.Private(auth), Admit: admit})
 }
 
@@ -181,6 +191,7 @@ func mayBorrow(ctx context.Context, area access.Area, caller *access.Principal, 
 	if err != nil {
 		return err
 	}
+
 	for _, g := range key.Grants {
 		if g.Area != area && g.Area != access.Everything {
 			continue

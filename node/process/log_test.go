@@ -44,6 +44,7 @@ func (l lines) Write(b []byte) (int, error) {
 func TestHTTPServerUsesLoggerOfNode(t *testing.T) {
 	ctx, found := context.WithTimeout(t.Context(), 20*time.Second)
 	defer found()
+
 	_, err := process.Start(ctx, process.Config{
 		GRPC: "127.0.0.1:0", HTTP: "localhost:0", Peer: "127.0.0.1:0",
 		Listen: func(ctx context.Context, addr string) (net.Listener, error) {
@@ -58,6 +59,7 @@ func TestHTTPServerUsesLoggerOfNode(t *testing.T) {
 			Logger: slog.New(slog.NewJSONHandler(lines{"http: Accept error", found}, nil)),
 		},
 	})
+
 	if !errors.Is(ctx.Err(), context.Canceled) { // the node cannot join, so only the log line ends the start
 		t.Errorf("got no log line; Start returned %v", err)
 	}

@@ -42,9 +42,11 @@ func TestUndecodableStreamRequestIsInvalid(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := errors.Join(st.SendMsg([]byte{0xff, 0xff, 0xff}), st.CloseSend()); err != nil {
 			t.Fatal(err)
 		}
+
 		var answer []byte
 		if err := st.RecvMsg(&answer); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s: got error %v, want INVALID_ARGUMENT", method, err)

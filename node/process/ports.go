@@ -24,6 +24,7 @@ func openPorts(ctx context.Context, cfg *Config, g *guard, files share) (ports [
 		if l.Addr == "" {
 			continue
 		}
+
 		socket, err := cfg.Listen(ctx, l.Addr)
 		if err != nil {
 			return ports, &ListenError{Name: l.Name, Addr: l.Addr, Err: err}
@@ -33,6 +34,7 @@ func openPorts(ctx context.Context, cfg *Config, g *guard, files share) (ports [
 		}
 		ports = append(ports, &port{Listener: l, socket: socket})
 	}
+
 	return ports, nil
 }
 
@@ -42,12 +44,14 @@ func (p *Process) serveForeign(g *guard, connections int) error {
 	if err != nil {
 		return err
 	}
+
 	var foreign []*port
 	for _, at := range p.ports {
 		if at.Foreign != nil {
 			foreign = append(foreign, at)
 		}
 	}
+
 	for _, at := range foreign {
 		share, lent := max(connections/len(foreign), 1), p.lentPrincipal(g.cfg, at)
 		at.stop = at.Foreign.Serve(serve.ForeignEnv{
@@ -72,6 +76,7 @@ func (p *Process) Addr(name string) string {
 func (p *Process) CloseForeign(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, foreignGrace)
 	defer cancel()
+
 	for _, at := range p.ports {
 		if at.stop != nil {
 			at.stop(ctx)
@@ -86,6 +91,7 @@ func publicURL(cfg *Config, api net.Listener, ports []*port) (base string, given
 			return l.Public.URL, true
 		}
 	}
+
 	name := "http"
 	socket := api
 	for _, p := range ports {
@@ -94,6 +100,7 @@ func publicURL(cfg *Config, api net.Listener, ports []*port) (base string, given
 			socket = p.socket
 		}
 	}
+
 	if cfg.Secures(name) {
 		return "https://" + advertised(socket, cfg.Advertise), false
 	}

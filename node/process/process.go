@@ -116,49 +116,60 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 			}
 		}
 	}()
+
 	if cfg.Listen == nil {
 		cfg.Listen = func(ctx context.Context, addr string) (net.Listener, error) {
 			return (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
 		}
 	}
+
 	if cfg.Node.Logger == nil {
 		cfg.Node.Logger = slog.New(slog.DiscardHandler)
 	}
 	if err := all.Types.Check(); err != nil {
 		return nil, err
 	}
+
 	guard, err := newGuard(&cfg)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := checkFiles(fileLimit(), max(cfg.Nodes, 1), cfg.Node.Logger); err != nil {
 		return nil, err
 	}
+
 	files := divide(fileLimit() / max(cfg.Nodes, 1))
 	listen := func(name, addr string, working int) (net.Listener, error) {
 		l, err := cfg.Listen(ctx, addr)
 		if err != nil {
 			return nil, &ListenError{Name: name, Addr: addr, Err: err}
 		}
+
 		bounded := guard.protect(name, l, working)
 		open = append(open, bounded)
 		return bounded, nil
 	}
+
 	grpcLis, err := listen("grpc", cfg.GRPC, files.grpc)
 	if err != nil {
 		return nil, err
 	}
+
 	httpLis, err := listen("http", cfg.HTTP, files.http)
 	if err != nil {
 		return nil, err
 	}
+
 	if cfg.Node.Peer, err = listen("peer", cfg.Peer, files.peer); err != nil {
 		return nil, err
 	}
+
 	web := serve.Web{TrustedProxies: cfg.TrustedProxies, Addresses: addresses(httpLis, cfg), TLS: cfg.Secures("http")}
 	if web.Visitors, err = visitor.Open(cfg.GeoIP); err != nil {
 		return nil, err
 	}
+
 	ports, err := openPorts(ctx, &cfg, guard, files)
 	for _, port := range ports {
 		open = append(open, port.socket)
@@ -166,9 +177,11 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 			web.Addresses = append(web.Addresses, addresses(port.socket, cfg)...)
 		}
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	web.PublicURL, web.PublicURLGiven = publicURL(&cfg, httpLis, ports)
 	metrics := rpc.NewMetrics()
 	cfg.Node.GRPC, cfg.Node.HTTP = advertised(grpcLis, cfg.Advertise), advertised(httpLis, cfg.Advertise)
@@ -179,25 +192,31 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	cfg.Node.SettingOwners = all.Types.SettingOwners()
 	cfg.Node.OnSync = metrics.ObserveSync
 	cfg.Node.OpenFiles = files.tables
+
 	p := &Process{log: cfg.Node.Logger, grpcAt: grpcLis.Addr(), httpAt: httpLis.Addr(), ports: ports}
 	if p.auth, err = cfg.auth(grpcLis, httpLis, ports); err != nil {
 		return nil, err
 	}
+
 	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a member may do everything
 	sources := monitor.Sources{Version: cfg.Node.Version, Metrics: metrics.Gatherer(), Slow: &monitor.SlowCalls{}}
 	metrics.SetObserver(sources.Slow.Observe)
+
 	types := append(all.With(cfg.Credentials, cfg.Backup), monitor.Type(cfg.Monitor, sources))
 	p.server = rpc.New(rpc.Options{Types: types, Origins: cfg.Origins, Auth: p.auth, Creds: servertls.GRPC(),
 		Metrics: metrics, Tracer: cfg.Node.Tracer, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg),
 		TypeOptions: cfg.Options, Memory: cfg.Node.Memory, Web: web, Dial: cfg.Dial,
 		ConsolePath: cfg.Console.Path, Console: func(env serve.ConsoleEnv) (serve.Console, error) { return console.New(env, cfg.Console) },
 	})
+
 	cfg.Node.OnWaiting = func(reason error) {
 		p.server.Starting(fmt.Sprintf("it is waiting to join the cluster: %v", reason))
 	}
+
 	p.watch(guard, metrics)
 	p.serveGRPC(grpcLis)
 	p.serveHTTP(httpLis, p.server.HTTP)
+
 	for _, port := range ports {
 		switch {
 		case port.Signed != nil:
@@ -209,13 +228,16 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 			p.serveHTTP(port.socket, p.server.Public)
 		}
 	}
+
 	if p.Node, err = node.Open(ctx, cfg.Node); err == nil {
 		metrics.Register(newEncryptionMetrics(p.Node))
 		err = p.server.Open(adapter{Node: p.Node, shared: cfg.Nodes > 1})
 	}
+
 	if err == nil {
 		err = p.serveForeign(guard, files.foreign)
 	}
+
 	if err != nil {
 		stopped, cancel := context.WithCancel(context.Background())
 		cancel() // there are no requests to wait for
@@ -271,6 +293,7 @@ func (p *Process) serveHTTP(l net.Listener, h http.Handler) {
 		IdleTimeout: 2 * time.Minute, MaxHeaderBytes: rpc.MaxHeaderBytes, ConnContext: rpc.WithConnection, DisableGeneralOptionsHandler: true,
 		ErrorLog: slog.NewLogLogger(p.log.Handler(), slog.LevelInfo),
 	}
+
 	server.RegisterOnShutdown(p.server.EndHTTPStreams)
 	p.http = append(p.http, server)
 	p.work.Go(func() {
@@ -285,6 +308,7 @@ func advertised(l net.Listener, host string) string {
 	if host == "" {
 		return l.Addr().String()
 	}
+
 	_, port, err := net.SplitHostPort(l.Addr().String())
 	if err != nil {
 		return l.Addr().String()
@@ -302,13 +326,16 @@ func (p *Process) HTTPAddr() string { return p.httpAt.String() }
 func (p *Process) WaitReady(ctx context.Context) error {
 	every := time.NewTicker(10 * time.Millisecond)
 	defer every.Stop()
+
 	report := time.NewTicker(reasonInterval)
 	defer report.Stop()
+
 	for {
 		err := p.Node.Ready()
 		if err == nil {
 			return nil
 		}
+
 		select {
 		case <-report.C:
 			p.log.Warn("the node is not ready yet", "reason", err)
@@ -336,15 +363,18 @@ func (p *Process) Close(ctx context.Context) error {
 		p.CloseForeign(ctx)
 		grace, cancel := context.WithTimeout(ctx, 2*time.Second)
 		defer cancel()
+
 		for _, server := range p.http {
 			if err := server.Shutdown(grace); err != nil {
 				p.err = errors.Join(p.err, server.Close())
 			}
 		}
+
 		// Hand leadership over before closing the streams of SDKs, so that they move to the new leaders.
 		if p.Node != nil {
 			p.Node.HandOver(grace)
 		}
+
 		p.server.Close(grace)
 		p.stopReload()
 		p.work.Wait()
@@ -352,5 +382,6 @@ func (p *Process) Close(ctx context.Context) error {
 			p.err = errors.Join(p.err, p.Node.Close())
 		}
 	})
+
 	return p.err
 }

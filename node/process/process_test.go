@@ -37,18 +37,22 @@ func (r rest) do(method, path, body string, headers ...string) (int, http.Header
 	if err != nil {
 		r.t.Fatal(err)
 	}
+
 	for i := 0; i+1 < len(headers); i += 2 {
 		q.Header.Set(headers[i], headers[i+1])
 	}
+
 	a, err := http.DefaultClient.Do(q)
 	if err != nil {
 		r.t.Fatal(err)
 	}
 	defer a.Body.Close()
+
 	text, err := io.ReadAll(a.Body)
 	if err != nil {
 		r.t.Fatal(err)
 	}
+
 	var fields map[string]any
 	d := json.NewDecoder(bytes.NewReader(text))
 	d.UseNumber()
@@ -81,10 +85,12 @@ func TestREST(t *testing.T) {
 	c := holdfasttest.Start(t, 1)
 	r := rest{t, c.URL(0)}
 	created := r.ok("POST", "/api/v1/policies", `{"name":"api","algorithm":"fixed_window","rate_limit":3,"calendar":"year"}`)
+
 	id, _ := created["policy_id"].(string)
 	if _, err := time.Parse(time.RFC3339Nano, fmt.Sprint(created["created_at"])); id == "" || err != nil {
 		t.Fatalf("create a policy: got %v, error %v", created, err)
 	}
+
 	r.ok("PUT", "/api/v1/policies/"+id+"/clients", `{"client_ids":["alice","bob"]}`)
 	check := `{"client_id":"alice","resource":"/x"}`
 	for left := 2; left >= 0; left-- {
@@ -93,50 +99,61 @@ func TestREST(t *testing.T) {
 			t.Fatalf("check: got %v, want %d left", got, left)
 		}
 	}
+
 	got := r.ok("POST", "/api/v1/ratelimit/check", check)
 	if got["allowed"] != false || got["retry_after"] == json.Number("0") {
 		t.Fatalf("beyond the limit: got %v, want denied", got)
 	}
+
 	code, h, _ := r.do("POST", "/api/v1/ratelimit/check?http_status=true", check)
 	if code != http.StatusTooManyRequests || h.Get("Retry-After") == "" ||
 		!strings.HasPrefix(h.Get("RateLimit"), `"api";r=0;t=`) || h.Get("RateLimit-Policy") != `"api";q=3` {
 		t.Fatalf("denied with http_status: got %d %v", code, h)
 	}
+
 	code, h, got = r.do("POST", "/api/v1/ratelimit/check?http_status=true", `{"client_id":"alice","weight":4}`)
 	if code != http.StatusTooManyRequests || h.Values("Retry-After") != nil || got["retry_after"] != json.Number("-1") || h.Get("RateLimit-Policy") == "" {
 		t.Fatalf("weight above the limit: got %d %v %v", code, h, got)
 	}
+
 	st := r.ok("GET", "/api/v1/ratelimit/status?client_id=alice&policy_id="+id, "")
 	row := st["policies"].([]any)[0].(map[string]any)
 	if row["policy_id"] != id || row["remaining_quota"] != json.Number("0") || row["current_usage"] != json.Number("3") {
 		t.Fatalf("got status %v, want 3 used and 0 left", st)
 	}
+
 	if got := r.ok("POST", "/api/v1/ratelimit/check", `{"client_id":"bob","weight":2}`); got["remaining_quota"] != json.Number("1") {
 		t.Fatalf("another client: got %v, want 1 left", got)
 	}
 	if got := r.ok("POST", "/api/v1/ratelimit/check", `{"client_id":"stranger"}`); got["allowed"] != true || got["policy_applied"] != "" {
 		t.Fatalf("client without a policy: got %v, want allowed", got)
 	}
+
 	r.ok("PATCH", "/api/v1/policies/api", `{"rate_limit":10}`)
 	if got := r.ok("POST", "/api/v1/ratelimit/check", check); got["allowed"] != true || got["remaining_quota"] != json.Number("6") {
 		t.Fatalf("after the limit was raised: got %v, want 6 left", got)
 	}
+
 	r.ok("POST", "/api/v1/ratelimit/reset", `{"client_id":"alice"}`)
 	if got := r.ok("POST", "/api/v1/ratelimit/check", check); got["remaining_quota"] != json.Number("9") {
 		t.Fatalf("after a reset: got %v, want 9 left", got)
 	}
+
 	history := r.ok("GET", "/api/v1/policies/api/history", "")["changes"].([]any)
 	if len(history) != 3 || history[0].(map[string]any)["action"] != "update" {
 		t.Fatalf("got history %v, want 3 changes", history)
 	}
+
 	if cluster := r.ok("GET", "/api/v1/cluster", ""); cluster["healthy"] != true {
 		t.Fatalf("got cluster %v, want it healthy", cluster)
 	}
+
 	for _, path := range []string{"/healthz", "/readyz", "/metrics", "/openapi.json"} {
 		a, err := http.Get(c.URL(0) + path)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		text, _ := io.ReadAll(a.Body)
 		_ = a.Body.Close()
 		if a.StatusCode != http.StatusOK || len(text) == 0 {
@@ -153,31 +170,38 @@ func TestRetryWithIdempotencyKeyHasNoFurtherEffect(t *testing.T) {
 	r := rest{t, c.URL(0)}
 	r.ok("POST", "/api/v1/policies", `{"name":"api","algorithm":"fixed_window","rate_limit":10,"calendar":"year"}`)
 	r.ok("PUT", "/api/v1/policies/api/clients", `{"client_ids":["*"]}`)
+
 	first := r.ok("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, "Idempotency-Key", "k1")
 	again := r.ok("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, "Idempotency-Key", "k1")
 	if fmt.Sprint(first) != fmt.Sprint(again) {
 		t.Fatalf("retry: got %v, want %v", again, first)
 	}
+
 	if other := r.ok("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, "Idempotency-Key", "k2"); other["remaining_quota"] != json.Number("8") {
 		t.Fatalf("another key: got %v, want 8 left because the retry took nothing", other)
 	}
+
 	used := func() any {
 		return r.ok("GET", "/api/v1/ratelimit/status?client_id=a", "")["policies"].([]any)[0].(map[string]any)["current_usage"]
 	}
+
 	before := used()
 	others := []struct{ path, body string }{{"check", `{"client_id":"a","weight":2}`}, {"reset", `{"client_id":"a"}`}, {"reserve", `{"check":{"client_id":"a"}}`}}
 	for i := range 16 { // clients in different shards
 		others = append(others, struct{ path, body string }{"check", fmt.Sprintf(`{"client_id":"other-%d"}`, i)})
 	}
+
 	for _, q := range others {
 		code, _, p := r.do("POST", "/api/v1/ratelimit/"+q.path, q.body, "Idempotency-Key", "k1")
 		if code != http.StatusConflict || p["reason"] != "CONFLICT" || !strings.Contains(fmt.Sprint(p["detail"]), `"k1"`) {
 			t.Fatalf("same key for %s %s: got %d %v, want a conflict", q.path, q.body, code, p)
 		}
 	}
+
 	if used() != before {
 		t.Fatalf("after the refused requests: got %v tokens in use, want %v", used(), before)
 	}
+
 	limits := limitspb.NewLimitsClient(dial(t, c))
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "idempotency-key", "k1")
 	got, err := limits.Check(ctx, &limitspb.CheckRequest{ClientId: "a"})
@@ -194,19 +218,23 @@ func TestCheckOverSeveralShardsIsAtomic(t *testing.T) {
 		r.ok("POST", "/api/v1/policies", fmt.Sprintf(`{"name":"by-%s","algorithm":"fixed_window","rate_limit":%d,"calendar":"year","scope":"%s"}`, name, rate, name))
 		r.ok("PUT", "/api/v1/policies/by-"+name+"/clients", `{"client_ids":["*"]}`)
 	}
+
 	body := func(i int) string {
 		return fmt.Sprintf(`{"client_id":"c%d","ip":"10.0.0.1","region":"eu","resource":"/r"}`, i)
 	}
+
 	for i := range 3 {
 		if got := r.ok("POST", "/api/v1/ratelimit/check", body(i)); got["allowed"] != true || len(got["limits"].([]any)) != 3 {
 			t.Fatalf("check %d: got %v, want allowed by 3 limits", i, got)
 		}
 	}
+
 	for i := range 5 { // the region has no tokens left, so the other limits must not lose any
 		if got := r.ok("POST", "/api/v1/ratelimit/check", body(i)); got["allowed"] != false {
 			t.Fatalf("beyond the region's limit: got %v, want denied", got)
 		}
 	}
+
 	st := r.ok("GET", "/api/v1/ratelimit/status?client_id=c&ip=10.0.0.1&region=eu&resource=/r", "")
 	for _, row := range st["policies"].([]any) {
 		if used := row.(map[string]any)["current_usage"]; used != json.Number("3") {
@@ -223,6 +251,7 @@ func TestIdempotencyKeyOverSeveralShards(t *testing.T) {
 		r.ok("POST", "/api/v1/policies", fmt.Sprintf(`{"name":"by-%s","algorithm":"fixed_window","rate_limit":4,"calendar":"year","scope":"%s"}`, name, name))
 		r.ok("PUT", "/api/v1/policies/by-"+name+"/clients", `{"client_ids":["*"]}`)
 	}
+
 	const subject = `"client_id":"c","ip":"10.0.0.1","region":"eu","resource":"/r"`
 	used := func() (list []any) {
 		st := r.ok("GET", "/api/v1/ratelimit/status?client_id=c&ip=10.0.0.1&region=eu&resource=/r", "")
@@ -231,6 +260,7 @@ func TestIdempotencyKeyOverSeveralShards(t *testing.T) {
 		}
 		return list
 	}
+
 	check := `{` + subject + `,"weight":3}`
 	for range 3 {
 		if got := r.ok("POST", "/api/v1/ratelimit/check", check, "Idempotency-Key", "once"); got["allowed"] != true {
@@ -240,18 +270,22 @@ func TestIdempotencyKeyOverSeveralShards(t *testing.T) {
 			t.Fatalf("second check: got %v, want denied", got)
 		}
 	}
+
 	if got := fmt.Sprint(used()); got != "[3 3 3]" {
 		t.Fatalf("got %v tokens in use, want 3 each", got)
 	}
+
 	reserve := `{"check":{` + subject + `}}`
 	first := r.ok("POST", "/api/v1/ratelimit/reserve", reserve, "Idempotency-Key", "reserved")
 	again := r.ok("POST", "/api/v1/ratelimit/reserve", reserve, "Idempotency-Key", "reserved")
 	if first["reservation_id"] == "" || first["reservation_id"] != again["reservation_id"] || fmt.Sprint(used()) != "[4 4 4]" {
 		t.Fatalf("reserve: got %v and on retry %v with %v tokens in use, want the same id and 4 each", first, again, used())
 	}
+
 	for range 2 {
 		r.ok("POST", "/api/v1/ratelimit/refund", fmt.Sprintf(`{"reservation_id":%q}`, first["reservation_id"]), "Idempotency-Key", "back")
 	}
+
 	if got := fmt.Sprint(used()); got != "[3 3 3]" {
 		t.Fatalf("after the refund: got %v tokens in use, want 3 each", got)
 	}
@@ -267,21 +301,25 @@ func TestReservationsAndSlotsOverREST(t *testing.T) {
 	r.ok("POST", "/api/v1/policies", `{"name":"slots","algorithm":"concurrency","rate_limit":1,"time_window":600,"resource":"job"}`)
 	r.ok("PUT", "/api/v1/policies/tokens/clients", `{"client_ids":["*"]}`)
 	r.ok("PUT", "/api/v1/policies/slots/clients", `{"client_ids":["*"]}`)
+
 	res := r.ok("POST", "/api/v1/ratelimit/reserve", `{"check":{"client_id":"a","resource":"llm","weight":50},"ttl_seconds":60}`)
 	id, _ := res["reservation_id"].(string)
 	if got := r.ok("POST", "/api/v1/ratelimit/commit", fmt.Sprintf(`{"reservation_id":%q,"actual":20}`, id)); got["refunded"] != json.Number("30") {
 		t.Fatalf("commit: got %v, want 30 refunded", got)
 	}
+
 	if got := r.ok("POST", "/api/v1/ratelimit/peek", `{"client_id":"a","resource":"llm"}`); got["remaining_quota"] != json.Number("80") {
 		t.Fatalf("after the commit: got %v, want 80 left", got)
 	}
 	if code, _, p := r.do("POST", "/api/v1/ratelimit/refund", fmt.Sprintf(`{"reservation_id":%q}`, id)); code != 404 {
 		t.Fatalf("refund after the commit: got %d %v, want 404", code, p)
 	}
+
 	job := r.ok("POST", "/api/v1/ratelimit/check", `{"client_id":"a","resource":"job"}`)
 	if got := r.ok("POST", "/api/v1/ratelimit/check", `{"client_id":"a","resource":"job"}`); got["allowed"] != false {
 		t.Fatalf("second job at the same time: got %v, want denied", got)
 	}
+
 	r.ok("POST", "/api/v1/ratelimit/release", fmt.Sprintf(`{"release_token":%q}`, job["release_token"]))
 	if got := r.ok("POST", "/api/v1/ratelimit/check", `{"client_id":"a","resource":"job"}`); got["allowed"] != true {
 		t.Fatalf("after the release: got %v, want allowed", got)
@@ -319,6 +357,7 @@ func TestEnvoyRateLimitService(t *testing.T) {
 	if err != nil || got.Domain != "shop" || got.Rules != 6 {
 		t.Fatalf("import: got %v, error %v; want shop with 6 rules", got, err)
 	}
+
 	envoy := rls.NewRateLimitServiceClient(conn)
 	descriptor := func(pairs ...string) *ratelimit.RateLimitDescriptor {
 		d := &ratelimit.RateLimitDescriptor{}
@@ -327,6 +366,7 @@ func TestEnvoyRateLimitService(t *testing.T) {
 		}
 		return d
 	}
+
 	ask := func(domain string, ds ...*ratelimit.RateLimitDescriptor) *rls.RateLimitResponse {
 		t.Helper()
 		r, err := envoy.ShouldRateLimit(t.Context(), &rls.RateLimitRequest{Domain: domain, Descriptors: ds})
@@ -338,6 +378,7 @@ func TestEnvoyRateLimitService(t *testing.T) {
 		}
 		return r
 	}
+
 	const ok, over = rls.RateLimitResponse_OK, rls.RateLimitResponse_OVER_LIMIT
 	for i, want := range []struct {
 		code rls.RateLimitResponse_Code
@@ -350,32 +391,38 @@ func TestEnvoyRateLimitService(t *testing.T) {
 			t.Fatalf("request %d: got %v, want %+v", i, r, want)
 		}
 	}
+
 	// A denied request takes nothing from its other descriptors.
 	if r := ask("shop", descriptor("user", "alice"), descriptor("path", "/api/a")); r.OverallCode != over || r.Statuses[1].LimitRemaining != 3 {
 		t.Fatalf("one of two descriptors over its limit: got %v, want 3 left for the other", r)
 	}
+
 	for i, path := range []string{"/api/a", "/api/b", "/api/c", "/api/d"} {
 		if r := ask("shop", descriptor("path", path)); (r.OverallCode == over) != (i == 3) {
 			t.Fatalf("shared wildcard, request %d: got %v", i, r)
 		}
 	}
+
 	if r := ask("shop", descriptor("user", "vip")); r.OverallCode != ok || r.Statuses[0].LimitRemaining != 1<<32-1 {
 		t.Fatalf("unlimited: got %v", r)
 	}
 	if r := ask("shop", descriptor("banned", "x")); r.OverallCode != over {
 		t.Fatalf("requests_per_unit 0: got %v, want OVER_LIMIT", r)
 	}
+
 	for range 3 {
 		if r := ask("shop", descriptor("watched", "x")); r.OverallCode != ok {
 			t.Fatalf("shadow mode: got %v, want OK", r)
 		}
 	}
+
 	if r := ask("shop", descriptor("tenant", "t", "op", "write")); r.OverallCode != ok || r.Statuses[0].CurrentLimit == nil {
 		t.Fatalf("nested descriptor: got %v, want a limit", r)
 	}
 	if r := ask("shop", descriptor("tenant", "t")); r.OverallCode != ok || r.Statuses[0].CurrentLimit != nil {
 		t.Fatalf("descriptor above the nested rule: got %v, want no limit", r)
 	}
+
 	// This is the same if the descriptors have different numbers of hits.
 	many := func(n uint64, d *ratelimit.RateLimitDescriptor) *ratelimit.RateLimitDescriptor {
 		d.HitsAddend = wrapperspb.UInt64(n)
@@ -384,6 +431,7 @@ func TestEnvoyRateLimitService(t *testing.T) {
 	if r := ask("shop", many(2, descriptor("user", "bob")), many(1, descriptor("path", "/api/z"))); r.OverallCode != over || r.Statuses[0].LimitRemaining != 2 {
 		t.Fatalf("one of two descriptors with own hits over its limit: got %v, want 2 left for the other", r)
 	}
+
 	if r := ask("shop", many(2, descriptor("user", "bob")), many(1, descriptor("tenant", "u", "op", "write"))); r.OverallCode != ok || r.Statuses[0].LimitRemaining != 0 {
 		t.Fatalf("descriptors with own hits: got %v, want OK", r)
 	}
@@ -396,6 +444,7 @@ func TestEnvoyRateLimitService(t *testing.T) {
 	if _, err := envoy.ShouldRateLimit(t.Context(), &rls.RateLimitRequest{Domain: "shop"}); status.Code(err) != codes.InvalidArgument {
 		t.Fatalf("no descriptors: got error %v, want INVALID_ARGUMENT", err)
 	}
+
 	code, _, body := rest{t, c.URL(0)}.do("POST", "/json", `{"domain":"shop","descriptors":[{"entries":[{"key":"user","value":"alice"}]}]}`)
 	if code != http.StatusTooManyRequests || body["overallCode"] != "OVER_LIMIT" {
 		t.Fatalf("over HTTP: got %d %v, want 429 with OVER_LIMIT", code, body)
@@ -409,6 +458,7 @@ func TestHealthOverGRPC(t *testing.T) {
 	if err != nil || r.Status != grpc_health_v1.HealthCheckResponse_SERVING {
 		t.Fatalf("got %v, error %v; want SERVING", r, err)
 	}
+
 	if _, err := health.Check(context.Background(), &grpc_health_v1.HealthCheckRequest{Service: "envoy.service.ratelimit.v3.RateLimitService"}); err != nil {
 		t.Fatalf("Envoy's service: %v", err)
 	}

@@ -120,6 +120,7 @@ func TestTheResultsOfAFrameOfScansAreBounded(t *testing.T) {
 		frame := &pb.FrameRequest{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, AckUpTo: seq - 1, Query: isQuery}
 		frame.Ops = slices.Repeat([]*pb.Op{{Type: sessionsType, Method: method, Request: request}}, count)
 		sendErr := stream.Send(frame)
+
 		r, err := stream.Recv()
 		if err := errors.Join(sendErr, err); err != nil || r.Error != nil {
 			t.Fatalf("got %v, %v, want results", r.GetError(), err)

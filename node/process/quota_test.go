@@ -20,15 +20,18 @@ func (g *guarded) refusals(key string) (n int) {
 	for range 500 {
 		frame.Ops = append(frame.Ops, &corepb.Op{Type: counterspb.TypeID, Method: counterspb.OpGet})
 	}
+
 	var answer corepb.FrameResponse
 	for range 2 {
 		if err := firstAnswer(g.t.Context(), g.conn, corepb.Data_Frames_FullMethodName, frame, &answer, "x-api-key", key); err != nil {
 			g.t.Fatal(err)
 		}
 	}
+
 	err := firstAnswer(g.t.Context(), g.conn, keyspb.Keys_WhoAmI_FullMethodName, new(keyspb.WhoAmIRequest), new(keyspb.Identity), "x-api-key", key)
 	r := g.send("GET /api/v1/whoami", "X-API-Key", key)
 	defer r.Body.Close()
+
 	for _, refused := range []bool{
 		answer.Error.GetReason() == corepb.FrameError_REASON_OVERLOADED, status.Code(err) == codes.ResourceExhausted, r.StatusCode == http.StatusTooManyRequests,
 	} {

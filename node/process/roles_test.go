@@ -68,9 +68,11 @@ func startGuarded(t testing.TB, change func(*process.Config)) *guarded {
 			Timing: shard.Timing{Heartbeat: 100 * time.Millisecond},
 		},
 	}
+
 	if change != nil {
 		change(&cfg)
 	}
+
 	p, err := process.Start(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -79,10 +81,12 @@ func startGuarded(t testing.TB, change func(*process.Config)) *guarded {
 		http.DefaultClient.CloseIdleConnections()
 		_ = p.Close(context.Background())
 	})
+
 	local, err := p.Server().Local()
 	if err := cmp.Or(err, p.WaitReady(t.Context())); err != nil {
 		t.Fatal(err)
 	}
+
 	local.Default = access.Unrestricted(access.LocalName)
 	return &guarded{p, t, connectTo(t, p.GRPCAddr(), insecure.NewCredentials()), local, make(map[string]string)}
 }
@@ -115,10 +119,12 @@ func (g *guarded) key(grants ...string) string {
 func firstAnswer(ctx context.Context, conn *grpc.ClientConn, method string, q, r proto.Message, header ...string) error {
 	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, header...), time.Minute)
 	defer cancel()
+
 	st, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
 	if err != nil {
 		return err
 	}
+
 	if q != nil {
 		_ = st.SendMsg(q) // RecvMsg returns the error
 		if method != corepb.Data_Frames_FullMethodName {
@@ -140,6 +146,7 @@ func (g *guarded) overGRPC(method, key string, q, r proto.Message) string {
 	if err == nil || errors.Is(err, io.EOF) {
 		return admitted
 	}
+
 	for _, d := range status.Convert(err).Details() {
 		if info, ok := d.(*errdetails.ErrorInfo); ok {
 			return verdictOf(info.Reason)
@@ -153,6 +160,7 @@ func (g *guarded) inFrame(op serve.Info, key string) string {
 		Client: []byte(rand.Text()[:16]), Shard: 1, Seq: 1, Query: op.Number >= serve.FirstQuery,
 		Ops: []*corepb.Op{{Type: uint32(op.Type), Method: uint32(op.Number)}},
 	}
+
 	var r corepb.FrameResponse
 	if v := g.overGRPC(corepb.Data_Frames_FullMethodName, key, q, &r); v != admitted {
 		return v
@@ -169,9 +177,11 @@ func (g *guarded) send(route string, header ...string) *http.Response {
 	if err != nil {
 		g.t.Fatal(err)
 	}
+
 	for pair := range slices.Chunk(header, 2) {
 		q.Header.Add(pair[0], pair[1])
 	}
+
 	r, err := http.DefaultClient.Do(q)
 	if err != nil {
 		g.t.Fatal(err)
@@ -182,9 +192,11 @@ func (g *guarded) send(route string, header ...string) *http.Response {
 func (g *guarded) overHTTP(route, key string, header ...string) string {
 	r := g.send(route, append(header, "X-API-Key", key)...)
 	defer r.Body.Close()
+
 	if r.StatusCode < http.StatusBadRequest {
 		return admitted
 	}
+
 	body, _ := io.ReadAll(r.Body)
 	if strings.Contains(string(body), "no method") || (strings.Contains(route, "/ofrep/") && !strings.Contains(string(body), `"errorCode"`)) {
 		g.t.Errorf("%s: unexpected error %s", route, body)
@@ -206,6 +218,7 @@ func (g *guarded) operations() []serve.Info {
 			ops = append(ops, serve.Info{Rule: serve.Rule{Area: area}, Name: route, HTTP: true})
 		}
 	}
+
 	for name, service := range g.Server().GRPC.GetServiceInfo() {
 		for _, m := range service.Methods {
 			if method := "/" + name + "/" + m.Name; !slices.ContainsFunc(ops, func(o serve.Info) bool { return o.Method == method }) {
@@ -223,10 +236,12 @@ func routesOf(op serve.Info) (routes []string) {
 	if op.HTTP {
 		return []string{wildcard.ReplaceAllString(op.Name, "1")}
 	}
+
 	d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(op.Method, "/"), "/", ".")))
 	if err != nil {
 		return nil // only in frames
 	}
+
 	first, _ := proto.GetExtension(d.Options(), annotations.E_Http).(*annotations.HttpRule)
 	for _, r := range append([]*annotations.HttpRule{first}, first.GetAdditionalBindings()...) {
 		for method, path := range map[string]string{"GET": r.GetGet(), "POST": r.GetPost(), "PUT": r.GetPut(), "PATCH": r.GetPatch(), "DELETE": r.GetDelete()} {
@@ -248,12 +263,15 @@ func (g *guarded) verdicts(op serve.Info, keys ...string) map[string][]string {
 		}
 		ways[row] = slices.Compact(append(ways[row], way))
 	}
+
 	if op.Method != "" {
 		try("grpc", func(key string) string { return g.overGRPC(op.Method, key, new(emptypb.Empty), new(emptypb.Empty)) })
 	}
+
 	for _, route := range routesOf(op) {
 		try("http", func(key string) string { return g.overHTTP(route, key) })
 	}
+
 	if op.Number != 0 {
 		try("frame", func(key string) string { return g.inFrame(op, key) })
 	}
@@ -276,21 +294,26 @@ func TestEveryOperationAnswersEveryRoleAsListed(t *testing.T) {
 				others = append(others, "admin:"+string(other))
 			}
 		}
+
 		if rows[op.Area] == nil {
 			rows[op.Area] = make(map[string]string)
 		}
+
 		for row, ways := range g.verdicts(op, "", g.key(others...), g.key("read:"+area), g.key("write:"+area), g.key("admin:"+area)) {
 			rows[op.Area][name+" "+row] = fmt.Sprintf("%s%-9s%-16s%s\n", row, area, strings.Join(ways, ","), name)
 		}
+
 		if op.Role != 0 && op.Scope == serve.WholeArea {
 			if got := g.verdicts(op, g.key("admin:*:shop/*")); len(got) != 1 || got["403   "] == nil {
 				t.Errorf("%s needs the whole area, but a tenant got %v", name, got)
 			}
 		}
+
 		if op.Role == serve.Read && op.Number != 0 && op.Number < serve.FirstQuery && op.Name != "ReportUsage" {
 			t.Errorf("%s is a command, but needs only the role read", name)
 		}
 	}
+
 	for area, lines := range rows {
 		compareRoles(t, "testdata/roles/"+strings.Replace(string(area), "*", "everything", 1)+".txt", lines)
 	}
@@ -302,15 +325,18 @@ func compareRoles(t *testing.T, golden string, rows map[string]string) {
 	for _, key := range slices.Sorted(maps.Keys(rows)) {
 		got += rows[key]
 	}
+
 	if *update {
 		if err := os.WriteFile(golden, []byte(got), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile(golden)
 	if err != nil || len(got) != len(want) {
 		t.Errorf("%s has %d bytes (error %v), the answers have %d: run with -update and review the difference", golden, len(want), err, len(got))
 	}
+
 	for line := range strings.Lines(got) {
 		if !strings.Contains(string(want), line) {
 			t.Errorf("not in %s: %s", golden, line)
@@ -338,6 +364,7 @@ func TestAnonymousCallersHaveOnlyTheirGrants(t *testing.T) {
 	g := startGuarded(t, func(c *process.Config) {
 		c.Anonymous = []access.Grant{{Role: access.Read, Area: access.Flags, Pattern: "web/*"}}
 	})
+
 	g.want(admitted, "POST /ofrep/v1/evaluate/flags", "", "Flagd-Selector", "flagSetId=web")
 	g.want("401", "POST /ofrep/v1/evaluate/flags", "wrong", "Flagd-Selector", "flagSetId=web")
 	g.want("401", "POST /ofrep/v1/evaluate/flags", "", "Flagd-Selector", "flagSetId=bank")
@@ -352,6 +379,7 @@ func TestOFREPAndTheGuardCheckTheFlagSet(t *testing.T) {
 		g.want(verdict, "GET /ofrep/v1/sse?selector=flagSetId%3Dshop/"+env, key)
 		g.want(verdict, "POST /api/v1/flags/shop/f/guard?env="+env, key)
 	}
+
 	for method, want := range map[string]int{"OPTIONS": http.StatusNoContent, "POST": http.StatusUnauthorized} {
 		r := g.send(method+" /ofrep/v1/evaluate/flags", "Origin", "https://app.example")
 		if _ = r.Body.Close(); r.StatusCode != want || r.Header.Get("Access-Control-Allow-Origin") == "" {
@@ -365,8 +393,10 @@ func TestStreamsEndWhenTheirKeyIsRevoked(t *testing.T) {
 	key := g.key("read")
 	events := g.send("GET /ofrep/v1/sse", "X-API-Key", key)
 	defer events.Body.Close()
+
 	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), "x-api-key", key), time.Minute)
 	defer cancel()
+
 	context.AfterFunc(ctx, func() { _ = events.Body.Close() })
 	streams := make(map[string]grpc.ClientStream)
 	for method, q := range map[string]proto.Message{
@@ -382,6 +412,7 @@ func TestStreamsEndWhenTheirKeyIsRevoked(t *testing.T) {
 		}
 		streams[method] = st
 	}
+
 	g.want(admitted, "DELETE /api/v1/keys/k0", g.key("admin"))
 	for method, st := range streams {
 		var err error
@@ -392,6 +423,7 @@ func TestStreamsEndWhenTheirKeyIsRevoked(t *testing.T) {
 			t.Errorf("%s: got %v, want the end of the credential", method, err)
 		}
 	}
+
 	if _, err := io.ReadAll(events.Body); err != nil || events.StatusCode != http.StatusOK {
 		t.Errorf("OFREP's events: got %d, %v, want a stream that ends", events.StatusCode, err)
 	}
@@ -404,6 +436,7 @@ func firstLine(t testing.TB, addr, text string) string {
 		t.Fatal(err)
 	}
 	defer c.Close()
+
 	_ = c.SetDeadline(time.Now().Add(time.Minute))
 	_, _ = io.WriteString(c, text)
 	line, _ := bufio.NewReader(c).ReadString('\n')
@@ -421,12 +454,14 @@ func TestBeanstalkFollowsItsKeyFile(t *testing.T) {
 		if err := os.WriteFile(file, []byte(step[0]+"\n"), 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		for end := time.Now().Add(time.Minute); !strings.HasPrefix(firstLine(t, g.Addr("beanstalk"), "put 0 0 1 1\r\nx\r\n"), step[1]); time.Sleep(100 * time.Millisecond) {
 			if time.Now().After(end) {
 				t.Fatalf("put was never answered with %s", step[1])
 			}
 		}
 	}
+
 	_, err := process.Start(t.Context(), process.Config{GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Listeners: beanstalkAt("0.0.0.0:0", "")})
 	if err == nil || !strings.Contains(err.Error(), "--beanstalk-key-file") {
 		t.Errorf("beyond loopback without a key file: got %v, want advice", err)
@@ -436,10 +471,12 @@ func TestBeanstalkFollowsItsKeyFile(t *testing.T) {
 func TestARequestThatIsHeldBackDoesNotOutliveItsKey(t *testing.T) {
 	g := startGuarded(t, nil)
 	key := g.key("write")
+
 	type held struct {
 		net.Conn
 		answers *bufio.Reader
 	}
+
 	requests := make(map[string]held)
 	for _, path := range []string{"/api/v1/queues/q/tasks", "/api/v1/flags/shop/f/guard", "/ofrep/v1/evaluate/flags"} {
 		c, err := new(net.Dialer).DialContext(t.Context(), "tcp", g.HTTPAddr())
@@ -447,17 +484,20 @@ func TestARequestThatIsHeldBackDoesNotOutliveItsKey(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
+
 		requests[path] = held{c, bufio.NewReader(c)}
 		_, _ = fmt.Fprintf(c, "POST %s HTTP/1.1\r\nHost: localhost\r\nX-API-Key: %s\r\nExpect: 100-continue\r\nConnection: close\r\nContent-Length: 2\r\n\r\n", path, key)
 		if line, err := requests[path].answers.ReadString('\n'); !strings.Contains(line, "100 Continue") {
 			t.Fatalf("%s: got %q, %v, want a request for the body", path, line, err)
 		}
 	}
+
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "x-api-key", key)
 	st, err := g.conn.NewStream(ctx, &grpc.StreamDesc{}, limitspb.Policies_ListPolicies_FullMethodName)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	g.want(admitted, "DELETE /api/v1/keys/k0", g.key("admin"))
 	for path, c := range requests {
 		_, _ = io.WriteString(c, "{}")
@@ -465,6 +505,7 @@ func TestARequestThatIsHeldBackDoesNotOutliveItsKey(t *testing.T) {
 			t.Errorf("%s: got %s, want the end of the credential", path, answer)
 		}
 	}
+
 	_ = st.SendMsg(new(emptypb.Empty)) // RecvMsg returns the error
 	if err := st.RecvMsg(new(emptypb.Empty)); !strings.Contains(fmt.Sprint(err), "revoked") {
 		t.Errorf("gRPC: got %v, want the end of the credential", err)

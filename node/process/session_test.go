@@ -72,12 +72,15 @@ func TestRefreshGraceComesFromPolicy(t *testing.T) {
 			t.Errorf("refresh_grace %s: got %d %v, want INVALID", seconds, code, p)
 		}
 	}
+
 	if got := r.ok("PUT", "/api/v1/session-policies/web", `{"refresh_grace":60}`); got["refresh_grace"] != json.Number("60") {
 		t.Fatalf("got policy %v, want refresh_grace 60", got)
 	}
+
 	old := r.login("ann", "")
 	r.refresh(old.refresh)
 	about := r.ok("POST", "/api/v1/sessions/validate", fmt.Sprintf(`{"token":%q}`, old.access))["session"].(map[string]any)
+
 	end, err := time.Parse(time.RFC3339Nano, about["expires_at"].(string))
 	if left := time.Until(end); err != nil || left < 40*time.Second || left > 60*time.Second {
 		t.Errorf("the old token expires in %s, error %v; want 40s to 60s", left, err)
@@ -92,6 +95,7 @@ func TestNumbersAreNeverRounded(t *testing.T) {
 			t.Errorf("set %s: got %v", number, got)
 		}
 	}
+
 	for what, q := range map[string][3]string{
 		"a change":   {"PATCH", path, `{"set":{"n":9007199254740993}}`},
 		"in a list":  {"PATCH", path, `{"set":{"n":{"x":[1,-9007199254740993]}}}`},
@@ -102,6 +106,7 @@ func TestNumbersAreNeverRounded(t *testing.T) {
 			t.Errorf("%s: got %d %v, want INVALID", what, code, p)
 		}
 	}
+
 	if got := r.ok("PATCH", path, `{"set":{"n":"9007199254740993"}}`)["attributes"].(map[string]any)["n"]; got != "9007199254740993" {
 		t.Errorf("the same number as a string: got %v", got)
 	}
@@ -122,6 +127,7 @@ func TestDeviceIDsMustBeStrings(t *testing.T) {
 			}
 		}
 	}
+
 	r.login("bob", `,"device":{"fingerprint":null,"id":"a"}`)
 }
 
@@ -198,6 +204,7 @@ func TestAnyTokenCanLogOut(t *testing.T) {
 		if got := r.ok("POST", "/api/v1/sessions/logout", q); got["revoked"] != json.Number("1") {
 			t.Errorf("%s: got %v, want 1 ended session", name, got)
 		}
+
 		if got := r.ok("GET", "/api/v1/sessions/"+p.id, ""); got["ended"] != "logged_out" {
 			t.Errorf("%s, after the logout: got %v, want logged_out", name, got)
 		}
@@ -205,6 +212,7 @@ func TestAnyTokenCanLogOut(t *testing.T) {
 			t.Errorf("%s, second logout: got %v, want 0 ended sessions", name, got)
 		}
 	}
+
 	ann := r.login("ann", "")
 	bob := r.login("bob", "")
 	if code, _, p := r.do("POST", "/api/v1/sessions/logout", fmt.Sprintf(`{"token":%q,"refresh_token":%q}`, ann.access, bob.refresh)); code != http.StatusBadRequest {

@@ -42,6 +42,7 @@ func withNode(t *testing.T, dir string, keys fieldcrypt.AEAD, j *journal, f func
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
+
 	p, err := process.Start(ctx, process.Config{
 		GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Keys: keys,
 		Node: node.Config{
@@ -58,9 +59,11 @@ func withNode(t *testing.T, dir string, keys fieldcrypt.AEAD, j *journal, f func
 			t.Error(err)
 		}
 	}()
+
 	if err := p.WaitReady(ctx); err != nil {
 		t.Fatal(err)
 	}
+
 	cl, err := client.Dial(ctx, client.Config{Addrs: []string{p.GRPCAddr()}})
 	if err != nil {
 		t.Fatal(err)
@@ -76,6 +79,7 @@ func holders(t *testing.T, dir string, text []byte) (list []string) {
 		if err != nil || d.IsDir() {
 			return err
 		}
+
 		b, err := os.ReadFile(path)
 		if bytes.Contains(b, text) {
 			list = append(list, path)
@@ -85,6 +89,7 @@ func holders(t *testing.T, dir string, text []byte) (list []string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return list
 }
 
@@ -122,6 +127,7 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 		"impersonator":     "canary-impersonator-Cs8oI5tYq0",
 		"saved session":    "canary-saved-Nw3gD7lRz6",
 	}
+
 	_, keys := newKeys(t)
 	for name, tt := range map[string]struct {
 		keys  fieldcrypt.AEAD
@@ -141,12 +147,14 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				if _, err := api.SetAttributes(ctx, made.SessionID, sessions.AttributeChange{Set: map[string]any{"later": canaries["attribute later"]}}); err != nil {
 					t.Fatal(err)
 				}
 				if err := api.Saved().Save(ctx, sessions.KeyOf("a token"), []byte(canaries["saved session"]), time.Now().Add(time.Hour)); err != nil {
 					t.Fatal(err)
 				}
+
 				// A use on another device flags the session, which then also stores that device.
 				for flagged := false; !flagged; {
 					v, err := api.Validate(ctx, made.Token, sessions.OnDevice(map[string]any{"fingerprint": canaries["device later"]}))
@@ -155,20 +163,25 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 					}
 					flagged = v.Session.Flagged
 				}
+
 				access, err := sessiontoken.Parse(made.Token, sessiontoken.Access, sessiontoken.Cluster{})
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				refresh, err := sessiontoken.Parse(made.RefreshToken, sessiontoken.Refresh, sessiontoken.Cluster{})
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				secrets["access token"], secrets["refresh token"], secrets["family"] = access.Secret[:], refresh.Secret[:], refresh.Family[:]
 				secrets["access token's text"], secrets["refresh token's text"] = []byte(made.Token[20:]), []byte(made.RefreshToken[20:])
 			})
+
 			for what, text := range canaries {
 				found := strings.Join(holders(t, dir, []byte(text)), " ")
 				inLog := strings.Contains(found, "/raft/")
+
 				inState := strings.Contains(found, "/state/")
 				replaced := what == "device" || what == "attribute" // the old value may no longer be in the state
 				if (tt.found && (!inLog || (!inState && !replaced))) || (!tt.found && found != "") {
@@ -178,6 +191,7 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 					t.Errorf("the %s is in the log output", what)
 				}
 			}
+
 			for what, secret := range secrets {
 				if found := holders(t, dir, secret); len(found) > 0 || bytes.Contains(j.text.Bytes(), secret) {
 					t.Errorf("the %s is in files %q or in the log output", what, found)
@@ -195,12 +209,14 @@ func TestMissingKeysAreReported(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var made sessions.Tokens
 	withNode(t, dir, keys, j, func(ctx context.Context, cl *client.Client) {
 		if made, err = cl.Sessions().Create(ctx, sessions.Login{UserID: "ann"}); err != nil {
 			t.Fatal(err)
 		}
 	})
+
 	_, others := newKeys(t)
 	for name, wrong := range map[string]fieldcrypt.AEAD{"other keys": others, "no keys": nil} {
 		withNode(t, dir, wrong, j, func(ctx context.Context, cl *client.Client) {
@@ -210,6 +226,7 @@ func TestMissingKeysAreReported(t *testing.T) {
 			}
 		})
 	}
+
 	withNode(t, dir, aead(t, rotated), j, func(ctx context.Context, cl *client.Client) {
 		if v, err := cl.Sessions().Validate(ctx, made.Token); err != nil || !v.Valid || v.Session.UserID != "ann" {
 			t.Errorf("after a rotation of keys: got %+v, error %v; want a valid session", v, err)
@@ -218,6 +235,7 @@ func TestMissingKeysAreReported(t *testing.T) {
 			t.Error(err)
 		}
 	})
+
 	// Ending sessions needs no key.
 	withNode(t, dir, nil, j, func(ctx context.Context, cl *client.Client) {
 		if n, err := cl.Sessions().RevokeUser(ctx, "ann"); err != nil || n != 2 {

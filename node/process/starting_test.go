@@ -40,8 +40,10 @@ func TestWaitingNodeAnswersHealthChecks(t *testing.T) {
 			},
 			Node: node.Config{Name: "n2", Dir: t.TempDir(), Gossip: "127.0.0.1:0", Join: []string{"127.0.0.1:1"}, Logger: slog.New(slog.DiscardHandler)},
 		})
+
 		ended <- err
 	}()
+
 	grpcAddr, httpAddr := <-listening, <-listening
 	get := func(path string) (int, string) {
 		r, err := http.Get("http://" + httpAddr + path)
@@ -49,32 +51,38 @@ func TestWaitingNodeAnswersHealthChecks(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer r.Body.Close()
+
 		text, err := io.ReadAll(r.Body)
 		if err != nil {
 			t.Fatal(err)
 		}
 		return r.StatusCode, string(text)
 	}
+
 	for _, path := range []string{"/healthz", "/metrics"} {
 		if code, text := get(path); code != http.StatusOK {
 			t.Errorf("%s: got %d %s, want 200", path, code, text)
 		}
 	}
+
 	for host, code := range map[string]int{"db.example": http.StatusOK, "evil.example": http.StatusMisdirectedRequest} {
 		q, err := http.NewRequest(http.MethodGet, "http://"+httpAddr+"/healthz", nil)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		q.Host = host
 		r, err := http.DefaultClient.Do(q)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		_ = r.Body.Close()
 		if r.StatusCode != code {
 			t.Errorf("request with host %s: got %d, want %d", host, r.StatusCode, code)
 		}
 	}
+
 	for begin := time.Now(); ; time.Sleep(10 * time.Millisecond) {
 		code, text := get("/readyz")
 		if code != http.StatusServiceUnavailable {
@@ -87,18 +95,22 @@ func TestWaitingNodeAnswersHealthChecks(t *testing.T) {
 			t.Fatalf("/readyz: got %s, want the address to which the node tries to connect", text)
 		}
 	}
+
 	code, h, problem := rest{t, "http://" + httpAddr}.do("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`)
 	if code != http.StatusServiceUnavailable || h.Get("Content-Type") != "application/problem+json" || problem["retryable"] != true || problem["reason"] != "UNAVAILABLE" {
 		t.Errorf("check over REST: got %d %v, want UNAVAILABLE", code, problem)
 	}
+
 	conn, err := grpc.NewClient(grpcAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer conn.Close()
+
 	if _, err := limitspb.NewLimitsClient(conn).Check(t.Context(), &limitspb.CheckRequest{ClientId: "a"}); status.Code(err) != codes.Unavailable {
 		t.Errorf("check over gRPC: got error %v, want UNAVAILABLE", err)
 	}
+
 	frames, err := corepb.NewDataClient(conn).Frames(t.Context())
 	if err == nil {
 		_, err = frames.Recv()
@@ -106,10 +118,12 @@ func TestWaitingNodeAnswersHealthChecks(t *testing.T) {
 	if status.Code(err) != codes.Unavailable {
 		t.Errorf("stream of an SDK: got error %v, want UNAVAILABLE", err)
 	}
+
 	health, err := grpc_health_v1.NewHealthClient(conn).Check(t.Context(), &grpc_health_v1.HealthCheckRequest{})
 	if err != nil || health.Status != grpc_health_v1.HealthCheckResponse_NOT_SERVING {
 		t.Errorf("health over gRPC: got %v, error %v; want NOT_SERVING", health, err)
 	}
+
 	stop()
 	if err := <-ended; err == nil || !strings.Contains(err.Error(), "127.0.0.1:1") {
 		t.Errorf("Start returned %v, want an error with the address", err)

@@ -54,15 +54,19 @@ func disguises(route string) (requests []string) {
 	add := func(method, target, header string) {
 		requests = append(requests, method+" "+target+" HTTP/1.1\r\nHost: localhost\r\n"+header+"\r\n")
 	}
+
 	for _, prefix := range []string{"", "/", "http://localhost", "/healthz/..", "/healthz/%2e%2e", "/ofrep/..", "/code/..", "/.well-known/jwks.json/%2e%2e/%2e%2e"} {
 		add(method, prefix+path, "")
 	}
+
 	for _, target := range []string{path + "/", path + ";/healthz", path + "?/healthz", strings.ToUpper(path), fmt.Sprintf("/%%%x%s", path[1], path[2:])} {
 		add(method, target, "")
 	}
+
 	for _, other := range []string{"HEAD", "OPTIONS", "POST", "CONNECT"} {
 		add(other, path, "X-HTTP-Method-Override: "+method+"\r\nContent-Type: application/x-www-form-urlencoded\r\n")
 	}
+
 	add(method, path, "X-Forwarded-For: 127.0.0.1\r\nHoldfast-Actor: local\r\nAuthorization: Basic YWRtaW46\r\n")
 	return requests
 }
@@ -73,11 +77,13 @@ func wantNothing(t *testing.T, h http.Handler, request string) {
 	if err != nil {
 		return
 	}
+
 	w := httptest.NewRecorder()
 	r.RemoteAddr = "127.0.0.1:1"
 	h.ServeHTTP(w, r)
 	var answer struct{ Reason, ErrorCode string }
 	_ = json.Unmarshal(w.Body.Bytes(), &answer) // the pages for visitors of links are not JSON
+
 	switch w.Code {
 	case http.StatusUnauthorized, http.StatusForbidden, http.StatusMisdirectedRequest, http.StatusTooManyRequests, http.StatusTemporaryRedirect:
 		return
@@ -102,6 +108,7 @@ func wantNothing(t *testing.T, h http.Handler, request string) {
 			return
 		}
 	}
+
 	t.Errorf("%q: got %d %.200q, want a refusal", request, w.Code, w.Body)
 }
 
@@ -116,15 +123,18 @@ func TestAStrangerGetsNothingFromAnyPort(t *testing.T) {
 		c.Advertise = "127.0.0.1"
 		c.Listeners = append((&links.Options{Addr: all}).Listeners(), beanstalkAt(all, filepath.Join(t.TempDir(), "missing"))...)
 	})
+
 	t.Run("http and redirect", g.tryRoutes)
 	t.Run("console", g.tryConsole)
 	t.Run("grpc", g.tryMethods)
 	t.Run("peer", g.tryPeer)
+
 	t.Run("beanstalk", func(t *testing.T) {
 		if got := firstLine(t, g.Addr("beanstalk"), "stats\r\n"); got != "PERMISSION_DENIED" {
 			t.Errorf("got %q, want PERMISSION_DENIED", got)
 		}
 	})
+
 	t.Run("gossip", func(t *testing.T) {
 		for _, key := range [][]byte{nil, make([]byte, 32)} {
 			c := memberlist.DefaultLocalConfig()
@@ -136,6 +146,7 @@ func TestAStrangerGetsNothingFromAnyPort(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if _, err := list.Join([]string{g.Node.GossipAddr()}); err == nil || list.NumMembers() != 1 {
 				t.Errorf("got the members %v and error %v, want a refusal", list.Members(), err)
 			}
@@ -165,9 +176,11 @@ func TestAWriteKeySendsALargeBatchToThePublicPort(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	events := strings.Repeat(`,{"type":"track","event":"Paid","userId":"ann","properties":{"note":"`+strings.Repeat("x", 1000)+`"}}`, 400)
 	body := `{"batch":[` + events[1:] + `]}`
 	login := base64.StdEncoding.EncodeToString([]byte(project.WriteKey + ":"))
+
 	request := fmt.Sprintf("POST /v1/batch HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic %s\r\nContent-Length: %d\r\n\r\n%s", login, len(body), body)
 	if got := firstLine(t, g.Addr("public"), request); got != "HTTP/1.1 200 OK" {
 		t.Errorf("got %q, want 200", got)
@@ -180,18 +193,22 @@ func (g *guarded) tryRoutes(t *testing.T) {
 			g.tryEvents(t)
 			continue
 		}
+
 		for _, route := range routesOf(op) {
 			for _, request := range disguises(route) {
 				wantNothing(t, g.Server().HTTP, request)
 			}
+
 			if slices.Contains(publicPaths, strings.TrimPrefix(route, "GET ")) {
 				continue
 			}
+
 			head := route + " HTTP/1.1\r\nHost: localhost\r\n"
 			want := "HTTP/1.1 401 Unauthorized"
 			if _, path, _ := strings.Cut(route, " "); slices.Contains(signedLinks, path) {
 				want = "HTTP/1.1 403 Forbidden"
 			}
+
 			if got := firstLine(t, g.HTTPAddr(), head+"Content-Length: 100\r\n\r\n"); got != want {
 				t.Errorf("%s: got %q, want %q before the body is sent", route, got, want)
 			}
@@ -211,12 +228,14 @@ func (g *guarded) tryConsole(t *testing.T) {
 			actions = append(actions, a.Path)
 		}
 	}
+
 	for method, paths := range map[string][]string{"GET": views, "POST": actions} {
 		for _, path := range paths {
 			route := method + " " + console.DefaultPath + path
 			for _, request := range append(disguises(route), route+" HTTP/1.0\r\nHoldfast-Live: 1\r\n\r\n") {
 				wantNothing(t, g.Server().HTTP, request)
 			}
+
 			wantNothing(t, g.Server().Public, route+" HTTP/1.0\r\n\r\n")
 			w := httptest.NewRecorder()
 			g.Server().HTTP.ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), method, "http://localhost/console/"+path, nil))
@@ -225,6 +244,7 @@ func (g *guarded) tryConsole(t *testing.T) {
 			}
 		}
 	}
+
 	for _, path := range append(publicPages, "keys", "login/../keys", "login%2f..%2fkeys") {
 		wantNothing(t, g.Server().HTTP, "GET /console/"+path+" HTTP/1.0\r\nCookie: holdfast=guess; holdfast-flow=e30\r\n\r\n")
 	}
@@ -236,9 +256,11 @@ func (g *guarded) tryMethods(t *testing.T) {
 		if m == "" || strings.HasPrefix(m, publicService) {
 			continue
 		}
+
 		if err := firstAnswer(t.Context(), g.conn, m, nil, new(emptypb.Empty)); status.Code(err) != codes.Unauthenticated {
 			t.Errorf("%s: got %v, want UNAUTHENTICATED before the request is sent", m, err)
 		}
+
 		for _, disguised := range []string{m[1:], "/" + m, publicService + ".." + m, m + publicService + "Watch"} {
 			g.wantNoAnswer(t, disguised, "")
 		}
@@ -260,11 +282,13 @@ func (g *guarded) tryPeer(t *testing.T) {
 	for _, name := range []string{"Frames", "Install", "Call"} {
 		want["/holdfast.peer.v1.Peer/"+name] = codes.PermissionDenied
 	}
+
 	for _, op := range g.operations() {
 		if op.Method != "" {
 			want[op.Method] = codes.Unimplemented
 		}
 	}
+
 	_, edwards, _ := ed25519.GenerateKey(rand.Reader)
 	p256, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	for _, key := range []crypto.Signer{edwards, p256} {
@@ -272,10 +296,12 @@ func (g *guarded) tryPeer(t *testing.T) {
 			Subject:     pkix.Name{CommonName: "n1", Organization: []string{"Holdfast"}, OrganizationalUnit: []string{"holdfast:admin"}},
 			ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 		}
+
 		der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		creds := credentials.NewTLS(&tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: key}}})
 		for methods := range slices.Chunk(slices.Collect(maps.Keys(want)), 20) { // the connection of a stranger may carry few bytes
 			conn := connectTo(t, topology.Nodes[0].Peer, creds)
@@ -294,9 +320,11 @@ func (g *guarded) tryPeer(t *testing.T) {
 func TestAStrangerOnTheSameMachineCannotJoin(t *testing.T) {
 	ctx, refused := context.WithCancel(t.Context())
 	defer refused()
+
 	g := startGuarded(t, func(c *process.Config) {
 		c.Node.Logger = slog.New(slog.NewJSONHandler(lines{"no proof of the join secret", refused}, nil))
 	})
+
 	p, err := process.Start(ctx, process.Config{
 		GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0",
 		Node: node.Config{Name: "n2", Dir: t.TempDir(), Gossip: "127.0.0.1:0", Join: []string{g.Node.GossipAddr()}},
@@ -314,9 +342,11 @@ func FuzzHTTPOfAStranger(f *testing.F) {
 	for _, request := range disguises("GET /api/v1/policies") {
 		f.Add(request)
 	}
+
 	f.Add("POST /ofrep/v1/evaluate/flags HTTP/1.0\r\nOrigin: https://a.example\r\nX-API-Key: " + keys.Generate() + "\r\nContent-Length: 2\r\n\r\n{}")
 	f.Add("POST /console/login?_back=keys&key=x HTTP/1.0\r\nCookie: holdfast=x\r\n\r\n")
 	f.Add("GET /metrics HTTP/1.0\r\nAuthorization: bearer e30.e30.\r\nAuthorization: Bearer\r\n\r\n")
+
 	f.Fuzz(func(t *testing.T, request string) {
 		wantNothing(t, g.Server().HTTP, request)
 		wantNothing(t, g.Server().Public, request)
@@ -327,6 +357,7 @@ func FuzzGRPCOfAStranger(f *testing.F) {
 	g := startGuarded(f, nil)
 	f.Add("/holdfast.v1.Data/ClusterMap", "Bearer "+keys.Generate())
 	f.Add("/holdfast.v1.Data/Frames", "bearer e30.e30.")
+
 	f.Fuzz(func(t *testing.T, method, authorization string) {
 		both := method + authorization
 		sendable := len(both) < 4096 && !strings.ContainsFunc(both, func(r rune) bool { return r < ' ' || r > '~' })

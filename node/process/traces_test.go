@@ -59,6 +59,7 @@ func setOTEL(t *testing.T, settings ...string) {
 			_ = os.Unsetenv(name)
 		}
 	}
+
 	for _, s := range settings {
 		name, value, _ := strings.Cut(s, "=")
 		t.Setenv("OTEL_"+name, value)
@@ -78,6 +79,7 @@ func openExporter(t *testing.T, log io.Writer, settings ...string) *otlp.Exporte
 func newCollector(t *testing.T, settings ...string) *collector {
 	c, overGRPC := &collector{t: t}, grpc.NewServer()
 	export.RegisterTraceServiceServer(overGRPC, c)
+
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		var q export.ExportTraceServiceRequest
 		if slices.Contains(settings, "EXPORTER_OTLP_PROTOCOL=grpc") {
@@ -86,6 +88,7 @@ func newCollector(t *testing.T, settings ...string) *collector {
 			_, _ = c.Export(r.Context(), &q)
 		}
 	}))
+
 	server.Config.Protocols = new(http.Protocols)
 	server.Config.Protocols.SetHTTP1(true)
 	server.Config.Protocols.SetUnencryptedHTTP2(true)
@@ -98,6 +101,7 @@ func newCollector(t *testing.T, settings ...string) *collector {
 func (c *collector) Export(_ context.Context, q *export.ExportTraceServiceRequest) (*export.ExportTraceServiceResponse, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	for _, r := range q.ResourceSpans {
 		var node string
 		for _, a := range r.Resource.Attributes {
@@ -105,12 +109,14 @@ func (c *collector) Export(_ context.Context, q *export.ExportTraceServiceReques
 				node = a.Value.GetStringValue()
 			}
 		}
+
 		for _, scope := range r.ScopeSpans {
 			for _, s := range scope.Spans {
 				c.spans = append(c.spans, span{s, node})
 			}
 		}
 	}
+
 	return &export.ExportTraceServiceResponse{}, nil
 }
 
@@ -128,6 +134,7 @@ func (c *collector) want(traceparent string, chain ...string) span {
 	root := span{Span: &tracepb.Span{}}
 	root.TraceId, _ = hex.DecodeString(parts[1])
 	root.SpanId, _ = hex.DecodeString(parts[2])
+
 	for begun := time.Now(); time.Since(begun) < time.Minute; time.Sleep(5 * time.Millisecond) {
 		found := []span{root}
 		for _, name := range chain {
@@ -137,6 +144,7 @@ func (c *collector) want(traceparent string, chain ...string) span {
 			return found[0]
 		}
 	}
+
 	c.t.Fatalf("got the spans %v, want %q", c.received(), chain)
 	return span{}
 }
@@ -154,6 +162,7 @@ func (c *collector) text() string {
 	last := newTraceparent()
 	record(c.t.Context(), c.Tracer("", ""), last)
 	c.want(last, ":test")
+
 	var b strings.Builder
 	for _, s := range c.received() {
 		fmt.Fprintf(&b, "%x %v\n", s.TraceId, s.Span)
@@ -184,6 +193,7 @@ func startPair(t *testing.T, first, second *tracing.Tracer) (leader, other *guar
 func (g *guarded) enqueueTraced(header ...string) (traceparent, id string) {
 	traceparent = newTraceparent()
 	var r queuespb.EnqueueResponse
+
 	header = append(header, "traceparent", traceparent)
 	if err := firstAnswer(g.t.Context(), g.conn, queuespb.Tasks_Enqueue_FullMethodName, &queuespb.NewTask{Queue: "other"}, &r, header...); err != nil {
 		g.t.Fatal(err)
@@ -252,6 +262,7 @@ func (g *guarded) wantExemplars(traceparent string, histograms ...string) {
 	g.t.Helper()
 	r := g.send("GET /metrics", "Accept", "application/openmetrics-text")
 	defer r.Body.Close()
+
 	text, _ := io.ReadAll(r.Body)
 	for _, name := range histograms {
 		if want := `holdfast_` + name + `_seconds_bucket.* # \{trace_id="` + traceID(traceparent); !regexp.MustCompile(want).Match(text) {
@@ -296,9 +307,11 @@ func TestOnlyAuthorizedRequestsWithASampledTraceparentJoinATrace(t *testing.T) {
 			t.Errorf("%.60s: got %s, want %s", test.traceparent, got, test.want)
 		}
 	}
+
 	if all := c.text(); strings.Contains(all, traceID(p)) {
 		t.Errorf("got %s, want no span in the trace %s", all, p)
 	}
+
 	g.overHTTP("GET /api/v1/policies", g.key("read"), "traceparent", p)
 	c.want(p, "n1:limits.ListPolicies")
 }
@@ -310,14 +323,17 @@ func TestASilentCollectorBlocksNeitherRequestsNorClose(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Close()
+
 	for _, protocol := range []string{"grpc", "http/protobuf"} {
 		var log bytes.Buffer
 		e := openExporter(t, &log, "EXPORTER_OTLP_ENDPOINT=http://"+l.Addr().String(), "EXPORTER_OTLP_PROTOCOL="+protocol,
 			"EXPORTER_OTLP_TIMEOUT=86400000", "BSP_EXPORT_TIMEOUT=86400000", "BSP_MAX_QUEUE_SIZE=10")
+
 		tracer := e.Tracer("n1", "")
 		for range 1000 {
 			record(t.Context(), tracer, "")
 		}
+
 		e.Close()
 		if strings.Count(log.String(), "cannot export spans") != 1 {
 			t.Errorf("%s: got the log %q, want one warning", protocol, &log)
@@ -342,12 +358,14 @@ func TestVariablesTurnTracingOn(t *testing.T) {
 	} {
 		setOTEL(t, strings.Fields(settings)...)
 		e, err := otlp.Open(t.Context(), slog.New(slog.DiscardHandler))
+
 		got := "off"
 		if err != nil {
 			got = err.Error()
 		} else if e.Tracer("n1", "") != nil {
 			got = "on"
 		}
+
 		if e.Close(); !strings.HasPrefix(got, want) {
 			t.Errorf("%s: got %q, want %q", settings, got, want)
 		}

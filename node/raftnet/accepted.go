@@ -40,6 +40,7 @@ func (l *connLimit) add(c io.Closer) {
 		oldest = l.conns[0]
 	}
 	l.mu.Unlock()
+
 	if oldest != nil {
 		l.remove(oldest)
 		_ = oldest.Close()
@@ -75,6 +76,7 @@ func newAcceptedConn(conn, raw net.Conn, limit *connLimit) *acceptedConn {
 			_ = c.Close()
 		}
 	})
+
 	c.end.Reset(strangerTime) // not before c.end is set: Close uses it
 	limit.add(c)
 	return c
@@ -104,6 +106,7 @@ func (c *acceptedConn) Read(b []byte) (int, error) {
 	if c.isMember() {
 		return c.Conn.Read(b)
 	}
+
 	if c.left == 0 {
 		select {
 		case <-c.member:
@@ -112,6 +115,7 @@ func (c *acceptedConn) Read(b []byte) (int, error) {
 			return 0, net.ErrClosed
 		}
 	}
+
 	n, err := c.Conn.Read(b[:min(len(b), c.left)])
 	c.left -= n
 	return n, err

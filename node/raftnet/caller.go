@@ -61,6 +61,7 @@ func (n *Net) caller(ctx context.Context) (from Caller, member bool, err error) 
 		}
 		return ""
 	}
+
 	from.NodeID = first(headerNode)
 	if p, ok := grpcpeer.FromContext(ctx); ok {
 		from.Addr = p.Addr
@@ -69,9 +70,11 @@ func (n *Net) caller(ctx context.Context) (from Caller, member bool, err error) 
 			from.conn = s.conn
 		}
 	}
+
 	if from.Key == "" || from.NodeID == "" || len(from.NodeID) > maxNodeID {
 		return from, false, n.refuse(from.NodeID, errors.New("it does not identify itself"))
 	}
+
 	key, member := n.cfg.KeyOf(from.NodeID)
 	mine := n.cfg.ClusterID()
 	theirs := first(headerCluster)
@@ -90,6 +93,7 @@ func (n *Net) caller(ctx context.Context) (from Caller, member bool, err error) 
 	case key != from.Key:
 		return from, false, n.refuse(from.NodeID, errors.New("its key does not belong to that node"))
 	}
+
 	from.conn.admit()
 	if err := n.checkRun(ctx, from.NodeID, first(headerRun), first(headerAddr)); err != nil {
 		return from, true, err
@@ -104,6 +108,7 @@ func (n *Net) checkLineage(nodeID string, theirs lineage.History, seen lineage.M
 		n.refused(nodeID, ErrOlderCopy)
 		return olderCopy
 	}
+
 	if n.cfg.Lineage != nil && !n.cfg.Lineage.Own().Includes(seen) {
 		n.heed(olderCopy)
 		return refusal
@@ -141,12 +146,15 @@ func (n *Net) refused(node string, err error) {
 	n.mu.Lock()
 	n.refusals.count++
 	count, now := n.refusals.count, time.Now()
+
 	tell := now.Sub(n.refusals.logged) >= refusalPause
 	if tell {
 		n.refusals.logged = now
 		n.refusals.count = 0
 	}
+
 	n.mu.Unlock()
+
 	if tell {
 		level := slog.LevelWarn
 		if errors.Is(err, errUnknown) {
@@ -168,6 +176,7 @@ func (n *Net) heed(err error) {
 	case codes.AlreadyExists:
 		reason = &TwinError{s.Message()}
 	}
+
 	if reason != nil && n.cfg.OnExpelled != nil {
 		n.expel.Do(func() { n.cfg.OnExpelled(reason) })
 	}

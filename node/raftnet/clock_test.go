@@ -15,6 +15,7 @@ func TestClockIsExtrapolated(t *testing.T) {
 		if at, ok := n.Clock("n2"); !ok || !at.Equal(said.Add(time.Hour)) {
 			t.Errorf("an hour later: got %v, want %v", at, said.Add(time.Hour))
 		}
+
 		if _, ok := n.Clock("n3"); ok {
 			t.Error("got a time for a clock that was never read")
 		}

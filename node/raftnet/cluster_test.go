@@ -72,16 +72,19 @@ func TestPipelineRefusesLargeAppends(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	defer a.close()
+
 	p, err := a.Group(group, "a/1", nil).AppendEntriesPipeline("c/1", "c/1")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := p.AppendEntries(appendOf(1, maxPiece/2, maxPiece/2), &raft.AppendEntriesResponse{}); !errors.Is(err, errTooLarge) {
 		t.Fatalf("got error %v, want errTooLarge", err)
 	}
 	if _, err := p.AppendEntries(appendOf(1, 1), &raft.AppendEntriesResponse{}); !errors.Is(err, raft.ErrPipelineShutdown) {
 		t.Fatalf("after that: got error %v, want ErrPipelineShutdown", err)
 	}
+
 	for range 2 {
 		if err := p.Close(); err != nil {
 			t.Fatal(err)
@@ -97,19 +100,23 @@ func TestHeartbeatsAreAnsweredWhileMainLoopIsBusy(t *testing.T) {
 		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		defer c.close()
+
 		from := a.Group(group, "a/1", nil)
 		to := c.Group(group, "c/1", nil)
 		to.Attach(fixedState{term: 5, last: 40}) // nothing reads its Consumer, like a busy main loop
+
 		beat := func(term uint64) (raft.AppendEntriesResponse, error) {
 			var answer raft.AppendEntriesResponse
 			err := from.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{RPCHeader: header, Term: term}, &answer)
 			return answer, err
 		}
+
 		for range consumerLength {
 			if answer, err := beat(5); err != nil || !answer.Success || answer.LastLog != 40 {
 				t.Fatalf("current term: got %+v, error %v; want success", answer, err)
 			}
 		}
+
 		if answer, err := beat(5); !errors.Is(err, errTimeout) {
 			t.Fatalf("with a full queue of the main loop: got %+v, error %v; want a timeout", answer, err)
 		}

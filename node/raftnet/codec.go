@@ -57,6 +57,7 @@ func readFrames(b []byte, take func(*frame) error) error {
 	if version := d.Byte(); version != formatVersion && !d.Bad() {
 		return fmt.Errorf("%w: message between nodes has format %d, but this node can only read %d: upgrade this node", wire.ErrCorrupt, version, formatVersion)
 	}
+
 	for len(d.Rest()) > 0 {
 		in := wire.NewDecoder(d.Bytes(d.Count(1)))
 		f := frame{kind: kind(in.Byte()), id: in.Uvarint(), group: in.Uint32(), to: in.Text(), from: in.Text()}
@@ -64,10 +65,12 @@ func readFrames(b []byte, take func(*frame) error) error {
 		if in.Bad() {
 			return fmt.Errorf("%w: frame between nodes", wire.ErrCorrupt)
 		}
+
 		if err := take(&f); err != nil {
 			return err
 		}
 	}
+
 	return d.End("frames between nodes")
 }
 
@@ -104,6 +107,7 @@ func appendRequest(dst []byte, request any) (kind, []byte) {
 		dst = binary.AppendUvarint(dst, q.Term)
 		dst = binary.AppendUvarint(dst, q.PrevLogEntry)
 		dst = binary.AppendUvarint(dst, q.PrevLogTerm)
+
 		dst = binary.AppendUvarint(dst, q.LeaderCommitIndex)
 		dst = binary.AppendUvarint(dst, uint64(len(q.Entries)))
 		for _, l := range q.Entries {
@@ -134,6 +138,7 @@ func appendRequest(dst []byte, request any) (kind, []byte) {
 		dst = wire.AppendText(dst, string(q.Peers))
 		return kindSnapshot, binary.AppendUvarint(dst, uint64(q.Size))
 	}
+
 	panic(fmt.Sprintf("raftnet: no encoding for %T", request))
 }
 
@@ -142,9 +147,11 @@ func appendLog(dst []byte, l *raft.Log) []byte {
 	dst = binary.AppendUvarint(dst, l.Index)
 	dst = binary.AppendUvarint(dst, l.Term)
 	var at int64
+
 	if !l.AppendedAt.IsZero() {
 		at = l.AppendedAt.UnixNano()
 	}
+
 	dst = binary.AppendVarint(dst, at)
 	dst = wire.AppendText(dst, string(l.Extensions))
 	dst = binary.AppendUvarint(dst, uint64(len(l.Data)))
@@ -181,6 +188,7 @@ func checkLog(l *raft.Log, index uint64) error {
 	default:
 		return fmt.Errorf("%w: log entry of type %d", wire.ErrCorrupt, l.Type)
 	}
+
 	if l.Index != index {
 		return fmt.Errorf("%w: log entry %d in the place of %d", wire.ErrCorrupt, l.Index, index)
 	}
@@ -199,15 +207,18 @@ func decodeRequest(k kind, b []byte) (any, error) {
 	d := wire.NewDecoder(b)
 	h := decodeHeader(&d)
 	var request any
+
 	switch k {
 	case kindAppend:
 		q := &raft.AppendEntriesRequest{
 			RPCHeader: h, Term: d.Uvarint(), PrevLogEntry: d.Uvarint(), PrevLogTerm: d.Uvarint(), LeaderCommitIndex: d.Uvarint(),
 		}
+
 		n := d.Count(minLogBytes)
 		if n > maxLogs {
 			return nil, fmt.Errorf("%w: append of %d entries", wire.ErrCorrupt, n)
 		}
+
 		if n > 0 {
 			logs := make([]raft.Log, n)
 			q.Entries = make([]*raft.Log, n)
@@ -233,16 +244,19 @@ func decodeRequest(k kind, b []byte) (any, error) {
 			RPCHeader: h, SnapshotVersion: raft.SnapshotVersion(d.Byte()), Term: d.Uvarint(),
 			LastLogIndex: d.Uvarint(), LastLogTerm: d.Uvarint(), Configuration: data(&d), ConfigurationIndex: d.Uvarint(), Peers: data(&d),
 		}
+
 		size := d.Uvarint()
 		if size > 1<<62 || (q.SnapshotVersion > 0 && !readableConfiguration(q.Configuration)) {
 			d.Fail()
 		}
+
 		q.Size = int64(size)
 		q.Leader = h.Addr
 		request = q
 	default:
 		return nil, fmt.Errorf("%w: request of kind %d between nodes", wire.ErrCorrupt, k)
 	}
+
 	if term := termOf(request); term > maxTerm {
 		return nil, fmt.Errorf("%w: term %d", wire.ErrCorrupt, term)
 	}
@@ -283,6 +297,7 @@ func appendAnswer(dst []byte, answer any) ([]byte, error) {
 		dst = appendHeader(dst, a.RPCHeader)
 		return append(binary.AppendUvarint(dst, a.Term), boolByte(a.Success)), nil
 	}
+
 	return nil, fmt.Errorf("no encoding for %T", answer)
 }
 
@@ -309,6 +324,7 @@ func decodeAnswer(b []byte, answer any) error {
 	default:
 		return errors.New("unknown answer")
 	}
+
 	if term > maxTerm {
 		return fmt.Errorf("%w: term %d in an answer", wire.ErrCorrupt, term)
 	}

@@ -64,27 +64,32 @@ func TestEncodingsDoNotChange(t *testing.T) {
 		if err != nil || len(frames) != 1 || frames[0].id != 300 || frames[0].group != 9 || frames[0].to != "n2/1" || frames[0].from != "n1/1" {
 			t.Fatalf("got frames %+v, error %v; want %+v", frames, err, f)
 		}
+
 		got, err := decodeRequest(frames[0].kind, frames[0].body)
 		if err != nil || !reflect.DeepEqual(got, q) {
 			t.Errorf("got %+v, error %v; want %+v", got, err, q)
 		}
 	}
+
 	for _, a := range answers {
 		b, err := appendAnswer(nil, a)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		lines = append(lines, hex.EncodeToString(b))
 		got := reflect.New(reflect.TypeOf(a).Elem()).Interface()
 		if err := decodeAnswer(b, got); err != nil || !reflect.DeepEqual(got, a) {
 			t.Errorf("got %+v, error %v; want %+v", got, err, a)
 		}
 	}
+
 	lines = append(lines,
 		hex.EncodeToString(appendTermQueries(nil, []TermQuery{{Group: 3, Replica: "n1/2"}})),
 		hex.EncodeToString((&frame{kind: kindTerms, id: 300, from: "n1", body: appendTermQueries(nil, []TermQuery{{Group: 3, Replica: "n1/2"}})}).append([]byte{formatVersion})),
 		hex.EncodeToString(appendTerms(nil, time.Unix(0, 1), []uint64{9})),
 		hex.EncodeToString(encodeCall("join", []byte("x"))))
+
 	got := strings.Join(lines, "\n") + "\n"
 	const path = "testdata/codec.golden"
 	if *update {
@@ -92,6 +97,7 @@ func TestEncodingsDoNotChange(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
@@ -106,10 +112,12 @@ func FuzzDecode(f *testing.F) {
 		k, b := appendRequest(nil, q)
 		f.Add((&frame{kind: k, id: 1, group: 2, to: "a/1", from: "b/1", body: b}).append([]byte{formatVersion}))
 	}
+
 	for _, a := range answers {
 		b, _ := appendAnswer(nil, a)
 		f.Add(b)
 	}
+
 	f.Add(appendTermQueries(nil, []TermQuery{{Group: 3, Replica: "n1/2"}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		frames, err := decodeFrames(b)
@@ -119,6 +127,7 @@ func FuzzDecode(f *testing.F) {
 				if err != nil {
 					continue
 				}
+
 				k, again := appendRequest(nil, q)
 				q2, err := decodeRequest(k, again)
 				if err != nil || !reflect.DeepEqual(q, q2) {
@@ -126,15 +135,18 @@ func FuzzDecode(f *testing.F) {
 				}
 			}
 		}
+
 		for _, a := range answers {
 			got := reflect.New(reflect.TypeOf(a).Elem()).Interface()
 			_ = decodeAnswer(b, got)
 		}
+
 		if queries, err := decodeTermQueries(b); err == nil {
 			if again, err := decodeTermQueries(appendTermQueries(nil, queries)); err != nil || !reflect.DeepEqual(again, queries) {
 				t.Fatalf("got %v, error %v; want %v", again, err, queries)
 			}
 		}
+
 		_, _, _ = decodeTerms(b)
 	})
 }
@@ -146,10 +158,12 @@ func TestQueueSendsFramesOnceInOneMessage(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	frames, err := decodeFrames(q.take())
 	if err != nil || len(frames) != 3 || frames[2].body[0] != 2 {
 		t.Fatalf("got frames %+v, error %v; want 3", frames, err)
 	}
+
 	if b := q.take(); len(b) != 0 {
 		t.Fatalf("got frames twice: %x", b)
 	}

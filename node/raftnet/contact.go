@@ -27,6 +27,7 @@ const forgetSilence = 10 * time.Second
 func (n *Net) noteAnswer(nodeID string, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	c := n.contacts[nodeID]
 	switch {
 	case err == nil:
@@ -40,6 +41,7 @@ func (n *Net) noteAnswer(nodeID string, err error) {
 			c.absentAt = c.silentAt
 		}
 	}
+
 	n.contacts[nodeID] = c
 }
 
@@ -55,6 +57,7 @@ func (n *Net) restarted(nodeID string) {
 func (n *Net) Silent() map[string]time.Duration {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	silent := make(map[string]time.Duration)
 	for id, c := range n.contacts {
 		if time.Since(c.silentAt) < forgetSilence {
@@ -80,14 +83,17 @@ func (n *Net) Refuses(ctx context.Context, nodeID string) bool {
 	if !ok {
 		return false
 	}
+
 	dial := n.cfg.Dial
 	if dial == nil {
 		dial = func(ctx context.Context, addr string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "tcp", addr)
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
+
 	conn, err := dial(ctx, addr)
 	if err == nil {
 		_ = conn.Close() // nothing was written
@@ -102,15 +108,18 @@ func (n *Net) suspect(nodeID string) {
 	running := n.probed[nodeID]
 	n.probed[nodeID] = true
 	n.mu.Unlock()
+
 	if running || n.cfg.OnGone == nil {
 		return
 	}
+
 	n.spawn(func() {
 		defer func() {
 			n.mu.Lock()
 			defer n.mu.Unlock()
 			delete(n.probed, nodeID)
 		}()
+
 		for _, pause := range []time.Duration{0, 10 * time.Millisecond, 40 * time.Millisecond, 150 * time.Millisecond} {
 			if sleep.For(n.ctx, pause) == nil && n.Refuses(n.ctx, nodeID) {
 				n.noteAnswer(nodeID, errStreamEnded)

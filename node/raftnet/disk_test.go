@@ -20,6 +20,7 @@ func (d *disk) hang() (again func()) {
 	hung := make(chan struct{})
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	d.hung = hung
 	return func() {
 		d.mu.Lock()
@@ -37,6 +38,7 @@ func (d *disk) write() {
 		d.pending = time.Now()
 	}
 	d.mu.Unlock()
+
 	if hung != nil {
 		<-hung
 	}
@@ -70,14 +72,17 @@ func TestRaft503LeaderWithHangingDiskIsReplaced(t *testing.T) {
 			n.disk = d
 			nodes = append(nodes, n)
 		}
+
 		for _, n := range nodes {
 			n.startRaft(t, "a", "b", "c")
 		}
+
 		defer func() {
 			for _, n := range nodes {
 				n.close()
 			}
 		}()
+
 		old := leader(t, nodes...)
 		for range 3 { // until all followers use pipelines
 			if err := old.raft.Apply([]byte("x"), time.Second).Error(); err != nil {
@@ -85,8 +90,10 @@ func TestRaft503LeaderWithHangingDiskIsReplaced(t *testing.T) {
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
+
 		goOn := old.disk.hang()
 		defer goOn()
+
 		_ = old.raft.Apply([]byte("lost or not"), time.Second)
 		var others []*node
 		for _, n := range nodes {
@@ -94,11 +101,13 @@ func TestRaft503LeaderWithHangingDiskIsReplaced(t *testing.T) {
 				others = append(others, n)
 			}
 		}
+
 		begin := time.Now()
 		l := leader(t, others...)
 		if took := time.Since(begin); took > 10*time.Second {
 			t.Errorf("a new leader was elected after %v, want at most 10s", took)
 		}
+
 		if err := l.raft.Apply([]byte("y"), 5*time.Second).Error(); err != nil {
 			t.Errorf("write to the new leader: %v", err)
 		}

@@ -42,6 +42,7 @@ func (d *lateDisk) asked(index uint64) func(error) {
 func accept(t *testing.T, g *GroupTransport, success bool) {
 	done := make(chan struct{})
 	t.Cleanup(func() { close(done) })
+
 	go func() {
 		for {
 			select {
@@ -65,6 +66,7 @@ func append1(g *GroupTransport, index uint64) <-chan error {
 		if err == nil && !a.Success {
 			err = errors.New("refused")
 		}
+
 		answered <- err
 	}()
 	return answered
@@ -76,14 +78,17 @@ func TestFollowerConfirmsEntriesAfterSync(t *testing.T) {
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
+
 	d := new(lateDisk)
 	to := c.Group(group, "c/1", d)
 	to.Attach(fixedState{term: 1})
+
 	from := a.Group(group, "a/1", nil)
 	accept(t, to, true)
 	first := append1(from, 1)
 	second := append1(from, 2)
 	eventually(t, "both are written before either is on disk", func() bool { return d.asked(1) != nil && d.asked(2) != nil })
+
 	select {
 	case err := <-first:
 		t.Fatalf("first entry: got response %v before it was on disk", err)
@@ -91,10 +96,12 @@ func TestFollowerConfirmsEntriesAfterSync(t *testing.T) {
 		t.Fatalf("second entry: got response %v before it was on disk", err)
 	case <-time.After(50 * time.Millisecond):
 	}
+
 	d.asked(1)(nil)
 	if err := <-first; err != nil {
 		t.Errorf("first entry is on disk: got error %v", err)
 	}
+
 	d.asked(2)(errors.New("the disk is gone"))
 	if err := <-second; err == nil {
 		t.Error("second entry could not be stored: got no error")
@@ -107,9 +114,11 @@ func TestRefusalDoesNotWaitForDisk(t *testing.T) {
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
+
 	d := new(lateDisk)
 	to := c.Group(group, "c/1", d)
 	to.Attach(fixedState{term: 1})
+
 	accept(t, to, false)
 	if err := <-append1(a.Group(group, "a/1", nil), 1); err == nil || err.Error() != "refused" {
 		t.Errorf("got error %v, want refused", err)
@@ -125,38 +134,45 @@ func TestLeaderAnnouncesNoCommitBeyondItsDisk(t *testing.T) {
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
+
 	d := new(lateDisk)
 	from := a.Group(group, "a/1", d)
 	to := c.Group(group, "c/1", nil)
 	to.Attach(fixedState{term: 1})
+
 	p, err := from.AppendEntriesPipeline("c/1", "c/1")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer p.Close()
+
 	for _, test := range []struct{ durable, commit, want uint64 }{
 		{7, 9, 7}, {9, 9, 9}, {math.MaxUint64, 9, 9}, {12, 9, 9},
 	} {
 		d.mu.Lock()
 		d.durable = test.durable
 		d.mu.Unlock()
+
 		q := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 9, PrevLogTerm: 1, LeaderCommitIndex: test.commit}
 		told := func() uint64 {
 			rpc := <-to.Consumer()
 			rpc.Respond(&raft.AppendEntriesResponse{Term: 1, Success: true}, nil)
 			return rpc.Command.(*raft.AppendEntriesRequest).LeaderCommitIndex
 		}
+
 		if _, err := p.AppendEntries(q, new(raft.AppendEntriesResponse)); err != nil {
 			t.Fatal(err)
 		}
 		if got := told(); got != test.want {
 			t.Errorf("%+v, in a pipeline: got commit index %d", test, got)
 		}
+
 		done := make(chan error, 1)
 		go func() { done <- from.AppendEntries("c/1", "c/1", q, new(raft.AppendEntriesResponse)) }()
 		if got := told(); got != test.want {
 			t.Errorf("%+v: got commit index %d", test, got)
 		}
+
 		if err := <-done; err != nil {
 			t.Fatal(err)
 		}

@@ -57,6 +57,7 @@ func (n *Net) serveFetch(st grpc.ServerStream) error {
 	if _, err := n.sender(st.Context()); err != nil {
 		return err
 	}
+
 	var request []byte
 	if err := st.RecvMsg(&request); err != nil {
 		return err

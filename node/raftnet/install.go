@@ -46,6 +46,7 @@ func (g *GroupTransport) InstallSnapshot(id raft.ServerID, _ raft.ServerAddress,
 			g.retry(q.Term, 0)
 		}
 	}
+
 	if err != nil {
 		return fmt.Errorf("send snapshot to %s: %w", id, err)
 	}
@@ -58,16 +59,20 @@ func (g *GroupTransport) install(id raft.ServerID, q *raft.InstallSnapshotReques
 	if err != nil {
 		return err
 	}
+
 	conn, err := p.conn(bulkConn)
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithCancelCause(g.n.outgoing(g.n.ctx, target))
 	defer cancel(nil)
+
 	t := &transfer{g: g, closed: g.closed(), cancel: cancel, limit: installBase + time.Duration(q.Size/installRate)*time.Second}
 	if !g.n.spawn(func() { t.watch(ctx) }) {
 		return ErrClosed
 	}
+
 	st, err := conn.NewStream(ctx, &installDesc, methodInstall)
 	if err == nil {
 		k, body := appendRequest(nil, q)
@@ -77,6 +82,7 @@ func (g *GroupTransport) install(id raft.ServerID, q *raft.InstallSnapshotReques
 			return decodeAnswer(answer, a)
 		}
 	}
+
 	if cause := context.Cause(ctx); cause != nil {
 		return fmt.Errorf("%w: %w", cause, err)
 	}
@@ -100,6 +106,7 @@ func (t *transfer) send(st grpc.ClientStream, head []byte, data io.Reader) ([]by
 	for err == nil {
 		t.steps.Add(1)
 		chunk := make([]byte, t.g.n.snapshotPacer.chunk(chunkBytes)) // gRPC keeps it
+
 		n, readErr := io.ReadFull(data, chunk)
 		if n > 0 {
 			begin := time.Now()
@@ -108,6 +115,7 @@ func (t *transfer) send(st grpc.ClientStream, head []byte, data io.Reader) ([]by
 			chunk = chunk[:n]
 			err = st.SendMsg(&chunk)
 		}
+
 		if errors.Is(readErr, io.EOF) || errors.Is(readErr, io.ErrUnexpectedEOF) {
 			break
 		}
@@ -115,6 +123,7 @@ func (t *transfer) send(st grpc.ClientStream, head []byte, data io.Reader) ([]by
 			return nil, fmt.Errorf("read the snapshot: %w", readErr)
 		}
 	}
+
 	t.sent.Store(true)
 	if err == nil {
 		err = st.CloseSend()
@@ -122,6 +131,7 @@ func (t *transfer) send(st grpc.ClientStream, head []byte, data io.Reader) ([]by
 	if err != nil && !errors.Is(err, io.EOF) { // io.EOF: RecvMsg has the reason
 		return nil, err
 	}
+
 	var answer []byte
 	err = st.RecvMsg(&answer)
 	return answer, err
@@ -132,6 +142,7 @@ func (t *transfer) send(st grpc.ClientStream, head []byte, data io.Reader) ([]by
 func (t *transfer) watch(ctx context.Context) {
 	tick := time.NewTicker(installStall / 8)
 	defer tick.Stop()
+
 	begin := time.Now()
 	steps := t.steps.Load()
 	since := begin
@@ -147,10 +158,12 @@ func (t *transfer) watch(ctx context.Context) {
 				t.cancel(errNotLeader)
 				return
 			}
+
 			if time.Since(begin)-time.Duration(t.pauses.Load()) > t.limit {
 				t.cancel(errTimeout)
 				return
 			}
+
 			if now := t.steps.Load(); now != steps || t.sent.Load() {
 				steps, since = now, time.Now()
 			} else if time.Since(since) > installStall {
@@ -174,10 +187,12 @@ func (n *Net) serveInstall(st grpc.ServerStream) error {
 	if err != nil {
 		return err
 	}
+
 	var b []byte
 	if err := st.RecvMsg(&b); err != nil {
 		return err
 	}
+
 	var f *frame
 	err = readFrames(b, func(next *frame) error {
 		if f != nil || next.kind != kindSnapshot || nodeOf(next.from) != from {
@@ -189,29 +204,36 @@ func (n *Net) serveInstall(st grpc.ServerStream) error {
 	if err == nil && f == nil {
 		err = fmt.Errorf("%w: announcement of a snapshot", wire.ErrCorrupt)
 	}
+
 	if err != nil {
 		return status.Error(codes.InvalidArgument, err.Error())
 	}
+
 	g, err := n.local(f.group, f.to)
 	if err != nil {
 		return status.Error(codes.NotFound, err.Error())
 	}
+
 	request, err := decodeRequest(f.kind, f.body)
 	if err != nil {
 		n.refused(from, err)
 		return status.Error(codes.InvalidArgument, err.Error())
 	}
+
 	ctx, cancel := context.WithCancel(st.Context())
 	defer cancel()
 	defer context.AfterFunc(n.ctx, cancel)()
+
 	r := &snapshotReader{ctx: ctx, chunks: make(chan []byte, 4), left: request.(*raft.InstallSnapshotRequest).Size}
 	if !n.spawn(func() { r.receive(st) }) { // ends when this function returns, because the stream ends then
 		return status.Error(codes.Unavailable, ErrClosed.Error())
 	}
+
 	answer, err := g.deliver(ctx, request, r)
 	if err != nil {
 		return status.Error(codes.Unknown, err.Error())
 	}
+
 	out, err := appendAnswer(nil, answer)
 	if err != nil {
 		return err
@@ -240,6 +262,7 @@ func (r *snapshotReader) receive(st grpc.ServerStream) {
 		if len(b) == 0 {
 			continue // must not count as progress
 		}
+
 		select {
 		case r.chunks <- b:
 		case <-r.ctx.Done():
@@ -256,6 +279,7 @@ func (r *snapshotReader) Read(p []byte) (int, error) {
 	if r.err != nil {
 		return 0, r.err
 	}
+
 	n := copy(p, r.rest)
 	r.rest = r.rest[n:]
 	return n, nil
@@ -264,6 +288,7 @@ func (r *snapshotReader) Read(p []byte) (int, error) {
 func (r *snapshotReader) next() error {
 	stall := time.NewTimer(installStall)
 	defer stall.Stop()
+
 	select {
 	case b, ok := <-r.chunks:
 		switch r.left -= int64(len(b)); {
@@ -274,6 +299,7 @@ func (r *snapshotReader) next() error {
 		case r.left < 0:
 			return fmt.Errorf("%w: the snapshot is larger than announced", wire.ErrCorrupt)
 		}
+
 		r.rest = b
 		return nil
 	case <-stall.C:

@@ -30,12 +30,15 @@ func drain(t *testing.T, g *GroupTransport, began chan<- struct{}) <-chan error 
 		if err == nil && n != rpc.Command.(*raft.InstallSnapshotRequest).Size {
 			err = io.ErrShortBuffer
 		}
+
 		if _, again := io.Copy(io.Discard, rpc.Reader); err != nil && again == nil {
 			t.Error("got no error from a read after one that failed")
 		}
+
 		rpc.Respond(&raft.InstallSnapshotResponse{Term: 9, Success: err == nil}, err)
 		done <- err
 	}()
+
 	return done
 }
 
@@ -54,15 +57,18 @@ func TestInstall(t *testing.T) {
 	c := startNode(t, b, "c", Config{})
 	defer c.close()
 	defer a.close()
+
 	from := a.Group(group, "a/1", nil)
 	to := c.Group(group, "c/1", nil)
 	to.Attach(fixedState{term: 9})
+
 	install := func(q *raft.InstallSnapshotRequest, data io.Reader) (error, error) {
 		began := make(chan struct{})
 		got := drain(t, to, began)
 		if r, ok := data.(*readFails); ok {
 			r.after = began
 		}
+
 		from.silent.end("c/1") // as if it had answered a heartbeat
 		var answer raft.InstallSnapshotResponse
 		err := from.InstallSnapshot("c/1", "c/1", q, &answer, data)
@@ -71,20 +77,24 @@ func TestInstall(t *testing.T) {
 		}
 		return err, <-got
 	}
+
 	const size = 3*chunkBytes + 7
 	if err, got := install(stateOf(size), bytes.NewReader(make([]byte, size))); err != nil || got != nil {
 		t.Fatalf("got errors %v (sender) and %v (receiver), want none", err, got)
 	}
+
 	if err, got := install(stateOf(size), bytes.NewReader(make([]byte, size-1))); err == nil || !errors.Is(got, io.ErrUnexpectedEOF) {
 		t.Errorf("too short: got errors %v (sender) and %v (receiver)", err, got)
 	}
 	if err, got := install(stateOf(size), bytes.NewReader(make([]byte, size+1))); err == nil || !errors.Is(got, wire.ErrCorrupt) {
 		t.Errorf("too long: got errors %v (sender) and %v (receiver)", err, got)
 	}
+
 	unreadable := errors.New("unreadable")
 	if err, got := install(stateOf(size), &readFails{err: unreadable}); !errors.Is(err, unreadable) || got == nil {
 		t.Errorf("read error: got errors %v (sender) and %v (receiver)", err, got)
 	}
+
 	release := make(chan struct{})
 	from.silent.end("c/1")
 	got := drain(t, to, make(chan struct{}))
@@ -92,9 +102,11 @@ func TestInstall(t *testing.T) {
 	go func() {
 		sent <- from.InstallSnapshot("c/1", "c/1", stateOf(size), &raft.InstallSnapshotResponse{}, blocked{release})
 	}()
+
 	if err := <-got; err == nil {
 		t.Error("receiver: got no error although the sender hangs")
 	}
+
 	close(release)
 	if err := <-sent; err == nil {
 		t.Error("sender: got no error although it hung")
@@ -131,16 +143,20 @@ func TestSnapshotTransferEndsWithLeadership(t *testing.T) {
 		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		defer c.close()
+
 		from := a.Group(group, "a/1", nil)
 		to := c.Group(group, "c/1", nil)
 		from.Attach(leadState{state: raft.Leader})
 		to.Attach(fixedState{term: 9})
+
 		done := make(chan error, 1)
 		go func() {
 			done <- from.InstallSnapshot("c/1", "c/1", stateOf(1), &raft.InstallSnapshotResponse{}, strings.NewReader("x"))
 		}()
+
 		<-to.Consumer() // the whole snapshot has arrived but is not answered
 		from.Attach(leadState{state: raft.Shutdown})
+
 		select {
 		case err := <-done:
 			if !errors.Is(err, errNotLeader) {
@@ -157,40 +173,50 @@ func TestCloseEndsWaitingRequests(t *testing.T) {
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer c.close()
+
 	from := a.Group(group, "a/1", nil)
 	to := c.Group(group, "c/1", nil)
 	to.Attach(fixedState{term: 1})
+
 	done := make(chan error, 1)
 	ask := func() {
 		done <- from.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 1}, &raft.AppendEntriesResponse{})
 	}
+
 	go ask()
 	<-to.Consumer()
 	if err := from.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := <-done; !errors.Is(err, ErrClosed) {
 		t.Fatalf("after closing the transport: got error %v, want ErrClosed", err)
 	}
+
 	from.Attach(fixedState{term: 1})
 	go ask()
+
 	eventually(t, "the append is sent", func() bool { // it does not reach the Consumer, because its lane still waits for the first response
 		p, err := a.peer("c")
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		s, err := p.open(entryConn)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		return len(s.calls) == 1
 	})
+
 	a.close()
 	if err := <-done; err == nil {
 		t.Fatal("after closing the Net: got no error")
 	}
+
 	if _, err := a.Call(context.Background(), "c", "echo", nil); !errors.Is(err, ErrClosed) {
 		t.Fatalf("call after closing: got error %v, want ErrClosed", err)
 	}

@@ -159,12 +159,14 @@ func New(cfg Config) *Net {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
+
 	if cfg.Clock == nil {
 		cfg.Clock = time.Now
 	}
 	if cfg.ClusterID == nil {
 		cfg.ClusterID = func() string { return "" }
 	}
+
 	n := &Net{
 		cfg: cfg, log: cfg.Logger, peers: make(map[string]*peer), groups: make(map[uint32]*GroupTransport),
 		handlers: make(map[string]Handler), open: make(map[string]OpenHandler), clocks: make(map[string]reading),
@@ -173,6 +175,7 @@ func New(cfg Config) *Net {
 		handshakes: connLimit{limit: maxHandshakes}, strangers: connLimit{limit: maxStrangers},
 		snapshotPacer: pacer{rate: cfg.SnapshotRate},
 	}
+
 	n.Handle(callRun, func(context.Context, string, []byte) ([]byte, error) { return []byte(n.run), nil })
 	n.ctx, n.stop = context.WithCancel(context.Background())
 	return n
@@ -183,9 +186,11 @@ func New(cfg Config) *Net {
 func (n *Net) spawn(f func()) bool {
 	n.mu.Lock() // so that no goroutine is added while Close waits
 	defer n.mu.Unlock()
+
 	if n.ctx.Err() != nil {
 		return false
 	}
+
 	n.work.Go(f)
 	return true
 }
@@ -197,6 +202,7 @@ func (n *Net) Close() {
 	peers := n.peers
 	n.peers = make(map[string]*peer)
 	n.mu.Unlock()
+
 	for _, p := range peers {
 		p.close()
 	}
@@ -230,10 +236,12 @@ func (n *Net) push(to string, f *frame, push func(*frame) error) error {
 func (n *Net) handler(method string, member bool) (OpenHandler, bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	if !member {
 		h, ok := n.open[method]
 		return h, ok
 	}
+
 	h, ok := n.handlers[method]
 	return func(ctx context.Context, from Caller, request []byte) ([]byte, error) {
 		return h(ctx, from.NodeID, request)
@@ -243,9 +251,11 @@ func (n *Net) handler(method string, member bool) (OpenHandler, bool) {
 func (n *Net) peer(id string) (*peer, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	if n.ctx.Err() != nil {
 		return nil, ErrClosed
 	}
+
 	p := n.peers[id]
 	if p == nil {
 		p = &peer{n: n, id: id}
@@ -261,6 +271,7 @@ func (n *Net) Call(ctx context.Context, nodeID, method string, request []byte) (
 		ctx, cancel = context.WithTimeout(ctx, callTimeout)
 		defer cancel()
 	}
+
 	if nodeID == n.cfg.NodeID {
 		h, ok := n.handler(method, true)
 		if !ok {
@@ -268,18 +279,22 @@ func (n *Net) Call(ctx context.Context, nodeID, method string, request []byte) (
 		}
 		return h(ctx, Caller{NodeID: nodeID}, request)
 	}
+
 	p, err := n.peer(nodeID)
 	if err != nil {
 		return nil, err
 	}
+
 	conn, err := p.conn(callConn)
 	if err != nil {
 		return nil, err
 	}
+
 	in := encodeCall(method, request)
 	out := []byte(nil)
 	if err := conn.Invoke(n.outgoing(ctx, nodeID), methodCall, &in, &out); err != nil {
 		n.heed(err)
+
 		// Do not wrap err: its status is about this connection, and must not become the status of a client's request.
 		switch s := status.Convert(err); s.Code() {
 		case codes.Unimplemented:
@@ -291,6 +306,7 @@ func (n *Net) Call(ctx context.Context, nodeID, method string, request []byte) (
 		}
 		return nil, fmt.Errorf("%w: call %s of node %s: %v", ErrUnreachable, method, nodeID, err) //nolint:errorlint // see above
 	}
+
 	return out, nil
 }
 

@@ -19,15 +19,18 @@ func (p *pacer) wait(ctx context.Context, n int) {
 	if p.rate == 0 {
 		return
 	}
+
 	p.mu.Lock()
 	now := time.Now()
 	if p.free.Before(now) {
 		p.free = now
 	}
+
 	p.free = p.free.Add(time.Duration(n) * time.Second / time.Duration(p.rate))
 	t := time.NewTimer(p.free.Sub(now))
 	p.mu.Unlock()
 	defer t.Stop()
+
 	select {
 	case <-t.C:
 	case <-ctx.Done():

@@ -32,12 +32,14 @@ func TestSnapshotsShareRate(t *testing.T) {
 				c := startNode(t, b, "c", Config{})
 				defer a.close()
 				defer c.close()
+
 				var sending sync.WaitGroup
 				begin := time.Now()
 				for i := range tc.states {
 					from := a.Group(uint32(i), "a/1", nil)
 					to := c.Group(uint32(i), "c/1", nil)
 					to.Attach(fixedState{term: 9})
+
 					got := drain(t, to, make(chan struct{}))
 					sending.Go(func() {
 						err := from.InstallSnapshot("c/1", "c/1", stateOf(tc.size), &raft.InstallSnapshotResponse{}, io.LimitReader(zeros{}, int64(tc.size)))
@@ -73,10 +75,12 @@ func TestLearnersGetEntriesAtSnapshotRate(t *testing.T) {
 			other := startNode(t, b, to, Config{})
 			defer a.close()
 			defer other.close()
+
 			from := a.Group(1, "a/1", nil)
 			follower := other.Group(1, to+"/1", nil)
 			from.Attach(withLearner{fixedState: fixedState{term: 9}})
 			follower.Attach(fixedState{term: 9})
+
 			done := make(chan struct{})
 			go func() {
 				for {
@@ -88,11 +92,13 @@ func TestLearnersGetEntriesAtSnapshotRate(t *testing.T) {
 					}
 				}
 			}()
+
 			defer close(done)
 			q := &raft.AppendEntriesRequest{Term: 9}
 			for i := range uint64(16) {
 				q.Entries = append(q.Entries, &raft.Log{Index: i + 1, Term: 9, Data: make([]byte, rate/4)})
 			}
+
 			begin := time.Now()
 			err := from.AppendEntries(raft.ServerID(to+"/1"), "", q, &raft.AppendEntriesResponse{})
 			if took := time.Since(begin).Round(time.Second); err != nil || took != want {

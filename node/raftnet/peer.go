@@ -69,21 +69,26 @@ func (p *peer) connLocked(which int) (*grpc.ClientConn, error) {
 	if p.closed {
 		return nil, ErrClosed
 	}
+
 	addr, ok := p.n.locate(p.id)
 	if !ok || addr == "" {
 		return nil, fmt.Errorf("%w: %s", ErrNoAddress, p.id)
 	}
+
 	if addr != p.addr {
 		p.closeConns()
 		p.addr = addr
 	}
+
 	if p.conns[which] != nil {
 		return p.conns[which], nil
 	}
+
 	c, err := p.n.dial(p.id, addr)
 	if err != nil {
 		return nil, err
 	}
+
 	p.conns[which] = c
 	return c, nil
 }
@@ -102,9 +107,11 @@ func (n *Net) dial(nodeID, addr string) (*grpc.ClientConn, error) {
 		grpc.WithDisableServiceConfig(),
 		grpc.WithNoProxy(), // ignore proxy settings in the environment
 	}
+
 	if n.cfg.Dial != nil {
 		options = append(options, grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) { return n.cfg.Dial(ctx, addr) }))
 	}
+
 	c, err := grpc.NewClient("passthrough:///"+addr, options...)
 	if err != nil {
 		return nil, fmt.Errorf("connect to node %s: %w", nodeID, err)
@@ -141,20 +148,25 @@ func (p *peer) send(which int, f *frame) (*call, error) {
 func (p *peer) open(which int) (*stream, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	conn, err := p.connLocked(which)
 	if err != nil {
 		return nil, err
 	}
+
 	if s := p.streams[which]; s != nil && s.conn == conn && s.ctx.Err() == nil {
 		return s, nil
 	}
+
 	s := &stream{n: p.n, to: p.id, which: which, conn: conn, queue: newQueue(p.n.cfg.Heartbeat / ticksPerHeartbeat), calls: make(map[uint64]*call)}
 	s.ctx, s.end = context.WithCancel(p.n.outgoing(p.n.ctx, p.id))
+
 	addr := p.addr
 	if !p.n.spawn(func() { s.run(p.n.log.With("peer", p.id, "address", addr)) }) {
 		s.end()
 		return nil, ErrClosed
 	}
+
 	p.streams[which] = s
 	return s, nil
 }
@@ -182,11 +194,13 @@ func (s *stream) run(log *slog.Logger) {
 	if errors.Is(reason, wire.ErrCorrupt) {
 		log.Error("cannot decode a message from another node", "error", reason)
 	}
+
 	s.queue.close() // before the calls are taken, so that no new call is missed
 	s.mu.Lock()
 	calls := s.calls
 	s.calls = make(map[uint64]*call)
 	s.mu.Unlock()
+
 	for _, c := range calls {
 		c.err = fmt.Errorf("%w: %w", errStreamEnded, reason)
 		close(c.done)
@@ -195,6 +209,7 @@ func (s *stream) run(log *slog.Logger) {
 
 func (s *stream) serve() error {
 	late := time.AfterFunc(connectTimeout, s.end)
+
 	// Entries wait for the connection, because Raft makes a pause after a failed append. Heartbeats can fail, because
 	// the next one comes soon.
 	client, err := s.conn.NewStream(s.ctx, &framesDesc, methodFrames, grpc.WaitForReady(s.which == entryConn))
@@ -204,18 +219,22 @@ func (s *stream) serve() error {
 	if err != nil {
 		return fmt.Errorf("connect: %w", err)
 	}
+
 	var writer sync.WaitGroup
 	defer writer.Wait()
 	defer s.end()
+
 	writer.Go(func() {
 		defer s.end()
 		_ = s.queue.write(s.ctx, client.SendMsg) // the reader gets the reason of a failure
 	})
+
 	for {
 		var b []byte
 		if err := client.RecvMsg(&b); err != nil {
 			return err
 		}
+
 		err := readFrames(b, func(f *frame) error {
 			if c := s.forget(f.id); c != nil {
 				c.finish(f)
@@ -235,10 +254,12 @@ func (s *stream) send(f *frame) (*call, error) {
 	c.id, f.id = s.next, s.next
 	s.calls[c.id] = c
 	s.mu.Unlock()
+
 	push := s.queue.push
 	if f.patient {
 		push = s.queue.pushPatient
 	}
+
 	if err := s.n.push(s.to, f, push); err != nil {
 		s.forget(c.id)
 		return nil, err
@@ -272,6 +293,7 @@ func (c *call) finish(f *frame) {
 	default:
 		c.err = fmt.Errorf("raftnet: unexpected response of kind %d", f.kind)
 	}
+
 	close(c.done)
 }
 
@@ -279,6 +301,7 @@ func (c *call) finish(f *frame) {
 func (c *call) wait(d time.Duration, stop, closed <-chan struct{}) ([]byte, error) {
 	t := time.NewTimer(d)
 	defer t.Stop()
+
 	err := ErrClosed
 	select {
 	case <-c.done:
@@ -288,6 +311,7 @@ func (c *call) wait(d time.Duration, stop, closed <-chan struct{}) ([]byte, erro
 	case <-t.C:
 		err = errTimeout
 	}
+
 	c.s.forget(c.id)
 	return nil, err
 }

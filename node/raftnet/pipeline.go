@@ -65,6 +65,7 @@ func (p *pipeline) AppendEntries(q *raft.AppendEntriesRequest, a *raft.AppendEnt
 func (p *pipeline) append(q *raft.AppendEntriesRequest, a *raft.AppendEntriesResponse) (raft.AppendFuture, error) {
 	t := time.NewTimer(appendTimeout)
 	defer t.Stop()
+
 	select {
 	case p.slots <- struct{}{}:
 	case <-p.done:
@@ -72,25 +73,30 @@ func (p *pipeline) append(q *raft.AppendEntriesRequest, a *raft.AppendEntriesRes
 	case <-t.C:
 		return nil, errTimeout
 	}
+
 	select {
 	case <-p.done: // check again, because the select above chooses randomly if both are ready
 		return nil, raft.ErrPipelineShutdown
 	default:
 	}
+
 	if appendBytes(q) > maxPiece { // GroupTransport.append sends it in pieces
 		_ = p.Close()
 		return nil, errTooLarge
 	}
+
 	if p.g.leavesRest(q) {
 		_ = p.Close()
 		return nil, errBehind
 	}
+
 	f := &appendFuture{start: time.Now(), request: q, answer: a}
 	var err error
 	if f.call, err = p.send(q); err != nil {
 		_ = p.Close()
 		return nil, err
 	}
+
 	p.queue <- f // never blocks, because it has as much room as there are slots
 	if inject.On(inject.AckBeforeQuorum) {
 		select {
@@ -124,12 +130,14 @@ func (p *pipeline) collect() {
 			if err == nil {
 				err = decodeAnswer(body, f.answer)
 			}
+
 			if err != nil {
 				if !errors.Is(err, ErrClosed) {
 					p.g.retry(f.request.Term, f.request.PrevLogEntry)
 				}
 				return
 			}
+
 			select {
 			case p.ready <- f:
 				if !f.answer.Success { // Raft does not read more responses, so appends that wait for a slot would never end

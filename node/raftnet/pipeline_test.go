@@ -24,6 +24,7 @@ func TestOnlyAppendsWithoutNewsWaitForTheTick(t *testing.T) {
 	commit := func(index uint64, entries ...*raft.Log) *raft.AppendEntriesRequest {
 		return &raft.AppendEntriesRequest{RPCHeader: header, Term: 9, PrevLogEntry: 40, PrevLogTerm: 9, LeaderCommitIndex: index, Entries: entries}
 	}
+
 	entry := &raft.Log{Index: 41, Term: 9}
 	for _, c := range []struct {
 		name    string
@@ -44,6 +45,7 @@ func TestOnlyAppendsWithoutNewsWaitForTheTick(t *testing.T) {
 				p := answeredPipeline(t, log)
 				roundTrip(t, p, commit(39))
 				log.index = 40
+
 				time.Sleep(sleep.UntilTick(tick) + late)
 				if took := roundTrip(t, p, c.then...); took != c.wait {
 					t.Errorf("answered after %v, want %v", took, c.wait)
@@ -72,6 +74,7 @@ func answeredPipeline(t *testing.T, log Durability) raft.AppendPipeline {
 	c := startNode(t, b, "c", Config{})
 	t.Cleanup(a.close)
 	t.Cleanup(c.close)
+
 	from := a.Group(group, "a/1", log)
 	to := c.Group(group, "c/1", nil)
 	from.Attach(leadState{state: raft.Leader})
@@ -81,6 +84,7 @@ func answeredPipeline(t *testing.T, log Durability) raft.AppendPipeline {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return p
 }
 
@@ -88,11 +92,13 @@ func answeredPipeline(t *testing.T, log Durability) raft.AppendPipeline {
 func roundTrip(t *testing.T, p raft.AppendPipeline, appends ...*raft.AppendEntriesRequest) time.Duration {
 	t.Helper()
 	begin := time.Now()
+
 	for _, q := range appends {
 		if _, err := p.AppendEntries(q, &raft.AppendEntriesResponse{}); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for range appends {
 		<-p.Consumer()
 	}

@@ -48,9 +48,11 @@ func newQueue(patience time.Duration) *queue {
 func (q *queue) push(f *frame) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
 	if err := q.add(f); err != nil {
 		return err
 	}
+
 	q.poke()
 	return nil
 }
@@ -60,9 +62,11 @@ func (q *queue) push(f *frame) error {
 func (q *queue) pushPatient(f *frame) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
 	if err := q.add(f); err != nil {
 		return err
 	}
+
 	if !q.timed {
 		q.timed = true
 		time.AfterFunc(sleep.UntilTick(q.patience), q.poke)
@@ -90,6 +94,7 @@ func (q *queue) add(f *frame) error {
 	if len(q.buf) == 0 {
 		q.buf = append(q.buf, formatVersion)
 	}
+
 	q.buf = f.append(q.buf)
 	return nil
 }

@@ -51,6 +51,7 @@ func (b *book) listen(t *testing.T, id string) net.Listener {
 		b.set(id, lis.Addr().String())
 		return lis
 	}
+
 	b.set(id, id)
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -62,6 +63,7 @@ func (b *book) dial(ctx context.Context, addr string) (net.Conn, error) {
 	b.mu.Lock()
 	lis := b.inside[addr]
 	b.mu.Unlock()
+
 	select {
 	case <-time.After(10 * time.Millisecond): // latency of the network
 	case <-ctx.Done(): // otherwise the goroutine would outlive its test
@@ -83,12 +85,15 @@ func (b *book) newKey(t *testing.T, id string) ed25519.PrivateKey {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	if b.keys == nil {
 		b.keys = make(map[string]string)
 		b.removed = make(map[string]bool)
 	}
+
 	b.keys[id] = KeyText(public)
 	return private
 }
@@ -133,6 +138,7 @@ func startNode(t *testing.T, b *book, id string, cfg Config) *node {
 	if cfg.Key == nil {
 		cfg.Key = b.newKey(t, id)
 	}
+
 	cfg.KeyOf = b.keyOf
 	cfg.Heartbeat = cmp.Or(cfg.Heartbeat, 300*time.Millisecond)
 	if cfg.ClusterID == nil {
@@ -141,6 +147,7 @@ func startNode(t *testing.T, b *book, id string, cfg Config) *node {
 	if b.inside != nil {
 		cfg.Dial = b.dial
 	}
+
 	lis := b.listen(t, id)
 	cfg.Addr, _ = b.find(id)
 	n := &node{Net: New(cfg)}
@@ -186,6 +193,7 @@ func (w *words) Restore(r io.ReadCloser) error {
 	if err != nil {
 		return err
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.list = strings.Split(string(b), ",")
@@ -212,6 +220,7 @@ func (n *node) startRaft(t *testing.T, bootstrap ...string) {
 	if n.logs == nil {
 		n.logs, n.snaps, n.fsm = raft.NewInmemStore(), raft.NewInmemSnapshotStore(), &words{}
 	}
+
 	replica := n.cfg.NodeID + "/1"
 	c := raft.DefaultConfig()
 	c.LocalID, c.Logger = raft.ServerID(replica), hclog.NewNullLogger()
@@ -222,6 +231,7 @@ func (n *node) startRaft(t *testing.T, bootstrap ...string) {
 	c.TrailingLogs = 5
 	c.SnapshotThreshold = 1 << 40
 	tr := n.Group(group, replica, nil)
+
 	tr.NewEntry = func() { tr.state().(*raft.Raft).Barrier(0) }
 	if len(bootstrap) > 0 {
 		var servers []raft.Server
@@ -232,14 +242,17 @@ func (n *node) startRaft(t *testing.T, bootstrap ...string) {
 			t.Fatal(err)
 		}
 	}
+
 	logs := raft.LogStore(n.logs)
 	if n.disk != nil {
 		logs = slowLogs{n.logs, n.disk}
 	}
+
 	r, err := raft.NewRaft(c, n.fsm, logs, n.logs, n.snaps, tr)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	tr.Attach(r)
 	n.raft = r
 }
@@ -290,6 +303,7 @@ func TestGroupSurvivesLossOfLeader(t *testing.T) {
 				want = append(want, fmt.Sprint(len(want)))
 				futures = append(futures, n.raft.Apply([]byte(want[len(want)-1]), 5*time.Second))
 			}
+
 			for _, f := range futures {
 				if err := f.Error(); err != nil {
 					t.Fatal(err)
@@ -347,20 +361,24 @@ func TestCalls(t *testing.T) {
 	defer a.close()
 	defer c.close()
 	defer d.close()
+
 	echo := func(_ context.Context, from string, q []byte) ([]byte, error) {
 		if len(q) == 0 {
 			return nil, errors.New("nothing to say")
 		}
 		return append([]byte(from+":"), q...), nil
 	}
+
 	hang := func(ctx context.Context, _ string, _ []byte) ([]byte, error) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
+
 	for _, n := range []*node{a, c, d} {
 		n.Handle("echo", echo)
 		n.Handle("hang", hang)
 	}
+
 	for _, target := range []string{"a", "d"} { // the node itself and another one
 		if got, err := a.Call(t.Context(), target, "echo", []byte("hi")); err != nil || string(got) != "a:hi" {
 			t.Errorf("call %s: got %q, error %v; want a:hi", target, got, err)
@@ -371,21 +389,25 @@ func TestCalls(t *testing.T) {
 		if _, err := a.Call(t.Context(), target, "nothing", nil); err == nil {
 			t.Errorf("call %s with an unknown method: got no error", target)
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		if _, err := a.Call(ctx, target, "hang", nil); err == nil {
 			t.Errorf("call %s with a hanging handler: got no error", target)
 		}
 		cancel()
 	}
+
 	if _, err := a.Call(t.Context(), "c", "echo", []byte("hi")); err == nil || !strings.Contains(err.Error(), "refused") {
 		t.Errorf("node of another cluster: got error %v, want a refusal", err)
 	}
 	if _, err := a.Call(t.Context(), "nobody", "echo", nil); !errors.Is(err, ErrNoAddress) {
 		t.Errorf("unknown node: got error %v, want ErrNoAddress", err)
 	}
+
 	d.close()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
+
 	if _, err := a.Call(ctx, "d", "echo", []byte("hi")); !errors.Is(err, ErrUnreachable) {
 		t.Errorf("stopped node: got error %v, want ErrUnreachable", err)
 	}
@@ -404,11 +426,13 @@ func TestRaft695HeartbeatsDoNotBypassMainLoop(t *testing.T) {
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
+
 	from := a.Group(group, "a/1", nil)
 	to := c.Group(group, "c/1", nil)
 	to.Attach(fixedState{term: 5, last: 40})
 	var called atomic.Int32
 	to.SetHeartbeatHandler(func(raft.RPC) { called.Add(1) })
+
 	beat := func(term uint64) {
 		t.Helper()
 		var answer raft.AppendEntriesResponse
@@ -417,8 +441,10 @@ func TestRaft695HeartbeatsDoNotBypassMainLoop(t *testing.T) {
 			t.Errorf("heartbeat of term %d: got %+v, error %v; want term %d", term, answer, err, max(term, 5))
 		}
 	}
+
 	beat(4)
 	beat(5)
+
 	var seen atomic.Bool
 	loop := make(chan struct{})
 	go func() { // acts as the main loop
@@ -430,10 +456,12 @@ func TestRaft695HeartbeatsDoNotBypassMainLoop(t *testing.T) {
 			}
 		}
 	}()
+
 	beat(6)
 	if !seen.Load() {
 		t.Fatal("the heartbeat with a newer term was answered without the main loop")
 	}
+
 	<-loop
 	if n := called.Load(); n != 0 {
 		t.Errorf("the library's handler was called %d times, want 0", n)
@@ -444,17 +472,20 @@ func TestRaft695HeartbeatsDoNotBypassMainLoop(t *testing.T) {
 func TestHeartbeatIsAnsweredOnlyIfMainLoopGetsIt(t *testing.T) {
 	n := New(Config{NodeID: "a", Resolve: (&book{}).find, Logger: slog.New(slog.DiscardHandler)})
 	defer n.Close()
+
 	g := n.Group(group, "a/1", nil)
 	beat := &raft.AppendEntriesRequest{RPCHeader: header, Term: 5}
 	if g.answerHeartbeat(beat) != nil {
 		t.Fatal("before Attach: got an answer")
 	}
+
 	g.Attach(fixedState{term: 5, last: 40})
 	for i := range consumerLength {
 		if a := g.answerHeartbeat(beat); a == nil || !a.Success || a.Term != 5 || a.LastLog != 40 {
 			t.Fatalf("heartbeat %d: got %+v, want success", i, a)
 		}
 	}
+
 	if a := g.answerHeartbeat(beat); a != nil {
 		t.Fatalf("with a full queue of the main loop: got %+v, want no answer", a)
 	}
@@ -464,11 +495,13 @@ func TestHeartbeatIsAnsweredOnlyIfMainLoopGetsIt(t *testing.T) {
 	if a := g.answerHeartbeat(&raft.AppendEntriesRequest{Term: 6}); a != nil {
 		t.Fatalf("newer term: got %+v, want no answer", a)
 	}
+
 	for range consumerLength {
 		if rpc := <-g.Consumer(); rpc.Command != any(beat) {
 			t.Fatal("the main loop did not get the heartbeat")
 		}
 	}
+
 	if isHeartbeat(&raft.AppendEntriesRequest{LeaderCommitIndex: 1}) || isHeartbeat(&raft.AppendEntriesRequest{PrevLogEntry: 1}) {
 		t.Fatal("isHeartbeat returns true for an append with other data")
 	}
@@ -478,6 +511,7 @@ func TestRaft503NodeWithStalledDiskSendsNoAppends(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{DiskStalled: func() bool { return true }})
 	defer a.close()
+
 	for name, q := range map[string]*raft.AppendEntriesRequest{
 		"a heartbeat":      {Term: 1},
 		"the commit index": {Term: 1, PrevLogEntry: 4, PrevLogTerm: 1, LeaderCommitIndex: 4},
@@ -487,10 +521,12 @@ func TestRaft503NodeWithStalledDiskSendsNoAppends(t *testing.T) {
 		if err := g.AppendEntries("b/1", "b/1", q, &raft.AppendEntriesResponse{}); !errors.Is(err, errDiskStalled) {
 			t.Errorf("%s: got error %v, want errDiskStalled", name, err)
 		}
+
 		p, err := g.AppendEntriesPipeline("b/1", "b/1")
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := p.AppendEntries(q, &raft.AppendEntriesResponse{}); !errors.Is(err, errDiskStalled) {
 			t.Errorf("%s in a pipeline: got error %v, want errDiskStalled", name, err)
 		}
@@ -507,22 +543,26 @@ func TestPipelineEndsWithConnection(t *testing.T) {
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
+
 	c.Group(group, "c/1", nil).Attach(fixedState{term: 1}) // nothing reads its Consumer
 	p, err := a.Group(group, "a/1", nil).AppendEntriesPipeline("c/1", "c/1")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	q := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 1}
 	for range pipelineDepth {
 		if _, err := p.AppendEntries(q, &raft.AppendEntriesResponse{}); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	blocked := make(chan error, 1)
 	go func() {
 		_, err := p.AppendEntries(q, &raft.AppendEntriesResponse{})
 		blocked <- err
 	}()
+
 	c.close()
 	select {
 	case err := <-blocked:
@@ -532,11 +572,13 @@ func TestPipelineEndsWithConnection(t *testing.T) {
 	case <-time.After(time.Minute):
 		t.Fatal("the append still blocks")
 	}
+
 	select {
 	case f := <-p.Consumer():
 		t.Fatalf("got the future of a failed append: %+v", f.Response())
 	default:
 	}
+
 	if err := p.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -548,12 +590,14 @@ func TestRequestsForOldReplicaAreRefused(t *testing.T) {
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
+
 	c.Group(group, "c/2", nil).Attach(fixedState{term: 1})
 	g := a.Group(group, "a/1", nil)
 	err := g.RequestVote("c/1", "c/1", &raft.RequestVoteRequest{RPCHeader: header, Term: 9}, &raft.RequestVoteResponse{})
 	if err == nil || !strings.Contains(err.Error(), errNoReplica.Error()) {
 		t.Fatalf("vote request: got error %v, want %v", err, errNoReplica)
 	}
+
 	err = g.InstallSnapshot("c/1", "c/1", &raft.InstallSnapshotRequest{RPCHeader: header, Term: 9}, &raft.InstallSnapshotResponse{}, strings.NewReader(""))
 	if err == nil || !strings.Contains(err.Error(), errNoReplica.Error()) {
 		t.Fatalf("snapshot: got error %v, want %v", err, errNoReplica)

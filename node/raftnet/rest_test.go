@@ -20,10 +20,12 @@ func inVirtualTime(t *testing.T, scene func(t *testing.T, b *book, leader, away,
 		for _, id := range []string{"a", "b", "c"} {
 			nodes = append(nodes, startNode(t, b, id, Config{}))
 		}
+
 		for _, n := range nodes {
 			n.commit = time.Hour
 			n.startRaft(t, "a", "b", "c")
 		}
+
 		l := leader(t, nodes...)
 		i := slices.Index(nodes, l)
 		apply(t, l, 3)
@@ -75,6 +77,7 @@ func TestReturnedReplicaGetsAllEntriesWithoutNewWrites(t *testing.T) {
 			away = away.restart(t, b)
 			within(t, 400*time.Millisecond, "the replica has all entries", func() bool { return away.raft.LastIndex() == l.raft.LastIndex() })
 		}
+
 		for _, n := range []*node{away, other, l} {
 			n.close()
 		}
@@ -88,10 +91,12 @@ func TestFirstEntryAfterRestartIsReplicatedImmediately(t *testing.T) {
 		back := away.restart(t, b)
 		time.Sleep(time.Minute)
 		other.close()
+
 		begin := time.Now()
 		if err := l.raft.Apply([]byte("needs both"), time.Second).Error(); err != nil || time.Since(begin) > 250*time.Millisecond {
 			t.Errorf("committed after %v, error %v; want at most 250ms", time.Since(begin), err)
 		}
+
 		back.close()
 		l.close()
 	})
@@ -102,13 +107,16 @@ func TestPipelineEndsIfRequestIsFull(t *testing.T) {
 	b := &book{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	defer a.close()
+
 	g := a.Group(group, "a/1", nil)
 	full := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1}
 	for i := range maxAppendEntries {
 		full.Entries = append(full.Entries, &raft.Log{Index: uint64(i + 1), Term: 1})
 	}
+
 	asked := 0
 	g.NewEntry = func() { asked++ }
+
 	for _, tc := range []struct {
 		last uint64
 		want error
@@ -118,6 +126,7 @@ func TestPipelineEndsIfRequestIsFull(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		asked = 0
 		if _, err := p.AppendEntries(full, &raft.AppendEntriesResponse{}); !errors.Is(err, tc.want) || asked != 1 {
 			t.Errorf("log with %d entries: got error %v and %d requests for a new entry, want %v and 1", tc.last, err, asked, tc.want)
@@ -134,9 +143,11 @@ func TestRaft612RejectedAppendEndsPipeline(t *testing.T) {
 		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		defer c.close()
+
 		from := a.Group(group, "a/1", nil)
 		to := c.Group(group, "c/1", nil)
 		from.Attach(leadState{state: raft.Leader})
+
 		go func() {
 			for {
 				select {
@@ -147,14 +158,17 @@ func TestRaft612RejectedAppendEndsPipeline(t *testing.T) {
 				}
 			}
 		}()
+
 		p, err := from.AppendEntriesPipeline("c/1", "c/1")
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		begin := time.Now()
 		for err == nil {
 			_, err = p.AppendEntries(&raft.AppendEntriesRequest{RPCHeader: header, Term: 9, PrevLogEntry: 1}, &raft.AppendEntriesResponse{})
 		}
+
 		if !errors.Is(err, raft.ErrPipelineShutdown) || time.Since(begin) > time.Second {
 			t.Errorf("got error %v after %v, want ErrPipelineShutdown within 1s", err, time.Since(begin))
 		}
@@ -169,24 +183,30 @@ func TestAppendWaitsForConnection(t *testing.T) {
 		a := startNode(t, b, "a", Config{})
 		c := startNode(t, b, "c", Config{})
 		defer a.close()
+
 		from := a.Group(group, "a/1", nil)
 		from.Attach(leadState{state: raft.Leader})
 		c.close()
+
 		sent := make(chan error, 1)
 		go func() {
 			sent <- from.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{RPCHeader: header, PrevLogEntry: 1}, &raft.AppendEntriesResponse{})
 		}()
+
 		time.Sleep(500 * time.Millisecond)
 		c = startNode(t, b, "c", Config{})
 		defer c.close()
+
 		to := c.Group(group, "c/1", nil)
 		to.Attach(fixedState{})
+
 		select {
 		case rpc := <-to.Consumer():
 			rpc.Respond(&raft.AppendEntriesResponse{Success: true}, nil)
 		case err := <-sent:
 			t.Fatal(err)
 		}
+
 		if err := <-sent; err != nil {
 			t.Error(err)
 		}

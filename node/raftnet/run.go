@@ -45,18 +45,22 @@ func (n *Net) checkRun(ctx context.Context, nodeID, id, addr string) error {
 		r = &run{id: id, addr: addr, checked: make(chan struct{})}
 		n.runs[nodeID] = r
 	}
+
 	n.mu.Unlock()
+
 	if r != last {
 		n.restarted(nodeID)
 		r.before, _ = n.cfg.Resolve(nodeID)
 		r.twin = n.findTwin(nodeID, r, last)
 		close(r.checked)
 	}
+
 	select {
 	case <-r.checked:
 	case <-ctx.Done():
 		return status.FromContextError(ctx.Err()).Err()
 	}
+
 	if r.twin != "" {
 		n.refused(nodeID, &TwinError{r.twin})
 		return status.Error(codes.AlreadyExists, r.twin)
@@ -70,6 +74,7 @@ func (n *Net) findTwin(nodeID string, r, last *run) string {
 	if last != nil && last.twin == "" && last.addr != r.before {
 		before = append(before, last.addr)
 	}
+
 	for _, addr := range before {
 		if addr == "" || addr == r.addr {
 			continue // two processes cannot have the same address
@@ -88,9 +93,11 @@ func (n *Net) locate(nodeID string) (addr string, ok bool) {
 	n.mu.Lock()
 	r := n.runs[nodeID]
 	n.mu.Unlock()
+
 	if r == nil {
 		return addr, ok
 	}
+
 	select {
 	case <-r.checked:
 		if r.twin == "" && r.addr != "" && r.before == addr {
@@ -113,8 +120,10 @@ func (n *Net) runAt(nodeID, addr string) string {
 		return ""
 	}
 	defer conn.Close()
+
 	ctx, cancel := context.WithTimeout(n.ctx, askRunTime)
 	defer cancel()
+
 	in := encodeCall(callRun, nil)
 	out := []byte(nil)
 	if err := conn.Invoke(n.outgoing(ctx, nodeID), methodCall, &in, &out); err != nil {

@@ -13,42 +13,51 @@ func TestSecondProcessWithSameIdentityIsRefused(t *testing.T) {
 	never := startNode(t, b, "never", Config{})
 	defer heard.close()
 	defer never.close()
+
 	heard.Handle("echo", echoTo)
 	never.Handle("echo", echoTo)
 	key := b.newKey(t, "twice")
 	first := startNode(t, b, "twice", Config{Key: key})
+
 	at, _ := b.find("twice")
 	if _, err := first.Call(t.Context(), "heard", "echo", nil); err != nil {
 		t.Fatal(err)
 	}
+
 	copied := func() (*node, chan error) {
 		reasons := make(chan error, 10)
 		n := startNode(t, b, "twice", Config{Key: key, OnExpelled: func(reason error) { reasons <- reason }})
 		b.set("twice", at) // the others still have the address of the first process
 		return n, reasons
 	}
+
 	for _, by := range []string{"heard", "never"} {
 		second, reasons := copied()
 		if _, err := second.Call(t.Context(), by, "echo", nil); err == nil {
 			t.Errorf("%s: the second process is accepted", by)
 		}
+
 		var twin *TwinError
 		if reason := <-reasons; !errors.As(reason, &twin) || twin.Addr != at {
 			t.Errorf("%s: the second process got reason %v, want a TwinError with %s", by, reason, at)
 		}
+
 		second.close()
 		if _, err := first.Call(t.Context(), by, "echo", nil); err != nil {
 			t.Errorf("%s: the first process is refused: %v", by, err)
 		}
 	}
+
 	first.close()
 	moved, _ := copied()
 	defer moved.close()
+
 	for _, by := range []string{"heard", "never"} {
 		if _, err := moved.Call(t.Context(), by, "echo", nil); err != nil {
 			t.Errorf("%s: the second process is refused after the first has stopped: %v", by, err)
 		}
 	}
+
 	moved.Handle("echo", echoTo)
 	for _, n := range []*node{heard, never} { // Resolve still returns the old address
 		if _, err := n.Call(t.Context(), "twice", "echo", nil); err != nil {

@@ -41,6 +41,7 @@ func (n *Net) Register(s *grpc.Server) {
 	install.Handler = func(srv any, st grpc.ServerStream) error { return n.serveInstall(st) }
 	fetch.Handler = func(srv any, st grpc.ServerStream) error { return n.serveFetch(st) }
 	call.Handler = func(srv any, st grpc.ServerStream) error { return n.serveCall(st) }
+
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: serviceName,
 		HandlerType: (*any)(nil),
@@ -59,18 +60,22 @@ func (n *Net) serveCall(st grpc.ServerStream) error {
 	if err != nil {
 		return err
 	}
+
 	if !member {
 		if !from.conn.busy.CompareAndSwap(false, true) {
 			return n.refuse(from.NodeID, errors.New("a stranger sent several requests at the same time"))
 		}
 		defer from.conn.busy.Store(false)
 	}
+
 	var b []byte
 	if err := st.RecvMsg(&b); err != nil {
 		return err
 	}
+
 	d := wire.NewDecoder(b)
 	method := d.Text()
+
 	h, ok := n.handler(method, member)
 	switch {
 	case !ok && !member:
@@ -78,6 +83,7 @@ func (n *Net) serveCall(st grpc.ServerStream) error {
 	case !ok || d.Bad():
 		return status.Errorf(codes.Unimplemented, "no method %q: upgrade this node", method)
 	}
+
 	answer, err := h(ctx, from, d.Rest())
 	switch {
 	case errors.Is(err, ErrRejected):
@@ -94,6 +100,7 @@ func (n *Net) serveFrames(st grpc.ServerStream) error {
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithCancel(st.Context())
 	in := &inbound{n: n, from: from, ctx: ctx, answers: newQueue(0), lanes: make(map[lane]chan work)}
 	stopped := context.AfterFunc(n.ctx, cancel)
@@ -102,10 +109,12 @@ func (n *Net) serveFrames(st grpc.ServerStream) error {
 		cancel()
 		in.work.Wait()
 	}()
+
 	in.work.Go(func() {
 		defer cancel()
 		_ = in.answers.write(ctx, st.SendMsg) // after a failure, the other node notices that the stream has ended
 	})
+
 	for checked := time.Now(); ; {
 		var b []byte
 		if err := st.RecvMsg(&b); err != nil {
@@ -115,12 +124,14 @@ func (n *Net) serveFrames(st grpc.ServerStream) error {
 			n.suspect(from)
 			return err
 		}
+
 		if time.Since(checked) > checkAgain {
 			if _, err := n.sender(st.Context()); err != nil {
 				return err
 			}
 			checked = time.Now()
 		}
+
 		if err := readFrames(b, in.take); err != nil {
 			n.log.Error("invalid message from another node", "peer", from, "error", err)
 			return status.Error(codes.InvalidArgument, err.Error())
@@ -163,6 +174,7 @@ func (in *inbound) take(f *frame) error {
 	if nodeOf(f.from) != in.from {
 		return fmt.Errorf("%w: frame of replica %q from node %q", wire.ErrCorrupt, f.from, in.from)
 	}
+
 	if f.kind == kindTerms {
 		body, err := in.n.serveTerms(f.body)
 		if err != nil {
@@ -170,29 +182,35 @@ func (in *inbound) take(f *frame) error {
 			in.fail(f.id, err)
 			return nil
 		}
+
 		in.send(&frame{kind: kindAnswer, id: f.id, body: body})
 		return nil
 	}
+
 	g, err := in.n.local(f.group, f.to)
 	if err != nil {
 		in.fail(f.id, err)
 		return nil
 	}
+
 	if f.kind == kindSnapshot { // snapshots have their own method, which also transfers the data
 		return fmt.Errorf("%w: unexpected snapshot in a stream of frames", wire.ErrCorrupt)
 	}
+
 	request, err := decodeRequest(f.kind, f.body)
 	if err != nil {
 		in.n.refused(in.from, err)
 		in.fail(f.id, err)
 		return nil
 	}
+
 	if q, ok := request.(*raft.AppendEntriesRequest); ok && isHeartbeat(q) {
 		if answer := g.answerHeartbeat(q); answer != nil {
 			in.answer(f.id, answer)
 			return nil
 		}
 	}
+
 	key := lane{f.group, f.from}
 	queue := in.lanes[key]
 	if queue == nil {
@@ -203,6 +221,7 @@ func (in *inbound) take(f *frame) error {
 		in.lanes[key] = queue
 		in.work.Go(func() { in.run(queue) })
 	}
+
 	select {
 	case queue <- work{g, f.id, request}:
 	default:
@@ -223,6 +242,7 @@ func (in *inbound) run(queue chan work) {
 				in.fail(w.id, err)
 				continue
 			}
+
 			// Do not wait for the disk, so that Raft can handle the next request while these entries are synced.
 			w.g.stored(w.request, answer, func(err error) {
 				if err != nil {
@@ -256,6 +276,7 @@ func (in *inbound) fail(id uint64, err error) {
 func (n *Net) local(group uint32, replica string) (*GroupTransport, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	g := n.groups[group]
 	if g == nil || g.replica != replica {
 		return nil, fmt.Errorf("%w: %s in group %d", errNoReplica, replica, group)
@@ -277,6 +298,7 @@ func (g *GroupTransport) answerHeartbeat(q *raft.AppendEntriesRequest) *raft.App
 	if state == nil {
 		return nil
 	}
+
 	header := raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(g.replica), Addr: []byte(g.replica)}
 	switch term := state.CurrentTerm(); {
 	case q.Term < term:
@@ -284,6 +306,7 @@ func (g *GroupTransport) answerHeartbeat(q *raft.AppendEntriesRequest) *raft.App
 	case q.Term > term:
 		return nil
 	}
+
 	select {
 	case g.consumer <- raft.RPC{Command: q, RespChan: make(chan raft.RPCResponse, 1)}:
 		return &raft.AppendEntriesResponse{RPCHeader: header, Term: q.Term, LastLog: state.LastIndex(), Success: true}
@@ -302,6 +325,7 @@ func (g *GroupTransport) deliver(ctx context.Context, request any, r io.Reader) 
 	case <-g.closed():
 		return nil, ErrClosed
 	}
+
 	select {
 	case a := <-answers:
 		return a.Response, a.Error

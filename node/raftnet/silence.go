@@ -28,10 +28,12 @@ type silences struct {
 func (s *silences) begin(id raft.ServerID, term uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if term > s.term {
 		s.clear()
 		s.term = term
 	}
+
 	if term == s.term && s.ends[id] == nil {
 		if s.ends == nil {
 			s.ends = make(map[raft.ServerID]chan struct{})
@@ -90,10 +92,13 @@ func (g *GroupTransport) awaitSign(id raft.ServerID, beat *raft.AppendEntriesReq
 	if heard == nil {
 		return nil
 	}
+
 	limit := time.NewTimer(silenceLimit)
 	defer limit.Stop()
+
 	look := time.NewTicker(g.n.cfg.Heartbeat / 8)
 	defer look.Stop()
+
 	closed := g.closed()
 	for {
 		select {

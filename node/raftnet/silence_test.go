@@ -40,12 +40,15 @@ func TestAppendToSilentReplicaWaits(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := New(Config{NodeID: "a", Resolve: func(string) (string, bool) { return "", false }})
 				defer n.Close()
+
 				g := n.Group(group, "a/1", nil)
 				g.Attach(leadState{state: raft.Leader})
+
 				begin := time.Now()
 				if err := g.AppendEntries("c/1", "c/1", append1, &raft.AppendEntriesResponse{}); !errors.Is(err, ErrNoAddress) || time.Since(begin) != 0 {
 					t.Fatalf("first append: got error %v after %v, want ErrNoAddress immediately", err, time.Since(begin))
 				}
+
 				time.AfterFunc(700*time.Millisecond, func() { tc.end(n, g) })
 				err := g.AppendEntries("c/1", "c/1", append1, &raft.AppendEntriesResponse{})
 				if took := time.Since(begin); !errors.Is(err, tc.want) || took != tc.took {
@@ -67,6 +70,7 @@ func TestSnapshotForSilentReplicaIsClosed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New(Config{NodeID: "a", Resolve: func(string) (string, bool) { return "", false }})
 		defer n.Close()
+
 		g := n.Group(group, "a/1", nil)
 		g.Attach(leadState{state: raft.Leader})
 		send := func(data io.Reader) error {
@@ -75,6 +79,7 @@ func TestSnapshotForSilentReplicaIsClosed(t *testing.T) {
 		if err := send(&copyOnDisk{}); !errors.Is(err, ErrNoAddress) {
 			t.Fatalf("first snapshot: got error %v, want ErrNoAddress", err)
 		}
+
 		data, begin := &copyOnDisk{}, time.Now()
 		time.AfterFunc(time.Second, func() {
 			if !data.closed {
@@ -82,6 +87,7 @@ func TestSnapshotForSilentReplicaIsClosed(t *testing.T) {
 			}
 			g.silent.end("c/1")
 		})
+
 		if err := send(data); !errors.Is(err, errWasSilent) || time.Since(begin) != time.Second {
 			t.Errorf("second snapshot: got error %v after %v, want errWasSilent after 1s", err, time.Since(begin))
 		}
@@ -109,23 +115,28 @@ func TestAnsweredHeartbeatEndsSilence(t *testing.T) {
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
+
 	from := a.Group(group, "a/1", nil)
 	to := c.Group(group, "c/1", nil)
 	from.Attach(leadState{state: raft.Leader})
 	to.Attach(fixedState{term: 9, last: 40})
+
 	addr, _ := b.find("c")
 	b.set("c", unusedAddress(t))
 	if err := from.InstallSnapshot("c/1", "c/1", stateOf(1), &raft.InstallSnapshotResponse{}, nobody{}); err == nil {
 		t.Fatal("got no error for a snapshot to an unused address")
 	}
+
 	b.set("c", addr)
 	sent := make(chan error, 1)
 	go func() {
 		sent <- from.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{RPCHeader: header, Term: 9, PrevLogEntry: 1}, &raft.AppendEntriesResponse{})
 	}()
+
 	if q, ok := (<-to.Consumer()).Command.(*raft.AppendEntriesRequest); !ok || !isHeartbeat(q) || string(q.Addr) != string(header.Addr) {
 		t.Errorf("the first request to the silent replica is %+v, want a heartbeat", q)
 	}
+
 	for { // skip more heartbeats
 		rpc := <-to.Consumer()
 		if q, ok := rpc.Command.(*raft.AppendEntriesRequest); ok && q.PrevLogEntry == 1 {
@@ -133,6 +144,7 @@ func TestAnsweredHeartbeatEndsSilence(t *testing.T) {
 			break
 		}
 	}
+
 	if err := <-sent; err != nil {
 		t.Fatalf("append after the heartbeat was answered: %v", err)
 	}
@@ -149,10 +161,12 @@ func TestHeartbeatToSilentReplicaIsSentImmediately(t *testing.T) {
 		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		defer c.close()
+
 		from := a.Group(group, "a/1", nil)
 		to := c.Group(group, "c/1", nil)
 		from.Attach(leadState{state: raft.Leader})
 		to.Attach(fixedState{term: 9, last: 40})
+
 		beat := func() time.Duration {
 			begin := time.Now()
 			err := from.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{RPCHeader: header, Term: 9}, &raft.AppendEntriesResponse{})
@@ -161,6 +175,7 @@ func TestHeartbeatToSilentReplicaIsSentImmediately(t *testing.T) {
 			}
 			return time.Since(begin)
 		}
+
 		go acceptAppends(t, to)
 		beat() // connects
 		from.silent.begin("c/1", 9)
@@ -185,9 +200,11 @@ func TestDeposedLeaderSendsNoAppends(t *testing.T) {
 		c := startNode(t, b, "c", Config{})
 		defer a.close()
 		defer c.close()
+
 		from := a.Group(group, "a/1", nil)
 		to := c.Group(group, "c/1", nil)
 		to.Attach(fixedState{term: 9, last: 40})
+
 		for name, state := range map[string]RaftState{
 			"a follower": leadState{fixedState{term: 9}, raft.Follower}, "a candidate": leadState{fixedState{term: 9}, raft.Candidate},
 			"a leader in a newer term": leadState{fixedState{term: 10}, raft.Leader},
@@ -201,6 +218,7 @@ func TestDeposedLeaderSendsNoAppends(t *testing.T) {
 				}
 			}
 		}
+
 		select {
 		case rpc := <-to.Consumer():
 			t.Errorf("the follower got a %T", rpc.Command)

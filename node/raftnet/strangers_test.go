@@ -34,24 +34,30 @@ func oneOfEach(t *testing.T, from *node, to string) map[string]error {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, method := range []string{methodInstall, methodCall} {
 		conn, err := p.conn(entryConn)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		ctx, cancel := context.WithTimeout(from.outgoing(t.Context(), ""), 10*time.Second)
 		defer cancel()
+
 		st, err := conn.NewStream(ctx, &installDesc, method)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		b := encodeCall("echo", nil)
 		if method == methodInstall {
 			b = (&frame{kind: kindSnapshot, group: group, to: to + "/1", from: id + "/1", body: state}).append([]byte{formatVersion})
 		}
+
 		_, _ = st.SendMsg(&b), st.CloseSend() // the stream may have ended
 		got[method] = st.RecvMsg(&b)
 	}
+
 	return got
 }
 
@@ -92,14 +98,17 @@ func TestStrangersAreRefusedWithoutReason(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			defer from.close()
 			other.set("c", addr)
+
 			other.mu.Lock()
 			other.keys["c"], _ = b.keyOf("c")
 			other.mu.Unlock()
+
 			for what, err := range oneOfEach(t, from, "c") {
 				if status.Code(err) != codes.PermissionDenied || status.Convert(err).Message() != status.Convert(refusal).Message() {
 					t.Errorf("%s: got error %v, want %v", what, err, refusal)
 				}
 			}
+
 			if from.cfg.NodeID != "c" { // calls to the own id do not use the network
 				if _, err := from.Call(t.Context(), "c", "join", nil); (err == nil) != (from.cfg.ClusterID() == "") {
 					t.Errorf("open method: got error %v", err)
@@ -134,19 +143,23 @@ func TestStreamEndsWhenNodeIsRemoved(t *testing.T) {
 	gone := startNode(t, b, "gone", Config{})
 	defer c.close()
 	defer gone.close()
+
 	ask := func() error {
 		_, err := gone.ConfirmTerms(t.Context(), "c", nil)
 		return err
 	}
+
 	for range 3 {
 		time.Sleep(2 * checkAgain)
 		if err := ask(); err != nil {
 			t.Fatalf("request of a member: %v", err)
 		}
 	}
+
 	b.mu.Lock()
 	b.removed["gone"] = true
 	b.mu.Unlock()
+
 	time.Sleep(2 * checkAgain)
 	if err := ask(); status.Code(err) != codes.FailedPrecondition {
 		t.Errorf("request of a removed node: got error %v, want FAILED_PRECONDITION", err)
@@ -163,23 +176,28 @@ func TestRemovedNodeIsInformed(t *testing.T) {
 	gone := startNode(t, b, "gone", cfg)
 	defer c.close()
 	defer gone.close()
+
 	c.Handle("echo", echoTo)
 	if _, err := gone.Call(t.Context(), "c", "echo", nil); err != nil {
 		t.Fatal(err)
 	}
+
 	b.mu.Lock()
 	b.removed["gone"] = true
 	b.mu.Unlock()
+
 	for what, err := range oneOfEach(t, gone, "c") {
 		if status.Code(err) != codes.FailedPrecondition {
 			t.Errorf("%s: got error %v, want FAILED_PRECONDITION", what, err)
 		}
 	}
+
 	for range 2 {
 		if _, err := gone.Call(t.Context(), "c", "echo", nil); err == nil {
 			t.Error("call by a removed node: got no error")
 		}
 	}
+
 	if reason := <-expelled; !errors.Is(reason, ErrRemoved) || len(expelled) > 0 {
 		t.Errorf("OnExpelled was called with %v and %d more times, want ErrRemoved once", reason, len(expelled))
 	}
@@ -194,17 +212,22 @@ func TestStrangersCanSendOnlySmallRequests(t *testing.T) {
 	defer c.close()
 	defer member.close()
 	defer joining.close()
+
 	c.Handle("echo", echoTo)
 	c.HandleOpen("join", echoToStrangers)
+
 	large := make([]byte, 20*strangerBytes)
 	if got, err := member.Call(t.Context(), "c", "echo", large); err != nil || len(got) != len(large) {
 		t.Errorf("large request of a member: got %d bytes, error %v; want %d", len(got), err, len(large))
 	}
+
 	if _, err := joining.Call(t.Context(), "c", "join", large[:strangerBytes/2]); err != nil {
 		t.Errorf("small request of a stranger: %v", err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
+
 	if _, err := joining.Call(ctx, "c", "join", large); !errors.Is(err, ErrUnreachable) {
 		t.Errorf("large request of a stranger: got error %v, want ErrUnreachable", err)
 	}
@@ -217,12 +240,14 @@ func TestNumberOfStrangersIsLimited(t *testing.T) {
 	member := startNode(t, b, "member", inCluster("one"))
 	defer c.close()
 	defer member.close()
+
 	c.Handle("echo", echoTo)
 	addr, _ := b.find("c")
 	fake, err := certify(b.newKey(t, "fake"))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	before := runtime.NumGoroutine()
 	const count = 100
 	for i := range 2 * count {
@@ -231,21 +256,27 @@ func TestNumberOfStrangersIsLimited(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer conn.Close()
+
 		if i%2 == 0 {
 			continue // idle
 		}
+
 		session := tls.Client(conn, &tls.Config{InsecureSkipVerify: true, Certificates: []tls.Certificate{*fake}, NextProtos: []string{"h2"}})
 		_ = session.Handshake() // the other side may already have closed it
 		_, _ = fmt.Fprint(session, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
 	}
+
 	eventually(t, "few goroutines", func() bool { return runtime.NumGoroutine()-before < maxHandshakes+10*maxStrangers })
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
+
 	if _, err := member.Call(ctx, "c", "echo", nil); err != nil {
 		t.Errorf("call by a member: %v", err)
 	}
+
 	c.strangers.mu.Lock()
 	defer c.strangers.mu.Unlock()
+
 	if n := len(c.strangers.conns); n > maxStrangers {
 		t.Errorf("got %d connections of strangers, want at most %d", n, maxStrangers)
 	}

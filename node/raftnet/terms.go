@@ -29,12 +29,14 @@ func (n *Net) ConfirmTerms(ctx context.Context, nodeID string, queries []TermQue
 	if len(queries) > maxQueries {
 		return nil, fmt.Errorf("%w: %d term queries", errTooLarge, len(queries))
 	}
+
 	sent := time.Now()
 	answer, err := n.askTerms(ctx, nodeID, appendTermQueries(nil, queries))
 	n.noteAnswer(nodeID, err)
 	if err != nil {
 		return nil, fmt.Errorf("ask node %s for terms: %w", nodeID, err)
 	}
+
 	trip := time.Since(sent)
 	at, terms, err := decodeTerms(answer)
 	if err != nil {
@@ -43,6 +45,7 @@ func (n *Net) ConfirmTerms(ctx context.Context, nodeID string, queries []TermQue
 	if len(terms) != len(queries) {
 		return nil, fmt.Errorf("%w: got %d terms for %d queries", wire.ErrCorrupt, len(terms), len(queries))
 	}
+
 	n.keepReading(nodeID, reading{wall: at, at: sent.Add(trip / 2)}, trip)
 	return terms, nil
 }
@@ -57,6 +60,7 @@ const (
 func (n *Net) keepReading(nodeID string, r reading, trip time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	last := n.clocks[nodeID]
 	elapsed := r.at.Sub(last.at)
 	wasSet := (r.wall.Sub(last.wall) - elapsed).Abs() > slowTrip
@@ -70,10 +74,12 @@ func (n *Net) askTerms(ctx context.Context, nodeID string, question []byte) ([]b
 	if err != nil {
 		return nil, err
 	}
+
 	c, err := p.send(beatConn, &frame{kind: kindTerms, from: n.cfg.NodeID, body: question})
 	if err != nil {
 		return nil, err
 	}
+
 	answer, err := c.wait(termsTimeout, ctx.Done(), n.ctx.Done())
 	if err != nil && ctx.Err() != nil {
 		err = ctx.Err()
@@ -87,6 +93,7 @@ func (n *Net) serveTerms(question []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	terms := make([]uint64, len(queries))
 	for i, q := range queries {
 		if g, err := n.local(q.Group, q.Replica); err == nil {
@@ -112,6 +119,7 @@ func decodeTermQueries(b []byte) ([]TermQuery, error) {
 	if count > maxQueries {
 		return nil, fmt.Errorf("%w: %d term queries in a request", wire.ErrCorrupt, count)
 	}
+
 	queries := make([]TermQuery, count)
 	for i := range queries {
 		queries[i] = TermQuery{Group: d.Uint32(), Replica: d.Text()}
@@ -131,6 +139,7 @@ func appendTerms(dst []byte, now time.Time, terms []uint64) []byte {
 func decodeTerms(b []byte) (time.Time, []uint64, error) {
 	d := wire.NewDecoder(b)
 	at := time.Unix(0, d.Varint())
+
 	terms := make([]uint64, d.Count(1))
 	for i := range terms {
 		terms[i] = d.Uvarint()

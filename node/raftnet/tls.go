@@ -27,6 +27,7 @@ func certify(key ed25519.PrivateKey) (*tls.Certificate, error) {
 	if len(key) != ed25519.PrivateKeySize {
 		return nil, errors.New("raftnet: the node has no key")
 	}
+
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1), NotBefore: time.Unix(0, 0), NotAfter: time.Date(9999, 12, 31, 0, 0, 0, 0, time.UTC), // never checked
 	}
@@ -43,6 +44,7 @@ func peerKey(s tls.ConnectionState) string {
 	if len(s.PeerCertificates) == 0 {
 		return ""
 	}
+
 	key, ok := s.PeerCertificates[0].PublicKey.(ed25519.PublicKey)
 	if !ok {
 		return ""
@@ -63,6 +65,7 @@ func (n *Net) tlsConfig() *tls.Config {
 func (n *Net) dialCreds(nodeID string) credentials.TransportCredentials {
 	c := n.tlsConfig()
 	c.InsecureSkipVerify = true // VerifyConnection checks the key instead of names and authorities
+
 	c.VerifyConnection = func(s tls.ConnectionState) error {
 		switch want, _ := n.cfg.KeyOf(nodeID); {
 		case want == "":
@@ -95,10 +98,12 @@ func (c serverCreds) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthIn
 	if err != nil {
 		return nil, nil, err
 	}
+
 	tlsInfo, ok := info.(credentials.TLSInfo)
 	if !ok {
 		return nil, nil, fmt.Errorf("raftnet: unexpected handshake of type %s", info.AuthType())
 	}
+
 	accepted := newAcceptedConn(conn, raw, &c.n.strangers)
 	return accepted, peerIdentity{tlsInfo, peerKey(tlsInfo.State), accepted}, nil
 }

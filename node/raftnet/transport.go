@@ -73,9 +73,12 @@ func (g *GroupTransport) Attach(r RaftState) {
 		g.done = make(chan struct{})
 	default:
 	}
+
 	g.mu.Unlock()
+
 	g.silent.forget()
 	g.attached.Store(&r)
+
 	g.n.mu.Lock()
 	g.n.groups[g.group] = g
 	g.n.mu.Unlock()
@@ -102,8 +105,10 @@ func (g *GroupTransport) Close() error {
 		delete(g.n.groups, g.group)
 	}
 	g.n.mu.Unlock()
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	select {
 	case <-g.done:
 	default:
@@ -150,6 +155,7 @@ func (g *GroupTransport) start(target raft.ServerID, request any, patient bool) 
 	if err != nil {
 		return nil, err
 	}
+
 	which := beatConn
 	if q, ok := request.(*raft.AppendEntriesRequest); ok {
 		// After Raft has stepped down, it still sends heartbeats until its last append ends. These would prevent the
@@ -164,6 +170,7 @@ func (g *GroupTransport) start(target raft.ServerID, request any, patient bool) 
 			which, request = entryConn, g.committed(q)
 		}
 	}
+
 	k, body := appendRequest(nil, request)
 	return p.send(which, &frame{kind: k, group: g.group, to: string(target), from: g.replica, body: body, patient: patient})
 }
@@ -174,10 +181,12 @@ func (g *GroupTransport) committed(q *raft.AppendEntriesRequest) *raft.AppendEnt
 	if g.log == nil || inject.On(inject.CountUnsynced) {
 		return q
 	}
+
 	durable := g.log.Durable()
 	if q.LeaderCommitIndex <= durable {
 		return q
 	}
+
 	less := *q
 	less.LeaderCommitIndex = durable
 	return &less
@@ -190,10 +199,12 @@ func (g *GroupTransport) stored(request, answer any, done func(error)) {
 		done(nil)
 		return
 	}
+
 	if a, ok := answer.(*raft.AppendEntriesResponse); !ok || !a.Success {
 		done(nil)
 		return
 	}
+
 	g.log.When(q.Entries[len(q.Entries)-1].Index, done)
 }
 
@@ -202,10 +213,12 @@ func (g *GroupTransport) ask(target raft.ServerID, request, answer any, timeout 
 	if q, ok := request.(*raft.AppendEntriesRequest); ok && isHeartbeat(q) {
 		patient = g.silent.heard(target, q.Term) == nil // if the replica is silent, an append waits for the response
 	}
+
 	c, err := g.start(target, request, patient)
 	if err != nil {
 		return err
 	}
+
 	body, err := c.wait(timeout, g.n.ctx.Done(), g.closed())
 	if err != nil {
 		return err
@@ -218,11 +231,13 @@ func (g *GroupTransport) AppendEntries(id raft.ServerID, _ raft.ServerAddress, q
 	if !isHeartbeat(q) {
 		return g.append(id, q, a)
 	}
+
 	err := g.ask(id, q, a, g.n.cfg.Heartbeat)
 	g.n.noteAnswer(nodeOf(string(id)), err)
 	if err != nil {
 		return err
 	}
+
 	g.silent.end(id)
 	return nil
 }
@@ -237,24 +252,29 @@ func (g *GroupTransport) append(id raft.ServerID, q *raft.AppendEntriesRequest, 
 	if err := g.awaitSign(id, &raft.AppendEntriesRequest{RPCHeader: q.RPCHeader, Term: q.Term}); err != nil {
 		return err
 	}
+
 	limit := maxPiece
 	learner := g.learner(id)
 	if learner {
 		limit = g.n.snapshotPacer.chunk(maxPiece)
 	}
+
 	for _, piece := range pieces(q, limit) {
 		if learner {
 			g.n.snapshotPacer.wait(g.n.ctx, appendBytes(piece))
 		}
+
 		if err := g.ask(id, piece, a, appendTimeout); err != nil {
 			g.silent.begin(id, q.Term)
 			g.retry(q.Term, q.PrevLogEntry)
 			return err
 		}
+
 		if !a.Success || a.Term > q.Term {
 			return nil
 		}
 	}
+
 	return nil
 }
 
@@ -267,6 +287,7 @@ func (g *GroupTransport) learner(id raft.ServerID) bool {
 	if !ok {
 		return false
 	}
+
 	servers := r.GetConfiguration().Configuration().Servers
 	return slices.ContainsFunc(servers, func(s raft.Server) bool { return s.ID == id && s.Suffrage != raft.Voter })
 }
@@ -294,6 +315,7 @@ func pieces(q *raft.AppendEntriesRequest, limit int) []*raft.AppendEntriesReques
 		}
 		size += n
 	}
+
 	return append(list, &rest)
 }
 

@@ -31,6 +31,7 @@ func TestPiecesAreValidAppends(t *testing.T) {
 	q := appendOf(10, 100, 100, 5000, 1, 1, 900)
 	var entries []*raft.Log
 	prev := q.PrevLogEntry
+
 	prevTerm := q.PrevLogTerm
 	list := pieces(q, 1000)
 	for i, p := range list {
@@ -40,14 +41,17 @@ func TestPiecesAreValidAppends(t *testing.T) {
 		if len(p.Entries) > 1 && appendBytes(p) > 1000 {
 			t.Errorf("piece %d: got %d bytes, want at most 1000", i, appendBytes(p))
 		}
+
 		last := p.Entries[len(p.Entries)-1]
 		if i < len(list)-1 && p.LeaderCommitIndex > last.Index {
 			t.Errorf("piece %d: got commit index %d, want at most its last entry %d", i, p.LeaderCommitIndex, last.Index)
 		}
+
 		prev = last.Index
 		prevTerm = last.Term
 		entries = append(entries, p.Entries...)
 	}
+
 	if len(list) < 3 || !reflect.DeepEqual(entries, q.Entries) || list[len(list)-1].LeaderCommitIndex != q.LeaderCommitIndex {
 		t.Fatalf("got %d pieces with %d entries, want at least 3 with all of %d", len(list), len(entries), len(q.Entries))
 	}
@@ -69,12 +73,14 @@ func TestRequestsThatWouldMakeRaftPanicAreRefused(t *testing.T) {
 		"term of a state":    &raft.InstallSnapshotRequest{SnapshotVersion: 1, Configuration: configuration, Term: maxTerm + 1},
 		"a state's bad size": &raft.InstallSnapshotRequest{SnapshotVersion: 1, Configuration: configuration, Size: -1},
 	}
+
 	for name, q := range bad {
 		k, b := appendRequest(nil, q)
 		if got, err := decodeRequest(k, b); !errors.Is(err, wire.ErrCorrupt) {
 			t.Errorf("%s: got %+v, error %v; want ErrCorrupt", name, got, err)
 		}
 	}
+
 	for name, a := range map[string]any{ // Raft also adopts the terms in responses
 		"entries": &raft.AppendEntriesResponse{Term: maxTerm + 1}, "vote": &raft.RequestVoteResponse{Term: maxTerm + 1},
 		"pre-vote": &raft.RequestPreVoteResponse{Term: maxTerm + 1}, "state": &raft.InstallSnapshotResponse{Term: maxTerm + 1},
@@ -93,14 +99,17 @@ func TestForgedCountsAreRefused(t *testing.T) {
 	h := appendHeader(nil, raft.RPCHeader{})
 	forged := append(h, 1, 0, 0, 0)
 	forged = binary.AppendUvarint(forged, 1<<20)
+
 	forged = append(forged, make([]byte, minLogBytes<<20)...) // as many empty entries as announced
 	if _, err := decodeRequest(kindAppend, forged); !errors.Is(err, wire.ErrCorrupt) {
 		t.Fatalf("entries: got error %v, want ErrCorrupt", err)
 	}
+
 	queries := binary.AppendUvarint(nil, 1<<20)
 	if _, err := decodeTermQueries(append(queries, make([]byte, 2<<20)...)); !errors.Is(err, wire.ErrCorrupt) {
 		t.Fatalf("term queries: got error %v, want ErrCorrupt", err)
 	}
+
 	if err := newQueue(0).push(&frame{body: make([]byte, maxBody+1)}); !errors.Is(err, errTooLarge) {
 		t.Fatalf("large frame: got error %v, want errTooLarge", err)
 	}
@@ -116,22 +125,27 @@ func sendFrames(t *testing.T, from *node, to string, frames ...frame) error {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	conn, err := p.conn(entryConn)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithTimeout(from.outgoing(t.Context(), ""), 10*time.Second)
 	defer cancel()
+
 	st, err := conn.NewStream(ctx, &framesDesc, methodFrames)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for i := range frames {
 		b := frames[i].append([]byte{formatVersion})
 		if err := st.SendMsg(&b); err != nil && !errors.Is(err, io.EOF) {
 			t.Fatal(err)
 		}
 	}
+
 	for {
 		var b []byte
 		if err := st.RecvMsg(&b); err != nil {
@@ -146,8 +160,10 @@ func TestForgedFramesEndStream(t *testing.T) {
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
+
 	g := c.Group(group, "c/1", nil)
 	g.Attach(fixedState{term: 1})
+
 	_, vote := appendRequest(nil, &raft.RequestVoteRequest{RPCHeader: header})
 	_, state := appendRequest(nil, &raft.InstallSnapshotRequest{RPCHeader: header, SnapshotVersion: 1, Configuration: configuration})
 	for name, f := range map[string]frame{
@@ -159,6 +175,7 @@ func TestForgedFramesEndStream(t *testing.T) {
 			t.Errorf("%s: got error %v, want INVALID_ARGUMENT", name, err)
 		}
 	}
+
 	select {
 	case rpc := <-g.Consumer():
 		t.Fatalf("Raft got %+v, want nothing", rpc.Command)
@@ -173,16 +190,20 @@ func TestInvalidTermQueryIsRefused(t *testing.T) {
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
+
 	c.Group(group, "c/1", nil).Attach(fixedState{term: 5})
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
+
 	if _, err := a.askTerms(ctx, "c", []byte{1}); err == nil || !strings.Contains(err.Error(), "term queries") {
 		t.Errorf("invalid query: got error %v, want one about term queries", err)
 	}
+
 	asked := []TermQuery{{Group: group, Replica: "c/1"}, {Group: group, Replica: "c/2"}}
 	if terms, err := a.ConfirmTerms(ctx, "c", asked); err != nil || !slices.Equal(terms, []uint64{5, 0}) {
 		t.Errorf("next query: got terms %v, error %v; want 5 and 0", terms, err)
 	}
+
 	c.server.Stop()
 	if _, err := a.ConfirmTerms(ctx, "c", asked); err == nil {
 		t.Error("query to a stopped node: got no error")
@@ -196,6 +217,7 @@ func TestUnresponsiveNodeDoesNotDelayOthers(t *testing.T) {
 		b := inProcess()
 		lis := b.listen(t, "mute")
 		defer lis.Close()
+
 		go func() {
 			for {
 				if _, err := lis.Accept(); err != nil {
@@ -203,9 +225,11 @@ func TestUnresponsiveNodeDoesNotDelayOthers(t *testing.T) {
 				}
 			}
 		}()
+
 		b.set("none", "")
 		a := startNode(t, b, "a", Config{})
 		defer a.close()
+
 		start := time.Now()
 		errs := make(chan error, 64)
 		for i := range cap(errs) {
@@ -213,13 +237,16 @@ func TestUnresponsiveNodeDoesNotDelayOthers(t *testing.T) {
 				errs <- a.Group(uint32(i), "a/1", nil).AppendEntries("mute/1", "mute/1", &raft.AppendEntriesRequest{Term: 1}, &raft.AppendEntriesResponse{})
 			}()
 		}
+
 		for range cap(errs) {
 			if err := <-errs; err == nil {
 				t.Error("heartbeat: got no error")
 			}
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
+
 		if _, err := a.Call(ctx, "mute", "echo", nil); err == nil {
 			t.Error("call: got no error")
 		}
@@ -238,13 +265,16 @@ func TestNodeAtAddressOfAnotherIsNotAccepted(t *testing.T) {
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
+
 	addr, _ := b.find("c")
 	b.set("gone", addr)
 	b.newKey(t, "gone")
+
 	c.Handle("echo", func(context.Context, string, []byte) ([]byte, error) { return nil, nil })
 	if _, err := a.Call(t.Context(), "gone", "echo", nil); err == nil || !strings.Contains(err.Error(), "another node than gone") {
 		t.Fatalf("got error %v, want one about another node", err)
 	}
+
 	if _, err := a.Call(t.Context(), "c", "nothing", nil); !errors.Is(err, ErrNoMethod) {
 		t.Fatalf("unknown method: got error %v, want ErrNoMethod", err)
 	}

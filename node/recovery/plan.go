@@ -107,6 +107,7 @@ func NewPlan(reports []Report) (*Plan, error) {
 	if !slices.ContainsFunc(reports, func(r Report) bool { return r.Epoch > 0 && r.Replicas[0].Index > 0 }) {
 		return nil, errors.New("no survivor has a copy of the catalog: restore a backup into a new cluster")
 	}
+
 	reports = slices.SortedFunc(slices.Values(reports), func(a, b Report) int { return cmp.Compare(a.Node, b.Node) })
 	newest := slices.MaxFunc(reports, func(a, b Report) int { return cmp.Compare(a.Epoch, b.Epoch) })
 	for i, r := range reports {
@@ -121,16 +122,19 @@ func NewPlan(reports []Report) (*Plan, error) {
 			return nil, fmt.Errorf("node %s is not a member of the cluster: leave its report out", r.Node)
 		}
 	}
+
 	text, err := json.Marshal(reports)
 	if err != nil {
 		return nil, fmt.Errorf("encode the reports: %w", err)
 	}
+
 	sum := sha256.Sum256(text)
 	p := &Plan{Code: hex.EncodeToString(sum[:6]), reports: reports}
 	p.Cluster = clusterid.Recovered(newest.Cluster, p.Code)
 	if newest.ClusterLevel < fsm.Level {
 		p.EndsLevel = newest.ClusterLevel
 	}
+
 	for id, name := range newest.Members {
 		if _, ok := p.Report(id); ok {
 			p.Survivors = append(p.Survivors, name)
@@ -138,14 +142,17 @@ func NewPlan(reports []Report) (*Plan, error) {
 			p.Removed = append(p.Removed, name)
 		}
 	}
+
 	slices.Sort(p.Survivors)
 	slices.Sort(p.Removed)
 	if err := p.planGroups(&newest); err != nil {
 		return nil, err
 	}
+
 	for i := range p.Groups {
 		p.Groups[i].Name = newest.Members[p.Groups[i].Node]
 	}
+
 	if !slices.ContainsFunc(p.Groups, func(g Group) bool { return g.Loss != Nothing }) {
 		return nil, ErrNotNeeded
 	}
@@ -159,11 +166,13 @@ func planGroup(id uint32, reports []Report) Group {
 		y := b.Replicas[id]
 		return cmp.Or(cmp.Compare(x.Term, y.Term), cmp.Compare(x.Index, y.Index))
 	})
+
 	best := source.Replicas[id]
 	g := Group{ID: id, Node: source.Node, Voters: len(best.Voters), LastIndex: best.Index, Loss: Recent, gen: 1, term: best.Term + skippedTerms}
 	if best.Time != 0 {
 		g.LastTime = time.UnixMilli(int64(best.Time)).UTC()
 	}
+
 	for _, r := range reports {
 		replica := r.Replicas[id]
 		if replica.Index > 0 && slices.Contains(best.Voters, catalog.ReplicaID(r.Node, replica.Gen)) {
@@ -173,6 +182,7 @@ func planGroup(id uint32, reports []Report) Group {
 			g.gen = max(g.gen, replica.Gen+1)
 		}
 	}
+
 	switch {
 	case best.Index == 0:
 		g.Loss = Everything

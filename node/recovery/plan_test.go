@@ -19,6 +19,7 @@ func report(node string, term, index uint64) Report {
 func TestALaterTermBeatsALongerLogInAnyOrder(t *testing.T) {
 	a := report("a", 2, 90)
 	b := report("b", 3, 50)
+
 	one, err1 := NewPlan([]Report{a, b})
 	two, err2 := NewPlan([]Report{b, a})
 	if err1 != nil || err2 != nil || one.Code != two.Code || one.Groups[0].Node != "b" {
@@ -43,6 +44,7 @@ func TestReportsThatAllowNoPlan(t *testing.T) {
 	newer := b
 	foreign.Cluster = "other"
 	newer.Level = fsm.Level + 1
+
 	for want, reports := range map[string][]Report{
 		"copy of the catalog": {report("a", 0, 0)},
 		"different clusters":  {a, foreign},
@@ -62,6 +64,7 @@ func TestOnlyEntriesThatContinueTheStateAreUsed(t *testing.T) {
 	if err := log.StoreLogs([]*raft.Log{{Index: 5, Term: 2}, {Index: 6, Term: 2}}); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, c := range []struct{ index, term, want uint64 }{{0, 0, 0}, {4, 2, 2}, {5, 2, 1}, {5, 3, 0}, {9, 3, 0}} {
 		var got uint64
 		err := tail(t.Context(), log, fsm.Applied{Index: c.index, Term: c.term}, func(*raft.Log) error { got++; return nil })

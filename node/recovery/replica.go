@@ -18,11 +18,13 @@ func tail(ctx context.Context, log raft.LogStore, state fsm.Applied, f func(*raf
 	if err != nil {
 		return err
 	}
+
 	// A log from before a received snapshot can have another entry at the state's index. Its later entries then belong
 	// to a history that was overwritten.
 	if found && last.Term != state.Term {
 		return nil
 	}
+
 	for index := state.Index + 1; ctx.Err() == nil; index++ {
 		entry, found, err := entryAt(log, index)
 		if err != nil {
@@ -35,6 +37,7 @@ func tail(ctx context.Context, log raft.LogStore, state fsm.Applied, f func(*raf
 			return fmt.Errorf("entry %d: %w", index, err)
 		}
 	}
+
 	return ctx.Err()
 }
 
@@ -42,6 +45,7 @@ func entryAt(log raft.LogStore, index uint64) (_ *raft.Log, found bool, _ error)
 	if index == 0 { // the index of an empty state; logs begin at 1
 		return nil, false, nil
 	}
+
 	var entry raft.Log
 	err := log.GetLog(index, &entry)
 	if errors.Is(err, raft.ErrLogNotFound) {
@@ -54,19 +58,23 @@ func entryAt(log raft.LogStore, index uint64) (_ *raft.Log, found bool, _ error)
 func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica, error) {
 	view := state.View()
 	defer view.Close()
+
 	applied, err := fsm.ReadApplied(view)
 	if err != nil {
 		return Replica{}, err
 	}
+
 	replica := Replica{Index: applied.Index, Term: applied.Term, Time: applied.Time}
 	if half := applied.Half; half.Index != 0 { // the state knows only its last split
 		replica.Splits = []fsm.Division{half.Division}
 		replica.LastChild = half.Child
 	}
+
 	configuration := applied.Configuration
 	err = tail(ctx, log, applied, func(entry *raft.Log) error {
 		replica.Index = entry.Index
 		replica.Term = entry.Term
+
 		switch entry.Type {
 		case raft.LogConfiguration: // in Raft, the newest one applies, committed or not
 			configuration = entry.Data
@@ -78,6 +86,7 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 	if err != nil {
 		return Replica{}, err
 	}
+
 	replica.Voters = votersOf(configuration)
 	return replica, nil
 }
@@ -88,6 +97,7 @@ func (r *Replica) addCommand(data []byte) error {
 	if err != nil {
 		return err
 	}
+
 	r.Time = max(r.Time, entry.Time)
 	if entry.Kind == fsm.Split {
 		r.Splits = append(r.Splits, entry.Division)
@@ -100,6 +110,7 @@ func votersOf(configuration []byte) (voters []string) {
 	if len(configuration) == 0 { // a replica that has received nothing yet; the library would panic
 		return nil
 	}
+
 	for _, server := range raft.DecodeConfiguration(configuration).Servers {
 		if server.Suffrage == raft.Voter {
 			voters = append(voters, string(server.ID))
@@ -117,16 +128,20 @@ func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, m.Close()) }()
+
 	faults, err := applyTail(ctx, m, log, p.SkipFailing || g.Surviving <= 1)
 	if err != nil {
 		return 0, err
 	}
+
 	for _, f := range faults {
 		p.Skipped = append(p.Skipped, fmt.Sprintf("shard %d, entry %d: %s: %s", g.ID, f.Index, f.Command, f.Reason))
 	}
+
 	if err := g.completeSplits(m); err != nil {
 		return 0, err
 	}
+
 	// In a repetition the state already includes these indexes, so the machine skips both entries.
 	if _, err := m.Apply(p.firstEntries(g)); err != nil {
 		return 0, err
@@ -144,29 +159,35 @@ func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip b
 			return f(fsm.LogEntry{Index: entry.Index, Term: entry.Term, Data: entry.Data})
 		})
 	}
+
 	err := eachCommand(func(e fsm.LogEntry) error {
 		if place, ok := fsm.SkippedBy(e); ok {
 			m.Skip(place)
 		}
 		return nil
 	})
+
 	for err == nil {
 		err = eachCommand(func(e fsm.LogEntry) error {
 			_, err := m.Apply([]fsm.LogEntry{e})
 			return err
 		})
+
 		fault, ok := errors.AsType[*fsm.Fault](err)
 		if !ok {
 			break
 		}
+
 		if !maySkip {
 			return nil, fmt.Errorf("%w: the command may have been acknowledged, and another survivor may have an intact copy: "+
 				"begin again with the copies of the directories and without this node, or repeat this with --skip-failing", err)
 		}
+
 		faults = append(faults, fault)
 		m.Skip(fault.Place)
 		err = m.Reload()
 	}
+
 	return faults, err
 }
 
@@ -177,6 +198,7 @@ func (p *Plan) firstEntries(g *Group) []fsm.LogEntry {
 	if g.ID == 0 { // the catalog also records the new cluster and where its shards are
 		first = fsm.Entry{Kind: fsm.Commands, Level: fsm.Level, Frames: []fsm.Frame{{Calls: []fsm.Call{p.catalogCall()}}}}
 	}
+
 	id := g.ReplicaID()
 	alone := raft.Configuration{Servers: []raft.Server{{Suffrage: raft.Voter, ID: raft.ServerID(id), Address: raft.ServerAddress(id)}}}
 	index := p.firstIndex(g)
@@ -194,6 +216,7 @@ func (p *Plan) firstEntries(g *Group) []fsm.LogEntry {
 func (p *Plan) firstIndex(g *Group) uint64 {
 	// Usually, the cluster's nth recovery uses the nth stride. That holds even if this survivor has missed an earlier one.
 	byCluster := clusterid.Parse(p.Cluster).Recoveries
+
 	// In any case the index must grow, or the machine would skip the entries.
 	afterSurvivor := g.LastIndex/fsm.RecoveryStride + 1
 	return max(byCluster, afterSurvivor) * fsm.RecoveryStride
@@ -205,6 +228,7 @@ func (p *Plan) catalogCall() fsm.Call {
 	for _, r := range p.reports {
 		q.Survivors = append(q.Survivors, r.Node)
 	}
+
 	for _, g := range p.Groups[1:] { // the first group is the catalog itself
 		q.Shards = append(q.Shards, catalog.Shard{
 			ID: g.ID, Parent: g.parent, First: g.slots.First, Last: g.slots.Last, Gens: g.gen,

@@ -19,6 +19,7 @@ func Splits(t *catalog.Topology) (splits []fsm.Division) {
 	for i := range t.Shards {
 		slots[t.Shards[i].ID] = t.Shards[i].Slots()
 	}
+
 	for _, s := range slices.Backward(t.Shards) {
 		if s.Parent != 0 {
 			slots[s.Parent] = slots[s.Parent].With(slots[s.ID].Last)
@@ -37,18 +38,21 @@ func (p *Plan) planGroups(newest *Report) error {
 		g.slots.First, g.slots.Last = catalog.SplitSlots(i, first)
 		p.Groups = append(p.Groups, g)
 	}
+
 	splits := slices.Clone(newest.Splits)
 	for _, r := range p.reports {
 		for _, replica := range r.Replicas {
 			splits = append(splits, replica.Splits...)
 		}
 	}
+
 	slices.SortFunc(splits, func(a, b fsm.Division) int { return cmp.Compare(a.Child, b.Child) })
 	for _, d := range slices.Compact(splits) {
 		i := slices.IndexFunc(p.Groups, func(g Group) bool { return g.slots == d.Whole })
 		if i < 0 {
 			return fmt.Errorf("no survivor knows the splits that led to shard %d: restore a backup into a new cluster", d.Child)
 		}
+
 		parent, child := &p.Groups[i], planGroup(d.Child, p.reports)
 		source, _ := p.Report(parent.Node)
 		if child.Loss == Everything && parent.Loss != Everything && source.Replicas[parent.ID].LastChild < d.Child {
@@ -58,6 +62,7 @@ func (p *Plan) planGroups(newest *Report) error {
 			child.LastTime = parent.LastTime
 			child.Loss = Recent
 		}
+
 		child.gen = max(child.gen, parent.gen)
 		child.term = max(child.term, parent.term)
 		child.parent = parent.ID
@@ -65,6 +70,7 @@ func (p *Plan) planGroups(newest *Report) error {
 		parent.slots.Last, parent.splits = d.At-1, append(parent.splits, d)
 		p.Groups = append(p.Groups, child)
 	}
+
 	return nil
 }
 

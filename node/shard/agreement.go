@@ -70,13 +70,16 @@ func (s *agreement) at(index uint64, e *fsm.Entry, view kv.View) {
 	if e.Agreed.Index != 0 {
 		s.agreed = e.Agreed
 	}
+
 	err := s.compare()
 	hashes := !s.busy && !s.closed // otherwise this state is not compared
 	if hashes {
 		s.busy = true
 		s.g.work.Go(func() { s.hash(index, view) })
 	}
+
 	s.mu.Unlock()
+
 	if !hashes {
 		_ = view.Close()
 	}
@@ -95,18 +98,23 @@ func (s *agreement) close() {
 func (s *agreement) hash(index uint64, view kv.View) {
 	begin := time.Now()
 	pacer := pacer{ctx: s.g.ctx, since: begin}
+
 	hash, err := fsm.HashState(view, pacer.pause)
 	if closeErr := view.Close(); err == nil {
 		err = closeErr
 	}
+
 	s.mu.Lock()
 	s.busy, s.took = false, time.Since(begin)
+
 	if err == nil {
 		s.quiet = s.own.Index+1 == index
 		s.own = fsm.Sum{Index: index, Hash: hash}
 		err = s.compare()
 	}
+
 	s.mu.Unlock()
+
 	if err != nil {
 		s.g.fatal(err) // does nothing when the group is closing
 	}
@@ -155,9 +163,11 @@ func (p *pacer) pause(bytes int) error {
 	if p.bytes += bytes; p.bytes < hashBurst {
 		return nil
 	}
+
 	p.bytes = 0
 	t := time.NewTimer((hashShare - 1) * time.Since(p.since))
 	defer t.Stop()
+
 	select {
 	case <-t.C:
 		p.since = time.Now()
@@ -172,8 +182,10 @@ func (g *Group) checksums() {
 	if g.cfg.Timing.Checksum < 0 {
 		return
 	}
+
 	for {
 		every := g.agreement.rest(g.cfg.Timing.Checksum)
+
 		// Spread the checksums of a node's groups over time.
 		t := time.NewTimer(every - time.Duration(rand.Int64N(int64(every)/4+1)))
 		select {
@@ -182,6 +194,7 @@ func (g *Group) checksums() {
 			t.Stop()
 			return
 		}
+
 		if g.IsLeader() {
 			g.checksum()
 		}
@@ -193,10 +206,12 @@ func (g *Group) checksum() {
 	if g.cfg.Level() < fsm.ChecksumLevel { // an older member could not read the entry
 		return
 	}
+
 	own, quiet := g.agreement.last()
 	if quiet && own.Index == g.machine.Applied().Index {
 		return
 	}
+
 	agreed, differ := g.agreed(own)
 	_ = g.machine.flushInSteps() // the entry writes what is left while commands wait, and reports errors
 	err := g.append(&fsm.Entry{Kind: fsm.Checksum, Agreed: agreed, Differ: differ}, 32).Error()
@@ -211,6 +226,7 @@ func (g *Group) agreed(own fsm.Sum) (agreed fsm.Sum, differ uint64) {
 	if own.Index == 0 {
 		return fsm.Sum{}, 0
 	}
+
 	var others []string
 	voters := g.voters(g.raft())
 	for _, id := range voters {
@@ -218,17 +234,21 @@ func (g *Group) agreed(own fsm.Sum) (agreed fsm.Sum, differ uint64) {
 			others = append(others, id)
 		}
 	}
+
 	votes := map[uint64]int{own.Hash: 1}
 	answers := 1
+
 	if len(others) > 0 {
 		ctx, cancel := context.WithTimeout(g.ctx, askTimeout)
 		statuses := g.cfg.Ask(ctx, others)
 		cancel()
+
 		for id, status := range statuses {
 			sum := status.Sum
 			if sum.Index != own.Index {
 				continue
 			}
+
 			votes[sum.Hash]++
 			answers++
 			if sum.Hash != own.Hash {
@@ -236,11 +256,13 @@ func (g *Group) agreed(own fsm.Sum) (agreed fsm.Sum, differ uint64) {
 			}
 		}
 	}
+
 	for hash, n := range votes {
 		if 2*n > len(voters) {
 			return fsm.Sum{Index: own.Index, Hash: hash}, uint64(answers - n)
 		}
 	}
+
 	if answers == len(voters) {
 		return own, uint64(answers - votes[own.Hash])
 	}

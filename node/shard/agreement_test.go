@@ -18,6 +18,7 @@ func (r *replica) spoil() {
 	r.t.Helper()
 	b := r.engine.Shard(1).NewBatch()
 	b.Set([]byte{sumType, 'x'}, []byte("spoiled"))
+
 	next, err := b.Next()
 	b.Commit()
 	if err == nil {
@@ -62,14 +63,17 @@ func TestReplicasThatAppliedTheSameHaveTheSameSum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, comparing, comparing, comparing)
 		defer c.stop()
+
 		var before fsm.Sum
 		for seq := uint64(1); seq <= 5; seq++ {
 			c.write(seq)
 			time.Sleep(25 * time.Second)
+
 			first := c.replicas[0].Status().Sum
 			if first.Index <= before.Index || first.Hash == before.Hash {
 				t.Errorf("sum %+v after %+v", first, before)
 			}
+
 			for _, r := range c.replicas {
 				if s := r.Status(); s.Sum != first || s.Diverged != 0 {
 					t.Errorf("%s has %+v, not %+v; %d differ", r.id, s.Sum, first, s.Diverged)
@@ -77,6 +81,7 @@ func TestReplicasThatAppliedTheSameHaveTheSameSum(t *testing.T) {
 			}
 			before = first
 		}
+
 		// When the client's record has expired and the last hashes are compared, there are no more entries.
 		time.Sleep(10 * time.Minute)
 		last := c.replicas[0].Applied().Index
@@ -95,26 +100,32 @@ func TestAReplicaThatDivergedStops(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t, comparing, comparing, comparing)
 				defer c.stop()
+
 				f := &fatals{all: make(map[string][]error)}
 				c.fatal = f.add
 				c.write(1)
+
 				leader := c.leader(c.replicas...)
 				bad := leader
 				if !leads {
 					bad = c.others(leader)[0]
 				}
+
 				bad.spoil()
 				c.write(2)
 				c.eventually("the replica stops", func() bool { return len(f.of(bad)) > 0 })
+
 				var diverged *DivergedError
 				if err := f.of(bad)[0]; !errors.As(err, &diverged) || diverged.ReplicaID != string(bad.id) || diverged.Own == diverged.Most || diverged.Index == 0 {
 					t.Errorf("%v", err)
 				}
+
 				for _, r := range c.others(bad) {
 					if errs := f.of(r); len(errs) > 0 {
 						t.Errorf("%s has the right state but stopped: %v", r.id, errs)
 					}
 				}
+
 				for _, r := range c.others(bad) { // the replica that found the difference may have stopped
 					c.eventually("each of the others counts it", func() bool { return r.Status().Diverged > 0 })
 				}
@@ -129,22 +140,27 @@ func TestWithoutAMajorityNoReplicaStops(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, comparing, comparing, comparing)
 		defer c.stop()
+
 		f := &fatals{all: make(map[string][]error)}
 		c.fatal = f.add
 		c.write(1)
+
 		leader := c.leader(c.replicas...)
 		bad, away := c.others(leader)[0], c.others(leader)[1]
 		away.link.setCut(true)
 		bad.spoil()
+
 		for seq := uint64(2); seq < 8; seq++ {
 			c.write(seq)
 			time.Sleep(10 * time.Second)
 		}
+
 		for _, r := range c.replicas {
 			if errs := f.of(r); len(errs) > 0 {
 				t.Fatalf("%s: %v", r.id, errs)
 			}
 		}
+
 		away.link.setCut(false)
 		seq := uint64(8)
 		c.eventually("the replica stops", func() bool {
@@ -152,6 +168,7 @@ func TestWithoutAMajorityNoReplicaStops(t *testing.T) {
 			seq++
 			return len(f.of(bad)) > 0
 		})
+
 		if len(f.of(leader)) > 0 || len(f.of(away)) > 0 {
 			t.Errorf("%v, %v", f.of(leader), f.of(away))
 		}
@@ -162,12 +179,14 @@ func TestHashingTakesAShareOfTheTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := pacer{ctx: t.Context(), since: time.Now()}
 		begin := time.Now()
+
 		for range 8 {
 			time.Sleep(time.Millisecond)
 			if err := p.pause(hashBurst / 2); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		if took := time.Since(begin); took != 8*hashShare*time.Millisecond {
 			t.Errorf("8 ms of work took %s", took)
 		}
@@ -190,6 +209,7 @@ func TestNoHashingBeginsWhenTheGroupCloses(t *testing.T) {
 	g := &Group{}
 	a := &agreement{g: g}
 	a.close()
+
 	view := &closable{}
 	a.at(7, &fsm.Entry{}, view)
 	g.work.Wait()

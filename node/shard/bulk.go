@@ -40,6 +40,7 @@ func (q *bulkQueue) add(w proposal) error {
 	if q.ops > 0 && (q.ops+len(w.frame.Calls) > maxWaitingOps || q.bytes+w.size > maxWaitingBytes) {
 		return fsm.ErrOverloaded
 	}
+
 	q.waiting = append(q.waiting, w)
 	q.ops += len(w.frame.Calls)
 	q.bytes += w.size
@@ -57,16 +58,20 @@ func (q *bulkQueue) next(small []proposal) []proposal {
 	if len(q.waiting) == 0 || (q.underWay > 0 && q.courteous()) {
 		return nil
 	}
+
 	n, _, _ := oneEntry(q.waiting)
 	for n > 0 && len(small) > 0 && small[0].number < q.waiting[n-1].number {
 		n--
 	}
+
 	if n == 0 {
 		return nil
 	}
+
 	taken := q.waiting[:n:n]
 	q.waiting = q.waiting[n:]
 	q.underWay++
+
 	for _, w := range taken {
 		q.ops -= len(w.frame.Calls)
 		q.bytes -= w.size
@@ -85,6 +90,7 @@ func (p *proposer) bulkEnded(took time.Duration) {
 		rest = 0
 	}
 	p.mu.Unlock()
+
 	time.AfterFunc(rest, func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()

@@ -36,13 +36,16 @@ func TestSmallFramesOvertakeBulkWhichThenRests(t *testing.T) {
 				t.Fatalf("%s: the entry has frames of the clients %v, want %v", when, got, clients)
 			}
 		}
+
 		err := offer(p, frameOf(9, 1, smallBody))
 		for client := range byte(4) {
 			err = errors.Join(err, offer(p, frameOf(1+client, 1, largeBody)))
 		}
+
 		if err = errors.Join(err, offer(p, frameOf(8, 1, smallBody))); err != nil {
 			t.Fatal(err)
 		}
+
 		expect("first", 9, 8)
 		expect("after the small frames", 1)
 		expect("while a bulk entry is under way")
@@ -64,6 +67,7 @@ func TestAFullQueueOfBulkRefusesNoSmallFrame(t *testing.T) {
 		for seq := uint64(1); err == nil; seq++ {
 			err = offer(p, frameOf(1, seq, largeBody))
 		}
+
 		time.Sleep(2 * maxStanding)
 		if small := offer(p, frameOf(2, 1, smallBody)); !errors.Is(err, fsm.ErrOverloaded) || small != nil {
 			t.Errorf("bulk ended with %v and a small frame got %v, want ErrOverloaded and no error", err, small)
@@ -84,6 +88,7 @@ func TestTheFramesOfAClientKeepTheirOrderWhateverTheirSizes(t *testing.T) {
 				}
 			}
 		}
+
 		t.Repeat(map[string]func(*rapid.T){
 			"submit": func(t *rapid.T) {
 				client := rapid.ByteRange(1, 3).Draw(t, "client")
@@ -96,10 +101,12 @@ func TestTheFramesOfAClientKeepTheirOrderWhateverTheirSizes(t *testing.T) {
 			"take":     func(*rapid.T) { take() },
 			"end bulk": func(*rapid.T) { p.bulk.underWay = 0 },
 		})
+
 		for range p.arrived {
 			p.bulk.underWay = 0
 			take()
 		}
+
 		if proposed != sent || len(p.bulk.clients) > 0 {
 			t.Fatalf("proposed %v of %v frames, and %d clients are still counted", proposed, sent, len(p.bulk.clients))
 		}

@@ -34,8 +34,10 @@ type clock struct {
 func (c *clock) start(trusted fsm.Time) {
 	c.stamping.Lock()
 	defer c.stamping.Unlock()
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	c.set()
 	if c.held = c.base > trusted+maxJump; c.held {
 		c.base = trusted
@@ -76,6 +78,7 @@ func (g *Group) trustedTime(ask bool) fsm.Time {
 	if g.cfg.Vouched == nil {
 		return fsm.Time(g.cfg.Clock().UnixMilli())
 	}
+
 	vouched, ok := g.cfg.Vouched(ask)
 	switch {
 	case ok:
@@ -119,6 +122,7 @@ func (g *Group) ResetTime(ctx context.Context) error {
 	case g.machine.restoring():
 		return errors.New("a restore is unfinished")
 	}
+
 	g.clock.start(fsm.Time(g.cfg.Clock().UnixMilli()))
 	in := g.current.Load()
 	if !in.acquire() {

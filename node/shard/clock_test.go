@@ -17,6 +17,7 @@ func TestAReplicaWithAWrongClockDoesNotBeginATerm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
+
 		seq := uint64(0)
 		write := func() {
 			t.Helper()
@@ -26,10 +27,12 @@ func TestAReplicaWithAWrongClockDoesNotBeginATerm(t *testing.T) {
 				return err == nil
 			})
 		}
+
 		write()
 		for _, skew := range []time.Duration{time.Hour, -time.Hour} {
 			wrong := c.others(c.leader(c.replicas...))[0]
 			wrong.skew.Store(int64(skew))
+
 			for range 3 { // it can win any election
 				l := c.leader(c.replicas...)
 				if l != wrong && !l.Tried(string(wrong.id)) {
@@ -38,11 +41,13 @@ func TestAReplicaWithAWrongClockDoesNotBeginATerm(t *testing.T) {
 				time.Sleep(5 * time.Second)
 				write()
 			}
+
 			for _, r := range c.replicas {
 				if late := realTime() - r.Applied().Time; late < 0 || late > 60_000 {
 					t.Errorf("clock %v off: the time of %s is %d ms behind", skew, r.id, late)
 				}
 			}
+
 			if wrong.IsLeader() {
 				t.Errorf("clock %v off: the replica leads", skew)
 			}
@@ -56,11 +61,13 @@ func TestALeaderWhoseClockIsSetWrongHandsOver(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
+
 		old := c.leader(c.replicas...)
 		old.skew.Store(int64(time.Hour))
 		if ahead := old.Now() - realTime(); ahead > 1 {
 			t.Errorf("setting the clock moved the leader's time by %d ms", ahead)
 		}
+
 		c.leader(c.others(old)...)
 	})
 }
@@ -69,13 +76,16 @@ func TestTheOnlyReplicaLeadsDespiteAWrongClock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
 		defer c.stop()
+
 		r := c.replicas[0]
 		r.skew.Store(int64(time.Hour))
+
 		// A new term, as after a restart.
 		r.restart("for the test", func() {})
 		if r.Group.raft().State() == raft.Leader && r.IsLeader() {
 			t.Fatal("the replica leads without waiting for an election")
 		}
+
 		c.eventually("the only replica leads", func() bool { return r.IsLeader() })
 	})
 }
@@ -85,12 +95,14 @@ func TestALeaderIsNotBehindTheTimeOfItsLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer func() { c.stop() }()
+
 		l := c.leader(c.replicas...)
 		l.skew.Store(int64(time.Hour))
 		l.askRestart("for a new term, with this clock")
 		c.eventually("a term at the wrong time", func() bool { return l.IsLeader() && l.Applied().Time > realTime()+30*60_000 })
 		l.skew.Store(0)
 		c.powerCut(1)
+
 		l = c.leader(c.replicas...)
 		if now, reached := l.Now(), l.Applied().Time; now < reached || reached < realTime() {
 			t.Errorf("the leader's clock is %d ms behind shard time: every deadline has passed", reached-now)

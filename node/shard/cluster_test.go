@@ -55,12 +55,14 @@ func sums() fsm.Type {
 		}
 		return n, err
 	}
+
 	return fsm.Type{ID: sumType, Name: "sum", Ops: []fsm.Op{
 		fsm.Command(opAdd, "add", func(tx *fsm.Tx, q *number) (*number, error) {
 			n, err := decode(tx.Get(sumKey()))
 			if err != nil {
 				return nil, err
 			}
+
 			*n += *q
 			tx.Set(sumKey(), n.Append(nil))
 			return n, nil
@@ -98,9 +100,11 @@ func (l *link) closed(peer raft.ServerID) bool {
 	l.net.mu.Lock()
 	other := l.net.links[peer]
 	l.net.mu.Unlock()
+
 	if other == nil {
 		return true
 	}
+
 	for _, x := range []*link{l, other} {
 		x.mu.Lock()
 		cut := x.cut
@@ -121,21 +125,25 @@ func (l *link) AppendEntries(id raft.ServerID, a raft.ServerAddress, q *raft.App
 	if l.closed(id) {
 		return errCut
 	}
+
 	l.mu.Lock()
 	late := l.late[id]
 	l.mu.Unlock()
+
 	if late != nil && len(q.Entries) > 0 {
 		<-late
 	}
 	if err := l.InmemTransport.AppendEntries(id, a, q, r); err != nil {
 		return err
 	}
+
 	l.mu.Lock()
 	held := l.held
 	if held != nil {
 		l.seen++
 	}
 	l.mu.Unlock()
+
 	if held != nil {
 		<-held
 	}
@@ -236,6 +244,7 @@ func newClusterWithLogs(t *testing.T, trailing uint64, timing ...Timing) *cluste
 		c.replicas = append(c.replicas, r)
 		r.start()
 	}
+
 	for _, r := range c.replicas[1:] {
 		for _, add := range []func(context.Context, string) error{c.replicas[0].AddLearner, c.replicas[0].Promote} {
 			c.eventually("add "+string(r.id), func() bool {
@@ -245,6 +254,7 @@ func newClusterWithLogs(t *testing.T, trailing uint64, timing ...Timing) *cluste
 			})
 		}
 	}
+
 	return c
 }
 
@@ -256,8 +266,10 @@ func (r *replica) start() {
 			r.t.Fatalf("%s: %v", r.id, err)
 		}
 	}
+
 	registry, err := fsm.New(sums(), r.traps())
 	must(err)
+
 	fatal := func(err error) {
 		if r.c.fatal != nil {
 			r.c.fatal(r, err)
@@ -265,21 +277,27 @@ func (r *replica) start() {
 		}
 		r.t.Errorf("%s failed: %v", r.id, err)
 	}
+
 	r.engine, err = storage.Open(storage.Options{FS: r.fs, Dir: "state", MemTableBytes: 1 << 20, OnFatal: fatal})
 	must(err)
 	r.logs, err = raftlog.Open(raftlog.Options{FS: r.fs, Dir: "raft", OnFatal: fatal})
 	must(err)
 	r.log, err = r.logs.Open(1)
 	must(err)
+
 	_, transport := raft.NewInmemTransport(raft.ServerAddress(r.id))
 	r.link = &link{InmemTransport: transport, net: r.c.net, id: r.id}
+
 	r.c.net.mu.Lock()
 	r.c.net.links[r.id] = r.link
+
 	for _, other := range r.c.net.links {
 		other.Connect(raft.ServerAddress(r.id), transport)
 		transport.Connect(raft.ServerAddress(other.id), other.InmemTransport)
 	}
+
 	r.c.net.mu.Unlock()
+
 	r.Group, err = Open(Config{
 		Group: 1, ReplicaID: string(r.id), Registry: registry, State: r.engine.Shard(1), Sync: r.engine.Sync, Log: slowLog{r.log, r},
 		Transport: r.link, Timing: r.timing, TrailingEntries: r.c.trailing, Bootstrap: r.id == "r1", Logger: slog.New(slog.DiscardHandler), OnFatal: fatal,
@@ -296,8 +314,10 @@ func (r *replica) start() {
 		Fetch: func(_ context.Context, id string, q StateRequest, w io.Writer) error {
 			i := slices.IndexFunc(r.c.replicas, func(other *replica) bool { return string(other.id) == id })
 			source := r.c.replicas[i]
+
 			source.serving.RLock()
 			defer source.serving.RUnlock()
+
 			if source.stopped {
 				return errCut
 			}
@@ -310,6 +330,7 @@ func (r *replica) start() {
 			return r.c.askTerms(check)
 		},
 	})
+
 	must(err)
 	r.setStopped(false)
 	r.reachable.Store(r.Group)
@@ -348,6 +369,7 @@ func (c *cluster) askTerms(check TermCheck) error {
 			same++
 		}
 	}
+
 	if same <= len(check.Voters)/2 {
 		return errors.New("a newer term is known")
 	}
@@ -373,6 +395,7 @@ func (r *replica) stop() {
 	r.t.Helper()
 	r.reachable.Store(nil)
 	r.setStopped(true)
+
 	err := errors.Join(r.Group.Close(), r.log.Close(), r.logs.Close(), r.engine.Close(), r.link.Close())
 	if err != nil {
 		r.t.Errorf("stop %s: %v", r.id, err)
@@ -386,6 +409,7 @@ func (c *cluster) powerCut(seed uint64) {
 	for i, r := range c.replicas {
 		disks[i] = r.fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 50, RNG: random(seed + uint64(i))})
 	}
+
 	c.stop()
 	for i, r := range c.replicas {
 		r.fs = disks[i]
@@ -409,6 +433,7 @@ func (c *cluster) eventually(what string, ok func() bool) {
 		}
 		time.Sleep(100 * time.Millisecond)
 	}
+
 	c.t.Fatalf("not in a minute: %s", what)
 }
 
@@ -448,13 +473,16 @@ func frame(client byte, seq uint64, n number) *fsm.Frame {
 func (r *replica) add(f *fsm.Frame) (number, bool, error) {
 	ctx, cancel := context.WithTimeout(r.t.Context(), 5*time.Second)
 	defer cancel()
+
 	out, err := r.Propose(ctx, f)
 	if err != nil {
 		return 0, false, err
 	}
+
 	if err := out.Err(); err != nil {
 		return 0, false, err
 	}
+
 	var n number
 	err = errors.Join(out.Results[0].Err(), n.Decode(out.Results[0].Body))
 	return n, out.Replayed, err
@@ -463,10 +491,12 @@ func (r *replica) add(f *fsm.Frame) (number, bool, error) {
 func (r *replica) read() (number, error) {
 	ctx, cancel := context.WithTimeout(r.t.Context(), 5*time.Second)
 	defer cancel()
+
 	results, _, err := r.Query(ctx, []fsm.Call{call(opRead, 0)})
 	if err != nil {
 		return 0, err
 	}
+
 	var n number
 	err = errors.Join(results[0].Err(), n.Decode(results[0].Body))
 	return n, err

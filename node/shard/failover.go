@@ -26,17 +26,22 @@ func (g *Group) LeaderGone(replicaID string, order []string) {
 	if leader != replicaID || place < 0 {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.Timing.Heartbeat)
 	defer cancel()
+
 	nameless := raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}
 	if g.cfg.Inject(ctx, &raft.AppendEntriesRequest{RPCHeader: nameless, Term: term}) != nil || g.unfit() {
 		return
 	}
+
 	undecided := func() bool {
 		leader, now := g.Leader()
 		return leader == "" && now == term && g.raft().State() == raft.Follower
 	}
+
 	turn := g.cfg.Timing.Heartbeat / turnsPerBeat
+
 	// The first voter waits a little, so that the others have noticed too.
 	for wait := turn/4 + time.Duration(place)*turn; !within(wait, ctx.Done()) && undecided(); wait = time.Duration(len(order)) * turn {
 		if g.preVote(ctx, term+1, order) && undecided() {
@@ -57,16 +62,19 @@ func (g *Group) unfit() bool {
 func (g *Group) preVote(ctx context.Context, term uint64, voters []string) bool {
 	r := g.raft()
 	self := []byte(g.cfg.ReplicaID)
+
 	var last raft.Log
 	if g.cfg.Log.GetLog(r.LastIndex(), &last) != nil { // the log is empty after a snapshot
 		applied := g.Applied()
 		last.Index = applied.Index
 		last.Term = applied.Term
 	}
+
 	q := &raft.RequestPreVoteRequest{
 		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: self, Addr: self},
 		Term:      term, LastLogIndex: last.Index, LastLogTerm: last.Term,
 	}
+
 	answers := make(chan bool, len(voters))
 	for _, id := range voters {
 		go func() { // ends with its request, which has a timeout
@@ -74,6 +82,7 @@ func (g *Group) preVote(ctx context.Context, term uint64, voters []string) bool 
 			answers <- id == g.cfg.ReplicaID || (g.cfg.Transport.RequestPreVote(raft.ServerID(id), raft.ServerAddress(id), q, &a) == nil && a.Granted)
 		}()
 	}
+
 	missing := len(g.voters(r))/2 + 1
 	for range voters {
 		select {
@@ -84,9 +93,11 @@ func (g *Group) preVote(ctx context.Context, term uint64, voters []string) bool 
 		case <-ctx.Done():
 			return false
 		}
+
 		if missing == 0 {
 			return true
 		}
 	}
+
 	return false
 }

@@ -183,20 +183,24 @@ func Open(cfg Config) (*Group, error) {
 	if cfg.TrailingEntries == 0 {
 		cfg.TrailingEntries = 4096
 	}
+
 	if cfg.Clock == nil {
 		cfg.Clock = time.Now
 	}
 	if cfg.Level == nil {
 		cfg.Level = func() int { return fsm.Level }
 	}
+
 	m, err := openMachine(cfg)
 	if err != nil {
 		return nil, fmt.Errorf("open group %d: %w", cfg.Group, err)
 	}
+
 	g := &Group{
 		cfg: cfg, log: cfg.Logger.With("group", cfg.Group), machine: m, clock: clock{wall: cfg.Clock},
 		poke: make(chan struct{}, 1), redo: make(chan string, 1), members: make(chan struct{}, 1), rebuilt: make(chan rebuilt),
 	}
+
 	g.ctx, g.stop = context.WithCancel(context.Background())
 	m.restored = g.restored
 	m.reserveChild = g.reserveChild
@@ -205,6 +209,7 @@ func Open(cfg Config) (*Group, error) {
 	m.OnChecksum(g.agreement.at)
 	g.snaps = &snapshotStore{group: g}
 	g.proposer = newProposer(g)
+
 	if err := g.checkLog(); err != nil {
 		return nil, err
 	}
@@ -214,6 +219,7 @@ func Open(cfg Config) (*Group, error) {
 	if err := g.startRaft(); err != nil {
 		return nil, err
 	}
+
 	g.work.Go(g.watch)
 	g.work.Go(g.checksums)
 	g.work.Go(g.dropLarge)
@@ -229,13 +235,16 @@ func (g *Group) bootstrap() error {
 	if !g.cfg.Bootstrap {
 		return nil
 	}
+
 	last, err := g.cfg.Log.LastIndex()
 	if err != nil {
 		return fmt.Errorf("bootstrap group %d: %w", g.cfg.Group, err)
 	}
+
 	if a := g.machine.Applied(); last > 0 || a.Index > 0 || a.ConfigIndex > 0 {
 		return nil
 	}
+
 	only := raft.Configuration{Servers: []raft.Server{{
 		Suffrage: raft.Voter, ID: raft.ServerID(g.cfg.ReplicaID), Address: raft.ServerAddress(g.cfg.ReplicaID),
 	}}}
@@ -244,11 +253,13 @@ func (g *Group) bootstrap() error {
 		term = 1
 		err = g.cfg.Log.SetUint64([]byte(keyCurrentTerm), term)
 	}
+
 	if err == nil {
 		err = g.cfg.Log.StoreLog(&raft.Log{
 			Index: 1, Term: term, Type: raft.LogConfiguration, Data: raft.EncodeConfiguration(only),
 		})
 	}
+
 	if err != nil {
 		return fmt.Errorf("bootstrap group %d: %w", g.cfg.Group, err)
 	}
@@ -265,6 +276,7 @@ func (g *Group) raftConfig() *raft.Config {
 	c := raft.DefaultConfig()
 	c.LocalID = raft.ServerID(g.cfg.ReplicaID)
 	c.Logger = newRaftLogger(g.log)
+
 	// Slightly different timeouts make split votes rare.
 	jitter := time.Duration(rand.Int64N(int64(g.cfg.Timing.Heartbeat) / 10))
 	c.HeartbeatTimeout = g.cfg.Timing.Heartbeat + jitter
@@ -321,11 +333,13 @@ func (g *Group) close() error {
 	g.stop()
 	g.agreement.close()
 	g.proposer.close()
+
 	ended := make(chan struct{})
 	go func() { // ends with the goroutines that it waits for
 		g.work.Wait()
 		close(ended)
 	}()
+
 	// First wait for the group's own goroutines, while Raft can still answer them. One of them, watch, may be replacing
 	// the instance.
 	within(stopTimeout, ended)
@@ -336,6 +350,7 @@ func (g *Group) close() error {
 	if !within(time.Second, ended) {
 		errs = append(errs, fmt.Errorf("stop group %d: %w", g.cfg.Group, errAbandoned))
 	}
+
 	g.snaps.discard()
 	if err := g.machine.close(); err != nil {
 		errs = append(errs, fmt.Errorf("close the state of group %d: %w", g.cfg.Group, err))

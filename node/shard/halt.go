@@ -32,21 +32,25 @@ func (m *machine) halt(f *fsm.Fault) error {
 		if err := m.Reload(); err != nil {
 			return err
 		}
+
 		err := m.eachEntry(f.Index-1, func(l *raft.Log) error {
 			_, err := m.Machine.Apply([]fsm.LogEntry{logEntry(l)})
 			return err
 		})
+
 		earlier, again := errors.AsType[*fsm.Fault](err)
 		if again { // the first attempt had rows in memory that the store lacks or has damaged
 			f = earlier
 			continue
 		}
+
 		if err == nil {
 			err = m.Flush()
 		}
 		if err != nil {
 			return fmt.Errorf("%v; return to the state before it: %w", f, err) //nolint:errorlint // the node must stop
 		}
+
 		m.halted.Store(f)
 		m.onHalt(f)
 		return nil
@@ -77,12 +81,15 @@ func (m *machine) whileHalted(l *raft.Log) error {
 	if !ok {
 		return nil
 	}
+
 	m.turn.Lock()
 	m.Skip(place)
 	m.turn.Unlock()
+
 	if fault := m.halted.Load(); fault != nil && fault.Place == place {
 		m.block(fault)
 	}
+
 	m.halted.Store(nil)
 	err := m.eachEntry(l.Index, func(l *raft.Log) error {
 		if err := m.apply([]*raft.Log{l}, make([]any, 1)); err != nil {
@@ -96,6 +103,7 @@ func (m *machine) whileHalted(l *raft.Log) error {
 	if errors.Is(err, errHalted) {
 		return nil
 	}
+
 	return err
 }
 
@@ -166,6 +174,7 @@ var errNotHalted = errors.New("is not known to have halted at the same command")
 func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID string) bool) error {
 	in := g.current.Load()
 	term := in.raft.CurrentTerm()
+
 	fault := g.Halted()
 	switch {
 	case g.cfg.Level() < fsm.SkipLevel:
@@ -175,6 +184,7 @@ func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID s
 	case fault == nil || fault.Index != index:
 		return fmt.Errorf("the leader has not halted at entry %d", index)
 	}
+
 	others := slices.DeleteFunc(g.others(), gone)
 	statuses := g.cfg.Ask(ctx, others)
 	for _, id := range others {
@@ -182,9 +192,11 @@ func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID s
 			return fmt.Errorf("replica %s %w", id, errNotHalted)
 		}
 	}
+
 	if !in.acquire() {
 		return fsm.ErrNotLeader
 	}
+
 	skip := fsm.Entry{Kind: fsm.Skip, Skipping: fsm.Skipping{Place: fault.Place, Term: term}}
 	if err := in.wait(ctx, g.append(&skip, 32)); err != nil {
 		return fromRaft(err)
@@ -192,6 +204,7 @@ func (g *Group) skipOne(ctx context.Context, index uint64, gone func(replicaID s
 	if g.Halted() == fault { // the term has changed
 		return fsm.ErrNotLeader
 	}
+
 	g.log.Warn("skipped a part of an entry", "index", index, "command", fault.Command)
 	g.wake()
 	return nil
@@ -204,6 +217,7 @@ func (g *Group) others() (ids []string) {
 			ids = append(ids, m.ReplicaID)
 		}
 	}
+
 	slices.Sort(ids)
 	return ids
 }

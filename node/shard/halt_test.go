@@ -32,6 +32,7 @@ func (r *replica) traps() fsm.Type {
 			return q, nil
 		}
 	}
+
 	return fsm.Type{ID: trapType, Name: "trap", Ops: []fsm.Op{
 		fsm.Command(opError, "error", trap(func() error { return fsm.ErrCorrupt })),
 		fsm.Command(opPanic, "panic", trap(func() error { panic("a bug") })),
@@ -48,9 +49,11 @@ func (r *replica) traps() fsm.Type {
 func trapFrame(ops ...uint8) *fsm.Frame {
 	f := frame(2, 1, 10)
 	f.Retain = fsm.MaxRetain // the results outlast the halt
+
 	for _, op := range ops {
 		f.Calls = append(f.Calls, fsm.Call{Type: trapType, Op: op, Body: []byte{0}})
 	}
+
 	f.Calls = append(f.Calls, call(opAdd, 100))
 	return f
 }
@@ -60,13 +63,16 @@ func trapFrame(ops ...uint8) *fsm.Frame {
 func trapped(t *testing.T, buggy []int, ops ...uint8) *cluster {
 	t.Helper()
 	c := newCluster(t, Timing{}, Timing{}, Timing{})
+
 	leader := c.leader(c.replicas[0])
 	if _, _, err := leader.add(frame(1, 1, 1)); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, i := range buggy {
 		c.replicas[i].buggy.Store(true)
 	}
+
 	_, _, err := leader.add(trapFrame(ops...))
 	if leader.buggy.Load() != errors.Is(err, fsm.ErrOutcomeUnknown) {
 		t.Fatalf("a leader with buggy = %v answered %v", leader.buggy.Load(), err)
@@ -99,10 +105,12 @@ func (c *cluster) await(halted bool, sum number, trapped bool) {
 func (c *cluster) skip(gone ...string) (err error) {
 	c.t.Helper()
 	time.Sleep(10 * time.Second) // for elections
+
 	i := slices.IndexFunc(c.replicas, func(r *replica) bool { return r.raft().State() == raft.Leader })
 	if i < 0 || c.replicas[i].Halted() == nil {
 		c.t.Fatal("no halted leader")
 	}
+
 	leader := c.replicas[i]
 	return leader.Skip(c.t.Context(), leader.Halted().Index, func(id string) bool { return slices.Contains(gone, id) })
 }
@@ -113,16 +121,20 @@ func TestHaltedReplicasAreRebuiltFromOneThatGoesOn(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := trapped(t, buggy, opPanic)
 				defer c.stop()
+
 				_, term := c.replicas[2].Leader()
 				c.await(false, 111, true)
+
 				for _, r := range c.replicas {
 					if _, now := r.Leader(); now < term {
 						t.Errorf("%s went back from term %d to %d", r.id, term, now)
 					}
 				}
+
 				if sum, replayed, err := c.leader(c.replicas...).add(trapFrame(opPanic)); sum != 11 || !replayed || err != nil {
 					t.Errorf("the retry got %d, replayed %v, %v; want the first result, 11", sum, replayed, err)
 				}
+
 				c.powerCut(1)
 				c.await(false, 111, true)
 			})
@@ -141,6 +153,7 @@ func TestASkipFailsOnlyTheGuiltyCommands(t *testing.T) {
 			if got := c.replicas[0].Halted().Command; got != command {
 				t.Errorf("halted at %s, want %s", got, command)
 			}
+
 			if _, err := c.replicas[0].read(); !errors.Is(err, fsm.ErrNotLeader) {
 				t.Errorf("a halted replica answered a read with %v", err)
 			}
@@ -169,11 +182,13 @@ func TestASkipIsRefusedWhileASilentReplicaMayHaveAppliedTheEntry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := trapped(t, []int{0, 1, 2}, opError)
 		defer c.stop()
+
 		c.await(true, 1, false)
 		c.replicas[2].link.setCut(true)
 		if err := c.skip(); err == nil {
 			t.Fatal("the skip was accepted")
 		}
+
 		if err := c.skip("r3"); err != nil {
 			t.Fatalf("without the removed replica: %v", err)
 		}
@@ -184,12 +199,14 @@ func TestAReplicaThatAppliesASkippedCommandIsRebuilt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := trapped(t, []int{0, 1, 2}, opError)
 		defer c.stop()
+
 		c.await(true, 1, false)
 		late := c.replicas[2]
 		late.link.setCut(true)
 		if err := c.skip("r3"); err != nil {
 			t.Fatal(err)
 		}
+
 		late.stop()
 		late.buggy.Store(false)
 		late.start()
@@ -201,32 +218,39 @@ func TestReplicasThatHaltAtDifferentEntriesMeetAtTheLastOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{}, Timing{}, Timing{})
 		defer c.stop()
+
 		leader := c.leader(c.replicas[0])
 		early := c.replicas[2]
 		early.link.setCut(true)
 		if _, _, err := leader.add(trapFrame(opError)); err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(time.Second) // for the other follower
+
 		// The state must be stored, or a halt would apply the first trap again, and now fail there.
 		for _, r := range c.others(early) {
 			if err := r.raft().Snapshot().Error(); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		for _, r := range c.replicas {
 			r.buggy.Store(true)
 		}
+
 		second := trapFrame(opError)
 		second.Client[0]++
 		if _, _, err := leader.add(second); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 			t.Fatal(err)
 		}
+
 		early.link.setCut(false)
 		c.await(true, 110, true)
 		if err := c.skip(); err != nil {
 			t.Fatal(err)
 		}
+
 		c.await(false, 220, true)
 	})
 }

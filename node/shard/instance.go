@@ -35,9 +35,11 @@ func newInstance(r *raft.Raft) *instance { return &instance{raft: r, idle: make(
 func (in *instance) acquire() bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
+
 	if in.closing {
 		return false
 	}
+
 	in.waiting++
 	return true
 }
@@ -55,9 +57,11 @@ func (in *instance) release() {
 func (in *instance) close() {
 	in.mu.Lock()
 	defer in.mu.Unlock()
+
 	if in.closing {
 		return
 	}
+
 	in.closing = true
 	if in.waiting == 0 {
 		close(in.idle)
@@ -77,6 +81,7 @@ func (in *instance) stop() error {
 	if in.observer != nil {
 		in.raft.DeregisterObserver(in.observer)
 	}
+
 	if err := in.raft.Shutdown().Error(); err != nil {
 		return err
 	}
@@ -90,6 +95,7 @@ func (in *instance) stop() error {
 func within(d time.Duration, done <-chan struct{}) bool {
 	t := time.NewTimer(d)
 	defer t.Stop()
+
 	select {
 	case <-done:
 		return true
@@ -106,6 +112,7 @@ func (in *instance) wait(ctx context.Context, future raft.Future) error {
 		defer in.release()
 		answer <- future.Error()
 	}()
+
 	select {
 	case err := <-answer:
 		return err
@@ -127,8 +134,10 @@ func (g *Group) append(e *fsm.Entry, size int) proposed {
 	if !in.acquire() {
 		return proposed{}
 	}
+
 	g.clock.stamping.RLock()
 	defer g.clock.stamping.RUnlock()
+
 	e.Time = g.clock.now()
 	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep || (e.Kind == fsm.TermStart && g.cfg.Level() >= fsm.RulesLevel) {
 		e.Level = min(g.cfg.Level(), fsm.Level)
@@ -140,6 +149,7 @@ func (p proposed) Error() error {
 	if p.in == nil {
 		return raft.ErrNotLeader
 	}
+
 	defer p.in.release()
 	err := p.ApplyFuture.Error()
 	p.in.checkTransfer(err)
@@ -153,6 +163,7 @@ func (g *Group) NewEntry() {
 	if !in.acquire() {
 		return
 	}
+
 	go func() { // ends before the instance
 		defer in.release()
 		e := fsm.Entry{Kind: fsm.NoopEntry}
@@ -190,12 +201,15 @@ func (g *Group) startRaft() error {
 	if err != nil {
 		return fmt.Errorf("start Raft of group %d: %w", g.cfg.Group, err)
 	}
+
 	in := newInstance(r)
+
 	// The observer needs no channel: its filter runs on Raft's goroutine and only wakes watch.
 	in.observer = raft.NewObserver(nil, false, func(*raft.Observation) bool {
 		g.wake()
 		return false
 	})
+
 	r.RegisterObserver(in.observer)
 	g.current.Store(in)
 	g.cfg.Attach(r)
@@ -212,11 +226,13 @@ func (g *Group) restart(reason string, between func()) {
 		g.fatal(fmt.Errorf("stop Raft of group %d: %w", g.cfg.Group, err))
 		return
 	}
+
 	between()
 	if err := g.clearStaleLog(); err != nil {
 		g.fatal(err)
 		return
 	}
+
 	if err := g.startRaft(); err != nil {
 		g.fatal(err)
 	}

@@ -22,6 +22,7 @@ const sweepBehind = 5000
 func (g *Group) watch() {
 	tick := time.NewTimer(sleep.UntilTick(sweepEvery))
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-g.ctx.Done():
@@ -37,6 +38,7 @@ func (g *Group) watch() {
 			tick.Reset(sleep.UntilTick(sweepEvery))
 			g.followState()
 			g.endStuckTransfer()
+
 			for end := time.Now().Add(sweepEvery); g.IsLeader() && time.Now().Before(end); {
 				begin := time.Now()
 				if !g.sweep() {
@@ -61,13 +63,16 @@ func (g *Group) followState() {
 		g.standAside(fault)
 		return
 	}
+
 	r := g.raft()
 	term := r.CurrentTerm()
+
 	if r.State() != raft.Leader {
 		g.current.Load().stuck.Store(nil) // the next term starts without it
 		g.follow(0)
 		return
 	}
+
 	wrong := g.cfg.ClockWrong != nil && g.cfg.ClockWrong()
 	if g.ready.Load() == term {
 		if wrong || (g.cfg.DiskFull != nil && g.cfg.DiskFull()) {
@@ -76,9 +81,11 @@ func (g *Group) followState() {
 		g.catchUpClock()
 		return
 	}
+
 	if wrong && g.refuseToLead(term) {
 		return
 	}
+
 	g.startClock()
 	err := g.append(&fsm.Entry{Kind: fsm.TermStart}, 16).Error()
 	switch {
@@ -99,14 +106,17 @@ func (g *Group) refuseToLead(term uint64) bool {
 	if len(g.voters(g.raft())) < 2 {
 		return false
 	}
+
 	if g.refused.term != term {
 		g.refused.term, g.refused.since = term, time.Now()
 		g.log.Warn("elected, but this node's clock is wrong: looking for another leader", "term", term)
 	}
+
 	if time.Since(g.refused.since) > refuseBeats*g.cfg.Timing.Heartbeat {
 		g.log.Error("leading with a wrong clock, because no other replica can lead: correct the clock", "term", term)
 		return false
 	}
+
 	g.HandOver(g.ctx)
 	return true
 }
@@ -141,6 +151,7 @@ func (g *Group) endStuckTransfer() {
 	if g.IsLeader() { // otherwise followState has just tried to append an entry
 		_ = g.append(&fsm.Entry{Kind: fsm.NoopEntry}, 16).Error()
 	}
+
 	if since := in.stuck.Load(); since != nil && time.Since(*since) > stuckBeats*g.cfg.Timing.Heartbeat {
 		g.follow(0)
 		g.restart("a leadership transfer did not end", func() {})
@@ -164,8 +175,10 @@ func (g *Group) yield(took time.Duration) {
 	if at := g.machine.NextExpiry(); g.Applied().Rewinding() || (at != 0 && g.Now()-at > sweepBehind) {
 		return
 	}
+
 	t := time.NewTimer(min(took, sweepEvery/10))
 	defer t.Stop()
+
 	select {
 	case <-t.C:
 	case <-g.ctx.Done():
@@ -232,15 +245,18 @@ func (g *Group) Status() Status {
 	if err != nil {
 		g.log.Warn("could not estimate the size", "error", err)
 	}
+
 	g.proposer.mu.Lock()
 	queued := g.proposer.ops + g.proposer.bulk.ops
 	g.proposer.mu.Unlock()
+
 	first, _ := g.cfg.Log.FirstIndex() // 0 if it is unknown
 	reads, writes := g.cfg.State.Use()
 	var ahead time.Duration
 	if g.IsLeader() {
 		ahead = time.UnixMilli(int64(g.Now())).Sub(g.cfg.Clock())
 	}
+
 	return Status{
 		Group: g.cfg.Group, ReplicaID: g.cfg.ReplicaID, Members: g.Members(), State: stateNames[r.State()], Leader: leader, Term: term,
 		Commit: r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, Ahead: ahead, Rewinding: a.Rewinding(), SizeBytes: size,

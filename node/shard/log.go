@@ -31,6 +31,7 @@ func (g *Group) history() (history, error) {
 	case last < applied.Index:
 		return ends, nil
 	}
+
 	var entry raft.Log
 	err = g.cfg.Log.GetLog(applied.Index, &entry)
 	switch {
@@ -41,6 +42,7 @@ func (g *Group) history() (history, error) {
 	case entry.Term != applied.Term:
 		return conflict, nil
 	}
+
 	return belongs, nil
 }
 
@@ -51,19 +53,23 @@ func (g *Group) checkLog() error {
 	if err := g.clearStaleLog(); err != nil {
 		return err
 	}
+
 	last, err := g.cfg.Log.LastIndex()
 	if err != nil {
 		return fmt.Errorf("open group %d: %w", g.cfg.Group, err)
 	}
+
 	next := g.machine.Applied().Index + 1
 	if last < next {
 		return nil
 	}
+
 	err = g.cfg.Log.GetLog(next, new(raft.Log)) // this also finds a gap in the log, over which the library would panic
 	if errors.Is(err, raft.ErrLogNotFound) {
 		return fmt.Errorf("group %d: the state ends at entry %d and the log at %d, but entry %d is missing: restore the data directory, or start this node with an empty one",
 			g.cfg.Group, next-1, last, next)
 	}
+
 	if err != nil {
 		return fmt.Errorf("open group %d: %w", g.cfg.Group, err)
 	}
@@ -80,6 +86,7 @@ func (g *Group) restored() error {
 	if err != nil {
 		return err
 	}
+
 	switch h {
 	case ends:
 		return g.clearStaleLog()
@@ -103,11 +110,13 @@ func (g *Group) clearStaleLog() error {
 	if err := errors.Join(g.machine.flush(), g.cfg.Sync()); err != nil {
 		return fmt.Errorf("sync the state of group %d: %w", g.cfg.Group, err)
 	}
+
 	first, err1 := g.cfg.Log.FirstIndex()
 	last, err2 := g.cfg.Log.LastIndex()
 	if err := errors.Join(err1, err2); err != nil {
 		return fmt.Errorf("clear the log of group %d: %w", g.cfg.Group, err)
 	}
+
 	g.log.Info("deleting a log that does not match the state", "first", first, "last", last)
 	if err := g.cfg.Log.DeleteRange(first, last); err != nil {
 		return fmt.Errorf("clear the log of group %d: %w", g.cfg.Group, err)
@@ -127,6 +136,7 @@ func (l guardedLog) DeleteRange(lowest, highest uint64) error {
 	if err != nil {
 		return err
 	}
+
 	if applied := l.g.Applied().Index; lowest > first && lowest <= applied { // a compaction begins at the first entry
 		err := fmt.Errorf("group %d: %w, from entry %d on: the disk of another node was probably put back to an earlier state. "+
 			"Keep this node's data directory, which may have the only copy of these writes, and see holdfast cluster recover --help",
@@ -134,10 +144,12 @@ func (l guardedLog) DeleteRange(lowest, highest uint64) error {
 		l.g.fatal(err)
 		return err
 	}
+
 	last, err := l.LastIndex()
 	if err != nil {
 		return err
 	}
+
 	if isCompaction := lowest <= first && highest < last; isCompaction { // a leader's replacement ends at the last entry
 		highest = min(highest, l.g.firstKept(last)-1)
 	}

@@ -19,33 +19,40 @@ func TestALogThatEndsBeforeAReceivedStateIsDeleted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
+
 		old := c.leader(c.replicas...)
 		if _, _, err := old.add(frame(4, 1, 1)); err != nil {
 			t.Fatal(err)
 		}
+
 		old.link.setCut(true)
 		for range 50 {
 			e := fsm.Entry{Kind: fsm.NoopEntry}
 			old.Group.raft().Apply(e.Append(nil), 0)
 		}
+
 		successor := c.leader(c.others(old)...)
 		phantom, err := old.log.LastIndex()
 		if err != nil || phantom < 40 {
 			t.Fatalf("the log of the old leader ends at %d, %v", phantom, err)
 		}
+
 		var last raft.ApplyFuture
 		for range 9000 {
 			e := fsm.Entry{Kind: fsm.NoopEntry}
 			last = successor.Group.raft().Apply(e.Append(nil), 0)
 		}
+
 		if err := last.Error(); err != nil {
 			t.Fatal(err)
 		}
 		if err := successor.Group.raft().Snapshot().Error(); err != nil {
 			t.Fatal(err)
 		}
+
 		old.link.setCut(false)
 		c.eventually("the old leader has the state", func() bool { return old.Applied().Index >= successor.Applied().Index })
+
 		var entry raft.Log
 		if err := old.log.GetLog(phantom, &entry); !errors.Is(err, raft.ErrLogNotFound) {
 			t.Errorf("the old leader still has an entry at %d, of term %d, %v", phantom, entry.Term, err)
@@ -65,12 +72,14 @@ func TestARestartKeepsALogThatBelongsToTheState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
 		defer func() { c.stop() }()
+
 		r := c.leader(c.replicas...)
 		for seq := range uint64(10) {
 			if _, _, err := r.add(frame(1, seq+1, 1)); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		r.askRestart("for the test")
 		c.eventually("a restart", func() bool { return r.attached.Load() == 2 })
 		c.powerCut(1)
@@ -85,25 +94,30 @@ func TestAStartRemovesALogThatEndsBeforeTheState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
 		defer func() { c.stop() }()
+
 		r := c.leader(c.replicas...)
 		for seq := range uint64(10) {
 			if _, _, err := r.add(frame(1, seq+1, 1)); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		c.stop()
 		logs, err := raftlog.Open(raftlog.Options{FS: r.fs, Dir: "raft", OnFatal: func(err error) { t.Error(err) }})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		l, err := logs.Open(1)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		last, err := l.LastIndex()
 		if err := errors.Join(err, l.DeleteRange(last-5, last), l.Close(), logs.Close()); err != nil {
 			t.Fatal(err)
 		}
+
 		r.start()
 		if n, _, err := c.leader(r).add(frame(1, 11, 1)); err != nil || n != 11 {
 			t.Errorf("after the start a write returned %d, %v, want 11", n, err)
@@ -120,23 +134,28 @@ func TestAStartRefusesALogThatMissesEntriesAfterTheState(t *testing.T) {
 		if _, _, err := r.add(frame(1, 1, 1)); err != nil {
 			t.Fatal(err)
 		}
+
 		c.stop()
 		logs, err := raftlog.Open(raftlog.Options{FS: r.fs, Dir: "raft", OnFatal: func(err error) { t.Error(err) }})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer logs.Close()
+
 		l, err := logs.Open(1)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		last, err := l.LastIndex()
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := l.StoreLog(&raft.Log{Index: last + 3, Term: 9, Type: raft.LogNoop}); err != nil {
 			t.Fatal(err)
 		}
+
 		g := &Group{cfg: r.Group.cfg, machine: r.Group.machine, log: r.Group.log}
 		g.cfg.Log = l
 		if err := g.checkLog(); err == nil || !strings.Contains(err.Error(), fmt.Sprintf("entry %d is missing", last+1)) {
@@ -149,16 +168,20 @@ func TestAReplicaStopsInsteadOfDeletingEntriesThatItHasApplied(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()[0])
 		defer c.stop()
+
 		var reason error
 		c.fatal = func(_ *replica, err error) { reason = err }
+
 		r := c.leader(c.replicas...)
 		if _, _, err := r.add(frame(4, 1, 1)); err != nil {
 			t.Fatal(err)
 		}
+
 		applied := r.Applied().Index
 		if err := (guardedLog{r.log, r.Group}).DeleteRange(applied, applied); !errors.Is(err, ErrOverwritten) || !errors.Is(reason, ErrOverwritten) {
 			t.Errorf("got %v and the fatal error %v, want ErrOverwritten", err, reason)
 		}
+
 		if err := r.log.GetLog(applied, new(raft.Log)); err != nil {
 			t.Errorf("the entry is gone: %v", err)
 		}

@@ -62,6 +62,7 @@ func openMachine(cfg Config) (*machine, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	return &machine{
 		Machine: m, meter: meter{registry: cfg.Registry, cpuTime: cfg.CPUTime}, state: state, children: cfg.Children, log: cfg.Durability, entryStore: cfg.Log,
 		sync: cfg.Sync, onApplied: cfg.OnApplied, onCommit: cfg.OnCommit, onFatal: cfg.OnFatal, timed: cfg.Tracer != nil,
@@ -82,9 +83,11 @@ func (m *machine) ApplyBatch(logs []*raft.Log) []any {
 		m.onFatal(fmt.Errorf("apply: %w", err))
 		return answers
 	}
+
 	if m.onCommit != nil {
 		m.onCommit(logs)
 	}
+
 	for done := 0; done < len(logs); {
 		n, err := m.applySome(logs[done:], answers[done:])
 		if err != nil {
@@ -93,6 +96,7 @@ func (m *machine) ApplyBatch(logs []*raft.Log) []any {
 		}
 		done += n
 	}
+
 	m.countLarge(logs)
 	return answers
 }
@@ -102,10 +106,12 @@ func (m *machine) applySome(logs []*raft.Log, answers []any) (n int, _ error) {
 	if m.halted.Load() != nil {
 		return 1, m.whileHalted(logs[0])
 	}
+
 	n = slices.IndexFunc(logs, isSplit)
 	if n < 0 {
 		n = len(logs)
 	}
+
 	n = max(n, 1) // a split is applied alone
 	err := m.apply(logs[:n], answers)
 	if fault := m.halted.Load(); fault != nil { // a later entry of the batch may be its Skip
@@ -127,6 +133,7 @@ func (m *machine) apply(logs []*raft.Log, answers []any) error {
 	if m.failed != nil {
 		return m.failed
 	}
+
 	if isSplit(logs[0]) {
 		var release func()
 		if release, m.failed = m.reserveChild(logs[0]); m.failed != nil {
@@ -136,15 +143,18 @@ func (m *machine) apply(logs []*raft.Log, answers []any) error {
 			defer release()
 		}
 	}
+
 	m.entries = m.entries[:0]
 	for _, l := range logs {
 		m.entries = append(m.entries, logEntry(l))
 	}
+
 	m.turn.Lock()
 	begin := time.Now()
 	var outcomes []fsm.Outcome
 	var err error
 	m.meter.work(func() { outcomes, err = m.Machine.Apply(m.entries) })
+
 	if fault, ok := errors.AsType[*fsm.Fault](err); ok {
 		err = m.halt(fault)
 	}
@@ -155,9 +165,11 @@ func (m *machine) apply(logs []*raft.Log, answers []any) error {
 		m.gap()
 	}
 	m.turn.Unlock()
+
 	if err != nil {
 		return err
 	}
+
 	quiet := true
 	for i := range outcomes {
 		answers[i], quiet = &outcomes[i], quiet && outcomes[i].Quiet
@@ -165,6 +177,7 @@ func (m *machine) apply(logs []*raft.Log, answers []any) error {
 			answers[i] = timedOutcome{&outcomes[i], begin, time.Now()}
 		}
 	}
+
 	m.moved(quiet)
 	return nil
 }
@@ -189,7 +202,9 @@ func (m *machine) moved(quiet bool) {
 		close(m.advanced)
 		m.advanced = nil
 	}
+
 	m.mu.Unlock()
+
 	if m.onApplied != nil && !quiet {
 		m.onApplied(m.Applied())
 	}
@@ -203,11 +218,14 @@ func (m *machine) wait(ctx context.Context, index uint64) error {
 			m.mu.Unlock()
 			return nil
 		}
+
 		if m.advanced == nil {
 			m.advanced = make(chan struct{})
 		}
+
 		advanced := m.advanced
 		m.mu.Unlock()
+
 		select {
 		case <-advanced:
 		case <-ctx.Done():
@@ -220,6 +238,7 @@ func (m *machine) wait(ctx context.Context, index uint64) error {
 func (m *machine) flush() error {
 	m.turn.Lock()
 	defer m.turn.Unlock()
+
 	if err := m.Flush(); err != nil {
 		m.onFatal(err)
 		return err
@@ -234,6 +253,7 @@ func (m *machine) storeFor(calls []fsm.Call) (fsm.Applied, error) {
 	at := m.Applied()
 	unstored := m.Unstored(calls)
 	m.turn.Unlock()
+
 	if unstored {
 		return fsm.Applied{}, m.flushInSteps()
 	}
@@ -254,9 +274,11 @@ func (m *machine) view() (kv.View, error) {
 func (m *machine) query(calls []fsm.Call) (results []fsm.Result, applied fsm.Applied, err error) {
 	m.turn.Lock()
 	defer m.turn.Unlock()
+
 	if m.released {
 		return nil, fsm.Applied{}, fsm.ErrClosed
 	}
+
 	m.meter.sample(calls)
 	m.meter.work(func() { results, applied, err = m.Query(calls) })
 	if err != nil {
@@ -284,6 +306,7 @@ func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
 	if inject.On(inject.TruncateEarly) {
 		return fence{func() error { return nil }}, nil
 	}
+
 	at := m.position()
 	return fence{func() error { return m.makeDurable(at) }}, nil
 }
@@ -310,6 +333,7 @@ func (m *machine) makeDurable(at position) error {
 	if err := m.sync(); err != nil {
 		return err
 	}
+
 	// Raft would record the old position, although a received state has a later one.
 	if now := m.position(); now.index < at.index || now.replaced != at.replaced {
 		return errOutdated
@@ -332,6 +356,7 @@ func (m *machine) flushInSteps() error {
 func (m *machine) flushSome(begin bool) (more bool, err error) {
 	m.turn.Lock()
 	defer m.turn.Unlock()
+
 	if m.released {
 		return false, fsm.ErrClosed
 	}
@@ -361,16 +386,19 @@ func (m *machine) Restore(r io.ReadCloser) error {
 	in := m.received
 	m.received = nil
 	m.mu.Unlock()
+
 	if in == nil {
 		return fmt.Errorf("restore: no state was received")
 	}
 	if err := m.replace(in); err != nil {
 		return fmt.Errorf("restore: %w", err)
 	}
+
 	if err := m.restored(); err != nil {
 		m.onFatal(fmt.Errorf("restore: %w", err))
 		return err
 	}
+
 	m.moved(false)
 	return nil
 }
@@ -380,17 +408,21 @@ func (m *machine) Restore(r io.ReadCloser) error {
 func (m *machine) replace(in *storage.Install) error {
 	m.turn.Lock()
 	defer m.turn.Unlock()
+
 	if err := m.Wait(); err != nil { // otherwise a running write of the old state could end after the install
 		m.onFatal(err)
 		return err
 	}
+
 	if err := in.Apply(); err != nil {
 		return err
 	}
+
 	if err := m.Reload(); err != nil {
 		m.onFatal(fmt.Errorf("restore: %w", err)) // the old state is gone, and the new one cannot be read
 		return err
 	}
+
 	m.replaced++
 	m.halted.Store(nil)
 	m.gap()
@@ -403,6 +435,7 @@ func (m *machine) keep(in *storage.Install) error {
 	old := m.received
 	m.received = in
 	m.mu.Unlock()
+
 	if old != nil {
 		return old.Discard()
 	}

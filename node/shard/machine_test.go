@@ -33,6 +33,7 @@ func TestNothingIsAppliedBeforeItIsOnDiskHere(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newCluster(t, three()[:1]...)
 				defer c.stop()
+
 				c.leader(c.replicas...)
 				time.Sleep(time.Minute) // until no entry is under way
 				var ended error
@@ -40,6 +41,7 @@ func TestNothingIsAppliedBeforeItIsOnDiskHere(t *testing.T) {
 				log := m.log
 				onFatal := m.onFatal
 				defer func() { m.log, m.onFatal = log, onFatal }()
+
 				disk := lateDisk{make(chan error)}
 				m.log = disk
 				m.onFatal = func(err error) { ended = err }
@@ -48,10 +50,12 @@ func TestNothingIsAppliedBeforeItIsOnDiskHere(t *testing.T) {
 				go func() {
 					answers <- m.ApplyBatch([]*raft.Log{{Index: before + 1, Term: 1, Data: (&fsm.Entry{Kind: fsm.NoopEntry, Time: 1}).Append(nil)}})
 				}()
+
 				time.Sleep(time.Second)
 				if got := m.Applied().Index; got != before {
 					t.Fatalf("entry %d was applied before it was on disk", got)
 				}
+
 				disk.on <- test.disk
 				<-answers
 				if got := m.Applied().Index > before; got != test.applied {
@@ -73,11 +77,13 @@ func TestCommandsOfQuietTypesAreNotReported(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	engine, err := storage.Open(storage.Options{Dir: t.TempDir(), MemTableBytes: 1 << 20})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer engine.Close()
+
 	var reported bool
 	m, err := openMachine(Config{
 		Registry: registry, State: engine.Shard(1), OnApplied: func(fsm.Applied) { reported = true }, OnFatal: func(err error) { t.Error(err) },
@@ -86,15 +92,18 @@ func TestCommandsOfQuietTypesAreNotReported(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer m.Close()
+
 	loud := call(opAdd, 1)
 	silent := call(opAdd, 1)
 	silent.Type = quiet.ID
+
 	for i, batch := range [][][]fsm.Call{{{silent}, {silent}}, {{silent, loud}}, {{loud}, {silent}}} {
 		var logs []*raft.Log
 		for j, calls := range batch {
 			e := fsm.Entry{Kind: fsm.Commands, Time: 1, Level: fsm.Level, Frames: []fsm.Frame{{Calls: calls}}}
 			logs = append(logs, &raft.Log{Index: m.Applied().Index + 1 + uint64(j), Term: 1, Data: e.Append(nil)})
 		}
+
 		reported = false
 		if m.ApplyBatch(logs); reported != (i > 0) {
 			t.Errorf("batch %d: reported is %t, want %t", i, reported, i > 0)

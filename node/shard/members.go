@@ -78,14 +78,17 @@ func (g *Group) change(ctx context.Context, what string, start func(*raft.Raft) 
 	if err := g.lockMembers(ctx); err != nil {
 		return fmt.Errorf("%s: %w", what, err)
 	}
+
 	defer g.unlockMembers()
 	if !g.IsLeader() {
 		return fmt.Errorf("%s: %w", what, fsm.ErrNotLeader)
 	}
+
 	in := g.current.Load()
 	if !in.acquire() {
 		return fmt.Errorf("%s: %w", what, fsm.ErrNotLeader)
 	}
+
 	future := start(in.raft)
 	err := in.wait(ctx, future)
 	if err == nil {
@@ -94,6 +97,7 @@ func (g *Group) change(ctx context.Context, what string, start func(*raft.Raft) 
 	if err != nil {
 		return fmt.Errorf("%s: %w", what, err)
 	}
+
 	g.log.Info("group changed", "change", what)
 	return nil
 }

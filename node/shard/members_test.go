@@ -18,30 +18,37 @@ func TestAVoterThatAnotherDoesNotKnowYetIsElected(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := newCluster(t, make([]Timing, 1)...)
 			defer c.stop()
+
 			leader := c.leader(c.replicas[0])
 			behind := c.learner("r2")
 			added := c.learner("r3")
 			if old {
 				c.promote(behind)
 			}
+
 			time.Sleep(time.Second)
 			late := make(chan struct{})
 			defer close(late)
+
 			leader.link.mu.Lock()
 			leader.link.late = map[raft.ServerID]chan struct{}{behind.id: late}
 			leader.link.mu.Unlock()
+
 			c.promote(added)
 			if !old {
 				c.promote(behind)
 			}
+
 			if _, _, err := leader.add(frame(1, 1, 1)); err != nil {
 				t.Fatalf("%s: %v", name, err)
 			}
+
 			leader.link.setCut(true)
 			successor := c.leader(behind, added)
 			if n, _, err := successor.add(frame(1, 2, 1)); err != nil || n != 2 {
 				t.Errorf("%s: the next leader's sum is %d, %v", name, n, err)
 			}
+
 			leader.link.setCut(false)
 		})
 	}
@@ -52,6 +59,7 @@ func (c *cluster) learner(id raft.ServerID) *replica {
 	c.t.Helper()
 	r := &replica{t: c.t, c: c, id: id, fs: vfs.NewCrashableMem()}
 	c.replicas = append(c.replicas, r)
+
 	r.start()
 	if err := c.replicas[0].AddLearner(c.t.Context(), string(id)); err != nil {
 		c.t.Fatal(err)
@@ -72,16 +80,20 @@ func TestAChangeIsSettledWhenItIsCommitted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 3)...)
 		defer c.stop()
+
 		leader := c.leader(c.replicas[0])
 		if !leader.Settled() {
 			t.Error("not settled before the change")
 		}
+
 		late := make(chan struct{})
 		leader.link.mu.Lock()
 		leader.link.late = map[raft.ServerID]chan struct{}{"r2": late, "r3": late}
 		leader.link.mu.Unlock()
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
+
 		if err := leader.Remove(ctx, "r3"); err == nil {
 			t.Fatal("removed without a majority")
 		}
@@ -91,6 +103,7 @@ func TestAChangeIsSettledWhenItIsCommitted(t *testing.T) {
 		if leader.Settled() {
 			t.Error("settled before the others have the change")
 		}
+
 		close(late)
 		c.eventually("the change is committed", leader.Settled)
 	})

@@ -53,6 +53,7 @@ func (m *meter) sampleEntry(frames []fsm.Frame) {
 	for i := range frames {
 		commands += len(frames[i].Calls)
 	}
+
 	for range min(commands, maxDraws) {
 		m.sample(frames[rand.N(len(frames))].Calls)
 	}
@@ -63,12 +64,15 @@ func (m *meter) sample(calls []fsm.Call) {
 	if len(calls) == 0 || rand.N(sampleEvery) != 0 {
 		return
 	}
+
 	slots, ok := m.registry.Touched(calls[rand.N(len(calls))])
 	if !ok {
 		return
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if len(m.calls) < maxSamples {
 		m.calls = append(m.calls, slots)
 	} else {

@@ -16,6 +16,7 @@ func TestWaitingForTheCPUIsNoWork(t *testing.T) {
 				time.Sleep(9 * time.Millisecond)
 			})
 		}
+
 		if got := time.Duration(m.busy.Load()); got < cpu/2 || got > 2*cpu {
 			t.Errorf("got %v of work, want about %v", got, cpu)
 		}

@@ -28,9 +28,11 @@ func (g *Group) Pause() (*Pause, error) {
 	if !ok {
 		return nil, fsm.ErrNotLeader
 	}
+
 	if err := g.machine.flushInSteps(); err != nil { // or Pin would do it during the pause
 		return nil, err
 	}
+
 	p := &Pause{g: g, term: term}
 	g.proposer.pause(1)
 	time.AfterFunc(maxPause, p.End)
@@ -51,9 +53,11 @@ func (p *Pause) Pin(ctx context.Context) (kv.View, error) {
 	if err := p.g.sync(ctx); err != nil {
 		return nil, err
 	}
+
 	m := p.g.machine
 	m.turn.Lock()
 	defer m.turn.Unlock()
+
 	switch {
 	case m.released:
 		return nil, fsm.ErrClosed
@@ -62,6 +66,7 @@ func (p *Pause) Pin(ctx context.Context) (kv.View, error) {
 	case p.ended.Load():
 		return nil, errPauseEnded
 	}
+
 	if err := m.Flush(); err != nil {
 		m.onFatal(err)
 		return nil, err

@@ -14,14 +14,17 @@ func paused(t *testing.T, replicas int, test func(*testing.T, *replica, *Pause))
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, replicas)...)
 		defer c.stop()
+
 		r := c.leader(c.replicas...)
 		if _, _, err := r.add(frame(1, 1, 1)); err != nil {
 			t.Fatal(err)
 		}
+
 		p, err := r.Pause()
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		test(t, r, p)
 	})
 }
@@ -32,15 +35,18 @@ func TestAPinnedViewLacksTheFramesThatWaitedAndOutlivesTheReplica(t *testing.T) 
 		if err := r.ProposeAsync(t.Context(), frame(1, 2, 10), func(_ fsm.FrameOutcome, err error) { done <- err }); err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(maxPause / 2)
 		view, err := p.Pin(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer view.Close()
+
 		if err := errors.Join(<-done, r.Close(), r.cfg.State.Destroy()); err != nil {
 			t.Fatal(err)
 		}
+
 		var sum number
 		results, _, err := r.cfg.Registry.Query(view, []fsm.Call{call(opRead, 0)})
 		if err != nil || sum.Decode(results[0].Body) != nil || sum != 1 {
@@ -71,6 +77,7 @@ func TestAPausePinsNothingIfAnotherReplicaLedMeanwhile(t *testing.T) {
 				return leader == next
 			})
 		}
+
 		if _, err := p.Pin(t.Context()); !errors.Is(err, fsm.ErrNotLeader) {
 			t.Errorf("got %v, want %v", err, fsm.ErrNotLeader)
 		}

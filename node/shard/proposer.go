@@ -92,9 +92,11 @@ func (p *proposer) submit(f *fsm.Frame, step tracing.Step, done func(fsm.FrameOu
 	size := frameSize(f)
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.closed {
 		return fsm.ErrClosed
 	}
+
 	defer p.wakeUp()
 	p.arrived++
 	w := proposal{frame: f, number: p.arrived, size: size, step: step, done: done}
@@ -107,6 +109,7 @@ func (p *proposer) submit(f *fsm.Frame, step tracing.Step, done func(fsm.FrameOu
 	if len(p.waiting) == 0 {
 		p.emptied = time.Now()
 	}
+
 	p.waiting = append(p.waiting, w)
 	p.ops += len(f.Calls)
 	p.bytes += size
@@ -145,6 +148,7 @@ func oneEntry(waiting []proposal) (n, ops, size int) {
 func (p *proposer) next() (taken []proposal, bulk bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.pauses > 0 {
 		return nil, false
 	}
@@ -160,19 +164,23 @@ func (p *proposer) nextSmall() []proposal {
 	taken := p.waiting[:n:n]
 	p.waiting = p.waiting[n:]
 	now := time.Now()
+
 	if n > 0 {
 		p.bulk.lastSmall = now
 	}
+
 	if !p.taken.IsZero() {
 		p.spent += (now.Sub(p.taken) - p.spent) / 8
 		p.did += (float64(p.batch) - p.did) / 8
 	}
+
 	p.taken = now
 	p.batch = ops
 	if len(p.waiting) == 0 {
 		p.emptied = now
 		p.taken = time.Time{}
 	}
+
 	p.ops -= ops
 	p.bytes -= size
 	return taken
@@ -186,6 +194,7 @@ func (p *proposer) run() {
 		case <-p.g.ctx.Done():
 			return
 		}
+
 		runtime.Gosched() // let goroutines that are about to submit a frame run first
 		for {
 			proposals, bulk := p.next()
@@ -206,6 +215,7 @@ func (p *proposer) propose(proposals []proposal, bulk bool) batch {
 		size += proposals[i].size
 		commands += len(proposals[i].frame.Calls)
 	}
+
 	p.commands.Add(uint64(commands))
 	p.g.machine.meter.sampleEntry(e.Frames)
 	p.entries.Add(1)
@@ -221,8 +231,10 @@ func (p *proposer) complete() {
 		if b.bulk {
 			p.bulkEnded(time.Since(b.begin))
 		}
+
 		var out *fsm.Outcome
 		var timed timedOutcome
+
 		if err == nil {
 			switch r := b.entry.Response().(type) {
 			case *fsm.Outcome:
@@ -231,13 +243,16 @@ func (p *proposer) complete() {
 				out = r.outcome
 				timed = r
 			}
+
 			if out == nil || len(out.Frames) != len(b.proposals) {
 				err = fsm.ErrOutcomeUnknown // the replica has halted, or is stopping
 			}
 		}
+
 		if p.g.cfg.Tracer != nil {
 			p.trace(b, timed)
 		}
+
 		for i := range b.proposals {
 			if err != nil {
 				b.proposals[i].finish(fsm.FrameOutcome{}, err)
@@ -254,10 +269,12 @@ func (p *proposer) trace(b batch, applied timedOutcome) {
 	if applied.outcome != nil {
 		e.Index = b.entry.Index()
 	}
+
 	var waiting tracing.Step
 	for i := range b.proposals {
 		waiting = append(waiting, b.proposals[i].step...)
 	}
+
 	p.g.cfg.Tracer.Entry(e, waiting)
 }
 
@@ -271,6 +288,7 @@ func (p *proposer) close() {
 	p.bytes = 0
 	p.bulk = bulkQueue{}
 	p.mu.Unlock()
+
 	for i := range waiting {
 		waiting[i].finish(fsm.FrameOutcome{}, fsm.ErrClosed)
 	}
@@ -289,10 +307,12 @@ func (g *Group) ProposeAsync(ctx context.Context, f *fsm.Frame, done func(fsm.Fr
 	if !g.cfg.Registry.Allowed(f, g.cfg.Level()) {
 		return fsm.ErrTooNew
 	}
+
 	f, err := g.withinSpace(f)
 	if err != nil {
 		return err
 	}
+
 	f = g.withoutBlocked(f)
 	step := g.cfg.Tracer.Step(ctx, "propose", g.cfg.Group)
 	if err = g.proposer.submit(f, step, done); err != nil {
@@ -315,11 +335,13 @@ func (g *Group) Propose(ctx context.Context, f *fsm.Frame) (fsm.FrameOutcome, er
 		out fsm.FrameOutcome
 		err error
 	}
+
 	answers := make(chan answer, 1)
 	err := g.ProposeAsync(ctx, f, func(out fsm.FrameOutcome, err error) { answers <- answer{out, err} })
 	if err != nil {
 		return fsm.FrameOutcome{}, err
 	}
+
 	select {
 	case a := <-answers:
 		return a.out, a.err

@@ -14,6 +14,7 @@ func offer(p *proposer, f *fsm.Frame) error {
 	p.mu.Lock()
 	busy := p.busy(time.Now())
 	p.mu.Unlock()
+
 	if busy {
 		return fsm.ErrOverloaded
 	}
@@ -25,6 +26,7 @@ func TestAQueueThatWasEmptyRecentlyAcceptsABurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newProposer(nil)
 		frame := &fsm.Frame{Calls: make([]fsm.Call, fsm.MaxOps)}
+
 		submit := func() error { return offer(p, frame) }
 		const each = maxWait / 4 // time per entry
 		for round := range 3 {
@@ -33,16 +35,19 @@ func TestAQueueThatWasEmptyRecentlyAcceptsABurst(t *testing.T) {
 					t.Fatalf("round %d: %v", round, err)
 				}
 			}
+
 			for taken, _ := p.next(); len(taken) > 0; taken, _ = p.next() {
 				time.Sleep(each)
 			}
 		}
+
 		for range 2 * maxStanding / each { // more frames arrive than are taken
 			_ = submit()
 			_ = submit()
 			time.Sleep(each)
 			p.next()
 		}
+
 		_ = submit()
 		if err := submit(); !errors.Is(err, fsm.ErrOverloaded) {
 			t.Errorf("a queue that has not been empty for long: error %v, want fsm.ErrOverloaded", err)
@@ -62,8 +67,10 @@ func TestAQueueThatIsNeverEmptyIsKeptShort(t *testing.T) {
 				for range 8 {
 					_ = offer(p, frame) // some are refused
 				}
+
 				time.Sleep(each)
 				p.next()
+
 				wait := time.Duration(p.ops/fsm.MaxOps) * each
 				if time.Since(begin) > 8*time.Second && (wait > maxWait+each || wait < maxWait-2*each) {
 					t.Fatalf("with %v per entry the last frame waits for %v, want about maxWait", each, wait)

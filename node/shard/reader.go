@@ -39,15 +39,18 @@ func (g *Group) ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if g.cfg.Registry.Point(calls) {
 		return g.machine.query(calls)
 	}
+
 	at, err := g.machine.storeFor(calls)
 	if err != nil {
 		return nil, fsm.Applied{}, fmt.Errorf("read group %d: %w", g.cfg.Group, err)
 	}
+
 	view, err := g.machine.view()
 	if err != nil {
 		return nil, fsm.Applied{}, err
 	}
 	defer view.Close()
+
 	results, applied, err := g.cfg.Registry.Scan(view, at, calls)
 	if err != nil {
 		return nil, fsm.Applied{}, fmt.Errorf("query group %d: %w", g.cfg.Group, err)
@@ -77,10 +80,12 @@ func (g *Group) sync(ctx context.Context) error {
 	if g.Applied().Rewinding() {
 		return errRewinding
 	}
+
 	if g.clock.now()-g.machine.Applied().Time > maxLag {
 		// An entry committed in this term proves the same as Confirm.
 		return g.tick(ctx)
 	}
+
 	index := r.CommitIndex()
 	check := TermCheck{Group: g.cfg.Group, Term: term, Self: g.cfg.ReplicaID, Voters: g.voters(r)}
 	if err := g.cfg.Confirm(ctx, check); err != nil {
@@ -109,12 +114,15 @@ func (g *Group) tick(ctx context.Context) error {
 	if n.next == nil {
 		n.next = &nudge{done: make(chan struct{})}
 	}
+
 	mine := n.next
 	if !n.running {
 		n.running = true
 		go g.nudge() // ends when no read waits; Raft answers each entry or refuses it
 	}
+
 	n.mu.Unlock()
+
 	select {
 	case <-mine.done:
 		return mine.err
@@ -131,9 +139,11 @@ func (g *Group) nudge() {
 		n.next = nil
 		n.running = now != nil
 		n.mu.Unlock()
+
 		if now == nil {
 			return
 		}
+
 		now.err = fromRaft(g.append(&fsm.Entry{Kind: fsm.NoopEntry}, 16).Error())
 		if g.HasHalted() { // the entry was not applied
 			now.err = fsm.ErrNotLeader

@@ -16,13 +16,16 @@ func TestReadsOnAnIdleShardShareTheEntryThatMovesTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, make([]Timing, 1)...)
 		defer c.stop()
+
 		r := c.leader(c.replicas...)
 		if _, _, err := r.add(frame(1, 1, 1)); err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(time.Minute)
 		r.delay.Store(int64(10 * time.Millisecond))
 		before := r.Group.raft().LastIndex()
+
 		var reads sync.WaitGroup
 		for range 100 {
 			reads.Go(func() {
@@ -32,6 +35,7 @@ func TestReadsOnAnIdleShardShareTheEntryThatMovesTime(t *testing.T) {
 			})
 		}
 		reads.Wait()
+
 		if entries := r.Group.raft().LastIndex() - before; entries > 2 {
 			t.Errorf("%d entries for reads that arrived together, want at most 2", entries)
 		}
@@ -51,8 +55,10 @@ func TestTheQueueIsBoundedByBytes(t *testing.T) {
 			t.Fatalf("%d frames of %d bytes were taken", n, len(body))
 		}
 	}
+
 	for taken, _ := p.next(); len(taken) > 0; taken, _ = p.next() {
 	}
+
 	if p.bytes != 0 || p.ops != 0 {
 		t.Errorf("the empty queue has %d bytes, %d operations", p.bytes, p.ops)
 	}
@@ -64,18 +70,22 @@ func TestALeaderWithAFullDiskTakesNoFrames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer c.stop()
+
 		l := c.leader(c.replicas...)
 		if _, _, err := l.add(frame(1, 1, 5)); err != nil {
 			t.Fatal(err)
 		}
+
 		l.full.Store(true)
 		if _, _, err := l.add(frame(1, 2, 5)); !errors.Is(err, fsm.ErrDiskFull) || !fsm.Safe(err) {
 			t.Errorf("a write with a full disk: error %v, want fsm.ErrDiskFull", err)
 		}
+
 		time.Sleep(time.Minute)
 		if n, err := l.read(); err != nil || n != 5 {
 			t.Errorf("a read with a full disk returned %d, %v, want 5", n, err)
 		}
+
 		l.full.Store(false)
 		if n, _, err := l.add(frame(1, 2, 5)); err != nil || n != 10 {
 			t.Errorf("a write with free space again returned %d, %v, want 10", n, err)
@@ -87,6 +97,7 @@ func TestTruncateLogKeepsOnlyLaterEntries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer c.stop()
+
 		l := c.leader(c.replicas...)
 		for seq := range uint64(10) {
 			if _, _, err := l.add(frame(1, seq+1, 1)); err != nil {
@@ -94,11 +105,13 @@ func TestTruncateLogKeepsOnlyLaterEntries(t *testing.T) {
 			}
 		}
 		synctest.Wait()
+
 		g := l.Group
 		keep := g.Applied().Index - 2
 		if err := g.TruncateLog(keep); err != nil {
 			t.Fatal(err)
 		}
+
 		if first, err := g.cfg.Log.FirstIndex(); err != nil || first != keep {
 			t.Errorf("the log starts at %d (%v), want %d", first, err, keep)
 		}
@@ -115,10 +128,12 @@ func TestAClosedReplicaAnswersNoScan(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer c.stop()
+
 		r := c.leader(c.replicas...)
 		if err := r.Group.Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		if _, _, err := r.ReadLocal([]fsm.Call{call(opRead, 0)}); !errors.Is(err, fsm.ErrClosed) {
 			t.Errorf("got %v, want fsm.ErrClosed", err)
 		}

@@ -43,6 +43,7 @@ func (g *Group) standAside(fault *fsm.Fault) {
 	if g.rebuilding.Swap(true) {
 		return
 	}
+
 	g.work.Go(func() {
 		defer g.rebuilding.Store(false)
 		if err := g.fetchState(fault); err != nil && g.ctx.Err() == nil {
@@ -58,6 +59,7 @@ func (g *Group) fetchState(fault *fsm.Fault) error {
 	others := g.others()
 	statuses := g.cfg.Ask(ctx, others)
 	cancel()
+
 	source := slices.IndexFunc(others, func(id string) bool { return statuses[id].Halted == nil && statuses[id].Applied >= fault.Index })
 	if source < 0 { // a replica that has halted later will do, because a skip needs all at the same entry
 		source = slices.IndexFunc(others, func(id string) bool { return statuses[id].Applied >= fault.Index })
@@ -65,10 +67,12 @@ func (g *Group) fetchState(fault *fsm.Fault) error {
 	if source < 0 {
 		return nil
 	}
+
 	state, err := g.cfg.State.NewInstall()
 	if err != nil {
 		return err
 	}
+
 	err = g.cfg.Fetch(g.ctx, others[source], StateRequest{Group: g.cfg.Group, Index: fault.Index, Term: g.raft().CurrentTerm()}, state)
 	if err == nil {
 		err = state.Finish()
@@ -76,6 +80,7 @@ func (g *Group) fetchState(fault *fsm.Fault) error {
 	if err != nil {
 		return errors.Join(err, state.Discard())
 	}
+
 	select {
 	case g.rebuilt <- rebuilt{fault, state}:
 		return nil
@@ -89,15 +94,18 @@ func (g *Group) LendState(q StateRequest, w io.Writer) (err error) {
 	if g.lending.Swap(true) {
 		return errLending
 	}
+
 	defer g.lending.Store(false)
 	meta, state, err := g.snaps.Open(liveID)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, state.Close()) }()
+
 	if meta.Index < q.Index || meta.Term > q.Term {
 		return fmt.Errorf("the state is at entry %d of term %d, which does not fit the request", meta.Index, meta.Term)
 	}
+
 	_, err = io.Copy(w, state)
 	return err
 }
@@ -109,10 +117,12 @@ func (g *Group) install(r rebuilt) {
 		if g.Halted() == r.fault {
 			err = g.machine.replace(r.state)
 		}
+
 		if err != nil {
 			g.log.Warn("could not rebuild a halted replica", "error", errors.Join(err, r.state.Discard()))
 			return
 		}
+
 		g.machine.moved(false)
 		g.log.Warn("rebuilt a halted replica from another one", "index", g.Applied().Index)
 	})

@@ -22,6 +22,7 @@ func TestTheLogIsKeptWhileAStateIsSent(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newClusterWithLogs(t, 128, three()...)
 				defer c.stop()
+
 				l := c.leader(c.replicas...)
 				write := func() {
 					var last raft.ApplyFuture
@@ -29,10 +30,12 @@ func TestTheLogIsKeptWhileAStateIsSent(t *testing.T) {
 						e := fsm.Entry{Kind: fsm.NoopEntry}
 						last = l.Group.raft().Apply(e.Append(nil), 0)
 					}
+
 					if err := last.Error(); err != nil {
 						t.Fatal(err)
 					}
 				}
+
 				cut := func(next uint64) bool {
 					_ = l.Group.raft().Snapshot().Error()
 					first, err := l.log.FirstIndex()
@@ -41,23 +44,28 @@ func TestTheLogIsKeptWhileAStateIsSent(t *testing.T) {
 					}
 					return first > next
 				}
+
 				write()
 				meta, state, err := l.snaps.Open(liveID)
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				write()
 				if cut(meta.Index + 1) {
 					t.Error("the log was truncated while the state was being sent")
 				}
+
 				if _, err := io.CopyN(io.Discard, state, tc.read); err != nil && !errors.Is(err, io.EOF) {
 					t.Fatal(err)
 				}
+
 				for range 2 { // both the transport and Raft close it
 					if err := state.Close(); err != nil {
 						t.Fatal(err)
 					}
 				}
+
 				if tc.kept > 0 {
 					time.Sleep(tc.kept - time.Second)
 					if cut(meta.Index + 1) {
@@ -65,6 +73,7 @@ func TestTheLogIsKeptWhileAStateIsSent(t *testing.T) {
 					}
 					time.Sleep(time.Second)
 				}
+
 				if !cut(meta.Index + 1) {
 					t.Errorf("the log is still kept after %v", tc.kept)
 				}

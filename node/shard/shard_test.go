@@ -22,34 +22,41 @@ func TestAFrameThatTwoLeadersGetIsExecutedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
+
 		old := c.leader(c.replicas...)
 		if n, _, err := old.add(frame(1, 1, 5)); err != nil || n != 5 {
 			t.Fatalf("the first frame returned %d, %v, want 5", n, err)
 		}
+
 		// The second frame is committed, but its answer is lost, because the followers' acknowledgements do not arrive.
 		held := make(chan struct{})
 		old.link.mu.Lock()
 		old.link.held = held
 		old.link.mu.Unlock()
+
 		f := frame(1, 2, 7)
 		unknown := make(chan error, 1)
 		go func() {
 			_, _, err := old.add(f)
 			unknown <- err
 		}()
+
 		time.Sleep(500 * time.Millisecond) // the followers have it
 		old.link.setCut(true)
 		successor := c.leader(c.others(old)...)
 		if err := <-unknown; !errors.Is(err, fsm.ErrOutcomeUnknown) {
 			t.Errorf("the old leader returned %v, want fsm.ErrOutcomeUnknown", err)
 		}
+
 		n, replayed, err := successor.add(f)
 		if err != nil || n != 12 || !replayed {
 			t.Errorf("the same frame at the next leader: sum %d, replayed %v, %v; want 12 from the first execution", n, replayed, err)
 		}
+
 		if n, err := successor.read(); err != nil || n != 12 {
 			t.Errorf("then the sum is %d, %v", n, err)
 		}
+
 		close(held)
 		old.link.setCut(false)
 	})
@@ -59,6 +66,7 @@ func TestAPowerCutOfAllLosesNothingAcknowledged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer func() { c.stop() }()
+
 		var sum number
 		seq := uint64(0)
 		for round := range uint64(5) {
@@ -69,15 +77,18 @@ func TestAPowerCutOfAllLosesNothingAcknowledged(t *testing.T) {
 				if err != nil {
 					t.Fatalf("round %d: %v", round, err)
 				}
+
 				if sum += number(seq); n != sum {
 					t.Fatalf("round %d: the sum is %d, want %d", round, n, sum)
 				}
 			}
+
 			c.powerCut(round)
 			l = c.leader(c.replicas...)
 			if n, err := l.read(); err != nil || n != sum {
 				t.Fatalf("after power cut %d the sum is %d, %v; %d was acknowledged", round, n, err, sum)
 			}
+
 			// A retry of the last frame finds its result: the exactly-once window was in the log, too.
 			if n, replayed, err := l.add(frame(2, seq, number(seq))); err != nil || !replayed || n != sum {
 				t.Fatalf("after power cut %d the last frame again: %d, replayed %v, %v", round, n, replayed, err)
@@ -101,19 +112,23 @@ func staleAcknowledgement(t *testing.T, c *cluster) (old *replica, release func(
 		}
 		return old.IsLeader()
 	})
+
 	if n, _, err := old.add(frame(3, 1, 1)); err != nil || n != 1 {
 		t.Fatalf("the old leader's write: %d, %v", n, err)
 	}
+
 	held := make(chan struct{})
 	old.link.mu.Lock()
 	old.link.held = held
 	old.link.mu.Unlock()
+
 	for waiting := 0; waiting < 2; { // a heartbeat to each follower
 		time.Sleep(time.Millisecond)
 		old.link.mu.Lock()
 		waiting = old.link.seen
 		old.link.mu.Unlock()
 	}
+
 	old.link.setCut(true)
 	var successor *replica
 	for successor == nil {
@@ -124,6 +139,7 @@ func staleAcknowledgement(t *testing.T, c *cluster) (old *replica, release func(
 			}
 		}
 	}
+
 	if n, _, err := successor.add(frame(3, 2, 1)); err != nil || n != 2 {
 		t.Fatalf("the new leader's write: %d, %v", n, err)
 	}
@@ -154,11 +170,14 @@ func TestAStaleAcknowledgementConfirmsNoRead(t *testing.T) {
 				release()
 				return verified.Error()
 			}
+
 			n, err := old.read()
+
 			// A leader that has already stepped down never calls confirm, and Raft cannot stop while answers are held.
 			release()
 			c.confirm = nil
 			old.link.setCut(false)
+
 			c.stop()
 			if err == nil {
 				if n != 1 {
@@ -168,17 +187,21 @@ func TestAStaleAcknowledgementConfirmsNoRead(t *testing.T) {
 				return
 			}
 		}
+
 		t.Error("VerifyLeader never allowed a stale read, so this test no longer proves anything")
 	})
+
 	synctest.Test(t, func(t *testing.T) {
 		for range 20 {
 			c := newCluster(t, quick()...)
 			old, release := staleAcknowledgement(t, c)
 			release()
+
 			n, err := old.read()
 			if !errors.Is(err, fsm.ErrNotLeader) && !errors.Is(err, fsm.ErrOutcomeUnknown) && !errors.Is(err, context.DeadlineExceeded) {
 				t.Errorf("the old leader answered %d, %v; want that it does not lead", n, err)
 			}
+
 			old.link.setCut(false)
 			c.stop()
 		}
@@ -191,10 +214,12 @@ func TestRaft697AReceivedStateReplacesAConflictingLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
+
 		old := c.leader(c.replicas...)
 		if _, _, err := old.add(frame(4, 1, 1)); err != nil {
 			t.Fatal(err)
 		}
+
 		// The isolated leader appends more entries than any other replica keeps in its log, and commits none of them.
 		old.link.setCut(true)
 		const many = 9000
@@ -202,45 +227,54 @@ func TestRaft697AReceivedStateReplacesAConflictingLog(t *testing.T) {
 			e := fsm.Entry{Kind: fsm.NoopEntry}
 			old.Group.raft().Apply(e.Append(nil), 0)
 		}
+
 		successor := c.leader(c.others(old)...)
 		var futures []raft.ApplyFuture
 		for range many {
 			e := fsm.Entry{Kind: fsm.NoopEntry}
 			futures = append(futures, successor.Group.raft().Apply(e.Append(nil), 0))
 		}
+
 		if err := futures[many-1].Error(); err != nil {
 			t.Fatal(err)
 		}
 		if err := successor.Group.raft().Snapshot().Error(); err != nil {
 			t.Fatal(err)
 		}
+
 		first, err := successor.log.FirstIndex()
 		if err != nil || first < 100 {
 			t.Fatalf("the log begins at %d, %v: it was not truncated", first, err)
 		}
+
 		last, err := old.log.LastIndex()
 		if err != nil || last < successor.Applied().Index+100 {
 			t.Fatalf("the cut leader's log ends at %d, %v: it has no conflicting entry", last, err)
 		}
+
 		if n, _, err := successor.add(frame(4, 2, 41)); err != nil || n != 42 {
 			t.Fatalf("sum %d, %v", n, err)
 		}
+
 		old.link.setCut(false)
 		c.eventually("the old leader has the state", func() bool { return old.Applied().Index >= successor.Applied().Index })
 		if old.attached.Load() < 2 {
 			t.Errorf("the Raft instance was not replaced: the test did not reach the case that it is for")
 		}
+
 		// The old leader takes part again, so the group does without one of the others.
 		away := c.others(successor)[0]
 		if away == old {
 			away = c.others(successor)[1]
 		}
+
 		away.link.setCut(true)
 		c.eventually("a write with the old leader's vote", func() bool {
 			l := c.leader(old, successor)
 			n, _, err := l.add(frame(4, 3, 1))
 			return err == nil && n == 43
 		})
+
 		away.link.setCut(false)
 	})
 }
@@ -249,6 +283,7 @@ func TestAFollowerRefusesAndNamesTheLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
+
 		l := c.leader(c.replicas...)
 		for _, r := range c.others(l) {
 			if _, _, err := r.add(frame(5, 1, 1)); !errors.Is(err, fsm.ErrNotLeader) {
@@ -257,6 +292,7 @@ func TestAFollowerRefusesAndNamesTheLeader(t *testing.T) {
 			if _, err := r.read(); !errors.Is(err, fsm.ErrNotLeader) {
 				t.Errorf("%s answered a read: %v", r.id, err)
 			}
+
 			// A majority has elected the leader, but this replica may not have learned of it yet.
 			c.eventually(string(r.id)+" names "+string(l.id), func() bool {
 				id, _ := r.Leader()
@@ -270,15 +306,18 @@ func TestOverloadIsRefusedAtOnceAndHasNoEffect(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
+
 		l := c.leader(c.replicas...)
 		if _, _, err := l.add(frame(6, 1, 1)); err != nil {
 			t.Fatal(err)
 		}
+
 		// No entry is acknowledged, so proposals gather.
 		held := make(chan struct{})
 		l.link.mu.Lock()
 		l.link.held = held
 		l.link.mu.Unlock()
+
 		big := func(client byte) *fsm.Frame {
 			f := &fsm.Frame{Client: [16]byte{7, client}, Seq: 1, Deadline: fsm.Time(time.Now().Add(30 * time.Second).UnixMilli())}
 			for range fsm.MaxOps {
@@ -286,6 +325,7 @@ func TestOverloadIsRefusedAtOnceAndHasNoEffect(t *testing.T) {
 			}
 			return f
 		}
+
 		accepted := 0
 		refused := 0
 		done := make(chan error, 200)
@@ -301,18 +341,22 @@ func TestOverloadIsRefusedAtOnceAndHasNoEffect(t *testing.T) {
 			}
 			time.Sleep(time.Microsecond)
 		}
+
 		if refused == 0 {
 			t.Fatal("the queue accepted all frames, so it has no limit")
 		}
+
 		l.link.mu.Lock()
 		l.link.held = nil
 		l.link.mu.Unlock()
+
 		close(held)
 		for range accepted {
 			if err := <-done; err != nil {
 				t.Errorf("an accepted frame: %v", err)
 			}
 		}
+
 		if n, err := l.read(); err != nil || n != number(1+accepted*fsm.MaxOps) {
 			t.Errorf("the sum is %d, %v; %d frames were accepted", n, err, accepted)
 		}
@@ -325,15 +369,18 @@ func TestLeadershipIsOfferedOnceInATerm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
+
 		leader := c.leader(c.replicas...)
 		target := c.others(leader)[0]
 		target.link.setCut(true) // Raft waits longer each time before it tries the replica again
+
 		for i := range 8 {
 			if _, _, err := leader.add(frame(1, uint64(i+1), 1)); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(time.Second)
 		}
+
 		try := func() error {
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			defer cancel()
@@ -342,14 +389,17 @@ func TestLeadershipIsOfferedOnceInATerm(t *testing.T) {
 		if err := try(); err == nil || errors.Is(err, ErrTried) {
 			t.Errorf("the first offer: %v", err)
 		}
+
 		if err := try(); !errors.Is(err, ErrTried) {
 			t.Errorf("the second offer: %v", err)
 		}
+
 		// The leader steps down while Raft still works on the first offer.
 		leader.link.setCut(true)
 		c.eventually("another leader", func() bool { return !leader.IsLeader() })
 		leader.link.setCut(false)
 		target.link.setCut(false)
+
 		c.eventually("entries are accepted again", func() bool {
 			_, _, err := c.leader(c.replicas...).add(frame(2, 1, 1))
 			return err == nil
@@ -362,15 +412,19 @@ func TestChangesTakeTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer c.stop()
+
 		leader := c.leader(c.replicas...)
 		if err := leader.lockMembers(t.Context()); err != nil {
 			t.Fatal(err)
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
+
 		if err := leader.AddLearner(ctx, "r2"); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("while another change is under way: %v", err)
 		}
+
 		leader.unlockMembers()
 	})
 }

@@ -57,8 +57,10 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 	if strings.HasPrefix(id, receivedID) {
 		return &raft.SnapshotMeta{Version: raft.SnapshotVersionMax, ID: id}, io.NopCloser(strings.NewReader("")), nil
 	}
+
 	ctx, cancel := context.WithTimeout(s.group.ctx, exportWait)
 	defer cancel()
+
 	sending := &s.group.machine.sending
 	sending.begin()
 	defer func() {
@@ -66,13 +68,16 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 			sending.end(false)
 		}
 	}()
+
 	half := s.group.Applied().Half
 	if err := s.group.awaitChild(half); err != nil {
 		return nil, nil, err
 	}
+
 	if err := s.group.machine.flush(); err != nil {
 		return nil, nil, fmt.Errorf("snapshot of group %d: %w", s.group.cfg.Group, err)
 	}
+
 	var applied fsm.Applied
 	export, err := s.group.cfg.State.Export(ctx, func(r kv.Reader) (err error) {
 		if applied, err = fsm.ReadApplied(r); err == nil && applied.Half != half {
@@ -86,6 +91,7 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 	if inject.On(inject.SnapshotShort) {
 		applied.Index++
 	}
+
 	m := meta(applied)
 	m.Size = export.Size
 	return m, &sentState{Export: export, sending: sending}, nil
@@ -123,6 +129,7 @@ func (s *sink) Write(b []byte) (int, error) {
 		if applied := s.group.machine.Applied().Index; s.index < applied {
 			return 0, fmt.Errorf("snapshot at entry %d is older than the state at %d", s.index, applied)
 		}
+
 		in, err := s.group.cfg.State.NewInstall()
 		if err != nil {
 			return 0, err
@@ -137,6 +144,7 @@ func (s *sink) Close() error {
 	if s.done || s.install == nil {
 		return nil
 	}
+
 	s.done = true
 	if err := s.install.Finish(); err != nil {
 		return errors.Join(err, s.install.Discard())

@@ -38,6 +38,7 @@ func (g *Group) Split(ctx context.Context, d fsm.Division) error {
 	if err := g.lockMembers(ctx); err != nil {
 		return err
 	}
+
 	defer g.unlockMembers()
 	if !g.IsLeader() {
 		return fsm.ErrNotLeader
@@ -45,10 +46,12 @@ func (g *Group) Split(ctx context.Context, d fsm.Division) error {
 	if g.cfg.State.Moving() || g.proposer.paused() || g.machine.restoring() {
 		return ErrSplitLater
 	}
+
 	in := g.current.Load()
 	if !in.acquire() {
 		return fsm.ErrNotLeader
 	}
+
 	if err := in.wait(ctx, g.append(&fsm.Entry{Kind: fsm.Split, Division: d}, 32)); err != nil {
 		return fmt.Errorf("split group %d: %w", g.cfg.Group, err)
 	}
@@ -97,10 +100,12 @@ func (g *Group) reserveChild(l *raft.Log) (release func(), _ error) {
 	if err != nil {
 		return nil, nil //nolint:nilerr // the state machine reports it as a fault
 	}
+
 	a := g.Applied()
 	if l.Index <= a.Index || !a.Half.Slots().Covers(e.Division.Whole) {
 		return nil, nil
 	}
+
 	// A replica that was added after the split can get the entry too, but is no member of the child.
 	if !slices.ContainsFunc(meta(a).Configuration.Servers, func(s raft.Server) bool { return string(s.ID) == g.cfg.ReplicaID }) {
 		return nil, nil
@@ -126,6 +131,7 @@ func (g *Group) awaitChild(h fsm.Half) error {
 // Campaign starts an election now, unless the replica has heard from a leader or has no state.
 func (g *Group) Campaign() error {
 	g.campaign.Store(new(time.Now().Add(g.cfg.Timing.Heartbeat)))
+
 	// Raft checks its last contact with a leader whenever the heartbeat timeout is lowered.
 	r := g.raft()
 	usual := r.ReloadableConfig()

@@ -16,24 +16,29 @@ func TestRaftAcceptsTheFirstAppendOfAChildTwice(t *testing.T) {
 		_, leader := raft.NewInmemTransport("leader")
 		_, follower := raft.NewInmemTransport("follower")
 		leader.Connect("follower", follower)
+
 		log := raft.NewInmemStore()
 		snaps := raft.NewInmemSnapshotStore()
 		cfg := raft.DefaultConfig()
 		cfg.LocalID = "follower"
 		cfg.LogOutput = io.Discard
+
 		cfg.NoSnapshotRestoreOnStart = true
 		if _, err := snaps.Create(1, split.Index, split.Term, raft.Configuration{}, 0, follower); err != nil {
 			t.Fatal(err)
 		}
+
 		r, err := raft.NewRaft(cfg, &raft.MockFSM{}, childLog{log, func() fsm.Applied { return split }}, log, snaps, follower)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer func() { _ = r.Shutdown().Error() }()
+
 		q := raft.AppendEntriesRequest{
 			RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}, Term: 3, PrevLogEntry: split.Index, PrevLogTerm: split.Term,
 			Entries: []*raft.Log{{Index: 10, Term: 3, Type: raft.LogNoop}},
 		}
+
 		for i := range 2 {
 			var a raft.AppendEntriesResponse
 			if err := leader.AppendEntries("follower", "follower", &q, &a); err != nil || !a.Success {

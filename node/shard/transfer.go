@@ -32,10 +32,12 @@ func (a *attempts) has(term uint64, replicaID string) bool {
 func (a *attempts) add(term uint64, replicaID string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	if a.term != term || a.to == nil {
 		a.term = term
 		a.to = make(map[string]bool)
 	}
+
 	a.to[replicaID] = true
 }
 
@@ -47,6 +49,7 @@ func (g *Group) TransferLeadership(ctx context.Context, replicaID string) error 
 	if err := g.lockMembers(ctx); err != nil {
 		return fmt.Errorf("transfer leadership: %w", err)
 	}
+
 	defer g.unlockMembers()
 	if !g.IsLeader() {
 		return fmt.Errorf("transfer leadership: %w", fsm.ErrNotLeader)
@@ -66,10 +69,12 @@ func (g *Group) transfer(ctx context.Context, replicaID string) error {
 	if g.tried.has(term, replicaID) {
 		return fmt.Errorf("transfer leadership to %s: %w", replicaID, ErrTried)
 	}
+
 	g.tried.add(term, replicaID)
 	if !in.acquire() {
 		return fmt.Errorf("transfer leadership to %s: %w", replicaID, fsm.ErrNotLeader)
 	}
+
 	future := in.raft.LeadershipTransferToServer(raft.ServerID(replicaID), raft.ServerAddress(replicaID))
 	if err := in.wait(ctx, future); err != nil {
 		in.suspect() // watch finds out whether the instance still accepts entries
@@ -87,14 +92,17 @@ const handOverTimeout = 10 * time.Second
 func (g *Group) HandOver(ctx context.Context) (alreadyTried bool) {
 	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
+
 	if g.lockMembers(ctx) != nil {
 		return false
 	}
+
 	defer g.unlockMembers()
 	voters := g.voters(g.raft())
 	if g.cfg.Prefer != nil {
 		g.cfg.Prefer(voters)
 	}
+
 	for _, id := range voters {
 		r := g.raft()
 		if r.State() != raft.Leader || ctx.Err() != nil {
@@ -103,16 +111,19 @@ func (g *Group) HandOver(ctx context.Context) (alreadyTried bool) {
 		if id == g.cfg.ReplicaID || (g.cfg.Fit != nil && !g.cfg.Fit(ctx, id)) {
 			continue
 		}
+
 		if g.tried.has(r.CurrentTerm(), id) {
 			alreadyTried = true
 			continue
 		}
+
 		err := g.transfer(ctx, id)
 		if err == nil {
 			return false
 		}
 		g.log.Info("could not hand over leadership", "replica", id, "error", err)
 	}
+
 	return alreadyTried
 }
 

@@ -35,18 +35,22 @@ func refusingLeader(t *testing.T) (refused bool) {
 	fast := Timing{Heartbeat: 100 * time.Millisecond, Commit: 20 * time.Millisecond}
 	c := newCluster(t, fast, fast, fast)
 	defer c.stopInRealTime()
+
 	old := c.leader(c.replicas...)
 	slow, other := c.others(old)[0], c.others(old)[1]
 	if _, _, err := old.add(frame(1, 1, 1)); err != nil {
 		t.Fatal(err)
 	}
+
 	late := make(chan struct{})
 	old.link.mu.Lock()
 	old.link.late = map[raft.ServerID]chan struct{}{slow.id: late}
 	old.link.mu.Unlock()
+
 	if _, _, err := old.add(frame(1, 2, 1)); err != nil {
 		t.Fatal(err)
 	}
+
 	r := old.Group.raft()
 	for range 2 {
 		err := r.LeadershipTransferToServer(slow.id, raft.ServerAddress(slow.id)).Error()
@@ -55,12 +59,14 @@ func refusingLeader(t *testing.T) (refused bool) {
 		}
 		time.Sleep(20 * time.Millisecond) // the error comes a little before the transfer ends
 	}
+
 	old.link.setCut(true)
 	c.leader(slow, other)
 	c.eventually("the old leader has lost its term", func() bool { return r.State() != raft.Leader })
 	close(late) // the append arrives in a newer term, which ends the goroutine that would have cleaned up
 	time.Sleep(50 * time.Millisecond)
 	old.link.setCut(false)
+
 	before := old.attached.Load()
 	c.eventually("the old leader accepts an entry, possibly after its replacement, or does not lead again", func() bool {
 		l := c.leader(c.replicas...)
@@ -70,6 +76,7 @@ func refusingLeader(t *testing.T) (refused bool) {
 		n, _, err := l.add(frame(1, 3, 1))
 		return err == nil && n == 3
 	})
+
 	return refused
 }
 
@@ -77,19 +84,23 @@ func TestLeadershipIsOfferedToAReplicaOnceInATerm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
+
 		l := c.leader(c.replicas...)
 		deaf := c.others(l)[0]
 		deaf.link.setCut(true)
 		if err := l.TransferLeadership(t.Context(), string(deaf.id)); err == nil || errors.Is(err, ErrTried) {
 			t.Fatalf("a replica that is cut off took leadership: %v", err)
 		}
+
 		deaf.link.setCut(false)
 		if !l.Tried(string(deaf.id)) {
 			t.Error("the attempt was forgotten")
 		}
+
 		if err := l.TransferLeadership(t.Context(), string(deaf.id)); !errors.Is(err, ErrTried) {
 			t.Errorf("the second attempt: %v", err)
 		}
+
 		l.HandOver(t.Context())
 		c.eventually("the third replica leads", func() bool { return c.others(l)[1].IsLeader() })
 		if _, _, err := c.others(l)[1].add(frame(1, 1, 1)); err != nil {
@@ -103,6 +114,7 @@ func TestANewTermGivesEachVoterANewAttempt(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, three()...)
 		defer c.stop()
+
 		l := c.leader(c.replicas...)
 		for _, deaf := range c.others(l) {
 			deaf.link.setCut(true)
@@ -112,12 +124,14 @@ func TestANewTermGivesEachVoterANewAttempt(t *testing.T) {
 			deaf.link.setCut(false)
 			c.eventually("the leader accepts entries again", func() bool { _, _, err := l.add(frame(1, 1, 1)); return err == nil })
 		}
+
 		if !l.IsLeader() {
 			t.Fatal("the term ended while leadership was offered to the others")
 		}
 		if !l.HandOver(t.Context()) {
 			t.Error("HandOver does not report that all voters had their attempt")
 		}
+
 		l.EndTerm("test")
 		c.eventually("another replica leads", func() bool {
 			l.HandOver(t.Context())

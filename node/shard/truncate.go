@@ -25,9 +25,11 @@ func (m *machine) countLarge(logs []*raft.Log) {
 			m.largeBytes += len(l.Data)
 		}
 	}
+
 	if m.largeBytes < dropEveryBytes {
 		return
 	}
+
 	m.largeBytes = 0
 	select {
 	case m.grown <- struct{}{}:
@@ -43,10 +45,12 @@ func (g *Group) dropLarge() {
 			return
 		case <-g.machine.grown:
 		}
+
 		index, ok := g.appliedEverywhere()
 		if !ok { // a replica that returns soon should need only entries, not the whole state
 			continue
 		}
+
 		if err := g.TruncateLog(index); err != nil {
 			g.log.Debug("could not delete large entries early", "error", err)
 		}
@@ -57,6 +61,7 @@ func (g *Group) dropLarge() {
 func (g *Group) appliedEverywhere() (index uint64, ok bool) {
 	ctx, cancel := context.WithTimeout(g.ctx, askTimeout)
 	defer cancel()
+
 	others := g.others()
 	statuses := g.cfg.Ask(ctx, others)
 	index = g.Applied().Index
@@ -72,6 +77,7 @@ func (g *Group) TruncateLog(index uint64) error {
 	if g.machine.sending.busy() || g.HasHalted() {
 		return nil
 	}
+
 	g.neededFrom.Store(index)
 	err := g.raft().Snapshot().Error()
 	if err != nil && !errors.Is(err, raft.ErrNothingNewToSnapshot) && !errors.Is(err, raft.ErrRaftShutdown) {

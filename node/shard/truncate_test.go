@@ -9,6 +9,7 @@ func TestATruncationKeepsItsEntryAlthoughOthersArriveMeanwhile(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, Timing{})
 		defer c.stop()
+
 		r := c.leader(c.replicas...)
 		seq := uint64(0)
 		add := func(entries int) {
@@ -19,13 +20,16 @@ func TestATruncationKeepsItsEntryAlthoughOthersArriveMeanwhile(t *testing.T) {
 				}
 			}
 		}
+
 		add(20)
 		needed := r.Applied().Index - 1
+
 		sync := r.machine.sync
 		r.machine.sync = func() error {
 			add(2)
 			return sync()
 		}
+
 		if err := r.TruncateLog(needed); err != nil {
 			t.Fatal(err)
 		}

@@ -51,6 +51,7 @@ func (v votes) RequestPreVote(id raft.ServerID, addr raft.ServerAddress, q *raft
 	for err != nil && v.again() {
 		err = v.Transport.RequestPreVote(id, addr, q, a)
 	}
+
 	for _, voter := range v.voters() {
 		if err != nil || a.Granted || a.Term > q.Term {
 			break
@@ -58,9 +59,11 @@ func (v votes) RequestPreVote(id raft.ServerID, addr raft.ServerAddress, q *raft
 		if voter == string(q.ID) {
 			continue
 		}
+
 		renamed := *q
 		renamed.ID = []byte(voter)
 		err = v.Transport.RequestPreVote(id, addr, &renamed, a)
 	}
+
 	return err
 }

@@ -18,9 +18,11 @@ type watcher struct {
 func (g *Group) Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (stop func()) {
 	m := g.machine
 	w := &watcher{f}
+
 	m.turn.Lock()
 	m.watchers = append(m.watchers, w)
 	m.turn.Unlock()
+
 	return func() {
 		m.turn.Lock()
 		m.watchers = slices.DeleteFunc(m.watchers, func(x *watcher) bool { return x == w })
@@ -34,6 +36,7 @@ func (m *machine) gap() {
 	if a.Half.Index != 0 {
 		m.children.Saw(a.Half)
 	}
+
 	for _, w := range m.watchers {
 		w.told(a.Index, a.Time, nil)
 	}

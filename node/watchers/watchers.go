@@ -25,6 +25,7 @@ func (all *Set) Add(ctx context.Context, group *sync.WaitGroup, f func()) (stop 
 	ctx, cancel := context.WithCancel(ctx)
 	w := &watcher{news: make(chan struct{}, 1), ended: make(chan struct{})}
 	all.beginCall(w)
+
 	group.Go(func() {
 		defer all.remove(w)
 		for {
@@ -33,11 +34,13 @@ func (all *Set) Add(ctx context.Context, group *sync.WaitGroup, f func()) (stop 
 				return
 			case <-w.news:
 			}
+
 			called := all.beginCall(w)
 			f()
 			close(called)
 		}
 	})
+
 	return func() {
 		cancel()
 		<-w.ended
@@ -48,9 +51,11 @@ func (all *Set) Add(ctx context.Context, group *sync.WaitGroup, f func()) (stop 
 func (all *Set) beginCall(w *watcher) chan struct{} {
 	all.mu.Lock()
 	defer all.mu.Unlock()
+
 	if all.next == nil {
 		all.next = make(map[*watcher]chan struct{})
 	}
+
 	called := all.next[w]
 	all.next[w] = make(chan struct{})
 	return called
@@ -68,6 +73,7 @@ func (all *Set) remove(w *watcher) {
 func (all *Set) Notify() []chan struct{} {
 	all.mu.Lock()
 	defer all.mu.Unlock()
+
 	for w := range all.next {
 		select {
 		case w.news <- struct{}{}:

@@ -44,5 +44,6 @@ func With(credentials keys.Options, backups backup.Options) serve.Types {
 		suggest.Type,
 		approvals.Type, audit.Type, keys.Type(credentials),
 	}
+
 	return append(types, backup.Type(backups, types), restore.Type)
 }

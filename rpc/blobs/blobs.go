@@ -247,6 +247,7 @@ const blockTimeout = 2 * serve.RequestTimeout
 func (s *Store) writeBlock(ctx context.Context, q *state.Write) error {
 	ctx, cancel := context.WithTimeout(ctx, blockTimeout)
 	defer cancel()
+
 	slot := machine.SlotOf(q.Blob)
 	call := calls.New(s.typeID, machine.OpWrite, q)
 	for {
@@ -254,6 +255,7 @@ func (s *Store) writeBlock(ctx context.Context, q *state.Write) error {
 		if err != nil {
 			return err
 		}
+
 		err = s.propose(ctx, shard, call)
 		switch kind := serve.KindOf(err); {
 		case serve.CodeOf(err) == fsm.Moved:
@@ -261,6 +263,7 @@ func (s *Store) writeBlock(ctx context.Context, q *state.Write) error {
 		case kind != serve.OutcomeUnknown && kind != serve.Overloaded && kind != serve.Expired:
 			return err
 		}
+
 		if sleep.For(ctx, serve.RetryAfter) != nil {
 			return serve.Errorf(serve.Unavailable, "cannot store the bytes: %v", err)
 		}
@@ -283,6 +286,7 @@ func (s *Store) propose(ctx context.Context, shard uint32, call fsm.Call) error 
 			return fsm.ErrOverloaded
 		}
 	}
+
 	deadline := s.node.Now(shard) + fsm.Time(serve.RequestTimeout.Milliseconds())
 	out, err := s.node.Propose(ctx, shard, &fsm.Frame{Deadline: deadline, Calls: []fsm.Call{call}})
 	if err == nil {
@@ -300,14 +304,17 @@ func (s *Store) Read(ctx context.Context, id []byte, offset int64, blocks int) (
 	if err != nil {
 		return nil, err
 	}
+
 	size := min(int64(blocks)*machine.BlockSize, int64(found.Record.Size)-start)
 	data := found.Data
+
 	if found.Record.InBucket {
 		data, err = s.readObject(ctx, id, found.Record, start, size)
 		if err := s.failed(ctx, causeGet, id, err); err != nil {
 			return nil, err
 		}
 	}
+
 	if int64(len(data)) != size || !matches(data, found.Record.Checksums[q.First:]) {
 		return nil, s.failed(ctx, causeDamaged, id, ErrDamaged)
 	}
@@ -330,6 +337,7 @@ func (s *Store) find(ctx context.Context, q *state.Read) (*state.Blocks, error) 
 	if err != nil {
 		return nil, err
 	}
+
 	call := calls.New(s.typeID, machine.OpRead, q)
 	if replica, here := s.node.Replica(shard); here {
 		if results, _, err := replica.ReadLocal([]fsm.Call{call}); err == nil {
@@ -339,6 +347,7 @@ func (s *Store) find(ctx context.Context, q *state.Read) (*state.Blocks, error) 
 			}
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 	return calls.In[state.Blocks](ctx, s.node, shard, call)
@@ -361,6 +370,7 @@ func (s *Store) failed(ctx context.Context, cause string, id []byte, err error) 
 	default:
 		s.failing.Store(cause, time.Now())
 	}
+
 	s.failures.WithLabelValues(cause).Inc()
 	const logEvery = 10 // seconds
 	if now, last := time.Now().Unix(), s.loggedAt.Load(); now-last >= logEvery && s.loggedAt.CompareAndSwap(last, now) {

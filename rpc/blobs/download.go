@@ -161,6 +161,7 @@ func (d *Download) drop() {
 	if d.place == nil {
 		return
 	}
+
 	d.all.lru.Remove(d.place)
 	d.all.cached -= d.cost
 	d.place = nil

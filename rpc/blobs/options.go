@@ -51,6 +51,7 @@ func (o *Flags) Check() error {
 	if o.Bucket == "" {
 		return nil
 	}
+
 	_, err := parseLocation(o.Bucket)
 	return err
 }
@@ -72,10 +73,12 @@ func parseLocation(text string) (location, error) {
 	if err != nil || u.Scheme != "s3" || u.Host == "" || u.User != nil || u.Port() != "" || u.Fragment != "" {
 		return location{}, errLocation
 	}
+
 	query, err := url.ParseQuery(u.RawQuery)
 	if err != nil {
 		return location{}, errLocation
 	}
+
 	l := location{name: u.Host, prefix: strings.Trim(u.Path, "/"), endpoint: &url.URL{Scheme: "https", Host: "s3.amazonaws.com"}}
 	for name, values := range query {
 		switch {
@@ -87,6 +90,7 @@ func parseLocation(text string) (location, error) {
 			return location{}, errLocation
 		}
 	}
+
 	if err != nil || (l.endpoint.Scheme != "http" && l.endpoint.Scheme != "https") {
 		return location{}, errLocation
 	}

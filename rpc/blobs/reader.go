@@ -40,6 +40,7 @@ func (r *ReaderAt) ReadAt(p []byte, offset int64) (n int, _ error) {
 		if at < 0 || at >= r.size {
 			return n, io.EOF
 		}
+
 		if at < r.start || at >= r.start+int64(len(r.chunk)) {
 			if err := r.fetch(at, int64(len(p)-n)); err != nil {
 				return n, err
@@ -56,15 +57,18 @@ func (r *ReaderAt) fetch(at, wanted int64) error {
 		start = 0
 		wanted = r.size
 	}
+
 	if r.chunk != nil && start == r.start+int64(len(r.chunk)) { // it reads in sequence
 		wanted = r.size
 	}
+
 	blocks := min((at+wanted-start+machine.BlockSize-1)/machine.BlockSize, blocksPerRead)
 	chunk, err := r.store.Read(r.ctx, r.id, start, int(blocks))
 	if err != nil {
 		r.err = err
 		return err
 	}
+
 	r.start = start
 	r.chunk = chunk
 	return nil

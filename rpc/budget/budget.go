@@ -187,6 +187,7 @@ func (b *Budget) join(account access.Account) *share {
 		s = &share{account: account}
 		b.shares[account] = s
 	}
+
 	s.claims++
 	return s
 }
@@ -220,8 +221,10 @@ func (c *Claim) End() {
 	if !c.lock() {
 		return
 	}
+
 	b := c.budget
 	defer b.mu.Unlock()
+
 	c.leave()
 	delete(b.evictable, c)
 	c.ended = true
@@ -234,6 +237,7 @@ func (c *Claim) Add(n int64) {
 		return
 	}
 	defer c.budget.mu.Unlock()
+
 	c.add(n)
 	if n < 0 {
 		c.budget.grant()
@@ -245,12 +249,15 @@ func (c *Claim) Try(n int64) error {
 	if !c.lock() {
 		return nil
 	}
+
 	b := c.budget
 	defer b.mu.Unlock()
+
 	if !b.makeRoom(c, n) {
 		b.refused++
 		return ErrFull
 	}
+
 	c.add(n)
 	return nil
 }
@@ -275,13 +282,16 @@ func (c *Claim) TryLasting(n int64) error {
 	if !c.lock() {
 		return nil
 	}
+
 	b := c.budget
 	s := c.share
 	defer b.mu.Unlock()
+
 	if !b.fitsLasting(s, n) || !b.makeRoom(c, n) {
 		b.refused++
 		return ErrFull
 	}
+
 	c.add(n)
 	c.addLasting(n)
 	return nil
@@ -359,6 +369,7 @@ func (c *Claim) lock() (locked bool) {
 	if c == nil {
 		return false
 	}
+
 	c.budget.mu.Lock()
 	if c.ended {
 		c.budget.mu.Unlock()
@@ -371,6 +382,7 @@ func (c *Claim) add(n int64) {
 	if c.evicted {
 		return
 	}
+
 	c.held += n
 	c.share.used += n
 	c.budget.all.used += n
@@ -435,6 +447,7 @@ func (b *Budget) grant() {
 			i++
 			continue
 		}
+
 		b.remove(i)
 		close(w.done)
 	}

@@ -40,6 +40,7 @@ func TestLargeReservationsLeaveRoomForSmallOnesOfTheSamePrincipal(t *testing.T) 
 	if _, got := fill(b, "shop", mib); got != size*3/8 {
 		t.Errorf("large reservations got %d MiB, want %d", got/mib, size*3/8/mib)
 	}
+
 	if _, got := fill(b, "shop", Small); got != size/8 {
 		t.Errorf("small reservations then got %d MiB, want %d", got/mib, size/8/mib)
 	}
@@ -58,10 +59,12 @@ func TestAReservationWaitsUntilThereIsRoom(t *testing.T) {
 		b := New(size)
 		full, _ := fill(b, "shop", mib)
 		time.AfterFunc(time.Second, full.End)
+
 		begin := time.Now()
 		if err := b.Begin(access.Account{Name: "shop"}).Reserve(t.Context(), mib); err != nil || time.Since(begin) != time.Second {
 			t.Errorf("got %v after %v, want room after a second", err, time.Since(begin))
 		}
+
 		if got := b.Usage(); got.Used != mib || got.Largest != mib {
 			t.Errorf("got %+v, want one MiB in use", got)
 		}
@@ -72,6 +75,7 @@ func TestOnlyFewReservationsWaitAndOnlyBriefly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
 		_, before := fill(b, "shop", mib)
+
 		waited := make(chan time.Duration)
 		begin := time.Now()
 		for range maxWaiting + 1 {
@@ -82,14 +86,17 @@ func TestOnlyFewReservationsWaitAndOnlyBriefly(t *testing.T) {
 				waited <- time.Since(begin)
 			}()
 		}
+
 		if got := <-waited; got != 0 {
 			t.Errorf("the first refusal came after %v, want at once", got)
 		}
+
 		for range maxWaiting {
 			if got := <-waited; got != maxWait {
 				t.Fatalf("refused after %v, want %v", got, maxWait)
 			}
 		}
+
 		if got := b.Usage().Used; got != before {
 			t.Errorf("%d bytes are in use, want %d as before", got, before)
 		}
@@ -104,6 +111,7 @@ func TestClaimsThatAllNeedMoreTakeTurns(t *testing.T) {
 			claims[i] = b.Begin(access.Account{Name: "shop"})
 			claims[i].Add(5 * mib)
 		}
+
 		var all sync.WaitGroup
 		for _, c := range claims {
 			all.Go(func() {
@@ -114,12 +122,14 @@ func TestClaimsThatAllNeedMoreTakeTurns(t *testing.T) {
 					}
 					time.Sleep(time.Millisecond)
 				}
+
 				if got := b.Usage().Used; got > 140*mib {
 					t.Errorf("%d MiB are in use, want that only one claim exceeds the share", got/mib)
 				}
 			})
 		}
 		all.Wait()
+
 		if b.all.used != 0 || len(b.shares) != 0 {
 			t.Errorf("%d bytes and %d shares are left, want none", b.all.used, len(b.shares))
 		}
@@ -139,6 +149,7 @@ func TestAClaimThatHasEndedCountsNothing(t *testing.T) {
 	c.Add(mib)
 	c.End()
 	c.Add(-mib)
+
 	c.End()
 	if err := c.Reserve(t.Context(), mib); err != nil || b.Usage().Used != 0 {
 		t.Errorf("got %v and %d bytes in use, want no error and none", err, b.Usage().Used)
@@ -151,15 +162,18 @@ func TestIdleStreamsLeaveRoomForTheRequestsOfTheirPrincipal(t *testing.T) {
 	for c := b.Begin(access.Account{Name: "shop"}); c.TryLasting(32<<10) == nil; c = b.Begin(access.Account{Name: "shop"}) {
 		streams = append(streams, c)
 	}
+
 	if len(streams) != 2048 {
 		t.Errorf("%d streams have fitted, want a third of the budget", len(streams))
 	}
 	if err := b.Begin(access.Account{Name: "shop"}).Try(4 << 20); err != nil {
 		t.Errorf("a large request: %v", err)
 	}
+
 	for _, c := range streams {
 		c.End()
 	}
+
 	if err := b.Begin(access.Account{Name: "shop"}).TryLasting(32 << 10); err != nil {
 		t.Errorf("after the streams have ended: %v", err)
 	}
@@ -171,6 +185,7 @@ func TestTheStreamsOfOthersLeaveAPrincipalWithStreamsRoomForRequests(t *testing.
 		for b.Begin(access.Account{Name: principal}).TryLasting(32<<10) == nil {
 		}
 	}
+
 	if err := b.Begin(access.Account{Name: "shop"}).Try(Small); err != nil {
 		t.Errorf("a small request: %v", err)
 	}
@@ -184,6 +199,7 @@ func TestAMovedClaimUsesTheOtherShare(t *testing.T) {
 	viewer := b.Begin(access.Account{Name: ""})
 	b.Begin(access.Account{Name: ""}).Add(96 << 20)
 	viewer.Add(100)
+
 	viewer.MoveTo(access.Account{Name: "admin"})
 	if err := viewer.Try(1 << 20); err != nil || b.Usage().Largest != 96<<20 {
 		t.Errorf("got %v and %+v, want room, and nothing left in the first share", err, b.Usage())

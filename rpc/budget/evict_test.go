@@ -58,6 +58,7 @@ func TestAnyNumberOfPublicAccountsGetAThirdOfTheBudget(t *testing.T) {
 			_ = c.Try(Small)
 			_ = c.TryLasting(32 << 10)
 		}
+
 		if u := b.Usage(); u.Used > size/3 || u.Used < size/4 || u.PublicUsed != u.Used {
 			t.Errorf("public accounts use %d of %d bytes, and %d are reported; want up to a third", u.Used, size, u.PublicUsed)
 		}

@@ -35,6 +35,7 @@ func ReadAll(ctx context.Context, from io.Reader, most, copies int) ([]byte, err
 			}
 			body = slices.Grow(body, step)
 		}
+
 		n, err := from.Read(body[len(body):cap(body)])
 		switch body = body[:len(body)+n]; {
 		case len(body) > most:

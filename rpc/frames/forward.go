@@ -50,6 +50,7 @@ func (w *work) parts(q *pb.PackedFrame) (parts []*part) {
 		if !moved {
 			continue
 		}
+
 		p := bySlots[slots]
 		if p == nil {
 			p = &part{
@@ -58,6 +59,7 @@ func (w *work) parts(q *pb.PackedFrame) (parts []*part) {
 			}
 			bySlots[slots], parts = p, append(parts, p)
 		}
+
 		// If this attempt has refused the operation or planned it for other slots, a placeholder either finds the result
 		// of an earlier attempt or makes sure that there never is one.
 		call := fsm.Noop()
@@ -68,6 +70,7 @@ func (w *work) parts(q *pb.PackedFrame) (parts []*part) {
 		}
 		p.ops, p.calls = append(p.ops, o), append(p.calls, call)
 	}
+
 	return parts
 }
 
@@ -77,6 +80,7 @@ func (s *Server) forward(ctx context.Context, q *pb.PackedFrame, w *work) error 
 	ctx = serve.NoForward(ctx)
 	var running errgroup.Group
 	running.SetLimit(maxElsewhere)
+
 	for _, p := range w.parts(q) {
 		var callers tracing.Callers
 		for _, o := range p.ops {
@@ -84,6 +88,7 @@ func (s *Server) forward(ctx context.Context, q *pb.PackedFrame, w *work) error 
 		}
 		running.Go(func() error { return s.forwardPart(callers.Context(ctx), q, p) })
 	}
+
 	if err := running.Wait(); err != nil {
 		return fmt.Errorf("forward operations after a split: %w", err)
 	}
@@ -102,6 +107,7 @@ func (s *Server) forwardPart(ctx context.Context, q *pb.PackedFrame, p *part) er
 		if next == shard {
 			break
 		}
+
 		if shard = next; q.Query {
 			var at fsm.Applied
 			out.Results, at, err = s.node.Query(ctx, shard, p.calls)
@@ -110,6 +116,7 @@ func (s *Server) forwardPart(ctx context.Context, q *pb.PackedFrame, p *part) er
 		} else {
 			out, err = s.propose(ctx, shard, p)
 		}
+
 		if err != nil {
 			return err
 		}
@@ -117,6 +124,7 @@ func (s *Server) forwardPart(ctx context.Context, q *pb.PackedFrame, p *part) er
 			return fmt.Errorf("got %d results for %d calls", len(out.Results), len(p.ops))
 		}
 	}
+
 	for i, result := range out.Results {
 		o := p.ops[i]
 		if o.done.Result = result; isExecuted(result) {
@@ -137,10 +145,12 @@ func (s *Server) propose(ctx context.Context, shard uint32, p *part) (fsm.FrameO
 		}
 		return out, out.Err()
 	}
+
 	out, err := send(p.calls, min(p.deadline, p.until))
 	if code := serve.CodeOf(err); code != fsm.Expired && code != fsm.Exhausted && !errors.Is(err, fsm.ErrDiskFull) {
 		return out, err
 	}
+
 	// These refusals leave no record, so another attempt may have executed the commands or may still do so.
 	// Placeholders decide it.
 	for _, o := range p.ops {

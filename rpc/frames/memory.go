@@ -58,6 +58,7 @@ func (x *stream) addMemory(n int64) {
 		default:
 		}
 	}
+
 	x.claim.Add(n)
 }
 
@@ -68,6 +69,7 @@ func (x *stream) reserveLists(ctx context.Context, w *work) (*budget.Claim, erro
 		return nil, nil
 	}
 	claim := x.s.budget.Begin(x.account)
+
 	// The last list that is answered may begin just before the limit.
 	return claim, claim.Reserve(ctx, answerCopies*(fsm.MaxResultBytes+serve.MaxPageBytes))
 }
@@ -113,9 +115,11 @@ func (x *stream) reserveAnswer(results []fsm.Result) (*budget.Claim, error) {
 	for _, r := range results {
 		size += int64(len(r.Body))
 	}
+
 	if size <= budget.Small {
 		return nil, nil
 	}
+
 	claim := x.s.budget.Begin(x.account)
 	return claim, claim.Try(answerCopies * size)
 }

@@ -48,12 +48,14 @@ func TestReadingStopsWhenAStreamUsesTooMuchMemory(t *testing.T) {
 		q.Query, q.Seq = false, 1 // commands, which are never answered
 		go stuff(ctx, s, q)
 		synctest.Wait()
+
 		if n := int64(s.got) * requestMemory(q); n < maxStreamMemory || n > maxStreamMemory+requestMemory(q) || s.got >= maxFrames {
 			t.Errorf("%d frames with %d bytes were read, want about %d bytes", s.got, n, maxStreamMemory)
 		}
 		if service.budget.Usage().Used != x.memory.Load() {
 			t.Errorf("the stream uses %d bytes, but the node counts %d", x.memory.Load(), service.budget.Usage().Used)
 		}
+
 		cancel()
 	})
 }
@@ -65,10 +67,12 @@ func TestUnknownFieldsCountAsMemory(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var q pb.PackedFrame
 	if err := codec.Unmarshal(protowire.AppendBytes(protowire.AppendTag(text, 1000, protowire.BytesType), make([]byte, size)), &q); err != nil {
 		t.Fatal(err)
 	}
+
 	if more := requestMemory(&q) - requestMemory(asking(1)); more < 2*size {
 		t.Errorf("unknown fields of %d bytes count as %d bytes, want at least twice their size", size, more)
 	}
@@ -86,20 +90,24 @@ func TestFramesAreRefusedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 		q := asking(1)
 		q.Query = false
 		q.Seq = 1
+
 		s.frames <- q
 		if r := <-s.answers; r.Error.GetReason() != pb.FrameError_REASON_OVERLOADED || r.Error.RetryAfterMs == 0 || len(node.frames) != 0 {
 			t.Errorf("got answer %v and %d proposed frames, want OVERLOADED and none", r, len(node.frames))
 		}
 		synctest.Wait()
+
 		if n := service.budget.Usage().Used; n != budgetSize/2+1 {
 			t.Errorf("%d bytes are still in use after the answer was sent", n-budgetSize/2-1)
 		}
+
 		others.End()
 		s.frames <- q
 		synctest.Wait()
 		if len(node.frames) != 1 {
 			t.Errorf("%d frames were proposed after memory was released, want 1", len(node.frames))
 		}
+
 		cancel()
 		service.streams.Wait()
 	})
@@ -120,6 +128,7 @@ func TestStreamEndsWhenTheClientDoesNotReadAnswers(t *testing.T) {
 		if service.budget.Usage().Used == 0 {
 			t.Error("the stream used no memory")
 		}
+
 		cancel() // as gRPC does when the service returns
 		service.streams.Wait()
 		if n := service.budget.Usage().Used; n != 0 {

@@ -40,6 +40,7 @@ func NewMetrics(buckets []float64, answered func(area access.Area, ops int, took
 			Name: "holdfast_frames_refused_total", Help: "Data frames refused as a whole, by reason.",
 		}, []string{"reason"}),
 	}
+
 	m.refusals.WithLabelValues(pb.FrameError_REASON_OVERLOADED.String()) // alerts cannot see the first increase of a new series
 	return m
 }
@@ -65,6 +66,7 @@ func (m *Metrics) frame(shard uint32, ops []op, begin time.Time, traced bool) {
 	if len(ops) > 0 && ops[0].method >= serve.FirstQuery {
 		kind = "query"
 	}
+
 	first := 0                  // of the current run of one data type
 	for i := 0; i < len(ops); { // most frames have runs of the same method
 		o := &ops[i]
@@ -72,21 +74,25 @@ func (m *Metrics) frame(shard uint32, ops []op, begin time.Time, traced bool) {
 		for n < len(ops) && ops[n].of == o.of && ops[n].method == o.method {
 			n++
 		}
+
 		typ, name := o.names()
 		if i == 0 && o.of != nil && m.Observer != nil {
 			m.Observer(o.of.Area, name, shard, took)
 		}
+
 		if n == len(ops) || ops[n].of != o.of {
 			var exemplar *tracing.Request
 			for j := first; traced && j < n && exemplar == nil; j++ {
 				exemplar = ops[j].request
 			}
+
 			exemplar.Observe(m.latency.WithLabelValues(typ, kind), took.Seconds())
 			if o.of != nil {
 				m.answered(o.of.Area, n-first, took, exemplar)
 			}
 			first = n
 		}
+
 		m.ops.WithLabelValues(typ, name).Add(float64(n - i))
 		i = n
 	}

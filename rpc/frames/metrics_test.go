@@ -30,6 +30,7 @@ func TestFramesAreCountedByDataType(t *testing.T) {
 	x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(
 		&pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: 9}, &pb.Op{Type: 77, Method: toyWait},
 	)})
+
 	node.done(fsm.FrameOutcome{Results: make([]fsm.Result, 4)}, nil)
 	if !slices.Equal(answered, []int{3}) {
 		t.Errorf("got runs of %v operations, want one of 3", answered)
@@ -37,10 +38,12 @@ func TestFramesAreCountedByDataType(t *testing.T) {
 	if !slices.Equal(shards, []uint32{1}) {
 		t.Errorf("the observer saw frames for the shards %v, want one for shard 1", shards)
 	}
+
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(s.metrics)
 	w := httptest.NewRecorder()
 	promhttp.HandlerFor(registry, promhttp.HandlerOpts{}).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+
 	for _, line := range []string{
 		`holdfast_ops_total{op="wait",type="toy"} 2`, `holdfast_ops_total{op="unknown",type="toy"} 1`,
 		`holdfast_ops_total{op="unknown",type="unknown"} 1`,

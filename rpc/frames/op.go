@@ -47,21 +47,25 @@ func (x *stream) prepare(w *work, i int, packed []byte, q *pb.PackedFrame) (call
 		o.err = serve.Invalidf("malformed operation: %v", err)
 		return fsm.Noop()
 	}
+
 	o.method = in.Method
 	if o.of = x.s.types.Type(in.Type); o.of == nil {
 		o.err = serve.Invalidf("no data type %d", in.Type)
 		return fsm.Noop()
 	}
+
 	if o.err = o.of.Authorize(x.caller, in.Method, in.Request); o.err != nil {
 		return fsm.Noop()
 	}
 	if x.s.tracer != nil && in.Traceparent != "" {
 		w.startSpan(x.s.tracer, o, in.Traceparent)
 	}
+
 	o.batch = w.batchOf(o.of)
 	if call, o.err = o.batch.Prepare(i, in.Method, in.Request, serve.Who{Frame: q, Index: i, Principal: x.caller}); o.err != nil {
 		return fsm.Noop()
 	}
+
 	if x.account.Public && !q.Query {
 		if o.err = o.of.CheckPublicWrite(x.ctx, call); o.err != nil {
 			return fsm.Noop()
@@ -76,11 +80,13 @@ func (w *work) finish(ctx context.Context, r *reply) (elsewhere []int) {
 		o := &w.ops[i]
 		d := w.ops[i].done
 		r.Results[i].Forwarded = o.forwarded
+
 		if o.err != nil {
 			o.err = o.failure(ctx, d, o.err)
 			fail(r.Results[i], o.refused(d))
 			continue
 		}
+
 		begin := len(r.buf)
 		buf, later, err := o.batch.Finish(r.buf, i, d)
 		switch {
@@ -96,6 +102,7 @@ func (w *work) finish(ctx context.Context, r *reply) (elsewhere []int) {
 			r.Results[i].Response = buf[begin:len(buf):len(buf)]
 		}
 	}
+
 	return elsewhere
 }
 
@@ -114,6 +121,7 @@ func (o *op) failure(ctx context.Context, d serve.Done, err error) error {
 	if !serve.IsDenial(err) {
 		return err
 	}
+
 	o.of.Denied(ctx, o.method, err)
 	if d.Replayed {
 		return fmt.Errorf("%w: the retry was denied: %s", fsm.ErrOutcomeUnknown, err.Error())
@@ -162,6 +170,7 @@ func respond(r *pb.OpResult, m proto.Message, err error) {
 	if err == nil {
 		r.Response, err = codec.Marshal(m)
 	}
+
 	if err != nil {
 		r.Response = nil
 		fail(r, err)

@@ -21,11 +21,13 @@ type readers struct {
 func (r *readers) allow(shard uint32) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	now := time.Now()
 	owed := max(r.full[shard].Sub(now), 0) + readerInterval
 	if owed > readerBurst*readerInterval {
 		return false
 	}
+
 	r.full[shard] = now.Add(owed)
 	return true
 }

@@ -96,12 +96,15 @@ func newStream(ctx context.Context, s *Server) *stream {
 func (s *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResponse]) error {
 	ctx, cancel := context.WithCancelCause(st.Context())
 	defer cancel(nil)
+
 	if err := st.SendHeader(nil); err != nil { // SDKs take a refusal without headers as proof that no frame was executed
 		return err
 	}
+
 	x := newStream(ctx, s)
 	written := make(chan struct{})
 	stalled := make(chan struct{})
+
 	s.streams.Go(func() {
 		defer func() {
 			x.work.Wait()
@@ -110,11 +113,13 @@ func (s *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRes
 		}()
 		cancel(x.read(st))
 	})
+
 	s.streams.Go(func() {
 		defer close(written)
 		defer x.end()
 		x.write(st, stalled)
 	})
+
 	select {
 	case <-written:
 		var refusal *serve.Failure
@@ -135,20 +140,24 @@ func (x *stream) read(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRespo
 		if err := st.RecvMsg(q); err != nil {
 			return err
 		}
+
 		full := x.claim.Try(0)
 		x.addMemory(requestMemory(q))
+
 		select {
 		case x.room <- struct{}{}:
 		case <-x.ctx.Done():
 			x.addMemory(-requestMemory(q))
 			return nil
 		}
+
 		if err := cmp.Or(x.caller.Quota.Enter(len(q.Ops)), full); err != nil { // answer leaves the quota
 			x.refuse(q, pb.FrameError_REASON_OVERLOADED, err.Error())
 			continue
 		}
 		x.frame(q)
 	}
+
 	return nil
 }
 
@@ -157,6 +166,7 @@ func (x *stream) read(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRespo
 func (x *stream) write(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResponse], stalled chan<- struct{}) {
 	late := time.AfterFunc(stallTimeout, func() { close(stalled) })
 	defer late.Stop()
+
 	late.Stop()
 	closing := x.s.closing
 	for closing != nil || len(x.room) > 0 {
@@ -168,17 +178,20 @@ func (x *stream) write(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResp
 			continue
 		case <-x.wake:
 		}
+
 		runtime.Gosched()
 		x.mu.Lock()
 		queue := x.queue
 		x.queue = nil
 		x.mu.Unlock()
+
 		for i, r := range queue {
 			late.Reset(stallTimeout)
 			if st.Send(&r.FrameResponse) != nil || !late.Stop() {
 				x.drop(queue[i:])
 				return
 			}
+
 			x.addMemory(-answerMemory(&r.FrameResponse))
 			x.s.sent(r)
 			<-x.room
@@ -192,14 +205,18 @@ func (x *stream) answer(q *pb.PackedFrame, r *reply) {
 	if t := x.s.node.Topology(); t != nil {
 		r.Shards = uint32(len(t.Shards))
 	}
+
 	x.mu.Lock()
 	defer x.mu.Unlock()
+
 	if x.ended {
 		x.addMemory(-requestMemory(q))
 		return
 	}
+
 	x.addMemory(answerMemory(&r.FrameResponse) - requestMemory(q))
 	x.queue = append(x.queue, r)
+
 	select {
 	case x.wake <- struct{}{}:
 	default:
@@ -229,6 +246,7 @@ func (x *stream) refuse(q *pb.PackedFrame, reason pb.FrameError_Reason, message 
 	case pb.FrameError_REASON_OVERLOADED:
 		e.RetryAfterMs = uint32(serve.RetryAfter.Milliseconds())
 	}
+
 	x.s.metrics.refused(reason)
 	x.answer(q, &reply{FrameResponse: pb.FrameResponse{Id: q.Id, Error: e, DeadlineMs: q.DeadlineMs}})
 }
@@ -239,6 +257,7 @@ func (s *Server) leaderAddr(group uint32) string {
 	if !ok || t == nil {
 		return ""
 	}
+
 	n, _ := t.Node(id)
 	return n.GRPC
 }
@@ -247,38 +266,46 @@ func (s *Server) leaderAddr(group uint32) string {
 func (x *stream) frame(q *pb.PackedFrame) {
 	begin := time.Now()
 	s := x.s
+
 	if len(q.Client) != 16 || q.Shard == 0 || len(q.Ops) == 0 || len(q.Ops) > fsm.MaxOps ||
 		(!q.Query && ([16]byte(q.Client) == [16]byte{} || q.Seq == 0 || q.AckUpTo >= q.Seq)) || q.TimeoutMs > maxFrameTimeout || tooLarge(q) {
 		x.refuse(q, pb.FrameError_REASON_INVALID, "malformed frame")
 		return
 	}
+
 	replica, here := s.node.Replica(q.Shard)
 	if !here || (!replica.IsLeader() && !(q.Query && inject.On(inject.FollowerReads))) {
 		x.refuse(q, pb.FrameError_REASON_NOT_LEADER, "this node does not lead the shard")
 		return
 	}
+
 	if !q.Query && !x.admit(q, replica) {
 		return
 	}
+
 	w := s.begin(len(q.Ops))
 	f := &w.frame
 	f.Client = clientOf(q)
 	f.Seq = q.Seq
 	f.AckUpTo = q.AckUpTo
 	f.Deadline = fsm.Time(q.DeadlineMs)
+
 	for i, packed := range q.Ops {
 		f.Calls[i] = x.prepare(w, i, packed, q)
 	}
+
 	x.in.Reset()      // release the frame's memory, to which it refers
 	if x.owner == 0 { // the level of the cluster may have risen
 		x.owner = serve.OwnerOf(s.node, x.caller)
 	}
+
 	f.Fingerprint = fingerprint(q)
 	f.Owner = x.owner
 	if q.Query {
 		x.work.Go(func() { x.query(q, w, replica, begin) })
 		return
 	}
+
 	err := replica.ProposeAsync(w.callers.Context(x.ctx), f, func(out fsm.FrameOutcome, err error) { x.executed(q, w, out, err, begin) })
 	if err != nil {
 		x.failed(q, w, err)
@@ -315,11 +342,13 @@ func (x *stream) admit(q *pb.PackedFrame, replica serve.Replica) bool {
 		}
 		q.DeadlineMs = now + int64(timeout)
 	}
+
 	// Such a deadline is from before shard time was set back. The frame may have been executed, so the shard must see it. As an
 	// expired one, it gets its results from the window, but is not executed.
 	if q.DeadlineMs > now+fsm.MaxDeadline+maxSkew {
 		q.DeadlineMs = 1
 	}
+
 	if replica.Overloaded() || (x.caller.ReadOnly() && !x.s.readers.allow(q.Shard)) {
 		x.refuse(q, pb.FrameError_REASON_OVERLOADED, fsm.ErrOverloaded.Error())
 		return false
@@ -333,6 +362,7 @@ func fingerprint(q *pb.PackedFrame) uint64 {
 	if q.Query {
 		return 0
 	}
+
 	sum := uint64(len(q.Ops))
 	for _, o := range q.Ops {
 		sum = xxh3.HashSeed(o, sum)
@@ -350,6 +380,7 @@ func (x *stream) failed(q *pb.PackedFrame, w *work, err error) {
 	case errors.Is(err, fsm.ErrClosed), errors.Is(err, fsm.ErrTooNew):
 		reason = pb.FrameError_REASON_UNAVAILABLE
 	}
+
 	x.abandon(q, w, reason, err.Error())
 }
 
@@ -365,35 +396,44 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 		x.failed(q, w, err)
 		return
 	}
+
 	if q.Seq%32 == 0 && inject.On(inject.RefuseDone) {
 		out.Code = fsm.Expired
 	}
+
 	if out.Code != fsm.OK {
 		x.abandon(q, w, frameReasons[out.Code], out.Message)
 		return
 	}
+
 	if len(out.Results) != len(w.ops) { // executed earlier, without a fingerprint
 		x.abandon(q, w, pb.FrameError_REASON_INVALID, fmt.Sprintf("frame %d was already used for a different request", q.Seq))
 		return
 	}
+
 	large, err := x.reserveAnswer(out.Results)
 	defer large.End()
+
 	if err != nil { // the shard has the results for the retry
 		x.abandon(q, w, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
 		return
 	}
+
 	r := x.s.replyOf(len(w.ops), resultBytes)
 	r.Id = q.Id
 	r.Index = out.Index
 	r.ShardTimeMs = int64(out.Time)
 	r.DeadlineMs = q.DeadlineMs
+
 	for i, result := range out.Results {
 		w.ops[i].done = serve.Done{Result: result, At: out.Time, Replayed: out.Replayed}
 	}
+
 	if slices.ContainsFunc(out.Results, isMoved) {
 		for i, result := range out.Results {
 			w.ops[i].done.Body = bytes.Clone(result.Body) // the shard reuses this memory
 		}
+
 		x.complete(q, w, r, begin, func(ctx context.Context) ([]int, error) {
 			if err := x.s.forward(ctx, q, w); err != nil {
 				return nil, err
@@ -402,6 +442,7 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 		})
 		return
 	}
+
 	elsewhere := w.finish(x.ctx, r)
 	if len(elsewhere) == 0 {
 		x.s.answered(q.Shard, w, r, begin)
@@ -409,6 +450,7 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 		x.answer(q, r)
 		return
 	}
+
 	x.complete(q, w, r, begin, func(context.Context) ([]int, error) { return elsewhere, nil })
 }
 
@@ -420,13 +462,16 @@ func (x *stream) complete(q *pb.PackedFrame, w *work, r *reply, begin time.Time,
 	go func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(x.ctx), serve.RequestTimeout)
 		defer cancel()
+
 		elsewhere, err := unfinished(ctx)
 		if err != nil {
 			x.abandon(q, w, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
 			return
 		}
+
 		claim := x.s.budget.Begin(x.account)
 		defer claim.End()
+
 		w.carry(budget.With(ctx, claim), elsewhere, r.Results, false)
 		x.s.answered(q.Shard, w, r, begin)
 		x.answer(q, r)
@@ -440,22 +485,28 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	if q.TimeoutMs != 0 {
 		timeout = min(timeout, time.Duration(q.TimeoutMs)*time.Millisecond)
 	}
+
 	ctx, cancel := context.WithTimeout(x.ctx, timeout)
 	defer cancel()
+
 	lists, err := x.reserveLists(ctx, w)
 	defer lists.End()
+
 	if err != nil {
 		x.failed(q, w, err)
 		return
 	}
+
 	var calls []fsm.Call
 	for _, call := range w.frame.Calls {
 		if call.Type != 0 {
 			calls = append(calls, call)
 		}
 	}
+
 	var results []fsm.Result
 	var applied fsm.Applied
+
 	if len(calls) > 0 {
 		if results, applied, err = replica.Query(w.callers.Context(ctx), calls); err != nil {
 			if !fsm.Safe(err) {
@@ -465,6 +516,7 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 			return
 		}
 	}
+
 	if lists == nil {
 		answer, err := x.reserveAnswer(results)
 		defer answer.End()
@@ -473,6 +525,7 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 			return
 		}
 	}
+
 	moved := slices.ContainsFunc(results, isMoved)
 	for i := range w.ops {
 		w.ops[i].done = serve.Done{Result: fsm.Result{Code: fsm.Skipped}, At: applied.Time}
@@ -481,25 +534,30 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 			results = results[1:]
 		}
 	}
+
 	if moved {
 		if err := x.s.forward(ctx, q, w); err != nil {
 			x.abandon(q, w, pb.FrameError_REASON_UNAVAILABLE, err.Error())
 			return
 		}
 	}
+
 	r := x.s.replyOf(len(w.ops), answerBytes)
 	r.Id = q.Id
 	r.Index = applied.Index
 	r.ShardTimeMs = int64(applied.Time)
+
 	elsewhere := w.finish(x.ctx, r)
 	if len(elsewhere) > 0 {
 		carried := x.s.budget.Begin(x.account)
 		defer carried.End()
 		w.carry(budget.With(ctx, carried), elsewhere, r.Results, true)
 	}
+
 	x.s.answered(q.Shard, w, r, begin)
 	if len(elsewhere) == 0 && !moved {
 		x.s.end(w)
 	}
+
 	x.answer(q, r)
 }

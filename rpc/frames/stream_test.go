@@ -78,6 +78,7 @@ func TestReadingStopsWhenAnswersAreNotRead(t *testing.T) {
 		service := newServer(t, &leader{})
 		done := make(chan error)
 		go func() { done <- service.Frames(s) }()
+
 		go func() {
 			for {
 				select {
@@ -88,16 +89,20 @@ func TestReadingStopsWhenAnswersAreNotRead(t *testing.T) {
 			}
 		}()
 		synctest.Wait()
+
 		if s.got != maxFrames+1 { // the last one waits for room
 			t.Errorf("%d frames were read, want %d", s.got, maxFrames+1)
 		}
+
 		for range 10 {
 			<-s.answers
 		}
 		synctest.Wait()
+
 		if s.got != maxFrames+11 {
 			t.Errorf("%d frames were read after ten answers, want %d", s.got, maxFrames+11)
 		}
+
 		cancel()
 		<-done
 	})
@@ -115,16 +120,20 @@ func TestStreamEndsOnShutdownAfterTheLastAnswer(t *testing.T) {
 		go func() { done <- service.Frames(s) }()
 		s.frames <- &pb.PackedFrame{Id: 7}
 		synctest.Wait()
+
 		close(closing)
 		synctest.Wait()
+
 		select {
 		case <-done:
 			t.Fatal("the stream ended before the answer was sent")
 		default:
 		}
+
 		if r := <-s.answers; r.Id != 7 {
 			t.Errorf("got answer %v, want id 7", r)
 		}
+
 		<-done
 		cancel() // as gRPC does when the service returns
 		service.streams.Wait()
@@ -183,6 +192,7 @@ func TestDeadlineMayComeFromAClockThatIsAhead(t *testing.T) {
 		if len(node.frames) != 1 || len(x.queue) != 0 {
 			t.Fatalf("deadline in %d ms: %d frames were proposed, answers %v", deadline-now, len(node.frames), x.queue)
 		}
+
 		// The shard answers an expired frame from the client's window, but does not execute it.
 		if got := int64(node.frames[0].Deadline); (got == deadline) != accepted || (!accepted && got >= now) {
 			t.Errorf("deadline in %d ms: the frame has a deadline in %d ms", deadline-now, got-now)
@@ -205,12 +215,15 @@ func TestMalformedOperationDoesNotAffectOthers(t *testing.T) {
 	x := newStream(local(t.Context()), newServer(t, node))
 	ops := append(packed(&pb.Op{Type: 77}), []byte{0xff})
 	q := &pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: ops}
+
 	x.frame(q)
 	if len(node.frames) != 1 || len(node.frames[0].Calls) != 2 {
 		t.Fatalf("got proposed frames %v and answers %v, want one frame with 2 calls", node.frames, x.queue)
 	}
+
 	skipped := fsm.Result{Code: fsm.Skipped}
 	node.done(fsm.FrameOutcome{Results: []fsm.Result{skipped, skipped}}, nil)
+
 	for i, want := range []string{"no data type 77", "malformed operation"} {
 		if got := x.queue[0].Results[i]; !strings.Contains(got.Message, want) {
 			t.Errorf("operation %d: got %v, want %q", i, got, want)
@@ -223,12 +236,14 @@ func TestFingerprintDependsOnTheOperations(t *testing.T) {
 	node := &leader{now: 1}
 	x := newStream(local(t.Context()), newServer(t, node))
 	wait := &pb.Op{Type: toyType, Method: toyWait}
+
 	other := &pb.Op{Type: toyType, Method: toyWait, Request: []byte("\x0a\x01a")}
 	seen := make(map[uint64]bool)
 	for _, ops := range [][]*pb.Op{{wait}, {other}, {wait, other}, {other, wait}, {wait, wait}} {
 		for i := range 2 {
 			x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...), Id: uint64(i), DeadlineMs: int64(i)})
 		}
+
 		first := node.frames[len(node.frames)-2].Fingerprint
 		again := node.frames[len(node.frames)-1].Fingerprint
 		if first != again || first == 0 || seen[first] {
@@ -288,14 +303,17 @@ func TestQueriesEndAfterTheirTimeout(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			x := newStream(local(t.Context()), newServer(t, &leader{}))
 			begin := time.Now()
+
 			x.frame(&pb.PackedFrame{
 				Client: make([]byte, 16), Shard: 1, Query: true, TimeoutMs: ms,
 				Ops: packed(&pb.Op{Type: toyType, Method: toyAsk}, &pb.Op{Type: toyType, Method: toyAsk}),
 			})
 			x.work.Wait()
+
 			if took := time.Since(begin); took != want {
 				t.Errorf("timeout of %d ms: the query took %v, want %v", ms, took, want)
 			}
+
 			for _, r := range x.queue[0].Results {
 				if codes.Code(r.Code) != codes.Unavailable {
 					t.Errorf("got %v, want Unavailable", r)

@@ -15,6 +15,7 @@ func (w *work) startSpan(t *tracing.Tracer, o *op, traceparent string) {
 	if len(w.callers) == tracing.MaxCallers {
 		return
 	}
+
 	ctx, request := tracing.Accept(context.Background(), "frame", traceparent)
 	if callers := t.Callers(t.Begin(ctx, o.of.SpanName(o.method))); callers != nil {
 		o.request, w.callers = request, append(w.callers, callers...)

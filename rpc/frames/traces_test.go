@@ -17,6 +17,7 @@ func TestTheSpansOfAFrameAreLimitedAndAlwaysEnd(t *testing.T) {
 	const parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 	ops := slices.Repeat([]*pb.Op{{Type: toyType, Method: toyWait, Traceparent: parent}}, fsm.MaxOps)
 	ops[0], ops[1] = &pb.Op{Type: 77, Traceparent: parent}, &pb.Op{Type: toyType, Method: 9, Traceparent: parent}
+
 	for want, end := range map[string]struct {
 		out fsm.FrameOutcome
 		err error
@@ -30,10 +31,12 @@ func TestTheSpansOfAFrameAreLimitedAndAlwaysEnd(t *testing.T) {
 		provider := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans), sdktrace.WithSampler(sdktrace.AlwaysSample()))
 		s.tracer = tracing.New(provider, provider)
 		newStream(local(t.Context()), s).frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...)})
+
 		node.done(end.out, end.err)
 		if started, ended := len(spans.Started()), len(spans.Ended()); started != tracing.MaxCallers || ended != started {
 			t.Fatalf("%s: %d spans started and %d ended, want %d", want, started, ended, tracing.MaxCallers)
 		}
+
 		if got := spans.Ended()[0].Attributes(); !slices.Contains(got, attribute.String("holdfast.code", want)) {
 			t.Errorf("got %v, want the code %s", got, want)
 		}

@@ -30,6 +30,7 @@ func (s *Server) begin(n int) *work {
 	if w == nil {
 		w = &work{}
 	}
+
 	w.ops = slices.Grow(w.ops[:0], n)[:n]
 	w.frame.Calls = slices.Grow(w.frame.Calls[:0], n)[:n]
 	return w
@@ -42,6 +43,7 @@ func (w *work) batchOf(t *serve.Operations) serve.Batch {
 			return w.batches[i].Batch
 		}
 	}
+
 	w.batches = append(w.batches, batch{t, t.Begin(len(w.ops))})
 	return w.batches[len(w.batches)-1].Batch
 }
@@ -51,6 +53,7 @@ func (s *Server) end(w *work) {
 	for _, b := range w.batches {
 		b.End()
 	}
+
 	clear(w.batches)
 	w.batches = w.batches[:0]
 	w.callers = nil
@@ -76,6 +79,7 @@ func (s *Server) replyOf(n, bytes int) *reply {
 	if r == nil {
 		r = &reply{}
 	}
+
 	if cap(r.room) < n {
 		r.room = make([]pb.OpResult, n)
 		r.list = make([]*pb.OpResult, n)
@@ -83,6 +87,7 @@ func (s *Server) replyOf(n, bytes int) *reply {
 			r.list[i] = &r.room[i]
 		}
 	}
+
 	r.Results = r.list[:n]
 	r.buf = slices.Grow(r.buf[:0], bytes*n)
 	return r
@@ -93,9 +98,11 @@ func (s *Server) sent(r *reply) {
 	for _, o := range r.Results {
 		o.Reset()
 	}
+
 	r.Reset()
 	if cap(r.buf) > maxKept {
 		r.buf = nil
 	}
+
 	s.replies.Put(r)
 }

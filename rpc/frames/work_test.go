@@ -15,14 +15,17 @@ func TestReusedWorkIsEmpty(t *testing.T) {
 		w.ops[i] = op{method: 1, err: fsm.ErrClosed}
 		w.frame.Calls[i] = fsm.Call{Type: 1, Body: []byte("somebody's")}
 	}
+
 	ops := w.ops
 	calls := w.frame.Calls
 	s.end(w)
+
 	for i := range ops {
 		if ops[i].err != nil || ops[i].method != 0 || calls[i].Body != nil {
 			t.Errorf("operation %d was not cleared: %+v, %+v", i, ops[i], calls[i])
 		}
 	}
+
 	for _, n := range []int{1, 3, 200, 2} {
 		w := s.begin(n)
 		if len(w.ops) != n || len(w.frame.Calls) != n || len(w.batches) != 0 {
@@ -39,6 +42,7 @@ func TestReusedReplyIsEmpty(t *testing.T) {
 		if len(r.Results) != n || len(r.buf) != 0 || cap(r.buf) < n*resultBytes || r.Id != 0 || r.Error != nil {
 			t.Fatalf("for %d results: got %v", n, r)
 		}
+
 		for i, o := range r.Results {
 			if o.Code != 0 || o.Message != "" || o.Response != nil {
 				t.Fatalf("result %d of %d is not empty: %v", i, n, o)
@@ -47,6 +51,7 @@ func TestReusedReplyIsEmpty(t *testing.T) {
 			o.Message = "m"
 			o.Response = []byte("x")
 		}
+
 		r.Id = 7
 		r.Error = &pb.FrameError{Message: "e"}
 		s.sent(r)

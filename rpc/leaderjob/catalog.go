@@ -21,19 +21,24 @@ func WhenUsed(n Catalog, kind string, start func()) (stop func()) {
 	look := func() {
 		mu.Lock()
 		defer mu.Unlock()
+
 		if over {
 			return
 		}
+
 		view := n.CatalogView()
 		defer view.Close()
+
 		// After an error, starting does no harm.
 		if revision, err := catalog.SettingsRevision(catalog.View(view), kind); err != nil || revision != 0 {
 			over = true
 			start()
 		}
 	}
+
 	stopWatch := n.WatchCatalog(look)
 	look()
+
 	return func() {
 		stopWatch()
 		mu.Lock()

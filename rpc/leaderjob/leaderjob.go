@@ -40,12 +40,15 @@ type tenure struct {
 func WhileLeading(ctx context.Context, n serve.Node, o Options, duties ...Job) {
 	var running sync.WaitGroup
 	defer running.Wait()
+
 	tick := time.NewTimer(sleep.UntilTick(o.Interval))
 	defer tick.Stop()
+
 	led := LedShards(n)
 	if o.Catalog {
 		led = ledCatalog(n)
 	}
+
 	tenures := make(map[uint32]tenure)
 	for {
 		for group, t := range tenures {
@@ -54,16 +57,20 @@ func WhileLeading(ctx context.Context, n serve.Node, o Options, duties ...Job) {
 				delete(tenures, group)
 			}
 		}
+
 		for group, r := range led {
 			if _, begun := tenures[group]; begun {
 				continue
 			}
+
 			leading, end := context.WithCancel(ctx)
 			tenures[group] = tenure{r, termOf(n, group), end}
+
 			for _, duty := range duties {
 				running.Go(func() { duty(leading, group, r) })
 			}
 		}
+
 		select {
 		case <-tick.C:
 			tick.Reset(sleep.UntilTick(o.Interval))
@@ -86,6 +93,7 @@ func LedShards(n serve.Node) iter.Seq2[uint32, serve.Replica] {
 		if t == nil {
 			return
 		}
+
 		for i := range t.Shards {
 			id := t.Shards[i].ID
 			if r, here := n.Replica(id); here && r.IsLeader() && !yield(id, r) {

@@ -25,8 +25,10 @@ func TestADutyRunsOnceForEachTermInWhichTheNodeLeads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil)
 		defer c.Close()
+
 		n := &elected{Node: c}
 		var begun, active atomic.Int64
+
 		ctx, stop := context.WithCancel(t.Context())
 		var running sync.WaitGroup
 		running.Go(func() {
@@ -37,6 +39,7 @@ func TestADutyRunsOnceForEachTermInWhichTheNodeLeads(t *testing.T) {
 				active.Add(-1)
 			})
 		})
+
 		want := func(after string, wantBegun, wantActive int64) {
 			t.Helper()
 			time.Sleep(2 * time.Second)
@@ -45,6 +48,7 @@ func TestADutyRunsOnceForEachTermInWhichTheNodeLeads(t *testing.T) {
 				t.Errorf("after %s: got %d begun and %d active, want %d and %d", after, begun.Load(), active.Load(), wantBegun, wantActive)
 			}
 		}
+
 		want("the start", 3, 3)
 		c.Shard(1).Depose()
 		want("a lost election", 3, 2)

@@ -46,15 +46,18 @@ func NewQueue(ctx context.Context, work func(context.Context, string) (time.Dura
 func (q *Queue) Add(key string) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
 	it := q.items[key]
 	if it == nil {
 		it = &item{}
 		q.items[key] = it
 	}
+
 	it.added = true
 	if it.active || q.ctx.Err() != nil {
 		return
 	}
+
 	it.stopTimer()
 	it.active = true
 	q.ready = append(q.ready, key)
@@ -83,10 +86,12 @@ func (q *Queue) drain() {
 func (q *Queue) take() (key string, ok bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
 	if len(q.ready) == 0 || q.ctx.Err() != nil {
 		q.workers--
 		return "", false
 	}
+
 	key = q.ready[0]
 	q.ready = q.ready[1:]
 	q.items[key].added = false
@@ -96,6 +101,7 @@ func (q *Queue) take() (key string, ok bool) {
 func (q *Queue) finish(key string, delay time.Duration, err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
 	it := q.items[key]
 	if err == nil {
 		it.retry = 0
@@ -103,6 +109,7 @@ func (q *Queue) finish(key string, delay time.Duration, err error) {
 		it.retry = min(max(2*it.retry, minRetry), maxRetry)
 		delay = it.retry
 	}
+
 	switch {
 	case it.added || delay == 0:
 		q.ready = append(q.ready, key)

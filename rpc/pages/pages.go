@@ -111,14 +111,17 @@ func (c *Collector[T]) Append(ctx context.Context, items []Item[T]) error {
 func (c *Collector[T]) enqueue(ctx context.Context, items []Item[T], done chan<- error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.life.Err() != nil {
 		return fsm.ErrClosed
 	}
+
 	for _, item := range items {
 		if q := c.queues[item.Partition]; q != nil && q.size >= maxWaiting {
 			return errFull
 		}
 	}
+
 	for _, item := range items {
 		q, err := c.queueOf(item.Partition)
 		if err != nil {
@@ -135,10 +138,12 @@ func (c *Collector[T]) queueOf(partition string) (*queue[T], error) {
 	if q := c.queues[partition]; q != nil {
 		return q, nil
 	}
+
 	shard, err := serve.ShardAt(c.node, machine.SlotOf([]byte(partition)))
 	if err != nil {
 		return nil, err
 	}
+
 	q := &queue[T]{partition: partition}
 	lane, isRunning := c.lanes[shard]
 	c.queues[partition], c.lanes[shard] = q, append(lane, q)
@@ -154,6 +159,7 @@ func (c *Collector[T]) run(shard uint32) {
 		if len(frame) == 0 {
 			return
 		}
+
 		began := time.Now()
 		c.send(shard, frame)
 		if !isFull {
@@ -167,21 +173,25 @@ func (c *Collector[T]) run(shard uint32) {
 func (c *Collector[T]) take(shard uint32) (frame [][]waiting[T], isFull bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	lane := c.lanes[shard]
 	room := maxFrame
 	for len(lane) > 0 && len(frame) < maxPagesPerFrame && lane[0].items[0].Size <= room {
 		q := lane[0]
 		lane = lane[1:]
+
 		page, size := q.take(min(room, MaxItem))
 		if room -= size; len(page) > 0 {
 			frame = append(frame, page)
 		}
+
 		if len(q.items) > 0 {
 			lane = append(lane, q)
 		} else {
 			delete(c.queues, q.partition)
 		}
 	}
+
 	c.lanes[shard] = lane
 	if len(frame) == 0 {
 		delete(c.lanes, shard)
@@ -196,6 +206,7 @@ func (q *queue[T]) take(room int) (page []waiting[T], size int) {
 		q.items[0] = waiting[T]{} // or the array would keep its memory
 		q.items = q.items[1:]
 		q.size -= item.Size
+
 		if item.request.Err() == nil {
 			page = append(page, item)
 			size += item.Size
@@ -213,8 +224,10 @@ func (c *Collector[T]) send(shard uint32, frame [][]waiting[T]) {
 		}
 		calls[i] = c.encode(page[0].Partition, values)
 	}
+
 	ctx, cancel := context.WithTimeout(c.life, timeout)
 	defer cancel()
+
 	out, err := c.node.Do(ctx, shard, calls)
 	err = cmp.Or(err, out.Err())
 	for i, page := range frame {

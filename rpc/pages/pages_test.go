@@ -36,6 +36,7 @@ func withCollector(t *testing.T, test func(t *testing.T, s *slowShard, add func(
 		s := &slowShard{}
 		c := New(s, func(_ string, values []int) fsm.Call { return fsm.Call{Op: uint8(len(values))} })
 		defer c.Close()
+
 		test(t, s, func(partition string, sizes ...int) error {
 			var items []Item[int]
 			for _, size := range sizes {
@@ -53,6 +54,7 @@ func TestItemsThatWaitShareAPage(t *testing.T) {
 			callers.Go(func() { _ = add("aa", 100) })
 			synctest.Wait()
 		}
+
 		if callers.Wait(); len(s.frames) != 2 || s.frames[1][0].Op != 20 {
 			t.Errorf("got the frames %v, want one item at once, and then a page with 20", s.frames)
 		}
@@ -65,13 +67,16 @@ func TestAFullPartitionRefusesMoreAndDoesNotDelayAnother(t *testing.T) {
 		for i := range sizes {
 			sizes[i] = MaxItem
 		}
+
 		var busy sync.WaitGroup
 		defer busy.Wait()
+
 		busy.Go(func() { _ = add("aa", sizes...) })
 		synctest.Wait()
 		if err := add("aa", 1); !errors.Is(err, fsm.ErrOverloaded) {
 			t.Errorf("got %v, want ErrOverloaded", err)
 		}
+
 		began := time.Now()
 		if err := add("bb", MaxItem); err != nil || time.Since(began) > 30*time.Millisecond {
 			t.Errorf("another partition: got %v after %v, want its turn within three frames", err, time.Since(began))

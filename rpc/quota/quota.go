@@ -155,9 +155,11 @@ func (t *Tracker) lookUp(id string) (_ *estimate, isDue bool) {
 		if t.known == nil {
 			t.known = make(map[string]*estimate)
 		}
+
 		maps.DeleteFunc(t.known, func(_ string, old *estimate) bool {
 			return !old.measuredAt.IsZero() && time.Since(old.measuredAt) > forgetAfter
 		})
+
 		e = &estimate{}
 		t.known[id] = e
 	}

@@ -93,6 +93,7 @@ func TestNoQuotaIsStoredWhileANodeIsOlder(t *testing.T) {
 	if got := Initial(older, false); got != nil {
 		t.Errorf("a new container got the quota %d, want none", *got)
 	}
+
 	if err := Check(older, new(int64(1))); !errors.Is(err, fsm.ErrTooNew) {
 		t.Errorf("got %v for a quota, want ErrTooNew", err)
 	}

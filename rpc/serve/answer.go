@@ -48,24 +48,29 @@ func (o *operation) executeWithin(ctx context.Context, q proto.Message) (proto.M
 	if o.list {
 		reserved += PageMemory
 	}
+
 	if reserved > 0 {
 		if err := claim.Reserve(ctx, reserved); err != nil {
 			return nil, err
 		}
 	}
+
 	r, err := o.execute(ctx, q)
 	copies, _ := ctx.Value(copiesKey{}).(int64)
 	if err != nil || copies == 0 {
 		claim.Add(-reserved)
 		return r, err
 	}
+
 	size := int64(codec.Size(r))
 	claim.Add(size - reserved)
+
 	more := size * (copies - 1)
 	if more <= budget.Small {
 		claim.Add(more)
 		return r, nil
 	}
+
 	err = claim.Reserve(ctx, more)
 	if errors.Is(err, budget.ErrFull) && (o.Access == Read || o.Audit == DataRead) {
 		return nil, err
@@ -93,6 +98,7 @@ func jsonIn(m protoreflect.Message) (bytes int64) {
 			bytes += parsedSize(v.String())
 		}
 	}
+
 	for f, v := range m.Range {
 		switch {
 		case f.IsMap():
@@ -107,6 +113,7 @@ func jsonIn(m protoreflect.Message) (bytes int64) {
 			add(f, v)
 		}
 	}
+
 	return bytes
 }
 

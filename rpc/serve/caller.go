@@ -133,6 +133,7 @@ func CheckKey(key string) error {
 	if len(key) > maxKeyBytes {
 		return Invalidf("the idempotency key has %d bytes, at most %d are allowed", len(key), maxKeyBytes)
 	}
+
 	for i := range len(key) {
 		if key[i] < ' ' || key[i] > '~' {
 			return Invalidf("the idempotency key %q has characters that are not printable ASCII", key)
@@ -156,13 +157,16 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 	if w, ok := ctx.Value(whoKey{}).(Who); ok {
 		return Framed(n, w), nil
 	}
+
 	key := IdempotencyKey(ctx)
 	if key == "" {
 		return Anonymous(n), nil
 	}
+
 	if err := CheckSentKey(ctx); err != nil {
 		return Caller{}, err
 	}
+
 	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(q)
 	if err != nil { // some services accept text that is not UTF-8, which the protobuf library cannot encode
 		text, err = codec.Marshal(q)
@@ -170,6 +174,7 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 	if err != nil {
 		return Caller{}, err
 	}
+
 	fingerprint := max(xxh3.HashSeed(text, xxh3.HashString(string(q.ProtoReflect().Descriptor().FullName()))), 1)
 	owner := OwnerOf(n, access.From(ctx))
 	out, err := recordKey(ctx, n, owner, key, fingerprint)
@@ -182,6 +187,7 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 	if err != nil {
 		return Caller{}, fmt.Errorf("record the idempotency key: %w", err)
 	}
+
 	hash := xxh3.HashString128(key)
 	return Caller{ID: hash.Lo, Named: true, Repeated: out.Replayed, Propose: named(n, owner, key, hash, fingerprint), key: key, owner: owner}, nil
 }
@@ -207,6 +213,7 @@ func recordKey(ctx context.Context, n Node, owner uint64, key string, fingerprin
 	if !ok {
 		return fsm.FrameOutcome{}, fsm.ErrNotLeader
 	}
+
 	propose := named(n, owner, key, xxh3.HashString128Seed(key, 1), fingerprint)
 	slot := routing.Slot(key)
 	for {
@@ -214,6 +221,7 @@ func recordKey(ctx context.Context, n Node, owner uint64, key string, fingerprin
 		if err != nil || hadSlot(n, home, slot, out.Index) {
 			return out, err
 		}
+
 		// A placeholder has no slot, so a shard accepts it even if the key has moved.
 		next, err := ShardAfter(ctx, n, home, slot)
 		if err != nil || next == home {
@@ -239,6 +247,7 @@ func named(n Node, owner uint64, key string, hash xxh3.Uint128, fingerprint uint
 	if strings.HasPrefix(key, privateKey) {
 		client = PrivateClient(client)
 	}
+
 	return func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		return n.Propose(ctx, group, &fsm.Frame{
 			Client: client, Seq: id.Number, Deadline: id.deadline(n.Now(group) + fsm.Time(RequestTimeout.Milliseconds())),
@@ -265,6 +274,7 @@ func Framed(n Node, w Who) Caller {
 		if id.Choice != 0 { // a request that was started in time may be completed later
 			deadline += fsm.Time(RequestTimeout.Milliseconds())
 		}
+
 		return n.Propose(ctx, group, &fsm.Frame{
 			Client: client, Seq: id.Number, Fingerprint: id.Choice, Deadline: id.deadline(deadline), Calls: []fsm.Call{call},
 			Owner: OwnerOf(n, w.Principal),

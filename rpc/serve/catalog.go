@@ -35,10 +35,12 @@ func Actor(ctx context.Context) string {
 		}
 		return strings.TrimSpace(name + " " + Address(ctx))
 	}
+
 	var parts []string
 	if v := md.Get("holdfast-actor"); len(v) > 0 && v[0] != "" {
 		parts = append(parts, v[0][:min(len(v[0]), 128)])
 	}
+
 	if v := md.Get("x-forwarded-for"); len(v) > 0 {
 		parts = append(parts, v[0][:min(len(v[0]), 128)])
 	} else if p, ok := peer.FromContext(ctx); ok {
@@ -64,6 +66,7 @@ func AskCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) {
 	if err != nil {
 		return none, err
 	}
+
 	if err := results[0].Err(); err != nil {
 		return none, err
 	}
@@ -76,22 +79,26 @@ func InCatalog[R any, P message.Of[R]](ctx context.Context, n Node, typeID, op u
 	if message.HasUnknown(q.ProtoReflect()) { // replicas would stop at an unknown field
 		return nil, Invalidf("the request has a field that this node does not know")
 	}
+
 	body, err := codec.Marshal(q)
 	if err != nil {
 		return nil, err
 	}
+
 	var out fsm.FrameOutcome
 	if calls := []fsm.Call{{Type: typeID, Op: op, Body: body}}; op >= FirstQuery {
 		out.Results, _, err = n.Query(ctx, CatalogGroup, calls)
 	} else {
 		out, err = n.Do(ctx, CatalogGroup, calls)
 	}
+
 	if err != nil {
 		return nil, err
 	}
 	if body, err = Only(out); err != nil {
 		return nil, err
 	}
+
 	r := P(new(R))
 	return r, r.UnmarshalVT(body)
 }

@@ -109,6 +109,7 @@ func KindOf(err error) Kind {
 		errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return Unavailable
 	}
+
 	return Internal
 }
 
@@ -165,18 +166,22 @@ func StatusOf(err error) error {
 	if err == nil {
 		return nil
 	}
+
 	var own *Failure
 	if _, is := err.(interface{ GRPCStatus() *status.Status }); is || errors.As(err, &own) { //nolint:errorlint // a wrapped status is not enough
 		return err
 	}
+
 	k := KindOf(err)
 	info := &errdetails.ErrorInfo{Reason: k.Reason, Domain: "holdfast", Metadata: map[string]string{"retryable": "false"}}
 	if k.Retryable {
 		info.Metadata["retryable"] = "true"
 	}
+
 	if holder := HolderOf(err); holder != "" {
 		info.Metadata["holder"] = holder
 	}
+
 	s := status.New(k.Code, err.Error())
 	with, detailErr := s.WithDetails(info)
 	if detailErr == nil && k == Overloaded {
@@ -197,6 +202,7 @@ func (t *Table) Contain(err *error) {
 	if value == http.ErrAbortHandler { //nolint:errorlint // net/http compares it in the same way
 		panic(value)
 	}
+
 	t.log.Error("an operation has panicked; please report this bug", "panic", fmt.Sprintf("%T", value), "stack", string(debug.Stack()))
 	*err = fmt.Errorf("%w: the node has a bug, which its log describes", fsm.ErrOutcomeUnknown)
 }

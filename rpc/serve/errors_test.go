@@ -45,6 +45,7 @@ func TestStatusHasTheCodeReasonAndAdviceOfTheErrorTable(t *testing.T) {
 			if s.Code() != tt.code || !strings.HasPrefix(s.Message(), "do something: ") {
 				t.Errorf("got %v %q, want %v", s.Code(), s.Message(), tt.code)
 			}
+
 			var info *errdetails.ErrorInfo
 			var retry *errdetails.RetryInfo
 			for _, d := range s.Details() {
@@ -55,6 +56,7 @@ func TestStatusHasTheCodeReasonAndAdviceOfTheErrorTable(t *testing.T) {
 					retry = d
 				}
 			}
+
 			if info == nil || info.Reason != tt.reason || info.Domain != "holdfast" || info.Metadata["retryable"] != fmt.Sprint(tt.retryable) {
 				t.Errorf("got details %v, want reason %s, retryable %v", info, tt.reason, tt.retryable)
 			}
@@ -63,6 +65,7 @@ func TestStatusHasTheCodeReasonAndAdviceOfTheErrorTable(t *testing.T) {
 			}
 		})
 	}
+
 	if serve.StatusOf(nil) != nil {
 		t.Error("StatusOf(nil) is not nil")
 	}
@@ -77,6 +80,7 @@ func TestDocumentedErrorTableIsComplete(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, k := range []serve.Kind{serve.Invalid, serve.NotFound, serve.Conflict, serve.LeaseLost, serve.Duplicate, serve.ApprovalRequired, serve.Exhausted, serve.DiskFull, serve.Expired, serve.Overloaded, serve.Unavailable, serve.OutcomeUnknown, serve.TokenRejected, serve.Unauthenticated, serve.PermissionDenied, serve.Internal} {
 		row := ""
 		for line := range strings.Lines(string(text)) {
@@ -84,6 +88,7 @@ func TestDocumentedErrorTableIsComplete(t *testing.T) {
 				row = line
 			}
 		}
+
 		screaming := strings.ToUpper(k.Code.String())
 		if row == "" || !strings.Contains(strings.ReplaceAll(strings.ToUpper(row), "_", ""), screaming) {
 			t.Errorf("%s %v: the documented row is %q", k.Reason, k.Code, row)

@@ -123,6 +123,7 @@ func (t *Table) ObserveOwn(ctx context.Context, area access.Area, operation stri
 	if t.hook == nil {
 		return run()
 	}
+
 	c := &Call{Info: Info{Rule: Rule{Area: area, Role: Admin}, Name: operation, Audit: ConfigChange}, Request: q, Own: true}
 	ctx = access.With(ctx, access.Unrestricted(access.NodeName))
 	_, err := t.hook.Around(ctx, c, func(context.Context) (proto.Message, error) { return nil, run() })

@@ -34,12 +34,15 @@ func ReadableJSON(text []byte) []byte {
 	if utf8.Valid(text) && !surrogate.Match(text) {
 		return text
 	}
+
 	d := json.NewDecoder(bytes.NewReader(text))
 	d.UseNumber()
+
 	var value any
 	if d.Decode(&value) != nil {
 		return text
 	}
+
 	again, err := json.Marshal(value)
 	if err != nil {
 		return text
@@ -73,6 +76,7 @@ func CheckQuery(r *http.Request, names ...string) error {
 	if err != nil {
 		return Invalidf("the query of the URL: %v", err)
 	}
+
 	for name, values := range query {
 		if !slices.Contains(names, name) || len(values) > 1 {
 			return Invalidf("unknown or repeated query parameter %.64q: this call takes %s", name, cmp.Or(strings.Join(names, ", "), "none"))

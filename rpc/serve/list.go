@@ -28,13 +28,16 @@ func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, q
 	if err != nil {
 		return "", err
 	}
+
 	if err := CheckText("prefix", q.GetPrefix()); err != nil {
 		return "", err
 	}
+
 	from, err := base64.RawURLEncoding.DecodeString(q.GetPageToken())
 	if err != nil || len(from) > MaxField+1 {
 		return "", ErrPageToken
 	}
+
 	var page message.Listed
 	for _, keys := range rangesOf(patterns, max(q.GetPrefix(), string(from)), q.GetPrefix()+afterAll) {
 		keys.Limit = size - len(page.Rows)
@@ -42,12 +45,14 @@ func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, q
 		if err != nil {
 			return "", err
 		}
+
 		page.Rows = append(page.Rows, part.Rows...)
 		page.More = part.More
 		if page.More {
 			break
 		}
 	}
+
 	for _, row := range page.Rows {
 		m := P(new(T))
 		if err := m.UnmarshalVT([]byte(row.Value)); err != nil {
@@ -55,6 +60,7 @@ func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, q
 		}
 		add(row.Key, m)
 	}
+
 	if !page.More {
 		return "", nil
 	}
@@ -66,6 +72,7 @@ func rangesOf(patterns []string, lower, upper string) (ranges []message.Range) {
 	if patterns == nil {
 		patterns = []string{"*"}
 	}
+
 	var allowed []message.Range
 	for _, pattern := range patterns {
 		if prefix, wild := strings.CutSuffix(pattern, "*"); wild {
@@ -74,6 +81,7 @@ func rangesOf(patterns []string, lower, upper string) (ranges []message.Range) {
 			allowed = append(allowed, message.Range{Lower: pattern, Upper: pattern + "\x00"})
 		}
 	}
+
 	slices.SortFunc(allowed, func(a, b message.Range) int { return strings.Compare(a.Lower, b.Lower) })
 	for _, r := range allowed {
 		r.Lower = max(r.Lower, lower)
@@ -83,6 +91,7 @@ func rangesOf(patterns []string, lower, upper string) (ranges []message.Range) {
 			lower = r.Upper // the next range may lie within this one
 		}
 	}
+
 	return ranges
 }
 
@@ -98,19 +107,24 @@ func listRange(ctx context.Context, n Node, query fsm.Call, keys message.Range) 
 		if l.More && len(l.Rows) > 0 {
 			complete = min(complete, l.Rows[len(l.Rows)-1].Key)
 		}
+
 		rows := append(first.Rows, l.Rows...)
 		slices.SortFunc(rows, func(a, b message.ListedRow) int { return strings.Compare(a.Key, b.Key) })
+
 		kept := 0
 		size := 0
 		for kept < min(len(rows), keys.Limit) && rows[kept].Key <= complete && size < MaxPageBytes {
 			size += len(rows[kept].Key) + len(rows[kept].Value)
 			kept++
 		}
+
 		if kept < len(rows) && kept > 0 {
 			complete = rows[kept-1].Key
 		}
+
 		first = message.Listed{Rows: rows[:kept], More: first.More || l.More || kept < len(rows)}
 		return query, false, nil
 	})
+
 	return first, err
 }

@@ -42,10 +42,12 @@ func (l Local) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.Ca
 	if md, ok := metadata.FromOutgoingContext(ctx); ok { // created by the gateway from the HTTP headers
 		ctx = metadata.NewIncomingContext(ctx, md)
 	}
+
 	answer, err := l.Call(ctx, method, q.(proto.Message))
 	if err != nil {
 		return err
 	}
+
 	proto.Merge(r.(proto.Message), answer)
 	return nil
 }
@@ -77,9 +79,11 @@ func (t *Table) CallAs(ctx context.Context, p *access.Principal, method string, 
 	t.adding.RLock()
 	o := t.methods[method]
 	t.adding.RUnlock()
+
 	if o == nil || o.request == nil {
 		return nil, noMethod(method)
 	}
+
 	ctx = WithResponseCopies(ctx, 0)
 	return o.call(access.With(metadata.NewIncomingContext(context.WithValue(ctx, whoKey{}, nil), nil), p), q)
 }

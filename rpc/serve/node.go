@@ -101,6 +101,7 @@ func AwaitCatalog(ctx context.Context, n Node) error {
 	if !here {
 		return nil
 	}
+
 	_, leader, err := n.Query(ctx, CatalogGroup, []fsm.Call{{Op: fsm.OpHalf}})
 	for err == nil && own.Applied().Index < leader.Index {
 		err = sleep.For(ctx, 10*time.Millisecond)

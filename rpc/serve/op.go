@@ -84,10 +84,12 @@ func DirectStep[Q any, P Request[Q]](number uint8, q P) (Step, error) {
 	if message.HasUnknown(q.ProtoReflect()) { // replicas would stop at an unknown field
 		return Step{}, Invalidf("the request has a field that this node does not know")
 	}
+
 	key := q.RoutingKey()
 	if err := CheckText("the key of the request", key); err != nil { // replicas cache keys, even those of rows that do not exist
 		return Step{}, err
 	}
+
 	body, err := codec.Marshal(q)
 	if err != nil {
 		return Step{}, err
@@ -104,6 +106,7 @@ func Ask[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Context, n No
 	if err != nil {
 		return nil, err
 	}
+
 	r := PR(new(R))
 	step.Finish = func(d Done) (proto.Message, error) {
 		if err := d.Err(); err != nil {
@@ -111,6 +114,7 @@ func Ask[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Context, n No
 		}
 		return r, codec.Unmarshal(d.Body, r)
 	}
+
 	if _, err := Run(ctx, n, q, step, typeID); err != nil {
 		return nil, err
 	}

@@ -38,22 +38,26 @@ func (r Router) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.Fra
 	if err != nil || !forwards(ctx, out.Results) {
 		return out, err
 	}
+
 	executed := slices.ContainsFunc(out.Results, func(r fsm.Result) bool { return !isMoved(r) })
 	err = r.forward(ctx, group, calls, out.Results, func(shard uint32, part []fsm.Call, first bool) ([]fsm.Result, error) {
 		next, err := r.Do(ctx, shard, part)
 		if err == nil {
 			err = next.Err()
 		}
+
 		if first {
 			out.Index = next.Index
 			out.Time = next.Time
 		}
+
 		executed = executed || err == nil
 		return next.Results, err
 	})
 	if err != nil && executed {
 		err = fmt.Errorf("%w: only some calls were executed: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
+
 	return out, err
 }
 
@@ -64,6 +68,7 @@ func (r Router) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.Fr
 	if err != nil || !f.Forwardable() || !forwards(ctx, out.Results) {
 		return out, err
 	}
+
 	shard, err := r.target(ctx, group, out.Results[0])
 	if err != nil || shard == group {
 		return out, err
@@ -77,6 +82,7 @@ func (r Router) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fs
 	if err != nil || !forwards(ctx, results) {
 		return results, applied, err
 	}
+
 	err = r.forward(ctx, group, calls, results, func(shard uint32, part []fsm.Call, first bool) ([]fsm.Result, error) {
 		answers, at, err := r.Query(ctx, shard, part)
 		if first {
@@ -110,19 +116,23 @@ func (r Router) forward(ctx context.Context, group uint32, calls []fsm.Call, res
 		}
 		positions[shard] = append(positions[shard], i)
 	}
+
 	for _, shard := range shards {
 		var part []fsm.Call
 		for _, i := range positions[shard] {
 			part = append(part, calls[i])
 		}
+
 		answers, err := send(shard, part, positions[shard][0] == 0)
 		if err != nil {
 			return err
 		}
+
 		for k, i := range positions[shard] {
 			results[i] = answers[k]
 		}
 	}
+
 	return nil
 }
 

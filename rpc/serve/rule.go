@@ -49,6 +49,7 @@ func On[Q any](o Op, name func(*Q) string) Op {
 func OnAll[Q any](o Op, names func(*Q) []string) Op {
 	others := o.names
 	o.scope = max(o.scope, Named)
+
 	o.names = func(request any) []string {
 		if q, ok := request.(*Q); ok {
 			return names(q)
@@ -100,6 +101,7 @@ func (r *Rule) Admit(p *access.Principal) error {
 	if r.Scope == AnyArea {
 		return Deny(p, r.Role, access.Everything, "*")
 	}
+
 	err := Deny(p, r.Role, r.Area, "*")
 	if r.Scope != WholeArea && KindOf(err) == PermissionDenied { // otherwise, operators would grant more than is needed
 		return Errorf(PermissionDenied, `%s lacks the grant "%s:%s" for the names that it uses`, p.Name, r.Role, r.Area)
@@ -127,6 +129,7 @@ func (o *operation) authorize(p *access.Principal, q any) error {
 	if o.rule.allowsAll(p) {
 		return nil
 	}
+
 	names := o.namesOf(q)
 	if i := slices.IndexFunc(names, func(name string) bool { return !p.May(o.Access, o.rule.Area, name) }); i >= 0 {
 		return Deny(p, o.Access, o.rule.Area, names[i])
@@ -207,6 +210,7 @@ func WhileValid(ctx context.Context) (context.Context, context.CancelFunc) {
 	if p == nil || p.Valid == nil {
 		return ctx, func() {}
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	var check func()
 	check = func() {
@@ -218,6 +222,7 @@ func WhileValid(ctx context.Context) (context.Context, context.CancelFunc) {
 			cancel(errCredentialEnded)
 		}
 	}
+
 	first := time.AfterFunc(validInterval, check)
 	return ctx, func() {
 		first.Stop()

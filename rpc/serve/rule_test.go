@@ -34,6 +34,7 @@ func withRules(t *testing.T, test func(t *testing.T, c *servetest.Cluster, execu
 			executed.Add(1)
 			return q, nil
 		}
+
 		ops := []serve.Op{
 			serve.Handled("Whole", wholeOp, serve.Write, serve.Traffic, count),
 			serve.OnAll(serve.Handled("Named", namedOp, serve.Write, serve.Traffic, count), func(q *limitspb.CheckRequest) []string { return strings.Fields(q.ClientId) }),
@@ -44,15 +45,18 @@ func withRules(t *testing.T, test func(t *testing.T, c *servetest.Cluster, execu
 				return count(ctx, q)
 			}).Filtered(),
 		}
+
 		c := servetest.New(t, nil, limits.Type, serve.Type{
 			Area: access.Links, State: fsm.Type{ID: 9, Name: "toy"},
 			Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: ops}, nil },
 		})
 		defer c.Close()
+
 		c.REST("POST", "/api/v1/policies", `{"name":"p","rate_limit":10,"time_window":60}`)
 		if _, err := limitspb.NewPoliciesClient(c.Conn).AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: "p", ClientIds: []string{"a"}}); err != nil {
 			t.Fatal(err)
 		}
+
 		test(t, c, &executed)
 	})
 }
@@ -70,6 +74,7 @@ func wantReasons(t *testing.T, c *servetest.Cluster, p *access.Principal, ops []
 	for _, result := range r.Results {
 		got = append(got, result.Reason)
 	}
+
 	if !slices.Equal(got, want) {
 		t.Errorf("got %q, %v, want %q", got, r.Error, want)
 	}
@@ -89,9 +94,11 @@ func TestEachOperationOfAFrameIsDeniedAlone(t *testing.T) {
 			opOn(9, wholeOp, "shop/a"), opOn(9, namedOp, "shop/a shop/b"), opOn(9, namedOp, "shop/a bank/a"), opOn(9, namedOp, ""),
 			opOn(9, filteredOp, "shop/a"), opOn(9, filteredOp, "bank/a"), opOn(1, 1, "a"),
 		}, no, "", no, no, "", no, no)
+
 		if executed.Load() != 2 {
 			t.Errorf("got %d executions, want 2", executed.Load())
 		}
+
 		wantRemaining(t, c.As(c.Conn.Default), 9)
 	})
 }

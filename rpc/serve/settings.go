@@ -108,13 +108,16 @@ func (k SettingKind[T, P]) Open(env Env) (*Settings[T, P], error) {
 	if env.Types.SettingKind(kind) == nil {
 		return nil, fmt.Errorf("no type declares the settings %q, so a backup with them could not be restored: add them to Type.Settings", kind)
 	}
+
 	s := &Settings[T, P]{node: env.Node, kind: kind, level: max(k.Level, env.Types.settingLevel(kind)), valid: k.Valid}
 	s.list.Store(new([]Setting[P]))
+
 	s.stop = env.Node.WatchCatalog(func() {
 		if err := s.refresh(); err != nil {
 			env.Log.Error("cannot read settings; the previous ones stay in use", "kind", kind, "error", err)
 		}
 	})
+
 	if err := s.refresh(); err != nil {
 		s.stop()
 		return nil, err
@@ -128,16 +131,20 @@ func (s *Settings[T, P]) Close() { s.stop() }
 func (s *Settings[T, P]) refresh() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	view := s.node.CatalogView()
 	defer view.Close()
+
 	revision, err := catalog.SettingsRevision(catalog.View(view), s.kind)
 	if err != nil || revision == s.revision {
 		return err
 	}
+
 	stored, err := catalog.Settings(catalog.View(view), s.kind)
 	if err != nil {
 		return err
 	}
+
 	list := make([]Setting[P], len(stored))
 	for i, one := range stored {
 		list[i] = Setting[P]{one.Name, new(T), one.Revision, one.Updated}
@@ -145,6 +152,7 @@ func (s *Settings[T, P]) refresh() error {
 			return fmt.Errorf("decode a %s: %w", s.kind, err)
 		}
 	}
+
 	s.revision = revision
 	s.list.Store(&list)
 	return nil
@@ -163,6 +171,7 @@ func (s *Settings[T, P]) CheckShare(owns func(Setting[P]) bool) error {
 			own++
 		}
 	}
+
 	if own > 0 && own >= catalog.MaxSettings-len(list) {
 		return fsm.Errorf(fsm.Exhausted, "cannot add a %s: the names of this caller have %d, more than is left for others; delete one first", s.kind, own)
 	}
@@ -210,10 +219,12 @@ func (s *Settings[T, P]) Put(ctx context.Context, name string, value P, expected
 	if err != nil {
 		return Setting[P]{}, err
 	}
+
 	edit := catalog.SettingEdit{Name: name, Value: b}
 	if expected != AnyRevision {
 		edit.Expected = &expected
 	}
+
 	stored, err := s.edit(ctx, edit)
 	if err != nil {
 		return Setting[P]{}, err
@@ -226,15 +237,18 @@ func (s *Settings[T, P]) Put(ctx context.Context, name string, value P, expected
 func (s *Settings[T, P]) Update(ctx context.Context, name string, next func(old P) (P, error)) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
+
 	for {
 		if err := s.CatchUp(ctx); err != nil {
 			return nil, err
 		}
+
 		old, _ := s.Get(name)
 		value, err := next(old.Value)
 		if err != nil {
 			return nil, err
 		}
+
 		if _, err := s.Put(ctx, name, value, old.Revision); CodeOf(err) != fsm.Conflict {
 			return value, err
 		}
@@ -319,15 +333,19 @@ func (s *Settings[T, P]) editOnce(ctx context.Context, c Caller, edit catalog.Se
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, RequestTimeout)
 	defer cancel()
+
 	out, err := c.Propose(ctx, CatalogGroup, CallID{Number: 1}, call)
 	if err != nil {
 		return err
 	}
+
 	if _, err := Only(out); err != nil {
 		return err
 	}
+
 	s.node.SpreadCatalog(ctx, out.Index)
 	return nil
 }

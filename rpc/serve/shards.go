@@ -38,6 +38,7 @@ func HasSplit(n Node, shard uint32) bool {
 			}
 		}
 	}
+
 	replica, here := n.Replica(shard)
 	return here && replica.Applied().Half.Index != 0
 }
@@ -49,6 +50,7 @@ func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (answ
 	if !ok {
 		return nil, covered, ErrNoTopology
 	}
+
 	results, _, err := n.Query(ctx, shard, []fsm.Call{query, {Op: fsm.OpHalf}})
 	if err == nil {
 		err = results[0].Err()
@@ -59,6 +61,7 @@ func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (answ
 	if err := results[1].Err(); err != nil {
 		return nil, covered, err
 	}
+
 	half, err := fsm.DecodeHalf(results[1].Body)
 	if err == nil && !half.Slots().Covers(covered) {
 		covered, err = half.Slots(), n.CatchUp(ctx, shard)
@@ -73,8 +76,10 @@ func inShards(n Node, slots fsm.Slots, visit func(shard uint32, own fsm.Slots) e
 	if t == nil {
 		return ErrNoTopology
 	}
+
 	var visits errgroup.Group
 	visits.SetLimit(parallelShards)
+
 	missing := int(slots.Last-slots.First) + 1
 	for i := range t.Shards {
 		if s := &t.Shards[i]; slots.Has(s.First) {
@@ -82,6 +87,7 @@ func inShards(n Node, slots fsm.Slots, visit func(shard uint32, own fsm.Slots) e
 			visits.Go(func() error { return visit(s.ID, fsm.Slots{First: s.First, Last: s.Last}) })
 		}
 	}
+
 	if err := visits.Wait(); err != nil || missing == 0 {
 		return err
 	}
@@ -100,6 +106,7 @@ func EachShard(ctx context.Context, n Node, query fsm.Call, add func(shard uint3
 	if err != nil {
 		return err
 	}
+
 	for _, slot := range slices.Sorted(maps.Keys(shards)) {
 		if err := add(shards[slot], answers[slot]); err != nil {
 			return err
@@ -113,9 +120,11 @@ func EachShard(ctx context.Context, n Node, query fsm.Call, add func(shard uint3
 func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Call, add func(shard uint32, answer []byte) (next C, more bool, err error)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	turn := make(chan struct{}, 1) // held during add, which may wait
 	var failed sync.Once
 	var cause error
+
 	var read func(fsm.Slots, C) error
 	pages := func(shard uint32, own fsm.Slots, cursor C) error {
 		for more := true; more; {
@@ -126,27 +135,33 @@ func EachPage[C any](ctx context.Context, n Node, first C, query func(C) fsm.Cal
 			if err != nil {
 				return err
 			}
+
 			own = covered
 			turn <- struct{}{}
 			cursor, more, err = add(shard, answer)
 			<-turn
+
 			if err != nil {
 				return err
 			}
 		}
+
 		return nil
 	}
+
 	read = func(slots fsm.Slots, cursor C) error {
 		return inShards(n, slots, func(shard uint32, own fsm.Slots) error {
 			err := pages(shard, own, cursor)
 			if err == nil {
 				return nil
 			}
+
 			failed.Do(func() { cause = err })
 			cancel()
 			return cause
 		})
 	}
+
 	return read(fsm.Slots{Last: math.MaxUint16}, first)
 }
 
@@ -167,6 +182,7 @@ func AllShards(ctx context.Context, n Node, visit func(ctx context.Context, shar
 		}
 		return nil
 	}
+
 	return inShards(n, fsm.Slots{Last: math.MaxUint16}, cover)
 }
 
@@ -182,8 +198,10 @@ func BySlot[T any](ctx context.Context, n Node, items []T, slot func(T) uint16, 
 		}
 		parts[shard] = append(parts[shard], item)
 	}
+
 	var sent errgroup.Group
 	sent.SetLimit(parallelShards)
+
 	for shard, part := range parts {
 		sent.Go(func() error {
 			err := send(ctx, shard, part)
@@ -193,5 +211,6 @@ func BySlot[T any](ctx context.Context, n Node, items []T, slot func(T) uint16, 
 			return err
 		})
 	}
+
 	return sent.Wait()
 }

@@ -37,6 +37,7 @@ func (f *Operations) Authorize(p *access.Principal, number uint32, request []byt
 	if err := o.rule.Admit(p); err != nil || o.names == nil {
 		return err
 	}
+
 	q, err := o.readFramed(request)
 	if err != nil {
 		return err
@@ -59,6 +60,7 @@ func (f *Operations) Begin(n int) Batch {
 	if b == nil {
 		b = &steps{of: f}
 	}
+
 	b.list = slices.Grow(b.list[:0], n)[:n]
 	if f.batch != nil {
 		return f.batch(n, b)
@@ -91,14 +93,17 @@ func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (_ fsm.Call
 	if err := o.known(); err != nil {
 		return fsm.Noop(), err
 	}
+
 	s := &b.list[i]
 	s.op = o
 	w.rule = &o.rule
+
 	if o.watched.Load() {
 		if s.watched, err = o.readFramed(request); err != nil {
 			return fsm.Noop(), err
 		}
 	}
+
 	if o.plan == nil {
 		s.Step = Step{Complete: func(ctx context.Context, _ Done) (proto.Message, error) {
 			q, err := o.readFramed(request)
@@ -109,6 +114,7 @@ func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (_ fsm.Call
 		}}
 		return fsm.Noop(), nil
 	}
+
 	q, err := o.readFramed(request)
 	if err == nil {
 		s.Step, err = o.plan(q, w)
@@ -116,18 +122,22 @@ func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (_ fsm.Call
 	if err != nil {
 		return fsm.Noop(), err
 	}
+
 	call := s.call(b.of.id)
 	if call.Op == 0 {
 		return fsm.Noop(), nil
 	}
+
 	if err := b.of.known(call); err != nil {
 		return fsm.Noop(), err
 	}
+
 	if s.Shard == 0 {
 		if s.Shard, err = ShardAt(b.of.table.node, s.Slot); err != nil {
 			return fsm.Noop(), err
 		}
 	}
+
 	if s.Shard != w.Frame.Shard && !b.of.checkedBy(w.Frame.Shard, call) {
 		return fsm.Noop(), Invalidf("the request belongs to shard %d", s.Shard)
 	}
@@ -149,6 +159,7 @@ func (o *operation) readFramed(request []byte) (proto.Message, error) {
 	if empty == nil {
 		empty = o.request
 	}
+
 	q := empty()
 	if err := codec.Unmarshal(request, q); err != nil {
 		return nil, Invalidf("malformed request: %v", err)
@@ -166,10 +177,12 @@ func (b *steps) Finish(dst []byte, i int, d Done) (_ []byte, later bool, err err
 	if s.Finish == nil {
 		return append(dst, d.Body...), false, d.Err()
 	}
+
 	m, err := s.Finish(d)
 	if err != nil {
 		return dst, false, err
 	}
+
 	dst, err = codec.Append(dst, m)
 	return dst, false, err
 }
@@ -182,9 +195,11 @@ func (b *steps) Complete(ctx context.Context, i int, d Done) (_ proto.Message, e
 	if s.watched == nil {
 		return s.Complete(ctx, d)
 	}
+
 	c := s.op.describe(s.watched)
 	c.Executed = d.Executed()
 	c.Replayed = d.Replayed
+
 	return b.of.table.hook.Around(ctx, c, func(ctx context.Context) (proto.Message, error) {
 		switch {
 		case s.later(d):
@@ -194,6 +209,7 @@ func (b *steps) Complete(ctx context.Context, i int, d Done) (_ proto.Message, e
 		case d.Err() != nil:
 			return nil, d.Err()
 		}
+
 		r := new(emptypb.Empty) // keeps the encoded result as unknown fields
 		r.ProtoReflect().SetUnknown(d.Body)
 		return r, nil

@@ -16,17 +16,21 @@ func (t *Table) Stream(method string, st grpc.ServerStream) error {
 	if o == nil || o.stream == nil {
 		return StatusOf(noMethod(method))
 	}
+
 	if err := t.Admit(st.Context(), method); err != nil {
 		return err
 	}
+
 	ctx, cancel := WhileValid(st.Context())
 	defer cancel()
+
 	_, err := o.around(ctx, nil, func(ctx context.Context) (proto.Message, error) {
 		if err := o.checkLevel(); err != nil {
 			return nil, err
 		}
 		return nil, o.stream(guardedStream{StreamWith(ctx, st), o, access.From(ctx)})
 	})
+
 	if errors.Is(context.Cause(ctx), errCredentialEnded) {
 		err = errCredentialEnded
 	}

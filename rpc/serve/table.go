@@ -70,6 +70,7 @@ func Open(env Env, types ...Type) (*Table, error) {
 	env.API = API(t)
 	env.Table = t
 	env.Types = types
+
 	for i := range types {
 		if err := t.Add(env, &types[i]); err != nil {
 			t.Close()
@@ -85,27 +86,34 @@ func (t *Table) Add(env Env, typ *Type) error {
 	if typ.Open == nil {
 		return nil
 	}
+
 	env.Table = t
 	s, err := typ.Open(env)
 	if err != nil {
 		return fmt.Errorf("open %s: %w", typ.name(), err)
 	}
+
 	t.adding.Lock()
 	defer t.adding.Unlock()
+
 	t.opened = append(t.opened, s)
 	if typ.isData() && typ.ID() != 0 {
 		t.byArea[typ.Area] = s
 	}
+
 	f := &Operations{
 		Name: typ.State.Name, Area: typ.Area, table: t, id: typ.State.ID, state: typ.State,
 		ops: make(map[uint32]*operation), names: make(map[uint32]string), batch: s.Batch, redeem: s.Redeem,
 	}
+
 	for i := range typ.State.Ops {
 		f.levels[typ.State.Ops[i].Number] = typ.State.Ops[i].Level
 	}
+
 	if f.id != 0 {
 		t.types[uint32(f.id)] = f
 	}
+
 	rows := make(map[string]*operation, len(s.Ops))
 	for _, op := range s.Ops {
 		if rows[op.Method] != nil {
@@ -117,6 +125,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 		if op.Audit < Traffic || op.Audit > ConfigChange {
 			return fmt.Errorf("%s: operation %s has no AuditClass", typ.name(), op.Method)
 		}
+
 		op.Level = max(op.Level, typ.level())
 		o := &operation{Op: op, of: f, rule: Rule{cmp.Or(op.area, typ.Area), op.Access, op.scope}}
 		o.list = op.Audit == DataRead // unless its method shows otherwise
@@ -126,8 +135,10 @@ func (t *Table) Add(env Env, typ *Type) error {
 		if op.scope == Public && op.http == nil {
 			return fmt.Errorf("%s: operation %s cannot be public", typ.name(), op.Method)
 		}
+
 		t.all = append(t.all, o)
 		rows[op.Method] = o
+
 		if op.Number != 0 {
 			if other := f.ops[uint32(op.Number)]; other != nil {
 				return fmt.Errorf("%s: %s and %s have number %d", typ.name(), other.Method, op.Method, op.Number)
@@ -135,28 +146,34 @@ func (t *Table) Add(env Env, typ *Type) error {
 			f.ops[uint32(op.Number)], f.names[uint32(op.Number)] = o, snakeCase(op.Method)
 		}
 	}
+
 	for _, name := range typ.Services {
 		methods, err := Methods(name)
 		if err != nil {
 			return err
 		}
+
 		for i := range methods.Len() {
 			m := methods.Get(i)
 			o := rows[string(m.Name())]
 			if o == nil {
 				return fmt.Errorf("%s has no operation for the method %s", typ.name(), m.FullName())
 			}
+
 			if o.answer, err = newMessage(m.Output().FullName()); err != nil {
 				return err
 			}
+
 			o.list = isList(o.Audit, m.Output())
 			o.fullName = "/" + string(name) + "/" + string(m.Name())
 			t.methods[o.fullName] = o
 		}
 	}
+
 	if s.Hook != nil {
 		t.hook = s.Hook
 	}
+
 	for _, o := range t.all {
 		o.watched.Store(t.hook != nil && t.hook.Watches(o.info()))
 	}
@@ -176,6 +193,7 @@ func Methods(service protoreflect.FullName) (protoreflect.MethodDescriptors, err
 	if err != nil {
 		return nil, fmt.Errorf("find the gRPC service %s: %w", service, err)
 	}
+
 	s, ok := d.(protoreflect.ServiceDescriptor)
 	if !ok {
 		return nil, fmt.Errorf("%s is not a gRPC service", service)
@@ -271,9 +289,11 @@ func (t *Table) Call(ctx context.Context, method string, q proto.Message) (proto
 	if o == nil {
 		return nil, StatusOf(noMethod(method))
 	}
+
 	if err := CheckValid(ctx); err != nil {
 		return nil, StatusOf(err)
 	}
+
 	r, err := o.call(ctx, q)
 	if err != nil {
 		return nil, StatusOf(err)
@@ -292,13 +312,16 @@ func (o *operation) execute(ctx context.Context, q proto.Message) (proto.Message
 	if o.handle != nil {
 		return o.handle(ctx, q)
 	}
+
 	step, err := o.plan(q, WhoOf(ctx))
 	if err != nil {
 		return nil, err
 	}
+
 	if err := o.of.known(step.call(o.of.id)); err != nil {
 		return nil, err
 	}
+
 	if step.Finish == nil {
 		step.Finish = func(d Done) (proto.Message, error) {
 			if err := d.Err(); err != nil {
@@ -308,6 +331,7 @@ func (o *operation) execute(ctx context.Context, q proto.Message) (proto.Message
 			return r, codec.Unmarshal(d.Body, r)
 		}
 	}
+
 	return Run(ctx, o.of.table.node, q, step, o.of.id)
 }
 
@@ -344,6 +368,7 @@ func (t *Table) Handlers() map[string]Handler {
 		if o.http == nil {
 			continue
 		}
+
 		handlers[o.Method] = func(w http.ResponseWriter, r *http.Request) error {
 			_, err := o.guard(r.Context(), r, func(ctx context.Context) (proto.Message, error) {
 				if err := o.checkLevel(); err != nil {
@@ -354,6 +379,7 @@ func (t *Table) Handlers() map[string]Handler {
 			return err
 		}
 	}
+
 	return handlers
 }
 
@@ -381,8 +407,10 @@ func Run(ctx context.Context, n Node, q proto.Message, step Step, typeID uint8) 
 			return nil, err
 		}
 	}
+
 	call := step.call(typeID)
 	var d Done
+
 	switch {
 	case call.Op == 0:
 		d.Code = fsm.Skipped
@@ -398,6 +426,7 @@ func Run(ctx context.Context, n Node, q proto.Message, step Step, typeID uint8) 
 		if err != nil {
 			return nil, err
 		}
+
 		out, err := c.Propose(ctx, group, CallID{Number: 1}, call)
 		if err == nil {
 			err = out.Err()
@@ -410,6 +439,7 @@ func Run(ctx context.Context, n Node, q proto.Message, step Step, typeID uint8) 
 		}
 		d = Done{Result: out.Results[0], At: out.Time, Replayed: out.Replayed}
 	}
+
 	if step.later(d) {
 		return step.Complete(ctx, d)
 	}

@@ -40,6 +40,7 @@ func (members) Topology() *catalog.Topology {
 func TestInvalidTableOfOperationsIsRefused(t *testing.T) {
 	clusterMap := serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, frames)
 	stream := serve.Handled("Frames", 2, serve.Read, serve.Traffic, frames)
+
 	for name, tt := range map[string]struct {
 		ops  []serve.Op
 		want string
@@ -53,6 +54,7 @@ func TestInvalidTableOfOperationsIsRefused(t *testing.T) {
 			t.Errorf("%s: got error %v, want %q", name, err, tt.want)
 		}
 	}
+
 	if _, err := opened(clusterMap, stream); err != nil {
 		t.Error(err)
 	}
@@ -64,6 +66,7 @@ func TestOperationIsUnavailableUntilAllMembersKnowIt(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		_, err = table.CallAs(t.Context(), access.Unrestricted(access.LocalName), "/holdfast.v1.Data/ClusterMap", &pb.ClusterMapRequest{})
 		if (err == nil) != want || (err != nil && serve.KindOf(err) != serve.Unavailable) {
 			t.Errorf("level %d: got error %v, want success: %v", level, err, want)
@@ -76,6 +79,7 @@ func TestUnknownCommandIsRefusedWithoutItsFrame(t *testing.T) {
 	plan := func(*pb.ClusterMapRequest, serve.Who) (serve.Step, error) {
 		return serve.Step{Shard: 1, Call: fsm.Call{Op: 1}}, nil
 	}
+
 	for level, want := range map[int]bool{fsm.Level: true, fsm.Level + 1: false} {
 		table, err := serve.Open(serve.Env{Node: members{}}, serve.Type{
 			Area:  access.Limits,
@@ -87,6 +91,7 @@ func TestUnknownCommandIsRefusedWithoutItsFrame(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		call, err := table.Type(9).Begin(1).Prepare(0, 1, nil, serve.Who{Frame: &pb.PackedFrame{Shard: 1}})
 		if (err == nil) != want || (call.Op == 1) != want || (err != nil && serve.KindOf(err) != serve.Unavailable) {
 			t.Errorf("level %d: got call %v and error %v, want success: %v", level, call, err, want)
@@ -110,6 +115,7 @@ func TestOperationIsUnavailableUntilTheNodeKnowsTheCluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	_, err = table.CallAs(t.Context(), access.Unrestricted(access.LocalName), "/holdfast.v1.Data/ClusterMap", &pb.ClusterMapRequest{})
 	if serve.KindOf(err) != serve.Unavailable {
 		t.Errorf("got error %v, want UNAVAILABLE", err)

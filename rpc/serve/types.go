@@ -109,6 +109,7 @@ func (all Types) Parts() (parts Parts) {
 			parts = append(parts, Part{name, t.ID()})
 		}
 	}
+
 	slices.SortFunc(parts, func(a, b Part) int { return cmp.Compare(a.ID, b.ID) })
 	return parts
 }
@@ -133,6 +134,7 @@ func (parts Parts) IDs(names []string) (ids []uint8, _ error) {
 			return nil, fmt.Errorf("no data type %.64q: use %s", name, Enumerate(parts.Names(), "or"))
 		}
 	}
+
 	for _, p := range parts {
 		if slices.Contains(names, p.Name) {
 			ids = append(ids, p.ID)
@@ -206,6 +208,7 @@ func (all Types) Check() error {
 				errs = append(errs, fmt.Errorf("the declaration of %s lacks %s", t.name(), what))
 			}
 		}
+
 		inShards := t.State.ID != 0
 		lacks(inShards && !t.isData(), "an Area of its own, for grants")
 		lacks(t.isData() && t.Title == "", "a Title, for help texts")
@@ -215,6 +218,7 @@ func (all Types) Check() error {
 		lacks(t.Catalog.ID != 0 && t.Catalog.Load == nil, "Catalog.Load, which validates the rows of a backup")
 		lacks(t.level() > fsm.Level, "a Level that this build has: raise fsm.Level")
 	}
+
 	parts := all.Parts()
 	for i := 1; i < len(parts); i++ {
 		if parts[i-1].ID == parts[i].ID {

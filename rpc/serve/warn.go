@@ -30,12 +30,15 @@ func Warnf(ctx context.Context, format string, args ...any) {
 	if !ok {
 		return
 	}
+
 	text := fmt.Sprintf(format, args...)
 	if len(text) > maxWarningBytes {
 		text = strings.ToValidUTF8(text[:maxWarningBytes], "") + "..."
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	switch {
 	case slices.Contains(w.list, text):
 	case len(w.list) < maxWarnings:
@@ -51,6 +54,7 @@ func Warnings(ctx context.Context) []string {
 	if !ok {
 		return nil
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return slices.Clone(w.list)

@@ -23,6 +23,7 @@ import (
 func forge(hash xxh3.Uint128, shard uint32) *corepb.PackedFrame {
 	var p1, p2, p4 uint64 = 0x9e3779b185ebca87, 0xc2b2ae3d27d4eb4f, 0x85ebca77c2b2ae63
 	const secret0, secret2, secret3 = 0xbe4ba423396cfeb8, 0xdb979083e96dd4de, 0x1f67b3b7a4a44072
+
 	divide := func(x, odd uint64) uint64 {
 		inverse := odd
 		for range 5 {
@@ -30,15 +31,18 @@ func forge(hash xxh3.Uint128, shard uint32) *corepb.PackedFrame {
 		}
 		return x * inverse
 	}
+
 	unmix := func(h uint64) uint64 {
 		h = divide(h^h>>32, 0x165667919e3779f9)
 		return h ^ h>>37
 	}
+
 	for sum := unmix(hash.Lo); ; hash.Hi += 1 << 32 { // ids leave out these bits
 		rest := unmix(-hash.Hi) - 32*p2 - sum*p4
 		if rest%4 != 0 {
 			continue
 		}
+
 		low := divide(rest/4, (p1-p4)/4)
 		group := uint64(bits.ReverseBytes32(shard))
 		seq := (low ^ 32*p1) - group
@@ -53,17 +57,21 @@ func TestAForgedFrameCannotReachTheResultOfAnIdempotencyKey(t *testing.T) {
 		bank := servetest.Principal(t, "bank", "write")
 		shard := c.Of("a").ID
 		wantRemaining(t, c.As(bank), 9, "Idempotency-Key", "order-1")
+
 		ctx := metadata.NewIncomingContext(access.With(t.Context(), bank), metadata.Pairs(serve.HeaderIdempotency, "order-1"))
 		hash := xxh3.HashString128(serve.IdempotencyKey(ctx))
 		q := forge(hash, shard)
+
 		id := serve.OperationClient([16]byte(q.Client), shard, q.Seq, 0)
 		if id != fsm.OneShot(hash.Bytes()) {
 			t.Fatalf("forged the id %x for the hash %x", id, hash.Bytes())
 		}
+
 		out, err := serve.Framed(c, serve.Who{Frame: q}).Propose(t.Context(), shard, serve.CallID{Number: 1}, fsm.Noop())
 		if err != nil || out.Replayed {
 			t.Errorf("got %+v, %v, want no stored result", out, err)
 		}
+
 		id = serve.PrivateClient(id) // this frame would overwrite the result
 		c.Frames(&corepb.PackedFrame{Client: id[:], Shard: shard, Seq: 1 + fsm.MaxWindow, AckUpTo: 1, Ops: servetest.Packed(opOn(9, wholeOp, ""))})
 		wantRemaining(t, c.As(bank), 9, "Idempotency-Key", "order-1")

@@ -55,6 +55,7 @@ func begin(t *testing.T, dir string, hour int, ring Ring, rows []row) *Writer {
 	t.Helper()
 	w, err := Create(t.Context(), dir, at(hour), ring)
 	check(t, err)
+
 	for _, r := range rows {
 		check(t, w.Add(1, []byte(r.key), []byte(r.value)))
 	}
@@ -82,6 +83,7 @@ func hasRows(t *testing.T, dir, id string, ring Ring, rows []row) {
 	b, err := Open(t.Context(), dir, id, ring)
 	check(t, err)
 	defer b.Close()
+
 	var got []row
 	for x := range b.types {
 		check(t, b.Rows(t.Context(), x, func(key, value []byte) error {
@@ -89,6 +91,7 @@ func hasRows(t *testing.T, dir, id string, ring Ring, rows []row) {
 			return nil
 		}))
 	}
+
 	if !slices.Equal(got, rows) {
 		t.Errorf("%s: got %d rows that differ from the %d written", b.ID, len(got), len(rows))
 	}
@@ -115,10 +118,12 @@ func TestABackupWritesOnlyWhatHasChanged(t *testing.T) {
 		if _, written := write(t, dir, 1, ring, sample(1, 5000)); written != 0 {
 			t.Errorf("%s: wrote %d bytes for the same rows", name, written)
 		}
+
 		// With encryption, the boundaries of chunks are random.
 		if _, written := write(t, dir, 2, ring, sample(0, 5000)); ring == nil && written > full/4 {
 			t.Errorf("wrote %d of %d bytes after one row was inserted before all others", written, full)
 		}
+
 		hasRows(t, dir, first.ID, ring, sample(1, 5000))
 		hasRows(t, dir, "", ring, sample(0, 5000))
 	}
@@ -131,17 +136,20 @@ func TestDamageIsFoundAndNotInherited(t *testing.T) {
 		chunk := chunkPath(dir, m.Shards[1].Types[0].Chunks[0])
 		other, err := os.ReadFile(chunkPath(dir, m.Shards[1].Types[1].Chunks[0]))
 		check(t, err)
+
 		for _, path := range []string{manifestPath(dir, m.ID), chunk} {
 			good, err := os.ReadFile(path)
 			check(t, err)
 			flipped := bytes.Clone(good)
 			flipped[len(good)/2] ^= 1
+
 			for i, bad := range [][]byte{nil, good[:len(good)-1], flipped, other, append(bytes.Clone(good), 0)} {
 				check(t, os.WriteFile(path, bad, 0o600))
 				want(t, fmt.Sprint(name, " ", path, ", damage ", i), verify(t, dir, "", ring), ErrCorrupt)
 			}
 			check(t, os.WriteFile(path, good, 0o600))
 		}
+
 		check(t, os.Remove(chunk))
 		want(t, "a missing chunk", verify(t, dir, "", ring), ErrCorrupt)
 		check(t, os.WriteFile(chunk, other, 0o600))
@@ -155,17 +163,21 @@ func TestAnEncryptedBackupCannotBeReadOrForgedWithoutItsKey(t *testing.T) {
 	ring := storagetest.Ring{1}
 	m, _ := write(t, dir, 0, ring, sample(0, 0))
 	name := m.Shards[1].Types[0].Chunks[0]
+
 	stored, err := os.ReadFile(chunkPath(dir, name))
 	if key := []byte(sample(0, 0)[0].key); err != nil || bytes.Contains(stored, key) || name == sum(AppendRow(nil, key, nil)) {
 		t.Errorf("chunk %s reveals its row: %q, %v", name, stored, err)
 	}
+
 	want(t, "no ring", verify(t, dir, "", nil), ErrKey)
 	want(t, "another ring", verify(t, dir, "", storagetest.Ring{2}), ErrKey)
+
 	forge := func() error {
 		text, err := encodeManifest(m, &codec{})
 		check(t, errors.Join(err, os.WriteFile(manifestPath(dir, m.ID), text, 0o600)))
 		return verify(t, dir, "", ring)
 	}
+
 	m.Shards[1].Types = nil
 	want(t, "a changed manifest", forge(), ErrCorrupt)
 	m.Encryption = nil
@@ -207,6 +219,7 @@ func TestADirectoryRefusesBackupsThatWouldHideItsOwn(t *testing.T) {
 	stranger := at(6)
 	write(t, dir, 5, nil, nil)
 	stranger.ClusterID = "other"
+
 	for name, m := range map[string]Manifest{"another cluster": stranger, "an earlier time": at(4)} {
 		_, err := Create(t.Context(), dir, m, nil)
 		want(t, name, err, ErrMixed)
@@ -228,6 +241,7 @@ func TestAnInterruptedBackupLeavesOnlyChunksThatPruneDeletes(t *testing.T) {
 	w := begin(t, dir, 1, nil, sample(5, 9))
 	_, err := Prune(t.Context(), dir, Retention{}, false)
 	want(t, "Prune during a backup", err, ErrBusy)
+
 	foreign := filepath.Join(dir, tmpDir, "notes")
 	check(t, errors.Join(w.Close(), os.WriteFile(foreign, []byte("x"), 0o600), os.WriteFile(foreign+".partial", []byte("x"), 0o600)))
 	b, err := Open(t.Context(), dir, "", nil)
@@ -235,11 +249,13 @@ func TestAnInterruptedBackupLeavesOnlyChunksThatPruneDeletes(t *testing.T) {
 	_, err = Prune(t.Context(), dir, Retention{}, false)
 	want(t, "Prune during a read", err, ErrBusy)
 	check(t, b.Close())
+
 	for _, freed := range []int64{w.Written() + 1, 0} {
 		if p, err := Prune(t.Context(), dir, Retention{}, false); err != nil || p.FreedBytes != freed {
 			t.Errorf("got %+v, %v; want %d bytes freed", p, err, freed)
 		}
 	}
+
 	hasRows(t, dir, "", nil, sample(0, 3))
 	check(t, os.Remove(foreign))
 }
@@ -249,6 +265,7 @@ func TestPruneKeepsTheLastAndTheDailyBackups(t *testing.T) {
 	for _, hour := range []int{1, 25, 26, 100, 101, 102} {
 		write(t, dir, hour, nil, sample(hour, hour+1))
 	}
+
 	ids, _ := IDs(dir)
 	prune := func(dryRun bool, wantErr error, left ...string) {
 		t.Helper()
@@ -257,6 +274,7 @@ func TestPruneKeepsTheLastAndTheDailyBackups(t *testing.T) {
 			t.Errorf("got %v, %v; want %v, %v", got, err, left, wantErr)
 		}
 	}
+
 	check(t, os.WriteFile(manifestPath(dir, "x"), []byte(`{"format":1000}`), 0o600))
 	prune(false, ErrTooNew, append(ids, "x")...)
 	check(t, os.Remove(manifestPath(dir, "x")))
@@ -277,11 +295,13 @@ func TestConcurrentWritersAndPruningLoseNoChunk(t *testing.T) {
 					t.Error(err)
 					return
 				}
+
 				want(t, "Add", errors.Join(w.Add(0, []byte{1, byte(i % 2)}, nil), w.Add(1, []byte{2}, nil)), nil)
 				m, err := w.Commit(nil)
 				if err == nil {
 					err = verify(t, dir, m.ID, ring)
 				}
+
 				want(t, "a new backup", errors.Join(err, w.Close()), nil)
 				if _, err := Prune(t.Context(), dir, Retention{}, false); err != nil {
 					want(t, "Prune", err, ErrBusy)
@@ -300,21 +320,25 @@ func FuzzDecode(f *testing.F) {
 	f.Add(rows)
 	f.Add(c.encoder.EncodeAll(rows, nil))
 	f.Add([]byte(`{"shards":[{},{"id":1,"lastSlot":65535,"types":[{"chunks":["` + sum(rows) + `","../x"]}]}]}`))
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if got, err := c.decode(sum(rows), b); err == nil && !bytes.Equal(got, rows) {
 			t.Errorf("the chunk was accepted with other rows: %q", got)
 		}
+
 		size := 0
 		_ = EachRow(b, func(key, value []byte) error { size += len(AppendRow(nil, key, value)); return nil })
 		if size > len(b) {
 			t.Errorf("%d bytes of rows from %d bytes", size, len(b))
 		}
+
 		text, _ := json.Marshal(envelope{Format: format, SHA256: sum(b), Manifest: b})
 		m, _, err := decodeManifest(text)
 		if err != nil {
 			want(t, "manifest", err, ErrCorrupt)
 			return
 		}
+
 		for x := range m.types {
 			for _, name := range x.Chunks {
 				if filepath.Base(chunkPath("d", name)) != name {

@@ -47,6 +47,7 @@ func EachRow(rows []byte, f func(key, value []byte) error) error {
 		if d.Bad() || len(key) == 0 {
 			return fmt.Errorf("%w: malformed row", ErrCorrupt)
 		}
+
 		if err := f(key, value); err != nil {
 			return err
 		}
@@ -77,10 +78,12 @@ func newCodec(e *Encryption, ring Ring) (c *codec, err error) {
 		}
 		c.seed = binary.BigEndian.Uint64(c.derive("boundary", nil))
 	}
+
 	// Neither starts a goroutine, so they need not be closed.
 	if c.encoder, err = zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1)); err != nil {
 		return nil, err
 	}
+
 	c.decoder, err = zstd.NewReader(nil, zstd.WithDecoderMaxMemory(maxChunk))
 	return c, err
 }
@@ -127,6 +130,7 @@ func (c *codec) encode(name string, rows []byte) ([]byte, error) {
 	if c.secret == nil {
 		return stored, nil
 	}
+
 	a, err := c.aead(name)
 	if err != nil {
 		return nil, err
@@ -144,6 +148,7 @@ func (c *codec) decode(name string, stored []byte) ([]byte, error) {
 			return nil, fmt.Errorf("%w: chunk %s cannot be decrypted", ErrCorrupt, name)
 		}
 	}
+
 	rows, err := c.decoder.DecodeAll(stored, nil)
 	if err != nil || c.name(rows) != name {
 		return nil, fmt.Errorf("%w: chunk %s does not match its checksum", ErrCorrupt, name)

@@ -34,12 +34,14 @@ func IDs(dir string) ([]string, error) {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, err
 	}
+
 	var ids []string
 	for _, f := range files {
 		if id, ok := strings.CutSuffix(f.Name(), ".json"); ok && !strings.HasPrefix(f.Name(), ".") {
 			ids = append(ids, id)
 		}
 	}
+
 	if len(ids) == 0 {
 		return nil, fmt.Errorf("%w in %s", ErrNotFound, dir)
 	}
@@ -67,6 +69,7 @@ func readManifest(dir, id string) (*Manifest, *envelope, error) {
 	if err != nil {
 		return nil, nil, err
 	}
+
 	m, e, err := decodeManifest(text)
 	if err == nil && m.ID != id {
 		err = fmt.Errorf("%w: this is the manifest of %q", ErrCorrupt, m.ID)
@@ -100,10 +103,12 @@ func writeFile(dir, path string, content []byte) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
+
 	f, err := os.CreateTemp(filepath.Join(dir, tmpDir), "*.partial")
 	if err != nil {
 		return err
 	}
+
 	_, err = f.Write(content)
 	if err = errors.Join(err, f.Sync(), f.Close()); err == nil {
 		err = os.Rename(f.Name(), path)

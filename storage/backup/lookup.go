@@ -43,18 +43,22 @@ func (l *lookup) chunk(i int) (rows []kv.Pair, _ error) {
 	if rows, ok := l.cached[i]; ok {
 		return rows, nil
 	}
+
 	content, err := readChunk(l.backup.dir, l.chunks[i], l.backup.codec)
 	if err != nil {
 		return nil, err
 	}
+
 	err = EachRow(content, func(key, value []byte) error {
 		rows = append(rows, kv.Pair{Key: key, Value: value})
 		return nil
 	})
+
 	if l.bytes > maxCached {
 		clear(l.cached)
 		l.bytes = 0
 	}
+
 	l.cached[i] = rows
 	l.bytes += len(content)
 	return rows, err
@@ -92,11 +96,14 @@ func (c *cursor) Next() bool {
 		if c.rest, c.err = c.lookup.chunk(c.next); c.err != nil {
 			return false
 		}
+
 		c.next++
+
 		// The last key of the chunk is not below lower, so a row remains.
 		before, _ := slices.BinarySearchFunc(c.rest, c.lower, func(row kv.Pair, key []byte) int { return bytes.Compare(row.Key, key) })
 		c.rest = c.rest[before:]
 	}
+
 	c.row = c.rest[0]
 	c.rest = c.rest[1:]
 	return c.upper == nil || bytes.Compare(c.row.Key, c.upper) < 0

@@ -137,10 +137,12 @@ func decodeManifest(text []byte) (*Manifest, *envelope, error) {
 	case err != nil || e.Format != format || e.SHA256 != sum(e.Manifest):
 		return nil, nil, fmt.Errorf("%w: the manifest does not match its checksum", ErrCorrupt)
 	}
+
 	var m Manifest
 	if err := json.Unmarshal(e.Manifest, &m); err != nil {
 		return nil, nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
+
 	if err := m.check(); err != nil {
 		return nil, nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
@@ -155,14 +157,17 @@ func (m *Manifest) check() error {
 	if !m.complete() {
 		return errors.New("it does not have the catalog and each slot exactly once")
 	}
+
 	for _, s := range m.Shards {
 		if s.Index > maxIndex {
 			return fmt.Errorf("shard %d has an impossible log index", s.ID)
 		}
+
 		for i, t := range s.Types {
 			if (i > 0 && t.ID <= s.Types[i-1].ID) || !printable(t.Name) {
 				return fmt.Errorf("shard %d has an invalid list of data types", s.ID)
 			}
+
 			for _, name := range t.Chunks {
 				if !isSum(name) { // it becomes part of a path
 					return errors.New("invalid name of a chunk")
@@ -170,6 +175,7 @@ func (m *Manifest) check() error {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -178,6 +184,7 @@ func (m *Manifest) complete() bool {
 	if len(m.Shards) == 0 || m.Shards[0].ID != 0 {
 		return false
 	}
+
 	next := 0
 	for _, s := range slices.SortedFunc(slices.Values(m.Shards[1:]), func(a, b Shard) int { return cmp.Compare(a.First, b.First) }) {
 		if s.ID == 0 || int(s.First) != next || s.Last < s.First {

@@ -34,30 +34,37 @@ func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned
 	if _, err := os.Stat(filepath.Join(dir, manifestsDir)); err != nil {
 		return Pruned{}, fmt.Errorf("%w: %w", ErrNotFound, err)
 	}
+
 	lock := newLock(dir, os.O_RDWR|os.O_CREATE)
 	defer lock.Close()
+
 	if ok, err := lock.TryLock(); err != nil {
 		return Pruned{}, fmt.Errorf("lock %s: %w", dir, err)
 	} else if !ok {
 		return Pruned{}, ErrBusy
 	}
+
 	p, needed, err := keep.plan(dir)
 	if err != nil {
 		return Pruned{}, err
 	}
+
 	remove := os.Remove
 	if dryRun {
 		remove = func(string) error { return nil }
 	}
+
 	for _, id := range p.Removed {
 		if err := remove(manifestPath(dir, id)); err != nil {
 			return Pruned{}, err
 		}
 	}
+
 	// After a power cut, no manifest may come back without its chunks.
 	if err := durable.SyncDir(os.Open, filepath.Join(dir, manifestsDir)); err != nil {
 		return Pruned{}, err
 	}
+
 	chunks, _ := fs.Glob(os.DirFS(dir), chunksDir+"/??/*") // fails only for an invalid pattern
 	partial, _ := fs.Glob(os.DirFS(dir), tmpDir+"/*.partial")
 	for i, path := range append(chunks, partial...) {
@@ -67,14 +74,17 @@ func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned
 		if err := ctx.Err(); err != nil {
 			return p, err
 		}
+
 		path = filepath.Join(dir, path)
 		if info, err := os.Lstat(path); err == nil {
 			p.FreedBytes += info.Size()
 		}
+
 		if err := remove(path); err != nil {
 			return p, err
 		}
 	}
+
 	return p, nil
 }
 
@@ -84,6 +94,7 @@ func (r Retention) plan(dir string) (Pruned, map[string]bool, error) {
 	if err != nil && !errors.Is(err, ErrNotFound) {
 		return Pruned{}, nil, err
 	}
+
 	p := Pruned{Kept: []string{}, Removed: []string{}}
 	needed := make(map[string]bool)
 	days := make(map[string]bool)
@@ -92,6 +103,7 @@ func (r Retention) plan(dir string) (Pruned, map[string]bool, error) {
 		if err != nil {
 			return Pruned{}, nil, fmt.Errorf("nothing was deleted; repair or remove this manifest first: %w", err)
 		}
+
 		day := m.Created.Format(time.DateOnly)
 		daily := !days[day] && len(days) < r.Daily
 		days[day] = true
@@ -99,6 +111,7 @@ func (r Retention) plan(dir string) (Pruned, map[string]bool, error) {
 			p.Removed = append(p.Removed, m.ID)
 			continue
 		}
+
 		p.Kept = append(p.Kept, m.ID)
 		for t := range m.types {
 			for _, name := range t.Chunks {
@@ -106,5 +119,6 @@ func (r Retention) plan(dir string) (Pruned, map[string]bool, error) {
 			}
 		}
 	}
+
 	return p, needed, nil
 }

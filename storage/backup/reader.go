@@ -23,6 +23,7 @@ type Backup struct {
 // Open opens a backup, or the newest one if id is empty. It writes nothing. ring must be nil for a plain backup.
 func Open(ctx context.Context, dir, id string, ring Ring) (*Backup, error) {
 	b := &Backup{dir: dir, lock: newLock(dir, os.O_RDONLY)}
+
 	// A copy may lack the lock, or be on a medium without locks. It must be readable all the same.
 	if _, err := b.lock.TryRLockContext(ctx, lockRetry); err != nil && ctx.Err() != nil {
 		return nil, ctx.Err()
@@ -42,16 +43,19 @@ func (b *Backup) load(id string, ring Ring) error {
 	case !slices.Contains(ids, id):
 		return fmt.Errorf("%w with the id %q in %s", ErrNotFound, id, b.dir)
 	}
+
 	m, e, err := readManifest(b.dir, id)
 	if err != nil {
 		return err
 	}
+
 	if b.codec, err = newCodec(m.Encryption, ring); err != nil {
 		return err
 	}
 	if !hmac.Equal([]byte(e.MAC), []byte(b.codec.sign(e.Manifest))) {
 		return fmt.Errorf("%w: the manifest of %s was changed", ErrCorrupt, id)
 	}
+
 	b.Manifest = *m
 	return nil
 }
@@ -65,14 +69,17 @@ func (b *Backup) Rows(ctx context.Context, t *Type, f func(key, value []byte) er
 		if err := ctx.Err(); err != nil {
 			return err
 		}
+
 		rows, err := readChunk(b.dir, name, b.codec)
 		if err != nil {
 			return err
 		}
+
 		err = EachRow(rows, func(key, value []byte) error {
 			if key[0] != t.ID || bytes.Compare(key, last) <= 0 {
 				return fmt.Errorf("%w: chunk %s is out of order", ErrCorrupt, name)
 			}
+
 			last = key
 			count++
 			size += int64(len(key) + len(value))
@@ -82,6 +89,7 @@ func (b *Backup) Rows(ctx context.Context, t *Type, f func(key, value []byte) er
 			return err
 		}
 	}
+
 	if count != t.Rows || size != t.Bytes {
 		return fmt.Errorf("%w: %d rows with %d bytes instead of %d with %d", ErrCorrupt, count, size, t.Rows, t.Bytes)
 	}
@@ -100,6 +108,7 @@ func (b *Backup) Verify(ctx context.Context, progress func(bytes int)) error {
 				}
 				return nil
 			})
+
 			if ctx.Err() != nil {
 				return ctx.Err()
 			}
@@ -108,6 +117,7 @@ func (b *Backup) Verify(ctx context.Context, progress func(bytes int)) error {
 			}
 		}
 	}
+
 	return errors.Join(errs...)
 }
 

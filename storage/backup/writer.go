@@ -46,14 +46,17 @@ func Create(ctx context.Context, dir string, m Manifest, ring Ring) (*Writer, er
 			w.folders[filepath.Dir(path)] = true
 		}
 	}
+
 	for _, name := range []string{manifestsDir, chunksDir, tmpDir} {
 		if err := os.MkdirAll(filepath.Join(dir, name), 0o700); err != nil {
 			return nil, err
 		}
 	}
+
 	if _, err := w.lock.TryRLockContext(ctx, lockRetry); err != nil {
 		return nil, fmt.Errorf("lock %s: %w", dir, err)
 	}
+
 	w.manifest.Created, w.manifest.Shards = m.Created.UTC(), slices.Clone(m.Shards)
 	w.manifest.ID = w.manifest.Created.Format("20060102T150405.000Z-") + rand.Text()[:6]
 	if err := w.prepare(ring); err != nil {
@@ -78,6 +81,7 @@ func (w *Writer) prepare(ring Ring) (err error) {
 	case ring != nil && previous.Encryption.Key == ring.Primary():
 		m.Encryption = previous.Encryption
 	}
+
 	if ring != nil && m.Encryption == nil {
 		secret := make([]byte, secretBytes)
 		_, _ = rand.Read(secret) // never fails
@@ -86,6 +90,7 @@ func (w *Writer) prepare(ring Ring) (err error) {
 			return err
 		}
 	}
+
 	w.codec, err = newCodec(m.Encryption, ring)
 	return err
 }
@@ -118,10 +123,12 @@ func (w *Writer) add(shard uint32, key, value []byte) error {
 		w.shard++
 		w.last = nil
 	}
+
 	size := len(key) + len(value)
 	if w.shard == len(shards) || bytes.Compare(key, w.last) <= 0 || size > maxRow {
 		return fmt.Errorf("a row of shard %d is out of order or too large", shard)
 	}
+
 	s := &shards[w.shard]
 	if len(w.last) == 0 || w.last[0] != key[0] {
 		if err := w.flush(); err != nil {
@@ -129,9 +136,11 @@ func (w *Writer) add(shard uint32, key, value []byte) error {
 		}
 		s.Types = append(s.Types, Type{ID: key[0]})
 	}
+
 	t := &s.Types[len(s.Types)-1]
 	t.Rows++
 	t.Bytes += int64(size)
+
 	w.last, w.rows = append(w.last[:0], key...), AppendRow(w.rows, key, value)
 	if w.codec.ends(len(w.rows), key, value) {
 		return w.flush()
@@ -144,18 +153,22 @@ func (w *Writer) flush() error {
 	if len(w.rows) == 0 {
 		return nil
 	}
+
 	name := w.codec.name(w.rows)
 	path := chunkPath(w.dir, name)
+
 	if _, err := readChunk(w.dir, name, w.codec); err != nil {
 		stored, err := w.codec.encode(name, w.rows)
 		if err != nil {
 			return err
 		}
+
 		if err := writeFile(w.dir, path, stored); err != nil {
 			return err
 		}
 		w.written += int64(len(stored))
 	}
+
 	w.folders[filepath.Dir(path)] = true // also for an existing chunk: its writer may have been interrupted
 	types := w.manifest.Shards[w.shard].Types
 	t := &types[len(types)-1]
@@ -172,22 +185,27 @@ func (w *Writer) Commit(names map[uint8]string) (*Manifest, error) {
 	if w.failed != nil {
 		return nil, w.failed
 	}
+
 	w.failed = fs.ErrClosed
 	if err := w.flush(); err != nil {
 		return nil, err
 	}
+
 	for path := range w.folders {
 		if err := durable.SyncDir(os.Open, path); err != nil {
 			return nil, err
 		}
 	}
+
 	m := &w.manifest
 	for t := range m.types {
 		t.Name = names[t.ID]
 	}
+
 	if err := m.check(); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
+
 	text, err := encodeManifest(m, w.codec)
 	if err != nil {
 		return nil, err
@@ -198,6 +216,7 @@ func (w *Writer) Commit(names map[uint8]string) (*Manifest, error) {
 	if err := writeFile(w.dir, manifestPath(w.dir, m.ID), text); err != nil {
 		return nil, err
 	}
+
 	return m, durable.SyncDir(os.Open, filepath.Join(w.dir, manifestsDir))
 }
 

@@ -45,6 +45,7 @@ func Open(ctx context.Context, o Options) (*Keys, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if k == nil {
 		k = &Keys{disk: o.FS, dir: o.Dir}
 		if err = o.walk(ctx, func(path string) error { return CheckPlain(o.FS, path) }); err == nil {
@@ -53,12 +54,14 @@ func Open(ctx context.Context, o Options) (*Keys, error) {
 	} else if err = durable.SyncDir(o.FS.OpenDir, o.Dir); err == nil { // the previous process may have ended before KeysFile was durable
 		err = k.Use(o.Ring)
 	}
+
 	if err != nil {
 		return nil, err
 	}
 	if o.Copy == nil {
 		o.Copy = (*Keys).Copy
 	}
+
 	for _, step := range []struct {
 		from, to stage
 		visit    func(path string) error
@@ -75,6 +78,7 @@ func Open(ctx context.Context, o Options) (*Keys, error) {
 			}
 		}
 	}
+
 	return k, nil
 }
 
@@ -141,10 +145,12 @@ func (o Options) walkDir(ctx context.Context, dir string, names []string, visit 
 		case info.Size() > 0:
 			err = visit(path)
 		}
+
 		if err := errors.Join(err, ctx.Err()); err != nil {
 			return err
 		}
 	}
+
 	return durable.SyncDir(o.FS.OpenDir, dir)
 }
 
@@ -173,5 +179,6 @@ func writeFile(disk vfs.FS, path string, content io.Reader) error {
 	if err == nil {
 		err = f.Sync()
 	}
+
 	return errors.Join(err, f.Close())
 }

@@ -35,10 +35,12 @@ func (k *Keys) derive(purpose string, label []byte) (block cipher.Block, check [
 	if number >= uint32(len(keys)/keyBytes) {
 		return nil, nil, fmt.Errorf("%w: data key %d is not in %s", ErrCorrupt, number, KeysFile)
 	}
+
 	b, err := hkdf.Expand(sha256.New, keys[number*keyBytes:][:keyBytes], purpose+string(label), keyBytes+checkBytes)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	block, err = aes.NewCipher(b[:keyBytes])
 	return block, b[keyBytes:], err
 }
@@ -67,10 +69,12 @@ func (k *Keys) Decrypt(encrypted, associated []byte) ([]byte, error) {
 	if len(encrypted) < labelBytes {
 		return nil, fmt.Errorf("%w: encrypted value of %d bytes", ErrCorrupt, len(encrypted))
 	}
+
 	gcm, err := k.valueCipher(encrypted[:labelBytes])
 	if err != nil {
 		return nil, err
 	}
+
 	value, err := gcm.Open(nil, nil, encrypted[labelBytes:], associated)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)

@@ -71,10 +71,12 @@ func TestConversionAndRotationSurviveAPowerCutAtEveryStep(t *testing.T) {
 	mem := vfs.NewCrashableMem()
 	rng := rand.New(rand.NewPCG(1, 2))
 	check(mem.MkdirAll("/db/spool", 0o700))
+
 	files := map[string]string{"/secret": planted, "/db/1.log": strings.Repeat(planted, 700), "/db/marker": "", "/db/spool/a": planted}
 	for path, content := range files {
 		write(mem, path, content)
 	}
+
 	var cuts []vfs.FS
 	disk := errorfs.Wrap(mem, errorfs.InjectorFunc(func(errorfs.Op) error {
 		for _, percent := range []int{0, 50, 100} {
@@ -82,6 +84,7 @@ func TestConversionAndRotationSurviveAPowerCutAtEveryStep(t *testing.T) {
 		}
 		return nil
 	}))
+
 	check(must(open(t, disk, ring{1})).Use(ring{2, 1}))
 	for i, left := range append(cuts, mem) {
 		keys := must(open(t, left, ring{2, 1}))
@@ -90,6 +93,7 @@ func TestConversionAndRotationSurviveAPowerCutAtEveryStep(t *testing.T) {
 				t.Fatalf("cut %d: %s has %.30q, want %.30q", i, path, got, want)
 			}
 		}
+
 		if found, names := leaks(left, "/"), must(left.List("/db")); found != nil || len(names) != 3 {
 			t.Fatalf("cut %d: plain files %v, and %v in db; want no plain file and no copy", i, found, names)
 		}
@@ -100,20 +104,25 @@ func TestAfterARotationOnlyTheNewKeyIsNeeded(t *testing.T) {
 	disk := vfs.NewCrashableMem()
 	keys := must(open(t, disk, ring{1}))
 	stolen := must(crypt.Read(disk, "/", ring{1}))
+
 	write(keys.FS(disk), "/old", "old")
 	if err := keys.Use(ring{2}); !errors.Is(err, crypt.ErrMissingKey) || keys.RingKey() != 1 {
 		t.Errorf("a ring without the old key: got %v and key %d, want ErrMissingKey and key 1", err, keys.RingKey())
 	}
+
 	check(keys.Use(ring{2, 1}))
 	write(keys.FS(disk), "/new", "new")
+
 	left := disk.CrashClone(vfs.CrashCloneCfg{})
 	if _, err := open(t, left, ring{1}); !errors.Is(err, crypt.ErrMissingKey) {
 		t.Errorf("with the old key: got %v, want ErrMissingKey", err)
 	}
+
 	files := must(open(t, left, ring{2})).FS(left)
 	if got := read(files, "/old") + read(files, "/new"); got != "oldnew" {
 		t.Errorf("with the new key: got %q, want oldnew", got)
 	}
+
 	if _, err := stolen.FS(disk).Open("/new"); err == nil {
 		t.Error("the data keys from before the rotation open a new file")
 	}
@@ -127,11 +136,13 @@ func TestAFailedRotationCanBeTakenBack(t *testing.T) {
 		}
 		return nil
 	})}
+
 	keys := must(open(t, errorfs.Wrap(mem, breaks), ring{1}))
 	breaks.On()
 	if err := keys.Use(ring{2, 1}); err == nil {
 		t.Fatal("the failure was not reported")
 	}
+
 	breaks.Off()
 	check(keys.Use(ring{1}))
 	if _, err := crypt.Read(mem, "/", ring{1}); err != nil {
@@ -142,12 +153,14 @@ func TestAFailedRotationCanBeTakenBack(t *testing.T) {
 func TestADirectoryIsNeverEncryptedTwice(t *testing.T) {
 	disk := vfs.NewMem()
 	write(must(open(t, disk, ring{1})).FS(disk), "/secret", planted)
+
 	for _, damaged := range []string{"", strings.Replace(read(disk, crypt.KeysFile), "complete", "copying", 1)} {
 		write(disk, "/"+crypt.KeysFile, damaged)
 		if _, err := open(t, disk, ring{1}); err == nil {
 			t.Errorf("opened with the keys file %q", damaged)
 		}
 	}
+
 	check(disk.Remove(crypt.KeysFile))
 	if _, err := open(t, disk, ring{1}); !errors.Is(err, crypt.ErrCorrupt) {
 		t.Errorf("without the keys file: got %v, want ErrCorrupt", err)
@@ -160,6 +173,7 @@ func TestStoredKeysAndValuesStayReadable(t *testing.T) {
 	if got, err := keys.Decrypt(value, []byte("here")); err != nil || string(got) != planted {
 		t.Errorf("got %q, %v; want %q", got, err, planted)
 	}
+
 	if _, err := keys.Decrypt(value, []byte("there")); !errors.Is(err, crypt.ErrCorrupt) {
 		t.Errorf("in another place: got %v, want ErrCorrupt", err)
 	}
@@ -195,6 +209,7 @@ func TestAcknowledgedEntriesSurvivePowerCuts(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	keys := must(open(t, mem, ring{1}))
 	var acknowledged uint64
+
 	cuts := make(map[vfs.FS]uint64)
 	disk := new(reuseLocked)
 	disk.cut = func(op errorfs.Op) error {
@@ -207,8 +222,10 @@ func TestAcknowledgedEntriesSurvivePowerCuts(t *testing.T) {
 		}
 		return nil
 	}
+
 	disk.FS = errorfs.Wrap(mem, disk.cut)
 	store := must(openLog(disk, keys))
+
 	log := must(store.Open(1))
 	for i := uint64(1); i <= 40; i++ {
 		check(log.StoreLog(entry(i)), keys.Use(ring{1 + uint32(i%2), 1, 2}))
@@ -216,10 +233,12 @@ func TestAcknowledgedEntriesSurvivePowerCuts(t *testing.T) {
 		acknowledged = i
 		disk.mu.Unlock()
 	}
+
 	check(log.Close(), store.Close())
 	if found := leaks(mem, "/"); disk.reused == 0 || found != nil {
 		t.Errorf("got %d reused logs and the plain files %v, want some and none", disk.reused, found)
 	}
+
 	for left, last := range cuts {
 		store := must(openLog(left, must(open(t, left, ring{1, 2}))))
 		log := must(store.Open(1))
@@ -239,6 +258,7 @@ func TestADamagedWriteAheadLogIsRefused(t *testing.T) {
 		keys := must(open(t, disk, ring{1}))
 		store := must(openLog(disk, keys))
 		check(must(store.Open(1)).StoreLog(entry(1)), store.Close())
+
 		b := []byte(read(disk, "/db/000002.log"))
 		clear(b[offset:][:512])
 		write(disk, "/db/000002.log", string(b))
@@ -257,11 +277,13 @@ func TestSnapshotsAreEncryptedOnDisk(t *testing.T) {
 		if r != nil {
 			opts.Keys = must(open(t, disk, r))
 		}
+
 		search := func(when string) {
 			if found := leaks(disk, "/db/spool"); (found == nil) != (r != nil) {
 				t.Errorf("ring %v, %s: the value is in the files %v", r, when, found)
 			}
 		}
+
 		engine := must(storage.Open(opts))
 		shard := engine.Shard(1)
 		if stream == nil {
@@ -278,6 +300,7 @@ func TestSnapshotsAreEncryptedOnDisk(t *testing.T) {
 			search("after receiving")
 			check(in.Apply())
 		}
+
 		out := must(shard.Export(t.Context(), func(kv.Reader) error { return nil }))
 		search("while sending")
 		stream = must(io.ReadAll(out))
@@ -295,15 +318,19 @@ func TestACopyOfABoltLogKeepsVoteAndEntries(t *testing.T) {
 	candidate := []byte(raftlog.KeyVoteCandidate)
 	check(log.SetUint64(term, 7), log.SetUint64(voted, 6), log.Set(candidate, []byte("n2")),
 		log.StoreLogs([]*raft.Log{entry(1), entry(2), entry(9)}), log.DeleteRange(1, 1), log.Close())
+
 	check(bolt.EncryptCopy(keys, 3, from+"/group-3.db", to+"/group-3.db"))
 	if before, after := leaks(vfs.Default, from), leaks(vfs.Default, to); before == nil || after != nil {
 		t.Errorf("the value is in %v and %v, want it only in the original", before, after)
 	}
+
 	log = must(must(bolt.Open(bolt.Options{Dir: to, Keys: keys})).Open(3))
 	defer log.Close()
+
 	if a, b, c := must(log.GetUint64(term)), must(log.GetUint64(voted)), must(log.Get(candidate)); a != 7 || b != 6 || string(c) != "n2" {
 		t.Errorf("got term %d and a vote in %d for %s, want 7, 6 and n2", a, b, c)
 	}
+
 	for _, i := range []uint64{2, 9} {
 		var got raft.Log
 		if err := log.GetLog(i, &got); err != nil || !bytes.Equal(got.Data, entry(i).Data) {

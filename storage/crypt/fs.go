@@ -54,6 +54,7 @@ func (e *filesystem) newFile() (*file, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	header := slices.Concat([]byte(magic), label, check, make([]byte, headerBytes-headerUsed))
 	return &file{block: block, header: header, stream: streamAt(block, 0)}, nil
 }
@@ -64,6 +65,7 @@ func (e *filesystem) Create(name string, category vfs.DiskWriteCategory) (vfs.Fi
 	if err != nil {
 		return nil, err
 	}
+
 	if f.File, err = e.FS.Create(name, category); err != nil {
 		return nil, err
 	}
@@ -77,13 +79,16 @@ func (e *filesystem) ReuseForWrite(from, to string, category vfs.DiskWriteCatego
 	if err != nil {
 		return nil, err
 	}
+
 	old, err := e.FS.OpenReadWrite(from, category)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := errors.Join(writeHeader(old, f.header), old.Close()); err != nil {
 		return nil, err
 	}
+
 	// A vfs.File cannot seek. The first Write gets past the header by writing the same bytes again.
 	if f.File, err = e.FS.ReuseForWrite(from, to, category); err != nil {
 		return nil, err
@@ -109,6 +114,7 @@ func (e *filesystem) Open(name string, options ...vfs.OpenOption) (vfs.File, err
 	if err != nil {
 		return nil, err
 	}
+
 	block, err := e.readHeader(f)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open %s: %w", name, err), f.Close())
@@ -122,6 +128,7 @@ func (e *filesystem) readHeader(f vfs.File) (cipher.Block, error) {
 	if err != nil || info.IsDir() || info.Size() <= headerBytes {
 		return nil, err
 	}
+
 	header := make([]byte, headerUsed)
 	if _, err := f.ReadAt(header, 0); err != nil {
 		return nil, err
@@ -129,6 +136,7 @@ func (e *filesystem) readHeader(f vfs.File) (cipher.Block, error) {
 	if string(header[:len(magic)]) != magic {
 		return nil, fmt.Errorf("%w: the file has no encryption header", ErrCorrupt)
 	}
+
 	block, check, err := e.keys.derive(forFile, header[len(magic):][:labelBytes])
 	if err != nil {
 		return nil, err
@@ -181,6 +189,7 @@ func (f *file) Write(b []byte) (written int, _ error) {
 		f.failed = writeHeader(f.File, f.header)
 		f.header = nil
 	}
+
 	for written < len(b) && f.failed == nil {
 		n := min(len(b)-written, maxWrite)
 		f.buffer = slices.Grow(f.buffer[:0], n)[:n]
@@ -212,6 +221,7 @@ func (f *file) ReadAt(b []byte, offset int64) (int, error) {
 	case f.block == nil:
 		return 0, io.EOF
 	}
+
 	n, err := f.File.ReadAt(b, offset+headerBytes)
 	streamAt(f.block, offset).XORKeyStream(b[:n], b[:n])
 	return n, err

@@ -20,6 +20,7 @@ func fixedKeys() *Keys {
 	for i := range 2 * keyBytes {
 		set.keys = append(set.keys, byte(i))
 	}
+
 	k := new(Keys)
 	k.current.Store(set)
 	return k
@@ -49,16 +50,19 @@ func TestFilesAreReadAsTheyWereWritten(t *testing.T) {
 		if err := errors.Join(disk.Link("a", "b"), disk.Rename("b", "c")); err != nil {
 			t.Fatal(err)
 		}
+
 		if info, err := disk.Stat("c"); err != nil || info.Size() != int64(size) || !bytes.Equal(get(t, disk, "c"), want) {
 			t.Errorf("%d bytes: size or content differs (error %v)", size, err)
 		}
 		if size > maxWrite {
 			continue
 		}
+
 		f, err := disk.Open("c")
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := errors.Join(iotest.TestReader(f, want), f.Close()); err != nil {
 			t.Errorf("%d bytes: %.200v", size, err)
 		}
@@ -68,6 +72,7 @@ func TestFilesAreReadAsTheyWereWritten(t *testing.T) {
 func TestNoKeystreamIsUsedTwice(t *testing.T) {
 	raw := vfs.NewMem()
 	breaks := &errorfs.Toggle{Injector: errorfs.ErrInjected}
+
 	disk := fixedKeys().FS(errorfs.Wrap(raw, breaks))
 	seen := make(map[string]bool)
 	for i, open := range []func() (vfs.File, error){
@@ -82,15 +87,18 @@ func TestNoKeystreamIsUsedTwice(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for block := range slices.Chunk(get(t, raw, "a")[headerBytes:], 16) {
 			seen[string(block)] = true
 		}
+
 		if want := 4 * (i + 1); len(seen) != want {
 			t.Errorf("after file %d: got %d different blocks of keystream, want %d", i, len(seen), want)
 		}
 		if _, err := f.WriteAt([]byte{1}, 0); !errors.Is(err, errors.ErrUnsupported) {
 			t.Errorf("WriteAt: got %v, want it refused", err)
 		}
+
 		breaks.On()
 		_, first := f.Write([]byte{1})
 		breaks.Off()
@@ -107,6 +115,7 @@ func goldenFile(t testing.TB) (header, content []byte) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	b, err := hex.DecodeString(strings.Join(strings.Fields(string(text)), ""))
 	if err != nil {
 		t.Fatal(err)
@@ -120,16 +129,19 @@ func FuzzHeader(f *testing.F) {
 	intact, content := goldenFile(f)
 	f.Add(intact)
 	f.Add([]byte{})
+
 	for i := range intact {
 		flipped := slices.Clone(intact)
 		flipped[i] ^= 1
 		f.Add(flipped)
 	}
+
 	f.Fuzz(func(t *testing.T, header []byte) {
 		raw := vfs.NewMem()
 		page := make([]byte, 4096)
 		copy(page, header)
 		put(t, raw, "a", slices.Concat(page, content))
+
 		got, err := readStart(fixedKeys().FS(raw), "a", 100)
 		if bytes.HasPrefix(page, intact) {
 			if err != nil || string(got) != want {
@@ -138,6 +150,7 @@ func FuzzHeader(f *testing.F) {
 		} else if !errors.Is(err, ErrCorrupt) {
 			t.Errorf("got %q, %v; want ErrCorrupt", got, err)
 		}
+
 		if _, err := fixedKeys().Decrypt(header, nil); !errors.Is(err, ErrCorrupt) {
 			t.Errorf("as a value: got %v, want ErrCorrupt", err)
 		}

@@ -70,6 +70,7 @@ func (s *stored) decrypt(ring Ring, dir string) ([]byte, error) {
 	case !ring.Has(s.RingKey):
 		return nil, fmt.Errorf("%w: %s is encrypted with key %d, which is not in the key ring: use a ring that still has this key", ErrMissingKey, dir, s.RingKey)
 	}
+
 	keys, err := ring.Decrypt(s.DataKeys, s.associated())
 	if err != nil || len(keys) == 0 || len(keys)%keyBytes != 0 {
 		// Not ErrCorrupt: the advice for that is to delete the directory, but the ring may be the damaged one.
@@ -88,6 +89,7 @@ func load(disk vfs.FS, dir string) (*stored, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s := new(stored)
 	if err := json.Unmarshal(text, s); err != nil {
 		return nil, fmt.Errorf("%w: %s: %w", ErrCorrupt, path, err)
@@ -143,10 +145,12 @@ func read(disk vfs.FS, dir string, ring Ring) (*Keys, error) {
 	if s == nil {
 		return nil, err
 	}
+
 	keys, err := s.decrypt(ring, dir)
 	if err != nil {
 		return nil, err
 	}
+
 	k := &Keys{disk: disk, dir: dir}
 	k.current.Store(&keySet{*s, keys})
 	return k, nil
@@ -164,6 +168,7 @@ func (k *Keys) Use(ring Ring) error {
 	if ring.Primary() == now.RingKey && !k.unsure {
 		return nil
 	}
+
 	keys := now.keys
 	if len(keys) < maxDataKeys*keyBytes { // the old key and an old copy of KeysFile must not decrypt future files
 		keys = slices.Concat(keys, random(keyBytes))
@@ -177,10 +182,12 @@ func (k *Keys) save(ring Ring, at stage, keys []byte) (err error) {
 	if s.DataKeys, err = ring.Encrypt(keys, s.associated()); err != nil {
 		return fmt.Errorf("encrypt the data keys: %w", err)
 	}
+
 	text, err := json.Marshal(s)
 	if err != nil {
 		return fmt.Errorf("encode the data keys: %w", err)
 	}
+
 	path := k.disk.PathJoin(k.dir, KeysFile)
 	err = writeFile(k.disk, path+".new", bytes.NewReader(append(text, '\n')))
 	if err == nil {
@@ -192,6 +199,7 @@ func (k *Keys) save(ring Ring, at stage, keys []byte) (err error) {
 	if k.unsure = err != nil; k.unsure {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
+
 	k.current.Store(&keySet{s, keys})
 	return nil
 }

@@ -53,6 +53,7 @@ func New(filesystem vfs.FS, dir string) *Seal { return &Seal{fs: filesystem, dir
 func (s *Seal) Renew() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.marker == nil {
 		marker, _, err := atomicfs.LocateMarker(s.fs, s.dir, sealMarker)
 		if err != nil {
@@ -60,10 +61,12 @@ func (s *Seal) Renew() error {
 		}
 		s.marker = marker
 	}
+
 	found, err := pebble.Peek(s.dir, s.fs)
 	if err != nil {
 		return fmt.Errorf("find the manifest: %w", err)
 	}
+
 	value, err := sealOf(s.fs, found.ManifestFilename, -1)
 	if err == nil {
 		err = s.marker.Move(value)
@@ -74,6 +77,7 @@ func (s *Seal) Renew() error {
 	if err != nil {
 		return fmt.Errorf("seal the manifest: %w", err)
 	}
+
 	return nil
 }
 
@@ -96,19 +100,23 @@ func Check(filesystem vfs.FS, dir string) error {
 	if err != nil {
 		return fmt.Errorf("read the seal of the manifest: %w", err)
 	}
+
 	found, err := pebble.Peek(dir, filesystem)
 	if err != nil || !found.Exists {
 		return err
 	}
+
 	name, rest, _ := strings.Cut(value, ".")
 	if name != filesystem.PathBase(found.ManifestFilename) {
 		return nil // Pebble has started a new manifest since, with everything that this one had
 	}
+
 	digits, _, _ := strings.Cut(rest, ".")
 	size, err := strconv.ParseInt(digits, 10, 64)
 	if err != nil {
 		return fmt.Errorf("%w: invalid seal %q", ErrCorrupt, value)
 	}
+
 	now, err := sealOf(filesystem, found.ManifestFilename, size)
 	if err != nil {
 		return fmt.Errorf("check the seal of the manifest: %w", err)
@@ -127,16 +135,19 @@ func sealOf(filesystem vfs.FS, path string, size int64) (string, error) {
 		return "", err
 	}
 	defer f.Close()
+
 	if size < 0 {
 		info, err := f.Stat()
 		if err != nil {
 			return "", err
 		}
+
 		size = info.Size()
 		if err := f.Sync(); err != nil {
 			return "", err
 		}
 	}
+
 	sum := crc32.New(castagnoli)
 	n, err := io.Copy(sum, io.LimitReader(f, size))
 	if err != nil {

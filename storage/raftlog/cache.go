@@ -31,6 +31,7 @@ func (c *cache) add(l *raft.Log) {
 			c.reset(l.Index)
 		}
 	}
+
 	entry := *l
 	c.entries = append(c.entries, &entry)
 	c.size += entrySize(l)

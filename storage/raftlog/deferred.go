@@ -56,6 +56,7 @@ func (d *deferred) prune() {
 func (d *deferred) Durable() uint64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	d.prune()
 	durable := uint64(math.MaxUint64)
 	for _, w := range d.pending {
@@ -74,6 +75,7 @@ func (d *deferred) When(index uint64, done func(error)) {
 			writes = w.writes
 		}
 	}
+
 	d.mu.Unlock()
 	d.sync.when(writes, done)
 }
@@ -84,6 +86,7 @@ func (d *deferred) mayDefer(logs []*raft.Log) bool {
 	if !d.on.Load() {
 		return false
 	}
+
 	for _, l := range logs {
 		if l.Type != raft.LogCommand {
 			return false

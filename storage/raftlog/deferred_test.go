@@ -33,6 +33,7 @@ func deferredLog(t *testing.T, fs vfs.FS) (raftlog.Log, raftlog.Durability) {
 			t.Error(err)
 		}
 	})
+
 	l, err := s.Open(1)
 	if err != nil {
 		t.Fatal(err)
@@ -50,12 +51,14 @@ func TestADeferredLogReportsWhenEntriesAreOnDisk(t *testing.T) {
 				t.Errorf("%s after %v, want %v", what, got, want)
 			}
 		}
+
 		store := func(logs []*raft.Log) {
 			t.Helper()
 			if err := l.StoreLogs(logs); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		on := make(map[uint64]time.Duration)
 		when := func(index uint64) {
 			d.When(index, func(err error) {
@@ -65,39 +68,48 @@ func TestADeferredLogReportsWhenEntriesAreOnDisk(t *testing.T) {
 				on[index] = time.Since(begin)
 			})
 		}
+
 		if d.Durable() != math.MaxUint64 {
 			t.Errorf("an empty log is durable up to %d", d.Durable())
 		}
+
 		store(commands(1, 1, 3))
 		at(0, "stored")
 		synctest.Wait() // the first sync has begun: later writes are part of the second one
 		store(commands(1, 4, 5))
 		when(2)
+
 		when(5)
 		if got := d.Durable(); got != 0 {
 			t.Errorf("durable up to %d before any sync", got)
 		}
+
 		if last, _ := l.LastIndex(); last != 5 {
 			t.Errorf("the log ends at %d", last)
 		}
+
 		time.Sleep(1500 * time.Millisecond)
 		if got := d.Durable(); got != 3 {
 			t.Errorf("durable up to %d after the first sync, want 3", got)
 		}
+
 		time.Sleep(time.Second)
 		synctest.Wait()
 		if on[2] != time.Second || on[5] != 2*time.Second || d.Durable() != math.MaxUint64 {
 			t.Errorf("entries were reported at %v, want 2 after 1s and 5 after 2s; durable up to %d", on, d.Durable())
 		}
+
 		when(5)
 		if on[5] != 2500*time.Millisecond {
 			t.Errorf("an entry that is already on disk was reported after %v, want at once", on[5])
 		}
+
 		// StoreLogs waits for entries that Raft itself acts on, and for all entries before them.
 		begin = time.Now()
 		store(commands(1, 6, 6))
 		synctest.Wait()
 		store([]*raft.Log{{Index: 7, Term: 1, Type: raft.LogConfiguration}})
+
 		at(2*time.Second, "a configuration is stored")
 		if d.Durable() != math.MaxUint64 {
 			t.Errorf("durable up to %d after a configuration", d.Durable())
@@ -113,21 +125,25 @@ func TestAReplacedEntryWaitsForItsOwnSync(t *testing.T) {
 			t.Fatal(err)
 		}
 		synctest.Wait()
+
 		if err := l.DeleteRange(5, 9); err != nil {
 			t.Fatal(err)
 		}
 		if err := l.StoreLogs(commands(2, 5, 6)); err != nil {
 			t.Fatal(err)
 		}
+
 		begin := time.Now()
 		told := make(map[uint64]time.Duration)
 		for _, index := range []uint64{4, 5, 6} {
 			d.When(index, func(error) { told[index] = time.Since(begin) })
 		}
+
 		time.Sleep(1500 * time.Millisecond)
 		if got := d.Durable(); got != 4 {
 			t.Errorf("durable up to %d, want 4", got)
 		}
+
 		time.Sleep(time.Second)
 		synctest.Wait()
 		if told[4] != time.Second || told[5] != 2*time.Second || told[6] != 2*time.Second {
@@ -146,6 +162,7 @@ func TestAPowerCutLosesNoEntryThatWasReportedAsDurable(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		d := l.Defer()
 		promised := make(chan uint64, 1000)
 		written := uint64(0)
@@ -154,6 +171,7 @@ func TestAPowerCutLosesNoEntryThatWasReportedAsDurable(t *testing.T) {
 			if err := l.StoreLogs(commands(1, written, written)); err != nil {
 				t.Fatal(err)
 			}
+
 			index := written
 			d.When(index, func(err error) {
 				if err == nil {
@@ -161,28 +179,34 @@ func TestAPowerCutLosesNoEntryThatWasReportedAsDurable(t *testing.T) {
 				}
 			})
 		}
+
 		sure := uint64(0)
 		for len(promised) > 0 {
 			sure = max(sure, <-promised)
 		}
+
 		crashed := fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 0, RNG: rng})
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		again := open(t, crashed, "log")
 		got, err := again.Open(1)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		last, _ := got.LastIndex()
 		if last < sure {
 			t.Errorf("seed %d: %d entries after the power cut, but %d were reported as durable", seed, last, sure)
 		}
+
 		missing += int(written - last)
 		if err := again.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if missing == 0 {
 		t.Error("no power cut has lost an entry: nothing was tested")
 	}
@@ -194,22 +218,27 @@ func TestClosingTheLogNotifiesAllWaiters(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		l, err := s.Open(1)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		d := l.Defer()
 		if err := l.StoreLogs(commands(1, 1, 1)); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
+
 		if err := l.StoreLogs(commands(1, 2, 2)); err != nil {
 			t.Fatal(err)
 		}
+
 		told := make(map[uint64]error)
 		for _, index := range []uint64{1, 2} {
 			d.When(index, func(err error) { told[index] = err })
 		}
+
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}

@@ -31,9 +31,11 @@ func appendEntry(dst []byte, group uint32, l *raft.Log) []byte {
 	dst = append(dst, entryVersion, 0, 0, 0, 0, byte(l.Type))
 	dst = binary.AppendUvarint(dst, l.Term)
 	var at int64
+
 	if !l.AppendedAt.IsZero() {
 		at = l.AppendedAt.UnixNano()
 	}
+
 	dst = binary.AppendVarint(dst, at)
 	dst = binary.AppendUvarint(dst, uint64(len(l.Extensions)))
 	dst = append(dst, l.Extensions...)
@@ -50,26 +52,31 @@ func decodeEntry(b []byte, group uint32, index uint64, out *raft.Log) error {
 	if b[0] != entryVersion {
 		return fmt.Errorf("%w: entry has format %d, this version reads only format %d", ErrCorrupt, b[0], entryVersion)
 	}
+
 	rest := b[entryHeader:]
 	if binary.LittleEndian.Uint32(b[1:]) != checksum(group, index, rest) {
 		return fmt.Errorf("%w: checksum does not match", ErrCorrupt)
 	}
+
 	l := raft.Log{Index: index, Type: raft.LogType(rest[0])}
 	rest = rest[1:]
 	var n int
 	if l.Term, n = binary.Uvarint(rest); n <= 0 {
 		return fmt.Errorf("%w: invalid term", ErrCorrupt)
 	}
+
 	rest = rest[n:]
 	at, n := binary.Varint(rest)
 	if n <= 0 {
 		return fmt.Errorf("%w: invalid time", ErrCorrupt)
 	}
+
 	rest = rest[n:]
 	size, n := binary.Uvarint(rest)
 	if n <= 0 || size > uint64(len(rest)-n) {
 		return fmt.Errorf("%w: invalid extensions", ErrCorrupt)
 	}
+
 	rest = rest[n:]
 	if at != 0 {
 		l.AppendedAt = time.Unix(0, at)
@@ -77,6 +84,7 @@ func decodeEntry(b []byte, group uint32, index uint64, out *raft.Log) error {
 	if size > 0 {
 		l.Extensions = rest[:size:size]
 	}
+
 	l.Data = rest[size:]
 	*out = l
 	return nil

@@ -31,6 +31,7 @@ func TestEntryEncodingIsPinned(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	want, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
@@ -38,10 +39,12 @@ func TestEntryEncodingIsPinned(t *testing.T) {
 	if got != string(want) {
 		t.Fatalf("stored entry:\n%swant:\n%s", got, want)
 	}
+
 	b, err := hex.DecodeString(strings.TrimSpace(string(want)))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var l raft.Log
 	if err := decodeEntry(b, 9, 300, &l); err != nil {
 		t.Fatal(err)
@@ -100,17 +103,21 @@ func TestCacheIsBoundedAndFollowsTheLog(t *testing.T) {
 	for i := uint64(1); i <= 100; i++ {
 		c.add(&raft.Log{Index: i, Term: 1, Data: make([]byte, 100)})
 	}
+
 	if c.size > 1000 || c.get(100) == nil || c.get(1) != nil {
 		t.Fatalf("%d bytes cached", c.size)
 	}
+
 	c.add(&raft.Log{Index: 99, Term: 2})
 	if c.get(100) != nil || c.get(99).Term != 2 || c.get(98).Term != 1 {
 		t.Fatal("entries after an overwritten one are still cached")
 	}
+
 	c.add(&raft.Log{Index: 200, Term: 3})
 	if c.get(99) != nil || c.get(200) == nil {
 		t.Fatal("the cache has a gap")
 	}
+
 	c.cut(150)
 	if c.get(200) != nil || c.size != 0 {
 		t.Fatal("a cut entry is still cached")
@@ -125,6 +132,7 @@ func TestTheCachesOfAllGroupsAreBoundedTogether(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer s.Close()
+
 	var groups [count]*group
 	for i := range groups {
 		l, err := s.Open(uint32(i))
@@ -133,6 +141,7 @@ func TestTheCachesOfAllGroupsAreBoundedTogether(t *testing.T) {
 		}
 		groups[i] = l.(*group)
 	}
+
 	store := func(g *group, from uint64) {
 		for i := from; i < from+100; i++ {
 			if err := g.StoreLogs([]*raft.Log{{Index: i, Term: 1, Data: make([]byte, 1<<10)}}); err != nil {
@@ -140,19 +149,23 @@ func TestTheCachesOfAllGroupsAreBoundedTogether(t *testing.T) {
 			}
 		}
 	}
+
 	size := 0
 	for _, g := range groups {
 		store(g, 1)
 		size += g.cache.size
 	}
+
 	if size > all || size < all/2 {
 		t.Errorf("%d groups cache %d bytes, want at most %d and at least half of that", count, size, all)
 	}
+
 	for _, g := range groups[1:] {
 		if err := g.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if store(groups[0], 101); groups[0].cache.size > all || groups[0].cache.size < all/2 {
 		t.Errorf("the only open group caches %d bytes, want at most %d and at least half of that", groups[0].cache.size, all)
 	}
@@ -165,6 +178,7 @@ func FuzzDecodeEntry(f *testing.F) {
 		if err := decodeEntry(b, 9, 300, &l); err != nil {
 			return
 		}
+
 		again := appendEntry(nil, 9, &l)
 		var l2 raft.Log
 		if err := decodeEntry(again, 9, 300, &l2); err != nil || l2.Term != l.Term || !bytes.Equal(l2.Data, l.Data) {

@@ -33,24 +33,30 @@ func TestALogWhoseBoundsCannotBeReadKeepsThem(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if err := errors.Join(l.Close(), s.Close()); err != nil {
 		t.Fatal(err)
 	}
+
 	breaks := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind == errorfs.OpFileReadAt {
 			return syscall.EIO
 		}
 		return nil
 	})}
+
 	s, l = opened(t, errorfs.Wrap(disk, breaks))
 	defer s.Close()
+
 	breaks.On()
 	err := l.DeleteRange(1, 1)
 	if err == nil {
 		err = l.DeleteRange(2, 10)
 	}
+
 	breaks.Off()
 	first, err1 := l.FirstIndex()
+
 	last, err2 := l.LastIndex()
 	if !errors.Is(err, syscall.EIO) || errors.Join(err1, err2) != nil || first == 0 || first > 2 || last != 20 {
 		t.Errorf("DeleteRange returned %v, and the log is [%d, %d]; want an I/O error and a log that ends at 20", err, first, last)
@@ -63,6 +69,7 @@ func opened(t *testing.T, disk vfs.FS) (*raftlog.Store, raftlog.Log) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	l, err := s.Open(1)
 	if err != nil {
 		t.Fatal(err)
@@ -107,6 +114,7 @@ func (l *life) run(disk vfs.FS, fatal func(error), from, to uint64) error {
 	if err != nil {
 		return err
 	}
+
 	errs := make([]error, len(l.groups))
 	var all sync.WaitGroup
 	for i, h := range l.groups {
@@ -122,17 +130,21 @@ func (l *life) member(s *raftlog.Store, group uint32, h *storagetest.History, fr
 	if err != nil {
 		return err
 	}
+
 	held, err := contentOf(log)
 	if err != nil {
 		return err
 	}
+
 	if err := h.Check(held, h.Acknowledged()); err != nil {
 		l.t.Errorf("group %d, after opening the log: %v", group, err)
 	}
+
 	var durable raftlog.Durability
 	if group == 0 {
 		durable = log.Defer()
 	}
+
 	for term := from; term <= to; term++ {
 		err := vote(log, h, term)
 		if err == nil {
@@ -145,6 +157,7 @@ func (l *life) member(s *raftlog.Store, group uint32, h *storagetest.History, fr
 			return err
 		}
 	}
+
 	return log.Close()
 }
 
@@ -154,11 +167,13 @@ func vote(l raftlog.Log, h *storagetest.History, term uint64) error {
 		l.Set([]byte(raftlog.KeyVoteCandidate), fmt.Appendf(nil, "n%d", term))); err != nil {
 		return err
 	}
+
 	acknowledge()
 	acknowledge = h.Change(func(c map[string]string) { c["term"] = fmt.Sprint(term) })
 	if err := l.SetUint64([]byte("CurrentTerm"), term); err != nil {
 		return err
 	}
+
 	acknowledge()
 	return nil
 }
@@ -171,10 +186,12 @@ func cut(l raftlog.Log, h *storagetest.History) error {
 	if err := errors.Join(err1, err2); err != nil || last == 0 {
 		return err
 	}
+
 	h.Change(func(c map[string]string) { delete(c, fmt.Sprint(last)) })
 	if err := l.DeleteRange(last, last); err != nil {
 		return err
 	}
+
 	h.Change(func(c map[string]string) { delete(c, fmt.Sprint(first)) })
 	return l.DeleteRange(first, first)
 }
@@ -185,22 +202,26 @@ func store(l raftlog.Log, durable raftlog.Durability, h *storagetest.History, te
 		if err != nil {
 			return err
 		}
+
 		entry := commands(term, last+1, last+1)
 		entry[0].Data = make([]byte, 2<<10)
 		acknowledge := h.Change(func(c map[string]string) { c[fmt.Sprint(last+1)] = described(entry[0]) })
 		if err := l.StoreLogs(entry); err != nil {
 			return err
 		}
+
 		if durable == nil {
 			acknowledge()
 			continue
 		}
+
 		durable.When(last+1, func(err error) {
 			if err == nil {
 				acknowledge()
 			}
 		})
 	}
+
 	return nil
 }
 
@@ -209,17 +230,20 @@ func (l *life) Acknowledged() func(left vfs.FS) error {
 	for _, h := range l.groups {
 		acknowledged = append(acknowledged, h.Acknowledged())
 	}
+
 	return func(left vfs.FS) (err error) {
 		s, err := raftlog.Open(raftlog.Options{FS: left, Dir: "log", LogBytes: 64 << 10, OnFatal: func(err error) { panic(err) }})
 		if err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, s.Close()) }()
+
 		for i, h := range l.groups {
 			g, err := s.Open(uint32(i))
 			if err != nil {
 				return err
 			}
+
 			held, err := contentOf(g)
 			if err == nil {
 				err = h.Check(held, acknowledged[i])
@@ -228,6 +252,7 @@ func (l *life) Acknowledged() func(left vfs.FS) error {
 				return fmt.Errorf("group %d: %w", i, err)
 			}
 		}
+
 		return nil
 	}
 }
@@ -239,19 +264,23 @@ func contentOf(l raftlog.Log) (map[string]string, error) {
 	last, err2 := l.LastIndex()
 	term, err3 := l.GetUint64([]byte("CurrentTerm"))
 	voted, err4 := l.GetUint64([]byte(raftlog.KeyVoteTerm))
+
 	who, err5 := l.Get([]byte(raftlog.KeyVoteCandidate))
 	if err := errors.Join(err1, err2, err3, err4); err != nil {
 		return nil, err
 	}
+
 	switch {
 	case err5 == nil:
 		held["vote"] = fmt.Sprintf("%s in %d", who, voted)
 	case !errors.Is(err5, raftlog.ErrKeyNotFound):
 		return nil, err5
 	}
+
 	if term > 0 {
 		held["term"] = fmt.Sprint(term)
 	}
+
 	for i := first; i > 0 && i <= last; i++ {
 		var entry raft.Log
 		if err := l.GetLog(i, &entry); err != nil {

@@ -66,17 +66,21 @@ func (g *group) readBounds() error {
 	if err != nil {
 		return err
 	}
+
 	var first, last uint64
 	if it.First() {
 		first = binary.BigEndian.Uint64(it.Key()[groupBytes+1:])
 	}
+
 	err = it.Error() // the next call resets it
 	if err == nil && it.Last() {
 		last = binary.BigEndian.Uint64(it.Key()[groupBytes+1:])
 	}
+
 	if err := errors.Join(err, it.Close()); err != nil {
 		return err
 	}
+
 	g.first = first
 	g.last = last
 	return nil
@@ -103,13 +107,16 @@ func (g *group) GetLog(index uint64, out *raft.Log) error {
 	inside := index >= g.first && index <= g.last && index > 0
 	cached := g.cache.get(index)
 	g.mu.RUnlock()
+
 	if !inside { // the cache may still have compacted entries
 		return raft.ErrLogNotFound
 	}
+
 	if cached != nil {
 		*out = *cached
 		return nil
 	}
+
 	value, closer, err := g.s.db.Get(g.entryKey(index))
 	if errors.Is(err, pebble.ErrNotFound) {
 		return raft.ErrLogNotFound
@@ -117,6 +124,7 @@ func (g *group) GetLog(index uint64, out *raft.Log) error {
 	if err != nil {
 		return fmt.Errorf("read entry %d of group %d: %w", index, g.number, err)
 	}
+
 	defer closer.Close()
 	if err := decodeEntry(bytes.Clone(value), g.number, index, out); err != nil {
 		return fmt.Errorf("read entry %d of group %d: %w", index, g.number, err)
@@ -139,6 +147,7 @@ func (g *group) StoreLogs(logs []*raft.Log) error {
 	if len(logs) == 0 {
 		return nil
 	}
+
 	b := g.s.db.NewBatch()
 	for _, l := range logs {
 		g.value = appendEntry(g.value[:0], g.number, l)
@@ -146,6 +155,7 @@ func (g *group) StoreLogs(logs []*raft.Log) error {
 			return errors.Join(fmt.Errorf("store entries of group %d: %w", g.number, err), b.Close())
 		}
 	}
+
 	writes, err := g.s.write(b)
 	if err == nil {
 		if g.deferred.mayDefer(logs) {
@@ -154,11 +164,14 @@ func (g *group) StoreLogs(logs []*raft.Log) error {
 			err = g.s.sync.wait(writes)
 		}
 	}
+
 	if err != nil {
 		return fmt.Errorf("store entries of group %d: %w", g.number, err)
 	}
+
 	g.mu.Lock()
 	g.cache.limit = g.s.cacheShare()
+
 	for _, l := range logs {
 		if g.first == 0 || l.Index < g.first {
 			g.first = l.Index
@@ -166,6 +179,7 @@ func (g *group) StoreLogs(logs []*raft.Log) error {
 		g.last = max(g.last, l.Index)
 		g.cache.add(l)
 	}
+
 	g.mu.Unlock()
 	return b.Close()
 }
@@ -176,17 +190,21 @@ func (g *group) StoreLogs(logs []*raft.Log) error {
 func (g *group) DeleteRange(lowest, highest uint64) error {
 	b := g.s.db.NewBatch()
 	defer b.Close()
+
 	if err := b.DeleteRange(g.entryKey(lowest), g.entryKey(highest+1), nil); err != nil {
 		return fmt.Errorf("delete entries of group %d: %w", g.number, err)
 	}
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	if err := b.Commit(pebble.NoSync); err != nil {
 		return fmt.Errorf("delete entries of group %d: %w", g.number, err)
 	}
 	if highest >= g.last {
 		g.cache.cut(lowest)
 	}
+
 	if lowest <= g.first && highest < g.last {
 		// Usually the log has no gap here, and no search is needed.
 		if _, closer, err := g.s.db.Get(g.entryKey(highest + 1)); err == nil {
@@ -194,6 +212,7 @@ func (g *group) DeleteRange(lowest, highest uint64) error {
 			return closer.Close()
 		}
 	}
+
 	if err := g.readBounds(); err != nil {
 		return fmt.Errorf("delete entries of group %d: %w", g.number, err)
 	}
@@ -204,20 +223,25 @@ func (g *group) DeleteRange(lowest, highest uint64) error {
 func (g *group) Set(key, value []byte) error {
 	g.stable.Lock()
 	defer g.stable.Unlock()
+
 	same, err := g.same(key, value)
 	if err != nil {
 		return err
 	}
+
 	vote := string(key) == KeyVoteCandidate && g.votedTerm != nil
 	if same && !vote {
 		return nil
 	}
+
 	b := g.s.db.NewBatch()
 	defer b.Close()
+
 	err = b.Set(g.stableKey(key), value, nil)
 	if err == nil && vote {
 		err = b.Set(g.stableKey([]byte(KeyVoteTerm)), g.votedTerm, nil)
 	}
+
 	switch {
 	case err != nil:
 	case vote && inject.On(inject.VoteUnsynced):
@@ -225,6 +249,7 @@ func (g *group) Set(key, value []byte) error {
 	default:
 		err = g.s.commit(b)
 	}
+
 	if err != nil {
 		return fmt.Errorf("store %s of group %d: %w", key, g.number, err)
 	}
@@ -287,10 +312,13 @@ func (g *group) GetUint64(key []byte) (uint64, error) {
 func (g *group) Destroy() error {
 	b := g.s.db.NewBatch()
 	defer b.Close()
+
 	g.stable.Lock()
 	defer g.stable.Unlock()
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	err := b.DeleteRange(g.prefix(kindStable), g.prefix(kindEntry+1), nil)
 	if err == nil {
 		err = g.s.commit(b)
@@ -298,6 +326,7 @@ func (g *group) Destroy() error {
 	if err != nil {
 		return fmt.Errorf("remove log of group %d: %w", g.number, err)
 	}
+
 	g.releaseCache()
 	g.first = 0
 	g.last = 0

@@ -73,6 +73,7 @@ func TestTheLayoutOfTheLogIsPinned(t *testing.T) {
 		if keyErr != nil || valueErr != nil {
 			t.Fatalf("%q: %v, %v", line, keyErr, valueErr)
 		}
+
 		if err := s.db.Set(k, v, pebble.Sync); err != nil {
 			t.Fatal(err)
 		}

@@ -21,42 +21,50 @@ func TestADamagedManifestOfTheLogIsRefusedOrLosesNothing(t *testing.T) {
 		if err != nil {
 			return nil, nil, err
 		}
+
 		l, err := s.Open(1)
 		if err != nil {
 			return nil, nil, errors.Join(err, s.Close())
 		}
 		return s, l, nil
 	}
+
 	disk := vfs.NewMem()
 	s, l, err := open(disk)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for i := range uint64(entries) {
 		if i%inTerm == 0 {
 			if err := l.SetUint64([]byte("CurrentTerm"), 1+i/inTerm); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		if err := l.StoreLog(&raft.Log{Index: 1 + i, Term: 1 + i/inTerm, Data: make([]byte, 1500)}); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	storagetest.SpoilManifests(t, disk, "log", 5, func(fs vfs.FS) (refused, lost error) {
 		s, l, err := open(fs)
 		if err != nil {
 			return err, nil
 		}
 		defer s.Close()
+
 		switch term, err := l.GetUint64([]byte("CurrentTerm")); {
 		case err != nil:
 			return nil, fmt.Errorf("term: %w", err)
 		case term != entries/inTerm:
 			return nil, fmt.Errorf("term %d", term)
 		}
+
 		for i := range uint64(entries) {
 			if err := l.GetLog(1+i, &raft.Log{}); err != nil {
 				return nil, fmt.Errorf("entry %d: %w", 1+i, err)

@@ -20,10 +20,12 @@ func TestTablesAreWrittenSlowlyWhileTheLogIsOpen(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		l, err := s.Open(1)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		data := make([]byte, 64<<10)
 		for index := uint64(1); disk.Writing.Load() == 0 || index < 300; index++ {
 			time.Sleep(10 * time.Millisecond)
@@ -34,21 +36,26 @@ func TestTablesAreWrittenSlowlyWhileTheLogIsOpen(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		time.Sleep(50 * time.Millisecond)
 		if disk.Writing.Load() == 0 {
 			t.Error("a table whose log took more than a second to fill was written at once")
 		}
+
 		start := time.Now()
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		if took := time.Since(start); took > 10*time.Millisecond {
 			t.Errorf("closing the log took %v, want no pauses", took)
 		}
+
 		start = time.Now()
 		if s, err = raftlog.Open(raftlog.Options{FS: disk, Dir: "log", LogBytes: 8 << 20}); err != nil {
 			t.Fatal(err)
 		}
+
 		if took := time.Since(start); took > 10*time.Millisecond {
 			t.Errorf("opening the log again took %v, want no pauses", took)
 		}

@@ -51,6 +51,7 @@ func (p *prewriter) ReuseForWrite(from, to string, category vfs.DiskWriteCategor
 	if !isLog(to) || p.full(from) {
 		return p.FS.ReuseForWrite(from, to, category)
 	}
+
 	f, err := p.take(to, category)
 	if err != nil {
 		return nil, err
@@ -61,6 +62,7 @@ func (p *prewriter) ReuseForWrite(from, to string, category vfs.DiskWriteCategor
 	if err := p.Remove(from); err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
+
 	return f, nil
 }
 
@@ -74,12 +76,14 @@ func (p *prewriter) full(name string) bool {
 func (p *prewriter) take(name string, category vfs.DiskWriteCategory) (f vfs.File, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.ready {
 		p.ready = false
 		if f, err = p.FS.ReuseForWrite(p.spare, name, category); err != nil {
 			return nil, err
 		}
 	}
+
 	p.logs++
 	if !p.making && !p.closed && p.logs > 1 {
 		p.making = true
@@ -109,11 +113,13 @@ func (p *prewriter) fill() (err error) {
 	if u, err := p.GetDiskUsage(p.PathDir(p.spare)); err == nil && u.AvailBytes < 8*uint64(p.size) {
 		return errors.New("no space for a spare")
 	}
+
 	f, err := p.FS.Create(p.spare, "pebble-wal")
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
+
 	zeros := make([]byte, min(fillBytes, p.size))
 	for written := int64(0); written < p.size; written += int64(len(zeros)) {
 		if written > 0 && p.stopped(fillPause) { // pause after slow steps too: a slow disk needs more time for the log
@@ -126,6 +132,7 @@ func (p *prewriter) fill() (err error) {
 			return err
 		}
 	}
+
 	return f.Sync()
 }
 
@@ -133,6 +140,7 @@ func (p *prewriter) fill() (err error) {
 func (p *prewriter) stopped(wait time.Duration) bool {
 	t := time.NewTimer(wait)
 	defer t.Stop()
+
 	select {
 	case <-p.stop:
 		return true

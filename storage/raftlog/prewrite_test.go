@@ -21,20 +21,24 @@ func TestOpeningTheLogReadOnlyChangesNothing(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
 		if reading {
 			break
 		}
+
 		f, err := fs.Create("log/spare", "pebble-wal")
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := f.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if _, err := fs.Stat("log/spare"); err != nil {
 		t.Errorf("the spare file was changed: %v", err)
 	}
@@ -54,28 +58,34 @@ func TestLogsOfPreparedFilesSurvivePowerCuts(t *testing.T) {
 			if err != nil {
 				t.Fatalf("seed %d, life %d: %v", seed, life, err)
 			}
+
 			l, err := s.Open(1)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if last, err := l.LastIndex(); err != nil || last != stored {
 				t.Fatalf("seed %d, life %d: last entry %d, %v; stored %d", seed, life, last, err, stored)
 			}
+
 			for index := uint64(1); index <= stored; index++ {
 				var e raft.Log
 				if err := l.GetLog(index, &e); err != nil || !bytes.Equal(e.Data, fmt.Appendf(nil, "%d %s", index, body)) {
 					t.Fatalf("seed %d, life %d: entry %d: %v", seed, life, index, err)
 				}
 			}
+
 			for range 500 + rng.IntN(500) {
 				stored++
 				if err := l.StoreLog(&raft.Log{Index: stored, Term: 1, Data: fmt.Appendf(nil, "%d %s", stored, body)}); err != nil {
 					t.Fatal(err)
 				}
 			}
+
 			if life == 0 && prepared(t, fs, logBytes) == 0 {
 				t.Errorf("seed %d: no log is a prepared file after %d entries", seed, stored)
 			}
+
 			crashed := fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: rng.IntN(101), RNG: rng})
 			if err := s.Close(); err != nil {
 				t.Fatal(err)
@@ -92,6 +102,7 @@ func prepared(t *testing.T, fs vfs.FS, size int64) (n int) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, name := range names {
 		if info, err := fs.Stat(fs.PathJoin("log", name)); err == nil && strings.HasSuffix(name, ".log") && info.Size() >= size {
 			n++

@@ -119,21 +119,25 @@ func Open(opts Options) (*Store, error) {
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
+
 	if opts.OnFatal == nil {
 		opts.OnFatal = func(err error) {
 			opts.Logger.Error("Raft log failed, stopping the process", "error", err)
 			os.Exit(1)
 		}
 	}
+
 	if opts.CacheBytes == 0 {
 		opts.CacheBytes = 32 << 20
 	}
 	if opts.LogBytes == 0 {
 		opts.LogBytes = 32 << 20
 	}
+
 	guard := fatal.New(opts.Logger, "raft log", opts.OnFatal)
 	cache := pebble.NewCache(8 << 20)
 	defer cache.Unref()
+
 	var seal *manifest.Seal
 	options := &pebble.Options{
 		FS:                          opts.FS,
@@ -158,33 +162,40 @@ func Open(opts Options) (*Store, error) {
 			}
 		}},
 	}
+
 	if opts.OnDiskSlow != nil {
 		options.EventListener.DiskSlow = func(info pebble.DiskSlowInfo) { opts.OnDiskSlow(info.Duration, info.Path) }
 	}
+
 	for i := range options.Levels {
 		options.Levels[i].Compression = func() *sstable.CompressionProfile { return sstable.NoCompression }
 	}
+
 	compactions := opening.NewScheduler()
 	options.Experimental.CompactionScheduler = compactions
 	if options.FS == nil {
 		options.FS = vfs.Default
 	}
+
 	options.FS = opts.Keys.FS(options.FS)
 	if opts.FS == nil {
 		options.WithFSDefaults() // Pebble calls this itself only if FS is nil
 	}
+
 	prewriter := newPrewriter(options.FS, opts.Dir, int64(opts.LogBytes))
 	paced := pace.New(guard.Disk(prewriter), int64(opts.LogBytes))
 	options.FS = paced
 	if err := errors.Join(verify(prewriter, opts.Dir), manifest.Check(prewriter, opts.Dir)); err != nil {
 		return nil, fmt.Errorf("open Raft log: %w", err)
 	}
+
 	paced.Listen(options.EventListener)
 	seal = manifest.New(options.FS, opts.Dir)
 	db, err := pebble.Open(opts.Dir, options)
 	if err != nil {
 		return nil, fmt.Errorf("open Raft log %s: %w", opts.Dir, err)
 	}
+
 	guard.Opened()
 	compactions.Opened()
 	paced.Relax()
@@ -200,6 +211,7 @@ func (s *Store) Close() error {
 		s.paced.Hurry()
 		err = errors.Join(err, s.db.Close(), s.seal.Close())
 	})
+
 	if err != nil {
 		return fmt.Errorf("close Raft log: %w", err)
 	}

@@ -55,6 +55,7 @@ func TestRaft661APowerCutLosesNothingThatWasStored(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		rng := rand.New(rand.NewPCG(seed, 1))
 		stored := uint64(0)
 		for term := uint64(1); term <= 10; term++ {
@@ -62,25 +63,30 @@ func TestRaft661APowerCutLosesNothingThatWasStored(t *testing.T) {
 				l.Set([]byte(raftlog.KeyVoteCandidate), fmt.Appendf(nil, "n%d", term))); err != nil {
 				t.Fatal(err)
 			}
+
 			for range rng.IntN(5) {
 				stored++
 				if err := l.StoreLog(&raft.Log{Index: stored, Term: term, Data: []byte("x")}); err != nil {
 					t.Fatal(err)
 				}
 			}
+
 			if rng.IntN(2) == 0 { // the first half of the next vote, which must have no effect
 				if err := l.SetUint64([]byte(raftlog.KeyVoteTerm), term+1); err != nil {
 					t.Fatal(err)
 				}
 			}
+
 			crashed := fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: rng.IntN(101), RNG: rng})
 			again := open(t, crashed, "log")
 			got, err := again.Open(1)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			last, _ := got.LastIndex()
 			votedTerm, err1 := got.GetUint64([]byte(raftlog.KeyVoteTerm))
+
 			candidate, err2 := got.Get([]byte(raftlog.KeyVoteCandidate))
 			if err := errors.Join(err1, err2); err != nil {
 				t.Fatal(err)
@@ -92,6 +98,7 @@ func TestRaft661APowerCutLosesNothingThatWasStored(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
@@ -111,6 +118,7 @@ func BenchmarkAppend(b *testing.B) {
 			return p
 		},
 	}
+
 	for _, name := range []string{"pebble", "boltdb"} {
 		for _, groups := range []int{1, 8, 32} {
 			b.Run(fmt.Sprintf("%s/groups=%d", name, groups), func(b *testing.B) {
@@ -123,9 +131,11 @@ func BenchmarkAppend(b *testing.B) {
 					}
 					logs[i] = l
 				}
+
 				const batch = 16
 				data := make([]byte, 100)
 				b.ResetTimer()
+
 				var all sync.WaitGroup
 				for g, l := range logs {
 					all.Go(func() {
@@ -136,6 +146,7 @@ func BenchmarkAppend(b *testing.B) {
 								index++
 								entries[i] = &raft.Log{Index: index, Term: 1, Data: data}
 							}
+
 							if err := l.StoreLogs(entries); err != nil {
 								b.Errorf("group %d: %v", g, err)
 								return
@@ -144,12 +155,14 @@ func BenchmarkAppend(b *testing.B) {
 					})
 				}
 				all.Wait()
+
 				b.ReportMetric(float64(b.N*batch)/b.Elapsed().Seconds(), "entries/s")
 				for _, l := range logs {
 					if err := l.Close(); err != nil {
 						b.Fatal(err)
 					}
 				}
+
 				if err := p.Close(); err != nil {
 					b.Fatal(err)
 				}

@@ -66,16 +66,19 @@ func (s *syncer) begin() uint64 {
 func (s *syncer) wrote(id uint64) uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	start := s.writing[id]
 	delete(s.writing, id)
 	s.written++
 	oldest := &s.since
+
 	if s.syncing {
 		oldest = &s.later
 	}
 	if oldest.IsZero() {
 		*oldest = start
 	}
+
 	select {
 	case s.wake <- struct{}{}:
 	default:
@@ -94,10 +97,12 @@ func (s *syncer) durable() uint64 {
 func (s *syncer) pending() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	var longest time.Duration
 	if !s.since.IsZero() {
 		longest = time.Since(s.since)
 	}
+
 	for _, since := range s.writing {
 		longest = max(longest, time.Since(since))
 	}
@@ -113,6 +118,7 @@ func (s *syncer) when(writes uint64, done func(error)) {
 		s.mu.Unlock()
 		return
 	}
+
 	err := s.err
 	if s.synced >= writes {
 		err = nil
@@ -136,21 +142,26 @@ func (s *syncer) run() {
 		waiting := s.waiting
 		s.waiting = nil
 		s.mu.Unlock()
+
 		for _, w := range waiting {
 			w.done(failed)
 		}
+
 		close(s.ended)
 	}()
+
 	for {
 		select {
 		case <-s.wake:
 		case <-s.stop:
 			return
 		}
+
 		runtime.Gosched() // let groups that are about to write share this sync
 		if s.clean() {    // the previous sync has covered everything
 			continue
 		}
+
 		if err := s.sync(); err != nil {
 			failed = err
 			return
@@ -173,21 +184,26 @@ func (s *syncer) sync() error {
 	s.syncing = true
 	mark := appendMark(nil, s.syncs)
 	s.mu.Unlock()
+
 	if s.before != nil {
 		s.before()
 	}
+
 	options := pebble.Sync
 	if inject.On(inject.LogUnsynced) {
 		options = pebble.NoSync
 	}
+
 	if err := s.db.LogData(mark, options); err != nil {
 		return err
 	}
+
 	s.mu.Lock()
 	s.synced = writes
 	s.since = s.later
 	s.later = time.Time{}
 	s.syncing = false
+
 	var ready []waiter
 	rest := s.waiting[:0]
 	for _, w := range s.waiting {
@@ -197,12 +213,15 @@ func (s *syncer) sync() error {
 			rest = append(rest, w)
 		}
 	}
+
 	clear(s.waiting[len(rest):])
 	s.waiting = rest
 	s.mu.Unlock()
+
 	if s.onSync != nil {
 		s.onSync(time.Since(start))
 	}
+
 	for _, w := range ready {
 		w.done(nil)
 	}

@@ -17,10 +17,12 @@ func TestSyncPendingReturnsTheAgeOfTheOldestUnfinishedWrite(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer s.Close()
+
 		l, err := s.Open(1)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		l.Defer()
 		expect := func(want time.Duration, when string) {
 			t.Helper()
@@ -29,12 +31,14 @@ func TestSyncPendingReturnsTheAgeOfTheOldestUnfinishedWrite(t *testing.T) {
 				t.Errorf("%s: pending for %v, want %v", when, got, want)
 			}
 		}
+
 		store := func(index uint64) {
 			t.Helper()
 			if err := l.StoreLog(&raft.Log{Index: index, Term: 1}); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		expect(0, "nothing was written")
 		store(1)
 		synctest.Wait()
@@ -45,6 +49,7 @@ func TestSyncPendingReturnsTheAgeOfTheOldestUnfinishedWrite(t *testing.T) {
 		expect(600*time.Millisecond, "the second sync is under way, for a write that arrived during the first")
 		time.Sleep(time.Second)
 		expect(0, "all is on disk")
+
 		id := s.sync.begin() // but the write-ahead log does not accept the write
 		time.Sleep(time.Minute)
 		expect(time.Minute, "a write hangs before any sync")

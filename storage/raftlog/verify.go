@@ -40,6 +40,7 @@ func readMark(b []byte) uint64 {
 	if len(b) != batchHeader+2+size || b[batchHeader] != logDataKind || int(b[batchHeader+1]) != size {
 		return 0
 	}
+
 	name := b[batchHeader+2:][:len(markName)]
 	number := b[batchHeader+2+len(markName):]
 	if string(name) != markName {
@@ -57,24 +58,29 @@ func verify(fs vfs.FS, dir string) error {
 	if err != nil {
 		return err
 	}
+
 	newest := uint64(0)
 	for _, name := range names {
 		if number, err := strconv.ParseUint(strings.TrimSuffix(name, ".log"), 10, 64); err == nil && isLog(name) {
 			newest = max(newest, number)
 		}
 	}
+
 	if newest == 0 {
 		return nil
 	}
+
 	path := fs.PathJoin(dir, fmt.Sprintf("%06d.log", newest))
 	f, err := fs.Open(path)
 	if err != nil {
 		return err
 	}
+
 	b, err := io.ReadAll(f)
 	if err := errors.Join(err, f.Close()); err != nil {
 		return fmt.Errorf("read %s: %w", path, err)
 	}
+
 	if behind := marksBehind(b, uint32(newest), lastMark(newReader(record.NewReader, bytes.NewReader(b), newest))); behind > 1 {
 		return fmt.Errorf("%w: %s is damaged: records that were synced cannot be read", ErrCorrupt, path)
 	}
@@ -94,10 +100,12 @@ func lastMark(r *record.Reader) uint64 {
 		if err != nil {
 			return last
 		}
+
 		b, err := io.ReadAll(next)
 		if err != nil {
 			return last
 		}
+
 		if mark := readMark(b); mark > 0 {
 			last = mark
 		}
@@ -119,15 +127,18 @@ func marksBehind(b []byte, number uint32, last uint64) int {
 		default:
 			continue
 		}
+
 		end := i + header + int(binary.LittleEndian.Uint16(b[i+length:]))
 		if binary.LittleEndian.Uint32(b[i+log:]) != number || i+header > len(b) || end > len(b) {
 			continue
 		}
+
 		mark := readMark(b[i+header : end])
 		if mark > last && binary.LittleEndian.Uint32(b[i+checksum:]) == sum(b[i+kind:end]) {
 			marks++
 		}
 	}
+
 	return marks
 }
 

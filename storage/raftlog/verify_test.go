@@ -19,28 +19,34 @@ import (
 func copyDir(t *testing.T, from vfs.FS, dir, name string, change func([]byte)) *vfs.MemFS {
 	t.Helper()
 	to := vfs.NewMem()
+
 	must := func(err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	must(to.MkdirAll(dir, 0o755))
 	names, err := from.List(dir)
 	must(err)
+
 	for _, each := range names {
 		f, err := from.Open(from.PathJoin(dir, each))
 		must(err)
 		b, err := io.ReadAll(f)
+
 		must(errors.Join(err, f.Close()))
 		if each == name {
 			change(b)
 		}
+
 		w, err := to.Create(to.PathJoin(dir, each), "test")
 		must(err)
 		_, err = w.Write(b)
 		must(errors.Join(err, w.Close()))
 	}
+
 	return to
 }
 
@@ -51,6 +57,7 @@ func newestLog(t *testing.T, fs vfs.FS, dir string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	names = slices.DeleteFunc(names, func(n string) bool { return !strings.HasSuffix(n, ".log") })
 	return slices.Max(names)
 }
@@ -72,6 +79,7 @@ func TestDamageOfTheNewestLogIsNotTakenForACrash(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			fs := vfs.NewCrashableMem()
 			var disk vfs.FS = fs
+
 			stored := uint64(0)
 			rng := rand.New(rand.NewPCG(1, 1))
 			for life := range test.lives {
@@ -80,13 +88,16 @@ func TestDamageOfTheNewestLogIsNotTakenForACrash(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				for range 150 {
 					stored++
+
 					// Some records span several blocks.
 					if err := l.StoreLog(&raft.Log{Index: stored, Term: 1, Data: make([]byte, rng.IntN(20)*rng.IntN(200))}); err != nil {
 						t.Fatal(err)
 					}
 				}
+
 				if test.crash && life == test.lives-1 {
 					disk = fs.CrashClone(vfs.CrashCloneCfg{})
 				}
@@ -94,14 +105,17 @@ func TestDamageOfTheNewestLogIsNotTakenForACrash(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			name := newestLog(t, disk, "log")
 			size := 0
 			copyDir(t, disk, "log", name, func(b []byte) { size = len(b) })
+
 			refused := 0
 			intact := 0
 			for range 100 {
 				at := rng.IntN(size)
 				damaged := copyDir(t, disk, "log", name, func(b []byte) { b[at] ^= 1 << rng.IntN(8) })
+
 				last, err := reopened(damaged)
 				switch {
 				case err != nil:
@@ -115,6 +129,7 @@ func TestDamageOfTheNewestLogIsNotTakenForACrash(t *testing.T) {
 					intact++
 				}
 			}
+
 			t.Logf("refused %d, intact %d", refused, intact)
 			if refused == 0 {
 				t.Error("nothing was ever refused")
@@ -129,10 +144,12 @@ func reopened(fs vfs.FS) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	l, err := s.Open(1)
 	if err != nil {
 		return 0, errors.Join(err, s.Close())
 	}
+
 	last, err := l.LastIndex()
 	return last, errors.Join(err, s.Close())
 }
@@ -148,6 +165,7 @@ func TestACrashIsNotTakenForDamage(t *testing.T) {
 			if err != nil {
 				t.Fatalf("seed %d: %v", seed, err)
 			}
+
 			l.Defer()
 			last, _ := l.LastIndex()
 			for i := range uint64(rng.IntN(60)) {
@@ -155,6 +173,7 @@ func TestACrashIsNotTakenForDamage(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			crashed := fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: rng.IntN(101), RNG: rng})
 			if err := s.Close(); err != nil {
 				t.Fatal(err)

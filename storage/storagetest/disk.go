@@ -43,15 +43,19 @@ func (d *Disk) fail(op errorfs.Op) error {
 	if !slices.Contains(d.kinds, op.Kind) {
 		return nil
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if d.nth--; d.nth != 0 {
 		return nil
 	}
+
 	d.failed = &op
 	if slices.Contains(Writes["sync"], op.Kind) {
 		d.lost[op.Path] = true
 	}
+
 	d.broken()
 	return syscall.EIO
 }
@@ -91,6 +95,7 @@ func (d *Disk) ReuseForWrite(old, name string, category vfs.DiskWriteCategory) (
 	if err != nil {
 		return nil, err
 	}
+
 	return errorfs.WrapFile(f, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		op.Path = name
 		return d.fail(op)
@@ -144,6 +149,7 @@ func (p page) Sync() error {
 	p.d.mu.Lock()
 	lost := p.d.lost[p.name]
 	p.d.mu.Unlock()
+
 	if lost {
 		return nil
 	}

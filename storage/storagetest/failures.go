@@ -65,9 +65,11 @@ func (d *Disk) fails(t *testing.T, life Life) bool {
 			})
 		}
 	}
+
 	d.broken = func() { cut("at the failure", false) }
 	told := make(chan error, 1)
 	go func() { told <- life.Run(d, d.End) }()
+
 	var answer error
 	select {
 	case answer = <-told:
@@ -75,12 +77,15 @@ func (d *Disk) fails(t *testing.T, life Life) bool {
 	case <-time.After(time.Minute):
 		t.Error("after a minute the run has not returned, and the process has not ended")
 	}
+
 	cut("at the end", false, true)
 	for _, check := range checks {
 		check()
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	switch {
 	case d.failed == nil && (answer != nil || len(d.ends) > 0):
 		t.Errorf("no disk operation failed, but a call returned %v, and the process ended with %v", answer, d.ends)
@@ -89,6 +94,7 @@ func (d *Disk) fails(t *testing.T, life Life) bool {
 	case answer == nil && len(d.ends) == 0 && d.failed != nil && matters(*d.failed):
 		t.Error("the failure was not reported")
 	}
+
 	if d.failed == nil {
 		return false
 	}

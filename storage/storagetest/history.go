@@ -22,9 +22,11 @@ func NewHistory() *History { return &History{after: []map[string]string{{}}} }
 func (h *History) Change(how func(map[string]string)) (acknowledge func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	next := maps.Clone(h.after[len(h.after)-1])
 	how(next)
 	h.after = append(h.after, next)
+
 	n := len(h.after) - 1
 	return func() {
 		h.mu.Lock()
@@ -44,6 +46,7 @@ func (h *History) Acknowledged() int {
 func (h *History) Check(got map[string]string, atLeast int) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	for _, after := range h.after[atLeast:] {
 		if maps.Equal(got, after) {
 			return nil

@@ -19,24 +19,29 @@ func SpoilManifests(t *testing.T, disk vfs.FS, dir string, every int, try func(v
 	if err != nil || !found.Exists {
 		t.Fatal(found, err)
 	}
+
 	f, err := disk.Open(found.ManifestFilename)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer f.Close()
+
 	whole, err := io.ReadAll(f)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	with := func(text []byte) (refused, lost error) {
 		own := vfs.NewMem()
 		if _, err := vfs.Clone(disk, own, dir, dir); err != nil {
 			t.Fatal(err)
 		}
+
 		w, err := own.Create(found.ManifestFilename, vfs.WriteCategoryUnspecified)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := w.Write(text); err != nil {
 			t.Fatal(err)
 		}
@@ -48,11 +53,13 @@ func SpoilManifests(t *testing.T, disk vfs.FS, dir string, every int, try func(v
 	if refused, lost := with(whole); refused != nil || lost != nil {
 		t.Fatalf("with the intact manifest: refused %v, lost %v", refused, lost)
 	}
+
 	count := 0
 	tried := 0
 	for at := len(whole) - 1; at >= 0; at -= every {
 		flipped := bytes.Clone(whole)
 		flipped[at] ^= 0x40
+
 		for what, text := range map[string][]byte{"cut": whole[:at], "damaged": flipped} {
 			refused, lost := with(text)
 			tried++
@@ -64,6 +71,7 @@ func SpoilManifests(t *testing.T, disk vfs.FS, dir string, every int, try func(v
 			}
 		}
 	}
+
 	if count < tried/2 {
 		t.Errorf("of %d manifests only %d were refused", tried, count)
 	}

@@ -50,6 +50,7 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 		t.Helper()
 		var got raft.Log
 		must(t, l.GetLog(index, &got))
+
 		want := entry(index, term)
 		if got.Index != index || got.Term != term || string(got.Data) != string(want.Data) ||
 			string(got.Extensions) != "ext" || !got.AppendedAt.Equal(want.AppendedAt) {
@@ -117,17 +118,21 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 		fill(t, a, 1, 3, 1)
 		must(t, a.Set([]byte("k"), []byte("a")))
 		bounds(t, b, 0, 0)
+
 		if _, err := b.Get([]byte("k")); err == nil {
 			t.Fatal("group 2 has group 1's value")
 		}
+
 		fill(t, b, 7, 8, 1)
 		must(t, a.Destroy())
 		bounds(t, b, 7, 8)
 		a = group(t, p, 1)
 		bounds(t, a, 0, 0)
+
 		if _, err := a.Get([]byte("k")); err == nil || err.Error() != "not found" {
 			t.Fatalf("error %v after Destroy, want not found", err)
 		}
+
 		must(t, errors.Join(a.Close(), b.Close(), p.Close()))
 	})
 	t.Run("values and the vote", func(t *testing.T) {
@@ -136,25 +141,30 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 		if _, err := l.Get([]byte("nothing")); err == nil || err.Error() != "not found" {
 			t.Fatalf("error %v, want the text that Raft compares", err)
 		}
+
 		if n, err := l.GetUint64([]byte("nothing")); n != 0 || err != nil {
 			t.Fatalf("%d, %v for a number that was never set", n, err)
 		}
+
 		must(t, l.SetUint64([]byte("CurrentTerm"), 7))
 		must(t, l.SetUint64([]byte(raftlog.KeyVoteTerm), 7))
 		if n, _ := l.GetUint64([]byte(raftlog.KeyVoteTerm)); n != 0 {
 			t.Fatalf("half a vote is visible: term %d", n)
 		}
+
 		must(t, l.Set([]byte(raftlog.KeyVoteCandidate), []byte("n1/1")))
 		must(t, l.SetUint64([]byte(raftlog.KeyVoteTerm), 8)) // its candidate is never set
 		must(t, errors.Join(l.Close(), p.Close()))
 		p = reopen()
 		l = group(t, p, 1)
 		term, err1 := l.GetUint64([]byte(raftlog.KeyVoteTerm))
+
 		who, err2 := l.Get([]byte(raftlog.KeyVoteCandidate))
 		current, err3 := l.GetUint64([]byte("CurrentTerm"))
 		if must(t, errors.Join(err1, err2, err3)); term != 7 || string(who) != "n1/1" || current != 7 {
 			t.Fatalf("vote is %q in term %d, current term %d", who, term, current)
 		}
+
 		must(t, errors.Join(l.Close(), p.Close()))
 	})
 	t.Run("raft 661: the previous vote stays valid until both halves of the next one are stored", func(t *testing.T) {
@@ -165,10 +175,12 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 			term, err1 := l.GetUint64([]byte(raftlog.KeyVoteTerm))
 			who, err2 := l.Get([]byte(raftlog.KeyVoteCandidate))
 			must(t, errors.Join(err1, err2))
+
 			if vote := fmt.Sprintf("%s in %d", who, term); vote != want {
 				t.Errorf("the vote is %s, want %s", vote, want)
 			}
 		}
+
 		must(t, l.SetUint64([]byte(raftlog.KeyVoteTerm), 4))
 		must(t, l.Set([]byte(raftlog.KeyVoteCandidate), []byte("n1/1")))
 		must(t, l.SetUint64([]byte(raftlog.KeyVoteTerm), 5)) // the candidate is not set yet
@@ -191,6 +203,7 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			model := map[uint64]uint64{}
 			first := uint64(0)
 			last := uint64(0)
@@ -207,6 +220,7 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 							delete(model, i)
 						}
 					}
+
 					to := from + rapid.Uint64Range(0, 9).Draw(t, "more")
 					term := rapid.Uint64Range(1, 1<<40).Draw(t, "term")
 					var logs []*raft.Log
@@ -214,6 +228,7 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 						logs = append(logs, entry(i, term))
 						model[i] = term
 					}
+
 					if err := l.StoreLogs(logs); err != nil {
 						t.Fatal(err)
 					}
@@ -226,6 +241,7 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 						delete(model, i)
 					}
 				}
+
 				first = 0
 				last = 0
 				for i := range model {
@@ -234,11 +250,13 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 					}
 					last = max(last, i)
 				}
+
 				f, _ := l.FirstIndex()
 				e, _ := l.LastIndex()
 				if f != first || e != last {
 					t.Fatalf("log is [%d, %d], want [%d, %d]", f, e, first, last)
 				}
+
 				got := map[uint64]uint64{}
 				for i := uint64(1); i <= last+2; i++ {
 					var entry raft.Log
@@ -246,14 +264,17 @@ func TestLog(t *testing.T, open func(t *testing.T) (p raftlog.Provider, reopen f
 						got[i] = entry.Term
 					}
 				}
+
 				if !reflect.DeepEqual(got, model) {
 					t.Fatalf("log holds %v, want %v", got, model)
 				}
 			}
+
 			if err := l.Close(); err != nil {
 				t.Fatal(err)
 			}
 		})
+
 		must(t, p.Close())
 	})
 }

@@ -39,6 +39,7 @@ func (d *Decoder) Byte() byte {
 		d.Fail()
 		return 0
 	}
+
 	v := d.b[0]
 	d.b = d.b[1:]
 	return v
@@ -50,6 +51,7 @@ func (d *Decoder) Bytes(n int) []byte {
 		d.Fail()
 		return nil
 	}
+
 	v := d.b[:n:n]
 	d.b = d.b[n:]
 	return v
@@ -71,6 +73,7 @@ func (d *Decoder) Uvarint() uint64 {
 		d.Fail()
 		return 0
 	}
+
 	d.b = d.b[n:]
 	return v
 }
@@ -92,6 +95,7 @@ func (d *Decoder) Varint() int64 {
 		d.Fail()
 		return 0
 	}
+
 	d.b = d.b[n:]
 	return v
 }

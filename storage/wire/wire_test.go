@@ -20,10 +20,12 @@ func TestDecodingReturnsWhatWasEncoded(t *testing.T) {
 		b = binary.AppendUvarint(b, uint64(w))
 		b = binary.LittleEndian.AppendUint64(b, u)
 		b = append(AppendText(b, text), 7, 8, 9)
+
 		d := NewDecoder(b)
 		if got := d.Uvarint(); got != u {
 			t.Errorf("Uvarint: %d, want %d", got, u)
 		}
+
 		if got := d.Varint(); got != v {
 			t.Errorf("Varint: %d, want %d", got, v)
 		}
@@ -36,6 +38,7 @@ func TestDecodingReturnsWhatWasEncoded(t *testing.T) {
 		if got := d.Text(); got != text {
 			t.Errorf("Text: %q, want %q", got, text)
 		}
+
 		if d.Byte() != 7 || string(d.Rest()) != "\x08\x09" {
 			t.Errorf("the rest is %v, want the bytes 8 and 9", d.Rest())
 		}
@@ -72,6 +75,7 @@ func TestADecoderDoesNotRecoverFromAFailure(t *testing.T) {
 			if got := tt.read(&d); got != tt.zero || !d.Bad() {
 				t.Errorf("read %v, bad: %t; want %v, bad: true", got, d.Bad(), tt.zero)
 			}
+
 			d.Skip([]byte("\x01more")) // must not reset the failure
 			if err := d.End("it"); !errors.Is(err, ErrCorrupt) {
 				t.Errorf("End: error %v, want ErrCorrupt", err)

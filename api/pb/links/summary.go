@@ -27,6 +27,7 @@ func addSums(a, b []*Sum) (sums []*Sum) {
 		byName[s.Name].Links += s.Links
 		byName[s.Name].Clicks += s.Clicks
 	}
+
 	slices.SortFunc(sums, func(a, b *Sum) int { return cmp.Or(cmp.Compare(b.Clicks, a.Clicks), cmp.Compare(a.Name, b.Name)) })
 	return sums
 }

@@ -18,6 +18,7 @@ func main() {
 	if len(os.Args) != 2 {
 		log.Fatal("usage: googleapi OUTPUT")
 	}
+
 	var set descriptorpb.FileDescriptorSet
 	for _, path := range []string{
 		"google/protobuf/descriptor.proto", "google/protobuf/timestamp.proto",
@@ -29,10 +30,12 @@ func main() {
 		}
 		set.File = append(set.File, protodesc.ToFileDescriptorProto(file))
 	}
+
 	data, err := proto.Marshal(&set)
 	if err != nil {
 		log.Fatalf("encode descriptors: %v", err)
 	}
+
 	if err := os.WriteFile(os.Args[1], data, 0o600); err != nil {
 		log.Fatal(err)
 	}

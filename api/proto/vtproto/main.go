@@ -32,12 +32,14 @@ func unlisted(plugin *protogen.Plugin) group {
 		folder, _, _ := strings.Cut(path, "/")
 		return folder
 	}
+
 	listed := slices.Clone(unchosen)
 	for _, g := range groups {
 		for path := range g.messages {
 			listed = append(listed, folderOf(path))
 		}
 	}
+
 	rest := group{features: forStateMachines, messages: make(map[string][]string)}
 	for _, file := range plugin.Files {
 		path, ours := strings.CutPrefix(file.Desc.Path(), "holdfast/")
@@ -54,6 +56,7 @@ func generate(plugin *protogen.Plugin, g group) error {
 	if err != nil {
 		return err
 	}
+
 	// The generator works on all messages of all files that are marked, so hide the others until it is done.
 	for _, file := range plugin.Files {
 		all := file.Messages
@@ -62,16 +65,19 @@ func generate(plugin *protogen.Plugin, g group) error {
 		isOurs := file.Desc.Package().Parent() != "google"
 		file.Generate = isOurs && len(file.Messages) > 0
 	}
+
 	config := generator.Config{Poolable: generator.NewObjectSet(), PoolableExclude: generator.NewObjectSet()}
 	for _, name := range g.pooled {
 		if err := config.Poolable.Set(name); err != nil {
 			return err
 		}
 	}
+
 	gen, err := generator.NewGenerator(plugin, g.features, &config)
 	if err != nil {
 		return err
 	}
+
 	gen.Generate()
 	return nil
 }
@@ -84,21 +90,25 @@ func choose(plugin *protogen.Plugin, g group) (map[*protogen.Message]bool, error
 		if m == nil || chosen[m] {
 			return
 		}
+
 		chosen[m] = true
 		for _, field := range m.Fields {
 			add(field.Message)
 		}
 	}
+
 	for path, names := range g.messages {
 		file, ok := plugin.FilesByPath["holdfast/"+path]
 		if !ok {
 			return nil, fmt.Errorf("messages.go lists the file %s, which does not exist", path)
 		}
+
 		if names == nil {
 			for _, m := range file.Messages {
 				add(m)
 			}
 		}
+
 		for _, name := range names {
 			i := slices.IndexFunc(file.Messages, func(m *protogen.Message) bool { return m.GoIdent.GoName == name })
 			if i < 0 {
@@ -107,5 +117,6 @@ func choose(plugin *protogen.Plugin, g group) (map[*protogen.Message]bool, error
 			add(file.Messages[i])
 		}
 	}
+
 	return chosen, nil
 }

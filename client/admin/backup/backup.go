@@ -26,6 +26,7 @@ func Create(ctx context.Context, conn grpc.ClientConnInterface, dir string, o Op
 	return save.To(ctx, dir, func(ctx context.Context, q *pb.BackupRequest, receive func(*pb.BackupPart) error) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
+
 		stream, err := pb.NewBackupsClient(conn).Backup(ctx, q)
 		for err == nil {
 			var part *pb.BackupPart

@@ -59,6 +59,7 @@ func (k *Keys) List(ctx context.Context) ([]*Key, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		list = append(list, page.Keys...)
 		q.PageToken = page.NextPageToken
 		if q.PageToken == "" {

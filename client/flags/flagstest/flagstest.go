@@ -49,8 +49,10 @@ func (d *Double) Load(path string) {
 	d.t.Helper()
 	text, err := os.ReadFile(path)
 	d.check(err)
+
 	items, err := eval.ParseDocument(text)
 	d.check(err)
+
 	d.change(func() {
 		for _, item := range items {
 			d.loaded[item.Name] = item
@@ -87,16 +89,19 @@ func (d *Double) change(edit func()) {
 	d.t.Helper()
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	edit()
 	all := maps.Clone(d.loaded)
 	for key, values := range d.overrides {
 		name := eval.Name{Kind: eval.Flag, Key: key}
 		all[name] = d.definition(name, values)
 	}
+
 	u := &pb.Update{Snapshot: true, Revision: d.Revision() + 1, TimeMs: time.Now().Add(d.offset).UnixMilli()}
 	for name, item := range all {
 		u.Items = append(u.Items, &pb.Item{Kind: string(name.Kind), Key: name.Key, Definition: item.JSON, KilledVariant: item.Killed})
 	}
+
 	d.check(d.apply(u))
 }
 
@@ -110,6 +115,7 @@ func (d *Double) definition(name eval.Name, values map[string]any) *eval.Item {
 	if item, ok := d.loaded[name]; ok {
 		d.check(json.Unmarshal([]byte(item.JSON), &loaded))
 	}
+
 	variants := object{}
 	flag := object{"state": "ENABLED", "variants": variants, "defaultVariant": nil}
 	var branches []any
@@ -120,6 +126,7 @@ func (d *Double) definition(name eval.Name, values map[string]any) *eval.Item {
 				variant = known
 			}
 		}
+
 		variants[variant] = values[who]
 		if who == "" {
 			flag["defaultVariant"] = variant
@@ -128,6 +135,7 @@ func (d *Double) definition(name eval.Name, values map[string]any) *eval.Item {
 			flag["targeting"] = object{"if": branches}
 		}
 	}
+
 	item, err := eval.Parse(name, d.encode(flag))
 	d.check(err)
 	return item

@@ -10,6 +10,7 @@ import (
 func TestOverrides(t *testing.T) {
 	d := New(t)
 	d.Load("../testdata/flags.json")
+
 	for i, step := range []struct {
 		do       func()
 		key      string

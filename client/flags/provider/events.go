@@ -15,16 +15,19 @@ import (
 func emit(f *flags.Flags, told flags.Status, events chan<- openfeature.Event) (stop func()) {
 	pending := make(chan []string, 1)
 	pending <- nil // the status may have changed already
+
 	unobserve := f.OnUpdate(func(u flags.Update) {
 		var keys []string
 		select {
 		case keys = <-pending:
 		default:
 		}
+
 		keys = append(keys, u.Flags...)
 		slices.Sort(keys)
 		pending <- slices.Compact(keys)
 	})
+
 	ctx, cancel := context.WithCancel(context.Background())
 	var sender sync.WaitGroup
 	sender.Go(func() {
@@ -44,6 +47,7 @@ func emit(f *flags.Flags, told flags.Status, events chan<- openfeature.Event) (s
 			}
 		}
 	})
+
 	return func() {
 		unobserve()
 		cancel()
@@ -56,6 +60,7 @@ func eventsOf(before, now flags.Status, changed []string) (events []openfeature.
 		details.EventMetadata = map[string]any{"revision": int64(now.Revision)}
 		events = append(events, openfeature.Event{ProviderName: name, EventType: t, ProviderEventDetails: details})
 	}
+
 	if (now.Ready && !before.Ready) || (now.Err == nil && before.Err != nil) {
 		add(openfeature.ProviderReady, openfeature.ProviderEventDetails{})
 	}
@@ -65,5 +70,6 @@ func eventsOf(before, now flags.Status, changed []string) (events []openfeature.
 	if now.Err != nil && (before.Err == nil || len(events) > 0) { // the events above set the state to ready
 		add(openfeature.ProviderStale, openfeature.ProviderEventDetails{Message: now.Err.Error()})
 	}
+
 	return events
 }

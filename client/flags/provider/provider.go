@@ -45,6 +45,7 @@ func (p *Provider) Init(openfeature.EvaluationContext) error {
 	status := p.flags.Status(context.Background())
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.stop == nil {
 		p.stop = emit(p.flags, status, p.events)
 	}
@@ -100,6 +101,7 @@ func (p *Provider) Track(ctx context.Context, event string, who openfeature.Eval
 	if key == "" {
 		return
 	}
+
 	var err error
 	if event == "exposure" {
 		variant, _ := details.Attribute("variant").(string)
@@ -107,6 +109,7 @@ func (p *Provider) Track(ctx context.Context, event string, who openfeature.Eval
 	} else {
 		_, err = p.flags.Convert(ctx, key, who.TargetingKey(), event)
 	}
+
 	if err != nil && !errors.Is(err, conn.ErrNotFound) {
 		slog.WarnContext(ctx, "holdfast: cannot record an event of an experiment", "err", err)
 	}
@@ -117,6 +120,7 @@ func resolution[T any](d flags.Details[T]) (r openfeature.GenericResolutionDetai
 	r.Variant = d.Variant
 	r.Reason = openfeature.Reason(d.Reason)
 	r.FlagMetadata = d.Metadata
+
 	switch d.ErrorCode {
 	case "":
 	case flags.CodeNotReady:
@@ -132,5 +136,6 @@ func resolution[T any](d flags.Details[T]) (r openfeature.GenericResolutionDetai
 	default:
 		r.ResolutionError = openfeature.NewGeneralResolutionError(d.ErrorDetails)
 	}
+
 	return r
 }

@@ -16,24 +16,30 @@ import (
 func TestOpenFeatureGetsValuesErrorsAndEvents(t *testing.T) {
 	d := flagstest.New(t)
 	ctx := t.Context()
+
 	for key, value := range map[string]any{"b": true, "s": "x", "i": 7, "f": 0.5, "o": map[string]int{"a": 1}} {
 		d.SetFor(key, "ann", value)
 	}
+
 	if err := openfeature.SetProviderAndWait(New(d.Flags)); err != nil {
 		t.Fatal(err)
 	}
+
 	defer openfeature.Shutdown()
 	c := openfeature.NewDefaultClient()
 	ann := openfeature.NewEvaluationContext("ann", nil)
+
 	got := fmt.Sprintln(c.Boolean(ctx, "b", false, ann), c.String(ctx, "s", "", ann), c.Int(ctx, "i", 0, ann), c.Float(ctx, "f", 0, ann), c.Object(ctx, "o", nil, ann))
 	if want := "true x 7 0.5 map[a:1]\n"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
+
 	for key, want := range map[string]openfeature.ErrorCode{"s": openfeature.TypeMismatchCode, "missing": openfeature.FlagNotFoundCode} {
 		if got, _ := c.BooleanValueDetails(ctx, key, true, ann); !got.Value || got.ErrorCode != want {
 			t.Errorf("%s: got %+v, want the default and %s", key, got, want)
 		}
 	}
+
 	changed := make(chan []string, 1)
 	c.AddHandler(openfeature.ProviderConfigChange, new(func(e openfeature.EventDetails) { changed <- e.FlagChanges }))
 	d.Set("b", false)
@@ -50,10 +56,12 @@ func TestASlowReaderMissesNoChangeAndDelaysNone(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer p.Shutdown()
+
 		for _, key := range []string{"a", "c", "b", "c"} {
 			d.Set(key, d.Revision())
 			synctest.Wait()
 		}
+
 		if got, want := fmt.Sprint((<-p.events).FlagChanges, (<-p.events).FlagChanges), "[a] [b c]"; got != want {
 			t.Errorf("got %s, want %s", got, want)
 		}
@@ -63,6 +71,7 @@ func TestASlowReaderMissesNoChangeAndDelaysNone(t *testing.T) {
 func TestEventsFollowTheStatus(t *testing.T) {
 	away := errors.New("away")
 	none := flags.Status{Err: away}
+
 	stale := flags.Status{Ready: true, Err: away}
 	current := flags.Status{Ready: true}
 	for statuses, want := range map[[2]flags.Status]string{

@@ -80,10 +80,12 @@ func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(meta
 	if !limited {
 		return handle()
 	}
+
 	decide, log := l.Limits.Check, cmp.Or(l.Logger, slog.Default())
 	if l.Leased {
 		decide = l.Limits.Async
 	}
+
 	d, err := decide(ctx, q)
 	switch {
 	case err != nil && ctx.Err() != nil: // callers must not bypass the limit by canceling early
@@ -99,12 +101,14 @@ func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(meta
 		log.Warn("cannot check the rate limit, call allowed", "error", err)
 		return handle()
 	}
+
 	if md := trailers(&d); len(md) > 0 {
 		setTrailer(md)
 	}
 	if !d.Allowed {
 		return denial(&d)
 	}
+
 	defer slots.Release(ctx, l.Limits, q, &d, log)
 	return handle()
 }
@@ -112,6 +116,7 @@ func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(meta
 func trailers(d *limits.Decision) metadata.MD {
 	h := make(http.Header)
 	httplimit.SetHeaders(h, d)
+
 	md := metadata.MD{}
 	for name, values := range h {
 		md[strings.ToLower(name)] = values

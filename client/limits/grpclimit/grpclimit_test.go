@@ -21,6 +21,7 @@ func TestByMetadataUsesTheFirstValueAndTheMethod(t *testing.T) {
 		if tt.md != nil {
 			ctx = metadata.NewIncomingContext(ctx, tt.md)
 		}
+
 		q, limited := key(ctx, "/shop.Orders/List")
 		if limited != (tt.client != "") || (limited && (q.Client != tt.client || q.Resource != "/shop.Orders/List")) {
 			t.Errorf("%s: %+v, %v", name, q, limited)

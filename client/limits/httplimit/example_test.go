@@ -30,11 +30,13 @@ func Example() {
 		if err != nil {
 			log.Fatal(err)
 		}
+
 		q.Header.Set("X-Api-Key", "key-1")
 		a, err := http.DefaultClient.Do(q)
 		if err != nil {
 			log.Fatal(err)
 		}
+
 		_ = a.Body.Close()
 		fmt.Println(a.Status, "- has Retry-After:", a.Header.Get("Retry-After") != "")
 	}

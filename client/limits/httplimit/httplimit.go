@@ -79,10 +79,12 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 			next.ServeHTTP(w, r)
 			return
 		}
+
 		decide := l.Limits.Check
 		if l.Leased {
 			decide = l.Limits.Async
 		}
+
 		d, err := decide(r.Context(), q)
 		switch {
 		case err != nil && r.Context().Err() != nil: // clients must not bypass the limit by disconnecting early
@@ -104,6 +106,7 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 			next.ServeHTTP(w, r)
 			return
 		}
+
 		SetHeaders(w.Header(), &d)
 		if !d.Allowed {
 			deny(w, &d)
@@ -121,15 +124,18 @@ func SetHeaders(h http.Header, d *limits.Decision) {
 		if s.Shadow {
 			continue
 		}
+
 		wait := time.Until(s.ResetAt)
 		if s.Denied && s.RetryAfter >= 0 {
 			wait = s.RetryAfter
 		}
+
 		limits = append(limits, limitheader.Limit{
 			Name: s.PolicyName, Quota: s.Limit, Remaining: s.Remaining, Window: s.Window, Calendar: s.Calendar, Concurrency: s.Concurrency,
 			Wait: wait,
 		})
 	}
+
 	limitheader.Set(h, limits)
 	if !d.Allowed && d.RetryAfter >= 0 {
 		h.Set("Retry-After", limitheader.RetryAfter(d.RetryAfter))
@@ -144,6 +150,7 @@ func deny(w http.ResponseWriter, d *limits.Decision) {
 			violated = append(violated, s.PolicyName)
 		}
 	}
+
 	problem(w, http.StatusTooManyRequests, map[string]any{
 		"type":   "https://iana.org/assignments/http-problem-types#quota-exceeded",
 		"detail": "rate limit exceeded", "violated-policies": violated,

@@ -21,6 +21,7 @@ func TestSetHeaders(t *testing.T) {
 		f(&s)
 		return s
 	}
+
 	for name, tt := range map[string]struct {
 		d                    limits.Decision
 		resetIn              time.Duration
@@ -80,6 +81,7 @@ func TestSetHeaders(t *testing.T) {
 				for i := range tt.d.Limits {
 					tt.d.Limits[i].ResetAt = time.Now().Add(tt.resetIn)
 				}
+
 				h := make(http.Header)
 				httplimit.SetHeaders(h, &tt.d)
 				if h.Get("RateLimit-Policy") != tt.policy || h.Get("RateLimit") != tt.limit || h.Get("Retry-After") != tt.retry {
@@ -97,14 +99,17 @@ func TestKeys(t *testing.T) {
 	header := func(value string) func(*http.Request) {
 		return func(r *http.Request) { r.Header.Set("X-Api-Key", value) }
 	}
+
 	from := func(addr string) func(*http.Request) { return func(r *http.Request) { r.RemoteAddr = addr } }
 	behindProxy := httplimit.ByNetwork(clientip.XForwardedFor(netip.MustParsePrefix("10.0.0.0/8")))
+
 	proxied := func(client string) func(*http.Request) {
 		return func(r *http.Request) {
 			r.RemoteAddr = "10.0.0.1:80"
 			r.Header.Set("X-Forwarded-For", client)
 		}
 	}
+
 	for name, tt := range map[string]struct {
 		key     httplimit.Key
 		prepare func(*http.Request)

@@ -29,6 +29,7 @@ func ExampleStore_Renew() {
 			session.Values["user_id"] = "ivan"
 			err = store.Renew(r, w, session)
 		}
+
 		if err != nil {
 			http.Error(w, "try again later", http.StatusServiceUnavailable)
 		}

@@ -91,6 +91,7 @@ func New(saved Sessions, keyPairs ...[]byte) *Store {
 		DefaultMaxAge: defaultMaxAge, Codecs: securecookie.CodecsFromPairs(keyPairs...),
 		Serializer: securecookie.GobEncoder{}, IgnoreLateSaves: true, sessions: saved,
 	}
+
 	for _, c := range s.Codecs {
 		if c, ok := c.(*securecookie.SecureCookie); ok {
 			c.MaxAge(0) // no limit here: the cluster knows when a session expires
@@ -111,17 +112,21 @@ func (s *Store) New(r *http.Request, name string) (*sessions.Session, error) {
 	options := s.Options
 	session.Options = &options
 	session.IsNew = true
+
 	id, err := s.cookieID(r, name)
 	if id == "" {
 		return session, err
 	}
+
 	data, found, err := s.store().Find(r.Context(), token(name, id))
 	if err != nil || !found {
 		return session, err
 	}
+
 	if err := s.Serializer.Deserialize(data, &session.Values); err != nil {
 		return session, fmt.Errorf("gorillastore: decode the values of session %q: %w", name, err)
 	}
+
 	session.ID = id
 	session.IsNew = false
 	return session, nil
@@ -133,6 +138,7 @@ func (s *Store) cookieID(r *http.Request, name string) (id string, err error) {
 	if err != nil {
 		return "", nil //nolint:nilerr // the only error is a missing cookie
 	}
+
 	if err := securecookie.DecodeMulti(name, cookie.Value, &id, s.Codecs...); wrongKeys(err) {
 		return "", fmt.Errorf("gorillastore: decode the cookie of session %q: %w", name, err)
 	} else if err != nil {
@@ -152,6 +158,7 @@ func (s *Store) store() *webstore.Store {
 		Saved: s.sessions, Space: space.New("gorilla", s.Namespace),
 		UserSpace: space.New("gorilla users", s.Namespace), Logins: &s.logins, MaxStale: s.MaxStale,
 	}
+
 	if s.Users != nil {
 		w.Users = s.Users
 	}
@@ -194,9 +201,11 @@ func (s *Store) end(r *http.Request, session *sessions.Session) error {
 			return err
 		}
 	}
+
 	if err := s.store().Drop(r.Context(), token(session.Name(), id)); err != nil {
 		return fmt.Errorf("gorillastore: end session %q: %w", session.Name(), err)
 	}
+
 	session.ID = ""
 	return nil
 }
@@ -210,13 +219,16 @@ func (s *Store) Save(r *http.Request, w http.ResponseWriter, session *sessions.S
 		setCookie(w, session, "")
 		return nil
 	}
+
 	if session.ID == "" {
 		session.ID = newID()
 	}
+
 	data, err := s.Serializer.Serialize(session.Values)
 	if err != nil {
 		return fmt.Errorf("gorillastore: encode the values of session %q: %w", session.Name(), err)
 	}
+
 	age := time.Duration(cmp.Or(session.Options.MaxAge, s.DefaultMaxAge)) * time.Second
 	err = s.store().Save(r.Context(), token(session.Name(), session.ID), data, time.Now().Add(age), s.login(r, session, age))
 	switch {
@@ -225,10 +237,12 @@ func (s *Store) Save(r *http.Request, w http.ResponseWriter, session *sessions.S
 	case err != nil:
 		return fmt.Errorf("gorillastore: save session %q: %w", session.Name(), err)
 	}
+
 	text, err := securecookie.EncodeMulti(session.Name(), session.ID, s.Codecs...)
 	if err != nil {
 		return err
 	}
+
 	setCookie(w, session, text)
 	return nil
 }
@@ -239,10 +253,12 @@ func (s *Store) login(r *http.Request, session *sessions.Session, age time.Durat
 	if s.Users == nil || user == "" {
 		return holdfast.Login{}
 	}
+
 	login := holdfast.Login{Service: s.Namespace, IdleTimeout: webstore.Timeout(age), AbsoluteTimeout: webstore.MaxTimeout}
 	if s.Describe != nil {
 		s.Describe(r, &login)
 	}
+
 	login.UserID = user
 	return login
 }

@@ -36,9 +36,11 @@ func newMemory() *memory {
 func (m *memory) Save(_ context.Context, key holdfast.SavedKey, data []byte, expires time.Time) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if until, found := m.expires[key]; m.dead[key] || (found && !time.Now().Before(until)) {
 		return client.ErrConflict
 	}
+
 	m.rows[key], m.expires[key] = data, expires
 	return nil
 }
@@ -46,9 +48,11 @@ func (m *memory) Save(_ context.Context, key holdfast.SavedKey, data []byte, exp
 func (m *memory) Find(_ context.Context, token string) ([]byte, bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if m.down {
 		return nil, false, client.ErrUnavailable
 	}
+
 	k := holdfast.KeyOf(token)
 	data, found := m.rows[k]
 	return data, found && time.Now().Before(m.expires[k]), nil
@@ -108,14 +112,17 @@ func login(t *testing.T, s sessions.Store, user string) *httptest.ResponseRecord
 func TestSavedSessionsCanBeLoaded(t *testing.T) {
 	s := gorillastore.New(newMemory(), key)
 	answer := login(t, s, "alice")
+
 	session := open(t, s, request(answer))
 	if session.IsNew || session.Values["user"] != "alice" {
 		t.Errorf("new: %v, values %v", session.IsNew, session.Values)
 	}
+
 	c := answer.Result().Cookies()[0]
 	if !c.Secure || !c.HttpOnly || c.SameSite != http.SameSiteLaxMode || c.Path != "/" {
 		t.Errorf("got cookie %v, want one with Secure, HttpOnly, SameSite=Lax and Path=/", c)
 	}
+
 	session.Values["user"] = "alice again"
 	save(t, request(answer), session)
 	if again := open(t, s, request(answer)); again.Values["user"] != "alice again" || again.ID != session.ID {
@@ -161,11 +168,13 @@ func TestNewSessionAfterLogoutHasANewID(t *testing.T) {
 	answer := login(t, s, "alice")
 	before := open(t, s, request(answer)).ID
 	logout(t, s, answer)
+
 	r := request(answer)
 	session := open(t, s, r)
 	if !session.IsNew || len(session.Values) != 0 {
 		t.Fatalf("after the logout: %v", session.Values)
 	}
+
 	if save(t, r, session); session.ID == before || session.ID == "" {
 		t.Errorf("the new session has the old id %q", session.ID)
 	}
@@ -175,6 +184,7 @@ func logout(t *testing.T, s sessions.Store, answer *httptest.ResponseRecorder) {
 	t.Helper()
 	r := request(answer)
 	session := open(t, s, r)
+
 	session.Options.MaxAge = -1
 	w := save(t, r, session)
 	if c := w.Result().Cookies()[0]; c.MaxAge >= 0 {
@@ -193,6 +203,7 @@ func TestLogoutEndsASessionThatCouldNotBeLoaded(t *testing.T) {
 	if err == nil {
 		t.Fatal("got no error from a cluster that is down")
 	}
+
 	m.down = false
 	session.Options.MaxAge = -1
 	save(t, r, session)
@@ -209,10 +220,12 @@ func TestRenewKeepsTheValuesUnderANewID(t *testing.T) {
 	w := httptest.NewRecorder()
 	session := open(t, s, r)
 	before := session.ID
+
 	session.Values["page"] = "cart"
 	if err := s.Renew(r, w, session); err != nil || session.ID == before || session.ID == "" {
 		t.Fatalf("the id changed from %q to %q, %v", before, session.ID, err)
 	}
+
 	if now := open(t, s, request(w)); now.Values["user"] != "visitor" || now.Values["page"] != "cart" {
 		t.Errorf("the new cookie opens %v", now.Values)
 	}
@@ -226,6 +239,7 @@ func TestSessionsExpireAfterMaxAge(t *testing.T) {
 	s := gorillastore.New(m, key)
 	s.Options.MaxAge = 60
 	login(t, s, "alice")
+
 	for _, until := range m.expires {
 		if left := time.Until(until); left > time.Minute || left < 50*time.Second {
 			t.Errorf("the session expires in %v, want about a minute", left)
@@ -238,6 +252,7 @@ func TestSessionsWithDifferentNamesAreSeparate(t *testing.T) {
 	answer := login(t, s, "alice")
 	c := answer.Result().Cookies()[0]
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
+
 	r.AddCookie(&http.Cookie{Name: "other", Value: c.Value})
 	if session, err := s.Get(r, "other"); err != nil || !session.IsNew {
 		t.Errorf("the cookie of one session opens another: %+v, %v", session, err)
@@ -252,12 +267,14 @@ func TestALateSaveDoesNotUndoALogout(t *testing.T) {
 			if report {
 				s.IgnoreLateSaves = false
 			}
+
 			answer := login(t, s, "alice")
 			first := request(answer)
 			session := open(t, s, first)
 			logout(t, s, answer)
 			session.Values["page"] = "late"
 			w := httptest.NewRecorder()
+
 			err := session.Save(first, w)
 			switch {
 			case report && !errors.Is(err, client.ErrConflict):
@@ -265,6 +282,7 @@ func TestALateSaveDoesNotUndoALogout(t *testing.T) {
 			case !report && err != nil:
 				t.Errorf("got %v, want no error", err)
 			}
+
 			if cookies := w.Result().Cookies(); len(cookies) != 0 { // the browser may have logged in again
 				t.Errorf("the late response sets the cookies %v", cookies)
 			}
@@ -278,14 +296,17 @@ func TestALateSaveDoesNotUndoALogout(t *testing.T) {
 func TestCookieWithoutMaxAgeLastsUntilTheBrowserCloses(t *testing.T) {
 	m := newMemory()
 	s := gorillastore.New(m, key)
+
 	s.Options.MaxAge = 0
 	answer := login(t, s, "alice")
 	if c := answer.Result().Cookies()[0]; c.Value == "" || c.MaxAge != 0 || !c.Expires.IsZero() {
 		t.Errorf("got cookie %v, want one without Max-Age and Expires", c)
 	}
+
 	if session := open(t, s, request(answer)); session.Values["user"] != "alice" {
 		t.Errorf("the session has the values %v", session.Values)
 	}
+
 	for _, until := range m.expires {
 		if left := time.Until(until); left > 24*time.Hour || left < 23*time.Hour {
 			t.Errorf("the session expires in %v, want a day", left)
@@ -304,6 +325,7 @@ func TestSessionEndedAndSavedInOneRequestGetsANewID(t *testing.T) {
 	save(t, r, session)
 	session.Options.MaxAge = 60
 	session.Values["user"] = "alice"
+
 	answer = save(t, r, session)
 	if again := open(t, s, request(answer)); again.Values["user"] != "alice" || again.ID == before {
 		t.Errorf("saved again: %v under the id %q, which was %q", again.Values, again.ID, before)
@@ -323,6 +345,7 @@ func TestNamespacesSeparateApplicationsWithTheSameKey(t *testing.T) {
 	blog := gorillastore.New(m, key)
 	plain := gorillastore.New(m, key)
 	shop.Namespace, blog.Namespace = "shop", "blog"
+
 	for name, app := range map[string]*gorillastore.Store{"shop": shop, "blog": blog, "none": plain} {
 		answer := login(t, app, name)
 		for other, store := range map[string]*gorillastore.Store{"shop": shop, "blog": blog, "none": plain} {
@@ -342,9 +365,11 @@ func TestSessionsWithoutAMarkAreValid(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for k := range m.rows {
 		m.rows[k] = data
 	}
+
 	if session := open(t, s, request(answer)); session.Values["user"] != "bob" {
 		t.Errorf("the session has the values %v", session.Values)
 	}

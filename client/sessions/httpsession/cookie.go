@@ -19,6 +19,7 @@ func (g *Guard) SetCookie(w http.ResponseWriter, t sessions.Tokens) {
 		g.setCookie(w, g.RefreshCookie, "", -1) // it may be from an earlier login, perhaps of another user
 		return
 	}
+
 	g.setCookie(w, g.Cookie, t.Token, secondsUntil(t.ExpiresAt))
 	if t.RefreshToken != "" { // a rotation keeps the refresh token until all nodes are upgraded
 		g.setCookie(w, g.RefreshCookie, t.RefreshToken, secondsUntil(t.RefreshExpiresAt))
@@ -35,6 +36,7 @@ func (g *Guard) Logout(w http.ResponseWriter, r *http.Request, also ...sessions.
 			return err
 		}
 	}
+
 	g.ClearCookie(w)
 	return nil
 }

@@ -33,6 +33,7 @@ func Example() {
 			http.Error(w, "try again later", http.StatusServiceUnavailable)
 			return
 		}
+
 		guard.SetCookie(w, tokens)
 	})
 	mux.Handle("/account", guard.Wrap(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -138,6 +138,7 @@ func (g *Guard) admit(w http.ResponseWriter, r *http.Request) (a admitted, reaso
 		}
 		reason = v.Reason
 	}
+
 	if !refreshHelps(r, reason) {
 		return admitted{}, reason, nil
 	}
@@ -151,6 +152,7 @@ func (g *Guard) validate(r *http.Request, token string) (sessions.Validation, er
 	if device != nil {
 		options = append(options, sessions.OnDevice(device))
 	}
+
 	v, err := g.Sessions.Validate(r.Context(), token, options...)
 	if errors.Is(err, client.ErrInvalid) { // a newer node may refuse a device that CheckDevice accepts: try without it
 		v, err = g.Sessions.Validate(r.Context(), token, options[:2]...)
@@ -180,6 +182,7 @@ func problem(w http.ResponseWriter, code int, detail string, reason sessions.Rea
 	if reason != "" {
 		body["reason"] = reason
 	}
+
 	w.Header().Set("Content-Type", "application/problem+json")
 	w.Header().Set("Cache-Control", "no-store")
 	w.WriteHeader(code)

@@ -40,6 +40,7 @@ func (a answers) Logout(_ context.Context, token string, _ ...sessions.LogoutSco
 	case !v.Valid:
 		return 0, client.ErrToken
 	}
+
 	delete(a, token)
 	return 1, nil
 }
@@ -87,17 +88,20 @@ func TestRequestsNeedAValidSession(t *testing.T) {
 			if tc.cookie != "" {
 				r.AddCookie(&http.Cookie{Name: "session", Value: tc.cookie})
 			}
+
 			w := httptest.NewRecorder()
 			guard.Wrap(whoami).ServeHTTP(w, r)
 			if w.Code != tc.code {
 				t.Fatalf("status %d, want %d", w.Code, tc.code)
 			}
+
 			if tc.code == http.StatusOK {
 				if w.Body.String() != tc.body {
 					t.Errorf("got user %q, want %q", w.Body, tc.body)
 				}
 				return
 			}
+
 			var problem struct {
 				Status int
 				Reason string
@@ -133,6 +137,7 @@ func TestWrapPassesTheAddressToValidate(t *testing.T) {
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	r.RemoteAddr = "10.0.0.1:1234"
 	r.AddCookie(&http.Cookie{Name: "session", Value: "good"})
+
 	guard.Wrap(whoami).ServeHTTP(httptest.NewRecorder(), r)
 	if len(a.options) != 2 || !equal(a.options[0], sessions.MaxStale(time.Second)) || !equal(a.options[1], sessions.FromIP("10.0.0.1")) {
 		t.Errorf("got options %+v", a.options)
@@ -170,10 +175,12 @@ func TestCookiesHaveAMaxAgeOnlyWithRememberMe(t *testing.T) {
 			guard.SameSite = 0
 			guard.Secure = false
 			guard.HttpOnly = false
+
 			guard.SetCookie(w, tc.tokens)
 			if got := w.Header()["Set-Cookie"]; !slices.Equal(got, tc.want) {
 				t.Errorf("%s: got %q, want %q", name, got, tc.want)
 			}
+
 			if got := w.Header().Get("Cache-Control"); got != "no-store" {
 				t.Errorf("%s: Cache-Control is %q, want no-store", name, got)
 			}
@@ -188,16 +195,19 @@ func TestCookieAttributes(t *testing.T) {
 	if got, want := w.Header().Get("Set-Cookie"), "session=good; Path=/; HttpOnly; Secure; SameSite=Lax"; got != want {
 		t.Errorf("default: got %q, want %q", got, want)
 	}
+
 	guard.Domain = "example.com"
 	guard.Path = "/app"
 	guard.SameSite = http.SameSiteStrictMode
 	guard.Secure = false
 	guard.HttpOnly = false
 	w = httptest.NewRecorder()
+
 	guard.SetCookie(w, sessions.Tokens{Token: "good"})
 	if got, want := w.Header().Get("Set-Cookie"), "session=good; Path=/app; Domain=example.com; SameSite=Strict"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
+
 	w = httptest.NewRecorder()
 	guard.ClearCookie(w)
 	if got, want := w.Header().Get("Set-Cookie"), "session=; Path=/app; Domain=example.com; Max-Age=0; SameSite=Strict"; got != want {
@@ -210,10 +220,12 @@ func TestAllCookiesWithTheSameNameAreTried(t *testing.T) {
 	guard := httpsession.New(known)
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	r.Header.Set("Cookie", "session=; session=ended; session=good")
+
 	w := httptest.NewRecorder()
 	guard.Wrap(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, guard.Token(r))
 	})).ServeHTTP(w, r)
+
 	if w.Code != http.StatusOK || w.Body.String() != "good" {
 		t.Errorf("got status %d and token %q, want 200 and good", w.Code, w.Body)
 	}
@@ -234,6 +246,7 @@ func TestLogoutEndsAllSessionsOfTheRequest(t *testing.T) {
 		r := httptest.NewRequest(http.MethodPost, "/logout", nil)
 		w := httptest.NewRecorder()
 		r.Header.Set("Cookie", tc.cookies)
+
 		err := httpsession.New(sessions).Logout(w, r)
 		if len(sessions) != tc.left || (err == nil) != tc.cleared || (len(w.Result().Cookies()) == 2) != tc.cleared {
 			t.Errorf("%s: remaining sessions %v, error %v, cookies %v", name, sessions, err, w.Result().Cookies())
@@ -246,6 +259,7 @@ func TestSessionsOfOtherServicesAreRefused(t *testing.T) {
 		"shop": {Valid: true, Session: &sessions.Session{Service: "shop"}}, "blog": {Valid: true, Session: &sessions.Session{Service: "blog"}},
 	})
 	guard.Service = "shop"
+
 	for token, want := range map[string]int{"shop": http.StatusOK, "blog": http.StatusUnauthorized} {
 		r := httptest.NewRequest(http.MethodGet, "/", nil)
 		w := httptest.NewRecorder()

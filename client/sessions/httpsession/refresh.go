@@ -17,6 +17,7 @@ func refreshHelps(r *http.Request, reason sessions.Reason) bool {
 	case sessions.ReasonStepUp, sessions.ReasonIP, sessions.ReasonDevice, sessions.ReasonForeign:
 		return false
 	}
+
 	// The response to a WebSocket handshake is written without the headers of the ResponseWriter, so the browser would
 	// not get the new tokens.
 	return !strings.EqualFold(r.Header.Get("Upgrade"), "websocket")
@@ -35,6 +36,7 @@ func (g *Guard) renew(w http.ResponseWriter, r *http.Request, reason sessions.Re
 		} else if err != nil {
 			return admitted{}, "", err
 		}
+
 		g.SetCookie(w, tokens) // also if the validation fails: the old tokens are valid only for a short time
 		v, err := g.validate(r, tokens.Token)
 		if err != nil || !v.Valid {
@@ -42,6 +44,7 @@ func (g *Guard) renew(w http.ResponseWriter, r *http.Request, reason sessions.Re
 		}
 		return admitted{v.Session, tokens.Token}, "", nil
 	}
+
 	if refused && reason != sessions.ReasonRotated { // a request that a rotation has overtaken must not delete the new cookie
 		// Otherwise each request would try again. The other cookie stays: it may be that of a newer login.
 		g.setCookie(w, g.RefreshCookie, "", -1)

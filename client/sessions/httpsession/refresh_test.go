@@ -30,6 +30,7 @@ func (f *remembered) Refresh(ctx context.Context, token string, _ ...sessions.Va
 	f.mu.Lock()
 	f.refreshes++
 	f.mu.Unlock()
+
 	time.Sleep(f.takes)
 	switch {
 	case ctx.Err() != nil:
@@ -39,6 +40,7 @@ func (f *remembered) Refresh(ctx context.Context, token string, _ ...sessions.Va
 	case token != "refresh":
 		return sessions.Tokens{}, client.ErrToken
 	}
+
 	end := time.Now().Add(time.Hour)
 	return sessions.Tokens{Token: "good", RefreshToken: "next", ExpiresAt: end, RefreshExpiresAt: end}, nil
 }
@@ -52,9 +54,11 @@ func serve(guard *httpsession.Guard, cookies string, change ...func(*http.Reques
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	w := httptest.NewRecorder()
 	r.Header.Set("Cookie", cookies)
+
 	for _, f := range change {
 		f(r)
 	}
+
 	guard.Wrap(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		whoami(w, r)
 		_, _ = io.WriteString(w, " "+guard.Token(r))
@@ -83,10 +87,12 @@ func TestExpiredAccessTokensAreRefreshed(t *testing.T) {
 				"good": known["good"], "expired": refused(sessions.ReasonExpired), "idle": refused(sessions.ReasonIdle),
 				"rotated": refused(sessions.ReasonRotated),
 			}}
+
 			w := serve(httpsession.New(f), cookies)
 			if w.Code != http.StatusOK || w.Body.String() != "alice good" {
 				t.Errorf("got status %d and %q, want 200 and alice with the new token", w.Code, w.Body)
 			}
+
 			if got := cookiesOf(w); !slices.Equal(got, []string{"session=good", "session_refresh=next"}) {
 				t.Errorf("got cookies %q, want both new tokens", got)
 			}
@@ -121,9 +127,11 @@ func TestTokensAreNotRefreshedIfThatCannotHelp(t *testing.T) {
 			"good": known["good"], "step-up": refused(sessions.ReasonStepUp), "address": refused(sessions.ReasonIP),
 			"device": refused(sessions.ReasonDevice), "foreign": refused(sessions.ReasonForeign), "expired": refused(sessions.ReasonExpired),
 		}}
+
 		if tc.change == nil {
 			tc.change = func(*http.Request) {}
 		}
+
 		w := serve(httpsession.New(f), tc.cookies+"; session_refresh=refresh", tc.change)
 		if w.Code != tc.code || f.refreshes != 0 || len(cookiesOf(w)) != 0 {
 			t.Errorf("%s: got status %d, %d refreshes and cookies %q; want %d and none", name, w.Code, f.refreshes, cookiesOf(w), tc.code)
@@ -167,6 +175,7 @@ func TestConcurrentRequestsShareOneRefresh(t *testing.T) {
 		first, cancel := context.WithCancel(t.Context())
 		go serve(guard, "session_refresh=refresh", func(r *http.Request) { *r = *r.WithContext(first) })
 		synctest.Wait()
+
 		var page sync.WaitGroup
 		for range 100 {
 			page.Go(func() {
@@ -176,6 +185,7 @@ func TestConcurrentRequestsShareOneRefresh(t *testing.T) {
 			})
 		}
 		synctest.Wait()
+
 		cancel()
 		page.Wait()
 		if f.refreshes != 1 {
@@ -188,10 +198,12 @@ func TestLogoutWorksWithTheRefreshTokenAlone(t *testing.T) {
 	left := answers{"refresh": known["good"]}
 	r := httptest.NewRequest(http.MethodPost, "/logout", nil)
 	w := httptest.NewRecorder()
+
 	r.Header.Set("Cookie", "session_refresh=refresh")
 	if err := httpsession.New(left).Logout(w, r); err != nil || len(left) != 0 {
 		t.Errorf("remaining sessions %v, %v", left, err)
 	}
+
 	if got := cookiesOf(w); !slices.Equal(got, []string{"session=", "session_refresh="}) {
 		t.Errorf("got cookies %q, want both deleted", got)
 	}

@@ -70,9 +70,11 @@ func (g *Guard) Origin(r *http.Request) (ip string, device map[string]any) {
 			ip = a.String()
 		}
 	}
+
 	if g.Device == nil {
 		return ip, nil
 	}
+
 	device = g.Device(r)
 	if err := sessions.CheckDevice(device); err != nil {
 		g.Logger.Debug("invalid device in a request, treated as unknown", "error", err)

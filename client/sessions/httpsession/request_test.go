@@ -49,6 +49,7 @@ func TestValidationIsRetriedWithoutARefusedDevice(t *testing.T) {
 	guard := fromHeaders(strict{})
 	r := httptest.NewRequest(http.MethodGet, "/", nil)
 	w := httptest.NewRecorder()
+
 	r.Header.Set("Authorization", "Bearer good")
 	if guard.Wrap(whoami).ServeHTTP(w, r); w.Code != http.StatusOK {
 		t.Errorf("got status %d, want 200", w.Code)

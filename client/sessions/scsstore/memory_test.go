@@ -24,6 +24,7 @@ func newMemory() *memory {
 func (m *memory) Save(ctx context.Context, key sessions.SavedKey, data []byte, expires time.Time) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	before, found := m.rows[key]
 	switch {
 	case ctx.Err() != nil:
@@ -31,6 +32,7 @@ func (m *memory) Save(ctx context.Context, key sessions.SavedKey, data []byte, e
 	case m.dead[key], found && !time.Now().Before(before.ExpiresAt):
 		return client.ErrConflict
 	}
+
 	m.rows[key] = sessions.SavedSession{Key: key, Data: data, ExpiresAt: expires}
 	return nil
 }
@@ -55,10 +57,12 @@ func (m *memory) Scan(ctx context.Context) iter.Seq2[sessions.SavedSession, erro
 	return func(yield func(sessions.SavedSession, error) bool) {
 		m.mu.Lock()
 		defer m.mu.Unlock()
+
 		if ctx.Err() != nil {
 			yield(sessions.SavedSession{}, ctx.Err())
 			return
 		}
+
 		for _, row := range m.rows {
 			if time.Now().Before(row.ExpiresAt) && !yield(row, nil) {
 				return

@@ -25,12 +25,14 @@ func TestNamespacesSeparateApplications(t *testing.T) {
 		commit(t, app, "token of "+name, name, time.Minute)
 		commit(t, app, "same token", "same "+name, time.Minute)
 	}
+
 	for name, app := range apps {
 		for other := range apps {
 			want := "-"
 			if other == name {
 				want = name
 			}
+
 			if got := find(t, app, "token of "+other); got != want {
 				t.Errorf("application %q: got %q for a token of %q, want %q", name, got, other, want)
 			}
@@ -38,19 +40,23 @@ func TestNamespacesSeparateApplications(t *testing.T) {
 				t.Errorf("application %q: got %q for a forged token of %q, want nothing", name, got, other)
 			}
 		}
+
 		all, err := app.All()
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var got []string
 		for _, data := range all {
 			got = append(got, string(data))
 		}
+
 		slices.Sort(got)
 		if want := slices.Sorted(slices.Values([]string{name, "same " + name})); !slices.Equal(got, want) {
 			t.Errorf("application %q lists %q, want %q", name, got, want)
 		}
 	}
+
 	if err := apps["shop"].Delete("same token"); err != nil {
 		t.Fatal(err)
 	}
@@ -65,6 +71,7 @@ func TestSessionsWithoutAMarkBelongToApplicationsWithoutANamespace(t *testing.T)
 	if err := m.Save(t.Context(), sessions.KeyOf("token"), []byte("data"), time.Now().Add(time.Minute)); err != nil {
 		t.Fatal(err)
 	}
+
 	if got := find(t, scsstore.New(m), "token"); got != "data" {
 		t.Errorf("without a namespace: %q", got)
 	}
@@ -81,10 +88,12 @@ func TestIterateSkipsSessionsOfGorillastore(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	session.Values["user"] = "alice"
 	if err := session.Save(r, httptest.NewRecorder()); err != nil {
 		t.Fatal(err)
 	}
+
 	manager := scs.New()
 	store := scsstore.New(m)
 	manager.Store = store
@@ -92,10 +101,12 @@ func TestIterateSkipsSessionsOfGorillastore(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	manager.Put(ctx, "user", "bob")
 	if _, _, err := manager.Commit(ctx); err != nil {
 		t.Fatal(err)
 	}
+
 	users := make(map[string]bool)
 	err = manager.Iterate(t.Context(), func(ctx context.Context) error {
 		users[manager.GetString(ctx, "user")] = true
@@ -104,6 +115,7 @@ func TestIterateSkipsSessionsOfGorillastore(t *testing.T) {
 	if err != nil || !maps.Equal(users, map[string]bool{"bob": true}) {
 		t.Errorf("got sessions of %v, %v, want only bob's", users, err)
 	}
+
 	if got := find(t, store, "session:"+session.ID); got != "-" {
 		t.Errorf("the id of a session of gorillastore returns %q", got)
 	}

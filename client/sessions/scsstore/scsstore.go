@@ -83,6 +83,7 @@ func New(sessions Sessions, options ...Option) *Store {
 			Saved: sessions, UserSpace: space.New("scs users", ""), Logins: new(singleflight.Group),
 		},
 	}
+
 	for _, o := range options {
 		o(s)
 	}
@@ -118,6 +119,7 @@ func (s *Store) CommitCtx(ctx context.Context, token string, b []byte, expiry ti
 	if ref, ok := webstore.ParseRef(token); ok {
 		return s.store.SaveRef(ctx, ref, b, expiry)
 	}
+
 	login, err := s.login(b)
 	if err != nil {
 		return err
@@ -142,6 +144,7 @@ func (s *Store) AllCtx(ctx context.Context) (map[string][]byte, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		ref, data, found, err := s.store.Open(ctx, one)
 		if err != nil {
 			return nil, err
@@ -150,6 +153,7 @@ func (s *Store) AllCtx(ctx context.Context) (map[string][]byte, error) {
 			all[ref.String()] = data
 		}
 	}
+
 	return all, nil
 }
 

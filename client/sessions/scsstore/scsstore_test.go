@@ -55,6 +55,7 @@ func TestCommitReplacesDataAndExpiry(t *testing.T) {
 		s := scsstore.New(newMemory())
 		commit(t, s, "token", "first", time.Minute)
 		commit(t, s, "token", "second", time.Hour)
+
 		time.Sleep(2 * time.Minute)
 		if got := find(t, s, "token"); got != "second" {
 			t.Errorf("got %q", got)
@@ -70,6 +71,7 @@ func TestSessionsExpire(t *testing.T) {
 		if got := find(t, s, "token"); got != "data" {
 			t.Errorf("before the expiry: got %q", got)
 		}
+
 		time.Sleep(time.Millisecond)
 		if got := find(t, s, "token"); got != "-" {
 			t.Errorf("after the expiry: got %q", got)
@@ -80,6 +82,7 @@ func TestSessionsExpire(t *testing.T) {
 func TestDeleteEndsASession(t *testing.T) {
 	s := scsstore.New(newMemory())
 	commit(t, s, "token", "data", time.Minute)
+
 	for range 2 { // deleting a missing session is no error
 		if err := s.Delete("token"); err != nil {
 			t.Fatal(err)
@@ -96,6 +99,7 @@ func TestCommitAfterADeleteIsAConflict(t *testing.T) {
 	if err := s.Delete("token"); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := s.Commit("token", []byte("late"), time.Now().Add(time.Minute)); !errors.Is(err, client.ErrConflict) {
 		t.Errorf("got %v, want a conflict", err)
 	}
@@ -110,25 +114,30 @@ func TestKeysOfAllCanChangeButNotReadSessions(t *testing.T) {
 	if err != nil || all == nil || len(all) != 0 {
 		t.Fatalf("without sessions: %v, %v; want an empty map", all, err)
 	}
+
 	commit(t, s, "one", "1", time.Minute)
 	commit(t, s, "two", "2", time.Minute)
 	commit(t, s, "past", "3", -time.Minute)
 	if all, err = s.All(); err != nil || len(all) != 2 {
 		t.Fatalf("%v, %v", all, err)
 	}
+
 	for key, data := range all {
 		if got := find(t, s, key); got != "-" {
 			t.Errorf("Find with the key %s returns %q, so the key could be used for logging in", key, got)
 		}
+
 		if string(data) == "1" {
 			err = s.Delete(key)
 		} else {
 			err = s.Commit(key, []byte("changed"), time.Now().Add(time.Minute))
 		}
+
 		if err != nil {
 			t.Error(err)
 		}
 	}
+
 	if one, two := find(t, s, "one"), find(t, s, "two"); one != "-" || two != "changed" {
 		t.Errorf("got %q and %q", one, two)
 	}
@@ -138,6 +147,7 @@ func TestCanceledContextIsAnError(t *testing.T) {
 	s := scsstore.New(newMemory())
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
+
 	_, _, err := s.FindCtx(ctx, "token")
 	_, errAll := s.AllCtx(ctx)
 	for _, err := range []error{

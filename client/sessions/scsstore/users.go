@@ -63,14 +63,17 @@ func (s *Store) login(b []byte) (sessions.Login, error) {
 	if s.store.Users == nil {
 		return sessions.Login{}, nil
 	}
+
 	deadline, values, err := s.manager.Codec.Decode(b)
 	if err != nil {
 		return sessions.Login{}, fmt.Errorf("scsstore: decode the session data: %w", err)
 	}
+
 	user := webstore.UserID(values[s.users.key])
 	if user == "" {
 		return sessions.Login{}, nil
 	}
+
 	login := sessions.Login{
 		Service: s.users.service, IdleTimeout: sessions.NoIdleTimeout, AbsoluteTimeout: webstore.Timeout(time.Until(deadline)),
 	}
@@ -80,6 +83,7 @@ func (s *Store) login(b []byte) (sessions.Login, error) {
 	if s.users.describe != nil {
 		s.users.describe(values, &login)
 	}
+
 	login.UserID = user
 	return login, nil
 }

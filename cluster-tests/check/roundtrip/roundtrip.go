@@ -174,6 +174,7 @@ func (i *inspector) inspect() error {
 			return err
 		}
 	}
+
 	i.rows = rows
 	return nil
 }

@@ -117,6 +117,7 @@ func normalized(row Row, value []byte) ([]byte, error) {
 			s.Next = 0
 		})
 	}
+
 	return WithoutGeneration(row.Type, row.Key[0], value)
 }
 

@@ -17,6 +17,7 @@ func TestOptionalInterfacesAreImplementedCompletely(t *testing.T) {
 		reflect.TypeFor[models.Stepper](),
 		reflect.TypeFor[models.Marker](),
 	}
+
 	check := func(of string, v any) {
 		implementation := reflect.TypeOf(v)
 		for _, i := range optional {
@@ -28,10 +29,12 @@ func TestOptionalInterfacesAreImplementedCompletely(t *testing.T) {
 			}
 		}
 	}
+
 	for _, one := range Types() {
 		if one.Model != nil {
 			check(one.Name, one.Model())
 		}
+
 		for _, load := range []func() models.Load{one.Sim, one.Chaos} {
 			if load != nil {
 				check(one.Name, load())

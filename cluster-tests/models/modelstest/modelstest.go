@@ -50,10 +50,12 @@ func New(t Fatal, machine fsm.Type, model models.Type) *Pair {
 		t: t, of: model, checked: machine, store: fsmtest.NewMemory(), copy: fsmtest.NewMemory(),
 		Model: models.NewShard([]models.Type{model}, 1), Now: 1_700_000_000_123,
 	}
+
 	var err error
 	if p.reg, err = fsm.New(machine); err != nil {
 		t.Fatal(err)
 	}
+
 	p.small = p.reg.Within(1)
 	if p.machine, err = fsm.Open(p.reg, p.store); err != nil {
 		t.Fatal(err)
@@ -67,6 +69,7 @@ func (p *Pair) Apply(e fsm.Entry) (done []models.Execution) {
 	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
 		e.Level = fsm.Level
 	}
+
 	data := e.Append(nil)
 	index := p.Model.Index + 1
 	log := []fsm.LogEntry{{Index: index, Term: 1, Data: data}}
@@ -74,13 +77,16 @@ func (p *Pair) Apply(e fsm.Entry) (done []models.Execution) {
 	if err != nil {
 		p.t.Fatalf("apply: %v", err)
 	}
+
 	if again := p.reopened(log); !reflect.DeepEqual(outs, again) {
 		p.t.Fatalf("entry %d at %d: got %+v; after a restart %+v", index, p.Now, outs, again)
 	}
+
 	p.Events = outs[0].Events
 	if err := p.Model.Apply(index, data); err != nil {
 		p.t.Fatalf("model: %v", err)
 	}
+
 	for i, f := range e.Frames {
 		done = append(done, p.compare(&f, &outs[0].Frames[i])...)
 	}
@@ -93,6 +99,7 @@ func (p *Pair) reopened(log []fsm.LogEntry) []fsm.Outcome {
 	if err != nil {
 		p.t.Fatalf("open: %v", err)
 	}
+
 	outs, err := m.Apply(log)
 	if err == nil {
 		err = m.Flush()
@@ -118,6 +125,7 @@ func (p *Pair) Read(op uint8, body []byte) fsm.Result {
 	if err != nil {
 		p.t.Fatalf("query: %v", err)
 	}
+
 	for range 2 { // the first answer may come from the store, the second one comes from memory
 		if !p.reg.Point(calls) {
 			break
@@ -137,17 +145,20 @@ func (p *Pair) Check() {
 	if !p.store.Equal(p.copy) {
 		p.t.Fatalf("at %d the state differs after a restart:\n%x\n%x", p.Now, p.store.Keys, p.copy.Keys)
 	}
+
 	if p.checked.Check != nil {
 		if err := p.checked.Check(p.store.View(), p.machine.Applied().Time); err != nil {
 			p.t.Fatalf("at %d: %v", p.Now, err)
 		}
 	}
+
 	rows := 0
 	for key := range p.store.Keys {
 		if key[0] == p.of.ID {
 			rows++
 		}
 	}
+
 	if want := p.Model.Rows()[p.of.ID]; rows != want {
 		p.t.Fatalf("the state machine stores %d rows, the model %d", rows, want)
 	}
@@ -162,6 +173,7 @@ func (p *Pair) Drain() (left int) {
 		p.Now = max(p.Now, p.machine.NextExpiry())
 		p.Apply(fsm.Entry{Kind: fsm.Sweep})
 	}
+
 	p.Check()
 	return p.Model.Rows()[p.of.ID]
 }
@@ -174,9 +186,11 @@ func (p *Pair) compare(f *fsm.Frame, out *fsm.FrameOutcome) []models.Execution {
 		}
 		return nil
 	}
+
 	if len(done) != len(out.Results) {
 		p.t.Fatalf("frame %d: %d results, the model has %d", f.Seq, len(out.Results), len(done))
 	}
+
 	for i, x := range done {
 		if x.Index != out.Index || x.Time != out.Time {
 			p.t.Fatalf("executed at %d (%d), the model says %d (%d)", out.Index, out.Time, x.Index, x.Time)
@@ -190,10 +204,12 @@ func (p *Pair) same(call fsm.Call, got, want fsm.Result) {
 	if got.Code == want.Code && (got.Code != fsm.OK || bytes.Equal(got.Body, want.Body)) {
 		return
 	}
+
 	describe := p.Describe
 	if describe == nil {
 		describe = func(_ uint8, body []byte) any { return body }
 	}
+
 	p.t.Fatalf("operation %d of type %d at %d:\n%s %s\nthe model says\n%s %s", call.Op, call.Type, p.Now,
 		got.Code, describe(call.Op, got.Body), want.Code, describe(call.Op, want.Body))
 }
@@ -202,10 +218,12 @@ func (p *Pair) same(call fsm.Call, got, want fsm.Result) {
 func (p *Pair) query(op uint8, body []byte, request proto.Message) {
 	result := p.Read(op, body)
 	in := &history.Op{Input: models.Request{Type: p.of.Name, Op: op, Message: request}}
+
 	want, ok := p.Model.Of(in).Query(p.Model.Now, in)
 	if !ok {
 		p.t.Fatalf("the model cannot answer query %d", op)
 	}
+
 	p.same(fsm.Call{Type: p.of.ID, Op: op}, result, want)
 }
 
@@ -216,6 +234,7 @@ func Messages(t *testing.T, machine fsm.Type, model models.Type, draw func(t *ra
 	for _, op := range machine.Ops {
 		queries[op.Number] = op.Query
 	}
+
 	rapid.Check(t, func(t *rapid.T) {
 		p := New(t, machine, model)
 		for range rapid.IntRange(1, 100).Draw(t, "steps") {
@@ -224,17 +243,20 @@ func Messages(t *testing.T, machine fsm.Type, model models.Type, draw func(t *ra
 				p.Apply(fsm.Entry{Kind: fsm.Sweep})
 				continue
 			}
+
 			op, request := draw(t)
 			body, err := proto.MarshalOptions{Deterministic: true}.Marshal(request)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if queries[op] {
 				p.query(op, body, request)
 				continue
 			}
 			p.Do(op, body)
 		}
+
 		p.Check()
 	})
 }

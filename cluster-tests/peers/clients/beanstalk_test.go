@@ -29,11 +29,13 @@ func startDev(t *testing.T, program, dir string) (addr string, stop func()) {
 	must(t, err)
 	must(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+
 	line, err := bufio.NewReader(out).ReadString('\n')
 	_, addr, found := strings.Cut(strings.TrimSpace(line), " beanstalk=")
 	if !found {
 		t.Fatalf("got %q, %v; want a ready line with the address", line, err)
 	}
+
 	return addr, func() {
 		must(t, cmd.Process.Signal(os.Interrupt))
 		must(t, cmd.Wait())
@@ -83,19 +85,23 @@ func TestBeanstalk(t *testing.T) {
 func useGoBeanstalk(t *testing.T, addr string) {
 	producer := dialBeanstalk(t, addr)
 	worker := dialBeanstalk(t, addr)
+
 	tube, watched := beanstalk.NewTube(producer, "go"), beanstalk.NewTubeSet(worker, "go", "idle")
 	if _, _, err := watched.Reserve(0); !errors.Is(err, beanstalk.ErrTimeout) {
 		t.Errorf("empty tubes: got %v, want a timeout", err)
 	}
+
 	body := bytes.Repeat([]byte("\x00\xff\r\n"), jobSize/4)
 	id, err := tube.Put(body, 7, 0, time.Hour)
 	must(t, err)
+
 	isJob := func(gotID uint64, got []byte, err error) {
 		t.Helper()
 		if err != nil || gotID != id || !bytes.Equal(got, body) {
 			t.Fatalf("got job %d with %d bytes, %v; want job %d as it was put", gotID, len(got), err, id)
 		}
 	}
+
 	isJob(watched.Reserve(time.Minute))
 	must(t, worker.Touch(id))
 	must(t, worker.Release(id, 8, time.Hour))
@@ -103,17 +109,21 @@ func useGoBeanstalk(t *testing.T, addr string) {
 	must(t, producer.KickJob(id))
 	isJob(watched.Reserve(time.Minute))
 	must(t, worker.Bury(id, 9))
+
 	isJob(tube.PeekBuried())
 	if n, err := tube.Kick(10); n != 1 {
 		t.Errorf("kicked %d jobs, %v; want 1", n, err)
 	}
+
 	must(t, tube.Pause(time.Hour))
 	if stats, err := tube.Stats(); stats["current-jobs-ready"] != "1" || stats["pause"] != "3600" {
 		t.Errorf("got %v, %v; want a paused tube with a ready job", stats, err)
 	}
+
 	if names, err := producer.ListTubes(); !slices.Contains(names, "go") {
 		t.Errorf("got tubes %v, %v; want go among them", names, err)
 	}
+
 	must(t, worker.Delete(id))
 	if _, err := producer.Peek(id); !errors.Is(err, beanstalk.ErrNotFound) {
 		t.Errorf("a deleted job: got %v, want not found", err)

@@ -34,17 +34,20 @@ func startBeanstalkd(t *testing.T) (addr string) {
 		t.Logf("found the version %q", version)
 		testenv.Missing(t, "beanstalkd 1.12")
 	}
+
 	cmd := exec.CommandContext(t.Context(), "beanstalkd", "-l", "127.0.0.1", "-p", "0", "-V", "-z", fmt.Sprint(jobSize))
 	out, err := cmd.StdoutPipe()
 	must(t, err)
 	must(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+
 	for lines := bufio.NewScanner(out); lines.Scan(); {
 		if words := strings.Fields(lines.Text()); len(words) == 3 && words[0] == "bind" {
 			go func() { _, _ = io.Copy(io.Discard, out) }()
 			return words[2]
 		}
 	}
+
 	t.Fatal("beanstalkd printed no address")
 	return ""
 }
@@ -63,6 +66,7 @@ func (s *side) connect(i int) {
 		time.Sleep(10 * time.Millisecond)
 		c, err = net.Dial("tcp", s.addr)
 	}
+
 	must(s.t, err)
 	s.conns[i] = c.(*net.TCPConn)
 	s.send(i, "watch "+s.tube)
@@ -85,9 +89,11 @@ func (s *side) send(i int, text string) string {
 		}
 		return "0"
 	})
+
 	must(s.t, s.conns[i].SetDeadline(time.Now().Add(time.Minute)))
 	_, err := fmt.Fprintf(s.conns[i], "%s\r\nuse end\r\nuse %s\r\n", text, s.tube)
 	must(s.t, err)
+
 	in := bufio.NewReader(s.conns[i])
 	replies := ""
 	end := "USING end\r\nUSING " + s.tube + "\r\n"
@@ -96,12 +102,14 @@ func (s *side) send(i int, text string) string {
 		if err != nil {
 			s.t.Fatalf("%s after %.300q: got %.300q, %v", s.addr, text, replies, err)
 		}
+
 		var size int
 		if _, err := fmt.Sscanf(line, "OK %d", &size); err == nil {
 			line = "OK\r\n" + s.readYAML(in, size)
 		}
 		replies += line
 	}
+
 	return jobID.ReplaceAllStringFunc(strings.TrimSuffix(replies, end), func(match string) string {
 		word, id, _ := strings.Cut(match, " ")
 		if word == "INSERTED" {
@@ -116,6 +124,7 @@ func (s *side) readYAML(in io.Reader, size int) string {
 	if _, err := io.ReadFull(in, body); err != nil || string(body[size:]) != "\r\n" {
 		s.t.Fatalf("got %q, %v; want %d bytes and CRLF", body, err, size)
 	}
+
 	lines := strings.SplitAfter(variable.ReplaceAllString(string(body), "$1"), "\n")
 	if strings.HasPrefix(lines[1], "- ") {
 		slices.Sort(lines)
@@ -139,6 +148,7 @@ func (c *commander) next(step, conn int) string {
 	priority := c.pick("0", "1", "1", "5", "1023", "1024", "4294967295")
 	delay := c.pick("0", "0", fmt.Sprint(3600*(1+c.delays[step])))
 	body := c.pick("", "x", "a\r\nb", "\x00\xff", fmt.Sprint(step), strings.Repeat("y", 5000))
+
 	switch c.IntN(9) {
 	case 0:
 		return fmt.Sprintf("put %s %s %s %d\r\n%s", priority, delay, c.pick("3600", "100000", "4294967295"), len(body), body)
@@ -155,6 +165,7 @@ func (c *commander) next(step, conn int) string {
 		return c.pick("watch "+tube, "ignore "+tube, "stats-tube "+tube, "watch "+c.tube, c.pick("ignore "+c.tube, "stats", "list-tubes"),
 			"list-tubes-watched", "list-tube-used", "pause-tube "+c.pick(c.tube+" 0", c.tube+" 0", c.tube+" 0", c.tube+" 3600", "none 1"))
 	}
+
 	return c.malformed(job)
 }
 
@@ -166,6 +177,7 @@ func (c *commander) malformed(job string) string {
 			"use "+strings.Repeat("n", 201), strings.Repeat("l", 222), strings.Repeat("l", 300), strings.Repeat("l", 5000), "stats\nstats",
 			"pause-tube", "pause-tube "+c.tube, "pause-tube  "+c.tube+"  0", "delete "+job+" ", "peek  0"+job, "bury "+job, "release "+job+" 1")
 	}
+
 	line := c.pick("", "STATS", "delete", "release", "bury", "touch", "kick", "kick-job", "peek", "peek-ready", "reserve-job", "use",
 		"ignore", "stats", "stats-job", "stats-tube", "list-tubes", "list-tube-used", "list-tubes-watched")
 	for range c.IntN(4) {
@@ -181,6 +193,7 @@ func compareWithBeanstalkd(t *testing.T, addr string) {
 		tube := fmt.Sprint("tube", seed)
 		compareSequence(t, uint64(seed), &side{t: t, addr: addr, tube: tube}, &side{t: t, addr: reference, tube: tube}, seen)
 	}
+
 	t.Log("replies:", seen)
 	for reply := range strings.FieldsSeq("INSERTED RESERVED TIMED_OUT DELETED RELEASED BURIED TOUCHED KICKED FOUND NOT_FOUND PAUSED OK BAD_FORMAT UNKNOWN_COMMAND") {
 		if seen[reply] == 0 {
@@ -192,13 +205,16 @@ func compareWithBeanstalkd(t *testing.T, addr string) {
 func compareSequence(t *testing.T, seed uint64, holdfast, reference *side, seen map[string]int) {
 	random := rand.New(rand.NewPCG(seed, 0))
 	c := commander{Rand: random, tube: holdfast.tube, delays: random.Perm(sequenceLength)}
+
 	both := func(f func(*side, int), conn int) {
 		f(holdfast, conn)
 		f(reference, conn)
 	}
+
 	for conn := range connections {
 		both((*side).connect, conn)
 	}
+
 	var history []string
 	for step := range sequenceLength {
 		conn := c.IntN(connections)
@@ -207,17 +223,21 @@ func compareSequence(t *testing.T, seed uint64, holdfast, reference *side, seen 
 			both((*side).connect, conn)
 			history = append(history, fmt.Sprintf("%d reconnects", conn))
 		}
+
 		text := c.next(step, conn)
 		got := holdfast.send(conn, text)
 		want := reference.send(conn, text)
+
 		history = append(history, fmt.Sprintf("%d %.60q: %.40q", conn, text, want))
 		if got != want {
 			t.Fatalf("sequence %d:\n%s\ngot  %.2000q\nwant %.2000q", seed, strings.Join(history, "\n"), got, want)
 		}
+
 		seen[strings.Fields(want)[0]]++
 		c.jobs = len(reference.ids)
 		_, _ = fmt.Sscanf(want, "RESERVED #%d", &c.reserved[conn]) // other replies change nothing
 	}
+
 	for conn := range connections {
 		both((*side).hangUp, conn)
 	}

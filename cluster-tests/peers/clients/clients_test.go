@@ -79,6 +79,7 @@ func TestRealClients(t *testing.T) {
 	t.Run("the last node answers without a leader", func(t *testing.T) {
 		defer keepAsking(t, direct)()
 		nodes[2].kill()
+
 		eventually(t, "wait for the loss of the leader", func() error {
 			if err := survivor.call(http.MethodGet, "/readyz", nil, new(any)); !strings.Contains(fmt.Sprint(err), "503 ") {
 				return errors.New("the node is still ready")
@@ -101,12 +102,14 @@ func keepAsking(t *testing.T, clients []client) (stop func()) {
 				return
 			case <-time.After(10 * time.Millisecond):
 			}
+
 			if err := ask(); err != nil {
 				result <- err
 				return
 			}
 		}
 	}()
+
 	return func() {
 		close(stopping)
 		if err := <-result; err != nil {
@@ -128,6 +131,7 @@ func checkValues(t *testing.T, clients []client) {
 		expect(clients, "missing", "ann", true, answer{"true", "FLAG_NOT_FOUND"}),
 		expect(clients, "beta", "ann", "text", answer{`"text"`, "TYPE_MISMATCH"}),
 	)
+
 	// A disabled flag gives the caller's default, and is not an error (open-feature/java-sdk-contrib#1850).
 	for _, fallback := range []bool{true, false} {
 		for _, c := range clients {
@@ -138,12 +142,14 @@ func checkValues(t *testing.T, clients []client) {
 			err = errors.Join(err, expect([]client{c}, "paused", "ann", fallback, want))
 		}
 	}
+
 	// In its own process, the provider for Node.js has the split of flagd 0.15.
 	for i := range 10 {
 		user := "user" + strconv.Itoa(i)
 		want := answer{Value: clients[0].ask("split", user, "").Value}
 		err = errors.Join(err, expect(without(clients, "Node in-process"), "split", user, "", want))
 	}
+
 	if err != nil {
 		t.Error(err)
 	}

@@ -126,15 +126,18 @@ func startNode(t *testing.T, program, name string, join ...string) *node {
 		t.Fatal(err)
 	}
 	defer log.Close()
+
 	n := &node{cmd: exec.CommandContext(t.Context(), program, append([]string{
 		"start", "--name", name, "--data", filepath.Join(dir, "data"), "--log-format", "json",
 		"--grpc", anyPort, "--http", anyPort, "--peer", anyPort, "--gossip", anyPort,
 	}, join...)...)}
+
 	n.cmd.Stdout, n.cmd.Stderr, n.log = log, log, log.Name()
 	if err := n.cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(n.kill)
+
 	eventually(t, "start "+name, func() error {
 		text, err := os.ReadFile(log.Name())
 		for line := range bytes.Lines(text) {
@@ -144,6 +147,7 @@ func startNode(t *testing.T, program, name string, join ...string) *node {
 		}
 		return errors.Join(err, fmt.Errorf("no addresses in the log:\n%s", text))
 	})
+
 	return n
 }
 
@@ -153,16 +157,19 @@ func (n *node) call(method, path string, body, answer any) error {
 	if err != nil {
 		return err
 	}
+
 	q, err := http.NewRequest(method, "http://"+n.HTTP+path, bytes.NewReader(text))
 	if err != nil {
 		return err
 	}
+
 	q.Header.Set("Content-Type", "application/json")
 	r, err := http.DefaultClient.Do(q)
 	if err != nil {
 		return err
 	}
 	defer r.Body.Close()
+
 	if text, err = io.ReadAll(r.Body); err != nil || r.StatusCode != http.StatusOK {
 		return errors.Join(err, fmt.Errorf("%s: %s", r.Status, text))
 	}
@@ -175,12 +182,14 @@ func balance(t *testing.T, backends ...string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var work sync.WaitGroup
 	pipe := func(to, from net.Conn) {
 		defer context.AfterFunc(t.Context(), func() { _ = from.Close() })()
 		_, _ = io.Copy(to, from)
 		_ = to.Close()
 	}
+
 	connect := func(client net.Conn) {
 		for _, addr := range backends {
 			if server, err := net.Dial("tcp", addr); err == nil {
@@ -189,13 +198,16 @@ func balance(t *testing.T, backends ...string) string {
 				return
 			}
 		}
+
 		_ = client.Close()
 	}
+
 	work.Go(func() {
 		for client, err := l.Accept(); err == nil; client, err = l.Accept() {
 			connect(client)
 		}
 	})
+
 	t.Cleanup(func() {
 		_ = l.Close()
 		work.Wait()

@@ -20,11 +20,13 @@ func TestTheStoreForExpressRateLimit(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	run(t, dir, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund")
 	var urls []string
 	for _, n := range startCluster(t) {
 		urls = append(urls, "http://"+n.HTTP)
 	}
+
 	t.Setenv("HOLDFAST_URLS", strings.Join(urls, ","))
 	run(t, dir, "npm", "test")
 }

@@ -28,6 +28,7 @@ func randomEvents(rng *rand.Rand) (lines []string) {
 	for range 900 {
 		device := fmt.Sprint("d", rng.IntN(150))
 		user := ""
+
 		agent := oneOf(rng, "", "", "Mozilla/5.0 (X11; Linux x86_64; rv:130.0) Gecko/20100101 Firefox/130.0", "Googlebot/2.1")
 		at := firstEvent.Add(time.Duration(rng.IntN(4*24*60)) * time.Minute)
 		for range 1 + rng.IntN(12) {
@@ -36,11 +37,13 @@ func randomEvents(rng *rand.Rand) (lines []string) {
 			if rng.IntN(40) == 0 {
 				kind, user = "identify", fmt.Sprint("u", rng.IntN(40))
 			}
+
 			lines = append(lines, fmt.Sprintf(`{"type":%q,"event":%q,"messageId":"m%d","anonymousId":%q,"userId":%q,"timestamp":%q,"context":{"userAgent":%q},`+
 				`"properties":{"path":%q,"n":%d%s}}`, kind, oneOf(rng, "A", "B", "C"), len(lines), device, user, at.Format(time.RFC3339), agent,
 				oneOf(rng, "/", "/a", "/a/b", "/c"), rng.IntN(10), oneOf(rng, "", `,"plan":"pro"`, `,"plan":"free"`)))
 		}
 	}
+
 	return lines
 }
 
@@ -70,10 +73,12 @@ func randomQuestion(rng *rand.Rand) question {
 	q := &activity.Question{From: timestamppb.New(from), To: timestamppb.New(to), IncludeBots: rng.IntN(2) == 0}
 	var where string
 	q.Filters, where = randomFilters(rng)
+
 	events := fmt.Sprintf(`WITH ranged AS (
 		SELECT e.*, epoch_ms(e.time) AS ms, coalesce(e.user_id, i.user_id, e.anonymous_id) AS person, coalesce(e.anonymous_id, e.user_id) AS sender
 		FROM 'events-*.parquet' e LEFT JOIN 'identities.parquet' i USING (anonymous_id)
 		WHERE epoch_ms(e.time) >= %d AND epoch_ms(e.time) < %d AND (%v OR NOT bot))`, from.UnixMilli(), to.UnixMilli(), q.IncludeBots)
+
 	if rng.IntN(2) == 0 {
 		return question{q, events + randomTrend(rng, q, where)}
 	}
@@ -83,11 +88,13 @@ func randomQuestion(rng *rand.Rand) question {
 func randomTrend(rng *rand.Rand, q *activity.Question, where string) (sql string) {
 	group := oneOf(rng, [2]string{"", "''"}, [2]string{"event", "event"}, [2]string{"properties.plan", "coalesce(properties->>'plan', '')"})
 	q.Kind, q.Event, q.Sum, q.GroupBy = activity.Trend, oneOf(rng, "", "A", "page"), "n", group[0]
+
 	q.Interval, q.Zone = oneOf(rng, "all", "hour", "day"), oneOf(rng, "UTC", "Europe/Berlin", "America/New_York")
 	start := map[string]string{
 		"all": fmt.Sprint(q.From.Seconds), "hour": "ms // 3600000 * 3600",
 		"day": fmt.Sprintf("epoch_ms(timezone('%s', date_trunc('day', timezone('%[1]s', time)))) // 1000", q.Zone),
 	}[q.Interval]
+
 	return fmt.Sprintf(`, paused AS (SELECT *, coalesce(ms - lag(ms) OVER (PARTITION BY sender ORDER BY ms) > 1800000, true) AS begins FROM ranged),
 		numbered AS (SELECT *, sum(begins::INT) OVER (PARTITION BY sender ORDER BY ms) AS session FROM paused)
 		SELECT concat_ws(' ', start, name, count(*), count(DISTINCT person), count(DISTINCT (sender, session)), coalesce(sum((properties->>'n')::INT), 0))
@@ -103,6 +110,7 @@ func randomFunnel(rng *rand.Rand, q *activity.Question, where string) (sql strin
 		q.Steps = append(q.Steps, &activity.Step{Event: oneOf(rng, "A", "B", "page"), Filters: filters})
 		sql += fmt.Sprintf(", step%d AS (SELECT person, ms, message_id AS id FROM ranged WHERE %s AND %s AND event = '%s')", i, where, condition, q.Steps[i].Event)
 	}
+
 	return sql + fmt.Sprintf(` SELECT [count(DISTINCT a.person), count(DISTINCT b.person), count(DISTINCT c.person)]::TEXT FROM step0 a
 		LEFT JOIN step1 b ON b.person = a.person AND b.ms BETWEEN a.ms AND a.ms + %d AND b.id != a.id
 		LEFT JOIN step2 c ON c.person = b.person AND c.ms BETWEEN b.ms AND a.ms + %[1]d AND c.id != a.id AND c.id != b.id`, int(q.WindowSeconds*1000))
@@ -112,10 +120,12 @@ func answers(t *testing.T, api *activity.Activity, questions []question) (texts 
 	for _, q := range questions {
 		answer, err := api.Query(t.Context(), q.Question)
 		must(t, err)
+
 		var text strings.Builder
 		for _, row := range answer.Trend {
 			fmt.Fprintln(&text, row.Time.Seconds, row.Group, row.Events, row.People, row.Sessions, row.Sum)
 		}
+
 		for _, row := range answer.Funnel {
 			fmt.Fprintf(&text, "[%d, %d, %d]\n", row.People[0], row.People[1], row.People[2])
 		}

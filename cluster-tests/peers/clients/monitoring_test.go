@@ -45,8 +45,10 @@ func TestMonitoring(t *testing.T) {
 	program := build(t)
 	n, c := startLoadedNode(t, program)
 	t.Run("each protocol counts a request once", func(t *testing.T) { checkCounts(t, n, c) })
+
 	queries := slices.Concat(alertQueries(t), dashboardQueries(t))
 	documented := documentedMetrics(t)
+
 	const clockOffset = "holdfast_clock_offset_seconds" // needs a second node, which could take shards away
 	var s scrape
 	eventually(t, "find the metrics of docs/operations/monitoring.md", func() (err error) {
@@ -58,6 +60,7 @@ func TestMonitoring(t *testing.T) {
 		}
 		return err
 	})
+
 	startNode(t, program, "n2", "--join", n.Gossip)
 	eventually(t, "find "+clockOffset, func() error {
 		if s.families[clockOffset] = n.scrape(t).families[clockOffset]; s.families[clockOffset] == nil {
@@ -65,6 +68,7 @@ func TestMonitoring(t *testing.T) {
 		}
 		return nil
 	})
+
 	t.Run("metrics follow the naming rule and are documented", func(t *testing.T) {
 		for name, f := range s.families {
 			if !strings.HasPrefix(name, "go_") && !strings.HasPrefix(name, "process_") {
@@ -72,6 +76,7 @@ func TestMonitoring(t *testing.T) {
 			}
 		}
 	})
+
 	t.Run("queries use what is exported", func(t *testing.T) {
 		x := s.exported()
 		for _, q := range queries {
@@ -80,6 +85,7 @@ func TestMonitoring(t *testing.T) {
 			}
 		}
 	})
+
 	t.Run("each data type has a dashboard", func(t *testing.T) {
 		for _, area := range s.exported()["holdfast_requests_total"]["area"] {
 			if area != "keys" && area != "audit" && area != "*" {
@@ -87,6 +93,7 @@ func TestMonitoring(t *testing.T) {
 			}
 		}
 	})
+
 	t.Run("promtool", func(t *testing.T) {
 		testenv.NeedProgram(t, "promtool")
 		lint := exec.CommandContext(t.Context(), "promtool", "check", "metrics")
@@ -94,6 +101,7 @@ func TestMonitoring(t *testing.T) {
 		if out, err := lint.CombinedOutput(); err != nil {
 			t.Errorf("promtool check metrics: %v\n%s", err, out)
 		}
+
 		run(t, repository+"deploy/prometheus", "promtool", "test", "rules", "rules_test.yml")
 		checkSyntax(t, queries)
 	})
@@ -175,6 +183,7 @@ func (n *node) scrape(t *testing.T) (s scrape) {
 	r, err := http.Get("http://" + n.HTTP + "/metrics")
 	must(t, err)
 	defer r.Body.Close()
+
 	s.text, err = io.ReadAll(r.Body)
 	must(t, err)
 	parser := expfmt.NewTextParser(model.LegacyValidation)
@@ -193,13 +202,16 @@ func (s scrape) exported() exported {
 				labels[l.GetName()] = append(labels[l.GetName()], l.GetValue())
 			}
 		}
+
 		if f.GetType() != dto.MetricType_HISTOGRAM {
 			x[name] = labels
 			continue
 		}
+
 		x[name+"_count"], x[name+"_sum"], x[name+"_bucket"] = labels, labels, maps.Clone(labels)
 		x[name+"_bucket"]["le"] = []string{"+Inf"}
 	}
+
 	return x
 }
 
@@ -218,8 +230,10 @@ func checkCounts(t *testing.T, n *node, c *sdk.Client) {
 	n.post(t, "/api/v1/queues/empty/lease", `{}`)
 	n.post(t, "/api/v1/queues/empty/lease", `{"wait_seconds": 0.01}`)
 	n.post(t, "/ofrep/v1/evaluate/flags/beta", `{}`)
+
 	_, err := limitspb.NewPoliciesClient(c.Conn()).ListPolicies(t.Context(), &limitspb.ListPoliciesRequest{})
 	must(t, err)
+
 	after := n.scrape(t)
 	for _, tc := range []struct {
 		name, label string
@@ -235,6 +249,7 @@ func checkCounts(t *testing.T, n *node, c *sdk.Client) {
 			t.Errorf("%s of %s grew by %d, want %d", tc.name, tc.label, got, tc.want)
 		}
 	}
+
 	// These come from startLoadedNode, where the SDK may have repeated a request.
 	for name, label := range map[string]string{"holdfast_requests_total": "links", "holdfast_flag_evaluations_total": "sdk"} {
 		if after.count(name, label) == 0 {
@@ -274,10 +289,12 @@ func checkFamily(t *testing.T, f *dto.MetricFamily, documented map[string][]stri
 		f.GetType() == dto.MetricType_HISTOGRAM && !strings.HasSuffix(name, "_seconds") && !strings.HasSuffix(name, "_bytes"):
 		t.Errorf("%s: want seconds or bytes as the unit, at the end", name)
 	}
+
 	var labels []string
 	for _, l := range f.Metric[0].Label {
 		labels = append(labels, l.GetName())
 	}
+
 	if want, ok := documented[name]; !ok || !slices.Equal(labels, want) {
 		t.Errorf("docs/operations/monitoring.md has no row for %s with the labels %v", name, labels)
 	}
@@ -298,9 +315,11 @@ type rule struct {
 func alerts(t *testing.T) (all []rule) {
 	var file ruleFile
 	must(t, yaml.Unmarshal(readFile(t, repository+"deploy/prometheus/rules.yml"), &file))
+
 	for _, g := range file.Groups {
 		all = append(all, g.Rules...)
 	}
+
 	if len(all) == 0 {
 		t.Fatal("found no alerts")
 	}
@@ -340,9 +359,11 @@ func (p panel) queries(t *testing.T, file string) (all []query) {
 	for _, target := range p.Targets {
 		all = append(all, query{file + ", " + p.Title, target.Expr, target.LegendFormat})
 	}
+
 	for _, inner := range p.Panels {
 		all = append(all, inner.queries(t, file)...)
 	}
+
 	if len(all) == 0 && p.Type != "row" {
 		t.Errorf("%s, %s: found no query", file, p.Title)
 	}
@@ -353,6 +374,7 @@ func dashboardQueries(t *testing.T) (all []query) {
 	labelValues := regexp.MustCompile(`^label_values\((.+), (\w+)\)$`)
 	paths, err := filepath.Glob(repository + "deploy/grafana/*.json")
 	must(t, err)
+
 	for _, path := range paths {
 		var d struct {
 			panel
@@ -360,6 +382,7 @@ func dashboardQueries(t *testing.T) (all []query) {
 				List []struct{ Type, Query string }
 			}
 		}
+
 		must(t, json.Unmarshal(readFile(t, path), &d))
 		file := filepath.Base(path)
 		all = append(all, d.queries(t, file)...)
@@ -369,6 +392,7 @@ func dashboardQueries(t *testing.T) (all []query) {
 			}
 		}
 	}
+
 	return all
 }
 
@@ -378,6 +402,7 @@ func checkSyntax(t *testing.T, queries []query) {
 	for i, q := range queries {
 		group.Rules = append(group.Rules, rule{Alert: fmt.Sprint("Query", i), Expr: grafanaVariables.Replace(q.expr)})
 	}
+
 	text, err := yaml.Marshal(ruleFile{[]ruleGroup{group}})
 	must(t, err)
 	dir := t.TempDir()

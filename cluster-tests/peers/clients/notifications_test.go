@@ -17,9 +17,11 @@ func startPushService(t *testing.T) *node {
 	dir := t.TempDir()
 	must(t, os.CopyFS(dir, os.DirFS("testdata/webpush")))
 	run(t, dir, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund")
+
 	free, err := net.Listen("tcp", anyPort)
 	must(t, err)
 	must(t, free.Close())
+
 	service := &node{HTTP: free.Addr().String()}
 	service.cmd = exec.Command("node", dir+"/node_modules/web-push-testing/src/bin/server.js", fmt.Sprint(portOf(service.HTTP)))
 	must(t, service.cmd.Start())
@@ -40,11 +42,13 @@ func TestAPushServiceDecryptsWebPush(t *testing.T) {
 	eventually(t, "subscribe", func() error {
 		return service.call("POST", "/subscribe", object{"userVisibleOnly": "true", "applicationServerKey": provider.PublicKey}, &subscribed)
 	})
+
 	subscription := object{"endpoint": subscribed.Data["endpoint"], "keys": subscribed.Data["keys"]}
 	must(t, holdfast.call("PUT", "/api/v1/users/ann/devices/browser", object{"platform": "web", "subscription": subscription}, new(object)))
 	template := object{"channels": []string{"push"}, "content": []object{{"title": "Grüße", "body": "Hello"}}}
 	must(t, holdfast.call("PUT", "/api/v1/templates/hello", template, new(object)))
 	must(t, holdfast.call("POST", "/api/v1/notifications/send", object{"template_id": "hello", "user_ids": []string{"ann"}}, new(object)))
+
 	eventually(t, "the message", func() error {
 		var got struct{ Data struct{ Messages []string } }
 		err := service.call("POST", "/get-notifications", object{"clientHash": subscribed.Data["clientHash"]}, &got)

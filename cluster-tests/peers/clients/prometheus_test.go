@@ -70,6 +70,7 @@ func (n *node) hasValue(expr string, want float64) error {
 	if err := n.call(http.MethodGet, "/api/v1/query?query="+url.QueryEscape(expr), nil, &answer); err != nil {
 		return err
 	}
+
 	if got := answer.Data.Result; len(got) != 1 || float64(got[0].Value) != want {
 		return fmt.Errorf("%s: got %v, want %v", expr, got, want)
 	}
@@ -90,11 +91,13 @@ func (n *node) fold(names []string) error {
 func rawSamples(t *testing.T, addr, selector string, at time.Time) (lines []string) {
 	var matrix model.Matrix
 	must(t, json.Unmarshal([]byte(output(t, "promtool", "query", "-o", "json", "instant", "--time", fmt.Sprint(at.Unix()), "http://"+addr, selector)), &matrix))
+
 	for _, s := range matrix {
 		for _, v := range s.Values {
 			lines = append(lines, fmt.Sprint(s.Metric, v))
 		}
 	}
+
 	slices.Sort(lines)
 	return lines
 }
@@ -156,19 +159,23 @@ func TestAlertmanagerKeepsAnAlertThroughAKilledLeader(t *testing.T) {
 	manager := &node{HTTP: freeAddrs(t, 1)[0]}
 	startProgram(t, "prometheus-alertmanager", "--web.listen-address", manager.HTTP, "--cluster.listen-address=", "--storage.path", t.TempDir(),
 		"--config.file", writeFile(t, "route: {receiver: none}\nreceivers: [{name: none}]"))
+
 	rules := `groups: [{name: g, interval: 1s, rules: [{alert: Hot, expr: "heat > 5", for: 2s, annotations: {summary: "{{ $value }} degrees"}}]}]`
 	must(t, nodes[1].call(http.MethodPut, "/api/v1/metric-receivers/pager", map[string]string{"kind": "alertmanager", "url": "http://" + manager.HTTP}, new(any)))
 	must(t, nodes[1].call(http.MethodPut, "/api/v1/metric-rules/heat", map[string]string{"yaml": rules}, new(any)))
+
 	setHeat := func(degrees int) {
 		eventually(t, "push", func() error {
 			_, err := nodes[1].push(fmt.Sprintln("heat", degrees))
 			return errors.Join(err, nodes[1].hasValue("heat", float64(degrees)))
 		})
 	}
+
 	var alerts []struct {
 		StartsAt, UpdatedAt time.Time
 		Annotations         map[string]string
 	}
+
 	awaitAlerts := func(want int) {
 		eventually(t, "ask Alertmanager", func() error {
 			if err := manager.call(http.MethodGet, "/api/v2/alerts", nil, &alerts); err != nil || len(alerts) == want {
@@ -177,10 +184,12 @@ func TestAlertmanagerKeepsAnAlertThroughAKilledLeader(t *testing.T) {
 			return fmt.Errorf("got %+v, want %d alerts", alerts, want)
 		})
 	}
+
 	setHeat(7)
 	awaitAlerts(1)
 	began := alerts[0].StartsAt
 	nodes[0].kill()
+
 	killedAt := time.Now()
 	eventually(t, "wait for a message of the next leader", func() error {
 		if awaitAlerts(1); !alerts[0].UpdatedAt.After(killedAt) {
@@ -188,9 +197,11 @@ func TestAlertmanagerKeepsAnAlertThroughAKilledLeader(t *testing.T) {
 		}
 		return nil
 	})
+
 	if !alerts[0].StartsAt.Equal(began) || alerts[0].Annotations["summary"] != "7 degrees" {
 		t.Errorf("got %+v, want the start %v and 7 degrees", alerts[0], began)
 	}
+
 	setHeat(1)
 	awaitAlerts(0)
 }
@@ -200,18 +211,22 @@ func TestSendersOfSamples(t *testing.T) {
 	t.Run("remote write 2.0", func(t *testing.T) {
 		api, err := remote.NewAPI("http://" + nodes[0].HTTP)
 		must(t, err)
+
 		symbols := writev2.NewSymbolTable()
 		series := &writev2.TimeSeries{
 			LabelsRefs: symbols.SymbolizeLabels([]string{"__name__", "orders_total", "shop", "north"}, nil),
 			Samples:    []*writev2.Sample{{Timestamp: time.Now().UnixMilli() - 1, Value: 7}},
 			Metadata:   &writev2.Metadata{Type: writev2.Metadata_METRIC_TYPE_COUNTER, HelpRef: symbols.Symbolize("Orders.")},
 		}
+
 		stats, err := api.Write(t.Context(), remote.WriteV2MessageType, &writev2.Request{Timeseries: []*writev2.TimeSeries{series}, Symbols: symbols.Symbols()})
 		if err != nil || stats.Samples != 1 {
 			t.Fatalf("got %+v and the error %v, want one sample", stats, err)
 		}
+
 		must(t, nodes[1].hasValue(`orders_total{shop="north"}`, 7))
 	})
+
 	t.Run("OpenTelemetry", func(t *testing.T) { sendWithOpenTelemetry(t, nodes) })
 	t.Run("three nodes share one limit of series", func(t *testing.T) {
 		must(t, nodes[0].call(http.MethodPut, "/api/v1/metric-classes/small", map[string]any{"match": []string{"wide"}, "max_series": 1000}, new(any)))
@@ -223,6 +238,7 @@ func TestSendersOfSamples(t *testing.T) {
 				for series := range 400 {
 					fmt.Fprintf(&text, "wide{n=\"%d\"} %d\n", (i+round)%3*400+series, round)
 				}
+
 				senders.Go(func() {
 					if status, err := n.push(text.String()); status != http.StatusNoContent && status != http.StatusBadRequest {
 						t.Errorf("got status %d and the error %v", status, err)
@@ -240,21 +256,25 @@ func sendWithOpenTelemetry(t *testing.T, nodes []*node) {
 	exporter, err := otlpmetrichttp.New(ctx,
 		otlpmetrichttp.WithEndpointURL("http://"+nodes[0].HTTP+"/api/v1/otlp/v1/metrics"), otlpmetrichttp.WithCompression(otlpmetrichttp.GzipCompression))
 	must(t, err)
+
 	exponential := otelsdk.Stream{Aggregation: otelsdk.AggregationBase2ExponentialHistogram{MaxSize: 160, MaxScale: 20}}
 	provider := otelsdk.NewMeterProvider(
 		otelsdk.WithReader(otelsdk.NewPeriodicReader(exporter)), otelsdk.WithView(otelsdk.NewView(otelsdk.Instrument{Name: "cart.size"}, exponential)),
 		otelsdk.WithResource(resource.NewSchemaless(attribute.String("service.name", "shop"), attribute.String("host.arch", "arm64"))),
 	)
+
 	meter := provider.Meter("test")
 	requests, counterErr := meter.Int64Counter("http.requests")
 	durations, durationErr := meter.Float64Histogram("http.duration", otelmetric.WithUnit("s"))
 	sizes, sizeErr := meter.Float64Histogram("cart.size")
 	must(t, errors.Join(counterErr, durationErr, sizeErr))
+
 	for _, value := range []float64{3, 7, 700} {
 		requests.Add(ctx, 2, otelmetric.WithAttributes(attribute.Int("http.status", 200)))
 		durations.Record(ctx, value)
 		sizes.Record(ctx, value)
 	}
+
 	must(t, provider.Shutdown(ctx))
 	for expr, want := range map[string]float64{
 		`http_requests_total{job="shop",http_status="200"}`: 6, `target_info{job="shop",host_arch="arm64"}`: 1,

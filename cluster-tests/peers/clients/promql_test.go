@@ -30,6 +30,7 @@ func (x exported) check(q query) error {
 	if err != nil {
 		return err
 	}
+
 	labels, err := x.labelsOf(e)
 	for _, match := range labelInText.FindAllStringSubmatch(q.text, -1) {
 		err = errors.Join(err, needLabels(labels, match[1]))
@@ -77,12 +78,14 @@ func (x exported) labelsOf(e metricsql.Expr) ([]string, error) {
 		if len(on) == 0 && len(left) > 0 && len(right) > 0 {
 			on = slices.Concat(left, right)
 		}
+
 		err := errors.Join(leftErr, rightErr, needLabels(left, on...), needLabels(right, on...))
 		if len(left) == 0 || e.JoinModifier.Op == "group_right" {
 			return right, err
 		}
 		return left, err
 	}
+
 	return nil, fmt.Errorf("this test cannot check %s", e.AppendString(nil))
 }
 
@@ -100,6 +103,7 @@ func (x exported) selected(filters []metricsql.LabelFilter) ([]string, error) {
 	if x[name] == nil {
 		return nil, fmt.Errorf("no metric %s", name)
 	}
+
 	for _, f := range filters[1:] {
 		if values := x[name][f.Label]; values == nil || (!f.IsRegexp && !slices.Contains(values, f.Value)) {
 			return nil, fmt.Errorf("no series of %s has %s", name, f.AppendString(nil))
@@ -111,6 +115,7 @@ func (x exported) selected(filters []metricsql.LabelFilter) ([]string, error) {
 func TestMonitoringFindsStaleQueries(t *testing.T) {
 	x := exported{"a": {"k": {"v"}, "l": {"v"}}, "b": {"k": {"v"}}}
 	must(t, x.check(query{expr: `sum by (k) (rate(a{l="v"}[1m])) / b`, text: "{{k}}"}))
+
 	for _, q := range []query{
 		{expr: `a +`},
 		{expr: `a > rate(gone[1m])`},

@@ -49,6 +49,7 @@ func goClient(t *testing.T, mode string, at *node, provider openfeature.FeatureP
 		t.Fatalf("Go %s: %v", mode, err)
 	}
 	t.Cleanup(openfeature.Shutdown)
+
 	c := openfeature.NewClient(domain)
 	return client{"Go " + mode, func(flag, user string, fallback any) answer {
 		ctx := t.Context()
@@ -93,19 +94,23 @@ func nodeClients(t *testing.T, dir string, at *node) (clients []client) {
 	if dir == "" {
 		return nil
 	}
+
 	cmd := exec.CommandContext(t.Context(), "node", "clients.mjs", "http://"+at.HTTP, strconv.Itoa(int(portOf(at.GRPC))), selector)
 	cmd.Dir, cmd.Stderr = dir, t.Output()
 	in, err := cmd.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
 	questions := json.NewEncoder(in)
 	answers := json.NewDecoder(out)
@@ -121,5 +126,6 @@ func nodeClients(t *testing.T, dir string, at *node) (clients []client) {
 			return a
 		}})
 	}
+
 	return clients
 }

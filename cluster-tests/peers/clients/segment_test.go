@@ -26,9 +26,11 @@ func activityOf(t *testing.T, nodes ...*node) (_ *activity.Activity, writeKey st
 	for _, n := range nodes {
 		addrs = append(addrs, n.GRPC)
 	}
+
 	c, err := sdk.Dial(t.Context(), sdk.Config{Addrs: addrs, Timeout: time.Minute})
 	must(t, err)
 	t.Cleanup(func() { _ = c.Close() })
+
 	project, err := c.Activity("shop").Put(t.Context(), &activity.Project{RetentionDays: new(uint32(0))})
 	must(t, err)
 	return c.Activity("shop"), project.WriteKey
@@ -40,7 +42,9 @@ func leaderFirst(t *testing.T, nodes []*node) []*node {
 		ID   string `json:"node_id"`
 		HTTP string `json:"http_addr"`
 	}
+
 	var leader member
+
 	// A new cluster is healthy before its only shard has been handed to the node with the smallest id.
 	eventually(t, "wait for the preferred leader", func() error {
 		var status struct {
@@ -50,12 +54,14 @@ func leaderFirst(t *testing.T, nodes []*node) []*node {
 		if err := nodes[0].call(http.MethodGet, "/api/v1/cluster", nil, &status); err != nil {
 			return err
 		}
+
 		leader = slices.MinFunc(status.Nodes, func(a, b member) int { return strings.Compare(a.ID, b.ID) })
 		if got := status.Shards[1].Info.Leader; got != leader.ID {
 			return fmt.Errorf("got the leader %q, want %q", got, leader.ID)
 		}
 		return nil
 	})
+
 	i := slices.IndexFunc(nodes, func(n *node) bool { return n.HTTP == leader.HTTP })
 	return slices.Concat(nodes[i:], nodes[:i])
 }
@@ -81,6 +87,7 @@ func startLoser(t *testing.T, nodes []*node) (url string, hasKilled func() bool)
 			return errors.New("the answer is lost")
 		},
 	})
+
 	t.Cleanup(server.Close)
 	return server.URL, func() bool { return stored.Load() > fatal }
 }
@@ -89,6 +96,7 @@ func sendWithGo(t *testing.T, url, writeKey string, people int) {
 	c, err := analytics.NewWithConfig(writeKey, analytics.Config{Endpoint: url, BatchSize: 20, Interval: 100 * time.Millisecond})
 	must(t, err)
 	t.Cleanup(func() { _ = c.Close() }) // not earlier, because that ends its retries
+
 	for i := range people {
 		device := fmt.Sprint("device-", i)
 		user := fmt.Sprint("user-", i)
@@ -107,11 +115,13 @@ func TestFourClientsLoseAndDoubleNothingThroughAKilledLeader(t *testing.T) {
 	dir := install(t, "testdata/segment")
 	page := httptest.NewServer(http.FileServer(http.Dir(dir)))
 	defer page.Close()
+
 	withNode := func(name string) func(*testing.T, string, string, int) {
 		return func(t *testing.T, url, key string, people int) {
 			run(t, dir, "node", "client.cjs", name, url, key, fmt.Sprint(people))
 		}
 	}
+
 	for name, send := range map[string]func(t *testing.T, url, key string, people int){
 		"analytics-go": sendWithGo, "analytics-node": withNode("segment"), "rudder-sdk-node": withNode("rudder"),
 		"analytics-next": func(t *testing.T, url, key string, people int) {
@@ -124,6 +134,7 @@ func TestFourClientsLoseAndDoubleNothingThroughAKilledLeader(t *testing.T) {
 			api, key := activityOf(t, nodes[1:]...)
 			url, hasKilled := startLoser(t, nodes)
 			send(t, url, key, people)
+
 			want := fmt.Sprint(3*people, " events, ", people, " people, a sum of ", 2*people, ", and ", people, " logins with their plan")
 			eventually(t, "count the events", func() error {
 				if got := totals(t, api); got != want {
@@ -131,6 +142,7 @@ func TestFourClientsLoseAndDoubleNothingThroughAKilledLeader(t *testing.T) {
 				}
 				return nil
 			})
+
 			_, err := api.Export(t.Context(), time.Time{}, time.Time{})
 			must(t, err)
 			if got := totals(t, api); got != want || !hasKilled() {
@@ -145,10 +157,12 @@ func totals(t *testing.T, api *activity.Activity) string {
 	must(t, err)
 	withPlan := []*activity.Filter{activity.Where("properties.plan", "eq", "pro")}
 	logins, err := api.Query(t.Context(), &activity.Question{Kind: activity.Trend, Event: "identify", Filters: withPlan, IncludeBots: true})
+
 	must(t, err)
 	if len(logins.Trend) == 0 || len(all.Trend) == 0 {
 		return "no login"
 	}
+
 	row := all.Trend[0]
 	return fmt.Sprint(row.Events, " events, ", row.People, " people, a sum of ", row.Sum, ", and ", logins.Trend[0].Events, " logins with their plan")
 }

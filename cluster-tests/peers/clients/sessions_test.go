@@ -12,6 +12,7 @@ func TestTheStoreForExpressSessionAsATenant(t *testing.T) {
 	eventually(t, "create a key", func() error {
 		return n.call(http.MethodPost, "/api/v1/keys", map[string]any{"name": "web", "grants": []string{"write:sessions:express*"}}, &key)
 	})
+
 	t.Setenv("HOLDFAST_URLS", "http://"+n.HTTP)
 	t.Setenv("HOLDFAST_API_KEY", key.Secret)
 	run(t, dir, "npm", "test")

@@ -30,14 +30,17 @@ func useSQS(t *testing.T, nodes []*node) *sqs.Client {
 		ID     string `json:"access_key_id"`
 		Secret string `json:"secret_access_key"`
 	}
+
 	eventually(t, "create a key", func() error {
 		return nodes[0].call(http.MethodPost, "/api/v1/keys", map[string]any{"name": "shop", "grants": []string{"admin:queues"}}, &key)
 	})
+
 	must(t, nodes[0].call(http.MethodPost, "/api/v1/keys/shop/access-key", struct{}{}, &key))
 	var addresses []string
 	for _, n := range nodes {
 		addresses = append(addresses, n.address(t, "sqs"))
 	}
+
 	endpoint := "http://" + balance(t, addresses...)
 	for name, value := range map[string]string{
 		"AWS_ENDPOINT_URL": endpoint, "AWS_ACCESS_KEY_ID": key.ID, "AWS_SECRET_ACCESS_KEY": key.Secret, "AWS_REGION": "eu-west-1",
@@ -45,6 +48,7 @@ func useSQS(t *testing.T, nodes []*node) *sqs.Client {
 	} {
 		t.Setenv(name, value)
 	}
+
 	provider := credentials.NewStaticCredentialsProvider(key.ID, key.Secret, "")
 	retries := retry.NewStandard(func(o *retry.StandardOptions) { o.MaxAttempts, o.MaxBackoff = 20, 2*time.Second })
 	return sqs.New(sqs.Options{BaseEndpoint: &endpoint, Region: "eu-west-1", Credentials: provider, Retryer: retries})
@@ -85,12 +89,14 @@ func (s *seen) watch(t *testing.T, dir string, args ...string) io.Writer {
 	in, inErr := cmd.StdinPipe()
 	out, outErr := cmd.StdoutPipe()
 	must(t, errors.Join(inErr, outErr, cmd.Start()))
+
 	var reading sync.WaitGroup
 	reading.Go(func() {
 		for lines := bufio.NewScanner(out); lines.Scan(); {
 			s.add(lines.Text())
 		}
 	})
+
 	t.Cleanup(func() {
 		_ = cmd.Wait() // it was interrupted
 		reading.Wait()
@@ -103,9 +109,11 @@ func (s *seen) workInGo(t *testing.T, client *sqs.Client) io.Writer {
 	ctx := t.Context()
 	queue, err := client.CreateQueue(ctx, &sqs.CreateQueueInput{QueueName: aws.String("go"), Attributes: map[string]string{"VisibilityTimeout": "5"}})
 	must(t, err)
+
 	lines, in := io.Pipe()
 	var work sync.WaitGroup
 	t.Cleanup(work.Wait)
+
 	context.AfterFunc(ctx, func() { _ = in.Close() })
 	work.Go(func() {
 		for scanner := bufio.NewScanner(lines); scanner.Scan(); {
@@ -114,12 +122,14 @@ func (s *seen) workInGo(t *testing.T, client *sqs.Client) io.Writer {
 			}
 		}
 	})
+
 	work.Go(func() {
 		for ctx.Err() == nil {
 			r, err := client.ReceiveMessage(ctx, &sqs.ReceiveMessageInput{QueueUrl: queue.QueueUrl, MaxNumberOfMessages: 10, WaitTimeSeconds: 20})
 			if err != nil || len(r.Messages) == 0 {
 				continue
 			}
+
 			done := &sqs.DeleteMessageBatchInput{QueueUrl: queue.QueueUrl}
 			for _, m := range r.Messages {
 				s.add("done " + *m.Body)
@@ -128,6 +138,7 @@ func (s *seen) workInGo(t *testing.T, client *sqs.Client) io.Writer {
 			_, _ = client.DeleteMessageBatch(ctx, done) // otherwise they come again
 		}
 	})
+
 	return in
 }
 
@@ -136,14 +147,17 @@ func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
 	useToolsBesideCelery(t)
 	dir := install(t, "../../../examples/queues/node")
 	must(t, os.CopyFS(dir, os.DirFS("testdata/sqs")))
+
 	nodes := startCluster(t, "--sqs", anyPort)
 	client := useSQS(t, nodes)
 	s := &seen{lines: map[string]int{}}
 	s.watch(t, dir, "celery", "--quiet", "-A", "app", "worker", "--concurrency", "2", "--prefetch-multiplier", "10", "--without-gossip", "--without-mingle")
+
 	producers := map[string]io.Writer{
 		"go": s.workInGo(t, client), "node": s.watch(t, dir, "node", "consumer.mjs"),
 		"boto3.fifo": s.watch(t, dir, "python", "plain.py"), "celery": s.watch(t, dir, "python", "app.py"),
 	}
+
 	produce := func(from, to int) {
 		for i := from; i < to; i++ {
 			for queue, in := range producers {
@@ -152,6 +166,7 @@ func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
 			time.Sleep(10 * time.Millisecond)
 		}
 	}
+
 	awaitAll := func(to int) {
 		for queue := range producers {
 			for i := range to {
@@ -164,9 +179,11 @@ func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
 			}
 		}
 	}
+
 	// A tenth shows that all clients are at work. The rest is sent while the nodes restart.
 	produce(0, tasks/10)
 	awaitAll(tasks / 10)
+
 	for i := range nodes {
 		var producing sync.WaitGroup
 		producing.Go(func() { produce(tasks*(1+3*i)/10, tasks*(4+3*i)/10) })
@@ -174,6 +191,7 @@ func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
 		awaitHealth(t, nodes[i], len(nodes))
 		producing.Wait()
 	}
+
 	awaitAll(tasks)
 	for queue := range producers {
 		eventually(t, "complete all tasks of "+queue, func() error {
@@ -181,6 +199,7 @@ func TestFourClientsOfSQSLoseNoTaskInARollingRestart(t *testing.T) {
 			if err := nodes[0].call(http.MethodGet, "/api/v1/queues/"+queue, nil, &q); err != nil {
 				return err
 			}
+
 			// Only a FIFO queue recognizes a message that the SDK has sent again.
 			isExact := q.Depth["completed"] == tasks || !strings.HasSuffix(queue, ".fifo")
 			if q.Depth["completed"] < tasks || !isExact || q.Depth["ready"]+q.Depth["running"]+q.Depth["dead"] > 0 {

@@ -90,6 +90,7 @@ func sideways(t *testing.T) []byte {
 			picture.Pix[i] = 255
 		}
 	}
+
 	var out bytes.Buffer
 	must(t, jpeg.Encode(&out, picture, nil))
 	const exif = "\xff\xe1\x00\x22Exif\x00\x00MM\x00\x2a\x00\x00\x00\x08\x00\x01\x01\x12\x00\x03\x00\x00\x00\x01\x00\x06\x00\x00\x00\x00\x00\x00"
@@ -111,19 +112,23 @@ func TestImagesBecomeUprightThumbnailsAndBombsAreRefused(t *testing.T) {
 	if f.Metadata["width"] != "200" || f.Metadata["exif.Orientation"] != "6" {
 		t.Fatalf("got {%v}, want an upright width of 200", f)
 	}
+
 	encoded := download(t, p.api, f.FileId, files.Derived("thumbnail.jpg"))
 	thumbnail, err := jpeg.Decode(bytes.NewReader(encoded))
 	must(t, err)
+
 	top, bottom := color.GrayModel.Convert(thumbnail.At(64, 10)).(color.Gray), color.GrayModel.Convert(thumbnail.At(64, 245)).(color.Gray)
 	if size := thumbnail.Bounds().Size(); size != image.Pt(128, 256) || top.Y < 200 || bottom.Y > 50 || bytes.Contains(encoded, []byte("Exif")) {
 		t.Errorf("got a thumbnail of %v with the top %v and the bottom %v, want 128 × 256, white above black, without EXIF", size, top, bottom)
 	}
+
 	if narrow, err := png.DecodeConfig(bytes.NewReader(download(t, p.api, f.FileId, files.Derived("narrow.png")))); err != nil || narrow.Height != 100 {
 		t.Errorf("got %+v and %v, want a PNG of 50 × 100", narrow, err)
 	}
 	if f := p.process(bomb()); f.Size != 65 || len(f.Derived) > 0 || !strings.Contains(f.Steps[0].Reason, "50 megapixels") {
 		t.Errorf("got {%v}, want no thumbnail and a reason", f)
 	}
+
 	// The color profile claims four billion tags.
 	profile := slices.Concat(make([]byte, 36), []byte("acsp"), make([]byte, 88), []byte("\xff\xff\xff\xff"))
 	segment := slices.Concat([]byte{0xff, 0xe2, 0, byte(len(profile) + 16)}, []byte("ICC_PROFILE\x00\x01\x01"), profile)
@@ -149,8 +154,10 @@ func TestVideosAreConvertedAndDocumentsAreFoundByTheirWords(t *testing.T) {
 	p := startWorker(t, &files.Space{Steps: []string{"video", "text"}})
 	dir := t.TempDir()
 	run(t, dir, "ffmpeg", "-f", "lavfi", "-i", "testsrc=duration=1:size=161x121:rate=10", "-c:v", "libvpx", "odd.webm")
+
 	video, err := os.ReadFile(filepath.Join(dir, "odd.webm"))
 	must(t, err)
+
 	f := p.process(video)
 	if len(f.Derived) != 2 || f.Derived[0].ContentType != "image/jpeg" || f.Metadata["width"] != "161" || !strings.HasPrefix(f.Metadata["duration"], "1.0") {
 		t.Fatalf("got {%v}, want a poster, a video, and the size and duration", f)
@@ -161,6 +168,7 @@ func TestVideosAreConvertedAndDocumentsAreFoundByTheirWords(t *testing.T) {
 	if f := p.process(video[:100]); f.Steps[0].State != "failed" || f.Steps[0].Reason == "" {
 		t.Errorf("got {%v} for a broken video, want a failed step with a reason", f)
 	}
+
 	for word, document := range map[string]string{"walruses": pdf, "GRÜßE": "Viele Grüße aus Köln", "müller": "Herr M\xfcller", "hi": "\xff\xfeh\x00i\x00"} {
 		want := []string{p.process([]byte(document)).FileId}
 		got := []string(nil)
@@ -168,6 +176,7 @@ func TestVideosAreConvertedAndDocumentsAreFoundByTheirWords(t *testing.T) {
 			must(t, err)
 			got = append(got, f.FileId)
 		}
+
 		if !slices.Equal(got, want) {
 			t.Errorf("%s: got the files %v, want %v", word, got, want)
 		}

@@ -24,8 +24,10 @@ func TestAMillionRealPhrases(t *testing.T) {
 	testenv.NeedProgram(t, "codespell")
 	all, err := phrases.Million(t.Context(), "../../models/types/suggest/phrases/testdata")
 	must(t, err)
+
 	wrong, err := phrases.Misspellings(all)
 	must(t, err)
+
 	// Each has the smallest weight, or else the one of a word that few people know.
 	more := []*suggest.Phrase{{Text: "shortr", Weight: 1}, {Text: "shortround", Weight: 1}, {Text: "shortround92", Weight: 1}, {Text: "MacBook", Weight: 200}}
 	x := phrases.NewIndex(append(all, more...))
@@ -37,6 +39,7 @@ func TestAMillionRealPhrases(t *testing.T) {
 			}
 		}
 	}
+
 	recall := x.Recall(wrong)
 	t.Logf("%.1f %% of %d misspellings find their correction; the index has %d MB", 100*recall, len(wrong), x.Bytes/1e6)
 	if recall < 0.88 || len(wrong) < 30_000 {
@@ -48,10 +51,12 @@ func TestAMillionRealPhrases(t *testing.T) {
 func (n *node) suggests(text, want string) error {
 	var answer struct{ Suggestions []struct{ Text string } }
 	err := n.call(http.MethodGet, "/api/v1/suggest/shop?q="+url.QueryEscape(text), nil, &answer)
+
 	var texts []string
 	for _, s := range answer.Suggestions {
 		texts = append(texts, s.Text)
 	}
+
 	if got := strings.Join(texts, "|"); err == nil && got != want {
 		return fmt.Errorf("%s: got %q, want %q", text, got, want)
 	}
@@ -79,14 +84,17 @@ func typeInChromium(t *testing.T, dir, settings string) string {
 	reports := make(chan string, 1)
 	mux := http.NewServeMux()
 	mux.Handle("/", http.FileServer(http.Dir(dir)))
+
 	mux.HandleFunc("POST /report", func(_ http.ResponseWriter, r *http.Request) {
 		text, _ := io.ReadAll(r.Body)
 		reports <- string(text)
 	})
+
 	page := httptest.NewServer(mux)
 	defer page.Close()
 	defer startProgram(t, "chromium-headless-shell", "--no-sandbox", "--disable-gpu", "--no-proxy-server", "--remote-debugging-port=0",
 		"--user-data-dir="+t.TempDir(), page.URL+"/typist.html#"+settings)()
+
 	select {
 	case report := <-reports:
 		return report
@@ -111,12 +119,14 @@ func TestSuggestionsOnThreeNodes(t *testing.T) {
 			Ticket string
 			Recent []string
 		}
+
 		call(http.MethodPost, "/users/ann/ticket", struct{}{}, &user)
 		for _, more := range []string{"", "&ticket=" + user.Ticket} {
 			if got, want := typeInChromium(t, example, "base=http://"+nodes[2].HTTP+more), "You have searched for MacBook."; got != want {
 				t.Errorf("got %q, want %q", got, want)
 			}
 		}
+
 		if call(http.MethodGet, "/users/ann", nil, &user); !slices.Equal(user.Recent, []string{"MacBook"}) {
 			t.Errorf("got the searches %q, want the one with the ticket", user.Recent)
 		}
@@ -138,9 +148,11 @@ func TestSuggestionsOnThreeNodes(t *testing.T) {
 		eventually(t, "delete", func() error {
 			return nodes[1].call(http.MethodPost, "/api/v1/suggest/shop/phrases:delete", map[string]any{"texts": []string{"sofa"}}, &done)
 		})
+
 		if !strings.Contains(fmt.Sprint(done.Warnings), "did not answer") {
 			t.Errorf("got the warnings %q", done.Warnings)
 		}
+
 		eventually(t, "ask the others", func() error { return onAll(nodes[1:], "Sussex") })
 	})
 }

@@ -41,6 +41,7 @@ func startProgram(t *testing.T, program string, args ...string) (stop func()) {
 	cmd := exec.Command(program, args...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	must(t, cmd.Start())
+
 	stop = sync.OnceFunc(func() {
 		_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) // it may have ended
 		_ = cmd.Wait()
@@ -53,6 +54,7 @@ func startProgram(t *testing.T, program string, args ...string) (stop func()) {
 func startBucket(t *testing.T) []string {
 	t.Setenv("AWS_ACCESS_KEY_ID", "holdfast")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "a secret for tests")
+
 	args := []string{"server", "-s3", "-dir", t.TempDir(), "-ip", "127.0.0.1", "-master.volumeSizeLimitMB=1024", "-volume.max=100", "-s3.port.iceberg=0"}
 	ports := make(map[string]string)
 	t.Run("find ports", func(t *testing.T) { // they are held until the end of this function, so they differ
@@ -61,6 +63,7 @@ func startBucket(t *testing.T) []string {
 			args = append(args, "-"+part+".port="+ports[part], "-"+part+".port.grpc="+freePort(t))
 		}
 	})
+
 	startProgram(t, "weed", args...)
 	eventually(t, "start SeaweedFS", func() error {
 		// A folder below /buckets is a bucket. Writing a file there also waits for a volume.
@@ -70,15 +73,18 @@ func startBucket(t *testing.T) []string {
 		if err != nil {
 			return err
 		}
+
 		if must(t, r.Body.Close()); r.StatusCode != http.StatusCreated {
 			return fmt.Errorf("got status %d", r.StatusCode)
 		}
+
 		s3, err := net.Dial("tcp", "127.0.0.1:"+ports["s3"])
 		if err != nil {
 			return err
 		}
 		return s3.Close()
 	})
+
 	return []string{"--bucket", "s3://bytes/test?endpoint=http://127.0.0.1:" + ports["s3"]}
 }
 
@@ -94,9 +100,11 @@ func filesOf(t *testing.T, space *files.Space, nodes ...*node) *files.Files {
 	for _, n := range nodes {
 		addrs = append(addrs, n.GRPC)
 	}
+
 	c, err := sdk.Dial(t.Context(), sdk.Config{Addrs: addrs, Timeout: time.Minute})
 	must(t, err)
 	t.Cleanup(func() { _ = c.Close() })
+
 	if space != nil {
 		_, err = c.Files().PutSpace(t.Context(), space)
 		must(t, err)
@@ -109,6 +117,7 @@ func download(t *testing.T, api *files.Files, id string, options ...files.OpenOp
 	content, err := api.Open(t.Context(), id, options...)
 	must(t, err)
 	defer content.Close()
+
 	data, err := io.ReadAll(content)
 	must(t, err)
 	return data
@@ -160,15 +169,19 @@ func uploadInChromium(t *testing.T, dir, base, ticket string) string {
 	reports := make(chan string, 1)
 	mux := http.NewServeMux()
 	mux.Handle("/", http.FileServer(http.Dir(dir)))
+
 	mux.HandleFunc("POST /report", func(_ http.ResponseWriter, r *http.Request) {
 		text, _ := io.ReadAll(r.Body)
 		reports <- string(text)
 	})
+
 	page := httptest.NewServer(mux)
 	defer page.Close()
+
 	stop := startProgram(t, "chromium-headless-shell", "--no-sandbox", "--disable-gpu", "--no-proxy-server", "--remote-debugging-port=0",
 		"--user-data-dir="+t.TempDir(), page.URL+"/uppy.html?base="+base+"&ticket="+ticket)
 	defer stop()
+
 	select {
 	case report := <-reports:
 		return report
@@ -184,13 +197,16 @@ func TestClientsResumeThroughAKilledNode(t *testing.T) {
 	script := install(t, "testdata/tus")
 	example := install(t, "../../../examples/files")
 	run(t, example, "npm", "run", "build")
+
 	path := filepath.Join(example, "data.bin")
 	must(t, os.WriteFile(path, data, 0o600))
 	must(t, os.Link(filepath.Join(script, "uppy.html"), filepath.Join(example, "uppy.html")))
+
 	tusJS := func(base, digest string, parts int) string {
 		out, _ := exec.Command("node", filepath.Join(script, "client.cjs"), base+"/api/v1/spaces/s/uploads", path, digest, fmt.Sprint(parts)).CombinedOutput()
 		return strings.TrimSpace(string(out))
 	}
+
 	clients := map[string]func(t *testing.T, api *files.Files, base string) (id string){
 		"tus-js-client": func(t *testing.T, api *files.Files, base string) string {
 			id := tusJS(base, digest, 1)
@@ -208,6 +224,7 @@ func TestClientsResumeThroughAKilledNode(t *testing.T) {
 			return uploadInChromium(t, example, base, ticket.Ticket)
 		},
 	}
+
 	inBothStores(t, func(t *testing.T, flags []string) {
 		for name, upload := range clients {
 			t.Run(name, func(t *testing.T) {
@@ -219,6 +236,7 @@ func TestClientsResumeThroughAKilledNode(t *testing.T) {
 				if err != nil || f.Sha256 != digest || !bytes.Equal(download(t, api, id), data) {
 					t.Fatalf("the client reports %q; got {%v} and %v, want the digest %s and the same bytes", id, f, err, digest)
 				}
+
 				if sent := k.passed.Load(); name == "Uppy" && (sent <= size || sent >= size*7/4) {
 					t.Errorf("%d bytes were sent, want a few more than %d", sent, size)
 				}
@@ -246,6 +264,7 @@ func TestAFileThatWasDeletedAfterABackupIsWholeAfterTheRestore(t *testing.T) {
 		must(t, err)
 		run(t, dir, build(t), "backup", "create", "backups", "--addr", old.GRPC)
 		must(t, api.Delete(t.Context(), f.FileId))
+
 		restored := startAlone(t, append(flags, "--shards", "3")...)
 		run(t, dir, build(t), "backup", "restore", "backups", "--addr", restored.GRPC)
 		if !bytes.Equal(download(t, filesOf(t, nil, restored), f.FileId), data) {
@@ -271,6 +290,7 @@ func TestALargeFileGoesThroughANodeWithLittleMemory(t *testing.T) {
 	size, err := strconv.ParseInt(cmp.Or(os.Getenv("LARGE_FILE"), "600000000"), 10, 64)
 	must(t, err)
 	t.Setenv("GOGC", "") // make sets it for the compiler, and the node would inherit it
+
 	n := startAlone(t, startBucket(t)...)
 	api := filesOf(t, &files.Space{Space: "s"}, n)
 	content := generated{randomBytes(1<<20 + 7)}
@@ -278,21 +298,25 @@ func TestALargeFileGoesThroughANodeWithLittleMemory(t *testing.T) {
 	received := sha256.New()
 	_, err = io.Copy(sent, io.NewSectionReader(content, 0, size))
 	must(t, err)
+
 	f, err := api.Upload(t.Context(), "s", content, size, files.UploadOptions{SHA256: fmt.Sprintf("%x", sent.Sum(nil))})
 	must(t, err)
 	back, err := api.Open(t.Context(), f.FileId)
 	must(t, err)
 	defer back.Close()
+
 	_, err = io.Copy(received, back)
 	if err != nil || f.State != files.Ready || !bytes.Equal(received.Sum(nil), sent.Sum(nil)) {
 		t.Errorf("got {%v}, %v and the digest %x, want %x", f, err, received.Sum(nil), sent.Sum(nil))
 	}
+
 	// getrusage would also count the memory that this process had when it started the node.
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.cmd.Process.Pid))
 	must(t, err)
 	_, highWater, _ := strings.Cut(string(status), "VmHWM:")
 	peak, err := strconv.Atoi(strings.Fields(highWater)[0])
 	must(t, err)
+
 	const most = 400 << 10 // KiB
 	if t.Logf("%d bytes; the node used at most %d MiB", size, peak>>10); peak > most {
 		t.Errorf("the node used %d MiB, want at most %d", peak>>10, most>>10)

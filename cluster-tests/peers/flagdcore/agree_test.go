@@ -68,6 +68,7 @@ func ask(t *testing.T, set *eval.Set, flagd *evaluator.JSON, key, contextJSON st
 	check(t, err)
 	r := set.Evaluate(key, attributes, time.Now())
 	v := flagd.ResolveAsAnyValue(t.Context(), "", key, attributes)
+
 	theirs = answer{v.Variant, v.Reason, "", v.Value}
 	if v.Error != nil {
 		theirs.code = v.Error.Error()
@@ -84,6 +85,7 @@ func TestRandomFlagsAgreeWithFlagd(t *testing.T) {
 	flags := &plainStore{}
 	flagd := evaluator.NewJSON(logger.NewLogger(nil, false), flags)
 	base := loadHoldfast(t, `{"flags":{},"$evaluators":{"staff":`+staff+`}}`)
+
 	reasons := map[string]int{}
 	failures := 0
 	for i := range count {
@@ -93,10 +95,12 @@ func TestRandomFlagsAgreeWithFlagd(t *testing.T) {
 		if i%100 != 0 {
 			targeting = g.expand("@T", 2+g.IntN(3))
 		}
+
 		definition := g.flag(`"targeting":` + targeting)
 		item, err := eval.Parse(eval.Name{Kind: eval.Flag, Key: key}, []byte(definition))
 		check(t, err)
 		flags.load(t, `{"flags":{"`+key+`":`+strings.ReplaceAll(definition, `{"$ref":"staff"}`, staff)+`}}`)
+
 		got, want := ask(t, base.With(2, []*eval.Item{item}, nil), flagd, key, attributes)
 		if got != want {
 			t.Errorf("%s: %s\ncontext %s\ngot %v, flagd %v", key, targeting, attributes, got, want)
@@ -106,6 +110,7 @@ func TestRandomFlagsAgreeWithFlagd(t *testing.T) {
 		}
 		reasons[got.reason]++
 	}
+
 	t.Log(reasons)
 	if len(reasons) != 5 || reasons[eval.ReasonTargetingMatch] < count/2 {
 		t.Errorf("got reasons %v, want all five, and mostly matches", reasons)
@@ -120,6 +125,7 @@ func (g generator) extendedDocument() string {
 		if i > 0 && g.IntN(2) == 0 {
 			fields = append(fields, fmt.Sprintf(`"prerequisites":[{"flag":"f%d","variant":%q}]`, g.IntN(i), g.pick("a", "a", "b", "c", "true", "1")))
 		}
+
 		if g.IntN(2) == 0 {
 			var steps []string
 			for _, after := range []time.Duration{2 * time.Second, 9 * time.Second, 16 * time.Second} {
@@ -130,6 +136,7 @@ func (g generator) extendedDocument() string {
 		}
 		flags = append(flags, fmt.Sprintf(`"f%d":%s`, i, g.flag(fields...)))
 	}
+
 	return fmt.Sprintf(`{"$evaluators":{"staff":%s},"$segments":{"listed":{"attribute":"x","keys":["a","1","1.5","true"],"rule":%s}},
 		"$killed":{"f%d":"a"},"flags":{%s}}`, staff, g.pick(`null`, `{"$ref":"staff"}`), g.IntN(10), strings.Join(flags, ","))
 }
@@ -139,6 +146,7 @@ func TestFlagdGivesOurAnswersFromOurDocument(t *testing.T) {
 		g := generator{rand.New(rand.NewPCG(3, 4))}
 		flags := &plainStore{}
 		unvalidated := evaluator.NewJSON(logger.NewLogger(nil, false), flags)
+
 		const rounds = 60
 		omitted := 0
 		for round := range rounds {
@@ -148,6 +156,7 @@ func TestFlagdGivesOurAnswersFromOurDocument(t *testing.T) {
 			if flags.load(t, string(document)); round < 3 {
 				flagd = loadFlagd(t, string(document))
 			}
+
 			for range 20 {
 				for item := range set.All(eval.Flag, "") {
 					if slices.Contains(leftOut, item.Key) {
@@ -161,6 +170,7 @@ func TestFlagdGivesOurAnswersFromOurDocument(t *testing.T) {
 				time.Sleep(time.Second)
 			}
 		}
+
 		if omitted > 2*rounds {
 			t.Errorf("%d of %d flags were left out, want at most a fifth", omitted, 10*rounds)
 		}

@@ -13,6 +13,7 @@ func BenchmarkEvaluate(b *testing.B) {
 		"targeting":{` + common + `,"targeting":{"if":[
 			{"and":[{"ends_with":[{"var":"email"},"@example.com"]},{"in":[{"var":"plan"},["team","pro"]]}]},"on","off"]}},
 		"fractional":{` + common + `,"targeting":{"fractional":[["on",25],["off",75]]}}}}`
+
 	set := loadHoldfast(b, document)
 	flagd := loadFlagd(b, document)
 	attributes := map[string]any{"targetingKey": "user-16", "email": "ada@example.com", "plan": "pro"}
@@ -26,6 +27,7 @@ func BenchmarkEvaluate(b *testing.B) {
 				}
 			}
 		})
+
 		b.Run(key+"/flagd", func(b *testing.B) {
 			b.ReportAllocs()
 			ctx := b.Context()

@@ -74,6 +74,7 @@ func (g generator) expand(template string, depth int) string {
 	if !found {
 		return template
 	}
+
 	var text string
 	switch symbol := grammar[rest[0]]; {
 	case rest[0] == '@':
@@ -87,6 +88,7 @@ func (g generator) expand(template string, depth int) string {
 	default:
 		text = g.expand(g.pick(symbol.leaves...), depth-1)
 	}
+
 	return before + text + g.expand(rest[1:], depth)
 }
 

@@ -20,8 +20,10 @@ func TestJsonLogicVectors(t *testing.T) {
 	check(t, err)
 	text, err := os.ReadFile(filepath.Join(strings.TrimSpace(string(dir)), "internal", "json_logic_pr_48_tests.json"))
 	check(t, err)
+
 	file, err := jsonvalue.Parse(text, 100)
 	check(t, err)
+
 	entries, _ := file.([]any)
 	count := 0
 	for _, entry := range entries {
@@ -29,17 +31,20 @@ func TestJsonLogicVectors(t *testing.T) {
 		if !ok {
 			continue
 		}
+
 		count++
 		rule, err := logic.Compile(vector[0], "")
 		if err != nil {
 			t.Errorf("%s: %v", jsonvalue.Format(vector), err)
 			continue
 		}
+
 		m := logic.Machine{Context: vector[1]}
 		if got := jsonvalue.Format(m.Run(rule, "")); got != jsonvalue.Format(vector[2]) || m.Err() != nil {
 			t.Errorf("%s: got %s, error %v", jsonvalue.Format(vector), got, m.Err())
 		}
 	}
+
 	t.Log(count, "vectors")
 	if count < 250 {
 		t.Errorf("got %d vectors, want at least 250", count)

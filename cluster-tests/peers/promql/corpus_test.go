@@ -34,6 +34,7 @@ func runCorpus(t *testing.T, folds bool) {
 	c := startCluster(t)
 	count := 0
 	c.folds = folds
+
 	engine := promqltest.NewTestEngine(t, false, 0, promqltest.DefaultMaxSamplesPerQuery)
 	promqltest.RunBuiltinTestsWithStorage(withoutStartTimes{t}, engine, func(t testing.TB) storage.Storage {
 		count++
@@ -68,13 +69,16 @@ func startCluster(t *testing.T) *cluster {
 		env = given
 		return metrics.Type.Open(env)
 	}
+
 	nodes := servetest.New(t, nil, typ)
 	t.Cleanup(nodes.Close)
+
 	s, storeErr := store.Open(env)
 	databases, err := database.Open(env, false)
 	if err := errors.Join(storeErr, err); err != nil {
 		t.Fatal(err)
 	}
+
 	c := &cluster{api: pb.NewMetricsClient(nodes.Conn), databases: databases, writer: ingest.New(env, databases, s), engine: query.New(env, databases, s, "test queries", 1)}
 	t.Cleanup(func() {
 		c.writer.Close()
@@ -110,6 +114,7 @@ func (a *appender) Append(_ storage.SeriesRef, all labels.Labels, _, t int64, v 
 	if h != nil {
 		s.H = h.Copy()
 	}
+
 	a.batch.Now, a.names[all.Get("__name__")] = s.T, true // as if each sample arrived on time
 	a.batch.SeriesOf(all)
 	a.batch.Add(s)

@@ -63,6 +63,7 @@ func TestTheIntervalOfADifferenceHasItsConfidence(t *testing.T) {
 			covered++
 		}
 	}
+
 	if !near(covered/trials, 0.95, 0.006) {
 		t.Errorf("%v of the intervals contain the true difference, want 0.95", covered/trials)
 	}

@@ -24,6 +24,7 @@ func main() {
 		fmt.Fprintln(os.Stderr, "usage: overview docs/results")
 		os.Exit(2)
 	}
+
 	if err := write(os.Args[1]); err != nil {
 		fmt.Fprintln(os.Stderr, "overview:", err)
 		os.Exit(1)
@@ -35,6 +36,7 @@ func write(dir string) error {
 	if err != nil {
 		return err
 	}
+
 	if err := os.WriteFile(filepath.Join(dir, chartFile), []byte(chart(rows)), 0o644); err != nil {
 		return err
 	}
@@ -88,12 +90,14 @@ func read(dir string) (rows []row, _ error) {
 		if err != nil {
 			return nil, err
 		}
+
 		found := regexp.MustCompile(wildcards.Replace(regexp.QuoteMeta(s.pattern))).FindSubmatch(text)
 		if found == nil {
 			return nil, fmt.Errorf("%s has no text like %q: run its benchmark, or correct the pattern", page, s.pattern)
 		}
 		rows = append(rows, row{s, s.rate(found[1]), s.rate(found[2])})
 	}
+
 	return rows, nil
 }
 
@@ -109,6 +113,7 @@ func (s source) rate(digits []byte) float64 {
 func table(rows []row) string {
 	var b strings.Builder
 	b.WriteString("| in a second | Holdfast | peer | its rate | Holdfast compared |\n| --- | ---: | --- | ---: | ---: |\n")
+
 	for _, r := range rows {
 		if heading, ok := strings.CutPrefix(r.link, mainPage); ok {
 			fmt.Fprintf(&b, "| [%s](%s) | %.0f | %s | %.0f | %.1f× |\n", r.work, heading, r.own, r.peer, r.other, r.ratio())

@@ -78,6 +78,7 @@ func (d *Disk) Fill(full bool) {
 func (d *Disk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	u := vfs.DiskUsage{TotalBytes: 1 << 40}
 	if !d.full {
 		u.AvailBytes = u.TotalBytes
@@ -103,8 +104,10 @@ func (d *Disk) Delayed() int {
 func (d *Disk) Release() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	d.fault = nil
 	d.end = nil
+
 	select {
 	case <-d.released:
 	default:
@@ -117,9 +120,11 @@ func (d *Disk) Release() {
 func (d *Disk) check(name string) (err error, dead bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if d.fault == nil {
 		return nil, false
 	}
+
 	d.failures++
 	base := name[strings.LastIndexByte(name, '/')+1:]
 	isData := strings.HasSuffix(base, ".log") || strings.HasSuffix(base, ".blob")
@@ -132,6 +137,7 @@ func (d *Disk) die(err error) {
 	end := d.end
 	released := d.released
 	d.mu.Unlock()
+
 	if end != nil {
 		end(err)
 		<-released
@@ -153,6 +159,7 @@ func (d *Disk) Create(name string, category vfs.DiskWriteCategory) (vfs.File, er
 	if err := d.survive(name); err != nil {
 		return nil, err
 	}
+
 	f, err := d.FS.Create(name, category)
 	if err != nil {
 		return nil, err
@@ -165,6 +172,7 @@ func (d *Disk) ReuseForWrite(old, name string, category vfs.DiskWriteCategory) (
 	if err := d.survive(name); err != nil {
 		return nil, err
 	}
+
 	f, err := d.FS.ReuseForWrite(old, name, category)
 	if err != nil {
 		return nil, err
@@ -194,6 +202,7 @@ func (f *file) Write(b []byte) (int, error) {
 	case err != nil:
 		return 0, err
 	}
+
 	return f.File.Write(b)
 }
 

@@ -20,14 +20,17 @@ func (d *Disk) Slow(latency time.Duration) {
 func (d *Disk) Stall() (end func()) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	stalled := make(chan struct{})
 	d.stalled = stalled
 	return func() {
 		d.mu.Lock()
 		defer d.mu.Unlock()
+
 		if d.stalled == stalled {
 			d.stalled = nil
 		}
+
 		select {
 		case <-stalled:
 		default:
@@ -44,10 +47,12 @@ func (d *Disk) Wait() {
 	slow := d.slow
 	stalled := d.stalled
 	released := d.released
+
 	if slow > 0 || stalled != nil {
 		d.delayed++
 	}
 	d.mu.Unlock()
+
 	if slow > 0 {
 		t := time.NewTimer(slow)
 		defer t.Stop()
@@ -56,6 +61,7 @@ func (d *Disk) Wait() {
 		case <-released:
 		}
 	}
+
 	if stalled != nil {
 		select {
 		case <-stalled:
@@ -78,6 +84,7 @@ func (l *logs) Open(group uint32) (raftlog.Log, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := l.d.promises.check(group, inner); err != nil {
 		return nil, err
 	}
@@ -131,9 +138,11 @@ func (l *raftLog) settle(index uint64) {
 		last = max(last, *l.pending[n])
 		n++
 	}
+
 	l.pending = l.pending[n:]
 	l.promise(last)
 	l.mu.Unlock()
+
 	for range n {
 		l.logs.d.stored(Entries)
 	}
@@ -149,13 +158,16 @@ func (l *raftLog) StoreLogs(entries []*raft.Log) error {
 	if err := l.Log.StoreLogs(entries); err != nil || len(entries) == 0 {
 		return err
 	}
+
 	l.logs.d.count(entries)
 	last := entries[len(entries)-1].Index
+
 	if l.durability == nil {
 		l.promise(last)
 		l.logs.d.stored(Entries)
 		return nil
 	}
+
 	l.mu.Lock()
 	l.pending = append(l.pending, &last)
 	l.mu.Unlock()
@@ -174,7 +186,9 @@ func (l *raftLog) DeleteRange(lowest, highest uint64) error {
 			*last = min(*last, max(lowest, 1)-1)
 		}
 	}
+
 	l.mu.Unlock()
+
 	l.change(func(p *promise) {
 		if highest >= p.last {
 			p.last = max(lowest, 1) - 1 // all entries may be deleted
@@ -186,15 +200,18 @@ func (l *raftLog) DeleteRange(lowest, highest uint64) error {
 func (l *raftLog) Set(key, value []byte) error {
 	isVote := string(key) == raftlog.KeyVoteCandidate
 	v := vote{candidate: string(value)}
+
 	if isVote {
 		l.change(func(p *promise) {
 			v.term = p.half
 			p.asked = append(p.asked, v)
 		})
 	}
+
 	if err := l.Log.Set(key, value); err != nil {
 		return err
 	}
+
 	if isVote {
 		l.change(func(p *promise) { p.vote, p.asked = v, nil })
 		l.logs.d.stored(Votes)
@@ -206,6 +223,7 @@ func (l *raftLog) SetUint64(key []byte, value uint64) error {
 	if err := l.Log.SetUint64(key, value); err != nil {
 		return err
 	}
+
 	switch string(key) {
 	case keyTerm:
 		l.change(func(p *promise) { p.term = value })

@@ -56,14 +56,17 @@ const keyTerm = "CurrentTerm"
 func (p *promises) check(group uint32, l raftlog.Log) error {
 	term, err1 := l.GetUint64([]byte(keyTerm))
 	votedTerm, err2 := l.GetUint64([]byte(raftlog.KeyVoteTerm))
+
 	candidate, err3 := l.Get([]byte(raftlog.KeyVoteCandidate))
 	if errors.Is(err3, raftlog.ErrKeyNotFound) {
 		err3 = nil
 	}
+
 	last, err4 := l.LastIndex()
 	if err := errors.Join(err1, err2, err3, err4); err != nil {
 		return err
 	}
+
 	has := vote{votedTerm, string(candidate)}
 	p.change(group, func(one *promise) {
 		if term < one.term {
@@ -75,8 +78,10 @@ func (p *promises) check(group uint32, l raftlog.Log) error {
 		if last < one.last {
 			p.lost = append(p.lost, fmt.Errorf("group %d: entries up to %d were stored, but after a restart the log ends at %d", group, one.last, last))
 		}
+
 		*one = promise{term: term, last: last, vote: has}
 	})
+
 	return nil
 }
 
@@ -123,6 +128,7 @@ func (d *Disk) stored(what Write) {
 	if what != d.cutIn {
 		cut = nil
 	}
+
 	if cut != nil {
 		if d.cutAt--; d.cutAt > 0 {
 			cut = nil
@@ -130,7 +136,9 @@ func (d *Disk) stored(what Write) {
 			d.cut = nil
 		}
 	}
+
 	d.mu.Unlock()
+
 	if cut != nil {
 		cut()
 	}

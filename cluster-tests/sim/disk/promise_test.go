@@ -20,10 +20,12 @@ func openLog(t *testing.T, d *Disk, fs vfs.FS) (raftlog.Log, func()) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	l, err := d.Logs(p).Open(1)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return l, func() {
 		if err := errors.Join(l.Close(), p.Close()); err != nil {
 			t.Error(err)
@@ -38,6 +40,7 @@ func fill(t *testing.T, l raftlog.Log) {
 			t.Fatal(err)
 		}
 	}
+
 	if err := errors.Join(l.SetUint64([]byte(keyTerm), 3), l.SetUint64([]byte(raftlog.KeyVoteTerm), 3),
 		l.Set([]byte(raftlog.KeyVoteCandidate), []byte("n1/1")), l.DeleteRange(5, 5)); err != nil {
 		t.Fatal(err)
@@ -53,15 +56,19 @@ func TestABrokenPromiseIsFound(t *testing.T) {
 	if err := l.SetUint64([]byte(raftlog.KeyVoteTerm), 4); err != nil {
 		t.Fatal(err)
 	}
+
 	end()
 	d = d.Crash(0, nil)
 	_, end = openLog(t, d, d)
+
 	end()
 	if lost := d.Lost(); len(lost) > 0 {
 		t.Fatalf("nothing is lost, but got: %v", lost)
 	}
+
 	_, end = openLog(t, d, vfs.NewMem()) // on an empty disk, everything is lost
 	end()
+
 	text := errors.Join(d.Lost()...).Error()
 	for _, what := range []string{"term 3 was stored", "the vote {3 n1/1} was stored", "entries up to 4 were stored"} {
 		if !strings.Contains(text, what) {
@@ -74,6 +81,7 @@ func TestThePowerIsCutAtTheRequestedWrite(t *testing.T) {
 	d := New()
 	l, end := openLog(t, d, d)
 	defer end()
+
 	var at []string
 	d.CutAt(Entries, 3, func() {
 		last, err := l.LastIndex()
@@ -82,11 +90,13 @@ func TestThePowerIsCutAtTheRequestedWrite(t *testing.T) {
 		}
 		at = append(at, "entry")
 	})
+
 	fill(t, l)
 	d.CutAt(Votes, 2, func() { at = append(at, "vote") }) // a vote has two writes
 	if err := errors.Join(l.SetUint64([]byte(raftlog.KeyVoteTerm), 4), l.Set([]byte(raftlog.KeyVoteCandidate), []byte("n2/1"))); err != nil {
 		t.Fatal(err)
 	}
+
 	d.CutAt(Entries, 1, nil)
 	fill(t, l)
 	if strings.Join(at, ", ") != "entry, vote" {
@@ -99,11 +109,13 @@ func TestDurableEntriesArePromisedBeforeTheyAreUsed(t *testing.T) {
 	d := New()
 	l, end := openLog(t, d, d)
 	defer end()
+
 	durability := l.Defer()
 	for index := uint64(1); index <= 1000; index++ {
 		if err := l.StoreLog(&raft.Log{Index: index, Term: 1, Type: raft.LogCommand}); err != nil {
 			t.Fatal(err)
 		}
+
 		var asking sync.WaitGroup
 		for range 8 {
 			asking.Go(func() {
@@ -115,6 +127,7 @@ func TestDurableEntriesArePromisedBeforeTheyAreUsed(t *testing.T) {
 		}
 		asking.Wait()
 	}
+
 	if lost := d.Lost(); len(lost) > 0 {
 		t.Errorf("%d times, first: %v", len(lost), lost[0])
 	}

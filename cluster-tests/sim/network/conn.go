@@ -49,15 +49,18 @@ func (p *pipe) push(n *Network, s segment) {
 	if p.gone && !s.reset {
 		return
 	}
+
 	q := n.link(p.link).quality
 	s.at = time.Now().Add(n.delay(q))
 	if n.chance(q.Loss) {
 		n.stats.Lost++
 		s.at = s.at.Add(retransmit)
 	}
+
 	if s.at.Before(p.last) {
 		s.at = p.last
 	}
+
 	p.last = s.at
 	p.segments = append(p.segments, s)
 	p.size += len(s.data)
@@ -102,12 +105,15 @@ func pause(wake <-chan struct{}, times ...time.Time) {
 			first = t
 		}
 	}
+
 	if first.IsZero() {
 		<-wake
 		return
 	}
+
 	timer := time.NewTimer(time.Until(first))
 	defer timer.Stop()
+
 	select {
 	case <-wake:
 	case <-timer.C:
@@ -123,6 +129,7 @@ func (c *conn) Read(b []byte) (int, error) {
 		if wake == nil {
 			return count, err
 		}
+
 		c.n.mu.Lock()
 		deadline := c.readDeadline
 		c.n.mu.Unlock()
@@ -135,6 +142,7 @@ func (c *conn) Read(b []byte) (int, error) {
 func (c *conn) tryRead(b []byte) (count int, err error, wake <-chan struct{}, next time.Time) {
 	c.n.mu.Lock()
 	defer c.n.mu.Unlock()
+
 	p := c.in
 	switch {
 	case c.closed:
@@ -146,10 +154,12 @@ func (c *conn) tryRead(b []byte) (count int, err error, wake <-chan struct{}, ne
 	case len(p.segments) == 0:
 		return 0, nil, p.wake, next
 	}
+
 	s := &p.segments[0]
 	if l := c.n.link(p.link); s.at.After(l.since) && l.stops() {
 		return 0, nil, p.wake, next
 	}
+
 	switch {
 	case s.at.After(time.Now()):
 		return 0, nil, p.wake, s.at
@@ -159,6 +169,7 @@ func (c *conn) tryRead(b []byte) (count int, err error, wake <-chan struct{}, ne
 	case s.fin:
 		return 0, io.EOF, nil, next
 	}
+
 	count = copy(b, s.data)
 	s.data = s.data[count:]
 	if len(s.data) == 0 {
@@ -167,6 +178,7 @@ func (c *conn) tryRead(b []byte) (count int, err error, wake <-chan struct{}, ne
 	if p.size >= window && p.size-count < window {
 		p.changed() // the writer may continue
 	}
+
 	p.size -= count
 	return count, nil, nil, next
 }
@@ -189,17 +201,21 @@ func (c *conn) Write(b []byte) (int, error) {
 			c.n.mu.Unlock()
 			return len(b), nil
 		}
+
 		room := c.out.wake
 		broken := c.in.wake
 		deadline := c.writeDeadline
 		c.n.mu.Unlock()
+
 		if err != nil {
 			return 0, err
 		}
+
 		var late <-chan time.Time
 		if !deadline.IsZero() {
 			late = time.After(time.Until(deadline))
 		}
+
 		select {
 		case <-room:
 		case <-broken:
@@ -223,6 +239,7 @@ func (c *conn) closeLocked(last segment) {
 	c.out.push(c.n, last)
 	c.out.gone = true
 	c.in.changed()
+
 	if c.peer.closed {
 		delete(c.n.conns, c)
 		delete(c.n.conns, c.peer)
@@ -271,12 +288,14 @@ const backlog = 64
 func (h *Host) Listen(port int) (net.Listener, error) {
 	h.n.mu.Lock()
 	defer h.n.mu.Unlock()
+
 	if h.down {
 		return nil, errDown
 	}
 	if h.listeners[port] != nil {
 		return nil, fmt.Errorf("port %d is in use", port)
 	}
+
 	l := &listener{host: h, port: port, queue: make(chan *conn, backlog), done: make(chan struct{})}
 	h.listeners[port] = l
 	return l, nil
@@ -305,6 +324,7 @@ func (l *listener) closeLocked() {
 		l.closed = true
 		close(l.done)
 		delete(l.host.listeners, l.port)
+
 		for len(l.queue) > 0 { // no other goroutine sends to the queue, and Accept may only take what is in it
 			select {
 			case c := <-l.queue:
@@ -324,12 +344,14 @@ func (h *Host) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	ip := to.IP.String()
 	for {
 		c, wait, err := h.tryDial(ip, to.Port)
 		if err != nil {
 			return nil, fmt.Errorf("dial %s: %w", addr, err)
 		}
+
 		timer := time.NewTimer(wait)
 		select {
 		case <-ctx.Done():
@@ -352,6 +374,7 @@ func (h *Host) tryDial(ip string, port int) (*conn, time.Duration, error) {
 	n := h.n
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	target := n.hosts[ip]
 	there := n.link(Link{h.ip, ip})
 	back := n.link(Link{ip, h.ip})
@@ -361,11 +384,13 @@ func (h *Host) tryDial(ip string, port int) (*conn, time.Duration, error) {
 	case there.stops() || back.stops() || target == nil || (target.down && target.silent):
 		return nil, retransmit, nil
 	}
+
 	l := target.listeners[port]
 	if target.down || there.refuses || l == nil || len(l.queue) == cap(l.queue) {
 		n.stats.Refused++
 		return nil, 0, errRefused
 	}
+
 	dialed, accepted := n.connect(h, target, port)
 	l.queue <- accepted
 	return dialed, n.delay(there.quality) + n.delay(back.quality), nil

@@ -86,9 +86,11 @@ var (
 func (n *Network) Host(ip string) *Host {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	h := &Host{n: n, ip: ip, listeners: make(map[int]*listener), packets: make(map[int]*Packets), nextPort: 40000}
 	old := n.hosts[ip]
 	n.hosts[ip] = h
+
 	for c := range n.conns {
 		if old != nil && c.peer.host == old {
 			c.in.push(n, segment{reset: true})
@@ -103,11 +105,14 @@ func (h *Host) Down(silent bool) {
 	n := h.n
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	h.down = true
 	h.silent = silent
+
 	for _, l := range h.listeners {
 		l.closeLocked()
 	}
+
 	for c := range n.conns {
 		switch {
 		case c.host == h:
@@ -162,17 +167,21 @@ func (n *Network) Cut(l Link) {
 func (n *Network) Heal(l Link) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	s := n.link(l)
 	if s.cuts == 0 {
 		return
 	}
+
 	if s.cuts--; s.cuts > 0 {
 		return
 	}
+
 	for c := range n.conns {
 		if c.in.link != l {
 			continue
 		}
+
 		at := time.Now().Add(n.delay(s.quality))
 		for i := range c.in.segments {
 			if seg := &c.in.segments[i]; seg.at.After(s.since) && seg.at.Before(at) {
@@ -208,7 +217,9 @@ func (n *Network) HealAll() {
 		s.cuts = min(s.cuts, 1)
 		links = append(links, l)
 	}
+
 	n.mu.Unlock()
+
 	for _, l := range links {
 		n.Heal(l)
 	}
@@ -218,12 +229,14 @@ func (n *Network) HealAll() {
 func (n *Network) Reset(a, b string) (count int) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	for c := range n.conns {
 		if l := c.in.link; l == (Link{a, b}) || l == (Link{b, a}) {
 			c.in.fail(errReset)
 			count++
 		}
 	}
+
 	n.stats.Resets += uint64(count)
 	return count
 }

@@ -30,9 +30,11 @@ func (h *Host) Packets(port int) (*Packets, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	p := &Packets{
 		h: h, port: port, listener: l, packets: make(chan *memberlist.Packet, 256), streams: make(chan net.Conn), done: make(chan struct{}),
 	}
+
 	h.n.mu.Lock()
 	h.packets[port] = p
 	h.n.mu.Unlock()
@@ -46,6 +48,7 @@ func (p *Packets) accept() {
 		if err != nil {
 			return
 		}
+
 		select {
 		case p.streams <- c:
 		case <-p.done:
@@ -66,24 +69,30 @@ func (p *Packets) WriteTo(b []byte, addr string) (time.Time, error) {
 	if err != nil {
 		return time.Time{}, fmt.Errorf("send to %s: %w", addr, err)
 	}
+
 	now := time.Now()
 	n := p.h.n
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	s := n.link(Link{p.h.ip, to.IP.String()})
 	if p.h.down || s.stops() {
 		return now, nil
 	}
+
 	n.count(to.Port, len(b))
 	if n.chance(s.quality.Loss) {
 		n.stats.Lost++
 		return now, nil
 	}
+
 	copies := 1
 	if n.chance(s.quality.Repeat) {
 		n.stats.Repeated++
 		copies = 2
 	}
+
 	b = append([]byte(nil), b...)
 	for range copies {
 		time.AfterFunc(n.delay(s.quality), func() { n.deliver(p.h.ip, p.port, to, b) })
@@ -94,10 +103,12 @@ func (p *Packets) WriteTo(b []byte, addr string) (time.Time, error) {
 func (n *Network) deliver(from string, port int, to *net.UDPAddr, b []byte) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	h := n.hosts[to.IP.String()]
 	if h == nil || h.down || h.packets[to.Port] == nil || n.link(Link{from, h.ip}).stops() {
 		return
 	}
+
 	packet := &memberlist.Packet{Buf: append([]byte(nil), b...), From: address(from, port), Timestamp: time.Now()}
 	select {
 	case h.packets[to.Port].packets <- packet:

@@ -33,12 +33,14 @@ func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) 
 	c := &CLI{Stdout: stdout, Stderr: stderr}
 	root.SilenceErrors = true
 	root.SilenceUsage = true
+
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		if !slices.Contains(formats, c.Format) {
 			return UsageErrorf("-o %q: use table, json or yaml", c.Format)
 		}
 		return refuseEmpty(cmd)
 	}
+
 	root.SetOut(stdout)
 	root.SetErr(stderr)
 	root.SetFlagErrorFunc(flagError)
@@ -46,6 +48,7 @@ func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) 
 	root.PersistentFlags().StringVarP(&c.Format, "output", "o", "table", "output format: table, json or yaml")
 	c.credentials.addFlags(root.PersistentFlags())
 	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp))
+
 	for _, command := range commands {
 		cmd := command(c)
 		if cmd.HasSubCommands() { // the flags of servers have other meanings
@@ -53,8 +56,10 @@ func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) 
 		}
 		root.AddCommand(cmd)
 	}
+
 	root.InitDefaultCompletionCmd() // cobra adds both in Execute, which is too late for the changes below
 	root.InitDefaultHelpCmd()
+
 	for _, sub := range root.Commands() {
 		if sub.Name() == "help" {
 			sub.Args = func(_ *cobra.Command, args []string) error {
@@ -66,6 +71,7 @@ func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) 
 			}
 		}
 	}
+
 	usageOnBadArgs(root)
 	return root
 }
@@ -97,6 +103,7 @@ func usageOnBadArgs(cmd *cobra.Command) {
 			return nil
 		}
 	}
+
 	if cmd.RunE == nil && cmd.Run == nil {
 		cmd.RunE = func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
@@ -105,6 +112,7 @@ func usageOnBadArgs(cmd *cobra.Command) {
 			return cmd.Help()
 		}
 	}
+
 	for _, sub := range cmd.Commands() {
 		usageOnBadArgs(sub)
 	}
@@ -125,14 +133,17 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 	if err == nil {
 		return ExitDone
 	}
+
 	code := ExitCode(err)
 	var exit *ExitError
 	if errors.As(err, &exit) && exit.Logged {
 		return code
 	}
+
 	if !errors.Is(err, ErrDenied) {
 		stderr := root.ErrOrStderr()
 		fmt.Fprintln(stderr, "holdfast:", WithoutSecrets(plain(err.Error())))
+
 		switch code {
 		case ExitUsage:
 			fmt.Fprintf(stderr, "See: %s --help\n", cmd.CommandPath())
@@ -147,5 +158,6 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 			fmt.Fprintln(stderr, "Is a node running? Start one with holdfast dev, or choose another address with --addr or $HOLDFAST_ADDR.")
 		}
 	}
+
 	return code
 }

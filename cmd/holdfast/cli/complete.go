@@ -34,6 +34,7 @@ func (c *CLI) Complete(top *cobra.Command, all []Names) {
 		if words[0] != top.Name() {
 			continue
 		}
+
 		parent, rest, err := top.Find(words[1:])
 		if err != nil || len(rest) > 0 {
 			panic("there is no command " + n.Below)
@@ -48,6 +49,7 @@ func (c *CLI) completeFlags(cmd *cobra.Command, n Names) {
 			_ = cmd.RegisterFlagCompletionFunc(name, c.completion(n)) // it fails only if the flag has a function already
 		}
 	}
+
 	for _, child := range cmd.Commands() {
 		c.completeFlags(child, n)
 	}
@@ -60,6 +62,7 @@ func completeBelow(parent *cobra.Command, placeholder string, complete cobra.Com
 		if len(words) < 2 || strings.Trim(words[1], "[].") != placeholder || cmd.Name() == "create" {
 			continue
 		}
+
 		later := cmd.ValidArgsFunction
 		cmd.ValidArgsFunction = func(cmd *cobra.Command, args []string, typed string) ([]string, cobra.ShellCompDirective) {
 			switch {
@@ -82,17 +85,20 @@ func (c *CLI) completion(n Names) cobra.CompletionFunc {
 		field := newField(newMessage(list.Message()), n.Field).FieldDescriptor
 		nameOf = func(item protoreflect.Value) string { return item.Message().Get(field).String() }
 	}
+
 	return func(cmd *cobra.Command, _ []string, typed string) (names []string, _ cobra.ShellCompDirective) {
 		request := listRequest(method, cmd, typed)
 		response := newMessage(method.Output())
 		ctx, cancel := context.WithTimeout(cmd.Context(), completeTimeout)
 		defer cancel()
+
 		err := c.With(ctx, func(ctx context.Context, cl *client.Client) error {
 			return cl.Conn().Invoke(ctx, "/"+n.Method, request.Interface(), response.Interface())
 		})
 		if err != nil {
 			return nil, cobra.ShellCompDirectiveError
 		}
+
 		items := response.Get(list).List()
 		for i := range items.Len() {
 			if name := nameOf(items.Get(i)); strings.HasPrefix(name, typed) {
@@ -112,6 +118,7 @@ func listRequest(method protoreflect.MethodDescriptor, cmd *cobra.Command, typed
 			values[scope] = flag.Value.String()
 		}
 	}
+
 	for name, value := range values {
 		if method.Input().Fields().ByName(protoreflect.Name(name)) != nil {
 			_ = newField(request, name).Set(value) // a text that is not UTF-8 begins no name

@@ -28,6 +28,7 @@ func (c *CLI) within(ctx context.Context, timeout time.Duration, do func(context
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	return WithExitCode(errors.Join(do(ctx, cl), cl.Close()))
@@ -38,26 +39,32 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	if len(c.Addrs) == 0 {
 		return nil, UsageErrorf("--addr is empty: use HOST:PORT, or omit the flag for %s", strings.Join(defaultAddrs(), ","))
 	}
+
 	for _, addr := range c.Addrs {
 		_, port, err := net.SplitHostPort(addr)
 		if n, numErr := strconv.ParseUint(port, 10, 16); err != nil || numErr != nil || n == 0 {
 			return nil, UsageErrorf("--addr %q: use HOST:PORT", addr)
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
+
 	cfg, err := c.credentials.config(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	cfg.Addrs = c.Addrs
 	cfg.HTTPURLs = c.HTTPURLs
+
 	var printing sync.Mutex // some commands make several calls at once
 	cfg.OnWarning = func(_ context.Context, warning string) {
 		printing.Lock()
 		defer printing.Unlock()
 		c.Warnf("%s", warning)
 	}
+
 	cl, err := client.Dial(ctx, cfg)
 	switch {
 	case errors.Is(err, client.ErrInvalid):
@@ -67,6 +74,7 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	case err != nil:
 		return nil, &ExitError{Code: ExitUnreachable, Err: err}
 	}
+
 	return cl, nil
 }
 

@@ -34,6 +34,7 @@ func TestExitCodesOfServiceErrors(t *testing.T) {
 func TestACertificateOnTheCommandLineWinsOverAKeyInTheEnvironment(t *testing.T) {
 	t.Setenv("HOLDFAST_API_KEY", "hfk_admin")
 	t.Setenv("HOLDFAST_TLS_CERT", "other.crt")
+
 	for flag, want := range map[string]string{"--tls-cert=client.crt": "", "--tls": "hfk_admin"} {
 		var c credentials
 		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
@@ -41,6 +42,7 @@ func TestACertificateOnTheCommandLineWinsOverAKeyInTheEnvironment(t *testing.T) 
 		if err := flags.Parse([]string{flag}); err != nil {
 			t.Fatal(err)
 		}
+
 		if cfg, err := c.config(t.Context()); err != nil || cfg.APIKey != want {
 			t.Errorf("%s: got the key %q, %v, want %q", flag, cfg.APIKey, err, want)
 		}

@@ -38,19 +38,23 @@ func (c *credentials) readEnvironment() error {
 	if c.flags == nil { // the command has no such flags
 		return nil
 	}
+
 	var all []*pflag.Flag
 	c.flags.VisitAll(func(f *pflag.Flag) { all = append(all, f) })
+
 	for _, flag := range all {
 		variable := "HOLDFAST_" + strings.ToUpper(strings.ReplaceAll(flag.Name, "-", "_"))
 		value := os.Getenv(variable)
 		if value == "" || flag.Changed {
 			continue
 		}
+
 		// Unlike FlagSet.Set, this leaves Changed false, so that config can tell the command line from the environment.
 		if err := flag.Value.Set(value); err != nil {
 			return UsageErrorf("$%s: use true or false", variable) // the other flags accept any text
 		}
 	}
+
 	return nil
 }
 
@@ -59,22 +63,27 @@ func (c *credentials) config(ctx context.Context) (client.Config, error) {
 	if err := c.readEnvironment(); err != nil {
 		return client.Config{}, err
 	}
+
 	cfg := client.Config{TLSFiles: c.files, AllowPlaintextKey: c.plaintext}
 	hasCertificate := c.files.Cert != ""
 	if c.tls || hasCertificate {
 		cfg.TLS = &tls.Config{MinVersion: tls.VersionTLS13}
 	}
+
 	// Nodes prefer a key to a certificate. So a key from the environment is not sent if the command line asks for a
 	// certificate and for no key.
 	onlyCertificate := hasCertificate && c.flags.Changed("tls-cert") && !c.flags.Changed("api-key-file")
 	if onlyCertificate {
 		return cfg, nil
 	}
+
 	if c.keyFile == "" {
 		cfg.APIKey = os.Getenv("HOLDFAST_API_KEY")
 		return cfg, nil
 	}
+
 	cfg.Token = client.TokenFile(c.keyFile)
+
 	// The SDK would retry a file that it cannot read until the timeout, so try it once now.
 	if _, err := cfg.Token(ctx); err != nil {
 		return client.Config{}, UsageErrorf("--api-key-file: %w", err)
@@ -91,6 +100,7 @@ func (c *CLI) VisitorTLS(ctx context.Context) (*tls.Config, error) {
 	if cfg.TLSFiles.CA == "" { // no TLS, or the CAs of the system
 		return cfg.TLS, nil
 	}
+
 	roots, err := certs.LoadBundle(cfg.TLSFiles.CA)
 	if err != nil {
 		return nil, UsageErrorf("--tls-ca: %w", err)

@@ -16,10 +16,12 @@ func (d *Duration) Set(text string) error {
 	if _, err := strconv.ParseFloat(text, 64); err == nil {
 		text += "s"
 	}
+
 	value, err := ParseDuration(text)
 	if err != nil {
 		return errNoDuration
 	}
+
 	*d = Duration(value)
 	return nil
 }

@@ -26,6 +26,7 @@ func refuseEmpty(cmd *cobra.Command) (err error) {
 	if cmd.Parent() == cmd.Root() { // servers check their own flags
 		return nil
 	}
+
 	// Loops over pages begin with an empty token, and the other flags select nothing to change.
 	harmless := []string{"page-token", "next", "reason", "description"}
 	cmd.Flags().Visit(func(f *pflag.Flag) {

@@ -61,6 +61,7 @@ func ExitCode(err error) int {
 	if status.Code(err) == codes.Unavailable {
 		return ExitUnreachable
 	}
+
 	for _, words := range []string{"unknown ", "required flag"} { // cobra has no error types for these
 		if strings.HasPrefix(err.Error(), words) {
 			return ExitUsage
@@ -81,13 +82,16 @@ func WithExitCode(err error) error {
 	if errors.Is(err, client.ErrInvalid) {
 		return &ExitError{Code: ExitUsage, Err: err}
 	}
+
 	// status.FromError would add the gRPC wording again if the error is wrapped.
 	var carrier interface{ GRPCStatus() *status.Status }
 	if !errors.As(err, &carrier) {
 		return err
 	}
+
 	s := carrier.GRPCStatus()
 	code := ExitRefused
+
 	switch s.Code() {
 	case codes.Unavailable, codes.DeadlineExceeded:
 		code = ExitUnreachable

@@ -38,6 +38,7 @@ func newField(m protoreflect.Message, name string) *field {
 		f.outer = outer
 		return f
 	}
+
 	d := m.Descriptor().Fields().ByName(protoreflect.Name(name))
 	if d == nil {
 		panic(fmt.Sprintf("message %s has no field %s", m.Descriptor().FullName(), name))
@@ -78,6 +79,7 @@ func (f *field) Type() string {
 	case strings.HasSuffix(name, "_bytes") && f.Kind() != protoreflect.BytesKind:
 		return "size"
 	}
+
 	return f.Kind().String()
 }
 
@@ -90,14 +92,17 @@ func (f *field) Set(text string) error {
 	if f.Kind() != protoreflect.BytesKind && !utf8.ValidString(text) { // JSON would replace the bytes, and so merge different names
 		return errors.New("not UTF-8")
 	}
+
 	value, err := f.value(text)
 	if err != nil {
 		return err
 	}
+
 	b, err := json.Marshal(map[string]any{string(f.Name()): value})
 	if err != nil {
 		return err
 	}
+
 	m := f.message.New().Interface()
 	if err := protojson.Unmarshal(b, m); err != nil {
 		return fmt.Errorf("not of type %s", f.Type()) // protojson's error is about JSON, which the user did not write
@@ -108,6 +113,7 @@ func (f *field) Set(text string) error {
 	if !f.IsList() && !f.IsMap() {
 		f.message.Clear(f.FieldDescriptor)
 	}
+
 	proto.Merge(f.message.Interface(), m)
 	return nil
 }
@@ -139,6 +145,7 @@ func (f *field) value(text string) (any, error) {
 		if _, err := strconv.ParseFloat(text, 64); err == nil && !f.seconds && text != "0" { // it could mean milliseconds, as in the API
 			return nil, errors.New("add a unit, as in 500ms or 24h")
 		}
+
 		var d Duration
 		if err := d.Set(text); err != nil || d < 0 {
 			return nil, errNoDuration
@@ -155,6 +162,7 @@ func (f *field) value(text string) (any, error) {
 		}
 		return at.UnixMilli(), err
 	}
+
 	if f.IsList() && f.isFlag && text != "" { // as for the flags of package pflag
 		return csv.NewReader(strings.NewReader(text)).Read()
 	}
@@ -178,6 +186,7 @@ func pairs(text string, fields protoreflect.FieldDescriptors) (map[string]string
 	for i := range fields.Len() {
 		names = append(names, string(fields.Get(i).Name()))
 	}
+
 	m := make(map[string]string)
 	for text != "" {
 		name, rest, ok := strings.Cut(text, "=")
@@ -190,6 +199,7 @@ func pairs(text string, fields protoreflect.FieldDescriptors) (map[string]string
 			m[name], text, _ = strings.Cut(rest, ",")
 		}
 	}
+
 	return m, nil
 }
 
@@ -210,9 +220,11 @@ func ParseTime(text string, past bool) (time.Time, error) {
 		}
 		return time.Now().Add(d), nil
 	}
+
 	if at, err := time.Parse(time.DateOnly, text); err == nil {
 		return at, nil
 	}
+
 	at, err := time.Parse(time.RFC3339, text)
 	if err != nil {
 		return at, errors.New("use a duration such as 24h or 7d, a date, or a time such as 2026-01-31T00:00:00Z")
@@ -236,16 +248,19 @@ func fieldText(name string, value any) string {
 		b, _ := json.Marshal(value) // cannot fail: value was decoded from JSON
 		return string(b)
 	}
+
 	text := fmt.Sprint(value)
 	if strings.ContainsFunc(text, unicode.IsControl) { // would break the table or control the terminal
 		return strconv.Quote(text)
 	}
+
 	if at, err := time.Parse(time.RFC3339, text); err == nil {
 		return at.Format(time.RFC3339) // without fractions of a second
 	}
 	if bytes, err := strconv.ParseFloat(text, 64); err == nil && bytes > 0 && isSize(name) {
 		return BytesText(bytes)
 	}
+
 	ms, err := strconv.ParseInt(text, 10, 64)
 	switch {
 	case err != nil || !strings.HasSuffix(name, "_ms"):
@@ -255,5 +270,6 @@ func fieldText(name string, value any) string {
 	case ms == 0:
 		return ""
 	}
+
 	return time.UnixMilli(ms).UTC().Format(time.RFC3339)
 }

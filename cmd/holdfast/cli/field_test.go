@@ -45,6 +45,7 @@ func newKinds(t *testing.T) protoreflect.Message {
 	if err := prototext.Unmarshal([]byte(allKinds), &file); err != nil {
 		t.Fatal(err)
 	}
+
 	d, err := protodesc.NewFile(&file, protoregistry.GlobalFiles)
 	if err != nil {
 		t.Fatal(err)
@@ -69,10 +70,12 @@ func TestFieldsAreSetFromText(t *testing.T) {
 	} {
 		m := newKinds(t)
 		f := newField(m, tt.name)
+
 		want := m.New().Interface()
 		if err := protojson.Unmarshal([]byte(tt.want), want); err != nil {
 			t.Fatal(err)
 		}
+
 		if err := f.Set(tt.text); err != nil || !proto.Equal(m.Interface(), want) || f.flagName() != tt.flag {
 			t.Errorf("--%s %s gives %v, %v; want --%s and %v", f.flagName(), tt.text, m.Interface(), err, tt.flag, want)
 		}
@@ -85,6 +88,7 @@ func TestTimeFieldAcceptsADurationFromNow(t *testing.T) {
 	if err := f.Set("24h"); err != nil {
 		t.Fatal(err)
 	}
+
 	if left := time.Until(time.UnixMilli(m.Get(f.FieldDescriptor).Int())); left < 23*time.Hour || left > 24*time.Hour {
 		t.Errorf("24h gives %v from now", left)
 	}
@@ -97,6 +101,7 @@ func TestRepeatedFlagReplacesValuesAndExtendsLists(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	want := m.New().Interface()
 	if err := protojson.Unmarshal([]byte(`{"tags": ["a", "b"], "labels": {"x": "1", "y": "2"}}`), want); err != nil {
 		t.Fatal(err)

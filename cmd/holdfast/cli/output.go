@@ -31,6 +31,7 @@ func (c *CLI) PrintField(m proto.Message, name string, t *Table) error {
 	if c.Format == "table" {
 		return c.PrintTable(t)
 	}
+
 	b, err := toJSON(m)
 	if err != nil {
 		return err
@@ -38,6 +39,7 @@ func (c *CLI) PrintField(m proto.Message, name string, t *Table) error {
 	if name == "" {
 		return c.printJSON(b)
 	}
+
 	var all map[string]json.RawMessage
 	if err := json.Unmarshal(b, &all); err != nil {
 		return fmt.Errorf("encode the response: %w", err)
@@ -50,6 +52,7 @@ func (c *CLI) PrintValue(v any, t *Table) error {
 	if c.Format == "table" {
 		return c.PrintTable(t)
 	}
+
 	b, err := json.Marshal(v)
 	if err != nil {
 		return fmt.Errorf("encode the response: %w", err)
@@ -81,6 +84,7 @@ func (c *CLI) printJSON(b []byte) error {
 	if err := fromJSON(b, &v); err != nil {
 		return err
 	}
+
 	if c.Format == "yaml" {
 		enc := yaml.NewEncoder(c.Stdout)
 		enc.SetIndent(2)
@@ -89,6 +93,7 @@ func (c *CLI) printJSON(b []byte) error {
 		}
 		return enc.Close()
 	}
+
 	enc := json.NewEncoder(c.Stdout)
 	enc.SetIndent("", "  ")
 	enc.SetEscapeHTML(false)
@@ -117,6 +122,7 @@ func numbers(v any) any {
 			v[k] = numbers(v[k])
 		}
 	}
+
 	return v
 }
 
@@ -126,6 +132,7 @@ func (c *CLI) PrintTable(t *Table) error {
 	if len(t.Header) > 0 {
 		_, _ = fmt.Fprintln(w, strings.ToUpper(strings.Join(t.Header, "\t")))
 	}
+
 	for _, row := range t.Rows {
 		cells := make([]string, len(row))
 		for i, cell := range row {
@@ -133,6 +140,7 @@ func (c *CLI) PrintTable(t *Table) error {
 		}
 		_, _ = fmt.Fprintln(w, strings.Join(cells, "\t"))
 	}
+
 	if err := w.Flush(); err != nil {
 		return fmt.Errorf("write the output: %w", err)
 	}

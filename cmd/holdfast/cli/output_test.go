@@ -18,6 +18,7 @@ func TestNumbersArePrintedWithoutAnExponent(t *testing.T) {
 		if err := c.Print(&limitspb.Policy{RateLimit: 1_000_000_000, TimeWindow: 0.5, Priority: -1_000_000}, nil); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, line := range want {
 			if !strings.Contains(out.String(), line) {
 				t.Errorf("%s has no %q:\n%s", format, line, out.String())
@@ -30,10 +31,12 @@ func TestLongProgressLineIsTruncatedAndErased(t *testing.T) {
 	var out strings.Builder
 	p := &Progress{w: &out, what: "waiting"}
 	p.Say(strings.Repeat("ä", 100))
+
 	line := strings.TrimPrefix(out.String(), "\r")
 	if n := utf8.RuneCountInString(line); n != textWidth || !strings.HasPrefix(line, "waiting: ") {
 		t.Errorf("%d characters, want %d: %s", n, textWidth, line)
 	}
+
 	out.Reset()
 	p.Done()
 	if want := "\r" + strings.Repeat(" ", textWidth) + "\r"; out.String() != want {
@@ -56,6 +59,7 @@ func TestTablesQuoteControlCharacters(t *testing.T) {
 	if err := c.PrintTable(&Table{Rows: [][]string{{"Zoë B", "os=\x1b[2J\nfake\trow"}}}); err != nil {
 		t.Fatal(err)
 	}
+
 	if want := `Zoë B  "os=\x1b[2J\nfake\trow"` + "\n"; out.String() != want {
 		t.Errorf("got %q, want %q", out.String(), want)
 	}

@@ -18,17 +18,20 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 	in := request.Descriptor().Fields()
 	out := response.Descriptor().Fields()
 	size := in.ByName("page_size")
+
 	token := in.ByName("page_token")
 	next := out.ByName("next_page_token")
 	if size == nil || token == nil || next == nil || !out.Get(0).IsList() {
 		return nil
 	}
+
 	rows := func() uint32 { return uint32(response.Get(out.Get(0)).List().Len()) }
 	want := cmp.Or(uint32(request.Get(size).Uint()), usualPageSize)
 	request = proto.Clone(request.Interface()).ProtoReflect()
 	for response.Has(next) && rows() < want {
 		request.Set(token, response.Get(next))
 		request.Set(size, protoreflect.ValueOfUint32(want-rows()))
+
 		page := response.New()
 		if err := conn.Invoke(ctx, method, request.Interface(), page.Interface()); err != nil {
 			if ctx.Err() != nil { // the table says how to go on
@@ -36,9 +39,11 @@ func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string,
 			}
 			return err
 		}
+
 		response.Clear(next)
 		proto.Merge(response.Interface(), page.Interface())
 	}
+
 	return nil
 }
 

@@ -80,10 +80,12 @@ func (p *Progress) draw() {
 	if p.w == nil {
 		return
 	}
+
 	now := time.Now()
 	if now.Sub(p.begin) < progressAfter || now.Sub(p.drawn) < progressEvery {
 		return
 	}
+
 	line := p.text
 	switch {
 	case line != "":
@@ -97,6 +99,7 @@ func (p *Progress) draw() {
 		full := int(share * barWidth)
 		line = fmt.Sprintf("%s [%s%s] %3.0f %%", p.what, strings.Repeat("=", full), strings.Repeat(" ", barWidth-full), share*100)
 	}
+
 	fmt.Fprintf(p.w, "\r%-*s", p.width, line)
 	p.drawn, p.width = now, utf8.RuneCountInString(line)
 }

@@ -28,10 +28,12 @@ func fromFile(cmd *cobra.Command, f *pflag.Flag) {
 		if !cmd.Flags().Changed(name) {
 			return nil
 		}
+
 		b, err := os.ReadFile(*path)
 		if err != nil {
 			return UsageErrorf("--%s: %w", name, err)
 		}
+
 		text := strings.TrimSpace(string(b))
 		if text == "" {
 			return UsageErrorf("--%s: %s is empty", name, *path)

@@ -28,15 +28,18 @@ func acceptSynonyms(cmd *cobra.Command) {
 				own = append(own, name)
 			}
 		}
+
 		if len(own) != 1 {
 			continue
 		}
+
 		names := make(map[string]string)
 		for _, name := range group {
 			names[name] = own[0]
 		}
 		AlsoAs(cmd, names)
 	}
+
 	for _, sub := range cmd.Commands() {
 		acceptSynonyms(sub)
 	}

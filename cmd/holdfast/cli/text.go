@@ -24,6 +24,7 @@ func UntilText(t *timestamppb.Timestamp) string {
 	if time.Until(t.AsTime()) == math.MaxInt64 { // more than a Duration holds
 		return "centuries"
 	}
+
 	switch left := max(time.Until(t.AsTime()), 0); {
 	case left > 48*time.Hour:
 		return DurationText(left.Round(time.Hour))
@@ -52,11 +53,13 @@ func BytesText(n float64) string {
 	if n == 0 {
 		return "-"
 	}
+
 	units := []string{"B", "KiB", "MiB", "GiB", "TiB"}
 	for n >= 1024 && len(units) > 1 {
 		n = n / 1024
 		units = units[1:]
 	}
+
 	if n >= 100 {
 		return fmt.Sprintf("%.0f %s", n, units[0])
 	}

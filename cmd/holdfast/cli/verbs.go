@@ -58,6 +58,7 @@ func (c *CLI) Parent(use, short string, verbs ...Verb) *cobra.Command {
 		examples = append(examples, first)
 		parent.AddCommand(c.command(v))
 	}
+
 	parent.Example = strings.Join(examples, "\n")
 	return parent
 }
@@ -77,6 +78,7 @@ func (c *CLI) command(v Verb) *cobra.Command {
 	for _, name := range v.Args {
 		args = append(args, newField(request, name))
 	}
+
 	list := listOf(method.Output(), v.Columns)
 	cmd := &cobra.Command{
 		Use: v.Use, Short: v.Short, Example: v.Example, Args: countArgs(args), ValidArgsFunction: cobra.NoFileCompletions,
@@ -86,14 +88,17 @@ func (c *CLI) command(v Verb) *cobra.Command {
 					return UsageErrorf("--%s: %w", name, err)
 				}
 			}
+
 			for i, text := range given {
 				f := args[min(i, len(args)-1)]
 				if err := f.Set(text); err != nil {
 					return UsageErrorf("%s %q: %w", f.Name(), text, err)
 				}
 			}
+
 			return c.within(cmd.Context(), CallTimeout+v.Wait, func(ctx context.Context, cl *client.Client) error {
 				response := newMessage(method.Output()).Interface()
+
 				// Conn never sends a call twice. If the response is lost, the error says that the call may have taken
 				// effect.
 				if err := cl.Conn().Invoke(ctx, "/"+v.Method, request.Interface(), response); err != nil {
@@ -108,10 +113,12 @@ func (c *CLI) command(v Verb) *cobra.Command {
 				if v.Refused != nil && v.Refused(response) {
 					return ErrDenied
 				}
+
 				return nil
 			})
 		},
 	}
+
 	AddFlags(cmd, request.Interface(), v.Flags)
 	return cmd
 }
@@ -127,6 +134,7 @@ func (c *CLI) printResponse(v *Verb, response proto.Message, list string) error 
 	if v.Table != nil {
 		return c.PrintValue(json.RawMessage(b), v.Table(response))
 	}
+
 	t, err := messageTable(b, list, v.Columns)
 	if err != nil {
 		return err
@@ -146,6 +154,7 @@ func AddFlags(cmd *cobra.Command, request proto.Message, flags map[string]string
 		f.seconds = seconds
 		f.isFlag = true
 		flag := cmd.Flags().VarPF(f, cmp.Or(name, f.flagName()), "", help)
+
 		switch f.Kind() {
 		case protoreflect.BoolKind:
 			flag.NoOptDefVal = "true" // --name alone
@@ -188,11 +197,13 @@ func listOf(response protoreflect.MessageDescriptor, columns []string) string {
 	if has(response) {
 		return ""
 	}
+
 	for i := range response.Fields().Len() {
 		if f := response.Fields().Get(i); f.IsList() && f.Message() != nil && has(f.Message()) {
 			return string(f.Name())
 		}
 	}
+
 	panic(fmt.Sprintf("message %s does not have the fields %v", response.FullName(), columns))
 }
 
@@ -201,18 +212,22 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 	if len(columns) == 0 {
 		return Done(), nil
 	}
+
 	var all map[string]any
 	if err := fromJSON(response, &all); err != nil {
 		return nil, err
 	}
+
 	rows := []any{all}
 	if list != "" {
 		rows = all[list].([]any)
 	}
+
 	t := &Table{}
 	for _, name := range columns {
 		t.Header = append(t.Header, strings.ReplaceAll(strings.TrimSuffix(name, "_ms"), "_", " "))
 	}
+
 	for _, row := range rows {
 		cells := make([]string, len(columns))
 		for i, name := range columns {
@@ -224,6 +239,7 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 		}
 		t.Add(cells...)
 	}
+
 	next, _ := all["next_page_token"].(string)
 	t.AddMore(next)
 	return t, nil

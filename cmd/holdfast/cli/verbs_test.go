@@ -55,19 +55,23 @@ func TestVerbsCallTheirMethods(t *testing.T) {
 	if err := json.Unmarshal([]byte(out), &p); err != nil || p.Name != "api" || p.Algorithm != "fixed_window" || p.Rate != 5 || p.Window != 0.5 || !p.Active {
 		t.Errorf("%v, created\n%s", err, out)
 	}
+
 	shell.Must(t, "rules", "create", "off", "--rate-limit", "1", "--time-window", "1", "--active=false")
 	list := strings.Join(strings.Fields(shell.Must(t, "rules", "list")), " ")
 	if !strings.HasPrefix(list, "NAME RATE LIMIT TIME WINDOW ACTIVE CREATED AT api 5 0.5 true 20") || !strings.Contains(list, " off 1 1 false 20") {
 		t.Errorf("list: %s", list)
 	}
+
 	first := shell.Must(t, "rules", "list", "--page-size", "1")
 	_, next, more := strings.Cut(first, "more: --page-token ")
 	if rest := shell.Must(t, "rules", "list", "--page-token", strings.TrimSpace(next)); !more || strings.Contains(rest, "more:") || strings.Count(rest, "\n") != 2 {
 		t.Errorf("list in two pages:\n%s%s", first, rest)
 	}
+
 	if out := shell.Must(t, "rules", "assign", "api", "ann", "bob"); out != "ASSIGNED\n2\n" {
 		t.Errorf("assign: %q", out)
 	}
+
 	shell.CheckFormats(t, "rules get api", "rules list")
 	if out := shell.Must(t, "rules", "delete", "api"); out != "done\n" {
 		t.Errorf("delete: %q", out)
@@ -78,6 +82,7 @@ func TestVerbsHaveTheExitCodesOfOtherCommands(t *testing.T) {
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{
 		"rules get nope": `no policy "nope"`,
 	})
+
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"rules create":                     "Usage: holdfast rules create NAME",
 		"rules create a b":                 "accepts 1 arg(s), received 2",
@@ -89,6 +94,7 @@ func TestVerbsHaveTheExitCodesOfOtherCommands(t *testing.T) {
 		"rules create a --rate-limit 0":    "rate_limit",
 		"rules greate":                     "greate",
 	})
+
 	if _, errs, code := shell.RunAt(t.Context(), "127.0.0.1:1", "rules", "list"); code != cli.ExitUnreachable {
 		t.Errorf("without a node: exit code %d\n%s", code, errs)
 	}
@@ -101,6 +107,7 @@ func TestHelpOfVerbs(t *testing.T) {
 			t.Errorf("the help has no %q:\n%s", want, help)
 		}
 	}
+
 	if help := shell.Must(t, "rules", "--help"); !strings.Contains(help, "  holdfast rules create api --rate-limit 5 --time-window 60\n  holdfast rules get api\n") {
 		t.Errorf("the help of the group has no examples:\n%s", help)
 	}

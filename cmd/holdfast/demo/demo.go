@@ -37,6 +37,7 @@ func (s *Shop) Fill(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	for i, part := range []struct {
 		name string
 		fill func(context.Context) error
@@ -56,6 +57,7 @@ func (s *Shop) Fill(ctx context.Context) error {
 			return err
 		}
 	}
+
 	return nil
 }
 

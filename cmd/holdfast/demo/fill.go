@@ -96,14 +96,17 @@ func (s *Shop) fillNotifications(ctx context.Context) error {
 			TemplateId: id, Category: category, Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Language: "en", Title: title, Body: body}},
 		}))
 	}
+
 	err := errors.Join(
 		put("shipped", "orders", "Your {{.product}} is on its way", "It arrives in two days."),
 		put("welcome", "account", "Welcome to the shop", "Shipping is free for your first order."),
 		put("sale", "marketing", "Lamps: 20 % off", "Until Sunday."),
 	)
+
 	for _, user := range customers() {
 		err = cmp.Or(err, n.PutProfile(ctx, &notifications.Profile{UserId: user, Email: user + "@example.com", Timezone: "Europe/Berlin"}))
 	}
+
 	return cmp.Or(err,
 		errorOf(n.Send(ctx, notifications.Message{Template: "welcome"}, customers()...)),
 		errorOf(n.SendToAll(ctx, notifications.Message{Template: "sale", Cron: "0 9 * * fri"})),
@@ -116,6 +119,7 @@ func (s *Shop) fillFiles(ctx context.Context) error {
 		errorOf(f.PutSpace(ctx, &files.Space{Space: "photos", Types: []string{"image/*"}, Steps: []string{"image"}})),
 		errorOf(f.PutSpace(ctx, &files.Space{Space: "invoices", ExpireDays: 1})),
 	)
+
 	for i, p := range products()[:8] {
 		photo := bytes.NewReader(swatch(i))
 		err = cmp.Or(err, errorOf(f.Upload(ctx, "photos", photo, photo.Size(), files.UploadOptions{Name: p.slug() + ".png", Owner: "marketing"})))
@@ -131,6 +135,7 @@ func swatch(n int) []byte {
 		shade := color.RGBA{R: uint8(40 + 25*n), G: uint8(90 + x/6), B: uint8(220 - 20*n), A: 255}
 		draw.Draw(picture, image.Rect(x, 0, x+stripe, height), image.NewUniform(shade), image.Point{}, draw.Src)
 	}
+
 	var b bytes.Buffer
 	_ = png.Encode(&b, picture) // writing to memory cannot fail
 	return b.Bytes()
@@ -142,6 +147,7 @@ func (s *Shop) fillActivity(ctx context.Context) error {
 	if _, err := project.Put(ctx, nil); err != nil {
 		return err
 	}
+
 	const visits, span = 6000, 14 * 24 * time.Hour
 	var events []activity.Action
 	for range visits {
@@ -158,6 +164,7 @@ func signUps() (lines []string) {
 		at := time.Now().Add(after - time.Duration(visitor+1)*2*time.Hour).Format(time.RFC3339)
 		lines = append(lines, fmt.Sprintf(`{"anonymousId": "browser-%d", "timestamp": %q, %s}`, visitor, at, fields))
 	}
+
 	for i := range visitors {
 		line(i, 0, `"type": "page", "properties": {"path": "/"}`)
 		if i < len(customers()) {
@@ -205,10 +212,12 @@ func (s *Shop) fillSuggestions(ctx context.Context) error {
 	if _, err := index.Put(ctx, &suggest.Settings{Language: "en"}); err != nil {
 		return err
 	}
+
 	var phrases []*suggest.Phrase
 	for i, p := range products() {
 		phrases = append(phrases, &suggest.Phrase{Text: p.title, Category: p.category, Weight: float64(1000 / (i + 1))})
 	}
+
 	return errors.Join(
 		errorOf(index.Import(ctx, phrases...)),
 		index.PutRule(ctx, &suggest.Rule{Name: "no-fakes", Action: suggest.Ban, Words: []string{"counterfeit"}}),
@@ -233,15 +242,18 @@ func (s *Shop) fillApprovals(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	key, err := k.Rotate(ctx, &keys.RotateRequest{Name: person}) // the secret of an earlier Fill is gone
 	if err != nil {
 		return err
 	}
+
 	own, err := client.Dial(ctx, client.Config{Addrs: []string{s.Addr}, APIKey: key.Secret})
 	if err != nil {
 		return err
 	}
 	defer own.Close()
+
 	if err := own.Approvals().Protect(ctx, "policy", "passwords"); err != nil {
 		return err
 	}

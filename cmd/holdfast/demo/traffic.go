@@ -59,6 +59,7 @@ func (s *Shop) visit(ctx context.Context, n int) error {
 	user := someone()
 	p := popular(products())
 	depth := funnelDepth()
+
 	scraped := errorOf(s.Client.Limits().Check(ctx, limits.Request{Client: "scraper"})) // it keeps exceeding its limit
 	checkout := s.Client.Flags("default").BoolDetails(ctx, "new-checkout", false, flags.Context{"targetingKey": user})
 	err := errors.Join(scraped,
@@ -66,10 +67,12 @@ func (s *Shop) visit(ctx context.Context, n int) error {
 		errorOf(s.Client.Flags("default").Expose(ctx, "new-checkout", user, checkout.Variant)),
 		s.follow(ctx, p), s.search(ctx, user, p),
 	)
+
 	const visitsPerJourney = 60 // otherwise the last hour would dwarf the past in all charts
 	if n%visitsPerJourney == 0 {
 		err = errors.Join(err, s.Client.Activity(name).Track(ctx, journey(user, p, time.Now(), depth)...))
 	}
+
 	const visitsPerSample = 20
 	if n%visitsPerSample == 0 {
 		err = errors.Join(err, errorOf(s.Client.Metrics().Push(ctx, samples(time.Now()))))
@@ -86,6 +89,7 @@ func (s *Shop) follow(ctx context.Context, p product) error {
 	if err != nil {
 		return err
 	}
+
 	request.Header.Set("User-Agent", popular(browsers()))
 	request.Header.Set("Referer", popular([]string{"https://search.example/", "https://news.example/", "https://mail.example/"}))
 	response, err := http.DefaultTransport.RoundTrip(request) // does not follow the redirect
@@ -103,6 +107,7 @@ func (s *Shop) search(ctx context.Context, user string, p product) error {
 		taken.Type = suggest.Clicked
 		taken.Position = 1
 	}
+
 	return cmp.Or(
 		errorOf(index.Complete(ctx, p.title[:typed])),
 		index.Report(ctx, &suggest.Event{Type: suggest.Shown, Text: p.title, User: user, Position: 1}, taken),
@@ -120,19 +125,23 @@ func (s *Shop) buy(ctx context.Context, user string, p product) error {
 	if err != nil {
 		return err
 	}
+
 	sale, err := s.Client.Counters().Add(ctx, "stock/"+p.slug(), -1, counters.Min(0))
 	if err != nil || !sale.Applied {
 		return err
 	}
+
 	number, err := s.Client.Counters().Add(ctx, "orders", 1)
 	if err != nil {
 		return err
 	}
+
 	err = errors.Join(
 		errorOf(s.Client.Sessions().Validate(ctx, login.Token)),
 		errorOf(s.Client.Flags("default").Convert(ctx, "new-checkout", user, "paid")),
 		s.submitOrder(ctx, fmt.Sprint("order-", 1000+number.Value), user, p, oneIn(30)),
 	)
+
 	if oneIn(2) {
 		err = errors.Join(err, errorOf(s.Client.Sessions().Logout(ctx, login.Token)))
 	}
@@ -153,6 +162,7 @@ func (s *Shop) submitOrder(ctx context.Context, id, user string, p product, decl
 	if err != nil {
 		return err
 	}
+
 	step := func(name string, after ...string) queues.NewTask {
 		return queues.NewTask{Queue: "orders", Name: name, Type: name, Payload: payload, FairnessKey: user, DependsOn: after}
 	}
@@ -168,13 +178,16 @@ func (s *Shop) work(ctx context.Context) error {
 		}
 		return sleep.For(ctx, rand.N(3*time.Second))
 	}))
+
 	w.Handle("invoice", queues.JSON(func(ctx context.Context, _ *queues.Task, o order) error {
 		text := strings.NewReader(fmt.Sprintf("Invoice for %s\n\n%s: %d euros\n", o.ID, o.Product, o.Price))
 		return errorOf(s.Client.Files().Upload(ctx, "invoices", text, text.Size(), files.UploadOptions{Name: o.ID + ".txt", Owner: o.User}))
 	}))
+
 	w.Handle("ship", queues.JSON(func(ctx context.Context, _ *queues.Task, o order) error {
 		return errorOf(s.Client.Notifications().Send(ctx, notifications.Message{Template: "shipped", Variables: map[string]any{"product": o.Product}}, o.User))
 	}))
+
 	w.Handle("restock", func(ctx context.Context, _ *queues.Task) error { return s.fillCounters(ctx) })
 	w.HandleDefault(func(context.Context, *queues.Task) error { return nil })
 	return w.Run(ctx)

@@ -49,9 +49,11 @@ func sentences(steps []*pb.PlacementStep) (list []string) {
 	if len(steps) == 0 {
 		return []string{"No replica of a shard has to move."}
 	}
+
 	for _, s := range first(steps, maxSteps) {
 		list = append(list, fmt.Sprintf("Shard %d: %s a replica on %s (%s).", s.Shard, s.Action, s.Node, s.Reason))
 	}
+
 	if len(steps) > maxSteps {
 		list = append(list, fmt.Sprintf("These are the first %d of %d steps.", maxSteps, len(steps)))
 	}
@@ -64,6 +66,7 @@ func drain(r *page.Request, dryRun bool) (c change, err error) {
 		Title: "Drain " + name, Button: "Drain", Name: name, Command: page.Command("cluster", "drain", name),
 		Steps: []string{"The node hands its replicas and its vote in the catalog to other nodes. A restart needs no drain."},
 	}
+
 	c.message = "Draining " + name + "."
 	c.undo = &page.Form{Path: "node-undrain", Values: url.Values{"node": {name}}}
 	c.steps, err = pb.NewClusterClient(r.Conn).Drain(r.Context(), &pb.DrainRequest{Node: name, DryRun: dryRun})
@@ -81,13 +84,16 @@ func undrain(r *page.Request, dryRun bool) (c change, err error) {
 func remove(r *page.Request, dryRun bool) (c change, err error) {
 	name := r.Get("node")
 	force := r.Get("force") != ""
+
 	c.Plan = page.Plan{
 		Title: "Remove " + name, Button: "Remove", Name: name, Command: page.Command("cluster", "remove", name),
 		Steps: []string{"The node leaves the cluster for good. It cannot come back with its data directory."},
 	}
+
 	if force {
 		c.Command += " --force"
 	}
+
 	c.message = "Removed " + name + "."
 	c.steps, err = pb.NewClusterClient(r.Conn).RemoveNode(r.Context(), &pb.RemoveNodeRequest{Node: name, Force: force, DryRun: dryRun})
 	return c, err
@@ -98,6 +104,7 @@ func setReplicas(r *page.Request, dryRun bool) (c change, err error) {
 	if err != nil {
 		return c, err
 	}
+
 	text := fmt.Sprint(n)
 	c.Plan = page.Plan{Title: "Set the replicas per shard to " + text, Button: "Set replicas", Name: text, Command: page.Command("cluster", "replicas", text)}
 	c.message = "Set the replicas per shard to " + text + "."
@@ -143,6 +150,7 @@ func callSplit(ctx context.Context, r *page.Request, dryRun bool) (*pb.SplitShar
 	if err != nil {
 		return nil, err
 	}
+
 	last, err := number(r, "last_slot")
 	if err != nil {
 		return nil, err
@@ -153,10 +161,12 @@ func callSplit(ctx context.Context, r *page.Request, dryRun bool) (*pb.SplitShar
 func planSplit(r *page.Request) (page.Plan, error) {
 	ctx, cancel := context.WithTimeout(r.Context(), patience)
 	defer cancel()
+
 	s, err := callSplit(ctx, r, true)
 	if err != nil {
 		return page.Plan{}, err
 	}
+
 	return page.Plan{
 		Title: "Split " + shardName(s.Shard), Button: "Split", Name: shardName(s.Shard), Command: page.Command("cluster", "split", r.Get("shard")),
 		Steps: []string{
@@ -172,10 +182,12 @@ func split(r *page.Request) (page.Done, error) {
 	if err != nil {
 		return page.Done{}, err
 	}
+
 	verb := "is being"
 	if s.Finished {
 		verb = "was"
 	}
+
 	return page.Done{
 		Message: fmt.Sprintf("Shard %d %s split into shards %[1]d and %[3]d.", s.Shard, verb, s.NewShard),
 		Command: page.Command("cluster", "split", r.Get("shard")),

@@ -50,6 +50,7 @@ func Section() page.Section {
 		page.View{Path: "node", Title: "Node", Template: "node", Load: showNode},
 		page.View{Path: "shard", Title: "Shard", Template: "shard", Load: showShard},
 	)
+
 	s.Actions = actions()
 	s.Search = search
 	return s
@@ -63,6 +64,7 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 			hits = append(hits, page.Hit{Kind: "node", Title: n.Name, URL: page.URL("node", "name", n.Name)})
 		}
 	}
+
 	for _, s := range m.GetShards() {
 		if strings.TrimPrefix(text, "shard ") == fmt.Sprint(s.Shard) {
 			hits = append(hits, page.Hit{Kind: "shard", Title: shardName(s.Shard), URL: page.URL("shard", "id", s.Shard)})
@@ -101,19 +103,23 @@ func listEvents(r *page.Request) (any, error) {
 		state
 		Next string
 	}
+
 	before, err := r.Uint("cursor")
 	if err != nil {
 		return nil, err
 	}
+
 	d.loadEvents(r, maxEvents)
 	if err := d.load(r); err != nil {
 		return nil, err
 	}
+
 	d.keepEvents(func(e *pb.ClusterEvent) bool {
 		shard := fmt.Sprint(e.Shard)
 		return (before == 0 || uint64(e.Number) < before) && cmp.Or(r.Get("node"), e.Node) == e.Node && cmp.Or(r.Get("shard"), shard) == shard &&
 			r.Matches(e.What+" "+e.Reason)
 	})
+
 	if len(d.Events) > pageSize {
 		d.Events, d.Next = d.Events[:pageSize], fmt.Sprint(d.Events[pageSize-1].Number)
 	}

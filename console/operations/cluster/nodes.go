@@ -47,6 +47,7 @@ func sorted(nodes []*node, key string) []*node {
 		}
 		return 0
 	}
+
 	if i := slices.IndexFunc(columns, func(c column) bool { return c.Key == key }); i >= 0 {
 		rank = columns[i].rank
 	}
@@ -67,6 +68,7 @@ func listNodes(r *page.Request) (any, error) {
 	if err := d.load(r); err != nil {
 		return nil, err
 	}
+
 	d.Rows, d.Next = pageOf(r, slices.DeleteFunc(sorted(d.Nodes, r.Get("sort")), func(n *node) bool {
 		return !r.Matches(strings.Join([]string{n.Name, n.Zone, n.State, n.Version}, " "))
 	}))
@@ -78,19 +80,23 @@ func showNode(r *page.Request) (_ any, err error) {
 		state
 		Node *node
 	}
+
 	own := "node=" + r.Get("name")
 	d.Charts = graph.Draw(r, slices.Concat(machineCharts(own), trafficCharts(r, own), []graph.Chart{
 		{Title: "Memory", Format: graph.Bytes, Query: &graph.Query{Metric: metricMemory, By: "node", Where: []string{own}}},
 		{Title: "Disk free", Format: graph.Bytes, Query: &graph.Query{Metric: metricFree, By: "node", Where: []string{own}}},
 	})...)
+
 	d.loadMetrics(r)
 	d.loadEvents(r, maxEvents)
 	if err := d.load(r); err != nil {
 		return nil, err
 	}
+
 	if d.Node, err = d.node(r.Get("name")); err != nil {
 		return nil, err
 	}
+
 	d.keepEvents(func(e *pb.ClusterEvent) bool { return e.NodeId == d.Node.NodeId })
 	r.Title, d.Events = "Node "+d.Node.Name, first(d.Events, summarySize)
 	return &d, nil

@@ -26,12 +26,14 @@ func overview(r *page.Request) (any, error) {
 		Up, ShardCount int
 		Requests       float64
 	}
+
 	d.Charts = graph.Draw(r, trafficCharts(r)...)
 	d.loadMetrics(r)
 	d.loadEvents(r, 6)
 	if err := d.load(r); err != nil {
 		return nil, err
 	}
+
 	for _, n := range d.Nodes {
 		if !n.Down() {
 			d.Up++
@@ -40,6 +42,7 @@ func overview(r *page.Request) (any, error) {
 			d.Requests += n.Requests
 		}
 	}
+
 	d.ShardCount, d.Rows = len(d.Shards)-1, first(sorted(d.Nodes, r.Get("sort")), summarySize)
 	return &d, nil
 }
@@ -48,6 +51,7 @@ func trafficCharts(r *page.Request, where ...string) []graph.Chart {
 	for _, area := range r.Types.DataAreas() {
 		where = append(where, "area="+string(area))
 	}
+
 	return []graph.Chart{
 		{Title: "Requests per second", Query: &graph.Query{Metric: metricRequests, By: "area", Where: where}},
 		{Title: "Latency, p99", Format: graph.Seconds, Query: &graph.Query{Metric: metricLatency, By: "area", Where: where, Quantile: 0.99}},
@@ -61,6 +65,7 @@ func (s *state) findSlowDisks() {
 			medians = append(medians, n.MedianSync)
 		}
 	}
+
 	slices.Sort(medians)
 	for _, n := range s.Nodes {
 		n.SlowDisk = n.Sync > slowSync || (n.MedianSync > notableSync && n.MedianSync > outlierFactor*medians[(len(medians)-1)/2])
@@ -83,11 +88,13 @@ func (s *state) Verdict(r *page.Request) verdict {
 	for _, text := range s.Status.Health.Advice {
 		all = append(all, finding{Text: text})
 	}
+
 	for _, n := range sorted(s.Nodes, "sync") {
 		for _, text := range n.Findings() {
 			all = append(all, finding{text, n.Name})
 		}
 	}
+
 	v := verdict{Class: "warn", Findings: first(all, summarySize), More: max(len(all)-summarySize, 0)}
 	switch h := s.Status.Health; {
 	case h.State == "unavailable":
@@ -106,6 +113,7 @@ func (s *state) Verdict(r *page.Request) verdict {
 		v.Class = "ok"
 		v.Sentence = "All is well."
 	}
+
 	return v
 }
 
@@ -118,6 +126,7 @@ func (n *node) Findings() (list []string) {
 		}
 		list = append(list, fmt.Sprintf("the disk of %s is slow, with syncs of %s: check what else uses it, or drain the node", n.Name, took))
 	}
+
 	if n.Overloaded > 0 {
 		list = append(list, n.Name+" is overloaded and refuses requests: check its disk and CPU, or add nodes")
 	}
@@ -127,6 +136,7 @@ func (n *node) Findings() (list []string) {
 	if n.BackupFailure > n.Backup {
 		list = append(list, fmt.Sprintf("the last backup on %s failed: its log has the reason", n.Name))
 	}
+
 	return list
 }
 

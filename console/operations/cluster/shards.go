@@ -29,6 +29,7 @@ func listShards(r *page.Request) (any, error) {
 	if len(d.Nodes) <= maxColumns {
 		d.Columns = d.Nodes
 	}
+
 	for _, x := range d.Shards {
 		if node := r.Get("node"); node == "" || x.On(node) != nil {
 			d.Rows = append(d.Rows, x)
@@ -37,6 +38,7 @@ func listShards(r *page.Request) (any, error) {
 			}
 		}
 	}
+
 	order := r.Get("sort")
 	rank := func(x *shard) float64 {
 		switch order {
@@ -47,6 +49,7 @@ func listShards(r *page.Request) (any, error) {
 		}
 		return float64(slices.Index([]string{"info", "warn", "bad"}, x.Class))
 	}
+
 	slices.SortStableFunc(d.Rows, func(a, b *shard) int { return cmp.Compare(rank(b), rank(a)) })
 	d.Rows, d.Next = pageOf(r, d.Rows)
 	return &d, nil
@@ -58,22 +61,27 @@ func showShard(r *page.Request) (_ any, err error) {
 		Shard    *shard
 		Children []uint32
 	}
+
 	d.loadEvents(r, maxEvents)
 	if err := d.load(r); err != nil {
 		return nil, err
 	}
+
 	if d.Shard, err = d.shard(r.Get("id")); err != nil {
 		return nil, err
 	}
+
 	if d.Shard.ID == serve.CatalogGroup {
 		r.Title = "Catalog"
 		return &d, nil
 	}
+
 	for _, x := range d.Shards {
 		if x.Parent == d.Shard.ID {
 			d.Children = append(d.Children, x.ID)
 		}
 	}
+
 	d.keepEvents(func(e *pb.ClusterEvent) bool { return e.Shard == d.Shard.ID })
 	r.Title, d.Events = fmt.Sprint("Shard ", d.Shard.ID), first(d.Events, summarySize)
 	return &d, nil
@@ -94,14 +102,17 @@ func listMoves(r *page.Request) (any, error) {
 		Steps []*pb.PlacementStep
 		Next  string
 	}
+
 	d.loadEvents(r, maxEvents)
 	r.Need(func(ctx context.Context) (err error) {
 		d.Plan, err = pb.NewClusterClient(r.Conn).Plan(ctx, &pb.PlanRequest{})
 		return err
 	})
+
 	if err := d.load(r); err != nil {
 		return nil, err
 	}
+
 	add := func(x *shard, c *replica, nodeID string) {
 		m := move{Shard: x, Replica: c}
 		if i := slices.IndexFunc(d.Events, func(e *pb.ClusterEvent) bool { return e.Shard == x.ID && e.NodeId == nodeID && e.Reason != "" }); i >= 0 {
@@ -109,16 +120,19 @@ func listMoves(r *page.Request) (any, error) {
 		}
 		d.Moves = append(d.Moves, m)
 	}
+
 	for _, x := range d.Shards[1:] { // most nodes are learners of the catalog for good
 		if x.Splitting {
 			add(x, nil, "")
 		}
+
 		for _, c := range x.Replicas {
 			if c.Role != "voter" {
 				add(x, c, c.NodeId)
 			}
 		}
 	}
+
 	d.Moves = first(d.Moves, pageSize)
 	d.Steps, d.Next = pageOf(r, d.Plan.Steps)
 	return &d, nil

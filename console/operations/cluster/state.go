@@ -78,9 +78,11 @@ func (s *state) load(r *page.Request) error {
 		s.Status, err = pb.NewClusterClient(r.Conn).Status(ctx, &pb.ClusterStatusRequest{})
 		return err
 	})
+
 	if err := r.Wait(); err != nil {
 		return err
 	}
+
 	byID := make(map[string]*node)
 	for _, info := range s.Status.Nodes {
 		n := &node{NodeInfo: info}
@@ -90,10 +92,12 @@ func (s *state) load(r *page.Request) error {
 			r.Silent(n.Name)
 		}
 	}
+
 	slices.SortStableFunc(s.Nodes, func(a, b *node) int { return cmp.Compare(len(a.Name), len(b.Name)) }) // n2 before n10
 	for _, status := range s.Status.Shards {
 		s.addShard(status, byID)
 	}
+
 	slices.SortFunc(s.Shards, func(a, b *shard) int { return cmp.Compare(a.ID, b.ID) })
 	s.applyMetrics()
 	s.findSlowDisks()
@@ -108,6 +112,7 @@ func (s *state) addShard(status *pb.ShardStatus, nodes map[string]*node) {
 		if n == nil { // it was removed
 			n = &node{NodeInfo: &pb.NodeInfo{Name: r.NodeId}}
 		}
+
 		c := &replica{ReplicaStatus: r, Node: n.Name, Label: r.State}
 		switch {
 		case r.NodeId == status.Info.Leader:
@@ -121,14 +126,17 @@ func (s *state) addShard(status *pb.ShardStatus, nodes map[string]*node) {
 		case r.State != "follower" || r.GetLag() > maxLag:
 			c.Class = "warn"
 		}
+
 		if r.Role == "voter" {
 			voters++
 			if c == x.Leader || c.Class == "" {
 				live++
 			}
 		}
+
 		x.Replicas, x.Size, x.Lag = append(x.Replicas, c), max(x.Size, r.GetSizeBytes()), max(x.Lag, r.GetLag())
 		n.Size, n.Lag = n.Size+r.GetSizeBytes(), max(n.Lag, r.GetLag())
+
 		if x.ID != serve.CatalogGroup {
 			n.Replicas++
 			if c == x.Leader {
@@ -136,10 +144,12 @@ func (s *state) addShard(status *pb.ShardStatus, nodes map[string]*node) {
 			}
 		}
 	}
+
 	want := voters
 	if x.ID != serve.CatalogGroup {
 		want = max(voters, s.Status.Settings.GetReplicas())
 	}
+
 	switch {
 	case x.Leader == nil:
 		x.Problem = "no leader"
@@ -154,6 +164,7 @@ func (s *state) addShard(status *pb.ShardStatus, nodes map[string]*node) {
 		x.Problem = "moving"
 		x.Class = "info"
 	}
+
 	s.Shards = append(s.Shards, x)
 }
 
@@ -216,6 +227,7 @@ func (s *state) loadMetrics(r *page.Request) {
 	for i, m := range measures {
 		queries[i] = &graph.Query{Metric: m.metric, Where: m.where, Quantile: m.quantile, Seconds: cmp.Or(m.seconds, 15), By: "node", Points: 1, Limit: 1000}
 	}
+
 	r.Go("the metrics of the nodes", func(ctx context.Context) (err error) {
 		s.metrics, err = graph.Load(ctx, r, queries...)
 		return err
@@ -230,6 +242,7 @@ func (s *state) applyMetrics() {
 			*m.field(n) = math.NaN()
 		}
 	}
+
 	for i, result := range s.metrics {
 		for _, series := range result.Series {
 			value := series.Latest

@@ -73,6 +73,7 @@ func (d *reports) Calls(text, order string) (calls []call) {
 			}
 		}
 	}
+
 	slices.SortStableFunc(calls, func(a, b call) int {
 		if order == "slowest" {
 			return cmp.Compare(b.Seconds, a.Seconds)
@@ -104,18 +105,21 @@ func (d *reports) Settings(text string) (rows []settingRow) {
 			if nodes[key] == nil && strings.Contains("--"+s.Name, strings.ToLower(text)) {
 				values[s.Name] = append(values[s.Name], key)
 			}
+
 			nodes[key] = append(nodes[key], n.Name)
 			if s.Origin != "default" {
 				given[s.Name] = 1
 			}
 		}
 	}
+
 	for _, list := range values {
 		for _, s := range list[:min(len(list), maxListed)] {
 			rows = append(rows, settingRow{setting: s, Nodes: d.listed(nodes[s])})
 		}
 		rows[len(rows)-1].More = max(len(list)-maxListed, 0)
 	}
+
 	slices.SortStableFunc(rows, func(a, b settingRow) int { return cmp.Or(given[b.Name]-given[a.Name], cmp.Compare(a.Name, b.Name)) })
 	return rows
 }
@@ -143,6 +147,7 @@ func download(r *page.Request) (page.Done, error) {
 	if kind == "trace" || kind == "flight" {
 		ending = "trace"
 	}
+
 	p, err := pb.NewMonitorClient(r.Conn).Profile(r.Context(), &pb.ProfileRequest{Node: node, Kind: kind})
 	name := fmt.Sprintf("holdfast-%s-%s-%s.%s", node, kind, r.Now.UTC().Format("20060102-150405"), ending)
 	return page.Done{Show: page.File{Name: name, Data: p.GetData()}}, err

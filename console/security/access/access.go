@@ -85,6 +85,7 @@ func only[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallO
 		answer, err = call(ctx, q)
 		return err
 	})
+
 	if err := r.Wait(); err != nil {
 		return none, err
 	}

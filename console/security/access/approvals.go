@@ -22,18 +22,22 @@ func showApproval(r *page.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	a, err := only(r, pb.NewApprovalsClient(r.Conn).GetApproval, &pb.ApprovalRef{Id: id})
 	if err != nil {
 		return nil, err
 	}
+
 	r.Title = fmt.Sprint("Request ", id)
 	if a.State != "pending" && a.State != "applying" {
 		r.Live = ""
 	}
+
 	lacks := slices.ContainsFunc(a.Needs, func(text string) bool {
 		g, err := access.ParseGrant(text)
 		return err != nil || !r.Principal.Covers(g)
 	})
+
 	return struct {
 		*pb.Approval
 		Own, MayDecide bool
@@ -53,6 +57,7 @@ func decide(r *page.Request, verb string, call func(context.Context, *pb.Decisio
 	if err != nil {
 		return page.Done{}, err
 	}
+
 	a, err := call(r.Context(), &pb.Decision{Id: id, Reason: r.Get("reason")})
 	return page.Done{
 		Message: fmt.Sprintf("Request %d was %s.", id, a.GetState()), Command: command(r, []string{"approval", verb, r.Get("id")}, "reason"),

@@ -21,6 +21,7 @@ func past(r *page.Request, name string) (*timestamppb.Timestamp, error) {
 	if at, err := time.Parse(time.RFC3339, r.Get(name)); err == nil {
 		return timestamppb.New(at), nil
 	}
+
 	d, err := r.Duration(name)
 	if err != nil {
 		return nil, page.Invalidf("%s: use a duration such as 24h, or a time such as 2030-01-31T09:00:00Z", name)
@@ -35,11 +36,13 @@ func listRecords(r *page.Request) (any, error) {
 	if err := cmp.Or(badSince, badUntil); err != nil {
 		return nil, err
 	}
+
 	list, err := only(r, pb.NewAuditClient(r.Conn).ListRecords, &pb.ListRecordsRequest{
 		Kind: r.Get("kind"), Who: r.Get("who"), Area: r.Get("area"), Operation: r.Get("operation"), Target: r.Get("target"),
 		Subject: r.Get("subject"), Outcome: r.Get("outcome"), RecordedAfter: since, RecordedBefore: until,
 		PageSize: recordsPerPage, PageToken: r.Get("cursor"),
 	})
+
 	return struct {
 		*pb.ListRecordsResponse
 		Command string

@@ -65,6 +65,7 @@ func searchKeys(r *page.Request, text string) (hits []page.Hit, _ error) {
 	if !readsKeys(r) {
 		return nil, nil
 	}
+
 	list, err := keysWith(r, strings.TrimPrefix(text, "key:"), "")
 	for _, k := range list.GetKeys()[:min(len(list.GetKeys()), maxHits)] {
 		hits = append(hits, page.Hit{Kind: "Key", Title: k.Name, URL: keyURL(k)})
@@ -79,9 +80,11 @@ func findKey(r *page.Request) (*pb.Key, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		if i := slices.IndexFunc(list.Keys, func(k *pb.Key) bool { return k.Name == name && k.Certificate == isCertificate(r) }); i >= 0 {
 			return list.Keys[i], nil
 		}
+
 		// Certificates come first, and a name comes before all that it is a prefix of.
 		if cursor = list.NextPageToken; cursor == "" || !list.Keys[len(list.Keys)-1].Certificate {
 			return nil, serve.Errorf(serve.NotFound, "there is no such key, or it was revoked")
@@ -94,11 +97,13 @@ func showKey(r *page.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	roles, err := rolesOf(r.Types, key.Grants)
 	principal := "key:" + key.Name
 	if key.Certificate {
 		principal = "cert:" + key.Name
 	}
+
 	r.Title = principal
 	return struct {
 		*pb.Key
@@ -124,6 +129,7 @@ func newKey(r *page.Request) (q *pb.CreateKeyRequest, line string, err error) {
 			q.Grants, words = append(q.Grants, grant), append(words, "--grant", grant)
 		}
 	}
+
 	q.ExpiresAt, err = expiry(r)
 	return q, command(r, words, "owner", "expires-in", "certificate"), err
 }
@@ -137,6 +143,7 @@ func planCreate(r *page.Request) (page.Plan, error) {
 	if q.Name == "" || len(q.Grants) == 0 {
 		return page.Plan{}, page.Invalidf("a key needs a name and at least one grant")
 	}
+
 	steps := []string{"Its secret is shown once.", "It expires with your own key, or never if that has no expiry."}
 	if q.Certificate {
 		steps[0] = "Client certificates with this name lose the grants that they have now."
@@ -144,6 +151,7 @@ func planCreate(r *page.Request) (page.Plan, error) {
 	if q.ExpiresAt != nil {
 		steps[1] = "It expires in " + r.Get("expires-in") + "."
 	}
+
 	for _, text := range q.Grants {
 		g, err := r.Types.ParseGrant(text)
 		if err != nil {
@@ -159,6 +167,7 @@ func createKey(r *page.Request) (page.Done, error) {
 	if err != nil {
 		return page.Done{}, err
 	}
+
 	key, err := pb.NewKeysClient(r.Conn).CreateKey(r.Context(), q)
 	if err != nil {
 		return page.Done{}, err
@@ -177,6 +186,7 @@ func rotation(r *page.Request) (q *pb.RotateKeyRequest, line string, err error) 
 	if r.Get("overlap") != "" {
 		q.Overlap = new(overlap.Seconds())
 	}
+
 	q.ExpiresAt, err = expiry(r)
 	return q, command(r, []string{"key", "rotate", q.Name}, "overlap", "expires-in"), cmp.Or(invalid, err)
 }
@@ -187,10 +197,12 @@ func planRotate(r *page.Request) (page.Plan, error) {
 	if err := cmp.Or(err, invalid); err != nil {
 		return page.Plan{}, err
 	}
+
 	when := "in " + cmp.Or(r.Get("overlap"), "24h")
 	if q.Overlap != nil && *q.Overlap == 0 {
 		when = "at once"
 	}
+
 	return page.Plan{
 		Title: "Rotate the key " + key.Name, Command: line, Button: "Rotate key", Name: key.Name, Values: url.Values{"version": {secretVersion(key)}},
 		Steps: withUse(r, key, "The key gets a new secret, which is shown once.", "Earlier secrets and their logins end "+when+"."),
@@ -203,9 +215,11 @@ func rotateKey(r *page.Request) (page.Done, error) {
 	if err := cmp.Or(err, invalid); err != nil {
 		return page.Done{}, err
 	}
+
 	if seen := r.Get("version"); seen != "" && seen != secretVersion(key) { // RotateKey ignores idempotency keys
 		return page.Done{}, serve.Errorf(serve.Conflict, "the key was rotated in the meantime: if that secret is lost, rotate it again")
 	}
+
 	key, err = pb.NewKeysClient(r.Conn).RotateKey(r.Context(), q)
 	return page.Done{Message: "Rotated the key " + q.Name + ".", Command: line, Secret: key.GetSecret()}, err
 }
@@ -230,6 +244,7 @@ func planRevoke(r *page.Request) (page.Plan, error) {
 	if err != nil {
 		return page.Plan{}, err
 	}
+
 	return page.Plan{
 		Title: "Revoke the key " + key.Name, Command: revokeCommand(r), Button: "Revoke key", Name: key.Name,
 		Steps: withUse(r, key, "All nodes refuse it at once, and its logins end. This cannot be undone.", "Keys that it has created stay valid."),

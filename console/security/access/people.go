@@ -35,6 +35,7 @@ func rolesOf(types serve.Types, grants []string) (table []areaRoles, _ error) {
 		}
 		p.Grants = append(p.Grants, g)
 	}
+
 	for _, area := range types.Areas() {
 		table = append(table, areaRoles{area, [][]string{patterns(p, access.Read, area), patterns(p, access.Write, area), patterns(p, access.Admin, area)}})
 	}
@@ -45,6 +46,7 @@ func patterns(p *access.Principal, role access.Role, area access.Area) (list []s
 	if p.MayAll(role, area, "") {
 		return []string{"*"}
 	}
+
 	for _, g := range p.Grants {
 		g.Role = role
 		g.Area = area
@@ -60,6 +62,7 @@ func showRoles(r *page.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	roles, err := rolesOf(r.Types, me.Grants)
 	return struct {
 		*pb.Identity

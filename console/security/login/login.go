@@ -54,6 +54,7 @@ type viewerKey struct{}
 func (l *Login) Identify(w http.ResponseWriter, r *http.Request) (*http.Request, error) {
 	token := loginCookie.read(r)
 	use := keys.View
+
 	switch {
 	case token == "":
 		return l.env.IdentifyRequest(r)
@@ -62,14 +63,17 @@ func (l *Login) Identify(w http.ResponseWriter, r *http.Request) (*http.Request,
 	case page.Background(r):
 		use = keys.Refresh
 	}
+
 	v, err := l.logins.Check(r.Context(), token, use)
 	if err == nil {
 		l.env.Trust(r.Context(), v.Principal)
 		return r.WithContext(access.With(context.WithValue(r.Context(), viewerKey{}, v), v.Principal)), nil
 	}
+
 	if use != keys.View { // a form or an open page must not continue as another principal
 		return r, err
 	}
+
 	known, refusal := l.env.IdentifyRequest(r)
 	if refusal != nil { // the cookie stays, because a step-up in another tab may just have replaced it
 		return r, err
@@ -147,6 +151,7 @@ func (l *Login) end(r *page.Request) error {
 	if token == "" {
 		return nil
 	}
+
 	v, err := l.logins.Check(r.Context(), token, keys.Refresh)
 	if err == nil {
 		_, err = pb.NewKeysClient(r.Conn).EndLogin(access.With(r.Context(), v.Principal), &pb.EndLoginRequest{Id: v.Login})
@@ -161,6 +166,7 @@ func (l *Login) logOut(r *page.Request) (page.Done, error) {
 	if loginCookie.read(r.HTTP) == "" {
 		return page.Done{To: "login", Message: "This browser has no login. A client certificate or a proxy's credential stays in effect."}, nil
 	}
+
 	loginCookie.remove(r.Header, r.HTTP)
 	if err := l.end(r); err != nil {
 		return page.Done{}, serve.Errorf(serve.Unavailable, "this browser has deleted its cookie, but the login did not end: %s", page.Message(err))

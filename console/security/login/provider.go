@@ -36,6 +36,7 @@ func callbackURL(r *http.Request) string {
 	if isSecure(r) {
 		base.Scheme = "https"
 	}
+
 	if from, err := url.Parse(r.Referer()); err == nil && from.Host == r.Host { // a proxy may have changed the path
 		base.Path = from.Path
 	}
@@ -52,6 +53,7 @@ func (l *Login) toProvider(r *page.Request) (any, error) {
 	if len(a.encode()) > maxCookie {
 		a.Next = ""
 	}
+
 	flowCookie.set(r.Header, a.encode(), isSecure(r.HTTP), flowLife)
 	return page.Redirect(to), nil
 }
@@ -63,14 +65,17 @@ func (l *Login) fromProvider(r *page.Request) (any, error) {
 		//nolint:nilerr // the form shows the error
 		return l.form(r, "", false, page.Invalidf("the login took too long, or was begun in another browser or tab: try again")), nil
 	}
+
 	flowCookie.remove(r.Header, r.HTTP)
 	if r.Get("code") == "" {
 		return l.form(r, a.Next, a.Again, page.Invalidf("the provider refused the login with %.40q", r.Get("error"))), nil
 	}
+
 	token, err := l.logins.WithCode(r.Context(), a.Flow, r.Get("code"), l.browser(r))
 	if err != nil {
 		return l.form(r, a.Next, a.Again, err), nil
 	}
+
 	l.replace(r, token, isSecure(r.HTTP) || strings.HasPrefix(a.Callback, "https:"))
 	return page.Redirect(page.Local(a.Next)), nil
 }

@@ -54,21 +54,26 @@ func showProject(r *page.Request) (any, error) {
 		Deletions *pb.ActivityDeletions
 		Rejected  []*pb.ActivityRejection
 	}{}
+
 	q := &pb.ActivityRequest{Project: r.Text("project")}
 	r.Title = "Project " + q.Project
+
 	r.Go("the usage", func(ctx context.Context) (err error) {
 		data.Usage, err = api(r).GetUsage(ctx, q)
 		return err
 	})
+
 	r.Go("the deletions", func(ctx context.Context) (err error) {
 		data.Deletions, err = api(r).GetDeletions(ctx, q)
 		return err
 	})
+
 	r.Go("the rejected events", func(ctx context.Context) error {
 		rejected, err := api(r).ListRejected(ctx, q)
 		data.Rejected = rejected.GetEvents()[:min(len(rejected.GetEvents()), pageSize)]
 		return err
 	})
+
 	project, err := page.Load(r, api(r).GetProject, q)
 	data.Project = project
 	return data, err

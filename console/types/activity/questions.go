@@ -62,11 +62,13 @@ func newQuestion(r *page.Request, kind string) (*view, *pb.ActivityQuestion) {
 	if v.Period.length > 0 {
 		q.From = timestamppb.New(r.Now.Add(-v.Period.length).Truncate(v.Period.step))
 	}
+
 	if where := r.Get("where"); where != "" {
 		var err error
 		q.Filters, err = protocol.ParseFilters(strings.Split(where, ";"))
 		v.note(err)
 	}
+
 	isAboutBots := slices.ContainsFunc(q.Filters, func(f *pb.ActivityFilter) bool { return f.Field == "bot" })
 	q.IncludeBots = q.IncludeBots || isAboutBots || q.GroupBy == "bot"
 	return v, q
@@ -83,6 +85,7 @@ func (v *view) ask(r *page.Request, q *pb.ActivityQuestion) (*pb.ActivityAnswer,
 	if _, err := page.Load(r, api(r).GetProject, &pb.ActivityRequest{Project: q.Project}); err != nil || v.Problem != "" {
 		return nil, err
 	}
+
 	// A question may take longer than the patience of page.Load.
 	answer, err := api(r).Query(r.Context(), q)
 	v.note(err)
@@ -97,10 +100,12 @@ func showTrend(r *page.Request) (any, error) {
 	if err != nil || v.Problem != "" {
 		return v, err
 	}
+
 	if len(groups) > maxDrawnGroups { // their rows for each interval would be too many
 		q.GroupBy = ""
 		groups = []string{""}
 	}
+
 	q.Interval = v.Period.interval
 	answer, err := v.ask(r, q)
 	if answer == nil {
@@ -109,6 +114,7 @@ func showTrend(r *page.Request) (any, error) {
 	if len(answer.Trend) == 0 {
 		groups = nil
 	}
+
 	for _, measure := range []struct {
 		title string
 		of    func(*pb.ActivityTrendRow) uint32
@@ -119,6 +125,7 @@ func showTrend(r *page.Request) (any, error) {
 		}
 		v.Lines = append(v.Lines, lines)
 	}
+
 	return v, nil
 }
 
@@ -127,15 +134,18 @@ func (v *view) largestGroups(r *page.Request, q *pb.ActivityQuestion) (groups []
 	if q.GroupBy == "" {
 		return []string{""}, nil
 	}
+
 	totals, err := v.ask(r, q)
 	rows := totals.GetTrend()
 	slices.SortStableFunc(rows, func(a, b *pb.ActivityTrendRow) int { return cmp.Compare(b.Events, a.Events) })
+
 	bars := chart.Bars{Title: "Events by " + q.GroupBy}
 	for i, row := range rows {
 		if groups = append(groups, row.Group); i < maxBars {
 			bars.Bars = append(bars.Bars, chart.Bar{Label: groupName(q, row.Group), Value: float64(row.Events)})
 		}
 	}
+
 	v.Bars = append(v.Bars, bars)
 	return groups, err
 }
@@ -155,15 +165,18 @@ func (v *view) points(now time.Time, q *pb.ActivityQuestion, rows []*pb.Activity
 			values[row.Time.Seconds] = of(row)
 		}
 	}
+
 	first := rows[0].Time.AsTime()
 	last := rows[len(rows)-1].Time.AsTime()
 	if q.From != nil {
 		first = q.From.AsTime()
 		last = now
 	}
+
 	if earliest := last.Truncate(v.Period.step).Add(-maxPoints * v.Period.step); first.Before(earliest) {
 		first = earliest
 	}
+
 	for at := first; !at.After(last); at = at.Add(v.Period.step) {
 		points = append(points, chart.Point{At: at, Value: float64(values[at.Unix()])})
 	}
@@ -175,9 +188,11 @@ func showFunnel(r *page.Request) (any, error) {
 	v, q := newQuestion(r, pb.Funnel)
 	window, err := page.ParseDuration(cmp.Or(r.Get("window"), "24h"))
 	v.note(err)
+
 	if q.WindowSeconds = window.Seconds(); window <= 0 {
 		v.note(page.Invalidf("the window must be longer than 0"))
 	}
+
 	var names []string
 	for line := range strings.Lines(cmp.Or(r.Get("steps"), "page\nidentify")) {
 		if line = strings.TrimSpace(line); line != "" {
@@ -186,20 +201,24 @@ func showFunnel(r *page.Request) (any, error) {
 			names, q.Steps = append(names, line), append(q.Steps, step)
 		}
 	}
+
 	answer, err := v.ask(r, q)
 	if answer == nil {
 		return v, err
 	}
+
 	slices.SortStableFunc(answer.Funnel, func(a, b *pb.ActivityFunnelRow) int { return cmp.Compare(b.People[0], a.People[0]) })
 	for _, row := range answer.Funnel[:min(len(answer.Funnel), maxGroups)] {
 		first := float64(max(row.People[0], 1))
 		bars := chart.Bars{Title: "People: " + groupName(q, row.Group), Format: func(people float64) string {
 			return page.Number(people) + " (" + page.Percent(people/first) + ")"
 		}}
+
 		for i, people := range row.People {
 			bars.Bars = append(bars.Bars, chart.Bar{Label: fmt.Sprint(i+1, ". ", names[i]), Value: float64(people)})
 		}
 		v.Bars = append(v.Bars, bars)
 	}
+
 	return v, nil
 }

@@ -36,6 +36,7 @@ func list(r *page.Request) (any, error) {
 		found, err = pb.NewCountersClient(r.Conn).List(ctx, q)
 		return err
 	})
+
 	err := r.Wait()
 	return found, err
 }
@@ -54,19 +55,23 @@ func change(r *page.Request) (page.Done, error) {
 	if err != nil || r.Get("number") == "" {
 		return page.Done{}, page.Invalidf("number must be a whole number that fits into 64 bits")
 	}
+
 	ttl, err := r.Duration("ttl")
 	if err != nil {
 		return page.Done{}, err
 	}
+
 	var flags []string
 	if ttl != 0 {
 		flags = append(flags, "--ttl="+ttl.String())
 	}
+
 	// Spaces at the ends of a key are a part of it.
 	key := r.Text("key")
 	client := pb.NewCountersClient(r.Conn)
 	var after *pb.Change
 	var command string
+
 	if r.Get("how") == "set" {
 		after, err = client.Set(r.Context(), &pb.SetRequest{Key: key, Value: &number, Ttl: ttl.Seconds()})
 		command = form.Command("counter set", flags, key, fmt.Sprint(number))

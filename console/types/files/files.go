@@ -73,13 +73,16 @@ func showUsage(r *page.Request) (any, error) {
 		Space *pb.FileSpace
 		Usage *pb.FileUsage
 	}
+
 	q := &pb.FileSpaceRequest{Space: r.Text("space")}
 	r.Title = "Usage of " + q.Space
+
 	r.Go("usage", func(ctx context.Context) (err error) {
 		data.Usage, err = api(r).GetUsage(ctx, q)
 		slices.Reverse(data.Usage.GetDays())
 		return err
 	})
+
 	space, err := page.Load(r, api(r).GetSpace, q)
 	data.Space = space
 	return data, err
@@ -108,6 +111,7 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 	if f, err := api(r).GetFile(r.Context(), &pb.FileRequest{FileId: text}); err == nil {
 		return []page.Hit{{Kind: "File", Title: f.FileId, URL: page.URL("file", "id", f.FileId)}}, nil
 	}
+
 	space, err := api(r).GetSpace(r.Context(), &pb.FileSpaceRequest{Space: text})
 	if err != nil {
 		return nil, page.UnlessAbsent(err)

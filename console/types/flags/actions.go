@@ -38,6 +38,7 @@ func planRevert(r *page.Request, p place) (page.Plan, error) {
 	if to == 0 {
 		return page.Plan{}, cmp.Or(err, page.Invalidf("the revision to go back to is missing"))
 	}
+
 	current, err := p.get(r.Context(), r, 0)
 	earlier, lost := p.get(r.Context(), r, to)
 	return page.Plan{
@@ -53,6 +54,7 @@ func revert(r *page.Request, p place) (page.Done, error) {
 	if err := cmp.Or(badTo, err); err != nil {
 		return page.Done{}, err
 	}
+
 	c := pb.NewFlagsClient(r.Conn)
 	it, err := choose(p, c.Revert, c.RevertSegment)(r.Context(), &pb.RevertRequest{Project: p.Project, Env: p.Env, Key: p.Key, ToRevision: to, Revision: &revision})
 	return written(p, "Reverted", revision, it.GetRevision(), p.Command("revert", "to-revision", fmt.Sprint(to))), err
@@ -74,6 +76,7 @@ func remove(r *page.Request, p place) (page.Done, error) {
 	if err == nil {
 		_, err = choose(p, c.Delete, c.DeleteSegment)(r.Context(), &pb.DeleteRequest{Project: p.Project, Env: p.Env, Key: p.Key, Revision: &revision})
 	}
+
 	return page.Done{
 		Message: "Deleted " + p.Key + ".", Command: p.Command("delete"), To: p.URL("flag-set", "key", ""),
 		Undo: &page.Form{Path: "flag-revert", Values: p.Fields("to", revision)},

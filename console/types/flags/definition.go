@@ -79,6 +79,7 @@ func (it *item) Summary() string {
 			parts = append(parts, fmt.Sprint(n, " ", noun, "s"))
 		}
 	}
+
 	switch {
 	case it.Kind == string(eval.Segment):
 		if count(len(as[[]any](it.Def["keys"])), "key"); it.Def["rule"] != nil {
@@ -90,6 +91,7 @@ func (it *item) Summary() string {
 	case it.Disabled():
 		return callersDefault
 	}
+
 	count(len(as[[]any](it.Def["prerequisites"])), "prerequisite")
 	if count((len(branches(it.Def))+1)/2, "rule"); it.Def["rollout"] != nil {
 		parts = append(parts, "a rollout")
@@ -143,12 +145,14 @@ func (it *item) Rules() (rules []rule) {
 		when := fmt.Sprintf("Unless flag %s serves %s", as[object](p)["flag"], as[object](p)["variant"])
 		rules = append(rules, rule{Kind: "prerequisite", Position: i + 1, When: when, Serve: "the off variant"})
 	}
+
 	rest := func() string {
 		if len(rules) == 0 {
 			return "For all callers"
 		}
 		return "Otherwise"
 	}
+
 	args := branches(it.Def)
 	position := 0
 	for pair := range slices.Chunk(args, 2) {
@@ -156,16 +160,19 @@ func (it *item) Rules() (rules []rule) {
 			rules = append(rules, rule{Kind: "more", When: "If a later rule applies", Serve: "its variant: see the JSON"})
 			break
 		}
+
 		r := rule{Kind: "rule", Position: position, When: rest(), Serve: result(pair[len(pair)-1])}
 		if len(pair) == 2 {
 			r.When = "If " + condition(pair[0])
 			r.Up = position - 1
 		}
+
 		if position < len(args)/2 {
 			r.Down = position + 1
 		}
 		rules = append(rules, r)
 	}
+
 	if rollout := as[object](it.Def["rollout"]); rollout != nil {
 		rules = append(rules, rule{Kind: "rollout", When: schedule(rollout), Serve: as[string](rollout["variant"]) + ", else the default"})
 	}
@@ -187,13 +194,16 @@ func indent(v any, newline string) string {
 	if (len(flat) <= width && newline != "\n") || len(newline) > deepest {
 		return flat
 	}
+
 	var parts []string
 	for _, key := range slices.Sorted(maps.Keys(as[object](v))) {
 		parts = append(parts, jsonvalue.Format(key)+": "+indent(as[object](v)[key], inner))
 	}
+
 	for _, element := range as[[]any](v) {
 		parts = append(parts, indent(element, inner))
 	}
+
 	if parts == nil {
 		return flat
 	}

@@ -35,6 +35,7 @@ func showEditor(r *page.Request, p place) (any, error) {
 	if r.Title = fmt.Sprintf("New %s in %s", p.Kind(), p.Set()); p.Key == "" {
 		return d, nil
 	}
+
 	r.Title = fmt.Sprintf("Edit %s in %s", p.Key, p.Set())
 	r.Need(func(ctx context.Context) error {
 		it, err := p.get(ctx, r, 0)
@@ -47,6 +48,7 @@ func showEditor(r *page.Request, p place) (any, error) {
 		}
 		return unlessNotFound(err)
 	})
+
 	return d, r.Wait()
 }
 
@@ -86,10 +88,12 @@ func newDraft(r *page.Request, p place, change rewrite) (d draft, err error) {
 	if d.text, err = change(r, d.before.GetDefinition()); err != nil {
 		return d, err
 	}
+
 	parsed, err := eval.Parse(eval.Name{Kind: p.Kind(), Key: p.Key}, []byte(d.text))
 	if err != nil {
 		return d, quoteLine(page.Invalidf("%v", err), d.text)
 	}
+
 	d.canonical = parsed.JSON
 	return d, nil
 }
@@ -127,6 +131,7 @@ func save(r *page.Request, p place, change rewrite) (page.Done, error) {
 	if err != nil {
 		return page.Done{}, err
 	}
+
 	c := pb.NewFlagsClient(r.Conn)
 	it, err := choose(p, c.Put, c.PutSegment)(r.Context(), &pb.PutRequest{
 		Project: p.Project, Env: p.Env, Key: p.Key, Definition: d.text, Revision: &d.revision, Reason: r.Get("reason"),
@@ -139,6 +144,7 @@ func save(r *page.Request, p place, change rewrite) (page.Done, error) {
 	case err != nil:
 		return page.Done{}, quoteLine(err, d.text)
 	}
+
 	return written(p, "Saved", d.revision, it.Revision, d.command(r, p)), nil
 }
 
@@ -193,6 +199,7 @@ func addRule(r *page.Request, flag object) error {
 	op := r.Get("op")
 	text := r.Get("value")
 	var value any = text
+
 	switch {
 	case op == "in":
 		value = append([]string{}, commaSeparated(text)...)
@@ -203,10 +210,12 @@ func addRule(r *page.Request, flag object) error {
 			value = constant
 		}
 	}
+
 	when := object{op: []any{object{"var": cmp.Or(r.Get("attribute"), logic.TargetingKey)}, value}}
 	if op == "$ref" {
 		when = object{op: text}
 	}
+
 	setBranches(flag, append([]any{when, r.Text("variant")}, branches(flag)...))
 	return nil
 }
@@ -223,10 +232,12 @@ func ruleIndex(r *page.Request, field string, rules int) (int, error) {
 func moveRule(r *page.Request, flag object) error {
 	args := branches(flag)
 	from, badFrom := ruleIndex(r, "rule", len(args)/2) // the else stays last
+
 	to, badTo := ruleIndex(r, "to", len(args)/2)
 	if err := cmp.Or(badFrom, badTo); err != nil {
 		return err
 	}
+
 	moved := slices.Clone(args[2*from : 2*from+2])
 	setBranches(flag, slices.Insert(slices.Delete(args, 2*from, 2*from+2), 2*to, moved...))
 	return nil

@@ -27,6 +27,7 @@ func Section() page.Section {
 	view := func(path string, live page.Topic, load func(*page.Request, place) (any, error)) page.View {
 		return page.View{Path: path, Title: "Flags", Template: path, Live: live, Shared: true, Load: placed(load)}
 	}
+
 	return page.Section{
 		Title: "Flags", Area: access.Flags, Templates: templates, Search: search,
 		Funcs: template.FuncMap{"cause": cause, "abridge": abridge, "comparisons": func() []comparison { return comparisons }},
@@ -113,6 +114,7 @@ func (p place) commandWith(verb string, args []string, options ...string) string
 			named = append(named, "--"+pair[0], pair[1])
 		}
 	}
+
 	if p.Key != "" {
 		args = append([]string{p.Key}, args...)
 	}

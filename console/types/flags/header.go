@@ -29,14 +29,17 @@ func (h *header) load(r *page.Request, p place, each func(env string)) {
 	if h.place, r.Title = p, p.Key; p.Key == "" {
 		r.Title = p.Set()
 	}
+
 	r.Go("the environments", func(ctx context.Context) error {
 		found, err := pb.NewFlagsClient(r.Conn).ListSets(ctx, &pb.ListSetsRequest{Project: p.Project, PageSize: maxEnvs})
 		for _, set := range found.GetSets() {
 			h.Envs = append(h.Envs, set.Env)
 		}
+
 		if h.MoreEnvs = found.GetNextPageToken() != ""; !slices.Contains(h.Envs, p.Env) {
 			h.Envs = append(h.Envs, p.Env)
 		}
+
 		if each != nil {
 			for _, env := range h.Envs {
 				each(env)
@@ -44,6 +47,7 @@ func (h *header) load(r *page.Request, p place, each func(env string)) {
 		}
 		return err
 	})
+
 	r.Go("the requests for approval", func(ctx context.Context) error {
 		found, err := approvalspb.NewApprovalsClient(r.Conn).ListApprovals(ctx, &approvalspb.ListApprovalsRequest{State: "pending"})
 		for _, a := range found.GetApprovals() {
@@ -68,6 +72,7 @@ func (h *header) Tabs(current string) (tabs []tab) {
 	add := func(title, path string, segment bool) {
 		tabs = append(tabs, tab{title, place{h.Project, h.Env, h.Key, segment}.URL(path), path == current && segment == h.Segment})
 	}
+
 	if h.Key == "" {
 		add("Flags", "flag-set", false)
 		add("Segments", "flag-set", true)
@@ -77,6 +82,7 @@ func (h *header) Tabs(current string) (tabs []tab) {
 		add("Stale", "flag-stale", false)
 		return tabs
 	}
+
 	add(choose(h.place, "Flag", "Segment"), "flag", h.Segment)
 	add("History", "flag-history", h.Segment)
 	if !h.Segment {
@@ -99,12 +105,14 @@ func loadDelivery(ctx context.Context, r *page.Request, p place) (*delivery, err
 	if err != nil {
 		return nil, err
 	}
+
 	r.Silent(copies.Silent...)
 	d := &delivery{ListCopiesResponse: copies}
 	report := func(format string, args ...any) { d.Problems = append(d.Problems, fmt.Sprintf(format, args...)) }
 	for _, name := range d.Silent {
 		report("Node %s does not answer. Callers that still reach it may get old values.", name)
 	}
+
 	for _, n := range d.Nodes {
 		d.Watching += n.Watching
 		if n.Revision < d.Revision {
@@ -116,12 +124,14 @@ func loadDelivery(ctx context.Context, r *page.Request, p place) (*delivery, err
 		if n.Watching > 0 && n.Watchers[0].Revision < n.Revision {
 			report("An SDK on node %s has revision %d, not %d.", n.Node, n.Watchers[0].Revision, d.Revision)
 		}
+
 		for _, w := range n.Watchers {
 			if d.LeftBehind(w) {
 				d.Left++
 			}
 		}
 	}
+
 	return d, nil
 }
 

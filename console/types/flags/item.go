@@ -27,13 +27,16 @@ func readTrial(r *page.Request) (t trial) {
 	if !r.Values.Has("user") && !r.Values.Has("context") {
 		return t
 	}
+
 	attributes, err := eval.ParseContext([]byte(r.Text("context")))
 	if err != nil {
 		return trial{Problem: "Attributes: " + err.Error()}
 	}
+
 	if user := r.Get("user"); user != "" {
 		attributes[logic.TargetingKey] = user
 	}
+
 	if text := r.Get("at"); text != "" {
 		at, err := time.Parse("2006-01-02T15:04", text)
 		if err != nil {
@@ -41,6 +44,7 @@ func readTrial(r *page.Request) (t trial) {
 		}
 		t.at, t.Time = timestamppb.New(at), at.Format(time.RFC3339)
 	}
+
 	t.Context = jsonvalue.Format(attributes)
 	return t
 }
@@ -61,6 +65,7 @@ func cause(x *pb.ExplainResponse) string {
 	case "default":
 		return "no rule applies"
 	}
+
 	return "the evaluation fails with " + x.ErrorCode
 }
 
@@ -86,17 +91,21 @@ func showItem(r *page.Request, p place) (any, error) {
 		d.Trial = readTrial(r)
 		d.Here.load(r, p, d.Trial)
 	}
+
 	d.load(r, p, func(env string) {
 		if d.Trial.Context == "" {
 			return
 		}
+
 		o := &d.Here
 		if env != p.Env {
 			o = &outcome{Env: env}
 			o.load(r, p, d.Trial)
 		}
+
 		d.Outcomes = append(d.Outcomes, o)
 	})
+
 	r.Need(func(ctx context.Context) error {
 		found, err := p.get(ctx, r, 0)
 		if err == nil {
@@ -104,6 +113,7 @@ func showItem(r *page.Request, p place) (any, error) {
 		}
 		return unlessNotFound(err)
 	})
+
 	err := r.Wait()
 	if d.Here.Delivery != nil && len(d.Here.Delivery.Problems) > 0 {
 		r.Live = page.Numbers // catching up is not a change of the catalog
@@ -124,6 +134,7 @@ func (o *outcome) load(r *page.Request, p place, t trial) {
 		o.Delivery, err = loadDelivery(ctx, r, p)
 		return err
 	})
+
 	if t.Context != "" {
 		r.Go("the test in "+p.Env, func(ctx context.Context) (err error) {
 			o.Result, err = pb.NewFlagsClient(r.Conn).Explain(ctx, &pb.ExplainRequest{Project: p.Project, Env: p.Env, Key: p.Key, Context: t.Context, At: t.at})
@@ -145,6 +156,7 @@ func testAll(r *page.Request, p place) (any, error) {
 		Trial trial
 		Found *pb.ExplainAllResponse
 	}
+
 	d.load(r, p, nil)
 	if d.Trial = readTrial(r); d.Trial.Context != "" {
 		r.Need(func(ctx context.Context) (err error) {
@@ -154,6 +166,7 @@ func testAll(r *page.Request, p place) (any, error) {
 			return err
 		})
 	}
+
 	return &d, r.Wait()
 }
 

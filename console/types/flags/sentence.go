@@ -44,6 +44,7 @@ func operation(v any) (op string, args []any) {
 	if !ok {
 		return "", nil
 	}
+
 	if args, ok = argument.([]any); !ok {
 		args = []any{argument}
 	}
@@ -56,6 +57,7 @@ func join(values []any, separator string, words func(any) string) string {
 	for _, v := range values[:min(len(values), most)] {
 		parts = append(parts, words(v))
 	}
+
 	if len(values) > most {
 		parts = append(parts, fmt.Sprint(len(values)-most, " more"))
 	}
@@ -95,6 +97,7 @@ func condition(v any) string {
 	case wordsFor(op) != "":
 		return operand(args[0]) + " " + wordsFor(op) + " " + operand(args[1])
 	}
+
 	return operand(v)
 }
 
@@ -102,6 +105,7 @@ func result(v any) string {
 	if name, ok := logic.Name(v); ok {
 		return name
 	}
+
 	switch op, args := operation(v); {
 	case v == nil:
 		return "what the rollout or the default says"
@@ -114,6 +118,7 @@ func result(v any) string {
 	case op == "if" && len(args) == 3:
 		return abridge(fmt.Sprintf("(%s if %s, else %s)", result(args[1]), condition(args[0]), result(args[2])))
 	}
+
 	return "the result of " + operand(v)
 }
 
@@ -124,6 +129,7 @@ func split(shares []any) (text string, ok bool) {
 		by = operand(shares[0])
 		shares = shares[1:]
 	}
+
 	var total float64
 	for _, share := range shares {
 		if weight(share) < 0 {
@@ -131,6 +137,7 @@ func split(shares []any) (text string, ok bool) {
 		}
 		total += weight(share)
 	}
+
 	return join(shares, ", ", func(share any) string {
 		return result(as[[]any](share)[0]) + " to " + strconv.FormatFloat(100*weight(share)/total, 'g', 5, 64) + "%"
 	}) + ", split by " + by, total > 0
@@ -158,6 +165,7 @@ func schedule(rollout object) string {
 	if rollout["mode"] == "linear" {
 		how = "evenly"
 	}
+
 	steps := join(as[[]any](rollout["steps"]), ", ", func(step any) string {
 		at, _ := time.Parse(time.RFC3339, as[string](as[object](step)["at"])) // the service has checked it
 		return fmt.Sprintf("%v%% at %s", as[object](step)["percent"], at.UTC().Format("2006-01-02 15:04 UTC"))

@@ -17,10 +17,12 @@ func listSets(r *page.Request, _ place) (any, error) {
 		Found  *pb.ListSetsResponse
 		Charts *graph.Charts
 	}
+
 	r.Need(func(ctx context.Context) (err error) {
 		d.Found, err = pb.NewFlagsClient(r.Conn).ListSets(ctx, &pb.ListSetsRequest{Text: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")})
 		return err
 	})
+
 	if r.Get("q") == "" { // a filter reads all keys, which is too much for every second
 		r.Live = page.Numbers
 		d.Charts = graph.Draw(r,
@@ -39,6 +41,7 @@ type listing[T any] struct {
 func loadListing[T any](r *page.Request, p place, find func(context.Context) (T, error)) (*listing[T], error) {
 	d := &listing[T]{}
 	d.load(r, p, nil)
+
 	r.Need(func(ctx context.Context) (err error) {
 		d.Found, err = find(ctx)
 		return err
@@ -57,11 +60,13 @@ func listItems(r *page.Request, p place) (any, error) {
 		found, err := p.list(ctx, r, &pb.ListRequest{
 			Text: r.Get("q"), Owner: r.Get("owner"), State: r.Get("state"), Segment: r.Text("uses"), PageSize: pageSize, PageToken: r.Get("cursor"),
 		})
+
 		list := &itemList{ListResponse: found, Stale: map[string]*pb.StaleFlag{}}
 		q := &pb.ListStaleRequest{Project: p.Project, Env: p.Env, PageSize: pageSize}
 		for _, it := range found.GetItems() {
 			list.Rows, q.Keys = append(list.Rows, decode(it)), append(q.Keys, it.Key)
 		}
+
 		if len(q.Keys) > 0 && !p.Segment {
 			r.Go("which flags are stale", func(ctx context.Context) error {
 				stale, err := pb.NewFlagUsageClient(r.Conn).ListStale(ctx, q)
@@ -71,6 +76,7 @@ func listItems(r *page.Request, p place) (any, error) {
 				return err
 			})
 		}
+
 		return list, err
 	})
 }
@@ -80,6 +86,7 @@ func listStale(r *page.Request, p place) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	return loadListing(r, p, func(ctx context.Context) (*pb.ListStaleResponse, error) {
 		q := &pb.ListStaleRequest{Project: p.Project, Env: p.Env, Days: days, PageSize: pageSize, PageToken: r.Get("cursor")}
 		return pb.NewFlagUsageClient(r.Conn).ListStale(ctx, q)
@@ -96,21 +103,26 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var exact, others []page.Hit
 	if sets.NextPageToken != "" {
 		others = append(others, page.Hit{Kind: "Flags", Title: "All " + strconv.Itoa(int(sets.Total)) + " flag sets with " + text, URL: page.URL("flags", "q", text)})
 	}
+
 	for _, set := range sets.Sets {
 		p := place{Project: set.Project, Env: set.Env}
 		if strings.Contains(strings.ToLower(p.Set()), strings.ToLower(text)) {
 			others = append(others, page.Hit{Kind: "Flag set", Title: p.Set(), URL: p.URL("flag-set")})
 		}
+
 		for _, p.Segment = range []bool{false, true} {
 			hit := func(key string) page.Hit {
 				return page.Hit{Kind: choose(p, "Flag in ", "Segment in ") + p.Set(), Title: key, URL: p.URL("flag", "key", key)}
 			}
+
 			found, failed := p.list(r.Context(), r, &pb.ListRequest{Text: text, PageSize: pageSize})
 			err = cmp.Or(err, failed)
+
 			for i, it := range found.GetItems() {
 				if it.Key == text {
 					exact = append(exact, hit(it.Key))
@@ -120,5 +132,6 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 			}
 		}
 	}
+
 	return slices.Concat(exact, others), err
 }

@@ -25,6 +25,7 @@ type usagePage struct {
 func showUsage(r *page.Request, p place) (any, error) {
 	d := &usagePage{}
 	d.load(r, p, nil)
+
 	r.Need(func(ctx context.Context) error {
 		found, err := p.get(ctx, r, 0)
 		if err == nil {
@@ -32,11 +33,13 @@ func showUsage(r *page.Request, p place) (any, error) {
 		}
 		return unlessNotFound(err) // an experiment outlives its flag
 	})
+
 	r.Go("the usage", func(ctx context.Context) (err error) {
 		d.Usage, err = pb.NewFlagUsageClient(r.Conn).GetUsage(ctx, &pb.UsageRequest{Project: p.Project, Env: p.Env, Key: p.Key, Days: usageDays})
 		slices.SortStableFunc(d.Usage.GetVariants(), func(a, b *pb.VariantUsage) int { return cmp.Compare(b.Count, a.Count) })
 		return err
 	})
+
 	r.Go("the experiment", func(ctx context.Context) (err error) {
 		d.Results, err = pb.NewExperimentsClient(r.Conn).GetResults(ctx, &pb.ResultsRequest{Project: p.Project, Env: p.Env, Key: p.Key})
 		d.NoExperiment = err != nil && unlessNotFound(err) == nil
@@ -53,6 +56,7 @@ func (d *usagePage) Chart(now time.Time) chart.Lines {
 		for _, day := range v.Days {
 			counts[day.Date] = day.Count
 		}
+
 		series := chart.Series{Name: cmp.Or(v.Variant, callersDefault)}
 		for i := range usageDays {
 			day := now.UTC().Truncate(24*time.Hour).AddDate(0, 0, i+1-usageDays)
@@ -60,6 +64,7 @@ func (d *usagePage) Chart(now time.Time) chart.Lines {
 		}
 		lines.Series = append(lines.Series, series)
 	}
+
 	return lines
 }
 
@@ -81,6 +86,7 @@ func startExperiment(r *page.Request, p place) (page.Done, error) {
 	for _, metric := range q.Metrics {
 		options = append(options, "metric", metric)
 	}
+
 	_, err := pb.NewExperimentsClient(r.Conn).StartExperiment(r.Context(), q)
 	return page.Done{Message: "The experiment is running.", Command: p.Command("experiment start", options...)}, err
 }

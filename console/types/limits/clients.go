@@ -55,6 +55,7 @@ func denied(r *page.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	d := &struct{ Top *pb.LimitTopResponse }{}
 	r.Need(loadTop(r, &pb.LimitTopRequest{
 		Minutes: uint32(min(minutes, math.MaxUint32)), Policy: r.Get("policy"), ClientPrefix: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor"),
@@ -68,6 +69,7 @@ func subject(r *page.Request) (any, error) {
 	if err := d.load(r); err != nil {
 		return nil, err
 	}
+
 	names := strings.Split(d.Policy.Scope, "+")
 	values := []string{r.Text("client")}
 	if len(names) > 1 {
@@ -76,6 +78,7 @@ func subject(r *page.Request) (any, error) {
 	if len(values) != len(names) || strings.Contains(d.Policy.Scope, "api_key") { // ambiguous, or only a fingerprint
 		return page.Redirect(page.URL("limit-denied", "q", r.Text("client"), "minutes", 60)), nil
 	}
+
 	pairs := []any{"resource", strings.TrimSuffix(d.Policy.Resource, "*"), "denied_by", d.Policy.Name}
 	for i, name := range names {
 		pairs = append(pairs, strings.Replace(name, "client", "client_id", 1), values[i])
@@ -96,23 +99,27 @@ func client(r *page.Request) (any, error) {
 		r.Live = ""
 		return &states{}, nil
 	}
+
 	read := func(policy string, into *[]*pb.LimitState) func(context.Context) error {
 		return func(ctx context.Context) error {
 			m, err := pb.NewLimitsClient(r.Conn).Status(ctx, &pb.LimitStatusRequest{
 				ClientId: r.Get("client_id"), Resource: r.Get("resource"), Ip: r.Get("ip"), Region: r.Get("region"), PolicyId: policy,
 			})
 			*into = m.GetPolicies()
+
 			for _, l := range *into {
 				l.Denied = l.RemainingQuota == 0 // Status asks for no tokens
 			}
 			return err
 		}
 	}
+
 	var matching []*pb.LimitState
 	r.Need(read(r.Get("policy_id"), &matching))
 	if name := r.Get("denied_by"); name != "" { // checks can name a policy that does not match by itself
 		r.Go(name, read(name, &d.Limits))
 	}
+
 	err := r.Wait()
 	for _, l := range matching {
 		if len(d.Limits) == 0 || l.PolicyId != d.Limits[0].PolicyId {
@@ -145,14 +152,17 @@ func try(r *page.Request) (page.Done, error) {
 	if err := requestFields.Fill(q, given); err != nil {
 		return page.Done{}, err
 	}
+
 	decide := limits.Peek
 	command := "limit check --peek"
 	message := "Checked without taking tokens."
+
 	if r.Get("take") != "" {
 		decide = limits.Check
 		command = "limit check"
 		message = "Checked as a real request."
 	}
+
 	m, err := decide(r.Context(), q)
 	return page.Done{Message: message, Command: subjectCommand(command, requestFields, q), Show: &states{given, m.GetLimits(), m}}, err
 }
@@ -189,10 +199,12 @@ func assign(r *page.Request) (page.Done, error) {
 			q.ClientIds = append(q.ClientIds, id)
 		}
 	}
+
 	given := assignFields.Changed(url.Values{"blocked": {"false"}, "unlimited": {"false"}}, r.Values)
 	if err := assignFields.Fill(q, given); err != nil {
 		return page.Done{}, err
 	}
+
 	m, err := pb.NewPoliciesClient(r.Conn).AssignClients(r.Context(), q)
 	return page.Done{
 		Message: fmt.Sprintf("Assignments saved: %d.", m.GetAssigned()),

@@ -83,11 +83,13 @@ func (l *listing[T]) fill(filtered bool, tokenAfter func(T) string, read func(si
 	if filtered {
 		size = scanSize
 	}
+
 	for range maxScans {
 		part, err := read(size)
 		if err != nil {
 			return err
 		}
+
 		l.Rows = append(l.Rows, part.Rows...)
 		l.Next = part.Next
 		l.Total = max(l.Total, part.Total)
@@ -95,6 +97,7 @@ func (l *listing[T]) fill(filtered bool, tokenAfter func(T) string, read func(si
 			break
 		}
 	}
+
 	if len(l.Rows) > pageSize {
 		l.Rows, l.Next = l.Rows[:pageSize], tokenAfter(l.Rows[pageSize-1])
 	}
@@ -134,6 +137,7 @@ func (d *listData) loadRates(ctx context.Context, r *page.Request) error {
 	for _, name := range names {
 		queries = append(queries, &graph.Query{Metric: decisions, Where: []string{"decision=" + name}, By: "policy", Seconds: 30, Points: 1, Limit: 1000})
 	}
+
 	results, err := graph.Load(ctx, r, queries...)
 	for i, result := range results {
 		if result.Hidden {
@@ -144,6 +148,7 @@ func (d *listData) loadRates(ctx context.Context, r *page.Request) error {
 			d.rates[names[i]][s.Name] = s.Values[len(s.Values)-1]
 		}
 	}
+
 	return err
 }
 
@@ -153,6 +158,7 @@ func list(r *page.Request) (any, error) {
 	d.Charts = graph.Draw(r, graph.Chart{Title: "Decisions per second", Query: &graph.Query{Metric: decisions, By: "decision"}})
 	r.Go("the rates", func(ctx context.Context) error { return d.loadRates(ctx, r) })
 	r.Go("the denied clients", loadTop(r, &pb.LimitTopRequest{PageSize: 5}, &d.Top))
+
 	r.Need(func(ctx context.Context) (err error) {
 		d.Policies, err = findPolicies(ctx, r, r.Get("q"), r.Get("cursor"))
 		r.Costly = r.Get("q") != "" && (d.Policies.Total > scanSize || r.Get("cursor") != "")
@@ -165,6 +171,7 @@ func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	if r.Principal.May(access.Read, access.Limits, text) { // a refusal would go into the audit log
 		hits = exactHits(r, text)
 	}
+
 	found, err := findPolicies(r.Context(), r, text, "")
 	for _, p := range found.Rows {
 		if p.Name != text {
@@ -179,6 +186,7 @@ func exactHits(r *page.Request, text string) (hits []page.Hit) {
 	if p, err := getPolicy(r.Context(), r, text); err == nil {
 		hits = append(hits, page.Hit{Kind: "Rate limit", Title: p.Name, URL: policyURL(p)})
 	}
+
 	q := &pb.LimitStatusRequest{ClientId: text}
 	m, _ := pb.NewLimitsClient(r.Conn).Status(r.Context(), q) // most texts are not clients
 	for _, l := range m.GetPolicies() {

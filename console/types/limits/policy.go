@@ -75,9 +75,11 @@ func (d *policyData) load(r *page.Request) error {
 		d.Policy, err = getPolicy(ctx, r, r.Get("policy"))
 		return err
 	})
+
 	if err := r.Wait(); err != nil {
 		return err
 	}
+
 	r.Title = d.Policy.Name
 	return nil
 }
@@ -86,12 +88,14 @@ func policy(r *page.Request) (any, error) {
 	d, name := &policyData{}, r.Get("policy")
 	d.Charts = graph.Draw(r, graph.Chart{Title: "Decisions per second", Query: &graph.Query{Metric: decisions, Where: []string{"policy=" + name}, By: "decision"}})
 	r.Go("the denied clients", loadTop(r, &pb.LimitTopRequest{Policy: name, PageSize: 5}, &d.Top))
+
 	r.Go("the clients", func(ctx context.Context) error {
 		// The token is before all ids. Without one, the service would count the clients.
 		m, err := pb.NewPoliciesClient(r.Conn).ListClients(ctx, &pb.ListClientsRequest{PolicyId: name, PageSize: 1, PageToken: "\x00"})
 		d.Unassigned = err == nil && len(m.Clients) == 0
 		return err
 	})
+
 	err := d.load(r)
 	if err == nil && d.Policy.Name != name { // metrics have names, not ids
 		return page.Redirect(policyURL(d.Policy)), nil
@@ -108,6 +112,7 @@ func editor(r *page.Request) (any, error) {
 		}
 		d.Values = valuesOf(d.Policy)
 	}
+
 	maps.Copy(d.Values, policyFields.Changed(d.Values, r.Values))
 	return d, nil
 }
@@ -117,6 +122,7 @@ func create(r *page.Request) (page.Done, error) {
 	if err := policyFields.Fill(q, given); err != nil {
 		return page.Done{}, err
 	}
+
 	p, err := pb.NewPoliciesClient(r.Conn).CreatePolicy(r.Context(), q)
 	if err != nil {
 		return page.Done{}, err
@@ -135,9 +141,11 @@ func readEdit(r *page.Request) (*edit, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if seen := r.Get("revision"); seen != "" && seen != fmt.Sprint(p.Revision) {
 		return nil, serve.Errorf(serve.Conflict, "%s has changed since you opened it: open it again to see revision %d", p.Name, p.Revision)
 	}
+
 	e := &edit{old: valuesOf(p), request: pb.UpdatePolicyRequest{PolicyId: p.PolicyId, ExpectedRevision: p.Revision}}
 	e.changed = policyFields.Changed(e.old, r.Values)
 	for _, name := range []string{"burst_capacity", "time_window"} {
@@ -157,6 +165,7 @@ func (e *edit) undo(now *pb.Policy) *page.Form {
 	if slices.ContainsFunc([]string{"algorithm", "calendar", "burst_capacity"}, e.changed.Has) {
 		return nil
 	}
+
 	values := url.Values{"policy": {now.PolicyId}, "revision": {fmt.Sprint(now.Revision)}}
 	for name := range e.changed {
 		values.Set(name, e.old.Get(name))
@@ -169,10 +178,12 @@ func planUpdate(r *page.Request) (page.Plan, error) {
 	if err != nil {
 		return page.Plan{}, err
 	}
+
 	steps := []string{"The change applies on all nodes at once."}
 	if e.old.Has("burst_capacity") && !e.changed.Has("burst_capacity") && (e.changed.Has("rate_limit") || e.changed.Has("algorithm")) {
 		steps = append(steps, "The burst may change too: a default burst follows the rate, and a new algorithm starts with its default.")
 	}
+
 	return page.Plan{
 		Title: "Change " + e.old.Get("name"), Steps: steps, Before: policyFields.Text(e.old), After: policyFields.Text(e.old, e.changed),
 		Command: e.command(), Button: "Save",
@@ -184,6 +195,7 @@ func update(r *page.Request) (page.Done, error) {
 	if err != nil {
 		return page.Done{}, err
 	}
+
 	p, err := pb.NewPoliciesClient(r.Conn).UpdatePolicy(r.Context(), &e.request)
 	if err != nil {
 		return page.Done{}, err
@@ -199,6 +211,7 @@ func planRemove(r *page.Request) (page.Plan, error) {
 	if err != nil {
 		return page.Plan{}, err
 	}
+
 	return page.Plan{
 		Title: "Delete the policy " + p.Name, Command: form.Command("policy delete", nil, p.Name), Button: "Delete", Name: p.Name,
 		Steps:  []string{"The policy and its assignments are deleted. To keep them, switch the policy off instead."},
@@ -224,19 +237,23 @@ func history(r *page.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var all []*pb.PolicyChange
 	r.Need(func(ctx context.Context) error {
 		m, err := pb.NewPoliciesClient(r.Conn).PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: r.Get("policy")})
 		all = m.GetChanges()
 		return err
 	})
+
 	d := &policyData{}
 	if err := d.load(r); err != nil {
 		return nil, err
 	}
+
 	if all = all[min(skip, uint64(len(all))):]; len(all) > pageSize {
 		d.Changes.Next = strconv.FormatUint(skip+pageSize, 10)
 	}
+
 	for i, c := range all[:min(len(all), pageSize)] {
 		d.Changes.Rows = append(d.Changes.Rows, describe(c, all[i+1:], d.Policy))
 	}
@@ -247,11 +264,13 @@ func describe(c *pb.PolicyChange, older []*pb.PolicyChange, current *pb.Policy) 
 	if c.Policy == nil {
 		return change{PolicyChange: c}
 	}
+
 	before := ""
 	values := valuesOf(c.Policy)
 	if i := slices.IndexFunc(older, func(c *pb.PolicyChange) bool { return c.Policy != nil }); i >= 0 {
 		before = policyFields.Text(valuesOf(older[i].Policy))
 	}
+
 	diff := slices.DeleteFunc(page.Diff(before, policyFields.Text(values)), func(l page.Line) bool { return l.Sign != "+" && l.Sign != "-" })
 	return change{c, diff, editorURL(current.Name, policyFields, values)}
 }

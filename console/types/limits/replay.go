@@ -42,10 +42,12 @@ func (p *replayer) replay(r *page.Request) (page.Done, error) {
 	if _, err := pb.NewPoliciesClient(r.Conn).ListPolicies(r.Context(), &pb.ListPoliciesRequest{PageSize: 1}); err != nil {
 		return page.Done{}, err
 	}
+
 	q, given := &pb.CreatePolicyRequest{}, draftFields.Changed(nil, r.Values)
 	if err := ruleFields.Fill(q, given); err != nil {
 		return page.Done{}, err
 	}
+
 	limiter, err := replay.NewLimiter(replay.Limit{Algorithm: q.Algorithm, Calendar: q.Calendar, Rate: q.RateLimit, Burst: q.BurstCapacity, Window: q.TimeWindow}, "")
 	if err != nil {
 		return page.Done{}, page.Invalidf("%v", err)
@@ -56,11 +58,13 @@ func (p *replayer) replay(r *page.Request) (page.Done, error) {
 	if p.busy.Swap(true) {
 		return page.Done{}, serve.Errorf(serve.Overloaded, "this node is replaying another log: try again in a few seconds")
 	}
+
 	defer p.busy.Store(false)
 	requests, skipped, err := readUpload(r)
 	if err != nil {
 		return page.Done{}, page.Invalidf("access log: %v", err)
 	}
+
 	d := &replayed{Result: replay.Result{Skipped: skipped}, Editor: editorURL(r.Get("policy"), ruleFields, given)}
 	for _, q := range requests {
 		if r.Context().Err() != nil {
@@ -68,6 +72,7 @@ func (p *replayer) replay(r *page.Request) (page.Done, error) {
 		}
 		d.Count(q, limiter.Allow(q))
 	}
+
 	d.Finish(20)
 	d.Share = float64(d.Denied) / float64(max(d.Requests, 1))
 	command := form.Command("limit replay", append(ruleFields.Flags(q), "--key="+r.Get("key")), "access.log")
@@ -80,12 +85,14 @@ func readUpload(r *page.Request) ([]replay.Request, int, error) {
 		return nil, 0, page.Invalidf("choose a file")
 	}
 	defer file.Close()
+
 	log := &io.LimitedReader{R: file, N: maxLogBytes + 1}
 	if strings.HasSuffix(header.Filename, ".gz") {
 		if log.R, err = gzip.NewReader(file); err != nil {
 			return nil, 0, err
 		}
 	}
+
 	count := 0
 	requests, skipped, err := replay.Read(io.TeeReader(log, new(lineLimit)), r.Get("key"), func(int) error {
 		if count++; count > maxRequests {
@@ -93,6 +100,7 @@ func readUpload(r *page.Request) ([]replay.Request, int, error) {
 		}
 		return r.Context().Err()
 	})
+
 	if log.N == 0 {
 		err = fmt.Errorf("more than %s: %s", page.Bytes(maxLogBytes), tooLarge)
 	}

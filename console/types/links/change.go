@@ -54,10 +54,12 @@ func create(r *page.Request) (page.Done, error) {
 	if err := creatable.Read(r, q); err != nil {
 		return page.Done{}, err
 	}
+
 	flags := creatable.Flags(q)
 	if q.Password != "" {
 		flags = append(flags, passwordFlag)
 	}
+
 	l, err := pb.NewLinksClient(r.Conn).Create(r.Context(), q)
 	return page.Done{Message: "Created " + l.GetShortUrl(), Command: form.Command("link create", flags, l.GetLongUrl()), To: urlOf("link", l)}, err
 }
@@ -74,11 +76,13 @@ func edited(r *page.Request, l *pb.Link) (*pb.UpdateRequest, error) {
 			q.Clear = append(q.Clear, name)
 		}
 	}
+
 	if proto.Equal(q.Utm, l.Utm) {
 		q.Utm = nil
 	} else if proto.Size(q.Utm) == 0 {
 		q.Utm, q.Clear = nil, append(q.Clear, "utm")
 	}
+
 	if alias := r.Get("alias"); alias != "" && alias != r.Get("code") {
 		q.Alias = &alias
 	}
@@ -88,6 +92,7 @@ func edited(r *page.Request, l *pb.Link) (*pb.UpdateRequest, error) {
 	if r.Get("no_password") != "" {
 		q.Clear = append(q.Clear, "password")
 	}
+
 	return q, err
 }
 
@@ -96,10 +101,12 @@ func update(r *page.Request) (page.Done, error) {
 	if err != nil {
 		return page.Done{}, err
 	}
+
 	q, err := edited(r, l)
 	if err != nil {
 		return page.Done{}, err
 	}
+
 	flags := append(editable.Flags(q), form.Fields{{Name: "alias"}, {Name: "clear"}}.Flags(q)...)
 	if q.Password != nil {
 		flags = append(flags, passwordFlag)
@@ -107,6 +114,7 @@ func update(r *page.Request) (page.Done, error) {
 	if len(flags) == 0 {
 		return page.Done{}, page.Invalidf("the form has no changes")
 	}
+
 	l, err = pb.NewLinksClient(r.Conn).Update(r.Context(), q)
 	return page.Done{Message: "Saved " + l.GetShortCode(), Command: command(r, "update", flags...), To: urlOf("link", l)}, err
 }
@@ -117,6 +125,7 @@ func setActive(r *page.Request) (page.Done, error) {
 	if active {
 		message = "Switched on "
 	}
+
 	q := &pb.UpdateRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Active: &active}
 	_, err := pb.NewLinksClient(r.Conn).Update(r.Context(), q)
 	return page.Done{
@@ -132,6 +141,7 @@ func planTakeDown(r *page.Request) (page.Plan, error) {
 			Command: command(r, "takedown", "--lift"), Button: "Lift the takedown",
 		}, nil
 	}
+
 	return page.Plan{
 		Title: "Take down " + r.Text("code"), Steps: []string{"The link stops working, and its code stays taken.", "Only an administrator can lift the takedown."},
 		Command: command(r, "takedown", "--reason="+r.Get("reason")), Button: "Take down",
@@ -144,6 +154,7 @@ func takeDown(r *page.Request) (page.Done, error) {
 	if q.Lift {
 		message = "Lifted the takedown of "
 	}
+
 	_, err := pb.NewLinksClient(r.Conn).TakeDown(r.Context(), q)
 	return page.Done{Message: message + q.ShortCode}, err
 }

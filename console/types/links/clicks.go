@@ -64,9 +64,11 @@ func (d *linkView) load(r *page.Request) (any, error) {
 		d.Link, err = resolve(ctx, r)
 		return err
 	})
+
 	if err := r.Wait(); err != nil {
 		return nil, err
 	}
+
 	r.Title = nameOf(d.Link)
 	return d, nil
 }
@@ -86,6 +88,7 @@ func (d *linkView) Series(now time.Time) chart.Lines {
 	for _, p := range d.Stats.Series {
 		byStart[p.Start] = p
 	}
+
 	clicks := chart.Series{Name: "clicks"}
 	visitors := chart.Series{Name: "visitors"}
 	for at := d.Period.start(now); !at.After(now); at = at.Add(d.Period.step) {
@@ -126,11 +129,13 @@ func clicksFile(r *page.Request) (any, error) {
 func qrCode(r *page.Request) (any, error) {
 	q := &pb.QRCodeRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Format: "svg"}
 	name := ""
+
 	if format := r.Get("format"); format != "" {
 		q.Format = format
 		q.Size = qrDownload
 		name = "qr-" + q.ShortCode + "." + format
 	}
+
 	image, err := pb.NewLinksClient(r.Conn).QRCode(r.Context(), q)
 	return page.File{Name: name, Type: image.GetContentType(), Data: image.GetData()}, err
 }

@@ -25,6 +25,7 @@ func listDomains(r *page.Request) (any, error) {
 		list, err = pb.NewDomainsClient(r.Conn).ListDomains(ctx, &pb.ListDomainsRequest{Text: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")})
 		return err
 	})
+
 	err := r.Wait()
 	return list, err
 }
@@ -34,10 +35,12 @@ func domainName(r *page.Request) *pb.DomainName { return &pb.DomainName{Name: r.
 func showDomain(r *page.Request) (any, error) {
 	var d *pb.Domain
 	r.Title = cmp.Or(r.Get("name"), r.Title)
+
 	r.Need(func(ctx context.Context) (err error) {
 		d, err = pb.NewDomainsClient(r.Conn).GetDomain(ctx, domainName(r))
 		return err
 	})
+
 	err := r.Wait()
 	return d, err
 }
@@ -52,6 +55,7 @@ func addDomain(r *page.Request) (page.Done, error) {
 		d, err := pb.NewDomainsClient(r.Conn).ClaimDomain(r.Context(), domainName(r))
 		return domainDone("Claimed ", "claim", d), err
 	}
+
 	q := &pb.DomainRequest{Name: r.Get("name"), Default: r.Get("use") == "default"}
 	d, err := pb.NewDomainsClient(r.Conn).AddDomain(r.Context(), q)
 	return domainDone("Added ", "add", d, form.Fields{{Name: "default"}}.Flags(q)...), err
@@ -68,10 +72,12 @@ func updateDomain(r *page.Request) (page.Done, error) {
 	if err != nil {
 		return page.Done{}, err
 	}
+
 	q := &pb.DomainRequest{Name: d.Name}
 	if _, err := domainSettings.Edit(r, d, q); err != nil {
 		return page.Done{}, err
 	}
+
 	_, err = client.UpdateDomain(r.Context(), q)
 	return domainDone("Saved ", "update", d, domainSettings.Flags(q)...), err
 }

@@ -72,6 +72,7 @@ func byShortURL(ctx context.Context, r *page.Request, text string) (*pb.Link, er
 	if u == nil || len(u.Path) < 2 {
 		return nil, nil
 	}
+
 	host := strings.ToLower(u.Host)
 	for _, domain := range slices.Compact([]string{strings.ToLower(u.Hostname()), ""}) {
 		l, err := pb.NewLinksClient(r.Conn).Resolve(ctx, &pb.ResolveRequest{ShortCode: path.Base(u.Path), Domain: domain})
@@ -82,6 +83,7 @@ func byShortURL(ctx context.Context, r *page.Request, text string) (*pb.Link, er
 			return nil, err
 		}
 	}
+
 	return nil, nil
 }
 
@@ -97,12 +99,14 @@ func list(r *page.Request) (any, error) {
 	if err := filter.Read(r, q); err != nil {
 		return nil, err
 	}
+
 	d := &linkList{Filtered: q.Text != "" || q.PageToken != "" || len(filter.Flags(q)) > 0}
 	r.Go("the links", func(ctx context.Context) (err error) { // so that a bad filter can be corrected
 		d.SearchResponse, err = pb.NewLinksClient(r.Conn).Search(ctx, q)
 		r.Costly = q.Text != "" || (len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "") // a scan
 		return err
 	})
+
 	var pasted *pb.Link
 	if q.PageToken == "" && len(filter.Flags(q)) == 0 {
 		r.Go("the link with this short URL", func(ctx context.Context) (err error) {
@@ -110,6 +114,7 @@ func list(r *page.Request) (any, error) {
 			return err
 		})
 	}
+
 	err := r.Wait()
 	if d.SearchResponse != nil {
 		d.Links = withFirst(pasted, d.Links)
@@ -131,9 +136,11 @@ func mostVisited(r *page.Request) (any, error) {
 		summary, err = pb.NewLinksClient(r.Conn).Summarize(ctx, &pb.SearchRequest{PageSize: pageSize})
 		return err
 	})
+
 	if err := r.Wait(); err != nil {
 		return nil, err
 	}
+
 	summary.Tags = summary.Tags[:min(len(summary.Tags), pageSize)]
 	summary.Domains = summary.Domains[:min(len(summary.Domains), pageSize)]
 	return summary, nil
@@ -154,6 +161,7 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 		found, owned *pb.SearchResponse
 		domains      *pb.ListDomainsResponse
 	)
+
 	client := pb.NewLinksClient(r.Conn)
 	r.Go("codes", func(ctx context.Context) (err error) { // a search by text may end before it reaches an old link
 		if strings.Contains(text, "/") {
@@ -163,27 +171,33 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 		exact, err = client.Resolve(ctx, &pb.ResolveRequest{ShortCode: text})
 		return page.UnlessAbsent(err)
 	})
+
 	r.Go("texts", func(ctx context.Context) (err error) {
 		found, err = client.Search(ctx, &pb.SearchRequest{Text: text, PageSize: hitsOfKind})
 		return page.UnlessAbsent(err)
 	})
+
 	if r.Principal.May(access.Read, access.Links, text) {
 		r.Go("owners", func(ctx context.Context) (err error) {
 			owned, err = client.Search(ctx, &pb.SearchRequest{UserId: text, PageSize: 1})
 			return page.UnlessAbsent(err)
 		})
 	}
+
 	r.Go("domains", func(ctx context.Context) (err error) {
 		domains, err = pb.NewDomainsClient(r.Conn).ListDomains(ctx, &pb.ListDomainsRequest{Text: text, PageSize: hitsOfKind})
 		return page.UnlessAbsent(err)
 	})
+
 	err = r.Wait()
 	for _, l := range withFirst(exact, found.GetLinks()) {
 		hits = append(hits, page.Hit{Kind: "Link", Title: nameOf(l) + " → " + l.LongUrl, URL: urlOf("link", l)})
 	}
+
 	if len(owned.GetLinks()) > 0 {
 		hits = append(hits, page.Hit{Kind: "Links", Title: "Links of " + text, URL: page.URL("links", "user_id", text)})
 	}
+
 	for _, d := range domains.GetDomains() {
 		hits = append(hits, page.Hit{Kind: "Domain", Title: d.Name, URL: page.URL("domain", "name", d.Name)})
 	}

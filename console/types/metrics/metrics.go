@@ -49,6 +49,7 @@ func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	if err != nil || in.Database == "" {
 		return nil, err
 	}
+
 	found, err := api(r).ListMetrics(r.Context(), &pb.ListMetricsRequest{Database: in.Database, Prefix: text, PageSize: maxHits})
 	for _, m := range found.GetMetrics() {
 		hits = append(hits, page.Hit{Kind: "Metric", Title: m.Name, URL: page.URL("metric-query", "database", in.Database, "expr", selector(m.Name))})
@@ -104,6 +105,7 @@ func showQuery(r *page.Request) (_ any, err error) {
 	if v.choice, err = choose(r); err != nil || v.Database == "" {
 		return v, err
 	}
+
 	if r.Get("expr") == "" {
 		r.Go("the usage", func(ctx context.Context) (err error) {
 			v.Usage, err = api(r).GetUsage(ctx, &pb.MetricDatabaseRequest{Database: v.Database})
@@ -112,6 +114,7 @@ func showQuery(r *page.Request) (_ any, err error) {
 		v.Metrics, err = page.Load(r, api(r).ListMetrics, &pb.ListMetricsRequest{Database: v.Database, PageSize: pageSize, PageToken: r.Get("cursor")})
 		return v, err
 	}
+
 	if !slices.Contains(v.Ranges, v.Range) {
 		return nil, page.Invalidf("range must be one of %v", v.Ranges)
 	}
@@ -126,6 +129,7 @@ func (v *queryView) ask(r *page.Request) error {
 	if err != nil {
 		return err
 	}
+
 	// The last step is now, so that the chart has a sample that has just arrived.
 	end := r.Now.Truncate(time.Millisecond)
 	step := protocol.Step(r.Now.Add(-length), r.Now, 0)
@@ -137,17 +141,20 @@ func (v *queryView) ask(r *page.Request) error {
 	if err != nil {
 		return err
 	}
+
 	v.Count, v.Notes, v.Chart = int(answer.SeriesCount), protocol.Notes(answer), &chart.Lines{Title: "The last " + v.Range}
 	for _, s := range answer.Series {
 		last := len(s.Values) - 1
 		if last < 0 {
 			continue
 		}
+
 		v.Rows = append(v.Rows, row{protocol.Name(s.Labels), s.Values[last], timestamppb.New(time.UnixMilli(s.Times[last]))})
 		if len(v.Rows) <= maxLines {
 			v.Chart.Series = append(v.Chart.Series, chart.Series{Name: protocol.Name(s.Labels), Points: points(s, start, end, step)})
 		}
 	}
+
 	return nil
 }
 
@@ -172,12 +179,14 @@ func showAlerts(r *page.Request) (_ any, err error) {
 	if v.choice, err = choose(r); err != nil || v.Database == "" {
 		return v, err
 	}
+
 	found, err := page.Load(r, api(r).ListAlerts, &pb.MetricDatabaseRequest{Database: v.Database})
 	v.Rules = found.GetRules()
 	urgency := []string{pb.Firing, pb.Pending, pb.Inactive, pb.Recording}
 	slices.SortStableFunc(v.Rules, func(a, b *pb.MetricRuleState) int {
 		return slices.Index(urgency, a.State) - slices.Index(urgency, b.State)
 	})
+
 	for _, rule := range v.Rules {
 		rule.Alerts = rule.Alerts[:min(len(rule.Alerts), maxAlerts)]
 	}

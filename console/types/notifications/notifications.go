@@ -62,13 +62,16 @@ func showTemplate(r *page.Request) (any, error) {
 		Template *pb.Template
 		Stats    *pb.TemplateStats
 	}
+
 	id := r.Text("id")
 	r.Title = "Template " + id
+
 	r.Go("statistics", func(ctx context.Context) (err error) {
 		data.Stats, err = api(r).Stats(ctx, &pb.TemplateStatsRequest{TemplateId: id})
 		slices.Reverse(data.Stats.GetDays())
 		return err
 	})
+
 	t, err := page.Load(r, api(r).GetTemplate, &pb.TemplateRequest{TemplateId: id})
 	data.Template = t
 	return data, err
@@ -103,6 +106,7 @@ func search(r *page.Request, text string) (hits []page.Hit, _ error) {
 	if job, err := api(r).Status(r.Context(), &pb.NotificationJobRequest{JobId: text}); err == nil {
 		return []page.Hit{{Kind: "Notification job", Title: job.JobId, URL: page.URL("notification-job", "id", job.JobId)}}, nil
 	}
+
 	found, err := api(r).ListTemplates(r.Context(), &pb.ListTemplatesRequest{Prefix: text, PageSize: maxHits})
 	for _, t := range found.GetTemplates() {
 		hits = append(hits, page.Hit{Kind: "Notification template", Title: t.TemplateId, URL: page.URL("notification-template", "id", t.TemplateId)})

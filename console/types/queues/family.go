@@ -51,6 +51,7 @@ func walk(r *page.Request, t *pb.Task, next func(*pb.Task) []*pb.Task) *relative
 			if x.Unread {
 				continue
 			}
+
 			x.branch(next(x.Task))
 			for _, y := range x.Next {
 				if !read[y.TaskId] && len(read) < maxReads && time.Since(r.Now) < page.Patience {
@@ -59,9 +60,11 @@ func walk(r *page.Request, t *pb.Task, next func(*pb.Task) []*pb.Task) *relative
 				}
 			}
 		}
+
 		_ = r.Wait() // only calls of Need fail
 		generation = reading
 	}
+
 	return root
 }
 
@@ -105,6 +108,7 @@ func (f *family) childrenOf(t *pb.Task) (children []*pb.Task) {
 			children = append(children, &pb.Task{TaskId: m.TaskId, Name: m.Name, Queue: m.Queue, State: m.State})
 		}
 	}
+
 	for _, id := range t.Dependents {
 		if !slices.ContainsFunc(children, func(c *pb.Task) bool { return c.TaskId == id }) {
 			children = append(children, &pb.Task{TaskId: id})
@@ -118,6 +122,7 @@ func (f *family) Cause() (cause *relative) {
 	for x := f.Parents; (x.State == "failed" || x.State == "skipped") && len(x.Next) > 0; x = cause {
 		cause = x.Next[0]
 	}
+
 	if cause == nil || cause.State == "completed" || can("cancel", cause.State) { // it has been retried
 		return nil
 	}
@@ -141,6 +146,7 @@ func listWorkflows(r *page.Request) (any, error) {
 		list, err = pb.NewWorkflowsClient(r.Conn).ListWorkflows(ctx, request)
 		return err
 	})
+
 	err := r.Wait()
 	return list, err
 }
@@ -148,10 +154,12 @@ func listWorkflows(r *page.Request) (any, error) {
 func showWorkflow(r *page.Request) (any, error) {
 	var w *pb.Workflow
 	r.Title = "Workflow " + r.Text("id")
+
 	r.Need(func(ctx context.Context) (err error) {
 		w, err = pb.NewWorkflowsClient(r.Conn).GetWorkflow(ctx, &pb.WorkflowRequest{WorkflowId: r.Text("id")})
 		return err
 	})
+
 	err := r.Wait()
 	return w, err
 }

@@ -37,22 +37,26 @@ func planJob(r *page.Request) (page.Plan, error) {
 	if err != nil {
 		return page.Plan{}, err
 	}
+
 	// Queues count their tasks only by state and type.
 	list, err := pb.NewQueuesClient(r.Conn).ListTasks(r.Context(), &pb.ListTasksRequest{Queue: q.Queue, State: q.State, Type: q.Type, PageSize: 1, OmitPayload: true})
 	if err != nil {
 		return page.Plan{}, err
 	}
+
 	count := page.Number(list.GetTotal())
 	action := actions[q.Action]
 	if q.Group != "" || q.ErrorContains != "" || q.CreatedAfter != nil || q.CreatedBefore != nil {
 		count = "at most " + count
 	}
+
 	plan := page.Plan{Title: fmt.Sprintf("%s all matching tasks of %s", action.verb, q.Queue), Command: jobCommand(q), Button: action.verb + " the tasks"}
 	for _, f := range filter {
 		if value := r.Get(f.Name); value != "" {
 			plan.Steps = append(plan.Steps, f.Label+": "+value)
 		}
 	}
+
 	plan.Steps = append(plan.Steps, "Tasks that match now: "+count, action.effect, "The cluster does this as one job, which goes on if you close the page or a node fails.")
 	if q.Action != "retry" || q.State == "" || q.State == "scheduled" {
 		plan.Name = q.Queue
@@ -75,6 +79,7 @@ func showJob(r *page.Request) (any, error) {
 		job, err = pb.NewQueuesClient(r.Conn).GetJob(ctx, &pb.GetJobRequest{Queue: r.Text("queue"), JobId: r.Get("id")})
 		return err
 	})
+
 	if err := r.Wait(); err != nil {
 		return nil, err
 	}

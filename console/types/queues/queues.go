@@ -42,18 +42,22 @@ func listQueues(r *page.Request) (any, error) {
 	if r.Principal.MayAll(access.Read, access.Queues, "") {
 		events = allEvents
 	}
+
 	d := &queueList{Charts: graph.Draw(r, charts(events)...), Partial: events == queueEvents}
 	q, rank := &pb.ListQueuesRequest{Prefix: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")}, ranks[r.Get("sort")]
 	if rank != nil {
 		q.PageSize = sampleSize
 	}
+
 	r.Need(func(ctx context.Context) (err error) {
 		d.ListQueuesResponse, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, q)
 		return err
 	})
+
 	if err := r.Wait(); err != nil || rank == nil {
 		return d, err
 	}
+
 	slices.SortStableFunc(d.Queues, func(a, b *pb.Queue) int { return cmp.Compare(rank(b), rank(a)) })
 	d.Ranked = len(d.Queues)
 	d.Queues = d.Queues[:min(len(d.Queues), pageSize)]
@@ -90,6 +94,7 @@ func showQueue(r *page.Request) (any, error) {
 		Title: "Wait of the oldest ready task", Format: graph.Seconds,
 		Query: &graph.Query{Metric: "holdfast_queue_oldest_seconds", Where: []string{own}, Max: true},
 	})...)}
+
 	needQueue(r, &d.Queue)
 	return d, r.Wait()
 }
@@ -119,6 +124,7 @@ func switched(q *pb.PauseRequest, message, verb, opposite string) page.Done {
 	if q.Type != "" {
 		message += "the type " + q.Type + " in "
 	}
+
 	return page.Done{
 		Message: message + q.Queue, Command: form.Command("queue "+verb, form.Fields{{Name: "type"}}.Flags(q), q.Queue),
 		Undo: &page.Form{Path: "queue-" + opposite, Values: url.Values{"queue": {q.Queue}, "type": {q.Type}}},

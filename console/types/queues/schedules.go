@@ -18,6 +18,7 @@ func listSchedules(r *page.Request) (any, error) {
 		list, err = pb.NewSchedulesClient(r.Conn).ListSchedules(ctx, &pb.ListSchedulesRequest{Prefix: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")})
 		return err
 	})
+
 	err := r.Wait()
 	return list, err
 }
@@ -30,14 +31,17 @@ type scheduleView struct {
 func showSchedule(r *page.Request) (any, error) {
 	d, client := &scheduleView{}, pb.NewSchedulesClient(r.Conn)
 	r.Title += " " + r.Text("name")
+
 	r.Need(func(ctx context.Context) (err error) {
 		if d.Schedule, err = client.GetSchedule(ctx, &pb.ScheduleRequest{Name: r.Text("name")}); err != nil || d.Paused || d.NextRunAt == nil {
 			return err
 		}
+
 		zone, err := time.LoadLocation(d.Zone)
 		if err != nil {
 			return err
 		}
+
 		d.Runs = []time.Time{d.NextRunAt.AsTime().In(zone)}
 		later, err := client.Preview(ctx, &pb.PreviewRequest{Cron: d.Cron, Zone: d.Zone, After: d.NextRunAt, Next: nextRuns - 1})
 		for _, text := range later.GetTimes() {
@@ -47,8 +51,10 @@ func showSchedule(r *page.Request) (any, error) {
 			}
 			d.Runs = append(d.Runs, at)
 		}
+
 		return err
 	})
+
 	return d, r.Wait()
 }
 

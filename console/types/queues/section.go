@@ -76,21 +76,25 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 		schedules *pb.ListSchedulesResponse
 		hits      []page.Hit
 	)
+
 	if _, ok := pb.ParseID(text); ok {
 		r.Go("tasks", func(ctx context.Context) (err error) {
 			task, err = pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: text, OmitPayload: true})
 			return page.UnlessAbsent(err)
 		})
 	}
+
 	loadWorkflow(r, text, &workflow)
 	r.Go("queues", func(ctx context.Context) (err error) {
 		queues, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, &pb.ListQueuesRequest{Prefix: text, PageSize: hitsOfKind})
 		return page.UnlessAbsent(err)
 	})
+
 	r.Go("recurring tasks", func(ctx context.Context) (err error) {
 		schedules, err = pb.NewSchedulesClient(r.Conn).ListSchedules(ctx, &pb.ListSchedulesRequest{Prefix: text, PageSize: hitsOfKind})
 		return page.UnlessAbsent(err)
 	})
+
 	err := r.Wait()
 	if task != nil {
 		hits = append(hits, page.Hit{Kind: "Task", Title: text + " in " + task.Queue + ", " + task.State, URL: page.URL("task", "id", text)})
@@ -98,9 +102,11 @@ func search(r *page.Request, text string) ([]page.Hit, error) {
 	if workflow != nil {
 		hits = append(hits, page.Hit{Kind: "Workflow", Title: text, URL: page.URL("workflow", "id", text)})
 	}
+
 	for _, q := range queues.GetQueues() {
 		hits = append(hits, page.Hit{Kind: "Queue", Title: q.Queue, URL: page.URL("queue", "queue", q.Queue)})
 	}
+
 	for _, s := range schedules.GetSchedules() {
 		hits = append(hits, page.Hit{Kind: "Recurring task", Title: s.Name, URL: page.URL("schedule", "name", s.Name)})
 	}

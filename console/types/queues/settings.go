@@ -38,6 +38,7 @@ func editedSettings(r *page.Request) (current, change *pb.ConfigureRequest, err 
 	if err != nil {
 		return nil, nil, err
 	}
+
 	change = &pb.ConfigureRequest{Queue: queue.Queue}
 	emptied, err := settings.Edit(r, queue.Settings, change)
 	if len(change.MaxRunningByType) > 0 || slices.Contains(emptied, "max_running_by_type") {
@@ -48,6 +49,7 @@ func editedSettings(r *page.Request) (current, change *pb.ConfigureRequest, err 
 		maps.Copy(limits, change.MaxRunningByType)
 		change.MaxRunningByType = limits
 	}
+
 	return queue.Settings, change, err
 }
 
@@ -56,12 +58,15 @@ func planConfigure(r *page.Request) (page.Plan, error) {
 	if err != nil {
 		return page.Plan{}, err
 	}
+
 	after := proto.CloneOf(current)
 	proto.Merge(after, change)
+
 	plan := page.Plan{
 		Title: "Change the settings of " + change.Queue, Before: settings.Text(settings.Values(current)), After: settings.Text(settings.Values(after)),
 		Command: form.Command("queue configure", settings.Flags(change), change.Queue), Button: "Save",
 	}
+
 	was := current.GetDeadRetention()
 	is := after.GetDeadRetention()
 	if after.GetRetention() < current.GetRetention() || (is > 0 && (was == 0 || is < was)) {

@@ -20,13 +20,16 @@ type taskView struct {
 func showTask(r *page.Request) (any, error) {
 	d := &taskView{Revealed: r.Get("payload") == "show"}
 	r.Title = "Task " + r.Get("id")
+
 	r.Need(func(ctx context.Context) (err error) {
 		d.Task, err = pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: r.Get("id"), OmitPayload: !d.Revealed})
 		return err
 	})
+
 	if err := r.Wait(); err != nil {
 		return nil, err
 	}
+
 	d.Family = familyOf(r, d.Task)
 	if d.Revealed {
 		r.Live = "" // a payload is read only when the user asks for it
@@ -48,6 +51,7 @@ func (d *taskView) Events() []event {
 			events[i].Ran = x.At.AsTime().Sub(events[i-1].At.AsTime())
 		}
 	}
+
 	slices.Reverse(events)
 	return events
 }

@@ -45,14 +45,17 @@ func listTasks(r *page.Request) (any, error) {
 	if err := filter.Read(r, q); err != nil {
 		return nil, err
 	}
+
 	d := &taskList{Filter: filter}
 	needQueue(r, &d.Queue)
+
 	r.Go("the tasks", func(ctx context.Context) error {
 		for range maxScans {
 			list, err := pb.NewQueuesClient(r.Conn).ListTasks(ctx, q)
 			if err != nil {
 				return err
 			}
+
 			d.ListTasksResponse = list
 			q.PageToken = list.NextPageToken
 			r.Costly = r.Costly || (len(list.Tasks) < pageSize && q.PageToken != "") // the call examined all that it may
@@ -62,6 +65,7 @@ func listTasks(r *page.Request) (any, error) {
 		}
 		return nil
 	})
+
 	return d, r.Wait()
 }
 
@@ -77,12 +81,14 @@ func (d *taskList) Errors(p *page.Page) chart.Bars {
 	for _, t := range d.Tasks {
 		counts[headline(t.Error)]++
 	}
+
 	var bars []chart.Bar
 	for text, n := range counts {
 		if text != "" && n > 1 && text != p.Get("error_contains") {
 			bars = append(bars, chart.Bar{Label: text, URL: p.With("error_contains", text), Value: n})
 		}
 	}
+
 	slices.SortFunc(bars, func(a, b chart.Bar) int { return cmp.Or(cmp.Compare(b.Value, a.Value), cmp.Compare(a.Label, b.Label)) })
 	return chart.Bars{Title: "Frequent errors on this page", Bars: bars[:min(len(bars), topErrors)]}
 }
@@ -104,6 +110,7 @@ type workerList struct {
 func showWorkers(r *page.Request) (any, error) {
 	d := &workerList{}
 	needQueue(r, &d.Queue)
+
 	r.Need(func(ctx context.Context) error {
 		list, err := pb.NewQueuesClient(r.Conn).ListTasks(ctx, &pb.ListTasksRequest{Queue: r.Text("queue"), State: "running", PageSize: sampleSize, OmitPayload: true})
 		r.Costly = len(list.GetTasks()) > maxWorkers
@@ -121,16 +128,19 @@ func workersOf(running []*pb.Task) []*worker {
 		w := cmp.Or(byName[t.WorkerId], &worker{Name: t.WorkerId})
 		byName[w.Name] = w
 		w.Tasks++
+
 		var leased time.Time
 		for _, x := range t.Timeline {
 			if x.Event == "leased" {
 				leased = x.At.AsTime()
 			}
 		}
+
 		if w.Longest == nil || leased.Before(w.Since) {
 			w.Longest = t
 			w.Since = leased
 		}
 	}
+
 	return slices.SortedFunc(maps.Values(byName), func(a, b *worker) int { return cmp.Or(a.Since.Compare(b.Since), cmp.Compare(a.Name, b.Name)) })
 }

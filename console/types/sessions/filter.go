@@ -47,6 +47,7 @@ func find(r *page.Request) (any, error) {
 	if !r.Principal.MayAll(access.Admin, access.Sessions, "") {
 		return (*listing)(nil), nil
 	}
+
 	d := &listing{Next: r.Get("cursor")}
 	q := &pb.SearchSessionsRequest{}
 	given, err := readFilter(r, searchFields, q)
@@ -59,6 +60,7 @@ func find(r *page.Request) (any, error) {
 	if len(given) > 0 && len(sweepFields.Changed(nil, given)) == len(given) {
 		d.Sweep = "session-sweep?" + given.Encode()
 	}
+
 	return d, nil
 }
 
@@ -74,12 +76,14 @@ func (d *listing) search(r *page.Request, q *pb.SearchSessionsRequest) error {
 		}
 		return err
 	}
+
 	first := d.Next == ""
 	r.Need(more)
 	d.addSigns(r)
 	if err := r.Wait(); err != nil || first {
 		return err
 	}
+
 	for d.Short() && time.Since(r.Now) < scanTime {
 		ctx, cancel := context.WithTimeout(r.Context(), page.Patience)
 		err := more(ctx)
@@ -109,6 +113,7 @@ func scan(r *page.Request, q *pb.RevokeMatchingRequest) (p progress, _ error) {
 		if err != nil {
 			return p, err
 		}
+
 		p.matched += uint64(m.Revoked)
 		p.unreadable += uint64(m.Unreadable)
 		if q.Next, p.Percent = m.Next, m.Percent; q.Next == "" || time.Since(r.Now) >= scanTime {
@@ -132,17 +137,20 @@ func planSweep(r *page.Request) (page.Plan, error) {
 	if err != nil {
 		return page.Plan{}, err
 	}
+
 	found := r.Get("counted") // the plan is made again before the sweep, which needs the time
 	if found == "" {
 		p, err := scan(r, q)
 		if err != nil {
 			return page.Plan{}, err
 		}
+
 		if found = "The filter matches " + count(p.matched); q.Next != "" {
 			found += fmt.Sprintf(" in the first %s of all sessions, so about %s in total", page.Percent(p.Percent/100), page.Short(float64(p.matched)*100/p.Percent))
 		}
 		found += "." + p.skipped()
 	}
+
 	given.Set("counted", found)
 	return page.Plan{
 		Title: "End all sessions that match", Command: form.Command("session sweep", sweepFields.Flags(q)), Button: "End sessions", Name: "end sessions",
@@ -156,18 +164,22 @@ func sweep(r *page.Request) (page.Done, error) {
 	if _, err := readFilter(r, sweepFields, q); err != nil {
 		return page.Done{}, err
 	}
+
 	before, err := r.Uint("ended")
 	if err != nil {
 		return page.Done{}, err
 	}
+
 	p, err := scan(r, q)
 	if err != nil && p.matched == 0 {
 		return page.Done{}, err
 	}
+
 	done := page.Done{Message: "Ended " + count(before+p.matched) + "." + p.skipped(), Command: form.Command("session sweep", sweepFields.Flags(q))}
 	if err != nil {
 		done.Message += " Then a call failed: " + page.Message(err)
 	}
+
 	if q.Next != "" {
 		p.Rest = maps.Clone(r.Values) // with the confirmation
 		p.Rest.Set("next", q.Next)

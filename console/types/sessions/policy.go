@@ -45,6 +45,7 @@ func listPolicies(r *page.Request) (list []policy, err error) {
 		}
 		return err
 	})
+
 	err = r.Wait()
 	return list, err
 }
@@ -54,6 +55,7 @@ func getPolicy(r *page.Request) (policy, error) {
 	if err != nil {
 		return policy{}, err
 	}
+
 	for _, p := range list {
 		if p.Type == r.Get("type") {
 			return p, nil
@@ -74,10 +76,12 @@ func readEdit(r *page.Request, q *pb.PutSessionPolicyRequest) (old policy, chang
 	if old, err = getPolicy(r); err != nil {
 		return old, nil, err
 	}
+
 	// The service cannot check this for a policy that has never been changed, whose revision is 0.
 	if seen := r.Get("revision"); seen != "" && seen != fmt.Sprint(old.Revision) {
 		return old, nil, serve.Errorf(serve.Conflict, "the policy has changed since you opened it: open it again to see revision %d", old.Revision)
 	}
+
 	q.Type, q.ExpectedRevision, changed = old.Type, old.Revision, policyFields.Changed(old.Values, r.Values)
 	return old, changed, policyFields.Fill(q, changed)
 }
@@ -88,6 +92,7 @@ func planPolicy(r *page.Request) (page.Plan, error) {
 	if err != nil {
 		return page.Plan{}, err
 	}
+
 	return page.Plan{
 		Title: "Change the policy of " + old.Type + " sessions", Button: "Save", Command: form.Command("session set-policy", policyFields.Flags(q), old.Type),
 		Steps:  []string{"Timeouts, limits and the binding apply to new sessions.", "Reactions to suspicious use, the burst and the grace apply to all sessions."},
@@ -101,6 +106,7 @@ func savePolicy(r *page.Request) (page.Done, error) {
 	if err != nil {
 		return page.Done{}, err
 	}
+
 	p, err := pb.NewSessionsClient(r.Conn).PutPolicy(r.Context(), q)
 	undo := url.Values{"type": {q.Type}, "revision": {fmt.Sprint(p.GetRevision())}}
 	for name := range changed {

@@ -56,15 +56,18 @@ type overviewData struct {
 func overview(r *page.Request) (any, error) {
 	r.Title = "Sessions"
 	d := &overviewData{}
+
 	if !r.Principal.MayAll(access.Read, access.Sessions, "") { // tenants can only look up their users
 		r.Live = ""
 		_, err := policies(r) // refuses viewers without any role
 		return d, err
 	}
+
 	d.Charts = graph.Draw(r,
 		graph.Chart{Title: "Active sessions", Query: &graph.Query{Metric: "holdfast_sessions_active", By: "type"}},
 		graph.Chart{Title: "Ended per second", Query: &graph.Query{Metric: "holdfast_sessions_ended_total", By: "reason"}},
 	)
+
 	r.Go("the counts", func(ctx context.Context) (err error) {
 		d.Stats, err = pb.NewSessionsClient(r.Conn).Stats(ctx, &pb.SessionStatsRequest{})
 		for _, n := range d.Stats.GetActive() {
@@ -72,6 +75,7 @@ func overview(r *page.Request) (any, error) {
 		}
 		return err
 	})
+
 	r.Go("the suspicious events", loadSigns(r, &d.Signs))
 	return d, r.Wait()
 }

@@ -59,23 +59,28 @@ func user(r *page.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	d, q, sessions := &listing{}, &pb.ListSessionsRequest{UserId: r.Text("user")}, pb.NewSessionsClient(r.Conn)
 	r.Title = "Sessions of " + q.UserId
+
 	r.Need(func(ctx context.Context) error {
 		m, err := sessions.List(ctx, q)
 		d.Sessions, d.Total = m.GetSessions(), len(m.GetSessions())
 		return err
 	})
+
 	r.Go("the ended sessions", func(ctx context.Context) error {
 		m, err := sessions.History(ctx, q)
 		d.Ended = m.GetSessions()
 		return err
 	})
+
 	d.addSigns(r)
 	err = r.Wait()
 	r.Costly = d.Total > pageSize // each page reads all sessions
 	slices.SortStableFunc(d.Sessions, func(a, b *pb.Session) int { return b.CreatedAt.AsTime().Compare(a.CreatedAt.AsTime()) })
 	slices.SortStableFunc(d.Ended, func(a, b *pb.Session) int { return b.EndedAt.AsTime().Compare(a.EndedAt.AsTime()) })
+
 	if d.Sessions = d.Sessions[min(skip, uint64(d.Total)):]; len(d.Sessions) > pageSize {
 		d.Sessions, d.Next = d.Sessions[:pageSize], strconv.FormatUint(skip+pageSize, 10)
 	}
@@ -86,12 +91,14 @@ func session(r *page.Request) (any, error) {
 	if r.Get("reveal") != "" {
 		r.Live = "" // attributes are shown only when the user asks for them
 	}
+
 	d := &listing{}
 	r.Need(func(ctx context.Context) error {
 		s, err := pb.NewSessionsClient(r.Conn).Get(ctx, &pb.GetSessionRequest{SessionId: r.Get("id")})
 		d.Sessions = []*pb.Session{s}
 		return err
 	})
+
 	d.addSigns(r)
 	return d, r.Wait()
 }

@@ -65,6 +65,7 @@ func choose(r *page.Request) (*view, error) {
 	for _, x := range found.GetIndexes() {
 		v.Indexes = append(v.Indexes, x.Index)
 	}
+
 	switch {
 	case v.Index != "" && !slices.Contains(v.Indexes, v.Index):
 		v.Indexes = append(v.Indexes, v.Index)
@@ -79,9 +80,11 @@ func try(r *page.Request) (any, error) {
 	if err != nil || v.Index == "" {
 		return v, err
 	}
+
 	if _, err := page.Load(r, api(r).GetIndex, &pb.SuggestIndexRequest{Index: v.Index}); err != nil {
 		return nil, err
 	}
+
 	q := &pb.SuggestQuery{Index: v.Index, Q: r.Get("q"), User: r.Get("user"), Input: r.Get("input"), Explain: true}
 	if v.Answer, err = api(r).Complete(r.Context(), q); err != nil { // loading may take longer than the patience of page.Load
 		v.Problem = page.Message(err)
@@ -113,20 +116,24 @@ func putRule(r *page.Request) (_ page.Done, err error) {
 		}
 		q.Text = ""
 	}
+
 	if factor := r.Get("factor"); factor != "" {
 		if q.Factor, err = strconv.ParseFloat(factor, 64); err != nil {
 			return page.Done{}, page.Invalidf("factor must be a number")
 		}
 	}
+
 	var flags []string
 	for _, word := range q.Words {
 		flags = append(flags, "--word="+word)
 	}
+
 	for _, flag := range [][2]string{{"--text=", q.Text}, {"--prefix=", q.Prefix}, {"--factor=", r.Get("factor")}} {
 		if flag[1] != "" {
 			flags = append(flags, flag[0]+flag[1])
 		}
 	}
+
 	_, err = api(r).PutRule(r.Context(), q)
 	return page.Done{Message: "Saved the rule " + q.Name, Command: form.Command("suggest rule put", flags, q.Index, q.Name, q.Action)}, err
 }

@@ -71,6 +71,7 @@ func (c Lines) plot() (p plot, ok bool) {
 			}
 		}
 	}
+
 	slices.SortFunc(p.times, time.Time.Compare)
 	p.times = slices.CompactFunc(p.times, time.Time.Equal)
 	if p.high = roundUp(max(p.high, -p.low)); p.low < 0 {
@@ -108,14 +109,17 @@ func (p plot) path(points []Point) string {
 			gap = true
 			continue
 		}
+
 		x := int(math.Round(width * float64(point.At.Sub(p.times[0])) / float64(max(p.span(), 1))))
 		y := int(math.Round(height * (p.high - point.Value) / (p.high - p.low)))
 		if gap { // the line to the same place makes a single point visible
 			fmt.Fprintf(&d, "M%d %d", x, y)
 		}
+
 		fmt.Fprintf(&d, " %d %d", x, y)
 		gap = false
 	}
+
 	return d.String()
 }
 
@@ -154,14 +158,17 @@ func (c Lines) HTML() template.HTML {
 	if !ok {
 		return render("empty", c)
 	}
+
 	type line struct {
 		Name, Newest, Path string
 		Style              int
 	}
+
 	var lines []line
 	for i, s := range c.Series {
 		lines = append(lines, line{s.Name, label(c.Format, s.newest()), p.path(s.Points), i % styles})
 	}
+
 	first := p.times[0]
 	return render("lines", map[string]any{
 		"Title": c.Title, "Lines": lines, "Rows": c.table(p),
@@ -189,17 +196,20 @@ func (c Bars) HTML() template.HTML {
 	if len(c.Bars) == 0 {
 		return render("empty", c)
 	}
+
 	type row struct {
 		Bar
 		Text    string
 		Percent float64
 	}
+
 	var largest float64
 	for _, b := range c.Bars {
 		if finite(b.Value) {
 			largest = max(largest, b.Value)
 		}
 	}
+
 	rows := make([]row, len(c.Bars))
 	for i, b := range c.Bars {
 		if rows[i] = (row{Bar: b, Text: label(c.Format, b.Value)}); finite(b.Value) && b.Value > 0 {

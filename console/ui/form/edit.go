@@ -36,6 +36,7 @@ func (fields Fields) Edit(r *page.Request, current, request proto.Message) (empt
 		if !r.Values.Has(f.Name) || digest(text) == saw {
 			continue
 		}
+
 		if err := f.set(request, text); err != nil {
 			return nil, err
 		}
@@ -46,5 +47,6 @@ func (fields Fields) Edit(r *page.Request, current, request proto.Message) (empt
 			emptied = append(emptied, f.Name)
 		}
 	}
+
 	return emptied, nil
 }

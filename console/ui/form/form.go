@@ -76,6 +76,7 @@ func (fields Fields) Fill(request proto.Message, values url.Values) error {
 		if !values.Has(f.Name) {
 			continue
 		}
+
 		_, d := f.find(request, protoreflect.Message.Get)
 		text := values.Get(f.Name)
 		if err := cmp.Or(f.set(request, text), f.check(text != "" || d.Kind() == protoreflect.StringKind, "a value")); err != nil {
@@ -100,6 +101,7 @@ func (fields Fields) Text(layers ...url.Values) string {
 				text = values.Get(f.Name)
 			}
 		}
+
 		if text != "" {
 			fmt.Fprintf(&b, "%s: %s\n", f.Label, text)
 		}

@@ -57,6 +57,7 @@ func (f Field) values(top proto.Message, layout string) (texts []string) {
 	case m.Has(d):
 		texts = []string{f.format(m.Get(d), layout)}
 	}
+
 	return texts
 }
 
@@ -73,13 +74,16 @@ func (f Field) format(v protoreflect.Value, layout string) string {
 	if n, ok := v.Interface().(float64); ok {
 		return strconv.FormatFloat(n, 'f', -1, 64) // without an exponent
 	}
+
 	m, ok := v.Interface().(protoreflect.Message)
 	if !ok {
 		return v.String()
 	}
+
 	if t, ok := m.Interface().(*timestamppb.Timestamp); ok {
 		return t.AsTime().Format(layout)
 	}
+
 	var pairs []string
 	for i := range m.Descriptor().Fields().Len() {
 		if d := m.Descriptor().Fields().Get(i); m.Has(d) {
@@ -95,6 +99,7 @@ func (f Field) set(top proto.Message, text string) error {
 	if m.Clear(d); text == "" && d.Message() != nil {
 		return nil
 	}
+
 	if d.Cardinality() != protoreflect.Repeated {
 		v, err := f.parse(m.NewField(d), text)
 		if err == nil {
@@ -102,6 +107,7 @@ func (f Field) set(top proto.Message, text string) error {
 		}
 		return err
 	}
+
 	for line := range strings.Lines(text) {
 		if err := f.add(m.Mutable(d), strings.TrimSpace(line)); err != nil {
 			return err
@@ -115,15 +121,18 @@ func (f Field) add(to protoreflect.Value, line string) error {
 	if line == "" {
 		return nil
 	}
+
 	if list, ok := to.Interface().(protoreflect.List); ok {
 		v, err := f.parse(list.NewElement(), line)
 		list.Append(v)
 		return err
 	}
+
 	at := strings.LastIndex(line, "=")
 	if at < 0 {
 		return f.check(false, "lines of the form NAME=VALUE")
 	}
+
 	v, err := f.parse(to.Map().NewValue(), strings.TrimSpace(line[at+1:]))
 	to.Map().Set(protoreflect.ValueOf(strings.TrimSpace(line[:at])).MapKey(), v)
 	return err
@@ -157,6 +166,7 @@ func (f Field) parse(zero protoreflect.Value, text string) (protoreflect.Value, 
 		}
 		return zero, f.check(setPairs(z, text), "lines of the form NAME=VALUE,NAME=VALUE with known names")
 	}
+
 	return protoreflect.ValueOf(text), nil
 }
 
@@ -168,6 +178,7 @@ func setPairs(m protoreflect.Message, line string) bool {
 		if !ok || d == nil {
 			return false
 		}
+
 		if line = ""; d.Index() < fields.Len()-1 {
 			value, line, _ = strings.Cut(value, ",")
 		}

@@ -65,9 +65,11 @@ func Draw(r *page.Request, charts ...Chart) *Charts {
 		x.Query.Limit = maxLines
 		queries[i] = x.Query
 	}
+
 	r.Go("the charts", func(ctx context.Context) error {
 		results, err := Load(ctx, r, queries...)
 		trim(results)
+
 		for i, result := range results {
 			if !result.Hidden {
 				c.drawn = append(c.drawn, charts[i].lines(result).HTML())
@@ -75,6 +77,7 @@ func Draw(r *page.Request, charts ...Chart) *Charts {
 		}
 		return err
 	})
+
 	return c
 }
 
@@ -84,12 +87,14 @@ func trim(results []*pb.MetricResult) {
 	for _, r := range results {
 		all = append(all, r.Series...)
 	}
+
 	keep := minPoints
 	for _, s := range all {
 		if i := slices.IndexFunc(s.Values, func(v float64) bool { return !math.IsNaN(v) }); i >= 0 {
 			keep = max(keep, len(s.Values)-i)
 		}
 	}
+
 	for _, s := range all {
 		s.Values = s.Values[max(len(s.Values)-keep, 0):]
 	}
@@ -107,6 +112,7 @@ func (c Chart) lines(r *pb.MetricResult) chart.Lines {
 	if r.Incomplete {
 		lines.Title += " (some series are left out)"
 	}
+
 	for _, s := range r.Series {
 		points := make([]chart.Point, len(s.Values))
 		for i, v := range s.Values {
@@ -114,6 +120,7 @@ func (c Chart) lines(r *pb.MetricResult) chart.Lines {
 		}
 		lines.Series = append(lines.Series, chart.Series{Name: s.Name, Points: points})
 	}
+
 	slices.SortFunc(lines.Series, func(a, b chart.Series) int { return strings.Compare(a.Name, b.Name) }) // so that colors stay
 	return lines
 }

@@ -22,6 +22,7 @@ func Diff(before, after string) (shown []Line) {
 	if before == after {
 		return nil
 	}
+
 	all := compare(lines(before), lines(after))
 	for i, line := range all {
 		near := all[max(i-contextLines, 0):min(i+contextLines+1, len(all))]
@@ -51,10 +52,12 @@ func signed(sign string, texts []string) (list []Line) {
 func compare(a, b []string) []Line {
 	head := 0
 	tail := 0
+
 	both := min(len(a), len(b))
 	for head < both && a[head] == b[head] {
 		head++
 	}
+
 	for head+tail < both && a[len(a)-1-tail] == b[len(b)-1-tail] {
 		tail++
 	}
@@ -67,6 +70,7 @@ func align(a, b []string) (list []Line) {
 	if len(a)+1 > maxPairs/width {
 		return append(signed("-", a), signed("+", b)...)
 	}
+
 	common := make([]uint16, (len(a)+1)*width) // at i*width+j: the length for a[i:] and b[j:]
 	for i := range slices.Backward(a) {
 		for j := range slices.Backward(b) {
@@ -77,6 +81,7 @@ func align(a, b []string) (list []Line) {
 			}
 		}
 	}
+
 	i := 0
 	j := 0
 	for i < len(a) && j < len(b) {
@@ -93,5 +98,6 @@ func align(a, b []string) (list []Line) {
 			j++
 		}
 	}
+
 	return slices.Concat(list, signed("-", a[i:]), signed("+", b[j:]))
 }

@@ -51,10 +51,12 @@ func Number(number any) string {
 	if !ok {
 		return none
 	}
+
 	text := fmt.Sprint(number)
 	if strings.ContainsAny(text, ".e") {
 		text = rounded(f)
 	}
+
 	whole, _, _ := strings.Cut(text, ".")
 	for i := len(whole) - 3; i > 0 && text[i-1] != '-'; i -= 3 {
 		text = text[:i] + "," + text[i:]
@@ -73,6 +75,7 @@ func scaled(number any, step float64, units ...string) string {
 	if !ok {
 		return none
 	}
+
 	for math.Round(math.Abs(f)) >= step && len(units) > 1 {
 		f = f / step
 		units = units[1:]
@@ -135,9 +138,11 @@ func JSON(value any) string {
 	default:
 		text, err = json.Marshal(v)
 	}
+
 	if err != nil {
 		return err.Error()
 	}
+
 	var indented bytes.Buffer
 	if len(text)*depth(text) <= maxIndented && json.Indent(&indented, text, "", "  ") == nil {
 		text = indented.Bytes()
@@ -150,6 +155,7 @@ func depth(text []byte) (deepest int) {
 	d := json.NewDecoder(bytes.NewReader(text))
 	open := 0
 	d.UseNumber()
+
 	for token, err := d.Token(); err == nil; token, err = d.Token() {
 		switch token {
 		case json.Delim('['), json.Delim('{'):

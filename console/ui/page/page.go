@@ -157,9 +157,11 @@ func (p *Page) Time(value any) (template.HTML, error) {
 	default:
 		return "", fmt.Errorf("%T is not a time", value)
 	}
+
 	if t = t.UTC(); t.UnixMilli() <= 0 {
 		return none, nil
 	}
+
 	text := "now"
 	if d := p.Now.Sub(t); d >= time.Second {
 		text = roughly(d) + " ago"

@@ -136,6 +136,7 @@ func (r *Request) patiently(load func(context.Context) error) (err error) {
 			err = fmt.Errorf("internal error: %v", p)
 		}
 	}()
+
 	if err = load(ctx); err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		return serve.Errorf(serve.Unavailable, "no answer within %v", Patience)
 	}

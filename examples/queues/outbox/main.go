@@ -44,14 +44,17 @@ func main() {
 func run(args []string) error {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+
 	db, err := pgxpool.New(ctx, os.Getenv("DATABASE_URL"))
 	if err != nil {
 		return err
 	}
 	defer db.Close()
+
 	if _, err := db.Exec(ctx, schema); err != nil {
 		return err
 	}
+
 	switch {
 	case len(args) == 2 && args[0] == "signup":
 		return signUp(ctx, db, args[1])
@@ -80,6 +83,7 @@ func relay(ctx context.Context, db *pgxpool.Pool) error {
 		return err
 	}
 	defer c.Close()
+
 	for ctx.Err() == nil {
 		err := pgx.BeginFunc(ctx, db, func(tx pgx.Tx) error { return moveOne(ctx, tx, c.Queues()) })
 		if err == nil || ctx.Err() != nil {
@@ -90,6 +94,7 @@ func relay(ctx context.Context, db *pgxpool.Pool) error {
 		}
 		time.Sleep(250 * time.Millisecond)
 	}
+
 	return nil
 }
 
@@ -105,6 +110,7 @@ func moveOne(ctx context.Context, tx pgx.Tx, q *queues.Queues) error {
 	if err != nil {
 		return err
 	}
+
 	switch _, err = q.Enqueue(ctx, task); {
 	case err == nil || errors.Is(err, queues.ErrDuplicate):
 		_, err = tx.Exec(ctx, `DELETE FROM outbox WHERE id = $1`, id)

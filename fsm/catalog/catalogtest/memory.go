@@ -36,6 +36,7 @@ func (s *Memory) Split(split kv.Split) error {
 	if err != nil {
 		return err
 	}
+
 	for it.Next() {
 		stays, inherited, moves := split.Divide(split.At, it.Key(), it.Value())
 		if moves {
@@ -45,12 +46,15 @@ func (s *Memory) Split(split kv.Split) error {
 			lower.Delete(it.Key())
 		}
 	}
+
 	for _, row := range split.Lower {
 		lower.Set(row.Key, row.Value)
 	}
+
 	for _, row := range split.Upper {
 		upper.Set(row.Key, row.Value)
 	}
+
 	lower.Commit()
 	upper.Commit()
 	return it.Close()
@@ -87,6 +91,7 @@ func (n *node) split(key string) (left, right *node) {
 	if n == nil {
 		return nil, nil
 	}
+
 	switch {
 	case key < n.key:
 		c := *n
@@ -97,6 +102,7 @@ func (n *node) split(key string) (left, right *node) {
 		c.right, right = n.right.split(key)
 		return &c, right
 	}
+
 	return n.left, n.right
 }
 
@@ -105,6 +111,7 @@ func (n *node) set(added *node) *node {
 		added.left, added.right = n.split(added.key)
 		return added
 	}
+
 	c := *n
 	if added.key < n.key {
 		c.left = n.left.set(added)
@@ -121,6 +128,7 @@ func (n *node) remove(key string) *node {
 	if n.key == key {
 		return merge(n.left, n.right)
 	}
+
 	c := *n
 	if key < n.key {
 		c.left = n.left.remove(key)
@@ -141,6 +149,7 @@ func merge(left, right *node) *node {
 		c.right = merge(left.right, right)
 		return &c
 	}
+
 	c := *right
 	c.left = merge(left, right.left)
 	return &c
@@ -229,12 +238,14 @@ func (it *iterator) Next() bool {
 	if len(it.path) == 0 {
 		return false
 	}
+
 	it.at = it.path[len(it.path)-1]
 	it.path = it.path[:len(it.path)-1]
 	if it.upper != nil && it.at.key >= string(it.upper) {
 		it.path = nil
 		return false
 	}
+
 	for n := it.at.right; n != nil; n = n.left {
 		it.path = append(it.path, n)
 	}

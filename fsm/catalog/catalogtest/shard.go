@@ -40,6 +40,7 @@ func New(t Failer, types ...fsm.Type) *Shard {
 	if err != nil {
 		t.Fatalf("registry: %v", err)
 	}
+
 	s := &Shard{T: t, Now: Start, Level: fsm.Level, reg: reg, kept: new(Memory), stored: new(Memory)}
 	s.machine = s.open(s.kept)
 	return s
@@ -82,15 +83,18 @@ func (s *Shard) Propose(f *fsm.Frame) fsm.FrameOutcome {
 	log := []fsm.LogEntry{{Index: s.index, Term: 1, Data: e.Append(nil)}}
 	before := s.kept.Writes
 	outs := s.apply(s.machine, log)
+
 	frame := &outs[0].Frames[0]
 	for i, r := range frame.Results {
 		if call := f.Calls[i]; r.Code != fsm.OK && s.kept.Writes != before && call.Type != 0 { // a restore records its failure
 			s.T.Fatalf("command %d was refused but wrote %d times: %v %s", call.Op, s.kept.Writes-before, r.Code, r.Body)
 		}
 	}
+
 	if s.OpenOnce {
 		return *frame
 	}
+
 	again := s.apply(s.open(s.stored), log)
 	if !bytes.Equal(fsm.AppendFrameOutcome(nil, frame), fsm.AppendFrameOutcome(nil, &again[0].Frames[0])) {
 		s.T.Fatalf("entry %d: the results differ\n%+v\n%+v", s.index, frame, again[0].Frames[0])
@@ -146,5 +150,6 @@ func (s *Shard) Put(key, value []byte) {
 		}
 		b.Commit()
 	}
+
 	s.machine = s.open(s.kept)
 }

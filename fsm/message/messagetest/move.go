@@ -107,9 +107,11 @@ func (c Cluster) Restore(n int) Cluster {
 				}
 			}
 		})
+
 		maps.Copy(store.Keys, expiries)
 		targets[to] = latest.over(store)
 	}
+
 	return targets
 }
 
@@ -124,11 +126,14 @@ func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Clus
 		t.Run(name, func(t *testing.T) {
 			c := NewCluster(t, typ, 2)
 			round := begin(t)
+
 			for _, s := range c {
 				s.Inherited = series.inherited
 			}
+
 			round(c)
 			slices.MaxFunc(c, func(a, b *Shard) int { return a.Rows() - b.Rows() }).loadDamaged()
+
 			for _, n := range series.sizes {
 				if n == split {
 					c = c.Split()
@@ -138,6 +143,7 @@ func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Clus
 				t.Logf("%d shards", len(c))
 				round(c)
 			}
+
 			c[0].checkRewind()
 		})
 	}
@@ -150,12 +156,14 @@ func (s *Shard) checkRewind() {
 	rewound := s.over(s.Store())
 	steady := s.over(s.Store())
 	rewound.Rewind(10 * year)
+
 	got := Cluster{rewound}.Pass(3 * year)
 	want := Cluster{steady}.Pass(3 * year)
 	if s.Dated {
 		Cluster{rewound}.Pass(10 * year)
 		got, want = rewound.Expiries(), steady.Expiries()
 	}
+
 	if got != want {
 		s.t.Errorf("three years after a rewind, %d rows are left, want %d", got, want)
 	}
@@ -166,6 +174,7 @@ func (s *Shard) loadDamaged() {
 	refused := 0
 	unchecked := *s
 	unchecked.typ.Check = nil
+
 	unchecked.run(func(tx *fsm.Tx) {
 		load := func(key string, value []byte) {
 			s.typ.Slot([]byte(key), value)
@@ -175,17 +184,20 @@ func (s *Shard) loadDamaged() {
 				s.t.Errorf("load %q: got %v, want ErrCorrupt", key, err)
 			}
 		}
+
 		for _, key := range slices.Sorted(maps.Keys(s.kept.Keys)) {
 			value := s.kept.Keys[key]
 			for i := range len(key) {
 				load(key[1:1+i], value)
 			}
+
 			for i := range min(len(value), 100) {
 				load(key[1:], value[:i])
 				load(key[1:], slices.Concat(value[:i], []byte{value[i] ^ 0x1f}, value[i+1:]))
 			}
 		}
 	})
+
 	if refused == 0 {
 		s.t.Error("all damaged rows were loaded")
 	}
@@ -207,6 +219,7 @@ func (s *Shard) run(f func(*fsm.Tx)) *fsmtest.Memory {
 		f(tx)
 		return q, nil
 	}).WholeShard()}
+
 	empty := New(s.t, typ)
 	empty.Now = s.Now
 	empty.Call(1, nil)

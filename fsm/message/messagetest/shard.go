@@ -51,6 +51,7 @@ func New(t testing.TB, typ fsm.Type) *Shard {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s := &Shard{Now: 1_700_000_000_000, Level: fsm.Level, t: t, typ: typ, registry: registry, kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory()}
 	s.machine = s.open(s.kept)
 	return s
@@ -71,28 +72,34 @@ func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 	if e.Time = s.Now; e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
 		e.Level = s.Level
 	}
+
 	entry := []fsm.LogEntry{{Index: max(s.machine.Applied().Index, s.Recoveries*fsm.RecoveryStride) + 1, Term: 1, Data: e.Append(nil)}}
 	out, err := s.machine.Apply(entry)
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	forgetful := s.open(s.stored)
 	if _, err := forgetful.Apply(entry); err != nil {
 		s.t.Fatal(err)
 	}
+
 	for _, m := range []*fsm.Machine{s.machine, forgetful} {
 		if err := m.Flush(); err != nil {
 			s.t.Fatal(err)
 		}
 	}
+
 	if !s.kept.Equal(s.stored) {
 		s.t.Fatalf("the state of %s depends on something that it does not store", s.typ.Name)
 	}
+
 	if s.typ.Check != nil && !s.machine.Applied().Rewinding() {
 		if err := s.typ.Check(s.kept.View(), s.Now); err != nil {
 			s.t.Fatal(err)
 		}
 	}
+
 	s.Events = append(s.Events, out[0].Events...)
 	return out[0]
 }
@@ -171,6 +178,7 @@ func (s *Shard) Call(number uint8, body []byte) fsm.Result {
 	if number < firstQuery {
 		return s.apply(fsm.Entry{Frames: []fsm.Frame{{Calls: calls}}}).Frames[0].Results[0]
 	}
+
 	s.apply(fsm.Entry{Kind: fsm.NoopEntry}) // advances shard time to Now
 	results, _, err := s.machine.Query(calls)
 	if err != nil {
@@ -186,10 +194,12 @@ func Do[R any, PR message.Of[R], Q any, PQ message.Of[Q]](s *Shard, number uint8
 	if err != nil {
 		s.t.Fatal(err)
 	}
+
 	result := s.Call(number, body)
 	if err := result.Err(); err != nil {
 		return nil, err
 	}
+
 	r := PR(new(R))
 	if err := proto.Unmarshal(result.Body, r); err != nil {
 		s.t.Fatal(err)
@@ -205,6 +215,7 @@ func Golden[T any, P message.Of[T]](t *testing.T, name string, m P) {
 	if _, err := m.MarshalToSizedBufferVT(b); err != nil {
 		t.Fatal(err)
 	}
+
 	fsmtest.GoldenFile(t, name+".hex", hex.EncodeToString(b)+"\n")
 	again := P(new(T))
 	if err := again.UnmarshalVT(b); err != nil || !proto.Equal(m, again) {
@@ -225,5 +236,6 @@ func GoldenFields(t *testing.T, files ...protoreflect.FileDescriptor) {
 			}
 		}
 	}
+
 	fsmtest.GoldenFile(t, "fields.golden", fields.String())
 }

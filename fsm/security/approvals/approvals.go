@@ -95,6 +95,7 @@ func protect(tx *fsm.Tx, q *pb.Protection) (*pb.Protection, error) {
 	if len(list) >= MaxProtections {
 		return nil, fsm.Errorf(fsm.Exhausted, "there are already %d protections: replace some by a pattern", MaxProtections)
 	}
+
 	protections.Keep(tx, "", &pb.Protections{Protections: append(list, q)})
 	return q, nil
 }
@@ -181,10 +182,12 @@ func request(tx *fsm.Tx, q *pb.StoredApproval) (*pb.ApprovalRef, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	last, err := lastID.Get(tx, "")
 	if err != nil {
 		return nil, err
 	}
+
 	a := q.Approval
 	pending := 0
 	oldestClosed := uint64(0)
@@ -199,12 +202,14 @@ func request(tx *fsm.Tx, q *pb.StoredApproval) (*pb.ApprovalRef, error) {
 			pending++
 		}
 	}
+
 	if pending >= maxPending || (len(list) >= MaxRequests && oldestClosed == 0) {
 		return nil, fsm.Errorf(fsm.Exhausted, "too many requests wait for approval: approve or reject some first")
 	}
 	if len(list) >= MaxRequests {
 		forget(tx, keyOf(oldestClosed))
 	}
+
 	const stride = 1_000_000 // an approver may still have the id of a lost request
 	a.Id = max(last.GetId(), tx.Recoveries()*stride) + 1
 	a.State = Pending
@@ -234,6 +239,7 @@ func decide(tx *fsm.Tx, q *pb.ApprovalStep) (*pb.Approval, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	a, err := Find(tx, q.Id)
 	switch {
 	case err != nil:
@@ -243,6 +249,7 @@ func decide(tx *fsm.Tx, q *pb.ApprovalStep) (*pb.Approval, error) {
 	case q.State == Applying && slices.ContainsFunc(list, func(other *pb.Approval) bool { return other.State == Applying }):
 		return nil, fsm.Errorf(fsm.Exhausted, "another request is being applied: try again")
 	}
+
 	a.State, a.DecidedBy, a.DecidedAt, a.Reason = q.State, q.Person, &timestamppb.Timestamp{Seconds: seconds(tx)}, q.Reason
 	requests.Keep(tx, keyOf(a.Id), a)
 	return a, nil
@@ -254,10 +261,12 @@ func finish(tx *fsm.Tx, q *pb.ApprovalStep) (*pb.Approval, error) {
 	if err != nil || a.State != Applying {
 		return a, err
 	}
+
 	if a.State, a.Reason = q.State, q.Reason; a.State == Pending {
 		a.DecidedBy = ""
 		a.DecidedAt = nil
 	}
+
 	requests.Keep(tx, keyOf(a.Id), a)
 	return a, nil
 }
@@ -277,6 +286,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	case changes.Prefix:
 		_, err = changes.Decode(value)
 	}
+
 	if err == nil {
 		tx.Set(key, value)
 	}

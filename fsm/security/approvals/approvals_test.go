@@ -36,6 +36,7 @@ func TestARequestExpiresAndIsDeleted(t *testing.T) {
 	if s.Now += pendingTime * 1000; begins(s, 1) {
 		t.Error("an expired request was approved")
 	}
+
 	s.Now += keepTime * 1000
 	if s.Sweep(); s.Rows() != 1 {
 		t.Errorf("got %d rows, want only the last id", s.Rows())
@@ -47,6 +48,7 @@ func TestALostOutcomeDelaysOthersAndIsNeverAppliedAgain(t *testing.T) {
 	if first, second := begins(s, 1), begins(s, 2); !first || second {
 		t.Errorf("got %t and %t, want only the first to begin", first, second)
 	}
+
 	s.Now += applyTime * 1000
 	if first, second := begins(s, 1), begins(s, 2); first || !second {
 		t.Errorf("got %t and %t, want only the second to begin", first, second)
@@ -69,6 +71,7 @@ func TestEncodingsDoNotChange(t *testing.T) {
 		},
 		Change: &pb.HeldChange{Request: []byte{6}, Grants: []string{"admin"}, Differences: []*pb.ApprovalDifference{{Target: "e", Path: "/f", Before: "7", After: "8"}}},
 	})
+
 	messagetest.Golden(t, "step", &pb.ApprovalStep{Id: 1, State: Rejected, Person: "bob", Reason: "a"})
 	messagetest.Golden(t, "protections", &pb.Protections{Protections: []*pb.Protection{{Kind: "flag", Pattern: "*"}}})
 }

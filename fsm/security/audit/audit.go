@@ -96,11 +96,13 @@ func partitionOf(h *pb.LogHead, r *pb.AuditRecord) *pb.Partition {
 	if (kind == Config || kind == Data) && len(r.Differences) == 0 && slices.Contains(refusals, r.Outcome) {
 		kind = refused
 	}
+
 	for _, p := range h.Retention.Partitions {
 		if p.Kind == kind && p.Area == r.Area {
 			return p
 		}
 	}
+
 	p := &pb.Partition{Kind: kind, Area: r.Area, MaxBytes: maxBytes[kind]}
 	h.Retention.Partitions = append(h.Retention.Partitions, p)
 	return p
@@ -111,6 +113,7 @@ func write(tx *fsm.Tx, q *pb.LogWrite) (*pb.LogWritten, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	const stride = 1_000_000_000 // readers that have seen lost records continue after their ids
 	h.LastId = max(h.LastId, tx.Recoveries()*stride)
 	written := &pb.LogWritten{}
@@ -122,10 +125,12 @@ func write(tx *fsm.Tx, q *pb.LogWrite) (*pb.LogWritten, error) {
 			return nil, err
 		}
 	}
+
 	if !h.SweepScheduled {
 		h.SweepScheduled = true
 		tx.ExpireAt([]byte{heads.Prefix}, tx.Now()+sweepInterval)
 	}
+
 	heads.Keep(tx, "", h)
 	return written, nil
 }
@@ -139,19 +144,23 @@ func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
 		if err != nil || old.GetOutcome() != Started {
 			return err
 		}
+
 		r.At = old.At
 		if err := remove(tx, partitionOf(h, old), old); err != nil {
 			return err
 		}
 	}
+
 	p := partitionOf(h, r)
 	if err := insert(tx, p, r); err != nil {
 		return err
 	}
+
 	limit := p.MaxBytes
 	if r.Outcome == Started { // the change may still be refused, and must then not have evicted anything
 		limit += limit / 4
 	}
+
 	for n := 0; n < maxTrimmed && p.Bytes > limit; n++ {
 		if err := evict(tx, h, p); err != nil {
 			return err
@@ -181,6 +190,7 @@ func trim(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) (n int, _ error) {
 		if err != nil || r == nil {
 			return n, err
 		}
+
 		if p.FirstId = r.Id; !expired(h, r, tx.Now()) {
 			break
 		}
@@ -206,6 +216,7 @@ func firstKey(tx *fsm.Tx, lower, upper []byte) ([]byte, error) {
 		return nil, err
 	}
 	defer it.Close()
+
 	if !it.Next() {
 		return nil, it.Err()
 	}
@@ -217,6 +228,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	if err != nil {
 		return err
 	}
+
 	next := tx.Now() + sweepInterval
 	h.SweepScheduled = false
 	for _, p := range h.Retention.Partitions {
@@ -229,9 +241,11 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		}
 		h.SweepScheduled = h.SweepScheduled || p.Records > 0
 	}
+
 	if h.SweepScheduled {
 		tx.ExpireAt(key, next)
 	}
+
 	heads.Keep(tx, "", h)
 	return nil
 }
@@ -241,6 +255,7 @@ func setRetention(tx *fsm.Tx, q *pb.SetRetentionRequest) (*pb.Retention, error) 
 	if err != nil {
 		return nil, err
 	}
+
 	h.Retention.Days = q.Days
 	heads.Keep(tx, "", h)
 	return h.Retention, nil
@@ -258,12 +273,14 @@ func list(v *fsm.View, q *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error
 	if err != nil {
 		return nil, err
 	}
+
 	before := h.LastId + 1
 	if q.PageToken != "" {
 		if before, err = strconv.ParseUint(q.PageToken, 10, 64); err != nil {
 			return nil, fsm.Errorf(fsm.Invalid, "page_token is not a next_page_token of an earlier response")
 		}
 	}
+
 	page := &pb.ListRecordsResponse{}
 	examined := 0
 	size := 0
@@ -271,10 +288,12 @@ func list(v *fsm.View, q *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error
 		if r.Id <= q.AfterId || expired(h, r, v.Now()) || millis(r.At) < millis(q.RecordedAfter) {
 			return false
 		}
+
 		if examined++; examined > maxExamined || size > maxPageBytes || len(page.Records) == int(q.PageSize) {
 			page.NextPageToken = strconv.FormatUint(r.Id+1, 10)
 			return false
 		}
+
 		if matches(q, r) {
 			page.Records, size = append(page.Records, r), size+r.SizeVT()
 		}
@@ -288,6 +307,7 @@ func matches(q *pb.ListRecordsRequest, r *pb.AuditRecord) bool {
 		return strings.Contains(r.Target, part) ||
 			slices.ContainsFunc(r.Differences, func(d *pb.AuditDifference) bool { return strings.Contains(d.Target, part) })
 	}
+
 	return is(q.Kind, r.Kind) && is(q.Area, r.Area) && is(q.Operation, r.Operation) && is(q.Outcome, r.Outcome) &&
 		(is(q.Who, r.Principal) || q.Who == r.Person) && (q.RecordedBefore == nil || millis(r.At) < millis(q.RecordedBefore)) &&
 		names(q.Target) && (names(q.Subject) || strings.Contains(r.Request, q.Subject))

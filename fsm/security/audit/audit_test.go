@@ -32,17 +32,20 @@ func TestFloodsEvictOnlyTheirOwnOldestRecords(t *testing.T) {
 	s := messagetest.New(t, Type())
 	large := strings.Repeat("x", 200<<10)
 	store(t, s, &pb.AuditRecord{Kind: Config, Outcome: "OK"})
+
 	var last uint64
 	for range 7 {
 		store(t, s, &pb.AuditRecord{Kind: Denial, Outcome: "PERMISSION_DENIED", Request: large})
 		last = store(t, s, &pb.AuditRecord{Kind: Config, Outcome: Started, Request: large})
 		store(t, s, &pb.AuditRecord{Id: last, Kind: Config, Outcome: "INVALID", Request: large})
 	}
+
 	for outcome, want := range map[string]int{"OK": 1, "PERMISSION_DENIED": 5, "INVALID": 5, Started: 0} {
 		if got := len(listed(t, s, outcome)); got != want {
 			t.Errorf("%s: got %d records, want %d", outcome, got, want)
 		}
 	}
+
 	if got := listed(t, s, "")[0].Id; got != last {
 		t.Errorf("the newest record is %d, want %d", got, last)
 	}
@@ -56,19 +59,23 @@ func TestAFloodSparesOtherPrincipalsAndLeavesARecord(t *testing.T) {
 			t.Fatalf("the write returned the id %d, want %d", id, got)
 		}
 	}
+
 	for i := range 30 {
 		if i%10 == 0 {
 			deny("key:ann", "rare")
 		}
 		deny("key:eve", "flood")
 	}
+
 	if rare, flood := len(listed(t, s, "rare")), len(listed(t, s, "flood")); rare != 3 || flood != 7 {
 		t.Errorf("got %d records of ann and %d of eve, want 3 and 7", rare, flood)
 	}
+
 	page, err := messagetest.Do[pb.ListRecordsResponse](s, OpList, &pb.ListRecordsRequest{Kind: Eviction, PageSize: 100})
 	if got := page.GetRecords(); len(got) != 1 || got[0].Principal != "key:eve" || got[0].Target != Denial {
 		t.Errorf("got %v, %v, want one eviction of eve's denials", got, err)
 	}
+
 	s.Now += (defaultDays + 1) * day
 	if s.Sweep(); s.Rows() != 1 {
 		t.Errorf("got %d rows after the retention, want only the head", s.Rows())
@@ -90,13 +97,16 @@ func TestRetentionAppliesToExistingRecords(t *testing.T) {
 	one := s.Rows()
 	s.Now += 8 * day
 	s.Sweep()
+
 	recent := store(t, s, &pb.AuditRecord{Kind: Config})
 	if _, err := messagetest.Do[pb.Retention](s, OpSetRetention, &pb.SetRetentionRequest{Days: 7}); err != nil {
 		t.Fatal(err)
 	}
+
 	if got := listed(t, s, ""); len(got) != 1 || got[0].Id != recent {
 		t.Errorf("got %v, want only record %d", got, recent)
 	}
+
 	s.Now += 2 * sweepInterval
 	if s.Sweep(); s.Rows() != one {
 		t.Errorf("got %d rows, want %d", s.Rows(), one)
@@ -109,6 +119,7 @@ func TestEncodingsDoNotChange(t *testing.T) {
 		Operation: "Put", Target: "c", Request: "{}", Outcome: Started, Incomplete: true, Count: 3, ApprovalId: 4, ApprovedBy: "bob",
 		Differences: []*pb.AuditDifference{{Target: "d", Path: "/e", Before: "5", After: "6"}},
 	}}})
+
 	messagetest.Golden(t, "share", &pb.LogShare{Bytes: 1, FirstId: 2, NextNotice: 3})
 	messagetest.Golden(t, "head", &pb.LogHead{LastId: 1, SweepScheduled: true, Retention: &pb.Retention{
 		Days: 2, Partitions: []*pb.Partition{{Kind: refused, Area: "flags", Records: 3, Bytes: 4, MaxBytes: 5, Evicted: 6, FirstId: 7}},

@@ -25,10 +25,12 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if key[0] != records.Prefix {
 		return nil
 	}
+
 	r, err := records.Decode(value)
 	if err != nil {
 		return err
 	}
+
 	h, err := readHead(tx)
 	if err != nil {
 		return err
@@ -39,6 +41,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if old, err := records.Borrow(tx, recordKey(r.Id)); old != nil || err != nil { // from an earlier attempt
 		return err
 	}
+
 	heads.Keep(tx, "", h)
 	return insert(tx, partitionOf(h, r), r)
 }
@@ -49,13 +52,16 @@ func makeRoom(tx *fsm.Tx, head []byte) error {
 	if err != nil || source.Retention.GetDays() == 0 || source.LastId > math.MaxInt64/2 {
 		return fsm.ErrCorrupt
 	}
+
 	if last, err := tx.Get([]byte(keyRestored)); bytes.Equal(last, head) || (err != nil && !errors.Is(err, kv.ErrNotFound)) {
 		return err
 	}
+
 	h, err := readHead(tx)
 	if err != nil {
 		return err
 	}
+
 	var own []*pb.AuditRecord
 	if err := records.Each(tx, "", func(_ string, r *pb.AuditRecord) bool {
 		own = append(own, r)
@@ -63,22 +69,27 @@ func makeRoom(tx *fsm.Tx, head []byte) error {
 	}); err != nil {
 		return err
 	}
+
 	if len(own) > maxMoved {
 		return fsm.Errorf(fsm.Conflict, "the audit log already has more than %d records: restore the other types with --type", maxMoved)
 	}
+
 	for _, r := range own { // newest first, so the new id is free
 		p := partitionOf(h, r)
 		if err := remove(tx, p, r); err != nil {
 			return err
 		}
+
 		r.Id += source.LastId
 		if err := insert(tx, p, r); err != nil {
 			return err
 		}
 	}
+
 	if h.LastId += source.LastId; h.Retention.Days == defaultDays {
 		h.Retention.Days = source.Retention.Days
 	}
+
 	heads.Keep(tx, "", h)
 	tx.Set([]byte(keyRestored), head)
 	return nil

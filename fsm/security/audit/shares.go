@@ -34,6 +34,7 @@ func addToShare(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
 	if err != nil {
 		return err
 	}
+
 	s = cmp.Or(s, &pb.LogShare{FirstId: r.Id})
 	s.FirstId = min(s.FirstId, r.Id)
 	tx.Set(ownKey(key, r.Id), []byte{0})
@@ -47,6 +48,7 @@ func removeFromShare(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
 	if s == nil {
 		return err
 	}
+
 	tx.Delete(ownKey(key, r.Id))
 	resize(tx, p, r.Principal, s, s.Bytes-min(s.Bytes, uint32(r.SizeVT())))
 	return nil
@@ -55,15 +57,18 @@ func removeFromShare(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
 func resize(tx *fsm.Tx, p *pb.Partition, principal string, s *pb.LogShare, size uint32) {
 	from := sizeKey(p, s.Bytes, principal)
 	to := sizeKey(p, size, principal)
+
 	if size == 0 {
 		tx.Delete(from)
 		shares.Delete(tx, shareKey(p, principal))
 		return
 	}
+
 	if s.Bytes == 0 || !bytes.Equal(from, to) {
 		tx.Delete(from)
 		tx.Set(to, []byte{0})
 	}
+
 	s.Bytes = size
 	shares.Keep(tx, shareKey(p, principal), s)
 }
@@ -76,19 +81,23 @@ func evict(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) error {
 	if largest == nil {
 		return err
 	}
+
 	key := shareKey(p, string(largest[len(lower):]))
 	s, err := shares.Get(tx, key)
 	if s == nil {
 		return err
 	}
+
 	r, err := first(tx, ownKey(key, s.FirstId), ownKey(key, math.MaxUint64))
 	if r == nil {
 		return err
 	}
+
 	notice := p.Kind != Eviction && s.NextNotice <= int64(tx.Now())
 	if notice {
 		s.NextNotice = int64(tx.Now()) + day
 	}
+
 	s.FirstId = r.Id
 	shares.Keep(tx, key, s)
 	p.Evicted++

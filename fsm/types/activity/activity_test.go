@@ -74,14 +74,17 @@ func TestOfTwoLeadersOnlyOneSealsAndTheOtherLeavesNoBlob(t *testing.T) {
 	w := newWorld(t)
 	w.append()
 	listed := w.list(OpFiles)
+
 	w.append()
 	if first, second := w.seal(listed), w.seal(listed); !first || second {
 		t.Errorf("the two were accepted: %v and %v, want only the first", first, second)
 	}
+
 	w.Pass(SealedPagesFor - 1)
 	if got := len(w.read(0).Pages); got != 2 {
 		t.Errorf("got %d pages, want the sealed one to stay for the stream", got)
 	}
+
 	if rows := w.Pass(1); rows != 6 || w.read(0).Head.First != 1 {
 		t.Errorf("got these rows, want the partition, its head, one page, and one file with its record and block:\n%s", w.Cluster[0].Dump())
 	}
@@ -92,14 +95,17 @@ func TestNumbersOfPagesJumpAfterARecoveryAndTheEraChangesWithARestore(t *testing
 	w.append()
 	w.Cluster[0].Recoveries = 1
 	w.append()
+
 	before := w.read(1)
 	if got := before.Pages[0].Number; got < 1<<40 {
 		t.Errorf("got the number %d, want one above all that lost replicas can have used", got)
 	}
+
 	w.Cluster = w.Split()
 	if got := w.read(1).Head.Era; got != before.Head.Era {
 		t.Errorf("after a split: got the era %d, want %d", got, before.Head.Era)
 	}
+
 	w.Cluster = w.Restore(1)
 	if got := w.read(1).Head.Era; got == before.Head.Era {
 		t.Errorf("after a restore: got the same era %d, want another", got)
@@ -111,6 +117,7 @@ func TestADeletionCoversEventsFromANodeWhoseClockIsAhead(t *testing.T) {
 	ahead := int64(w.Cluster[0].Now) + day
 	do[state.Empty](w, OpAppend, &state.Append{Partition: w.id, Page: []byte("page"), Latest: ahead})
 	do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("ann")})
+
 	marker := w.list(OpMarkers).Markers[0]
 	if old, next := FateOf(marker, ahead, ahead, ahead), FateOf(marker, ahead+1, ahead+1, ahead+1); old != Erased || next != Kept {
 		t.Errorf("got the fates %d and %d, want the stored event erased and a later one kept", old, next)
@@ -123,26 +130,32 @@ func TestADeviceFollowsItsFirstUser(t *testing.T) {
 	for seed := range uint64(30) {
 		w := newWorld(t)
 		rng := rand.New(rand.NewPCG(seed, 0))
+
 		first := make(map[string]*state.Link)
 		deleteAt := rng.IntN(20)
 		for round, time := range rng.Perm(20) {
 			if round == deleteAt {
 				do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("u0")})
 			}
+
 			l := linkOf(fmt.Sprint("d", rng.IntN(devices)), fmt.Sprint("u", rng.IntN(3)), int64(time))
 			if old := first[l.AnonymousId]; old == nil || l.Time < old.Time {
 				first[l.AnonymousId] = l
 			}
 			w.append(l)
 		}
+
 		owners := make(map[string]string)
 		marked := make(map[string]bool)
+
 		for _, l := range w.list(OpLinks).Links {
 			owners[l.AnonymousId] = l.UserId
 		}
+
 		for _, m := range w.list(OpMarkers).Markers {
 			marked[string(m.Hash)] = true
 		}
+
 		for i := range devices {
 			device := fmt.Sprint("d", i)
 			isRight := owners[device] == first[device].GetUserId()
@@ -167,6 +180,7 @@ func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
 			do[state.Forgotten](w, OpForget, &state.Forget{Partition: w.id, Hash: hashOf("u", rounds)})
 			do[state.Empty](w, OpReject, &state.Reject{Partition: w.id, Rejections: []*state.Rejection{{Reason: "bad"}}})
 			w.seal(w.list(OpFiles))
+
 			got := [...]int{len(w.read(0).Pages), len(w.list(OpFiles).Files), len(w.list(OpLinks).Links), len(w.list(OpMarkers).Markers), len(w.list(OpRejections).Rejections)}
 			if got != [...]int{rounds, rounds, rounds, rounds, rounds} {
 				t.Errorf("got %v pages, files, links, markers and rejections, want %d of each", got, rounds)
@@ -181,13 +195,16 @@ func TestALargePartitionIsDroppedInStepsAndRefusesLateCommands(t *testing.T) {
 	for i := range 2*deleteStep + 1 {
 		many = append(many, linkOf(fmt.Sprint(i), "ann", 1))
 	}
+
 	w.append(many...)
 	w.seal(w.list(OpFiles))
 	do[state.Empty](w, OpDrop, &state.Ref{Partition: w.id})
+
 	w.Pass(1)
 	if _, err := messagetest.Do[state.Empty](w.Cluster[0], OpAppend, &state.Append{Partition: w.id, Page: []byte("late")}); err == nil {
 		t.Error("a late page was stored")
 	}
+
 	if rows := w.Pass(day); rows != 0 {
 		t.Errorf("%d rows are left:\n%s", rows, w.Cluster[0].Dump())
 	}
@@ -204,5 +221,6 @@ func TestStoredFormatsStayTheSame(t *testing.T) {
 		do[state.Empty](w, OpReject, &state.Reject{Partition: w.id, Rejections: []*state.Rejection{{Reason: "bad"}}})
 		fsmtest.GoldenFile(t, file, w.Cluster[0].Dump())
 	}
+
 	messagetest.GoldenFields(t, state.File_holdfast_activitystate_v1_activity_proto, pagestate.File_holdfast_pagestate_v1_pages_proto)
 }

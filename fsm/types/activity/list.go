@@ -30,6 +30,7 @@ func list[T any, P message.Of[T]](v *fsm.View, t message.Table[T, P], q *state.L
 	if err != nil {
 		return nil, err
 	}
+
 	rows := into(found)
 	for _, key := range q.Only {
 		row, err := t.Borrow(v, string(q.Partition)+string(key))
@@ -40,9 +41,11 @@ func list[T any, P message.Of[T]](v *fsm.View, t message.Table[T, P], q *state.L
 			*rows = append(*rows, row)
 		}
 	}
+
 	if len(q.Only) > 0 {
 		return found, nil
 	}
+
 	size := 0
 	err = eachIn(v, t, string(q.Partition), string(q.After), func(rest string, row P) bool {
 		*rows = append(*rows, row)
@@ -75,10 +78,12 @@ func listLinks(v *fsm.View, q *state.List) (*state.Listed, error) {
 	if len(q.Only) == 0 {
 		return list(v, links, q, into)
 	}
+
 	owned := &state.List{Partition: q.Partition}
 	if len(q.After) == 0 {
 		owned.Only = slices.Clone(q.Only[1:])
 	}
+
 	err := eachIn(v, devices, string(q.Partition)+string(q.Only[0]), string(q.After), func(device string, _ *state.Empty) bool {
 		owned.Only = append(owned.Only, []byte(device))
 		return len(owned.Only) < devicesPerPage
@@ -89,6 +94,7 @@ func listLinks(v *fsm.View, q *state.List) (*state.Listed, error) {
 	if len(owned.Only) == 0 {
 		return readPartition(v, &state.Ref{Partition: q.Partition})
 	}
+
 	found, err := list(v, links, owned, into)
 	if err == nil && len(owned.Only) == devicesPerPage {
 		found.Next = owned.Only[devicesPerPage-1]
@@ -102,6 +108,7 @@ func listPartitions(v *fsm.View, q *state.Ids) (*state.Ids, error) {
 	if len(q.Ids) > 0 {
 		after = string(q.Ids[0])
 	}
+
 	err := partitions.Each(v, after, func(id string, _ *state.Partition) bool {
 		found.Ids = append(found.Ids, []byte(id))
 		return len(found.Ids) < PartitionsPerPage

@@ -51,6 +51,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	case key[0] == rejections.Prefix && rest == 2:
 		return rejections.Load(tx, key, value)
 	}
+
 	return message.ErrKey
 }
 
@@ -81,6 +82,7 @@ func checkPartitions(v *fsm.View) (problem error) {
 		}
 		return problem == nil
 	})
+
 	return errors.Join(err, problem)
 }
 
@@ -96,6 +98,7 @@ func checkLinks(v *fsm.View) error {
 		isSound = row != nil && key[pages.IDSize:] == string(l.AnonymousHash)
 		return isSound
 	})
+
 	err = errors.Join(err, problem, devices.Each(v, "", func(string, *state.Empty) bool {
 		unmatched--
 		return true

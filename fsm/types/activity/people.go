@@ -27,6 +27,7 @@ func FateOf(m *state.Marker, time, deviceTime, received int64) Fate {
 		// A batch that is repeated with its old sentAt gets a later corrected time, but keeps the time of its device.
 		return until != 0 && (time <= until || (deviceTime <= until && deviceTime > until-ClockSlack))
 	}
+
 	switch {
 	case covers(m.GetEraseUntil()):
 		return Erased
@@ -47,23 +48,28 @@ func link(tx *fsm.Tx, partition string, p *state.Partition, l *state.Link) error
 	if old != nil && cmp.Or(cmp.Compare(l.Time, old.Time), cmp.Compare(l.UserId, old.UserId)) >= 0 {
 		return nil
 	}
+
 	user, err := markers.Borrow(tx, partition+string(l.UserHash))
 	if err != nil {
 		return err
 	}
+
 	if FateOf(user, l.Time, l.DeviceTime, 0) != Kept { // the deletion did not know of this device
 		if old != nil && old.UserId != l.UserId { // a write key must not erase what belongs to another user
 			return nil
 		}
+
 		changed, err := extend(tx, partition, l.AnonymousHash, user)
 		if changed {
 			p.Marked++
 		}
 		return err
 	}
+
 	if old != nil {
 		devices.Delete(tx, partition+string(old.UserHash)+string(old.AnonymousHash))
 	}
+
 	countBytes(p, linkBytes(l)-linkBytes(old))
 	links.Keep(tx, partition+string(l.AnonymousHash), l)
 	devices.Keep(tx, partition+string(l.UserHash)+string(l.AnonymousHash), &state.Empty{})
@@ -76,6 +82,7 @@ func extend(tx *fsm.Tx, partition string, hash []byte, by *state.Marker) (change
 	if err != nil || (old.GetEraseUntil() >= by.EraseUntil && old.GetAnonymizeUntil() >= by.AnonymizeUntil) {
 		return false, err
 	}
+
 	markers.Keep(tx, partition+string(hash), &state.Marker{
 		Hash: hash, Alias: cmp.Or(by.Alias, old.GetAlias()),
 		EraseUntil: max(old.GetEraseUntil(), by.EraseUntil), AnonymizeUntil: max(old.GetAnonymizeUntil(), by.AnonymizeUntil),
@@ -92,20 +99,24 @@ func forget(tx *fsm.Tx, q *state.Forget) (*state.Forgotten, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	partition := string(q.Partition)
 	if !q.Continues {
 		if err := mark(tx, p, q); err != nil {
 			return nil, err
 		}
 	}
+
 	user, err := markers.Borrow(tx, partition+string(q.Hash))
 	if err != nil || user == nil {
 		return nil, cmp.Or(err, error(fsm.Errorf(fsm.Conflict, "the deletion was lost in a restore: repeat it")))
 	}
+
 	owned, err := firstKeys(tx, devices, partition+string(q.Hash), devicesPerForget)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, device := range owned {
 		if err := deleteLink(tx, partition, p, device); err != nil {
 			return nil, err
@@ -117,6 +128,7 @@ func forget(tx *fsm.Tx, q *state.Forget) (*state.Forgotten, error) {
 			return nil, err
 		}
 	}
+
 	p.Marked++
 	partitions.Keep(tx, partition, p)
 	wakeLeader(tx, q.Partition)
@@ -129,18 +141,21 @@ func mark(tx *fsm.Tx, p *state.Partition, q *state.Forget) error {
 	if err != nil {
 		return err
 	}
+
 	// A node or a device whose clock is ahead may have stored later events than the shard's time.
 	until := max(int64(tx.Now()), p.Latest)
 	wanted := &state.Marker{EraseUntil: until}
 	if q.Alias != "" {
 		wanted = &state.Marker{AnonymizeUntil: until, Alias: cmp.Or(old.GetAlias(), q.Alias)}
 	}
+
 	if _, err := extend(tx, partition, q.Hash, wanted); err != nil || len(q.AnonymousHash) == 0 {
 		return err
 	}
 	if err := deleteLink(tx, partition, p, string(q.AnonymousHash)); err != nil {
 		return err
 	}
+
 	_, err = extend(tx, partition, q.AnonymousHash, wanted)
 	return err
 }

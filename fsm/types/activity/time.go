@@ -69,6 +69,7 @@ func sweepDropped(tx *fsm.Tx, partition []byte) error {
 	if err != nil || p.GetDroppedUntil() == 0 {
 		return err
 	}
+
 	isEmpty, err := deleteSome(tx, string(partition))
 	switch {
 	case !isEmpty:
@@ -78,6 +79,7 @@ func sweepDropped(tx *fsm.Tx, partition []byte) error {
 	default:
 		partitions.Delete(tx, string(partition))
 	}
+
 	return err
 }
 
@@ -88,25 +90,31 @@ func deleteSome(tx *fsm.Tx, partition string) (isEmpty bool, _ error) {
 	blobIDs, filesErr := firstKeys(tx, files, partition, deleteStep)
 	owned, devicesErr := firstKeys(tx, devices, partition, deleteStep)
 	marked, markersErr := firstKeys(tx, markers, partition, deleteStep)
+
 	rejected, rejectionsErr := firstKeys(tx, rejections, partition, deleteStep)
 	if err := cmp.Or(filesErr, devicesErr, markersErr, rejectionsErr); err != nil {
 		return false, err
 	}
+
 	for _, blob := range blobIDs {
 		if err := dropFile(tx, partition, blob); err != nil {
 			return false, err
 		}
 	}
+
 	for _, hashes := range owned {
 		devices.Delete(tx, partition+hashes)
 		links.Delete(tx, partition+hashes[HashSize:])
 	}
+
 	for _, hash := range marked {
 		markers.Delete(tx, partition+hash)
 	}
+
 	for _, place := range rejected {
 		rejections.Delete(tx, partition+place)
 	}
+
 	hasNoPages, err := pages.Remove(tx, []byte(partition))
 	return hasNoPages && max(len(blobIDs), len(owned), len(marked), len(rejected)) < deleteStep, err
 }
@@ -116,6 +124,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	if blobs.Owns(key) {
 		return blobs.Rewind(tx, key, r)
 	}
+
 	return partitions.Rewind(tx, key, func(p *state.Partition) {
 		fsm.Move(r.Past, &p.OpenedAt, &p.MergedAt)
 		fsm.Move(r.Deadline, &p.DroppedUntil)

@@ -39,11 +39,14 @@ func add(tx *fsm.Tx, q *pb.AddRequest) (*pb.Change, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	delta := int64(1)
 	if q.Delta != nil {
 		delta = *q.Delta
 	}
+
 	sum := old.GetValue() + delta
+
 	// A sum that has wrapped around lies on the wrong side of the old value.
 	tooHigh := delta > 0 && sum < old.GetValue()
 	tooLow := delta < 0 && sum > old.GetValue()
@@ -55,10 +58,12 @@ func add(tx *fsm.Tx, q *pb.AddRequest) (*pb.Change, error) {
 	case q.Min != nil && sum < *q.Min, q.Max != nil && sum > *q.Max:
 		return changeOf(old, false), nil
 	}
+
 	next := &pb.StoredCounter{Value: sum, ExpiresAtMs: old.GetExpiresAtMs()}
 	if old == nil {
 		next.ExpiresAtMs = expiry(tx, q.Ttl)
 	}
+
 	rows.Put(tx, q.Key, next)
 	return changeOf(next, true), nil
 }
@@ -71,6 +76,7 @@ func set(tx *fsm.Tx, q *pb.SetRequest) (*pb.Change, error) {
 	if q.IfValue != nil && *q.IfValue != old.GetValue() {
 		return changeOf(old, false), nil
 	}
+
 	next := &pb.StoredCounter{Value: q.GetValue(), ExpiresAtMs: expiry(tx, q.Ttl)}
 	rows.Put(tx, q.Key, next)
 	return changeOf(next, true), nil

@@ -41,9 +41,11 @@ func TestAnExpiredCounterLeavesNothingBehind(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if got := s.Expiries(); got != 1 {
 		t.Errorf("got %d entries in the expiry index, want 1", got)
 	}
+
 	s.Now += 1000
 	s.Sweep()
 	if s.Rows() != 0 || s.Expiries() != 0 {

@@ -102,16 +102,20 @@ func change(tx *fsm.Tx, f *state.File, edit func()) error {
 	share := tallyOf(f)
 	wasReady := StateOf(f) == pb.Ready
 	edit()
+
 	if f.Announce && !wasReady && StateOf(f) == pb.Ready {
 		notify(tx, f, pb.EventReady)
 	}
+
 	reindex(tx, keys, indexKeys(f))
 	if err := countAsPending(tx, f); err != nil {
 		return err
 	}
+
 	if err := retally(tx, f.Space, share, tallyOf(f)); err != nil {
 		return err
 	}
+
 	save(tx, f)
 	return nil
 }
@@ -123,10 +127,12 @@ func save(tx *fsm.Tx, f *state.File) {
 		todos.Delete(tx, string(f.Id))
 		return
 	}
+
 	if at := nextSweep(f, tx.Now()); at != 0 && (f.SweepAt == 0 || at < f.SweepAt) {
 		f.SweepAt = at
 		tx.ExpireAt(append([]byte{files.Prefix}, f.Id...), fsm.Time(at))
 	}
+
 	files.Keep(tx, string(f.Id), f)
 }
 
@@ -150,9 +156,11 @@ func update(tx *fsm.Tx, q *state.Update) (*state.File, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := checkTimes(tx, f, q); err != nil {
 		return nil, err
 	}
+
 	return f, change(tx, f, func() {
 		for _, field := range q.Fields {
 			switch field {
@@ -178,6 +186,7 @@ func checkTimes(tx *fsm.Tx, f *state.File, q *state.Update) error {
 	setsExpiry := slices.Contains(q.Fields, FieldExpiresAt)
 	setsRetention := slices.Contains(q.Fields, FieldRetainUntil)
 	expiry := q.Changes.ExpiresAt
+
 	postpones := f.ExpiresAt != 0 && (expiry == 0 || expiry > f.ExpiresAt)
 	shortens := f.RetainUntil > int64(tx.Now()) && q.Changes.RetainUntil < f.RetainUntil
 	switch {
@@ -190,6 +199,7 @@ func checkTimes(tx *fsm.Tx, f *state.File, q *state.Update) error {
 	case setsRetention && shortens && !pattern.Allows(q.AdminOf, f.Space):
 		return fsm.Errorf(fsm.Conflict, "only an admin of the space can make retain_until earlier")
 	}
+
 	return nil
 }
 
@@ -199,12 +209,14 @@ func deleteFile(tx *fsm.Tx, ref *state.Ref) (*state.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	isUnattached := exists(f, tx.Now()) && !isListed(f) && f.Deadline != 0
 	if namesCaller := ref.User != "" || len(ref.Spaces) > 0; namesCaller || !isUnattached {
 		if f, err = findOwn(tx, ref); err != nil {
 			return nil, err
 		}
 	}
+
 	if f.RetainUntil > int64(tx.Now()) {
 		return nil, fsm.Errorf(fsm.Conflict, "the file must be kept until its retain_until")
 	}
@@ -216,6 +228,7 @@ func remove(tx *fsm.Tx, f *state.File) error {
 	if err := removeDerived(tx, f); err != nil {
 		return err
 	}
+
 	return change(tx, f, func() {
 		wasServed := IsComplete(f)
 		releaseKey(tx, f)
@@ -223,6 +236,7 @@ func remove(tx *fsm.Tx, f *state.File) error {
 		f.Deadline = 0
 		f.ExpiresAt = 0
 		f.CheckAt = 0
+
 		// The row may stay for days if the webhook is down, so it keeps nothing personal.
 		f.Name = ""
 		f.Owner = ""
@@ -234,6 +248,7 @@ func remove(tx *fsm.Tx, f *state.File) error {
 		f.Shares = nil
 		f.Head = nil
 		f.HashState = nil
+
 		if wasServed {
 			notify(tx, f, pb.EventDeleted)
 		}

@@ -93,12 +93,14 @@ func TestAnUploadLastsWhileBytesArriveAndAnAbandonedOneLeavesNothing(t *testing.
 	w.create(abandoned, 4)
 	w.append(abandoned, 0, 4)
 	w.stage(abandoned) // its node has crashed
+
 	for offset := range int64(4) {
 		w.Pass(Day - 1)
 		if !w.append(slow, offset, 4).Accepted {
 			t.Fatalf("the byte at %d was refused", offset)
 		}
 	}
+
 	if got := w.append(abandoned, 1, 4); got.File != nil {
 		t.Errorf("got the abandoned upload {%v}, want none", got.File)
 	}
@@ -116,15 +118,18 @@ func TestRandomCommandsKeepOffsetsAndLeaveNoOrphan(t *testing.T) {
 	for seed := range uint64(20) {
 		w := newWorld(t)
 		rng := rand.New(rand.NewPCG(seed, 0))
+
 		offsets := make(map[int]int64)
 		for i := range count {
 			w.create(idOf(i), size)
 			offsets[i] = 0
 		}
+
 		for round := range 80 {
 			i := rng.IntN(count)
 			ref := &state.Ref{File: idOf(i)}
 			want, exists := offsets[i]
+
 			switch rng.IntN(12) {
 			case 0:
 				if _, err := try[state.Empty](w, OpDelete, ref); (err == nil) != exists {
@@ -151,6 +156,7 @@ func TestRandomCommandsKeepOffsetsAndLeaveNoOrphan(t *testing.T) {
 				}
 			}
 		}
+
 		if rows := w.passDays(DaysKept + 1); rows != 0 {
 			t.Fatalf("seed %d: %d rows are left:\n%s", seed, rows, w.Cluster[0].Dump())
 		}
@@ -172,8 +178,10 @@ func TestUploadsAndUsageSurviveSplitsAndRestores(t *testing.T) {
 					t.Fatalf("the byte at %d was accepted: %v", offset, got.Accepted)
 				}
 			}
+
 			offset++
 			usage := &state.Usage{}
+
 			day := &state.Day{}
 			found := 0
 			for _, s := range c {
@@ -185,6 +193,7 @@ func TestUploadsAndUsageSurviveSplitsAndRestores(t *testing.T) {
 				page, _ := messagetest.Do[state.Found](s, OpSearch, &state.Search{Space: "s", Tag: "t", Limit: count})
 				found += len(page.Files)
 			}
+
 			want := &state.Usage{Uploading: count, OtherBytes: count * size}
 			if offset >= size {
 				want = &state.Usage{Types: []*state.TypeUsage{{ContentType: "text/plain", Files: count, Bytes: count * size}}}
@@ -214,6 +223,7 @@ func TestOnlyARequestThatKnowsOfADeletionCanUseTheKeyAgain(t *testing.T) {
 	late := inSlotOf(first, "late")
 	w.createKeyed(first, nil)
 	do[state.Empty](w, OpDelete, &state.Ref{File: first})
+
 	w.Pass(fsm.MaxDeadline)
 	if w.createKeyed(late, nil) {
 		t.Error("a request from before the deletion has created a file")
@@ -221,14 +231,17 @@ func TestOnlyARequestThatKnowsOfADeletionCanUseTheKeyAgain(t *testing.T) {
 	if !w.createKeyed(second, do[state.File](w, OpKeyed, &state.Ref{File: keyOf(first)}).Id) {
 		t.Error("a request from after the deletion has created no file")
 	}
+
 	w.Pass(tombstoneLifetime)
 	if got := do[state.File](w, OpKeyed, &state.Ref{File: keyOf(first)}); !bytes.Equal(got.Id, second) {
 		t.Errorf("after the time of the tombstone, the key has the file {%v}, want the second", got)
 	}
+
 	do[state.Empty](w, OpDelete, &state.Ref{File: second})
 	if w.createKeyed(late, first) {
 		t.Error("a request from between two deletions has created a file")
 	}
+
 	if rows := w.passDays(DaysKept + 1); rows != 0 {
 		t.Errorf("%d rows are left:\n%s", rows, w.Cluster[0].Dump())
 	}
@@ -239,6 +252,7 @@ func TestADeletionLeavesNoTombstoneWhileANodeIsOlder(t *testing.T) {
 	first := idOf("first")
 	w.Cluster[0].Level = tombstoneLevel - 1
 	w.createKeyed(first, nil)
+
 	do[state.Empty](w, OpDelete, &state.Ref{File: first})
 	if !w.createKeyed(inSlotOf(first, "second"), nil) {
 		t.Error("a creation was refused that an older node accepts")
@@ -252,17 +266,20 @@ func TestATombstoneSurvivesSplitsAndRestoresAndThenExpires(t *testing.T) {
 		return func(c messagetest.Cluster) {
 			w.Cluster = c
 			round++
+
 			for i := range 12 {
 				id := idOf(i)
 				if round == 1 {
 					w.createKeyed(id, nil)
 					do[state.Empty](w, OpDelete, &state.Ref{File: id})
 				}
+
 				_, err := try[state.File](w, OpKeyed, &state.Ref{File: keyOf(id)})
 				if isKept := err == nil; isKept != (round <= 3) {
 					t.Fatalf("round %d: the search for a tombstone got the error %v", round, err)
 				}
 			}
+
 			if round == 3 {
 				w.Pass(tombstoneLifetime)
 			}
@@ -275,12 +292,15 @@ func TestALargeFileIsDroppedInSteps(t *testing.T) {
 	w := newWorld(t)
 	id := idOf("large")
 	w.create(id, size)
+
 	for offset := range int64(size) {
 		w.append(id, offset, size)
 	}
+
 	if got := do[state.File](w, OpFile, &state.Ref{File: id}).Segments[0].Pages; fmt.Sprint(got) != "[0 64 128]" {
 		t.Errorf("got pages at %v, want one for each 64 parts", got)
 	}
+
 	do[state.Empty](w, OpDelete, &state.Ref{File: id})
 	w.Pass(fsm.Time(1))
 	if got := do[state.Appended](w, OpRow, &state.Ref{File: id}).File; len(got.Segments) != 0 || got.Owner != "" {

@@ -18,6 +18,7 @@ func findKeyed(r message.Reader, key []byte) (*state.File, error) {
 	if len(key) == 0 {
 		return nil, nil
 	}
+
 	row, err := keyed.Borrow(r, string(key))
 	if row == nil {
 		return nil, err
@@ -44,11 +45,13 @@ func releaseKey(tx *fsm.Tx, f *state.File) {
 	if len(f.Key) == 0 {
 		return
 	}
+
 	if tx.Level() >= tombstoneLevel {
 		// A node may still have the command of an attempt that its caller has given up and repeated elsewhere.
 		keyed.Put(tx, string(f.Key), &state.Keyed{File: f.Id, KeepUntil: int64(tx.Now()) + tombstoneLifetime})
 	} else {
 		keyed.Delete(tx, string(f.Key))
 	}
+
 	f.Key = nil
 }

@@ -55,6 +55,7 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if len(key) < 2 {
 		return message.ErrKey
 	}
+
 	switch table, k := key[0], string(key[1:]); {
 	case table == files.Prefix:
 		return loadFile(tx, k, value)
@@ -79,11 +80,13 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		if err != nil || !from.Heir {
 			return err
 		}
+
 		sum, err := days.Borrow(tx, k)
 		MergeDay(part, sum)
 		days.Keep(tx, k, part)
 		return err
 	}
+
 	return message.ErrKey
 }
 
@@ -92,11 +95,13 @@ func loadFile(tx *fsm.Tx, id string, value []byte) error {
 	if err != nil {
 		return err
 	}
+
 	awaitsJoin := f.Kind == state.Kind_PARTIAL && f.Phase == state.Phase_FINISHED && !f.Joined
 	needsOneSegment := f.Phase == state.Phase_UPLOADING || awaitsJoin
 	if len(id) != IDSize || id != string(f.Id) || (needsOneSegment && len(f.Segments) != 1) {
 		return message.ErrKey
 	}
+
 	files.Keep(tx, id, f)
 	return nil
 }
@@ -119,6 +124,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 	if err := errors.Join(err, problem, in.addTombstones()); err != nil {
 		return err
 	}
+
 	return errors.Join(
 		in.expect(pages.Prefix, in.pages), in.expect(todos.Prefix, in.todos), in.expect(index.Prefix, in.keys),
 		in.expect(keyed.Prefix, in.keyed), blobs.Check(in.view, in.blobs),
@@ -142,6 +148,7 @@ func (in *inventory) add(f *state.File) error {
 		}
 		size += segment.Size
 	}
+
 	if bytesOf(f) != (tally{}) && size != f.Offset {
 		return fmt.Errorf("a file has the offset %d, but parts of %d bytes", f.Offset, size)
 	}
@@ -151,16 +158,19 @@ func (in *inventory) add(f *state.File) error {
 	if len(f.Key) > 0 {
 		in.keyed++
 	}
+
 	hasWork := f.Notice != "" || slices.ContainsFunc(f.Steps, isOpen)
 	if hasWork && !f.Todo && f.CheckAt == 0 {
 		return errors.New("a file has work that no leader will look at")
 	}
+
 	if f.Kind == state.Kind_DERIVED && f.Phase == state.Phase_FINISHED {
 		parent, err := files.Borrow(in.view, string(f.Parent))
 		if parent.GetPhase() != state.Phase_FINISHED || !slices.Equal(DerivedOf(parent, f.Name).GetId(), f.Id) {
 			return errors.Join(err, errors.New("a derived file belongs to no file"))
 		}
 	}
+
 	for _, key := range indexKeys(f) {
 		in.keys++
 		if row, err := index.Borrow(in.view, key); row == nil {
@@ -180,6 +190,7 @@ func (in *inventory) addSegment(segment *state.Segment) error {
 		if page == nil || start != offset {
 			return errors.Join(err, errPages)
 		}
+
 		for _, part := range page.Parts {
 			if _, isTaken := in.blobs[string(part.Blob)]; isTaken {
 				return errPages
@@ -188,6 +199,7 @@ func (in *inventory) addSegment(segment *state.Segment) error {
 			offset += part.Size
 		}
 	}
+
 	if offset != segment.Size {
 		return errPages
 	}
@@ -201,10 +213,12 @@ func (in *inventory) expect(table byte, want int) error {
 		return err
 	}
 	defer it.Close()
+
 	got := 0
 	for it.Next() {
 		got++
 	}
+
 	if it.Err() == nil && got != want {
 		return fmt.Errorf("the table %c has %d rows, want %d", table, got, want)
 	}

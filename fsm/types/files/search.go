@@ -38,6 +38,7 @@ func indexKeys(f *state.File) (keys []string) {
 	if !isListed(f) || f.Phase == state.Phase_DELETED {
 		return nil
 	}
+
 	cursor := string(CursorOf(f))
 	add := func(by byte, values ...string) {
 		for _, value := range values {
@@ -46,6 +47,7 @@ func indexKeys(f *state.File) (keys []string) {
 			}
 		}
 	}
+
 	add(byNothing, "")
 	add(byOwner, f.Owner)
 	add(byTag, f.Tags...)
@@ -63,6 +65,7 @@ func reindex(tx *fsm.Tx, before, after []string) {
 			index.Delete(tx, key)
 		}
 	}
+
 	for _, key := range after {
 		if _, exists := slices.BinarySearch(before, key); !exists {
 			index.Keep(tx, key, &state.Empty{})
@@ -106,6 +109,7 @@ func search(v *fsm.View, q *state.Search) (*state.Found, error) {
 		return nil, err
 	}
 	defer it.Close()
+
 	found := &state.Found{}
 	var last []byte
 	for seen, size := 0, 0; it.Next(); seen++ {
@@ -113,16 +117,19 @@ func search(v *fsm.View, q *state.Search) (*state.Found, error) {
 			found.Last = last
 			break
 		}
+
 		key := it.Key()
 		last = bytes.Clone(key[len(key)-CursorSize:])
 		f, err := files.Borrow(v, string(last[CursorSize-IDSize:]))
 		if err != nil {
 			return nil, err
 		}
+
 		if exists(f, v.Now()) && matches(f, q) {
 			found.Files = append(found.Files, f)
 			size += f.SizeVT()
 		}
 	}
+
 	return found, it.Err()
 }

@@ -36,10 +36,12 @@ func addShare(tx *fsm.Tx, q *state.AddShare) (*state.Share, error) {
 	if f.Phase == state.Phase_REFUSED {
 		return nil, fsm.Errorf(fsm.Conflict, "the file was refused, and has no content")
 	}
+
 	usable := slices.DeleteFunc(slices.Clone(f.Shares), func(s *state.Share) bool { return !IsUsable(s, tx.Now()) })
 	if len(usable) >= maxShares {
 		return nil, fsm.Errorf(fsm.Conflict, "the file has %d shares: delete one first", maxShares)
 	}
+
 	share := &state.Share{Id: q.Share, ExpiresAt: int64(tx.Now()) + q.Lifetime, MaxDownloads: q.MaxDownloads}
 	f.Shares = append(usable, share)
 	save(tx, f)
@@ -52,6 +54,7 @@ func dropShare(tx *fsm.Tx, q *state.ShareRef) (*state.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	f.Shares = slices.DeleteFunc(f.Shares, func(s *state.Share) bool { return bytes.Equal(s.Id, q.Share) })
 	save(tx, f)
 	return &state.Empty{}, nil
@@ -73,6 +76,7 @@ func useShare(tx *fsm.Tx, q *state.ShareRef) (*state.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	ShareOf(f, q.Share).Downloads++
 	save(tx, f)
 	return &state.Empty{}, nil

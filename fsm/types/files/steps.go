@@ -59,6 +59,7 @@ func report(tx *fsm.Tx, q *state.Report) (*state.File, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	step := StepOf(f, q.Step.Name)
 	switch {
 	case step == nil:
@@ -69,21 +70,25 @@ func report(tx *fsm.Tx, q *state.Report) (*state.File, error) {
 	case isOpen(step) && !slices.Contains(DueSteps(f), step):
 		return nil, fsm.Errorf(fsm.Conflict, "the step must wait for the scan")
 	}
+
 	words := slices.Compact(slices.Sorted(slices.Values(slices.Concat(f.Words, q.Words))))
 	if len(words) > maxWords {
 		return nil, fsm.Errorf(fsm.Invalid, "with the words of other steps, the file would have more than %d", maxWords)
 	}
+
 	if differs(f.ExpectedSha256, q.Sha256) {
 		if err := refuse(tx, f, ReasonDigest); err != nil {
 			return nil, err
 		}
 	}
+
 	return f, change(tx, f, func() {
 		step.State = q.Step.State
 		step.Reason = q.Step.Reason
 		step.Metadata = q.Step.Metadata
 		step.Abandoned = q.Step.Abandoned
 		f.Words = words
+
 		switch step.Name {
 		case pb.Digest:
 			f.Sha256 = q.Sha256
@@ -91,6 +96,7 @@ func report(tx *fsm.Tx, q *state.Report) (*state.File, error) {
 			f.Scan = q.Scan
 			wake(tx, f)
 		}
+
 		if q.Scan == pb.Infected {
 			f.Reason = "the scan has found " + step.Reason
 		}
@@ -119,12 +125,14 @@ func checked(tx *fsm.Tx, q *state.Checked) (*state.Empty, error) {
 	if err != nil || f == nil {
 		return &state.Empty{}, err
 	}
+
 	for _, started := range q.Started {
 		if s := StepOf(f, started.Name); s != nil && isOpen(s) {
 			s.State = pb.Running
 			s.Task = started.Task
 		}
 	}
+
 	if q.Noticed == f.Notice {
 		before := tallyOf(f)
 		f.Notice = ""
@@ -132,6 +140,7 @@ func checked(tx *fsm.Tx, q *state.Checked) (*state.Empty, error) {
 			return nil, err
 		}
 	}
+
 	if q.Revision == f.Revision {
 		f.Todo = false
 		todos.Delete(tx, string(f.Id))
@@ -141,6 +150,7 @@ func checked(tx *fsm.Tx, q *state.Checked) (*state.Empty, error) {
 			f.CheckAt = now + min(max(age/4, minCheck), maxCheck)
 		}
 	}
+
 	save(tx, f)
 	return &state.Empty{}, nil
 }

@@ -64,6 +64,7 @@ func sweepFile(tx *fsm.Tx, id string) error {
 	if err != nil || f == nil || f.SweepAt > now { // then the index has another entry for that time
 		return err
 	}
+
 	f.SweepAt = 0
 	if end := EndOf(f); end != 0 && end <= now {
 		return remove(tx, f)
@@ -71,11 +72,13 @@ func sweepFile(tx *fsm.Tx, id string) error {
 	if f.CheckAt != 0 && f.CheckAt <= now {
 		wake(tx, f)
 	}
+
 	if hasGarbage(f) {
 		if err := dropLastPage(tx, f); err != nil {
 			return err
 		}
 	}
+
 	save(tx, f)
 	return nil
 }
@@ -94,6 +97,7 @@ func dropLastPage(tx *fsm.Tx, f *state.File) error {
 		if err != nil {
 			return err
 		}
+
 		for _, part := range page.GetParts() {
 			if inject.On(inject.OrphanBlob) {
 				break
@@ -102,6 +106,7 @@ func dropLastPage(tx *fsm.Tx, f *state.File) error {
 				return err
 			}
 		}
+
 		pages.Delete(tx, key)
 		segment.Size = segment.Pages[last]
 		segment.Pages = segment.Pages[:last]
@@ -120,6 +125,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 			fsm.Move(r.Date, &f.RetainUntil)
 			fsm.Move(r.Deadline, &f.Deadline, &f.CheckAt, &f.SweepAt)
 			fsm.Move(r.Past, &f.CreatedAt, &f.FinishedAt, &f.NoticeSince, &f.ExpirySetAt)
+
 			for _, s := range f.Shares {
 				fsm.Move(r.Deadline, &s.ExpiresAt)
 			}
@@ -129,5 +135,6 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	case days.Prefix:
 		return days.Rewind(tx, key, func(d *state.Day) { fsm.Move(r.Deadline, &d.KeepUntil) })
 	}
+
 	return blobs.Rewind(tx, key, r)
 }

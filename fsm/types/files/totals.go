@@ -52,6 +52,7 @@ func Merge(sum, part *state.Usage) {
 	sum.OtherBytes += part.GetOtherBytes()
 	sum.Uploading += part.GetUploading()
 	sum.Notices += part.GetNotices()
+
 	for _, t := range part.GetTypes() {
 		i := slices.IndexFunc(sum.Types, func(other *state.TypeUsage) bool { return other.ContentType == t.ContentType })
 		if i < 0 {
@@ -61,6 +62,7 @@ func Merge(sum, part *state.Usage) {
 		sum.Types[i].Files += t.Files
 		sum.Types[i].Bytes += t.Bytes
 	}
+
 	sum.Types = slices.DeleteFunc(sum.Types, func(t *state.TypeUsage) bool { return t.Files == 0 && t.Bytes == 0 })
 }
 
@@ -80,9 +82,11 @@ func addUsage(tx *fsm.Tx, space string, parts ...*state.Usage) error {
 	if sum == nil {
 		sum = &state.Usage{}
 	}
+
 	for _, part := range parts {
 		Merge(sum, part)
 	}
+
 	if sum.SizeVT() == 0 {
 		usages.Delete(tx, space)
 	} else {
@@ -100,6 +104,7 @@ func countDay(tx *fsm.Tx, f *state.File, count func(*state.Day)) error {
 	if f.Kind != state.Kind_WHOLE {
 		return nil
 	}
+
 	today := uint32(tx.Now() / Day)
 	d, err := days.Get(tx, dayKey(f.Space, today))
 	if err != nil {
@@ -108,6 +113,7 @@ func countDay(tx *fsm.Tx, f *state.File, count func(*state.Day)) error {
 	if d == nil {
 		d = &state.Day{Day: today, KeepUntil: int64(today+DaysKept) * Day}
 	}
+
 	count(d)
 	days.Put(tx, dayKey(f.Space, today), d)
 	return nil

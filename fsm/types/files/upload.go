@@ -39,18 +39,22 @@ func create(tx *fsm.Tx, q *state.Create) (*state.File, error) {
 	if isTombstone(old) && !bytes.Equal(old.Id, q.Replaces) { // the request is older than the deletion, and must not undo it
 		return old, nil
 	}
+
 	partials, err := findPartials(tx, f, q.Partials)
 	if err != nil {
 		return nil, err
 	}
+
 	if old != nil && !isTombstone(old) { // it has expired, and must give up the key
 		if err := remove(tx, old); err != nil {
 			return nil, err
 		}
 	}
+
 	if len(f.Key) > 0 {
 		keyed.Keep(tx, string(f.Key), &state.Keyed{File: f.Id})
 	}
+
 	for _, partial := range partials {
 		// It stays without its bytes, so that a repeated request finds it.
 		err := change(tx, partial, func() {
@@ -63,20 +67,24 @@ func create(tx *fsm.Tx, q *state.Create) (*state.File, error) {
 			return nil, err
 		}
 	}
+
 	if len(partials) == 0 {
 		f.Segments = []*state.Segment{{Upload: f.Id}}
 	}
+
 	f.CreatedAt, f.Position, f.Deadline = now, now, now+lifetimeOf(f)
 	reindex(tx, nil, indexKeys(f))
 	if err := retally(tx, f.Space, tally{}, tallyOf(f)); err != nil {
 		return nil, err
 	}
+
 	if err := countDay(tx, f, func(d *state.Day) { d.Started++ }); err != nil {
 		return nil, err
 	}
 	if q.Ending != nil {
 		return f, finish(tx, f, q.Ending)
 	}
+
 	save(tx, f)
 	return f, nil
 }
@@ -103,9 +111,11 @@ func findPartials(tx *fsm.Tx, f *state.File, ids [][]byte) (partials []*state.Fi
 		case p.Joined || slices.Contains(partials, p):
 			return nil, fsm.Errorf(fsm.Invalid, "a partial upload can be joined only once")
 		}
+
 		partials = append(partials, p)
 		allPages += len(p.Segments[0].Pages)
 	}
+
 	if allPages > maxPages {
 		return nil, fsm.Errorf(fsm.Invalid, "cannot join the uploads: %s", reasonParts)
 	}
@@ -123,24 +133,28 @@ func appendPart(tx *fsm.Tx, q *state.Append) (*state.Appended, error) {
 	if !continues(f, q) {
 		return &state.Appended{File: f}, blobs.Discard(tx, q.Part.GetBlob())
 	}
+
 	refusal := q.Refusal
 	if refusal == "" && q.Part != nil {
 		if refusal, err = addPart(tx, f, q.Part); err != nil {
 			return nil, err
 		}
 	}
+
 	if refusal != "" {
 		if err := blobs.Discard(tx, q.Part.GetBlob()); err != nil {
 			return nil, err
 		}
 		return &state.Appended{File: f, Accepted: true}, refuse(tx, f, refusal)
 	}
+
 	err = change(tx, f, func() {
 		f.Offset += q.Part.GetSize()
 		f.HashState = q.HashState
 		f.Head = q.Head
 		f.ContentType = q.ContentType
 		f.Deadline = int64(tx.Now()) + lifetimeOf(f)
+
 		if q.Length != nil {
 			f.Size = *q.Length
 			f.Deferred = false
@@ -149,6 +163,7 @@ func appendPart(tx *fsm.Tx, q *state.Append) (*state.Appended, error) {
 	if err == nil && q.Ending != nil {
 		err = finish(tx, f, q.Ending)
 	}
+
 	return &state.Appended{File: f, Accepted: true}, err
 }
 
@@ -157,15 +172,18 @@ func continues(f *state.File, q *state.Append) bool {
 	if f.Phase != state.Phase_UPLOADING || f.Offset != q.Offset {
 		return false
 	}
+
 	size := f.Size
 	deferred := f.Deferred
 	if q.Length != nil {
 		size = *q.Length
 		deferred = false
 	}
+
 	if !f.Deferred && size != f.Size {
 		return false
 	}
+
 	end := q.Offset + q.Part.GetSize()
 	if deferred {
 		return q.Ending == nil
@@ -177,11 +195,13 @@ func continues(f *state.File, q *state.Append) bool {
 func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (refusal string, err error) {
 	segment := f.Segments[0]
 	var page *state.Page
+
 	if count := len(segment.Pages); count > 0 {
 		if page, err = pages.Borrow(tx, pageKey(f.Id, count-1)); err != nil {
 			return "", err
 		}
 	}
+
 	needsPage := page == nil || len(page.Parts) == PartsPerPage
 	if needsPage && len(segment.Pages) == maxPages {
 		return reasonParts, nil
@@ -189,6 +209,7 @@ func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (refusal string, err e
 	if inject.On(inject.LosePart) {
 		return "", blobs.Discard(tx, part.Blob)
 	}
+
 	kept, err := blobs.Keep(tx, part.Blob, part.Size)
 	if err != nil {
 		return "", err
@@ -196,10 +217,12 @@ func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (refusal string, err e
 	if !kept {
 		return "", fsm.Errorf(fsm.Exhausted, "the bytes of a part are no longer stored: send them again")
 	}
+
 	if needsPage {
 		page = &state.Page{}
 		segment.Pages = append(segment.Pages, segment.Size)
 	}
+
 	page.Parts = append(page.Parts, part)
 	segment.Size += part.Size
 	pages.Keep(tx, pageKey(f.Id, len(segment.Pages)-1), page)
@@ -211,6 +234,7 @@ func refuse(tx *fsm.Tx, f *state.File, reason string) error {
 	if err := removeDerived(tx, f); err != nil {
 		return err
 	}
+
 	return change(tx, f, func() {
 		f.Phase, f.Reason, f.Deadline = state.Phase_REFUSED, reason, int64(tx.Now())+UploadLifetime
 		f.HashState = nil
@@ -230,15 +254,18 @@ func finish(tx *fsm.Tx, f *state.File, end *state.Ending) error {
 	if differs(f.ExpectedSha256, end.Sha256) {
 		return refuse(tx, f, ReasonDigest)
 	}
+
 	now := int64(tx.Now())
 	err := change(tx, f, func() {
 		f.Phase = state.Phase_FINISHED
 		f.FinishedAt = now
 		f.Sha256 = end.Sha256
 		f.HashState = nil
+
 		if f.Kind != state.Kind_WHOLE {
 			return
 		}
+
 		f.Deadline = 0
 		f.Steps = end.Steps
 		f.Announce = end.Announce
@@ -246,6 +273,7 @@ func finish(tx *fsm.Tx, f *state.File, end *state.Ending) error {
 			f.ExpiresAt = now + end.Lifetime
 			f.ExpirySetAt = now
 		}
+
 		if slices.ContainsFunc(f.Steps, isOpen) {
 			wake(tx, f)
 		}
@@ -253,9 +281,11 @@ func finish(tx *fsm.Tx, f *state.File, end *state.Ending) error {
 	if err != nil {
 		return err
 	}
+
 	if f.Kind == state.Kind_DERIVED {
 		return attach(tx, f)
 	}
+
 	return countDay(tx, f, func(d *state.Day) {
 		d.Finished++
 		d.Bytes += f.Size
@@ -283,6 +313,7 @@ func attach(tx *fsm.Tx, f *state.File) error {
 	if !exists(parent, tx.Now()) || !IsComplete(parent) || len(parent.Derived) == maxDerived {
 		return refuse(tx, f, reasonParent)
 	}
+
 	parent.Derived = append(parent.Derived, &state.Derived{Name: f.Name, Id: f.Id, Size: f.Size, ContentType: f.ContentType})
 	save(tx, parent)
 	return change(tx, f, func() { f.Deadline = 0 })

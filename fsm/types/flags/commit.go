@@ -21,16 +21,20 @@ func commit(tx *fsm.Tx, q *pb.Commit) (*pb.Receipt, error) {
 	if err := p.read(); err != nil {
 		return nil, err
 	}
+
 	receipt, err := p.execute()
 	if err != nil {
 		return nil, err
 	}
+
 	for i := range q.Chunks {
 		chunks.Delete(tx, chunkKey(q.Upload, i))
 	}
+
 	if p.set.Revision > 0 {
 		sets.Keep(tx, q.Set, p.set)
 	}
+
 	totals.Keep(tx, "", p.all)
 	return receipt, nil
 }
@@ -42,11 +46,13 @@ func (p *pending) read() (err error) {
 	if p.set, err = Set(p.tx, p.Set); err != nil {
 		return err
 	}
+
 	if p.Chunks > 0 {
 		if err := p.assemble(); err != nil {
 			return err
 		}
 	}
+
 	p.before = make([]*pb.Version, len(p.Edits))
 	for i, e := range p.Edits {
 		if p.before[i], err = VersionAt(p.tx, p.Set, e.Item, Latest); err != nil {
@@ -56,6 +62,7 @@ func (p *pending) read() (err error) {
 			e.Definition = p.before[i].GetDefinition()
 		}
 	}
+
 	return nil
 }
 
@@ -72,10 +79,12 @@ func (p *pending) assemble() error {
 		}
 		data = append(data, c.Data...)
 	}
+
 	var staged pb.Commit
 	if staged.UnmarshalVT(data) != nil {
 		return fsm.Errorf(fsm.Invalid, "the staged change is malformed")
 	}
+
 	p.Edits = staged.Edits
 	p.all.StagedBytes -= int64(len(data))
 	return nil
@@ -86,12 +95,15 @@ func (p *pending) execute() (*pb.Receipt, error) {
 		p.endTurn()
 		return first, err
 	}
+
 	parent, err := Set(p.tx, p.Parent)
 	if err != nil {
 		return nil, err
 	}
+
 	now := int64(p.tx.Now())
 	receipt := &pb.Receipt{Revision: p.Base, Edits: uint32(len(p.Edits)), Refusal: p.Refusal}
+
 	switch {
 	case len(p.Edits) == 0:
 	case p.set.WriterUntil > now && p.set.Writer != p.Writer && p.Isolation != pb.Isolation_ISOLATION_KILL:
@@ -111,6 +123,7 @@ func (p *pending) execute() (*pb.Receipt, error) {
 		}
 		receipt.Revision = p.set.Revision
 	}
+
 	p.endTurn()
 	receipt.Sequence = p.all.Sequence
 	if p.Request != "" {
@@ -136,6 +149,7 @@ func (p *pending) stale() bool {
 	case pb.Isolation_ISOLATION_ITEMS:
 		newest = max(newest, p.set.Barrier)
 	}
+
 	for _, v := range p.before {
 		newest = max(newest, v.GetRevision())
 	}
@@ -151,6 +165,7 @@ func (p *pending) reserve() error {
 		count += int64(min(after, 1) - min(before, 1))
 		bytes += int64(after - before)
 	}
+
 	used := p.all.Used
 	most := p.Capacity
 	isNew := p.set.Revision == 0 || p.set.Retired
@@ -166,10 +181,12 @@ func (p *pending) reserve() error {
 	case used.HistoryBytes > most.GetHistoryBytes() && p.grows():
 		return fsm.Errorf(fsm.Exhausted, "the history of flags and segments has more than %d bytes: delete some, which are then forgotten after a day", most.GetHistoryBytes())
 	}
+
 	if isNew {
 		p.set.Retired = false
 		used.Sets++
 	}
+
 	used.Items += count
 	used.Bytes += bytes
 	return nil
@@ -191,17 +208,21 @@ func (p *pending) write() error {
 	p.set.Sequence = p.all.Sequence
 	p.tx.Set(sequenceKey(p.set.Sequence), []byte(p.Set))
 	p.set.Revision++
+
 	if p.Isolation == pb.Isolation_ISOLATION_SET {
 		p.set.Barrier = p.set.Revision
 	}
+
 	keep := maxVersions
 	deletedFor := int64(keepDeleted)
+
 	if p.all.Used.HistoryBytes > p.Capacity.GetHistoryBytes()/2 {
 		keep = minVersions // old versions give way long before writes are refused
 		if p.tx.Level() >= fsm.SharesLevel {
 			deletedFor = keepDeletedBriefly
 		}
 	}
+
 	now := int64(p.tx.Now())
 	for i, e := range p.Edits {
 		key := keyIn(p.Set, e.Item)
@@ -209,23 +230,28 @@ func (p *pending) write() error {
 		if err != nil {
 			return err
 		}
+
 		row = cmp.Or(row, &pb.ItemRow{})
 		v := &pb.Version{
 			Revision: p.set.Revision, Definition: e.Definition, KilledVariant: e.KilledVariant,
 			Action: e.Action, Actor: p.Actor, Reason: p.Reason, Created: now, Updated: now,
 		}
+
 		if p.before[i].GetDefinition() != "" {
 			v.Created = p.before[i].Created
 		}
+
 		size := len(key) + v.SizeVT()
 		row.Revisions, row.Sizes, row.Until = append(row.Revisions, v.Revision), append(row.Sizes, uint32(size)), 0
 		if e.Definition == "" {
 			row.Until = now + deletedFor
 			p.tx.ExpireAt(fullKey(items.Prefix, key), fsm.Time(row.Until))
 		}
+
 		addHistory(p.tx, p.all, p.set, int64(size)-trim(p.tx, p.Set, e.Item, row, keep))
 		versions.Keep(p.tx, versionKey(p.Set, v.Revision, e.Item), v)
 		items.Keep(p.tx, key, row)
 	}
+
 	return nil
 }

@@ -87,11 +87,13 @@ func stage(tx *fsm.Tx, c *pb.Chunk) (*pb.Receipt, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	key := chunkKey(c.Upload, c.Index)
 	old, err := chunks.Borrow(tx, key)
 	if err != nil {
 		return nil, err
 	}
+
 	all.StagedBytes += int64(len(c.Data) - len(old.GetData()))
 	greedy, err := exceedsShare(tx, c, all.StagedBytes)
 	if err != nil {
@@ -100,6 +102,7 @@ func stage(tx *fsm.Tx, c *pb.Chunk) (*pb.Receipt, error) {
 	if greedy || all.StagedBytes > maxStaged {
 		return nil, fsm.Errorf(fsm.Exhausted, "too many large changes of flags are under way: try again in a minute")
 	}
+
 	c.Until = int64(tx.Now()) + keepChunk
 	chunks.Keep(tx, key, c)
 	tx.ExpireAt(fullKey(chunks.Prefix, key), fsm.Time(c.Until))
@@ -132,10 +135,12 @@ func sweepChunk(tx *fsm.Tx, key string) error {
 	if err != nil || c == nil || fsm.Time(c.Until) > tx.Now() {
 		return err
 	}
+
 	all, err := Totals(tx)
 	if err != nil {
 		return err
 	}
+
 	all.StagedBytes -= int64(len(c.Data))
 	chunks.Delete(tx, key)
 	totals.Keep(tx, "", all)
@@ -148,21 +153,25 @@ func forget(tx *fsm.Tx, key string) error {
 	if err != nil || row.GetUntil() == 0 || fsm.Time(row.Until) > tx.Now() {
 		return err
 	}
+
 	name, item, _ := strings.Cut(key, "\x00")
 	all, err := Totals(tx)
 	if err != nil {
 		return err
 	}
+
 	set, err := Set(tx, name)
 	if err != nil {
 		return err
 	}
+
 	set.Forgotten = max(set.Forgotten, row.Revisions[len(row.Revisions)-1])
 	addHistory(tx, all, set, -trim(tx, name, item, row, 0))
 	if tx.Level() >= fsm.SharesLevel && set.HistoryBytes == 0 && set.Forgotten == set.Revision && !set.Retired {
 		set.Retired = true
 		all.Used.Sets--
 	}
+
 	items.Delete(tx, key)
 	sets.Keep(tx, name, set)
 	totals.Keep(tx, "", all)
@@ -190,11 +199,13 @@ func exceedsShare(tx *fsm.Tx, c *pb.Chunk, staged int64) (bool, error) {
 	if c.Owner == 0 || staged <= maxStaged/2 {
 		return false, nil
 	}
+
 	it, err := tx.Iter([]byte{chunks.Prefix}, []byte{chunks.Prefix + 1})
 	if err != nil {
 		return false, err
 	}
 	defer it.Close()
+
 	own := int64(len(c.Data))
 	for it.Next() {
 		other, err := chunks.Decode(it.Value())
@@ -205,6 +216,7 @@ func exceedsShare(tx *fsm.Tx, c *pb.Chunk, staged int64) (bool, error) {
 			own += int64(len(other.Data))
 		}
 	}
+
 	return own > maxStaged-staged, it.Err()
 }
 

@@ -89,12 +89,14 @@ func (m *model) commit(c *pb.Commit, now fsm.Time) any {
 	for _, e := range c.Edits {
 		stale = stale || slices.ContainsFunc(m.history[e.Item], func(v *pb.Version) bool { return v.Revision > c.Base })
 	}
+
 	if stale {
 		return "stale"
 	}
 	if m.revision++; c.Isolation == wholeSet {
 		m.barrier = m.revision
 	}
+
 	for _, e := range c.Edits {
 		v := &pb.Version{Revision: m.revision, Definition: e.Definition, Created: int64(now), Updated: int64(now)}
 		if h := m.history[e.Item]; h != nil && h[len(h)-1].Definition != "" {
@@ -114,6 +116,7 @@ func (m *model) compare(t *rapid.T, rows *fsm.View) {
 	if err != nil || fmt.Sprint(got) != fmt.Sprint(m.history) {
 		t.Fatalf("got the history %v, error %v; want %v", got, err, m.history)
 	}
+
 	used := &pb.Capacity{Sets: int64(min(len(m.history), 1))} // a set without history no longer counts
 	for item, h := range m.history {
 		size := int64(len(h[len(h)-1].Definition))
@@ -123,6 +126,7 @@ func (m *model) compare(t *rapid.T, rows *fsm.View) {
 			used.HistoryBytes += int64(len(keyIn("s", item)) + v.SizeVT())
 		}
 	}
+
 	if got, want := must(Totals(rows)), (&pb.CatalogRow{Sequence: uint64(m.revision), Used: used}); !proto.Equal(got, want) {
 		t.Fatalf("got the totals %v, want %v", got, want)
 	}
@@ -137,12 +141,15 @@ func TestCommitsAgreeWithAModel(t *testing.T) {
 			for _, item := range rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"a", "ab", "b", "c"}), 1, 2, rapid.ID).Draw(t, "items") {
 				c.Edits = append(c.Edits, edit(item, rapid.SampledFrom([]string{"", "x", "yy"}).Draw(t, "definition"))...)
 			}
+
 			want := m.commit(c, g.Now)
 			if rapid.Bool().Draw(t, "staged") {
 				g.stage(c)
 			}
+
 			g.want(want, c)
 			g.wait(rapid.SampledFrom([]fsm.Time{0, 1, keepDeleted / 2}).Draw(t, "pause"))
+
 			maps.DeleteFunc(m.history, func(_ string, h []*pb.Version) bool {
 				last := h[len(h)-1]
 				if last.Definition != "" || last.Updated+keepDeleted > int64(g.Now) {
@@ -152,6 +159,7 @@ func TestCommitsAgreeWithAModel(t *testing.T) {
 				return true
 			})
 		}
+
 		m.compare(t, g.rows())
 	})
 }
@@ -199,6 +207,7 @@ func TestTheHistoryOfAnItemIsBounded(t *testing.T) {
 	for base := range uint32(maxVersions + 1) {
 		g.want(base+1, &pb.Commit{Base: base, Edits: edit("a", "x")})
 	}
+
 	if first, second := must(VersionAt(g.rows(), "s", "a", 1)), must(VersionAt(g.rows(), "s", "a", 2)); first != nil || second == nil {
 		t.Errorf("got the versions %v and %v, want only the second", first, second)
 	}
@@ -208,12 +217,14 @@ func TestChunksAndReceiptsExpire(t *testing.T) {
 	g := newGroup(t)
 	g.want(1, &pb.Commit{Request: "r", Edits: edit("a", "x")})
 	g.want(1, &pb.Commit{Request: "r", Base: 1, Edits: edit("a", "y")})
+
 	late := g.stage(&pb.Commit{Edits: edit("b", "x")})
 	g.wait(fsm.MaxRetain)
 	g.want(fsm.Expired, late)
 	if got := must(Totals(g.rows())).StagedBytes; got != 0 {
 		t.Errorf("got %d staged bytes, want 0", got)
 	}
+
 	g.want(2, &pb.Commit{Request: "r", Base: 1, Edits: edit("a", "y")})
 }
 
@@ -227,10 +238,12 @@ func TestASetStopsCountingWhenItsItemsAreForgotten(t *testing.T) {
 	g.want(1, &pb.Commit{Edits: edit("a", "x")})
 	g.want(2, &pb.Commit{Base: 1, Edits: edit("a", "")})
 	g.Now += keepDeleted
+
 	g.Sweep()
 	if used := must(Totals(g.rows())).Used; used.Sets != 0 || used.HistoryBytes != 0 {
 		t.Errorf("in use: %v, want nothing", used)
 	}
+
 	g.want(3, &pb.Commit{Base: 2, Edits: edit("a", "x")})
 	if used := must(Totals(g.rows())).Used; used.Sets != 1 {
 		t.Errorf("in use: %v, want the set again", used)
@@ -249,6 +262,7 @@ func TestAnOwnerStagesAsMuchAsItLeavesFree(t *testing.T) {
 	if stage(1, 1, 1) == nil {
 		t.Error("an owner got more than half")
 	}
+
 	if err := stage(2, 0, 1); err != nil {
 		t.Errorf("another owner: %v", err)
 	}
@@ -257,10 +271,12 @@ func TestAnOwnerStagesAsMuchAsItLeavesFree(t *testing.T) {
 func compareEncodings(t *testing.T, level int, file string) {
 	g := newGroup(t)
 	g.Level = level
+
 	c := &pb.Commit{
 		Isolation: wholeSet, Actor: "ann", Reason: "why", Request: "r",
 		Edits: append(edit("gone", ""), &pb.Edit{Item: "flag/a", Definition: "{}", KilledVariant: "off", Action: "create"}),
 	}
+
 	g.want(1, c)
 	g.want("stale", &pb.Commit{Writer: 7, Edits: edit("b", "x")})
 	g.do(OpStage, &pb.Chunk{Upload: 1, Index: 2, Data: []byte("x")})
@@ -274,8 +290,10 @@ func compareEncodings(t *testing.T, level int, file string) {
 	var rows strings.Builder
 	it := must(g.rows().Iter(nil, nil))
 	defer it.Close()
+
 	for it.Next() {
 		fmt.Fprintf(&rows, "%q %x\n", it.Key(), it.Value())
 	}
+
 	fsmtest.GoldenFile(t, file, rows.String())
 }

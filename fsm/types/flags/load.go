@@ -31,9 +31,11 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) (err error) {
 	default:
 		valid = key[0] == prefixSequence
 	}
+
 	if err != nil || !valid {
 		return fsm.ErrCorrupt
 	}
+
 	tx.Set(key, value)
 	return nil
 }
@@ -60,6 +62,7 @@ func check(r kv.Reader, now fsm.Time) error {
 	if err = cmp.Or(broken, err); err != nil {
 		return err
 	}
+
 	err = versions.Each(v, "", func(string, *pb.Version) bool {
 		missing++
 		return true

@@ -32,6 +32,7 @@ func ChangedSets(r message.Reader, after uint64) ([]string, error) {
 		return nil, err
 	}
 	defer it.Close()
+
 	var names []string
 	for it.Next() {
 		names = append(names, string(it.Value()))
@@ -65,6 +66,7 @@ func Newest(r message.Reader, set string, after uint32, f func(item string, v *p
 	}); err != nil {
 		return err
 	}
+
 	var malformed error
 	err := scan(r, set, after, func(revision uint32, item string, value []byte) bool {
 		if revision == newest[item] {
@@ -75,6 +77,7 @@ func Newest(r message.Reader, set string, after uint32, f func(item string, v *p
 		}
 		return malformed == nil
 	})
+
 	return cmp.Or(err, malformed)
 }
 
@@ -85,6 +88,7 @@ func scan(r message.Reader, set string, after uint32, f func(revision uint32, it
 		return err
 	}
 	defer it.Close()
+
 	for it.Next() {
 		if key := it.Key(); !f(binary.BigEndian.Uint32(key[len(first)-4:]), string(key[len(first):]), it.Value()) {
 			break

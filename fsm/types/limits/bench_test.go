@@ -36,16 +36,19 @@ func benchmarkTake(b *testing.B, a Algorithm, keys int) {
 	var data []byte
 	b.ReportAllocs()
 	b.ResetTimer()
+
 	for done := 0; done < b.N; done += perEntry {
 		b.StopTimer()
 		for i := range calls {
 			l := Limit{Key: benchKey((done + i) % keys), Params: p}
 			calls[i] = call(OpTake, &TakeRequest{1, []Limit{l}})
 		}
+
 		s.now += 100
 		s.index++
 		entry = fsm.Entry{Time: s.now, Level: fsm.Level, Frames: []fsm.Frame{{Calls: calls[:min(perEntry, b.N-done)]}}}
 		data = entry.Append(data[:0])
+
 		b.StartTimer()
 		if _, err := s.machine.Apply([]fsm.LogEntry{{Index: s.index, Term: 1, Data: data}}); err != nil {
 			b.Fatal(err)

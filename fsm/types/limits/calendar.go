@@ -137,6 +137,7 @@ func civil(days int64) (year, month int64) {
 	dayOfYear := dayOfEra - (365*yearOfEra + yearOfEra/4 - yearOfEra/100)
 	fromMarch := (5*dayOfYear + 2) / 153
 	year = yearOfEra + era*400
+
 	month = fromMarch + 3
 	if month > 12 {
 		year++
@@ -151,10 +152,12 @@ func monthStart(year, month int64) fsm.Time {
 		year++
 		month -= 12
 	}
+
 	if month <= 2 {
 		year--
 		month += 12
 	}
+
 	era := floorDiv(year, 400)
 	yearOfEra := year - era*400
 	dayOfYear := (153*(month-3) + 2) / 5

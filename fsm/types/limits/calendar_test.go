@@ -10,6 +10,7 @@ func TestCalendarNames(t *testing.T) {
 			t.Errorf("%q is parsed as %v, %v", c, got, ok)
 		}
 	}
+
 	if _, ok := ParseCalendar("fortnight"); ok {
 		t.Error("ParseCalendar accepted \"fortnight\"")
 	}
@@ -23,13 +24,16 @@ func TestFixedWindowStartsWithTheCalendarWindow(t *testing.T) {
 		s := newShard(t)
 		l := limit(1, Params{Algorithm: FixedWindow, Rate: 2, Window: 1, Calendar: c})
 		_, end := c.window(s.now, 0)
+
 		s.now = end - 1
 		if !s.take(2, l).Allowed {
 			t.Fatalf("%s: denied", c)
 		}
+
 		if r := s.take(1, l); r.Allowed || r.Limits[0].RetryIn != 1 || r.Limits[0].ResetIn != 1 {
 			t.Fatalf("%s: at the end of the window: got %+v, want denied with 1 ms left", c, r)
 		}
+
 		s.now = end
 		if !s.take(2, l).Allowed {
 			t.Fatalf("%s: denied at the start of the next window", c)

@@ -12,6 +12,7 @@ func TestAlternatingRulesAllowNoMoreThanTheHigherLimit(t *testing.T) {
 	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		small := limit(1, params(a, 10, long))
+
 		large := limit(1, params(a, 1000, long))
 		admitted := 0
 		for range 100 {
@@ -23,9 +24,11 @@ func TestAlternatingRulesAllowNoMoreThanTheHigherLimit(t *testing.T) {
 			}
 			s.now++
 		}
+
 		if admitted > 1000 {
 			t.Fatalf("%d tokens were allowed, want at most 1000", admitted)
 		}
+
 		s.now += 3 * fsm.Time(long)
 		s.wantRemaining(large, 1000)
 		s.check()
@@ -40,6 +43,7 @@ func TestLeaseBeyondALoweredLimitCausesNoDebt(t *testing.T) {
 			s.lease(1000, 1000, nil, limit(1, params(a, 1000, long)))
 			lowered := limit(1, params(b, 10, long))
 			s.take(1, lowered)
+
 			s.now += 3 * fsm.Time(long)
 			if r := s.take(10, lowered); !r.Allowed {
 				t.Fatalf("%s: denied three windows after the limit was lowered: %+v", b, r.Limits)
@@ -58,10 +62,12 @@ func TestReservationsSurviveAChangeOfAlgorithm(t *testing.T) {
 			s.take(1, before)
 			s.reserve(7, 1000, 5, before)
 			s.wantRemaining(after, 4)
+
 			s.take(0, after)
 			if s.reserve(7, 1000, 5, after); s.take(0, after).Limits[0].Remaining != 4 {
 				t.Fatalf("%s: a repeated reservation took tokens again", b)
 			}
+
 			s.settle(SettleRequest{ID: 7, Mode: Charge, Actual: 8, Keys: []Key{after.Key}})
 			s.wantRemaining(after, 1)
 			s.check()
@@ -76,11 +82,13 @@ func TestRulesOfARowWithoutBurstCanChangeFreely(t *testing.T) {
 		s := newShard(t)
 		l := limit(1, params(a, 100, MaxWindow))
 		s.take(1, l)
+
 		key := "\x01" + string(l.Key[:])
 		stored, err := decodeRow(s.kept.Keys[key])
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		*stored.(*row).st.(bucketState).capacity() = size{}
 		s.kept.Keys[key], s.stored.Keys[key] = stored.Append(nil), stored.Append(nil)
 		s.machine = s.open(s.kept)

@@ -34,6 +34,7 @@ func (c *concurrency) ready(p *Params, now fsm.Time, n int64, holds []hold) fsm.
 	if n > int64(p.Rate) {
 		return Never
 	}
+
 	free := c.free(p)
 	for i := 0; free < n && i < len(holds); i++ {
 		free += int64(holds[i].n)

@@ -25,13 +25,16 @@ func (s *shard) wantDeniedFor(l Limit, least, most fsm.Millis) {
 	if r.Allowed || wait < least || wait > most {
 		s.t.Fatalf("%s: got %+v, want a denial for %d to %d ms", l.Algorithm, r, least, most)
 	}
+
 	s.now += fsm.Time(wait / 2)
 	s.take(0, l) // the result must not depend on the steps
 	s.now += fsm.Time(wait - wait/2 - 1)
+
 	s.sweep()
 	if s.take(1, l).Allowed {
 		s.t.Fatalf("%s: allowed before the time that it gave", l.Algorithm)
 	}
+
 	if s.now++; !s.take(1, l).Allowed {
 		s.t.Fatalf("%s: denied at the time that it gave", l.Algorithm)
 	}
@@ -67,6 +70,7 @@ func TestADebtGoesIntoTheFollowingMonths(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, Params{Algorithm: FixedWindow, Rate: 10, Window: Month.Window(), Calendar: Month})
 	s.do(OpRecord, &RecordRequest{45, []Limit{l}})
+
 	_, march := Month.window(epoch+90*day, 0) // epoch is in November
 	s.wantDeniedFor(l, fsm.Millis(march-epoch), fsm.Millis(march-epoch))
 	if left := s.peek(0, l).Limits[0].Remaining; left != 4 {
@@ -80,6 +84,7 @@ func TestDeniedTokensAndALowerRateCreateNoDebt(t *testing.T) {
 	l.CountDenied = true
 	s.take(1000, l)
 	l.Rate = 1
+
 	s.take(0, l)
 	if s.now += 1000; !s.take(1, l).Allowed {
 		t.Error("the next window denies")
@@ -130,17 +135,21 @@ func TestARefusedReservationLeavesAPaidDebtAsItIsStored(t *testing.T) {
 	full := limit(2, params(FixedWindow, MaxRate, 1000))
 	s.do(OpRecord, &RecordRequest{100, []Limit{paid}})
 	s.reserve(1, 60_000, 1, full)
+
 	calls := make([]fsm.Call, 100)
 	for i := range calls {
 		calls[i] = call(OpReserve, &ReserveRequest{TTL: 60_000, TakeRequest: TakeRequest{1, []Limit{full}}})
 	}
+
 	for range MaxListed / len(calls) {
 		s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: calls}}})
 	}
+
 	s.now += 20_000
 	if r := s.do(OpReserve, &ReserveRequest{TTL: 1, TakeRequest: TakeRequest{1, []Limit{paid, full}}}); r.Code != fsm.Exhausted {
 		t.Fatalf("got %v, want a refusal", r.Code)
 	}
+
 	// This stores both counters, and the shard compares them with a machine that has just been opened.
 	if r := s.do(OpSettle, &SettleRequest{ID: 1, Mode: Confirm, Keys: []Key{paid.Key, full.Key}}); r.Code != fsm.OK {
 		t.Fatalf("got %v %s, want a settlement", r.Code, r.Body)

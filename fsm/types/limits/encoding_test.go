@@ -107,6 +107,7 @@ func sampleRows() map[string]encoder {
 		LeakyBucket:   &leakyBucket{window: 60_000, rate: 100, ahead: 1 << 40, at: epoch},
 		Concurrency:   &concurrency{inUse: 3},
 	}
+
 	holds := []hold{
 		{reserved, 7, 1, epoch, epoch + 1000}, {leased, 1 << 63, 300, epoch + 2000, epoch + 2000},
 	}
@@ -114,14 +115,17 @@ func sampleRows() map[string]encoder {
 		"reset":      &row{expires: epoch, stored: true},
 		"with_lease": &row{expires: epoch + 2000, stored: true, holds: holds[1:]},
 	}
+
 	for a, st := range states {
 		rows[a.String()] = &row{alg: a, st: st, expires: epoch + 60_000, stored: true}
 	}
+
 	rows["token_bucket_with_holds"] = &row{alg: TokenBucket, st: states[TokenBucket], expires: epoch + 60_000, stored: true, holds: holds}
 	rows["concurrency_with_slot"] = &row{alg: Concurrency, st: states[Concurrency], expires: epoch + 60_000, stored: true, holds: []hold{{slot, 9, 3, epoch, epoch + 60_000}}}
 	rows["token_bucket_with_burst"] = &row{alg: TokenBucket, st: &tokenBucket{window: 60_000, rate: 100, size: size{250, 9}, level: 42, at: epoch}, expires: epoch + 60_000, stored: true}
 	rows["leaky_bucket_with_burst"] = &row{alg: LeakyBucket, st: &leakyBucket{window: 60_000, rate: 100, size: size{5, 0}, ahead: 7, at: epoch}, expires: epoch + 60_000, stored: true}
 	rows["with_overdue"] = &row{alg: Concurrency, st: &concurrency{}, expires: epoch + lateCharge, stored: true, holds: []hold{{overdue, 9, 0, epoch, epoch + lateCharge}}}
+
 	rows["with_debt_and_rules"] = &row{
 		alg: SlidingLog, st: &slidingLog{window: 1000, entries: []logged{{epoch, 3}}, sum: 3, debt: debt{300, epoch + 1000}},
 		expires: epoch + 60_000, stored: true, holds: holds, rules: &Params{Algorithm: SlidingLog, Rate: 3, Window: 1000},
@@ -138,6 +142,7 @@ func TestInvalidRequestsAreNotDecoded(t *testing.T) {
 	for i := range many {
 		many[i] = limit(byte(i), params(TokenBucket, 1, 1))
 	}
+
 	invalid := limit(1, Params{Algorithm: TokenBucket, Rate: 1, Window: 1})
 	tests := map[string]struct{ q, into encoder }{
 		"no limits":        {&TakeRequest{Weight: 1}, &TakeRequest{}},
@@ -155,6 +160,7 @@ func TestInvalidRequestsAreNotDecoded(t *testing.T) {
 		"no keys":          {&SettleRequest{Mode: Confirm}, &SettleRequest{}},
 		"too many keys":    {&ResetRequest{Keys: make([]Key, MaxLimits+1)}, &ResetRequest{}},
 	}
+
 	for name, test := range tests {
 		err := test.into.(interface{ Decode([]byte) error }).Decode(test.q.Append(nil))
 		if !errors.Is(err, wire.ErrCorrupt) {
@@ -169,11 +175,13 @@ func TestValidateAcceptsOnlyValidRules(t *testing.T) {
 		params(FixedWindow, MaxRate, 1000), params(SlidingLog, MaxListed, MaxWindow), params(Concurrency, MaxListed, 1),
 		{Algorithm: FixedWindow, Rate: 1, Window: 1, Calendar: Year}, {Algorithm: FixedWindow, Rate: MaxRate, Window: MaxWindow, Calendar: Year}, params(SlidingWindow, MaxRate, MaxWindow),
 	}
+
 	for _, p := range good {
 		if err := p.Validate(); err != nil {
 			t.Errorf("%+v: %v", p, err)
 		}
 	}
+
 	bad := []Params{
 		{}, {Algorithm: 7, Rate: 1, Window: 1}, params(FixedWindow, 0, 1), params(FixedWindow, MaxRate+1, 1),
 		params(FixedWindow, 1, 0), params(FixedWindow, 1, -1), params(FixedWindow, 1, MaxWindow+1),
@@ -181,6 +189,7 @@ func TestValidateAcceptsOnlyValidRules(t *testing.T) {
 		{Algorithm: TokenBucket, Rate: 1, Window: 1, Burst: 1, Calendar: Day}, {Algorithm: FixedWindow, Rate: 1, Window: 1, Calendar: 7}, bucket(1, MaxRate, MaxWindow), bucket(MaxRate, 1, MaxWindow),
 		{Algorithm: LeakyBucket, Rate: MaxRate, Window: MaxWindow, Burst: 1},
 	}
+
 	for _, p := range bad {
 		if p.Validate() == nil {
 			t.Errorf("%+v was accepted", p)
@@ -193,16 +202,19 @@ func TestAlgorithmNamesCanBeParsed(t *testing.T) {
 	if len(names) != len(everyAlgorithm) {
 		t.Fatalf("got algorithms %q, want %d", names, len(everyAlgorithm))
 	}
+
 	for _, a := range everyAlgorithm {
 		if got, ok := ParseAlgorithm(a.String()); !ok || got != a {
 			t.Errorf("%s is parsed as %v, %v", a, got, ok)
 		}
 	}
+
 	for _, name := range []string{"", "fixed", "algorithm(9)"} {
 		if a, ok := ParseAlgorithm(name); ok {
 			t.Errorf("%q is parsed as %v", name, a)
 		}
 	}
+
 	if got := Algorithm(9).String(); got != "algorithm(9)" {
 		t.Errorf("unknown algorithm: %q", got)
 	}

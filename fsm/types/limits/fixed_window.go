@@ -26,6 +26,7 @@ func (w *fixedWindow) advance(p *Params, now fsm.Time, _ int64) {
 
 func (w *fixedWindow) advanceUTC(p *Params, now fsm.Time) {
 	start, end := p.Calendar.window(now, p.Window)
+
 	// After a change of the rules, the count is kept if the old window began within the new one.
 	if w.start < start {
 		w.count = 0
@@ -33,6 +34,7 @@ func (w *fixedWindow) advanceUTC(p *Params, now fsm.Time) {
 			w.skip(p, p.Calendar.number(start, length)-p.Calendar.number(w.start, length)-1)
 		}
 	}
+
 	w.start = start
 	w.end = end
 }
@@ -52,6 +54,7 @@ func (w *fixedWindow) advanceZoned(p *Params, now fsm.Time) {
 	case w.start > end-zonesDiffer: // another node has already started the next window: stay in it
 		start, end = w.start, w.start+end-start
 	}
+
 	w.start = start
 	w.end = end
 }

@@ -35,6 +35,7 @@ func (b *leakyBucket) change(p *Params, now fsm.Time, out int64) {
 		b.ahead, b.forgiven = min(mulDivUp(b.ahead, p.Window, b.window), maxTokenTime), rescale(b.forgiven, p.Window, b.window)
 		b.window = p.Window
 	}
+
 	b.ahead = min(b.resize(b.ahead, p), maxTokenTime)
 }
 
@@ -46,6 +47,7 @@ func (b *leakyBucket) follow(p *Params, now fsm.Time) {
 	default:
 		b.ahead = min(mulDivUp(b.ahead, p.Window, b.window), maxTokenTime)
 	}
+
 	b.window = p.Window
 	b.rate = int64(p.Rate)
 	b.burst = int64(p.Burst)

@@ -49,17 +49,20 @@ func (q *LeaseRequest) Append(dst []byte) []byte {
 func (q *LeaseRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	q.Want = d.Uint32()
+
 	ttl := d.Uvarint()
 	n := d.Count(minReturnSize)
 	if ttl < 1 || ttl > MaxLease || n > MaxReturns {
 		d.Fail()
 		n = 0
 	}
+
 	q.TTL = fsm.Millis(ttl)
 	q.Returns = make([]LeaseReturn, n)
 	for i := range q.Returns {
 		q.Returns[i] = LeaseReturn{ID: d.Uint64(), Unused: d.Uint32()}
 	}
+
 	q.Limits = decodeLimits(&d, nil)
 	return d.End("lease")
 }
@@ -82,6 +85,7 @@ func (g *LeaseResult) Append(dst []byte) []byte {
 	if g.Leasable {
 		leasable = 1
 	}
+
 	dst = append(dst, leasable)
 	dst = binary.AppendUvarint(dst, g.ID)
 	dst = binary.AppendUvarint(dst, uint64(g.Granted))
@@ -104,21 +108,26 @@ func grantLease(tx *fsm.Tx, q *LeaseRequest) (*LeaseResult, error) {
 	if err := d.load(tx, q.Limits); err != nil {
 		return nil, err
 	}
+
 	if err := d.room(1); err != nil {
 		return nil, err
 	}
+
 	d.weigh(0)
 	d.takeBack(q.Returns)
+
 	g := &LeaseResult{}
 	end, leasable := d.leaseEnd(d.now + fsm.Time(q.TTL))
 	if g.Leasable = leasable; leasable && end > d.now {
 		g.Granted = d.share(q.Want)
 	}
+
 	if g.Granted > 0 {
 		g.ID = holdID(tx)
 		g.TTL = int64(end - d.now)
 		d.lease(g, end)
 	}
+
 	g.State = TakeResult{Allowed: g.Granted > 0, Limits: d.results(1, nil)}
 	d.store(tx, g.Granted > 0)
 	return g, nil
@@ -173,6 +182,7 @@ func (d *decision) lease(g *LeaseResult, end fsm.Time) {
 			d.short[i] = true // only shadow limits, which never deny
 			continue
 		}
+
 		_, at, _ := r.st.lease(&l.Params, d.now, end)
 		if !inject.On(inject.FreeLease) {
 			r.st.take(at, int64(g.Granted))

@@ -19,9 +19,11 @@ func TestLeaseGrantsAtMostHalfOfFreeTokens(t *testing.T) {
 				t.Fatalf("lease %d lasts %d ms, want 30000", i, g.TTL)
 			}
 		}
+
 		if r := s.take(1, l); r.Allowed {
 			t.Fatalf("allowed although all tokens are leased: %+v", r)
 		}
+
 		s.check()
 		s.drain()
 	})
@@ -34,6 +36,7 @@ func TestLeaseGrantsAtMostWhatIsWanted(t *testing.T) {
 		if g := s.lease(2, 1, nil, l); g.Granted != 2 || g.State.Limits[0].Remaining != 8 {
 			t.Fatalf("2 wanted: %+v", g)
 		}
+
 		if g := s.lease(0, 1, nil, l); g.Granted != 0 || g.ID != 0 {
 			t.Fatalf("0 wanted: %+v", g)
 		}
@@ -49,15 +52,18 @@ func TestLeaseOfSeveralLimitsFollowsTheLowest(t *testing.T) {
 		if g := s.lease(50, 1000, nil, wide, narrow); g.Granted != 1 {
 			t.Fatalf("%+v", g)
 		}
+
 		s.take(1, narrow)
 		if g := s.lease(50, 1000, nil, wide, narrow); g.Granted != 0 || g.State.Limits[0].Denied || !g.State.Limits[1].Denied {
 			t.Fatalf("%+v", g)
 		}
+
 		s.wantRemaining(wide, 99)
 		narrow.Shadow = true
 		if g := s.lease(50, 1000, nil, wide, narrow); g.Granted != 50 || !g.State.Limits[1].Denied {
 			t.Fatalf("a shadow limit must not reduce the lease: %+v", g)
 		}
+
 		s.check()
 		s.drain()
 	})
@@ -72,12 +78,15 @@ func TestLeaseEndsWithTheWindow(t *testing.T) {
 		if g := s.lease(4, 30_000, nil, l); g.TTL != 100 || g.Granted != 4 {
 			t.Fatalf("got %+v, want 4 tokens for 100 ms", g)
 		}
+
 		s.now += 99
 		if g := s.lease(1, 30_000, nil, l, limit(2, params(TokenBucket, 10, 1000))); g.TTL != 1 {
 			t.Fatalf("the lease must end with the first window that ends: %+v", g)
 		}
+
 		s.drain()
 	})
+
 	s := newShard(t)
 	if g := s.lease(4, 30_000, nil, limit(1, params(SlidingLog, 10, 1000))); g.TTL != 30_000 {
 		t.Fatalf("a sliding log has no window that ends: %+v", g)
@@ -103,21 +112,25 @@ func TestUnusedLeasedTokensAreReturnedOnce(t *testing.T) {
 		first := s.lease(8, MaxLease, nil, l)
 		second := s.lease(4, MaxLease, nil, l)
 		s.wantRemaining(l, 8)
+
 		g := s.lease(0, 1, []LeaseReturn{{first.ID, 5}}, l)
 		if g.State.Limits[0].Remaining != 13 {
 			t.Fatalf("after 5 of 8 were returned: %+v", g)
 		}
+
 		if s.lease(0, 1, []LeaseReturn{{first.ID, 5}}, l); s.remaining(l) != 13 {
 			t.Fatal("a lease was returned twice")
 		}
 		if s.lease(0, 1, []LeaseReturn{{second.ID, 999}, {12345, 999}}, l); s.remaining(l) != 17 {
 			t.Fatalf("%d free: more was returned than leased", s.remaining(l))
 		}
+
 		// Returned tokens can be leased again in the same request.
 		third := s.lease(17, MaxLease, nil, l)
 		if g := s.lease(20, MaxLease, []LeaseReturn{{third.ID, third.Granted}}, l); g.Granted != 9 {
 			t.Fatalf("got %+v, want 9 tokens", g)
 		}
+
 		s.check()
 		s.drain()
 	})
@@ -130,10 +143,12 @@ func TestExpiredLeaseCountsAsUsed(t *testing.T) {
 		l := limit(1, params(a, 10, 24*long))
 		g := s.lease(5, MaxLease, nil, l)
 		s.now += MaxLease
+
 		s.wantRemaining(l, 5)
 		if s.lease(0, 1, []LeaseReturn{{g.ID, 5}}, l); s.remaining(l) != 5 {
 			t.Fatal("an expired lease was returned")
 		}
+
 		s.drain()
 	})
 }
@@ -144,6 +159,7 @@ func TestBucketRefillsLeasedTokensOnlyAfterTheLease(t *testing.T) {
 		s := newShard(t)
 		l := limit(1, params(a, 10, 10_000))
 		s.lease(4, 20_000, nil, l)
+
 		for _, step := range []struct {
 			after fsm.Time
 			want  uint32
@@ -151,6 +167,7 @@ func TestBucketRefillsLeasedTokensOnlyAfterTheLease(t *testing.T) {
 			s.now += step.after
 			s.wantRemaining(l, step.want)
 		}
+
 		s.drain()
 	})
 }
@@ -160,6 +177,7 @@ func TestResetKeepsLeases(t *testing.T) {
 		s := newShard(t)
 		l := limit(1, params(a, 10, long))
 		s.take(4, l)
+
 		g := s.lease(3, 30_000, nil, l)
 		s.reset(l.Key)
 		s.check()
@@ -177,9 +195,11 @@ func TestLeasesSurviveAChangeOfAlgorithm(t *testing.T) {
 			if before == after {
 				return
 			}
+
 			s := newShard(t)
 			l := limit(1, params(before, 10, long))
 			s.take(4, l)
+
 			g := s.lease(3, 30_000, nil, l)
 			l.Params = params(after, 10, long)
 			s.wantRemaining(l, 3)

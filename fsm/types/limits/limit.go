@@ -119,6 +119,7 @@ func (p *Params) Validate() error {
 	case p.Algorithm.Bursts() && uint64(largest) > maxTokenTime/uint64(p.Window): // only buckets multiply them
 		return fmt.Errorf("rate_limit or burst_capacity times time_window is too large: use a shorter window")
 	}
+
 	return nil
 }
 
@@ -160,6 +161,7 @@ func (l *Limit) append(dst []byte) []byte {
 	if l.CountDenied {
 		flags |= limitCountDenied
 	}
+
 	dst = append(dst, flags)
 	return l.appendNumbers(binary.AppendUvarint(dst, uint64(l.Policy)))
 }
@@ -208,12 +210,14 @@ func appendLimits(dst []byte, limits []Limit) []byte {
 	for i := range limits {
 		owners = owners || (homes && limits[i].Owner != 0)
 	}
+
 	if homes {
 		dst = append(dst, 0) // not a valid number of limits
 	}
 	if owners {
 		dst = append(dst, 0)
 	}
+
 	dst = binary.AppendUvarint(dst, uint64(len(limits)))
 	for i := range limits {
 		if dst = limits[i].append(dst); homes {
@@ -223,6 +227,7 @@ func appendLimits(dst []byte, limits []Limit) []byte {
 			dst = binary.LittleEndian.AppendUint64(dst, uint64(limits[i].Owner))
 		}
 	}
+
 	return dst
 }
 
@@ -233,18 +238,22 @@ func decodeLimits(d *wire.Decoder, room []Limit) []Limit {
 	if homes {
 		n = d.Count(limitMinBytes)
 	}
+
 	owners := n == 0
 	if owners {
 		n = d.Count(limitMinBytes)
 	}
+
 	if n == 0 || n > MaxLimits {
 		d.Fail()
 		return nil
 	}
+
 	limits := room[:min(n, len(room))]
 	if n > len(room) {
 		limits = make([]Limit, n)
 	}
+
 	for i := range limits {
 		if limits[i] = decodeLimit(d); homes {
 			limits[i].Home = decodeHome(d)

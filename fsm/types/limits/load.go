@@ -48,9 +48,11 @@ func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		tx.Set(key, value)
 		return nil
 	}
+
 	if len(key) != KeyBytes {
 		return message.ErrKey
 	}
+
 	if _, known := rowSlot(key, value); !known {
 		if other, err := tx.Row(key, decodeRow); err != nil || other != nil {
 			return err

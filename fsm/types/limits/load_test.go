@@ -18,18 +18,22 @@ func TestMovedCountersDecideLikeCountersThatStay(t *testing.T) {
 				n := random.IntN(64)
 				l := limit(byte(n), params(algorithms[n%len(algorithms)], 10, 3_600_000))
 				home := uint16(n << 10)
+
 				l.Home = Home{Slot: home, Known: !c[0].Inherited}
 				if l.Home.Known {
 					l.Owner = Owner(n % 3)
 				}
+
 				q := (&ReserveRequest{ID: random.Uint64(), TTL: 500_000, TakeRequest: TakeRequest{Weight: 1, Limits: []Limit{l}}}).Append(nil)
 				if got, want := c.At(home).Call(OpReserve, q), still[0].Call(OpReserve, q); got.Err() != nil || !bytes.Equal(got.Body, want.Body) {
 					t.Fatalf("counter %d: got %v, want %v", n, got, want)
 				}
 			}
+
 			if rows := c.Restore(4).Pass(24 * 3_600_000); rows != 0 {
 				t.Errorf("%d counters never expire", rows)
 			}
+
 			c.Pass(200_000)
 			still.Pass(200_000)
 		}
@@ -44,6 +48,7 @@ func TestAUsedQuotaStaysUsedWhenTimeIsSetBackAcrossMidnight(t *testing.T) {
 		s.Call(OpTake, q)
 		s.Rewind(day + 5*hour)
 		s.Now += hour
+
 		s.Sweep()
 		if r, err := DecodeTakeResult(s.Call(OpTake, q).Body); err != nil || r.Allowed || r.Limits[0].Used != 1 {
 			t.Errorf("%s: got %+v, %v, want a used quota", p.Algorithm, r, err)

@@ -35,6 +35,7 @@ func newShard(t failer) *shard {
 	if err != nil {
 		t.Fatalf("registry: %v", err)
 	}
+
 	s := &shard{t: t, reg: reg, kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory(), now: epoch}
 	s.machine = s.open(s.kept)
 	return s
@@ -67,15 +68,18 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
 		e.Level = fsm.Level
 	}
+
 	log := []fsm.LogEntry{{Index: s.index, Term: 1, Data: e.Append(nil)}}
 	outs := s.apply(s.machine, log)
 	if s.withoutReopen {
 		return outs[0]
 	}
+
 	again := s.apply(s.open(s.stored), log)
 	if !s.kept.Equal(s.stored) {
 		s.t.Fatalf("entry %d at %d: the stores differ\n%x\n%x", s.index, s.now, s.kept.Keys, s.stored.Keys)
 	}
+
 	for i := range outs[0].Frames {
 		a := &outs[0].Frames[i]
 		b := &again[0].Frames[i]
@@ -102,6 +106,7 @@ func decoded[T any](s *shard, r fsm.Result, decode func([]byte) (T, error)) T {
 	if r.Code != fsm.OK {
 		s.t.Fatalf("refused: %v %s", r.Code, r.Body)
 	}
+
 	v, err := decode(r.Body)
 	if err != nil {
 		s.t.Fatalf("decode result: %v", err)
@@ -176,6 +181,7 @@ func (s *shard) drain() {
 		s.now = max(s.now, s.machine.NextExpiry())
 		s.sweep()
 	}
+
 	if s.rows() != 0 {
 		s.t.Fatalf("keys are left after the last sweep: %x", s.kept.Keys)
 	}

@@ -81,10 +81,12 @@ func resetOwner(tx *fsm.Tx, q *ResetOwnerRequest) (*ResetOwnerResult, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r := &ResetOwnerResult{}
 	if len(keys) > maxOwned {
 		keys, r.Next = keys[:maxOwned], keys[maxOwned]
 	}
+
 	r.Reset, err = resetKeys(tx, &ResetRequest{Keys: keys})
 	return r, err
 }
@@ -97,6 +99,7 @@ func ownedKeys(tx *fsm.Tx, q *ResetOwnerRequest) (keys []Key, _ error) {
 		return nil, err
 	}
 	defer it.Close()
+
 	for len(keys) <= maxOwned && it.Next() {
 		if isListing(it.Key()) {
 			keys = append(keys, Key(it.Key()[ownerPrefixBytes:]))

@@ -16,6 +16,7 @@ func drawParams(t *rapid.T, a Algorithm, calendars bool) Params {
 		Rate:      uint32(rapid.IntRange(1, 12).Draw(t, "rate")),
 		Window:    rapid.SampledFrom(windows).Draw(t, "window"),
 	}
+
 	switch {
 	case a == TokenBucket || a == LeakyBucket:
 		p.Burst = uint32(rapid.IntRange(1, 20).Draw(t, "burst"))
@@ -32,6 +33,7 @@ func drawStep(t *rapid.T, p Params) fsm.Time {
 	if p.Calendar != None {
 		choices = append(choices, p.Calendar.Window(), p.Calendar.Window()/3)
 	}
+
 	choices = append(choices, rapid.Int64Range(0, 2*p.Window).Draw(t, "some"))
 	return fsm.Time(rapid.SampledFrom(choices).Draw(t, "step"))
 }
@@ -41,6 +43,7 @@ func anyKey[V any](t *rapid.T, m map[uint64]V) uint64 {
 	if len(m) == 0 {
 		return 0
 	}
+
 	nth := rapid.IntRange(0, len(m)-1).Draw(t, "which")
 	for id := uint64(1); ; id++ {
 		if _, ok := m[id]; !ok {
@@ -63,6 +66,7 @@ type use struct {
 func admits(p Params, t fsm.Time) int64 {
 	rate := int64(p.Rate)
 	span := int64(t)
+
 	switch p.Algorithm {
 	case TokenBucket, LeakyBucket:
 		return int64(p.Burst)*p.Window + rate*span
@@ -85,12 +89,14 @@ func checkBound(t failer, p Params, uses []use) {
 			if from > to {
 				continue
 			}
+
 			var n int64
 			for _, u := range uses {
 				if u.to >= from && u.from <= to {
 					n += u.n
 				}
 			}
+
 			if most := admits(p, to-from); n*p.Window > most {
 				t.Fatalf("%d tokens in [%d, %d], want at most %d/%d of %+v\n%+v", n, from, to, most, p.Window, p, uses)
 			}
@@ -104,6 +110,7 @@ func TestTokensStayWithinBoundsInEveryInterval(t *testing.T) {
 		rapid.Check(t, func(t *rapid.T) {
 			s := newShard(t)
 			l := limit(1, drawParams(t, a, false))
+
 			b := &bounded{shard: s, t: t, l: l, reserved: make(map[uint64]*use), leased: make(map[uint64]*use), until: make(map[uint64]fsm.Time)}
 			actions := []func(){b.take, b.take, b.reserve, b.settle, b.lease, b.giveBack, s.sweep}
 			for range rapid.IntRange(1, 60).Draw(t, "steps") {
@@ -115,12 +122,14 @@ func TestTokensStayWithinBoundsInEveryInterval(t *testing.T) {
 				actions[rapid.IntRange(0, len(actions)-1).Draw(t, "action")]()
 				s.check()
 			}
+
 			var uses []use
 			for _, u := range b.uses {
 				if u.n > 0 {
 					uses = append(uses, *u)
 				}
 			}
+
 			checkBound(t, l.Params, uses)
 			s.drain()
 		})
@@ -158,6 +167,7 @@ func (b *bounded) end() {
 			delete(b.reserved, id)
 		}
 	}
+
 	for id, u := range b.leased {
 		if u.to < b.now {
 			delete(b.leased, id)
@@ -184,12 +194,14 @@ func (b *bounded) settle() {
 	if id == 0 {
 		return
 	}
+
 	u := b.reserved[id]
 	q := SettleRequest{ID: id, Mode: Confirm, Keys: []Key{b.l.Key}}
 	if rapid.Bool().Draw(b.t, "charge") {
 		q.Mode, q.Actual = Charge, uint32(rapid.Int64Range(0, u.n).Draw(b.t, "actual"))
 		u.n = int64(q.Actual)
 	}
+
 	b.shard.settle(q)
 	delete(b.reserved, id)
 }
@@ -210,6 +222,7 @@ func (b *bounded) giveBack() {
 	if id == 0 {
 		return
 	}
+
 	u := b.leased[id]
 	unused := rapid.Int64Range(0, u.n).Draw(b.t, "unused")
 	b.shard.lease(0, 1, []LeaseReturn{{ID: id, Unused: uint32(unused)}}, b.l)

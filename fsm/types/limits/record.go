@@ -37,10 +37,12 @@ func record(tx *fsm.Tx, q *RecordRequest) (*TakeResult, error) {
 	if err := d.load(tx, q.Limits); err != nil {
 		return nil, err
 	}
+
 	d.weigh(0)
 	for i := range d.limits {
 		p := &d.limits[i].Params
 		r := d.rows[i]
+
 		switch {
 		case p.Algorithm == Concurrency:
 		case q.Tokens > 0:
@@ -50,6 +52,7 @@ func record(tx *fsm.Tx, q *RecordRequest) (*TakeResult, error) {
 			r.st.advance(p, d.now, r.out()) // a bucket cannot be more than full
 		}
 	}
+
 	t := &TakeResult{Allowed: d.reweigh(0)}
 	t.Limits = d.results(0, nil)
 	clear(d.short[:])

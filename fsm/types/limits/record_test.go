@@ -19,12 +19,14 @@ func TestRecordedUsageCountsBeyondTheLimit(t *testing.T) {
 		if r := s.record(7, l); !r.Allowed || r.Limits[0].Remaining != 3 {
 			t.Fatalf("7 of 10: %+v", r)
 		}
+
 		if r := s.record(7, l); r.Allowed || r.Limits[0].Remaining != 0 {
 			t.Fatalf("14 of 10: %+v", r)
 		}
 		if s.take(0, l).Allowed {
 			t.Fatal("a request of weight 0 was allowed although the usage exceeds the limit")
 		}
+
 		s.record(-5, l)
 		s.wantRemaining(l, 1)
 		s.record(-100, l)
@@ -53,6 +55,7 @@ func TestCountDeniedCountsDeniedTokens(t *testing.T) {
 			s := newShard(t)
 			strict := limit(1, params(a, 1000, long))
 			other := limit(2, params(a, 10_000, long))
+
 			strict.CountDenied = true
 			if !ask(s, 0, strict) || !ask(s, 700, strict, other) || !ask(s, 0, strict) {
 				t.Fatalf("%s: denied within the limit", name)
@@ -63,6 +66,7 @@ func TestCountDeniedCountsDeniedTokens(t *testing.T) {
 			if ask(s, 0, strict) {
 				t.Errorf("%s: denied tokens were not counted", name)
 			}
+
 			s.now++ // reservations have not expired
 			s.wantRemaining(other, 9300)
 			s.check()
@@ -76,11 +80,13 @@ func TestRetryInConsidersTokensThatMayBeReturned(t *testing.T) {
 		s := newShard(t)
 		l := limit(1, params(a, 5, long))
 		s.take(1, l)
+
 		g := s.lease(4, 1000, nil, l)
 		r := s.take(4, l)
 		if r.Allowed || r.Limits[0].RetryIn != 1000 {
 			t.Fatalf("%d tokens are leased for 1000 ms: RetryIn is %d, want 1000", g.Granted, r.Limits[0].RetryIn)
 		}
+
 		s.lease(0, 1000, []LeaseReturn{{ID: g.ID, Unused: g.Granted}}, l)
 		if !s.take(4, l).Allowed {
 			t.Fatal("denied after all tokens were returned")
@@ -105,10 +111,12 @@ func TestRetryInIsFastWithManyHolds(t *testing.T) {
 	a := &asked{state: newState(SlidingLog)}
 	r := &row{alg: SlidingLog, st: a}
 	r.st.advance(&p, epoch, 0)
+
 	for i := range fsm.Time(MaxListed) {
 		r.st.take(epoch+i, 1)
 		r.add(hold{kind: reserved, id: uint64(i), n: 1, at: epoch + i, until: epoch + 60_000 + i})
 	}
+
 	if at, want := r.ready(&p, epoch+MaxListed, MaxListed), epoch+60_000+MaxListed-1; at != want {
 		t.Errorf("ready at %d, want %d", at, want)
 	}

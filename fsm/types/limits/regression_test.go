@@ -26,18 +26,21 @@ func TestRefundAllowsNoMoreThanTheBurst(t *testing.T) {
 		l := limit(1, params(a, 10, 1000))
 		hold := s.reserve(0, 60_000, 5, l).Hold
 		s.now += 5000
+
 		admitted := 0
 		for range 10 {
 			if s.take(1, l).Allowed {
 				admitted++
 			}
 		}
+
 		s.settle(SettleRequest{ID: hold, Mode: Charge, Keys: []Key{l.Key}})
 		for range 10 {
 			if s.take(1, l).Allowed {
 				admitted++
 			}
 		}
+
 		if admitted != 10 {
 			t.Fatalf("%d tokens were allowed at the same time, want 10", admitted)
 		}
@@ -52,6 +55,7 @@ func TestSweepAtEndOfLeaseKeepsCounter(t *testing.T) {
 		if g := s.lease(50, MaxLease, nil, l); g.Granted != 50 {
 			t.Fatalf("granted %d", g.Granted)
 		}
+
 		s.now += MaxLease
 		s.sweep()
 		if s.take(51, l).Allowed {
@@ -60,6 +64,7 @@ func TestSweepAtEndOfLeaseKeepsCounter(t *testing.T) {
 		if !s.take(50, l).Allowed {
 			t.Fatal("tokens that were not leased are not free")
 		}
+
 		s.drain()
 	})
 }
@@ -74,6 +79,7 @@ func TestSweepKeepsDebt(t *testing.T) {
 			s.now += 500
 			s.settle(SettleRequest{ID: hold, Mode: Charge, Actual: 10, Keys: []Key{l.Key}})
 			s.now += 400_000
+
 			s.sweep()
 			if s.take(9, l).Allowed {
 				t.Fatalf("the sweep deleted a counter with debt (%d reserved)", weight)
@@ -91,13 +97,16 @@ func TestChargeBelongsToTheWindowOfTheReservation(t *testing.T) {
 			s := newShard(t)
 			l := limit(1, params(a, 10, 1000))
 			hold := s.reserve(0, 60_000, 1, l).Hold
+
 			s.now += 1000
 			if between == 1 {
 				s.take(0, l)
 			}
+
 			s.settle(SettleRequest{ID: hold, Mode: Charge, Actual: 4, Keys: []Key{l.Key}})
 			remaining[between] = s.take(0, l).Limits[0].Remaining
 		}
+
 		if remaining[0] != remaining[1] {
 			t.Fatalf("%d free without a request in between, %d with one", remaining[0], remaining[1])
 		}
@@ -110,6 +119,7 @@ func TestResetKeepsLeasedTokensDeducted(t *testing.T) {
 		s := newShard(t)
 		l := limit(1, params(a, 10, 3600_000))
 		g := s.lease(5, MaxLease, nil, l)
+
 		s.reset(l.Key)
 		if got := s.take(0, l).Limits[0].Remaining; got != 5 {
 			t.Fatalf("%d free with a lease of 5, want 5", got)
@@ -117,6 +127,7 @@ func TestResetKeepsLeasedTokensDeducted(t *testing.T) {
 		if !s.take(5, l).Allowed || s.take(1, l).Allowed {
 			t.Fatal("want exactly 5 free tokens after the reset")
 		}
+
 		s.lease(0, 1, []LeaseReturn{{ID: g.ID, Unused: 5}}, l)
 		if !s.take(5, l).Allowed || s.take(1, l).Allowed {
 			t.Fatal("want exactly 5 free tokens after the lease was returned")
@@ -129,10 +140,12 @@ func TestChangeToConcurrencyDropsLeases(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(TokenBucket, 10, 1000))
 	g := s.lease(5, MaxLease, nil, l)
+
 	l.Params = params(Concurrency, 3, 60_000)
 	if !s.take(3, l).Allowed {
 		t.Fatal("denied")
 	}
+
 	s.check()
 	s.lease(1, 1000, []LeaseReturn{{ID: g.ID, Unused: 5}}, l)
 	s.check()
@@ -149,6 +162,7 @@ func TestHugeChargeSaturates(t *testing.T) {
 		for id := range uint64(3) {
 			s.reserve(id+1, 60_000, 0, l)
 		}
+
 		for id := range uint64(3) {
 			s.settle(SettleRequest{ID: id + 1, Mode: Charge, Actual: 1<<32 - 1, Keys: []Key{l.Key}})
 			if r := s.take(1, l); r.Allowed || r.Limits[0].Remaining != 0 || r.Limits[0].RetryIn <= 0 {
@@ -156,6 +170,7 @@ func TestHugeChargeSaturates(t *testing.T) {
 			}
 			l.Window-- // changed rules rescale the debt
 		}
+
 		s.check()
 	})
 }
@@ -166,21 +181,26 @@ func TestHighestRateInLongestWindow(t *testing.T) {
 	eachAlgorithm(t, []Algorithm{FixedWindow, SlidingWindow}, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, MaxRate, MaxWindow))
+
 		r := s.take(MaxRate-1, l)
 		if !r.Allowed || r.Limits[0].Remaining != 1 {
 			t.Fatalf("all tokens but one: %+v", r)
 		}
+
 		if r := s.take(2, l); r.Allowed || r.Limits[0].RetryIn <= 0 || r.Limits[0].RetryIn > 2*MaxWindow {
 			t.Fatalf("one token too many: %+v", r)
 		}
+
 		s.now += fsm.Time(r.Limits[0].ResetIn)
 		s.lease(MaxRate, MaxLease, nil, l)
+
 		for _, p := range []Params{bucket(1, 1, MaxWindow), params(SlidingWindow, MaxRate, 1), params(FixedWindow, MaxRate, MaxWindow)} {
 			l.Params = p
 			if s.take(MaxRate, l).Allowed {
 				t.Fatalf("half of the tokens are leased, but %+v allows all", p)
 			}
 		}
+
 		s.check()
 	})
 }
@@ -192,14 +212,17 @@ func TestHoldsSurviveALongerWindow(t *testing.T) {
 		l := limit(1, params(a, MaxRate, 1000))
 		s.lease(MaxRate, MaxLease, nil, l)
 		s.reserve(7, 60_000, MaxRate/2, l)
+
 		l.Params = params(a, 1, MaxWindow)
 		if s.take(1, l).Allowed {
 			t.Fatal("allowed although all tokens are leased or reserved")
 		}
+
 		s.settle(SettleRequest{ID: 7, Mode: Charge, Keys: []Key{l.Key}})
 		if s.take(1, l).Allowed {
 			t.Fatal("allowed although all tokens are leased")
 		}
+
 		s.check()
 	})
 }
@@ -219,10 +242,12 @@ func TestReservationIDCanBeReusedAfterExpiry(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(FixedWindow, 10, 3600_000))
 	s.reserve(7, 1000, 6, l)
+
 	s.now += 1000
 	if got := s.reserve(7, 1000, 6, l).Limits[0].Used; got != 6 {
 		t.Fatalf("%d used, want 6", got)
 	}
+
 	s.settle(SettleRequest{ID: 7, Mode: Confirm, Keys: []Key{l.Key}})
 }
 
@@ -242,17 +267,20 @@ func TestFullConcurrencyLimitDeniesInsteadOfFailing(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(Concurrency, MaxListed, long))
 	s.take(MaxListed, l)
+
 	stored := "\x01" + string(l.Key[:])
 	decoded, err := decodeRow(s.kept.Keys[stored])
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := decoded.(*row)
 	whole := r.holds[0]
 	r.holds = r.holds[:0]
 	for id := range uint64(MaxListed) { // as if each slot had been taken by its own request
 		r.holds = append(r.holds, hold{kind: slot, id: 1<<40 + id, n: 1, at: whole.at, until: whole.until})
 	}
+
 	s.kept.Keys[stored], s.stored.Keys[stored] = r.Append(nil), r.Append(nil)
 	s.machine = s.open(s.kept)
 	if got := s.reserve(0, 1000, 1, l); got.Allowed {

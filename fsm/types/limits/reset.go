@@ -60,6 +60,7 @@ func resetKeys(tx *fsm.Tx, q *ResetRequest) (n uint32, _ error) {
 		if !r.stored {
 			continue
 		}
+
 		r.restart(0)
 		if len(r.holds) == 0 { // otherwise the leases keep the row until its old expiry
 			r.expires = tx.Now()
@@ -67,8 +68,10 @@ func resetKeys(tx *fsm.Tx, q *ResetRequest) (n uint32, _ error) {
 		if q.Homes != nil {
 			r.home = Home{Slot: q.Homes[i], Known: true}
 		}
+
 		r.put(tx, &q.Keys[i])
 		n++
 	}
+
 	return n, nil
 }

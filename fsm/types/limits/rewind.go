@@ -7,16 +7,19 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	if isListing(key) {
 		return nil
 	}
+
 	stored, err := tx.Row(key, decodeRow)
 	if err != nil || stored == nil {
 		return err
 	}
+
 	c := stored.(*row)
 	back := r.From - r.To
 	for i := range c.holds {
 		c.holds[i].at -= back
 		c.holds[i].until -= back
 	}
+
 	// Windows are aligned to the calendar. One that has begun by the new time stays, with its count and its end. The count of
 	// a later one goes to the window of the new time, which begins at begin.
 	moveWindow := func(start *fsm.Time, begin fsm.Time) {
@@ -30,6 +33,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 			*start = begin
 		}
 	}
+
 	c.expires -= back
 	switch st := c.st.(type) {
 	case *tokenBucket:
@@ -49,6 +53,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		begin, _ := aligned(r.To, st.window, 0)
 		moveWindow(&st.start, begin)
 	}
+
 	tx.PutRow(key, c)
 	return nil
 }

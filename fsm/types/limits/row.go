@@ -73,6 +73,7 @@ func (r *row) add(h hold) {
 	for i > 0 && r.holds[i-1].until > h.until {
 		i--
 	}
+
 	r.holds = append(r.holds, hold{})
 	copy(r.holds[i+1:], r.holds[i:])
 	r.holds[i] = h
@@ -92,6 +93,7 @@ func (r *row) advance(p *Params, now fsm.Time) {
 		r.restart(p.Algorithm)
 		r.bringHolds(p, now)
 	}
+
 	out := r.out()
 	ended := 0
 	var late []hold
@@ -109,9 +111,11 @@ func (r *row) advance(p *Params, now fsm.Time) {
 		}
 		ended++
 	}
+
 	if ended > 0 { // all at once, because there can be thousands
 		r.holds = append(r.holds[:0], r.holds[ended:]...)
 	}
+
 	r.remember(late, now)
 	r.st.advance(p, now, out)
 	if carried > 0 { // at most what is free, so that a change of the algorithm causes no debt
@@ -136,6 +140,7 @@ func (r *row) remember(ended []hold, now fsm.Time) {
 	if len(ended) == 0 {
 		return
 	}
+
 	for _, h := range ended[max(len(ended)-maxOverdue, 0):] {
 		h.kind = overdue
 		h.n = 0
@@ -145,12 +150,14 @@ func (r *row) remember(ended []hold, now fsm.Time) {
 			r.expires = max(r.expires, h.until)
 		}
 	}
+
 	surplus := -maxOverdue
 	for i := range r.holds {
 		if r.holds[i].kind == overdue {
 			surplus++
 		}
 	}
+
 	for i := 0; surplus > 0; { // drop the oldest first
 		if r.holds[i].kind != overdue {
 			i++
@@ -168,6 +175,7 @@ func (r *row) open(id uint64, mode SettleMode, now fsm.Time) int {
 	if at < 0 {
 		return -1
 	}
+
 	h := &r.holds[at]
 	end := h.until
 	if h.kind == reserved && mode == Charge {
@@ -186,6 +194,7 @@ func (r *row) ready(p *Params, now fsm.Time, n int64) fsm.Time {
 	if at == Never {
 		return at
 	}
+
 	// with returns when the request succeeds if the tokens of holds[:i+1] are given back.
 	with := func(i int) fsm.Time {
 		left := n
@@ -196,6 +205,7 @@ func (r *row) ready(p *Params, now fsm.Time, n int64) fsm.Time {
 		}
 		return r.st.ready(p, now, left, r.holds)
 	}
+
 	// The more holds end, the fewer other tokens are needed, but the later the last of these holds ends. A binary
 	// search finds the best number of holds.
 	i := sort.Search(len(r.holds), func(i int) bool { return r.holds[i].until >= with(i) })
@@ -217,6 +227,7 @@ func (r *row) restart(a Algorithm) {
 			kept = append(kept, r.holds[i])
 		}
 	}
+
 	r.alg, r.st, r.holds, r.rules = a, newState(a), kept, nil
 }
 
@@ -231,8 +242,10 @@ func (r *row) bringHolds(p *Params, now fsm.Time) {
 	if len(r.holds) == 0 {
 		return
 	}
+
 	now = min(now, r.holds[0].until)
 	r.st.advance(p, now, 0)
+
 	for i := range r.holds {
 		h := &r.holds[i]
 		_, at, ok := r.st.lease(p, now, h.until)
@@ -240,6 +253,7 @@ func (r *row) bringHolds(p *Params, now fsm.Time) {
 			r.holds = nil
 			return
 		}
+
 		n := min(int64(h.n), max(r.st.free(p), 0)) // a change of the algorithm causes no debt
 		switch h.kind {
 		case leased:
@@ -259,6 +273,7 @@ func (r *row) unusedAt(p *Params, now fsm.Time) fsm.Time {
 	if w, ok := r.st.(*fixedWindow); ok && len(r.holds) > 0 {
 		return max(end, w.end)
 	}
+
 	var lent int64
 	var last fsm.Time
 	for i := range r.holds {
@@ -267,6 +282,7 @@ func (r *row) unusedAt(p *Params, now fsm.Time) fsm.Time {
 			last = h.until
 		}
 	}
+
 	if lent > 0 {
 		end = max(end, r.st.charged(last, lent))
 	}
@@ -283,11 +299,13 @@ func (r *row) settleDue(now fsm.Time) {
 			kept = append(kept, h)
 			continue
 		}
+
 		r.st.give(h.at, int64(h.n))
 		if h.kind == reserved {
 			late = append(late, h)
 		}
 	}
+
 	r.holds = kept
 	r.remember(late, now)
 }
@@ -321,6 +339,7 @@ func (r *row) Append(dst []byte) []byte {
 	if len(r.holds) > 0 {
 		head |= rowHasHolds
 	}
+
 	bucket, ok := r.st.(bucketState)
 	sized := ok && bucket.capacity().burst != 0
 	if sized {
@@ -332,11 +351,14 @@ func (r *row) Append(dst []byte) []byte {
 	if r.debt() != nil {
 		head |= rowHasDebt
 	}
+
 	if r.rules != nil {
 		head |= rowHasRules
 	}
+
 	dst = r.home.append(append(dst, head))
 	dst = binary.AppendVarint(dst, int64(r.expires))
+
 	if len(r.holds) > 0 {
 		dst = binary.AppendUvarint(dst, uint64(len(r.holds)))
 		for _, h := range r.holds {
@@ -347,14 +369,17 @@ func (r *row) Append(dst []byte) []byte {
 			dst = binary.AppendVarint(dst, int64(r.expires-h.until))
 		}
 	}
+
 	if r.alg == 0 {
 		return dst
 	}
+
 	dst = r.st.append(dst, r.expires)
 	if sized {
 		dst = binary.AppendUvarint(dst, uint64(bucket.capacity().burst))
 		dst = binary.AppendUvarint(dst, uint64(bucket.capacity().forgiven))
 	}
+
 	if d := r.debt(); d != nil {
 		dst = binary.AppendVarint(binary.AppendUvarint(dst, uint64(d.owed)), int64(d.due))
 	}
@@ -373,6 +398,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 	if head&rowHasHome != 0 {
 		r.home = decodeHome(&d)
 	}
+
 	r.expires = fsm.Time(d.Varint())
 	if head&rowHasHolds != 0 {
 		r.holds = make([]hold, d.Count(holdMinBytes))
@@ -385,6 +411,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 			r.holds[i] = h
 		}
 	}
+
 	if r.alg != 0 {
 		if r.st = newState(r.alg); r.st == nil {
 			d.Fail()
@@ -392,6 +419,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 			r.st.decode(&d, r.expires)
 		}
 	}
+
 	if head&rowHasSize != 0 {
 		if bucket, ok := r.st.(bucketState); ok {
 			*bucket.capacity() = size{burst: decodeRate(&d), forgiven: decodeTokenTime(&d)}
@@ -399,6 +427,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 			d.Fail()
 		}
 	}
+
 	if head&rowHasDebt != 0 {
 		owed := d.Uvarint()
 		due := fsm.Time(d.Varint())
@@ -408,10 +437,12 @@ func decodeRow(b []byte) (fsm.Row, error) {
 			d.Fail()
 		}
 	}
+
 	if head&rowHasRules != 0 {
 		r.rules = &Params{Algorithm: r.alg, Calendar: Calendar(d.Byte())}
 		r.rules.decodeNumbers(&d)
 	}
+
 	if err := d.End("counter"); err != nil {
 		return nil, err
 	}
@@ -424,6 +455,7 @@ func load(tx *fsm.Tx, key *Key) (*row, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read counter: %w", err)
 	}
+
 	r := &row{}
 	if stored != nil {
 		r = stored.(*row)
@@ -467,19 +499,23 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	if len(key) == KeyBytes+homeBytes+ownerBytes {
 		owner = Owner(binary.BigEndian.Uint64(key[KeyBytes+homeBytes:]))
 	}
+
 	key = key[:min(len(key), KeyBytes)]
 	stored, err := tx.Row(key, decodeRow)
 	if err != nil || stored == nil {
 		return err
 	}
+
 	r := stored.(*row)
 	if r.expires > tx.Now() {
 		r.schedule(tx, key, owner)
 		return nil
 	}
+
 	if owner != 0 {
 		tx.Delete(append(owner.prefix(r.home.Slot), key...))
 	}
+
 	tx.DeleteRow(key)
 	return nil
 }
@@ -491,6 +527,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 		return err
 	}
 	defer it.Close()
+
 	for it.Next() {
 		if isListing(it.Key()[1:]) {
 			if _, err := r.Get(append([]byte{TypeID}, it.Key()[1+ownerPrefixBytes:]...)); err != nil {
@@ -498,17 +535,21 @@ func check(r kv.Reader, _ fsm.Time) error {
 			}
 			continue
 		}
+
 		if len(it.Key()) != 1+KeyBytes {
 			return fmt.Errorf("counter key %x", it.Key())
 		}
+
 		stored, err := decodeRow(it.Value())
 		if err != nil {
 			return fmt.Errorf("counter %x: %w", it.Key(), err)
 		}
+
 		r := stored.(*row)
 		if r.lastHold() > r.expires {
 			return fmt.Errorf("counter %x expires at %d, before its last hold at %d", it.Key(), r.expires, r.lastHold())
 		}
+
 		if c, ok := r.st.(*concurrency); ok {
 			var held int64
 			for _, h := range r.holds {
@@ -519,5 +560,6 @@ func check(r kv.Reader, _ fsm.Time) error {
 			}
 		}
 	}
+
 	return it.Err()
 }

@@ -34,10 +34,12 @@ func (q *ReserveRequest) Append(dst []byte) []byte {
 func (q *ReserveRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	q.ID = d.Uint64()
+
 	ttl := d.Uvarint()
 	if ttl < 1 || ttl > MaxReserve {
 		d.Fail()
 	}
+
 	q.TTL = fsm.Millis(ttl)
 	if d.Bad() {
 		return d.End("reserve")
@@ -51,26 +53,32 @@ func reserve(tx *fsm.Tx, q *ReserveRequest) (*TakeResult, error) {
 	if err := d.load(tx, q.Limits); err != nil {
 		return nil, err
 	}
+
 	id := q.ID
 	if id == 0 {
 		id = holdID(tx)
 	}
+
 	weight := int64(q.Weight)
 	again := false
 	for i := range d.limits {
 		l := &d.limits[i]
 		r := d.rows[i]
+
 		// This ignores holds that have expired or that the change of the rules ends.
 		again = again || (r.open(id, Confirm, d.now) >= 0 && r.keepsReservations(l.Algorithm))
 	}
+
 	if again { // a retry whose first answer was lost
 		d.weigh(0)
 		d.store(tx, false)
 		return &TakeResult{Allowed: true, Hold: id, Limits: d.results(0, nil)}, nil
 	}
+
 	if err := d.room(weight); err != nil {
 		return nil, err
 	}
+
 	t := &TakeResult{Allowed: d.weigh(weight)}
 	if t.Allowed {
 		t.Hold = id
@@ -78,20 +86,24 @@ func reserve(tx *fsm.Tx, q *ReserveRequest) (*TakeResult, error) {
 			if d.short[i] {
 				continue
 			}
+
 			l := &d.limits[i]
 			r := d.rows[i]
 			r.st.take(d.now, weight)
+
 			h := hold{kind: reserved, id: id, n: q.Weight, at: d.now, until: d.now + fsm.Time(q.TTL)}
 			if l.Algorithm == Concurrency {
 				h.kind = slot
 				h.until = d.now + fsm.Time(l.Window)
 			}
+
 			if at := r.find(id, false); at >= 0 { // an expired reservation with the same id
 				r.drop(at)
 			}
 			r.add(h)
 		}
 	}
+
 	d.chargeDenied(weight)
 	t.Limits = d.results(weight, nil)
 	d.store(tx, t.Allowed)
@@ -136,6 +148,7 @@ func (q *SettleRequest) Decode(b []byte) error {
 	if q.Mode != Confirm && q.Mode != Charge {
 		d.Fail()
 	}
+
 	q.Keys = decodeKeys(&d)
 	q.Homes = decodeHomes(&d, len(q.Keys))
 	return d.End("settle")
@@ -155,6 +168,7 @@ func decodeKeys(d *wire.Decoder) []Key {
 		d.Fail()
 		return nil
 	}
+
 	keys := make([]Key, n)
 	for i := range keys {
 		copy(keys[i][:], d.Bytes(KeyBytes))
@@ -191,25 +205,30 @@ func settle(tx *fsm.Tx, q *SettleRequest) (*SettleResult, error) {
 		rows[i] = r
 		found = found || r.open(q.ID, q.Mode, tx.Now()) >= 0
 	}
+
 	if !found {
 		return nil, fsm.Errorf(fsm.NotFound, "no such reservation: it was settled, or its time was over and it was refunded")
 	}
+
 	s := &SettleResult{}
 	for i := range q.Keys {
 		r := rows[i]
 		if !r.stored || r.alg == 0 {
 			continue
 		}
+
 		if r.rules != nil {
 			r.advance(r.rules, tx.Now())
 		} else {
 			r.settleDue(tx.Now())
 		}
+
 		if at := r.open(q.ID, q.Mode, tx.Now()); at >= 0 {
 			r.settle(at, q, tx.Now(), s)
 		}
 		r.put(tx, &q.Keys[i])
 	}
+
 	return s, nil
 }
 
@@ -221,11 +240,13 @@ func (r *row) settle(at int, q *SettleRequest, now fsm.Time, s *SettleResult) {
 		}
 		return
 	}
+
 	r.drop(at)
 	actual := q.Actual
 	if h.kind == slot {
 		actual = 0
 	}
+
 	if actual < h.n {
 		r.st.give(h.at, int64(h.n-actual))
 		if inject.On(inject.RefundTwice) {
@@ -246,6 +267,7 @@ func (r *row) chargeExcess(h *hold, n int64, now fsm.Time) {
 		r.expires = r.st.charged(r.expires, n)
 		return
 	}
+
 	r.charge(r.rules, now, n)
 	r.expires = max(r.expires, r.unusedAt(r.rules, now))
 }
@@ -259,6 +281,7 @@ func view(v *fsm.View, key *Key) (*row, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	stored, err := decodeRow(value)
 	if err != nil {
 		return nil, err

@@ -39,23 +39,28 @@ func TestSettleConfirmsOrCharges(t *testing.T) {
 		{"more", Charge, 7, SettleResult{Charged: 3}, 3},
 		{"more than there is", Charge, 15, SettleResult{Charged: 11}, 0},
 	}
+
 	for _, test := range tests {
 		t.Run(test.name, func(t *testing.T) {
 			eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
 				s := newShard(t)
 				l := limit(1, params(a, 10, long))
+
 				r := s.reserve(0, 60_000, 4, l)
 				if !r.Allowed || r.Hold == 0 || r.Limits[0].Remaining != 6 {
 					t.Fatalf("reserve: %+v", r)
 				}
+
 				q := SettleRequest{ID: r.Hold, Mode: test.mode, Actual: test.actual, Keys: []Key{l.Key}}
 				if got := s.settle(q); got != test.want {
 					t.Fatalf("settle: %+v, want %+v", got, test.want)
 				}
+
 				s.wantRemaining(l, test.remaining)
 				if r := s.do(OpSettle, &q); r.Code != fsm.NotFound {
 					t.Fatalf("settled twice: %v", r.Code)
 				}
+
 				s.now += 60_000
 				s.wantRemaining(l, test.remaining) // nothing is left to refund
 				s.check()
@@ -70,10 +75,12 @@ func TestNothingIsFreeUntilDebtIsRefilled(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, bucket(10, 10, 10_000))
 	hold := s.reserve(0, 60_000, 10, l).Hold
+
 	s.settle(SettleRequest{ID: hold, Mode: Charge, Actual: 15, Keys: []Key{l.Key}})
 	if r := s.take(1, l).Limits[0]; !r.Denied || r.RetryIn != 6000 || r.ResetIn != 15_000 || r.Used != 15 {
 		t.Fatalf("%+v", r)
 	}
+
 	s.now += 6000
 	if !s.take(1, l).Allowed {
 		t.Fatal("denied after the debt was refilled")
@@ -150,12 +157,14 @@ func TestRepeatedReserveTakesTokensOnce(t *testing.T) {
 				t.Fatalf("%+v", r)
 			}
 		}
+
 		if r := s.reserve(78, 60_000, 4, one, two); r.Hold != 78 || r.Limits[0].Used != 8 {
 			t.Fatalf("another reservation: %+v", r)
 		}
 		if r := s.reserve(77, 60_000, 4, one, two); !r.Allowed || r.Limits[0].Used != 8 {
 			t.Fatalf("the first reservation again: %+v", r)
 		}
+
 		s.check()
 		s.drain()
 	})
@@ -166,6 +175,7 @@ func TestReserveTakesFromAllLimitsOrNone(t *testing.T) {
 		s := newShard(t)
 		wide := limit(1, params(a, 10, long))
 		narrow := limit(2, params(a, 3, long))
+
 		r := s.reserve(7, 60_000, 4, wide, narrow)
 		if r.Allowed || r.Hold != 0 || !r.Limits[1].Denied || r.Limits[1].RetryIn != -1 {
 			t.Fatalf("%+v", r)
@@ -173,10 +183,12 @@ func TestReserveTakesFromAllLimitsOrNone(t *testing.T) {
 		if s.rows() != 0 {
 			t.Fatalf("rows were stored: %x", s.kept.Keys)
 		}
+
 		narrow.Shadow = true
 		if r := s.reserve(7, 60_000, 4, wide, narrow); !r.Allowed || r.Limits[0].Used != 4 || r.Limits[1].Used != 0 {
 			t.Fatalf("shadow: %+v", r)
 		}
+
 		s.settle(SettleRequest{ID: 7, Mode: Charge, Keys: []Key{wide.Key, narrow.Key}})
 		s.wantRemaining(wide, 10)
 		s.wantRemaining(narrow, 3)
@@ -190,6 +202,7 @@ func TestHoldsOfOneEntryHaveDifferentIDs(t *testing.T) {
 	l := limit(1, params(TokenBucket, 10, long))
 	q := &ReserveRequest{TTL: 1000, TakeRequest: TakeRequest{1, []Limit{l}}}
 	out := s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call(OpReserve, q), call(OpReserve, q)}}}})
+
 	first := decoded(s, out.Frames[0].Results[0], DecodeTakeResult)
 	second := decoded(s, out.Frames[0].Results[1], DecodeTakeResult)
 	if first.Hold == second.Hold || second.Limits[0].Used != 2 {
@@ -200,51 +213,62 @@ func TestHoldsOfOneEntryHaveDifferentIDs(t *testing.T) {
 func TestSettleOfUnknownReservationFails(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(TokenBucket, 10, long))
+
 	q := &SettleRequest{ID: 5, Mode: Charge, Keys: []Key{l.Key}}
 	if r := s.do(OpSettle, q); r.Code != fsm.NotFound {
 		t.Fatalf("unknown counter: got %v, want NotFound", r.Code)
 	}
+
 	s.reserve(4, 1000, 1, l)
 	if r := s.do(OpSettle, q); r.Code != fsm.NotFound {
 		t.Fatalf("unknown reservation: got %v, want NotFound", r.Code)
 	}
+
 	g := s.lease(2, 1000, nil, l)
 	q.ID = g.ID
 	if r := s.do(OpSettle, q); r.Code != fsm.NotFound {
 		t.Fatalf("id of a lease: got %v, want NotFound", r.Code)
 	}
+
 	s.wantRemaining(l, 7)
 }
 
 func TestSlotsAreFreedByReleaseOrExpiry(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(Concurrency, 3, 10_000))
+
 	first := s.take(2, l)
 	if !first.Allowed || first.Hold == 0 || first.Limits[0].ResetIn != 10_000 {
 		t.Fatalf("%+v", first)
 	}
+
 	s.now += 4000
 	second := s.take(1, l)
 	if r := s.take(2, l).Limits[0]; !r.Denied || r.RetryIn != 6000 || r.ResetIn != 10_000 {
 		t.Fatalf("full: %+v", r)
 	}
+
 	// Confirming does not release the slot.
 	s.settle(SettleRequest{ID: second.Hold, Mode: Confirm, Keys: []Key{l.Key}})
 	s.wantRemaining(l, 0)
+
 	// The actual cost does not matter for slots.
 	if r := s.settle(SettleRequest{ID: second.Hold, Mode: Charge, Actual: 9, Keys: []Key{l.Key}}); r != (SettleResult{Refunded: 1}) {
 		t.Fatalf("release: %+v", r)
 	}
+
 	s.wantRemaining(l, 1)
 	s.check()
 	s.now += 5999
 	s.wantRemaining(l, 1)
 	s.now++ // the first hold expires, as if its caller had crashed
 	s.wantRemaining(l, 3)
+
 	r := s.do(OpSettle, &SettleRequest{ID: first.Hold, Mode: Charge, Keys: []Key{l.Key}})
 	if r.Code != fsm.NotFound {
 		t.Fatalf("released after it expired: got %v, want NotFound", r.Code)
 	}
+
 	s.check()
 	s.drain()
 }

@@ -23,6 +23,7 @@ func (s *Simulator) Take(now fsm.Time, limits []Limit, weight uint32) TakeResult
 		}
 		d.rows[i] = r
 	}
+
 	s.next++
 	var t TakeResult
 	d.take(&t, int64(weight), s.next, nil)

@@ -31,11 +31,13 @@ func (l *slidingLog) advance(p *Params, now fsm.Time, _ int64) {
 		l.skip(p, whole)
 		l.take(at, l.pay(int64(p.Rate)))
 	}
+
 	gone := 0
 	for gone < len(l.entries) && l.entries[gone].at+fsm.Time(p.Window) <= now {
 		l.sum -= l.entries[gone].n
 		gone++
 	}
+
 	if gone > 0 {
 		l.entries = append(l.entries[:0], l.entries[gone:]...)
 	}
@@ -65,12 +67,14 @@ func (l *slidingLog) take(at fsm.Time, n int64) {
 	if n == 0 {
 		return
 	}
+
 	i, found := l.find(at)
 	if !found {
 		l.entries = append(l.entries, logged{})
 		copy(l.entries[i+1:], l.entries[i:])
 		l.entries[i] = logged{at: at}
 	}
+
 	l.entries[i].n += n
 	l.sum += n
 }
@@ -80,6 +84,7 @@ func (l *slidingLog) give(at fsm.Time, n int64) {
 	if !found {
 		return // the entry has left the window
 	}
+
 	n = min(n, l.entries[i].n)
 	l.sum -= n
 	if l.entries[i].n -= n; l.entries[i].n == 0 {
@@ -107,6 +112,7 @@ func (l *slidingLog) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Time 
 	if n > int64(p.Rate) {
 		return Never
 	}
+
 	// The missing tokens come from the oldest entries, from the debt, or from both.
 	missing := n - l.free(p)
 	first := Never
@@ -120,6 +126,7 @@ func (l *slidingLog) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Time 
 		if i == len(l.entries) {
 			return first
 		}
+
 		missing -= l.entries[i].n
 		now = l.entries[i].at + fsm.Time(l.window)
 	}
@@ -167,6 +174,7 @@ func (l *slidingLog) decode(d *wire.Decoder, base fsm.Time) {
 			d.Fail()
 			return
 		}
+
 		l.entries[i] = logged{at: at, n: int64(count)}
 		l.sum += int64(count)
 		base = at

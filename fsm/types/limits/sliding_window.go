@@ -33,6 +33,7 @@ func (w *slidingWindow) advance(p *Params, now fsm.Time, _ int64) {
 		w.prev = w.pay(int64(p.Rate))
 		w.cur = 0
 	}
+
 	w.window = p.Window
 	w.start = start
 	w.now = now
@@ -96,9 +97,11 @@ func (w *slidingWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Ti
 	if n <= w.free(p) {
 		return now
 	}
+
 	// Find the first window that has room beside its own count and the debt, and what it has as prev.
 	start := w.start
 	prev := w.prev
+
 	room := rate - n - w.cur - w.owed
 	if room < 0 {
 		full := w.windowsUntil(p, rate-n)
@@ -109,9 +112,11 @@ func (w *slidingWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Ti
 			prev = min(w.owed-(full-1)*rate, rate)
 		}
 	}
+
 	if prev <= room {
 		return start
 	}
+
 	// left is the longest rest of that window with which the weighted prev fits the room.
 	left := mulDivUp(room+1, w.window, prev) - 1
 	if p.oldRules {
@@ -152,11 +157,13 @@ func (w *slidingWindow) append(dst []byte, base fsm.Time) []byte {
 func (w *slidingWindow) decode(d *wire.Decoder, base fsm.Time) {
 	w.window = decodeWindow(d)
 	w.start = base - fsm.Time(d.Varint())
+
 	prev := d.Uvarint()
 	cur := d.Uvarint()
 	if prev > 1<<62 || cur > 1<<62 {
 		d.Fail()
 	}
+
 	w.prev = int64(prev)
 	w.cur = int64(cur)
 }

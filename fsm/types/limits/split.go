@@ -30,6 +30,7 @@ func slotsOfHomes(homes []uint16) (fsm.Slots, bool) {
 	if len(homes) == 0 {
 		return fsm.Slots{}, false
 	}
+
 	s := fsm.OneSlot(homes[0])
 	for _, home := range homes {
 		s = s.With(home)
@@ -57,6 +58,7 @@ func decodeHomes(d *wire.Decoder, n int) []uint16 {
 	if len(d.Rest()) == 0 {
 		return nil
 	}
+
 	homes := make([]uint16, n)
 	for i := range homes {
 		homes[i] = decodeHome(d).Slot

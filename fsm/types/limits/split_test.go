@@ -15,23 +15,27 @@ func lowerHalf(t *testing.T) func(op fsm.Op, body []byte) fsm.Result {
 			t.Fatal(err)
 		}
 	}
+
 	reg, err := fsm.New(Type())
 	must(err)
 	store := fsmtest.NewMemory()
 	m, err := fsm.Open(reg, store)
 	must(err)
+
 	apply := func(e fsm.Entry) []fsm.FrameOutcome {
 		e.Time = 1000
 		out, err := m.Apply([]fsm.LogEntry{{Index: m.Applied().Index + 1, Term: 1, Data: e.Append(nil)}})
 		must(err)
 		return out[0].Frames
 	}
+
 	apply(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 2, Whole: fsm.Slots{Last: 200}, At: 100}})
 	return func(op fsm.Op, body []byte) fsm.Result {
 		calls := []fsm.Call{{Type: TypeID, Op: op.Number, Body: body}}
 		if !op.Query {
 			return apply(fsm.Entry{Level: fsm.Level, Frames: []fsm.Frame{{Calls: calls}}})[0].Results[0]
 		}
+
 		results, _, err := reg.Query(store.View(), calls)
 		must(err)
 		return results[0]
@@ -44,6 +48,7 @@ func requestsAt(homes ...uint16) map[uint8][]byte {
 	for i, home := range homes {
 		all[i].Home = Home{Slot: home, Known: true}
 	}
+
 	take := TakeRequest{Weight: 1, Limits: all}
 	keys := []Key{all[0].Key, all[1].Key}
 	return map[uint8][]byte{
@@ -68,17 +73,21 @@ func TestSplitShardOnlyAcceptsItsOwnCounters(t *testing.T) {
 			}
 			continue
 		}
+
 		if err := call(op, requestsAt(99, 0)[op.Number]).Err(); err != nil {
 			t.Errorf("%s of own counters: %v", op.Name, err)
 		}
+
 		err := call(op, requestsAt(100, 7)[op.Number]).Err()
 		if got, _ := fsm.MovedSlots(err); got != (fsm.Slots{First: 7, Last: 100}) {
 			t.Errorf("%s in both halves: got %v, want Moved for slots 7 to 100", op.Name, err)
 		}
+
 		want := fsm.Moved
 		if op.Number == OpSettle {
 			want = fsm.NotFound
 		}
+
 		if got := call(op, requestsAt()[op.Number]).Code; got != want {
 			t.Errorf("%s without homes: got %v, want %v", op.Name, got, want)
 		}

@@ -65,6 +65,7 @@ func newState(a Algorithm) state {
 	case Concurrency:
 		return &concurrency{}
 	}
+
 	return nil
 }
 
@@ -84,6 +85,7 @@ func mulDivUp(a, b, c int64) int64 {
 	if hi >= uint64(c) {
 		return 1<<63 - 1
 	}
+
 	q, r := bits.Div64(hi, lo, uint64(c))
 	if r != 0 {
 		q++

@@ -57,6 +57,7 @@ func (t *TakeResult) Append(dst []byte) []byte {
 	if t.Allowed {
 		allowed = 1
 	}
+
 	dst = append(dst, allowed)
 	dst = binary.AppendUvarint(dst, t.Hold)
 	dst = binary.AppendUvarint(dst, uint64(len(t.Limits)))
@@ -69,15 +70,18 @@ func (t *TakeResult) Append(dst []byte) []byte {
 		if l.Shadow {
 			flags |= resultShadow
 		}
+
 		dst = append(dst, flags)
 		dst = binary.AppendUvarint(dst, uint64(l.Policy))
 		dst = binary.AppendUvarint(dst, uint64(l.Remaining))
 		dst = binary.AppendUvarint(dst, uint64(l.Used))
 		dst = binary.AppendUvarint(dst, uint64(l.ResetIn))
+
 		if l.Denied {
 			dst = binary.AppendUvarint(dst, uint64(l.RetryIn+1))
 		}
 	}
+
 	return dst
 }
 
@@ -85,6 +89,7 @@ func decodeTake(d *wire.Decoder, room []LimitResult) TakeResult {
 	var t TakeResult
 	t.Allowed = d.Byte() == 1
 	t.Hold = d.Uvarint()
+
 	n := d.Count(5)
 	switch {
 	case n > len(room):
@@ -92,6 +97,7 @@ func decodeTake(d *wire.Decoder, room []LimitResult) TakeResult {
 	case n > 0:
 		t.Limits = room[:n]
 	}
+
 	for i := range t.Limits {
 		t.Limits[i] = LimitResult{}
 		l := &t.Limits[i]
@@ -100,10 +106,12 @@ func decodeTake(d *wire.Decoder, room []LimitResult) TakeResult {
 		l.Shadow = flags&resultShadow != 0
 		l.Policy, l.Remaining, l.Used = d.Uint32(), d.Uint32(), d.Uint32()
 		l.ResetIn = fsm.Millis(d.Uvarint())
+
 		if l.Denied {
 			l.RetryIn = fsm.Millis(d.Uvarint()) - 1
 		}
 	}
+
 	return t
 }
 
@@ -154,6 +162,7 @@ func (d *decision) results(weight int64, room []LimitResult) []LimitResult {
 	if len(d.limits) > len(room) {
 		results = make([]LimitResult, 0, len(d.limits))
 	}
+
 	results = results[:len(d.limits)]
 	for i := range d.limits {
 		l := &d.limits[i]
@@ -163,6 +172,7 @@ func (d *decision) results(weight int64, room []LimitResult) []LimitResult {
 			Remaining: clamp(r.st.free(&l.Params)), Used: clamp(r.st.used(&l.Params)),
 			ResetIn: int64(max(r.st.unusedAt(&l.Params, d.now), r.slotEnd()) - d.now),
 		}
+
 		if d.short[i] {
 			if at := r.ready(&l.Params, d.now, weight); at == Never {
 				results[i].RetryIn = -1
@@ -171,6 +181,7 @@ func (d *decision) results(weight int64, room []LimitResult) []LimitResult {
 			}
 		}
 	}
+
 	return results
 }
 
@@ -189,6 +200,7 @@ func (d *decision) load(tx *fsm.Tx, limits []Limit) error {
 	if err := requireHomes(tx.Slots(), limits[0].Home.Known); err != nil {
 		return err
 	}
+
 	d.now = tx.Now()
 	d.limits = limits
 	for i := range limits {
@@ -279,6 +291,7 @@ func take(tx *fsm.Tx, q *takeCall) (*TakeResult, error) {
 	if err := d.load(tx, q.Limits); err != nil {
 		return nil, err
 	}
+
 	d.take(&q.answer, int64(q.Weight), holdID(tx), q.result[:])
 	d.store(tx, q.answer.Allowed)
 	return &q.answer, nil
@@ -295,6 +308,7 @@ func (d *decision) take(t *TakeResult, weight int64, id uint64, room []LimitResu
 			if d.short[i] {
 				continue
 			}
+
 			l := &d.limits[i]
 			r := d.rows[i]
 			r.st.take(d.now, weight)
@@ -304,6 +318,7 @@ func (d *decision) take(t *TakeResult, weight int64, id uint64, room []LimitResu
 			}
 		}
 	}
+
 	d.chargeDenied(weight)
 	t.Limits = d.results(weight, room)
 }
@@ -313,6 +328,7 @@ func peek(v *fsm.View, q *TakeRequest) (*TakeResult, error) {
 	if err := requireHomes(v.Slots(), q.Limits[0].Home.Known); err != nil {
 		return nil, err
 	}
+
 	d := decision{now: v.Now(), limits: q.Limits}
 	for i := range q.Limits {
 		r, err := view(v, &q.Limits[i].Key)
@@ -321,6 +337,7 @@ func peek(v *fsm.View, q *TakeRequest) (*TakeResult, error) {
 		}
 		d.rows[i] = r
 	}
+
 	t := &TakeResult{Allowed: d.weigh(int64(q.Weight))}
 	t.Limits = d.results(int64(q.Weight), nil)
 	return t, nil

@@ -16,6 +16,7 @@ func TestTakeFromAllLimitsOrNone(t *testing.T) {
 		if r := s.take(2, wide, narrow); !r.Allowed || r.Limits[0].Remaining != 3 || r.Limits[1].Remaining != 0 {
 			t.Fatalf("%+v", r)
 		}
+
 		r := s.take(1, wide, narrow)
 		if r.Allowed || r.Limits[0].Denied || !r.Limits[1].Denied {
 			t.Fatalf("%+v", r)
@@ -51,6 +52,7 @@ func TestShadowLimitCountsButNeverDenies(t *testing.T) {
 		real := limit(2, params(a, 5, 3600_000))
 		shadow.Shadow = true
 		s.take(2, shadow, real)
+
 		r := s.take(2, shadow, real)
 		if !r.Allowed || !r.Limits[0].Denied || !r.Limits[0].Shadow || r.Limits[1].Denied {
 			t.Fatalf("%+v", r)
@@ -61,6 +63,7 @@ func TestShadowLimitCountsButNeverDenies(t *testing.T) {
 		if r := s.take(2, shadow, real); r.Allowed {
 			t.Fatalf("allowed beyond the other limit: %+v", r)
 		}
+
 		s.check()
 		s.drain()
 	})
@@ -70,10 +73,12 @@ func TestRequestsOfAnyWeight(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)
 		l := limit(1, params(a, 4, 3600_000))
+
 		r := s.take(0, l)
 		if !r.Allowed || r.Hold != 0 || r.Limits[0].Remaining != 4 || r.Limits[0].Used != 0 || r.Limits[0].ResetIn != 0 {
 			t.Fatalf("weight 0: %+v", r)
 		}
+
 		if r := s.take(5, l); r.Allowed || r.Limits[0].RetryIn != -1 {
 			t.Fatalf("more than the limit: %+v", r)
 		}
@@ -98,6 +103,7 @@ func TestPeekTakesNothing(t *testing.T) {
 				t.Fatalf("unused: %+v", r)
 			}
 		}
+
 		s.take(3, l)
 		for range 3 {
 			if r := s.peek(2, l); r.Allowed || r.Limits[0].Remaining != 1 || r.Limits[0].RetryIn <= 0 {
@@ -113,6 +119,7 @@ func TestClockGoingBackFreesNothing(t *testing.T) {
 		s := newShard(t)
 		l := limit(1, params(a, 2, 1000))
 		s.take(2, l)
+
 		s.now -= 500_000
 		if s.take(1, l).Allowed {
 			t.Fatal("allowed")
@@ -154,16 +161,19 @@ func TestUsageSurvivesAChangeOfRules(t *testing.T) {
 		"tokens to slots":         {bucket(10, 10, hour), params(Concurrency, 10, hour), 8, 10, 0},
 		"fixed window of the day": {params(FixedWindow, 10, hour), Params{Algorithm: FixedWindow, Rate: 10, Window: 1, Burst: 0, Calendar: Day}, 8, 2, 8},
 	}
+
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
 			before := limit(1, test.before)
 			after := limit(1, test.after)
 			s.take(test.taken, before)
+
 			got := s.take(0, after).Limits[0]
 			if got.Remaining != test.remaining || got.Used != test.used {
 				t.Fatalf("%d remaining and %d used, want %d and %d", got.Remaining, got.Used, test.remaining, test.used)
 			}
+
 			s.check()
 			s.drain()
 		})
@@ -179,6 +189,7 @@ func TestSweepDeletesOnlyUnusedCounters(t *testing.T) {
 		s.take(2, brief)
 		s.take(2, long)
 		s.now += minLife
+
 		s.sweep()
 		if _, ok := s.kept.Keys["\x01"+string(brief.Key[:])]; ok {
 			t.Error("the sweep did not delete the unused counter")
@@ -186,6 +197,7 @@ func TestSweepDeletesOnlyUnusedCounters(t *testing.T) {
 		if s.take(2, long).Allowed {
 			t.Error("the sweep deleted a counter in use")
 		}
+
 		s.drain()
 	})
 }
@@ -196,10 +208,12 @@ func TestBusyCounterIsSweptRarely(t *testing.T) {
 	s := newShard(t)
 	l := limit(1, params(FixedWindow, 2, 10))
 	s.take(1, l)
+
 	first := s.machine.NextExpiry()
 	if first != s.now+life {
 		t.Fatalf("first sweep after %d ms, want %d", first-s.now, life)
 	}
+
 	s.now = first
 	s.take(1, l)
 	s.sweep()
@@ -216,17 +230,21 @@ func TestResetClearsUsageAndReservations(t *testing.T) {
 		if n := s.reset(l.Key, key(9)); n != 1 {
 			t.Fatalf("%d counters were reset, want 1", n)
 		}
+
 		s.check()
 		r := s.do(OpSettle, &SettleRequest{ID: hold, Mode: Charge, Keys: []Key{l.Key}})
 		if r.Code != fsm.NotFound {
 			t.Fatalf("the reservation survived the reset: %v", r.Code)
 		}
+
 		if r := s.take(3, l); !r.Allowed || r.Limits[0].Remaining != 0 {
 			t.Fatalf("%+v", r)
 		}
+
 		s.reset(l.Key)
 		due := s.machine.NextExpiry() // unchanged: each row is in the index only once
 		s.now = due
+
 		s.sweep()
 		if s.rows() != 0 {
 			t.Fatalf("a counter that was reset is not deleted at %d: %x", due, s.kept.Keys)
@@ -243,6 +261,7 @@ func TestReopenedMachineStoresAndReturnsTheSame(t *testing.T) {
 		drawID := func(from []uint64) uint64 {
 			return rapid.SampledFrom(append([]uint64{1, 2}, from...)).Draw(t, "id")
 		}
+
 		for range rapid.IntRange(1, 40).Draw(t, "steps") {
 			var limits []Limit
 			var keys []Key
@@ -250,17 +269,21 @@ func TestReopenedMachineStoresAndReturnsTheSame(t *testing.T) {
 				if rapid.IntRange(0, 3).Draw(t, "use") == 0 && n > 0 {
 					continue
 				}
+
 				a := rapid.SampledFrom(everyAlgorithm).Draw(t, "algorithm")
 				if rapid.IntRange(0, 3).Draw(t, "same") > 0 {
 					a = everyAlgorithm[n+1]
 				}
+
 				l := limit(n, drawParams(t, a, true))
 				l.Shadow = rapid.IntRange(0, 4).Draw(t, "shadow") == 0
 				limits, keys = append(limits, l), append(keys, l.Key)
 			}
+
 			s.now += drawStep(t, limits[0].Params)
 			weight := uint32(rapid.IntRange(0, 8).Draw(t, "weight"))
 			ttl := rapid.Int64Range(1, MaxLease).Draw(t, "ttl")
+
 			switch rapid.IntRange(0, 10).Draw(t, "op") {
 			case 0, 1, 2:
 				if r := s.take(weight, limits...); r.Hold != 0 {
@@ -289,6 +312,7 @@ func TestReopenedMachineStoresAndReturnsTheSame(t *testing.T) {
 			}
 			s.check()
 		}
+
 		s.drain()
 	})
 }

@@ -37,6 +37,7 @@ func (b *tokenBucket) change(p *Params, now fsm.Time, out int64) {
 		b.level, b.forgiven = rescale(b.level, p.Window, b.window), rescale(b.forgiven, p.Window, b.window)
 		b.window = p.Window
 	}
+
 	used := b.resize(tokenTime(b.burst, b.window)-b.level, p)
 	b.level = max(tokenTime(b.burst, b.window)-used, -maxTokenTime)
 }
@@ -50,6 +51,7 @@ func (b *tokenBucket) follow(p *Params, now fsm.Time) {
 	default:
 		b.level = rescale(b.level, p.Window, b.window)
 	}
+
 	b.window = p.Window
 	b.rate = int64(p.Rate)
 	b.burst = int64(p.Burst)
@@ -60,6 +62,7 @@ func (b *tokenBucket) elapse(now fsm.Time, out int64) {
 	elapsed := max(int64(now-b.at), 0)
 	b.at = now
 	b.forgiven = drained(b.forgiven, 0, elapsed, b.rate)
+
 	if b.level >= capacity {
 		b.level = capacity
 	} else if missing := uint64(capacity) - uint64(b.level); uint64(elapsed) > missing/uint64(b.rate) {
@@ -117,10 +120,12 @@ func (b *tokenBucket) append(dst []byte, base fsm.Time) []byte {
 func (b *tokenBucket) decode(d *wire.Decoder, base fsm.Time) {
 	b.window = decodeWindow(d)
 	b.rate = decodeRate(d)
+
 	b.level = d.Varint()
 	if b.level > maxTokenTime || b.level < -maxTokenTime {
 		d.Fail()
 	}
+
 	b.at = base - fsm.Time(d.Varint())
 }
 

@@ -14,6 +14,7 @@ func daily(t *testing.T, zone string, now fsm.Time) Limit {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	y, m, d := time.UnixMilli(int64(now)).In(loc).Date()
 	at := func(d int) int64 { return time.Date(y, m, d, 0, 0, 0, 0, loc).UnixMilli() }
 	return limit(1, Params{
@@ -42,15 +43,18 @@ func TestADayEndsAtMidnightOfItsTimeZone(t *testing.T) {
 			if !s.take(5, daily(t, "Europe/Zurich", s.now)).Allowed {
 				t.Fatalf("%s: denied", midnight)
 			}
+
 			l := daily(t, "Europe/Zurich", planned)
 			s.now = end - 1
 			if r := s.take(1, l); r.Allowed || r.Limits[0].RetryIn != 1 {
 				t.Errorf("%s, planned at %d: before midnight: %+v", midnight, planned-end, r)
 			}
+
 			s.now = end
 			if r := s.take(5, l); !r.Allowed {
 				t.Errorf("%s, planned at %d: at midnight: %+v", midnight, planned-end, r)
 			}
+
 			if r := s.take(1, daily(t, "Europe/Zurich", s.now)); r.Allowed {
 				t.Errorf("%s, planned at %d: got a second quota for the same day", midnight, planned-end)
 			}
@@ -71,8 +75,10 @@ func TestNodesWithDifferentTimeZoneDataShareAWindow(t *testing.T) {
 		}
 		s.now += hour / 4
 	}
+
 	if allowed != 4*5 {
 		t.Errorf("%d tokens on 4 dates, want 20", allowed)
 	}
+
 	s.drain()
 }

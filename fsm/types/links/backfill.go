@@ -13,10 +13,12 @@ func backfill(tx *fsm.Tx, q *pb.Backfill) (*pb.Head, error) {
 	if len(q.Term) > 0 {
 		return &pb.Head{}, repairCount(tx, string(q.Term), maxCountedInBackfill)
 	}
+
 	head, err := readHead(tx)
 	if err != nil || !head.Backfill {
 		return head, err
 	}
+
 	var page []*pb.Link
 	err = rows.Each(tx, string(head.IndexedTo), func(key string, l *pb.Link) bool {
 		page = append(page, l)
@@ -26,6 +28,7 @@ func backfill(tx *fsm.Tx, q *pb.Backfill) (*pb.Head, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, old := range page {
 		if old.Private == nil {
 			l := editable(old)
@@ -35,10 +38,12 @@ func backfill(tx *fsm.Tx, q *pb.Backfill) (*pb.Head, error) {
 			}
 		}
 	}
+
 	if len(page) < maxBackfill {
 		head.Backfill = false
 		head.IndexedTo = nil
 	}
+
 	heads.Put(tx, "", head)
 	return head, nil
 }

@@ -29,10 +29,12 @@ func changesSince(v *fsm.View, q *pb.ChangesQuery) (*pb.Changes, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.Changes{Revision: head.GetRevision()}
 	if r.Lost = q.Since > r.Revision || r.Revision-q.Since > ChangesKept; r.Lost {
 		return r, nil
 	}
+
 	for revision := q.Since + 1; revision <= r.Revision; revision++ {
 		a, err := changes.Get(v, changeKey(revision))
 		if err != nil {

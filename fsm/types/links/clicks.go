@@ -73,6 +73,7 @@ func record(tx *fsm.Tx, q *pb.RecordClicks) (*pb.Outcome, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, c := range q.Links {
 		err := changeByRef(tx, c.Ref, func(l *pb.Link) error {
 			l.Clicks = Sum(l.Clicks, c.Uncounted)
@@ -80,6 +81,7 @@ func record(tx *fsm.Tx, q *pb.RecordClicks) (*pb.Outcome, error) {
 			if p.RecentVisits = append(p.RecentVisits, c.Visits...); len(p.RecentVisits) > maxRecentBytes {
 				return fold(tx, head, l)
 			}
+
 			if !p.FoldScheduled {
 				p.FoldScheduled = true
 				tx.ExpireAt(prefixed(prefixFold, refKey(c.Ref)), tx.Now()+fsm.Time(keptHours(head, oneHour)*hourMillis))
@@ -90,6 +92,7 @@ func record(tx *fsm.Tx, q *pb.RecordClicks) (*pb.Outcome, error) {
 			return nil, err
 		}
 	}
+
 	return &pb.Outcome{}, nil
 }
 
@@ -101,15 +104,18 @@ func changeByRef(tx *fsm.Tx, ref *pb.Ref, change func(*pb.Link) error) error {
 		key = refKey(ref)
 		l, err = rows.Borrow(tx, key)
 	}
+
 	if err != nil || l == nil {
 		return err
 	}
+
 	if l.Private == nil {
 		l = editable(l)
 		if err := reindex(tx, nil, l); err != nil {
 			return err
 		}
 	}
+
 	rows.Keep(tx, key, l)
 	return change(l)
 }
@@ -129,12 +135,14 @@ func fold(tx *fsm.Tx, head *pb.Head, l *pb.Link) error {
 	if err != nil || len(visits) == 0 {
 		return err
 	}
+
 	p.RecentVisits = nil
 	if p.StatsId == 0 {
 		if p.StatsId, err = newStatsID(tx, l); err != nil {
 			return err
 		}
 	}
+
 	for _, length := range []uint32{allTime, oneDay, oneHour} {
 		var period *pb.Period
 		for _, v := range visits {
@@ -146,6 +154,7 @@ func fold(tx *fsm.Tx, head *pb.Head, l *pb.Link) error {
 			addVisit(period, v)
 		}
 	}
+
 	return nil
 }
 
@@ -156,6 +165,7 @@ func newStatsID(tx *fsm.Tx, l *pb.Link) (uint64, error) {
 		if err != nil {
 			return 0, err
 		}
+
 		id := statsIDIn(homeOf(l), head.LastId) // drops the high bits, so it may be in use
 		if used, err := periods.Borrow(tx, periodKey(id, allTime, 0)); used == nil {
 			return id, err
@@ -170,12 +180,14 @@ func openPeriod(tx *fsm.Tx, head *pb.Head, statsID uint64, length, hour uint32) 
 	if err != nil {
 		return nil, err
 	}
+
 	if p == nil {
 		p = &pb.Period{FirstHour: firstHour(length, hour), Hours: length}
 		if length != allTime {
 			tx.ExpireAt(prefixed(prefixPeriod, key), expiryOf(head, length, hour))
 		}
 	}
+
 	periods.Keep(tx, key, p)
 	return p, nil
 }
@@ -187,9 +199,11 @@ func deleteStats(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
 			l.Private.StatsId = 0
 			l.Private.RecentVisits = nil
 		}
+
 		if l.MaxClicks == nil {
 			l.Clicks = 0
 		}
+
 		links.Put(tx, rowKey(l), l)
 		return outcome(l, tx.Now()), nil
 	})
@@ -209,15 +223,19 @@ func purge(tx *fsm.Tx, from string) error {
 	if err != nil {
 		return err
 	}
+
 	var keys []string
 	for len(keys) < maxPurge && it.Next() {
 		keys = append(keys, string(it.Key()[1:]))
 	}
+
 	err = it.Err()
 	_ = it.Close()
+
 	for _, key := range keys {
 		periods.Delete(tx, key)
 	}
+
 	if len(keys) == maxPurge {
 		tx.ExpireAt(prefixed(prefixPurge, keys[maxPurge-1]), tx.Now())
 	}
@@ -231,10 +249,12 @@ func sweepPeriod(tx *fsm.Tx, key string) error {
 	if err := cmp.Or(headErr, err); err != nil || p == nil {
 		return err
 	}
+
 	at := expiryOf(head, p.Hours, p.FirstHour)
 	if head.GetRetentionDays() == 0 { // unknown until the next click
 		at = tx.Now() + oneDay*hourMillis
 	}
+
 	if at > tx.Now() {
 		tx.ExpireAt(prefixed(prefixPeriod, key), at)
 	} else {
@@ -250,6 +270,7 @@ func sweepRecent(tx *fsm.Tx, key string) error {
 	if err := cmp.Or(headErr, err); err != nil {
 		return err
 	}
+
 	return changeByRef(tx, ref, func(l *pb.Link) error {
 		l.Private.FoldScheduled = false
 		return fold(tx, head, l)

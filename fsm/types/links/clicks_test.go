@@ -22,6 +22,7 @@ func clickHours(t *testing.T, s *messagetest.Shard, ref *pb.Ref, n int, marks ..
 		visits, _ := (&pb.Visits{Visits: []*pb.Visit{visit}}).MarshalVT()
 		q.Links = append(q.Links, &pb.LinkClicks{Ref: ref, Uncounted: 1, Visits: visits})
 	}
+
 	must[pb.Outcome](t, s, OpRecord, q)
 }
 
@@ -33,6 +34,7 @@ func wantSums(t *testing.T, s *messagetest.Shard, ref *pb.Ref, want clickSums) (
 	for q := (&pb.PeriodsQuery{Ref: ref, ToHour: math.MaxInt32, Hourly: true, AllTime: true}); pages == 0 || q.FromHour != 0; pages++ {
 		r := must[pb.Periods](t, s, OpPeriods, q)
 		got.Link, got.AllTime, q.FromHour = r.LinkClicks, r.AllTime.GetPeople().GetClicks(), r.NextHour
+
 		for _, p := range r.Periods {
 			if p.Hours == oneDay {
 				got.InDays += p.People.Clicks
@@ -41,6 +43,7 @@ func wantSums(t *testing.T, s *messagetest.Shard, ref *pb.Ref, want clickSums) (
 			}
 		}
 	}
+
 	if got != want {
 		t.Errorf("got clicks %+v, want %+v", got, want)
 	}
@@ -52,16 +55,19 @@ func TestOnlyTotalsOutlastTheRetention(t *testing.T) {
 		s := messagetest.New(t, Type())
 		ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "a"}))
 		before := s.Rows()
+
 		clickHours(t, s, ref, int(n))
 		if n == 1 && s.Rows() != before {
 			t.Errorf("a single click made %d rows, want none", s.Rows()-before)
 		}
+
 		wantSums(t, s, ref, clickSums{n, n, 0, n})
 		s.Now += (hourlyDays + 1) * dayMillis
 		s.Sweep()
 		wantSums(t, s, ref, clickSums{n, n, n, 0})
 		s.Now += 8 * dayMillis
 		s.Sweep()
+
 		wantSums(t, s, ref, clickSums{n, n, 0, 0})
 		if s.Rows() != before+1 || s.Expiries() != 0 {
 			t.Errorf("%d clicks left %d rows and %d expiries, want 1 and 0", n, s.Rows()-before, s.Expiries())
@@ -84,6 +90,7 @@ func TestClicksBelongToTheLinkAndNotToItsCode(t *testing.T) {
 	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "old"}))
 	clickHours(t, s, ref, 50)
 	must[pb.Outcome](t, s, OpEdit, &pb.Edit{Address: &pb.Address{Code: "old"}, Update: &pb.UpdateRequest{Alias: new("new")}})
+
 	other := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "old"}))
 	clickHours(t, s, ref, 1)
 	wantSums(t, s, ref, clickSums{51, 51, 0, 51})
@@ -130,14 +137,17 @@ func TestInheritedLinksGetClicks(t *testing.T) {
 func TestPagesOfPeriodsHaveEachClickOnce(t *testing.T) {
 	s := messagetest.New(t, Type())
 	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "a"}))
+
 	var marks []uint32
 	for i := range uint64(maxMarks + 1) {
 		marks = append(marks, Mark(i))
 	}
+
 	for range 4 {
 		s.Now += 10 * hourMillis
 		clickHours(t, s, ref, 10, marks...)
 	}
+
 	clickHours(t, s, ref, 20)
 	if pages := wantSums(t, s, ref, clickSums{60, 60, 0, 60}); pages != 2 {
 		t.Errorf("got %d pages, want 2", pages)
@@ -149,6 +159,7 @@ func TestABreakdownIsBounded(t *testing.T) {
 	for i := range 2 * (maxValues + 7) {
 		addValue(b, fmt.Sprint(i%(maxValues+7)), 1)
 	}
+
 	if len(b.Values) != maxValues || b.Other != 14 {
 		t.Errorf("got %d values and %d other clicks, want %d and 14", len(b.Values), b.Other, maxValues)
 	}
@@ -158,6 +169,7 @@ func TestASketchDoesNotDependOnTheOrderOfVisitors(t *testing.T) {
 	for _, n := range []uint64{2000, 20_000} {
 		mark := func(i uint64) uint32 { return Mark(i*0x9e3779b97f4a7c15&^(registers-1) | i/2) }
 		var want, got Registers
+
 		up := new(pb.Sketch)
 		down := new(pb.Sketch)
 		for i := range n {
@@ -165,6 +177,7 @@ func TestASketchDoesNotDependOnTheOrderOfVisitors(t *testing.T) {
 			addMark(up, mark(i))
 			addMark(down, mark(n-1-i))
 		}
+
 		if got.Merge(up); got != want || !proto.Equal(up, down) {
 			t.Errorf("%d visitors: right registers %t and equal sketches %t, want both", n, got == want, proto.Equal(up, down))
 		}

@@ -32,6 +32,7 @@ func count(tx *fsm.Tx, term string, position []byte, delta int32) error {
 	if term[:1] == reuseKind {
 		return nil
 	}
+
 	c, err := counts.Borrow(tx, term)
 	if err != nil {
 		return err
@@ -39,10 +40,12 @@ func count(tx *fsm.Tx, term string, position []byte, delta int32) error {
 	if c == nil {
 		c = &pb.Count{ForeignSlots: foreignSlots(tx.Slots())}
 	}
+
 	c.Links += uint32(delta)
 	if bytes.Compare(position, c.CountedTo) <= 0 {
 		c.Counted += uint32(delta)
 	}
+
 	storeCount(tx, term, c)
 	return nil
 }
@@ -60,16 +63,19 @@ func recount(r message.Reader, s fsm.Slots, term string, c *pb.Count, limit int)
 	if exact(c, s) {
 		return nil
 	}
+
 	if c.ForeignSlots != foreignSlots(s) {
 		c.ForeignSlots = foreignSlots(s)
 		c.Counted = 0
 		c.CountedTo = nil
 	}
+
 	it, err := entriesAfter(r, term, c.CountedTo)
 	if err != nil {
 		return err
 	}
 	defer it.Close()
+
 	for it.Next() {
 		c.Counted++
 		if limit--; limit == 0 {
@@ -77,6 +83,7 @@ func recount(r message.Reader, s fsm.Slots, term string, c *pb.Count, limit int)
 			return nil
 		}
 	}
+
 	c.Links = c.Counted
 	c.Counted = 0
 	c.CountedTo = nil
@@ -89,9 +96,11 @@ func repairCount(tx *fsm.Tx, term string, limit int) error {
 	if err != nil || c == nil {
 		return err
 	}
+
 	if err := recount(tx, tx.Slots(), term, c, limit); err != nil {
 		return err
 	}
+
 	storeCount(tx, term, c)
 	return nil
 }

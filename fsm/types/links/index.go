@@ -33,13 +33,16 @@ func ReuseTerm(l *pb.Link) string {
 	if Off(l) || l.MaxClicks != nil || l.Private.GetPasswordHash() != "" {
 		return ""
 	}
+
 	behavior := pb.Link{
 		Domain: l.Domain, UserId: l.UserId, LongUrl: l.LongUrl, ExpiresAt: l.ExpiresAt, Rules: l.Rules,
 		RedirectStatus: cmp.Or(l.RedirectStatus, 302), ForwardQuery: l.ForwardQuery,
 	}
+
 	if l.Utm.SizeVT() > 0 {
 		behavior.Utm = l.Utm
 	}
+
 	b, _ := behavior.MarshalVT() // never fails
 	sum := sha256.Sum256(b)
 	return reuseKind + string(sum[:reuseBytes])
@@ -56,13 +59,16 @@ func terms(l *pb.Link) []string {
 	if l.GetPrivate() == nil || pointerOf(l) != nil {
 		return nil
 	}
+
 	list := []string{allTerm, domainTerm(l.Domain)}
 	if l.UserId != "" {
 		list = append(list, userTerm(l.UserId))
 	}
+
 	for _, tag := range l.Tags {
 		list = append(list, tagTerm(tag))
 	}
+
 	if term := ReuseTerm(l); term != "" {
 		list = append(list, term)
 	}
@@ -110,6 +116,7 @@ func reindex(tx *fsm.Tx, old, l *pb.Link) error {
 			}
 		}
 	}
+
 	for _, term := range after {
 		if !slices.Contains(before, term) {
 			tx.Set(indexKey(term, position), nil)
@@ -138,11 +145,13 @@ func eachLink(r message.Reader, term string, after []byte, f func(*pb.Link) bool
 		return err
 	}
 	defer it.Close()
+
 	for it.Next() {
 		ref, err := parseRefKey(string(positionIn(it.Key(), term)[timeBytes:]))
 		if err != nil {
 			return fmt.Errorf("%w: index of links: %w", fsm.ErrCorrupt, err)
 		}
+
 		l, err := byRef(r, ref)
 		if err != nil {
 			return err
@@ -154,6 +163,7 @@ func eachLink(r message.Reader, term string, after []byte, f func(*pb.Link) bool
 			break
 		}
 	}
+
 	return it.Err()
 }
 
@@ -163,6 +173,7 @@ func findReusables(v *fsm.View, q *pb.Terms) (*pb.Terms, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	found := new(pb.Terms)
 	for _, term := range terms {
 		err := eachLink(v, string(term), nil, func(l *pb.Link) bool {
@@ -176,6 +187,7 @@ func findReusables(v *fsm.View, q *pb.Terms) (*pb.Terms, error) {
 			return nil, err
 		}
 	}
+
 	return found, nil
 }
 
@@ -189,20 +201,24 @@ func indexed(v *fsm.View, sorted [][]byte) (found [][]byte, err error) {
 		if err != nil {
 			return nil, err
 		}
+
 		for skipped := 0; len(rest) > 0 && skipped < maxSkipped; skipped++ {
 			if !it.Next() {
 				rest = nil
 			}
+
 			for ; len(rest) > 0 && bytes.Compare(rest[0], it.Key()[1:]) <= 0; rest, skipped = rest[1:], 0 {
 				if bytes.HasPrefix(it.Key()[1:], rest[0]) {
 					found = append(found, rest[0])
 				}
 			}
 		}
+
 		if err := cmp.Or(it.Err(), it.Close()); err != nil {
 			return nil, err
 		}
 	}
+
 	return found, nil
 }
 
@@ -223,21 +239,26 @@ func check(r kv.Reader, now fsm.Time) error {
 	if err != nil {
 		return err
 	}
+
 	it, err := v.Iter([]byte{prefixIndex}, []byte{prefixIndex + 1})
 	if err != nil {
 		return err
 	}
 	defer it.Close()
+
 	for it.Next() {
 		got = append(got, string(it.Key()))
 	}
+
 	if slices.Sort(want); !slices.Equal(got, want) {
 		return cmp.Or(it.Err(), fmt.Errorf("links: the %d entries of the index are not the %d that the links need", len(got), len(want)))
 	}
+
 	applied, err := fsm.ReadApplied(r)
 	if err != nil {
 		return err
 	}
+
 	wrong := 0
 	err = counts.Each(v, "", func(term string, c *pb.Count) bool {
 		if c.Links < sizes[term] || (c.Links > sizes[term] && exact(c, applied.Half.Slots())) {
@@ -249,5 +270,6 @@ func check(r kv.Reader, now fsm.Time) error {
 	if err == nil && wrong+len(sizes) > 0 {
 		err = fmt.Errorf("links: %d counts are wrong and %d are missing", wrong, len(sizes))
 	}
+
 	return err
 }

@@ -57,6 +57,7 @@ func TestLinkIsResolvedUntilDeleted(t *testing.T) {
 	if err != nil || !proto.Equal(found, made) || found.LongUrl != target || found.Expired {
 		t.Errorf("got %v, %v; want %v", found, err, made)
 	}
+
 	if _, err := messagetest.Do[pb.Outcome](s, OpRemove, &pb.Address{Code: "docs"}); err != nil {
 		t.Error(err)
 	}
@@ -77,6 +78,7 @@ func TestCodeCannotBeTakenTwice(t *testing.T) {
 	if _, err := messagetest.Do[pb.Outcome](s, OpInsert, &pb.Insert{Link: &pb.Link{ShortCode: "docs", LongUrl: "https://example.org"}}); codeOf(err) != fsm.Conflict {
 		t.Errorf("second link with the same code: got error %v, want Conflict", err)
 	}
+
 	if l, err := lookUp(s, "docs"); err != nil || l.LongUrl != target {
 		t.Errorf("the first link changed: %v, %v", l, err)
 	}
@@ -86,6 +88,7 @@ func TestExpiredLinkIsMarkedAndLaterDeleted(t *testing.T) {
 	s := messagetest.New(t, Type())
 	end := s.Now + 60_000
 	mustInsert(t, s, &pb.Link{ShortCode: "sale", LongUrl: target, ExpiresAt: timestamp(end)})
+
 	for _, tt := range []struct {
 		at      fsm.Time
 		expired bool
@@ -114,6 +117,7 @@ func TestALinkWithAnOldExpiryIsKeptFor30Days(t *testing.T) {
 	if _, err := updateLink(s, &pb.UpdateRequest{ShortCode: "changed", ExpiresAt: &timestamppb.Timestamp{Seconds: -kept / 1000}}); err != nil {
 		t.Fatal(err)
 	}
+
 	begin := s.Now
 	for _, tt := range []struct {
 		at   fsm.Time
@@ -122,6 +126,7 @@ func TestALinkWithAnOldExpiryIsKeptFor30Days(t *testing.T) {
 	}{{begin, fsm.OK, 2}, {begin + kept - 1, fsm.OK, 2}, {begin + kept, fsm.NotFound, 0}} {
 		s.Now = tt.at
 		s.Sweep()
+
 		for _, code := range []string{"made", "changed"} {
 			l, err := lookUp(s, code)
 			if codeOf(err) != tt.code || l.GetExpired() != (tt.code == fsm.OK) || linkRows(s) != tt.rows {
@@ -135,6 +140,7 @@ func TestMovingExpiryLeavesNoIndexEntries(t *testing.T) {
 	s := messagetest.New(t, Type())
 	begin := s.Now
 	mustInsert(t, s, &pb.Link{ShortCode: "sale", LongUrl: target, ExpiresAt: timestamp(begin + 1000)})
+
 	for _, tt := range []struct {
 		end      fsm.Time
 		expiries int
@@ -146,6 +152,7 @@ func TestMovingExpiryLeavesNoIndexEntries(t *testing.T) {
 			t.Errorf("moved to %d ms: %d entries in the expiry index, want %d", tt.end-begin, n, tt.expiries)
 		}
 	}
+
 	for i, at := range []fsm.Time{begin + 8999 + kept, begin + 9000 + kept} {
 		s.Now = at
 		s.Sweep()
@@ -153,6 +160,7 @@ func TestMovingExpiryLeavesNoIndexEntries(t *testing.T) {
 			t.Errorf("after %d ms: %d rows, want %d", at-begin, linkRows(s), 1-i)
 		}
 	}
+
 	if n := s.Expiries(); n != 0 {
 		t.Errorf("%d entries are left in the expiry index", n)
 	}
@@ -179,11 +187,13 @@ func TestUpdateChangesOnlyTheGivenFields(t *testing.T) {
 			t.Errorf("%s: %v, %v", tt.name, l, err)
 		}
 	}
+
 	s.Now += 2 * kept
 	s.Sweep()
 	if linkRows(s) != 1 {
 		t.Error("a link without an expiry was deleted")
 	}
+
 	if _, err := updateLink(s, &pb.UpdateRequest{ShortCode: "none"}); codeOf(err) != fsm.NotFound {
 		t.Errorf("unknown link: got error %v, want NotFound", err)
 	}

@@ -90,6 +90,7 @@ func insert(tx *fsm.Tx, q *pb.Insert) (*pb.Outcome, error) {
 	if q.Found != nil {
 		return &pb.Outcome{Link: q.Found}, nil
 	}
+
 	l := q.Link
 	if l.ShortCode != "" {
 		switch old, err := links.Get(tx, codeKey(l.Domain, l.ShortCode)); {
@@ -104,21 +105,25 @@ func insert(tx *fsm.Tx, q *pb.Insert) (*pb.Outcome, error) {
 		}
 		return nil, ErrTaken(l.ShortCode)
 	}
+
 	if q.Reuse {
 		if out, err := reusable(tx, l); err != nil || out.Link != nil {
 			return out, err
 		}
 	}
+
 	for _, code := range q.Drawn {
 		old, err := links.Borrow(tx, codeKey(l.Domain, code))
 		if err != nil {
 			return nil, err
 		}
+
 		if old == nil || gone(old, tx.Now()) {
 			l.ShortCode = code
 			return add(tx, l)
 		}
 	}
+
 	return &pb.Outcome{}, nil
 }
 
@@ -136,6 +141,7 @@ func edit(tx *fsm.Tx, q *pb.Edit) (*pb.Outcome, error) {
 		if q.Address.KeepTakenDown && old.TakedownReason != "" && q.Update.GetExpiresAt() != nil {
 			return nil, errTakenDown(old)
 		}
+
 		l := editable(old)
 		if q.Update != nil {
 			if err := rename(l, q); err != nil {
@@ -143,6 +149,7 @@ func edit(tx *fsm.Tx, q *pb.Edit) (*pb.Outcome, error) {
 			}
 			update(l, q.Update)
 		}
+
 		set(&l.Private.PasswordHash, q.PasswordHash)
 		set(&l.TakedownReason, q.TakedownReason)
 		return replace(tx, old, l)
@@ -156,6 +163,7 @@ func update(l *pb.Link, q *pb.UpdateRequest) {
 		l.LongUrl = *q.LongUrl
 		l.Private.RawUrl = false
 	}
+
 	if q.ExpiresAt != nil || q.Permanent || cleared("expires_at") {
 		l.ExpiresAt = q.ExpiresAt
 	}
@@ -168,6 +176,7 @@ func update(l *pb.Link, q *pb.UpdateRequest) {
 	if q.Title != nil || cleared("title") {
 		l.Title = q.GetTitle()
 	}
+
 	if len(q.Tags) > 0 || cleared("tags") {
 		l.Tags = q.Tags
 	}
@@ -180,9 +189,11 @@ func update(l *pb.Link, q *pb.UpdateRequest) {
 	if cleared("password") {
 		l.Private.PasswordHash = ""
 	}
+
 	if q.Active != nil {
 		l.Active = q.Active
 	}
+
 	set(&l.RedirectStatus, q.RedirectStatus)
 	set(&l.ForwardQuery, q.ForwardQuery)
 }
@@ -210,6 +221,7 @@ func admit(tx *fsm.Tx, q *pb.Admit) (*pb.Outcome, error) {
 			l.Clicks = Sum(l.Clicks, 1)
 			links.Put(tx, rowKey(l), l)
 		}
+
 		out := outcome(l, tx.Now())
 		out.Counted = open
 		return out, nil
@@ -228,6 +240,7 @@ func erase(tx *fsm.Tx, q *pb.Erase) (*pb.Erased, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.Erased{Deleted: uint32(len(found)), More: len(found) == maxErase}
 	for _, l := range found {
 		if q.KeepTakenDown && l.TakedownReason != "" {
@@ -236,6 +249,7 @@ func erase(tx *fsm.Tx, q *pb.Erase) (*pb.Erased, error) {
 			}
 			continue
 		}
+
 		if Renamed(l) {
 			r.Renamed = append(r.Renamed, &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: RefOf(l)})
 		}
@@ -243,6 +257,7 @@ func erase(tx *fsm.Tx, q *pb.Erase) (*pb.Erased, error) {
 			return nil, err
 		}
 	}
+
 	if !r.More && foreignSlots(tx.Slots()) > 0 { // a count from before the split would keep the user's id
 		counts.Delete(tx, userTerm(q.UserId))
 	}

@@ -40,6 +40,7 @@ func TestAdmitCountsOnlyClicksThatPass(t *testing.T) {
 	} {
 		tt.link.ShortCode = code
 		mustInsert(t, s, tt.link)
+
 		for i := range uint32(4) {
 			out := must[pb.Outcome](t, s, OpAdmit, &pb.Admit{Address: &pb.Address{Code: code}})
 			if out.Counted != (i < tt.want) || out.Link.Clicks != min(i+1, tt.want) {
@@ -53,10 +54,12 @@ func TestAFencedRenameCannotCommit(t *testing.T) {
 	s := messagetest.New(t, Type())
 	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "old"}))
 	c := &pb.Claim{Code: "new", Pointer: &pb.Pointer{Ref: ref}}
+
 	must[pb.Outcome](t, s, OpClaim, c)
 	if out := must[pb.Outcome](t, s, OpFence, c); out.Link != nil {
 		t.Errorf("fence before the commit: got holder %v, want none", out.Link)
 	}
+
 	commit := &pb.Edit{Address: &pb.Address{Code: "old", Ref: ref}, Update: &pb.UpdateRequest{Alias: new("new")}}
 	if _, err := messagetest.Do[pb.Outcome](s, OpEdit, commit); codeOf(err) != fsm.Conflict {
 		t.Errorf("commit after the fence: got error %v, want Conflict", err)
@@ -67,6 +70,7 @@ func TestALateReleaseKeepsANewerPointer(t *testing.T) {
 	s := messagetest.New(t, Type())
 	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "old"}))
 	must[pb.Outcome](t, s, OpClaim, &pb.Claim{Code: "new", Pointer: &pb.Pointer{Ref: ref, Epoch: 1}})
+
 	must[pb.Outcome](t, s, OpRelease, &pb.Claim{Code: "new", Pointer: &pb.Pointer{Ref: ref}})
 	if out := must[pb.Outcome](t, s, OpLookup, &pb.Address{Code: "new"}); out.Pointer.GetEpoch() != 1 {
 		t.Errorf("got %v, want the pointer of epoch 1", out)
@@ -78,9 +82,11 @@ func TestLinksThatAreGoneLeaveTheIndex(t *testing.T) {
 	for _, code := range []string{"swept", "replaced"} {
 		mustInsert(t, s, &pb.Link{ShortCode: code, UserId: "ann", ExpiresAt: timestamp(s.Now)})
 	}
+
 	s.Now += kept
 	mustInsert(t, s, &pb.Link{ShortCode: "replaced"})
 	s.Sweep()
+
 	for user, want := range map[string]int{"ann": 0, "": 1} {
 		if page := must[pb.Scanned](t, s, OpScan, &pb.Scan{UserId: user, Limit: 9}); len(page.Links) != want || int(page.Total) != want {
 			t.Errorf("user %q: got %v, want %d links", user, page, want)
@@ -93,11 +99,13 @@ func TestInheritedLinksAreIndexedOnce(t *testing.T) {
 	for _, code := range []string{"kept", "edited", "removed"} {
 		inherit(s, code)
 	}
+
 	must[pb.Outcome](t, s, OpEdit, &pb.Edit{Address: &pb.Address{Code: "edited"}, Update: &pb.UpdateRequest{Tags: []string{"a"}}})
 	must[pb.Outcome](t, s, OpRemove, &pb.Address{Code: "removed"})
 	if page := must[pb.Scanned](t, s, OpScan, &pb.Scan{Limit: 9}); !page.Backfill {
 		t.Errorf("before the backfill: got %v, want a request for it", page)
 	}
+
 	must[pb.Head](t, s, OpBackfill, &pb.Backfill{})
 	mustInsert(t, s, &pb.Link{ShortCode: "late", LongUrl: target})
 	if page := must[pb.Scanned](t, s, OpScan, &pb.Scan{Limit: 9}); len(page.Links) != 3 || page.Total != 3 {
@@ -110,16 +118,20 @@ func TestChangesAreListedUntilTheyAreOverwritten(t *testing.T) {
 	for i := range 3 {
 		mustInsert(t, s, &pb.Link{ShortCode: fmt.Sprint(i)})
 	}
+
 	for i := range ChangesKept + 1 {
 		must[pb.Outcome](t, s, OpEdit, &pb.Edit{Address: &pb.Address{Code: fmt.Sprint(i % 3)}})
 	}
+
 	if r := must[pb.Changes](t, s, OpChanges, &pb.ChangesQuery{}); !r.Lost {
 		t.Errorf("since 0: got %d changes, want them reported as lost", len(r.Changed))
 	}
+
 	r := must[pb.Changes](t, s, OpChanges, &pb.ChangesQuery{Since: 1})
 	if r.Lost || len(r.Changed) != ChangesKept {
 		t.Fatalf("since 1: got %d changes, want %d", len(r.Changed), ChangesKept)
 	}
+
 	for i, a := range r.Changed {
 		if want := fmt.Sprint((i + 1) % 3); a.Code != want {
 			t.Fatalf("change %d: got %q, want %q", i+2, a.Code, want)
@@ -132,6 +144,7 @@ func TestEncodingsDoNotChange(t *testing.T) {
 	ref := &pb.Ref{Domain: "go.example", FirstCode: "old", Id: 7}
 	a := &pb.Address{Domain: "go.example", Code: "new", Ref: ref}
 	pointer := &pb.Pointer{Ref: ref, Epoch: 2}
+
 	rules := []*pb.Rule{{Device: "ios", Country: "CH", Language: "de", LongUrl: target}}
 	utm := &pb.UTM{Source: "s", Medium: "m", Campaign: "c", Term: "t", Content: "o"}
 	l := &pb.Link{
@@ -139,10 +152,12 @@ func TestEncodingsDoNotChange(t *testing.T) {
 		RedirectStatus: 307, MaxClicks: new(uint32(5)), Clicks: 3, Active: new(false), Rules: rules, ForwardQuery: true, Utm: utm,
 		TakedownReason: "spam", Private: &pb.Private{Id: 7, FirstCode: "old", Epoch: 2, PasswordHash: "h", RawUrl: true, Pointer: pointer},
 	}
+
 	update := &pb.UpdateRequest{
 		Alias: new("n"), UserId: new("bob"), Title: new("T"), Tags: []string{"a"}, RedirectStatus: new(uint32(301)),
 		MaxClicks: new(uint32(5)), Active: new(true), Rules: rules, ForwardQuery: new(true), Utm: utm, Clear: []string{"password"},
 	}
+
 	messagetest.Golden(t, "insert", &pb.Insert{Link: l, Drawn: []string{"x"}, Reuse: true})
 	messagetest.Golden(t, "edit", &pb.Edit{Address: a, Update: update, PasswordHash: new("h"), TakedownReason: new("r"), Epoch: 2})
 	messagetest.Golden(t, "claim", &pb.Claim{Code: "new", Pointer: pointer})

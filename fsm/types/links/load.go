@@ -58,6 +58,7 @@ func rowSlot(key, _ []byte) (uint16, bool) {
 	if len(key) == 0 {
 		return 0, false
 	}
+
 	switch key[0] {
 	case prefixLink, prefixFold:
 		return codeSlot(key[1:]), true
@@ -70,6 +71,7 @@ func rowSlot(key, _ []byte) (uint16, bool) {
 			return uint16(id >> statsNumberBits), id&statsHasSlot != 0
 		}
 	}
+
 	return 0, false
 }
 
@@ -78,6 +80,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if len(key) == 0 {
 		return message.ErrKey
 	}
+
 	switch key[0] {
 	case prefixChange, prefixIndex, prefixCount, prefixMoved:
 		return nil
@@ -86,6 +89,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		if err != nil {
 			return err
 		}
+
 		_, err = changeHead(tx, func(h *pb.Head) {
 			h.LastId = max(h.LastId, source.LastId)
 			h.RetentionDays = max(h.RetentionDays, source.RetentionDays)
@@ -96,6 +100,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	case prefixPeriod:
 		return loadPeriod(tx, from, key, value)
 	}
+
 	return message.ErrKey
 }
 
@@ -104,21 +109,25 @@ func loadLink(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	if err != nil {
 		return err
 	}
+
 	if pointerOf(l).GetRef() != nil {
 		rows.Keep(tx, key, l)
 		return nil
 	}
+
 	if _, err := recentVisits(l.Private); err != nil || pointerOf(l) != nil || l.CreatedAt == nil || l.UpdatedAt == nil || rowKey(l) != key {
 		return fmt.Errorf("%w: link", fsm.ErrCorrupt)
 	}
 	if l.Private == nil {
 		l = editable(l)
 	}
+
 	if old := l.Private.StatsId; old != 0 && old&statsHasSlot == 0 {
 		l.Private.StatsId = statsIDIn(homeOf(l), old)
 		tx.Set(movedKey(from, old), binary.BigEndian.AppendUint64(nil, l.Private.StatsId))
 		tx.ExpireAt(movedKey(from, old), tx.Now()+kept)
 	}
+
 	rows.Keep(tx, key, l)
 	return reindex(tx, nil, l)
 }
@@ -127,15 +136,18 @@ func loadPeriod(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if len(key) != periodKeyBytes {
 		return message.ErrKey
 	}
+
 	id := binary.BigEndian.Uint64(key[1:])
 	if id&statsHasSlot != 0 {
 		return periods.Load(tx, key, value)
 	}
+
 	head, headErr := heads.Get(tx, "")
 	p, err := periods.Decode(value)
 	if err := cmp.Or(headErr, err); err != nil {
 		return err
 	}
+
 	moved, err := tx.Get(movedKey(from, id))
 	if errors.Is(err, kv.ErrNotFound) {
 		return nil
@@ -143,6 +155,7 @@ func loadPeriod(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if err != nil {
 		return err
 	}
+
 	k := periodKey(binary.BigEndian.Uint64(moved), p.Hours, p.FirstHour)
 	if periods.Keep(tx, k, p); p.Hours != allTime {
 		tx.ExpireAt(prefixed(prefixPeriod, k), expiryOf(head, p.Hours, p.FirstHour))

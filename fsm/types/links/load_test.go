@@ -33,6 +33,7 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 			for _, l := range live {
 				wantSums(t, c.At(homeOf(l)), RefOf(l), clickSums{Link: l.Clicks, AllTime: l.Clicks, InHours: l.Clicks})
 			}
+
 			for range 50 {
 				code := fmt.Sprint("c", random.IntN(16))
 				switch s, l, action := c.At(routing.Slot(code)), live[code], random.IntN(4); {
@@ -54,24 +55,30 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 					l.Clicks += 3
 				}
 			}
+
 			want := map[string]int{"": len(live)}
 			for _, l := range live {
 				want[l.UserId]++
 			}
+
 			for user, n := range want {
 				if found, total := scanAll(t, c, user); found != n || int(total) != n {
 					t.Errorf("user %q: found %d of %d links, want %d", user, found, total, n)
 				}
 			}
+
 			later := c.Restore(3)
 			later.Pass(200 * dayMillis)
+
 			left := 0
 			for _, s := range later {
 				left += strings.Count(s.Dump(), "\n\"s") + strings.Count(s.Dump(), "\n\"m")
 			}
+
 			for _, l := range live {
 				left -= int(min(l.Clicks, 1))
 			}
+
 			if left != 0 {
 				t.Errorf("got %d rows of clicks besides the totals after the retention, want 0", left)
 			}
@@ -84,6 +91,7 @@ func TestLoadedInheritedLinksAreIndexed(t *testing.T) {
 	for i := range 10 {
 		inherit(s, fmt.Sprint(i))
 	}
+
 	if found, total := scanAll(t, messagetest.Cluster{s}.Restore(3), ""); found != 10 || total != 10 {
 		t.Errorf("found %d of %d links, want 10", found, total)
 	}

@@ -41,9 +41,11 @@ func claim(tx *fsm.Tx, q *pb.Claim) (*pb.Outcome, error) {
 	default:
 		return &pb.Outcome{Pointer: pointerOf(old)}, nil
 	}
+
 	if err := vacate(tx, key); err != nil {
 		return nil, err
 	}
+
 	links.Put(tx, key, &pb.Link{Private: &pb.Private{Pointer: q.Pointer}})
 	return &pb.Outcome{}, nil
 }
@@ -59,6 +61,7 @@ func rename(l *pb.Link, q *pb.Edit) error {
 	if l.Private.Epoch != q.Epoch {
 		return fsm.Errorf(fsm.Conflict, "cannot rename %+q: another request renamed it or asked for the same code; try again", l.ShortCode)
 	}
+
 	l.Private.FirstCode = RefOf(l).FirstCode
 	l.Private.Epoch++
 	l.ShortCode = *q.Update.Alias

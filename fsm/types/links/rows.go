@@ -103,6 +103,7 @@ func find(r message.Reader, a *pb.Address) (*pb.Link, error) {
 	if a.Ref == nil {
 		return links.Get(r, codeKey(a.Domain, a.Code))
 	}
+
 	l, err := byRef(r, a.Ref)
 	if err != nil || l == nil || l.ShortCode != a.Code || gone(l, r.Now()) {
 		return nil, err
@@ -140,6 +141,7 @@ func changeHead(tx *fsm.Tx, change func(*pb.Head)) (*pb.Head, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	change(head)
 	heads.Keep(tx, "", head)
 	return head, nil
@@ -151,6 +153,7 @@ func readHead(r message.Reader) (*pb.Head, error) {
 	if err != nil || head != nil {
 		return head, err
 	}
+
 	head = new(pb.Head)
 	err = rows.Each(r, "", func(_ string, l *pb.Link) bool {
 		head.Backfill = true
@@ -177,9 +180,11 @@ func add(tx *fsm.Tx, l *pb.Link) (*pb.Outcome, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := vacate(tx, rowKey(l)); err != nil {
 		return nil, err
 	}
+
 	l.Private = cmp.Or(l.Private, new(pb.Private))
 	l.Private.Id, l.UpdatedAt = head.LastId, timestamp(tx.Now())
 	l.CreatedAt = cmp.Or(l.CreatedAt, l.UpdatedAt)
@@ -195,6 +200,7 @@ func replace(tx *fsm.Tx, old, l *pb.Link) (*pb.Outcome, error) {
 	if rowKey(old) != rowKey(l) {
 		links.Delete(tx, rowKey(old))
 	}
+
 	l.UpdatedAt = timestamp(tx.Now())
 	links.Put(tx, rowKey(l), l)
 	return outcome(l, tx.Now()), reindex(tx, old, l)
@@ -215,17 +221,21 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	if key[0] != prefixLink {
 		return nil
 	}
+
 	old, err := rows.Get(tx, string(key[1:]))
 	if err != nil || old == nil || pointerOf(old) != nil {
 		return err
 	}
+
 	l := proto.CloneOf(old)
 	l.ExpiresAt = message.Moved(func(t fsm.Time) fsm.Time { return r.Due(t, timeOf(old.CreatedAt)) }, l.ExpiresAt)
 	l.CreatedAt, l.UpdatedAt = message.Moved(r.Past, l.CreatedAt), message.Moved(r.Past, l.UpdatedAt)
 	if proto.Equal(old, l) {
 		return nil
 	}
+
 	links.Put(tx, rowKey(l), l)
+
 	// The position in the index depends on the time of the creation.
 	return cmp.Or(changed(tx, old), reindex(tx, old, nil), reindex(tx, nil, l))
 }
@@ -243,6 +253,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	case prefixPurge:
 		return purge(tx, string(key[1:]))
 	}
+
 	l, err := rows.Get(tx, string(key[1:]))
 	if err != nil || l == nil {
 		return err

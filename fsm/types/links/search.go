@@ -20,36 +20,43 @@ func scan(v *fsm.View, q *pb.Scan) (*pb.Scanned, error) {
 	if err != nil || head.Backfill {
 		return &pb.Scanned{Backfill: true}, err
 	}
+
 	terms := conditions(q)
 	term, c, err := rarestTerm(v, terms)
 	if err != nil {
 		return nil, err
 	}
+
 	if len(terms) == 1 {
 		if err := recount(v, v.Slots(), term, c, maxCountedInScan); err != nil || !exact(c, v.Slots()) {
 			return &pb.Scanned{Backfill: true, Term: []byte(term)}, err
 		}
 	}
+
 	r := &pb.Scanned{Total: c.GetLinks()}
 	if q.ToMs != nil && *q.ToMs <= 0 {
 		return r, nil
 	}
+
 	after := q.After
 	if q.ToMs != nil {
 		if first := timePosition(fsm.Time(*q.ToMs - 1)); bytes.Compare(first, after) > 0 {
 			after = first
 		}
 	}
+
 	size := 0
 	var last *pb.Link
 	err = eachLink(v, term, after, func(l *pb.Link) bool {
 		if timeOf(l.CreatedAt) < fsm.Time(q.FromMs) {
 			return false
 		}
+
 		if last != nil && (size >= maxScanned || len(r.Links) >= int(q.Limit)) {
 			r.StoppedAt = Position(last)
 			return false
 		}
+
 		size += l.SizeVT()
 		last = l
 		if !gone(l, v.Now()) && matches(l, q) {
@@ -57,6 +64,7 @@ func scan(v *fsm.View, q *pb.Scan) (*pb.Scanned, error) {
 		}
 		return true
 	})
+
 	return r, err
 }
 
@@ -68,9 +76,11 @@ func conditions(q *pb.Scan) (list []string) {
 	if q.Domain != nil {
 		list = append(list, domainTerm(*q.Domain))
 	}
+
 	for _, tag := range q.Tags {
 		list = append(list, tagTerm(tag))
 	}
+
 	if list == nil {
 		return []string{allTerm}
 	}
@@ -84,6 +94,7 @@ func rarestTerm(v *fsm.View, terms []string) (rarest string, lowest *pb.Count, e
 		if err != nil {
 			return "", nil, err
 		}
+
 		if i == 0 || c.GetLinks() < lowest.GetLinks() {
 			rarest = term
 			lowest = c
@@ -96,6 +107,7 @@ func matches(l *pb.Link, q *pb.Scan) bool {
 	if (q.UserId != "" && l.UserId != q.UserId) || (q.Domain != nil && l.Domain != *q.Domain) || !pattern.Allows(q.Owners, l.UserId) {
 		return false
 	}
+
 	for _, tag := range q.Tags {
 		if !slices.Contains(l.Tags, tag) {
 			return false
@@ -108,10 +120,12 @@ func matchesText(l *pb.Link, q *pb.Scan) bool {
 	if a := q.ShortUrl; a != nil && a.Domain == l.Domain && (a.Code == "" || a.Code == l.ShortCode) {
 		return true
 	}
+
 	has := func(text string) bool { return len(q.Text) > 0 && contains(text, q.Text) }
 	inTarget := func(url string) bool {
 		return (q.Target != "" && strings.Contains(url, q.Target)) || has(url) || (strings.Contains(url, "%") && has(unescape(url)))
 	}
+
 	return has(l.ShortCode) || has(l.Title) || slices.ContainsFunc(l.Tags, has) || inTarget(l.LongUrl) ||
 		slices.ContainsFunc(l.Rules, func(r *pb.Rule) bool { return inTarget(r.LongUrl) })
 }
@@ -155,6 +169,7 @@ func reusable(r message.Reader, l *pb.Link) (*pb.Outcome, error) {
 	if term == "" {
 		return out, nil
 	}
+
 	err := eachLink(r, term, nil, func(found *pb.Link) bool {
 		if !gone(found, r.Now()) {
 			out = outcome(found, r.Now())

@@ -39,6 +39,7 @@ func touches(op uint8, request any) (fsm.Slots, bool) {
 		}
 		return slotsOf(codes...)
 	}
+
 	return fsm.Slots{}, false
 }
 
@@ -47,6 +48,7 @@ func slotsOf(codes ...string) (fsm.Slots, bool) {
 	if len(codes) == 0 {
 		return fsm.Slots{}, false
 	}
+
 	s := fsm.OneSlot(routing.Slot(codes[0]))
 	for _, code := range codes[1:] {
 		s = s.With(routing.Slot(code))

@@ -23,10 +23,12 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		OpClaim: claim, OpRelease: claim, OpFence: &pb.Claim{Code: "b", Pointer: &pb.Pointer{Ref: ref}},
 		OpRecord: &pb.RecordClicks{Links: []*pb.LinkClicks{{Ref: ref}}}, OpPeriods: &pb.PeriodsQuery{Ref: ref},
 	}
+
 	inShard := map[uint8]any{
 		OpErase: &pb.Erase{}, OpBackfill: &pb.Backfill{}, OpChanges: &pb.ChangesQuery{}, OpScan: &pb.Scan{},
 		OpReusable: &pb.Link{}, OpReusables: &pb.Terms{},
 	}
+
 	for _, op := range Type().Ops {
 		if q := inShard[op.Number]; q != nil {
 			if got, ok := touches(op.Number, q); ok {
@@ -44,6 +46,7 @@ func TestTotalsStayExactWhileTheyAreCountedAgain(t *testing.T) {
 	typ.Ops = append(typ.Ops, message.Command(opSmallStep, "small_step", func(tx *fsm.Tx, q *pb.Backfill) (*pb.Backfill, error) {
 		return q, repairCount(tx, allTerm, 2)
 	}))
+
 	c := messagetest.NewCluster(t, typ, 1)
 	live := make(map[string]bool)
 	random := rand.New(rand.NewPCG(1, 1))
@@ -51,6 +54,7 @@ func TestTotalsStayExactWhileTheyAreCountedAgain(t *testing.T) {
 		if step == 60 || step == 75 {
 			c = c.Split()
 		}
+
 		code := fmt.Sprint(random.IntN(80))
 		s := c.At(routing.Slot(code))
 		if live[code] {
@@ -60,11 +64,13 @@ func TestTotalsStayExactWhileTheyAreCountedAgain(t *testing.T) {
 			mustInsert(t, s, &pb.Link{ShortCode: code, UserId: "alice"})
 			live[code] = true
 		}
+
 		must[pb.Backfill](t, s, opSmallStep, &pb.Backfill{})
 		if r := must[pb.Scanned](t, s, OpScan, &pb.Scan{Limit: 100}); int(r.Total) != len(r.Links) || r.Backfill {
 			t.Fatalf("step %d: got a total of %d, want %d", step, r.Total, len(r.Links))
 		}
 	}
+
 	for _, s := range c {
 		if must[pb.Erased](t, s, OpErase, &pb.Erase{UserId: "alice"}); strings.Contains(s.Dump(), "alice") {
 			t.Errorf("an erased user is still stored:\n%s", s.Dump())
@@ -80,10 +86,12 @@ func TestPeriodsWithoutSlotSurviveSplits(t *testing.T) {
 		all = append(all, mustInsert(t, c[0], &pb.Link{ShortCode: fmt.Sprint(i), Private: &pb.Private{StatsId: uint64(i + 1)}}))
 		clickHours(t, c[0], RefOf(all[i]), 2, folded...)
 	}
+
 	c = c.Split().Split()
 	for _, l := range all {
 		clickHours(t, c.At(homeOf(l)), RefOf(l), 1, folded...)
 	}
+
 	for _, cluster := range []messagetest.Cluster{c, c.Restore(1)} {
 		for _, l := range all {
 			wantSums(t, cluster.At(homeOf(l)), RefOf(l), clickSums{Link: 3, AllTime: 3, InHours: 3})

@@ -33,6 +33,7 @@ func addVisit(p *pb.Period, v *pb.Visit) {
 	if *field == nil {
 		*field = &pb.Tally{Visitors: new(pb.Sketch)}
 	}
+
 	t := *field
 	t.Clicks = Sum(t.Clicks, v.Clicks)
 	for i, value := range v.Values {
@@ -41,6 +42,7 @@ func addVisit(p *pb.Period, v *pb.Visit) {
 		}
 		addValue(t.Breakdowns[i], value, v.Clicks)
 	}
+
 	for _, mark := range v.Marks {
 		addMark(t.Visitors, mark)
 	}
@@ -96,11 +98,13 @@ func addMark(s *pb.Sketch, mark uint32) {
 		(*Registers)(s.Registers).add(mark)
 		return
 	}
+
 	i, _ := slices.BinarySearch(s.Marks, mark&^MaxRank)
 	if i < len(s.Marks) && s.Marks[i]>>rankBits == mark>>rankBits {
 		s.Marks[i] = max(s.Marks[i], mark)
 		return
 	}
+
 	if s.Marks = slices.Insert(s.Marks, i, mark); len(s.Marks) > maxMarks {
 		r := new(Registers)
 		r.Merge(s)

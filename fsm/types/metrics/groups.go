@@ -14,6 +14,7 @@ func tick(tx *fsm.Tx, q *state.Tick) (*state.Empty, error) {
 	if old.GetTick() != q.Previous || q.Group == nil {
 		return nil, fsm.Errorf(fsm.Conflict, "another leader has evaluated the group")
 	}
+
 	if old == nil {
 		groups.Put(tx, string(q.Partition), q.Group)
 	} else {

@@ -83,6 +83,7 @@ func (w *world) fold(listed *state.Listed) (accepted bool) {
 	w.blobs++
 	blob := append(w.id[:2:2], hashOf("blob", w.blobs)[2:]...)
 	do[blobstate.Nothing](w, blobs.OpWrite, &blobstate.Write{Blob: blob, Record: &blobstate.Record{Size: 1, Checksums: []uint32{7}}, Data: []byte{1}})
+
 	q := &state.Change{
 		Partition: w.id, Version: listed.Metric.Version, Epoch: listed.Metric.Epoch, Folded: listed.End,
 		Add: []*state.Segment{{Blob: blob, Bytes: 1, MinTime: w.now(), MaxTime: w.now()}},
@@ -94,10 +95,12 @@ func TestOfTwoLeadersOnlyOneFoldsAndTheOtherLeavesNoBlob(t *testing.T) {
 	w := newWorld(t)
 	w.write(1)
 	listed := w.list(OpSegments)
+
 	w.write(1)
 	if first, second := w.fold(listed), w.fold(listed); !first || second {
 		t.Errorf("the two were accepted: %v and %v, want only the first", first, second)
 	}
+
 	if w.Pass(foldedPagesFor - 1); w.pages() != 2 {
 		t.Errorf("got %d pages, want the folded one to stay for queries", w.pages())
 	}
@@ -129,6 +132,7 @@ func TestClosedTimesTakeNoSamples(t *testing.T) {
 	if code := w.append(epoch); code != fsm.Conflict {
 		t.Errorf("got the code %v, want Conflict", code)
 	}
+
 	w.Pass(1)
 	w.write(1)
 }
@@ -152,12 +156,14 @@ func TestTheLimitCountsTheSeriesOfThreeHours(t *testing.T) {
 		for step := range 60 {
 			w.Pass(fsm.Time(rng.IntN(4) / 3 * rng.IntN(200) * Minute))
 			id := rng.Uint64N(12)
+
 			hour := HourOf(w.now())
 			for old, last := range hours {
 				if last <= hour-activeHours {
 					delete(hours, old)
 				}
 			}
+
 			_, isActive := hours[id]
 			want := isActive || len(hours) < limit
 			if got := len(w.declare(limit, id).Refused) == 0; got != want {
@@ -177,6 +183,7 @@ func TestOfTwoLeadersOnlyOneStoresATick(t *testing.T) {
 	if _, err := messagetest.Do[state.Empty](w.shard(), OpTick, q); err == nil {
 		t.Error("the same tick was stored twice")
 	}
+
 	do[state.Empty](w, OpTick, &state.Tick{Partition: w.id, Previous: 1, Group: &state.Group{Tick: 2, Until: w.now() + 2*Hour}})
 	if kept, left := w.Pass(Hour), w.Pass(Hour); kept != 1 || left != 0 {
 		t.Errorf("got %d rows after an hour and %d after two, want 1 and 0", kept, left)
@@ -193,6 +200,7 @@ func TestAMetricSurvivesSplitsAndRestores(t *testing.T) {
 			rounds++
 			w.write(uint64(rounds))
 			w.fold(w.list(OpSegments))
+
 			names := do[state.Names](w, OpNames, &state.ListNames{Database: hashOf("database")})
 			got := [...]int{w.pages(), len(w.list(OpSegments).Segments), len(w.list(OpSeries).Series), int(names.Metrics[0].ActiveSeries)}
 			if got != [...]int{rounds, rounds, rounds, rounds} {
@@ -208,15 +216,18 @@ func TestALargeMetricIsDeletedInStepsAndALateFoldBringsNothingBack(t *testing.T)
 	for id := range uint64(2*deleteStep + 1) {
 		many = append(many, id)
 	}
+
 	w.declare(math.MaxUint32, many...)
 	w.write(1)
 	w.fold(w.list(OpSegments))
 	w.write(1)
+
 	listed := w.list(OpSegments)
 	do[state.Empty](w, OpDelete, &state.Ref{Partition: w.id})
 	if w.fold(listed) || len(w.list(OpSeries).Series)+len(w.list(OpSegments).Segments) > 0 {
 		t.Error("the deleted metric has series or segments")
 	}
+
 	w.Pass(1)
 	if rows := w.Pass(Day); rows != 0 {
 		t.Errorf("%d rows are left:\n%s", rows, w.shard().Dump())
@@ -233,5 +244,6 @@ func TestStoredFormatsStayTheSame(t *testing.T) {
 		do[state.Empty](w, OpTick, &state.Tick{Partition: w.id, Group: &state.Group{Tick: 1, State: []byte("alerts"), Until: w.now() + Day}})
 		fsmtest.GoldenFile(t, file, w.shard().Dump())
 	}
+
 	messagetest.GoldenFields(t, state.File_holdfast_metricstate_v1_metrics_proto)
 }

@@ -51,6 +51,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	case key[0] == segments.Prefix && rest == generationSize+levelSize+timeSize+blobs.IDSize:
 		return segments.Load(tx, key, value)
 	}
+
 	return message.ErrKey
 }
 
@@ -62,6 +63,7 @@ func loadMetric(tx *fsm.Tx, key, value []byte) error {
 	if len(m.Database) != DatabaseSize || len(m.Active) != activeHours || len(m.Rolled) != Levels || len(m.Expired) != Levels {
 		return message.ErrKey
 	}
+
 	m.Epoch = newEpoch(tx, m) // nodes may know series that were declared after the backup
 	metrics.Keep(tx, string(key[1:]), m)
 	return nil
@@ -99,7 +101,9 @@ func checkMetrics(v *fsm.View) (problem error) {
 		case m.Rolled[1] > m.Closed:
 			problem = errors.New("a metric takes samples for times that are rolled up")
 		}
+
 		return problem == nil
 	})
+
 	return errors.Join(err, problem)
 }

@@ -20,19 +20,23 @@ func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
 	case m.OpenWeight >= MaxWeight:
 		return nil, fsm.Errorf(fsm.Exhausted, "too many samples of a metric wait to be folded")
 	}
+
 	if err := pages.Append(tx, q.Partition, q.Page); err != nil {
 		return nil, err
 	}
+
 	before := m.OpenWeight
 	m.OpenWeight += Weight(q.Page)
 	isFirst := m.OpenedAt == 0
 	fillsUp := before < FoldWeight && m.OpenWeight >= FoldWeight
+
 	if isFirst {
 		m.OpenedAt = int64(tx.Now())
 	}
 	if isFirst || fillsUp {
 		wakeLeader(tx, q.Partition)
 	}
+
 	metrics.Keep(tx, string(q.Partition), m)
 	return &state.Empty{}, nil
 }
@@ -44,6 +48,7 @@ func change(tx *fsm.Tx, q *state.Change) (*state.Changed, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	accepted := m != nil && m.Version == q.Version && m.Epoch == q.Epoch && !q.Abandons
 	for _, s := range q.Add {
 		isStaged, err := blobs.CanKeep(tx, s.Blob, int64(s.Bytes))
@@ -52,6 +57,7 @@ func change(tx *fsm.Tx, q *state.Change) (*state.Changed, error) {
 		}
 		accepted = accepted && isStaged
 	}
+
 	if !accepted {
 		return &state.Changed{}, discard(tx, q.Add)
 	}
@@ -61,14 +67,18 @@ func change(tx *fsm.Tx, q *state.Change) (*state.Changed, error) {
 	if err := fold(tx, m, q); err != nil {
 		return nil, err
 	}
+
 	m.Version++
 	m.Closed = max(m.Closed, q.Closed)
+
 	for level := range min(len(q.Rolled), Levels) {
 		m.Rolled[level] = max(m.Rolled[level], q.Rolled[level])
 	}
+
 	if q.Tidied {
 		m.TidiedAt = int64(tx.Now())
 	}
+
 	metrics.Keep(tx, string(q.Partition), m)
 	return &state.Changed{Metric: m}, nil
 }
@@ -88,17 +98,20 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
 		if _, err := blobs.Keep(tx, s.Blob, int64(s.Bytes)); err != nil {
 			return err
 		}
+
 		segments.Keep(tx, segmentKey(scope, s), s)
 		countBytes(m, int64(s.Bytes))
 		if s.Level == 0 {
 			m.Longest = max(m.Longest, s.MaxTime-s.MinTime)
 		}
 	}
+
 	for _, s := range q.Drop {
 		stored, err := segments.Borrow(tx, segmentKey(scope, s))
 		if err != nil {
 			return err
 		}
+
 		countBytes(m, -int64(stored.GetBytes()))
 		segments.Delete(tx, segmentKey(scope, s))
 		if err := blobs.Drop(tx, s.Blob); err != nil {
@@ -108,6 +121,7 @@ func replaceSegments(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
 			expire(m, s)
 		}
 	}
+
 	return nil
 }
 
@@ -117,6 +131,7 @@ func expire(m *state.Metric, s *state.Segment) {
 	if end < Levels && s.MaxTime >= m.Rolled[end] {
 		end = Levels
 	}
+
 	for level := int(s.Level); level < end; level++ {
 		m.Expired[level] = max(m.Expired[level], s.MaxTime)
 	}
@@ -128,15 +143,18 @@ func fold(tx *fsm.Tx, m *state.Metric, q *state.Change) error {
 	if err != nil || q.Folded <= m.Folded {
 		return err
 	}
+
 	m.Folded = min(q.Folded, head.GetNext())
 	if inject.On(inject.FoldUnread) {
 		m.Folded = min(m.Folded+1, head.GetNext())
 	}
+
 	m.OpenWeight, m.OpenedAt = max(m.OpenWeight-q.FoldedWeight, 0), int64(tx.Now())
 	if m.Folded >= head.GetNext() {
 		m.OpenWeight = 0
 		m.OpenedAt = 0
 	}
+
 	trimLater(tx, q.Partition, m)
 	return nil
 }
@@ -150,19 +168,23 @@ func deleteMetric(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
 	if m == nil {
 		return nil, fsm.Errorf(fsm.NotFound, "the database has no such metric")
 	}
+
 	head, err := pages.Head(tx, q.Partition)
 	if err != nil {
 		return nil, err
 	}
+
 	e, err := entries.Borrow(tx, entryKey(m, q.Partition))
 	if err != nil {
 		return nil, err
 	}
+
 	entries.Keep(tx, entryKey(m, q.Partition), &state.Entry{Name: e.GetName()})
 	m = &state.Metric{
 		Database: m.Database, Epoch: newEpoch(tx, m), Generation: m.Generation + 1, Swept: m.Swept, Folded: head.GetNext(), TidiedAt: int64(tx.Now()),
 		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels), StoredBytes: newCount(tx),
 	}
+
 	metrics.Keep(tx, string(q.Partition), m)
 	trimLater(tx, q.Partition, m)
 	tx.ExpireAt(metricKey(q.Partition), tx.Now())

@@ -23,6 +23,7 @@ func create(tx *fsm.Tx, q *state.Declare) *state.Metric {
 		Database: q.Database, Epoch: newEpoch(tx, nil), TidiedAt: int64(tx.Now()), StoredBytes: newCount(tx),
 		Active: make([]uint32, activeHours), Rolled: make([]int64, Levels), Expired: make([]int64, Levels),
 	}
+
 	entries.Keep(tx, entryKey(m, q.Partition), &state.Entry{Name: q.Entry.GetName()})
 	wakeLeader(tx, q.Partition)
 	return m
@@ -42,9 +43,11 @@ func declare(tx *fsm.Tx, q *state.Declare) (*state.Declared, error) {
 	if !bytes.Equal(m.Database, q.Database) {
 		return nil, fsm.Errorf(fsm.Invalid, "another metric has the same hash: choose another name")
 	}
+
 	if err := describe(tx, entryKey(m, q.Partition), q.Entry); err != nil {
 		return nil, err
 	}
+
 	age(m, HourOf(int64(tx.Now())))
 	r, scope := &state.Declared{Epoch: epochOf(tx, m)}, scopeOf(q.Partition, m.Generation)
 	for _, wanted := range q.Series {
@@ -60,6 +63,7 @@ func declare(tx *fsm.Tx, q *state.Declare) (*state.Declared, error) {
 			series.Keep(tx, seriesKey(scope, wanted.Id), renew(m, old, wanted))
 		}
 	}
+
 	metrics.Keep(tx, string(q.Partition), m)
 	return r, nil
 }
@@ -69,6 +73,7 @@ func describe(tx *fsm.Tx, key string, wanted *state.Entry) error {
 	if wanted.GetMetadata() == nil {
 		return nil
 	}
+
 	e, err := entries.Borrow(tx, key)
 	if err != nil {
 		return err
@@ -76,6 +81,7 @@ func describe(tx *fsm.Tx, key string, wanted *state.Entry) error {
 	if !e.Overridden {
 		e.Sent = e.Metadata
 	}
+
 	if given := wanted.Metadata; wanted.Overridden {
 		e.Metadata, e.Overridden = given, given.SizeVT() > 0
 	} else { // a sender may have only some fields
@@ -83,10 +89,12 @@ func describe(tx *fsm.Tx, key string, wanted *state.Entry) error {
 			Type: cmp.Or(given.Type, e.Sent.GetType(), "unknown"), Help: cmp.Or(given.Help, e.Sent.GetHelp()), Unit: cmp.Or(given.Unit, e.Sent.GetUnit()),
 		}
 	}
+
 	if !e.Overridden {
 		e.Metadata = e.Sent
 		e.Sent = nil
 	}
+
 	entries.Keep(tx, key, e)
 	return nil
 }
@@ -124,6 +132,7 @@ func renew(m *state.Metric, old, wanted *state.Series) *state.Series {
 		i := max(m.ActiveHour-old.DeclaredHour, 0)
 		m.Active[i] -= min(m.Active[i], weightOf(old))
 	}
+
 	m.Active[0] += weightOf(wanted)
 	if old == nil {
 		countBytes(m, seriesBytes(wanted))
@@ -131,13 +140,16 @@ func renew(m *state.Metric, old, wanted *state.Series) *state.Series {
 	if old == nil || wanted.FirstHour < old.FirstHour || wanted.LastHour > old.LastHour {
 		m.SeriesVersion++
 	}
+
 	s := cmp.Or(old, wanted)
 	s.FirstHour = min(s.FirstHour, wanted.FirstHour)
 	s.LastHour = max(s.LastHour, wanted.LastHour)
 	s.DeclaredHour = m.ActiveHour
+
 	if m.LastHour == 0 {
 		m.FirstHour = s.FirstHour
 	}
+
 	m.FirstHour = min(m.FirstHour, s.FirstHour)
 	m.LastHour = max(m.LastHour, s.LastHour)
 	return s
@@ -152,6 +164,7 @@ func prune(tx *fsm.Tx, q *state.Prune) (*state.Pruned, error) {
 	if err != nil || m == nil {
 		return r, err
 	}
+
 	var old []string
 	var freed int64
 	seen := 0
@@ -160,6 +173,7 @@ func prune(tx *fsm.Tx, q *state.Prune) (*state.Pruned, error) {
 			old = append(old, key)
 			freed += seriesBytes(s)
 		}
+
 		if seen++; seen == pruneStep {
 			r.Next = []byte(key)
 		}
@@ -168,14 +182,17 @@ func prune(tx *fsm.Tx, q *state.Prune) (*state.Pruned, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, key := range old {
 		series.Delete(tx, key)
 	}
+
 	countBytes(m, -freed)
 	m.SeriesVersion += uint64(len(old))
 	if r.Next == nil {
 		m.FirstHour = min(max(m.FirstHour, q.BeforeHour), m.LastHour)
 	}
+
 	metrics.Keep(tx, string(q.Partition), m)
 	if r.Next != nil || max(m.LastHour, m.ActiveHour) >= q.BeforeHour {
 		return r, nil
@@ -187,11 +204,13 @@ func prune(tx *fsm.Tx, q *state.Prune) (*state.Pruned, error) {
 func removeIfEmpty(tx *fsm.Tx, partition []byte, m *state.Metric) error {
 	e, entryErr := entries.Borrow(tx, entryKey(m, partition))
 	head, headErr := pages.Head(tx, partition)
+
 	isEmpty := !e.GetOverridden() && head.GetFirst() == head.GetNext() && m.Swept == m.Generation
 	seriesErr := eachIn(tx, series, string(partition), "", func(string, *state.Series) bool {
 		isEmpty = false
 		return false
 	})
+
 	segmentsErr := eachIn(tx, segments, string(partition), "", func(string, *state.Segment) bool {
 		isEmpty = false
 		return false
@@ -199,6 +218,7 @@ func removeIfEmpty(tx *fsm.Tx, partition []byte, m *state.Metric) error {
 	if err := cmp.Or(entryErr, headErr, seriesErr, segmentsErr); err != nil || !isEmpty {
 		return err
 	}
+
 	entries.Delete(tx, entryKey(m, partition))
 	metrics.Delete(tx, string(partition))
 	_, err := pages.Remove(tx, partition)

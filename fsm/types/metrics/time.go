@@ -53,6 +53,7 @@ func trim(tx *fsm.Tx, key []byte) error {
 	if err != nil || m == nil {
 		return err
 	}
+
 	done, err := pages.Trim(tx, partition, min(below, m.Folded)) // the metric may have been removed and created again
 	if !done {
 		tx.ExpireAt(key, tx.Now())
@@ -72,13 +73,16 @@ func sweepDeleted(tx *fsm.Tx, partition []byte) error {
 	if err != nil || m.GetSwept() >= m.GetGeneration() {
 		return err
 	}
+
 	scope := scopeOf(partition, m.Swept)
 	var oldSeries []string
 	var oldSegments []*state.Segment
+
 	seriesErr := eachIn(tx, series, scope, "", func(key string, _ *state.Series) bool {
 		oldSeries = append(oldSeries, key)
 		return len(oldSeries) < deleteStep
 	})
+
 	segmentsErr := eachIn(tx, segments, scope, "", func(_ string, s *state.Segment) bool {
 		oldSegments = append(oldSegments, s)
 		return len(oldSegments) < deleteStep
@@ -86,19 +90,23 @@ func sweepDeleted(tx *fsm.Tx, partition []byte) error {
 	if err := cmp.Or(seriesErr, segmentsErr); err != nil {
 		return err
 	}
+
 	for _, key := range oldSeries {
 		series.Delete(tx, key)
 	}
+
 	for _, s := range oldSegments {
 		segments.Delete(tx, segmentKey(scope, s))
 		if err := blobs.Drop(tx, s.Blob); err != nil {
 			return err
 		}
 	}
+
 	if max(len(oldSeries), len(oldSegments)) < deleteStep {
 		m.Swept++
 		metrics.Keep(tx, string(partition), m)
 	}
+
 	tx.ExpireAt(metricKey(partition), tx.Now())
 	return nil
 }
@@ -109,14 +117,17 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	if blobs.Owns(key) {
 		return blobs.Rewind(tx, key, r)
 	}
+
 	groupErr := groups.Rewind(tx, key, func(g *state.Group) {
 		fsm.Move(r.Past, &g.Tick)
 		fsm.Move(r.Deadline, &g.Until)
 	})
+
 	return cmp.Or(groupErr, metrics.Rewind(tx, key, func(m *state.Metric) {
 		fsm.Move(r.Past, &m.OpenedAt, &m.TidiedAt)
 		m.Version++
 		m.ActiveHour = min(m.ActiveHour, HourOf(int64(r.To)))
+
 		m.Closed = min(m.Closed, max(int64(r.To)-ClosedAfter, 0))
 		for level := range Levels {
 			m.Rolled[level] = min(m.Rolled[level], Floor(m.Closed, Block(level)))

@@ -23,24 +23,29 @@ func checkLanes(v *fsm.View) error {
 	var problem error
 	wantEntries := 0
 	wantLogged := 0
+
 	expect := func(e entry) {
 		if e.lane == "" {
 			return
 		}
+
 		wantEntries++
 		if row, err := entries.Borrow(v, e.key()); row == nil {
 			problem = errors.Join(err, errEntry)
 		}
 	}
+
 	jobsErr := openJobs.Each(v, "", func(_ string, j *state.Job) bool {
 		expect(jobEntry(j))
 		return problem == nil
 	})
+
 	err := notifications.Each(v, "", func(key string, n *state.Notification) bool {
 		if !isValid(n) {
 			problem = errors.New("a notification is incomplete")
 			return false
 		}
+
 		active := false
 		standby := false
 		for i, d := range n.Deliveries {
@@ -48,9 +53,11 @@ func checkLanes(v *fsm.View) error {
 			active = active || d.State == state.State_WAITING || d.State == state.State_SENDING
 			standby = standby || d.State == state.State_STANDBY
 		}
+
 		if standby && !active {
 			problem = errors.New("a delivery waits for a channel that has ended")
 		}
+
 		wantLogged++
 		if row, err := logEntries.Borrow(v, logKey(n)); row == nil {
 			problem = errors.Join(err, errors.New("a notification is missing in its user's log"))
@@ -60,6 +67,7 @@ func checkLanes(v *fsm.View) error {
 	if err := errors.Join(jobsErr, err, problem); err != nil {
 		return err
 	}
+
 	return errors.Join(checkCount(v, entries.Prefix, wantEntries), checkCount(v, logEntries.Prefix, wantLogged))
 }
 
@@ -86,14 +94,17 @@ func checkInboxes(v *fsm.View) error {
 				problem = errors.Join(err, errors.New("an inbox lacks an item"))
 				return false
 			}
+
 			if !item.Read {
 				unread++
 			}
 		}
+
 		if unread != head.Unread {
 			problem = fmt.Errorf("an inbox has %d unread items, but counts %d", unread, head.Unread)
 		}
 		return problem == nil
 	})
+
 	return errors.Join(err, problem)
 }

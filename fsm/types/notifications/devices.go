@@ -20,8 +20,10 @@ func stageDevice(tx *fsm.Tx, q *state.StageDevice) (*state.Staged, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	d := q.Device
 	d.RegisteredAt = int64(tx.Now())
+
 	result := &state.Staged{}
 	for _, old := range removeDevices(tx, u, func(old *state.Device) bool { return old.Id == d.Id || old.Address == d.Address }) {
 		if old.Address == d.Address && old.Active {
@@ -31,10 +33,12 @@ func stageDevice(tx *fsm.Tx, q *state.StageDevice) (*state.Staged, error) {
 			result.Dropped = append(result.Dropped, old)
 		}
 	}
+
 	if len(u.Devices) >= MaxDevices {
 		result.Dropped = append(result.Dropped, u.Devices[0])
 		u.Devices = u.Devices[1:]
 	}
+
 	u.Devices = append(u.Devices, d)
 	u.Profile = cmp.Or(u.Profile, &state.Contact{}) // the user stays known without the device
 	storeUser(tx, u)
@@ -47,6 +51,7 @@ func activateDevice(tx *fsm.Tx, q *state.DeviceRef) (*state.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	// A device that is missing was replaced by a later registration, so this one is complete as well.
 	for _, d := range u.Devices {
 		if d.Claim == q.Claim {
@@ -62,6 +67,7 @@ func dropDevice(tx *fsm.Tx, q *state.DeviceRef) (*state.Dropped, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	dropped := removeDevices(tx, u, func(d *state.Device) bool {
 		if q.Claim != 0 {
 			return d.Claim == q.Claim
@@ -78,6 +84,7 @@ func removeDevices(tx *fsm.Tx, u *state.User, matches func(*state.Device) bool) 
 			removed = append(removed, d)
 		}
 	}
+
 	if len(removed) > 0 {
 		u.Devices = slices.DeleteFunc(u.Devices, matches)
 		storeUser(tx, u)

@@ -28,16 +28,19 @@ func joinDigest(tx *fsm.Tx, n *state.Notification, due int64) (closesAt int64, _
 	if open == nil || due >= open.ClosesAt {
 		open = &state.OpenDigest{ClosesAt: due + n.Plan.Digest}
 	}
+
 	digest, err := digests.Get(tx, user+string(open.Id))
 	if err != nil {
 		return 0, err
 	}
+
 	size := uint32(len(n.Plan.Variables))
 	if digest == nil || len(digest.Members) == maxDigestItems || open.Bytes+size > maxDigestBytes {
 		digest = &state.Digest{}
 		open.Id = n.Id
 		open.Bytes = 0
 	}
+
 	n.Digest = open.Id
 	digest.Members = append(digest.Members, n.Id)
 	digest.KeepUntil = max(digest.KeepUntil, n.KeepUntil)
@@ -62,25 +65,30 @@ func companions(r message.Reader, n *state.Notification, channel string, matches
 	if len(n.Digest) == 0 {
 		return []*state.Notification{n}, nil
 	}
+
 	user := userKey(n.User)
 	digest, err := digests.Borrow(r, user+string(n.Digest))
 	if err != nil {
 		return nil, err
 	}
+
 	var members []*state.Notification
 	for _, id := range digest.GetMembers() {
 		if slices.Equal(id, n.Id) {
 			members = append(members, n)
 			continue
 		}
+
 		member, err := notifications.Borrow(r, user+string(id))
 		if err != nil {
 			return nil, err
 		}
+
 		if d := DeliveryOf(member, channel); d != nil && matches(d) {
 			members = append(members, member)
 		}
 	}
+
 	if !slices.Contains(members, n) { // an erasure is under way
 		members = append(members, n)
 	}

@@ -23,11 +23,13 @@ func addItem(tx *fsm.Tx, user string, item *state.InboxEntry) error {
 	if err != nil {
 		return err
 	}
+
 	if head == nil {
 		first := uint64(now) * idsPerMillisecond
 		head = &state.InboxHead{First: first, Last: first - 1, ReadTo: first - 1, SweepAt: now + Retention}
 		expireAt(tx, inboxes.Prefix, key, head.SweepAt)
 	}
+
 	head.Last++
 	head.Unread++
 	item.Id = head.Last
@@ -45,26 +47,32 @@ func sweepInbox(tx *fsm.Tx, key string) error {
 	if err != nil || head == nil || head.SweepAt > now { // an erased inbox leaves its entry in the expiry index
 		return err
 	}
+
 	head.SweepAt = now
 	for expired := 0; head.First <= head.Last && expired < maxExpired; expired++ {
 		item, err := items.Borrow(tx, itemKey(key, head.First))
 		if err != nil {
 			return err
 		}
+
 		if end := item.GetCreatedAt() + Retention; end > now {
 			head.SweepAt = end
 			break
 		}
+
 		if item != nil && !item.Read {
 			head.Unread--
 		}
+
 		items.Delete(tx, itemKey(key, head.First))
 		head.First++
 	}
+
 	if head.First > head.Last {
 		inboxes.Delete(tx, key)
 		return nil
 	}
+
 	head.ReadTo = max(head.ReadTo, head.First-1)
 	inboxes.Keep(tx, key, head)
 	expireAt(tx, inboxes.Prefix, key, head.SweepAt)
@@ -77,11 +85,13 @@ func markRead(tx *fsm.Tx, q *state.MarkRead) (*state.InboxHead, error) {
 	if err != nil || head == nil {
 		return &state.InboxHead{}, err
 	}
+
 	ids := q.Ids
 	for head.ReadTo < min(q.UpTo, head.Last) && len(ids) < maxMarked {
 		head.ReadTo++
 		ids = append(ids, head.ReadTo)
 	}
+
 	for _, id := range ids {
 		item, err := items.Borrow(tx, itemKey(key, id))
 		if err != nil {
@@ -90,6 +100,7 @@ func markRead(tx *fsm.Tx, q *state.MarkRead) (*state.InboxHead, error) {
 		if item == nil || item.Read || id < head.First {
 			continue
 		}
+
 		item.Read = true
 		items.Keep(tx, itemKey(key, id), item)
 		head.Unread--
@@ -98,6 +109,7 @@ func markRead(tx *fsm.Tx, q *state.MarkRead) (*state.InboxHead, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		err = m.change(func(_ *state.Notification, d *state.Delivery) {
 			d.Engagement = max(d.Engagement, state.Engagement_READ)
 		})
@@ -105,6 +117,7 @@ func markRead(tx *fsm.Tx, q *state.MarkRead) (*state.InboxHead, error) {
 			return nil, err
 		}
 	}
+
 	inboxes.Keep(tx, key, head)
 	return head, nil
 }
@@ -115,29 +128,35 @@ func readInbox(v *fsm.View, q *state.ReadInbox) (*state.InboxPage, error) {
 	if err != nil || head == nil {
 		return &state.InboxPage{}, err
 	}
+
 	id := head.Last
 	if q.Newer {
 		id = max(q.Id+1, head.First)
 	} else if q.Id != 0 {
 		id = min(q.Id-1, head.Last)
 	}
+
 	page := &state.InboxPage{Head: head}
 	for size := 0; head.First <= id && id <= head.Last; {
 		if len(page.Items) == int(q.Limit) || size >= maxAnswer {
 			page.More = true
 			break
 		}
+
 		item, err := items.Borrow(v, itemKey(key, id))
 		if err != nil || item == nil {
 			return page, err
 		}
+
 		page.Items = append(page.Items, item)
 		size += item.SizeVT()
+
 		if q.Newer {
 			id++
 		} else {
 			id--
 		}
 	}
+
 	return page, nil
 }

@@ -36,6 +36,7 @@ func storePages(tx *fsm.Tx, q *state.StorePages) (*state.Empty, error) {
 	if j, err := jobOf(tx, q.Job); err != nil || j != nil {
 		return &state.Empty{}, err
 	}
+
 	for i, page := range q.Pages {
 		key := pageKey(q.Job, q.Fingerprint, q.First+uint32(i))
 		pages.Keep(tx, key, page)
@@ -50,6 +51,7 @@ func sweepPage(tx *fsm.Tx, key string) error {
 	if err != nil {
 		return err
 	}
+
 	page, err := pages.Borrow(tx, key)
 	switch {
 	case page == nil:
@@ -72,11 +74,13 @@ func createJob(tx *fsm.Tx, q *state.CreateJob) (*state.Job, error) {
 	case old != nil:
 		return summary(old), nil
 	}
+
 	j.CreatedAt = now
 	j.EstimatedStart = max(now, j.EstimatedStart)
 	if !j.Plan.Local {
 		j.Plan.Start = max(now, j.Plan.Start)
 	}
+
 	if j.User != "" {
 		if err := addNotification(tx, j.User, notificationID(j.Id, 0), j.Plan, true); err != nil {
 			return nil, err
@@ -84,10 +88,12 @@ func createJob(tx *fsm.Tx, q *state.CreateJob) (*state.Job, error) {
 		endJob(tx, j)
 		return summary(j), nil
 	}
+
 	j.Due = j.Plan.Start
 	if j.Plan.Local {
 		j.Due = max(now, j.Plan.Start-EarliestZone)
 	}
+
 	openJobs.Keep(tx, string(j.Id), j)
 	moveEntry(tx, entry{}, jobEntry(j))
 	return summary(j), nil
@@ -98,15 +104,18 @@ func endJob(tx *fsm.Tx, j *state.Job) {
 	for number := range j.Audience.GetPages() {
 		pages.Delete(tx, pageKey(j.Id, j.Fingerprint, number))
 	}
+
 	if j.Due != 0 {
 		moveEntry(tx, jobEntry(j), entry{})
 		openJobs.Delete(tx, string(j.Id))
 	}
+
 	ended := summary(j)
 	ended.Due, ended.KeepUntil = 0, int64(tx.Now())+Retention
 	if !j.Cancelled {
 		ended.KeepUntil = max(ended.KeepUntil, j.Plan.Start+Retention)
 	}
+
 	endedJobs.Keep(tx, string(j.Id), ended)
 	expireAt(tx, endedJobs.Prefix, string(j.Id), ended.KeepUntil)
 }
@@ -115,6 +124,7 @@ func fanOut(tx *fsm.Tx, q *state.FanOut) (*state.Empty, error) {
 	if marker, err := markers.Borrow(tx, string(q.Job)); err != nil || marker != nil {
 		return &state.Empty{}, err
 	}
+
 	id := notificationID(q.Job, q.Run)
 	for _, user := range q.Users {
 		if err := addNotification(tx, user, id, q.Plan, false); err != nil {
@@ -129,20 +139,24 @@ func advance(tx *fsm.Tx, q *state.Advance) (*state.Empty, error) {
 	if err != nil || j == nil || j.Steps != q.Steps {
 		return &state.Empty{}, err
 	}
+
 	j.Steps++
 	if q.Cursor == nil && q.Start == 0 {
 		endJob(tx, j)
 		return &state.Empty{}, nil
 	}
+
 	before := jobEntry(j)
 	j.Cursor, j.Due = q.Cursor, int64(tx.Now()) // behind the other jobs of its lane, so that they take turns
 	if q.Start != 0 {
 		j.Plan.Start = q.Start
 	}
+
 	if q.Cursor == nil {
 		j.Run++
 		j.Due = max(j.Due, q.Start)
 	}
+
 	openJobs.Keep(tx, string(j.Id), j)
 	moveEntry(tx, before, jobEntry(j))
 	return &state.Empty{}, nil
@@ -156,6 +170,7 @@ func jobWork(v *fsm.View, id string) (*state.Work, error) {
 	if j == nil {
 		return nil, errEntry
 	}
+
 	page, err := pages.Borrow(v, pageKey(j.Id, j.Fingerprint, j.Cursor.GetPage()))
 	return &state.Work{Job: j, Page: page}, err
 }
@@ -166,16 +181,19 @@ func cancelJob(tx *fsm.Tx, q *state.JobRef) (*state.Empty, error) {
 	if err != nil || j == nil || j.Cancelled {
 		return &state.Empty{}, err
 	}
+
 	j.Cancelled = true
 	if j.Due != 0 {
 		endJob(tx, j)
 		return &state.Empty{}, nil
 	}
+
 	endedJobs.Keep(tx, string(j.Id), j)
 	n, err := onlyNotification(tx, j)
 	if err != nil || n == nil {
 		return &state.Empty{}, err
 	}
+
 	return &state.Empty{}, change(tx, n, func() error {
 		n.Cancelled = true
 		return nil
@@ -203,6 +221,7 @@ func readJob(v *fsm.View, q *state.JobRef) (*state.JobState, error) {
 	if err != nil || j == nil {
 		return &state.JobState{}, err
 	}
+
 	result := &state.JobState{Job: summary(j), Totals: &state.Totals{}}
 	n, err := onlyNotification(v, j)
 	if n != nil {

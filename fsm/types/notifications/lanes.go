@@ -71,6 +71,7 @@ func moveEntry(tx *fsm.Tx, from, to entry) {
 	if from.lane != "" {
 		entries.Delete(tx, from.key())
 	}
+
 	if to.lane != "" {
 		entries.Keep(tx, to.key(), &state.Empty{})
 		tx.Emit(append(append([]byte{laneEvent}, PositionAt(to.due)...), to.lane...))
@@ -121,6 +122,7 @@ func findWork(v *fsm.View, q *state.FindWork) (*state.FoundWork, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	found := &state.FoundWork{}
 	size := 0
 	inDigests := make(map[string]bool) // the subjects that an earlier Work includes
@@ -129,25 +131,31 @@ func findWork(v *fsm.View, q *state.FindWork) (*state.FoundWork, error) {
 		if !ok {
 			return nil, errEntry
 		}
+
 		if e.due > q.Until || i == int(q.Limit) || size >= maxAnswer {
 			found.Next = []byte(position)
 			found.NextDue = e.due
 			break
 		}
+
 		if inDigests[e.subject] {
 			continue
 		}
+
 		w, err := workOf(v, e, q.Until)
 		if err != nil {
 			return nil, err
 		}
+
 		for _, n := range w.Notifications {
 			inDigests[notificationKey(n)+e.subject[len(e.subject)-1:]] = true
 		}
+
 		w.Position = []byte(position)
 		found.Work = append(found.Work, w)
 		size += w.SizeVT()
 	}
+
 	return found, nil
 }
 
@@ -155,6 +163,7 @@ func workOf(v *fsm.View, e entry, now int64) (*state.Work, error) {
 	if IsJobLane(e.lane) {
 		return jobWork(v, e.subject)
 	}
+
 	key := e.subject[:len(e.subject)-1]
 	index := int(e.subject[len(e.subject)-1])
 	n, err := notifications.Borrow(v, key)
@@ -164,21 +173,26 @@ func workOf(v *fsm.View, e entry, now int64) (*state.Work, error) {
 	if index >= len(n.GetDeliveries()) {
 		return nil, errEntry
 	}
+
 	d := n.Deliveries[index]
 	w := &state.Work{Channel: d.Channel, Notifications: []*state.Notification{n}}
+
 	if d.State == state.State_SENDING {
 		w.Notifications, err = companions(v, n, d.Channel, func(other *state.Delivery) bool {
 			return other.State == state.State_SENDING && other.Attempt == d.Attempt
 		})
 		return w, err
 	}
+
 	w.Notifications, err = companions(v, n, d.Channel, func(other *state.Delivery) bool { return isDue(other, now) })
 	if err != nil {
 		return nil, err
 	}
+
 	if w.User, err = userOf(v, n.User); err != nil {
 		return nil, err
 	}
+
 	for _, member := range w.Notifications {
 		reason, err := forbids(v, w.User, member, d.Channel, now)
 		if err != nil {
@@ -186,6 +200,7 @@ func workOf(v *fsm.View, e entry, now int64) (*state.Work, error) {
 		}
 		w.Forbidden = w.Forbidden || reason != ""
 	}
+
 	w.Capped, err = isCapped(v, w.User, n, d, now)
 	return w, err
 }

@@ -31,6 +31,7 @@ func SlotsOf(request any) (fsm.Slots, bool) {
 		if len(q.Users) == 0 {
 			return fsm.Slots{}, false
 		}
+
 		slots, _ := ofName(q.Users[0])
 		for _, user := range q.Users[1:] {
 			slots = slots.With(routing.Slot(user))
@@ -39,6 +40,7 @@ func SlotsOf(request any) (fsm.Slots, bool) {
 	case interface{ GetJob() []byte }:
 		return fsm.OneSlot(JobSlot(q.GetJob())), true
 	}
+
 	return fsm.Slots{}, false
 }
 
@@ -48,6 +50,7 @@ func rowSlot(key, value []byte) (slot uint16, ok bool) {
 	if len(key) == 0 {
 		return 0, false
 	}
+
 	switch key[0] {
 	case jobTotals.Prefix, dayTotals.Prefix, markers.Prefix:
 		return 0, false
@@ -57,6 +60,7 @@ func rowSlot(key, value []byte) (slot uint16, ok bool) {
 		e, ok := parseEntry(string(key[1:]))
 		return JobSlot([]byte(e.subject)), ok
 	}
+
 	if len(key) < 3 {
 		return 0, false
 	}
@@ -72,6 +76,7 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if len(key) < 2 {
 		return message.ErrKey
 	}
+
 	k := string(key[1:])
 	switch key[0] {
 	case users.Prefix:
@@ -110,6 +115,7 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	case markers.Prefix:
 		return markers.Load(tx, key, value)
 	}
+
 	return message.ErrKey
 }
 
@@ -122,6 +128,7 @@ func loadIf[T any, P message.Of[T]](tx *fsm.Tx, t message.Table[T, P], key, valu
 	if !valid(row) {
 		return message.ErrKey
 	}
+
 	t.Keep(tx, string(key[1:]), row)
 	return nil
 }
@@ -151,14 +158,17 @@ func loadTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], fr
 	if err != nil || !from.Heir {
 		return err
 	}
+
 	sum, err := table.Borrow(tx, key)
 	if err != nil {
 		return err
 	}
+
 	if sum != nil {
 		Merge(part, sum)
 		part.KeepUntil = max(part.KeepUntil, sum.KeepUntil)
 	}
+
 	table.Keep(tx, key, part)
 	return nil
 }

@@ -38,10 +38,12 @@ func TestCountsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 					mustDo[state.User](t, c, OpPutPreferences, &state.PutPreferences{User: user, Preferences: []*pb.Preference{p}})
 					messagetest.Do[state.Empty](c.At(routing.Slot(user)), OpMarkCancelled, &state.JobRef{Job: cancelled})
 				}
+
 				plan := &state.Plan{Template: "t", Channels: []string{pb.InApp}, Priority: 3, Lifetime: Day}
 				for _, id := range [][]byte{job, cancelled} {
 					mustDo[state.Empty](t, c, OpFanOut, &state.FanOut{Job: id, Run: runs, Plan: plan, Users: []string{user}})
 				}
+
 				if runs > 0 { // so each delivery moves between being added and being sent
 					mustDo[state.Stepped](t, c, OpStep, &state.Step{
 						Target:   &state.Target{User: user, Notifications: [][]byte{notificationID(job, runs-1)}, Channel: pb.InApp},
@@ -49,6 +51,7 @@ func TestCountsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 					})
 				}
 			}
+
 			var got state.Totals
 			for _, s := range c {
 				for _, id := range [][]byte{job, cancelled} {
@@ -56,12 +59,15 @@ func TestCountsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 					Merge(&got, part)
 				}
 			}
+
 			ended := int64(runs) * users
 			sent := min(ended, 2*users)
+
 			want := &state.Totals{Recipients: ended + users, Counts: []*state.Tally{{Channel: pb.InApp, Pending: users, Sent: sent, Delivered: sent, Skipped: ended - sent}}}
 			if !proto.Equal(&got, want) {
 				t.Fatalf("after %d runs: got {%v}, want {%v}", runs, &got, want)
 			}
+
 			runs++
 		}
 	})

@@ -50,6 +50,7 @@ func VariantOf(plan *state.Plan, user string) *state.Variant {
 	for _, v := range plan.Variants {
 		total += uint64(v.Weight)
 	}
+
 	point := xxh3.HashString(plan.Template+"\x00"+user) % max(total, 1)
 	for _, v := range plan.Variants {
 		if point < uint64(v.Weight) {
@@ -66,10 +67,12 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 	if old, err := notifications.Borrow(tx, key); err != nil || old != nil {
 		return err
 	}
+
 	start := plan.Start
 	if start == 0 {
 		start = now
 	}
+
 	n := &state.Notification{
 		User: user, Id: id, Single: single, Variant: VariantOf(plan, user), CreatedAt: now, KeepUntil: max(start, now) + Retention,
 		Day: uint32(start / Day), Position: tx.Index()*fsm.MaxOps + uint64(tx.Op()),
@@ -79,8 +82,10 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 			Start: start, Local: plan.Local, Zone: plan.Zone, Lifetime: plan.Lifetime,
 		},
 	}
+
 	logEntries.Keep(tx, logKey(n), &state.Empty{})
 	expireAt(tx, notifications.Prefix, key, n.KeepUntil)
+
 	return change(tx, n, func() error {
 		for i, channel := range plan.Channels {
 			d := &state.Delivery{Channel: channel, UpdatedAt: now}
@@ -89,11 +94,13 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 				d.Reason = ReasonScheduled
 				d.Due = start
 			}
+
 			if plan.Local {
 				d.Due = max(now, start-EarliestZone)
 			}
 			n.Deliveries = append(n.Deliveries, d)
 		}
+
 		if plan.Local || (plan.Digest != 0 && start > now) {
 			return nil // the leader calls schedule when the time has come
 		}
@@ -110,13 +117,16 @@ func schedule(tx *fsm.Tx, n *state.Notification, start int64) (err error) {
 	n.ExpiresAt = start + n.Plan.Lifetime
 	due := max(now, start+n.Variant.GetDelay())
 	reason := ""
+
 	if due > now {
 		reason = ReasonScheduled
 	}
+
 	if n.Plan.Digest != 0 {
 		reason = ReasonDigest
 		due, err = joinDigest(tx, n, due)
 	}
+
 	for _, d := range n.Deliveries {
 		if d.State == state.State_WAITING {
 			wait(n, d, due, reason)
@@ -131,35 +141,43 @@ func change(tx *fsm.Tx, n *state.Notification, edit func() error) error {
 		entry entry
 		tally tally
 	}
+
 	key := notificationKey(n)
 	now := int64(tx.Now())
+
 	before := make([]snapshot, len(n.Deliveries), len(pb.Channels()))
 	for i, d := range n.Deliveries {
 		before[i] = snapshot{deliveryEntry(key, n, i), tallyOf(d)}
 	}
+
 	isNew := len(before) == 0
 	if err := edit(); err != nil {
 		return err
 	}
+
 	route(n, now)
 	if !slices.ContainsFunc(n.Deliveries, mayBeSent) {
 		n.Plan.Variables = nil
 	}
+
 	notifications.Keep(tx, key, n)
 	for i, d := range n.Deliveries {
 		if isNew {
 			before = append(before, snapshot{})
 		}
+
 		after := snapshot{deliveryEntry(key, n, i), tallyOf(d)}
 		if after == before[i] {
 			continue
 		}
+
 		d.UpdatedAt = now
 		moveEntry(tx, before[i].entry, after.entry)
 		if err := addToTotals(tx, n, d.Channel, after.tally.minus(before[i].tally), isNew && i == 0); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -177,6 +195,7 @@ func dropNotification(tx *fsm.Tx, n *state.Notification, reason string) error {
 		}
 		return nil
 	})
+
 	notifications.Delete(tx, notificationKey(n))
 	logEntries.Delete(tx, logKey(n))
 	return err
@@ -207,6 +226,7 @@ func wait(n *state.Notification, d *state.Delivery, due int64, reason string) {
 	if n.ExpiresAt != 0 {
 		due = min(due, n.ExpiresAt)
 	}
+
 	d.State = state.State_WAITING
 	d.Due = due
 	d.Reason = reason
@@ -222,6 +242,7 @@ func finish(d *state.Delivery, outcome state.State, reason string) {
 	case outcome != state.State_SENT && d.Doubts > 0:
 		outcome = state.State_UNKNOWN
 	}
+
 	d.State = outcome
 	d.Reason = reason
 	d.Due = 0
@@ -249,6 +270,7 @@ func readLog(v *fsm.View, q *state.ReadLog) (*state.Log, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	log := &state.Log{}
 	size := 0
 	for i, key := range keys {
@@ -256,13 +278,16 @@ func readLog(v *fsm.View, q *state.ReadLog) (*state.Log, error) {
 			log.Next = []byte(key)
 			break
 		}
+
 		n, err := notifications.Get(v, user+key[max(0, len(key)-notificationIDSize):])
 		if err != nil || n == nil {
 			return log, err
 		}
+
 		n.Plan.Variables = nil
 		log.Notifications = append(log.Notifications, n)
 		size += n.SizeVT()
 	}
+
 	return log, nil
 }

@@ -55,6 +55,7 @@ func (w *world) send(t *rapid.T) {
 	if plan.Priority != pb.Critical {
 		plan.Digest = pick[int64](t, 0, 1000)
 	}
+
 	j := &state.Job{Id: jobID(user, len(w.jobs)), Plan: plan, User: pick(t, user, "")}
 	do[state.Job](t, w.s, OpCreateJob, &state.CreateJob{Job: j})
 	w.jobs = append(w.jobs, j.Id)
@@ -95,6 +96,7 @@ func (w *world) due(t *rapid.T) (all []*state.Work) {
 func (w *world) work(t *rapid.T) {
 	all := w.due(t)
 	pick(t, w.cancel, w.prefer, w.receipt, w.pass, w.pass, w.pass)(t)
+
 	for _, work := range all {
 		if pick(t, true, true, false) {
 			w.act(t, work)
@@ -108,17 +110,21 @@ func (w *world) act(t *rapid.T, work *state.Work) {
 		do[state.Empty](t, w.s, OpAdvance, &state.Advance{Job: j.Id, Steps: j.Steps})
 		return
 	}
+
 	n := work.Notifications[0]
 	target := &state.Target{User: n.User, Channel: work.Channel}
 	for _, member := range work.Notifications {
 		target.Notifications = append(target.Notifications, member.Id)
 	}
+
 	if d := DeliveryOf(n, work.Channel); d.State == state.State_SENDING {
 		do[state.Dropped](t, w.s, OpReport, &state.Report{Target: target, Attempt: d.Attempt, End: &state.End{State: state.State_UNKNOWN}})
 		return
 	}
+
 	attempt := uint64(len(w.attempts) + 1)
 	q := &state.Step{Target: target, Revision: work.User.Revision, Action: &state.Step_Begin{Begin: &state.Begin{Attempt: attempt}}}
+
 	switch {
 	case n.ExpiresAt == 0:
 		q.Action = &state.Step_Schedule{Schedule: n.Plan.Start}
@@ -127,6 +133,7 @@ func (w *world) act(t *rapid.T, work *state.Work) {
 	case pick(t, false, false, false, true):
 		q.Action = &state.Step_Postpone{Postpone: &state.Postpone{Parked: "p", Reason: pick(t, ReasonProviderBusy, ReasonProviderDown)}}
 	}
+
 	if do[state.Stepped](t, w.s, OpStep, q).Done && (q.GetBegin() != nil || q.GetItem() != nil) {
 		w.began(t, work)
 		w.attempts = append(w.attempts, &state.Report{Target: target, Attempt: attempt})
@@ -142,6 +149,7 @@ func (w *world) began(t *rapid.T, work *state.Work) {
 			t.Fatalf("{%v} has begun on %s, although it is forbidden", n, work.Channel)
 		}
 	}
+
 	if work.Channel == pb.InApp { // cannot fail, so it always counts
 		if w.arrived[user] = append(recent(w.arrived[user], now), now); len(w.arrived[user]) > testCap {
 			t.Fatalf("%s has got items at %v, and the cap is %d", user, w.arrived[user], testCap)
@@ -174,6 +182,7 @@ func (w *world) checkTotals(t *rapid.T) (sum tally) {
 		}
 		Merge(&got, day)
 	}
+
 	for _, user := range []string{"ann", "bob"} {
 		for _, n := range do[state.Log](t, w.s, OpLog, &state.ReadLog{User: user, Limit: 1000}).Notifications {
 			for _, d := range n.Deliveries {
@@ -182,6 +191,7 @@ func (w *world) checkTotals(t *rapid.T) (sum tally) {
 			}
 		}
 	}
+
 	if !proto.Equal(&got, &want) {
 		t.Fatalf("the totals are {%v}, but the logs have {%v}", &got, &want)
 	}
@@ -195,10 +205,12 @@ func TestNothingForbiddenBeginsAndEveryDeliveryEnds(t *testing.T) {
 			p := &pb.Preference{Category: pb.Any, Channel: pb.Any, Settings: &pb.PreferenceSettings{FrequencyCap: testCap}}
 			do[state.User](rt, w.s, OpPutPreferences, &state.PutPreferences{User: user, Preferences: []*pb.Preference{p}})
 		}
+
 		w.send(rt)
 		for range 30 { // few enough for everything to be kept
 			pick(rt, w.send, w.send, w.work, w.work, w.work, w.report, w.report, w.receipt)(rt)
 		}
+
 		for range 6 {
 			w.s.Now += Day
 			w.s.Sweep()
@@ -206,9 +218,11 @@ func TestNothingForbiddenBeginsAndEveryDeliveryEnds(t *testing.T) {
 				w.act(rt, work)
 			}
 		}
+
 		if open := w.checkTotals(rt).pending; open > 0 {
 			rt.Fatalf("%d deliveries have no outcome", open)
 		}
+
 		const userRows = 2
 		if rows := (messagetest.Cluster{w.s}).Pass(2 * daysKept); rows != userRows || w.s.Expiries() != 0 {
 			rt.Fatalf("got %d entries in the expiry index, and these rows:\n%s", w.s.Expiries(), w.s.Dump())

@@ -17,20 +17,24 @@ func putPreferences(tx *fsm.Tx, q *state.PutPreferences) (*state.User, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	list := slices.Clone(u.Preferences)
 	for _, p := range q.Preferences {
 		same := func(old *pb.Preference) bool { return old.Category == p.Category && old.Channel == p.Channel }
 		if i := slices.IndexFunc(list, same); i >= 0 && q.OptOut {
 			p.Settings = list[i].Settings
 		}
+
 		list = slices.DeleteFunc(list, same)
 		if p.Enabled != nil || p.Settings != nil {
 			list = append(list, p)
 		}
 	}
+
 	if len(list) > max(MaxPreferences, len(u.Preferences)) && !q.OptOut {
 		return nil, fsm.Errorf(fsm.Conflict, "the user would have %d preferences, the maximum is %d: remove some, or use *", len(list), MaxPreferences)
 	}
+
 	u.Preferences = list
 	storeUser(tx, u)
 	return u, nil
@@ -73,6 +77,7 @@ func isCapped(r message.Reader, u *state.User, n *state.Notification, d *state.D
 	if rule == nil || n.Plan.Mandatory || d.CountedAt != 0 {
 		return false, nil
 	}
+
 	h, err := histories.Borrow(r, userKey(u.Id))
 	var used uint32
 	for _, s := range h.GetSeries() {
@@ -104,10 +109,12 @@ func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 	if err != nil {
 		return err
 	}
+
 	if h == nil {
 		h = &state.History{}
 		expireAt(tx, histories.Prefix, key, now+Day)
 	}
+
 	own := &state.Series{Category: category, Channel: channel}
 	var kept []*state.Series
 	total := 0
@@ -120,12 +127,14 @@ func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
 			total += len(s.Times)
 		}
 	}
+
 	most := max(uncappedTimes, int(capFor(u, category, channel).GetSettings().GetFrequencyCap()))
 	own.Times = append(own.Times[max(0, len(own.Times)+1-most):], now)
 	for len(kept) >= maxSeries || total > maxTimes {
 		total -= len(kept[0].Times)
 		kept = kept[1:]
 	}
+
 	h.Series = append(kept, own)
 	h.KeepUntil = now + Day
 	histories.Keep(tx, key, h)

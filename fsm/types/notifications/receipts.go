@@ -10,6 +10,7 @@ func receipt(tx *fsm.Tx, q *state.Receipt) (*state.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	d := DeliveryOf(n, q.Channel)
 	switch {
 	case n == nil:
@@ -26,21 +27,25 @@ func receipt(tx *fsm.Tx, q *state.Receipt) (*state.Empty, error) {
 	case q.Attempt != 0 && q.Attempt != d.Attempt:
 		return &state.Empty{}, nil
 	}
+
 	if d.InboxId != 0 && engagementOf(q.Type) >= state.Engagement_READ {
 		if _, err := markRead(tx, &state.MarkRead{User: q.User, Ids: []uint64{d.InboxId}}); err != nil {
 			return nil, err
 		}
 	}
+
 	list, err := companions(tx, n, d.Channel, func(other *state.Delivery) bool {
 		return mayHaveArrived(other) && other.Attempt == d.Attempt && other.InboxId == d.InboxId
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	err = members{tx, d.Channel, list}.change(func(_ *state.Notification, d *state.Delivery) { applyReceipt(d, q) })
 	if err != nil {
 		return nil, err
 	}
+
 	switch q.Type {
 	case state.Receipt_BOUNCED, state.Receipt_COMPLAINED:
 		err = suppress(tx, q.User, d.Channel, d.Address)
@@ -56,10 +61,12 @@ func findNotification(tx *fsm.Tx, user string, id []byte) (*state.Notification, 
 	if len(id) == notificationIDSize {
 		return notifications.Borrow(tx, key)
 	}
+
 	// Iterating writes all changed rows, so try the most common case first.
 	if n, err := notifications.Borrow(tx, userKey(user)+string(notificationID(id, 0))); err != nil || n.GetSingle() {
 		return n, err
 	}
+
 	runs, err := keysOf(tx, notifications.Prefix, key, "", 1)
 	if err != nil || len(runs) == 0 {
 		return nil, err

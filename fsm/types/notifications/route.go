@@ -38,6 +38,7 @@ func escalate(n *state.Notification, now int64) {
 		if d.State == state.State_STANDBY && (previous.ReachedTurn || !isOpen(previous)) {
 			wait(n, d, now+n.Plan.Escalate, ReasonEscalation)
 		}
+
 		hopeless := previous.State == state.State_FAILED || previous.State == state.State_SKIPPED
 		if hopeless && d.State == state.State_WAITING && d.Reason == ReasonEscalation {
 			wait(n, d, min(now, d.Due), "")
@@ -54,12 +55,14 @@ func fallBack(n *state.Notification, now int64) {
 		skipWaiting(n, ReasonNotNeeded)
 		return
 	}
+
 	for _, d := range n.Deliveries {
 		if isSpare(d) && now < n.ExpiresAt {
 			d.State = state.State_STANDBY
 			d.Reason = ""
 		}
 	}
+
 	turn := now
 	reason := ""
 	for _, d := range n.Deliveries {

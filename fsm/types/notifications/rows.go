@@ -96,6 +96,7 @@ func eachRow(r message.Reader, table byte, prefix, from string, f func(rest stri
 		return err
 	}
 	defer it.Close()
+
 	for it.Next() && f(string(it.Key()[len(common):]), it.Value()) {
 	}
 	return it.Err()

@@ -26,6 +26,7 @@ func Obstacle(u *state.User, plan *state.Plan, channel string) string {
 	case pb.Push:
 		hasAddress = slices.ContainsFunc(u.Devices, (*state.Device).GetActive)
 	}
+
 	switch {
 	case !plan.Mandatory && !Enabled(u, plan.Category, channel) && !inject.On(inject.IgnoreOptOut):
 		return ReasonOptedOut
@@ -44,6 +45,7 @@ func forbids(r message.Reader, u *state.User, n *state.Notification, channel str
 			return ReasonCancelled, err
 		}
 	}
+
 	switch {
 	case n.ExpiresAt == 0: // its time has not come, and the user may still change
 		return "", nil
@@ -100,16 +102,19 @@ func step(tx *fsm.Tx, q *state.Step) (*state.Stepped, error) {
 	if err != nil || len(m.list) == 0 || len(m.list) < len(q.Target.Notifications) {
 		return &state.Stepped{}, err
 	}
+
 	u, err := userOf(tx, q.Target.User)
 	if err != nil {
 		return nil, err
 	}
+
 	if reason, err := skipForbidden(m, u); err != nil || reason != "" {
 		return &state.Stepped{Reason: reason}, err
 	}
 	if u.Revision != q.Revision {
 		return &state.Stepped{}, nil
 	}
+
 	n, d := m.first()
 	switch action := q.Action.(type) {
 	case *state.Step_Schedule:
@@ -125,6 +130,7 @@ func step(tx *fsm.Tx, q *state.Step) (*state.Stepped, error) {
 			d.Detail = action.End.Detail
 		})
 	}
+
 	capped, err := isCapped(tx, u, n, d, now)
 	switch {
 	case err != nil:
@@ -136,6 +142,7 @@ func step(tx *fsm.Tx, q *state.Step) (*state.Stepped, error) {
 	case hasRival(n):
 		return &state.Stepped{}, m.postpone(&state.Postpone{Until: now + rivalDelay, Reason: ReasonRetry})
 	}
+
 	return &state.Stepped{Done: true}, m.begin(u, q)
 }
 
@@ -149,6 +156,7 @@ func skipForbidden(m members, u *state.User) (last string, _ error) {
 		if reason == "" {
 			continue
 		}
+
 		last = reason
 		err = change(m.tx, n, func() error {
 			n.Cancelled = reason == ReasonCancelled
@@ -159,6 +167,7 @@ func skipForbidden(m members, u *state.User) (last string, _ error) {
 			return "", err
 		}
 	}
+
 	return last, nil
 }
 
@@ -187,6 +196,7 @@ func (m members) begin(u *state.User, q *state.Step) error {
 			return err
 		}
 	}
+
 	item := q.GetItem()
 	if item != nil {
 		item.Notifications = q.Target.Notifications
@@ -194,16 +204,19 @@ func (m members) begin(u *state.User, q *state.Step) error {
 			return err
 		}
 	}
+
 	return m.change(func(_ *state.Notification, d *state.Delivery) {
 		d.ReachedTurn = true
 		d.CountedAt = countedAt
 		d.Attempts++
+
 		if item != nil {
 			finish(d, state.State_SENT, "")
 			d.Engagement = state.Engagement_DELIVERED
 			d.InboxId = item.Id
 			return
 		}
+
 		d.State = state.State_SENDING
 		d.Due = now + ReportWithin
 		d.Reason = ""
@@ -223,6 +236,7 @@ func report(tx *fsm.Tx, q *state.Report) (*state.Dropped, error) {
 	if err != nil || len(m.list) == 0 {
 		return &state.Dropped{}, err
 	}
+
 	n, d := m.first()
 	notArrived := outcome == state.State_FAILED && d.Doubts == 0 && !d.PartlySent && !q.PartlySent
 	if notArrived {
@@ -230,6 +244,7 @@ func report(tx *fsm.Tx, q *state.Report) (*state.Dropped, error) {
 			return nil, err
 		}
 	}
+
 	err = m.change(func(n *state.Notification, d *state.Delivery) {
 		if notArrived {
 			d.CountedAt = 0
@@ -237,12 +252,14 @@ func report(tx *fsm.Tx, q *state.Report) (*state.Dropped, error) {
 		if outcome == state.State_UNKNOWN {
 			d.Doubts++
 		}
+
 		d.Detail = q.End.GetDetail()
 		d.PartlySent = d.PartlySent || q.PartlySent
 		if q.RetryAfter == 0 {
 			finish(d, outcome, q.End.GetReason())
 			return
 		}
+
 		wait(n, d, int64(tx.Now())+q.RetryAfter, ReasonRetry)
 		d.Tried = q.Tried
 		d.Done = q.Done
@@ -250,5 +267,6 @@ func report(tx *fsm.Tx, q *state.Report) (*state.Dropped, error) {
 	if err != nil || q.Gone == nil {
 		return &state.Dropped{}, err
 	}
+
 	return removeGone(tx, n.User, m.channel, q.Gone)
 }

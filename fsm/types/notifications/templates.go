@@ -22,6 +22,7 @@ func deleteTemplate(tx *fsm.Tx, q *state.TemplateRef) (*state.Empty, error) {
 	if t == nil {
 		return nil, noTemplate(q.Id)
 	}
+
 	templates.Delete(tx, q.Id)
 	return &state.Empty{}, nil
 }
@@ -32,6 +33,7 @@ func readTemplate(v *fsm.View, q *state.TemplateRef) (t *pb.Template, err error)
 	} else {
 		t, err = versions.Borrow(v, userKey(q.Id)+q.Version)
 	}
+
 	if err == nil && t == nil {
 		return nil, noTemplate(q.Id)
 	}

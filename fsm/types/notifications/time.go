@@ -11,6 +11,7 @@ func sweeperOf(key []byte) func(*fsm.Tx, []byte) error {
 	withoutPrefix := func(f func(*fsm.Tx, string) error) func(*fsm.Tx, []byte) error {
 		return func(tx *fsm.Tx, key []byte) error { return f(tx, string(key[1:])) }
 	}
+
 	switch key[0] {
 	case notifications.Prefix:
 		return withoutPrefix(sweepNotification)
@@ -31,6 +32,7 @@ func sweeperOf(key []byte) func(*fsm.Tx, []byte) error {
 	case markers.Prefix:
 		return markers.Sweep
 	}
+
 	return nil
 }
 
@@ -48,6 +50,7 @@ func sweepNotification(tx *fsm.Tx, key string) error {
 	if err != nil || n == nil {
 		return err
 	}
+
 	if n.KeepUntil > int64(tx.Now()) {
 		expireAt(tx, notifications.Prefix, key, n.KeepUntil)
 		return nil
@@ -97,6 +100,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	case markers.Prefix:
 		return markers.Rewind(tx, key, func(m *state.Marker) { fsm.Move(r.Deadline, &m.KeepUntil) })
 	}
+
 	return nil
 }
 
@@ -106,8 +110,10 @@ func rewindNotification(tx *fsm.Tx, n *state.Notification, r fsm.Rewind) {
 	if n.Plan.Start > int64(r.From) {
 		method = r.Date
 	}
+
 	fsm.Move(method, &n.ExpiresAt, &n.KeepUntil, &n.Plan.Start)
 	fsm.Move(r.Past, &n.CreatedAt)
+
 	key := notificationKey(n)
 	for i, d := range n.Deliveries {
 		before := deliveryEntry(key, n, i)

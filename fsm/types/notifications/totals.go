@@ -21,6 +21,7 @@ func tallyOf(d *state.Delivery) tally {
 		}
 		return 0
 	}
+
 	return tally{
 		pending: one(isOpen(d)), sent: one(d.State == state.State_SENT), failed: one(d.State == state.State_FAILED),
 		skipped: one(d.State == state.State_SKIPPED), unknown: one(d.State == state.State_UNKNOWN),
@@ -43,6 +44,7 @@ func (t tally) addTo(totals *state.Totals, variant, channel string) {
 		i = len(totals.Counts)
 		totals.Counts = append(totals.Counts, &state.Tally{Variant: variant, Channel: channel})
 	}
+
 	c := totals.Counts[i]
 	c.Pending += t.pending
 	c.Sent += t.sent
@@ -69,19 +71,23 @@ func addToTotals(tx *fsm.Tx, n *state.Notification, channel string, delta tally,
 	if delta == (tally{}) {
 		return nil
 	}
+
 	day, err := openTotals(tx, dayTotals, dayKey(n.Plan.Template, n.Day), n.KeepUntil-Retention+daysKept)
 	if err != nil {
 		return err
 	}
+
 	day.Day = n.Day
 	delta.addTo(day, n.Variant.GetName(), channel)
 	if n.Single {
 		return nil
 	}
+
 	job, err := openTotals(tx, jobTotals, string(JobOf(n.Id)), n.KeepUntil+Day)
 	if err != nil {
 		return err
 	}
+
 	delta.addTo(job, "", channel)
 	if newRecipient {
 		job.Recipients++
@@ -95,10 +101,12 @@ func openTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], ke
 	if err != nil {
 		return nil, err
 	}
+
 	if t == nil {
 		t = &state.Totals{}
 		expireAt(tx, table.Prefix, key, until)
 	}
+
 	t.KeepUntil = max(t.KeepUntil, until)
 	table.Keep(tx, key, t)
 	return t, nil
@@ -114,6 +122,7 @@ func readDays(v *fsm.View, q *state.ReadDays) (*state.Days, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	days := &state.Days{}
 	size := 0
 	for _, key := range keys {
@@ -121,12 +130,15 @@ func readDays(v *fsm.View, q *state.ReadDays) (*state.Days, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		if size >= maxAnswer {
 			days.NextDay = day.Day
 			break
 		}
+
 		days.Days = append(days.Days, day)
 		size += day.SizeVT()
 	}
+
 	return days, nil
 }

@@ -36,6 +36,7 @@ func putProfile(tx *fsm.Tx, q *state.PutProfile) (*state.User, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	setProfile(u, q.Profile)
 	storeUser(tx, u)
 	return u, nil
@@ -66,11 +67,13 @@ func removeGone(tx *fsm.Tx, user, channel string, gone *state.Gone) (*state.Drop
 	if err != nil {
 		return nil, err
 	}
+
 	if channel == pb.Push {
 		return &state.Dropped{Devices: removeDevices(tx, u, func(d *state.Device) bool {
 			return d.Address == gone.Address && (gone.Since == 0 || d.RegisteredAt < gone.Since)
 		})}, nil
 	}
+
 	if gone.Address != "" && gone.Address == AddressOf(u.Profile, channel) {
 		profile := proto.CloneOf(u.Profile)
 		switch {
@@ -84,9 +87,11 @@ func removeGone(tx *fsm.Tx, user, channel string, gone *state.Gone) (*state.Drop
 		default:
 			profile.VoicePhone = ""
 		}
+
 		setProfile(u, profile)
 		storeUser(tx, u)
 	}
+
 	return &state.Dropped{}, nil
 }
 
@@ -96,6 +101,7 @@ func suppress(tx *fsm.Tx, user, channel, address string) error {
 	if err != nil || address == "" || address != AddressOf(u.Profile, channel) || slices.Contains(u.Suppressed, channel) {
 		return err
 	}
+
 	u.Suppressed = append(u.Suppressed, channel)
 	storeUser(tx, u)
 	return nil
@@ -104,6 +110,7 @@ func suppress(tx *fsm.Tx, user, channel, address string) error {
 func findUsers(v *fsm.View, q *state.FindUsers) (*state.FoundUsers, error) {
 	found := &state.FoundUsers{}
 	from := slotKey(uint16(q.Cursor.GetSlot())) + q.Cursor.GetUser() + "\x01"
+
 	var seen uint32
 	var damaged error
 	err := eachRow(v, users.Prefix, "", from, func(_ string, value []byte) bool {
@@ -119,6 +126,7 @@ func findUsers(v *fsm.View, q *state.FindUsers) (*state.FoundUsers, error) {
 		}
 		return found.Next == nil
 	})
+
 	if damaged != nil {
 		return nil, damaged
 	}
@@ -160,31 +168,37 @@ func erase(tx *fsm.Tx, q *state.UserRef) (*state.Dropped, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	result := &state.Dropped{Devices: u.Devices}
 	key := userKey(q.User)
 	ids, err := keysOf(tx, notifications.Prefix, key, "", maxErased)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, id := range ids {
 		if err := eraseNotification(tx, key+id); err != nil {
 			return nil, err
 		}
 	}
+
 	if result.More = len(ids) == maxErased; result.More {
 		// The user stays until the last step. Otherwise the remaining notifications would be sent without preferences.
 		return &state.Dropped{More: true}, nil
 	}
+
 	for _, table := range []byte{users.Prefix, histories.Prefix, inboxes.Prefix, items.Prefix, digests.Prefix, openDigests.Prefix} {
 		rest, err := keysOf(tx, table, key, "", maxErased)
 		if err != nil {
 			return nil, err
 		}
+
 		for _, k := range rest {
 			tx.DeleteRow([]byte(string([]byte{table}) + key + k))
 		}
 		result.More = result.More || len(rest) == maxErased
 	}
+
 	return result, nil
 }
 
@@ -194,15 +208,18 @@ func eraseNotification(tx *fsm.Tx, key string) error {
 	if err != nil {
 		return err
 	}
+
 	if n.Single {
 		j, err := endedJobs.Borrow(tx, string(JobOf(n.Id)))
 		if err != nil {
 			return err
 		}
+
 		if j != nil {
 			j.User = ""
 			endedJobs.Keep(tx, string(j.Id), j)
 		}
 	}
+
 	return dropNotification(tx, n, ReasonErased)
 }

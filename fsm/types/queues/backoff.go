@@ -11,6 +11,7 @@ func mergeBackoff(b, defaults *state.Backoff) *state.Backoff {
 	if b == nil || defaults == nil {
 		return cmp.Or(b, defaults)
 	}
+
 	return &state.Backoff{
 		InitialMs: cmp.Or(b.InitialMs, defaults.InitialMs), Multiplier: cmp.Or(b.Multiplier, defaults.Multiplier),
 		MaxMs: cmp.Or(b.MaxMs, defaults.MaxMs), Jitter: cmp.Or(b.Jitter, defaults.Jitter),
@@ -36,10 +37,12 @@ func backoffDelay(b *state.Backoff, attempt, random uint32, capJitter bool) int6
 		}
 		factor *= factor
 	}
+
 	most := float64(*b.MaxMs)
 	if capJitter { // leave room for the jitter
 		most /= 1 + b.GetJitter()
 	}
+
 	delay = min(delay, most)
 	return int64(delay) + int64(delay*b.GetJitter()*float64(random)*0x1p-32)
 }

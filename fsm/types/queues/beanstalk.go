@@ -60,6 +60,7 @@ func beanstalkCommand(f func(*queue, *state.Task, *state.BeanstalkChange) error)
 		if err != nil {
 			return nil, err
 		}
+
 		if err := f(q, t, c); err != nil {
 			return nil, err
 		}
@@ -95,9 +96,11 @@ func beanstalkReserve(q *queue, t *state.Task, c *state.BeanstalkChange) error {
 	if typ := q.findType(t.Type); !eligible || room(q.Settings.GetMaxRunning(), q.Leases) == 0 || room(typ.MaxRunning, typ.Leases) == 0 {
 		return wrongState()
 	}
+
 	if fits, err := q.keyHasRoom(t); !fits || err != nil {
 		return cmp.Or(err, wrongState())
 	}
+
 	_, err := q.grant(t, &state.LeaseTasks{Worker: c.Worker, Secret: c.Secret})
 	return err
 }
@@ -159,6 +162,7 @@ func beanstalkKickJob(q *queue, t *state.Task, _ *state.BeanstalkChange) error {
 	if !kickable(t) {
 		return wrongState()
 	}
+
 	err := q.retry(t, byBeanstalk)
 	if errors.As(err, new(*fsm.Error)) {
 		return wrongState()
@@ -172,20 +176,25 @@ func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, 
 	if err != nil {
 		return nil, err
 	}
+
 	if err := q.advance(); err != nil {
 		return nil, err
 	}
+
 	r := &state.BeanstalkKicked{State: state.BeanstalkJob_DELAYED, Left: q.delayedJobs()}
 	set := setDelayed
+
 	if dead := q.Depth[state.State_DEAD]; c.State == state.BeanstalkJob_BURIED || (c.State == state.BeanstalkJob_NONE && dead > 0) {
 		r.State = state.BeanstalkJob_BURIED
 		r.Left = dead
 		set = setDead
 	}
+
 	keys, err := q.set(set).From(q.r, ordered.Key{}, maxSteps)
 	if err != nil {
 		return nil, err
 	}
+
 	for i := 0; i < len(keys) && r.Kicked < c.Bound; i++ {
 		t, err := q.task(keys[i].ID)
 		if err == nil && q.newRules() && t.ExpiresAt != 0 && t.ExpiresAt <= q.now {
@@ -194,6 +203,7 @@ func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, 
 		if err == nil {
 			err = q.retry(t, byBeanstalk)
 		}
+
 		if err == nil {
 			r.Kicked++
 			r.Left--
@@ -201,6 +211,7 @@ func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, 
 			return nil, err
 		}
 	}
+
 	return r, nil
 }
 
@@ -237,6 +248,7 @@ func (q *queue) tube() *state.BeanstalkTube {
 		Reserved: uint64(q.Depth[state.State_RUNNING]), Buried: uint64(q.Depth[state.State_DEAD]),
 		Total: q.Totals.Enqueued, Deletes: q.Totals.Deleted, Timeouts: q.Totals.LeasesExpired, Pauses: q.Totals.Paused,
 	}
+
 	if q.now < q.PausedUntil {
 		tube.Pause = q.PauseMs
 		tube.PauseLeft = q.PausedUntil - q.now
@@ -254,6 +266,7 @@ func (q *queue) firstIn(s state.BeanstalkJob_State) (*state.Task, error) {
 		}
 		err = cmp.Or(err, failure)
 	}
+
 	switch s {
 	case state.BeanstalkJob_DELAYED:
 		consider(q.set(setDelayed).First(q.r))
@@ -270,6 +283,7 @@ func (q *queue) firstIn(s state.BeanstalkJob_State) (*state.Task, error) {
 			}
 		}
 	}
+
 	if err != nil || first.ID == 0 {
 		return nil, err
 	}
@@ -279,30 +293,36 @@ func (q *queue) firstIn(s state.BeanstalkJob_State) (*state.Task, error) {
 func beanstalkPeek(v *fsm.View, c *state.BeanstalkPeek) (_ *state.BeanstalkView, err error) {
 	var q *queue
 	var t *state.Task
+
 	if c.Tube == "" {
 		q, t, err = openTask(v, c.Id, "")
 	} else if q, err = openQueue(v, c.Tube); err == nil {
 		t, err = q.firstIn(c.State)
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	due, err := q.nextDue()
 	r := &state.BeanstalkView{Tube: q.tube(), Overdue: due != 0 && due <= q.now}
 	if err != nil || beanstalkState(t) == state.BeanstalkJob_NONE {
 		return r, err
 	}
+
 	r.Job = &state.BeanstalkJob{
 		Id: t.Id, State: beanstalkState(t), Priority: t.Priority, Created: t.CreatedAt, Age: q.now - t.CreatedAt,
 		Delay: t.DelayMs, Ttr: cmp.Or(t.TtrMs, DefaultLeaseMs),
 		Reserves: t.Fence % fenceStride, Timeouts: t.Timeouts, Releases: t.Releases, Buries: t.Buries, Kicks: t.Kicks,
 	}
+
 	if t.State != state.State_DEAD {
 		r.Job.TimeLeft = max(cmp.Or(t.Lease.GetExpiresAt(), t.RunAt)-q.now, 0)
 	}
 	if !c.WithBody {
 		return r, nil
 	}
+
 	body, err := bodyOf(v, t)
 	r.Job.Body = body.GetPayload()
 	return r, err

@@ -36,12 +36,14 @@ func check(r kv.Reader, now fsm.Time) error {
 	if err := checkEach(c.v, queueRows, c.addQueue); err != nil {
 		return err
 	}
+
 	if err := checkEach(c.v, tasks, c.addTask); err != nil {
 		return err
 	}
 	if err := c.checkShares(); err != nil {
 		return err
 	}
+
 	for _, q := range c.stored {
 		if err := c.checkQueue(q); err != nil {
 			return fmt.Errorf("queue %+q: %w", q.Name, err)
@@ -66,14 +68,17 @@ func (c *checker) addQueue(row *state.Queue) error {
 	if err != nil {
 		return err
 	}
+
 	clear(row.Depth)
 	clear(row.ReadyByPriority)
 	row.Leases = 0
 	row.Urgent = 0
 	row.Bytes = 0
+
 	for _, typ := range row.Types {
 		clear(typ.Depth)
 		typ.Leases = 0
+
 		for _, lane := range typ.Lanes {
 			lane.Tasks = 0
 			lane.Ready = 0
@@ -81,6 +86,7 @@ func (c *checker) addQueue(row *state.Queue) error {
 			lane.Held = 0
 		}
 	}
+
 	blank := *q
 	blank.Queue = row
 	c.stored = append(c.stored, q)
@@ -93,27 +99,33 @@ func (c *checker) addTask(t *state.Task) error {
 	if q == nil {
 		return errors.New("the queue does not exist")
 	}
+
 	typ := q.typeOf(t)
 	hadNoRoom := t.Lane == noLane && t.State == state.State_DEAD
 	if lane := findLane(typ, t.Requires); !hadNoRoom && (lane == nil || lane.Number != t.Lane) {
 		return errors.New("wrong lane")
 	}
+
 	q.count(typ, t, +1)
 	q.Bytes += uint64(t.CountedBytes)
 	c.addToShare(q, t)
+
 	for _, e := range entriesOf(t) {
 		if e.kind != 0 {
 			c.expect(q.subset(e.kind, e.subsetName(t)), e.rank, t)
 		}
 	}
+
 	c.rows[bodies.Prefix] += int(min(t.BodyBytes, 1))
 	c.rows[results.Prefix] += int(min(t.ResultBytes, 1))
+
 	if t.UniqueKey != "" && unfinished(t.State) {
 		c.rows[uniques.Prefix]++
 		if u, err := uniques.Borrow(c.v, q.scope+t.UniqueKey); u.GetHolder() != t.Id {
 			return cmp.Or(err, errors.New("unfinished without its unique key"))
 		}
 	}
+
 	first := true
 	if t.Group != "" && (unfinished(t.State) || leased(t)) {
 		group := q.subset(setGroup, t.Group)
@@ -124,6 +136,7 @@ func (c *checker) addTask(t *state.Task) error {
 		}
 		first = k.ID == t.Id
 	}
+
 	if (t.State == state.State_WAITING) != (!first || (t.Blocked && unfinished(t.State))) {
 		return errors.New("a task must wait if and only if its group or its dependencies hold it back")
 	}
@@ -135,16 +148,19 @@ func (c *checker) addToShare(q *queue, t *state.Task) {
 	if t.FairnessKey == "" || (!leased(t) && t.State != state.State_READY) {
 		return
 	}
+
 	s := cmp.Or(c.shares[q.scope+t.FairnessKey], &state.Share{Key: t.FairnessKey})
 	c.shares[q.scope+t.FairnessKey] = s
 	if leased(t) {
 		s.Leases++
 		return
 	}
+
 	i, found := slices.BinarySearchFunc(s.Lanes, t, func(l *state.ShareLane, t *state.Task) int { return compareLanes(l, t.Type, t.Lane) })
 	if !found {
 		s.Lanes = slices.Insert(s.Lanes, i, &state.ShareLane{Type: t.Type, Number: t.Lane})
 	}
+
 	l := s.Lanes[i]
 	if l.Ready++; !found || t.Priority < l.Priority {
 		l.Priority = t.Priority
@@ -163,6 +179,7 @@ func (c *checker) checkShares() (broken error) {
 		}
 		return broken == nil
 	})
+
 	if broken == nil && rows != len(c.shares) {
 		broken = fmt.Errorf("%d fairness keys have a row, but %d need one", rows, len(c.shares))
 	}
@@ -173,6 +190,7 @@ func (c *checker) checkShare(q *queue, s, want *state.Share) error {
 	if want == nil || len(want.Lanes) != len(s.Lanes) {
 		return fmt.Errorf("the tasks add up to {%v}", want)
 	}
+
 	want.Held = s.Held
 	for i, l := range s.Lanes {
 		if len(l.Turns) != numPriorities || slices.Max(l.Turns) > q.LastTurn {
@@ -180,12 +198,14 @@ func (c *checker) checkShare(q *queue, s, want *state.Share) error {
 		}
 		want.Lanes[i].Turns = l.Turns
 	}
+
 	if !proto.Equal(s, want) {
 		return fmt.Errorf("the tasks add up to {%v}", want)
 	}
 	if q.RecheckFrom == nil && s.Held != q.atLimit(s) {
 		return errors.New("a key must be held if and only if it has reached its limit")
 	}
+
 	for _, l := range s.Lanes {
 		if set := q.turnSet(l.Type, l.Number); s.Held {
 			laneNumbered(q.findType(l.Type), l.Number).Held += l.Ready
@@ -205,6 +225,7 @@ func (q *queue) checkTask(t *state.Task) error {
 	if err != nil {
 		return err
 	}
+
 	info, err := taskInfo(q.r, t)
 	switch {
 	case err != nil:
@@ -220,6 +241,7 @@ func (q *queue) checkTask(t *state.Task) error {
 	case t.State == state.State_READY && t.RunAt > q.now:
 		return errors.New("ready before it is due")
 	}
+
 	return nil
 }
 
@@ -228,14 +250,17 @@ func (c *checker) checkQueue(q *queue) error {
 	for _, typ := range slices.Clone(want.Types) {
 		want.prune(typ)
 	}
+
 	if !proto.Equal(q.Queue, want.Queue) {
 		return fmt.Errorf("the row is {%v}, but the tasks add up to {%v}", q.Queue, want.Queue)
 	}
+
 	for _, id := range q.Jobs {
 		if j, err := q.job(id); err != nil || j.FinishedAt != 0 {
 			return cmp.Or(err, fmt.Errorf("job %d is in line after its end", id))
 		}
 	}
+
 	at, err := q.nextSweep()
 	if at != 0 && (q.SweepAt == 0 || q.SweepAt >= max(at, q.now)+sweepEveryMs) {
 		return fmt.Errorf("it has work at %d, but its sweep is at %d", at, q.SweepAt)
@@ -249,12 +274,14 @@ func (c *checker) checkSets() error {
 		return err
 	}
 	defer it.Close()
+
 	seen := make(map[ordered.Set]bool)
 	for it.Next() {
 		set := ordered.SetOf(it.Key())
 		if seen[set] {
 			continue
 		}
+
 		seen[set] = true
 		want := c.sets[set]
 		slices.SortFunc(want, ordered.Key.Compare)
@@ -262,6 +289,7 @@ func (c *checker) checkSets() error {
 			return cmp.Or(err, fmt.Errorf("ordered set %+q: its %d keys differ from those of its %d tasks", set, len(got), len(want)))
 		}
 	}
+
 	if len(seen) != len(c.sets) {
 		return cmp.Or(it.Err(), fmt.Errorf("%d ordered sets are missing", len(c.sets)-len(seen)))
 	}
@@ -275,6 +303,7 @@ func (c *checker) checkOrphans() error {
 		}
 		return nil
 	}
+
 	return cmp.Or(
 		checkEach(c.v, bodies, func(*state.Body) error { return found(bodies.Prefix) }),
 		checkEach(c.v, results, func(*state.Result) error { return found(results.Prefix) }),

@@ -24,6 +24,7 @@ func checkFewCopies(t *testing.T, store *fsmtest.Memory) {
 	for _, value := range store.Keys {
 		size += len(value)
 	}
+
 	if size > 2<<20 {
 		t.Fatalf("got %d bytes of rows after one entry, want at most 2 MiB", size)
 	}
@@ -33,6 +34,7 @@ func TestADeliveryCopiesFewLargeResults(t *testing.T) {
 	const children = 20
 	q := newTestQueue(t)
 	q.addMany(children, q.childOfLargeResult())
+
 	channel := &state.Cursor{Source: uint32(routing.Slot("q")), Target: uint32(routing.Slot("q"))}
 	for i := range 2 * children {
 		received := accepted[state.Cursor](q, outbox.OpDeliver, accepted[state.Delivery](q, outbox.OpRead, channel))
@@ -41,6 +43,7 @@ func TestADeliveryCopiesFewLargeResults(t *testing.T) {
 			checkFewCopies(t, q.Store())
 		}
 	}
+
 	q.equal("ready children", q.info().Queue.Depth[state.State_READY], children)
 }
 
@@ -57,11 +60,13 @@ func TestAFrameOfEnqueuesCopiesFewLargeResults(t *testing.T) {
 	q := newTestQueue(t)
 	body, err := enqueueOf(q.childOfLargeResult()).MarshalVT()
 	q.equal("error", err, nil)
+
 	registry, err := fsm.New(Type())
 	q.equal("error", err, nil)
 	store := q.Store()
 	m, err := fsm.Open(registry, store)
 	q.equal("error", err, nil)
+
 	calls := slices.Repeat([]fsm.Call{{Type: TypeID, Op: OpEnqueue, Body: body}}, fsm.MaxOps)
 	e := fsm.Entry{Time: q.Now, Level: fsm.Level, Frames: []fsm.Frame{{Calls: calls}}}
 	out, err := m.Apply([]fsm.LogEntry{{Index: m.Applied().Index + 1, Term: 1, Data: e.Append(nil)}})

@@ -34,12 +34,14 @@ func (q *queue) link(t *state.Task, d *state.Dependencies) error {
 		if uint16(p.Id) == q.slot && p.Id >= t.Id { // a guess, which could close a cycle; nodes check other slots
 			p.Unknown = true
 		}
+
 		if p.Name == "" && !p.Unknown {
 			if err := q.follow(&state.Subscribe{Parent: p.Id, Revivals: p.Revivals, Subscriber: &state.Subscriber{Task: t.Id, Index: uint32(i)}}); err != nil {
 				return err
 			}
 		}
 	}
+
 	q.keepDependencies(t, d)
 	return nil
 }
@@ -51,6 +53,7 @@ func (q *queue) follow(s *state.Subscribe) error {
 		if err != nil {
 			return err
 		}
+
 		s.Revivals = parent.GetRevivals()
 		if n := outputSize(parent); q.copied+n <= max(inlineBytes/(q.tx.Op()+1), minInlineBytes) {
 			q.copied += n
@@ -74,6 +77,7 @@ func unknownParent(id uint64) *state.Parent { return &state.Parent{Id: id, Unkno
 func (q *queue) keepDependencies(t *state.Task, d *state.Dependencies) {
 	dependencies.Keep(q.tx, idKey(t.Id), d)
 	list := 1
+
 	output := 0
 	t.Blocked = d.Held
 	for _, p := range d.Parents {
@@ -81,6 +85,7 @@ func (q *queue) keepDependencies(t *state.Task, d *state.Dependencies) {
 		output += int(p.OutputBytes)
 		t.Blocked = t.Blocked || verdict(d, p) != state.State_READY
 	}
+
 	t.DependencyBytes = uint32(list + min(output, inlineBytes))
 }
 
@@ -95,6 +100,7 @@ func verdict(d *state.Dependencies, p *state.Parent) state.State {
 	case p.State == state.State_COMPLETED:
 		return state.State_READY
 	}
+
 	switch policy {
 	case state.Dependencies_CONTINUE:
 		return state.State_READY
@@ -110,6 +116,7 @@ func obstacle(d *state.Dependencies) (end state.State, reason string) {
 	if i < 0 {
 		return state.State_NONE, ""
 	}
+
 	p := d.Parents[i]
 	name := strconv.FormatUint(p.Id, 10)
 	what := "ended as " + stateName(p.State)
@@ -119,6 +126,7 @@ func obstacle(d *state.Dependencies) (end state.State, reason string) {
 	if p.Unknown {
 		what = "does not exist"
 	}
+
 	return verdict(d, p), fmt.Sprintf("dependency %s %s", name, what)
 }
 
@@ -127,6 +135,7 @@ func (q *queue) settle(t *state.Task, d *state.Dependencies) error {
 	wasBlocked := t.Blocked
 	q.keepDependencies(t, d)
 	tasks.Keep(q.tx, idKey(t.Id), t)
+
 	end, reason := obstacle(d)
 	switch waiting := t.State == state.State_WAITING; {
 	case d.Held:
@@ -145,6 +154,7 @@ func (q *queue) settle(t *state.Task, d *state.Dependencies) error {
 		}
 		return q.place(t, change{event: state.Transition_DEPENDENCY_RETRIED, edit: func() { q.inheritAgain(t) }})
 	}
+
 	return nil
 }
 
@@ -179,6 +189,7 @@ func notice(tx *fsm.Tx, n *state.Notice) error {
 	if int(n.To.Index) >= len(d.Parents) { // see startMember
 		return nil
 	}
+
 	p, key, output := d.Parents[n.To.Index], itemKey(t.Id, n.To.Index), n.Parent.Output
 	if p.Gone = n.Parent.Gone; onlyGone(n.Parent) {
 		return q.settle(t, d)
@@ -189,6 +200,7 @@ func notice(tx *fsm.Tx, n *state.Notice) error {
 	if err := dropOutput(tx, t.Id, int(n.To.Index), p); err != nil {
 		return err
 	}
+
 	if dedup.Shared(n.Parent) {
 		if err := dedup.Hold(tx, q.slot, n.Parent); err != nil {
 			return err
@@ -196,6 +208,7 @@ func notice(tx *fsm.Tx, n *state.Notice) error {
 	} else if output.SizeVT() > 0 {
 		outputs.Keep(tx, key, output)
 	}
+
 	p.Id, p.State, p.Unknown, p.OutputBytes = n.Parent.Id, n.Parent.State, n.Parent.Unknown, uint32(output.SizeVT())
 	if p.Name != "" && p.State == state.State_CANCELLED && output.GetError() == workflowCancelled {
 		if err := q.cancelMember(t); err != nil { // its own cancellation may still be under way
@@ -210,14 +223,17 @@ func (q *queue) checkParents(t *state.Task) error {
 	if !t.Blocked {
 		return nil
 	}
+
 	d, err := dependencies.Get(q.r, idKey(t.Id))
 	if err != nil {
 		return err
 	}
+
 	for _, p := range d.Parents { // the notice that a parent was retried may still be under way
 		if !q.newRules() || uint16(p.Id) != q.slot || p.Unknown || !finished(verdict(d, p)) {
 			continue
 		}
+
 		parent, err := tasks.Borrow(q.r, idKey(p.Id))
 		if err != nil {
 			return err
@@ -226,6 +242,7 @@ func (q *queue) checkParents(t *state.Task) error {
 			p.State = state.State_NONE
 		}
 	}
+
 	if _, reason := obstacle(d); reason != "" {
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: %s; retry the dependency, or enqueue a new task", t.Id, reason)
 	}
@@ -238,6 +255,7 @@ func (q *queue) updateLinks(t *state.Task, from, published state.State) error {
 		t.Revivals++
 		t.RevivedFrom = from
 	}
+
 	if err := publish(q.tx, t, published); err != nil || !hasDependencies(t) {
 		return err
 	}
@@ -247,12 +265,14 @@ func (q *queue) updateLinks(t *state.Task, from, published state.State) error {
 	if t.State != state.State_NONE {
 		return nil
 	}
+
 	d, err := dependencies.Borrow(q.r, idKey(t.Id))
 	for i, p := range d.GetParents() {
 		if err := dropOutput(q.tx, t.Id, i, p); err != nil {
 			return err
 		}
 	}
+
 	dependencies.Delete(q.tx, idKey(t.Id))
 	return err
 }
@@ -281,6 +301,7 @@ func parentsOf(r message.Reader, t *state.Task) ([]*state.Parent, error) {
 	if !hasDependencies(t) {
 		return nil, nil
 	}
+
 	d, err := dependencies.Get(r, idKey(t.Id))
 	left := uint32(inlineBytes)
 	for i, p := range d.GetParents() {
@@ -291,6 +312,7 @@ func parentsOf(r message.Reader, t *state.Task) ([]*state.Parent, error) {
 			}
 		}
 	}
+
 	return d.GetParents(), err
 }
 
@@ -298,10 +320,12 @@ func getParent(v *fsm.View, c *state.ParentRef) (*state.Parent, error) {
 	if _, _, err := openTask(v, c.Task, c.Queue, c.Within...); err != nil {
 		return nil, err
 	}
+
 	d, err := dependencies.Get(v, idKey(c.Task))
 	if err != nil {
 		return nil, err
 	}
+
 	for i, p := range d.GetParents() {
 		if p.Id == c.Parent {
 			p.Output, err = outputOf(v, c.Task, i, p)
@@ -318,6 +342,7 @@ func getStates(v *fsm.View, c *state.TaskIDs) (*state.TaskStates, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		t, err := tasks.Borrow(v, idKey(id))
 		var d *state.Dependencies
 		if t.GetBlocked() {
@@ -326,10 +351,12 @@ func getStates(v *fsm.View, c *state.TaskIDs) (*state.TaskStates, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		r.Entries = append(r.Entries, &state.TaskStates_Entry{
 			State: t.GetState(), Issued: id <= taskID(last.GetTask(), uint16(id)), Held: d.GetHeld(), Revivals: t.GetRevivals(),
 			Queue: t.GetQueue(), Withdrawn: t.GetWithdrawn(),
 		})
 	}
+
 	return r, nil
 }

@@ -91,13 +91,16 @@ func (q *queue) updateShare(t *state.Task, wasReady, wasLeased bool) error {
 		}
 		return nil
 	}
+
 	if !wasReady && !isReady && wasLeased == leased(t) {
 		return nil
 	}
+
 	s, err := q.openShare(t.FairnessKey)
 	if err != nil {
 		return err
 	}
+
 	s.Leases += difference(wasLeased, leased(t))
 	if wasReady || isReady {
 		if err := q.updateShareLane(s, t, difference(wasReady, isReady)); err != nil {
@@ -119,15 +122,18 @@ func (q *queue) updateShareLane(s *state.Share, t *state.Task, more uint32) erro
 	} else if err := q.leaveTurns(s, s.Lanes[i]); err != nil {
 		return err
 	}
+
 	l := s.Lanes[i]
 	if l.Ready += more; l.Ready == 0 {
 		s.Lanes = slices.Delete(s.Lanes, i, i+1)
 		return nil
 	}
+
 	first, _, err := q.keyedSet(t).First(q.r)
 	if err != nil {
 		return err
 	}
+
 	l.Priority = uint32(first.Rank)
 	l.Head = first.ID
 	return q.joinTurns(s, l)
@@ -168,6 +174,7 @@ func (q *queue) rejoinTurns(s *state.Share, lanes []*state.ShareLane, edit func(
 			return err
 		}
 	}
+
 	edit()
 	for _, l := range lanes {
 		if err := q.joinTurns(s, l); err != nil {
@@ -188,6 +195,7 @@ func (q *queue) storeShare(s *state.Share) error {
 			q.wake()
 		}
 	}
+
 	if s.Leases == 0 && len(s.Lanes) == 0 {
 		shares.Delete(q.tx, q.scope+s.Key)
 	} else {
@@ -202,6 +210,7 @@ func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
 	if q.LastTurn == 0 {
 		return nil, nil
 	}
+
 	for q.effort < 2*maxEffort { // the loop in lease ends earlier, unless many keys are newly held
 		first, found, err := q.firstTurn(heads)
 		if err != nil {
@@ -210,10 +219,12 @@ func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
 		if !found || (plain != nil && rankWithoutKey(heads, plain) < first.Rank) {
 			break
 		}
+
 		t, err := q.task(first.ID)
 		if err != nil {
 			return nil, err
 		}
+
 		s, err := q.openShare(t.FairnessKey)
 		if err != nil {
 			return nil, err
@@ -221,11 +232,13 @@ func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
 		if !q.atLimit(s) {
 			return q.serveKey(s, heads)
 		}
+
 		// The limit was lowered, and the sweep has not come to this key yet.
 		if err := q.storeShare(s); err != nil {
 			return nil, err
 		}
 	}
+
 	if plain != nil {
 		turn := q.newTurn()
 		q.save()
@@ -235,6 +248,7 @@ func (q *queue) takeTurn(heads []head, plain *head) (*state.Task, error) {
 			}
 		}
 	}
+
 	return nil, nil
 }
 
@@ -245,16 +259,19 @@ func (q *queue) firstTurn(heads []head) (first ordered.Key, found bool, _ error)
 		if h.lane.Keyed == h.lane.Held || !h.hasRoom() {
 			continue
 		}
+
 		q.effort++
 		k, _, err := q.turnSet(h.typ.Name, h.lane.Number).First(q.r)
 		if err != nil {
 			return first, false, err
 		}
+
 		if !found || k.Compare(first) < 0 {
 			first = k
 			found = true
 		}
 	}
+
 	return first, found, nil
 }
 
@@ -277,9 +294,11 @@ func (q *queue) serveKey(s *state.Share, heads []head) (*state.Task, error) {
 		i, found := slices.BinarySearchFunc(heads, l, func(h head, l *state.ShareLane) int { return -compareLanes(l, h.typ.Name, h.lane.Number) })
 		return !found || !heads[i].hasRoom()
 	})
+
 	first := slices.MinFunc(lanes, func(a, b *state.ShareLane) int {
 		return cmp.Or(cmp.Compare(a.Priority, b.Priority), cmp.Compare(a.Head, b.Head))
 	})
+
 	turn := q.newTurn()
 	err := q.rejoinTurns(s, lanes, func() {
 		for _, l := range lanes {
@@ -289,6 +308,7 @@ func (q *queue) serveKey(s *state.Share, heads []head) (*state.Task, error) {
 	if err = cmp.Or(err, q.storeShare(s)); err != nil {
 		return nil, err
 	}
+
 	return q.task(first.Head)
 }
 
@@ -317,23 +337,28 @@ func (q *queue) recheckKeys(steps int) error {
 	if from == nil {
 		return nil
 	}
+
 	keys, err := q.set(setLeased).From(q.r, ordered.Key{Rank: from.ExpiresAt, ID: from.Id}, steps+1)
 	if err != nil {
 		return err
 	}
+
 	for i, k := range keys {
 		if i == steps || q.effort >= maxEffort {
 			q.RecheckFrom = &state.LeasePosition{ExpiresAt: k.Rank, Id: k.ID}
 			return nil
 		}
+
 		t, err := q.task(k.ID)
 		if err != nil {
 			return err
 		}
+
 		if err := q.recheckKey(t); err != nil {
 			return err
 		}
 	}
+
 	q.RecheckFrom = nil
 	return nil
 }
@@ -343,6 +368,7 @@ func (q *queue) recheckKey(t *state.Task) error {
 	if t.FairnessKey == "" || q.RecheckFrom == nil {
 		return nil
 	}
+
 	s, err := q.openShare(t.FairnessKey)
 	if err != nil {
 		return err

@@ -66,6 +66,7 @@ func TestWorkersForOneTypeDoNotUseUpTheTurnsForAnother(t *testing.T) {
 	q := newTestQueue(t)
 	q.addFor("aaaa", "fast")
 	q.addFor("bbbbaa", "slow")
+
 	for _, want := range []string{"b", "a", "b", "a"} {
 		q.wantKeys("a", "fast")
 		q.wantKeys(want, "slow")
@@ -76,6 +77,7 @@ func TestAKeyAtItsLimitWaitsWhileOthersGoOn(t *testing.T) {
 	q := newTestQueue(t)
 	q.configure(&state.Settings{MaxRunningPerKey: new(uint32(1))})
 	q.addFor("aab--", "")
+
 	tokens := q.wantKeys("ab--")
 	q.lease()
 	q.equal("backlog", q.info().GetBacklog(), 4)
@@ -100,14 +102,17 @@ func TestAChangedLimitReachesMoreKeysThanOneCommandExamines(t *testing.T) {
 	const keys = maxSteps + 5
 	q := newTestQueue(t)
 	q.configure(&state.Settings{MaxRunningPerKey: new(uint32(1))})
+
 	tasks := make([]*state.NewTask, 2*keys)
 	for i := range tasks {
 		tasks[i] = &state.NewTask{FairnessKey: fmt.Sprint(i % keys)}
 	}
+
 	accepted[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(tasks...))
 	for range 2 {
 		accepted[state.Leased](q, OpLease, leaseOf(&state.Selector{}))
 	}
+
 	available := func() uint32 { return accepted[state.Available](q, OpAvailable, &state.Selector{Queue: "q"}).Count }
 	q.equal("available at the limit", available(), 0)
 	q.configure(&state.Settings{MaxRunningPerKey: new(uint32(2))})
@@ -121,6 +126,7 @@ func TestAKeyInManyLanesCannotMakeOneLeaseLong(t *testing.T) {
 	for i := range tasks {
 		tasks[i] = &state.NewTask{FairnessKey: "a", Type: fmt.Sprint(i)}
 	}
+
 	accepted[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(tasks...))
 	if got := len(accepted[state.Leased](q, OpLease, leaseOf(&state.Selector{})).Grants); got == 0 || got > 30 {
 		t.Errorf("got %d tasks in one lease, want 1 to 30", got)
@@ -147,6 +153,7 @@ func TestBeanstalkSeesTasksWithAKeyAndObeysItsLimit(t *testing.T) {
 	peek := func() uint64 {
 		return accepted[state.BeanstalkView](q, OpBeanstalkPeek, &state.BeanstalkPeek{Tube: "q", State: state.BeanstalkJob_READY}).Job.GetId()
 	}
+
 	q.equal("the first job", peek(), first)
 	accepted[state.BeanstalkResult](q, OpBeanstalkReserveJob, &state.BeanstalkChange{Id: first})
 	refusedWith(q, "does not apply", OpBeanstalkReserveJob, &state.BeanstalkChange{Id: second})
@@ -165,6 +172,7 @@ func TestATaskThatWasReplacedWhileRunningGetsNoFurtherAttempt(t *testing.T) {
 		token := q.lease(old)
 		next := q.add(&state.NewTask{UniqueKey: "k", Replace: true})
 		end(q, token)
+
 		task := q.get(old).Task
 		q.equal("after "+name, fmt.Sprint(task.State, ": ", task.Error), fmt.Sprint("CANCELLED: replaced by task ", next))
 		refusedWith(q, "has replaced it", OpRetry, &state.TaskRef{Id: old})
@@ -188,6 +196,7 @@ func TestARetryKeepsTheTimeToWhichATaskWasMoved(t *testing.T) {
 	id := q.add(&state.NewTask{})
 	q.fail(&state.Fail{Token: q.lease(id)})
 	accepted[state.Outcome](q, OpUpdateTask, &state.UpdateTask{Task: &state.TaskRef{Id: id}, DelayMs: new(int64(day))})
+
 	job := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_RETRY})
 	q.equal("tasks that a job refuses", job.Refused, 1)
 	q.act(OpCancel, id)

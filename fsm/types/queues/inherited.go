@@ -38,6 +38,7 @@ func (q *queue) inheritAgain(t *state.Task) {
 	if t.Inherited == 0 || (t.Backoff == nil && q.Settings.Backoff == nil) {
 		return
 	}
+
 	old := cmp.Or(t.Backoff, &state.Backoff{})
 	t.Backoff = mergeBackoff(&state.Backoff{
 		InitialMs: own(t, inheritsInitial, old.InitialMs), Multiplier: own(t, inheritsMultiplier, old.Multiplier),

@@ -56,21 +56,26 @@ func (q *queue) startJob(request *state.StartJob) (*state.Job, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := q.checkJob(request); err != nil {
 		return nil, err
 	}
+
 	// Overdue timers run first, so that the filter sees each task in the state that it has now.
 	if err := q.advance(); err != nil {
 		return nil, err
 	}
+
 	issued, err := editCounters(q.tx, q.slot)
 	if err != nil {
 		return nil, err
 	}
+
 	issued.Job++
 	stored := proto.CloneOf(request)
 	stored.Filter = filter
 	stored.Ids = nil // no later step needs them
+
 	job := &state.Job{
 		Id:      issued.Job,
 		Request: stored,
@@ -79,9 +84,11 @@ func (q *queue) startJob(request *state.StartJob) (*state.Job, error) {
 		Total:     total(q.Depth, filter.State),
 		StartedAt: q.now,
 	}
+
 	if len(request.Ids) == 0 {
 		return job, q.stepJob(job, maxSteps)
 	}
+
 	ids := slices.Compact(slices.Sorted(slices.Values(request.Ids)))
 	job.Total = uint32(len(ids))
 	return job, q.runJob(job, ids, false)
@@ -92,10 +99,12 @@ func (q *queue) continueJob(steps int) error {
 	if len(q.Jobs) == 0 {
 		return nil
 	}
+
 	job, err := q.job(q.Jobs[0])
 	if err != nil {
 		return err
 	}
+
 	q.Jobs = q.Jobs[1:] // runJob appends the job again unless it ends
 	return q.stepJob(job, steps)
 }
@@ -107,6 +116,7 @@ func (q *queue) stepJob(job *state.Job, steps int) error {
 	if err != nil {
 		return err
 	}
+
 	// Tasks that were enqueued after the job started are left alone.
 	pending, _ := slices.BinarySearch(ids, job.Last+1)
 	more := pending > steps
@@ -118,6 +128,7 @@ func (q *queue) runJob(job *state.Job, ids []uint64, more bool) error {
 	if err := preload(q.r, tasks, ids, taskGap); err != nil {
 		return err
 	}
+
 	limit := job.Request.Limit // 0 means none
 	for _, id := range ids {
 		if err := q.examine(job, id); err != nil {
@@ -128,6 +139,7 @@ func (q *queue) runJob(job *state.Job, ids []uint64, more bool) error {
 			break
 		}
 	}
+
 	if more {
 		q.Jobs = append(q.Jobs, job.Id)
 		q.sweepBy(q.now) // the next sweep takes the next step
@@ -135,6 +147,7 @@ func (q *queue) runJob(job *state.Job, ids []uint64, more bool) error {
 	} else {
 		job.FinishedAt = q.now
 	}
+
 	jobs.Put(q.tx, q.jobKey(job.Id), job)
 	return nil
 }
@@ -143,40 +156,49 @@ func (q *queue) runJob(job *state.Job, ids []uint64, more bool) error {
 func (q *queue) examine(job *state.Job, id uint64) error {
 	job.After = id
 	job.Examined++
+
 	// Callers can name any id. The low 16 bits are its slot, and another slot may be in another shard.
 	if uint16(id) != q.slot {
 		return nil
 	}
+
 	task, err := tasks.Borrow(q.r, idKey(id))
 	if err != nil {
 		return err
 	}
+
 	request := job.Request
 	if task == nil || task.Queue != q.Name || task.NewerThanJob >= job.Id || !matches(request.Filter, task) {
 		return nil
 	}
+
 	// These actions would succeed without a change, and must not count as one.
 	alreadyCancelled := request.Action == state.Job_CANCEL && task.State == state.State_CANCELLED && (!request.Force || !leased(task))
 	alreadyReady := request.Action == state.Job_RETRY && task.State == state.State_READY
 	if alreadyCancelled || alreadyReady {
 		return nil
 	}
+
 	if request.Action == state.Job_RETRY && q.newRules() && q.overridesCaller(task, request.Filter) {
 		job.Refused++
 		return nil
 	}
+
 	act := actionOf(request)
 	q.forced = request.Force
 	err = act(q, task, request.By)
 	q.forced = false
+
 	// A task that refuses the action does not end the job. Any other error is a failure of the storage.
 	if _, refused := errors.AsType[*fsm.Error](err); refused {
 		job.Refused++
 		return nil
 	}
+
 	if err != nil {
 		return err
 	}
+
 	job.Changed++
 	return nil
 }
@@ -215,6 +237,7 @@ func stopJob(tx *fsm.Tx, ref *state.JobRef) (*state.Job, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	job, err := q.job(ref.Id)
 	if err != nil {
 		return nil, err
@@ -222,13 +245,16 @@ func stopJob(tx *fsm.Tx, ref *state.JobRef) (*state.Job, error) {
 	if job.FinishedAt != 0 { // stopping is idempotent, and does not change how a job ended
 		return job, nil
 	}
+
 	job.FinishedAt = q.now
 	job.Stopped = true
 	jobs.Put(tx, q.jobKey(job.Id), job)
+
 	q.Jobs = slices.DeleteFunc(q.Jobs, func(id uint64) bool { return id == job.Id })
 	if q.Deleting && len(q.Jobs) == 0 {
 		q.keepQueue()
 	}
+
 	q.save()
 	return job, nil
 }

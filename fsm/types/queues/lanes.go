@@ -100,9 +100,11 @@ func (q *queue) checkRoom(n int) error {
 	if n == 0 {
 		return nil
 	}
+
 	for _, typ := range q.Types {
 		n += max(1, len(typ.Lanes))
 	}
+
 	if n > MaxLanes {
 		return fsm.Errorf(fsm.Conflict, "a queue can have %d combinations of task type and required labels: use fewer, or delete old tasks", MaxLanes)
 	}
@@ -124,6 +126,7 @@ func (q *queue) typesFor(s *state.Selector) (types []*state.TaskType) {
 	if q.paused() || q.Deleting {
 		return nil
 	}
+
 	for _, typ := range q.Types {
 		if !typ.Paused && typ.Depth[state.State_READY] > 0 && (len(s.GetTypes()) == 0 || slices.Contains(s.Types, typ.Name)) {
 			types = append(types, typ)
@@ -154,6 +157,7 @@ func (q *queue) available(s *state.Selector) (*state.Available, error) {
 		}
 		count += min(ready, room(typ.MaxRunning, typ.Leases))
 	}
+
 	count = min(count, room(q.Settings.GetMaxRunning(), q.Leases))
 	due, err := q.nextDue()
 	return &state.Available{Count: count, NextDueAt: due, RatePolicy: q.Settings.GetRatePolicy(), Now: q.now}, err
@@ -178,13 +182,16 @@ func (q *queue) nextReady(heads []head) (*state.Task, error) {
 	if room(q.Settings.GetMaxRunning(), q.Leases) == 0 {
 		return nil, nil
 	}
+
 	best, err := q.firstWithoutKey(heads)
 	if err != nil {
 		return nil, err
 	}
+
 	if t, err := q.takeTurn(heads, best); t != nil || err != nil || best == nil {
 		return t, err
 	}
+
 	best.known = false
 	return q.firstTask(best.set, best.key.ID, MaxTasks/len(heads))
 }
@@ -196,15 +203,18 @@ func (q *queue) firstWithoutKey(heads []head) (best *head, err error) {
 		if !h.offersWithoutKey() {
 			continue
 		}
+
 		if !h.known {
 			if h.key, h.known, err = h.set.First(q.r); err != nil {
 				return nil, err
 			}
 		}
+
 		if best == nil || h.key.Compare(best.key) < 0 {
 			best = h
 		}
 	}
+
 	return best, nil
 }
 

@@ -15,15 +15,18 @@ func lease(tx *fsm.Tx, c *state.LeaseTasks) (*state.Leased, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := q.advance(); err != nil {
 		return nil, err
 	}
+
 	r := &state.Leased{Secret: c.Secret}
 	if policy := q.Settings.GetRatePolicy(); policy == "" || policy == c.RatePolicy {
 		if r.Grants, err = q.lease(c); err != nil {
 			return nil, err
 		}
 	}
+
 	r.Available, err = q.available(c.Selector)
 	return r, err
 }
@@ -35,18 +38,23 @@ func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
 		if len(grants) > 0 && q.effort >= maxEffort {
 			break
 		}
+
 		t, err := q.nextReady(heads)
+
 		// A ready task can have expired if more timers are due than one command fires. The next commands catch up.
 		if t == nil || (t.ExpiresAt != 0 && t.ExpiresAt <= q.now) {
 			return grants, err
 		}
+
 		g, err := q.grant(t, c)
 		if err != nil {
 			return nil, err
 		}
+
 		grants = append(grants, g)
 		size += t.SizeVT() + int(t.BodyBytes+t.DependencyBytes)
 	}
+
 	return grants, nil
 }
 
@@ -58,6 +66,7 @@ func (q *queue) grant(t *state.Task, c *state.LeaseTasks) (*state.Grant, error) 
 		if c.Sqs {
 			t.FirstReceivedAt = cmp.Or(t.FirstReceivedAt, q.now)
 		}
+
 		t.Progress = nil
 		q.renew(t, t.Lease.LengthMs)
 	}})
@@ -115,6 +124,7 @@ func openToken(tx *fsm.Tx, token *state.Token) (*queue, *state.Task, error) {
 	case t.GetLease() == nil || t.Fence != token.Fence || subtle.ConstantTimeCompare(t.Lease.Secret, token.Secret) == 0:
 		return nil, nil, LeaseLost(token.GetId())
 	}
+
 	q, err := openQueue(tx, t.Queue)
 	return q, t, err
 }
@@ -147,6 +157,7 @@ func complete(tx *fsm.Tx, c *state.Complete) (*state.Outcome, error) {
 	case !q.held(t):
 		return nil, LeaseLost(t.Id)
 	}
+
 	if err := q.checkFollowUps(c); err != nil {
 		return nil, err
 	}
@@ -156,6 +167,7 @@ func complete(tx *fsm.Tx, c *state.Complete) (*state.Outcome, error) {
 	if err := q.move(t, state.State_COMPLETED, change{event: state.Transition_COMPLETED, by: t.Lease.Worker}); err != nil {
 		return nil, err
 	}
+
 	return outcome(t, q.followUp(c.FollowUps))
 }
 
@@ -169,10 +181,12 @@ func fail(tx *fsm.Tx, c *state.Fail) (*state.Outcome, error) {
 	case t.State == state.State_CANCELLED:
 		return outcome(t, q.endCancelled(t))
 	}
+
 	delay := backoffDelay(t.Backoff, Attempt(t), c.Random, q.newRules())
 	if c.RetryAfterMs != nil {
 		delay = *c.RetryAfterMs
 	}
+
 	t.Error = c.Error // also if it is empty
 	return outcome(t, q.useAttempt(t, c.Permanent, delay, change{event: state.Transition_FAILED, by: t.Lease.Worker, err: c.Error}))
 }
@@ -184,11 +198,13 @@ func (q *queue) failLate(t *state.Task, reason string) (*state.Outcome, error) {
 	if !q.newRules() || reason == "" || !(overdue || expired) {
 		return nil, LeaseLost(t.Id)
 	}
+
 	if overdue {
 		if err := q.expireLease(t); err != nil {
 			return nil, err
 		}
 	}
+
 	t.Error += ": " + reason
 	q.countBytes(t)
 	return &state.Outcome{Id: t.Id, Late: true}, q.store(t, entriesOf(t))
@@ -271,6 +287,7 @@ func release(tx *fsm.Tx, c *state.Release) (*state.Outcome, error) {
 	if t.State == state.State_CANCELLED {
 		return outcome(t, q.endCancelled(t))
 	}
+
 	return outcome(t, q.place(t, change{event: state.Transition_RELEASED, by: t.Lease.Worker, edit: func() {
 		t.RunAt = q.now + c.DelayMs
 		t.DelayMs = c.DelayMs

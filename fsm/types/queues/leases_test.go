@@ -17,6 +17,7 @@ func TestLeasesGoByPriorityThenAgeAcrossLanes(t *testing.T) {
 	c := q.add(&state.NewTask{Type: "y", Priority: math.MaxUint32})
 	d := q.add(&state.NewTask{Type: "x", Priority: 1})
 	q.lease(d, a, b, c)
+
 	newer := q.add(&state.NewTask{Priority: 5})
 	q.Now += 1000 + 1200 // the lease, and the longest first backoff
 	q.lease(d, a, b, newer, c)
@@ -58,16 +59,19 @@ func TestOnlyTheValidTokenCompletesAndOnlyOnce(t *testing.T) {
 	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: stale}) // no timer has fired yet
 	refusedWith(q, "lease was lost", OpExtend, &state.Extend{Token: stale})
 	q.Now += 1200
+
 	valid := q.lease(id)
 	for _, token := range []*state.Token{stale, {Id: id, Fence: valid.Fence, Secret: []byte("guess")}, {Id: id + 1}} {
 		refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
 	}
+
 	q.Now += 999
 	for i, result := range []string{"first", "second"} {
 		q.equal("repeated", accepted[state.Outcome](q, OpComplete, &state.Complete{Token: valid, Result: []byte(result)}).Repeated, i > 0)
 		refusedWith(q, "lease was lost", OpFail, &state.Fail{Token: valid})
 		q.pass(5000)
 	}
+
 	q.equal("result", string(q.get(id).Result), "first")
 	q.equal("attempt", Attempt(q.get(id).Task), 2)
 	refusedWith(q, "completed", OpRetry, &state.TaskRef{Id: id})
@@ -82,6 +86,7 @@ func TestHeartbeatsEndAtTheTimeout(t *testing.T) {
 		q.pass(900)
 		q.equal("expiry", accepted[state.Extended](q, OpExtend, &state.Extend{Token: token}).ExpiresAt, start+want)
 	}
+
 	q.pass(200)
 	task := q.get(token.Id).Task
 	q.equal("state, error", []any{task.State, task.Error}, "[DEAD the attempt reached its timeout]")
@@ -99,6 +104,7 @@ func TestFailuresBackOffUntilTheTaskIsDead(t *testing.T) {
 		q.equal("state", q.fail(&state.Fail{Token: q.lease(id)}).State, "DEAD")
 		q.act(OpRetry, id)
 	}
+
 	q.equal("state with retry_after 0", q.fail(&state.Fail{Token: q.lease(id), RetryAfterMs: new(int64(0))}).State, "READY")
 }
 
@@ -128,6 +134,7 @@ func TestReleasesUseNoAttemptAndTheTimelineIsBounded(t *testing.T) {
 	for range maxTimeline {
 		accepted[state.Outcome](q, OpRelease, &state.Release{Token: q.lease(id)})
 	}
+
 	q.fail(&state.Fail{Token: q.lease(id), Error: strings.Repeat("€", 100)})
 	task := q.get(id).Task
 	q.equal("attempts", task.Attempts, 1)
@@ -142,6 +149,7 @@ func TestExpiredTasksAreNotLeasedWhileTimersAreBehind(t *testing.T) {
 	id := q.add(&state.NewTask{ExpiresInMs: 11})
 	q.Now += 10
 	q.lease()
+
 	token := q.lease(id)
 	q.pass(999)
 	q.equal("an attempt that started in time", q.complete(token).State, "COMPLETED")
@@ -157,6 +165,7 @@ func TestGroupIsHeldThroughRetriesAndRejoinedAtItsEnd(t *testing.T) {
 	q.Now += 1000
 	q.fail(&state.Fail{Token: q.lease(a), Permanent: true})
 	q.equal("state after the redrive", q.act(OpRetry, a), "WAITING")
+
 	for _, id := range []uint64{b, c, a} {
 		q.complete(q.lease(id))
 	}
@@ -179,6 +188,7 @@ func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
 			n := &state.NewTask{Group: "g", UniqueKey: "k"}
 			token := q.lease(q.add(n))
 			q.act(OpCancel, token.Id)
+
 			next := q.add(n)
 			q.equal("cancelled", accepted[state.Extended](q, OpExtend, &state.Extend{Token: token, LeaseMs: day}).Cancelled, true)
 			refusedWith(q, "still running", OpDeleteTask, &state.TaskRef{Id: token.Id})
@@ -210,8 +220,10 @@ func TestTasksWhoseLeasesExpireTogetherBackOffAndFallApart(t *testing.T) {
 		for range 10 {
 			ids = append(ids, q.add(&state.NewTask{TimeoutMs: timeout, Backoff: &state.Backoff{InitialMs: new(int64(60_000))}}))
 		}
+
 		q.lease(ids...)
 		q.pass(1000)
+
 		due := map[int64]bool{}
 		for _, id := range ids {
 			task := q.get(id).Task
@@ -230,6 +242,7 @@ func TestALateFailureStillStoresItsError(t *testing.T) {
 		if q.Now += 1000; swept {
 			q.Sweep()
 		}
+
 		q.equal("late", q.fail(&state.Fail{Token: token, Error: "rolled back"}).Late, true)
 		refusedWith(q, "lease was lost", OpFail, &state.Fail{Token: token, Error: "again"})
 		task := q.get(token.Id).Task
@@ -256,6 +269,7 @@ func TestAnOutageDoesNotReviveALeaseThatHadEnded(t *testing.T) {
 	q.Now += 1000
 	q.Outage(60_000)
 	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: before})
+
 	after := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
 	q.Now += 1000
 	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: after})
@@ -265,11 +279,14 @@ func TestASecondOutageProlongsOnlyLeasesThatStillHold(t *testing.T) {
 	q := newTestQueue(t)
 	prolonged := q.lease(q.add(&state.NewTask{}))
 	q.Outage(5000)
+
 	ended := q.lease(q.add(&state.NewTask{}))
 	q.Now += 2000
+
 	for range 2 {
 		q.Outage(9000)
 	}
+
 	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: ended})
 	q.equal("state", q.complete(prolonged).State, "COMPLETED")
 }
@@ -290,6 +307,7 @@ func TestForceEndsTheLeaseOfADeadWorker(t *testing.T) {
 		second := q.add(&state.NewTask{Group: "g"})
 		token := q.lease(first)
 		q.equal("state", accepted[state.Outcome](q, op, &state.TaskRef{Id: first, Force: true}).State, want)
+
 		refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
 		if op == OpRetry {
 			q.complete(q.lease(first))

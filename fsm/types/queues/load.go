@@ -31,6 +31,7 @@ func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if len(key) < keyHeader {
 		return message.ErrKey
 	}
+
 	switch key[0] {
 	case queueRows.Prefix:
 		return loadQueue(tx, string(key[1:]), value)
@@ -61,6 +62,7 @@ func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	case workflows.Prefix:
 		return workflows.Load(tx, key, value)
 	}
+
 	for _, load := range []func(*fsm.Tx, []byte, []byte) error{outbox.Load, dedup.Load, schedules.Load} {
 		if err := load(tx, key, value); !errors.Is(err, message.ErrKey) {
 			return err
@@ -78,12 +80,14 @@ func loadQueue(tx *fsm.Tx, key string, value []byte) error {
 	if key != slotKey(routing.Slot(q.Name))+q.Name || q.Settings == nil || q.Totals == nil || len(q.Depth) != numStates || len(q.ReadyByPriority) != numPriorities {
 		return fmt.Errorf("%w: queue", fsm.ErrCorrupt)
 	}
+
 	if !q.Paused || q.PausedUntil != 0 {
 		q.Paused = true
 		q.Restored = true
 		q.PausedUntil = 0
 		q.PauseMs = 0
 	}
+
 	queueRows.Keep(tx, key, q)
 	return nil
 }

@@ -20,6 +20,7 @@ func TestAMovedQueueHasTheSameRows(t *testing.T) {
 					u.step()
 				}
 			}
+
 			moved.equal("rows", moved.Dump(), still.Dump())
 		}
 	})
@@ -34,11 +35,13 @@ func TestLoadedQueuesArePaused(t *testing.T) {
 		accepted[state.Empty](q, OpPause, before)
 		q.Shard = messagetest.Cluster{q.Shard}.Restore(2).Restore(1)[0]
 		q.pass(1000)
+
 		expect := func(restored bool, leased int) {
 			t.Helper()
 			q.equal("restored", accepted[state.QueueInfo](q, OpGetQueue, &state.QueueRef{Queue: "q"}).Queue.Restored, restored)
 			q.equal("leased", len(accepted[state.Leased](q, OpLease, leaseOf(&state.Selector{})).Grants), leased)
 		}
+
 		expect(restored, 0)
 		accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q"})
 		expect(false, 1)

@@ -62,6 +62,7 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	if t.ReplacedBy != 0 && (to == inLine || to == state.State_DEAD) { // another attempt could undo the work of the new task
 		to, c.err = state.State_CANCELLED, storedReplaced+strconv.FormatUint(t.ReplacedBy, 10)
 	}
+
 	q.count(typ, t, -1)
 	if t.Lane == noLane && to != state.State_NONE {
 		if q.checkLane(t.Type, t.Requires) != nil {
@@ -72,9 +73,11 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 			t.Lane = ensureLane(typ, t.Requires).Number
 		}
 	}
+
 	if c.edit != nil {
 		c.edit()
 	}
+
 	if unfinished(to) {
 		first, err := q.joinGroup(t)
 		if err != nil {
@@ -84,11 +87,13 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 			to = q.stateInLine(t, first, c.event)
 		}
 	}
+
 	q.enter(typ, t, to, c.event)
 	q.count(typ, t, +1)
 	q.note(t, c)
 	q.countBytes(t)
 	q.record(t, c.event)
+
 	if err := q.store(t, before); err != nil {
 		return err
 	}
@@ -101,6 +106,7 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	if to == state.State_NONE && typ != nil {
 		q.prune(typ)
 	}
+
 	if err := q.updateUnique(t, from, c.event); err != nil {
 		return err
 	}
@@ -134,6 +140,7 @@ func (q *queue) enter(typ *state.TaskType, t *state.Task, to state.State, event 
 			q.wake()
 		}
 	}
+
 	keepsWaiting := t.State == state.State_READY && (event == state.Transition_UPDATED || event == state.Transition_REPLACED)
 	if to == state.State_READY && event != state.Transition_DUE && !keepsWaiting {
 		t.RunAt = q.now
@@ -141,13 +148,16 @@ func (q *queue) enter(typ *state.TaskType, t *state.Task, to state.State, event 
 	if to == t.State {
 		return
 	}
+
 	t.State = to
 	t.FinishedAt = 0
 	t.DeadPosition = 0
 	t.Repairable = t.Repairable && to == state.State_SKIPPED
+
 	if finished(to) {
 		t.FinishedAt = q.now
 	}
+
 	if to == state.State_DEAD {
 		q.LastDeadPosition = max(q.LastDeadPosition+1, uint64(q.now)<<deadPositionBits)
 		t.DeadPosition = q.LastDeadPosition
@@ -163,11 +173,13 @@ func (q *queue) count(typ *state.TaskType, t *state.Task, sign int) {
 	if t.State == state.State_NONE {
 		return
 	}
+
 	n := uint32(sign)
 	q.Depth[t.State] += n
 	if t.Lane == noLane {
 		return
 	}
+
 	lane := laneOf(typ, t)
 	typ.Depth[t.State] += n
 	lane.Tasks += n
@@ -175,11 +187,13 @@ func (q *queue) count(typ *state.TaskType, t *state.Task, sign int) {
 		q.Leases += n
 		typ.Leases += n
 	}
+
 	if t.State == state.State_READY {
 		lane.Ready += n
 		if t.FairnessKey != "" {
 			lane.Keyed += n
 		}
+
 		q.ReadyByPriority[priorityIndex(t.Priority)] += n
 		if t.Priority < urgentBelow {
 			q.Urgent += n
@@ -200,9 +214,11 @@ func (q *queue) note(t *state.Task, c change) {
 		}
 		c.err = strings.Clone(c.err[:end])
 	}
+
 	if len(t.Timeline) == maxTimeline {
 		t.Timeline = slices.Delete(t.Timeline, 1, 2)
 	}
+
 	t.Timeline = append(t.Timeline, &state.Transition{At: q.now, Event: c.event, State: t.State, By: c.by, Attempt: Attempt(t), Error: c.err})
 }
 
@@ -242,6 +258,7 @@ func entriesOf(t *state.Task) (e entries) {
 	case finished(t.State):
 		e[1] = entry{setFinished, uint64(t.FinishedAt)}
 	}
+
 	if t.ExpiresAt != 0 && unfinished(t.State) && !leased(t) {
 		e[3] = entry{setExpiring, uint64(t.ExpiresAt)}
 	}
@@ -273,11 +290,13 @@ func (q *queue) store(t *state.Task, before entries) error {
 			results.Delete(q.tx, key)
 		}
 	}
+
 	for i, e := range entriesOf(t) {
 		old := before[i]
 		if e == old {
 			continue
 		}
+
 		if e.kind != 0 {
 			if err := q.announce(e); err != nil {
 				return err
@@ -286,12 +305,14 @@ func (q *queue) store(t *state.Task, before entries) error {
 				return err
 			}
 		}
+
 		if old.kind != 0 {
 			if err := q.subset(old.kind, old.subsetName(t)).Delete(q.tx, ordered.Key{Rank: old.rank, ID: t.Id}); err != nil {
 				return err
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -300,6 +321,7 @@ func (q *queue) joinGroup(t *state.Task) (first bool, err error) {
 	if t.Group == "" {
 		return true, nil
 	}
+
 	group := q.subset(setGroup, t.Group)
 	if t.GroupPosition == 0 {
 		q.LastGroupPosition++
@@ -308,6 +330,7 @@ func (q *queue) joinGroup(t *state.Task) (first bool, err error) {
 			return false, err
 		}
 	}
+
 	k, _, err := group.First(q.r)
 	return k.ID == t.Id, err
 }
@@ -318,15 +341,18 @@ func (q *queue) leaveGroup(t *state.Task) error {
 	if t.GroupPosition == 0 || unfinished(t.State) || leased(t) {
 		return nil
 	}
+
 	group := q.subset(setGroup, t.Group)
 	if err := group.Delete(q.tx, ordered.Key{Rank: t.GroupPosition, ID: t.Id}); err != nil {
 		return err
 	}
+
 	t.GroupPosition = 0
 	k, ok, err := group.First(q.r)
 	if !ok {
 		return err
 	}
+
 	next, err := q.task(k.ID)
 	if err != nil || next.State != state.State_WAITING || next.Blocked {
 		return err

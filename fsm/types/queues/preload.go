@@ -20,14 +20,17 @@ func (q *queue) firstTask(set ordered.Set, id uint64, n int) (*state.Task, error
 		if err != nil {
 			return nil, err
 		}
+
 		ids := make([]uint64, len(keys))
 		for i, k := range keys {
 			ids[i] = k.ID
 		}
+
 		if err := preload(q.r, tasks, ids, taskGap); err != nil {
 			return nil, err
 		}
 	}
+
 	return q.task(id)
 }
 
@@ -39,6 +42,7 @@ func preload[T any, P message.Of[T]](r message.Reader, table message.Table[T, P]
 		if i+1 < len(ids) && uint16(ids[i+1]) == uint16(id) && id < ids[i+1] && ids[i+1] <= id+taskID(gap, 0) {
 			continue
 		}
+
 		if err := table.Preload(r, run); err != nil {
 			return err
 		}

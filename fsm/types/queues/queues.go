@@ -115,6 +115,7 @@ func Type() fsm.Type {
 		message.Query(OpGetParent, "get_parent", getParent),
 		message.Query(OpGetStates, "get_states", getStates),
 	}
+
 	ops = append(ops, beanstalkOps()...)
 	ops = slices.Concat(ops, outbox.Ops(outbox.Receiver{Apply: receive, Cost: receiveCost}), workflows.Ops(), schedules.Ops())
 	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Slot: rowSlot, Load: loadRow, Touches: touches, Check: check}

@@ -81,6 +81,7 @@ func (q testQueue) leaseWith(c *state.LeaseTasks, want ...uint64) (first *state.
 		got = append(got, g.Id)
 		first = cmp.Or(first, &state.Token{Id: g.Id, Fence: g.Fence, Secret: c.Secret})
 	}
+
 	q.equal("leased tasks", got, want)
 	return first
 }
@@ -126,6 +127,7 @@ func TestPausesStopLeases(t *testing.T) {
 	q := newTestQueue(t)
 	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Type: "a", Paused: true})
 	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Paused: true, LengthMs: 500})
+
 	a := q.add(&state.NewTask{Type: "a"})
 	b := q.add(&state.NewTask{Type: "b"})
 	q.lease()
@@ -161,6 +163,7 @@ func TestChangedDefaultsApplyToNewTasks(t *testing.T) {
 	old := q.add(&state.NewTask{})
 	q.configure(&state.Settings{MaxAttempts: new(uint32(3)), Backoff: &state.Backoff{MaxMs: new(int64(9))}})
 	q.configure(&state.Settings{TimeoutMs: new(int64(5000))})
+
 	task := q.get(q.add(&state.NewTask{Backoff: &state.Backoff{InitialMs: new(int64(7))}})).Task
 	q.equal("settings", []any{task.MaxAttempts, task.TimeoutMs, *task.Backoff.InitialMs, *task.Backoff.MaxMs}, "[3 5000 7 9]")
 	q.equal("attempts of the older task", q.get(old).Task.MaxAttempts, DefaultMaxAttempts)
@@ -172,6 +175,7 @@ func TestLanesAreLimited(t *testing.T) {
 	for i := range MaxLanes - 1 {
 		limits = append(limits, &state.Configure_TypeLimit{Type: strconv.Itoa(i), MaxRunning: 1})
 	}
+
 	q.configure(nil, limits...)
 	id := q.add(&state.NewTask{Type: "last"})
 	q.add(&state.NewTask{Type: "1"})
@@ -204,6 +208,7 @@ func TestStatisticsCoverTheLastMinutes(t *testing.T) {
 	token := q.lease(id)
 	q.Now += 5
 	q.complete(token)
+
 	for _, want := range []string{"[1 1 72 5]", "[1 0 72 5]", "[1 0 0 0]"} {
 		i := q.info()
 		q.equal("total, recent, wait, run", []any{i.Queue.Totals.Completed, i.Recent.Completed, i.Wait.P50Ms, i.Run.P99Ms}, want)
@@ -226,6 +231,7 @@ func TestPagesListMatchingTasksOldestFirst(t *testing.T) {
 		want = append(want, q.add(&state.NewTask{Type: "a", DelayMs: i % 2}))
 		q.add(&state.NewTask{Type: "b"})
 	}
+
 	c := &state.ListTasks{Queue: "q", Filter: &state.Filter{Type: "a"}, Limit: 2}
 	for range 3 {
 		page := accepted[state.TaskList](q, OpListTasks, c)
@@ -235,6 +241,7 @@ func TestPagesListMatchingTasksOldestFirst(t *testing.T) {
 		}
 		c.After = page.Next
 	}
+
 	q.equal("tasks", got, want)
 	q.equal("cursor after the last page", c.After, 0)
 }
@@ -244,6 +251,7 @@ func TestQueuesAreListedByName(t *testing.T) {
 	for _, name := range []string{"a/4", "b", "a/2", "a/1", "a/3"} {
 		accepted[state.Empty](q, OpConfigure, &state.Configure{Queue: name})
 	}
+
 	for after, want := range map[string]string{"": "[true a/1 a/2]", "a/2": "[false a/3 a/4]"} {
 		page := accepted[state.QueueList](q, OpListQueues, &state.ListQueues{Prefix: "a/", After: after, Limit: 2})
 		got := []any{page.More}
@@ -261,6 +269,7 @@ func TestSweepsFinishAJobOnTheTasksThatExistedAtItsStart(t *testing.T) {
 	accepted[state.Job](q, OpStopJob, &state.JobRef{Queue: "q", Id: stopped.Id})
 	q.Sweep()
 	q.equal("tasks that the stopped job left", q.info().Queue.Depth[state.State_READY], 5)
+
 	j := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_DELETE})
 	later := q.add(&state.NewTask{})
 	q.Sweep()
@@ -275,6 +284,7 @@ func TestJobObeysItsFilterAndLimit(t *testing.T) {
 	for _, reason := range []string{"disk 1", "network", "disk 2", "disk 3"} {
 		ids = append(ids, q.fail(&state.Fail{Token: q.lease(q.add(&state.NewTask{UniqueKey: reason})), Error: reason, Permanent: true}).Id)
 	}
+
 	holder := q.add(&state.NewTask{UniqueKey: "disk 1"})
 	j := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Ids: ids, Filter: &state.Filter{ErrorContains: "disk"}, Limit: 1})
 	q.equal("examined, changed, refused", []any{j.Examined, j.Changed, j.Refused}, "[3 1 1]")
@@ -288,6 +298,7 @@ func TestOnlyAnExplicitRequestLiftsADeadlineOrACancellation(t *testing.T) {
 	q.act(OpCancel, cancelled)
 	q.fail(&state.Fail{Token: q.lease(late), Permanent: true})
 	q.pass(500)
+
 	j := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Filter: &state.Filter{}})
 	q.equal("changed, refused", []any{j.Changed, j.Refused}, "[0 2]")
 	q.lease()

@@ -96,6 +96,7 @@ func checkUse(q *state.Queue, maxTasks, maxBytes, factor uint64) error {
 			tasks += uint64(n)
 		}
 	}
+
 	switch {
 	case maxTasks != 0 && tasks >= factor*maxTasks:
 		return fsm.Errorf(fsm.Exhausted, "queue %s has reached its quota of %d unfinished tasks: wait for its workers, or raise max_tasks", q.Name, maxTasks)
@@ -110,11 +111,13 @@ func (q *queue) countBytes(t *state.Task) {
 	if q.tx.Level() < fsm.SharesLevel && t.CountedBytes == 0 {
 		return
 	}
+
 	q.Bytes -= uint64(t.CountedBytes)
 	t.CountedBytes = 0
 	if t.State != state.State_NONE {
 		t.CountedBytes = taskOverhead + t.BodyBytes + t.ResultBytes + t.DependencyBytes + uint32(len(t.Error))
 	}
+
 	q.Bytes += uint64(t.CountedBytes)
 }
 
@@ -124,6 +127,7 @@ func (q *queue) checkFollowUps(c *state.Complete) error {
 	if c.FullQueue != "" && c.FullQueue != q.Name {
 		return fsm.Errorf(fsm.Exhausted, "queue %s of a follow-up is far beyond its quota: complete the task later", c.FullQueue)
 	}
+
 	own := 0
 	for _, n := range c.FollowUps {
 		if n.Queue == "" || n.Queue == q.Name {
@@ -132,9 +136,11 @@ func (q *queue) checkFollowUps(c *state.Complete) error {
 			return err
 		}
 	}
+
 	if own == 0 {
 		return nil
 	}
+
 	tasks, bytes, err := q.quota()
 	if err != nil {
 		return err
@@ -151,10 +157,12 @@ func (q *queue) addQuota(info *state.QueueInfo) error {
 	if err != nil {
 		return err
 	}
+
 	if tasks != 0 || bytes != 0 { // older nodes do not know the fields
 		info.Queue.Settings.MaxTasks = &tasks
 		info.Queue.Settings.MaxBytes = &bytes
 	}
+
 	info.Outbox, err = outbox.Waiting(q.r, q.slot)
 	return err
 }

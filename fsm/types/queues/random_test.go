@@ -42,6 +42,7 @@ func (u *randomUser) step() {
 	labels := oneOf(u, nil, []*state.Pair{{Key: "gpu"}})
 	ms := func() int64 { return oneOf[int64](u, 0, 0, 0, 300, 2500) }
 	rarely := oneOf(u, true, false, false, false)
+
 	switch op := oneOf[uint8](u, 0, 0, OpEnqueue, OpEnqueue, OpEnqueue, OpLease, OpLease, OpLease, OpComplete, OpFail, OpExtend,
 		OpRelease, OpCancel, OpRetry, OpDeleteTask, OpConfigure, OpPause, OpStartJob); op {
 	case OpEnqueue:
@@ -60,6 +61,7 @@ func (u *randomUser) step() {
 		case len(grants) > int(before.Count) || (len(grants) == 0) != (before.Count == 0):
 			u.t.Fatalf("leased %d tasks, but %d were available", len(grants), before.Count)
 		}
+
 		for _, g := range grants {
 			u.tokens = append(u.tokens, &state.Token{Id: g.Id, Fence: g.Fence, Secret: c.Secret})
 		}
@@ -91,6 +93,7 @@ func (u *randomUser) step() {
 func (u *randomUser) fairStep() {
 	token := oneOf(u, u.tokens[max(0, len(u.tokens)-3):]...)
 	id := oneOf(u, u.ids[max(0, len(u.ids)-8):]...)
+
 	switch op := oneOf[uint8](u, OpEnqueue, OpEnqueue, OpEnqueue, OpLease, OpUpdateTask, OpProgress, OpSQSChange, OpConfigure); op {
 	case OpEnqueue:
 		key := oneOf(u, "", "", "k")
@@ -130,6 +133,7 @@ func TestRandomCommandsKeepInvariantsWakeWorkersAndLeaveNoRows(t *testing.T) {
 				} else {
 					u.step()
 				}
+
 				after := accepted[state.Available](u.testQueue, OpAvailable, worker)
 				asleep := before.Count == 0 && (before.NextDueAt == 0 || before.NextDueAt > after.Now) && len(u.Events) == 0
 				if asleep && (after.Count > 0 || earlier(after.NextDueAt, before.NextDueAt) != before.NextDueAt) {
@@ -137,6 +141,7 @@ func TestRandomCommandsKeepInvariantsWakeWorkersAndLeaveNoRows(t *testing.T) {
 				}
 				before = after
 			}
+
 			u.pass(day)
 			accepted[state.Job](u.testQueue, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_DELETE})
 			accepted[state.Empty](u.testQueue, OpDeleteQueue, &state.QueueRef{Queue: "q"})

@@ -22,9 +22,11 @@ func taskInfo(r message.Reader, t *state.Task) (info *state.TaskInfo, err error)
 	if info.Parents, err = parentsOf(r, t); err != nil {
 		return nil, err
 	}
+
 	if info.Body, err = bodyOf(r, t); err != nil || t.ResultBytes == 0 {
 		return info, err
 	}
+
 	result, err := results.Borrow(r, idKey(t.Id))
 	info.Result = result.GetResult()
 	return info, err
@@ -42,16 +44,19 @@ func getTask(v *fsm.View, c *state.TaskRef) (*state.TaskInfo, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	info, err := taskInfo(v, t)
 	if err != nil {
 		return nil, err
 	}
+
 	info.Now = q.now
 	for _, e := range entriesOf(t) {
 		if slices.Contains(timerSets[:], e.kind) {
 			info.NextDueAt = earlier(info.NextDueAt, q.dueAt(e))
 		}
 	}
+
 	info.Children, err = childrenOf(v, t)
 	return info, err
 }
@@ -60,6 +65,7 @@ func getLeased(v *fsm.View, c *state.TaskIDs) (*state.TaskList, error) {
 	if err := preload(v, bodies, c.Ids, bodyGap); err != nil {
 		return nil, err
 	}
+
 	r := &state.TaskList{Now: int64(v.Now())}
 	for _, id := range c.Ids {
 		t, err := tasks.Borrow(v, idKey(id))
@@ -69,16 +75,19 @@ func getLeased(v *fsm.View, c *state.TaskIDs) (*state.TaskList, error) {
 		if t == nil {
 			continue
 		}
+
 		body, err := bodyOf(v, t)
 		if err != nil {
 			return nil, err
 		}
+
 		parents, err := parentsOf(v, t)
 		if err != nil {
 			return nil, err
 		}
 		r.Tasks = append(r.Tasks, &state.TaskInfo{Task: t, Body: body, Parents: parents})
 	}
+
 	return r, nil
 }
 
@@ -107,6 +116,7 @@ func listQueues(v *fsm.View, c *state.ListQueues) (*state.QueueList, error) {
 		return nil, err
 	}
 	defer it.Close()
+
 	r, limit := &state.QueueList{}, pageSize(c.Limit)
 	var names []string
 	for it.Next() {
@@ -118,6 +128,7 @@ func listQueues(v *fsm.View, c *state.ListQueues) (*state.QueueList, error) {
 			}
 		}
 	}
+
 	for _, name := range names {
 		info, err := getQueue(v, &state.QueueRef{Queue: name})
 		if err != nil {
@@ -180,14 +191,17 @@ func (q *queue) sortedIDs(in state.State, read func(ordered.Set) ([]ordered.Key,
 		if n == 0 || (in != state.State_NONE && int(in) != s) {
 			continue
 		}
+
 		keys, err := read(q.set(setKind(s)))
 		if err != nil {
 			return nil, err
 		}
+
 		for _, k := range keys {
 			ids = append(ids, k.ID)
 		}
 	}
+
 	slices.Sort(ids)
 	return ids, nil
 }
@@ -197,18 +211,22 @@ func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	q, err := openQueue(v, c.Queue)
 	if err != nil {
 		return nil, err
 	}
+
 	next := q.idsAfter
 	if c.NewestFirst {
 		next = q.idsBefore
 	}
+
 	ids, err := next(f.State, c.After, maxExamined+1)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &state.TaskList{Now: q.now, Total: q.countMatches(f)}
 	size := 0
 	for i, id := range ids {
@@ -216,6 +234,7 @@ func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
 			r.Next = ids[i-1]
 			break
 		}
+
 		t, err := q.task(id)
 		if err != nil {
 			return nil, err
@@ -223,18 +242,22 @@ func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
 		if !matches(f, t) {
 			continue
 		}
+
 		info := &state.TaskInfo{Task: t}
 		if c.OmitBodies {
 			info.Parents, err = parentsOf(v, t)
 		} else {
 			info, err = taskInfo(v, t)
 		}
+
 		if err != nil {
 			return nil, err
 		}
+
 		r.Tasks = append(r.Tasks, info)
 		size += info.SizeVT()
 	}
+
 	r.NextDueAt, err = q.nextDue()
 	return r, err
 }

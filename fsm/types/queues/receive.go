@@ -51,6 +51,7 @@ func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 		}
 		return q.cancelMember(t)
 	}
+
 	return fmt.Errorf("%w: empty message in the outbox", fsm.ErrCorrupt)
 }
 
@@ -62,16 +63,19 @@ func receiveCost(tx *fsm.Tx, slot uint16, m *state.Message) (cost int, err error
 	if s := m.GetSubscribe(); s != nil {
 		return outputBytes(tx, s.Parent)
 	}
+
 	for _, p := range cmp.Or(m.GetEnqueue(), m.GetCreate().GetTask()).GetDependencies().GetParents() {
 		if uint16(p.Id) != slot {
 			continue
 		}
+
 		n, err := outputBytes(tx, p.Id)
 		if err != nil {
 			return 0, err
 		}
 		cost += n
 	}
+
 	return min(cost, inlineBytes), nil
 }
 
@@ -91,14 +95,17 @@ func (q *queue) accept(n *state.NewTask) error {
 			return cmp.Or(err, q.drop(n))
 		}
 	}
+
 	old, err := q.replacedBy(n)
 	if err != nil {
 		return err
 	}
+
 	if old != nil && checkReplace(old, n) == nil {
 		_, err := q.replaceHolder(old, n, "")
 		return err
 	}
+
 	_, taken, err := q.holderOf(n.UniqueKey, max(q.now, q.anchor(n))) // the time of a schedule's shard may be a little ahead
 	switch {
 	case err != nil || inject.On(inject.DropFollowUp):
@@ -106,6 +113,7 @@ func (q *queue) accept(n *state.NewTask) error {
 	case taken:
 		return q.drop(n)
 	}
+
 	_, err = q.add(n, "")
 	return err
 }
@@ -115,10 +123,12 @@ func (q *queue) drop(n *state.NewTask) error {
 	if !q.newRules() {
 		return nil
 	}
+
 	if q.exists {
 		q.Totals.Dropped++
 		q.save()
 	}
+
 	if n.Origin.GetSchedule() == "" {
 		return nil
 	}
@@ -133,6 +143,7 @@ func (q *queue) followUp(list []*state.NewTask) (err error) {
 		} else {
 			err = outbox.Send(q.tx, q.slot, routing.Slot(n.Queue), &state.Message{Kind: &state.Message_Enqueue{Enqueue: n}})
 		}
+
 		if err != nil {
 			return err
 		}
@@ -146,6 +157,7 @@ func createMember(tx *fsm.Tx, c *state.CreateMember) error {
 	if err != nil {
 		return err
 	}
+
 	to := inLine
 	first := change{event: state.Transition_ENQUEUED}
 	holder, taken, err := q.holderOf(c.Task.UniqueKey, q.now)
@@ -155,13 +167,16 @@ func createMember(tx *fsm.Tx, c *state.CreateMember) error {
 	if taken {
 		to, first.err = state.State_CANCELLED, storedDuplicate+strconv.FormatUint(holder, 10)
 	}
+
 	t, err := q.newTask(c.Task)
 	if err != nil {
 		return err
 	}
+
 	if err := q.move(t, to, first); err != nil {
 		return err
 	}
+
 	created := &state.MemberCreated{Workflow: t.Origin.WorkflowId, Index: c.Index, Id: t.Id}
 	return outbox.Send(tx, q.slot, routing.Slot(created.Workflow), &state.Message{Kind: &state.Message_Created{Created: created}})
 }
@@ -172,14 +187,18 @@ func startMember(tx *fsm.Tx, c *state.StartMember) error {
 			return err
 		}
 	}
+
 	q, t, d, err := openDependent(tx, c.Id)
 	if err != nil || d == nil || len(c.Parents) > len(d.Parents) { // after a recovery, it can belong to a lost workflow
 		return err
 	}
+
 	for i, id := range c.Parents {
 		d.Parents[i].Id = id
 	}
+
 	d.Held = false
+
 	// A retried parent has gone to the end of its group. Its descendants get behind it by failing and being revived.
 	if end, _ := obstacle(d); end == state.State_NONE && d.FailedWhileHeld && unfinished(t.State) {
 		if err := q.move(t, state.State_FAILED, change{event: state.Transition_DEPENDENCY_FAILED}); err != nil {
@@ -193,10 +212,12 @@ func (q *queue) cancelMember(t *state.Task) error {
 	if t.State == state.State_COMPLETED || (finished(t.State) && !q.newRules()) {
 		return nil
 	}
+
 	t.Withdrawn = q.newRules()
 	if finished(t.State) {
 		return q.giveUp(t)
 	}
+
 	t.Error = workflowCancelled
 	return q.cancel(t, "")
 }

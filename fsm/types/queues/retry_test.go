@@ -33,10 +33,12 @@ func TestOneJobRevivesAWholeCancelledChain(t *testing.T) {
 	q := newTestQueue(t)
 	last := q.add(&state.NewTask{})
 	q.act(OpCancel, last)
+
 	for range 2 {
 		last = q.add(childOf(last, state.State_CANCELLED))
 		q.act(OpCancel, last)
 	}
+
 	q.equal("revived", q.job(state.Job_RETRY, state.State_CANCELLED).Changed, uint32(3))
 }
 
@@ -67,12 +69,14 @@ func TestRefusalsKeepTheirWordsAtTheLowestLevel(t *testing.T) {
 	q.Level = fsm.MinLevel
 	running := q.add(&state.NewTask{})
 	token := q.lease(running)
+
 	expect := func(op uint8, want string) {
 		t.Helper()
 		if _, err := messagetest.Do[state.Outcome](q.Shard, op, &state.TaskRef{Id: running}); fmt.Sprint(err) != fmt.Sprintf(want, running) {
 			t.Errorf("got %v, want %s", err, want)
 		}
 	}
+
 	expect(OpRetry, "cannot retry task %d: a worker is still running it")
 	expect(OpDeleteTask, "cannot delete task %d: a worker is still running it; cancel it and wait for its lease to end")
 	q.fail(&state.Fail{Token: token, Permanent: true})

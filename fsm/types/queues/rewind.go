@@ -18,6 +18,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	case tasks.Prefix:
 		return rewindTask(tx, string(key[1:]), r)
 	}
+
 	return cmp.Or(
 		uniques.Rewind(tx, key, func(u *state.Unique) { fsm.Move(r.Deadline, &u.HeldUntil) }),
 		windows.Rewind(tx, key, func(w *state.Window) { fsm.Move(r.Deadline, &w.HeldUntil) }),
@@ -32,15 +33,18 @@ func rewindQueue(tx *fsm.Tx, name string, r fsm.Rewind) error {
 	if err != nil {
 		return err
 	}
+
 	fsm.Move(r.Deadline, &q.PausedUntil)
 	q.Periods = slices.DeleteFunc(q.Periods, func(p *state.Period) bool { return p.StartedAt > q.now })
 	q.LastDeadPosition = min(q.LastDeadPosition, uint64(q.now)<<deadPositionBits)
 	if q.RecheckFrom != nil { // the leases get new positions
 		q.RecheckFrom = &state.LeasePosition{}
 	}
+
 	if s := q.Settings.Sqs; s != nil {
 		fsm.Move(r.Past, &s.CreatedAt, &s.ChangedAt)
 	}
+
 	q.SweepAt = 0
 	q.wake()
 	return q.planSweep()
@@ -51,25 +55,31 @@ func rewindTask(tx *fsm.Tx, key string, r fsm.Rewind) error {
 	if err != nil || t == nil {
 		return err
 	}
+
 	q, err := openQueue(tx, t.Queue)
 	if err != nil {
 		return err
 	}
+
 	before := entriesOf(t)
 	created := fsm.Time(t.CreatedAt)
+
 	changed := fsm.Time(t.CreatedAt)
 	for _, step := range t.Timeline {
 		changed = fsm.Time(step.At)
 		fsm.Move(r.Past, &step.At)
 	}
+
 	t.RunAt = int64(r.Due(fsm.Time(t.RunAt), changed))
 	t.ExpiresAt = int64(r.Due(fsm.Time(t.ExpiresAt), created))
 	t.UniqueUntil = int64(r.Due(fsm.Time(t.UniqueUntil), created))
 	t.DeadPosition = min(t.DeadPosition, uint64(q.now)<<deadPositionBits)
 	fsm.Move(r.Past, &t.CreatedAt, &t.FinishedAt, &t.FirstReceivedAt)
+
 	if t.Progress != nil {
 		fsm.Move(r.Past, &t.Progress.At)
 	}
+
 	if t.Lease != nil {
 		fsm.Move(r.Past, &t.Lease.StartedAt)
 		fsm.Move(r.Deadline, &t.Lease.ExpiresAt)

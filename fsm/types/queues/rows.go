@@ -76,6 +76,7 @@ func editCounters(tx *fsm.Tx, slot uint16) (*state.Counters, error) {
 	if c == nil {
 		c = &state.Counters{}
 	}
+
 	floor := tx.Recoveries() * counterStride
 	c.Task = max(c.Task, floor)
 	c.Job = max(c.Job, floor)
@@ -118,10 +119,12 @@ func openQueue(r message.Reader, name string) (*queue, error) {
 	q := &queue{r: r, now: int64(r.Now()), slot: routing.Slot(name)}
 	q.scope = slotKey(q.slot) + name + "\x00"
 	q.tx, _ = r.(*fsm.Tx)
+
 	var err error
 	if q.Queue, err = queueRows.Borrow(r, q.key()); err != nil {
 		return nil, err
 	}
+
 	if q.exists = q.Queue != nil; !q.exists {
 		q.Queue = emptyQueue(name)
 	}
@@ -196,6 +199,7 @@ func openTask(r message.Reader, id uint64, name string, within ...string) (*queu
 	if t == nil || (name != "" && name != t.Queue) || !pattern.Allows(within, t.Queue) {
 		return nil, nil, fsm.Errorf(fsm.NotFound, "task %d not found", id)
 	}
+
 	q, err := openQueue(r, t.Queue)
 	return q, t, err
 }

@@ -28,6 +28,7 @@ func (q *queue) fullSettings() *state.Settings {
 		// Older nodes do not know the remaining fields.
 		MaxRunningPerKey: s.MaxRunningPerKey,
 	}
+
 	if s.Sqs != nil {
 		full.Sqs = fullSQSSettings(s.Sqs)
 	}
@@ -39,20 +40,24 @@ func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	added := 0
 	for _, limit := range c.TypeLimits {
 		if limit.MaxRunning > 0 && q.findType(limit.Type) == nil {
 			added++
 		}
 	}
+
 	if err := q.checkRoom(added); err != nil {
 		return nil, err
 	}
+
 	for _, limit := range c.TypeLimits {
 		typ := q.ensureType(limit.Type)
 		typ.MaxRunning = limit.MaxRunning
 		q.prune(typ)
 	}
+
 	if s, old := c.Settings, q.Settings; s != nil {
 		q.Settings = &state.Settings{
 			MaxAttempts:     cmp.Or(s.MaxAttempts, old.MaxAttempts),
@@ -72,14 +77,17 @@ func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
 			q.RecheckFrom = &state.LeasePosition{}
 		}
 	}
+
 	if c.DefaultQuota {
 		q.Settings.MaxTasks = nil
 		q.Settings.MaxBytes = nil
 	}
+
 	q.Deleting = false
 	if err := q.recheckKeys(maxSteps); err != nil {
 		return nil, err
 	}
+
 	q.wake()
 	return &state.Empty{}, q.planSweep()
 }
@@ -89,11 +97,13 @@ func pause(tx *fsm.Tx, c *state.Pause) (*state.Empty, error) {
 	if err != nil || (!q.exists && !c.Paused) {
 		return &state.Empty{}, err
 	}
+
 	if c.Type == "" {
 		q.Paused = c.Paused
 		q.PausedUntil = 0
 		q.PauseMs = 0
 		q.Restored = false
+
 		if c.Paused && c.LengthMs > 0 {
 			q.PausedUntil = q.now + c.LengthMs
 			q.PauseMs = c.LengthMs
@@ -104,13 +114,16 @@ func pause(tx *fsm.Tx, c *state.Pause) (*state.Empty, error) {
 				return nil, err
 			}
 		}
+
 		typ := q.ensureType(c.Type)
 		typ.Paused = c.Paused
 		q.prune(typ)
 	}
+
 	if c.Paused {
 		q.Totals.Paused++
 	}
+
 	q.wake()
 	return &state.Empty{}, q.planSweep()
 }
@@ -120,17 +133,20 @@ func deleteQueue(tx *fsm.Tx, c *state.QueueRef) (*state.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if n := total(q.Depth, state.State_NONE); n > 0 {
 		return nil, fsm.Errorf(fsm.Conflict, "cannot delete the queue: it has %d tasks, finished ones included; delete them first", n)
 	}
 	if err := q.checkNoQuota(); err != nil {
 		return nil, err
 	}
+
 	for len(q.Jobs) > 0 { // without tasks, each ends in one step
 		if err := q.continueJob(maxSteps); err != nil {
 			return nil, err
 		}
 	}
+
 	queueRows.Delete(tx, q.key())
 	return &state.Empty{}, nil
 }
@@ -149,13 +165,16 @@ func dropQueue(tx *fsm.Tx, c *state.StartJob) (*state.Job, error) {
 	if err != nil || !q.exists {
 		return &state.Job{}, err
 	}
+
 	if err := q.checkNoQuota(); err != nil {
 		return nil, err
 	}
+
 	job, err := q.startJob(&state.StartJob{Queue: c.Queue, Action: state.Job_DELETE, By: c.By, Force: true})
 	if err != nil {
 		return nil, err
 	}
+
 	q.Deleting = true
 	q.save()
 	q.finishDeleting()
@@ -167,10 +186,12 @@ func (q *queue) finishDeleting() bool {
 	if !q.Deleting || len(q.Jobs) > 0 {
 		return false
 	}
+
 	if total(q.Depth, state.State_NONE) > 0 {
 		q.keepQueue()
 		return false
 	}
+
 	queueRows.Delete(q.tx, q.key())
 	return true
 }

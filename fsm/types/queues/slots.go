@@ -15,6 +15,7 @@ func touches(_ uint8, request any) (fsm.Slots, bool) {
 		}
 		return slots, true
 	}
+
 	slot, ok := requestSlot(request)
 	return fsm.OneSlot(slot), ok
 }
@@ -55,5 +56,6 @@ func requestSlot(request any) (slot uint16, ok bool) {
 	case interface{ GetSlot() uint32 }:
 		return uint16(q.GetSlot()), true
 	}
+
 	return 0, false
 }

@@ -26,6 +26,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 			}
 		}
 	}
+
 	slot := routing.Slot("q")
 	own, other, id := uint32(slot), uint32(slot+1), taskID(7, slot)
 	token := &state.Token{Id: id, Queue: "other"}
@@ -64,10 +65,12 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 			expect(fsm.OneSlot(slot), true, q, name)
 		}
 	}
+
 	expect(fsm.Slots{First: 3, Last: 9}, true, &state.TaskIDs{Ids: []uint64{taskID(1, 5), taskID(2, 9), taskID(3, 3)}}, "get_states")
 	for _, name := range []string{"list_queues", "beanstalk_list", "pending_channels", "schedule_keys", "set_default_quota", "get_default_quota", "outbox_backlog", "list_workflows"} {
 		expect(fsm.Slots{}, false, &state.Empty{}, name)
 	}
+
 	for _, op := range typ.Ops {
 		if !tested[op.Name] {
 			t.Errorf("%s is missing from this test", op.Name)

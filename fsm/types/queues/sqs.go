@@ -52,6 +52,7 @@ func (q *queue) changedSQSSettings(changes *state.SQSSettings, keep bool) *state
 	if changes == nil || (keep && old != nil) {
 		return old
 	}
+
 	s := mergeSQSSettings(changes, old)
 	s.CreatedAt = cmp.Or(old.GetCreatedAt(), q.now)
 	s.ChangedAt = q.now
@@ -75,7 +76,9 @@ func (q *queue) sentBefore(n *state.NewTask) (id uint64, sent bool, _ error) {
 	if n.DedupId == "" {
 		return 0, false, nil
 	}
+
 	u, err := uniques.Get(q.r, q.scope+dedupKey(n))
+
 	// An id from before the queue was deleted must not swallow a message for the new queue.
 	if u == nil || u.HeldUntil-dedupMs < q.Settings.Sqs.GetCreatedAt() {
 		return 0, false, err
@@ -94,12 +97,14 @@ func (q *queue) noteSent(n *state.NewTask, id uint64) {
 func (q *queue) endReceive(t *state.Task, c change) error {
 	t.Attempts++
 	policy := q.Settings.Sqs
+
 	pastPolicy := policy.GetMaxReceives() > 0 && t.Attempts >= policy.GetMaxReceives()
 	pastOwnLimit := t.Inherited&inheritsAttempts == 0 && t.MaxAttempts > 0 && t.Attempts >= t.MaxAttempts
 	if !pastPolicy && !pastOwnLimit {
 		c.edit = func() { t.RunAt = q.now }
 		return q.place(t, c)
 	}
+
 	if err := q.move(t, state.State_DEAD, c); err != nil {
 		return err
 	}
@@ -116,6 +121,7 @@ func (q *queue) copyTo(target string, t *state.Task) error {
 	if err != nil {
 		return err
 	}
+
 	q.effort += int(t.BodyBytes) / bytesPerEffort
 	attributes := slices.DeleteFunc(slices.Clone(body.Attributes), func(a *state.Attribute) bool { return a.Name == SourceAttribute })
 	at, _ := slices.BinarySearchFunc(attributes, SourceAttribute, func(a *state.Attribute, name string) int { return cmp.Compare(a.Name, name) })
@@ -137,10 +143,12 @@ func changeMessages(tx *fsm.Tx, c *state.SQSChanges) (*state.SQSOutcomes, error)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &state.SQSOutcomes{Outcomes: slices.Repeat([]state.SQSOutcomes_Outcome{state.SQSOutcomes_NO_QUEUE}, len(c.Changes))}
 	if q.isGone() {
 		return r, nil
 	}
+
 	for i, one := range c.Changes {
 		if r.Outcomes[i], err = changeMessage(tx, c.Queue, one); err != nil {
 			return nil, err
@@ -153,10 +161,12 @@ func changeMessage(tx *fsm.Tx, name string, c *state.SQSChanges_Change) (state.S
 	if uint16(c.Token.GetId()) != routing.Slot(name) || c.Token == nil { // another slot may be in another shard
 		return state.SQSOutcomes_OUTDATED, nil
 	}
+
 	t, err := tasks.Borrow(tx, idKey(c.Token.Id))
 	if err != nil {
 		return 0, err
 	}
+
 	// A task of another queue counts as gone, so that callers learn nothing about it.
 	gone := t.GetQueue() != name || t.State == state.State_COMPLETED
 	switch {
@@ -165,6 +175,7 @@ func changeMessage(tx *fsm.Tx, name string, c *state.SQSChanges_Change) (state.S
 	case gone:
 		return state.SQSOutcomes_NOT_IN_FLIGHT, nil
 	}
+
 	q, t, err := openToken(tx, c.Token)
 	if err != nil {
 		return state.SQSOutcomes_OUTDATED, unlessRefused(err)
@@ -187,6 +198,7 @@ func (q *queue) deleteMessage(t *state.Task) (state.SQSOutcomes_Outcome, error) 
 	case !q.held(t) && !t.Lease.Sqs, t.State == state.State_WAITING:
 		return state.SQSOutcomes_OUTDATED, nil
 	}
+
 	if !leased(t) { // the expiry has counted the attempt, and so does the completion
 		t.Attempts -= min(t.Attempts, 1)
 	}

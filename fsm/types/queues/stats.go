@@ -31,10 +31,12 @@ func (q *queue) record(t *state.Task, event state.Transition_Event) {
 		case state.Transition_DELETED:
 			e.Deleted++
 		}
+
 		if t.State == state.State_DEAD {
 			e.Dead++
 		}
 	}
+
 	switch event {
 	case state.Transition_LEASED:
 		p.Wait = observe(p.Wait, bucketOf(q.now-t.RunAt), 1)
@@ -109,6 +111,7 @@ func (q *queue) info() (*state.QueueInfo, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r := &state.QueueInfo{
 		Queue: &state.Queue{
 			Name: q.Name, Settings: q.fullSettings(), Paused: q.paused(), PausedUntil: q.PausedUntil, PauseMs: q.PauseMs, Restored: q.Restored,
@@ -120,24 +123,30 @@ func (q *queue) info() (*state.QueueInfo, error) {
 	if err := q.addQuota(r); err != nil {
 		return nil, err
 	}
+
 	for _, t := range q.Types {
 		r.Queue.Types = append(r.Queue.Types, &state.TaskType{Name: t.Name, Paused: t.Paused, MaxRunning: t.MaxRunning, Depth: t.Depth, Leases: t.Leases})
 	}
+
 	var wait, run []uint32
 	for _, p := range q.Periods {
 		if p.StartedAt < q.now-latencyWindowMs {
 			continue
 		}
+
 		for bucket, n := range p.Wait {
 			wait = observe(wait, bucket, n)
 		}
+
 		for bucket, n := range p.Run {
 			run = observe(run, bucket, n)
 		}
+
 		if p.StartedAt >= q.now-r.RecentMs {
 			addEvents(r.Recent, p.Events)
 		}
 	}
+
 	r.Wait, r.Run = percentiles(wait), percentiles(run)
 	r.NextDueAt, err = q.nextDue()
 	return r, err

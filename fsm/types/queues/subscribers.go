@@ -46,14 +46,17 @@ func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent
 	if t == nil {
 		return notify(tx, s, missing)
 	}
+
 	if t.State != state.State_COMPLETED {
 		subscribers.Keep(tx, itemKey(id, t.Subscribers), s)
 		t.Subscribers++
 		tasks.Keep(tx, idKey(id), t)
 	}
+
 	if !finished(publishedState(tx, t)) {
 		return nil
 	}
+
 	p, err := asParent(tx, t)
 	if err != nil {
 		return err
@@ -68,6 +71,7 @@ func subscribeLate(tx *fsm.Tx, s *state.Subscribe) error {
 	if err != nil {
 		return err
 	}
+
 	if unfinished(t.GetState()) && t.Revivals != s.Revivals {
 		for _, missed := range []*state.Parent{{Id: t.Id, State: t.RevivedFrom, Output: &state.Output{Error: t.Error}}, {Id: t.Id}} {
 			if err := notify(tx, s.Subscriber, missed); err != nil {
@@ -86,6 +90,7 @@ func asParent(tx *fsm.Tx, t *state.Task) (*state.Parent, error) {
 	case t.State != state.State_COMPLETED:
 		return &state.Parent{Id: t.Id, State: t.State, Output: &state.Output{Error: t.Error}}, nil
 	}
+
 	r, err := results.Borrow(tx, idKey(t.Id))
 	output := &state.Output{Result: r.GetResult()}
 	return &state.Parent{Id: t.Id, State: t.State, Output: output, OutputBytes: uint32(output.SizeVT())}, err
@@ -125,6 +130,7 @@ func publish(tx *fsm.Tx, t *state.Task, from state.State) (err error) {
 	if t.Subscribers == 0 || (!deleted && finished(from) == finished(publishedState(tx, t))) {
 		return nil
 	}
+
 	f := &state.FanOut{Task: t.Id, To: t.Subscribers, Last: deleted || t.State == state.State_COMPLETED}
 	if !deleted {
 		if f.Parent, err = asParent(tx, t); err != nil {
@@ -135,6 +141,7 @@ func publish(tx *fsm.Tx, t *state.Task, from state.State) (err error) {
 	} else if tx.Level() >= fsm.RulesLevel {
 		f.Parent = &state.Parent{Id: t.Id, Gone: true}
 	}
+
 	if f.Last {
 		t.Subscribers = 0
 	}
@@ -156,6 +163,7 @@ func fanOut(tx *fsm.Tx, f *state.FanOut) error {
 			subscribers.Delete(tx, k)
 		}
 	}
+
 	if f.From == f.To {
 		return nil
 	}

@@ -28,10 +28,12 @@ func (r *relay) completeNext(queue string, want uint64) {
 	for keys := r.pending(); len(keys) > 0; keys = r.pending() {
 		r.deliver(outbox.ChannelOf(string(keys[0])), 100)
 	}
+
 	grants := relayed[state.Leased](r, queues.OpLease, &state.LeaseTasks{Selector: &state.Selector{Queue: queue}, Max: 1}).Grants
 	if len(grants) != 1 || grants[0].Id != want {
 		r.t.Fatalf("got %v, want task %d", grants, want)
 	}
+
 	relayed[state.Outcome](r, queues.OpComplete, &state.Complete{Token: &state.Token{Id: want, Fence: grants[0].Fence}})
 }
 
@@ -50,6 +52,7 @@ func TestAnEarlierRetryOfAParentDoesNotReorderTheGroupOfItsChild(t *testing.T) {
 	r := newRelay(t)
 	parent := r.enqueueInGroup("a")
 	r.cancelAndRetry(parent)
+
 	child := r.enqueueInGroup("b", parent)
 	later := r.enqueueInGroup("b")
 	r.completeNext("a", parent)

@@ -12,6 +12,7 @@ func enqueue(tx *fsm.Tx, c *state.Enqueue) (*state.Enqueued, error) {
 	if len(c.Tasks) != 1 {
 		return nil, fsm.Errorf(fsm.Invalid, "enqueue takes one task, not %d", len(c.Tasks))
 	}
+
 	q, err := openQueue(tx, c.Queue)
 	if err != nil {
 		return nil, err
@@ -24,6 +25,7 @@ func enqueueBatch(tx *fsm.Tx, c *state.Enqueue) (*state.EnqueueResults, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r := &state.EnqueueResults{Results: make([]*state.Enqueued, len(c.Tasks))}
 	for i, n := range c.Tasks {
 		r.Results[i], err = q.enqueue(n, c.By)
@@ -33,6 +35,7 @@ func enqueueBatch(tx *fsm.Tx, c *state.Enqueue) (*state.EnqueueResults, error) {
 			return nil, err
 		}
 	}
+
 	return r, nil
 }
 
@@ -46,19 +49,23 @@ func (q *queue) enqueue(n *state.NewTask, by string) (*state.Enqueued, error) {
 	if start, end := q.timesOf(n); q.newRules() && start > q.now && end != 0 && end <= start {
 		return nil, fsm.Errorf(fsm.Invalid, "%s", ExpiresBeforeStart)
 	}
+
 	old, err := q.replacedBy(n)
 	if err != nil {
 		return nil, err
 	}
+
 	if old != nil {
 		if err := cmp.Or(checkReplace(old, n), q.checkGrowth(old, n)); err != nil {
 			return nil, err
 		}
 		return q.replaceHolder(old, n, by)
 	}
+
 	if err := q.admit(n); err != nil {
 		return nil, err
 	}
+
 	t, err := q.add(n, by)
 	if err == nil {
 		q.noteSent(n, t.Id)
@@ -104,6 +111,7 @@ func (q *queue) add(n *state.NewTask, by string) (*state.Task, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := q.place(t, change{event: state.Transition_ENQUEUED, by: by}); err != nil || n.Dependencies == nil {
 		return t, err
 	}
@@ -117,11 +125,13 @@ func (q *queue) newTask(n *state.NewTask) (*state.Task, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	t := &state.Task{
 		Id: id, Queue: q.Name, Type: n.Type, Priority: n.Priority, Requires: n.Requires, Lane: noLane, Origin: n.Origin,
 		CreatedAt: q.now, Group: n.Group, UniqueKey: n.UniqueKey, FairnessKey: n.FairnessKey, TtrMs: n.TtrMs, FromSqs: n.Sqs,
 		Timeline: make([]*state.Transition, 0, 3),
 	}
+
 	q.fill(t, n)
 	if n.Dependencies != nil {
 		err = q.link(t, n.Dependencies)
@@ -137,13 +147,16 @@ func (q *queue) fill(t *state.Task, n *state.NewTask) {
 	if q.newRules() {
 		t.Inherited = inheritedBy(n)
 	}
+
 	if n.TtrMs == 0 {
 		t.MaxAttempts = cmp.Or(n.MaxAttempts, q.Settings.GetMaxAttempts(), DefaultMaxAttempts)
 		t.TimeoutMs = cmp.Or(n.TimeoutMs, q.Settings.GetTimeoutMs(), DefaultTimeoutMs)
 	}
+
 	if n.UniqueWindowMs > 0 {
 		t.UniqueUntil = q.anchor(n) + n.UniqueWindowMs
 	}
+
 	body := newBody(n)
 	if t.BodyBytes = uint32(body.SizeVT()); t.BodyBytes > 0 {
 		bodies.Keep(q.tx, idKey(t.Id), body)
@@ -189,12 +202,14 @@ func (q *queue) cancel(t *state.Task, by string) error {
 	if finished(t.State) && t.State != state.State_CANCELLED && !revivable {
 		return fsm.Errorf(fsm.Conflict, "cannot cancel task %d: it is already %s%s", t.Id, stateName(t.State), q.advice("; delete it if no retry must revive it"))
 	}
+
 	if t.State != state.State_CANCELLED {
 		t.CancelRequested = q.held(t)
 		if err := q.move(t, state.State_CANCELLED, change{event: state.Transition_CANCELLED, by: by}); err != nil {
 			return err
 		}
 	}
+
 	if q.forced && leased(t) {
 		return q.revoke(t, by)
 	}
@@ -234,22 +249,27 @@ func (q *queue) retry(t *state.Task, by string) error {
 			return err
 		}
 	}
+
 	keepsStart := q.newRules() && finished(t.State) && q.startsLater(t) // it ended before its time came
 	keepsDeadline := q.newRules() && t.State == state.State_RUNNING
 	var err error
+
 	switch {
 	case leased(t) && q.forced:
 		err = q.revoke(t, by)
 	case leased(t):
 		err = q.expireLease(t)
 	}
+
 	if err != nil {
 		return err
 	}
+
 	return q.place(t, change{event: state.Transition_RETRIED, by: by, edit: func() {
 		if !keepsStart {
 			t.RunAt = q.now
 		}
+
 		t.Kicks++
 		if finished(t.State) {
 			t.Attempts = 0
@@ -258,6 +278,7 @@ func (q *queue) retry(t *state.Task, by string) error {
 			t.Progress = nil
 			q.inheritAgain(t)
 		}
+
 		if t.ExpiresAt <= q.now && !keepsDeadline {
 			t.ExpiresAt = 0
 		}

@@ -74,6 +74,7 @@ func (q *queue) announce(e entry) error {
 	if q.woken || !slices.Contains(timerSets[:], e.kind) {
 		return nil
 	}
+
 	first, err := q.firstTimer(e.kind)
 	if first.at == 0 || at < first.at {
 		q.wake()
@@ -88,6 +89,7 @@ func (q *queue) sweepBy(at int64) {
 	} else if at != 0 {
 		at = q.now
 	}
+
 	if earlier(at, q.SweepAt) != q.SweepAt {
 		q.SweepAt = at
 		q.tx.ExpireAt(append([]byte{queueRows.Prefix}, q.key()...), fsm.Time(at))
@@ -99,6 +101,7 @@ func advance(tx *fsm.Tx, c *state.QueueRef) (*state.Available, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := q.advance(); err != nil {
 		return nil, err
 	}
@@ -127,10 +130,12 @@ func (q *queue) fire(kinds []setKind, steps int) error {
 		if first.at == 0 || first.at > q.now || q.effort >= maxEffort {
 			return err
 		}
+
 		t, err := q.firstTask(q.set(first.kind), first.id, steps)
 		if err != nil {
 			return err
 		}
+
 		switch first.kind {
 		case setDelayed:
 			err = q.move(t, state.State_READY, change{event: state.Transition_DUE})
@@ -141,10 +146,12 @@ func (q *queue) fire(kinds []setKind, steps int) error {
 		default:
 			err = q.move(t, state.State_NONE, change{event: state.Transition_PURGED})
 		}
+
 		if err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -154,15 +161,18 @@ func sweepQueue(tx *fsm.Tx, name string) error {
 	if err != nil || q.SweepAt == 0 || q.SweepAt > q.now { // an earlier entry of the expiry index has replaced this one
 		return err
 	}
+
 	steps := maxSteps
 	if tx.Op() >= fullSweeps {
 		steps = shortSteps
 		q.effort = maxEffort - maxEffort*shortSteps/maxSteps
 	}
+
 	q.endPause()
 	if err := q.recheckKeys(steps); err != nil {
 		return err
 	}
+
 	if err := q.fire(timerSets[:], steps); err != nil {
 		return err
 	}
@@ -175,6 +185,7 @@ func sweepQueue(tx *fsm.Tx, name string) error {
 	if q.finishDeleting() {
 		return nil
 	}
+
 	q.SweepAt = 0
 	return q.planSweep()
 }
@@ -184,10 +195,12 @@ func (q *queue) nextSweep() (int64, error) {
 	if len(q.Jobs) > 0 || q.RecheckFrom != nil {
 		return q.now, nil
 	}
+
 	due, err := q.nextDue()
 	if err != nil {
 		return 0, err
 	}
+
 	first, err := q.firstTimer(retentionSets[:]...)
 	return earlier(due, first.at), err
 }

@@ -26,6 +26,7 @@ func (q *queue) holderOf(key string, at int64) (holder uint64, taken bool, _ err
 	if key == "" || inject.On(inject.ShareKey) {
 		return 0, false, nil
 	}
+
 	u, err := uniques.Borrow(q.r, q.scope+key)
 	if u != nil && (u.HeldUntil == 0 || at < u.HeldUntil) {
 		return u.Holder, true, nil
@@ -38,12 +39,14 @@ func (q *queue) updateUnique(t *state.Task, from state.State, event state.Transi
 	if t.UniqueKey == "" {
 		return nil
 	}
+
 	if event == state.Transition_PURGED {
 		if q.newRules() && from == state.State_COMPLETED && q.now < t.UniqueUntil {
 			windows.Put(q.tx, idKey(t.Id), &state.Window{Queue: q.Name, UniqueKey: t.UniqueKey, HeldUntil: t.UniqueUntil})
 		}
 		return nil
 	}
+
 	key := q.scope + t.UniqueKey
 	if unfinished(t.State) {
 		if !unfinished(from) {
@@ -51,6 +54,7 @@ func (q *queue) updateUnique(t *state.Task, from state.State, event state.Transi
 		}
 		return nil
 	}
+
 	u, err := uniques.Borrow(q.r, key)
 	switch {
 	case u.GetHolder() != t.Id:
@@ -68,14 +72,17 @@ func deleteWindow(tx *fsm.Tx, c *state.TaskRef) (bool, error) {
 	if w == nil || (c.Queue != "" && c.Queue != w.Queue) || !pattern.Allows(c.Within, w.Queue) {
 		return false, err
 	}
+
 	q, err := openQueue(tx, w.Queue)
 	if err != nil {
 		return false, err
 	}
+
 	u, err := uniques.Borrow(tx, q.scope+w.UniqueKey)
 	if u.GetHolder() == c.Id {
 		uniques.Delete(tx, q.scope+w.UniqueKey)
 	}
+
 	windows.Delete(tx, idKey(c.Id))
 	return true, err
 }

@@ -17,6 +17,7 @@ func updateTask(tx *fsm.Tx, c *state.UpdateTask) (*state.Outcome, error) {
 	if finished(t.State) || leased(t) {
 		return nil, fsm.Errorf(fsm.Conflict, "cannot change task %d: it is %s", t.Id, stateName(t.State))
 	}
+
 	start := t.RunAt
 	if c.RunAt != nil || c.DelayMs != nil {
 		start = max(c.GetRunAt(), q.now+c.GetDelayMs())
@@ -24,6 +25,7 @@ func updateTask(tx *fsm.Tx, c *state.UpdateTask) (*state.Outcome, error) {
 	if start > q.now && t.ExpiresAt != 0 && t.ExpiresAt <= start {
 		return nil, fsm.Errorf(fsm.Conflict, "cannot change task %d: it would expire before that time", t.Id)
 	}
+
 	return outcome(t, q.place(t, change{event: state.Transition_UPDATED, by: ref.By, edit: func() {
 		t.Priority = *cmp.Or(c.Priority, &t.Priority)
 		if start > q.now || t.State != state.State_READY { // a ready task keeps the time since which it has waited
@@ -40,10 +42,12 @@ func (q *queue) replacedBy(n *state.NewTask) (*state.Task, error) {
 	if !n.Replace {
 		return nil, nil
 	}
+
 	holder, taken, err := q.holderOf(n.UniqueKey, q.now)
 	if !taken {
 		return nil, err
 	}
+
 	t, err := tasks.Borrow(q.r, idKey(holder))
 	if err != nil || !unfinished(t.GetState()) {
 		return nil, err
@@ -56,6 +60,7 @@ func (q *queue) checkGrowth(t *state.Task, n *state.NewTask) error {
 	if leased(t) {
 		return q.checkQuota(1)
 	}
+
 	_, maxBytes, err := q.quota()
 	if err != nil || newBody(n).SizeVT() <= int(t.BodyBytes) {
 		return err
@@ -82,6 +87,7 @@ func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
 		if t.BodyBytes > 0 {
 			bodies.Delete(q.tx, idKey(t.Id))
 		}
+
 		since := t.RunAt
 		t.Priority = n.Priority
 		t.Origin = n.Origin
@@ -92,6 +98,7 @@ func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
 		q.fill(t, n)
 		t.ChosenRunAt = t.RunAt
 		t.FromSqs = false
+
 		if len(q.Jobs) > 0 {
 			t.NewerThanJob = slices.Max(q.Jobs)
 		}

@@ -57,9 +57,11 @@ func (r *relay) add(queue, group string, policy state.Dependencies_Policy, paren
 		Name: fmt.Sprint(len(r.workflow.Members)), Queue: queue, Slot: slotFor(queue),
 		Task: &state.NewTask{Group: group, Dependencies: &state.Dependencies{OnFailure: policy}},
 	}
+
 	for _, p := range parents {
 		m.Parents = append(m.Parents, &state.MemberParent{Member: p})
 	}
+
 	r.workflow.Members = append(r.workflow.Members, m)
 }
 
@@ -85,6 +87,7 @@ func (r *relay) work(queue string, kill bool) bool {
 		token := &state.Token{Id: g.Id, Fence: g.Fence}
 		ref := &state.TaskRef{Id: g.Id}
 		info := relayed[state.TaskInfo](r, queues.OpGetTask, ref)
+
 		name := info.Task.Origin.Name
 		m := r.workflow.Members[slices.IndexFunc(r.workflow.Members, func(m *state.Member) bool { return m.Name == name })]
 		for i, want := range m.Parents {
@@ -94,6 +97,7 @@ func (r *relay) work(queue string, kill bool) bool {
 				r.t.Fatalf("task %s runs with the parent %v, want the result %d", name, p, want.Member)
 			}
 		}
+
 		if kill {
 			relayed[state.Outcome](r, queues.OpFail, &state.Fail{Token: token, Permanent: true, Error: "boom"})
 			relayed[state.Outcome](r, queues.OpRetry, ref)
@@ -103,6 +107,7 @@ func (r *relay) work(queue string, kill bool) bool {
 			r.Sweep()
 		}
 	}
+
 	return len(grants) > 0
 }
 
@@ -113,10 +118,12 @@ func (r *relay) finish() {
 			r.deliver(outbox.ChannelOf(string(key)), 100)
 		}
 	}
+
 	w := relayed[state.Workflow](r, workflows.OpGet, r.workflow.Ref)
 	if len(r.completed) != len(w.Members) || slices.ContainsFunc(w.Members, func(m *state.Member) bool { return m.State != state.State_COMPLETED }) {
 		r.t.Fatalf("got the completions %v and the workflow %v, want each task completed once", r.completed, w)
 	}
+
 	r.Now = fsm.Time(w.ExpiresAt)
 	r.Sweep()
 	it, err := fsm.NewView(r.Store().View(), queues.TypeID).Iter(nil, nil)
@@ -124,6 +131,7 @@ func (r *relay) finish() {
 		r.t.Fatal(err)
 	}
 	defer it.Close()
+
 	for it.Next() {
 		if !slices.Contains([]byte("cq\xE0\xE3"), it.Key()[0]) {
 			r.t.Errorf("got the row %q, want only counters, queues and the positions of channels", it.Key())
@@ -140,17 +148,20 @@ func TestAWorkflowCompletesWhateverTheOrderOfItsMessages(t *testing.T) {
 				parents := slices.DeleteFunc([]uint32{0, 1, 2, 3}[:i], func(uint32) bool { return random.IntN(2) == 0 })
 				r.add(anyOf(random, relayQueues...), anyOf(random, "g", ""), anyOf(random, state.Dependencies_FAIL, state.Dependencies_CONTINUE), parents...)
 			}
+
 			relayed[state.Submitted](r, workflows.OpSubmit, r.workflow)
 			for range 20 {
 				if keys := r.pending(); len(keys) > 0 {
 					r.deliver(outbox.ChannelOf(string(anyOf(random, keys...))), 1+random.IntN(4))
 				}
+
 				if action := random.IntN(3); action < 2 {
 					r.work(anyOf(random, relayQueues...), action == 0)
 				} else {
 					r.repeat(anyOf(random, r.delivered...))
 				}
 			}
+
 			r.finish()
 		})
 	}
@@ -164,12 +175,15 @@ func TestARedriveBeforeAllTasksHaveStartedDoesNotBlockAGroup(t *testing.T) {
 	r.add("b", "", state.Dependencies_FAIL, 0)
 	r.add("a", "g", state.Dependencies_FAIL, 1)
 	relayed[state.Submitted](r, workflows.OpSubmit, r.workflow)
+
 	for _, hop := range []string{"wa", "wb", "aw", "bw", "wa"} {
 		r.deliver(&state.Cursor{Source: slotFor(hop[:1]), Target: slotFor(hop[1:])}, 100)
 	}
+
 	if !r.work("a", true) {
 		t.Fatal("got no task, want the first")
 	}
+
 	r.deliver(&state.Cursor{Source: slotFor("a"), Target: slotFor("b")}, 100)
 	r.finish()
 }

@@ -38,6 +38,7 @@ func (q *TouchRequest) Decode(b []byte) error {
 		d.Fail()
 		n = 0
 	}
+
 	q.Uses = make([]Use, n)
 	for i := range q.Uses {
 		q.Uses[i] = Use{decodeKey(&d), fsm.Time(d.Varint())}
@@ -52,10 +53,12 @@ func touch(tx *fsm.Tx, q *TouchRequest) (*Count, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		at := min(u.At, tx.Now())
 		if r == nil || at <= r.seen || tx.Now() >= r.accessEnd() {
 			continue
 		}
+
 		r.divide()
 		r.seen = at
 		r.access.forget(tx.Now())
@@ -63,6 +66,7 @@ func touch(tx *fsm.Tx, q *TouchRequest) (*Count, error) {
 		r.put(tx, u.Session)
 		c.N++
 	}
+
 	return &c, nil
 }
 
@@ -89,6 +93,7 @@ func (q *RotateRequest) Append(dst []byte) []byte {
 	if q.Family == (Hash{}) {
 		return dst
 	}
+
 	dst = appendSealed(append(append(dst, q.Family[:]...), q.Refresh[:]...), q.Profile)
 	return binary.LittleEndian.AppendUint64(dst, q.Device)
 }
@@ -98,6 +103,7 @@ func (q *RotateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	q.Session, q.Token, q.Access = decodeKey(&d), decodeHash(&d), decodeHash(&d)
 	q.Proved = d.Byte() == 1
+
 	if len(d.Rest()) > 0 {
 		q.Family, q.Refresh, q.Profile = decodeHash(&d), decodeHash(&d), decodeSealed(&d, MaxProfile)
 		q.Device = d.Uint64()
@@ -113,32 +119,39 @@ func rotate(tx *fsm.Tx, q *RotateRequest) (*RefreshResult, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	now := tx.Now()
 	if r == nil {
 		return &RefreshResult{Verdict: UnknownToken}, nil
 	}
+
 	switch verdict := r.judge(&q.Token, now); {
 	case verdict != Valid && verdict != StepUp:
 		return &RefreshResult{Verdict: verdict}, nil
 	case find(r.access.current, &q.Token) == nil: // tokens in their grace period can be used but not exchanged
 		return &RefreshResult{Verdict: RotatedAway}, nil
 	}
+
 	if q.Device != 0 && q.Device != r.device {
 		if err := r.moveTo(tx, q.Session, q.Device); err != nil {
 			return nil, err
 		}
 	}
+
 	r.divide()
 	next := *find(r.access.current, &q.Token)
+
 	next.Hash = q.Access
 	if q.Family != (Hash{}) && r.refreshUntil != 0 {
 		r.replaced = append(r.replaced, proofOf(&r.family))
 		r.family = q.Family
 		r.refresh = ring{current: []token{{Hash: q.Refresh, line: next.line}}}
 	}
+
 	if len(q.Profile) > 0 {
 		r.profile = append([]byte(nil), q.Profile...)
 	}
+
 	r.retireAccess(now, func(*token) bool { return true })
 	r.flagged = r.flagged && !q.Proved
 	r.access = ring{current: []token{next}}
@@ -156,11 +169,13 @@ func (r *row) moveTo(tx *fsm.Tx, k Key, device uint64) error {
 	if err != nil {
 		return err
 	}
+
 	for i := range u.live {
 		if u.live[i].number == k.Number {
 			u.live[i].device = device
 		}
 	}
+
 	r.device = device
 	u.put(tx, k.User)
 	return nil
@@ -228,10 +243,12 @@ func attributesOf(r interface {
 	if !has {
 		return attributes{}, nil
 	}
+
 	stored, err := r.Row(k.under(prefixAttributes), decodeAttributes)
 	if err != nil {
 		return attributes{}, fmt.Errorf("read attributes: %w", err)
 	}
+
 	a, _ := stored.(*attributes)
 	if a == nil {
 		return attributes{}, fmt.Errorf("%w: the attributes of session %x are not stored", fsm.ErrCorrupt, k.Append(nil))
@@ -247,6 +264,7 @@ func setAttributes(tx *fsm.Tx, q *SetAttributesRequest) (*Version, error) {
 	if r == nil {
 		return nil, errEnded
 	}
+
 	old, err := attributesOf(tx, q.Session, r.attributes)
 	if err != nil {
 		return nil, err
@@ -254,11 +272,13 @@ func setAttributes(tx *fsm.Tx, q *SetAttributesRequest) (*Version, error) {
 	if old.version != q.Version {
 		return nil, fsm.Errorf(fsm.Conflict, "the attributes are at version %d, not %d", old.version, q.Version)
 	}
+
 	tx.PutRow(q.Session.under(prefixAttributes), &attributes{old.version + 1, append([]byte(nil), q.Sealed...)})
 	if !r.attributes {
 		r.attributes = true
 		r.put(tx, q.Session)
 	}
+
 	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
 	return &Version{old.version + 1}, nil
 }
@@ -306,15 +326,18 @@ func mark(tx *fsm.Tx, q *MarkRequest) (*Done, error) {
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
+
 	r.emit(tx, Event{Kind: EventMarked, Session: q.Session, Mark: q.Sign})
 	if q.Act == EndSession {
 		return &Done{true}, end(tx, q.Session, r, Suspicious)
 	}
+
 	r.flagged = true
 	r.stepUp = r.stepUp || q.Act == AskAgain
 	if len(q.Profile) > 0 {
 		r.profile = append([]byte(nil), q.Profile...)
 	}
+
 	r.put(tx, q.Session)
 	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
 	return &Done{true}, nil
@@ -347,10 +370,12 @@ func amend(tx *fsm.Tx, q *AmendRequest) (*Done, error) {
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
+
 	r.flagged = r.flagged && !q.Unflag
 	if len(q.Profile) > 0 {
 		r.profile = append([]byte(nil), q.Profile...)
 	}
+
 	r.put(tx, q.Session)
 	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
 	return &Done{true}, nil
@@ -362,6 +387,7 @@ func requireStepUp(tx *fsm.Tx, q *GetRequest) (*Done, error) {
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
+
 	r.stepUp = true
 	r.put(tx, q.Session)
 	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})

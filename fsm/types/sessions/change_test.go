@@ -12,32 +12,38 @@ func TestAttributesChangeOnlyFromTheCurrentVersion(t *testing.T) {
 	set := func(version uint64, text string) fsm.Result {
 		return s.do(OpSetAttributes, &SetAttributesRequest{l.Key, version, []byte(text)})
 	}
+
 	s.refused(set(1, "of nothing"), fsm.Conflict)
 	if v := into[Version](s, set(0, "one")).V; v != 1 {
 		t.Errorf("version %d, want 1", v)
 	}
+
 	s.emitted(Event{Kind: EventChanged, Session: l.Key})
 	s.refused(set(0, "by one who saw nothing"), fsm.Conflict)
 	s.emitted()
 	if v := into[Version](s, set(1, "two")).V; v != 2 {
 		t.Errorf("version %d, want 2", v)
 	}
+
 	s.refused(set(1, "by one who is late"), fsm.Conflict)
 	s.refused(set(3, "by one who guesses"), fsm.Conflict)
 	if i := s.get(l.Key); i.Version != 2 || string(i.Attributes) != "two" {
 		t.Errorf("version %d is %q, want version 2, \"two\"", i.Version, i.Attributes)
 	}
+
 	if v := into[Version](s, set(2, "")).V; v != 3 { // empty attributes also have a version
 		t.Errorf("version %d, want 3", v)
 	}
 	if i := s.get(l.Key); i.Version != 3 || len(i.Attributes) != 0 {
 		t.Errorf("version %d is %q, want version 3, empty", i.Version, i.Attributes)
 	}
+
 	s.revoke(LoggedOut, l)
 	s.refused(set(3, "after the end"), fsm.NotFound)
 	if n := s.keys()[prefixAttributes]; n != 0 {
 		t.Errorf("attributes are left after the session ended")
 	}
+
 	s.check()
 }
 
@@ -46,6 +52,7 @@ func TestAttributesOfExpiredSessionCannotBeChanged(t *testing.T) {
 	l := s.create("ada", func(q *CreateRequest) { q.Attributes = []byte("one") })
 	s.now += fsm.Time(30 * minute)
 	s.refused(s.do(OpSetAttributes, &SetAttributesRequest{l.Key, 1, []byte("two")}), fsm.NotFound)
+
 	i := into[Info](s, s.query(OpValidate, &ValidateRequest{Session: l.Key, Token: l.access, Attributes: true}))
 	if i.Verdict != IdleTooLong || len(i.Attributes) != 0 {
 		t.Errorf("got %+v, want IdleTooLong without attributes", i)
@@ -112,21 +119,26 @@ func TestAmendRemovesTheFlagButNotTheStepUp(t *testing.T) {
 		q.Session = l.Key
 		return into[Done](s, s.do(OpAmend, &q)).Found
 	}
+
 	s.do(OpMark, &MarkRequest{Session: l.Key, Sign: DeviceChanged, Act: AskAgain, Profile: []byte("elsewhere")})
 	if !amend(AmendRequest{Profile: []byte("two addresses")}) {
 		t.Error("not found")
 	}
+
 	if i := s.get(l.Key); !i.Flagged || string(i.Profile) != "two addresses" {
 		t.Errorf("after a change of the profile: %+v", i)
 	}
+
 	amend(AmendRequest{Unflag: true})
 	s.emitted(Event{Kind: EventChanged, Session: l.Key})
 	if i := s.get(l.Key); i.Flagged || !i.StepUp || string(i.Profile) != "two addresses" {
 		t.Errorf("after the flag was removed: %+v", i)
 	}
+
 	s.revoke(LoggedOut, l)
 	if amend(AmendRequest{Unflag: true}) {
 		t.Error("amend found a session that has ended")
 	}
+
 	s.check()
 }

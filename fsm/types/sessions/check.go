@@ -24,18 +24,22 @@ func check(r kv.Reader, now fsm.Time) error {
 	if err != nil {
 		return err
 	}
+
 	stored, err := v.Row([]byte(keyCounts), decodeCounts)
 	if err != nil {
 		return err
 	}
+
 	applied, err := fsm.ReadApplied(r)
 	if err != nil {
 		return err
 	}
+
 	// After a split, only the sum over all shards agrees.
 	if c, _ := stored.(*counts); applied.Half.Index == 0 && cmp.Or(c, &counts{}).active != active {
 		return fmt.Errorf("%v sessions are stored, but %v are counted", active, stored)
 	}
+
 	isLive := make(map[Key]bool)
 	isEnded := make(map[Key]bool)
 	err = each(v, prefixUser, func(key, value []byte) error {
@@ -46,6 +50,7 @@ func check(r kv.Reader, now fsm.Time) error {
 	if err != nil {
 		return err
 	}
+
 	for _, part := range [...]struct {
 		prefix byte
 		listed map[Key]bool
@@ -55,6 +60,7 @@ func check(r kv.Reader, now fsm.Time) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -64,16 +70,19 @@ func checkUser(k UserKey, value []byte, isLive, isEnded map[Key]bool) error {
 	if err != nil {
 		return err
 	}
+
 	u := stored.(*user)
 	if n := len(u.live); n > MaxSessions || n+len(u.ended) == 0 || len(u.ended) > maxEnded {
 		return fmt.Errorf("%d live and %d ended sessions are listed", n, len(u.ended))
 	}
+
 	for i, e := range u.live {
 		if i > 0 && e.number <= u.live[i-1].number {
 			return fmt.Errorf("session %d is listed after %d", e.number, u.live[i-1].number)
 		}
 		isLive[Key{k, e.number}] = true
 	}
+
 	for _, number := range u.ended {
 		isEnded[Key{k, number}] = true
 	}
@@ -104,6 +113,7 @@ func each(v *fsm.View, prefix byte, do func(key, value []byte) error) error {
 		return err
 	}
 	defer it.Close()
+
 	for it.Next() {
 		if err := do(it.Key()[1:], it.Value()); err != nil {
 			return fmt.Errorf("%c %x: %w", prefix, it.Key()[1:], err)

@@ -13,16 +13,19 @@ func TestCheckFindsMissingAndSuperfluousKeys(t *testing.T) {
 	s.create("bob", remembered)
 	s.revoke(LoggedOut, s.create("ada", nil))
 	s.check()
+
 	for k := range s.kept.Keys {
 		if k[0] != TypeID || k[1] == prefixAttributes { // a session may have no attributes
 			continue
 		}
+
 		broken := s.kept.Clone()
 		delete(broken.Keys, k)
 		if Type().Check(broken.View(), s.now) == nil {
 			t.Errorf("check does not notice that a key with prefix %c is missing", k[1])
 		}
 	}
+
 	stray := Key{l.User, l.Number + 1}
 	for name, key := range map[string][]byte{
 		"a session": stray.under(prefixSession), "an ended session": stray.under(prefixEnded), "attributes": stray.under(prefixAttributes),
@@ -34,11 +37,13 @@ func TestCheckFindsMissingAndSuperfluousKeys(t *testing.T) {
 		if key[0] == prefixUser {
 			whole = append([]byte{TypeID}, l.User.under(prefixUser)...)
 		}
+
 		broken.Keys[string(full)] = s.kept.Keys[string(whole)]
 		if Type().Check(broken.View(), s.now) == nil {
 			t.Errorf("check does not notice a superfluous key: %s", name)
 		}
 	}
+
 	twice := (&user{live: []entry{{l.Number, 0}, {l.Number, 0}}}).Append(nil)
 	broken := s.kept.Clone()
 	broken.Keys[string(append([]byte{TypeID}, l.User.under(prefixUser)...))] = twice

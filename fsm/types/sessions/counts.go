@@ -21,6 +21,7 @@ func (c *counts) each(f func(*uint64)) {
 		f(&c.active[1+i])
 		f(&c.created[1+i])
 	}
+
 	for i := range c.ended[1:] {
 		f(&c.ended[1+i])
 	}
@@ -47,10 +48,12 @@ func changeCounts(tx *fsm.Tx, change func(*counts)) error {
 	if err != nil {
 		return fmt.Errorf("read session counts: %w", err)
 	}
+
 	c, _ := stored.(*counts)
 	if c == nil {
 		c = new(counts)
 	}
+
 	change(c)
 	tx.PutRow([]byte(keyCounts), c)
 	return nil

@@ -54,6 +54,7 @@ func (q *CreateRequest) Append(dst []byte) []byte {
 	dst = binary.LittleEndian.AppendUint64(dst, q.Login)
 	dst = appendSealed(appendSealed(dst, q.Profile), q.Attributes)
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, uint64(q.Sessions)), uint64(q.Devices))
+
 	if q.RefreshLife > 0 {
 		dst = appendMillis(dst, q.RefreshLife)
 		dst = append(append(dst, q.Family[:]...), q.Refresh[:]...)
@@ -76,6 +77,7 @@ func (q *CreateRequest) Decode(b []byte) error {
 	q.Device, q.Login = d.Uint64(), d.Uint64()
 	q.Profile, q.Attributes = decodeSealed(&d, MaxProfile), decodeSealed(&d, MaxAttributes)
 	q.Sessions, q.Devices = d.Uint32(), d.Uint32()
+
 	if bits&createRefresh != 0 {
 		q.RefreshLife = decodeMillis(&d)
 		q.Family, q.Refresh = decodeHash(&d), decodeHash(&d)
@@ -83,6 +85,7 @@ func (q *CreateRequest) Decode(b []byte) error {
 			d.Fail()
 		}
 	}
+
 	if bits >= createUnused || q.Kind < Web || q.Kind > kinds || q.Life == 0 {
 		d.Fail()
 	}
@@ -117,41 +120,50 @@ func create(tx *fsm.Tx, q *CreateRequest) (*CreateResult, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	leaving, err := admit(tx, u, q)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, l := range leaving {
 		if err := finish(tx, u, l.key, l.row, l.reason); err != nil {
 			return nil, err
 		}
 	}
+
 	now := tx.Now()
 	k := Key{q.User, number(tx)}
+
 	r := &row{
 		kind: q.Kind, created: now, seen: now, idle: q.Idle, life: q.Life, until: now + fsm.Time(q.Life), issued: now,
 		lines: 1, guest: q.Guest, device: q.Device, login: q.Login, profile: append([]byte(nil), q.Profile...),
 	}
+
 	r.access.give(q.Access, r.lines)
 	if q.RefreshLife > 0 {
 		r.refreshUntil = now + fsm.Time(q.RefreshLife)
 		r.family = q.Family
 		r.refresh.give(q.Refresh, r.lines)
 	}
+
 	r.attributes = len(q.Attributes) > 0
 	r.put(tx, k)
 	tx.ExpireAt(k.under(prefixSession), sweepAt(tx, r.end()))
 	if r.attributes {
 		tx.PutRow(k.under(prefixAttributes), &attributes{1, append([]byte(nil), q.Attributes...)})
 	}
+
 	u.live = append(u.live, entry{k.Number, q.Device})
 	u.put(tx, q.User)
+
 	if err := changeCounts(tx, func(c *counts) {
 		c.active[q.Kind]++
 		c.created[q.Kind]++
 	}); err != nil {
 		return nil, err
 	}
+
 	r.emit(tx, Event{Kind: EventCreated, Session: k})
 	evicted := 0
 	for _, l := range leaving {
@@ -183,6 +195,7 @@ func admit(tx *fsm.Tx, u *user, q *CreateRequest) ([]leaver, error) {
 	if len(u.excess(q.Device, sessions, devices)) == 0 {
 		return nil, nil
 	}
+
 	var leaving []leaver
 	var alive user
 	rows := make(map[uint64]*row, len(u.live))
@@ -192,13 +205,16 @@ func admit(tx *fsm.Tx, u *user, q *CreateRequest) ([]leaver, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		if reason := r.over(tx.Now()); reason != 0 {
 			leaving = append(leaving, leaver{k, r, reason})
 			continue
 		}
+
 		rows[e.number] = r
 		alive.live = append(alive.live, e)
 	}
+
 	var excess []uint64
 	for _, limit := range [...]struct {
 		sessions, devices int
@@ -216,9 +232,11 @@ func admit(tx *fsm.Tx, u *user, q *CreateRequest) ([]leaver, error) {
 		}
 		excess = append(excess, counted.excess(q.Device, limit.sessions, limit.devices)...)
 	}
+
 	if len(excess) > 0 && !q.Evict {
 		return nil, fsm.Errorf(fsm.Exhausted, "the user has %d sessions, and these or their devices are as many as allowed: end one first", len(alive.live))
 	}
+
 	for _, n := range excess {
 		leaving = append(leaving, leaver{Key{q.User, n}, rows[n], Evicted})
 	}

@@ -18,18 +18,22 @@ func TestCreateStoresTheRequestedSession(t *testing.T) {
 		q.Device = 9
 		q.Attributes = []byte("attributes")
 	})
+
 	s.emitted(Event{Kind: EventCreated, Session: l.Key})
 	if l.User != keyOf("ada") || l.until != s.now+fsm.Time(hour) || l.refreshUntil != s.now+fsm.Time(30*day) {
 		t.Errorf("got %+v", l)
 	}
+
 	i := s.get(l.Key)
 	if i.Verdict != Valid || i.Kind != Mobile || i.Login != 5 || string(i.Profile) != "sealed ada" || i.Created != s.now ||
 		i.Seen != s.now || i.Until != l.until || i.RefreshUntil != l.refreshUntil || i.Flagged || i.StepUp {
 		t.Errorf("get returns %+v", i)
 	}
+
 	if i.Version != 1 || string(i.Attributes) != "attributes" {
 		t.Errorf("attributes %q at version %d", i.Attributes, i.Version)
 	}
+
 	s.check()
 }
 
@@ -39,6 +43,7 @@ func TestSessionsOfOneEntryHaveAscendingNumbers(t *testing.T) {
 	for range 3 {
 		calls = append(calls, call(OpCreate, s.request("ada", nil)))
 	}
+
 	out := s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: calls[:2]}, {Calls: calls[2:]}}})
 	last := uint64(0)
 	for _, f := range out.Frames {
@@ -50,9 +55,11 @@ func TestSessionsOfOneEntryHaveAscendingNumbers(t *testing.T) {
 			}
 		}
 	}
+
 	if n := len(s.list("ada")); n != 3 {
 		t.Errorf("%d sessions, want 3", n)
 	}
+
 	s.check()
 }
 
@@ -88,6 +95,7 @@ func TestSessionsBeyondTheLimitsAreEvicted(t *testing.T) {
 		"both limits, by one device":        {[]uint64{1, 2, 1}, 3, 3, 2, []int{0, 2}},
 		"both limits, and one more":         {[]uint64{1, 2, 2, 2}, 3, 3, 2, []int{0, 1}},
 	}
+
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
@@ -138,10 +146,12 @@ func TestExpiredSessionsMakeRoomFirst(t *testing.T) {
 			short := s.create("ada", func(q *CreateRequest) { q.Idle, q.Life = 0, minute })
 			s.now += fsm.Time(minute)
 			q := s.request("ada", limited(0, 3, 0, evict))
+
 			r := into[CreateResult](s, s.do(OpCreate, q))
 			if r.Evicted != 0 {
 				t.Errorf("%d sessions were evicted, want 0", r.Evicted)
 			}
+
 			s.emitted(Event{Kind: EventEnded, Session: idle.Key, Reason: Idle},
 				Event{Kind: EventEnded, Session: short.Key, Reason: Expired}, Event{Kind: EventCreated, Session: r.Session})
 			s.lists("ada", oldest, &login{Key: r.Session})
@@ -158,18 +168,22 @@ func TestUserHasAtMostMaxSessions(t *testing.T) {
 	for range MaxSessions {
 		calls = append(calls, call(OpCreate, s.request("ada", func(q *CreateRequest) { q.Sessions = MaxSessions + 5 })))
 	}
+
 	for len(calls) > 0 {
 		n := min(len(calls), fsm.MaxOps)
 		s.entry(fsm.Entry{Frames: []fsm.Frame{{Calls: calls[:n]}}})
 		calls = calls[n:]
 	}
+
 	for _, sessions := range []uint32{0, MaxSessions, MaxSessions + 5} {
 		s.refused(s.do(OpCreate, s.request("ada", func(q *CreateRequest) { q.Sessions = sessions })), fsm.Exhausted)
 	}
+
 	s.create("ada", func(q *CreateRequest) { q.Evict = true })
 	if n := len(s.list("ada")); n != MaxSessions {
 		t.Errorf("%d sessions, want %d", n, MaxSessions)
 	}
+
 	s.check()
 }
 
@@ -184,6 +198,7 @@ func TestInvalidCreateRequestsAreNotDecoded(t *testing.T) {
 		"much profile":    func(q *CreateRequest) { q.Profile = make([]byte, MaxProfile+1) },
 		"many attributes": func(q *CreateRequest) { q.Attributes = make([]byte, MaxAttributes+1) },
 	}
+
 	for name, change := range tests {
 		q := newShard(t).request("ada", change)
 		if err := new(CreateRequest).Decode(q.Append(nil)); !errors.Is(err, wire.ErrCorrupt) {

@@ -103,9 +103,11 @@ func codecs() map[string]codec {
 			"dead":  &saved{dead: true, until: epoch},
 		}),
 	}
+
 	for kind, c := range requests() {
 		codecs[kind] = c
 	}
+
 	for kind, c := range answers() {
 		codecs[kind] = c
 	}
@@ -201,6 +203,7 @@ func TestKeysDoNotChange(t *testing.T) {
 	} {
 		got = append(got, hex.EncodeToString(key))
 	}
+
 	fsmtest.GoldenFile(t, "keys.hex", strings.Join(got, "\n")+"\n")
 	if k := DecodeKey(sampleKey.Append(nil)); k != sampleKey {
 		t.Errorf("%+v is decoded as %+v", sampleKey, k)
@@ -237,6 +240,7 @@ func TestInvalidRequestsAreNotDecoded(t *testing.T) {
 		"much profile":        {&MarkRequest{Sign: Burst, Act: Flag, Profile: make([]byte, MaxProfile+1)}, &MarkRequest{}},
 		"much content, saved": {&SaveRequest{Sealed: make([]byte, MaxSaved+1)}, &SaveRequest{}},
 	}
+
 	for name, test := range tests {
 		if err := test.into.Decode(test.q.Append(nil)); !errors.Is(err, wire.ErrCorrupt) {
 			t.Errorf("%s: got error %v, want ErrCorrupt", name, err)

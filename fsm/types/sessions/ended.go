@@ -43,6 +43,7 @@ func (e *ended) append(dst []byte) []byte {
 	dst = appendTime(dst, e.at, e.created)
 	dst = append(dst, e.proof[:]...)
 	dst = appendSealed(dst, e.profile)
+
 	if len(e.others) > 0 {
 		dst = appendProofs(dst, e.others)
 	}
@@ -61,16 +62,19 @@ func decodeEnded(b []byte) (e ended, err error) {
 	e.seen, e.at = decodeTime(&d, e.created), decodeTime(&d, e.created)
 	copy(e.proof[:], d.Bytes(len(e.proof)))
 	e.profile = decodeSealed(&d, MaxProfile)
+
 	if head&endedOthers != 0 {
 		if e.others = decodeProofs(&d); len(e.others) == 0 {
 			d.Fail()
 		}
 	}
+
 	if head&endedLogin != 0 {
 		if e.login = d.Uint64(); e.login == 0 {
 			d.Fail()
 		}
 	}
+
 	if e.kind < Web || e.kind > kinds || e.reason < LoggedOut || e.reason > reasons {
 		d.Fail()
 	}
@@ -84,6 +88,7 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	if r.attributes {
 		tx.DeleteRow(k.under(prefixAttributes))
 	}
+
 	u.removeLive(k.Number)
 	if err := changeCounts(tx, func(c *counts) {
 		c.active[r.kind]--
@@ -91,6 +96,7 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	}); err != nil {
 		return err
 	}
+
 	r.emit(tx, Event{Kind: EventEnded, Session: k, Reason: reason})
 	if err := notify(tx, k, r, reason); err != nil {
 		return err
@@ -98,26 +104,31 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	if reason == Erased {
 		return nil
 	}
+
 	e := ended{kind: r.kind, reason: reason, created: r.created, seen: r.seen, at: tx.Now(), profile: r.profile}
 	if tx.Level() >= fsm.RulesLevel {
 		e.login = r.login
 		e.lapsed = !r.guest && (reason == Idle || reason == Expired || reason == Evicted)
 	}
+
 	if reason == Evicted && inject.On(inject.WrongReason) {
 		e.reason = Revoked
 	}
 	if n := len(r.access.current); n > 0 {
 		e.proof = proofOf(&r.access.current[n-1].Hash)
 	}
+
 	r.divide()
 	e.others = r.proofs()
 	key := k.under(prefixEnded)
 	tx.Set(key, e.append(nil))
 	tx.ExpireAt(key, sweepAt(tx, tx.Now()+keepEnded))
+
 	if len(u.ended) >= maxEnded {
 		tx.Delete(Key{k.User, u.ended[0]}.under(prefixEnded))
 		u.ended = u.ended[1:]
 	}
+
 	u.ended = append(u.ended, k.Number)
 	return nil
 }
@@ -160,19 +171,23 @@ func sweepSession(tx *fsm.Tx, k Key) error {
 	if err != nil || stored == nil {
 		return err
 	}
+
 	r := stored.(*row)
 	reason := r.over(tx.Now())
 	if reason == 0 {
 		tx.ExpireAt(k.under(prefixSession), sweepAt(tx, r.end()))
 		return nil
 	}
+
 	u, err := loadUser(tx, k.User)
 	if err != nil {
 		return err
 	}
+
 	if err := finish(tx, u, k, r, reason); err != nil {
 		return err
 	}
+
 	u.put(tx, k.User)
 	return nil
 }
@@ -185,20 +200,24 @@ func sweepEnded(tx *fsm.Tx, key []byte) error {
 	if err != nil {
 		return err
 	}
+
 	e, err := decodeEnded(b)
 	if err != nil {
 		return err
 	}
+
 	if end := e.at + keepEnded; end > tx.Now() {
 		tx.ExpireAt(key, sweepAt(tx, end))
 		return nil
 	}
+
 	k := DecodeKey(key[1:])
 	tx.Delete(key)
 	u, err := loadUser(tx, k.User)
 	if err != nil {
 		return err
 	}
+
 	u.removeEnded(k.Number)
 	u.put(tx, k.User)
 	return nil

@@ -59,6 +59,7 @@ func IsEnd(e fsm.Event) bool { return e.Type == TypeID && e.Body[0] == byte(Even
 func DecodeEvent(b []byte) (e Event, err error) {
 	d := wire.NewDecoder(b)
 	e.Kind, e.Session = EventKind(d.Byte()), decodeKey(&d)
+
 	e.Reason, e.Mark = Reason(d.Byte()), Sign(d.Byte())
 	if e.Mark&eventProfile != 0 {
 		e.Mark &^= eventProfile

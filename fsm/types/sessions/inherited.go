@@ -16,12 +16,14 @@ func (r *row) divide() {
 	if r.lines > 0 {
 		return
 	}
+
 	r.lines = 1
 	for _, half := range [...][]token{r.access.current, r.access.exchanged, r.refresh.current, r.refresh.exchanged} {
 		for i := range half {
 			half[i].line = 1
 		}
 	}
+
 	for i := range r.access.exchanged {
 		r.replaced = append(r.replaced, proofOf(&r.access.exchanged[i].Hash))
 	}
@@ -34,6 +36,7 @@ func (r *ring) appendWithoutLines(dst []byte, base fsm.Time) []byte {
 			dst = append(dst, half[i].Hash[:]...)
 		}
 	}
+
 	if len(r.exchanged) > 0 { // all were replaced at the same time, which is stored once
 		dst = appendTime(dst, r.exchanged[0].end-fsm.Time(Grace), base)
 	}
@@ -59,6 +62,7 @@ func decodeTokensWithoutLines(d *wire.Decoder, n int) []token {
 	if d.Bad() || n == 0 {
 		return nil
 	}
+
 	list := make([]token, n)
 	for i := range list {
 		list[i].Hash = decodeHash(d)

@@ -11,11 +11,13 @@ func (s *shard) inherit() *login {
 	s.t.Helper()
 	l := s.create("ada", remembered)
 	s.sync()
+
 	key := string(append([]byte{TypeID}, l.under(prefixSession)...))
 	stored, err := decodeRow(s.kept.Keys[key])
 	if err != nil {
 		s.t.Fatalf("decode: %v", err)
 	}
+
 	stored.(*row).lines = 0
 	s.kept.Keys[key], s.stored.Keys[key] = stored.Append(nil), stored.Append(nil)
 	s.machine = s.open(s.reg, s.kept)
@@ -32,10 +34,12 @@ func TestASessionWithoutLinesStaysValid(t *testing.T) {
 		s.verdict(l, l.access, Valid)
 		s.now++
 		use(s, l)
+
 		s.now += fsm.Time(Grace)
 		if got := s.refresh(l, l.refresh).Verdict; got != Valid {
 			t.Errorf("after a %s: got verdict %d, want %d", name, got, Valid)
 		}
+
 		s.verdict(l, l.access, Valid)
 		s.check()
 	}

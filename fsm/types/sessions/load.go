@@ -26,6 +26,7 @@ func keySize(prefix byte) (size int, hasSlot bool) {
 	case prefixNotice:
 		return 8 + 1 + 8, false
 	}
+
 	return -1, false
 }
 
@@ -46,6 +47,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	if size, _ := keySize(key[0]); len(key) != 1+size {
 		return message.ErrKey
 	}
+
 	switch key[0] {
 	case prefixSession:
 		r, err := decodeRow(value)
@@ -72,6 +74,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	case prefixOutboxes:
 		return loadOutboxes(tx, from, value)
 	}
+
 	return nil
 }
 
@@ -81,6 +84,7 @@ func loadCounts(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 	if err != nil || !from.Heir {
 		return err
 	}
+
 	return changeCounts(tx, func(c *counts) {
 		for kind, n := range source.(*counts).created {
 			c.created[kind] += n
@@ -109,14 +113,17 @@ func loadOutboxes(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 	if err != nil {
 		return err
 	}
+
 	for _, source := range all.List {
 		if source.Subscription == nil {
 			return fmt.Errorf("%w: outbox without a receiver", fsm.ErrCorrupt)
 		}
+
 		err := changeOutbox(tx, source.Subscription.Receiver, func(o *pb.Outbox) {
 			if o.Subscription = source.Subscription; !from.Heir {
 				return
 			}
+
 			o.Delivered += source.Delivered
 			o.Failures += source.Failures
 			o.Dropped += source.Dropped
@@ -129,6 +136,7 @@ func loadOutboxes(tx *fsm.Tx, from fsm.Origin, value []byte) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -138,12 +146,14 @@ func changeOutbox(tx *fsm.Tx, receiver uint64, change func(*pb.Outbox)) error {
 	if err != nil {
 		return err
 	}
+
 	all = cmp.Or(all, &pb.Outboxes{})
 	o := OutboxOf(all, receiver)
 	if o == nil {
 		o = &pb.Outbox{Subscription: &pb.Subscription{Receiver: receiver}, Fresh: &pb.NoticeQueue{}, Retries: &pb.NoticeQueue{}}
 		all.List = append(all.List, o)
 	}
+
 	change(o)
 	outboxes.Keep(tx, "", all)
 	return nil

@@ -15,22 +15,26 @@ func TestMovedSessionsKeepTheirCountsAndNotices(t *testing.T) {
 		kit := newShard(t)
 		random := rand.New(rand.NewPCG(1, 1))
 		receivers := protoRequest{&pb.Subscriptions{Version: 2, List: []*pb.Subscription{{Receiver: 1, Reasons: 1 << Evicted, MaxBacklog: 100}}}}
+
 		live := make(map[UserKey]Key)
 		evicted := make(map[Key]int)
 		return func(c messagetest.Cluster) {
 			for _, s := range c {
 				s.Call(OpSubscribe, receivers.Append(nil))
 			}
+
 			for range 8 {
 				user := NewUserKey(uint16(random.IntN(12)*5500), "ann")
 				q := kit.request("", func(q *CreateRequest) { q.User, q.Sessions, q.Evict, q.Attributes = user, 1, true, []byte("a") })
 				if old, ok := live[user]; ok {
 					evicted[old] = 1
 				}
+
 				s := c.At(user.Slot())
 				live[user] = into[CreateResult](kit, s.Call(OpCreate, q.Append(nil))).Session
 				s.Call(OpSave, (&SaveRequest{Token: Hash{user[0], user[1]}, Until: s.Now + 1000}).Append(nil))
 			}
+
 			var got [3]uint64
 			noticed := make(map[Key]int)
 			for _, s := range c {
@@ -40,16 +44,19 @@ func TestMovedSessionsKeepTheirCountsAndNotices(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				for _, notice := range batch.Notices {
 					noticed[DecodeKey(notice.Session)]++
 				}
 			}
+
 			if want := [3]uint64{uint64(len(live)), uint64(len(evicted)), uint64(len(live) + len(evicted))}; got != want {
 				t.Errorf("got %v active, evicted and created sessions, want %v", got, want)
 			}
 			if !maps.Equal(noticed, evicted) {
 				t.Errorf("got notices for %v, want %v", noticed, evicted)
 			}
+
 			later := c.Restore(1)
 			later[0].Call(OpSubscribe, protoRequest{&pb.Subscriptions{Version: 3}}.Append(nil))
 			later.Pass(fsm.Time(MaxLife))

@@ -65,6 +65,7 @@ func logout(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read session: %w", err)
 	}
+
 	if stored == nil {
 		i, err := past(tx, &ValidateRequest{Session: q.Session, Token: q.Token})
 		if err != nil {
@@ -75,11 +76,13 @@ func logout(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 		}
 		return &LogoutResult{Verdict: i.Verdict}, nil
 	}
+
 	r := stored.(*row)
 	result := &LogoutResult{Verdict: r.judge(&q.Token, tx.Now())}
 	if result.Verdict == RotatedAway || (r.refreshUntil != 0 && same(&r.family, &q.Token)) {
 		result.Verdict = Valid // any token that the session has issued may end it
 	}
+
 	var ended *Count
 	switch {
 	case result.Verdict == UnknownToken || result.Verdict == RotatedAway:
@@ -91,9 +94,11 @@ func logout(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 	default:
 		ended, err = revoke(tx, &RevokeRequest{Reason: LoggedOut, Sessions: []Key{q.Session}})
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	result.Ended = *ended
 	return result, nil
 }
@@ -105,22 +110,27 @@ func logoutOthers(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	result := &LogoutResult{Verdict: Ended}
 	others := &RevokeUserRequest{User: q.Session.User, Reason: LoggedOut}
+
 	if q.Scope == WholeLogin {
 		if others.Login = e.login; e.login == 0 {
 			return result, nil
 		}
 	}
+
 	if !e.lapsed {
 		return result, checkNoneActive(tx, others)
 	}
+
 	e.lapsed = false
 	tx.Set(q.Session.under(prefixEnded), e.append(nil))
 	ended, err := revokeUser(tx, others)
 	if err != nil {
 		return nil, err
 	}
+
 	result.Ended = *ended
 	return result, nil
 }
@@ -131,6 +141,7 @@ func checkNoneActive(tx *fsm.Tx, q *RevokeUserRequest) error {
 	if err != nil {
 		return err
 	}
+
 	for _, e := range u.live {
 		r, err := listed(tx, Key{q.User, e.number})
 		if err != nil {
@@ -140,5 +151,6 @@ func checkNoneActive(tx *fsm.Tx, q *RevokeUserRequest) error {
 			return fsm.Errorf(fsm.Conflict, "other sessions are still active, but this one was ended before, so its token cannot end them: end them by the user's id")
 		}
 	}
+
 	return nil
 }

@@ -23,6 +23,7 @@ func TestAnyTokenOfASessionCanEndIt(t *testing.T) {
 			return tab.access
 		},
 	}
+
 	for name, token := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
@@ -30,12 +31,14 @@ func TestAnyTokenOfASessionCanEndIt(t *testing.T) {
 			other := s.create("ada", remembered)
 			h := token(s, l)
 			s.now += fsm.Time(Grace)
+
 			for ended := range 2 {
 				r := into[LogoutResult](s, s.do(OpLogout, &LogoutRequest{l.Key, h, ThisSession}))
 				if r.Verdict == UnknownToken || r.Verdict == RotatedAway || int(r.Ended.N) != 1-ended {
 					t.Errorf("logout %d: %+v", ended+1, r)
 				}
 			}
+
 			s.ended(l, LoggedOut)
 			s.verdict(other, other.access, Valid)
 			s.check()
@@ -46,6 +49,7 @@ func TestAnyTokenOfASessionCanEndIt(t *testing.T) {
 func TestTokensOfOtherSessionsEndNothing(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", remembered)
+
 	other := s.create("ada", remembered)
 	plain := s.create("ada", nil)
 	for _, h := range []Hash{other.access, other.family, l.refresh, s.secret(), {}} {
@@ -55,6 +59,7 @@ func TestTokensOfOtherSessionsEndNothing(t *testing.T) {
 			}
 		}
 	}
+
 	s.verdict(l, l.access, Valid)
 	s.verdict(plain, plain.access, Valid)
 }

@@ -46,10 +46,12 @@ func newShard(t failer) *shard {
 	if err != nil {
 		t.Fatalf("registry: %v", err)
 	}
+
 	s := &shard{
 		t: t, reg: reg, small: reg.Within(1), kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory(), now: epoch,
 		over: make(map[Key]bool),
 	}
+
 	s.machine = s.open(s.reg, s.kept)
 	return s
 }
@@ -85,15 +87,18 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
 		e.Level = fsm.Level
 	}
+
 	log := []fsm.LogEntry{{Index: s.index, Term: 1, Data: e.Append(nil)}}
 	out := s.apply(s.machine, log)
 	other := s.open(s.small, s.stored)
 	again := s.apply(other, log)
 	s.flush(other)
+
 	clear(log[0].Data) // the log's memory is reused, so the machine must copy what it keeps
 	if !reflect.DeepEqual(out, again) {
 		s.t.Fatalf("entry %d at %d: the outcomes differ\n%+v\n%+v", s.index, s.now, out, again)
 	}
+
 	s.events = nil
 	for _, body := range out.Events {
 		e, err := DecodeEvent(body.Body)
@@ -103,10 +108,12 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 		if s.over[e.Session] {
 			s.t.Fatalf("event %+v of a session that has ended", e)
 		}
+
 		s.over[e.Session] = e.Kind == EventEnded
 		e.Profile = "" // tests of the service check it
 		s.events = append(s.events, e)
 	}
+
 	return out
 }
 
@@ -138,6 +145,7 @@ func (s *shard) query(op uint8, q encoder) fsm.Result {
 		s.entry(fsm.Entry{Kind: fsm.NoopEntry})
 		s.events = events
 	}
+
 	calls := []fsm.Call{call(op, q)}
 	want, position, err := s.reg.Query(s.stored.View(), calls)
 	if err != nil {
@@ -146,6 +154,7 @@ func (s *shard) query(op uint8, q encoder) fsm.Result {
 	if !s.reg.Point(calls) {
 		return want[0]
 	}
+
 	for range 2 { // first from the store, then from memory
 		got, at, err := s.machine.Query(calls)
 		if err != nil || !reflect.DeepEqual(got, want) || at.Index != position.Index {
@@ -164,6 +173,7 @@ func into[T any, P interface {
 	if r.Code != fsm.OK {
 		s.t.Fatalf("refused: %v %s", r.Code, r.Body)
 	}
+
 	var v T
 	if err := P(&v).Decode(r.Body); err != nil {
 		s.t.Fatalf("decode result: %v", err)
@@ -201,6 +211,7 @@ func (s *shard) drain() {
 		}
 		s.sweep()
 	}
+
 	s.check()
 }
 
@@ -208,24 +219,29 @@ func (s *shard) drain() {
 func (s *shard) indexed() {
 	s.t.Helper()
 	s.sync()
+
 	const header = len("\x00x") + 6 // followed by type and key
 	due := make(map[string]fsm.Time)
 	for k := range s.kept.Keys {
 		if k[:2] != "\x00x" {
 			continue
 		}
+
 		var at fsm.Time
 		for _, b := range []byte(k[2:header]) {
 			at = at<<8 | fsm.Time(b)
 		}
+
 		if before, ok := due[k[header:]]; !ok || at < before {
 			due[k[header:]] = at
 		}
 	}
+
 	for k, v := range s.kept.Keys {
 		if k[0] != TypeID {
 			continue
 		}
+
 		var end fsm.Time
 		switch k[1] {
 		case prefixSession:
@@ -249,6 +265,7 @@ func (s *shard) indexed() {
 		default:
 			continue
 		}
+
 		// A row that had already expired when it was stored is due at once. All others are due within a day.
 		if at, ok := due[k]; !ok || at > min(max(end, s.now), s.now+maxSweepDelay) {
 			s.t.Fatalf("row %x expires at %d, but its first entry in the expiry index is at %d (found: %v)", k, end, at, ok)
@@ -260,6 +277,7 @@ func (s *shard) indexed() {
 func (s *shard) keys() map[byte]int {
 	s.t.Helper()
 	s.sync()
+
 	n := make(map[byte]int)
 	for k := range s.kept.Keys {
 		if k[0] == TypeID {
@@ -300,6 +318,7 @@ func (s *shard) request(user string, change func(*CreateRequest)) *CreateRequest
 	if change != nil {
 		change(q)
 	}
+
 	if q.RefreshLife == 0 {
 		q.Family = Hash{}
 		q.Refresh = Hash{}
@@ -355,6 +374,7 @@ func (s *shard) touch(at fsm.Time, logins ...*login) uint32 {
 func (s *shard) refresh(l *login, token Hash) RefreshResult {
 	s.t.Helper()
 	q := &RefreshRequest{Session: l.Key, Family: l.family, Token: token, Access: s.secret(), Next: s.secret()}
+
 	r := into[RefreshResult](s, s.do(OpRefresh, q))
 	if r.Verdict == Valid {
 		l.access = q.Access
@@ -367,6 +387,7 @@ func (s *shard) refresh(l *login, token Hash) RefreshResult {
 func (s *shard) rotate(l *login, token Hash, proved bool) Verdict {
 	s.t.Helper()
 	q := &RotateRequest{Session: l.Key, Token: token, Access: s.secret(), Proved: proved}
+
 	r := into[RefreshResult](s, s.do(OpRotate, q))
 	if r.Verdict == Valid {
 		l.access = q.Access
@@ -413,9 +434,11 @@ func (s *shard) lists(user string, logins ...*login) {
 	for _, l := range logins {
 		want = append(want, l.Key)
 	}
+
 	for _, i := range s.list(user) {
 		got = append(got, i.Session)
 	}
+
 	if !reflect.DeepEqual(got, want) {
 		s.t.Fatalf("%s has sessions %d, want %d", user, got, want)
 	}
@@ -438,10 +461,12 @@ func TestQueryAnswersAreCopies(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	whole := bytes.Clone(first[0].Body)
 	clear(first[0].Body)
 	if again, _, err := s.machine.Query([]fsm.Call{q}); err != nil || !bytes.Equal(again[0].Body, whole) {
 		t.Errorf("after the first answer was changed: got %x, %v; want %x", again[0].Body, err, whole)
 	}
+
 	s.check()
 }

@@ -93,6 +93,7 @@ func notify(tx *fsm.Tx, k Key, r *row, reason Reason) error {
 	if err != nil || len(all.GetList()) == 0 {
 		return err
 	}
+
 	n := &pb.Notice{Session: k.Append(nil), Kind: uint32(r.kind), Reason: uint32(reason), AtMs: int64(tx.Now()), SealedProfile: r.profile}
 	for _, o := range all.List {
 		if o.Subscription.Reasons&(1<<reason) == 0 {
@@ -103,6 +104,7 @@ func notify(tx *fsm.Tx, k Key, r *row, reason Reason) error {
 			dropNotice(tx, o)
 		}
 	}
+
 	outboxes.Put(tx, "", all)
 	return nil
 }
@@ -113,6 +115,7 @@ func subscribe(tx *fsm.Tx, q *pb.Subscriptions) (*pb.None, error) {
 	if err != nil || q.Version <= old.GetVersion() {
 		return &pb.None{}, err
 	}
+
 	all := &pb.Outboxes{Version: q.Version}
 	for _, s := range q.List {
 		o := OutboxOf(old, s.Receiver)
@@ -122,11 +125,13 @@ func subscribe(tx *fsm.Tx, q *pb.Subscriptions) (*pb.None, error) {
 		o.Subscription = s
 		all.List = append(all.List, o)
 	}
+
 	for _, o := range old.GetList() {
 		if OutboxOf(all, o.Subscription.Receiver) == nil {
 			clearOutbox(tx, o)
 		}
 	}
+
 	outboxes.Put(tx, "", all)
 	return &pb.None{}, nil
 }
@@ -136,10 +141,12 @@ func clearOutbox(tx *fsm.Tx, o *pb.Outbox) {
 	for range min(Backlog(o), clearBatch) {
 		dropNotice(tx, o)
 	}
+
 	if Backlog(o) == 0 {
 		closedOutboxes.Delete(tx, outboxKey(o))
 		return
 	}
+
 	closedOutboxes.Put(tx, outboxKey(o), o)
 	tx.ExpireAt(append([]byte{prefixClosed}, outboxKey(o)...), tx.Now()+clearPause)
 }
@@ -160,15 +167,18 @@ func recordAttempts(tx *fsm.Tx, a *pb.Attempts) (*pb.None, error) {
 	if o == nil {
 		return &pb.None{}, err
 	}
+
 	q := queueOf(o, a.Queue.GetRetries())
 	for i, outcome := range a.Outcomes {
 		if a.First+uint64(i) != q.Head || q.Head == q.Tail {
 			continue
 		}
+
 		n, err := q.at(tx, q.Head)
 		if err != nil {
 			return nil, err
 		}
+
 		q.pop(tx)
 		switch outcome {
 		case pb.Attempts_FILTERED:
@@ -188,6 +198,7 @@ func recordAttempts(tx *fsm.Tx, a *pb.Attempts) (*pb.None, error) {
 			}
 		}
 	}
+
 	outboxes.Put(tx, "", all)
 	return &pb.None{}, nil
 }
@@ -201,6 +212,7 @@ func nextNotices(v *fsm.View, name *pb.QueueName) (*pb.NoticeBatch, error) {
 	if o == nil {
 		return &pb.NoticeBatch{}, err
 	}
+
 	q := queueOf(o, name.Retries)
 	batch := &pb.NoticeBatch{First: q.Head}
 	for i := range min(q.Tail-q.Head, noticeBatch) {
@@ -210,5 +222,6 @@ func nextNotices(v *fsm.View, name *pb.QueueName) (*pb.NoticeBatch, error) {
 		}
 		batch.Notices = append(batch.Notices, n)
 	}
+
 	return batch, nil
 }

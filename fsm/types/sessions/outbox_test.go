@@ -34,6 +34,7 @@ func (s *shard) hasNotices(backlog, dropped uint64) {
 	if err := proto.Unmarshal(s.query(OpOutboxes, protoRequest{&pb.None{}}).Body, all); err != nil {
 		s.t.Fatalf("decode: %v", err)
 	}
+
 	s.sync()
 	if o, rows := OutboxOf(all, 1), s.keys()[prefixNotice]; Backlog(o) != backlog || o.Dropped != dropped || rows != int(backlog) {
 		s.t.Fatalf("got %v and %d rows, want a backlog of %d and %d dropped", o, rows, backlog, dropped)
@@ -71,10 +72,12 @@ func TestADeletedReceiverLeavesNoNotices(t *testing.T) {
 	s := withBacklog(t, 2*clearBatch+1, 1000)
 	s.do(OpSubscribe, protoRequest{&pb.Subscriptions{Version: 3}})
 	s.revoke(Revoked, s.create("ann", nil))
+
 	for range 2 {
 		s.now += clearPause
 		s.sweep()
 	}
+
 	s.sync()
 	if keys := s.keys(); keys[prefixNotice] != 0 || keys[prefixClosed] != 0 {
 		t.Errorf("got %d notices and %d closed outboxes, want none", keys[prefixNotice], keys[prefixClosed])
@@ -84,10 +87,12 @@ func TestADeletedReceiverLeavesNoNotices(t *testing.T) {
 func TestOutboxEncodings(t *testing.T) {
 	sub := &pb.Subscription{Receiver: 1, Reasons: 2, MaxBacklog: 3}
 	messagetest.Golden(t, "subscriptions", &pb.Subscriptions{Version: 4, List: []*pb.Subscription{sub}})
+
 	messagetest.Golden(t, "outboxes", &pb.Outboxes{Version: 4, List: []*pb.Outbox{{
 		Subscription: sub, Fresh: &pb.NoticeQueue{Head: 5, Tail: 6}, Retries: &pb.NoticeQueue{},
 		Delivered: 7, Failures: 8, Dropped: 9, LastError: "e", LastErrorAtMs: 10,
 	}}})
+
 	messagetest.Golden(t, "notice", &pb.Notice{Session: sampleKey.Append(nil), Kind: 1, Reason: 2, AtMs: 3, SealedProfile: []byte("p")})
 	messagetest.Golden(t, "attempts", &pb.Attempts{
 		Queue: &pb.QueueName{Receiver: 1, Retries: true}, First: 2, Error: "e",

@@ -66,6 +66,7 @@ func (i *Info) Append(dst []byte) []byte {
 	for _, t := range [...]fsm.Time{i.Created, i.Seen, i.Until, i.RefreshUntil} {
 		dst = binary.AppendVarint(dst, int64(t))
 	}
+
 	dst = appendMillis(dst, i.Idle)
 	dst = binary.LittleEndian.AppendUint64(dst, i.Login)
 	dst = appendSealed(dst, i.Profile)
@@ -85,9 +86,11 @@ func (i *Info) decode(d *wire.Decoder) {
 	bits := d.Byte()
 	i.Flagged = bits&infoFlagged != 0
 	i.StepUp = bits&infoStepUp != 0
+
 	for _, t := range [...]*fsm.Time{&i.Created, &i.Seen, &i.Until, &i.RefreshUntil} {
 		*t = fsm.Time(d.Varint())
 	}
+
 	i.Idle = decodeMillis(d)
 	i.Login = d.Uint64()
 	i.Profile = decodeSealed(d, MaxProfile)
@@ -130,6 +133,7 @@ func (r *row) judge(h *Hash, t fsm.Time) Verdict {
 	case r.stepUp:
 		return StepUp
 	}
+
 	return Valid
 }
 
@@ -154,6 +158,7 @@ func validate(v *fsm.View, q *ValidateRequest) (*Info, error) {
 	if r == nil {
 		return past(v, q)
 	}
+
 	verdict := r.judge(&q.Token, v.Now())
 	if q.Family {
 		verdict = cmp.Or(r.refusal(&q.Token, v.Now()), Valid)
@@ -161,8 +166,10 @@ func validate(v *fsm.View, q *ValidateRequest) (*Info, error) {
 	if verdict == UnknownToken || verdict == RotatedAway {
 		return &Info{Verdict: verdict}, nil
 	}
+
 	i := r.info(q.Session)
 	i.Verdict, i.Until = verdict, r.tokenEnd(&q.Token)
+
 	if q.Attributes && verdict == Valid {
 		a, err := attributesOf(v, q.Session, r.attributes)
 		if err != nil {
@@ -186,6 +193,7 @@ func past(v reader, q *ValidateRequest) (*Info, error) {
 	if !proven(append([]proof{e.proof}, e.others...), &q.Token) {
 		return &Info{Verdict: UnknownToken}, nil
 	}
+
 	i := e.info(q.Session)
 	i.Verdict = Ended
 	return &i, nil
@@ -199,6 +207,7 @@ func viewEnded(v reader, k Key) (*ended, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read ended session: %w", err)
 	}
+
 	e, err := decodeEnded(b)
 	return &e, err
 }
@@ -229,6 +238,7 @@ func get(v *fsm.View, q *GetRequest) (*Info, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if r != nil && r.over(v.Now()) == 0 {
 		i := r.info(q.Session)
 		i.Verdict = Valid
@@ -236,15 +246,18 @@ func get(v *fsm.View, q *GetRequest) (*Info, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		i.Version = a.version
 		i.Attributes = a.sealed
 		return &i, nil
 	}
+
 	if r != nil {
 		i := r.info(q.Session)
 		i.Verdict, i.Reason, i.Until = Ended, r.over(v.Now()), r.end()
 		return &i, nil
 	}
+
 	e, err := viewEnded(v, q.Session)
 	if err != nil {
 		return nil, err
@@ -252,6 +265,7 @@ func get(v *fsm.View, q *GetRequest) (*Info, error) {
 	if e == nil {
 		return nil, errEnded
 	}
+
 	i := e.info(q.Session)
 	return &i, nil
 }
@@ -291,6 +305,7 @@ func (r *Infos) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.More = d.Byte() == 1
 	r.Next = decodeKey(&d)
+
 	r.List = make([]Info, d.Count(minInfo))
 	for i := range r.List {
 		r.List[i].decode(&d)
@@ -316,10 +331,12 @@ func sessionsOf(v *fsm.View, of UserKey, f func(Key, *row)) error {
 	if err != nil {
 		return fmt.Errorf("read user of sessions: %w", err)
 	}
+
 	u, _ := record.(*user)
 	if u == nil {
 		return nil
 	}
+
 	for _, e := range u.live {
 		k := Key{of, e.number}
 		row, err := view(v, k)
@@ -331,6 +348,7 @@ func sessionsOf(v *fsm.View, of UserKey, f func(Key, *row)) error {
 		}
 		f(k, row)
 	}
+
 	return nil
 }
 
@@ -343,6 +361,7 @@ func history(v *fsm.View, q *ListRequest) (*Infos, error) {
 		return nil, err
 	}
 	defer it.Close()
+
 	var r Infos
 	for it.Next() {
 		e, err := decodeEnded(it.Value())
@@ -351,15 +370,18 @@ func history(v *fsm.View, q *ListRequest) (*Infos, error) {
 		}
 		r.List = append(r.List, e.info(DecodeKey(it.Key()[1:])))
 	}
+
 	if err := it.Err(); err != nil {
 		return nil, err
 	}
+
 	err = sessionsOf(v, q.User, func(k Key, row *row) {
 		if why := row.over(v.Now()); why != 0 {
 			e := ended{kind: row.kind, reason: why, created: row.created, seen: row.seen, at: row.end(), profile: row.profile}
 			r.List = append(r.List, e.info(k))
 		}
 	})
+
 	slices.SortFunc(r.List, func(a, b Info) int { return cmp.Compare(a.Session.Number, b.Session.Number) })
 	return &r, err
 }
@@ -398,6 +420,7 @@ func scan(v *fsm.View, q *ScanRequest) (*Infos, error) {
 		return nil, err
 	}
 	defer it.Close()
+
 	var r Infos
 	size := 0
 	for n := uint32(0); it.Next(); n++ {
@@ -405,11 +428,13 @@ func scan(v *fsm.View, q *ScanRequest) (*Infos, error) {
 			r.More = true
 			break
 		}
+
 		k := DecodeKey(it.Key()[1:])
 		stored, err := decodeRow(it.Value())
 		if err != nil {
 			return nil, err
 		}
+
 		r.Next = k
 		if row := stored.(*row); row.over(v.Now()) == 0 {
 			i := row.info(k)
@@ -418,6 +443,7 @@ func scan(v *fsm.View, q *ScanRequest) (*Infos, error) {
 			size += len(i.Profile)
 		}
 	}
+
 	return &r, it.Err()
 }
 
@@ -453,13 +479,16 @@ func (r *Counts) Decode(b []byte) error {
 	if err != nil {
 		return err
 	}
+
 	c := stored.(*counts)
 	r.Active = make(map[Kind]uint64)
 	r.Created = make(map[Kind]uint64)
 	r.Ended = make(map[Reason]uint64)
+
 	for k := Web; k <= kinds; k++ {
 		r.Active[k], r.Created[k] = c.active[k], c.created[k]
 	}
+
 	for x := LoggedOut; x <= reasons; x++ {
 		r.Ended[x] = c.ended[x]
 	}

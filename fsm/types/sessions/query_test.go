@@ -17,6 +17,7 @@ func TestScanReturnsAllLiveSessionsOnce(t *testing.T) {
 				q.Idle = minute
 			}
 		})
+
 		switch i % 3 {
 		case 1:
 			s.revoke(LoggedOut, l)
@@ -24,8 +25,10 @@ func TestScanReturnsAllLiveSessionsOnce(t *testing.T) {
 			want = append(want, l.Key)
 		}
 	}
+
 	slices.SortFunc(want, func(a, b Key) int { return slices.Compare(a.Append(nil), b.Append(nil)) })
 	s.now += fsm.Time(minute)
+
 	for limit := uint32(1); limit < 14; limit++ {
 		var got []Key
 		q := &ScanRequest{Limit: limit}
@@ -34,17 +37,20 @@ func TestScanReturnsAllLiveSessionsOnce(t *testing.T) {
 			if len(page.List) > int(limit) {
 				t.Fatalf("a page has %d sessions, want at most %d", len(page.List), limit)
 			}
+
 			for _, i := range page.List {
 				if i.Verdict != Valid || len(i.Profile) == 0 {
 					t.Errorf("got %+v, want a valid session with a profile", i)
 				}
 				got = append(got, i.Session)
 			}
+
 			if !page.More {
 				break
 			}
 			q.After = page.Next
 		}
+
 		if !slices.Equal(got, want) {
 			t.Errorf("pages of %d: got %x, want %x", limit, got, want)
 		}
@@ -67,6 +73,7 @@ func TestCountsByKindAndReason(t *testing.T) {
 	if c := s.counts(); c.Active[Web] != 0 || c.Ended[Idle] != 0 {
 		t.Errorf("empty shard: %+v", c)
 	}
+
 	kind := func(k Kind) func(*CreateRequest) { return func(q *CreateRequest) { q.Kind = k } }
 	web := s.create("ada", nil)
 	mobile := s.create("ada", kind(Mobile))
@@ -75,10 +82,12 @@ func TestCountsByKindAndReason(t *testing.T) {
 	s.revoke(LoggedOut, web)
 	s.do(OpMark, &MarkRequest{Session: mobile.Key, Sign: Burst, Act: EndSession})
 	s.do(OpPurgeUser, &PurgeUserRequest{keyOf("ada")})
+
 	s.now += fsm.Time(30 * minute)
 	if c := s.counts(); c.Active[API] != 1 {
 		t.Errorf("before the sweep: %+v", c)
 	}
+
 	s.sweep()
 	got, want := s.counts(), Counts{
 		Active:  map[Kind]uint64{Web: 0, Mobile: 0, API: 0},
@@ -99,10 +108,12 @@ func TestListReturnsOnlyTheUsersLiveSessions(t *testing.T) {
 	c := s.create("bob", nil)
 	s.lists("ada", a, b)
 	s.lists("bob", c)
+
 	s.lists("eve")
 	if i := s.list("ada")[1]; i.Verdict != Valid || i.RefreshUntil != b.refreshUntil || string(i.Profile) != "sealed ada" {
 		t.Errorf("got %+v", i)
 	}
+
 	s.now += fsm.Time(hour) // the first session has expired; of the second, only the access token has
 	s.lists("ada", b)
 }
@@ -114,6 +125,7 @@ func TestHistoryOfUsersWithAdjacentKeysIsSeparate(t *testing.T) {
 	for i := range users[3] {
 		users[3][i] = 0xff
 	}
+
 	for _, u := range users {
 		for range 2 {
 			q := s.request("x", nil)
@@ -122,12 +134,14 @@ func TestHistoryOfUsersWithAdjacentKeysIsSeparate(t *testing.T) {
 			s.revoke(LoggedOut, &login{Key: k})
 		}
 	}
+
 	for _, u := range users {
 		h := into[Infos](s, s.query(OpHistory, &ListRequest{u})).List
 		if len(h) != 2 || h[0].Session.User != u || h[1].Session.User != u {
 			t.Errorf("history of %x: %+v", u, h)
 		}
 	}
+
 	s.check()
 }
 
@@ -146,6 +160,7 @@ func TestReasonsHaveDifferentNames(t *testing.T) {
 		}
 		seen[r.String()] = true
 	}
+
 	if name := Reason(reasons + 1).String(); name != "unknown" {
 		t.Errorf("an unknown reason has the name %q", name)
 	}

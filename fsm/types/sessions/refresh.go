@@ -31,9 +31,11 @@ func (q *RefreshRequest) Append(dst []byte) []byte {
 	for _, h := range [...]*Hash{&q.Family, &q.Token, &q.Access, &q.Next} {
 		dst = append(dst, h[:]...)
 	}
+
 	if !q.more() {
 		return dst
 	}
+
 	for _, grace := range q.Grace {
 		dst = appendMillis(dst, grace)
 	}
@@ -48,16 +50,19 @@ func (q *RefreshRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	q.Session = decodeKey(&d)
 	q.Family, q.Token, q.Access, q.Next = decodeHash(&d), decodeHash(&d), decodeHash(&d), decodeHash(&d)
+
 	if len(d.Rest()) > 0 {
 		for i := range q.Grace {
 			if q.Grace[i] = decodeMillis(&d); q.Grace[i] > MaxGrace {
 				d.Fail()
 			}
 		}
+
 		if q.Again = fsm.Time(d.Varint()); !q.more() {
 			d.Fail()
 		}
 	}
+
 	return d.End("refresh session")
 }
 
@@ -119,6 +124,7 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	now := tx.Now()
 	if refusal := r.refusal(&q.Family, now); refusal != 0 {
 		switch {
@@ -130,6 +136,7 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 		}
 		return &RefreshResult{Verdict: refusal}, nil
 	}
+
 	if find(r.refresh.current, &q.Token) == nil && !r.refresh.graceful(&q.Token, now) && !inject.On(inject.ForgiveReuse) {
 		switch {
 		case q.Again == 0 && r.refresh.crowded(tx):
@@ -140,6 +147,7 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 			return nil, errExchanged
 		}
 	}
+
 	r.divide()
 	for i := range r.access.current { // they keep their expiry when the session's is extended for the new token
 		if r.access.current[i].end == 0 {
@@ -149,7 +157,9 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 			r.access.current[i].end = min(r.access.current[i].end, idle)
 		}
 	}
+
 	end := now + fsm.Time(cmp.Or(q.Grace[r.kind-1], Grace))
+
 	// If the token was exchanged before, by a faster request or one whose answer was lost, start a new line: both callers
 	// can then go on.
 	line := r.lines + 1
@@ -158,12 +168,14 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 		r.endLine(line, now, end)
 		r.issued = now
 	}
+
 	r.lines = max(r.lines, line)
 	r.refresh.give(q.Next, line)
 	r.access.give(q.Access, line)
 	if len(r.refresh.current) > maxLines {
 		r.endLine(r.refresh.current[0].line, now, end)
 	}
+
 	r.refresh.forget(now)
 	r.access.forget(now)
 	return r.exchanged(tx, q.Session), nil
@@ -188,9 +200,11 @@ func (r *row) proofs() (list []proof) {
 	if r.refreshUntil != 0 {
 		list = append(list, proofOf(&r.family))
 	}
+
 	for i := len(r.access.current) - 2; i >= 0 && len(list) < maxProofs; i-- {
 		list = append(list, proofOf(&r.access.current[i].Hash))
 	}
+
 	for i := len(r.replaced) - 1; i >= 0 && len(list) < maxProofs; i-- {
 		list = append(list, r.replaced[i])
 	}
@@ -200,6 +214,7 @@ func (r *row) proofs() (list []proof) {
 // exchanged stores the session after one of its refresh tokens was exchanged.
 func (r *row) exchanged(tx *fsm.Tx, k Key) *RefreshResult {
 	r.seen = tx.Now()
+
 	// Never make until earlier, because the entry in the expiry index would be too late.
 	r.until = max(r.until, min(tx.Now()+fsm.Time(r.life), r.refreshUntil))
 	r.put(tx, k)
@@ -263,6 +278,7 @@ func reissue(tx *fsm.Tx, q *ReissueRequest) (*Done, error) {
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
+
 	withRefresh := q.Refresh != Hash{}
 	if withRefresh && r.refreshUntil == 0 {
 		return nil, fsm.Errorf(fsm.Conflict, "the session has no refresh tokens")
@@ -276,16 +292,19 @@ func reissue(tx *fsm.Tx, q *ReissueRequest) (*Done, error) {
 	if len(r.access.current) >= maxLines || (withRefresh && len(r.refresh.current) >= maxLines) {
 		return nil, fsm.Errorf(fsm.Exhausted, "the answer was asked for %d times: begin another session", maxLines)
 	}
+
 	r.divide()
 	line := uint32(0)
 	if n := len(r.access.current); n > 0 {
 		line = r.access.current[n-1].line
 	}
+
 	if withRefresh {
 		r.lines++
 		line = r.lines
 		r.refresh.give(q.Refresh, line)
 	}
+
 	r.access.give(q.Access, line)
 	r.put(tx, q.Session)
 	return &Done{true}, nil

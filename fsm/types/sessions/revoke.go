@@ -15,9 +15,11 @@ func end(tx *fsm.Tx, k Key, r *row, reason Reason) error {
 	if err != nil {
 		return err
 	}
+
 	if err := finish(tx, u, k, r, reason); err != nil {
 		return err
 	}
+
 	u.put(tx, k.User)
 	return nil
 }
@@ -44,11 +46,13 @@ func (q *RevokeRequest) Append(dst []byte) []byte {
 func (q *RevokeRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	q.Reason = decodeReason(&d)
+
 	n := d.Count(KeyBytes)
 	if n > MaxRevoke {
 		d.Fail()
 		n = 0
 	}
+
 	q.Sessions = make([]Key, n)
 	for i := range q.Sessions {
 		q.Sessions[i] = decodeKey(&d)
@@ -87,14 +91,17 @@ func revoke(tx *fsm.Tx, q *RevokeRequest) (*Count, error) {
 		if r == nil {
 			continue
 		}
+
 		c.N++
 		if inject.On(inject.KeepRevoked) {
 			continue
 		}
+
 		if err := end(tx, k, r, q.Reason); err != nil {
 			return nil, err
 		}
 	}
+
 	return &c, nil
 }
 
@@ -125,6 +132,7 @@ func revokeUser(tx *fsm.Tx, q *RevokeUserRequest) (*Count, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var c Count
 	for _, e := range append([]entry(nil), u.live...) {
 		k := Key{q.User, e.number}
@@ -135,15 +143,18 @@ func revokeUser(tx *fsm.Tx, q *RevokeUserRequest) (*Count, error) {
 		if (e.number == q.Except && !inject.On(inject.SpareNone)) || (q.Login != 0 && r.login != q.Login) {
 			continue
 		}
+
 		reason := r.over(tx.Now())
 		if reason == 0 {
 			reason = q.Reason
 			c.N++
 		}
+
 		if err := finish(tx, u, k, r, reason); err != nil {
 			return nil, err
 		}
 	}
+
 	u.put(tx, q.User)
 	return &c, nil
 }
@@ -167,6 +178,7 @@ func purgeUser(tx *fsm.Tx, q *PurgeUserRequest) (*Count, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var c Count
 	for _, e := range append([]entry(nil), u.live...) {
 		k := Key{q.User, e.number}
@@ -181,12 +193,14 @@ func purgeUser(tx *fsm.Tx, q *PurgeUserRequest) (*Count, error) {
 			return nil, fmt.Errorf("purge: %w", err)
 		}
 	}
+
 	for _, number := range u.ended {
 		if inject.On(inject.KeepHistory) {
 			break
 		}
 		tx.Delete(Key{q.User, number}.under(prefixEnded))
 	}
+
 	u.ended = nil
 	u.put(tx, q.User)
 	return &c, nil

@@ -35,6 +35,7 @@ func find(list []token, h *Hash) *token {
 	for i := range list {
 		at = subtle.ConstantTimeSelect(subtle.ConstantTimeCompare(list[i].Hash[:], h[:]), i+1, at)
 	}
+
 	if at == 0 {
 		return nil
 	}
@@ -70,11 +71,13 @@ func (r *ring) retire(end fsm.Time, which func(*token) bool) (gone []token) {
 			stay = append(stay, t)
 			continue
 		}
+
 		if t.end == 0 || t.end > end {
 			t.end = end
 		}
 		gone = append(gone, t)
 	}
+
 	r.current, r.exchanged = stay, append(r.exchanged, gone...)
 	r.exchanged = r.exchanged[max(0, len(r.exchanged)-maxSpent):]
 	return gone
@@ -88,6 +91,7 @@ func (r *ring) forget(t fsm.Time) {
 			stay = append(stay, old)
 		}
 	}
+
 	r.exchanged = stay
 }
 
@@ -97,6 +101,7 @@ func (r *ring) append(dst []byte, base fsm.Time, newest uint32) []byte {
 	if len(r.current) == 1 && len(r.exchanged) == 0 && r.current[0].line == newest && r.current[0].end == 0 {
 		return append(append(dst, 0), r.current[0].Hash[:]...)
 	}
+
 	dst = append(dst, 1)
 	for _, half := range [...][]token{r.current, r.exchanged} {
 		dst = binary.AppendUvarint(dst, uint64(len(half)))
@@ -110,6 +115,7 @@ func (r *ring) append(dst []byte, base fsm.Time, newest uint32) []byte {
 			dst = appendTime(dst, half[i].end, base)
 		}
 	}
+
 	return dst
 }
 
@@ -122,11 +128,13 @@ func decodeRing(d *wire.Decoder, base fsm.Time, newest uint32) (r ring) {
 	default:
 		d.Fail()
 	}
+
 	for _, half := range [...]*[]token{&r.current, &r.exchanged} {
 		n := d.Count(len(Hash{}) + 1)
 		if d.Bad() || n == 0 {
 			continue
 		}
+
 		*half = make([]token, n)
 		for i := range *half {
 			t := token{Hash: decodeHash(d)}
@@ -134,6 +142,7 @@ func decodeRing(d *wire.Decoder, base fsm.Time, newest uint32) (r ring) {
 			if t.line = uint32(line >> 1); uint64(t.line) != line>>1 {
 				d.Fail()
 			}
+
 			if line&1 != 0 {
 				if t.end = decodeTime(d, base); t.end == 0 {
 					d.Fail()
@@ -142,6 +151,7 @@ func decodeRing(d *wire.Decoder, base fsm.Time, newest uint32) (r ring) {
 			(*half)[i] = t
 		}
 	}
+
 	return r
 }
 
@@ -176,6 +186,7 @@ func decodeProofs(d *wire.Decoder) (list []proof) {
 	if n > maxProofs {
 		d.Fail()
 	}
+
 	for range n {
 		if b := d.Bytes(len(proof{})); b != nil {
 			list = append(list, proof(b))

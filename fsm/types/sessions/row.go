@@ -88,6 +88,7 @@ func (r *row) Append(dst []byte) []byte {
 	if r.stepUp {
 		head |= rowStepUp
 	}
+
 	if r.refreshUntil != 0 {
 		head |= rowRefresh
 	}
@@ -97,6 +98,7 @@ func (r *row) Append(dst []byte) []byte {
 	if r.login != 0 {
 		head |= rowLogin
 	}
+
 	dst = append(dst, head)
 	if r.lines > 0 {
 		second := uint64(r.lines)<<rowLines | uint64(r.kind)
@@ -105,6 +107,7 @@ func (r *row) Append(dst []byte) []byte {
 		}
 		dst = binary.AppendUvarint(dst, second)
 	}
+
 	dst = binary.AppendVarint(dst, int64(r.created))
 	dst = appendTime(dst, r.seen, r.created)
 	dst = binary.AppendUvarint(dst, uint64(r.idle))
@@ -112,6 +115,7 @@ func (r *row) Append(dst []byte) []byte {
 	dst = appendTime(dst, r.until, r.created)
 	dst = appendTime(dst, r.issued, r.created)
 	dst = r.appendRing(dst, &r.access)
+
 	if len(r.replaced) > 0 {
 		dst = appendProofs(dst, r.replaced)
 	}
@@ -121,12 +125,14 @@ func (r *row) Append(dst []byte) []byte {
 	if r.login != 0 {
 		dst = binary.LittleEndian.AppendUint64(dst, r.login)
 	}
+
 	dst = appendSealed(dst, r.profile)
 	if r.refreshUntil != 0 {
 		dst = appendTime(dst, r.refreshUntil, r.created)
 		dst = append(dst, r.family[:]...)
 		dst = r.appendRing(dst, &r.refresh)
 	}
+
 	if r.guest {
 		dst = append(dst, 1)
 	}
@@ -149,6 +155,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 	head := d.Byte()
 	r := &row{kind: Kind(head & rowKind), flagged: head&rowFlagged != 0, stepUp: head&rowStepUp != 0, attributes: head&rowHas != 0}
 	var second uint64
+
 	if r.kind == 0 {
 		second = d.Uvarint()
 		r.kind = Kind(second & rowKind)
@@ -157,28 +164,33 @@ func decodeRow(b []byte) (fsm.Row, error) {
 			d.Fail()
 		}
 	}
+
 	r.created = fsm.Time(d.Varint())
 	r.seen = decodeTime(&d, r.created)
 	r.idle, r.life = fsm.Millis(d.Uvarint()), fsm.Millis(d.Uvarint())
 	r.until, r.issued = decodeTime(&d, r.created), decodeTime(&d, r.created)
 	r.access = r.decodeRing(&d)
+
 	if second&rowReplaced != 0 {
 		if r.replaced = decodeProofs(&d); len(r.replaced) == 0 {
 			d.Fail()
 		}
 	}
+
 	if head&rowDevice != 0 {
 		r.device = d.Uint64()
 	}
 	if head&rowLogin != 0 {
 		r.login = d.Uint64()
 	}
+
 	r.profile = append([]byte(nil), decodeSealed(&d, MaxProfile)...)
 	if head&rowRefresh != 0 {
 		r.refreshUntil = decodeTime(&d, r.created)
 		r.family = decodeHash(&d)
 		r.refresh = r.decodeRing(&d)
 	}
+
 	if r.guest = len(d.Rest()) > 0; r.guest && d.Byte() != 1 {
 		d.Fail()
 	}
@@ -188,6 +200,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 	if err := d.End("session"); err != nil {
 		return nil, err
 	}
+
 	return r, nil
 }
 
@@ -207,6 +220,7 @@ func load(tx *fsm.Tx, k Key) (*row, error) {
 	if stored == nil {
 		return nil, nil
 	}
+
 	r := stored.(*row)
 	if r.over(tx.Now()) != 0 {
 		return nil, nil // the next sweep ends it

@@ -79,15 +79,19 @@ func save(tx *fsm.Tx, q *SaveRequest) (*Done, error) {
 	if stored != nil && stored.(*saved).dead {
 		return nil, ErrDropped
 	}
+
 	before, _ := stored.(*saved)
 	if before != nil && before.until <= tx.Now() {
 		return nil, ErrExpired
 	}
+
 	until := min(q.Until, tx.Now()+fsm.Time(MaxLife))
+
 	// An existing session is in the expiry index already: within a day and not after its previous expiry.
 	if before == nil || until < min(before.until, tx.Now()+maxSweepDelay) {
 		tx.ExpireAt(key, sweepAt(tx, until))
 	}
+
 	tx.PutRow(key, &saved{until: until, sealed: append([]byte(nil), q.Sealed...)})
 	return &Done{before != nil && before.until > tx.Now()}, nil
 }
@@ -101,6 +105,7 @@ func touchSaved(tx *fsm.Tx, q *SaveRequest) (*Done, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
 	}
+
 	s, _ := stored.(*saved)
 	if s == nil || s.dead || s.until <= tx.Now() {
 		return &Done{}, nil
@@ -127,14 +132,17 @@ func drop(tx *fsm.Tx, q *DropRequest) (*Done, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
 	}
+
 	s, _ := stored.(*saved)
 	if s == nil || s.dead {
 		return &Done{}, nil
 	}
+
 	if inject.On(inject.NoTombstone) {
 		tx.DeleteRow(key)
 		return &Done{s.until > tx.Now()}, nil
 	}
+
 	tx.PutRow(key, &saved{dead: true, until: max(s.until, tx.Now()+keepDropped)})
 	return &Done{s.until > tx.Now()}, nil
 }
@@ -144,15 +152,18 @@ func sweepSaved(tx *fsm.Tx, key []byte) error {
 	if err != nil || stored == nil {
 		return err
 	}
+
 	s := stored.(*saved)
 	if forget := s.until + keepDropped; !s.dead && s.until <= tx.Now() && forget > tx.Now() {
 		s = &saved{dead: true, until: forget}
 		tx.PutRow(key, s)
 	}
+
 	if s.until > tx.Now() {
 		tx.ExpireAt(key, sweepAt(tx, s.until))
 		return nil
 	}
+
 	tx.DeleteRow(key)
 	return nil
 }
@@ -187,6 +198,7 @@ func findSaved(v *fsm.View, q *DropRequest) (*Saved, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read saved session: %w", err)
 	}
+
 	s, _ := stored.(*saved)
 	if s == nil || s.dead || s.until <= v.Now() {
 		return &Saved{}, nil
@@ -238,6 +250,7 @@ func (r *SavedList) Append(dst []byte) []byte {
 func (r *SavedList) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	r.More, r.Next = d.Byte() == 1, decodeHash(&d)
+
 	r.List = make([]Saved, d.Count(minSaved))
 	for i := range r.List {
 		r.List[i].decode(&d)
@@ -251,6 +264,7 @@ func scanSaved(v *fsm.View, q *ScanSavedRequest) (*SavedList, error) {
 		return nil, err
 	}
 	defer it.Close()
+
 	var r SavedList
 	size := 0
 	for n := uint32(0); it.Next(); n++ {
@@ -258,15 +272,18 @@ func scanSaved(v *fsm.View, q *ScanSavedRequest) (*SavedList, error) {
 			r.More = true
 			break
 		}
+
 		stored, err := decodeSaved(it.Value())
 		if err != nil {
 			return nil, err
 		}
+
 		copy(r.Next[:], it.Key()[1:])
 		if s := stored.(*saved); !s.dead && s.until > v.Now() {
 			r.List = append(r.List, Saved{true, r.Next, s.until, s.sealed})
 			size += len(s.sealed)
 		}
 	}
+
 	return &r, it.Err()
 }

@@ -45,19 +45,23 @@ func TestSavedSessionIsFoundUntilItExpires(t *testing.T) {
 	s.saveNew(token, s.now+500, "one")
 	s.emitted()
 	s.finds(token, "one")
+
 	s.finds(s.secret(), "")
 	if !into[Done](s, s.save(token, s.now+1000, "two")).Found {
 		t.Error("the second save did not find the session")
 	}
+
 	s.now += 999
 	s.sweep() // the expiry index has the time of the first save
 	s.finds(token, "two")
 	s.now++
 	s.finds(token, "")
+
 	s.sweep()
 	if size := s.savedSize(token); size == 0 || size > 10 {
 		t.Errorf("%d bytes are stored of an expired session, want a tombstone", size)
 	}
+
 	s.now += keepDropped
 	s.sweep()
 	if keys := s.keys(); len(keys) != 0 {
@@ -80,10 +84,12 @@ func TestSavedSessionCanExpireEarlier(t *testing.T) {
 	s.save(token, s.now+1000, "two")
 	s.now += 1000
 	s.finds(token, "")
+
 	s.sweep()
 	if size := s.savedSize(token); size > 10 {
 		t.Errorf("%d bytes are stored of an expired session", size)
 	}
+
 	s.drain()
 }
 
@@ -94,6 +100,7 @@ func TestRepeatedSavesAddNoIndexEntries(t *testing.T) {
 	token := s.secret()
 	end := s.now + fsm.Time(20*day)
 	s.saveNew(token, end, "0")
+
 	for i := range fsm.Time(200) {
 		s.pass(hour)
 		end -= 1 + i%2
@@ -103,6 +110,7 @@ func TestRepeatedSavesAddNoIndexEntries(t *testing.T) {
 		}
 		s.indexed()
 	}
+
 	s.pass(20 * day)
 	if n := s.due() + len(s.keys()); n != 0 || s.now < end {
 		t.Errorf("%d keys are left", n)
@@ -133,28 +141,34 @@ func TestSaveAfterExpiryIsRefused(t *testing.T) {
 		"in the past already":      {false, -2 * minute, false},
 		"in the past, and a sweep": {true, -2 * minute, false},
 	}
+
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
 			token := s.secret()
 			s.saveNew(token, s.now+min(fsm.Time(test.wait), 0)+fsm.Time(minute), "one")
+
 			s.now += fsm.Time(minute)
 			if test.swept {
 				s.sweep()
 			}
+
 			s.now += fsm.Time(max(test.wait, 0))
 			if test.swept {
 				s.sweep()
 			}
+
 			if test.gone {
 				s.saveNew(token, s.now+5, "another")
 				return
 			}
+
 			s.refused(s.save(token, s.now+fsm.Time(day), "two"), fsm.Conflict)
 			s.finds(token, "")
 			if s.drop(token) {
 				t.Error("drop found an expired session")
 			}
+
 			s.refused(s.save(token, s.now+fsm.Time(day), "three"), fsm.Conflict)
 			s.drain()
 		})
@@ -175,27 +189,33 @@ func TestSaveAfterDropIsRefused(t *testing.T) {
 		"dropped just before its expiry, after an hour": {1, hour - 1, false},
 		"dropped just before its expiry, later":         {1, hour, true},
 	}
+
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
 			token := s.secret()
 			s.saveNew(token, s.now+fsm.Time(day), "one")
+
 			s.now += fsm.Time(day - test.left)
 			if !s.drop(token) {
 				t.Error("drop did not find the session")
 			}
+
 			s.finds(token, "")
 			s.sweep()
 			s.now += fsm.Time(test.wait)
+
 			s.sweep()
 			if s.drop(token) {
 				t.Error("drop found a session that was already dropped")
 			}
+
 			if test.gone {
 				s.saveNew(token, s.now+5, "another")
 				s.finds(token, "another")
 				return
 			}
+
 			s.refused(s.save(token, s.now+fsm.Time(day), "two"), fsm.Conflict)
 			s.finds(token, "")
 			s.drain()
@@ -210,6 +230,7 @@ func TestTombstonesContainNoSessionData(t *testing.T) {
 	s := newShard(t)
 	token := s.secret()
 	s.saveNew(token, s.now+1000, "secret")
+
 	s.drop(token)
 	if n := s.savedSize(token); n > 10 {
 		t.Errorf("%d bytes are stored for a dropped session", n)
@@ -222,11 +243,13 @@ func TestDropFindsNoUnknownOrExpiredSession(t *testing.T) {
 	if s.drop(token) {
 		t.Error("drop found an unknown session")
 	}
+
 	s.saveNew(token, s.now+1000, "one")
 	s.now += 1000
 	if s.drop(token) {
 		t.Error("drop found an expired session")
 	}
+
 	s.refused(s.save(token, s.now+1000, "two"), fsm.Conflict)
 }
 
@@ -236,6 +259,7 @@ func TestScanSavedReturnsAllLiveSessionsOnce(t *testing.T) {
 	for i := range 10 {
 		token := s.secret()
 		s.saveNew(token, s.now+1000+fsm.Time(i%3), fmt.Sprint(i))
+
 		switch i % 3 {
 		case 1:
 			s.drop(token)
@@ -243,6 +267,7 @@ func TestScanSavedReturnsAllLiveSessionsOnce(t *testing.T) {
 			want = append(want, token)
 		}
 	}
+
 	s.now += 1001
 	for limit := uint32(1); limit < 12; limit++ {
 		var got []Hash
@@ -252,14 +277,17 @@ func TestScanSavedReturnsAllLiveSessionsOnce(t *testing.T) {
 			if len(page.List) > int(limit) {
 				t.Fatalf("a page has %d sessions, want at most %d", len(page.List), limit)
 			}
+
 			for _, x := range page.List {
 				got = append(got, x.Token)
 			}
+
 			if !page.More {
 				break
 			}
 			q.After = page.Next
 		}
+
 		if fmt.Sprint(got) != fmt.Sprint(want) {
 			t.Errorf("pages of %d: got %x, want %x", limit, got, want)
 		}
@@ -272,18 +300,22 @@ func TestPagesAreLimitedInBytes(t *testing.T) {
 	for range n {
 		s.saveNew(s.secret(), s.now+1000, string(make([]byte, each)))
 	}
+
 	q := &ScanSavedRequest{Limit: MaxScan}
 	page := into[SavedList](s, s.query(OpScanSaved, q))
 	if size := each * len(page.List); !page.More || size <= maxPage || size > maxPage+2*each {
 		t.Errorf("the first page has %d of %d saved sessions, more: %v", len(page.List), n, page.More)
 	}
+
 	for i := range 300 {
 		s.create(fmt.Sprint(i), func(q *CreateRequest) { q.Profile = make([]byte, MaxProfile) })
 	}
+
 	r := into[Infos](s, s.query(OpScan, &ScanRequest{Limit: MaxScan}))
 	if size := MaxProfile * len(r.List); !r.More || size <= maxPage || size > maxPage+2*MaxProfile {
 		t.Errorf("the first page has %d of 300 sessions, more: %v", len(r.List), r.More)
 	}
+
 	rest := into[Infos](s, s.query(OpScan, &ScanRequest{After: r.Next, Limit: MaxScan}))
 	if n := len(r.List) + len(rest.List); n != 300 || rest.More {
 		t.Errorf("%d sessions on both pages, more: %v", n, rest.More)

@@ -29,10 +29,12 @@ func TestStoredSizeOfASessionIsLimited(t *testing.T) {
 		"refreshed":           {remembered, true, false, 370},
 		"refreshed, and used": {remembered, true, true, 300},
 	}
+
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
 			s.index = 1 << 32
+
 			size := func() (n int) {
 				s.sync()
 				for k, v := range s.kept.Keys {
@@ -40,6 +42,7 @@ func TestStoredSizeOfASessionIsLimited(t *testing.T) {
 				}
 				return n
 			}
+
 			before := size()
 			const sessions = 100
 			for i := range sessions {
@@ -49,14 +52,17 @@ func TestStoredSizeOfASessionIsLimited(t *testing.T) {
 					}
 					q.Profile = make([]byte, 60)
 				})
+
 				s.now += 100_000
 				if test.refresh {
 					s.refresh(l, l.refresh)
 				}
+
 				if s.now += fsm.Time(Grace); test.touch {
 					s.touch(s.now, l)
 				}
 			}
+
 			each := float64(size()-before) / sessions
 			t.Logf("%.1f bytes", each)
 			if each > float64(test.most) {

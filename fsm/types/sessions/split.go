@@ -33,6 +33,7 @@ func span[T interface{ Slot() uint16 }](list []T) (s fsm.Slots, ok bool) {
 	if len(list) == 0 {
 		return s, false
 	}
+
 	s = fsm.OneSlot(list[0].Slot())
 	for _, item := range list[1:] {
 		s = s.With(item.Slot())
@@ -62,13 +63,16 @@ func inherit(key, value []byte) ([]byte, bool) {
 	if len(key) != 1 || key[0] != prefixOutboxes {
 		return nil, false
 	}
+
 	all, err := outboxes.Decode(value)
 	if err != nil {
 		return value, true // the child reports the damage when it reads the row
 	}
+
 	for i, o := range all.List {
 		all.List[i] = &pb.Outbox{Subscription: o.Subscription, Fresh: &pb.NoticeQueue{}, Retries: &pb.NoticeQueue{}}
 	}
+
 	value, err = all.MarshalVT()
 	return value, err == nil
 }

@@ -10,6 +10,7 @@ import (
 func TestEveryOperationNamesItsSlots(t *testing.T) {
 	user := NewUserKey(7, "ann")
 	other := Key{User: NewUserKey(3, "bob")}
+
 	k := Key{user, 1}
 	saved := Hash{0, 7}
 	requests := map[uint8]encoder{
@@ -22,6 +23,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		OpSave: &SaveRequest{Token: saved}, OpTouchSaved: &SaveRequest{Token: saved}, OpDrop: &DropRequest{saved}, OpFindSaved: &DropRequest{saved},
 		OpTouch: &TouchRequest{[]Use{{Session: k}, {Session: other}}}, OpRevoke: &RevokeRequest{Revoked, []Key{other, k}},
 	}
+
 	wholeShard := []uint8{OpSubscribe, OpAttempts, OpScan, OpCounts, OpScanSaved, OpOutboxes, OpNotices}
 	typ := Type()
 	for _, op := range typ.Ops {
@@ -32,6 +34,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 			}
 			continue
 		}
+
 		if op.Number == OpTouch || op.Number == OpRevoke {
 			want.First = 3
 		}
@@ -44,16 +47,19 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 func TestHalvesAreConsistentAndCountEachSessionOnce(t *testing.T) {
 	parent := newShard(t)
 	child := newShard(t)
+
 	var moved Key
 	for _, slot := range []uint16{99, 100, 101} {
 		q := parent.request("", func(q *CreateRequest) { q.User, q.Attributes = NewUserKey(slot, "ann"), []byte("a") })
 		moved = into[CreateResult](parent, parent.do(OpCreate, q)).Session
 	}
+
 	parent.entry(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 2, Whole: fsm.Slots{Last: 200}, At: 100}})
 	child.kept = parent.kept.Child
 	child.stored = parent.stored.Child
 	child.index = parent.index
 	child.machine = child.open(child.reg, child.kept)
+
 	var active, created uint64
 	for s, want := range map[*shard]fsm.Code{parent: fsm.Moved, child: fsm.OK} {
 		if got := s.do(OpRevoke, &RevokeRequest{Revoked, []Key{moved}}).Code; got != want {
@@ -62,10 +68,12 @@ func TestHalvesAreConsistentAndCountEachSessionOnce(t *testing.T) {
 		if err := check(s.stored.View(), s.now); err != nil {
 			t.Error(err)
 		}
+
 		n := into[Counts](s, s.query(OpCounts, &CountsRequest{}))
 		active += n.Active[Web]
 		created += n.Created[Web]
 	}
+
 	if active != 2 || created != 3 {
 		t.Errorf("got %d active and %d created sessions, want 2 and 3", active, created)
 	}

@@ -14,14 +14,17 @@ func TestValidateAcceptsOnlyTokensOfTheSession(t *testing.T) {
 	s.verdict(l, other.access, UnknownToken)
 	s.verdict(l, s.secret(), UnknownToken)
 	s.verdict(&login{Key: Key{l.User, l.Number + 1}}, l.access, UnknownToken)
+
 	s.verdict(&login{Key: Key{keyOf("bob"), l.Number}}, l.access, UnknownToken)
 	if i := s.validate(l.Key, s.secret()); len(i.Profile) > 0 || i.Created != 0 {
 		t.Errorf("a forged token reveals %+v", i)
 	}
+
 	with := into[Info](s, s.query(OpValidate, &ValidateRequest{Session: l.Key, Token: l.access, Attributes: true}))
 	if with.Version != 1 || string(with.Attributes) != "some" || string(with.Profile) != "sealed ada" {
 		t.Errorf("with attributes: %+v", with)
 	}
+
 	if without := s.validate(l.Key, l.access); without.Version != 0 || len(without.Attributes) != 0 {
 		t.Errorf("without attributes: %+v", without)
 	}
@@ -40,6 +43,7 @@ func TestSessionsExpireOnTime(t *testing.T) {
 		"absolute and idle": {func(q *CreateRequest) { q.Idle, q.Life = hour, minute }, minute, TimeOver, Expired},
 		"both at once":      {func(q *CreateRequest) { q.Idle, q.Life = hour, hour }, hour, TimeOver, Expired},
 	}
+
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
@@ -51,10 +55,12 @@ func TestSessionsExpireOnTime(t *testing.T) {
 			s.now++
 			s.verdict(l, l.access, test.before)
 			s.verdict(l, s.secret(), UnknownToken)
+
 			s.lists("ada")
 			if i := s.get(l.Key); i.Verdict != Ended || i.Reason != test.reason || i.Until != s.now {
 				t.Errorf("before the sweep: %+v", i)
 			}
+
 			s.sweep()
 			s.emitted(Event{Kind: EventEnded, Session: l.Key, Reason: test.reason})
 			s.ended(l, test.reason)
@@ -67,35 +73,43 @@ func TestTouchExtendsTheIdleTimeout(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", func(q *CreateRequest) { q.Idle, q.Life = minute, hour })
 	half := fsm.Time(minute / 2)
+
 	s.now += half
 	if n := s.touch(s.now, l, l); n != 1 {
 		t.Errorf("two uses at the same time changed %d sessions, want 1", n)
 	}
+
 	s.emitted()
 	if n := s.touch(s.now-1, l); n != 0 {
 		t.Errorf("an older use changed %d sessions, want 0", n)
 	}
+
 	if n := s.touch(s.now+5000, l); n != 0 {
 		t.Errorf("a use in the future changed %d sessions, want 0", n)
 	}
+
 	s.now += fsm.Time(minute) - 1
 	s.verdict(l, l.access, Valid)
 	s.sweep() // the expiry index has the time from the creation
+
 	s.verdict(l, l.access, Valid)
 	if n := s.touch(s.now, l); n != 1 {
 		t.Errorf("a use just before the timeout changed %d sessions, want 1", n)
 	}
+
 	s.now += fsm.Time(minute)
 	s.verdict(l, l.access, IdleTooLong)
 	if n := s.touch(s.now-1, l); n != 0 {
 		t.Errorf("a use that was reported too late changed %d sessions, want 0", n)
 	}
+
 	s.verdict(l, l.access, IdleTooLong)
 	s.sweep()
 	s.ended(l, Idle)
 	if n := s.touch(s.now, l); n != 0 {
 		t.Errorf("a use of an ended session changed %d sessions, want 0", n)
 	}
+
 	s.ended(l, Idle)
 	s.check()
 }
@@ -107,6 +121,7 @@ func TestTouchDoesNotExtendTheMaximumLifetime(t *testing.T) {
 		s.now += fsm.Time(20*minute) - 1
 		s.touch(s.now, l)
 	}
+
 	s.now = l.until
 	s.verdict(l, l.access, TimeOver)
 }
@@ -119,11 +134,13 @@ func TestTouchDoesNotReplaceARefresh(t *testing.T) {
 	if n := s.touch(s.now, l); n != 0 {
 		t.Errorf("touch changed %d sessions, want 0", n)
 	}
+
 	s.verdict(l, l.access, IdleTooLong)
 	s.lists("ada", l)
 	if r := s.refresh(l, l.refresh); r.Verdict != Valid || r.Until != s.now+fsm.Time(hour) {
 		t.Errorf("refresh: %+v", r)
 	}
+
 	s.verdict(l, l.access, Valid)
 }
 
@@ -162,11 +179,13 @@ func TestAccessTokensExpireWithTheRefreshTokens(t *testing.T) {
 	if r := s.refresh(l, l.refresh); r.Verdict != Valid || r.Until != l.refreshUntil {
 		t.Fatalf("refresh: %+v", r)
 	}
+
 	s.now += 5
 	s.verdict(l, l.access, TimeOver)
 	if r := s.refresh(l, l.refresh); r.Verdict != UnknownToken {
 		t.Errorf("after the expiry of the refresh token: %+v", r)
 	}
+
 	s.sweep()
 	s.ended(l, Expired)
 }
@@ -179,10 +198,12 @@ func TestRefreshDoesNotShortenASession(t *testing.T) {
 	if r := s.refresh(l, l.refresh); r.Verdict != Valid || r.Until != until {
 		t.Errorf("refresh: %+v", r)
 	}
+
 	s.now += fsm.Time(minute)
 	if r := s.refresh(l, l.refresh); r.Verdict != TimeOver {
 		t.Errorf("after the expiry of the refresh token: %+v", r)
 	}
+
 	s.verdict(l, l.access, Valid)
 	s.now = until
 	s.sweep()
@@ -194,6 +215,7 @@ func TestRefreshDoesNotShortenASession(t *testing.T) {
 func TestConcurrentRefreshesStartTheirOwnLines(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", remembered)
+
 	token := l.refresh
 	tabs := make([]login, maxLines/2)
 	for i := range tabs {
@@ -203,6 +225,7 @@ func TestConcurrentRefreshesStartTheirOwnLines(t *testing.T) {
 		tabs[i] = *l
 		s.now += fsm.Time(Grace) / maxLines
 	}
+
 	for round := range 3 {
 		for i := range tabs {
 			s.verdict(&tabs[i], tabs[i].access, Valid)
@@ -212,10 +235,12 @@ func TestConcurrentRefreshesStartTheirOwnLines(t *testing.T) {
 			s.now += fsm.Time(second)
 		}
 	}
+
 	s.check()
 	if r := s.refresh(l, token); r.Verdict != ReusedToken {
 		t.Errorf("the first token, long after its grace period: %+v", r)
 	}
+
 	s.ended(&tabs[len(tabs)-1], Reused)
 	s.check()
 }
@@ -229,6 +254,7 @@ func TestEveryExchangedTokenHasAGracePeriod(t *testing.T) {
 		old = append(old, *l)
 		s.refresh(l, l.refresh)
 	}
+
 	s.now += fsm.Time(Grace) - 1
 	for i := range old {
 		s.verdict(&old[i], old[i].access, Valid)
@@ -236,6 +262,7 @@ func TestEveryExchangedTokenHasAGracePeriod(t *testing.T) {
 			t.Fatalf("token %d: %+v", i, r)
 		}
 	}
+
 	s.check()
 }
 
@@ -246,11 +273,13 @@ func TestUnusedLineExpires(t *testing.T) {
 	lost := *l
 	s.refresh(&lost, l.refresh)
 	s.refresh(l, l.refresh)
+
 	for range 4 {
 		s.verdict(&lost, lost.access, Valid)
 		s.now += fsm.Time(hour / 4)
 		s.refresh(l, l.refresh)
 	}
+
 	s.verdict(l, l.access, Valid)
 	s.verdict(&lost, lost.access, RotatedAway)
 	s.check()
@@ -264,35 +293,42 @@ func TestNumberOfTokensIsLimited(t *testing.T) {
 	for range 3 * maxLines {
 		s.refresh(l, first)
 	}
+
 	for range 2 * maxSpent {
 		s.refresh(l, l.refresh)
 	}
+
 	stored, err := decodeRow(s.row(l))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := stored.(*row)
 	if now, spent := max(len(r.access.current), len(r.refresh.current)), max(len(r.access.exchanged), len(r.refresh.exchanged)); now > maxLines || spent > maxSpent {
 		t.Errorf("%d current and %d exchanged tokens are stored", now, spent)
 	}
+
 	s.verdict(l, l.access, Valid)
 }
 
 func TestOnlyTheNewestLinesAreKept(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", remembered)
+
 	token := l.refresh
 	tabs := make([]login, 2*maxLines)
 	for i := range tabs {
 		s.refresh(l, token)
 		tabs[i] = *l
 	}
+
 	s.now += fsm.Time(Grace)
 	for i := maxLines; i < len(tabs); i++ {
 		if r := s.refresh(&tabs[i], tabs[i].refresh); r.Verdict != Valid {
 			t.Fatalf("tab %d: %+v", i, r)
 		}
 	}
+
 	if r := s.refresh(&tabs[0], tabs[0].refresh); r.Verdict != ReusedToken { // it looks the same as a stolen token
 		t.Errorf("a dropped line after its grace period: %+v", r)
 	}
@@ -303,16 +339,20 @@ func TestATokenThatIsDroppedInItsGracePeriodDoesNotEndTheSession(t *testing.T) {
 	s := newShard(t)
 	l := s.create("bob", remembered)
 	first := l.refresh
+
 	for range 2 * maxSpent {
 		s.refresh(l, l.refresh)
 	}
+
 	if r := s.refresh(l, first); r.Verdict != RotatedAway {
 		t.Errorf("a dropped token in its grace period: %+v", r)
 	}
+
 	s.now += fsm.Time(Grace)
 	if r := s.refresh(l, first); r.Verdict != ReusedToken {
 		t.Errorf("a dropped token after its grace period: %+v", r)
 	}
+
 	s.check()
 }
 
@@ -346,22 +386,27 @@ func TestRefreshCanBeRepeatedAfterALostAnswer(t *testing.T) {
 		"at once": {0, false, fsm.OK}, "after another refresh": {0, true, fsm.OK}, "after the grace period": {minute, false, fsm.OK},
 		"after the grace period and another refresh": {minute, true, fsm.Conflict},
 	}
+
 	for name, test := range tests {
 		s := newShard(t)
 		l := s.create("ada", remembered)
 		token := l.refresh
 		lost := *l
 		s.refresh(l, token)
+
 		at := s.now
 		if s.now++; test.since {
 			s.refresh(l, l.refresh)
 		}
+
 		s.now += fsm.Time(test.wait)
 		q := &RefreshRequest{l.Key, l.family, token, s.secret(), s.secret(), [kinds]fsm.Millis{}, at}
+
 		r := s.do(OpRefresh, q)
 		if r.Code != test.code {
 			t.Errorf("%s: %v", name, r)
 		}
+
 		s.verdict(l, l.access, Valid)
 		if lost.refresh = q.Next; test.code == fsm.OK && s.refresh(&lost, lost.refresh).Verdict != Valid {
 			t.Errorf("%s: the new refresh token is not valid", name)
@@ -384,16 +429,20 @@ func TestReusedRefreshTokenEndsTheSession(t *testing.T) {
 		"of the one before, late":  {2, Grace, true},
 		"of a very old one":        {9, hour, true},
 	}
+
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			s := newShard(t)
 			l := s.create("ada", remembered)
 			old := l.refresh
+
 			for range test.rotations {
 				s.refresh(l, l.refresh)
 			}
+
 			last := *l
 			s.now += fsm.Time(test.wait)
+
 			r := s.refresh(l, old)
 			if !test.ends {
 				if r.Verdict != Valid {
@@ -402,14 +451,17 @@ func TestReusedRefreshTokenEndsTheSession(t *testing.T) {
 				s.verdict(l, last.access, Valid)
 				return
 			}
+
 			if r.Verdict != ReusedToken {
 				t.Fatalf("got %+v, want ReusedToken", r)
 			}
+
 			s.emitted(Event{Kind: EventEnded, Session: l.Key, Reason: Reused})
 			s.ended(&last, Reused)
 			if r := s.refresh(&last, last.refresh); r.Verdict != UnknownToken {
 				t.Errorf("the last refresh token is still accepted: %+v", r)
 			}
+
 			s.lists("ada")
 			s.check()
 		})
@@ -420,6 +472,7 @@ func TestReusedRefreshTokenEndsTheSession(t *testing.T) {
 func TestForeignRefreshTokensChangeNothing(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", remembered)
+
 	other := s.create("ada", remembered)
 	plain := s.create("ada", nil)
 	tests := map[string]struct{ of, with *login }{
@@ -431,6 +484,7 @@ func TestForeignRefreshTokensChangeNothing(t *testing.T) {
 		"zeros, without refresh tokens":  {plain, &login{Key: plain.Key}},
 		"the access token as refresh":    {l, &login{Key: l.Key, family: l.access, refresh: l.access}},
 	}
+
 	for name, test := range tests {
 		if r := s.refresh(test.with, test.with.refresh); r.Verdict != UnknownToken {
 			t.Errorf("%s: %+v", name, r)
@@ -438,6 +492,7 @@ func TestForeignRefreshTokensChangeNothing(t *testing.T) {
 		s.emitted()
 		s.verdict(test.of, test.of.access, Valid)
 	}
+
 	if r := s.refresh(l, l.refresh); r.Verdict != Valid {
 		t.Errorf("the right refresh token: %+v", r)
 	}

@@ -33,6 +33,7 @@ func (u *user) Append(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, e.number)
 		dst = binary.LittleEndian.AppendUint64(dst, e.device)
 	}
+
 	dst = binary.AppendUvarint(dst, uint64(len(u.ended)))
 	for _, number := range u.ended {
 		dst = binary.AppendUvarint(dst, number)
@@ -46,10 +47,12 @@ func decodeUserRow(b []byte) (fsm.Row, error) {
 	for i := range u.live {
 		u.live[i] = entry{number: d.Uvarint(), device: d.Uint64()}
 	}
+
 	u.ended = make([]uint64, d.Count(1))
 	for i := range u.ended {
 		u.ended[i] = d.Uvarint()
 	}
+
 	if err := d.End("user of sessions"); err != nil {
 		return nil, err
 	}
@@ -91,6 +94,7 @@ func (u *user) removeEnded(number uint64) {
 func (u *user) excess(device uint64, sessions, devices int) []uint64 {
 	var out []uint64
 	leaves := make(map[uint64]bool)
+
 	if devices > 0 {
 		var order []uint64
 		seen := map[uint64]bool{device: true, 0: true}
@@ -100,14 +104,17 @@ func (u *user) excess(device uint64, sessions, devices int) []uint64 {
 				order = append(order, e.device)
 			}
 		}
+
 		others := devices
 		if device != 0 && !inject.On(inject.DeviceMore) {
 			others--
 		}
+
 		for i := range max(len(order)-others, 0) {
 			leaves[order[i]] = true
 		}
 	}
+
 	left := 0
 	for _, e := range u.live {
 		if leaves[e.device] {
@@ -116,6 +123,7 @@ func (u *user) excess(device uint64, sessions, devices int) []uint64 {
 			left++
 		}
 	}
+
 	for _, e := range u.live {
 		if sessions == 0 || left < sessions || (inject.On(inject.OneTooMany) && left == sessions) {
 			break
@@ -125,5 +133,6 @@ func (u *user) excess(device uint64, sessions, devices int) []uint64 {
 			left--
 		}
 	}
+
 	return out
 }

@@ -26,6 +26,7 @@ func count(tx *fsm.Tx, q *state.Count) (*state.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, r := range q.Reports {
 		if err := c.report(r); err != nil {
 			return nil, err
@@ -41,12 +42,14 @@ func (c *change) report(r *state.Report) error {
 		}
 		receipts.Put(c.tx, c.id+string(r.Id), &state.Receipt{Until: int64(c.tx.Now()) + receiptFor})
 	}
+
 	for _, t := range r.Tallies {
 		AddCounts(c.today(), t.Counts)
 		if err := c.tally(r, t); err != nil {
 			return err
 		}
 	}
+
 	for _, v := range r.Visits {
 		if err := c.visit(r.Experiment, v); err != nil {
 			return err
@@ -61,6 +64,7 @@ func AddCounts(sum, more *state.Counts) {
 	sum.Shown += more.GetShown()
 	sum.Clicked += more.GetClicked()
 	sum.Converted += more.GetConverted()
+
 	for i, clicks := range more.GetPositions() {
 		if i == len(sum.Positions) {
 			sum.Positions = append(sum.Positions, 0)
@@ -95,6 +99,7 @@ func (c *change) tally(r *state.Report, t *state.Tally) error {
 	if e == nil {
 		return c.learn(r, t)
 	}
+
 	c.add(e, t.Counts)
 	published.Keep(c.tx, c.id+t.Normal, e)
 	if t.Counts.Searched == 0 {
@@ -106,6 +111,7 @@ func (c *change) tally(r *state.Report, t *state.Tally) error {
 	if hasGrown(plus(e.Imported, e.Slow), e.Published.Slow) || hasGrown(trendOf(e.Fast), e.Published.Fast) {
 		c.publish(e, e.Published)
 	}
+
 	c.rank(e)
 	return nil
 }
@@ -124,23 +130,28 @@ func (c *change) learn(r *state.Report, t *state.Tally) error {
 		c.totals.Learning++
 		c.tx.ExpireAt(append([]byte{learning.Prefix}, key...), fsm.Time(now+voteFor))
 	}
+
 	c.add(e, t.Counts)
 	learning.Keep(c.tx, key, e)
 	if len(t.Voters) == 0 {
 		return nil
 	}
+
 	e.Until = now + voteFor
 	e.Voters = slices.DeleteFunc(e.Voters, func(v *state.Voter) bool { return v.Until <= now || slices.Contains(t.Voters, v.Hash) })
 	for _, hash := range t.Voters {
 		e.Voters = append(e.Voters, &state.Voter{Hash: hash, Until: e.Until})
 	}
+
 	e.Voters = e.Voters[max(len(e.Voters)-int(r.MinUsers), 0):]
 	if len(e.Voters) < int(r.MinUsers) || c.totals.Cost+int64(t.Cost) > r.MaxCost {
 		return nil
 	}
+
 	if e, err = c.stopLearning(t.Hash); err != nil {
 		return err
 	}
+
 	e.Cost = t.Cost
 	e.Until = now + idleFor
 	c.totals.Phrases++
@@ -159,10 +170,12 @@ func (c *change) mayBegin(group uint32) bool {
 	if len(c.stats.Begun) != Groups {
 		c.stats.Begun = make([]byte, Groups)
 	}
+
 	count := &c.stats.Begun[group%Groups]
 	if *count >= maxBegun {
 		return false
 	}
+
 	*count++
 	return true
 }
@@ -173,11 +186,13 @@ func (c *change) rank(e *state.Entry) {
 	if searched == 0 || (len(top) == MaxTop && searched < top[MaxTop-1].Searched) {
 		return
 	}
+
 	top = slices.DeleteFunc(top, func(t *state.Top) bool { return t.Normal == e.Published.Normal })
 	place := 0
 	for place < len(top) && top[place].Searched >= searched {
 		place++
 	}
+
 	top = slices.Insert(top, place, &state.Top{Normal: e.Published.Normal, Text: e.Published.Text, Searched: searched})
 	c.stats.Top = top[:min(len(top), MaxTop)]
 }
@@ -213,6 +228,7 @@ func (c *change) visit(experiment uint32, v *state.Visit) error {
 			others := slices.DeleteFunc(u.Recent, func(old *state.Search) bool { return old.Id == s.Id })
 			u.Recent = slices.Insert(others[:min(len(others), MaxRecent-1)], 0, s)
 		}
+
 		if experiment >= c.stats.Experiment { // a node may not know of the latest one yet
 			c.mark(u, experiment, v)
 		}
@@ -226,9 +242,11 @@ func (c *change) mark(u *state.User, experiment uint32, v *state.Visit) {
 		s.Experiment = experiment
 		s.Profiles = nil
 	}
+
 	for len(s.Profiles) <= int(v.Profile) {
 		s.Profiles = append(s.Profiles, &state.ProfileCounts{})
 	}
+
 	counts := s.Profiles[v.Profile]
 	if u.Experiment != experiment {
 		u.Experiment = experiment
@@ -236,10 +254,12 @@ func (c *change) mark(u *state.User, experiment uint32, v *state.Visit) {
 		u.Converted = false
 		counts.Users++
 	}
+
 	if v.Clicked && !u.Clicked {
 		u.Clicked = true
 		counts.Clicked++
 	}
+
 	if v.Converted && !u.Converted {
 		u.Converted = true
 		counts.Converted++
@@ -251,6 +271,7 @@ func putUser(tx *fsm.Tx, q *state.PutUser) (*state.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := c.changeUser(q.Hash, func(u *state.User) { u.Categories = q.Categories }); err != nil {
 		return nil, err
 	}

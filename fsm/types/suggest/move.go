@@ -34,6 +34,7 @@ func isRow(key []byte) bool {
 	if rest < 0 {
 		return false
 	}
+
 	switch key[0] {
 	case partitions.Prefix, stats.Prefix:
 		return rest == 0
@@ -52,6 +53,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if !isRow(key) {
 		return message.ErrKey
 	}
+
 	switch key[0] {
 	case partitions.Prefix:
 		return partitions.Load(tx, key, value)
@@ -64,6 +66,7 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	case users.Prefix:
 		return users.Load(tx, key, value)
 	}
+
 	return receipts.Load(tx, key, value)
 }
 
@@ -122,6 +125,7 @@ func checkTotals(v *fsm.View, id string, found *state.Partition) error {
 	if err != nil || p.GetDroppedUntil() != 0 {
 		return err
 	}
+
 	got := [...]int64{p.GetPhrases(), p.GetCost(), p.GetLearning()}
 	want := [...]int64{found.Phrases, found.Cost, found.Learning}
 	if got != want {

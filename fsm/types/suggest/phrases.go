@@ -41,11 +41,13 @@ func (c *change) end() error {
 	if len(c.page.Phrases) == 0 {
 		return nil
 	}
+
 	for rest := c.page.Phrases; len(rest) > 0; {
 		count := 0
 		for size := 0; count < len(rest) && size < fullPage; count++ {
 			size += rest[count].SizeVT()
 		}
+
 		page, err := (&state.Changes{Phrases: rest[:count]}).MarshalVT()
 		if err == nil {
 			err = pages.Append(c.tx, []byte(c.id), page)
@@ -55,6 +57,7 @@ func (c *change) end() error {
 		}
 		rest = rest[count:]
 	}
+
 	if c.totals.TrimAt != 0 {
 		return nil
 	}
@@ -74,6 +77,7 @@ func (c *change) stopLearning(hash []byte) (*state.Entry, error) {
 	if e == nil {
 		return nil, err
 	}
+
 	learning.Delete(c.tx, c.id+string(hash))
 	c.totals.Learning--
 	return &state.Entry{Slow: e.Slow, Fast: e.Fast, Counts: e.Counts}, nil
@@ -84,6 +88,7 @@ func put(tx *fsm.Tx, q *state.Put) (*state.Stored, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	entries := make([]*state.Entry, len(q.Imports))
 	cost := c.totals.Cost
 	for i, one := range q.Imports {
@@ -92,9 +97,11 @@ func put(tx *fsm.Tx, q *state.Put) (*state.Stored, error) {
 		}
 		cost += int64(one.Cost) - int64(entries[i].GetCost())
 	}
+
 	if cost > max(q.MaxCost, c.totals.Cost) {
 		return &state.Stored{RefusedCost: cost}, nil
 	}
+
 	c.totals.Cost = cost
 	for i, one := range q.Imports {
 		if err := c.replace(entries[i], one); err != nil {
@@ -113,11 +120,13 @@ func (c *change) replace(e *state.Entry, one *state.Import) (err error) {
 		e = cmp.Or(e, &state.Entry{})
 		c.totals.Phrases++
 	}
+
 	old, p, imported := e.Published, one.Phrase, Weigh(one.Weight, c.tx.Now(), Slow)
 	hasSameTexts := old.GetText() == p.Text && old.GetCategory() == p.Category && slices.Equal(old.GetAliases(), p.Aliases)
 	if hasSameTexts && e.Weight == one.Weight && e.Cost == one.Cost && !hasGrown(imported, e.Imported) {
 		return nil
 	}
+
 	e.Cost = one.Cost
 	e.Weight = one.Weight
 	e.Imported = imported
@@ -132,6 +141,7 @@ func deletePhrases(tx *fsm.Tx, q *state.Delete) (*state.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, ref := range q.Phrases {
 		_, learnErr := c.stopLearning(ref.Hash)
 		e, err := published.Borrow(tx, c.id+ref.Normal)
@@ -142,6 +152,7 @@ func deletePhrases(tx *fsm.Tx, q *state.Delete) (*state.Empty, error) {
 			c.remove(e)
 		}
 	}
+
 	return &state.Empty{}, c.end()
 }
 
@@ -152,6 +163,7 @@ func (c *change) remove(e *state.Entry) {
 	c.totals.Phrases--
 	c.totals.Cost -= int64(e.Cost)
 	c.stats.Top = slices.DeleteFunc(c.stats.Top, func(t *state.Top) bool { return t.Normal == normal })
+
 	if !inject.On(inject.SilentDeletion) {
 		c.page.Phrases = append(c.page.Phrases, &state.Phrase{Normal: normal})
 	}

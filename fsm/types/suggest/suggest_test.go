@@ -79,11 +79,13 @@ func TestAPublishedSumFollowsTheSumOfPowers(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		want := 1.0
 		w.put(1, "a")
+
 		for range 100 {
 			passed := rng.Int64N(1 << rng.IntN(33))
 			count := 1 + rng.Uint64N(1<<rng.IntN(14))
 			w.Pass(fsm.Time(passed))
 			w.search("a", 1, count, nil)
+
 			want = want*math.Exp2(-float64(passed)/Slow) + float64(count)
 			if got := searchesIn(w.list()[0].Slow, w.shard().Now, Slow); got > 1.005*want || got < 0.95*want {
 				t.Fatalf("seed %d: got %v searches, want %v", seed, got, want)
@@ -97,9 +99,11 @@ func TestOnlyAGrowthOfASixteenthOfADoublingMakesAPage(t *testing.T) {
 	w.put(1, "a")
 	w.put(1, "a")
 	w.search("a", 1, 10_000, nil)
+
 	for range 100 {
 		w.search("a", 1, 10, nil)
 	}
+
 	if got := len(w.pages(0).Pages); got != 4 {
 		t.Errorf("got %d pages, want one for the import, one for the jump and two for a tenth more", got)
 	}
@@ -112,6 +116,7 @@ func TestThePagesAndTheListHaveThePublishedPhrases(t *testing.T) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		want := make(map[string]bool)
 		votes := make(map[string]map[uint64]fsm.Time)
+
 		followed := make(map[string]string)
 		cursor := uint64(0)
 		for range 80 {
@@ -130,6 +135,7 @@ func TestThePagesAndTheListHaveThePublishedPhrases(t *testing.T) {
 				votes[text][user] = w.shard().Now + voteFor
 				want[text] = want[text] || votersAt(votes[text], w.shard().Now) >= 3
 			}
+
 			cursor = w.follow(followed, cursor)
 			w.compare(seed, want, followed)
 		}
@@ -152,6 +158,7 @@ func (w *world) follow(phrases map[string]string, from uint64) (next uint64) {
 		if err := changes.UnmarshalVT(page.Data); err != nil {
 			w.t.Fatal(err)
 		}
+
 		for _, p := range changes.Phrases {
 			if phrases[p.Normal] = p.String(); p.Text == "" {
 				delete(phrases, p.Normal)
@@ -166,6 +173,7 @@ func (w *world) compare(seed uint64, want map[string]bool, followed map[string]s
 	for _, p := range w.list() {
 		listed[p.Normal] = p.String()
 	}
+
 	for text, isPublished := range want {
 		if listed[text] != followed[text] || (listed[text] != "") != isPublished {
 			w.t.Fatalf("seed %d: the list has %q and the pages %q, want %s published: %v", seed, listed[text], followed[text], text, isPublished)
@@ -185,6 +193,7 @@ func TestPagesStayForTenMinutesAndThenGo(t *testing.T) {
 	w.put(9, "a")
 	w.Pass(pagesFor - 1)
 	w.put(9, "b")
+
 	for i, want := range []int{1, 1, 0} {
 		w.Pass([]fsm.Time{1, pagesFor - 1, 1}[i])
 		if got := len(w.pages(0).Pages); got != want {
@@ -204,6 +213,7 @@ func TestAPartitionSurvivesSplitsAndRestores(t *testing.T) {
 			w.search("1", rounds, 1, hashOf(rounds))
 			w.search("1", rounds, 1, hashOf(uint64(1)))
 			w.search("new", 1, 1, nil)
+
 			got := [...]uint64{
 				uint64(len(w.list())), do[state.Counts](w, OpCounts, &state.Ref{Partition: w.id, Normal: "1"}).Searched,
 				do[state.Counts](w, OpCounts, &state.Ref{Partition: w.id, Normal: "new", Hash: hashOf("new")}).Searched,
@@ -222,13 +232,16 @@ func TestALargePartitionIsDroppedInStepsAndRefusesLateCommands(t *testing.T) {
 	for i := range 2*deleteStep + 1 {
 		many = append(many, fmt.Sprint(i))
 	}
+
 	w.put(math.MaxInt64, many...)
 	w.search("new", 1, 1, hashOf("report"))
 	do[state.Empty](w, OpDrop, &state.Ref{Partition: w.id})
+
 	w.Pass(1)
 	if _, err := messagetest.Do[state.Empty](w.shard(), OpCount, &state.Count{Partition: w.id}); err == nil {
 		t.Error("a late command was executed")
 	}
+
 	if rows := w.Pass(Day); rows != 0 {
 		t.Errorf("%d rows are left:\n%s", rows, w.shard().Dump())
 	}
@@ -244,5 +257,6 @@ func TestStoredFormatsStayTheSame(t *testing.T) {
 		w.search("new", 1, 1, nil)
 		fsmtest.GoldenFile(t, file, w.shard().Dump())
 	}
+
 	messagetest.GoldenFields(t, state.File_holdfast_suggeststate_v1_suggest_proto)
 }

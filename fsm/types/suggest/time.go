@@ -23,6 +23,7 @@ func trimLater(tx *fsm.Tx, id string, p *state.Partition) error {
 		p.TrimBelow, p.TrimAt = head.Next, int64(tx.Now())+pagesFor
 		tx.ExpireAt(partitionKey(id), fsm.Time(p.TrimAt))
 	}
+
 	partitions.Keep(tx, id, p)
 	return err
 }
@@ -33,6 +34,7 @@ func drop(tx *fsm.Tx, q *state.Ref) (*state.Empty, error) {
 	if err != nil || p.GetDroppedUntil() != 0 {
 		return &state.Empty{}, err
 	}
+
 	partitions.Keep(tx, string(q.Partition), &state.Partition{DroppedUntil: int64(tx.Now()) + droppedFor})
 	stats.Delete(tx, string(q.Partition))
 	tx.ExpireAt(partitionKey(string(q.Partition)), tx.Now())
@@ -77,19 +79,23 @@ func sweepPhrase(tx *fsm.Tx, key []byte) error {
 	if key[0] == learning.Prefix {
 		table = learning
 	}
+
 	e, entryErr := table.Borrow(tx, string(key[1:]))
 	p, err := partitions.Borrow(tx, string(partition))
 	if err := cmp.Or(entryErr, err); err != nil || e.GetUntil() == 0 || p.GetDroppedUntil() != 0 {
 		return err
 	}
+
 	if e.Until > int64(tx.Now()) {
 		tx.ExpireAt(key, fsm.Time(e.Until))
 		return nil
 	}
+
 	c, err := begin(tx, partition)
 	if err != nil {
 		return err
 	}
+
 	if e.Published != nil {
 		c.remove(e)
 	} else if _, err := c.stopLearning(key[1+pages.IDSize:]); err != nil {
@@ -111,6 +117,7 @@ func sweepPartition(tx *fsm.Tx, id string) error {
 		tx.ExpireAt(partitionKey(id), fsm.Time(p.TrimAt))
 		return nil
 	}
+
 	done, err := pages.Trim(tx, []byte(id), p.TrimBelow)
 	if err != nil || !done {
 		tx.ExpireAt(partitionKey(id), tx.Now())
@@ -126,6 +133,7 @@ const deleteStep = 512
 func deleteSome[T any, P message.Of[T]](tx *fsm.Tx, t message.Table[T, P], id string) (done bool, _ error) {
 	var keys []string
 	t.Until = nil // expired rows go too
+
 	err := t.Each(tx, id, func(key string, _ P) bool {
 		if !strings.HasPrefix(key, id) {
 			return false
@@ -133,6 +141,7 @@ func deleteSome[T any, P message.Of[T]](tx *fsm.Tx, t message.Table[T, P], id st
 		keys = append(keys, key)
 		return len(keys) < deleteStep
 	})
+
 	for _, key := range keys {
 		t.Delete(tx, key)
 	}
@@ -147,6 +156,7 @@ func sweepDropped(tx *fsm.Tx, id string, p *state.Partition) error {
 	done[2], errs[2] = deleteSome(tx, users, id)
 	done[3], errs[3] = deleteSome(tx, receipts, id)
 	done[4], errs[4] = pages.Remove(tx, []byte(id))
+
 	switch {
 	case slices.Contains(done[:], false):
 		tx.ExpireAt(partitionKey(id), tx.Now())
@@ -168,6 +178,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		moveSums(int64(r.To)/Slow, e.Imported, e.Slow, e.Published.GetSlow())
 		moveSums(int64(r.To)/Fast, e.Fast, e.Published.GetFast())
 	}
+
 	return cmp.Or(
 		published.Rewind(tx, key, moveEntry),
 		learning.Rewind(tx, key, moveEntry),

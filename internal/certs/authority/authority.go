@@ -55,6 +55,7 @@ func Parse(cert, key []byte) (*Authority, error) {
 	case time.Now().After(pair.Leaf.NotAfter):
 		return nil, fmt.Errorf("the CA expired on %s", pair.Leaf.NotAfter.Format(time.DateOnly))
 	}
+
 	cert = pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: pair.Leaf.Raw})
 	return &Authority{Issued{cert, key, pair.Leaf.NotAfter}, pair}, nil
 }
@@ -87,6 +88,7 @@ func issue(c *x509.Certificate, lifetime time.Duration, issuer *tls.Certificate)
 	if err != nil {
 		return Issued{}, err
 	}
+
 	now := time.Now().UTC().Truncate(time.Second)
 	c.NotBefore, c.NotAfter, c.BasicConstraintsValid = now.Add(-clockSkew), now.Add(lifetime), true
 	if issuer == nil {
@@ -95,14 +97,17 @@ func issue(c *x509.Certificate, lifetime time.Duration, issuer *tls.Certificate)
 	if c.NotAfter.After(issuer.Leaf.NotAfter) {
 		c.NotAfter = issuer.Leaf.NotAfter
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, c, issuer.Leaf, key.Public(), issuer.PrivateKey)
 	if err != nil {
 		return Issued{}, err
 	}
+
 	private, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return Issued{}, err
 	}
+
 	return Issued{
 		Cert:   pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}),
 		Key:    pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}),

@@ -99,9 +99,11 @@ func New(t testing.TB, names ...string) *Cluster {
 		T: t, Nodes: make(map[string]*Node), Leaders: map[uint32]string{1: names[0], 2: names[0]},
 		Answers: make(map[string]*corepb.FrameResponse), changed: make(chan struct{}),
 	}
+
 	for _, name := range names {
 		f.Add(name)
 	}
+
 	t.Cleanup(func() {
 		for _, n := range f.All() {
 			n.Stop()
@@ -121,8 +123,10 @@ func (f *Cluster) Add(name string, options ...grpc.ServerOption) *Node {
 	sessionspb.RegisterSessionsServer(n.server, sessionsServer{n: n})
 	flagspb.RegisterFlagsServer(n.server, flagsServer{n: n})
 	go func() { _ = n.server.Serve(n.lis) }()
+
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
+
 	f.Nodes[name] = n
 	if !slices.Contains(f.members, name) {
 		f.members = append(f.members, name)
@@ -134,6 +138,7 @@ func (f *Cluster) Add(name string, options ...grpc.ServerOption) *Node {
 func (f *Cluster) All() []*Node {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
+
 	var list []*Node
 	for _, n := range f.Nodes {
 		list = append(list, n)
@@ -149,6 +154,7 @@ func (f *Cluster) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	f.Mu.Lock()
 	n := f.Nodes[addr]
 	f.Mu.Unlock()
+
 	if n == nil {
 		return nil, fmt.Errorf("no route to %q", addr)
 	}
@@ -183,23 +189,29 @@ func (n *Node) ClusterMap(ctx context.Context, _ *corepb.ClusterMapRequest) (*co
 	f.Mu.Lock()
 	slow := n.Slow
 	f.Mu.Unlock()
+
 	if err := sleep.For(ctx, slow); err != nil {
 		return nil, err
 	}
+
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
+
 	f.mapCalls++
 	f.notify()
 	if n.NoMap {
 		return nil, status.Error(codes.Unavailable, "the node does not know the cluster yet")
 	}
+
 	m := &corepb.ClusterMapResponse{ClusterId: "fake", Shards: []*corepb.ShardInfo{
 		{Shard: 2, FirstSlot: 1 << 15, LastSlot: 1<<16 - 1, Leader: f.Leaders[2]},
 		{Shard: 1, FirstSlot: 0, LastSlot: 1<<15 - 1, Leader: f.Leaders[1]},
 	}}
+
 	for _, name := range f.members {
 		m.Nodes = append(m.Nodes, &corepb.NodeInfo{NodeId: name, Name: name, GrpcAddr: name, State: "up"})
 	}
+
 	if n.Stale != nil {
 		n.Stale(m)
 	}
@@ -211,6 +223,7 @@ func (n *Node) WatchNodes(q *corepb.WatchNodesRequest, st corepb.Data_WatchNodes
 	n.f.Mu.Lock()
 	watch := n.Watch
 	n.f.Mu.Unlock()
+
 	if watch == nil {
 		return n.UnimplementedDataServer.WatchNodes(q, st)
 	}
@@ -227,6 +240,7 @@ func (n *Node) Frames(st grpc.BidiStreamingServer[corepb.FrameRequest, corepb.Fr
 			}
 			return err
 		}
+
 		r := n.f.got(n, q)
 		for _, a := range r.Answers {
 			if a.Id == 0 {
@@ -236,6 +250,7 @@ func (n *Node) Frames(st grpc.BidiStreamingServer[corepb.FrameRequest, corepb.Fr
 				return err
 			}
 		}
+
 		switch {
 		case r.dies:
 			go n.Stop() // Stop waits for this handler
@@ -266,6 +281,7 @@ func (s sessionsServer) Follow(st grpc.BidiStreamingServer[sessionspb.FollowRequ
 	s.n.f.Mu.Lock()
 	follow := s.n.Follow
 	s.n.f.Mu.Unlock()
+
 	if follow == nil {
 		return status.Error(codes.Unavailable, "the node has no event stream")
 	}
@@ -302,10 +318,12 @@ func (f *Cluster) notify() {
 func (f *Cluster) Execute(q *corepb.FrameRequest) Reaction {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
+
 	key := fmt.Sprintf("%x/%d/%d", q.Client, q.Shard, q.Seq)
 	if a := f.Answers[key]; a != nil && !q.Query {
 		return Reaction{Answers: []*corepb.FrameResponse{proto.Clone(a).(*corepb.FrameResponse)}}
 	}
+
 	a := &corepb.FrameResponse{}
 	for range q.Ops {
 		if !q.Query {
@@ -313,6 +331,7 @@ func (f *Cluster) Execute(q *corepb.FrameRequest) Reaction {
 		}
 		a.Results = append(a.Results, Checked(f.T, uint32(f.executed)))
 	}
+
 	f.Answers[key] = proto.Clone(a).(*corepb.FrameResponse)
 	return Reaction{Answers: []*corepb.FrameResponse{a}}
 }
@@ -352,6 +371,7 @@ func (f *Cluster) First(reactions ...func(*corepb.FrameRequest) Reaction) func(*
 			react = reactions[0]
 			reactions = reactions[1:]
 		}
+
 		mu.Unlock()
 		return react(q)
 	}
@@ -396,9 +416,11 @@ func (f *Cluster) Await(what string, ok func() bool) {
 		f.Mu.Lock()
 		changed := f.changed
 		f.Mu.Unlock()
+
 		if ok() {
 			return
 		}
+
 		select {
 		case <-changed:
 		case <-late:

@@ -14,16 +14,19 @@ func ParseFilter(text string) (*pb.ActivityFilter, error) {
 	at := strings.IndexAny(text, "=!^<>")
 	for _, sign := range [...][2]string{{"=", "eq"}, {"!=", "ne"}, {"^=", "prefix"}, {">", "gt"}, {"<", "lt"}} {
 		value, hasSign := strings.CutPrefix(text[max(at, 0):], sign[0])
+
 		// >=, => and <> would silently compare with a text that begins with their second sign.
 		if at <= 0 || !hasSign || strings.IndexAny(value, "=<>") == 0 {
 			continue
 		}
+
 		f := &pb.ActivityFilter{Field: strings.TrimSpace(text[:at]), Op: sign[1], Value: structpb.NewStringValue(strings.TrimSpace(value))}
 		if f.Value.GetStringValue() == "null" {
 			f.Value = structpb.NewNullValue()
 		}
 		return f, nil
 	}
+
 	return nil, fmt.Errorf("condition %q: use FIELD=VALUE, or !=, >, < or ^= for a prefix, as in properties.plan=pro", text)
 }
 
@@ -45,6 +48,7 @@ func ParseStep(text string) (*pb.ActivityStep, error) {
 	parts := strings.Split(text, ";")
 	name := strings.TrimSpace(parts[0])
 	conditions := parts[1:]
+
 	if strings.HasPrefix(name, "/") {
 		onPath := &pb.ActivityFilter{Field: "path", Op: "eq", Value: structpb.NewStringValue(strings.TrimSuffix(name, "*"))}
 		if strings.HasSuffix(name, "*") {
@@ -53,6 +57,7 @@ func ParseStep(text string) (*pb.ActivityStep, error) {
 		filters, err := ParseFilters(conditions)
 		return &pb.ActivityStep{Event: "page", Filters: append(filters, onPath)}, err
 	}
+
 	filters, err := ParseFilters(conditions)
 	return &pb.ActivityStep{Event: name, Filters: filters}, err
 }

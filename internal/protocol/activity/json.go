@@ -36,14 +36,17 @@ func unquoteProperties(usual []byte) ([]byte, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		if isProperties {
 			err = out.WriteValue(jsontext.Value(token.String()))
 		} else {
 			err = out.WriteToken(token)
 		}
+
 		if err != nil || in.StackDepth() == 0 {
 			return bytes.TrimSpace(text.Bytes()), err
 		}
+
 		container, position := in.StackIndex(in.StackDepth())
 		isProperties = container == '{' && position%2 == 1 && token.String() == "properties"
 	}

@@ -44,6 +44,7 @@ func Append(dst []byte, m proto.Message) ([]byte, error) {
 	if !ok {
 		return proto.MarshalOptions{}.MarshalAppend(dst, m)
 	}
+
 	begin, size := len(dst), v.SizeVT()
 	dst = slices.Grow(dst, size)[:begin+size]
 	if _, err := v.MarshalToSizedBufferVT(dst[begin:]); err != nil {
@@ -99,9 +100,11 @@ func (t Tracked) marshal() (mem.BufferSlice, error) {
 		t.Released()
 		return nil, err
 	}
+
 	if cap(b) >= minTracked {
 		return mem.BufferSlice{mem.NewBuffer(&b, releaser{mem.NopBufferPool{}, t.Released})}, nil
 	}
+
 	pool := mem.DefaultBufferPool()
 	larger := pool.Get(minTracked)
 	*larger = append((*larger)[:0], b...)
@@ -113,10 +116,12 @@ func (GRPC) Marshal(v any) (mem.BufferSlice, error) {
 	if t, ok := v.(Tracked); ok {
 		return t.marshal()
 	}
+
 	m, ok := v.(sizedMarshaler)
 	if !ok {
 		return encoding.GetCodecV2(grpcproto.Name).Marshal(v)
 	}
+
 	size := m.SizeVT()
 	if mem.IsBelowBufferPoolingThreshold(size) || size > maxPooled {
 		b := make([]byte, size)
@@ -125,6 +130,7 @@ func (GRPC) Marshal(v any) (mem.BufferSlice, error) {
 		}
 		return mem.BufferSlice{mem.SliceBuffer(b)}, nil
 	}
+
 	pool := mem.DefaultBufferPool() // gRPC returns the buffer to the pool after writing it
 	b := pool.Get(size)
 	if _, err := m.MarshalToSizedBufferVT((*b)[:size]); err != nil {
@@ -154,6 +160,7 @@ func (t *Target) admit(data mem.BufferSlice) error {
 	if !ok || data.Len() <= max(maxUncounted, t.Unseen) {
 		return nil
 	}
+
 	decoded, err := MemoryOf(data.Materialize(), m)
 	if err != nil || t.Admit == nil {
 		return err
@@ -167,12 +174,14 @@ func (c GRPC) Unmarshal(data mem.BufferSlice, v any) error {
 		if t.Err = t.admit(data); t.Err != nil {
 			return nil //nolint:nilerr // the caller reads t.Err
 		}
+
 		t.Err = c.Unmarshal(data, t.Message)
 		if t.Err != nil && t.Repair != nil {
 			t.Err = c.Unmarshal(mem.BufferSlice{mem.SliceBuffer(t.Repair(data.Materialize()))}, t.Message)
 		}
 		return nil
 	}
+
 	m, ok := v.(unmarshaler)
 	if !ok {
 		return encoding.GetCodecV2(grpcproto.Name).Unmarshal(data, v)

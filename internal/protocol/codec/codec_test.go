@@ -35,26 +35,32 @@ func TestEncodingEqualsThatOfTheProtobufLibrary(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			again := m.ProtoReflect().New().Interface()
 			if err := proto.Unmarshal(own, again); err != nil || !proto.Equal(m, again) {
 				t.Errorf("the protobuf library decodes %v, %v", again, err)
 			}
+
 			theirs, err := proto.Marshal(m)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			again = m.ProtoReflect().New().Interface()
 			if err := codec.Unmarshal(theirs, again); err != nil || !proto.Equal(m, again) {
 				t.Errorf("Unmarshal decodes %v, %v", again, err)
 			}
+
 			appended, err := codec.Append([]byte("before"), m)
 			if err != nil || !bytes.Equal(appended, append([]byte("before"), own...)) {
 				t.Errorf("Append returns %q, %v", appended, err)
 			}
+
 			slices, err := codec.GRPC{}.Marshal(m)
 			if err != nil || !bytes.Equal(slices.Materialize(), own) {
 				t.Errorf("GRPC.Marshal returns %q, %v", slices.Materialize(), err)
 			}
+
 			again = m.ProtoReflect().New().Interface()
 			if err := (codec.GRPC{}).Unmarshal(mem.BufferSlice{mem.SliceBuffer(theirs)}, again); err != nil || !proto.Equal(m, again) {
 				t.Errorf("GRPC.Unmarshal decodes %v, %v", again, err)
@@ -72,6 +78,7 @@ func TestReusedBuffersOfGRPCAreOverwritten(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			slices, err := codec.GRPC{}.Marshal(m)
 			if err != nil || !bytes.Equal(slices.Materialize(), want) {
 				t.Errorf("%d bytes with value %d: GRPC.Marshal and Marshal differ, or error %v", size, fill, err)
@@ -95,6 +102,7 @@ func known(t *testing.T, m proto.Message) proto.Message {
 	if err != nil {
 		t.Fatalf("a message that both decoders accepted cannot be encoded: %v", err)
 	}
+
 	again := m.ProtoReflect().New().Interface()
 	if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(b, again); err != nil {
 		t.Fatal(err)
@@ -110,6 +118,7 @@ func FuzzUnmarshal(f *testing.F) {
 		}
 		f.Add(b)
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		// If both decoders accept the input, they must decode the same message.
 		for _, empty := range []proto.Message{&corepb.FrameRequest{}, &corepb.PackedFrame{}, &corepb.FrameResponse{}, &limitspb.CheckRequest{}, &limitspb.CheckResponse{}, &limitspb.LeaseRequest{}} {
@@ -121,6 +130,7 @@ func FuzzUnmarshal(f *testing.F) {
 				// refuse.
 				continue
 			}
+
 			if !proto.Equal(known(t, theirs), known(t, own)) {
 				t.Fatalf("%T: %v, want %v", empty, own, theirs)
 			}
@@ -134,12 +144,14 @@ func TestPooledMessagesAreEmpty(t *testing.T) {
 	for range 3 {
 		many.Limits = append(many.Limits, &limitspb.LimitState{PolicyId: "p", Scope: "client", Denied: true, Shadow: true, CurrentUsage: 7})
 	}
+
 	few := &limitspb.CheckResponse{Limits: []*limitspb.LimitState{{Limit: 5}}}
 	for _, want := range []*limitspb.CheckResponse{many, few, many, {}} {
 		m := limitspb.CheckResponseFromVTPool()
 		decodeInto(t, m, want)
 		m.ReturnToVTPool()
 	}
+
 	held := &sessionspb.HeldValidation{Valid: true, Session: &sessionspb.HeldSession{SessionId: []byte("id"), Profile: []byte("profile"), Flagged: true}}
 	for _, want := range []*sessionspb.HeldValidation{held, {Reason: "unknown"}, held, {Session: &sessionspb.HeldSession{Type: "web"}}} {
 		m := sessionspb.HeldValidationFromVTPool()
@@ -154,6 +166,7 @@ func decodeInto(t *testing.T, m, want proto.Message) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := codec.Unmarshal(b, m); err != nil || !proto.Equal(m, want) {
 		t.Errorf("got %v, want %v (%v)", m, want, err)
 	}
@@ -164,6 +177,7 @@ func TestRequestsWithTooManyItemsAreNotDecoded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for items, want := range map[int]int{1 << 17: 1 << 17, 1<<17 + 1: 0} {
 		var q corepb.FrameRequest
 		target := &codec.Target{Message: &q}

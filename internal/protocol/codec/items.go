@@ -46,18 +46,22 @@ func (c *census) count(b []byte, d protoreflect.MessageDescriptor, depth int) er
 	if depth > protowire.DefaultRecursionLimit {
 		return errors.New("it is nested too deeply")
 	}
+
 	for len(b) > 0 {
 		number, kind, size := protowire.ConsumeField(b)
 		if size < 0 {
 			return protowire.ParseError(size)
 		}
+
 		field := b[:size]
 		b = b[size:]
+
 		f := d.Fields().ByNumber(number)
 		if f == nil || f.Message() == nil || kind != protowire.BytesType {
 			c.values++
 			continue
 		}
+
 		c.messages++
 		if f.IsList() {
 			c.items++
@@ -65,11 +69,13 @@ func (c *census) count(b []byte, d protoreflect.MessageDescriptor, depth int) er
 		if c.items > MaxItems {
 			return ErrItems
 		}
+
 		_, _, tag := protowire.ConsumeTag(field)
 		value, _ := protowire.ConsumeBytes(field[tag:])
 		if err := c.count(value, f.Message(), depth+1); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }

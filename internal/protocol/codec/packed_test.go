@@ -17,6 +17,7 @@ func TestPackedFrameMatchesFrameRequest(t *testing.T) {
 	if sent.Len() != read.Len() {
 		t.Errorf("FrameRequest has %d fields, PackedFrame %d", sent.Len(), read.Len())
 	}
+
 	for i := range sent.Len() {
 		a := sent.Get(i)
 		b := read.ByNumber(a.Number())
@@ -24,6 +25,7 @@ func TestPackedFrameMatchesFrameRequest(t *testing.T) {
 			t.Errorf("field %v of FrameRequest is %v in PackedFrame", a, b)
 		}
 	}
+
 	for _, q := range []*pb.FrameRequest{
 		{},
 		{
@@ -35,16 +37,19 @@ func TestPackedFrameMatchesFrameRequest(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var p pb.PackedFrame
 		if err := codec.Unmarshal(bytes.Clone(bytesOf), &p); err != nil || len(p.Ops) != len(q.Ops) {
 			t.Fatalf("%v is decoded with %d operations, error %v", q, len(p.Ops), err)
 		}
+
 		for i, packed := range p.Ops {
 			var o pb.Op
 			if err := codec.Unmarshal(packed, &o); err != nil || !proto.Equal(&o, q.Ops[i]) {
 				t.Errorf("operation %d: got %v, %v; want %v", i, &o, err, q.Ops[i])
 			}
 		}
+
 		if again, err := codec.Marshal(&p); err != nil || !bytes.Equal(again, bytesOf) {
 			t.Errorf("%x is encoded again as %x, %v", bytesOf, again, err)
 		}

@@ -30,6 +30,7 @@ func CheckJSON(text []byte) error {
 func checkTokens(text []byte) error {
 	d := json.NewDecoder(bytes.NewReader(text))
 	d.UseNumber()
+
 	for {
 		t, err := d.Token()
 		if err != nil {
@@ -70,6 +71,7 @@ func Check(v any) error {
 			whole, _ = new(big.Int).SetString(v.String(), 10)
 		}
 	}
+
 	if whole == nil {
 		return nil
 	}

@@ -16,6 +16,7 @@ func TestIntegersThatWouldBeRoundedAreFound(t *testing.T) {
 		if err := Check(json.Number(text)); (err == nil) != exact {
 			t.Errorf("Check(%.40s): got error %v, want exact %v", text, err, exact)
 		}
+
 		for _, in := range []string{text, `{"a":[{"b":` + text + `}]}`, `[1,` + text} {
 			if err := CheckJSON([]byte(in)); (err == nil) != exact {
 				t.Errorf("CheckJSON(%.40s): got error %v, want exact %v", in, err, exact)
@@ -31,6 +32,7 @@ func TestCheckGoValues(t *testing.T) {
 			t.Errorf("%T %v: got no error", v, v)
 		}
 	}
+
 	for _, v := range []any{nil, odd - 1, int64(math.MinInt64), uint64(1 << 63), float64(odd), "9007199254740993", true, []any{1, 2.5}} {
 		if err := Check(v); err != nil {
 			t.Errorf("%T %v: %v", v, v, err)

@@ -26,16 +26,19 @@ func behind(proxies []netip.Prefix, header string, parse func(string) (netip.Add
 		if !ok {
 			return ""
 		}
+
 		for _, line := range slices.Backward(r.Header.Values(header)) {
 			for more := true; more; {
 				if !slices.ContainsFunc(proxies, func(p netip.Prefix) bool { return p.Contains(client) }) {
 					return client.String()
 				}
+
 				element := line
 				comma := strings.LastIndexByte(line, ',')
 				if more = comma >= 0; more {
 					line, element = line[:comma], line[comma+1:]
 				}
+
 				next, ok := parse(element)
 				if !ok {
 					return client.String()
@@ -43,6 +46,7 @@ func behind(proxies []netip.Prefix, header string, parse func(string) (netip.Add
 				client = next
 			}
 		}
+
 		return client.String()
 	}
 }
@@ -74,6 +78,7 @@ func Parse(text string) (netip.Addr, bool) {
 	} else if inner, ok := strings.CutPrefix(text, "["); ok {
 		text = strings.TrimSuffix(inner, "]")
 	}
+
 	a, err := netip.ParseAddr(text)
 	return a.Unmap().WithZone(""), err == nil
 }

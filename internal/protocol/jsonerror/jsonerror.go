@@ -40,22 +40,27 @@ func checkMessage(text []byte, m protoreflect.Message, path []string) error {
 	if first, _ := in.Token(); first != json.Delim('{') {
 		return fmt.Errorf("invalid value for %s: use %s", cmp.Or(strings.Join(path, "."), "the request"), object(d))
 	}
+
 	for in.More() {
 		key, err := in.Token()
 		var value json.RawMessage
 		if err = cmp.Or(err, in.Decode(&value)); err != nil {
 			return err
 		}
+
 		name, _ := key.(string)
 		at := append(path[:len(path):len(path)], name)
+
 		f := cmp.Or(d.Fields().ByTextName(name), d.Fields().ByJSONName(name))
 		if f == nil {
 			return UnknownField(strings.Join(at, "."), d)
 		}
+
 		if err := checkField(value, m, f, at); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -69,11 +74,13 @@ func checkField(value []byte, m protoreflect.Message, f protoreflect.FieldDescri
 	case nested && value[0] == '[':
 		return checkList(value, m.NewField(f).List().NewElement().Message(), path)
 	}
+
 	want := expected(f)
 	err := protojson.Unmarshal(fmt.Appendf(nil, "{%q:%s}", f.TextName(), value), m.New().Interface())
 	if err == nil || want == "" || !wrongType(err) {
 		return nil
 	}
+
 	if _, err := time.ParseDuration(strings.Trim(string(value), `"`)); err == nil && f.Kind() == protoreflect.DoubleKind {
 		want += ", without a unit (durations are seconds)"
 	}
@@ -108,6 +115,7 @@ func expected(f protoreflect.FieldDescriptor) string {
 	} else if f.IsList() {
 		container = "a list in which each item is "
 	}
+
 	switch k := f.Kind(); {
 	case k == protoreflect.StringKind:
 		return container + "a string"
@@ -126,6 +134,7 @@ func expected(f protoreflect.FieldDescriptor) string {
 	case f.IsList():
 		return container + "an object"
 	}
+
 	return ""
 }
 
@@ -134,6 +143,7 @@ func object(d protoreflect.MessageDescriptor) string {
 	for i := range names {
 		names[i] = d.Fields().Get(i).TextName()
 	}
+
 	if len(names) == 0 {
 		return "an empty object"
 	}

@@ -35,6 +35,7 @@ func Name(labels map[string]string) string {
 	if metric != "" && !plainMetric.MatchString(metric) {
 		metric, parts = "", append(parts, quote(metric))
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(labels)) {
 		switch value := quote(labels[name]); {
 		case name == nameLabel:
@@ -44,6 +45,7 @@ func Name(labels map[string]string) string {
 			parts = append(parts, quote(name)+"="+value)
 		}
 	}
+
 	if len(parts) == 0 && metric != "" {
 		return metric
 	}

@@ -34,12 +34,15 @@ func changeFormulas(cell string, change func(string) string) string {
 		if i := strings.IndexAny(cell, separators); i >= 0 {
 			end = i + 1
 		}
+
 		part := cell[:end]
 		if formula.MatchString(part) {
 			part = change(part)
 		}
+
 		changed.WriteString(part)
 		cell = cell[end:]
 	}
+
 	return changed.String()
 }

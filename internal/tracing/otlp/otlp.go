@@ -50,10 +50,12 @@ func Open(ctx context.Context, log *slog.Logger) (*Exporter, error) {
 	if err := check(); err != nil {
 		return nil, err
 	}
+
 	client, err := newClient(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	aborted, abort := context.WithCancel(context.Background())
 	s := &sender{SpanExporter: client, aborted: aborted, log: log}
 	return &Exporter{queue: sdk.NewBatchSpanProcessor(s), sender: s, abort: abort}, nil
@@ -74,6 +76,7 @@ func check() error {
 			return fmt.Errorf("%s must be a URL such as http://localhost:4318", name)
 		}
 	}
+
 	const most = 1_000_000
 	for _, name := range []string{"OTEL_BSP_MAX_QUEUE_SIZE", "OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "OTEL_BSP_SCHEDULE_DELAY"} {
 		if n, err := strconv.Atoi(cmp.Or(os.Getenv(name), "1")); err != nil || n < 1 || n > most {
@@ -99,6 +102,7 @@ func (e *Exporter) Tracer(node, version string) *tracing.Tracer {
 	if e == nil {
 		return nil
 	}
+
 	defaults := []attribute.KeyValue{
 		attribute.String("service.name", "holdfast"), attribute.String("service.instance.id", node), attribute.String("service.version", version),
 	}
@@ -112,11 +116,13 @@ func (e *Exporter) Close() {
 	if e == nil {
 		return
 	}
+
 	defer e.abort()
 	if e.sender.failing.Load() {
 		e.abort()
 	}
 	defer time.AfterFunc(closeTimeout, e.abort).Stop()
+
 	// With a deadline, Shutdown would leave its goroutines running. The sender has logged any loss of spans.
 	_ = e.queue.Shutdown(context.Background())
 }
@@ -135,10 +141,12 @@ func (s *sender) ExportSpans(ctx context.Context, spans []sdk.ReadOnlySpan) erro
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(s.aborted, cancel)()
+
 	err := s.aborted.Err()
 	if err == nil {
 		err = s.SpanExporter.ExportSpans(ctx, spans)
 	}
+
 	s.failing.Store(err != nil)
 	if err != nil && time.Since(s.logged) >= logPause {
 		s.logged = time.Now()

@@ -60,6 +60,7 @@ func answerOf(m proto.Message, err error) answer {
 		}
 		return answer{reason: kind.Reason, detail: err.Error()}
 	}
+
 	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m)
 	if err != nil {
 		return answer{reason: serve.Internal.Reason, detail: "the answer cannot be encoded: " + err.Error()}
@@ -74,6 +75,7 @@ func (r *run) operation(s *sample) serve.Info {
 			return op
 		}
 	}
+
 	r.t.Fatalf("%s: %s has no operation %s", s.place, r.typ.Area, s.op)
 	return serve.Info{}
 }
@@ -84,6 +86,7 @@ func serves(pattern, line string) bool {
 	if !isHTTP {
 		return false
 	}
+
 	mux := http.NewServeMux()
 	mux.Handle(pattern, http.NotFoundHandler())
 	_, found := mux.Handler(httptest.NewRequestWithContext(context.Background(), method, path, nil))
@@ -116,6 +119,7 @@ func (r *run) request(s *sample) (q proto.Message) {
 	default:
 		r.t.Fatalf("%s: callers cannot reach %s: add its service to Type.Services", s.place, s.op)
 	}
+
 	if err := protojson.Unmarshal([]byte(r.vars.expand(s.request)), q); err != nil {
 		r.t.Fatalf("%s: %v", s.place, err)
 	}
@@ -129,10 +133,12 @@ func (r *run) send(c call) (a answer) {
 			a = answer{reason: serve.Internal.Reason, detail: fmt.Sprintf("panic: %v\n%s", p, debug.Stack())}
 		}
 	}()
+
 	op := r.operation(c.sample)
 	if op.HTTP {
 		return r.overHTTP(c)
 	}
+
 	q := proto.Clone(c.message) // services may change their requests
 	if q == nil {
 		q = r.request(c.sample)
@@ -140,12 +146,15 @@ func (r *run) send(c call) (a answer) {
 	if op.Method == "" {
 		return r.inFrame(c, q)
 	}
+
 	ctx, cancel := context.WithTimeout(access.With(r.t.Context(), c.as), callTimeout)
 	defer cancel()
+
 	ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(c.allHeaders()...))
 	if !op.Stream {
 		return answerOf(r.Conn.Table.Call(ctx, op.Method, q))
 	}
+
 	st := &firstMessage{ctx: ctx, end: cancel, request: q}
 	if err := r.Conn.Table.Stream(op.Method, st); st.answer == nil {
 		return answerOf(nil, cmp.Or(err, ctx.Err(), context.Canceled))
@@ -159,8 +168,10 @@ func (r *run) overHTTP(c call) answer {
 	for pair := range slices.Chunk(c.allHeaders(), 2) {
 		q.Header.Set(pair[0], pair[1])
 	}
+
 	w := httptest.NewRecorder()
 	r.Server.HTTP.ServeHTTP(w, q)
+
 	var problem struct{ Reason, Detail string }
 	switch {
 	case w.Code >= http.StatusBadRequest && json.Unmarshal(w.Body.Bytes(), &problem) == nil && problem.Reason != "":
@@ -170,6 +181,7 @@ func (r *run) overHTTP(c call) answer {
 	case w.Code == http.StatusNoContent:
 		return answer{json: "{}"}
 	}
+
 	return answer{json: w.Body.String()}
 }
 
@@ -202,6 +214,7 @@ func (r *run) inEachShard(c call, q proto.Message) iter.Seq[answer] {
 			yield(answer{reason: serve.Invalid.Reason, detail: err.Error()}) // as the SDK does
 			return
 		}
+
 		var refusal answer
 		belongs := false
 		for _, shard := range r.Topology().Shards {
@@ -213,11 +226,13 @@ func (r *run) inEachShard(c call, q proto.Message) iter.Seq[answer] {
 				refusal = got
 				continue
 			}
+
 			belongs = true
 			if !yield(got) {
 				return
 			}
 		}
+
 		if !belongs {
 			yield(refusal)
 		}
@@ -230,6 +245,7 @@ func (r *run) answerOfFrame(c call, f *corepb.PackedFrame) answer {
 	if len(response.Results) != 1 {
 		return answer{reason: serve.Unavailable.Reason, detail: response.String()}
 	}
+
 	result := response.Results[0]
 	if result.Code != 0 {
 		return answer{reason: result.Reason, detail: result.Message}
@@ -264,6 +280,7 @@ func (s *firstMessage) RecvMsg(m any) error {
 		<-s.ctx.Done()
 		return s.ctx.Err()
 	}
+
 	proto.Merge(m.(proto.Message), s.request)
 	s.request = nil
 	return nil

@@ -17,6 +17,7 @@ func TestConformance(t *testing.T) {
 	if err := all.Types.Check(); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, typ := range all.Types.Data() {
 		t.Run(string(typ.Area), func(t *testing.T) {
 			t.Parallel()
@@ -25,11 +26,14 @@ func TestConformance(t *testing.T) {
 			if !t.Run("samples", func(t *testing.T) { sub.in(t, checkSamples) }) {
 				return // all other checks would repeat the failure
 			}
+
 			t.Run("retry", func(t *testing.T) { sub.in(t, checkRetry) })
 			t.Run("late attempt", sub.checkLateAttempts)
+
 			for step := 1; step <= splitSteps; step++ {
 				t.Run(fmt.Sprint("split before step ", step), func(t *testing.T) { sub.in(t, func(r *run) { checkSplit(r, step) }) })
 			}
+
 			t.Run("snapshot", func(t *testing.T) { sub.in(t, checkSnapshot) })
 			t.Run("restore", func(t *testing.T) { sub.in(t, checkRestore) })
 			t.Run("tenants", func(t *testing.T) { sub.in(t, checkTenants) })
@@ -53,11 +57,13 @@ func checkSamples(r *run) {
 			r.t.Errorf("%s has no sample that succeeds: add one to %s", op.Name, samplesFile(r.typ.Area))
 		}
 	}
+
 	r.each(r.samples, func(s *sample) {
 		if r.changes(func() { r.plain(s) }) && s.fails() {
 			r.t.Errorf("%s: %s was refused, but has changed rows: a command must check everything before it writes", s.place, s.op)
 		}
 	})
+
 	r.expireAll(samplesFile(r.typ.Area))
 }
 
@@ -68,21 +74,26 @@ func checkRetry(r *run) {
 		if op := r.operation(s); s.has(ignoresKey) && op.Number != 0 {
 			r.t.Fatalf("%s: SDKs repeat %s, so it must take effect once: remove the note %s", s.place, s.op, ignoresKey)
 		}
+
 		if !r.writes(s) || s.has(ignoresKey) {
 			r.plain(s)
 			return
 		}
+
 		c := call{sample: s, as: r.root, key: s.place}
 		if !r.operation(s).HTTP {
 			c.message = r.request(s) // an answer may change the variables that the request uses
 		}
+
 		// The first step only records the key.
 		r.BeforeStep(2, func(shard uint32) { r.Shard(shard).FailNext(servetest.Answered) })
 		r.send(c)
 		r.BeforeStep(0, nil)
+
 		for _, shard := range r.shards() {
 			shard.FailNext(servetest.None)
 		}
+
 		r.expect(s, r.send(c), advice)
 		if r.changes(func() { r.expect(s, r.send(c), advice) }) && !s.has(reissues) {
 			r.t.Fatalf("%s: a repetition of %s has changed rows. %s", s.place, s.op, advice)
@@ -103,6 +114,7 @@ func checkSplit(r *run, step int) {
 				r.SplitAt(shard, slots.First+1)
 			}
 		})
+
 		got := r.send(call{sample: s, as: r.root})
 		r.BeforeStep(0, nil)
 		r.expect(s, got, advice)
@@ -156,14 +168,17 @@ func checkTenants(r *run) {
 		if !s.has(public) {
 			r.intrude(call{sample: s, as: other})
 		}
+
 		got := r.send(call{sample: s, as: own})
 		if !s.has(wholeArea) {
 			r.expect(s, got, "A tenant must be able to use its own names: declare the operation with serve.On, a list with Filtered, or note "+wholeArea+".")
 			return
 		}
+
 		if r.meets(s, got) {
 			r.t.Fatalf("%s: %s is noted as %s, but a tenant got %v", s.place, s.op, wholeArea, got)
 		}
+
 		r.plain(s)
 	})
 }
@@ -174,7 +189,9 @@ func (r *run) intrude(c call) {
 	if r.changes(func() { got = r.send(c) }) {
 		r.t.Fatalf("%s: %s of another tenant has changed rows, and got %v. %s", c.place, c.op, got, advice)
 	}
+
 	leaks := strings.Contains(got.String(), owner) && !strings.Contains(r.vars.expand(fmt.Sprint(c.op, c.request, c.headers)), owner)
+
 	// An expected error, or an expected empty list, tells the other tenant nothing.
 	isEmpty := c.fails() || strings.Contains(c.want, "[]")
 	if leaks || (!isEmpty && r.meets(c.sample, got)) {
@@ -191,9 +208,11 @@ func checkFullDisk(r *run) {
 		before := r.shardBytes()
 		var got answer
 		r.Full.Store(true)
+
 		changed := r.changes(func() { got = r.send(call{sample: s, as: r.root}) })
 		r.Full.Store(false)
 		mustWork := s.has(essential) || slices.ContainsFunc(freesSpace, func(verb string) bool { return strings.HasPrefix(s.op, verb) })
+
 		// A batch reports the refusal for each of its items.
 		refused := got.reason == serve.DiskFull.Reason || strings.Contains(got.json, serve.DiskFull.Reason)
 		switch {

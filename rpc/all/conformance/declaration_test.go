@@ -31,6 +31,7 @@ func checkDeclaration(r *run) {
 			r.t.Errorf("the audit records of %s would not say what it was for: mark a field of its request with (holdfast.v1.audit) = TARGET or PSEUDONYM_TARGET", op.Name)
 		}
 	}
+
 	if len(r.typ.Services) == 0 {
 		r.t.Fatal("the declaration lacks Services, the full names of its gRPC services")
 	}
@@ -40,6 +41,7 @@ func checkDeclaration(r *run) {
 	if state := r.typ.State; state.Sweep != nil && state.Rewind == nil {
 		r.t.Error("rows of the type expire, but their times would stay ahead if shard time is set back: set fsm.Type.Rewind")
 	}
+
 	r.checkMetrics()
 }
 
@@ -76,6 +78,7 @@ func (r *run) checkMetrics() {
 			collector.Describe(descriptions)
 		}
 	}()
+
 	for d := range descriptions {
 		name := metricName.FindStringSubmatch(d.String())[1]
 		if _, area := all.Types.MetricFamily(name); area != r.typ.Area {
@@ -100,20 +103,24 @@ func TestOperationsThatAreNotReleasedHaveANewLevel(t *testing.T) {
 			lines = append(lines, line)
 		}
 	}
+
 	if *release != 0 {
 		old := slices.DeleteFunc(slices.Clone(lines), func(line string) bool { return levels[line] > *release })
 		if err := os.WriteFile(releasedFile, []byte(fmt.Sprintln("level", *release)+strings.Join(old, "")), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	text, err := os.ReadFile(releasedFile)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var level int
 	if _, err := fmt.Sscanf(string(text), "level %d", &level); err != nil {
 		t.Fatal(err)
 	}
+
 	released := slices.Collect(strings.Lines(string(text)))[1:]
 	for _, line := range lines {
 		if !slices.Contains(released, line) && (levels[line] <= level || levels[line] > fsm.Level) {
@@ -121,6 +128,7 @@ func TestOperationsThatAreNotReleasedHaveANewLevel(t *testing.T) {
 				strings.TrimSpace(line), level+1)
 		}
 	}
+
 	for _, line := range released {
 		if !slices.Contains(lines, line) {
 			t.Errorf("the released operation %q is gone, or has another number or name: old logs need it", strings.TrimSpace(line))

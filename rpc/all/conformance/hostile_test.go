@@ -91,22 +91,27 @@ func mutations(d protoreflect.MessageDescriptor, depth int) []mutation {
 	list := []mutation{{"an unknown field", "set", false, func(m protoreflect.Message) {
 		m.SetUnknown(protowire.AppendVarint(protowire.AppendTag(nil, 9999, protowire.VarintType), 1))
 	}}}
+
 	for i := range d.Fields().Len() {
 		f := d.Fields().Get(i)
 		add := func(value string, never bool, apply func(protoreflect.Message)) {
 			list = append(list, mutation{string(f.Name()), value, never, apply})
 		}
+
 		add("absent", false, func(m protoreflect.Message) { m.Clear(f) })
 		if f.IsMap() {
 			list = append(list, mapMutations(f)...)
 			continue
 		}
+
 		for _, h := range valuesFor(f) {
 			add(h.name, h.never, func(m protoreflect.Message) { set(m, f, h.reflected()) })
 		}
+
 		if f.IsList() {
 			add("a long list", false, func(m protoreflect.Message) { repeatFirst(m.Mutable(f).List()) })
 		}
+
 		if f.Message() != nil && valuesFor(f) == nil && depth < maxDepth {
 			for _, inner := range mutations(f.Message(), depth+1) {
 				list = append(list, mutation{string(f.Name()) + "." + inner.field, inner.value, inner.never, func(m protoreflect.Message) {
@@ -115,6 +120,7 @@ func mutations(d protoreflect.MessageDescriptor, depth int) []mutation {
 			}
 		}
 	}
+
 	return list
 }
 
@@ -125,6 +131,7 @@ func mapMutations(f protoreflect.FieldDescriptor) (list []mutation) {
 			entries.Set(h.reflected().MapKey(), entries.NewValue())
 		}})
 	}
+
 	for _, h := range valuesFor(f.MapValue()) {
 		list = append(list, mutation{string(f.Name()), "a value that is " + h.name, h.never, func(m protoreflect.Message) {
 			key := f.MapKey().Default()
@@ -134,6 +141,7 @@ func mapMutations(f protoreflect.FieldDescriptor) (list []mutation) {
 			m.Mutable(f).Map().Set(key.MapKey(), h.reflected())
 		}})
 	}
+
 	return list
 }
 
@@ -149,6 +157,7 @@ func repeatFirst(list protoreflect.List) {
 	if list.Len() == 0 {
 		list.Append(list.NewElement())
 	}
+
 	for list.Len() < longList {
 		v := list.Get(0)
 		if m, ok := v.Interface().(protoreflect.Message); ok {
@@ -163,6 +172,7 @@ func firstMessageIn(m protoreflect.Message, f protoreflect.FieldDescriptor) prot
 	if !f.IsList() {
 		return m.Mutable(f).Message()
 	}
+
 	list := m.Mutable(f).List()
 	if list.Len() == 0 {
 		list.AppendMutable()
@@ -180,15 +190,18 @@ func (sub subject) checkHostileFields(t *testing.T) {
 		if s.fails() || slices.Contains(attacked, s.op) {
 			continue
 		}
+
 		attacked = append(attacked, s.op)
 		t.Run(s.op, func(t *testing.T) {
 			sub.in(t, func(r *run) {
 				r.each(r.samples[:i], r.plain)
 				r.each(r.samples[i:i+1], r.attack)
+
 				// Whatever was accepted is in the rows now. It may change the answers, but must break nothing.
 				for _, later := range r.samples[i:min(i+afterAttack, len(r.samples))] {
 					r.survives(later.place+", after the attack", r.send(call{sample: later, as: r.root}))
 				}
+
 				r.expireAll(s.place)
 			})
 		})
@@ -207,13 +220,16 @@ func (r *run) attack(s *sample) {
 		r.attackBody(s)
 		return
 	}
+
 	r.needsItsName(s)
 	r.limitsItsPages(s)
 	list := mutations(r.request(s).ProtoReflect().Descriptor(), 1)
+
 	// What must be refused goes first. Later, an accepted request may have used up the sample's target.
 	mustRefuse := func(m mutation) bool {
 		return m.never && !s.isTolerated(m.field)
 	}
+
 	for _, first := range []bool{true, false} {
 		for _, m := range list {
 			if mustRefuse(m) == first {
@@ -232,11 +248,13 @@ func (r *run) needsItsName(s *sample) {
 	if !isRouted || r.operation(s).Scope != serve.Named {
 		return
 	}
+
 	m := q.ProtoReflect()
 	for _, f := range targets(m.Descriptor()) {
 		if m.Get(f).String() != q.RoutingKey() || s.isTolerated(string(f.Name())) {
 			continue
 		}
+
 		m.Clear(f)
 		if got := r.send(call{sample: s, as: r.root, message: q}); got.reason != serve.Invalid.Reason {
 			r.t.Errorf("%s: %s without %s got %v, want INVALID: check the field with check.Name", s.place, s.op, f.Name(), got)
@@ -252,6 +270,7 @@ func (r *run) limitsItsPages(s *sample) {
 	if f == nil || s.isTolerated("page_size") {
 		return
 	}
+
 	for size, want := range map[uint32]string{1000: "", 1001: serve.Invalid.Reason} {
 		q.ProtoReflect().Set(f, protoreflect.ValueOfUint32(size))
 		if got := r.send(call{sample: s, as: r.root, message: q}); got.reason != want {
@@ -269,14 +288,17 @@ func (r *run) try(s *sample, m mutation, mustRefuse bool) {
 	what := fmt.Sprintf("%s: %s with %s %s", s.place, s.op, m.field, m.value)
 	q := r.request(s)
 	m.apply(q.ProtoReflect())
+
 	send := func() { r.survives(what, r.send(call{sample: s, as: r.root, message: q})) }
 	if !mustRefuse || !r.writes(s) {
 		send()
 		return
 	}
+
 	var got answer
 	changed := r.changes(func() { got = r.send(call{sample: s, as: r.root, message: q}) })
 	r.survives(what, got)
+
 	// A batch refuses the item and executes the others.
 	if changed && got.reason == "" && !strings.Contains(got.json, serve.Invalid.Reason) {
 		r.t.Errorf("%s was executed: check the field with package serve/check, or note %s%s", what, tolerates, m.field)

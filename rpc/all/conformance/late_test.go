@@ -27,21 +27,26 @@ func checkLateAttempt(r *run, i, step int) (reached bool) {
 	if op := r.operation(s); op.Number == 0 || op.Number >= serve.FirstQuery || s.fails() {
 		return false
 	}
+
 	r.each(r.samples[:i], r.plain)
 	q := r.request(s)
 	send := func(key string) answer {
 		return r.inFirstShard(call{sample: s, as: r.root, key: key}, proto.Clone(q))
 	}
+
 	resume := make(chan struct{})
 	ended := make(chan struct{})
 	fired := r.BeforeStep(step, func(uint32) { <-resume })
+
 	go func() {
 		defer close(ended)
 		send("late")
 	}()
 	synctest.Wait()
+
 	reached = fired()
 	r.BeforeStep(0, nil)
+
 	var retry answer
 	if reached {
 		send("rival")
@@ -51,9 +56,11 @@ func checkLateAttempt(r *run, i, step int) (reached bool) {
 			r.meets(later, r.send(call{sample: later, as: r.root}))
 		}
 	}
+
 	for _, shard := range r.shards() {
 		shard.SweepUntil(servetest.Now()) // or the entry of the first attempt would delete expired rows
 	}
+
 	changed := r.changes(func() {
 		close(resume)
 		<-ended

@@ -22,6 +22,7 @@ import (
 func checkRestore(r *run) {
 	const advice = "The cluster was restored into another number of shards. RoutingKey must agree with State.Slot, " +
 		"State.Load must store each row, and Type.Settings must list each kind of settings."
+
 	var restored *run
 	closeRestored := func() {
 		if restored != nil {
@@ -29,6 +30,7 @@ func checkRestore(r *run) {
 			restored = nil
 		}
 	}
+
 	defer closeRestored()
 	restores := 0
 	r.each(r.samples, func(s *sample) {
@@ -43,8 +45,10 @@ func checkRestore(r *run) {
 			restored.vars = maps.Clone(r.vars)
 			restored.expect(s, restored.send(call{sample: s, as: r.root}), advice)
 		}
+
 		r.plain(s)
 	})
+
 	if restores == 0 {
 		r.t.Errorf("no sample reads what an earlier one has stored: add one to %s", samplesFile(r.typ.Area))
 	}
@@ -59,16 +63,19 @@ func (r *run) backUp() (dir string) {
 		if err != nil {
 			r.t.Fatal(err)
 		}
+
 		header.Shards = append(header.Shards, &pb.BackupShard{Id: id, FirstSlot: uint32(slots.First), LastSlot: uint32(slots.Last), Index: at.Index, Time: int64(at.Time)})
 		part := &pb.BackupPart{Shard: id}
 		r.scan(view, func(key, value []byte) { part.Rows = backup.AppendRow(part.Rows, key, value) })
 		parts = append(parts, part)
 	}
+
 	add(serve.CatalogGroup, r.CatalogView(), fsm.Slots{})
 	for _, shard := range r.shards() {
 		view, slots := shard.View()
 		add(shard.ID, view, slots)
 	}
+
 	source := func(_ context.Context, _ *pb.BackupRequest, receive func(*pb.BackupPart) error) error {
 		for _, part := range slices.Insert(parts, 0, &pb.BackupPart{Header: header}) {
 			if err := receive(part); err != nil {
@@ -77,6 +84,7 @@ func (r *run) backUp() (dir string) {
 		}
 		return nil
 	}
+
 	dir = r.t.TempDir()
 	if _, err := save.To(r.t.Context(), dir, source, save.Options{}); err != nil {
 		r.t.Fatal(err)
@@ -90,6 +98,7 @@ func (r *run) restore(dir, place string) {
 		r.t.Fatal(err)
 	}
 	defer b.Close()
+
 	if _, err := load.Run(r.t.Context(), r.Conn, b, load.Options{}); err != nil {
 		r.t.Fatalf("%s: restore the backup from before this line: %v", place, err)
 	}

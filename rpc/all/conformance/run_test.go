@@ -121,6 +121,7 @@ func (r *run) rows() map[string]string {
 			}
 		})
 	}
+
 	add(serve.CatalogGroup, r.CatalogView())
 	for _, shard := range r.shards() {
 		view, _ := shard.View()
@@ -147,6 +148,7 @@ func (r *run) checkRows(place string) {
 				r.t.Fatalf("%s: shard %d: %v", place, shard.ID, err)
 			}
 		}
+
 		r.scan(view, func(stored, value []byte) {
 			id, key, isExpiry := fsm.OwnerOf(stored)
 			if id == 0 || id != state.ID {
@@ -158,12 +160,14 @@ func (r *run) checkRows(place string) {
 			if isExpiry {
 				value = nil
 			}
+
 			if slot, ok := state.Slot(key, value); ok && !slots.Has(slot) {
 				r.t.Fatalf("%s: the shard of the slots %d to %d has the row %q of slot %d: State.Slot must agree with RoutingKey, "+
 					"and a command that writes such a row must not be marked with WholeShard", place, slots.First, slots.Last, key, slot)
 			}
 		})
 	}
+
 	if r.t.Failed() {
 		r.t.Fatalf("%s: the test ends here", place)
 	}

@@ -65,6 +65,7 @@ func readSamples(t *testing.T, area access.Area) []*sample {
 	if err != nil {
 		t.Fatalf("%s has no samples: write %s as docs/design/conformance.md describes: %v", area, samplesFile(area), err)
 	}
+
 	samples, err := parseSamples(samplesFile(area), string(text))
 	if err != nil {
 		t.Fatal(err)
@@ -102,6 +103,7 @@ func parseSamples(file, text string) (samples []*sample, err error) {
 			return nil, fmt.Errorf("%s: use OPERATION {REQUEST}, => {ANSWER}, => REASON, note NOTE, header NAME VALUE or wait DURATION", place)
 		}
 	}
+
 	for _, s := range samples {
 		if s.want == "" || (!s.fails() && !json.Valid([]byte(s.want))) {
 			return nil, fmt.Errorf("%s: the next line must be => with JSON or with the reason of an error", s.place)
@@ -146,6 +148,7 @@ func (v variables) match(want, got any) bool {
 			return text != ""
 		}
 	}
+
 	return want == got
 }
 

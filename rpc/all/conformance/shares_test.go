@@ -26,11 +26,13 @@ func TestEveryCapIsDocumented(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	subject{}.in(t, func(r *run) {
 		caps := r.Conn.Caps()
 		if len(caps) == 0 {
 			r.t.Fatal("no type has a cap")
 		}
+
 		table, _, _ := bytes.Cut(page, []byte("These limits have metrics of their own"))
 		for _, row := range regexp.MustCompile("(?m)^\\| `(\\w+)` ").FindAllSubmatch(table, -1) {
 			name := string(row[1])
@@ -39,6 +41,7 @@ func TestEveryCapIsDocumented(t *testing.T) {
 				r.t.Errorf("no type reports the cap %s of docs/operations/caps.md", name)
 			}
 		}
+
 		for _, c := range caps {
 			if !bytes.Contains(page, []byte("| `"+c.Name+"` |")) {
 				r.t.Errorf("docs/operations/caps.md has no row for the cap %s: say who gets which share, and how to make room", c.Name)

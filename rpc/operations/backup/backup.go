@@ -62,6 +62,7 @@ func Type(o Options, types []serve.Type) serve.Type {
 		}
 		names[t.ID] = t.Name
 	}
+
 	return serve.Type{
 		Area:     access.Everything,
 		Services: []protoreflect.FullName{"holdfast.backup.v1.Backups"},
@@ -85,9 +86,11 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 	if s.node, _ = env.Node.(Node); s.node == nil {
 		return out
 	}
+
 	ctx, stop := context.WithCancel(context.Background())
 	pins := newPins(ctx, s.node)
 	var work sync.WaitGroup
+
 	if o.Schedule.Dir != "" {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
 		j.checkRetention(bucket)
@@ -95,6 +98,7 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 		out.HealthIssues = j.findings
 		work.Go(func() { j.run(ctx) })
 	}
+
 	out.Close = func() {
 		stop()
 		work.Wait()
@@ -108,6 +112,7 @@ func (s *service) serve(st grpc.BidiStreamingServer[pb.BackupRequest, pb.BackupP
 	if err != nil {
 		return err
 	}
+
 	// The schedule needs no place here, so callers that have stopped reading cannot block it once their pins expire.
 	select {
 	case s.running <- struct{}{}:
@@ -127,17 +132,20 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 	case s.node == nil || s.node.Topology() == nil:
 		return serve.ErrNoTopology
 	}
+
 	c, err := s.cut(ctx, q.EncryptionDecided)
 	if err != nil {
 		return err
 	}
 	defer c.release(ctx)
+
 	c.header.Version = s.version
 	c.header.TypeNames = s.names
 	c.header.Bucket = s.bucket
 	if err := send(&pb.BackupPart{Header: c.header}); err != nil {
 		return err
 	}
+
 	for i, shard := range c.header.Shards {
 		for from := []byte(nil); ; {
 			begin := time.Now()
@@ -151,16 +159,19 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 			if err := format.EachRow(rows, func(key, _ []byte) error { from = key; return nil }); err != nil {
 				return err
 			}
+
 			from = append(from[:len(from):len(from)], 0)
 			if err := send(&pb.BackupPart{Shard: shard.Id, Rows: rows}); err != nil {
 				return err
 			}
+
 			if err := s.sleep(ctx, time.Duration(len(rows))*time.Second/time.Duration(rate)-time.Since(begin)); err != nil {
 				return err
 			}
 		}
 		_, _ = c.ask(ctx, i, request{Step: stepDone}) // otherwise the pin lasts until the end
 	}
+
 	return nil
 }
 
@@ -172,6 +183,7 @@ func (s *service) page(ctx context.Context, c *cut, i int, from []byte) ([]byte,
 			c.renewed = time.Now()
 			c.tell(ctx, stepRenew)
 		}
+
 		rows, err := c.ask(ctx, i, request{Step: stepRead, From: from})
 		if err == nil {
 			return rows, nil

@@ -51,6 +51,7 @@ func (s *service) cut(ctx context.Context, encryptionDecided bool) (*cut, error)
 		if err == nil {
 			return c, nil
 		}
+
 		c.release(ctx)
 		if errors.Is(err, errPlain) || errors.Is(err, errRestoring) {
 			return nil, err
@@ -98,6 +99,7 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 		if err != nil {
 			return err
 		}
+
 		var p pinned
 		if err := json.Unmarshal(answer, &p); err != nil {
 			return err
@@ -105,9 +107,11 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 		if p.Restoring {
 			return errRestoring
 		}
+
 		shards[i].Index = p.Index
 		shards[i].Term = p.Term
 		shards[i].Time = p.Time
+
 		if shards[i].Id == serve.CatalogGroup {
 			c.header.Level, c.header.Created = uint32(p.Level), timestamppb.Now()
 		} else if !p.Slots.Covers(t.Shards[i-1].Slots()) { // the catalog may not know yet
@@ -121,6 +125,7 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 func (c *cut) each(ctx context.Context, step func(ctx context.Context, i int) error) error {
 	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
 	defer cancel()
+
 	var all errgroup.Group // it cancels no step after an error: a cancelled pause could arrive after the release
 	for i, s := range c.header.Shards {
 		all.Go(func() error {

@@ -48,10 +48,12 @@ func TestACutIncludesAShardThatTheCatalogDoesNotKnowYet(t *testing.T) {
 			known:  []catalog.Shard{{ID: 1, Last: 99}},
 			actual: []catalog.Shard{{ID: 1, Last: 49}, {ID: 2, First: 50, Last: 99}},
 		}}
+
 		c, err := s.cut(t.Context(), true)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if got := c.header.Shards; len(got) != 3 || got[1].LastSlot != 49 || got[2].FirstSlot != 50 {
 			t.Errorf("got %v, want the catalog and both halves", got)
 		}

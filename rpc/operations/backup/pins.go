@@ -91,9 +91,11 @@ func (p *pins) leader(ctx context.Context, group uint32, _ []byte) ([]byte, erro
 	if !ok {
 		return nil, fsm.ErrNotLeader
 	}
+
 	if _, _, err := r.Query(ctx, nil); err != nil { // proves that the group has a quorum
 		return nil, err
 	}
+
 	_, encrypted := p.node.EncryptionKey()
 	return json.Marshal(leader{Node: p.node.ID(), Encrypted: encrypted})
 }
@@ -103,6 +105,7 @@ func (p *pins) answer(body []byte) ([]byte, error) {
 	if err := json.Unmarshal(body, &q); err != nil {
 		return nil, err
 	}
+
 	switch q.Step {
 	case stepPause:
 		return nil, p.add(q)
@@ -113,18 +116,22 @@ func (p *pins) answer(body []byte) ([]byte, error) {
 		p.each(q.Cut, func(x *pin) { x.end() })
 		return nil, nil
 	}
+
 	p.mu.Lock()
 	x := p.byGroup[q.Group][q.Cut]
 	p.mu.Unlock()
+
 	if x == nil {
 		return nil, errNoPin
 	}
+
 	select {
 	case x.turn <- struct{}{}:
 		defer func() { <-x.turn }()
 	case <-x.ctx.Done():
 		return nil, errNoPin
 	}
+
 	switch {
 	case q.Step == stepPin && x.view == nil:
 		return x.take(q.Group)
@@ -134,12 +141,14 @@ func (p *pins) answer(body []byte) ([]byte, error) {
 		x.end()
 		return nil, nil
 	}
+
 	return nil, errors.New("unexpected step of a backup")
 }
 
 func (p *pins) each(cut string, f func(*pin)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	for _, cuts := range p.byGroup {
 		if x := cuts[cut]; x != nil {
 			f(x)
@@ -150,6 +159,7 @@ func (p *pins) each(cut string, f func(*pin)) {
 func (p *pins) add(q request) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	switch cuts := p.byGroup[q.Group]; {
 	case p.ctx.Err() != nil:
 		return fsm.ErrClosed
@@ -160,26 +170,32 @@ func (p *pins) add(q request) error {
 	case cuts == nil:
 		p.byGroup[q.Group] = make(map[string]*pin)
 	}
+
 	pause, err := p.node.Pause(q.Group)
 	if err != nil {
 		return err
 	}
+
 	x := &pin{pause: pause, turn: make(chan struct{}, 1)}
 	x.ctx, x.end = context.WithCancel(p.ctx)
 	x.expiry = time.AfterFunc(stepTimeout, x.end)
 	p.byGroup[q.Group][q.Cut] = x
+
 	p.work.Go(func() {
 		<-x.ctx.Done()
 		pause.End()
+
 		p.mu.Lock()
 		delete(p.byGroup[q.Group], q.Cut)
 		p.mu.Unlock()
+
 		x.turn <- struct{}{}
 		x.expiry.Stop()
 		if x.view != nil {
 			_ = x.view.Close() // it has written nothing
 		}
 	})
+
 	return nil
 }
 
@@ -187,15 +203,18 @@ func (x *pin) take(group uint32) (_ []byte, err error) {
 	if x.view, err = x.pause.Pin(x.ctx); err != nil {
 		return nil, err
 	}
+
 	x.expiry.Reset(pinTTL)
 	at, err := fsm.ReadApplied(x.view)
 	if err != nil {
 		return nil, err
 	}
+
 	restore, err := fsm.ReadRestore(x.view)
 	if err != nil {
 		return nil, err
 	}
+
 	answer := pinned{Index: at.Index, Term: at.Term, Time: int64(at.Time), Restoring: restore.Phase != fsm.Idle, Slots: at.Half.Slots()}
 	if group == serve.CatalogGroup {
 		t, _, err := catalog.ReadTopology(catalog.View(x.view), nil)

@@ -29,6 +29,7 @@ func TestPinsAreBoundedAndAlwaysClosed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
+
 		v := new(views)
 		p := &pins{ctx: ctx, node: v, byGroup: make(map[uint32]map[string]*pin)}
 		do := func(cut int, step string, want error, open int) {
@@ -39,10 +40,12 @@ func TestPinsAreBoundedAndAlwaysClosed(t *testing.T) {
 				t.Errorf("%s of cut %d: got %v and %d open views, want %v and %d", step, cut, err, v.open.Load(), want, open)
 			}
 		}
+
 		for cut := range maxBackups {
 			do(cut, stepPause, nil, cut)
 			do(cut, stepPin, nil, cut+1)
 		}
+
 		do(maxBackups, stepPause, errTooMany, maxBackups)
 		do(0, stepRelease, nil, maxBackups-1)
 		time.Sleep(pinTTL - time.Second)

@@ -57,6 +57,7 @@ func newJob(s Schedule, log *slog.Logger, topology func() *catalog.Topology, sou
 	gauge := func(name, help string) prometheus.Gauge {
 		return prometheus.NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
 	}
+
 	return &job{
 		Schedule: s, log: log, topology: topology, source: source,
 		success:  gauge("holdfast_backup_last_success_timestamp_seconds", "Time of the newest backup of this cluster in the backup directory, or 0."),
@@ -90,6 +91,7 @@ func (j *job) findings() (list []serve.HealthIssue) {
 		list = append(list, serve.HealthIssue{Kind: "backup_failing", Advice: "scheduled backups fail on " + serve.ThisNode +
 			": the log has the reason, such as a lack of space or permissions in --backup-dir"})
 	}
+
 	if j.neededKeep > 0 {
 		list = append(list, serve.HealthIssue{Kind: "backup_outlives_objects", Advice: fmt.Sprintf("the older backups of %s lack objects that were deleted since: "+
 			"start all nodes with --bucket-keep %.0fh, or keep fewer backups", serve.ThisNode, math.Ceil(j.neededKeep.Hours()))})
@@ -105,11 +107,13 @@ func (j *job) run(ctx context.Context) {
 			return
 		case <-time.After(min(wait, recheck)):
 		}
+
 		err := j.backUpIfDue(ctx)
 		if j.failing.Store(err != nil && ctx.Err() == nil); j.failing.Load() {
 			j.failure.SetToCurrentTime()
 			j.log.Error("scheduled backup failed", "dir", j.Dir, "error", err)
 		}
+
 		if wait = j.untilDue(); wait <= 0 {
 			wait = j.Every
 		}
@@ -128,6 +132,7 @@ func (j *job) untilDue() time.Duration {
 		j.success.Set(0)
 		return 0
 	}
+
 	j.success.Set(float64(m.Created.Unix()))
 	return time.Until(m.Created.Add(j.Every))
 }
@@ -136,21 +141,26 @@ func (j *job) backUpIfDue(ctx context.Context) error {
 	if err := os.MkdirAll(j.Dir, 0o700); err != nil {
 		return err
 	}
+
 	turn := flock.New(filepath.Join(j.Dir, "schedule.lock"), flock.SetFlag(os.O_RDWR|os.O_CREATE))
 	defer turn.Close()
+
 	if mine, err := turn.TryLock(); !mine || j.untilDue() > 0 {
 		return err
 	}
+
 	ring, err := j.Ring(ctx)
 	if err != nil {
 		return err
 	}
+
 	begin := time.Now()
 	r, err := save.To(ctx, j.Dir, j.source, save.Options{Ring: ring, Plain: j.Plain, Rate: j.Rate})
 	if err == nil {
 		j.duration.Set(time.Since(begin).Seconds())
 		j.log.Info("scheduled backup complete", "id", r.ID, "written", r.Written, "took", time.Since(begin))
 	}
+
 	// Also after a failure, whose chunks would otherwise fill the disk.
 	if m := format.Newest(j.Dir); !errors.Is(err, format.ErrMixed) && (m == nil || j.ours(m)) {
 		_, failed := format.Prune(ctx, j.Dir, j.Keep, false)

@@ -33,6 +33,7 @@ func (c *hourly) source(_ context.Context, _ *pb.BackupRequest, send func(*pb.Ba
 	c.started.Add(1)
 	shards := []*pb.BackupShard{{}, {Id: 1, LastSlot: catalog.Slots - 1}}
 	err := send(&pb.BackupPart{Header: &pb.BackupHeader{ClusterId: c.id, Created: timestamppb.Now(), Shards: shards}})
+
 	time.Sleep(time.Minute)
 	if c.broken.Load() {
 		return errors.New("broken")
@@ -44,6 +45,7 @@ func (c *hourly) source(_ context.Context, _ *pb.BackupRequest, send func(*pb.Ba
 func (c *hourly) run(t *testing.T, nodes int, d time.Duration) (j *job) {
 	ctx, cancel := context.WithTimeout(t.Context(), d)
 	defer cancel()
+
 	s := Schedule{Dir: c.dir, Every: time.Hour, Keep: format.Retention{Last: c.keep}, Ring: func(context.Context) (format.Ring, error) { return nil, nil }}
 	var all sync.WaitGroup
 	for range nodes {
@@ -77,6 +79,7 @@ func TestNodesThatShareADirectoryMakeOneBackupPerInterval(t *testing.T) {
 		c := &hourly{id: "c", dir: t.TempDir(), keep: 2}
 		c.run(t, 3, 210*time.Minute)
 		c.check(t, 4, 2)
+
 		restarted := c.run(t, 1, time.Minute)
 		c.check(t, 4, 2)
 		if got := age(t, restarted.success); got > time.Hour {
@@ -112,6 +115,7 @@ func TestAFailedBackupIsReportedAndRepeated(t *testing.T) {
 		c := &hourly{id: "c", dir: t.TempDir(), keep: 2}
 		c.broken.Store(true)
 		time.AfterFunc(3*time.Minute, func() { c.broken.Store(false) })
+
 		j := c.run(t, 1, 10*time.Minute)
 		c.check(t, 2, 1)
 		if failure, success := age(t, j.failure), age(t, j.success); failure > time.Hour || success >= failure {
@@ -125,6 +129,7 @@ func TestAScheduleLeavesTheBackupsOfAnotherClusterAlone(t *testing.T) {
 		lost := &hourly{id: "lost", dir: t.TempDir(), keep: 2}
 		lost.run(t, 1, 90*time.Minute)
 		j := (&hourly{id: "new", dir: lost.dir, keep: 1}).run(t, 1, 3*time.Minute)
+
 		lost.check(t, 2, 2)
 		if failure, success := age(t, j.failure), age(t, j.success); failure > time.Hour || success < 24*time.Hour {
 			t.Errorf("the last failure is %v old and the last success %v, want only a failure", failure, success)

@@ -29,16 +29,19 @@ func newAnnouncer(topology func() *catalog.Topology, closing <-chan struct{}) *a
 func (a *announcer) update() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	t := a.topology()
 	if t == nil {
 		return
 	}
+
 	var addrs []string
 	for i := range t.Nodes {
 		if t.Nodes[i].State != catalog.Removed {
 			addrs = append(addrs, t.Nodes[i].GRPC)
 		}
 	}
+
 	slices.Sort(addrs)
 	if !slices.Equal(addrs, a.addrs) {
 		a.addrs = addrs
@@ -52,18 +55,21 @@ func (a *announcer) WatchNodes(st grpc.BidiStreamingServer[pb.WatchNodesRequest,
 	if _, err := st.Recv(); err != nil {
 		return err
 	}
+
 	a.update() // the catalog may not have changed since the node started
 	for {
 		a.mu.Lock()
 		addrs := a.addrs
 		changed := a.changed
 		a.mu.Unlock()
+
 		if len(addrs) == 0 {
 			return serve.ErrNoTopology
 		}
 		if err := st.Send(&pb.WatchNodesResponse{GrpcAddrs: addrs}); err != nil {
 			return err
 		}
+
 		select {
 		case <-changed:
 		case <-a.closing:

@@ -37,6 +37,7 @@ func TestSortedAddressesAreAnnouncedWhenTheyChangeUntilTheNodeStops(t *testing.T
 		var stream announcements
 		go func() { ended <- a.WatchNodes(&stream) }()
 		synctest.Wait()
+
 		for _, first := range []catalog.Node{
 			{GRPC: "b", State: catalog.Draining},
 			{GRPC: "c", State: catalog.Draining},
@@ -46,6 +47,7 @@ func TestSortedAddressesAreAnnouncedWhenTheyChangeUntilTheNodeStops(t *testing.T
 			a.update()
 			synctest.Wait()
 		}
+
 		close(closing)
 		want := []string{"a b", "a c", "a"}
 		if err := <-ended; err != nil || !slices.Equal(stream.sent, want) {

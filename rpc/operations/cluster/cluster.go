@@ -32,11 +32,13 @@ func Type(n Node, f *frames.Server) *serve.Type {
 		shareWarnings(n, env.Table.Services())
 		w := s.watch()
 		a := newAnnouncer(n.Topology, env.Closing)
+
 		stopAnnouncing := n.WatchCatalog(a.update)
 		stop := func() {
 			stopAnnouncing()
 			w.close()
 		}
+
 		return &serve.Service{Metrics: []prometheus.Collector{w}, Close: stop, Ops: []serve.Op{
 			serve.Handled("Status", 0, serve.Read, serve.Traffic, s.Status),
 			serve.Handled("Health", 0, serve.Read, serve.Traffic, s.Health),
@@ -63,6 +65,7 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	found, health := s.examine(ctx)
 	t := found.t
 	r := &pb.ClusterStatusResponse{
@@ -73,12 +76,14 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 			LeaderZone: t.Cluster.LeaderZone,
 		},
 	}
+
 	r.Healthy = r.Health.Healthy
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
 		if n.State == catalog.Removed {
 			continue
 		}
+
 		info := nodeInfo(s.node, n)
 		switch {
 		case !found.up(n.ID):
@@ -86,21 +91,25 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 		case info.State == "down": // it answers, but gossip has not noticed yet
 			info.State = "up"
 		}
+
 		info.Version = found.answers[n.ID].Version
 		if expiry := found.answers[n.ID].CertificateExpiry; !expiry.IsZero() {
 			info.CertificateExpiresAt = expiry.UTC().Format(time.RFC3339)
 		}
 		r.Nodes = append(r.Nodes, info)
 	}
+
 	slices.SortFunc(r.Nodes, func(a, b *pb.NodeInfo) int {
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.NodeId, b.NodeId))
 	})
+
 	for i := range found.groups {
 		g := &found.groups[i]
 		status := g.status()
 		if status.PinnedLeader = t.PinnedLeader(g.id); g.leader != "" {
 			status.TimeOffset = new(found.timeOffset(g).Seconds())
 		}
+
 		if i > 0 { // the catalog comes first
 			status.Info.FirstSlot = uint32(t.Shards[i-1].First)
 			status.Info.LastSlot = uint32(t.Shards[i-1].Last)
@@ -109,6 +118,7 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 		}
 		r.Shards = append(r.Shards, status)
 	}
+
 	return r, nil
 }
 
@@ -123,6 +133,7 @@ func (g *groupSurvey) status() *pb.ShardStatus {
 			m.CommitIndex = new(float64(x.Commit))
 			m.AppliedIndex = new(float64(x.Applied))
 			m.SizeBytes = new(float64(x.SizeBytes))
+
 			if x.Halted != nil {
 				m.State = "halted"
 			}
@@ -130,9 +141,11 @@ func (g *groupSurvey) status() *pb.ShardStatus {
 				m.Lag = new(float64(x.lag))
 			}
 		}
+
 		r.Replicas = append(r.Replicas, m)
 		r.Info.Replicas = append(r.Info.Replicas, &pb.ReplicaInfo{NodeId: x.node, ReplicaId: x.id, Role: x.role})
 	}
+
 	return r
 }
 
@@ -154,6 +167,7 @@ func (s *service) Events(ctx context.Context, q *pb.ClusterEventsRequest) (*pb.C
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	limit := int(q.Limit)
 	switch {
 	case limit == 0:
@@ -161,10 +175,12 @@ func (s *service) Events(ctx context.Context, q *pb.ClusterEventsRequest) (*pb.C
 	case limit > catalog.MaxPage:
 		return nil, serve.Invalidf("limit is %d: use at most %d", limit, catalog.MaxPage)
 	}
+
 	list, err := serve.AskCatalog[[]catalog.Event](ctx, s.node, catalog.Call(catalog.OpEvents, catalog.Page{Size: limit}))
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.ClusterEventsResponse{}
 	for _, e := range list {
 		x := &pb.ClusterEvent{Number: uint32(e.Number), At: serve.Timestamp(e.At), Shard: e.Shard, NodeId: e.Node, What: e.What, Reason: e.Reason}

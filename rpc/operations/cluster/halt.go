@@ -17,11 +17,13 @@ func (s *service) SkipEntry(ctx context.Context, q *pb.SkipEntryRequest) (*pb.Sk
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	found := look(ctx, s.node)
 	i := slices.IndexFunc(found.groups, func(g groupSurvey) bool { return g.id == q.Shard })
 	if i < 0 {
 		return nil, fsm.Errorf(fsm.NotFound, "no shard %d: see holdfast cluster shards", q.Shard)
 	}
+
 	g := &found.groups[i]
 	fault := g.firstFault()
 	switch {
@@ -30,9 +32,11 @@ func (s *service) SkipEntry(ctx context.Context, q *pb.SkipEntryRequest) (*pb.Sk
 	case fault.Index != q.Entry:
 		return nil, fsm.Errorf(fsm.Conflict, "%s has halted at entry %d, not %d", groupName(g.id), fault.Index, q.Entry)
 	}
+
 	if why := found.whyNotSkip(g, fault, q.Gone); why != "" {
 		return nil, fsm.Errorf(fsm.Conflict, "entry %d cannot be skipped: %s", q.Entry, why)
 	}
+
 	var gone []string
 	for _, name := range q.Gone {
 		i := slices.IndexFunc(g.replicas, func(r replicaSurvey) bool { return !r.answered && found.name(r.node) == name })
@@ -41,6 +45,7 @@ func (s *service) SkipEntry(ctx context.Context, q *pb.SkipEntryRequest) (*pb.Sk
 		}
 		gone = append(gone, g.replicas[i].node)
 	}
+
 	if !q.DryRun {
 		if err := s.node.Skip(ctx, g.leader, g.id, fault.Index, gone); err != nil {
 			return nil, err
@@ -64,6 +69,7 @@ func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault, gone []string) (wh
 	if g.leader == "" {
 		why = "wait until the shard has elected a leader"
 	}
+
 	for _, r := range g.replicas {
 		node, _ := s.t.Node(r.node)
 		isMember := r.role == "voter" || r.role == "learner"
@@ -80,6 +86,7 @@ func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault, gone []string) (wh
 			why = cmp.Or(why, "the replicas have halted at different commands: see holdfast cluster recover --help")
 		}
 	}
+
 	return why
 }
 
@@ -99,16 +106,19 @@ func (s *survey) halts() (list []string) {
 		if fault == nil {
 			continue
 		}
+
 		var names []string
 		for _, r := range g.replicas {
 			if r.Halted != nil && r.Halted.Index == fault.Index {
 				names = append(names, s.name(r.node))
 			}
 		}
+
 		advice := cmp.Or(s.whyNotSkip(g, fault, nil), fmt.Sprintf("to go on without it, run holdfast cluster skip %d %d", g.id, fault.Index))
 		list = append(list, fmt.Sprintf("%s has halted at entry %d on %s, because %s failed (%s): %s",
 			groupName(g.id), fault.Index, listed(names), fault.Command, fault.Reason, advice))
 	}
+
 	return list
 }
 

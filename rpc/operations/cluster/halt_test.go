@@ -17,6 +17,7 @@ func TestOnlyASilentNodeCanBeDeclaredGoneForASkip(t *testing.T) {
 	silent := replicaSurvey{node: "2", role: "voter"}
 	ahead := replicaSurvey{node: "2", role: "voter", answered: true}
 	ahead.Applied = fault.Index
+
 	for _, c := range []struct {
 		other      replicaSurvey
 		gone, want string

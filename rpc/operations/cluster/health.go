@@ -29,6 +29,7 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	for i := range s.groups {
 		g := &s.groups[i]
 		spare = min(spare, g.spare())
+
 		switch {
 		case g.leader == "" || g.halted || g.rewinding || g.serving < majority(g.voters) || s.restore.Phase != fsm.Idle:
 			h.State = stateUnavailable
@@ -37,12 +38,14 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 			h.State = stateUnderReplicated
 		}
 	}
+
 	h.MayFail = uint32(max(spare, 0))
 	add := func(kind string, warning bool, advice []string) {
 		for _, text := range advice {
 			h.Findings, h.Advice = append(h.Findings, &pb.HealthFinding{Kind: kind, Warning: warning, Advice: text}), append(h.Advice, text)
 		}
 	}
+
 	// These explain why groups are not healthy. If all are, they are about nodes that the cluster does not need.
 	unneeded := h.State == stateHealthy
 	add("halted", unneeded, s.halts())
@@ -57,28 +60,36 @@ func (s *survey) health(warnings []serve.HealthIssue) *pb.ClusterHealth {
 	add("disk_full", unneeded, s.fullDisks())
 	add("disk_hangs", unneeded, s.hangingDisks())
 	add("replica_behind", unneeded, s.behind())
+
 	if len(h.Findings) == 0 && !unneeded {
 		add("replicas_missing", false, s.incomplete())
 	}
+
 	add("clock_wrong", false, s.wrongClocks())
 	add("shard_time", false, s.wrongShardTimes())
 	add("certificate_expired", false, s.expiredCertificates())
 	add("settings_differ", false, s.differentSettings())
+
 	if unneeded { // otherwise it is plain why a zone may not fail
 		add("zone_at_risk", !s.outlook.ZonesSuffice, s.zoneAtRisk())
 	}
+
 	add("disk_slow", true, s.slowDisks())
 	add("work_paused", true, s.heldDeliveries())
+
 	for _, w := range warnings {
 		add(w.Kind, true, []string{w.Advice})
 	}
+
 	add("split_unfinished", true, unfinishedSplits(s.t))
 	add("certificate_expires", true, s.expiringCertificates())
 	add("upgrade_unfinished", true, s.olderNodes())
 	add("upgrade_held", true, s.heldUpgrade())
+
 	if h.State == stateHealthy && slices.ContainsFunc(h.Findings, func(f *pb.HealthFinding) bool { return !f.Warning }) {
 		h.State = stateDegraded
 	}
+
 	h.Healthy = h.State == stateHealthy
 	return h
 }
@@ -93,9 +104,11 @@ func (s *survey) lostMajorities() []string {
 			missing = append(missing, silent...)
 		}
 	}
+
 	if len(groups) == 0 {
 		return nil
 	}
+
 	slices.Sort(missing)
 	return []string{fmt.Sprintf("no majority of voters in %s: start %s again; if that is impossible, see holdfast cluster recover --help", groupNames(groups), listed(slices.Compact(missing)))}
 }
@@ -123,6 +136,7 @@ func (s *survey) elections() []string {
 			groups = append(groups, g.id)
 		}
 	}
+
 	if len(groups) == 0 {
 		return nil
 	}
@@ -137,17 +151,20 @@ func (s *survey) downNodes() []string {
 		if n.State == catalog.Removed || s.up(n.ID) || s.isCutOff(n.ID) {
 			continue
 		}
+
 		away := s.outlook.Away[n.ID]
 		since := "does not answer"
 		if away >= time.Second {
 			since = "has been down for " + rounded(away)
 		}
+
 		advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.fate(n, away))
 		if !s.unseen[n.ID] {
 			advice += fmt.Sprintf(". If it is running, check that its --peer %s can be reached", n.Peer)
 		}
 		list = append(list, advice)
 	}
+
 	return list
 }
 
@@ -170,6 +187,7 @@ func (s *survey) fate(n *catalog.Node, away time.Duration) string {
 	case s.outlook.RepairAfter-away >= time.Second:
 		return fmt.Sprintf("it is replaced in %s unless it comes back", rounded(s.outlook.RepairAfter-away))
 	}
+
 	return "its replicas are being replaced"
 }
 
@@ -217,14 +235,17 @@ func (s *survey) takers() int {
 func (s *survey) tooFewNodes() []string {
 	active := 0
 	want := s.t.Cluster.Replicas
+
 	for i := range s.t.Nodes {
 		if s.t.Nodes[i].State == catalog.Active {
 			active++
 		}
 	}
+
 	if active >= want {
 		return nil
 	}
+
 	return []string{fmt.Sprintf("every shard needs %d replicas, but only %s: add %s, or run holdfast cluster replicas %d",
 		want, plural(active, "node can have one", "nodes can have one"), plural(want-active, "node", "nodes"), max(active, 1))}
 }
@@ -300,6 +321,7 @@ func (s *survey) behind() []string {
 			}
 		}
 	}
+
 	var list []string
 	for _, n := range s.t.Nodes {
 		if lag := lags[n.ID]; len(lag) > 0 {
@@ -330,6 +352,7 @@ func groupNames(ids []uint32) string {
 			shards = append(shards, strconv.Itoa(int(id)))
 		}
 	}
+
 	switch len(shards) {
 	case 0:
 	case 1:

@@ -39,11 +39,13 @@ func newScene(nodes, replicas int) *scene {
 		Away: make(map[string]time.Duration), RepairAfter: 5 * time.Minute, CatalogVoters: placement.CatalogVoters(nodes, replicas),
 	}}
 	c.t.Cluster = catalog.Cluster{ID: "c", Shards: 2, Replicas: replicas}
+
 	for i := range nodes {
 		name := fmt.Sprintf("n%d", i+1)
 		c.t.Nodes = append(c.t.Nodes, catalog.Node{ID: "id-" + name, Name: name, Peer: name + ":7401", State: catalog.Active})
 		c.answers["id-"+name] = NodeStatus{}
 	}
+
 	c.place(serve.CatalogGroup, c.outlook.CatalogVoters)
 	for id := range uint32(2) {
 		c.t.Shards = append(c.t.Shards, catalog.Shard{ID: id + 1, First: uint16(id * 1000), Last: uint16(id*1000 + 999)})
@@ -58,6 +60,7 @@ func (c *scene) place(group uint32, voters int) {
 	for i := range voters {
 		members = append(members, Member{ReplicaID: catalog.ReplicaID(c.t.Nodes[i].ID, 1), Voter: true})
 	}
+
 	for i := range voters {
 		id := c.t.Nodes[i].ID
 		state := "follower"
@@ -67,6 +70,7 @@ func (c *scene) place(group uint32, voters int) {
 		if group != serve.CatalogGroup {
 			c.t.Shards[group-1].Replicas = append(c.t.Shards[group-1].Replicas, catalog.Replica{Node: id, Gen: 1, Role: catalog.Voter})
 		}
+
 		c.answers[id] = NodeStatus{Replicas: append(c.answers[id].Replicas, ReplicaStatus{
 			Group: group, ReplicaID: members[i].ReplicaID, Members: members, State: state, Term: 5, Commit: 9000, Applied: 9000, SizeBytes: 77,
 		})}
@@ -248,10 +252,12 @@ func TestHealth(t *testing.T) {
 		if tt.change != nil {
 			tt.change(c)
 		}
+
 		h, err := (&service{node: c}).Health(t.Context(), &pb.ClusterHealthRequest{})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		advice := strings.Join(h.Advice, "\n")
 		if h.State != tt.state || h.Healthy != (tt.state == stateHealthy) || h.MayFail != tt.mayFail || !strings.Contains(advice, tt.advice) || (tt.advice == "" && advice != "") {
 			t.Errorf("%s: got %s, %d nodes may fail, advice %q; want %s, %d, %q", name, h.State, h.MayFail, advice, tt.state, tt.mayFail, tt.advice)
@@ -267,31 +273,37 @@ func TestStatusOmitsUnknownFigures(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	states := ""
 	for _, n := range r.Nodes {
 		states += n.Name + " " + n.State + ", "
 	}
+
 	if want := "n1 up, n2 up, n3 down, "; states != want {
 		t.Errorf("got nodes %q, want %q", states, want)
 	}
 	if len(r.Shards) != 3 || r.Shards[0].Info.Shard != serve.CatalogGroup || r.Shards[0].Info.Leader != "id-n1" {
 		t.Fatalf("got shards %v, want the catalog first", r.Shards)
 	}
+
 	for i, want := range []string{"commit_index lag size_bytes", ""} {
 		text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(r.Shards[1].Replicas[i+1])
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var fields map[string]any
 		if err := json.Unmarshal(text, &fields); err != nil {
 			t.Fatal(err)
 		}
+
 		var got []string
 		for _, name := range []string{"commit_index", "lag", "size_bytes"} {
 			if _, ok := fields[name]; ok {
 				got = append(got, name)
 			}
 		}
+
 		if strings.Join(got, " ") != want {
 			t.Errorf("replica %d: got figures %v, want %q", i+1, got, want)
 		}

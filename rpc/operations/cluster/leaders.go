@@ -26,6 +26,7 @@ func (s *service) TransferLeader(ctx context.Context, q *pb.TransferLeaderReques
 	case q.Release:
 		return &pb.TransferLeaderResponse{}, s.pin(ctx, q.Shard, "")
 	}
+
 	n, err := member(t, q.Node)
 	if err != nil {
 		return nil, err
@@ -33,6 +34,7 @@ func (s *service) TransferLeader(ctx context.Context, q *pb.TransferLeaderReques
 	if n.NoLeaders || n.State == catalog.Draining {
 		return nil, fsm.Errorf(fsm.Conflict, "%[1]s is drained: run holdfast cluster undrain %[1]s first", n.Name)
 	}
+
 	err = s.node.Transfer(ctx, q.Shard, n.ID)
 	if err != nil && serve.KindOf(err) == serve.Internal { // the leader refused and says why
 		err = fsm.Errorf(fsm.Conflict, "%v", err)
@@ -43,6 +45,7 @@ func (s *service) TransferLeader(ctx context.Context, q *pb.TransferLeaderReques
 	if err != nil {
 		return nil, err
 	}
+
 	return &pb.TransferLeaderResponse{Leader: n.ID}, nil
 }
 
@@ -56,6 +59,7 @@ func (s *service) placeLeaders(ctx context.Context, call fsm.Call, made func(*ca
 	if !serve.AllHaveLevel(s.node, fsm.HealthLevel) {
 		return fmt.Errorf("%w: the placement of leaders", fsm.ErrTooNew)
 	}
+
 	out, err := s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{call})
 	if err == nil {
 		_, err = serve.Only(out)
@@ -72,19 +76,23 @@ func (s *service) drainLeaders(ctx context.Context, q *pb.DrainRequest) (*pb.Pla
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	n, err := member(t, q.Node)
 	if err != nil {
 		return nil, err
 	}
+
 	mayLead := func(r catalog.Replica) bool {
 		other, _ := t.Node(r.Node)
 		return r.Role == catalog.Voter && other.ID != n.ID && other.State == catalog.Active && !other.NoLeaders
 	}
+
 	for i := range t.Shards {
 		if x := &t.Shards[i]; has(x, n.ID) && !slices.ContainsFunc(x.Replicas, mayLead) {
 			return nil, fsm.Errorf(fsm.Conflict, "no other node may lead shard %d: undrain one, or add replicas first", x.ID)
 		}
 	}
+
 	if !q.DryRun {
 		err = s.setNoLeaders(ctx, n.ID, true)
 	}
@@ -110,16 +118,19 @@ func (s *service) setLeaderZone(ctx context.Context, q *pb.ConfigureRequest) (*p
 	case zone != "" && !slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool { return n.Zone == zone && n.State != catalog.Removed }):
 		return nil, fsm.Errorf(fsm.NotFound, "no node has the zone %.64q: see holdfast cluster nodes", zone)
 	}
+
 	if groups := look(ctx, s.node).unableToLeadIn(zone); zone != "" && len(groups) > 0 {
 		serve.Warnf(ctx, "zone %q has no voter that may lead %s, so other zones do: give the cluster as many replicas as it has zones, and undrain its nodes", zone, groupNames(groups))
 	}
 	if q.DryRun {
 		return &pb.PlacementPlan{}, nil
 	}
+
 	reason := "leaders in any zone"
 	if zone != "" {
 		reason = fmt.Sprintf("leaders in zone %q", zone)
 	}
+
 	call := catalog.Call(catalog.OpSetLeaderZone, catalog.SetLeaderZone{Zone: zone, Reason: reason + ", asked by " + serve.Actor(ctx)})
 	return &pb.PlacementPlan{}, s.placeLeaders(ctx, call, func(t *catalog.Topology) bool { return t.Cluster.LeaderZone == zone })
 }
@@ -130,6 +141,7 @@ func (s *survey) unableToLeadIn(zone string) (groups []uint32) {
 		n, _ := s.t.Node(r.node)
 		return r.role == "voter" && n.Zone == zone && n.State == catalog.Active && !n.NoLeaders
 	}
+
 	for i := range s.groups {
 		if !slices.ContainsFunc(s.groups[i].replicas, mayLead) {
 			groups = append(groups, s.groups[i].id)

@@ -14,12 +14,14 @@ func (s *service) ClusterMap(context.Context, *pb.ClusterMapRequest) (*pb.Cluste
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	r := &pb.ClusterMapResponse{ClusterId: t.Cluster.ID, Epoch: t.Cluster.Epoch}
 	for i := range t.Nodes {
 		if t.Nodes[i].State != catalog.Removed {
 			r.Nodes = append(r.Nodes, nodeInfo(s.node, &t.Nodes[i]))
 		}
 	}
+
 	for i := range t.Shards {
 		r.Shards = append(r.Shards, shardInfo(s.node, &t.Shards[i]))
 	}
@@ -43,6 +45,7 @@ func shardInfo(n Node, c *catalog.Shard) *pb.ShardInfo {
 		r.Leader = id
 		r.Term = term
 	}
+
 	for _, x := range c.Replicas {
 		r.Replicas = append(r.Replicas, &pb.ReplicaInfo{NodeId: x.Node, ReplicaId: x.ID(), Role: string(x.Role)})
 	}

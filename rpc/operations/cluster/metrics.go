@@ -25,6 +25,7 @@ func NewCollector(n Node) prometheus.Collector {
 	desc := func(name, help string, labels ...string) *prometheus.Desc {
 		return prometheus.NewDesc("holdfast_"+name, help, labels, nil)
 	}
+
 	c := &collector{
 		node:    n,
 		missing: desc("shard_missing_voters", "Voters of the shard that are missing or do not answer. Only on the node that leads the shard.", "shard"),
@@ -38,6 +39,7 @@ func NewCollector(n Node) prometheus.Collector {
 		shardTime: desc("shard_time_offset_seconds", "Shard time minus this node's clock. Only on the node that leads the shard.", "shard"),
 		splitting: desc("cluster_splits_unfinished", "Splits that have begun and not finished."),
 	}
+
 	if info, ok := debug.ReadBuildInfo(); ok {
 		c.version = info.Main.Version
 		for _, s := range info.Settings {
@@ -61,19 +63,24 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	gauge := func(d *prometheus.Desc, value float64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, value, labels...)
 	}
+
 	gauge(c.build, 1, c.version, c.commit, strconv.Itoa(fsm.Level))
 	if free, ok := c.node.DiskFree(); ok {
 		gauge(c.free, float64(free))
 	}
+
 	if ahead, ok := c.node.ClockOffset(); ok {
 		gauge(c.offset, ahead.Seconds())
 	}
+
 	t := c.node.Topology()
 	if t == nil {
 		return
 	}
+
 	gauge(c.shards, float64(len(t.Shards)))
 	gauge(c.splitting, float64(len(unfinishedSplits(t))))
+
 	members := 0
 	alive := 0
 	for i := range t.Nodes {
@@ -85,17 +92,21 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 			alive++
 		}
 	}
+
 	gauge(c.members, float64(members))
 	gauge(c.alive, float64(alive))
+
 	catalogVoters, silent := c.node.Outlook().CatalogVoters, c.node.Silent()
 	for _, r := range c.node.LocalReplicas() {
 		if r.State != "leader" {
 			continue
 		}
+
 		want := t.Cluster.Replicas
 		if r.Group == serve.CatalogGroup {
 			want = catalogVoters
 		}
+
 		gauge(c.missing, float64(max(want-c.aliveVoters(r.Members, silent), 0)), strconv.Itoa(int(r.Group)))
 		gauge(c.shardTime, r.Ahead.Seconds(), strconv.Itoa(int(r.Group)))
 	}

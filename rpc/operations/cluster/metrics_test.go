@@ -23,8 +23,10 @@ func TestMetricsReportMissingVoters(t *testing.T) {
 	c.replica("n1", 2).State = "follower" // another node leads shard 2 and reports its missing voters
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(NewCollector(c))
+
 	w := httptest.NewRecorder()
 	promhttp.HandlerFor(registry, promhttp.HandlerOpts{}).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+
 	for _, line := range []string{
 		`holdfast_shard_missing_voters{shard="0"} 1`, `holdfast_shard_missing_voters{shard="1"} 1`,
 		"holdfast_cluster_shards 2", "holdfast_cluster_splits_unfinished 0",
@@ -34,6 +36,7 @@ func TestMetricsReportMissingVoters(t *testing.T) {
 			t.Errorf("missing metric %s", line)
 		}
 	}
+
 	if strings.Contains(w.Body.String(), `holdfast_shard_missing_voters{shard="2"}`) {
 		t.Error("got missing voters of a shard that the node does not lead")
 	}

@@ -31,6 +31,7 @@ func member(t *catalog.Topology, nameOrID string) (catalog.Node, error) {
 			named = append(named, n)
 		}
 	}
+
 	switch {
 	case len(named) == 1:
 		return named[0], nil
@@ -47,16 +48,19 @@ func (s *service) Drain(ctx context.Context, q *pb.DrainRequest) (*pb.PlacementP
 	if q.Leaders {
 		return s.drainLeaders(ctx, q)
 	}
+
 	if s.node.Topology() != nil { // a script may drain a node right after it was started, while it is still joining
 		s.waitForChange(ctx, func(t *catalog.Topology) bool {
 			n, err := member(t, q.Node)
 			return err != nil || n.State != catalog.Joining
 		})
 	}
+
 	return s.setNode(ctx, q.Node, catalog.Draining, q.DryRun, func(t *catalog.Topology, n catalog.Node, steps []Step) error {
 		if n.State == catalog.Joining { // the catalog's leader is about to make it active, which would undo this
 			return fsm.Errorf(fsm.Conflict, "%s is still joining: try again in a few seconds", n.Name)
 		}
+
 		left := 0
 		for i := range t.Shards {
 			if has(&t.Shards[i], n.ID) && !slices.ContainsFunc(steps, func(x Step) bool {
@@ -65,9 +69,11 @@ func (s *service) Drain(ctx context.Context, q *pb.DrainRequest) (*pb.PlacementP
 				left++
 			}
 		}
+
 		if left == 0 {
 			return nil
 		}
+
 		return fsm.Errorf(fsm.Conflict, "%s cannot be drained: no other node has room for %d of its replicas. Add a node first, or ask for fewer replicas with holdfast cluster replicas. A node that is only restarted needs no drain, and --leaders moves only its leadership",
 			n.Name, left)
 	})
@@ -86,6 +92,7 @@ func (s *service) Undrain(ctx context.Context, q *pb.UndrainRequest) (*pb.Placem
 			}
 		}
 	}
+
 	return s.setNode(ctx, q.Node, catalog.Active, q.DryRun, func(_ *catalog.Topology, n catalog.Node, _ []Step) error {
 		if n.State == catalog.Joining {
 			return fsm.Errorf(fsm.Conflict, "%s is still joining: it can get replicas when it has the catalog", n.Name)
@@ -155,20 +162,24 @@ func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	c, err := prepare(t)
 	if err != nil {
 		return nil, err
 	}
+
 	steps := s.node.Forecast(c.on)
 	if check != nil {
 		if err := check(t, steps); err != nil {
 			return nil, err
 		}
 	}
+
 	if !dryRun {
 		if err := c.do(ctx); err != nil {
 			return nil, err
 		}
+
 		s.waitForChange(ctx, c.made)
 		if check != nil {
 			if refused := check(s.node.Topology(), s.node.Forecast(nil)); refused != nil {
@@ -176,6 +187,7 @@ func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog
 			}
 		}
 	}
+
 	return placementPlan(t, steps), nil
 }
 
@@ -190,8 +202,10 @@ const (
 func (s *service) waitForChange(ctx context.Context, made func(*catalog.Topology) bool) {
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
+
 	ticks := time.NewTicker(changeInterval)
 	defer ticks.Stop()
+
 	for !made(s.node.Topology()) {
 		select {
 		case <-ctx.Done():
@@ -211,6 +225,7 @@ func placementPlan(t *catalog.Topology, steps []Step) *pb.PlacementPlan {
 			}
 		}
 	}
+
 	for _, x := range steps {
 		action := "add"
 		if x.Remove {
@@ -238,9 +253,11 @@ func (s *service) Configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.Pl
 	if q.LeaderZone != nil {
 		return s.setLeaderZone(ctx, q)
 	}
+
 	return s.change(ctx, q.DryRun, func(t *catalog.Topology) (operation, error) {
 		settings, err := settingsOf(t, q)
 		before := catalog.SetCluster{Replicas: t.Cluster.Replicas, RepairAfter: t.Cluster.RepairAfter, AutoSplit: t.Cluster.AutoSplit, Reason: together}
+
 		on := func(t *catalog.Topology) {
 			if settings.Replicas != 0 {
 				t.Cluster.Replicas = settings.Replicas
@@ -248,8 +265,10 @@ func (s *service) Configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.Pl
 			if settings.RepairAfter != 0 {
 				t.Cluster.RepairAfter = settings.RepairAfter
 			}
+
 			t.Cluster.AutoSplit = t.Cluster.AutoSplit.With(settings.AutoSplit)
 		}
+
 		return operation{
 			on: on,
 			made: func(t *catalog.Topology) bool {
@@ -279,6 +298,7 @@ func roomFor(t *catalog.Topology, replicas int) error {
 			nodes++
 		}
 	}
+
 	if replicas > nodes {
 		return fsm.Errorf(fsm.Conflict, "%d replicas need as many nodes, but only %d can have replicas: add nodes first", replicas, nodes)
 	}
@@ -295,6 +315,7 @@ func settingsOf(t *catalog.Topology, q *pb.ConfigureRequest) (catalog.SetCluster
 		}
 		c.Reason = fmt.Sprintf("%s instead of %d", plural(c.Replicas, "replica", "replicas"), t.Cluster.Replicas)
 	}
+
 	if q.RepairAfter != nil {
 		seconds := *q.RepairAfter
 		switch {
@@ -305,6 +326,7 @@ func settingsOf(t *catalog.Topology, q *pb.ConfigureRequest) (catalog.SetCluster
 		default:
 			c.RepairAfter = fsm.Millis(seconds * 1000)
 		}
+
 		reason := "repairs after " + rounded(time.Duration(seconds*float64(time.Second)))
 		if seconds == 0 {
 			reason = "repairs off"
@@ -314,6 +336,7 @@ func settingsOf(t *catalog.Topology, q *pb.ConfigureRequest) (catalog.SetCluster
 		}
 		c.Reason += reason
 	}
+
 	if err := addSplitSettings(&c, q); err != nil {
 		return c, err
 	}

@@ -39,6 +39,7 @@ func (c *scene) MayRemove(id string, force bool) error {
 func (c *scene) SetNode(_ context.Context, id string, state catalog.NodeState, force bool, _ string) error {
 	c.interfere()
 	c.changes = append(c.changes, fmt.Sprintf("%s %s %t", id, state, force))
+
 	for i := range c.t.Nodes {
 		if c.t.Nodes[i].ID == id {
 			c.t.Nodes[i].State = state
@@ -73,14 +74,17 @@ func TestOperatorChanges(t *testing.T) {
 			return s.Drain(ctx, &pb.DrainRequest{Node: node, DryRun: dryRun})
 		}
 	}
+
 	remove := func(node string, force bool) func(context.Context, *service) (*pb.PlacementPlan, error) {
 		return func(ctx context.Context, s *service) (*pb.PlacementPlan, error) {
 			return s.RemoveNode(ctx, &pb.RemoveNodeRequest{Node: node, Force: force})
 		}
 	}
+
 	configure := func(q *pb.ConfigureRequest) func(context.Context, *service) (*pb.PlacementPlan, error) {
 		return func(ctx context.Context, s *service) (*pb.PlacementPlan, error) { return s.Configure(ctx, q) }
 	}
+
 	for name, tt := range map[string]struct {
 		nodes   int
 		prepare func(*scene)
@@ -115,6 +119,7 @@ func TestOperatorChanges(t *testing.T) {
 		if tt.prepare != nil {
 			tt.prepare(c)
 		}
+
 		plan, err := tt.do(t.Context(), &service{node: c})
 		if tt.err != "" {
 			if err == nil || !strings.Contains(err.Error(), tt.err) || status.Code(err) == codes.Internal || len(c.changes) > 0 {
@@ -122,6 +127,7 @@ func TestOperatorChanges(t *testing.T) {
 			}
 			continue
 		}
+
 		if err != nil || len(plan.Steps) != tt.steps || strings.Join(c.changes, "; ") != tt.change {
 			t.Errorf("%s: got error %v, %d steps and changes %q; want %d steps and %q\n%v", name, err, len(plan.GetSteps()), c.changes, tt.steps, tt.change, plan)
 		}
@@ -146,10 +152,12 @@ func TestConflictingChangesAreNotBothMade(t *testing.T) {
 		_, err := s.Drain(ctx, &pb.DrainRequest{Node: "n3"})
 		return err
 	}
+
 	more := func(ctx context.Context, s *service) error {
 		_, err := s.Configure(ctx, &pb.ConfigureRequest{Replicas: new(uint32(4))})
 		return err
 	}
+
 	drained := func(c *scene) { c.t.Nodes[3].State = catalog.Draining }
 	for name, tt := range map[string]struct {
 		do    func(context.Context, *service) error
@@ -208,6 +216,7 @@ func TestDrainWaitsUntilNodeHasJoined(t *testing.T) {
 func TestAZoneThatCannotLeadGetsAWarning(t *testing.T) {
 	c := newScene(4, 3)
 	c.inZones("abcd")
+
 	for zone, want := range map[string]int{"a": 0, "d": 1} {
 		ctx := serve.WithWarnings(t.Context())
 		if _, err := (&service{c}).Configure(ctx, &pb.ConfigureRequest{LeaderZone: &zone, DryRun: true}); err != nil || len(serve.Warnings(ctx)) != want {

@@ -20,6 +20,7 @@ func (s *survey) isCutOff(id string) bool {
 	if s.up(id) || len(s.cutOff[id]) == 0 {
 		return len(s.cutOff[id]) > 0
 	}
+
 	for _, other := range s.answers {
 		if other.Silent[id] > gossipNotices {
 			return true
@@ -71,6 +72,7 @@ func (s *survey) differentSettings() (list []string) {
 			all = append(all, setting)
 		}
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(nodes)) {
 		var values []string
 		refused := false
@@ -81,10 +83,12 @@ func (s *survey) differentSettings() (list []string) {
 				return other.Name == name && other.Value != value && !slices.Contains(other.Accepts, value)
 			})
 		}
+
 		if refused {
 			list = append(list, fmt.Sprintf("--%s must be the same on all nodes, but is %s: restart the nodes that differ with the right value", name, strings.Join(values, "; ")))
 		}
 	}
+
 	return list
 }
 
@@ -95,6 +99,7 @@ func (s *survey) zones() (zones []string) {
 			zones = append(zones, s.t.Nodes[i].Zone)
 		}
 	}
+
 	slices.Sort(zones)
 	return slices.Compact(zones)
 }
@@ -109,6 +114,7 @@ func (s *survey) needing(zone string) (groups []uint32) {
 				elsewhere++
 			}
 		}
+
 		if elsewhere < majority(g.voters) {
 			groups = append(groups, g.id)
 		}
@@ -130,10 +136,12 @@ func (s *survey) zoneAtRisk() (list []string) {
 	if len(zones) < 2 {
 		return nil
 	}
+
 	advice := "to survive that, a cluster needs three zones, at least three replicas, and enough nodes in each zone"
 	if s.outlook.ZonesSuffice {
 		advice = "wait until replicas and votes have moved"
 	}
+
 	for _, zone := range zones {
 		if groups := s.needing(zone); len(groups) > 0 {
 			list = append(list, fmt.Sprintf("the loss of zone %q would stop %s: %s", zone, groupNames(groups), advice))

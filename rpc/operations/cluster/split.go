@@ -18,10 +18,12 @@ func (s *service) SplitShard(ctx context.Context, q *pb.SplitShardRequest) (*pb.
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	// The caller expects that a retry is safe, but only last_slot makes it so.
 	if !q.DryRun && q.LastSlot == nil && serve.IdempotencyKey(ctx) != "" {
 		return nil, serve.Invalidf("an idempotency key does not keep a retry from splitting the shard again: also send last_slot, which dry_run returns")
 	}
+
 	found := look(ctx, s.node)
 	shard, err := found.splittable(q)
 	if err != nil && s.catchUp(ctx, found.t.Cluster.Epoch) { // the refusal may come from an old copy of the catalog
@@ -30,15 +32,19 @@ func (s *service) SplitShard(ctx context.Context, q *pb.SplitShardRequest) (*pb.
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.SplitShardResponse{Shard: shard.ID, FirstSlot: uint32(shard.First), SplitSlot: uint32(shard.Middle()), LastSlot: uint32(shard.Last)}
 	if q.DryRun {
 		return r, nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
+
 	if r.NewShard, err = s.node.SplitSlots(ctx, shard.ID, shard.Slots(), "asked by "+serve.Actor(ctx)); r.NewShard == 0 {
 		return nil, err
 	}
+
 	r.Finished = err == nil
 	return r, nil
 }
@@ -47,10 +53,12 @@ func (s *service) SplitShard(ctx context.Context, q *pb.SplitShardRequest) (*pb.
 func (s *service) catchUp(ctx context.Context, known uint64) bool {
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
+
 	latest, err := serve.AskCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
 	if err != nil {
 		return false
 	}
+
 	s.waitForChange(ctx, func(t *catalog.Topology) bool { return t.Cluster.Epoch >= latest.Cluster.Epoch })
 	return latest.Cluster.Epoch > known
 }
@@ -70,15 +78,18 @@ func (s *survey) splittable(q *pb.SplitShardRequest) (*catalog.Shard, error) {
 	case s.restore.Phase != fsm.Idle:
 		return nil, fsm.Errorf(fsm.Conflict, "a restore is unfinished: wait for it, run it again, or undo it with holdfast backup abort")
 	}
+
 	if g := &s.groups[i+1]; g.lost(len(s.silent(g))) {
 		return nil, fsm.Errorf(fsm.Conflict, "shard %d has no majority: see holdfast cluster health", q.Shard)
 	}
+
 	shard := &s.t.Shards[i]
 	for _, r := range shard.Replicas {
 		if s.answers[r.Node].DiskFull {
 			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s is nearly full, and a split rewrites half of the shard: add disk space first", s.name(r.Node))
 		}
 	}
+
 	for _, r := range s.groups[i+1].replicas {
 		// All rows may be in the upper half, and their old copies remain until compactions remove them.
 		if spare := s.answers[r.node].DiskSpare; spare != nil && *spare < r.SizeBytes {
@@ -117,6 +128,7 @@ func addSplitSettings(c *catalog.SetCluster, q *pb.ConfigureRequest) error {
 	default:
 		return serve.Invalidf("split_bytes is %.0f: use 0 for never, or 64 MiB to 1 PiB", size)
 	}
+
 	switch seconds := q.GetSplitAfter(); {
 	case q.SplitAfter == nil:
 	case seconds == 0:
@@ -128,6 +140,7 @@ func addSplitSettings(c *catalog.SetCluster, q *pb.ConfigureRequest) error {
 	default:
 		return serve.Invalidf("split_after is %v: use 0 for never, or %d to %d seconds", seconds, minSplitAfter, maxSplitAfter)
 	}
+
 	c.Reason = strings.TrimPrefix(c.Reason, ", ")
 	return nil
 }

@@ -48,14 +48,17 @@ func TestRefusedSplitsSayWhy(t *testing.T) {
 func TestASplitWithAnIdempotencyKeyNeedsTheLastSlot(t *testing.T) {
 	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "k"))
 	c := newScene(3, 3)
+
 	s := &service{c}
 	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1}); !strings.Contains(fmt.Sprint(err), "send last_slot") || len(c.changes) > 0 {
 		t.Fatalf("got %v, %v, want a refusal and no change", err, c.changes)
 	}
+
 	r, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, DryRun: true})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, LastSlot: &r.LastSlot}); err != nil || len(c.changes) != 1 {
 		t.Errorf("got %v, %v, want one split", err, c.changes)
 	}
@@ -67,6 +70,7 @@ func TestAnUnfinishedSplitIsShown(t *testing.T) {
 	if err != nil || r.Finished || r.NewShard != 3 || r.SplitSlot != 1500 {
 		t.Fatalf("got %v, %v, want an unfinished split at slot 1500", r, err)
 	}
+
 	status, err := s.Status(t.Context(), nil)
 	if err != nil || !status.Shards[2].Splitting || !strings.Contains(fmt.Sprint(status.Health.Advice), "into shards 2 and 3") {
 		t.Errorf("got %v, %v, want the split of shard 2", status, err)
@@ -88,6 +92,7 @@ func TestASplitIsNotRefusedFromAnOldCopyOfTheCatalog(t *testing.T) {
 	c := newScene(3, 3)
 	c.latest = &newScene(3, 3).t
 	c.latest.Cluster.Epoch++
+
 	c.t.Shards[0].Split = new(catalog.Split) // it has finished, but this node does not know yet
 	if _, err := (&service{c}).SplitShard(t.Context(), &pb.SplitShardRequest{Shard: 1, DryRun: true}); err != nil {
 		t.Error(err)

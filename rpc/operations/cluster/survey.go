@@ -59,6 +59,7 @@ func look(ctx context.Context, n Node) *survey {
 	view := n.CatalogView()
 	s.restore, _ = fsm.ReadRestore(view) // the rest of the survey is useful without it
 	_ = view.Close()
+
 	reports := make(map[uint32][]ReplicaStatus) // by group
 	for i := range s.t.Nodes {
 		for _, r := range s.answers[s.t.Nodes[i].ID].Replicas {
@@ -66,6 +67,7 @@ func look(ctx context.Context, n Node) *survey {
 		}
 		s.unseen[s.t.Nodes[i].ID] = !n.Alive(s.t.Nodes[i].ID)
 	}
+
 	s.findCutOff()
 	s.groups = append(s.groups, s.group(serve.CatalogGroup, s.outlook.CatalogVoters, nil, reports[serve.CatalogGroup]))
 	for i := range s.t.Shards {
@@ -103,6 +105,7 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 			newest = r
 		}
 	}
+
 	members := newest.Members
 	if lead.ReplicaID != "" {
 		g.leader = nodeOf(lead.ReplicaID)
@@ -112,30 +115,37 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 		g.ahead = lead.Ahead
 		g.rewinding = lead.Rewinding
 	}
+
 	roles := make(map[string]string)
 	for _, m := range members {
 		roles[m.ReplicaID] = "learner"
 		if m.Voter {
 			roles[m.ReplicaID] = "voter"
 		}
+
 		r := g.add(m.ReplicaID, roles[m.ReplicaID], said, lead)
 		if !m.Voter {
 			continue
 		}
+
 		g.voters++
+
 		// A node that shuts down does not hand leadership over to a node that gossip considers dead.
 		follows := g.leader != "" && r.Term == g.term && (r.State == "follower" || r.State == "leader")
 		status := s.answers[r.node]
 		cutFrom := s.cutOff[r.node]
 		writes := !status.DiskFull && !status.DiskLow && !status.DiskHangs && r.Halted == nil
+
 		serves := r.answered && follows && writes && r.lag <= maxLag && !s.unseen[r.node] && !slices.Contains(cutFrom, s.name(g.leader))
 		if serves {
 			g.serving++
 		}
+
 		if r.live = serves && len(cutFrom) == 0; r.live {
 			g.live++
 		}
 	}
+
 	for _, r := range placed {
 		switch {
 		case roles[r.ID()] != "":
@@ -150,6 +160,7 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 			g.add(r.ID(), "joining", said, lead)
 		}
 	}
+
 	slices.SortFunc(g.replicas, func(a, b replicaSurvey) int { return cmp.Compare(s.name(a.node), s.name(b.node)) })
 	return g
 }

@@ -40,6 +40,7 @@ func (s *survey) wrongClocks() (list []string) {
 			disputed = append(disputed, n.Name)
 		}
 	}
+
 	if len(list) == 0 && len(disputed) > 0 {
 		list = append(list, "the clocks of the nodes differ, and no majority says which is right: compare "+listed(disputed)+" with the true time")
 	}
@@ -63,9 +64,11 @@ func (s *survey) wrongShardTimes() []string {
 			}
 		}
 	}
+
 	if len(groups) == 0 {
 		return nil
 	}
+
 	return []string{fmt.Sprintf("the time of %s is up to %s the nodes' clocks, so limits, sessions and delays do not end when they should: "+
 		"when the clocks are right, run holdfast cluster reset-time", groupNames(groups), aheadOrBehind(worst))}
 }
@@ -77,6 +80,7 @@ func (s *survey) rewinds() []string {
 			groups = append(groups, s.groups[i].id)
 		}
 	}
+
 	if len(groups) == 0 {
 		return nil
 	}
@@ -88,6 +92,7 @@ func (s *survey) mayResetTime() error {
 	if s.t.Level() < fsm.HealthLevel {
 		return fmt.Errorf("%w: resetting shard time", fsm.ErrTooNew)
 	}
+
 	for _, reasons := range [][]string{s.wrongClocks(), s.lostMajorities(), s.elections(), s.unfinishedRestore(), unfinishedSplits(s.t)} {
 		if len(reasons) > 0 {
 			return fsm.Errorf(fsm.Conflict, "shard time cannot be reset now: %s", reasons[0])
@@ -101,10 +106,12 @@ func (s *service) ResetTime(ctx context.Context, q *pb.ResetTimeRequest) (*pb.Re
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	found := look(ctx, s.node)
 	if err := found.mayResetTime(); err != nil {
 		return nil, err
 	}
+
 	r := &pb.ResetTimeResponse{Now: serve.Timestamp(fsm.Time(s.node.WallClock().UnixMilli()))}
 	var resets errgroup.Group
 	for i := range found.groups {
@@ -112,11 +119,13 @@ func (s *service) ResetTime(ctx context.Context, q *pb.ResetTimeRequest) (*pb.Re
 		if g.ahead.Abs() < minReset || g.rewinding {
 			continue
 		}
+
 		r.Shards = append(r.Shards, &pb.ShardTime{Shard: g.id, Offset: g.ahead.Seconds()})
 		if !q.DryRun {
 			resets.Go(func() error { return s.node.ResetTime(ctx, g.leader, g.id) })
 		}
 	}
+
 	if err := resets.Wait(); err != nil {
 		return nil, serve.Errorf(serve.OutcomeUnknown, "not all shards have confirmed their new time: repeat the request: %v", err)
 	}

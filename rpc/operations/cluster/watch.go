@@ -43,12 +43,14 @@ func (s *service) examine(ctx context.Context) (*survey, *pb.ClusterHealth) {
 	go func() { gathered <- s.node.Gather(ctx, topicWarnings, nil) }() // ends when this node's services have answered
 	late := time.NewTimer(warningsWait)
 	defer late.Stop()
+
 	found := look(ctx, s.node)
 	var answers map[string][]byte
 	select {
 	case answers = <-gathered:
 	case <-late.C: // a service may wait for a disk that hangs
 	}
+
 	nodes := make(map[serve.HealthIssue][]string) // names
 	for id, answer := range answers {
 		var list []serve.HealthIssue
@@ -57,6 +59,7 @@ func (s *service) examine(ctx context.Context) (*survey, *pb.ClusterHealth) {
 			nodes[w] = append(nodes[w], found.name(id))
 		}
 	}
+
 	var warnings []serve.HealthIssue
 	for _, w := range slices.SortedFunc(maps.Keys(nodes), func(a, b serve.HealthIssue) int { return cmp.Compare(a.Advice, b.Advice) }) {
 		// Several services of one node can report the same issue.
@@ -89,6 +92,7 @@ func (s *service) watch() *watcher {
 			work.Wait()
 		},
 	}
+
 	work.Go(func() {
 		for sleep.For(ctx, watchEvery) == nil {
 			var health *pb.ClusterHealth
@@ -98,6 +102,7 @@ func (s *service) watch() *watcher {
 			w.last.Store(health)
 		}
 	})
+
 	return w
 }
 
@@ -121,12 +126,15 @@ func (w *watcher) Collect(ch chan<- prometheus.Metric) {
 	if h == nil {
 		return
 	}
+
 	healthy := 0.0
 	if h.Healthy {
 		healthy = 1
 	}
+
 	ch <- prometheus.MustNewConstMetric(w.healthy, prometheus.GaugeValue, healthy)
 	ch <- prometheus.MustNewConstMetric(w.mayFail, prometheus.GaugeValue, float64(h.MayFail))
+
 	// By labels. Each level always has a series, so that a healthy cluster can be told from a metric that is not collected.
 	counts := map[[2]string]float64{{"disk_full", "error"}: 0, {"work_paused", "warning"}: 0}
 	for _, f := range h.Findings {
@@ -136,6 +144,7 @@ func (w *watcher) Collect(ch chan<- prometheus.Metric) {
 		}
 		counts[[2]string{f.Kind, level}]++
 	}
+
 	for labels, count := range counts {
 		ch <- prometheus.MustNewConstMetric(w.findings, prometheus.GaugeValue, count, labels[:]...)
 	}

@@ -23,10 +23,12 @@ func (s *service) Inspect(ctx context.Context, _ *pb.InspectRequest) (_ *pb.Insp
 		if err := proto.Unmarshal(answer, report); err != nil {
 			return err
 		}
+
 		report.Name = node
 		r.Nodes = append(r.Nodes, report)
 		return nil
 	})
+
 	slices.SortFunc(r.Nodes, func(a, b *pb.NodeReport) int { return cmp.Compare(a.Name, b.Name) })
 	return r, err
 }
@@ -56,13 +58,16 @@ func (s *SlowCalls) Observe(area access.Area, operation string, shard uint32, to
 	if took < slowCall {
 		return
 	}
+
 	now := time.Now().Unix()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for _, c := range slices.Backward(s.calls) {
 		if int64(c.At)/60 != now/60 {
 			break
 		}
+
 		if c.Shard == shard && c.Operation == operation && c.Area == string(area) {
 			if c.Count++; took.Seconds() > c.Seconds {
 				c.At, c.Seconds = float64(now), took.Seconds()
@@ -70,9 +75,11 @@ func (s *SlowCalls) Observe(area access.Area, operation string, shard uint32, to
 			return
 		}
 	}
+
 	if len(s.calls) == maxSlowCalls {
 		s.calls = slices.Delete(s.calls, 0, 1)
 	}
+
 	s.calls = append(s.calls, &pb.SlowCall{
 		At: float64(now), Seconds: took.Seconds(), Count: 1, Area: string(area), Operation: operation, Shard: shard,
 	})

@@ -73,15 +73,18 @@ func open(env serve.Env, o Options, from Sources) *serve.Service {
 	s.node.HandleGather(topicMetrics, s.answerMetrics)
 	s.node.HandleGather(topicInspect, s.answerInspect)
 	s.node.HandleGather(topicProfile, s.answerProfile)
+
 	ctx, cancel := context.WithCancel(context.Background())
 	var work sync.WaitGroup
 	if o.History {
 		work.Go(func() { s.sample(ctx) })
 	}
+
 	stop := func() {
 		cancel()
 		work.Wait()
 	}
+
 	return &serve.Service{
 		Ops: []serve.Op{
 			serve.Handled("QueryMetrics", 0, serve.Read, serve.Traffic, s.QueryMetrics).InAnyArea(),
@@ -102,6 +105,7 @@ func (s *service) sample(ctx context.Context) {
 			return
 		case <-time.After(time.Until(next)):
 		}
+
 		at := time.Now()
 		families, _ := s.from.Metrics.Gather() // after an error, it still returns what it could collect
 		s.history.Add(at, families)
@@ -114,8 +118,10 @@ func (s *service) gather(ctx context.Context, topic string, request []byte, take
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
+
 	answers := s.node.Gather(ctx, topic, request)
 	for i := range t.Nodes {
 		if n := &t.Nodes[i]; n.State != catalog.Removed {
@@ -124,6 +130,7 @@ func (s *service) gather(ctx context.Context, topic string, request []byte, take
 			}
 		}
 	}
+
 	slices.Sort(silent)
 	return silent, nil
 }

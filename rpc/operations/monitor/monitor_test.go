@@ -86,6 +86,7 @@ func start(t *testing.T, o Options) *cluster {
 		for i := range types {
 			types[i].Open = nil // only their metric families matter
 		}
+
 		table, err := serve.Open(serve.Env{Node: n}, append(types, Type(o, Sources{Metrics: n.registry, Slow: &n.slow}))...)
 		if err != nil {
 			t.Fatal(err)
@@ -93,6 +94,7 @@ func start(t *testing.T, o Options) *cluster {
 		t.Cleanup(table.Close)
 		c.nodes, c.MonitorClient = append(c.nodes, n), pb.NewMonitorClient(serve.Local{Table: table, Default: c.caller})
 	}
+
 	return c
 }
 
@@ -111,10 +113,12 @@ func (c *cluster) want(q *pb.MetricQuery, want string) {
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	var parts []string
 	for _, s := range r.Results[0].Series {
 		parts = append(parts, fmt.Sprintf("%s%.4g", s.Name, s.Values))
 	}
+
 	if r.Results[0].Incomplete {
 		parts = append(parts, "incomplete")
 	}
@@ -161,6 +165,7 @@ func TestANewLeaderDoesNotCountTheShardsPast(t *testing.T) {
 			created.WithLabelValues("2").Add(n)
 			time.Sleep(5 * time.Second)
 		}
+
 		c.want(&pb.MetricQuery{Metric: m, Seconds: 10}, "[0 2]")
 	})
 }
@@ -175,6 +180,7 @@ func TestQuantilesComeFromTheBucketsOfAllNodes(t *testing.T) {
 				h.Observe(v)
 			}
 		}
+
 		time.Sleep(10 * time.Second)
 		c.want(&pb.MetricQuery{Metric: m, Seconds: 10}, "[2 0]")
 		c.want(&pb.MetricQuery{Metric: m, Seconds: 10, Quantile: 0.85}, "[3 NaN]")
@@ -192,6 +198,7 @@ func TestTheHistoryCoversADay(t *testing.T) {
 			h.Add(now, sample)
 		}
 	}
+
 	now = now.Add(2 * time.Second)
 	asker := now.Add(-time.Hour) // its clock is wrong
 	for span, want := range map[time.Duration][]float64{history.LongSpan: {1, 1, 2, 2}, history.ShortSpan: {2, 2, 2, 2}} {
@@ -212,12 +219,15 @@ func TestSeriesAreLimitedAndIdleOnesMakeRoom(t *testing.T) {
 			}
 			all = append(all, g)
 		}
+
 		time.Sleep(5 * time.Second)
 		c.want(&pb.MetricQuery{Metric: "holdfast_a", Seconds: 5}, "[1024] incomplete")
 		c.want(&pb.MetricQuery{Metric: "holdfast_e", Seconds: 5}, "[64] incomplete")
+
 		for _, g := range all {
 			g.Reset()
 		}
+
 		all[0].WithLabelValues("new").Set(7)
 		time.Sleep(16 * time.Minute)
 		c.want(&pb.MetricQuery{Metric: "holdfast_a", Seconds: 5, By: "name"}, "new[7]")
@@ -229,15 +239,19 @@ func TestTenantsSeeOnlyTheirNames(t *testing.T) {
 		const tasks, polls, decisions, disk = "holdfast_queue_tasks", "holdfast_queue_long_polls", "holdfast_limit_decisions_total", "holdfast_disk_free_bytes"
 		queues := n1.gauge(tasks, "queue")
 		policies := n1.counter(decisions, "policy")
+
 		for _, name := range []string{"orders", "mail", "other"} {
 			queues.WithLabelValues(name).Set(1)
 		}
+
 		for _, name := range []string{"export", "api", "envoy:edge"} {
 			policies.WithLabelValues(name).Add(5)
 		}
+
 		n1.gauge(polls).WithLabelValues().Set(1)
 		n1.gauge(disk).WithLabelValues().Set(1)
 		time.Sleep(5 * time.Second)
+
 		for _, x := range []struct{ grant, metric, by, want string }{
 			{"read:queues:o*", tasks, "queue", "orders[1]"},
 			{"read:queues:o*", tasks, "", "[1]"},
@@ -255,6 +269,7 @@ func TestTenantsSeeOnlyTheirNames(t *testing.T) {
 			c.caller.Grants = []access.Grant{g}
 			c.want(&pb.MetricQuery{Metric: x.metric, By: x.by, Points: 1}, x.want)
 		}
+
 		c.want(&pb.MetricQuery{Metric: tasks, Where: []string{"queue=mail"}}, "")
 	})
 }
@@ -279,10 +294,12 @@ func TestEqualSlowCallsShareAnEntry(t *testing.T) {
 			}
 			time.Sleep(time.Minute)
 		}
+
 		r, err := c.Inspect(t.Context(), &pb.InspectRequest{})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if calls := r.Nodes[0].SlowCalls; len(calls) != maxSlowCalls || calls[0].Count != 3 || calls[0].Seconds != 3 || calls[0].At <= calls[1].At {
 			t.Errorf("got %d entries, first %v; want %d, the newest first, with 3 calls of up to 3 s", len(calls), calls[0], maxSlowCalls)
 		}
@@ -294,11 +311,13 @@ func TestProfilesAreFilesOfTheRuntime(t *testing.T) {
 	if _, err := start(t, Options{}).Profile(t.Context(), flight); err == nil || !strings.Contains(err.Error(), "--flight-recorder") {
 		t.Errorf("without a recorder: got %v, want the name of the flag", err)
 	}
+
 	recorder := trace.NewFlightRecorder(trace.FlightRecorderConfig{})
 	if err := recorder.Start(); err != nil {
 		t.Fatal(err)
 	}
 	defer recorder.Stop()
+
 	c := start(t, Options{Recorder: recorder})
 	for kind, magic := range map[string]string{"flight": "go 1.", "heap": "\x1f\x8b"} {
 		if r, err := c.Profile(t.Context(), &pb.ProfileRequest{Node: "n1", Kind: kind}); !bytes.HasPrefix(r.GetData(), []byte(magic)) {
@@ -311,10 +330,12 @@ func TestSlowSamplesLeaveNoGaps(t *testing.T) {
 	run(t, func(_ *testing.T, c *cluster, n1, n2 *node) {
 		const m = "holdfast_tasks"
 		n1.gauge(m).WithLabelValues().Set(1)
+
 		n2.registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: m}, func() float64 {
 			time.Sleep(3 * time.Second)
 			return 2
 		}))
+
 		time.Sleep(35 * time.Second) // n2 is taking a sample
 		c.want(&pb.MetricQuery{Metric: m, Seconds: 30}, "[3 3 3 3 3 3]")
 		c.want(&pb.MetricQuery{Metric: m, Seconds: 5}, "[3]")
@@ -327,6 +348,7 @@ func TestALongPauseIsAGap(t *testing.T) {
 	for _, second := range []time.Duration{0, 5, 60} {
 		h.Add(begin.Add(second*time.Second), []*dto.MetricFamily{{Name: new("holdfast_tasks"), Metric: []*dto.Metric{{Gauge: &dto.Gauge{Value: new(1.0)}}}}})
 	}
+
 	now := begin.Add(102 * time.Second)
 	q := &history.Query{Metric: "holdfast_tasks", Window: history.NewWindow(now, 100*time.Second, 5)}
 	const want = "[1 NaN 1 NaN NaN]"
@@ -342,6 +364,7 @@ func TestTasksOfQueuesWithoutASeriesStayInTheSum(t *testing.T) {
 		for i := range 1100 {
 			tasks.WithLabelValues(fmt.Sprint(i), "ready").Set(1)
 		}
+
 		time.Sleep(5 * time.Second)
 		c.want(&pb.MetricQuery{Metric: m, Seconds: 5, By: "state"}, "ready[1100] incomplete")
 	})

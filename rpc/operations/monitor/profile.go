@@ -57,20 +57,25 @@ func (s *service) Profile(ctx context.Context, q *pb.ProfileRequest) (*pb.Profil
 	case t == nil || !ok:
 		return nil, serve.ErrNoTopology
 	}
+
 	i := slices.IndexFunc(t.Nodes, func(n catalog.Node) bool { return n.State != catalog.Removed && (n.Name == q.Node || n.ID == q.Node) })
 	if i < 0 {
 		return nil, serve.Errorf(serve.NotFound, "no node %.80q", q.Node)
 	}
+
 	request, err := proto.Marshal(q)
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
+
 	answer, err := peers.Ask(ctx, t.Nodes[i].ID, topicProfile, request)
 	if err != nil {
 		return nil, serve.Errorf(serve.Unavailable, "%s does not answer: %v", q.Node, err)
 	}
+
 	var p profile
 	if err := decode(answer, &p); err != nil {
 		return nil, err
@@ -86,6 +91,7 @@ func (s *service) answerProfile(request []byte) ([]byte, error) {
 	if err := proto.Unmarshal(request, &q); err != nil {
 		return nil, err
 	}
+
 	var p profile
 	if err := s.writeProfile(&p, &q); err != nil {
 		p.Refusal = err.Error()
@@ -100,11 +106,13 @@ func (s *service) writeProfile(w io.Writer, q *pb.ProfileRequest) error {
 	if !s.profiling.CompareAndSwap(false, true) {
 		return errors.New("it is making another one: try again in a few seconds")
 	}
+
 	defer s.profiling.Store(false)
 	record := func(start func(io.Writer) error, stop func()) error {
 		if err := start(w); err != nil {
 			return err
 		}
+
 		defer stop()
 		select {
 		case <-time.After(time.Duration(cmp.Or(q.Seconds, maxProfileSeconds)) * time.Second):
@@ -112,6 +120,7 @@ func (s *service) writeProfile(w io.Writer, q *pb.ProfileRequest) error {
 		}
 		return nil
 	}
+
 	switch q.Kind {
 	case "heap", "allocs", "goroutine":
 		return pprof.Lookup(q.Kind).WriteTo(w, 0)
@@ -126,5 +135,6 @@ func (s *service) writeProfile(w io.Writer, q *pb.ProfileRequest) error {
 		_, err := s.options.Recorder.WriteTo(w)
 		return err
 	}
+
 	return errors.New("its version does not know the kind")
 }

@@ -52,6 +52,7 @@ func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (
 	if len(q.Queries) > maxQueries || proto.Size(q) > maxQueryBytes {
 		return nil, serve.Invalidf("the request is too large: send at most %d queries and %d bytes", maxQueries, maxQueryBytes)
 	}
+
 	now := time.Now()
 	r := &pb.QueryMetricsResponse{}
 	queries := make([]query, len(q.Queries))
@@ -60,26 +61,31 @@ func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (
 		if err := x.parse(now, m); err != nil {
 			return nil, err
 		}
+
 		hidden := !x.restrict(s.types, access.From(ctx))
 		if hidden {
 			x.Metric = ""
 		}
 		r.Results = append(r.Results, &pb.MetricResult{End: float64(now.Add(-x.Age).Unix()), Step: uint32(x.Step.Seconds()), Hidden: hidden})
 	}
+
 	request, err := encode(queries)
 	if err != nil {
 		return nil, err
 	}
+
 	lines := make([][]history.Line, len(queries))
 	r.Silent, err = s.gather(ctx, topicMetrics, request, func(node string, answer []byte) error {
 		var parts []part
 		if err := decode(answer, &parts); err != nil {
 			return err
 		}
+
 		for i, p := range parts[:min(len(parts), len(queries))] {
 			if nodes := queries[i].Where[nodeLabel]; nodes != nil && !slices.Contains(nodes, node) {
 				continue
 			}
+
 			r.Results[i].Incomplete = r.Results[i].Incomplete || p.Incomplete
 			for _, l := range p.Lines {
 				if queries[i].By == nodeLabel {
@@ -88,21 +94,25 @@ func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (
 				lines[i] = append(lines[i], l)
 			}
 		}
+
 		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	for i, result := range r.Results {
 		merged := history.Merge(&queries[i].Query, lines[i])
 		if limit := int(cmp.Or(q.Queries[i].Limit, defaultLimit)); len(merged) > limit {
 			merged = merged[:limit]
 			result.Incomplete = true
 		}
+
 		for _, l := range merged {
 			result.Series = append(result.Series, &pb.MetricSeries{Name: l.Name, Values: l.Values, Latest: l.Latest})
 		}
 	}
+
 	return r, nil
 }
 
@@ -124,11 +134,13 @@ func (q *query) parse(now time.Time, m *pb.MetricQuery) error {
 	case m.Quantile > 0 && m.Max:
 		return serve.Invalidf("both quantile and max are set: use one of them")
 	}
+
 	q.Window = history.NewWindow(now, span, int(cmp.Or(m.Points, maxPoints)))
 	q.Metric = m.Metric
 	q.By = m.By
 	q.Quantile = m.Quantile
 	q.Max = m.Max
+
 	q.Where = make(map[string][]string)
 	for _, condition := range m.Where {
 		label, value, ok := strings.Cut(condition, "=")
@@ -147,6 +159,7 @@ func (q *query) restrict(types serve.Types, p *access.Principal) bool {
 	if names.All() || p.MayAll(access.Read, access.Cluster, "") { // the latter may read /metrics
 		return true
 	}
+
 	q.Owner, q.Patterns = family.Label, names.Patterns()
 	return family.Label != "" && p.MaySome(access.Read, area)
 }
@@ -157,9 +170,11 @@ func (q *query) matches(family serve.MetricFamily, label func(string) string) bo
 			return false
 		}
 	}
+
 	if q.Owner == "" {
 		return true
 	}
+
 	name := label(q.Owner)
 	isShared := name == "" || (family.Shared != nil && family.Shared(name))
 	return !isShared && pattern.Allows(q.Patterns, name)
@@ -170,6 +185,7 @@ func (s *service) answerMetrics(request []byte) ([]byte, error) {
 	if err := decode(request, &queries); err != nil {
 		return nil, err
 	}
+
 	now := time.Now()
 	parts := make([]part, len(queries))
 	for i := range queries {

@@ -31,11 +31,13 @@ func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, 
 		if !ok {
 			continue
 		}
+
 		for _, id := range next.Types {
 			i := slices.Index(inShards, id)
 			if i < 0 {
 				continue
 			}
+
 			if only, err := o.HasOnlyOwn(ctx, id); err != nil {
 				return err
 			} else if only {
@@ -43,14 +45,17 @@ func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, 
 			}
 		}
 	}
+
 	if err := s.refuse(slices.Concat(inShards, inCatalog)); err != nil || len(owners) == 0 {
 		return err
 	}
+
 	for _, o := range owners {
 		if err := o.EraseOwn(ctx); err != nil {
 			return err
 		}
 	}
+
 	states, err := s.inShards(ctx, fsm.OpInspect, next)
 	if err != nil {
 		return err

@@ -35,6 +35,7 @@ func (s *service) heldWork(ctx context.Context, state *fsm.Restore) (held []*pb.
 			held = append(held, summarize(string(t.Area), work, err))
 		}
 	}
+
 	return held
 }
 

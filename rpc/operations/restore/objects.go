@@ -70,10 +70,12 @@ func (s *service) takeOver(ctx context.Context, req *pb.TakeOverObjectsRequest) 
 		if err != nil {
 			return nil, err
 		}
+
 		taken, err := s.buckets.TakeOver(ctx, s.Node, layout, req)
 		if err != nil {
 			return nil, serve.Errorf(serve.Conflict, "%v: check the nodes' AWS_ variables, and repeat the request", err)
 		}
+
 		resp.Folders = append(resp.Folders, taken.Folders...)
 		resp.Skipped = append(resp.Skipped, taken.Skipped...)
 	}

@@ -58,6 +58,7 @@ type service struct {
 func (s *service) step(ctx context.Context, group uint32, op uint8, q fsm.Restore) (r fsm.Restore, err error) {
 	call := fsm.Call{Op: op, Body: q.Append(nil)}
 	out := fsm.FrameOutcome{Results: make([]fsm.Result, 1)}
+
 	switch {
 	case op == fsm.OpInspect:
 		out.Results, _, err = s.Node.Query(ctx, group, []fsm.Call{call})
@@ -66,9 +67,11 @@ func (s *service) step(ctx context.Context, group uint32, op uint8, q fsm.Restor
 	default:
 		out, err = s.Node.Do(ctx, group, []fsm.Call{call})
 	}
+
 	if err != nil {
 		return r, err
 	}
+
 	body, err := serve.Only(out)
 	if err == nil {
 		err = r.Decode(body)
@@ -81,10 +84,12 @@ func (s *service) inShards(ctx context.Context, op uint8, q fsm.Restore) ([]fsm.
 	if err := s.awaitTopology(ctx, lacksShards); err != nil {
 		return nil, err
 	}
+
 	shards := s.Node.Topology().Shards
 	states := make([]fsm.Restore, len(shards))
 	var g errgroup.Group
 	g.SetLimit(parallel)
+
 	for i := range shards {
 		g.Go(func() (err error) {
 			states[i], err = s.step(ctx, shards[i].ID, op, q)
@@ -102,23 +107,27 @@ func (s *service) checkBackup(ctx context.Context, q *pb.BeginRestoreRequest) er
 	if q.BackupId != "" && q.ClientLevel < fsm.IsolationLevel && serve.AllHaveLevel(s.Node, fsm.IsolationLevel) {
 		return serve.Invalidf("this command line is too old to give the restored cluster its own keys and objects: use the version of the nodes")
 	}
+
 	for _, key := range q.Keys {
 		if !s.Cipher.HasKey(key.Id) {
 			return serve.Invalidf("the backup has %.64s, encrypted with a key that this cluster lacks (id %d): start all nodes with "+
 				"the --session-keys of the old cluster, restore the other types with --type, or pass --accept-missing", key.UsedBy, key.Id)
 		}
 	}
+
 	for _, sample := range q.Samples {
 		if _, err := s.Cipher.Decrypt(sample.Sealed, sample.Place); err != nil {
 			return serve.Invalidf("sessions in the backup are encrypted with a key that this cluster lacks: " +
 				"start all nodes with the session keys of the old cluster, or restore the other types with --type")
 		}
 	}
+
 	ahead := time.UnixMilli(q.TimeMs).Sub(time.UnixMilli(int64(s.Node.Now(serve.CatalogGroup))))
 	if ahead > maxSkew {
 		return serve.Errorf(serve.Conflict, "the backup is %v ahead of this cluster's time: correct the clocks, or wait. "+
 			"If the old cluster's time was wrong, run holdfast cluster reset-time there and make a new backup", ahead.Round(time.Second))
 	}
+
 	if err := serve.CheckText("backup_id", q.BackupId); err != nil || ahead <= 0 {
 		return err
 	}
@@ -134,14 +143,17 @@ func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.Res
 	if err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
+
 	if err := s.checkBackup(ctx, q); err != nil {
 		return nil, err
 	}
+
 	next := fsm.Restore{Backup: q.BackupId, Types: types, Base: q.Index}
 	last, err := s.step(ctx, serve.CatalogGroup, fsm.OpInspect, next)
 	if err != nil {
 		return nil, err
 	}
+
 	if last.Phase == fsm.Committed {
 		// The catalog has the state of the types since its commit.
 		if _, err := s.finish(ctx, &pb.FinishRestoreRequest{Attempt: last.Attempt}); err != nil {
@@ -152,10 +164,12 @@ func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.Res
 		}
 		last.Phase = fsm.Idle
 	}
+
 	states, err := s.inShards(ctx, fsm.OpInspect, next)
 	if err != nil {
 		return nil, err
 	}
+
 	// A recovery can take a shard back into a restore that the catalog has finished.
 	unfinished := func(r fsm.Restore) bool { return r.Phase != fsm.Idle }
 	switch {
@@ -164,26 +178,33 @@ func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.Res
 	case len(types) > 0 && unfinished(last) && !slices.Equal(last.Types, types):
 		return nil, serve.Errorf(serve.Conflict, "a restore of %s is unfinished: run it again, or undo it with holdfast backup abort", s.list(last.Types))
 	}
+
 	if err := s.ensureEmpty(ctx, next, last.Occupied, occupiedIn(states)); err != nil {
 		return nil, err
 	}
+
 	for _, state := range append(states, last) {
 		next.Attempt = max(next.Attempt, state.Attempt+1)
 	}
+
 	inCatalog := s.perType(next, &last)
 	if _, err := s.step(ctx, serve.CatalogGroup, fsm.OpBeginRestore, inCatalog); err != nil {
 		return nil, err
 	}
+
 	if _, err := s.inShards(ctx, fsm.OpBeginRestore, next); err != nil {
 		return nil, err
 	}
+
 	r := &pb.RestoreAttempt{Attempt: next.Attempt}
 	if inCatalog.PerType {
 		r.Level = uint32(max(s.Node.Topology().Level(), fsm.IsolationLevel))
 	}
+
 	for _, shard := range s.Node.Topology().Shards {
 		r.Shards = append(r.Shards, &pb.RestoreShard{Id: shard.ID, FirstSlot: uint32(shard.First), LastSlot: uint32(shard.Last)})
 	}
+
 	slices.SortFunc(r.Shards, func(a, b *pb.RestoreShard) int { return int(a.FirstSlot) - int(b.FirstSlot) })
 	return r, nil
 }
@@ -216,10 +237,12 @@ func (s *service) load(ctx context.Context, q *pb.LoadRowsRequest) (*pb.LoadRows
 	if len(q.Rows) > fsm.MaxLoad || q.SourceSlot > math.MaxUint16 {
 		return nil, serve.Invalidf("rows may have %d bytes, and the last slot is %d", fsm.MaxLoad, math.MaxUint16)
 	}
+
 	heir, err := serve.ShardAt(s.Node, uint16(q.SourceSlot))
 	if err != nil {
 		return nil, err
 	}
+
 	l := fsm.Load{Attempt: q.Attempt, Number: q.Number, More: q.More, Rows: q.Rows, From: fsm.Origin{First: uint16(q.SourceSlot), Heir: heir == q.Group}}
 	out, err := s.Node.Do(ctx, q.Group, []fsm.Call{l.Call()})
 	if err == nil {
@@ -234,17 +257,20 @@ func (s *service) finish(ctx context.Context, q *pb.FinishRestoreRequest) (*pb.R
 	if err != nil {
 		return nil, err
 	}
+
 	for i := range states { // after the catalog's commit, there is no way back
 		if err := states[i].Expect(q.Attempt, fsm.Loading, fsm.Idle); err != nil {
 			return nil, err
 		}
 	}
+
 	// Without the restored catalog.Cluster, this node refuses old session tokens. That is no reason to fail.
 	_ = s.awaitTopology(ctx, func(own, latest *catalog.Topology) bool { return own.Cluster.Epoch < latest.Cluster.Epoch })
 	commit, err := s.commitOf(q)
 	if err != nil {
 		return nil, err
 	}
+
 	if _, err := s.step(ctx, serve.CatalogGroup, fsm.OpCommitRestore, commit); err != nil {
 		return nil, err
 	}
@@ -305,10 +331,12 @@ func lacksShards(own, latest *catalog.Topology) bool { return len(own.Shards) < 
 func (s *service) awaitTopology(ctx context.Context, behind func(own, latest *catalog.Topology) bool) error {
 	ctx, cancel := context.WithTimeout(ctx, catchUpTime)
 	defer cancel()
+
 	latest, err := serve.AskCatalog[catalog.Topology](ctx, s.Node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
 	for err == nil && behind(s.Node.Topology(), &latest) {
 		err = sleep.For(ctx, catchUpTime/100)
 	}
+
 	if err != nil {
 		return serve.Errorf(serve.Unavailable, "this node could not read the current shard map: %v", err)
 	}

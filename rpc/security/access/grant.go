@@ -81,6 +81,7 @@ func ParseGrant(text string) (Grant, error) {
 	if err != nil {
 		return Grant{}, err
 	}
+
 	g := Grant{Role: role, Area: Area(parts[1]), Pattern: parts[2]}
 	if g.Area == "" {
 		return Grant{}, errors.New("the area of a grant is empty: use ROLE:AREA, such as read:flags")
@@ -88,6 +89,7 @@ func ParseGrant(text string) (Grant, error) {
 	if !g.Area.HasNames() && g.Pattern != "*" {
 		return Grant{}, fmt.Errorf("the area %s has no names: use %s:%s", g.Area, g.Role, g.Area)
 	}
+
 	if g.Pattern == "" || len(g.Pattern) > maxPattern || !utf8.ValidString(g.Pattern) ||
 		strings.ContainsFunc(g.Pattern, unicode.IsControl) || strings.Contains(strings.TrimSuffix(g.Pattern, "*"), "*") {
 		return Grant{}, fmt.Errorf("invalid pattern %.80q: use a name, or a prefix followed by *", g.Pattern)

@@ -35,21 +35,26 @@ func (q *Quota) Enter(n int) error {
 	if q == nil {
 		return nil
 	}
+
 	others := q.inProgress.Add(int64(n)) - int64(n)
 	if most := q.maxInProgress.Load(); most != 0 && others >= int64(most) {
 		return fmt.Errorf("%w: the quota of this key is %d requests in progress on each node", fsm.ErrOverloaded, most)
 	}
+
 	perSecond := q.perSecond.Load()
 	if perSecond == 0 {
 		return nil
 	}
+
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
 	now := time.Now()
 	owed := max(q.paid.Sub(now), 0)
 	if owed >= time.Second {
 		return fmt.Errorf("%w: the quota of this key is %d requests a second on each node", fsm.ErrOverloaded, perSecond)
 	}
+
 	q.paid = now.Add(owed + time.Duration(n)*time.Second/time.Duration(perSecond))
 	return nil
 }

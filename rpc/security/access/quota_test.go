@@ -21,6 +21,7 @@ func TestAQuotaAdmitsTheRequestsOfOneSecondAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var q Quota
 		q.Set(10, 0)
+
 		for _, tt := range []struct {
 			pause time.Duration
 			want  int
@@ -40,10 +41,12 @@ func TestLaterRequestsPayForALargeFrame(t *testing.T) {
 		if err := q.Enter(50); err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(4 * time.Second)
 		if got := admitted(&q); got != 0 {
 			t.Errorf("got %d requests, want none", got)
 		}
+
 		q.Set(0, 0)
 		if got := admitted(&q); got != 1000 {
 			t.Errorf("without the quota: got %d requests, want all", got)
@@ -56,10 +59,12 @@ func TestAQuotaAlsoCountsRequestsThatBeganBeforeIt(t *testing.T) {
 	if err := q.Enter(2); err != nil {
 		t.Fatal(err)
 	}
+
 	q.Set(0, 2)
 	if got := admitted(&q); got != 0 {
 		t.Errorf("beside two requests: got %d more, want none", got)
 	}
+
 	q.Leave(1)
 	if got := admitted(&q); got != 1000 {
 		t.Errorf("beside one request: got %d more, want all", got)

@@ -48,6 +48,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		serve.Handled("Approve", 0, serve.Write, serve.ConfigChange, s.approve),
 		serve.Handled("Reject", 0, serve.Write, serve.ConfigChange, s.reject),
 	}
+
 	for i := range ops { // the area depends on the target, so the functions check the grants
 		ops[i] = ops[i].InAnyArea()
 	}
@@ -63,6 +64,7 @@ func (s service) caps() []serve.Cap {
 			return n
 		}
 	}
+
 	return []serve.Cap{
 		{Name: "approval_requests", Max: state.MaxRequests, Used: count(func(v *fsm.View) (int64, error) { return state.Waiting(v) })},
 		{Name: "protections", Max: state.MaxProtections, Used: count(func(v *fsm.View) (int64, error) {
@@ -91,6 +93,7 @@ func (s service) list(ctx context.Context, q *pb.ListApprovalsRequest) (*pb.Appr
 	if q.State != "" && !slices.Contains(states, q.State) {
 		return nil, serve.Invalidf("state %.40q: use one of %s", q.State, strings.Join(states, ", "))
 	}
+
 	r, err := serve.InCatalog[pb.ApprovalList](ctx, s.Node, state.TypeID, state.OpList, q)
 	return &pb.ApprovalList{Approvals: slices.DeleteFunc(r.GetApprovals(), func(a *pb.Approval) bool {
 		return (q.State != "" && a.State != q.State) || allow(ctx, a, access.Read) != nil
@@ -111,10 +114,12 @@ func (s service) get(ctx context.Context, q *pb.ApprovalRef) (*pb.Approval, erro
 	if err != nil {
 		return nil, err
 	}
+
 	request, err := s.unpack(stored)
 	if err != nil {
 		return nil, err
 	}
+
 	stored.Approval.Request = change.JSON(request)
 	stored.Approval.Differences = stored.Change.Differences
 	return stored.Approval, nil
@@ -126,6 +131,7 @@ func (s service) decide(ctx context.Context, q *pb.Decision, to string) (*pb.Sto
 	if err != nil {
 		return nil, err
 	}
+
 	caller := access.From(ctx)
 	if err := cmp.Or(allow(ctx, stored.Approval, access.Admin), checkPerson(caller), serve.CheckText("reason", q.Reason)); err != nil {
 		return nil, err
@@ -133,6 +139,7 @@ func (s service) decide(ctx context.Context, q *pb.Decision, to string) (*pb.Sto
 	if to == state.Applying && (strings.EqualFold(caller.Person, stored.Approval.Person) || caller.Name == stored.Approval.Principal) {
 		return nil, serve.Errorf(serve.PermissionDenied, "%s made request %d: another person must approve it", stored.Approval.Person, q.Id)
 	}
+
 	step := &pb.ApprovalStep{Id: q.Id, State: to, Person: caller.Person, Reason: q.Reason}
 	stored.Approval, err = serve.InCatalog[pb.Approval](ctx, s.Node, state.TypeID, state.OpDecide, step)
 	return stored, err
@@ -147,15 +154,18 @@ func (s service) approve(ctx context.Context, q *pb.Decision) (*pb.Approval, err
 	// A caller who leaves must not leave the request half applied.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
 	defer cancel()
+
 	stored, err := s.decide(ctx, q, state.Applying)
 	if err != nil {
 		return nil, err
 	}
+
 	a := &application{Approval: stored.Approval}
 	failure := s.apply(context.WithValue(ctx, applicationKey{}, a), stored)
 	if failure == nil && !a.matched { // there was nothing left to change
 		failure = errChanged
 	}
+
 	step := &pb.ApprovalStep{Id: q.Id, State: state.Applied, Reason: q.Reason}
 	if failure != nil {
 		step.State, step.Reason = state.Failed, strings.ToValidUTF8(fmt.Sprintf("%.256s", failure), "?")
@@ -165,11 +175,14 @@ func (s service) approve(ctx context.Context, q *pb.Decision) (*pb.Approval, err
 			step.State = state.Pending
 		}
 	}
+
 	ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
 	defer cancel()
+
 	if _, err := serve.InCatalog[pb.Approval](ctx, s.Node, state.TypeID, state.OpFinish, step); err != nil {
 		s.Log.Warn("cannot store the outcome of an approved request", "request", q.Id, "error", err)
 	}
+
 	a.State = step.State
 	return a.Approval, failure
 }
@@ -180,6 +193,7 @@ func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
 	if err != nil {
 		return err
 	}
+
 	a := stored.Approval
 	author := &access.Principal{Name: a.Principal, Person: a.Person, Grants: make([]access.Grant, len(stored.Change.Grants))}
 	for i, text := range stored.Change.Grants {
@@ -187,11 +201,13 @@ func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
 			return err
 		}
 	}
+
 	for !s.hasDecision(a.Id) { // plans are made from this node's copy of the catalog
 		if err := sleep.For(ctx, 5*time.Millisecond); err != nil {
 			return err
 		}
 	}
+
 	r, err := s.Table.CallAs(ctx, author, a.Method, q)
 	if part, ok := r.(interface{ GetIncomplete() bool }); ok && part.GetIncomplete() {
 		return fsm.Errorf(fsm.Conflict, "only a part of the change was applied in time: request it again for the rest")

@@ -60,12 +60,14 @@ func (s service) protect(ctx context.Context, q *pb.Protection) (*pb.Protection,
 	if err := checkProtection(access.From(ctx), q); err != nil {
 		return nil, err
 	}
+
 	select {
 	case s.protecting <- struct{}{}:
 		defer func() { <-s.protecting }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	if err := s.checkShare(ctx, q); err != nil {
 		return nil, err
 	}
@@ -78,6 +80,7 @@ func (s service) checkShare(ctx context.Context, q *pb.Protection) error {
 	if caller.MayAll(access.Admin, areas[q.Kind], "") {
 		return nil
 	}
+
 	tenant := cmp.Or(caller.FounderGrants, caller)
 	r, err := serve.InCatalog[pb.Protections](ctx, s.Node, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
 	own := slices.DeleteFunc(r.GetProtections(), func(p *pb.Protection) bool {
@@ -93,6 +96,7 @@ func (s service) unprotect(ctx context.Context, q *pb.Protection) (*pb.Protectio
 	if err := checkProtection(access.From(ctx), q); err != nil {
 		return nil, err
 	}
+
 	list, err := protectionsOf(ctx, s.Node, q.Kind)
 	if err != nil {
 		return nil, err
@@ -100,6 +104,7 @@ func (s service) unprotect(ctx context.Context, q *pb.Protection) (*pb.Protectio
 	if !slices.ContainsFunc(list, func(p *pb.Protection) bool { return p.Pattern == q.Pattern }) {
 		return nil, fsm.Errorf(fsm.NotFound, "no protection %s %q", q.Kind, q.Pattern)
 	}
+
 	if err := change.Announce(ctx, func() (*change.Plan, error) {
 		return &change.Plan{
 			Kind: q.Kind, Edits: []change.Edit{{Noun: "protection", Name: q.Pattern, Before: change.JSON(q), Message: q}},

@@ -56,22 +56,27 @@ func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (i
 		a.matched = true
 		return 0, nil
 	}
+
 	if p.Affects == nil {
 		return 0, nil
 	}
+
 	list, err := protectionsOf(ctx, n, p.Kind)
 	if err != nil || len(list) == 0 {
 		return 0, err
 	}
+
 	protected := func(name string) bool {
 		return slices.ContainsFunc(list, func(x *pb.Protection) bool { return matches(x.Pattern, name) })
 	}
+
 	var displaced []string
 	if p.Displaces != nil {
 		if displaced, err = p.Displaces(protected); err != nil {
 			return 0, err
 		}
 	}
+
 	for _, name := range slices.Concat(p.Affects(), displaced) {
 		if protected(name) {
 			return hold(ctx, n, c, p, p.Kind+" "+name, displaced)
@@ -95,6 +100,7 @@ func digest(p *change.Plan) []byte {
 	for _, e := range p.Edits {
 		_, _ = fmt.Fprintf(h, "%+q %d\n", []string{p.Kind, e.Noun, e.Name, e.Client, e.Before, e.After}, e.Revision)
 	}
+
 	if p.Basis != nil {
 		_, _ = io.WriteString(h, p.Basis())
 	}
@@ -106,10 +112,12 @@ func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, targ
 	if c.Request == nil { // the guard of flags, which then kills instead
 		return 0, serve.Invalidf("%s is protected, and this operation cannot wait for approval", target)
 	}
+
 	caller := access.From(ctx)
 	if err := checkPerson(caller); err != nil {
 		return 0, fmt.Errorf("%s is protected: %w", target, err)
 	}
+
 	packed, err := pack(c.Request)
 	if err != nil {
 		return 0, err
@@ -117,11 +125,13 @@ func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, targ
 	if len(packed) > maxRequest {
 		return 0, serve.Invalidf("%s is protected, and the request is too large to wait for approval (%d bytes compressed, at most %d): split it", target, len(packed), maxRequest)
 	}
+
 	a := &pb.Approval{Method: c.Method, Target: target, Principal: caller.Name, Person: caller.Person, Needs: needs(c, p, displaced), Digest: digest(p)}
 	held := &pb.HeldChange{Request: packed}
 	for _, g := range caller.Grants {
 		held.Grants = append(held.Grants, g.String())
 	}
+
 	held.Differences, a.Incomplete = differences(p, displaced)
 	ref, err := serve.InCatalog[pb.ApprovalRef](ctx, n, state.TypeID, state.OpRequest, &pb.StoredApproval{Approval: a, Change: held})
 	if err != nil {
@@ -136,13 +146,16 @@ func needs(c *serve.Call, p *change.Plan, displaced []string) (grants []string) 
 	for _, name := range slices.Concat(c.Names, displaced) {
 		grants = append(grants, grantFor(c.Role, p.Kind, name).String())
 	}
+
 	for _, e := range p.Edits {
 		grants = append(grants, grantFor(c.Role, p.Kind, e.Name).String())
 	}
+
 	slices.Sort(grants)
 	if grants = slices.Compact(grants); len(strings.Join(grants, "")) <= maxNeeds {
 		return grants
 	}
+
 	prefix := grants[0]
 	for !strings.HasPrefix(grants[len(grants)-1], prefix) {
 		prefix = prefix[:len(prefix)-1]
@@ -155,6 +168,7 @@ func differences(p *change.Plan, displaced []string) (list []*pb.ApprovalDiffere
 	for _, name := range displaced {
 		edits = append(edits, change.Edit{Noun: p.Kind, Name: name, Before: "{}", After: `{"may_be_displaced":true}`})
 	}
+
 	size := 0
 	for _, e := range append(edits, p.Edits...) {
 		for _, d := range change.Diff(e.Before, e.After) {
@@ -165,6 +179,7 @@ func differences(p *change.Plan, displaced []string) (list []*pb.ApprovalDiffere
 			list = append(list, next)
 		}
 	}
+
 	return list, false
 }
 
@@ -173,6 +188,7 @@ func pack(q proto.Message) ([]byte, error) {
 	if err != nil {
 		return nil, serve.Invalidf("the request: %v", err)
 	}
+
 	var b bytes.Buffer
 	w, _ := flate.NewWriter(&b, flate.DefaultCompression) // the level is valid
 	_, err = w.Write(plain)

@@ -63,11 +63,13 @@ func TestEveryRouteToAProtectedTargetWaitsForApproval(t *testing.T) {
 			run(t, func(t *testing.T, w *world) {
 				w.protect()
 				before := w.configuration()
+
 				for range 2 {
 					if got := w.expect(w.ann, held, line)["detail"].(string); !strings.HasPrefix(got, "request 1 ") {
 						t.Errorf("got %q, want request 1", got)
 					}
 				}
+
 				if got := w.do("GET approvals/1"); len(got["differences"].([]any)) == 0 || w.configuration() != before {
 					t.Errorf("got %v and %s, want differences and no change", got, w.configuration())
 				}
@@ -88,6 +90,7 @@ func TestAKillNeedsNoApprovalButLiftingItDoes(t *testing.T) {
 		if got := w.do("POST flags/shop/base/guard {}"); got["action"] != "kill" {
 			t.Errorf("got %v, want a kill", got)
 		}
+
 		w.do("POST flags/shop/cart/kill {}")
 		w.expect(w.ann, held, `POST flags/shop/cart/kill {"lift":true}`)
 		w.expect(w.bob, "", approveFirst)
@@ -105,17 +108,21 @@ func TestOnlyAnotherPersonWithTheRoleApproves(t *testing.T) {
 		secondKey.Person = "ann"
 		w.expect(local, "PERMISSION_DENIED", "DELETE flags/shop/cart")
 		w.expect(w.ann, held, "DELETE flags/shop/cart")
+
 		for _, c := range []servetest.Caller{w.ann, w.As(secondKey), local, w.as("eve", "read")} {
 			w.expect(c, "PERMISSION_DENIED", approveFirst)
 		}
+
 		tenant := w.as("tom", "admin:*:blog/*")
 		writer := w.as("wes", "write:flags:shop/default")
 		w.expect(tenant, "NOT_FOUND", approveFirst)
+
 		for _, list := range []string{"approvals", "protections"} {
 			if got := w.expect(tenant, "", "GET "+list); len(got[list].([]any)) > 0 {
 				t.Errorf("another tenant sees %v", got)
 			}
 		}
+
 		w.expect(tenant, "PERMISSION_DENIED", `POST protections {"kind":"flag","pattern":"*"}`)
 		w.expect(writer, "", approveFirst)
 		w.expect(w.ann, held, "DELETE protections?kind=flag&pattern=shop/default/cart*")
@@ -128,6 +135,7 @@ func TestConcurrentApprovalsApplyOneOfTwoRivalRequestsOnce(t *testing.T) {
 		w.protect()
 		w.expect(w.ann, held, `PUT policies/api/clients {"client_ids":["a"],"blocked":true}`)
 		w.expect(w.ann, held, `PUT policies/api/clients {"client_ids":["a"],"unlimited":true}`)
+
 		var applied atomic.Int32
 		var all sync.WaitGroup
 		for i := range 8 {
@@ -137,6 +145,7 @@ func TestConcurrentApprovalsApplyOneOfTwoRivalRequestsOnce(t *testing.T) {
 				}
 			})
 		}
+
 		if all.Wait(); applied.Load() != 1 {
 			t.Errorf("got %d approvals, want 1", applied.Load())
 		}
@@ -154,6 +163,7 @@ func TestAClosedOrOutdatedRequestIsNotApplied(t *testing.T) {
 			w.do(`PUT segments/shop/next {"keys":["a"]}`)
 			w.expect(w.ann, held, "PUT flags/shop/cart "+flag("on", uses("next")))
 			w.do(meanwhile)
+
 			before := w.configuration()
 			w.expect(w.bob, "CONFLICT", approveFirst)
 			if got := w.do("GET approvals/1")["state"]; got != want || w.configuration() != before {
@@ -190,10 +200,12 @@ func TestDisplacingAProtectedPolicyWaitsForApproval(t *testing.T) {
 				w.do(c.lines[:last]...)
 				w.expect(w.ann, held, c.lines[last])
 				w.expect(w.as("tom", "read", "admin:limits:free*", "admin:limits:a"), "PERMISSION_DENIED", approveFirst)
+
 				const check = `POST ratelimit/check {"client_id":"a","resource":"/login"}`
 				if got := w.do(check, check); got["allowed"] == true {
 					t.Errorf("got %v, want a denial by the protected policy", got)
 				}
+
 				w.expect(w.bob, "", approveFirst)
 				if got := w.do(check); got["allowed"] != true {
 					t.Errorf("got %v, want that the protected policy no longer applies", got)
@@ -231,6 +243,7 @@ func TestATenantCannotUseUpTheProtections(t *testing.T) {
 		for i := range 100 {
 			w.expect(shop, "", fmt.Sprintf(line, "shop", i))
 		}
+
 		w.expect(shop, "EXHAUSTED", fmt.Sprintf(line, "shop", 100))
 		w.expect(shop, "", fmt.Sprintf(line, "shop", 0))
 		child := servetest.Principal(t, "key:child", "admin:*:shop/a/*")

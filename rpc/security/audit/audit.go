@@ -57,6 +57,7 @@ func (s *service) list(ctx context.Context, q *pb.ListRecordsRequest) (*pb.ListR
 	if _, err := s.Types.ParseGrant("read:" + cmp.Or(q.Area, "*")); err != nil {
 		return nil, serve.Invalidf("%.200v", err)
 	}
+
 	q = proto.CloneOf(q)
 	q.PageSize, q.Subject = uint32(size), s.redactor().pseudonym(q.Subject)
 	s.buffer.flush(ctx, false)

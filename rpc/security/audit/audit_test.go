@@ -55,10 +55,12 @@ func TestChangesAreRecordedWithTheirDifference(t *testing.T) {
 			for _, d := range r.Differences {
 				got += fmt.Sprintf("%s %s: %s > %s\n", d.Target, d.Path, d.Before, d.After)
 			}
+
 			if !strings.Contains(got, c[1]) || r.Outcome != "OK" || r.Principal != "key:ann" || r.Address == "" || r.Incomplete || !r.At.AsTime().Equal(time.Now()) {
 				t.Errorf("%s: got %v, want a complete record with %s", c[0], r, c[1])
 			}
 		}
+
 		if got := len(w.records(&pb.ListRecordsRequest{Who: "ann", PageSize: 7})); got != 18 {
 			t.Errorf("got %d records, want 18", got)
 		}
@@ -83,6 +85,7 @@ func TestTrafficIsNotRecordedButSensitiveReadsAre(t *testing.T) {
 		if got := w.records(&pb.ListRecordsRequest{}); len(got) != 2 {
 			t.Errorf("got %v, want two reads", got)
 		}
+
 		if got := w.records(&pb.ListRecordsRequest{Subject: "zoe"}); len(got) != 1 || got[0].Operation != "List" {
 			t.Errorf("got %v, want one List", got)
 		}
@@ -97,6 +100,7 @@ func TestAFloodOfDenialsIsCounted(t *testing.T) {
 		for range 200 {
 			w.expect(w.as("eve", "read"), "PERMISSION_DENIED", createPolicy)
 		}
+
 		time.Sleep(61 * time.Second)
 		if got := w.records(&pb.ListRecordsRequest{Kind: "denial", Who: "eve"}); len(got) != 61 || got[0].Count != 140 {
 			t.Errorf("got %d records, want 60 and one that counts 140: %v", len(got), got)
@@ -111,6 +115,7 @@ func TestNoChangeOfConfigurationTakesEffectWithoutARecord(t *testing.T) {
 		w.expect(w.ann, "NOT_FOUND", "GET policies/api")
 		w.writes.Store(1) // the outcome is lost
 		w.do(createPolicy)
+
 		for _, want := range []string{"STARTED", "OK"} {
 			if got := w.records(&pb.ListRecordsRequest{Who: "ann"}); len(got) != 1 || got[0].Outcome != want {
 				t.Errorf("got %v, want one record with %s", got, want)
@@ -125,10 +130,12 @@ func TestManyChangesOfDataShareFewWrites(t *testing.T) {
 		for range 700 {
 			w.do("DELETE users/zoe/sessions")
 		}
+
 		time.Sleep(61 * time.Second)
 		if got := unlimited - w.writes.Load(); got != 2 {
 			t.Errorf("got %d writes to the catalog, want one for the records and one for the count", got)
 		}
+
 		if got := w.records(&pb.ListRecordsRequest{Kind: "data"}); len(got) != 601 || got[0].Count != 100 {
 			t.Errorf("got %d records, want 600 and one that counts 100", len(got))
 		}
@@ -154,6 +161,7 @@ func TestALogoutNeedsNoCatalogAndIsRecordedLater(t *testing.T) {
 			if begin := time.Now(); !revoke(w) || w.do(validate)["valid"] == true || time.Since(begin) > 0 || w.writes.Load() != 0 {
 				t.Fatalf("%s: the session was not revoked at once and without the catalog", way)
 			}
+
 			time.Sleep(5500 * time.Millisecond)
 			w.writes.Store(unlimited)
 			if got := w.records(&pb.ListRecordsRequest{Subject: "zoe"}); len(got) != 1 || got[0].Outcome != "OK" {
@@ -169,6 +177,7 @@ func TestEmergenciesNeedNoDataShard(t *testing.T) {
 		for _, s := range w.Shards {
 			s.Silent.Store(true)
 		}
+
 		begin := time.Now()
 		w.do("POST flags/shop/cart/kill {}", "DELETE keys/ci")
 		if got := len(w.records(&pb.ListRecordsRequest{Outcome: "OK"})); got != 4 || time.Since(begin) > 0 {

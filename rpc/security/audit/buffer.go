@@ -54,6 +54,7 @@ func startBuffer(n serve.Node, log *slog.Logger) *buffer {
 		cancel()
 		running.Wait()
 	}}
+
 	running.Go(func() {
 		for age := flushInterval; sleep.For(ctx, sleep.UntilTick(flushInterval)) == nil; age += flushInterval {
 			b.flush(ctx, age%window == 0)
@@ -66,21 +67,25 @@ func startBuffer(n serve.Node, log *slog.Logger) *buffer {
 func (b *buffer) admit(s source) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	if _, known := b.sources[s]; !known && len(b.sources) >= maxSources {
 		s.principal = "(others)"
 		s.person = ""
 	}
+
 	t := b.sources[s]
 	most := uint32(maxDetailed)
 	if s.kind == state.Data {
 		most = maxDetailedData
 	}
+
 	detailed := t.detailed < most && b.unsent < maxQueued
 	if detailed {
 		t.detailed++
 	} else {
 		t.counted++
 	}
+
 	b.sources[s] = t
 	return detailed
 }
@@ -92,7 +97,9 @@ func (b *buffer) add(r *pb.AuditRecord) {
 		b.queue = append(b.queue, r)
 		b.unsent++
 	}
+
 	b.mu.Unlock()
+
 	if full {
 		b.log.Error("an audit record was lost because the catalog is unavailable")
 	}
@@ -109,11 +116,13 @@ func (b *buffer) settle(stored int, rest []*pb.AuditRecord) {
 func (b *buffer) take(endWindow bool) (records []*pb.AuditRecord) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	records = b.queue
 	b.queue = nil
 	if !endWindow || b.unsent >= maxQueued { // counts need no room while they wait
 		return records
 	}
+
 	for s, t := range b.sources {
 		if t.counted > 0 {
 			r := s.record()
@@ -122,6 +131,7 @@ func (b *buffer) take(endWindow bool) (records []*pb.AuditRecord) {
 			b.unsent++
 		}
 	}
+
 	clear(b.sources)
 	return records
 }
@@ -138,6 +148,7 @@ func (b *buffer) flush(ctx context.Context, endWindow bool) {
 	case <-ctx.Done():
 		return
 	}
+
 	records := b.take(endWindow)
 	stored := 0
 	for len(records) > 0 {
@@ -145,14 +156,17 @@ func (b *buffer) flush(ctx context.Context, endWindow bool) {
 		for size := 0; n < len(records) && size < batchBytes; n++ {
 			size += records[n].SizeVT()
 		}
+
 		ctx, cancel := context.WithTimeout(ctx, shortWait)
 		_, err := write(ctx, b.node, records[:n]...)
 		cancel()
 		if err != nil {
 			break
 		}
+
 		records = records[n:]
 		stored += n
 	}
+
 	b.settle(stored, records)
 }

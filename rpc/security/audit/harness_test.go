@@ -54,11 +54,13 @@ func run(t *testing.T, test func(*testing.T, *world)) {
 	synctest.Test(t, func(t *testing.T) {
 		w, types := &world{t: t}, append(slices.Clone(all.Types), monitor.Type(monitor.Options{}, monitor.Sources{}))
 		w.writes.Store(unlimited)
+
 		i := slices.IndexFunc(types, func(x serve.Type) bool { return x.Catalog.ID == audit.Type.Catalog.ID })
 		types[i].Open = func(env serve.Env) (*serve.Service, error) {
 			env.Node = faultyNode{env.Node, w}
 			return audit.Type.Open(env)
 		}
+
 		w.Cluster = servetest.New(t, nil, types...)
 		defer w.Close()
 		w.ann, w.bob = w.as("ann", "admin"), w.as("bob", "admin")
@@ -74,6 +76,7 @@ func (w *world) as(name string, grants ...string) servetest.Caller {
 func (w *world) expect(c servetest.Caller, reason, line string) map[string]any {
 	w.t.Helper()
 	parts := append(strings.SplitN(line, " ", 3), "")
+
 	status, answer := c.REST(parts[0], "/api/v1/"+parts[1], parts[2])
 	if failed := status >= 400; failed != (reason != "") || (failed && answer["reason"] != reason) {
 		w.t.Fatalf("%s: got %d %v, want the reason %q", line, status, answer, reason)

@@ -89,12 +89,14 @@ func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outc
 	r := sourceOf(ctx, kind, c).record()
 	hide := s.redactor()
 	r.Address, r.Outcome, r.Target = clean(serve.Address(ctx)), outcome, hide.target(c)
+
 	if c.Request != nil && kind != state.Denial {
 		if r.Request = hide.json(marksOf(c.Request), "", change.JSON(c.Request)); r.Request == "" || len(r.Request) > maxRequest {
 			r.Request = ""
 			r.Incomplete = true
 		}
 	}
+
 	a := approvals.Applying(ctx)
 	r.ApprovalId, r.ApprovedBy = a.GetId(), a.GetDecidedBy()
 	return r
@@ -104,10 +106,12 @@ func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outc
 func (s *service) begin(ctx context.Context, c *serve.Call) (*intent, error) {
 	in := &intent{record: s.describe(ctx, state.Config, c, state.Started)}
 	wait := serve.RequestTimeout
+
 	optional := repairsCatalog(c)
 	if optional {
 		wait = shortWait
 	}
+
 	if err := s.store(ctx, in.record, wait); err != nil && !optional {
 		kind := serve.KindOf(err)
 		if c.Replayed { // an earlier attempt may have got further
@@ -117,6 +121,7 @@ func (s *service) begin(ctx context.Context, c *serve.Call) (*intent, error) {
 		}
 		return nil, serve.Errorf(kind, "the change was not started, because the catalog did not confirm its audit record: %v", err)
 	}
+
 	var err error
 	if in.before, err = s.snapshot(ctx, c); err != nil {
 		in.record.Incomplete = true
@@ -128,6 +133,7 @@ func (s *service) begin(ctx context.Context, c *serve.Call) (*intent, error) {
 func (s *service) store(ctx context.Context, r *pb.AuditRecord, wait time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
+
 	id, err := write(ctx, s.Node, r)
 	if r.Id == 0 {
 		r.Id = id
@@ -140,16 +146,19 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 	if kind := kindOf(c.Info); kind != state.Config || c.Executed {
 		return s.afterwards(ctx, kind, c, next)
 	}
+
 	if q, ok := c.Request.(interface{ GetDryRun() bool }); (ok && q.GetDryRun()) || !s.records(ctx, c) {
 		return next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
 			_, err := approvals.Review(ctx, s.Node, c, p)
 			return err
 		}))
 	}
+
 	in, err := s.begin(ctx, c)
 	if err != nil {
 		return nil, err
 	}
+
 	response, err := next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
 		id, err := approvals.Review(ctx, s.Node, c, p)
 		if in.plan = p; id != 0 {
@@ -159,16 +168,19 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 		}
 		return err
 	}))
+
 	ctx = context.WithoutCancel(ctx)
 	in.record.Outcome = outcomeOf(err)
 	if r, ok := response.(interface{ GetIncomplete() bool }); ok && err == nil && r.GetIncomplete() {
 		in.record.Outcome = "PARTIAL"
 	}
+
 	if in.plan != nil { // also after an error, because a part may have been written
 		s.addDifferences(in.record, in.plan.Edits...)
 	} else if err == nil {
 		s.compare(ctx, c, in, response)
 	}
+
 	if s.store(ctx, in.record, shortWait) != nil {
 		s.buffer.add(in.record)
 	}
@@ -181,6 +193,7 @@ func (s *service) afterwards(ctx context.Context, kind string, c *serve.Call, ne
 		s.note(ctx, kind, c, nil)
 		return next(ctx)
 	}
+
 	response, err := next(ctx)
 	if !serve.IsDenial(err) {
 		s.note(ctx, kind, c, err)

@@ -49,6 +49,7 @@ func (r redactor) target(c *serve.Call) string {
 	if c.Request == nil {
 		return ""
 	}
+
 	var parts []string
 	q := c.Request.ProtoReflect()
 	for _, f := range targetFields(q) {
@@ -60,6 +61,7 @@ func (r redactor) target(c *serve.Call) string {
 			parts = append(parts, r.text(markOf(f), text))
 		}
 	}
+
 	return clean(strings.Join(parts, "/"))
 }
 
@@ -70,6 +72,7 @@ func partsOf(pointer string) []string { return strings.Split(pointer, "/")[1:] }
 func (r redactor) json(schema change.Schema, pointer, text string) string {
 	d := json.NewDecoder(strings.NewReader(text))
 	d.UseNumber()
+
 	var v any
 	if d.Decode(&v) != nil {
 		return ""
@@ -113,6 +116,7 @@ func (r redactor) value(schema change.Schema, path []string, value any) any {
 			v[i] = r.value(schema, append(path, "0"), v[i])
 		}
 	}
+
 	return value
 }
 
@@ -120,6 +124,7 @@ func (r redactor) text(mark options.AuditMark, text string) string {
 	if text == "" {
 		return ""
 	}
+
 	switch mark {
 	case options.AuditMark_SHOWN, options.AuditMark_TARGET, options.AuditMark_SCOPE:
 		return clean(text)
@@ -130,5 +135,6 @@ func (r redactor) text(mark options.AuditMark, text string) string {
 			return clean(u.Scheme + "://" + u.Host + "/" + hidden)
 		}
 	}
+
 	return hidden
 }

@@ -20,18 +20,22 @@ func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, e
 		t := s.Node.Topology()
 		return &corepb.ClusterSettings{Replicas: uint32(t.Cluster.Replicas), RepairAfter: serve.Seconds(t.Cluster.RepairAfter)}, nil
 	}
+
 	g := c.Getter
 	if g.Method == "" {
 		return nil, nil
 	}
+
 	request, _, err := s.Table.Request(g.Method)
 	if err != nil {
 		return nil, err
 	}
+
 	q := request.ProtoReflect()
 	eachIdentifier(q, c.Request.ProtoReflect(), q.Set)
 	ctx, cancel := context.WithTimeout(ctx, shortWait)
 	defer cancel()
+
 	for {
 		response, err := s.Table.CallAs(ctx, access.Unrestricted(access.NodeName), g.Method, request)
 		if k := serve.KindOf(err); k == serve.NotFound || k == serve.Invalid {
@@ -40,6 +44,7 @@ func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, e
 		if err != nil || g.List == "" {
 			return response, err
 		}
+
 		page := response.ProtoReflect()
 		found := find(page.Get(fieldOf(page, g.List)).List(), c.Request.ProtoReflect())
 		next := textOf(page, "next_page_token")
@@ -91,6 +96,7 @@ func (s *service) compare(ctx context.Context, c *serve.Call, in *intent, after 
 			return
 		}
 	}
+
 	s.addDifferences(in.record, change.Edit{Name: in.record.Target, Before: settingsOf(in.before), After: settingsOf(after), Message: cmp.Or(in.before, after)})
 }
 
@@ -98,6 +104,7 @@ func settingsOf(snapshot proto.Message) string {
 	if snapshot == nil {
 		return ""
 	}
+
 	m := proto.Clone(snapshot).ProtoReflect()
 	fields := m.Descriptor().Fields()
 	for i := range fields.Len() {

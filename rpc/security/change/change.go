@@ -73,6 +73,7 @@ func Announce(ctx context.Context, plan func() (*Plan, error)) error {
 	if review == nil {
 		return nil
 	}
+
 	p, err := plan()
 	if err != nil || len(p.Edits) == 0 {
 		return err

@@ -45,6 +45,7 @@ func encode(value any) string {
 	if _, is := value.(absent); is {
 		return ""
 	}
+
 	var b strings.Builder
 	e := json.NewEncoder(&b)
 	e.SetEscapeHTML(false)
@@ -68,6 +69,7 @@ func (d *differences) compare(path []byte, before, after any) {
 	if len(*d) > maxDifferences {
 		return
 	}
+
 	var inner differences
 	compared := false
 	switch a := before.(type) {
@@ -84,12 +86,14 @@ func (d *differences) compare(path []byte, before, after any) {
 	default:
 		compared = before == after
 	}
+
 	switch {
 	case len(path) > maxShown && (!compared || len(inner) > 0):
 		inner = differences{{Path: string(path[:maxShown+1])}} // an outer value is shown instead
 	case !compared || len(inner) > maxDifferences || slices.ContainsFunc(inner, func(d Difference) bool { return len(d.Path) > maxShown }):
 		inner = differences{{Path: string(path), Before: show(before), After: show(after)}}
 	}
+
 	*d = append(*d, inner...)
 }
 
@@ -110,8 +114,10 @@ func (d *differences) objects(path []byte, a, b map[string]any) {
 		}
 		return absent{}
 	}
+
 	names := slices.AppendSeq(slices.Collect(maps.Keys(a)), maps.Keys(b))
 	slices.Sort(names)
+
 	for _, name := range slices.Compact(names) {
 		d.compare(child(path, pointerEscapes.Replace(name)), field(a, name), field(b, name))
 	}
@@ -145,6 +151,7 @@ func shared(a, b []any) []bool {
 			others[s] = true
 		}
 	}
+
 	found := make([]bool, len(a))
 	for i, value := range a {
 		s, ok := value.(string)

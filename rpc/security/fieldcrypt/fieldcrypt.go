@@ -38,6 +38,7 @@ func (s *Cipher) Encrypt(text, place []byte) ([]byte, error) {
 	if s.aead == nil {
 		return append([]byte{plain}, text...), nil
 	}
+
 	c, err := s.aead.Encrypt(text, place)
 	if err != nil {
 		return nil, err

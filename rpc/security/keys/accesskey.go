@@ -31,11 +31,13 @@ func (s *service) CreateAccessKey(ctx context.Context, q *pb.CreateAccessKeyRequ
 	if err := checkName(caller, q.Name, false); err != nil {
 		return nil, err
 	}
+
 	id, text := newAccessKey()
 	sealed, err := s.sealer.Encrypt([]byte(text), accessSecretPlace(id))
 	if err != nil {
 		return nil, err
 	}
+
 	var next *pb.StoredKey
 	var holder access.Principal
 	err = s.store.change(ctx, func(v *version) (edit, error) {
@@ -43,10 +45,12 @@ func (s *service) CreateAccessKey(ctx context.Context, q *pb.CreateAccessKeyRequ
 		if old == nil || old.Key.RevokedAt != nil {
 			return edit{}, noKey(q.Name)
 		}
+
 		// The same rules as for a rotation, which also gives the caller a secret of the key.
 		if err := cmp.Or(covers(caller, old.grants), actsFor(caller, old.Key.Owner), s.checkExpiry(old.Key.ExpiresAt, v.expiryOf(caller))); err != nil {
 			return edit{}, err
 		}
+
 		next = proto.CloneOf(old.StoredKey)
 		holder.Grants = old.grants
 		newest := next.Secrets[len(next.Secrets)-1]
@@ -56,9 +60,11 @@ func (s *service) CreateAccessKey(ctx context.Context, q *pb.CreateAccessKeyRequ
 	if err != nil {
 		return nil, err
 	}
+
 	if !holder.MaySome(access.Read, access.Queues) {
 		serve.Warnf(ctx, "the key %q has no grant for queues, and access keys work only for SQS", q.Name)
 	}
+
 	next.Key.SecretAccessKey = text
 	return next.Key, nil
 }
@@ -78,6 +84,7 @@ func (s *store) addAccessKey(v *version, of *secret, stored *pb.StoredSecret) {
 		current := s.current.Load().accessKeys[id]
 		return current != nil && s.use(current.of)
 	}
+
 	v.accessKeys[id] = &accessKey{of, stored.SealedAccessSecret, &p}
 }
 
@@ -86,14 +93,17 @@ func (s *service) checkSignature(ctx context.Context, signature *access.Signatur
 	if err != nil {
 		return nil, nil, err
 	}
+
 	found := v.accessKeys[signature.AccessKeyID]
 	if found == nil {
 		return nil, s.store.leader, refusal("the access key id is unknown, or was replaced or revoked")
 	}
+
 	text, err := s.sealer.Decrypt(found.sealed, accessSecretPlace(signature.AccessKeyID))
 	if err != nil {
 		return nil, nil, serve.Errorf(serve.Unavailable, "this node cannot check the signature: the access key is %v", err)
 	}
+
 	if err := signature.Verify(string(text)); err != nil {
 		return nil, nil, err
 	}

@@ -49,6 +49,7 @@ func (s *service) firstAdminKey(ctx context.Context) (string, error) {
 	case <-ctx.Done():
 		return "", ctx.Err()
 	}
+
 	text := Generate()
 	hash := digest(sha256.Sum256([]byte(text)))
 	var ours bool
@@ -57,6 +58,7 @@ func (s *service) firstAdminKey(ctx context.Context) (string, error) {
 			ours = v.find(hash) != nil // after an attempt whose outcome was unknown
 			return edit{}, nil
 		}
+
 		ours = true
 		if v.records[idOf("admin", false)] != nil {
 			return s.adminKey(nameFor(hash), hash), nil
@@ -66,6 +68,7 @@ func (s *service) firstAdminKey(ctx context.Context) (string, error) {
 	if err != nil || !ours {
 		return "", err
 	}
+
 	return text, nil
 }
 
@@ -107,11 +110,13 @@ func (s *service) insist(ctx context.Context, plan func(*version) (edit, error))
 		if err == nil {
 			return nil
 		}
+
 		pause := retryPause
 		if serve.KindOf(err) != serve.Unavailable && !errors.Is(err, fsm.ErrOutcomeUnknown) {
 			s.log.Error("cannot store the admin key; trying again", "error", err)
 			pause = serve.RequestTimeout
 		}
+
 		if err := sleep.For(ctx, pause); err != nil {
 			return err
 		}

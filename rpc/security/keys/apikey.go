@@ -52,11 +52,13 @@ func (s *service) checkKey(ctx context.Context, text string) (*access.Principal,
 	if len(text) != keyLength {
 		return nil, nil, refusal(errMalformed.Error())
 	}
+
 	hash := digest(sha256.Sum256([]byte(text)))
 	v, err := s.store.trusted(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	found := v.find(hash)
 	switch {
 	case found == nil && hash.equal(s.supplied) && !await(ctx, s.installed):
@@ -66,5 +68,6 @@ func (s *service) checkKey(ctx context.Context, text string) (*access.Principal,
 	case !s.store.use(found):
 		return nil, nil, refusal("the API key has expired or was replaced")
 	}
+
 	return found.principal, nil, nil
 }

@@ -17,10 +17,12 @@ func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*a
 	if !isLabel(c.Subject.CommonName) {
 		return nil, nil, refusal("the certificate has no valid common name")
 	}
+
 	v, err := s.store.trusted(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	p := &access.Principal{Name: idOf(c.Subject.CommonName, true)}
 	bound := v.records[p.Name]
 	if bound != nil {
@@ -29,6 +31,7 @@ func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*a
 	} else if p.Grants, p.Person, err = carried(c); err != nil {
 		return nil, nil, refusal("the certificate has an invalid grant: " + err.Error())
 	}
+
 	expires := timestamppb.New(c.NotAfter)
 	p.Valid = func() bool {
 		r := s.store.current.Load().records[p.Name]
@@ -40,9 +43,11 @@ func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*a
 		case r.Key.RevokedAt != nil, s.store.passed(r.Key.ExpiresAt), !slices.Equal(r.grants, p.Grants), r.Key.Owner != p.Person:
 			return false
 		}
+
 		r.touch()
 		return true
 	}
+
 	switch {
 	case !p.Valid():
 		return nil, s.store.leader, refusal("the certificate has expired or was revoked")
@@ -58,6 +63,7 @@ func carried(c *x509.Certificate) (grants []access.Grant, owner string, err erro
 	if !slices.Contains(c.Issuer.Organization, "Holdfast") || !slices.Equal(c.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}) {
 		return nil, "", nil
 	}
+
 	var list []string
 	for _, unit := range c.Subject.OrganizationalUnit {
 		switch label, value, _ := strings.Cut(unit, ":"); label {
@@ -67,6 +73,7 @@ func carried(c *x509.Certificate) (grants []access.Grant, owner string, err erro
 			owner = value
 		}
 	}
+
 	grants, err = parseGrants(list)
 	return grants, cmp.Or(owner, c.Subject.CommonName), err
 }

@@ -50,17 +50,21 @@ func (l *Logins) client(ctx context.Context, f Flow) (*oauth2.Config, error) {
 	if l.Issuer() == "" {
 		return nil, serve.Errorf(serve.NotFound, "this node has no --oidc-client-id: log in with an API key")
 	}
+
 	p := l.keys.provider
 	if p.discovered.Load() == nil {
 		p.fetch.refresh(ctx)
 	}
+
 	d := p.discovered.Load()
 	if d == nil {
 		return nil, errProvider
 	}
+
 	if err := cmp.Or(checkURL(d.Authorization), checkURL(d.Token)); err != nil {
 		return nil, serve.Errorf(serve.Unavailable, "an endpoint of the OIDC provider: %v", err)
 	}
+
 	return &oauth2.Config{
 		ClientID: p.ClientID, ClientSecret: p.ClientSecret, RedirectURL: f.Callback, Scopes: append([]string{"openid"}, p.Scopes...),
 		Endpoint: oauth2.Endpoint{AuthURL: d.Authorization, TokenURL: d.Token, AuthStyle: p.authStyle()},
@@ -82,6 +86,7 @@ func (l *Logins) ProviderURL(ctx context.Context, f Flow) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	options := []oauth2.AuthCodeOption{oauth2.S256ChallengeOption(f.Verifier), oauth2.SetAuthURLParam("nonce", f.nonce())}
 	if f.Again {
 		options = append(options, oauth2.SetAuthURLParam("prompt", "login"), oauth2.SetAuthURLParam("max_age", "0"))
@@ -95,12 +100,14 @@ func (l *Logins) WithCode(ctx context.Context, f Flow, code string, b Browser) (
 		l.keys.refused.Inc()
 		return "", serve.Errorf(serve.Exhausted, "too many failed logins from this address: try again in a minute")
 	}
+
 	p, claims, err := l.redeem(ctx, f, code)
 	if err != nil {
 		l.keys.codeFailures.add(b.Addr)
 		l.keys.refused.Inc()
 		return "", err
 	}
+
 	stored := &pb.StoredLogin{Issuer: l.Issuer(), ClaimValues: l.keys.provider.values(claims)}
 	if seconds, found := claims["auth_time"].(float64); found {
 		stored.AuthenticatedAt = &timestamppb.Timestamp{Seconds: min(int64(seconds), time.Now().Unix())}
@@ -116,6 +123,7 @@ func (l *Logins) redeem(ctx context.Context, f Flow, code string) (*access.Princ
 	if err != nil {
 		return nil, nil, err
 	}
+
 	p := l.keys.provider
 	select {
 	case p.exchanges <- struct{}{}:
@@ -123,17 +131,20 @@ func (l *Logins) redeem(ctx context.Context, f Flow, code string) (*access.Princ
 	default:
 		return nil, nil, serve.Errorf(serve.Exhausted, "too many logins are waiting for the OIDC provider: try again")
 	}
+
 	tokens, err := client.Exchange(context.WithValue(ctx, oauth2.HTTPClient, p.client), code, oauth2.VerifierOption(f.Verifier))
 	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok && refused.ErrorCode != "" {
 		return nil, nil, serve.Errorf(serve.Unauthenticated, "the OIDC provider refused the login with %.40q", refused.ErrorCode)
 	} else if err != nil {
 		return nil, nil, errProvider
 	}
+
 	text, _ := tokens.Extra("id_token").(string)
 	principal, claims, source, err := p.verify(ctx, text, p.ClientID)
 	if source != nil && source.refresh(ctx) {
 		principal, claims, _, err = p.verify(ctx, text, p.ClientID)
 	}
+
 	if party, found := claims["azp"]; err == nil && (claims["nonce"] != f.nonce() || (found && party != p.ClientID)) {
 		err = refusal("the ID token was issued for another login")
 	}

@@ -59,6 +59,7 @@ func (s *service) checkStop(ctx context.Context, q *pb.StopEffectsRequest) error
 func (s *service) effects(ctx context.Context, q *pb.StopEffectsRequest) *pb.Effects {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
+
 	id := idOf(q.Name, q.Certificate)
 	answer := new(pb.Effects)
 	var errs []error
@@ -66,15 +67,18 @@ func (s *service) effects(ctx context.Context, q *pb.StopEffectsRequest) *pb.Eff
 		freed, err := s.freeRecords(ctx, id)
 		answer.FreedRecords, errs = freed, append(errs, err)
 	}
+
 	found, err := s.findEffects(ctx, id)
 	errs = append(errs, err)
 	if q.Pause {
 		errs = append(errs, pauseAll(ctx, found))
 	}
+
 	answer.Total = uint32(len(found))
 	for _, e := range found[:min(len(found), maxEffects)] {
 		answer.List = append(answer.List, &pb.Effect{Kind: e.Kind, Name: e.Name, Author: e.By, Paused: e.Paused, Cancelled: e.Paused && e.Cancels})
 	}
+
 	if err := errors.Join(errs...); err != nil {
 		answer.Incomplete, answer.Error = true, err.Error()
 	}
@@ -92,12 +96,15 @@ func (s *service) findEffects(ctx context.Context, id string) (found []serve.Eff
 			found = append(found, serve.Effect{Area: access.Keys, Kind: "key", Name: r.Key.Name, By: r.Key.CreatedBy})
 		}
 	}
+
 	// Half of the time is left for pausing what was found.
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout/2)
 	defer cancel()
+
 	by := func(author string) bool {
 		return slices.ContainsFunc(serve.NamesIn(author), func(name string) bool { return authors[name] })
 	}
+
 	for _, other := range s.store.table.Services() {
 		if other.Effects == nil {
 			continue
@@ -126,6 +133,7 @@ func (v *version) descendants(id string) (list []*record) {
 		}
 		children[parent] = append(children[parent], r)
 	}
+
 	seen := map[string]bool{id: true} // names can be used again, so there may be a cycle
 	for next := []string{id}; len(next) > 0; next = next[1:] {
 		for _, r := range children[next[0]] {
@@ -135,6 +143,7 @@ func (v *version) descendants(id string) (list []*record) {
 			}
 		}
 	}
+
 	return list
 }
 
@@ -179,13 +188,16 @@ func (s *service) freeRecords(ctx context.Context, id string) (uint32, error) {
 		if err != nil {
 			return err
 		}
+
 		body, err := serve.Only(out)
 		var count fsm.Number
 		if err == nil {
 			err = count.Decode(body)
 		}
+
 		freed.Add(uint32(count))
 		return err
 	})
+
 	return freed.Load(), err
 }

@@ -77,6 +77,7 @@ func (m *member) AskLeader(ctx context.Context, _ uint32, _ string, _ []byte, _ 
 		<-ctx.Done()
 		return nil, fsm.ErrNotLeader
 	}
+
 	revision, err := catalog.SettingsRevision(catalog.View(m.CatalogView()), kind)
 	return binary.AppendUvarint(nil, revision), err
 }
@@ -85,6 +86,7 @@ func (m *member) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
 	time.Sleep(time.Millisecond) // so that concurrent changes are planned from the same version
 	m.commands.Add(1)
 	m.lastCommand.Store(&call)
+
 	body, err := m.Cluster.Catalog(ctx, call)
 	if m.loseAnswer.Swap(false) {
 		return nil, fsm.ErrOutcomeUnknown

@@ -42,10 +42,12 @@ func (j *job) run(ctx context.Context) {
 			return
 		case <-j.wanted:
 		}
+
 		j.began.Store(new(time.Now()))
 		r := j.next.Swap(&round{done: make(chan struct{})})
 		r.err = j.do(ctx)
 		close(r.done)
+
 		if sleep.For(ctx, j.pause) != nil {
 			return
 		}
@@ -87,6 +89,7 @@ func awaitFor(ctx context.Context, done <-chan struct{}, wait time.Duration) boo
 		return true
 	default:
 	}
+
 	select {
 	case <-done:
 		return true

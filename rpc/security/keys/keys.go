@@ -66,6 +66,7 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 		types: env.Types, log: env.Log, sealer: env.Cipher, failures: newFailures(), codeFailures: newFailures(), installed: make(chan struct{}),
 		refused: prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_failed_logins_total", Help: "Credentials that this node did not accept."}),
 	}
+
 	var err error
 	if o.AdminKey != "" {
 		if err = CheckSecret(o.AdminKey); err != nil {
@@ -73,14 +74,17 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 		}
 		s.supplied = sha256.Sum256([]byte(o.AdminKey))
 	}
+
 	if o.OIDC.Issuer != "" {
 		if s.provider, err = newProvider(o.OIDC, env.Log); err != nil {
 			return nil, err
 		}
 	}
+
 	if s.store, err = openStore(env); err != nil {
 		return nil, err
 	}
+
 	s.logins = newLogins(s)
 	ctx, stop := context.WithCancel(context.Background())
 	var running sync.WaitGroup
@@ -88,14 +92,17 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 	running.Go(func() { s.store.disk.run(ctx) })
 	running.Go(func() { s.store.saveUses(ctx) })
 	running.Go(func() { s.logins.reader.run(ctx) })
+
 	if s.provider != nil {
 		running.Go(func() { s.provider.run(ctx) })
 	}
+
 	if o.AdminKey != "" {
 		running.Go(func() { s.install(ctx) })
 	} else {
 		close(s.installed)
 	}
+
 	return &serve.Service{
 		Ops: []serve.Op{
 			serve.Handled("CreateKey", 0, serve.Admin, serve.ConfigChange, s.CreateKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
@@ -134,6 +141,7 @@ func (s *service) authenticate(ctx context.Context, c access.Credential) (*acces
 	if err == nil || serve.KindOf(err) != serve.Unauthenticated {
 		return p, err
 	}
+
 	if s.failures.exceeded(c.Addr) {
 		if source != nil {
 			source.request()
@@ -141,6 +149,7 @@ func (s *service) authenticate(ctx context.Context, c access.Credential) (*acces
 		s.refused.Inc()
 		return nil, serve.Errorf(serve.Exhausted, "too many failed logins from this address; %v", err)
 	}
+
 	if source != nil {
 		// Clients do not retry a refusal, so a credential that is newer than the node's copy must not get one.
 		if source.refresh(ctx) {
@@ -149,6 +158,7 @@ func (s *service) authenticate(ctx context.Context, c access.Credential) (*acces
 			err = serve.Errorf(serve.Unavailable, "this node does not know the credential, and cannot find out now whether it is new: try again")
 		}
 	}
+
 	if err != nil {
 		s.failures.add(c.Addr)
 		s.refused.Inc()

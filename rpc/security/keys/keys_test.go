@@ -29,6 +29,7 @@ func TestAKeyEndsWhenItIsRevokedOrExpires(t *testing.T) {
 		second := m.login("b", b, ok)
 		equal(t, "principal", fmt.Sprintln(second.Name, second.Person, second.Grants, second.Valid()), "key:b ann [write:flags:*] true\n")
 		synctest.Wait()
+
 		m.syncs.Store(0)
 		want(t, "revoke", m.revoke(&pb.RevokeKeyRequest{Name: "a"}), ok)
 		equal(t, "the revocation is on disk", m.syncs.Load() > 0, true)
@@ -51,6 +52,7 @@ func TestOnlyHashesEnterTheLog(t *testing.T) {
 			equal(t, "the command has the hash", bytes.Contains(e.Value, hash[:]), true)
 			equal(t, "the command has a secret", bytes.Contains(e.Value, []byte(prefix)), false)
 		}
+
 		check(m.key("a", "read"))
 		key, err := m.RotateKey(m.root(), &pb.RotateKeyRequest{Name: "a"})
 		want(t, "rotate", err, ok)
@@ -68,6 +70,7 @@ func TestARotationNeverExtendsAnEarlierSecret(t *testing.T) {
 			want(t, fmt.Sprint("rotate with the overlap ", overlap), err, kind)
 			return key.GetSecret()
 		}
+
 		first := m.create(&pb.CreateKeyRequest{Name: "a", Grants: []string{"read"}, ExpiresAt: in(time.Minute)})
 		stream := m.login("before", first, ok)
 		second := rotate(600, ok)
@@ -78,9 +81,11 @@ func TestARotationNeverExtendsAnEarlierSecret(t *testing.T) {
 		m.login("during the overlap", second, ok)
 		time.Sleep(time.Minute)
 		m.login("after the overlap", second, serve.Unauthenticated)
+
 		for range maxSecrets - 1 {
 			rotate(60, ok)
 		}
+
 		rotate(60, serve.Conflict)
 		rotate(math.NaN(), serve.Invalid)
 		m.login("newest", rotate(0, ok), ok)
@@ -95,6 +100,7 @@ func TestAKeyCannotGetRidOfItsQuota(t *testing.T) {
 		if _, err := m.SetKeyQuota(m.root(), &pb.SetKeyQuotaRequest{Name: "ann", RequestsPerSecond: 5, RequestsInProgress: 2}); err != nil {
 			t.Fatal(err)
 		}
+
 		ctx := access.With(t.Context(), m.login("ann", ann, ok))
 		want(t, "lift it", errOf(m.SetKeyQuota(ctx, &pb.SetKeyQuotaRequest{Name: "ann"})), serve.PermissionDenied)
 		key, err := m.CreateKey(ctx, &pb.CreateKeyRequest{Name: "new", Grants: []string{"write:*:shop/*"}})
@@ -109,6 +115,7 @@ func TestNoCallerGetsMoreThanItHas(t *testing.T) {
 		m := start(t, Options{})
 		shop := []string{"read:flags:shop/*"}
 		ann := m.create(&pb.CreateKeyRequest{Name: "ann", Owner: "ann", Grants: []string{"admin:keys", "write:*:shop/*"}, ExpiresAt: in(time.Hour)})
+
 		ctx := access.With(t.Context(), m.login("ann", ann, ok))
 		for _, q := range []*pb.CreateKeyRequest{
 			{Name: "role", Owner: "ann", Grants: []string{"admin:flags:shop/*"}, ExpiresAt: in(time.Minute)},
@@ -120,18 +127,22 @@ func TestNoCallerGetsMoreThanItHas(t *testing.T) {
 			m.create(q)
 			want(t, "rotate "+q.Name, errOf(m.RotateKey(ctx, &pb.RotateKeyRequest{Name: q.Name})), serve.PermissionDenied)
 		}
+
 		want(t, "extend itself", errOf(m.RotateKey(ctx, &pb.RotateKeyRequest{Name: "ann", ExpiresAt: in(2 * time.Hour)})), serve.PermissionDenied)
 		want(t, "revoke more", errOf(m.RevokeKey(ctx, &pb.RevokeKeyRequest{Name: "names"})), serve.PermissionDenied)
 		want(t, "revoke a certificate", errOf(m.RevokeKey(ctx, &pb.RevokeKeyRequest{Name: "c", Certificate: true})), serve.PermissionDenied)
 		want(t, "bind a certificate", errOf(m.CreateKey(ctx, &pb.CreateKeyRequest{Name: "c", Certificate: true, Grants: shop})), serve.PermissionDenied)
+
 		key, err := m.CreateKey(ctx, &pb.CreateKeyRequest{Name: "less", Grants: shop})
 		want(t, "create less", err, ok)
 		equal(t, "owner, creator and expiry", fmt.Sprintln(key.Owner, key.CreatedBy, key.ExpiresAt != nil), "ann key:ann true\n")
+
 		list, _ := m.ListKeys(ctx, &pb.ListKeysRequest{})
 		var names []string
 		for _, key := range list.Keys {
 			names = append(names, key.Name)
 		}
+
 		equal(t, "listed keys", strings.Join(names, " "), "ann less person role time")
 	})
 }
@@ -141,6 +152,7 @@ func TestConcurrentRevocationsLeaveOneAdminKey(t *testing.T) {
 		m := start(t, Options{})
 		m.key("a", "admin")
 		m.key("b", "admin")
+
 		left := make(chan string, 2)
 		var calls sync.WaitGroup
 		for name, node := range map[string]*member{"a": m, "b": m.another(Options{})} {
@@ -150,9 +162,11 @@ func TestConcurrentRevocationsLeaveOneAdminKey(t *testing.T) {
 				}
 			})
 		}
+
 		if calls.Wait(); len(left) != 1 {
 			t.Fatalf("got %d admin keys, want 1", len(left))
 		}
+
 		last := <-left
 		want(t, "let it expire", errOf(m.RotateKey(m.root(), &pb.RotateKeyRequest{Name: last, ExpiresAt: in(time.Hour)})), serve.Conflict)
 		want(t, "force", m.revoke(&pb.RevokeKeyRequest{Name: last, Force: true}), ok)
@@ -171,6 +185,7 @@ func TestOneNodeGetsTheFirstAdminKey(t *testing.T) {
 				got <- text
 			}()
 		}
+
 		equal(t, "admin", m.login("the only key", <-got+<-got+<-got, ok).Covers(everything), true)
 		want(t, "revoke", m.revoke(&pb.RevokeKeyRequest{Name: "admin", Force: true}), ok)
 		again, err := m.another(Options{}).firstAdminKey(t.Context())
@@ -183,10 +198,12 @@ func TestTheFirstAdminKeyWaitsForTheTopology(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
 		m.noTopology.Store(true)
+
 		time.AfterFunc(time.Minute, func() {
 			equal(t, "commands without a topology", m.commands.Load(), 0)
 			m.noTopology.Store(false)
 		})
+
 		text, _ := m.firstAdminKey(t.Context())
 		equal(t, "still without a topology", m.noTopology.Load(), false)
 		m.login("with a topology", text, ok)
@@ -246,12 +263,15 @@ func TestFailedLoginsAreLimitedButValidCallersPass(t *testing.T) {
 		from := func(host int, token string) error {
 			return errOf(m.authenticate(t.Context(), access.Credential{Token: token, Addr: netip.MustParseAddr(fmt.Sprint("2001:db8::", host))}))
 		}
+
 		for i := range failureBurst {
 			want(t, "within the limit", from(i, "wrong"), serve.Unauthenticated)
 		}
+
 		for range 100 {
 			want(t, "over the limit", from(999, Generate()), serve.Exhausted)
 		}
+
 		equal(t, "few questions to the leader", m.questions.Load() <= 2, true)
 		want(t, "a valid key", from(1, valid), ok)
 		time.Sleep(failureInterval)
@@ -267,6 +287,7 @@ func TestTheLastUseIsListedAndRarelyStored(t *testing.T) {
 			time.Sleep(time.Second)
 			m.login("use", text, ok)
 		}
+
 		list, _ := m.ListKeys(m.root(), &pb.ListKeysRequest{})
 		equal(t, "last use", list.Keys[0].LastUsedAt.GetSeconds(), time.Now().Unix())
 		equal(t, "commands", m.commands.Load(), 2)

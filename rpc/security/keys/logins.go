@@ -142,13 +142,16 @@ func (l *Logins) read(ctx context.Context) error {
 	if l.sessions.Load() == nil {
 		return errLoginsUnread
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, maxWait)
 	defer cancel()
+
 	set := &loginSet{read: time.Now(), tokens: make(map[digest]*login)}
 	sessions, err := l.own().ListOwn(ctx)
 	if err != nil {
 		return err
 	}
+
 	cluster := l.keys.store.node.Topology().Cluster.ID
 	for _, session := range sessions {
 		one := &login{new(pb.StoredLogin), session}
@@ -157,6 +160,7 @@ func (l *Logins) read(ctx context.Context) error {
 			set.tokens[digest(one.TokenSha256)] = one
 		}
 	}
+
 	slices.SortFunc(set.list, func(a, b *login) int { return cmp.Compare(b.session.CreatedAtMs, a.session.CreatedAtMs) })
 	l.current.Store(set)
 	return nil
@@ -181,10 +185,12 @@ func (l *Logins) WithKey(ctx context.Context, key string, b Browser) (string, er
 	if !strings.HasPrefix(key, prefix) { // a login must not turn a JWT into something that lasts longer
 		key = prefix
 	}
+
 	p, err := l.keys.authenticate(ctx, access.Credential{Token: key, Addr: b.Addr})
 	if err != nil {
 		return "", err
 	}
+
 	found := digest(sha256.Sum256([]byte(key))).selector()
 	return l.create(ctx, p, b, &pb.StoredLogin{KeySelector: found[:], AuthenticatedAt: timestamppb.Now()})
 }
@@ -195,27 +201,33 @@ func (l *Logins) create(ctx context.Context, p *access.Principal, b Browser, sto
 	if node.Topology() == nil {
 		return "", serve.ErrNoTopology
 	}
+
 	ctx, cancel := context.WithTimeout(access.With(ctx, p), serve.RequestTimeout)
 	defer cancel()
+
 	token := loginPrefix + rand.Text() + rand.Text()
 	hash := sha256.Sum256([]byte(token))
 	stored.TokenSha256, stored.Cluster, stored.Principal, stored.Person = hash[:], node.Topology().Cluster.ID, p.Name, p.Person
 	stored.UserAgent = strings.ToValidUTF8(b.UserAgent[:min(len(b.UserAgent), maxLabel)], "")
+
 	if b.Addr.IsValid() {
 		stored.Address = b.Addr.String()
 	}
 	if err := l.store(ctx, stored); err != nil {
 		return "", err
 	}
+
 	call := &serve.Call{
 		Info:    serve.Info{Rule: serve.Rule{Area: access.Keys, Role: serve.Read}, Name: "LogIn", Audit: serve.DataChange},
 		Request: &pb.Login{Id: (&login{StoredLogin: stored}).id()}, Executed: true,
 	}
+
 	for _, s := range l.keys.store.table.Services() {
 		if s.Hook != nil { // it cannot refuse a call that was executed
 			_, _ = s.Hook.Around(ctx, call, func(context.Context) (proto.Message, error) { return nil, nil })
 		}
 	}
+
 	l.announce(ctx)
 	return token, nil
 }
@@ -228,14 +240,17 @@ func (l *Logins) store(ctx context.Context, stored *pb.StoredLogin) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
 	if err := l.refresh(ctx); err != nil {
 		return err
 	}
+
 	for _, old := range l.surplus(access.From(ctx)) {
 		if err := l.own().EndOwn(ctx, old.session); err != nil {
 			return err
 		}
 	}
+
 	profile, err := stored.MarshalVT()
 	if err != nil {
 		return err
@@ -254,16 +269,19 @@ func (l *Logins) surplus(p *access.Principal) (ending []*login) {
 		if other.Principal == p.Name {
 			own++
 		}
+
 		crowded := len(l.current.Load().list) > maxAllLogins/2
 		if (other.Principal == p.Name && own >= maxLogins) || (holder == nil && len(other.KeySelector) > 0 && crowded) {
 			ending = append(ending, other)
 			continue
 		}
+
 		free--
 		if holder.Share() == p.Share() {
 			ofTenant = append(ofTenant, other)
 		}
 	}
+
 	if len(ofTenant) > 0 && len(ofTenant) >= free {
 		ending = append(ending, ofTenant[len(ofTenant)-1])
 	}
@@ -276,6 +294,7 @@ func (l *Logins) Check(ctx context.Context, token string, use Use) (*Viewer, err
 	if _, err := l.keys.store.trusted(ctx); err != nil {
 		return nil, err
 	}
+
 	switch set := l.current.Load(); {
 	case l.principal(set.tokens[hash]) == nil: // it may be new, or have been used on another node
 		if err := l.refresh(ctx); err != nil {
@@ -286,6 +305,7 @@ func (l *Logins) Check(ctx context.Context, token string, use Use) (*Viewer, err
 	case time.Since(set.read) > 2*loginInterval:
 		awaitFor(ctx, l.reader.request().done, viewWait)
 	}
+
 	found := l.current.Load().tokens[hash]
 	credential := l.principal(found)
 	if credential == nil {
@@ -294,11 +314,13 @@ func (l *Logins) Check(ctx context.Context, token string, use Use) (*Viewer, err
 	if use != Refresh {
 		l.own().TouchOwn(found.session)
 	}
+
 	p := *credential
 	p.Valid = func() bool {
 		l.reader.repeat(loginInterval)
 		return l.principal(l.current.Load().tokens[hash]) != nil && (credential.Valid == nil || credential.Valid())
 	}
+
 	p.Valid() // notes the use of the key
 	return &Viewer{&p, found.id(), found.AuthenticatedAt.AsTime()}, nil
 }
@@ -318,6 +340,7 @@ func (l *Logins) principal(one *login) *access.Principal {
 			return &access.Principal{Name: one.Principal, Person: one.Person, Grants: grants}
 		}
 	}
+
 	return nil
 }
 
@@ -333,6 +356,7 @@ func (l *Logins) list(ctx context.Context, _ *pb.ListLoginsRequest) (*pb.ListLog
 	if err != nil {
 		return nil, err
 	}
+
 	caller := access.From(ctx)
 	answer := new(pb.ListLoginsResponse)
 	for _, one := range all {
@@ -353,10 +377,12 @@ func (l *Logins) end(ctx context.Context, q *pb.EndLoginRequest) (*pb.Login, err
 	if err != nil {
 		return nil, err
 	}
+
 	var found *login
 	if i := slices.IndexFunc(all, func(one *login) bool { return one.id() == q.Id }); i >= 0 {
 		found = all[i]
 	}
+
 	caller := access.From(ctx)
 	p := l.principal(found)
 	switch own := p != nil && p.Name == caller.Name; {
@@ -368,9 +394,11 @@ func (l *Logins) end(ctx context.Context, q *pb.EndLoginRequest) (*pb.Login, err
 	default:
 		err = covers(caller, p.Grants)
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	defer l.announce(ctx) // also if the outcome is unknown
 	return found.describe(p), l.own().EndOwn(ctx, found.session)
 }

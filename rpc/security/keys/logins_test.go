@@ -31,6 +31,7 @@ func (s *shard) CreateOwn(_ context.Context, profile []byte, idle, life time.Dur
 	if life != 12*time.Hour {
 		return fmt.Errorf("got an absolute timeout of %v, want 12 hours", life)
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.list = append(s.list, &sessionspb.HeldSession{Profile: profile, CreatedAtMs: time.Now().UnixMilli(), ExpiresAtMs: time.Now().Add(idle).UnixMilli()})
@@ -42,6 +43,7 @@ func (s *shard) ListOwn(ctx context.Context) ([]*sessionspb.HeldSession, error) 
 		<-ctx.Done()
 		return nil, fsm.ErrNotLeader
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Clone(s.list), nil
@@ -131,6 +133,7 @@ func TestALoginOutlastsAnOutageOfItsShardUntilItExpires(t *testing.T) {
 		token := a.enter(a.key("ann", "read"))
 		s.down.Store(true)
 		time.Sleep(time.Minute)
+
 		began := time.Now()
 		b.viewer("a view", token, View, ok)
 		equal(t, "its delay", time.Since(began), viewWait)
@@ -150,6 +153,7 @@ func TestUnknownTokensShareTheirReads(t *testing.T) {
 			})
 		}
 		strangers.Wait()
+
 		if n := s.reads.Load(); n > 2 {
 			t.Errorf("got %d reads, want at most 2", n)
 		}
@@ -161,9 +165,11 @@ func TestAPrincipalDisplacesOnlyItsOwnLogins(t *testing.T) {
 		other := m.enter(m.key("bob", "read"))
 		key := m.key("ann", "read")
 		first := m.enter(key)
+
 		for range maxLogins {
 			m.enter(key)
 		}
+
 		m.viewer("the oldest", first, View, serve.Unauthenticated)
 		m.viewer("another principal", other, View, ok)
 		equal(t, "sessions", len(s.list), maxLogins+1)

@@ -103,6 +103,7 @@ func (o *OIDC) Check(types serve.Types) error {
 	if o.Issuer == "" && o.Audience == "" && o.JWKS == "" && o.ClientID == "" && len(o.Grants) == 0 {
 		return nil
 	}
+
 	rules, err := o.parse()
 	for _, r := range rules {
 		if _, unknown := types.ParseGrant(r.grant.String()); unknown != nil {
@@ -116,17 +117,20 @@ func (o *OIDC) parse() (rules []rule, err error) {
 	if o.Issuer == "" || o.Audience == "" || len(o.Grants) == 0 {
 		return nil, errors.New("an issuer, an audience and at least one grant are needed")
 	}
+
 	for _, text := range o.Grants {
 		parts := rulePattern.FindStringSubmatch(text)
 		if parts == nil {
 			return nil, fmt.Errorf("invalid grant %q: use VALUE=GRANT, such as developers=write:flags", text)
 		}
+
 		g, err := access.ParseGrant(parts[2])
 		if err != nil {
 			return nil, err
 		}
 		rules = append(rules, rule{parts[1], g})
 	}
+
 	return rules, checkURL(cmp.Or(o.JWKS, o.Issuer))
 }
 
@@ -135,10 +139,12 @@ func (p *provider) check(ctx context.Context, text string) (*access.Principal, *
 	if len(text) > maxToken {
 		return nil, nil, refusal("the token is larger than 16 KiB")
 	}
+
 	hash := digest(sha256.Sum256([]byte(text)))
 	if known := p.cached(hash); known != nil && known.Valid() {
 		return known, nil, nil
 	}
+
 	principal, _, source, err := p.verify(ctx, text, p.Audience)
 	if err == nil {
 		p.remember(hash, principal)
@@ -165,14 +171,17 @@ func (p *provider) verify(ctx context.Context, text, audience string) (*access.P
 		if keyID != "" && keyID != key.KeyID {
 			continue
 		}
+
 		all, ok := verifiedClaims(token, key)
 		if !ok {
 			continue
 		}
+
 		principal, err := p.principal(claims.Subject, all)
 		if err != nil {
 			return nil, nil, nil, err
 		}
+
 		ends := claims.Expiry.Time().Add(leeway)
 		principal.Valid = func() bool { return !time.Now().After(ends) && (*p.keys.Load())[thumbprint] != nil }
 		return principal, all, nil, nil
@@ -190,6 +199,7 @@ func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims, audience stri
 	if c.Expiry == nil || !isLabel(c.Subject) {
 		return refusal("the token needs the claims exp and sub")
 	}
+
 	switch err := c.ValidateWithLeeway(jwt.Expected{Issuer: p.Issuer, AnyAudience: jwt.Audience{audience}, Time: time.Now()}, leeway); {
 	case errors.Is(err, jwt.ErrInvalidIssuer):
 		return refusal(fmt.Sprintf("the token is from the issuer %.200q, which must equal --oidc-issuer", c.Issuer))
@@ -200,6 +210,7 @@ func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims, audience stri
 	case err != nil:
 		return refusal("the token is not valid yet")
 	}
+
 	return nil
 }
 
@@ -208,13 +219,16 @@ func (p *provider) principal(subject string, claims map[string]any) (*access.Pri
 	if _, found := claims["events"]; found { // logout tokens need not have a type
 		return nil, refusal("the token reports a logout or another event")
 	}
+
 	person, _ := claim(claims, p.PersonClaim).(string)
 	if !isLabel(person) {
 		return nil, refusal("the token needs the claim " + p.PersonClaim)
 	}
+
 	if verified, found := claims["email_verified"]; found && verified != true && verified != "true" && (p.PersonClaim == "email" || p.Claim == "email") {
 		return nil, refusal("the token's email address is not verified")
 	}
+
 	principal := &access.Principal{Name: "oidc:" + subject, Person: person, Grants: p.grants(p.values(claims))}
 	if len(principal.Grants) == 0 {
 		return nil, refusal("no value of the token's claim " + p.Claim + " has a grant")
@@ -258,6 +272,7 @@ func claim(claims map[string]any, path string) any {
 	if value, found := claims[path]; found || !nested {
 		return value
 	}
+
 	if list, ok := claims[first].([]any); ok {
 		values := make([]any, len(list))
 		for i, item := range list {
@@ -266,6 +281,7 @@ func claim(claims map[string]any, path string) any {
 		}
 		return values
 	}
+
 	inner, _ := claims[first].(map[string]any)
 	return claim(inner, rest)
 }
@@ -279,11 +295,13 @@ func (p *provider) cached(hash digest) *access.Principal {
 func (p *provider) remember(hash digest, principal *access.Principal) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	for other := range p.verified { // a random one
 		if len(p.verified) < maxCached {
 			break
 		}
 		delete(p.verified, other)
 	}
+
 	p.verified[hash] = principal
 }

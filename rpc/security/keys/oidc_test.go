@@ -44,6 +44,7 @@ func (i *issuer) RoundTrip(q *http.Request) (*http.Response, error) {
 	if i.down.Load() {
 		return nil, errors.New("down")
 	}
+
 	document := object{"issuer": issuerURL, "jwks_uri": issuerURL + "/keys"}
 	if q.URL.Path == "/keys" {
 		i.fetches.Add(1)
@@ -53,6 +54,7 @@ func (i *issuer) RoundTrip(q *http.Request) (*http.Response, error) {
 		}
 		document = object{"keys": []any{object{"kty": "future"}, key}}
 	}
+
 	w := httptest.NewRecorder()
 	err := json.NewEncoder(w).Encode(document)
 	return w.Result(), err
@@ -66,10 +68,12 @@ func sign(t testing.TB, alg jose.SignatureAlgorithm, key any, typ jose.ContentTy
 	t.Helper()
 	claims := object{"iss": issuerURL, "aud": "holdfast", "sub": "ann", "exp": time.Now().Add(time.Hour).Unix(), "groups": []any{object{}, "cn=dev"}}
 	maps.Copy(claims, changes)
+
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: alg, Key: key}, new(jose.SignerOptions).WithType(typ))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	text, err := jwt.Signed(signer).Claims(claims).Serialize()
 	if err != nil {
 		t.Fatal(err)
@@ -121,6 +125,7 @@ func TestGroupsCanBeObjects(t *testing.T) {
 func TestARefusalQuotesTheIssuerOrAudienceOfTheToken(t *testing.T) {
 	p, err := newProvider(new(issuer).options().OIDC, nil)
 	want(t, "configure", err, ok)
+
 	for name, value := range map[string]string{"iss": issuerURL + "/", "aud": "holdfast/"} {
 		if _, _, err := p.check(t.Context(), token(t, 0, object{name: value})); err == nil || !strings.Contains(err.Error(), value) {
 			t.Errorf("%s: got %v, want an error with %s", name, err, value)
@@ -160,6 +165,7 @@ func TestSigningKeysFollowTheProviderThroughOutages(t *testing.T) {
 		m.login("an API key", m.key("a", "read"), ok)
 		i.down.Store(false)
 		time.Sleep(time.Minute)
+
 		p := m.login("up", token(t, 0, nil), ok)
 		i.key.Store(1)
 		time.Sleep(time.Minute)
@@ -206,11 +212,13 @@ func TestUnknownSigningKeysCauseFewFetches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		i := new(issuer)
 		began := time.Now()
+
 		m := start(t, i.options())
 		for n := range int64(20) {
 			_, err := m.authenticate(t.Context(), access.Credential{Token: token(t, n+1, nil)})
 			want(t, "an unknown signing key", err, serve.Unauthenticated)
 		}
+
 		if got, most := i.fetches.Load(), int64(time.Since(began)/fetchPause)+1; got > most {
 			t.Errorf("got %d fetches, want at most %d", got, most)
 		}
@@ -231,6 +239,7 @@ func FuzzToken(f *testing.F) {
 	if err != nil || p.fetchKeys(f.Context()) != nil {
 		f.Fatal("no provider:", err)
 	}
+
 	f.Add(`{"alg":"EdDSA","kid":"0"}`, `{"iss":"`+issuerURL+`","aud":"holdfast","sub":"a","exp":9999999999,"groups":["ops"]}`, "AAAA")
 	f.Fuzz(func(t *testing.T, header, claims, signature string) {
 		encode := base64.RawURLEncoding.EncodeToString

@@ -59,11 +59,13 @@ func newProvider(o OIDC, log *slog.Logger) (*provider, error) {
 	if err != nil {
 		return nil, fmt.Errorf("OIDC: %w", err)
 	}
+
 	o.Claim, o.PersonClaim = cmp.Or(o.Claim, "groups"), cmp.Or(o.PersonClaim, "sub")
 	p := &provider{OIDC: o, rules: rules, verified: make(map[digest]*access.Principal), client: &http.Client{
 		Transport: o.Transport, Timeout: fetchTimeout,
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // it could lead to plain text
 	}}
+
 	p.exchanges = make(chan struct{}, maxExchanges)
 	p.fetch = newJob(fetchPause, func(ctx context.Context) error {
 		err := p.fetchKeys(ctx)
@@ -80,6 +82,7 @@ func (p *provider) run(ctx context.Context) {
 	var running sync.WaitGroup
 	running.Go(func() { p.fetch.run(ctx) })
 	p.fetch.request()
+
 	for sleep.For(ctx, fetchInterval) == nil {
 		p.fetch.request()
 	}
@@ -96,9 +99,11 @@ func (p *provider) fetchKeys(ctx context.Context) error {
 		if discovered.Issuer != p.Issuer {
 			return fmt.Errorf("the provider's issuer is %.200q, not %q", discovered.Issuer, p.Issuer)
 		}
+
 		p.discovered.Store(&discovered)
 		location = cmp.Or(location, discovered.JWKS)
 	}
+
 	var set struct {
 		Keys []json.RawMessage `json:"keys"`
 	}
@@ -108,6 +113,7 @@ func (p *provider) fetchKeys(ctx context.Context) error {
 	if set.Keys == nil {
 		return errors.New("the answer is not a JSON Web Key Set")
 	}
+
 	keys := make(map[string]*jose.JSONWebKey)
 	for _, raw := range set.Keys {
 		key := new(jose.JSONWebKey)
@@ -118,6 +124,7 @@ func (p *provider) fetchKeys(ctx context.Context) error {
 			keys[key.KeyID+string(thumbprint)] = key
 		}
 	}
+
 	p.keys.Store(&keys)
 	return nil
 }
@@ -126,16 +133,19 @@ func (p *provider) get(ctx context.Context, location string, document any) error
 	if err := checkURL(location); err != nil {
 		return err
 	}
+
 	q, err := http.NewRequestWithContext(ctx, http.MethodGet, location, http.NoBody)
 	if err != nil {
 		return err
 	}
+
 	q.Close = true
 	r, err := p.client.Do(q)
 	if err != nil {
 		return err
 	}
 	defer r.Body.Close()
+
 	if r.StatusCode != http.StatusOK {
 		return fmt.Errorf("get %s: status %d", location, r.StatusCode)
 	}

@@ -42,6 +42,7 @@ var secretForm = regexp.MustCompile(prefix + `[0-9A-Fa-f]{64}`)
 func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Key, error) {
 	caller := access.From(ctx)
 	id := idOf(q.Name, q.Certificate)
+
 	grants, err := s.newGrants(q.Grants)
 	switch {
 	case secretForm.MatchString(q.Owner), slices.ContainsFunc(q.Grants, secretForm.MatchString):
@@ -53,6 +54,7 @@ func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Ke
 	case q.Owner != "" && !isLabel(q.Owner):
 		return nil, serve.Invalidf("the owner must have at most %d bytes and no control characters", maxLabel)
 	}
+
 	key := &pb.Key{
 		Name: q.Name, Certificate: q.Certificate, Grants: texts(grants), Owner: cmp.Or(q.Owner, personOf(caller)),
 		CreatedBy: caller.Name, CreatedAt: timestamppb.New(s.store.now()),
@@ -60,14 +62,17 @@ func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Ke
 	if err := cmp.Or(checkName(caller, q.Name, q.Certificate), covers(caller, grants), actsFor(caller, key.Owner)); err != nil {
 		return nil, err
 	}
+
 	stored := &pb.StoredKey{Key: key}
 	if isTenant(caller) {
 		key.Founder, stored.FounderGrants = caller.Share(), texts(cmp.Or(caller.FounderGrants, caller).Grants)
 	}
+
 	var text string
 	if !q.Certificate {
 		text = addSecret(stored)
 	}
+
 	err = s.store.change(ctx, func(v *version) (edit, error) {
 		switch old := v.records[id]; {
 		case old != nil && old.Key.RevokedAt != nil:
@@ -75,16 +80,20 @@ func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Ke
 		case old != nil && !q.Certificate:
 			return edit{}, serve.Errorf(serve.Conflict, "the key %q already exists: rotate it to get a new secret", q.Name)
 		}
+
 		if err := v.checkRoom(key); err != nil {
 			return edit{}, err
 		}
+
 		if creator := v.records[caller.Name]; creator != nil && !q.Certificate { // or a key could replace itself with one that has no quota
 			key.RequestsPerSecond = creator.Key.RequestsPerSecond
 			key.RequestsInProgress = creator.Key.RequestsInProgress
 		}
+
 		key.ExpiresAt = cmp.Or(q.ExpiresAt, v.expiryOf(caller))
 		return edit{id, stored}, s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))
 	})
+
 	return withSecret(key, text, err)
 }
 
@@ -109,6 +118,7 @@ func (v *version) checkRoom(key *pb.Key) error {
 			own++
 		}
 	}
+
 	if own >= free && v.records[idOf(key.Name, key.Certificate)] == nil {
 		return serve.Errorf(serve.Exhausted, "the cluster has %d keys of at most %d, and this caller has used its share: revoke some", len(v.list), maxKeys)
 	}
@@ -122,12 +132,14 @@ func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Ke
 	if err := checkName(caller, q.Name, false); err != nil {
 		return nil, err
 	}
+
 	if q.Overlap != nil {
 		if valid := *q.Overlap >= 0 && *q.Overlap <= maxOverlap.Seconds(); !valid {
 			return nil, serve.Invalidf("the overlap must be 0 to 90 days")
 		}
 		overlap = time.Duration(*q.Overlap * float64(time.Second))
 	}
+
 	var next *pb.StoredKey
 	var text string
 	err := s.store.change(ctx, func(v *version) (edit, error) {
@@ -135,8 +147,10 @@ func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Ke
 		if old == nil || old.Key.RevokedAt != nil {
 			return edit{}, noKey(q.Name)
 		}
+
 		next = proto.CloneOf(old.StoredKey)
 		key, now := next.Key, s.store.now()
+
 		key.ExpiresAt, key.RotatedAt = cmp.Or(q.ExpiresAt, key.ExpiresAt), timestamppb.New(now)
 		if err := cmp.Or(covers(caller, old.grants), actsFor(caller, key.Owner), s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))); err != nil {
 			return edit{}, err
@@ -144,15 +158,18 @@ func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Ke
 		if key.ExpiresAt != nil && v.lastAdmin(old) {
 			return edit{}, serve.Errorf(serve.Conflict, "%q is the last admin key without an expiry: create another one first", q.Name)
 		}
+
 		// A later expiry is only for the new secret.
 		key.OverlapEndsAt = earlier(timestamppb.New(now.Add(overlap)), old.Key.ExpiresAt)
 		for _, x := range next.Secrets {
 			x.EndsAt = earlier(key.OverlapEndsAt, x.EndsAt)
 		}
+
 		next.Secrets = slices.DeleteFunc(next.Secrets, func(x *pb.StoredSecret) bool { return !x.EndsAt.AsTime().After(now) })
 		if len(next.Secrets) >= maxSecrets {
 			return edit{}, serve.Errorf(serve.Conflict, "the key %q has %d valid secrets: wait until an overlap ends, or rotate with an overlap of 0", q.Name, maxSecrets)
 		}
+
 		text = addSecret(next)
 		key.AccessKeyId = ""
 		if old.Key.AccessKeyId != "" {
@@ -160,27 +177,32 @@ func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Ke
 		}
 		return edit{old.id, next}, nil
 	})
+
 	return withSecret(next.GetKey(), text, err)
 }
 
 // SetKeyQuota implements the method of that name.
 func (s *service) SetKeyQuota(ctx context.Context, q *pb.SetKeyQuotaRequest) (*pb.Key, error) {
 	caller := access.From(ctx)
+
 	// With less than all grants, a tenant who manages its keys could lift its own quota.
 	if err := cmp.Or(covers(caller, []access.Grant{everything}), checkName(caller, q.Name, false)); err != nil {
 		return nil, err
 	}
+
 	var next *pb.StoredKey
 	err := s.store.change(ctx, func(v *version) (edit, error) {
 		old := v.records[idOf(q.Name, false)]
 		if old == nil || old.Key.RevokedAt != nil {
 			return edit{}, noKey(q.Name)
 		}
+
 		next = proto.CloneOf(old.StoredKey)
 		next.Key.RequestsPerSecond = q.RequestsPerSecond
 		next.Key.RequestsInProgress = q.RequestsInProgress
 		return edit{old.id, next}, nil
 	})
+
 	return next.GetKey(), err
 }
 
@@ -188,10 +210,12 @@ func (s *service) SetKeyQuota(ctx context.Context, q *pb.SetKeyQuotaRequest) (*p
 func (s *service) RevokeKey(ctx context.Context, q *pb.RevokeKeyRequest) (*pb.Key, error) {
 	caller := access.From(ctx)
 	id := idOf(q.Name, q.Certificate)
+
 	stop := &pb.StopEffectsRequest{Name: q.Name, Certificate: q.Certificate, Pause: q.Pause, FreeRecords: q.FreeRecords}
 	if err := cmp.Or(checkName(caller, q.Name, q.Certificate), s.checkStop(ctx, stop)); err != nil {
 		return nil, err
 	}
+
 	var key *pb.Key
 	err := s.store.change(ctx, func(v *version) (edit, error) {
 		old := v.records[id]
@@ -201,6 +225,7 @@ func (s *service) RevokeKey(ctx context.Context, q *pb.RevokeKeyRequest) (*pb.Ke
 		if old == nil { // certificates that carry their grants
 			old = &record{StoredKey: &pb.StoredKey{Key: &pb.Key{Name: q.Name, Certificate: true}}}
 		}
+
 		key = proto.CloneOf(old.Key)
 		if err := covers(caller, old.grants); err != nil || key.RevokedAt != nil {
 			return edit{}, err
@@ -208,6 +233,7 @@ func (s *service) RevokeKey(ctx context.Context, q *pb.RevokeKeyRequest) (*pb.Ke
 		if v.lastAdmin(old) && !q.Force {
 			return edit{}, serve.Errorf(serve.Conflict, "%q is the last admin key without an expiry: create another one first, or use force", q.Name)
 		}
+
 		key.RevokedAt = timestamppb.New(s.store.now())
 		if key.Certificate || old.admin() || key.CreatedBy == access.NodeName { // they would come back without a record
 			return edit{id, &pb.StoredKey{Key: key}}, nil
@@ -217,11 +243,13 @@ func (s *service) RevokeKey(ctx context.Context, q *pb.RevokeKeyRequest) (*pb.Ke
 	if err != nil {
 		return nil, err
 	}
+
 	if !q.Pause && !q.FreeRecords {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, effectsWait)
 		defer cancel()
 	}
+
 	key.Effects = s.effects(ctx, stop)
 	return key, nil
 }
@@ -232,8 +260,10 @@ func (s *service) ListKeys(ctx context.Context, q *pb.ListKeysRequest) (*pb.List
 	if err != nil {
 		return nil, err
 	}
+
 	caller := access.From(ctx)
 	answer := new(pb.ListKeysResponse)
+
 	hidden := hiddenFrom(caller)
 	var page []*record
 	for _, r := range v.list {
@@ -241,16 +271,19 @@ func (s *service) ListKeys(ctx context.Context, q *pb.ListKeysRequest) (*pb.List
 			slices.ContainsFunc(r.grants, hidden) || (len(r.grants) == 0 && hidden(everything)) {
 			continue
 		}
+
 		if len(page) == pageSize {
 			answer.NextPageToken = page[pageSize-1].id
 			break
 		}
 		page = append(page, r)
 	}
+
 	uses, err := s.store.lastUses(ctx, page)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, r := range page {
 		key := proto.CloneOf(r.Key)
 		if at := uses[r.id]; at != 0 {
@@ -367,16 +400,19 @@ func (s *service) newGrants(list []string) (grants []access.Grant, _ error) {
 	if t := s.store.node.Topology(); t != nil {
 		level = t.Level()
 	}
+
 	for _, text := range list {
 		g, err := s.types.ParseGrant(text)
 		if err != nil {
 			return nil, serve.Invalidf("%v", err)
 		}
+
 		if _, err := s.types.AtLevel(level).ParseGrant(text); err != nil { // an older node could not read the key
 			return nil, fmt.Errorf("%w: the area %s", fsm.ErrTooNew, g.Area)
 		}
 		grants = append(grants, g)
 	}
+
 	return grants, nil
 }
 

@@ -104,24 +104,29 @@ func openStore(env serve.Env) (*store, error) {
 	s.current.Store(&version{replaced: make(chan struct{})})
 	s.leader = newJob(leaderPause, s.askLeader)
 	s.disk = newJob(0, func(context.Context) error { return s.node.SyncCatalog() })
+
 	s.unwatch = s.node.WatchCatalog(func() {
 		if err := s.load(); err != nil {
 			env.Log.Error("cannot read the keys; callers with API keys or certificates cannot use this node", "error", err)
 		}
 	})
+
 	if err := s.load(); err != nil {
 		s.unwatch()
 		return nil, err
 	}
+
 	s.node.HandleLeader(topicRevision, func(context.Context, uint32, []byte) ([]byte, error) {
 		return binary.AppendUvarint(nil, s.current.Load().revision), nil
 	})
+
 	s.node.HandleGather(topicSync, func([]byte) ([]byte, error) {
 		if !s.disk.request().wait(context.Background()) {
 			return nil, errors.New("the keys are not on disk")
 		}
 		return nil, nil
 	})
+
 	s.node.HandleGather(topicUses, s.localUses)
 	return s, nil
 }
@@ -130,42 +135,52 @@ func openStore(env serve.Env) (*store, error) {
 func (s *store) load() error {
 	s.loading.Lock()
 	defer s.loading.Unlock()
+
 	view := s.node.CatalogView()
 	defer view.Close()
+
 	old := s.current.Load()
 	revision, err := catalog.SettingsRevision(catalog.View(view), kind)
 	if err != nil || revision == old.revision {
 		return err
 	}
+
 	s.learn(revision)
 	settings, err := catalog.Settings(catalog.View(view), kind)
 	if err != nil {
 		return err
 	}
+
 	v := &version{revision: revision, records: make(map[string]*record), secrets: make(map[selector]*secret), replaced: make(chan struct{})}
 	v.accessKeys = make(map[string]*accessKey)
+
 	for i := range settings {
 		r, err := decode(&settings[i], old.records[settings[i].Name])
 		if err != nil {
 			return fmt.Errorf("decode a key: %w", err)
 		}
+
 		v.list = append(v.list, r)
 		v.records[r.id] = r
+
 		for _, stored := range r.Secrets {
 			var hash digest
 			copy(hash[:], stored.Sha256)
 			if other := v.find(hash); other != nil && other.of.Key.Name == nameFor(hash) {
 				continue // a restored key must not hide the admin key with the same secret
 			}
+
 			v.secrets[hash.selector()] = &secret{r, hash, stored.EndsAt, &access.Principal{
 				Name: r.id, Person: r.Key.Owner, Grants: r.grants, Quota: r.quota, Founder: r.Key.Founder, FounderGrants: r.founder,
 				Valid: func() bool { return s.use(s.current.Load().secrets[hash.selector()]) },
 			}}
+
 			if stored.AccessKeyId != "" {
 				s.addAccessKey(v, v.secrets[hash.selector()], stored)
 			}
 		}
 	}
+
 	s.current.Store(v)
 	close(old.replaced)
 	s.disk.request()
@@ -177,20 +192,25 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 	if old != nil && old.revision == setting.Revision {
 		return old, nil
 	}
+
 	r = &record{StoredKey: new(pb.StoredKey), id: setting.Name, revision: setting.Revision, used: new(atomic.Int64), quota: new(access.Quota)}
 	if err := proto.Unmarshal(setting.Value, r.StoredKey); err != nil {
 		return nil, err
 	}
+
 	created := fsm.Time(r.Key.CreatedAt.AsTime().UnixMilli())
 	r.Key.ExpiresAt = message.Moved(func(t fsm.Time) fsm.Time { return setting.Rewound.Due(t, created) }, r.Key.ExpiresAt)
 	r.Key.OverlapEndsAt = message.Moved(setting.Rewound.Deadline, r.Key.OverlapEndsAt)
+
 	for _, s := range r.Secrets {
 		s.EndsAt = message.Moved(setting.Rewound.Deadline, s.EndsAt)
 	}
+
 	if old != nil && proto.Equal(old.Key.CreatedAt, r.Key.CreatedAt) {
 		r.used = old.used
 		r.quota = old.quota
 	}
+
 	r.quota.Set(r.Key.RequestsPerSecond, r.Key.RequestsInProgress)
 	if r.Key.Founder != "" {
 		r.founder = &access.Principal{Name: r.Key.Founder}
@@ -198,6 +218,7 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 			return nil, err
 		}
 	}
+
 	r.grants, err = parseGrants(r.Key.Grants)
 	return r, err
 }
@@ -232,10 +253,12 @@ func (s *store) learn(revision uint64) {
 func (s *store) askLeader(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
 	defer cancel()
+
 	answer, err := s.node.AskLeader(ctx, serve.CatalogGroup, topicRevision, nil, false)
 	if err != nil {
 		return err
 	}
+
 	revision, _ := binary.Uvarint(answer)
 	s.learn(revision)
 	return nil
@@ -252,6 +275,7 @@ func (s *store) trusted(ctx context.Context) (*version, error) {
 		}
 		s.complete.Store(true)
 	}
+
 	s.leader.repeat(leaderInterval)
 	if !await(ctx, s.leader.first.done) {
 		return nil, errBehind
@@ -284,29 +308,36 @@ func (s *store) change(ctx context.Context, plan func(*version) (edit, error)) e
 	if s.node.Topology() == nil {
 		return serve.ErrNoTopology
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
+
 	select {
 	case s.writing <- struct{}{}:
 		defer func() { <-s.writing }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
 	for {
 		v, err := s.trusted(ctx)
 		if err != nil {
 			return err
 		}
+
 		if p := access.From(ctx); p != nil && p.Valid != nil && !p.Valid() {
 			return refusal("it has just ended")
 		}
+
 		e, err := plan(v)
 		if err != nil || e.id == "" {
 			return err
 		}
+
 		if err := s.commitAudited(ctx, e, v); serve.CodeOf(err) != fsm.Conflict {
 			return err
 		}
+
 		s.learn(v.revision + 1)
 		if err := sleep.For(ctx, rand.N(10*time.Millisecond)); err != nil {
 			return err
@@ -328,10 +359,12 @@ func (s *store) commit(ctx context.Context, e edit, base uint64) error {
 	if err != nil {
 		return err
 	}
+
 	call := catalog.Call(catalog.OpEditSetting, catalog.SettingEdit{Kind: kind, Name: e.id, Value: value, Delete: e.value == nil, ExpectedKind: &base})
 	if _, err := s.node.Catalog(ctx, call); err != nil {
 		return err
 	}
+
 	s.learn(base + 1)
 	s.node.Broadcast(ctx, topicSync, nil) // nodes that miss it sync when they get the change
 	return nil

@@ -35,11 +35,13 @@ func (s *store) saveUses(ctx context.Context) {
 		if !slices.ContainsFunc(s.current.Load().list, (*record).unsaved) {
 			continue
 		}
+
 		_ = s.change(ctx, func(v *version) (edit, error) { // after a failure, the next interval tries again
 			i := slices.IndexFunc(v.list, (*record).unsaved)
 			if i < 0 {
 				return edit{}, nil
 			}
+
 			next := proto.CloneOf(v.list[i].StoredKey)
 			next.Key.LastUsedAt = &timestamppb.Timestamp{Seconds: v.list[i].used.Load()}
 			return edit{v.list[i].id, next}, nil
@@ -53,6 +55,7 @@ func (s *store) localUses(request []byte) ([]byte, error) {
 	if err := json.Unmarshal(request, &uses); err != nil {
 		return nil, err
 	}
+
 	for id := range uses {
 		if r := s.current.Load().records[id]; r != nil {
 			uses[id] = r.used.Load()
@@ -67,10 +70,12 @@ func (s *store) lastUses(ctx context.Context, list []*record) (map[string]int64,
 	for _, r := range list {
 		uses[r.id] = r.Key.LastUsedAt.GetSeconds()
 	}
+
 	request, err := json.Marshal(uses)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, answer := range s.node.Gather(ctx, topicUses, request) {
 		var local map[string]int64
 		if err := json.Unmarshal(answer, &local); err != nil {
@@ -80,5 +85,6 @@ func (s *store) lastUses(ctx context.Context, list []*record) (map[string]int64,
 			uses[id] = max(uses[id], at)
 		}
 	}
+
 	return uses, nil
 }

@@ -42,6 +42,7 @@ func (c *Conn) Trusted() bool { return c.trusted.Load() }
 func (c *Conn) Trust() {
 	c.l.mu.Lock()
 	defer c.l.mu.Unlock()
+
 	if c.place != nil {
 		c.trusted.Store(true)
 		c.l.charge(c.from, -connectionCost-c.requests)
@@ -62,6 +63,7 @@ func (c *Conn) Allow(bytes int64) {
 func (c *Conn) Begin(concurrent int) bool {
 	c.l.mu.Lock()
 	defer c.l.mu.Unlock()
+
 	switch {
 	case c.Trusted():
 	case c.place == nil:
@@ -73,6 +75,7 @@ func (c *Conn) Begin(concurrent int) bool {
 		c.l.refused("rate")
 		return false
 	}
+
 	c.requests++
 	c.served = true
 	return true
@@ -82,6 +85,7 @@ func (c *Conn) Begin(concurrent int) bool {
 func (c *Conn) End() {
 	c.l.mu.Lock()
 	defer c.l.mu.Unlock()
+
 	if c.requests--; c.requests == 0 && c.place != nil {
 		c.active = time.Now()
 		c.l.strangers.MoveToBack(c.place)
@@ -101,13 +105,16 @@ func (c *Conn) Read(b []byte) (int, error) {
 		case <-time.After(trustWait):
 			c.timeOut("bytes")
 		}
+
 		if !c.Trusted() {
 			return 0, net.ErrClosed
 		}
 	}
+
 	if c.Trusted() {
 		return c.Conn.Read(b)
 	}
+
 	n, err := c.Conn.Read(b[:min(len(b), int(c.unread.Load()))])
 	c.unread.Add(-int64(n))
 	return n, err
@@ -139,6 +146,7 @@ func (c *Conn) close() error {
 	if c.place != nil {
 		c.settle()
 	}
+
 	if a := c.from; a != nil {
 		if a.open--; a.open == 0 {
 			delete(c.l.addresses, a.key)
@@ -154,6 +162,7 @@ func (c *Conn) settle() {
 	c.place = nil
 	c.idle.Stop()
 	close(c.settled)
+
 	if c.from != nil {
 		c.from.strangers = slices.DeleteFunc(c.from.strangers, func(x *Conn) bool { return x == c })
 	}

@@ -82,12 +82,14 @@ func (l *Listener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		c := &Conn{Conn: raw, l: l, settled: make(chan struct{}), allowed: make(chan struct{}, 1)}
 		if reason := l.count(c); reason != "" {
 			l.refused(reason)
 			_ = raw.Close()
 			continue
 		}
+
 		for wait := l.seat(c); wait > 0; wait = l.seat(c) {
 			time.Sleep(wait)
 		}
@@ -116,10 +118,13 @@ func (l *Listener) count(c *Conn) (reason string) {
 	if !limited {
 		return ""
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	a := cmp.Or(l.addresses[key], &address{key: key})
 	var oldest *Conn
+
 	if a.open >= l.limits.Connections || len(a.strangers) >= l.maxPerAddress() {
 		if len(a.strangers) > 0 {
 			oldest = slices.MinFunc(a.strangers, func(x, y *Conn) int { return x.active.Compare(y.active) })
@@ -128,12 +133,14 @@ func (l *Listener) count(c *Conn) (reason string) {
 			return "connections"
 		}
 	}
+
 	if !l.charge(a, connectionCost) {
 		return "rate"
 	}
 	if oldest != nil {
 		oldest.expel("displaced")
 	}
+
 	a.open++
 	c.from = a
 	l.addresses[key] = a
@@ -145,11 +152,13 @@ func (l *Listener) charge(a *address, n int) bool {
 	if a == nil {
 		return true
 	}
+
 	paid, now := &l.paidUntil[maphash.Comparable(l.seed, a.key)%buckets], time.Since(l.began)
 	until := max(*paid, now) + time.Duration(n)*time.Second/time.Duration(l.limits.Rate)
 	if until > now+burst {
 		return false
 	}
+
 	*paid = until
 	return true
 }
@@ -158,6 +167,7 @@ func (l *Listener) charge(a *address, n int) bool {
 func (l *Listener) seat(c *Conn) (wait time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	switch {
 	case l.closed:
 		_ = c.close()
@@ -172,10 +182,12 @@ func (l *Listener) seat(c *Conn) (wait time.Duration) {
 		}
 		oldest.expel("displaced")
 	}
+
 	c.place = l.strangers.PushBack(c)
 	c.active = time.Now()
 	c.unread.Store(maxBytes)
 	c.idle = time.AfterFunc(maxInactive, func() { c.timeOut("inactive") })
+
 	if c.from != nil {
 		c.from.strangers = append(c.from.strangers, c)
 	}
@@ -187,12 +199,14 @@ func (l *Listener) seat(c *Conn) (wait time.Duration) {
 func (l *Listener) Close() error {
 	l.mu.Lock()
 	l.closed = true
+
 	for e := l.strangers.Front(); e != nil; {
 		c, _ := e.Value.(*Conn)
 		if e = e.Next(); !c.served {
 			_ = c.close()
 		}
 	}
+
 	l.mu.Unlock()
 	return l.Listener.Close()
 }

@@ -65,17 +65,21 @@ func TestStrangersOnlyDisplaceStrangers(t *testing.T) {
 		p := open(8, Limits{})
 		known, client := p.connect("10.0.0.1")
 		known.Trust()
+
 		_, first := p.connect("10.0.0.2")
 		for i := range 200 {
 			p.connect(fmt.Sprintf("10.0.0.%d", i))
 		}
+
 		if n, _ := count(p.l); !isOpen(client) || isOpen(first) || n != 8 {
 			t.Errorf("got trusted open %v, stranger open %v, %d strangers; want true, false, 8", isOpen(client), isOpen(first), n)
 		}
+
 		time.Sleep(maxInactive + time.Second)
 		if !isOpen(client) {
 			t.Error("the trusted connection timed out")
 		}
+
 		_ = known.Close()
 		if n, addresses := count(p.l); n+addresses != 0 {
 			t.Errorf("got %d strangers and %d addresses in the end, want none", n, addresses)
@@ -106,9 +110,11 @@ func TestConnectionsOfAnAddress(t *testing.T) {
 					}
 				}
 			}
+
 			if other, _ := p.connect("10.0.0.2"); got != test.want || other == nil {
 				t.Errorf("%s: got %d connections, another address accepted %v; want %d, true", test.name, got, other != nil, test.want)
 			}
+
 			time.Sleep(ownStay)
 			if c, _ := p.connect(test.ip(0)); (c == nil) != test.trust {
 				t.Errorf("%s: got a later connection refused %v, want %v", test.name, c == nil, test.trust)
@@ -128,6 +134,7 @@ func TestOnlyStrangersHaveARate(t *testing.T) {
 			c.Trust()
 			_ = c.Close()
 		}
+
 		c, _ := p.connect("10.0.0.1")
 		for _, want := range []int{40 - connectionCost, 10} {
 			got := 0
@@ -137,6 +144,7 @@ func TestOnlyStrangersHaveARate(t *testing.T) {
 				}
 				c.End()
 			}
+
 			if again, _ := p.connect("10.0.0.1"); got != want || again != nil {
 				t.Errorf("got %d requests, new connection %v; want %d, false", got, again != nil, want)
 			}
@@ -153,6 +161,7 @@ func TestLargeRequestsWaitForTrust(t *testing.T) {
 			if trust {
 				time.AfterFunc(trustWait/2, c.Trust)
 			}
+
 			if got, _ := io.Copy(io.Discard, c); got != want {
 				t.Errorf("trusted %v: read %d bytes, want %d", trust, got, want)
 			}

@@ -34,6 +34,7 @@ func (c *Certificates) checkClients() {
 	c.mu.Lock()
 	clients := maps.Clone(c.clients)
 	c.mu.Unlock()
+
 	for conn, client := range clients {
 		if !client.valid(c.clientCA.Current()) {
 			_ = conn.Close()
@@ -48,6 +49,7 @@ func (c *client) valid(roots *certs.Bundle) bool {
 	if roots == c.roots && time.Now().Before(c.expiry) {
 		return true
 	}
+
 	chains, err := c.chain[0].Verify(x509.VerifyOptions{
 		Roots: roots.Pool, Intermediates: certs.Pool(c.chain[1:]), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 	})

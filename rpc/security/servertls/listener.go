@@ -57,6 +57,7 @@ func (c *Certificates) Listen(inner net.Listener, port Port) net.Listener {
 				l.work.Go(func() { l.deliver(ctx, &conn{Conn: raw, certs: c}) })
 				continue
 			}
+
 			select {
 			case l.errs <- err:
 			case <-l.closed:
@@ -64,12 +65,14 @@ func (c *Certificates) Listen(inner net.Listener, port Port) net.Listener {
 			}
 		}
 	})
+
 	return l
 }
 
 func (l *listener) deliver(ctx context.Context, raw *conn) {
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
+
 	keep := context.AfterFunc(ctx, func() { _ = raw.Close() })
 	c, err := l.handshake(ctx, raw)
 	if keep() && err == nil {
@@ -79,10 +82,12 @@ func (l *listener) deliver(ctx context.Context, raw *conn) {
 		case <-ctx.Done():
 		}
 	}
+
 	if err != nil && !errors.Is(err, io.EOF) { // health checks of load balancers only connect
 		l.port.Failed()
 		l.certs.log.Debug("TLS handshake failed", "listener", l.Addr().String(), "error", withoutAddresses(err))
 	}
+
 	_ = raw.Close()
 }
 
@@ -99,6 +104,7 @@ func (l *listener) handshake(ctx context.Context, raw *conn) (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if raw.peeked = first[:n]; first[0] != handshakeRecord {
 		if l.port.Optional {
 			return raw, nil
@@ -107,11 +113,13 @@ func (l *listener) handshake(ctx context.Context, raw *conn) (net.Conn, error) {
 		linger(raw)
 		return nil, errors.New("the client does not use TLS")
 	}
+
 	c := tls.Server(raw, l.port.Config)
 	if err := c.HandshakeContext(ctx); err != nil {
 		linger(raw)
 		return nil, err
 	}
+
 	state := c.ConnectionState()
 	var valid func() bool
 	if l.port.Admit != nil {
@@ -186,6 +194,7 @@ func (h handshaken) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo,
 	if !ok {
 		return h.TransportCredentials.ServerHandshake(c)
 	}
+
 	info := credentials.TLSInfo{State: secure.ConnectionState()}
 	info.SecurityLevel = credentials.PrivacyAndIntegrity
 	return c, info, nil

@@ -90,6 +90,7 @@ func newACME(cfg ACME, expiry *prometheus.GaugeVec, log *slog.Logger) *acmeSourc
 		Prompt: autocert.AcceptTOS, HostPolicy: autocert.HostWhitelist(cfg.Domains...), Email: cfg.Email,
 		Cache: autocert.DirCache(cfg.Cache), Client: &acme.Client{DirectoryURL: cfg.Directory},
 	}}
+
 	for _, domain := range cfg.Domains {
 		a.waiting[strings.ToLower(domain)] = semaphore.NewWeighted(maxWaiting)
 	}
@@ -103,16 +104,19 @@ func (a *acmeSource) get(domain string, hello *tls.ClientHelloInfo) (*tls.Certif
 	if !a.waiting[domain].TryAcquire(1) {
 		return nil, errors.New("the certificate has not been issued yet")
 	}
+
 	type result struct {
 		cert *tls.Certificate
 		err  error
 	}
+
 	done := make(chan result, 1)
 	go func() { // outlives a handshake that times out, by at most the five minutes that autocert allows an order
 		defer a.waiting[domain].Release(1)
 		cert, err := a.obtain(domain)
 		done <- result{cert, err}
 	}()
+
 	select {
 	case r := <-done:
 		return r.cert, r.err

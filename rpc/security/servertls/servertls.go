@@ -67,27 +67,32 @@ func Load(cfg Config, log *slog.Logger) (_ *Certificates, err error) {
 			Name: "holdfast_certificate_reload_failing", Help: "1 while a file is invalid and its previous contents stay in use.",
 		}, []string{"file"}),
 	}
+
 	if cfg.Node != (Pair{}) {
 		if c.node, err = c.loadPair(cfg.Node); err != nil {
 			return nil, fmt.Errorf("read the node's certificate: %w", err)
 		}
 	}
+
 	if cfg.ClientCA != "" {
 		if c.clientCA, err = certs.LoadBundle(cfg.ClientCA); err != nil {
 			return nil, fmt.Errorf("read the CA of client certificates: %w", err)
 		}
 		c.add(&file{path: cfg.ClientCA, reload: c.clientCA.Reload, expiry: func() time.Time { return c.clientCA.Current().Expiry }})
 	}
+
 	for i, p := range cfg.Public {
 		if slices.Index(cfg.Public, p) < i { // two listeners use it
 			continue
 		}
+
 		pair, err := c.loadPair(p)
 		if err != nil {
 			return nil, fmt.Errorf("read a certificate of the public listener: %w", err)
 		}
 		c.public = append(c.public, publicPair{paths: p, Files: pair})
 	}
+
 	if len(cfg.ACME.Domains) > 0 {
 		c.acme = newACME(cfg.ACME, c.expiry, log)
 	}
@@ -141,6 +146,7 @@ func (c *Certificates) Run(ctx context.Context) {
 			return
 		case <-time.After(certs.ReloadInterval):
 		}
+
 		for _, f := range c.files {
 			c.reload(f)
 			c.report(f)
@@ -160,6 +166,7 @@ func (c *Certificates) reload(f *file) {
 		}
 		return
 	}
+
 	f.failures = 0
 	if changed {
 		c.log.Info("reloaded a certificate", "file", f.path, "expires", f.expiry())
@@ -170,6 +177,7 @@ func (c *Certificates) report(f *file) {
 	expiry := f.expiry()
 	c.expiry.WithLabelValues(f.path).Set(float64(expiry.Unix()))
 	c.failing.WithLabelValues(f.path).Set(float64(min(f.failures/patience, 1)))
+
 	switch left, due := time.Until(expiry), time.Since(f.warned) >= 24*time.Hour; {
 	case left < 0 && (due || !f.warned.After(expiry)):
 		c.log.Error("a certificate has expired: replace the file", "file", f.path, "expired", expiry)
@@ -178,6 +186,7 @@ func (c *Certificates) report(f *file) {
 	default:
 		return
 	}
+
 	f.warned = time.Now()
 }
 
@@ -189,6 +198,7 @@ func (c *Certificates) Private(auth tls.ClientAuthType, protocols ...string) *tl
 			MinVersion: tls.VersionTLS13, NextProtos: protocols, Certificates: []tls.Certificate{c.node.Current().Certificate},
 			ClientAuth: auth, ClientCAs: x509.NewCertPool(), // nil would trust the CAs of the system
 		}
+
 		if c.clientCA != nil {
 			config.ClientCAs = c.clientCA.Current().Pool
 		} else if auth == tls.VerifyClientCertIfGiven {

@@ -73,8 +73,10 @@ func (s *site) start(port Port) {
 	if port.Config, port.Failed = s.certs.Private(tls.VerifyClientCertIfGiven), func() {}; s.cfg.HasPublic() {
 		port.Config = s.certs.Public(s.cfg.Public, len(s.cfg.ACME.Domains) > 0)
 	}
+
 	l := s.certs.Listen(s.lis, port)
 	s.t.Cleanup(func() { _ = l.Close() })
+
 	go s.certs.Run(s.t.Context())
 	go func() {
 		for c, err := l.Accept(); err == nil; c, err = l.Accept() {
@@ -135,6 +137,7 @@ func TestOnlyCompleteAndValidPairsAreUsed(t *testing.T) {
 		s.writePair("node", must(s.ca.Client(pkix.Name{CommonName: "client"}, year)))
 		s.expect("with a client certificate", "first")
 		s.writePair("node", next)
+
 		s.expect("complete", "second")
 		if got := s.logged("cannot reload"); got != 1 {
 			t.Errorf("got %d errors in the log, want 1", got)
@@ -150,6 +153,7 @@ func rsaChain(roots *x509.CertPool) (c authority.Issued) {
 	for _, name := range []string{"root", "intermediate", "rsa"} {
 		var key crypto.Signer = must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 		next := &x509.Certificate{Subject: pkix.Name{CommonName: name}, NotBefore: time.Now(), NotAfter: time.Now().Add(year), IsCA: true, BasicConstraintsValid: true}
+
 		switch name {
 		case "root":
 			parent = next
@@ -159,6 +163,7 @@ func rsaChain(roots *x509.CertPool) (c authority.Issued) {
 			next.IsCA = false
 			next.DNSNames = []string{"node"}
 		}
+
 		parent = must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, next, parent, key.Public(), signer))))
 		signer = key
 		if name == "root" {
@@ -167,6 +172,7 @@ func rsaChain(roots *x509.CertPool) (c authority.Issued) {
 			c.Cert = append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: parent.Raw}), c.Cert...)
 		}
 	}
+
 	c.Key = pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(leafKey)})
 	return c
 }
@@ -180,6 +186,7 @@ func TestAKubernetesSecretIsReloaded(t *testing.T) {
 			must(0, os.Symlink(target, temp))
 			return must(path, os.Rename(temp, path))
 		}
+
 		s.writePair("..1/tls", s.issue("first", "node"))
 		s.writePair("..2/tls", rsaChain(s.roots))
 		link("..1", "..data")
@@ -196,6 +203,7 @@ func TestConnectionsEndWithTheirClientCertificate(t *testing.T) {
 		s := newSite(t)
 		other := must(authority.New(year))
 		s.start(Port{})
+
 		client := func(ca *authority.Authority, lifetime time.Duration) func() net.Conn {
 			c := must(ca.Client(pkix.Name{CommonName: "ann"}, lifetime))
 			config := &tls.Config{
@@ -209,9 +217,11 @@ func TestConnectionsEndWithTheirClientCertificate(t *testing.T) {
 		if echoes(client(other, year)()) {
 			t.Error("a certificate of an unknown CA was accepted")
 		}
+
 		s.write("ca.crt", s.ca.Cert, other.Cert)
 		resume := client(s.ca, year)
 		time.Sleep(3500 * time.Millisecond)
+
 		short := client(other, time.Minute)()
 		old := resume()
 		current := client(other, year)()
@@ -220,6 +230,7 @@ func TestConnectionsEndWithTheirClientCertificate(t *testing.T) {
 				t.Errorf("%s: got short-lived, old CA, resumed, new CA %v, want %v", when, got, want)
 			}
 		}
+
 		check("with both CAs", true, true, true, true)
 		s.write("ca.crt", other.Cert) // half written during one reload
 		time.Sleep(certs.ReloadInterval)
@@ -239,11 +250,13 @@ func TestThePublicListenerSelectsByName(t *testing.T) {
 		cached := s.issue("acme", "c.example")
 		s.cfg.ACME = ACME{Domains: []string{"c.example"}, Cache: filepath.Dir(s.write("acme/c.example", cached.Key, cached.Cert)), Directory: "unused:"}
 		s.start(Port{})
+
 		for host, want := range map[string]string{"a.example": "a", "go.b.example": "b", "c.example": "acme"} {
 			if got := s.shown(host); got != want {
 				t.Errorf("%s: got certificate %q, want %q", host, got, want)
 			}
 		}
+
 		if got := s.shown("node"); !strings.Contains(got, "valid for a.example") {
 			t.Errorf("another name: got %q, want the first public certificate", got)
 		}
@@ -257,15 +270,18 @@ func TestWhoIsAccepted(t *testing.T) {
 			s.start(Port{Optional: optional})
 			slow := s.dial()
 			began := time.Now()
+
 			_, _ = slow.Write([]byte{handshakeRecord})
 			if got := echoes(s.dial()); got != optional {
 				t.Errorf("optional %v: got plain text accepted %v", optional, got)
 			}
+
 			for version, want := range map[uint16]bool{tls.VersionTLS12: false, tls.VersionTLS13: true} {
 				if got := echoes(tls.Client(s.dial(), &tls.Config{RootCAs: s.roots, ServerName: "node", MaxVersion: version})); got != want {
 					t.Errorf("%s: got accepted %v, want %v", tls.VersionName(version), got, want)
 				}
 			}
+
 			if _, _ = io.Copy(io.Discard, slow); time.Since(began) != handshakeTimeout {
 				t.Errorf("a slow handshake ended after %v, want %v", time.Since(began), handshakeTimeout)
 			}
@@ -279,6 +295,7 @@ func TestTheLogWarnsOfExpiry(t *testing.T) {
 		c := must(s.ca.Node("first", []string{"node"}, certs.ExpiryWarning+15*time.Second))
 		s.writePair("node", c)
 		s.start(Port{})
+
 		for _, want := range []int{0, 1, 1} {
 			time.Sleep(10 * time.Second)
 			if got := s.logged("expires soon"); got != want || !s.certs.Expiry().Equal(c.Expiry) {

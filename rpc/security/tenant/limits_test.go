@@ -77,6 +77,7 @@ func TestATenantGetsHalfOfTheDomainsForEnvoy(t *testing.T) {
 		for i := range 500 {
 			shop.want(200, fmt.Sprintf(request, "shop", i))
 		}
+
 		shop.want(429, fmt.Sprintf(request, "shop", 500), "EXHAUSTED")
 		shop.want(200, fmt.Sprintf(request, "shop", 0))
 		bank.want(200, fmt.Sprintf(request, "bank", 0))

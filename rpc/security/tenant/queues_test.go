@@ -20,6 +20,7 @@ func TestQueuesSchedulesAndWorkflowsHaveNames(t *testing.T) {
 			`POST schedules/@%2Fs/pause {}`, `POST workflows {"workflow_id":"shop/w","tasks":[{"name":"a","queue":"@/q"}]}`,
 			`GET workflows/@%2Fw`, `POST workflows/@%2Fw/cancel {}`,
 		)
+
 		shop.want(403, `PUT schedules/shop%2Fs {"cron":"0 0 * * *"}`, "queues:default")
 		shop.with("admin:*:p*").want(403, `PATCH queues/pq {"rate_policy":"p1"}`)
 		shop.want(200, "GET queues?page_size=1", "shop/q", `"next_page_token":""`)

@@ -51,10 +51,12 @@ func TestAStoredResultGivesNoAccessToOtherNames(t *testing.T) {
 	withTenants(t, func(shop, bank, _ caller) {
 		c := shop.cluster
 		t := shop.t
+
 		own := "shop/a"
 		for c.Of(own) != c.Of("bank/a") {
 			own += "a"
 		}
+
 		bank.want(200, `POST queues/bank%2Fa/tasks {"type":"t"}`)
 		for _, opFor := range []func(string) *corepb.Op{
 			func(name string) *corepb.Op {

@@ -45,6 +45,7 @@ func TestTenantsUseTheSDK(t *testing.T) {
 		t.Cleanup(func() { _ = c.Close() })
 		return c
 	}
+
 	shop := dial("shop")
 	bank := dial("bank")
 	t.Run("limits", func(t *testing.T) { useLimits(t, shop, bank) })
@@ -53,6 +54,7 @@ func TestTenantsUseTheSDK(t *testing.T) {
 	t.Run("flags", func(t *testing.T) {
 		useFlags(t, shop.Flags("shop"), bank.Flags("shop", flags.StartWait(100*time.Millisecond)))
 	})
+
 	t.Run("queues", func(t *testing.T) { useQueues(t, shop.Queues(), bank.Queues()) })
 }
 
@@ -82,6 +84,7 @@ func useSessions(t *testing.T, shop, bank *sessions.Sessions) {
 	ctx := t.Context()
 	login, err := shop.Create(ctx, sessions.Login{UserID: "shop/a"})
 	wantError(t, err, nil)
+
 	validate := func(s *sessions.Sessions) sessions.Validation {
 		v, err := s.Validate(ctx, login.Token, sessions.MaxStale(time.Hour))
 		wantError(t, err, nil)
@@ -90,6 +93,7 @@ func useSessions(t *testing.T, shop, bank *sessions.Sessions) {
 	if ended, err := bank.Revoke(ctx, login.SessionID); ended || err != nil || validate(bank).Valid {
 		t.Errorf("another tenant has found the session: ended %t, error %v", ended, err)
 	}
+
 	wantError(t, second(bank.Saved().Drop(ctx, sessions.KeyOf("token"))), client.ErrPermission)
 	eventually(t, "a cached validation", func() bool { return validate(shop).Age > 0 })
 	wantError(t, second(shop.Logout(ctx, login.Token)), nil)

@@ -55,6 +55,7 @@ func (n Names) Patterns() (patterns []string) {
 	if !n.caller.MaySome(n.role, n.area) {
 		return []string{"\x00"} // names contain no NUL
 	}
+
 	for _, g := range n.caller.Grants {
 		if g.Role >= n.role && (g.Area == n.area || g.Area == access.Everything) && !slices.Contains(patterns, g.Pattern) {
 			patterns = append(patterns, g.Pattern)

@@ -43,10 +43,12 @@ func (c caller) with(grants ...string) caller {
 func (c caller) want(status int, request string, parts ...string) map[string]any {
 	c.t.Helper()
 	method, rest, _ := strings.Cut(request, " ")
+
 	path, body, _ := strings.Cut(rest, " ")
 	if path[0] != '/' {
 		path = "/api/v1/" + path
 	}
+
 	got, answer := c.cluster.As(c.principal).REST(method, path, body)
 	text, _ := json.Marshal(answer)
 	if got != status {
@@ -55,6 +57,7 @@ func (c caller) want(status int, request string, parts ...string) map[string]any
 	if strings.Contains(string(text), c.other) && !strings.Contains(request, c.other) {
 		c.t.Errorf("%s: got %s, want nothing about %s", request, text, c.other)
 	}
+
 	for _, part := range parts {
 		if !strings.Contains(string(text), part) {
 			c.t.Errorf("%s: got %s, want %s in it", request, text, part)

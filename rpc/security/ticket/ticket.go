@@ -64,16 +64,20 @@ func Verify(key []byte, area access.Area, action, text string) (Ticket, error) {
 	if !isTicket || err != nil || len(raw) < signatureSize || len(key) == 0 || strings.ContainsAny(encoded, "\r\n") { // the decoder skips line breaks
 		return Ticket{}, ErrInvalid
 	}
+
 	body := raw[signatureSize:]
 	if !hmac.Equal(raw[:signatureSize], signature(key, area, action, body)) {
 		return Ticket{}, ErrInvalid
 	}
+
 	d := wire.NewDecoder(body)
 	expires := time.Unix(d.Varint(), 0)
+
 	texts := make([]string, d.Count(1))
 	for i := range texts {
 		texts[i] = string(d.Bytes(d.Count(1)))
 	}
+
 	if d.End("ticket") != nil || len(texts) == 0 {
 		return Ticket{}, ErrInvalid
 	}

@@ -17,8 +17,10 @@ func TestATicketIsValidOnlyForItsKeyAreaActionAndTime(t *testing.T) {
 		if got, err := Verify(key, "files", "read", text); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("got %+v and %v, want %+v", got, err, want)
 		}
+
 		_, otherKey := Verify([]byte("other"), "files", "read", text)
 		_, otherArea := Verify(key, "links", "read", text)
+
 		_, otherAction := Verify(key, "files", "write", text)
 		_, noKey := Verify(nil, "files", "read", Sign(nil, want))
 		for i, err := range []error{otherKey, otherArea, otherAction, noKey} {
@@ -26,6 +28,7 @@ func TestATicketIsValidOnlyForItsKeyAreaActionAndTime(t *testing.T) {
 				t.Errorf("case %d: got %v, want ErrInvalid", i, err)
 			}
 		}
+
 		time.Sleep(time.Minute)
 		if _, err := Verify(key, "files", "read", text); !errors.Is(err, ErrExpired) {
 			t.Errorf("after its time: got %v, want ErrExpired", err)
@@ -40,6 +43,7 @@ func FuzzOnlyTheSignedTextIsValid(f *testing.F) {
 	f.Add(signed)
 	f.Add(signed[:len(signed)-1])
 	f.Add(signed + "\n")
+
 	f.Fuzz(func(t *testing.T, text string) {
 		if got, err := Verify(key, "files", "read", text); (err == nil) != (text == signed) {
 			t.Errorf("%q: got %+v and %v", text, got, err)

@@ -63,6 +63,7 @@ func RatioTest(units, weights []float64) (p float64, valid bool) {
 		allUnits += units[i]
 		allWeights += weights[i]
 	}
+
 	for i := range units {
 		expected := allUnits * weights[i] / allWeights
 		if expected < 5 {
@@ -82,6 +83,7 @@ func chiSquaredTail(x float64, degrees int) (p float64) {
 	if degrees%2 == 1 {
 		p = math.Erfc(math.Sqrt(x / 2))
 	}
+
 	for k := float64(degrees)/2 - 1; k >= 0; k-- {
 		logGamma, _ := math.Lgamma(k + 1)
 		p += math.Exp(k*math.Log(x/2) - x/2 - logGamma)

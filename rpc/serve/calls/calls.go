@@ -50,6 +50,7 @@ func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32,
 	} else {
 		out, err = n.Do(ctx, shard, []fsm.Call{call})
 	}
+
 	if err != nil {
 		return nil, err
 	}

@@ -35,13 +35,16 @@ func (s *Schedule) Next(after time.Time) time.Time {
 	if s.every != 0 {
 		return after.Add(s.every)
 	}
+
 	hourly := s.hours == allHours
+
 	// Each turn examines a period in which the zone's offset is constant. Clock readings are represented as times in UTC.
 	start := after.Add(-maxChange)
 	unseen := start.UTC().Add(offsetAt(start)) // the clocks have not yet shown this reading, or a later one
 	for {
 		offset := offsetAt(start)
 		end := periodEnd(start)
+
 		from := start.UTC().Add(offset)
 		if gap := from.Sub(unseen); gap > 0 && start.After(after) && (!hourly || gap%time.Hour != 0) && s.match(unseen).Before(from) {
 			return start
@@ -49,10 +52,12 @@ func (s *Schedule) Next(after time.Time) time.Time {
 		if !hourly {
 			from = later(from, unseen)
 		}
+
 		run := s.match(later(from, after.UTC().Add(offset+time.Nanosecond))).Add(-offset)
 		if end.IsZero() || run.Before(end) {
 			return run.In(s.zone)
 		}
+
 		// No change of the clocks can reach a match from here. Skip ahead, or each period would search for the same run.
 		if near := run.Add(-maxChange); near.After(end) && end.Sub(later(start, after)) > maxChange {
 			start = near.In(s.zone)

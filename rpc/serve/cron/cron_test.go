@@ -25,6 +25,7 @@ func wantRuns(t *testing.T, expr, zone, after string, runs ...string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for i, want := range runs {
 		at = s.Next(at)
 		if got := at.Format(time.RFC3339); got != want {
@@ -139,6 +140,7 @@ func watchClock(s *Schedule, after time.Time) time.Time {
 	read := func(t time.Time) time.Time {
 		return time.Date(t.Year(), t.Month(), t.Day(), t.Hour(), t.Minute(), 0, 0, time.UTC)
 	}
+
 	allows := func(t time.Time) bool { return s.hours.has(t.Hour()) && s.minutes.has(t.Minute()) }
 	now := after.Add(-4 * time.Hour).Truncate(time.Minute).In(s.zone)
 	for handled := read(now); ; now = now.Add(time.Minute) {
@@ -148,10 +150,12 @@ func watchClock(s *Schedule, after time.Time) time.Time {
 			handled = handled.Add(time.Minute)
 			due = due || allows(handled)
 		}
+
 		if s.hours == allHours {
 			minuteHandJumped := (now.Add(-time.Minute).Minute()+1)%60 != now.Minute()
 			due = allows(clock) || (due && minuteHandJumped)
 		}
+
 		if due && now.After(after) {
 			return now
 		}
@@ -165,6 +169,7 @@ func TestNextAgreesWithWatchingTheClock(t *testing.T) {
 			hours := rapid.SampledFrom([]string{"*", "0", "1", "2", "3", "23", "0-3", "*/2"}).Draw(t, "hours")
 			s := mustParse(t, fmt.Sprintf("%s %s * * *", minutes, hours), zone)
 			_, change := time.Date(2020, time.Month(rapid.IntRange(1, 360).Draw(t, "month")), 1, 12, 0, 0, 0, s.zone).ZoneBounds()
+
 			after := change.Add(time.Duration(rapid.IntRange(-24, 16).Draw(t, "distance")) * 450 * time.Second)
 			for range 4 {
 				got := s.Next(after)
@@ -182,16 +187,19 @@ func FuzzNext(f *testing.F) {
 	f.Add("30 2 * * *", "Pacific/Apia", uint32(1325200000))
 	f.Add("1-9/2 0 29 feb */7", "Europe/Berlin", uint32(4000000000))
 	f.Add("@every 1s", "", uint32(0))
+
 	f.Fuzz(func(t *testing.T, expr, zone string, unix uint32) {
 		s, err := Parse(expr, zone)
 		if err != nil {
 			return
 		}
+
 		after := time.Unix(int64(unix), 0)
 		next := s.Next(after)
 		if !next.After(after) {
 			t.Fatalf("Next(%v) = %v, want a later time", after, next)
 		}
+
 		if got := s.Next(next.Add(-time.Nanosecond)); s.every == 0 && !got.Equal(next) {
 			t.Fatalf("just before the run at %v, Next returns %v", next, got)
 		}

@@ -47,10 +47,12 @@ func Parse(expr, zone string) (*Schedule, error) {
 	if len(expr) > maxLength || len(zone) > maxLength {
 		return nil, fmt.Errorf("cron expression or time zone is longer than %d bytes", maxLength)
 	}
+
 	location, err := time.LoadLocation(zone)
 	if err != nil || zone == "Local" || strings.HasSuffix(zone, "localtime") { // nodes can differ in their local zone
 		return nil, fmt.Errorf("unknown time zone %q; use an IANA name such as Europe/Berlin", zone)
 	}
+
 	s := &Schedule{zone: location}
 	if err := s.parse(strings.Fields(strings.ToLower(expr))); err != nil {
 		return nil, fmt.Errorf("cron expression %q: %w", expr, err)
@@ -62,6 +64,7 @@ func (s *Schedule) parse(words []string) (err error) {
 	if len(words) > 0 && strings.Contains(words[0], "tz=") {
 		return errors.New("give the time zone as the zone of the schedule, not in the expression")
 	}
+
 	if len(words) == 2 && words[0] == "@every" {
 		s.every, err = time.ParseDuration(words[1])
 		if err != nil || s.every < time.Second || s.every > maxInterval {
@@ -69,16 +72,19 @@ func (s *Schedule) parse(words []string) (err error) {
 		}
 		return nil
 	}
+
 	if len(words) == 1 {
 		words = strings.Fields(descriptors[words[0]])
 	}
 	if len(words) != len(fields) {
 		return errors.New(`use five fields (minute, hour, day of the month, month, day of the week), a name such as @daily, or "@every 90s"`)
 	}
+
 	for i, values := range []*set{&s.minutes, &s.hours, &s.days, &s.months, &s.weekdays} {
 		if words[i] == "?" {
 			words[i] = "*"
 		}
+
 		for item := range strings.SplitSeq(words[i], ",") {
 			more, err := fields[i].parse(item)
 			if err != nil {
@@ -87,6 +93,7 @@ func (s *Schedule) parse(words []string) (err error) {
 			*values |= more
 		}
 	}
+
 	s.eitherDay = words[2][0] != '*' && words[4][0] != '*'
 	if !s.eitherDay && !s.hasDate() {
 		return errors.New("it never runs, because none of its months has such a day")
@@ -111,18 +118,22 @@ func (f field) isWeekday() bool { return f.high == 6 }
 func (f field) parse(item string) (values set, err error) {
 	span, stepText, stepped := strings.Cut(item, "/")
 	step := 1
+
 	if stepped {
 		if step, err = strconv.Atoi(stepText); err != nil || step < 1 || step > f.high+1 {
 			return 0, fmt.Errorf("step %q is not from 1 to %d; use @every for other intervals", stepText, f.high+1)
 		}
 	}
+
 	first := f.low
 	last := f.high
+
 	if span != "*" {
 		from, to, ranged := strings.Cut(span, "-")
 		if first, err = f.value(from); err != nil {
 			return 0, err
 		}
+
 		if ranged {
 			if last, err = f.value(to); err != nil {
 				return 0, err
@@ -131,12 +142,14 @@ func (f field) parse(item string) (values set, err error) {
 			last = first
 		}
 	}
+
 	if f.isWeekday() && first > 0 && last == 0 { // as in fri-sun
 		last = 7
 	}
 	if first > last {
 		return 0, fmt.Errorf("range %q ends before it starts", span)
 	}
+
 	for v := first; v <= last; v += step {
 		values |= 1 << (v % (f.high + 1)) // turns Sunday's 7 into 0
 	}
@@ -147,10 +160,12 @@ func (f field) value(text string) (int, error) {
 	if i := slices.Index(f.names, text); i >= 0 {
 		return f.low + i, nil
 	}
+
 	high := f.high
 	if f.isWeekday() {
 		high = 7
 	}
+
 	v, err := strconv.Atoi(text)
 	if err != nil || v < f.low || v > high {
 		return 0, fmt.Errorf("%q is not from %d to %d", text, f.low, high)

@@ -115,31 +115,39 @@ func WithShards(t testing.TB, shards uint32, keys fieldcrypt.AEAD, types ...serv
 	states, inCatalog := serve.States(types)
 	c := &Cluster{t: t, types: types, catalog: catalogtest.New(t, append(inCatalog, catalog.Type(serve.Types(types).SettingOwners()...))...), changed: make(map[*func()]bool), Shards: make(map[uint32]*Shard)}
 	c.catalog.OpenOnce, c.catalog.Now = true, Now()
+
 	if r := c.catalog.Do(catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "small", Shards: shards, Replicas: 1, Node: catalog.Node{ID: "n1", Level: fsm.Level}})); r.Err() != nil {
 		t.Fatal(r.Err())
 	}
+
 	view := c.catalog.View()
 	topology, found, err := catalog.ReadTopology(catalog.View(view), nil)
 	if err != nil || !found {
 		t.Fatal(found, err)
 	}
+
 	c.Map = &topology
 	registry, err := fsm.New(states...)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, s := range topology.Shards {
 		c.addShard(s.ID, fsm.Slots{First: s.First, Last: s.Last}, registry, new(catalogtest.Memory))
 	}
+
 	log := slog.New(slog.NewTextHandler(&c.Logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	c.Metrics = rpc.NewMetrics()
+
 	c.Server = rpc.New(rpc.Options{Types: types, Metrics: c.Metrics, Keys: keys, Log: log, Hosts: []string{"example.com"}}) // httptest uses this host
 	if err = c.Server.Open(c); err != nil {
 		t.Fatal(err)
 	}
+
 	if c.Conn, err = c.Server.Local(); err != nil {
 		t.Fatal(err)
 	}
+
 	c.Conn.Default = access.Unrestricted(access.LocalName)
 	return c
 }
@@ -149,10 +157,12 @@ func (c *Cluster) addShard(id uint32, slots fsm.Slots, registry *fsm.Registry, s
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	c.Shards[id] = &Shard{
 		Cluster: c, ID: id, slots: slots, registry: registry, Store: store, Machine: machine,
 		did: make(map[uint8]int), watchers: make(map[*func(uint64, fsm.Time, []fsm.Event)]bool),
 	}
+
 	c.shards.Store(id, c.Shards[id])
 }
 
@@ -209,6 +219,7 @@ func (c *Cluster) AskLeader(ctx context.Context, group uint32, topic string, req
 				return answer, err
 			}
 		}
+
 		if sleep.For(ctx, 10*time.Millisecond) != nil {
 			return nil, fmt.Errorf("shard %d: %w", group, fsm.ErrNotLeader)
 		}
@@ -249,6 +260,7 @@ func (c *Cluster) CatalogStatus() (complete, led bool) { return true, true }
 func (c *Cluster) WatchCatalog(f func()) (stop func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	c.changed[&f] = true
 	return func() {
 		c.mu.Lock()
@@ -268,6 +280,7 @@ func (c *Cluster) changeCatalog(f *fsm.Frame) fsm.FrameOutcome {
 	c.mu.Lock()
 	c.catalog.Now = Now()
 	c.catalog.Sweep()
+
 	out := c.catalog.Propose(f)
 	c.mu.Unlock()
 	c.notify()
@@ -282,6 +295,7 @@ func (c *Cluster) notify() {
 		told = append(told, *f)
 	}
 	c.mu.Unlock()
+
 	for _, f := range told {
 		f()
 	}
@@ -295,6 +309,7 @@ func (c groups) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.Fr
 	if group == serve.CatalogGroup {
 		return c.changeCatalog(f), nil
 	}
+
 	s := c.Shard(group)
 	if s.Silent.Load() {
 		<-ctx.Done()
@@ -309,6 +324,7 @@ func (c groups) Query(_ context.Context, group uint32, calls []fsm.Call) ([]fsm.
 		defer c.mu.Unlock()
 		return []fsm.Result{c.catalog.Query(calls[0])}, fsm.Applied{}, nil
 	}
+
 	c.Asked.Add(1)
 	if c.Shard(group).Unreadable.Load() {
 		return nil, fsm.Applied{}, serve.Errorf(serve.Unavailable, "the shard has no leader")
@@ -346,6 +362,7 @@ func (r replica) ProposeAsync(_ context.Context, f *fsm.Frame, done func(fsm.Fra
 func (r replica) Watch(f func(uint64, fsm.Time, []fsm.Event)) (stop func()) {
 	r.s.mu.Lock()
 	defer r.s.mu.Unlock()
+
 	r.s.watchers[&f] = true
 	return func() {
 		r.s.mu.Lock()
@@ -377,8 +394,10 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	s.step()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	what := s.Fault
 	s.Fault = None
+
 	switch what {
 	case Refused:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOverloaded)
@@ -387,19 +406,23 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	case Lost:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOutcomeUnknown)
 	}
+
 	if s.Full.Load() {
 		var err error
 		if f, err = s.registry.OnlyEssential(f); err != nil {
 			return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, err)
 		}
 	}
+
 	for _, call := range f.Calls {
 		s.did[call.Op]++
 	}
+
 	s.Entries++
 	if f.Client != [16]byte{} && f.Owner == 0 {
 		s.Unowned.Add(1)
 	}
+
 	out := s.apply(&fsm.Entry{Time: Now(), Level: fsm.Level, Frames: []fsm.Frame{*f}})
 	if len(out.Frames) == 0 {
 		return fsm.FrameOutcome{}, fsm.ErrClosed
@@ -417,11 +440,13 @@ func (s *Shard) apply(e *fsm.Entry) fsm.Outcome {
 			return fsm.Outcome{} // the shard has failed
 		}
 	}
+
 	out, err := s.Machine.Apply([]fsm.LogEntry{{Index: s.Machine.Applied().Index + 1, Term: 1, Data: e.Append(nil)}})
 	if err != nil {
 		s.t.Errorf("shard %d failed: %v", s.ID, err)
 		return fsm.Outcome{}
 	}
+
 	if len(out[0].Events) > 0 {
 		for f := range s.watchers {
 			(*f)(out[0].Index, out[0].Time, out[0].Events)

@@ -76,6 +76,7 @@ func counters() fsm.Type {
 					return nil, err
 				}
 				defer it.Close()
+
 				for len(page) < 2*int((*q)[0]) && it.Next() {
 					page = append(page, it.Key()[0], it.Value()[0])
 				}
@@ -105,6 +106,7 @@ func inWorld(t *testing.T, test func(*testing.T, *world)) {
 			}
 			return serve.Step{Slot: slotOf(q.Request[0]), Call: call(uint8(q.Method), q.Request...)}, nil
 		}
+
 		w.Cluster = servetest.New(t, nil, serve.Type{Area: access.Limits, State: counters(), Open: func(serve.Env) (*serve.Service, error) {
 			return &serve.Service{Ops: []serve.Op{serve.Planned("Add", opAdd, serve.Write, serve.Traffic, plan), serve.Planned("Get", opGet, serve.Read, serve.Traffic, plan)}}, nil
 		}})

@@ -27,6 +27,7 @@ func describe(r *pb.FrameResponse) (text string) {
 	if r.Error != nil {
 		return r.Error.Reason.String()
 	}
+
 	for _, o := range r.Results {
 		if text += o.Reason; o.Code == 0 {
 			text += fmt.Sprint(o.Response)
@@ -50,6 +51,7 @@ func TestForwardedOperationsHaveTheirOwnPosition(t *testing.T) {
 		if err := w.add(t.Context(), child, raw{high}); err != nil { // the logs of the halves now differ in length
 			t.Fatal(err)
 		}
+
 		for _, test := range []struct {
 			method uint32
 			want   string
@@ -68,22 +70,27 @@ func TestFramesTakeEffectOnceWhateverTheirRetriesMeet(t *testing.T) {
 		inWorld(t, func(t *testing.T, w *world) {
 			random := rand.New(rand.NewPCG(seed, 0))
 			q := frame(opAdd, raw{top}, raw{low}, raw{high}, raw{top}, raw{30}, raw{top})
+
 			const want = "[1][1][1][2][1][3]"
 			var known []*catalog.Topology
 			for range 4 {
 				known = append(known, w.Topology())
 				w.SetTopology(known[random.IntN(len(known))])
+
 				for i := range uint32(len(w.Shards)) {
 					w.Shard(i + 1).FailNext(servetest.Fault(random.IntN(6) % 4))
 				}
+
 				w.SplitBefore(1 + random.IntN(3))
 				if r := w.Frames(q)[0]; r.Error == nil && describe(r) != want {
 					t.Fatalf("seed %d: got %s, want %s", seed, describe(r), want)
 				}
 			}
+
 			for _, s := range w.Shards {
 				s.FailNext(servetest.None)
 			}
+
 			w.send(q, want)
 			w.expect(counts{low: 1, 30: 1, high: 1, top: 3})
 		})
@@ -107,12 +114,14 @@ func TestRetryFindsTheForwardedResultOrRulesItOut(t *testing.T) {
 				inWorld(t, func(_ *testing.T, w *world) {
 					second := test.refusal
 					third := "UNAVAILABLE"
+
 					want := counts{}
 					if fault == servetest.Answered {
 						second = "[1 1]"
 						third = "[1 1]"
 						want = counts{high: 1, top: 1}
 					}
+
 					w.Shard(w.Split(1)).FailNext(fault)
 					q := frame(opAdd, raw{high, top})
 					q.DeadlineMs = w.send(q, retry).DeadlineMs
@@ -135,6 +144,7 @@ func TestPlaceholderInAFormerShardDoesNotHideTheResult(t *testing.T) {
 		stale := w.Topology()
 		w.Split(child)
 		w.Publish()
+
 		q := frame(opAdd, raw{top})
 		w.send(q, "[1]")
 		w.SetTopology(stale)

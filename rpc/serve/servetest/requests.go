@@ -49,6 +49,7 @@ func (e *exchange) RecvMsg(m any) error {
 		<-e.answered
 		return io.EOF
 	}
+
 	proto.Merge(m.(*pb.PackedFrame), e.frames[e.sent])
 	e.sent++
 	return nil
@@ -85,16 +86,20 @@ func (c *Cluster) rest(ctx context.Context, method, path, body string, headers [
 	if body != "" {
 		r = strings.NewReader(body)
 	}
+
 	q := httptest.NewRequestWithContext(ctx, method, path, r)
 	for i := 0; i < len(headers); i += 2 {
 		q.Header.Set(headers[i], headers[i+1])
 	}
+
 	w := httptest.NewRecorder()
 	c.Server.HTTP.ServeHTTP(w, q)
+
 	answer := make(map[string]any)
 	if err := json.Unmarshal(w.Body.Bytes(), &answer); err != nil {
 		c.t.Fatalf("%s %s: %q: %v", method, path, w.Body, err)
 	}
+
 	if kind := w.Header().Get("Content-Type"); (w.Code >= http.StatusBadRequest) != (kind == "application/problem+json") {
 		c.t.Errorf("%s %s: got status %d with content type %s", method, path, w.Code, kind)
 	}

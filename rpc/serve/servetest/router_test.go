@@ -22,6 +22,7 @@ func TestCallsFollowTheirSlots(t *testing.T) {
 		if _, err := w.Do(t.Context(), 1, []fsm.Call{call(opAdd, top), call(opAdd, low), call(opAdd, top)}); err != nil {
 			t.Fatal(err)
 		}
+
 		w.SetTopology(w.Map)
 		got, at, err := w.Query(t.Context(), 1, []fsm.Call{call(opGet, top), call(opGet, low), call(opGet, high, top)})
 		if err != nil || got[0].Body[0] != 2 || got[1].Body[0] != 1 || got[2].Code != fsm.Moved {
@@ -49,12 +50,14 @@ func TestLateRetryAtTheParentFindsTheResultOfSeparatedSlots(t *testing.T) {
 		if _, err := w.Propose(t.Context(), 1, f); err != nil {
 			t.Fatal(err)
 		}
+
 		w.Split(child)
 		w.SetTopology(w.Map)
 		time.Sleep(time.Second)
 		if out, err := w.Propose(t.Context(), 1, f); err != nil || !out.Replayed {
 			t.Errorf("got %+v, %v; want the first result", out, err)
 		}
+
 		w.expect(counts{high: 1, top: 1})
 	})
 }
@@ -66,15 +69,18 @@ func TestBatchesAndPagesCoverEachKeyOnceWheneverShardsSplit(t *testing.T) {
 		keys = append(keys, key)
 		want[key] = 1
 	}
+
 	for step, reached := 1, true; reached && !t.Failed(); step++ {
 		inWorld(t, func(t *testing.T, w *world) {
 			fired := w.BeforeStep(step, func(uint32) {
 				w.SplitAll()
 				w.SplitBefore(3)
 			})
+
 			if err := serve.BySlot(t.Context(), w, keys, slotOf, w.add); err != nil {
 				t.Fatal(err)
 			}
+
 			got := make(counts)
 			query := func(from byte) fsm.Call { return call(opList, 2, from) }
 			err := serve.EachPage(t.Context(), w, 0, query, func(shard uint32, page []byte) (byte, bool, error) {
@@ -86,6 +92,7 @@ func TestBatchesAndPagesCoverEachKeyOnceWheneverShardsSplit(t *testing.T) {
 			if err != nil || !maps.Equal(got, want) {
 				t.Errorf("split before step %d: the pages have %v, %v; want %v", step, got, err, want)
 			}
+
 			w.expect(want)
 			reached = fired()
 		})
@@ -111,6 +118,7 @@ func TestIdempotencyKeyIsRecordedInItsCurrentShard(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		ctx := metadata.NewIncomingContext(servetest.Context(t), metadata.Pairs(serve.HeaderIdempotency, "key"))
 		w.SplitAt(w.Of("key").ID, routing.Slot("key"))
+
 		for _, want := range []bool{false, true} {
 			if c, err := serve.CallerOf(ctx, w, &pb.Op{}); err != nil || c.Repeated != want {
 				t.Errorf("got Repeated %v, %v; want %v", c.Repeated, err, want)

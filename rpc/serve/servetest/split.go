@@ -50,9 +50,11 @@ func (s *Shard) split(at uint16) (child uint32) {
 	if err := s.Machine.Reload(); err != nil || !out.Split { // the machine's batch has the store's previous content
 		s.t.Fatalf("shard %d did not split at slot %d: %v", s.ID, at, err)
 	}
+
 	s.addShard(child, fsm.Slots{First: at, Last: s.slots.Last}, s.registry, s.Store.Child)
 	s.Shards[child].parent = s.ID
 	s.slots.Last = at - 1
+
 	for f := range s.watchers {
 		(*f)(out.Index, out.Time, nil)
 	}
@@ -81,6 +83,7 @@ func (c *Cluster) Publish() {
 		t.Cluster.Shards++
 		t.Cluster.Epoch++
 	}
+
 	for i := range t.Shards {
 		s := &t.Shards[i]
 		now := c.Shards[s.ID]
@@ -88,6 +91,7 @@ func (c *Cluster) Publish() {
 		s.Last = now.slots.Last
 		s.Parent = now.parent
 	}
+
 	c.topology.Store(&t)
 	c.mu.Unlock()
 	c.notify()

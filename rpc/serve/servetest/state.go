@@ -22,9 +22,11 @@ func (s *Shard) InstallSnapshot() {
 	s.mu.Lock()
 	err := s.Machine.Reload()
 	s.mu.Unlock()
+
 	if err != nil {
 		s.t.Errorf("shard %d failed: %v", s.ID, err)
 	}
+
 	s.Gap()
 }
 

@@ -10,8 +10,10 @@ func Referrer(header string) string {
 	if header == "" {
 		return "direct"
 	}
+
 	_, host, _ := strings.Cut(header, "://")
 	host = before(host, "/?#")
+
 	host = before(host[strings.LastIndexByte(host, '@')+1:], ":")
 	host = strings.TrimPrefix(strings.ToLower(host), "www.")
 	if len(host) > maxHostBytes || strings.Trim(host, letters+"0123456789.-_") != "" {

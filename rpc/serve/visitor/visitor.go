@@ -60,14 +60,17 @@ func Open(geoipPath string) (*Reader, error) {
 	if geoipPath == "" {
 		return r, nil
 	}
+
 	file, err := os.ReadFile(geoipPath) // not mapped: overwriting a mapped file can crash the process
 	if err != nil {
 		return nil, fmt.Errorf("cannot read the GeoIP database: %w", err)
 	}
+
 	db, err := maxminddb.OpenBytes(file)
 	if err != nil {
 		return nil, fmt.Errorf("cannot use %s as GeoIP database: %w; choose a country or city file in MMDB format", geoipPath, err)
 	}
+
 	r.countries = db
 	return r, nil
 }
@@ -78,6 +81,7 @@ func (r *Reader) Country(addr netip.Addr) string {
 	if db == nil || !addr.IsValid() {
 		return ""
 	}
+
 	var code string
 	if err := db.Lookup(addr.Unmap()).DecodePath(&code, "country", "iso_code"); err != nil || len(code) != 2 {
 		return ""
@@ -89,6 +93,7 @@ func (r *Reader) Country(addr netip.Addr) string {
 func (r *Reader) Agent(header string) Agent {
 	header = header[:min(len(header), maxAgentBytes)]
 	slot := &r.agents[xxh3.HashString(header)%cachedAgents]
+
 	c := slot.Load()
 	if c == nil || c.header != header {
 		c = &cachedAgent{strings.Clone(header), parseAgent(header)}
@@ -122,6 +127,7 @@ func parseAgent(header string) Agent {
 	case parsed.OS() == agents.OSAndroid && a.Device == "mobile" && strings.Contains(header, "Safari/") && !strings.Contains(header, "Mobile"):
 		a.Device = "tablet" // browsers on Android say "Mobile" only on phones
 	}
+
 	if parsed.IsBot() || a == (Agent{}) || botSigns.MatchString(notBotSigns.Replace(strings.ToLower(header))) {
 		a.Device = "bot"
 		a.Bot = true

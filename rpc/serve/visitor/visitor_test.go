@@ -34,6 +34,7 @@ func TestAgentsAreRecognized(t *testing.T) {
 				rules += device + " "
 			}
 		}
+
 		if got != tt.want || rules != tt.rules {
 			t.Errorf("%q: got %v and rules %q, want %v and %q", tt.header, got, rules, tt.want, tt.rules)
 		}
@@ -63,6 +64,7 @@ func FuzzHeadersGiveShortPlainValues(f *testing.F) {
 	for _, seed := range []string{"https://example.com/", "de-CH,en;q=0.5", "Mozilla/5.0 (Linux; Android 14; \xff) Chrome/1.2", "Mozilla/5.0 (X11; Linux x86_64; rv:1.0) Gecko/20100101 Firefox/1.0"} {
 		f.Add(seed)
 	}
+
 	r := new(Reader)
 	plain := regexp.MustCompile(`^[\w .-]{0,100}$`)
 	f.Fuzz(func(t *testing.T, header string) {

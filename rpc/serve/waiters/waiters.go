@@ -74,6 +74,7 @@ func (r *Room) Close() {
 func (r *Room) Changed(queue string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	for _, l := range r.queues[queue] {
 		select {
 		case l.changed <- struct{}{}:
@@ -92,6 +93,7 @@ func (r *Room) Wait(ctx context.Context, queues []string, filter string, want in
 		}
 		defer leave()
 	}
+
 	select {
 	case <-w.woken:
 		return w.queue, nil
@@ -105,6 +107,7 @@ func (r *Room) Wait(ctx context.Context, queues []string, filter string, want in
 func (r *Room) join(queue, filter string, w *waiter) (leave func(), err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	l := r.queues[queue][filter]
 	switch {
 	case r.ctx.Err() != nil:
@@ -117,19 +120,23 @@ func (r *Room) join(queue, filter string, w *waiter) (leave func(), err error) {
 		if r.queues[queue] == nil {
 			r.queues[queue] = make(map[string]*line)
 		}
+
 		r.queues[queue][filter] = l
 		r.lines++
 		r.serving.Go(func() { r.serve(ctx, queue, filter, l) })
 	}
+
 	r.places++
 	place := l.waiters.PushBack(w)
 	return func() {
 		r.mu.Lock()
 		defer r.mu.Unlock()
+
 		r.places--
 		if l.waiters.Remove(place); l.waiters.Len() > 0 {
 			return
 		}
+
 		l.end()
 		r.lines--
 		if delete(r.queues[queue], filter); len(r.queues[queue]) == 0 {
@@ -145,14 +152,17 @@ func (r *Room) serve(ctx context.Context, queue, filter string, l *line) {
 			r.wake(queue, l, tasks)
 			again = grace
 		}
+
 		var due <-chan time.Time
 		if again != 0 {
 			due = time.After(again)
 		}
+
 		select {
 		case <-time.After(pause):
 		case <-ctx.Done():
 		}
+
 		select {
 		case <-l.changed:
 		case <-due:
@@ -164,6 +174,7 @@ func (r *Room) serve(ctx context.Context, queue, filter string, l *line) {
 func (r *Room) wake(queue string, l *line, tasks int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	for place := l.waiters.Front(); place != nil && tasks > 0; place = place.Next() {
 		if w := place.Value.(*waiter); w.queue == "" {
 			w.queue = queue

@@ -67,6 +67,7 @@ func CheckURL(target string) error {
 			return errors.New("the port of url must be 1 to 65535")
 		}
 	}
+
 	return nil
 }
 
@@ -83,6 +84,7 @@ func NewClient(dial Dialer) *Client {
 		MaxIdleConnsPerHost: 128, IdleConnTimeout: time.Minute,
 		HTTP2: &http.HTTP2Config{SendPingTimeout: timeout}, // otherwise retries would reuse a dead connection
 	}
+
 	if dial == nil {
 		t.DialContext = (&net.Dialer{Timeout: timeout}).DialContext
 		t.Proxy = http.ProxyFromEnvironment
@@ -158,17 +160,21 @@ func (c *Client) Exchange(ctx context.Context, target string, header http.Header
 func (c *Client) exchange(ctx context.Context, target string, header http.Header, body []byte, bodyWait time.Duration) (Response, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errTimeout)
 	defer cancel()
+
 	q, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
 	if err != nil {
 		return Response{}, errors.New("the URL is not valid")
 	}
+
 	q.Header = header
 	r, err := c.transport.RoundTrip(q)
 	if err != nil {
 		return Response{}, err
 	}
 	defer r.Body.Close()
+
 	answer := Response{Status: r.StatusCode, Header: r.Header}
+
 	// Reading the body lets the connection be reused. After status 101, the body is the connection, which ignores ctx.
 	if r.StatusCode != http.StatusSwitchingProtocols && r.ContentLength != 0 {
 		defer time.AfterFunc(bodyWait, cancel).Stop()

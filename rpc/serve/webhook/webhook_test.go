@@ -29,9 +29,11 @@ func TestARedirectIsAFailure(t *testing.T) {
 		}
 		http.Redirect(w, r, "/elsewhere", http.StatusTemporaryRedirect)
 	}))
+
 	defer server.Close()
 	c := NewClient(nil)
 	defer c.Close()
+
 	if err := c.Send(t.Context(), server.URL, []byte("key"), "id", nil); err == nil || !strings.Contains(err.Error(), "status 307") {
 		t.Errorf("got %v, want an error with status 307", err)
 	}
@@ -46,12 +48,15 @@ func TestAStalledResponseDoesNotBlockTheSender(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			near, far := net.Pipe()
 			defer far.Close()
+
 			go func() {
 				_, _ = http.ReadRequest(bufio.NewReader(far))
 				_, _ = io.WriteString(far, "HTTP/1.1 "+response+"\r\n\r\n")
 			}()
+
 			c := NewClient(func(context.Context, string, string) (net.Conn, error) { return near, nil })
 			defer c.Close()
+
 			start := time.Now()
 			err := c.Post(t.Context(), "http://a", http.Header{}, nil)
 			if took := time.Since(start); (err == nil) != accepted || took > time.Second {

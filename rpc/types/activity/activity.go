@@ -60,17 +60,21 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	if s.store, err = store.Open(env); err != nil {
 		return nil, err
 	}
+
 	if s.projects, err = project.Open(env, s.store.Blobs.HasBucket()); err != nil {
 		s.store.Close()
 		return nil, err
 	}
+
 	if s.tickets, err = ticket.Keep(env, keySettings); err != nil {
 		s.projects.Close()
 		s.store.Close()
 		return nil, err
 	}
+
 	s.collector, s.asker = collect.New(env, s.projects, s.store), query.New(env, s.store)
 	s.downloads = blobs.NewDownloads(s.store.Blobs, env.Memory)
+
 	duties := leader.Start(env, s.projects, s.store)
 	return &serve.Service{
 		Ops: s.ops(), Metrics: append(slices.Concat(s.collector.Metrics(), duties.Metrics()), s.store.Blobs.Metrics()),

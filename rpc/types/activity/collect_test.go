@@ -19,14 +19,18 @@ func TestABatchWhoseAnswerWasLostCountsOnce(t *testing.T) {
 		for i := range 100 {
 			events = append(events, n.event("Viewed", fmt.Sprint("u", i), ago(time.Second)))
 		}
+
 		for _, shard := range n.Shards {
 			shard.FailNext(servetest.Answered)
 		}
+
 		n.post("batch", batchOf(events...)).is(http.StatusServiceUnavailable, "Retry-After", "1")
 		n.pass(time.Second)
+
 		for _, shard := range n.Shards {
 			shard.FailNext(servetest.None)
 		}
+
 		n.send(events...)
 		n.openAndSealed(func() { n.expectTotals(100, 100) })
 	})
@@ -53,6 +57,7 @@ func TestAMessageThatIsRepeatedForDaysCountsOnce(t *testing.T) {
 			n.post("batch", body).is(http.StatusOK)
 			time.Sleep(time.Minute)
 		}
+
 		n.pass(7 * oneDay)
 		n.post("batch", body).is(http.StatusOK)
 		n.expectTotals(1, 1)
@@ -124,6 +129,7 @@ func TestPlaceholdersAreNoUserIDs(t *testing.T) {
 		for i := range 1000 {
 			events = append(events, fmt.Sprintf(`{"type":"identify","anonymousId":"d%d","userId":%s}`, i, placeholders[i%len(placeholders)]))
 		}
+
 		n.send(events...)
 		n.openAndSealed(func() { n.expectTotals(1000, 1000) })
 	})
@@ -164,10 +170,12 @@ func TestAShardWithoutAMajorityRefusesWith503AndLosesNothing(t *testing.T) {
 		for i := range 40 {
 			events = append(events, n.event("A", fmt.Sprint("u", i), ago(0)))
 		}
+
 		n.Shards[2].Silent.Store(true)
 		for began := time.Now(); time.Since(began) < 10*time.Second; {
 			n.post("batch", batchOf(events...)).is(http.StatusServiceUnavailable, "Retry-After", "1")
 		}
+
 		n.Shards[2].Silent.Store(false)
 		n.pass(5 * time.Second)
 		n.send(events...)
@@ -240,10 +248,12 @@ func TestDroppedPropertiesAreNeverStored(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("PUT", "", `{"drop_properties":["email"]}`).has("warnings.#", "1")
 		n.call("PUT", "", `{"retention_days":0}`).has("drop_properties", `["email"]`, "write_key", n.key)
+
 		n.send(
 			n.event("A", "ann", ago(2), `"email":"x"`, `"note":"email"`, `"to":[{"e\u006dail":{"a":1},"b":2}]`),
 			`{"type":"identify","userId":"ann","context":{"traits":{"email":"x","plan":"pro"}}}`,
 		)
+
 		n.call("GET", "/people/ann", "").has("events.#.properties", `[{"note":"email","to":[{"b":2}]},{"plan":"pro"}]`)
 		n.call("PUT", "", `{"drop_properties":[]}`).has("drop_properties", "[]", "retention_days", "0")
 		n.call("PUT", "", `{"partitions":5}`).says(http.StatusConflict, "cannot change")

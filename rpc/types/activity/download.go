@@ -88,6 +88,7 @@ func (s *service) urlOf(ctx context.Context, p *project.Project, f exported) str
 			base = "https://" + hosts[0]
 		}
 	}
+
 	details := []string{strconv.Itoa(f.partition), fmt.Sprint(f.Bytes), fmt.Sprint(f.applied)}
 	signed := s.sign(p, ticket.Ticket{Area: Area, Action: downloadAction, Name: string(f.Blob), Details: details, Expires: time.Now().Add(urlLifetime)})
 	return base + "/api/v1/activity/" + url.PathEscape(p.Settings.Project) + "/files/" + signed + "/" + f.name
@@ -103,10 +104,12 @@ func (s *service) download(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	t, err := s.verify(p, r.PathValue("ticket"))
 	if err != nil {
 		return errURL
 	}
+
 	// urlOf has written the details.
 	partition, _ := strconv.Atoi(t.Details[0])
 	size, _ := strconv.ParseInt(t.Details[1], 10, 64)
@@ -114,11 +117,13 @@ func (s *service) download(w http.ResponseWriter, r *http.Request) error {
 	if err := serve.Trust(ctx, &access.Principal{Name: "export:" + string(p.ID()), Public: true}); err != nil {
 		return err
 	}
+
 	blob := []byte(t.Name)
 	listed, err := store.Do[state.Listed](ctx, s.store, machine.OpFiles, &state.List{Partition: p.Partitions[partition], Only: [][]byte{blob}})
 	if err != nil {
 		return err
 	}
+
 	// A file that was only merged stays readable for a while. One that may have a deleted person must not.
 	if len(listed.Files) == 0 && listed.Partition.Applied != applied {
 		return errReplaced

@@ -25,6 +25,7 @@ func (s *service) erase(ctx context.Context, p *project.Project, q *pb.EraseActi
 	if err := query.CheckID(q.Id); err != nil {
 		return nil, err
 	}
+
 	alias := ""
 	switch cmp.Or(q.Mode, pb.Erase) {
 	case pb.Erase:
@@ -33,10 +34,12 @@ func (s *service) erase(ctx context.Context, p *project.Project, q *pb.EraseActi
 	default:
 		return nil, serve.Invalidf("mode %.64q: use erase or anonymize", q.Mode)
 	}
+
 	caller, err := serve.CallerOf(ctx, s.env.Node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	d := &deletion{service: s, caller: caller, project: p, pending: make([]uint32, len(p.Partitions))}
 	inEffect, err := d.everywhere(ctx, q.Id, alias)
 	if err == nil && alias == "" && inEffect != "" { // the person was anonymized before
@@ -66,6 +69,7 @@ func (d *deletion) everywhere(ctx context.Context, id, alias string) (inEffect s
 	if alias != "" {
 		alias = inEffect
 	}
+
 	err = store.EachPartition(ctx, d.project, func(ctx context.Context, i int, _ []byte) (err error) {
 		if i > 0 {
 			_, err = d.forget(ctx, i, id, alias)
@@ -75,6 +79,7 @@ func (d *deletion) everywhere(ctx context.Context, id, alias string) (inEffect s
 	if err != nil {
 		return "", fmt.Errorf("%w: only some partitions have the deletion, so repeat it: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
+
 	return inEffect, nil
 }
 
@@ -86,17 +91,20 @@ func (d *deletion) forget(ctx context.Context, i int, id, alias string) (inEffec
 	if d.project.PartitionOf(id) == i {
 		q.AnonymousHash = asDevice[:]
 	}
+
 	const maxRounds = 2
 	for step := i; ; step += len(d.pending) {
 		shard, err := serve.ShardAt(d.env.Node, pages.SlotOf(q.Partition))
 		if err != nil {
 			return "", err
 		}
+
 		own := d.caller.Part(d.env.Node, step*maxRounds+d.rounds)
 		out, err := own.Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpForget, q))
 		if err != nil {
 			return "", err
 		}
+
 		done, err := calls.Decode[state.Forgotten](serve.Only(out))
 		if d.pending[i] = pendingIn(done.GetPartition()); err != nil || !done.More {
 			return done.GetAlias(), err
@@ -123,6 +131,7 @@ func (s *service) rejected(ctx context.Context, p *project.Project, _ *pb.Activi
 	if err != nil {
 		return nil, err
 	}
+
 	slices.SortFunc(listed.Rejections, func(a, b *state.Rejection) int { return cmp.Compare(b.Number, a.Number) })
 	r := &pb.ActivityRejections{}
 	for _, one := range listed.Rejections {

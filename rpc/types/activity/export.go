@@ -49,11 +49,13 @@ func (s *service) export(ctx context.Context, p *project.Project, q *pb.Activity
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
 	ctx, end, err := s.wait(ctx, exportWait)
 	if err != nil {
 		return nil, err
 	}
 	defer end()
+
 	lists := make([]*state.Listed, len(p.Partitions))
 	deadline := time.Now().Add(exportWait)
 	err = store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) (err error) {
@@ -63,17 +65,21 @@ func (s *service) export(ctx context.Context, p *project.Project, q *pb.Activity
 	if err != nil {
 		return nil, err
 	}
+
 	files := eventFiles(lists, wanted)
 	if len(files) > maxExported {
 		return nil, serve.Invalidf("the range has %d files, and an export lists at most %d: export shorter ranges with from and to", len(files), maxExported)
 	}
+
 	identities, err := s.identities(ctx, p, lists[0].Partition.Applied)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := s.ensureKey(ctx); err != nil {
 		return nil, err
 	}
+
 	r := &pb.ActivityExport{}
 	for _, f := range slices.Concat(identities, files) {
 		object, err := s.store.Blobs.ObjectURL(ctx, f.Blob)
@@ -94,7 +100,9 @@ func (s *service) flush(ctx context.Context, p *project.Project, partition []byt
 		if err != nil {
 			return nil, err
 		}
+
 		isComplete := isFlushed || (listed.Partition.Sealed >= listed.End && pendingIn(listed.Partition) == 0)
+
 		// A leader that lacks the latest settings flushes without the retention.
 		if isComplete && !slices.ContainsFunc(listed.Files, hasExpired) {
 			return listed, nil
@@ -110,6 +118,7 @@ func (s *service) awaitFlush(ctx context.Context, partition []byte, deadline tim
 	if err != nil {
 		return err
 	}
+
 	for pause := 5 * time.Millisecond; time.Now().Before(deadline) && sleep.For(ctx, pause) == nil; pause = min(2*pause, pollEvery) {
 		status, err := s.store.Status(ctx, partition)
 		if err != nil || status.Partition.FlushesDone >= asked.FlushesWanted {
@@ -133,6 +142,7 @@ func eventFiles(lists []*state.Listed, wanted query.Range) (files []exported) {
 			}
 		}
 	}
+
 	slices.SortFunc(files, func(a, b exported) int { return cmp.Compare(a.name, b.name) })
 	return files
 }
@@ -142,43 +152,51 @@ func (s *service) identities(ctx context.Context, p *project.Project, applied ui
 	var rows []columnar.Identity
 	size := 0
 	reserved := 0
+
 	write := func() error {
 		data, err := s.store.Writer.Identities(rows)
 		if err != nil {
 			return err
 		}
+
 		f := exported{File: &state.File{Bytes: uint32(len(data))}, name: "identities.parquet", applied: applied}
 		if len(files) > 0 {
 			f.name = fmt.Sprintf("identities-%d.parquet", len(files)+1)
 		}
+
 		f.Blob, err = s.store.Blobs.Put(ctx, pages.SlotOf(p.Partitions[0]), data, "")
 		files = append(files, f)
 		rows = rows[:0]
 		size = 0
 		return err
 	}
+
 	add := func(page *state.Listed) error {
 		const rowCost = 40
 		for _, l := range page.Links {
 			rows = append(rows, columnar.Identity{AnonymousID: l.AnonymousId, UserID: l.UserId, Time: l.Time})
 			size += rowCost + len(l.AnonymousId) + len(l.UserId)
 		}
+
 		if size > reserved {
 			if err := budget.From(ctx).Reserve(ctx, int64(size-reserved)); err != nil {
 				return err
 			}
 			reserved = size
 		}
+
 		if size >= identityBytes {
 			return write()
 		}
 		return nil
 	}
+
 	for _, partition := range p.Partitions {
 		if err := s.store.Each(ctx, machine.OpLinks, partition, nil, add); err != nil {
 			return nil, err
 		}
 	}
+
 	if len(rows) > 0 || len(files) == 0 {
 		err := write()
 		return files, err
@@ -191,16 +209,19 @@ func (s *service) dropFile(ctx context.Context, p *project.Project, q *pb.Activi
 	if err != nil || len(blob) != blobs.IDSize {
 		return nil, serve.Invalidf("file must be a name from an export, or the 32 hexadecimal digits of a blob")
 	}
+
 	errNoFile := serve.Errorf(serve.NotFound, "the project has no such file")
 	i := slices.IndexFunc(p.Partitions, func(partition []byte) bool { return pages.SlotOf(partition) == blobs.SlotOf(blob) })
 	if i < 0 {
 		return nil, errNoFile
 	}
+
 	for {
 		listed, err := store.Do[state.Listed](ctx, s.store, machine.OpFiles, &state.List{Partition: p.Partitions[i], Only: [][]byte{blob}})
 		if err != nil || len(listed.Files) == 0 {
 			return nil, cmp.Or(err, errNoFile)
 		}
+
 		drop := &state.Replace{Partition: p.Partitions[i], Version: listed.Partition.Version, Drop: [][]byte{blob}}
 		done, err := store.Do[state.Replaced](ctx, s.store, machine.OpReplace, drop)
 		if f := listed.Files[0]; err != nil || done.Accepted {

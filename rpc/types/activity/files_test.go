@@ -61,6 +61,7 @@ func TestAUserWithVeryManyDevicesIsErasedOnAllOfThem(t *testing.T) {
 		for i := range 4400 {
 			events = append(events, n.event("/", fmt.Sprint("/d", i), ago(0)), n.event("identify", fmt.Sprint("kiosk/d", i), ago(0)))
 		}
+
 		n.send(events...)
 		n.call("GET", "/people/kiosk", "").has("events.#", "1000", "anonymous_ids.#", "1000")
 		n.call("DELETE", "/people/kiosk", "").is(http.StatusOK)
@@ -108,10 +109,12 @@ func TestErasingAnAnonymizedPersonByEitherIDRemovesThemEverywhere(t *testing.T) 
 				n.send(n.event("/", "/d", ago(time.Minute)), n.event("identify", "ann/d", ago(0)), n.event("Paid", "ann", ago(0)))
 				n.call("DELETE", "/people/ann?mode=anonymize", "").is(http.StatusOK)
 				n.pass(wait)
+
 				id := "ann"
 				if byAlias {
 					id = n.ask("trend", `"group_by":"user_id"`).get("rows.0.group")
 				}
+
 				n.call("DELETE", "/people/"+id, "").is(http.StatusOK)
 				n.expectTotals(0, 0)
 				n.call("GET", "/stream", "").has("events", "[]")
@@ -139,6 +142,7 @@ func TestARetryFromADeviceWhoseClockIsAheadStaysErased(t *testing.T) {
 		body := fmt.Sprintf(`{"batch":[%s],"sentAt":%q}`, n.event("Paid", "ann", ago(-2*time.Minute)), ago(-2*time.Minute))
 		n.post("batch", body).is(http.StatusOK)
 		n.call("DELETE", "/people/ann", "").is(http.StatusOK)
+
 		for range 3 {
 			n.pass(3 * time.Minute)
 			n.post("batch", body).is(http.StatusOK)
@@ -152,6 +156,7 @@ func TestADamagedFileDelaysNoOtherAndCanBeGivenUp(t *testing.T) {
 		for hours := range time.Duration(3) {
 			n.send(n.event("A", "ann", ago(hours*time.Hour)))
 		}
+
 		export := n.call("POST", "/export", "{}")
 		_, err := n.objects.DeleteObject("bytes", strings.TrimPrefix(export.get("files.2.bucket_url"), "s3://bytes/"))
 		n.must(err)
@@ -187,15 +192,18 @@ func TestTheLeaderSealsEachHourAndMergesAndExpiresEachDay(t *testing.T) {
 			n.send(n.event("A", "ann", ago(0)))
 			n.pass(time.Hour + time.Minute)
 		}
+
 		before := n.call("POST", "/export", "{}").has("files.#", "4")
 		n.pass(oneDay - 3*time.Hour)
 		if events, files := n.exported(); len(events) != 3 || files != 1 {
 			t.Errorf("got %d events in %d files, want 3 in one", len(events), files)
 		}
+
 		n.fetch(before.get("files.1.url")).is(http.StatusForbidden)
 		n.pass(oneDay)
 		n.expectTotals(2, 1)
 		n.expectExported("m2", "m3")
+
 		n.pass(3 * oneDay)
 		if rows := n.rows(); len(rows) != 2 {
 			t.Errorf("got the rows %q, want only the partition and the head of its pages", rows)
@@ -209,18 +217,22 @@ func TestWrongClocksMakeFewFiles(t *testing.T) {
 		for i := range 200 {
 			events = append(events, n.event("A", "ann", fmt.Sprint(2100+i, "-01-01T00:00:00Z")), n.event("A", "ann", ago(time.Duration(40*24+i)*time.Hour)))
 		}
+
 		n.send(events...)
 		if got, files := n.exported(); len(got) != 400 || files != 2 {
 			t.Errorf("got %d events in %d files, want 400 in 2", len(got), files)
 		}
+
 		events = nil
 		for i := range 700 {
 			events = append(events, n.event("A", "ann", ago(time.Duration(i)*time.Hour)), n.event("A", "ann", ago(time.Duration(-i*10)*oneDay)))
 		}
+
 		n.send(events...)
 		if _, files := n.exported(); files > 60 {
 			t.Errorf("got %d files for events of 700 hours and 230 months, want at most 60", files)
 		}
+
 		n.call("PUT", "", `{"retention_days":1}`).is(http.StatusOK)
 		n.call("GET", "/stream", "").has(`events.#(time<"2026-12-31")#`, "[]")
 	})
@@ -236,13 +248,16 @@ func TestAFullPartitionIsSealedAtOnceAndWaitsForAFailingBucket(t *testing.T) {
 			}
 			n.send(events...)
 		}
+
 		n.pass(time.Second)
 		n.expectTotals(1200, 1)
 		n.bucketFails.Store(false)
+
 		n.pass(11 * time.Minute)
 		if left := n.call("GET", "/stream", "").get("events.0.message_id"); len(left) != len("m1100") {
 			t.Errorf("the stream begins with %s, want an event after the first 32 MiB", left)
 		}
+
 		n.expectTotals(1200, 1)
 		export := n.call("POST", "/export", "{}").has("files.#", "3")
 		if got := export.get("files.1.bucket_url"); !strings.HasPrefix(got, "s3://bytes/prefix/activity/") {
@@ -255,10 +270,12 @@ func TestTheURLsOfAnExportSupportRangesAndCannotBeChanged(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send(n.event("A", "ann", ago(0)), n.event("A", "ann", ago(oneDay)))
 		export := n.call("POST", "/export", fmt.Sprintf(`{"from":%q}`, ago(time.Hour))).has("files.#.events", "[0,1]", "files.0.name", "identities.parquet")
+
 		link := export.get("files.1.url")
 		if got := n.fetch(link, "Range", "bytes=-4").is(http.StatusPartialContent).Body.String(); got != "PAR1" {
 			t.Errorf("got the end %q, want PAR1", got)
 		}
+
 		n.do(n.Server.Routes, "HEAD", link, "").is(http.StatusOK, "Content-Length", export.get("files.1.bytes"))
 		n.do(n.Server.HTTP, "PUT", "/api/v1/activity/other", "{}").is(http.StatusOK)
 		n.fetch(strings.Replace(link, "/p/", "/other/", 1)).is(http.StatusForbidden)

@@ -55,6 +55,7 @@ func run(t *testing.T, inBucket bool, test func(n *node)) {
 		t.Setenv("AWS_ACCESS_KEY_ID", "id")
 		t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
 	}
+
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(time.Until(at("2027-01-01T12:00:00Z")))
 		n, flags, bucket := &node{t: t}, blobs.Defaults(), memnet.Listen(1<<20)
@@ -62,6 +63,7 @@ func run(t *testing.T, inBucket bool, test func(n *node)) {
 			flags.Bucket = "s3://bytes/prefix?region=here&endpoint=http://bucket.example:9000"
 			defer n.serveBucket(bucket)()
 		}
+
 		typ := Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
 			env.Node = lagging{env.Node, &n.isBehind}
@@ -69,8 +71,10 @@ func run(t *testing.T, inBucket bool, test func(n *node)) {
 			env.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) { return bucket.DialContext(ctx) }
 			return open(env)
 		}
+
 		n.Cluster = servetest.New(t, nil, typ)
 		defer n.Close()
+
 		n.key = n.call("PUT", "", `{}`).get("write_key")
 		test(n)
 		n.rows()
@@ -99,6 +103,7 @@ func (l lagging) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]f
 func (n *node) serveBucket(l net.Listener) (stop func()) {
 	n.objects = s3mem.New()
 	n.must(n.objects.CreateBucket("bytes"))
+
 	s3 := gofakes3.New(n.objects).Server()
 	server := &http.Server{ReadHeaderTimeout: time.Minute, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if n.bucketFails.Load() {
@@ -107,6 +112,7 @@ func (n *node) serveBucket(l net.Listener) (stop func()) {
 		}
 		s3.ServeHTTP(w, r)
 	})}
+
 	go func() { _ = server.Serve(l) }()
 	return func() { _ = server.Close() }
 }
@@ -143,17 +149,21 @@ func (n *node) pass(d time.Duration) {
 func (n *node) rows() (all []string) {
 	n.t.Helper()
 	synctest.Wait()
+
 	for _, shard := range n.Shards {
 		view, _ := shard.View()
 		n.must(Type.State.Check(view, servetest.Now()))
 		it, err := fsm.NewView(view, Type.State.ID).Iter(nil, nil)
 		n.must(err)
+
 		for it.Next() {
 			all = append(all, string(it.Key())+string(it.Value()))
 		}
+
 		n.must(it.Close())
 		n.must(view.Close())
 	}
+
 	return all
 }
 
@@ -170,6 +180,7 @@ func (n *node) do(handler http.Handler, method, target, body string, header ...s
 	for pair := range slices.Chunk(header, 2) {
 		q.Header.Set(pair[0], pair[1])
 	}
+
 	w := httptest.NewRecorder()
 	handler.ServeHTTP(w, q)
 	return answer{w, n.t, fmt.Sprintf("%s %s %.200s", method, target, body)}
@@ -199,12 +210,14 @@ func (n *node) event(name, sender, timestamp string, properties ...string) strin
 	n.sent++
 	user, device, _ := strings.Cut(sender, "/")
 	e := map[string]any{"type": "track", "event": name, "userId": user, "anonymousId": device, "timestamp": timestamp, "messageId": fmt.Sprint("m", n.sent)}
+
 	switch {
 	case name == "identify":
 		e["type"] = name
 	case strings.HasPrefix(name, "/"):
 		e["type"], properties = "page", append(properties, fmt.Sprintf(`"path":%q`, name))
 	}
+
 	e["properties"] = json.RawMessage("{" + strings.Join(properties, ",") + "}")
 	text, err := json.Marshal(e)
 	n.must(err)
@@ -245,8 +258,10 @@ func (n *node) exported() (events []event.Event, files int) {
 		data := n.fetch(f.Get("url").Str).is(http.StatusOK).Body.Bytes()
 		file, err := columnar.Open(bytes.NewReader(data), int64(len(data)))
 		n.must(err)
+
 		table, err := file.Read(event.All)
 		n.must(err)
+
 		for e := range table.All() {
 			events = append(events, *e)
 		}
@@ -262,6 +277,7 @@ func (n *node) expectExported(messageIDs ...string) {
 	for _, e := range events {
 		got = append(got, e.MessageID)
 	}
+
 	if slices.Sort(got); !slices.Equal(got, messageIDs) {
 		n.t.Errorf("the files have %q, want %q", got, messageIDs)
 	}
@@ -273,6 +289,7 @@ func (a answer) is(status int, header ...string) answer {
 	if a.Code != status {
 		a.t.Fatalf("%s: got status %d, want %d: %.300s", a.what, a.Code, status, a.Body)
 	}
+
 	for pair := range slices.Chunk(header, 2) {
 		if got := a.Header().Get(pair[0]); got != pair[1] {
 			a.t.Errorf("%s: got %s %q, want %q", a.what, pair[0], got, pair[1])

@@ -20,6 +20,7 @@ func TestTheAccessLogGivesTheSameAnswersInAnyOrder(t *testing.T) {
 	if err != nil {
 		testenv.Missing(t, "access.log in HOLDFAST_TESTDATA")
 	}
+
 	for name, reorder := range map[string]func([]string){
 		"in order": func([]string) {},
 		"reversed": slices.Reverse[[]string],
@@ -30,6 +31,7 @@ func TestTheAccessLogGivesTheSameAnswersInAnyOrder(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			lines := strings.Split(strings.TrimSpace(string(log)), "\n")
 			reorder(lines)
+
 			withNode(t, func(n *node) {
 				n.call("PUT", "", `{"retention_days":0}`).is(http.StatusOK)
 				for _, before := range []int{0, 2500, 5000, 7500, 2500} {
@@ -39,9 +41,11 @@ func TestTheAccessLogGivesTheSameAnswersInAnyOrder(t *testing.T) {
 						n.call("POST", "/export", "{}").is(http.StatusOK)
 					}
 				}
+
 				on := func(op, path string) string {
 					return fmt.Sprintf(`{"filters":[{"field":"path","op":%q,"value":%q}]}`, op, path)
 				}
+
 				const funnel = `"include_bots":true,"window_seconds":86400,"steps":[%s]`
 				n.ask("trend", `"include_bots":true`).has("rows.0.events", "10000", "rows.0.people", "1862", "rows.0.sessions", "3224")
 				n.ask("funnel", fmt.Sprintf(funnel, on("eq", "/projects/xdotool/")+","+on("eq", "/projects/xdotool/xdotool.xhtml"))).has("rows.0.people", "[191,35]")
@@ -69,9 +73,11 @@ func TestAnonymousEventsBelongToTheFirstUserInAnyOrderOfArrival(t *testing.T) {
 				n.event("/a", "/d", ago(9*time.Minute)), n.event("/b", "/d", ago(8*time.Minute)), n.event("/c", "/d", ago(7*time.Minute)),
 				n.event("identify", "U1/d", ago(6*time.Minute)), n.event("identify", "U2/d", ago(5*time.Minute)), n.event("/d", "U2/d", ago(4*time.Minute)),
 			}
+
 			for _, i := range rand.New(rand.NewPCG(seed, 0)).Perm(len(events)) {
 				n.send(events[i])
 			}
+
 			n.openAndSealed(func() {
 				n.call("GET", "/people/U1", "").has("events.#.path", `["/a","/b","/c",""]`, "anonymous_ids", `["d"]`)
 				n.call("GET", "/people/d", "").has("id", "U1", "events.#", "4")
@@ -86,10 +92,12 @@ func TestOnlyAPauseEndsASession(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send(n.event("/", "/d", "2026-01-31T23:50:00Z"), n.event("/", "/d", "2026-02-01T00:10:00Z"))
 		n.openAndSealed(func() { n.ask("trend", "").has("rows.0.people", "1", "rows.0.sessions", "1") })
+
 		// An event that the trend does not count bridges the first pause.
 		n.send(n.event("Other", "/d", "2026-02-01T00:40:00Z"), n.event("/", "/d", "2026-02-01T01:10:00Z"), n.event("/", "/d", "2026-02-01T01:40:00.001Z"))
 		n.ask("trend", `"event":"page"`).has("rows.0.sessions", "2")
 		n.call("GET", "/people/d", "").has("events.#.session", "[1,1,1,1,2]")
+
 		token := n.call("GET", "/people/d?page_size=3", "").get("next_page_token")
 		n.send(n.event("/", "/d", "2026-01-31T23:45:00Z"))
 		n.call("GET", "/people/d?page_token="+token, "").has("events.#.session", "[1,2]", "next_page_token", "")
@@ -101,6 +109,7 @@ func TestIntervalsFollowTheClocksOfTheZone(t *testing.T) {
 		for _, timestamp := range []string{"2026-09-06T12:00:00Z", "2026-10-24T22:00:00Z", "2026-10-25T00:30:00Z", "2026-10-25T01:30:00Z", "2026-10-25T22:59:59Z"} {
 			n.send(n.event("A", "ann", timestamp))
 		}
+
 		const october = `"from":"2026-10-24T22:00:00Z","to":"2026-10-25T22:59:59Z",`
 		n.ask("trend", `"interval":"day","zone":"Europe/Berlin"`).has("rows.#.time", `["2026-09-05T22:00:00Z","2026-10-24T22:00:00Z"]`, "rows.#.events", "[1,4]")
 		n.ask("trend", october+`"interval":"hour","zone":"Europe/Berlin"`).has("rows.#.events", "[1,1,1]")
@@ -116,6 +125,7 @@ func TestFiltersGroupsAndSums(t *testing.T) {
 			n.event("Paid", "bob", ago(2*time.Second), `"total":"10"`, `"plan":"free"`, `"id":9007199254740992`),
 			n.event("Paid", "bob", ago(time.Second), `"total":100`, `"plan":null`, `"gift":true`),
 		)
+
 		n.openAndSealed(func() {
 			for filter, want := range map[string]string{
 				`"properties.total","op":"gt","value":9.5`: "2", `"properties.total","op":"lt","value":"10"`: "1", `"properties.total","value":100.0`: "1",
@@ -125,6 +135,7 @@ func TestFiltersGroupsAndSums(t *testing.T) {
 			} {
 				n.ask("trend", `"filters":[{"field":`+filter+`}]`).has("rows.0.events", want)
 			}
+
 			n.ask("trend", `"group_by":"properties.plan","sum":"total"`).has("rows.#.group", `["","free","pro"]`, "rows.#.sum", "[100,10,9.5]")
 			n.ask("schema", "").has(`rows.#(property=="total").types`, `["number","string"]`, `rows.#(property=="cart").last_seen`, "2027-01-01T11:59:57Z")
 		})
@@ -141,6 +152,7 @@ func TestQuestionsThatCannotWorkAreRefused(t *testing.T) {
 		} {
 			n.ask(c[0], c[1]).says(http.StatusBadRequest, c[2])
 		}
+
 		n.send(slices.Repeat([]string{`{"type":"page","userId":"ann"}`}, 20_001)...)
 		n.ask("trend", `"group_by":"message_id"`).says(http.StatusBadRequest, "activity export")
 	})
@@ -153,11 +165,13 @@ func TestPathsFollowTheFirstStartOfEachSession(t *testing.T) {
 				n.send(n.event(name, who, ago(minutesAgo*time.Minute-time.Duration(i)*time.Second)))
 			}
 		}
+
 		walk("ann", 200, "/", "/pricing", "identify", "Signed Up", "/app")
 		walk("ann", 100, "/pricing", "Signed Up", "/app")
 		walk("bob", 200, "/pricing", "Signed Up", "/app", "/pricing")
 		walk("cat", 200, "/pricing")
 		walk("cat", 100, "Signed Up")
+
 		n.openAndSealed(func() {
 			n.ask("paths", `"start":{"filters":[{"field":"path","value":"/pricing"}]},"depth":2`).
 				has("rows.#.path", `[["/pricing","Signed Up","/app"],["/pricing"]]`, "rows.#.people", "[2,1]")
@@ -170,6 +184,7 @@ func TestAnExperimentCountsGoalsAfterThePersonsFirstView(t *testing.T) {
 		view := func(who, variant string, minutesAgo time.Duration) string {
 			return n.event("Experiment Viewed", who, ago(minutesAgo*time.Minute), `"experiment_id":"x"`, fmt.Sprintf(`"variation_name":%q`, variant))
 		}
+
 		var events []string
 		for i := range 200 {
 			who := fmt.Sprint("u", i)
@@ -180,12 +195,15 @@ func TestAnExperimentCountsGoalsAfterThePersonsFirstView(t *testing.T) {
 				events = append(events, n.event("Paid", who, ago(time.Minute)))
 			}
 		}
+
 		n.send(append(events, view("u0", "new", 20))...)
 		const question = `"experiment_id":"x","control":"old","goal":{"event":"Paid"}`
+
 		a := n.ask("experiment", question).has("variants.#.people", "[100,100]", "variants.#.rate", "[0.4,0.2]", "variants.#.verdict", `["higher",""]`, "crossovers", "1")
 		if p := a.get("variants.0.p_value"); !strings.HasPrefix(p, "0.002028") {
 			t.Errorf("got the p-value %s, want 0.002028", p)
 		}
+
 		n.ask("experiment", question+`,"weights":{"old":9,"new":1}`).has("variants.0.verdict", "sample_ratio_mismatch")
 	})
 }

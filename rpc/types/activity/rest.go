@@ -21,6 +21,7 @@ func (restForm) Decoder(request proto.Message) func([]byte) error {
 	if !isProject {
 		return nil
 	}
+
 	return func(body []byte) error {
 		if len(bytes.TrimSpace(body)) == 0 {
 			return nil
@@ -28,6 +29,7 @@ func (restForm) Decoder(request proto.Message) func([]byte) error {
 		if err := protojson.Unmarshal(body, q); err != nil {
 			return jsonerror.Explain(err, body, q)
 		}
+
 		isGiven := gjson.GetBytes(body, "drop_properties").Exists() || gjson.GetBytes(body, "dropProperties").Exists()
 		q.DropNoProperties = q.DropNoProperties || (isGiven && len(q.DropProperties) == 0)
 		return nil

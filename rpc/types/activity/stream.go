@@ -60,15 +60,18 @@ func decodeCursor(p *project.Project, cursor string) ([]position, error) {
 	if err != nil || len(raw) <= pages.OwnerSize {
 		return nil, errCursor
 	}
+
 	rest, isOwn := bytes.CutPrefix(raw, p.ID())
 	if !isOwn {
 		return nil, errCursorGone
 	}
+
 	at := make([]position, len(p.Partitions))
 	d := wire.NewDecoder(rest)
 	for i := range at {
 		at[i] = position{d.Uvarint(), d.Uvarint()}
 	}
+
 	if d.End("cursor") != nil {
 		return nil, errCursor
 	}
@@ -80,12 +83,14 @@ func (s *service) begin(ctx context.Context, p *project.Project, cursor string) 
 	if cursor != "" && cursor != pb.CursorNow && cursor != pb.CursorRecent {
 		return decodeCursor(p, cursor)
 	}
+
 	at := make([]position, len(p.Partitions))
 	return at, store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) error {
 		found, err := s.store.ReadPages(ctx, partition, 0, 0)
 		first := found.GetHead().GetFirst()
 		end := found.GetHead().GetNext()
 		at[i] = position{found.GetHead().GetEra(), first}
+
 		switch cursor {
 		case pb.CursorNow:
 			at[i].next = end
@@ -102,6 +107,7 @@ func (s *service) wait(ctx context.Context, d time.Duration) (_ context.Context,
 	if !ok {
 		return nil, nil, errWaiting
 	}
+
 	ctx, endPoll := serve.LongPoll(ctx, d)
 	ctx, stop := serve.UntilClosed(ctx, s.env.Draining)
 	return ctx, func() {
@@ -117,20 +123,24 @@ func (s *service) stream(ctx context.Context, p *project.Project, q *pb.Activity
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
 	at, err := s.begin(ctx, p, q.Cursor)
 	if err != nil {
 		return nil, err
 	}
+
 	deadline := time.Now().Add(wait)
 	r, err := s.next(ctx, p, at)
 	if err != nil || len(r.Events) > 0 || wait == 0 {
 		return r, err
 	}
+
 	ctx, end, err := s.wait(ctx, wait)
 	if err != nil {
 		return nil, err
 	}
 	defer end()
+
 	pause := max(pollEvery, time.Duration(len(at))*5*time.Millisecond)
 	for len(r.Events) == 0 && time.Until(deadline) > 0 && sleep.For(ctx, min(pause, time.Until(deadline))) == nil {
 		if r, err = s.next(ctx, p, at); err != nil {
@@ -159,31 +169,38 @@ func (s *service) next(ctx context.Context, p *project.Project, at []position) (
 		if err != nil {
 			return err
 		}
+
 		head := found.Head
 		if (at[i].era != 0 && at[i].era != head.GetEra()) || at[i].next < head.GetFirst() {
 			return errCursorGone
 		}
+
 		at[i].era, sources[i] = head.GetEra(), source{pages: found.Pages, end: head.GetNext()}
 		return nil
 	})
 	if err == nil {
 		err = s.merge(ctx, sources, at)
 	}
+
 	if err == nil {
 		err = store.EachPartition(ctx, p, func(ctx context.Context, i int, partition []byte) error {
 			return s.applyDeletions(ctx, p, partition, &sources[i])
 		})
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	var events []event.Event
 	for i := range sources {
 		events = append(events, sources[i].taken...)
 	}
+
 	slices.SortStableFunc(events, func(a, b event.Event) int {
 		return cmp.Or(cmp.Compare(a.Received, b.Received), cmp.Compare(a.Time, b.Time))
 	})
+
 	r := &pb.ActivityStreamResponse{Cursor: encodeCursor(p, at)}
 	for i := range events {
 		r.Events = append(r.Events, events[i].Message())
@@ -199,19 +216,23 @@ func (s *service) merge(ctx context.Context, sources []source, at []position) er
 		if err != nil || i < 0 {
 			return err
 		}
+
 		from := &sources[i]
 		var weight int
 		if from.taken, weight, err = s.store.Decode(from.taken, from.pages[0]); err != nil {
 			return err
 		}
+
 		if err := budget.From(ctx).Reserve(ctx, copies*int64(weight)); err != nil {
 			return err
 		}
+
 		at[i].next = from.pages[0].Number + 1
 		sum += weight
 		from.pages = from.pages[1:]
 		from.arrival = 0
 	}
+
 	return nil
 }
 
@@ -226,6 +247,7 @@ func (s *service) oldest(sources []source, at []position) (index int, _ error) {
 			}
 			continue
 		}
+
 		if from.arrival == 0 {
 			events, _, err := s.store.Decode(nil, from.pages[0])
 			if err != nil {
@@ -233,10 +255,12 @@ func (s *service) oldest(sources []source, at []position) (index int, _ error) {
 			}
 			from.arrival = events[0].Received
 		}
+
 		if index < 0 || from.arrival < sources[index].arrival {
 			index = i
 		}
 	}
+
 	return index, nil
 }
 
@@ -244,16 +268,19 @@ func (s *service) applyDeletions(ctx context.Context, p *project.Project, partit
 	if len(from.taken) == 0 {
 		return nil
 	}
+
 	markers, err := s.store.MarkersFor(ctx, p, partition, from.taken)
 	if err != nil {
 		return err
 	}
+
 	kept, cutoff := from.taken[:0], p.Cutoff(time.Now().UnixMilli())
 	for _, e := range from.taken {
 		if e.Time >= cutoff && markers.Apply(&e) != machine.Erased {
 			kept = append(kept, e)
 		}
 	}
+
 	from.taken = kept
 	return nil
 }

@@ -48,6 +48,7 @@ func TestKeysInPathsMayContainSlashes(t *testing.T) {
 			}
 		}
 	}
+
 	for _, key := range []string{"/a", "a/", "a//b", "a/../b"} { // only an escaped slash keeps these as they are
 		c.REST("POST", base+"/"+url.PathEscape(key)+"/add", "")
 		if _, got := c.REST("GET", base+"/"+url.PathEscape(key), ""); got["key"] != key || got["value"] != "1" {
@@ -83,6 +84,7 @@ func TestInvalidRequestsSayWhatIsWrongAndStoreNothing(t *testing.T) {
 			t.Errorf("%.60s: got %d %v, want 400 with %q: the service must check each request", request, status, got, says)
 		}
 	}
+
 	if _, got := c.REST("GET", base, ""); len(got["counters"].([]any)) != 0 {
 		t.Errorf("got %v, want no counters", got)
 	}
@@ -99,9 +101,11 @@ func TestPagesListEachKeyThatTheCallerMayReadOnceAndInOrder(t *testing.T) {
 		}
 		all = append(all, key)
 	}
+
 	slices.Sort(all)
 	all = slices.Compact(all)
 	c.SplitAll()
+
 	rapid.Check(t, func(rt *rapid.T) {
 		grants := rapid.SliceOfN(rapid.StringMatching(`read:counters:([ab/é]{1,2}|[ab/é]{0,2}\*)`), 1, 4).Draw(rt, "grants")
 		caller := servetest.Principal(t, "ann", grants...)
@@ -109,15 +113,18 @@ func TestPagesListEachKeyThatTheCallerMayReadOnceAndInOrder(t *testing.T) {
 		want := slices.DeleteFunc(slices.Clone(all), func(key string) bool {
 			return !strings.HasPrefix(key, q.Prefix) || !caller.May(access.Read, counters.Area, key)
 		})
+
 		var got []string
 		for {
 			page, err := pb.NewCountersClient(c.As(caller).Conn).List(t.Context(), q)
 			if err != nil {
 				rt.Fatal(err)
 			}
+
 			for _, counter := range page.Counters {
 				got = append(got, counter.Key)
 			}
+
 			if q.PageToken = page.NextPageToken; q.PageToken == "" {
 				break
 			}
@@ -125,6 +132,7 @@ func TestPagesListEachKeyThatTheCallerMayReadOnceAndInOrder(t *testing.T) {
 				rt.Fatalf("got a page of %d with a token after %d of %d keys, want full pages and no empty one", len(page.Counters), len(got), len(want))
 			}
 		}
+
 		if !slices.Equal(got, want) {
 			rt.Fatalf("got %q, want %q", got, want)
 		}

@@ -50,6 +50,7 @@ func obstacle(f *state.File, settings *pb.FileSpace) error {
 	case isUnscanned && !settings.ServeUnscanned:
 		return forbidden("the file was not scanned, and its space lacks serve_unscanned")
 	}
+
 	return nil
 }
 
@@ -124,6 +125,7 @@ func (s *service) findReadable(ctx context.Context, id string) (*state.File, err
 	if err == nil && !s.spaces.Of(f.Space).Public {
 		err = machine.Allow(f, ref)
 	}
+
 	if kind := serve.KindOf(err); err != nil && p == nil && (kind == serve.NotFound || kind == serve.Invalid) {
 		return nil, serve.ErrNoCredential
 	}
@@ -207,6 +209,7 @@ func disposition(f *state.File) string {
 	if isHarmless(f.ContentType) {
 		kind = "inline"
 	}
+
 	name := f.Name[strings.LastIndexAny(f.Name, `/\`)+1:] // a name is never a path
 	if strings.Trim(name, ".") == "" {
 		return kind
@@ -218,15 +221,18 @@ func send(w http.ResponseWriter, r *http.Request, f *state.File, content *store.
 	if strings.Count(r.Header.Get("Range"), ",") >= maxRanges || r.Header.Get("Range") == "bytes=-0" { // for that, net/http names a range that cannot exist
 		r.Header.Del("Range")
 	}
+
 	answer := &heldAnswer{to: w, header: http.Header{
 		"Content-Type": {f.ContentType}, "Content-Disposition": {disposition(f)}, "Cache-Control": {caching},
 		"Etag": {`"` + hex.EncodeToString(f.Id) + `"`}, "Referrer-Policy": {"no-referrer"},
 		"X-Content-Type-Options": {"nosniff"}, "Content-Security-Policy": {"sandbox"},
 	}}
+
 	blobs.ServeContent(answer, r, time.UnixMilli(f.FinishedAt), content)
 	if err := content.Err(); err != nil && !answer.begun {
 		return err
 	}
+
 	// After a later error, the body is shorter than Content-Length, which every client reports.
 	answer.begin()
 	return nil
@@ -256,6 +262,7 @@ func (a *heldAnswer) begin() {
 	if a.begun {
 		return
 	}
+
 	a.begun = true
 	for name, values := range a.header {
 		// A cache must not keep the answer to a failed condition.
@@ -263,6 +270,7 @@ func (a *heldAnswer) begin() {
 			a.to.Header()[name] = values
 		}
 	}
+
 	a.to.WriteHeader(a.status)
 }
 

@@ -31,10 +31,12 @@ func TestRangesAndConditionsWorkAcrossPages(t *testing.T) {
 		for i := 0; i < len(data); i += 3 {
 			u.patch(i, data[i:i+3]).is(http.StatusNoContent)
 		}
+
 		get := func(header ...string) answer { return n.do("GET", "/files/"+u.id+"/content", nil, header...) }
 		for _, first := range []int{0, 190, 191, 192, 193, 383, 384, 440} {
 			get("Range", fmt.Sprintf("bytes=%d-%d", first, first+9)).is(http.StatusPartialContent).equals(data[first : first+10])
 		}
+
 		get("Range", "bytes=450-").is(http.StatusRequestedRangeNotSatisfiable)
 		get("Range", "bytes="+strings.Repeat("0-0,", 20)+"1-1").is(http.StatusOK).equals(data)
 		get("If-None-Match", get().Header().Get("Etag")).is(http.StatusNotModified)
@@ -47,6 +49,7 @@ func TestChangedBytesInTheBucketAreNeverSent(t *testing.T) {
 	setup{inBucket: true}.run(t, func(n *node) {
 		data := random(2 * mib)
 		id := n.put("", data)
+
 		key := n.objects()[0].Key
 		damage := func(at int) {
 			changed := bytes.Clone(data)
@@ -54,10 +57,12 @@ func TestChangedBytesInTheBucketAreNeverSent(t *testing.T) {
 			_, err := n.bucket.PutObject(bucketName, key, map[string]string{}, bytes.NewReader(changed), int64(len(changed)), nil)
 			n.must(err)
 		}
+
 		damage(1_500_000)
 		if got := n.content(id).is(http.StatusOK, "Content-Length", fmt.Sprint(len(data))).Body.Bytes(); len(got) > 1_500_000 || !bytes.HasPrefix(data, got) {
 			n.t.Errorf("got %d bytes, want only right ones from before the damage", len(got))
 		}
+
 		damage(10)
 		n.content(id).is(http.StatusInternalServerError, "Content-Length", "", "Cache-Control", "no-store")
 		_, err := n.bucket.DeleteObject(bucketName, key)
@@ -73,6 +78,7 @@ func TestAnObjectOutlivesItsFileForBackups(t *testing.T) {
 		if n.jump(1 + 6); len(n.objects()) != 1 {
 			n.t.Error("the object is gone after six days, want seven")
 		}
+
 		if n.jump(1 + 8); len(n.objects()) != 0 {
 			n.t.Error("the object is still there after eight days")
 		}
@@ -88,10 +94,12 @@ func TestAFailingBucketIsAFindingAndCostsNeitherQuotaNorDownloads(t *testing.T) 
 		n.do("POST", "/spaces/s/files", strings.NewReader("abc")).is(http.StatusServiceUnavailable)
 		n.do("POST", "/spaces/s/uploads", strings.NewReader("abc"), "Tus-Resumable", "1.0.0", "Upload-Length", "300", "Content-Type", "application/offset+octet-stream").
 			is(http.StatusServiceUnavailable)
+
 		n.usage().has("used_bytes", "5")
 		if got := n.service.HealthIssues(); len(got) != 1 {
 			n.t.Errorf("got the findings %v, want one for the bucket", got)
 		}
+
 		n.bucketFails.Store(false)
 		n.visit("GET", share, nil).is(http.StatusOK)
 		if n.put("", []byte("abc")); len(n.service.HealthIssues()) != 0 {
@@ -105,6 +113,7 @@ func TestAShareHasAnExactNumberOfDownloads(t *testing.T) {
 		id := n.put("", []byte("hello"))
 		url := n.call("POST", "/files/"+id+"/shares", `{"max_downloads": 3}`).field("url")
 		n.visit("HEAD", url, nil).is(http.StatusOK)
+
 		var downloads sync.WaitGroup
 		var succeeded atomic.Int32
 		for range 50 {
@@ -114,9 +123,11 @@ func TestAShareHasAnExactNumberOfDownloads(t *testing.T) {
 				}
 			})
 		}
+
 		if downloads.Wait(); succeeded.Load() != 3 {
 			n.t.Errorf("%d downloads succeeded, want 3", succeeded.Load())
 		}
+
 		n.visit("GET", url, nil).is(http.StatusGone)
 	})
 }
@@ -184,8 +195,10 @@ func TestBrowsersOfAnyOriginMayUpload(t *testing.T) {
 			n.do("OPTIONS", target, nil, "Origin", "https://shop.example", "Access-Control-Request-Method", method).
 				is(http.StatusNoContent, "Access-Control-Allow-Origin", "*")
 		}
+
 		u.head().is(http.StatusOK, "Access-Control-Expose-Headers", "*", "Upload-Expires", "Sun, 02 Jan 2000 00:00:00 GMT")
 		n.do("OPTIONS", "/spaces/s/uploads", nil).is(http.StatusOK, "Tus-Version", "1.0.0", "Tus-Max-Size", "10737418240")
+
 		// Without a ticket, a page must not use the rights that its visitor's network has.
 		n.do("POST", "/spaces/s/files", strings.NewReader("x"), "Origin", "https://evil.example", "Sec-Fetch-Site", "cross-site").is(http.StatusForbidden)
 	})
@@ -196,6 +209,7 @@ func TestOnlyAPublicSpaceIsServedWithoutACredential(t *testing.T) {
 		id := n.put("", []byte("hello"))
 		n.visit("GET", n.file(id).field("url"), nil).is(http.StatusUnauthorized)
 		n.space(`"public": true, "cdn_url": "https://cdn.example/"`)
+
 		url := n.file(id).has("url", "https://cdn.example/api/v1/files/"+id+"/content").field("url")
 		n.visit("GET", url, nil).is(http.StatusOK, "Cache-Control", "public, max-age=31536000, immutable")
 		n.visit("GET", url, nil, "If-Match", `"other"`).is(http.StatusPreconditionFailed, "Cache-Control", "no-store")
@@ -232,6 +246,7 @@ func TestPagesOfASearchHaveEachFileOnceNewestFirst(t *testing.T) {
 				want = append([]string{id}, want...)
 			}
 		}
+
 		var got []string
 		for token := ""; len(got) == 0 || token != ""; {
 			page := n.do("GET", "/spaces/s/files?owner=u0&type=image/*&page_size=3&page_token="+token, nil)
@@ -240,9 +255,11 @@ func TestPagesOfASearchHaveEachFileOnceNewestFirst(t *testing.T) {
 			}
 			token = page.field("next_page_token")
 		}
+
 		if fmt.Sprint(got) != fmt.Sprint(want) {
 			n.t.Errorf("got %v, want %v", got, want)
 		}
+
 		n.do("GET", "/spaces/s/files?sha256="+digest(nil), nil).has("files.count", "10")
 		n.usage().has("files", "30", "types.0.type", "image/png", "types.0.files", "20", "days.0.started", "30")
 	})
@@ -253,6 +270,7 @@ func TestANodeThatIsBehindCatchesUpBeforeItRefusesOrAccepts(t *testing.T) {
 		n.space(`"public": true, "types": ["text/*"]`)
 		id := n.put("", []byte("text"))
 		image := n.create(len(pngStart))
+
 		share := n.call("POST", "/files/"+id+"/shares", "{}").field("url")
 		ticket := n.call("POST", "/spaces/s/tickets", `{"user_id": "ann"}`).field("ticket")
 		for _, request := range []func(){
@@ -267,6 +285,7 @@ func TestANodeThatIsBehindCatchesUpBeforeItRefusesOrAccepts(t *testing.T) {
 			n.Forget()
 			request()
 		}
+
 		n.Forget()
 		n.space("")
 		n.visit("GET", "/spaces/s/files?ticket="+ticket, nil).is(http.StatusOK)

@@ -66,6 +66,7 @@ func routes() []serve.Route {
 		{Pattern: contentRoute, Ticket: true, Optional: true},
 		{Pattern: derivedRoute, Ticket: true, Optional: true},
 	}
+
 	for _, pattern := range slices.Concat(uploadRoutes, []string{shareRoute}) {
 		all = append(all, serve.Route{Pattern: pattern, AnyOrigin: true})
 	}
@@ -87,31 +88,38 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 			closer()
 		}
 	}
+
 	defer func() {
 		if err != nil {
 			closeAll()
 		}
 	}()
+
 	bytes, err := blobs.Open(env, new(machine.Type()))
 	if err != nil {
 		return nil, err
 	}
+
 	closers = append(closers, bytes.Close)
 	s := &service{node: env.Node}
 	if s.signer, err = secret.Open(env); err != nil {
 		return nil, err
 	}
+
 	closers = append(closers, s.signer.Close)
 	if s.spaces, err = space.Open(env, s.signer, bytes.HasBucket()); err != nil {
 		return nil, err
 	}
+
 	s.store = store.New(env, bytes, s.spaces)
 	closers = append(closers, s.spaces.Close, s.store.Close)
 	if s.tus, err = tus.New(env.Table, s.store, s.spaces, s.signer); err != nil {
 		return nil, err
 	}
+
 	duties := leader.Start(env, bytes, s.spaces, s.signer)
 	closers = append(closers, duties.Close)
+
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.spaces.Redeem, Metrics: append(s.store.Metrics(), bytes.Metrics(), duties.Metrics()),
 		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, HealthIssues: bytes.HealthIssues, Close: closeAll,
@@ -149,6 +157,7 @@ func (s *service) ops() []serve.Op {
 		serve.HTTP(derivedRoute, serve.Read, serve.Traffic, withStatus(s.content)).Public(),
 		serve.HTTP(shareRoute, serve.Read, serve.Traffic, withStatus(s.shared)).Public(),
 	}
+
 	for _, pattern := range uploadRoutes {
 		ops = append(ops, serve.HTTP(pattern, serve.Write, serve.Traffic, s.tus.Continue).Public())
 	}
@@ -163,6 +172,7 @@ func withStatus(h serve.Handler) serve.Handler {
 		if !ok {
 			return err
 		}
+
 		kind := serve.Invalid
 		switch refusal.Status {
 		case http.StatusConflict, http.StatusForbidden, http.StatusPreconditionFailed:
@@ -170,6 +180,7 @@ func withStatus(h serve.Handler) serve.Handler {
 		case http.StatusGone:
 			kind = serve.NotFound
 		}
+
 		if refusal.FileID != "" {
 			w.Header().Set(pb.HeaderFileID, refusal.FileID)
 		}

@@ -62,12 +62,14 @@ type setup struct {
 func (s setup) run(t *testing.T, test func(n *node)) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "id")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
+
 	synctest.Test(t, func(t *testing.T) {
 		n := &node{t: t, listeners: make(map[string]*memnet.Listener)}
 		flags := blobs.Defaults()
 		if s.inBucket {
 			flags.Bucket, n.bucket = "s3://"+bucketName+"/prefix?region=here&endpoint=http://bucket.example:9000", s3mem.New()
 			n.must(n.bucket.CreateBucket(bucketName))
+
 			s3 := gofakes3.New(n.bucket).Server()
 			n.serve("bucket.example:9000", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if n.bucketFails.Load() {
@@ -77,6 +79,7 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 				s3.ServeHTTP(w, r)
 			}))
 		}
+
 		typ := Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
 			env.Dial = n.dial
@@ -87,8 +90,10 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 			n.service, err = open(env)
 			return n.service, err
 		}
+
 		n.Cluster = servetest.New(t, nil, queues.Type, typ)
 		defer n.Close()
+
 		n.space("")
 		test(n)
 		n.pass(time.Second)
@@ -114,6 +119,7 @@ func (n *node) dial(ctx context.Context, _, address string) (net.Conn, error) {
 	n.mu.Lock()
 	l := n.listeners[address]
 	n.mu.Unlock()
+
 	if l == nil {
 		return nil, errors.New("connection refused")
 	}
@@ -124,6 +130,7 @@ func (n *node) dial(ctx context.Context, _, address string) (net.Conn, error) {
 func (n *node) serve(address string, h http.Handler) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	l := memnet.Listen(mib)
 	server := &http.Server{Handler: h, ReadHeaderTimeout: time.Minute}
 	n.listeners[address] = l
@@ -149,6 +156,7 @@ func (n *node) blobRows() (count int) {
 		n.must(Type.State.Check(view, servetest.Now()))
 		it, err := fsm.NewView(view, pb.TypeID).Iter([]byte("A"), []byte("Z"))
 		n.must(err)
+
 		for it.Next() {
 			count++
 		}
@@ -182,6 +190,7 @@ func (n *node) expectNoBytes() {
 	for _, days := range []fsm.Time{2, 3, 11} {
 		n.jump(days)
 	}
+
 	if got := n.blobRows(); got != 0 {
 		n.t.Errorf("%d rows and objects of blobs are left, want none", got)
 	}
@@ -199,11 +208,14 @@ func (n *node) send(handler http.Handler, method, target string, body io.Reader,
 	if !strings.HasPrefix(target, "http") {
 		target = "/api/v1" + target
 	}
+
 	q := httptest.NewRequestWithContext(access.With(n.t.Context(), n.caller), method, target, body)
 	q.Host = "example.com"
+
 	for i := 0; i < len(header); i += 2 {
 		q.Header.Set(header[i], header[i+1])
 	}
+
 	w := httptest.NewRecorder()
 	handler.ServeHTTP(w, q)
 	return answer{w, n, method + " " + target}
@@ -236,6 +248,7 @@ func (a answer) is(status int, header ...string) answer {
 	if a.Code != status {
 		a.n.t.Fatalf("%s: got status %d, want %d: %.300s", a.what, a.Code, status, a.Body)
 	}
+
 	for i := 0; i < len(header); i += 2 {
 		if got := a.Header().Get(header[i]); got != header[i+1] {
 			a.n.t.Errorf("%s: got %s %q, want %q", a.what, header[i], got, header[i+1])
@@ -249,6 +262,7 @@ func (a answer) field(path string) string {
 	a.n.t.Helper()
 	var value any
 	a.n.must(json.Unmarshal(a.is(http.StatusOK).Body.Bytes(), &value))
+
 	for name := range strings.SplitSeq(path, ".") {
 		switch parent := value.(type) {
 		case map[string]any:
@@ -261,6 +275,7 @@ func (a answer) field(path string) string {
 			}
 		}
 	}
+
 	return fmt.Sprint(value)
 }
 

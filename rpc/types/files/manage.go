@@ -66,13 +66,16 @@ func (s *service) planUpdate(q *pb.UpdateFileRequest, who serve.Who) (serve.Step
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	var c check.Fields
 	c.Add(store.CheckName(q.GetName()))
+
 	update := &state.Update{Ref: ref, AdminOf: tenant.Of(who.Principal, serve.Admin, Area).Patterns(), Changes: &state.File{
 		Name: q.GetName(), Metadata: store.Entries(&c, q.Metadata),
 		Tags: names(&c, "tags", q.Tags, maxTags, maxLabel), Readers: names(&c, "readers", q.Readers, maxReaders, store.MaxUser),
 		ExpiresAt: c.TimeUp("expires_at", q.ExpiresAt), RetainUntil: c.TimeUp("retain_until", q.RetainUntil),
 	}}
+
 	update.Fields = changedFields(&c, q)
 	if ref.User != "" && slices.Contains(update.Fields, machine.FieldRetainUntil) {
 		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket cannot change retain_until"))
@@ -89,19 +92,23 @@ func changedFields(c *check.Fields, q *pb.UpdateFileRequest) (fields []string) {
 		machine.FieldName: q.Name != nil, machine.FieldTags: len(q.Tags) > 0, machine.FieldMetadata: len(q.Metadata) > 0,
 		machine.FieldReaders: len(q.Readers) > 0, machine.FieldExpiresAt: q.ExpiresAt != nil, machine.FieldRetainUntil: q.RetainUntil != nil,
 	}
+
 	for _, field := range q.Clear {
 		if set, known := isSet[field]; set || !known {
 			c.Failf("clear has %.64q, which is no field of a file or is also set", field)
 		}
 	}
+
 	for field, set := range isSet {
 		if set || slices.Contains(q.Clear, field) {
 			fields = append(fields, field)
 		}
 	}
+
 	if len(fields) == 0 {
 		c.Failf("the request changes nothing: give a field, or null to remove one")
 	}
+
 	slices.Sort(fields)
 	return fields
 }
@@ -111,10 +118,12 @@ func (s *service) planShare(q *pb.CreateFileShareRequest, who serve.Who) (serve.
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	var c check.Fields
 	add := &state.AddShare{Ref: ref, Share: make([]byte, secret.ShareIDSize), MaxDownloads: q.MaxDownloads}
 	add.Lifetime = c.Millis("expires_in", cmp.Or(q.ExpiresIn, day), 1, check.Century)
 	_, _ = rand.Read(add.Share) // never fails
+
 	return store.Step(machine.OpAddShare, add, func(share *state.Share) proto.Message {
 		shown := showShare(share)
 		shown.Url = s.signer.ShareURL(ref.File, share.Id)
@@ -127,6 +136,7 @@ func planDeleteShare(q *pb.FileShareRequest, who serve.Who) (serve.Step, error) 
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	share, err := hex.DecodeString(q.ShareId)
 	if err != nil || len(share) != secret.ShareIDSize {
 		return serve.Step{}, serve.Invalidf("share_id must be 16 hexadecimal digits")
@@ -139,13 +149,16 @@ func (s *service) planReport(q *pb.FileStepReport, who serve.Who) (serve.Step, e
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	var c check.Fields
 	c.Add(space.CheckLabel("name", q.Name))
 	step := &state.Step{Name: q.Name, State: q.State, Reason: c.Text("reason", q.Reason), Metadata: store.Entries(&c, q.Metadata)}
+
 	report := &state.Report{Ref: ref, Step: step, Sha256: store.Digest(&c, q.Sha256)}
 	for _, word := range names(&c, "words", q.Words, pb.MaxWords, maxLabel) {
 		report.Words = append(report.Words, strings.ToLower(word))
 	}
+
 	states := []string{pb.Done, pb.Skipped, pb.Failed}
 	if q.Name == pb.Scan {
 		states, step.State, report.Scan = []string{pb.Clean, pb.Infected, pb.Unscanned}, pb.Done, q.State
@@ -159,6 +172,7 @@ func (s *service) planReport(q *pb.FileStepReport, who serve.Who) (serve.Step, e
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
+
 	return s.fileStep(machine.OpReport, report, ref), nil
 }
 
@@ -167,10 +181,12 @@ func (s *service) createTicket(ctx context.Context, q *pb.FileTicketRequest) (*p
 	c.Add(check.Name("user_id", q.UserId, store.MaxUser))
 	lifetime := c.Millis("expires_in", cmp.Or(q.ExpiresIn, hour), 1, 7*day)
 	c.Between("max_bytes", float64(q.MaxBytes), 0, 1<<60)
+
 	_, err := s.spaces.Find(ctx, q.Space)
 	if err := cmp.Or(c.Err, err); err != nil {
 		return nil, err
 	}
+
 	// Tickets have whole seconds, and must not end early.
 	expires := time.Now().Add(time.Duration(lifetime)*time.Millisecond + time.Second - 1).Truncate(time.Second)
 	ticket := s.spaces.Ticket(q.Space, secret.Holder{User: q.UserId, MaxBytes: q.MaxBytes}, expires)

@@ -25,20 +25,24 @@ func (s *service) put(w http.ResponseWriter, r *http.Request) error {
 	if err := cmp.Or(err, serve.CheckQuery(r, "name", "owner", "sha256"), serve.CheckKey(key), checkPlainBody(r)); err != nil {
 		return err
 	}
+
 	if err := store.CheckReplaces(r.Header); err != nil {
 		return err
 	}
+
 	holder := secret.HolderOf(access.From(r.Context()))
 	query := r.URL.Query()
 	f, err := store.NewFile(settings, holder, store.Description{Name: query.Get("name"), Owner: query.Get("owner"), SHA256: query.Get("sha256")})
 	if err != nil {
 		return err
 	}
+
 	if f.Key = s.signer.KeyOf(r.Context(), f, key); f.Key == nil {
 		f, err = s.receive(r, f)
 	} else {
 		f, err = s.receiveOnce(r, f)
 	}
+
 	if err != nil {
 		return err
 	}
@@ -97,6 +101,7 @@ func (s *service) receiveOnce(r *http.Request, f *state.File) (*state.File, erro
 	if err != nil {
 		return nil, err
 	}
+
 	same, err := u.Skip(r.Body)
 	if err != nil {
 		return nil, serve.Errorf(serve.Unavailable, "the body has ended early: %v", err)
@@ -104,6 +109,7 @@ func (s *service) receiveOnce(r *http.Request, f *state.File) (*state.File, erro
 	if !same {
 		return nil, store.ErrKeyUsed
 	}
+
 	err = fill(r, u)
 	return u.File, err
 }
@@ -115,6 +121,7 @@ func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 	if err := cmp.Or(err, space.CheckLabel("name", name), serve.CheckQuery(r), checkPlainBody(r)); err != nil {
 		return err
 	}
+
 	parent, err := store.Do[state.File](r.Context(), s.node, machine.OpFile, ref)
 	if err != nil {
 		return err
@@ -122,6 +129,7 @@ func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 	if !machine.IsComplete(parent) {
 		return serve.Errorf(serve.Conflict, "the file is not complete, or was refused")
 	}
+
 	if machine.DerivedOf(parent, name) == nil {
 		_, err := s.receive(r, &state.File{
 			Kind: state.Kind_DERIVED, Parent: parent.Id, Space: parent.Space, Name: name,
@@ -130,11 +138,13 @@ func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 		if err != nil {
 			return err
 		}
+
 		// Another worker may have been faster.
 		if parent, err = store.Do[state.File](r.Context(), s.node, machine.OpFile, ref); err != nil {
 			return err
 		}
 	}
+
 	derived := machine.DerivedOf(parent, name)
 	if derived == nil {
 		return serve.Errorf(serve.Conflict, "the file was refused meanwhile")
@@ -150,6 +160,7 @@ func writeJSON(w http.ResponseWriter, m proto.Message) error {
 	if err != nil {
 		return err
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	_, _ = w.Write(text) // an error means that the client has left
 	return nil

@@ -26,8 +26,10 @@ func (s *service) planSearch(ctx context.Context, q *pb.ListFilesRequest, user s
 	var c check.Fields
 	_, err := s.spaces.Find(ctx, q.Space)
 	c.Add(err)
+
 	size, err := serve.PageSize(q.PageSize)
 	c.Add(err)
+
 	search := &state.Search{
 		Space: q.Space, Owner: c.Text("owner", cmp.Or(q.Owner, user)), Tag: c.Text("tag", q.Tag), Word: strings.ToLower(c.Text("word", q.Word)),
 		Sha256: store.Digest(&c, q.Sha256), Limit: uint32(size),
@@ -35,11 +37,13 @@ func (s *service) planSearch(ctx context.Context, q *pb.ListFilesRequest, user s
 	if user != "" && search.Owner != user {
 		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket can only list the files of its own user"))
 	}
+
 	if q.Type != "" {
 		normal, err := space.NormalType(q.Type)
 		c.Add(err)
 		search.Type = strings.TrimSuffix(normal, "*")
 	}
+
 	search.After, err = base64.RawURLEncoding.DecodeString(q.PageToken)
 	if q.PageToken != "" && (err != nil || len(search.After) != machine.CursorSize) {
 		c.Add(serve.ErrPageToken)
@@ -53,6 +57,7 @@ func (s *service) list(ctx context.Context, q *pb.ListFilesRequest) (*pb.ListFil
 	if err != nil {
 		return nil, err
 	}
+
 	page, query := &state.Found{}, store.Call(machine.OpSearch, search)
 	err = serve.EachPage(ctx, s.node, query, func(c fsm.Call) fsm.Call { return c }, func(_ uint32, answer []byte) (fsm.Call, bool, error) {
 		var found state.Found
@@ -65,6 +70,7 @@ func (s *service) list(ctx context.Context, q *pb.ListFilesRequest) (*pb.ListFil
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.ListFilesResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(page.Last)}
 	for _, f := range page.Files {
 		r.Files = append(r.Files, s.show(f, user))
@@ -77,19 +83,23 @@ func merge(page, found *state.Found, limit int) {
 	if len(found.Last) > 0 && (len(page.Last) == 0 || bytes.Compare(found.Last, page.Last) < 0) {
 		page.Last = found.Last
 	}
+
 	all := append(page.Files, found.Files...)
 	slices.SortFunc(all, func(a, b *state.File) int { return bytes.Compare(machine.CursorOf(a), machine.CursorOf(b)) })
+
 	page.Files = nil
 	size := 0
 	for i, f := range all {
 		if len(page.Last) > 0 && bytes.Compare(machine.CursorOf(f), page.Last) > 0 {
 			return
 		}
+
 		// The description of a file is larger than its row, because of the URLs.
 		if i == limit || size >= serve.MaxPageBytes/4 {
 			page.Last = machine.CursorOf(all[i-1])
 			return
 		}
+
 		page.Files = append(page.Files, f)
 		size += f.SizeVT()
 	}
@@ -100,19 +110,23 @@ func (s *service) usage(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileUs
 	if err != nil {
 		return nil, err
 	}
+
 	sum, err := s.store.Usage(ctx, q.Space, machine.DaysKept)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.FileUsage{Uploading: sum.Uploading, UsedBytes: sum.UsedBytes(), QuotaBytes: s.spaces.QuotaOf(settings), PendingDeletionBytes: sum.PendingBytes}
 	for _, t := range sum.Types {
 		r.Files += t.Files
 		r.Bytes += t.Bytes
 		r.Types = append(r.Types, &pb.FileTypeUsage{Type: t.ContentType, Files: t.Files, Bytes: t.Bytes})
 	}
+
 	slices.SortFunc(r.Types, func(a, b *pb.FileTypeUsage) int {
 		return cmp.Or(cmp.Compare(b.Bytes, a.Bytes), strings.Compare(a.Type, b.Type))
 	})
+
 	for _, number := range slices.Sorted(maps.Keys(sum.Days)) {
 		d, date := sum.Days[number], time.UnixMilli(int64(number)*machine.Day).UTC().Format(time.DateOnly)
 		r.Days = append(r.Days, &pb.FileDay{Day: date, Started: d.Started, Finished: d.Finished, Bytes: d.Bytes})
@@ -125,6 +139,7 @@ func (s *service) deleteSpace(ctx context.Context, q *pb.FileSpaceRequest) (*pb.
 	if err != nil {
 		return nil, err
 	}
+
 	used, err := s.store.Usage(ctx, q.Space, 0)
 	switch {
 	case err != nil:
@@ -134,5 +149,6 @@ func (s *service) deleteSpace(ctx context.Context, q *pb.FileSpaceRequest) (*pb.
 	case used.Notices > 0 && settings.WebhookUrl != "":
 		return nil, serve.Errorf(serve.Conflict, "the webhook of the space has yet to get %d events: wait, or remove its webhook_url to drop them", used.Notices)
 	}
+
 	return &pb.FileDeletion{}, s.spaces.Delete(ctx, q.Space)
 }

@@ -22,6 +22,7 @@ func refTo(id string, p *access.Principal, role access.Role) (*state.Ref, error)
 	if id == "" || len(id) > serve.MaxField {
 		return nil, serve.Invalidf("file_id must be the id of a file")
 	}
+
 	file, err := hex.DecodeString(id)
 	if err != nil || len(file) != machine.IDSize {
 		return nil, serve.Errorf(serve.NotFound, "there is no such file: an id has 32 hexadecimal digits")
@@ -48,20 +49,25 @@ func (s *service) show(f *state.File, user string) *pb.FileInfo {
 		Metadata: make(map[string]string), Tags: f.Tags, Url: s.signer.ContentURL(settings, f.Id, ""),
 		CreatedAt: timestamp(f.CreatedAt), ExpiresAt: timestamp(machine.EndOf(f)), RetainUntil: timestamp(f.RetainUntil),
 	}
+
 	entries := f.Metadata
 	for _, step := range f.Steps {
 		info.Steps = append(info.Steps, &pb.FileStep{Name: step.Name, State: step.State, Reason: step.Reason, TaskId: step.Task})
 		entries = slices.Concat(entries, step.Metadata)
 	}
+
 	for _, entry := range entries {
 		info.Metadata[entry.Key] = entry.Value
 	}
+
 	for _, d := range f.Derived {
 		info.Derived = append(info.Derived, s.showDerived(f, d))
 	}
+
 	if isOnlyReader := user != "" && user != f.Owner; isOnlyReader {
 		return info
 	}
+
 	info.Readers = f.Readers
 	shard, _ := serve.ShardAt(s.node, blobs.SlotOf(f.Id)) // the file has just come from its shard
 	for _, share := range f.Shares {

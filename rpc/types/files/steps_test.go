@@ -35,9 +35,11 @@ func TestEachStepGetsOneTaskAndOneResult(t *testing.T) {
 		n.report(u.id, "scan", "done").is(http.StatusBadRequest)
 		n.report(u.id, "scan", "clean").has("state", "processing", "steps.2.state", "skipped")
 		n.report(u.id, "scan", "infected").has("scan", "clean")
+
 		for _, shard := range n.Shards {
 			shard.Gap()
 		}
+
 		n.lease().has("tasks.count", "2")
 		n.pass(time.Minute)
 		n.lease().has("tasks.count", "0")
@@ -51,12 +53,14 @@ func TestOnlyCleanFilesAreServedInASpaceThatScans(t *testing.T) {
 	withNode(t, func(n *node) {
 		earlier := n.put("", []byte("hello"))
 		n.space(`"steps": ["scan"], "public": true`)
+
 		files := map[string]string{"earlier": earlier}
 		for _, verdict := range []string{"waiting", "clean", "unscanned", "infected"} {
 			if files[verdict] = n.put("", []byte("hello")); verdict != "waiting" {
 				n.report(files[verdict], "scan", verdict).has("scan", verdict)
 			}
 		}
+
 		expect := func(served ...string) {
 			n.t.Helper()
 			for verdict, id := range files {
@@ -64,21 +68,25 @@ func TestOnlyCleanFilesAreServedInASpaceThatScans(t *testing.T) {
 				if slices.Contains(served, verdict) {
 					want = http.StatusOK
 				}
+
 				n.content(id).is(want)
 				if n.caller == nil {
 					n.visit("GET", n.call("POST", "/files/"+id+"/shares", "{}").field("url"), nil).is(want)
 				}
 			}
 		}
+
 		expect("clean")
 		n.content(files["waiting"]).is(http.StatusForbidden, "Retry-After", "2")
 		n.as("write:files", func() {
 			n.do("GET", "/files/"+files["waiting"]+"/content?unscanned=true", nil).is(http.StatusForbidden)
 		})
+
 		n.as("admin:files:s", func() {
 			expect("clean", "waiting", "unscanned", "earlier")
 			n.do("GET", "/files/"+files["infected"]+"/content?unscanned=true", nil).is(http.StatusOK, "Cache-Control", "private, no-store")
 		})
+
 		n.space(`"steps": ["scan"], "serve_unscanned": true`)
 		expect("clean", "unscanned", "earlier")
 	})
@@ -136,6 +144,7 @@ func TestAWebhookGetsTheURLsToPurgeOnceItWorks(t *testing.T) {
 				Type string
 				Data struct{ URLs []string }
 			}
+
 			err := json.NewDecoder(r.Body).Decode(&event)
 			mu.Lock()
 			defer mu.Unlock()

@@ -24,6 +24,7 @@ func TestAFileOfAnySizeComesBack(t *testing.T) {
 			chunked := n.do("POST", "/spaces/s/files", io.MultiReader(bytes.NewReader(data)))
 			n.expectFile(chunked.field("file_id"), data)
 		}
+
 		n.expectFile(n.create(0).id, nil)
 	})
 }
@@ -98,6 +99,7 @@ func TestATypeCannotHideBehindTinyParts(t *testing.T) {
 		for i := range len(page) - 1 {
 			u.patch(i, page[i:i+1]).is(http.StatusNoContent)
 		}
+
 		u.patch(len(page)-1, page[len(page)-1:]).is(http.StatusUnprocessableEntity)
 		n.join(n.partial(page[:2]), n.partial(page[2:])).is(http.StatusUnprocessableEntity)
 		n.file(n.put("", []byte(pngStart))).has("content_type", "image/png")
@@ -127,13 +129,16 @@ func TestPartialUploadsAreJoinedOnceWithoutMovingBytes(t *testing.T) {
 			data := random(i * 70_000)
 			parts, whole = append(parts, n.partial(data)), append(whole, data...)
 		}
+
 		n.join(parts[1], parts[1]).is(http.StatusBadRequest)
 		n.join(parts[1], n.create(1)).is(http.StatusBadRequest)
+
 		before := n.blobRows()
 		joined := n.join(parts...).upload()
 		if again := n.join(parts...).upload(); again.id != joined.id || n.blobRows() != before {
 			n.t.Errorf("got the files %s and %s, and %d rows of blobs after %d; want one file and no new rows", joined.id, again.id, n.blobRows(), before)
 		}
+
 		n.join(parts[:2]...).is(http.StatusBadRequest)
 		joined.expectOffset(len(whole))
 		n.file(joined.id).has("state", "ready", "sha256", "", "steps.0.name", "digest")
@@ -201,16 +206,19 @@ func TestAQuotaCountsDeclaredLengths(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.space(`"quota_bytes": 1000, "max_bytes": 600`)
 		n.tryCreate("Upload-Length", "601").is(http.StatusRequestEntityTooLarge)
+
 		var creating sync.WaitGroup
 		answers := make([]answer, 20)
 		for i := range answers {
 			creating.Go(func() { answers[i] = n.tryCreate("Upload-Length", "300") })
 		}
 		creating.Wait()
+
 		created := slices.DeleteFunc(answers, func(a answer) bool { return a.Code == http.StatusRequestEntityTooLarge })
 		if len(created) != 3 {
 			n.t.Fatalf("%d uploads of 300 bytes were created, want 3", len(created))
 		}
+
 		deferred := n.tryCreate("Upload-Defer-Length", "1").upload()
 		deferred.patch(0, random(101)).is(http.StatusRequestEntityTooLarge)
 		n.visit("DELETE", created[0].upload().url, nil, "Tus-Resumable", "1.0.0").is(http.StatusNoContent)
@@ -251,8 +259,10 @@ func TestARepeatedRequestWithAKeyFindsItsFile(t *testing.T) {
 func TestALateAttemptDoesNotBringADeletedFileBack(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.space("")
+
 		// An empty file needs no room in the quota, so its creation has only two steps: the search for the key, and the command.
 		post := func() answer { return n.do("POST", "/spaces/s/files", strings.NewReader(""), "Idempotency-Key", "k") }
+
 		// In the second round, both attempts find the tombstone of the first.
 		for range 2 {
 			n.pass(time.Second)            // the leader's own steps must not be counted
@@ -262,6 +272,7 @@ func TestALateAttemptDoesNotBringADeletedFileBack(t *testing.T) {
 			post().is(http.StatusServiceUnavailable)
 			n.usage().has("files", "0", "uploading", "0")
 		}
+
 		post().is(http.StatusOK)
 		n.usage().has("files", "1")
 	})
@@ -273,6 +284,7 @@ func TestAConditionalCreationMustNameTheDeletedFileOfItsKey(t *testing.T) {
 		plain := func(header ...string) answer {
 			return n.do("POST", "/spaces/s/files", strings.NewReader("x"), header...)
 		}
+
 		resumable := func(header ...string) answer { return n.tryCreate(append(header, "Upload-Length", "1")...) }
 		for key, way := range map[string]struct {
 			post func(header ...string) answer
@@ -288,11 +300,13 @@ func TestAConditionalCreationMustNameTheDeletedFileOfItsKey(t *testing.T) {
 				if again := way.idOf(post(known)); again != id {
 					t.Errorf("%s: a repetition got the file %s, want %s", key, again, id)
 				}
+
 				n.do("DELETE", "/files/"+id, nil).is(http.StatusOK)
 				post(known).is(http.StatusPreconditionFailed, "Holdfast-File-Id", id)
 				n.usage().has("files", "0", "uploading", "0")
 				known = id
 			}
+
 			post("everything").is(http.StatusBadRequest)
 			post(known[2:]).is(http.StatusBadRequest)
 			way.post("Holdfast-Replaces", "none").is(http.StatusBadRequest)
@@ -308,18 +322,22 @@ func TestALostAnswerOfTheShardLosesNoBytes(t *testing.T) {
 				u := n.create(len(data))
 				n.BeforeStep(step, func(shard uint32) { n.Shard(shard).FailNext(fault) })
 				u.patch(0, data)
+
 				// A step that is a query leaves the fault waiting, and it must not hit a later request.
 				n.BeforeStep(0, nil)
 				for _, shard := range n.Shards {
 					shard.FailNext(servetest.None)
 				}
+
 				if u.head().Header().Get("Upload-Offset") == "0" {
 					u.patch(0, data).is(http.StatusNoContent)
 				}
+
 				n.expectFile(u.id, data)
 				n.do("DELETE", "/files/"+u.id, nil).is(http.StatusOK)
 			}
 		}
+
 		n.expectNoBytes()
 	})
 }

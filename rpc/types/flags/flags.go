@@ -53,17 +53,20 @@ func open(env serve.Env) (*serve.Service, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	trials, err := experiments.Open(env, s)
 	if err != nil {
 		s.Close()
 		return nil, err
 	}
+
 	webhooks, err := hooks.Open(env, s)
 	if err != nil {
 		trials.Close()
 		s.Close()
 		return nil, err
 	}
+
 	served := usage.Open(env.Node, s)
 	return &serve.Service{
 		Ops:      slices.Concat(definitionOps(s), served.Ops(), trials.Ops(), webhooks.Ops(), guard.New(s).Ops(), flagd.Ops(env, s, served.Count)),
@@ -88,12 +91,14 @@ func definitionOps(s *store.Store) []serve.Op {
 	revert := func(ctx context.Context, q *pb.RevertRequest, kind eval.Kind) (*pb.Item, error) {
 		return s.Revert(ctx, q, kind, "")
 	}
+
 	promote := func(ctx context.Context, q *pb.PromoteRequest) (*pb.WriteResponse, error) {
 		if err := tenant.From(ctx, access.Read, access.Flags).Allow(store.NameOf(q.Project, q.Env)); err != nil {
 			return nil, err
 		}
 		return s.Promote(ctx, q)
 	}
+
 	return []serve.Op{
 		store.On[pb.PutRequest](serve.Handled("Put", 0, serve.Write, serve.ConfigChange, with(s.Put, eval.Flag))),
 		store.On[pb.GetRequest](serve.Handled("Get", 0, serve.Read, serve.Traffic, with(s.Get, eval.Flag))),

@@ -35,10 +35,12 @@ func (a restAPI) want(status int, request, body string, parts ...string) string 
 	q.Header.Set("Holdfast-Actor", "ann")
 	q.Header.Set("Idempotency-Key", a.idempotencyKey)
 	a.Server.HTTP.ServeHTTP(w, q)
+
 	var got bytes.Buffer
 	if err := json.Compact(&got, w.Body.Bytes()); err != nil || w.Code != status {
 		a.t.Fatalf("%s: got %d %.1000s, want JSON with status %d", request, w.Code, w.Body, status)
 	}
+
 	for _, part := range parts {
 		if !strings.Contains(got.String(), part) {
 			a.t.Errorf("%s: got %.1000s, want %s in it", request, &got, part)
@@ -60,9 +62,11 @@ func TestAFlagThatWasReadCanBePutBack(t *testing.T) {
 		`"key":"id"`, `"default_variant":"big"`, `"big":9007199254740993`, `"revision":1`)
 	_, put, _ = strings.Cut(put, `"],`) // without the warning about the large number
 	a.want(404, "GET flags/shop/id", "")
+
 	got := a.want(200, "GET flags/shop/id?env=prod", "", put)
 	a.want(200, "POST flags/shop/id/explain?env=prod", `{"context":{"n":9007199254740993}}`, `"value":9007199254740993`)
 	a.want(200, "PUT flags/shop/id?env=prod", got, put)
+
 	edited := strings.Replace(got, `"default_variant":"big"`, `"default_variant":"off"`, 1)
 	a.want(200, "PUT flags/shop/id?env=prod", edited, `"revision":2`)
 	a.want(409, "PUT flags/shop/id?env=prod", edited, "has revision 2, not 1")
@@ -87,6 +91,7 @@ func TestAnImpossibleRolloutIsNotStored(t *testing.T) {
 	rollout := func(year, percent int) string {
 		return switchFlag("off", fmt.Sprintf(`"rollout":{"variant":"on","steps":[{"at":"2030-01-01T00:00:00Z","percent":5},{"at":"%d-01-01T00:00:00Z","percent":%d}]}`, year, percent))
 	}
+
 	before := a.want(200, "PUT flags/shop/f", rollout(2031, 50))
 	a.want(400, "PUT flags/shop/f", rollout(2031, 150), "/steps/1/percent")
 	a.want(400, "PUT flags/shop/f", rollout(2031, -10), "/steps/1/percent")
@@ -142,6 +147,7 @@ func TestApplyWritesOnlyDifferences(t *testing.T) {
 	a.want(200, "POST flag-sets/shop/apply", `{"metadata":{"team":"<a>"},"flags":{"a":`+switchFlag("on")+`,"b":`+switchFlag("on")+`}}`, `"total":3`)
 	exported := a.want(200, "GET flag-sets/shop/export", "", `"document":{`)
 	a.want(200, "POST flag-sets/shop/apply", exported, `{"revision":1,"changes":[],"total":0}`)
+
 	onlyA := `"flags":{"a":` + switchFlag("on") + `}}`
 	a.want(200, "POST flag-sets/shop/apply", `{`+onlyA, `"total":0`)
 	a.want(200, "POST flag-sets/shop/apply", `{"prune":true,"dry_run":true,`+onlyA, `{"revision":1`, `"total":2`)
@@ -156,6 +162,7 @@ func TestTheSplitHoldsForAllEnvironments(t *testing.T) {
 	a.want(200, "PUT flag-sets/shop/split", `{"split":"flagd-0.15"}`, `"split":"flagd-0.15"`, `"total":1`)
 	a.want(200, "POST flag-sets/shop/apply", `{"prune":true,"metadata":{"a":1},"flags":{"g":`+switchFlag("on")+`}}`)
 	a.want(200, "PUT flags/shop/f?env=later", switchFlag("on"))
+
 	a.want(200, "PUT flags/other/f", switchFlag("on"))
 	if got := a.want(200, "GET flag-sets", "", `"total":3`); strings.Count(got, "flagd-0.15") != 2 {
 		t.Errorf("got %s, want the older split in both environments of shop", got)
@@ -168,6 +175,7 @@ func TestARepeatedRequestGetsItsFirstAnswer(t *testing.T) {
 		{"PUT flags/shop/f", switchFlag("on", `"revision":0`)}, {"PUT flags/shop/f", switchFlag("on")}, {"PUT flags/shop/f", switchFlag("off")},
 		{"POST flags/shop/f/revert", ""}, {"POST flags/shop/f/kill", ""}, {"DELETE flags/shop/f?lift=true", ""},
 	}
+
 	first := make([]string, len(requests))
 	for range 2 {
 		for i, q := range requests {
@@ -175,6 +183,7 @@ func TestARepeatedRequestGetsItsFirstAnswer(t *testing.T) {
 			first[i] = a.want(200, q[0], q[1], first[i])
 		}
 	}
+
 	a.want(409, "PUT flags/shop/g", switchFlag("on"), "different request")
 	a.want(200, "GET flags/shop", "", `"revision":5`, `"total":0`)
 }
@@ -196,9 +205,11 @@ func TestListsHavePagesAndFilters(t *testing.T) {
 	a.want(200, "PUT flags/shop/b", switchFlag("on", `"owners":["web"]`, `"description":"New Cart"`))
 	a.want(200, "POST flags/shop/b/kill", "")
 	a.want(200, "PUT flags/shop/a?env=prod", switchFlag("on"))
+
 	for _, filter := range []string{"owner=web", "text=cart", "state=killed"} {
 		a.want(200, "GET flags/shop?"+filter, "", `[{"kind":"flag","key":"b"`)
 	}
+
 	for path, second := range map[string]string{"flags/shop": `"key":"b"`, "flags/shop/b/history": `"create"`, "flag-sets": `"prod"`} {
 		_, page := a.REST("GET", "/api/v1/"+path+"?page_size=1", "")
 		a.want(200, fmt.Sprint("GET ", path, "?page_size=1&page_token=", page["next_page_token"]), "", second, `"next_page_token":""`)
@@ -212,6 +223,7 @@ func TestOneNewKeyOfALargeSegmentIsOneDifference(t *testing.T) {
 	for i := range 9999 {
 		fmt.Fprintf(&keys, `,"first.last.%d@department.example.com"`, i)
 	}
+
 	a.want(200, "PUT segments/shop/all", `{"keys":[`+keys.String()[1:]+`]}`)
 	a.want(200, "PUT segments/shop/all", `{"keys":["new"`+keys.String()+`]}`, keys.String())
 	a.want(200, "GET segments/shop/all/history", "", `"differences":[{"path":"/keys/0","after":"new"}]`, ` bytes)"`)
@@ -221,10 +233,12 @@ func FuzzPutBody(f *testing.F) {
 	for _, body := range []string{"", `{"reason":"}", "a":1 , "revision":2,"b":[]}`, `{"definition" : {"a":1} }`} {
 		f.Add([]byte(body))
 	}
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var q pb.PutRequest
 		var wrapped map[string]json.RawMessage
 		err := flags.Type.JSON.Decoder(&q)(body)
+
 		_ = json.Unmarshal(body, &wrapped)
 		if text := wrapped["definition"]; err == nil && (text == nil || text[0] == '{') && !json.Valid([]byte(q.Definition)) {
 			t.Errorf("got the definition %q, want JSON", q.Definition)

@@ -30,6 +30,7 @@ func inTurn[Q, R any](t *turns, f func(context.Context, Q) (*R, error)) func(con
 	return func(ctx context.Context, q Q) (*R, error) {
 		waiting, cancel := context.WithTimeout(ctx, serve.RequestTimeout/2)
 		defer cancel()
+
 		own := t.callers[int(routing.Slot(access.From(ctx).Share()))%len(t.callers)]
 		for _, taken := range [...]chan struct{}{own, t.all} {
 			select {

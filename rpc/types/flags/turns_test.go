@@ -18,20 +18,24 @@ func TestOneCallerCannotTakeAllTurns(t *testing.T) {
 			_, err := f(access.With(t.Context(), access.Unrestricted(name)), d)
 			return err
 		}
+
 		flood := func(name string) {
 			for range maxTurns {
 				go func() { _ = try(name, time.Minute) }()
 			}
 			synctest.Wait()
 		}
+
 		flood("bank")
 		if err := try("shop", 0); err != nil {
 			t.Errorf("got %v while one caller is busy, want a turn", err)
 		}
+
 		flood("mail")
 		if err := try("shop", 0); err == nil || serve.KindOf(err) != serve.Overloaded {
 			t.Errorf("got %v while all turns are taken, want OVERLOADED", err)
 		}
+
 		time.Sleep(time.Minute)
 		if err := try("bank", 0); err != nil {
 			t.Errorf("got %v afterwards, want a turn", err)

@@ -25,10 +25,12 @@ func newWriter(t *testing.T) writer {
 func (w writer) do(status int, request, body string, texts ...string) map[string]any {
 	w.t.Helper()
 	method, path, _ := strings.Cut(request, " ")
+
 	got, answer := w.REST(method, "/api/v1/"+path, body)
 	if got != status {
 		w.t.Fatalf("%s: got %d %v, want %d", request, got, answer, status)
 	}
+
 	for _, text := range texts {
 		if !strings.Contains(fmt.Sprint(answer), text) {
 			w.t.Errorf("%s: got %v, want %q", request, answer, text)
@@ -48,10 +50,12 @@ func TestAKillOutlastsPruningAndDeleting(t *testing.T) {
 	release := `{"prune":true,"$segments":{"staff":{"keys":["ann"]}},"flags":{"f":` + booleanWith(andForStaff) + `}}`
 	w.do(200, "POST flag-sets/p/apply", release)
 	w.do(200, "POST flags/p/f/kill", `{}`)
+
 	for _, document := range []string{`{"prune":true,"flags":{}}`, release} {
 		w.do(200, "POST flag-sets/p/apply", document)
 		w.do(200, "POST flags/p/f/explain", `{"context":{"targetingKey":"ann"}}`, "variant:off")
 	}
+
 	w.do(200, "POST flag-sets/p/apply", `{"prune":true,"flags":{}}`, "prune keeps what is killed")
 	w.do(200, "PUT flags/p/f", booleanWith(""), "until the kill is lifted")
 	w.do(400, "PUT flags/p/f", `{"state":"ENABLED","variants":{"on":true,"off":true}}`, "lift the kill first")
@@ -97,15 +101,18 @@ func TestOnAndOffSwitchPlainBooleanFlags(t *testing.T) {
 func TestASetCanBeDeletedAndKeepsItsHistory(t *testing.T) {
 	w := newWriter(t)
 	w.do(200, "POST flag-sets/p/apply", `{"flags":{"a":`+booleanWith("")+`,"b":`+booleanWith("")+`}}`)
+
 	for range 55 { // the history of a flag has 100 versions, so that of the set has gaps
 		w.do(200, "POST flags/p/a/off", "")
 		w.do(200, "POST flags/p/a/on", "")
 	}
+
 	w.do(400, "DELETE flag-sets/p", "", "env is missing")
 	w.do(200, "DELETE flag-sets/p?env=default&dry_run=true", "", "total:2")
 	w.do(200, "DELETE flag-sets/p?env=default", "", "total:2")
 	w.do(404, "DELETE flag-sets/p?env=default", "")
 	w.do(200, "GET flag-sets", "", "sets:[]")
+
 	var got []string
 	for token := ""; len(got) == 0 || token != ""; {
 		page := w.do(200, "GET flag-sets/p/history?page_size=1&page_token="+token, "")
@@ -114,6 +121,7 @@ func TestASetCanBeDeletedAndKeepsItsHistory(t *testing.T) {
 		}
 		token = page["next_page_token"].(string)
 	}
+
 	if len(got) != 102 || fmt.Sprint(got[:3], got[101]) != "[delete b delete a update a]create b" {
 		t.Errorf("got the history %v", got)
 	}

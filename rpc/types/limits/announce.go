@@ -31,6 +31,7 @@ func commit[R any](ctx context.Context, s *policies, call fsm.Call) (none R, _ e
 func (s *policies) announce(ctx context.Context, steps []step) error {
 	view := s.node.CatalogView()
 	defer view.Close()
+
 	return change.Announce(ctx, func() (*change.Plan, error) {
 		d := &description{view: catalog.View(view), rivals: make(map[string]*rival)}
 		pin := func() {
@@ -38,22 +39,27 @@ func (s *policies) announce(ctx context.Context, steps []step) error {
 				steps[i].call = d.pinned[i]
 			}
 		}
+
 		d.Displaces = func(protected func(string) bool) ([]string, error) {
 			pin()
 			return d.displaced(ctx, protected)
 		}
+
 		d.Basis = func() string {
 			pin()
 			return fmt.Sprint(d.histories)
 		}
+
 		d.Kind = change.Policy
 		d.Affects = func() []string { return d.names }
+
 		d.find = func(ref string) (catalog.Policy, error) {
 			if len(steps) == 1 { // the caller may name a policy that this node does not have yet
 				return s.get(ctx, ref)
 			}
 			return catalog.FindPolicy(d.view, ref)
 		}
+
 		for _, step := range steps {
 			d.pinned = append(d.pinned, step.call)
 			if err := d.add(step.call); err != nil {
@@ -86,6 +92,7 @@ func (d *description) add(call fsm.Call) error {
 	case catalog.OpDeletePolicy:
 		return decoded(call, func(q catalog.PolicyRef) error { return d.replace(q.Policy, "") })
 	}
+
 	return decoded(call, func(q catalog.PolicyEdit) error {
 		d.names = append(d.names, q.Policy.Name)
 		d.rivals[q.Policy.Name] = &rival{Policy: q.Policy, allClients: true}
@@ -93,6 +100,7 @@ func (d *description) add(call fsm.Call) error {
 		if call.Op == catalog.OpUpdatePolicy {
 			return cmp.Or(d.replace(q.Policy.ID(), after), d.pinUpdate(q))
 		}
+
 		d.created, d.Edits = q.Policy.Name, append(d.Edits, change.Edit{Noun: change.Policy, Name: q.Policy.Name, After: after, Message: new(pb.Policy)})
 		return nil
 	})
@@ -104,6 +112,7 @@ func (d *description) pinUpdate(q catalog.PolicyEdit) error {
 	if err == nil && old.Revision == q.Expected && old.Rank() == q.Policy.Rank() {
 		return nil
 	}
+
 	_, last, err := catalog.HistoryRange(d.view, q.Policy.Number)
 	q.ExpectedHistory, d.histories = &last, append(d.histories, last)
 	d.pinned[len(d.pinned)-1] = catalog.Call(catalog.OpUpdatePolicy, q)
@@ -123,6 +132,7 @@ func (d *description) replace(ref, after string) error {
 	if err != nil {
 		return err
 	}
+
 	d.names = append(d.names, old.Name)
 	d.Edits = append(d.Edits, change.Edit{Noun: change.Policy, Name: old.Name, Before: change.JSON(policyMessage(&old)), After: after, Message: new(pb.Policy)})
 	return nil
@@ -135,6 +145,7 @@ func (d *description) assignments(q *catalog.Assign, assign bool) (err error) {
 			return err
 		}
 	}
+
 	d.names = append(d.names, p.Name)
 	r := cmp.Or(d.rivals[p.Name], &rival{Policy: p})
 	d.rivals[p.Name], r.allClients = r, r.allClients || slices.Contains(q.Clients, catalog.Everyone)
@@ -142,21 +153,25 @@ func (d *description) assignments(q *catalog.Assign, assign bool) (err error) {
 		q.ExpectedRank = new(r.Rank())
 		d.pinned[len(d.pinned)-1] = catalog.Call(catalog.OpAssign, q)
 	}
+
 	for _, client := range q.Clients {
 		list, err := catalog.AssignmentsOf(d.view, client)
 		if err != nil {
 			return err
 		}
+
 		e := change.Edit{Noun: change.Policy, Name: p.Name, Client: client, Revision: uint64(p.Number)<<32 | uint64(p.Revision), Message: new(pb.Assignment)}
 		if i := slices.IndexFunc(list, func(a catalog.Assignment) bool { return a.Policy == p.Number }); i >= 0 {
 			e.Before = change.JSON(assignmentMessage(list[i]))
 		}
+
 		if assign {
 			r.added = append(r.added, q.Of(p.Number, client))
 			e.After = change.JSON(assignmentMessage(q.Of(p.Number, client)))
 		}
 		d.Edits = append(d.Edits, e)
 	}
+
 	return nil
 }
 
@@ -167,6 +182,7 @@ func (d *description) domain(q catalog.Domain) error {
 		}
 		return change.JSON(map[string][]string{"lines": strings.Split(yaml, "\n")})
 	}
+
 	e := change.Edit{Noun: change.Envoy, Name: q.Name, After: lines(q.YAML), Schema: envoyLines{}}
 	old, _, err := catalog.FindDomain(d.view, q.Name)
 	e.Before = lines(old.YAML)

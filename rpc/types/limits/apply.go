@@ -39,11 +39,13 @@ func (s *policies) ApplyPolicies(ctx context.Context, q *pb.ApplyPoliciesRequest
 	if err != nil {
 		return nil, err
 	}
+
 	if !q.DryRun {
 		if err := s.announce(ctx, steps); err != nil {
 			return nil, err
 		}
 	}
+
 	r := &pb.ApplyPoliciesResponse{}
 	begin := time.Now()
 	for _, step := range steps {
@@ -57,6 +59,7 @@ func (s *policies) ApplyPolicies(ctx context.Context, q *pb.ApplyPoliciesRequest
 		}
 		r.Changes = append(r.Changes, step.change)
 	}
+
 	return r, nil
 }
 
@@ -74,16 +77,19 @@ type applier struct {
 func (s *policies) planApply(ctx context.Context, own tenant.Names, q *pb.ApplyPoliciesRequest, actor string) ([]step, error) {
 	view := s.node.CatalogView()
 	defer view.Close()
+
 	a := &applier{policies: s, view: catalog.View(view), actor: actor, assigned: make(map[string]map[uint32]catalog.Assignment)}
 	all, err := catalog.AllPolicies(a.view)
 	if err != nil {
 		return nil, err
 	}
+
 	all = slices.DeleteFunc(all, func(p catalog.Policy) bool { return !own.Has(p.Name) })
 	known := make(map[string]*catalog.Policy, len(all))
 	for i := range all {
 		known[all[i].Name] = &all[i]
 	}
+
 	listed := make(map[string]bool, len(q.Policies))
 	for i, spec := range q.Policies {
 		if listed[spec.Name] {
@@ -94,11 +100,13 @@ func (s *policies) planApply(ctx context.Context, own tenant.Names, q *pb.ApplyP
 			return nil, fmt.Errorf("policy %q, number %d in the list: %w", spec.Name, i+1, err)
 		}
 	}
+
 	for i := range all {
 		if p := &all[i]; q.Prune && !listed[p.Name] {
 			a.add("delete", p.Name, "", catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: p.ID(), Actor: actor}))
 		}
 	}
+
 	for _, step := range a.steps {
 		if p := known[step.change.Policy]; p != nil {
 			if err := s.allowExclusive(own, p); err != nil {
@@ -124,6 +132,7 @@ func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.
 	if err != nil {
 		return err
 	}
+
 	edit := catalog.PolicyEdit{Policy: want, Actor: a.actor}
 	if old == nil {
 		a.add("create", want.Name, "", catalog.Call(catalog.OpCreatePolicy, edit))
@@ -135,6 +144,7 @@ func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.
 		edit.Policy = want
 		edit.Expected = old.Revision
 		changed := differences(policyMessage(old), policyMessage(&want))
+
 		// The burst can be the same now, but differ for clients that have a rate of their own.
 		if changed == "" && policy.DefaultBurst(old) != policy.DefaultBurst(&want) {
 			changed = fmt.Sprintf("burst_capacity: follows the rate: %t → %t", policy.DefaultBurst(old), policy.DefaultBurst(&want))
@@ -143,6 +153,7 @@ func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.
 			a.add("update", want.Name, changed, catalog.Call(catalog.OpUpdatePolicy, edit))
 		}
 	}
+
 	return a.clients(ctx, want, spec.Clients, prune)
 }
 
@@ -183,11 +194,13 @@ func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assi
 		if listed[c.ClientId] {
 			return serve.Invalidf("client %q is listed twice", c.ClientId)
 		}
+
 		listed[c.ClientId] = true
 		want, err := a.newAssign(p, q)
 		if err != nil {
 			return fmt.Errorf("client %q: %w", c.ClientId, err)
 		}
+
 		want.Actor = a.actor
 		old, found, err := a.assignment(c.ClientId, p.Number)
 		switch {
@@ -196,6 +209,7 @@ func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assi
 		case found && reflect.DeepEqual(old, want.Of(p.Number, c.ClientId)):
 			continue
 		}
+
 		if n := len(commands); n > 0 && len(commands[n-1].Clients) < catalog.MaxAssign &&
 			reflect.DeepEqual(want.Of(0, ""), commands[n-1].Of(0, "")) {
 			commands[n-1].Clients = append(commands[n-1].Clients, c.ClientId)
@@ -203,13 +217,16 @@ func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assi
 		}
 		commands = append(commands, want)
 	}
+
 	for i := range commands {
 		warnOfNames(ctx, &p, &commands[i])
 		a.add("assign", p.Name, some(commands[i].Clients), catalog.Call(catalog.OpAssign, commands[i]))
 	}
+
 	if !prune || len(list) == 0 || p.Number == 0 {
 		return nil
 	}
+
 	for from, more := "", true; more; {
 		var clients []string
 		var err error
@@ -223,6 +240,7 @@ func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assi
 			a.add("unassign", p.Name, some(gone), catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: p.Name, Clients: gone, Actor: a.actor}))
 		}
 	}
+
 	return nil
 }
 
@@ -233,11 +251,13 @@ func (a *applier) assignment(client string, number uint32) (found catalog.Assign
 		if err != nil {
 			return found, false, err
 		}
+
 		a.assigned[client] = make(map[uint32]catalog.Assignment, len(list))
 		for _, one := range list {
 			a.assigned[client][one.Policy] = one
 		}
 	}
+
 	found, ok = a.assigned[client][number]
 	return found, ok, nil
 }

@@ -23,6 +23,7 @@ func applied(t *testing.T, s *policies, q *pb.ApplyPoliciesRequest) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var lines []string
 	for _, c := range r.Changes {
 		lines = append(lines, strings.TrimSpace(c.Action+" "+c.Policy+" "+c.Detail))
@@ -41,11 +42,13 @@ func TestApplyMakesExactlyTheChangesThatAreNeeded(t *testing.T) {
 	if _, err := s.AssignClients(servetest.Context(t), &pb.AssignClientsRequest{PolicyId: "other", ClientIds: []string{"zoe"}}); err != nil {
 		t.Fatal(err)
 	}
+
 	everyone, alice := &pb.Assignment{ClientId: "*"}, &pb.Assignment{ClientId: "alice", OverrideRateLimit: proto.Uint32(500)}
 	rich := &pb.PolicySpec{
 		Name: "rich", Algorithm: "fixed_window", RateLimit: 7, Calendar: "day", Scope: "resource+client", Resource: "/a/*", Active: proto.Bool(false),
 		RolloutPercent: proto.Uint32(50), Priority: -3, OnUnavailable: "deny", Description: "é", Shadow: true,
 	}
+
 	for _, step := range []struct {
 		name string
 		q    *pb.ApplyPoliciesRequest
@@ -75,14 +78,17 @@ func TestApplyMakesExactlyTheChangesThatAreNeeded(t *testing.T) {
 				t.Errorf("%s, dry run: changes %q, want %q", step.name, got, step.want)
 			}
 		}
+
 		step.q.DryRun = false
 		if got := applied(t, s, step.q); got != step.want {
 			t.Errorf("%s: changes %q, want %q", step.name, got, step.want)
 		}
+
 		if got := applied(t, s, step.q); got != "" {
 			t.Errorf("%s, again: changes %q", step.name, got)
 		}
 	}
+
 	list, err := s.ListPolicies(servetest.Context(t), &pb.ListPoliciesRequest{})
 	if err != nil || len(list.Policies) != 1 || list.Policies[0].RateLimit != 20 {
 		t.Errorf("policies: %v, %v", list, err)
@@ -92,6 +98,7 @@ func TestApplyMakesExactlyTheChangesThatAreNeeded(t *testing.T) {
 func TestPoliciesCanBeAppliedOverREST(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	const body = `{"policies":[{"name":"api","rate_limit":10,"time_window":1,"clients":[{"client_id":"*"}]}]}`
 	for _, want := range []int{2, 0} {
 		code, answer := c.REST(http.MethodPost, "/api/v1/policies:apply", body)
@@ -107,10 +114,12 @@ func TestApplyAssignsManyClientsAtOnce(t *testing.T) {
 		s, n := newPolicies(t)
 		commands := 0
 		n.before = func() { commands++ }
+
 		var clients []*pb.Assignment
 		for i := range 2500 {
 			clients = append(clients, &pb.Assignment{ClientId: fmt.Sprint("client-", i), Blocked: i >= 1200})
 		}
+
 		applied(t, s, &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 10, clients...)}})
 		if commands != 5 { // the policy, 1000 and 200 clients, 1000 and 300 blocked ones
 			t.Errorf("%d commands", commands)
@@ -121,6 +130,7 @@ func TestApplyAssignsManyClientsAtOnce(t *testing.T) {
 func TestApplyChangesNothingIfAnyPolicyIsInvalid(t *testing.T) {
 	s, n := newPolicies(t)
 	n.before = func() { t.Error("a command was executed") }
+
 	good := spec("good", 10)
 	for text, bad := range map[string][]*pb.PolicySpec{
 		`policy "bad", number 2 in the list`: {good, spec("bad", 0)},
@@ -142,10 +152,12 @@ func TestALongApplyIsContinuedByTheNextRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, n := newPolicies(t)
 		n.before = func() { time.Sleep(2 * time.Second) }
+
 		q := &pb.ApplyPoliciesRequest{}
 		for i := range 7 {
 			q.Policies = append(q.Policies, spec(fmt.Sprint("policy-", i), 10))
 		}
+
 		var made []int
 		for more := true; more; {
 			r, err := s.ApplyPolicies(servetest.Context(t), q)
@@ -155,6 +167,7 @@ func TestALongApplyIsContinuedByTheNextRequest(t *testing.T) {
 			made = append(made, len(r.Changes))
 			more = r.Incomplete
 		}
+
 		if !slices.Equal(made, []int{3, 3, 1}) {
 			t.Errorf("changes of each request: %v", made)
 		}

@@ -56,6 +56,7 @@ func TestABlockedClientIsDeniedAndTakesNoTokens(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		f := c.Frames(&corepb.PackedFrame{
 			Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: uint64(method),
 			Ops: servetest.Packed(&corepb.Op{Type: fsmlimits.TypeID, Method: method, Request: body}),
@@ -63,6 +64,7 @@ func TestABlockedClientIsDeniedAndTakesNoTokens(t *testing.T) {
 		if f.Error != nil {
 			t.Fatal(f.Error)
 		}
+
 		if err := proto.Unmarshal(f.Results[0].Response, r); err != nil {
 			t.Fatal(err)
 		}
@@ -93,11 +95,13 @@ func TestABlockedClientIsDeniedAndTakesNoTokens(t *testing.T) {
 func TestABlockedClientGetsStatus429WithoutRetryAfter(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	ids := yearly(t, c, 10)
 	status, body := c.REST(http.MethodPut, "/api/v1/policies/"+ids[0]+"/clients", `{"client_ids":["a"],"blocked":true}`)
 	if status != http.StatusOK {
 		t.Fatal(status, body)
 	}
+
 	w := httptest.NewRecorder()
 	c.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/api/v1/ratelimit/check?http_status=true", strings.NewReader(`{"client_id":"a"}`)))
 	if w.Code != http.StatusTooManyRequests || w.Header().Get("Retry-After") != "" || w.Header().Get("RateLimit") != `"limit-0";r=0` {
@@ -108,12 +112,14 @@ func TestABlockedClientGetsStatus429WithoutRetryAfter(t *testing.T) {
 func TestAnUnlimitedClientIsStillLimitedByOtherPolicies(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	ids := yearly(t, c, 10, 20)
 	assign(t, c, &pb.AssignClientsRequest{PolicyId: ids[0], ClientIds: []string{"a"}, Unlimited: true})
 	r, err := pb.NewLimitsClient(c.Conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a", Weight: proto.Uint32(15)})
 	if err != nil || !r.Allowed || r.PolicyApplied != ids[1] {
 		t.Errorf("%v, %v", r, err)
 	}
+
 	if got, want := used(t, c, "a"), "limit-1 15/20"; got != want {
 		t.Errorf("used: %s, want %s", got, want)
 	}
@@ -122,12 +128,14 @@ func TestAnUnlimitedClientIsStillLimitedByOtherPolicies(t *testing.T) {
 func TestAClientCanHaveItsOwnBurst(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	api := pb.NewPoliciesClient(c.Conn)
 	for _, algorithm := range []string{"token_bucket", "fixed_window"} {
 		if _, err := api.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: algorithm, Algorithm: algorithm, RateLimit: 10, TimeWindow: 3600}); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for client, tt := range map[string]struct {
 		rate, burst *uint32
 		free        uint32
@@ -140,6 +148,7 @@ func TestAClientCanHaveItsOwnBurst(t *testing.T) {
 			t.Errorf("%s: %v, %v; want %d free", client, r, err, tt.free)
 		}
 	}
+
 	for name, q := range map[string]*pb.AssignClientsRequest{
 		"a policy without a burst": {PolicyId: "fixed_window", OverrideBurstCapacity: proto.Uint32(5)},
 		"no tokens":                {PolicyId: "token_bucket", OverrideBurstCapacity: proto.Uint32(0)},
@@ -157,10 +166,12 @@ func TestAClientCanHaveItsOwnBurst(t *testing.T) {
 func TestAShadowPolicyDoesNotBlockClients(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	ids := yearly(t, c, 10)
 	if _, err := pb.NewPoliciesClient(c.Conn).UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: ids[0], Shadow: proto.Bool(true)}); err != nil {
 		t.Fatal(err)
 	}
+
 	assign(t, c, &pb.AssignClientsRequest{PolicyId: ids[0], ClientIds: []string{"a"}, Blocked: true})
 	r, err := pb.NewLimitsClient(c.Conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a"})
 	if err != nil || !r.Allowed || len(r.Limits) != 1 || !r.Limits[0].Denied {

@@ -50,9 +50,11 @@ func (l *service) batch(n int, usual serve.Batch) serve.Batch {
 	if b == nil {
 		b = &checks{limits: l}
 	}
+
 	b.Batch = usual
 	b.of = slices.Grow(b.of[:0], n)[:n]
 	b.bodies = slices.Grow(b.bodies[:0], callBytes*n)
+
 	b.plans = b.plans[:0]
 	if cap(b.plans) < n {
 		b.plans = nil
@@ -75,9 +77,11 @@ func (b *checks) End() {
 	b.Batch = nil
 	clear(b.of)
 	clear(b.plans)
+
 	if cap(b.bodies) > maxKept {
 		b.bodies = nil
 	}
+
 	b.limits.batches.Put(b)
 }
 
@@ -86,24 +90,29 @@ func (b *checks) Prepare(i int, number uint32, request []byte, w serve.Who) (fsm
 	if number != methodCheck || w.Frame.Query {
 		return b.Batch.Prepare(i, number, request, w)
 	}
+
 	defer b.request.Reset() // the plan only refers to its strings
 	if err := codec.Unmarshal(request, &b.request); err != nil {
 		return fsm.Noop(), serve.Invalidf("malformed check: %v", err)
 	}
+
 	p := b.plan()
 	err := b.limits.planWithin(tenant.Of(w.Principal, access.Write, access.Limits), p, &b.request, b.limits.planCheckIn)
 	if err != nil {
 		*p = plan{}
 	}
+
 	b.of[i] = check{p, w, err}
 	if w.Frame.Seq%32 == 0 && inject.On(inject.FailOpen) {
 		p.parts = nil
 	}
+
 	if len(p.parts) == 1 && b.limits.fitsFrame(p, w.Frame.Shard) {
 		var call fsm.Call
 		call, b.bodies = p.appendTake(b.bodies)
 		return call, nil
 	}
+
 	// Either some limits are in other shards, no limit applies, or the check is refused. The frame then has a
 	// placeholder for the operation. Complete executes checks that need other shards.
 	return fsm.Noop(), nil
@@ -132,6 +141,7 @@ func (b *checks) Finish(dst []byte, i int, d serve.Done) ([]byte, bool, error) {
 	case skipped && len(c.plan.parts) > 0:
 		return dst, true, nil
 	}
+
 	found := c.plan.unasked()
 	if !skipped {
 		if err := d.Err(); err != nil {
@@ -142,6 +152,7 @@ func (b *checks) Finish(dst []byte, i int, d serve.Done) ([]byte, bool, error) {
 			return dst, false, err
 		}
 	}
+
 	dst, err := codec.Append(dst, b.limits.checked(&b.room, c.plan, found))
 	return dst, false, err
 }
@@ -152,6 +163,7 @@ func (b *checks) Complete(ctx context.Context, i int, d serve.Done) (proto.Messa
 	if c.plan == nil {
 		return b.Batch.Complete(ctx, i, d)
 	}
+
 	found, err := decide(ctx, c.plan, serve.Framed(b.limits.node, c.who))
 	if err != nil {
 		return nil, err

@@ -26,6 +26,7 @@ func TestReusedChecksAreEmpty(t *testing.T) {
 		if len(b.of) != n || len(b.plans) != 0 || len(b.bodies) != 0 {
 			t.Errorf("batch for %d operations: got %d operations, %d plans and %d bytes; want %d, 0 and 0", n, len(b.of), len(b.plans), len(b.bodies), n)
 		}
+
 		for i := range b.of {
 			if b.of[i].plan != nil {
 				t.Errorf("operation %d of %d already has a plan", i, n)
@@ -33,13 +34,16 @@ func TestReusedChecksAreEmpty(t *testing.T) {
 			b.of[i].plan = b.plan()
 			b.of[i].plan.weight = uint32(i + 1)
 		}
+
 		of := b.of
 		plans := b.plans
+
 		for i := range of {
 			if of[i].plan.weight != uint32(i+1) { // plans must not move when others are added
 				t.Fatalf("plan %d of %d: got weight %d, want %d", i+1, n, of[i].plan.weight, i+1)
 			}
 		}
+
 		b.End()
 		for i := range of {
 			if of[i].plan != nil || plans[i].weight != 0 {
@@ -62,15 +66,18 @@ func TestLargeBuffersAreNotReused(t *testing.T) {
 func TestExecutedCheckKeepsItsResultAfterPolicyIsDeleted(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	policies := pb.NewPoliciesClient(c.Conn)
 	p, err := policies.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: "p", RateLimit: 5, TimeWindow: 60})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	check, err := proto.Marshal(&pb.CheckRequest{ClientId: "a", Policies: []string{p.PolicyId}})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	shard := c.Of("client:a").ID
 	send := func(seq uint64) *corepb.OpResult {
 		q := &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: servetest.Packed(&corepb.Op{Type: limits.TypeID, Method: methodCheck, Request: check})}
@@ -80,10 +87,12 @@ func TestExecutedCheckKeepsItsResultAfterPolicyIsDeleted(t *testing.T) {
 		}
 		return r.Results[0]
 	}
+
 	first := send(1)
 	if _, err := policies.DeletePolicy(t.Context(), &pb.DeletePolicyRequest{PolicyId: p.PolicyId}); err != nil {
 		t.Fatal(err)
 	}
+
 	if again := send(1); again.Code != 0 {
 		t.Errorf("retry: got %v, want %v", again, first)
 	}

@@ -106,10 +106,12 @@ func (r *round) run(ctx context.Context) (decision, error) {
 			return taken(r.plan, x.group, t, x.time), nil
 		}
 	}
+
 	d := r.merge()
 	if err != nil {
 		return decision{}, r.failed(ctx, err)
 	}
+
 	if !d.allowed {
 		r.refund(ctx, false) // a group has recorded its denial, so no attempt can keep a reservation
 		for i := range r.parts {
@@ -119,9 +121,11 @@ func (r *round) run(ctx context.Context) (decision, error) {
 		}
 		return d, nil
 	}
+
 	if err := r.keep(ctx); err != nil {
 		return decision{}, err
 	}
+
 	for _, x := range r.parts {
 		if keys := x.reservedKeys(r.ttl == 0); len(keys) > 0 {
 			d.holds = append(d.holds, hold{group: x.group, id: r.ID, keys: keys})
@@ -136,6 +140,7 @@ func (r *round) take(ctx context.Context, x *part) error {
 	if wait == 0 {
 		wait = reserveTTL
 	}
+
 	x.result = limits.TakeResult{}
 	q := limits.ReserveRequest{
 		ID: r.ID, TTL: wait.Milliseconds(), TakeRequest: limits.TakeRequest{Weight: x.weight, Limits: x.limits},
@@ -147,6 +152,7 @@ func (r *round) take(ctx context.Context, x *part) error {
 	if out.Replayed {
 		r.again.Store(true)
 	}
+
 	x.time = out.Time
 	x.result, err = limits.DecodeTakeResult(body)
 	return err
@@ -175,15 +181,18 @@ func (r *round) ordered(contested bool, f func(*part) error) error {
 	if !contested || first < 0 {
 		return r.each(f)
 	}
+
 	x := &r.parts[first]
 	err := f(x)
 	if parts := r.follow(x, err); parts != nil {
 		r.parts = slices.Replace(r.parts, first, first+1, parts...)
 		return r.ordered(contested, f)
 	}
+
 	if err != nil {
 		return err
 	}
+
 	return r.each(func(other *part) error {
 		if other == x {
 			return nil
@@ -210,16 +219,19 @@ func (r *round) keep(ctx context.Context) error {
 	if r.ttl != 0 && (!r.Named || (len(r.parts) == 1 && !r.again.Load() && !r.parts[0].divisible())) {
 		return nil
 	}
+
 	err := r.ordered(r.Named, func(x *part) error {
 		if len(x.reservedKeys(false)) == 0 {
 			return nil
 		}
+
 		call := fsm.Noop()
 		if r.ttl == 0 {
 			call = x.hold(r.ID).settle(limits.Confirm, 0)
 		} else if x.limits[0].Home.Known {
 			call = x.hold(0).settle(limits.Confirm, 0) // finds no hold, but unlike a Noop it follows the counters
 		}
+
 		err := r.second(ctx, x, choiceKeep, call)
 		switch code := serve.CodeOf(err); {
 		case code == fsm.Skipped, code == fsm.NotFound && r.ttl != 0:
@@ -229,6 +241,7 @@ func (r *round) keep(ctx context.Context) error {
 		}
 		return err
 	})
+
 	switch {
 	case errors.Is(err, errRefunded):
 		r.refund(ctx, false)
@@ -257,6 +270,7 @@ func (r *round) failed(ctx context.Context, err error) error {
 	if len(r.parts) == 1 { // a retry finds the reservation, if there is one
 		return err
 	}
+
 	// With these codes, the group has not executed the first step of any attempt: it checks its record of earlier
 	// attempts before the deadline. Even then, the refund must begin with the group that decides, because an attempt
 	// with a later deadline may be in progress.
@@ -291,13 +305,16 @@ func (r *round) refund(ctx context.Context, contested bool) (decided bool) {
 			recorded.CompareAndSwap(false, !t.Allowed)
 			return nil
 		}
+
 		err := r.second(ctx, x, choiceRefund, x.hold(r.ID).settle(limits.Charge, 0))
 		if serve.CodeOf(err) == fsm.NotFound {
 			err = nil // there was nothing to refund
 		}
+
 		recorded.CompareAndSwap(false, err == nil && x.denies())
 		return err
 	})
+
 	return recorded.Load()
 }
 
@@ -324,6 +341,7 @@ func (p *part) slots(id uint64) []hold {
 			keys = append(keys, l.Key)
 		}
 	}
+
 	if len(keys) == 0 {
 		return nil
 	}

@@ -47,16 +47,19 @@ func newGroups(t *testing.T, ids ...uint32) *groups {
 		t: t, now: 1_700_000_000_000, machines: make(map[uint32]*fsm.Machine), stores: make(map[uint32]*fsmtest.Memory),
 		fault: func(int, uint32) fault { return fine },
 	}
+
 	for _, id := range ids {
 		reg, err := fsm.New(limits.Type())
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		g.stores[id] = fsmtest.NewMemory()
 		if g.machines[id], err = fsm.Open(reg, g.stores[id]); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	return g
 }
 
@@ -65,6 +68,7 @@ func (g *groups) Topology() *catalog.Topology {
 	for id := range g.machines {
 		t.Shards = append(t.Shards, catalog.Shard{ID: id, First: uint16(id), Last: uint16(id)})
 	}
+
 	slices.SortFunc(t.Shards, func(a, b catalog.Shard) int { return int(a.ID) - int(b.ID) })
 	t.Shards[0].First = 0
 	t.Shards[len(t.Shards)-1].Last = 1<<16 - 1
@@ -80,14 +84,17 @@ func (g *groups) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.Fr
 func (g *groups) Propose(_ context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	what := g.fault(g.calls, group)
 	g.calls++
+
 	switch what {
 	case refused:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", group, fsm.ErrOverloaded)
 	case lost:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", group, fsm.ErrOutcomeUnknown)
 	}
+
 	m := g.machines[group]
 	e := fsm.Entry{Time: g.now, Level: fsm.Level, Frames: []fsm.Frame{*f}}
 	out, err := m.Apply([]fsm.LogEntry{{Index: m.Applied().Index + 1, Term: 1, Data: e.Append(nil)}})
@@ -95,6 +102,7 @@ func (g *groups) Propose(_ context.Context, group uint32, f *fsm.Frame) (fsm.Fra
 		g.t.Errorf("group %d failed: %v", group, err)
 		return fsm.FrameOutcome{}, fsm.ErrClosed
 	}
+
 	if what == answered {
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", group, fsm.ErrOutcomeUnknown)
 	}
@@ -120,15 +128,18 @@ func (g *groups) used(group uint32, l limits.Limit) uint32 {
 	if err := g.machines[group].Flush(); err != nil {
 		g.t.Fatal(err)
 	}
+
 	reg, err := fsm.New(limits.Type())
 	if err != nil {
 		g.t.Fatal(err)
 	}
+
 	q := limits.TakeRequest{Limits: []limits.Limit{l}}
 	results, _, err := reg.Query(g.stores[group].View(), []fsm.Call{{Type: limits.TypeID, Op: limits.OpPeek, Body: q.Append(nil)}})
 	if err != nil {
 		g.t.Fatal(err)
 	}
+
 	r, err := limits.DecodeTakeResult(results[0].Body)
 	if err != nil {
 		g.t.Fatal(err)
@@ -180,6 +191,7 @@ func repeated(t *testing.T, ttl time.Duration, slots bool, faults map[int]fault)
 	if slots {
 		all[1] = slotsIn(2)
 	}
+
 	g.fault = func(n int, _ uint32) fault { return faults[n] }
 	what := fmt.Sprintf("ttl %v, slots %v, faults %v", ttl, slots, faults)
 	inUse := func() [2]uint32 { return [2]uint32{g.used(1, all[0]), g.used(2, all[1])} }
@@ -191,12 +203,14 @@ func repeated(t *testing.T, ttl time.Duration, slots bool, faults map[int]fault)
 			}
 			continue
 		}
+
 		if !d.allowed || inUse() != [2]uint32{weight, weight} {
 			t.Fatalf("%s: got allowed %v after %d tries and %v tokens in use, want %d in each group", what, d.allowed, try, inUse(), weight)
 		}
 		if ttl == 0 {
 			break
 		}
+
 		// The reservation must exist in all groups.
 		g.fault = func(int, uint32) fault { return fine }
 		for i := range d.holds {
@@ -204,11 +218,13 @@ func repeated(t *testing.T, ttl time.Duration, slots bool, faults map[int]fault)
 				t.Fatalf("%s: settle after %d tries: %v", what, try, err)
 			}
 		}
+
 		if inUse() != [2]uint32{} {
 			t.Fatalf("%s: got %v tokens in use after the refund, want none", what, inUse())
 		}
 		return
 	}
+
 	// A late retry must not undo anything, even if one of its calls is lost.
 	for n := range most {
 		begin := g.calls
@@ -230,6 +246,7 @@ func TestRetriedDeniedRequestTakesNothingDespiteFaults(t *testing.T) {
 					g.fault = func(n int, _ uint32) fault { return faults[n] }
 					small := limitIn(2)
 					small.Rate = weight - 1
+
 					for try := 1; ; try++ {
 						d, err := coordinate(t.Context(), planOf(weight, limitIn(1), small), 0, g.requestOf(1))
 						if err != nil && try < 4 {
@@ -240,8 +257,10 @@ func TestRetriedDeniedRequestTakesNothingDespiteFaults(t *testing.T) {
 						}
 						break
 					}
+
 					g.fault = func(int, uint32) fault { return fine }
 					g.now += fsm.Time(reserveTTL.Milliseconds()) // reservations that could not be refunded expire
+
 					for id, l := range map[uint32]limits.Limit{1: limitIn(1), 2: small} {
 						if _, err := g.Do(t.Context(), id, []fsm.Call{{Type: limits.TypeID, Op: limits.OpTake, Body: (&limits.TakeRequest{Limits: []limits.Limit{l}}).Append(nil)}}); err != nil {
 							t.Fatal(err)
@@ -274,18 +293,22 @@ func TestRequestWithoutEffectHasRetryableError(t *testing.T) {
 			}
 			return fine
 		}
+
 		_, err := coordinate(t.Context(), planOf(weight, limitIn(1), limitIn(2)), 0, g.requestOf(1))
 		if k := serve.KindOf(err); err == nil || !k.Retryable || k == serve.OutcomeUnknown {
 			t.Errorf("fault %d: got error %v of kind %v, want a retryable one", what, err, serve.KindOf(err))
 		}
+
 		if used := g.used(1, limitIn(1)); used != 0 {
 			t.Errorf("fault %d: got %d tokens in use in the group that works, want 0", what, used)
 		}
+
 		g.now += fsm.Time(2 * reserveTTL.Milliseconds())
 		g.fault = func(int, uint32) fault { return fine }
 		if _, err := g.Do(t.Context(), 2, []fsm.Call{{Type: limits.TypeID, Op: limits.OpTake, Body: (&limits.TakeRequest{Limits: []limits.Limit{limitIn(2)}}).Append(nil)}}); err != nil {
 			t.Fatal(err)
 		}
+
 		if used := g.used(2, limitIn(2)); used != 0 {
 			t.Errorf("fault %d: got %d tokens in use after the reservation has expired, want 0", what, used)
 		}
@@ -307,6 +330,7 @@ func TestReservationThatMayStillHappenHasUnknownOutcome(t *testing.T) {
 	} {
 		g := newGroups(t, 1, 2)
 		g.fault = func(n int, group uint32) fault { return map[bool]fault{true: lost}[n < 2 && group == 2] }
+
 		for _, c := range []serve.Caller{serve.Anonymous(g), g.requestOf(1)} {
 			g.calls = 0
 			_, err := coordinate(t.Context(), planOf(weight, limitIn(1), tt.limit), tt.ttl, c)
@@ -333,6 +357,7 @@ func TestTwoNodesCanExecuteSameOperation(t *testing.T) {
 			})
 		}
 		both.Wait()
+
 		if a, b := g.used(1, limitIn(1)), g.used(2, limitIn(2)); a != weight || b != weight || slices.Contains(allowed, false) {
 			t.Fatalf("got allowed %v, and %d and %d tokens in use; want allowed by both nodes and %d in use", allowed, a, b, weight)
 		}
@@ -351,26 +376,31 @@ func TestNoReservationsRemainWhenCallerLeaves(t *testing.T) {
 		all[1].Rate = second
 		ctx, leave := context.WithCancel(t.Context())
 		c := g.requestOf(1)
+
 		propose := c.Propose
 		first := atomic.Int32{}
 		c.Propose = func(ctx context.Context, group uint32, s serve.CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 			if err := ctx.Err(); err != nil {
 				return fsm.FrameOutcome{}, err
 			}
+
 			out, err := propose(ctx, group, s, call)
 			if first.Add(1) == int32(len(all)) {
 				leave()
 			}
 			return out, err
 		}
+
 		d, err := coordinate(ctx, planOf(weight, all...), 0, c)
 		if err != nil || d.allowed != (second >= weight) {
 			t.Fatalf("a limit of %d: got allowed %v, error %v", second, d.allowed, err)
 		}
+
 		want := uint32(0)
 		if d.allowed {
 			want = weight
 		}
+
 		if got := g.used(1, all[0]); got != want {
 			t.Errorf("a limit of %d: got %d tokens of the first limit in use, want %d", second, got, want)
 		}
@@ -387,6 +417,7 @@ func TestShadowLimitInOtherGroupNeverDenies(t *testing.T) {
 					if err != nil {
 						t.Fatalf("request %d: %v", i, err)
 					}
+
 					over := g.used(2, limitIn(2)) > 6 && d.results[1].Denied
 					if (!d.allowed && g.used(1, limitIn(1)) <= 6) || d.results[0].Denied == d.allowed {
 						t.Fatalf("request %d: got %+v, want it denied only by the first limit", i, d)
@@ -397,6 +428,7 @@ func TestShadowLimitInOtherGroupNeverDenies(t *testing.T) {
 					if ttl == 0 {
 						continue
 					}
+
 					for j := range d.holds {
 						if _, err := g.settled(&d.holds[j], 1); err != nil {
 							t.Errorf("commit of request %d: %v", i, err)
@@ -406,6 +438,7 @@ func TestShadowLimitInOtherGroupNeverDenies(t *testing.T) {
 			}
 		})
 	}
+
 	// If all limits are exceeded shadow limits, the request is allowed and holds nothing.
 	g := newGroups(t, 1, 2)
 	d, err := coordinate(t.Context(), planOf(11, shadow(limitIn(1)), shadow(limitIn(2))), time.Minute, g.requestOf(1))
@@ -420,6 +453,7 @@ func TestUnknownOutcomeIsReportedAsSuch(t *testing.T) {
 			t.Errorf("%v: got kind %v, want outcome unknown", inner, k)
 		}
 	}
+
 	g := newGroups(t, 1, 2)
 	g.fault = func(n int, group uint32) fault { return map[bool]fault{true: refused}[n >= 2 && group == 2] }
 	_, err := coordinate(t.Context(), planOf(weight, limitIn(1), limitIn(2)), 0, serve.Anonymous(g))
@@ -433,12 +467,14 @@ func TestDifferentWeightsAreTakenAtomically(t *testing.T) {
 	g := newGroups(t, 1)
 	other := limitIn(1)
 	other.Key = limits.Key{9}
+
 	ask := func(a, b uint32) bool {
 		p := &plan{matches: []policy.Match{{Limit: limitIn(1)}, {Limit: other}}}
 		p.parts = []part{
 			{group: 1, weight: a, limits: []limits.Limit{limitIn(1)}, at: []int{0}},
 			{group: 1, weight: b, limits: []limits.Limit{other}, at: []int{1}},
 		}
+
 		d, err := decide(t.Context(), p, serve.Anonymous(g))
 		if err != nil {
 			t.Fatal(err)
@@ -448,6 +484,7 @@ func TestDifferentWeightsAreTakenAtomically(t *testing.T) {
 	if !ask(2, 9) || ask(2, 9) || ask(9, 1) {
 		t.Error("got another decision, want only the first request to be allowed")
 	}
+
 	if a, b := g.used(1, limitIn(1)), g.used(1, other); a != 2 || b != 9 {
 		t.Errorf("got %d and %d tokens in use, want 2 and 9", a, b)
 	}

@@ -48,6 +48,7 @@ func (d *decisions) count(policy string, denied, shadow bool) {
 	if c == nil {
 		c = d.add(policy)
 	}
+
 	c.count(denied, shadow)
 }
 
@@ -72,13 +73,16 @@ func (c *outcomes) count(denied, shadow bool) {
 func (d *decisions) add(policy string) *outcomes {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	known := *d.known.Load()
 	if len(known) >= maxCounted {
 		policy = others
 	}
+
 	if c := known[policy]; c != nil {
 		return c
 	}
+
 	c := newOutcomes(d.total, subject.Fit(policy)) // names in Envoy's files can be long or invalid
 	known = maps.Clone(known)
 	known[policy] = c
@@ -109,6 +113,7 @@ func (l envoyCounters) Decided(d envoyrls.Decision) {
 	if d.Name != "" {
 		name += "/" + d.Name
 	}
+
 	l.decisions.count(name, d.Denied, d.Shadow)
 	l.rules.of(d.Domain, d.Path, d.Detail).count(d.Denied, d.Shadow)
 	if d.Denied {

@@ -22,6 +22,7 @@ import (
 func counted(c *servetest.Cluster) map[string]string {
 	w := httptest.NewRecorder()
 	c.Metrics.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+
 	found := make(map[string]string)
 	for _, m := range regexp.MustCompile(`(?m)^holdfast_limit_decisions_total\{decision="(.*)",policy="(.*)"\} ([1-9].*)$`).FindAllStringSubmatch(w.Body.String(), -1) {
 		found[m[2]+" "+m[1]] = m[3]
@@ -32,16 +33,19 @@ func counted(c *servetest.Cluster) map[string]string {
 func TestDecisionsOfAllProtocolsAreCountedByPolicy(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	ids := yearly(t, c, 3, 1)
 	shadow := true
 	if _, err := pb.NewPoliciesClient(c.Conn).UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: ids[1], Shadow: &shadow}); err != nil {
 		t.Fatal(err)
 	}
+
 	api := pb.NewLimitsClient(c.Conn)
 	q := &pb.CheckRequest{ClientId: "a"}
 	if _, err := api.Peek(t.Context(), q); err != nil { // not a decision
 		t.Fatal(err)
 	}
+
 	if _, err := api.Check(t.Context(), q); err != nil {
 		t.Fatal(err)
 	}
@@ -51,10 +55,12 @@ func TestDecisionsOfAllProtocolsAreCountedByPolicy(t *testing.T) {
 	if _, err := api.Reserve(t.Context(), &pb.ReserveRequest{Check: q}); err != nil {
 		t.Fatal(err)
 	}
+
 	body, err := proto.Marshal(q)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	f := c.Frames(&corepb.PackedFrame{
 		Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: 1,
 		Ops: servetest.Packed(&corepb.Op{Type: fsmlimits.TypeID, Method: methodCheck, Request: body}),
@@ -62,6 +68,7 @@ func TestDecisionsOfAllProtocolsAreCountedByPolicy(t *testing.T) {
 	if f.Error != nil {
 		t.Fatal(f.Error)
 	}
+
 	want := map[string]string{"limit-0 allowed": "3", "limit-0 denied": "1", "limit-1 allowed": "1", "limit-1 shadow_denied": "3"}
 	if got := counted(c); !maps.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
@@ -71,6 +78,7 @@ func TestDecisionsOfAllProtocolsAreCountedByPolicy(t *testing.T) {
 func TestDecisionsFromLeasesOfTheNodeAreCounted(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	yearly(t, c, 1_000_000)
 	n := 0
 	for leased := false; !leased; n++ {
@@ -80,6 +88,7 @@ func TestDecisionsFromLeasesOfTheNodeAreCounted(t *testing.T) {
 		}
 		leased = len(r.Limits) == 0
 	}
+
 	if got := counted(c); got["limit-0 allowed"] != fmt.Sprint(n) {
 		t.Errorf("got %v after %d checks", got, n)
 	}
@@ -88,6 +97,7 @@ func TestDecisionsFromLeasesOfTheNodeAreCounted(t *testing.T) {
 func TestDecisionsOfEnvoyRulesAreCounted(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	if _, err := pb.NewPoliciesClient(c.Conn).ImportEnvoy(t.Context(), &pb.ImportEnvoyRequest{Yaml: `
 domain: edge
 descriptors:
@@ -98,19 +108,23 @@ descriptors:
 `}); err != nil {
 		t.Fatal(err)
 	}
+
 	ask := func(keys ...string) {
 		t.Helper()
 		q := &rls.RateLimitRequest{Domain: "edge"}
 		for _, k := range keys {
 			q.Descriptors = append(q.Descriptors, &ratelimit.RateLimitDescriptor{Entries: []*ratelimit.RateLimitDescriptor_Entry{{Key: k, Value: "x"}}})
 		}
+
 		if _, err := rls.NewRateLimitServiceClient(c.Conn).ShouldRateLimit(t.Context(), q); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	ask("user", "watched", "free", "unknown")
 	ask("user")
 	ask("quota")
+
 	want := map[string]string{
 		"envoy:edge/users allowed": "1", "envoy:edge/users denied": "1", "envoy:edge shadow_denied": "1", "envoy:edge/free allowed": "1",
 		"envoy:edge/quota denied": "1",
@@ -123,9 +137,11 @@ descriptors:
 func TestTheNumberOfCountedPoliciesIsBounded(t *testing.T) {
 	d := newDecisions()
 	d.count("\xff", false, false) // an invalid name, which Prometheus would refuse
+
 	for i := range 3 * maxCounted {
 		d.count(fmt.Sprint("p", i), false, false)
 	}
+
 	if n := len(*d.known.Load()); n != maxCounted+1 {
 		t.Errorf("got counters for %d policies, want %d and one for all others", n, maxCounted)
 	}

@@ -30,10 +30,12 @@ func (d *description) displaced(ctx context.Context, protected func(string) bool
 		if !protected(p.Name) {
 			continue
 		}
+
 		if d.crowds(&s, all, p) {
 			names = append(names, p.Name)
 			continue
 		}
+
 		for _, r := range d.rivals {
 			if r.Number != p.Number && r.Active && policy.Compete(&r.Policy, p) && s.outranks(ctx, r, p) {
 				names = append(names, p.Name)
@@ -41,6 +43,7 @@ func (d *description) displaced(ctx context.Context, protected func(string) bool
 			}
 		}
 	}
+
 	return names, s.err
 }
 
@@ -48,21 +51,26 @@ func (d *description) displaced(ctx context.Context, protected func(string) bool
 func (d *description) crowds(s *assignmentSearch, stored []catalog.Policy, p *catalog.Policy) bool {
 	everyone, err := catalog.AssignmentsOf(d.view, catalog.Everyone)
 	s.err = cmp.Or(s.err, err)
+
 	forAll := make(map[uint32]bool)
 	for _, a := range everyone {
 		forAll[a.Policy] = true
 	}
+
 	beside := func(q *catalog.Policy) bool {
 		return q.Number != p.Number && q.Active && !q.Shadow && policy.Overlap(q, p)
 	}
+
 	changed := 0
 	unchanged := 0
+
 	for _, r := range d.rivals {
 		added := slices.ContainsFunc(r.added, func(a catalog.Assignment) bool { return a.Client == catalog.Everyone })
 		if r.allClients && (added || forAll[r.Number]) && beside(&r.Policy) {
 			changed++
 		}
 	}
+
 	for i := range stored {
 		q := &stored[i]
 		if r := d.rivals[q.Name]; (r == nil || !r.allClients) && forAll[q.Number] && beside(q) {
@@ -86,15 +94,18 @@ func (s *assignmentSearch) outranks(ctx context.Context, r *rival, p *catalog.Po
 		if a.Client == catalog.Everyone {
 			return s.contains(ctx, p, loses)
 		}
+
 		if priority := a.EffectivePriority(&r.Policy); policy.NamesOverlap(p) && !tried[priority] {
 			tried[priority] = true
 			return s.contains(ctx, p, loses)
 		}
 		return slices.ContainsFunc(append(s.of(p, a.Client), everyone...), loses)
 	}
+
 	if r.allClients {
 		return slices.ContainsFunc(r.added, wins) || s.contains(ctx, &r.Policy, wins)
 	}
+
 	// A client whose assignment ends gets that of everyone.
 	return slices.ContainsFunc(append(s.of(&r.Policy, catalog.Everyone), r.added...), wins)
 }
@@ -115,6 +126,7 @@ func (s *assignmentSearch) contains(ctx context.Context, p *catalog.Policy, f fu
 				return true
 			}
 		}
+
 		if s.err = cmp.Or(s.err, err, ctx.Err()); s.err != nil || !more {
 			return false
 		}
@@ -126,8 +138,10 @@ func (s *policies) checkCrowdingOfUpdate(old, p *catalog.Policy) error {
 	if old.Active && old.Rank() == p.Rank() {
 		return nil
 	}
+
 	view := s.node.CatalogView()
 	defer view.Close()
+
 	search := assignmentSearch{view: catalog.View(view)}
 	for _, a := range search.of(p, catalog.Everyone) {
 		changed := &catalog.Assign{Clients: []string{a.Client}, Priority: new(a.EffectivePriority(p)), Unlimited: a.Unlimited, Blocked: a.Blocked}
@@ -144,6 +158,7 @@ func (s *policies) checkCrowding(p *catalog.Policy, a *catalog.Assign) error {
 	if a.Unlimited || !p.Active {
 		return nil
 	}
+
 	priority := *cmp.Or(a.Priority, &p.Priority)
 	now := func() fsm.Time { return s.node.Now(serve.CatalogGroup) }
 	for _, client := range a.Clients {
@@ -153,6 +168,7 @@ func (s *policies) checkCrowding(p *catalog.Policy, a *catalog.Assign) error {
 		if err != nil {
 			return err
 		}
+
 		replaces := func(m policy.Match) bool {
 			otherRank := m.Policy.Priority != priority || m.Policy.Resource != p.Resource
 			return m.Policy.Number == p.Number || (policy.Compete(m.Policy, p) && otherRank)
@@ -162,5 +178,6 @@ func (s *policies) checkCrowding(p *catalog.Policy, a *catalog.Assign) error {
 				limits.MaxLimits, client)
 		}
 	}
+
 	return nil
 }

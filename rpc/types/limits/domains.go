@@ -19,13 +19,16 @@ func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*
 	if err := budget.From(ctx).Reserve(ctx, envoyrls.ParseMemory(q.Yaml)); err != nil {
 		return nil, err
 	}
+
 	d, err := envoyrls.Parse(q.Yaml)
 	if err != nil {
 		return nil, serve.Invalidf("yaml: %v", err)
 	}
+
 	if err := cmp.Or(serve.CheckText("domain", d.Name), namesOf(ctx, access.Admin).Allow(d.Name)); err != nil {
 		return nil, err
 	}
+
 	// One at a time, so that each import sees how much room the previous one has left.
 	select {
 	case s.importing <- struct{}{}:
@@ -33,9 +36,11 @@ func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	if err := s.checkRoom(namesOf(ctx, access.Admin), d); err != nil {
 		return nil, err
 	}
+
 	if !q.DryRun {
 		if err := s.putDomain(ctx, catalog.Domain{Name: d.Name, YAML: q.Yaml, Actor: serve.Actor(ctx)}); err != nil {
 			return nil, err
@@ -59,6 +64,7 @@ func (s *policies) checkRoom(names tenant.Names, d *envoyrls.Domain) error {
 			count.More, memory.More = 0, d.Memory-other.Memory
 		}
 	}
+
 	return cmp.Or(
 		tenant.Cap{Max: maxDomains, Unit: "domains for Envoy", Advice: "delete one"}.Check(names, count),
 		tenant.Cap{Max: maxDomainMemory, Unit: "bytes of memory for Envoy's domains", Advice: "delete one, or make it smaller"}.Check(names, memory),
@@ -78,18 +84,22 @@ const envoyPage = 2 << 20
 func (s *policies) ListEnvoy(ctx context.Context, q *pb.ListEnvoyRequest) (*pb.ListEnvoyResponse, error) {
 	view := s.node.CatalogView()
 	defer view.Close()
+
 	r := &pb.ListEnvoyResponse{}
 	size := 0
+
 	own := namesOf(ctx, access.Read)
 	seen := uint32(0)
 	err := catalog.DomainsAfter(catalog.View(view), q.PageToken, func(d catalog.Domain) bool {
 		if !own.Has(d.Name) {
 			return true
 		}
+
 		if seen++; size >= envoyPage {
 			r.NextPageToken = r.Domains[len(r.Domains)-1].Domain
 			return !own.All() // the catalog has no total for a tenant
 		}
+
 		r.Domains = append(r.Domains, &pb.EnvoyDomain{Domain: d.Name, Yaml: d.YAML, Actor: d.Actor, UpdatedAt: serve.Timestamp(d.Updated)})
 		size += len(d.YAML)
 		return true
@@ -99,6 +109,7 @@ func (s *policies) ListEnvoy(ctx context.Context, q *pb.ListEnvoyRequest) (*pb.L
 			r.Total, err = s.total(catalog.List{Domains: true})
 		}
 	}
+
 	return r, err
 }
 
@@ -128,6 +139,7 @@ func (s *policies) caps() []serve.Cap {
 			return n
 		}
 	}
+
 	return []serve.Cap{
 		{Name: "envoy_domains", Max: maxDomains, Used: sum(func(*envoyrls.Domain) int64 { return 1 })},
 		{Name: "envoy_memory_bytes", Max: maxDomainMemory, Used: sum(func(d *envoyrls.Domain) int64 { return d.Memory })},

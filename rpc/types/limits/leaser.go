@@ -58,10 +58,12 @@ func (x *leaser) check(p *plan) *pb.CheckResponse {
 	if len(p.parts) != 1 || len(p.request.Policies) > 0 {
 		return nil
 	}
+
 	d, ok := x.table.Now(leaseKeyOf(&p.request), p.weight)
 	if !ok || d.Fallback {
 		return nil
 	}
+
 	r := &pb.CheckResponse{Allowed: d.Allowed, RemainingQuota: d.Left, PolicyApplied: p.matches[0].Policy.ID()}
 	if !d.Allowed {
 		r.RetryAfter = d.Retry.Seconds()
@@ -74,9 +76,11 @@ func (x *leaser) ask(ctx context.Context, key leaseKey, q lease.Request) (lease.
 		Check: &pb.CheckRequest{ClientId: key.client, ApiKey: key.apiKey, Resource: key.resource, Ip: key.ip, Region: key.region},
 		Want:  q.Want, TtlMs: uint32(q.TTL.Milliseconds()),
 	}
+
 	for _, r := range q.Returns {
 		request.Returns = append(request.Returns, &pb.LeaseReturn{LeaseId: r.ID, Unused: r.Unused})
 	}
+
 	p, call, err := x.limits.planLease(x.node, request)
 	if err != nil {
 		return lease.Grant{}, err
@@ -84,10 +88,12 @@ func (x *leaser) ask(ctx context.Context, key leaseKey, q lease.Request) (lease.
 	if call.Type == 0 {
 		return lease.Grant{}, nil
 	}
+
 	out, err := x.limits.node.Do(ctx, p.parts[0].group, []fsm.Call{call})
 	if err != nil {
 		return lease.Grant{}, err
 	}
+
 	body, err := serve.Only(out)
 	if serve.CodeOf(err) == fsm.Moved { // a split has separated the limits
 		return lease.Grant{}, nil
@@ -95,10 +101,12 @@ func (x *leaser) ask(ctx context.Context, key leaseKey, q lease.Request) (lease.
 	if err != nil {
 		return lease.Grant{}, err
 	}
+
 	g, err := limits.DecodeLeaseResult(body)
 	if err != nil {
 		return lease.Grant{}, err
 	}
+
 	grant := lease.Grant{ID: g.ID, Granted: g.Granted, Valid: time.Duration(g.TTL) * time.Millisecond, Leasable: g.Leasable}
 	for _, l := range g.State.Limits {
 		if l.Denied && !l.Shadow {
@@ -114,6 +122,7 @@ func (l *service) lease(q *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	step := serve.Step{Finish: func(d serve.Done) (proto.Message, error) {
 		if !d.Executed() {
 			return l.noLease(p), nil
@@ -123,9 +132,11 @@ func (l *service) lease(q *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
 		}
 		return l.leaseAnswer(p, d.Body, d.At)
 	}}
+
 	if call.Type == 0 {
 		return step, nil
 	}
+
 	if l.fitsFrame(p, w.Frame.Shard) {
 		step.Shard = p.parts[0].group
 		step.Call = call
@@ -149,6 +160,7 @@ func (l *service) planLease(caller *access.Principal, q *pb.LeaseRequest) (*plan
 	if len(p.parts) != 1 {
 		return p, fsm.Call{}, nil
 	}
+
 	request := limits.LeaseRequest{Want: q.Want, TTL: fsm.Millis(q.TtlMs), Limits: p.parts[0].limits}
 	for _, r := range q.Returns {
 		request.Returns = append(request.Returns, limits.LeaseReturn{ID: r.LeaseId, Unused: r.Unused})
@@ -177,6 +189,7 @@ func (l *service) leaseAnswer(p *plan, body []byte, now fsm.Time) (*pb.LeaseResp
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.LeaseResponse{
 		Granted: g.Granted, ValidMs: uint32(g.TTL), Leasable: g.Leasable, LeaseId: g.ID,
 		State: l.answer(p, g.State.Allowed, g.State.Limits, now), OnUnavailable: strictest(p),
@@ -192,6 +205,7 @@ func strictest(p *plan) pb.OnUnavailable {
 		if blocks(&p.matches[i]) {
 			return pb.OnUnavailable_ON_UNAVAILABLE_DENY
 		}
+
 		switch policyMode(p.matches[i].Policy) {
 		case pb.OnUnavailable_ON_UNAVAILABLE_DENY:
 			return pb.OnUnavailable_ON_UNAVAILABLE_DENY

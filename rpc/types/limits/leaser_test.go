@@ -23,6 +23,7 @@ func TestLeaseKeysAreShort(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer resolver.Close()
+
 	l := &service{node: n, resolver: resolver}
 	long := strings.Repeat("x", 1<<20)
 	p := &plan{}
@@ -30,6 +31,7 @@ func TestLeaseKeysAreShort(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	k := leaseKeyOf(&p.request)
 	for _, v := range []string{k.client, k.apiKey, k.resource, k.region, k.ip} {
 		if v == "" || len(v) > subject.MaxBytes {

@@ -66,6 +66,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	l := &service{node: env.Node, resolver: resolver, decisions: newDecisions(), rules: newRuleDecisions()}
 	l.leases = newLeaser(l)
 	envoy, err := envoyrls.New(env.Node, envoyCounters{l}, env.Log)
@@ -73,10 +74,12 @@ func open(env serve.Env) (*serve.Service, error) {
 		resolver.Close()
 		return nil, err
 	}
+
 	env.Node.HandleGather(topicTop, l.localTop)
 	p := &policies{node: env.Node, resolver: l.resolver, envoy: envoy, importing: make(chan struct{}, 1)}
 	envoyCheck := serve.Handled("ShouldRateLimit", 0, serve.Write, serve.Traffic, envoy.ShouldRateLimit).WithPlainNames()
 	envoyCheck.Repair = envoyrls.Repair
+
 	return &serve.Service{
 		Caps: p.caps(),
 		Ops: []serve.Op{
@@ -127,6 +130,7 @@ func (l *service) Check(ctx context.Context, q *pb.CheckRequest) (*pb.CheckRespo
 	if err != nil {
 		return nil, err
 	}
+
 	if q.Async && serve.IdempotencyKey(ctx) == "" { // leases do not remember answers
 		if r := l.leases.check(p); r != nil {
 			first := p.matches[0].Policy
@@ -134,10 +138,12 @@ func (l *service) Check(ctx context.Context, q *pb.CheckRequest) (*pb.CheckRespo
 			return r, nil
 		}
 	}
+
 	c, err := serve.CallerOf(ctx, l.node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	d, err := decide(ctx, p, c)
 	if err != nil {
 		return nil, err
@@ -156,15 +162,18 @@ func decide(ctx context.Context, p *plan, c serve.Caller) (decision, error) {
 			p.parts = parts
 			return decide(ctx, p, c)
 		}
+
 		if err != nil {
 			return decision{}, err
 		}
+
 		d, err := decided(p, p.parts[0].group, body, out.Time)
 		if !d.reserved {
 			return d, err
 		}
 		// An earlier attempt had more parts and made a reservation, which must still be confirmed.
 	}
+
 	return coordinate(ctx, p, 0, c)
 }
 
@@ -198,6 +207,7 @@ func (l envoyCounters) Take(ctx context.Context, weights []uint32, matches []pol
 	if err := l.assign(p); err != nil {
 		return nil, err
 	}
+
 	d, err := decide(ctx, p, serve.Anonymous(l.node))
 	if err == nil && len(d.results) != len(matches) {
 		err = fmt.Errorf("%d results for %d limits", len(d.results), len(matches))
@@ -236,9 +246,11 @@ func (l *service) question(p *plan, w serve.Who, answer func(decision) proto.Mes
 		d, err := l.ask(ctx, p)
 		return answer(d), err
 	}}
+
 	if len(p.parts) == 1 && (w.Frame == nil || l.fitsFrame(p, w.Frame.Shard)) {
 		take := limits.TakeRequest{Weight: p.weight, Limits: p.parts[0].limits}
 		step.Shard, step.Call = p.parts[0].group, fsm.Call{Op: limits.OpPeek, Body: take.Append(nil)}
+
 		step.Finish = func(d serve.Done) (proto.Message, error) {
 			if err := d.Err(); err != nil {
 				return nil, err
@@ -247,6 +259,7 @@ func (l *service) question(p *plan, w serve.Who, answer func(decision) proto.Mes
 			return answer(found), err
 		}
 	}
+
 	return step
 }
 
@@ -255,19 +268,23 @@ func (l *service) ask(ctx context.Context, p *plan) (decision, error) {
 	if len(p.parts) == 0 {
 		return p.unasked(), nil
 	}
+
 	err := p.each(func(x *part) error {
 		q := limits.TakeRequest{Weight: x.weight, Limits: x.limits}
 		results, applied, err := l.node.Query(ctx, x.group, []fsm.Call{{Type: limits.TypeID, Op: limits.OpPeek, Body: q.Append(nil)}})
 		if err != nil {
 			return err
 		}
+
 		if err := results[0].Err(); err != nil {
 			return err
 		}
+
 		x.time = applied.Time
 		x.result, err = limits.DecodeTakeResult(results[0].Body)
 		return err
 	})
+
 	return p.merge(), err
 }
 
@@ -302,6 +319,7 @@ func (l *service) Reserve(ctx context.Context, q *pb.ReserveRequest) (*pb.Reserv
 	if err != nil {
 		return nil, err
 	}
+
 	ttl, err := lasting(q.TtlSeconds)
 	if err != nil {
 		return nil, err
@@ -309,14 +327,17 @@ func (l *service) Reserve(ctx context.Context, q *pb.ReserveRequest) (*pb.Reserv
 	if len(p.parts) == 0 {
 		return &pb.ReserveResponse{Check: l.checked(new(answerRoom), p, p.unasked())}, nil
 	}
+
 	c, err := serve.CallerOf(ctx, l.node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	d, err := coordinate(ctx, p, ttl, c)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.ReserveResponse{Check: l.answer(p, d.allowed, d.results, d.now), ReservationId: p.token(reservation, d.holds)}
 	l.countAnswer(p, r.Check)
 	if len(d.holds) > 0 {
@@ -347,6 +368,7 @@ func (l *service) Commit(ctx context.Context, q *pb.CommitRequest) (*pb.CommitRe
 	case *q.Actual > limits.MaxRate:
 		return nil, serve.Invalidf("actual must be at most %d", limits.MaxRate)
 	}
+
 	r, err := l.settle(ctx, q, reservation, q.ReservationId, *q.Actual)
 	if err != nil {
 		return nil, err

@@ -25,6 +25,7 @@ func TestLateMarkChangesNoCounterAndNoAnswer(t *testing.T) {
 	reserve := func(c serve.Caller) (decision, error) {
 		return coordinate(servetest.Context(t), planOf(weight, limit), ttl, c)
 	}
+
 	events := map[string]func(g *groups, h *hold) string{
 		"retry":         func(g *groups, _ *hold) string { return fmt.Sprint(reserve(g.requestOf(1))) },
 		"other request": func(g *groups, _ *hold) string { return fmt.Sprint(reserve(g.requestOf(2))) },
@@ -33,6 +34,7 @@ func TestLateMarkChangesNoCounterAndNoAnswer(t *testing.T) {
 		"five seconds":  func(g *groups, _ *hold) string { g.now += 5000; return "" },
 		"expiry":        func(g *groups, _ *hold) string { g.now += fsm.Time(ttl.Milliseconds()); return "" },
 	}
+
 	// These can happen while the attempt stalls. After an expiry its deadline has passed, and a retry sends the mark itself.
 	for _, before := range []string{"other request", "commit", "refund", "five seconds"} {
 		for after := range events {
@@ -45,6 +47,7 @@ func TestLateMarkChangesNoCounterAndNoAnswer(t *testing.T) {
 					if err != nil {
 						t.Fatal(err)
 					}
+
 					log = append(log, "answer")
 					events[before](g, &d.holds[0])
 					if goesOn {
@@ -52,14 +55,17 @@ func TestLateMarkChangesNoCounterAndNoAnswer(t *testing.T) {
 						if _, err := reserve(stalled); err != nil {
 							t.Fatal(err)
 						}
+
 						want := []string{"step 1: reserve", "answer", "step 1: stored result", "step 2: confirm hold 0: " + fsm.NotFound.String()}
 						if !slices.Equal(log, want) {
 							t.Errorf("log: got %q, want %q", log, want)
 						}
+
 						if got := g.counters(1); !maps.EqualFunc(got, counters, bytes.Equal) {
 							t.Errorf("counters: got %x, want %x as before the mark", got, counters)
 						}
 					}
+
 					return []string{events[after](g, &d.holds[0]), events["other request"](g, nil), fmt.Sprint(g.used(1, limit))}
 				}
 				if got, want := run(true), run(false); !slices.Equal(got, want) {
@@ -76,6 +82,7 @@ func logged(c serve.Caller, log *[]string) serve.Caller {
 	c.Propose = func(ctx context.Context, group uint32, id serve.CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		out, err := propose(ctx, group, id, call)
 		entry := fmt.Sprintf("%+v: %+v", call, out)
+
 		var q limits.SettleRequest
 		switch {
 		case out.Replayed:
@@ -85,9 +92,11 @@ func logged(c serve.Caller, log *[]string) serve.Caller {
 		case call.Op == limits.OpSettle && q.Decode(call.Body) == nil && q.Mode == limits.Confirm:
 			entry = fmt.Sprintf("confirm hold %d: %v", q.ID, out.Results[0].Code)
 		}
+
 		*log = append(*log, fmt.Sprintf("step %d: %s", id.Number, entry))
 		return out, err
 	}
+
 	return c
 }
 
@@ -97,6 +106,7 @@ func (g *groups) counters(group uint32) map[string][]byte {
 	if err := g.machines[group].Flush(); err != nil {
 		g.t.Fatal(err)
 	}
+
 	rows := g.stores[group].Clone().Keys
 	maps.DeleteFunc(rows, func(key string, _ []byte) bool { return key[0] != limits.TypeID })
 	if len(rows) == 0 {

@@ -38,6 +38,7 @@ func (l *service) planWithin(own tenant.Names, p *plan, q *pb.CheckRequest, fill
 	if client := q.GetClientId(); client != "" && !own.Has(client) {
 		return own.Allow(client)
 	}
+
 	for _, name := range q.GetPolicies() {
 		if number, isID := catalog.ParsePolicyID(name); isID && !l.hasPolicy(own, number) {
 			return errNoPolicy(name)
@@ -45,15 +46,18 @@ func (l *service) planWithin(own tenant.Names, p *plan, q *pb.CheckRequest, fill
 			return own.Allow(name)
 		}
 	}
+
 	if err := fill(p, q); err != nil {
 		return err
 	}
+
 	for i := range p.matches {
 		counted := len(p.parts) > 0 || !blocks(&p.matches[i])
 		if of := p.matches[i].Policy; counted && !policy.CountsClients(of) && !own.Has(of.Name) {
 			return own.Allow(of.Name)
 		}
 	}
+
 	p.ofTenant = true
 	return nil
 }
@@ -71,6 +75,7 @@ func (p *plan) token(kind tokenKind, holds []hold) string {
 	if token == "" || !p.ofTenant {
 		return token
 	}
+
 	b := []byte(token)
 	for i := range p.matches {
 		m := &p.matches[i]
@@ -88,6 +93,7 @@ func (l *service) holdsOf(own tenant.Names, kind tokenKind, token string) ([]hol
 	if err != nil || own.All() {
 		return holds, err
 	}
+
 	proven := make(map[limits.Key]bool)
 	for _, text := range parts[1:] {
 		name, err := base64.RawURLEncoding.DecodeString(text)
@@ -97,6 +103,7 @@ func (l *service) holdsOf(own tenant.Names, kind tokenKind, token string) ([]hol
 		key, number, client := policy.ParseCounter(name)
 		proven[key] = own.Has(client) || (client == "" && l.hasPolicy(own, number))
 	}
+
 	for _, h := range holds {
 		if slices.ContainsFunc(h.keys, func(k limits.Key) bool { return !proven[k] }) {
 			return nil, own.Allow("*")
@@ -110,6 +117,7 @@ func (l *service) ownDenials(own tenant.Names, all top.Report) top.Report {
 	if own.All() {
 		return all
 	}
+
 	r := top.Report{Error: all.Error}
 	for _, row := range all.Rows {
 		if l.hasRow(own, row.Key) {
@@ -133,6 +141,7 @@ func (l *service) hasRow(own tenant.Names, k top.Key) bool {
 		client, _, _ := strings.Cut(k.Client, " ")
 		return own.Has(client)
 	}
+
 	start, _, _ := strings.Cut(k.Client, " ")
 	return own.Covers(start)
 }

@@ -71,6 +71,7 @@ func (p *plan) follow(old *part, err error) []part {
 	if serve.CodeOf(err) != fsm.Moved {
 		return nil
 	}
+
 	parts, _ := old.divide(p.node.Topology()) // without parts, the caller reports err
 	if len(parts) == 1 && parts[0].group == old.group {
 		return nil
@@ -86,19 +87,23 @@ func (p *part) divide(t *catalog.Topology) ([]part, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		at := slices.IndexFunc(parts, func(x part) bool { return x.group == group })
 		if at < 0 {
 			at = len(parts)
 			result := limits.TakeResult{Allowed: p.result.Allowed, Hold: p.result.Hold}
 			parts = append(parts, part{group: group, weight: p.weight, result: result, time: p.time})
 		}
+
 		x := &parts[at]
 		l.Home.Known = true
+
 		x.limits, x.at = append(x.limits, l), append(x.at, p.at[i])
 		if len(p.result.Limits) == len(p.limits) {
 			x.result.Limits = append(x.result.Limits, p.result.Limits[i])
 		}
 	}
+
 	return parts, nil
 }
 
@@ -113,6 +118,7 @@ func (p *plan) propose(ctx context.Context, c serve.Caller, x *part, id serve.Ca
 	if out, err = c.Propose(ctx, x.group, id, call); err != nil {
 		return nil, out, err
 	}
+
 	if c.Named && (out.Replayed || out.Code == fsm.Conflict) && x.divisible() {
 		if err := p.node.CatchUp(ctx, x.group); err != nil {
 			return nil, out, fmt.Errorf("%w: look for splits: %s", fsm.ErrOutcomeUnknown, err.Error())
@@ -121,6 +127,7 @@ func (p *plan) propose(ctx context.Context, c serve.Caller, x *part, id serve.Ca
 			return nil, out, errMoved
 		}
 	}
+
 	body, err = serve.Only(out)
 	return body, out, err
 }
@@ -130,6 +137,7 @@ func (p *part) narrow() {
 	if len(p.result.Limits) <= len(p.limits) {
 		return
 	}
+
 	own := make([]limits.LimitResult, len(p.limits))
 	for i := range p.limits {
 		at := indexOfPolicy(p.result.Limits, p.limits[i].Policy)
@@ -138,6 +146,7 @@ func (p *part) narrow() {
 		}
 		own[i] = p.result.Limits[at]
 	}
+
 	p.result.Limits = own
 }
 
@@ -154,14 +163,17 @@ func (p *plan) merge() decision {
 		x.narrow()
 		d.allowed = d.allowed && x.result.Allowed
 		d.now = max(d.now, x.time)
+
 		if len(x.result.Limits) != len(x.at) {
 			d.results = append(d.results, x.result.Limits...)
 			continue
 		}
+
 		for j, at := range x.at {
 			d.results[at] = x.result.Limits[j]
 		}
 	}
+
 	return d
 }
 

@@ -89,18 +89,22 @@ func (l *service) planIn(p *plan, q *pb.CheckRequest) error {
 	if q == nil {
 		return serve.Invalidf("the check is missing")
 	}
+
 	p.weight = 1
 	if q.Weight != nil {
 		p.weight = q.GetWeight()
 	}
+
 	ip, err := address(q.Ip)
 	if err != nil {
 		return err
 	}
+
 	p.request = policy.Request{
 		Client: subject.Client(q.ClientId), APIKey: subject.Fit(q.ApiKey), IP: ip, Region: subject.Fit(q.Region),
 		Resource: subject.Fit(q.Resource), Policies: q.Policies,
 	}
+
 	if q.ClientId == "" && q.ApiKey == "" && q.Resource == "" && q.Ip == "" && q.Region == "" {
 		return serve.Invalidf("give at least one of client_id, api_key, ip, region and resource")
 	}
@@ -113,6 +117,7 @@ func (l *service) planIn(p *plan, q *pb.CheckRequest) error {
 	if len(p.matches) == 0 {
 		return nil
 	}
+
 	if len(p.matches) > limits.MaxLimits {
 		p.matches = deciding(p.matches)
 	}
@@ -134,6 +139,7 @@ func deciding(matches []policy.Match) []policy.Match {
 		}
 		return 1
 	}
+
 	slices.SortFunc(matches, func(a, b policy.Match) int {
 		return cmp.Or(cmp.Compare(rank(&a), rank(&b)), cmp.Compare(a.Limit.Policy, b.Limit.Policy))
 	})
@@ -145,6 +151,7 @@ func address(given string) (string, error) {
 	if given == "" {
 		return "", nil
 	}
+
 	ip, err := subject.Address(given)
 	if err != nil {
 		return "", serve.Invalidf("ip: %v", err)
@@ -159,10 +166,12 @@ func (l *service) assign(p *plan) error {
 	if t == nil {
 		return fsm.ErrNotLeader
 	}
+
 	first, err := shardAt(t, p.subjectSlot())
 	if err != nil {
 		return err
 	}
+
 	p.node = l.node
 	p.parts = append(p.room.parts[:0], part{group: first, weight: p.weight, limits: p.room.limits[:0], at: p.room.at[:0]})
 	for i := range p.matches {
@@ -170,6 +179,7 @@ func (l *service) assign(p *plan) error {
 		if err := m.Limit.Validate(); err != nil {
 			return serve.Invalidf("invalid limit: %v", err)
 		}
+
 		weight := p.weight
 		if p.weights != nil {
 			weight = p.weights[i]
@@ -177,21 +187,26 @@ func (l *service) assign(p *plan) error {
 		if m.Limit.Owner != 0 && !serve.AllHaveLevel(l.node, fsm.RulesLevel) {
 			m.Limit.Owner = 0
 		}
+
 		m.Limit.Home = limits.Home{Slot: routing.Slot(m.RoutingKey), Known: true}
 		group, err := shardAt(t, m.Limit.Home.Slot)
 		if err != nil {
 			return err
 		}
+
 		at := 0
 		for at < len(p.parts) && (p.parts[at].group != group || p.parts[at].weight != weight || len(p.parts[at].limits) == limits.MaxLimits) {
 			at++
 		}
+
 		if at == len(p.parts) {
 			p.parts = append(p.parts, part{group: group, weight: weight})
 		}
+
 		p.parts[at].limits = append(p.parts[at].limits, m.Limit)
 		p.parts[at].at = append(p.parts[at].at, i)
 	}
+
 	if len(p.parts[0].limits) == 0 { // no limit is in the subject's group
 		p.parts = p.parts[1:]
 	}
@@ -238,17 +253,21 @@ func (l *service) answerIn(room *answerRoom, p *plan, allowed bool, results []li
 	r := &room.response
 	r.Allowed = allowed
 	r.RemainingQuota = unlimited
+
 	if len(results) == 0 {
 		return r
 	}
+
 	states := room.states[:]
 	resets := room.resets[:]
 	r.Limits = room.rows[:]
+
 	if n := len(results); n > 1 {
 		states = make([]pb.LimitState, n)
 		resets = make([]timestamppb.Timestamp, n)
 		r.Limits = make([]*pb.LimitState, n)
 	}
+
 	var decided *pb.LimitState
 	for i := range results {
 		s := &states[i]
@@ -257,15 +276,18 @@ func (l *service) answerIn(room *answerRoom, p *plan, allowed bool, results []li
 		if s.Shadow {
 			continue
 		}
+
 		r.RemainingQuota = min(r.RemainingQuota, s.RemainingQuota)
 		if decided == nil || (s.Denied && (!decided.Denied || longer(s.RetryAfter, decided.RetryAfter))) ||
 			(!s.Denied && !decided.Denied && s.RemainingQuota < decided.RemainingQuota) {
 			decided = s
 		}
 	}
+
 	if decided == nil { // only shadow limits
 		return r
 	}
+
 	r.ResetTime = decided.ResetTime
 	r.PolicyApplied = decided.PolicyId
 	if !allowed {
@@ -288,9 +310,11 @@ func (l *service) fill(s *pb.LimitState, reset *timestamppb.Timestamp, p *plan, 
 	s.Denied = r.Denied
 	s.Shadow = r.Shadow
 	s.ResetTime = reset
+
 	if r.Denied {
 		s.RetryAfter = serve.Seconds(r.RetryIn)
 	}
+
 	var found *catalog.Policy
 	for i := range p.matches {
 		if m := &p.matches[i]; m.Limit.Policy == r.Policy {
@@ -302,6 +326,7 @@ func (l *service) fill(s *pb.LimitState, reset *timestamppb.Timestamp, p *plan, 
 			}
 		}
 	}
+
 	if found == nil {
 		if found = l.resolver.Policy(r.Policy); found == nil {
 			return
@@ -309,6 +334,7 @@ func (l *service) fill(s *pb.LimitState, reset *timestamppb.Timestamp, p *plan, 
 		s.Limit, s.Window = found.Rate, serve.Seconds(found.WindowMS)
 		s.Concurrency = found.Algorithm == limits.Concurrency.String()
 	}
+
 	s.PolicyName = found.Name
 	s.Scope = found.Scope
 	s.Calendar = found.Calendar

@@ -38,11 +38,13 @@ func checkPolicy(p *catalog.Policy) error {
 	if p.Name == "" || len(p.Name) > maxName {
 		return serve.Invalidf("name must have 1 to %d characters", maxName)
 	}
+
 	for _, c := range p.Name {
 		if !strings.ContainsRune("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-:/", c) {
 			return serve.Invalidf("name %q: use letters, digits and . _ - : /", p.Name)
 		}
 	}
+
 	if _, isID := catalog.ParsePolicyID(p.Name); isID {
 		return serve.Invalidf("name %q looks like a policy id", p.Name)
 	}
@@ -52,10 +54,12 @@ func checkPolicy(p *catalog.Policy) error {
 	if p.Scope == "" {
 		p.Scope = "client"
 	}
+
 	scope, err := policy.ParseScope(p.Scope)
 	if err != nil {
 		return serve.Invalidf("%v", err)
 	}
+
 	p.Scope = scope
 	if err := serve.CheckText("resource", p.Resource); err != nil {
 		return err
@@ -69,6 +73,7 @@ func checkPolicy(p *catalog.Policy) error {
 	if p.OnUnavailable == "" {
 		p.OnUnavailable = "local"
 	}
+
 	if _, ok := onUnavailable[p.OnUnavailable]; !ok {
 		return serve.Invalidf("on_unavailable %q: use allow, deny or local", p.OnUnavailable)
 	}
@@ -81,12 +86,14 @@ func checkRules(p *catalog.Policy) error {
 	if p.Burst != 0 && algorithm != 0 && !algorithm.Bursts() {
 		return serve.Invalidf("burst_capacity is for token_bucket and leaky_bucket: %s has none", algorithm)
 	}
+
 	if c, ok := limits.ParseCalendar(p.Calendar); ok && c != limits.None {
 		if p.WindowMS != 0 && p.WindowMS != c.Window() {
 			return serve.Invalidf("time_window cannot be combined with calendar %s: to use time_window, set calendar to \"\" as well", c)
 		}
 		p.WindowMS = c.Window()
 	}
+
 	if p.TimeZone == "UTC" {
 		p.TimeZone = ""
 	}
@@ -96,6 +103,7 @@ func checkRules(p *catalog.Policy) error {
 	if _, err := policy.Params(p); err != nil {
 		return serve.Invalidf("%v", err)
 	}
+
 	return nil
 }
 
@@ -124,6 +132,7 @@ func newPolicy(q *pb.CreatePolicyRequest) (p catalog.Policy, err error) {
 	if q.Active != nil {
 		p.Active = *q.Active
 	}
+
 	if q.RolloutPercent != nil {
 		p.Rollout = *q.RolloutPercent
 	}
@@ -139,6 +148,7 @@ func (s *policies) CreatePolicy(ctx context.Context, q *pb.CreatePolicyRequest) 
 	if err != nil {
 		return nil, err
 	}
+
 	p, err = commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: p, Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
@@ -151,6 +161,7 @@ func policyMessage(p *catalog.Policy) *pb.Policy {
 	if algorithm, _ := limits.ParseAlgorithm(p.Algorithm); burst == 0 {
 		burst = algorithm.DefaultBurst(p.Rate)
 	}
+
 	return &pb.Policy{
 		PolicyId: p.ID(), Name: p.Name, Algorithm: p.Algorithm, RateLimit: p.Rate, TimeWindow: serve.Seconds(p.WindowMS),
 		BurstCapacity: burst, Active: p.Active, Shadow: p.Shadow, RolloutPercent: p.Rollout, Priority: p.Priority,
@@ -164,6 +175,7 @@ func (s *policies) get(ctx context.Context, idOrName string) (catalog.Policy, er
 	if idOrName == "" {
 		return catalog.Policy{}, serve.Invalidf("policy_id is missing")
 	}
+
 	p, err := serve.AskCatalog[catalog.Policy](ctx, s.node, catalog.Call(catalog.OpGetPolicy, catalog.PolicyRef{Policy: idOrName}))
 	if err == nil && !namesOf(ctx, access.Read).Has(p.Name) {
 		return catalog.Policy{}, errNoPolicy(idOrName)
@@ -185,21 +197,26 @@ func (s *policies) ListPolicies(ctx context.Context, q *pb.ListPoliciesRequest) 
 	if _, ok := catalog.ParsePolicyID(q.PageToken); q.PageToken != "" && !ok {
 		return nil, serve.ErrPageToken
 	}
+
 	size, err := serve.PageSize(q.PageSize)
 	if err != nil {
 		return nil, err
 	}
+
 	scope, err := policy.ParseScope(q.Scope)
 	if q.Scope != "" && err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
+
 	if _, ok := limits.ParseAlgorithm(q.Algorithm); q.Algorithm != "" && !ok {
 		return nil, serve.Invalidf("algorithm %.64q: use one of %s", q.Algorithm, strings.Join(limits.Algorithms(), ", "))
 	}
+
 	page, total, err := s.page(ctx, catalog.Page{After: q.PageToken, Size: size})
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.ListPoliciesResponse{Total: total}
 	contains := strings.ToLower(q.Contains)
 	for i := range page.List {
@@ -208,6 +225,7 @@ func (s *policies) ListPolicies(ctx context.Context, q *pb.ListPoliciesRequest) 
 			r.Policies = append(r.Policies, p)
 		}
 	}
+
 	if page.More {
 		r.NextPageToken = page.List[len(page.List)-1].ID()
 	}
@@ -227,13 +245,16 @@ func (s *policies) UpdatePolicy(ctx context.Context, q *pb.UpdatePolicyRequest) 
 		if serve.CodeOf(err) != fsm.Conflict || q.ExpectedRevision != 0 {
 			break
 		}
+
 		newer, getErr := s.get(ctx, p.ID())
 		if getErr != nil || newer.Revision == p.Revision {
 			break // the conflict has another cause
 		}
+
 		p = newer
 		err = nil
 	}
+
 	return nil, err
 }
 
@@ -241,11 +262,13 @@ func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePol
 	if err := s.allowExclusive(namesOf(ctx, access.Admin), &p); err != nil {
 		return p, err
 	}
+
 	old := p
 	from := p.Revision
 	if q.ExpectedRevision != 0 {
 		from = q.ExpectedRevision
 	}
+
 	if err := merge(&p, q); err != nil {
 		return p, err
 	}
@@ -258,6 +281,7 @@ func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePol
 	if err := s.checkCrowdingOfUpdate(&old, &p); err != nil {
 		return p, err
 	}
+
 	if policy.CountsAddresses(&old) && !policy.CountsAddresses(&p) {
 		serve.Warnf(ctx, "policy %s no longer counts by ip, so its assignments to addresses and networks no longer apply", p.Name)
 	}
@@ -280,12 +304,15 @@ func merge(p *catalog.Policy, q *pb.UpdatePolicyRequest) (err error) {
 	set(&p.Scope, q.Scope)
 	set(&p.Resource, q.Resource)
 	set(&p.Calendar, q.Calendar)
+
 	if p.Calendar == "" {
 		p.TimeZone = "" // it belongs to the calendar
 	}
+
 	set(&p.TimeZone, q.TimeZone)
 	set(&p.OnUnavailable, q.OnUnavailable)
 	set(&p.Description, q.Description)
+
 	switch {
 	case q.BurstCapacity != nil:
 		p.Burst, p.BurstGiven = *q.BurstCapacity, *q.BurstCapacity != 0
@@ -298,6 +325,7 @@ func merge(p *catalog.Policy, q *pb.UpdatePolicyRequest) (err error) {
 			p.BurstGiven = false
 		}
 	}
+
 	switch {
 	case q.TimeWindow != nil:
 		p.WindowMS, err = milliseconds(*q.TimeWindow)
@@ -320,10 +348,12 @@ func (s *policies) DeletePolicy(ctx context.Context, q *pb.DeletePolicyRequest) 
 	if q.PolicyId == "" {
 		return nil, serve.Invalidf("policy_id is missing")
 	}
+
 	ref, err := s.exclusive(ctx, access.Admin, q.PolicyId)
 	if err != nil {
 		return nil, err
 	}
+
 	_, err = commit[catalog.Nothing](ctx, s, catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: ref, Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
@@ -338,6 +368,7 @@ func checkClients(policyID string, clients []string) error {
 	if len(clients) < 1 || len(clients) > catalog.MaxAssign {
 		return serve.Invalidf("client_ids must have 1 to %d entries", catalog.MaxAssign)
 	}
+
 	for _, c := range clients {
 		if c == "" {
 			return serve.Invalidf("client_ids contains an empty id")
@@ -365,20 +396,24 @@ func (s *policies) AssignClients(ctx context.Context, q *pb.AssignClientsRequest
 	if err := checkClients(q.PolicyId, q.ClientIds); err != nil {
 		return nil, err
 	}
+
 	p, err := s.get(ctx, q.PolicyId)
 	if err != nil {
 		return nil, err
 	}
+
 	a, err := s.newAssign(p, q)
 	if err != nil {
 		return nil, err
 	}
+
 	if a.Policy, err = s.exclusive(ctx, access.Admin, q.PolicyId); err != nil {
 		return nil, err
 	}
 	if err := s.checkCrowding(&p, &a); err != nil {
 		return nil, err
 	}
+
 	warnOfNames(ctx, &p, &a)
 	a.Actor = serve.Actor(ctx)
 	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpAssign, a))
@@ -407,9 +442,11 @@ func warnOfNames(ctx context.Context, p *catalog.Policy, a *catalog.Assign) {
 	if a.To != 0 && a.To <= fsm.Time(time.Now().UnixMilli()) {
 		serve.Warnf(ctx, "effective_to has passed, so the assignment has no effect")
 	}
+
 	for _, name := range a.Clients {
 		network, isNetwork := policy.Network(name)
 		address, _, _ := strings.Cut(name, "/")
+
 		_, isAddress := policy.Network(address)
 		switch {
 		case isNetwork && !policy.CountsAddresses(p):
@@ -431,6 +468,7 @@ func (s *policies) newAssign(p catalog.Policy, q *pb.AssignClientsRequest) (a ca
 	if (a.Blocked && a.Unlimited) || (override && (a.Blocked || a.Unlimited)) {
 		return a, serve.Invalidf("use only one of blocked, unlimited, and an override of rate or burst")
 	}
+
 	if q.OverrideRateLimit != nil {
 		if policy.DefaultBurst(&p) {
 			p.Burst = 0
@@ -440,6 +478,7 @@ func (s *policies) newAssign(p catalog.Policy, q *pb.AssignClientsRequest) (a ca
 			return a, serve.Invalidf("override_rate_limit: %v", err)
 		}
 	}
+
 	if q.OverrideBurstCapacity != nil {
 		a.Burst, p.Burst = *q.OverrideBurstCapacity, *q.OverrideBurstCapacity
 		if a.Burst == 0 {
@@ -449,6 +488,7 @@ func (s *policies) newAssign(p catalog.Policy, q *pb.AssignClientsRequest) (a ca
 			return a, serve.Invalidf("override_burst_capacity: %v", err)
 		}
 	}
+
 	if a.From, err = fromTimestamp("effective_from", q.EffectiveFrom); err != nil {
 		return a, err
 	}
@@ -458,6 +498,7 @@ func (s *policies) newAssign(p catalog.Policy, q *pb.AssignClientsRequest) (a ca
 	if q.EffectiveTo != nil && a.To <= a.From {
 		return a, serve.Invalidf("effective_to must be after effective_from")
 	}
+
 	return a, nil
 }
 
@@ -466,14 +507,17 @@ func (s *policies) UnassignClients(ctx context.Context, q *pb.UnassignClientsReq
 	if err := checkClients(q.PolicyId, q.ClientIds); err != nil {
 		return nil, err
 	}
+
 	ref, err := s.exclusive(ctx, access.Admin, q.PolicyId)
 	if err != nil {
 		return nil, err
 	}
+
 	p, err := s.get(ctx, q.PolicyId)
 	if err != nil {
 		return nil, err
 	}
+
 	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: spellings(&p, q.ClientIds), Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
@@ -487,14 +531,17 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 	if err != nil {
 		return nil, err
 	}
+
 	size, err := serve.PageSize(q.PageSize)
 	if err != nil {
 		return nil, err
 	}
+
 	page, err := serve.AskCatalog[catalog.Clients](ctx, s.node, catalog.Call(catalog.OpListClients, catalog.Page{Policy: ref, After: q.PageToken, Size: size}))
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.ListClientsResponse{}
 	if q.PageToken == "" {
 		p, err := s.get(ctx, q.PolicyId)
@@ -505,6 +552,7 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 			return nil, err
 		}
 	}
+
 	contains := strings.ToLower(q.Contains)
 	for _, a := range page.List {
 		if !strings.Contains(strings.ToLower(a.Client), contains) || (q.Blocked && !a.Blocked) || (q.Unlimited && !a.Unlimited) {
@@ -512,6 +560,7 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 		}
 		r.Clients = append(r.Clients, assignmentMessage(a))
 	}
+
 	if page.More {
 		r.NextPageToken = page.List[len(page.List)-1].Client
 	}
@@ -535,20 +584,24 @@ func (s *policies) PolicyHistory(ctx context.Context, q *pb.PolicyHistoryRequest
 	if err != nil {
 		return nil, err
 	}
+
 	list, err := serve.AskCatalog[[]catalog.Audit](ctx, s.node, catalog.Call(catalog.OpHistory, catalog.PolicyRef{Policy: ref}))
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.PolicyHistoryResponse{}
 	for _, a := range list {
 		if hidden(namesOf(ctx, access.Read), &a) {
 			continue
 		}
+
 		c := &pb.PolicyChange{At: serve.Timestamp(a.At), Actor: a.Actor, Action: a.Action, Revision: a.Revision, Detail: a.Detail}
 		if a.Policy != nil {
 			c.Policy = policyMessage(a.Policy)
 		}
 		r.Changes = append(r.Changes, c)
 	}
+
 	return r, nil
 }

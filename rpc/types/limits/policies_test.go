@@ -35,6 +35,7 @@ func newPolicies(t *testing.T) (*policies, *oneNode) {
 	if r := n.shard.Do(catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "c", Shards: 1, Replicas: 1, Node: catalog.Node{ID: "n1"}})); r.Err() != nil {
 		t.Fatal(r.Err())
 	}
+
 	resolver, err := policy.New(n)
 	if err != nil {
 		t.Fatal(err)
@@ -76,6 +77,7 @@ func TestUpdateKeepsBurst(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		tt.update.PolicyId = p.PolicyId
 		if p, err = s.UpdatePolicy(servetest.Context(t), tt.update); err != nil || p.BurstCapacity != tt.want {
 			t.Errorf("%s: got burst %d, error %v; want %d", name, p.GetBurstCapacity(), err, tt.want)
@@ -90,6 +92,7 @@ func TestListEnvoyReturnsSmallPages(t *testing.T) {
 	for i := range all {
 		n.shard.Do(catalog.Call(catalog.OpPutDomain, catalog.Domain{Name: fmt.Sprintf("d%02d", i), YAML: strings.Repeat("#", 1<<20-100)}))
 	}
+
 	var names []string
 	pages := 0
 	for token, more := "", true; more; more = token != "" {
@@ -97,12 +100,15 @@ func TestListEnvoyReturnsSmallPages(t *testing.T) {
 		if err != nil || proto.Size(r) > 4<<20 || len(r.Domains) == 0 {
 			t.Fatalf("got a page of %d domains and %d bytes, error %v; want at most 4 MiB", len(r.GetDomains()), proto.Size(r), err)
 		}
+
 		for _, d := range r.Domains {
 			names = append(names, d.Domain)
 		}
+
 		token = r.NextPageToken
 		pages++
 	}
+
 	if len(names) != all || !slices.IsSorted(names) || len(slices.Compact(names)) != all || pages > all/2 {
 		t.Errorf("got domains %v on %d pages, want each of %d once", names, pages, all)
 	}
@@ -124,6 +130,7 @@ func create(t *testing.T, s *policies, name string) *pb.Policy {
 func TestConcurrentUpdatesWithoutRevisionSucceed(t *testing.T) {
 	s, n := newPolicies(t)
 	p := create(t, s, "api")
+
 	others := 0
 	update := func(q *pb.UpdatePolicyRequest) (*pb.Policy, error) {
 		others = 3
@@ -131,22 +138,27 @@ func TestConcurrentUpdatesWithoutRevisionSucceed(t *testing.T) {
 			if others--; others < 0 {
 				return
 			}
+
 			before := n.before
 			n.before = func() {}
 			if _, err := s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: "api", Description: proto.String(fmt.Sprint(others))}); err != nil {
 				t.Errorf("concurrent update: %v", err)
 			}
+
 			n.before = before
 		}
 		return s.UpdatePolicy(servetest.Context(t), q)
 	}
+
 	got, err := update(&pb.UpdatePolicyRequest{PolicyId: "api", RateLimit: proto.Uint32(9)})
 	if err != nil || got.RateLimit != 9 || got.Description != "0" || got.Revision != 5 {
 		t.Errorf("got %v, error %v; want rate 9 and revision 5", got, err)
 	}
+
 	if _, err := update(&pb.UpdatePolicyRequest{PolicyId: "api", RateLimit: proto.Uint32(10), ExpectedRevision: got.Revision}); serve.KindOf(err) != serve.Conflict {
 		t.Errorf("with a revision: got error %v, want a conflict", err)
 	}
+
 	n.before = func() {}
 	create(t, s, "taken")
 	if _, err := s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: p.PolicyId, Name: proto.String("taken")}); serve.KindOf(err) != serve.Conflict {
@@ -159,16 +171,19 @@ func TestUpdateWithoutChangeExecutesNoCommand(t *testing.T) {
 	p := create(t, s, "api")
 	same := &pb.UpdatePolicyRequest{PolicyId: "api", RateLimit: proto.Uint32(5), Algorithm: proto.String("token_bucket"), Scope: proto.String("client")}
 	n.before = func() { t.Error("a command was executed") }
+
 	for _, same.ExpectedRevision = range []uint32{0, p.Revision} {
 		if got, err := s.UpdatePolicy(servetest.Context(t), same); err != nil || !proto.Equal(got, p) {
 			t.Errorf("got %v, error %v; want %v", got, err, p)
 		}
 	}
+
 	n.before = func() {}
 	same.ExpectedRevision = 7
 	if _, err := s.UpdatePolicy(servetest.Context(t), same); serve.KindOf(err) != serve.Conflict {
 		t.Errorf("with another revision: got error %v, want a conflict", err)
 	}
+
 	same.ExpectedRevision, same.RateLimit = 0, proto.Uint32(6)
 	if got, err := s.UpdatePolicy(servetest.Context(t), same); err != nil || got.Revision != 2 {
 		t.Errorf("with a change: got %v, error %v; want revision 2", got, err)
@@ -181,14 +196,17 @@ func TestUnusedBurstOfOldPolicyIsRemoved(t *testing.T) {
 	n.shard.Do(catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: catalog.Policy{
 		Name: "old", Algorithm: "fixed_window", Rate: 5, Burst: 7, WindowMS: 1000, Scope: "client", OnUnavailable: "local",
 	}}))
+
 	p, err := s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: "old", RateLimit: proto.Uint32(6)})
 	if err != nil || p.BurstCapacity != 0 {
 		t.Errorf("got %v, error %v; want no burst", p, err)
 	}
+
 	p, err = s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: "old", Algorithm: proto.String("token_bucket"), BurstCapacity: proto.Uint32(9)})
 	if err != nil || p.BurstCapacity != 9 {
 		t.Errorf("got %v, error %v; want burst 9", p, err)
 	}
+
 	if _, err := s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: "old", Algorithm: proto.String("sliding_window"), BurstCapacity: proto.Uint32(9)}); serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), "burst_capacity") {
 		t.Errorf("sliding_window with a burst: got error %v, want INVALID", err)
 	}
@@ -210,6 +228,7 @@ func TestDescriptionIsStoredWhole(t *testing.T) {
 func TestInvalidTimestampsAreRefused(t *testing.T) {
 	s, _ := newPolicies(t)
 	create(t, s, "api")
+
 	for name, q := range map[string]*pb.AssignClientsRequest{
 		"from": {EffectiveFrom: &timestamppb.Timestamp{Seconds: 1 << 40}}, "to": {EffectiveTo: &timestamppb.Timestamp{Nanos: -1}},
 	} {
@@ -233,15 +252,18 @@ func TestResetTimeIsAtMostYear9999(t *testing.T) {
 func TestNumberOfDomainsIsLimited(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	s := pb.NewPoliciesClient(c.Conn)
 	yaml := func(i int) *pb.ImportEnvoyRequest {
 		return &pb.ImportEnvoyRequest{Yaml: fmt.Sprintf("domain: d%d\ndescriptors: [{key: k, rate_limit: {unit: second, requests_per_unit: 1}}]", i)}
 	}
+
 	for i := range maxDomains {
 		if _, err := s.ImportEnvoy(servetest.Context(t), yaml(i)); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if _, err := s.ImportEnvoy(servetest.Context(t), yaml(maxDomains)); serve.KindOf(err) != serve.Exhausted {
 		t.Errorf("one domain too many: got error %v, want EXHAUSTED", err)
 	}
@@ -251,14 +273,17 @@ func TestNumberOfDomainsIsLimited(t *testing.T) {
 	if _, err := s.DeleteEnvoy(servetest.Context(t), &pb.DeleteEnvoyRequest{Domain: "d0"}); err != nil {
 		t.Fatal(err)
 	}
+
 	list, err := s.ListEnvoy(servetest.Context(t), &pb.ListEnvoyRequest{})
 	if err != nil || len(list.Domains) != maxDomains-1 {
 		t.Errorf("got %d domains, error %v; want %d", len(list.Domains), err, maxDomains-1)
 	}
+
 	ctx := metadata.NewIncomingContext(servetest.Context(t), metadata.Pairs("holdfast-actor", "alice"))
 	if _, err := s.ImportEnvoy(ctx, yaml(maxDomains)); err != nil {
 		t.Errorf("after a domain was deleted: %v", err)
 	}
+
 	list, err = s.ListEnvoy(servetest.Context(t), &pb.ListEnvoyRequest{})
 	if err != nil || !slices.ContainsFunc(list.Domains, func(d *pb.EnvoyDomain) bool { return d.Actor == "alice" && d.UpdatedAt.IsValid() }) {
 		t.Errorf("error %v, or no domain has the actor and time of its import", err)

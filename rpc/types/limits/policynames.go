@@ -29,6 +29,7 @@ func onPolicy[Q any, P policyRequest[Q]](o serve.Op) serve.Op {
 		if _, isID := catalog.ParsePolicyID(P(q).GetPolicyId()); !isID {
 			names = append(names, P(q).GetPolicyId())
 		}
+
 		switch q := any(q).(type) {
 		case interface{ GetClientIds() []string }:
 			names = append(names, q.GetClientIds()...)
@@ -56,6 +57,7 @@ func (s *policies) exclusive(ctx context.Context, role access.Role, idOrName str
 	if own.All() {
 		return idOrName, nil
 	}
+
 	p, err := s.get(ctx, idOrName)
 	if err != nil {
 		return "", err
@@ -68,16 +70,20 @@ func (s *policies) allowExclusive(own tenant.Names, p *catalog.Policy) error {
 	if err := own.Allow(p.Name); err != nil || own.All() {
 		return err
 	}
+
 	view := s.node.CatalogView()
 	defer view.Close()
+
 	for after := ""; ; { // at most one round for each pattern
 		next, _, err := catalog.ClientsOf(catalog.View(view), p.Number, after, 1)
 		if err != nil || len(next) == 0 {
 			return err
 		}
+
 		if after = next[0]; !own.Has(after) {
 			return fmt.Errorf("policy %q is assigned to clients of others: %w", p.Name, own.Allow("*"))
 		}
+
 		for _, text := range own.Patterns() {
 			if prefix, wild := strings.CutSuffix(text, "*"); wild && strings.HasPrefix(after, prefix) {
 				after = prefix + "\xff" // after all UTF-8
@@ -96,8 +102,10 @@ func (s *policies) page(ctx context.Context, at catalog.Page) (page catalog.Poli
 		}
 		return page, total, err
 	}
+
 	view := s.node.CatalogView()
 	defer view.Close()
+
 	list, err := catalog.AllPolicies(catalog.View(view))
 	after, _ := catalog.ParsePolicyID(at.After)
 	list = slices.DeleteFunc(list, func(p catalog.Policy) bool { return p.Number <= after || !own.Has(p.Name) })

@@ -15,22 +15,26 @@ func (l *service) Record(ctx context.Context, q *pb.RecordRequest) (*pb.RecordRe
 	if q.Tokens == 0 || q.Tokens > limits.MaxRate || q.Tokens < -limits.MaxRate {
 		return nil, serve.Invalidf("tokens must be 1 to %d, or negative to return tokens", limits.MaxRate)
 	}
+
 	weight := uint32(q.Tokens)
 	sign := int64(1)
 	if q.Tokens < 0 {
 		weight = uint32(-q.Tokens)
 		sign = -1
 	}
+
 	p, err := l.planFor(namesOf(ctx, access.Write), &pb.CheckRequest{
 		ClientId: q.ClientId, ApiKey: q.ApiKey, Resource: q.Resource, Ip: q.Ip, Region: q.Region, Policies: q.Policies, Weight: &weight,
 	}, l.planIn)
 	if err != nil {
 		return nil, err
 	}
+
 	c, err := serve.CallerOf(ctx, l.node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	d, err := record(ctx, p, sign, c)
 	if err != nil {
 		return nil, err
@@ -46,6 +50,7 @@ func record(ctx context.Context, p *plan, sign int64, c serve.Caller) (decision,
 		if err != nil {
 			return err
 		}
+
 		x.time = out.Time
 		x.result, err = limits.DecodeTakeResult(body)
 		return err

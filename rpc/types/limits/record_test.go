@@ -16,6 +16,7 @@ import (
 func TestRecordedTokensAreChargedBeyondTheLimit(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	yearly(t, c, 5, 100)
 	api := pb.NewLimitsClient(c.Conn)
 	for _, step := range []struct {
@@ -48,19 +49,23 @@ func TestRecordedTokensAreChargedBeyondTheLimit(t *testing.T) {
 func TestRepeatedRecordsAreChargedOnce(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	yearly(t, c, 5)
 	for range 2 {
 		if status, answer := c.REST(http.MethodPost, "/api/v1/ratelimit/record", `{"client_id":"a","tokens":3}`, "Idempotency-Key", "k"); status != http.StatusOK {
 			t.Fatal(status, answer)
 		}
 	}
+
 	if got := used(t, c, "a"); got != "limit-0 3/5" {
 		t.Errorf("with an idempotency key: got %s, want 3/5", got)
 	}
+
 	body, err := proto.Marshal(&pb.RecordRequest{ClientId: "a", Tokens: 4})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for range 2 {
 		f := c.Frames(&corepb.PackedFrame{
 			Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: 1,
@@ -70,6 +75,7 @@ func TestRepeatedRecordsAreChargedOnce(t *testing.T) {
 			t.Fatal(f)
 		}
 	}
+
 	if got := used(t, c, "a"); got != "limit-0 7/5" {
 		t.Errorf("with a frame: got %s, want 7/5", got)
 	}
@@ -78,6 +84,7 @@ func TestRepeatedRecordsAreChargedOnce(t *testing.T) {
 func TestInvalidRecordsAreRefused(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	for _, body := range []string{
 		`{"client_id":"a"}`, `{"tokens":1}`, `{"client_id":"a","tokens":1000000001}`, `{"client_id":"a","tokens":-1000000001}`,
 		`{"client_id":"a","tokens":-2147483648}`, `{"client_id":"a","tokens":1,"ip":"x"}`,
@@ -86,6 +93,7 @@ func TestInvalidRecordsAreRefused(t *testing.T) {
 			t.Errorf("%s: got %d %v, want status 400", body, status, answer)
 		}
 	}
+
 	if status, answer := c.REST(http.MethodPost, "/api/v1/ratelimit/record", `{"client_id":"a","tokens":1}`); status != http.StatusOK {
 		t.Errorf("no limit applies: got %d %v, want status 200", status, answer)
 	}

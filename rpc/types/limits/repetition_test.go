@@ -31,6 +31,7 @@ func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 		"removed limit after a refusal":       {[]uint32{1, 2}, []uint32{1}, refused, [2]uint32{weight, 0}},
 		"removed limit after unknown outcome": {[]uint32{1, 2}, []uint32{1}, lost, [2]uint32{weight, 0}},
 	}
+
 	planFor := func(groups []uint32) *plan {
 		all := make([]limits.Limit, len(groups))
 		for i, id := range groups {
@@ -38,6 +39,7 @@ func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 		}
 		return planOf(weight, all...)
 	}
+
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
 			g := newGroups(t, 1, 2)
@@ -47,10 +49,12 @@ func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 				}
 				return fine
 			}
+
 			first, err := decide(servetest.Context(t), planFor(tt.first), g.requestOf(1))
 			if (err == nil) != (tt.fault == fine) {
 				t.Fatalf("first attempt: got error %v with fault %d", err, tt.fault)
 			}
+
 			for range 3 {
 				d, err := decide(servetest.Context(t), planFor(tt.again), g.requestOf(1))
 				if err != nil || !d.allowed || len(d.holds) != 0 {
@@ -64,6 +68,7 @@ func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 				}
 			}
 		})
+
 		t.Run(name+", reservation", func(t *testing.T) {
 			g := newGroups(t, 1, 2)
 			g.fault = func(_ int, group uint32) fault {
@@ -72,12 +77,14 @@ func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 				}
 				return fine
 			}
+
 			_, _ = coordinate(servetest.Context(t), planFor(tt.first), time.Minute, g.requestOf(1))
 			g.fault = func(int, uint32) fault { return fine }
 			d, err := coordinate(servetest.Context(t), planFor(tt.again), time.Minute, g.requestOf(1))
 			if err != nil || len(d.holds) == 0 {
 				t.Fatalf("retry: got %+v, error %v; want a reservation", d, err)
 			}
+
 			for i := range d.holds {
 				if _, err := g.settled(&d.holds[i], 0); err != nil {
 					t.Errorf("settle the reservation in group %d: %v", d.holds[i].group, err)
@@ -96,7 +103,9 @@ func TestRetriedFrameUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	service := &service{node: g, resolver: resolver}
+
 	// send sends a frame to shard 1 several times. The limits that apply are different each time. It returns the number
 	// of limits in each response.
 	send := func(seq uint64, tries ...[]limits.Limit) (rows []int) {
@@ -105,16 +114,20 @@ func TestRetriedFrameUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 			b := service.batch(1, usual{}).(*checks)
 			b.of[0] = check{plan: planOf(weight, all...), who: w}
 			call := fsm.Noop()
+
 			for i := range b.of[0].plan.matches {
 				b.of[0].plan.matches[i].Policy = &catalog.Policy{}
 			}
+
 			if len(all) == 1 {
 				call = b.of[0].plan.take()
 			}
+
 			out, err := g.Propose(servetest.Context(t), 1, &fsm.Frame{Client: [16]byte(w.Frame.Client), Seq: seq, Deadline: fsm.Time(w.Frame.DeadlineMs), Calls: []fsm.Call{call}})
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			d := serve.Done{Result: out.Results[0], At: out.Time, Replayed: out.Replayed}
 			answer := &pb.CheckResponse{}
 			body, later, err := b.Finish(nil, 0, d)
@@ -126,17 +139,21 @@ func TestRetriedFrameUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 			} else if err == nil {
 				err = proto.Unmarshal(body, answer)
 			}
+
 			if err != nil || !answer.Allowed {
 				t.Fatalf("frame %d: got %v, error %v; want allowed", seq, answer, err)
 			}
 			rows = append(rows, len(answer.Limits))
 		}
+
 		return rows
 	}
+
 	one, both := []limits.Limit{limitIn(1)}, []limits.Limit{limitIn(1), limitIn(2)}
 	if rows := send(1, one, both, nil); !slices.Equal(rows, []int{1, 1, 1}) {
 		t.Errorf("one limit first: got %v limits in the responses, want 1 each", rows)
 	}
+
 	if a, b := g.used(1, limitIn(1)), g.used(2, limitIn(2)); a != weight || b != 0 {
 		t.Errorf("one limit first: got %d and %d tokens in use, want %d and 0", a, b, weight)
 	}

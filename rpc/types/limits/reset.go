@@ -19,14 +19,17 @@ func (l *service) Reset(ctx context.Context, q *pb.LimitResetRequest) (*pb.Limit
 	if err != nil {
 		return nil, err
 	}
+
 	c, err := serve.CallerOf(ctx, l.node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	reset := resetMatches
 	if q.ApiKey+q.Resource+q.Ip+q.Region+q.PolicyId == "" && serve.AllHaveLevel(l.node, fsm.RulesLevel) {
 		reset = l.resetClient
 	}
+
 	n, err := reset(ctx, p, c)
 	if err != nil {
 		return nil, err
@@ -44,21 +47,25 @@ func resetMatches(ctx context.Context, p *plan, c serve.Caller) (uint32, error) 
 	if perSlot {
 		p.parts = p.bySlot()
 	}
+
 	var count atomic.Uint32
 	err := p.each(func(x *part) error {
 		id, h := serve.CallID{Number: 1}, x.hold(0)
 		if perSlot {
 			id.Number += uint64(x.at[0])
 		}
+
 		reset := limits.ResetRequest{Keys: h.keys, Homes: h.homes}
 		body, _, err := p.propose(ctx, c, x, id, fsm.Call{Type: limits.TypeID, Op: limits.OpReset, Body: reset.Append(nil)})
 		if err != nil {
 			return err
 		}
+
 		r, err := limits.DecodeResetResult(body)
 		count.Add(r.Reset)
 		return err
 	})
+
 	return count.Load(), err
 }
 
@@ -72,32 +79,38 @@ func (l *service) resetClient(ctx context.Context, p *plan, c serve.Caller) (cou
 		if err != nil {
 			return nil, err
 		}
+
 		err = whole.each(func(x *part) (err error) {
 			answer, _, err = whole.propose(ctx, c, x, id, fsm.Call{Type: limits.TypeID, Op: op, Body: request})
 			return err
 		})
 		return answer, err
 	}
+
 	for keys := range slices.Chunk(l.resolver.ClientKeys(p.request.Client), limits.MaxLimits) {
 		answer, err := do(limits.OpReset, (&limits.ResetRequest{Keys: keys, Homes: slices.Repeat([]uint16{home}, len(keys))}).Append(nil))
 		if err != nil {
 			return 0, err
 		}
+
 		r, err := limits.DecodeResetResult(answer)
 		if err != nil {
 			return 0, err
 		}
 		count += r.Reset
 	}
+
 	for q := (limits.ResetOwnerRequest{Home: home, Owner: policy.Owner(p.request.Client)}); ; {
 		answer, err := do(limits.OpResetOwner, q.Append(nil))
 		if err != nil {
 			return 0, err
 		}
+
 		var r limits.ResetOwnerResult
 		if err := r.Decode(answer); err != nil {
 			return 0, err
 		}
+
 		if count, q.From = count+r.Reset, r.Next; r.Next == (limits.Key{}) {
 			return count, nil
 		}

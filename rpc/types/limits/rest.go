@@ -22,6 +22,7 @@ func limitHeaders(ctx context.Context, w http.ResponseWriter, m proto.Message) e
 	if !ok {
 		return nil
 	}
+
 	var limits []limitheader.Limit
 	for _, l := range r.Limits {
 		if !l.Shadow {
@@ -31,6 +32,7 @@ func limitHeaders(ctx context.Context, w http.ResponseWriter, m proto.Message) e
 			})
 		}
 	}
+
 	limitheader.Set(w.Header(), limits)
 	if serve.WantsDenialStatus(ctx) && !r.Allowed {
 		if r.RetryAfter >= 0 {
@@ -63,18 +65,22 @@ func envoyJSON(table *serve.Table) serve.Handler {
 		if err != nil {
 			return serve.Invalidf("malformed request: %v", err)
 		}
+
 		answer, err := table.Call(r.Context(), rls.RateLimitService_ShouldRateLimit_FullMethodName, &q)
 		if err != nil {
 			return err
 		}
+
 		text, err := protojson.Marshal(answer)
 		if err != nil {
 			return err
 		}
+
 		w.Header().Set("Content-Type", "application/json")
 		if answer.(*rls.RateLimitResponse).OverallCode == rls.RateLimitResponse_OVER_LIMIT {
 			w.WriteHeader(http.StatusTooManyRequests)
 		}
+
 		_, _ = w.Write(text)
 		return nil
 	}

@@ -42,24 +42,29 @@ func newRuleDecisions() *ruleDecisions {
 func (d *ruleDecisions) of(domain, path, detail string) *outcomes {
 	key := ruleKey{subject.Fit(domain), subject.Fit(path)}
 	detail = subject.Fit(detail)
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if len(d.rules) >= maxCounted && d.rules[key] == nil {
 		key = ruleKey{others, others}
 		detail = ""
 	}
+
 	r := d.rules[key]
 	if r == nil {
 		key.domain = strings.Clone(key.domain) // a part of the request would keep all of it in memory
 		r = &ruleOutcomes{newOutcomes(d.total, key.domain, key.path), make(map[string]*outcomes)}
 		d.rules[key] = r
 	}
+
 	if c := r.details[detail]; c != nil {
 		return c
 	}
 	if detail == "" || len(r.details) >= maxDetailsPerRule || d.details >= maxDetails {
 		return r.plain
 	}
+
 	c := newOutcomes(d.total, strings.Clone(key.domain), detail)
 	r.details[detail] = c
 	d.details++

@@ -29,6 +29,7 @@ func askEdge(t *testing.T, c *servetest.Cluster, entries string) {
 		key, value, _ := strings.Cut(e, "=")
 		d.Entries = append(d.Entries, &ratelimit.RateLimitDescriptor_Entry{Key: key, Value: value})
 	}
+
 	q := &rls.RateLimitRequest{Domain: "edge", Descriptors: []*ratelimit.RateLimitDescriptor{d}}
 	if _, err := rls.NewRateLimitServiceClient(c.Conn).ShouldRateLimit(t.Context(), q); err != nil {
 		t.Fatal(err)
@@ -51,14 +52,17 @@ func TestTheFileChoosesTheValuesInTheLabelOfARule(t *testing.T) {
 		file := fmt.Sprintf("[{key: tenant, %s descriptors: [{key: user, %s rate_limit: {unit: day, requests_per_unit: 0}}]}]", test.outer, test.inner)
 		importEdge(t, c, file)
 		askEdge(t, c, "tenant=acme user=ann")
+
 		w := httptest.NewRecorder()
 		c.Metrics.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+
 		got := ""
 		for line := range strings.Lines(w.Body.String()) {
 			if rest, ok := strings.CutPrefix(line, "holdfast_envoy_decisions_total"); ok && !strings.HasSuffix(line, " 0\n") {
 				got += rest
 			}
 		}
+
 		if want := `{decision="denied",domain="edge",rule="` + test.want + "\"} 1\n"; got != want {
 			t.Errorf("%s: got %s, want %s", file, got, want)
 		}
@@ -71,9 +75,11 @@ func TestLabelsOfRulesAreBounded(t *testing.T) {
 	for i := range maxDetailsPerRule {
 		d.of("edge", "user", fmt.Sprint("user_\xff", i)) // Prometheus would refuse this label
 	}
+
 	if d.of("edge", "user", "user_late") != d.of("edge", "user", "") {
 		t.Error("a value beyond the maximum is not counted under the path of its rule")
 	}
+
 	distinct := make(map[*outcomes]bool)
 	d = newRuleDecisions()
 	for i := range 2 * maxCounted {
@@ -82,6 +88,7 @@ func TestLabelsOfRulesAreBounded(t *testing.T) {
 			distinct[d.of("edge", fmt.Sprint(i), fmt.Sprint(i, "_", j))] = true
 		}
 	}
+
 	if want := maxCounted + 1 + maxDetails; len(distinct) != want {
 		t.Errorf("got %d labels, want %d", len(distinct), want)
 	}

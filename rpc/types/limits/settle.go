@@ -20,16 +20,19 @@ func (l *service) settle(ctx context.Context, q proto.Message, kind tokenKind, t
 	if err != nil {
 		return all, err
 	}
+
 	plans := make([]*plan, len(holds))
 	for i := range holds {
 		if plans[i], err = l.planHold(&holds[i]); err != nil {
 			return all, err
 		}
 	}
+
 	c, err := serve.CallerOf(ctx, l.node, q)
 	if err != nil {
 		return all, err
 	}
+
 	var s settlement
 	for i, p := range plans {
 		send := func(x *part) error {
@@ -38,6 +41,7 @@ func (l *service) settle(ctx context.Context, q proto.Message, kind tokenKind, t
 		}
 		err = errors.Join(err, p.each(send))
 	}
+
 	switch {
 	case err != nil || s.found:
 		return s.result, err
@@ -53,13 +57,16 @@ func (l *service) planHold(h *hold) (*plan, error) {
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	whole := part{group: h.group}
 	for i, key := range h.keys {
 		whole.limits, whole.at = append(whole.limits, limits.Limit{Key: key}), append(whole.at, i)
 	}
+
 	for i, home := range h.homes {
 		whole.limits[i].Home.Slot = home
 	}
+
 	parts, err := whole.divide(t)
 	return &plan{node: l.node, parts: parts}, err
 }
@@ -75,13 +82,16 @@ type settlement struct {
 func (s *settlement) add(body []byte, err error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if serve.CodeOf(err) == fsm.NotFound {
 		s.missing = err
 		return nil
 	}
+
 	if err != nil {
 		return err
 	}
+
 	r, err := limits.DecodeSettleResult(body)
 	s.found = true
 	s.result.Refunded = max(s.result.Refunded, r.Refunded)

@@ -21,21 +21,25 @@ func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	p.addHomes(d.holds)
 	token := encodeToken(reservation, d.holds)
 	g.fault = func(_ int, group uint32) fault { return map[bool]fault{true: refused}[group == 2] }
 	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.Overloaded {
 		t.Errorf("with a failed group: got error %v, want OVERLOADED", err)
 	}
+
 	g.fault = func(int, uint32) fault { return fine }
 	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); err != nil {
 		t.Errorf("retry: %v", err)
 	}
+
 	for id := uint32(1); id <= 3; id++ {
 		if used := g.used(id, limitIn(id)); used != 1 {
 			t.Errorf("group %d: got %d tokens in use, want 1", id, used)
 		}
 	}
+
 	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.NotFound {
 		t.Errorf("third attempt: got error %v, want NOT_FOUND", err)
 	}
@@ -60,6 +64,7 @@ func TestReservationExpiresWithItsFirstPart(t *testing.T) {
 				l.Window = tt.window.Milliseconds()
 			}
 		}
+
 		if got := p.holdsFor(time.Minute); got != tt.want.Milliseconds() {
 			t.Errorf("%s: got %d ms, want %v", name, got, tt.want)
 		}

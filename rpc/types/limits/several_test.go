@@ -27,11 +27,13 @@ func yearly(t *testing.T, c *servetest.Cluster, rates ...uint32) (ids []string) 
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := api.AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: p.PolicyId, ClientIds: []string{"*"}}); err != nil {
 			t.Fatal(err)
 		}
 		ids = append(ids, p.PolicyId)
 	}
+
 	return ids
 }
 
@@ -42,6 +44,7 @@ func used(t *testing.T, c *servetest.Cluster, client string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var list []string
 	for _, p := range r.Policies {
 		list = append(list, fmt.Sprintf("%s %d/%d", p.PolicyName, p.CurrentUsage, p.Limit))
@@ -52,6 +55,7 @@ func used(t *testing.T, c *servetest.Cluster, client string) string {
 func TestACheckTakesFromAllPoliciesOfAScopeOrFromNone(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	ids := yearly(t, c, 10, 3)
 	api := pb.NewLimitsClient(c.Conn)
 	check := func(weight uint32) *pb.CheckResponse {
@@ -61,6 +65,7 @@ func TestACheckTakesFromAllPoliciesOfAScopeOrFromNone(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		r, err := api.Check(t.Context(), q)
 		if err != nil {
 			t.Fatal(err)
@@ -73,12 +78,14 @@ func TestACheckTakesFromAllPoliciesOfAScopeOrFromNone(t *testing.T) {
 	if r := check(2); !r.Allowed || r.RemainingQuota != 1 || r.PolicyApplied != ids[1] || len(r.Limits) != 2 {
 		t.Errorf("the first check: %v", r)
 	}
+
 	if r := check(2); r.Allowed || r.PolicyApplied != ids[1] || r.RetryAfter <= 0 {
 		t.Errorf("beyond one limit: %v", r)
 	}
 	if got, want := used(t, c, "a"), "limit-0 2/10, limit-1 2/3"; got != want {
 		t.Errorf("used: %s, want %s", got, want)
 	}
+
 	// Both policies deny. The first one would allow it later, the second one never.
 	if r := check(9); r.Allowed || r.PolicyApplied != ids[1] || r.RetryAfter != -1 {
 		t.Errorf("more than a limit ever allows: %v", r)
@@ -94,11 +101,13 @@ func TestACheckTakesFromAllPoliciesOfAScopeOrFromNone(t *testing.T) {
 func TestALeaseTakesFromAllPoliciesOfAScope(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	yearly(t, c, 100, 40)
 	lease, err := proto.Marshal(&pb.LeaseRequest{Check: &pb.CheckRequest{ClientId: "a"}, Want: 1000, TtlMs: 1000})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := c.Frames(&corepb.PackedFrame{
 		Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: 1,
 		Ops: servetest.Packed(&corepb.Op{Type: fsmlimits.TypeID, Method: methodLease, Request: lease}),
@@ -106,10 +115,12 @@ func TestALeaseTakesFromAllPoliciesOfAScope(t *testing.T) {
 	if r.Error != nil {
 		t.Fatal(r.Error)
 	}
+
 	var g pb.LeaseResponse
 	if err := proto.Unmarshal(r.Results[0].Response, &g); err != nil || !g.Leasable || g.Granted != 20 {
 		t.Errorf("%v, %v; want half of the smaller quota", &g, err)
 	}
+
 	if got, want := used(t, c, "a"), "limit-0 20/100, limit-1 20/40"; got != want {
 		t.Errorf("used: %s, want %s", got, want)
 	}

@@ -48,6 +48,7 @@ func withSplitRig(t *testing.T, at layout, test func(*splitRig)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, Type)
 		defer c.Close()
+
 		r := &splitRig{Cluster: c, t: t, api: pb.NewLimitsClient(c.Conn), q: &pb.CheckRequest{
 			ClientId: valueIn("client", at[0]), Region: valueIn("region", at[1]), Resource: valueIn("resource", at[2]), Weight: proto.Uint32(3),
 		}}
@@ -63,6 +64,7 @@ func withSplitRig(t *testing.T, at layout, test func(*splitRig)) {
 			r.q.Policies = append(r.q.Policies, p.PolicyId)
 			r.must(pb.NewPoliciesClient(c.Conn).AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: p.PolicyId, ClientIds: []string{"*"}}))
 		}
+
 		test(r)
 	})
 }
@@ -100,6 +102,7 @@ func (r *splitRig) reserve() string {
 func (r *splitRig) frame(seq uint64, method uint32, q, answer proto.Message) error {
 	body, err := proto.Marshal(q)
 	r.must(body, err)
+
 	a := r.Frames(&corepb.PackedFrame{
 		Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(servetest.Now()) + 10_000, Query: method >= serve.FirstQuery,
 		Ops: servetest.Packed(&corepb.Op{Type: limits.TypeID, Method: method, Request: body}),
@@ -119,6 +122,7 @@ func (r *splitRig) send(via string, op splitOp) error {
 	case "key":
 		ctx = metadata.AppendToOutgoingContext(ctx, serve.HeaderIdempotency, "k")
 	}
+
 	proto.Reset(op.answer)
 	return r.Conn.Invoke(ctx, "/holdfast.v1.Limits/"+op.method, op.request, op.answer)
 }
@@ -212,6 +216,7 @@ func TestSplitAtAnyStepChangesNoResult(t *testing.T) {
 		r.wantAnswer("first attempt", via, op)
 		reached := fired()
 		r.BeforeStep(0, nil)
+
 		r.SplitAll()
 		if via != "plain" {
 			r.SetTopology(r.Map)
@@ -230,18 +235,22 @@ func TestRetryWithAnotherTopologyCompletesAFailedAttempt(t *testing.T) {
 				if r.q.GetWeight() > 10 { // a denied retry may leave reservations to expire, even without a split
 					return false
 				}
+
 				if splitFirst {
 					r.SplitAll()
 					r.Publish()
 				}
+
 				fired := r.BeforeStep(step, func(shard uint32) { r.Shard(shard).FailNext(servetest.Lost) })
 				_ = r.send(via, op)
 				reached := fired()
+
 				r.BeforeStep(0, nil)
 				if r.SetTopology(r.Map); !splitFirst {
 					r.SplitAll()
 					r.Publish()
 				}
+
 				r.wantAnswer("retry", via, op)
 				return reached
 			})
@@ -270,9 +279,11 @@ func TestFailedRetryAfterASplitDoesNotClaimThatNothingWasTaken(t *testing.T) {
 			r.must(nil, (&service{node: r}).assign(p))
 			return decide(ctx, p, c)
 		}
+
 		r.must(check(r.t.Context()))
 		r.Shard(r.Split(1)).FailNext(servetest.Refused)
 		r.Shard(1).FailNext(servetest.Refused)
+
 		r.Publish()
 		if _, err := check(r.t.Context()); serve.KindOf(err) != serve.OutcomeUnknown {
 			r.t.Errorf("got %v, want OUTCOME_UNKNOWN", err)
@@ -310,12 +321,14 @@ func TestLeaseIsReturnedAfterASplit(t *testing.T) {
 			if r.SplitAll(); published {
 				r.Publish()
 			}
+
 			q := &pb.LeaseRequest{Check: check, Want: 4, TtlMs: 1000, Returns: []*pb.LeaseReturn{{LeaseId: a.LeaseId, Unused: 7}}}
 			for range 2 {
 				if err := r.frame(2, methodLease, q, a); err != nil || a.Granted != 4 {
 					r.t.Errorf("got %v, %v; want 4 tokens", a, err)
 				}
 			}
+
 			r.wantUsed("5 0 0")
 		})
 	}
@@ -327,6 +340,7 @@ func TestFrameForAFormerShardKeepsItsOrder(t *testing.T) {
 		r.Publish()
 		body, err := proto.Marshal(r.q)
 		r.must(body, err)
+
 		for _, test := range []struct {
 			method uint32
 			want   []string
@@ -338,6 +352,7 @@ func TestFrameForAFormerShardKeepsItsOrder(t *testing.T) {
 			if a.Error != nil {
 				r.t.Fatal(a.Error)
 			}
+
 			for i, want := range test.want {
 				got := &pb.CheckResponse{}
 				at := a.Results[i].Forwarded

@@ -45,6 +45,7 @@ func encodeToken(kind tokenKind, holds []hold) string {
 	if len(holds) == 0 {
 		return ""
 	}
+
 	b := binary.AppendUvarint([]byte{byte(kind)}, uint64(len(holds)))
 	for _, h := range holds {
 		b = binary.AppendUvarint(b, uint64(h.group))
@@ -54,6 +55,7 @@ func encodeToken(kind tokenKind, holds []hold) string {
 			b = append(b, k[:]...)
 		}
 	}
+
 	for _, h := range holds {
 		for _, slot := range h.homes {
 			b = binary.BigEndian.AppendUint16(b, slot)
@@ -67,16 +69,19 @@ func decodeToken(want tokenKind, token string) ([]hold, error) {
 	if err != nil || token == "" {
 		return nil, errToken
 	}
+
 	d := wire.NewDecoder(b)
 	kind := tokenKind(d.Byte())
 	if errKind[kind] == nil {
 		d.Fail()
 	}
+
 	n := d.Count(minTokenPart)
 	if n == 0 || n > maxTokenParts {
 		d.Fail()
 		n = 0
 	}
+
 	holds := make([]hold, n)
 	for i := range holds {
 		h := &holds[i]
@@ -86,16 +91,19 @@ func decodeToken(want tokenKind, token string) ([]hold, error) {
 			d.Fail()
 			keys = 0
 		}
+
 		h.keys = make([]limits.Key, keys)
 		for j := range h.keys {
 			copy(h.keys[j][:], d.Bytes(limits.KeyBytes))
 		}
 	}
+
 	for i := range holds {
 		for range holds[i].keys {
 			holds[i].homes = append(holds[i].homes, uint16(d.Byte())<<8|uint16(d.Byte()))
 		}
 	}
+
 	if d.End("token") != nil {
 		return nil, errToken
 	}

@@ -15,11 +15,13 @@ func TestTokenRoundTrip(t *testing.T) {
 	if err != nil || fmt.Sprint(got) != fmt.Sprint(holds) {
 		t.Errorf("got %v, error %v; want %v", got, err, holds)
 	}
+
 	for kind, other := range map[tokenKind]tokenKind{slots: reservation, reservation: slots} {
 		if _, err := decodeToken(other, encodeToken(kind, holds)); serve.KindOf(err) != serve.Invalid || !errors.Is(err, errKind[kind]) {
 			t.Errorf("a token of kind %d instead of %d: got error %v, want %v", kind, other, err, errKind[kind])
 		}
 	}
+
 	if encodeToken(slots, nil) != "" {
 		t.Error("got a token without holds")
 	}
@@ -29,6 +31,7 @@ func FuzzToken(f *testing.F) {
 	f.Add(encodeToken(slots, []hold{{group: 3, id: 7, keys: []limits.Key{{1}, {2}}, homes: []uint16{5, 6}}}))
 	f.Add("")
 	f.Add("AAAA")
+
 	f.Fuzz(func(t *testing.T, token string) {
 		holds, err := decodeToken(slots, token)
 		if err != nil {
@@ -37,11 +40,13 @@ func FuzzToken(f *testing.F) {
 			}
 			return
 		}
+
 		for i := range holds {
 			h := &holds[i]
 			if h.group == 0 || len(h.keys) == 0 || len(h.keys) > limits.MaxLimits {
 				t.Errorf("accepted %+v", h)
 			}
+
 			// The state machine must be able to decode the command.
 			if err := new(limits.SettleRequest).Decode(h.settle(limits.Charge, 1).Body); err != nil {
 				t.Errorf("decode the command for %+v: %v", h, err)

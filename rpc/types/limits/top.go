@@ -38,23 +38,28 @@ func (l *service) Top(ctx context.Context, q *pb.LimitTopRequest) (*pb.LimitTopR
 	if err != nil {
 		return nil, err
 	}
+
 	size, err := serve.PageSize(q.PageSize)
 	if err != nil {
 		return nil, err
 	}
+
 	all, missing, err := l.gatherTop(ctx, query)
 	if err != nil {
 		return nil, err
 	}
+
 	all = l.ownDenials(namesOf(ctx, access.Read), all)
 	r := &pb.LimitTopResponse{
 		TotalDenied: float64(all.Total.Denied), TotalShadowDenied: float64(all.Total.Shadow), MaxError: float64(all.Error),
 		Since: serve.Timestamp(fsm.Time(query.First * millisPerMinute)), MissingNodes: missing,
 	}
+
 	rows := all.Rows
 	if after != nil {
 		rows = slices.DeleteFunc(rows, func(row top.Row) bool { return top.Compare(row, *after) <= 0 })
 	}
+
 	if len(rows) > size {
 		rows = rows[:size]
 		token, err := json.Marshal(topCursor{query.Last, &rows[size-1]})
@@ -63,6 +68,7 @@ func (l *service) Top(ctx context.Context, q *pb.LimitTopRequest) (*pb.LimitTopR
 		}
 		r.NextPageToken = base64.RawURLEncoding.EncodeToString(token)
 	}
+
 	for _, row := range rows {
 		r.Clients = append(r.Clients, &pb.LimitedClient{
 			Client: row.Client, Policy: row.Policy, Denied: float64(row.Denied), ShadowDenied: float64(row.Shadow),
@@ -76,22 +82,27 @@ func (l *service) topQuery(q *pb.LimitTopRequest) (query top.Query, after *top.R
 	if q.Minutes > top.Minutes {
 		return query, nil, serve.Invalidf("minutes must be 1 to %d", top.Minutes)
 	}
+
 	err = errors.Join(serve.CheckText("policy", q.Policy), serve.CheckText("domain", q.Domain), serve.CheckText("client_prefix", q.ClientPrefix))
 	if err != nil {
 		return query, nil, err
 	}
+
 	now := l.minute()
 	at := topCursor{Minute: now}
+
 	if q.PageToken != "" {
 		token, err := base64.RawURLEncoding.DecodeString(q.PageToken)
 		if err != nil || json.Unmarshal(token, &at) != nil || at.After == nil || at.Minute < now-top.Minutes || at.Minute > now+top.Minutes {
 			return query, nil, serve.Invalidf("page_token is not a next_page_token of a recent response")
 		}
 	}
+
 	query = top.Query{
 		First: max(at.Minute-int64(cmp.Or(q.Minutes, defaultTopMinutes)), now-top.Minutes), Last: at.Minute,
 		Limit: top.Limit{Policy: q.Policy, Domain: q.Domain}, Prefix: q.ClientPrefix,
 	}
+
 	if number, ok := catalog.ParsePolicyID(q.Policy); ok {
 		if p := l.resolver.Policy(number); p != nil {
 			query.Policy = p.Name
@@ -106,10 +117,12 @@ func (l *service) gatherTop(ctx context.Context, q top.Query) (all top.Report, m
 	if t == nil {
 		return all, nil, serve.ErrNoTopology
 	}
+
 	request, err := json.Marshal(q)
 	if err != nil {
 		return all, nil, err
 	}
+
 	answers := l.node.Gather(ctx, topicTop, request)
 	var reports []top.Report
 	for i := range t.Nodes {
@@ -121,6 +134,7 @@ func (l *service) gatherTop(ctx context.Context, q top.Query) (all top.Report, m
 			missing = append(missing, cmp.Or(n.Name, n.ID))
 		}
 	}
+
 	slices.Sort(missing)
 	return top.Merge(reports), missing, nil
 }

@@ -19,6 +19,7 @@ func topOf(t *testing.T, c *servetest.Cluster, query string) (text, next string)
 	if status != http.StatusOK {
 		t.Fatal(status, r)
 	}
+
 	for _, row := range r["clients"].([]any) {
 		m := row.(map[string]any)
 		text += fmt.Sprintf("%v %v %v/%v, ", m["client"], m["policy"], m["denied"], m["shadow_denied"])
@@ -39,14 +40,17 @@ func TestTopFiltersDenials(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, Type)
 		defer c.Close()
+
 		ids := yearly(t, c, 2, 1)
 		if _, err := pb.NewPoliciesClient(c.Conn).UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: ids[1], Shadow: new(true)}); err != nil {
 			t.Fatal(err)
 		}
+
 		importEdge(t, c, `[{key: user, rate_limit: {unit: day, requests_per_unit: 0}}]`)
 		askEdge(t, c, "user=eve")
 		time.Sleep(10 * time.Minute)
 		checkEach(t, c, "ann ann ann ann bob bob cy")
+
 		for query, want := range map[string]string{
 			"":                       "ann limit-1 0/3, ann limit-0 2/0, bob limit-1 0/1, total 2/4",
 			"policy=limit-0":         "ann limit-0 2/0, total 2/0",
@@ -66,14 +70,18 @@ func TestPagesOfTopCoverTheSameMinutes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, Type)
 		defer c.Close()
+
 		yearly(t, c, 1)
 		checkEach(t, c, "a a b b c c c")
+
 		got, next := topOf(t, c, "page_size=2")
 		if want := "c limit-0 2/0, a limit-0 1/0, total 4/0"; got != want {
 			t.Errorf("first page: got %q, want %q", got, want)
 		}
+
 		time.Sleep(10 * time.Minute)
 		checkEach(t, c, "b b b")
+
 		got, next = topOf(t, c, "page_size=2&page_token="+next)
 		if want := "b limit-0 1/0, total 4/0"; got != want || next != "" {
 			t.Errorf("last page: got %q and token %q, want %q and none", got, next, want)
@@ -84,6 +92,7 @@ func TestPagesOfTopCoverTheSameMinutes(t *testing.T) {
 func TestTopRefusesInvalidQueries(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	for _, query := range []string{"minutes=61", "page_token=x", "page_token=e30", "client_prefix=%00", "policy=" + strings.Repeat("p", 600)} {
 		if status, r := c.REST(http.MethodGet, "/api/v1/ratelimit/top?"+query, ""); status != http.StatusBadRequest {
 			t.Errorf("?%s: got %d %v, want 400", query, status, r)
@@ -94,11 +103,13 @@ func TestTopRefusesInvalidQueries(t *testing.T) {
 func TestTopHidesAPIKeys(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	if _, err := pb.NewPoliciesClient(c.Conn).CreatePolicy(t.Context(), &pb.CreatePolicyRequest{
 		Name: "keys", Algorithm: "fixed_window", RateLimit: 1, Calendar: "year", Scope: "api_key+resource",
 	}); err != nil {
 		t.Fatal(err)
 	}
+
 	c.REST(http.MethodPost, "/api/v1/ratelimit/check", `{"client_id":"ann","api_key":"abc","resource":"/x","weight":2,"policies":["keys"]}`)
 	want := "sha256:ba7816bf8f01cfea /x keys 1/0, total 1/0"
 	if got, _ := topOf(t, c, ""); got != want {

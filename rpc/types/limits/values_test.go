@@ -51,6 +51,7 @@ func (s site) want(allowed int, check string) {
 			got++
 		}
 	}
+
 	if got != allowed {
 		s.t.Errorf("%s: %d of 2 checks are allowed, want %d", check, got, allowed)
 	}
@@ -94,8 +95,10 @@ func TestAssignmentsFollowAChangeOfTheScope(t *testing.T) {
 	if warnings := s.assign("p", "10.0.0.0/8", blockedField); !strings.Contains(warnings, "does not count by ip") {
 		t.Errorf("got the warnings %s", warnings)
 	}
+
 	s.must("PATCH", "policies/p", `{"scope":"ip"}`)
 	s.want(0, `"ip":"10.1.2.3"`)
+
 	for name, want := range map[string]string{"10.0.0.0/33": "not a valid network", "2001:db8::1": "name the /64", "2001:db8::/64": "<nil>"} {
 		if warnings := s.assign("p", name, blockedField); !strings.Contains(warnings, want) {
 			t.Errorf("%s: got the warnings %s, want %q", name, warnings, want)
@@ -112,6 +115,7 @@ func TestABlockAlsoDeniesChecksThatNameOtherPolicies(t *testing.T) {
 	s.assign("addresses", "10.0.0.0/8", blockedField)
 	s.want(0, `"client_id":"shop/mallory","policies":["shop/api"]`)
 	s.want(1, `"client_id":"shop/ann","policies":["shop/api"]`)
+
 	status, answer := s.As(servetest.Principal(t, "shop", "write:limits:shop/*")).REST("POST", "/api/v1/ratelimit/check",
 		`{"client_id":"shop/bob","ip":"10.0.0.1","policies":["shop/api"]}`)
 	if answer["allowed"] != false {
@@ -127,10 +131,12 @@ func TestAResetOfAClientFindsAllItsCounters(t *testing.T) {
 	s.policy("named", "client", "")
 	s.assign("each", "*", "")
 	s.assign("one", "*", "")
+
 	checks := []string{`"resource":"/one"`, `"policies":["named"]`}
 	for i := range resources {
 		checks = append(checks, fmt.Sprintf(`"resource":"/each/%d"`, i))
 	}
+
 	s.want(1, `"client_id":"bob","resource":"/each/1"`)
 	for range 2 {
 		for _, check := range checks {
@@ -140,6 +146,7 @@ func TestAResetOfAClientFindsAllItsCounters(t *testing.T) {
 			t.Fatalf("%v counters were reset, want %d", n, len(checks))
 		}
 	}
+
 	s.want(0, `"client_id":"bob","resource":"/each/1"`)
 }
 
@@ -161,6 +168,7 @@ func TestAllSpellingsOfAnAddressAreOneAssignment(t *testing.T) {
 	s.assign("p", "2001:DB8::1/128", blockedField)
 	s.assign("p", "2001:db8:0::1", unlimitedField)
 	s.want(2, `"ip":"2001:db8::1"`)
+
 	for _, name := range []string{"192.0.2.*", "192.0.2.1-192.0.2.9", "192.0.002.1", "/admin/*"} {
 		if warnings := s.assign("p", name, blockedField); !strings.Contains(warnings, "only matches") {
 			t.Errorf("%s: got the warnings %s", name, warnings)
@@ -171,6 +179,7 @@ func TestAllSpellingsOfAnAddressAreOneAssignment(t *testing.T) {
 func TestAnAssignmentThatHasEndedGetsAWarning(t *testing.T) {
 	s := newSite(t)
 	s.policy("p", "ip", "")
+
 	for year, want := range map[string]bool{"1999": true, "2100": false} {
 		if got := s.assign("p", "ann", `,"effective_to":"`+year+`-01-01T00:00:00Z"`); strings.Contains(got, "has passed") != want {
 			t.Errorf("%s: got the warnings %s, want one: %t", year, got, want)

@@ -13,18 +13,21 @@ import (
 func TestAPolicyCanHaveATimeZone(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
+
 	ids := yearly(t, c, 10)
 	api := pb.NewPoliciesClient(c.Conn)
 	p, err := api.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: ids[0], TimeZone: proto.String("Europe/Zurich")})
 	if err != nil || p.TimeZone != "Europe/Zurich" || p.Calendar != "year" {
 		t.Fatalf("%v, %v", p, err)
 	}
+
 	for left := uint32(9); left > 7; left-- {
 		r, err := pb.NewLimitsClient(c.Conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a"})
 		if err != nil || r.RemainingQuota != left || r.Limits[0].Calendar != "year" {
 			t.Errorf("%v, %v; want %d left", r, err, left)
 		}
 	}
+
 	if p, err = api.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: ids[0], Calendar: proto.String(""), TimeWindow: proto.Float64(60)}); err != nil || p.TimeZone != "" {
 		t.Errorf("without a calendar: %v, %v", p, err)
 	}

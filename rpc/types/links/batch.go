@@ -66,6 +66,7 @@ func (s *service) createBatch(ctx context.Context, q *pb.CreateBatchRequest) (*p
 			r.Results[i] = cmp.Or(r.Results[i], s.result(nil, errNoTime, o))
 			continue
 		}
+
 		work.Go(func() error {
 			l, err := s.insert(ctx, shards.Begin(s.node, caller.Part(s.node, i)), q.Links[i], d, find)
 			r.Results[i] = s.result(l, err, o)
@@ -100,16 +101,19 @@ func (s *service) checkEach(ctx context.Context, q *pb.CreateBatchRequest, r *pb
 			d, err = s.checkCreate(one, o)
 			err = cmp.Or(allowImported(access.From(ctx), one), err)
 		}
+
 		key := [2]string{d.GetName(), one.Alias}
 		if err == nil && one.Alias != "" && aliases[key] { // the first link with an alias gets it
 			err = links.ErrTaken(one.Alias)
 		}
+
 		if err != nil {
 			r.Results[i] = s.result(nil, err, o)
 			continue
 		}
 		aliases[key], valid[i] = true, d
 	}
+
 	return valid
 }
 
@@ -128,9 +132,11 @@ func (s *service) checkBatch(ctx context.Context, q *pb.CreateBatchRequest) (*pb
 	if err := checkBatchSize(len(q.Links)); err != nil {
 		return nil, err
 	}
+
 	r := &pb.CreateBatchResponse{Results: make([]*pb.CreateResult, len(q.Links))}
 	work, ctx := errgroup.WithContext(ctx)
 	work.SetLimit(parallelLinks)
+
 	for i, d := range s.checkEach(ctx, q, r, time.Now().Add(serve.RequestTimeout)) {
 		if d != nil {
 			work.Go(func() (err error) {
@@ -139,6 +145,7 @@ func (s *service) checkBatch(ctx context.Context, q *pb.CreateBatchRequest) (*pb
 			})
 		}
 	}
+
 	if err := work.Wait(); err != nil {
 		return nil, err
 	}
@@ -151,6 +158,7 @@ func (s *service) checkFree(ctx context.Context, q *pb.CreateRequest, d *pb.Doma
 	if q.Alias == "" {
 		return free, nil
 	}
+
 	holder, err := shards.Lookup(ctx, s.node, &pb.Address{Domain: domains.Stored(d), Code: q.Alias})
 	switch {
 	case serve.KindOf(err) == serve.NotFound:
@@ -160,6 +168,7 @@ func (s *service) checkFree(ctx context.Context, q *pb.CreateRequest, d *pb.Doma
 	case q.Reuse && q.Password == "" && links.Interchangeable(holder.Link, linkOf(q, d)):
 		return free, nil
 	}
+
 	return s.result(nil, links.ErrTaken(q.Alias), origin{}), nil
 }
 
@@ -182,15 +191,18 @@ func (batchJSON) Decoder(request proto.Message) func(body []byte) error {
 	if !is {
 		return nil
 	}
+
 	return func(body []byte) error {
 		err := protojson.Unmarshal(body, q)
 		if err == nil {
 			return nil
 		}
+
 		var batch map[string][]json.RawMessage
 		if json.Unmarshal(body, &batch) != nil || len(batch) != 1 || checkBatchSize(len(batch["links"])) != nil {
 			return jsonerror.Explain(err, body, q)
 		}
+
 		q.Links = nil
 		for _, text := range batch["links"] {
 			one := new(pb.CreateRequest)

@@ -20,6 +20,7 @@ func (s *service) callerOf(ctx context.Context, q proto.Message) (serve.Caller, 
 	if key == "" {
 		return serve.CallerOf(ctx, s.node, q)
 	}
+
 	hide := func(password *string) {
 		if password != nil && *password != "" {
 			mac := hmac.New(sha256.New, []byte(key))
@@ -27,6 +28,7 @@ func (s *service) callerOf(ctx context.Context, q proto.Message) (serve.Caller, 
 			*password = hex.EncodeToString(mac.Sum(nil))
 		}
 	}
+
 	q = proto.Clone(q)
 	switch q := q.(type) {
 	case *pb.CreateRequest:
@@ -38,5 +40,6 @@ func (s *service) callerOf(ctx context.Context, q proto.Message) (serve.Caller, 
 			hide(&one.Password)
 		}
 	}
+
 	return serve.CallerOf(ctx, s.node, q)
 }

@@ -44,6 +44,7 @@ func TestTheFingerprintOfAPasswordDependsOnTheIdempotencyKey(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			if got := len(n.seen) - before; got != 2 {
 				t.Errorf("%T with password %s: got %d new fingerprints for two keys, want 2", q, password, got)
 			}

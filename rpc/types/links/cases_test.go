@@ -41,6 +41,7 @@ func newShortener(t *testing.T, blocked ...string) shortener {
 	if err := os.WriteFile(list, []byte(strings.Join(blocked, "\n")), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	typ := links.Type
 	typ.Open = func(env serve.Env) (*serve.Service, error) {
 		o := links.NewOptions()
@@ -48,8 +49,10 @@ func newShortener(t *testing.T, blocked ...string) shortener {
 		env.Options = []serve.Options{o}
 		return links.Type.Open(env)
 	}
+
 	s := shortener{t, servetest.New(t, nil, typ)}
 	t.Cleanup(s.c.Close)
+
 	s.api(200, "POST", "link-domains", `{"name": "sho.example", "default": true}`)
 	s.api(200, "POST", "link-domains", `{"name": "to.example"}`)
 	return s
@@ -173,6 +176,7 @@ func TestAnUnreachableAliasIsRefusedWithTheReason(t *testing.T) {
 			t.Errorf("alias %q: got %v, want an error that names %s", alias, answer, reason)
 		}
 	}
+
 	s.create(200, store, `"alias": "big-sale_2"`)
 	s.leads(get("big-sale_2"), store)
 }
@@ -185,19 +189,23 @@ func TestTheServerNeverConnectsToATarget(t *testing.T) {
 			connections.Add(1)
 		}
 	}
+
 	target.Start()
 	defer target.Close()
+
 	s := newShortener(t)
 	code := s.create(200, target.URL+"/inside")
 	s.leads(get(code), target.URL+"/inside")
 	if w := s.send(get(code + "+")); w.Code != 200 || !strings.Contains(w.Body.String(), target.URL+"/inside") {
 		t.Errorf("preview: got %d %s, want a page with the target", w.Code, w.Body)
 	}
+
 	r, err := target.Client().Get(target.URL) // earlier connections are accepted before this one
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer r.Body.Close()
+
 	if n := connections.Load(); n != 1 {
 		t.Errorf("the target got %d connections, want only that of the test", n)
 	}
@@ -207,19 +215,23 @@ func TestRulesApplyAfterThePasswordAndGuessingLocksOutOnlyTheGuesser(t *testing.
 	synctest.Test(t, func(t *testing.T) {
 		s := newShortener(t)
 		hash, _ := bcrypt.GenerateFromPassword([]byte("open"), bcrypt.MinCost) // the usual cost would make the test slow
+
 		code := s.create(200, store, fmt.Sprintf(`"imported": {"password_hash": %q}`, hash),
 			`"rules": [{"device": "ios", "long_url": "https://apps.example/"}]`)
 		if w := s.send(with(get(code), "User-Agent", iPhone)); w.Header().Get("Location") != "" || !strings.Contains(w.Body.String(), "<form") {
 			t.Errorf("got %v %s, want a form and no redirect", w.Header(), w.Body)
 		}
+
 		s.hasClicks(code, 0)
 		s.leads(with(visit("POST", code, "password=open"), "User-Agent", iPhone), "https://apps.example/")
 		s.leads(visit("POST", code, "password=open"), store)
+
 		for i := range 20 {
 			if w := s.send(visit("POST", code, "password=guess")); w.Header().Get("Location") != "" || (w.Code == 429) != (i >= 10) {
 				t.Errorf("guess %d: got %d, want no redirect, and 429 after 10 guesses", i+1, w.Code)
 			}
 		}
+
 		other := visit("POST", code, "password=open")
 		other.RemoteAddr = "198.51.100.9:4000"
 		s.leads(other, store)
@@ -237,11 +249,13 @@ func TestHEADHasTheHeadersOfGETAndIsNotCounted(t *testing.T) {
 				t.Errorf("HEAD: got %d %q, want 302 without a body", head.Code, head.Body)
 			}
 		}
+
 		s.hasClicks(code, 0)
 		head.Header().Del("Content-Length") // for GET, net/http adds it
 		if w := s.send(get(code)); w.Code != 302 || !reflect.DeepEqual(w.Header(), head.Header()) {
 			t.Errorf("GET: got %d %v, want 302 %v", w.Code, w.Header(), head.Header())
 		}
+
 		s.hasClicks(code, 1)
 	})
 }
@@ -290,12 +304,14 @@ func TestNoLinkLeadsBackToTheService(t *testing.T) {
 	s.create(200, store, `"alias": "loop"`)
 	s.api(400, "PATCH", "links/loop", `{"long_url": "https://to.example/other"}`)
 	s.leads(get("loop"), store)
+
 	answer := s.api(200, "POST", "links:batch", `{"links": [
 		{"alias": "ring", "long_url": "https://to.example/ring", "imported": {}},
 		{"alias": "fine", "long_url": "`+store+`", "imported": {}}]}`)
 	if answer["failed"] != 1.0 || !strings.Contains(fmt.Sprint(answer["results"]), "leads back") {
 		t.Errorf("import: got %v, want one link refused because it leads back", answer)
 	}
+
 	s.api(404, "GET", "links/ring", "")
 	s.leads(get("fine"), store)
 }

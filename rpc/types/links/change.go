@@ -22,6 +22,7 @@ func (s *service) beginAt(ctx context.Context, q proto.Message, domain, code str
 	if err != nil {
 		return nil, nil, err
 	}
+
 	a.KeepTakenDown = shards.KeepTakenDown(access.From(ctx))
 	r, err := s.begin(ctx, q)
 	return r, a, err
@@ -45,14 +46,17 @@ func (s *service) update(ctx context.Context, q *pb.UpdateRequest) (*pb.Link, er
 	if err := s.checkUpdate(q, originOf(ctx)); err != nil {
 		return nil, err
 	}
+
 	r, a, err := s.beginAt(ctx, q, q.Domain, q.ShortCode)
 	if err != nil {
 		return nil, err
 	}
+
 	warnOfExpiry(ctx, q.ExpiresAt)
 	c := &pb.Edit{Address: a, Update: proto.CloneOf(q)}
 	c.Update.ShortCode = ""
 	c.Update.Domain = ""
+
 	c.Update.Password = nil
 	if q.Password != nil {
 		hash, err := s.passwords.Hash(ctx, *q.Password)
@@ -61,9 +65,11 @@ func (s *service) update(ctx context.Context, q *pb.UpdateRequest) (*pb.Link, er
 		}
 		c.PasswordHash = &hash
 	}
+
 	if q.Alias != nil && *q.Alias != q.ShortCode {
 		return s.rename(ctx, r, c)
 	}
+
 	c.Update.Alias = nil
 	return s.change(ctx, r, a, links.OpEdit, c)
 }
@@ -75,11 +81,13 @@ func (s *service) rename(ctx context.Context, r *shards.Request, c *pb.Edit) (*p
 	if err != nil {
 		return nil, err
 	}
+
 	a.Ref, c.Epoch = links.RefOf(before.Link), before.Link.Private.GetEpoch()
 	claim := &pb.Claim{Code: *c.Update.Alias, Pointer: &pb.Pointer{Ref: a.Ref, Epoch: c.Epoch}}
 	if _, _, err := r.Take(ctx, claim.Code, links.OpClaim, claim); err != nil {
 		return nil, err
 	}
+
 	l, err := s.change(ctx, r, a, links.OpEdit, c)
 	if err == nil && links.Renamed(before.Link) {
 		s.tidy(ctx, a)
@@ -105,10 +113,12 @@ func (s *service) takeDown(ctx context.Context, q *pb.TakeDownRequest) (*pb.Link
 	if err := serve.CheckText("reason", q.Reason); err != nil {
 		return nil, err
 	}
+
 	r, a, err := s.beginAt(ctx, q, q.Domain, q.ShortCode)
 	if err != nil {
 		return nil, err
 	}
+
 	reason := cmp.Or(q.Reason, "no reason given")
 	if q.Lift {
 		reason = ""
@@ -125,6 +135,7 @@ func (s *service) remove(ctx context.Context, q *pb.DeleteRequest) (*pb.DeleteRe
 	if err != nil {
 		return nil, err
 	}
+
 	if _, err := s.change(ctx, r, a, links.OpRemove, a); err != nil {
 		return nil, err
 	}
@@ -141,10 +152,12 @@ func (s *service) eraseUser(ctx context.Context, q *pb.EraseUserRequest) (*pb.Er
 	if err := checkUser(q.UserId); err != nil {
 		return nil, err
 	}
+
 	var (
 		mu sync.Mutex
 		r  pb.EraseUserResponse
 	)
+
 	begun := time.Now()
 	err := serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
 		deleted, more, err := s.eraseIn(ctx, shard, q.UserId, begun)
@@ -154,26 +167,31 @@ func (s *service) eraseUser(ctx context.Context, q *pb.EraseUserRequest) (*pb.Er
 		r.More = r.More || more
 		return err
 	})
+
 	return &r, err
 }
 
 func (s *service) eraseIn(ctx context.Context, shard uint32, user string, begun time.Time) (deleted uint32, more bool, err error) {
 	slots, _ := serve.SlotsOf(s.node, shard) // before the commands, because a split takes some away
 	defer s.site.Spread(ctx, slots)
+
 	c := &pb.Erase{UserId: user, KeepTakenDown: shards.KeepTakenDown(access.From(ctx))}
 	for again := true; again; again = more && time.Since(begun) < eraseTime {
 		var step pb.Erased
 		if err := shards.Once(s.node).Do(ctx, shard, links.OpErase, c, &step); err != nil {
 			return 0, false, err
 		}
+
 		var tidied sync.WaitGroup
 		for _, a := range step.Renamed {
 			tidied.Go(func() { s.tidy(ctx, a) })
 		}
 		tidied.Wait()
+
 		deleted += step.Deleted
 		more = step.More
 	}
+
 	return deleted, more, nil
 }
 

@@ -35,6 +35,7 @@ func TestARenamedLinkHasOnlyItsNewCode(t *testing.T) {
 					t.Fatalf("rename %s to %s: got %v and error %v", from, to, l, err)
 				}
 			}
+
 			if old, now := titleAt(t, client, from), titleAt(t, client, to); old != "none" || now != "mine" {
 				t.Errorf("got %q under %s and %q under %s, want none and mine", old, from, now, to)
 			}
@@ -43,10 +44,12 @@ func TestARenamedLinkHasOnlyItsNewCode(t *testing.T) {
 			}
 			from = to
 		}
+
 		mustCreate(t, client, &pb.CreateRequest{Alias: "one", Title: "other"})
 		if _, err := client.Delete(t.Context(), &pb.DeleteRequest{ShortCode: "two"}); err != nil {
 			t.Fatal(err)
 		}
+
 		if one, two := titleAt(t, client, "one"), titleAt(t, client, "two"); one != "other" || two != "none" || totalLinks(t, client) != 1 {
 			t.Errorf("after the deletion: got %q and %q, want other and none", one, two)
 		}
@@ -60,13 +63,16 @@ func TestAnInterruptedRenameLeavesTheNewCodeFree(t *testing.T) {
 		for c.Of(code) == c.Of("old") {
 			code += "x"
 		}
+
 		c.Of(code).Fault = servetest.Answered // the pointer is stored, and the node does not go on
 		if _, err := client.Update(t.Context(), &pb.UpdateRequest{ShortCode: "old", Alias: &code}); err == nil {
 			t.Fatal("the rename was not interrupted")
 		}
+
 		if old, now := titleAt(t, client, "old"), titleAt(t, client, code); old != "mine" || now != "none" {
 			t.Errorf("got %q under the old code and %q under the new one, want mine and none", old, now)
 		}
+
 		mustCreate(t, client, &pb.CreateRequest{Alias: code})
 	})
 }
@@ -117,6 +123,7 @@ func TestErasingAUserDeletesAllTheirLinksAndNoOthers(t *testing.T) {
 		for range n {
 			mustCreate(t, client, &pb.CreateRequest{UserId: "ann"})
 		}
+
 		mustCreate(t, client, &pb.CreateRequest{UserId: "anna"})
 		r, err := client.EraseUser(t.Context(), &pb.EraseUserRequest{UserId: "ann"})
 		if left := totalLinks(t, client); r.GetDeleted() != n || r.GetMore() || left != 1 {

@@ -51,12 +51,14 @@ func (s *service) checkSettings(q settings, tags *[]string, maxClicks *uint32, o
 	case maxClicks != nil && *maxClicks == 0:
 		return serve.Invalidf("max_clicks must be at least 1: for no limit, leave it out or clear it")
 	}
+
 	u := q.GetUtm()
 	for _, value := range []string{u.GetSource(), u.GetMedium(), u.GetCampaign(), u.GetTerm(), u.GetContent()} {
 		if err := serve.CheckLongText("a field of utm", value, maxUTMBytes); err != nil {
 			return err
 		}
 	}
+
 	return cmp.Or(
 		checkTime("expires_at", q.GetExpiresAt()),
 		serve.CheckText("user_id", q.GetUserId()),
@@ -72,6 +74,7 @@ func (s *service) checkCreate(q *pb.CreateRequest, o origin) (*pb.Domain, error)
 	if q.Unreadable != "" {
 		return nil, serve.Invalidf("%.500s", strings.ToValidUTF8(q.Unreadable, ""))
 	}
+
 	d, err := s.domains.Named(q.Domain)
 	switch {
 	case err != nil:
@@ -84,6 +87,7 @@ func (s *service) checkCreate(q *pb.CreateRequest, o origin) (*pb.Domain, error)
 	case q.Alias != "":
 		err = s.checkAlias(q.Alias, d)
 	}
+
 	return d, cmp.Or(err, s.checkTarget("long_url", &q.LongUrl, o), s.checkSettings(q, &q.Tags, q.MaxClicks, o), checkImported(q))
 }
 
@@ -97,9 +101,11 @@ func checkImported(q *pb.CreateRequest) error {
 			return err
 		}
 	}
+
 	if past.GetCreatedAt().GetSeconds() < 0 {
 		return serve.Invalidf("created_at is before 1970: leave it out")
 	}
+
 	// Links are listed newest first, so this one would stay at the top. A day allows for exports without a time zone.
 	if past.GetCreatedAt().GetSeconds() > time.Now().Add(24*time.Hour).Unix() {
 		return serve.Invalidf("created_at is in the future: correct it, or leave it out")
@@ -119,6 +125,7 @@ func (s *service) checkUpdate(q *pb.UpdateRequest, o origin) error {
 	case q.ExpiresAt != nil && q.Permanent:
 		return serve.Invalidf("permanent removes the expiry, and expires_at sets one: use one of them")
 	}
+
 	slices.Sort(q.Clear)
 	q.Clear = slices.Compact(q.Clear)
 	for _, name := range q.Clear {
@@ -129,6 +136,7 @@ func (s *service) checkUpdate(q *pb.UpdateRequest, o origin) error {
 			return serve.Invalidf("%s is both set and cleared: use one of them", name)
 		}
 	}
+
 	if q.LongUrl != nil {
 		err = s.checkTarget("long_url", q.LongUrl, o)
 	}
@@ -142,13 +150,16 @@ func (s *service) checkTarget(name string, text *string, o origin) error {
 	if *text == "" {
 		return serve.Invalidf("%s is missing", name)
 	}
+
 	canonical, err := target.Canonical(*text)
 	if err != nil {
 		return serve.Invalidf("%s: %v", name, err)
 	}
+
 	if err := s.site.CheckTarget(canonical, o.host); err != nil {
 		return serve.Invalidf("%s %v", name, err)
 	}
+
 	*text = canonical
 	return nil
 }
@@ -165,6 +176,7 @@ func checkTags(tags *[]string) error {
 	if len(*tags) > maxTags {
 		return serve.Invalidf("%d tags: the maximum is %d", len(*tags), maxTags)
 	}
+
 	var unique []string
 	for _, tag := range *tags {
 		if err := serve.CheckLongText("a tag", tag, maxTagBytes); err != nil {
@@ -177,6 +189,7 @@ func checkTags(tags *[]string) error {
 			unique = append(unique, tag)
 		}
 	}
+
 	*tags = unique
 	return nil
 }
@@ -191,6 +204,7 @@ func (s *service) checkRules(rules []*pb.Rule, o origin) error {
 	if len(rules) > maxRules {
 		return serve.Invalidf("%d rules: the maximum is %d", len(rules), maxRules)
 	}
+
 	size := 0
 	for i, r := range rules {
 		name := fmt.Sprint("rule ", i+1)
@@ -205,6 +219,7 @@ func (s *service) checkRules(rules []*pb.Rule, o origin) error {
 		case !languageTag.MatchString(r.Language):
 			return serve.Invalidf("%s: language %.64q: use a tag such as es or en-GB", name, r.Language)
 		}
+
 		if err := s.checkTarget(name+": long_url", &r.LongUrl, o); err != nil {
 			return err
 		}
@@ -212,5 +227,6 @@ func (s *service) checkRules(rules []*pb.Rule, o origin) error {
 			return serve.Invalidf("the rules have more than %d bytes together", maxRulesBytes)
 		}
 	}
+
 	return nil
 }

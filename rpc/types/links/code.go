@@ -31,18 +31,21 @@ func (s *service) draw(slots fsm.Slots, length uint32, n int) []string {
 	var seed [32]byte
 	_, _ = rand.Read(seed[:]) // never fails: crypto/rand stops the process instead
 	random := mathrand.New(mathrand.NewChaCha8(seed))
+
 	var codes []string
 	b := make([]byte, length)
 	for range maxDraws {
 		for i := range b {
 			b[i] = letters[random.IntN(len(letters))]
 		}
+
 		if slots.Has(routing.Slot(string(b))) && !s.reserved(string(b)) {
 			if codes = append(codes, string(b)); len(codes) == n {
 				break
 			}
 		}
 	}
+
 	return codes
 }
 
@@ -53,6 +56,7 @@ func (s *service) checkAlias(alias string, d *pb.Domain) error {
 			return serve.Invalidf("alias %.64q has the character %q: use letters, digits, _ and -", alias, r)
 		}
 	}
+
 	if n := uint32(len(alias)); n < d.MinAliasLength || n > d.MaxAliasLength {
 		return serve.Invalidf("alias %.64q: use %d to %d characters", alias, d.MinAliasLength, d.MaxAliasLength)
 	}
@@ -64,14 +68,17 @@ func (s *service) checkReachable(alias string) error {
 	if err := serve.CheckLongText("alias", alias, domains.MaxAlias); err != nil {
 		return err
 	}
+
 	for _, r := range alias {
 		if unicode.IsControl(r) || strings.ContainsRune(`?#%\`, r) {
 			return serve.Invalidf("alias %.64q has the character %q, which a path cannot have", alias, r)
 		}
 	}
+
 	if strings.HasSuffix(alias, "+") {
 		return serve.Invalidf("alias %.64q ends with +, which asks for a preview", alias)
 	}
+
 	for i, segment := range strings.Split(alias, "/") {
 		if segment == "" || segment == "." || segment == ".." {
 			return serve.Invalidf("alias %.64q has the path segment %q, which browsers or proxies remove", alias, segment)

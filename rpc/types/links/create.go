@@ -40,10 +40,12 @@ func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, erro
 	if q.Password != "" || q.Reuse || allowImported(w.Principal, q) != nil {
 		return slow, nil //nolint:nilerr // the slow path checks again, and reports the refusal
 	}
+
 	d, err := s.checkCreate(q, origin{})
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	c, slot := &pb.Insert{Link: linkOf(q, d)}, routing.Slot(q.Alias)
 	if q.Alias == "" {
 		slots, ok := serve.SlotsOf(s.node, w.Frame.Shard)
@@ -53,6 +55,7 @@ func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, erro
 		slot = slots.First
 		s.drawFor(c, slots, cmp.Or(q.CodeLength, d.CodeLength), 1)
 	}
+
 	// The command is sent even without a code, because an earlier attempt may have found one.
 	return s.shortcut(slot, shards.Call(links.OpInsert, c), slow), nil
 }
@@ -62,14 +65,17 @@ func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, er
 	if err := cmp.Or(allowImported(access.From(ctx), q), err); err != nil {
 		return nil, err
 	}
+
 	r, err := s.begin(ctx, q)
 	if err != nil {
 		return nil, err
 	}
+
 	l, err := s.insert(ctx, r, q, d, s.singleFinder())
 	if err != nil {
 		return nil, err
 	}
+
 	warnOfExpiry(ctx, q.ExpiresAt)
 	return s.show(l, originOf(ctx)), nil
 }
@@ -88,8 +94,10 @@ func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateReq
 	if err != nil {
 		return nil, err
 	}
+
 	l.Private.PasswordHash = cmp.Or(hash, l.Private.PasswordHash)
 	c := &pb.Insert{Link: l, Reuse: q.Reuse && links.ReuseTerm(l) != ""}
+
 	if q.Alias != "" {
 		out, holder, err := r.Take(ctx, q.Alias, links.OpInsert, c)
 		if holder != nil && c.Reuse && links.Interchangeable(holder, l) {
@@ -119,11 +127,13 @@ const termsPerQuery = 2048
 func (s *service) batchFinder(ctx context.Context, terms [][]byte) (finder, error) {
 	slices.SortFunc(terms, bytes.Compare)
 	before := s.node.Topology()
+
 	newest := make(map[string]*pb.Link)
 	for some := range slices.Chunk(slices.CompactFunc(terms, bytes.Equal), termsPerQuery) {
 		err := serve.EachShard(ctx, s.node, shards.Call(links.OpReusables, &pb.Terms{Terms: some}), func(_ uint32, answer []byte) error {
 			var found pb.Terms
 			err := found.UnmarshalVT(answer)
+
 			for i, l := range found.Links {
 				term := string(found.Terms[i])
 				if other := newest[term]; other == nil || bytes.Compare(links.Position(l), links.Position(other)) < 0 {
@@ -136,6 +146,7 @@ func (s *service) batchFinder(ctx context.Context, terms [][]byte) (finder, erro
 			return finder{}, err
 		}
 	}
+
 	return finder{before, func(_ context.Context, l *pb.Link) (*pb.Link, error) {
 		return proto.CloneOf(newest[links.ReuseTerm(l)]), nil
 	}}, nil
@@ -171,21 +182,25 @@ func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Inse
 	if c.Reuse {
 		slot = uint16(xxh3.HashString(links.ReuseTerm(c.Link)))
 	}
+
 	for attempt, n := 0, 1; attempt < maxAttempts; {
 		shard, err := shards.Owner(f.before, slot)
 		if err != nil {
 			return nil, err
 		}
+
 		if search {
 			if c.Found, err = f.find(ctx, c.Link); err != nil {
 				return nil, err
 			}
+
 			// A request that may be repeated needs a command even so. Otherwise the next attempt could find another link,
 			// and the command of an earlier attempt could still create one.
 			if c.Found != nil && !r.Named {
 				return c.Found, nil
 			}
 		}
+
 		s.drawFor(c, shard.Slots(), length, n)
 		var out pb.Outcome
 		switch err := r.Do(ctx, shard.ID, links.OpInsert, c, &out); {
@@ -198,10 +213,12 @@ func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Inse
 		case attempt > 0:
 			slot = nextSlot(f.before, slot)
 		}
+
 		attempt++
 		n = manyCodes
 		search = false
 	}
+
 	return nil, fsm.Errorf(fsm.Conflict, "almost all codes of %d characters are taken: use a greater code_length", length)
 }
 

@@ -35,6 +35,7 @@ func mustCreate(t *testing.T, client pb.LinksClient, q *pb.CreateRequest) *pb.Li
 	if q.LongUrl == "" {
 		q.LongUrl = longURL
 	}
+
 	l, err := client.Create(t.Context(), q)
 	if err != nil {
 		t.Fatal(err)
@@ -63,6 +64,7 @@ func TestTakenCodesAreDrawnAgainAlsoInRepeatedFrames(t *testing.T) {
 		for range n {
 			f.Ops = append(f.Ops, servetest.Packed(&corepb.Op{Type: 6, Method: frameCreate, Request: body})...)
 		}
+
 		first, second := c.Frames(f)[0], c.Frames(f)[0]
 		codes := make(map[string]bool)
 		for i, r := range first.Results {
@@ -72,6 +74,7 @@ func TestTakenCodesAreDrawnAgainAlsoInRepeatedFrames(t *testing.T) {
 			}
 			codes[l.ShortCode] = true
 		}
+
 		if total := totalLinks(t, client); len(codes) != n || total != n {
 			t.Errorf("got %d codes and %d links, want %d", len(codes), total, n)
 		}
@@ -97,10 +100,12 @@ func TestReuseReturnsOnlyALinkThatBehavesTheSame(t *testing.T) {
 				t.Errorf("%s: got code %s, want the first link: %v", name, l.ShortCode, tt.same)
 			}
 		}
+
 		c := &pb.UpdateRequest{ShortCode: "first", LongUrl: new("https://example.org/")}
 		if _, err := client.Update(t.Context(), c); err != nil {
 			t.Fatal(err)
 		}
+
 		if l := mustCreate(t, client, &pb.CreateRequest{UserId: "ann", Reuse: true}); l.LongUrl != longURL {
 			t.Errorf("after the first link was changed: got target %s, want %s", l.LongUrl, longURL)
 		}
@@ -118,6 +123,7 @@ func TestConcurrentRequestsWithReuseCreateOneLink(t *testing.T) {
 			})
 		}
 		all.Wait()
+
 		if n := totalLinks(t, client); n != 1 {
 			t.Errorf("got %d links, want 1", n)
 		}
@@ -130,15 +136,18 @@ func TestABatchReportsEachResultAndCanBeRepeated(t *testing.T) {
 			{LongUrl: longURL}, {LongUrl: "ftp://x"}, {LongUrl: longURL, Alias: "twice"}, {LongUrl: longURL, Alias: "twice"},
 			{LongUrl: longURL, Alias: "é/1", Imported: &pb.Imported{}}, {LongUrl: longURL, Alias: "api/1", Imported: &pb.Imported{}},
 		}}
+
 		first, err := client.CreateBatch(withKey(t.Context(), "k"), proto.CloneOf(q))
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for i, want := range []string{"", "INVALID", "", "CONFLICT", "", "INVALID"} {
 			if r := first.Results[i]; r.Error.GetReason() != want || (r.ShortCode == "") == (want == "") {
 				t.Errorf("link %d: got %v, want error %q", i, r, want)
 			}
 		}
+
 		second, err := client.CreateBatch(withKey(t.Context(), "k"), q)
 		if n := totalLinks(t, client); !proto.Equal(first, second) || n != 3 {
 			t.Errorf("repeated: got %v, error %v and %d links; want %v and 3 links", second, err, n, first)
@@ -152,15 +161,18 @@ func TestABatchReusesTheLinksOfAllShards(t *testing.T) {
 		for i := range 600 {
 			old = append(old, mustCreate(t, client, &pb.CreateRequest{UserId: fmt.Sprint(i)}))
 		}
+
 		for _, step := range []int{1, 150} { // terms are close together in the index, or far apart
 			q := new(pb.CreateBatchRequest)
 			for i := 0; i <= len(old); i += step { // the last link is new
 				q.Links = append(q.Links, &pb.CreateRequest{LongUrl: old[0].LongUrl, UserId: fmt.Sprint(i), Reuse: true})
 			}
+
 			r, err := client.CreateBatch(t.Context(), q)
 			if n := totalLinks(t, client); err != nil || r.Failed > 0 || n != 601 {
 				t.Fatalf("got error %v, %d failures and %d links, want 601 links", err, r.GetFailed(), n)
 			}
+
 			for i := 0; i < len(old); i += step {
 				if got := r.Results[i/step].ShortCode; got != old[i].ShortCode {
 					t.Errorf("link %d: got %s, want %s", i, got, old[i].ShortCode)
@@ -176,6 +188,7 @@ func TestOnlyAnExportHasTheHashOfAPassword(t *testing.T) {
 		if !l.HasPassword || l.Private != nil {
 			t.Errorf("got %v, want has_password and nothing private", l)
 		}
+
 		for path, want := range map[string]bool{"links/docs": false, "links": false, "users/ann/links": false, "links:export": true} {
 			code, answer := c.REST("GET", "/api/v1/"+path, "")
 			if text := fmt.Sprint(answer); code != http.StatusOK || strings.Contains(text, "$2a$") != want || strings.Contains(text, "secret") {
@@ -192,13 +205,16 @@ func TestARepeatedRequestReusesTheSameLink(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			time.Sleep(time.Second)
 			mustCreate(t, client, &pb.CreateRequest{}) // a newer link to the same target
+
 			again, err := client.Create(withKey(t.Context(), key), &pb.CreateRequest{LongUrl: longURL, Reuse: true})
 			if again.GetShortCode() != first.ShortCode {
 				t.Errorf("key %s: got %q and error %v, want %q", key, again.GetShortCode(), err, first.ShortCode)
 			}
 		}
+
 		if got := totalLinks(t, client); got != 3 {
 			t.Errorf("got %d links, want 3", got)
 		}

@@ -71,10 +71,12 @@ func (s *service) openParts(env serve.Env) (err error) {
 	if s.domains, err = domains.Open(env); err != nil {
 		return err
 	}
+
 	o := serve.OptionsOf(env, NewOptions)
 	if s.clicks, err = clicks.Open(env, env.Web.Visitors, o.ClickRetention); err != nil {
 		return err
 	}
+
 	s.site, err = redirect.Open(env, o.Options, redirect.Parts{Domains: s.domains, Passwords: s.passwords, Visitors: env.Web.Visitors, Clicks: s.clicks})
 	return err
 }
@@ -98,6 +100,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		s.close()
 		return nil, err
 	}
+
 	return &serve.Service{
 		Caps: []serve.Cap{s.domains.Cap()},
 		Ops: append(append(s.domains.Ops(s.warnOfBlocked), stats.Ops(s.node, s.domains, s.clicks)...),
@@ -144,12 +147,14 @@ func (s *service) shortcut(slot uint16, call fsm.Call, slow serve.Step) serve.St
 	var failed error
 	slow.Slot = slot
 	slow.Call = call
+
 	slow.Unfinished = func(d serve.Done) bool {
 		if failed = d.Err(); failed == nil {
 			failed = out.UnmarshalVT(d.Body)
 		}
 		return d.Code == fsm.Moved || (failed == nil && out.Link == nil)
 	}
+
 	slow.Finish = func(serve.Done) (proto.Message, error) {
 		if failed != nil {
 			return nil, failed
@@ -172,6 +177,7 @@ func (s *service) resolve(ctx context.Context, q *pb.ResolveRequest) (*pb.Link, 
 	if err != nil {
 		return nil, err
 	}
+
 	out, err := shards.Lookup(ctx, s.node, a)
 	if err != nil {
 		return nil, err
@@ -187,6 +193,7 @@ func (s *service) show(l *pb.Link, o origin) *pb.Link {
 	l.Active = cmp.Or(l.Active, new(true))
 	l.Domain = cmp.Or(l.Domain, s.domains.Default().Name)
 	l.ShortUrl = s.shortURL(l.Domain, l.ShortCode, o)
+
 	for _, to := range targetsOf(l) {
 		if err := s.site.CheckTarget(to, ""); err != nil {
 			l.Blocked = "a target " + err.Error()
@@ -231,6 +238,7 @@ func (s *service) memberOrigin() origin {
 	if s.tls {
 		scheme = "https"
 	}
+
 	if t := s.node.Topology(); t != nil {
 		for _, n := range t.Nodes {
 			if n.State == catalog.Active {

@@ -40,6 +40,7 @@ func TestCodeRedirectsUntilLinkExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, client := start(t)
 		defer c.Close()
+
 		if _, err := client.Create(t.Context(), &pb.CreateRequest{Alias: "docs", LongUrl: longURL, ExpiresAt: timestamppb.New(time.Now().Add(time.Minute))}); err != nil {
 			t.Fatal(err)
 		}
@@ -49,10 +50,12 @@ func TestCodeRedirectsUntilLinkExpires(t *testing.T) {
 		if code, to := follow(c, "/docs/"); code != http.StatusFound || to != longURL {
 			t.Errorf("with a slash at the end: %d to %q", code, to)
 		}
+
 		time.Sleep(time.Minute)
 		if code, to := follow(c, "/docs"); code != http.StatusGone || to != "" {
 			t.Errorf("after the link expired: got %d to %q, want 410", code, to)
 		}
+
 		if _, err := client.Delete(t.Context(), &pb.DeleteRequest{ShortCode: "docs"}); err != nil {
 			t.Fatal(err)
 		}
@@ -65,6 +68,7 @@ func TestCodeRedirectsUntilLinkExpires(t *testing.T) {
 func TestRESTHasTheSameOperations(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
+
 	for _, tt := range []struct {
 		method, path, body string
 		status             int
@@ -90,6 +94,7 @@ func TestRESTHasTheSameOperations(t *testing.T) {
 func TestShortURLHasForwardedScheme(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
+
 	c.REST("POST", "/api/v1/links", `{"long_url": "https://example.net/", "alias": "docs"}`)
 	for _, tt := range []struct{ proto, host, want string }{
 		{"", "", "http://example.com/docs"},
@@ -110,6 +115,7 @@ func TestShortURLHasForwardedScheme(t *testing.T) {
 func TestLinksWithoutAliasGetRandomCode(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
+
 	seen := make(map[string]bool)
 	for range 100 {
 		l, err := client.Create(t.Context(), &pb.CreateRequest{LongUrl: longURL})
@@ -118,13 +124,16 @@ func TestLinksWithoutAliasGetRandomCode(t *testing.T) {
 		}
 		seen[l.ShortCode] = true
 	}
+
 	key := func(name string) context.Context {
 		return metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, name))
 	}
+
 	first, err := client.Create(key("one"), &pb.CreateRequest{LongUrl: longURL})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, same := range map[string]bool{"one": true, "two": false} {
 		if l, err := client.Create(key(name), &pb.CreateRequest{LongUrl: longURL}); err != nil || (l.ShortCode == first.ShortCode) != same {
 			t.Errorf("with key %s: got %v, error %v; want the first code %s: %v", name, l, err, first.ShortCode, same)
@@ -137,14 +146,17 @@ func TestAnIdempotencyKeyIsFreeAgainAfterADay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, client := start(t)
 		defer c.Close()
+
 		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "one"))
 		other := &pb.CreateRequest{LongUrl: "https://example.org/"}
 		if _, err := client.Create(ctx, &pb.CreateRequest{LongUrl: longURL}); err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := client.Create(ctx, other); serve.KindOf(err) != serve.Conflict {
 			t.Errorf("another request with the key at once: %v, want a conflict", err)
 		}
+
 		time.Sleep(25 * time.Hour)
 		if l, err := client.Create(ctx, other); err != nil || l.LongUrl != other.LongUrl {
 			t.Errorf("another request with the key a day later: %v, %v", l, err)
@@ -155,6 +167,7 @@ func TestAnIdempotencyKeyIsFreeAgainAfterADay(t *testing.T) {
 func TestInvalidRequestsAreRefused(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
+
 	late := &timestamppb.Timestamp{Seconds: 1 << 60}
 	for name, q := range map[string]*pb.CreateRequest{
 		"no URL":              {},
@@ -170,6 +183,7 @@ func TestInvalidRequestsAreRefused(t *testing.T) {
 			t.Errorf("%s: got %v, error %v; want INVALID", name, l, err)
 		}
 	}
+
 	for name, q := range map[string]*pb.UpdateRequest{
 		"nothing to change":        {},
 		"a script":                 {LongUrl: proto.String("javascript:alert(1)")},
@@ -181,9 +195,11 @@ func TestInvalidRequestsAreRefused(t *testing.T) {
 			t.Errorf("%s: got %v, error %v; want INVALID", name, l, err)
 		}
 	}
+
 	if n := c.Of("").Done(links.OpInsert); n != 0 {
 		t.Errorf("%d commands reached a shard", n)
 	}
+
 	for name, code := range map[string]string{"a long code": strings.Repeat("x", 513), "a code with a NUL": "a\x00b", "not UTF-8": "\xff"} {
 		_, updated := client.Update(t.Context(), &pb.UpdateRequest{ShortCode: code, Permanent: true})
 		_, deleted := client.Delete(t.Context(), &pb.DeleteRequest{ShortCode: code})
@@ -201,6 +217,7 @@ func TestInvalidRequestsAreRefused(t *testing.T) {
 func TestInvalidCodesReachNoShard(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
+
 	for name, code := range map[string]string{"a long code": strings.Repeat("c", 1000), "a huge code": strings.Repeat("\x00", 1<<20), "a code that is not UTF-8": "\xff"} {
 		entries := c.Of(code).Entries
 		_, deleted := client.Delete(t.Context(), &pb.DeleteRequest{ShortCode: code})
@@ -210,6 +227,7 @@ func TestInvalidCodesReachNoShard(t *testing.T) {
 				t.Errorf("%s: got error %.200v, want a short INVALID", name, err)
 			}
 		}
+
 		if n := c.Of(code).Entries - entries; n != 0 {
 			t.Errorf("%s: %d commands reached the shard", name, n)
 		}
@@ -220,11 +238,13 @@ func TestInvalidCodesReachNoShard(t *testing.T) {
 func TestCachesKeepNoAnswer(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
+
 	for _, q := range []*pb.CreateRequest{{Alias: "docs", LongUrl: longURL}, {Alias: "old", LongUrl: longURL, ExpiresAt: timestamppb.Now()}} {
 		if _, err := client.Create(t.Context(), q); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for path, status := range map[string]int{
 		"/docs": http.StatusFound, "/old": http.StatusGone, "/none": http.StatusNotFound, "/api/v1/links/docs": http.StatusOK, "/api/v1/links/none": http.StatusNotFound,
 	} {
@@ -239,6 +259,7 @@ func TestCachesKeepNoAnswer(t *testing.T) {
 func TestABodyThatIsNotUnderstoodIsExplained(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
+
 	c.REST("POST", "/api/v1/links", `{"long_url": "https://example.net/", "alias": "docs", "expires_at": "2100-01-01T00:00:00+02:00"}`)
 	for _, tt := range []struct{ method, path, body, says string }{
 		{"PATCH", "/api/v1/links/docs", `{"long_url": "https://example.org/", "active": null}`, "cannot be cleared or null"},
@@ -249,6 +270,7 @@ func TestABodyThatIsNotUnderstoodIsExplained(t *testing.T) {
 			t.Errorf("%s %s: %d %v, want %q", tt.method, tt.body, code, answer, tt.says)
 		}
 	}
+
 	if _, l := c.REST("GET", "/api/v1/links/docs", ""); l["long_url"] != "https://example.net/" || l["expires_at"] != "2099-12-31T22:00:00Z" {
 		t.Errorf("a request that was refused has changed the link: %v", l)
 	}
@@ -257,6 +279,7 @@ func TestABodyThatIsNotUnderstoodIsExplained(t *testing.T) {
 func TestAWrongMethodIsToldTheRightOnes(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
+
 	for _, tt := range []struct{ method, path, allow string }{
 		{"PUT", "/api/v1/links", "GET, HEAD, POST"},
 		{"PUT", "/api/v1/links/docs", "DELETE, GET, HEAD, PATCH"},

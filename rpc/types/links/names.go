@@ -39,6 +39,7 @@ func (s *service) batchNames(q *pb.CreateBatchRequest) (names []string) {
 			names = append(names, s.createNames(one)...)
 		}
 	}
+
 	slices.Sort(names)
 	return slices.Compact(names)
 }

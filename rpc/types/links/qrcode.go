@@ -19,20 +19,24 @@ func (s *service) qrCode(ctx context.Context, q *pb.QRCodeRequest) (*pb.Image, e
 	if size < minQRSize || size > maxQRSize {
 		return nil, serve.Invalidf("size %d: use %d to %d pixels", size, minQRSize, maxQRSize)
 	}
+
 	l, err := s.resolve(ctx, &pb.ResolveRequest{ShortCode: q.ShortCode, Domain: q.Domain})
 	if err != nil {
 		return nil, err
 	}
+
 	code, err := qr.Encode(l.ShortUrl, cmp.Or(q.ErrorCorrection, "M"))
 	if err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
+
 	switch strings.ToLower(q.Format) {
 	case "", "png":
 		const compressor = 1 << 20
 		if err := budget.From(ctx).Reserve(ctx, int64(size*size)+compressor); err != nil {
 			return nil, err
 		}
+
 		data, err := code.PNG(size)
 		if err != nil {
 			return nil, serve.Invalidf("%v", err)
@@ -43,5 +47,6 @@ func (s *service) qrCode(ctx context.Context, q *pb.QRCodeRequest) (*pb.Image, e
 	case "text":
 		return &pb.Image{ContentType: "text/plain; charset=utf-8", Data: code.Text()}, nil
 	}
+
 	return nil, serve.Invalidf("format %.64q: use png, svg or text", q.Format)
 }

@@ -29,9 +29,11 @@ func renderSVG(r io.Reader) (image.Image, error) {
 			D string `xml:"d,attr"`
 		} `xml:"path"`
 	}
+
 	err := xml.NewDecoder(r).Decode(&svg)
 	m := image.NewGray(image.Rect(0, 0, svg.Width, svg.Width))
 	draw.Draw(m, m.Rect, image.White, image.Point{}, draw.Src)
+
 	for path := strings.NewReader(svg.Path.D); err == nil && path.Len() > 0; {
 		var x, y int
 		_, err = fmt.Fscanf(path, "M%d %dh1v1h-1z", &x, &y)
@@ -58,14 +60,17 @@ func renderText(r io.Reader) (image.Image, error) {
 func TestAnotherLibraryReadsTheShortURLFromQRCodes(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
+
 	if _, err := client.Create(t.Context(), &pb.CreateRequest{Alias: "docs", LongUrl: longURL}); err != nil {
 		t.Fatal(err)
 	}
+
 	get := func(path string) *httptest.ResponseRecorder {
 		w := httptest.NewRecorder()
 		c.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/api/v1/links/"+path, nil))
 		return w
 	}
+
 	for _, tt := range []struct {
 		query  string
 		render func(io.Reader) (image.Image, error)
@@ -81,20 +86,24 @@ func TestAnotherLibraryReadsTheShortURLFromQRCodes(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: status %d, %v", tt.query, w.Code, err)
 		}
+
 		bitmap, err := gozxing.NewBinaryBitmapFromImage(m)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		read, err := qrcode.NewQRCodeReader().Decode(bitmap, nil)
 		if err != nil {
 			t.Fatalf("%s: %v", tt.query, err)
 		}
+
 		level := read.GetResultMetadata()[gozxing.ResultMetadataType_ERROR_CORRECTION_LEVEL]
 		got := fmt.Sprintf("%s %s %d %s", read.GetText(), w.Header().Get("Content-Type"), m.Bounds().Dx(), level)
 		if want := "http://example.com/docs " + tt.want; got != want {
 			t.Errorf("%s: got %s, want %s", tt.query, got, want)
 		}
 	}
+
 	for path, want := range map[string]int{
 		"none/qr": 404, "docs/qr?size=49": 400, "docs/qr?size=2049": 400, "docs/qr?format=gif": 400, "docs/qr?error_correction=X": 400,
 	} {

@@ -49,6 +49,7 @@ func (s *service) export(ctx context.Context, q *pb.SearchRequest) (*pb.ExportRe
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.ExportResponse{NextPageToken: page.NextPageToken, Total: page.Total}
 	for _, l := range page.Links {
 		r.Links = append(r.Links, &pb.CreateRequest{
@@ -60,6 +61,7 @@ func (s *service) export(ctx context.Context, q *pb.SearchRequest) (*pb.ExportRe
 			},
 		})
 	}
+
 	return r, nil
 }
 
@@ -69,15 +71,19 @@ func (s *service) find(ctx context.Context, role access.Role, q *pb.SearchReques
 	if err != nil {
 		return nil, err
 	}
+
 	scan, err := s.scanOf(q)
 	if err != nil {
 		return nil, err
 	}
+
 	scan.Owners = shards.Owners(access.From(ctx), role)
 	start := scan.After
+
 	// Links are spread evenly, so twice the share of a shard almost always fills the page in one round.
 	scan.Limit = uint32(min(most, 2*most/len(s.node.Topology().Shards)+8))
 	r := new(pb.SearchResponse)
+
 	size := 0
 	full := func() bool { return len(r.Links) == most || size >= serve.MaxPageBytes }
 	for begun := time.Now(); ; {
@@ -88,6 +94,7 @@ func (s *service) find(ctx context.Context, role access.Role, q *pb.SearchReques
 		if counted(q) && (scan.Owners == nil || q.UserId != "") {
 			r.Total = &total
 		}
+
 		var found []*pb.Link
 		found, scan.After = merge(pages)
 		for i, l := range found {
@@ -97,6 +104,7 @@ func (s *service) find(ctx context.Context, role access.Role, q *pb.SearchReques
 			}
 			r.Links, size = append(r.Links, l), size+l.SizeVT()
 		}
+
 		next := resumeAt(scan, r.Links)
 		if next == nil || full() || (time.Since(begun) > searchTime && bytes.Compare(next, start) > 0) {
 			r.NextPageToken = base64.RawURLEncoding.EncodeToString(next)
@@ -111,6 +119,7 @@ func resumeAt(scan *pb.Scan, page []*pb.Link) []byte {
 	if scan.Owners == nil || scan.After == nil {
 		return scan.After
 	}
+
 	at := links.Rewind(scan.After)
 	if len(page) > 0 {
 		if last := links.Position(page[len(page)-1]); bytes.Compare(last, at) > 0 {
@@ -128,6 +137,7 @@ func merge(pages []*pb.Scanned) (found []*pb.Link, reached []byte) {
 			reached = p.StoppedAt
 		}
 	}
+
 	positions := make(map[*pb.Link][]byte)
 	for _, p := range pages {
 		for _, l := range p.Links {
@@ -137,6 +147,7 @@ func merge(pages []*pb.Scanned) (found []*pb.Link, reached []byte) {
 			}
 		}
 	}
+
 	slices.SortFunc(found, func(a, b *pb.Link) int { return bytes.Compare(positions[a], positions[b]) })
 	return found, reached
 }
@@ -156,6 +167,7 @@ func (s *service) scanOf(q *pb.SearchRequest) (*pb.Scan, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	scan := &pb.Scan{UserId: q.UserId, Tags: q.Tag, FromMs: q.CreatedAfter.AsTime().UnixMilli()}
 	scan.After, err = base64.RawURLEncoding.Strict().DecodeString(q.PageToken)
 	if err != nil || len(scan.After) > maxTokenBytes || (q.PageToken != "" && !links.IsPosition(scan.After)) {
@@ -167,6 +179,7 @@ func (s *service) scanOf(q *pb.SearchRequest) (*pb.Scan, error) {
 	if q.CreatedBefore != nil {
 		scan.ToMs = new(q.CreatedBefore.AsTime().UnixMilli())
 	}
+
 	scan.Target, scan.ShortUrl = s.readAsURL(q.Text)
 	if len(q.Text) > maxTextBytes {
 		if scan.Target == "" {
@@ -174,6 +187,7 @@ func (s *service) scanOf(q *pb.SearchRequest) (*pb.Scan, error) {
 		}
 		return scan, nil
 	}
+
 	for _, r := range q.Text { // state machines have no Unicode tables
 		spellings := []rune{r}
 		for other := unicode.SimpleFold(r); other != r; other = unicode.SimpleFold(other) {
@@ -191,16 +205,19 @@ func (s *service) readAsURL(text string) (stored string, own *pb.Address) {
 	if !strings.Contains(text, "://") {
 		scheme = "https://"
 	}
+
 	canonical, err := target.Canonical(scheme + text)
 	if err != nil {
 		return "", nil
 	}
+
 	host, _ := target.Host(canonical)
 	if scheme == "" || strings.Contains(host, "xn--") { // other words could be misread, such as 2026 as an address
 		if stored = canonical[len(scheme):]; !strings.HasSuffix(text, "/") {
 			stored = strings.TrimSuffix(stored, "/")
 		}
 	}
+
 	if d := s.domains.Own(host); d != nil {
 		if rest, ok := strings.CutPrefix(canonical, d.BaseUrl+"/"); ok { // the base URL can have a path
 			canonical = "/" + rest

@@ -19,6 +19,7 @@ func TestSearchListsEachMatchOnceNewestFirst(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		c.REST("POST", "/api/v1/link-domains", `{"name": "go.example"}`)
 		c.REST("POST", "/api/v1/link-domains", `{"name": "s.example", "default": true}`)
+
 		const n = 90
 		var made []*timestamppb.Timestamp
 		for i := range n {
@@ -26,12 +27,15 @@ func TestSearchListsEachMatchOnceNewestFirst(t *testing.T) {
 				Alias: fmt.Sprint("link", i), UserId: fmt.Sprint("user", i%3), Tags: []string{fmt.Sprint("tag", i%5), "all", "all"},
 				Domain: []string{"", "go.example"}[i%2], Title: fmt.Sprint("Übung ", i%7),
 			}
+
 			for range 3 { // large links make shards stop before their page is full
 				q.Rules = append(q.Rules, &pb.Rule{Device: "ios", LongUrl: longURL + strings.Repeat("x", 8000)})
 			}
+
 			made = append(made, mustCreate(t, client, q).CreatedAt)
 			time.Sleep(time.Millisecond)
 		}
+
 		for _, tt := range []struct {
 			q       *pb.SearchRequest
 			match   func(i int) bool
@@ -52,6 +56,7 @@ func TestSearchListsEachMatchOnceNewestFirst(t *testing.T) {
 					want = append(want, fmt.Sprint("link", i))
 				}
 			}
+
 			for _, tt.q.PageSize = range []uint32{7, 1000} {
 				var got []string
 				for more := true; more; more = tt.q.PageToken != "" {
@@ -62,11 +67,13 @@ func TestSearchListsEachMatchOnceNewestFirst(t *testing.T) {
 					if (page.Total != nil) != tt.counted || (tt.counted && int(*page.Total) != len(want)) || len(page.Links) > int(tt.q.PageSize) {
 						t.Errorf("%v: got a page of %d with total %d, want total %d: %v", tt.q, len(page.Links), page.GetTotal(), len(want), tt.counted)
 					}
+
 					for _, l := range page.Links {
 						got = append(got, l.ShortCode)
 					}
 					tt.q.PageToken = page.NextPageToken
 				}
+
 				if !slices.Equal(got, want) {
 					t.Errorf("%v: got %v, want %v", tt.q, got, want)
 				}
@@ -79,6 +86,7 @@ func TestSearchFindsURLsAsPeopleWriteThem(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		c.REST("POST", "/api/v1/link-domains", `{"name": "go.example"}`)
 		c.REST("POST", "/api/v1/link-domains", `{"name": "s.example", "default": true}`)
+
 		long := "https://a.test/" + strings.Repeat("é", maxTextBytes)
 		for _, q := range []*pb.CreateRequest{
 			{Alias: "city", LongUrl: "https://münchen.test/my file"},
@@ -88,6 +96,7 @@ func TestSearchFindsURLsAsPeopleWriteThem(t *testing.T) {
 		} {
 			mustCreate(t, client, q)
 		}
+
 		for text, want := range map[string]string{
 			"5%/москва%4": "wiki", "%d0%9c": "wiki", "my file": "city", "München": "city", "evil.test": "rule",
 			"https://münchen.test:443/my file": "city", long: "long", long + "x": "", "/evil.test/x": "",
@@ -99,10 +108,12 @@ func TestSearchFindsURLsAsPeopleWriteThem(t *testing.T) {
 			for _, l := range page.GetLinks() {
 				got = append(got, l.ShortCode)
 			}
+
 			if slices.Sort(got); err != nil || strings.Join(got, " ") != want {
 				t.Errorf("%q: got %v and error %v, want %q", text, got, err, want)
 			}
 		}
+
 		_, err := client.Search(t.Context(), &pb.SearchRequest{Text: strings.Repeat("x", maxTextBytes+1)})
 		if err == nil || !strings.Contains(err.Error(), "at most 128") {
 			t.Errorf("long text: got error %v, want one that names the limit", err)
@@ -114,6 +125,7 @@ func TestPageTokensOfTenantsNameNoOtherLink(t *testing.T) {
 	link := func(code string, second int64) *pb.Link {
 		return &pb.Link{ShortCode: code, CreatedAt: &timestamppb.Timestamp{Seconds: second}}
 	}
+
 	scan := &pb.Scan{Owners: []string{"shop/*"}, After: links.Position(link("secret", 5))}
 	for _, own := range []*pb.Link{link("own", 6), link("own", 5)} {
 		got := resumeAt(scan, []*pb.Link{own})

@@ -42,10 +42,12 @@ func atEachStep(t *testing.T, test func(*testing.T, *splitting)) {
 func during[R any](t *testing.T, s *splitting, request func(context.Context) (R, error)) R {
 	t.Helper()
 	fired := s.SplitBefore(s.step)
+
 	r, err := request(withKey(t.Context(), "key"))
 	if s.fired = fired(); err != nil {
 		t.Fatalf("split before step %d: %v", s.step, err)
 	}
+
 	s.BeforeStep(1, func(uint32) {})
 	return r
 }
@@ -56,6 +58,7 @@ func repeated[R proto.Message](t *testing.T, s *splitting, request func(context.
 	want := during(t, s, request)
 	s.SplitAll()
 	s.SetTopology(s.Map)
+
 	for range 2 {
 		if got, err := request(withKey(t.Context(), "key")); err != nil || !proto.Equal(got, want) {
 			t.Fatalf("split before step %d: the repetition got %v, %v; want %v", s.step, got, err, want)
@@ -88,6 +91,7 @@ func TestCreationTakesEffectOnceAcrossSplits(t *testing.T) {
 	for i := range 8 {
 		batch.Links = append(batch.Links, &pb.CreateRequest{LongUrl: fmt.Sprint(longURL, i), Reuse: i%2 == 0})
 	}
+
 	atEachStep(t, func(t *testing.T, s *splitting) {
 		repeated(t, s, func(ctx context.Context) (*pb.CreateBatchResponse, error) {
 			return s.CreateBatch(ctx, proto.CloneOf(batch))
@@ -102,6 +106,7 @@ func TestFramesCreateOnceAcrossSplits(t *testing.T) {
 		body, _ := proto.Marshal(&pb.CreateRequest{LongUrl: longURL, Alias: alias})
 		f.Ops = append(f.Ops, servetest.Packed(&corepb.Op{Type: links.TypeID, Method: frameCreate, Request: body})...)
 	}
+
 	atEachStep(t, func(t *testing.T, s *splitting) {
 		repeated(t, s, func(context.Context) (*pb.SearchResponse, error) {
 			made := new(pb.SearchResponse)
@@ -114,6 +119,7 @@ func TestFramesCreateOnceAcrossSplits(t *testing.T) {
 			}
 			return made, nil
 		})
+
 		s.wantLinks(t, 6)
 	})
 }
@@ -128,11 +134,13 @@ func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
 				}
 			}
 		}
+
 		for calls := range slices.Chunk(fill, fsm.MaxOps) {
 			if _, err := c.Do(t.Context(), 1, calls); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		codes := make(map[int]string)
 		for range 3 {
 			for i := range 24 { // some requests find their first shard full
@@ -142,6 +150,7 @@ func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
 				}
 				codes[i] = l.ShortCode
 			}
+
 			c.SplitAll()
 			c.Publish()
 		}
@@ -157,6 +166,7 @@ func TestConcurrentReuseMeetsAcrossASplit(t *testing.T) {
 				rival = mustCreate(t, client, proto.CloneOf(q))
 				c.SplitAll()
 			})
+
 			if got := mustCreate(t, client, q); got.ShortCode != rival.GetShortCode() {
 				t.Errorf("got the code %q, want %q", got.ShortCode, rival.GetShortCode())
 			}
@@ -173,12 +183,15 @@ func TestRenameTakesEffectOnceAcrossSplits(t *testing.T) {
 			if _, err := s.Update(t.Context(), &pb.UpdateRequest{ShortCode: codeNear(slots[0]), Alias: &from}); err != nil {
 				t.Fatal(err)
 			}
+
 			repeated(t, s, func(ctx context.Context) (*pb.Link, error) {
 				return s.Update(ctx, &pb.UpdateRequest{ShortCode: from, Alias: &to})
 			})
+
 			if got := titleAt(t, s, to); got != "title" {
 				t.Errorf("split before step %d: the new code has the title %q", s.step, got)
 			}
+
 			mustCreate(t, s, &pb.CreateRequest{Alias: from})
 		})
 	}
@@ -202,9 +215,11 @@ func TestPagesAreCompleteAcrossSplits(t *testing.T) {
 				if err != nil || page.GetTotal() != n {
 					t.Fatalf("split before step %d: got a total of %d, %v; want %d", s.step, page.GetTotal(), err, n)
 				}
+
 				for _, l := range page.Links {
 					seen[l.ShortCode] = true
 				}
+
 				listed += len(page.Links)
 				q.PageToken = page.NextPageToken
 			}
@@ -224,9 +239,11 @@ func TestLargeTotalsAreCountedOnceAfterASplit(t *testing.T) {
 		for range n / 4 {
 			f.Ops = append(f.Ops, servetest.Packed(&corepb.Op{Type: links.TypeID, Method: frameCreate, Request: body})...)
 		}
+
 		for f.Seq = 1; f.Seq <= 4; f.Seq++ {
 			c.Frames(f)
 		}
+
 		child := c.Shard(c.SplitAt(1, 500))
 		for range 2 {
 			if got := totalLinks(t, client); got != n || child.Done(links.OpBackfill) != 1 {
@@ -245,6 +262,7 @@ func TestErasureCoversBothHalves(t *testing.T) {
 		if r.Deleted != 20 || r.More {
 			t.Errorf("split before step %d: got %v, want 20 deleted links", s.step, r)
 		}
+
 		s.wantLinks(t, 0)
 	})
 }

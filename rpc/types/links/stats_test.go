@@ -18,6 +18,7 @@ func clickFrom(t *testing.T, c *servetest.Cluster, code, referrer string) {
 	t.Helper()
 	w := httptest.NewRecorder()
 	r := httptest.NewRequest(http.MethodGet, "/"+code, nil)
+
 	r.Header.Set("Referer", referrer)
 	if c.Server.HTTP.ServeHTTP(w, r); w.Code != http.StatusFound {
 		t.Fatalf("got status %d, want 302", w.Code)
@@ -29,18 +30,22 @@ func TestSeriesFollowTheCalendarOfTheTimeZone(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		mustCreate(t, client, &pb.CreateRequest{Alias: "home"})
 		time.Sleep(time.Until(time.Date(2000, 10, 7, 0, 10, 0, 0, time.UTC)))
+
 		for range 26 * 24 {
 			clickFrom(t, c, "home", "")
 			time.Sleep(time.Hour)
 		}
+
 		check := func(query, want string) {
 			t.Helper()
 			_, r := c.REST("GET", "/api/v1/links/home/stats?"+query, "")
+
 			got := fmt.Sprint(r["clicks"])
 			series, _ := r["series"].([]any)
 			for _, p := range series {
 				got += fmt.Sprintf(" %v=%v", p.(map[string]any)["start"], p.(map[string]any)["clicks"])
 			}
+
 			if r["approximate"] == true {
 				got += " approximate"
 			}
@@ -48,6 +53,7 @@ func TestSeriesFollowTheCalendarOfTheTimeZone(t *testing.T) {
 				t.Errorf("%s: got %s, want %s", query, got, want)
 			}
 		}
+
 		check("interval=month", "624 10-01T00:00:00Z=600 11-01T00:00:00Z=24")
 		check("interval=month&time_zone=Asia/Tokyo", "624 10-01T00:00:00+09:00=591 11-01T00:00:00+09:00=33")
 		check("exclude_bots=true", "0")
@@ -84,8 +90,10 @@ func TestStatsAsCSVHaveNoFormulas(t *testing.T) {
 		mustCreate(t, client, &pb.CreateRequest{Alias: "home", MaxClicks: new(uint32(5))})
 		clickFrom(t, c, "home", "https://-a1/")
 		clickFrom(t, c, "home", "https://=cmd|x/")
+
 		w := httptest.NewRecorder()
 		c.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/api/v1/links/home/stats.csv", nil))
+
 		const want = `group,value,clicks,unique_visitors
 total,exact,2,1
 bots,,2,

@@ -27,11 +27,13 @@ const (
 func (s *service) walk(ctx context.Context, q *pb.SearchRequest, visit func([]*pb.Link) bool) (next string, err error) {
 	q = proto.CloneOf(q)
 	q.PageSize = walkedLinks
+
 	for begun := time.Now(); ; {
 		page, err := s.find(ctx, access.Read, q)
 		if err != nil {
 			return "", err
 		}
+
 		q.PageToken = page.NextPageToken
 		if !visit(page.Links) || q.PageToken == "" || time.Since(begun) > searchTime {
 			return q.PageToken, nil
@@ -44,11 +46,13 @@ func (s *service) summarize(ctx context.Context, q *pb.SearchRequest) (r *pb.Sum
 	if most > maxMostVisited {
 		return nil, serve.Invalidf("page_size %d: a summary has 1 to %d of the most visited links", most, maxMostVisited)
 	}
+
 	r = new(pb.Summary)
 	r.NextPageToken, err = s.walk(ctx, q, func(found []*pb.Link) bool {
 		r.Add(s.summaryOf(found), most)
 		return len(r.Tags)+len(r.Domains) < maxSums
 	})
+
 	for _, l := range r.MostVisited {
 		l.ShortUrl = s.shortURL(l.Domain, l.ShortCode, originOf(ctx))
 	}
@@ -64,6 +68,7 @@ func (s *service) summaryOf(found []*pb.Link) *pb.Summary {
 		r.Clicks += clicks
 		r.MostVisited = append(r.MostVisited, &pb.VisitedLink{ShortCode: l.ShortCode, Domain: domain, LongUrl: l.LongUrl, Clicks: l.Clicks})
 		r.Domains = append(r.Domains, &pb.Sum{Name: domain, Links: 1, Clicks: clicks})
+
 		for _, tag := range l.Tags {
 			r.Tags = append(r.Tags, &pb.Sum{Name: tag, Links: 1, Clicks: clicks})
 		}
@@ -85,6 +90,7 @@ func (s *service) warnOfBlocked(ctx context.Context, d *pb.Domain) {
 		}
 		return true
 	})
+
 	if count > 0 {
 		serve.Warnf(ctx, "links that lead to %s now refuse their visitors: found %d, such as %.64q; change their targets", d.BaseUrl, count, example)
 	}

@@ -12,6 +12,7 @@ import (
 func TestASummaryAddsUpAllPagesOfLinks(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
+
 	const n = walkedLinks + 100
 	q := new(pb.CreateBatchRequest)
 	for i := range uint32(n) {
@@ -19,9 +20,11 @@ func TestASummaryAddsUpAllPagesOfLinks(t *testing.T) {
 			Alias: fmt.Sprint("code", i), LongUrl: longURL, Tags: []string{"all", fmt.Sprint("rest", i%2)}, Imported: &pb.Imported{Clicks: i},
 		})
 	}
+
 	if r, err := client.CreateBatch(t.Context(), q); err != nil || r.Failed > 0 {
 		t.Fatal(r.GetFailed(), err)
 	}
+
 	all := new(pb.Summary)
 	for q := (&pb.SearchRequest{PageSize: 2}); all.Links == 0 || q.PageToken != ""; {
 		page, err := client.Summarize(t.Context(), q)
@@ -31,10 +34,12 @@ func TestASummaryAddsUpAllPagesOfLinks(t *testing.T) {
 		all.Add(page, 2)
 		q.PageToken = page.NextPageToken
 	}
+
 	const sum = n * (n - 1) / 2
 	if all.Links != n || all.Clicks != sum || len(all.Domains) != 1 || all.Domains[0].Clicks != sum {
 		t.Errorf("got %d links, %d clicks and %v, want %d and %d in one domain", all.Links, all.Clicks, all.Domains, n, sum)
 	}
+
 	if top := all.MostVisited; len(top) != 2 || top[0].ShortCode != fmt.Sprint("code", n-1) || top[1].Clicks != n-2 {
 		t.Errorf("got %v, want the last two links", top)
 	}
@@ -46,6 +51,7 @@ func TestASummaryAddsUpAllPagesOfLinks(t *testing.T) {
 func TestAMalformedValueFailsOnlyItsLinkInABatch(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
+
 	const good = `"long_url": "https://example.net/"`
 	for _, path := range []string{"links:check", "links:batch"} {
 		if code, _ := follow(c, "/docs"); code != 404 {
@@ -61,10 +67,12 @@ func TestAMalformedValueFailsOnlyItsLinkInABatch(t *testing.T) {
 func TestTheShortURLIsTheSameOnAllNodes(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
+
 	topology := *c.Map
 	topology.Nodes = []catalog.Node{{ID: "a", HTTP: "a.example:7480", State: catalog.Active}, {ID: "b", HTTP: "b.example:7481", State: catalog.Active}}
 	c.SetTopology(&topology)
 	c.REST("POST", "/api/v1/links", `{"long_url": "https://example.net/", "alias": "docs"}`)
+
 	for host, want := range map[string]string{"b.example:7481": "a.example:7480", "localhost:7480": "a.example:7480", "proxy.example": "proxy.example"} {
 		if _, r := c.REST("GET", "/api/v1/links/docs", "", "X-Forwarded-Host", host); r["short_url"] != "http://"+want+"/docs" {
 			t.Errorf("asked at %s: got %v, want the host %s", host, r["short_url"], want)

@@ -31,9 +31,11 @@ func requestOf(q *pb.MetricQuery) (query.Request, error) {
 	r := query.Request{Expr: q.Query, End: time.Now(), OnlyRaw: q.OnlyRaw}
 	r.Step = time.Duration(c.Millis("step_seconds", q.StepSeconds, 0, longest)) * time.Millisecond
 	r.Resolution = time.Duration(c.Millis("max_source_resolution_seconds", q.MaxSourceResolutionSeconds, 0, longest)) * time.Millisecond
+
 	if q.End != nil {
 		r.End = time.UnixMilli(c.Time("end", q.End))
 	}
+
 	switch {
 	case q.Start != nil:
 		r.Start = time.UnixMilli(c.Time("start", q.Start))
@@ -41,12 +43,14 @@ func requestOf(q *pb.MetricQuery) (query.Request, error) {
 	case r.Step != 0:
 		c.Failf("step_seconds needs start")
 	}
+
 	if q.OnlyRaw && r.Resolution != 0 {
 		c.Failf("only_raw and max_source_resolution_seconds exclude each other")
 	}
 	if q.PageSize == 0 && q.PageToken != "" {
 		c.Failf("page_token needs page_size")
 	}
+
 	c.AtMost("page_token", len(q.PageToken), maxToken, "bytes")
 	return r, c.Err
 }
@@ -56,13 +60,16 @@ func (s *service) query(ctx context.Context, q *pb.MetricQuery) (*pb.MetricAnswe
 	if err != nil {
 		return nil, err
 	}
+
 	if request.Database, err = s.Databases.Find(ctx, q.Database); err != nil {
 		return nil, err
 	}
+
 	result, err := s.engine.Run(ctx, request)
 	if err != nil {
 		return nil, err
 	}
+
 	var matrix promql.Matrix
 	switch v := result.Value.(type) {
 	case promql.Matrix:
@@ -76,6 +83,7 @@ func (s *service) query(ctx context.Context, q *pb.MetricQuery) (*pb.MetricAnswe
 	default:
 		return nil, serve.Invalidf("the result is a text, not a number")
 	}
+
 	return answerOf(q, matrix, slices.Concat(result.Warnings, result.Infos))
 }
 
@@ -94,6 +102,7 @@ func seriesAfter(matrix promql.Matrix, token string) (rest promql.Matrix) {
 			byText[text] = s
 		}
 	}
+
 	for _, text := range slices.Sorted(maps.Keys(byText)) {
 		rest = append(rest, byText[text])
 	}
@@ -107,28 +116,35 @@ func answerOf(q *pb.MetricQuery, matrix promql.Matrix, notes []string) (*pb.Metr
 	const pointSize, labelCost = 15, 3 // labels get tags and lengths
 	r := &pb.MetricAnswer{SeriesCount: uint32(len(matrix))}
 	size := 0
+
 	for _, note := range notes {
 		r.Notes = append(r.Notes, validText(note))
 	}
+
 	if q.PageSize > 0 {
 		matrix = seriesAfter(matrix, q.PageToken)
 	}
+
 	for i, from := range matrix {
 		size += 16 + int(from.Metric.ByteSize()) + labelCost*2*from.Metric.Len() + pointSize*len(from.Floats)
 		if isFull := size > maxAnswer || i == int(q.PageSize); isFull && i > 0 && q.PageSize > 0 {
 			r.NextPageToken = validText(matrix[i-1].Metric.String())
 			break
 		}
+
 		if size > maxAnswer {
 			return nil, serve.Invalidf("the answer has more than 3 MiB: ask for fewer series or steps, or use the HTTP API")
 		}
+
 		one := &pb.MetricSeries{Labels: make(map[string]string), Histograms: uint32(len(from.Histograms))}
 		from.Metric.Range(func(l labels.Label) { one.Labels[validText(l.Name)] = validText(l.Value) })
+
 		for _, p := range from.Floats {
 			one.Times, one.Values = append(one.Times, p.T), append(one.Values, p.F)
 		}
 		r.Series = append(r.Series, one)
 	}
+
 	return r, nil
 }
 
@@ -138,10 +154,12 @@ func (s *service) listAlerts(ctx context.Context, q *pb.MetricDatabaseRequest) (
 	if err != nil {
 		return nil, err
 	}
+
 	groups, states, err := s.runner.States(ctx, d, s.engine.Source(ctx, d).Meter)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.MetricRuleStates{}
 	size := 0
 	for i, g := range groups {
@@ -151,6 +169,7 @@ func (s *service) listAlerts(ctx context.Context, q *pb.MetricDatabaseRequest) (
 				File: g.File, Group: g.Name, Name: rule.Name(), Query: rule.Expr, State: states[i].Of(rule), AlertCount: uint32(len(active)),
 				Error: states[i].Outcomes[rule.Key].Error, EvaluatedAt: serve.Timestamp(fsm.Time(states[i].Tick)),
 			}
+
 			size += proto.Size(one)
 			for _, a := range active[:min(len(active), maxShown)] {
 				shown := &pb.MetricAlert{Labels: a.Labels.Map(), Annotations: a.Annotations, State: a.State(), ActiveAt: serve.Timestamp(fsm.Time(a.ActiveAt)), Value: a.Value}
@@ -161,6 +180,7 @@ func (s *service) listAlerts(ctx context.Context, q *pb.MetricDatabaseRequest) (
 			r.Rules = append(r.Rules, one)
 		}
 	}
+
 	if size > maxAnswer {
 		return nil, serve.Invalidf("the answer has more than 3 MiB: use GET /api/v1/rules")
 	}

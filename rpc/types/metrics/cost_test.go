@@ -141,6 +141,7 @@ func TestHistogramsWithTooManyDifferentBucketsAreNotAdded(t *testing.T) {
 				histogramSeries("alike", fmt.Sprint(i), n.zero, wideHistogram(-i, 2048)),
 			).is(http.StatusNoContent)
 		}
+
 		n.ask("sum(apart)", 0).says(http.StatusUnprocessableEntity, "different buckets")
 		n.expect("histogram_count(sum(alike))", 0, "81920")
 	})
@@ -158,6 +159,7 @@ func TestARegularExpressionThatIsSlowToParseIsRejected(t *testing.T) {
 			n.form("/series", "match[]", "a{x=~`"+pattern+"`}").says(http.StatusBadRequest, "large character classes")
 			n.ask("label_replace(a, 'x', '', 'x', `"+pattern+"`)", 0).says(http.StatusUnprocessableEntity, "large character classes")
 		}
+
 		n.expect("a{x=~`(?i)[а-я]|[\\x{4e00}-\\x{9fa5}]|\\pN`}", 0, "1")
 	})
 }

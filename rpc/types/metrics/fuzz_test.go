@@ -38,6 +38,7 @@ func (n *node) oddSeries(threshold, value float64, schema int8, offset int32) (a
 		all = append(all, histogramSeries("h", "odd", at, odd), histogramSeries("h", "usual", at, wideHistogram(-1, 4)))
 		all = append(all, gauge("1", value*float64(step)), gauge("+Inf", threshold))
 	}
+
 	return all
 }
 

@@ -65,10 +65,12 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 		flags.Keep = time.Hour
 		flags.Bucket = "s3://bytes/prefix?region=here&endpoint=http://bucket.example:9000"
 	}
+
 	synctest.Test(t, func(t *testing.T) {
 		time.Sleep(time.Until(time.Date(2027, 1, 1, 12, 0, 0, 0, time.UTC)))
 		n, network := &node{t: t, zero: time.Now().Add(-time.Hour)}, memnet.Listen(1<<20)
 		defer n.serveOutside(network)()
+
 		typ := Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
 			env.Node = lagging{env.Node, &n.isBehind}
@@ -79,6 +81,7 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 			n.service, err = open(env)
 			return n.service, err
 		}
+
 		n.Cluster = servetest.New(t, nil, typ)
 		defer n.Close()
 		test(n)
@@ -108,6 +111,7 @@ func (l lagging) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]f
 func (n *node) serveOutside(l net.Listener) (stop func()) {
 	n.objects = s3mem.New()
 	n.must(n.objects.CreateBucket("bytes"))
+
 	s3 := gofakes3.New(n.objects).Server()
 	server := &http.Server{ReadHeaderTimeout: time.Minute, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasPrefix(r.Host, "bucket.") {
@@ -116,6 +120,7 @@ func (n *node) serveOutside(l net.Listener) (stop func()) {
 		}
 		(*n.outside.Load())(w, r)
 	})}
+
 	go func() { _ = server.Serve(l) }()
 	return func() { _ = server.Close() }
 }
@@ -141,17 +146,21 @@ func (n *node) pass(d time.Duration) {
 func (n *node) rows() (count int) {
 	n.t.Helper()
 	synctest.Wait()
+
 	for _, shard := range n.Shards {
 		view, _ := shard.View()
 		n.must(Type.State.Check(view, servetest.Now()))
 		it, err := fsm.NewView(view, Type.State.ID).Iter(nil, nil)
 		n.must(err)
+
 		for it.Next() {
 			count++
 		}
+
 		n.must(it.Close())
 		n.must(view.Close())
 	}
+
 	return count
 }
 
@@ -168,10 +177,12 @@ func (n *node) call(method, path, body string, header ...string) answer {
 	if n.as != nil {
 		ctx = access.With(ctx, n.as)
 	}
+
 	q := httptest.NewRequestWithContext(ctx, method, "/api/v1"+path, strings.NewReader(body))
 	for pair := range slices.Chunk(header, 2) {
 		q.Header.Set(pair[0], pair[1])
 	}
+
 	w := httptest.NewRecorder()
 	n.Server.HTTP.ServeHTTP(w, q)
 	return answer{w, n.t, fmt.Sprintf("%s %.200s %.200q", method, path, body)}
@@ -183,6 +194,7 @@ func (n *node) series(description string) (s prompb.TimeSeries) {
 	all, values, err := query.Parser().ParseSeriesDesc(description)
 	n.must(err)
 	s.Labels = prompb.FromLabels(all, nil)
+
 	for i, v := range values {
 		switch at := n.zero.Add(time.Duration(i) * scrapeEvery).UnixMilli(); {
 		case v.Histogram != nil:
@@ -281,6 +293,7 @@ func (a answer) is(status int, header ...string) answer {
 	if a.Code != status {
 		a.t.Fatalf("%s: got status %d, want %d: %.300s", a.what, a.Code, status, a.Body)
 	}
+
 	for pair := range slices.Chunk(header, 2) {
 		if got := a.Header().Get(pair[0]); got != pair[1] {
 			a.t.Errorf("%s: got %s %q, want %q", a.what, pair[0], got, pair[1])

@@ -42,16 +42,19 @@ func (s *service) deleteMetric(ctx context.Context, q *pb.MetricRequest) (*pb.De
 	if err != nil {
 		return nil, err
 	}
+
 	// A retry must not delete the samples that have arrived since.
 	caller, err := serve.CallerOf(ctx, s.node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	ref := &state.Ref{Partition: d.Partition(q.Metric)}
 	shard, err := serve.ShardAt(s.node, pages.SlotOf(ref.Partition))
 	if err != nil {
 		return nil, err
 	}
+
 	out, err := caller.Propose(ctx, shard, serve.CallID{Number: 1}, store.Call(machine.OpDelete, ref))
 	if err == nil {
 		_, err = serve.Only(out)
@@ -74,23 +77,27 @@ func (s *service) deleteDatabase(ctx context.Context, q *pb.MetricDatabaseReques
 	if err != nil {
 		return nil, err
 	}
+
 	if err := s.Files.DeleteAll(ctx, q.Database); err != nil {
 		return nil, err
 	}
 	if err := s.Databases.Delete(ctx, q.Database); err != nil {
 		return nil, err
 	}
+
 	// After an error, the leaders delete the remaining metrics within hours.
 	const atOnce = 32
 	all, _ := s.Store.Names(ctx, d, store.Unmetered)
 	var deletions errgroup.Group
 	deletions.SetLimit(atOnce)
+
 	for _, named := range all {
 		deletions.Go(func() error {
 			_, err := store.Do[state.Empty](ctx, s.Store, machine.OpDelete, &state.Ref{Partition: named.Partition})
 			return err
 		})
 	}
+
 	if err := deletions.Wait(); err != nil && serve.CodeOf(err) != fsm.NotFound {
 		serve.Warnf(ctx, "no request finds its samples any more, but some stay on the disks for a few hours")
 	}
@@ -119,6 +126,7 @@ func (s *service) putMetadata(ctx context.Context, q *pb.MetricMetadata) (*pb.Me
 	c.Add(checkMetric(q.Metric))
 	c.Add(serve.CheckLongText("help", q.Help, ingest.MaxHelp))
 	c.Add(serve.CheckLongText("unit", q.Unit, ingest.MaxUnit))
+
 	types := []string{"counter", "gauge", "histogram", "gaugehistogram", "summary", "info", "stateset", "unknown"}
 	if q.Type == "" && q.Help+q.Unit != "" {
 		q.Type = "unknown"
@@ -129,6 +137,7 @@ func (s *service) putMetadata(ctx context.Context, q *pb.MetricMetadata) (*pb.Me
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
 	d, err := s.Databases.Create(ctx, q.Database)
 	if err != nil {
 		return nil, err
@@ -156,10 +165,12 @@ func (s *service) listMetrics(ctx context.Context, q *pb.ListMetricsRequest) (*p
 	if err := cmp.Or(err, serve.CheckText("prefix", q.Prefix), serve.CheckText("page_token", q.PageToken)); err != nil {
 		return nil, err
 	}
+
 	d, err := s.Databases.Find(ctx, q.Database)
 	if err != nil {
 		return nil, err
 	}
+
 	all, err := s.engine.Source(ctx, d).Names()
 	r := &pb.MetricList{}
 	bytes := 0
@@ -169,15 +180,18 @@ func (s *service) listMetrics(ctx context.Context, q *pb.ListMetricsRequest) (*p
 		if name <= q.PageToken || !strings.HasPrefix(name, q.Prefix) {
 			continue
 		}
+
 		if len(r.Metrics) == size || bytes >= serve.MaxPageBytes {
 			r.NextPageToken = r.Metrics[len(r.Metrics)-1].Name
 			break
 		}
+
 		one := &pb.MetricSummary{
 			Name: name, Type: m.GetType(), Help: m.GetHelp(), Unit: m.GetUnit(), ActiveSeries: named.ActiveSeries,
 			Class: s.Databases.ClassOf(d.Name, name).Name, FirstHour: hourOf(named.FirstHour), LastHour: hourOf(named.LastHour),
 		}
 		r.Metrics, bytes = append(r.Metrics, one), bytes+proto.Size(one)
 	}
+
 	return r, err
 }

@@ -63,9 +63,11 @@ func open(env serve.Env) (*serve.Service, error) {
 		s.close()
 		return nil, err
 	}
+
 	s.engine, s.receiver = query.New(env, s.Databases, s.Store, "PromQL queries", queriesAtOnce), receive.New(s.Databases, s.Writer)
 	s.leader, s.runner = leader.Start(env, s.Databases, s.Store), rules.Start(env, s.Parts)
 	s.closers = append(s.closers, s.leader.Close, s.runner.Close)
+
 	return &serve.Service{
 		Ops:          slices.Concat(s.ops(), s.httpOps()),
 		Metrics:      append(slices.Concat(s.leader.Metrics(), s.runner.Metrics()), s.Writer.Metrics(), s.Store.Blobs.Metrics()),
@@ -81,18 +83,22 @@ func (s *service) openParts(env serve.Env) (err error) {
 	if s.Store, err = store.Open(env); err != nil {
 		return err
 	}
+
 	s.closers = append(s.closers, s.Store.Close)
 	if s.Databases, err = database.Open(env, s.Store.Blobs.HasBucket()); err != nil {
 		return err
 	}
+
 	s.closers = append(s.closers, s.Databases.Close)
 	if s.Files, err = rules.OpenFiles(env, s.Databases); err != nil {
 		return err
 	}
+
 	s.closers = append(s.closers, s.Files.Close)
 	if s.Receivers, err = rules.OpenReceivers(env); err != nil {
 		return err
 	}
+
 	s.Writer = ingest.New(env, s.Databases, s.Store)
 	s.closers = append(s.closers, s.Receivers.Close, s.Writer.Close)
 	return nil
@@ -152,10 +158,12 @@ func (s *service) httpOps() []serve.Op {
 		serve.HTTP(receive.OTLPRoute, serve.Write, serve.Traffic, s.receiver.OTLP),
 		serve.HTTP(receive.TextRoute, serve.Write, serve.Traffic, s.receiver.Text),
 	}
+
 	api := &promapi.API{Databases: s.Databases, Engine: s.engine, Rules: s.runner}
 	for _, pattern := range promapi.Patterns() {
 		ops = append(ops, serve.HTTP(pattern, serve.Read, serve.Traffic, api.Handler(pattern)))
 	}
+
 	for i, op := range ops {
 		named := func(r *http.Request) []string { return tenant.Given(r.Header.Values(pb.HeaderDatabase)...) }
 		ops[i] = serve.OnAll(op, named).Filtered().WithPlainNames()
@@ -203,6 +211,7 @@ func choosing[Q, R any, PQ request[Q]](f func(context.Context, PQ) (R, error)) f
 		if err != nil {
 			return none, err
 		}
+
 		m := q.ProtoReflect()
 		m.Set(m.Descriptor().Fields().ByName("database"), protoreflect.ValueOfString(name))
 		return f(ctx, q)

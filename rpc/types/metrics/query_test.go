@@ -86,9 +86,11 @@ func TestAQueryIsRefusedWithTheStatusOfPrometheus(t *testing.T) {
 		n.form("/query_range", "query", "a", "start", "2", "end", "1", "step", "1").says(http.StatusBadRequest, "before start")
 		n.form("/series").says(http.StatusBadRequest, "match[] is required")
 		n.ask("a + on () a", 0).says(http.StatusUnprocessableEntity, `"errorType":"execution"`)
+
 		for _, shard := range n.Shards {
 			shard.Unreadable.Store(true)
 		}
+
 		n.ask("a", 0).is(http.StatusServiceUnavailable, "Retry-After", "1")
 	})
 }
@@ -100,6 +102,7 @@ func TestAShortQueryCannotTakeTheMemoryOfTheNode(t *testing.T) {
 		for range 30 {
 			doubled = fmt.Sprintf(`label_join(%s, "x", "", "x", "x")`, doubled)
 		}
+
 		n.ask(doubled, 0).says(http.StatusUnprocessableEntity, "times as long")
 		n.ask("count_over_time(vector(1)[1y:1s])", 0).says(http.StatusUnprocessableEntity, "million steps")
 		const counted = `count_values("v", vector(time()))`
@@ -116,10 +119,12 @@ func TestAShortQueryCannotKeepItsTurnForMinutes(t *testing.T) {
 		for i := range 30_000 {
 			fmt.Fprintln(&lines, "a 1", n.zero.UnixMilli()-int64(i))
 		}
+
 		n.push(lines.String()).is(http.StatusNoContent)
 		for _, inner := range []string{"vector(1)[2d:1s]", "a[2d]"} {
 			n.ask("sum_over_time(sum_over_time("+inner+")[1d:1s])", oneDay).says(http.StatusUnprocessableEntity, "overlap too much")
 		}
+
 		pattern := strings.Repeat("(a?){999}", 10)
 		n.ask(`a{x=~"`+pattern+`"}`, 0).says(http.StatusBadRequest, "repeat too much")
 		n.form("/series", "match[]", "a{x!~ # comment\n'"+pattern+"'}").says(http.StatusBadRequest, "repeat too much")
@@ -138,6 +143,7 @@ func TestCallsThatMakeLabelsMultiplyOnlyIfOneReadsTheOther(t *testing.T) {
 			nested = fmt.Sprintf(`label_replace(%s, "y%d", "$2-$1", "x", "(.*):(.*)")`, nested, i)
 			siblings += ` or label_replace(a, "x", "$1:$2", "x", "(.*):(.*)")`
 		}
+
 		n.ask(nested, 0).has("data.result.0.metric.y19", "2-1")
 		n.expect(siblings, 0, "1")
 		n.expect(`count_values("v", a)`, 0, "1")
@@ -157,9 +163,11 @@ func TestAnAnswerInPagesHasEachSeriesOnce(t *testing.T) {
 			}
 			q.PageToken = page.NextPageToken
 		}
+
 		if want := []float64{1, 3, 2, 3, 3, 3}; !slices.Equal(got, want) {
 			t.Errorf("got the values and counts %v, want %v", got, want)
 		}
+
 		n.form("/series", "match[]", "a", "match[]", "a", "limit", "2").has("data.#", "2", "warnings.#", "1")
 		n.form("/series", "match[]", "a", "end", "-1e15").has("data.#", "0")
 		n.form("/series", "match[]", "a", "start", "1e15").has("data.#", "0")

@@ -43,6 +43,7 @@ func TestRatesAreRightOnRollUps(t *testing.T) {
 		n.write("c_total 0+15x720")
 		n.age(3, "c_total")
 		n.expectNoRawSegments("c_total")
+
 		for _, length := range []string{"1m", "5m", "10m"} {
 			a := n.form("/query_range", "query", "rate(c_total["+length+"])", "start", n.time(11*time.Minute), "end", n.time(3*time.Hour), "step", "7")
 			if got := rounded(a.get("data.result.0.values.#.1")); strings.Trim(got, "1 ") != "" || len(got) < 2*1440 {
@@ -58,6 +59,7 @@ func TestRollUpsKeepSpikesResetsAndGaps(t *testing.T) {
 		n.keep(1, 0, 0, 90, 0)
 		n.zero = time.Now().Add(-6 * time.Hour)
 		n.write("g 1x500 100 1x500", "c_total 0+1x100 0+1x100", "up 1x239 _x480 1x239", "h {{sum:0 count:0}}+{{sum:2 count:1 buckets:[1]}}x960")
+
 		check := func(more ...string) {
 			n.expect("max_over_time(g[1d])", 6*time.Hour, "100", more...)
 			n.expect("min_over_time(g[1d])", 6*time.Hour, "1", more...)
@@ -69,6 +71,7 @@ func TestRollUpsKeepSpikesResetsAndGaps(t *testing.T) {
 			n.expect("up", 33*time.Minute, "1", append(more, "lookback_delta", "1m")...)
 			n.expect("histogram_sum(rate(h[5m])) * 15", 2*time.Hour, "2", more...)
 		}
+
 		check()
 		check("max_source_resolution", "1h")
 		n.age(12, "g", "c_total", "up", "h")
@@ -87,6 +90,7 @@ func TestEachResolutionHasTheTotalsOfTheRawSamples(t *testing.T) {
 			rng := rand.New(rand.NewPCG(seed, 0))
 			began := time.Now()
 			sum := 0
+
 			largest := 0
 			seen := make(map[int64]bool)
 			for range 12 {
@@ -97,14 +101,17 @@ func TestEachResolutionHasTheTotalsOfTheRawSamples(t *testing.T) {
 						seen[at], sum, largest = true, sum+value, max(largest, value)
 					}
 				}
+
 				n.push(lines.String()).is(http.StatusNoContent)
 				n.pass(time.Duration(rng.IntN(30)) * time.Hour)
+
 				for _, resolution := range []string{"0", "1m", "5m", "1h", "1d"} {
 					at := time.Since(n.zero) + oneDay
 					n.expect("sum_over_time(g[60d])", at, fmt.Sprint(sum), "max_source_resolution", resolution)
 					n.expect("max_over_time(g[60d])", at, fmt.Sprint(largest), "max_source_resolution", resolution)
 				}
 			}
+
 			if t.Failed() {
 				t.Fatalf("seed %d, after %v", seed, time.Since(began))
 			}
@@ -119,22 +126,28 @@ func TestTheLeaderFoldsRollsUpAndExpiresUntilNoRowIsLeft(t *testing.T) {
 		open := n.rows()
 		n.write("g 1x240")
 		n.pass(31 * time.Minute)
+
 		n.pass(6 * time.Minute)
 		if folded := n.rows(); folded != open+2 {
 			t.Errorf("got %d rows, want a segment with its record and block instead of the page among %d", folded, open)
 		}
+
 		for _, want := range []string{"roll-ups of 1m", "roll-ups of 5m"} {
 			n.pass(oneDay)
 			n.expect("sum_over_time(g[2h])", 90*time.Minute, "241").says(http.StatusOK, want)
 		}
+
 		n.pass(oneDay)
 		n.expect("g", 0, "")
+
 		for range 4 {
 			n.pass(oneDay)
 		}
+
 		if rows := n.rows(); rows != 0 {
 			t.Errorf("got %d rows, want none", rows)
 		}
+
 		n.zero = time.Now()
 		n.write("g 5")
 		n.expect("g", 0, "5")
@@ -170,6 +183,7 @@ func TestAQueryForRawSamplesGetsTheKeptOnesAndANote(t *testing.T) {
 		n.keep(1, 0, 90, 0, 0)
 		n.write("g 1x240")
 		n.pass(oneDay - 30*time.Minute - time.Second)
+
 		got, err := pb.NewMetricsClient(n.Conn).Query(n.t.Context(), &pb.MetricQuery{Query: "g[2d]", OnlyRaw: true})
 		n.must(err)
 		if len(got.Series) != 1 || len(got.Series[0].Values) != 121 || !strings.Contains(fmt.Sprint(got.Notes), "expired") {
@@ -184,9 +198,11 @@ func TestSamplesExpireOnFullDisks(t *testing.T) {
 		n.write("g 1")
 		n.age(0, "g")
 		n.write("g _ 2")
+
 		before := n.rows()
 		n.Full.Store(true)
 		n.pass(oneDay + 2*time.Hour)
+
 		n.pass(10 * time.Minute)
 		if got := n.rows(); got != before-3 {
 			t.Errorf("got %d rows, want %d without a segment, its record and its block", got, before)
@@ -201,13 +217,16 @@ func TestANodeThatLacksTheLatestClassesFoldsButExpiresNothing(t *testing.T) {
 		n.pass(31 * time.Minute)
 		n.isBehind.Store(true)
 		n.pass(3 * time.Hour)
+
 		before := n.rows()
 		n.write("g _ 2")
 		n.pass(31 * time.Minute)
+
 		n.pass(6 * time.Minute)
 		if got := n.rows(); got != before+3 {
 			t.Errorf("got %d rows, want %d and a segment with its record and block", got, before)
 		}
+
 		n.pass(oneDay)
 		n.call("POST", "/metrics/g/fold", "{}").is(http.StatusServiceUnavailable)
 		n.isBehind.Store(false)
@@ -223,18 +242,23 @@ func TestOldSegmentsMoveIntoTheBucketAndLeaveItWithTheirMetric(t *testing.T) {
 			n.must(err)
 			return len(list.Contents)
 		}
+
 		n.write("g 1x240")
 		if n.age(1, "g"); objects() != 0 {
 			t.Errorf("got %d objects after a day, want none", objects())
 		}
+
 		if n.age(2, "g"); objects() == 0 {
 			t.Error("the bucket is empty after three days")
 		}
+
 		n.expect("count_over_time(g[2h])", 90*time.Minute, "241")
 		n.call("DELETE", "/metrics/g", "").is(http.StatusOK)
+
 		for range 3 {
 			n.pass(time.Hour)
 		}
+
 		if objects() != 0 {
 			t.Errorf("got %d objects after the deletion, want none", objects())
 		}
@@ -247,6 +271,7 @@ func TestNoSampleIsLostOrDoubledWhereverAFoldIsInterrupted(t *testing.T) {
 		"a lost answer":  func(n *node, shard uint32) { n.Shard(shard).FailNext(servetest.Answered) },
 		"a split":        func(n *node, shard uint32) { n.Split(shard) },
 	}
+
 	for name, fault := range faults {
 		for step, isReached := 1, true; isReached; step++ {
 			withNode(t, func(n *node) {
@@ -255,12 +280,15 @@ func TestNoSampleIsLostOrDoubledWhereverAFoldIsInterrupted(t *testing.T) {
 				n.call("POST", "/metrics/g/fold", "{}")
 				isReached = fired()
 				n.BeforeStep(0, nil)
+
 				for _, shard := range n.Shards {
 					shard.FailNext(servetest.None)
 				}
+
 				n.Publish()
 				n.write(`g{x="1"} _x9 1 1`)
 				n.pass(time.Hour)
+
 				n.openAndFolded(func() {
 					if got := gjson.Parse(n.ask("g[1h]", time.Hour/2).get("data.result.#.values.#")).Raw; got != "[11,10]" {
 						t.Errorf("%s before step %d: got %s samples, want [11,10]", name, step, got)

@@ -40,10 +40,12 @@ func (n *node) failOver(d time.Duration) {
 	for _, shard := range n.Shards {
 		shard.Depose()
 	}
+
 	n.pass(d)
 	for _, shard := range n.Shards {
 		shard.Elect()
 	}
+
 	n.pass(5 * time.Second)
 }
 
@@ -61,14 +63,17 @@ func (n *node) receiver(kind, wantPath string) *inbox {
 		if r.URL.Path == "/hangs" {
 			<-r.Context().Done()
 		}
+
 		if err != nil || in.fails.Load() || r.URL.Path != wantPath {
 			w.WriteHeader(http.StatusBadGateway)
 			return
 		}
+
 		in.mu.Lock()
 		defer in.mu.Unlock()
 		in.bodies = append(in.bodies, gjson.ParseBytes(body))
 	})))
+
 	n.call("PUT", "/metric-receivers/pager", fmt.Sprintf(`{"kind":%q,"url":"http://pager.example/"}`, kind)).is(http.StatusOK)
 	return in
 }
@@ -77,9 +82,11 @@ func (n *node) receiver(kind, wantPath string) *inbox {
 func (in *inbox) take(path string) (values []string) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
+
 	for _, body := range in.bodies {
 		values = append(values, body.Get(path).String())
 	}
+
 	in.bodies = nil
 	return values
 }
@@ -151,6 +158,7 @@ func TestARuleThatIsRemovedResolvesItsAlerts(t *testing.T) {
 		n.pass(time.Minute)
 		in.take("")
 		n.putRules(`{alert: B, expr: vector(2)}`).is(http.StatusOK)
+
 		n.pass(time.Minute)
 		if got := fmt.Sprint(in.take("[status,alerts.#.labels.alertname]")); got != `[["resolved",["A"]]]` {
 			t.Errorf("got %s, want only that A is resolved", got)
@@ -182,6 +190,7 @@ func TestAlertsFireOnFullDisksAndWithoutTheCatalog(t *testing.T) {
 		n.failOver(10 * time.Second)
 		n.pass(4 * time.Minute)
 		n.expectAlerts(`["firing"]`)
+
 		n.call("GET", "/rules", "").has("data.groups.0.rules.#.health", `["err","err"]`)
 		if got := fmt.Sprint(in.take("status")); got != "[firing]" {
 			t.Errorf("got %s, want [firing]", got)
@@ -202,6 +211,7 @@ func TestABrokenRuleFileIsRefused(t *testing.T) {
 		} {
 			n.putRules(rule).says(http.StatusBadRequest, reason)
 		}
+
 		n.putYAML("groups: [{name: a, rules: &r ["+strings.Repeat("{record: a, expr: a},", 100)+"]}, {name: b, rules: *r}]").says(http.StatusBadRequest, "aliases")
 		n.putYAML("").says(http.StatusBadRequest, "groups")
 		n.putYAML("groups: [{name: a}]\n---\ngroups: [{name: b}]").says(http.StatusBadRequest, "several documents")
@@ -272,6 +282,7 @@ func TestAnEditDisturbsNoAlertThatGoesOn(t *testing.T) {
 		n.putRules(`{alert: A, expr: absent(vector(1))}`, `{alert: A, expr: vector(1), for: 30s}`).is(http.StatusOK)
 		n.pass(time.Minute)
 		in.expect(t, "a minute", `["firing","A"]`)
+
 		for _, rule := range []string{`{alert: A, expr: vector(1), for: 30s}`, `{alert: A, expr: vector(2), for: 30s}`} {
 			n.putRules(rule).is(http.StatusOK)
 			n.pass(time.Minute)
@@ -314,10 +325,12 @@ func TestALimitResolvesNoAlert(t *testing.T) {
 		n.putRules(`{alert: Noisy, expr: a, annotations: {a: `+strings.Repeat("x", 2500)+`}}`, `{alert: Down, expr: vector(1), annotations: {a: kept}}`).is(http.StatusOK)
 		n.pass(scrapeEvery)
 		n.push(manySeries(0, 1700, 1, 128)).is(http.StatusNoContent)
+
 		n.pass(2 * scrapeEvery)
 		if got := in.changes(); strings.Contains(got, "resolved") {
 			t.Errorf("got the messages %.300s, want none resolved", got)
 		}
+
 		n.call("GET", "/rules", "").has("data.groups.0.rules.#.health", `["err","ok"]`, "data.groups.0.rules.1.alerts.0.annotations.a", "kept")
 	})
 }
@@ -339,6 +352,7 @@ func TestAReceiverThatHangsCostsAnotherOneNothing(t *testing.T) {
 		in := n.receiver("webhook", "/")
 		n.call("PUT", "/metric-receivers/dead", `{"kind":"webhook","url":"http://pager.example/hangs"}`).is(http.StatusOK)
 		n.putYAML("groups: [{name: g, interval: 5s, rules: [{alert: A, expr: a > 0}]}]").is(http.StatusOK)
+
 		const size = 700
 		for wave := range uint64(4) {
 			n.push(manySeries(wave, size, 1, 128) + manySeries(wave-1, size, 0, 128)).is(http.StatusNoContent)
@@ -348,6 +362,7 @@ func TestAReceiverThatHangsCostsAnotherOneNothing(t *testing.T) {
 				t.Errorf("wave %d: got %d firing and %d resolved, want all of it and of the one before", wave, firing, resolved)
 			}
 		}
+
 		n.pass(time.Minute)
 		n.call("GET", "/rules", "").says(http.StatusOK, "a receiver does not take")
 	})
@@ -359,6 +374,7 @@ func TestTheLabelsOfAReceiverTellDatabasesApart(t *testing.T) {
 		n.call("PUT", "/metric-receivers/stage", `{"database":"stage","kind":"webhook","url":"http://pager.example/"}`).says(http.StatusOK, "resolve each other")
 		n.call("PUT", "/metric-receivers/pager", `{"kind":"webhook","url":"http://pager.example/","labels":{"env":"prod"}}`).has("warnings", "")
 		n.putRules(`{alert: A, expr: vector(1), labels: {env: stage}}`).is(http.StatusOK)
+
 		n.pass(time.Minute)
 		if got := fmt.Sprint(in.take("alerts.0.labels.env")); got != "[prod]" {
 			t.Errorf("got %s, want [prod]", got)
@@ -386,13 +402,16 @@ func TestTheGroupsOfOneTenantCannotKeepOthersWaiting(t *testing.T) {
 		n.call("PUT", "/metric-receivers/dead", `{"database":"noisy","kind":"webhook","url":"http://pager.example/hangs"}`).is(http.StatusOK)
 		in := n.receiver("webhook", "/")
 		n.as = servetest.Principal(t, "noisy", "admin:metrics:noisy")
+
 		var groups strings.Builder
 		for i := range 100 {
 			fmt.Fprintf(&groups, "{name: g%d, rules: [{alert: A, expr: vector(1)}]},", i)
 		}
+
 		for file := range 6 {
 			n.call("PUT", fmt.Sprint("/metric-rules/", file), `{"yaml":"groups: [`+groups.String()+`]"}`).is(http.StatusOK)
 		}
+
 		n.pass(3 * time.Second)
 		n.as = nil
 		n.putRules(`{alert: B, expr: vector(1)}`).is(http.StatusOK)
@@ -407,6 +426,7 @@ func TestTooManyAlertsAreCutAndTheRuleSaysSo(t *testing.T) {
 		for i := range 2100 {
 			fmt.Fprintf(&lines, "a{i=\"%d\"} 1\n", i)
 		}
+
 		n.push(lines.String()).is(http.StatusNoContent)
 		n.pass(scrapeEvery)
 		n.putRules(`{alert: A, expr: a}`).is(http.StatusOK)

@@ -60,12 +60,15 @@ func TestABadSeriesCostsTheOthersOfItsRequestNothing(t *testing.T) {
 	for i := range 129 {
 		many = append(many, fmt.Sprint("l", i), "v")
 	}
+
 	withLabels := func(pairs ...string) func(*prompb.TimeSeries) {
 		return func(s *prompb.TimeSeries) { s.Labels = labelsOf(pairs...) }
 	}
+
 	shifted := func(d time.Duration) func(*prompb.TimeSeries) {
 		return func(s *prompb.TimeSeries) { s.Samples[0].Timestamp = time.Now().Add(d).UnixMilli() }
 	}
+
 	withNode(t, func(n *node) {
 		stored := 0
 		for reason, spoil := range map[string]func(*prompb.TimeSeries){
@@ -123,17 +126,20 @@ func TestAtItsLimitAMetricKeepsItsSeriesAndTakesNewOnesWhenOldOnesHaveEnded(t *t
 			}
 			return n.send(all...)
 		}
+
 		var senders sync.WaitGroup
 		for i := range 3 {
 			senders.Go(func() { sendFrom(400*i, 400) })
 		}
 		senders.Wait()
+
 		n.expect("count(many)", 0, "1000")
 		for range 4 {
 			n.pass(time.Hour)
 			n.zero = time.Now()
 			sendFrom(0, 1200).says(http.StatusBadRequest, "200 samples were refused, and 1000 stored")
 		}
+
 		n.expect("count(count_over_time(many[1d]) == 5)", 0, "1000")
 		n.call("GET", "/status/tsdb", "").has("data.seriesCountByMetricName", `[{"name":"many","value":1000}]`)
 		n.pass(3 * time.Hour)
@@ -179,6 +185,7 @@ func TestBadInputIsNeverAnErrorOfTheServer(t *testing.T) {
 		n.call("POST", "/import/prometheus", gzipped(strings.Repeat(" ", 33<<20)), "Content-Encoding", "gzip").is(http.StatusRequestEntityTooLarge)
 		n.call("POST", "/otlp/v1/metrics", "{", "Content-Type", "application/json").is(http.StatusBadRequest)
 		n.call("POST", "/otlp/v1/metrics", "\x0a\x7f", "Content-Type", "application/x-protobuf").is(http.StatusBadRequest)
+
 		n.call("POST", "/otlp/v1/metrics", "{}").is(http.StatusUnsupportedMediaType)
 		if rows := n.rows(); rows != 0 {
 			t.Errorf("got %d rows, want none", rows)
@@ -201,9 +208,11 @@ func TestSendersAreToldToRepeatWhatTheClusterCannotTakeNow(t *testing.T) {
 		n.send(n.series("a _ 2")).is(http.StatusServiceUnavailable, "Retry-After", "1")
 		n.expect("a", 0, "1")
 		n.Full.Store(false)
+
 		for _, shard := range n.Shards {
 			shard.Silent.Store(true)
 		}
+
 		n.push("a 2").is(http.StatusServiceUnavailable, "Retry-After", "1")
 		for _, shard := range n.Shards {
 			shard.Silent.Store(false)
@@ -215,11 +224,13 @@ func TestInABurstOnlyLowPrioritiesAreThinnedBeforeAnythingIsRefused(t *testing.T
 	withNode(t, func(n *node) {
 		n.call("PUT", "/metric-classes/debug", `{"match":["debug"],"priority":"low"}`).is(http.StatusOK)
 		n.write("debug 1x7", "vital 1x7")
+
 		// A shard without a leader keeps the samples of its metric waiting.
 		var stuck string
 		for i := 0; stuck == ""; i++ {
 			stuck = n.aloneInItsShard(fmt.Sprint("stuck", i), "debug", "vital")
 		}
+
 		var waiting sync.WaitGroup
 		fill := func() {
 			s := n.series(stuck + " 1")
@@ -229,6 +240,7 @@ func TestInABurstOnlyLowPrioritiesAreThinnedBeforeAnythingIsRefused(t *testing.T
 			waiting.Go(func() { n.send(s).is(http.StatusServiceUnavailable) })
 			synctest.Wait()
 		}
+
 		fill()
 		n.write("debug _x8 1x7", "vital _x8 1x7")
 		n.expect("count_over_time(debug[5m])", 4*time.Minute, "10")
@@ -249,12 +261,14 @@ func (n *node) aloneInItsShard(name string, others ...string) string {
 		n.write(name + " 1")
 		return shard
 	}
+
 	own := shardOf(name)
 	for _, other := range others {
 		if shardOf(other) == own {
 			return ""
 		}
 	}
+
 	n.Shard(own).Silent.Store(true)
 	return name
 }
@@ -276,9 +290,11 @@ func TestAnOverrideOfMetadataOutlastsWhatSendersSay(t *testing.T) {
 		n.call("GET", "/metadata?metric=a", "").has("data.a.0.type", "counter")
 		n.call("PUT", "/metric-metadata/a", `{}`).is(http.StatusOK)
 		n.call("GET", "/metadata?metric=a", "").has("data.a.0.type", "gauge")
+
 		for _, text := range []string{"# TYPE a summary", "# TYPE a gauge", "# HELP a Text."} {
 			n.push(text).is(http.StatusNoContent)
 		}
+
 		n.call("GET", "/metadata?metric=a", "").has("data.a.0.type", "gauge", "data.a.0.help", "Text.")
 	})
 }
@@ -292,9 +308,11 @@ func TestOTLPRefusesDeltasAndTranslatesTheRest(t *testing.T) {
 		{"name":"took","unit":"s","histogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"3","sum":4,"explicitBounds":[1],"bucketCounts":["1","2"]}]}},
 		{"name":"size","exponentialHistogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"2","sum":9,"positive":{"offset":1,"bucketCounts":["1","1"]}}]}},
 		{"name":"wait","summary":{"dataPoints":[{AT,"count":"5","sum":6,"quantileValues":[{"quantile":0.5,"value":1.5}]}]}}]}]}]}`
+
 	withNode(t, func(n *node) {
 		body := strings.ReplaceAll(request, "AT", fmt.Sprintf(`"timeUnixNano":"%d"`, n.zero.UnixNano()))
 		n.call("POST", "/otlp/v1/metrics", body, "Content-Type", "application/json").has("partialSuccess.rejectedDataPoints", "1")
+
 		for expr, want := range map[string]string{
 			`orders_total`: "", `queue_size{job="shop",instance="i1",queue_id="7"}`: "2.5", `sent_bytes_total`: "9", `sort(took_seconds_bucket)`: "1 3",
 			`histogram_fraction(2, 4, size)`: "0.5", `wait{quantile="0.5"}`: "1.5", `target_info{job="shop",host_arch="arm"}`: "1",
@@ -332,9 +350,11 @@ func TestADeletionLeavesNoRowAndLaterSamplesStartAfresh(t *testing.T) {
 		n.openAndFolded(func() { n.expect("sum_over_time(a[1m])", scrapeEvery, "5") })
 		n.call("DELETE", "/metric-databases/default", "").is(http.StatusOK)
 		n.expect("a or b", 0, "")
+
 		for range 3 {
 			n.pass(oneDay)
 		}
+
 		if rows := n.rows(); rows != 0 {
 			t.Errorf("got %d rows, want none", rows)
 		}
@@ -357,9 +377,11 @@ func TestANodeThatMayHaveMissedTheDeletionOfADatabaseWritesOnlyIntoMetricsThatAr
 		n.call("DELETE", "/metrics/deleted", "").is(http.StatusOK)
 		n.isBehind.Store(true)
 		n.write(`used{x="new"} 1`)
+
 		for _, name := range []string{"deleted", "new"} {
 			n.push(name+" 1").says(http.StatusServiceUnavailable, "whether the database exists")
 		}
+
 		n.isBehind.Store(false)
 		n.write("deleted 1", "new 1")
 	})
@@ -386,14 +408,17 @@ func TestOTLPInProtobufSurvivesABadTextAndGetsItsErrorsInProtobuf(t *testing.T) 
 		var q collector.ExportMetricsServiceRequest
 		n.must(protojson.Unmarshal(fmt.Appendf(nil, `{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{"name":"a","gauge":{"dataPoints":[
 			{"timeUnixNano":"%d","asInt":"1","attributes":[{"key":"x","value":{"stringValue":"bad#"}}]}]}}]}]}]}`, n.zero.UnixNano()), &q))
+
 		body, err := proto.Marshal(&q)
 		n.must(err)
 		post := func(body string) answer {
 			return n.call("POST", "/otlp/v1/metrics", body, "Content-Type", "application/x-protobuf")
 		}
+
 		post(strings.Replace(string(body), "bad#", "bad\xff", 1)).is(http.StatusOK)
 		n.expect(`a{x="bad?"}`, 0, "1")
 		var problem spb.Status
+
 		n.must(proto.Unmarshal(post("\xff").is(http.StatusBadRequest, "Content-Type", "application/x-protobuf").Body.Bytes(), &problem))
 		if !strings.Contains(problem.Message, "not a request of OTLP") {
 			t.Errorf("got the message %q, want the reason", problem.Message)

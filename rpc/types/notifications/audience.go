@@ -44,6 +44,7 @@ func listedAudience(field string, ids []string) (*audience, error) {
 	if c.AtMost(field, len(ids), maxListed, "users"); c.Err != nil {
 		return nil, c.Err
 	}
+
 	a := &audience{}
 	for i, id := range ids {
 		err := checkName("the user id", id)
@@ -53,15 +54,18 @@ func listedAudience(field string, ids []string) (*audience, error) {
 			a.rejected = append(a.rejected, &pb.RejectedUser{Index: uint32(i), Reason: serve.Invalid.Reason, Detail: err.Error()})
 		}
 	}
+
 	switch {
 	case len(ids) == 0:
 		return nil, serve.Invalidf("%s is required", field)
 	case len(a.users) == 0:
 		return nil, serve.Invalidf("%s has no valid id: %s", field, a.rejected[0].Detail)
 	}
+
 	slices.SortFunc(a.users, func(x, y string) int {
 		return cmp.Or(cmp.Compare(routing.Slot(x), routing.Slot(y)), strings.Compare(x, y))
 	})
+
 	a.users = slices.Compact(a.users)
 	return a, nil
 }
@@ -77,6 +81,7 @@ func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, e
 	case hasList:
 		return listedAudience("user_segment.user_list", segment.UserList)
 	}
+
 	var c check.Fields
 	selection := &state.Audience{Owners: tenant.From(ctx, serve.Write, Area).Patterns()}
 	for _, name := range slices.Sorted(maps.Keys(segment.Criteria)) {
@@ -88,11 +93,13 @@ func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, e
 			}
 			criterion.Values = append(criterion.Values, c.Text("the value of a criterion", value.GetStringValue()))
 		}
+
 		if len(criterion.Values) == 0 {
 			c.Failf("the criterion %.64q has no values, so no user could match", name)
 		}
 		selection.Criteria = append(selection.Criteria, criterion)
 	}
+
 	c.AtMost("user_segment.criteria", selection.SizeVT(), maxCriteria, "bytes")
 	return &audience{segment: selection}, c.Err
 }
@@ -104,9 +111,11 @@ func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) 
 		j.EstimatedUsers, err = s.estimate(ctx, a.segment)
 		return err
 	}
+
 	if j.EstimatedUsers = uint32(len(a.users)); j.User != "" {
 		return nil
 	}
+
 	j.Audience = &state.Audience{}
 	command := &state.StorePages{Job: j.Id, Fingerprint: j.Fingerprint}
 	left := len(a.users)
@@ -116,6 +125,7 @@ func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) 
 		if left -= len(users); left > 0 && command.SizeVT() < maxPagesBytes {
 			continue
 		}
+
 		if _, err := shards.Do[state.Empty](ctx, s.node, machine.OpStorePages, command); err != nil {
 			// Pages without a job have no effect, so their outcome does not matter to the caller.
 			if serve.KindOf(err) == serve.OutcomeUnknown {
@@ -123,9 +133,11 @@ func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) 
 			}
 			return err
 		}
+
 		command.First = j.Audience.Pages
 		command.Pages = nil
 	}
+
 	return nil
 }
 
@@ -140,6 +152,7 @@ func (s *service) estimate(ctx context.Context, segment *state.Audience) (uint32
 		if slots, _ := serve.SlotsOf(s.node, shard); found.Next != nil {
 			count *= (float64(slots.Last-slots.First) + 1) / (float64(found.Next.Slot) - float64(slots.First) + 1)
 		}
+
 		total += count
 		return query, false, err
 	})

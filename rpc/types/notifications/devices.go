@@ -32,15 +32,18 @@ func (s *service) putDevice(ctx context.Context, q *pb.PushDevice) (*pb.Accepted
 	if err != nil {
 		return nil, err
 	}
+
 	request, err := shards.Begin(ctx, s.node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	device.Claim = request.Caller.ID | 1 // 0 means none
 	staged, err := shards.Next[state.Staged](ctx, request, machine.OpStageDevice, &state.StageDevice{User: q.UserId, Device: device})
 	if err != nil {
 		return nil, err
 	}
+
 	if !staged.Active {
 		if err := takeAddress(ctx, request, q.UserId, device); err != nil {
 			return nil, err
@@ -57,16 +60,19 @@ func takeAddress(ctx context.Context, request *shards.Request, user string, devi
 		if err != nil {
 			return err
 		}
+
 		ref := &state.DeviceRef{User: owner.User, Claim: owner.Claim}
 		if owner.Claim == device.Claim {
 			_, err := shards.Next[state.Empty](ctx, request, machine.OpActivateDevice, ref)
 			return err
 		}
+
 		if _, err := shards.Next[state.Dropped](ctx, request, machine.OpDropDevice, ref); err != nil {
 			return err
 		}
 		claim.Expected = owner.Claim
 	}
+
 	return fsm.Errorf(fsm.Conflict, "other requests are registering the same token: send a new request")
 }
 
@@ -75,6 +81,7 @@ func deviceOf(q *pb.PushDevice) (*state.Device, error) {
 	c.Add(checkName("user_id", q.UserId))
 	c.Add(check.Name("device_id", q.DeviceId, maxName))
 	c.Add(serve.CheckLongText("provider", q.Provider, maxLabel))
+
 	d := &state.Device{Id: q.DeviceId, Platform: q.Platform, Provider: q.Provider, Address: q.Token}
 	switch {
 	case q.Platform != "ios" && q.Platform != "android" && q.Platform != "web":
@@ -92,6 +99,7 @@ func deviceOf(q *pb.PushDevice) (*state.Device, error) {
 		c.Between("subscription.expiration_time", q.Subscription.GetExpirationTime(), 0, serve.LastMoment)
 		d.PublicKey, d.Auth = checkPushKeys(&c, q.Subscription.Keys)
 	}
+
 	return d, c.Err
 }
 
@@ -127,6 +135,7 @@ func (s *service) checkProviderOf(ctx context.Context, d *state.Device) error {
 	default:
 		serve.Warnf(ctx, "the device has no provider yet, so it gets no messages: add one of the kind %s", kind)
 	}
+
 	return nil
 }
 
@@ -134,10 +143,12 @@ func (s *service) deleteDevice(ctx context.Context, q *pb.PushDeviceRequest) (*p
 	if err := cmp.Or(checkName("user_id", q.UserId), check.Name("device_id", q.DeviceId, maxName)); err != nil {
 		return nil, err
 	}
+
 	request, err := shards.Begin(ctx, s.node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	dropped, err := shards.Next[state.Dropped](ctx, request, machine.OpDropDevice, &state.DeviceRef{User: q.UserId, Id: q.DeviceId})
 	if err != nil {
 		return nil, err

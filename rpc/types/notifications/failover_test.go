@@ -39,6 +39,7 @@ func TestANotificationExpiresInsteadOfArrivingLate(t *testing.T) {
 		n.wantStates("ann", "webhook failed expired")
 		n.pass(299 * time.Second)
 		hook.always.Store(nil)
+
 		failed := hook.count()
 		n.pass(10 * time.Minute)
 		n.want("what arrives after the outage", []any{hook.count() - failed, hook.requests.all()[failed].json()["body"]}, "[1 news]")
@@ -52,10 +53,12 @@ func TestAFailingProviderIsPausedAndTheNextOneIsUsed(t *testing.T) {
 			second := n.webhook("b", "")
 			n.settle()
 			first.always.Store(&answer)
+
 			for range 10 {
 				n.send("hook", "ann", "x")
 				n.pass(100 * time.Millisecond)
 			}
+
 			n.want(fmt.Sprint("requests after status ", answer.status), []int{first.count(), second.count()}, []int{tries, 10})
 			first.always.Store(nil)
 			n.pass(time.Minute)
@@ -73,6 +76,7 @@ func TestReplacingAProviderLosesNothing(t *testing.T) {
 		n.pass(10 * time.Second)
 		n.call("DELETE", "/notification-providers/a", "")
 		n.pass(time.Minute)
+
 		next := n.webhook("b", "")
 		n.pass(5 * time.Minute)
 		n.want("requests and status", []any{next.count(), at(n.status(job), "deliveries.0.sent")}, "[300 300]")
@@ -146,6 +150,7 @@ func TestAProvidersSecretIsKeptAndNeverShown(t *testing.T) {
 		n.smtp("a")
 		n.provider("a", &pb.Provider{Kind: "smtp", Url: "smtp://shop@a:25?tls=off", From: "other@example.com"})
 		n.refuses(400, "need each other", "PUT", "/notification-providers/a", `{"kind": "smtp", "url": "smtp://shop@evil:25", "from": "a@example.com"}`)
+
 		n.refuses(400, "put it into secret", "PUT", "/notification-providers/b", `{"kind": "smtp", "url": "smtp://u:p@b", "from": "a@example.com"}`)
 		if list := fmt.Sprint(n.call("GET", "/notification-providers", "")); strings.Contains(list, "password") || !strings.Contains(list, "other@") {
 			n.t.Errorf("got the providers %s, want the new sender and no password", list)
@@ -158,10 +163,12 @@ func TestAShortLivedMessageIsSentWhenItsPausedProviderRecovers(t *testing.T) {
 		hook := n.webhook("a", "")
 		hook.always.Store(&reply{status: 503})
 		n.sendMany("hook", 20, "")
+
 		for range 200 { // until its pauses last a minute
 			n.send("hook", "bob", "x", `"expires_in": 1`)
 			n.pass(time.Second)
 		}
+
 		for user := range 6 { // at any moment of a pause
 			hook.always.Store(&reply{status: 503})
 			n.send("hook", fmt.Sprint("late", user), "code", `"expires_in": 20`)
@@ -192,6 +199,7 @@ func TestAReceiverThatRefusesOneUserStillGetsTheOthers(t *testing.T) {
 			n.send("hook", user, "x")
 			n.settle()
 		}
+
 		n.wantStates("ann", "webhook failed refused")
 		n.wantStates("bob", "webhook sent")
 	})
@@ -258,6 +266,7 @@ func TestHealthNamesAProviderThatRefusesItsCredentials(t *testing.T) {
 		if found := fmt.Sprint(n.service.HealthIssues()); !strings.Contains(found, `"a" refuses its credentials`) {
 			n.t.Errorf("got the findings %s, want one about the credentials", found)
 		}
+
 		n.pass(time.Minute)
 		n.want("the findings after a success", n.service.HealthIssues(), "[]")
 	})

@@ -44,6 +44,7 @@ func startNode(t *testing.T) *node {
 		n.service, err = open(env)
 		return n.service, err
 	}
+
 	n.Cluster = servetest.New(t, nil, limits.Type, typ)
 	return n
 }
@@ -60,6 +61,7 @@ func (n *node) dial(ctx context.Context, _, address string) (net.Conn, error) {
 	n.mu.Lock()
 	l := n.listeners[address]
 	n.mu.Unlock()
+
 	if l == nil {
 		return nil, errors.New("connection refused")
 	}
@@ -156,6 +158,7 @@ func at(value any, path string) string {
 			}
 		}
 	}
+
 	return fmt.Sprint(value)
 }
 
@@ -175,6 +178,7 @@ func (n *node) wantStates(user string, want ...string) {
 			got = append(got, strings.TrimSpace(at(d, "channel")+" "+at(d, "state")+" "+at(d, "reason")))
 		}
 	}
+
 	if !slices.Equal(got, want) {
 		n.t.Errorf("the log of %s: got %q, want %q", user, got, want)
 	}
@@ -200,6 +204,7 @@ func (n *node) visit(method, link, body string, headers ...string) *httptest.Res
 	for pair := range slices.Chunk(headers, 2) {
 		r.Header.Set(pair[0], pair[1])
 	}
+
 	w := httptest.NewRecorder()
 	n.Server.Routes.ServeHTTP(w, r)
 	return w
@@ -227,6 +232,7 @@ func (r *recorded[T]) all() []T {
 func (r *recorded[T]) take() (item T) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if len(r.list) > 0 {
 		item = r.list[0]
 		r.list = r.list[1:]

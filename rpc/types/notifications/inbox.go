@@ -25,6 +25,7 @@ func planGetInbox(q *pb.RecipientPageRequest, _ serve.Who) (serve.Step, error) {
 	c.Add(checkName("user_id", q.UserId))
 	size, err := serve.PageSize(q.PageSize)
 	c.Add(err)
+
 	before, err := parseItemID(cmp.Or(q.PageToken, "0"))
 	if err != nil {
 		c.Add(serve.ErrPageToken)
@@ -39,6 +40,7 @@ func showInbox(page *state.InboxPage) proto.Message {
 	for _, item := range page.Items {
 		r.Items = append(r.Items, showItem(item))
 	}
+
 	if page.More {
 		r.NextPageToken = r.Items[len(r.Items)-1].Id
 	}
@@ -60,6 +62,7 @@ func (s *service) markRead(ctx context.Context, q *pb.MarkReadRequest) (*pb.Mark
 	if q.All == (len(q.Ids) > 0) {
 		c.Failf("give either ids or all")
 	}
+
 	command := &state.MarkRead{User: q.UserId}
 	for _, text := range q.Ids {
 		id, err := parseItemID(text)
@@ -68,9 +71,11 @@ func (s *service) markRead(ctx context.Context, q *pb.MarkReadRequest) (*pb.Mark
 		}
 		command.Ids = append(command.Ids, id)
 	}
+
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
 	request, err := shards.Begin(ctx, s.node, q)
 	if err != nil {
 		return nil, err
@@ -78,7 +83,9 @@ func (s *service) markRead(ctx context.Context, q *pb.MarkReadRequest) (*pb.Mark
 	if q.All {
 		command.UpTo = math.MaxUint64
 	}
+
 	head, err := shards.Next[state.InboxHead](ctx, request, machine.OpMarkRead, command)
+
 	// A large inbox takes several commands. Items that arrive meanwhile stay unread.
 	for command.UpTo = head.GetLast(); err == nil && q.All && head.ReadTo < min(command.UpTo, head.Last); {
 		head, err = shards.Do[state.InboxHead](ctx, s.node, machine.OpMarkRead, command)
@@ -93,6 +100,7 @@ func (s *service) issueTicket(ctx context.Context, q *pb.RecipientRequest) (*pb.
 	if err := s.tickets.EnsureKey(ctx); err != nil {
 		return nil, err
 	}
+
 	text, expires := s.tickets.ForInbox(q.UserId)
 	return &pb.InboxTicket{Ticket: text, ExpiresAt: timestamppb.New(expires)}, nil
 }

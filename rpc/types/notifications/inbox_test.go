@@ -18,11 +18,13 @@ func TestTwoDevicesReadTheSameItemsAtOnce(t *testing.T) {
 		for range 100 {
 			job = n.send("note", "ann", "x")
 		}
+
 		n.settle()
 		var ids []string
 		for _, item := range n.call("GET", "/users/ann/inbox", "")["items"].([]any) {
 			ids = append(ids, at(item, "id"))
 		}
+
 		var reading sync.WaitGroup
 		for range 2 {
 			reading.Go(func() {
@@ -40,6 +42,7 @@ func TestALargeInboxHasPagesAndCanBeReadAtOnce(t *testing.T) {
 		for range 1200 {
 			n.send("note", "ann", "x")
 		}
+
 		n.settle()
 		first := n.call("GET", "/users/ann/inbox?page_size=1000", "")
 		rest := n.call("GET", "/users/ann/inbox?page_size=1000&page_token="+at(first, "next_page_token"), "")
@@ -52,6 +55,7 @@ func TestATicketAllowsOnlyItsUsersInboxAndEventsForAnHour(t *testing.T) {
 	withInbox(t, func(n *node) {
 		job := n.send("note", "ann", "x")
 		n.settle()
+
 		ticket := n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
 		event := func(user string) string { return `{"user_id": "` + user + `", "channel": "in_app", "type": "read"}` }
 		for _, c := range []struct {
@@ -72,6 +76,7 @@ func TestATicketAllowsOnlyItsUsersInboxAndEventsForAnHour(t *testing.T) {
 			w := n.visit(c.method, "/api/v1"+c.path, c.body, "Authorization", "Bearer "+ticket, "Origin", "https://app.example")
 			n.want(c.method+" "+c.path, w.Code, c.status)
 		}
+
 		preflight := n.visit("OPTIONS", "/api/v1/users/ann/inbox/read", "", "Origin", "https://app.example", "Access-Control-Request-Method", "POST")
 		n.want("the preflight", fmt.Sprint(preflight.Code, " ", preflight.Header().Get("Access-Control-Allow-Origin")), "204 *")
 		n.want("without a ticket", n.visit("GET", "/api/v1/users/ann/inbox", "").Code, 401)
@@ -86,6 +91,7 @@ func TestAStreamHasEachNewItemAndResumes(t *testing.T) {
 		server := &http.Server{Handler: n.Server.Routes}
 		go server.Serve(n.listen("public:80"))
 		defer server.Close()
+
 		ticket := n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
 		follow := func(lastID string) (bodies, ids *recorded[string], ended *atomic.Bool) {
 			q, _ := http.NewRequestWithContext(n.t.Context(), http.MethodGet, "http://public/api/v1/users/ann/inbox/stream?ticket="+ticket, nil)
@@ -94,6 +100,7 @@ func TestAStreamHasEachNewItemAndResumes(t *testing.T) {
 			if err != nil {
 				n.t.Fatal(err)
 			}
+
 			bodies = new(recorded[string])
 			ids = new(recorded[string])
 			ended = new(atomic.Bool)
@@ -106,14 +113,18 @@ func TestAStreamHasEachNewItemAndResumes(t *testing.T) {
 						ids.add(at(item, "id"))
 					}
 				}
+
 				ended.Store(true)
 			}()
+
 			return bodies, ids, ended
 		}
+
 		send := func(text string) {
 			n.send("note", "ann", text)
 			n.settle()
 		}
+
 		send("old")
 		bodies, ids, ended := follow("")
 		send("one\ntwo")
@@ -121,6 +132,7 @@ func TestAStreamHasEachNewItemAndResumes(t *testing.T) {
 		n.SplitAll()
 		send("three")
 		n.want("the stream", bodies.all(), "[one\ntwo three]")
+
 		resumed, _, _ := follow(ids.take())
 		n.settle()
 		n.want("the resumed stream", resumed.all(), "[three]")

@@ -33,6 +33,7 @@ func parseJobID(text string) ([]byte, error) {
 	if text == "" {
 		return nil, serve.Invalidf("job_id is required")
 	}
+
 	id, err := hex.DecodeString(text)
 	if err != nil || len(id) != machine.JobIDSize {
 		return nil, errNoJob
@@ -48,11 +49,13 @@ func (s *service) readJob(ctx context.Context, role access.Role, jobID string) (
 	if err != nil {
 		return nil, err
 	}
+
 	ref := &state.JobRef{Job: id}
 	found, err := shards.Do[state.JobState](ctx, s.node, machine.OpJob, ref)
 	if err != nil {
 		return nil, err
 	}
+
 	// The denial would name the template.
 	if found.Job == nil || !tenant.From(ctx, serve.Read, Area).Has(found.Job.Plan.Template) {
 		return nil, errNoJob
@@ -60,6 +63,7 @@ func (s *service) readJob(ctx context.Context, role access.Role, jobID string) (
 	if err := tenant.From(ctx, role, Area).Allow(found.Job.Plan.Template); err != nil || found.Job.User != "" {
 		return found, err
 	}
+
 	// The job is read first. If it has ended, the totals include all its notifications.
 	return found, serve.EachShard(ctx, s.node, shards.Call(machine.OpJobTotals, ref), func(_ uint32, answer []byte) error {
 		var part state.Totals
@@ -83,6 +87,7 @@ func showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
 		JobId: hex.EncodeToString(j.Id), TemplateId: j.Plan.Template, CreatedAt: timestamp(j.CreatedAt), Cron: j.Cron, NextRunAt: timestamp(j.Due),
 		TotalRecipients: count(totals.GetRecipients()), Status: statusProcessing,
 	}
+
 	var pending, ended uint32
 	for _, name := range j.Plan.Channels {
 		c := showCounts(totals.GetCounts(), name)
@@ -90,6 +95,7 @@ func showJob(j *state.Job, totals *state.Totals) *pb.JobStatus {
 		pending += c.Pending
 		ended += c.Sent + c.Failed + c.Skipped + c.Unknown
 	}
+
 	switch now := time.Now().UnixMilli(); {
 	case j.Cancelled:
 		r.Status = statusCancelled
@@ -111,6 +117,7 @@ func showCounts(all []*state.Tally, channel string) *pb.ChannelCounts {
 		if c.Channel != channel {
 			continue
 		}
+
 		r.Pending += count(c.Pending)
 		r.Sent += count(c.Sent)
 		r.Failed += count(c.Failed)
@@ -120,6 +127,7 @@ func showCounts(all []*state.Tally, channel string) *pb.ChannelCounts {
 		r.Read += count(c.Read)
 		r.Clicked += count(c.Clicked)
 	}
+
 	return r
 }
 
@@ -131,10 +139,12 @@ func (s *service) cancel(ctx context.Context, q *pb.NotificationJobRequest) (*pb
 	if !s.mayCancel(ctx, found.Job) {
 		return nil, serve.Errorf(serve.PermissionDenied, "this job may have users of others: cancel it as its sender, or as an admin of its template")
 	}
+
 	if r := showJob(found.Job, found.Totals); r.Status == statusCompleted {
 		serve.Warnf(ctx, "the job had already completed, so there was nothing to cancel")
 		return r, nil
 	}
+
 	if err := s.cancelJob(ctx, found.Job); err != nil {
 		return nil, err
 	}
@@ -179,6 +189,7 @@ func (s *service) openJobs(ctx context.Context, q *state.ListJobs) (jobs []*stat
 		if err != nil {
 			return nil, nil, err
 		}
+
 		rest := &state.ListJobs{After: q.After, Owners: q.Owners, Limit: q.Limit - uint32(len(jobs))}
 		answer, covered, err := serve.QueryShard(ctx, s.node, shard, shards.Call(machine.OpJobs, rest))
 		if err != nil {
@@ -187,10 +198,12 @@ func (s *service) openJobs(ctx context.Context, q *state.ListJobs) (jobs []*stat
 		if !covered.Has(slot) { // it has split, which the topology shows now
 			continue
 		}
+
 		var found state.Jobs
 		if err := found.UnmarshalVT(answer); err != nil {
 			return nil, nil, err
 		}
+
 		if jobs = append(jobs, found.Jobs...); found.Last != nil || covered.Last == math.MaxUint16 {
 			return jobs, found.Last, nil
 		}
@@ -204,6 +217,7 @@ func (s *service) listOpenJobs(ctx context.Context, q *pb.ListOpenJobsRequest) (
 	if err := cmp.Or(sizeErr, err); err != nil {
 		return nil, err
 	}
+
 	jobs, last, err := s.openJobs(ctx, &state.ListJobs{After: after, Owners: tenant.From(ctx, serve.Read, Area).Patterns(), Limit: uint32(size)})
 	r := &pb.ListOpenJobsResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(last)}
 	for _, j := range jobs {
@@ -222,6 +236,7 @@ var receiptTypes = map[string]state.Receipt_Type{
 func planEvent(q *pb.ReceiptRequest, who serve.Who) (serve.Step, error) {
 	var c check.Fields
 	c.Add(checkName("user_id", q.UserId))
+
 	kind, known := receiptTypes[q.Type]
 	if !known {
 		c.Failf("type %.64q: use delivered, read, clicked, acknowledged, bounced or complained", q.Type)
@@ -229,6 +244,7 @@ func planEvent(q *pb.ReceiptRequest, who serve.Who) (serve.Step, error) {
 	if q.Channel != "" || kind != state.Receipt_ACKNOWLEDGED {
 		c.Add(checkChannel("channel", q.Channel))
 	}
+
 	suppresses := kind == state.Receipt_BOUNCED || kind == state.Receipt_COMPLAINED
 	if suppresses && tickets.IsHolder(who.Principal) { // it would also stop mandatory messages, such as warnings of a break-in
 		return serve.Step{}, serve.Errorf(serve.PermissionDenied, "a ticket cannot report %s: report it from your service", q.Type)
@@ -236,6 +252,7 @@ func planEvent(q *pb.ReceiptRequest, who serve.Who) (serve.Step, error) {
 	if suppresses && q.Channel != pb.Email && q.Channel != pb.SMS && q.Channel != pb.Voice {
 		c.Failf("%.64s suppresses an address, so it is only for email, sms and voice: use a preference or delete the device", q.Type)
 	}
+
 	id, err := parseJobID(q.JobId)
 	c.Add(err)
 	return shards.Step(machine.OpReceipt, &state.Receipt{User: q.UserId, Id: id, Channel: q.Channel, Type: kind}, accepted[*state.Empty]), c.Err

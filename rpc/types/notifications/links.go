@@ -57,6 +57,7 @@ func (s *service) unsubscribe(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	off := &pb.Preference{Category: o.Category, Channel: o.Channel, Enabled: new(false)}
 	command := &state.PutPreferences{User: o.User, Preferences: []*pb.Preference{off}, OptOut: true}
 	if _, err := shards.Do[state.User](r.Context(), s.node, machine.OpPutPreferences, command); err != nil {
@@ -73,13 +74,16 @@ func (s *service) click(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	if r.Method == http.MethodGet {
 		ctx, cancel := context.WithTimeout(r.Context(), clickTimeout)
 		defer cancel()
 		receipt := &state.Receipt{User: d.User, Id: d.Notification, Channel: d.Channel, Type: state.Receipt_CLICKED}
+
 		// The link must work during an outage, and when its notification is gone.
 		_, _ = shards.Do[state.Empty](ctx, s.node, machine.OpReceipt, receipt)
 	}
+
 	w.Header().Set("Referrer-Policy", "no-referrer")
 	http.Redirect(w, r, target, http.StatusFound)
 	return nil
@@ -97,16 +101,19 @@ func (s *service) callback(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	if err := r.ParseForm(); err != nil {
 		return serve.Invalidf("the body is not a form: %v", err)
 	}
 	if err := s.providers.Await(r.Context(), c.Provider); err != nil {
 		return err
 	}
+
 	p := s.providers.Named(c.Provider)
 	if p == nil || !channel.SignedByTwilio(p.Config.Secret, link, r.PostForm, r.Header.Get("X-Twilio-Signature")) {
 		return serve.Errorf(serve.PermissionDenied, "X-Twilio-Signature is missing or wrong")
 	}
+
 	status := cmp.Or(r.PostForm.Get("MessageStatus"), r.PostForm.Get("CallStatus"))
 	code := r.PostForm.Get("ErrorCode")
 	receipt := &state.Receipt{
@@ -116,10 +123,12 @@ func (s *service) callback(w http.ResponseWriter, r *http.Request) error {
 	if receipt.Type == state.Receipt_UNDELIVERED && channel.IsGoneCode(code) {
 		receipt.Type = state.Receipt_GONE
 	}
+
 	_, err = shards.Do[state.Empty](r.Context(), s.node, machine.OpReceipt, receipt)
 	if kind := serve.KindOf(err); err != nil && kind != serve.NotFound && kind != serve.Conflict { // a repetition would not help those
 		return err
 	}
+
 	w.WriteHeader(http.StatusNoContent)
 	return nil
 }

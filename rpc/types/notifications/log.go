@@ -29,6 +29,7 @@ func showLog(log *state.Log) proto.Message {
 			JobId: hex.EncodeToString(machine.JobOf(n.Id)), TemplateId: n.Plan.Template, Variant: n.Variant.GetName(), Priority: n.Plan.Priority,
 			CreatedAt: timestamp(n.CreatedAt), Acknowledged: n.Acknowledged,
 		}
+
 		for _, d := range n.Deliveries {
 			shown.Deliveries = append(shown.Deliveries, showDelivery(d))
 		}
@@ -42,6 +43,7 @@ func showDelivery(d *state.Delivery) *pb.LoggedDelivery {
 		Channel: d.Channel, State: strings.ToLower(d.State.String()), Reason: d.Reason, Detail: d.Detail, Provider: d.Provider,
 		Attempts: d.Attempts, UpdatedAt: timestamp(d.UpdatedAt),
 	}
+
 	switch {
 	case d.State == state.State_STANDBY:
 		r.State = "pending"
@@ -51,5 +53,6 @@ func showDelivery(d *state.Delivery) *pb.LoggedDelivery {
 	case d.Engagement != state.Engagement_NONE:
 		r.State = strings.ToLower(d.Engagement.String())
 	}
+
 	return r
 }

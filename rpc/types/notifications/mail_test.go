@@ -36,10 +36,12 @@ func TestAMailWithoutAnAnswerIsRepeatedWithItsID(t *testing.T) {
 		relay.onData.add(net.Conn.Close)
 		n.send("mail", "ann", "x")
 		n.pass(time.Hour)
+
 		mails := append(relay.mails.all(), second.mails.all()...)
 		if len(mails) != 2 || mails[0].Header.Get("Message-Id") != mails[1].Header.Get("Message-Id") {
 			n.t.Fatalf("got %d mails, want two with the same Message-ID", len(mails))
 		}
+
 		n.wantStates("ann", "email sent")
 	})
 }
@@ -49,6 +51,7 @@ func TestAMailThatNeverGetsAnAnswerEndsAsUnknown(t *testing.T) {
 		for range 20 {
 			relay.onData.add(net.Conn.Close)
 		}
+
 		n.send("mail", "ann", "x")
 		n.pass(time.Hour)
 		n.want("mails", len(relay.mails.all()), 5)
@@ -75,18 +78,23 @@ func TestOnlyAPostUnsubscribes(t *testing.T) {
 		n.prefer("ann", `{"category": "offers", "channel": "email", "settings": {"frequency_cap": 9}}`)
 		n.send("mail", "ann", "1")
 		n.settle()
+
 		header := relay.mails.take().Header
 		link := strings.Trim(header.Get("List-Unsubscribe"), "<>")
 		n.want("List-Unsubscribe-Post", header.Get("List-Unsubscribe-Post"), "List-Unsubscribe=One-Click")
+
 		for range 100 {
 			n.want("the status of a GET", n.visit("GET", link, "").Code, 200)
 		}
+
 		n.want("a changed link", n.visit("POST", strings.Replace(link, "hft_", "hft_A", 1), "").Code, 403)
 		n.send("mail", "ann", "2")
 		n.settle()
+
 		for range 2 {
 			n.want("the status of a POST", n.visit("POST", link, "List-Unsubscribe=One-Click").Code, 200)
 		}
+
 		n.send("mail", "ann", "3")
 		n.send("reset", "ann", "4")
 		n.settle()
@@ -102,11 +110,13 @@ func TestVariablesAreEscapedOnlyInHTMLAndCannotAddHeaders(t *testing.T) {
 		n.send("mail", "ann", "C&A")
 		n.settle()
 		n.want("the mail", partsOf(relay.mails.take()), "[C&A C&A <p>C&amp;A</p>]")
+
 		for _, title := range []string{"=?UTF-8?B?eA==?=", strings.Repeat("x", 1000), strings.Repeat("ü€ ", 200) + "!"} {
 			n.send("mail", "ann", title)
 			n.settle()
 			n.want("the subject", partsOf(relay.mails.take())[0], title)
 		}
+
 		n.refuses(400, "line break", "POST", "/notifications/send", `{"template_id": "mail", "user_ids": ["ann"], "variables": {"text": "a\r\nBcc: x@y"}}`)
 	})
 }
@@ -151,6 +161,7 @@ func TestAHangingRelayHoldsUpOnlyTheMailsThatItHas(t *testing.T) {
 			})
 			n.send("mail", "ann", "x")
 		}
+
 		n.pass(10 * time.Second)
 		n.want("mails by each relay", []int{len(relay.mails.all()), len(second.mails.all())}, "[20 30]")
 		n.pass(9 * time.Minute)
@@ -182,6 +193,7 @@ func TestNotificationsWithinADigestBecomeOneMail(t *testing.T) {
 		const repeated = `{"template_id": "likes", "user_ids": ["ann"], "variables": {"text": "a"}}`
 		_, first := n.REST("POST", "/api/v1/notifications/send", repeated, "Idempotency-Key", "like-1")
 		n.send("likes", "ann", "b")
+
 		_, again := n.REST("POST", "/api/v1/notifications/send", repeated, "Idempotency-Key", "like-1")
 		n.want("the answer to a repetition", again, first)
 		n.pass(59 * time.Second)

@@ -69,11 +69,13 @@ func open(env serve.Env) (*serve.Service, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	providers, err := provider.Open(env)
 	if err != nil {
 		signer.Close()
 		return nil, err
 	}
+
 	s := &service{
 		node: env.Node, templates: shards.NewTemplates(env.Node), providers: providers, tickets: signer, zones: new(walltime.Zones), streams: newStreams(env),
 	}
@@ -95,6 +97,7 @@ func open(env serve.Env) (*serve.Service, error) {
 func (s *service) ops() []serve.Op {
 	const providerList = pb.Notifications_ListProviders_FullMethodName
 	user := (*pb.RecipientRequest).GetUserId
+
 	page := (*pb.RecipientPageRequest).GetUserId
 	template := (*pb.TemplateRequest).GetTemplateId
 	return []serve.Op{

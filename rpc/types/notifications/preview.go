@@ -25,6 +25,7 @@ func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest)
 	var c check.Fields
 	c.Add(checkName("template_id", q.TemplateId))
 	variables := encodeVariables(&c, q.Variables)
+
 	at := cmp.Or(c.Time("at", q.At), time.Now().UnixMilli())
 	if at > serve.LastMoment-machine.Retention {
 		c.Failf("at is too far in the future")
@@ -32,6 +33,7 @@ func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest)
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
 	template, err := s.templates.Current(ctx, q.TemplateId)
 	user := &state.User{}
 	if err == nil && q.UserId != "" {
@@ -40,6 +42,7 @@ func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest)
 	if err != nil {
 		return nil, err
 	}
+
 	plan := planOf(template.Source)
 	variant := machine.VariantOf(plan, q.UserId)
 	out, err := template.Render(ctx, render.Input{
@@ -49,6 +52,7 @@ func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest)
 	if err != nil {
 		return nil, shards.RenderError(ctx, err)
 	}
+
 	r := &pb.NotificationPreview{Variant: variant.GetName(), Language: out.Language}
 	due := at + variant.GetDelay() + plan.Digest
 	for _, name := range plan.Channels {
@@ -56,6 +60,7 @@ func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest)
 			Channel: name, Title: out.Title, Body: out.Body, DueAt: timestamp(s.sender.AfterQuiet(due, plan, user, name)),
 			Skipped: machine.Obstacle(user, plan, name),
 		}
+
 		if name == pb.Email {
 			d.Html = out.HTML
 		}
@@ -67,5 +72,6 @@ func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest)
 		}
 		r.Deliveries = append(r.Deliveries, d)
 	}
+
 	return r, nil
 }

@@ -77,16 +77,19 @@ func (n *node) serve(address string, inspect func(request)) *httpServer {
 		got := request{r, body, time.Now()}
 		inspect(got)
 		s.requests.add(got)
+
 		answer := cmp.Or(s.replies.take(), *cmp.Or(s.always.Load(), &reply{}))
 		if answer.hang {
 			<-r.Context().Done()
 			return
 		}
+
 		w.Header().Set("Content-Type", "application/json")
 		w.Header().Set("Retry-After", answer.retryAfter)
 		w.WriteHeader(cmp.Or(answer.status, http.StatusOK))
 		io.WriteString(w, answer.body)
 	})}
+
 	server.Protocols.SetHTTP1(true)
 	server.Protocols.SetUnencryptedHTTP2(true)
 	go server.Serve(n.listen(address))
@@ -115,6 +118,7 @@ func (n *node) webhook(name, ratePolicy string) *httpServer {
 	secret := n.provider(name, &pb.Provider{Kind: "webhook", Url: "http://" + name + "/hook", RatePolicy: ratePolicy})["secret"].(string)
 	key, err := webhook.ParseSecret(secret)
 	n.want("the error of the generated secret", err, nil)
+
 	return n.serve(name+":80", func(r request) {
 		mac := hmac.New(sha256.New, key)
 		fmt.Fprintf(mac, "%s.%s.%s", r.Header.Get("Webhook-Id"), r.Header.Get("Webhook-Timestamp"), r.body)
@@ -131,10 +135,12 @@ func (n *node) twilio() *httpServer {
 		user, password, _ := r.BasicAuth()
 		n.want("Twilio's credentials", user+":"+password, "AC1:"+twilioToken)
 		n.want("Content-Type", r.Header.Get("Content-Type"), "application/x-www-form-urlencoded")
+
 		fields := map[string]string{
 			"/2010-04-01/Accounts/AC1/Messages.json": "[Body From StatusCallback To ValidityPeriod]",
 			"/2010-04-01/Accounts/AC1/Calls.json":    "[From StatusCallback To Twiml]",
 		}
+
 		n.want("the fields for "+r.URL.Path, slices.Sorted(maps.Keys(r.form())), fields[r.URL.Path])
 		n.want("From", r.form().Get("From"), "+15005550006")
 		if twiML := r.form().Get("Twiml"); twiML != "" {
@@ -148,9 +154,11 @@ func (n *node) callback(r request, token string, form url.Values) int {
 	link := r.form().Get("StatusCallback")
 	mac := hmac.New(sha1.New, []byte(token))
 	io.WriteString(mac, link)
+
 	for _, name := range slices.Sorted(maps.Keys(form)) {
 		io.WriteString(mac, name+form.Get(name))
 	}
+
 	signature := base64.StdEncoding.EncodeToString(mac.Sum(nil))
 	return n.visit("POST", link, form.Encode(), "Content-Type", "application/x-www-form-urlencoded", "X-Twilio-Signature", signature).Code
 }
@@ -171,10 +179,12 @@ func (n *node) claims(token string, algorithm jose.SignatureAlgorithm, key any) 
 	if err == nil {
 		err = parsed.Claims(key, &claims)
 	}
+
 	if err != nil {
 		n.t.Errorf("the JWT %q: %v", token, err)
 		return nil
 	}
+
 	claims["kid"] = parsed.Headers[0].KeyID
 	return claims
 }
@@ -184,6 +194,7 @@ var uuid = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
 func (n *node) apns() *httpServer {
 	key, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	n.provider("apple", &pb.Provider{Kind: "apns", Url: "http://apple", From: "com.example.shop", Secret: jsonOf(object{"team_id": "TEAM", "key_id": "KEY", "private_key": pemOf(key)})})
+
 	return n.serve("apple:80", func(r request) {
 		claims := n.claims(strings.TrimPrefix(r.Header.Get("Authorization"), "bearer "), jose.ES256, &key.PublicKey)
 		issued, _ := claims["iat"].(float64)
@@ -206,11 +217,13 @@ var rsaKey = sync.OnceValue(func() *rsa.PrivateKey {
 func (n *node) fcm() *httpServer {
 	account := object{"project_id": "shop", "client_email": "sender@shop", "private_key": pemOf(rsaKey()), "token_uri": "http://oauth/token"}
 	n.provider("google", &pb.Provider{Kind: "fcm", Url: "http://google", Secret: jsonOf(account)})
+
 	oauth := n.serve("oauth:80", func(r request) {
 		claims := n.claims(r.form().Get("assertion"), jose.RS256, &rsaKey().PublicKey)
 		n.want("grant_type", r.form().Get("grant_type"), "urn:ietf:params:oauth:grant-type:jwt-bearer")
 		n.want("the assertion", []any{claims["iss"], claims["aud"], claims["scope"]}, "[sender@shop http://oauth/token https://www.googleapis.com/auth/firebase.messaging]")
 	})
+
 	oauth.always.Store(&reply{body: `{"access_token": "access", "token_type": "Bearer", "expires_in": 3600}`})
 	return n.serve("google:80", func(r request) {
 		var body struct {
@@ -225,10 +238,12 @@ func (n *node) fcm() *httpServer {
 				APNs struct{ Headers map[string]string }
 			}
 		}
+
 		d := json.NewDecoder(bytes.NewReader(r.body))
 		d.DisallowUnknownFields()
 		n.want("the error of the body", d.Decode(&body), nil)
 		n.want("path and token", r.URL.Path+" "+r.Header.Get("Authorization"), "/v1/projects/shop/messages:send Bearer access")
+
 		_, err := time.ParseDuration(body.Message.Android.TTL)
 		n.want("title, priority and the error of ttl", []any{body.Message.Notification.Title, body.Message.Android.Priority, err}, "[T NORMAL <nil>]")
 		n.want("it has a token and a job", body.Message.Token != "" && body.Message.Data["job_id"] != "", true)
@@ -262,6 +277,7 @@ func (n *node) smtp(name string) *mailServer {
 	server.AllowInsecureAuth, server.ErrorLog = true, log.New(io.Discard, "", 0)
 	go server.Serve(n.listen(name + ":25"))
 	synctest.Wait()
+
 	n.t.Cleanup(func() { server.Close() })
 	return s
 }
@@ -287,10 +303,12 @@ func (s *mailSession) Data(r io.Reader) error {
 	if err != nil {
 		return err
 	}
+
 	m, err := netmail.ReadMessage(bytes.NewReader(text))
 	if err != nil {
 		return err
 	}
+
 	s.mails.add(m)
 	s.delivered = true
 	if hook := s.onData.take(); hook != nil {
@@ -320,11 +338,13 @@ func partsOf(m *netmail.Message) []string {
 		text, _ := io.ReadAll(r)
 		texts = append(texts, strings.TrimSpace(string(text)))
 	}
+
 	_, parameters, _ := mime.ParseMediaType(m.Header.Get("Content-Type"))
 	if parameters["boundary"] == "" {
 		add(quotedprintable.NewReader(m.Body))
 		return texts
 	}
+
 	parts := multipart.NewReader(m.Body, parameters["boundary"])
 	for part, err := parts.NextPart(); err == nil; part, err = parts.NextPart() {
 		add(part)

@@ -49,6 +49,7 @@ func TestAPNsGetsTheSameIDAgainAndANewTokenEachHour(t *testing.T) {
 		n.pass(61 * time.Minute)
 		n.send("push", "ann", "y")
 		n.settle()
+
 		got := apple.requests.all()
 		n.wantStates("ann", "push sent", "push sent")
 		n.want("the id of the repetition", got[1].Header["Apns-Id"], got[0].Header["Apns-Id"])
@@ -60,6 +61,7 @@ func TestFCMRemovesATokenOnlyIfTheErrorIsAboutIt(t *testing.T) {
 	violation := func(field string) string {
 		return `{"error": {"details": [{"errorCode": "INVALID_ARGUMENT"}, {"fieldViolations": [{"field": "` + field + `"}]}]}}`
 	}
+
 	for _, c := range []struct {
 		reply
 		left int
@@ -75,6 +77,7 @@ func TestFCMRemovesATokenOnlyIfTheErrorIsAboutIt(t *testing.T) {
 			n.template("push", `"channels": ["push"]`)
 			n.device("ann", "phone", "android", "token")
 			google.replies.add(c.reply)
+
 			job := n.send("push", "ann", "x")
 			n.pass(time.Minute)
 			n.want(c.body, []any{n.devices("ann"), google.count(), at(n.status(job), "deliveries.0.failed")}, []int{c.left, 1, 1})
@@ -119,6 +122,7 @@ func TestEachDeviceGetsAMessageOnceWhileAnotherProviderIsDown(t *testing.T) {
 		n.want("requests to FCM at once", google.count(), 1)
 		n.pass(10 * time.Minute)
 		apple.always.Store(nil)
+
 		failed := apple.count()
 		n.pass(10 * time.Minute)
 		n.want("further requests to APNs, and all to FCM", []int{apple.count() - failed, google.count()}, "[1 1]")
@@ -130,6 +134,7 @@ func TestWebPushGoesOnlyToAllowedHostsAndOneEndpointPausesNoOther(t *testing.T) 
 	withNode(t, func(n *node) {
 		stored := n.provider("web", &pb.Provider{Kind: "webpush", From: "mailto:ops@example.com", Hosts: []string{"localhost"}})
 		point, _ := channel.DecodeKey(stored["public_key"].(string))
+
 		serverKey, _ := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), point)
 		service := n.serve("localhost:81", func(r request) {
 			token, key, _ := strings.Cut(strings.TrimPrefix(r.Header.Get("Authorization"), "vapid t="), ", k=")
@@ -137,18 +142,22 @@ func TestWebPushGoesOnlyToAllowedHostsAndOneEndpointPausesNoOther(t *testing.T) 
 			n.want("VAPID", []any{key, claims["aud"], claims["sub"]}, []any{stored["public_key"], "http://localhost:81", "mailto:ops@example.com"})
 			n.want("headers", []any{r.Header["Content-Encoding"], r.Header["Urgency"], len(r.Header.Get("Topic")), r.Header.Get("TTL") != ""}, "[[aes128gcm] [normal] 22 true]")
 		})
+
 		browser, _ := ecdh.P256().GenerateKey(rand.Reader)
 		subscription := func(endpoint string) string {
 			keys := object{"p256dh": base64.RawURLEncoding.EncodeToString(browser.PublicKey().Bytes()), "auth": "AAAAAAAAAAAAAAAAAAAAAA=="}
 			return jsonOf(object{"platform": "web", "subscription": object{"endpoint": endpoint, "expirationTime": nil, "keys": keys}})
 		}
+
 		for _, endpoint := range []string{"http://169.254.169.254/", "https://localhost.evil.example/", "https://localhost@evil.example/", "file:///etc/passwd"} {
 			n.refuses(400, "hosts", "PUT", "/users/ann/devices/d", subscription(endpoint))
 		}
+
 		n.template("push", `"channels": ["push"]`)
 		for _, user := range []string{"ann", "bob"} {
 			n.call("PUT", "/users/"+user+"/devices/d", "%s", subscription("http://localhost:81/"+user))
 		}
+
 		service.replies.add(reply{status: 429, retryAfter: "3600"})
 		n.send("push", "ann", "x")
 		n.settle()
@@ -177,11 +186,14 @@ func TestCallbacksCountOnceInAnyOrderAndNeedTheirSignature(t *testing.T) {
 		n.template("sms", `"channels": ["sms"]`)
 		job := n.send("sms", "ann", "x")
 		n.settle()
+
 		sms := twilio.requests.take()
 		n.want("a wrong signature", n.callback(sms, "guessed", url.Values{"MessageStatus": {"failed"}}), 403)
+
 		for _, status := range []string{"delivered", "sent", "delivered", "undelivered"} {
 			n.want(status, n.callback(sms, twilioToken, url.Values{"MessageStatus": {status}, "MessageSid": {"SM1"}}), 204)
 		}
+
 		n.wantStates("ann", "sms delivered")
 		n.want("sent and delivered", at(n.status(job), "deliveries.0.sent")+at(n.status(job), "deliveries.0.delivered"), "11")
 	})
@@ -208,6 +220,7 @@ func TestACriticalNotificationEscalatesUntilItIsAcknowledged(t *testing.T) {
 		n.device("ann", "phone", "ios", "ab12")
 		n.prefer("ann", `{"category": "*", "channel": "*", "settings": {"quiet_hours_start": "22:00", "quiet_hours_end": "07:00"}}`)
 		n.template("alarm", `"channels": ["push", "sms", "voice"], "priority": 5`)
+
 		job := n.send("alarm", "ann", "x")
 		n.pass(59 * time.Second)
 		n.wantStates("ann", "push sent", "sms pending escalation", "voice pending earlier_channel")

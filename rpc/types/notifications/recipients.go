@@ -37,25 +37,30 @@ func checkPhone(c *check.Fields, what, number string) {
 func (s *service) planPutProfile(q *pb.Recipient, _ serve.Who) (serve.Step, error) {
 	var c check.Fields
 	c.Add(checkName("user_id", q.UserId))
+
 	if c.Text("email", q.Email) != "" && c.Err == nil {
 		if _, err := channel.MailAddress(q.Email); err != nil {
 			c.Failf("email is not valid: %v", err)
 		}
 	}
+
 	checkPhone(&c, "phone", q.Phone)
 	checkPhone(&c, "voice_phone", q.VoicePhone)
 	c.Add(s.checkZone("timezone", q.Timezone))
 	if _, err := language.Parse(c.Text("language", q.Language)); err != nil && q.Language != "" {
 		c.Failf("language %.64q is not a language tag such as de or pt-BR", q.Language)
 	}
+
 	// Callers may send back the fields that the server sets. Anything else must not look as if it was stored.
 	checkChannels(&c, q.Suppressed)
 	c.AtMost("devices", len(q.Devices), machine.MaxDevices, "entries")
+
 	if slices.ContainsFunc(q.Devices, func(d *pb.PushDevice) bool {
 		return d.Token != "" || d.Subscription != nil || proto.Size(d) > 4*maxName
 	}) {
 		c.Failf("a profile cannot register devices: put each device by itself")
 	}
+
 	c.AtMost("attributes", len(q.Attributes), maxAttributes, "entries")
 	profile := &state.Contact{Email: q.Email, Phone: q.Phone, VoicePhone: q.VoicePhone, Timezone: q.Timezone, Language: q.Language}
 	for _, name := range slices.Sorted(maps.Keys(q.Attributes)) {
@@ -63,6 +68,7 @@ func (s *service) planPutProfile(q *pb.Recipient, _ serve.Who) (serve.Step, erro
 		c.Add(serve.CheckLongText("the value of an attribute", q.Attributes[name], maxAttributeValue))
 		profile.Attributes = append(profile.Attributes, &state.Attribute{Name: name, Value: q.Attributes[name]})
 	}
+
 	show := func(u *state.User) proto.Message { return showProfile(u) }
 	return shards.Step(machine.OpPutProfile, &state.PutProfile{User: q.UserId, Profile: profile}, show), c.Err
 }
@@ -83,9 +89,11 @@ func showProfile(u *state.User) *pb.Recipient {
 		UserId: u.Id, Email: p.GetEmail(), Phone: p.GetPhone(), VoicePhone: p.GetVoicePhone(), Timezone: p.GetTimezone(), Language: p.GetLanguage(),
 		Attributes: make(map[string]string), Suppressed: u.Suppressed,
 	}
+
 	for _, a := range p.GetAttributes() {
 		r.Attributes[a.Name] = a.Value
 	}
+
 	for _, d := range u.Devices {
 		if d.Active {
 			r.Devices = append(r.Devices, &pb.PushDevice{UserId: u.Id, DeviceId: d.Id, Platform: d.Platform, Provider: d.Provider})
@@ -116,10 +124,12 @@ func (s *service) erase(ctx context.Context, q *pb.RecipientRequest) (*pb.Accept
 	if err := checkName("user_id", q.UserId); err != nil {
 		return nil, err
 	}
+
 	request, err := shards.Begin(ctx, s.node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	ref := &state.UserRef{User: q.UserId}
 	erased, err := shards.Next[state.Dropped](ctx, request, machine.OpErase, ref)
 	for err == nil {
@@ -140,6 +150,7 @@ func planPutPreferences(q *pb.PutPreferencesRequest, _ serve.Who) (serve.Step, e
 	if len(q.Preferences) == 0 {
 		c.Failf("preferences is empty, which would change nothing: to remove a preference, send only its category and channel")
 	}
+
 	command := &state.PutPreferences{User: q.UserId}
 	for i := 0; i < len(q.Preferences) && c.Err == nil; i++ {
 		p := checkPreference(&c, fmt.Sprintf("preferences[%d]", i), q.Preferences[i])
@@ -159,6 +170,7 @@ func checkPreference(c *check.Fields, place string, given *pb.Preference) *pb.Pr
 	if given.Channel != pb.Any {
 		c.Add(checkChannel(place+".channel", given.Channel))
 	}
+
 	from := given.Settings.GetQuietHoursStart()
 	until := given.Settings.GetQuietHoursEnd()
 	if from != "" || until != "" {
@@ -168,6 +180,7 @@ func checkPreference(c *check.Fields, place string, given *pb.Preference) *pb.Pr
 			c.Failf(`%s needs quiet_hours_start and quiet_hours_end as times such as "22:00"`, place)
 		}
 	}
+
 	most := given.Settings.GetFrequencyCap()
 	c.Between(place+".settings.frequency_cap", float64(most), 0, maxCap)
 	p := &pb.Preference{Category: given.Category, Channel: given.Channel, Enabled: given.Enabled}
@@ -185,6 +198,7 @@ func showPreferences(u *state.User) proto.Message {
 	slices.SortFunc(u.Preferences, func(a, b *pb.Preference) int {
 		return cmp.Or(strings.Compare(a.Category, b.Category), strings.Compare(a.Channel, b.Channel))
 	})
+
 	r := &pb.Preferences{}
 	var group *pb.CategoryPreferences
 	for _, p := range u.Preferences {
@@ -196,5 +210,6 @@ func showPreferences(u *state.User) proto.Message {
 			Channel: p.Channel, Enabled: machine.Enabled(u, p.Category, p.Channel), Settings: cmp.Or(p.Settings, &pb.PreferenceSettings{}),
 		})
 	}
+
 	return r
 }

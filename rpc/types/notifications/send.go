@@ -75,6 +75,7 @@ func (s *service) send(ctx context.Context, q *pb.SendRequest) (*pb.SendResponse
 	if err != nil {
 		return nil, err
 	}
+
 	j, err := s.createJob(ctx, q, a)
 	if err != nil {
 		return nil, err
@@ -87,6 +88,7 @@ func (s *service) bulk(ctx context.Context, q *pb.BulkRequest) (*pb.BulkResponse
 	if err != nil {
 		return nil, err
 	}
+
 	j, err := s.createJob(ctx, q, a)
 	if err != nil {
 		return nil, err
@@ -100,10 +102,12 @@ func (s *service) createJob(ctx context.Context, q order, a *audience) (*state.J
 	if len(a.users) == 1 && j.Cron == "" {
 		j.User = a.users[0]
 	}
+
 	request, err := s.identify(ctx, q, j)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := s.planJob(ctx, q, j); err != nil {
 		return s.earlierJob(ctx, j, err)
 	}
@@ -113,6 +117,7 @@ func (s *service) createJob(ctx context.Context, q order, a *audience) (*state.J
 	if err := s.storeAudience(ctx, j, a); err != nil {
 		return nil, err
 	}
+
 	return shards.Next[state.Job](ctx, request, machine.OpCreateJob, &state.CreateJob{Job: j})
 }
 
@@ -126,9 +131,11 @@ func (s *service) identify(ctx context.Context, q order, j *state.Job) (request 
 	} else {
 		request, err = shards.Begin(ctx, s.node, q)
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	if key != "" || request.Caller.Named {
 		text, err := proto.MarshalOptions{Deterministic: true}.Marshal(q)
 		if err != nil {
@@ -136,9 +143,11 @@ func (s *service) identify(ctx context.Context, q order, j *state.Job) (request 
 		}
 		j.Fingerprint = xxh3.HashSeed(text, xxh3.HashString(string(proto.MessageName(q)))) | 1 // 0 means that it is never repeated
 	}
+
 	if key == "" { // no key has a NUL
 		key = fmt.Sprint("\x00", request.Caller.ID, "\x00", q.GetTemplateId(), "\x00", j.Fingerprint)
 	}
+
 	hash := sha256.Sum256([]byte(key))
 	j.Id = hash[:machine.JobIDSize]
 	if j.User != "" {
@@ -152,6 +161,7 @@ func (s *service) earlierJob(ctx context.Context, j *state.Job, refusal error) (
 	if kind := serve.KindOf(refusal); j.Fingerprint == 0 || (kind != serve.Invalid && kind != serve.NotFound) {
 		return nil, refusal
 	}
+
 	found, err := shards.Do[state.JobState](ctx, s.node, machine.OpJob, &state.JobRef{Job: j.Id})
 	if err != nil {
 		return nil, err
@@ -168,33 +178,40 @@ func (s *service) planJob(ctx context.Context, q order, j *state.Job) error {
 	c.Add(checkName("template_id", q.GetTemplateId()))
 	checkChannels(&c, q.GetChannels())
 	c.Between("priority", float64(q.GetPriority()), 0, pb.Critical)
+
 	lifetime := c.Millis("expires_in", q.GetExpiresIn(), 0, maxLifetime)
 	variables := encodeVariables(&c, q.GetVariables())
 	if c.Err != nil {
 		return c.Err
 	}
+
 	template, err := s.templates.Current(ctx, q.GetTemplateId())
 	if err != nil {
 		return err
 	}
+
 	plan := planOf(template.Source)
 	plan.Variables = variables
 	if len(q.GetChannels()) > 0 {
 		plan.Channels = q.GetChannels()
 	}
+
 	if plan.Priority = cmp.Or(q.GetPriority(), plan.Priority); plan.Priority == pb.Critical {
 		plan.Digest = 0
 	}
+
 	held := plan.Digest // how long a notification may be held back on purpose
 	for _, v := range plan.Variants {
 		held = max(held, plan.Digest+v.Delay)
 	}
+
 	if plan.Lifetime = cmp.Or(lifetime, held+machine.Day); plan.Lifetime <= held {
 		return serve.Invalidf("expires_in must be above %v seconds, for which the template's digest or variants hold a notification back", serve.Seconds(held))
 	}
 	if err := template.Check(ctx, variables, slices.Contains(plan.Channels, pb.Email)); err != nil {
 		return shards.RenderError(ctx, err)
 	}
+
 	j.Plan = plan
 	return s.planStart(ctx, q, j)
 }
@@ -205,6 +222,7 @@ func planOf(t *pb.Template) *state.Plan {
 		Template: t.TemplateId, Version: t.Version, Category: t.Category, Channels: t.Channels, Priority: t.Priority, Mandatory: t.Mandatory,
 		First: t.Route == routeFirst, Digest: millis(t.DigestSeconds), Escalate: millis(t.EscalateSeconds),
 	}
+
 	for _, v := range t.Variants {
 		plan.Variants = append(plan.Variants, &state.Variant{Name: v.Name, Weight: v.GetWeight(), Delay: millis(v.DelaySeconds)})
 	}
@@ -218,11 +236,13 @@ func encodeVariables(c *check.Fields, variables *structpb.Struct) []byte {
 	if c.AtMost("variables", proto.Size(variables), 4*maxVariables, "bytes"); c.Err != nil { // before it is encoded
 		return nil
 	}
+
 	text, err := protojson.Marshal(variables)
 	var compact bytes.Buffer
 	if err != nil || json.Compact(&compact, text) != nil {
 		c.Failf("variables has a value that JSON cannot express")
 	}
+
 	c.AtMost("variables", compact.Len(), maxVariables, "bytes")
 	return compact.Bytes()
 }
@@ -235,10 +255,12 @@ func (s *service) planStart(ctx context.Context, q order, j *state.Job) error {
 	if q.GetZone() != "" && q.GetLocalTime()+q.GetCron() == "" {
 		return serve.Invalidf("zone is only for cron and local_time")
 	}
+
 	var c check.Fields
 	c.Add(s.checkZone("zone", q.GetZone()))
 	plan, now := j.Plan, time.Now()
 	plan.Zone, plan.Start = q.GetZone(), c.TimeUp("scheduled_at", q.GetScheduledAt())
+
 	if c.Text("cron", q.GetCron()) != "" && c.Err == nil {
 		schedule, err := cron.Parse(q.GetCron(), q.GetZone())
 		if err != nil {
@@ -246,6 +268,7 @@ func (s *service) planStart(ctx context.Context, q order, j *state.Job) error {
 		}
 		plan.Start = schedule.Next(now).UnixMilli()
 	}
+
 	j.EstimatedStart = plan.Start
 	if q.GetLocalTime() != "" {
 		reading, err := time.Parse("2006-01-02T15:04", q.GetLocalTime())
@@ -255,9 +278,11 @@ func (s *service) planStart(ctx context.Context, q order, j *state.Job) error {
 		if err != nil || reading.Add(latestZone).Before(now) {
 			c.Failf("local_time %.64q must be a time without a zone that is still ahead somewhere, such as %s", q.GetLocalTime(), now.AddDate(0, 0, 1).Format("2006-01-02T09:00"))
 		}
+
 		first, _ := walltime.Moments(reading, s.zones.Of(plan.Zone))
 		plan.Local, plan.Start, j.EstimatedStart = true, reading.UnixMilli(), first.UnixMilli()
 	}
+
 	switch start := time.UnixMilli(plan.Start); {
 	case q.GetCron() == "" && start.After(now.Add(maxAhead)):
 		c.Failf("the job would begin in more than five years: check scheduled_at or local_time")
@@ -269,5 +294,6 @@ func (s *service) planStart(ctx context.Context, q order, j *state.Job) error {
 	case q.GetScheduledAt() != nil && start.Before(now.Add(-time.Minute)):
 		serve.Warnf(ctx, "scheduled_at is in the past, so the job begins now")
 	}
+
 	return c.Err
 }

@@ -30,9 +30,11 @@ func TestBadInputIsRefusedWithItsPlace(t *testing.T) {
 		} {
 			n.refuses(400, text, "POST", "/notifications/send", body)
 		}
+
 		for _, segment := range []string{`{}`, `{"filter_type": "user_list"}`, `{"filter_type": "all_users", "user_list": ["ann"]}`, `{"filter_type": "criteria", "criteria": {"plan": []}}`} {
 			n.refuses(400, "", "POST", "/notifications/bulk", `{"template_id": "note", "variables": {"text": "x"}, "user_segment": `+segment+`}`)
 		}
+
 		n.refuses(400, "content[0].body:2", "PUT", "/templates/t", `{"channels": ["in_app"], "content": [{"body": "Hello\n{{nope .x}}"}]}`)
 		n.refuses(400, "must not contain *", "POST", "/users/a*/inbox/ticket", "{}")
 	})
@@ -54,11 +56,13 @@ func TestAKeyFindsItsJobAfterTheTemplateHasChanged(t *testing.T) {
 		send := func(text string) (int, object) {
 			return n.REST("POST", "/api/v1/notifications/send", `{"template_id": "note", "user_ids": ["ann"], "variables": {"text": "`+text+`"}}`, "Idempotency-Key", "k")
 		}
+
 		_, first := send("x")
 		status, _ := send("y")
 		n.want("the status of another request with the key", status, 409)
 		n.call("DELETE", "/templates/note", "")
 		n.pass(48 * time.Hour)
+
 		_, again := send("x")
 		n.want("the answer two days later", again, first)
 		n.want("the inbox", n.inbox("ann"), "[x]")
@@ -83,6 +87,7 @@ func TestASegmentHasOnlyMatchingUsersOfTheCallerAlsoIfShardsSplit(t *testing.T) 
 		for i := range 1500 {
 			n.profile(fmt.Sprint([]string{"shop", "bank"}[i%2], "%2F", i), fmt.Sprintf(`"attributes": {"plan": "%d"}`, i%3))
 		}
+
 		shop := n.As(servetest.Principal(n.t, "shop", "write:notifications:shop/*"))
 		const bulk = `{"template_id": "shop/note", "variables": {"text": "x"}, "user_segment": {"filter_type": "criteria", "criteria": {"plan": ["0", "1"]}}}`
 		_, answer := shop.REST("POST", "/api/v1/notifications/bulk", bulk)
@@ -90,6 +95,7 @@ func TestASegmentHasOnlyMatchingUsersOfTheCallerAlsoIfShardsSplit(t *testing.T) 
 		n.pass(time.Second)
 		n.Publish() // the job itself may have moved to the new shard
 		n.pass(5 * time.Second)
+
 		status := n.status(answer["job_id"].(string))
 		n.want("estimate, recipients, sent and status", []any{answer["estimated_users"], status["total_recipients"], at(status, "deliveries.0.sent"), status["status"]}, "[500 500 500 completed]")
 		n.want("the inboxes", [][]string{n.inbox("shop%2F0"), n.inbox("shop%2F2"), n.inbox("bank%2F1")}, "[[x] [] []]")
@@ -103,6 +109,7 @@ func TestClicksAreCountedAndVariantsAreCompared(t *testing.T) {
 			{"name": "now"}, {"name": "later", "delay_seconds": 60, "content": [{"title": "b", "body": "no link"}]}]}`)
 		n.sendMany("offer", 200, "")
 		n.pass(59 * time.Second)
+
 		early := hook.requests.all()
 		for _, r := range early {
 			for range 2 {
@@ -110,9 +117,11 @@ func TestClicksAreCountedAndVariantsAreCompared(t *testing.T) {
 				n.want("the redirect", fmt.Sprint(w.Code, " ", w.Header().Get("Location")), "302 https://shop.example/?x=1")
 			}
 		}
+
 		n.pass(2 * time.Second)
 		stats := n.call("GET", "/templates/offer/stats", "")
 		n.want("the first variant", []string{at(stats, "variants.0.sent"), at(stats, "variants.0.read"), at(stats, "variants.0.clicked")}, slices.Repeat([]int{len(early)}, 3))
+
 		n.want("the day", at(stats, "days.0.date")+" "+at(stats, "days.0.deliveries.0.sent"), "2000-01-01 200")
 		if p, err := strconv.ParseFloat(at(stats, "variants.1.p_value"), 64); err != nil || p > 0.001 || len(early) < 80 || len(early) > 120 {
 			n.t.Errorf("got %d users in the first variant and the p-value %v (%v), want about 100 and nearly 0", len(early), p, err)
@@ -126,12 +135,15 @@ func TestErasingAUserLeavesNoRowWithTheirData(t *testing.T) {
 		n.call("PUT", "/templates/likes", `{"channels": ["in_app"], "digest_seconds": 60, "content": [{"body": "{{len .items}}"}]}`)
 		n.profile(user, `"email": "canary@example.com"`)
 		n.device(user, "phone", "ios", "canary-token")
+
 		for range 1100 {
 			n.send("note", user, "canary")
 		}
+
 		n.send("likes", user, "canary")
 		n.settle()
 		n.call("DELETE", "/users/"+user+"/notifications", "")
+
 		for _, shard := range n.Shards {
 			view, _ := shard.View()
 			fsm.ScanBackup(view, nil, func(key, value []byte) bool {
@@ -153,6 +165,7 @@ func TestATenantCannotCancelTheJobsOfOthersWithASharedTemplate(t *testing.T) {
 			}
 			return n.As(&access.Principal{Name: "key:" + name, Grants: []access.Grant{grant("note"), grant(name + "/*")}})
 		}
+
 		for _, users := range []string{`["a/ann"]`, `["a/ann", "a/bob"]`} {
 			_, job := tenant("a").REST("POST", "/api/v1/notifications/send",
 				`{"template_id": "note", "variables": {"text": "x"}, "scheduled_at": "2000-01-02T00:00:00Z", "user_ids": `+users+`}`)
@@ -170,6 +183,7 @@ func TestAnErasedUserDoesNotComeBack(t *testing.T) {
 			n.REST("POST", "/api/v1/notifications/send", `{"template_id": "note", "user_ids": ["ann"], "variables": {"text": "x"}}`, "Idempotency-Key", "k")
 			n.settle()
 		}
+
 		send()
 		n.wantStates("ann", "in_app delivered")
 		n.call("DELETE", "/users/ann/notifications", "")

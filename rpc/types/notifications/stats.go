@@ -25,15 +25,18 @@ func (s *service) stats(ctx context.Context, q *pb.TemplateStatsRequest) (*pb.Te
 	if c.Between("days", float64(q.Days), 0, maxDays); c.Err != nil {
 		return nil, c.Err
 	}
+
 	template, err := s.templates.Current(ctx, q.TemplateId)
 	if err != nil {
 		return nil, err
 	}
+
 	today := uint32(time.Now().UnixMilli() / machine.Day)
 	days, err := s.readDays(ctx, q.TemplateId, today+1-cmp.Or(q.Days, usualDays))
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.TemplateStats{}
 	all := &state.Totals{}
 	for _, day := range slices.Sorted(maps.Keys(days)) {
@@ -43,9 +46,11 @@ func (s *service) stats(ctx context.Context, q *pb.TemplateStatsRequest) (*pb.Te
 				shown.Deliveries = append(shown.Deliveries, showCounts(days[day].Counts, name))
 			}
 		}
+
 		r.Days = append(r.Days, shown)
 		machine.Merge(all, days[day])
 	}
+
 	r.Variants, r.Compared = compareVariants(template.Source.Variants, all)
 	return r, nil
 }
@@ -56,9 +61,11 @@ func (s *service) readDays(ctx context.Context, template string, first uint32) (
 	query := func(day uint32) fsm.Call {
 		return shards.Call(machine.OpDays, &state.ReadDays{Template: template, FirstDay: day})
 	}
+
 	return days, serve.EachPage(ctx, s.node, first, query, func(_ uint32, answer []byte) (uint32, bool, error) {
 		var page state.Days
 		err := page.UnmarshalVT(answer)
+
 		for _, part := range page.Days {
 			if days[part.Day] == nil {
 				days[part.Day] = &state.Totals{}
@@ -82,15 +89,18 @@ func compareVariants(variants []*pb.TemplateVariant, all *state.Totals) (list []
 		}
 		list = append(list, sum)
 	}
+
 	compared = "read"
 	converted := (*pb.VariantCounts).GetRead
 	if slices.ContainsFunc(list, func(v *pb.VariantCounts) bool { return v.Clicked > 0 }) {
 		compared = "clicked"
 		converted = (*pb.VariantCounts).GetClicked
 	}
+
 	sample := func(v *pb.VariantCounts) abtest.Sample {
 		return abtest.Sample{Units: float64(v.Sent), Converted: float64(converted(v))}
 	}
+
 	for i, v := range list {
 		if i == 0 || v.Sent == 0 || list[0].Sent == 0 {
 			continue

@@ -55,6 +55,7 @@ func (s *streams) cap() serve.Cap {
 func (s *streams) changed(user string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	wake := func(waiters map[chan struct{}]bool) {
 		for woken := range waiters {
 			select {
@@ -63,6 +64,7 @@ func (s *streams) changed(user string) {
 			}
 		}
 	}
+
 	wake(s.waiters[user])
 	if user == "" {
 		for _, waiters := range s.waiters {
@@ -76,9 +78,11 @@ func (s *streams) watch(user string) (woken chan struct{}, stop func()) {
 	woken = make(chan struct{}, 1)
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.waiters[user] == nil {
 		s.waiters[user] = make(map[chan struct{}]bool)
 	}
+
 	s.waiters[user][woken] = true
 	return woken, func() {
 		s.mu.Lock()
@@ -96,8 +100,10 @@ func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([
 	if err := q.UnmarshalVT(request); err != nil {
 		return nil, err
 	}
+
 	woken, stop := s.watch(q.User)
 	defer stop()
+
 	page, err := shards.Do[state.InboxPage](ctx, s.node, machine.OpInbox, &q)
 	if err != nil {
 		return nil, err
@@ -105,6 +111,7 @@ func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([
 	if len(page.Items) > 0 {
 		return page.MarshalVT()
 	}
+
 	select {
 	case <-woken:
 	case <-time.After(sse.Heartbeat):
@@ -129,17 +136,21 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	release, ok := s.places.Take(access.From(r.Context()))
 	if !ok {
 		w.Header().Set("Connection", "close") // or the rejected connection would keep its place
 		return serve.Errorf(serve.Overloaded, "this node or this user has too many streams of inboxes: close some, or connect to another node")
 	}
 	defer release()
+
 	ctx, cancel := serve.LongPoll(r.Context(), streamTime)
 	defer cancel()
+
 	var watching sync.WaitGroup
 	defer watching.Wait()
 	defer cancel()
+
 	watching.Go(func() {
 		select {
 		case <-s.draining:
@@ -147,8 +158,10 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 		case <-ctx.Done():
 		}
 	})
+
 	events := sse.Start(w)
 	events.Position(q.Id)
+
 	for r.Method != http.MethodHead && events.Flush() == nil {
 		items, err := s.next(ctx, q)
 		if err != nil {
@@ -157,12 +170,14 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 		if len(items) == 0 {
 			events.Beat()
 		}
+
 		for _, item := range items {
 			data, _ := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(showItem(item)) // its texts are UTF-8
 			events.Send(item.Id, string(data))
 			q.Id = item.Id
 		}
 	}
+
 	return nil
 }
 
@@ -175,10 +190,12 @@ func (s *streams) startOf(r *http.Request) (*state.ReadInbox, error) {
 	if r.URL.RawQuery != "" {
 		return nil, serve.Invalidf("the stream takes no parameter but ticket: resume it with the header Last-Event-ID")
 	}
+
 	newest, err := shards.Do[state.InboxPage](r.Context(), s.node, machine.OpInbox, &state.ReadInbox{User: q.User})
 	if err != nil {
 		return nil, err
 	}
+
 	q.Id = newest.Head.GetLast()
 	if text := r.Header.Get("Last-Event-ID"); text != "" {
 		seen, err := parseItemID(text)
@@ -196,12 +213,15 @@ func (s *streams) next(ctx context.Context, q *state.ReadInbox) ([]*state.InboxE
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, sse.Heartbeat+serve.RequestTimeout)
 	defer cancel()
+
 	answer, err := s.node.AskLeader(ctx, shard, waitTopic, shards.Call(machine.OpInbox, q).Body, true)
 	if err := cmp.Or(err, ctx.Err()); err != nil {
 		return nil, err
 	}
+
 	var page state.InboxPage
 	err = page.UnmarshalVT(answer)
 	return page.Items, err

@@ -44,15 +44,18 @@ func (s *service) putTemplate(ctx context.Context, t *pb.Template) (*pb.Template
 	if err := s.templates.Check(ctx, t); err != nil {
 		return nil, err
 	}
+
 	request, err := shards.Begin(ctx, s.node, t)
 	if err != nil {
 		return nil, err
 	}
+
 	t = withDefaults(t)
 	stored, err := shards.Next[pb.Template](ctx, request, machine.OpPutTemplate, &state.PutTemplate{Template: t})
 	if err != nil {
 		return nil, err
 	}
+
 	s.warnOfTemplate(ctx, t)
 	return stored, s.tickets.EnsureKey(ctx)
 }
@@ -67,16 +70,19 @@ func checkTemplate(t *pb.Template) error {
 	if len(t.Channels) == 0 {
 		c.Failf("channels is required: use some of %s", serve.Enumerate(pb.Channels(), "and"))
 	}
+
 	checkChannels(&c, t.Channels)
 	c.Between("priority", float64(t.Priority), 0, pb.Critical)
 	c.Between("digest_seconds", t.DigestSeconds, 0, maxDelay)
 	c.Between("escalate_seconds", t.EscalateSeconds, 0, maxDelay)
+
 	if t.Route != "" && t.Route != routeAll && t.Route != routeFirst {
 		c.Failf("route %.64q: use all or first", t.Route)
 	}
 	if t.Priority == pb.Critical && t.DigestSeconds != 0 {
 		c.Failf("priority 5 is sent at once, so it cannot have digest_seconds")
 	}
+
 	checkContent(&c, "content", t.Content)
 	c.AtMost("variants", len(t.Variants), maxVariants, "entries")
 	if c.Err == nil {
@@ -100,6 +106,7 @@ func checkContent(c *check.Fields, field string, all []*pb.Content) {
 		c.Add(serve.CheckLongText(place+".title", content.Title, maxTemplate))
 		c.Add(serve.CheckLongText(place+".body", content.Body, maxTemplate))
 		c.Add(serve.CheckLongText(place+".html", content.Html, maxTemplate))
+
 		if content.Title == "" && content.Body == "" && content.Html == "" {
 			c.Failf("%s needs a title, a body or html", place)
 		}
@@ -115,11 +122,13 @@ func checkVariants(c *check.Fields, variants []*pb.TemplateVariant) {
 		if slices.ContainsFunc(variants[:i], func(other *pb.TemplateVariant) bool { return other.Name == v.Name }) {
 			c.Failf("%s has the name of an earlier variant", place)
 		}
+
 		c.Between(place+".weight", float64(v.GetWeight()), 0, maxWeight)
 		c.Between(place+".delay_seconds", v.DelaySeconds, 0, maxDelay)
 		checkContent(c, place+".content", v.Content)
 		hasUsers = hasUsers || v.Weight == nil || *v.Weight > 0
 	}
+
 	if !hasUsers {
 		c.Failf("all variants have the weight 0: give one a weight")
 	}
@@ -130,9 +139,11 @@ func withDefaults(given *pb.Template) *pb.Template {
 	t := proto.CloneOf(given)
 	t.Category, t.Route = cmp.Or(t.Category, defaultCategory), cmp.Or(t.Route, routeAll)
 	t.Priority, t.EscalateSeconds = cmp.Or(t.Priority, defaultPriority), cmp.Or(t.EscalateSeconds, defaultEscalation)
+
 	for _, v := range t.Variants {
 		v.Weight = cmp.Or(v.Weight, new(uint32(1)))
 	}
+
 	t.Version = ""
 	hash := sha256.Sum256(shards.Call(machine.OpPutTemplate, t).Body)
 	t.Version = hex.EncodeToString(hash[:12])
@@ -144,6 +155,7 @@ func (s *service) warnOfTemplate(ctx context.Context, t *pb.Template) {
 	for _, v := range t.Variants {
 		contents = append(contents, v.Content...)
 	}
+
 	for _, name := range t.Channels {
 		kinds := []string{channel.KindFor(name)}
 		if name == pb.Push {
@@ -156,6 +168,7 @@ func (s *service) warnOfTemplate(ctx context.Context, t *pb.Template) {
 			serve.Warnf(ctx, "only mail uses html, so messages on the channel %s would be empty: add a body", name)
 		}
 	}
+
 	if t.DigestSeconds != 0 && slices.ContainsFunc(contents, func(c *pb.Content) bool { return !strings.Contains(c.Title+c.Body+c.Html, "items") }) {
 		serve.Warnf(ctx, "a digest shows only its last notification unless its text uses .items, as in {{range .items}}")
 	}
@@ -174,6 +187,7 @@ func (s *service) listTemplates(ctx context.Context, q *pb.ListTemplatesRequest)
 	if err := serve.CheckText("category", q.Category); err != nil {
 		return nil, err
 	}
+
 	r := &pb.ListTemplatesResponse{}
 	query := fsm.Call{Type: pb.TypeID, Op: machine.OpTemplates}
 	own := tenant.From(ctx, serve.Read, Area)

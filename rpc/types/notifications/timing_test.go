@@ -54,9 +54,11 @@ func TestADailyJobRunsOnceInARepeatedHour(t *testing.T) {
 		time.Sleep(time.Until(time.Date(2027, 11, 7, 4, 0, 0, 0, time.UTC)))
 		n := startNode(t)
 		defer n.Close()
+
 		n.template("note", `"channels": ["in_app"]`)
 		job := n.send("note", "ann", "x", `"cron": "30 1 * * *", "zone": "America/New_York"`)
 		n.until("2027-11-07T08:00:00Z")
+
 		inbox := n.call("GET", "/users/ann/inbox", "")
 		n.want("the items", at(inbox, "items.count")+" "+at(inbox, "items.0.created_at"), "1 2027-11-07T05:30:00Z")
 		n.want("the next run", n.status(job)["next_run_at"], "2027-11-08T06:30:00Z")
@@ -81,6 +83,7 @@ func TestALocalTimeIsInTheZoneOfEachRecipient(t *testing.T) {
 		n.profile("bob", `"timezone": "Europe/Berlin"`)
 		n.call("POST", "/notifications/send", `{"template_id": "note", "user_ids": ["ann", "bob", "cid"], "variables": {"text": "x"}, "local_time": "2000-01-01T12:00", "expires_in": 60}`)
 		n.until("2000-01-01T13:00:00Z")
+
 		for user, want := range map[string]string{"ann": "03", "bob": "11", "cid": "12"} {
 			n.want(user, at(n.call("GET", "/users/"+user+"/inbox", ""), "items.0.created_at")[:19], "2000-01-01T"+want+":00:00")
 		}
@@ -91,10 +94,12 @@ func TestACapCountsTheLast24Hours(t *testing.T) {
 	withInbox(t, func(n *node) {
 		n.template("other", `"category": "other", "channels": ["in_app"]`)
 		n.template("reset", `"channels": ["in_app"], "mandatory": true`)
+
 		send := func(template string) {
 			n.send(template, "ann", template)
 			n.pass(time.Hour)
 		}
+
 		send("note")
 		n.prefer("ann", `{"category": "*", "channel": "in_app", "settings": {"frequency_cap": 2}}`)
 		send("reset")
@@ -131,6 +136,7 @@ func TestALargeDigestLosesNoItem(t *testing.T) {
 			for range 150 {
 				n.send("likes", "ann", strings.Repeat("x", size))
 			}
+
 			n.pass(61 * time.Second)
 			inbox := n.inbox("ann")
 			n.want("messages and their size", []int{len(inbox), len(strings.Join(inbox, ""))}, []int{messages, 150 * size})

@@ -113,6 +113,7 @@ func (s *service) findWaitingJobs(ctx context.Context, found jobSet) error {
 		if err := page.UnmarshalVT(body); err != nil {
 			return nil, false, err
 		}
+
 		for _, part := range page.Jobs {
 			found.add(part)
 		}
@@ -127,6 +128,7 @@ func (s *service) findWaitingJobs(ctx context.Context, found jobSet) error {
 		if waiting.Job != nil {
 			continue
 		}
+
 		row, err := shards.Do[state.JobState](ctx, s.node, machine.OpJob, &state.JobRef{Job: waiting.Id})
 		if err != nil {
 			return err

@@ -33,11 +33,13 @@ func (c *checker) attributes(given map[string]*pb.Attribute) (list []*state.Attr
 	if c.AtMost("attributes", len(given), maxAttributes, "entries"); c.Err != nil {
 		return nil
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(given)) {
 		a := &state.Attribute{Name: name, Type: cmp.Or(given[name].GetType(), "String"), Value: given[name].GetValue()}
 		c.Add(serve.CheckLongText("the name of an attribute", name, maxAttributeName))
 		c.Add(serve.CheckLongText("the type of an attribute", a.Type, maxAttributeName))
 		c.Add(serve.CheckLongText("the value of an attribute", a.Value, maxPayload))
+
 		switch {
 		case !attributeName.MatchString(name):
 			c.Failf("%.300q cannot name an attribute: use letters, digits, _, - and single dots", name)
@@ -54,6 +56,7 @@ func (c *checker) attributes(given map[string]*pb.Attribute) (list []*state.Attr
 		}
 		list = append(list, a)
 	}
+
 	return list
 }
 
@@ -73,6 +76,7 @@ func attributesOf(list []*state.Attribute) map[string]*pb.Attribute {
 	if len(list) == 0 {
 		return nil
 	}
+
 	m := make(map[string]*pb.Attribute, len(list))
 	for _, a := range list {
 		m[a.Name] = &pb.Attribute{Type: a.Type, Value: a.Value}

@@ -29,20 +29,25 @@ func (e *Engine) awaitTask(ctx context.Context, q *pb.AwaitTaskRequest) (*pb.Tas
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
 	ctx, done, err := e.beginPoll(ctx, wait)
 	if err != nil {
 		return nil, err
 	}
 	defer done()
+
 	waiting, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
+
 	waiting, stop := serve.UntilClosed(waiting, e.draining)
 	defer stop()
+
 	for {
 		t, err := e.getTask(ctx, &pb.TaskRequest{TaskId: q.TaskId, Queue: q.Queue})
 		if err != nil || t.FinishedAt != nil || waiting.Err() != nil {
 			return t, err
 		}
+
 		id, _ := pb.ParseID(t.TaskId)
 		if err := e.askUntilFinished(waiting, id); err != nil { // the next read finds out whether that matters
 			_ = sleep.For(waiting, shortPatience)
@@ -55,6 +60,7 @@ func (e *Engine) getTask(ctx context.Context, q *pb.TaskRequest) (*pb.Task, erro
 	if err != nil {
 		return nil, err
 	}
+
 	answer, err := serve.Run(ctx, e.node, q, s, queues.TypeID)
 	t, _ := answer.(*pb.Task)
 	return t, err
@@ -65,10 +71,12 @@ func (e *Engine) askUntilFinished(ctx context.Context, id pb.ID) error {
 	if err != nil {
 		return err
 	}
+
 	request, err := (&state.TaskIDs{Ids: []uint64{uint64(id)}}).MarshalVT()
 	if err != nil {
 		return err
 	}
+
 	_, err = e.node.AskLeader(ctx, shard, topicFinished, request, true)
 	return err
 }
@@ -79,15 +87,18 @@ func (e *Engine) serveFinished(ctx context.Context, shard uint32, request []byte
 	if err := ids.UnmarshalVT(request); err != nil {
 		return nil, err
 	}
+
 	for began := time.Now(); ; {
 		r, here := e.node.Replica(shard)
 		if _, leads := e.rooms.Load(shard); !leads || !here {
 			return nil, fsm.ErrNotLeader
 		}
+
 		var found state.TaskStates
 		if err := readLocal(r, queues.OpGetStates, ids, &found); err != nil || len(found.Entries) != 1 {
 			return nil, err
 		}
+
 		if s := found.Entries[0].State; s == state.State_NONE || s >= state.State_COMPLETED {
 			return nil, nil
 		}

@@ -87,6 +87,7 @@ func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, s
 	if err != nil {
 		return out, err
 	}
+
 	shard, err := serve.ShardAt(e.node, slot)
 	switch {
 	case err != nil:
@@ -95,13 +96,16 @@ func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, s
 	default:
 		out, err = c.Propose(ctx, shard, id, s.Call)
 	}
+
 	if err != nil {
 		return out, err
 	}
+
 	body, err := serve.Only(out)
 	if err != nil {
 		return out, classify(err)
 	}
+
 	proto.Reset(r)
 	return out, codec.Unmarshal(body, r)
 }
@@ -112,6 +116,7 @@ func readLocal(replica serve.Replica, op uint8, q, r proto.Message) error {
 	if err != nil {
 		return err
 	}
+
 	results, _, err := replica.ReadLocal([]fsm.Call{s.Call})
 	if err != nil {
 		return err
@@ -126,11 +131,13 @@ func EachPage[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint
 	if err != nil {
 		return err
 	}
+
 	return serve.EachPage(ctx, n, first, func(s serve.Step) fsm.Call { return s.Call }, func(_ uint32, answer []byte) (next serve.Step, more bool, err error) {
 		page := P(new(R))
 		if err := page.UnmarshalVT(answer); err != nil {
 			return next, false, err
 		}
+
 		after := add(page)
 		next, err = step(0, op, request(after))
 		return next, len(after) > 0, err

@@ -40,18 +40,22 @@ type census struct {
 func (e *Engine) admitSchedule(ctx context.Context, name string) error {
 	e.renewCensus(ctx)
 	c := &e.census
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if !c.names[name] && len(c.names) >= maxSchedules/2 { // up to here, all callers leave enough free
 		caller := tenant.From(ctx, access.Write, access.Queues)
 		use := tenant.Use{More: 1}
 		for other := range c.names {
 			use.Add(1, caller.Owns(other))
 		}
+
 		if err := (tenant.Cap{Max: maxSchedules, Unit: "schedules", Advice: "delete some"}).Check(caller, use); err != nil {
 			return err
 		}
 	}
+
 	c.names[name] = true
 	return nil
 }
@@ -59,22 +63,28 @@ func (e *Engine) admitSchedule(ctx context.Context, name string) error {
 func (e *Engine) renewCensus(ctx context.Context) {
 	c := &e.census
 	c.mu.Lock()
+
 	due := time.Since(c.taken) >= censusAge
 	if due {
 		c.taken = time.Now()
 	}
 	c.mu.Unlock()
+
 	if !due {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, censusWait)
 	defer cancel()
+
 	names, err := e.scheduleNames(ctx, "", "")
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if err == nil {
 		clear(c.names)
 	}
+
 	for _, name := range names {
 		c.names[name] = true
 	}
@@ -94,6 +104,7 @@ func (e *Engine) ledSchedules() int64 {
 	for shard, r := range leaderjob.LedShards(e.node) {
 		own, _ := serve.SlotsOf(e.node, shard)
 		slots += int64(own.Last-own.First) + 1
+
 		for after, more := []byte(nil), true; more; more = len(after) > 0 {
 			var page state.KeyPage
 			if readLocal(r, schedules.OpKeys, &state.KeyPage{After: after}, &page) != nil {
@@ -103,6 +114,7 @@ func (e *Engine) ledSchedules() int64 {
 			after = page.After
 		}
 	}
+
 	return found * (math.MaxUint16 + 1) / max(slots, 1)
 }
 
@@ -126,6 +138,7 @@ func (e *Engine) effects(ctx context.Context, by func(string) bool) ([]serve.Eff
 	found := make([]serve.Effect, len(names))
 	var reads errgroup.Group
 	reads.SetLimit(16)
+
 	for i, name := range names {
 		reads.Go(func() error {
 			s := &state.Schedule{}
@@ -133,6 +146,7 @@ func (e *Engine) effects(ctx context.Context, by func(string) bool) ([]serve.Eff
 			if serve.CodeOf(err) == fsm.NotFound { // deleted meanwhile
 				return nil
 			}
+
 			if err == nil && by(s.Author) {
 				found[i] = serve.Effect{
 					Area: access.Queues, Scope: name, Kind: "schedule", Name: name, By: s.Author, Paused: s.Paused && !s.Restored,
@@ -144,6 +158,7 @@ func (e *Engine) effects(ctx context.Context, by func(string) bool) ([]serve.Eff
 			return err
 		})
 	}
+
 	err := cmp.Or(reads.Wait(), listErr)
 	return slices.DeleteFunc(found, func(f serve.Effect) bool { return f.Name == "" }), err
 }

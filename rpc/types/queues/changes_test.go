@@ -24,6 +24,7 @@ func TestACustomersOnlyTaskIsAmongTheFirstTwoBehindAHundredThousand(t *testing.T
 			r, err := n.EnqueueBatch(t.Context(), batch)
 			same(t, "enqueued", fmt.Sprint(r.GetEnqueued(), err), "10000 <nil>")
 		}
+
 		id := n.put("q", `{"fairness_key": "small"}`)
 		same(t, "the second task", n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(2))})[1].TaskId, id)
 	})
@@ -54,9 +55,11 @@ func TestRequestsThatCannotHaveTheirEffectAreRefused(t *testing.T) {
 		n.send(400, "POST queues/q/tasks", `{"replace": true}`)
 		n.send(409, "POST queues/q/tasks", `{"replace": true, "unique_key": "k", "type": "other"}`)
 		n.send(400, "POST queues/q/tasks", `{"attributes": {"n": {"type": "Number", "value": "x"}}}`)
+
 		for _, name := range []string{"AWS.SenderId", "amazon.x", "holdfast.type", "a b"} {
 			n.send(400, "POST queues/q/tasks", fmt.Sprintf(`{"attributes": {%q: {"value": "x"}}}`, name))
 		}
+
 		n.send(400, "POST workflows", `{"workflow_id": "w", "tasks": [{"name": "a", "queue": "q", "unique_key": "k", "replace": true}]}`)
 		n.send(400, "PATCH tasks/"+id, `{}`)
 		n.send(409, "PATCH tasks/"+id, `{"delay": 60}`)
@@ -92,6 +95,7 @@ func TestAWaitForAResultOutlastsASplit(t *testing.T) {
 		task := n.expect(id)[0]
 		time.AfterFunc(time.Second, n.SplitAll)
 		time.AfterFunc(2*time.Second, func() { n.complete(task, "1") })
+
 		began := time.Now()
 		same(t, "state", n.send(200, "GET tasks/"+id+"/wait", "")["state"], "completed")
 		same(t, "answered soon", time.Since(began) < 3*time.Second, true)
@@ -105,8 +109,10 @@ func TestPagesListEachWorkflowOnce(t *testing.T) {
 			want = append(want, fmt.Sprintf("w%02d", i))
 			n.send(200, "POST workflows", fmt.Sprintf(`{"workflow_id": %q, "tasks": [{"name": "a", "queue": "q"}]}`, want[i]))
 		}
+
 		n.send(200, "POST workflows/w07/cancel", "")
 		time.Sleep(time.Second)
+
 		list := func(query string) (ids []string) {
 			for token, first := "", true; first || token != ""; first = false {
 				page := n.send(200, "GET workflows?page_size=3&page_token="+token+query, "")
@@ -117,6 +123,7 @@ func TestPagesListEachWorkflowOnce(t *testing.T) {
 			}
 			return slices.Sorted(slices.Values(ids))
 		}
+
 		same(t, "all", fmt.Sprint(list("")), fmt.Sprint(want))
 		same(t, "by prefix", fmt.Sprint(list("&prefix=w1")), fmt.Sprint(want[10:]))
 		same(t, "by state", fmt.Sprint(list("&state=cancelled")), "[w07]")
@@ -141,10 +148,12 @@ func TestALongQueueIsDeletedByForceUnlessItGetsNewTasks(t *testing.T) {
 			n.lease(&pb.LeaseRequest{Queue: queue})
 			same(t, "warnings", len(n.send(200, "DELETE queues/"+queue+"?force=true", "")["warnings"].([]any)), 1)
 		}
+
 		n.put("kept", "{}")
 		for _, shard := range n.Shards {
 			shard.SweepUntil(servetest.Now())
 		}
+
 		left := n.send(200, "GET queues", "")["queues"].([]any)
 		same(t, "queues", len(left), 1)
 		same(t, "tasks", fmt.Sprint(n.send(200, "GET queues/kept/tasks", "")["total"]), "1")

@@ -82,6 +82,7 @@ func (c *checker) pairs(what string, m map[string]string, most int) []*state.Pai
 	if c.AtMost(what, len(m), maxPairs, "entries"); len(m) == 0 || c.Err != nil {
 		return nil
 	}
+
 	list := make([]*state.Pair, 0, len(m))
 	size := 0
 	for _, key := range slices.Sorted(maps.Keys(m)) {
@@ -90,6 +91,7 @@ func (c *checker) pairs(what string, m map[string]string, most int) []*state.Pai
 		list = append(list, &state.Pair{Key: key, Value: m[key]})
 		size = size + len(key) + len(m[key])
 	}
+
 	c.AtMost(what, size, most, "bytes")
 	return list
 }
@@ -101,6 +103,7 @@ func (c *checker) backoff(b *pb.Backoff) *state.Backoff {
 	if b.Multiplier != nil {
 		c.Between("backoff.multiplier", *b.Multiplier, 1, 1000)
 	}
+
 	c.Between("backoff.jitter", b.GetJitter(), 0, 1)
 	return &state.Backoff{
 		InitialMs: c.optionalMillis("backoff.initial", b.Initial), MaxMs: c.optionalMillis("backoff.max", b.Max),
@@ -141,11 +144,14 @@ func newTask(q *pb.NewTask) (*state.NewTask, error) {
 		Attributes:     c.attributes(q.Attributes),
 		Replace:        q.Replace,
 	}
+
 	if q.Priority != nil {
 		t.Priority = c.priority(*q.Priority)
 	}
+
 	c.AtMost("payload", len(q.Payload), maxPayload, "bytes")
 	c.AtMost("the payload with the attributes", len(q.Payload)+attributeBytes(t.Attributes), maxPayload, "bytes")
+
 	switch {
 	case t.RunAt != 0 && t.DelayMs != 0:
 		c.Failf("set either run_at or delay, not both")
@@ -162,6 +168,7 @@ func newTask(q *pb.NewTask) (*state.NewTask, error) {
 	case t.Replace && t.Dependencies != nil:
 		c.Failf("set either replace or depends_on, not both")
 	}
+
 	return t, c.Err
 }
 

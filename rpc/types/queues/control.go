@@ -47,6 +47,7 @@ func (e *Engine) getQueue(ctx context.Context, q *pb.QueueRequest) (*pb.Queue, e
 	if err := CheckName("queue", q.Queue); err != nil {
 		return nil, err
 	}
+
 	info := &state.QueueInfo{}
 	if err := e.read(ctx, q.Queue, queues.OpGetQueue, &state.QueueRef{Queue: q.Queue}, info); err != nil {
 		return nil, err
@@ -59,26 +60,32 @@ func (e *Engine) listQueues(ctx context.Context, q *pb.ListQueuesRequest) (*pb.L
 	if err != nil || serve.CheckText("", string(after)) != nil {
 		return nil, serve.ErrPageToken
 	}
+
 	size, err := serve.PageSize(q.PageSize)
 	if err = cmp.Or(err, serve.CheckText("prefix", q.Prefix)); err != nil {
 		return nil, err
 	}
+
 	s, err := step(0, queues.OpListQueues, &state.ListQueues{
 		Prefix: q.Prefix, After: string(after), Limit: uint32(size), Within: within(access.From(ctx), serve.Read),
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	all := &state.QueueList{}
+
 	// Decoding merges the answers: it appends to the list, and keeps More once it is set.
 	if err := serve.EachShard(ctx, e.node, s.Call, func(_ uint32, answer []byte) error { return all.UnmarshalVT(answer) }); err != nil {
 		return nil, err
 	}
+
 	slices.SortFunc(all.Queues, func(a, b *state.QueueInfo) int { return strings.Compare(a.Queue.Name, b.Queue.Name) })
 	r := &pb.ListQueuesResponse{}
 	for _, info := range all.Queues[:min(size, len(all.Queues))] {
 		r.Queues = append(r.Queues, queueOf(info))
 	}
+
 	if all.More || len(all.Queues) > size {
 		r.NextPageToken = base64.RawURLEncoding.EncodeToString([]byte(r.Queues[len(r.Queues)-1].Queue))
 	}
@@ -93,25 +100,30 @@ func (e *Engine) configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.Que
 	if q.Timeout != nil {
 		c.Between("timeout", *q.Timeout, 1, day)
 	}
+
 	command := &state.Configure{Queue: c.queue(q.Queue), Settings: &state.Settings{
 		MaxAttempts: q.MaxAttempts, Backoff: c.backoff(q.Backoff), TimeoutMs: c.optionalMillis("timeout", q.Timeout),
 		MaxRunning: q.MaxRunning, RatePolicy: q.RatePolicy,
 		RetentionMs: c.optionalMillis("retention", q.Retention), DeadRetentionMs: c.optionalMillis("dead_retention", q.DeadRetention),
 		MaxRunningPerKey: q.MaxRunningPerKey, Sqs: c.sqsSettings(q.Queue, q.Sqs),
 	}}
+
 	command.KeepSqs = q.KeepSqs && q.Sqs != nil
 	if q.GetMaxRunningPerKey() > 0 || q.Sqs != nil {
 		c.Add(e.needFairLevel("max_running_per_key and sqs"))
 	} else if !serve.AllHaveLevel(e.node, queues.FairLevel) { // callers send back the 0 that GetQueue has returned
 		command.Settings.MaxRunningPerKey = nil
 	}
+
 	if target := q.Sqs.GetDeadLetterQueue(); target != "" && c.Err == nil {
 		c.Add(e.checkDeadLetterQueue(ctx, target))
 	}
+
 	c.AtMost("max_running_by_type", len(q.MaxRunningByType), queues.MaxLanes, "entries")
 	for _, name := range slices.Sorted(maps.Keys(q.MaxRunningByType)) {
 		command.TypeLimits = append(command.TypeLimits, &state.Configure_TypeLimit{Type: c.name("type", name), MaxRunning: q.MaxRunningByType[name]})
 	}
+
 	c.Add(e.addQuota(ctx, q, command))
 	if policy := c.Text("rate_policy", q.GetRatePolicy()); policy != "" && c.Err == nil {
 		c.Add(e.checkPolicy(ctx, q.Queue, policy))
@@ -129,6 +141,7 @@ func (e *Engine) setPaused(paused bool) func(context.Context, *pb.PauseRequest) 
 		if c.Err != nil {
 			return nil, c.Err
 		}
+
 		info := &state.QueueInfo{}
 		if err := e.Do(ctx, routing.Slot(q.Queue), queues.OpGetQueue, &state.QueueRef{Queue: q.Queue}, info); err != nil {
 			return nil, err
@@ -142,6 +155,7 @@ func (e *Engine) setPaused(paused bool) func(context.Context, *pb.PauseRequest) 
 		if q.Type != "" && !paused && info.Queue.Paused {
 			serve.Warnf(ctx, "the whole queue %q is still paused: resume it without a type", q.Queue)
 		}
+
 		if i := slices.IndexFunc(info.Queue.Types, (*state.TaskType).GetPaused); i >= 0 && q.Type == "" && !paused {
 			serve.Warnf(ctx, "the type %q is still paused: resume it by its name", info.Queue.Types[i].Name)
 		}
@@ -154,6 +168,7 @@ func (e *Engine) changeQueue(ctx context.Context, queue string, op uint8, comman
 	if err := e.change(ctx, command, queue, op, command, &state.Empty{}); err != nil {
 		return nil, err
 	}
+
 	r, err := e.getQueue(ctx, &pb.QueueRequest{Queue: queue})
 	if err != nil { // other reasons would promise that nothing was done
 		return nil, serve.Errorf(serve.OutcomeUnknown, "the queue was changed, but cannot be read: %v", err)
@@ -165,6 +180,7 @@ func (e *Engine) deleteQueue(ctx context.Context, q *pb.DeleteQueueRequest) (*pb
 	if err := CheckName("queue", q.Queue); err != nil {
 		return nil, err
 	}
+
 	// An error would be wrong for a repeated request, whose first attempt has deleted the queue.
 	info := &state.QueueInfo{}
 	if e.read(ctx, q.Queue, queues.OpGetQueue, &state.QueueRef{Queue: q.Queue}, info) == nil && !info.Exists {
@@ -176,6 +192,7 @@ func (e *Engine) deleteQueue(ctx context.Context, q *pb.DeleteQueueRequest) (*pb
 	if err := e.needFairLevel("force"); err != nil {
 		return nil, err
 	}
+
 	job := &state.Job{}
 	if err := e.change(ctx, q, q.Queue, queues.OpDropQueue, &state.StartJob{Queue: q.Queue, By: actor(ctx)}, job); err != nil {
 		return nil, err
@@ -210,6 +227,7 @@ func (c *checker) filter(q filtered, impliedState string) *state.Filter {
 	if name != "" && s == state.State_NONE {
 		c.Failf("state %.40q: use one of %s", name, strings.Join(stateNames[1:], ", "))
 	}
+
 	return &state.Filter{
 		State: s, Type: c.name("type", q.GetType()), Group: c.Text("group", q.GetGroup()), ErrorContains: c.Text("error_contains", q.GetErrorContains()),
 		CreatedAfter: c.Time("created_after", q.GetCreatedAfter()), CreatedBefore: c.TimeUp("created_before", q.GetCreatedBefore()),
@@ -221,20 +239,24 @@ func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTa
 		size, err := serve.PageSize(q.PageSize)
 		var c checker
 		c.Add(err)
+
 		query := &state.ListTasks{Queue: c.queue(q.Queue), Filter: c.filter(q, impliedState), After: c.id("page_token", cmp.Or(q.PageToken, "0")), Limit: uint32(size)}
 		query.NewestFirst = q.NewestFirst
 		query.OmitBodies = q.OmitPayload
 		if c.Err != nil {
 			return nil, c.Err
 		}
+
 		list := &state.TaskList{}
 		if err := e.read(ctx, q.Queue, queues.OpListTasks, query, list); err != nil {
 			return nil, err
 		}
+
 		r := &pb.ListTasksResponse{Total: list.Total}
 		for _, info := range list.Tasks {
 			r.Tasks = append(r.Tasks, inspected(info, list.Now, q.OmitPayload))
 		}
+
 		if list.Next != 0 {
 			r.NextPageToken = pb.ID(list.Next).String()
 		}
@@ -249,6 +271,7 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 		if !ok {
 			c.Failf("action %.40q: use retry, cancel or delete", q.Action)
 		}
+
 		command := &state.StartJob{Queue: c.queue(q.Queue), Action: state.Job_Action(action), Filter: c.filter(q, impliedState), Limit: c.positive("limit", q.Limit)}
 		command.Filter.DueBefore = c.TimeUp("due_before", q.DueBefore)
 		if q.DueBefore != nil && !serve.AllHaveLevel(e.node, fsm.IsolationLevel) {
@@ -260,14 +283,17 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 		if command.Force = q.Force; q.Force {
 			c.Add(e.needFairLevel("force"))
 		}
+
 		if c.AtMost("task_ids", len(q.TaskIds), queues.MaxTasks, "ids"); c.Err == nil {
 			for _, id := range q.TaskIds {
 				command.Ids = append(command.Ids, c.id("task_ids", id))
 			}
 		}
+
 		if c.Err != nil {
 			return nil, c.Err
 		}
+
 		request, job := proto.Clone(command), &state.Job{} // a retry may come from another address
 		command.By = actor(ctx)
 		if err := e.change(ctx, request, q.Queue, queues.OpStartJob, command, job); err != nil {

@@ -44,11 +44,13 @@ func (c *checker) dependencies(q *pb.NewTask) *state.Dependencies {
 	if q.Name != "" {
 		c.Failf("name is only for the tasks of a workflow")
 	}
+
 	if len(q.DependsOn) == 0 {
 		c.policy("on_failure", q.OnFailure)
 		c.policy("on_unknown", q.OnUnknown)
 		return nil
 	}
+
 	d := c.policies(q)
 	if c.Err == nil {
 		for _, id := range distinct(q.DependsOn) {
@@ -80,6 +82,7 @@ func (c *checker) followUps(q *pb.CompleteRequest) (list []*state.NewTask) {
 		}
 		list, size = append(list, t), size+q.FollowUps[i].SizeVT()
 	}
+
 	c.AtMost("the result with the follow-ups", size, maxPayload, "bytes")
 	return list
 }
@@ -109,10 +112,12 @@ func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repea
 	for i, p := range parents {
 		ids[i] = p.Id
 	}
+
 	states, err := e.statesOf(ctx, ids)
 	if err != nil && repeated {
 		return fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
 	}
+
 	own := tenant.From(ctx, access.Read, access.Queues)
 	for _, p := range parents {
 		s := states[p.Id]
@@ -128,13 +133,16 @@ func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command p
 	if !slices.ContainsFunc(tasks, func(t *state.NewTask) bool { return len(t.Dependencies.GetParents()) > 0 }) {
 		return s
 	}
+
 	parents := parentsToCheck(w.Principal, s.Slot, tasks)
 	slot := s.Slot
 	op := s.Call.Op
 	finish := s.Finish
+
 	if len(parents) > 0 {
 		s = serve.Step{}
 	}
+
 	s.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
 		if d.Executed() { // an earlier attempt stayed in its frame
 			return finish(d)
@@ -145,13 +153,16 @@ func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command p
 		if err := e.markUnknown(ctx, parents, w.Frame != nil || serve.IdempotencyKey(ctx) != ""); err != nil {
 			return nil, err
 		}
+
 		marked, err := step(slot, op, command)
 		if err != nil {
 			return nil, err
 		}
+
 		marked.Finish = finish
 		return serve.Run(ctx, e.node, request, marked, queues.TypeID)
 	}
+
 	return s
 }
 
@@ -161,6 +172,7 @@ type taskStates map[uint64]*state.TaskStates_Entry
 func (e *Engine) statesOf(ctx context.Context, ids []uint64) (taskStates, error) {
 	var mu sync.Mutex
 	states := make(taskStates)
+
 	slot := func(id uint64) uint16 { return pb.ID(id).Slot() }
 	ids = slices.Compact(slices.Sorted(slices.Values(ids)))
 	return states, serve.BySlot(ctx, e.node, ids, slot, func(ctx context.Context, _ uint32, part []uint64) error {
@@ -169,6 +181,7 @@ func (e *Engine) statesOf(ctx context.Context, ids []uint64) (taskStates, error)
 			if err := e.Do(ctx, slot(ids[0]), queues.OpGetStates, &state.TaskIDs{Ids: ids}, r); err != nil {
 				return err
 			}
+
 			mu.Lock()
 			for i, entry := range r.Entries {
 				states[ids[i]] = entry
@@ -185,6 +198,7 @@ func (e *Engine) getDependency(ctx context.Context, q *pb.DependencyRequest) (*p
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
 	ref.Within = within(access.From(ctx), serve.Read)
 	p := &state.Parent{}
 	err := e.Do(ctx, pb.ID(ref.Task).Slot(), queues.OpGetParent, ref, p)
@@ -196,6 +210,7 @@ func dependencyOf(p *state.Parent) *pb.Dependency {
 		TaskId: pb.ID(p.Id).String(), Name: p.Name, Result: p.Output.GetResult(), Error: p.Output.GetError(),
 		ResultOmitted: p.OutputBytes > 0 && p.Output == nil,
 	}
+
 	if p.Unknown {
 		d.State = "unknown"
 	} else if p.State != state.State_NONE {

@@ -32,6 +32,7 @@ func taskFor(queue string, q *pb.NewTask) (*state.NewTask, error) {
 	if t.Queue != "" && t.Queue != queue {
 		return nil, serve.Invalidf("the task is for queue %q, but the batch for %q", t.Queue, queue)
 	}
+
 	t.Queue = ""
 	return t, nil
 }
@@ -41,9 +42,11 @@ func (e *Engine) planEnqueue(q *pb.NewTask, w serve.Who, by string) (serve.Step,
 	if err = cmp.Or(CheckName("queue", q.Queue), err); err != nil {
 		return serve.Step{}, err
 	}
+
 	if err := e.checkLevel(t); err != nil {
 		return serve.Step{}, err
 	}
+
 	command := &state.Enqueue{Queue: q.Queue, Tasks: []*state.NewTask{t}, By: by}
 	s, err := stepTo(routing.Slot(q.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.Done) proto.Message { return enqueuedOf(r) })
 	return e.checkParentsFirst(s, w, q, command, command.Tasks), err
@@ -67,6 +70,7 @@ func (e *Engine) newBatch(q *pb.EnqueueBatchRequest, most int) (*batch, error) {
 	if c.AtMost("the batch", len(q.Tasks), most, "tasks"); c.Err != nil {
 		return nil, c.Err
 	}
+
 	b := &batch{response: &pb.EnqueueBatchResponse{}}
 	for _, given := range q.Tasks {
 		r := &pb.EnqueueResult{}
@@ -77,6 +81,7 @@ func (e *Engine) newBatch(q *pb.EnqueueBatchRequest, most int) (*batch, error) {
 			b.tasks, b.results = append(b.tasks, t), append(b.results, r)
 		}
 	}
+
 	return b, e.checkLevel(b.tasks...)
 }
 
@@ -99,6 +104,7 @@ func (b *batch) record(results []*state.Enqueued) {
 		b.results[i].Replaced = r.Replaced
 		b.response.Enqueued++
 	}
+
 	b.tasks = b.tasks[n:]
 	b.results = b.results[n:]
 }
@@ -118,6 +124,7 @@ func (e *Engine) planBatch(q *pb.EnqueueBatchRequest, w serve.Who) (serve.Step, 
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	command := &state.Enqueue{Queue: q.Queue, Tasks: b.tasks, By: unnamed}
 	s, err := stepTo(routing.Slot(q.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.Done) proto.Message {
 		b.record(r.Results)
@@ -131,10 +138,12 @@ func (e *Engine) enqueueBatch(ctx context.Context, q *pb.EnqueueBatchRequest) (*
 	if err != nil {
 		return nil, err
 	}
+
 	c, err := serve.CallerOf(ctx, e.node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), routing.Slot(q.Queue), b.tasks), c.Repeated); err != nil {
 		return nil, err
 	}
@@ -150,17 +159,20 @@ func (e *Engine) sendBatch(ctx context.Context, c serve.Caller, queue string, b 
 			if i == 0 {
 				return nil, err
 			}
+
 			// The caller needs the ids of the earlier chunks. The later ones must not overtake this one.
 			rest := serve.Unavailable
 			if c.Repeated {
 				err = fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
 				rest = serve.OutcomeUnknown
 			}
+
 			b.refuse(err, b.results[:len(command.Tasks)]...)
 			b.refuse(serve.Errorf(rest, "not sent, because the shard failed at an earlier task"), b.results[len(command.Tasks):]...)
 			break
 		}
 		b.record(r.Results)
 	}
+
 	return b.response, nil
 }

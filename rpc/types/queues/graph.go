@@ -42,6 +42,7 @@ func newWorkflow(q *pb.SubmitRequest) (*state.Workflow, error) {
 	if n := proto.Size(q); n > maxWorkflowBytes {
 		return nil, serve.Invalidf("the workflow has %d bytes, the maximum is %d", n, maxWorkflowBytes)
 	}
+
 	g := &graph{vertices: make(map[string]*vertex)}
 	last := make(map[[2]string]*vertex) // by queue and group
 	for i, t := range q.Tasks {
@@ -52,6 +53,7 @@ func newWorkflow(q *pb.SubmitRequest) (*state.Workflow, error) {
 		if g.vertices[m.Name] != nil {
 			return nil, serve.Invalidf("two tasks have the name %q", m.Name)
 		}
+
 		m.Position = uint32(i)
 		group := [2]string{t.Queue, t.Group}
 		g.vertices[m.Name] = &vertex{Member: m, dependsOn: t.DependsOn, ahead: last[group], index: -1}
@@ -59,11 +61,13 @@ func newWorkflow(q *pb.SubmitRequest) (*state.Workflow, error) {
 			last[group], g.staged = g.vertices[m.Name], true
 		}
 	}
+
 	for _, t := range q.Tasks {
 		if err := g.visit(g.vertices[t.Name]); err != nil {
 			return nil, err
 		}
 	}
+
 	hash, err := hashTasks(q.Tasks)
 	return &state.Workflow{Ref: workflowRef(q.WorkflowId), Hash: hash, Members: g.sorted}, err
 }
@@ -75,6 +79,7 @@ func newMember(t *pb.NewTask) (*state.Member, error) {
 	if t.Replace {
 		return nil, serve.Invalidf("a task of a workflow cannot have replace")
 	}
+
 	alone := proto.CloneOf(t)
 	alone.Name = ""
 	alone.DependsOn = nil
@@ -82,6 +87,7 @@ func newMember(t *pb.NewTask) (*state.Member, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var c checker
 	n.Queue, n.Dependencies = "", c.policies(t)
 	return &state.Member{Name: t.Name, Queue: t.Queue, Slot: uint32(routing.Slot(t.Queue)), Task: n}, c.Err
@@ -92,16 +98,19 @@ func (g *graph) visit(v *vertex) error {
 	if v.index >= 0 {
 		return nil
 	}
+
 	if i := slices.Index(g.path, v.Name); i >= 0 {
 		return serve.Invalidf("tasks would wait for each other in a cycle, by depends_on or by the order of a group: %.500s -> %s",
 			strings.Join(g.path[i:], " -> "), v.Name)
 	}
+
 	g.path = append(g.path, v.Name)
 	if v.ahead != nil {
 		if err := g.follow(v, v.ahead); err != nil {
 			return err
 		}
 	}
+
 	for _, name := range distinct(v.dependsOn) {
 		if parent := g.vertices[name]; parent != nil {
 			if err := g.follow(v, parent); err != nil {
@@ -114,6 +123,7 @@ func (g *graph) visit(v *vertex) error {
 			return serve.Invalidf("task %q depends on %.200q, which is neither a name in the workflow nor a task id", v.Name, name)
 		}
 	}
+
 	g.path = g.path[:len(g.path)-1]
 	v.index, g.sorted = len(g.sorted), append(g.sorted, v.Member)
 	return nil

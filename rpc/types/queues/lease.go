@@ -42,25 +42,31 @@ func demandOf(q *pb.LeaseRequest) (*demand, error) {
 	if c.AtMost("types", len(q.Types), queues.MaxLanes, "names"); c.Err != nil {
 		return nil, c.Err
 	}
+
 	d := &demand{
 		filter: &state.Selector{Types: slices.Compact(slices.Sorted(slices.Values(q.Types))), Labels: c.pairs("labels", q.Labels, maxLabels)},
 		worker: c.name("worker_id", q.WorkerId), max: cmp.Or(c.positive("max", q.Max), 1), strict: q.StrictOrder,
 		leaseMs: c.positiveMillis("lease_seconds", q.LeaseSeconds, 1, day),
 		wait:    time.Duration(c.Millis("wait_seconds", q.WaitSeconds, 0, maxWait)) * time.Millisecond,
 	}
+
 	c.Between("max", float64(d.max), 1, queues.MaxTasks)
 	c.AtMost("types", d.filter.SizeVT(), maxFilterBytes, "bytes")
+
 	for _, name := range q.Types {
 		c.name("type", name)
 	}
+
 	if q.Queue != "" || len(q.Queues) == 0 {
 		d.queues = []string{c.queue(q.Queue)}
 	}
+
 	for _, name := range q.Queues {
 		if !slices.Contains(d.queues, c.queue(name)) {
 			d.queues = append(d.queues, name)
 		}
 	}
+
 	if q.Queue != "" && len(d.queues) > 1 {
 		c.Failf("set either queue or queues, not both")
 	}
@@ -106,6 +112,7 @@ func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, d *demand) (*
 	for i, queue := range d.queues {
 		l.sources[queue] = &source{Engine: e, command: d.command(queue), caller: caller.Part(e.node, i), keep: caller.Named}
 	}
+
 	if caller.Repeated {
 		switch found, err := l.recall(ctx); {
 		case found && d.sqs && len(l.tasks) == 0: // a client of SQS may use an attempt id again once its messages are no longer in flight
@@ -114,11 +121,13 @@ func (e *Engine) leaseAs(ctx context.Context, caller serve.Caller, d *demand) (*
 			return &pb.LeaseResponse{Tasks: l.tasks}, err
 		}
 	}
+
 	ctx, done, err := e.beginPoll(ctx, d.wait)
 	if err != nil {
 		return nil, err
 	}
 	defer done()
+
 	if err := cmp.Or(l.run(ctx), ctx.Err()); err != nil {
 		for _, s := range l.sources {
 			s.abandon()
@@ -135,6 +144,7 @@ func (l *leasing) recall(ctx context.Context) (found bool, err error) {
 		if err := s.recall(ctx); err != nil {
 			return false, err
 		}
+
 		tasks, err := s.tasks(ctx)
 		if err != nil {
 			return false, err
@@ -147,10 +157,12 @@ func (l *leasing) recall(ctx context.Context) (found bool, err error) {
 func (l *leasing) run(ctx context.Context) (err error) {
 	const pause = 5 * time.Millisecond // after other workers were faster
 	end := time.Now().Add(l.wait)
+
 	ready := slices.Clone(l.queues)
 	if len(ready) > 1 || l.wait > 0 {
 		ready, err = l.ready(ctx, l.demand, end)
 	}
+
 	for err == nil && len(ready) > 0 && serve.CheckValid(ctx) == nil {
 		if l.round(ctx, ready); len(l.tasks) > 0 {
 			return nil
@@ -160,6 +172,7 @@ func (l *leasing) run(ctx context.Context) (err error) {
 		}
 		ready, err = l.ready(ctx, l.demand, end)
 	}
+
 	return cmp.Or(serve.CheckValid(ctx), l.failure, err) // the key may have ended during the wait
 }
 
@@ -168,15 +181,18 @@ func (l *leasing) round(ctx context.Context, ready []string) {
 	if !l.strict {
 		rand.Shuffle(len(ready), func(i, j int) { ready[i], ready[j] = ready[j], ready[i] })
 	}
+
 	for i, queue := range ready {
 		if len(l.tasks) == int(l.max) || l.bytes >= queues.MaxBytes || ctx.Err() != nil {
 			return
 		}
+
 		s := l.sources[queue]
 		if s.spent() {
 			l.drop(queue)
 			continue
 		}
+
 		s.command.Max = l.max - uint32(len(l.tasks))
 		s.command.MaxBytes = uint32(queues.MaxBytes - l.bytes)
 		tasks, err := s.takeWithin(ctx, !s.keep && (len(l.tasks) > 0 || i < len(ready)-1))
@@ -185,9 +201,11 @@ func (l *leasing) round(ctx context.Context, ready []string) {
 			l.drop(queue)
 			continue
 		}
+
 		for _, t := range tasks {
 			l.tasks, l.bytes = append(l.tasks, t), l.bytes+t.SizeVT()
 		}
+
 		if a := s.leased.Available; len(tasks) > 0 && a.GetCount() > 0 && a.RatePolicy == "" { // no more tasks fit
 			return
 		}
@@ -217,15 +235,18 @@ func (s *source) takeOrLeave(ctx context.Context, hurry bool) ([]*pb.Task, error
 		tasks []*pb.Task
 		err   error
 	}
+
 	if hurry {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, longPatience)
 		defer cancel()
 	}
+
 	taken := make(chan result)
 	s.work.Go(func() {
 		own, cancel := context.WithTimeout(s.ctx, serve.RequestTimeout+time.Second)
 		defer cancel()
+
 		tasks, err := s.take(own)
 		select {
 		case taken <- result{tasks, err}:
@@ -233,6 +254,7 @@ func (s *source) takeOrLeave(ctx context.Context, hurry bool) ([]*pb.Task, error
 			s.abandon()
 		}
 	})
+
 	select {
 	case r := <-taken:
 		return r.tasks, r.err

@@ -48,9 +48,11 @@ func TestATaskWakesOneOfManyWorkers(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		var leased atomic.Int64
 		n.poll(&leased, "other")
+
 		for range 50 {
 			n.poll(&leased)
 		}
+
 		n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{},{},{}]}`)
 		synctest.Wait()
 		same(t, "tasks leased at once", leased.Load(), 3)
@@ -78,13 +80,16 @@ func TestWorkersWakeWhenAPauseOrLimitEnds(t *testing.T) {
 			time.Sleep(50 * time.Millisecond)
 			same(t, "leased tasks "+when, leased.Load(), want)
 		}
+
 		n.send(200, "PATCH queues/q", `{"max_running":2}`)
 		running := n.expect(n.put("q", ""))[0]
 		n.send(200, "POST queues/q/pause", "")
+
 		for range 2 {
 			n.put("q", "")
 			n.poll(&leased)
 		}
+
 		n.Of("q").Gap()
 		expect("in the pause", 0)
 		n.send(200, "POST queues/q/resume", "")
@@ -151,6 +156,7 @@ func TestAShardWithoutALeaderBlocksNoOtherQueue(t *testing.T) {
 		q := &pb.LeaseRequest{Queues: []string{"q", n.elsewhere()}, StrictOrder: true, Max: new(uint32(5))}
 		n.put(n.elsewhere(), "")
 		n.put(n.elsewhere(), `{"delay":5}`)
+
 		begin := time.Now()
 		same(t, "tasks", len(n.lease(q)), 1)
 		same(t, "duration", time.Since(begin), shortPatience)
@@ -170,6 +176,7 @@ func TestQueuesAreServedInTurnsOrInOrder(t *testing.T) {
 				n.put("r", "")
 				served[n.lease(&pb.LeaseRequest{Queues: []string{"r", "q"}, StrictOrder: strict})[0].Queue] = true
 			}
+
 			same(t, "served queues", [2]bool{served["r"], served["q"]}, [2]bool{true, !strict})
 		})
 	}
@@ -183,6 +190,7 @@ func TestARepeatedLeaseReturnsItsTasksAndNoOthers(t *testing.T) {
 		n.put("q", "")
 		n.put(n.elsewhere(), "")
 		time.Sleep(10 * time.Second)
+
 		again := n.lease(q, serve.HeaderIdempotency, "a")
 		same(t, "tasks", len(again), 1)
 		same(t, "token", again[0].LeaseToken, first[0].LeaseToken)
@@ -197,6 +205,7 @@ func TestLeasesShareTheSizeOfTheirFrameAndNeedNoQuery(t *testing.T) {
 		for range 3 {
 			n.put("q", `{"payload":`+strings.Repeat("1", 100_000)+`}`)
 		}
+
 		asked := n.Asked.Load()
 		r := &pb.LeaseResponse{}
 		same(t, "error", r.UnmarshalVT(n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(10))}, 100)[0].Response), nil)
@@ -233,6 +242,7 @@ func TestConcurrentLeasesShareTheTokensAndARetryGetsTheSameTasks(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		n.limitTo3PerMinute("token_bucket")
 		n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{},{},{},{},{}]}`)
+
 		var answers [2]pb.LeaseResponse
 		for i := range answers {
 			for _, r := range n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 8) {
@@ -240,6 +250,7 @@ func TestConcurrentLeasesShareTheTokensAndARetryGetsTheSameTasks(t *testing.T) {
 				same(t, "error", answers[i].UnmarshalVT(r.Response), nil)
 			}
 		}
+
 		same(t, "tasks", len(answers[0].Tasks), 3)
 		same(t, "second answer", answers[1].String(), answers[0].String())
 	})

@@ -27,16 +27,19 @@ func newDiskMachine(b *testing.B, waiting int) *diskMachine {
 	m := &diskMachine{b: b}
 	engine, err := storage.Open(storage.Options{Dir: b.TempDir()})
 	m.check(err)
+
 	registry, err := fsm.New(machine.Type())
 	m.check(err)
 	m.Machine, err = fsm.Open(registry, engine.Shard(1))
 	m.check(err)
 	b.Cleanup(func() { m.check(errors.Join(m.Flush(), m.Close(), engine.Close())) })
+
 	task := &state.NewTask{Type: "email", Priority: 5, Payload: make([]byte, 100)}
 	m.enqueue = slices.Repeat([]fsm.Call{m.call(machine.OpEnqueue, &state.Enqueue{Queue: "mail", Tasks: []*state.NewTask{task}})}, benchBatch)
 	for range waiting / benchBatch {
 		m.apply(m.enqueue...)
 	}
+
 	m.check(m.Flush())
 	b.ReportAllocs()
 	return m
@@ -61,6 +64,7 @@ func (m *diskMachine) apply(calls ...fsm.Call) []byte {
 	m.entry = e.Append(m.entry[:0])
 	out, err := m.Apply([]fsm.LogEntry{{Index: index, Term: 1, Data: m.entry}})
 	m.check(err)
+
 	for _, r := range out[0].Frames[0].Results {
 		m.check(r.Err())
 	}
@@ -76,23 +80,27 @@ func BenchmarkMachine(b *testing.B) {
 			lease := m.call(machine.OpLease, &state.LeaseTasks{
 				Selector: &state.Selector{Queue: "mail"}, Worker: "worker", Max: benchBatch, Secret: make([]byte, 16),
 			})
+
 			var leaseTimes []float64
 			completes := make([]fsm.Call, benchBatch)
 			for i := 0; b.Loop(); i++ {
 				if i%benchBatch != 0 {
 					continue
 				}
+
 				m.apply(m.enqueue...)
 				start := b.Elapsed()
 				var leased state.Leased
 				m.check(leased.UnmarshalVT(m.apply(lease)))
 				leaseTimes = append(leaseTimes, float64(b.Elapsed()-start)/benchBatch)
+
 				for j := range completes {
 					g := leased.Grants[j]
 					completes[j] = m.call(machine.OpComplete, &state.Complete{Token: &state.Token{Id: g.Id, Fence: g.Fence, Secret: leased.Secret}})
 				}
 				m.apply(completes...)
 			}
+
 			slices.Sort(leaseTimes)
 			b.ReportMetric(leaseTimes[len(leaseTimes)/2], "ns/lease")
 		})

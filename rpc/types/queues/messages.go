@@ -54,6 +54,7 @@ func (e *Engine) Send(ctx context.Context, q *pb.EnqueueBatchRequest, envelopes 
 	if err != nil {
 		return nil, err
 	}
+
 	valid := b.tasks
 	for i, r := range b.response.Results {
 		if r.Reason == "" {
@@ -79,12 +80,14 @@ func (c *checker) sqsSettings(queue string, s *pb.SQSSettings) *state.SQSSetting
 	if s == nil {
 		return nil
 	}
+
 	between := func(what string, value *uint32, least, most float64) *uint32 {
 		if value != nil {
 			c.Between("sqs."+what, float64(*value), least, most)
 		}
 		return value
 	}
+
 	target := c.name("sqs.dead_letter_queue", s.GetDeadLetterQueue())
 	switch {
 	case (s.GetDeduplicateByContent() || s.GetDeduplicateInGroup()) && !IsFIFO(queue):
@@ -96,6 +99,7 @@ func (c *checker) sqsSettings(queue string, s *pb.SQSSettings) *state.SQSSetting
 	case target != "" && IsFIFO(target) != IsFIFO(queue):
 		c.Failf("a queue and its dead-letter queue must both be FIFO queues, or neither")
 	}
+
 	return &state.SQSSettings{
 		VisibilityTimeout:    between("visibility_timeout", s.VisibilityTimeout, 0, day/2),
 		Delay:                between("delay", s.Delay, 0, 900),
@@ -114,6 +118,7 @@ func (e *Engine) checkDeadLetterQueue(ctx context.Context, queue string) error {
 	if err := tenant.From(ctx, access.Write, access.Queues).Allow(queue); err != nil {
 		return err
 	}
+
 	found, err := e.SQSQueue(ctx, queue)
 	if err == nil && (!found.Exists || found.Deleting) {
 		return serve.Invalidf("the dead-letter queue %q does not exist: create it first", queue)
@@ -126,6 +131,7 @@ func SQSSettingsOf(s *state.SQSSettings) *pb.SQSSettings {
 	if s == nil {
 		return nil
 	}
+
 	return &pb.SQSSettings{
 		VisibilityTimeout: s.VisibilityTimeout, Delay: s.Delay, Retention: s.Retention, MaxMessageBytes: s.MaxMessageBytes, Wait: s.Wait,
 		DeduplicateByContent: s.DeduplicateByContent, DeduplicateInGroup: s.DeduplicateInGroup,

@@ -38,6 +38,7 @@ func (e *Engine) observe(op uint8, r *state.Outcome, d serve.Done) {
 	case queues.OpRelease:
 		outcome = "released"
 	}
+
 	if outcome != "" && r.LeasedAt != 0 && !d.Replayed && !r.Repeated {
 		e.runTimes.WithLabelValues(outcome).Observe(seconds(int64(d.At) - r.LeasedAt))
 	}
@@ -107,16 +108,20 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	if waiting.Since != 0 {
 		age = max(seconds(int64(c.engine.node.Now(serve.CatalogGroup))-waiting.Since), 0)
 	}
+
 	ch <- prometheus.MustNewConstMetric(c.outbox, prometheus.GaugeValue, float64(waiting.Waiting))
 	ch <- prometheus.MustNewConstMetric(c.outboxAge, prometheus.GaugeValue, age)
 	c.turn <- struct{}{}
 	defer func() { <-c.turn }()
+
 	var all []sample
 	for _, r := range leaderjob.LedShards(c.engine.node) {
 		all = append(all, samplesOf(r)...)
 	}
+
 	c.reportNode(ch, all)
 	slices.SortFunc(all, func(a, b sample) int { return cmp.Or(cmp.Compare(b.total, a.total), cmp.Compare(a.queue, b.queue)) })
+
 	var rest sample
 	for i := range all {
 		s := &all[i]
@@ -125,12 +130,15 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 			c.reportNamed(ch, s)
 			continue
 		}
+
 		rest.queue = otherQueues
 		rest.oldest = max(rest.oldest, s.oldest)
+
 		for j, n := range s.depth {
 			rest.depth[j] += n
 		}
 	}
+
 	if rest.queue != "" {
 		c.report(ch, &rest)
 	}
@@ -149,6 +157,7 @@ func (c *collector) reportNode(ch chan<- prometheus.Metric, all []sample) {
 			}
 		}
 	}
+
 	c.seen = seen
 	for i, n := range c.sum {
 		ch <- prometheus.MustNewConstMetric(c.nodeEvents, prometheus.CounterValue, float64(n), eventNames[i])
@@ -168,6 +177,7 @@ func (c *collector) reportNamed(ch chan<- prometheus.Metric, s *sample) {
 	if s.paused {
 		paused = 1
 	}
+
 	ch <- prometheus.MustNewConstMetric(c.paused, prometheus.GaugeValue, paused, s.queue)
 	for i, n := range s.events {
 		ch <- prometheus.MustNewConstMetric(c.events, prometheus.CounterValue, float64(n), s.queue, eventNames[i])
@@ -180,18 +190,22 @@ func samplesOf(r serve.Replica) (all []sample) {
 		if err := readLocal(r, queues.OpListQueues, query, &page); err != nil {
 			return nil // the replica is closing
 		}
+
 		for _, info := range page.Queues {
 			s := sample{queue: info.Queue.Name, oldest: oldestReady(info, int64(r.Now())), paused: info.Queue.Paused, events: eventCountsOf(info.Queue.Totals)}
 			s.restored = info.Queue.Restored
 			s.forGood = info.Queue.Paused && info.Queue.PausedUntil == 0
+
 			for i, n := range info.Queue.Depth {
 				s.depth[i], s.total = float64(n), s.total+float64(n)
 			}
+
 			all = append(all, s)
 			query.After = s.queue
 		}
 		more = page.More
 	}
+
 	return all
 }
 
@@ -203,6 +217,7 @@ func (e *Engine) findings() (list []serve.HealthIssue) {
 			restored, paused = restored || s.restored, paused || (s.forGood && !s.restored)
 		}
 	}
+
 	if restored {
 		list = append(list, serve.HealthIssue{Kind: "work_paused", Advice: "queues and schedules are paused after a restore: when the old cluster has stopped, run holdfast backup resume"})
 	}

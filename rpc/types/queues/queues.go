@@ -86,17 +86,21 @@ func open(env serve.Env) (*serve.Service, error) {
 		node: env.Node, log: env.Log, limits: limitspb.NewLimitsClient(env.API), draining: env.Draining,
 		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, elected: make(chan struct{}, 1),
 	}
+
 	e.polls.Max, e.uses, e.census.names = maxPolls, newUses(ctx, e), make(map[string]bool)
 	e.work.Go(e.uses.reads.Wait)
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
 	e.node.HandleLeader(topicReady, e.serveReady)
 	e.node.HandleLeader(topicFinished, e.serveFinished)
+
 	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, Full: func(ctx context.Context, queue string) bool {
 		return e.uses.full(ctx, queue) != nil
 	}}
+
 	e.work.Go(func() {
 		leaderjob.WhileLeading(ctx, e.node, leaderjob.Options{Interval: leadershipCheck, Wake: e.elected}, e.keepRoom, deliveries.Run)
 	})
+
 	return &serve.Service{
 		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, HealthIssues: e.findings,
 		HeldWork: e.heldWork,

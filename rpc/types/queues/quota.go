@@ -69,6 +69,7 @@ func (u *uses) of(queue string) use {
 func (u *uses) full(ctx context.Context, names ...string) error {
 	ctx, cancel := context.WithTimeout(ctx, useWait)
 	defer cancel()
+
 	for _, queue := range names {
 		if _, due := u.lookUp(queue); due && !u.refresh(ctx, queue) {
 			u.reads.Add(queue)
@@ -84,6 +85,7 @@ func (u *uses) full(ctx context.Context, names ...string) error {
 func (u *uses) lookUp(queue string) (known use, due bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	known = u.byQueue[queue]
 	if time.Since(known.asked) < useAge {
 		return known, false
@@ -94,6 +96,7 @@ func (u *uses) lookUp(queue string) (known use, due bool) {
 	if len(u.byQueue) >= maxUses && known.asked.IsZero() {
 		return known, false
 	}
+
 	known.asked = time.Now()
 	u.byQueue[queue] = known
 	return known, true
@@ -110,6 +113,7 @@ func (u *uses) refresh(ctx context.Context, queue string) bool {
 	if u.engine.Do(ctx, routing.Slot(queue), queues.OpGetQueue, &state.QueueRef{Queue: queue}, info) != nil {
 		return false
 	}
+
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.byQueue[queue] = use{u.byQueue[queue].asked, queues.CheckQuota(info, 1), queues.CheckQuota(info, queues.FollowUpFactor)}
@@ -138,6 +142,7 @@ func (c *checker) quota(maxTasks *uint32, maxBytes *float64) *state.Settings {
 	if maxTasks != nil {
 		s.MaxTasks = new(uint64(*maxTasks))
 	}
+
 	if maxBytes != nil {
 		if whole := *maxBytes >= 0 && *maxBytes <= maxQuotaBytes && *maxBytes == math.Trunc(*maxBytes); !whole {
 			c.Failf("max_bytes is %v: use a whole number of bytes, or 0 for no limit", *maxBytes)
@@ -158,6 +163,7 @@ func (e *Engine) addQuota(ctx context.Context, q *pb.ConfigureRequest, command *
 	case !serve.AllHaveLevel(e.node, fsm.SharesLevel):
 		return fmt.Errorf("%w: the quota of a queue", fsm.ErrTooNew)
 	}
+
 	var c checker
 	quota := c.quota(q.MaxTasks, q.MaxBytes)
 	command.Settings.MaxTasks = quota.MaxTasks
@@ -172,10 +178,12 @@ func (e *Engine) setDefaultQuota(ctx context.Context, q *pb.Quota) (*pb.Quota, e
 	if q.MaxTasks == nil && q.MaxBytes == nil {
 		c.Failf("nothing to change: set max_tasks or max_bytes")
 	}
+
 	s, err := step(0, queues.OpSetDefaultQuota, quota)
 	if err = cmp.Or(c.Err, err); err != nil {
 		return nil, err
 	}
+
 	err = serve.AllShards(ctx, e.node, func(ctx context.Context, shard uint32) error {
 		out, err := e.node.Do(ctx, shard, []fsm.Call{s.Call})
 		if err == nil {
@@ -186,6 +194,7 @@ func (e *Engine) setDefaultQuota(ctx context.Context, q *pb.Quota) (*pb.Quota, e
 	if err != nil {
 		return nil, serve.Errorf(serve.OutcomeUnknown, "not all shards have the quota: repeat the request: %v", err)
 	}
+
 	return e.getDefaultQuota(ctx, nil)
 }
 
@@ -206,10 +215,12 @@ func (e *Engine) checkQuotas(ctx context.Context, w *state.Workflow) error {
 	for i, m := range w.Members {
 		names[i] = m.Queue
 	}
+
 	full := e.uses.full(ctx, names...)
 	if full == nil {
 		return nil
 	}
+
 	err := e.Do(ctx, uint16(w.Ref.Slot), workflows.OpGet, w.Ref, &state.Workflow{})
 	if serve.CodeOf(err) == fsm.NotFound {
 		return full

@@ -66,11 +66,13 @@ func TestFollowUpsStopAtTwiceTheQuota(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		target := n.elsewhere()
 		n.send(200, "PATCH queues/"+target, `{"max_tasks": 2}`)
+
 		accepted := 0
 		for accepted < 10 && n.completeWith(target, 1) == 200 {
 			accepted++
 			time.Sleep(2 * useAge)
 		}
+
 		if accepted < 4 || accepted > 5 {
 			t.Errorf("%d follow-ups were accepted, want 4, or one more because the node learns it late", accepted)
 		}
@@ -86,11 +88,13 @@ func TestAFollowUpInTheOwnQueueDoesNotHideAnotherFullQueue(t *testing.T) {
 			}
 			n.send(200, "PATCH queues/"+queue, `{"max_tasks": 1}`)
 		}
+
 		complete := func(status int) {
 			task := n.lease(&pb.LeaseRequest{Queue: "q"})[0]
 			n.send(status, "POST tasks/"+task.TaskId+"/complete",
 				`{"lease_token": "`+task.LeaseToken+`", "follow_ups": [{"queue": "q"}, {"queue": "`+other+`"}]}`)
 		}
+
 		complete(200) // the node has not read the queues yet
 		time.Sleep(2 * useAge)
 		complete(429)
@@ -132,9 +136,11 @@ func TestATenantGetsAShareOfTheSchedules(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		c := &EngineOf(n.Conn).census
 		c.taken = time.Now()
+
 		for i := range maxSchedules / 2 {
 			c.names[fmt.Sprint("shop.", i)] = true
 		}
+
 		for tenant, want := range map[string]int{"shop": 429, "bank": 200} {
 			caller := n.As(servetest.Principal(t, tenant, "write:queues:"+tenant+".*"))
 			status, _ := caller.REST("PUT", "/api/v1/schedules/"+tenant+".new", `{"cron": "@daily", "queue": "`+tenant+`.q"}`)
@@ -148,6 +154,7 @@ func TestATaskCanAlwaysBeReplacedByOneFollowUp(t *testing.T) {
 		for range 5 {
 			n.put("q", `{}`)
 		}
+
 		n.send(200, "PATCH queues/q", `{"max_tasks": 1}`)
 		task := n.lease(&pb.LeaseRequest{Queue: "q"})[0]
 		path := "POST tasks/" + task.TaskId + "/complete"
@@ -173,10 +180,12 @@ func TestARequestThatFoundNoRoomIsExecutedWhenItIsRepeated(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		n.send(200, "PATCH queues/q", `{"max_tasks": 1}`)
 		task := n.put("q", `{}`)
+
 		repeat := func() int {
 			status, _ := n.REST("POST", "/api/v1/queues/q/tasks", `{}`, "Idempotency-Key", "k")
 			return status
 		}
+
 		same(t, "while the queue is full", repeat(), 429)
 		n.send(200, "DELETE tasks/"+task, ``)
 		same(t, "with room", repeat(), 200)

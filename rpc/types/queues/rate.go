@@ -37,6 +37,7 @@ func (e *Engine) tokens(ctx context.Context, queue, policy string) (allowed uint
 	if err != nil {
 		return 0, 0, fmt.Errorf("read the rate policy: %w", err)
 	}
+
 	allowed = math.MaxUint32 // a policy that is not active has no limits
 	for _, limit := range decision.Limits {
 		if limit.Concurrency {
@@ -45,9 +46,11 @@ func (e *Engine) tokens(ctx context.Context, queue, policy string) (allowed uint
 		if limit.Shadow { // it only observes
 			continue
 		}
+
 		// This number is only used if one token is allowed, so it is at least 1.
 		allowed = min(allowed, max(limit.RemainingQuota, 1))
 	}
+
 	if decision.Allowed {
 		return allowed, 0, nil
 	}
@@ -62,6 +65,7 @@ func (e *Engine) checkPolicy(ctx context.Context, queue, policy string) error {
 	if err := allowPolicy(ctx, policy); err != nil {
 		return err
 	}
+
 	_, _, err := e.tokens(ctx, queue, policy)
 	if errors.Is(err, errPolicy) { // here the request is wrong, not the state of the queue
 		return serve.Invalidf("%v", err)
@@ -79,6 +83,7 @@ func (e *Engine) Metered(ctx context.Context, queue, policy string, want uint32,
 	if held.tokens == 0 {
 		return nil
 	}
+
 	leased, leaseErr := lease(held.tokens)
 	if held.id == "" { // the policy is not active, so there is nothing to pay
 		return leaseErr
@@ -86,10 +91,12 @@ func (e *Engine) Metered(ctx context.Context, queue, policy string, want uint32,
 	if errors.Is(leaseErr, fsm.ErrOutcomeUnknown) { // a retry may deliver the tasks
 		leased = held.tokens
 	}
+
 	payErr := e.pay(ctx, held, leased)
 	if leaseErr != nil {
 		return leaseErr
 	}
+
 	// Without tasks, no worker gets anything unpaid.
 	if payErr != nil && leased > 0 {
 		return serve.Errorf(serve.Unavailable, "take tokens of the rate policy: %v", payErr)
@@ -113,10 +120,12 @@ func (e *Engine) reserve(ctx context.Context, queue, policy string, want uint32)
 		if again > 0 && again <= peekLag { // the token may be there already, which only a command can find out
 			allowed = 1
 		}
+
 		want = min(want, allowed)
 		if want == 0 {
 			return reservation{}, nil
 		}
+
 		answer, err := e.limits.Reserve(ctx, &limitspb.ReserveRequest{Check: rateCheck(queue, policy, want)})
 		if err != nil {
 			return reservation{}, serve.Errorf(serve.Unavailable, "reserve tokens of the rate policy: %v", err)
@@ -124,6 +133,7 @@ func (e *Engine) reserve(ctx context.Context, queue, policy string, want uint32)
 		if answer.Check.Allowed {
 			return reservation{id: answer.ReservationId, tokens: want}, nil
 		}
+
 		// Other workers took tokens since the peek. Halving reaches 0 after a few rounds, which ends the loop.
 		want /= 2
 	}

@@ -27,23 +27,27 @@ func (e *Engine) keepRoom(ctx context.Context, shard uint32, r serve.Replica) {
 		room := waiters.New(func(ctx context.Context, queue, filter string) (int, time.Duration) {
 			ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 			defer cancel()
+
 			n, again, err := e.look(ctx, r, queue, filter, true)
 			if err != nil {
 				return 0, shortPatience
 			}
 			return n, again
 		})
+
 		complete, missed := context.WithCancel(ctx)
 		stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 			if len(events) == 0 {
 				missed()
 			}
+
 			for _, event := range events {
 				if event.Type == queues.TypeID {
 					room.Changed(string(event.Body))
 				}
 			}
 		})
+
 		e.rooms.Store(shard, room)
 		<-complete.Done()
 		e.rooms.CompareAndDelete(shard, room)
@@ -59,11 +63,13 @@ func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string
 	if err := selector.UnmarshalVT([]byte(filter)); err != nil {
 		return 0, 0, err
 	}
+
 	for i := 0; ; i++ {
 		var a state.Available
 		if err := readLocal(r, queues.OpAvailable, selector, &a); err != nil {
 			return 0, 0, err
 		}
+
 		left := a.NextDueAt - int64(r.Now())
 		switch {
 		case a.Count > 0 && a.RatePolicy != "":
@@ -80,6 +86,7 @@ func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string
 		case left > 0 || i == maxAdvances:
 			return 0, time.Duration(min(max(left, 1), maxWait*1000)) * time.Millisecond, nil
 		}
+
 		if err := e.advance(ctx, queue); err != nil {
 			return 0, 0, err
 		}
@@ -92,14 +99,17 @@ func (e *Engine) serveReady(ctx context.Context, shard uint32, request []byte) (
 	if err := q.UnmarshalVT(request); err != nil {
 		return nil, err
 	}
+
 	filter, err := q.Filter.MarshalVT()
 	if err != nil {
 		return nil, err
 	}
+
 	find := e.readyNow
 	if q.Block {
 		find = e.readyLater
 	}
+
 	ready, err := find(ctx, shard, q, string(filter))
 	if serve.CodeOf(err) == fsm.Moved {
 		ready, err = e.forwardPoll(ctx, shard, q)
@@ -115,6 +125,7 @@ func (e *Engine) forwardPoll(ctx context.Context, shard uint32, q *state.Poll) (
 	if known, _ := serve.SlotsOf(e.node, shard); hasQueues(known, q) && e.node.CatchUp(ctx, shard) != nil {
 		return nil, fsm.ErrNotLeader
 	}
+
 	ready, err := e.askLeaders(ctx, q, maxWait*time.Second)
 	if q.Block && ctx.Err() != nil { // the normal end of a long poll
 		err = nil
@@ -132,11 +143,13 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, q *state.Poll, filt
 	if !here {
 		return nil, fsm.ErrNotLeader
 	}
+
 	if q.Linearizable { // after an empty query, the replica has everything that was acknowledged
 		if _, _, err := r.Query(ctx, nil); err != nil {
 			return nil, fsm.ErrNotLeader
 		}
 	}
+
 	for _, queue := range q.Queues {
 		brief, cancel := context.WithTimeout(ctx, shortPatience/2)
 		n, _, err := e.look(brief, r, queue, filter, false)
@@ -144,12 +157,14 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, q *state.Poll, filt
 		if n > 0 || (err != nil && brief.Err() != nil) {
 			ready = append(ready, queue)
 		}
+
 		cancel()
 		if serve.CodeOf(err) == fsm.Moved {
 			return nil, err
 		}
 		failure = cmp.Or(failure, err)
 	}
+
 	if len(ready) > 0 {
 		return ready, nil
 	}
@@ -166,9 +181,11 @@ func (e *Engine) readyLater(ctx context.Context, shard uint32, q *state.Poll, fi
 		}
 		return nil, fsm.ErrNotLeader
 	}
+
 	if !hasQueues(r.Applied().Half.Slots(), q) { // a split after this check closes the room
 		return nil, fsm.Errorf(fsm.Moved, "shard %d has split", shard)
 	}
+
 	switch queue, err := room.(*waiters.Room).Wait(ctx, q.Queues, filter, int(q.Max)); {
 	case errors.Is(err, waiters.ErrFull):
 		return nil, fmt.Errorf("%w: %w", fsm.ErrOverloaded, err)

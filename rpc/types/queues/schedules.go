@@ -58,9 +58,11 @@ func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name str
 	if err := e.doNamed(ctx, request, "name", name, op, q, s); err != nil {
 		return nil, err
 	}
+
 	if err := task.UnmarshalVT(s.Written); err != nil {
 		return nil, err
 	}
+
 	task.Payload = s.Task.GetPayload()
 	return &pb.Schedule{
 		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: task, CatchUp: s.CatchUp, Paused: s.Paused, Restored: s.Restored, Author: s.Author,
@@ -77,6 +79,7 @@ func parseCron(expr, zone string) (*cron.Schedule, error) {
 	if err := cmp.Or(serve.CheckText("cron", expr), serve.CheckText("zone", zone)); err != nil {
 		return nil, err
 	}
+
 	c, err := cron.Parse(expr, zone)
 	if err != nil {
 		return nil, serve.Invalidf("%v", err)
@@ -90,6 +93,7 @@ func (e *Engine) firstTime(name, expr, zone string) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	shard, err := serve.ShardAt(e.node, routing.Slot(name))
 	if err != nil {
 		return 0, err
@@ -108,6 +112,7 @@ func scheduledTask(q *pb.PutScheduleRequest) (*pb.NewTask, error) {
 	case len(t.DependsOn) > 0:
 		return nil, serve.Invalidf("a recurring task cannot have depends_on")
 	}
+
 	t.Queue, t.Type, t.Payload = cmp.Or(t.Queue, q.Queue, defaultQueue), cmp.Or(t.Type, q.Type, q.Name), append(t.Payload, q.Payload...)
 	return t, cmp.Or(CheckName("name", q.Name), CheckName("queue", t.Queue))
 }
@@ -117,6 +122,7 @@ func (e *Engine) putSchedule(ctx context.Context, q *pb.PutScheduleRequest) (*pb
 	if err != nil {
 		return nil, err
 	}
+
 	s := &state.Schedule{
 		Slot: uint32(routing.Slot(q.Name)), Name: q.Name, Cron: q.Cron, Zone: cmp.Or(q.Zone, "UTC"),
 		QueueSlot: uint32(routing.Slot(t.Queue)), CatchUp: *cmp.Or(q.CatchUp, new(uint32(1))), Author: serve.Author(ctx, e.node),
@@ -124,6 +130,7 @@ func (e *Engine) putSchedule(ctx context.Context, q *pb.PutScheduleRequest) (*pb
 	if s.CatchUp > maxCatchUp {
 		return nil, serve.Invalidf("catch_up is %d, the maximum is %d", s.CatchUp, maxCatchUp)
 	}
+
 	if s.Next, err = e.firstTime(s.Name, s.Cron, s.Zone); err != nil {
 		return nil, err
 	}
@@ -133,13 +140,16 @@ func (e *Engine) putSchedule(ctx context.Context, q *pb.PutScheduleRequest) (*pb
 	if err := e.checkLevel(s.Task); err != nil {
 		return nil, err
 	}
+
 	t.Payload = nil
 	if s.Written, err = t.MarshalVT(); err != nil {
 		return nil, err
 	}
+
 	if err := e.admitSchedule(ctx, q.Name); err != nil {
 		return nil, err
 	}
+
 	s.KeepQueue = q.KeepQueue && serve.AllHaveLevel(e.node, fsm.RulesLevel)
 	if old, err := e.getSchedule(ctx, &pb.ScheduleRequest{Name: q.Name}); err == nil && old.Task.Queue != t.Queue {
 		serve.Warnf(ctx, "schedule %q has moved here from the queue %q, which gets no more runs: names are shared by all services", q.Name, old.Task.Queue)
@@ -164,6 +174,7 @@ func (e *Engine) resumeSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb
 	if err != nil {
 		return nil, err
 	}
+
 	move := &state.MoveSchedule{Schedule: scheduleRef(q.Name), Cron: s.Cron, Zone: s.Zone}
 	if move.Next, err = e.firstTime(s.Name, s.Cron, s.Zone); err != nil {
 		return nil, err
@@ -177,10 +188,12 @@ func (e *Engine) runSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.En
 	if err := e.doNamed(ctx, q, "name", q.Name, schedules.OpGet, scheduleRef(q.Name), s); err != nil {
 		return nil, err
 	}
+
 	queue := s.Task.GetQueue()
 	if err := serve.Allow(ctx, queue); err != nil {
 		return nil, err
 	}
+
 	s.Task.Origin = &state.Origin{Schedule: s.Name}
 	r := &state.Enqueued{}
 	if err := e.change(ctx, q, queue, queues.OpEnqueue, &state.Enqueue{Queue: queue, Tasks: []*state.NewTask{s.Task}, By: actor(ctx)}, r); err != nil {
@@ -194,12 +207,15 @@ func (e *Engine) listSchedules(ctx context.Context, q *pb.ListSchedulesRequest) 
 	if err != nil {
 		return nil, err
 	}
+
 	names, err := e.scheduleNames(ctx, q.Prefix, q.PageToken)
 	if err != nil {
 		return nil, err
 	}
+
 	own := tenant.From(ctx, access.Read, access.Queues)
 	names = slices.DeleteFunc(names, func(name string) bool { return !own.Has(name) })
+
 	page := &pb.ListSchedulesResponse{}
 	bytes := 0
 	for i, name := range names {
@@ -207,6 +223,7 @@ func (e *Engine) listSchedules(ctx context.Context, q *pb.ListSchedulesRequest) 
 			page.NextPageToken = names[i-1]
 			break
 		}
+
 		s, err := e.getSchedule(ctx, &pb.ScheduleRequest{Name: name})
 		if serve.CodeOf(err) == fsm.NotFound { // deleted meanwhile
 			continue
@@ -216,6 +233,7 @@ func (e *Engine) listSchedules(ctx context.Context, q *pb.ListSchedulesRequest) 
 		}
 		page.Schedules, bytes = append(page.Schedules, s), bytes+proto.Size(s)
 	}
+
 	return page, nil
 }
 
@@ -231,6 +249,7 @@ func (e *Engine) scheduleNames(ctx context.Context, prefix, after string) ([]str
 		}
 		return page.After
 	})
+
 	slices.Sort(names)
 	return names, err
 }
@@ -238,6 +257,7 @@ func (e *Engine) scheduleNames(ctx context.Context, prefix, after string) ([]str
 func preview(_ context.Context, q *pb.PreviewRequest) (*pb.PreviewResponse, error) {
 	c, err := parseCron(q.Cron, q.Zone)
 	at := time.Now()
+
 	switch {
 	case err != nil:
 		return nil, err
@@ -248,6 +268,7 @@ func preview(_ context.Context, q *pb.PreviewRequest) (*pb.PreviewResponse, erro
 	case q.After != nil:
 		return nil, serve.Invalidf("after is not a valid time")
 	}
+
 	r := &pb.PreviewResponse{}
 	for range cmp.Or(q.Next, 5) {
 		if at = c.Next(at); at.Year() > 9999 { // the end of RFC 3339

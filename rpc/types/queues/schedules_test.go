@@ -29,6 +29,7 @@ func TestAScheduleFiresOnTimeWithoutPolling(t *testing.T) {
 		f.equal("queries while idle", f.Asked.Load()-asked, 0)
 		f.Of(f.a).FailNext(servetest.Answered)
 		time.Sleep(3 * time.Minute)
+
 		got := f.take(f.b, 1)[0]
 		f.equal("task", []string{got.Schedule, got.Type, string(got.Payload)}, []string{f.a, f.a, "p"})
 		f.equal("created", got.CreatedAt.AsTime(), got.Occurrence.AsTime())
@@ -95,17 +96,21 @@ func TestSchedulesAreListedByName(t *testing.T) {
 			f.equal("status", status, http.StatusOK)
 			f.mentions(s["task"], "payload:map[n:1]")
 		}
+
 		q := &pb.ListSchedulesRequest{Prefix: "shop/", PageSize: 2}
 		for _, want := range []string{"[shop/a shop/b]", "[shop/c]"} {
 			page, err := f.ListSchedules(f.t.Context(), q)
 			f.ok(page, err)
+
 			var names []string
 			for _, s := range page.Schedules {
 				names = append(names, s.Name)
 			}
+
 			f.equal("page", names, want)
 			q.PageToken = page.NextPageToken
 		}
+
 		f.equal("last token", q.PageToken, "")
 	})
 }
@@ -141,6 +146,7 @@ func TestRunsThatAScheduleSkipsAreCounted(t *testing.T) {
 			f.ok(s, err)
 			f.equal("skipped runs, and the minute of the last", []any{s.SkippedRuns, s.LastSkippedAt.AsTime().Minute()}, []int{runs, lastMinute})
 		}
+
 		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "*/3 * * * *", CatchUp: new(uint32), Task: &pb.NewTask{Queue: f.b, UniqueKey: "k"}}))
 		time.Sleep(10 * time.Minute)
 		skipped(2, 9)
@@ -157,6 +163,7 @@ func TestAWindowAsLongAsTheIntervalDropsNoRun(t *testing.T) {
 		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "* * * * *", Task: &pb.NewTask{Queue: f.b, UniqueKey: "k", UniqueWindow: 60}}))
 		f.Of(f.b).FailNext(servetest.Refused) // the first run arrives late
 		time.Sleep(10 * time.Second)
+
 		for range 3 {
 			time.Sleep(time.Minute)
 			f.complete(f.take(f.b, 1)[0], "")

@@ -52,6 +52,7 @@ func same[T comparable](t *testing.T, what string, got, want T) {
 func (n testNode) send(status int, request, body string, headers ...string) map[string]any {
 	n.t.Helper()
 	method, path, _ := strings.Cut(request, " ")
+
 	got, answer := n.REST(method, "/api/v1/"+path, body, headers...)
 	if got != status {
 		n.t.Fatalf("%s %.100s: got %d %v, want %d", request, body, got, answer, status)
@@ -87,6 +88,7 @@ func (n testNode) expect(ids ...string) []*pb.Task {
 	for _, t := range tasks {
 		got = append(got, t.TaskId)
 	}
+
 	same(n.t, "leased tasks", fmt.Sprint(got), fmt.Sprint(ids))
 	return tasks
 }
@@ -118,6 +120,7 @@ func TestADeletedOrCancelledTaskFreesItsUniqueKeyAtOnce(t *testing.T) {
 			first := n.put("q", task)
 			problem := n.send(409, "POST queues/q/tasks", task)
 			same(t, "problem", fmt.Sprint(problem["reason"], problem["task_id"]), "DUPLICATE"+first)
+
 			r := n.frame(1, pb.FrameEnqueue, &pb.NewTask{Queue: "q", UniqueKey: "k"}, 1)[0]
 			same(t, "refusal in a frame", r.Reason+r.Holder, "DUPLICATE"+first)
 			n.send(200, fmt.Sprintf(end, first), "")
@@ -140,6 +143,7 @@ func TestADelayLongerThanAnyLeaseIsDeliveredOnce(t *testing.T) {
 			})
 		}
 		synctest.Wait()
+
 		n.put("q", `{"delay":7}`)
 		workers.Wait()
 		same(t, "deliveries", len(deliveries), 1)
@@ -153,6 +157,7 @@ func TestOneTaskOfAGroupAtATimeAlsoWithinOneCall(t *testing.T) {
 		a1 := n.put("q", a)
 		a2 := n.put("q", a)
 		n.put("q", a)
+
 		first := n.expect(a1, n.put("q", `{"group":"B"}`))
 		n.put("q", a)
 		n.expect()
@@ -169,6 +174,7 @@ func TestADeadTaskNoLongerHoldsUpItsGroup(t *testing.T) {
 		n.report(200, "fail", n.expect(a1)[0])
 		n.report(200, "fail", n.expect(a1)[0])
 		same(t, "dead tasks", n.send(200, "GET queues/q/dead", "")["total"], 1.0)
+
 		second := n.expect(a2)[0]
 		same(t, "attempt", second.Attempt, 1)
 		job := n.send(200, "POST queues/q/dead/redrive", "")["job_id"].(string)
@@ -186,12 +192,15 @@ func TestAWorkerThatDiesCostsOneDeliveryNotTheTask(t *testing.T) {
 		time.Sleep(1200 * time.Millisecond)
 		same(t, "state", n.send(200, "GET tasks/"+id, "")["state"], "retrying")
 		time.Sleep(time.Second)
+
 		second := n.expect(id)[0]
 		same(t, "attempt", second.Attempt, 2)
+
 		p := n.report(409, "complete", first)
 		if p["reason"] != "LEASE_LOST" || p["retryable"] != false || !strings.Contains(p["detail"].(string), "lease was lost") {
 			t.Errorf("got %v, want a lost lease", p)
 		}
+
 		same(t, "repeated", n.report(200, "complete", second)["repeated"], false)
 		same(t, "repeated", n.report(200, "complete", second)["repeated"], true)
 	})
@@ -216,6 +225,7 @@ func TestRESTKeepsPayloadsByteForByte(t *testing.T) {
 			n.send(200, "POST queues/shop%2Fq/tasks:batch", `{"tasks":[ {`+field+`} ]}`)
 			task := n.lease(&pb.LeaseRequest{Queue: "shop/q"})[0]
 			same(t, "payload", string(task.Payload), stored)
+
 			result := strings.Replace(field, "payload", "result", 1)
 			n.send(200, "POST tasks/"+task.TaskId+"/complete", fmt.Sprintf(`{"lease_token":%q,%s}`, task.LeaseToken, result))
 			if got := n.get("/api/v1/queues/shop%2Fq/tasks"); !strings.Contains(got, field) || !strings.Contains(got, result) {
@@ -243,6 +253,7 @@ func FuzzRESTForm(f *testing.F) {
 		usual := fmt.Appendf(nil, `{"payload":%q}`, base64.StdEncoding.EncodeToString(text))
 		task := &pb.Task{}
 		form, err := restjson.Form{}.Rewrite(task, usual)
+
 		same(t, "error", cmp.Or(err, restjson.Unmarshal(form, task)), nil)
 		if want := string(bytes.TrimSpace(text)); want != "null" {
 			same(t, "payload", string(bytes.TrimSpace(task.Payload)), want)
@@ -273,6 +284,7 @@ func TestInvalidRequestsNeverReachTheLog(t *testing.T) {
 				same(t, "reason", n.send(400, request, body)["reason"], "INVALID")
 			}
 		}
+
 		same(t, "log entries", n.Of("q").Entries, 0)
 	})
 }
@@ -296,6 +308,7 @@ func TestQueuesAreListedByNameAcrossShards(t *testing.T) {
 		for _, name := range "gcaebfd" {
 			n.put(string(name), "")
 		}
+
 		got := ""
 		for token := ""; got == "" || token != ""; got += " " {
 			page := n.send(200, "GET queues?page_size=3&page_token="+token, "")
@@ -304,6 +317,7 @@ func TestQueuesAreListedByNameAcrossShards(t *testing.T) {
 			}
 			token = page["next_page_token"].(string)
 		}
+
 		same(t, "pages", got, "abc def g ")
 	})
 }
@@ -313,13 +327,16 @@ func TestMetricsNameOnlyTheLargestQueues(t *testing.T) {
 		for i := range namedQueues + 4 {
 			n.put(fmt.Sprint("a", i), "")
 		}
+
 		task := n.expect(n.put("q", ""))[0]
 		n.put("q", "")
 		time.Sleep(3 * time.Second)
 		n.report(200, "complete", task)
+
 		got := n.get("/metrics")
 		same(t, "queues", strings.Count(got, "holdfast_queue_oldest_seconds{"), namedQueues+1)
 		same(t, "queues with counters", strings.Count(got, `holdfast_queue_events_total{event="dead"`), namedQueues)
+
 		for _, want := range []string{
 			`events_total{event="enqueued",queue="q"} 2`, `events_total{event="completed",queue="q"} 1`, `paused{queue="q"} 0`,
 			`tasks{queue="other",state="ready"} 5`, `oldest_seconds{queue="q"} 3`, `task_seconds_sum{outcome="completed"} 3`,

@@ -40,24 +40,29 @@ func (e *Engine) planLease(q *pb.LeaseRequest, who serve.Who) (serve.Step, error
 	if len(d.queues) > 1 || d.wait > 0 {
 		return serve.Step{}, serve.Invalidf("a lease in a frame must have one queue and no wait_seconds")
 	}
+
 	s := &source{Engine: e, command: d.command(d.queues[0]), leased: &state.Leased{}}
 	s.command.MaxBytes = uint32(frameLeaseBytes / len(who.Frame.Ops))
 	plan, err := step(s.slot(), queues.OpLease, s.command)
 	plan.Unfinished = func(d serve.Done) bool {
 		return d.Code == fsm.OK && s.leased.UnmarshalVT(d.Body) == nil && (len(s.leased.Grants) > 0 || s.needsTokens())
 	}
+
 	plan.Finish = func(d serve.Done) (proto.Message, error) { return &pb.LeaseResponse{}, d.Err() }
 	plan.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
 		s.caller = serve.Framed(e.node, who)
 		s.replayed = d.Replayed
+
 		if d.Replayed && s.needsTokens() {
 			if err := s.recall(ctx); err != nil {
 				return nil, err
 			}
 		}
+
 		tasks, err := s.finishWithin(ctx)
 		return &pb.LeaseResponse{Tasks: tasks}, err
 	}
+
 	return plan, err
 }
 
@@ -111,10 +116,12 @@ func (s *source) finishWithin(ctx context.Context) ([]*pb.Task, error) {
 		s.release()
 		return nil, serve.Errorf(serve.Overloaded, "no memory for the tasks: %v", err)
 	}
+
 	tasks, err := s.finish(ctx)
 	for _, t := range tasks {
 		most -= int64(t.SizeVT())
 	}
+
 	claim.Add(-most)
 	return tasks, err
 }
@@ -133,6 +140,7 @@ func (s *source) finish(ctx context.Context) ([]*pb.Task, error) {
 			return nil, err
 		}
 	}
+
 	tasks, err := s.tasks(ctx)
 	if err != nil {
 		s.abandon()
@@ -147,20 +155,24 @@ func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
 	if len(grants) == 0 {
 		return nil, nil
 	}
+
 	list, err := s.readGranted(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	now := s.leased.Available.GetNow()
 	if s.replayed {
 		now = list.Now
 	}
+
 	tasks := make([]*pb.Task, 0, len(grants))
 	found := list.Tasks
 	for _, g := range grants {
 		if len(found) == 0 || found[0].Task.Id != g.Id {
 			continue
 		}
+
 		// With a forged fingerprint, the stored result could be that of another request, and name any task.
 		if info := found[0]; info.Task.Queue == s.command.Selector.Queue && info.Task.Fence == g.Fence && info.Task.Lease.GetExpiresAt() > list.Now {
 			info.Task.Timeline = nil
@@ -171,6 +183,7 @@ func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
 		}
 		found = found[1:]
 	}
+
 	return tasks, nil
 }
 
@@ -179,9 +192,11 @@ func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
 func (s *source) readGranted(ctx context.Context) (*state.TaskList, error) {
 	ids := &state.TaskIDs{Ids: make([]uint64, len(s.leased.Grants))}
 	list := &state.TaskList{}
+
 	for i, g := range s.leased.Grants {
 		ids.Ids[i] = g.Id
 	}
+
 	shard, _ := s.node.ShardOf(s.command.Selector.Queue)
 	if replica, here := s.node.Replica(shard); here && !s.replayed && readLocal(replica, queues.OpGetLeased, ids, list) == nil {
 		if slices.EqualFunc(list.Tasks, s.leased.Grants, func(t *state.TaskInfo, g *state.Grant) bool { return t.Task.Fence >= g.Fence }) {
@@ -202,6 +217,7 @@ func (s *source) abandon() {
 func (s *source) release() {
 	ctx, cancel := context.WithTimeout(s.ctx, serve.RequestTimeout)
 	defer cancel()
+
 	shard, _ := s.node.ShardOf(s.command.Selector.Queue)
 	for grants := range slices.Chunk(s.leased.GetGrants(), fsm.MaxOps) {
 		calls := make([]fsm.Call, len(grants))
@@ -209,9 +225,11 @@ func (s *source) release() {
 			release, _ := step(0, queues.OpRelease, &state.Release{Token: &state.Token{Id: g.Id, Fence: g.Fence, Secret: s.leased.Secret}})
 			calls[i] = release.Call
 		}
+
 		if _, err := s.node.Do(ctx, shard, calls); err != nil {
 			s.log.Warn("cannot release tasks that no worker received; their leases will expire", "shard", shard, "error", err)
 		}
 	}
+
 	s.leased = nil
 }

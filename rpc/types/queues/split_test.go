@@ -74,6 +74,7 @@ func TestARepeatedFrameLeasesOnceAcrossASplit(t *testing.T) {
 			if limited {
 				n.limitTo3PerMinute("token_bucket")
 			}
+
 			n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{},{},{}]}`)
 			var answers [2]pb.LeaseResponse
 			for i := range answers {
@@ -81,6 +82,7 @@ func TestARepeatedFrameLeasesOnceAcrossASplit(t *testing.T) {
 				same(t, "error", r.Message, "")
 				same(t, "error", answers[i].UnmarshalVT(r.Response), nil)
 			}
+
 			same(t, "tasks", len(answers[0].Tasks), 2)
 			same(t, "second answer", answers[1].String(), answers[0].String())
 			same(t, "other tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(5))})), 1)
@@ -95,12 +97,14 @@ func TestAWorkflowRunsOnceAcrossASplit(t *testing.T) {
 			{Name: "a", Queue: "q"}, {Name: "b", Queue: neighbor, DependsOn: []string{"a"}}, {Name: "c", Queue: "q", DependsOn: []string{"b"}},
 		}})
 		same(t, "error", err, nil)
+
 		for _, queue := range []string{"q", neighbor, "q"} {
 			tasks := n.lease(&pb.LeaseRequest{Queues: []string{"q", neighbor}, Max: new(uint32(5)), WaitSeconds: 1})
 			same(t, "tasks", len(tasks), 1)
 			same(t, "queue", tasks[0].Queue, queue)
 			n.report(200, "complete", tasks[0])
 		}
+
 		w, err := client.GetWorkflow(t.Context(), &pb.WorkflowRequest{WorkflowId: "q"})
 		same(t, "error", err, nil)
 		same(t, "state", w.State, "completed")
@@ -123,9 +127,11 @@ func TestSchedulesAndListsAreCompleteAcrossASplit(t *testing.T) {
 		n.everyMinute("q")
 		n.everyMinute(neighbor)
 		time.Sleep(121 * time.Second)
+
 		for _, list := range []string{"queues", "schedules"} {
 			same(t, list, len(n.send(200, "GET "+list, "")[list].([]any)), 2)
 		}
+
 		same(t, "tasks", len(n.lease(&pb.LeaseRequest{Queues: []string{"q", neighbor}, Max: new(uint32(10))})), 4)
 		synctest.Wait()
 		same(t, "series of ready tasks", strings.Count(n.get("/metrics"), `state="ready"}`), 2)
@@ -157,14 +163,17 @@ func TestWorkersThatWaitAtTheParentGetTasksOfBothHalves(t *testing.T) {
 				leased.Add(1)
 			}()
 		}
+
 		time.Sleep(time.Second)
 		n.separate("q")
+
 		for i, name := range names {
 			n.put(name, "")
 			time.Sleep(60 * time.Millisecond)
 			same(t, "leased tasks", leased.Load(), int64(i+1))
 			n.SplitAll()
 		}
+
 		same(t, "wait of the worker without a task", <-idle, 20*time.Second)
 	})
 }
@@ -197,6 +206,7 @@ func TestLeasedTasksAreNotReadFromAReplicaThatLacksTheLease(t *testing.T) {
 		table, err := serve.Open(serve.Env{Node: laggingNode{n.Cluster, new([]fsm.Result)}, Log: slog.New(slog.DiscardHandler)}, Type)
 		same(t, "error", err, nil)
 		defer table.Close()
+
 		n.put("q", "")
 		for range 2 {
 			r, err := EngineOf(serve.Local{Table: table}).Lease(t.Context(), &pb.LeaseRequest{Queue: "q"})

@@ -57,6 +57,7 @@ func attributed[R, Q any, PR message.Of[R], PQ message.Of[Q]](
 		if err != nil {
 			return nil, err
 		}
+
 		m, err := serve.Run(ctx, e.node, q, s, queues.TypeID)
 		r, _ := m.(PR)
 		return r, err
@@ -71,9 +72,11 @@ func (e *Engine) planComplete(q *pb.CompleteRequest, w serve.Who) (serve.Step, e
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
+
 	if err := e.checkLevel(command.FollowUps...); err != nil {
 		return serve.Step{}, err
 	}
+
 	command.FullQueue = e.uses.fullQueues(command.FollowUps)
 	s, err := e.outcomeStep(command.Token.Id, queues.OpComplete, command)
 	return e.checkParentsFirst(s, w, q, command, command.FollowUps), err
@@ -85,6 +88,7 @@ func (e *Engine) planFail(q *pb.FailRequest, w serve.Who) (serve.Step, error) {
 		Error: strings.ToValidUTF8(q.Error[:min(len(q.Error), maxError)], ""), Permanent: q.Permanent, Random: rand.Uint32(),
 		RetryAfterMs: c.optionalMillis("retry_after", q.RetryAfter), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken),
 	}
+
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
@@ -106,6 +110,7 @@ func planExtend(q *pb.ExtendRequest, w serve.Who) (serve.Step, error) {
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
+
 	return stepTo(pb.ID(command.Token.Id).Slot(), queues.OpExtend, command, func(r *state.Extended, _ serve.Done) proto.Message {
 		return &pb.ExtendResponse{LeaseExpiresAt: timestamp(r.ExpiresAt), LeaseSeconds: seconds(r.ExpiresAt - r.Now), Cancelled: r.Cancelled}
 	})
@@ -125,6 +130,7 @@ func (e *Engine) planUpdate(q *pb.UpdateTaskRequest, w serve.Who, by string) (se
 	ref, err := taskRef(&pb.TaskRequest{TaskId: q.TaskId, Queue: q.Queue}, by, within(w.Principal, serve.Write))
 	var c checker
 	c.Add(err)
+
 	command := &state.UpdateTask{Task: ref, DelayMs: c.optionalMillis("delay", q.Delay)}
 	if q.Priority != nil {
 		command.Priority = new(c.priority(*q.Priority))
@@ -132,12 +138,14 @@ func (e *Engine) planUpdate(q *pb.UpdateTaskRequest, w serve.Who, by string) (se
 	if q.RunAt != nil {
 		command.RunAt = new(c.TimeUp("run_at", q.RunAt))
 	}
+
 	switch {
 	case q.RunAt != nil && q.Delay != nil:
 		c.Failf("set either run_at or delay, not both")
 	case q.RunAt == nil && q.Delay == nil && q.Priority == nil:
 		c.Failf("nothing to change: set priority, run_at or delay")
 	}
+
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
@@ -157,6 +165,7 @@ func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.Who, string) (
 		if q.Force {
 			role = serve.Admin
 		}
+
 		ref, err := taskRef(q, by, within(w.Principal, role))
 		switch {
 		case err != nil:
@@ -166,6 +175,7 @@ func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.Who, string) (
 		case q.Force && !serve.AllHaveLevel(e.node, fsm.RulesLevel):
 			return serve.Step{}, fmt.Errorf("%w: force", fsm.ErrTooNew)
 		}
+
 		ref.Force = q.Force
 		return e.outcomeStep(ref.Id, op, ref)
 	}
@@ -184,9 +194,11 @@ func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.
 		if r.Late {
 			return nil, classify(queues.LeaseLost(id))
 		}
+
 		e.observe(op, r, d)
 		return &pb.Outcome{TaskId: pb.ID(id).String(), State: stateName(r.State), RunAt: timestamp(r.RunAt), Repeated: r.Repeated}, nil
 	}
+
 	return s, err
 }
 
@@ -198,15 +210,18 @@ func (e *Engine) planGetTask(q *pb.TaskRequest, w serve.Who) (serve.Step, error)
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.Done) proto.Message { return inspected(r, r.Now, q.OmitPayload) })
 	info := &state.TaskInfo{}
 	s.Unfinished = func(d serve.Done) bool {
 		return decode(d, info) == nil && (e.overdue(info.Task.Queue, info) || (len(ref.Within) > 0 && len(info.Children) > 0))
 	}
+
 	s.Complete = func(ctx context.Context, _ serve.Done) (proto.Message, error) {
 		if err := e.read(ctx, info.Task.Queue, queues.OpGetTask, ref, info); err != nil {
 			return nil, err
 		}
+
 		if len(ref.Within) > 0 { // a tenant sees only its own children, and none whose shard does not answer
 			ctx, cancel := context.WithTimeout(ctx, childrenTimeout)
 			defer cancel()
@@ -216,5 +231,6 @@ func (e *Engine) planGetTask(q *pb.TaskRequest, w serve.Who) (serve.Step, error)
 		}
 		return inspected(info, info.Now, q.OmitPayload), nil
 	}
+
 	return s, err
 }

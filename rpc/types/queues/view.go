@@ -40,6 +40,7 @@ func mapOf(pairs []*state.Pair) map[string]string {
 	if len(pairs) == 0 {
 		return nil
 	}
+
 	m := make(map[string]string, len(pairs))
 	for _, p := range pairs {
 		m[p.Key] = p.Value
@@ -60,16 +61,20 @@ func taskOf(info *state.TaskInfo, now int64) *pb.Task {
 		Schedule: t.Origin.GetSchedule(), Occurrence: timestamp(t.Origin.GetOccurrenceAt()),
 		FairnessKey: t.FairnessKey, Attributes: attributesOf(info.Body.GetAttributes()), FirstReceivedAt: timestamp(t.FirstReceivedAt),
 	}
+
 	if p := t.Progress; p != nil {
 		r.Progress = &pb.Progress{Percent: p.Percent, Note: p.Note, At: timestamp(p.At)}
 	}
+
 	if end := t.Lease.GetExpiresAt(); end != 0 {
 		r.LeaseExpiresAt, r.LeaseSeconds = timestamp(end), seconds(end-now)
 		r.TimeoutSecondsLeft = seconds(t.Lease.StartedAt + t.TimeoutMs - now)
 	}
+
 	for _, p := range info.Parents {
 		r.Dependencies = append(r.Dependencies, dependencyOf(p))
 	}
+
 	r.Dependents = idTexts(info.Children)
 	for _, x := range t.Timeline {
 		r.Timeline = append(r.Timeline, &pb.Transition{
@@ -115,18 +120,22 @@ func queueOf(info *state.QueueInfo) *pb.Queue {
 		Totals: eventsOf(q.Totals, 1), Rates: eventsOf(info.Recent, max(seconds(info.RecentMs), 1)),
 		WaitSeconds: latencyOf(info.Wait), RunSeconds: latencyOf(info.Run), OldestReadySeconds: oldestReady(info, info.Now),
 	}
+
 	r.Bytes = float64(q.Bytes)
 	r.Outbox = uint32(info.Outbox)
 	if s.MaxTasks != nil {
 		r.Settings.MaxTasks, r.Settings.MaxBytes = new(uint32(s.GetMaxTasks())), new(float64(s.GetMaxBytes()))
 	}
+
 	r.JobIds = idTexts(slices.Sorted(slices.Values(q.Jobs)))
 	r.Backlog = *cmp.Or(info.Backlog, new(r.Depth.Ready+r.Depth.Running)) // a leader with an older program does not send it
+
 	for i, n := range q.ReadyByPriority {
 		if n > 0 {
 			r.ReadyByPriority[uint32(i+1)] = n
 		}
 	}
+
 	for _, t := range q.Types {
 		r.Types = append(r.Types, &pb.TypeStats{Type: t.Name, Paused: t.Paused, Depth: countsOf(t.Depth)})
 		if t.MaxRunning > 0 {
@@ -150,6 +159,7 @@ func backoffOf(b *state.Backoff) *pb.Backoff {
 func countsOf(depth []uint32) *pb.Counts {
 	var n [len(stateNames)]uint32
 	copy(n[:], depth)
+
 	return &pb.Counts{
 		Waiting: n[state.State_WAITING], Scheduled: n[state.State_SCHEDULED], Ready: n[state.State_READY], Running: n[state.State_RUNNING],
 		Retrying: n[state.State_RETRYING], Completed: n[state.State_COMPLETED], Dead: n[state.State_DEAD], Cancelled: n[state.State_CANCELLED],

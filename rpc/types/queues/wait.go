@@ -29,6 +29,7 @@ func (e *Engine) Wait(ctx context.Context, q *pb.LeaseRequest) (*pb.WaitResponse
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, done, err := e.beginPoll(ctx, d.wait)
 	if err != nil {
 		return nil, err
@@ -43,15 +44,18 @@ func (e *Engine) beginPoll(ctx context.Context, wait time.Duration) (_ context.C
 	if wait == 0 {
 		return ctx, func() {}, nil
 	}
+
 	select {
 	case <-e.draining:
 		return nil, nil, serve.Errorf(serve.Unavailable, "the node is shutting down: use another one")
 	default:
 	}
+
 	release, ok := e.polls.Take(access.From(ctx))
 	if !ok {
 		return nil, nil, serve.Errorf(serve.Overloaded, "this caller has used its share of the %d workers that may wait at this node", maxPolls)
 	}
+
 	ctx, cancel := serve.LongPoll(ctx, wait)
 	return ctx, func() {
 		cancel()
@@ -67,6 +71,7 @@ func (e *Engine) ready(ctx context.Context, d *demand, end time.Time) ([]string,
 			err = nil
 		}
 	}
+
 	if err = cmp.Or(ctx.Err(), err); err != nil {
 		return nil, err
 	}
@@ -87,10 +92,13 @@ func (e *Engine) askLeaders(ctx context.Context, q *state.Poll, timeout time.Dur
 		}
 		byShard[shard] = append(byShard[shard], queue)
 	}
+
 	var asking sync.WaitGroup
 	defer asking.Wait()
+
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	answers := make(chan []string, len(byShard))
 	failures := make(chan error, len(byShard))
 	for shard, names := range byShard {
@@ -102,11 +110,13 @@ func (e *Engine) askLeaders(ctx context.Context, q *state.Poll, timeout time.Dur
 			}
 		})
 	}
+
 	longPoll := !q.Linearizable
 	var draining <-chan struct{}
 	if longPoll {
 		draining = e.draining
 	}
+
 	var patience <-chan time.Time
 	for range byShard {
 		select {
@@ -126,6 +136,7 @@ func (e *Engine) askLeaders(ctx context.Context, q *state.Poll, timeout time.Dur
 			return nil, nil
 		}
 	}
+
 	if patience != nil { // a leader has answered
 		err = nil
 	}
@@ -137,6 +148,7 @@ func (e *Engine) askLeader(ctx context.Context, shard uint32, q *state.Poll) ([]
 	if err != nil {
 		return nil, err
 	}
+
 	answer, err := e.node.AskLeader(ctx, shard, topicReady, request, q.Block)
 	if errors.Is(err, fsm.ErrOutcomeUnknown) { // a poll has no effect
 		err = serve.Errorf(serve.Unavailable, "shard %d cannot look for tasks", shard)
@@ -144,6 +156,7 @@ func (e *Engine) askLeader(ctx context.Context, shard uint32, q *state.Poll) ([]
 	if err != nil {
 		return nil, err
 	}
+
 	var r pb.WaitResponse
 	err = r.UnmarshalVT(answer)
 	return r.Queues, err

@@ -40,31 +40,38 @@ func (e *Engine) submit(ctx context.Context, q *pb.SubmitRequest) (*pb.Workflow,
 	if err != nil {
 		return nil, err
 	}
+
 	if err := e.checkQuotas(ctx, w); err != nil {
 		return nil, err
 	}
+
 	var outside []*state.Parent
 	for _, m := range w.Members {
 		if err := e.checkLevel(m.Task); err != nil {
 			return nil, err
 		}
+
 		for _, p := range m.Parents {
 			if p.Outside != nil {
 				outside = append(outside, p.Outside)
 			}
 		}
 	}
+
 	if err := e.markUnknown(ctx, outside, false); err != nil {
 		return nil, err
 	}
+
 	submitted := &state.Submitted{}
 	if err := e.doNamed(ctx, q, "workflow_id", q.WorkflowId, workflows.OpSubmit, w, submitted); err != nil {
 		return nil, err
 	}
+
 	r, err := e.awaitWorkflow(ctx, q.WorkflowId, func(m *state.Member, now *state.TaskStates_Entry) bool { return m.Id != 0 && !now.GetHeld() })
 	if err != nil {
 		return nil, err
 	}
+
 	r.Existed = submitted.Existed
 	return r, nil
 }
@@ -74,6 +81,7 @@ func (e *Engine) cancelWorkflow(ctx context.Context, q *pb.WorkflowRequest) (*pb
 	if err := e.doNamed(ctx, q, "workflow_id", q.WorkflowId, workflows.OpCancel, workflowRef(q.WorkflowId), &state.Empty{}); err != nil {
 		return nil, err
 	}
+
 	return e.awaitWorkflow(ctx, q.WorkflowId, func(m *state.Member, now *state.TaskStates_Entry) bool {
 		// A task that had ended before is only safe from retries when it has heard of the cancellation.
 		s := memberState(m, now)
@@ -87,6 +95,7 @@ func (e *Engine) cancelWorkflow(ctx context.Context, q *pb.WorkflowRequest) (*pb
 func (e *Engine) awaitWorkflow(ctx context.Context, id string, reached func(*state.Member, *state.TaskStates_Entry) bool) (*pb.Workflow, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
+
 	for delay := 2 * time.Millisecond; sleep.For(ctx, delay) == nil; delay = min(delay*3/2, 250*time.Millisecond) {
 		w, now, err := e.readWorkflow(ctx, id)
 		if err == nil && !slices.ContainsFunc(w.Members, func(m *state.Member) bool { return !reached(m, now[m.Id]) }) {
@@ -110,12 +119,14 @@ func (e *Engine) readWorkflow(ctx context.Context, id string) (*state.Workflow, 
 	if err := e.doNamed(ctx, nil, "workflow_id", id, workflows.OpGet, workflowRef(id), w); err != nil {
 		return nil, nil, err
 	}
+
 	var ids []uint64
 	for _, m := range w.Members {
 		if w.Started && m.State != state.State_COMPLETED {
 			ids = append(ids, m.Id)
 		}
 	}
+
 	now, err := e.statesOf(ctx, ids)
 	return w, now, err
 }
@@ -130,11 +141,13 @@ func workflowOf(w *state.Workflow, now taskStates) *pb.Workflow {
 		WorkflowId: w.Ref.Id, CreatedAt: serve.Timestamp(fsm.Time(w.CreatedAt)), Tasks: make([]*pb.WorkflowTask, len(w.Members)),
 		State: workflows.StateOf(w, func(m *state.Member) state.State { return memberState(m, now[m.Id]) }),
 	}
+
 	for _, m := range w.Members {
 		t := &pb.WorkflowTask{Name: m.Name, Queue: m.Queue, State: stateName(memberState(m, now[m.Id]))}
 		if m.Id != 0 {
 			t.TaskId = pb.ID(m.Id).String()
 		}
+
 		for _, p := range m.Parents {
 			name := w.Members[p.Member].Name
 			if p.Outside != nil {
@@ -144,6 +157,7 @@ func workflowOf(w *state.Workflow, now taskStates) *pb.Workflow {
 		}
 		r.Tasks[m.Position] = t
 	}
+
 	return r
 }
 
@@ -151,6 +165,7 @@ func (e *Engine) listWorkflows(ctx context.Context, q *pb.ListWorkflowsRequest) 
 	var c checker
 	size, err := serve.PageSize(q.PageSize)
 	c.Add(err)
+
 	after, err := base64.RawURLEncoding.DecodeString(q.PageToken)
 	if err != nil || len(after) > serve.MaxField {
 		c.Add(serve.ErrPageToken)
@@ -158,22 +173,26 @@ func (e *Engine) listWorkflows(ctx context.Context, q *pb.ListWorkflowsRequest) 
 	if !slices.Contains([]string{"", "running", "completed", "failed", "cancelled"}, q.State) {
 		c.Failf("state %.40q: use running, completed, failed or cancelled", q.State)
 	}
+
 	query := &state.ListWorkflows{
 		After: after, Limit: uint32(size), Prefix: c.Text("prefix", q.Prefix), State: q.State, Within: within(access.From(ctx), serve.Read),
 	}
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
 	page, err := e.workflowPage(ctx, query)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.ListWorkflowsResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(page.Next)}
 	for _, w := range page.Workflows {
 		r.Workflows = append(r.Workflows, &pb.WorkflowSummary{
 			WorkflowId: w.Id, State: w.State, CreatedAt: timestamp(w.CreatedAt), Tasks: w.Tasks, Completed: w.Completed,
 		})
 	}
+
 	slices.SortFunc(r.Workflows, func(a, b *pb.WorkflowSummary) int { return cmp.Compare(a.WorkflowId, b.WorkflowId) })
 	return r, nil
 }
@@ -186,16 +205,20 @@ func (e *Engine) workflowPage(ctx context.Context, query *state.ListWorkflows) (
 		if len(part.Next) > 0 && (page.Next == nil || bytes.Compare(part.Next, page.Next) < 0) {
 			page.Next = part.Next
 		}
+
 		all := slices.DeleteFunc(append(page.Workflows, part.Workflows...), func(w *state.WorkflowSummary) bool {
 			return page.Next != nil && bytes.Compare(w.Key, page.Next) > 0
 		})
+
 		slices.SortFunc(all, func(a, b *state.WorkflowSummary) int { return bytes.Compare(a.Key, b.Key) })
 		if len(all) > int(query.Limit) {
 			all = all[:query.Limit]
 			page.Next = all[len(all)-1].Key
 		}
+
 		page.Workflows = all
 		return nil
 	})
+
 	return page, err
 }

@@ -31,10 +31,12 @@ func withFlow(t *testing.T, test func(f *flow)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, queues.Type)
 		defer c.Close()
+
 		names := map[uint32]string{}
 		for i := 0; len(names) < 3; i++ {
 			names[c.Of(fmt.Sprint("q", i)).ID] = fmt.Sprint("q", i)
 		}
+
 		time.Sleep(2 * time.Second) // until the node has noticed that it leads
 		test(&flow{c, pb.NewTasksClient(c.Conn), pb.NewWorkflowsClient(c.Conn), pb.NewSchedulesClient(c.Conn), t, names[1], names[2], names[3]})
 	})
@@ -116,10 +118,12 @@ func (f *flow) states(want string) {
 	f.t.Helper()
 	w, err := f.GetWorkflow(f.t.Context(), &pb.WorkflowRequest{WorkflowId: f.a})
 	f.ok(w, err)
+
 	got := w.State + ":"
 	for _, t := range w.Tasks {
 		got += " " + t.State
 	}
+
 	f.equal("workflow", got, want)
 }
 
@@ -131,11 +135,13 @@ func TestATaskDoesNotWaitForOneThatCanNoLongerSucceed(t *testing.T) {
 			id := f.submit(p, member("C1", f.a), member("C2", f.b)).Tasks[0].TaskId
 			f.kill(f.take(f.a, 1)[0])
 			f.complete(f.take(f.b, 1)[0], "two")
+
 			f.equal(policy, f.get(id).State, want)
 			if policy != "continue" {
 				f.mentions(f.get(id).Error, "C1")
 				return
 			}
+
 			d := f.take(f.c, 1)[0].Dependencies
 			f.equal("dependencies", []string{d[0].Name, d[0].State, d[0].Error, string(d[1].Result)}, "[C1 dead boom two]")
 		})
@@ -147,13 +153,16 @@ func TestARedriveRevivesAllTasksThatFailedBecauseOfIt(t *testing.T) {
 		w := f.submit(inGroup(member("1", f.a)), member("2", f.b, "1"), inGroup(member("3", f.a, "2")))
 		f.kill(f.take(f.a, 1)[0])
 		f.states("failed: dead failed failed")
+
 		_, err := f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: w.Tasks[1].TaskId})
 		f.mentions(err, w.Tasks[0].TaskId)
 		f.ok(f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: w.Tasks[0].TaskId}))
 		f.states("running: ready waiting waiting")
+
 		for _, queue := range []string{f.a, f.b, f.a} {
 			f.complete(f.take(queue, 1)[0], "")
 		}
+
 		f.states("completed: completed completed completed")
 	})
 }
@@ -186,6 +195,7 @@ func TestWorkflowsThatCannotFinishAreRefused(t *testing.T) {
 			_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: "w", Tasks: tasks})
 			f.mentions(err, want)
 		}
+
 		f.take("q", 0)
 	})
 }
@@ -195,6 +205,7 @@ func TestNoTaskOfAWorkflowRunsBeforeAllExist(t *testing.T) {
 		for _, queue := range []string{f.b, f.c} {
 			f.ok(pb.NewQueuesClient(f.Conn).Configure(f.t.Context(), &pb.ConfigureRequest{Queue: queue, Retention: new(0.0)}))
 		}
+
 		f.Of(f.c).Silent.Store(true)
 		_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.a, Tasks: []*pb.NewTask{member("x", f.b), member("y", f.c, "x")}})
 		f.mentions(err, "repeat it")
@@ -203,6 +214,7 @@ func TestNoTaskOfAWorkflowRunsBeforeAllExist(t *testing.T) {
 		time.Sleep(time.Minute)
 		f.complete(f.take(f.b, 1)[0], "kept")
 		time.Sleep(time.Minute)
+
 		y := f.take(f.c, 1)[0]
 		f.equal("result of a deleted parent", string(y.Dependencies[0].Result), "kept")
 		f.complete(y, "")
@@ -220,6 +232,7 @@ func TestTwoWorkflowsDoNotBlockEachOthersGroups(t *testing.T) {
 		f.Of(f.b).Silent.Store(false)
 		f.submit(inGroup(member("x", f.c)), inGroup(member("y", f.b, "x")))
 		time.Sleep(time.Minute)
+
 		for _, queue := range []string{f.c, f.b, f.b, f.c} {
 			f.complete(f.take(queue, 1)[0], "")
 		}
@@ -247,6 +260,7 @@ func TestAWorkflowTaskWhoseUniqueKeyIsTakenIsCancelled(t *testing.T) {
 		id := f.submit(&pb.NewTask{Name: "x", Queue: f.b, UniqueKey: "k"}, member("y", f.c, "x")).Tasks[0].TaskId
 		f.states("failed: cancelled failed")
 		f.mentions(f.get(id).Error, holder)
+
 		_, err := f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: id})
 		f.mentions(err, holder)
 		f.complete(f.take(f.b, 1)[0], "")
@@ -262,6 +276,7 @@ func TestDeletedAndUnknownDependenciesFollowTheirPolicies(t *testing.T) {
 			child := f.add(&pb.NewTask{Queue: queue, DependsOn: []string{parent}, OnFailure: "skip"})
 			f.ok(f.DeleteTask(f.t.Context(), &pb.TaskRequest{TaskId: parent}))
 			f.equal("child of a task that was deleted later", f.get(child).State, "skipped")
+
 			for policy, want := range map[string]string{"": "failed", "skip": "skipped", "continue": "ready"} {
 				got := f.get(f.add(&pb.NewTask{Queue: queue, DependsOn: []string{parent}, OnUnknown: policy}))
 				f.equal("on_unknown "+policy, got.State+" "+got.Dependencies[0].State, want+" unknown")
@@ -276,9 +291,11 @@ func TestGuessingFutureIDsMakesNoCycle(t *testing.T) {
 			id, _ := pb.ParseID(f.add(&pb.NewTask{Queue: queue}))
 			return (id + 1<<16).String()
 		}
+
 		f.equal("task that depends on itself", f.get(f.add(member("", f.a, next(f.a)))).State, "failed")
 		guess := next(f.b)
 		f.Of(f.b).Silent.Store(true) // a subscription would arrive after the task
+
 		x := f.add(member("", f.a, guess))
 		f.Of(f.b).Silent.Store(false)
 		f.equal("guessed id", f.add(member("", f.b, x)), guess)
@@ -291,6 +308,7 @@ func TestARepeatedFrameEnqueuesADependentTaskOnce(t *testing.T) {
 	withFlow(t, func(f *flow) {
 		request, err := member("", f.b, f.add(&pb.NewTask{Queue: f.a})).MarshalVT()
 		f.ok(request, err)
+
 		for range 2 {
 			answers := f.Frames(&corepb.PackedFrame{
 				Client: []byte("0123456789abcdef"), Shard: f.Of(f.b).ID, Seq: 1, DeadlineMs: int64(servetest.Now()) + 5000,
@@ -298,6 +316,7 @@ func TestARepeatedFrameEnqueuesADependentTaskOnce(t *testing.T) {
 			})
 			f.mentions(answers, "waiting")
 		}
+
 		f.complete(f.take(f.a, 1)[0], "")
 		f.take(f.b, 1)
 	})
@@ -307,17 +326,21 @@ func TestFanOutAndFanInPassLargeResults(t *testing.T) {
 	withFlow(t, func(f *flow) {
 		const n = 70
 		large := strings.Repeat("x", 200_000)
+
 		tasks := []*pb.NewTask{member("join", f.c), member("split", f.a)}
 		for i := range n {
 			tasks = append(tasks, member(fmt.Sprint("part", i), f.b, "split"))
 			tasks[0].DependsOn = append(tasks[0].DependsOn, fmt.Sprint("part", i))
 		}
+
 		f.submit(tasks...)
 		f.complete(f.take(f.a, 1)[0], "")
+
 		for i, part := range f.take(f.b, n) {
 			f.take(f.c, 0)
 			f.complete(part, large[:len(large)>>i])
 		}
+
 		join := f.take(f.c, 1)[0]
 		f.equal("omitted", []bool{join.Dependencies[0].ResultOmitted, join.Dependencies[1].ResultOmitted}, "[false true]")
 		d, err := f.GetDependency(f.t.Context(), &pb.DependencyRequest{TaskId: join.TaskId, DependencyId: join.Dependencies[1].TaskId})
@@ -334,12 +357,14 @@ func TestFollowUpsAreEnqueuedOnceAndInOrder(t *testing.T) {
 			for i := range 200 {
 				followUps = append(followUps, &pb.NewTask{Queue: f.b, Payload: fmt.Append(nil, i)})
 			}
+
 			task := f.take(f.a, 1)[0]
 			f.Of(f.b).FailNext(fault)
 			f.complete(task, "done", followUps...)
 			f.complete(task, "done", followUps...)
 			time.Sleep(time.Second)
 			f.equal("result", string(f.take(f.a, 1)[0].Dependencies[0].Result), "done")
+
 			for i, got := range f.take(f.b, 200) {
 				f.equal("payload", string(got.Payload), i)
 			}
@@ -355,6 +380,7 @@ func TestAShardWithoutALeaderDelaysNoMessageToOthers(t *testing.T) {
 				followUps = append(followUps, &pb.NewTask{Queue: queue})
 			}
 		}
+
 		f.add(&pb.NewTask{Queue: f.a})
 		f.Of(f.b).Silent.Store(true)
 		f.complete(f.take(f.a, 1)[0], "", append(followUps, &pb.NewTask{Queue: f.c})...)
@@ -369,10 +395,12 @@ func TestNoRetryRevivesACancelledWorkflow(t *testing.T) {
 		w := f.submit(member("charge", f.b), member("ship", f.c, "charge"))
 		f.kill(f.take(f.b, 1)[0])
 		f.ok(f.CancelWorkflow(ctx, &pb.WorkflowRequest{WorkflowId: f.a}))
+
 		for _, task := range w.Tasks {
 			_, err := f.Retry(ctx, &pb.TaskRequest{TaskId: task.TaskId})
 			f.mentions(err, "its workflow was cancelled")
 		}
+
 		job, err := pb.NewQueuesClient(f.Conn).Redrive(ctx, &pb.JobRequest{Queue: f.b})
 		f.ok(job, err)
 		f.equal("changed, refused", []any{job.Changed, job.Refused}, "[0 1]")
@@ -399,6 +427,7 @@ func TestSkippedTasksStayWhileTheirDependencyCanBeRetried(t *testing.T) {
 		skipped := member("y", f.c, "x")
 		skipped.OnFailure = "skip"
 		f.ok(pb.NewQueuesClient(f.Conn).Configure(ctx, &pb.ConfigureRequest{Queue: f.c, Retention: new(1.0)}))
+
 		w := f.submit(member("x", f.b), skipped)
 		parent := &pb.TaskRequest{TaskId: w.Tasks[0].TaskId}
 		child := &pb.TaskRequest{TaskId: w.Tasks[1].TaskId}

@@ -18,11 +18,13 @@ import (
 func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	shard := c.Of("ada")
 	made, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "ada"})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	change := func(seq uint64, value string, version *uint32) (*pb.SetAttributesResponse, error) {
 		frame := &corepb.PackedFrame{Client: make([]byte, 16), Shard: shard.ID, Seq: seq, DeadlineMs: int64(servetest.Now()) + 1000}
 		set, err := structpb.NewStruct(map[string]any{"theme": value})
@@ -31,22 +33,26 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 		}
 		return c.sessions.SetAttributes(serve.WithWho(servetest.Context(t), serve.Who{Frame: frame}), &pb.SetAttributesRequest{SessionId: made.SessionId, Set: set, Version: version})
 	}
+
 	expect := func(what string, m *pb.SetAttributesResponse, err error, version uint32, value any) {
 		t.Helper()
 		if err != nil || m.Version != version || m.Attributes.AsMap()["theme"] != value {
 			t.Errorf("%s: got %v, error %v; want version %d with %v", what, m, err, version, value)
 		}
 	}
+
 	shard.Fault = servetest.Answered
 	if _, err := change(1, "dark", nil); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		t.Fatalf("lost answer: got error %v, want ErrOutcomeUnknown", err)
 	}
+
 	m, err := change(1, "dark", nil)
 	expect("retry", m, err, 1, "dark")
 	shard.Fault = servetest.Answered
 	if _, err := change(2, "light", new(uint32(1))); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		t.Fatalf("lost answer with a version: got error %v, want ErrOutcomeUnknown", err)
 	}
+
 	m, err = change(2, "light", new(uint32(1)))
 	expect("retry with a version", m, err, 2, "light")
 	m, err = change(3, "blue", nil)
@@ -55,13 +61,16 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 	if err != nil || m.Version != 2 || m.Attributes != nil {
 		t.Errorf("retry after another request: got %v, error %v; want version 2 without attributes", m, err)
 	}
+
 	if _, err := c.Revoke(t.Context(), &pb.RevokeSessionRequest{SessionId: made.SessionId}); err != nil {
 		t.Fatal(err)
 	}
+
 	m, err = change(2, "light", new(uint32(1)))
 	if err != nil || m.Version != 2 {
 		t.Errorf("retry after the session ended: got %v, error %v; want version 2", m, err)
 	}
+
 	if _, err := change(4, "red", nil); serve.CodeOf(err) != fsm.NotFound {
 		t.Errorf("new request after the session ended: got error %v, want NOT_FOUND", err)
 	}
@@ -71,29 +80,35 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 func TestRetriedLogoutReturnsFirstResult(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	shard := c.Of("ada")
 	made, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "ada"})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	rotated, err := c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: made.Token})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	step, err := c.sessions.planLogout(&pb.LogoutRequest{Token: rotated.Token}, serve.WhoOf(servetest.Context(t)))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for try := range 3 {
 		out, err := c.Propose(t.Context(), shard.ID, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Deadline: servetest.Now() + 1000, Calls: []fsm.Call{step.Call}})
 		if err != nil || out.Replayed != (try > 0) {
 			t.Fatalf("try %d: got %+v, error %v", try, out, err)
 		}
+
 		m, err := step.Finish(serve.Done{Result: out.Results[0], At: out.Time})
 		if err != nil || m.(*pb.RevokedSessions).Revoked != 1 {
 			t.Errorf("try %d: got %v, error %v; want 1 ended session", try, m, err)
 		}
 	}
+
 	if m, err := c.Logout(t.Context(), &pb.LogoutRequest{Token: rotated.Token}); err != nil || m.Revoked != 0 {
 		t.Errorf("new logout of the ended session: got %v, error %v; want 0 ended sessions", m, err)
 	}
@@ -107,30 +122,37 @@ func TestRetriedLogoutReturnsFirstResult(t *testing.T) {
 func TestFailedReissueHasUnknownOutcome(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	shard := c.Of("ada")
 	step, err := c.sessions.planCreate(&pb.CreateSessionRequest{UserId: "ada"}, serve.WhoOf(servetest.Context(t)))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	out, err := c.Propose(t.Context(), shard.ID, &fsm.Frame{Calls: []fsm.Call{step.Call}})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	shard.Fault = servetest.Refused
 	if _, err := step.Complete(t.Context(), serve.Done{Result: out.Results[0], At: out.Time, Replayed: true}); !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		t.Errorf("overloaded shard: got error %v, want ErrOutcomeUnknown", err)
 	}
+
 	var made sessions.CreateResult
 	if err := made.Decode(out.Results[0].Body); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := c.Revoke(t.Context(), &pb.RevokeSessionRequest{SessionId: idOf(made.Session).String()}); err != nil {
 		t.Fatal(err)
 	}
+
 	m, err := step.Complete(t.Context(), serve.Done{Result: out.Results[0], At: out.Time, Replayed: true})
 	if err != nil {
 		t.Fatalf("after the session ended: %v", err)
 	}
+
 	v, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: m.(*pb.SessionTokens).Token})
 	if err != nil || v.Valid {
 		t.Errorf("token of the ended session: got %v, error %v; want invalid", v, err)
@@ -141,6 +163,7 @@ func TestFailedReissueHasUnknownOutcome(t *testing.T) {
 func TestOperationsOfFrameKeepTheirRequests(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	themes := []string{"dark", "light", "blue"}
 	var ops []*corepb.Op
 	var ids []string
@@ -149,6 +172,7 @@ func TestOperationsOfFrameKeepTheirRequests(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		id := c.login("ada").SessionId
 		body, err := proto.Marshal(&pb.SetAttributesRequest{SessionId: id, Set: set})
 		if err != nil {
@@ -156,6 +180,7 @@ func TestOperationsOfFrameKeepTheirRequests(t *testing.T) {
 		}
 		ids, ops = append(ids, id), append(ops, &corepb.Op{Type: sessions.TypeID, Method: methodSetAttributes, Request: body})
 	}
+
 	answers := c.Frames(&corepb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: int64(servetest.Now()) + 10_000, Ops: servetest.Packed(ops...)})
 	for i, id := range ids {
 		if r := answers[0].Results[i]; r.Code != 0 {

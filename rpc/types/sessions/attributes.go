@@ -44,19 +44,23 @@ func (s *service) SetAttributes(ctx context.Context, q *pb.SetAttributesRequest)
 	if err := checkStruct("attributes", q.Set); err != nil {
 		return nil, err
 	}
+
 	c, err := serve.CallerOf(ctx, s.node, q) // not before the checks: a request that is refused does not use up its idempotency key
 	if err != nil {
 		return nil, err
 	}
+
 	k, err := s.writable(ctx, keyOf(id), c.Named)
 	if err != nil {
 		return nil, err
 	}
+
 	done, err := s.changes.wait(ctx, k)
 	if err != nil {
 		return nil, err
 	}
 	defer done()
+
 	pause := attributePause
 	for try := uint64(1); ; try++ {
 		m, err := s.tryAttributes(ctx, k, q, c, serve.CallID{Number: try})
@@ -80,6 +84,7 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, q *pb.SetAt
 	if err != nil {
 		return nil, err
 	}
+
 	i, err := s.attributesOf(ctx, k)
 	if err != nil {
 		if c.Named {
@@ -87,44 +92,54 @@ func (s *service) tryAttributes(ctx context.Context, k sessions.Key, q *pb.SetAt
 		}
 		return nil, err
 	}
+
 	if q.Version != nil && uint64(*q.Version) > i.Version && i.Verdict == sessions.Valid {
 		return nil, fsm.Errorf(fsm.Conflict, "the attributes are at version %d, not %d", i.Version, *q.Version)
 	}
+
 	change := sessions.SetAttributesRequest{Session: k, Version: i.Version}
 	if q.Version != nil {
 		change.Version = uint64(*q.Version)
 	}
+
 	before := &structpb.Struct{}
 	after := &structpb.Struct{}
 	if err := s.openAs(i.Attributes, k.User, attributesPart, before); err != nil {
 		return nil, err
 	}
+
 	after.Fields = maps.Clone(before.Fields)
 	if after.Fields == nil {
 		after.Fields = make(map[string]*structpb.Value)
 	}
+
 	maps.Copy(after.Fields, q.Set.GetFields())
 	for _, name := range q.Remove {
 		delete(after.Fields, name)
 	}
+
 	if err := checkAttributes(after); err != nil {
 		return nil, err
 	}
 	if change.Sealed, err = s.seal(after, k.User, attributesPart); err != nil {
 		return nil, err
 	}
+
 	out, err := c.Propose(ctx, group, try, call(sessions.OpSetAttributes, &change))
 	if err != nil {
 		return nil, err
 	}
+
 	body, err := serve.Only(out)
 	if err != nil {
 		return nil, err
 	}
+
 	var v sessions.Version
 	if err := v.Decode(body); err != nil {
 		return nil, err
 	}
+
 	m := &pb.SetAttributesResponse{Version: uint32(v.V), Attributes: after}
 	if out.Replayed {
 		if m.Attributes = before; i.Version != v.V {
@@ -140,10 +155,12 @@ func (s *service) attributesOf(ctx context.Context, k sessions.Key) (i sessions.
 	if err != nil {
 		return i, err
 	}
+
 	results, _, err := s.node.Query(ctx, group, []fsm.Call{call(sessions.OpGet, &sessions.GetRequest{Session: k})})
 	if err != nil {
 		return i, err
 	}
+
 	r := results[0]
 	if r.Code == fsm.NotFound {
 		return sessions.Info{Verdict: sessions.Ended}, nil

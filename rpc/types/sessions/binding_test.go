@@ -30,6 +30,7 @@ func (c *small) policy(q *pb.PutSessionPolicyRequest) *pb.SessionPolicy {
 func TestIPBinding(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnDeviceChange: "ignore"})
 	const no = "ip_mismatch"
 	for _, tt := range []struct{ binding, login, now, want string }{
@@ -52,6 +53,7 @@ func TestIPBinding(t *testing.T) {
 func TestDeviceBinding(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnDeviceChange: "ignore"})
 	const no = "device_mismatch"
 	for name, tt := range map[string]struct {
@@ -85,18 +87,22 @@ func TestPolicyDecidesOnSuspiciousSigns(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newSmall(t, nil)
 				defer c.Close()
+
 				c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: act, OnDeviceChange: act})
 				m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip, q.Device = "192.0.2.7", fields("id", "a") })
 				if got := c.reason(m.Token, home); got != "" {
 					t.Errorf("%s, from home: got reason %q, want none", act, got)
 				}
+
 				if got := c.reason(m.Token, there); got != want.first {
 					t.Errorf("%s, from elsewhere: got reason %q, want %q", act, got, want.first)
 				}
+
 				time.Sleep(time.Second)
 				if got := c.reason(m.Token, home); got != want.then {
 					t.Errorf("%s, from home later: got reason %q, want %q", act, got, want.then)
 				}
+
 				about := c.get(m.SessionId)
 				if about.Flagged != want.flagged || about.StepUpRequired != (act == "step_up") || (act == "revoke" && about.Ended != "suspicious") {
 					t.Errorf("%s: got session %v, want %+v", act, about, want)
@@ -112,11 +118,13 @@ func TestStepUpNeedsProof(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		there := from("", fields("id", "b"))
 		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Device = fields("id", "a") })
 		if got := c.reason(m.Token, there); got != "step_up_required" {
 			t.Fatalf("on another device: got reason %q, want step_up_required", got)
 		}
+
 		time.Sleep(time.Second)
 		token := m.Token
 		for _, proved := range []bool{false, true} {
@@ -124,9 +132,11 @@ func TestStepUpNeedsProof(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if got := c.reason(token); got != "rotated" {
 				t.Errorf("old token: got reason %q, want rotated", got)
 			}
+
 			token = next.Token
 			for range 3 {
 				if got := c.reason(token, there); got != map[bool]string{false: "step_up_required"}[proved] {
@@ -135,6 +145,7 @@ func TestStepUpNeedsProof(t *testing.T) {
 				time.Sleep(time.Second)
 			}
 		}
+
 		if about := c.get(m.SessionId); about.StepUpRequired || about.Flagged || !proto.Equal(about.Device, fields("id", "b")) {
 			t.Errorf("got session %v, want the new device without a flag", about)
 		}
@@ -146,6 +157,7 @@ func TestFlaggedSessionIsRarelyFlaggedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
 		for i := range 1000 {
 			if got := c.reason(m.Token, from([]string{"192.0.2.7", "203.0.113.9"}[i%2], nil)); got != "" {
@@ -153,6 +165,7 @@ func TestFlaggedSessionIsRarelyFlaggedAgain(t *testing.T) {
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
+
 		if n := c.Of("alice").Done(sessions.OpMark); n < 1 || n > 5 {
 			t.Errorf("got %d marks in 100 s, want 1 to 5", n)
 		}

@@ -18,9 +18,11 @@ type caches struct {
 func (c *caches) add(shard uint32, f *follower) (remove func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.byShard == nil {
 		c.byShard = make(map[uint32][]*follower)
 	}
+
 	c.byShard[shard] = append(c.byShard[shard], f)
 	return func() {
 		c.mu.Lock()
@@ -39,9 +41,11 @@ func (s *service) uncacheMoved(asked uint32, k sessions.Key) {
 	if shard, err := serve.ShardAt(s.node, k.Slot()); err == nil && shard == asked {
 		return
 	}
+
 	events := []fsm.Event{sessions.Changed(k)}
 	s.caches.mu.Lock()
 	defer s.caches.mu.Unlock()
+
 	for _, f := range s.caches.byShard[asked] {
 		f.applied(0, 0, events)
 	}

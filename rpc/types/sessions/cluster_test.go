@@ -35,6 +35,7 @@ func newSmall(t testing.TB, keys fieldcrypt.AEAD) *small {
 		}
 		return c.sessions.withNotices(env)
 	}
+
 	c.Cluster = servetest.New(t, keys, own)
 	c.SessionsClient = pb.NewSessionsClient(c.Conn)
 	return c
@@ -55,6 +56,7 @@ func (c *small) login(user string, edit ...func(*pb.CreateSessionRequest)) *pb.S
 	for _, f := range edit {
 		f(q)
 	}
+
 	m, err := c.Create(context.Background(), q)
 	if err != nil {
 		c.t.Fatalf("login of %s: %v", user, err)
@@ -69,6 +71,7 @@ func (c *small) reason(token string, edit ...func(*pb.ValidateSessionRequest)) s
 	for _, f := range edit {
 		f(q)
 	}
+
 	m, err := c.Validate(context.Background(), q)
 	if err != nil {
 		c.t.Fatalf("validate: %v", err)
@@ -112,14 +115,17 @@ func (c *small) frame(shard uint32, seq uint64, method uint32, q proto.Message, 
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	f := &corepb.PackedFrame{
 		Client: clientID, Shard: shard, Seq: seq, AckUpTo: seq - min(seq, 8), DeadlineMs: int64(servetest.Now()) + 10_000, Query: method >= serve.FirstQuery,
 		Ops: servetest.Packed(&corepb.Op{Type: sessions.TypeID, Method: method, Request: body}),
 	}
+
 	answers := c.Frames(f)
 	if answers[0].Error != nil {
 		c.t.Fatalf("frame %d: %v", seq, answers[0].Error)
 	}
+
 	r := answers[0].Results[0]
 	if r.Code == 0 {
 		if err := proto.Unmarshal(r.Response, answer); err != nil {

@@ -67,27 +67,33 @@ func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Ste
 			return serve.Step{}, errKindName(q.Type)
 		}
 	}
+
 	policy := s.policies.of(kind)
 	if err := checkUser(q.UserId); err != nil {
 		return serve.Step{}, err
 	}
+
 	c := sessions.CreateRequest{
 		User: userKey(q.UserId), Kind: kind, Sessions: policy.Sessions, Devices: policy.Devices,
 		Device: deviceHash(q.Device), Login: nameHash(q.Login), Evict: policy.OnLimit == onLimitEvict,
 	}
+
 	var err error
 	if c.Idle, err = timeoutMillis("idle_timeout", q.IdleTimeout, policy.Idle, true); err != nil {
 		return serve.Step{}, err
 	}
+
 	if c.Life, err = timeoutMillis("absolute_timeout", q.AbsoluteTimeout, policy.Absolute, false); err != nil {
 		return serve.Step{}, err
 	}
+
 	if q.OnLimit != "" {
 		if err := checkOnLimit(q.OnLimit); err != nil {
 			return serve.Step{}, serve.Invalidf("on_limit %v", err)
 		}
 		c.Evict = q.OnLimit == onLimitEvict
 	}
+
 	if q.MaxSessions != nil {
 		c.Sessions = *q.MaxSessions
 	}
@@ -97,29 +103,35 @@ func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Ste
 	if q.MaxDevices != nil {
 		c.Devices = *q.MaxDevices
 	}
+
 	if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
 		c.SessionsOfKind = q.MaxSessions == nil && c.Sessions > 0
 		c.DevicesOfKind = q.MaxDevices == nil && c.Devices > 0
 		c.Guest = q.Impersonator != ""
 	}
+
 	if q.Impersonator != "" {
 		c.Sessions = 0
 		c.Devices = 0
 		c.Evict = false
 	}
+
 	if c.Devices > 0 && c.Device == 0 {
 		return serve.Step{}, serve.Invalidf("the device is missing: it is required because users of %s sessions can have at most %d devices", policy.Type, c.Devices)
 	}
+
 	profile, err := profileOf(q, policy)
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	if c.Profile, err = s.seal(profile, c.User, profilePart); err != nil {
 		return serve.Step{}, err
 	}
 	if len(c.Profile) > sessions.MaxProfile {
 		return serve.Step{}, serve.Invalidf("the data about the user, the device and the login has %d bytes, at most %d are allowed", len(c.Profile), sessions.MaxProfile)
 	}
+
 	if len(q.Attributes.GetFields()) > 0 {
 		if err := checkAttributes(q.Attributes); err != nil {
 			return serve.Step{}, err
@@ -128,8 +140,10 @@ func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Ste
 			return serve.Step{}, err
 		}
 	}
+
 	t := tokens{cluster: s.cluster(), access: secret()}
 	c.Access = t.access.Hash()
+
 	if q.RememberMe {
 		if c.RefreshLife, err = timeoutMillis("refresh_timeout", q.RefreshTimeout, policy.Refresh, false); err != nil {
 			return serve.Step{}, err
@@ -139,18 +153,22 @@ func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Ste
 	} else if q.RefreshTimeout != nil {
 		return serve.Step{}, serve.Invalidf("refresh_timeout is only for sessions with remember_me")
 	}
+
 	finish := func(r serve.Done, t tokens) (proto.Message, error) {
 		if err := r.Err(); err != nil {
 			return nil, err
 		}
+
 		var made sessions.CreateResult
 		if err := made.Decode(r.Body); err != nil {
 			return nil, err
 		}
+
 		m := t.message(made.Session, made.Until, made.RefreshUntil)
 		m.Evicted = made.Evicted
 		return m, nil
 	}
+
 	return serve.Step{
 		Slot: c.User.Slot(), Call: call(sessions.OpCreate, &c),
 		Finish: func(r serve.Done) (proto.Message, error) { return finish(r, t) },
@@ -188,6 +206,7 @@ func timeoutMillis(name string, seconds *float64, or fsm.Millis, never bool) (fs
 	if *seconds == 0 && never {
 		return 0, nil
 	}
+
 	ms := math.Round(*seconds * 1000)
 	if !(ms >= 1000 && ms <= float64(sessions.MaxLife)) {
 		return 0, serve.Invalidf("%s must be 1 to %d seconds", name, sessions.MaxLife/1000)
@@ -200,14 +219,17 @@ func profileOf(q *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile, 
 	if err := checkDevice(q.Device); err != nil {
 		return nil, err
 	}
+
 	device, err := encoded(q.Device)
 	if err != nil {
 		return nil, err
 	}
+
 	p := &pb.SessionProfile{
 		UserId: q.UserId, Device: device, DeviceHash: deviceHash(q.Device), Ip: q.Ip, IpBinding: q.IpBinding, DeviceBinding: q.DeviceBinding,
 		Login: q.Login, Service: q.Service, Impersonator: q.Impersonator,
 	}
+
 	for _, f := range [...]struct{ name, value string }{
 		{"login", q.Login}, {"service", q.Service}, {"impersonator", q.Impersonator},
 	} {
@@ -215,17 +237,20 @@ func profileOf(q *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile, 
 			return nil, err
 		}
 	}
+
 	if q.Ip != "" {
 		if _, err := parseIP(q.Ip); err != nil {
 			return nil, err
 		}
 	}
+
 	if p.IpBinding == "" {
 		p.IpBinding = policy.IPBinding
 	}
 	if err := checkBinding(p.IpBinding); err != nil {
 		return nil, serve.Invalidf("ip_binding %v", err)
 	}
+
 	switch {
 	case p.IpBinding != bindingOff && q.Ip == "":
 		return nil, serve.Invalidf("ip_binding %s needs the ip", p.IpBinding)
@@ -240,6 +265,7 @@ func encoded(d *structpb.Struct) ([]byte, error) {
 	if len(d.GetFields()) == 0 {
 		return nil, nil
 	}
+
 	b, err := (*vtstruct.Struct)(d).MarshalVT()
 	if err != nil {
 		return nil, serve.Invalidf("device: %v", err)
@@ -251,6 +277,7 @@ func checkDevice(d *structpb.Struct) error {
 	if size := proto.Size(d); size > maxDeviceBytes {
 		return serve.Invalidf("device has %d bytes, at most %d are allowed", size, maxDeviceBytes)
 	}
+
 	for _, name := range deviceNames {
 		switch d.GetFields()[name].GetKind().(type) {
 		case nil, *structpb.Value_StringValue, *structpb.Value_NullValue:
@@ -306,6 +333,7 @@ func checkValue(v *structpb.Value, depth int) error {
 	if depth == 0 {
 		return errors.New("is nested too deeply")
 	}
+
 	switch v := v.GetKind().(type) {
 	case nil:
 		return errors.New("has no value")
@@ -333,6 +361,7 @@ func checkValue(v *structpb.Value, depth int) error {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -342,11 +371,13 @@ func deviceHash(d *structpb.Struct) uint64 {
 	if len(d.GetFields()) == 0 {
 		return 0
 	}
+
 	for _, name := range deviceNames {
 		if text := d.Fields[name].GetStringValue(); text != "" {
 			return nameHash(text)
 		}
 	}
+
 	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(d)
 	if err != nil {
 		return 0

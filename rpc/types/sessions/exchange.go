@@ -33,6 +33,7 @@ func (t *tokens) message(k sessions.Key, until, refreshUntil fsm.Time) *pb.Sessi
 	m := &pb.SessionTokens{
 		SessionId: id.String(), Token: access.String(), ExpiresAt: serve.Timestamp(until), RefreshExpiresAt: serve.Timestamp(refreshUntil),
 	}
+
 	if t.both {
 		refresh := sessiontoken.Token{Kind: sessiontoken.Refresh, Cluster: t.cluster, Session: id, Secret: t.refresh, Family: t.family}
 		text := refresh.String()
@@ -93,10 +94,12 @@ func (s *service) planRefresh(q *pb.RefreshSessionRequest, w serve.Who) (serve.S
 	if err != nil {
 		return serve.Step{}, refuse(tokenReason(err))
 	}
+
 	p, err := presentationOf(q.Ip, q.Device)
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Family.Hash(), Family: true}
 	return s.presenting(q, w, token, p, false, func(k sessions.Key, _ []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret(), refresh: secret(), family: old.Family, both: true}
@@ -104,6 +107,7 @@ func (s *service) planRefresh(q *pb.RefreshSessionRequest, w serve.Who) (serve.S
 			Session: k, Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), Next: t.refresh.Hash(),
 		}
 		c.Grace = s.policies.graces()
+
 		again := func(_ *tokens, _ sessions.Key, at fsm.Time) fsm.Call {
 			c.Again = at
 			return call(sessions.OpRefresh, &c)
@@ -118,10 +122,12 @@ func (s *service) planRotate(q *pb.RotateSessionRequest, w serve.Who) (serve.Ste
 	if err != nil {
 		return serve.Step{}, refuse(tokenReason(err))
 	}
+
 	p, err := presentationOf(q.Ip, q.Device)
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Secret.Hash()}
 	return s.presenting(q, w, token, p, q.StepUpDone, func(k sessions.Key, moved []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret()}
@@ -130,6 +136,7 @@ func (s *service) planRotate(q *pb.RotateSessionRequest, w serve.Who) (serve.Ste
 			t.refresh, t.family, t.both = secret(), s.familyOf(w, k.User), true
 			c.Refresh, c.Family = t.refresh.Hash(), t.family.Hash()
 		}
+
 		if moved != nil {
 			c.Profile = moved
 			c.Device = p.hash
@@ -147,11 +154,13 @@ func (s *service) presenting(q proto.Message, w serve.Who, token sessions.Valida
 	if !p.ip.IsValid() && p.hash == 0 {
 		return s.changing(q, w, token.Session, func(k sessions.Key) serve.Step { return plan(k, nil) })
 	}
+
 	return serve.Step{Slot: token.Session.User.Slot(), Complete: func(ctx context.Context, _ serve.Done) (_ proto.Message, err error) {
 		repeated := w.Frame != nil || w.Key != ""
 		if token.Session, err = s.writable(ctx, token.Session, repeated); err != nil {
 			return nil, err
 		}
+
 		moved, err := s.examine(ctx, &token, p, proved)
 		if err != nil && repeated && serve.KindOf(err) != serve.TokenRejected {
 			return nil, fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
@@ -162,6 +171,7 @@ func (s *service) presenting(q proto.Message, w serve.Who, token sessions.Valida
 		if w.Frame != nil {
 			ctx = serve.WithWho(ctx, w)
 		}
+
 		return serve.Run(ctx, s.node, q, plan(token.Session, moved), sessions.TypeID)
 	}}
 }
@@ -172,10 +182,12 @@ func (s *service) examine(ctx context.Context, token *sessions.ValidateRequest, 
 	if err != nil {
 		return nil, err
 	}
+
 	results, applied, err := s.node.Query(ctx, shard, []fsm.Call{call(sessions.OpValidate, token)})
 	if err != nil {
 		return nil, err
 	}
+
 	var i sessions.Info
 	if err := cmp.Or(results[0].Err(), i.Decode(results[0].Body)); err != nil {
 		return nil, err
@@ -183,6 +195,7 @@ func (s *service) examine(ctx context.Context, token *sessions.ValidateRequest, 
 	if i.Verdict != sessions.Valid && i.Verdict != sessions.StepUp {
 		return nil, nil // the command refuses the token, so a forged one reveals nothing about the bindings
 	}
+
 	profile := &pb.SessionProfile{}
 	switch err := s.openAs(i.Profile, token.Session.User, profilePart, profile); {
 	case err != nil:
@@ -196,6 +209,7 @@ func (s *service) examine(ctx context.Context, token *sessions.ValidateRequest, 
 	case i.StepUp:
 		return nil, nil
 	}
+
 	// A step-up does not refuse the exchange, because the user needs a current token for it.
 	reason, err := s.suspicion(&i, profile, p, applied.Time)
 	if reason == verdictReasons[sessions.Ended] {
@@ -211,6 +225,7 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(*
 		if err := r.Err(); err != nil {
 			return nil, err
 		}
+
 		var made sessions.RefreshResult
 		if err := made.Decode(r.Body); err != nil {
 			return nil, err
@@ -218,9 +233,11 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(*
 		if made.Verdict != sessions.Valid {
 			return nil, refuse(verdictReasons[made.Verdict])
 		}
+
 		t.both = t.both && made.RefreshUntil != 0
 		return &made, nil
 	}
+
 	return serve.Step{
 		Slot: k.User.Slot(), Call: call,
 		Finish: func(r serve.Done) (proto.Message, error) {
@@ -235,6 +252,7 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(*
 			if err != nil {
 				return nil, err
 			}
+
 			if err := s.replace(ctx, k, again(&t, k, r.At)); err != nil {
 				return nil, err
 			}
@@ -250,6 +268,7 @@ func (s *service) familyOf(w serve.Who, user sessions.UserKey) sessiontoken.Secr
 	if !serve.AllHaveLevel(s.node, fsm.RulesLevel) { // a node with an older program may get the retry
 		return identity
 	}
+
 	mac := hmac.New(sha256.New, []byte(s.node.JoinSecret()))
 	mac.Write(slices.Concat([]byte("holdfast refresh family"), user[:], identity[:]))
 	return sessiontoken.Secret(mac.Sum(nil))
@@ -272,5 +291,6 @@ func identityOf(w serve.Who) (s sessiontoken.Secret) {
 	case w.Key != "":
 		return sha256.Sum256([]byte("holdfast refresh family of key " + w.Key))
 	}
+
 	return secret()
 }

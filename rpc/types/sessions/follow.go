@@ -28,12 +28,15 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 	if err != nil {
 		return err
 	}
+
 	replica, here := s.node.Replica(first.Shard)
 	if !here || !replica.IsLeader() {
 		return fsm.ErrNotLeader
 	}
+
 	ctx, cancel := context.WithCancel(st.Context())
 	defer cancel()
+
 	f := &follower{wake: make(chan struct{}, 1), pings: make(chan uint64, 1)}
 	if own := tenant.From(ctx, access.Read, access.Sessions); !own.All() {
 		f.userID = s.userID
@@ -41,15 +44,19 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 	} else if first.WithUserIds {
 		f.userID = s.userID
 	}
+
 	stop := replica.Watch(f.applied)
 	defer stop()
+
 	if !first.WithUserIds {
 		defer s.caches.add(first.Shard, f)()
 	}
+
 	confirm, err := s.confirmer(ctx, replica, first)
 	if err != nil {
 		return err
 	}
+
 	f.pings <- first.Ping
 	ended := make(chan struct{})
 	s.streams.Go(func() { // Recv ends at the latest when this function returns
@@ -59,6 +66,7 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 			if err != nil {
 				return
 			}
+
 			select {
 			case f.pings <- q.Ping:
 			case <-ctx.Done():
@@ -66,6 +74,7 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 			}
 		}
 	})
+
 	for {
 		select {
 		case <-s.closing:
@@ -104,12 +113,15 @@ func (s *service) confirmer(ctx context.Context, replica serve.Replica, q *pb.Fo
 			return nil, err
 		}
 	}
+
 	if q.EndSlot > uint32(half.Slots().Last)+1 {
 		return nil, errSplit
 	}
+
 	return func() error {
 		ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 		defer cancel()
+
 		_, applied, err := replica.Query(ctx, []fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
 		switch _, now, _ := s.node.Leader(q.Shard); {
 		case err != nil:
@@ -156,6 +168,7 @@ var errBehind = fmt.Errorf("%w: some events were missed: follow again", fsm.ErrC
 func (f *follower) applied(index uint64, at fsm.Time, events []fsm.Event) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	for _, e := range events {
 		if inject.On(inject.MissEnds) && e.Body[0] == byte(sessions.EventEnded) {
 			continue
@@ -167,6 +180,7 @@ func (f *follower) applied(index uint64, at fsm.Time, events []fsm.Event) {
 			f.events = append(f.events, shardEvent{e.Body, index, at})
 		}
 	}
+
 	f.behind = f.behind || len(events) == 0 || len(f.events) > maxEvents
 	select {
 	case f.wake <- struct{}{}:
@@ -189,10 +203,12 @@ func (f *follower) message(body []byte, index uint64, at fsm.Time) (*pb.SessionE
 	if err != nil || e.Session.User == ownUser {
 		return nil, err
 	}
+
 	m := &pb.SessionEvent{SessionId: idOf(e.Session).String(), Event: eventNames[e.Kind], Index: index, At: serve.Timestamp(at)}
 	if f.userID != nil {
 		m.UserId = f.userID(e)
 	}
+
 	switch e.Kind {
 	case sessions.EventEnded:
 		m.Reason = e.Reason.String()
@@ -209,9 +225,11 @@ func (f *follower) send(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowR
 	behind := f.behind
 	f.events = nil
 	f.mu.Unlock()
+
 	if behind {
 		return errBehind
 	}
+
 	m := &pb.FollowResponse{Events: make([]*pb.SessionEvent, 0, len(events)), Pong: pong}
 	for _, e := range events {
 		switch event, err := f.message(e.body, e.index, e.at); {
@@ -224,6 +242,7 @@ func (f *follower) send(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowR
 			return errBehind
 		}
 	}
+
 	if len(m.Events) == 0 && pong == 0 {
 		return nil
 	}

@@ -32,11 +32,13 @@ func (c *small) follow(ctx context.Context, shard uint32) *watcher {
 	w := &watcher{ctx: ctx, pings: make(chan *pb.FollowRequest), told: make(chan *pb.FollowResponse), done: make(chan error, 1)}
 	ctx, cancel := context.WithCancel(ctx)
 	w.ctx = ctx
+
 	go func() {
 		err := serve.StatusOf(c.sessions.Follow(w))
 		cancel() // as gRPC does when the service returns
 		w.done <- err
 	}()
+
 	w.pings <- &pb.FollowRequest{Shard: shard, Ping: 1}
 	return w
 }
@@ -94,33 +96,41 @@ func TestFollowerGetsAllEventsInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		s := c.Of("alice")
 		c.login("alice") // before the follower starts, so it does not get this event
+
 		w := c.follow(servetest.Context(t), s.ID)
 		if events, _ := w.until(1); len(events) != 0 {
 			t.Errorf("got events %q from before the start, want none", events)
 		}
+
 		for round := range uint64(20) {
 			m := c.login("alice")
 			next, err := c.Rotate(servetest.Context(t), &pb.RotateSessionRequest{Token: m.Token})
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if _, err := c.Logout(servetest.Context(t), &pb.LogoutRequest{Token: next.Token}); err != nil {
 				t.Fatal(err)
 			}
+
 			at := s.Machine.Applied().Index
 			go func() { w.pings <- &pb.FollowRequest{Ping: 2 + round} }()
+
 			events, last := w.until(2 + round)
 			if len(events) != 3 || events[0] != "created " || events[1] != "changed " || events[2] != "ended logged_out" || last > at {
 				t.Fatalf("got events %q up to entry %d of %d, want created, changed and ended", events, last, at)
 			}
 		}
+
 		close(w.pings)
 		if code := w.end(t); code != codes.OK {
 			t.Errorf("after the client closed the stream: got %v, want OK", code)
 		}
 		synctest.Wait()
+
 		if s.Watchers() != 0 {
 			t.Error("the shard still has a watcher")
 		}
@@ -133,9 +143,11 @@ func TestStreamEndsIfEventsAreMissed(t *testing.T) {
 		"a slow follower": func(c *small, _ *servetest.Shard, w *watcher) {
 			c.login("alice")
 			synctest.Wait() // the stream now waits until this event is read
+
 			for range maxEvents + 2 {
 				c.login("alice", func(q *pb.CreateSessionRequest) { q.MaxSessions, q.OnLimit = proto.Uint32(1), onLimitEvict })
 			}
+
 			go func() {
 				for range w.told {
 				}
@@ -153,9 +165,11 @@ func TestStreamEndsIfEventsAreMissed(t *testing.T) {
 			if name != "the end of the service" {
 				defer c.Close()
 			}
+
 			s := c.Of("alice")
 			w := c.follow(servetest.Context(t), s.ID)
 			w.until(1)
+
 			what(c, s, w)
 			if code := w.end(t); code != codes.Unavailable {
 				t.Errorf("%s: got %v, want UNAVAILABLE", name, code)
@@ -170,6 +184,7 @@ func TestOnlyLeaderCanBeFollowed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		c.Shards[1].Follower = true
 		for _, shard := range []uint32{1, 99} {
 			if code := c.follow(servetest.Context(t), shard).end(t); code != codes.Unavailable {
@@ -183,14 +198,18 @@ func TestATenantFollowsOnlyItsUsers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		ctx := access.With(t.Context(), servetest.Principal(t, "shop", "read:sessions:shop/*"))
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
+
 		w := c.follow(ctx, c.Of("shop/ann").ID)
 		w.until(1)
+
 		for _, user := range append(users(20), "shop/ann") {
 			c.login(user)
 		}
+
 		w.pings <- &pb.FollowRequest{Ping: 2}
 		if events, _ := w.until(2); len(events) != 1 {
 			t.Errorf("got events %q, want only the login of shop/ann", events)

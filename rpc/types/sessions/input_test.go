@@ -58,6 +58,7 @@ var badStructs = map[string]*structpb.Struct{
 func TestInvalidLoginsAreRefused(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	type login = pb.CreateSessionRequest
 	tests := map[string]struct {
 		edit func(*login)
@@ -86,30 +87,36 @@ func TestInvalidLoginsAreRefused(t *testing.T) {
 		"many attributes":    {func(q *login) { q.Attributes = many(maxNames + 1) }, "attributes"},
 		"a large device":     {func(q *login) { q.Device = one(structpb.NewStringValue(strings.Repeat("x", maxDeviceBytes))) }, "device"},
 	}
+
 	for name, bad := range map[string]float64{"NaN": math.NaN(), "-1": -1, "1 ms": 0.001, "infinite": math.Inf(1), "-infinite": math.Inf(-1), "huge": 1e300, "too long": float64(sessions.MaxLife)/1000 + 1} {
 		tests["idle "+name] = struct {
 			edit func(*login)
 			says string
 		}{func(q *login) { q.IdleTimeout = &bad }, "idle_timeout"}
+
 		tests["absolute "+name] = struct {
 			edit func(*login)
 			says string
 		}{func(q *login) { q.AbsoluteTimeout = &bad }, "absolute_timeout"}
+
 		tests["refresh "+name] = struct {
 			edit func(*login)
 			says string
 		}{func(q *login) { q.RefreshTimeout, q.RememberMe = &bad, true }, "refresh_timeout"}
 	}
+
 	for name, bad := range badStructs {
 		tests["attributes: "+name] = struct {
 			edit func(*login)
 			says string
 		}{func(q *login) { q.Attributes = bad }, "attributes"}
+
 		tests["device: "+name] = struct {
 			edit func(*login)
 			says string
 		}{func(q *login) { q.Device = bad }, "device"}
 	}
+
 	for name, tt := range tests {
 		q := &login{UserId: "alice"}
 		tt.edit(q)
@@ -118,11 +125,13 @@ func TestInvalidLoginsAreRefused(t *testing.T) {
 			t.Errorf("%s: got error %.600v, want a short INVALID about %s", name, err, tt.says)
 		}
 	}
+
 	for id, s := range c.Shards {
 		if s.Entries != 0 {
 			t.Errorf("shard %d: got %d entries, want 0", id, s.Entries)
 		}
 	}
+
 	c.login("alice", func(q *login) { q.Attributes, q.Device = one(deep(maxDepth-1)), one(deep(maxDepth-1)) })
 }
 
@@ -130,12 +139,14 @@ func TestInvalidLoginsAreRefused(t *testing.T) {
 func TestInvalidValidationsAreRefused(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Type, q.Device = "api", fields("id", "a") })
 	for name, bad := range badStructs {
 		if _, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: m.Token, Device: bad}); serve.KindOf(err) != serve.Invalid {
 			t.Errorf("%s: got error %v, want INVALID", name, err)
 		}
 	}
+
 	for _, ip := range []string{"x", "192.0.2.1:80", "fe80::1%eth0"} {
 		if _, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: m.Token, Ip: ip}); serve.KindOf(err) != serve.Invalid {
 			t.Errorf("%s: got error %v, want INVALID", ip, err)
@@ -150,12 +161,14 @@ func badTokens(t *testing.T, c *small) map[string]string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	foreign := token
 	forged := token
 	unknown := token
 	foreign.Cluster = sessiontoken.ClusterOf("elsewhere")
 	forged.Secret[0]++
 	unknown.Session[20]++
+
 	return map[string]string{
 		"": "malformed", "hfs_": "malformed", m.Token[:len(m.Token)-1]: "malformed", m.Token + "A": "malformed", strings.ToUpper(m.Token): "malformed",
 		*m.RefreshToken: "malformed", m.SessionId: "malformed", strings.Repeat("hfs_", 1<<18): "malformed",
@@ -167,11 +180,13 @@ func badTokens(t *testing.T, c *small) map[string]string {
 func TestBadTokens(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	for token, reason := range badTokens(t, c) {
 		m, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: token})
 		if err != nil || m.Valid || m.Reason != reason || m.Session != nil {
 			t.Errorf("%.50s: got %v, error %v; want reason %s without a session", token, m, err, reason)
 		}
+
 		for what, call := range map[string]func() error{
 			"rotate": func() error { _, err := c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: token}); return err },
 			"logout": func() error { _, err := c.Logout(t.Context(), &pb.LogoutRequest{Token: token}); return err },
@@ -195,6 +210,7 @@ func TestBadTokens(t *testing.T) {
 func TestEveryValidationQueriesOneShard(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	for token, reason := range badTokens(t, c) {
 		before := c.Asked.Load()
 		if m, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: token}); err != nil || m.Reason != reason {
@@ -209,6 +225,7 @@ func TestEveryValidationQueriesOneShard(t *testing.T) {
 func TestInvalidIDsAndConditionsAreRefused(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	m := c.login("alice")
 	for _, id := range []string{"", "ses_", "alice", m.Token, m.SessionId + "A", m.SessionId[:len(m.SessionId)-1]} {
 		_, getErr := c.Get(t.Context(), &pb.GetSessionRequest{SessionId: id})
@@ -224,6 +241,7 @@ func TestInvalidIDsAndConditionsAreRefused(t *testing.T) {
 			t.Errorf("except %q: got error %v, want INVALID", id, err)
 		}
 	}
+
 	if _, err := c.RevokeUser(t.Context(), &pb.RevokeUserRequest{UserId: "bob", Except: m.SessionId}); serve.KindOf(err) != serve.Invalid {
 		t.Errorf("except with a session of another user: got error %v, want INVALID", err)
 	}
@@ -233,11 +251,13 @@ func TestInvalidIDsAndConditionsAreRefused(t *testing.T) {
 	if _, err := c.SetAttributes(t.Context(), &pb.SetAttributesRequest{SessionId: m.SessionId}); serve.KindOf(err) != serve.Invalid {
 		t.Errorf("no change: got error %v, want INVALID", err)
 	}
+
 	for name, bad := range badStructs {
 		if _, err := c.SetAttributes(t.Context(), &pb.SetAttributesRequest{SessionId: m.SessionId, Set: bad}); serve.KindOf(err) != serve.Invalid {
 			t.Errorf("attributes, %s: got error %v, want INVALID", name, err)
 		}
 	}
+
 	for name, q := range map[string]*pb.RevokeMatchingRequest{
 		"no condition": {}, "a dry run without one": {DryRun: true}, "type": {Type: "x"}, "range": {IpRange: "192.0.2.0/33"}, "next": {Type: "web", Next: "x"},
 		"a very long range": {IpRange: strings.Repeat("1", 1<<20)}, "date": {CreatedBefore: &timestamppb.Timestamp{Nanos: -1}},
@@ -271,6 +291,7 @@ func TestLargestSessionIsAccepted(t *testing.T) {
 		defer c.Close()
 		text := strings.Repeat("x", serve.MaxField)
 		ip := "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff"
+
 		large := func(size int) *structpb.Struct {
 			s := one(structpb.NewStringValue(""))
 			s.Fields["a"] = structpb.NewStringValue(strings.Repeat("x", size-proto.Size(s)-5))
@@ -279,12 +300,14 @@ func TestLargestSessionIsAccepted(t *testing.T) {
 			}
 			return s
 		}
+
 		q := &pb.CreateSessionRequest{
 			UserId: text, Type: "api", Login: text, Service: text, Impersonator: text, Ip: ip, IpBinding: "subnet", DeviceBinding: true,
 			Device: large(maxDeviceBytes), Attributes: large(maxAttributes), RememberMe: true, MaxSessions: proto.Uint32(sessions.MaxSessions),
 			MaxDevices: proto.Uint32(math.MaxUint32), IdleTimeout: proto.Float64(float64(sessions.MaxLife) / 1000),
 			AbsoluteTimeout: proto.Float64(float64(sessions.MaxLife) / 1000), RefreshTimeout: proto.Float64(float64(sessions.MaxLife) / 1000),
 		}
+
 		m, err := c.Create(t.Context(), q)
 		if serve.KindOf(err) == serve.Invalid && strings.Contains(err.Error(), "bytes") { // the maximum of all fields together is too large, so make one smaller
 			for n := serve.MaxField; serve.KindOf(err) == serve.Invalid && n > 0; n-- {
@@ -293,16 +316,20 @@ func TestLargestSessionIsAccepted(t *testing.T) {
 			}
 			t.Logf("%s: the service can have %d bytes", name, len(q.Service))
 		}
+
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
+
 		answer, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: m.Token, Ip: ip, Device: q.Device})
 		if err != nil || !answer.Valid || !proto.Equal(answer.Session.Attributes, q.Attributes) || !proto.Equal(answer.Session.Device, q.Device) {
 			t.Errorf("%s: got error %v or other data than stored", name, err)
 		}
+
 		if _, err := c.SetAttributes(t.Context(), &pb.SetAttributesRequest{SessionId: m.SessionId, Set: one(structpb.NewStringValue(""))}); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
+
 		for what, more := range map[string]*pb.SetAttributesRequest{
 			"names": {Set: many(maxNames)}, "bytes": {Set: large(maxAttributes + 1)},
 		} {
@@ -311,6 +338,7 @@ func TestLargestSessionIsAccepted(t *testing.T) {
 				t.Errorf("%s: too many %s: got error %v, want INVALID", name, what, err)
 			}
 		}
+
 		hash := make([]byte, 32)
 		for i, size := range []int{sessions.MaxSaved - 256, sessions.MaxSaved - 255, sessions.MaxSaved + 1} {
 			r := c.frame(1, uint64(i+1), methodSave, &pb.SavedSession{TokenHash: hash, ExpiresAtMs: math.MaxInt64, Data: make([]byte, size)}, &pb.SavedSession{})

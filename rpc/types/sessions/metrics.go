@@ -39,6 +39,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	if t == nil {
 		return
 	}
+
 	for i := range t.Shards {
 		c.collect(ch, t.Shards[i].ID)
 	}
@@ -49,16 +50,19 @@ func (c *collector) collect(ch chan<- prometheus.Metric, id uint32) {
 	if !here || !replica.IsLeader() {
 		return
 	}
+
 	r, _, err := replica.ReadLocal([]fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
 	var n sessions.Counts
 	if err != nil || r[0].Err() != nil || n.Decode(r[0].Body) != nil {
 		return
 	}
+
 	shard := strconv.Itoa(int(id))
 	for k := sessions.Web; int(k) < len(kinds); k++ {
 		ch <- prometheus.MustNewConstMetric(c.active, prometheus.GaugeValue, float64(int64(n.Active[k])), shard, kinds[k].name)
 		ch <- prometheus.MustNewConstMetric(c.created, prometheus.CounterValue, float64(n.Created[k]), shard, kinds[k].name)
 	}
+
 	for reason, ended := range n.Ended {
 		ch <- prometheus.MustNewConstMetric(c.ended, prometheus.CounterValue, float64(ended), shard, reason.String())
 	}

@@ -28,6 +28,7 @@ func (s *service) owns(p *access.Principal, role access.Role, i *sessions.Info) 
 	if own.All() {
 		return true, nil
 	}
+
 	var profile pb.SessionProfile
 	err := s.openAs(i.Profile, i.Session.User, profilePart, &profile)
 	return err == nil && own.Has(profile.UserId), err
@@ -40,6 +41,7 @@ func (s *service) writable(ctx context.Context, k sessions.Key, repeated bool) (
 	if tenant.From(ctx, access.Write, access.Sessions).All() {
 		return k, nil
 	}
+
 	own := false
 	i, err := s.attributesOf(ctx, k)
 	if err == nil {
@@ -51,6 +53,7 @@ func (s *service) writable(ctx context.Context, k sessions.Key, repeated bool) (
 	if !own {
 		k = absent(k)
 	}
+
 	return k, err
 }
 
@@ -61,6 +64,7 @@ func (s *service) changing(q proto.Message, w serve.Who, k sessions.Key, plan fu
 	if tenant.Of(w.Principal, access.Write, access.Sessions).All() {
 		step = plan(k)
 	}
+
 	finish := step.Finish
 	complete := step.Complete
 	step.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
@@ -73,6 +77,7 @@ func (s *service) changing(q proto.Message, w serve.Who, k sessions.Key, plan fu
 		default:
 			return nil, fmt.Errorf("%w: an earlier attempt was executed with other grants", fsm.ErrOutcomeUnknown)
 		}
+
 		k, err := s.writable(ctx, k, w.Frame != nil || w.Key != "")
 		if err != nil {
 			return nil, err
@@ -82,5 +87,6 @@ func (s *service) changing(q proto.Message, w serve.Who, k sessions.Key, plan fu
 		}
 		return serve.Run(ctx, s.node, q, plan(k), sessions.TypeID)
 	}
+
 	return step
 }

@@ -15,11 +15,13 @@ func (s *service) withNotices(env serve.Env) (*serve.Service, error) {
 		own.Close()
 		return nil, err
 	}
+
 	both := *own
 	both.Ops, both.Metrics = append(both.Ops, n.Ops...), append(both.Metrics, n.Metrics...)
 	both.Caps = n.Caps
 	both.Effects = n.Effects
 	both.HeldWork = n.HeldWork
+
 	both.Close = func() {
 		n.Close()
 		own.Close()
@@ -33,6 +35,7 @@ func (s *service) describeNotice(n *pb.Notice) (notices.Ended, error) {
 	if k.User == ownUser {
 		return notices.Ended{}, nil
 	}
+
 	var p pb.SessionProfile
 	err := s.openAs(n.SealedProfile, k.User, profilePart, &p)
 	return notices.Ended{

@@ -45,16 +45,19 @@ func withHooks(t *testing.T, status func(string, notices.Ended) int, test func(*
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		keys, err := ring.AEAD()
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		h := &hooks{small: &small{t: t}, status: status, accepted: make(map[string]int)}
 		own := Type
 		own.Open = func(env serve.Env) (_ *serve.Service, err error) {
 			if h.sessions, err = open(env); err != nil {
 				return nil, err
 			}
+
 			env.Dial = func(context.Context, string, string) (net.Conn, error) {
 				near, far := net.Pipe()
 				go h.serve(far)
@@ -62,6 +65,7 @@ func withHooks(t *testing.T, status func(string, notices.Ended) int, test func(*
 			}
 			return h.sessions.withNotices(env)
 		}
+
 		h.Cluster = servetest.New(t, keys, own)
 		defer h.Close()
 		h.SessionsClient = pb.NewSessionsClient(h.Conn)
@@ -76,23 +80,27 @@ func (h *hooks) serve(conn net.Conn) {
 		if err != nil {
 			return
 		}
+
 		body, _ := io.ReadAll(r.Body)
 		var m struct{ Data notices.Ended }
 		if json.Unmarshal(body, &m) != nil {
 			return
 		}
+
 		id := r.Header.Get("webhook-id")
 		mac := hmac.New(sha256.New, []byte(hookKey))
 		fmt.Fprintf(mac, "%s.%s.%s", id, r.Header.Get("webhook-timestamp"), body)
 		if id != "end_"+m.Data.SessionID || r.Header.Get("webhook-signature") != "v1,"+base64.StdEncoding.EncodeToString(mac.Sum(nil)) {
 			h.t.Errorf("wrong id or signature in %v for %s", r.Header, body)
 		}
+
 		status := h.status(r.Host, m.Data)
 		if status == http.StatusOK {
 			h.mu.Lock()
 			h.accepted[r.Host+" "+m.Data.UserID+" "+m.Data.Reason]++
 			h.mu.Unlock()
 		}
+
 		if status != 0 {
 			fmt.Fprintf(conn, "HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n", status)
 		}
@@ -122,15 +130,19 @@ func (h *hooks) expect(d time.Duration, list ...string) {
 	h.t.Helper()
 	time.Sleep(d)
 	synctest.Wait()
+
 	want := make(map[string]int)
 	for _, n := range list {
 		want[n]++
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if !maps.Equal(h.accepted, want) {
 		h.t.Errorf("got the notices %v, want %v", h.accepted, want)
 	}
+
 	clear(h.accepted)
 }
 
@@ -148,10 +160,12 @@ func TestReceiversGetTheEndsThatTheyWant(t *testing.T) {
 		h.expect(2*time.Second, "all ann logged_out", "wiki ann logged_out")
 		h.login("bob")
 		h.ok("DELETE", "users/bob/sessions", "")
+
 		h.login("cy")
 		if _, err := h.EraseUser(t.Context(), &pb.EraseUserRequest{UserId: "cy"}); err != nil {
 			t.Fatal(err)
 		}
+
 		h.login("di")
 		h.ok("POST", "sessions", `{"user_id":"di","max_sessions":1,"on_limit":"evict_oldest"}`)
 		h.expect(0, "all bob revoked", "all cy erased", "some cy erased", "all di evicted")
@@ -169,24 +183,29 @@ func TestAReceiverCatchesUpAfterHoursAndDelaysNoOther(t *testing.T) {
 		}
 		return http.StatusOK
 	}
+
 	withHooks(t, status, func(t *testing.T, h *hooks) {
 		h.put("down", "")
 		h.put("up", "")
+
 		var up, down []string
 		for range 40 {
 			h.logInAndOut("ann")
 			up, down = append(up, "up ann logged_out"), append(down, "down ann logged_out")
 		}
+
 		h.expect(2*time.Second, up...)
 		h.expect(time.Hour)
 		if r := h.receivers()[0].(map[string]any); fmt.Sprint(r["backlog"]) != "40" || r["last_error"] != "the receiver did not answer within 15s" {
 			t.Errorf("got %v, want a backlog of 40 and a timeout", r)
 		}
+
 		w := httptest.NewRecorder()
 		h.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 		if want := fmt.Sprintf(`holdfast_logout_notices_backlog{receiver="down",shard="%d"} 40`, h.Of("ann").ID); !strings.Contains(w.Body.String(), want) {
 			t.Errorf("the metrics lack %s", want)
 		}
+
 		h.ok("PUT", "logout-receivers/down", `{"url":"http://down/new"}`) // keeps secret and backlog
 		h.expect(time.Hour+2*time.Minute, down...)
 		if r := h.receivers()[0].(map[string]any); fmt.Sprint(r["backlog"]) != "0" || fmt.Sprint(r["delivered"]) != "40" || r["last_error"] != "" {
@@ -202,11 +221,13 @@ func TestRefusedNoticesDoNotDelayNewOnes(t *testing.T) {
 		}
 		return http.StatusOK
 	}
+
 	withHooks(t, status, func(_ *testing.T, h *hooks) {
 		h.put("picky", "")
 		for range 70 {
 			h.logInAndOut("ann")
 		}
+
 		h.expect(5 * time.Minute)
 		h.logInAndOut("ann", func(q *pb.CreateSessionRequest) { q.Service = "wiki" })
 		h.expect(0, "picky ann logged_out")
@@ -231,10 +252,12 @@ func TestAGeneratedSecretIsReturnedIfAShardFails(t *testing.T) {
 		if r := h.ok("PUT", path, body); !strings.HasPrefix(fmt.Sprint(r["secret"]), "whsec_") || fmt.Sprint(r["missing_shards"]) != "1" {
 			t.Errorf("got %v, want a secret and 1 missing shard", r)
 		}
+
 		h.Of("ann").Fault = servetest.Lost
 		if status, r := h.REST("PUT", "/api/v1/"+path, body); status == http.StatusOK {
 			t.Errorf("without a new secret: got %v, want an error", r)
 		}
+
 		if r := h.ok("PUT", path, body); r["secret"] != "" || fmt.Sprint(r["missing_shards"]) != "0" {
 			t.Errorf("got %v, want no new secret and no missing shard", r)
 		}
@@ -247,10 +270,12 @@ func TestSecretsOfReceiversAreSealed(t *testing.T) {
 		h.ok("POST", "logout-key", `{"generate":true}`)
 		view := h.CatalogView()
 		defer view.Close()
+
 		stored, err := catalog.Settings(catalog.View(view), "list of logout receivers")
 		if err != nil || len(stored) != 1 {
 			t.Fatalf("got %v, %v, want one record", stored, err)
 		}
+
 		if b := stored[0].Value; bytes.Contains(b, []byte(hookKey)) || bytes.Contains(b, []byte("whsec_")) || bytes.Contains(b, []byte(`"d":`)) {
 			t.Errorf("the catalog has a readable secret: %q", b)
 		}
@@ -268,6 +293,7 @@ func TestInvalidReceiversAreRefused(t *testing.T) {
 				t.Errorf("%s: got %d %v, want 400", body, status, answer)
 			}
 		}
+
 		if list := h.receivers(); len(list) != 0 {
 			t.Errorf("got %v, want no receivers", list)
 		}

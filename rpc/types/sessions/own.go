@@ -29,6 +29,7 @@ func (s *service) CreateOwn(ctx context.Context, profile []byte, idle, life time
 	if err != nil {
 		return err
 	}
+
 	unused := secret()
 	_, err = s.do(ctx, ownUser.Slot(), call(sessions.OpCreate, &sessions.CreateRequest{
 		User: ownUser, Kind: sessions.Web, Idle: millis(idle), Life: millis(life), Access: unused.Hash(), Profile: sealed,
@@ -63,6 +64,7 @@ func (s *service) HasOnlyOwn(ctx context.Context, typeID uint8) (bool, error) {
 	if typeID != sessions.TypeID {
 		return false, nil
 	}
+
 	for at := (cursor{slot: uint32(ownUser.Slot())}); ; {
 		page, err := s.scanPage(ctx, &at)
 		switch {

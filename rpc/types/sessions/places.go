@@ -42,8 +42,10 @@ func (p *places) seen(k sessions.Key, stored, from netip.Prefix, at fsm.Time) bo
 	if stored == from && p.followed.Load() == 0 {
 		return false
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	p.forget(at)
 	e, known := p.away[k]
 	if !known {
@@ -52,18 +54,21 @@ func (p *places) seen(k sessions.Key, stored, from netip.Prefix, at fsm.Time) bo
 		}
 		e.now = stored
 	}
+
 	if e.now.Addr().Is4() != from.Addr().Is4() || (e.now == from && stored == from) {
 		return false
 	}
 	if e.now != from && at <= e.changed { // probably from before the change, because concurrent requests can arrive in any order
 		return false
 	}
+
 	both := from == e.before && at-e.changed <= movesWithin
 	if e.now != from {
 		e.before = e.now
 		e.now = from
 		e.changed = at
 	}
+
 	e.used = max(e.used, at) // keep the entry while the session is used, or the next use would look like the first from there
 	p.away[k] = e
 	p.followed.Store(int64(len(p.away)))
@@ -75,10 +80,12 @@ func (p *places) seen(k sessions.Key, stored, from netip.Prefix, at fsm.Time) bo
 func (p *places) tell(k sessions.Key, sparingly bool, at fsm.Time) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	e, known := p.away[k]
 	if sparingly && e.reported != 0 && at-e.reported < movesAgain {
 		return false
 	}
+
 	if known {
 		e.reported = at
 		p.away[k] = e
@@ -92,11 +99,13 @@ func (p *places) forget(at fsm.Time) {
 	if at < p.looked+movesAgain {
 		return
 	}
+
 	p.looked = at
 	for k, e := range p.away {
 		if at-e.used >= movesAgain {
 			delete(p.away, k)
 		}
 	}
+
 	p.followed.Store(int64(len(p.away)))
 }

@@ -26,6 +26,7 @@ func TestPlacesSeen(t *testing.T) {
 		at   fsm.Time
 		want bool
 	}
+
 	const home, cafe, train, six, other6 = "192.0.1.0/24", "192.0.2.0/24", "192.0.3.0/24", "2001:db8:1::/48", "2001:db8:2::/48"
 	for name, uses := range map[string][]use{
 		"one network":                    {{home, 0, false}, {home, 1, false}, {home, 2, false}},
@@ -61,6 +62,7 @@ func TestPlacesCompareOneAddressFamily(t *testing.T) {
 			t.Errorf("use %d: got true, want false", n)
 		}
 	}
+
 	if !p.seen(k, six, net24(1), 1_000_010) {
 		t.Error("last use: got false, want true although the stored network has the other family")
 	}
@@ -70,6 +72,7 @@ func TestPlacesAreReportedSparingly(t *testing.T) {
 	p := places{away: make(map[sessions.Key]place)}
 	k := sessions.Key{Number: 1}
 	p.seen(k, net24(1), net24(2), 1000)
+
 	for n, u := range []struct {
 		sparingly bool
 		at        fsm.Time
@@ -80,6 +83,7 @@ func TestPlacesAreReportedSparingly(t *testing.T) {
 			t.Errorf("report %d: got %v, want %v", n, got, u.want)
 		}
 	}
+
 	if !p.tell(sessions.Key{Number: 2}, true, 1000) || len(p.away) != 1 {
 		t.Error("a session that is not followed must be reported, but not followed because of that")
 	}
@@ -92,9 +96,11 @@ func TestNumberOfPlacesIsLimited(t *testing.T) {
 	for n := range uint64(maxAway + 10) {
 		p.seen(sessions.Key{Number: n}, net24(1), net24(2), 1_000_000)
 	}
+
 	if len(p.away) != maxAway {
 		t.Errorf("got %d followed sessions, want %d", len(p.away), maxAway)
 	}
+
 	for _, u := range []struct {
 		at   fsm.Time
 		want int
@@ -104,6 +110,7 @@ func TestNumberOfPlacesIsLimited(t *testing.T) {
 			t.Errorf("after %d ms: got %d followed sessions, want %d", u.at-1_000_000, len(p.away), u.want)
 		}
 	}
+
 	p.looked = 5_000_000
 	p.seen(sessions.Key{}, net24(1), net24(2), 1_000_000)
 	if p.looked != 5_000_000 {
@@ -125,6 +132,7 @@ func TestPlacesConcurrently(t *testing.T) {
 		})
 	}
 	work.Wait()
+
 	if found.Load() == 0 || len(p.away) != 4 {
 		t.Errorf("got %d signs of %d sessions, want some of 4", found.Load(), len(p.away))
 	}
@@ -145,23 +153,27 @@ func TestPolicyDecidesOnTwoNetworks(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := newSmall(t, nil)
 			defer c.Close()
+
 			c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnTwoNetworks: act})
 			m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
 			ctx, cancel := context.WithCancel(servetest.Context(t))
 			w := c.follow(ctx, c.Of("alice").ID)
 			w.until(1)
+
 			for n, ip := range []string{"192.0.2.8", "203.0.113.9", "2001:db8::1", "203.0.113.9"} {
 				if got := c.reason(m.Token, from(ip, nil)); got != "" {
 					t.Errorf("%s, slow use %d: got reason %q, want none", act, n, got)
 				}
 				time.Sleep(time.Second)
 			}
+
 			for n := range 4 { // before the shard knows the sign
 				if got := c.reason(m.Token, from(ips[n%2], nil)); got != want.reason {
 					t.Errorf("%s, fast use %d: got reason %q, want %q", act, n, got, want.reason)
 				}
 				time.Sleep(10 * time.Millisecond)
 			}
+
 			time.Sleep(time.Second)
 			for n := range 40 {
 				if got := c.reason(m.Token, from(ips[n%2], nil)); got != want.reason {
@@ -169,16 +181,19 @@ func TestPolicyDecidesOnTwoNetworks(t *testing.T) {
 				}
 				time.Sleep(time.Second)
 			}
+
 			if marks := c.Of("alice").Done(sessions.OpMark); marks != want.marks {
 				t.Errorf("%s: got %d marks for 44 uses, want %d", act, marks, want.marks)
 			}
 			if about := c.get(m.SessionId); about.Flagged != (act == "flag" || act == "step_up") || about.StepUpRequired != (act == "step_up") || (act == "revoke" && about.Ended != "suspicious") {
 				t.Errorf("%s: got session %v", act, about)
 			}
+
 			go func() { w.pings <- &pb.FollowRequest{Ping: 2} }()
 			if events, _ := w.until(2); !slices.Equal(events, append([]string{"changed "}, want.events...)) {
 				t.Errorf("%s: got events %q, want changed and %q", act, events, want.events)
 			}
+
 			cancel()
 			w.end(t)
 			if counted := !strings.Contains(c.figures(), `holdfast_sessions_suspicious_total{sign="two_networks"} 0`); counted != (want.marks > 0) {
@@ -200,27 +215,33 @@ func TestTwoNetworksAreReportedDespiteFlag(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
 		ctx, cancel := context.WithCancel(servetest.Context(t))
 		w := c.follow(ctx, c.Of("alice").ID)
 		w.until(1)
+
 		use := func(n int) {
 			if got := c.reason(m.Token, from([]string{"203.0.113.9", "192.0.2.7"}[n%2], nil)); got != "" {
 				t.Fatalf("use %d: got reason %q, want none", n, got)
 			}
 			time.Sleep(time.Second)
 		}
+
 		use(0)
 		use(1)
 		go func() { w.pings <- &pb.FollowRequest{Ping: 2} }()
 		if events, _ := w.until(2); !slices.Equal(events, []string{"suspicious network_changed", "changed ", "suspicious two_networks", "changed "}) {
 			t.Errorf("got events %q, want network_changed and two_networks", events)
 		}
+
 		cancel()
 		w.end(t)
+
 		for n := range 300 {
 			use(n)
 		}
+
 		if n := c.Of("alice").Done(sessions.OpMark); n < 4 || n > 12 {
 			t.Errorf("got %d marks in five minutes, want 4 to 12", n)
 		}
@@ -232,14 +253,17 @@ func TestTwoNetworksAreReportedAgainAfterStepUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnTwoNetworks: "step_up"})
 		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
+
 		token := m.Token
 		refused := 0
 		for n := range 100 {
 			if c.reason(token, from([]string{"203.0.113.9", "192.0.2.7"}[n%2], nil)) != "" {
 				refused++
 			}
+
 			time.Sleep(time.Second)
 			if n%20 == 19 {
 				next, err := c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: token, StepUpDone: true})
@@ -249,6 +273,7 @@ func TestTwoNetworksAreReportedAgainAfterStepUp(t *testing.T) {
 				token = next.Token
 			}
 		}
+
 		if n := c.Of("alice").Done(sessions.OpMark); n != 5 || refused < 90 {
 			t.Errorf("got %d marks and %d refused uses with 4 step-ups, want 5 and at least 90", n, refused)
 		}
@@ -266,12 +291,14 @@ func TestRefusedRequestsAreNotSuspicious(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := newSmall(t, nil)
 			defer c.Close()
+
 			c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnTwoNetworks: "revoke"})
 			m := c.login("alice", edit)
 			for range 5 {
 				if got := c.reason(m.Token, from("203.0.113.9", fields("id", "b"))); got != want {
 					t.Errorf("from elsewhere: got reason %q, want %q", got, want)
 				}
+
 				time.Sleep(10 * time.Millisecond) // the order of uses with the same time is unknown
 				if got := c.reason(m.Token, from("192.0.2.7", fields("id", "a"))); got != "" {
 					t.Errorf("from home: got reason %q, want none", got)
@@ -287,6 +314,7 @@ func TestMobileSessionsCanSwitchNetworks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Type, q.Ip = "mobile", "192.0.2.7" })
 		for n := range 6 {
 			if got := c.reason(m.Token, from([]string{"192.0.2.9", "203.0.113.8"}[n%2], nil)); got != "" {
@@ -294,6 +322,7 @@ func TestMobileSessionsCanSwitchNetworks(t *testing.T) {
 			}
 			time.Sleep(10 * time.Millisecond)
 		}
+
 		time.Sleep(time.Second)
 		if about := c.get(m.SessionId); about.Flagged {
 			t.Errorf("got session %v, want no flag", about)
@@ -306,6 +335,7 @@ func TestStrongerSignDecides(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "revoke", OnTwoNetworks: "flag"})
 		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
 		for n, want := range []string{"", "ended", "", "ended"} { // before the shard knows the sign

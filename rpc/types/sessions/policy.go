@@ -84,6 +84,7 @@ type policies struct {
 
 func newPolicies(n serve.Node) (*policies, error) {
 	p := &policies{node: n}
+
 	// If this fails, the last policies stay in use. The node itself stops if its catalog is unreadable.
 	p.stop = n.WatchCatalog(func() { _ = p.refresh() })
 	if err := p.refresh(); err != nil {
@@ -96,16 +97,19 @@ func newPolicies(n serve.Node) (*policies, error) {
 func (p *policies) refresh() error {
 	view := p.node.CatalogView()
 	defer view.Close()
+
 	list, err := catalog.SessionPolicies(catalog.View(view))
 	if err != nil {
 		return err
 	}
+
 	t := new(policyTable)
 	for k := sessions.Web; int(k) < len(kinds); k++ {
 		own := kinds[k].defaults
 		own.Type = kinds[k].name
 		own.OnLimit = onLimitRefuse
 		own.IPBinding = bindingOff
+
 		for i := range list {
 			if list[i].Type == own.Type {
 				two := own.OnTwoNetworks // an inherited policy may lack it
@@ -115,6 +119,7 @@ func (p *policies) refresh() error {
 		}
 		t[k] = policy{own, acts[own.OnNetwork], acts[own.OnTwoNetworks], acts[own.OnDevice], acts[own.OnBurst]}
 	}
+
 	p.table.Store(t)
 	return nil
 }
@@ -167,6 +172,7 @@ func (s *service) putPolicy(ctx context.Context, q *pb.PutSessionPolicyRequest) 
 	if err != nil {
 		return nil, 0, err
 	}
+
 	if err := change.Announce(ctx, func() (*change.Plan, error) {
 		old := s.policies.of(kindNamed(q.Type)).SessionPolicy
 		after := policyMessage(&p)
@@ -175,6 +181,7 @@ func (s *service) putPolicy(ctx context.Context, q *pb.PutSessionPolicyRequest) 
 	}); err != nil {
 		return nil, p.Revision, err
 	}
+
 	p.Actor = serve.Actor(ctx) // with the old revision, so that concurrent changes are detected
 	made, err := serve.ChangeCatalog[catalog.SessionPolicy](ctx, s.node, catalog.Call(catalog.OpPutSessionPolicy, p))
 	if err != nil {
@@ -189,6 +196,7 @@ func (s *service) changedPolicy(q *pb.PutSessionPolicyRequest) (p catalog.Sessio
 	if k == 0 {
 		return p, errKindName(q.Type)
 	}
+
 	p = s.policies.of(k).SessionPolicy
 	for _, f := range [...]struct {
 		name  string
@@ -203,6 +211,7 @@ func (s *service) changedPolicy(q *pb.PutSessionPolicyRequest) (p catalog.Sessio
 			return p, err
 		}
 	}
+
 	if q.RefreshGrace != nil {
 		ms := math.Round(*q.RefreshGrace * 1000)
 		if !(ms >= float64(sessions.Grace) && ms <= float64(sessions.MaxGrace)) {
@@ -210,6 +219,7 @@ func (s *service) changedPolicy(q *pb.PutSessionPolicyRequest) (p catalog.Sessio
 		}
 		p.Grace = fsm.Millis(ms)
 	}
+
 	if q.MaxSessions != nil {
 		p.Sessions = *q.MaxSessions
 	}
@@ -222,6 +232,7 @@ func (s *service) changedPolicy(q *pb.PutSessionPolicyRequest) (p catalog.Sessio
 	if q.Burst != nil {
 		p.Burst = *q.Burst
 	}
+
 	for _, f := range [...]struct {
 		name, value string
 		to          *string
@@ -239,6 +250,7 @@ func (s *service) changedPolicy(q *pb.PutSessionPolicyRequest) (p catalog.Sessio
 		}
 		*f.to = f.value
 	}
+
 	return p, nil
 }
 
@@ -277,6 +289,7 @@ func policyMessage(p *catalog.SessionPolicy) *pb.SessionPolicy {
 		OnNetworkChange: p.OnNetwork, OnTwoNetworks: p.OnTwoNetworks, OnDeviceChange: p.OnDevice, OnBurst: p.OnBurst, Burst: p.Burst,
 		Revision: p.Revision,
 	}
+
 	if p.Revision > 0 {
 		m.UpdatedAt = serve.Timestamp(p.Updated)
 	}

@@ -32,6 +32,7 @@ func TestRetriedLoginReturnsSameSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		s := c.Of("alice")
 		login := &pb.CreateSessionRequest{UserId: "alice", RememberMe: true}
 		var made [3]pb.SessionTokens
@@ -46,16 +47,19 @@ func TestRetriedLoginReturnsSameSession(t *testing.T) {
 				t.Errorf("answer %d: got expiry %v and %v, want %v and %v", i, made[i].ExpiresAt, made[i].RefreshExpiresAt, made[0].ExpiresAt, made[0].RefreshExpiresAt)
 			}
 		}
+
 		if made[0].Token == made[1].Token || c.reason(made[0].Token) != "" {
 			t.Error("the second answer has the same token as the first, or the first token is invalid")
 		}
 		if list, err := c.List(t.Context(), &pb.ListSessionsRequest{UserId: "alice"}); err != nil || len(list.Sessions) != 1 {
 			t.Errorf("got %d sessions, error %v; want 1", len(list.GetSessions()), err)
 		}
+
 		var other pb.SessionTokens
 		if r := c.frame(s.ID, 2, methodCreateSession, login, &other); r.Code != 0 || familyIn(t, c, *other.RefreshToken) == familyIn(t, c, *made[0].RefreshToken) {
 			t.Errorf("another login: got %v, want a new family", r)
 		}
+
 		time.Sleep(time.Millisecond)
 		refreshed(t, c, *made[2].RefreshToken)
 		if r := c.frame(s.ID, 1, methodCreateSession, login, &other); codes.Code(r.Code) != serve.OutcomeUnknown.Code {
@@ -69,12 +73,14 @@ func TestRetriedLoginUnderStricterPolicyHasUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		s := c.Of("alice")
 		login := &pb.CreateSessionRequest{UserId: "alice"}
 		one := uint32(1)
 		if r := c.frame(s.ID, 1, methodCreateSession, login, &pb.SessionTokens{}); r.Code != 0 {
 			t.Fatal(r)
 		}
+
 		if _, err := c.PutPolicy(t.Context(), &pb.PutSessionPolicyRequest{Type: "web", MaxDevices: &one}); err != nil {
 			t.Fatal(err)
 		}
@@ -92,6 +98,7 @@ func TestARefusedLoginMustBeSentInANewFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		s := c.Of("alice")
 		login := &pb.CreateSessionRequest{UserId: "alice"}
 		for _, tt := range []struct {
@@ -105,6 +112,7 @@ func TestARefusedLoginMustBeSentInANewFrame(t *testing.T) {
 				t.Errorf("with at most %d devices: %v, want code %v", tt.devices, r, tt.want)
 			}
 		}
+
 		if r := c.frame(s.ID, 2, methodCreateSession, login, &pb.SessionTokens{}); r.Code != 0 {
 			t.Errorf("a new one: %v", r)
 		}
@@ -115,6 +123,7 @@ func TestRetriedExchangeReturnsValidTokens(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		s := c.Of("alice")
 		login := c.login("alice", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
 		var first, again, last pb.SessionTokens
@@ -123,20 +132,24 @@ func TestRetriedExchangeReturnsValidTokens(t *testing.T) {
 				t.Fatal(r)
 			}
 		}
+
 		time.Sleep(time.Minute) // longer than the grace period
 		if c.reason(first.Token) != "" || c.reason(again.Token) != "" || familyIn(t, c, *again.RefreshToken) != familyIn(t, c, *login.RefreshToken) {
 			t.Errorf("after the retry: got reasons %q and %q, want both tokens valid in the same family", c.reason(first.Token), c.reason(again.Token))
 		}
+
 		refreshed(t, c, *again.RefreshToken)
 		token := refreshed(t, c, *first.RefreshToken).GetToken() // within the grace period
 		if token == "" {
 			return
 		}
+
 		for _, m := range []*pb.SessionTokens{&first, &last} {
 			if r := c.frame(s.ID, 2, methodRotateSession, &pb.RotateSessionRequest{Token: token}, m); r.Code != 0 {
 				t.Fatal(r)
 			}
 		}
+
 		if c.reason(first.Token) != "" || c.reason(last.Token) != "" || c.reason(token) != "rotated" {
 			t.Errorf("after the rotation: got reasons %q and %q, and %q for the old token", c.reason(first.Token), c.reason(last.Token), c.reason(token))
 		}
@@ -149,11 +162,13 @@ func TestRetriedExchangeReturnsValidTokens(t *testing.T) {
 func TestRetriedFrameHasNoFurtherEffect(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	s := c.Of("alice")
 	m := c.login("alice")
 	set := func(name string) *pb.SetAttributesRequest {
 		return &pb.SetAttributesRequest{SessionId: m.SessionId, Set: fields("by", name)}
 	}
+
 	var first, other, again pb.SetAttributesResponse
 	for _, step := range []struct {
 		seq  uint64
@@ -164,14 +179,17 @@ func TestRetriedFrameHasNoFurtherEffect(t *testing.T) {
 			t.Fatal(r)
 		}
 	}
+
 	if by := c.get(m.SessionId).Attributes.Fields["by"].GetStringValue(); by != "other" || first.Version != 1 || other.Version != 2 || again.Version != 1 {
 		t.Errorf("got attributes of %s and versions %d, %d, %d; want other and 1, 2, 1", by, first.Version, other.Version, again.Version)
 	}
+
 	logout := &pb.LogoutRequest{Token: m.Token, Everywhere: true}
 	var gone pb.RevokedSessions
 	if r := c.frame(s.ID, 3, methodLogout, logout, &gone); r.Code != 0 || gone.Revoked != 1 {
 		t.Errorf("logout: got %v, %v; want 1 ended session", r, &gone)
 	}
+
 	next := c.login("alice")
 	if r := c.frame(s.ID, 3, methodLogout, logout, &gone); r.Code != 0 || c.reason(next.Token) != "" {
 		t.Errorf("retried logout: got %v, and reason %q for a later session; want it valid", r, c.reason(next.Token))
@@ -181,38 +199,45 @@ func TestRetriedFrameHasNoFurtherEffect(t *testing.T) {
 func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	s := c.Of("alice")
 	key := func(name string) context.Context {
 		return metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, name))
 	}
+
 	login := &pb.CreateSessionRequest{UserId: "alice", RememberMe: true}
 	s.Fault = servetest.None
 	first, err := c.Create(key("one"), login)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	again, err := c.Create(key("one"), login)
 	if err != nil || again.SessionId != first.SessionId || c.reason(again.Token) != "" || c.reason(first.Token) != "" ||
 		familyIn(t, c, *first.RefreshToken) != familyIn(t, c, *again.RefreshToken) {
 		t.Errorf("same key: got error %v, or other tokens than valid ones of the same session", err)
 	}
+
 	if other, err := c.Create(key("two"), login); err != nil || other.SessionId == first.SessionId {
 		t.Errorf("another key: got error %v, or the same session", err)
 	}
 	if _, err := c.Create(key("one"), &pb.CreateSessionRequest{UserId: "bob"}); serve.KindOf(err) != serve.Conflict {
 		t.Errorf("key of another request: got error %v, want a conflict", err)
 	}
+
 	pair := &pb.RefreshSessionRequest{RefreshToken: *again.RefreshToken}
 	for range 2 {
 		if m, err := c.Refresh(key("three"), pair); err != nil || c.reason(m.Token) != "" {
 			t.Errorf("refresh: got error %v, or an invalid token", err)
 		}
 	}
+
 	for i, want := range []uint32{2, 2} {
 		if m, err := c.RevokeUser(key("four"), &pb.RevokeUserRequest{UserId: "alice"}); err != nil || m.Revoked != want {
 			t.Errorf("try %d: got %v, error %v; want %d ended sessions", i, m, err, want)
 		}
 	}
+
 	if n := s.Done(sessions.OpRefresh); n != 3 { // proposed twice but executed once, and once more to issue tokens for the second answer
 		t.Errorf("got %d refresh commands, want 3", n)
 	}
@@ -224,6 +249,7 @@ func TestCallWithIdempotencyKeyIsExecutedOnce(t *testing.T) {
 func TestARefusedChangeDoesNotUseUpItsIdempotencyKey(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "one"))
 	id := c.login("alice").SessionId
 	for name, q := range map[string]*pb.SetAttributesRequest{
@@ -233,6 +259,7 @@ func TestARefusedChangeDoesNotUseUpItsIdempotencyKey(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	if _, err := c.SetAttributes(ctx, &pb.SetAttributesRequest{SessionId: id, Set: one(structpb.NewBoolValue(true))}); err != nil {
 		t.Errorf("the corrected request: %v", err)
 	}
@@ -241,6 +268,7 @@ func TestARefusedChangeDoesNotUseUpItsIdempotencyKey(t *testing.T) {
 func TestLostAnswerHasUnknownOutcome(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	for what, want := range map[servetest.Fault]serve.Kind{servetest.Refused: serve.Overloaded, servetest.Lost: serve.OutcomeUnknown, servetest.Answered: serve.OutcomeUnknown} {
 		c.Of("alice").Fault = what
 		if _, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "alice"}); serve.KindOf(err) != want {

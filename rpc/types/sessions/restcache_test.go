@@ -11,10 +11,12 @@ import (
 func TestResponsesWithTokensAreNotCached(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	var login struct {
 		Token   string
 		Refresh string `json:"refresh_token"`
 	}
+
 	for _, call := range []struct {
 		path string
 		body func() string
@@ -28,6 +30,7 @@ func TestResponsesWithTokensAreNotCached(t *testing.T) {
 		if got := w.Header().Get("Cache-Control"); w.Code != http.StatusOK || got != "no-store" {
 			t.Errorf("%s: status %d with Cache-Control %q, want 200 and no-store", call.path, w.Code, got)
 		}
+
 		if err := json.Unmarshal(w.Body.Bytes(), &login); err != nil {
 			t.Fatal(err)
 		}

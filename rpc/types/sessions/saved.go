@@ -36,6 +36,7 @@ func (s *service) planSave(q *pb.SavedSession, _ serve.Who) (serve.Step, error) 
 	if q.ExpiresAtMs <= 0 {
 		return serve.Step{}, serve.Invalidf("expires_at_ms is missing")
 	}
+
 	c := sessions.SaveRequest{Token: h, Until: fsm.Time(q.ExpiresAtMs)}
 	if c.Sealed, err = s.sealer.Encrypt(q.Data, savedPlace(&h)); err != nil {
 		return serve.Step{}, err
@@ -55,6 +56,7 @@ func savedDone(r serve.Done) (proto.Message, error) {
 	if err := r.Err(); err != nil {
 		return nil, err
 	}
+
 	var d sessions.Done
 	if err := d.Decode(r.Body); err != nil {
 		return nil, err
@@ -67,12 +69,14 @@ func (s *service) planFindSaved(q *pb.SavedSession, _ serve.Who) (serve.Step, er
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	return serve.Step{
 		Slot: slot, Call: call(sessions.OpFindSaved, &sessions.DropRequest{Token: h}),
 		Finish: func(r serve.Done) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
+
 			var found sessions.Saved
 			if err := found.Decode(r.Body); err != nil {
 				return nil, err
@@ -104,13 +108,16 @@ func (s *service) planScanSaved(q *pb.ScanSavedRequest, w serve.Who) (serve.Step
 			return serve.Step{}, err
 		}
 	}
+
 	if q.EndSlot > slotCount {
 		return serve.Step{}, serve.Invalidf("end_slot is %d, the maximum is %d", q.EndSlot, slotCount)
 	}
+
 	own, ok := serve.SlotsOf(s.node, w.Frame.Shard)
 	if !ok {
 		return serve.Step{}, serve.ErrNoTopology
 	}
+
 	end := cmp.Or(q.EndSlot, uint32(own.Last)+1)
 	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
 		return s.scanSaved(ctx, &c, uint32(max(own.First, c.After.Slot())), end)
@@ -125,11 +132,13 @@ func (s *service) scanSaved(ctx context.Context, q *sessions.ScanSavedRequest, s
 		if err != nil {
 			return nil, err
 		}
+
 		if err := list.Decode(answer); err != nil {
 			return nil, err
 		}
 		slot = next
 	}
+
 	m := &pb.ScanSavedResponse{}
 	for i := range list.List {
 		one, err := s.savedMessage(&list.List[i])
@@ -138,6 +147,7 @@ func (s *service) scanSaved(ctx context.Context, q *sessions.ScanSavedRequest, s
 		}
 		m.Sessions = append(m.Sessions, one)
 	}
+
 	if list.More || slot < end {
 		m.Next = list.Next[:]
 	}

@@ -53,6 +53,7 @@ func hashOf(c *check.Fields, q savedRequest) sessions.Hash {
 	if c.Text("token", q.GetToken()) == "" {
 		c.Failf("token is required")
 	}
+
 	in := space.New("", q.GetNamespace())
 	return sha256.Sum256([]byte(in.Token(q.GetToken())))
 }
@@ -72,12 +73,14 @@ func (s *service) planSaveSession(q *pb.SaveSessionRequest, w serve.Who) (serve.
 	h := hashOf(&c, q)
 	until := s.expiryOf(&c, h, q.ExpiresIn)
 	c.AtMost("data", len(q.Data), maxSavedData, "bytes")
+
 	if !slices.Contains(frameworks(), q.Framework) {
 		c.Failf("framework is %.40q: use scs or gorilla, or leave it out", q.Framework)
 	}
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
+
 	in := space.New(q.Framework, q.Namespace)
 	step, err := s.planSave(&pb.SavedSession{TokenHash: h[:], Data: in.Pack(q.Data), ExpiresAtMs: int64(until)}, w)
 	step.Finish = savedResult
@@ -108,6 +111,7 @@ func (s *service) planFindSession(q *pb.SavedSessionRequest, w serve.Who) (serve
 	h := hashOf(&c, q)
 	step, err := s.planFindSaved(&pb.SavedSession{TokenHash: h[:]}, w)
 	c.Add(err)
+
 	read := step.Finish
 	step.Finish = func(d serve.Done) (proto.Message, error) {
 		answer, err := read(d)

@@ -13,6 +13,7 @@ func TestASavedSessionOverREST(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, Type)
 		defer c.Close()
+
 		want := func(verb, fields string, wantStatus int, name string, value any) {
 			t.Helper()
 			status, answer := c.REST("POST", "/api/v1/saved-sessions/"+verb, `{"token": "t", `+fields+`}`)
@@ -20,6 +21,7 @@ func TestASavedSessionOverREST(t *testing.T) {
 				t.Errorf("%s %s: got %d %v, want %d with %s = %v", verb, fields, status, answer, wantStatus, name, value)
 			}
 		}
+
 		const shop = `"namespace": "shop"`
 		want("save", shop+`, "data": "YQ=="`, 400, "reason", "INVALID")
 		want("touch", shop+`, "expires_in": 60`, 200, "found", false)

@@ -22,15 +22,18 @@ func parseSearch(q *pb.SearchSessionsRequest) (*filter, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	f.service = q.Service
 	f.suspicious = q.Suspicious
 	f.impersonated = q.Impersonated
+
 	if q.CreatedAfter != nil {
 		if err := q.CreatedAfter.CheckValid(); err != nil {
 			return nil, serve.Invalidf("created_after: %v", err)
 		}
 		f.since = fsm.Time(max(q.CreatedAfter.AsTime().UnixMilli(), 0))
 	}
+
 	if q.UserId != "" {
 		err = checkUser(q.UserId)
 	}
@@ -43,12 +46,15 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 	if err != nil {
 		return nil, err
 	}
+
 	size, err := serve.PageSize(q.PageSize)
 	if err != nil {
 		return nil, err
 	}
+
 	size = min(size, maxFound)
 	at, err := parseCursor(q.PageToken)
+
 	oneUser, user := q.UserId != "", userKey(q.UserId)
 	if oneUser && q.PageToken == "" { // the sessions of a user are adjacent
 		at = cursor{uint32(user.Slot()), sessions.Key{User: user}}
@@ -56,12 +62,14 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 	if err != nil || (oneUser && at.after.User != user) {
 		return nil, serve.ErrPageToken
 	}
+
 	m := &pb.SearchSessionsResponse{}
 	if q.PageToken == "" && !oneUser && *f == (filter{kind: f.kind}) {
 		if m.Total, err = s.total(ctx, q.Type); err != nil {
 			return nil, err
 		}
 	}
+
 	end := time.Now().Add(callTime(ctx))
 	for range maxScans {
 		checked := at
@@ -69,11 +77,13 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 		if err != nil {
 			return nil, err
 		}
+
 		for n := range page.List {
 			i := &page.List[n]
 			if oneUser && i.Session.User != user {
 				return m, nil
 			}
+
 			switch ok, err := s.selects(f, i); {
 			case err != nil:
 				m.Unreadable++
@@ -89,6 +99,7 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 			}
 			checked.after = i.Session
 		}
+
 		if at.slot == slotCount || (oneUser && at.after.User != user) {
 			return m, nil
 		}
@@ -96,6 +107,7 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 			break
 		}
 	}
+
 	m.NextPageToken = at.String()
 	return m, nil
 }
@@ -106,6 +118,7 @@ func (s *service) total(ctx context.Context, typ string) (*float64, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var sum float64
 	for name, n := range stats.Active {
 		if typ == "" || typ == name {
@@ -123,6 +136,7 @@ func (s *service) foundSession(i *sessions.Info) (*pb.Session, error) {
 		i.Profile = nil
 		framed, err = s.framedSession(i)
 	}
+
 	if err != nil {
 		return nil, err
 	}

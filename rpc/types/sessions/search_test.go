@@ -15,9 +15,11 @@ func TestSearchHasATotalOnlyIfItNeedsNoScan(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		for i, user := range users(9) {
 			c.login(user, func(q *pb.CreateSessionRequest) { q.Type = []string{"web", "api"}[i%2] })
 		}
+
 		const none = -1
 		for q, want := range map[*pb.SearchSessionsRequest]float64{
 			{PageSize: 1}: 9, {Type: "api"}: 4, {Type: "mobile"}: 0, {UserId: "ann"}: none, {Type: "web", Suspicious: true}: none,
@@ -34,12 +36,15 @@ func TestSearchFindsEachMatchingSessionOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		var old, anns []string
 		for _, user := range users(3 * matchPage) {
 			old = append(old, c.login(user).SessionId)
 		}
+
 		time.Sleep(time.Minute)
 		middle := timestamppb.Now()
+
 		for range 5 {
 			login := c.login("ann", func(q *pb.CreateSessionRequest) {
 				q.Login = "sso"
@@ -51,6 +56,7 @@ func TestSearchFindsEachMatchingSessionOnce(t *testing.T) {
 				c.reason(login.Token, func(q *pb.ValidateSessionRequest) { q.Ip = "198.51.100.1" })
 			}
 		}
+
 		time.Sleep(time.Minute)
 		check := func(q *pb.SearchSessionsRequest, want []string) {
 			t.Helper()
@@ -60,15 +66,18 @@ func TestSearchFindsEachMatchingSessionOnce(t *testing.T) {
 				if err != nil || len(m.Sessions) > int(q.PageSize) {
 					t.Fatalf("%v: got %d sessions, error %v", q, len(m.GetSessions()), err)
 				}
+
 				for _, s := range m.Sessions {
 					got = append(got, s.SessionId)
 				}
 				q.PageToken = m.NextPageToken
 			}
+
 			if slices.Sort(got); !slices.Equal(got, slices.Sorted(slices.Values(want))) {
 				t.Errorf("%v: got %d sessions, which differ from the %d wanted", q, len(got), len(want))
 			}
 		}
+
 		for _, pause := range []time.Duration{0, matchTime} {
 			c.sessions.node = &slow{small: c, pause: pause}
 			check(&pb.SearchSessionsRequest{PageSize: 100, CreatedBefore: middle}, old)
@@ -79,10 +88,12 @@ func TestSearchFindsEachMatchingSessionOnce(t *testing.T) {
 			check(&pb.SearchSessionsRequest{PageSize: 5, Impersonated: true}, anns)
 			check(&pb.SearchSessionsRequest{PageSize: 5, Suspicious: true}, anns[:1])
 		}
+
 		c.sessions.node = &slow{small: c}
 		if _, err := c.RevokeMatching(t.Context(), &pb.RevokeMatchingRequest{CreatedBefore: middle}); err != nil {
 			t.Fatal(err)
 		}
+
 		check(&pb.SearchSessionsRequest{PageSize: 100}, anns)
 	})
 }

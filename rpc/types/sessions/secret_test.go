@@ -20,12 +20,14 @@ func TestTokensDoNotLeak(t *testing.T) {
 		c := newSmall(t, nil)
 		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.RememberMe, q.Device = true, fields("id", "a") })
 		next := refreshed(t, c, *m.RefreshToken)
+
 		secrets := []string{m.Token, *m.RefreshToken, next.Token, *next.RefreshToken}
 		for token := range badTokens(t, c) {
 			if len(token) > 40 {
 				secrets = append(secrets, token[:min(len(token), 200)])
 			}
 		}
+
 		time.Sleep(time.Minute)
 		var errors []string
 		say := func(err error) {
@@ -33,6 +35,7 @@ func TestTokensDoNotLeak(t *testing.T) {
 				errors = append(errors, err.Error())
 			}
 		}
+
 		for _, token := range secrets {
 			_, err := c.Validate(t.Context(), &pb.ValidateSessionRequest{Token: token, Ip: "192.0.2.7", Device: fields("id", "b")})
 			say(err)
@@ -47,39 +50,48 @@ func TestTokensDoNotLeak(t *testing.T) {
 			_, err = c.RevokeUser(t.Context(), &pb.RevokeUserRequest{UserId: "alice", Except: token})
 			say(err)
 		}
+
 		if len(errors) < 3*len(secrets) {
 			t.Errorf("got %d errors, want at least %d", len(errors), 3*len(secrets))
 		}
+
 		c.Of("alice").Silent.Store(true) // lost notes are logged
 		c.sessions.uses.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Sign: sessions.Burst, Act: sessions.Flag})
 		time.Sleep(time.Minute)
 		c.Of("alice").Silent.Store(false)
+
 		w := httptest.NewRecorder()
 		c.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 		figures := w.Body.String()
+
 		c.Close()
 		if !strings.Contains(c.Logs.String(), "failed to store uses of sessions") || !strings.Contains(figures, "holdfast_sessions_created_total") {
 			t.Errorf("got logs %q, want one about uses, and the session metrics", c.Logs.String())
 		}
+
 		said := strings.Join(errors, "\n") + c.Logs.String() + figures
 		for _, token := range secrets {
 			if strings.Contains(said, token) || strings.Contains(said, token[8:40]) {
 				t.Errorf("the token %s leaked", token)
 			}
 		}
+
 		for _, s := range c.Shards {
 			if err := s.Machine.Flush(); err != nil {
 				t.Fatal(err)
 			}
+
 			for _, text := range []string{m.Token, next.Token} {
 				token, err := sessiontoken.Parse(text, sessiontoken.Access, c.sessions.cluster())
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				it, err := s.Store.View().Iter(nil, nil)
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				for it.Next() {
 					if strings.Contains(string(it.Value()), string(token.Secret[:])) {
 						t.Error("a shard stores the secret of a token")
@@ -96,6 +108,7 @@ func TestSessionsAreCounted(t *testing.T) { synctest.Test(t, sessionsAreCounted)
 func sessionsAreCounted(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	for _, user := range users(20) {
 		m := c.login(user)
 		c.login(user, func(q *pb.CreateSessionRequest) { q.Type = "api" })
@@ -103,20 +116,25 @@ func sessionsAreCounted(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	stats, err := c.Stats(t.Context(), &pb.SessionStatsRequest{})
 	if err != nil || stats.Active["web"] != 0 || stats.Active["api"] != 20 || stats.Created["web"] != 20 || stats.Ended["revoked"] != 20 {
 		t.Errorf("got stats %v, error %v; want 20 active api sessions and 20 ended web sessions", stats, err)
 	}
+
 	w := httptest.NewRecorder()
 	c.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+
 	for _, line := range []string{`holdfast_sessions_active{shard="1",type="mobile"} 0`, `holdfast_sessions_ended_total{reason="revoked",shard="3"}`} {
 		if !strings.Contains(w.Body.String(), line) {
 			t.Errorf("missing metric %s", line)
 		}
 	}
+
 	c.Shards[1].Silent.Store(true)
 	w = httptest.NewRecorder()
 	c.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+
 	for _, shard := range []string{"1", "2", "3"} {
 		if !strings.Contains(w.Body.String(), `holdfast_sessions_active{shard="`+shard+`"`) { // they are read locally
 			t.Errorf("while shard 1 does not answer: got no metrics of shard %s", shard)
@@ -128,8 +146,10 @@ func sessionsAreCounted(t *testing.T) {
 func TestSavedSessions(t *testing.T) {
 	c := newSmall(t, padding{})
 	defer c.Close()
+
 	hash := make([]byte, 32)
 	hash[31] = 1
+
 	until := int64(servetest.Now()) + 60_000
 	var m pb.SavedSession
 	for i, step := range []struct {
@@ -147,6 +167,7 @@ func TestSavedSessions(t *testing.T) {
 			t.Errorf("step %d: got %v, %v; want %+v", i, r, &m, step)
 		}
 	}
+
 	seq := uint64(8)
 	for name, q := range map[string]*pb.SavedSession{
 		"no hash": {ExpiresAtMs: until}, "a short hash": {TokenHash: hash[:31], ExpiresAtMs: until}, "no end": {TokenHash: hash}, "an end before all": {TokenHash: hash, ExpiresAtMs: -1},
@@ -157,6 +178,7 @@ func TestSavedSessions(t *testing.T) {
 		}
 		seq++
 	}
+
 	for i := range byte(5) {
 		seq++
 		saved := &pb.SavedSession{TokenHash: append([]byte{1, i}, hash[2:]...), ExpiresAtMs: until, Data: []byte{i}}
@@ -164,6 +186,7 @@ func TestSavedSessions(t *testing.T) {
 			t.Fatal(r)
 		}
 	}
+
 	var page pb.ScanSavedResponse
 	if r := c.frame(1, 0, methodScanSaved, &pb.ScanSavedRequest{Shard: 1}, &page); r.Code != 0 || len(page.Sessions) != 5 || len(page.Next) != 0 {
 		t.Errorf("got %v, %v; want one page with 5 sessions", r, &page)
@@ -174,11 +197,13 @@ func TestSavedSessions(t *testing.T) {
 func BenchmarkValidateTokens(b *testing.B) {
 	c := newSmall(b, nil)
 	defer c.Close()
+
 	m := c.login("alice")
 	valid, err := sessiontoken.Parse(m.Token, sessiontoken.Access, c.sessions.cluster())
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	forged := valid
 	near := valid
 	unknown := valid
@@ -187,6 +212,7 @@ func BenchmarkValidateTokens(b *testing.B) {
 	near.Secret[31]++
 	unknown.Session[20]++
 	foreign.Cluster[0]++
+
 	for _, what := range []struct{ name, token string }{
 		{"valid", valid.String()}, {"forged", forged.String()}, {"forged in its last byte", near.String()},
 		{"unknown session", unknown.String()}, {"foreign", foreign.String()}, {"malformed", m.Token[1:]},

@@ -127,6 +127,7 @@ func (s *service) cluster() sessiontoken.Cluster {
 	if t == nil {
 		return sessiontoken.Cluster{}
 	}
+
 	known := s.mark.Load()
 	if known == nil || known.id != t.Cluster.ID {
 		known = &clusterMark{t.Cluster.ID, sessiontoken.ClusterOf(t.Cluster.ID)}
@@ -141,6 +142,7 @@ func (s *service) do(ctx context.Context, slot uint16, call fsm.Call) ([]byte, e
 	if err != nil {
 		return nil, err
 	}
+
 	out, err := s.node.Do(ctx, group, []fsm.Call{call})
 	if err != nil {
 		return nil, err
@@ -154,6 +156,7 @@ func run[M proto.Message](ctx context.Context, s *service, q proto.Message, step
 	if err != nil {
 		return none, err
 	}
+
 	m, err := serve.Run(ctx, s.node, q, step, sessions.TypeID)
 	if err != nil {
 		return none, err
@@ -167,11 +170,13 @@ func (s *service) Validate(ctx context.Context, q *pb.ValidateSessionRequest) (*
 	if err != nil {
 		return nil, err
 	}
+
 	step, err := s.planValidate(&pb.PresentedToken{Token: q.Token, Ip: q.Ip, Device: device, WithoutAttributes: q.WithoutAttributes}, serve.WhoOf(ctx))
 	framed, err := run[*pb.HeldValidation](ctx, s, q, step, err)
 	if err != nil {
 		return nil, err
 	}
+
 	about, err := apiSession(framed.Session)
 	return &pb.ValidateSessionResponse{Valid: framed.Valid, Reason: framed.Reason, Session: about}, err
 }
@@ -214,14 +219,17 @@ func (s *service) Stats(ctx context.Context, _ *pb.SessionStatsRequest) (*pb.Ses
 		if err := c.Decode(answer); err != nil {
 			return err
 		}
+
 		for kind := sessions.Web; int(kind) < len(kinds); kind++ {
 			m.Active[kinds[kind].name] += float64(int64(c.Active[kind]))
 			m.Created[kinds[kind].name] += float64(c.Created[kind])
 		}
+
 		for reason, n := range c.Ended {
 			m.Ended[reason.String()] += float64(n)
 		}
 		return nil
 	})
+
 	return m, err
 }

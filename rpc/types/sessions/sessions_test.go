@@ -20,42 +20,51 @@ import (
 func TestSessionsOverREST(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	code, made := c.REST(http.MethodPost, "/api/v1/sessions", `{"user_id": "alice", "type": "web", "device": {"name": "phone"}, "ip": "192.0.2.7",
 		"remember_me": true, "idle_timeout": 600, "absolute_timeout": 3600, "attributes": {"role": "admin"}}`)
 	token := text(made["token"])
+
 	refresh := text(made["refresh_token"])
 	id := text(made["session_id"])
 	if code != http.StatusOK || !strings.HasPrefix(token, "hfs_") || !strings.HasPrefix(refresh, "hfr_") || !strings.HasPrefix(id, "ses_") || made["expires_at"] == nil {
 		t.Fatalf("create: got %d %v", code, made)
 	}
+
 	code, valid := c.REST(http.MethodPost, "/api/v1/sessions/validate", `{"token": "`+token+`", "ip": "192.0.2.7", "device": {"name": "phone"}}`)
 	about, _ := valid["session"].(map[string]any)
 	if code != http.StatusOK || valid["valid"] != true || valid["reason"] != "" || about["user_id"] != "alice" || about["session_id"] != id ||
 		about["idle_timeout"] != 600.0 || !maps.Equal(about["attributes"].(map[string]any), map[string]any{"role": "admin"}) {
 		t.Errorf("validate: got %d %v", code, valid)
 	}
+
 	code, pair := c.REST(http.MethodPost, "/api/v1/sessions/refresh", `{"refresh_token": "`+refresh+`"}`)
 	if code != http.StatusOK || pair["session_id"] != id || pair["token"] == token || pair["refresh_token"] == refresh {
 		t.Errorf("refresh: got %d %v", code, pair)
 	}
+
 	code, patched := c.REST(http.MethodPatch, "/api/v1/sessions/"+id+"/attributes", `{"set": {"theme": "dark"}, "remove": ["role"]}`)
 	if code != http.StatusOK || patched["version"] != 2.0 {
 		t.Errorf("set attributes: got %d %v", code, patched)
 	}
+
 	if code, one := c.REST(http.MethodGet, "/api/v1/sessions/"+id, ""); code != http.StatusOK || one["ended"] != "" || one["attributes_version"] != 2.0 {
 		t.Errorf("get: got %d %v", code, one)
 	}
 	if code, gone := c.REST(http.MethodDelete, "/api/v1/sessions/"+id, ""); code != http.StatusOK || gone["revoked"] != 1.0 {
 		t.Errorf("revoke: got %d %v", code, gone)
 	}
+
 	code, valid = c.REST(http.MethodPost, "/api/v1/sessions/validate", `{"token": "`+text(pair["token"])+`"}`)
 	if about, _ := valid["session"].(map[string]any); code != http.StatusOK || valid["valid"] != false || valid["reason"] != "ended" || about["ended"] != "revoked" {
 		t.Errorf("validate after the session ended: got %d %v", code, valid)
 	}
+
 	code, refusal := c.REST(http.MethodPost, "/api/v1/sessions/refresh", `{"refresh_token": "`+text(pair["refresh_token"])+`"}`)
 	if code != http.StatusUnauthorized || refusal["reason"] != "TOKEN_REFUSED" || refusal["retryable"] != false {
 		t.Errorf("refresh after the session ended: got %d %v", code, refusal)
 	}
+
 	if code, again := c.REST(http.MethodDelete, "/api/v1/sessions/"+id, ""); code != http.StatusOK || again["revoked"] != 0.0 {
 		t.Errorf("second revoke: got %d %v, want 0 ended sessions", code, again)
 	}
@@ -66,14 +75,17 @@ func text(v any) string { s, _ := v.(string); return s }
 func TestUserIDsInPathsCanHaveAnyCharacters(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	for _, user := range []string{"alice", "tenant/alice", "a b", "Ü%2F?&#", "..", "sessions", "/"} {
 		path := "/api/v1/users/" + strings.ReplaceAll(url.PathEscape(user), "..", "%2E%2E")
 		keep := c.login(user)
 		c.login(user)
+
 		c.login(user, func(q *pb.CreateSessionRequest) { q.Login = "x" })
 		if code, list := c.REST(http.MethodGet, path+"/sessions", ""); code != http.StatusOK || len(list["sessions"].([]any)) != 3 {
 			t.Errorf("list %q: got %d %v, want 3 sessions", user, code, list)
 		}
+
 		for _, step := range []struct {
 			query string
 			ended float64
@@ -82,13 +94,16 @@ func TestUserIDsInPathsCanHaveAnyCharacters(t *testing.T) {
 				t.Errorf("revoke %q%s: got %d %v, want %v ended sessions", user, step.query, code, m, step.ended)
 			}
 		}
+
 		if code, list := c.REST(http.MethodGet, path+"/sessions/history", ""); code != http.StatusOK || len(list["sessions"].([]any)) != 3 {
 			t.Errorf("history of %q: got %d %v, want 3 sessions", user, code, list)
 		}
+
 		c.login(user)
 		if code, m := c.REST(http.MethodDelete, path, ""); code != http.StatusOK || m["revoked"] != 1.0 {
 			t.Errorf("erase %q: got %d %v, want 1 ended session", user, code, m)
 		}
+
 		if code, list := c.REST(http.MethodGet, path+"/sessions/history", ""); code != http.StatusOK || len(list["sessions"].([]any)) != 0 {
 			t.Errorf("history of %q after erasing: got %d %v, want none", user, code, list)
 		}
@@ -105,26 +120,32 @@ func TestDefaultTimeoutsOfTypes(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := newSmall(t, nil)
 			defer c.Close()
+
 			m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Type, q.RememberMe = kind, true })
 			begin := time.Now()
 			if got := m.ExpiresAt.AsTime().Sub(begin); got != want.absolute {
 				t.Errorf("%s: the access token expires after %v, want %v", kind, got, want.absolute)
 			}
+
 			if got := m.RefreshExpiresAt.AsTime().Sub(begin); got != want.refresh {
 				t.Errorf("%s: the refresh token expires after %v, want %v", kind, got, want.refresh)
 			}
+
 			about := c.get(m.SessionId)
 			if about.IdleTimeout != want.idle.Seconds() || about.ExpiresAt.AsTime().Sub(begin) != want.idle || (kind != "" && about.Type != kind) {
 				t.Errorf("%s: got session %v, want idle timeout %v", kind, about, want.idle)
 			}
+
 			time.Sleep(want.idle - 2*time.Minute)
 			if reason := c.reason(m.Token); reason != "" {
 				t.Errorf("%s, before the idle timeout: got reason %s, want none", kind, reason)
 			}
+
 			time.Sleep(4 * time.Minute)
 			if reason := c.reason(m.Token); reason != "" {
 				t.Errorf("%s, soon after a use: got reason %s, want none", kind, reason)
 			}
+
 			time.Sleep(want.idle)
 			if reason := c.reason(m.Token); reason != "idle" {
 				t.Errorf("%s, after the idle timeout: got reason %q, want idle", kind, reason)
@@ -149,17 +170,21 @@ func TestLoginOverridesTimeouts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		m := c.login("alice", func(q *pb.CreateSessionRequest) {
 			q.IdleTimeout, q.AbsoluteTimeout, q.RefreshTimeout, q.RememberMe = proto.Float64(0), proto.Float64(90.5), proto.Float64(1000), true
 		})
+
 		begin := time.Now()
 		if a, r := m.ExpiresAt.AsTime().Sub(begin), m.RefreshExpiresAt.AsTime().Sub(begin); a != 90500*time.Millisecond || r != 1000*time.Second {
 			t.Errorf("got timeouts %v and %v, want 90.5s and 1000s", a, r)
 		}
+
 		time.Sleep(90 * time.Second)
 		if reason := c.reason(m.Token); reason != "" {
 			t.Errorf("unused without an idle timeout: got reason %s, want none", reason)
 		}
+
 		time.Sleep(time.Second)
 		if reason := c.reason(m.Token); reason != "expired" {
 			t.Errorf("after the absolute timeout: got reason %q, want expired", reason)
@@ -171,27 +196,33 @@ func TestLoginOverridesTimeouts(t *testing.T) {
 func TestLimitsOfAUser(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	two := func(q *pb.CreateSessionRequest) { q.MaxSessions = proto.Uint32(2) }
 	evict := func(q *pb.CreateSessionRequest) { q.OnLimit = "evict_oldest" }
 	first := c.login("alice", two)
+
 	second := c.login("alice", two)
 	if _, err := c.Create(t.Context(), &pb.CreateSessionRequest{UserId: "alice", MaxSessions: proto.Uint32(2)}); serve.KindOf(err) != serve.Exhausted {
 		t.Errorf("third session: got error %v, want EXHAUSTED", err)
 	}
+
 	third := c.login("alice", two, evict)
 	if third.Evicted != 1 || c.reason(first.Token) != "ended" || c.reason(second.Token) != "" || c.get(first.SessionId).Ended != "evicted" {
 		t.Errorf("third session with eviction: got %d ended sessions and the first one %v, want only that ended", third.Evicted, c.get(first.SessionId))
 	}
+
 	one := func(name string) func(*pb.CreateSessionRequest) {
 		return func(q *pb.CreateSessionRequest) {
 			q.MaxDevices, q.Device = proto.Uint32(1), fields("id", name)
 		}
 	}
+
 	a := c.login("bob", one("a"))
 	c.login("bob", one("a"))
 	if b := c.login("bob", one("b"), evict); b.Evicted != 2 || c.reason(a.Token) != "ended" {
 		t.Errorf("second device with eviction: got %d ended sessions, want 2", b.Evicted)
 	}
+
 	list, err := c.List(t.Context(), &pb.ListSessionsRequest{UserId: "alice"})
 	if ids := idsOf(list); err != nil || !slices.Equal(ids, []string{second.SessionId, third.SessionId}) {
 		t.Errorf("got sessions %v, error %v; want the second and the third", ids, err)
@@ -210,16 +241,19 @@ func TestReusedRefreshTokenEndsSession(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		first := c.login("alice", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
 		second := refreshed(t, c, *first.RefreshToken)
 		raced := refreshed(t, c, *first.RefreshToken)
 		if c.reason(second.Token) != "" || c.reason(raced.Token) != "" {
 			t.Error("concurrent requests did not both get valid tokens")
 		}
+
 		time.Sleep(11 * time.Second)
 		if c.reason(first.Token) != "rotated" {
 			t.Errorf("old access token: got reason %q, want rotated", c.reason(first.Token))
 		}
+
 		_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *first.RefreshToken})
 		if serve.KindOf(err) != serve.TokenRejected || !strings.Contains(err.Error(), "refresh_reuse") {
 			t.Errorf("reused refresh token: got error %v, want TOKEN_REFUSED with refresh_reuse", err)
@@ -234,9 +268,11 @@ func TestReusedRefreshTokenEndsSession(t *testing.T) {
 func TestLogout(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
+
 	sso := func(q *pb.CreateSessionRequest) { q.Login = "sso" }
 	a := c.login("alice", sso)
 	b := c.login("alice", sso)
+
 	other := c.login("alice")
 	last := c.login("alice", sso)
 	for i, step := range []struct {
@@ -250,6 +286,7 @@ func TestLogout(t *testing.T) {
 			t.Errorf("step %d: got %v, error %v; want %d ended sessions", i, m, err, step.revoked)
 		}
 	}
+
 	if e := c.get(a.SessionId).Ended; e != "logged_out" {
 		t.Errorf("got reason %q, want logged_out", e)
 	}
@@ -260,6 +297,7 @@ func fields(pairs ...any) *structpb.Struct {
 	for i := 0; i < len(pairs); i += 2 {
 		m[pairs[i].(string)] = pairs[i+1]
 	}
+
 	s, err := structpb.NewStruct(m)
 	if err != nil {
 		panic(err)

@@ -40,10 +40,12 @@ type seenSign struct {
 func (r *recentSigns) add(q sessions.MarkRequest, at fsm.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	r.list = slices.DeleteFunc(r.list, func(s seenSign) bool { return s.session == q.Session && s.sign == q.Sign })
 	if len(r.list) == maxSigns {
 		r.list = slices.Delete(r.list, 0, 1)
 	}
+
 	r.list = append(r.list, seenSign{q.Session, q.Sign, q.Act, at})
 }
 
@@ -52,6 +54,7 @@ func (r *recentSigns) report([]byte) ([]byte, error) {
 	r.mu.Lock()
 	list := slices.Clone(r.list)
 	r.mu.Unlock()
+
 	var m pb.ListSignsResponse
 	for _, s := range slices.Backward(list) {
 		m.Signs = append(m.Signs, &pb.SessionSign{
@@ -67,6 +70,7 @@ func (s *service) ListSigns(ctx context.Context, _ *pb.ListSignsRequest) (*pb.Li
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	m, answers := &pb.ListSignsResponse{}, s.node.Gather(ctx, topicSigns, nil)
 	var all []*pb.SessionSign
 	for i := range t.Nodes {
@@ -78,6 +82,7 @@ func (s *service) ListSigns(ctx context.Context, _ *pb.ListSignsRequest) (*pb.Li
 			m.MissingNodes = append(m.MissingNodes, cmp.Or(n.Name, n.ID))
 		}
 	}
+
 	slices.SortStableFunc(all, func(a, b *pb.SessionSign) int { return b.At.AsTime().Compare(a.At.AsTime()) })
 	listed := make(map[string]bool)
 	for _, sign := range all {

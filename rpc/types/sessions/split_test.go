@@ -27,6 +27,7 @@ func atEachStep(t *testing.T, split func(*small), prepare func(*testing.T, *smal
 		synctest.Test(t, func(t *testing.T) {
 			c := newSmall(t, nil)
 			defer c.Close()
+
 			t.Logf("split before step %d", step)
 			test := prepare(t, c)
 			fired := c.BeforeStep(step, func(uint32) { split(c) })
@@ -46,6 +47,7 @@ func TestSearchesAndSweepsCoverEachSessionOnceAcrossSplits(t *testing.T) {
 		for _, user := range users(n) {
 			want = append(want, c.login(user).SessionId)
 		}
+
 		slices.Sort(want)
 		return func() {
 			for q, more := (&pb.SearchSessionsRequest{PageSize: 4}), true; more; more = q.PageToken != "" {
@@ -54,11 +56,13 @@ func TestSearchesAndSweepsCoverEachSessionOnceAcrossSplits(t *testing.T) {
 				if err != nil || (q.PageToken == "" && page.GetTotal() != n) {
 					t.Fatalf("got the total %v, %v, want %d", page.GetTotal(), err, n)
 				}
+
 				for _, s := range page.Sessions {
 					got = append(got, s.SessionId)
 				}
 				q.PageToken = page.NextPageToken
 			}
+
 			if slices.Sort(got); !slices.Equal(got, want) {
 				t.Errorf("found %v, want %v", got, want)
 			}
@@ -86,6 +90,7 @@ func TestScanOfSavedSessionsGoesOnInNewShards(t *testing.T) {
 			}
 			want = append(want, string(q.Token[:]))
 		}
+
 		return func() {
 			for q, more := (&pb.ScanSavedRequest{EndSlot: uint32(slots.Last) + 1}), true; more; more = len(q.After) > 0 {
 				var page pb.ScanSavedResponse
@@ -95,6 +100,7 @@ func TestScanOfSavedSessionsGoesOnInNewShards(t *testing.T) {
 				}
 				q.After = page.Next
 			}
+
 			if !slices.Equal(got, want) {
 				t.Errorf("got %d sessions, want all %d in order", len(got), n)
 			}
@@ -109,6 +115,7 @@ func TestRetriedFramesGetValidTokensAcrossASplit(t *testing.T) {
 			var created, refreshed, rotated pb.SessionTokens
 			var changed pb.SetAttributesResponse
 			var ended pb.RevokedSessions
+
 			twice := func(seq uint64, method uint32, q, answer proto.Message) {
 				for attempt := range 2 {
 					if r := c.frame(shard, seq, method, q, answer); r.Code != 0 {
@@ -116,16 +123,20 @@ func TestRetriedFramesGetValidTokensAcrossASplit(t *testing.T) {
 					}
 				}
 			}
+
 			twice(1, methodCreateSession, &pb.CreateSessionRequest{UserId: "alice", RememberMe: true}, &created)
 			twice(2, methodRefreshSession, &pb.RefreshSessionRequest{RefreshToken: created.GetRefreshToken()}, &refreshed)
 			twice(3, methodRotateSession, &pb.RotateSessionRequest{Token: refreshed.Token}, &rotated)
+
 			twice(4, methodSetAttributes, &pb.SetAttributesRequest{SessionId: created.SessionId, Remove: []string{"a"}}, &changed)
 			if reason := c.reason(rotated.Token); reason != "" || changed.Version != 1 {
 				t.Errorf("got the reason %q and version %d, want a valid token and version 1", reason, changed.Version)
 			}
+
 			if m, err := c.Search(t.Context(), &pb.SearchSessionsRequest{UserId: "alice"}); len(m.GetSessions()) != 1 {
 				t.Errorf("found %v, %v, want one session", m, err)
 			}
+
 			twice(5, methodLogout, &pb.LogoutRequest{Token: rotated.Token, Everywhere: true}, &ended)
 			if ended.Revoked != 1 {
 				t.Errorf("%d sessions ended, want 1", ended.Revoked)
@@ -139,19 +150,24 @@ func TestWaitingUsesAndMarksReachBothHalves(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := newSmall(t, nil)
 			defer c.Close()
+
 			var all []*pb.SessionTokens
 			for _, user := range users(30) {
 				all = append(all, c.login(user))
 			}
+
 			time.Sleep(2 * time.Minute)
 			used := time.Now()
+
 			for _, m := range all {
 				if c.reason(m.Token); marks {
 					c.sessions.uses.mark(sessions.MarkRequest{Session: keyOfText(t, m.SessionId), Sign: sessions.Burst, Act: sessions.Flag})
 				}
 			}
+
 			c.SplitAll()
 			time.Sleep(time.Second)
+
 			for _, m := range all {
 				if s := c.get(m.SessionId); !s.LastSeenAt.AsTime().Equal(used) || s.Flagged != marks {
 					t.Errorf("got %v, want a use at %v and flagged=%v", s, used, marks)
@@ -166,25 +182,31 @@ func TestNoPongConfirmsASessionThatHasMoved(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		parent, m := c.Of("alice").ID, c.login("alice")
 		w := c.follow(servetest.Context(t), parent)
 		w.until(1)
+
 		c.moveAlice()
 		if code := w.end(t); code != codes.Unavailable {
 			t.Errorf("the stream ended with %v, want Unavailable", code)
 		}
+
 		w = c.follow(servetest.Context(t), parent)
 		w.until(1)
+
 		var v pb.HeldValidation
 		if r := c.frame(parent, 1, methodValidate, &pb.PresentedToken{Token: m.Token}, &v); !v.Valid {
 			t.Errorf("got %v, want a valid token", r)
 		}
+
 		w.pings <- &pb.FollowRequest{Ping: 2}
 		if r := <-w.told; len(r.Events) != 1 || r.Events[0].Event != "changed" || r.Events[0].SessionId != m.SessionId {
 			t.Errorf("got %v, want a change of %s before the pong", r, m.SessionId)
 		} else if r.Pong == 0 {
 			w.until(2)
 		}
+
 		close(w.pings)
 	})
 }
@@ -192,9 +214,11 @@ func TestNoPongConfirmsASessionThatHasMoved(t *testing.T) {
 func TestEachNoticeArrivesOnceAcrossSplits(t *testing.T) {
 	var status atomic.Int32
 	status.Store(http.StatusServiceUnavailable)
+
 	withHooks(t, func(string, notices.Ended) int { return int(status.Load()) }, func(t *testing.T, h *hooks) {
 		h.SplitAll() // put must reach shards that the node does not know yet
 		h.put("all", "")
+
 		var want []string
 		for i, user := range users(60) {
 			if i == 30 {
@@ -204,6 +228,7 @@ func TestEachNoticeArrivesOnceAcrossSplits(t *testing.T) {
 			h.logInAndOut(user)
 			want = append(want, fmt.Sprintf("all %s logged_out", user))
 		}
+
 		status.Store(http.StatusOK)
 		h.expect(time.Minute, want...)
 		if r := h.receivers()[0].(map[string]any); fmt.Sprintln(r["delivered"], r["backlog"], r["missing_shards"]) != "60 0 0\n" {

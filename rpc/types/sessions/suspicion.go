@@ -15,12 +15,14 @@ import (
 func (s *service) suspicion(i *sessions.Info, profile *pb.SessionProfile, p *presentation, now fsm.Time) (string, error) {
 	policy := s.policies.of(i.Kind)
 	sameDevice := p.hash == 0 || profile.DeviceHash == 0 || p.hash == profile.DeviceHash
+
 	switch {
 	case !boundIPAllows(profile, p.ip):
 		return reasonIP, nil
 	case !boundDeviceAllows(profile, p.hash):
 		return reasonDevice, nil
 	}
+
 	// Requests that a binding refuses never get here. So a thief who tries a stolen token does not make the user's
 	// session suspicious.
 	var inTurns, moved bool
@@ -33,11 +35,13 @@ func (s *service) suspicion(i *sessions.Info, profile *pb.SessionProfile, p *pre
 		if err != nil {
 			return "", err
 		}
+
 		before := network(from)
 		there := network(p.ip)
 		inTurns = policy.onTwoNetworks != 0 && s.uses.places.seen(i.Session, before, there, now)
 		moved = before != there && s.acts(i, policy.onNetwork, now)
 	}
+
 	switch {
 	case !sameDevice && s.acts(i, policy.onDevice, now) && !(moved && policy.onNetwork > policy.onDevice):
 		return s.suspect(i, sessions.DeviceChanged, policy.onDevice, profile, p), nil
@@ -48,6 +52,7 @@ func (s *service) suspicion(i *sessions.Info, profile *pb.SessionProfile, p *pre
 	case moved:
 		return s.suspect(i, sessions.NetworkChanged, policy.onNetwork, profile, p), nil
 	}
+
 	return "", nil
 }
 
@@ -59,6 +64,7 @@ func boundIPAllows(profile *pb.SessionProfile, ip netip.Addr) bool {
 	if profile.IpBinding == "" || profile.IpBinding == bindingOff {
 		return true
 	}
+
 	bound, err := parseIP(profile.Ip)
 	if err != nil || !ip.IsValid() {
 		return false
@@ -113,6 +119,7 @@ func (s *service) acts(i *sessions.Info, act sessions.Act, now fsm.Time) bool {
 // suspect records a sign. It returns the reason why the token is not valid any more, or "".
 func (s *service) suspect(i *sessions.Info, sign sessions.Sign, act sessions.Act, profile *pb.SessionProfile, p *presentation) string {
 	q := sessions.MarkRequest{Session: i.Session, Sign: sign, Act: act}
+
 	// After a flag, the next request from there is not suspicious again. A step-up must first be done from there.
 	switch {
 	case act != sessions.Flag:
@@ -121,6 +128,7 @@ func (s *service) suspect(i *sessions.Info, sign sessions.Sign, act sessions.Act
 	default:
 		q.Profile = s.moved(i.Session, profile, &presentation{ip: p.ip})
 	}
+
 	s.uses.mark(q)
 	switch act {
 	case sessions.AskAgain:
@@ -141,6 +149,7 @@ func (s *service) moved(k sessions.Key, profile *pb.SessionProfile, p *presentat
 	if next.Ip != profile.Ip && next.LoginIp == "" {
 		next.LoginIp = profile.Ip
 	}
+
 	if p.hash != 0 && p.hash != profile.DeviceHash {
 		next.Device = p.device
 		next.DeviceHash = p.hash
@@ -148,6 +157,7 @@ func (s *service) moved(k sessions.Key, profile *pb.SessionProfile, p *presentat
 			next.LoginDevice = profile.Device
 		}
 	}
+
 	for _, loginDevice := range [...][]byte{next.LoginDevice, nil} { // two large devices do not fit
 		next.LoginDevice = loginDevice
 		if sealed, err := s.seal(next, k.User, profilePart); err == nil && len(sealed) <= sessions.MaxProfile {

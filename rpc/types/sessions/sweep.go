@@ -39,6 +39,7 @@ func parseCursor(text string) (c cursor, err error) {
 	if text == "" {
 		return c, nil
 	}
+
 	b, err := base64.RawURLEncoding.Strict().DecodeString(text)
 	if err != nil || len(b) != 4+sessions.KeyBytes || binary.BigEndian.Uint32(b) >= slotCount {
 		return c, serve.Invalidf("next is not from an earlier response")
@@ -68,12 +69,14 @@ func parseFilter(q *pb.RevokeMatchingRequest) (*filter, error) {
 			return nil, errKindName(q.Type)
 		}
 	}
+
 	if q.CreatedBefore != nil {
 		if err := q.CreatedBefore.CheckValid(); err != nil {
 			return nil, serve.Invalidf("created_before: %v", err)
 		}
 		f.before = fsm.Time(max(q.CreatedBefore.AsTime().UnixMilli(), 1)) // 0 would match all sessions
 	}
+
 	if q.IpRange != "" {
 		prefix, err := netip.ParsePrefix(q.IpRange)
 		if err != nil {
@@ -83,11 +86,13 @@ func parseFilter(q *pb.RevokeMatchingRequest) (*filter, error) {
 			}
 			prefix = netip.PrefixFrom(one, one.BitLen())
 		}
+
 		if at := prefix.Addr(); at.Is4In6() && prefix.Bits() >= 96 { // sessions have such addresses as IPv4
 			prefix = netip.PrefixFrom(at.Unmap(), prefix.Bits()-96)
 		}
 		f.from = prefix.Masked()
 	}
+
 	return f, nil
 }
 
@@ -101,6 +106,7 @@ func (f *filter) matches(i *sessions.Info, profile *pb.SessionProfile, device, l
 	if (f.service != "" && profile.Service != f.service) || (f.impersonated && profile.Impersonator == "") {
 		return false
 	}
+
 	inRange := func(ip string) bool {
 		a, _ := parseIP(ip) // if there is none, no prefix contains the result
 		return f.from.Contains(a)
@@ -129,6 +135,7 @@ func says(v *structpb.Value, text string) bool {
 			}
 		}
 	}
+
 	return false
 }
 
@@ -143,14 +150,17 @@ func (s *service) RevokeMatching(ctx context.Context, q *pb.RevokeMatchingReques
 	if q.Type == "" && q.Device == "" && q.CreatedBefore == nil && q.IpRange == "" {
 		return nil, serve.Invalidf("at least one condition is required: type, device, created_before or ip_range")
 	}
+
 	f, err := parseFilter(q)
 	if err != nil {
 		return nil, err
 	}
+
 	at, err := parseCursor(q.Next)
 	if err != nil {
 		return nil, err
 	}
+
 	m := &pb.RevokeMatchingResponse{}
 	most := callTime(ctx)
 	for begin, first := time.Now(), true; first || time.Since(begin) < most; first = false {
@@ -158,11 +168,13 @@ func (s *service) RevokeMatching(ctx context.Context, q *pb.RevokeMatchingReques
 		if err != nil {
 			return nil, err
 		}
+
 		if !more {
 			m.Percent = 100
 			return m, nil
 		}
 	}
+
 	m.Next = at.String()
 	m.Percent = 100 * float64(at.slot) / slotCount
 	if at.after != (sessions.Key{}) {
@@ -177,6 +189,7 @@ func (s *service) sweepPage(ctx context.Context, f *filter, at *cursor, dry bool
 	if err != nil {
 		return false, err
 	}
+
 	var matches []sessions.Key
 	for i := range page.List {
 		m.Scanned++
@@ -186,10 +199,12 @@ func (s *service) sweepPage(ctx context.Context, f *filter, at *cursor, dry bool
 			matches = append(matches, page.List[i].Session)
 		}
 	}
+
 	n := uint32(len(matches))
 	if !dry {
 		n, err = s.revokeAll(ctx, matches)
 	}
+
 	m.Revoked += n
 	return at.slot < slotCount, err
 }
@@ -202,6 +217,7 @@ func (s *service) revokeAll(ctx context.Context, list []sessions.Key) (uint32, e
 		if err != nil {
 			return err
 		}
+
 		var n sessions.Count
 		err = n.Decode(body)
 		revoked.Add(n.N)
@@ -224,9 +240,11 @@ func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
 	if i.Session.User == ownUser {
 		return false, nil
 	}
+
 	profile := &pb.SessionProfile{}
 	device := &structpb.Struct{}
 	loginDevice := &structpb.Struct{}
+
 	if f.device != "" || f.from.IsValid() || f.service != "" || f.impersonated {
 		if err := s.openAs(i.Profile, i.Session.User, profilePart, profile); err != nil {
 			return false, err
@@ -245,10 +263,12 @@ func (s *service) scanPage(ctx context.Context, at *cursor) (*sessions.Infos, er
 	if err != nil {
 		return nil, err
 	}
+
 	var page sessions.Infos
 	if err := page.Decode(answer); err != nil {
 		return nil, err
 	}
+
 	if page.More {
 		at.after = page.Next
 	} else {

@@ -20,13 +20,16 @@ func TestFilter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		c.login("web", func(q *pb.CreateSessionRequest) {
 			q.Ip, q.Device = "192.0.2.7", fields("os", map[string]any{"name": "Android"})
 		})
+
 		time.Sleep(10 * time.Minute)
 		middle := time.Now()
 		c.login("api", func(q *pb.CreateSessionRequest) { q.Type, q.Ip = "api", "2001:db8::1" })
 		c.login("list", func(q *pb.CreateSessionRequest) { q.Device = fields("names", []any{"x", "old ANDROID"}) })
+
 		for name, tt := range map[string]struct {
 			q    *pb.RevokeMatchingRequest
 			want uint32
@@ -76,21 +79,25 @@ func TestRevokeMatchingContinuesFromCursor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		const all = 3 * matchPage
 		for i, user := range users(all) {
 			c.login(user, func(q *pb.CreateSessionRequest) { q.Type = []string{"web", "api"}[i%2] })
 		}
+
 		node := &slow{small: c, pause: matchTime}
 		c.sessions.node = node
 		for _, dry := range []bool{true, false} {
 			scanned := uint32(0)
 			revoked := uint32(0)
 			calls := 0
+
 			percent := 0.0
 			next := ""
 			for {
 				calls++
 				node.fail = calls == 2
+
 				m, err := c.RevokeMatching(t.Context(), &pb.RevokeMatchingRequest{Type: "api", Next: next, DryRun: dry})
 				if node.fail {
 					if !errors.Is(err, fsm.ErrNotLeader) || serve.KindOf(err) != serve.Unavailable {
@@ -98,21 +105,26 @@ func TestRevokeMatchingContinuesFromCursor(t *testing.T) {
 					}
 					continue
 				}
+
 				if err != nil || m.Percent <= percent {
 					t.Fatalf("got %v, error %v; want more than %v %%", m, err, percent)
 				}
+
 				scanned += m.Scanned
 				revoked += m.Revoked
 				percent = m.Percent
+
 				next = m.Next
 				if next == "" {
 					break
 				}
 			}
+
 			if scanned != all || revoked != all/2 || calls < servetest.Shards+2 || percent != 100 {
 				t.Errorf("dry run %v: got %d of %d sessions in %d calls and %v %%, want %d of %d", dry, revoked, scanned, calls, percent, all/2, all)
 			}
 		}
+
 		stats, err := c.Stats(t.Context(), &pb.SessionStatsRequest{})
 		if err != nil || stats.Active["web"] != all/2 || stats.Active["api"] != 0 || stats.Created["api"] != all/2 || stats.Ended["revoked"] != all/2 || stats.Active["mobile"] != 0 {
 			t.Errorf("got stats %v, error %v; want only the api sessions ended", stats, err)

@@ -44,10 +44,12 @@ func TestARotationReplacesAllRefreshTokens(t *testing.T) {
 		owner := refreshed(t, c, *first.RefreshToken)
 		thief := refreshed(t, c, *first.RefreshToken)
 		next := c.rotated(t, &pb.RotateSessionRequest{Token: owner.Token})
+
 		for _, old := range []*pb.SessionTokens{first, owner, thief} {
 			_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *old.RefreshToken})
 			wantError(t, "refresh with an earlier token", err, "rotated")
 		}
+
 		if reason := c.reason(refreshed(t, c, next.GetRefreshToken()).GetToken()); reason != "" {
 			t.Errorf("after a refresh with the new token: got the reason %q", reason)
 		}
@@ -69,6 +71,7 @@ func TestARepeatedRotationGetsARefreshTokenThatWorks(t *testing.T) {
 				_, m := c.REST(http.MethodPost, "/api/v1/sessions/rotate", body, "Idempotency-Key", "k")
 				tokens = append(tokens, text(m["refresh_token"]))
 			}
+
 			for _, token := range tokens {
 				refreshed(t, c, token)
 			}
@@ -81,10 +84,12 @@ func TestABindingRefusesAnExchangeFromElsewhere(t *testing.T) {
 		m := c.login("ann", func(q *pb.CreateSessionRequest) {
 			q.RememberMe, q.Ip, q.IpBinding, q.Device, q.DeviceBinding = true, "192.0.2.7", bindingSubnet, fields("id", "a"), true
 		})
+
 		_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *m.RefreshToken, Ip: "198.51.100.1"})
 		wantError(t, "refresh", err, reasonIP)
 		_, err = c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: m.Token, StepUpDone: true, Device: fields("id", "b")})
 		wantError(t, "step-up", err, reasonDevice)
+
 		time.Sleep(time.Minute)
 		if _, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *m.RefreshToken, Ip: "192.0.2.8", Device: fields("id", "a")}); err != nil {
 			t.Errorf("refresh from the own network: %v", err)
@@ -99,6 +104,7 @@ func TestOnlyAStepUpFromThereAdoptsADeviceOrANetwork(t *testing.T) {
 			if _, err := c.PutPolicy(t.Context(), &pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "step_up"}); err != nil {
 				t.Fatal(err)
 			}
+
 			m := c.login("ann", func(q *pb.CreateSessionRequest) { q.Ip, q.Device = home, fields("id", "laptop") })
 			want := func(what string, where func(*pb.ValidateSessionRequest), reason string) {
 				t.Helper()
@@ -107,12 +113,14 @@ func TestOnlyAStepUpFromThereAdoptsADeviceOrANetwork(t *testing.T) {
 				}
 				time.Sleep(time.Minute)
 			}
+
 			want("there", from(there.Ip, there.Device), "step_up_required")
 			m = c.rotated(t, &pb.RotateSessionRequest{Token: m.Token, StepUpDone: true})
 			want("at home after a step-up", from(home, fields("id", "laptop")), "")
 			want("there after a step-up at home", from(there.Ip, there.Device), "step_up_required")
 			m = c.rotated(t, &pb.RotateSessionRequest{Token: m.Token, StepUpDone: true, Ip: there.Ip, Device: there.Device})
 			want("there after a step-up there", from(there.Ip, there.Device), "")
+
 			found, err := c.Search(t.Context(), &pb.SearchSessionsRequest{IpRange: home + "/32", Device: "laptop"})
 			if len(found.GetSessions()) != 1 || (found.Sessions[0].LoginIp == "") == (found.Sessions[0].LoginDevice == nil) {
 				t.Errorf("search by the login's values: got %v, %v, want the session with the one value that has changed", found, err)
@@ -131,6 +139,7 @@ func TestTheScopeOfALogoutIsNeverDroppedSilently(t *testing.T) {
 			c.REST(http.MethodDelete, "/api/v1/sessions/"+revoked.SessionId, "")
 			time.Sleep(time.Minute)
 			c.Of("ann").SweepUntil(fsm.Time(time.Now().UnixMilli()))
+
 			logout := func(m *pb.SessionTokens, ended uint32, refusal string) {
 				t.Helper()
 				scope.Token = m.Token
@@ -139,6 +148,7 @@ func TestTheScopeOfALogoutIsNeverDroppedSilently(t *testing.T) {
 					t.Errorf("got %d ended sessions, want %d", r.GetRevoked(), ended)
 				}
 			}
+
 			logout(revoked, 0, "other sessions are still active")
 			logout(idle, 1, "<nil>")
 			logout(idle, 0, "<nil>")
@@ -157,6 +167,7 @@ func TestTheLimitsOfAPolicyCountItsTypeAndNoImpersonator(t *testing.T) {
 			if _, err := c.PutPolicy(t.Context(), policy); err != nil {
 				t.Fatal(err)
 			}
+
 			for i, step := range []struct {
 				kind, impersonator string
 				most               *uint32
@@ -198,6 +209,7 @@ func TestAForgedRefreshTokenRevealsNoBinding(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		forged.Session, _ = sessiontoken.ParseID(m.SessionId)
 		for _, ip := range []string{"192.0.2.7", "198.51.100.1"} {
 			_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: forged.String(), Ip: ip})
@@ -223,6 +235,7 @@ func TestACrowdOfRefreshesDoesNotHideATheft(t *testing.T) {
 		for range 70 {
 			refreshed(t, c, *m.RefreshToken)
 		}
+
 		time.Sleep(time.Minute)
 		_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *m.RefreshToken})
 		wantError(t, "the owner's refresh", err, "refresh_reuse")
@@ -234,6 +247,7 @@ func TestALimitOnDevicesCountsTheDeviceOfAStepUp(t *testing.T) {
 		on := func(device string) *pb.CreateSessionRequest {
 			return &pb.CreateSessionRequest{UserId: "ann", Device: fields("id", device), MaxDevices: new(uint32(1))}
 		}
+
 		m, _ := c.Create(t.Context(), on("a"))
 		c.rotated(t, &pb.RotateSessionRequest{Token: m.GetToken(), StepUpDone: true, Device: fields("id", "b")})
 		_, err := c.Create(t.Context(), on("a"))

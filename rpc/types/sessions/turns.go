@@ -24,13 +24,16 @@ func (t *turns) wait(ctx context.Context, k sessions.Key) (done func(), err erro
 	if t.queue == nil {
 		t.queue = make(map[sessions.Key]*turn)
 	}
+
 	one := t.queue[k]
 	if one == nil {
 		one = &turn{busy: make(chan struct{}, 1)}
 		t.queue[k] = one
 	}
+
 	one.requests++
 	t.mu.Unlock()
+
 	leave := func() {
 		t.mu.Lock()
 		defer t.mu.Unlock()
@@ -38,6 +41,7 @@ func (t *turns) wait(ctx context.Context, k sessions.Key) (done func(), err erro
 			delete(t.queue, k)
 		}
 	}
+
 	select {
 	case one.busy <- struct{}{}:
 		return func() { <-one.busy; leave() }, nil

@@ -79,6 +79,7 @@ func newUses(n serve.Node, policies *policies, log *slog.Logger) *uses {
 			u.signs.WithLabelValues(name)
 		}
 	}
+
 	u.burst.hits = make(map[sessions.Key]*uint32)
 	u.places.away = make(map[sessions.Key]place)
 	u.ctx, u.stop = context.WithCancel(context.Background())
@@ -105,6 +106,7 @@ func (u *uses) extend(i *sessions.Info, now fsm.Time) {
 	if i.Idle == 0 || now < i.Seen+fsm.Time(useDue(i.Idle)) {
 		return
 	}
+
 	u.wait(i.Session, func(w *shardUses) {
 		if len(w.uses) < maxUses && w.uses[i.Session] < now {
 			w.uses[i.Session] = now
@@ -117,6 +119,7 @@ func (u *uses) extend(i *sessions.Info, now fsm.Time) {
 func (u *uses) mark(q sessions.MarkRequest) {
 	u.signs.WithLabelValues(signNames[q.Sign]).Inc()
 	u.recent.add(q, u.node.Now(serve.CatalogGroup))
+
 	u.wait(q.Session, func(w *shardUses) {
 		if old, waits := w.marks[q.Session]; len(w.marks) < maxUses &&
 			(!waits || q.Act > old.Act || (q.Act == old.Act && q.Sign == sessions.TwoNetworks && old.Sign == sessions.NetworkChanged)) {
@@ -140,16 +143,20 @@ func (u *uses) wait(k sessions.Key, put func(*shardUses)) {
 	if err != nil {
 		return
 	}
+
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	if u.closed {
 		return
 	}
+
 	w := u.shards[group]
 	if w == nil {
 		w = &shardUses{notes: newNotes()}
 		u.shards[group] = w
 	}
+
 	put(w)
 	if !w.sending {
 		w.sending = true
@@ -163,6 +170,7 @@ func (u *uses) send(group uint32, w *shardUses) {
 		if sleep.For(u.ctx, usePause) != nil {
 			return
 		}
+
 		u.mu.Lock()
 		noted := w.notes
 		w.notes = newNotes()
@@ -170,7 +178,9 @@ func (u *uses) send(group uint32, w *shardUses) {
 			u.mu.Unlock()
 			return
 		}
+
 		u.mu.Unlock()
+
 		if err := u.store(group, noted); err != nil {
 			u.log.Debug("failed to store uses of sessions", "group", group, "error", err)
 		}
@@ -187,14 +197,17 @@ func (u *uses) store(group uint32, n notes) error {
 	for _, q := range n.amends {
 		calls = append(calls, call(sessions.OpAmend, &q))
 	}
+
 	for _, q := range n.marks {
 		calls = append(calls, call(sessions.OpMark, &q))
 	}
+
 	for batch := range slices.Chunk(calls, maxUseCalls) {
 		if _, err := u.do(u.ctx, group, batch...); err != nil {
 			return err
 		}
 	}
+
 	list := make([]sessions.Use, 0, len(n.uses))
 	for k, at := range n.uses {
 		list = append(list, sessions.Use{Session: k, At: at})
@@ -249,12 +262,15 @@ func (b *bursts) count(k sessions.Key, policy *policy, now fsm.Time) bool {
 	if policy.onBurst == 0 || policy.Burst == 0 {
 		return false
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	if now >= b.begin+burstWindow || now+burstWindow < b.begin {
 		b.begin = now
 		clear(b.hits)
 	}
+
 	n := b.hits[k]
 	if n == nil {
 		if len(b.hits) >= maxHits {
@@ -263,6 +279,7 @@ func (b *bursts) count(k sessions.Key, policy *policy, now fsm.Time) bool {
 		n = new(uint32)
 		b.hits[k] = n
 	}
+
 	before := *n
 	*n = before + 1
 	return before == policy.Burst

@@ -23,15 +23,19 @@ func TestUsesAreStoredRarely(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := newSmall(t, nil)
 			defer c.Close()
+
 			var tokens []string
 			for _, user := range users(50) {
 				tokens = append(tokens, c.login(user, idle(timeout)).Token)
 			}
+
 			before := 0
 			validations := 0
+
 			for _, s := range c.Shards {
 				before += s.Entries
 			}
+
 			for range 300 { // five minutes
 				for _, token := range tokens {
 					if reason := c.reason(token); reason != "" {
@@ -41,10 +45,12 @@ func TestUsesAreStoredRarely(t *testing.T) {
 				}
 				time.Sleep(time.Second)
 			}
+
 			writes := -before
 			for _, s := range c.Shards {
 				writes += s.Entries
 			}
+
 			if writes > validations/50 || writes == 0 {
 				t.Errorf("timeout %v: got %d writes for %d validations, want 1 to %d", timeout, writes, validations, validations/50)
 			}
@@ -60,6 +66,7 @@ func TestIdleSessionNeverEndsLate(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newSmall(t, nil)
 				defer c.Close()
+
 				m := c.login("alice", idle(timeout))
 				begin := time.Now()
 				for time.Since(begin) < last {
@@ -68,15 +75,18 @@ func TestIdleSessionNeverEndsLate(t *testing.T) {
 						t.Fatalf("timeout %v, constant use: got reason %s after %v, want none", timeout, reason, time.Since(begin))
 					}
 				}
+
 				time.Sleep(min(2*usePause, timeout/2))
 				end := c.get(m.SessionId).ExpiresAt.AsTime().Sub(begin)
 				if end > last+timeout || end < last+timeout-due {
 					t.Errorf("timeout %v, last use after %v: the session ends after %v, want %v to %v", timeout, last, end, last+timeout-due, last+timeout)
 				}
+
 				time.Sleep(end - time.Since(begin) - time.Millisecond)
 				if got := c.get(m.SessionId); got.Ended != "" {
 					t.Errorf("just before the end: got session %v, want it active", got)
 				}
+
 				time.Sleep(time.Millisecond)
 				if got := c.get(m.SessionId); got.Ended != "idle" {
 					t.Errorf("at the end: got session %v, want it ended because it is idle", got)
@@ -90,26 +100,33 @@ func TestShardWithoutLeaderDoesNotDelayOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		var tokens []string
 		for _, user := range users(30) {
 			tokens = append(tokens, c.login(user, idle(time.Minute)).Token)
 		}
+
 		c.Shards[1].Silent.Store(true)
 		time.Sleep(10 * time.Second)
+
 		for _, token := range tokens {
 			c.reason(token)
 		}
+
 		time.Sleep(time.Second)
 		for id, s := range c.Shards {
 			if n := s.Done(sessions.OpTouch); (n == 0) != (id == 1) {
 				t.Errorf("shard %d: got %d commands with uses while shard 1 has no leader", id, n)
 			}
 		}
+
 		c.Shards[1].Silent.Store(false)
 		time.Sleep(serve.RequestTimeout)
+
 		for _, token := range tokens { // records the lost uses again
 			c.reason(token)
 		}
+
 		time.Sleep(time.Second)
 		if n := c.Shards[1].Done(sessions.OpTouch); n == 0 {
 			t.Error("shard 1 got no uses after it has a leader again")
@@ -123,15 +140,18 @@ func TestStrongestReactionWins(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := newSmall(t, nil)
 			defer c.Close()
+
 			m := c.login("alice")
 			list, err := c.List(t.Context(), &pb.ListSessionsRequest{UserId: "alice"})
 			if err != nil || len(list.Sessions) != 1 {
 				t.Fatal(err)
 			}
+
 			k := keyOfText(t, m.SessionId)
 			for _, act := range order {
 				c.sessions.uses.mark(sessions.MarkRequest{Session: k, Sign: sessions.NetworkChanged, Act: act})
 			}
+
 			time.Sleep(time.Second)
 			if got := c.get(m.SessionId).Ended; got != "suspicious" || c.Of("alice").Done(sessions.OpMark) != 1 {
 				t.Errorf("%v: got end reason %q after %d marks, want suspicious after 1", order, got, c.Of("alice").Done(sessions.OpMark))
@@ -144,6 +164,7 @@ func TestBurstIsReportedOncePerWindow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
+
 		c.policy(&pb.PutSessionPolicyRequest{Type: "web", Burst: proto.Uint32(100), OnBurst: "step_up"})
 		calm := c.login("bob")
 		m := c.login("alice")
@@ -152,9 +173,11 @@ func TestBurstIsReportedOncePerWindow(t *testing.T) {
 				t.Fatal("the session is refused before the limit is exceeded")
 			}
 		}
+
 		for range 300 {
 			c.reason(m.Token)
 		}
+
 		time.Sleep(time.Second)
 		if got := c.reason(m.Token); got != "step_up_required" || (c.reason(calm.Token) != "step_up_required" && c.Of("alice").Done(sessions.OpMark) != 1) {
 			t.Errorf("got reason %q after %d marks, want step_up_required after 1", got, c.Of("alice").Done(sessions.OpMark))
@@ -167,6 +190,7 @@ func TestBatchesFitIntoFrames(t *testing.T) {
 	for i := range q.Uses {
 		q.Uses[i].At = 4_000_000_000_000
 	}
+
 	f := fsm.Frame{Calls: []fsm.Call{call(sessions.OpTouch, &q)}}
 	if size := len(f.Append(nil)); size > fsm.MaxFrameBytes {
 		t.Errorf("got a frame of %d bytes, want at most %d", size, fsm.MaxFrameBytes)
@@ -185,6 +209,7 @@ func TestCloseStopsSenders(t *testing.T) {
 		c.Close()
 		c.reason(token)
 		synctest.Wait()
+
 		if n := c.Of("alice").Done(sessions.OpTouch); n != 0 {
 			t.Errorf("got %d commands with uses, want 0", n)
 		}

@@ -32,10 +32,12 @@ func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, e
 			return serve.Step{}, serve.Invalidf("device: %v", err)
 		}
 	}
+
 	p, err := presentationOf(q.Ip, device)
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	var refusal *pb.HeldValidation
 	token, err := sessiontoken.Parse(q.Token, sessiontoken.Access, s.accepted())
 	if err != nil {
@@ -45,10 +47,12 @@ func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, e
 		}
 		token = decoyToken(q.Token)
 	}
+
 	k := keyOf(token.Session)
 	if w.Frame != nil {
 		s.uncacheMoved(w.Frame.Shard, k)
 	}
+
 	c := sessions.ValidateRequest{Session: k, Token: token.Secret.Hash(), Attributes: !q.WithoutAttributes}
 	return serve.Step{
 		Slot: k.User.Slot(), Call: call(sessions.OpValidate, &c),
@@ -59,10 +63,12 @@ func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, e
 			if refusal != nil {
 				return refusal, nil
 			}
+
 			var i sessions.Info
 			if err := i.Decode(r.Body); err != nil {
 				return nil, err
 			}
+
 			if own, err := s.owns(w.Principal, access.Read, &i); !own && i.Verdict != sessions.RotatedAway { // that verdict has no profile
 				return &pb.HeldValidation{Reason: verdictReasons[sessions.UnknownToken]}, err
 			}
@@ -95,12 +101,14 @@ func presentationOf(ip string, device *structpb.Struct) (_ *presentation, err er
 			return nil, err
 		}
 	}
+
 	if len(device.GetFields()) == 0 {
 		return p, nil
 	}
 	if err := checkDevice(device); err != nil {
 		return nil, err
 	}
+
 	p.hash = deviceHash(device)
 	p.device, err = encoded(device)
 	return p, err
@@ -113,24 +121,29 @@ func (s *service) judged(i *sessions.Info, p *presentation, now fsm.Time) (*pb.H
 		session pb.HeldSession
 		profile pb.SessionProfile
 	}{}
+
 	m := &room.answer
 	profile := &room.profile
 	if i.Verdict == sessions.UnknownToken || i.Verdict == sessions.RotatedAway {
 		m.Reason = verdictReasons[i.Verdict]
 		return m, nil // without a current token, the caller must not see the session
 	}
+
 	m.Session = &room.session
 	if err := s.fillFramed(m.Session, i); err != nil {
 		return nil, err
 	}
+
 	if i.Verdict != sessions.Valid {
 		m.Reason = verdictReasons[i.Verdict]
 		return m, nil
 	}
+
 	err := codec.Unmarshal(m.Session.Profile, profile)
 	if err != nil {
 		return nil, err
 	}
+
 	if m.Reason, err = s.suspicion(i, profile, p, now); err != nil {
 		return nil, err
 	}
@@ -158,15 +171,18 @@ func (s *service) fillFramed(m *pb.HeldSession, i *sessions.Info) error {
 	m.Flagged = i.Flagged
 	m.StepUpRequired = i.StepUp
 	m.AttributesVersion = uint32(i.Version)
+
 	if i.Verdict == sessions.Ended {
 		m.Ended = i.Reason.String()
 		m.EndedAtMs = int64(i.Until)
 		m.ExpiresAtMs = 0
 	}
+
 	var err error
 	if m.Profile, err = s.open(i.Profile, i.Session.User, profilePart); err != nil {
 		return err
 	}
+
 	m.Attributes, err = s.open(i.Attributes, i.Session.User, attributesPart)
 	return err
 }
@@ -176,10 +192,12 @@ func apiSession(h *pb.HeldSession) (*pb.Session, error) {
 	if h == nil {
 		return nil, nil
 	}
+
 	var p pb.SessionProfile
 	if err := codec.Unmarshal(h.Profile, &p); err != nil {
 		return nil, err
 	}
+
 	id := sessiontoken.ID(h.SessionId)
 	m := &pb.Session{
 		SessionId: id.String(), UserId: p.UserId, Type: h.Type, CreatedAt: serve.Timestamp(fsm.Time(h.CreatedAtMs)),
@@ -189,6 +207,7 @@ func apiSession(h *pb.HeldSession) (*pb.Session, error) {
 		StepUpRequired: h.StepUpRequired, AttributesVersion: h.AttributesVersion, IdleTimeout: float64(h.IdleTimeoutMs) / 1000,
 		LoginIp: p.LoginIp, Ended: h.Ended, EndedAt: serve.Timestamp(fsm.Time(h.EndedAtMs)),
 	}
+
 	for _, part := range [...]struct {
 		encoded []byte
 		to      **structpb.Struct
@@ -201,6 +220,7 @@ func apiSession(h *pb.HeldSession) (*pb.Session, error) {
 			return nil, err
 		}
 	}
+
 	return m, nil
 }
 
@@ -221,16 +241,19 @@ func (s *service) planGet(q *pb.GetSessionRequest, w serve.Who) (serve.Step, err
 	if err != nil {
 		return serve.Step{}, errSessionID
 	}
+
 	return serve.Step{
 		Slot: id.Slot(), Call: call(sessions.OpGet, &sessions.GetRequest{Session: keyOf(id)}),
 		Finish: func(r serve.Done) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
+
 			var i sessions.Info
 			if err := i.Decode(r.Body); err != nil {
 				return nil, err
 			}
+
 			if own, err := s.owns(w.Principal, access.Read, &i); !own {
 				return nil, cmp.Or(err, errNoSession)
 			}
@@ -263,10 +286,12 @@ func (s *service) listing(user sessions.UserKey, op uint8) serve.Step {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
+
 			var list sessions.Infos
 			if err := list.Decode(r.Body); err != nil {
 				return nil, err
 			}
+
 			m := &pb.HeldSessions{Sessions: make([]*pb.HeldSession, len(list.List))}
 			for i := range list.List {
 				var err error
@@ -276,10 +301,12 @@ func (s *service) listing(user sessions.UserKey, op uint8) serve.Step {
 					list.List[i].Attributes = nil
 					m.Sessions[i], err = s.framedSession(&list.List[i])
 				}
+
 				if err != nil {
 					return nil, err
 				}
 			}
+
 			return m, nil
 		},
 	}
@@ -291,6 +318,7 @@ func revoking(slot uint16, call fsm.Call) serve.Step {
 		if err := r.Err(); err != nil {
 			return nil, err
 		}
+
 		var c sessions.Count
 		if err := c.Decode(r.Body); err != nil {
 			return nil, err
@@ -304,6 +332,7 @@ func (s *service) planRevoke(q *pb.RevokeSessionRequest, w serve.Who) (serve.Ste
 	if err != nil {
 		return serve.Step{}, errSessionID
 	}
+
 	return s.changing(q, w, keyOf(id), func(k sessions.Key) serve.Step {
 		c := sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: []sessions.Key{k}}
 		return revoking(id.Slot(), call(sessions.OpRevoke, &c))
@@ -314,18 +343,21 @@ func planRevokeUser(q *pb.RevokeUserRequest, _ serve.Who) (serve.Step, error) {
 	if err := checkUser(q.UserId); err != nil {
 		return serve.Step{}, err
 	}
+
 	c := sessions.RevokeUserRequest{User: userKey(q.UserId), Reason: sessions.Revoked, Login: nameHash(q.Login)}
 	if q.Except != "" {
 		id, err := sessiontoken.ParseID(q.Except)
 		if err != nil {
 			return serve.Step{}, errSessionID
 		}
+
 		k := keyOf(id)
 		if k.User != c.User {
 			return serve.Step{}, serve.Invalidf("except is a session of another user")
 		}
 		c.Except = k.Number
 	}
+
 	return revoking(c.User.Slot(), call(sessions.OpRevokeUser, &c)), nil
 }
 
@@ -350,11 +382,13 @@ func (s *service) changingLive(q proto.Message, w serve.Who, sessionID string, a
 	if err != nil {
 		return serve.Step{}, errSessionID
 	}
+
 	return s.changing(q, w, keyOf(id), func(k sessions.Key) serve.Step {
 		return serve.Step{Slot: id.Slot(), Call: command(k), Finish: func(r serve.Done) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
+
 			var done sessions.Done
 			if err := done.Decode(r.Body); err != nil {
 				return nil, err
@@ -373,27 +407,32 @@ func (s *service) planLogout(q *pb.LogoutRequest, w serve.Who) (serve.Step, erro
 	if err != nil {
 		return serve.Step{}, refuse(tokenReason(err))
 	}
+
 	if q.Token != "" && q.RefreshToken != "" {
 		other, err := sessiontoken.ParseAny(q.Token, s.accepted())
 		if err != nil || other.Session != token.Session {
 			return serve.Step{}, serve.Invalidf("token and refresh_token belong to different sessions: send only one of them")
 		}
 	}
+
 	return s.changing(q, w, keyOf(token.Session), func(k sessions.Key) serve.Step {
 		c := sessions.LogoutRequest{Session: k, Token: token.Secret.Hash()}
 		if token.Kind == sessiontoken.Refresh {
 			c.Token = token.Family.Hash()
 		}
+
 		switch {
 		case q.Everywhere:
 			c.Scope = sessions.Everywhere
 		case q.WholeLogin:
 			c.Scope = sessions.WholeLogin
 		}
+
 		return serve.Step{Slot: token.Session.Slot(), Call: call(sessions.OpLogout, &c), Finish: func(r serve.Done) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
+
 			var done sessions.LogoutResult
 			if err := done.Decode(r.Body); err != nil {
 				return nil, err

@@ -24,9 +24,11 @@ func queryOf(q *pb.SuggestQuery) (*rank.Query, error) {
 	r := &rank.Query{Limit: int(cmp.Or(q.Limit, usualLimit)), BySound: q.Input == pb.Voice, Explains: q.Explain, EndsWord: strings.TrimRightFunc(q.Q, unicode.IsSpace) != q.Q}
 	c.Between("limit", float64(r.Limit), 1, rank.MaxLimit)
 	c.AtMost("alt", len(q.Alt), maxAlternatives, "entries")
+
 	if q.Input != "" && q.Input != pb.Text && q.Input != pb.Voice {
 		c.Failf("input %.64q: use text or voice", q.Input)
 	}
+
 	for i := 0; i <= len(q.Alt) && c.Err == nil; i++ {
 		what := "q"
 		text := q.Q
@@ -34,11 +36,13 @@ func queryOf(q *pb.SuggestQuery) (*rank.Query, error) {
 			what = "alt"
 			text = q.Alt[i-1]
 		}
+
 		form, err := index.FormOf(what, text)
 		if c.Add(err); form != "" && !slices.Contains(r.Forms, form) {
 			r.Forms = append(r.Forms, form)
 		}
 	}
+
 	return r, c.Err
 }
 
@@ -48,6 +52,7 @@ func (s *service) readable(ctx context.Context, name string, mayBePublic bool) (
 	if own.Has(name) {
 		return s.indexes.Find(ctx, name)
 	}
+
 	// A stranger must not make the node ask the catalog's leader.
 	if x, exists := s.indexes.Known(name); exists && x.Index.Public && mayBePublic {
 		return x, nil
@@ -61,6 +66,7 @@ func (s *service) complete(ctx context.Context, q *pb.SuggestQuery) (*pb.Suggest
 	if err != nil {
 		return nil, err
 	}
+
 	user, userErr := userFor(ctx, q.User)
 	r, err := queryOf(q)
 	if err := cmp.Or(userErr, err); err != nil {
@@ -69,7 +75,9 @@ func (s *service) complete(ctx context.Context, q *pb.SuggestQuery) (*pb.Suggest
 	if holderOf(ctx) != "" && (q.Explain || !tenant.From(ctx, serve.Read, Area).Has(q.Index)) {
 		return nil, serve.Errorf(serve.PermissionDenied, "a ticket is for one index, and cannot ask for explanations")
 	}
+
 	c, err := s.copies.Get(ctx, x)
+
 	// The copy is only as current as the settings that the node has by now.
 	current, settingsErr := s.readable(ctx, q.Index, isForAnyone)
 	if settingsErr != nil {
@@ -78,6 +86,7 @@ func (s *service) complete(ctx context.Context, q *pb.SuggestQuery) (*pb.Suggest
 	if err == nil && !bytes.Equal(current.Id, x.Id) {
 		err = serve.Errorf(serve.Unavailable, "the index was replaced: try again")
 	}
+
 	if err != nil {
 		s.byOutcome[outcomeUnavailable].Inc()
 		return nil, err
@@ -91,14 +100,17 @@ func (s *service) answer(ctx context.Context, x index.Index, c *copies.Copy, r *
 	if user != "" && r.Personal > 0 {
 		r.User = s.userOf(ctx, x, user)
 	}
+
 	answer := &pb.Suggestions{Profile: profile.Name, AgeMs: uint32(time.Since(c.ConfirmedAt).Milliseconds())}
 	outcome := outcomeFound
+
 	switch answer.Suggestions, answer.Partial = rank.Suggest(r); {
 	case answer.Partial:
 		outcome = outcomePartial
 	case len(answer.Suggestions) == 0:
 		outcome = outcomeEmpty
 	}
+
 	s.byOutcome[outcome].Inc()
 	return answer
 }

@@ -64,20 +64,25 @@ func (n *node) expectAsLoaded(queries ...string) {
 	indexes, err := index.Open(env)
 	n.must(err)
 	defer indexes.Close()
+
 	fresh := copies.New(env, indexes, 1<<30)
 	defer fresh.Close()
+
 	x, _ := indexes.Known(n.index)
 	c, err := fresh.Get(n.t.Context(), x)
 	n.must(err)
+
 	for _, text := range queries {
 		q := &pb.SuggestQuery{Index: n.index, Q: text, Limit: rank.MaxLimit, Explain: true}
 		got, err := pb.NewSuggestClient(n.Conn).Complete(n.t.Context(), q)
 		n.must(err)
+
 		r, _ := queryOf(q)
 		r.View = c.View
 		r.Trends = c.Trends
 		r.Rules = c.Rules
 		r.Trending = 1
+
 		want, _ := rank.Suggest(r)
 		if !proto.Equal(&pb.Suggestions{Suggestions: got.Suggestions}, &pb.Suggestions{Suggestions: want}) {
 			n.t.Fatalf("%q:\ngot  %v\nwant %v", text, got.Suggestions, want)
@@ -95,12 +100,15 @@ func TestACopyEqualsOneThatHasJustBeenLoadedWhateverHappens(t *testing.T) {
 				n.Split(1)
 				n.Publish()
 			}
+
 			n.add(fmt.Sprint(text(), "*", rng.IntN(100)), fmt.Sprint(text(), "*", rng.IntN(100)))
 			n.report("searched", text(), crowd(0, 1+rng.IntN(30))...)
 			n.post("/phrases:delete", object{"texts": []string{text()}}).is(http.StatusOK)
+
 			for range rng.IntN(4) { // after two of these, the pages are gone
 				n.pass(11 * time.Minute)
 			}
+
 			n.cutOff(false)
 			n.pass(time.Second)
 			n.expectAsLoaded("", "a", "b")
@@ -171,10 +179,12 @@ func TestManyDeletedOrBannedPhrasesHideNoOthersForLong(t *testing.T) {
 			}
 			return list
 		}
+
 		for round := range 2 {
 			n.add(texts(fmt.Sprint("sale ", round, "%d*100"), 9000)...)
 			n.add(texts(fmt.Sprint("sam", round, "%d"), 10_000)...)
 		}
+
 		settle := func(want string) {
 			t.Helper()
 			n.ask("sa")
@@ -183,14 +193,17 @@ func TestManyDeletedOrBannedPhrasesHideNoOthersForLong(t *testing.T) {
 				t.Errorf("got %q, want %s", got, want)
 			}
 		}
+
 		settle("sale")
 		n.rule("ban", `{"action":"ban","words":["sale"]}`)
 		settle("sam")
 		n.call("DELETE", "/rules/ban", "").is(http.StatusOK)
 		n.ask("sa").says(http.StatusOK, "sale")
+
 		for round := range 2 {
 			n.post("/phrases:delete", object{"texts": texts(fmt.Sprint("sale ", round, "%d"), 9000)}).is(http.StatusOK)
 		}
+
 		settle("sam")
 	})
 }
@@ -199,13 +212,16 @@ func TestManySmallIndexesOfOneTenantKeepNoOtherOut(t *testing.T) {
 	withMemory(t, 2<<20, func(n *node) {
 		n.fill(5000).is(http.StatusOK)
 		n.as = servetest.Principal(t, "evil", "admin:suggest:evil*")
+
 		for i := range 10 {
 			n.index = fmt.Sprint("evil", i)
 			n.call("PUT", "/settings", "{}").is(http.StatusOK)
 			n.ask("a")
 		}
+
 		n.as = nil
 		n.index = "shop"
+
 		for range 2 {
 			n.ask("p").has("suggestions.#", "10")
 			n.pass(time.Second)

@@ -95,6 +95,7 @@ func (sum *summary) add(e *pb.SuggestEvent, user string) error {
 	if !slices.Contains(eventTypes, e.Type) {
 		return serve.Invalidf("type %.64q: use %s", e.Type, serve.Enumerate(eventTypes, "or"))
 	}
+
 	text := normal.Clean(e.Text)
 	form, err := index.FormOf("text", e.Text)
 	if err == nil {
@@ -103,6 +104,7 @@ func (sum *summary) add(e *pb.SuggestEvent, user string) error {
 	if err != nil {
 		return err
 	}
+
 	t := sum.tallyOf(form)
 	isSearch := e.Type == pb.Searched || e.Type == pb.Clicked
 	machine.AddCounts(t.Counts, countsOf(e))
@@ -112,9 +114,11 @@ func (sum *summary) add(e *pb.SuggestEvent, user string) error {
 	if user == "" {
 		return nil
 	}
+
 	v := sum.visitOf(user)
 	v.Clicked = v.Clicked || e.Type == pb.Clicked
 	v.Converted = v.Converted || e.Type == pb.Converted
+
 	if isSearch {
 		search := &state.Search{Id: index.Hash(t.Hash).Short(), Text: text}
 		others := slices.DeleteFunc(v.Searches, func(old *state.Search) bool { return old.Id == search.Id })
@@ -132,6 +136,7 @@ func countsOf(e *pb.SuggestEvent) *state.Counts {
 	case pb.Converted:
 		return &state.Counts{Converted: 1}
 	}
+
 	counts := &state.Counts{Searched: 1, Clicked: 1}
 	if e.Position >= 1 && e.Position <= countedPositions {
 		counts.Positions = append(make([]uint64, e.Position-1), 1)
@@ -165,6 +170,7 @@ func (sum *summary) vote(t *state.Tally, text, user string) {
 		}
 		t.Text, t.Cost = text, costOf(&state.Phrase{Normal: t.Normal, Text: text})
 	}
+
 	voter := sum.Hash(index.ForVoter, string(t.Hash)+user).Short()
 	if len(t.Voters) < int(sum.Index.Index.MinUsers) && !slices.Contains(t.Voters, voter) {
 		t.Voters = append(t.Voters, voter)
@@ -201,13 +207,16 @@ func (sum *summary) items(id string, maxCost int64) (items []pages.Item[*state.R
 	for i := range machine.Partitions {
 		tallies := inCommands(sum.tallies[i])
 		visits := inCommands(sum.visits[i])
+
 		var reports []*state.Report
 		for _, part := range tallies {
 			reports = append(reports, &state.Report{Tallies: part, MinUsers: sum.Index.Index.MinUsers, MaxCost: maxCost, Group: sum.group()})
 		}
+
 		for _, part := range visits {
 			reports = append(reports, &state.Report{Visits: part, Experiment: sum.Experiment})
 		}
+
 		for number, r := range reports {
 			if id != "" {
 				hash := sum.Hash(index.ForReport, fmt.Sprint(number, " ", id))
@@ -216,6 +225,7 @@ func (sum *summary) items(id string, maxCost int64) (items []pages.Item[*state.R
 			items = append(items, pages.Item[*state.Report]{Partition: string(sum.Partition(i)), Size: r.SizeVT() + commandSize, Value: r})
 		}
 	}
+
 	return items
 }
 

@@ -48,8 +48,10 @@ func withMemory(t *testing.T, memory bytesize.Size, test func(n *node)) {
 			n.env = env
 			return open(env)
 		}
+
 		n.Cluster = servetest.New(t, nil, typ)
 		defer n.Close()
+
 		n.call("PUT", "/settings", "{}").is(http.StatusOK)
 		test(n)
 		n.rows()
@@ -77,17 +79,21 @@ func (n *node) pass(d time.Duration) {
 func (n *node) rows() (all []string) {
 	n.t.Helper()
 	synctest.Wait()
+
 	for _, shard := range n.Shards {
 		view, _ := shard.View()
 		n.must(Type.State.Check(view, servetest.Now()))
 		it, err := fsm.NewView(view, Type.State.ID).Iter(nil, nil)
 		n.must(err)
+
 		for it.Next() {
 			all = append(all, string(it.Key())+string(it.Value()))
 		}
+
 		n.must(it.Close())
 		n.must(view.Close())
 	}
+
 	return all
 }
 
@@ -111,6 +117,7 @@ func (n *node) call(method, path, body string, header ...string) answer {
 	for pair := range slices.Chunk(header, 2) {
 		q.Header.Set(pair[0], pair[1])
 	}
+
 	w := httptest.NewRecorder()
 	n.Server.HTTP.ServeHTTP(w, q)
 	return answer{w, n.t, fmt.Sprintf("%s %.200s %.200s", method, path, body)}
@@ -132,6 +139,7 @@ func (n *node) add(phrases ...string) {
 		text, weight, _ := strings.Cut(p, "*")
 		list = append(list, object{"text": text, "weight": json.Number(weight)})
 	}
+
 	n.post("/phrases", object{"phrases": list}).has("stored", fmt.Sprint(len(phrases)))
 	n.pass(time.Second)
 }
@@ -143,6 +151,7 @@ func (n *node) report(kind, text string, users ...string) {
 	for _, user := range users {
 		list = append(list, object{"type": kind, "text": text, "user": user, "position": 2})
 	}
+
 	n.post("/events", object{"events": list}).is(http.StatusOK)
 	n.pass(time.Second)
 }
@@ -173,6 +182,7 @@ func (n *node) expect(text, want string, more ...string) answer {
 	for _, one := range gjson.Parse(a.get("suggestions.#.text")).Array() {
 		texts = append(texts, one.Str)
 	}
+
 	if got := strings.Join(texts, "|"); got != want {
 		n.t.Errorf("%q %s: got %q, want %q", text, more, got, want)
 	}

@@ -22,6 +22,7 @@ func parameters(r *http.Request, names ...string) (url.Values, error) {
 	if err != nil {
 		return nil, serve.Invalidf("the query of the URL: %.200v", err)
 	}
+
 	for name, values := range all {
 		if !slices.Contains(names, name) || (len(values) > 1 && name != "alt") {
 			return nil, serve.Invalidf("the parameter %.64q is unknown or repeated: use %s", name, serve.Enumerate(names, "or"))
@@ -33,15 +34,18 @@ func parameters(r *http.Request, names ...string) (url.Values, error) {
 func (s *service) completeRequest(r *http.Request) (*pb.SuggestQuery, *pb.Suggestions, error) {
 	all, err := parameters(r, "q", "limit", "user", "input", "alt", "explain")
 	c := check.Fields{Err: err}
+
 	limit, limitErr := strconv.ParseUint(cmp.Or(all.Get("limit"), "0"), 10, 32)
 	explain, explainErr := strconv.ParseBool(cmp.Or(all.Get("explain"), "false"))
 	if limitErr != nil || explainErr != nil {
 		c.Failf("limit must be a number, and explain true or false")
 	}
+
 	if c.Err != nil {
 		_, denial := s.readable(r.Context(), r.PathValue("index"), true)
 		return nil, nil, cmp.Or(denial, c.Err)
 	}
+
 	q := &pb.SuggestQuery{Index: r.PathValue("index"), Q: all.Get("q"), Limit: uint32(limit), User: all.Get("user"), Input: all.Get("input"), Alt: all["alt"], Explain: explain}
 	answer, err := s.complete(r.Context(), q)
 	return q, answer, err
@@ -58,6 +62,7 @@ func (s *service) serveComplete(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	type suggestion struct {
 		Text     string `json:"text"`
 		Kind     string `json:"kind"`
@@ -65,10 +70,12 @@ func (s *service) serveComplete(w http.ResponseWriter, r *http.Request) error {
 		Category string `json:"category"`
 		Why      string `json:"why,omitempty"`
 	}
+
 	list := make([]suggestion, len(answer.Suggestions))
 	for i, one := range answer.Suggestions {
 		list[i] = suggestion{one.Text, one.Kind, one.Edits, one.Category, one.Why}
 	}
+
 	writeJSON(w, "application/json", struct {
 		Suggestions []suggestion `json:"suggestions"`
 		Profile     string       `json:"profile"`
@@ -83,10 +90,12 @@ func (s *service) serveOpenSearch(w http.ResponseWriter, r *http.Request) error 
 	if err != nil {
 		return err
 	}
+
 	texts := make([]string, len(answer.Suggestions))
 	for i, one := range answer.Suggestions {
 		texts[i] = one.Text
 	}
+
 	writeJSON(w, typeOpenSearch, []any{q.Q, texts})
 	return nil
 }
@@ -109,11 +118,13 @@ func (s *service) serveDescription(w http.ResponseWriter, r *http.Request) error
 	if err := cmp.Or(err, serve.CheckQuery(r)); err != nil {
 		return err
 	}
+
 	name := []rune(x.Name())
 	d := description{ShortName: string(name[:min(len(name), maxShortName)]), Description: "Suggestions of " + x.Name(), Language: x.Index.Language, InputEncoding: "UTF-8"}
 	if x.Index.SearchUrl != "" {
 		d.URLs = append(d.URLs, template{"text/html", x.Index.SearchUrl})
 	}
+
 	d.URLs = append(d.URLs, template{typeOpenSearch, s.env.Web.PublicURL + "/api/v1/suggest/" + url.PathEscape(x.Name()) + "/opensearch?q={searchTerms}"})
 	w.Header().Set("Content-Type", "application/opensearchdescription+xml")
 	_, _ = w.Write([]byte(xml.Header)) // an error means that the client has left

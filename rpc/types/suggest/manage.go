@@ -18,6 +18,7 @@ func eachPartition(f func(i int) error) error {
 	const atOnce = 4
 	var all errgroup.Group
 	all.SetLimit(atOnce)
+
 	for i := range machine.Partitions {
 		all.Go(func() error { return f(i) })
 	}
@@ -30,6 +31,7 @@ func (s *service) putIndex(ctx context.Context, q *pb.SuggestIndex) (*pb.Suggest
 	if err != nil || !existed {
 		return stored, err
 	}
+
 	isClosed := old.Index.Public && !stored.Public
 	if isClosed || stored.MaxStale < old.Index.MaxStale {
 		s.copies.Announce(ctx, old)
@@ -52,9 +54,11 @@ func (s *service) putRule(ctx context.Context, x index.Index, q *pb.SuggestRule)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := s.indexes.PutRule(ctx, caller, q); err != nil {
 		return nil, err
 	}
+
 	s.copies.Announce(ctx, x)
 	if q.Text != "" && s.rulesOf(x).Bans(q.Text, normal.Form(q.Text)) {
 		serve.Warnf(ctx, "the text is banned, so the rule has no effect")
@@ -67,9 +71,11 @@ func (s *service) deleteRule(ctx context.Context, x index.Index, q *pb.SuggestRu
 	if err != nil {
 		return nil, err
 	}
+
 	if err := s.indexes.DeleteRule(ctx, caller, q); err != nil {
 		return nil, err
 	}
+
 	s.copies.Announce(ctx, x)
 	return &pb.SuggestDone{}, nil
 }

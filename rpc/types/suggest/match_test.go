@@ -55,9 +55,11 @@ func TestAnEditCostsAFactorOf64ButHidesNotAllExactMatches(t *testing.T) {
 		n.add("card*1000", "care*65000", "carp*63000")
 		n.expect("card", "care|card|carp").has("suggestions.0.why", "")
 		n.ask("card", "&explain=true").says(http.StatusOK, "65000 searches, by their age; typos ÷64")
+
 		for letter := 'a'; letter < 'm'; letter++ {
 			n.add(fmt.Sprintf("short%c*1e9", letter))
 		}
+
 		n.add("shortr", "shortround", "shortround92", "shortrounds92")
 		n.ask("shortr").has("suggestions.#.edits", "[1,1,1,1,1,1,1,0,0,0]")
 	})
@@ -70,9 +72,11 @@ func TestAnyQueryGetsAnAnswerOrA400(t *testing.T) {
 		n.expect(thai, thai)
 		n.expect(strings.Repeat("a", 256), "")
 		n.expect("\x00 \u0301\ufe0f", "")
+
 		for _, text := range []string{strings.Repeat("a", 10_000), "\xff", strings.Repeat("\ufdfa", 200)} {
 			n.ask(text).is(http.StatusBadRequest)
 		}
+
 		for _, more := range []string{"&limit=51", "&limit=-1", "&input=smoke", "&q=again", "&colour=red", "&user=%00", "&alt=%ff", "&%zz"} {
 			n.ask("a", more).is(http.StatusBadRequest)
 		}
@@ -112,6 +116,7 @@ func TestOpenSearchHasTheFormThatBrowsersRead(t *testing.T) {
 		if a := n.call("GET", "/opensearch?q=Mac", "").has("@this", `["Mac",["MacBook"]]`); a.Header().Get("Content-Type") != typeOpenSearch {
 			t.Errorf("got the headers %v", a.Header())
 		}
+
 		n.call("GET", "/opensearch.xml", "").
 			says(http.StatusOK, `<Url type="application/x-suggestions+json" template="https://public.example/api/v1/suggest/shop%2Fen/opensearch?q={searchTerms}">`).
 			says(http.StatusOK, `<Url type="text/html" template="https://shop.example/?a&amp;q={searchTerms}">`)
@@ -126,6 +131,7 @@ func TestManyCallersCanPutTheSameSettingsAtOnce(t *testing.T) {
 			callers.Go(func() { answers[i] = n.call("PUT", "/settings", `{"min_users":50}`) })
 		}
 		callers.Wait()
+
 		for _, a := range answers {
 			a.is(http.StatusOK)
 		}

@@ -93,6 +93,7 @@ func importOf(from *pb.SuggestPhrase) (*state.Import, error) {
 	c.Add(cmp.Or(err, checkCategory(from.Category)))
 	c.Between("weight", from.Weight, 0, machine.MaxWeight)
 	c.AtMost("aliases", len(from.Aliases), maxAliases, "entries")
+
 	p := &state.Phrase{Normal: form, Text: from.Text, Category: from.Category}
 	for _, alias := range from.Aliases[:min(len(from.Aliases), maxAliases)] {
 		form, err := index.PhraseFormOf("an alias", alias)
@@ -100,6 +101,7 @@ func importOf(from *pb.SuggestPhrase) (*state.Import, error) {
 			p.Aliases = append(p.Aliases, form)
 		}
 	}
+
 	if c.AtMost("a phrase with its aliases", p.SizeVT(), maxPhraseBytes, "bytes"); c.Err != nil {
 		return nil, c.Err
 	}
@@ -119,6 +121,7 @@ func (s *service) putPhrases(ctx context.Context, x index.Index, q *pb.SuggestPh
 			r.Rejected = append(r.Rejected, &pb.RejectedSuggestPhrase{Number: uint32(i + 1), Reason: err.Error()})
 			continue
 		}
+
 		hash := x.Hash(index.ForPhrase, one.Phrase.Normal)
 		one.Hash, lists[hash.Partition()] = hash[:], append(lists[hash.Partition()], one)
 		cost += int64(one.Cost)
@@ -149,17 +152,20 @@ func (s *service) store(ctx context.Context, caller serve.Caller, partition []by
 	slices.SortStableFunc(list, func(a, b *state.Import) int {
 		return cmp.Or(strings.Compare(a.Phrase.Normal, b.Phrase.Normal), cmp.Compare(b.Weight, a.Weight))
 	})
+
 	for n, part := range inCommands(slices.CompactFunc(list, func(a, b *state.Import) bool { return a.Phrase.Normal == b.Phrase.Normal })) {
 		command := &state.Put{Partition: partition, Imports: part, MaxCost: s.maxCost()}
 		done, err := index.Once[state.Stored](ctx, s.env.Node, caller, n, machine.OpPut, command)
 		if err != nil {
 			return err
 		}
+
 		if done.RefusedCost > 0 {
 			return fsm.Errorf(fsm.Exhausted, "the index would need about %s, and --suggest-memory allows %s, so only some of these phrases are stored: raise it, or delete phrases",
 				copies.Size(done.RefusedCost*machine.Partitions), copies.Size(s.maxCost()*machine.Partitions))
 		}
 	}
+
 	return nil
 }
 
@@ -173,6 +179,7 @@ func (s *service) deletePhrases(ctx context.Context, x index.Index, q *pb.Delete
 	if err := admit(ctx, q, "texts", len(q.Texts), pb.MaxBatch); err != nil {
 		return nil, err
 	}
+
 	var lists [machine.Partitions][]*state.Ref
 	for _, text := range q.Texts {
 		ref, i, err := refOf(x, text)
@@ -181,10 +188,12 @@ func (s *service) deletePhrases(ctx context.Context, x index.Index, q *pb.Delete
 		}
 		lists[i] = append(lists[i], ref)
 	}
+
 	caller, err := serve.CallerOf(ctx, s.env.Node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	err = eachPartition(func(i int) error {
 		own := caller.Part(s.env.Node, i)
 		for n, part := range inCommands(lists[i]) {
@@ -198,5 +207,6 @@ func (s *service) deletePhrases(ctx context.Context, x index.Index, q *pb.Delete
 	if err == nil {
 		s.copies.Announce(ctx, x)
 	}
+
 	return &pb.SuggestDone{}, err
 }

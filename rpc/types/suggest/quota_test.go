@@ -44,6 +44,7 @@ func (n *node) fillQuota(list string, item func(text string) object) int {
 		for j := range 50 {
 			items = append(items, item(fmt.Sprintf("w%dx%d", i, j)))
 		}
+
 		if a := n.post("/"+list, object{list: items}); a.Code != http.StatusOK {
 			a.says(http.StatusTooManyRequests, "quota_bytes")
 			break

@@ -48,10 +48,12 @@ func TestAPhraseThatIsBeingLearnedOrLooksPrivateLeavesNoText(t *testing.T) {
 			n.report("searched", text, crowd(0, 30)...)
 			n.expect(text[:3], "")
 		}
+
 		n.report("searched", "rare illness", crowd(0, 19)...)
 		for _, user := range crowd(0, 30) {
 			n.call("DELETE", "/users/"+user, "").is(http.StatusOK)
 		}
+
 		for _, word := range []string{"example", "4111", "illness", "user1"} {
 			if strings.Contains(strings.Join(n.rows(), ""), word) {
 				t.Errorf("a row has %q", word)
@@ -94,15 +96,19 @@ func TestAUsersSearchesAndCategoriesComeEarlierForThatUser(t *testing.T) {
 		n.call("PUT", "/users/ann", `{"categories":["books"]}`).is(http.StatusOK)
 		n.expect("java", "java book", "&user=ann&limit=1")
 		n.expect("java", "java island|java book", "&user=bob")
+
 		for _, text := range []string{"javelin", "java beans", "Javelin"} {
 			n.report("searched", text, "bob")
 		}
+
 		n.expect("jav", "Javelin|java beans|java island|java book", "&user=bob")
 		n.expect("", "Javelin|java beans", "&user=bob")
 		n.expect("javlin", "Javelin", "&user=bob")
+
 		for i := range 60 {
 			n.report("searched", fmt.Sprint("item ", i), "bob")
 		}
+
 		n.call("GET", "/users/bob", "").has("recent.#", "50", "recent.0", "item 59")
 		n.call("DELETE", "/users/bob", "").is(http.StatusOK)
 		n.expect("item", "", "&user=bob")
@@ -145,6 +151,7 @@ func TestPinsAndBoostsApplyWithinTheirTimes(t *testing.T) {
 		n.expect("i", "iphone|ipod|ipad")
 		n.pass(time.Hour)
 		n.expect("iph", "iphone")
+
 		for _, body := range []string{`{"action":"ban"}`, `{"action":"ban","words":["a"],"factor":2}`, `{"action":"boost","text":"a"}`, `{"action":"pin","prefix":"a"}`} {
 			n.call("PUT", "/rules/bad", body).is(http.StatusBadRequest)
 		}
@@ -156,16 +163,20 @@ func TestStatisticsCountEachReportOnceAndEachUserOnce(t *testing.T) {
 		n.call("PUT", "/settings", `{"profiles":[{"name":"a"},{"name":"b","personal":0}]}`).is(http.StatusOK)
 		n.add("lamp")
 		n.report("shown", "lamp", crowd(0, 200)...)
+
 		inB := slices.DeleteFunc(crowd(0, 200), func(user string) bool { return n.ask("", "&user="+user).get("profile") != "b" })
 		n.report("clicked", "lamp", slices.Concat(inB[:25], inB[:25])...)
+
 		for range 2 {
 			n.call("POST", "/events", fmt.Sprintf(`{"events":[{"type":"converted","text":"lamp","user":%q}]}`, inB[0]), "Idempotency-Key", "k").is(http.StatusOK)
 		}
+
 		n.call("GET", "/stats?text=lamp", "").has("searched", "50", "click_rate", "0.25", "conversion_rate", "0.02", "positions", "[0,50,0,0,0,0,0,0,0,0]")
 		all := n.call("GET", "/stats", "").has("profiles.#.users", fmt.Sprintf("[%d,%d]", 200-len(inB), len(inB)), "profiles.#.clicked", "[0,25]", "profiles.#.converted", "[0,1]")
 		if p := gjson.Parse(all.get("profiles.1.p_value")).Float(); p > 0.001 {
 			t.Errorf("got the p-value %v, want a small one", p)
 		}
+
 		n.pass(2 * oneDay)
 		n.call("PUT", "/settings", `{"profiles":[{"name":"a"},{"name":"c"}]}`).is(http.StatusOK)
 		n.report("searched", "lamp", inB[0])
@@ -178,6 +189,7 @@ func TestStrangersGetOnlyWhatAllUsersOfAPublicIndexSee(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.add("lamp")
 		n.report("searched", "lava", "ann")
+
 		for _, stranger := range []*access.Principal{{Name: access.AnonymousName}, servetest.Principal(t, "other", "admin:suggest:other")} {
 			denied := map[bool]int{false: http.StatusUnauthorized, true: http.StatusForbidden}[stranger.HasCredential()]
 			for _, isPublic := range []bool{true, false} {
@@ -188,6 +200,7 @@ func TestStrangersGetOnlyWhatAllUsersOfAPublicIndexSee(t *testing.T) {
 				} else {
 					n.ask("la").is(denied)
 				}
+
 				n.ask("la", "&user=ann").is(denied)
 				n.ask("la", "&explain=true").is(denied)
 				n.call("GET", "/stats", "").is(denied)
@@ -232,6 +245,7 @@ func TestRulesFollowAliasesAndSounds(t *testing.T) {
 			n.post("/phrases", object{"phrases": []object{{"text": "colour " + name, "aliases": []string{"color " + name}}, {"text": "knight"}}})
 			n.rule(name, fmt.Sprintf(`{"action":"boost","text":"colour %s","factor":%d}`, name, 10_000-1000*i))
 		}
+
 		n.expect("color", "colour red|colour blue|colour green", "&limit=3")
 		n.rule("up", `{"action":"boost","text":"knight","factor":100}`)
 		n.expect("nyt", "knight", "&input=voice&limit=1")
@@ -245,6 +259,7 @@ func TestBannedTrendsTakeNoPlace(t *testing.T) {
 		for i := range 60 {
 			n.report("searched", fmt.Sprint("ab bad ", i), crowd(0, 30)...)
 		}
+
 		n.report("searched", "ab good", crowd(0, 21)...)
 		n.add("abbey*500")
 		n.rule("ban", `{"action":"ban","words":["bad"]}`)
@@ -266,6 +281,7 @@ func TestATicketCountsARepetitionOnceAndCannotFillTheRowsForLearning(t *testing.
 		for range 2 {
 			n.call("POST", path, `{"events":[{"type":"searched","text":"lava"}]}`, "Idempotency-Key", "k").is(http.StatusOK)
 		}
+
 		n.call("GET", "/stats", "").has("searched", "1")
 		for round := range 30 {
 			var junk []object
@@ -274,6 +290,7 @@ func TestATicketCountsARepetitionOnceAndCannotFillTheRowsForLearning(t *testing.
 			}
 			n.post(path, object{"events": junk}).is(http.StatusOK)
 		}
+
 		n.call("GET", "/stats", "").has("learning", "1024")
 	})
 }
@@ -285,6 +302,7 @@ func TestALateRepetitionUndoesNeitherADeletionNorAnImport(t *testing.T) {
 			n.pass(time.Second)
 			return n.ask("la", "")
 		}
+
 		const phrases, texts = `{"phrases":[{"text":"lamp"}]}`, `{"texts":["lamp"]}`
 		send("/phrases", phrases, "import").has("suggestions.#", "1")
 		send("/phrases:delete", texts, "delete").has("suggestions.#", "0")
@@ -302,6 +320,7 @@ func TestALateRepetitionUndoesNeitherABanNorItsEnd(t *testing.T) {
 			n.pass(time.Second)
 			return n.ask("la", "")
 		}
+
 		const ban = `{"action":"ban","words":["lamp"]}`
 		send("PUT", ban, "ban").has("suggestions.#", "0")
 		send("DELETE", "", "lift").has("suggestions.#", "1")

@@ -24,10 +24,12 @@ func (s *service) stats(ctx context.Context, x index.Index, q *pb.SuggestStatsRe
 	case q.Text == "":
 		return s.statsOfIndex(ctx, x, int64(cmp.Or(q.Days, usualDays)))
 	}
+
 	ref, partition, err := refOf(x, q.Text)
 	if err != nil {
 		return nil, err
 	}
+
 	ref.Partition = x.Partition(partition)
 	counts, err := index.Do[state.Counts](ctx, s.env.Node, machine.OpCounts, ref)
 	return statsOf(counts), err
@@ -46,9 +48,11 @@ func statsOf(c *state.Counts) *pb.SuggestStats {
 		Searched: float64(c.GetSearched()), Shown: float64(c.GetShown()), Clicked: float64(c.GetClicked()), Converted: float64(c.GetConverted()),
 		ClickRate: ratio(c.GetClicked(), c.GetShown()), ConversionRate: ratio(c.GetConverted(), c.GetClicked()),
 	}
+
 	for _, clicks := range c.GetPositions() {
 		r.Positions = append(r.Positions, float64(clicks))
 	}
+
 	r.Positions = append(r.Positions, make([]float64, max(countedPositions-len(r.Positions), 0))...)
 	return r
 }
@@ -56,14 +60,17 @@ func statsOf(c *state.Counts) *pb.SuggestStats {
 func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (*pb.SuggestStats, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
+
 	rows, err := copies.AskEach[state.Stats](ctx, s.env.Node, x, machine.OpStats)
 	if err != nil {
 		return nil, err
 	}
+
 	sizes, err := copies.Locate(ctx, s.env.Node, x)
 	if err != nil {
 		return nil, err
 	}
+
 	sum, before := &state.Counts{}, time.Now().UnixMilli()/machine.Day-days
 	var top []*state.Top
 	for _, row := range rows {
@@ -74,16 +81,20 @@ func (s *service) statsOfIndex(ctx context.Context, x index.Index, days int64) (
 		}
 		top = append(top, row.Top...)
 	}
+
 	r := statsOf(sum)
 	rules := s.rulesOf(x)
 	r.Phrases, r.MemoryBytes, r.Profiles = float64(sizes.Phrases()), float64(sizes.Cost()), profilesOf(x, rows[:])
 	r.UsedBytes = float64(sizes.UsedBytes())
+
 	for _, p := range sizes {
 		r.Learning += float64(p.Partition.GetLearning())
 	}
+
 	slices.SortFunc(top, func(a, b *state.Top) int {
 		return cmp.Or(cmp.Compare(b.Searched, a.Searched), strings.Compare(a.Normal, b.Normal))
 	})
+
 	for _, t := range top {
 		if len(r.Top) < machine.MaxTop && !rules.Bans(t.Text, t.Normal) {
 			r.Top = append(r.Top, &pb.SuggestTop{Text: t.Text, Searched: float64(t.Searched)})
@@ -103,11 +114,13 @@ func profilesOf(x index.Index, rows []*state.Stats) (all []*pb.SuggestProfileSta
 				p.Converted += float64(counts.Converted)
 			}
 		}
+
 		all = append(all, p)
 		first := all[0]
 		p.PValue = pValue(abtest.Sample{Units: p.Users, Converted: p.Clicked}, abtest.Sample{Units: first.Users, Converted: first.Clicked})
 		p.ConversionPValue = pValue(abtest.Sample{Units: p.Users, Converted: p.Converted}, abtest.Sample{Units: first.Users, Converted: first.Converted})
 	}
+
 	return all
 }
 

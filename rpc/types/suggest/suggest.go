@@ -95,13 +95,16 @@ func open(env serve.Env) (_ *serve.Service, err error) {
 	if s.indexes, err = index.Open(env); err != nil {
 		return nil, err
 	}
+
 	if s.tickets, err = ticket.Keep(env, keySettings); err != nil {
 		s.indexes.Close()
 		return nil, err
 	}
+
 	memory := cmp.Or(int(serve.OptionsOf(env, func() *Options { return new(Options) }).Memory), cmp.Or(env.Memory, memoryInTests)/4)
 	s.copies = copies.New(env, s.indexes, int64(memory))
 	s.declareMetrics()
+
 	return &serve.Service{
 		Ops: s.ops(), Redeem: s.redeem, Metrics: []prometheus.Collector{s.queries, s.events, s.copies.Metrics()},
 		HealthIssues: s.copies.HealthIssues, Caps: append(s.indexes.Caps(), s.copies.Cap()), RotateSigningKey: s.tickets.Rotate,
@@ -128,6 +131,7 @@ func (s *service) declareMetrics() {
 	for i, outcome := range [outcomes]string{"found", "empty", "partial", "unavailable"} {
 		s.byOutcome[i] = s.queries.WithLabelValues(outcome)
 	}
+
 	s.events = prometheus.NewCounterVec(prometheus.CounterOpts{Name: "holdfast_suggest_events_total", Help: "Events that this node has stored, including repetitions."}, []string{"event"})
 	for _, event := range eventTypes {
 		s.events.WithLabelValues(event)

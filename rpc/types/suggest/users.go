@@ -61,6 +61,7 @@ func (s *service) getUser(ctx context.Context, x index.Index, q *pb.SuggestUserR
 	if err != nil {
 		return nil, err
 	}
+
 	row, err := index.Do[state.User](ctx, s.env.Node, machine.OpUser, ref)
 	r, rules := &pb.SuggestUser{Index: q.Index, User: q.User, Categories: row.GetCategories()}, s.rulesOf(x)
 	for _, search := range row.GetRecent() {
@@ -98,11 +99,13 @@ func (c *userCache) entryFor(hash index.Hash) *cachedUser {
 	const lifetime, maxSize, entryCost = time.Second, 16 << 20, 200
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if time.Since(c.since) >= lifetime || c.size > maxSize {
 		c.since = time.Now()
 		c.size = 0
 		c.byHash = make(map[index.Hash]*cachedUser)
 	}
+
 	if c.byHash[hash] == nil {
 		c.byHash[hash], c.size = &cachedUser{}, c.size+entryCost
 	}
@@ -130,14 +133,17 @@ func (s *service) userOf(ctx context.Context, x index.Index, user string) rank.U
 		// Other requests use the answer too, so it must not end with this one.
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
 		defer cancel()
+
 		row, _ := index.Do[state.User](ctx, s.env.Node, machine.OpUser, ref)
 		var recent []string
 		for _, search := range row.GetRecent() {
 			recent = append(recent, search.Text)
 		}
+
 		cached.User = rank.NewUser(row.GetCategories(), recent)
 		s.users.grow(copies * row.SizeVT())
 	})
+
 	return cached.User
 }
 
@@ -152,9 +158,11 @@ func (s *service) createTicket(ctx context.Context, x index.Index, q *pb.Suggest
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
 	if err := s.tickets.EnsureKey(ctx); err != nil {
 		return nil, err
 	}
+
 	t := ticket.Ticket{Area: Area, Action: ticketAction, Name: q.Index, Details: []string{q.User, string(x.Id)}, Expires: time.Now().Add(ttl).Truncate(time.Second)}
 	return &pb.SuggestTicket{Ticket: s.tickets.Sign(t), ExpiresAt: timestamppb.New(t.Expires)}, nil
 }
@@ -164,10 +172,12 @@ func (s *service) redeem(ctx context.Context, text string) (*access.Principal, e
 	if err := s.tickets.AwaitKey(ctx); err != nil {
 		return nil, err
 	}
+
 	t, err := s.tickets.Verify(Area, ticketAction, text)
 	if err != nil {
 		return nil, serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", err)
 	}
+
 	x, err := s.indexes.Find(ctx, t.Name)
 	if err != nil {
 		return nil, err
@@ -175,6 +185,7 @@ func (s *service) redeem(ctx context.Context, text string) (*access.Principal, e
 	if string(x.Id) != t.Details[1] {
 		return nil, serve.Errorf(serve.Unauthenticated, "the ticket is for an index that was deleted")
 	}
+
 	// The name appears in the audit log, so it must not be the user's id.
 	hash := x.Hash(index.ForUser, t.Details[0])
 	grant := access.Grant{Role: access.Write, Area: Area, Pattern: t.Name}

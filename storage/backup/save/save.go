@@ -39,40 +39,49 @@ func To(ctx context.Context, dir string, source Source, o Options) (Result, erro
 	var w *backup.Writer
 	var shard int
 	var bytes int64
+
 	q := &pb.BackupRequest{BytesPerSecond: o.Rate, EncryptionDecided: o.Ring != nil || o.Plain}
 	err := source(ctx, q, func(p *pb.BackupPart) (err error) {
 		if (p.Header == nil) == (header == nil) {
 			return errHeader
 		}
+
 		if header == nil {
 			header = p.Header
 			w, err = backup.Create(ctx, dir, manifest(header), o.Ring)
 			return err
 		}
+
 		err = backup.EachRow(p.Rows, func(key, value []byte) error {
 			bytes += int64(len(key) + len(value))
 			return w.Add(p.Shard, key, value)
 		})
+
 		for shard < len(header.Shards) && header.Shards[shard].Id != p.Shard {
 			shard++
 		}
+
 		if o.Progress != nil {
 			o.Progress(shard, len(header.Shards)-1, bytes)
 		}
 		return err
 	})
+
 	if w != nil {
 		defer w.Close()
 	} else if err == nil {
 		err = errHeader
 	}
+
 	if err != nil {
 		return Result{}, err
 	}
+
 	names := make(map[uint8]string)
 	for id, name := range header.TypeNames {
 		names[uint8(id)] = name
 	}
+
 	m, err := w.Commit(names)
 	return Result{Manifest: m, Written: w.Written()}, err
 }

@@ -72,6 +72,7 @@ func (d disk) Open(name string, options ...vfs.OpenOption) (vfs.File, error) {
 			return nil, err
 		}
 	}
+
 	f, err := d.FS.Open(name, options...)
 	return d.opened(name, f, err)
 }
@@ -82,10 +83,12 @@ func (d disk) checkBlob(name string) error {
 	if err != nil {
 		return err
 	}
+
 	readable, err := sstable.NewSimpleReadable(f)
 	if err != nil {
 		return errors.Join(err, f.Close())
 	}
+
 	_, err = blob.NewFileReader(context.Background(), readable, blob.FileReaderOptions{})
 	if pebble.IsCorruptionError(err) {
 		err = fmt.Errorf("%w: %w", pebble.ErrCorruption, err) // Pebble's own mark is invisible to errors.Is

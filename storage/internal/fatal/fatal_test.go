@@ -32,6 +32,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			for range 2 { // the second failure is not reported again
 				_, err1 := f.Write([]byte("x"))
 				_, err2 := f.SyncTo(1)
@@ -39,6 +40,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 					t.Errorf("%s: the calls returned %v, want an I/O error", tt.file, err)
 				}
 			}
+
 			if ended := len(why) > 0; ended != tt.ends || len(why) > 1 {
 				t.Errorf("%s, operation %d: the process ended with %v, want an end: %t", tt.file, kind, why, tt.ends)
 			}
@@ -47,6 +49,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 			}
 		}
 	}
+
 	t.Run("a directory", func(t *testing.T) {
 		var why error
 		disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).Disk(failing(errorfs.OpFileSync))
@@ -54,10 +57,12 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if err := d.Sync(); !errors.Is(err, syscall.EIO) || !errors.Is(why, syscall.EIO) {
 			t.Errorf("the call returned %v, the process ended with %v", err, why)
 		}
 	})
+
 	t.Run("a table that cannot be read", func(t *testing.T) {
 		for _, kind := range []errorfs.OpKind{errorfs.OpFileRead, errorfs.OpFileReadAt} {
 			var why error
@@ -72,6 +77,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 			if f, err = disk.Open("1.sst"); err != nil {
 				t.Fatal(err)
 			}
+
 			_, err1 := f.Read(make([]byte, 1))
 			_, err2 := f.ReadAt(make([]byte, 1), 0)
 			if !errors.Is(errors.Join(err1, err2), syscall.EIO) || !errors.Is(why, syscall.EIO) {
@@ -79,6 +85,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 			}
 		}
 	})
+
 	t.Run("a truncated table", func(t *testing.T) {
 		var why error
 		disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).Disk(vfs.NewMem())
@@ -86,6 +93,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := f.Write([]byte("xy")); err != nil {
 			t.Fatal(err)
 		}
@@ -96,6 +104,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 			t.Errorf("the call returned %v, the process ended with %v", err, why)
 		}
 	})
+
 	t.Run("a directory that cannot be listed", func(t *testing.T) {
 		var why error
 		disk := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).Disk(failing(errorfs.OpList))
@@ -103,6 +112,7 @@ func TestTheProcessEndsAfterErrorsThatPebbleCannotHandle(t *testing.T) {
 			t.Errorf("the call returned %v, the process ended with %v", err, why)
 		}
 	})
+
 	t.Run("a log that cannot be created", func(t *testing.T) {
 		for _, kind := range []errorfs.OpKind{errorfs.OpCreate, errorfs.OpReuseForWrite} {
 			var why error
@@ -143,16 +153,19 @@ func TestATableWithoutSpaceEndsTheProcessOnlyAtTheStart(t *testing.T) {
 		}
 		return nil
 	})
+
 	for _, opened := range []bool{false, true} {
 		var why error
 		guard := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err })
 		if opened {
 			guard.Opened()
 		}
+
 		f, err := guard.Disk(errorfs.Wrap(vfs.NewMem(), full)).Create("1.sst", vfs.WriteCategoryUnspecified)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := f.Write([]byte("x")); !errors.Is(err, syscall.ENOSPC) || errors.Is(why, syscall.ENOSPC) == opened {
 			t.Errorf("opened: %t: the call returned %v, the process ended with %v", opened, err, why)
 		}

@@ -43,6 +43,7 @@ func (s *Scheduler) Opened() {
 	if waiting, _ := s.db.GetWaitingCompaction(); !waiting {
 		return
 	}
+
 	if granted, handle := s.TrySchedule(); granted && !s.db.Schedule(handle) {
 		handle.Done()
 	}

@@ -33,6 +33,7 @@ func TestAWaitingCompactionStartsWhenTheDatabaseIsOpen(t *testing.T) {
 	if granted, _ := s.TrySchedule(); granted || db.started != 0 {
 		t.Error("a compaction started before the database was open")
 	}
+
 	s.Opened()
 	if db.started != 1 {
 		t.Errorf("%d compactions started when the database was open, want 1", db.started)
@@ -48,11 +49,13 @@ func TestPebbleCompacts(t *testing.T) {
 			FS: fs, MemTableSize: 64 << 10, L0CompactionThreshold: 2,
 			CompactionConcurrencyRange: func() (int, int) { return 1, 3 },
 		}
+
 		options.Experimental.CompactionScheduler = scheduler
 		db, err := pebble.Open("db", options)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		scheduler.Opened()
 		random := rand.New(rand.NewPCG(1, uint64(round)))
 		for range 20_000 {
@@ -61,14 +64,17 @@ func TestPebbleCompacts(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if err := db.Flush(); err != nil {
 			t.Fatal(err)
 		}
+
 		for end := time.Now().Add(time.Minute); db.Metrics().Levels[0].Sublevels > 4 || db.Metrics().Compact.Count == 0; time.Sleep(10 * time.Millisecond) {
 			if time.Now().After(end) {
 				t.Fatalf("round %d: compactions do not keep up:\n%s", round, db.Metrics())
 			}
 		}
+
 		if err := db.Close(); err != nil {
 			t.Fatal(err)
 		}

@@ -97,8 +97,10 @@ func (p *FS) begun(name string) {
 	if !strings.HasSuffix(name, ".log") {
 		return
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	now := time.Now()
 	took := max(now.Sub(p.log), time.Millisecond)
 	p.log = now
@@ -127,17 +129,20 @@ func (f *file) Write(b []byte) (int, error) {
 func (p *FS) take(n int) (early time.Duration, hurry <-chan struct{}) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	now := time.Now()
 	if p.hurried > 0 {
 		p.due = now
 		return 0, nil
 	}
+
 	if longest := now.Add(-maxCredit); p.due.Before(longest) {
 		p.due = longest
 	}
 	if early = p.due.Sub(now); early < step {
 		early = 0
 	}
+
 	p.due = p.due.Add(time.Duration(float64(n) / float64(p.rate) * float64(time.Second)))
 	return early, p.hurry
 }

@@ -36,22 +36,26 @@ func relaxed() *FS {
 func write(t *testing.T, fs vfs.FS, category vfs.DiskWriteCategory, n int) time.Duration {
 	t.Helper()
 	start := time.Now()
+
 	step := make([]byte, 4<<10)
 	for n > 0 {
 		f, err := fs.Create("table.sst", category)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for table := 2 << 20; n > 0 && table > 0; table -= len(step) {
 			if k, err := f.Write(step); k != len(step) || err != nil {
 				t.Fatalf("wrote %d bytes of %d: %v", k, len(step), err)
 			}
 			n -= len(step)
 		}
+
 		if err := f.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	return time.Since(start)
 }
 
@@ -61,6 +65,7 @@ func begin(t *testing.T, fs vfs.FS, log string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := f.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -88,6 +93,7 @@ func TestATableIsWrittenFasterThanItsLogWasFilled(t *testing.T) {
 				begin(t, fs, "1.log")
 				time.Sleep(test.filled)
 				begin(t, fs, "2.log")
+
 				about(t, "a memtable", write(t, fs, Flush, logBytes), test.want)
 				if took := write(t, fs, "pebble-compaction", logBytes); took != 0 {
 					t.Errorf("a compaction took %v", took)
@@ -104,6 +110,7 @@ func TestAFasterLogSpeedsUpATableThatIsBeingWritten(t *testing.T) {
 		begin(t, fs, "1.log")
 		time.Sleep(8 * time.Second)
 		begin(t, fs, "2.log") // 16 MiB a second
+
 		go func() {
 			time.Sleep(time.Second)
 			f, err := fs.ReuseForWrite("1.log", "3.log", "pebble-wal") // 128 MiB a second
@@ -111,8 +118,10 @@ func TestAFasterLogSpeedsUpATableThatIsBeingWritten(t *testing.T) {
 				t.Error(err)
 				return
 			}
+
 			_ = f.Close()
 		}()
+
 		about(t, "the table", write(t, fs, Flush, logBytes), time.Second+time.Second/8)
 	})
 }
@@ -125,15 +134,18 @@ func TestPausesAreFewAndCompensateForShortDelays(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer f.Close()
+
 		// write writes as much as the rate allows in d, and returns how long it took and the number of pauses.
 		write := func(d time.Duration) (took time.Duration, pauses int) {
 			t.Helper()
 			start := time.Now()
+
 			for written := time.Duration(0); written < d; written += time.Second * 4 / (slowest >> 10) {
 				before := time.Now()
 				if _, err := f.Write(make([]byte, 4<<10)); err != nil {
 					t.Fatal(err)
 				}
+
 				if p := time.Since(before); p > 0 {
 					pauses++
 					if p < step {
@@ -141,8 +153,10 @@ func TestPausesAreFewAndCompensateForShortDelays(t *testing.T) {
 					}
 				}
 			}
+
 			return time.Since(start), pauses
 		}
+
 		for _, test := range []struct{ late, write, least, most time.Duration }{
 			{0, time.Second, time.Second - maxCredit - 2*step, time.Second},
 			{maxCredit / 2, time.Second, time.Second - maxCredit/2 - 2*step, time.Second - maxCredit/2 + step},
@@ -162,27 +176,33 @@ func TestHurryEndsPausesUntilRelax(t *testing.T) {
 		if took := write(t, fs, Flush, logBytes); took != 0 {
 			t.Errorf("before the first Relax a table took %v", took)
 		}
+
 		fs.Relax()
 		var events pebble.EventListener
 		fs.Listen(&events)
+
 		go func() {
 			time.Sleep(time.Second)
 			fs.Hurry()
 			events.WriteStallBegin(pebble.WriteStallBeginInfo{})
 			events.WriteStallEnd()
 		}()
+
 		about(t, "a table, hurried after a second,", write(t, fs, Flush, logBytes), time.Second)
 		if took := write(t, fs, Flush, logBytes); took != 0 {
 			t.Errorf("still hurried, the next table took %v", took)
 		}
+
 		fs.Relax()
 		about(t, "a table, after all hurry,", write(t, fs, Flush, logBytes), 2*time.Second)
+
 		// Data that was written without pauses does not delay later writes.
 		f, err := fs.Create("half.sst", Flush)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer f.Close()
+
 		fs.Hurry()
 		for _, relaxed := range []bool{false, true} {
 			if relaxed {
@@ -193,6 +213,7 @@ func TestHurryEndsPausesUntilRelax(t *testing.T) {
 				t.Errorf("half a table took %v, %v", time.Since(start), err)
 			}
 		}
+
 		time.Sleep(2 * time.Second) // for the second half
 		events.WriteStallBegin(pebble.WriteStallBeginInfo{})
 		if took := write(t, fs, Flush, logBytes); took != 0 {

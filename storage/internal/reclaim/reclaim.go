@@ -22,28 +22,34 @@ func Deleted(ctx context.Context, db *pebble.DB) error {
 	if m := db.Metrics(); uint64(m.Total().TablesSize)+m.BlobFiles.LiveSize < minBytes {
 		return nil
 	}
+
 	flushed, err := db.AsyncFlush()
 	if err != nil {
 		return fmt.Errorf("flush deletions: %w", err)
 	}
+
 	select {
 	case <-flushed:
 	case <-ctx.Done(): // without space, Pebble retries forever
 		return ctx.Err()
 	}
+
 	for range maxSteps {
 		levels, err := db.SSTables(pebble.WithProperties())
 		if err != nil {
 			return fmt.Errorf("list tables: %w", err)
 		}
+
 		key := mostDeletions(levels[:len(levels)-1]) // there is nothing to delete below the last level
 		if key == nil || ctx.Err() != nil {
 			return ctx.Err()
 		}
+
 		if err := db.Compact(ctx, key, append(slices.Clone(key), 0), false); err != nil {
 			return fmt.Errorf("compact deletions: %w", err)
 		}
 	}
+
 	return nil
 }
 

@@ -67,6 +67,7 @@ func newProvider(opts Options) *Provider {
 func (p *Provider) SyncPending() time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	var oldest time.Duration
 	for _, since := range p.pending {
 		oldest = max(oldest, time.Since(since))
@@ -85,10 +86,12 @@ func (p *Provider) timed(write func() error) error {
 	p.next++
 	p.pending[id] = start
 	p.mu.Unlock()
+
 	err := write()
 	p.mu.Lock()
 	delete(p.pending, id)
 	p.mu.Unlock()
+
 	if p.opts.OnSync != nil {
 		p.opts.OnSync(time.Since(start))
 	}
@@ -138,6 +141,7 @@ func (p *Provider) openFile(group uint32, path string) (_ *log, entries []uint64
 		if entries, err = l.check(); err != nil {
 			return err
 		}
+
 		l.BoltStore, err = raftboltdb.New(raftboltdb.Options{
 			Path: path,
 			BoltOptions: &bbolt.Options{
@@ -148,11 +152,13 @@ func (p *Provider) openFile(group uint32, path string) (_ *log, entries []uint64
 		if err != nil {
 			return err
 		}
+
 		return l.verify(entries)
 	})
 	if err == nil {
 		err = durable.SyncDir(os.Open, filepath.Dir(path))
 	}
+
 	if err != nil {
 		err = fmt.Errorf("open Raft log of group %d: %w", group, err)
 		if l.BoltStore != nil {
@@ -177,10 +183,12 @@ func (l *log) StoreLogs(entries []*raft.Log) error {
 		}
 		sealed[i], refs[i] = l.seal(&encrypted), &sealed[i]
 	}
+
 	l.newest.Store(nil) // the write may replace it, even if it fails
 	if err := l.p.timed(func() error { return l.BoltStore.StoreLogs(refs) }); err != nil {
 		return err
 	}
+
 	if len(entries) > 0 {
 		newest := *entries[len(entries)-1]
 		l.newest.Store(&newest)
@@ -194,6 +202,7 @@ func (l *log) GetLog(index uint64, out *raft.Log) error {
 		*out = *newest
 		return nil
 	}
+
 	switch err := l.BoltStore.GetLog(index, out); {
 	case err == nil:
 		if err := l.open(index, out); err != nil {
@@ -224,6 +233,7 @@ func (l *log) Get(key []byte) ([]byte, error) {
 	if string(key) != raftlog.KeyVoteCandidate {
 		return l.get(key)
 	}
+
 	vote, err := l.get([]byte(keyVote))
 	if err != nil {
 		return nil, err
@@ -249,6 +259,7 @@ func (l *log) get(key []byte) ([]byte, error) {
 func (l *log) Set(key, value []byte) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if string(key) == raftlog.KeyVoteCandidate {
 		term := l.votedTerm
 		if !l.staged {
@@ -257,13 +268,16 @@ func (l *log) Set(key, value []byte) error {
 				return err
 			}
 		}
+
 		value = append(binary.BigEndian.AppendUint64(nil, term), value...)
 		if err := l.set([]byte(keyVote), value); err != nil {
 			return err
 		}
+
 		l.staged = false
 		return nil
 	}
+
 	return l.set(key, value)
 }
 
@@ -282,6 +296,7 @@ func (l *log) set(key, value []byte) error {
 func (l *log) SetUint64(key []byte, v uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if string(key) == raftlog.KeyVoteTerm {
 		l.votedTerm = v
 		l.staged = true
@@ -295,6 +310,7 @@ func (l *log) GetUint64(key []byte) (uint64, error) {
 	if string(key) == raftlog.KeyVoteTerm {
 		return l.voteTerm()
 	}
+
 	value, err := l.get(key)
 	if errors.Is(err, raftlog.ErrKeyNotFound) {
 		return 0, nil
@@ -305,6 +321,7 @@ func (l *log) GetUint64(key []byte) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	return binary.BigEndian.Uint64(value), nil
 }
 

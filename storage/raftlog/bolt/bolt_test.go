@@ -17,10 +17,12 @@ func TestAFailedWriteIsFatal(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	l, err := p.Open(1)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := l.StoreLog(&raft.Log{Index: 1, Term: 1}); err != nil || fatal != nil {
 		t.Fatalf("a write: %v, fatal: %v", err, fatal)
 	}
@@ -37,11 +39,13 @@ func TestTheNewestEntryIsReadFromMemoryUntilItIsReplacedOrDeleted(t *testing.T) 
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	opened, err := p.Open(1)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer opened.Close()
+
 	l := opened.(*log)
 	var got raft.Log
 	for term := uint64(1); term <= 2; term++ {
@@ -49,14 +53,17 @@ func TestTheNewestEntryIsReadFromMemoryUntilItIsReplacedOrDeleted(t *testing.T) 
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		before := l.Stats().TxN
 		if err := l.GetLog(2, &got); err != nil || got.Term != term {
 			t.Errorf("the entry has term %d, %v; want %d", got.Term, err, term)
 		}
+
 		if reads := l.Stats().TxN - before; reads != 0 {
 			t.Errorf("the file was read %d times, want 0", reads)
 		}
 	}
+
 	if err := l.DeleteRange(2, 2); err != nil {
 		t.Fatal(err)
 	}
@@ -71,17 +78,20 @@ func TestTheStoredVoteIsPinned(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	opened, err := p.Open(1)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer opened.Close()
+
 	if err := opened.SetUint64([]byte(raftlog.KeyVoteTerm), 7); err != nil {
 		t.Fatal(err)
 	}
 	if err := opened.Set([]byte(raftlog.KeyVoteCandidate), []byte("n1/1")); err != nil {
 		t.Fatal(err)
 	}
+
 	stored, err := opened.(*log).BoltStore.Get([]byte("Vote"))
 	if got := hex.EncodeToString(stored); err != nil || got != "00000000000000076e312f310a37baad" {
 		t.Errorf("the vote is stored as %s, %v", got, err)
@@ -92,10 +102,12 @@ func TestTheStoredVoteIsPinned(t *testing.T) {
 func TestTheStoredChecksumIsPinned(t *testing.T) {
 	l := &log{group: 7}
 	e := raft.Log{Index: 301, Term: 5, Type: raft.LogCommand, Data: []byte("data"), Extensions: []byte("ext")}
+
 	sealed := l.seal(&e)
 	if got := hex.EncodeToString(sealed.Extensions); got != "65787498a9762a" {
 		t.Errorf("the extensions are stored as %s", got)
 	}
+
 	if err := l.open(301, &sealed); err != nil || string(sealed.Extensions) != "ext" {
 		t.Errorf("they are read as %q, %v", sealed.Extensions, err)
 	}

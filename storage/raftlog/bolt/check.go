@@ -71,21 +71,25 @@ func (l *log) check() (entries []uint64, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	defer f.Close()
 	info, err := f.Stat()
 	if err != nil || info.Size() == 0 { // a new file
 		return nil, err
 	}
+
 	p := &pages{l: l, f: f, seen: make(map[uint64]bool)}
 	root, commit, err := p.meta(info.Size())
 	if err != nil {
 		return nil, err
 	}
+
 	buckets := 0
 	err = p.walk(root, bounds{}, func(name, bucket []byte, kind uint32) error {
 		if kind != kindBucket || (string(name) != logBucket && string(name) != confBucket) {
 			return l.corrupt("unexpected element %.16q of kind %d beside the buckets", name, kind)
 		}
+
 		buckets++
 		return p.bucket(bucket, func(key, value []byte, kind uint32) error {
 			switch {
@@ -97,10 +101,12 @@ func (l *log) check() (entries []uint64, err error) {
 			case len(key) != 8:
 				return l.corrupt("entry with the key %.16x", key)
 			}
+
 			entries = append(entries, binary.BigEndian.Uint64(key))
 			return nil
 		})
 	})
+
 	switch {
 	case err != nil:
 		return nil, err
@@ -124,6 +130,7 @@ func (p *pages) meta(size int64) (root, commit uint64, err error) {
 		if _, err := p.f.ReadAt(meta[:], i*p.size+pageHeader); err != nil {
 			return 0, 0, p.l.corrupt("page %d: %v", i, err)
 		}
+
 		sum := fnv.New64a()
 		_, _ = sum.Write(meta[:metaSum])
 		if sum.Sum64() != binary.NativeEndian.Uint64(meta[metaSum:]) || binary.NativeEndian.Uint32(meta[:]) != magic || binary.NativeEndian.Uint32(meta[4:]) != version {
@@ -136,6 +143,7 @@ func (p *pages) meta(size int64) (root, commit uint64, err error) {
 			commit, root, p.used = n, binary.NativeEndian.Uint64(meta[16:]), binary.NativeEndian.Uint64(meta[40:])
 		}
 	}
+
 	if p.size < pageHeader+metaSum+8 || uint64(size/p.size) < p.used {
 		return 0, 0, p.l.corrupt("the file has %d bytes, but %d pages of %d bytes are in use", size, p.used, p.size)
 	}
@@ -154,26 +162,32 @@ func (p *pages) walk(id uint64, within bounds, f visit) error {
 	if id < 2 || id >= p.used {
 		return p.l.corrupt("reference to page %d of %d", id, p.used)
 	}
+
 	if _, err := p.f.ReadAt(head, int64(id)*p.size); err != nil {
 		return err
 	}
+
 	more := uint64(binary.NativeEndian.Uint32(head[12:]))
 	if binary.NativeEndian.Uint64(head) != id || id+more >= p.used || (more+1)*uint64(p.size) > maxRun {
 		return p.l.corrupt("page %d", id)
 	}
+
 	for i := id; i <= id+more; i++ {
 		if p.seen[i] {
 			return p.l.corrupt("two references to page %d", i)
 		}
 		p.seen[i] = true
 	}
+
 	page := make([]byte, int64(more+1)*p.size)
 	if _, err := p.f.ReadAt(page, int64(id)*p.size); err != nil {
 		return err
 	}
+
 	if p.deep++; p.deep > maxDepth {
 		return p.l.corrupt("more than %d pages above page %d", maxDepth, id)
 	}
+
 	end, err := p.elements(page, within, f)
 	p.deep--
 	if err == nil && end == pageHeader && len(bytes.TrimLeft(page[end:], "\x00")) > 0 {
@@ -187,16 +201,19 @@ func (p *pages) bucket(value []byte, f visit) error {
 	if len(value) < bucketHeader {
 		return p.l.corrupt("a bucket of %d bytes", len(value))
 	}
+
 	if root := binary.NativeEndian.Uint64(value); root != 0 {
 		if len(value) > bucketHeader {
 			return p.l.corrupt("a bucket of %d bytes that also has its own page", len(value))
 		}
 		return p.walk(root, bounds{}, f)
 	}
+
 	page := value[bucketHeader:]
 	if len(page) < pageHeader {
 		return p.l.corrupt("a bucket of %d bytes", len(value))
 	}
+
 	end, err := p.elements(page, bounds{}, f)
 	if err == nil && end != len(page) {
 		err = p.l.corrupt("a bucket has %d bytes, its elements take %d", len(page), end)
@@ -212,6 +229,7 @@ func (p *pages) elements(page []byte, within bounds, f visit) (end int, err erro
 	if (kind != kindBranch && kind != kindLeaf) || end > len(page) || (count == 0 && (kind == kindBranch || within.first != nil)) {
 		return 0, p.l.corrupt("a page of kind %d with %d elements", kind, count)
 	}
+
 	// next returns the next key or value.
 	next := func(size uint32) ([]byte, error) {
 		if uint64(end)+uint64(size) > uint64(len(page)) {
@@ -221,12 +239,14 @@ func (p *pages) elements(page []byte, within bounds, f visit) (end int, err erro
 		end += int(size)
 		return b, nil
 	}
+
 	keys := make([][]byte, count)
 	values := make([][]byte, count)
 	for i := range count {
 		field := func(at int) uint32 {
 			return binary.NativeEndian.Uint32(page[pageHeader+i*elementBytes+at:])
 		}
+
 		at := field(4)
 		size := field(8)
 		if kind == kindBranch {
@@ -238,17 +258,20 @@ func (p *pages) elements(page []byte, within bounds, f visit) (end int, err erro
 		if keys[i], err = next(size); err != nil {
 			return 0, err
 		}
+
 		first := i == 0 && within.first != nil && !bytes.Equal(keys[i], within.first)
 		order := i > 0 && bytes.Compare(keys[i-1], keys[i]) >= 0
 		if size == 0 || first || order || (within.next != nil && bytes.Compare(keys[i], within.next) >= 0) {
 			return 0, p.l.corrupt("key %.16x is out of order", keys[i])
 		}
+
 		if kind == kindLeaf {
 			if values[i], err = next(field(12)); err != nil {
 				return 0, err
 			}
 		}
 	}
+
 	for i, key := range keys {
 		element := page[pageHeader+i*elementBytes:]
 		if kind == kindLeaf {
@@ -260,10 +283,12 @@ func (p *pages) elements(page []byte, within bounds, f visit) (end int, err erro
 			}
 			err = p.walk(binary.NativeEndian.Uint64(element[8:]), under, f)
 		}
+
 		if err != nil {
 			return 0, err
 		}
 	}
+
 	return end, nil
 }
 

@@ -27,6 +27,7 @@ func TestADamagedFileIsRefusedWithoutACrash(t *testing.T) {
 	if !read(t, whole, "no damage", good, entries) {
 		t.Fatal("the file is refused without damage")
 	}
+
 	page := os.Getpagesize()
 	random := rand.New(rand.NewPCG(1, 1))
 	noise := func(b []byte) {
@@ -34,6 +35,7 @@ func TestADamagedFileIsRefusedWithoutACrash(t *testing.T) {
 			b[i] = byte(random.Uint32())
 		}
 	}
+
 	for name, damage := range map[string]func(b []byte) []byte{
 		"cut in half":       func(b []byte) []byte { return b[:len(b)/2] },
 		"cut to three":      func(b []byte) []byte { return b[:3*page] },
@@ -47,6 +49,7 @@ func TestADamagedFileIsRefusedWithoutACrash(t *testing.T) {
 			t.Errorf("%s: opened", name)
 		}
 	}
+
 	for at := 0; at < len(good); at += page {
 		for _, from := range []int{0, 16} { // in the page's header, of which BoltDB checks a part, and after it
 			b := slices.Clone(good)
@@ -67,10 +70,12 @@ func TestCheckAcceptsWhateverBoltDBWrites(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		l, err := p.Open(group)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		first := uint64(1)
 		next := uint64(1)
 		for range rapid.IntRange(1, 12).Draw(t, "steps") {
@@ -98,6 +103,7 @@ func TestCheckAcceptsWhateverBoltDBWrites(t *testing.T) {
 					l, err = p.Open(group)
 				}
 			}
+
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -105,6 +111,7 @@ func TestCheckAcceptsWhateverBoltDBWrites(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if err := l.Destroy(); err != nil {
 			t.Fatal(err)
 		}
@@ -117,10 +124,12 @@ func TestAFlippedBitIsFound(t *testing.T) {
 	if !read(t, whole, "no damage", good, entries) {
 		t.Fatal("the file is refused without damage")
 	}
+
 	for _, stored := range [][]byte{entries[3].Data, []byte("vote of node"), binary.BigEndian.AppendUint64(nil, currentTerm), []byte("Vote"), []byte(keyTerm)} {
 		if !bytes.Contains(good, stored) {
 			t.Fatalf("%.20q is not in the file", stored)
 		}
+
 		for _, bit := range []int{0, len(stored)*8 - 1} {
 			flipped := slices.Clone(stored)
 			flipped[bit/8] ^= 1 << (bit % 8)
@@ -139,17 +148,20 @@ func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 	whole := filepath.Join(t.TempDir(), "group-1.db")
 	good, entries := written(t, whole)
 	page := os.Getpagesize()
+
 	flipped := 0
 	refused := 0
 	for at := 2 * page; at < len(good); at += page {
 		if kind := binary.NativeEndian.Uint16(good[at+8:]); (kind != kindBranch && kind != kindLeaf) || binary.NativeEndian.Uint64(good[at:]) != uint64(at/page) {
 			continue
 		}
+
 		count := int(binary.NativeEndian.Uint16(good[at+10:]))
 		for bit := at % every; bit < 8*(pageHeader+count*elementBytes); bit += every {
 			if binary.NativeEndian.Uint16(good[at+8:]) == kindBranch && bit/8 >= pageHeader && bit/8%elementBytes >= 8 {
 				continue
 			}
+
 			b := slices.Clone(good)
 			b[at+bit/8] ^= 1 << (bit % 8)
 			flipped++
@@ -158,9 +170,11 @@ func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 			}
 		}
 	}
+
 	if refused == 0 {
 		t.Errorf("none of %d flipped bits was found", flipped)
 	}
+
 	t.Logf("%d of %d flipped bits were refused", refused, flipped)
 }
 
@@ -169,6 +183,7 @@ func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 	whole := filepath.Join(t.TempDir(), "group-1.db")
 	good, _ := written(t, whole)
 	page := os.Getpagesize()
+
 	// element returns element i of a page.
 	element := func(page []byte, i int) []byte { return page[pageHeader+i*elementBytes:][:elementBytes] }
 	swap := func(a, b []byte) {
@@ -176,6 +191,7 @@ func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 			a[i], b[i] = b[i], a[i]
 		}
 	}
+
 	const buckets = 0 // selects the page with the buckets
 	tests := []struct {
 		name   string
@@ -220,30 +236,37 @@ func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 		{"a value beyond the page", kindLeaf, func(p []byte) { element(p, 1)[15] = 1 }},
 		{"another kind of page", kindLeaf, func(p []byte) { p[8] = 0x10 }},
 	}
+
 	root := binary.NativeEndian.Uint64(good[pageHeader+16:])
 	if binary.NativeEndian.Uint64(good[pageHeader+48:]) < binary.NativeEndian.Uint64(good[page+pageHeader+48:]) {
 		root = binary.NativeEndian.Uint64(good[page+pageHeader+16:])
 	}
+
 	top := good[root*uint64(page):][:page]
 	logs := element(top, 1) // the other is conf
 	value := top[pageHeader+elementBytes+binary.NativeEndian.Uint32(logs[4:])+binary.NativeEndian.Uint32(logs[8:]):]
+
 	branch := binary.NativeEndian.Uint64(value)
 	for _, test := range tests {
 		b := slices.Clone(good)
 		p := b[branch*uint64(page):][:page]
+
 		switch test.kind {
 		case buckets:
 			p = b[root*uint64(page):][:page]
 		case kindLeaf:
 			p = b[binary.NativeEndian.Uint64(element(p, 2)[8:])*uint64(page):][:page]
 		}
+
 		if kind, count := binary.NativeEndian.Uint16(p[8:]), binary.NativeEndian.Uint16(p[10:]); (test.kind != buckets && kind != test.kind) || count < 2 {
 			t.Fatalf("a page of kind %d with %d elements", kind, count)
 		}
+
 		test.damage(p)
 		if err := os.WriteFile(whole, b, 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		l := &log{p: &Provider{}, path: whole, group: 1}
 		if _, err := l.check(); !errors.Is(err, raftlog.ErrCorrupt) {
 			t.Errorf("%s: %v", test.name, err)
@@ -259,18 +282,22 @@ func TestANewFileCannotBeOpenedReadOnly(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := db.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, test := range []struct{ readOnly, taken bool }{{true, false}, {false, true}, {true, true}} {
 		p, err := Open(Options{Dir: dir, ReadOnly: test.readOnly})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		l, err := p.Open(1)
 		if test.taken != (err == nil) || errors.Is(err, raftlog.ErrCorrupt) {
 			t.Errorf("read only %v: %v", test.readOnly, err)
 		}
+
 		if err == nil {
 			if first, err := l.FirstIndex(); first != 0 || err != nil {
 				t.Errorf("read only %v: the first entry is %d, %v", test.readOnly, first, err)
@@ -289,16 +316,19 @@ func TestABucketAmongEntriesIsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := errors.Join(db.Update(func(tx *bbolt.Tx) error {
 		_, err := tx.Bucket([]byte(logBucket)).CreateBucket([]byte("eight by"))
 		return err
 	}), db.Close()); err != nil {
 		t.Fatal(err)
 	}
+
 	p, err := Open(Options{Dir: filepath.Dir(whole)})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := p.Open(1); !errors.Is(err, raftlog.ErrCorrupt) {
 		t.Errorf("opened: %v", err)
 	}
@@ -313,26 +343,31 @@ func written(t *testing.T, path string) (file []byte, entries []*raft.Log) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	l, err := p.Open(1)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	random := rand.NewChaCha8([32]byte{1})
 	for i := range uint64(60) {
 		small := make([]byte, 900)
 		large := make([]byte, 9000)
 		_, _ = random.Read(small)
 		_, _ = random.Read(large)
+
 		two := []*raft.Log{{Index: 2*i + 1, Term: 1, Data: small, Extensions: []byte("of another layer")}, {Index: 2*i + 2, Term: 1, Data: large}}
 		if err := l.StoreLogs(two); err != nil {
 			t.Fatal(err)
 		}
 		entries = append(entries, two...)
 	}
+
 	if err := errors.Join(l.SetUint64([]byte(keyTerm), currentTerm), l.SetUint64([]byte(raftlog.KeyVoteTerm), 1),
 		l.Set([]byte(raftlog.KeyVoteCandidate), []byte("vote of node")), l.Close()); err != nil {
 		t.Fatal(err)
 	}
+
 	if file, err = os.ReadFile(path); err != nil {
 		t.Fatal(err)
 	}
@@ -346,10 +381,12 @@ func read(t *testing.T, path, name string, file []byte, entries []*raft.Log) boo
 	if err := errors.Join(os.Remove(path), os.WriteFile(path, file, 0o600)); err != nil { // as a new file, because a panic leaves the old one locked
 		t.Fatal(err)
 	}
+
 	p, err := Open(Options{Dir: filepath.Dir(path)})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	l, err := p.Open(1)
 	if err != nil {
 		if !errors.Is(err, raftlog.ErrCorrupt) {
@@ -357,6 +394,7 @@ func read(t *testing.T, path, name string, file []byte, entries []*raft.Log) boo
 		}
 		return false
 	}
+
 	defer l.Close()
 	for _, want := range entries {
 		var got raft.Log
@@ -366,6 +404,7 @@ func read(t *testing.T, path, name string, file []byte, entries []*raft.Log) boo
 			t.Errorf("%s: entry %d has changed", name, want.Index)
 		}
 	}
+
 	if term, err := l.GetUint64([]byte(keyTerm)); err != nil || term != currentTerm {
 		t.Errorf("%s: the term is %x, %v", name, term, err)
 	}
@@ -382,25 +421,30 @@ func FuzzCheck(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	if err := errors.Join(db.Update(func(tx *bbolt.Tx) error {
 		entries, err := tx.CreateBucket([]byte(logBucket))
 		if err != nil {
 			return err
 		}
+
 		for i := range uint64(5) {
 			if err := entries.Put(binary.BigEndian.AppendUint64(nil, i), make([]byte, 200)); err != nil {
 				return err
 			}
 		}
+
 		_, err = tx.CreateBucket([]byte(confBucket))
 		return err
 	}), db.Close()); err != nil {
 		f.Fatal(err)
 	}
+
 	good, err := os.ReadFile(path)
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	f.Add(good[:16*512])
 	f.Fuzz(func(t *testing.T, file []byte) {
 		for i := range 2 { // with valid checksums the fuzzer gets beyond the meta pages
@@ -410,10 +454,12 @@ func FuzzCheck(f *testing.F) {
 				binary.NativeEndian.PutUint64(file[at+metaSum:], sum.Sum64())
 			}
 		}
+
 		path := filepath.Join(t.TempDir(), "group-1.db")
 		if err := os.WriteFile(path, file, 0o600); err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := (&log{p: &Provider{}, path: path, group: 1}).check(); err != nil && !errors.Is(err, raftlog.ErrCorrupt) {
 			t.Error(err)
 		}

@@ -41,6 +41,7 @@ func (l *log) open(index uint64, e *raft.Log) error {
 	if n < 0 || e.Index != index || binary.BigEndian.Uint32(e.Extensions[n:]) != l.sum(e, e.Extensions[:n]) {
 		return l.corrupt("checksum of entry %d", index)
 	}
+
 	if e.Extensions = e.Extensions[:n:n]; n == 0 {
 		e.Extensions = nil
 	}

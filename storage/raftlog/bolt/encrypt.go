@@ -56,11 +56,13 @@ func EncryptCopy(keys *crypt.Keys, group uint32, from, to string) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, source.Close()) }()
+
 	target, _, err := newProvider(Options{Keys: keys}).openFile(group, to)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, target.Close()) }()
+
 	for _, key := range []string{keyTerm, keyVote} {
 		value, err := source.get([]byte(key))
 		if err == nil {
@@ -70,6 +72,7 @@ func EncryptCopy(keys *crypt.Keys, group uint32, from, to string) (err error) {
 			return err
 		}
 	}
+
 	var batch []*raft.Log
 	size := 0
 	for i, index := range entries {
@@ -77,6 +80,7 @@ func EncryptCopy(keys *crypt.Keys, group uint32, from, to string) (err error) {
 		if err := source.GetLog(index, e); err != nil {
 			return err
 		}
+
 		batch = append(batch, e)
 		size += len(e.Data)
 		if size >= copyBytes || i == len(entries)-1 {
@@ -87,5 +91,6 @@ func EncryptCopy(keys *crypt.Keys, group uint32, from, to string) (err error) {
 			size = 0
 		}
 	}
+
 	return nil
 }

@@ -22,12 +22,14 @@ func contentOf(t *rapid.T, l raftlog.Log) string {
 	last, _ := l.LastIndex()
 	term, err := l.GetUint64([]byte(raftlog.KeyVoteTerm))
 	candidate, _ := l.Get([]byte(raftlog.KeyVoteCandidate))
+
 	text := fmt.Sprintf("vote %d for %s;", term, candidate)
 	for index := max(first, 1); index <= last && err == nil; index++ {
 		var e raft.Log
 		err = l.GetLog(index, &e)
 		text += fmt.Sprintf(" %d:%d:%d", e.Index, e.Term, len(e.Data))
 	}
+
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -69,6 +71,7 @@ func TestAPowerCutLeavesALogAsItWasBeforeOrAfterAWrite(t *testing.T) {
 		write := func(term uint64) error {
 			first, _ := l.FirstIndex()
 			last, _ := l.LastIndex()
+
 			switch rapid.IntRange(0, 4).Draw(r, "write") {
 			case 0:
 				must(l.SetUint64([]byte(raftlog.KeyVoteTerm), term))
@@ -78,6 +81,7 @@ func TestAPowerCutLeavesALogAsItWasBeforeOrAfterAWrite(t *testing.T) {
 			case 2:
 				return l.DeleteRange(last, last)
 			}
+
 			data := bytes.Repeat([]byte{byte(term)}, rapid.IntRange(0, 20_000).Draw(r, "bytes"))
 			return l.StoreLogs([]*raft.Log{{Index: last + 1, Term: term, Data: data}, {Index: last + 2, Term: term}})
 		}

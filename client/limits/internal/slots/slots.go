@@ -20,8 +20,10 @@ func Release(ctx context.Context, l *limits.Limits, q limits.Request, d *limits.
 	if d.ReleaseToken == "" {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
 	defer cancel()
+
 	if err := l.Release(ctx, q, d.ReleaseToken); err != nil && !errors.Is(err, conn.ErrNotFound) { // they may have expired
 		log.Warn("cannot free the slot of a concurrency limit", "error", err)
 	}

@@ -32,10 +32,12 @@ func ParseRef(text string) (r Ref, ok bool) {
 	if r.key, ok = sessions.ParseSavedKey(text); !ok || !hasLink {
 		return r, ok
 	}
+
 	b, err := hex.DecodeString(linked)
 	if err != nil {
 		return Ref{}, false
 	}
+
 	r.link, _ = decodeLink(b)
 	return r, r.link != nil
 }
@@ -48,10 +50,12 @@ func (s *Store) Open(ctx context.Context, one sessions.SavedSession) (r Ref, dat
 	if !own || l == nil {
 		return r, data, own, nil
 	}
+
 	user, err := s.get(ctx, l)
 	if err != nil || user == nil {
 		return r, nil, false, err
 	}
+
 	data, err = user.key.open(data)
 	return r, data, err == nil, err
 }
@@ -75,6 +79,7 @@ func (s *Store) SaveRef(ctx context.Context, r Ref, data []byte, expires time.Ti
 	if r.link == nil {
 		return s.Saved.Save(ctx, r.key, s.Space.Pack(data), expires)
 	}
+
 	user, err := s.get(ctx, r.link)
 	if err != nil {
 		return err
@@ -91,6 +96,7 @@ func (s *Store) DropRef(ctx context.Context, r Ref) error {
 			return err
 		}
 	}
+
 	_, err := s.Saved.Drop(ctx, r.key)
 	return err
 }

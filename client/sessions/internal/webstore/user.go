@@ -106,6 +106,7 @@ func (s *Store) validate(ctx context.Context, token string, l *link) (*user, err
 	if err != nil {
 		return nil, err
 	}
+
 	v, err := s.Users.Validate(ctx, string(access), sessions.MaxStale(s.MaxStale))
 	if err != nil || !v.Valid {
 		return nil, err
@@ -119,6 +120,7 @@ func (s *Store) logout(ctx context.Context, token string, l *link) error {
 	if err != nil {
 		return err
 	}
+
 	if _, err = s.Users.Logout(ctx, string(access)); errors.Is(err, client.ErrToken) {
 		return nil // the session ended so long ago that the cluster no longer knows it
 	}
@@ -142,6 +144,7 @@ func (k *key) aead() cipher.AEAD {
 	if err != nil {
 		panic(err) // only for impossible lengths
 	}
+
 	aead, err := cipher.NewGCMWithRandomNonce(block)
 	if err != nil {
 		panic(err) // only for other block sizes

@@ -58,10 +58,12 @@ func (s *Store) Find(ctx context.Context, token string) (data []byte, found bool
 	if err != nil || !found || l == nil {
 		return data, found, err
 	}
+
 	user, err := s.validate(ctx, token, l)
 	if err != nil || user == nil {
 		return nil, false, err
 	}
+
 	data, err = user.key.open(data)
 	return data, err == nil, err
 }
@@ -84,6 +86,7 @@ func (s *Store) unpack(saved []byte) (data []byte, l *link, own bool) {
 	if data, own = s.UserSpace.Unpack(saved); !own || s.Users == nil {
 		return nil, nil, false
 	}
+
 	l, data = decodeLink(data)
 	return data, l, l != nil
 }
@@ -107,6 +110,7 @@ func (s *Store) current(ctx context.Context, token string) (u *user, found bool,
 	if err != nil || l == nil {
 		return nil, found, err
 	}
+
 	if u, err = s.validate(ctx, token, l); err == nil && u == nil {
 		err = errEnded
 	}
@@ -120,6 +124,7 @@ func (s *Store) Save(ctx context.Context, token string, data []byte, expires tim
 	if s.Users == nil {
 		return s.Saved.Save(ctx, key, s.Space.Pack(data), expires)
 	}
+
 	u, _, err := s.current(ctx, token)
 	switch {
 	case err != nil:
@@ -134,6 +139,7 @@ func (s *Store) Save(ctx context.Context, token string, data []byte, expires tim
 		}
 		return s.Saved.Save(ctx, key, s.Space.Pack(data), expires)
 	}
+
 	// A page can save the session in several requests at once. They share one session of the user.
 	saved := false
 	result, err, _ := s.Logins.Do(token+"\x00"+login.UserID, func() (any, error) {
@@ -144,6 +150,7 @@ func (s *Store) Save(ctx context.Context, token string, data []byte, expires tim
 	if err != nil || saved {
 		return err
 	}
+
 	return s.saveOf(ctx, result.(*user), key, data, expires)
 }
 
@@ -159,6 +166,7 @@ func (s *Store) join(ctx context.Context, token string, data []byte, expires tim
 	if err != nil || (u != nil && u.id == login.UserID) {
 		return u, false, err
 	}
+
 	key := sessions.KeyOf(s.Space.Token(token))
 	if u != nil {
 		err = s.logout(ctx, token, u.link)
@@ -166,6 +174,7 @@ func (s *Store) join(ctx context.Context, token string, data []byte, expires tim
 		// If the session ended while a request was handled, this fails. Otherwise the user would get a new session.
 		err = s.Saved.Save(ctx, key, s.UserSpace.Pack(nil), expires)
 	}
+
 	if err != nil {
 		return nil, false, err
 	}
@@ -175,6 +184,7 @@ func (s *Store) join(ctx context.Context, token string, data []byte, expires tim
 	if err := s.saveOf(ctx, u, key, data, expires); err != nil {
 		return nil, false, errors.Join(err, s.logout(ctx, token, u.link)) // its token is lost
 	}
+
 	return u, true, nil
 }
 
@@ -189,6 +199,7 @@ func (s *Store) Drop(ctx context.Context, token string) error {
 			return err
 		}
 	}
+
 	_, err := s.Saved.Drop(ctx, sessions.KeyOf(s.Space.Token(token)))
 	return err
 }

@@ -24,6 +24,7 @@ type savedSessions struct {
 func (f *savedSessions) Save(_ context.Context, key sessions.SavedKey, data []byte, _ time.Time) error {
 	before, known := f.rows[key]
 	anySpace := space.New("test", "")
+
 	placeholder := anySpace.Pack(nil)
 	switch {
 	case known && before == nil:
@@ -31,6 +32,7 @@ func (f *savedSessions) Save(_ context.Context, key sessions.SavedKey, data []by
 	case f.full && len(data) > len(placeholder):
 		return client.ErrUnavailable
 	}
+
 	f.rows[key] = data
 	return nil
 }
@@ -76,6 +78,7 @@ func (f *userSessions) end(id string, why sessions.EndReason) bool {
 	if err != nil || s.Ended != "" {
 		return false
 	}
+
 	s.Ended = why
 	s.Attributes = nil
 	return true
@@ -133,6 +136,7 @@ func (w *world) expect(token, want, users string) {
 	if err != nil || string(data) != want || found != (want != "") {
 		w.t.Errorf("session %s: got %q, %v, %v; want %q", token, data, found, err, want)
 	}
+
 	if got := w.users.active(); got != users {
 		w.t.Errorf("active sessions of %q, want %q", got, users)
 	}
@@ -167,6 +171,7 @@ func TestNumbersAreUserIDsInDecimal(t *testing.T) {
 			t.Errorf("%T: got %q, want 12000000", value, got)
 		}
 	}
+
 	if got := UserID(nil); got != "" {
 		t.Errorf("no value: got %q, want none", got)
 	}
@@ -192,12 +197,14 @@ func TestASavedSessionEndsWhenTheUsersSessionEnds(t *testing.T) {
 func TestDropEndsTheSessionOfTheUser(t *testing.T) {
 	w := newWorld(t)
 	w.save("one", "data", "alice")
+
 	for range 2 {
 		if err := w.Drop(t.Context(), "one"); err != nil {
 			t.Fatal(err)
 		}
 		w.expect("one", "", "")
 	}
+
 	w.refuses("one", "alice")
 	if n := len(w.users.list); n != 1 {
 		t.Errorf("the late save created a session: there were %d, want 1", n)
@@ -211,17 +218,20 @@ func TestAFailedSaveLeavesNoSessionOfTheUser(t *testing.T) {
 	if !errors.Is(err, client.ErrUnavailable) {
 		t.Errorf("got %v, want ErrUnavailable", err)
 	}
+
 	w.expect("one", "", "")
 }
 
 func TestSavedSessionsOfUsersAreEncrypted(t *testing.T) {
 	w := newWorld(t)
 	w.save("one", "private", "alice")
+
 	for _, row := range w.saved.rows {
 		if bytes.Contains(row, []byte("private")) || bytes.Contains(row, []byte("hfs_")) {
 			t.Errorf("the cluster stores %q", row)
 		}
 	}
+
 	w.Users = nil
 	if data, found, err := w.Find(t.Context(), "one"); err != nil || found {
 		t.Errorf("an application that does not know users gets %q, %v", data, err)
@@ -251,28 +261,34 @@ func TestScannedSessionsCanBeChangedAndEnded(t *testing.T) {
 	w.save("three", "3", "alice")
 	w.save("four", "4", "bob")
 	w.users.end("ses_2", sessions.EndedRevoked)
+
 	all := w.refs()
 	if len(all) != 3 {
 		t.Fatalf("got %v, want three sessions", all)
 	}
+
 	for text, data := range all {
 		ref, ok := ParseRef(text)
 		if !ok {
 			t.Fatalf("%q is not a valid reference", text)
 		}
+
 		var err error
 		if data == "3" {
 			err = w.DropRef(t.Context(), ref)
 		} else {
 			err = w.SaveRef(t.Context(), ref, []byte(data+" changed"), time.Now().Add(time.Hour))
 		}
+
 		if err != nil {
 			t.Error(err)
 		}
 	}
+
 	w.expect("one", "1 changed", "alice ")
 	w.expect("two", "2 changed", "alice ")
 	w.expect("three", "", "alice ")
+
 	for text := range all {
 		ref, _ := ParseRef(text)
 		w.users.list = nil
@@ -286,6 +302,7 @@ func FuzzParseRef(f *testing.F) {
 	f.Add(Ref{sessions.KeyOf("a"), nil}.String())
 	f.Add(Ref{sessions.KeyOf("a"), &link{"ses_1", []byte("token")}}.String())
 	f.Add("sha256:.00")
+
 	f.Fuzz(func(t *testing.T, text string) {
 		if r, ok := ParseRef(text); ok {
 			if again, ok := ParseRef(r.String()); !ok || again.String() != r.String() {

@@ -140,6 +140,7 @@ func (l *load) send(by *models.Process) error {
 		_, err := by.Client.Activity(project).Import(ctx, sdk.FormatSegment, p.lines(device), 0)
 		return nil, err
 	})
+
 	l.change(func() { p.acknowledged[device] = p.acknowledged[device] || err == nil })
 	return err
 }
@@ -148,6 +149,7 @@ func (l *load) send(by *models.Process) error {
 func (l *load) exportWhileSending(by *models.Process) error {
 	exports := false
 	l.change(func() { l.exports, exports = l.exports+1, l.exports < maxExports })
+
 	return by.Together(2, func(by *models.Process, i int) (err error) {
 		if i == 0 && exports {
 			return by.Do(call{What: "export"}, func(ctx context.Context) (any, error) {
@@ -155,6 +157,7 @@ func (l *load) exportWhileSending(by *models.Process) error {
 				return len(files), err
 			})
 		}
+
 		for n := 0; n < 6 && err == nil; n++ {
 			err = l.send(by)
 		}
@@ -168,6 +171,7 @@ func (l *load) erase(by *models.Process, p *person) error {
 	if err := by.Do(call{"deletion", p.number}, func(ctx context.Context) (any, error) { return nil, api.Erase(ctx, p.user()) }); err != nil {
 		return err
 	}
+
 	l.change(func() { p.erased = true })
 	return by.Do(call{"timeline", p.number}, func(ctx context.Context) (any, error) {
 		timeline, err := api.Person(ctx, p.user(), time.Time{}, time.Time{})
@@ -190,16 +194,19 @@ func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
 		if seals {
 			_, err = api.Export(ctx, time.Time{}, time.Time{})
 		}
+
 		var answer *sdk.Answer
 		if err == nil {
 			answer, err = api.Query(ctx, &sdk.Question{Kind: sdk.Trend, GroupBy: "properties.of"})
 		}
+
 		if err != nil {
 			j.Violations = append(j.Violations, models.Violationf(Lost, "count the events: %v", err))
 			break
 		}
 		j.Add(judge(l.people, answer.Trend))
 	}
+
 	return j
 }
 
@@ -210,13 +217,16 @@ func judge(people []*person, rows []*pb.ActivityTrendRow) (j models.Judged) {
 	for _, row := range rows {
 		byDevice[row.Group] = row
 	}
+
 	for _, p := range people {
 		if p.erased {
 			j.Looked[lookedErased]++
 		}
+
 		for i, isAcknowledged := range p.acknowledged {
 			row := byDevice[p.device(i)]
 			kind := ""
+
 			switch {
 			case p.erased && row != nil:
 				kind = Back
@@ -227,10 +237,12 @@ func judge(people []*person, rows []*pb.ActivityTrendRow) (j models.Judged) {
 			case isAcknowledged && !p.mayBeErased && row.GetEvents() < eventsPerDevice:
 				kind = Lost
 			}
+
 			if j.Looked[lookedEvents] += int(row.GetEvents()); kind != "" {
 				j.Violations = append(j.Violations, models.Violationf(kind, "%s: got {%v} for %+v", p.device(i), row, *p))
 			}
 		}
 	}
+
 	return j
 }

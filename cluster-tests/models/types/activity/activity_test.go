@@ -25,10 +25,12 @@ func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
 		if c.events > 0 {
 			rows = append(rows, &pb.ActivityTrendRow{Group: c.person.device(0), Events: c.events, People: c.people})
 		}
+
 		got := ""
 		for _, v := range judge([]*person{&c.person}, rows).Violations {
 			got += v.Kind
 		}
+
 		if got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}

@@ -72,6 +72,7 @@ func (m *model) add(at *models.Moment, q *pb.AddRequest) (*pb.Change, error) {
 	if q.Delta != nil {
 		sum.SetInt64(*q.Delta)
 	}
+
 	sum.Add(sum, big.NewInt(c.value))
 	switch {
 	case q.Min != nil && sum.Cmp(big.NewInt(*q.Min)) < 0, q.Max != nil && sum.Cmp(big.NewInt(*q.Max)) > 0:
@@ -83,6 +84,7 @@ func (m *model) add(at *models.Moment, q *pb.AddRequest) (*pb.Change, error) {
 	default:
 		c = created(at, sum.Int64(), q.Ttl)
 	}
+
 	m.Put(at, q.Key, c)
 	return c.change(true), nil
 }

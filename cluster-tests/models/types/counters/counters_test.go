@@ -18,6 +18,7 @@ func TestTheStateMachineAgreesWithTheModel(t *testing.T) {
 	modelstest.Messages(t, counters.Type(), Type(), func(t *rapid.T) (uint8, proto.Message) {
 		key := rapid.SampledFrom([]string{"a", "a/b"}).Draw(t, "key")
 		ttl := rapid.SampledFrom([]float64{0, 0, 1e-9, 0.01, 1, 4.35, 3600}).Draw(t, "ttl")
+
 		switch rapid.IntRange(0, 7).Draw(t, "operation") {
 		case 0:
 			return pb.OpGet, &pb.GetRequest{Key: key}

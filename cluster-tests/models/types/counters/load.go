@@ -41,11 +41,13 @@ func recorded(c counters.Change, err error) (*pb.Change, error) {
 func add(by *models.Process) error {
 	q := &pb.AddRequest{Key: pick(by), Delta: new(by.Rand.Int64N(7) - 3), Ttl: float64(by.Rand.IntN(3) * 10)}
 	options := []counters.AddOption{seconds(q.Ttl)}
+
 	if by.Rand.IntN(2) == 0 {
 		q.Min = new(int64(0))
 		q.Max = new(int64(5))
 		options = append(options, counters.Min(*q.Min), counters.Max(*q.Max))
 	}
+
 	return models.Send(by, name, pb.OpAdd, q, func(ctx context.Context, q *pb.AddRequest) (*pb.Change, error) {
 		return recorded(by.Client.Counters().Add(ctx, q.Key, *q.Delta, options...))
 	})
@@ -54,6 +56,7 @@ func add(by *models.Process) error {
 func replace(by *models.Process) error {
 	q := &pb.SetRequest{Key: pick(by), Value: new(by.Rand.Int64N(4)), Ttl: float64(by.Rand.IntN(2) * 5)}
 	options := []counters.SetOption{seconds(q.Ttl)}
+
 	switch by.Rand.IntN(8) {
 	case 0:
 		return models.Send(by, name, pb.OpDelete, &pb.DeleteRequest{Key: q.Key}, func(ctx context.Context, q *pb.DeleteRequest) (*pb.DeleteResponse, error) {
@@ -68,6 +71,7 @@ func replace(by *models.Process) error {
 	default:
 		return add(by)
 	}
+
 	return models.Send(by, name, pb.OpSet, q, func(ctx context.Context, q *pb.SetRequest) (*pb.Change, error) {
 		return recorded(by.Client.Counters().Set(ctx, q.Key, *q.Value, options...))
 	})

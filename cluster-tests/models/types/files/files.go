@@ -43,6 +43,7 @@ func Type() models.Type {
 	with := func(callers int) func() models.Load {
 		return func() models.Load { return &load{callers: callers} }
 	}
+
 	// A transfer takes several requests but counts as one operation, and waits long for a silent node.
 	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(2 * models.RealCallers)}
 }
@@ -101,11 +102,13 @@ const maxLarge = 10
 func (l *load) newUpload(rng *rand.Rand) *upload {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	u := &upload{number: len(l.uploads), size: rng.IntN(2000)}
 	if rng.IntN(16) == 0 && l.large < maxLarge {
 		l.large++
 		u.size += 140_000 // several blocks
 	}
+
 	l.uploads = append(l.uploads, u)
 	return u
 }
@@ -121,6 +124,7 @@ func (l *load) step(by *models.Process) error {
 	if err != nil {
 		return err
 	}
+
 	results := make([]string, 2)
 	err = by.Together(len(results), func(by *models.Process, i int) error {
 		return by.Do(call{"report", u.number}, func(ctx context.Context) (any, error) {
@@ -131,10 +135,12 @@ func (l *load) step(by *models.Process) error {
 			return results[i], err
 		})
 	})
+
 	u.results = results
 	if err != nil || by.Rand.IntN(2) == 0 {
 		return err
 	}
+
 	u.mayBeDeleted = true
 	err = by.Do(call{"deletion", u.number}, func(ctx context.Context) (any, error) { return nil, api.Delete(ctx, u.id) })
 	u.deleted = err == nil
@@ -173,6 +179,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 		}
 		found[f.Name] = append(found[f.Name], f)
 	}
+
 	for _, u := range l.uploads {
 		j.Add(u.judge(found[fmt.Sprint(u.number)], func(id string) ([]byte, error) {
 			content, err := api.Open(ctx, id)
@@ -183,6 +190,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 			return io.ReadAll(content)
 		}))
 	}
+
 	return j
 }
 
@@ -191,34 +199,41 @@ func (u *upload) judge(found []*sdk.File, read func(id string) ([]byte, error)) 
 	violate := func(kind, format string, args ...any) {
 		j.Violations = append(j.Violations, models.Violationf(kind, "upload %d: %s", u.number, fmt.Sprintf(format, args...)))
 	}
+
 	for _, problem := range u.problems {
 		violate(Lost, "%v", problem)
 	}
+
 	if len(found) > 1 || (len(found) == 1 && u.deleted) {
 		violate(Twice, "got %d files; it was deleted: %v", len(found), u.deleted)
 	}
 	if u.id != "" && len(found) == 0 && !u.mayBeDeleted {
 		violate(Lost, "the file %s is missing", u.id)
 	}
+
 	results := slices.Clone(u.results)
 	for _, f := range found {
 		if f.State == pb.Uploading && u.id == "" {
 			continue
 		}
+
 		j.Looked[lookedFiles]++
 		if data, err := read(f.FileId); err != nil || !bytes.Equal(data, u.content()) {
 			violate(Lost, "got %d other bytes and the error %v", len(data), err)
 			continue
 		}
+
 		if len(f.Steps) == 0 {
 			violate(Lost, "its step is missing")
 			continue
 		}
+
 		results = append(results, f.Steps[0].Reason)
 		if f.Steps[0].Reason == "" && slices.ContainsFunc(u.results, func(r string) bool { return r != "" }) {
 			violate(Lost, "the result of its step is missing")
 		}
 	}
+
 	if results = slices.DeleteFunc(results, func(r string) bool { return r == "" }); len(results) > 1 {
 		j.Looked[lookedSteps]++
 		if len(slices.Compact(results)) > 1 {

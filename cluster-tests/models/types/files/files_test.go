@@ -12,6 +12,7 @@ func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
 	with := func(result string) *sdk.File {
 		return &sdk.File{State: pb.Ready, Steps: []*pb.FileStep{{Reason: result}}}
 	}
+
 	for name, c := range map[string]struct {
 		upload upload
 		found  []*sdk.File

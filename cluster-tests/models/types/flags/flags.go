@@ -64,6 +64,7 @@ func (w write) after(flag int, before int64) int64 {
 	case before < 0:
 		return -w.ID
 	}
+
 	return w.ID
 }
 

@@ -38,6 +38,7 @@ func (l *ledger) violate(format string, args ...any) {
 func judge(ops []history.Op, views []view) models.Judged {
 	var l ledger
 	writes, waits := l.addOps(ops)
+
 	last := make(map[string]uint32)
 	for _, v := range views {
 		if v.revision < last[v.by] {
@@ -47,6 +48,7 @@ func judge(ops []history.Op, views []view) models.Judged {
 		r := l.at(v.revision)
 		r.views = append(r.views, v)
 	}
+
 	l.replay()
 	return models.Judged{Violations: l.violations, Looked: map[string]int{
 		"acknowledged writes of flags": writes, "waits for a revision of flags": waits, "states of flags in SDKs and nodes": len(views),
@@ -63,12 +65,14 @@ func (l *ledger) addOps(ops []history.Op) (writes, waits int) {
 			called = append(called, op)
 		}
 	}
+
 	returned := slices.SortedFunc(slices.Values(called), func(a, b history.Op) int { return cmp.Compare(a.Return, b.Return) })
 	var known uint32 // the highest revision that was returned before the call
 	for _, op := range called {
 		for ; returned[0].Return < op.Call; returned = returned[1:] {
 			known = max(known, returned[0].Output.(uint32))
 		}
+
 		got := op.Output.(uint32)
 		switch in := op.Input.(type) {
 		case wait:
@@ -87,6 +91,7 @@ func (l *ledger) addOps(ops []history.Op) (writes, waits int) {
 			}
 		}
 	}
+
 	return writes, waits
 }
 
@@ -97,18 +102,21 @@ func (l *ledger) replay() {
 	for flag := range possible {
 		possible[flag] = []int64{0}
 	}
+
 	unclaimed := 0
 	for n, r := range l.revisions {
 		causes := r.writes
 		if len(causes) > 1 {
 			l.violate("revision %d was acknowledged to several writes: %v", n, causes)
 		}
+
 		if n > 0 && len(causes) == 0 {
 			causes = slices.Concat(r.switches, l.unknown)
 			if len(r.switches) == 0 {
 				unclaimed++
 			}
 		}
+
 		for flag, values := range possible {
 			if len(causes) > 0 {
 				values = outcomes(causes, flag, values)
@@ -116,6 +124,7 @@ func (l *ledger) replay() {
 			possible[flag] = l.compare(n, flag, values)
 		}
 	}
+
 	if unclaimed > len(l.unknown) {
 		l.violate("%d revisions belong to no acknowledged write, but only %d writes have an unknown outcome", unclaimed, len(l.unknown))
 	}
@@ -128,6 +137,7 @@ func outcomes(writes []write, flag int, before []int64) (after []int64) {
 			after = append(after, w.after(flag, value))
 		}
 	}
+
 	slices.Sort(after)
 	return slices.Compact(after)
 }
@@ -141,6 +151,7 @@ func (l *ledger) compare(n, flag int, values []int64) []int64 {
 			l.violate("%s served %d for flag %d at revision %d, but the writes give %v", v.by, got, flag, n, values)
 		}
 	}
+
 	for _, w := range l.revisions[n].switches {
 		if !slices.ContainsFunc(values, func(value int64) bool { return w.after(flag, value) == value }) {
 			l.violate("%v was acknowledged, but is not in effect at revision %d", w, n)

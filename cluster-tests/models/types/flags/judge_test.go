@@ -21,6 +21,7 @@ func correct() ([]history.Op, []view) {
 		{Input: write{kill, []int{0}, 7}, Output: uint32(6)},
 		{Input: wait{6}, Output: uint32(6)},
 	}
+
 	for i := range ops {
 		ops[i].Call = time.Duration(2 * i)
 		ops[i].Return = time.Duration(2*i + 1)

@@ -86,6 +86,7 @@ func (l *load) change(by *models.Process) error {
 	if w.Action != apply && w.Action != prune {
 		w.Flags = w.Flags[:1]
 	}
+
 	return by.Do(w, func(ctx context.Context) (any, error) {
 		r, err := w.send(ctx, l.sdk(by))
 		if errors.Is(err, client.ErrNotFound) {
@@ -104,6 +105,7 @@ func (l *load) change(by *models.Process) error {
 func (w write) send(ctx context.Context, f *flags.Flags) (interface{ GetRevision() uint32 }, error) {
 	key := strconv.Itoa(w.Flags[0])
 	definition := fmt.Sprintf(`{"state": "ENABLED", "variants": {"on": %d, "off": %d}, "defaultVariant": "on"}`, w.ID, -w.ID)
+
 	switch w.Action {
 	case put:
 		return f.Put(ctx, &pb.PutRequest{Key: key, Definition: definition})
@@ -112,6 +114,7 @@ func (w write) send(ctx context.Context, f *flags.Flags) (interface{ GetRevision
 	case kill, lift:
 		return f.Kill(ctx, &pb.KillRequest{Key: key, Lift: w.Action == lift})
 	}
+
 	var members []string
 	for _, flag := range w.Flags {
 		members = append(members, fmt.Sprintf(`"%d": %s`, flag, definition))
@@ -151,14 +154,17 @@ func (l *load) askAnyNode(by *models.Process) (err error) {
 func (l *load) ask(ctx context.Context, node grpc.ClientConnInterface) (uint32, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
+
 	stream, err := pb.NewFlagsClient(node).Watch(ctx, &pb.WatchRequest{Project: project})
 	if err != nil {
 		return 0, err
 	}
+
 	u, err := stream.Recv()
 	if err != nil {
 		return 0, err
 	}
+
 	v := view{by: "the node at " + node.(*grpc.ClientConn).Target(), revision: u.Revision}
 	for _, item := range u.Items {
 		var d struct{ Variants struct{ On int64 } }
@@ -169,6 +175,7 @@ func (l *load) ask(ctx context.Context, node grpc.ClientConnInterface) (uint32, 
 			}
 		}
 	}
+
 	return l.record(v), nil
 }
 
@@ -179,6 +186,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 		if err == nil {
 			return j
 		}
+
 		if time.Since(begin) > catchUpTime {
 			j.Violations = append(j.Violations, models.Violationf(models.BrokenFlag, "the flags do not converge: %v", err))
 			return j
@@ -191,12 +199,14 @@ func (l *load) converged(ctx context.Context, by *models.Process) error {
 	if err != nil {
 		return err
 	}
+
 	want := max(last.Revision, l.acknowledged.Load())
 	for f, who := range l.sdks.Range {
 		if got := f.(*flags.Flags).Revision(); got != want {
 			return fmt.Errorf("%s has revision %d, want %d", who, got, want)
 		}
 	}
+
 	answered := 0
 	for node := range nodes(by.Client) {
 		if got, err := l.ask(ctx, node); err == nil {
@@ -205,6 +215,7 @@ func (l *load) converged(ctx context.Context, by *models.Process) error {
 			}
 		}
 	}
+
 	if answered < minNodes {
 		return fmt.Errorf("only %d nodes answer", answered)
 	}

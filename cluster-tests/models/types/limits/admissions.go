@@ -64,6 +64,7 @@ func (a *admissions) settle(id uint64, n int64, now fsm.Time) {
 	if a == nil {
 		return
 	}
+
 	i, ok := a.at[id]
 	switch {
 	case !ok: // granted under rules that have changed since
@@ -135,12 +136,14 @@ func (a *admissions) checkRate(burst int64) error {
 	if len(a.all) == 0 {
 		return nil
 	}
+
 	window := a.rules.Window
 	rate := int64(a.rules.Rate)
 	starts := a.by(from)
 	ended := a.by(to)
 	ends := ended.sorted
 	begin := min(starts.sorted[0].from, ends[0].to) // subtracted from all times, so that products do not overflow
+
 	// The x that allows the least so far. x may be the end of an admission, because its tokens still count at that
 	// moment.
 	worst := int64(math.MaxInt64)
@@ -151,17 +154,20 @@ func (a *admissions) checkRate(burst int64) error {
 			at = x
 		}
 	}
+
 	i := 0
 	for _, last := range starts.sorted {
 		y := last.from
 		for ; i < len(ends) && ends[i].to <= y; i++ {
 			consider(ends[i].to)
 		}
+
 		consider(y) // an interval of one moment
 		if starts.before(y+1)*window-rate*int64(y-begin) > burst*window+worst {
 			return fmt.Errorf("over-admission between %d and %d: more than a burst of %d and %d per %d ms", at, y, burst, rate, window)
 		}
 	}
+
 	return nil
 }
 
@@ -194,6 +200,7 @@ func (a *admissions) checkFixed() error {
 			return fmt.Errorf("over-admission in the window from %d: %d tokens, at most %d", start, sums[start], a.rules.Rate)
 		}
 	}
+
 	return nil
 }
 

@@ -15,6 +15,7 @@ func TestAdmissionsBeyondThePromiseAreFound(t *testing.T) {
 	sliding := limits.Params{Algorithm: limits.SlidingWindow, Rate: 3, Window: 1000}
 	log := limits.Params{Algorithm: limits.SlidingLog, Rate: 3, Window: 1000}
 	fixed := limits.Params{Algorithm: limits.FixedWindow, Rate: 3, Window: 1000}
+
 	slots := limits.Params{Algorithm: limits.Concurrency, Rate: 2, Window: 1000}
 	point := func(at fsm.Time, n int64) admission { return admission{at, at, n} }
 	for _, test := range []struct {
@@ -69,10 +70,12 @@ func TestReturnedTokensCanBeUsedAgain(t *testing.T) {
 	a.reserve(2, 3, 0)
 	a.settle(2, 2, 100)
 	a.add(3, 3, 0, 50_000)
+
 	a.giveBack(3, 2, 10)
 	if err := a.check(); err != nil {
 		t.Errorf("3 tokens of 3 are in use, got %v", err)
 	}
+
 	a.settle(1, 1, 200)
 	if err := a.check(); err == nil {
 		t.Error("4 tokens of 3 are in use, got no error")

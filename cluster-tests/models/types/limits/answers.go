@@ -19,6 +19,7 @@ func (l *model) CheckAnswer(op *history.Op) error {
 	if !in.Limited || op.Outcome != history.Definite {
 		return nil
 	}
+
 	switch in.Kind {
 	case KindCheck, KindPeek, KindStatus, KindReserve, KindRecord:
 	case KindLease:
@@ -28,6 +29,7 @@ func (l *model) CheckAnswer(op *history.Op) error {
 	default:
 		return nil
 	}
+
 	if len(rowsOf(op.Output)) == 0 {
 		return errors.New("a limit applies to the request, but the answer has none")
 	}
@@ -50,6 +52,7 @@ func (*model) EndsWithOptionalMark(done []models.Execution) bool {
 	if len(done) != 2 || done[0].Call.Op != limits.OpReserve || done[1].Call.Op != limits.OpSettle {
 		return false
 	}
+
 	var reserve limits.ReserveRequest
 	var mark limits.SettleRequest
 	if reserve.Decode(done[0].Call.Body) != nil || mark.Decode(done[1].Call.Body) != nil {
@@ -64,6 +67,7 @@ func (l *model) Compare(op *history.Op, done []models.Execution) error {
 	if len(done) == 0 && (in.Kind == KindCommit || in.Kind == KindRefund || in.Kind == KindRelease || len(rowsOf(op.Output)) > 0) {
 		return fmt.Errorf("acknowledged, but no log has a command for it")
 	}
+
 	switch o := op.Output.(type) {
 	case sdklimits.Decision:
 		return compareDecision(&o, done)
@@ -82,10 +86,12 @@ func (l *model) Compare(op *history.Op, done []models.Execution) error {
 			}
 			n += int(r.Reset)
 		}
+
 		if o != n {
 			return fmt.Errorf("%d counters were reset, the model says %d", o, n)
 		}
 	}
+
 	return nil
 }
 
@@ -100,13 +106,16 @@ func compareDecision(o *sdklimits.Decision, done []models.Execution) error {
 		if x.Result.Code != fsm.OK {
 			return fmt.Errorf("the command has an answer, but the model refuses it: %s", x.Result.Code)
 		}
+
 		var err error
 		if last, err = limits.DecodeTakeResult(x.Result.Body); err != nil {
 			return err
 		}
+
 		decided++
 		allowed = allowed && last.Allowed
 	}
+
 	if o.Allowed != allowed {
 		return fmt.Errorf("allowed is %v, the model says %v", o.Allowed, allowed)
 	}
@@ -120,22 +129,26 @@ func compareRows(rows []sdklimits.State, results []limits.LimitResult, now fsm.T
 	if len(rows) != len(results) {
 		return fmt.Errorf("%d limits in the answer, the model has %d", len(rows), len(results))
 	}
+
 	for i, r := range results {
 		want := sdklimits.State{
 			PolicyID: catalog.PolicyID(r.Policy), Remaining: r.Remaining, Used: r.Used, Denied: r.Denied, Shadow: r.Shadow,
 			ResetAt: time.UnixMilli(int64(now) + r.ResetIn),
 		}
+
 		switch {
 		case r.Denied && r.RetryIn < 0:
 			want.RetryAfter = -time.Second
 		case r.Denied:
 			want.RetryAfter = time.Duration(r.RetryIn) * time.Millisecond
 		}
+
 		got := rows[i]
 		if got.PolicyID != want.PolicyID || got.Remaining != want.Remaining || got.Used != want.Used || got.Denied != want.Denied ||
 			got.Shadow != want.Shadow || !got.ResetAt.Equal(want.ResetAt) || (got.RetryAfter-want.RetryAfter).Abs() > time.Microsecond {
 			return fmt.Errorf("limit %s: the answer is %+v, the model says %+v", want.PolicyID, got, want)
 		}
 	}
+
 	return nil
 }

@@ -42,9 +42,11 @@ func (l *burstLoad) Prepare(ctx context.Context, by *models.Process) error {
 			return err
 		}
 	}
+
 	for i := range burstClients {
 		l.singles = append(l.singles, limits.Request{Client: fmt.Sprint("c", i), Resource: single})
 	}
+
 	for i := 0; len(l.pairs) < burstPairs; i++ {
 		// The two slots have at least their first one to four bits in common.
 		q := limits.Request{Client: fmt.Sprint("c", i), IP: fmt.Sprint("10.2.0.", len(l.pairs)), Resource: paired}
@@ -66,6 +68,7 @@ func (l *burstLoad) step(by *models.Process) error {
 		if i == 0 {
 			requests = l.pairs
 		}
+
 		for n := 0; n < 4 && err == nil; n++ { // a new goroutine costs more than a check
 			_, err = decide(by, KindCheck, requests[by.Rand.IntN(len(requests))])
 		}
@@ -85,6 +88,7 @@ func (l *burstLoad) Finish(ctx context.Context, by *models.Process) (j models.Ju
 			want[key] = want[key].With(1, op.Outcome)
 		}
 	}
+
 	deadline := time.Now().Add(reservationsEnd)
 	for _, q := range slices.Concat(l.singles, l.pairs) {
 		b := want[[2]string{q.Resource, q.Client}]
@@ -93,11 +97,13 @@ func (l *burstLoad) Finish(ctx context.Context, by *models.Process) (j models.Ju
 			if len(d.Limits) > 0 && !slices.ContainsFunc(d.Limits, func(s limits.State) bool { return !b.Allow(uint64(s.Used)) }) {
 				break
 			}
+
 			if q.Resource == single || time.Now().After(deadline) { // only pairs reserve tokens
 				j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "%s of %s: got %+v, %v; want a count of %d to %d", q.Resource, q.Client, d.Limits, err, b.Least, b.Most))
 				break
 			}
 		}
 	}
+
 	return j
 }

@@ -88,15 +88,18 @@ func (l *chaosLoad) Prepare(ctx context.Context, by *models.Process) error {
 			return err
 		}
 	}
+
 	s, err := corepb.NewClusterClient(by.Client.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
 	if err != nil {
 		return fmt.Errorf("read the list of shards: %w", err)
 	}
+
 	for _, shard := range s.Shards {
 		if shard.Info.Shard != 0 {
 			l.shards = append(l.shards, shard.Info.Shard)
 		}
 	}
+
 	missing := len(l.shards) * (keysPerShard*epochs + 1)
 	for i := 0; missing > 0; i++ {
 		key := fmt.Sprintf("key-%d", i)
@@ -105,11 +108,13 @@ func (l *chaosLoad) Prepare(ctx context.Context, by *models.Process) error {
 			l.keys[shard] = append(l.keys[shard], key)
 			missing--
 		}
+
 		if shard := shardOf(s.Shards, "ip:"+address); l.addresses[shard] == "" {
 			l.addresses[shard] = address
 			missing--
 		}
 	}
+
 	l.begin = time.Now()
 	return nil
 }
@@ -138,9 +143,11 @@ func (l *chaosLoad) Callers() (all []models.Caller) {
 					return err
 				}
 			}
+
 			all = append(all, slices.Repeat([]models.Caller{{Step: ask(KindCheck)}}, writersPerKey)...)
 			all = append(all, models.Caller{Reads: true, Step: ask(KindPeek)})
 		}
+
 		use := models.Caller{Step: func(by *models.Process) error {
 			q := sdklimits.Request{Client: l.key(shard, by.Rand.IntN(keysPerShard)), Resource: limited[by.Rand.IntN(len(limited))].Name}
 			d, err := decide(by, KindCheck, q)
@@ -149,6 +156,7 @@ func (l *chaosLoad) Callers() (all []models.Caller) {
 			}
 			return err
 		}}
+
 		all = append(all, slices.Repeat([]models.Caller{use}, usersPerShard)...)
 		all = append(all, models.Caller{Step: func(by *models.Process) error {
 			q := sdklimits.Request{Client: l.key(shard, by.Rand.IntN(keysPerShard)), IP: l.addresses[l.another(shard, by)], Resource: crossed}
@@ -163,6 +171,7 @@ func (l *chaosLoad) Callers() (all []models.Caller) {
 			return err
 		}})
 	}
+
 	return all
 }
 
@@ -214,6 +223,7 @@ func early(ops []history.Op) (n int) {
 			first[in.Request.Client] = o.Trace.Index
 		}
 	}
+
 	for _, o := range ops {
 		if in, ok := o.Input.(Op); ok && in.Kind == KindPeek && o.Outcome == history.Definite {
 			if at, ok := first[in.Request.Client]; !ok || o.Trace.Index < at {
@@ -232,6 +242,7 @@ func (l *chaosLoad) Sequences() models.Sequences {
 	if l.oldRules { // only the log says when a sliding window began to round down, so the replay checks it alone
 		maps.DeleteFunc(rules, func(_ string, p limits.Params) bool { return p.Algorithm == limits.SlidingWindow })
 	}
+
 	resource := func(op *history.Op) string { return op.Input.(Op).Request.Resource }
 	return models.Sequences{
 		Key: func(op *history.Op) (string, bool) {

@@ -16,6 +16,7 @@ func counterOp(kind string, call, end int, outcome history.Outcome, count uint32
 		Call: time.Duration(call) * time.Millisecond, Return: time.Duration(end) * time.Millisecond, Outcome: outcome,
 		Input: Op{Kind: kind, Request: limits.Request{Client: "k", Resource: counted}},
 	}
+
 	if outcome == history.Definite {
 		op.Output = limits.Decision{Allowed: true, Limits: []limits.State{{Used: count}}}
 	}
@@ -43,6 +44,7 @@ func TestWrongCountsAreFound(t *testing.T) {
 		for _, v := range checkCounters(tt.ops).Violations {
 			told = append(told, v.Detail)
 		}
+
 		violations := strings.Join(told, "; ")
 		if !strings.Contains(violations, tt.wrong) || (tt.wrong == "" && violations != "") {
 			t.Errorf("%s: got %q, want %q", tt.name, violations, tt.wrong)
@@ -59,10 +61,12 @@ func TestDeniedChecksOverTwoShardsTakeNothing(t *testing.T) {
 		}
 		return op
 	}
+
 	ops := []history.Op{
 		check(history.Definite, true), check(history.Definite, true), check(history.Definite, false), check(history.Unknown, false), check(history.Failed, false),
 		counterOp(KindCheck, 0, 1, history.Definite, 1),
 	}
+
 	b := crossedChecks(ops)["10.1.0.1"]
 	if b != (models.Bounds{Least: 2, Most: 3}) || b.Allow(1) || !b.Allow(2) || !b.Allow(3) || b.Allow(4) {
 		t.Errorf("got %+v, want 2 to 3", b)
@@ -77,6 +81,7 @@ func TestReadsBeforeTheFirstCheckAreEarly(t *testing.T) {
 		op.Trace.Index = index
 		return op
 	}
+
 	const write, read, ok, unknown = KindCheck, KindPeek, history.Definite, history.Unknown
 	ops := []history.Op{
 		at(read, "a", 4, ok), at(write, "a", 9, ok), at(write, "a", 5, ok), at(read, "a", 5, ok), at(read, "a", 8, ok), // 1 early read

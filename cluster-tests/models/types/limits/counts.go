@@ -20,9 +20,11 @@ func checkCounters(ops []history.Op) (j models.Judged) {
 			byKey[in.Request.Client] = append(byKey[in.Request.Client], o)
 		}
 	}
+
 	for key, ops := range byKey {
 		j.Violations = append(j.Violations, checkCounter(key, ops)...)
 	}
+
 	slices.SortFunc(j.Violations, func(a, b models.Violation) int { return cmp.Compare(a.Detail, b.Detail) })
 	j.Looked = map[string]int{"counters compared with the requests of their callers": len(byKey)}
 	return j
@@ -46,13 +48,16 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 		if o.Outcome != history.Definite {
 			continue
 		}
+
 		d := o.Output.(limits.Decision)
 		if len(d.Limits) != 1 {
 			violations = append(violations, models.Violationf(models.BrokenSum, "%s: asked at %v: the answer has %d limits, want 1", key, o.Call, len(d.Limits)))
 			continue
 		}
+
 		a := answer{o.Call, o.Return, uint64(d.Limits[0].Used)}
 		answers = append(answers, a)
+
 		if writes {
 			acknowledged = append(acknowledged, o.Return)
 			if counts[a.count] {
@@ -61,26 +66,32 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 			counts[a.count] = true
 		}
 	}
+
 	slices.Sort(begun)
 	slices.Sort(acknowledged)
+
 	before := func(times []time.Duration, t time.Duration) uint64 {
 		n, _ := slices.BinarySearch(times, t)
 		return uint64(n)
 	}
+
 	slices.SortFunc(answers, func(a, b answer) int { return cmp.Compare(a.asked, b.asked) })
 	told := slices.Clone(answers)
 	slices.SortFunc(told, func(a, b answer) int { return cmp.Compare(a.told, b.told) })
+
 	var seen uint64 // largest count in an answer before this request
 	for _, a := range answers {
 		for len(told) > 0 && told[0].told < a.asked {
 			seen = max(seen, told[0].count)
 			told = told[1:]
 		}
+
 		least, most := max(before(acknowledged, a.asked), seen), before(begun, a.told)
 		if a.count < least || a.count > most {
 			violations = append(violations, models.Violationf(models.BrokenSum, "%s: asked at %v and answered at %v: got %d, want at least %d and at most %d",
 				key, a.asked, a.told, a.count, least, most))
 		}
 	}
+
 	return violations
 }

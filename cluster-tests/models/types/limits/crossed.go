@@ -27,11 +27,13 @@ func (l *chaosLoad) Finish(ctx context.Context, by *models.Process) (j models.Ju
 			used[in.Request.Client] = true
 		}
 	}
+
 	for key := range used {
 		if _, err := decide(by, KindPeek, limits.Request{Client: key, Resource: counted}); err != nil {
 			j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "the last read of %s: %v", key, err))
 		}
 	}
+
 	j.Add(l.countCrossed(ctx, by))
 	return j
 }
@@ -42,23 +44,28 @@ func (l *chaosLoad) countCrossed(ctx context.Context, by *models.Process) (j mod
 	want := crossedChecks(by.History.Ops())
 	ctx, cancel := context.WithTimeout(ctx, reservationsEnd)
 	defer cancel()
+
 	for {
 		err := l.compareCrossed(ctx, by.Client, want)
 		if err == nil {
 			break
 		}
+
 		select {
 		case <-time.After(pollEvery):
 			continue
 		case <-ctx.Done():
 		}
+
 		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "counters of two shards still disagree after %v: %v", reservationsEnd, err))
 		break
 	}
+
 	checks := 0
 	for _, b := range want {
 		checks += int(b.Least)
 	}
+
 	j.Looked = map[string]int{"checks that took tokens in two shards": checks}
 	return j
 }

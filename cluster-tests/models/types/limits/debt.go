@@ -18,6 +18,7 @@ func (m *meter) charge(now fsm.Time, n int64) {
 		m.use(now, n)
 		return
 	}
+
 	room := n
 	switch m.rules.Algorithm {
 	case limits.FixedWindow, limits.SlidingWindow:
@@ -27,6 +28,7 @@ func (m *meter) charge(now fsm.Time, n int64) {
 			m.due = now + fsm.Time(m.rules.Window)
 		}
 	}
+
 	room = min(max(room, 0), n)
 	m.use(now, room)
 	m.owed += n - room

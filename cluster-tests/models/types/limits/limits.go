@@ -56,13 +56,16 @@ func (l *model) deal(m *models.Moment, asked []limits.Limit) *deal {
 			one = &meter{}
 			l.homes[asked[i].Key] = asked[i].Home.Slot
 		}
+
 		if one.owed > 0 && d.m.Now >= one.gone && len(one.holds) == 0 { // the debt was paid under the earlier rules
 			one = one.clone()
 			one.restart(one.rules.Algorithm)
 		}
+
 		one.oldRules = m.OldRules
 		d.on = append(d.on, one)
 	}
+
 	return d
 }
 
@@ -124,6 +127,7 @@ func (d *deal) results(n int64) []limits.LimitResult {
 			Remaining: tokens(one.free(d.m.Now)), Used: tokens(one.capacity() - one.free(d.m.Now)),
 			ResetIn: int64(one.untouched(d.m.Now) - d.m.Now),
 		}
+
 		if r.Denied {
 			r.RetryIn = -1
 			if n <= one.capacity() {
@@ -133,6 +137,7 @@ func (d *deal) results(n int64) []limits.LimitResult {
 		}
 		list[i] = r
 	}
+
 	return list
 }
 
@@ -143,10 +148,12 @@ func earliest(now fsm.Time, ok func(fsm.Time) bool) fsm.Time {
 	if ok(now) {
 		return now
 	}
+
 	step := fsm.Time(1)
 	for step < 1<<60 && !ok(now+step) {
 		step *= 2
 	}
+
 	low, high := now+step/2, now+step // ok is false at low
 	for high-low > 1 {
 		if middle := low + (high-low)/2; ok(middle) {
@@ -163,6 +170,7 @@ func (l *model) Apply(m *models.Moment, call fsm.Call) (fsm.Result, error) {
 	var body interface{ Append([]byte) []byte }
 	var code fsm.Code
 	var err error
+
 	switch call.Op {
 	case limits.OpTake:
 		var q limits.TakeRequest
@@ -197,6 +205,7 @@ func (l *model) Apply(m *models.Moment, call fsm.Call) (fsm.Result, error) {
 	default:
 		err = fmt.Errorf("limits have no command %d", call.Op)
 	}
+
 	if err != nil {
 		return fsm.Result{}, fmt.Errorf("unreadable command in the log: %w", err)
 	}
@@ -214,6 +223,7 @@ func (l *model) take(m *models.Moment, q *limits.TakeRequest) *limits.TakeResult
 		if !t.Allowed || d.short[i] {
 			continue
 		}
+
 		one.use(m.Now, n)
 		if one.rules.Algorithm == limits.Concurrency && n > 0 {
 			t.Hold = m.ID()
@@ -221,6 +231,7 @@ func (l *model) take(m *models.Moment, q *limits.TakeRequest) *limits.TakeResult
 		}
 		l.admit(&d.asked[i]).add(m.ID(), n, m.Now, m.Now)
 	}
+
 	t.Limits = d.results(n)
 	d.keep(t.Allowed)
 	return t
@@ -235,6 +246,7 @@ func (d *deal) crowded(n int64) bool {
 				living++
 			}
 		}
+
 		if living >= mostHolds && (n == 0 || d.asked[i].Algorithm != limits.Concurrency) {
 			return true
 		}
@@ -245,10 +257,12 @@ func (d *deal) crowded(n int64) bool {
 func (l *model) reserve(m *models.Moment, q *limits.ReserveRequest) (*limits.TakeResult, fsm.Code) {
 	d := l.deal(m, q.Limits)
 	n := int64(q.Weight)
+
 	id := q.ID
 	if id == 0 {
 		id = m.ID()
 	}
+
 	for i, one := range d.on {
 		if at := one.find(id, false); at >= 0 && one.holds[at].kind != overdue && one.holds[at].until > m.Now && one.keepsReservations(q.Limits[i].Algorithm) {
 			d.enough(0)
@@ -256,29 +270,36 @@ func (l *model) reserve(m *models.Moment, q *limits.ReserveRequest) (*limits.Tak
 			return &limits.TakeResult{Allowed: true, Hold: id, Limits: d.results(0)}, fsm.OK
 		}
 	}
+
 	if d.crowded(n) {
 		return nil, fsm.Exhausted
 	}
+
 	t := &limits.TakeResult{Allowed: d.enough(n)}
 	for i, one := range d.on {
 		if !t.Allowed || d.short[i] {
 			continue
 		}
+
 		one.use(m.Now, n)
 		h := hold{reservation, id, n, m.Now, m.Now + fsm.Time(q.TTL)}
 		if one.rules.Algorithm == limits.Concurrency {
 			h.kind = slot
 			h.until = m.Now + fsm.Time(one.rules.Window)
 		}
+
 		if at := one.find(id, false); at >= 0 {
 			one.drop(at) // it is overdue
 		}
+
 		one.hold(h)
 		l.admit(&d.asked[i]).reserve(id, n, m.Now)
 	}
+
 	if t.Allowed {
 		t.Hold = id
 	}
+
 	t.Limits = d.results(n)
 	d.keep(t.Allowed)
 	return t, fsm.OK
@@ -296,21 +317,25 @@ func (l *model) settle(m *models.Moment, q *limits.SettleRequest) (*limits.Settl
 	if !slices.ContainsFunc(q.Keys, held) {
 		return nil, fsm.NotFound
 	}
+
 	s := &limits.SettleResult{}
 	for _, key := range q.Keys {
 		one := l.meters[key]
 		if one == nil || one.rules.Algorithm == 0 {
 			continue
 		}
+
 		if one.oldRules || !one.hadHolds { // the counter has not kept its rules
 			one.endReservations(m.Now)
 		} else {
 			one.bring(one.rules, m.Now)
 		}
+
 		at := one.find(q.ID, false)
 		if at < 0 || !one.holds[at].endsBy(q.Mode, m.Now) {
 			continue
 		}
+
 		h := one.holds[at]
 		if q.Mode == limits.Confirm {
 			if h.kind == reservation {
@@ -319,11 +344,13 @@ func (l *model) settle(m *models.Moment, q *limits.SettleRequest) (*limits.Settl
 			}
 			continue
 		}
+
 		one.drop(at)
 		actual := int64(q.Actual)
 		if h.kind == slot {
 			actual = 0
 		}
+
 		switch more := actual - h.n; {
 		case more < 0:
 			one.back(h.at, -more)
@@ -337,10 +364,12 @@ func (l *model) settle(m *models.Moment, q *limits.SettleRequest) (*limits.Settl
 			one.gone = max(one.gone, one.whole(m.Now))
 			s.Charged = max(s.Charged, uint32(more))
 		}
+
 		if h.kind != overdue { // a late charge is not an admission
 			l.admits[key].settle(q.ID, min(actual, h.n), m.Now)
 		}
 	}
+
 	return s, fsm.OK
 }
 
@@ -349,6 +378,7 @@ func (l *model) lease(m *models.Moment, q *limits.LeaseRequest) (*limits.LeaseRe
 	if d.crowded(1) {
 		return nil, fsm.Exhausted
 	}
+
 	d.enough(0)
 	for i, one := range d.on {
 		for _, r := range q.Returns {
@@ -362,6 +392,7 @@ func (l *model) lease(m *models.Moment, q *limits.LeaseRequest) (*limits.LeaseRe
 		}
 		one.fill(one.rules, m.Now, one.out())
 	}
+
 	g := &limits.LeaseResult{Leasable: true}
 	end := m.Now + fsm.Time(q.TTL)
 	for _, one := range d.on {
@@ -371,6 +402,7 @@ func (l *model) lease(m *models.Moment, q *limits.LeaseRequest) (*limits.LeaseRe
 		}
 		end, _ = one.lend(m.Now, end)
 	}
+
 	granted := int64(q.Want)
 	if g.Leasable && end > m.Now {
 		for i, one := range d.on {
@@ -381,15 +413,18 @@ func (l *model) lease(m *models.Moment, q *limits.LeaseRequest) (*limits.LeaseRe
 		}
 		g.Granted = tokens(granted)
 	}
+
 	if g.Granted > 0 {
 		g.ID = m.ID()
 		g.TTL = int64(end - m.Now)
 		lent := newLoaned(m, end-m.Now)
 		l.loans[g.ID] = lent
+
 		for i, one := range d.on {
 			if d.short[i] = one.free(m.Now) < granted; d.short[i] {
 				continue
 			}
+
 			_, at := one.lend(m.Now, end)
 			one.use(at, granted)
 			one.hold(hold{loan, g.ID, granted, at, end})
@@ -397,6 +432,7 @@ func (l *model) lease(m *models.Moment, q *limits.LeaseRequest) (*limits.LeaseRe
 			lent.left[d.asked[i].Key] = granted
 		}
 	}
+
 	g.State = limits.TakeResult{Allowed: g.Granted > 0, Limits: d.results(1)}
 	d.keep(g.Granted > 0)
 	return g, fsm.OK
@@ -405,16 +441,19 @@ func (l *model) lease(m *models.Moment, q *limits.LeaseRequest) (*limits.LeaseRe
 func (l *model) record(m *models.Moment, q *limits.RecordRequest) *limits.TakeResult {
 	d := l.deal(m, q.Limits)
 	d.enough(0)
+
 	for i, one := range d.on {
 		if q.Tokens > 0 {
 			one.charge(m.Now, q.Tokens)
 			continue
 		}
+
 		one.credit(-q.Tokens)
 		if a := l.admits[d.asked[i].Key]; a != nil && q.Tokens < 0 && one.rules.Algorithm != limits.Concurrency { // credited tokens can be admitted again
 			l.close(d.asked[i].Key, a)
 		}
 	}
+
 	t := &limits.TakeResult{Allowed: d.enough(0)}
 	t.Limits = d.results(0)
 	clear(d.short)
@@ -429,15 +468,18 @@ func (l *model) reset(m *models.Moment, q *limits.ResetRequest) *limits.ResetRes
 		if one == nil {
 			continue
 		}
+
 		r.Reset++
 		one.restart(0)
 		if len(one.holds) == 0 {
 			one.gone = m.Now
 		}
+
 		if a := l.admits[key]; a != nil {
 			l.close(key, a)
 		}
 	}
+
 	return r
 }
 
@@ -446,6 +488,7 @@ func (l *model) Observe(op *history.Op, done []models.Execution) {
 	if len(done) != 1 || done[0].Call.Op != limits.OpTake {
 		return
 	}
+
 	var q limits.TakeRequest
 	if q.Decode(done[0].Call.Body) == nil {
 		l.learned[subject(op.Input.(Op).Request)] = q.Limits
@@ -463,6 +506,7 @@ func (l *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	if len(asked) == 0 || !sameLimits(rowsOf(op.Output), asked) {
 		return fsm.Result{}, false
 	}
+
 	n := int64(max(in.Request.Weight, 1))
 	if in.Kind == KindStatus {
 		n = 0
@@ -470,10 +514,12 @@ func (l *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	if l.oldRules && slices.ContainsFunc(asked, func(one limits.Limit) bool { return one.Algorithm == limits.SlidingWindow }) {
 		return fsm.Result{}, false // how a query rounds depends on the version of the node
 	}
+
 	d := l.deal(&models.Moment{Now: now, OldRules: l.oldRules}, asked)
 	for i, one := range d.on {
 		d.on[i] = one.clone()
 	}
+
 	t := limits.TakeResult{Allowed: d.enough(n), Limits: d.results(n)}
 	return fsm.Result{Body: t.Append(nil)}, true
 }
@@ -503,6 +549,7 @@ func (l *model) BrokenInvariants() []string {
 			all = append(all, fmt.Sprintf("counter %x: %v", key, err))
 		}
 	}
+
 	slices.Sort(all)
 	return all
 }
@@ -514,6 +561,7 @@ func (l *model) admit(limit *limits.Limit) *admissions {
 		l.close(limit.Key, a)
 		a = nil
 	}
+
 	if a == nil {
 		a = newAdmissions(limit.Params)
 		l.admits[limit.Key] = a

@@ -59,6 +59,7 @@ func (b *both) remember(x models.Execution) {
 	if x.Result.Code != fsm.OK {
 		return
 	}
+
 	switch x.Call.Op {
 	case limits.OpTake, limits.OpReserve:
 		if r, _ := limits.DecodeTakeResult(x.Result.Body); r.Hold != 0 {
@@ -77,6 +78,7 @@ func (b *both) rules(key byte, changes bool) limits.Params {
 	if changes {
 		version = rapid.IntRange(0, 2).Draw(b.t, "version")
 	}
+
 	windows := [...]fsm.Millis{1000, 700, 60_000}
 	p := limits.Params{Algorithm: limits.Algorithm(1 + key%6), Rate: uint32(3 + version), Window: windows[(int(key)/6+version)%3], Burst: uint32(5 + 2*version)}
 	if changes && version == 2 && rapid.IntRange(0, 4).Draw(b.t, "other algorithm") == 0 {
@@ -119,6 +121,7 @@ func (b *both) call(changes bool) fsm.Call {
 	weight := uint32(rapid.IntRange(1, 4).Draw(b.t, "weight"))
 	ttl := rapid.SampledFrom([]fsm.Millis{1, 300, 1000, 50_000}).Draw(b.t, "ttl")
 	var q interface{ Append([]byte) []byte }
+
 	op := rapid.SampledFrom([]uint8{limits.OpTake, limits.OpTake, limits.OpTake, limits.OpReserve, limits.OpSettle, limits.OpLease, limits.OpRecord, limits.OpReset}).Draw(b.t, "op")
 	switch op {
 	case limits.OpTake:
@@ -138,6 +141,7 @@ func (b *both) call(changes bool) fsm.Call {
 	case limits.OpReset:
 		q = &limits.ResetRequest{Keys: keysOf(all)}
 	}
+
 	return fsm.Call{Type: limits.TypeID, Op: op, Body: q.Append(nil)}
 }
 
@@ -146,10 +150,12 @@ func (b *both) frame(changes bool) fsm.Frame {
 	if len(b.sent) > 0 && rapid.IntRange(0, 4).Draw(b.t, "again") == 0 {
 		return b.sent[len(b.sent)-1-rapid.IntRange(0, min(len(b.sent)-1, 20)).Draw(b.t, "which")]
 	}
+
 	c := rapid.IntRange(0, 3).Draw(b.t, "client")
 	b.seq[c] += uint64(rapid.SampledFrom([]int{1, 1, 1, 2}).Draw(b.t, "seq"))
 	f := fsm.Frame{Client: [16]byte{byte(c + 1)}, Seq: b.seq[c], Deadline: b.Now + fsm.Time(rapid.SampledFrom([]int{-1, 10_000, 60_000}).Draw(b.t, "deadline"))}
 	f.AckUpTo = f.Seq - min(f.Seq, uint64(rapid.SampledFrom([]int{1, 1, 2, 20}).Draw(b.t, "open")))
+
 	for range rapid.IntRange(1, 3).Draw(b.t, "calls") {
 		call := b.call(changes)
 		if rapid.IntRange(0, 9).Draw(b.t, "noop") == 0 {
@@ -157,6 +163,7 @@ func (b *both) frame(changes bool) fsm.Frame {
 		}
 		f.Calls = append(f.Calls, call)
 	}
+
 	b.sent = append(b.sent, f)
 	return f
 }
@@ -168,12 +175,14 @@ func (b *both) run(changes bool) {
 			b.entry(fsm.Entry{Kind: fsm.Sweep})
 			continue
 		}
+
 		e := fsm.Entry{}
 		for range rapid.IntRange(1, 2).Draw(b.t, "frames") {
 			e.Frames = append(e.Frames, b.frame(changes))
 		}
 		b.entry(e)
 	}
+
 	b.Check()
 }
 
@@ -194,6 +203,7 @@ func TestTheModelExecutesTheFramesThatTheStateMachineDoes(t *testing.T) {
 				b.entry(fsm.Entry{Kind: fsm.Sweep})
 				continue
 			}
+
 			seq := rapid.Uint64Range(1, 40).Draw(t, "seq")
 			b.entry(fsm.Entry{Frames: []fsm.Frame{{
 				Client: [16]byte{1}, Seq: seq, AckUpTo: rapid.Uint64Range(0, min(seq-1, most)).Draw(t, "acknowledged"),
@@ -210,6 +220,7 @@ func drawParams(t *rapid.T, a limits.Algorithm) limits.Params {
 		Rate:      uint32(rapid.IntRange(1, 12).Draw(t, "rate")),
 		Window:    rapid.SampledFrom([]fsm.Millis{1, 3, 7, 100, 1000, 60_000, 3_600_000}).Draw(t, "window"),
 	}
+
 	switch a {
 	case limits.TokenBucket, limits.LeakyBucket:
 		p.Burst = uint32(rapid.IntRange(1, 20).Draw(t, "burst"))
@@ -238,6 +249,7 @@ func TestTheModelAgreesForEveryAlgorithm(t *testing.T) {
 			rapid.Check(t, func(t *rapid.T) {
 				b := newBoth(t)
 				p := drawParams(t, a)
+
 				b.t = t
 				one := []limits.Limit{{Key: limits.Key{1}, Policy: 2, Params: p}}
 				for range rapid.IntRange(1, 40).Draw(t, "steps") {
@@ -245,6 +257,7 @@ func TestTheModelAgreesForEveryAlgorithm(t *testing.T) {
 					weight := uint32(rapid.IntRange(0, int(max(p.Rate, p.Burst))+1).Draw(t, "weight"))
 					ttl := rapid.SampledFrom([]fsm.Millis{1, 5, min(p.Window, limits.MaxReserve), limits.MaxReserve}).Draw(t, "ttl")
 					take := limits.TakeRequest{Weight: weight, Limits: one}
+
 					switch rapid.IntRange(0, 9).Draw(t, "action") {
 					case 0:
 						b.entry(fsm.Entry{Kind: fsm.Sweep})
@@ -263,6 +276,7 @@ func TestTheModelAgreesForEveryAlgorithm(t *testing.T) {
 						b.do(limits.OpTake, &take)
 					}
 				}
+
 				b.Check()
 				if left := b.Drain(); left != 0 {
 					t.Fatalf("%d rows never expire", left)
@@ -285,6 +299,7 @@ func TestCalendarWindowsMatchPackageTime(t *testing.T) {
 		p := limits.Params{Algorithm: limits.FixedWindow, Rate: 1 << 20, Window: c.Window(), Calendar: c}
 		all = append(all, limits.Limit{Key: limits.Key{byte(c)}, Policy: uint32(c), Params: p})
 	}
+
 	b := newBoth(t)
 	for _, year := range []int{2000, 2023, 2024, 2100} {
 		for d := time.Date(year, 1, 1, 0, 0, 0, 0, time.UTC); d.Year() == year; d = d.AddDate(0, 0, 1) {
@@ -317,15 +332,19 @@ func TestTheModelAgreesInSpecialCases(t *testing.T) {
 	frame := func(b *both, seq, acked uint64, calls ...fsm.Call) fsm.Frame {
 		return fsm.Frame{Client: [16]byte{1}, Seq: seq, AckUpTo: acked, Deadline: b.Now + 60_000, Calls: append(calls, fsm.Noop())}
 	}
+
 	limit := func(p limits.Params) []limits.Limit {
 		return []limits.Limit{{Key: limits.Key{7}, Policy: 8, Params: p}}
 	}
+
 	take := func(p limits.Params) fsm.Call {
 		return fsm.Call{Type: limits.TypeID, Op: limits.OpTake, Body: (&limits.TakeRequest{Weight: 1, Limits: limit(p)}).Append(nil)}
 	}
+
 	lease := func(p limits.Params) fsm.Call {
 		return fsm.Call{Type: limits.TypeID, Op: limits.OpLease, Body: (&limits.LeaseRequest{Want: 4, TTL: 1, Limits: limit(p)}).Append(nil)}
 	}
+
 	bucket := limits.Params{Algorithm: limits.TokenBucket, Rate: 3, Window: 1000, Burst: 5}
 	for name, run := range map[string]func(b *both, entry func(...fsm.Frame)){
 		"a frame after a later one": func(b *both, entry func(...fsm.Frame)) {

@@ -39,6 +39,7 @@ func (l *model) JudgeLocal(_ uint32, ops []*history.Op, holder func(op *history.
 		key    limits.Key
 		holder [16]byte
 	}
+
 	spent := make(map[account][]step)
 	for _, op := range ops {
 		in := op.Input.(Op)
@@ -46,14 +47,17 @@ func (l *model) JudgeLocal(_ uint32, ops []*history.Op, holder func(op *history.
 		if in.Kind != KindLease || op.Outcome != history.Definite || !decided || d.Fallback {
 			continue
 		}
+
 		client, known := holder(op)
 		if !known {
 			continue
 		}
+
 		asked := l.learned[subject(in.Request)]
 		if len(asked) > 0 {
 			judged++
 		}
+
 		for _, limit := range asked {
 			if n := int64(max(in.Request.Weight, 1)); d.Allowed && !limit.Shadow {
 				a := account{limit.Key, client}
@@ -61,16 +65,19 @@ func (l *model) JudgeLocal(_ uint32, ops []*history.Op, holder func(op *history.
 			}
 		}
 	}
+
 	for a, steps := range spent {
 		for _, loan := range l.loans {
 			if n := loan.left[a.key]; n > 0 && loan.holder == a.holder {
 				steps = append(steps, step{loan.from, loan.to, -n})
 			}
 		}
+
 		if err := covered(steps); err != nil {
 			broken = append(broken, models.Violationf(models.BrokenLease, "counter %x, holder %x: %v", a.key, a.holder, err))
 		}
 	}
+
 	slices.SortFunc(broken, func(a, b models.Violation) int { return cmp.Compare(a.Detail, b.Detail) })
 	return judged, broken
 }
@@ -88,29 +95,36 @@ type step struct {
 func covered(steps []step) error {
 	byLast := slices.SortedFunc(slices.Values(steps), func(a, b step) int { return cmp.Compare(a.last, b.last) })
 	byFirst := slices.SortedFunc(slices.Values(steps), func(a, b step) int { return cmp.Compare(a.first, b.first) })
+
 	var times []time.Duration
 	for _, s := range steps {
 		times = append(times, s.first, s.last)
 	}
+
 	slices.Sort(times)
 	var here, gone, least int64
 	var begin time.Duration
+
 	i := 0
 	j := 0
 	for _, t := range slices.Compact(times) {
 		for ; j < len(byFirst) && byFirst[j].first < t; j++ {
 			gone += byFirst[j].n
 		}
+
 		if gone < least || t == times[0] {
 			least = gone
 			begin = t
 		}
+
 		for ; i < len(byLast) && byLast[i].last <= t; i++ {
 			here += byLast[i].n
 		}
+
 		if over := here - least; over > 0 {
 			return fmt.Errorf("between %s and %s holders spent %d more tokens than they had been lent", begin, t, over)
 		}
 	}
+
 	return nil
 }

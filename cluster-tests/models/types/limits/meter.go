@@ -127,11 +127,13 @@ func (m *meter) bring(rules limits.Params, now fsm.Time) {
 		m.restart(rules.Algorithm)
 		m.takeHoldsOver(rules, now)
 	}
+
 	for len(m.holds) > 0 && m.holds[0].until <= now {
 		h := m.holds[0]
 		m.fill(rules, h.until, m.out())
 		m.finish(0)
 	}
+
 	m.fill(rules, now, m.out())
 	if spent > 0 {
 		m.use(now, min(spent, max(m.free(now), 0)))
@@ -148,14 +150,17 @@ func (m *meter) finish(i int) {
 	if h.kind != reservation {
 		return
 	}
+
 	m.hold(hold{kind: overdue, id: h.id, at: h.at, until: h.until + lateCharge})
 	m.gone = max(m.gone, h.until+lateCharge)
+
 	late := 0
 	for _, h := range m.holds {
 		if h.kind == overdue {
 			late++
 		}
 	}
+
 	if late > mostOverdue {
 		m.drop(slices.IndexFunc(m.holds, func(h hold) bool { return h.kind == overdue }))
 	}
@@ -166,12 +171,14 @@ func (m *meter) spent(now fsm.Time) int64 {
 	if m.rules.Window == 0 || m.rules.Algorithm == limits.Concurrency || (m.rules.Algorithm == limits.FixedWindow && now >= m.gone) {
 		return 0
 	}
+
 	if m.owed > 0 {
 		if now >= m.gone {
 			return 0
 		}
 		return limits.MaxRate
 	}
+
 	n := m.used
 	if m.rules.Algorithm != limits.FixedWindow {
 		old := m.clone()
@@ -204,8 +211,10 @@ func (m *meter) takeHoldsOver(rules limits.Params, now fsm.Time) {
 	if len(m.holds) == 0 {
 		return
 	}
+
 	now = min(now, m.holds[0].until)
 	m.fill(rules, now, 0)
+
 	for i := range m.holds {
 		h := &m.holds[i]
 		switch h.kind {
@@ -236,21 +245,25 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 		m.fill(before, now, out)
 		m.moveBucket(rules)
 	}
+
 	old := m.rules.Window
 	m.rules = rules
 	window := rules.Window
 	rate := int64(rules.Rate)
 	passed := max(int64(now-m.filled), 0)
+
 	if rules.Algorithm.Bursts() {
 		out = min(out, int64(rules.Burst)) // a larger burst may have allowed more
 		m.forgiven = max(m.forgiven-min(passed, m.forgiven/rate+1)*rate, 0)
 	}
+
 	switch rules.Algorithm {
 	case limits.TokenBucket:
 		full := (int64(rules.Burst) - out) * window
 		if old == 0 {
 			m.level = full
 		}
+
 		if m.level >= full || passed > (full-m.level)/rate {
 			m.level = full
 		} else {
@@ -262,6 +275,7 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 		if old == 0 {
 			m.level = least
 		}
+
 		if m.level <= least || passed > (m.level-least)/rate {
 			m.level = least
 		} else {
@@ -274,9 +288,11 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 			_, m.start = calendarWindow(rules.Calendar, m.start, window)
 			m.used = m.pay(rate)
 		}
+
 		if m.start < start {
 			m.used = 0
 		}
+
 		m.start = start
 		m.end = end
 		m.used += m.pay(rate - m.used)
@@ -285,6 +301,7 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 		for old == window && m.start < start && m.owed > 0 {
 			m.start, m.before, m.used = m.start+fsm.Time(window), m.used, m.pay(rate)
 		}
+
 		switch {
 		case old != window:
 			m.before, m.used = 0, m.before+m.used
@@ -295,6 +312,7 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 			m.before = 0
 			m.used = 0
 		}
+
 		m.start = start
 		m.used += m.pay(rate - m.used)
 	case limits.SlidingLog:
@@ -313,22 +331,26 @@ func (m *meter) moveBucket(rules limits.Params) {
 	before := int64(old.Burst) * rules.Window
 	m.forgiven = scale(m.forgiven, rules.Window, old.Window, false)
 	var used int64
+
 	if old.Algorithm == limits.TokenBucket {
 		used = before - scale(m.level, rules.Window, old.Window, false)
 	} else {
 		used = scale(m.level, rules.Window, old.Window, true)
 	}
+
 	counts := used
 	if full > before {
 		counts += min(m.forgiven, full-before)
 	} else if used > full {
 		counts = full + max(used-before, 0)
 	}
+
 	m.forgiven += used - counts
 	m.level = counts
 	if old.Algorithm == limits.TokenBucket {
 		m.level = full - counts
 	}
+
 	m.rules = rules
 }
 
@@ -340,6 +362,7 @@ func scale(n int64, window, old fsm.Millis, up bool) int64 {
 		}
 		return n * window / old
 	}
+
 	x := new(big.Int).Mul(big.NewInt(n), big.NewInt(window))
 	if up {
 		x.Add(x, big.NewInt(old-1))
@@ -455,6 +478,7 @@ func (m *meter) freeRounded(at fsm.Time, up bool) int64 {
 		m = m.clone()
 		m.fill(m.rules, at, 0)
 	}
+
 	window, rate, free := m.rules.Window, int64(m.rules.Rate), m.capacity()-m.owed
 	switch m.rules.Algorithm {
 	case limits.TokenBucket:
@@ -468,12 +492,14 @@ func (m *meter) freeRounded(at fsm.Time, up bool) int64 {
 	case limits.SlidingWindow:
 		before := m.before
 		used := m.used
+
 		start := m.start
 		if at >= start+fsm.Time(window) {
 			before = used
 			used = 0
 			start += fsm.Time(window)
 		}
+
 		if left := window - int64(at-start); left > 0 {
 			free -= used + scale(before, left, window, up)
 		}
@@ -490,6 +516,7 @@ func (m *meter) freeRounded(at fsm.Time, up bool) int64 {
 			}
 		}
 	}
+
 	return free
 }
 
@@ -504,10 +531,12 @@ func (m *meter) whole(now fsm.Time) fsm.Time {
 	if len(m.holds) == 0 {
 		return end
 	}
+
 	end = max(end, m.holds[len(m.holds)-1].until)
 	if m.rules.Algorithm == limits.FixedWindow {
 		return max(end, m.end)
 	}
+
 	var lent int64
 	var last fsm.Time
 	for _, h := range m.holds {
@@ -516,6 +545,7 @@ func (m *meter) whole(now fsm.Time) fsm.Time {
 			last = h.until
 		}
 	}
+
 	if lent > 0 {
 		end = max(end, m.later(last, lent))
 	}
@@ -542,6 +572,7 @@ func (m *meter) later(at fsm.Time, n int64) fsm.Time {
 			}
 		}
 	}
+
 	return at
 }
 
@@ -561,6 +592,7 @@ func calendarWindow(c limits.Calendar, now fsm.Time, length fsm.Millis) (start, 
 	t := time.UnixMilli(int64(now)).UTC()
 	midnight := time.Date(t.Year(), t.Month(), t.Day(), 0, 0, 0, 0, time.UTC)
 	var from, to time.Time
+
 	switch c {
 	case limits.Minute:
 		from = t.Truncate(time.Minute)
@@ -583,5 +615,6 @@ func calendarWindow(c limits.Calendar, now fsm.Time, length fsm.Millis) (start, 
 		n := int64(now) / length
 		return fsm.Time(n * length), fsm.Time((n + 1) * length)
 	}
+
 	return fsm.Time(from.UnixMilli()), fsm.Time(to.UnixMilli())
 }

@@ -35,11 +35,13 @@ func MakePolicy(ctx context.Context, cl *client.Client, q *pb.CreatePolicyReques
 	if q.Resource == "" {
 		q.Resource = q.Name
 	}
+
 	api := pb.NewPoliciesClient(cl.Conn())
 	p, err := api.CreatePolicy(ctx, q)
 	if err != nil {
 		return nil, fmt.Errorf("create policy %s: %w", q.Name, err)
 	}
+
 	if _, err := api.AssignClients(ctx, &pb.AssignClientsRequest{PolicyId: p.PolicyId, ClientIds: []string{"*"}}); err != nil {
 		return nil, fmt.Errorf("assign policy %s: %w", q.Name, err)
 	}
@@ -65,6 +67,7 @@ func judgePolicies(ops []history.Op, changes []*pb.PolicyChange) (broken []model
 			rates[c.Revision] = c.Policy.RateLimit
 		}
 	}
+
 	asked := 0
 	acknowledged := 0
 	for _, op := range ops {
@@ -72,10 +75,12 @@ func judgePolicies(ops []history.Op, changes []*pb.PolicyChange) (broken []model
 		if !ok {
 			continue
 		}
+
 		asked++
 		if op.Outcome != history.Definite {
 			continue
 		}
+
 		acknowledged++
 		p := op.Output.(*pb.Policy)
 		if rate, found := rates[p.Revision]; !found || rate != in.Rate || p.RateLimit != in.Rate {
@@ -83,6 +88,7 @@ func judgePolicies(ops []history.Op, changes []*pb.PolicyChange) (broken []model
 				p.Revision, op.Return, p.RateLimit, in.Rate, rate))
 		}
 	}
+
 	if updates < acknowledged || updates > asked {
 		broken = append(broken, models.Violationf(models.BrokenPolicy, "the catalog has %d changes of the policy, but %d were acknowledged and %d requested", updates, acknowledged, asked))
 	}

@@ -13,9 +13,11 @@ func TestLostChangesOfPoliciesAreFound(t *testing.T) {
 		op := history.Op{Outcome: history.Definite, Input: PolicyOp{Rate: asked}, Output: &pb.Policy{Revision: revision, RateLimit: told}}
 		return op
 	}
+
 	remembered := func(revision, rate uint32) *pb.PolicyChange {
 		return &pb.PolicyChange{Action: "update", Revision: revision, Policy: &pb.Policy{RateLimit: rate}}
 	}
+
 	unknown := history.Op{Outcome: history.Failed, Input: PolicyOp{Rate: 9}, Error: "unavailable"}
 	for _, test := range []struct {
 		name    string

@@ -63,6 +63,7 @@ func CanJudge(rules limits.Params, ops []*history.Op) bool {
 			return false
 		}
 	}
+
 	return true
 }
 
@@ -80,6 +81,7 @@ func (s sequence) step(rules limits.Params, op *history.Op) (bool, sequence) {
 	if op.Outcome == history.Failed {
 		return true, s
 	}
+
 	if s.now == 0 && op.Outcome == history.Unknown {
 		switch in.Kind {
 		case KindCheck:
@@ -89,8 +91,10 @@ func (s sequence) step(rules limits.Params, op *history.Op) (bool, sequence) {
 		}
 		return true, s
 	}
+
 	m := s.m.clone()
 	now := s.now
+
 	if op.Outcome == history.Definite {
 		now = fsm.Time(op.Trace.Time.UnixMilli())
 		switch {
@@ -100,6 +104,7 @@ func (s sequence) step(rules limits.Params, op *history.Op) (bool, sequence) {
 			return false, s
 		}
 	}
+
 	switch in.Kind {
 	case KindReset:
 		m.restart(0)
@@ -107,20 +112,24 @@ func (s sequence) step(rules limits.Params, op *history.Op) (bool, sequence) {
 	case KindStatus:
 		n = 0
 	}
+
 	m.bring(rules, now)
 	unasked := s.m
 	if s.early > 0 {
 		m.use(now, min(s.early, m.free(now)))
 		unasked = m.clone()
 	}
+
 	short := m.free(now) < n
 	if in.Kind == KindCheck && !short {
 		m.use(now, n)
 	}
+
 	after := sequence{m: m, now: now}
 	if op.Outcome != history.Definite {
 		return true, after
 	}
+
 	row := rowsOf(op.Output)[0]
 	ok := row.Denied == short && row.Remaining == tokens(m.free(now)) && row.Used == tokens(m.capacity()-m.free(now)) &&
 		!row.ResetAt.Before(time.UnixMilli(int64(now)))
@@ -130,5 +139,6 @@ func (s sequence) step(rules limits.Params, op *history.Op) (bool, sequence) {
 	if in.Kind != KindCheck {
 		after.m = unasked // a query changes only the time
 	}
+
 	return ok, after
 }

@@ -20,6 +20,7 @@ import (
 func judgePromises(ops []history.Op, rules map[string]limits.Params, at models.ShardTimes) models.Judged {
 	judged := 0
 	var broken []models.Violation
+
 	byCounter := make(map[[2]string][]*history.Op)
 	for i := range ops {
 		if in, ok := ops[i].Input.(Op); ok && rules[in.Request.Resource].Algorithm != 0 && ops[i].Outcome != history.Failed {
@@ -27,6 +28,7 @@ func judgePromises(ops []history.Op, rules map[string]limits.Params, at models.S
 			byCounter[key] = append(byCounter[key], &ops[i])
 		}
 	}
+
 	for key, ops := range byCounter {
 		for _, since := range betweenResets(ops) {
 			a := newAdmissions(rules[key[0]])
@@ -40,6 +42,7 @@ func judgePromises(ops []history.Op, rules map[string]limits.Params, at models.S
 			}
 		}
 	}
+
 	slices.SortFunc(broken, func(a, b models.Violation) int { return cmp.Compare(a.Detail, b.Detail) })
 	return models.Judged{Violations: broken, Looked: map[string]int{"allowed requests compared with the limits, without the log": judged}}
 }
@@ -53,6 +56,7 @@ func betweenResets(ops []*history.Op) (parts [][]*history.Op) {
 			resets = append(resets, op)
 		}
 	}
+
 	parts = make([][]*history.Op, len(resets)+1)
 	for _, op := range ops {
 		part := 0
@@ -65,10 +69,12 @@ func betweenResets(ops []*history.Op) (parts [][]*history.Op) {
 				clear = false
 			}
 		}
+
 		if clear {
 			parts[part] = append(parts[part], op)
 		}
 	}
+
 	return parts
 }
 
@@ -80,13 +86,16 @@ func (a *admissions) observe(ops []*history.Op, at models.ShardTimes) (judged in
 		if !ok || op.Outcome != history.Definite || !d.Allowed || d.Fallback {
 			continue
 		}
+
 		n := int64(max(in.Request.Weight, 1))
 		now := fsm.Time(op.Trace.Time.UnixMilli())
+
 		switch {
 		case in.Kind == KindLease && op.Trace.Shard == 0:
 			if at == nil {
 				continue
 			}
+
 			// The moment of use is unknown, so from and to are swapped; see admission.
 			begin, _ := at(op.Call)
 			_, end := at(op.Return)
@@ -100,6 +109,7 @@ func (a *admissions) observe(ops []*history.Op, at models.ShardTimes) (judged in
 		}
 		judged++
 	}
+
 	return judged
 }
 

@@ -28,6 +28,7 @@ func TestOverAdmissionIsFoundInTheAnswers(t *testing.T) {
 		"log":    {Algorithm: limits.SlidingLog, Rate: 2, Window: 1000},
 		"slots":  {Algorithm: limits.Concurrency, Rate: 1, Window: 1000},
 	}
+
 	check := func(resource string, at fsm.Time) history.Op { return told(resource, KindCheck, at, true) }
 	lease := func(from, to time.Duration) history.Op {
 		op := told("bucket", KindLease, 0, true)
@@ -36,12 +37,14 @@ func TestOverAdmissionIsFoundInTheAnswers(t *testing.T) {
 		op.Return = to * time.Millisecond
 		return op
 	}
+
 	release := func(at fsm.Time) history.Op { return told("slots", KindRelease, at, false) }
 	unknown := func(op history.Op) history.Op {
 		op.Outcome = history.Unknown
 		op.Output = nil
 		return op
 	}
+
 	for _, test := range []struct {
 		name   string
 		ops    []history.Op

@@ -75,6 +75,7 @@ func (l *simLoad) Prepare(ctx context.Context, by *models.Process) error {
 			l.changed = p.PolicyId
 		}
 	}
+
 	for _, resource := range append(slices.Clone(simChecked), resourceSum) {
 		for _, subject := range simSubjects {
 			_, _ = decide(by, KindCheck, sdklimits.Request{Client: subject, Resource: resource, Weight: 1}) // the history records the outcome
@@ -152,6 +153,7 @@ func (l *simLoad) step(by *models.Process) (err error) {
 			return pb.NewPoliciesClient(l.admin.Conn()).UpdatePolicy(ctx, &pb.UpdatePolicyRequest{PolicyId: l.changed, RateLimit: &rate, Description: &text})
 		})
 	}
+
 	return err
 }
 
@@ -164,9 +166,11 @@ func (l *simLoad) reserve(by *models.Process, q sdklimits.Request) error {
 		}
 		return r.Decision, nil
 	})
+
 	if r == nil || r.ID == "" {
 		return err
 	}
+
 	time.Sleep(time.Duration(by.Rand.IntN(2000)) * time.Millisecond)
 	switch by.Rand.IntN(4) {
 	case 0:
@@ -227,12 +231,14 @@ func (l *simLoad) Finish(ctx context.Context, by *models.Process) (j models.Judg
 				j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "read %s of %s: %d limits, %v", resource, subject, len(d.Limits), err))
 				continue
 			}
+
 			if b, used := want[resource+"/"+subject], uint64(d.Limits[0].Used); !b.Allow(used) {
 				j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "%s of %s has count %d, but %d was acknowledged and another %d has an unknown outcome; operations that did not succeed: %s",
 					resource, subject, used, b.Least, b.Most-b.Least, notDone(ops, resource, subject)))
 			}
 		}
 	}
+
 	j.Violations = append(j.Violations, rememberedPolicies(ctx, l.admin, l.changed, ops)...)
 	return j
 }
@@ -245,6 +251,7 @@ func simSums(ops []history.Op) map[string]models.Bounds {
 		if !ok {
 			continue
 		}
+
 		key := in.Request.Resource + "/" + in.Request.Client
 		switch {
 		case in.Kind == KindCheck && in.Request.Resource == resourceSum:
@@ -253,6 +260,7 @@ func simSums(ops []history.Op) map[string]models.Bounds {
 			all[key] = all[key].With(uint64(in.Actual), op.Outcome)
 		}
 	}
+
 	return all
 }
 

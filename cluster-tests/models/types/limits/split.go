@@ -38,6 +38,7 @@ func (l *model) CommandSlots(call fsm.Call) (slots []uint16) {
 	case limits.OpReset:
 		return decoded[limits.ResetRequest](call).Homes
 	}
+
 	for i := range asked {
 		slots = append(slots, asked[i].Home.Slot)
 	}

@@ -34,6 +34,7 @@ func (*model) Decisive(op *history.Op, steps []models.Execution) (decisive []mod
 			blocked = append(blocked, x)
 		}
 	}
+
 	if len(decisive) == 0 && len(blocked) >= 2 {
 		return blocked[len(blocked)-1:]
 	}
@@ -50,20 +51,24 @@ func (*model) Compare(op *history.Op, done []models.Execution) error {
 	if len(done) != 1 {
 		return fmt.Errorf("acknowledged, but the logs have %d commands that decide it, want 1", len(done))
 	}
+
 	out := outcomeOf(done[0])
 	if out.Pointer != nil { // a lookup of a renamed link
 		return nil
 	}
+
 	if refusal, _ := op.Output.(models.Refusal); refusal.Code != done[0].Result.Code {
 		return fmt.Errorf("the answer is %s, the model says %s", refusal.Code, done[0].Result.Code)
 	}
 	if got == nil {
 		return nil
 	}
+
 	want := out.Link
 	if strings.HasSuffix(got.ShortUrl, "/"+want.ShortCode) { // the host is that of some node
 		want.ShortUrl = got.ShortUrl
 	}
+
 	want.HasPassword = want.Private.PasswordHash != ""
 	want.Private = nil
 	want.Active, want.RedirectStatus = cmp.Or(want.Active, new(true)), cmp.Or(want.RedirectStatus, 302)
@@ -80,8 +85,10 @@ func (*model) CheckAnswer(op *history.Op) error {
 	if !ok {
 		return nil
 	}
+
 	want := proto.CloneOf(got)
 	assign(want, requestOf(op))
+
 	switch q := requestOf(op).(type) {
 	case *pb.CreateRequest:
 		want.ShortCode = cmp.Or(q.Alias, got.ShortCode)
@@ -95,6 +102,7 @@ func (*model) CheckAnswer(op *history.Op) error {
 	case *pb.Address:
 		want.ShortCode = q.Code
 	}
+
 	if !proto.Equal(got, want) {
 		return fmt.Errorf("the answer is {%v}, the request asks for {%v}", got, want)
 	}

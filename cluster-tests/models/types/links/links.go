@@ -127,6 +127,7 @@ func (m *model) find(at *models.Moment, a *pb.Address) (*pb.Link, *pb.Outcome, e
 	} else if p := m.pointers[address{a.Domain, a.Code}]; p != nil {
 		return nil, &pb.Outcome{Pointer: p}, nil
 	}
+
 	if !exists(at, l) || l.ShortCode != a.Code {
 		return nil, nil, errNone
 	}
@@ -152,6 +153,7 @@ func (m *model) insert(at *models.Moment, q *pb.Insert) (*pb.Outcome, error) {
 	if q.Found != nil {
 		return &pb.Outcome{Link: q.Found}, nil
 	}
+
 	l := q.Link
 	if l.ShortCode != "" {
 		switch old, pointer, _ := m.find(at, &pb.Address{Domain: l.Domain, Code: l.ShortCode}); {
@@ -164,11 +166,13 @@ func (m *model) insert(at *models.Moment, q *pb.Insert) (*pb.Outcome, error) {
 		}
 		return nil, errConflict
 	}
+
 	if q.Reuse {
 		if old := m.newestLike(l); exists(at, old) {
 			return outcome(at, old), nil
 		}
 	}
+
 	for _, code := range q.Drawn {
 		if a := (address{l.Domain, code}); m.pointers[a] == nil && !exists(at, m.original[a]) {
 			return m.add(at, l, code), nil
@@ -217,6 +221,7 @@ func (m *model) edit(at *models.Moment, q *pb.Edit) (*pb.Outcome, error) {
 	if l == nil {
 		return out, err
 	}
+
 	if alias := q.Update.GetAlias(); alias != "" {
 		if q.Epoch != l.Private.Epoch || l.TakedownReason != "" {
 			return nil, errConflict
@@ -226,6 +231,7 @@ func (m *model) edit(at *models.Moment, q *pb.Edit) (*pb.Outcome, error) {
 		l.ShortCode = alias
 		l.Private.Epoch++
 	}
+
 	assign(l, q.Update)
 	if q.PasswordHash != nil || slices.Contains(q.Update.GetClear(), "password") {
 		l.Private.PasswordHash = q.GetPasswordHash()
@@ -233,6 +239,7 @@ func (m *model) edit(at *models.Moment, q *pb.Edit) (*pb.Outcome, error) {
 	if q.TakedownReason != nil {
 		l.TakedownReason = *q.TakedownReason
 	}
+
 	m.revision++
 	return touch(at, l), nil
 }
@@ -241,16 +248,19 @@ func (m *model) edit(at *models.Moment, q *pb.Edit) (*pb.Outcome, error) {
 func assign(l *pb.Link, q proto.Message) {
 	to := l.ProtoReflect()
 	fields := to.Descriptor().Fields()
+
 	if u, ok := q.(*pb.UpdateRequest); ok {
 		for _, cleared := range u.GetClear() {
 			if f := fields.ByTextName(cleared); f != nil {
 				to.Clear(f)
 			}
 		}
+
 		if u.GetPermanent() {
 			l.ExpiresAt = nil
 		}
 	}
+
 	q.ProtoReflect().Range(func(from protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		if f := fields.ByName(from.Name()); f != nil {
 			to.Set(f, v)
@@ -273,6 +283,7 @@ func (m *model) admit(at *models.Moment, q *pb.Admit) (*pb.Outcome, error) {
 	if l == nil {
 		return out, err
 	}
+
 	counted := active(l) && !expired(at, l) && q.PasswordHash == l.Private.PasswordHash
 	if counted {
 		l.Clicks++
@@ -285,9 +296,11 @@ func (m *model) claim(at *models.Moment, q *pb.Claim) (*pb.Outcome, error) {
 	if exists(at, m.original[a]) {
 		return nil, errConflict
 	}
+
 	if p := m.pointers[a]; p != nil && !proto.Equal(p, q.Pointer) {
 		return &pb.Outcome{Pointer: p}, nil
 	}
+
 	m.drop(m.original[a])
 	m.pointers[a] = q.Pointer
 	return &pb.Outcome{}, nil
@@ -342,11 +355,13 @@ func (m *model) Rows() int {
 	if m.lastID > 0 || m.indexed {
 		rows++
 	}
+
 	for _, l := range m.links {
 		if reusable(l) {
 			rows++
 		}
 	}
+
 	lists := m.lists()
 	counted := slices.Concat(lists, m.elsewhere)
 	slices.Sort(counted)

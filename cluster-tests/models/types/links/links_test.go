@@ -25,6 +25,7 @@ func TestTheModelAnswersAsTheStateMachineDoes(t *testing.T) {
 		hash := oneOf(t, "", "", "", "hash")
 		ref := &pb.Ref{Domain: domain, FirstCode: code(), Id: oneOf[uint64](t, 1, 1, 2, 3)}
 		a := &pb.Address{Domain: domain, Code: code(), Ref: oneOf(t, nil, ref)}
+
 		expiry := stamp(1_700_000_000_000 + oneOf[fsm.Time](t, 0, 3600_000))
 		settings := oneOf(t, []*pb.UpdateRequest{
 			{}, {ExpiresAt: expiry}, {MaxClicks: new(uint32(1))}, {LongUrl: new(target(2))}, {UserId: new("ann")},
@@ -33,6 +34,7 @@ func TestTheModelAnswersAsTheStateMachineDoes(t *testing.T) {
 			{Rules: []*pb.Rule{{Device: "ios", LongUrl: target(3)}}},
 			{Clear: []string{"expires_at", "max_clicks", "password", "rules", "tags", "title", "user_id", "utm"}},
 		}...)
+
 		switch op := oneOf[uint8](t, links.OpInsert, links.OpEdit, links.OpFence, links.OpAdmit, links.OpLookup, links.OpClaim,
 			links.OpRelease, links.OpRemove, links.OpLocate, links.OpBackfill); op {
 		case links.OpBackfill:
@@ -60,6 +62,7 @@ func TestModelAndStateMachineForgetExpiredLinks(t *testing.T) {
 	body, _ := proto.Marshal(&pb.Insert{Link: &pb.Link{ShortCode: "a", ExpiresAt: stamp(p.Now)}})
 	p.Do(links.OpInsert, body)
 	p.Now += remembered
+
 	p.Do(links.OpInsert, body) // takes the code before the sweep
 	if left := p.Drain(); left != 3 {
 		t.Errorf("got %d rows, want the head and two changes", left)
@@ -70,6 +73,7 @@ func TestTheFinalCheckFindsBrokenLinks(t *testing.T) {
 	link := func(code, title string) *pb.Link { return &pb.Link{ShortCode: code, Title: title} }
 	ops := []history.Op{{Input: models.Request{Type: name, Message: newLink("one")}, Output: link("xy", "one")}}
 	a := link("xy", "one")
+
 	b := link("alias", "two")
 	c := link("moved", moving.code(0))
 	for want, listed := range map[string][]*pb.Link{

@@ -76,6 +76,7 @@ func (l *load) create(by *models.Process) error {
 			q.CodeLength = 2
 		}
 	}
+
 	return models.Send(by, name, links.OpInsert, q, by.Client.Links().Create)
 }
 
@@ -83,6 +84,7 @@ func (l *load) change(by *models.Process) error {
 	sdk := by.Client.Links()
 	p := anyPool(by)
 	q := &pb.UpdateRequest{ShortCode: p.pick(by), LongUrl: new(target(by.Rand.Uint32()))}
+
 	switch by.Rand.IntN(10) {
 	case 0:
 		return l.create(by)
@@ -101,6 +103,7 @@ func (l *load) change(by *models.Process) error {
 	default:
 		q.Alias = new(p.pick(by))
 	}
+
 	return models.Send(by, name, links.OpEdit, q, sdk.Update)
 }
 

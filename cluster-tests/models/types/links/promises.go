@@ -21,6 +21,7 @@ func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.Judged) {
 		if !ok {
 			continue
 		}
+
 		if slices.ContainsFunc(earlier[l.Title], func(before *history.Op) bool {
 			return before.Return < op.Call && millis(before.Output.(*pb.Link).UpdatedAt) > millis(l.UpdatedAt)
 		}) {
@@ -28,6 +29,7 @@ func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.Judged) {
 		}
 		earlier[l.Title] = append(earlier[l.Title], op)
 	}
+
 	return j
 }
 
@@ -51,6 +53,7 @@ func readAll(ctx context.Context, cl *client.Client) (listed []*pb.Link, reached
 			break
 		}
 	}
+
 	reached = make(map[string]string)
 	for i := range poolSize {
 		for _, code := range []string{shared.code(i), moving.code(i)} {
@@ -61,6 +64,7 @@ func readAll(ctx context.Context, cl *client.Client) (listed []*pb.Link, reached
 			reached[code] = l.GetTitle()
 		}
 	}
+
 	return listed, reached, nil
 }
 
@@ -69,6 +73,7 @@ func judgeEnd(ops []history.Op, listed []*pb.Link, reached map[string]string) (j
 	broken := func(format string, args ...any) {
 		j.Violations = append(j.Violations, models.Violationf(models.BrokenLink, format, args...))
 	}
+
 	codes, titles := make(map[string]string), make(map[string]string) // by title, by code
 	for _, l := range listed {
 		if other, ok := codes[l.Title]; ok {
@@ -79,16 +84,19 @@ func judgeEnd(ops []history.Op, listed []*pb.Link, reached map[string]string) (j
 		}
 		codes[l.Title], titles[l.ShortCode] = l.ShortCode, l.Title
 	}
+
 	for code, title := range reached {
 		if title != titles[code] {
 			broken("code %s leads to link %q, but the list has %q for it", code, title, titles[code])
 		}
 	}
+
 	for i := range movingLinks {
 		if title := moving.code(i); codes[title] == "" {
 			broken("link %q was only renamed, but is lost", title)
 		}
 	}
+
 	drawn := 0
 	renames := 0
 	for i := range ops {
@@ -96,6 +104,7 @@ func judgeEnd(ops []history.Op, listed []*pb.Link, reached map[string]string) (j
 		if !ok {
 			continue
 		}
+
 		switch q := requestOf(&ops[i]).(type) {
 		case *pb.CreateRequest:
 			if q.Alias != "" {
@@ -110,6 +119,7 @@ func judgeEnd(ops []history.Op, listed []*pb.Link, reached map[string]string) (j
 			}
 		}
 	}
+
 	j.Looked = map[string]int{"drawn codes that must be unique": drawn, "renames of links that must have one code": renames}
 	return j
 }

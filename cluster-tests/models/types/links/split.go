@@ -49,6 +49,7 @@ func (*model) CommandSlots(call fsm.Call) []uint16 {
 	case links.OpFence:
 		return slotsOf(decoded[pb.Claim](call).Pointer.GetRef().GetFirstCode())
 	}
+
 	return nil
 }
 

@@ -112,16 +112,19 @@ func (l *load) send(by *models.Process, metric int) error {
 	line := func(k key, value float64) string {
 		return fmt.Sprintf("%s{s=\"%d\"} %v %d\n", metricName(k.metric), k.series, value, k.time)
 	}
+
 	l.change(func() {
 		if l.sent < maxSamples {
 			fresh = append(fresh, key{metric, by.Rand.IntN(seriesCount), l.first + int64(l.sent)})
 			text = line(fresh[0], fresh[0].value())
 			l.sent++
 		}
+
 		if len(l.acknowledged) > 0 {
 			text += line(l.acknowledged[by.Rand.IntN(len(l.acknowledged))], 0)
 		}
 	})
+
 	err := by.Do(call{"samples", metric}, func(ctx context.Context) (any, error) { return api(by).Push(ctx, text) })
 	if err == nil {
 		l.change(func() { l.acknowledged = append(l.acknowledged, fresh...) })
@@ -133,10 +136,12 @@ func (l *load) send(by *models.Process, metric int) error {
 func (l *load) foldWhileSending(by *models.Process, metric int) error {
 	folds := false
 	l.change(func() { l.folds, folds = l.folds+1, l.folds < maxFolds })
+
 	return by.Together(2, func(by *models.Process, i int) (err error) {
 		if i == 0 && folds {
 			return by.Do(call{"fold", metric}, func(ctx context.Context) (any, error) { return nil, fold(ctx, by, metric) })
 		}
+
 		for n := 0; n < 6 && err == nil; n++ {
 			err = l.send(by, metric)
 		}
@@ -160,6 +165,7 @@ func (l *load) query(ctx context.Context, by *models.Process, metric int) (int, 
 	if err != nil {
 		return 0, err
 	}
+
 	j := judge(metric, promised, answer.Series)
 	l.change(func() { l.judged.Add(j) })
 	return j.Looked[looked], nil
@@ -193,11 +199,13 @@ func judge(metric int, promised []key, answer []*sdk.Series) models.Judged {
 			}
 		}
 	}
+
 	for _, k := range promised {
 		if k.metric == metric && !found[k] {
 			problems[Lost] = k
 		}
 	}
+
 	j := models.Judged{Looked: map[string]int{looked: len(found)}}
 	for _, kind := range slices.Sorted(maps.Keys(problems)) {
 		j.Violations = append(j.Violations, models.Violationf(kind, "for example %+v", problems[kind]))

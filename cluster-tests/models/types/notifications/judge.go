@@ -47,11 +47,13 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 	var mu sync.Mutex
 	var reading errgroup.Group
 	reading.SetLimit(16)
+
 	for _, u := range l.users {
 		reading.Go(func() error {
 			o, err := l.await(ctx, by.Client, u, deadline)
 			mu.Lock()
 			defer mu.Unlock()
+
 			if err != nil {
 				j.Violations = append(j.Violations, models.Violationf(Lost, "user %s: %v", u.id, err))
 			} else {
@@ -60,6 +62,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 			return nil
 		})
 	}
+
 	_ = reading.Wait() // errors have become violations
 	return j
 }
@@ -80,32 +83,39 @@ func (l *load) read(ctx context.Context, c *client.Client, u *user) (o outcome, 
 		if s.job == "" {
 			continue
 		}
+
 		status, err := api.Status(ctx, s.job)
 		if err != nil {
 			return o, err
 		}
+
 		for _, d := range status.Deliveries {
 			if d.Pending > 0 || status.NextRunAt != nil || d.Sent+d.Failed+d.Skipped+d.Unknown != status.TotalRecipients {
 				return o, fmt.Errorf("a job has not ended, or its counts do not add up: {%v}", status)
 			}
 		}
 	}
+
 	if o.log, err = readLog(ctx, c, u.id); err != nil {
 		return o, err
 	}
+
 	for _, n := range o.log.Notifications {
 		if slices.ContainsFunc(n.Deliveries, func(d *pb.LoggedDelivery) bool { return d.State == "pending" || d.State == "sending" }) {
 			return o, fmt.Errorf("a delivery has no outcome: {%v}", n)
 		}
 	}
+
 	inbox, err := api.Inbox(ctx, u.id, "")
 	if err != nil {
 		return o, err
 	}
+
 	o.got = map[string][]arrival{pb.Webhook: l.sink.arrivals(target{u.id, pb.Webhook})}
 	for _, item := range inbox.Items {
 		o.got[pb.InApp] = append(o.got[pb.InApp], arrival{item.Id, strings.Fields(item.Body)})
 	}
+
 	// A job whose answer was lost may have reached the user just now.
 	if again, err := readLog(ctx, c, u.id); err != nil || !proto.Equal(again, o.log) {
 		return o, errors.Join(err, errors.New("the log is still changing"))
@@ -123,6 +133,7 @@ type verdict struct {
 func judge(u *user, o outcome) models.Judged {
 	v := &verdict{user: u, outcome: o}
 	v.Looked = make(map[string]int)
+
 	possible := 0
 	for _, s := range u.sends {
 		if !s.failed {
@@ -132,9 +143,11 @@ func judge(u *user, o outcome) models.Judged {
 			v.violate(Lost, "send %d was answered, but is not in the log", s.number)
 		}
 	}
+
 	if len(o.log.Notifications) > possible {
 		v.violate(Twice, "%d sends may have had an effect", possible)
 	}
+
 	for _, channel := range []string{pb.InApp, pb.Webhook} {
 		v.checkArrivals(channel)
 		v.checkStop(channel)
@@ -165,10 +178,12 @@ func (v *verdict) checkArrivals(channel string) {
 				ids = append(ids, a.id)
 			}
 		}
+
 		arrived += min(len(ids), 1)
 		if len(slices.Compact(slices.Clone(ids))) > 1 || (s.failed && len(ids) > 0) {
 			v.violate(Twice, "send %d arrived by %s as %q", s.number, channel, ids)
 		}
+
 		d := deliveryOf(v.log, s.job, channel)
 		if d == nil { // its job is not known, or was cancelled before it reached the user
 			if s.job != "" && len(ids) > 0 {
@@ -176,12 +191,15 @@ func (v *verdict) checkArrivals(channel string) {
 			}
 			continue
 		}
+
 		v.Looked[lookedDeliveries]++
 		sent := d.State == "sent" || d.State == "delivered"
+
 		isCapped := d.Reason == "capped" && v.capped && channel == pb.Webhook
 		if isCapped {
 			v.Looked[lookedCapped]++
 		}
+
 		switch {
 		case len(ids) > int(d.Attempts):
 			v.violate(Twice, "send %d arrived %d times by %s", s.number, len(ids), channel)
@@ -191,6 +209,7 @@ func (v *verdict) checkArrivals(channel string) {
 			v.violate(Lost, "nothing explains that send %d is %s on %s", s.number, d.State, channel)
 		}
 	}
+
 	if v.capped && channel == pb.Webhook && arrived > frequencyCap {
 		v.violate(Forbidden, "%d messages arrived, and the cap is %d", arrived, frequencyCap)
 	}
@@ -201,6 +220,7 @@ func (v *verdict) checkStop(channel string) {
 	if v.stopped == nil {
 		return
 	}
+
 	job := v.sends[0].job
 	before := deliveryOf(v.stopped, job, channel).GetAttempts()
 	after := deliveryOf(v.log, job, channel).GetAttempts()

@@ -88,10 +88,12 @@ func (l *load) Prepare(ctx context.Context, by *models.Process) error {
 	if err != nil {
 		return err
 	}
+
 	api := by.Client.Notifications()
 	if _, err := api.PutProvider(ctx, &sdk.Provider{Name: "sink", Kind: "webhook", Url: url}); err != nil {
 		return err
 	}
+
 	both := []string{sdk.InApp, sdk.Webhook}
 	one := []*sdk.Content{{Body: "{{.number}}"}}
 	for _, t := range []*sdk.Template{
@@ -104,6 +106,7 @@ func (l *load) Prepare(ctx context.Context, by *models.Process) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -115,6 +118,7 @@ func (l *load) Callers() []models.Caller {
 func (l *load) newUsers(n int) (users []*user) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	for range n {
 		u := &user{id: fmt.Sprint("u", len(l.users))}
 		users, l.users = append(users, u), append(l.users, u)
@@ -125,16 +129,19 @@ func (l *load) newUsers(n int) (users []*user) {
 func (l *load) send(by *models.Process, template string, to ...*user) (*send, error) {
 	s := &send{number: l.serial.Add(1)}
 	var ids []string
+
 	l.mu.Lock()
 	for _, u := range to {
 		ids, u.sends = append(ids, u.id), append(u.sends, s)
 	}
 	l.mu.Unlock()
+
 	err := by.Do(call{fmt.Sprint("send ", s.number, " of ", template), ids[0]}, func(ctx context.Context) (any, error) {
 		job, err := by.Client.Notifications().Send(ctx, sdk.Message{Template: template, Variables: map[string]int64{"number": s.number}}, ids...)
 		s.job = job.GetJobId()
 		return s.job, err
 	})
+
 	s.failed = err != nil && !errors.Is(err, client.ErrOutcomeUnknown)
 	return s, err
 }
@@ -149,6 +156,7 @@ func prefer(by *models.Process, u *user, p *sdk.Preference) error {
 func (l *load) deliver(by *models.Process) error {
 	template := plain
 	users := l.newUsers(1)
+
 	switch by.Rand.IntN(6) {
 	case 0:
 		template = digested
@@ -165,6 +173,7 @@ func (l *load) deliver(by *models.Process) error {
 		_, err := l.send(by, plain, users...)
 		return err
 	}
+
 	return by.Together(2*frequencyCap, func(by *models.Process, _ int) error {
 		_, err := l.send(by, template, users...)
 		return err
@@ -177,23 +186,28 @@ func (l *load) stop(by *models.Process) error {
 	how := by.Rand.IntN(3)
 	template := delayed
 	count := 1
+
 	switch how {
 	case cancel:
 		count += by.Rand.IntN(3)
 	case acknowledge:
 		template = critical
 	}
+
 	users := l.newUsers(count)
 	s, err := l.send(by, template, users...)
 	if err != nil {
 		return err
 	}
+
 	time.Sleep(time.Duration(by.Rand.IntN(700)) * time.Millisecond)
 	api := by.Client.Notifications()
 	first := users[0]
+
 	for _, u := range users {
 		u.mayStop = true
 	}
+
 	switch how {
 	case optOut:
 		err = prefer(by, first, &sdk.Preference{Category: pb.Any, Channel: pb.Any, Enabled: new(false)})
@@ -207,6 +221,7 @@ func (l *load) stop(by *models.Process) error {
 			return nil, api.Record(ctx, &sdk.Event{JobId: s.job, UserId: first.id, Type: "acknowledged"})
 		})
 	}
+
 	for i := 0; i < len(users) && err == nil; i++ {
 		err = by.Do(call{"log", users[i].id}, func(ctx context.Context) (_ any, err error) {
 			users[i].stopped, err = readLog(ctx, by.Client, users[i].id)
@@ -250,13 +265,16 @@ func (s *sink) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		User string `json:"user_id"`
 		Body string `json:"body"`
 	}
+
 	err := json.NewDecoder(r.Body).Decode(&m)
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.requests++; err != nil || s.requests%23 == 0 {
 		w.WriteHeader(http.StatusServiceUnavailable)
 		return
 	}
+
 	to := target{m.User, pb.Webhook}
 	s.got[to] = append(s.got[to], arrival{r.Header.Get("Webhook-Id"), strings.Fields(m.Body)})
 	if s.requests%31 == 0 {

@@ -30,13 +30,16 @@ const (
 func judge(ops []history.Op, final []*pb.Task, oldRules bool) models.Judged {
 	g := newLedger(ops, final)
 	g.oldRules = oldRules
+
 	for _, t := range g.tasks {
 		g.checkExistence(t)
 	}
+
 	for _, t := range g.stored {
 		g.checkEnd(t)
 		g.checkLeases(t)
 	}
+
 	g.checkBatches()
 	g.checkGroups()
 	g.checkKeys()
@@ -47,12 +50,14 @@ func judge(ops []history.Op, final []*pb.Task, oldRules bool) models.Judged {
 func (g *ledger) checkExistence(t *task) {
 	must := t.answer.GetTaskId() != ""
 	may := t.origin.Outcome == history.Unknown
+
 	if q, ok := request(t.origin).(*pb.CompleteRequest); ok {
 		parent := g.byID[q.TaskId]
 		must = parent != nil && bytes.Equal(parent.final.Result, q.Result)
 		may = false
 		g.Looked["follow-ups of tasks"]++
 	}
+
 	switch {
 	case must && (t.final == nil || (t.answer != nil && t.answer.TaskId != t.final.TaskId)):
 		g.violate(Lost, t, "an acknowledged task is missing")
@@ -74,11 +79,13 @@ func (g *ledger) checkEnd(t *task) {
 	if slices.ContainsFunc(t.cancels, succeeded) && f.State != "cancelled" {
 		g.violate(Lost, t, "an acknowledged cancellation is missing")
 	}
+
 	for _, id := range t.DependsOn {
 		if d := g.byID[id]; d != nil && d.final.State != "completed" {
 			causes[afterFailure(t.NewTask)] = true
 		}
 	}
+
 	attempts := f.Fence
 	completions := 0
 	for _, l := range t.leases {
@@ -103,6 +110,7 @@ func (g *ledger) checkEnd(t *task) {
 			}
 		}
 	}
+
 	if completions > 1 {
 		g.violate(Twice, t, "%d completions were accepted", completions)
 	}
@@ -126,6 +134,7 @@ func (g *ledger) checkLeases(t *task) {
 		if c.sure && l.Fence == fence+1 { // no lease came in between whose answer was lost
 			g.checkPassedOver(t, c, l.granted)
 		}
+
 		g.checkDependencies(t, l)
 		g.checkToken(t, l)
 		c = g.comeback(l)
@@ -140,10 +149,12 @@ func (g *ledger) checkToken(t *task, l *lease) {
 	superseded := func(op *history.Op) bool {
 		return slices.ContainsFunc(t.leases, func(next *lease) bool { return next.Fence > l.Fence && byIndex(next.granted, op) < 0 })
 	}
+
 	for _, op := range l.uses {
 		if op.Outcome == history.Unknown {
 			return
 		}
+
 		outcome, ends := op.Output.(*pb.Outcome)
 		switch valid := timeOf(op) < until; {
 		case refused(op) && !valid:
@@ -151,6 +162,7 @@ func (g *ledger) checkToken(t *task, l *lease) {
 		case refused(op) && t.final.State != "cancelled", succeeded(op) && (timeOf(op) >= latest || superseded(op)) && !outcome.GetRepeated():
 			g.violate(Fencing, t, "%s got {%v} at %d, and the lease ended at %d", op.Input.Describe(), op.Output, timeOf(op), until)
 		}
+
 		if r, ok := op.Output.(*pb.ExtendResponse); ok && !r.Cancelled {
 			until = millis(r.LeaseExpiresAt)
 			latest = g.latestEnd(l, until)
@@ -169,6 +181,7 @@ func (g *ledger) checkDependencies(t *task, l *lease) {
 		if d == nil {
 			continue // reported as lost
 		}
+
 		same := func(got *pb.Dependency) bool {
 			// A task that continues keeps the outcome that let it go on, also if its parent is cancelled afterwards.
 			cancelledLater := d.final.State == "cancelled" && len(d.DependsOn) > 0 && got.State == afterFailure(d.NewTask)
@@ -193,11 +206,13 @@ func (g *ledger) checkPassedOver(t *task, ready comeback, leased *history.Op) {
 		if byIndex(op, leased) >= 0 {
 			return
 		}
+
 		q := request(op).(*pb.LeaseRequest)
 		got := op.Output.(*pb.LeaseResponse).Tasks
 		if !suits(t.NewTask, q) {
 			continue
 		}
+
 		g.Looked[lookedOrder]++
 		prompt := op.Return-op.Call < 400*time.Millisecond // a late answer leaves out the leases that have ended
 		if (prompt && len(got) < int(q.GetMax())) || (len(got) > 0 && urgency(t.final, got[len(got)-1]) < 0) {
@@ -217,6 +232,7 @@ func (g *ledger) checkBatches() {
 			}
 		}
 	}
+
 	var last *task
 	for _, t := range g.stored {
 		if t.final.Priority != *t.Priority {
@@ -238,11 +254,13 @@ func (g *ledger) checkGroups() {
 		by    *task
 		until int64
 	}
+
 	holds := make(map[[2]string]hold)
 	for _, t := range g.stored {
 		if t.Group == "" {
 			continue
 		}
+
 		g.Looked["tasks in groups"]++
 		group := [2]string{t.Queue, t.Group}
 		holdUntil := func(until int64) {
@@ -250,6 +268,7 @@ func (g *ledger) checkGroups() {
 				holds[group] = hold{t, until}
 			}
 		}
+
 		for _, l := range t.leases {
 			if now, h := timeOf(l.granted), holds[group]; now < h.until {
 				g.violate(Disorder, t, "leased at %d, but its group was busy until %d with {%v}", now, h.until, h.by.final)

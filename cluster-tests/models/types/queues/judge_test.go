@@ -16,6 +16,7 @@ func TestATaskHoldsItsGroupUntilItFirstEnds(t *testing.T) {
 	inGroup := &pb.NewTask{Queue: "q", Group: "g"}
 	granted := &history.Op{Input: models.Request{Message: &pb.LeaseRequest{}}}
 	granted.Trace.Time = time.UnixMilli(200)
+
 	next := &task{NewTask: inGroup, final: &pb.Task{FinishedAt: at(400)}, leases: []*lease{{Task: &pb.Task{}, granted: granted}}}
 	for _, c := range []struct {
 		state      string
@@ -26,6 +27,7 @@ func TestATaskHoldsItsGroupUntilItFirstEnds(t *testing.T) {
 		first := &task{NewTask: inGroup, final: &pb.Task{FinishedAt: at(300), Timeline: timeline}}
 		g := newLedger(nil, nil)
 		g.stored = []*task{first, next}
+
 		g.checkGroups()
 		if len(g.Violations) != c.violations {
 			t.Errorf("%s at %d and cancelled at 300, the next task leased at 200: got %v, want %d violations", c.state, c.since, g.Violations, c.violations)

@@ -69,6 +69,7 @@ func newLedger(ops []history.Op, final []*pb.Task) *ledger {
 	byPayload := make(map[string]*task)
 	uses := make(map[string][]*history.Op) // by token
 	cancels := make(map[string][]*history.Op)
+
 	add := func(op *history.Op, tasks []*pb.NewTask) {
 		inFrame := !slices.ContainsFunc(tasks, func(q *pb.NewTask) bool { return q.DependsOn != nil })
 		for i, q := range tasks {
@@ -81,11 +82,13 @@ func newLedger(ops []history.Op, final []*pb.Task) *ledger {
 			byPayload[string(q.Payload)] = t
 		}
 	}
+
 	for i := range ops {
 		op := &ops[i]
 		if op.Input.DataType() != name {
 			continue
 		}
+
 		switch q := request(op).(type) {
 		case *pb.EnqueueBatchRequest:
 			add(op, q.Tasks)
@@ -98,6 +101,7 @@ func newLedger(ops []history.Op, final []*pb.Task) *ledger {
 				g.polls[q.Queue] = append(g.polls[q.Queue], op)
 			}
 		}
+
 		if q, ok := request(op).(interface{ GetQueue() string }); ok && succeeded(op) && !op.Trace.Time.IsZero() {
 			g.answered[q.GetQueue()] = append(g.answered[q.GetQueue()], timeOf(op))
 		}
@@ -105,20 +109,24 @@ func newLedger(ops []history.Op, final []*pb.Task) *ledger {
 			uses[q.GetLeaseToken()] = append(uses[q.GetLeaseToken()], op)
 		}
 	}
+
 	for _, times := range g.answered {
 		slices.Sort(times)
 	}
+
 	for _, f := range final {
 		t := byPayload[string(f.Payload)]
 		if t == nil || t.final != nil || g.byID[f.TaskId] != nil || t.Queue != f.Queue {
 			g.Violations = append(g.Violations, models.Violationf(Twice, "this task exists twice, or was never enqueued: {%v}", f))
 			continue
 		}
+
 		t.final = f
 		t.cancels = cancels[f.TaskId]
 		g.stored = append(g.stored, t)
 		g.byID[f.TaskId] = t
 	}
+
 	for _, polls := range g.polls {
 		slices.SortFunc(polls, byIndex)
 		for _, op := range polls {
@@ -131,6 +139,7 @@ func newLedger(ops []history.Op, final []*pb.Task) *ledger {
 			}
 		}
 	}
+
 	return g
 }
 
@@ -186,6 +195,7 @@ func (g *ledger) comeback(l *lease) comeback {
 		}
 		return comeback{op.Trace.Index, until, earliest, after(g.latestEnd(l, until), most), true}
 	}
+
 	c := expiry(l.granted, request(l.granted).(*pb.LeaseRequest).GetLeaseSeconds())
 	for _, op := range l.uses {
 		if op.Outcome == history.Unknown {
@@ -197,6 +207,7 @@ func (g *ledger) comeback(l *lease) comeback {
 		if !succeeded(op) {
 			continue
 		}
+
 		index, now := op.Trace.Index, timeOf(op)
 		switch q := request(op).(type) {
 		case *pb.ExtendRequest:
@@ -211,5 +222,6 @@ func (g *ledger) comeback(l *lease) comeback {
 			return comeback{free: now, earliest: now}
 		}
 	}
+
 	return c
 }

@@ -41,6 +41,7 @@ func transport(by *models.Process) *conn.Conn { return by.Client.Conn().(*conn.C
 func (l *load) Prepare(_ context.Context, by *models.Process) error {
 	l.oldRules = by.OldRules
 	l.slow = make(chan *pb.Task, 4*l.batch)
+
 	shards := transport(by).Shards()
 	for i := 0; len(l.queues) < 3; i++ {
 		if queue := fmt.Sprint("q", i); transport(by).ShardOf(queue) == shards[len(l.queues)%len(shards)] {
@@ -80,10 +81,12 @@ func (l *load) step(by *models.Process) error {
 	if rng.IntN(3) == 0 {
 		return l.enqueue(by, queue, size)
 	}
+
 	r, err := send[pb.LeaseResponse](by, pb.FrameLease, &pb.LeaseRequest{
 		Queue: queue, Max: new(uint32(size)), WorkerId: by.Name, LeaseSeconds: new(pick(rng, 1, 2.0)),
 		Types: pick(rng, nil, nil, nil, []string{"a"}), Labels: pick(rng, nil, gpu()),
 	})
+
 	var tasks []*pb.Task
 	for range rng.IntN(len(l.slow) + 1) {
 		select {
@@ -92,6 +95,7 @@ func (l *load) step(by *models.Process) error {
 		default:
 		}
 	}
+
 	each(by, append(tasks, r.Tasks...), l.work)
 	return err
 }
@@ -113,6 +117,7 @@ func (l *load) newTask(rng *rand.Rand, queue string) *pb.NewTask {
 		Delay: pick(rng, 0, 0, 0, 0, 0, 0, 0.125, 1.5), MaxAttempts: new(pick[uint32](rng, 1, 3, 3)),
 		Backoff: &pb.Backoff{Initial: new(backoff), Jitter: new(jitter)},
 	}
+
 	if rng.IntN(10) == 0 {
 		t.Requires = gpu()
 	}
@@ -140,12 +145,14 @@ func (l *load) enqueue(by *models.Process, queue string, size int) error {
 		}
 		q.Tasks = append(q.Tasks, t)
 	}
+
 	r, err := send[pb.EnqueueBatchResponse](by, pb.FrameEnqueueBatch, q)
 	for _, result := range r.Results {
 		if result.TaskId != "" {
 			l.recent[rng.IntN(len(l.recent))].Store(&pb.TaskRequest{Queue: queue, TaskId: result.TaskId})
 		}
 	}
+
 	if victim := l.recent[rng.IntN(len(l.recent))].Load(); victim != nil && rng.IntN(4) == 0 {
 		_, err = send[pb.Outcome](by, pb.FrameCancel, victim)
 	}
@@ -176,6 +183,7 @@ func (l *load) work(by *models.Process, t *pb.Task) (err error) {
 	default:
 		err = l.complete(by, t)
 	}
+
 	return err
 }
 
@@ -195,21 +203,25 @@ func (l *load) complete(by *models.Process, t *pb.Task, followUps ...*pb.NewTask
 func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
 	patient := *by
 	patient.Patience = nil
+
 	for deadline, pause := time.Now().Add(drainTime), time.Second; ; time.Sleep(50 * time.Millisecond) {
 		leased, unfinished, err := l.drain(ctx, &patient)
 		if leased > 0 {
 			deadline = time.Now().Add(drainTime)
 		}
+
 		late := time.Now().After(deadline) || ctx.Err() != nil
 		if (err != nil || unfinished > 0) && !late {
 			continue
 		}
+
 		if err = l.readAll(ctx, by); err != nil && late {
 			j.Violations = append(j.Violations, models.Violationf(Lost, "the tasks cannot be read: %v", err))
 		}
 		if late || (err == nil && len(l.Judge(by.History.Ops(), nil).Violations) == 0) {
 			return j
 		}
+
 		time.Sleep(pause) // follow-ups may still be on their way
 		pause *= 4
 	}
@@ -222,6 +234,7 @@ func (l *load) drain(ctx context.Context, by *models.Process) (leased int, unfin
 		if err != nil {
 			return leased, 0, err
 		}
+
 		leased += len(r.Tasks)
 		each(by, r.Tasks, func(by *models.Process, t *pb.Task) error { return l.complete(by, t) })
 		q, err := pb.NewQueuesClient(transport(by)).GetQueue(ctx, &pb.QueueRequest{Queue: queue})
@@ -230,6 +243,7 @@ func (l *load) drain(ctx context.Context, by *models.Process) (leased int, unfin
 		}
 		unfinished += q.Depth.GetReady() + q.Depth.GetRunning() + q.Depth.GetWaiting() + q.Depth.GetScheduled() + q.Depth.GetRetrying()
 	}
+
 	return leased, unfinished, nil
 }
 
@@ -242,6 +256,7 @@ func (l *load) readAll(ctx context.Context, by *models.Process) error {
 		}
 		all = append(all, tasks...)
 	}
+
 	l.final = all
 	l.read = true
 	return nil

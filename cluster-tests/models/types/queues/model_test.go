@@ -59,6 +59,7 @@ func (m *model) state(t *modelTask) string {
 	ahead := func(o *modelTask) bool {
 		return o.Group == t.Group && (o.leased || (o.ended == "" && o.arrival < t.arrival))
 	}
+
 	switch {
 	case t.ended != "":
 		return t.ended
@@ -71,6 +72,7 @@ func (m *model) state(t *modelTask) string {
 	case t.retrying:
 		return "retrying"
 	}
+
 	return "scheduled"
 }
 
@@ -92,6 +94,7 @@ func (m *model) fill(t *modelTask, q *pb.NewTask) {
 	t.expires = 0
 	t.used = 0
 	t.retrying = false
+
 	t.percent = 0
 	if q.ExpiresIn != nil {
 		t.expires = m.now + *q.ExpiresIn
@@ -117,14 +120,17 @@ func (m *model) enqueue(q *pb.NewTask) (holder *modelTask, replaced bool) {
 		holder.chosen = holder.due
 		return holder, true
 	}
+
 	m.arrivals++
 	t := &modelTask{arrival: m.arrivals, heard: map[*modelTask]string{}}
 	m.fill(t, q)
+
 	for _, o := range m.tasks {
 		if slices.Contains(q.DependsOn, o.id) {
 			t.needs = append(t.needs, o)
 		}
 	}
+
 	m.tasks = append(m.tasks, t)
 	return nil, false
 }
@@ -140,6 +146,7 @@ func (m *model) settle() {
 		default:
 			m.fail(t, &pb.FailRequest{})
 		}
+
 		switch {
 		case t.ended != "" || t.leased:
 		case t.expires != 0 && t.expires <= m.now:
@@ -191,19 +198,23 @@ func (m *model) lease(q *pb.LeaseRequest, answer []*pb.Task, received bool) (lea
 				key = actual
 			}
 		}
+
 		t := candidates[key]
 		t.fence++
 		t.leased = true
 		t.received = received
 		t.percent = 0
+
 		t.length, t.timeout = q.GetLeaseSeconds(), m.now+cmp.Or(t.GetTimeout(), 24*3600)
 		if received {
 			t.timeout = max(t.timeout, m.now+t.length)
 		}
+
 		m.extend(t, 0)
 		leased = append(leased, t)
 		lastTurn[key] = len(leased)
 	}
+
 	return leased
 }
 
@@ -212,11 +223,13 @@ func (m *model) endReceive(t *modelTask) {
 	if t.leased = false; t.ended != "" {
 		return
 	}
+
 	t.due = m.now
 	t.used++
 	if (m.maxReceives > 0 && t.used >= m.maxReceives) || (t.MaxAttempts != nil && t.used >= *t.MaxAttempts) {
 		t.ended = "dead"
 	}
+
 	t.endIfOutdated()
 }
 
@@ -229,10 +242,12 @@ func (m *model) update(t *modelTask, q *pb.UpdateTaskRequest) (ok bool) {
 	if t.leased || t.ended != "" || (due > m.now && t.expires != 0 && t.expires <= due) {
 		return false
 	}
+
 	t.retrying = m.state(t) == "retrying"
 	if q.Delay != nil {
 		t.chosen = due
 	}
+
 	t.due, t.Priority = due, cmp.Or(q.Priority, t.Priority)
 	return true
 }
@@ -249,6 +264,7 @@ func (m *model) complete(t *modelTask, q *pb.CompleteRequest) {
 	t.result = q.Result
 	t.used++
 	m.settle()
+
 	for _, next := range q.FollowUps {
 		m.enqueue(next)
 	}
@@ -258,15 +274,18 @@ func (m *model) fail(t *modelTask, q *pb.FailRequest) {
 	if t.leased = false; t.ended != "" {
 		return
 	}
+
 	delay := min(*t.Backoff.Initial*math.Pow(2, float64(t.used)), *t.Backoff.Max)
 	if q.RetryAfter != nil {
 		delay = *q.RetryAfter
 	}
+
 	t.due = m.now + delay
 	t.retrying = true
 	if t.used++; q.Permanent || t.used >= cmp.Or(t.GetMaxAttempts(), 25) {
 		t.ended = "dead"
 	}
+
 	t.endIfOutdated()
 }
 
@@ -289,6 +308,7 @@ func (m *model) cancel(t *modelTask) (ok bool) {
 			child.heard[t] = t.ended
 		}
 	}
+
 	if t.ended == "" || t.ended == "failed" || t.ended == "skipped" {
 		t.ended = "cancelled"
 	}
@@ -302,16 +322,19 @@ func (m *model) retry(t *modelTask) (ok bool) {
 	if t.ended == "" || (t.fence > 0 && t.due != t.chosen) || t.due < m.now { // a task that ended before its time keeps that time
 		t.due = m.now
 	}
+
 	if t.ended != "" {
 		m.arrivals++
 		t.ended = ""
 		t.used = 0
 		t.arrival = m.arrivals
+
 		t.percent = 0
 		if t.expires <= m.now {
 			t.expires = 0
 		}
 	}
+
 	return true
 }
 

@@ -57,6 +57,7 @@ func list(ctx context.Context, c pb.QueuesClient, queue string) (all []*pb.Task,
 		if err != nil {
 			return nil, err
 		}
+
 		all = append(all, page.Tasks...)
 		if q.PageToken = page.NextPageToken; q.PageToken == "" {
 			return all, nil

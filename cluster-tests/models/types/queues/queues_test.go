@@ -28,11 +28,13 @@ func TestAQueueBehavesLikeTheModel(t *testing.T) {
 		rapid.SyncTest(rt, func(rt *rapid.T) {
 			c := servetest.New(t, nil, service.Type)
 			defer c.Close()
+
 			p := &pair{
 				m:     model{paused: map[string]bool{}, maxRunning: map[string]uint32{}},
 				tasks: pb.NewTasksClient(c.Conn), queues: pb.NewQueuesClient(c.Conn), workflows: pb.NewWorkflowsClient(c.Conn),
 				engine: service.EngineOf(c.Conn),
 			}
+
 			actions := map[string]func(*rapid.T){
 				"": p.compare, "enqueue": p.enqueue, "enqueue more": p.enqueue, "lease": p.lease, "lease more": p.lease,
 				"complete": p.complete, "fail": p.fail, "extend": p.extend, "release": p.release,
@@ -41,6 +43,7 @@ func TestAQueueBehavesLikeTheModel(t *testing.T) {
 				"update": p.update, "progress": p.progress, "delete message": p.deleteMessage, "change visibility": p.changeVisibility,
 				"replace": p.replace,
 			}
+
 			rt.Repeat(actions)
 			rt.Repeat(actions) // for longer histories than rapid's default
 		})
@@ -88,12 +91,14 @@ func (p *pair) newTask(t *rapid.T) *pb.NewTask {
 	if q.UniqueKey != "" {
 		q.UniqueWindow = one(t, "window", 0, 2.5)
 	}
+
 	switch extra := one(t, "extra", "", "", "", "expiry", "dependencies"); {
 	case extra == "expiry":
 		q.ExpiresIn = new(q.Delay + 1)
 	case extra == "dependencies" && len(p.m.tasks) > 0:
 		q.DependsOn, q.OnFailure = slices.Compact([]string{p.task(t).id, p.task(t).id}), one(t, "policy", "fail", "skip", "continue")
 	}
+
 	q.Replace = q.UniqueKey != "" && q.DependsOn == nil && one(t, "replace", false, true)
 	return q
 }
@@ -134,6 +139,7 @@ func (p *pair) send(t *rapid.T, q *pb.NewTask) {
 	must(t, err)
 	got := r.Results[0]
 	var ok bool
+
 	switch holder, replaced := p.m.enqueue(q); {
 	case holder == nil:
 		ok = got.TaskId != "" && !got.Replaced
@@ -144,6 +150,7 @@ func (p *pair) send(t *rapid.T, q *pb.NewTask) {
 	default:
 		ok = got.TaskId == "" && got.DuplicateOf == holder.id
 	}
+
 	if !ok {
 		t.Fatalf("got {%v}, but the holder of the key is %v", got, p.m.holder(q.UniqueKey))
 	}
@@ -172,6 +179,7 @@ func (p *pair) cancelWorkflow(t *rapid.T) {
 	if task.Name == "" {
 		t.Skip("this step needs a task of a workflow: draw another")
 	}
+
 	_, err := p.workflows.CancelWorkflow(t.Context(), &pb.WorkflowRequest{WorkflowId: string(task.Payload)})
 	must(t, err)
 	p.m.withdraw(task)
@@ -189,6 +197,7 @@ func (p *pair) redrive(t *rapid.T) {
 	if p.m.count(func(o *modelTask) bool { return o.needs != nil }) > 0 {
 		t.Skip("the model does not revive dependent tasks: draw another step")
 	}
+
 	job, err := p.queues.Redrive(t.Context(), &pb.JobRequest{Queue: "q"})
 	must(t, err)
 	if want := p.m.redrive(); job.Changed != want {
@@ -201,26 +210,31 @@ func (p *pair) lease(t *rapid.T) {
 		Queue: "q", Max: new(one[uint32](t, "max", 1, 2, 10)), LeaseSeconds: new(one(t, "seconds", 1, 2.5)),
 		Types: one(t, "types", nil, nil, []string{"a"}, []string{"b", "a"}), Labels: one(t, "labels", nil, gpu()),
 	}
+
 	waited, err := p.tasks.Wait(t.Context(), q)
 	must(t, err)
 	var r *pb.LeaseResponse
+
 	received := one(t, "over SQS", false, true)
 	if received {
 		r, err = p.engine.Receive(t.Context(), q)
 	} else {
 		r, err = p.tasks.Lease(t.Context(), q)
 	}
+
 	must(t, err)
 	want := p.m.lease(q, r.Tasks, received)
 	if len(r.Tasks) != len(want) || len(waited.Queues) != min(1, len(want)) {
 		t.Fatalf("Wait returned %q and Lease %v, want %v", waited.Queues, r.Tasks, want)
 	}
+
 	for i, got := range r.Tasks {
 		w := want[i]
 		p.same(t, got, w)
 		if got.LeaseSeconds != w.until-p.m.now || len(got.Dependencies) != len(w.needs) {
 			t.Fatalf("got {%v}, want a lease of %v s and %d dependencies", got, w.until-p.m.now, len(w.needs))
 		}
+
 		for _, d := range got.Dependencies {
 			if !slices.ContainsFunc(w.needs, func(o *modelTask) bool {
 				return o.id == d.TaskId && cmp.Or(w.heard[o], o.ended) == d.State && bytes.Equal(o.result, d.Result)
@@ -249,6 +263,7 @@ func (p *pair) complete(t *rapid.T) {
 	if one(t, "follow-up", false, true) {
 		q.FollowUps = append(q.FollowUps, p.newTask(t))
 	}
+
 	repeated := k.task.ended == "completed" && k.task.fence == k.fence
 	r, err := p.tasks.Complete(t.Context(), q)
 	if accepted(t, err, repeated || (k.valid() && k.task.ended == "")) && !repeated {
@@ -256,6 +271,7 @@ func (p *pair) complete(t *rapid.T) {
 	} else if k.valid() { // it was cancelled, and its worker has stopped
 		k.task.leased = false
 	}
+
 	if r.GetRepeated() != repeated {
 		t.Fatalf("got {%v}, want repeated = %v", r, repeated)
 	}
@@ -276,6 +292,7 @@ func (p *pair) extend(t *rapid.T) {
 	if !accepted(t, err, k.valid()) {
 		return
 	}
+
 	p.m.extend(k.task, *cmp.Or(seconds, new(0.0)))
 	if left := k.task.until - p.m.now; r.Cancelled != (k.task.ended != "") || (!r.Cancelled && r.LeaseSeconds != left) {
 		t.Fatalf("got {%v}, want %v s for a task that is %s", r, left, p.m.state(k.task))
@@ -304,6 +321,7 @@ func (p *pair) update(t *rapid.T) {
 	if q.Delay == nil || one(t, "also the priority", false, true) {
 		q.Priority = new(one[uint32](t, "priority", 5, 1, 10))
 	}
+
 	before := p.m.state(task)
 	if _, err := p.tasks.UpdateTask(t.Context(), q); p.m.update(task, q) != (err == nil) {
 		t.Fatalf("for a task that is %s: got the error %v", before, err)
@@ -327,6 +345,7 @@ func (p *pair) deleteMessage(t *rapid.T) {
 	isGone := task.ended == "completed" || task.ended == "deleted" || (isLatest && (task.ended == "cancelled" || task.ended == "expired"))
 	completes := isLatest && task.ended == "" && (task.leased || (task.received && p.m.state(task) != "waiting"))
 	p.changeMessage(t, k, nil, isGone || completes)
+
 	switch {
 	case completes && task.leased:
 		p.m.complete(task, &pb.CompleteRequest{})
@@ -356,6 +375,7 @@ func (p *pair) changeVisibility(t *rapid.T) {
 func (p *pair) manage(t *rapid.T) {
 	task := p.task(t)
 	call := p.tasks.Cancel
+
 	apply := p.m.cancel
 	if task.needs == nil && p.m.count(func(o *modelTask) bool { return slices.Contains(o.needs, task) }) == 0 {
 		switch one(t, "verb", "retry", "cancel", "delete") {
@@ -367,6 +387,7 @@ func (p *pair) manage(t *rapid.T) {
 			apply = p.m.delete
 		}
 	}
+
 	before := p.m.state(task)
 	r, err := call(t.Context(), &pb.TaskRequest{TaskId: task.id})
 	if ok := apply(task); ok != (err == nil) || (ok && r.State != p.m.state(task)) {
@@ -380,19 +401,23 @@ func (p *pair) control(t *rapid.T) {
 	paused := one(t, "paused", false, false, false, true)
 	most := one[uint32](t, "max running", 0, 1, 2)
 	p.m.paused[typ], p.m.maxRunning[typ] = paused, most
+
 	q := &pb.ConfigureRequest{Queue: "q", MaxRunning: &most}
 	if typ != "" {
 		q = &pb.ConfigureRequest{Queue: "q", MaxRunningByType: map[string]uint32{typ: most}}
 	}
+
 	p.m.maxPerKey, p.m.maxReceives = one[uint32](t, "max per key", 0, 1, 2), one[uint32](t, "max receives", 0, 2)
 	q.MaxRunningPerKey = &p.m.maxPerKey
 	q.Sqs = &pb.SQSSettings{MaxReceives: &p.m.maxReceives}
 	_, err := p.queues.Configure(t.Context(), proto.CloneOf(q))
 	must(t, err)
+
 	call := p.queues.Resume
 	if paused {
 		call = p.queues.Pause
 	}
+
 	_, err = call(t.Context(), &pb.PauseRequest{Queue: "q", Type: typ})
 	must(t, err)
 }
@@ -410,6 +435,7 @@ func (p *pair) same(t *rapid.T, got *pb.Task, want *modelTask) {
 	if got.Priority != *want.Priority || got.Progress.GetPercent() != want.percent {
 		t.Fatalf("got {%v}, want priority %d and %v percent", got, *want.Priority, want.percent)
 	}
+
 	wantState := p.m.state(want)
 	attempt := want.used
 	if wantState == "running" {
@@ -426,19 +452,23 @@ func (p *pair) compare(t *rapid.T) {
 	_, err := p.queues.GetQueue(t.Context(), &pb.QueueRequest{Queue: "q"}) // fires the timers that are due
 	must(t, err)
 	synctest.Wait() // for the outbox
+
 	all, err := list(t.Context(), p.queues, "q")
 	must(t, err)
 	if len(all) != len(p.m.tasks) {
 		t.Fatalf("got the tasks %v, want %v", all, p.m.tasks)
 	}
+
 	depth := make(map[protoreflect.Name]uint64)
 	for i, got := range all {
 		p.same(t, got, p.m.tasks[i])
 		p.m.tasks[i].id = got.TaskId
 		depth[protoreflect.Name(got.State)]++
 	}
+
 	q, err := p.queues.GetQueue(t.Context(), &pb.QueueRequest{Queue: "q"})
 	must(t, err)
+
 	counts := q.Depth.ProtoReflect()
 	for i := range counts.Descriptor().Fields().Len() {
 		if f := counts.Descriptor().Fields().Get(i); counts.Get(f).Uint() != depth[f.Name()] {

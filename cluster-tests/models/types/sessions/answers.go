@@ -52,18 +52,21 @@ func (s *model) Observe(op *history.Op, done []models.Execution) {
 func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	in := op.Input.(Op)
 	var r result
+
 	switch in.Kind {
 	case KindValidate:
 		k, h, err := presented(in.Token)
 		if err != nil {
 			return fsm.Result{}, false
 		}
+
 		l := s.all[k]
 		i := &sessions.Info{Verdict: l.told(h, now)}
 		if i.Verdict != sessions.UnknownToken && i.Verdict != sessions.RotatedAway {
 			i.Session = k
 			i.Reason = l.ended
 		}
+
 		if i.Verdict == sessions.Valid {
 			i.Until = l.tokenEnd(h)
 			i.Version = l.version
@@ -91,17 +94,20 @@ func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 			for _, l := range u.past {
 				list.List = append(list.List, sessions.Info{Session: l.key, Reason: l.ended})
 			}
+
 			for _, l := range u.live {
 				if why := l.over(now); why != 0 {
 					list.List = append(list.List, sessions.Info{Session: l.key, Reason: why})
 				}
 			}
 		}
+
 		slices.SortFunc(list.List, func(a, b sessions.Info) int { return cmp.Compare(a.Session.Number, b.Session.Number) })
 		r = list
 	case KindFind:
 		h := savedHash(in.Token)
 		found := &sessions.Saved{Token: h}
+
 		if kept := s.saved[h]; kept != nil && !kept.dropped && kept.until > now {
 			found.Found = true
 			found.Until = kept.until
@@ -111,6 +117,7 @@ func (s *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	default:
 		return fsm.Result{}, false
 	}
+
 	return fsm.Result{Body: r.Append(nil)}, true
 }
 
@@ -120,6 +127,7 @@ func (s *model) about(id string, now fsm.Time) (*sessions.Info, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	i := &sessions.Info{Session: sessions.DecodeKey(named[:]), Verdict: sessions.UnknownToken}
 	switch l := s.all[i.Session]; {
 	case l == nil || (l.ended != 0 && !l.remembered):
@@ -132,6 +140,7 @@ func (s *model) about(id string, now fsm.Time) (*sessions.Info, error) {
 	default:
 		i.Verdict, i.Until, i.Version = sessions.Valid, l.accessEnd(), l.version
 	}
+
 	return i, nil
 }
 
@@ -165,10 +174,12 @@ func (s *model) Compare(op *history.Op, done []models.Execution) error {
 	case len(done) == 0:
 		return fmt.Errorf("acknowledged, but no log has a command for it")
 	}
+
 	x := done[len(done)-1]
 	if x.Result.Code != fsm.OK {
 		return fmt.Errorf("it succeeded, but the model refuses it: %s", x.Result.Code)
 	}
+
 	want, err := s.expected(in, &x, out)
 	if err != nil {
 		return err
@@ -197,6 +208,7 @@ func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, e
 		want.Session = idOfSession(r.Session)
 		want.Until = int64(r.Until)
 		want.N = int(r.Evicted)
+
 		if err == nil {
 			err = s.given(r.Session, out)
 		}
@@ -206,6 +218,7 @@ func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, e
 		want.Session = in.Session
 		want.Reason = verdicts[r.Verdict]
 		want.Until = int64(r.Until)
+
 		if k, _, bad := presented(in.Token); err == nil && bad == nil && r.Verdict == sessions.Valid {
 			err = s.given(k, out)
 		}
@@ -237,6 +250,7 @@ func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, e
 	case KindValidate:
 		var r sessions.Info
 		read(&r)
+
 		want.Valid, want.Reason, want.Value, want.Ended = r.Verdict == sessions.Valid, verdicts[r.Verdict], out.Value, r.Reason.String()
 		if want.Valid {
 			want.Session = idOfSession(r.Session)
@@ -249,8 +263,10 @@ func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, e
 		if r.Verdict == sessions.UnknownToken {
 			break
 		}
+
 		want.Session, want.Found, want.Ended, want.Until, want.Version = in.Session, true, r.Reason.String(), int64(r.Until), uint32(r.Version)
 		want.Value = out.Value // see judgeVersions
+
 		if s.hasDevice(r.Session, out.Device) {
 			want.Device = out.Device
 		} else if err == nil {
@@ -259,6 +275,7 @@ func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, e
 	case KindList, KindHistory:
 		var r sessions.Infos
 		read(&r)
+
 		for n, i := range r.List {
 			want.List = append(want.List, idOfSession(i.Session))
 			if in.Kind == KindHistory {
@@ -277,6 +294,7 @@ func (s *model) expected(in Op, x *models.Execution, out Answer) (want Answer, e
 			want.Value = out.Value
 		}
 	}
+
 	return want, err
 }
 
@@ -287,6 +305,7 @@ func (s *model) given(k sessions.Key, out Answer) error {
 		if text == "" {
 			continue
 		}
+
 		named, h, err := presented(text)
 		switch {
 		case err != nil:
@@ -294,10 +313,12 @@ func (s *model) given(k sessions.Key, out Answer) error {
 		case named != k || l == nil:
 			return fmt.Errorf("the answer has a token of another session")
 		}
+
 		if l.access.of[h] == nil && l.refresh.of[h] == nil && l.ended == 0 { // after a lost answer, a session that has ended does not accept the new tokens
 			return fmt.Errorf("the answer has a token that the log does not have")
 		}
 	}
+
 	return nil
 }
 
@@ -329,32 +350,39 @@ func (s *model) JudgeLocal(shard uint32, ops []*history.Op, _ func(*history.Op) 
 	violate := func(format string, args ...any) {
 		broken = append(broken, models.Violationf(models.BrokenLease, format, args...))
 	}
+
 	for _, op := range ops {
 		if told, is := op.Output.([]WatchedEvent); is {
 			broken = append(broken, s.judgeWatch(shard, told)...)
 		}
+
 		in := op.Input.(Op)
 		out, ok := op.Output.(Answer)
 		if in.Kind != KindValidate || !ok || !out.Valid {
 			continue
 		}
+
 		k, h, err := presented(in.Token)
 		l := s.all[k]
 		if err != nil || l == nil || !s.slots.Has(slotOf(k.User[:])) {
 			continue // the session is in another shard
 		}
+
 		judged++
 		if l.access.of[h] == nil {
 			violate("a token that was never issued is accepted at %s", op.Call)
 		}
+
 		if at, replaced := l.replaced[h]; replaced && at < op.Call-in.Stale {
 			violate("a token is accepted at %s, but it was replaced at %s", op.Call, at.Round(time.Millisecond))
 		}
+
 		if l.ended != 0 && l.endedTold < op.Call-in.Stale {
 			violate("session %s is valid for a call at %s that allows answers up to %s old, but it ended at %s (%s)",
 				in.Session, op.Call, in.Stale, l.endedTold.Round(time.Millisecond), l.ended)
 		}
 	}
+
 	return judged, broken
 }
 

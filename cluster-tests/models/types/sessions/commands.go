@@ -69,6 +69,7 @@ func (s *model) command(m *models.Moment, op uint8) (request, func() (result, fs
 		q := &sessions.DropRequest{}
 		return q, func() (result, fsm.Code) { return done(s.drop(m, q)) }
 	}
+
 	return nil, nil
 }
 
@@ -78,9 +79,11 @@ func (s *model) Apply(m *models.Moment, call fsm.Call) (fsm.Result, error) {
 	if q == nil {
 		return fsm.Result{}, fmt.Errorf("sessions have no command %d", call.Op)
 	}
+
 	if err := q.Decode(call.Body); err != nil {
 		return fsm.Result{}, fmt.Errorf("unreadable command in the log: %w", err)
 	}
+
 	r, code := execute()
 	if code != fsm.OK {
 		return fsm.Result{Code: code}, nil
@@ -94,6 +97,7 @@ func (s *model) create(m *models.Moment, q *sessions.CreateRequest) (result, fsm
 	if most == 0 {
 		most = sessions.MaxSessions
 	}
+
 	var over, alive, leave []*login
 	for _, l := range u.live {
 		if l.over(m.Now) == 0 {
@@ -102,44 +106,53 @@ func (s *model) create(m *models.Moment, q *sessions.CreateRequest) (result, fsm
 			over = append(over, l)
 		}
 	}
+
 	if len(excess(u.live, q.Device, most, int(q.Devices))) > 0 {
 		counted := func(ofKind bool) []*login {
 			return slices.DeleteFunc(slices.Clone(alive), func(l *login) bool {
 				return l.guest || (ofKind && l.kind != q.Kind) || slices.Contains(leave, l)
 			})
 		}
+
 		leave = excess(counted(q.DevicesOfKind), q.Device, sessions.MaxSessions+1, int(q.Devices))
 		leave = append(leave, excess(counted(q.SessionsOfKind), q.Device, most, 0)...)
 		if len(leave) > 0 && !q.Evict {
 			return nil, fsm.Exhausted
 		}
+
 		for _, l := range over {
 			s.end(m, l, l.over(m.Now))
 		}
 	}
+
 	for _, l := range leave {
 		s.end(m, l, sessions.Evicted)
 	}
+
 	l := &login{
 		key: sessions.Key{User: q.User, Number: m.ID()}, kind: q.Kind, device: q.Device, group: q.Login, created: m.Now, seen: m.Now, issued: m.Now,
 		idle: q.Idle, life: q.Life, until: m.Now + fsm.Time(q.Life), lines: 1, guest: q.Guest,
 	}
+
 	l.access.give(q.Access, l.lines, l.until)
 	if q.RefreshLife > 0 {
 		l.refreshUntil = m.Now + fsm.Time(q.RefreshLife)
 		l.family = q.Family
 		l.refresh.give(q.Refresh, l.lines, 0)
 	}
+
 	if len(q.Attributes) > 0 {
 		l.version = 1
 	}
 	if s.all[l.key] != nil {
 		s.violate("session %x was created twice", l.key.Append(nil))
 	}
+
 	s.all[l.key], s.counted = l, true
 	u.live = append(u.live, l)
 	s.happened(m, sdksessions.EventCreated, l.key, "")
 	look(m, storedKey('s', l.key), l.end())
+
 	uncounted := func(l *login) bool { return l.guest || (q.SessionsOfKind && l.kind != q.Kind) }
 	if n := len(slices.DeleteFunc(alive, uncounted)) - len(leave) + 1; n > most {
 		s.violate("a user has %d sessions at entry %d, %d are allowed", n, m.Index, most)
@@ -158,17 +171,20 @@ func excess(list []*login, device uint64, sessions, devices int) (leave []*login
 			others = append(others, l.device)
 		}
 	}
+
 	gone := make(map[uint64]bool)
 	if devices > 0 {
 		left := devices
 		if device != 0 {
 			left--
 		}
+
 		for len(others) > left {
 			gone[others[0]] = true
 			others = others[1:]
 		}
 	}
+
 	var stay []*login
 	for _, l := range list {
 		if gone[l.device] {
@@ -185,6 +201,7 @@ func (s *model) reissue(m *models.Moment, q *sessions.ReissueRequest) (result, f
 	if l == nil {
 		return &sessions.Done{}, fsm.OK
 	}
+
 	both := q.Refresh != sessions.Hash{}
 	switch {
 	case both && l.refreshUntil == 0:
@@ -192,19 +209,23 @@ func (s *model) reissue(m *models.Moment, q *sessions.ReissueRequest) (result, f
 	case q.At < l.issued:
 		return nil, fsm.Conflict
 	}
+
 	if t := l.access.of[q.Access]; t != nil && !t.exchanged {
 		return &sessions.Done{Found: true}, fsm.OK
 	}
+
 	current := l.access.current()
 	if len(current) >= mostTokens || (both && len(l.refresh.current()) >= mostTokens) {
 		return nil, fsm.Exhausted
 	}
+
 	line := current[len(current)-1].line
 	if both {
 		l.lines++
 		line = l.lines
 		l.refresh.give(q.Refresh, line, 0)
 	}
+
 	l.access.give(q.Access, line, l.until)
 	return &sessions.Done{Found: true}, fsm.OK
 }
@@ -229,12 +250,14 @@ func (s *model) exchange(m *models.Moment, q *sessions.RefreshRequest) (result, 
 		}
 		return &sessions.RefreshResult{Verdict: sessions.RotatedAway}, fsm.OK
 	}
+
 	if l == nil || l.refreshUntil == 0 || l.family != q.Family {
 		return &sessions.RefreshResult{Verdict: sessions.UnknownToken}, fsm.OK
 	}
 	if m.Now >= l.refreshUntil {
 		return &sessions.RefreshResult{Verdict: sessions.TimeOver}, fsm.OK
 	}
+
 	presented := l.refresh.of[q.Token]
 	switch {
 	case presented.accepted(m.Now):
@@ -244,6 +267,7 @@ func (s *model) exchange(m *models.Moment, q *sessions.RefreshRequest) (result, 
 	case q.Again < l.issued:
 		return nil, fsm.Conflict
 	}
+
 	if idle := l.seen + fsm.Time(l.idle); l.idle > 0 && idle <= m.Now && !m.OldRules { // tokens that went idle stay invalid
 		for _, t := range l.access.list {
 			if !t.exchanged {
@@ -251,6 +275,7 @@ func (s *model) exchange(m *models.Moment, q *sessions.RefreshRequest) (result, 
 			}
 		}
 	}
+
 	line := l.lines + 1
 	if presented != nil && !presented.exchanged {
 		line = presented.line
@@ -260,6 +285,7 @@ func (s *model) exchange(m *models.Moment, q *sessions.RefreshRequest) (result, 
 		l.replace(end, func(t *sessionToken) bool { return t.line == line || t.end <= m.Now })
 		l.issued = m.Now
 	}
+
 	s.happened(m, sdksessions.EventChanged, l.key, "")
 	l.lines = max(l.lines, line)
 	l.seen = m.Now
@@ -274,9 +300,11 @@ func (s *model) rotate(m *models.Moment, q *sessions.RotateRequest) result {
 	if l == nil {
 		return &sessions.RefreshResult{Verdict: sessions.UnknownToken}
 	}
+
 	if worth := l.worth(q.Token, m.Now); worth != sessions.Valid && worth != sessions.StepUp {
 		return &sessions.RefreshResult{Verdict: worth}
 	}
+
 	presented := l.access.of[q.Token]
 	if presented.exchanged {
 		return &sessions.RefreshResult{Verdict: sessions.RotatedAway}
@@ -284,13 +312,16 @@ func (s *model) rotate(m *models.Moment, q *sessions.RotateRequest) result {
 	if l.replaced == nil {
 		l.replaced = make(map[sessions.Hash]time.Duration)
 	}
+
 	for h := range l.access.of {
 		if _, before := l.replaced[h]; !before {
 			l.replaced[h] = m.Told
 		}
 	}
+
 	s.happened(m, sdksessions.EventChanged, l.key, "")
 	end := presented.end
+
 	if l.refreshUntil != 0 && q.Family != (sessions.Hash{}) {
 		l.exchanged = append(l.exchanged, l.family)
 		l.family = q.Family
@@ -300,10 +331,12 @@ func (s *model) rotate(m *models.Moment, q *sessions.RotateRequest) result {
 		}
 		l.refresh.give(q.Refresh, presented.line, 0)
 	}
+
 	l.replace(m.Now, func(*sessionToken) bool { return true })
 	for _, t := range l.access.list { // including tokens in their grace
 		t.end = min(t.end, m.Now)
 	}
+
 	l.access.give(q.Access, presented.line, end)
 	l.seen, l.issued, l.device = m.Now, m.Now, cmp.Or(q.Device, l.device)
 	if q.Proved {
@@ -319,12 +352,14 @@ func (s *model) logout(m *models.Moment, q *sessions.LogoutRequest) (result, fsm
 	if r.Verdict == sessions.RotatedAway || (l != nil && l.ended == 0 && l.refreshUntil != 0 && q.Token == l.family) {
 		r.Verdict = sessions.Valid // any token of a session ends it
 	}
+
 	switch {
 	case r.Verdict == sessions.Ended && !m.OldRules && (q.Scope == sessions.Everywhere || (q.Scope == sessions.WholeLogin && l.formerGroup != 0)):
 		others := &sessions.RevokeUserRequest{User: q.Session.User, Reason: sessions.LoggedOut}
 		if q.Scope == sessions.WholeLogin {
 			others.Login = l.group
 		}
+
 		active := func(o *login) bool { return o.over(m.Now) == 0 && (others.Login == 0 || o.group == others.Login) }
 		if l.lapsed {
 			l.lapsed, r.Ended = false, *s.revokeUser(m, others)
@@ -339,6 +374,7 @@ func (s *model) logout(m *models.Moment, q *sessions.LogoutRequest) (result, fsm
 	default:
 		r.Ended = *s.revoke(m, []sessions.Key{q.Session}, sessions.LoggedOut)
 	}
+
 	return r, fsm.OK
 }
 
@@ -359,6 +395,7 @@ func (s *model) revokeUser(m *models.Moment, q *sessions.RevokeUserRequest) *ses
 		if l.key.Number == q.Except || (q.Login != 0 && l.group != q.Login) {
 			continue
 		}
+
 		reason := l.over(m.Now)
 		if reason == 0 {
 			reason = q.Reason
@@ -378,9 +415,11 @@ func (s *model) purge(m *models.Moment, q *sessions.PurgeUserRequest) result {
 		}
 		s.end(m, l, sessions.Erased)
 	}
+
 	for _, l := range u.past {
 		l.remembered = false
 	}
+
 	u.past = nil
 	return c
 }
@@ -403,6 +442,7 @@ func (s *model) mark(m *models.Moment, q *sessions.MarkRequest) result {
 	if l == nil {
 		return &sessions.Done{}
 	}
+
 	s.happened(m, sdksessions.EventSuspicious, l.key, signs[q.Sign])
 	if q.Act == sessions.EndSession {
 		s.end(m, l, sessions.Suspicious)
@@ -419,6 +459,7 @@ func (s *model) amend(m *models.Moment, q *sessions.AmendRequest) result {
 	if l == nil {
 		return &sessions.Done{}
 	}
+
 	s.happened(m, sdksessions.EventChanged, l.key, "")
 	l.flagged = l.flagged && !q.Unflag
 	return &sessions.Done{Found: true}
@@ -429,6 +470,7 @@ func (s *model) requireStepUp(m *models.Moment, q *sessions.GetRequest) result {
 	if l == nil {
 		return &sessions.Done{}
 	}
+
 	s.happened(m, sdksessions.EventChanged, l.key, "")
 	l.stepUp = true
 	return &sessions.Done{Found: true}
@@ -450,6 +492,7 @@ func (s *model) save(m *models.Moment, q *sessions.SaveRequest) (result, fsm.Cod
 	if before == nil || until < before.until {
 		look(m, savedKey(q.Token), until)
 	}
+
 	s.saved[q.Token] = &savedLogin{until: until, sealed: q.Sealed}
 	return &sessions.Done{Found: before != nil && before.until > m.Now}, fsm.OK
 }

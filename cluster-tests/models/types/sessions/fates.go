@@ -47,28 +47,35 @@ func fatesOf(ops []history.Op) *fates {
 		of: make(map[string]*fate), users: make(map[string][]string), begun: make(map[string][]time.Duration), over: make(map[string][]time.Duration),
 		erased: make(map[string]time.Duration),
 	}
+
 	for i := range ops {
 		if in, is := ops[i].Input.(Op); is && in.Kind == KindLogin && ops[i].Outcome != history.Failed {
 			f.begun[in.User] = append(f.begun[in.User], ops[i].Call)
 		}
+
 		in, out, ok := sessionOp(&ops[i])
 		if !ok || in.Kind != KindLogin {
 			continue
 		}
+
 		one := &fate{
 			user: in.User, login: &ops[i], over: never, safe: never, seen: ops[i].Return, spared: never, erased: never, mayErase: never,
 			why: make(map[sessions.Reason]time.Duration),
 		}
+
 		if in.Brief {
 			one.safe = 0
 			one.why[sessions.Idle], one.why[sessions.Expired] = 0, 0
 		}
+
 		f.of[out.Session] = one
 		f.users[in.User] = append(f.users[in.User], out.Session)
 	}
+
 	for i := range ops {
 		f.note(&ops[i])
 	}
+
 	for user, ids := range f.users {
 		for _, id := range ids {
 			if one := f.of[id]; one.over != never {
@@ -78,6 +85,7 @@ func fatesOf(ops []history.Op) *fates {
 		slices.Sort(f.begun[user])
 		slices.Sort(f.over[user])
 	}
+
 	return f
 }
 
@@ -98,6 +106,7 @@ func (f *fates) mayEnd(id string, op *history.Op, why sessions.Reason) {
 	if one == nil {
 		return
 	}
+
 	one.safe = min(one.safe, op.Call)
 	if since, known := one.why[why]; !known || op.Call < since {
 		one.why[why] = op.Call
@@ -125,6 +134,7 @@ func (f *fates) all(user, except, login string, op *history.Op, why sessions.Rea
 		if id == except || one.after(op) || (login != "" && one.login.Input.(Op).Login != login) {
 			continue
 		}
+
 		f.mayEnd(id, op, why)
 		if sure && one.login.Return < op.Call {
 			f.ended(id, op)
@@ -140,6 +150,7 @@ func (f *fates) erase(user string, op *history.Op, sure bool) {
 		if one.after(op) {
 			continue
 		}
+
 		one.mayErase = min(one.mayErase, op.Call)
 		if sure && one.login.Return < op.Call {
 			one.erased = min(one.erased, op.Return)
@@ -155,6 +166,7 @@ func (f *fates) note(op *history.Op) {
 	if !ok || op.Outcome == history.Failed {
 		return
 	}
+
 	_, out, told := sessionOp(op)
 	switch in.Kind {
 	case KindLogin:
@@ -179,6 +191,7 @@ func (f *fates) note(op *history.Op) {
 		if counted {
 			f.ended(in.Session, op)
 		}
+
 		if in.Everywhere || (in.WholeLogin && in.Login != "") {
 			login := in.Login
 			if in.Everywhere {
@@ -217,9 +230,11 @@ func (f *fates) sums(listed map[string]bool, active, created, ended int) (j mode
 	add := func(format string, args ...any) {
 		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, format, args...))
 	}
+
 	if active != created-ended || len(listed) > active {
 		add("%d sessions are listed and %d are counted as active, but %d were created and %d ended", len(listed), active, created, ended)
 	}
+
 	for id, one := range f.of {
 		switch {
 		case listed[id] && one.over != never:
@@ -239,6 +254,7 @@ func judgeCreated(ops []history.Op, created int) (j models.Judged) {
 			b = b.With(1, ops[i].Outcome)
 		}
 	}
+
 	if !b.Allow(uint64(created)) {
 		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "%d sessions were created, but callers know of %d to %d logins", created, b.Least, b.Most))
 	}

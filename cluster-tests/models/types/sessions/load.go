@@ -132,6 +132,7 @@ func (l *load) Callers() (all []models.Caller) {
 		}
 		return []models.Caller{{Reads: true, Step: each((*crowd).read)}, {Step: each((*crowd).step)}, {Step: each((*crowd).step)}}
 	}
+
 	for _, c := range l.crowds {
 		all = append(all, models.Caller{Step: c.step}, models.Caller{Reads: true, Step: c.read}, models.Caller{Step: c.step}, models.Caller{Step: c.step})
 	}
@@ -142,6 +143,7 @@ func (l *load) Callers() (all []models.Caller) {
 func (c *crowd) pick(by *models.Process, user string) *pass {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if list := c.known[user]; len(list) > 0 {
 		p := *list[by.Rand.IntN(len(list))]
 		return &p
@@ -154,9 +156,11 @@ func (c *crowd) learn(in Op, out Answer) {
 	if out.Session == "" {
 		return
 	}
+
 	user := in.User
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	list := c.known[user]
 	var p *pass
 	for _, other := range list {
@@ -164,6 +168,7 @@ func (c *crowd) learn(in Op, out Answer) {
 			p = other
 		}
 	}
+
 	if p == nil {
 		if out.Token == "" {
 			return
@@ -171,6 +176,7 @@ func (c *crowd) learn(in Op, out Answer) {
 		p = &pass{user: user, id: out.Session, login: in.Login}
 		c.known[user] = append(list, p)
 	}
+
 	p.version = max(p.version, out.Version)
 	if out.Token != "" {
 		p.tokens = append(p.tokens, out.Token)
@@ -248,10 +254,12 @@ func (c *crowd) login(by *models.Process, user string) error {
 func (c *crowd) forget(user string) *pass {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	list := c.known[user]
 	if len(list) <= mostKnown {
 		return nil
 	}
+
 	c.known[user] = list[1:]
 	return list[0]
 }
@@ -265,6 +273,7 @@ func (c *crowd) beginAt(by *models.Process, user, login string) (Answer, error) 
 	role := c.role(user)
 	in := Op{Kind: KindLogin, User: user, Brief: role == briefUser}
 	q := sessions.Login{UserID: user, RememberMe: true, IdleTimeout: sessions.NoIdleTimeout, AbsoluteTimeout: lasting, RefreshTimeout: lasting}
+
 	switch role {
 	case evictUser:
 		in.Most = mostSessions
@@ -291,6 +300,7 @@ func (c *crowd) beginAt(by *models.Process, user, login string) (Answer, error) 
 		q.Device = map[string]any{"id": in.Device}
 		q.MaxDevices = mostDevices
 		q.OnLimit = sessions.RefuseLogin
+
 		if in.Evict {
 			q.OnLimit = sessions.EvictOldest
 		}
@@ -298,6 +308,7 @@ func (c *crowd) beginAt(by *models.Process, user, login string) (Answer, error) 
 		q.RememberMe = false
 		q.RefreshTimeout = 0
 	}
+
 	return c.ask(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		t, err := s.Create(ctx, q)
 		return given(t), err
@@ -311,12 +322,14 @@ func (c *crowd) validate(by *models.Process, p *pass, token string, forged bool)
 		in.Stale = c.stale
 		options = append(options, sessions.MaxStale(c.stale))
 	}
+
 	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		v, err := s.Validate(ctx, token, options...)
 		out := Answer{Valid: v.Valid, Reason: string(v.Reason), Age: v.Age}
 		if v.Session != nil {
 			out.Ended = string(v.Session.Ended)
 		}
+
 		if v.Valid {
 			out.Session, out.Until, out.Version = v.Session.ID, v.Session.ExpiresAt.UnixMilli(), v.Session.AttributesVersion
 			out.Value, _ = v.Session.Attributes[attribute].(string)
@@ -355,10 +368,12 @@ func (c *crowd) get(by *models.Process, p *pass) error {
 		if err != nil {
 			return Answer{}, err
 		}
+
 		out := Answer{Session: one.ID, Found: true, Device: deviceOf(one), Version: one.AttributesVersion, Until: one.ExpiresAt.UnixMilli()}
 		if out.Ended = string(one.Ended); out.Ended != "" {
 			out.Until = one.EndedAt.UnixMilli()
 		}
+
 		out.Value, _ = one.Attributes[attribute].(string)
 		return out, nil
 	})
@@ -406,12 +421,14 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 	l.watch.end(by)
 	ops := by.History.Ops()
 	f := fatesOf(ops)
+
 	// The sessions are counted first, because some may expire before they are listed.
 	stats, err := pb.NewSessionsClient(by.Client.Conn()).Stats(ctx, &pb.SessionStatsRequest{})
 	if err != nil {
 		j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "count the sessions: %v", err))
 		return j
 	}
+
 	listed := make(map[string]bool)
 	for _, user := range l.users() {
 		list, err := by.Client.Sessions().List(ctx, user)
@@ -422,6 +439,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 			listed[one.ID] = true
 		}
 	}
+
 	j.Add(f.sums(listed, sumOf(stats.Active), sumOf(stats.Created), sumOf(stats.Ended)))
 	j.Add(judgeCreated(ops, sumOf(stats.Created)))
 	return j

@@ -36,6 +36,7 @@ func (f *fates) judgeMany(j *models.Judged, op *history.Op, in Op, out Answer, m
 	if first, known := f.erased[in.User]; known && first < op.Call {
 		j.Looked[lookedErased]++
 	}
+
 	found := make(map[string]bool, len(out.List))
 	for _, id := range out.List {
 		found[id] = true
@@ -43,6 +44,7 @@ func (f *fates) judgeMany(j *models.Judged, op *history.Op, in Op, out Answer, m
 			report(j, op, "session %s is in the answer, but all data of its user had been erased at %s", id, one.erased)
 		}
 	}
+
 	for _, id := range f.users[in.User] {
 		must(j, op, id, found[id])
 	}
@@ -54,6 +56,7 @@ func (f *fates) judgeErased(j *models.Judged, op *history.Op, in Op, id string, 
 	if one == nil || in.Forged || one.erased >= op.Call-in.Stale {
 		return
 	}
+
 	j.Looked[lookedErased]++
 	if found {
 		report(j, op, "session %s is in the answer, but all data of its user had been erased at %s", id, one.erased)
@@ -66,6 +69,7 @@ func (f *fates) judgeThere(j *models.Judged, op *history.Op, id string, found bo
 	if one == nil || one.login.Return >= op.Call || op.Return >= one.safe {
 		return
 	}
+
 	j.Looked[lookedThere]++
 	if !found {
 		report(j, op, "session %s is missing, but nothing can have ended it before %s", id, one.safe)
@@ -78,12 +82,14 @@ func (f *fates) judgeReason(j *models.Judged, op *history.Op, id, told string) {
 	if one == nil || told == "" {
 		return
 	}
+
 	j.Looked[lookedWhy]++
 	for why, since := range one.why {
 		if why.String() == told && why != sessions.Erased && since <= op.Return {
 			return
 		}
 	}
+
 	report(j, op, "session %s ended with reason %q, but no operation can have caused that", id, told)
 }
 
@@ -94,11 +100,13 @@ func (f *fates) judgeRemembered(j *models.Judged, op *history.Op, id string, fou
 	if one == nil || one.over >= op.Call || one.mayErase <= op.Return {
 		return
 	}
+
 	begun, _ := slices.BinarySearch(f.begun[one.user], op.Return)
 	over, _ := slices.BinarySearch(f.over[one.user], one.login.Call)
 	if begun-over > mostPast { // the session itself, and others that may have ended after it
 		return
 	}
+
 	j.Looked[lookedHistory]++
 	if !found {
 		report(j, op, "session %s is missing in the history, but its end had been acknowledged at %s to %s (%s)", id, one.over, one.by.Process, one.by.Input.Describe())

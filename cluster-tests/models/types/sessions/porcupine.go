@@ -58,6 +58,7 @@ func SessionSequence() porcupine.Model {
 		DescribeOperation: func(input, _ any) string {
 			op := input.(*history.Op)
 			in, _ := op.Input.(Op)
+
 			out, told := op.Output.(Answer)
 			if !told {
 				return fmt.Sprintf("%s → %s", in.Kind, op.Outcome)
@@ -71,6 +72,7 @@ func SessionSequence() porcupine.Model {
 func (p phase) step(op *history.Op) (bool, any) {
 	in, _ := op.Input.(Op)
 	out, told := op.Output.(Answer)
+
 	switch {
 	case op.Outcome == history.Failed:
 		return true, p
@@ -83,5 +85,6 @@ func (p phase) step(op *history.Op) (bool, any) {
 	case p == living: // a revocation or a logout
 		return !told || out.N == 1, ended
 	}
+
 	return !told || out.N == 0, p
 }

@@ -40,12 +40,14 @@ func judgeSessions(ops []history.Op) models.Judged {
 		lookedAfter: 0, lookedSafe: 0, lookedForged: 0, lookedAtOnce: 0, lookedVersions: 0, lookedSaved: 0, lookedKept: 0,
 		lookedThere: 0, lookedErased: 0, lookedGroup: 0, lookedSpared: 0, lookedMost: 0, lookedDevices: 0, lookedWhy: 0, lookedHistory: 0, lookedWatched: 0,
 	}}
+
 	if len(ops) > 0 && ops[len(ops)-1].Call > longHistory {
 		j.Looked[lookedTold] = 0
 	}
 	if len(ops) > 0 && ops[len(ops)-1].Call > 3*graceOver { // long enough to use stolen tokens
 		j.Looked[lookedOld] = 0
 	}
+
 	f := fatesOf(ops)
 	for i := range ops {
 		if in, out, ok := sessionOp(&ops[i]); ok {
@@ -53,6 +55,7 @@ func judgeSessions(ops []history.Op) models.Judged {
 			f.judgeLook(&j, &ops[i], in, out)
 		}
 	}
+
 	f.judgeNumbers(&j)
 	judgeRefreshes(&j, ops)
 	judgeRotations(&j, ops)
@@ -70,6 +73,7 @@ func report(j *models.Judged, op *history.Op, format string, args ...any) {
 func (f *fates) judge(j *models.Judged, op *history.Op, in Op, out Answer) {
 	used := []string{in.Session}
 	counts := out.Reason == ""
+
 	switch in.Kind {
 	case KindList:
 		used = out.List
@@ -81,6 +85,7 @@ func (f *fates) judge(j *models.Judged, op *history.Op, in Op, out Answer) {
 	default:
 		return
 	}
+
 	if in.Forged {
 		j.Looked[lookedForged]++
 		if counts {
@@ -88,11 +93,13 @@ func (f *fates) judge(j *models.Judged, op *history.Op, in Op, out Answer) {
 		}
 		return
 	}
+
 	for _, id := range used {
 		one := f.of[id]
 		if one == nil {
 			continue
 		}
+
 		if one.over < op.Call-in.Stale {
 			j.Looked[lookedAfter]++
 			if by := one.by.Input.(Op); by.WholeLogin && by.Session != id {
@@ -102,6 +109,7 @@ func (f *fates) judge(j *models.Judged, op *history.Op, in Op, out Answer) {
 				report(j, op, "session %s is valid, but its end had been acknowledged at %s to %s (%s)", id, one.over, one.by.Process, one.by.Input.Describe())
 			}
 		}
+
 		if in.Kind == KindValidate && op.Return < one.safe {
 			j.Looked[lookedSafe]++
 			if one.spared < op.Call {
@@ -122,6 +130,7 @@ func (f *fates) judgeNumbers(j *models.Judged) {
 		begin bool
 		login *history.Op
 	}
+
 	for user, ids := range f.users {
 		most := f.of[ids[0]].login.Input.(Op).Most
 		var turns []turn
@@ -134,9 +143,11 @@ func (f *fates) judgeNumbers(j *models.Judged) {
 				turns = append(turns, turn{one.login.Return, true, one.login}, turn{one.seen, false, one.login})
 			}
 		}
+
 		if most == 0 {
 			continue
 		}
+
 		slices.SortFunc(turns, func(a, b turn) int {
 			switch {
 			case a.at != b.at:
@@ -146,12 +157,14 @@ func (f *fates) judgeNumbers(j *models.Judged) {
 			}
 			return 1
 		})
+
 		had := 0
 		for _, t := range turns {
 			if !t.begin {
 				had--
 				continue
 			}
+
 			j.Looked[lookedAtOnce]++
 			if had++; had > most {
 				report(j, t.login, "%s has %d sessions at %s, %d are allowed", user, had, t.at, most)
@@ -173,11 +186,13 @@ func judgeRefreshes(j *models.Judged, ops []history.Op) {
 			first[in.Token] = ops[i].Trace.Time
 		}
 	}
+
 	for i := range ops {
 		in, out, ok := sessionOp(&ops[i])
 		if !ok || in.Kind != KindRefresh {
 			continue
 		}
+
 		at, exchanged := first[in.Token]
 		if since := ops[i].Trace.Time.Sub(at); exchanged && since >= time.Duration(sessions.Grace)*time.Millisecond {
 			j.Looked[lookedOld]++
@@ -200,6 +215,7 @@ func judgeRotations(j *models.Judged, ops []history.Op) {
 			}
 		}
 	}
+
 	for i := range ops {
 		in, out, ok := sessionOp(&ops[i])
 		at, known := issued[in.Token]
@@ -207,6 +223,7 @@ func judgeRotations(j *models.Judged, ops []history.Op) {
 		if !ok || !known || in.Kind != KindRefresh || !slices.ContainsFunc(rotations[in.Session], between) {
 			continue
 		}
+
 		j.Looked[lookedRotated]++
 		if out.Reason == "" {
 			report(j, &ops[i], "a refresh token from before a rotation is accepted")
@@ -221,22 +238,26 @@ func judgeVersions(j *models.Judged, ops []history.Op) {
 		session string
 		number  uint32
 	}
+
 	made := make(map[version]*history.Op)
 	for i := range ops {
 		in, out, ok := sessionOp(&ops[i])
 		if !ok || in.Kind != KindSet {
 			continue
 		}
+
 		v := version{in.Session, out.Version}
 		j.Looked[lookedVersions]++
 		if other := made[v]; other != nil {
 			report(j, &ops[i], "version %d of the attributes was written twice, also by %s", v.number, other.Process)
 		}
+
 		made[v] = &ops[i]
 		if in.Version != nil && out.Version != *in.Version+1 {
 			report(j, &ops[i], "version %d of the attributes replaced version %d", out.Version, *in.Version)
 		}
 	}
+
 	for i := range ops {
 		in, out, ok := sessionOp(&ops[i])
 		if !ok || (in.Kind != KindValidate && in.Kind != KindGet) || (!out.Valid && !out.lives()) {
@@ -259,11 +280,13 @@ func judgeSaved(j *models.Judged, ops []history.Op) {
 		if !ok || op.Outcome == history.Failed || (in.Kind != KindSave && in.Kind != KindDrop) {
 			continue
 		}
+
 		k := of[in.Token]
 		if k == nil {
 			k = &known{never, never, never}
 			of[in.Token] = k
 		}
+
 		_, out, told := sessionOp(op)
 		switch {
 		case in.Kind == KindDrop:
@@ -275,6 +298,7 @@ func judgeSaved(j *models.Judged, ops []history.Op) {
 			k.saved = min(k.saved, op.Return)
 		}
 	}
+
 	for i := range ops {
 		op := &ops[i]
 		in, out, ok := sessionOp(op)
@@ -282,12 +306,14 @@ func judgeSaved(j *models.Judged, ops []history.Op) {
 		if !ok || k == nil || (in.Kind != KindFind && in.Kind != KindSave) {
 			continue
 		}
+
 		if k.dropped < op.Call {
 			j.Looked[lookedSaved]++
 			if in.Kind == KindSave || out.Found {
 				report(j, op, "a saved session exists, but its deletion had been acknowledged at %s", k.dropped)
 			}
 		}
+
 		if in.Kind == KindFind && k.saved < op.Call && op.Return < k.safe {
 			j.Looked[lookedKept]++
 			if !out.Found {

@@ -75,22 +75,28 @@ func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
 	logout := func(at int, id string, everywhere bool, n int) history.Op {
 		return saidAt(at, Op{Kind: KindLogout, User: theUser, Session: id, Everywhere: everywhere}, Answer{N: n})
 	}
+
 	revokeUser := func(at int, except string) history.Op {
 		return saidAt(at, Op{Kind: KindRevokeUser, User: theUser, Except: except}, Answer{N: 1})
 	}
+
 	list := func(at int, ids ...string) history.Op {
 		return saidAt(at, Op{Kind: KindList, User: theUser}, Answer{List: ids})
 	}
+
 	forged := validAt(10, "a")
 	forged.Input = Op{Kind: KindValidate, User: theUser, Session: "a", Forged: true}
+
 	readAt := func(at int, version uint32, value string) history.Op {
 		op := validAt(at, "a")
 		op.Output = Answer{Session: "a", Valid: true, Version: version, Value: value}
 		return op
 	}
+
 	eraseAt := func(at int) history.Op {
 		return saidAt(at, Op{Kind: KindErase, User: theUser}, Answer{})
 	}
+
 	historyAt := func(at int, pairs ...string) history.Op {
 		var out Answer
 		for i := 0; i < len(pairs); i += 2 {
@@ -98,25 +104,32 @@ func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
 		}
 		return saidAt(at, Op{Kind: KindHistory, User: theUser}, out)
 	}
+
 	loginOf := func(at int, id, login string) history.Op {
 		return saidAt(at, Op{Kind: KindLogin, User: theUser, Login: login}, Answer{Session: id})
 	}
+
 	wholeAt := func(at int, id, login string, n int) history.Op {
 		return saidAt(at, Op{Kind: KindLogout, User: theUser, Session: id, Login: login, WholeLogin: true}, Answer{N: n})
 	}
+
 	ofLogin := func(at int, login string) history.Op {
 		return saidAt(at, Op{Kind: KindRevokeUser, User: theUser, Login: login}, Answer{N: 1})
 	}
+
 	oneOfTwoDevices := func(at int, id, device string) history.Op {
 		return saidAt(at, Op{Kind: KindLogin, User: theUser, Device: device, MostDevices: 2, Evict: true}, Answer{Session: id})
 	}
+
 	devicesAt := func(at int, devices ...string) history.Op {
 		return saidAt(at, Op{Kind: KindList, User: theUser}, Answer{List: []string{"a", "b", "c"}[:len(devices)], Devices: devices})
 	}
+
 	many := []history.Op{loginAt(0, "a"), revokeAt(2, "a", 1)}
 	for i := range mostPast {
 		many = append(many, loginAt(10+i, fmt.Sprint("b", i)))
 	}
+
 	for _, test := range []struct {
 		name   string
 		ops    []history.Op
@@ -194,6 +207,7 @@ func TestWrongAnswersAboutSessionsAreFound(t *testing.T) {
 			if (len(j.Violations) > 0) != test.broken {
 				t.Errorf("broken is %v, want %v: %v", !test.broken, test.broken, j.Violations)
 			}
+
 			for _, v := range j.Violations {
 				if v.Kind != models.BrokenSession {
 					t.Errorf("unexpected violation of kind %s", v.Kind)
@@ -225,6 +239,7 @@ func TestWrongSumsOfSessionsAreFound(t *testing.T) {
 			for _, id := range test.listed {
 				listed[id] = true
 			}
+
 			j := fatesOf(ops).sums(listed, test.active, test.created, test.ended)
 			j.Add(judgeCreated(ops, test.created))
 			if (len(j.Violations) > 0) != test.broken {
@@ -262,6 +277,7 @@ func TestASessionIsCreatedAndEndedOnce(t *testing.T) {
 					t.Errorf("operation %d has key %q, want a", i, key)
 				}
 			}
+
 			model, ok := sessionSequences().Model("a", all)
 			if !ok || porcupine.CheckOperations(model, list) != test.ok {
 				t.Errorf("the sequence is supported: %v; it should be accepted: %v", ok, test.ok)

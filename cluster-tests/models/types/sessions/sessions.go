@@ -24,6 +24,7 @@ func InBursts(size int) models.Type {
 		l.together = true
 		return l
 	}
+
 	t.Chaos = t.Sim
 	return t
 }
@@ -136,6 +137,7 @@ func (l *login) worth(h sessions.Hash, t fsm.Time) sessions.Verdict {
 	case l.stepUp:
 		return sessions.StepUp
 	}
+
 	return sessions.Valid
 }
 
@@ -177,16 +179,20 @@ func (s *model) end(m *models.Moment, l *login, reason sessions.Reason) {
 	l.endedAt = m.Now
 	l.endedTold = m.Told
 	l.version = 0
+
 	if reason == sessions.Erased {
 		return
 	}
+
 	l.remembered = true
 	l.lapsed = !m.OldRules && !l.guest && (reason == sessions.Idle || reason == sessions.Expired || reason == sessions.Evicted)
+
 	if m.OldRules { // the history does not keep it
 		l.formerGroup = 0
 	} else {
 		l.formerGroup = l.group
 	}
+
 	look(m, storedKey('e', l.key), m.Now+longestAgo)
 	if u.past = append(u.past, l); len(u.past) > mostPast {
 		u.past[0].remembered = false
@@ -209,6 +215,7 @@ func (s *model) Sweep(m *models.Moment, key string) {
 			kept = &savedLogin{dropped: true, until: kept.until + keepDropped}
 			s.saved[sessions.Hash(rest)] = kept
 		}
+
 		switch {
 		case kept == nil:
 		case kept.until > m.Now:
@@ -218,6 +225,7 @@ func (s *model) Sweep(m *models.Moment, key string) {
 		}
 		return
 	}
+
 	l := s.all[sessions.DecodeKey(rest)]
 	if key[0] == 'e' {
 		switch end := l.endedAt + longestAgo; {
@@ -231,9 +239,11 @@ func (s *model) Sweep(m *models.Moment, key string) {
 		}
 		return
 	}
+
 	if l.ended != 0 {
 		return
 	}
+
 	if reason := l.over(m.Now); reason != 0 {
 		s.end(m, l, reason)
 	} else {
@@ -247,17 +257,20 @@ func (s *model) Rows() (n int) {
 	if s.counted {
 		n++
 	}
+
 	for _, u := range s.users {
 		n += len(u.live) + len(u.past)
 		if len(u.live)+len(u.past) > 0 {
 			n++
 		}
+
 		for _, l := range u.live {
 			if l.version > 0 {
 				n++
 			}
 		}
 	}
+
 	return n + len(s.saved)
 }
 

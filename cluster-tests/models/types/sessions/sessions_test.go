@@ -76,6 +76,7 @@ func into[T any, P interface {
 	if r.Code != fsm.OK {
 		g.t.Fatalf("refused: %v %s", r.Code, r.Body)
 	}
+
 	if err := P(&v).Decode(r.Body); err != nil {
 		g.t.Fatal(err)
 	}
@@ -127,19 +128,23 @@ func (g *game) create() {
 		Sessions: rapid.Uint32Range(0, 4).Draw(g.t, "sessions"), Devices: rapid.Uint32Range(0, 3).Draw(g.t, "devices"),
 		Evict: rapid.Bool().Draw(g.t, "evict"), Profile: []byte("profile"), Access: g.secret(),
 	}
+
 	if rapid.Bool().Draw(g.t, "attributes") {
 		q.Attributes = []byte("attributes")
 	}
+
 	p := &player{access: []sessions.Hash{q.Access}, profile: q.Profile, attributes: q.Attributes}
 	if q.RefreshLife > 0 {
 		q.Family, q.Refresh = g.secret(), g.secret()
 		p.family = q.Family
 		p.refresh = []sessions.Hash{q.Refresh}
 	}
+
 	r := g.do(sessions.OpCreate, q)
 	if r.Code != fsm.OK {
 		return
 	}
+
 	p.Key = into[sessions.CreateResult](g, r).Session
 	g.players = append(g.players, p)
 }
@@ -158,6 +163,7 @@ func (g *game) refresh() {
 		Session: p.Key, Family: p.family, Token: g.token(p.refresh), Access: g.secret(), Next: g.secret(),
 		Grace: [3]fsm.Millis{0, 2 * sessions.Grace, sessions.MaxGrace},
 	}
+
 	if l := g.model.all[p.Key]; l != nil && rapid.IntRange(0, 3).Draw(g.t, "again") == 0 {
 		q.Again = l.issued + fsm.Time(g.one("at", -1, 0, 1))
 	}
@@ -189,6 +195,7 @@ func (g *game) reissue() {
 	if rapid.Bool().Draw(g.t, "refresh") {
 		q.Refresh = g.secret()
 	}
+
 	if r := g.do(sessions.OpReissue, q); r.Code == fsm.OK && into[sessions.Done](g, r).Found {
 		p.access = append(p.access, q.Access)
 		if q.Refresh != (sessions.Hash{}) {
@@ -253,6 +260,7 @@ func (g *game) amend() {
 		g.do(sessions.OpRequireStepUp, &sessions.GetRequest{Session: p.Key})
 		return
 	}
+
 	q := &sessions.AmendRequest{Session: p.Key, Unflag: rapid.Bool().Draw(g.t, "unflag"), Profile: g.profile()}
 	if into[sessions.Done](g, g.do(sessions.OpAmend, q)).Found && len(q.Profile) > 0 {
 		p.profile = q.Profile
@@ -264,6 +272,7 @@ func (g *game) save() {
 	if len(g.saved) > 0 && rapid.Bool().Draw(g.t, "known") {
 		h = rapid.SampledFrom(g.saved).Draw(g.t, "saved")
 	}
+
 	g.saved = append(g.saved, h)
 	until := g.Now + fsm.Time(g.one("until", -1, 0, minute, hour, day, 2*sessions.MaxLife))
 	g.do(sessions.OpSave, &sessions.SaveRequest{Token: h, Until: until, Sealed: []byte{byte(len(g.saved))}})
@@ -294,6 +303,7 @@ func (g *game) look(p *player) {
 		}
 		return
 	}
+
 	i := into[sessions.Info](g, r)
 	if l.ended != 0 || l.over(g.Now) != 0 {
 		if i.Verdict != sessions.Ended {
@@ -301,6 +311,7 @@ func (g *game) look(p *player) {
 		}
 		return
 	}
+
 	want := sessions.Info{
 		Session: p.Key, Verdict: sessions.Valid, Kind: l.kind, Flagged: l.flagged, StepUp: l.stepUp, Created: l.created, Seen: l.seen,
 		Until: l.accessEnd(), RefreshUntil: l.refreshUntil, Idle: l.idle, Login: l.group, Profile: p.profile, Version: l.version, Attributes: p.attributes,
@@ -324,10 +335,12 @@ func (g *game) list(u sessions.UserKey) {
 			}
 		}
 	}
+
 	q := (&sessions.ListRequest{User: u}).Append(nil)
 	if got := len(into[sessions.Infos](g, g.Read(sessions.OpList, q)).List); got != live {
 		g.t.Fatalf("%d sessions are listed, want %d", got, live)
 	}
+
 	if got := len(into[sessions.Infos](g, g.Read(sessions.OpHistory, q)).List); got != past {
 		g.t.Fatalf("%d sessions are in the history, want %d", got, past)
 	}
@@ -346,12 +359,14 @@ func (g *game) count() {
 			ended[l.ended]++
 		}
 	}
+
 	got := into[sessions.Counts](g, g.Read(sessions.OpCounts, (&sessions.CountsRequest{}).Append(nil)))
 	for _, k := range []sessions.Kind{sessions.Web, sessions.Mobile, sessions.API} {
 		if got.Active[k] != active[k] || got.Created[k] != created[k] {
 			g.t.Fatalf("sessions of kind %d: got %+v, want %v active and %v created", k, got, active, created)
 		}
 	}
+
 	for r := sessions.LoggedOut; r <= sessions.Erased; r++ {
 		if got.Ended[r] != ended[r] {
 			g.t.Fatalf("sessions that ended: got %v, want %v", got.Ended, ended)
@@ -368,6 +383,7 @@ func (g *game) all() {
 			g.see(p.Key, h)
 		}
 	}
+
 	for _, h := range g.saved {
 		got := into[sessions.Saved](g, g.Read(sessions.OpFindSaved, (&sessions.DropRequest{Token: h}).Append(nil)))
 		kept := g.model.saved[h]
@@ -376,9 +392,11 @@ func (g *game) all() {
 			g.t.Fatalf("saved session: got %+v, want %+v", got, kept)
 		}
 	}
+
 	for _, u := range users {
 		g.list(u)
 	}
+
 	g.count()
 	if broken := g.Model.Broken(); len(broken) > 0 {
 		g.t.Fatal(broken)
@@ -389,20 +407,24 @@ func TestTheModelAnswersAsTheStateMachineDoes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		g := &game{Pair: modelstest.New(t, sessions.Type(), Type()), t: t, over: make(map[sessions.Key]bool)}
 		g.model = g.Model.Models[sessions.TypeID].(*model)
+
 		actions := []func(){
 			g.create, g.create, g.create, g.touch, g.touch, g.refresh, g.refresh, g.refresh, g.rotate, g.reissue, g.logout, g.revoke,
 			g.revokeUser, g.purge, g.setAttributes, g.mark, g.amend, g.save, g.save, g.drop, g.sweep, g.sweep,
 		}
+
 		for range rapid.IntRange(1, 60).Draw(t, "steps") {
 			g.Now += fsm.Time(g.one("step", 0, 0, 0, 1, second, sessions.Grace-1, sessions.Grace, minute, 20*minute, hour, day, 30*day))
 			actions[rapid.IntRange(0, len(actions)-1).Draw(t, "action")]()
 			p := g.player()
 			g.see(p.Key, g.token(p.access))
+
 			g.list(g.user())
 			if rapid.IntRange(0, 9).Draw(t, "check") == 0 {
 				g.Check()
 			}
 		}
+
 		g.all()
 		if left := g.Drain(); left > 1 { // the row with the statistics never expires
 			t.Fatalf("%d rows never expire", left)

@@ -20,6 +20,7 @@ func (s *model) Divide(at uint16) (models.Model, func(string) bool) {
 		users: models.Extract(s.users, func(k sessions.UserKey, _ *holder) bool { return slotOf(k[:]) >= at }),
 		saved: models.Extract(s.saved, func(h sessions.Hash, _ *savedLogin) bool { return slotOf(h[:]) >= at }),
 	}
+
 	s.slots.Last = at - 1
 	return child, func(key string) bool { return slotOf([]byte(key[1:])) >= at }
 }
@@ -30,6 +31,7 @@ func (s *model) CommandSlots(call fsm.Call) (slots []uint16) {
 	if q == nil || q.Decode(call.Body) != nil {
 		return nil // Apply reports it
 	}
+
 	add := func(user sessions.UserKey) { slots = append(slots, slotOf(user[:])) }
 	switch q := q.(type) {
 	case *sessions.CreateRequest:
@@ -65,6 +67,7 @@ func (s *model) CommandSlots(call fsm.Call) (slots []uint16) {
 	case *sessions.DropRequest:
 		return []uint16{slotOf(q.Token[:])}
 	}
+
 	return slots
 }
 

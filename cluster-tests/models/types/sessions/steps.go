@@ -23,6 +23,7 @@ func (c *crowd) read(by *models.Process) (err error) {
 func (c *crowd) question(by *models.Process) error {
 	names := c.users()
 	user := names[by.Rand.IntN(len(names))]
+
 	p := c.pick(by, user)
 	switch n := by.Rand.IntN(20); {
 	case p == nil || n < 3:
@@ -36,6 +37,7 @@ func (c *crowd) question(by *models.Process) error {
 			return c.validate(by, p, token, true)
 		}
 	}
+
 	return c.validate(by, p, one(by, p.tokens), false)
 }
 
@@ -66,6 +68,7 @@ func (c *crowd) step(by *models.Process) error {
 	case 10:
 		return c.shared(by, settled)
 	}
+
 	switch by.Rand.IntN(6) {
 	case 0:
 		return c.erase(by)
@@ -82,11 +85,14 @@ func (c *crowd) erase(by *models.Process) error {
 	if err != nil {
 		return err
 	}
+
 	if err := c.revoke(by, &pass{user: user, id: ended.Session}); err != nil { // so that the user has a history to erase
 		return err
 	}
+
 	c.forget(user)
 	p := c.pick(by, user)
+
 	err = c.do(by, Op{Kind: KindErase, User: user}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		n, err := s.EraseUser(ctx, user)
 		return Answer{N: n}, err
@@ -94,10 +100,12 @@ func (c *crowd) erase(by *models.Process) error {
 	if err != nil || p == nil {
 		return err
 	}
+
 	time.Sleep(time.Millisecond)
 	if err := c.get(by, p); err != nil {
 		return err
 	}
+
 	if err := c.validate(by, p, one(by, p.tokens), false); err != nil {
 		return err
 	}
@@ -116,19 +124,23 @@ func (c *crowd) leave(by *models.Process) error {
 			return err
 		}
 	}
+
 	here := &pass{user: user, id: there[0].Session, login: login}
 	other := &pass{user: user, id: there[1].Session, login: login}
 	time.Sleep(time.Millisecond) // so that by the recorded times, the logins returned before the logout
 	if err := c.logoutOf(by, here, there[0].Token, sessions.WholeLogin); err != nil {
 		return err
 	}
+
 	time.Sleep(time.Millisecond)
 	if err := c.validate(by, other, there[1].Token, false); err != nil {
 		return err
 	}
+
 	if err := c.get(by, other); err != nil {
 		return err
 	}
+
 	for range there {
 		c.forget(user)
 	}
@@ -142,17 +154,21 @@ func (c *crowd) spare(by *models.Process) error {
 	c.mu.Lock()
 	c.spared = append(c.spared, user)
 	c.mu.Unlock()
+
 	if _, err := c.begin(by, user); err != nil {
 		return err
 	}
+
 	newest, err := c.begin(by, user)
 	if err != nil {
 		return err
 	}
+
 	p := &pass{user: user, id: newest.Session}
 	if err := c.revokeUser(by, p, p.id, ""); err != nil {
 		return err
 	}
+
 	time.Sleep(time.Millisecond)
 	return c.validate(by, p, newest.Token, false)
 }
@@ -168,16 +184,19 @@ func (c *crowd) steal(by *models.Process) error {
 	case enough:
 		return c.shared(by, briefUser)
 	}
+
 	user := c.named(stolenUser)
 	first, err := c.begin(by, user)
 	if err != nil || first.Refresh == "" {
 		return err
 	}
+
 	c.forget(user)
 	p = &pass{user: user, id: first.Session, refresh: []string{first.Refresh}}
 	if _, err = c.exchange(by, p, first.Refresh); err != nil {
 		return err
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stolen = append(c.stolen, theft{p, time.Now()})
@@ -189,6 +208,7 @@ func (c *crowd) steal(by *models.Process) error {
 func (c *crowd) loot() (p *pass, enough bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if len(c.stolen) > 0 && time.Since(c.stolen[0].at) > graceOver {
 		p = c.stolen[0].pass
 		c.stolen = c.stolen[1:]
@@ -278,6 +298,7 @@ func (c *crowd) rotate(by *models.Process, p *pass) error {
 	if err != nil || out.Refresh == "" || len(p.refresh) == 0 {
 		return err
 	}
+
 	time.Sleep(time.Millisecond)
 	return c.refresh(by, p) // with a token from before
 }
@@ -299,6 +320,7 @@ func (c *crowd) logoutOf(by *models.Process, p *pass, token string, also ...sess
 		in.WholeLogin = true
 		in.Login = p.login
 	}
+
 	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		n, err := s.Logout(ctx, token, also...)
 		return Answer{N: n}, err
@@ -334,6 +356,7 @@ func (c *crowd) set(by *models.Process, p *pass) error {
 		in.Version = &p.version
 		change.IfVersion = &p.version
 	}
+
 	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		a, err := s.SetAttributes(ctx, p.id, change)
 		return Answer{Session: p.id, Version: a.Version, Value: in.Value}, err
@@ -356,8 +379,10 @@ func (c *crowd) framework(by *models.Process) error {
 		c.saved = append(c.saved, &savedPass{token: by.Name + time.Now().Format(time.RFC3339Nano)})
 		c.saved = c.saved[max(0, len(c.saved)-mostKnown):]
 	}
+
 	token := c.saved[by.Rand.IntN(len(c.saved))].token
 	c.mu.Unlock()
+
 	switch n := by.Rand.IntN(10); {
 	case n < 3:
 		return c.find(by, token)

@@ -52,6 +52,7 @@ func (l *login) replace(end fsm.Time, which func(*sessionToken) bool) {
 			l.exchanged = append(l.exchanged, t.hash)
 		}
 	}
+
 	l.exchanged = l.exchanged[max(0, len(l.exchanged)-mostProofs):]
 }
 
@@ -61,11 +62,14 @@ func (l *login) proofs() (list []sessions.Hash) {
 	if l.refreshUntil != 0 {
 		list = append(list, l.family)
 	}
+
 	current := l.access.current()
 	newest := current[len(current)-1]
+
 	for _, t := range slices.Backward(current[:len(current)-1]) {
 		list = append(list, t.hash)
 	}
+
 	for _, h := range slices.Backward(l.exchanged) {
 		list = append(list, h)
 	}

@@ -99,12 +99,14 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 	violate := func(format string, args ...any) {
 		j.Violations = append(j.Violations, models.Violationf(models.BrokenWatch, format, args...))
 	}
+
 	followed := make(map[uint32][]span)
 	index := make(map[uint32]uint64)
 	kinds := make(map[string][]sdksessions.EventKind) // by session
 	for _, e := range told {
 		spans, named := followed[e.Shard]
 		before := kinds[e.Session]
+
 		follows := len(spans) > 0 && spans[len(spans)-1].to == end
 		switch {
 		case e.Kind == sdksessions.EventFollowed && !follows:
@@ -128,6 +130,7 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 			index[e.Shard], kinds[e.Session] = e.Index, append(before, e.Kind)
 		}
 	}
+
 	for id, one := range f.of {
 		told := func(kind sdksessions.EventKind, acknowledged time.Duration) {
 			told := slices.Contains(kinds[id], kind)
@@ -141,6 +144,7 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 				violate("shard %d: no event says that session %s was %s, which was acknowledged at %s", one.login.Shard(), id, kind, acknowledged)
 			}
 		}
+
 		told(sdksessions.EventCreated, one.login.Return)
 		if one.over != never && !one.login.Input.(Op).Brief { // a brief session may have expired instead, and ends with the next sweep
 			told(sdksessions.EventEnded, one.over)
@@ -183,13 +187,16 @@ func (s *model) judgeWatch(shard uint32, told []WatchedEvent) (broken []models.V
 				broken = append(broken, models.Violationf(models.BrokenWatch, "%s arrives at %s, but the log does not have it there", e.Event, e.Seen))
 				continue
 			}
+
 			if i > next && (sure || s.together(i)) {
 				broken = append(broken, models.Violationf(models.BrokenWatch, "%s is missing before %s", s.events[i-1], e.Event))
 			}
+
 			next = i + 1
 			sure = followed
 		}
 	}
+
 	return broken
 }
 

@@ -27,9 +27,11 @@ func TestAWatchIsCheckedWithoutTheLog(t *testing.T) {
 		again    = toldAt(5, sessions.EventFollowed, "", 0)
 		other    = toldAt(6, sessions.EventCreated, "b", 6)
 	)
+
 	begin := loginAt(1000, "a")
 	begin.Trace.Shard = watchedShard
 	brief := begin
+
 	brief.Input = Op{Kind: KindLogin, User: theUser, Brief: true}
 	ends := []history.Op{begin, revokeAt(2000, "a", 1)}
 	for _, test := range []struct {
@@ -67,6 +69,7 @@ func TestAWatchIsCheckedWithoutTheLog(t *testing.T) {
 			if (len(j.Violations) > 0) != test.broken {
 				t.Errorf("broken is %v, want %v: %v", !test.broken, test.broken, j.Violations)
 			}
+
 			for _, v := range j.Violations {
 				if v.Kind != models.BrokenWatch {
 					t.Errorf("unexpected violation of kind %s", v.Kind)
@@ -82,6 +85,7 @@ func TestEventsOfAGapAreNotCounted(t *testing.T) {
 		toldAt(0, sessions.EventCreated, "a", 1), toldAt(1, sessions.EventFollowed, "", 0), toldAt(2, sessions.EventCreated, "b", 2),
 		toldAt(3, sessions.EventLost, "", 0), toldAt(4, sessions.EventCreated, "c", 3),
 	}
+
 	j := judgeSessions([]history.Op{{Call: time.Minute, Outcome: history.Definite, Input: Op{Kind: KindWatch}, Output: told}})
 	if n := j.Looked[lookedWatched]; n != 1 {
 		t.Errorf("got %d events, want 1", n)

@@ -48,6 +48,7 @@ func Type() models.Type {
 	with := func(callers int) func() models.Load {
 		return func() models.Load { return &load{callers: callers} }
 	}
+
 	// A ban or a deletion waits for all nodes, so this load needs more callers than others for its share of the operations.
 	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: with(1), Chaos: with(4 * models.RealCallers)}
 }
@@ -119,6 +120,7 @@ func (l *load) step(by *models.Process) error {
 			group = l.imported[by.Rand.IntN(len(l.imported))]
 		}
 	})
+
 	switch choice := by.Rand.IntN(8); {
 	case !isFull && (choice == 0 || group < 0):
 		return l.add(by)
@@ -129,6 +131,7 @@ func (l *load) step(by *models.Process) error {
 			return err
 		}
 	}
+
 	return by.Together(3, func(by *models.Process, _ int) error { // they may ask different nodes
 		return by.Do(call{"query", prefixOf(group)}, func(ctx context.Context) (any, error) { return l.query(ctx, by, group) })
 	})
@@ -144,6 +147,7 @@ func (l *load) add(by *models.Process) error {
 			phrases = append(phrases, &sdk.Phrase{Text: l.groups[group][i].text})
 		}
 	})
+
 	err := by.Do(call{"import", prefixOf(group)}, func(ctx context.Context) (any, error) {
 		_, err := api(by).Import(ctx, phrases...)
 		return nil, err
@@ -156,6 +160,7 @@ func (l *load) add(by *models.Process) error {
 			}
 		})
 	}
+
 	return err
 }
 
@@ -179,6 +184,7 @@ func (l *load) remove(by *models.Process, group, i int) error {
 			l.bans++
 		}
 	})
+
 	var warns bool
 	err := by.Do(call{what, p.text}, func(ctx context.Context) (_ any, err error) {
 		if what == "ban" {
@@ -188,10 +194,12 @@ func (l *load) remove(by *models.Process, group, i int) error {
 		}
 		return warns, err
 	})
+
 	goneFrom := time.Now()
 	if warns {
 		goneFrom = goneFrom.Add(maxStale + slack)
 	}
+
 	l.change(func() {
 		if err == nil && p.goneFrom.IsZero() {
 			p.goneFrom = goneFrom
@@ -211,7 +219,9 @@ func (l *load) report(by *models.Process) error {
 	if err := by.Do(call{"report", counted}, report); err != nil {
 		return err
 	}
+
 	l.change(func() { l.reported++ })
+
 	// Faults alone cause too few repetitions of a report that has counted.
 	if by.Rand.IntN(2) == 0 {
 		return by.Do(call{"report again", counted}, report)
@@ -228,6 +238,7 @@ func (l *load) query(ctx context.Context, by *models.Process, group int) (int, e
 	if err != nil {
 		return 0, err
 	}
+
 	l.change(func() {
 		for i := range before {
 			before[i].isDoomed = l.groups[group][i].isDoomed
@@ -258,6 +269,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
 	if len(l.imported) > 0 {
 		err = sleep.For(ctx, time.Second) // a healthy cluster needs no longer
 	}
+
 	for _, group := range l.imported {
 		for i := range groupSize {
 			l.groups[group][i].shownFrom = time.Now()
@@ -265,6 +277,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) models.Judged {
 		_, failure := l.query(ctx, by, group)
 		err = errors.Join(err, failure)
 	}
+
 	stats, failure := api(by).StatsOf(ctx, counted)
 	switch err, got := errors.Join(err, failure), int(stats.GetSearched()); {
 	case err != nil:

@@ -25,9 +25,11 @@ func TestTheJudgeFindsEachBrokenPromise(t *testing.T) {
 	} {
 		got := ""
 		c.promised.text = "a"
+
 		for _, v := range judge([]phrase{c.promised}, now, c.answer).Violations {
 			got += v.Kind
 		}
+
 		if got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}

@@ -67,6 +67,7 @@ func (s *Shell) Start(t *testing.T, args ...string) (stdout, stderr *bufio.Scann
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
 	out, outW := io.Pipe()
+
 	errs, errsW := io.Pipe()
 	ended := make(chan int, 1)
 	go func() {
@@ -74,6 +75,7 @@ func (s *Shell) Start(t *testing.T, args ...string) (stdout, stderr *bufio.Scann
 		_, _ = outW.Close(), errsW.Close()
 		ended <- code
 	}()
+
 	return bufio.NewScanner(out), bufio.NewScanner(errs), func() int {
 		cancel()
 		go func() { _, _ = io.Copy(io.Discard, out) }()
@@ -101,11 +103,13 @@ func (s *Shell) CheckFormats(t *testing.T, lines ...string) {
 		if table := s.Must(t, args...); strings.HasPrefix(table, "{") || table == "" {
 			t.Errorf("%s: not a table:\n%s", line, table)
 		}
+
 		var fromJSON, fromYAML map[string]any
 		text := s.Must(t, append(slices.Clone(args), "-o", "json")...)
 		if err := json.Unmarshal([]byte(text), &fromJSON); err != nil {
 			t.Errorf("%s -o json: %v\n%s", line, err, text)
 		}
+
 		text = s.Must(t, append(slices.Clone(args), "-o", "yaml")...)
 		if err := yaml.Unmarshal([]byte(text), &fromYAML); err != nil || len(fromYAML) != len(fromJSON) {
 			t.Errorf("%s -o yaml: %v, %d fields instead of %d\n%s", line, err, len(fromYAML), len(fromJSON), text)

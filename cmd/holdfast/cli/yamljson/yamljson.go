@@ -23,9 +23,11 @@ func ToJSON(text []byte) ([]byte, error) {
 	} else if err != nil {
 		return nil, err
 	}
+
 	if !atEnd(d) {
 		return nil, errors.New("the file has more than one YAML document")
 	}
+
 	w := writer{line: 1, budget: 1<<22 + 100*len(text)}
 	err := w.value(root.Content[0], 0)
 	return w.out, err
@@ -43,6 +45,7 @@ func StreamToJSON(text []byte) ([]byte, error) {
 		}
 		all.Content = append(all.Content, next.Content[0])
 	}
+
 	w := writer{line: 1, budget: 1<<22 + 100*len(text)}
 	err := w.value(all, 0)
 	return w.out, err
@@ -92,9 +95,11 @@ func (w *writer) value(n *yaml.Node, depth int) error {
 	if n.Kind == yaml.ScalarNode {
 		return w.scalar(n)
 	}
+
 	children := n.Content
 	brackets := "[]"
 	separators := ",,"
+
 	if n.Kind == yaml.MappingNode {
 		brackets = "{}"
 		separators = ",:"
@@ -102,6 +107,7 @@ func (w *writer) value(n *yaml.Node, depth int) error {
 			return err
 		}
 	}
+
 	w.out = append(w.out, brackets[0])
 	for i, child := range children {
 		if i > 0 {
@@ -111,6 +117,7 @@ func (w *writer) value(n *yaml.Node, depth int) error {
 			return err
 		}
 	}
+
 	w.out = append(w.out, brackets[1])
 	return nil
 }
@@ -123,6 +130,7 @@ func (w *writer) pairs(n *yaml.Node, depth int) (pairs []*yaml.Node, err error) 
 	if n.Kind != yaml.MappingNode {
 		return nil, fmt.Errorf("line %d: only mappings can be merged", n.Line)
 	}
+
 	var merged []*yaml.Node
 	seen := make(map[string]bool)
 	for i := 0; i < len(n.Content); i += 2 {
@@ -141,11 +149,13 @@ func (w *writer) pairs(n *yaml.Node, depth int) (pairs []*yaml.Node, err error) 
 			merged = append(merged, value)
 		}
 	}
+
 	for _, m := range merged {
 		more, err := w.pairs(m, depth+1)
 		if err != nil {
 			return nil, err
 		}
+
 		for i := 0; i < len(more); i += 2 {
 			if key := more[i].Value; !seen[key] {
 				seen[key] = true
@@ -153,6 +163,7 @@ func (w *writer) pairs(n *yaml.Node, depth int) (pairs []*yaml.Node, err error) 
 			}
 		}
 	}
+
 	return pairs, nil
 }
 
@@ -169,10 +180,12 @@ func (w *writer) scalar(n *yaml.Node) (err error) {
 	default:
 		return fmt.Errorf("line %d: unknown tag %s; put operators such as \"!=\" in quotes", n.Line, n.Tag)
 	}
+
 	text, encodeErr := json.Marshal(v)
 	if err != nil || encodeErr != nil {
 		return fmt.Errorf("line %d: JSON has no value %s", n.Line, n.Value)
 	}
+
 	w.out = append(w.out, text...)
 	return nil
 }
@@ -185,6 +198,7 @@ func ToYAML(text []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var out bytes.Buffer
 	e := yaml.NewEncoder(&out)
 	e.SetIndent(2)
@@ -216,6 +230,7 @@ func nextNode(d *json.Decoder) (*yaml.Node, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	n := &yaml.Node{Kind: yaml.ScalarNode, Value: fmt.Sprint(token)}
 	switch token := token.(type) {
 	case nil:
@@ -232,6 +247,7 @@ func nextNode(d *json.Decoder) (*yaml.Node, error) {
 		if token == '{' {
 			n.Kind = yaml.MappingNode
 		}
+
 		for d.More() {
 			child, err := nextNode(d)
 			if err != nil {
@@ -241,5 +257,6 @@ func nextNode(d *json.Decoder) (*yaml.Node, error) {
 		}
 		_, err = d.Token()
 	}
+
 	return n, err
 }

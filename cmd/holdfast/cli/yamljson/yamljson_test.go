@@ -25,6 +25,7 @@ func TestWhatJSONCannotHoldIsRefused(t *testing.T) {
 	for i := range 40 {
 		bomb += fmt.Sprintf("- &a%d [*a%d, *a%d]\n", i+1, i, i)
 	}
+
 	for _, text := range []string{"", "a\n---\nb", ".inf", "{[a]: b}", "&a [*a]", "&a {<<: *a}", "<<: 1", "!x y", bomb} {
 		if _, err := ToJSON([]byte(text)); err == nil {
 			t.Errorf("%q was accepted", text)
@@ -38,6 +39,7 @@ func TestJSONSurvivesARoundTrip(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if got, err := ToJSON(text); err != nil || strings.ReplaceAll(string(got), "\n", "") != want {
 		t.Errorf("got %s, %v, want %s", got, err, want)
 	}

@@ -32,10 +32,12 @@ func borrow(tx *fsm.Tx, q *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err 
 	if q.Slot == nil && tx.Slots() != (fsm.Half{}).Slots() { // the unit may be in the other half
 		return nil, nil, fsm.Errorf(fsm.Moved, "the shard has split, and the call does not name its slot")
 	}
+
 	run, runErr := runs.Borrow(tx, runKey(q.Run))
 	if run == nil {
 		run = &pb.RunRow{}
 	}
+
 	unit, err = units.Borrow(tx, unitKey(q))
 	return run, unit, cmp.Or(runErr, err)
 }
@@ -47,6 +49,7 @@ func keep(tx *fsm.Tx, q *pb.UnitEvent, run *pb.RunRow, unit *pb.UnitRow) {
 		unit.Slot = q.Slot
 		unit.Arm = 0
 	}
+
 	runs.Keep(tx, runKey(q.Run), run)
 	units.Keep(tx, unitKey(q), unit)
 }
@@ -83,6 +86,7 @@ func expose(tx *fsm.Tx, q *pb.UnitEvent) (*pb.Recorded, error) {
 	if err != nil || run.DroppedMs != 0 {
 		return &pb.Recorded{}, err
 	}
+
 	first := unit == nil
 	switch {
 	case first:
@@ -97,6 +101,7 @@ func expose(tx *fsm.Tx, q *pb.UnitEvent) (*pb.Recorded, error) {
 	default:
 		return &pb.Recorded{}, nil
 	}
+
 	keep(tx, q, run, unit)
 	return &pb.Recorded{Counted: first}, nil
 }
@@ -106,6 +111,7 @@ func convert(tx *fsm.Tx, q *pb.UnitEvent) (*pb.Recorded, error) {
 	if err != nil || run.DroppedMs != 0 || unit == nil || unit.Converted&(1<<q.Metric) != 0 {
 		return &pb.Recorded{}, err
 	}
+
 	unit.Converted |= 1 << q.Metric
 	addConversions(ensureArm(run, variantOf(run, unit)), int(q.Metric), 1)
 	keep(tx, q, run, unit)
@@ -129,6 +135,7 @@ func sweepRun(tx *fsm.Tx, key []byte) error {
 	if err != nil || run.GetDroppedMs() == 0 {
 		return err
 	}
+
 	var keys []string
 	err = units.Each(tx, max(id, string(run.Swept)), func(k string, _ *pb.UnitRow) bool {
 		if !strings.HasPrefix(k, id) {
@@ -140,9 +147,11 @@ func sweepRun(tx *fsm.Tx, key []byte) error {
 	if err != nil {
 		return err
 	}
+
 	for _, k := range keys {
 		units.Delete(tx, k)
 	}
+
 	switch end := fsm.Time(run.DroppedMs + Day); {
 	case len(keys) == sweepUnits:
 		run.Swept = []byte(keys[len(keys)-1])
@@ -153,5 +162,6 @@ func sweepRun(tx *fsm.Tx, key []byte) error {
 	default:
 		runs.Delete(tx, id)
 	}
+
 	return nil
 }

@@ -19,6 +19,7 @@ func rowSlot(key, value []byte) (uint16, bool) {
 	if len(key) == 0 {
 		return 0, false
 	}
+
 	switch key[0] {
 	case served.Prefix:
 		project, rest, _ := strings.Cut(string(key[1:]), "/")
@@ -47,6 +48,7 @@ func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	case len(key) > 1+runKeyBytes && key[0] == units.Prefix:
 		return loadUnit(tx, string(key[1:]), value)
 	}
+
 	return message.ErrKey
 }
 
@@ -56,16 +58,19 @@ func loadRun(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 	if err := cmp.Or(sourceErr, err); err != nil {
 		return err
 	}
+
 	if dropped := max(source.DroppedMs, run.GetDroppedMs()); dropped != 0 {
 		runs.Keep(tx, key, &pb.RunRow{DroppedMs: dropped})
 		return nil
 	}
+
 	run = cmp.Or(run, &pb.RunRow{})
 	run.SourceVariants = nil
 	for _, a := range source.Arms {
 		if len(a.Conversions) > MaxMetrics {
 			return fmt.Errorf("%w: totals of an experiment", fsm.ErrCorrupt)
 		}
+
 		run.SourceVariants = append(run.SourceVariants, a.Variant)
 		if arm := ensureArm(run, a.Variant); from.Heir {
 			arm.Exposures += a.Exposures
@@ -74,9 +79,11 @@ func loadRun(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
 			}
 		}
 	}
+
 	if from.Heir {
 		run.Crossovers += source.Crossovers
 	}
+
 	runs.Keep(tx, key, run)
 	return nil
 }
@@ -87,6 +94,7 @@ func loadUnit(tx *fsm.Tx, key string, value []byte) error {
 	if err := cmp.Or(unitErr, err); err != nil || run.GetDroppedMs() != 0 {
 		return err
 	}
+
 	if unit.Variant == nil {
 		if int(unit.Arm) >= len(run.GetSourceVariants()) {
 			return fmt.Errorf("%w: a unit of an experiment has no variant", fsm.ErrCorrupt)
@@ -94,11 +102,13 @@ func loadUnit(tx *fsm.Tx, key string, value []byte) error {
 		unit.Variant = new(run.SourceVariants[unit.Arm])
 		unit.Arm = 0
 	}
+
 	if unit.Slot == nil { // it may be an unused copy from an earlier restore, so it replaces no other
 		if other, err := units.Borrow(tx, key); err != nil || other != nil {
 			return err
 		}
 	}
+
 	units.Keep(tx, key, unit)
 	return nil
 }

@@ -19,6 +19,7 @@ func sumOfTotals(t *testing.T, c messagetest.Cluster) map[string]uint32 {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		sum["crossovers"] += run.Crossovers
 		for _, arm := range run.Arms {
 			sum[arm.Variant] += arm.Exposures
@@ -27,6 +28,7 @@ func sumOfTotals(t *testing.T, c messagetest.Cluster) map[string]uint32 {
 			}
 		}
 	}
+
 	return sum
 }
 
@@ -41,26 +43,31 @@ func TestMovedUnitsAreCountedOnceForTheirVariant(t *testing.T) {
 					t.Fatalf("operation %d {%v}: got %v, want %v", op, q, got, want)
 				}
 			}
+
 			for range 150 {
 				n := random.Uint32N(64)
 				q := &pb.UnitEvent{Run: 1, Unit: []byte{byte(n)}, Variant: fmt.Sprint(random.IntN(4)), Metric: random.Uint32N(3)}
 				if !c[0].Inherited {
 					q.Slot = new(n << 10)
 				}
+
 				both(uint16(n<<10), []uint8{OpExpose, OpConvert}[random.IntN(2)], q)
 				report := &pb.UsageReport{Project: fmt.Sprint(n % 8), Served: []*pb.Served{{Key: "a/b", Variant: q.Variant, Count: 1}}}
 				both(routing.Slot(report.RoutingKey()), OpReport, report)
 				both(routing.Slot(report.RoutingKey()), OpUsage, &pb.UsageQuery{Project: report.Project, Keys: []string{"a/b"}})
 			}
+
 			if got, want := sumOfTotals(t, c), sumOfTotals(t, still); !maps.Equal(got, want) {
 				t.Errorf("got totals %v, want %v", got, want)
 			}
+
 			dropped := c.Restore(2)
 			for _, s := range dropped {
 				if _, err := messagetest.Do[pb.Acknowledged](s, OpDrop, &pb.ExperimentRun{Run: 1}); err != nil {
 					t.Fatal(err)
 				}
 			}
+
 			if rows := dropped.Restore(3).Pass(RetentionDays * Day); rows != 0 {
 				t.Errorf("%d rows never expire", rows)
 			}

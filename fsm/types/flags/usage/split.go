@@ -23,15 +23,18 @@ func inherit(key, value []byte) ([]byte, bool) {
 	if key[0] != runs.Prefix {
 		return value, true
 	}
+
 	run, err := runs.Decode(value)
 	if err != nil {
 		return value, true // the next read reports the damage
 	}
+
 	run.Crossovers = 0
 	for _, arm := range run.Arms {
 		arm.Exposures = 0
 		arm.Conversions = nil
 	}
+
 	inherited, err := run.MarshalVT()
 	return inherited, err == nil
 }

@@ -15,6 +15,7 @@ func TestEveryOperationNamesItsSlot(t *testing.T) {
 		OpReport: &pb.UsageReport{Project: "shop"}, OpUsage: &pb.UsageQuery{Project: "shop"},
 		OpExpose: event, OpConvert: event, OpDrop: &pb.ExperimentRun{}, OpTotals: &pb.ExperimentRun{},
 	}
+
 	for _, op := range Type().Ops {
 		want := op.Number != OpDrop && op.Number != OpTotals
 		if got, ok := Type().Touches(op.Number, requests[op.Number]); ok != want || (ok && got != fsm.OneSlot(slot)) {

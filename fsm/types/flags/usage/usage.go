@@ -67,14 +67,17 @@ func report(tx *fsm.Tx, q *pb.UsageReport) (*pb.Acknowledged, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		save := served.Keep
 		if row == nil {
 			row = &pb.UsageRow{}
 			save = served.Put
 		}
+
 		add(row, s, int64(tx.Now()))
 		save(tx, key, row)
 	}
+
 	return &pb.Acknowledged{}, nil
 }
 
@@ -85,19 +88,23 @@ func add(row *pb.UsageRow, s *pb.Served, now int64) {
 		v = row.Variants[i]
 		row.Variants = slices.Delete(row.Variants, i, i+1)
 	}
+
 	v.LastMs = now
 	row.Variants = append(row.Variants, v)
 	for len(row.Variants) > MaxVariants || row.Variants[0].LastMs+RetentionDays*Day <= now {
 		row.Variants = row.Variants[1:]
 	}
+
 	today := uint32(now / Day)
 	if len(v.Days) == 0 || v.Days[len(v.Days)-1] != today {
 		v.Days, v.Counts = append(v.Days, today), append(v.Counts, 0)
 	}
+
 	for v.Days[0]+RetentionDays <= today {
 		v.Days = v.Days[1:]
 		v.Counts = v.Counts[1:]
 	}
+
 	count := &v.Counts[len(v.Counts)-1]
 	*count += min(s.Count, math.MaxUint64-*count)
 }
@@ -112,13 +119,16 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 			if first < 0 {
 				continue
 			}
+
 			for _, later := range v.Counts[first+1:] {
 				v.Counts[first] += min(later, math.MaxUint64-v.Counts[first])
 			}
+
 			v.Days = append(v.Days[:first], today)
 			v.Counts = v.Counts[:first+1]
 		}
 	}
+
 	return cmp.Or(served.Rewind(tx, key, moveUsage), runs.Rewind(tx, key, func(run *pb.RunRow) { fsm.Move(r.Past, &run.DroppedMs) }))
 }
 
@@ -129,6 +139,7 @@ func read(v *fsm.View, q *pb.UsageQuery) (*pb.UsageRows, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		variants := row.GetVariants()
 		if q.Brief {
 			variants = variants[max(0, len(variants)-2):]
@@ -139,5 +150,6 @@ func read(v *fsm.View, q *pb.UsageQuery) (*pb.UsageRows, error) {
 		}
 		r.Rows = append(r.Rows, &pb.UsageRow{Variants: variants})
 	}
+
 	return r, nil
 }

@@ -33,14 +33,17 @@ func count(t *testing.T, s *messagetest.Shard, variant string, n uint64) []*pb.V
 func TestUsageExpires(t *testing.T) {
 	s := messagetest.New(t, Type())
 	count(t, s, "old", 1)
+
 	for range RetentionDays + 5 {
 		s.Now += Day
 		s.Sweep()
 		count(t, s, "on", 2)
 	}
+
 	if got := count(t, s, "on", 3); len(got) != 1 || len(got[0].Days) != RetentionDays || got[0].Counts[RetentionDays-1] != 5 {
 		t.Errorf("got %v, want one variant with 90 days and 5 today", got)
 	}
+
 	s.Now += RetentionDays * Day
 	if s.Sweep(); s.Rows() != 0 || s.Expiries() != 0 {
 		t.Errorf("got %d rows and %d expiries, want none", s.Rows(), s.Expiries())
@@ -52,6 +55,7 @@ func TestUsageIsBounded(t *testing.T) {
 	for i := range MaxVariants + 1 {
 		count(t, s, strconv.Itoa(i), 2)
 	}
+
 	if got := count(t, s, "7", math.MaxUint64); len(got) != MaxVariants || got[0].Variant != "1" || got[MaxVariants-1].Counts[0] != math.MaxUint64 {
 		t.Errorf("got %v, want the last 100 variants and no overflow", got)
 	}
@@ -72,6 +76,7 @@ func TestAUnitCountsOnceForItsFirstVariant(t *testing.T) {
 			t.Errorf("step %d: counted %v, want %v", i, got.Counted, step.want)
 		}
 	}
+
 	want := &pb.RunRow{Arms: []*pb.Arm{{Variant: "a", Exposures: 1, Conversions: []uint32{0, 1, 1}}}, Crossovers: 1}
 	if got := do[pb.RunRow](t, s, OpTotals, &pb.ExperimentRun{Run: 1}); !proto.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
@@ -83,12 +88,15 @@ func TestADroppedRunIsDeletedInSteps(t *testing.T) {
 	expose := func(run uint64, unit int) {
 		do[pb.Recorded](t, s, OpExpose, &pb.UnitEvent{Run: run, Unit: fmt.Append(nil, unit), Variant: "a"})
 	}
+
 	expose(1, 0)
 	expose(3, 0)
 	const others = 4
+
 	for i := range sweepUnits + 10 {
 		expose(2, i)
 	}
+
 	do[pb.Acknowledged](t, s, OpDrop, &pb.ExperimentRun{Run: 2})
 	for _, step := range []struct {
 		wait fsm.Time
@@ -114,6 +122,7 @@ func TestEncodingsDoNotChange(t *testing.T) {
 	messagetest.Golden(t, "experiment", &pb.StoredExperiment{
 		Run: 1, Discarded: true, Experiment: &pb.Experiment{Key: "f", Control: "c", Metrics: []string{"m"}, StartedAt: at, StoppedAt: at},
 	})
+
 	messagetest.Golden(t, "webhook", &pb.StoredWebhook{
 		Id: 1, Project: "p", Webhook: &pb.Webhook{Name: "n", Url: "u", Envs: []string{"e"}, Error: "x"},
 		SealedSecret: []byte{2}, Positions: []*pb.WebhookPosition{{Env: "e", Revision: 3}},

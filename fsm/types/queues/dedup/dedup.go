@@ -40,6 +40,7 @@ func Hold(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 	if h == nil {
 		outputs.Keep(tx, k, p.Output)
 	}
+
 	holders.Keep(tx, k, &pb.Holders{Count: h.GetCount() + 1})
 	return nil
 }

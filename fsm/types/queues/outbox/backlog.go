@@ -40,6 +40,7 @@ func countSent(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) error {
 	if c.Waiting == 0 {
 		c.Since = int64(tx.Now())
 	}
+
 	c.Waiting++
 	c.WaitingBytes += uint64(m.SizeVT())
 	n, err := Waiting(tx, source)
@@ -55,6 +56,7 @@ func countDelivered(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) err
 	if c.Waiting == 0 {
 		return nil
 	}
+
 	c.Waiting--
 	c.WaitingBytes -= min(c.WaitingBytes, uint64(m.SizeVT()))
 	c.Since = int64(tx.Now())
@@ -62,6 +64,7 @@ func countDelivered(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) err
 		c.WaitingBytes = 0
 		c.Since = 0
 	}
+
 	n, err := Waiting(tx, source)
 	if n <= 1 {
 		sources.Delete(tx, sourceKey(source))

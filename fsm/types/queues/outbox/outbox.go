@@ -95,12 +95,14 @@ func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
 	if c == nil {
 		c = &pb.Channel{}
 	}
+
 	last := max(c.Sent, tx.Recoveries()*stride)
 	if c.Sent == c.Acknowledged { // otherwise the leader learns of the message from its next acknowledgment
 		c.Acknowledged = last
 		pending.Keep(tx, k, &pb.Cursor{})
 		tx.Emit([]byte(Event + k))
 	}
+
 	if p := sharedParent(m); p != nil {
 		if err := dedup.Hold(tx, source, p); err != nil {
 			return err
@@ -109,6 +111,7 @@ func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
 		p.Output = nil
 		defer func() { p.Output = output }()
 	}
+
 	c.Sent = last + 1
 	channels.Keep(tx, k, c)
 	messages.Put(tx, messageKey(k, c.Sent), m)
@@ -122,8 +125,10 @@ func read(v *fsm.View, q *pb.Cursor) (*pb.Delivery, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	q.Received = c.GetAcknowledged()
 	d := &pb.Delivery{After: q}
+
 	size := 0
 	carried := make(map[uint64]bool)
 	for n := q.Received + 1; n <= c.GetSent() && len(d.Messages) < maxMessages; n++ {
@@ -134,17 +139,20 @@ func read(v *fsm.View, q *pb.Cursor) (*pb.Delivery, error) {
 		if m == nil { // see skipGap
 			break
 		}
+
 		if p := sharedParent(m); p != nil && !carried[p.Id] {
 			carried[p.Id] = true
 			if p.Output, err = dedup.Borrow(v, uint16(q.Source), p); err != nil {
 				return nil, err
 			}
 		}
+
 		if size += m.SizeVT(); size > maxBytes && len(d.Messages) > 0 {
 			break
 		}
 		d.Messages = append(d.Messages, m)
 	}
+
 	return d, nil
 }
 
@@ -155,6 +163,7 @@ func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	at := &pb.Cursor{Source: d.After.Source, Target: d.After.Target, Received: inbox.GetReceived()}
 	if tx.Recoveries() > 0 { // the source has skipped numbers, or this shard has lost messages for good
 		at.Received = max(at.Received, d.After.Received)
@@ -162,6 +171,7 @@ func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 	if d.After.Received > at.Received {
 		return nil, fsm.Errorf(fsm.Conflict, "slot %d is missing message %d of slot %d", at.Target, at.Received+1, at.Source)
 	}
+
 	outputs := make(map[uint64]*pb.Output)
 	for _, m := range d.Messages {
 		if p := sharedParent(m); p != nil {
@@ -169,20 +179,24 @@ func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 			outputs[p.Id] = p.Output
 		}
 	}
+
 	copied := 0
 	for _, m := range d.Messages[min(at.Received-d.After.Received, uint64(len(d.Messages))):] {
 		cost, err := r.Cost(tx, uint16(at.Target), m)
 		if err != nil {
 			return nil, err
 		}
+
 		if err := r.Apply(tx, uint16(at.Target), m); err != nil {
 			return nil, err
 		}
+
 		at.Received++
 		if copied += cost; copied >= maxCopied {
 			break
 		}
 	}
+
 	inboxes.Keep(tx, k, &pb.Cursor{Received: at.Received})
 	return at, nil
 }
@@ -194,6 +208,7 @@ func acknowledge(tx *fsm.Tx, q *pb.Cursor) (*pb.Channel, error) {
 	if err != nil || c == nil {
 		return nil, err
 	}
+
 	for c.Acknowledged < min(q.Received, c.Sent) {
 		c.Acknowledged++
 		m, err := messages.Borrow(tx, messageKey(k, c.Acknowledged))
@@ -206,14 +221,17 @@ func acknowledge(tx *fsm.Tx, q *pb.Cursor) (*pb.Channel, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		messages.Delete(tx, messageKey(k, c.Acknowledged))
 		if err := skipGap(tx, k, c); err != nil {
 			return nil, err
 		}
 	}
+
 	if c.Acknowledged == c.Sent {
 		pending.Delete(tx, k)
 	}
+
 	channels.Keep(tx, k, c)
 	return c, nil
 }
@@ -258,5 +276,6 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 			return pending.Load(tx, key, value)
 		}
 	}
+
 	return message.ErrKey
 }

@@ -76,12 +76,14 @@ func put(tx *fsm.Tx, s *pb.Schedule) (*pb.Schedule, error) {
 	if s.KeepQueue && old != nil && old.Task.GetQueue() != s.Task.GetQueue() {
 		return nil, fsm.Errorf(fsm.Conflict, "schedule %s exists for another queue: names are shared by all services, so choose another one, or delete that schedule", s.Name)
 	}
+
 	s.KeepQueue, s.Skipped, s.LastSkipped = false, old.GetSkipped(), old.GetLastSkipped()
 	s.Paused, s.Restored, s.Last, s.Updated = old.GetPaused(), old.GetRestored(), old.GetLast(), int64(tx.Now())
 	if old != nil && (old.Paused || (old.Cron == s.Cron && old.Zone == s.Zone)) {
 		s.Next = old.Next
 		s.Rewound = old.Rewound
 	}
+
 	s.First, s.GapFrom, s.GapUntil = old.GetFirst(), old.GetGapFrom(), old.GetGapUntil()
 	return store(tx, s), nil
 }
@@ -90,6 +92,7 @@ func remove(tx *fsm.Tx, q *pb.ScheduleRef) (*pb.ScheduleRef, error) {
 	if _, err := get(tx, q); err != nil {
 		return nil, err
 	}
+
 	k := key(q.Slot, q.Name)
 	table.Delete(tx, k)
 	tx.Emit([]byte(Event + k))
@@ -110,9 +113,11 @@ func resume(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.Schedule, error) {
 	if err != nil || !s.Paused {
 		return s, err
 	}
+
 	if err := compare(s, q); err != nil {
 		return nil, err
 	}
+
 	s.Paused, s.Restored, s.Rewound, s.Next, s.Updated = false, false, false, q.Next, int64(tx.Now())
 	return store(tx, s), nil
 }
@@ -129,6 +134,7 @@ func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := compare(s, q); err != nil {
 		return nil, err
 	}
@@ -141,6 +147,7 @@ func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 	if tx.Level() >= fsm.HealthLevel && !s.Rewound {
 		noteGap(s, q)
 	}
+
 	for _, at := range q.Times {
 		switch {
 		case at > s.Last:
@@ -153,12 +160,14 @@ func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 		default: // it may have had a task: a node with a slow clock has set the next time, or shard time was set back
 			continue
 		}
+
 		m := proto.CloneOf(s.Task)
 		m.Origin = &pb.Origin{Schedule: s.Name, OccurrenceAt: at}
 		if err := outbox.Send(tx, uint16(s.Slot), uint16(s.QueueSlot), &pb.Message{Kind: &pb.Message_Enqueue{Enqueue: m}}); err != nil {
 			return nil, err
 		}
 	}
+
 	s.Next = q.Next
 	s.Rewound = false
 	s.Skipped += uint64(q.Missed)
@@ -186,6 +195,7 @@ func noteGap(s *pb.Schedule, q *pb.MoveSchedule) {
 	if len(q.Times) > 0 {
 		until = q.Times[0]
 	}
+
 	switch {
 	case q.From <= s.Last || until <= q.From:
 	case q.From == s.GapUntil:
@@ -205,9 +215,11 @@ func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 			s.Rewound = true
 			tx.Emit(append([]byte(Event), key[1:]...))
 		}
+
 		if now := int64(r.To); s.First > now { // it has only run while the time was wrong
 			s.First, s.GapFrom, s.GapUntil = now, now, s.First
 		}
+
 		fsm.Move(r.Past, &s.Updated, &s.LastSkipped)
 	})
 }
@@ -228,15 +240,18 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 	if key[0] != table.Prefix {
 		return message.ErrKey
 	}
+
 	s, err := table.Decode(value)
 	if err != nil {
 		return err
 	}
+
 	if !s.Paused {
 		s.Paused = true
 		s.Restored = true
 		s.Next = 0
 	}
+
 	table.Keep(tx, string(key[1:]), s)
 	return nil
 }

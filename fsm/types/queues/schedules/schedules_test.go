@@ -25,6 +25,7 @@ type leader struct {
 func newLeader(t *testing.T) *leader {
 	typ := fsm.Type{ID: 4, Name: "schedules", Ops: append(Ops(), outbox.Ops(outbox.Receiver{})...), Rewind: Rewind}
 	l := &leader{Shard: messagetest.New(t, typ), t: t, ref: &pb.ScheduleRef{Name: "s"}}
+
 	l.Now -= l.Now % minute
 	if _, err := messagetest.Do[pb.Schedule](l.Shard, OpPut, &pb.Schedule{Name: "s", Task: &pb.NewTask{}, Next: int64(l.Now) + minute}); err != nil {
 		t.Fatal(err)
@@ -43,10 +44,12 @@ func (l *leader) pass(minutes int) int {
 		}
 		_, err = messagetest.Do[pb.ScheduleRef](l.Shard, OpFire, move)
 	}
+
 	d, readErr := messagetest.Do[pb.Delivery](l.Shard, outbox.OpRead, &pb.Cursor{})
 	if err != nil || readErr != nil {
 		l.t.Fatal(err, readErr)
 	}
+
 	fresh := d.Messages[len(l.fired):]
 	for _, m := range fresh {
 		l.fired = append(l.fired, m.GetEnqueue().Origin.OccurrenceAt)
@@ -61,6 +64,7 @@ func TestAfterARewindAScheduleSkipsOnlyTheTimesThatHadATask(t *testing.T) {
 	l.pass(1)
 	l.Rewind(5 * minute)
 	l.pass(0)
+
 	for i, want := range []int{1, 1, 1, 0, 0, 1} {
 		if got := l.pass(1); got != want {
 			t.Errorf("minute %d after the rewind: %d tasks, want %d", i+1, got, want)
@@ -72,6 +76,7 @@ func TestAScheduleThatWasCreatedWhileTheTimeWasWrongGoesOn(t *testing.T) {
 	l := newLeader(t)
 	l.pass(1)
 	l.Rewind(60 * minute)
+
 	l.pass(0)
 	if got := l.pass(1); got != 1 {
 		t.Errorf("got %d tasks, want 1", got)
@@ -88,6 +93,7 @@ func TestNoTimeFiresTwiceWhateverTheClocksDo(t *testing.T) {
 				l.pass(minutes)
 			}
 		}
+
 		if distinct := slices.Compact(slices.Sorted(slices.Values(l.fired))); len(distinct) != len(l.fired) {
 			r.Fatalf("the schedule fired for %v", l.fired)
 		}

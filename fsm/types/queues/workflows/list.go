@@ -31,6 +31,7 @@ func list(v *fsm.View, q *pb.ListWorkflows) (*pb.WorkflowList, error) {
 	const slotBytes = 2
 	r := &pb.WorkflowList{}
 	examined := 0
+
 	bytes := 0
 	lastSlot := ""
 	err := table.Each(v, string(q.After), func(key string, w *pb.Workflow) bool {
@@ -39,10 +40,12 @@ func list(v *fsm.View, q *pb.ListWorkflows) (*pb.WorkflowList, error) {
 			r.Next = []byte(slot)
 			return false
 		}
+
 		examined, bytes, lastSlot = examined+1, bytes+w.SizeVT(), key[:slotBytes]
 		if id := w.Ref.GetId(); !strings.HasPrefix(id, q.Prefix) || !pattern.Allows(q.Within, id) {
 			return true
 		}
+
 		if s := summaryOf(key, w); q.State == "" || q.State == s.State {
 			r.Workflows = append(r.Workflows, s)
 		}
@@ -51,6 +54,7 @@ func list(v *fsm.View, q *pb.ListWorkflows) (*pb.WorkflowList, error) {
 		}
 		return r.Next == nil
 	})
+
 	return r, err
 }
 

@@ -81,11 +81,13 @@ func submit(tx *fsm.Tx, w *pb.Workflow) (*pb.Submitted, error) {
 	case old != nil:
 		return nil, fsm.Errorf(fsm.Conflict, "workflow %s exists with other tasks: choose another workflow_id", w.Ref.Id)
 	}
+
 	for _, m := range w.Members {
 		if err := outbox.CheckRoom(tx, uint16(w.Ref.Slot), uint16(m.Slot)); err != nil {
 			return nil, err
 		}
 	}
+
 	w.CreatedAt = int64(tx.Now())
 	table.Keep(tx, keyOf(w.Ref), w)
 	return &pb.Submitted{}, create(tx, w, 0)
@@ -97,11 +99,13 @@ func create(tx *fsm.Tx, w *pb.Workflow, stage uint32) error {
 		if m.Stage != stage {
 			continue
 		}
+
 		t := m.Task
 		m.Task = nil
 		t.Queue = m.Queue
 		t.Origin = &pb.Origin{WorkflowId: w.Ref.Id, Name: m.Name}
 		t.Dependencies.Held = true
+
 		for _, p := range m.Parents {
 			parent := p.Outside
 			if parent == nil {
@@ -109,10 +113,12 @@ func create(tx *fsm.Tx, w *pb.Workflow, stage uint32) error {
 			}
 			t.Dependencies.Parents = append(t.Dependencies.Parents, parent)
 		}
+
 		if err := send(tx, w, m, &pb.Message{Kind: &pb.Message_Create{Create: &pb.CreateMember{Index: uint32(i), Task: t}}}); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -125,8 +131,10 @@ func Created(tx *fsm.Tx, slot uint16, c *pb.MemberCreated) error {
 	if tx.Recoveries() > 0 && (int(c.Index) >= len(w.Members) || w.Members[c.Index].Id != 0 || w.Members[c.Index].Task != nil) {
 		return nil // the task was created twice, or the entry that asked for it is lost
 	}
+
 	w.Members[c.Index].Id = c.Id
 	table.Keep(tx, keyOf(w.Ref), w)
+
 	stage := w.Members[c.Index].Stage
 	switch {
 	case slices.ContainsFunc(w.Members, func(m *pb.Member) bool { return m.Id == 0 && m.Stage == stage }):
@@ -138,6 +146,7 @@ func Created(tx *fsm.Tx, slot uint16, c *pb.MemberCreated) error {
 			return err
 		}
 	}
+
 	return start(tx, w)
 }
 
@@ -155,6 +164,7 @@ func start(tx *fsm.Tx, w *pb.Workflow) error {
 			starts[i].Parents = append(starts[i].Parents, id)
 		}
 	}
+
 	for i, m := range w.Members {
 		if err := send(tx, w, m, &pb.Message{Kind: &pb.Message_Start{Start: starts[i]}}); err != nil {
 			return err
@@ -170,12 +180,14 @@ func Notice(tx *fsm.Tx, slot uint16, n *pb.Notice) error {
 	if err != nil || int(n.To.Index) >= len(w.GetMembers()) || w.Members[n.To.Index].Id != n.Parent.Id {
 		return err // the task's workflow has expired, and another one may have its id
 	}
+
 	w.Members[n.To.Index].State = n.Parent.State
 	w.ExpiresAt = 0
 	if !slices.ContainsFunc(w.Members, func(m *pb.Member) bool { return m.State == pb.State_NONE }) {
 		w.ExpiresAt = int64(tx.Now()) + retention
 		tx.ExpireAt(append([]byte{Prefix}, k...), fsm.Time(w.ExpiresAt))
 	}
+
 	table.Keep(tx, k, w)
 	return nil
 }
@@ -185,10 +197,12 @@ func cancel(tx *fsm.Tx, q *pb.WorkflowRef) (*pb.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if !w.Started || tx.Level() >= fsm.RulesLevel {
 		w.Cancelled = true
 		table.Keep(tx, keyOf(q), w)
 	}
+
 	if !w.Started {
 		return &pb.Empty{}, nil
 	}

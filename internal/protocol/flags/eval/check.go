@@ -18,6 +18,7 @@ func (s *Set) Check(changed []Name) error {
 			return err
 		}
 	}
+
 	for _, name := range changed {
 		if err := c.checkUsers(name); err != nil {
 			return err
@@ -41,6 +42,7 @@ func (c *checker) checkChanged(name Name) error {
 	if item := c.set.Get(name); item != nil {
 		return c.visit(item)
 	}
+
 	for _, user := range c.set.Users(name) {
 		for _, u := range c.set.Get(user).uses {
 			if u.Name == name {
@@ -56,6 +58,7 @@ func (c *checker) checkUsers(name Name) error {
 	if c.affected[name] {
 		return nil
 	}
+
 	c.affected[name] = true
 	for _, user := range c.set.Users(name) {
 		if err := c.visit(c.set.Get(user)); err != nil {
@@ -73,6 +76,7 @@ func (c *checker) visit(item *Item) error {
 	if c.heights[item.Name] > 0 {
 		return nil
 	}
+
 	c.path = append(c.path, item.Name)
 	below := 0
 	for _, u := range item.uses {
@@ -85,11 +89,13 @@ func (c *checker) visit(item *Item) error {
 		case len(c.path)+max(c.heights[u.Name], 1) > maxChain:
 			return errorf(item.Name, u.pointer, "the chain of references from %s has more than %d items", c.path[0], maxChain)
 		}
+
 		if err := c.visit(used); err != nil {
 			return err
 		}
 		below = max(below, c.heights[u.Name])
 	}
+
 	c.path = c.path[:len(c.path)-1]
 	c.heights[item.Name] = below + 1
 	return c.checkVariants(item)
@@ -101,6 +107,7 @@ func (c *checker) cycle(path []Name) error {
 	for i, name := range path {
 		keys[i] = name.Key
 	}
+
 	first := c.set.Get(path[0])
 	pointer := first.uses[slices.Index(first.Uses(), path[1])].pointer
 	return errorf(first.Name, pointer, "the references form a cycle: %s", strings.Join(keys, " -> "))
@@ -113,6 +120,7 @@ func (c *checker) checkVariants(item *Item) error {
 	if item.Killed != "" && item.flag.variant(item.Killed) == nil {
 		return errorf(item.Name, "/variants", "has no variant %.64q for the kill switch to serve", item.Killed)
 	}
+
 	for i, p := range item.flag.prerequisites {
 		if c.set.Get(Name{Flag, p.flag}).flag.variant(p.variant) == nil {
 			return errorf(item.Name, fmt.Sprintf("/prerequisites/%d/variant", i), "needs flag %q to have the variant %.64q", p.flag, p.variant)

@@ -22,6 +22,7 @@ func ParseDocument(text []byte) ([]*Item, error) {
 	if err != nil {
 		return nil, located(Name{}, text, err)
 	}
+
 	items := make([]*Item, len(entries))
 	for i, e := range entries {
 		if items[i], err = e.compile(); err != nil {
@@ -32,6 +33,7 @@ func ParseDocument(text []byte) ([]*Item, error) {
 		}
 		entries[i] = entry{} // the parsed JSON is much larger than the item
 	}
+
 	return items, nil
 }
 
@@ -139,6 +141,7 @@ func (p *parser) flagEntries(f field) (entries []entry) {
 	if _, isList := f.value.([]any); !isList {
 		return p.entries(Flag, f)
 	}
+
 	for _, element := range p.list(f, math.MaxInt) {
 		fields := optional[map[string]any](p, element)
 		entries = append(entries, entry{name: Name{Flag, p.required(field{fields["key"], element.pointer + "/key"})}, field: element})
@@ -169,16 +172,19 @@ func OwnerOf(document []byte) string {
 func (s *Set) document(schema string) []byte {
 	var document, evaluators, segments, flags, killed members
 	document.add("$schema", jsonvalue.Format(schema))
+
 	if settings := s.Get(Name{Kind: Settings}); settings != nil {
 		if split := settings.definition()["split"]; split != nil {
 			document.add("$split", jsonvalue.Format(split))
 		}
+
 		metadata := "{}"
 		if settings.metadata != nil {
 			metadata = jsonvalue.Format(settings.metadata)
 		}
 		document.add("metadata", metadata)
 	}
+
 	for item := range s.All(Segment, "") {
 		if fields := item.definition(); len(fields) == 1 && fields["rule"] != nil {
 			evaluators.add(item.Key, jsonvalue.Format(fields["rule"]))
@@ -186,12 +192,14 @@ func (s *Set) document(schema string) []byte {
 			segments.add(item.Key, item.JSON)
 		}
 	}
+
 	for item := range s.All(Flag, "") {
 		flags.add(item.Key, item.JSON)
 		if item.Killed != "" {
 			killed.add(item.Key, jsonvalue.Format(item.Killed))
 		}
 	}
+
 	document.addIfAny("$evaluators", evaluators)
 	document.addIfAny("$segments", segments)
 	document.addIfAny("$killed", killed)

@@ -15,6 +15,7 @@ func (it *Item) Doubts() (doubts []string) {
 	if !slices.ContainsFunc([]string{`"targeting":`, `"rule":`, `"rollout":`}, func(name string) bool { return strings.Contains(it.JSON, name) }) {
 		return nil
 	}
+
 	fields := it.definition()
 	if it.Kind == Segment {
 		return doubtsOf(fields["rule"], true)
@@ -22,11 +23,13 @@ func (it *Item) Doubts() (doubts []string) {
 	if it.flag == nil {
 		return nil
 	}
+
 	doubts = doubtsOf(fields["targeting"], false)
 	results := outcomes(fields["targeting"])
 	if slices.ContainsFunc(results, isTest) && it.flag.variant("true") == nil && it.flag.variant("false") == nil {
 		doubts = append(doubts, `the targeting gives true or false, which are not names of variants; write {"if": [CONDITION, "VARIANT"]}`)
 	}
+
 	if rollout, has := fields["rollout"].(map[string]any); has {
 		if rollout["variant"] == fields["defaultVariant"] {
 			doubts = append(doubts, "the rollout changes nothing, because its variant is the default variant")
@@ -53,9 +56,11 @@ func outcomes(rule any) (branches []any) {
 	if op != "if" && op != "?:" {
 		return []any{rule}
 	}
+
 	for i := 1; i < len(args); i += 2 {
 		branches = append(branches, outcomes(args[i])...)
 	}
+
 	if len(args)%2 == 0 {
 		return append(branches, nil)
 	}
@@ -86,6 +91,7 @@ func doubtsOf(rule any, condition bool) (doubts []string) {
 	case slices.Contains(orderings, op) && slices.ContainsFunc(args, isTimestamp) && slices.ContainsFunc(args, isMilliseconds):
 		doubts = append(doubts, logic.Timestamp+" is in seconds, but is compared with milliseconds")
 	}
+
 	for i, arg := range args {
 		tested := op == "!" || op == "!!" || (condition && (op == "and" || op == "or"))
 		if op == "if" || op == "?:" {
@@ -113,12 +119,14 @@ func doubtsOfSplit(args []any, condition bool) (doubts []string) {
 		if text, isText := arg.(string); isText && i == 0 {
 			doubts = append(doubts, fmt.Sprintf(`fractional hashes the constant %.64q, so all callers get one variant; write {"var": NAME}`, text))
 		}
+
 		if isShare && len(share) > 0 {
 			name, _ := share[0].(string)
 			alwaysTrue = alwaysTrue && name != ""
 			noWeight = noWeight && len(share) > 1 && jsonvalue.Format(share[1]) == "0"
 		}
 	}
+
 	if condition && alwaysTrue {
 		doubts = append(doubts, `fractional gives a name, which as a condition is true for all callers; compare it with "=="`)
 	}

@@ -74,12 +74,14 @@ func (s *Set) Trace(key string, context map[string]any, now time.Time) (Result, 
 	var trace logic.Trace
 	r := s.evaluate(key, context, now, &trace, nil)
 	last := fmt.Sprintf("result: variant %q (%s)", r.Variant, r.Reason)
+
 	if r.ErrorCode != "" {
 		trace.Decide("", 0)
 		last = fmt.Sprintf("result: the caller's default (%s: %s)", r.ErrorCode, r.ErrorDetails)
 	} else if r.Variant == "" {
 		last = fmt.Sprintf("result: the caller's default (%s)", r.Reason)
 	}
+
 	trace.Lines = append(trace.Lines, last)
 	return r, trace
 }
@@ -91,9 +93,11 @@ func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace 
 	if item == nil {
 		return failure(CodeFlagNotFound, fmt.Sprintf("%s does not exist", Name{Flag, key}), s.Metadata())
 	}
+
 	metadata := s.metadataOf(item)
 	d, ok := item.fixed(trace)
 	split := false
+
 	if !ok {
 		e, _ := evaluations.Get().(*evaluation)
 		e.set, e.Library, e.Context, e.Now, e.OldSplit, e.Trace = s, e, context, now.Unix(), s.oldSplit(), trace
@@ -102,10 +106,12 @@ func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace 
 		err := e.Err()
 		*e = evaluation{}
 		evaluations.Put(e)
+
 		if err != nil {
 			return failure(codeOf(err), err.Error(), metadata)
 		}
 	}
+
 	if v := item.flag.variant(d.variant); v != nil {
 		return Result{Variant: v.name, Value: v.value, JSON: v.json, Reason: d.reason, Split: split, Metadata: metadata}
 	}
@@ -115,6 +121,7 @@ func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace 
 	if d.variant == "" {
 		return failure(CodeGeneral, "the result of the targeting rule is not the name of a variant", metadata)
 	}
+
 	return failure(CodeGeneral, fmt.Sprintf("%s has no variant %.64q", item.Name, d.variant), metadata)
 }
 
@@ -157,9 +164,11 @@ func (s *Set) metadataOf(item *Item) map[string]any {
 	case item.metadata == nil:
 		return settings.metadata
 	}
+
 	if merged := item.flag.merged.Load(); merged != nil && merged.settings == settings {
 		return merged.values
 	}
+
 	values := maps.Clone(settings.metadata)
 	maps.Copy(values, item.metadata)
 	if len(settings.metadata) <= maxCachedMetadata {
@@ -174,6 +183,7 @@ type decision struct{ variant, reason string }
 func (it *Item) fixed(trace *logic.Trace) (d decision, ok bool) {
 	var why string
 	cause := "default"
+
 	switch f := it.flag; {
 	case it.Killed != "":
 		d = decision{it.Killed, ReasonStatic}
@@ -192,6 +202,7 @@ func (it *Item) fixed(trace *logic.Trace) (d decision, ok bool) {
 		d = decision{f.fallback, ReasonStatic}
 		why = "has no rules and serves its default variant"
 	}
+
 	if trace != nil {
 		trace.Addf("%s %s", it.Name, why)
 		trace.Decide(cause, 0)
@@ -221,6 +232,7 @@ func (e *evaluation) decideWithin(f *flag, budget *int) decision {
 	if budget == nil {
 		return e.decide(f)
 	}
+
 	allowed := min(*budget, e.Left())
 	e.Spend(e.Left() - allowed)
 	d := e.decide(f)
@@ -235,27 +247,32 @@ func (e *evaluation) decide(f *flag) decision {
 			return decision{f.off, ReasonTargetingMatch}
 		}
 	}
+
 	if f.targeting != nil {
 		if result := e.Run(f.targeting, f.key); result != nil {
 			if e.tracing() {
 				e.Trace.Addf("targeting chooses %s", logic.Describe(result))
 				e.Trace.Decide("rule", e.Trace.Branch(f.targeting))
 			}
+
 			name, _ := logic.Name(result)
 			drawn, ok := logic.Name(e.Drawn)
 			e.split = e.depth == 0 && ok && drawn == name
 			return decision{name, ReasonTargetingMatch}
 		}
+
 		if e.tracing() {
 			e.Trace.Addf("targeting chooses no variant")
 		}
 	}
+
 	if f.rollout != nil {
 		if name := e.rollOut(f); name != "" {
 			e.Trace.Decide("rollout", 0)
 			return decision{name, ReasonTargetingMatch}
 		}
 	}
+
 	e.Trace.Decide("default", 0)
 	return decision{f.fallback, ReasonDefault}
 }
@@ -266,8 +283,10 @@ func (e *evaluation) meets(p prerequisite) bool {
 	if !e.tracing() {
 		return e.variantOf(p.flag) == p.variant
 	}
+
 	e.Trace.Addf("prerequisite: flag %q must serve %q", p.flag, p.variant)
 	e.Trace.Indent++
+
 	got := e.variantOf(p.flag)
 	switch {
 	case e.Err() != nil:
@@ -279,6 +298,7 @@ func (e *evaluation) meets(p prerequisite) bool {
 	default:
 		e.Trace.Addf("not met: flag %q serves %.64q", p.flag, got)
 	}
+
 	e.Trace.Indent--
 	return got == p.variant
 }
@@ -288,13 +308,16 @@ func (e *evaluation) variantOf(key string) string {
 	if e.depth == maxChain {
 		e.Fail(logic.ErrLimit)
 	}
+
 	item := e.set.Get(Name{Flag, key})
 	if !e.Spend(1) || item == nil {
 		return ""
 	}
+
 	if d, ok := item.fixed(e.Trace); ok {
 		return d.variant
 	}
+
 	name, ok := e.served[key]
 	if !ok {
 		e.depth++
@@ -305,6 +328,7 @@ func (e *evaluation) variantOf(key string) string {
 		}
 		e.served[key] = name
 	}
+
 	return name
 }
 
@@ -318,6 +342,7 @@ func (e *evaluation) rollOut(f *flag) string {
 	if buckets == rolloutBuckets {
 		return r.variant
 	}
+
 	bucket, ok := e.Bucket(r.by, f.key, rolloutBuckets)
 	if !ok {
 		if e.tracing() {
@@ -325,9 +350,11 @@ func (e *evaluation) rollOut(f *flag) string {
 		}
 		return ""
 	}
+
 	if e.tracing() {
 		e.Trace.Addf("the context is included from %g%%", float64(bucket+1)/bucketsPerPercent)
 	}
+
 	e.split = e.depth == 0 && buckets > 0
 	if bucket < buckets {
 		return r.variant

@@ -70,22 +70,27 @@ func TestSplitsAssignVariantsAsFlagdDoes(t *testing.T) {
 		"banner":{ABC,"targeting":{"fractional":[["a",1],["b",1],["c",1]]}},
 		"plan":{ABC,"targeting":{"fractional":[{"var":"org"},["a",1],["b",1],["c",1]]}},
 		"edge":{ABC,"targeting":{"fractional":[["a",1],["b",999998],["c",1]]}}}}`)
+
 	// open-feature/flagd#2011
 	for i, key := range []string{"u1", "u2", "u3", "u4", "u5", "u6", "jörg", "用户-42", "a very long targeting key that is longer than twenty-three bytes", "👩\u200d🚀"} {
 		expect(t, set, "banner", `{"targetingKey":"`+key+`"}`, "abcbabbbbc"[i:i+1]+" TARGETING_MATCH")
 	}
+
 	// Bucketing values of any type: open-feature/flagd#1601
 	for i, org := range strings.Fields(`42 42.0 "42" true {"id":7,"tier":"x"} {"tier":"x","id":7}`) {
 		expect(t, set, "plan", `{"org":`+org+`}`, "aacacc"[i:i+1]+" TARGETING_MATCH")
 	}
+
 	// The lowest, middle and highest hashes: launchdarkly/node-server-sdk#167
 	for i, key := range []string{"5nxo1", "uhmgy", "10hw6x"} {
 		expect(t, set, "edge", `{"targetingKey":"`+key+`"}`, "abc"[i:i+1]+" TARGETING_MATCH")
 	}
+
 	// Nothing to hash: open-feature/flagd#1788
 	for _, context := range strings.Fields(`{} {"targetingKey":""}`) {
 		expect(t, set, "banner", context, "b DEFAULT")
 	}
+
 	expect(t, set, "plan", `{"targetingKey":"u1"}`, "b DEFAULT")
 }
 
@@ -141,6 +146,7 @@ func TestReasons(t *testing.T) {
 		"after-disabled":{ON,`+needs("disabled")+`},
 		"sum":{OFF,"targeting":{"+":[{"var":"x"}]}},
 		"named":{"state":"ENABLED","variants":{"a":1,"\"a\"":2},"defaultVariant":"a","targeting":{"var":"x"}}}}`)
+
 	expect(t, set, "static", ``, "off STATIC")
 	expect(t, set, "disabled", ``, "DISABLED") // open-feature/java-sdk-contrib#1850
 	expect(t, set, "killed", `{"x":"on"}`, "off STATIC")
@@ -206,12 +212,14 @@ func TestLinearRolloutGrowsAndStopsAtItsEnd(t *testing.T) {
 			t.Errorf("after %v: got %v, want %v", after, got, want)
 		}
 	}
+
 	var before []int
 	for after := time.Duration(0); after <= time.Minute; after += 3 * time.Second {
 		now := included(set, 1000, after)
 		if slices.ContainsFunc(before, func(user int) bool { return !slices.Contains(now, user) }) {
 			t.Fatalf("after %v a user lost the variant", after)
 		}
+
 		if want := 250 * after.Minutes(); math.Abs(float64(len(now))-want) > 40 {
 			t.Errorf("after %v: got %d users, want about %.0f", after, len(now), want)
 		}
@@ -225,6 +233,7 @@ func TestScheduledReleaseReachesAllThatTargetingDoesNotDecide(t *testing.T) {
 	if got := included(set, 100, -time.Millisecond); got != nil {
 		t.Errorf("before the step: got users %v, want none", got)
 	}
+
 	expectOn := "on TARGETING_MATCH"
 	expect(t, set, "ramp", `{}`, expectOn)
 	expect(t, set, "ramp", `{"targetingKey":"u"}`, expectOn)
@@ -247,6 +256,7 @@ func TestDiamondsAreNeitherCyclesNorExponential(t *testing.T) {
 	if err := set.Check([]Name{{Flag, "f40"}, {Segment, "s40"}}); err != nil {
 		t.Fatal(err)
 	}
+
 	var wg sync.WaitGroup
 	for range 8 {
 		wg.Go(func() {
@@ -257,6 +267,7 @@ func TestDiamondsAreNeitherCyclesNorExponential(t *testing.T) {
 		})
 	}
 	wg.Wait()
+
 	r, lines := set.With(2, parseItems(t, `{"flags":{"f40":{OFF}}}`), nil).Explain("f0", nil, start)
 	if want := `not met: flag "f40" serves "off"`; r.Variant != "off" || !strings.Contains(strings.Join(lines, "\n"), want) {
 		t.Errorf("got %q and %q, want off and %q", r.Variant, lines, want)
@@ -267,6 +278,7 @@ func TestExplanation(t *testing.T) {
 	set := load(t, `{"$segments":{"beta":{"keys":["ada"]}},"flags":{"base":{ON},"f":{OFF,`+needs("base")+`,"rollout":{RAMP},
 		"targeting":{"if":[{"or":[{"$ref":"beta"},{"==":[{"var":"plan"},"pro"]},{"sem_ver":[{"var":"app"},">","2.1"]}]},"on"]}}}}`)
 	_, lines := set.Explain("f", contextOf(t, `{"plan":"free","app":"2.0.1"}`), start.Add(time.Hour))
+
 	const want = `prerequisite: flag "base" must serve "on"
   flag "base" has no rules and serves its default variant
   met: flag "base" serves "on"
@@ -298,6 +310,7 @@ func TestGoValuesCountAsTheirJSON(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		// The explanation has the bucket, which is a hash of the whole value.
 		r, got := set.Explain("f", map[string]any{"x": v}, start)
 		if _, want := set.Explain("f", contextOf(t, `{"x":`+string(text)+`}`), start); r.Variant != "a" || !slices.Equal(got, want) {
@@ -311,6 +324,7 @@ func TestEvaluationIsBounded(t *testing.T) {
 	loop[0], loop[1] = loop, loop
 	context := map[string]any{"loop": loop, "list": make([]int, 1000), "chan": make(chan int), "panics": panicky{}, "yes": true}
 	context["self"] = map[string]any{"self": context, "a": loop}
+
 	for rule, want := range map[string]string{
 		`{"var":"self.self.yes"}`:                "on TARGETING_MATCH",
 		`{"==":[{"var":"loop"},{"var":"self"}]}`: "off TARGETING_MATCH",
@@ -325,6 +339,7 @@ func TestEvaluationIsBounded(t *testing.T) {
 			t.Errorf("%s: got %+v, want %s", rule, r, want)
 		}
 	}
+
 	unchecked := load(t, `{"$evaluators":{"s":{"$ref":"s"}},"flags":{"f":{ON,`+needs("f")+`},"g":{ON,"targeting":{"$ref":"s"}}}}`)
 	expect(t, unchecked, "f", ``, "ERROR GENERAL")
 	expect(t, unchecked, "g", ``, "ERROR GENERAL")
@@ -338,6 +353,7 @@ func TestCommonFlagsDoNotAllocate(t *testing.T) {
 		"salted":{ON,"targeting":{"fractional":[{"cat":[{"var":"$flagd.flagKey"},{"var":"org"}]},["on"],["off"]]}},
 		"rollout":{OFF,"rollout":{RAMP}},
 		"targeting":{ON,"targeting":{"if":[{"and":[{"$ref":"s"},{">":[{"var":"org"},1000]}]},"on"]}}}}`)
+
 	context := map[string]any{"targetingKey": "u", "org": 123456}
 	for item := range set.All(Flag, "") {
 		if got := testing.AllocsPerRun(200, func() { set.Evaluate(item.Key, context, start) }); got != 0 {

@@ -56,16 +56,19 @@ func (p *parser) flag(root field) {
 	if o.values["state"] == nil {
 		p.failf("/state", `is missing; use "ENABLED" or "DISABLED"`)
 	}
+
 	p.annotations(o)
 	f.variants = p.variants(o.get("variants"))
 	f.fallback = p.variantName(o.get("defaultVariant"))
 	if f.off = p.variantName(o.get("offVariant")); f.off == "" {
 		f.off = f.impliedOff()
 	}
+
 	f.prerequisites = p.prerequisites(o.get("prerequisites"))
 	if len(f.prerequisites) > 0 && f.off == "" {
 		p.failf("/prerequisites", "set offVariant to the variant to serve when a prerequisite is not met")
 	}
+
 	if targeting := o.get("targeting"); len(optional[map[string]any](p, targeting)) > 0 {
 		f.targeting = p.rule(targeting)
 		if _, _, ok := logic.Operation(targeting.value); !ok {
@@ -75,6 +78,7 @@ func (p *parser) flag(root field) {
 	} else {
 		delete(o.values, "targeting")
 	}
+
 	if rollout := o.get("rollout"); rollout.value != nil {
 		f.rollout = p.rollout(rollout)
 	}
@@ -84,6 +88,7 @@ func (f *flag) impliedOff() string {
 	if f.variant("off") != nil {
 		return "off"
 	}
+
 	for _, v := range f.variants {
 		if v.json == "false" {
 			return v.name
@@ -98,15 +103,18 @@ func (p *parser) variants(f field) []variant {
 		p.failf(f.pointer, "a flag needs 1 to %d variants", maxVariants)
 		return nil
 	}
+
 	if len(values) == len(onOff) && values["off"] == onOff[0].value && values["on"] == onOff[1].value {
 		return onOff
 	}
+
 	variants := make([]variant, len(values))
 	for i, name := range sortedKeys(values) {
 		v, pointer := values[name], jsonvalue.Member(f.pointer, name)
 		variants[i] = variant{name, jsonvalue.Format(v), v}
 		p.checkKey(pointer, name)
 		p.item.memory += elementMemory + len(variants[i].json) + valueMemory(v)
+
 		if _, isList := v.([]any); isList || v == nil {
 			p.failf(pointer, "must be a boolean, a string, a number or an object, not %s", logic.TypeOf(v))
 		}
@@ -114,6 +122,7 @@ func (p *parser) variants(f field) []variant {
 			p.failf(pointer, "is %s, but %q is %s; all variants must have the same type", got, variants[0].name, want)
 		}
 	}
+
 	return variants
 }
 
@@ -134,6 +143,7 @@ func (p *parser) checkOutcomes(rule field) {
 	if _, ok := rule.value.(string); ok {
 		p.variantName(rule)
 	}
+
 	op, argument, _ := logic.Operation(rule.value)
 	args, _ := argument.([]any)
 	for i, arg := range args {

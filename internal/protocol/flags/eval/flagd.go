@@ -31,10 +31,12 @@ func (s *Set) Flagd() (document []byte, leftOut []string) {
 		}
 		budget -= t.inlined
 	}
+
 	top.add("$schema", jsonvalue.Format(schemaURL))
 	if metadata := s.Metadata(); metadata != nil {
 		top.add("metadata", jsonvalue.Format(metadata))
 	}
+
 	top.add("flags", flags.object())
 	return []byte(top.object()), leftOut
 }
@@ -81,9 +83,11 @@ func (t *translator) cached() string {
 	if len(item.uses) > 0 || item.Killed != "" || t.set.oldSplit() {
 		return t.translate()
 	}
+
 	if text := item.flag.flagd.Load(); text != nil {
 		return *text
 	}
+
 	text := t.translate()
 	if text == item.JSON {
 		text = item.JSON // share the memory
@@ -104,9 +108,11 @@ func (t *translator) translate() string {
 		plain["state"] = "ENABLED"
 		t.failIf(item.flag.variant(item.Killed) == nil) // flagd would refuse the whole document
 	}
+
 	if item.metadata != nil {
 		plain["metadata"] = item.metadata
 	}
+
 	if _, fixed := item.fixed(nil); !fixed {
 		// flagd looks a result up by its JSON text, so it does not find names that JSON escapes.
 		t.failIf(strings.ContainsAny(strings.Join(item.Variants(), ""), "\"\\<>&\u2028\u2029"))
@@ -116,6 +122,7 @@ func (t *translator) translate() string {
 		}
 		plain["targeting"] = rule
 	}
+
 	if t.failed {
 		return ""
 	}
@@ -151,6 +158,7 @@ func (t *translator) inline(name Name, convert func(*Item) any) any {
 	if name.Kind == Flag { // unlike a segment, it is parsed for each use
 		t.inlined += len(item.JSON)
 	}
+
 	t.depth++
 	defer func() { t.depth-- }()
 	return convert(item)
@@ -161,6 +169,7 @@ func (t *translator) spend(part any) {
 	if t.depth == 0 || t.failed {
 		return
 	}
+
 	switch part := part.(type) {
 	case []any:
 		t.inlined += elementBytes * len(part)
@@ -173,6 +182,7 @@ func (t *translator) spend(part any) {
 			t.inlined += len(jsonvalue.Format(part))
 		}
 	}
+
 	t.failIf(t.inlined > t.limit)
 }
 
@@ -182,6 +192,7 @@ func (t *translator) guard(item *Item, met, unmet any) any {
 	for _, p := range item.flag.prerequisites {
 		conditions = append(conditions, t.inline(Name{Flag, p.flag}, func(needed *Item) any { return t.serves(needed, p.variant) }))
 	}
+
 	if conditions == nil {
 		return met
 	}
@@ -193,15 +204,18 @@ func (t *translator) serves(item *Item, variant string) any {
 	if d, ok := item.fixed(nil); ok {
 		return d.variant == variant
 	}
+
 	results := []any{variant}
 	if v, err := jsonvalue.Parse([]byte(variant), 0); err == nil {
 		if name, _ := logic.Name(v); name == variant {
 			results = append(results, v) // true selects the variant "true"
 		}
 	}
+
 	if variant == item.flag.fallback {
 		results = append(results, nil)
 	}
+
 	fields := item.definition()
 	for i, result := range results {
 		results[i] = call("===", t.choice(item, fields), result)
@@ -216,16 +230,20 @@ func (t *translator) choice(item *Item, fields map[string]any) any {
 	if r == nil {
 		return targeting
 	}
+
 	buckets := r.bucketsRule()
 	args := []any{[]any{r.variant, buckets}, []any{nameOrNull(item.flag.fallback), call("-", rolloutBuckets, buckets)}}
+
 	written, _ := fields["rollout"].(map[string]any)
 	if by := bucketingRule(written["bucketBy"]); by != nil {
 		args = slices.Insert(args, 0, by)
 	}
+
 	rollout := call("if", call(">=", buckets, rolloutBuckets), r.variant, t.rule(item, call("fractional", args...)))
 	if targeting == nil {
 		return rollout
 	}
+
 	// JsonLogic cannot name a result, so the targeting appears twice, and counts twice towards the limits.
 	return call("if", call("===", targeting, nil), rollout, t.rule(item, fields["targeting"]))
 }
@@ -235,6 +253,7 @@ func (t *translator) rule(owner *Item, rule any) any {
 	if t.spend(rule); t.failed {
 		return nil
 	}
+
 	if list, ok := rule.([]any); ok {
 		copied := make([]any, len(list))
 		for i, element := range list {
@@ -242,6 +261,7 @@ func (t *translator) rule(owner *Item, rule any) any {
 		}
 		return copied
 	}
+
 	op, argument, ok := logic.Operation(rule)
 	foreign := owner != t.root // flagd knows only the key of the root
 	switch {
@@ -260,6 +280,7 @@ func (t *translator) rule(owner *Item, rule any) any {
 		t.spend(owner.Key)
 		return owner.Key
 	}
+
 	argument = t.rule(owner, argument)
 	switch op {
 	case "var":
@@ -286,6 +307,7 @@ func (t *translator) rule(owner *Item, rule any) any {
 			}
 		}
 	}
+
 	return map[string]any{op: argument}
 }
 
@@ -304,8 +326,10 @@ func segmentRule(fields map[string]any) any {
 	if fields["keys"] == nil {
 		return fields["rule"]
 	}
+
 	attribute, _ := fields["attribute"].(string)
 	v := variable(cmp.Or(attribute, logic.TargetingKey))
+
 	// cat turns a number into a key, but fails on booleans, and on lists and objects, which differ from themselves.
 	listed := call("and", call("!==", v, nil), call("!==", v, true), call("!==", v, false), call("===", v, v),
 		call("in", call("cat", v), json.RawMessage(jsonvalue.Format(fields["keys"]))))

@@ -60,6 +60,7 @@ func located(name Name, text []byte, err error) error {
 		e.Line = at.Line
 		e.Column = at.Column
 	}
+
 	if e.Line == 0 {
 		e.Line, e.Column = jsonvalue.Locate(text, e.Pointer)
 	}

@@ -44,6 +44,7 @@ func TestSlowArithmeticCountsAsManySteps(t *testing.T) {
 			expect(t, set, "f", `{"x":`+listOf(`"`+text+`"`, 1000)+`}`, want)
 		}
 	}
+
 	expect(t, when(t, `{"map":[{"var":"x"},{"%":[1e308,3e-300]}]}`), "f", `{"x":`+listOf("0", 1000)+`}`, "ERROR GENERAL")
 }
 
@@ -81,6 +82,7 @@ func TestMemoryIsNearTheRealSize(t *testing.T) {
 		if used := int64(memoryStats().HeapAlloc - before); set.Memory() < used/2 || set.Memory() > 3*used {
 			t.Errorf("%.60s: estimated %d bytes, but it uses %d", fields, set.Memory(), used)
 		}
+
 		if got := set.With(2, nil, []Name{{Flag, "f"}}).Memory(); got != 0 {
 			t.Errorf("an empty set has %d bytes", got)
 		}

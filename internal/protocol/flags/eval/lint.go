@@ -20,10 +20,12 @@ func (it *Item) Lint() error {
 	if !strings.Contains(it.JSON, `"targeting":`) && !strings.Contains(it.JSON, `"rule":`) { // most flags have no rules
 		return nil
 	}
+
 	fields := it.definition()
 	if it.Kind == Segment {
 		return it.lintOperands(fields["rule"], "/rule")
 	}
+
 	if err := it.lintOperands(fields["targeting"], "/targeting"); err != nil || it.flag == nil {
 		return err
 	}
@@ -42,19 +44,23 @@ func (it *Item) lintOutcome(rule any, pointer string) error {
 	case logic.IsTest(op) && it.flag.variant("true") == nil && it.flag.variant("false") == nil:
 		return errorf(it.Name, pointer, `%q gives true or false, which are not names of variants; write {"if": [CONDITION, "VARIANT"]}`, op)
 	}
+
 	args, _ := argument.([]any)
 	for i, arg := range args {
 		var err error
 		at := jsonvalue.Element(jsonvalue.Member(pointer, op), i)
+
 		if share, _ := arg.([]any); op == "fractional" && len(share) > 0 {
 			err = it.lintOutcome(share[0], at+"/0")
 		} else if (op == "if" || op == "?:") && (i%2 == 1 || i == len(args)-1) {
 			err = it.lintOutcome(arg, at)
 		}
+
 		if err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -71,6 +77,7 @@ func (it *Item) lintOperands(rule any, pointer string) error {
 		}
 		return it.lintOperands(argument, pointer)
 	}
+
 	list, _ := rule.([]any)
 	for i, element := range list {
 		if _, isText := element.(string); isText { // a list can have thousands, each of which would get a pointer
@@ -80,6 +87,7 @@ func (it *Item) lintOperands(rule any, pointer string) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -88,6 +96,7 @@ func misfit(op string, args []any, i int) string {
 	if _, _, computed := logic.Operation(args[i]); computed {
 		return ""
 	}
+
 	kind := logic.TypeOf(args[i])
 	switch {
 	case (slices.Contains(comparisons, op) || op == "===" || op == "!==") && (kind == "a list" || kind == "an object"):
@@ -104,6 +113,7 @@ func misfit(op string, args []any, i int) string {
 			return "cannot be compared with the time; write it as 2030-01-31T09:00:00Z"
 		}
 	}
+
 	return ""
 }
 

@@ -34,10 +34,12 @@ func ruleMemory(rule any) (bytes int) {
 	if _, argument, ok := logic.Operation(rule); ok {
 		return elementMemory + ruleMemory(argument)
 	}
+
 	list, ok := rule.([]any)
 	if !ok {
 		return valueMemory(rule)
 	}
+
 	for _, element := range list {
 		bytes += elementMemory + ruleMemory(element)
 	}

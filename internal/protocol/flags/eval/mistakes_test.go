@@ -46,6 +46,7 @@ func TestABucketingValueOfAnotherTypeIsHashedOrRefused(t *testing.T) {
 				}
 			}
 		}
+
 		for _, key := range []any{true, []string{"a"}, struct{ ID int }{1}} {
 			if got := of(key); got.ErrorCode != CodeInvalidContext {
 				t.Errorf("%s with %T: got %+v", c, key, got)
@@ -82,6 +83,7 @@ func TestOneInstantGetsOneAnswer(t *testing.T) {
 			}
 		}
 	}
+
 	if document, _ := setWith(t, CurrentSplit, `"targeting":{"if":[{">":[{"var":"$flagd.timestamp"},"1970-01-02"]},"on"]}`).Flagd(); !strings.Contains(string(document), ",86400]") {
 		t.Errorf("got %s, want the time as a number for flagd", document)
 	}

@@ -38,10 +38,12 @@ func Parse(name Name, text []byte) (*Item, error) {
 	if len(text) > maxTextBytes {
 		return nil, &Error{Name: name, Message: fmt.Sprintf("the definition is larger than %d bytes", maxTextBytes)}
 	}
+
 	v, err := jsonvalue.Parse(text, maxNesting)
 	if err != nil {
 		return nil, located(name, text, err)
 	}
+
 	item, err := compile(name, v)
 	if err != nil {
 		return nil, located(name, text, err)
@@ -58,10 +60,12 @@ func ParseContext(text []byte) (map[string]any, error) {
 	if trimmed := bytes.TrimSpace(text); len(trimmed) == 0 || string(trimmed) == "null" {
 		return map[string]any{}, nil
 	}
+
 	v, err := jsonvalue.Parse(text, maxNesting)
 	if err != nil {
 		return nil, located(Name{}, text, err)
 	}
+
 	context, ok := v.(map[string]any)
 	if !ok {
 		return nil, &Error{Message: "the context must be an object, not " + logic.TypeOf(v)}
@@ -74,6 +78,7 @@ func compile(name Name, definition any) (*Item, error) {
 	p := parser{item: &Item{Name: name}, used: map[Name]bool{}}
 	root := field{value: definition}
 	limit := maxDefinitionBytes
+
 	switch {
 	case name == Name{Kind: Settings}:
 		p.settings(root)
@@ -89,9 +94,11 @@ func compile(name Name, definition any) (*Item, error) {
 	default:
 		p.failf("", "an item is a flag, a segment, or the settings, which have no key")
 	}
+
 	if p.item.JSON = jsonvalue.Format(definition); len(p.item.JSON) > limit {
 		p.failf("", "the definition is larger than %d bytes", limit)
 	}
+
 	p.item.memory += objectMemory + 2*len(p.item.JSON) // the text, and the strings in it
 	return p.item, p.err
 }
@@ -142,6 +149,7 @@ func (p *parser) object(f field, names ...string) object {
 	if f.value == nil {
 		p.failf(f.pointer, "must be an object, not null")
 	}
+
 	o := object{optional[map[string]any](p, f), f.pointer, map[string]string{}}
 	for _, key := range sortedKeys(o.values) {
 		name := cmp.Or(camelCase[key], key)
@@ -158,6 +166,7 @@ func (p *parser) object(f field, names ...string) object {
 			delete(o.values, key)
 		}
 	}
+
 	return o
 }
 
@@ -169,6 +178,7 @@ func (p *parser) list(f field, limit int) []field {
 		p.failf(f.pointer, "has %d elements; at most %d are allowed", len(values), limit)
 		return nil
 	}
+
 	fields := make([]field, len(values))
 	for i, v := range values {
 		fields[i] = field{v, jsonvalue.Element(f.pointer, i)}
@@ -213,15 +223,18 @@ func (p *parser) rule(f field) *logic.Rule {
 	if f.value == nil || p.err != nil {
 		return nil
 	}
+
 	rule, err := logic.Compile(f.value, f.pointer)
 	if err != nil {
 		p.err = err
 		return nil
 	}
+
 	p.item.memory += ruleMemory(f.value)
 	for _, ref := range rule.Refs {
 		p.use(Name{Segment, ref.Name}, ref.Pointer)
 	}
+
 	p.item.timed = p.item.timed || rule.Timed
 	return rule
 }
@@ -232,19 +245,23 @@ func (p *parser) annotations(o object) {
 	for _, owner := range p.list(o.get("owners"), maxOwners) {
 		n.owners = append(n.owners, p.required(owner))
 	}
+
 	if n.description != "" || n.owners != nil {
 		p.item.notes = &n
 	}
+
 	metadata := optional[map[string]any](p, o.get("metadata"))
 	if len(metadata) == 0 {
 		delete(o.values, "metadata")
 		return
 	}
+
 	for _, key := range sortedKeys(metadata) {
 		if _, ok := logic.Name(metadata[key]); !ok {
 			p.failf(jsonvalue.Member("/metadata", key), "must be a boolean, a string or a number")
 		}
 	}
+
 	p.item.metadata = metadata
 	p.item.memory += valueMemory(metadata)
 }
@@ -261,11 +278,13 @@ func (p *parser) segment(root field) {
 	p.annotations(o)
 	p.item.rule = p.rule(o.get("rule"))
 	attribute := cmp.Or(optional[string](p, o.get("attribute")), logic.TargetingKey)
+
 	keys := o.get("keys")
 	for _, key := range p.list(keys, maxSegmentKeys) {
 		p.required(key)
 		p.item.memory += elementMemory
 	}
+
 	if keys.value != nil {
 		p.item.rule = logic.Keys(attribute, optional[[]any](p, keys), p.item.rule)
 		p.item.timed = p.item.rule.Timed

@@ -125,6 +125,7 @@ func TestFlagdNamesWhatItCannotExpress(t *testing.T) {
 		if got := strings.Join(leftOut, " "); got != test.want {
 			t.Errorf("%.200s: left out %q, want %q", test.document, got, test.want)
 		}
+
 		if got, want := load(t, string(document)).Len(Flag), set.Len(Flag)-len(leftOut); got != want {
 			t.Errorf("%.200s: got %d flags, want %d", test.document, got, want)
 		}
@@ -136,6 +137,7 @@ func FuzzDocument(f *testing.F) {
 	f.Add(expand(`{"$split":"flagd-0.15","metadata":{"a":1.5},"$killed":{"f":"off"},"flags":[{"key":"f",ON,"owners":["é\n"]}]}`))
 	f.Add(expand(`{"metadata":{},"$evaluators":{"e":{"$ref":"s"}},"$segments":{"s":{"keys":["u"]}},
 		"flags":{"f":{OFF,"rollout":{RAMP,"mode":"linear","bucket_by":"a"}},"g":{ON,"targeting":{"$ref":"e"},` + needs("f") + `}}}`))
+
 	f.Fuzz(func(t *testing.T, text string) {
 		items, err := ParseDocument([]byte(text))
 		if err != nil {
@@ -144,6 +146,7 @@ func FuzzDocument(f *testing.F) {
 			}
 			return
 		}
+
 		set := new(Set).With(1, items, nil)
 		again, err := ParseDocument(set.Document())
 		if err != nil || len(again) != len(items) || slices.ContainsFunc(again, func(item *Item) bool {
@@ -151,9 +154,11 @@ func FuzzDocument(f *testing.F) {
 		}) {
 			t.Fatalf("%s is read differently; error %v", set.Document(), err)
 		}
+
 		if err := set.Check(names(items)); err != nil {
 			_ = expectError(t, err, ": /")
 		}
+
 		first, _ := set.Flagd()
 		if cached, _ := set.Flagd(); !json.Valid(first) || !bytes.Equal(first, cached) {
 			t.Fatalf("got %s, then %s, want the same valid JSON", first, cached)
@@ -171,12 +176,14 @@ func FuzzEvaluate(f *testing.F) {
 	} {
 		f.Add(rule, `{"s":"1.2","n":9007199254740993,"l":[1,"a"],"o":{"a":[0.5,null]}}`)
 	}
+
 	f.Fuzz(func(t *testing.T, rule, text string) {
 		item, err := Parse(Name{Flag, "f"}, []byte(expand(`{ABC,"targeting":`)+rule+`}`))
 		context, contextErr := ParseContext([]byte(text))
 		if err != nil || contextErr != nil {
 			return
 		}
+
 		set := new(Set).With(1, []*Item{item}, nil)
 		r := set.Evaluate("f", context, start)
 		if explained, _ := set.Explain("f", context, start); summary(r) != summary(explained) || (r.Value == nil) == (r.ErrorCode == "") {

@@ -56,9 +56,11 @@ func (r *rollout) bucketsRule() any {
 			product := call("*", next.buckets-last.buckets, call("-", now, last.at))
 			buckets = call("+", last.buckets, call("/", call("-", product, call("%", product, span)), span))
 		}
+
 		branches = append(branches, call("<", now, next.at), buckets)
 		last = next
 	}
+
 	return call("if", append(branches, last.buckets)...)
 }
 
@@ -78,11 +80,13 @@ func (p *parser) rollout(f field) *rollout {
 	o := p.object(f, "variant", "bucketBy", "mode", "steps")
 	p.item.timed = true
 	p.required(o.get("variant"))
+
 	by := o.get("bucketBy")
 	by.value = bucketingRule(by.value)
 	if _, _, ok := logic.Operation(by.value); !ok && by.value != nil {
 		p.failf(by.pointer, "must be the name of an attribute, or a rule")
 	}
+
 	r := &rollout{variant: p.variantName(o.get("variant")), by: p.rule(by), linear: p.either(o.get("mode"), "linear", "step")}
 	var previous time.Time
 	for i, element := range p.list(o.get("steps"), maxRolloutSteps) {
@@ -93,17 +97,21 @@ func (p *parser) rollout(f field) *rollout {
 		} else if !at.After(previous) {
 			p.failf(s.get("at").pointer, "step %d must be later than step %d", i+1, i)
 		}
+
 		percent, ok := s.values["percent"].(float64)
 		if whole, isWhole := s.values["percent"].(int64); isWhole {
 			percent = float64(whole)
 			ok = true
 		}
+
 		if !ok || percent < 0 || percent > 100 {
 			p.failf(s.get("percent").pointer, "step %d needs a percent from 0 to 100, not %s", i+1, logic.Describe(s.values["percent"]))
 		}
+
 		r.steps = append(r.steps, step{at.Unix(), int64(math.Round(percent * bucketsPerPercent))})
 		previous = at
 	}
+
 	if len(r.steps) == 0 {
 		p.failf(o.get("steps").pointer, "a rollout needs at least one step")
 	}

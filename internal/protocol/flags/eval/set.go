@@ -49,12 +49,14 @@ func (s *Set) With(revision uint32, put []*Item, remove []Name) *Set {
 		next.memory = s.memory
 		s.copying.Unlock()
 	}
+
 	for _, name := range remove {
 		if old := next.Get(name); old != nil {
 			next.tree(name.Kind).Delete(name.Key)
 			next.unindex(old)
 		}
 	}
+
 	for _, item := range put {
 		if old, replaced := next.tree(item.Kind).Set(item.Key, item); replaced {
 			next.unindex(old)
@@ -69,6 +71,7 @@ func (s *Set) index(item *Item) {
 	for _, u := range item.uses {
 		s.users.Set(u.indexKey()+item.indexKey(), item.Name)
 	}
+
 	if item.timed {
 		s.timed++
 	}
@@ -79,6 +82,7 @@ func (s *Set) unindex(item *Item) {
 	for _, u := range item.uses {
 		s.users.Delete(u.indexKey() + item.indexKey())
 	}
+
 	if item.timed {
 		s.timed--
 	}
@@ -122,6 +126,7 @@ func (s *Set) Users(name Name) (users []Name) {
 	if s == nil {
 		return nil
 	}
+
 	prefix := name.indexKey()
 	s.users.Ascend(prefix, func(key string, user Name) bool {
 		if !strings.HasPrefix(key, prefix) {
@@ -161,6 +166,7 @@ func (s *Set) Prunable(named func(Name) bool) (gone []*Item, killed []Name) {
 			killed = append(killed, item.Name)
 		}
 	}
+
 	needed := s.Needed(killed...)
 	for _, kind := range []Kind{Segment, Flag} {
 		for item := range s.All(kind, "") {

@@ -26,6 +26,7 @@ func TestCheckRefusesWritesThatBreakOtherItems(t *testing.T) {
 		put := parseItems(t, `{"flags":`+test.put+`}`)
 		_ = expectError(t, base.With(2, put, test.remove).Check(append(names(put), test.remove...)), test.want)
 	}
+
 	both := []Name{{Flag, "a"}, {Flag, "b"}}
 	if err := base.With(2, nil, both).Check(both); err != nil {
 		t.Errorf("removing a flag with its user: %v", err)
@@ -53,6 +54,7 @@ func TestWithLeavesEarlierSetsUnchanged(t *testing.T) {
 	template := parseItems(t, `{"flags":{"f":{ON,"targeting":{"$ref":"s"}}}}`)[0]
 	random := rand.New(rand.NewPCG(1, 1))
 	model := map[string]bool{}
+
 	history := map[*Set][]string{}
 	var set *Set
 	for i := range 10_000 {
@@ -64,10 +66,12 @@ func TestWithLeavesEarlierSetsUnchanged(t *testing.T) {
 			set = set.With(1, nil, []Name{item.Name})
 			delete(model, item.Key)
 		}
+
 		if i%200 == 0 {
 			history[set] = slices.Sorted(maps.Keys(model))
 		}
 	}
+
 	var wg sync.WaitGroup
 	for range 2 {
 		wg.Go(func() {
@@ -130,6 +134,7 @@ func TestTypicalFlagTakesLessThanAKilobyte(t *testing.T) {
 func BenchmarkLargeSet(b *testing.B) {
 	before := heapBytes()
 	set := typical(b, 100_000)
+
 	size := heapBytes() - before
 	put := parseItems(b, `{"flags":{"feature-500":{ON}}}`)
 	b.Run("With", func(b *testing.B) {
@@ -138,6 +143,7 @@ func BenchmarkLargeSet(b *testing.B) {
 		}
 		b.ReportMetric(float64(size)/1e6, "MB/set")
 	})
+
 	b.Run("Flagd", func(b *testing.B) {
 		set.Flagd()
 		for b.Loop() {

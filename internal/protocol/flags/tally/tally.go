@@ -59,15 +59,18 @@ func (c *Counter) Add(project, env, key, variant string, n uint64) {
 			break
 		}
 	}
+
 	id := name{project, env, variant}
 	found := s.flags[key]
 	for found != nil && found.name != id {
 		found = found.next
 	}
+
 	if found == nil {
 		found = &count{name: id, next: s.flags[key]}
 		s.flags[key] = found
 	}
+
 	found.n += n
 	s.mu.Unlock()
 	c.local.Put(s)
@@ -81,15 +84,18 @@ func (c *Counter) Flush(send func(*pb.UsageReport) (keep bool)) {
 		key string
 		name
 	}
+
 	sums := make(map[variant]uint64)
 	for i := range c.stripes {
 		c.stripes[i].drain(func(key string, c *count) { sums[variant{key, c.name}] += c.n })
 	}
+
 	sets := make(map[set][]*pb.Served)
 	for v, n := range sums {
 		id := set{v.project, v.env}
 		sets[id] = append(sets[id], &pb.Served{Key: v.key, Variant: v.variant, Count: n})
 	}
+
 	for id, all := range sets {
 		keep := false
 		for part := range slices.Chunk(all, pb.MaxServed) {
@@ -106,6 +112,7 @@ func (c *Counter) Flush(send func(*pb.UsageReport) (keep bool)) {
 func (s *stripe) drain(take func(key string, c *count)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for key, c := range s.flags {
 		var kept *count
 		for c != nil {
@@ -118,6 +125,7 @@ func (s *stripe) drain(take func(key string, c *count)) {
 			}
 			c = next
 		}
+
 		if s.flags[key] = kept; kept == nil {
 			delete(s.flags, key)
 		}

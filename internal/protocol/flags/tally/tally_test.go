@@ -13,6 +13,7 @@ func TestEachEvaluationIsReportedOnce(t *testing.T) {
 	c := New()
 	got := make(map[string]uint64)
 	want := make(map[string]uint64)
+
 	reports := 0
 	failing := true
 	send := func(q *pb.UsageReport) bool {
@@ -22,11 +23,13 @@ func TestEachEvaluationIsReportedOnce(t *testing.T) {
 		if reports++; failing && reports%2 == 0 {
 			return true
 		}
+
 		for _, s := range q.Served {
 			got[q.Env+s.Key+s.Variant] += s.Count
 		}
 		return false
 	}
+
 	var adding sync.WaitGroup
 	for i := range 8 {
 		env := []string{"a", "b"}[i%2]
@@ -34,6 +37,7 @@ func TestEachEvaluationIsReportedOnce(t *testing.T) {
 		for n := range 300 {
 			want[env+strconv.Itoa(n)+variant] += 10
 		}
+
 		adding.Go(func() {
 			for n := range 3000 {
 				c.Add("p", env, strconv.Itoa(n%300), variant, 1)
@@ -42,13 +46,16 @@ func TestEachEvaluationIsReportedOnce(t *testing.T) {
 		c.Flush(send)
 	}
 	adding.Wait()
+
 	c.Flush(send)
 	failing = false
 	c.Flush(send)
+
 	c.Flush(send)
 	if !maps.Equal(got, want) {
 		t.Errorf("got %v, want 20 for each", got)
 	}
+
 	for i := range c.stripes {
 		if n := len(c.stripes[i].flags); n > 0 {
 			t.Errorf("a stripe remembers %d idle flags, want none", n)

@@ -150,6 +150,7 @@ func New[K comparable](ask Asker[K], hash func(K) uint64) *Table[K] {
 	for i := range t.shards {
 		t.shards[i].buckets = make(map[K]*bucket)
 	}
+
 	t.ctx, t.stop = context.WithCancel(context.Background())
 	t.work.Go(t.tick)
 	return t
@@ -166,14 +167,17 @@ func (t *Table[K]) Take(ctx context.Context, key K, weight uint32) (Decision, er
 		if b.asking == nil && b.needs(now, weight, done && err == nil && d.Allowed) {
 			t.refill(s, b, key, weight, now)
 		}
+
 		asking := b.asking
 		s.mu.Unlock()
+
 		if done {
 			return d, err
 		}
 		if asking == nil {
 			return Decision{}, ErrNotLeasable
 		}
+
 		select {
 		case <-asking:
 		case <-ctx.Done():
@@ -188,8 +192,10 @@ func (t *Table[K]) Take(ctx context.Context, key K, weight uint32) (Decision, er
 func (t *Table[K]) Now(key K, weight uint32) (d Decision, ok bool) {
 	s := &t.shards[t.hash(key)%shards]
 	now := time.Now()
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	b := t.bucket(s, key, now)
 	d, err, done := b.take(now, weight)
 	if b.asking == nil && b.needs(now, weight, done && err == nil && d.Allowed) {
@@ -204,10 +210,12 @@ func (t *Table[K]) Unreachable(key K, weight uint32) (Decision, bool) {
 	s := &t.shards[t.hash(key)%shards]
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	b := s.buckets[key]
 	if b == nil || b.fallback.Mode == Unknown {
 		return Decision{}, false
 	}
+
 	d, _ := b.unreachable(time.Now(), weight)
 	return d, true
 }
@@ -230,12 +238,14 @@ func (t *Table[K]) bucket(s *shard[K], key K, now time.Time) *bucket {
 func (b *bucket) take(now time.Time, weight uint32) (d Decision, err error, done bool) {
 	b.idle = false
 	b.used = now
+
 	left := b.left(now)
 	if left >= weight {
 		b.taken += uint64(weight)
 		b.use(weight)
 		return Decision{Allowed: true, Left: left - weight}, nil, true
 	}
+
 	switch {
 	case now.Before(b.notLeasableUntil):
 		return Decision{}, ErrNotLeasable, true
@@ -245,6 +255,7 @@ func (b *bucket) take(now time.Time, weight uint32) (d Decision, err error, done
 		d, err := b.unreachable(now, weight)
 		return d, err, true
 	}
+
 	return Decision{}, nil, false
 }
 
@@ -254,9 +265,11 @@ func (b *bucket) left(now time.Time) uint32 {
 	for gone < len(b.grants) && !inject.On(inject.SpendLate) && !now.Before(b.grants[gone].until) {
 		gone++
 	}
+
 	if gone > 0 {
 		b.grants = append(b.grants[:0], b.grants[gone:]...)
 	}
+
 	var left uint32
 	for i := range b.grants {
 		left += b.grants[i].left
@@ -270,6 +283,7 @@ func (b *bucket) use(n uint32) {
 	if inject.On(inject.OverSpend) {
 		return
 	}
+
 	for i := range b.grants {
 		g := &b.grants[i]
 		part := min(n, g.left)
@@ -294,22 +308,29 @@ func (t *Table[K]) refill(s *shard[K], b *bucket, key K, weight uint32, now time
 	if t.ctx.Err() != nil {
 		return
 	}
+
 	b.asking = make(chan struct{})
+
 	// Request 1.5 times as many tokens as were recently used in the duration of a lease.
 	if passed := now.Sub(b.since); passed > 0 {
 		rate := float64(b.taken) * float64(t.ttl) / float64(max(passed, t.ttl/20))
 		b.want = uint32(min(max(rate*1.5, float64(b.want)/2, minWant), maxWant))
 	}
+
 	b.taken = 0
 	b.since = now
+
 	want := max(b.want, weight)
 	t.work.Go(func() {
 		ctx, cancel := context.WithTimeout(t.ctx, askTimeout)
 		defer cancel()
+
 		sent := time.Now()
 		g, err := t.ask(ctx, key, Request{Want: want, TTL: t.ttl})
+
 		s.mu.Lock()
 		defer s.mu.Unlock()
+
 		b.answered(g, err, sent, weight)
 		close(b.asking)
 		b.asking = nil
@@ -322,15 +343,18 @@ func (b *bucket) answered(g Grant, err error, sent time.Time, weight uint32) {
 		b.err, b.failedUntil = err, now.Add(retryUnreachable)
 		return
 	}
+
 	b.fallback = g.Fallback
 	b.local.reset()
 	if !g.Leasable {
 		b.notLeasableUntil = now.Add(notLeasableFor)
 		return
 	}
+
 	if g.Granted > 0 {
 		b.add(grant{id: g.ID, left: g.Granted, until: sent.Add(g.Valid - margin)})
 	}
+
 	// The shard grants at most half of the free tokens, so about as many are still free. If these would be enough, the
 	// next take asks again. Otherwise, deny for a while.
 	if uint64(b.left(now))+uint64(g.Granted) < uint64(weight) {
@@ -344,6 +368,7 @@ func (b *bucket) add(g grant) {
 	for i > 0 && b.grants[i-1].until.After(g.until) {
 		i--
 	}
+
 	b.grants = append(b.grants, grant{})
 	copy(b.grants[i+1:], b.grants[i:])
 	b.grants[i] = g
@@ -371,6 +396,7 @@ func (t *Table[K]) tick() {
 			return
 		case <-t.inUse:
 		}
+
 		for every := time.NewTimer(t.ttl / 4); ; every.Reset(t.ttl / 4) {
 			select {
 			case <-t.ctx.Done():
@@ -378,6 +404,7 @@ func (t *Table[K]) tick() {
 				return
 			case <-every.C:
 			}
+
 			if t.sweep(t.ctx, false) == 0 {
 				break
 			}
@@ -391,6 +418,7 @@ func (t *Table[K]) sweep(ctx context.Context, all bool) (keys int) {
 		key     K
 		returns []Return
 	}
+
 	var list []back
 	now := time.Now()
 	for i := range t.shards {
@@ -401,18 +429,22 @@ func (t *Table[K]) sweep(ctx context.Context, all bool) (keys int) {
 				b.idle = true
 				continue
 			}
+
 			if b.asking != nil {
 				continue
 			}
+
 			if b.left(now) > 0 {
 				list = append(list, back{key, b.returnGrants()})
 			} else if len(b.grants) == 0 && (now.Sub(b.used) > rememberFor || len(s.buckets) > maxKeys/shards) {
 				delete(s.buckets, key)
 			}
 		}
+
 		keys += len(s.buckets)
 		s.mu.Unlock()
 	}
+
 	for _, r := range list {
 		if _, err := t.ask(ctx, r.key, Request{TTL: t.ttl, Returns: r.returns}); err != nil && ctx.Err() != nil {
 			return keys // the other leases expire
@@ -428,6 +460,7 @@ func (b *bucket) returnGrants() []Return {
 			returns = append(returns, Return{ID: g.id, Unused: g.left})
 		}
 	}
+
 	b.grants = nil
 	return returns
 }
@@ -451,16 +484,19 @@ func (l *localBucket) take(now time.Time, weight uint32, f Fallback) (bool, time
 	if f.Window <= 0 {
 		return false, retryUnreachable
 	}
+
 	perSecond := float64(f.Rate) / f.Window.Seconds()
 	burst := float64(max(f.Burst, 1))
 	if l.at.IsZero() {
 		l.at = now // start empty, because the tokens used before are unknown
 	}
+
 	l.level = min(l.level+now.Sub(l.at).Seconds()*perSecond, burst)
 	l.at = now
 	if l.level < float64(weight) {
 		return false, max(time.Duration((float64(weight)-l.level)/perSecond*float64(time.Second)), time.Millisecond)
 	}
+
 	l.level -= float64(weight)
 	return true, 0
 }

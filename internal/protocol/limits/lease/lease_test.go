@@ -70,15 +70,18 @@ func (w *window) ask(ctx context.Context, key string, q Request) (Grant, error) 
 	w.mu.Lock()
 	fail := w.fail
 	w.mu.Unlock()
+
 	if fail != nil {
 		return Grant{}, fail
 	}
+
 	time.Sleep(w.up())
 	g := w.decide(key, q)
 	if w.lose() {
 		<-ctx.Done()
 		return Grant{}, ctx.Err()
 	}
+
 	time.Sleep(w.down())
 	return g, nil
 }
@@ -86,21 +89,25 @@ func (w *window) ask(ctx context.Context, key string, q Request) (Grant, error) 
 func (w *window) decide(key string, q Request) Grant {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	w.requests = append(w.requests, q)
 	k := w.keys[key]
 	if k == nil {
 		k = &windowKey{}
 		w.keys[key] = k
 	}
+
 	if n := w.number(); n != k.number {
 		*k = windowKey{number: n, leases: make(map[uint64]uint32)}
 	}
+
 	for _, r := range q.Returns {
 		if granted, ok := k.leases[r.ID]; ok && r.Unused <= granted {
 			k.used -= r.Unused
 			delete(k.leases, r.ID)
 		}
 	}
+
 	left := w.length - time.Duration(time.Now().UnixNano()%int64(w.length))
 	g := Grant{Leasable: true, Valid: min(q.TTL, left), Retry: left, Fallback: Fallback{Mode: Deny}}
 	if g.Granted = min(q.Want, w.limit-k.used); g.Granted > 0 {
@@ -124,6 +131,7 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 				defer mu.Unlock()
 				return time.Duration(random.IntN(40)) * time.Millisecond
 			}
+
 			const limit = 500
 			w := newWindow(limit, time.Second)
 			w.up = delay
@@ -133,6 +141,7 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 			var count sync.Mutex
 			var running sync.WaitGroup
 			const seconds = 20
+
 			end := time.Now().Add(seconds * time.Second)
 			for holder := range 3 {
 				table := New(w.ask, xxh3.HashString)
@@ -151,6 +160,7 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 						}
 					})
 				}
+
 				defer func() {
 					ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 					defer cancel()
@@ -158,6 +168,7 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 				}()
 			}
 			running.Wait()
+
 			busy := 0
 			for number, n := range passed {
 				if n > limit {
@@ -167,6 +178,7 @@ func TestHoldersTogetherNeverExceedLimit(t *testing.T) {
 					busy++
 				}
 			}
+
 			if busy < seconds/2 {
 				t.Errorf("seed %d: only %d of %d windows allowed more than a tenth of the limit: %v", seed, busy, seconds, passed)
 			}
@@ -191,8 +203,10 @@ func TestLeaseEndsBeforeShardEndsIt(t *testing.T) {
 		w.down = func() time.Duration { return 200 * time.Millisecond }
 		table := New(w.ask, xxh3.HashString)
 		defer table.Close(t.Context())
+
 		sent := time.Now()
 		take(t, table)
+
 		shardEnd := sent.Add(100*time.Millisecond + DefaultTTL)
 		b := table.shards[xxh3.HashString("k")%shards].buckets["k"]
 		if until := b.grants[0].until; !until.Before(shardEnd) || until != sent.Add(DefaultTTL-margin) {
@@ -207,6 +221,7 @@ func TestNextLeaseArrivesBeforeCurrentOneIsUsedUp(t *testing.T) {
 		w.up = func() time.Duration { return 5 * time.Millisecond }
 		table := New(w.ask, xxh3.HashString)
 		defer table.Close(t.Context())
+
 		take(t, table) // the first take waits for the shard
 		slow := 0
 		for range 5000 {
@@ -219,11 +234,14 @@ func TestNextLeaseArrivesBeforeCurrentOneIsUsedUp(t *testing.T) {
 			}
 			time.Sleep(500 * time.Microsecond)
 		}
+
 		if slow > 3 { // some wait until the table knows the demand
 			t.Errorf("%d of 5000 takes waited for the shard, want at most 3", slow)
 		}
+
 		w.mu.Lock()
 		defer w.mu.Unlock()
+
 		// With 2,000 tokens per second and leases of a second, a few requests per second are enough.
 		if n := len(w.requests); n > 30 {
 			t.Errorf("got %d requests in 2.5 seconds, want at most 30", n)
@@ -236,25 +254,31 @@ func TestDenialIsRepeatedOnlyBriefly(t *testing.T) {
 		w := newWindow(3, time.Hour)
 		table := New(w.ask, xxh3.HashString)
 		defer table.Close(t.Context())
+
 		for range 3 {
 			if !take(t, table).Allowed {
 				t.Fatal("denied within the limit")
 			}
 		}
+
 		if d := take(t, table); d.Allowed || d.Retry <= 0 {
 			t.Fatalf("beyond the limit: got %+v, want denied with a retry time", d)
 		}
+
 		var asked, again int
 		w.set(func() { asked = len(w.requests) })
+
 		for range 99 {
 			time.Sleep(time.Millisecond)
 			if take(t, table).Allowed {
 				t.Fatal("allowed beyond the limit")
 			}
 		}
+
 		if w.set(func() { again = len(w.requests) - asked }); again != 0 {
 			t.Errorf("asked the shard %d times within %v, want 0", again, maxDenied)
 		}
+
 		// When another holder returns a token, it is soon available here.
 		w.set(func() { w.limit = 4 })
 		time.Sleep(2 * time.Millisecond)
@@ -269,14 +293,17 @@ func TestIdleLeasesAreReturned(t *testing.T) {
 		w := newWindow(100, time.Hour)
 		table := New(w.ask, xxh3.HashString)
 		defer table.Close(t.Context())
+
 		take(t, table)
 		if w.used() < 2 {
 			t.Fatalf("got %d leased tokens, want at least 2", w.used())
 		}
+
 		time.Sleep(DefaultTTL / 4 * 3)
 		if used := w.used(); used != 1 {
 			t.Errorf("got %d tokens in use, want 1", used)
 		}
+
 		// The key's fallback is remembered for longer, but not forever.
 		time.Sleep(rememberFor + time.Second)
 		if n := remembered(table); n != 0 {
@@ -292,10 +319,12 @@ func TestCloseReturnsAllLeases(t *testing.T) {
 		for range 5 {
 			take(t, table)
 		}
+
 		table.Close(t.Context())
 		if used := w.used(); used != 5 {
 			t.Errorf("got %d tokens in use, want 5", used)
 		}
+
 		if _, err := table.Take(t.Context(), "k", 1); err == nil {
 			t.Error("got no error from a closed table")
 		}
@@ -310,6 +339,7 @@ func TestCloseDoesNotWaitForUnreachableShard(t *testing.T) {
 		w.lose = func() bool { return true }
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
+
 		begin := time.Now()
 		table.Close(ctx)
 		if took := time.Since(begin); took > time.Second {
@@ -323,14 +353,17 @@ func TestKeyThatCannotBeLeasedIsRetriedRarely(t *testing.T) {
 		asked := 0
 		table := New(func(context.Context, string, Request) (Grant, error) { asked++; return Grant{}, nil }, xxh3.HashString)
 		defer table.Close(t.Context())
+
 		for range 100 {
 			if _, err := table.Take(t.Context(), "k", 1); !errors.Is(err, ErrNotLeasable) {
 				t.Fatal(err)
 			}
 		}
+
 		if asked != 1 {
 			t.Errorf("asked the shard %d times, want 1", asked)
 		}
+
 		time.Sleep(notLeasableFor + time.Second) // the policy may have changed
 		if _, err := table.Take(t.Context(), "k", 1); !errors.Is(err, ErrNotLeasable) || asked != 2 {
 			t.Errorf("after %v: got error %v, asked the shard %d times; want ErrNotLeasable and 2", notLeasableFor, err, asked)
@@ -344,6 +377,7 @@ func TestNowNeverWaits(t *testing.T) {
 		w.up = func() time.Duration { return 10 * time.Millisecond }
 		table := New(w.ask, xxh3.HashString)
 		defer table.Close(t.Context())
+
 		begin := time.Now()
 		if d, ok := table.Now("k", 1); ok {
 			t.Errorf("without a lease: got %+v, want no decision", d)
@@ -351,6 +385,7 @@ func TestNowNeverWaits(t *testing.T) {
 		if time.Since(begin) != 0 {
 			t.Error("Now waited for the shard")
 		}
+
 		time.Sleep(20 * time.Millisecond) // the requested lease has arrived
 		if d, ok := table.Now("k", 1); !ok || !d.Allowed {
 			t.Errorf("with a lease: got %+v, %v; want allowed", d, ok)
@@ -364,8 +399,10 @@ func TestTakeRespectsContext(t *testing.T) {
 		w.lose = func() bool { return true }
 		table := New(w.ask, xxh3.HashString)
 		defer table.Close(t.Context())
+
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
+
 		begin := time.Now()
 		if _, err := table.Take(ctx, "k", 1); !errors.Is(err, context.DeadlineExceeded) || time.Since(begin) != 50*time.Millisecond {
 			t.Errorf("got error %v after %v, want DeadlineExceeded after 50ms", err, time.Since(begin))
@@ -394,10 +431,12 @@ func TestFallbackDecidesWhileShardIsUnreachable(t *testing.T) {
 					g.Fallback = tt.fallback
 					return g, err
 				}, xxh3.HashString)
+
 				defer table.Close(t.Context())
 				take(t, table) // the table learns the fallback
 				w.set(func() { w.fail = away })
 				time.Sleep(2 * time.Second)
+
 				passed := 0
 				for range 1000 {
 					d := take(t, table)
@@ -406,14 +445,17 @@ func TestFallbackDecidesWhileShardIsUnreachable(t *testing.T) {
 					} else if d.Retry <= 0 {
 						t.Fatalf("got %+v, want a retry time", d)
 					}
+
 					if !d.Fallback {
 						t.Fatalf("got %+v, want Fallback", d)
 					}
 					time.Sleep(time.Millisecond)
 				}
+
 				if passed < tt.least || passed > tt.most {
 					t.Errorf("got %d of 1,000 requests allowed, want %d to %d", passed, tt.least, tt.most)
 				}
+
 				w.set(func() { w.fail, w.limit = nil, 100 })
 				time.Sleep(retryUnreachable)
 				if d := take(t, table); !d.Allowed || d.Fallback {
@@ -422,6 +464,7 @@ func TestFallbackDecidesWhileShardIsUnreachable(t *testing.T) {
 			})
 		})
 	}
+
 	t.Run("never seen", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			table := New(func(context.Context, string, Request) (Grant, error) { return Grant{}, away }, xxh3.HashString)
@@ -437,6 +480,7 @@ func BenchmarkTake(b *testing.B) {
 	w := newWindow(1<<31, time.Hour)
 	table := New(w.ask, xxh3.HashString)
 	defer table.Close(b.Context())
+
 	b.RunParallel(func(pb *testing.PB) {
 		for pb.Next() {
 			if d, err := table.Take(b.Context(), "k", 1); err != nil || !d.Allowed {

@@ -29,6 +29,7 @@ func Set(h http.Header, limits []Limit) {
 	if len(limits) == 0 {
 		return
 	}
+
 	policies := make([]string, len(limits))
 	states := make([]string, len(limits))
 	for i := range limits {
@@ -40,6 +41,7 @@ func Set(h http.Header, limits []Limit) {
 			states[i] += fmt.Sprintf(";t=%d", Seconds(l.Wait))
 		}
 	}
+
 	h.Set("RateLimit-Policy", strings.Join(policies, ", "))
 	h.Set("RateLimit", strings.Join(states, ", "))
 }

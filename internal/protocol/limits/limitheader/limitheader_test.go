@@ -35,6 +35,7 @@ func TestHeadersListAllLimits(t *testing.T) {
 	if len(h) != 0 {
 		t.Errorf("got headers %v without limits", h)
 	}
+
 	limitheader.Set(h, []limitheader.Limit{
 		{Name: "a", Quota: 1, Remaining: 1, Window: time.Second, Wait: -time.Second}, {Name: "b", Quota: 2, Window: time.Second, Wait: 1100 * time.Millisecond},
 	})

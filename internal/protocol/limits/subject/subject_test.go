@@ -32,6 +32,7 @@ func TestInvalidValuesAreReplaced(t *testing.T) {
 		}
 		seen[got] = v
 	}
+
 	if got := subject.Fit(long); !strings.HasPrefix(got, "/login/é/login/") {
 		t.Errorf("Fit of a long path = %q, want it to keep the prefix", got)
 	}
@@ -43,11 +44,13 @@ func TestInvalidValuesAreReplaced(t *testing.T) {
 func FuzzFit(f *testing.F) {
 	f.Add("a\x00b")
 	f.Add(strings.Repeat("é", 300))
+
 	f.Fuzz(func(t *testing.T, v string) {
 		got := subject.Client(v)
 		if len(got) > subject.MaxBytes || !utf8.ValidString(got) || strings.IndexByte(got, 0) >= 0 || got == "*" {
 			t.Errorf("%q became %q", v, got)
 		}
+
 		if again := subject.Client(got); again != got {
 			t.Errorf("%q is not stable: %q", got, again)
 		}

@@ -114,6 +114,7 @@ func (t *Token) String() string {
 		prefix = prefixRefresh
 		b = append(b, t.Family[:]...)
 	}
+
 	b = binary.BigEndian.AppendUint32(b, crc32.Checksum(b, castagnoli)^uint32(t.Kind))
 	return prefix + base64.RawURLEncoding.EncodeToString(b)
 }
@@ -124,14 +125,17 @@ func Parse(text string, kind Kind, cluster Cluster) (Token, error) {
 	prefix := prefixAccess
 	other := prefixRefresh
 	size := clusterBytes + IDBytes + SecretBytes + sumBytes
+
 	if kind == Refresh {
 		prefix = prefixRefresh
 		other = prefixAccess
 		size += SecretBytes
 	}
+
 	if len(text) > MaxText {
 		return Token{}, ErrMalformed
 	}
+
 	rest, ok := strings.CutPrefix(text, prefix)
 	if !ok {
 		if strings.HasPrefix(text, other) {
@@ -139,15 +143,18 @@ func Parse(text string, kind Kind, cluster Cluster) (Token, error) {
 		}
 		return Token{}, ErrMalformed
 	}
+
 	var room [MaxText]byte
 	b := room[:size]
 	if !decode(b, rest) {
 		return Token{}, ErrMalformed
 	}
+
 	body, sum := b[:size-sumBytes], binary.BigEndian.Uint32(b[size-sumBytes:])
 	if crc32.Checksum(body, castagnoli)^uint32(kind) != sum {
 		return Token{}, ErrMalformed
 	}
+
 	copy(t.Cluster[:], body)
 	copy(t.Session[:], body[clusterBytes:])
 	copy(t.Secret[:], body[clusterBytes+IDBytes:])
@@ -157,6 +164,7 @@ func Parse(text string, kind Kind, cluster Cluster) (Token, error) {
 	if cluster != (Cluster{}) && t.Cluster != cluster {
 		return Token{}, ErrForeign
 	}
+
 	return t, nil
 }
 

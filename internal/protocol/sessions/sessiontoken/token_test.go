@@ -17,6 +17,7 @@ func sample(kind Kind) Token {
 	for i := range t.Session {
 		t.Session[i] = byte(i + 1)
 	}
+
 	for i := range t.Secret {
 		t.Secret[i] = byte(0xff - i)
 		if kind == Refresh {
@@ -32,6 +33,7 @@ func TestTokenFormatIsFixed(t *testing.T) {
 		Access:  "hfs_gAGUAgECAwQFBgcICQoLDA0ODxAREhMUFRYXGP_-_fz7-vn49_b19PPy8fDv7u3s6-rp6Ofm5eTj4uHgLWHKfg",
 		Refresh: "hfr_gAGUAgECAwQFBgcICQoLDA0ODxAREhMUFRYXGP_-_fz7-vn49_b19PPy8fDv7u3s6-rp6Ofm5eTj4uHggIGCg4SFhoeIiYqLjI2Oj5CRkpOUlZaXmJmam5ydnp-fNQBe",
 	}
+
 	for kind, text := range texts {
 		token := sample(kind)
 		if got := token.String(); got != text {
@@ -41,6 +43,7 @@ func TestTokenFormatIsFixed(t *testing.T) {
 			t.Errorf("Parse(%s) = %+v, %v; want %+v", text, got, err, token)
 		}
 	}
+
 	id := sample(Access).Session
 	if got, want := id.String(), "ses_AQIDBAUGBwgJCgsMDQ4PEBESExQVFhcY"; got != want {
 		t.Errorf("got id %s, want %s", got, want)
@@ -55,6 +58,7 @@ func TestParse(t *testing.T) {
 	refresh := sample(Refresh)
 	a := access.String()
 	r := refresh.String()
+
 	flip := func(text string, i int) string {
 		b := []byte(text)
 		if b[i] == 'A' {
@@ -64,6 +68,7 @@ func TestParse(t *testing.T) {
 		}
 		return string(b)
 	}
+
 	tests := map[string]struct {
 		text    string
 		kind    Kind
@@ -96,6 +101,7 @@ func TestParse(t *testing.T) {
 		"a sum mistyped":               {flip(a, len(a)-3), Access, here, ErrMalformed},
 		"an id":                        {access.Session.String(), Access, here, ErrMalformed},
 	}
+
 	for name, test := range tests {
 		token, err := Parse(test.text, test.kind, test.cluster)
 		if !errors.Is(err, test.want) || (err == nil) != (test.want == nil) {
@@ -117,6 +123,7 @@ func TestMistypedTokensAreDetected(t *testing.T) {
 			if _, err := Parse(text[:i], kind, Cluster{}); !errors.Is(err, ErrMalformed) {
 				t.Errorf("first %d characters: got error %v, want ErrMalformed", i, err)
 			}
+
 			for _, c := range []byte(alphabet) {
 				if c == text[i] {
 					continue
@@ -135,6 +142,7 @@ func TestParseID(t *testing.T) {
 	if got, err := ParseID(text); err != nil || got != id {
 		t.Errorf("ParseID(%s) = %x, %v; want %x", text, got, err, id)
 	}
+
 	body := base64.RawURLEncoding.EncodeToString(id[:])
 	for name, bad := range map[string]string{
 		"nothing": "", "a prefix": prefixID, "no prefix": body, "an access token's prefix": prefixAccess + body, "a byte less": text[:len(text)-1],
@@ -151,6 +159,7 @@ func TestClustersAndSecretsDiffer(t *testing.T) {
 	if here == other || here == (Cluster{}) {
 		t.Errorf("got clusters %x and %x, want different ones", here, other)
 	}
+
 	a := Secret{1}
 	b := Secret{2}
 	if a.Hash() == b.Hash() {
@@ -164,6 +173,7 @@ func FuzzParse(f *testing.F) {
 		token := sample(kind)
 		f.Add(token.String())
 	}
+
 	f.Add("hfs_")
 	f.Fuzz(func(t *testing.T, text string) {
 		for _, kind := range []Kind{Access, Refresh} {
@@ -174,6 +184,7 @@ func FuzzParse(f *testing.F) {
 				}
 				continue
 			}
+
 			if again := token.String(); again != text || token.Kind != kind {
 				t.Fatalf("%q is accepted but encoded as %q", text, again)
 			}
@@ -194,6 +205,7 @@ func FuzzParseID(f *testing.F) {
 			}
 			return
 		}
+
 		if again := id.String(); again != text {
 			t.Fatalf("%q is accepted but encoded as %q", text, again)
 		}
@@ -208,12 +220,15 @@ func FuzzToken(f *testing.F) {
 		if refresh {
 			token.Kind = Refresh
 		}
+
 		for _, part := range [][]byte{token.Cluster[:], token.Session[:], token.Secret[:]} {
 			parts = parts[copy(part, parts):]
 		}
+
 		if refresh {
 			copy(token.Family[:], parts)
 		}
+
 		text := token.String()
 		if got, err := Parse(text, token.Kind, token.Cluster); err != nil || got != token || len(text) > MaxText {
 			t.Fatalf("%+v is encoded as %q and decoded as %+v, %v", token, text, got, err)
@@ -227,6 +242,7 @@ func TestParseAnyReadsBothKinds(t *testing.T) {
 		if got, err := ParseAny(want.String(), here); err != nil || got != want {
 			t.Errorf("kind %d: got %+v, error %v; want %+v", kind, got, err, want)
 		}
+
 		if _, err := ParseAny(want.String(), other); !errors.Is(err, ErrForeign) {
 			t.Errorf("kind %d, another cluster: got error %v, want ErrForeign", kind, err)
 		}

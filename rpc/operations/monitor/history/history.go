@@ -87,20 +87,25 @@ func kept(name string) bool {
 func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if h.metrics == nil {
 		h.metrics = make(map[string]*metric)
 	}
+
 	s := sample{History: h, at: at, previous: h.totals}
 	if h.totals != nil {
 		s.seconds = at.Sub(h.last).Seconds()
 	}
+
 	first := h.last.Round(Interval).Add(Interval)
 	last := at.Round(Interval)
 	if at.Sub(h.last) > maxPause || first.After(last) {
 		first = last
 	}
+
 	h.totals = make(map[string]float64, len(h.totals))
 	h.last = at
+
 	for _, m := range h.metrics {
 		for key, x := range m.series {
 			x.latest = 0
@@ -111,6 +116,7 @@ func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 			}
 		}
 	}
+
 	for _, f := range families {
 		if kept(f.GetName()) {
 			for _, m := range f.Metric {
@@ -118,6 +124,7 @@ func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 			}
 		}
 	}
+
 	for t := first; s.seconds > 0 && !t.After(last); t = t.Add(Interval) {
 		for _, r := range rings() {
 			h.store(r, r.tick(t))
@@ -133,6 +140,7 @@ func (h *History) store(r ring, tick int64) {
 		h.slots[i].tick = tick
 		h.slots[i].samples = 0
 	}
+
 	h.slots[i].samples++
 	for _, m := range h.metrics {
 		for _, x := range m.series {
@@ -180,6 +188,7 @@ func (s *sample) count(name string, labels []*dto.LabelPair, b Bucket, total flo
 	if total == 0 && !stored {
 		return
 	}
+
 	key := name + keyOf(labels, b)
 	s.totals[key] = total
 	if before, known := s.previous[key]; s.seconds > 0 && total > before && (known || !stored) {
@@ -193,22 +202,26 @@ func (s *sample) put(name string, labels []*dto.LabelPair, b Bucket, value float
 		m = &metric{series: make(map[string]*series)}
 		s.metrics[name] = m
 	}
+
 	labels = slices.DeleteFunc(slices.Clone(labels), func(l *dto.LabelPair) bool { return l.GetName() == "shard" })
 	key := keyOf(labels, b)
 	if n := len(m.series); m.series[key] == nil && (n >= maxMetricSeries || (n >= reservedSeries && s.size >= maxSeries)) {
 		if m.dropped = s.at; name != "holdfast_queue_tasks" {
 			return
 		}
+
 		// The largest queues change all the time, and their names fill the history. The sum must stay right.
 		labels = []*dto.LabelPair{{Name: new("queue"), Value: new("other")}, {Name: new("state"), Value: new(valueOf(labels, "state"))}}
 		key = keyOf(labels, b)
 	}
+
 	x := m.series[key]
 	if x == nil {
 		x = &series{labels: labels, bucket: b}
 		m.series[key] = x
 		s.size++
 	}
+
 	x.latest += value
 	x.used = s.at
 }

@@ -58,11 +58,13 @@ const maxLines = 500
 func (h *History) Read(now time.Time, q *Query, match func(label func(name string) string) bool) (lines []Line, incomplete bool) {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
+
 	span := q.Step * time.Duration(q.Points)
 	r := ringFor(span)
 	each := int64(q.Step / r.step)
 	last := r.tick(now.Add(-q.Age).Round(r.step))
 	newest := r.tick(h.last.Round(Interval))
+
 	sampling := now.Sub(h.last) <= maxPause && h.slots[r.slot(newest)].tick == newest
 	values := make([]float64, q.Points)
 	fill := func(x *series) {
@@ -81,10 +83,12 @@ func (h *History) Read(now time.Time, q *Query, match func(label func(name strin
 			values[p] = sum / samples // NaN without samples
 		}
 	}
+
 	m := h.metrics[q.Metric]
 	if m == nil {
 		return nil, false
 	}
+
 	groups := make(groups)
 	for _, x := range m.series {
 		if (now.Sub(x.used) <= span+q.Age || (sampling && x.used.Equal(h.last))) && match(func(name string) string { return valueOf(x.labels, name) }) {
@@ -92,6 +96,7 @@ func (h *History) Read(now time.Time, q *Query, match func(label func(name strin
 			groups.add(q, Line{valueOf(x.labels, q.By), x.bucket, values, x.latest})
 		}
 	}
+
 	for _, name := range largestFirst(groups) {
 		if len(lines)+len(groups[name]) > maxLines {
 			return lines, true
@@ -109,6 +114,7 @@ func Merge(q *Query, lines []Line) (merged []Line) {
 			groups.add(q, l)
 		}
 	}
+
 	if q.Quantile > 0 {
 		for name, buckets := range groups {
 			slices.SortFunc(buckets, func(a, b Line) int { return cmp.Compare(a.Bucket.From, b.Bucket.From) })
@@ -119,6 +125,7 @@ func Merge(q *Query, lines []Line) (merged []Line) {
 			groups[name] = []Line{l}
 		}
 	}
+
 	for _, name := range largestFirst(groups) {
 		merged = append(merged, groups[name]...)
 	}
@@ -132,14 +139,17 @@ func (g groups) add(q *Query, l Line) {
 	if q.Quantile == 0 {
 		l.Bucket = Bucket{}
 	}
+
 	i := slices.IndexFunc(g[l.Name], func(other Line) bool { return other.Bucket == l.Bucket })
 	if i < 0 {
 		l.Values = slices.Clone(l.Values)
 		g[l.Name] = append(g[l.Name], l)
 		return
 	}
+
 	into := &g[l.Name][i]
 	into.Latest = q.combine(into.Latest, l.Latest)
+
 	for p, v := range l.Values {
 		into.Values[p] = q.combine(into.Values[p], v)
 	}
@@ -181,6 +191,7 @@ func quantile(q float64, buckets []Line, p int) float64 {
 			total += b.Values[p]
 		}
 	}
+
 	for _, b := range buckets {
 		if n := b.Values[p]; n > 0 {
 			if below+n >= q*total {

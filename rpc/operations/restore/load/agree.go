@@ -28,14 +28,17 @@ func checkRows(ctx context.Context, b *backup.Backup, types ...uint8) error {
 			if stored < 0 || !chosen || state.Check == nil {
 				continue
 			}
+
 			rows, err := b.Reader(ctx, &shard.Types[stored])
 			if err != nil {
 				return err
 			}
+
 			if err := state.CheckBackup(rows, fsm.Slots{First: shard.First, Last: shard.Last}, fsm.Time(shard.Time)); err != nil {
 				return fmt.Errorf("%w: shard %d, %s: %.300s", ErrDisagree, shard.ID, state.Name, err.Error())
 			}
 		}
 	}
+
 	return nil
 }

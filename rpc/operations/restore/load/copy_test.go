@@ -34,6 +34,7 @@ func credentials() map[string]credential {
 		c.rest(newSpace, ok)
 		return c.upload("hello")
 	}
+
 	return map[string]credential{
 		"file ticket": {withFile, func(c cluster, file string) string {
 			return "/api/v1/files/" + file + "/content?ticket=" + c.field(`POST spaces/docs/tickets {"user_id":"ann"}`, "ticket")

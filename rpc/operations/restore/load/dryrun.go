@@ -134,11 +134,13 @@ func (s *scratch) Set(stored, value []byte) {
 	if isExpiry {
 		return
 	}
+
 	if slot := s.slots[typeID]; slot != nil {
 		if _, hasSlot := slot(key, value); hasSlot {
 			return
 		}
 	}
+
 	s.rows.Set(string(stored), bytes.Clone(value))
 }
 

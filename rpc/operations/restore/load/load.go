@@ -212,6 +212,7 @@ func complete(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAtte
 	if err := clearAll(ctx, api, attempt); err != nil {
 		return nil, err
 	}
+
 	src.start("restore")
 	if err := sendAll(ctx, api, attempt, src); err != nil {
 		return nil, err
@@ -222,6 +223,7 @@ func complete(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAtte
 func clearAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAttempt) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(parallel)
+
 	for _, group := range append([]*pb.RestoreShard{{Id: serve.CatalogGroup}}, attempt.Shards...) {
 		g.Go(func() error {
 			for {

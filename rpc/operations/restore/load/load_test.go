@@ -60,6 +60,7 @@ func startWith(t *testing.T, keys fieldcrypt.AEAD, bucket string, dial blobs.Dia
 		if typ.Open == nil {
 			continue
 		}
+
 		types[i].Open = func(env serve.Env) (*serve.Service, error) {
 			if typ.Area == access.Flags {
 				env.Node = catalogLeader{env.Node}
@@ -97,6 +98,7 @@ func (c cluster) rest(request, want string) string {
 	parts := append(strings.SplitN(request, " ", 3), "")
 	code, answer := c.REST(parts[0], "/api/v1/"+parts[1], parts[2])
 	body, _ := json.Marshal(answer)
+
 	got := fmt.Sprintf("status %d %s", code, body)
 	if !strings.Contains(got, want) {
 		c.t.Fatalf("%s: got %s, want %s", request, got, want)
@@ -121,6 +123,7 @@ func (c cluster) fill() cluster {
 	} {
 		c.rest(request, ok)
 	}
+
 	admin := access.Unrestricted("key:ann")
 	admin.Person = "ann"
 	if code, answer := c.As(admin).REST("POST", "/api/v1/protections", `{"kind":"flag","pattern":"bank/*"}`); code >= 300 {
@@ -133,6 +136,7 @@ func (c cluster) fill() cluster {
 func (c cluster) backup(edit func(key, value []byte) []byte) *backup.Backup {
 	t, dir := c.t, c.t.TempDir()
 	synctest.Wait()
+
 	m, views := backup.Manifest{Created: time.Now(), ClusterID: "old", Level: fsm.Level, Bucket: c.bucket, Shards: []backup.Shard{{}}}, []kv.View{c.CatalogView()}
 	for _, s := range c.Map.Shards {
 		shard := c.Shards[s.ID]
@@ -140,12 +144,15 @@ func (c cluster) backup(edit func(key, value []byte) []byte) *backup.Backup {
 		m.Shards = append(m.Shards, backup.Shard{ID: s.ID, First: s.First, Last: s.Last, Index: shard.Machine.Applied().Index})
 		views = append(views, shard.Store.View())
 	}
+
 	w, err := backup.Create(t.Context(), dir, m, nil)
 	must(t, err)
 	defer w.Close()
+
 	for i, view := range views {
 		it, err := view.Iter(nil, nil)
 		must(t, err)
+
 		for it.Next() {
 			value := it.Value()
 			if edit != nil {
@@ -154,6 +161,7 @@ func (c cluster) backup(edit func(key, value []byte) []byte) *backup.Backup {
 			must(t, w.Add(m.Shards[i].ID, it.Key(), value))
 		}
 	}
+
 	_, err = w.Commit(nil)
 	must(t, err)
 	b, err := backup.Open(t.Context(), dir, "", nil)
@@ -199,6 +207,7 @@ func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
 		counter := &faulty{ClientConnInterface: start(t, nil).Conn}
 		_, err := Run(t.Context(), counter, b, Options{})
 		must(t, err)
+
 		for step := int32(beginCall); step <= counter.calls.Load(); step++ {
 			c := start(t, nil)
 			if step < counter.calls.Load() {
@@ -209,6 +218,7 @@ func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
 				}
 				refused(t, c.restore(b, "links"), "is unfinished")
 			}
+
 			_, err = Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: step, err: status.Error(codes.Unavailable, "lost")}, b, Options{})
 			must(t, err)
 			c.equals(old)
@@ -223,6 +233,7 @@ func TestARestoreThatTheCatalogHasCommittedOnlyFinishes(t *testing.T) {
 		c := start(t, nil)
 		src, api := &source{Backup: old.backup(nil)}, pb.NewRestoreClient(c.Conn)
 		must(t, src.scan(t.Context()))
+
 		attempt, err := api.BeginRestore(t.Context(), &src.begin)
 		must(t, err)
 		must(t, clearAll(t.Context(), api, attempt))
@@ -242,6 +253,7 @@ func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
 		b := old.backup(nil)
 		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: beginCall, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
 		refused(t, err, "the restore is unfinished")
+
 		overtaken := false
 		_, err = Run(t.Context(), c.Conn, b, Options{Progress: func(step string, _, _ int64) {
 			if step == "restore" && !overtaken {
@@ -249,6 +261,7 @@ func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
 				must(t, c.restore(b))
 			}
 		}})
+
 		refused(t, err, "has taken over: see holdfast backup status")
 		c.equals(old)
 	})
@@ -260,6 +273,7 @@ func TestTypesAreRestoredOneByOneAndKeepWhatTheClusterHas(t *testing.T) {
 		c := start(t, nil)
 		c.rest(newPolicy("own"), ok)
 		c.rest(`POST keys {"name":"shop","grants":["admin"]}`, ok)
+
 		policies := c.rest("GET policies", ok)
 		keys := c.rest("GET keys", ok)
 		refused(t, c.restore(b), "already has data of limits:")
@@ -267,11 +281,13 @@ func TestTypesAreRestoredOneByOneAndKeepWhatTheClusterHas(t *testing.T) {
 		c.rest("GET flags/shop/sale", "status 404")
 		must(t, c.restore(b, "flags"))
 		refused(t, c.restore(b, "links", "flags"), "already has data of links, flags:")
+
 		_, err := Abort(t.Context(), c.Conn)
 		refused(t, err, "nothing to undo")
 		c.rest("GET flags/shop/sale", ok)
 		c.rest("GET links", "example.org/a")
 		c.rest("GET policies", policies)
+
 		c.rest("GET keys", keys)
 		if log := c.rest("GET audit?operation=CreatePolicy", ok); strings.Count(log, `"CreatePolicy"`) != 2 {
 			t.Errorf("got %s, want the records of both clusters", log)
@@ -307,6 +323,7 @@ func TestAMalformedRowFailsVerifyAndRestoreAlike(t *testing.T) {
 			must(t, err)
 			c.rest("GET policies", `"policies":[]`)
 		}
+
 		must(t, c.restore(old.backup(nil)))
 		c.equals(old)
 	})
@@ -318,6 +335,7 @@ func TestAbortFreesAShardThatHasLostTheEndOfARestore(t *testing.T) {
 		c.rest(newPolicy("kept"), ok)
 		types, err := all.Types.Parts().IDs([]string{"limits", "links"})
 		must(t, err)
+
 		begin := fsm.Call{Op: fsm.OpBeginRestore, Body: fsm.Restore{Attempt: 1, Types: types}.Append(nil)}
 		_, err = c.Do(t.Context(), c.Map.Shards[0].ID, []fsm.Call{begin})
 		must(t, err)
@@ -337,6 +355,7 @@ func TestARowMayBeLargerThanAFrame(t *testing.T) {
 			if !strings.HasPrefix(string(k), "\x07v") {
 				return value
 			}
+
 			var v flagspb.Version
 			must(t, v.UnmarshalVT(value))
 			v.Definition += strings.Repeat(" ", 3*fsm.MaxFrameBytes)
@@ -344,6 +363,7 @@ func TestARowMayBeLargerThanAFrame(t *testing.T) {
 			large, _ = v.MarshalVT()
 			return large
 		})))
+
 		if got, err := c.CatalogView().Get(key); err != nil || string(got) != string(large) {
 			t.Errorf("got %d bytes and error %v, want the %d bytes of the backup", len(got), err, len(large))
 		}
@@ -357,12 +377,14 @@ func TestNewSessionsFollowRestoredOnesOverSeveralRestores(t *testing.T) {
 			for range logins {
 				c.rest(newSession, ok)
 			}
+
 			b := c.backup(nil)
 			for _, typ := range all.Types {
 				if typ.State.Check != nil {
 					must(t, typ.State.Check(c.Of("ann").Store.View(), servetest.Now()))
 				}
 			}
+
 			c = start(t, nil)
 			must(t, c.restore(b))
 		}
@@ -399,8 +421,10 @@ func TestDeliveriesWaitForResume(t *testing.T) {
 		_, err = Run(t.Context(), c.Conn, old.backup(nil), Options{AcceptMissing: true})
 		must(t, err)
 		c.rest(newFlag, ok)
+
 		_, session := c.REST("POST", "/api/v1/sessions", `{"user_id":"ann"}`)
 		c.rest(fmt.Sprintf(`POST sessions/logout {"token":%q}`, session["token"]), ok)
+
 		for _, want := range []string{`error":""`, "read the secret"} {
 			time.Sleep(10 * time.Second)
 			c.rest("GET flag-webhooks/shop", want)
@@ -415,6 +439,7 @@ func TestNoKeyInABackupStopsAReplica(t *testing.T) {
 	for _, typ := range slices.Concat(inShards, inCatalog) {
 		registry, err := fsm.New(typ)
 		must(t, err)
+
 		step := fsm.Restore{Attempt: 1, Types: []uint8{typ.ID}}.Append(nil)
 		for _, index := range []string{"", "\x00x\x00\x00\x00\x00\x00\x01"} {
 			for table := 'A'; table <= 'z'; table++ {
@@ -426,6 +451,7 @@ func TestNoKeyInABackupStopsAReplica(t *testing.T) {
 					}}}}
 					sweep := fsm.Entry{Kind: fsm.Sweep, Time: 2, Level: fsm.Level}
 					m, err := fsm.Open(registry, fsmtest.NewMemory())
+
 					must(t, err)
 					if _, err := m.Apply([]fsm.LogEntry{{Index: 1, Data: restore.Append(nil)}, {Index: 2, Data: sweep.Append(nil)}}); err != nil {
 						t.Fatalf("key %q: %v", key, err)
@@ -459,14 +485,17 @@ func TestARefusedRestoreKeepsTheLogins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := start(t, nil).fill().backup(nil)
 		obstacles := map[string]string{newFlag: "flags"}
+
 		users := map[uint32]string{}
 		for i, c := 0, start(t, nil); len(users) < len(c.Map.Shards); i++ {
 			shard, _ := c.ShardOf(fmt.Sprint(i))
 			users[shard] = fmt.Sprint(i)
 		}
+
 		for _, user := range users { // one of them is in the shard of the logins
 			obstacles[`POST sessions {"user_id":"`+user+`"}`] = "sessions"
 		}
+
 		for request, name := range obstacles {
 			c := start(t, nil).logIn()
 			c.rest(request, ok)

@@ -158,6 +158,7 @@ func (s *source) checkObjects(ctx context.Context, check checkFunc) error {
 		if len(incomplete) == 0 {
 			return firstErr
 		}
+
 		for f := range incomplete {
 			if len(f.alternatives) == 0 {
 				return firstErr
@@ -166,6 +167,7 @@ func (s *source) checkObjects(ctx context.Context, check checkFunc) error {
 			f.alternatives = f.alternatives[1:]
 		}
 	}
+
 	return nil
 }
 
@@ -237,5 +239,6 @@ func (s *source) eachObject(ctx context.Context, visit func(*folder, *pb.StoredO
 			}
 		}
 	}
+
 	return nil
 }

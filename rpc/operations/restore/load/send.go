@@ -45,13 +45,16 @@ func sendAll(ctx context.Context, api loader, attempt *pb.RestoreAttempt, src *s
 	s := &sender{api: api, attempt: attempt, slots: make(map[uint8]func(key, value []byte) (uint16, bool))}
 	s.requests, ctx = errgroup.WithContext(ctx)
 	s.requests.SetLimit(parallel)
+
 	states, _ := serve.States(all.Types)
 	for _, t := range states {
 		s.slots[t.ID] = t.Slot
 	}
+
 	for _, shard := range attempt.Shards {
 		s.lanes = append(s.lanes, lane{group: shard.Id})
 	}
+
 	s.lanes = append(s.lanes, lane{group: serve.CatalogGroup})
 	for i := 0; i < len(src.Shards) && err == nil; i++ {
 		err = s.sendShard(ctx, src, &src.Shards[i])
@@ -89,6 +92,7 @@ func (s *sender) sendShard(ctx context.Context, src *source, from *backup.Shard)
 		}
 		return cmp.Or(err, ctx.Err())
 	})
+
 	for i := 0; i < len(s.lanes) && err == nil; i++ {
 		s.flush(ctx, &s.lanes[i], from)
 	}
@@ -104,12 +108,14 @@ func (s *sender) lanesFor(from *backup.Shard, typeID uint8, key, value []byte) (
 	if s.slots[typeID] == nil {
 		return nil, fmt.Errorf("shard %d has rows of data type %d, which cannot be restored into shards", from.ID, typeID)
 	}
+
 	first := from.First
 	last := from.Last
 	if slot, ok := s.slots[typeID](key, value); ok {
 		first = slot
 		last = slot
 	}
+
 	at := func(slot uint16) int {
 		return sort.Search(len(shards)-1, func(i int) bool { return shards[i].LastSlot >= uint32(slot) })
 	}
@@ -124,6 +130,7 @@ func (s *sender) flush(ctx context.Context, l *lane, from *backup.Shard) {
 		l.number++
 		q := &pb.LoadRowsRequest{Attempt: s.attempt.Attempt, Group: l.group, Number: l.number, Rows: piece, More: rest > 0, SourceSlot: uint32(from.First)}
 		previous := l.sent
+
 		sent := make(chan struct{})
 		l.sent = sent
 		s.requests.Go(func() error {
@@ -134,6 +141,7 @@ func (s *sender) flush(ctx context.Context, l *lane, from *backup.Shard) {
 					return ctx.Err()
 				}
 			}
+
 			_, err := insist(ctx, s.api.LoadRows, q)
 			if err == nil {
 				close(sent)
@@ -141,5 +149,6 @@ func (s *sender) flush(ctx context.Context, l *lane, from *backup.Shard) {
 			return err
 		})
 	}
+
 	l.rows = nil
 }

@@ -52,6 +52,7 @@ func (s *source) needs(t *backup.Type) bool {
 func (s *source) start(step string) {
 	s.step = step
 	s.done = 0
+
 	s.total = 0
 	for _, shard := range s.Shards {
 		for _, t := range shard.Types {
@@ -68,6 +69,7 @@ func (s *source) each(ctx context.Context, shard *backup.Shard, f func(key, valu
 		if !s.needs(&t) {
 			continue
 		}
+
 		err := s.Rows(ctx, &t, func(key, value []byte) error {
 			if s.done += int64(len(key) + len(value)); s.Progress != nil {
 				s.Progress(s.step, s.done, s.total)
@@ -78,6 +80,7 @@ func (s *source) each(ctx context.Context, shard *backup.Shard, f func(key, valu
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -114,9 +117,11 @@ func (s *source) scan(ctx context.Context) (err error) {
 		if shard.ID == serve.CatalogGroup {
 			s.restored = earlier
 		}
+
 		if slices.ContainsFunc(s.types, earlier.Fences) {
 			return fmt.Errorf("backup %s was made during a restore and is incomplete: choose another one with --id", s.ID)
 		}
+
 		s.begin.Index = max(s.begin.Index, earlier.Base+shard.Index)
 		s.begin.TimeMs = max(s.begin.TimeMs, shard.Time)
 	}

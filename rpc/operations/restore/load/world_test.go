@@ -42,6 +42,7 @@ type world struct {
 func inWorld(t *testing.T, test func(t *testing.T, w *world)) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "id")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
+
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{t: t, listener: memnet.Listen(1 << 20), s3: s3mem.New()}
 		must(t, w.s3.CreateBucket(bucketName))
@@ -158,6 +159,7 @@ func raw(t *testing.T, handler http.Handler, method, target, body string, header
 	for pair := range slices.Chunk(header, 2) {
 		req.Header.Set(pair[0], pair[1])
 	}
+
 	resp := httptest.NewRecorder()
 	handler.ServeHTTP(resp, req)
 	return resp
@@ -167,6 +169,7 @@ func raw(t *testing.T, handler http.Handler, method, target, body string, header
 func (c cluster) upload(content string) string {
 	c.t.Helper()
 	resp := raw(c.t, c.Server.HTTP, "POST", "/api/v1/spaces/docs/files?name=a&owner=ann", content)
+
 	var file struct {
 		ID string `json:"file_id"`
 	}
@@ -198,6 +201,7 @@ func (c cluster) sweep() {
 			shard.SweepUntil(max(servetest.Now(), shard.Machine.Applied().Time) + fsm.Time(time.Hour.Milliseconds()))
 		}
 	}
+
 	time.Sleep(time.Second)
 }
 

@@ -15,17 +15,20 @@ const commandTimeout = 30 * time.Second
 func Run(ctx context.Context, command string) (*Ring, error) {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
+
 	var out output
 	cmd := exec.CommandContext(ctx, "/bin/sh", "-c", command)
 	cmd.Stdout = &out
 	cmd.WaitDelay = 5 * time.Second // a child of the shell may keep the output open
 	cancelWithChildren(cmd)
+
 	if err := cmd.Run(); err != nil && !errors.Is(err, exec.ErrWaitDelay) {
 		if ctx.Err() != nil {
 			err = ctx.Err()
 		}
 		return nil, fmt.Errorf("the command failed: %w: run it as the user of the node to see its messages", err)
 	}
+
 	r, err := Parse(out)
 	if err != nil {
 		return nil, fmt.Errorf("the output of the command is %w", err)

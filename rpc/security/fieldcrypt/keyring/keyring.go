@@ -62,6 +62,7 @@ func ring(m *keyset.Manager, primary uint32) (*Ring, error) {
 	if err := m.SetPrimary(primary); err != nil {
 		return nil, fmt.Errorf("make a key primary: %w", err)
 	}
+
 	h, err := m.Handle()
 	if err != nil {
 		return nil, fmt.Errorf("make a key ring: %w", err)
@@ -75,10 +76,12 @@ func (r *Ring) Prepare() (*Ring, error) {
 	if _, prepared := r.next(); prepared {
 		return nil, errors.New("a new key is already prepared")
 	}
+
 	m := keyset.NewManagerFromHandle(r.handle)
 	if _, err := m.Add(aead.AES256GCMKeyTemplate()); err != nil {
 		return nil, fmt.Errorf("make a key: %w", err)
 	}
+
 	h, err := m.Handle()
 	if err != nil {
 		return nil, fmt.Errorf("make a key ring: %w", err)
@@ -90,6 +93,7 @@ func (r *Ring) Prepare() (*Ring, error) {
 func (r *Ring) Rotate() (*Ring, error) {
 	id, prepared := r.next()
 	m := keyset.NewManagerFromHandle(r.handle)
+
 	if !prepared {
 		var err error
 		if id, err = m.Add(aead.AES256GCMKeyTemplate()); err != nil {
@@ -140,6 +144,7 @@ func (r *Ring) Remove(id uint32) (*Ring, error) {
 	if id == r.Primary() {
 		return nil, fmt.Errorf("key %d is the one that encrypts: rotate first", id)
 	}
+
 	m := keyset.NewManagerFromHandle(r.handle)
 	if err := m.Delete(id); err != nil {
 		return nil, fmt.Errorf("remove key %d: %w", id, err)
@@ -189,16 +194,19 @@ func Parse(text []byte) (*Ring, error) {
 	if err != nil {
 		return nil, ErrInvalid
 	}
+
 	for i := range h.Len() {
 		e, err := h.Entry(i)
 		if err != nil {
 			return nil, ErrInvalid
 		}
+
 		p, ok := e.Key().Parameters().(*aesgcm.Parameters)
 		if !ok || p.KeySizeInBytes() != keyBytes {
 			return nil, ErrInvalid
 		}
 	}
+
 	if _, err := h.Primary(); err != nil {
 		return nil, ErrInvalid
 	}
@@ -211,16 +219,19 @@ func Read(path string) (*Ring, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read keys: %w", err)
 	}
+
 	switch {
 	case info.Mode().Perm()&0o077 != 0 && info.Mode().Perm() != mountedMode:
 		return nil, fmt.Errorf("%s has mode %#o: %w", path, info.Mode().Perm(), ErrExposed)
 	case info.Size() > maxFile:
 		return nil, fmt.Errorf("%s: %w", path, ErrInvalid)
 	}
+
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("read keys: %w", err)
 	}
+
 	r, err := Parse(text)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
@@ -243,10 +254,12 @@ func (r *Ring) Create(path string) error {
 	if err != nil {
 		return err
 	}
+
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return fmt.Errorf("write keys: %w", err)
 	}
+
 	_, err = f.Write(text)
 	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
 		return fmt.Errorf("write keys: %w", errors.Join(err, os.Remove(path)))
@@ -260,6 +273,7 @@ func (r *Ring) Replace(path string) error {
 	if err := os.Remove(next); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("write keys: %w", err)
 	}
+
 	if err := r.Create(next); err != nil {
 		return err
 	}
@@ -283,6 +297,7 @@ func syncPath(path string) error {
 	if err != nil {
 		return fmt.Errorf("write keys: %w", err)
 	}
+
 	if err := errors.Join(d.Sync(), d.Close()); err != nil {
 		return fmt.Errorf("write keys: %w", err)
 	}

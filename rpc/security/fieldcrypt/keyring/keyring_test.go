@@ -58,6 +58,7 @@ func opens(s *fieldcrypt.Cipher, sealed []byte, place, want string) bool {
 func TestOpenNeedsSameKeyAndPlace(t *testing.T) {
 	own := sealer(t, newRing(t))
 	other := sealer(t, newRing(t))
+
 	a := mustSeal(t, own, "secret", "here")
 	b := mustSeal(t, own, "secret", "here")
 	if bytes.Contains(a, []byte("secret")) || bytes.Equal(a, b) {
@@ -66,6 +67,7 @@ func TestOpenNeedsSameKeyAndPlace(t *testing.T) {
 	if !opens(own, a, "here", "secret") {
 		t.Error("cannot decrypt with the same key")
 	}
+
 	for i := range a {
 		changed := bytes.Clone(a)
 		changed[i] ^= 2 // the first byte must not become the value for plain text
@@ -73,9 +75,11 @@ func TestOpenNeedsSameKeyAndPlace(t *testing.T) {
 			t.Errorf("byte %d changed: got error %v, want ErrUnreadable", i, err)
 		}
 	}
+
 	if _, err := own.Decrypt(a, []byte("there")); !errors.Is(err, fieldcrypt.ErrUnreadable) {
 		t.Errorf("another place: got error %v, want ErrUnreadable", err)
 	}
+
 	for name, s := range map[string]*fieldcrypt.Cipher{"other keys": other, "no keys": fieldcrypt.New(nil)} {
 		if _, err := s.Decrypt(a, []byte("here")); !errors.Is(err, fieldcrypt.ErrUnreadable) || !strings.Contains(err.Error(), "same keys") {
 			t.Errorf("with %s: got error %v, want ErrUnreadable", name, err)
@@ -93,10 +97,12 @@ func TestUnencryptedDataStaysReadable(t *testing.T) {
 func TestOldKeysStillDecryptAfterRotation(t *testing.T) {
 	first := newRing(t)
 	second := step(t, first.Rotate)
+
 	third := step(t, second.Rotate)
 	if keys := third.Keys(); len(keys) != 3 || keys[0].ID != first.Keys()[0].ID || keys[0].Primary || !keys[2].Primary || keys[1].Primary {
 		t.Errorf("got keys %v, want three with the last one primary", keys)
 	}
+
 	old := mustSeal(t, sealer(t, first), "old", "p")
 	fresh := mustSeal(t, sealer(t, third), "new", "p")
 	if !opens(sealer(t, third), old, "p", "old") || !opens(sealer(t, third), fresh, "p", "new") {
@@ -114,10 +120,12 @@ func TestPreparedKeyDecryptsBeforeItEncrypts(t *testing.T) {
 	if _, err := prepared.Prepare(); err == nil {
 		t.Error("a second key was prepared")
 	}
+
 	rotated := step(t, prepared.Rotate)
 	if len(rotated.Keys()) != 2 || !rotated.Keys()[1].Primary {
 		t.Fatalf("got keys %v, want the prepared one as primary", rotated.Keys())
 	}
+
 	rings := []*fieldcrypt.Cipher{sealer(t, first), sealer(t, prepared), sealer(t, rotated)}
 	for i := range rings[:2] { // nodes with adjacent rings run at the same time
 		for _, pair := range [][2]*fieldcrypt.Cipher{{rings[i], rings[i+1]}, {rings[i+1], rings[i]}} {
@@ -134,27 +142,33 @@ func TestFiles(t *testing.T) {
 	if err := first.Create(path); err != nil {
 		t.Fatal(err)
 	}
+
 	if info, err := os.Stat(path); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("got mode %v, error %v; want 0600", info.Mode(), err)
 	}
 	if err := newRing(t).Create(path); !errors.Is(err, fs.ErrExist) {
 		t.Errorf("Create with an existing file: got error %v, want ErrExist", err)
 	}
+
 	read := step(t, func() (*keyring.Ring, error) { return keyring.Read(path) })
 	if !slices.Equal(read.Keys(), first.Keys()) {
 		t.Errorf("got keys %v, want %v", read.Keys(), first.Keys())
 	}
+
 	next := step(t, read.Rotate)
 	if err := os.WriteFile(path+".new", []byte("left behind"), 0o644); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := next.Replace(path); err != nil {
 		t.Fatal(err)
 	}
+
 	read = step(t, func() (*keyring.Ring, error) { return keyring.Read(path) })
 	if !slices.Equal(read.Keys(), next.Keys()) || !opens(sealer(t, read), mustSeal(t, sealer(t, first), "x", "p"), "p", "x") {
 		t.Errorf("after Replace: got keys %v, want %v", read.Keys(), next.Keys())
 	}
+
 	if list, err := os.ReadDir(filepath.Dir(path)); err != nil || len(list) != 1 {
 		t.Errorf("got files %v, error %v; want one file", list, err)
 	}
@@ -164,6 +178,7 @@ func TestFiles(t *testing.T) {
 	if _, err := keyring.Read(path); err != nil {
 		t.Errorf("mode of a mounted secret: %v", err)
 	}
+
 	for _, mode := range []fs.FileMode{0o444, 0o640, 0o604, 0o620, 0o666} {
 		if err := os.Chmod(path, mode); err != nil {
 			t.Fatal(err)
@@ -172,6 +187,7 @@ func TestFiles(t *testing.T) {
 			t.Errorf("mode %v: got error %v, want ErrExposed", mode, err)
 		}
 	}
+
 	if _, err := keyring.Read(path + "nope"); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("missing file: got error %v, want ErrNotExist", err)
 	}
@@ -187,6 +203,7 @@ func TestInvalidKeysetsAreRefused(t *testing.T) {
 	if _, err := keyring.Parse([]byte(key("AesGcmKey", "GiBWyUfGgYk3RTRhj/LIUzSudIWlyjCftCOypTr0jCNSLg=="))); err != nil {
 		t.Fatalf("valid ring: %v", err)
 	}
+
 	for name, text := range map[string]string{
 		"nothing": "", "no JSON": secret, "no keys": "{}", "a key of 128 bits": key("AesGcmKey", "GhAAAAAAAAAAAAAAAAAAAAAA"),
 		"another cipher": key("ChaCha20Poly1305Key", "EiAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=="),

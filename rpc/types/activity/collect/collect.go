@@ -60,6 +60,7 @@ func New(env serve.Env, projects *project.Set, s *store.Store) *Collector {
 	c.events = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_events_total", Help: "Events that this node has stored, including copies, or has set aside as rejected.",
 	}, []string{"outcome"})
+
 	c.refusals = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_activity_refused_batches_total", Help: "Requests with events that this node has refused as a whole.",
 	}, []string{"reason"})
@@ -90,6 +91,7 @@ func (c *Collector) Send(w http.ResponseWriter, r *http.Request) error {
 	if !ok {
 		return serve.Errorf(serve.NotFound, "send events to /v1/batch, track, page, screen, identify, group or alias")
 	}
+
 	batch, err := c.receive(r, kind)
 	if err != nil {
 		return c.refuse(w, err)
@@ -97,6 +99,7 @@ func (c *Collector) Send(w http.ResponseWriter, r *http.Request) error {
 	if batch.Rejected > 0 {
 		w.Header().Set(pb.HeaderRejected, strconv.Itoa(batch.Rejected))
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	_, _ = w.Write([]byte(`{"success":true}`)) // an error means that the client has left
 	return nil
@@ -110,15 +113,18 @@ func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) 
 	if err != nil {
 		return nil, err
 	}
+
 	a.DropProperties = p.Settings.DropProperties
 	batch := store.NewBatch(p, a.Received)
 	reserved := request.Size
 	for e, reason := range request.Events(a) {
 		batch.Add(e, reason)
+
 		// Events that share a context can be much larger than their body.
 		if batch.Size > copies*maxBody {
 			return nil, errTooLarge
 		}
+
 		if batch.Size > reserved+budget.Small {
 			if err := reserve(r.Context(), 2*(batch.Size-reserved)); err != nil {
 				return nil, err
@@ -127,6 +133,7 @@ func (c *Collector) receive(r *http.Request, kind string) (*store.Batch, error) 
 			reserved = batch.Size
 		}
 	}
+
 	p.Charge(max(batch.Stored+batch.Rejected-request.Size/chargedBytes, 1)) // its size was charged before
 	return batch, c.commit(r.Context(), batch)
 }
@@ -138,6 +145,7 @@ const chargedBytes = 1024
 func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Project, _ *segment.Request, err error) {
 	ctx := r.Context()
 	unpacked := maxKeyless
+
 	key, _, _ := r.BasicAuth()
 	if strings.HasPrefix(key, access.WriteKeyPrefix) { // any other is meant for a proxy
 		if p, err = c.admit(ctx, key); err != nil {
@@ -145,12 +153,14 @@ func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Projec
 		}
 		unpacked = maxBody
 	}
+
 	// The write key is the same for all visitors of a site, so a sender is known by its address.
 	if !c.projects.IsEmpty() && !isSmallFromBrowser(r) {
 		if err := serve.Trust(ctx, access.Visitor(ctx)); err != nil {
 			return nil, nil, err
 		}
 	}
+
 	body, err := readBody(r, unpacked)
 	if p != nil && errors.Is(err, errTooLarge) {
 		p.Charge(maxBody / chargedBytes)
@@ -161,12 +171,14 @@ func (c *Collector) read(r *http.Request, a *segment.Arrival) (p *project.Projec
 	if err != nil {
 		return nil, nil, err
 	}
+
 	request, err := segment.Parse(body, a.Type == "")
 	if err == nil && p == nil {
 		if p, err = c.admit(ctx, request.WriteKey); err == nil {
 			err = charge(p, body)
 		}
 	}
+
 	if err != nil {
 		return nil, nil, err
 	}
@@ -213,6 +225,7 @@ func (c *Collector) refuse(w http.ResponseWriter, err error) error {
 	reason := reasonUnavailable
 	kind := serve.Unavailable
 	wait := time.Second
+
 	rate, isRate := errors.AsType[rateError](err)
 	switch {
 	case isRate:
@@ -240,6 +253,7 @@ func (c *Collector) refuse(w http.ResponseWriter, err error) error {
 	default:
 		err = fmt.Errorf("send the events again, which counts none twice: %w", err)
 	}
+
 	c.refusals.WithLabelValues(reason).Inc()
 	if kind.Retryable {
 		w.Header().Set("Retry-After", strconv.Itoa(int((wait+time.Second-1)/time.Second)))
@@ -253,14 +267,17 @@ func (c *Collector) Settings(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	base := &url.URL{Scheme: "http", Host: r.Host}
 	if r.TLS != nil || r.Header.Get("X-Forwarded-Proto") == "https" {
 		base.Scheme = "https"
 	}
+
 	if c.web.PublicURLGiven {
 		given, _ := url.Parse(c.web.PublicURL) // the flag was checked
 		base = cmp.Or(given, base)
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(map[string]any{ // an error means that the client has left
 		"integrations": map[string]any{"Segment.io": map[string]any{

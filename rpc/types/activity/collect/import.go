@@ -40,6 +40,7 @@ func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*p
 	fields.AtMost("lines", len(q.Lines), pb.MaxImportLines, "entries")
 	timestamp := fields.Time("time", q.Time)
 	read := readSegmentLine
+
 	switch cmp.Or(q.Format, pb.FormatSegment) {
 	case pb.FormatSegment:
 	case pb.FormatAccessLog:
@@ -47,31 +48,37 @@ func (c *Collector) Import(ctx context.Context, q *pb.ActivityImportRequest) (*p
 	default:
 		fields.Failf("format %.64q: use segment or access-log", q.Format)
 	}
+
 	p, err := c.projects.Find(ctx, q.Project)
 	if err := cmp.Or(fields.Err, err); err != nil {
 		return nil, err
 	}
+
 	a := &segment.Arrival{
 		Received: time.Now().UnixMilli(), Timestamp: timestamp, KeepsTimes: true,
 		Visitors: c.web.Visitors, DropProperties: p.Settings.DropProperties,
 	}
+
 	batch := store.NewBatch(p, a.Received)
 	r := &pb.ActivityImportResponse{}
 	for i, line := range q.Lines {
 		if line = strings.TrimSpace(line); line == "" {
 			continue
 		}
+
 		// Equal lines are different events, but a second import of the same file has the same ids.
 		a.MessageID = fmt.Sprint(shortHash(p, line), "-", q.LinesBefore+uint64(i)+1)
 		if reason := batch.Add(read(p, a, line)); reason != "" {
 			r.Rejected = append(r.Rejected, &pb.ActivityRejectedLine{Index: uint32(i), Reason: reason})
 		}
 	}
+
 	r.Stored = uint32(batch.Stored)
 	err = c.commit(ctx, batch)
 	if errors.As(err, new(quota.ExceededError)) {
 		return nil, err
 	}
+
 	if kind := serve.KindOf(err); kind.Retryable && kind != serve.DiskFull { // other partitions may have taken their events
 		return nil, fmt.Errorf("%w: repeat the import, which counts no event twice: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
@@ -99,18 +106,22 @@ func readAccessLine(p *project.Project, a *segment.Arrival, line string) (_ *eve
 	if err != nil {
 		return e, "it is not in the Combined Log Format"
 	}
+
 	e.DeviceTime = min(max(l.Time.UnixMilli(), 0), serve.LastMoment)
 	e.Time, e.AnonymousID, e.Path = min(e.DeviceTime, a.Received), shortHash(p, l.Address+"\x00"+l.UserAgent), segment.PathOf(l.Path)
 	address, _ := forwarded.Parse(l.Address) // a host name has no country
 	segment.Describe(e, a.Visitors, address, l.UserAgent)
+
 	properties := map[string]any{"method": l.Method[:min(len(l.Method), 16)], "status": l.Status}
 	if from, err := url.Parse(l.Referrer); err == nil && from.Host != "" { // its other parts may have secrets
 		referrer := from.Scheme + "://" + from.Host + from.EscapedPath()
 		properties["referrer"] = referrer[:min(len(referrer), serve.MaxField)]
 	}
+
 	if slices.Contains(a.DropProperties, "path") {
 		e.Path = ""
 	}
+
 	raw, _ := json.Marshal(properties) // cannot fail with these types
 	e.Properties, reason = segment.CleanProperties(string(raw), a.DropProperties)
 	return e, reason

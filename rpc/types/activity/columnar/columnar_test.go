@@ -22,19 +22,23 @@ func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 		}
 		events[i] = e
 	}
+
 	for _, part := range [][]*event.Event{events, events[:1]} {
 		data, err := NewWriter().Events(part, func() {})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		f, err := Open(bytes.NewReader(data), int64(len(data)))
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		table, err := f.Read(event.All)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		expectNulls(t, f, part)
 		rows := 0
 		for e := range table.All() {
@@ -43,6 +47,7 @@ func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 			}
 			rows++
 		}
+
 		has, _ := f.MayHave([]string{"other", part[len(part)-1].DeviceID()})
 		mistaken := 0
 		for i := range 1000 {
@@ -50,6 +55,7 @@ func TestAFileGivesBackItsEventsAndKnowsItsIDs(t *testing.T) {
 				mistaken++
 			}
 		}
+
 		if rows != len(part) || !has || mistaken > 100 {
 			t.Errorf("got %d of %d rows; it may have an own id: %v, and %d of 1,000 others", rows, len(part), has, mistaken)
 		}
@@ -65,6 +71,7 @@ func expectNulls(t *testing.T, f *File, events []*event.Event) {
 				missing++
 			}
 		}
+
 		chunk, field := f.chunks[i].(*parquet.FileColumnChunk), parquet.SchemaOf(row{}).Fields()[i]
 		if chunk.NullCount() != missing || field.Name() != name {
 			t.Errorf("the column %s has %d nulls, want %s with %d", field.Name(), chunk.NullCount(), name, missing)

@@ -27,6 +27,7 @@ func Open(r io.ReaderAt, size int64) (*File, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open a Parquet file: %w", err)
 	}
+
 	groups := f.RowGroups()
 	if len(groups) != 1 || len(groups[0].ColumnChunks()) != len(event.ColumnNames()) {
 		return nil, errForeign
@@ -40,6 +41,7 @@ func (f *File) MayHave(ids []string) (bool, error) {
 		if column := event.Columns(1 << i); column != event.UserID && column != event.AnonymousID {
 			continue
 		}
+
 		filter := chunk.BloomFilter()
 		if filter == nil {
 			if leaf, ok := chunk.(*parquet.FileColumnChunk); ok && leaf.NullCount() == chunk.NumValues() {
@@ -47,12 +49,14 @@ func (f *File) MayHave(ids []string) (bool, error) {
 			}
 			return true, nil
 		}
+
 		for _, id := range ids {
 			if has, err := filter.Check(parquet.ValueOf(id)); has || err != nil {
 				return has, err
 			}
 		}
 	}
+
 	return false, nil
 }
 
@@ -78,6 +82,7 @@ func (f *File) Read(columns event.Columns) (*Table, error) {
 		if columns&c.field == 0 {
 			continue
 		}
+
 		if err := c.read(chunk, f.rows); err != nil {
 			return nil, fmt.Errorf("read the column %s of a Parquet file: %w", event.ColumnNames()[i], err)
 		}
@@ -102,6 +107,7 @@ func (t *Table) All() iter.Seq[*event.Event] {
 					e.Bot = c.flags[row]
 				}
 			}
+
 			if !yield(&e) {
 				return
 			}
@@ -117,8 +123,10 @@ func (c *column) read(chunk parquet.ColumnChunk, rows int) error {
 		c.instants = make([]int64, 0, rows)
 	default:
 	}
+
 	pages := chunk.Pages()
 	defer pages.Close()
+
 	var dictionary []string
 	for {
 		page, err := pages.ReadPage()
@@ -131,9 +139,11 @@ func (c *column) read(chunk parquet.ColumnChunk, rows int) error {
 		if dictionary == nil && page.Dictionary() != nil {
 			dictionary = appendTexts(make([]string, 0, page.Dictionary().Len()), page.Dictionary().Page())
 		}
+
 		c.add(page, dictionary)
 		parquet.Release(page)
 	}
+
 	if len(c.texts)+len(c.instants)+len(c.flags) != rows {
 		return io.ErrUnexpectedEOF
 	}

@@ -41,6 +41,7 @@ func rowOf(e *event.Event) row {
 		}
 		return id
 	}
+
 	return row{
 		e.MessageID, e.Time, e.DeviceTime, e.Received, e.Type, e.Name, orNull(&e.UserID), orNull(&e.AnonymousID),
 		e.Path, e.Country, e.DeviceType, e.Browser, e.Bot, e.Properties,
@@ -60,6 +61,7 @@ func (c *codec) Encode(dst, src []byte) ([]byte, error) {
 	if len(src) < 4*sampleSize {
 		return c.Codec.Encode(dst, src)
 	}
+
 	sample := src[len(src)-sampleSize:] // a page begins with the lengths of its values
 	usual, usualErr := c.Codec.Encode(nil, sample)
 	plain, plainErr := c.plain.Encode(nil, sample)
@@ -82,6 +84,7 @@ func (w *Writer) Events(events []*event.Event, rest func()) ([]byte, error) {
 	var file bytes.Buffer
 	out := parquet.NewGenericWriter[row](&file, parquet.Compression(w.codec), parquet.SkipPageBounds("properties"),
 		parquet.BloomFilters(parquet.SplitBlockFilter(bloomBits, "user_id"), parquet.SplitBlockFilter(bloomBits, "anonymous_id")))
+
 	const rowsPerCall = 1024
 	rows := make([]row, 0, min(len(events), rowsPerCall))
 	for part := range slices.Chunk(events, rowsPerCall) {
@@ -89,11 +92,13 @@ func (w *Writer) Events(events []*event.Event, rest func()) ([]byte, error) {
 		for _, e := range part {
 			rows = append(rows, rowOf(e))
 		}
+
 		if _, err := out.Write(rows); err != nil {
 			return nil, fmt.Errorf("write a Parquet file: %w", err)
 		}
 		rest()
 	}
+
 	err := out.Close()
 	return file.Bytes(), err
 }

@@ -59,6 +59,7 @@ func (e *Event) Text(column Columns) *string {
 	case Properties:
 		return &e.Properties
 	}
+
 	return nil
 }
 

@@ -83,9 +83,11 @@ func (e *Event) Append(dst []byte) []byte {
 	dst = binary.AppendVarint(dst, e.Received-e.Time)
 	dst = binary.AppendVarint(dst, e.Time-e.DeviceTime)
 	bot := int64(0)
+
 	if e.Bot {
 		bot = 1
 	}
+
 	dst = binary.AppendVarint(dst, bot)
 	for _, text := range e.texts() {
 		dst = append(binary.AppendVarint(dst, int64(len(*text))), *text...)
@@ -106,11 +108,13 @@ func decode(events []Event, raw []byte) ([]Event, error) {
 		isSound = isSound && n > 0
 		return value
 	}
+
 	for at < len(raw) {
 		e := Event{Received: number()}
 		e.Time = e.Received - number()
 		e.DeviceTime = e.Time - number()
 		e.Bot = number() == 1
+
 		for _, text := range e.texts() {
 			size := number()
 			if !isSound || size < 0 || size > int64(len(raw)-at) {
@@ -120,6 +124,7 @@ func decode(events []Event, raw []byte) ([]Event, error) {
 		}
 		events = append(events, e)
 	}
+
 	return events, nil
 }
 
@@ -142,6 +147,7 @@ func NewCodec() (*Codec, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	decoder, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(atOnce), zstd.WithDecoderMaxMemory(maxPage))
 	return &Codec{encoder, decoder}, err
 }
@@ -157,10 +163,12 @@ func (c *Codec) Read(events []Event, page []byte) (_ []Event, weight int, _ erro
 	if len(page) == 0 || page[0] != pageFormat {
 		return nil, 0, errDamaged
 	}
+
 	raw, err := c.decoder.DecodeAll(page[1:], nil)
 	if err != nil || len(raw) == 0 {
 		return nil, 0, errors.Join(errDamaged, err)
 	}
+
 	events, err = decode(events, raw)
 	return events, Weight(len(raw)), err
 }

@@ -15,14 +15,17 @@ func sample() Event {
 func TestTheEncodingOfAPageStaysTheSame(t *testing.T) {
 	const want = "9811c801c80102026d0a747261636b024102750264022f0444450c6d6f62696c650c536166617269047b7d"
 	e := sample()
+
 	raw := e.Append(nil)
 	if got := hex.EncodeToString(raw); got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
+
 	codec, err := NewCodec()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	page := codec.Page(e.Append(raw))
 	if got, _, err := codec.Read(nil, page); err != nil || !slices.Equal(got, []Event{e, e}) || page[0] != 1 {
 		t.Errorf("got %+v and %v from a page of format %d, want the event twice from format 1", got, err, page[0])
@@ -43,6 +46,7 @@ func TestEachColumnHasItsField(t *testing.T) {
 func FuzzDecode(f *testing.F) {
 	e := sample()
 	f.Add(e.Append(nil))
+
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		events, err := decode(nil, raw)
 		for _, e := range events {

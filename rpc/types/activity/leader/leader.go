@@ -63,6 +63,7 @@ func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 	})
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
+
 	l.stopWatch = leaderjob.WhenUsed(env.Node, project.Settings.Name, func() {
 		l.work.Go(func() {
 			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
@@ -109,16 +110,19 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 		}
 		return t.visit(ctx, id), nil // a rewrite takes longer than a request
 	})
+
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 { // some were missed
 			t.queue.Add(findAll)
 		}
+
 		for _, e := range events {
 			if id, isWork := strings.CutPrefix(string(e.Body), machine.EventPrefix); e.Type == pb.TypeID && isWork {
 				t.queue.Add(id)
 			}
 		}
 	})
+
 	defer stop()
 	t.queue.Add(findAll)
 	t.queue.Wait()
@@ -130,9 +134,11 @@ func (t *term) scan(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
 		for _, id := range page.Ids {
 			t.queue.Add(string(id))
 		}
+
 		if len(page.Ids) < machine.PartitionsPerPage {
 			return nil
 		}
@@ -155,6 +161,7 @@ func (t *term) visit(ctx context.Context, id string) time.Duration {
 	case p.retry == minRetry: // a single failure is normal when leaders change
 		t.log.Warn("cannot seal or rewrite activity events; will retry", "error", err)
 	}
+
 	p.retry = min(max(2*p.retry, minRetry), maxRetry)
 	t.failed.Inc()
 	return p.retry
@@ -164,39 +171,47 @@ func (t *term) visit(ctx context.Context, id string) time.Duration {
 func (t *term) tend(ctx context.Context, id []byte, p *pace) (time.Duration, error) {
 	brief, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
+
 	status, err := calls.Ask[state.Listed](brief, t.replica, store.Call(machine.OpPartition, &state.Ref{Partition: id}))
 	if err != nil {
 		return leaderjob.Done, err
 	}
+
 	row := status.Partition
 	untilSeal := t.untilSeal(row)
 	untilMerge := t.until(row.MergedAt, mergeEvery)
 	untilRewrite := untilMerge
+
 	if row.Applied < row.Marked {
 		if p.due.IsZero() {
 			p.due = time.Now().Add(max(minPause, pauseFactor*p.took))
 		}
 		untilRewrite = min(untilRewrite, time.Until(p.due))
 	}
+
 	if row.FlushesDone < row.FlushesWanted {
 		untilRewrite = 0
 	}
 	if wait := min(untilSeal, untilRewrite); wait > 0 {
 		return wait, nil
 	}
+
 	owner, err := t.projects.Of(ctx, id)
 	if owner == nil {
 		return sealAfter, err // without an error, its deletion is under way
 	}
+
 	// A node can lead a shard while it does not hear the catalog's leader. Only the retention must then wait.
 	j := &job{term: t, project: owner, partition: id, isBehind: err != nil}
 	if untilRewrite > 0 {
 		return 0, j.sealOnce(ctx)
 	}
+
 	began := time.Now()
 	if err := j.rewrite(ctx, untilMerge <= 0 && !j.isBehind); err != nil {
 		return 0, err
 	}
+
 	p.due, p.took = time.Time{}, time.Since(began)
 	if j.isBehind && untilMerge <= 0 {
 		return maxRetry, nil

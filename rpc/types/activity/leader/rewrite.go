@@ -23,6 +23,7 @@ func (j *job) rewrite(ctx context.Context, merges bool) error {
 	if err != nil {
 		return err
 	}
+
 	// Expired files go first, because that needs no space.
 	cutoff := j.cutoff()
 	expired := slices.DeleteFunc(slices.Clone(start.Files), func(f *state.File) bool { return f.MaxTime >= cutoff })
@@ -31,16 +32,19 @@ func (j *job) rewrite(ctx context.Context, merges bool) error {
 			return err
 		}
 	}
+
 	// Files that are sealed from now on reflect the deletions anyway.
 	for j.row.Sealed < start.End {
 		if err := j.sealOnce(ctx); err != nil {
 			return err
 		}
 	}
+
 	markers, err := j.store.Markers(ctx, j.project, j.partition)
 	if err != nil {
 		return err
 	}
+
 	r := &rewriter{j, markers, cutoff, start.Partition.Applied < start.Partition.Marked}
 	var damage error
 	for _, files := range groups(slices.DeleteFunc(start.Files, func(f *state.File) bool { return f.MaxTime < cutoff }), merges) {
@@ -50,10 +54,12 @@ func (j *job) rewrite(ctx context.Context, merges bool) error {
 		case err != nil:
 			return err
 		}
+
 		if err := j.sealIfFull(ctx); err != nil {
 			return err
 		}
 	}
+
 	if damage != nil {
 		return damage
 	}
@@ -86,6 +92,7 @@ func groups(files []*state.File, merges bool) (lists [][]*state.File) {
 	if !merges {
 		return slices.Collect(slices.Chunk(files, 1))
 	}
+
 	periods := make(map[int64][]*state.File)
 	for _, f := range files {
 		period := f.MinDeviceTime / day
@@ -94,6 +101,7 @@ func groups(files []*state.File, merges bool) (lists [][]*state.File) {
 		}
 		periods[period] = append(periods[period], f)
 	}
+
 	for _, period := range slices.Sorted(maps.Keys(periods)) {
 		var small []*state.File
 		size := uint32(0)
@@ -102,18 +110,22 @@ func groups(files []*state.File, merges bool) (lists [][]*state.File) {
 				lists = append(lists, []*state.File{f})
 				continue
 			}
+
 			if size+f.RawBytes > machine.SealWeight || len(small) == filesPerChange {
 				lists = append(lists, small)
 				small = nil
 				size = 0
 			}
+
 			small = append(small, f)
 			size += f.RawBytes
 		}
+
 		if len(small) > 0 {
 			lists = append(lists, small)
 		}
 	}
+
 	return lists
 }
 
@@ -138,6 +150,7 @@ func (r *rewriter) rewriteFiles(ctx context.Context, files []*state.File) error 
 		if err != nil {
 			return err
 		}
+
 		for e := range table.All() {
 			if e.Time >= r.expiredUntil && r.markers.Apply(e) != machine.Erased {
 				events = append(events, new(*e))
@@ -157,10 +170,12 @@ func (r *rewriter) isStale(ctx context.Context, f *state.File) (bool, error) {
 	if hasExpired := f.MinTime < r.expiredUntil; hasExpired || !r.hasDeletions {
 		return hasExpired, nil
 	}
+
 	table, err := r.store.Read(ctx, f, event.ForMarkers, nil)
 	if err != nil {
 		return false, err
 	}
+
 	for e := range table.All() {
 		if r.markers.Apply(e) != machine.Kept {
 			return true, nil

@@ -42,6 +42,7 @@ func (j *job) pauses(ctx context.Context) (rest func()) {
 	if j.row.OpenWeight > machine.SealWeight*3/2 || j.row.FlushesDone < j.row.FlushesWanted {
 		return func() {}
 	}
+
 	const leastWork, mostRest = 3 * time.Millisecond, 100 * time.Millisecond
 	began := time.Now()
 	return func() {
@@ -61,6 +62,7 @@ func (j *job) list(ctx context.Context) (*state.Listed, error) {
 	if j.row != nil && j.row.Version != listed.Partition.Version {
 		return nil, errOvertaken
 	}
+
 	j.row = listed.Partition
 	return listed, nil
 }
@@ -90,14 +92,17 @@ func (j *job) sealOnce(ctx context.Context) error {
 		if err != nil || listed.Partition.Sealed >= listed.End {
 			return err
 		}
+
 		markers, err := j.store.Markers(ctx, j.project, j.partition)
 		if err != nil {
 			return err
 		}
+
 		open, err := j.store.Unsealed(ctx, j.partition, listed, markers, machine.SealWeight, j.pauses(ctx))
 		if err != nil {
 			return err
 		}
+
 		cutoff := j.cutoff()
 		events := slices.DeleteFunc(open.Events, func(e *event.Event) bool { return e.Time < cutoff })
 		return j.replace(ctx, "seal", divide(events), &state.Replace{Sealed: open.End, SealedWeight: open.Weight})
@@ -115,6 +120,7 @@ func divide(events []*event.Event) [][]*event.Event {
 			period := length.periodOf(e)
 			periods[period] = append(periods[period], e)
 		}
+
 		if len(periods) <= maxFiles {
 			break
 		}
@@ -151,20 +157,24 @@ func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, 
 	made := make([][]*state.File, len(lists))
 	writers, writing := errgroup.WithContext(ctx)
 	writers.SetLimit(atOnce)
+
 	for i, events := range lists {
 		writers.Go(func() (err error) {
 			made[i], err = j.write(writing, events)
 			return err
 		})
 	}
+
 	failure := writers.Wait()
 	q.Partition = j.partition
 	q.Version = j.row.Version
 	q.Abandons = failure != nil
+
 	q.Add = slices.Concat(made...)
 	if failure != nil && len(q.Add) == 0 {
 		return failure
 	}
+
 	done, err := store.Do[state.Replaced](ctx, j.store, machine.OpReplace, q)
 	if err := cmp.Or(failure, err); err != nil {
 		return err
@@ -172,6 +182,7 @@ func (j *job) replace(ctx context.Context, kind string, lists [][]*event.Event, 
 	if !done.Accepted {
 		return errOvertaken
 	}
+
 	j.row = done.Partition
 	for _, f := range q.Add {
 		j.written.WithLabelValues(kind).Add(float64(f.Bytes))
@@ -233,6 +244,7 @@ func sortByDevice(events []*event.Event, rest func()) {
 			rest()
 		}
 	}
+
 	sorted := events[:0]
 	for _, id := range slices.Sorted(maps.Keys(byDevice)) {
 		slices.SortFunc(byDevice[id], func(a, b *event.Event) int { return cmp.Compare(a.Time, b.Time) })

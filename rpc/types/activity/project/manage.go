@@ -39,9 +39,11 @@ func checkSettings(q *pb.ActivityProject) error {
 	c.Between("retention_days", float64(q.GetRetentionDays()), 0, maxRetention)
 	c.Between("events_per_second", float64(cmp.Or(q.EventsPerSecond, defaultRate)), 1, maxRate)
 	c.AtMost("drop_properties", len(q.DropProperties), maxDropped, "entries")
+
 	for _, name := range q.DropProperties {
 		c.Add(check.Name("an entry of drop_properties", name, maxName))
 	}
+
 	if q.DropNoProperties && len(q.DropProperties) > 0 {
 		c.Failf("drop_no_properties contradicts drop_properties: remove one of them")
 	}
@@ -59,6 +61,7 @@ func (s *Set) Put(ctx context.Context, q *pb.ActivityProject) (*pb.ActivityProje
 	if err := cmp.Or(checkSettings(q), quota.Check(s.node, q.QuotaBytes)); err != nil {
 		return nil, err
 	}
+
 	// Callers that create the same project at once must all get one write key.
 	stored, err := s.settings.Update(ctx, q.Project, func(old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
 		return s.changed(ctx, q, old)
@@ -79,6 +82,7 @@ func (s *Set) changed(ctx context.Context, q *pb.ActivityProject, old *pb.Stored
 			QuotaBytes: quota.Initial(s.node, s.hasBucket),
 		}}
 	}
+
 	p := stored.Project
 	switch {
 	case stored.Deleting:
@@ -88,9 +92,11 @@ func (s *Set) changed(ctx context.Context, q *pb.ActivityProject, old *pb.Stored
 	case q.WriteKey != "" && q.WriteKey != p.WriteKey:
 		return nil, serve.Invalidf("write_key cannot be chosen: leave it out, or set new_write_key")
 	}
+
 	if exists {
 		warn(ctx, q, p)
 	}
+
 	p.RetentionDays, p.EventsPerSecond = cmp.Or(q.RetentionDays, p.RetentionDays), cmp.Or(q.EventsPerSecond, p.EventsPerSecond)
 	p.QuotaBytes = cmp.Or(q.QuotaBytes, p.QuotaBytes)
 	if len(q.DropProperties) > 0 || q.DropNoProperties {
@@ -134,6 +140,7 @@ func (s *Set) List(ctx context.Context, q *pb.ListActivityProjectsRequest) (*pb.
 	if err := cmp.Or(err, serve.CheckText("page_token", q.PageToken)); err != nil {
 		return nil, err
 	}
+
 	r := &pb.ListActivityProjectsResponse{}
 	bytes := 0
 	readable := tenant.From(ctx, serve.Read, Area)
@@ -141,13 +148,16 @@ func (s *Set) List(ctx context.Context, q *pb.ListActivityProjectsRequest) (*pb.
 		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
 			continue
 		}
+
 		if len(r.Projects) == size || bytes >= serve.MaxPageBytes {
 			r.NextPageToken = r.Projects[len(r.Projects)-1].Project
 			break
 		}
+
 		r.Projects = append(r.Projects, proto.CloneOf(stored.Value.Project))
 		bytes += proto.Size(stored.Value)
 	}
+
 	return r, nil
 }
 
@@ -156,6 +166,7 @@ func (s *Set) Delete(ctx context.Context, name string, drop func(context.Context
 	if err := checkName(name); err != nil {
 		return err
 	}
+
 	stored, err := s.settings.Update(ctx, name, func(old *pb.StoredActivityProject) (*pb.StoredActivityProject, error) {
 		if old == nil {
 			return nil, serve.Errorf(serve.NotFound, "there is no project %q", name)
@@ -167,6 +178,7 @@ func (s *Set) Delete(ctx context.Context, name string, drop func(context.Context
 	if err != nil {
 		return err
 	}
+
 	if err := drop(ctx, newProject(stored)); err != nil {
 		return serve.Errorf(serve.Unavailable, "the project is closed, but some of its events are left: delete it again (%v)", err)
 	}

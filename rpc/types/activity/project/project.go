@@ -152,23 +152,28 @@ func (s *Set) IsEmpty() bool { return len(s.settings.All()) == 0 }
 func (s *Set) current() *index {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	all := s.settings.All()
 	old := s.index
 	if len(all) == len(old.of) && (len(all) == 0 || &all[0] == &old.of[0]) { // each change makes a new list
 		return old
 	}
+
 	s.index = &index{all, make(map[string]*Project), make(map[string]*Project), make(map[string]*Project)}
 	for _, setting := range all {
 		if setting.Value.Deleting {
 			continue
 		}
+
 		p := newProject(setting.Value)
+
 		// A change of another project must not forgive the debts of this one.
 		if before := old.byID[string(p.ID())]; before != nil && proto.Equal(before.stored, p.stored) {
 			p = before
 		}
 		s.index.byName[setting.Name], s.index.byKey[p.Settings.WriteKey], s.index.byID[string(p.ID())] = p, p, p
 	}
+
 	return s.index
 }
 

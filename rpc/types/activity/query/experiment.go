@@ -36,16 +36,19 @@ func planExperiment(p *planner, q *pb.ActivityQuestion) analysis {
 	if q.ExperimentId == "" || q.Control == "" || (q.Goal.GetEvent() == "" && len(q.Goal.GetFilters()) == 0) {
 		p.Failf("an experiment needs experiment_id, control and goal")
 	}
+
 	p.Text("control", q.Control)
 	if confidence := cmp.Or(q.Confidence, 0.95); !(confidence >= 0.5 && confidence <= 0.9999) {
 		p.Failf("confidence is %v: use 0.5 to 0.9999", confidence)
 	}
+
 	p.AtMost("weights", len(q.Weights), 100, "entries")
 	for _, weight := range q.Weights {
 		if !(weight > 0 && weight < 1e15) {
 			p.Failf("each of the weights must be a positive number")
 		}
 	}
+
 	isOwn := &pb.ActivityFilter{Field: propertyPrefix + "experiment_id", Value: structpb.NewStringValue(q.ExperimentId)}
 	hasVariant := &pb.ActivityFilter{Field: propertyPrefix + "variation_name", Op: "ne", Value: structpb.NewNullValue()}
 	return &experiment{
@@ -59,10 +62,12 @@ func (x *experiment) add(e *event.Event, matches bool) {
 	if !isView && !isGoal {
 		return
 	}
+
 	person := x.people.of(e)
 	if int(person) == len(x.subjects) {
 		x.subjects = append(x.subjects, subject{})
 	}
+
 	s := &x.subjects[person]
 	if isGoal {
 		s.lastGoal = max(s.lastGoal, e.Time)
@@ -70,8 +75,10 @@ func (x *experiment) add(e *event.Event, matches bool) {
 	if !isView {
 		return
 	}
+
 	variant := x.variants.groupOf(e)
 	s.hasOther = s.hasOther || (s.hasViewed && variant != s.variant)
+
 	order := cmp.Or(cmp.Compare(e.Time, s.firstView), cmp.Compare(x.variants.texts[variant], x.variants.texts[s.variant]))
 	if !s.hasViewed || order < 0 {
 		s.hasViewed = true
@@ -96,18 +103,22 @@ func (x *experiment) answer(ctx context.Context, into *pb.ActivityAnswer) error 
 		if !s.hasViewed {
 			continue
 		}
+
 		name := x.variants.texts[s.variant]
 		sample := samples[name]
 		sample.Units++
 		if s.lastGoal > s.firstView {
 			sample.Converted++
 		}
+
 		if samples[name] = sample; s.hasOther {
 			into.Crossovers++
 		}
 	}
+
 	confidence := cmp.Or(x.question.Confidence, 0.95)
 	isMismatch := x.checkRatio(ctx, samples)
+
 	control, hasControl := samples[x.question.Control]
 	if !hasControl && len(samples) > 0 {
 		serve.Warnf(ctx, "no person belongs to the control, so no variant has a verdict")
@@ -115,15 +126,18 @@ func (x *experiment) answer(ctx context.Context, into *pb.ActivityAnswer) error 
 	if into.Crossovers > 0 {
 		serve.Warnf(ctx, "%d people saw several variants, and count for their first one", into.Crossovers)
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(samples)) {
 		sample := samples[name]
 		if weights := x.question.Weights; len(weights) > 0 && weights[name] == 0 {
 			serve.Warnf(ctx, "the variant %.64q has no weight, so its size is not checked", name)
 		}
+
 		rate := abtest.Rate(sample, confidence)
 		v := &pb.ActivityVariant{
 			Name: name, People: uint32(sample.Units), Converted: uint32(sample.Converted), Rate: rate.Value, RateLow: rate.Low, RateHigh: rate.High,
 		}
+
 		if hasControl && name != x.question.Control {
 			_, p, _ := abtest.ZTest(sample, control)
 			if v.PValue, v.Verdict = &p, abtest.Verdict(sample, control, confidence); isMismatch {
@@ -132,6 +146,7 @@ func (x *experiment) answer(ctx context.Context, into *pb.ActivityAnswer) error 
 		}
 		into.Variants = append(into.Variants, v)
 	}
+
 	return nil
 }
 
@@ -142,10 +157,12 @@ func (x *experiment) checkRatio(ctx context.Context, samples map[string]abtest.S
 	if len(intended) == 0 {
 		names = slices.Sorted(maps.Keys(samples))
 	}
+
 	var units, weights []float64
 	for _, name := range names {
 		units, weights = append(units, samples[name].Units), append(weights, cmp.Or(intended[name], 1))
 	}
+
 	p, valid := abtest.RatioTest(units, weights)
 	isUneven := valid && p < abtest.MismatchBelow
 	if isUneven && len(intended) == 0 {

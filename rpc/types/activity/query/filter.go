@@ -31,6 +31,7 @@ type field struct {
 func (p *planner) field(what, name string) field {
 	p.Text(what, name)
 	f := field{column: event.Properties}
+
 	property, isProperty := strings.CutPrefix(name, propertyPrefix)
 	switch i := slices.Index(event.ColumnNames(), name); {
 	case isProperty && property != "":
@@ -42,6 +43,7 @@ func (p *planner) field(what, name string) field {
 	default:
 		p.Failf("%s %.64q: use properties.NAME, or one of the columns %s", what, name, strings.Join(event.ColumnNames(), ", "))
 	}
+
 	p.columns |= f.column
 	p.mentionsBots = p.mentionsBots || f.column == event.Bot
 	return f
@@ -54,6 +56,7 @@ func member(object gjson.Result, name string) (found gjson.Result) {
 	if !object.IsObject() {
 		return found
 	}
+
 	object.ForEach(func(key, value gjson.Result) bool {
 		if key.Str == name {
 			found = value
@@ -85,6 +88,7 @@ func (f *field) propertyOf(e *event.Event) (text string, isNumber bool) {
 			found = member(found, name)
 		}
 	}
+
 	if found.Type == gjson.String || found.Type == gjson.Null {
 		return found.Str, false
 	}
@@ -114,6 +118,7 @@ func (p *planner) filter(q *pb.ActivityFilter) filter {
 	if !slices.Contains([]string{"eq", "ne", "prefix", "gt", "lt"}, f.op) {
 		p.Failf("op %.64q: use eq, ne, prefix, gt or lt", q.Op)
 	}
+
 	switch value := q.Value.GetKind().(type) {
 	case *structpb.Value_StringValue:
 		f.text = value.StringValue
@@ -125,6 +130,7 @@ func (p *planner) filter(q *pb.ActivityFilter) filter {
 	default:
 		p.Failf("the filter on %.64q needs a value: a text, a number, a boolean or null", q.Field)
 	}
+
 	p.AtMost("the value of a filter", len(f.text), 4096, "bytes")
 	if f.isTime() {
 		t, err := time.Parse(time.RFC3339, f.text)
@@ -133,6 +139,7 @@ func (p *planner) filter(q *pb.ActivityFilter) filter {
 		}
 		f.text = strconv.FormatInt(t.UnixMilli(), 10)
 	}
+
 	if number, ok := numberIn(f.text); ok {
 		f.number = &number
 	}
@@ -188,6 +195,7 @@ func (p *planner) condition(name string, filters []*pb.ActivityFilter) condition
 	if name != "" {
 		p.columns |= event.Name
 	}
+
 	for _, f := range filters[:min(len(filters), maxFilters)] {
 		c.filters = append(c.filters, p.filter(f))
 	}
@@ -198,6 +206,7 @@ func (c *condition) matches(e *event.Event) bool {
 	if c.name != "" && c.name != e.Name {
 		return false
 	}
+
 	for i := range c.filters {
 		if !c.filters[i].matches(e) {
 			return false
@@ -216,6 +225,7 @@ func (p *planner) grouping(name string) grouping {
 	if name == "" {
 		return grouping{}
 	}
+
 	f := p.field("group_by", name)
 	if f.isTime() {
 		p.Failf("group_by cannot be a time: use interval in a trend")

@@ -31,6 +31,7 @@ func planFunnel(p *planner, q *pb.ActivityQuestion) analysis {
 		p.Failf("the funnel has %d steps: give it 1 to %d", len(q.Steps), maxSteps)
 		return f
 	}
+
 	for _, step := range q.Steps {
 		f.steps = append(f.steps, p.condition(step.Event, step.Filters))
 	}
@@ -44,12 +45,14 @@ func (f *funnel) add(e *event.Event, matches bool) {
 			m.first |= 1 << i
 		}
 	}
+
 	if m.first == 0 {
 		return
 	}
 	if m.first&1 == 1 {
 		m.second = f.groups.groupOf(e)
 	}
+
 	m.owner = f.people.of(e)
 	f.moments.add(m)
 }
@@ -67,10 +70,12 @@ func (f *funnel) answer(ctx context.Context, into *pb.ActivityAnswer) error {
 	if f.groups.by == nil {
 		f.groups.of("") // so that a funnel without people has its row
 	}
+
 	rows := make([]*pb.ActivityFunnelRow, len(f.groups.texts))
 	for i, name := range f.groups.texts {
 		rows[i] = &pb.ActivityFunnelRow{Group: name, People: make([]uint32, len(f.steps))}
 	}
+
 	for own := range f.moments.byOwner(len(f.people.all.texts)) {
 		if err := ctx.Err(); err != nil {
 			return err
@@ -80,6 +85,7 @@ func (f *funnel) answer(ctx context.Context, into *pb.ActivityAnswer) error {
 			rows[group].People[step]++
 		}
 	}
+
 	into.Funnel = slices.DeleteFunc(rows, func(row *pb.ActivityFunnelRow) bool { return row.People[0] == 0 && f.groups.by != nil })
 	slices.SortFunc(into.Funnel, func(a, b *pb.ActivityFunnelRow) int { return strings.Compare(a.Group, b.Group) })
 	return nil
@@ -105,10 +111,12 @@ func (f *funnel) furthest(own []moment) (reached int, group int32) {
 			}
 		}
 	}
+
 	for instant := range runs(own, 0) {
 		now := instant[0].time
 		before := latest
 		instant = f.thinned(instant)
+
 		// Later starts come first, and each attempt begins where it stood before this instant.
 		steps := reached
 		for _, m := range instant {
@@ -116,15 +124,18 @@ func (f *funnel) furthest(own []moment) (reached int, group int32) {
 				advance(instant, 0, start{now, m.second})
 			}
 		}
+
 		for n := 1; n <= steps; n++ {
 			if now-before[n].time <= f.window {
 				advance(instant, n, before[n])
 			}
 		}
+
 		if reached == len(f.steps) {
 			break
 		}
 	}
+
 	return reached, group
 }
 
@@ -134,12 +145,14 @@ func (f *funnel) thinned(instant []moment) []moment {
 	if len(instant) == 1 {
 		return instant
 	}
+
 	nameOf := func(m moment) string {
 		if m.second == none {
 			return ""
 		}
 		return f.groups.texts[m.second]
 	}
+
 	counts := make(map[int32]int)
 	sorted := slices.SortedFunc(slices.Values(instant), func(a, b moment) int { return strings.Compare(nameOf(a), nameOf(b)) })
 	return slices.DeleteFunc(sorted, func(m moment) bool {
@@ -157,6 +170,7 @@ func (f *funnel) served(instant []moment, from int, group int32) int {
 		}
 		return 0
 	}
+
 	// This is Kuhn's algorithm for a bipartite matching. holder has the index of each step's event.
 	var holder [maxSteps]int
 	var visited []int
@@ -166,6 +180,7 @@ func (f *funnel) served(instant []moment, from int, group int32) int {
 			if !serves(m, step) || slices.Contains(visited, i) {
 				continue
 			}
+
 			visited = append(visited, i)
 			if other := slices.Index(holder[from:end], i); other < 0 || assign(from+other, end) {
 				holder[step] = i
@@ -174,6 +189,7 @@ func (f *funnel) served(instant []moment, from int, group int32) int {
 		}
 		return false
 	}
+
 	end := from
 	for end < len(f.steps) && assign(end, end) {
 		end++

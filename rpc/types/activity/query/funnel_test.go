@@ -13,13 +13,16 @@ func tryAll(own []moment, used []bool, step, steps int, start, previous, window 
 			start = m.time
 			previous = m.time
 		}
+
 		if step == steps || used[i] || m.first>>step&1 == 0 || m.time < previous || m.time-start > window {
 			continue
 		}
+
 		used[i] = true
 		reached = max(reached, tryAll(own, used, step+1, steps, start, m.time, window))
 		used[i] = false
 	}
+
 	return reached
 }
 
@@ -28,6 +31,7 @@ func TestAFunnelFindsTheBestWayThroughRandomEvents(t *testing.T) {
 	for range 30_000 {
 		f := &funnel{steps: make([]condition, 1+rng.IntN(5)), window: int64(rng.IntN(6))}
 		groups := []int32{f.groups.of("b"), f.groups.of("a")}
+
 		own := make([]moment, 1+rng.IntN(8))
 		now := int64(0)
 		for i := range own {
@@ -37,13 +41,16 @@ func TestAFunnelFindsTheBestWayThroughRandomEvents(t *testing.T) {
 				own[i].second = groups[rng.IntN(2)]
 			}
 		}
+
 		got, group := f.furthest(own)
 		want := tryAll(own, make([]bool, len(own)), 0, len(f.steps), 0, 0, f.window)
+
 		for i := range own {
 			if own[i].second != group {
 				own[i].first &^= 1
 			}
 		}
+
 		if inGroup := tryAll(own, make([]bool, len(own)), 0, len(f.steps), 0, 0, f.window); got != want || inGroup != want {
 			t.Fatalf("%d steps within %d for %v: got %d, and %d from its group; want %d", len(f.steps), f.window, own, got, inGroup, want)
 		}

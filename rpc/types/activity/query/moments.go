@@ -52,9 +52,11 @@ func (m *moments) byOwner(n int) iter.Seq[[]moment] {
 			next[block[i].owner+1]++
 		}
 	}
+
 	for owner := range n {
 		next[owner+1] += next[owner]
 	}
+
 	sorted := make([]moment, m.count)
 	for _, block := range m.blocks {
 		for _, one := range block {
@@ -62,6 +64,7 @@ func (m *moments) byOwner(n int) iter.Seq[[]moment] {
 			next[one.owner]++
 		}
 	}
+
 	*m = moments{}
 	return func(yield func([]moment) bool) {
 		start := int32(0)

@@ -41,11 +41,13 @@ func (p *paths) add(e *event.Event, matches bool) {
 		if e.Type == event.Page || e.Type == event.Screen {
 			label = cmp.Or(e.Path, label)
 		}
+
 		m.first = p.labels.of(label)
 		if isStart {
 			m.second = p.people.of(e)
 		}
 	}
+
 	p.moments.add(m)
 }
 
@@ -67,14 +69,17 @@ func (p *paths) follow(steps []moment) {
 			return cmp.Or(cmp.Compare(min(b.second, 0), min(a.second, 0)), strings.Compare(p.labels.texts[a.first], p.labels.texts[b.first]))
 		})
 	}
+
 	start := slices.IndexFunc(steps, func(m moment) bool { return m.second != none })
 	if start < 0 {
 		return
 	}
+
 	var path []byte
 	for _, m := range steps[start:min(start+1+p.depth, len(steps))] {
 		path = binary.BigEndian.AppendUint32(path, uint32(m.first))
 	}
+
 	p.taken.add(p.found.of(string(path)), steps[start].second)
 }
 
@@ -89,6 +94,7 @@ func (p *paths) answer(_ context.Context, into *pb.ActivityAnswer) error {
 		})
 		into.Paths = into.Paths[:min(len(into.Paths), maxPaths)]
 	}
+
 	for i, people := range p.taken.count(len(p.found.texts)) {
 		row := &pb.ActivityPathRow{People: people}
 		for label := range slices.Chunk([]byte(p.found.texts[i]), 4) {
@@ -98,6 +104,7 @@ func (p *paths) answer(_ context.Context, into *pb.ActivityAnswer) error {
 			keepBest()
 		}
 	}
+
 	keepBest()
 	return nil
 }

@@ -22,6 +22,7 @@ func (n *numbering) of(text string) int32 {
 	if len(n.texts) > 0 && n.texts[n.last] == text { // files are sorted by device, so the same text often comes again
 		return n.last
 	}
+
 	number, known := n.numbers[text]
 	if !known {
 		if n.numbers == nil {
@@ -32,6 +33,7 @@ func (n *numbering) of(text string) int32 {
 		n.numbers[text], n.texts = number, append(n.texts, text)
 		n.bytes += entryCost + len(text)
 	}
+
 	n.last = number
 	return number
 }

@@ -128,19 +128,23 @@ func (a *Engine) Query(ctx context.Context, p *project.Project, q *pb.ActivityQu
 	if !known {
 		return nil, serve.Invalidf("kind %.64q: use trend, funnel, paths, experiment or schema", q.Kind)
 	}
+
 	plan := &planner{columns: event.IDs | event.Time | event.Bot, people: newPeople()}
 	plan.refuseOtherFields(q, k)
 	s := &scan{Engine: a, project: p, people: plan.people, includesBots: q.IncludeBots}
 	s.Range, s.filter = RangeOf(&plan.Fields, q.From, q.To), plan.condition("", q.Filters)
 	chosen := k.plan(plan, q)
+
 	if plan.Err != nil {
 		return nil, plan.Err
 	}
 	if plan.mentionsBots && !q.IncludeBots {
 		serve.Warnf(ctx, "the events of bots are left out: set include_bots to count them")
 	}
+
 	s.columns = plan.columns
 	s.consumer = chosen
+
 	answer := &pb.ActivityAnswer{Kind: q.Kind}
 	err := a.turns.Run(ctx, maxTime, errTooSlow, func(ctx context.Context) error {
 		if err := s.run(ctx); err != nil {
@@ -151,6 +155,7 @@ func (a *Engine) Query(ctx context.Context, p *project.Project, q *pb.ActivityQu
 	if err != nil {
 		return nil, err
 	}
+
 	return answer, nil
 }
 

@@ -46,15 +46,18 @@ func (s *scan) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	events := 0
 	for _, listed := range lists {
 		for _, f := range s.inRange(listed.Files) {
 			events += int(f.Events)
 		}
 	}
+
 	if events > maxEvents && s.person == "" {
 		return serve.Invalidf("the files for this range have %d events, and a question reads at most %d: %s", events, maxEvents, useExport)
 	}
+
 	for i, listed := range lists {
 		if err := s.partition(ctx, s.project.Partitions[i], listed); err != nil {
 			return err
@@ -85,30 +88,37 @@ func (s *scan) partition(ctx context.Context, partition []byte, listed *state.Li
 	if listed.End == 0 {
 		return nil
 	}
+
 	// Links come before markers. A deletion in between replaces links by markers, and must not leave the question with neither.
 	ids, err := s.readLinks(ctx, partition)
 	if err != nil {
 		return err
 	}
+
 	markers, err := s.store.Markers(ctx, s.project, partition)
 	if err != nil {
 		return err
 	}
+
 	if s.held = markers.Len() * markerCost; weightCost*int(listed.Partition.OpenWeight) > s.memory {
 		return serve.Errorf(serve.Unavailable, "too many events wait to be written to files: try again in a moment")
 	}
+
 	open, err := s.store.Unsealed(ctx, partition, listed, markers, listed.Partition.OpenWeight+1, func() {})
 	if err != nil {
 		return err
 	}
+
 	if err := s.add(ctx, slices.Values(open.Events), new(store.Markers)); err != nil {
 		return err
 	}
+
 	columns := s.columns | event.ForMarkers
 	if listed.Partition.Applied == listed.Partition.Marked {
 		columns = s.columns
 		markers = new(store.Markers)
 	}
+
 	for table, err := range s.tables(ctx, s.inRange(listed.Files), columns, ids) {
 		if err == nil && table != nil {
 			err = s.add(ctx, table.All(), markers)
@@ -128,6 +138,7 @@ func (s *scan) readLinks(ctx context.Context, partition []byte) (ids []string, _
 		only = [][]byte{hash[:]}
 		ids = []string{s.person}
 	}
+
 	err := s.store.Each(ctx, machine.OpLinks, partition, only, func(page *state.Listed) error {
 		for _, l := range page.Links {
 			s.people.link(l.AnonymousId, l.UserId)
@@ -137,6 +148,7 @@ func (s *scan) readLinks(ctx context.Context, partition []byte) (ids []string, _
 		}
 		return s.check(ctx)
 	})
+
 	return ids, err
 }
 
@@ -149,11 +161,13 @@ func (s *scan) add(ctx context.Context, events iter.Seq[*event.Event], markers *
 				return err
 			}
 		}
+
 		isLeftOut := e.Time < s.From || e.Time >= s.To || (e.Bot && !s.includesBots)
 		if !isLeftOut && markers.Apply(e) != machine.Erased {
 			s.consumer.add(e, s.filter.matches(e))
 		}
 	}
+
 	return s.check(ctx)
 }
 
@@ -163,11 +177,14 @@ func (s *scan) tables(ctx context.Context, files []*state.File, columns event.Co
 		table *columnar.Table
 		err   error
 	}
+
 	return func(yield func(*columnar.Table, error) bool) {
 		var readers sync.WaitGroup
 		defer readers.Wait()
+
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
+
 		const maxAhead, maxAheadBytes = 8, 2 * machine.SealWeight
 		var ahead []chan result
 		aheadBytes := 0
@@ -181,6 +198,7 @@ func (s *scan) tables(ctx context.Context, files []*state.File, columns event.Co
 					done <- result{table, err}
 				})
 			}
+
 			r := <-ahead[0]
 			ahead = ahead[1:]
 			aheadBytes -= int(f.RawBytes)

@@ -41,6 +41,7 @@ func (s *schema) add(e *event.Event, matches bool) {
 	if !matches || !s.selected.matches(e) {
 		return
 	}
+
 	s.seen++
 	for name, value := range gjson.Parse(e.Properties).ForEach {
 		u := s.rows[property{e.Name, name.Str}]
@@ -48,18 +49,22 @@ func (s *schema) add(e *event.Event, matches bool) {
 			s.isCut = true
 			continue
 		}
+
 		if u == nil {
 			u = &usage{first: e.Time}
 			s.rows[property{strings.Clone(e.Name), strings.Clone(name.Str)}] = u
 			s.bytes += rowCost + len(e.Name) + len(name.Str)
 		}
+
 		if u.lastEvent == s.seen {
 			continue
 		}
+
 		u.events++
 		u.first = min(u.first, e.Time)
 		u.last = max(u.last, e.Time)
 		u.lastEvent = s.seen
+
 		if t := typeOf(value); !slices.Contains(u.types, t) {
 			u.types = append(u.types, t)
 		}
@@ -90,12 +95,14 @@ func (s *schema) answer(ctx context.Context, into *pb.ActivityAnswer) error {
 	if s.isCut {
 		serve.Warnf(ctx, "there are too many properties, so some are left out: ask for one event")
 	}
+
 	for p, u := range s.rows {
 		slices.Sort(u.types)
 		into.Schema = append(into.Schema, &pb.ActivitySchemaRow{
 			Event: p.event, Property: p.name, Types: u.types, Events: u.events, FirstSeen: event.Timestamp(u.first), LastSeen: event.Timestamp(u.last),
 		})
 	}
+
 	slices.SortFunc(into.Schema, func(a, b *pb.ActivitySchemaRow) int {
 		return cmp.Or(strings.Compare(a.Event, b.Event), strings.Compare(a.Property, b.Property))
 	})

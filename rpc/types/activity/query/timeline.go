@@ -38,16 +38,19 @@ func (a *Engine) Person(ctx context.Context, p *project.Project, q *pb.ActivityP
 	c.Add(CheckID(q.Id))
 	size, err := serve.PageSize(cmp.Or(q.PageSize, maxListed))
 	c.Add(err)
+
 	after, err := parsePlace(q.PageToken)
 	c.Add(err)
 	wanted := RangeOf(&c, q.From, q.To)
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
 	id, err := a.personOf(ctx, p, q.Id)
 	if err != nil {
 		return nil, err
 	}
+
 	t := &timeline{id: id, people: newPeople()}
 	s := &scan{Engine: a, Range: wanted, project: p, columns: event.All, includesBots: true, people: t.people, consumer: t, person: id}
 	if err := a.turns.Run(ctx, maxTime, errTooSlow, s.run); err != nil {
@@ -61,6 +64,7 @@ func (a *Engine) personOf(ctx context.Context, p *project.Project, id string) (s
 	asUser := p.Hash(project.ForUser, id)
 	asDevice := p.Hash(project.ForDevice, id)
 	q := &state.List{Partition: p.Partitions[p.PartitionOf(id)], Only: [][]byte{asUser[:], asDevice[:]}}
+
 	listed, err := store.Do[state.Listed](ctx, a.store, machine.OpLinks, q)
 	if links := listed.GetLinks(); len(links) > 0 && links[0].AnonymousId == id {
 		return links[0].UserId, nil
@@ -124,19 +128,23 @@ func (t *timeline) page(after place, size int) *pb.ActivityPerson {
 	slices.Sort(t.anonymousIDs)
 	slices.SortFunc(t.events, func(a, b *pb.ActivityEvent) int { return placeOf(a).compare(placeOf(b)) })
 	t.numberSessions()
+
 	r := &pb.ActivityPerson{Id: t.id, AnonymousIds: t.anonymousIDs[:min(len(t.anonymousIDs), maxListed)]}
 	bytes := 0
 	for _, e := range t.events {
 		if placeOf(e).compare(after) <= 0 {
 			continue
 		}
+
 		if len(r.Events) == size || bytes >= serve.MaxPageBytes {
 			r.NextPageToken = placeOf(r.Events[len(r.Events)-1]).token()
 			break
 		}
+
 		r.Events = append(r.Events, e)
 		bytes += proto.Size(e)
 	}
+
 	return r
 }
 

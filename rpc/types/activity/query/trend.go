@@ -55,6 +55,7 @@ func planTrend(p *planner, q *pb.ActivityQuestion) analysis {
 		people: p.people, selected: p.condition(q.Event, nil), intervals: p.intervals(q), groups: p.grouping(q.GroupBy),
 		from: q.From, numbers: make(map[cell]int32),
 	}
+
 	if q.Sum != "" {
 		t.sum = new(p.field("sum", propertyPrefix+strings.TrimPrefix(q.Sum, propertyPrefix)))
 	}
@@ -68,6 +69,7 @@ func (t *trend) add(e *event.Event, matches bool) {
 		m.second = t.people.of(e)
 		row := &t.rows[m.first]
 		row.events++
+
 		if t.sum != nil {
 			text, _ := t.sum.value(e)
 			if number, ok := numberIn(text); ok {
@@ -75,6 +77,7 @@ func (t *trend) add(e *event.Event, matches bool) {
 			}
 		}
 	}
+
 	t.moments.add(m)
 }
 
@@ -108,6 +111,7 @@ func (t *trend) count(number, person int32) {
 		row.session = t.sessions
 		row.sessions++
 	}
+
 	if row.person != person { // which spares most repetitions
 		row.person = person
 		t.present.add(number, person)
@@ -132,6 +136,7 @@ func (t *trend) answer(_ context.Context, into *pb.ActivityAnswer) error {
 		}
 		into.Trend = append(into.Trend, shown)
 	}
+
 	slices.SortFunc(into.Trend, func(a, b *pb.ActivityTrendRow) int {
 		return cmp.Or(a.Time.AsTime().Compare(b.Time.AsTime()), strings.Compare(a.Group, b.Group))
 	})
@@ -159,6 +164,7 @@ func (p *planner) intervals(q *pb.ActivityQuestion) intervals {
 	if !known {
 		p.Failf("interval %.64q: use minute, hour, day or all", q.Interval)
 	}
+
 	zone, err := time.LoadLocation(p.Text("zone", q.Zone))
 	if err != nil || q.Zone == "Local" || strings.HasSuffix(q.Zone, "localtime") { // nodes can differ in their local zone
 		p.Failf("zone %.64q: use a name such as Europe/Berlin", q.Zone)
@@ -176,10 +182,12 @@ func (in *intervals) startOf(at int64) int64 {
 	if in.length == 0 {
 		return 0
 	}
+
 	wall := in.wallClock(at)
 	if in.length < day {
 		return at - wall%in.length
 	}
+
 	start, known := in.midnights[wall/day]
 	if !known {
 		// The clocks may have changed since midnight, or skipped it.
@@ -189,5 +197,6 @@ func (in *intervals) startOf(at int64) int64 {
 		}
 		in.midnights[wall/day] = start
 	}
+
 	return start
 }

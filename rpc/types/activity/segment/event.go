@@ -72,6 +72,7 @@ func (r *Request) Events(a *Arrival) iter.Seq2[*event.Event, string] {
 	return func(yield func(*event.Event, string) bool) {
 		shared := readContext(r.context)
 		behind := clockError(r.sentAt, a.Received)
+
 		var e event.Event
 		var m message
 		for raw := range r.messages() {
@@ -80,6 +81,7 @@ func (r *Request) Events(a *Arrival) iter.Seq2[*event.Event, string] {
 			if !r.sentAt.Exists() {
 				behind = clockError(m.sentAt, a.Received)
 			}
+
 			reason := checkShape(raw)
 			if reason == "" {
 				reason = cmp.Or(m.setNames(&e, a), m.setTimes(&e, a, behind), m.setContent(&e, a, shared))
@@ -165,6 +167,7 @@ func isPlaceholder(id string) bool {
 func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
 	e.Type = cmp.Or(m.kind, a.Type)
 	e.Name = m.name
+
 	switch e.Type {
 	case event.Track:
 	case event.Page, event.Screen, event.Identify, event.Group, event.Alias:
@@ -172,6 +175,7 @@ func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
 	default:
 		return reasonType
 	}
+
 	e.AnonymousID = m.anonymousID
 	if e.Type == event.Alias && !isPlaceholder(m.previousID) {
 		e.AnonymousID = m.previousID
@@ -182,6 +186,7 @@ func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
 	if e.UserID != "" && isPlaceholder(e.AnonymousID) {
 		e.AnonymousID = ""
 	}
+
 	switch {
 	case strings.TrimSpace(e.Name) == "":
 		return reasonNoName
@@ -196,6 +201,7 @@ func (m *message) setNames(e *event.Event, a *Arrival) (reason string) {
 func (m *message) setTimes(e *event.Event, a *Arrival, behind int64) (reason string) {
 	e.DeviceTime = cmp.Or(a.Timestamp, a.Received)
 	e.Time = min(e.DeviceTime, a.Received)
+
 	own := m.timestamp
 	if isAbsent(own) {
 		own = m.original
@@ -206,6 +212,7 @@ func (m *message) setTimes(e *event.Event, a *Arrival, behind int64) (reason str
 	if isAbsent(own) {
 		return ""
 	}
+
 	var ok bool
 	if e.DeviceTime, ok = parseTime(own); !ok {
 		return reasonTimestamp
@@ -213,6 +220,7 @@ func (m *message) setTimes(e *event.Event, a *Arrival, behind int64) (reason str
 	if a.KeepsTimes {
 		behind = 0
 	}
+
 	e.Time = max(min(e.DeviceTime+behind, a.Received), 0)
 	return ""
 }
@@ -221,6 +229,7 @@ func (m *message) setContent(e *event.Event, a *Arrival, shared visit) (reason s
 	if e.Properties, reason = CleanProperties(m.allProperties(e.Type), a.DropProperties); reason != "" {
 		return reason
 	}
+
 	v := readContext(m.context)
 	switch e.Type {
 	case event.Page:
@@ -228,9 +237,11 @@ func (m *message) setContent(e *event.Event, a *Arrival, shared visit) (reason s
 	case event.Screen:
 		v.path = shortened(gjson.Get(e.Properties, "name").Str, maxPath)
 	}
+
 	if !slices.Contains(a.DropProperties, "path") {
 		e.Path = cmp.Or(v.path, shared.path)
 	}
+
 	v.describe(e, a, shared)
 	return ""
 }
@@ -274,6 +285,7 @@ func readContext(context gjson.Result) (v visit) {
 			v.isApp = system == "ios" || system == "android"
 		}
 	}
+
 	return v
 }
 
@@ -283,10 +295,13 @@ func (v visit) describe(e *event.Event, a *Arrival, shared visit) {
 	if a.IsBrowser || v.isDirect || shared.isDirect {
 		address, agent = a.Address, cmp.Or(agent, a.Agent)
 	}
+
 	if text := cmp.Or(v.address, shared.address); text != "" {
 		address, _ = netip.ParseAddr(text) // an invalid one has no country
 	}
+
 	Describe(e, a.Visitors, address, agent)
+
 	// The agent of an app is its HTTP library, which looks like a bot.
 	hasAppAgent := e.Bot && (strings.Contains(agent, " CFNetwork/") || strings.HasPrefix(agent, "Dalvik/"))
 	isApp := v.isApp || shared.isApp || hasAppAgent
@@ -312,6 +327,7 @@ func PathOf(url string) string {
 	if end := strings.IndexAny(url, "?#"); end >= 0 {
 		url = url[:end]
 	}
+
 	if _, rest, hasHost := strings.Cut(url, "://"); hasHost && !strings.HasPrefix(url, "/") {
 		_, path, _ := strings.Cut(rest, "/")
 		url = "/" + path

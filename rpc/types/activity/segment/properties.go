@@ -26,6 +26,7 @@ func withMember(properties, name string, value gjson.Result) string {
 	if isAbsent(value) || properties[0] != '{' || gjson.Get(properties, name).Exists() {
 		return properties
 	}
+
 	rest := strings.TrimSpace(properties[1:])
 	if rest != "}" {
 		rest = "," + rest
@@ -42,6 +43,7 @@ func CleanProperties(raw string, drop []string) (clean, reason string) {
 	case raw[0] != '{':
 		return "", reasonProperties
 	}
+
 	// Escapes can hide a name, or be half of a surrogate pair.
 	isPlain := !strings.Contains(raw, `\`) && strings.Count(raw, "{")+strings.Count(raw, "[") <= maxDepth
 	if isPlain && !slices.ContainsFunc(drop, func(name string) bool { return strings.Contains(raw, name) }) {
@@ -53,11 +55,13 @@ func CleanProperties(raw string, drop []string) (clean, reason string) {
 func rewriteProperties(raw string, drop []string) (clean, reason string) {
 	var text bytes.Buffer
 	lenient := []jsontext.Options{jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)}
+
 	in := jsontext.NewDecoder(bytes.NewBufferString(raw), lenient...)
 	out := jsontext.NewEncoder(&text, lenient...)
 	for {
 		token, err := in.ReadToken()
 		container, position := in.StackIndex(in.StackDepth())
+
 		isName := container == '{' && position%2 == 1
 		switch {
 		case err != nil:
@@ -70,6 +74,7 @@ func rewriteProperties(raw string, drop []string) (clean, reason string) {
 		default:
 			err = out.WriteToken(token)
 		}
+
 		switch {
 		case err != nil:
 			return "", reasonProperties

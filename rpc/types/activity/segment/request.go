@@ -37,14 +37,17 @@ func Parse(body []byte, isBatch bool) (*Request, error) {
 	if !jsontext.Value(body).IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)) {
 		return nil, ErrUnreadable
 	}
+
 	text := string(body)
 	if !utf8.Valid(body) { // which is much faster
 		text = strings.ToValidUTF8(text, "\uFFFD")
 	}
+
 	r := &Request{Size: len(body), whole: gjson.Parse(text)}
 	if !r.whole.IsObject() {
 		return nil, ErrUnreadable
 	}
+
 	for name, value := range r.whole.ForEach {
 		switch {
 		case name.Str == "writeKey":
@@ -58,6 +61,7 @@ func Parse(body []byte, isBatch bool) (*Request, error) {
 			r.context = value
 		}
 	}
+
 	if isBatch && !r.batch.IsArray() {
 		return nil, ErrUnreadable
 	}
@@ -99,6 +103,7 @@ func parseTime(value gjson.Result) (ms int64, ok bool) {
 	if value.Type == gjson.Number && value.Num >= 1e11 && value.Num <= serve.LastMoment {
 		return int64(value.Num), true
 	}
+
 	for i := 0; value.Str != "" && i < len(timeLayouts); i++ {
 		if t, err := time.Parse(timeLayouts[i], value.Str); err == nil {
 			return min(max(t.UnixMilli(), 0), serve.LastMoment), true

@@ -25,6 +25,7 @@ func hasName(value any, name string) bool {
 			}
 		}
 	}
+
 	return false
 }
 
@@ -33,18 +34,22 @@ func FuzzParse(f *testing.F) {
 	f.Add([]byte(`{"batch":[{"type":"track","event":"A\ud800","userId":1,"properties":{"a":[{"e\u006dail":"\udc00"}]}}],"sentAt":"2027-01-01T00:00:00Z"}`))
 	f.Add([]byte(`{"batch":[{"type":"page","anonymousId":"d","timestamp":"0000-01-01T00:00:00Z","context":{"ip":"::1","page":{"path":"/?a"}}},null]}`))
 	f.Add([]byte(`{"batch":[{"type":"identify","userId":"u","context":{"traits":{"email":1,"email":2}}}],"context":{"direct":true}}`))
+
 	a := &Arrival{Received: 1_800_000_000_000, Visitors: new(visitor.Reader), DropProperties: []string{"email"}}
 	f.Fuzz(func(t *testing.T, body []byte) {
 		request, err := Parse(body, true)
 		if err != nil {
 			return
 		}
+
 		for e, reason := range request.Events(a) {
 			if reason != "" {
 				continue
 			}
+
 			var properties any
 			_ = json.Unmarshal([]byte(e.Properties), &properties) // numbers may be too large for it
+
 			isStrict := jsontext.Value(e.Properties).IsValid(jsontext.AllowDuplicateNames(true)) && e.Properties[0] == '{'
 			isText := utf8.ValidString(e.MessageID + " " + e.Name + " " + e.UserID + " " + e.AnonymousID + " " + e.Path)
 			if !isStrict || !isText || hasName(properties, "email") || e.DeviceID() == "" || e.Time < 0 || e.Time > a.Received || e.Size() > 2*maxEvent {

@@ -50,24 +50,29 @@ func (b *Batch) Add(e *event.Event, reason string) string {
 	if reason == "" && e.Time < b.cutoff {
 		reason = "it is older than the project's retention_days"
 	}
+
 	if reason != "" {
 		b.reject(e, reason)
 		return reason
 	}
+
 	b.Stored++
 	list := &b.chunks[b.project.PartitionOf(e.DeviceID())]
 	if len(*list) == 0 || (*list)[len(*list)-1].size >= fullChunk {
 		const usualBatch = 32 << 10 // bytes
 		*list = append(*list, &chunk{raw: make([]byte, 0, usualBatch/len(b.chunks))})
 	}
+
 	c := (*list)[len(*list)-1]
 	sizeBefore := c.size
 	rawBefore := len(c.raw)
 	c.raw = e.Append(c.raw)
 	c.latest = max(c.latest, e.Received)
+
 	if e.DeviceTime <= e.Received+maxAhead { // a later copy gets this time, although the first one got that of its arrival
 		c.latest = max(c.latest, e.DeviceTime)
 	}
+
 	c.size += len(c.raw) - rawBefore
 	if e.Identifies() {
 		anonymous := b.project.Hash(project.ForDevice, e.AnonymousID)
@@ -78,6 +83,7 @@ func (b *Batch) Add(e *event.Event, reason string) string {
 		c.links = append(c.links, l)
 		c.size += l.SizeVT() + 4 // with its tag and length
 	}
+
 	b.Size += c.size - sizeBefore
 	return ""
 }
@@ -124,11 +130,13 @@ func (s *Store) encode(partition string, chunks []*chunk) fsm.Call {
 	for _, c := range chunks {
 		size += len(c.raw)
 	}
+
 	raw := make([]byte, 0, size)
 	for _, c := range chunks {
 		raw, q.Links = append(raw, c.raw...), append(q.Links, c.links...)
 		q.Latest = max(q.Latest, c.latest)
 	}
+
 	q.Page, q.Weight = s.codec.Page(raw), uint32(event.Weight(len(raw)))
 	return Call(machine.OpAppend, q)
 }

@@ -59,6 +59,7 @@ func (s *Store) MarkersFor(ctx context.Context, p *project.Project, partition []
 			hash := p.Hash(one.kind, one.id)
 			hashes = append(hashes, hash[:])
 		}
+
 		for only := range slices.Chunk(hashes, perQuery) {
 			if err := s.Each(ctx, machine.OpMarkers, partition, only, m.add); err != nil {
 				return err
@@ -66,14 +67,18 @@ func (s *Store) MarkersFor(ctx context.Context, p *project.Project, partition []
 		}
 		return nil
 	}
+
 	subjects := make(map[subject]bool)
 	aliases := make(map[subject]bool)
+
 	for i := range events {
 		subjects[subjectOf(&events[i])] = true
 	}
+
 	if err := read(subjects); err != nil {
 		return nil, err
 	}
+
 	for _, marker := range m.byHash {
 		if marker.Alias != "" {
 			aliases[subject{project.ForUser, marker.Alias}] = true
@@ -93,13 +98,16 @@ func (m *Markers) Apply(e *event.Event) machine.Fate {
 	if s := subjectOf(e); s != m.lastSubject {
 		m.lastSubject, m.last = s, m.byHash[m.project.Hash(s.kind, s.id)]
 	}
+
 	fate := machine.FateOf(m.last, e.Time, e.DeviceTime, e.Received)
 	if fate != machine.Anonymized {
 		return fate
 	}
+
 	if ofAlias := m.byHash[m.project.Hash(project.ForUser, m.last.Alias)]; machine.FateOf(ofAlias, e.Time, e.DeviceTime, e.Received) == machine.Erased {
 		return machine.Erased
 	}
+
 	// Equal ids stay equal, so that devices keep their sessions and copies are still recognized.
 	e.UserID, e.AnonymousID, e.MessageID = m.last.Alias, m.disguise(e.AnonymousID), m.disguise(e.MessageID)
 	e.Properties = event.NoProperties

@@ -52,19 +52,23 @@ func (s *Store) Unsealed(ctx context.Context, partition []byte, listed *state.Li
 		if len(found.Pages) == 0 || found.Head.First > u.End {
 			return nil, serve.Errorf(serve.Unavailable, "the partition has changed while it was read: try again")
 		}
+
 		for _, page := range found.Pages {
 			if u.End >= listed.End || u.Weight >= maxWeight {
 				break
 			}
+
 			var weight int
 			if events, weight, err = s.Decode(events, page); err != nil {
 				return nil, err
 			}
+
 			u.End = page.Number + 1
 			u.Weight += int64(weight)
 			rest()
 		}
 	}
+
 	var err error
 	u.Events, err = s.withoutCopies(ctx, events, listed.Files, markers, rest)
 	return u, err
@@ -82,17 +86,20 @@ func copyKey(e *event.Event) xxh3.Uint128 {
 func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files []*state.File, markers *Markers, rest func()) ([]*event.Event, error) {
 	kept := make([]*event.Event, 0, len(events))
 	times := make([]int64, 0, len(events))
+
 	const erased = -1
 	places := make(map[xxh3.Uint128]int32, len(events)) // in kept
 	for i := range events {
 		if i%1024 == 0 {
 			rest()
 		}
+
 		e := &events[i]
 		key := copyKey(e)
 		if _, isCopy := places[key]; isCopy {
 			continue
 		}
+
 		places[key] = int32(len(kept))
 		switch markers.Apply(e) {
 		case machine.Erased:
@@ -104,11 +111,13 @@ func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files [
 		}
 		kept, times = append(kept, e), append(times, e.DeviceTime)
 	}
+
 	for _, f := range mayHaveCopies(files, times) {
 		table, err := s.Read(ctx, f, event.MessageID|event.DeviceTime|event.IDs, nil)
 		if err != nil {
 			return nil, err
 		}
+
 		rest()
 		for e := range table.All() {
 			if place, isCopy := places[copyKey(e)]; isCopy && place != erased && !inject.On(inject.KeepCopies) {
@@ -116,6 +125,7 @@ func (s *Store) withoutCopies(ctx context.Context, events []event.Event, files [
 			}
 		}
 	}
+
 	return slices.DeleteFunc(kept, func(e *event.Event) bool { return e == nil }), nil
 }
 
@@ -127,6 +137,7 @@ func mayHaveCopies(files []*state.File, times []int64) (chosen []*state.File) {
 		i, _ := slices.BinarySearch(times, first)
 		return i < len(times) && times[i] <= last
 	}
+
 	spareEvents := 100_000
 	for _, f := range slices.SortedFunc(slices.Values(files), func(a, b *state.File) int { return cmp.Compare(b.MaxDeviceTime, a.MaxDeviceTime) }) {
 		isInSameHour := hasTimeIn(f.MinDeviceTime/Hour*Hour, (f.MaxDeviceTime/Hour+1)*Hour-1)

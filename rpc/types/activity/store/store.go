@@ -42,9 +42,11 @@ func Open(env serve.Env) (_ *Store, err error) {
 	if s.codec, err = event.NewCodec(); err != nil {
 		return nil, err
 	}
+
 	if s.Blobs, err = blobs.Open(env, new(machine.Type())); err != nil {
 		return nil, err
 	}
+
 	s.collector = pages.New(env.Node, s.encode)
 	return s, nil
 }
@@ -76,6 +78,7 @@ func EachPartition(ctx context.Context, p *project.Project, f func(ctx context.C
 	const atOnce = 16
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(atOnce)
+
 	for i, partition := range p.Partitions {
 		group.Go(func() error { return f(ctx, i, partition) })
 	}
@@ -111,6 +114,7 @@ func (s *Store) List(ctx context.Context, partition []byte) (*state.Listed, erro
 				all = page
 				return nil
 			}
+
 			all.Files = append(all.Files, page.Files...)
 			hasChanged = hasChanged || page.Partition.Version != all.Partition.Version
 			return nil
@@ -144,6 +148,7 @@ func readTable(r *blobs.ReaderAt, columns event.Columns, ids []string) (*columna
 	if err != nil {
 		return nil, err
 	}
+
 	if len(ids) > 0 {
 		if mayHave, err := file.MayHave(ids); !mayHave || err != nil {
 			return nil, err

@@ -52,6 +52,7 @@ func Start(env serve.Env, bytes *blobs.Store, spaces *space.Set, signer *secret.
 	}, []string{"outcome"})
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
+
 	l.stopWatch = leaderjob.WhenUsed(env.Node, secret.Settings.Name, func() {
 		l.work.Go(func() {
 			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheck}, l.lead, bytes.EmptyTrash, bytes.PurgeWhenLow)
@@ -92,19 +93,23 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 		}
 		return leaderjob.Done, t.visit(ctx, id, false)
 	})
+
 	t.hooked = leaderjob.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
 		return leaderjob.Done, t.visit(ctx, id, true)
 	})
+
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 { // some were missed
 			t.files.Add(findAll)
 		}
+
 		for _, e := range events {
 			if id, isForFile := strings.CutPrefix(string(e.Body), machine.EventPrefix); isForFile && e.Type == pb.TypeID {
 				t.files.Add(id)
 			}
 		}
 	})
+
 	defer stop()
 	t.files.Add(findAll)
 	t.files.Wait()
@@ -117,9 +122,11 @@ func (t *term) scan(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
 		for _, id := range page.Ids {
 			t.files.Add(string(id))
 		}
+
 		if len(page.Ids) < machine.TodoPage {
 			return nil
 		}
@@ -133,15 +140,18 @@ func (t *term) visit(ctx context.Context, id string, mayCall bool) error {
 	if serve.CodeOf(err) == fsm.Moved {
 		return nil // the leader of the other half finds it
 	}
+
 	f := row.GetFile()
 	if err != nil || !f.GetTodo() {
 		return err
 	}
+
 	done := &state.Checked{File: f.Id, Revision: f.Revision}
 	if done.Started, err = t.tend(ctx, f); err != nil {
 		t.log.Debug("cannot start or check the steps of a file; will retry", "error", err)
 		return err
 	}
+
 	if f.Notice != "" {
 		settings, err := t.spaceOf(ctx, f)
 		switch {
@@ -154,6 +164,7 @@ func (t *term) visit(ctx context.Context, id string, mayCall bool) error {
 			done.Noticed = f.Notice
 		}
 	}
+
 	_, err = store.Do[state.Empty](ctx, t.node, machine.OpChecked, done)
 	return err
 }

@@ -33,12 +33,14 @@ func (t *term) tend(ctx context.Context, f *state.File) (started []*state.Step, 
 				return nil, err
 			}
 		}
+
 		task, err := t.enqueue(ctx, f, step.Name)
 		if err != nil {
 			return nil, err
 		}
 		started = append(started, &state.Step{Name: step.Name, Task: task})
 	}
+
 	return started, nil
 }
 
@@ -48,6 +50,7 @@ func (t *term) enqueue(ctx context.Context, f *state.File, step string) (task st
 	if err != nil {
 		return "", err
 	}
+
 	r, err := t.tasks.Enqueue(ctx, &queuespb.NewTask{
 		Queue: pb.Queue, Type: step, Payload: payload, MaxAttempts: new(uint32(maxAttempts)), UniqueKey: id + "/" + step, UniqueWindow: uniqueSeconds,
 	})
@@ -63,6 +66,7 @@ func (t *term) endIfOver(ctx context.Context, f *state.File, step *state.Step) e
 	if err != nil {
 		return err
 	}
+
 	// After a restore of files alone, the id may belong to another task.
 	if task.Queue != pb.Queue || task.UniqueKey != hex.EncodeToString(f.Id)+"/"+step.Name {
 		return serve.Errorf(serve.NotFound, "the step has no task")
@@ -70,14 +74,17 @@ func (t *term) endIfOver(ctx context.Context, f *state.File, step *state.Step) e
 	if task.FinishedAt == nil {
 		return nil
 	}
+
 	reason := "its task is " + task.State + " without a result"
 	if task.Error != "" {
 		reason += ": " + strings.ToValidUTF8(task.Error[:min(len(task.Error), maxReason)], "")
 	}
+
 	q := &state.Report{Ref: &state.Ref{File: f.Id}, Step: &state.Step{Name: step.Name, State: pb.Failed, Reason: reason, Abandoned: true}}
 	if step.Name == pb.Scan {
 		q.Scan = pb.Unscanned
 	}
+
 	_, err = store.Do[state.File](ctx, t.node, machine.OpReport, q)
 	if serve.KindOf(err) == serve.NotFound { // the file is gone
 		return nil

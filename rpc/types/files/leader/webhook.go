@@ -73,14 +73,17 @@ func (t *term) call(ctx context.Context, settings *pb.FileSpace, f *state.File) 
 	for _, d := range f.Derived {
 		data.URLs = append(data.URLs, t.signer.ContentURL(settings, f.Id, d.Name))
 	}
+
 	body, err := json.Marshal(event{f.Notice, time.UnixMilli(f.NoticeSince).UTC(), data})
 	if err != nil {
 		return err
 	}
+
 	key, err := t.spaces.WebhookKey(f.Space)
 	if err != nil {
 		return err
 	}
+
 	id := data.FileID + "-" + f.Notice[len("file."):]
 	header := http.Header{"Content-Type": {"application/json"}, "Webhook-Id": {id}}
 	if key != nil {

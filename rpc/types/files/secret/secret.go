@@ -136,10 +136,12 @@ func (s *Signer) Redeem(ctx context.Context, text string, epochOf func(ctx conte
 	if err := s.AwaitKey(ctx); err != nil {
 		return nil, err
 	}
+
 	t, err := s.Verify(Area, userAction, text)
 	if err != nil {
 		return nil, refuseTicket(err)
 	}
+
 	epoch, err := epochOf(ctx, t.Name)
 	if err != nil {
 		return nil, err
@@ -147,6 +149,7 @@ func (s *Signer) Redeem(ctx context.Context, text string, epochOf func(ctx conte
 	if t.Details[2] != epoch {
 		return nil, refuseTicket(ticket.ErrExpired)
 	}
+
 	// The name appears in the audit log, so it must not be the user's id.
 	name := "ticket:" + hex.EncodeToString(s.Derive("principal", t.Name, t.Details[0])[:8])
 	return &access.Principal{Name: name, Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}}, Details: t.Details, Public: true}, nil

@@ -56,20 +56,24 @@ func normalize(s *pb.FileSpace) error {
 	c.AtMost("types", len(s.Types), maxTypes, "entries")
 	c.AtMost("steps", len(s.Steps), maxSteps, "entries")
 	c.AtMost("images", len(s.Images), maxImages, "entries")
+
 	if c.Err != nil {
 		return c.Err
 	}
+
 	for i, t := range s.Types {
 		var err error
 		s.Types[i], err = NormalType(t)
 		c.Add(err)
 	}
+
 	for i, step := range s.Steps {
 		c.Add(CheckLabel("step", step))
 		if step == pb.Digest || slices.Contains(s.Steps[:i], step) {
 			c.Failf("steps has %.64s twice, or has digest, which joined files get by themselves", step)
 		}
 	}
+
 	normalizeImages(&c, s.Images)
 	checkClass(&c, s.StorageClass)
 	checkURLs(&c, s)
@@ -82,6 +86,7 @@ func NormalType(name string) (string, error) {
 	if family, isPattern := strings.CutSuffix(name, "/*"); isPattern && slices.Contains([]string{"application", "audio", "font", "image", "model", "text", "video"}, family) {
 		return name, nil
 	}
+
 	if known := mimetype.Lookup(name); known != nil {
 		normal, _, _ := strings.Cut(known.String(), ";")
 		return normal, nil
@@ -102,9 +107,11 @@ func normalizeImages(c *check.Fields, images []*pb.ImageSize) {
 		c.Add(CheckLabel("the name of an image", size.Name))
 		c.Between("the width of an image", float64(size.Width), 0, maxPixels)
 		c.Between("the height of an image", float64(size.Height), 0, maxPixels)
+
 		if size.Format == "" && strings.HasSuffix(size.Name, ".png") {
 			size.Format = "png"
 		}
+
 		size.Format = cmp.Or(size.Format, "jpeg")
 		if size.Format != "jpeg" && size.Format != "png" {
 			c.Failf("the format of an image is %.64q: use jpeg or png", size.Format)
@@ -140,12 +147,14 @@ func checkURLs(c *check.Fields, s *pb.FileSpace) {
 			c.Failf("cdn_url needs a public space")
 		}
 	}
+
 	if s.WebhookUrl != "" {
 		c.Add(serve.CheckLongText("webhook_url", s.WebhookUrl, 1024))
 		if err := webhook.CheckURL(s.WebhookUrl); err != nil {
 			c.Failf("webhook_url: %v", err)
 		}
 	}
+
 	if s.WebhookSecret == "" {
 		return
 	}

@@ -61,6 +61,7 @@ func (s *Set) Find(ctx context.Context, name string) (*pb.FileSpace, error) {
 	if err := s.Await(ctx, name); err != nil {
 		return nil, err
 	}
+
 	stored, found := s.settings.Get(name)
 	if !found {
 		return nil, serve.Errorf(serve.NotFound, "there is no space %q: create it with holdfast file space put", name)
@@ -110,6 +111,7 @@ func (s *Set) WebhookKey(name string) ([]byte, error) {
 	if len(stored.Value.GetSealedSecret()) == 0 {
 		return nil, nil
 	}
+
 	text, err := s.env.Cipher.Decrypt(stored.Value.SealedSecret, secretPlace(name))
 	if err != nil {
 		return nil, err
@@ -144,9 +146,11 @@ func (s *Set) List(ctx context.Context, q *pb.ListFileSpacesRequest) (*pb.ListFi
 	if err != nil {
 		return nil, err
 	}
+
 	if err := serve.CheckText("page_token", q.PageToken); err != nil {
 		return nil, err
 	}
+
 	r := &pb.ListFileSpacesResponse{}
 	bytes := 0
 	readable := tenant.From(ctx, serve.Read, secret.Area)
@@ -154,13 +158,16 @@ func (s *Set) List(ctx context.Context, q *pb.ListFileSpacesRequest) (*pb.ListFi
 		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
 			continue
 		}
+
 		if len(r.Spaces) == size || bytes >= serve.MaxPageBytes {
 			r.NextPageToken = r.Spaces[len(r.Spaces)-1].Space
 			break
 		}
+
 		r.Spaces = append(r.Spaces, s.show(ctx, stored.Value.Space))
 		bytes += proto.Size(stored.Value)
 	}
+
 	return r, nil
 }
 
@@ -169,7 +176,9 @@ func (s *Set) Put(ctx context.Context, space *pb.FileSpace) (*pb.FileSpace, erro
 	if err := normalize(space); err != nil {
 		return nil, err
 	}
+
 	var replaced *pb.FileSpace
+
 	// Callers that create the same space at once must agree on its epoch, or the tickets of one would be invalid.
 	stored, err := s.settings.Update(ctx, space.Space, func(old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
 		replaced = old.GetSpace()
@@ -178,6 +187,7 @@ func (s *Set) Put(ctx context.Context, space *pb.FileSpace) (*pb.FileSpace, erro
 	if err != nil {
 		return nil, err
 	}
+
 	s.warn(ctx, stored.Space, replaced)
 	return s.show(ctx, stored.Space), nil
 }
@@ -189,11 +199,13 @@ func (s *Set) changed(ctx context.Context, space *pb.FileSpace, old *pb.StoredFi
 	if err := s.setWebhook(ctx, stored, old); err != nil {
 		return nil, err
 	}
+
 	if own := tenant.From(ctx, serve.Admin, secret.Area); old == nil && !own.All() {
 		if err := s.settings.CheckShare(func(other serve.Setting[*pb.StoredFileSpace]) bool { return own.Owns(other.Name) }); err != nil {
 			return nil, err
 		}
 	}
+
 	if err := s.checkSteps(ctx, space, old.GetSpace()); err != nil {
 		return nil, err
 	}
@@ -206,6 +218,7 @@ func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (
 	given := stored.Space.WebhookSecret
 	space.WebhookSecret = ""
 	space.WebhookPaused = false
+
 	if area := tenant.From(ctx, serve.Admin, secret.Area); !area.All() {
 		if space.WebhookUrl != "" || given != "" { // the nodes would call any address for the tenant
 			return area.Allow("*")
@@ -215,9 +228,11 @@ func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (
 		stored.SealedSecret, stored.Author = old.GetSealedSecret(), old.GetAuthor()
 		return nil
 	}
+
 	if space.WebhookUrl == "" {
 		return nil
 	}
+
 	stored.SealedSecret, stored.Author = old.GetSealedSecret(), serve.Author(ctx, s.env.Node)
 	if given != "" {
 		stored.SealedSecret, err = s.env.Cipher.Encrypt([]byte(given), secretPlace(space.Space))
@@ -250,6 +265,7 @@ func (s *Set) warn(ctx context.Context, space, old *pb.FileSpace) {
 	if old != nil && scans && !slices.Contains(old.Steps, pb.Scan) && !space.ServeUnscanned {
 		serve.Warnf(ctx, "files that the space has already are not scanned, and so are no longer served: set serve_unscanned to serve them")
 	}
+
 	if slices.Contains(old.GetSteps(), pb.Scan) && !scans {
 		serve.Warnf(ctx, "new files are no longer scanned: to keep the step scan, give it again")
 	}
@@ -259,6 +275,7 @@ func (s *Set) warn(ctx context.Context, space, old *pb.FileSpace) {
 	if old.GetPublic() && !space.Public {
 		serve.Warnf(ctx, "caches may still serve the files from when the space was public: purge them")
 	}
+
 	own := slices.DeleteFunc(slices.Clone(space.Steps), func(step string) bool { return slices.Contains(builtIn(), step) })
 	if len(own) > 0 {
 		serve.Warnf(ctx, "holdfast file worker does not know the steps %s: files stay processing until a worker of yours reports them", strings.Join(own, ", "))

@@ -30,6 +30,7 @@ func CheckReplaces(h http.Header) error {
 	if h.Get(serve.HeaderIdempotency) == "" {
 		return serve.Invalidf("%s needs an idempotency key", pb.HeaderReplaces)
 	}
+
 	id, err := hex.DecodeString(replaces)
 	isID := err == nil && len(id) == machine.IDSize
 	if !isID && replaces != pb.ReplacesNone {
@@ -57,17 +58,20 @@ func (s *Store) Create(ctx context.Context, f *state.File, replaces string) (*Up
 	if earlier, err := s.findEarlier(ctx, q); earlier != nil || err != nil { // first, because a repetition needs no room in the quota
 		return earlier, err
 	}
+
 	if err := checkReplaced(q.Replaces, replaces); err != nil {
 		return nil, err
 	}
 	if err := s.checkSize(f, f.Size); err != nil {
 		return nil, err
 	}
+
 	done, err := s.reserve(ctx, s.spaces.Of(f.Space), f.Size)
 	if err != nil {
 		return nil, err
 	}
 	defer done()
+
 	if f.Size == 0 && !f.Deferred {
 		if err := s.completeAtOnce(q, nil, sha256.New().Sum(nil)); err != nil {
 			return nil, err
@@ -88,6 +92,7 @@ func identify(f *state.File) {
 	case f.Key != nil:
 		slot = records.SlotOf(f.Key)
 	}
+
 	// The id is random even with a key. After a deletion, the key must not give an old URL new bytes.
 	f.Id = blobs.NewID(slot)
 	if f.Key != nil {
@@ -104,6 +109,7 @@ func (s *Store) findEarlier(ctx context.Context, q *state.Create) (*Upload, erro
 	if f.Key == nil {
 		return nil, nil
 	}
+
 	earlier, err := Do[state.File](ctx, s.node, machine.OpKeyed, &state.Ref{File: f.Key})
 	if serve.KindOf(err) == serve.NotFound {
 		return nil, nil
@@ -111,6 +117,7 @@ func (s *Store) findEarlier(ctx context.Context, q *state.Create) (*Upload, erro
 	if err != nil {
 		return nil, err
 	}
+
 	if earlier.Phase == state.Phase_DELETED {
 		q.Replaces = earlier.Id
 		return nil, nil
@@ -142,6 +149,7 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 		head = append(head, p.Head...)
 		f.Offset += p.Size
 	}
+
 	f.Size = f.Offset
 	f.Joined = true
 	identify(f)
@@ -154,6 +162,7 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 	if err := s.checkSize(f, f.Size); err != nil {
 		return nil, err
 	}
+
 	if err := s.completeAtOnce(q, head[:min(len(head), headSize)], nil); err != nil {
 		return nil, err
 	}
@@ -166,10 +175,12 @@ func (s *Store) completeAtOnce(q *state.Create, head, digest []byte) error {
 	if f.Kind != state.Kind_PARTIAL {
 		f.ContentType = typeOf(head)
 	}
+
 	if reason := s.refusalOf(f, f.ContentType, digest); reason != "" {
 		s.uploads.WithLabelValues(eventRefused).Inc()
 		return refused(reason)
 	}
+
 	q.Ending = s.endingOf(f, f.ContentType, digest)
 	return nil
 }
@@ -179,12 +190,14 @@ func (s *Store) create(ctx context.Context, q *state.Create) (*Upload, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if !bytes.Equal(f.Id, q.File.Id) { // another request with the key was faster
 		if f.Phase == state.Phase_DELETED {
 			return nil, serve.Errorf(serve.Unavailable, "a file with this idempotency key was deleted meanwhile: try again to create a new one")
 		}
 		return s.repeat(q.File, f)
 	}
+
 	s.uploads.WithLabelValues(eventStarted).Inc()
 	u := s.Resume(f)
 	return u, u.outcome()

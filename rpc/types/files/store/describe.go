@@ -40,12 +40,14 @@ func NewFile(space *pb.FileSpace, holder secret.Holder, d Description) (*state.F
 	f := &state.File{Space: space.Space, Name: d.Name, Owner: cmp.Or(d.Owner, holder.User)}
 	f.MaxSize = MaxSize(space, holder)
 	c.Add(CheckName(d.Name))
+
 	if d.Owner != "" {
 		c.Add(check.Name("owner", d.Owner, MaxUser))
 	}
 	if holder.User != "" && f.Owner != holder.User {
 		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket can only upload the files of its own user"))
 	}
+
 	f.ExpectedSha256 = Digest(&c, d.SHA256)
 	f.Metadata = Entries(&c, d.Metadata)
 	return f, c.Err
@@ -84,6 +86,7 @@ func Entries(c *check.Fields, metadata map[string]string) (entries []*state.Entr
 		size += len(key) + len(value)
 		entries = append(entries, &state.Entry{Key: key, Value: value})
 	}
+
 	c.AtMost("metadata", size, maxMetadata, "bytes")
 	return entries
 }

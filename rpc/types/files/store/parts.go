@@ -75,11 +75,13 @@ type parts struct {
 func (p *parts) add(piece []byte, isLast bool) error {
 	p.turn <- struct{}{}
 	defer func() { <-p.turn }()
+
 	for len(piece) > 0 && p.err == nil {
 		if len(p.data) == cap(p.data) {
 			p.grow()
 			continue
 		}
+
 		n := min(len(piece), cap(p.data)-len(p.data))
 		p.data = append(p.data, piece[:n]...)
 		piece = piece[n:]
@@ -87,6 +89,7 @@ func (p *parts) add(piece []byte, isLast bool) error {
 			p.flush()
 		}
 	}
+
 	if isLast {
 		p.flush()
 	}

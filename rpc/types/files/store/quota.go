@@ -37,6 +37,7 @@ func (s *Store) Usage(ctx context.Context, space string, days uint32) (*Usage, e
 		}
 		return nil
 	})
+
 	return sum, err
 }
 

@@ -53,9 +53,11 @@ func (r *Reader) Seek(offset int64, whence int) (int64, error) {
 	case io.SeekEnd:
 		offset += r.file.Size
 	}
+
 	if offset < 0 {
 		return 0, errors.New("seek before the start of the file")
 	}
+
 	r.offset = offset
 	return offset, nil
 }
@@ -86,6 +88,7 @@ func (r *Reader) readPart(p []byte) (int, error) {
 		}
 		part, within = r.locate()
 	}
+
 	if part == nil {
 		return 0, errGone
 	}
@@ -111,13 +114,16 @@ func (r *Reader) loadPage() (err error) {
 			start += segment.Size
 			continue
 		}
+
 		number, isFirstByte := slices.BinarySearch(segment.Pages, r.offset-start)
 		if !isFirstByte {
 			number--
 		}
+
 		r.pageStart = start + segment.Pages[number]
 		r.page, err = Do[state.Page](r.ctx, r.store.node, machine.OpPage, &state.PageRef{File: segment.Upload, Number: uint32(number)})
 		return err
 	}
+
 	return errGone
 }

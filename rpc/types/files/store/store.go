@@ -88,6 +88,7 @@ func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, q p
 	if !serve.AllHaveLevel(n, machine.Level) {
 		return nil, fsm.ErrTooNew
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
 	slot, _ := machine.SlotOf(q)
@@ -109,6 +110,7 @@ func (s *Store) Find(ctx context.Context, id []byte) (*state.File, error) {
 	if !row.Accepted {
 		return nil, errGone
 	}
+
 	// The rules of its space apply to the next bytes of an upload.
 	if err := s.spaces.Await(ctx, row.File.Space); err != nil {
 		return nil, err

@@ -39,6 +39,7 @@ func (s *Store) checkSize(f *state.File, size int64) error {
 	if size < 0 {
 		return serve.Invalidf("the length must not be negative")
 	}
+
 	if size > f.MaxSize {
 		s.uploads.WithLabelValues(eventTooLarge).Inc()
 		return refusef(http.StatusRequestEntityTooLarge, "the file has more than the %d bytes that its space or ticket allows", f.MaxSize)
@@ -91,6 +92,7 @@ func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *stat
 	if f.Joined {
 		end.Steps = append(end.Steps, &state.Step{Name: pb.Digest, State: pb.Waiting})
 	}
+
 	for _, name := range settings.Steps {
 		step := &state.Step{Name: name, State: pb.Waiting}
 		if !isFor(name, contentType) {
@@ -127,16 +129,19 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 	end := f.Offset + int64(len(data))
 	size := f.Size
 	isKnown := !f.Deferred
+
 	if length != nil {
 		size = *length
 		isKnown = true
 	}
+
 	if isKnown && end > size {
 		return tooLong(size)
 	}
 	if err := s.checkSize(f, max(size, end)); err != nil {
 		return err
 	}
+
 	q, err := u.plan(data, isKnown && end == size)
 	if err != nil {
 		return err
@@ -144,12 +149,14 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 	if q.Refusal != "" {
 		return u.propose(ctx, &state.Append{File: f.Id, Offset: f.Offset, Refusal: q.Refusal})
 	}
+
 	settings := s.spaces.Of(f.Space)
 	done, err := s.reserve(ctx, settings, max(size, end)-max(f.Size, f.Offset))
 	if err != nil {
 		return err
 	}
 	defer done()
+
 	if q.Length = length; len(data) > 0 {
 		q.Part = &state.Part{Size: int64(len(data))}
 		if q.Part.Blob, err = s.blobs.Put(ctx, records.SlotOf(f.Id), data, settings.StorageClass); err != nil {
@@ -166,11 +173,13 @@ func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	h.Write(data)
 	q := &state.Append{File: f.Id, Offset: f.Offset, ContentType: f.ContentType}
 	if q.HashState, err = h.(encoding.BinaryMarshaler).MarshalBinary(); err != nil {
 		return nil, err
 	}
+
 	if q.ContentType == "" {
 		// The head grows over several parts, or a tiny first one could hide the type.
 		q.Head = slices.Concat(f.Head, data[:min(len(data), headSize-len(f.Head))])
@@ -179,9 +188,11 @@ func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
 			q.Head = nil
 		}
 	}
+
 	if isLast {
 		q.Ending = u.store.endingOf(f, q.ContentType, h.Sum(nil))
 	}
+
 	q.Refusal = u.store.refusalOf(f, q.ContentType, q.Ending.GetSha256())
 	return q, nil
 }
@@ -204,6 +215,7 @@ func (u *Upload) propose(ctx context.Context, q *state.Append) error {
 	case !result.Accepted:
 		return ErrOffset
 	}
+
 	u.File = result.File
 	u.store.bytes.WithLabelValues("in").Add(float64(q.Part.GetSize()))
 	return u.outcome()
@@ -215,10 +227,12 @@ func (u *Upload) Skip(body io.Reader) (same bool, _ error) {
 	if n, err := io.Copy(sent, io.LimitReader(body, f.Offset)); err != nil || n < f.Offset {
 		return false, err
 	}
+
 	if f.Phase != state.Phase_UPLOADING {
 		more, err := io.Copy(io.Discard, io.LimitReader(body, 1))
 		return more == 0 && bytes.Equal(sent.Sum(nil), f.Sha256), err
 	}
+
 	stored, err := resumeHash(f)
 	return err == nil && bytes.Equal(sent.Sum(nil), stored.Sum(nil)), err
 }

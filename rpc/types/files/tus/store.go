@@ -33,19 +33,23 @@ func (s dataStore) NewUpload(ctx context.Context, info tusd.FileInfo) (tusd.Uplo
 	d := store.Description{Name: info.MetaData[keyName], SHA256: info.MetaData[keyDigest], Owner: q.owner, Metadata: info.MetaData}
 	delete(d.Metadata, keyName)
 	delete(d.Metadata, keyDigest)
+
 	f, err := store.NewFile(q.space, q.holder(), d)
 	if err != nil {
 		return nil, errorOf(err)
 	}
+
 	var created *store.Upload
 	if info.IsFinal {
 		created, err = s.join(q, f, info.PartialUploads)
 	} else {
 		created, err = s.create(q, f, info)
 	}
+
 	if err != nil {
 		return nil, errorOf(err)
 	}
+
 	q.created = created
 	q.describe(created.File)
 	return &upload{s.Server, created}, nil
@@ -70,6 +74,7 @@ func (s dataStore) join(q *request, f *state.File, tokens []string) (*store.Uplo
 		}
 		partials = append(partials, p)
 	}
+
 	// The list takes the place of an idempotency key.
 	f.Key = s.signer.Derive("join", strings.Join(tokens, " "))
 	return s.store.Join(q.ctx, f, partials)
@@ -82,13 +87,16 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 	if !ok {
 		return nil, tusd.ErrNotFound
 	}
+
 	if q.asked++; q.asked > machine.MaxPartials {
 		return nil, errorOf(serve.Invalidf("at most %d uploads can be joined", machine.MaxPartials))
 	}
+
 	f, err := s.store.Find(q.ctx, id)
 	if err != nil {
 		return nil, errorOf(err)
 	}
+
 	// The URL cannot be revoked, so it must not be able to delete its file for ever.
 	if f.Phase == state.Phase_FINISHED && time.Now().UnixMilli() > f.FinishedAt+machine.UploadLifetime {
 		return nil, tusd.ErrNotFound
@@ -96,6 +104,7 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 	if machine.StateOf(f) == pb.Refused {
 		return nil, tusd.NewError("ERR_UPLOAD_REFUSED", "the file was refused: "+f.Reason, http.StatusGone)
 	}
+
 	if q.space == nil {
 		if err := serve.Trust(q.ctx, secret.Guest(f.Space, f.Owner)); err != nil {
 			return nil, errorOf(err)
@@ -134,18 +143,21 @@ func (u *upload) GetInfo(context.Context) (tusd.FileInfo, error) {
 		ID: signer.UploadToken(f.Id), Size: f.Size, SizeIsDeferred: f.Deferred, Offset: f.Offset, MetaData: make(tusd.MetaData),
 		IsPartial: f.Kind == state.Kind_PARTIAL, IsFinal: f.Kind == state.Kind_WHOLE && f.Joined,
 	}
+
 	for _, entry := range f.Metadata {
 		// An update may have added keys that the header cannot carry, and for a complete file, values that are not for the uploader.
 		if !strings.ContainsAny(entry.Key, " ,") && !machine.IsComplete(f) {
 			info.MetaData[entry.Key] = entry.Value
 		}
 	}
+
 	if f.Name != "" {
 		info.MetaData[keyName] = f.Name
 	}
 	if len(f.ExpectedSha256) > 0 {
 		info.MetaData[keyDigest] = hex.EncodeToString(f.ExpectedSha256)
 	}
+
 	if info.IsFinal {
 		for _, segment := range f.Segments {
 			info.PartialUploads = append(info.PartialUploads, signer.UploadToken(segment.Upload))
@@ -174,6 +186,7 @@ func (u *upload) Terminate(ctx context.Context) error {
 	if !machine.IsComplete(f) {
 		return errorOf(u.stored.Delete(ctx))
 	}
+
 	// The call goes through the API, so that the audit log has it.
 	holder := &access.Principal{Name: "ticket:upload", Grants: []access.Grant{{Role: access.Write, Area: secret.Area, Pattern: f.Space}}}
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)

@@ -42,6 +42,7 @@ func New(table *serve.Table, files *store.Store, spaces *space.Set, signer *secr
 	composer.UseTerminater(dataStore{s})
 	composer.UseConcater(dataStore{s})
 	composer.UseLengthDeferrer(dataStore{s})
+
 	var err error
 	s.handler, err = tusd.NewHandler(tusd.Config{
 		StoreComposer: composer, BasePath: secret.UploadPath, DisableDownload: true, EnableExperimentalProtocol: true,
@@ -52,6 +53,7 @@ func New(table *serve.Table, files *store.Store, spaces *space.Set, signer *secr
 		// Its logs have the secret URLs.
 		Logger: slog.New(slog.NewTextHandler(io.Discard, &slog.HandlerOptions{Level: slog.LevelError + 1})),
 	})
+
 	return s, err
 }
 
@@ -82,21 +84,26 @@ func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	key := r.Header.Get(serve.HeaderIdempotency)
 	if err := cmp.Or(serve.CheckQuery(r, "owner"), serve.CheckKey(key), checkMetadata(r.Header.Get("Upload-Metadata"))); err != nil {
 		return err
 	}
+
 	if err := store.CheckReplaces(r.Header); err != nil {
 		return err
 	}
 	if key != "" && r.ContentLength != 0 { // tusd would append the body of a repetition to the first one
 		return serve.Invalidf("a creation with an idempotency key must have no body: send the bytes with PATCH")
 	}
+
 	q := &request{
 		space: settings, key: key, owner: r.URL.Query().Get("owner"), loaded: make(map[string]*state.File),
 		replaces: r.Header.Get(pb.HeaderReplaces), metadata: tusd.ParseMetadataHeader(r.Header.Get("Upload-Metadata")),
 	}
+
 	err = s.serve(w, r, "", q)
+
 	// If the bytes of a creation fail, the client gets no URL and begins again. The upload must not keep its part of the quota.
 	if q.created != nil && r.ContentLength != 0 && w.Header().Get("Location") == "" {
 		_ = q.created.Delete(r.Context()) // otherwise it expires
@@ -130,6 +137,7 @@ func (s *Server) Continue(w http.ResponseWriter, r *http.Request) error {
 	if err := s.signer.AwaitKey(r.Context()); err != nil {
 		return err
 	}
+
 	token := r.PathValue("upload")
 	if _, ok := s.signer.UploadOf(token); !ok {
 		return serve.Errorf(serve.PermissionDenied, "the URL of the upload is incomplete, or was changed")
@@ -141,9 +149,11 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, path string, q *r
 	if err := store.CheckHeaders(r.Header); err != nil {
 		return err
 	}
+
 	q.ctx, q.answer = r.Context(), w.Header()
 	ctx, end := context.WithCancel(context.WithValue(r.Context(), requestKey{}, q))
 	defer end() // ends the goroutines of tusd
+
 	r = r.Clone(ctx)
 	r.URL.Path = "/" + path
 	r.Body = body{r.Body}
@@ -177,6 +187,7 @@ func (a answer) WriteHeader(status int) {
 	if a.method == http.MethodPost && status == http.StatusOK { // it is the answer to a HEAD, whose body will not come
 		a.Header().Del("Content-Length")
 	}
+
 	a.ResponseWriter.WriteHeader(status)
 }
 
@@ -188,6 +199,7 @@ func errorOf(err error) error {
 	if errors.Is(err, store.ErrOffset) {
 		return tusd.ErrMismatchOffset
 	}
+
 	if refusal, ok := errors.AsType[*store.Refusal](err); ok {
 		refused := tusd.NewError("ERR_UPLOAD_REFUSED", refusal.Reason, refusal.Status)
 		if refusal.FileID != "" {
@@ -195,8 +207,10 @@ func errorOf(err error) error {
 		}
 		return refused
 	}
+
 	kind := serve.KindOf(err)
 	status := http.StatusServiceUnavailable
+
 	switch kind {
 	case serve.Invalid:
 		status = http.StatusBadRequest
@@ -207,6 +221,7 @@ func errorOf(err error) error {
 	case serve.DiskFull:
 		status = http.StatusInsufficientStorage
 	}
+
 	return tusd.NewError("ERR_"+kind.Reason, err.Error(), status)
 }
 

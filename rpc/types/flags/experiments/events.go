@@ -21,9 +21,11 @@ func (s *Service) expose(q *pb.ExposeRequest, _ serve.Who) (serve.Step, error) {
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	if err := checkVariant(set, q.Key, "variant", q.Variant); err != nil {
 		return serve.Step{}, err
 	}
+
 	step, err := s.record(e.Value, state.OpExpose, q.Unit, &pb.UnitEvent{Variant: q.Variant})
 	if flag := set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}); flag.Killed != "" || !flag.Enabled() { // no variant is random now
 		step = uncounted(step.Slot)
@@ -41,6 +43,7 @@ func (s *Service) convert(q *pb.ConvertRequest, _ serve.Who) (serve.Step, error)
 	if err != nil {
 		return serve.Step{}, err
 	}
+
 	metrics := e.Value.Experiment.Metrics
 	i := slices.Index(metrics, q.Metric)
 	if i < 0 {
@@ -57,10 +60,12 @@ func (s *Service) record(e *pb.StoredExperiment, op uint8, unit string, event *p
 	if err := serve.CheckText("unit", unit); err != nil {
 		return step, err
 	}
+
 	step.Slot = routing.Slot(unit)
 	if e.Experiment.StoppedAt != nil {
 		return uncounted(step.Slot), nil
 	}
+
 	// The hash is stored and must not change. The run salts it, so that units cannot be matched between experiments.
 	hash := sha256.Sum256(append(binary.BigEndian.AppendUint64(nil, e.Run), unit...))
 	event.Run = e.Run

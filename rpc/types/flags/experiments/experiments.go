@@ -75,6 +75,7 @@ func (s *Service) find(project, env, key string) (setting, *eval.Set, error) {
 	if err != nil {
 		return setting{}, nil, err
 	}
+
 	e, found := s.settings.Get(nameOf(id, key))
 	if !found {
 		return e, nil, fsm.Errorf(fsm.NotFound, "no experiment for the flag %.256q in %s: start one first", key, id)
@@ -97,6 +98,7 @@ func checkMetrics(metrics []string) error {
 	if len(metrics) == 0 || len(metrics) > state.MaxMetrics {
 		return serve.Invalidf("the experiment has %d metrics: name 1 to %d", len(metrics), state.MaxMetrics)
 	}
+
 	for _, m := range metrics {
 		if !metricName.MatchString(m) {
 			return serve.Invalidf("metric %.64q: use 1 to 64 letters, digits, dots, _ and -", m)
@@ -110,12 +112,15 @@ func (s *Service) start(ctx context.Context, q *pb.StartExperimentRequest) (*pb.
 	if err != nil {
 		return nil, err
 	}
+
 	if err := cmp.Or(checkVariant(set, q.Key, "control", q.Control), checkMetrics(q.Metrics)); err != nil {
 		return nil, err
 	}
+
 	e := &pb.Experiment{Key: q.Key, Control: q.Control, Metrics: slices.Compact(slices.Sorted(slices.Values(q.Metrics))), StartedAt: timestamppb.New(s.flags.Now())}
 	run := rand.Uint64()
 	weights := weightList(set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), e)
+
 	old, found := s.settings.Get(nameOf(id, q.Key))
 	switch {
 	case !found:
@@ -133,6 +138,7 @@ func (s *Service) start(ctx context.Context, q *pb.StartExperimentRequest) (*pb.
 		e.StartedAt = old.Value.Experiment.StartedAt
 		weights = old.Value.FirstWeights
 	}
+
 	_, err = s.settings.Put(ctx, nameOf(id, q.Key), &pb.StoredExperiment{Experiment: e, Run: run, FirstWeights: weights}, old.Revision)
 	return e, err
 }
@@ -149,10 +155,12 @@ func (s *Service) stop(ctx context.Context, q *pb.ExperimentRequest) (*pb.Experi
 	if err != nil {
 		return nil, err
 	}
+
 	next := s.stopped(e)
 	if e.Value.Experiment.StoppedAt == nil {
 		next.LastWeights = weightList(set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), next.Experiment)
 	}
+
 	e, err = s.settings.Put(ctx, e.Name, next, e.Revision)
 	return e.Value.GetExperiment(), err
 }
@@ -162,6 +170,7 @@ func (s *Service) delete(ctx context.Context, q *pb.ExperimentRequest) (*pb.Ackn
 	if err != nil {
 		return nil, err
 	}
+
 	if _, err := s.discard(ctx, e); err != nil {
 		return nil, err
 	}
@@ -174,15 +183,18 @@ func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
 	if s.node.Topology() == nil {
 		return e, serve.ErrNoTopology
 	}
+
 	next := s.stopped(e)
 	next.Discarded = true
 	drop, err := call(state.OpDrop, &pb.ExperimentRun{Run: next.Run})
 	if err != nil {
 		return e, err
 	}
+
 	if e, err = s.settings.Put(ctx, e.Name, next, e.Revision); err != nil {
 		return e, err
 	}
+
 	err = serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
 		out, err := s.node.Do(ctx, shard, []fsm.Call{drop})
 		if err == nil {
@@ -193,6 +205,7 @@ func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
 	if err != nil {
 		return e, serve.Errorf(serve.OutcomeUnknown, "the experiment is stopped, but not all shards have discarded it (%v): repeat the request", err)
 	}
+
 	return e, nil
 }
 
@@ -207,12 +220,14 @@ func (s *Service) list(_ context.Context, q *pb.ListExperimentsRequest) (*pb.Lis
 	if err := cmp.Or(badSize, err); err != nil {
 		return nil, err
 	}
+
 	r, prefix := &pb.ListExperimentsResponse{}, nameOf(id, "")
 	for _, e := range s.settings.All() {
 		key, ours := strings.CutPrefix(e.Name, prefix)
 		if !ours {
 			continue
 		}
+
 		r.Total++
 		if len(r.Experiments) == size {
 			r.NextPageToken = r.Experiments[size-1].Key
@@ -220,6 +235,7 @@ func (s *Service) list(_ context.Context, q *pb.ListExperimentsRequest) (*pb.Lis
 			r.Experiments = append(r.Experiments, e.Value.Experiment)
 		}
 	}
+
 	return r, nil
 }
 

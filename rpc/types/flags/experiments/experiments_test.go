@@ -21,10 +21,12 @@ type cluster struct {
 func start(t *testing.T) cluster {
 	c := cluster{servetest.New(t, nil, flags.Type), t}
 	t.Cleanup(c.Close)
+
 	q := &pb.PutRequest{Project: "p", Key: "f", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off"}`}
 	if _, err := pb.NewFlagsClient(c.Conn).Put(t.Context(), q); err != nil {
 		t.Fatal(err)
 	}
+
 	c.want(200, "PUT", "/f", definition)
 	return c
 }
@@ -56,17 +58,20 @@ func TestResultsAddUpAllShards(t *testing.T) {
 			c.want(200, "POST", "/f/conversions", fmt.Sprintf(`{"unit":"%s%d","metric":"paid"}`, variant, i/2))
 		}
 	}
+
 	for id, s := range c.Shards {
 		if s.Done(state.OpExpose) == 0 {
 			t.Errorf("shard %d has no units", id)
 		}
 	}
+
 	for confidence, verdict := range map[float64]string{0: "higher", 0.999: "inconclusive"} {
 		r, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f", Confidence: confidence})
 		var got []string
 		for _, v := range r.GetResults() {
 			got = append(got, fmt.Sprintf("%s %s %d/%d %s", v.Metric, v.Variant, v.Conversions, v.Exposures, v.Comparison.GetVerdict()))
 		}
+
 		want := []string{"clicked off 0/80 ", "clicked on 0/70 too_few_units", "paid off 48/80 ", "paid on 56/70 " + verdict}
 		if !slices.Equal(got, want) || r.Crossovers != 1 {
 			t.Errorf("got %v, %v, want %q and one crossover", r, err, want)
@@ -84,6 +89,7 @@ func TestAStopKeepsUnitsAndARestartForgetsThem(t *testing.T) {
 	c.expose("bob", "on", true)
 	c.want(409, "PUT", "/f", `{"control":"off","metrics":["other"]}`)
 	c.want(200, "PUT", "/f", `{"control":"off","metrics":["other"],"restart":true}`)
+
 	c.expose("ann", "on", true)
 	if n := c.Of("ann").Done(state.OpDrop); n != 1 {
 		t.Errorf("got %d drops, want 1", n)
@@ -119,24 +125,30 @@ func TestSplitsNeitherLoseNorDoubleUnits(t *testing.T) {
 	for i := range 40 {
 		c.expose(fmt.Sprint(i), variants[i%2], true)
 	}
+
 	c.expose("0", "on", false)
 	c.SplitAll()
+
 	for i := range 40 {
 		c.expose(fmt.Sprint(i), variants[i%2], false)
 		c.want(200, "POST", "/f/conversions", fmt.Sprintf(`{"unit":"%d","metric":"paid"}`, i))
 	}
+
 	c.SplitBefore(2)
 	r, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"})
 	if err != nil || len(r.Results) != 4 || r.Crossovers != 1 {
 		t.Fatalf("got %v, %v; want 4 results and one crossover", r, err)
 	}
+
 	for _, v := range r.Results[2:] {
 		if v.Exposures != 20 || v.Conversions != 20 {
 			t.Errorf("got %v, want 20 exposures and conversions", v)
 		}
 	}
+
 	c.SplitAll()
 	c.want(200, "DELETE", "/f", "")
+
 	for id, s := range c.Shards {
 		if s.Done(state.OpDrop) == 0 {
 			t.Errorf("shard %d has not dropped the run", id)
@@ -159,6 +171,7 @@ func TestThereIsNoVerdictIfTheExposuresDoNotFitTheWeights(t *testing.T) {
 	for i := range 200 {
 		c.expose(fmt.Sprint(i), map[bool]string{true: "on", false: "off"}[i%4 == 0], true)
 	}
+
 	for rules, want := range map[string]bool{
 		`"targeting":{"if":[{"var":"staff"},"on",{"fractional":[["on",25],["off",75]]}]}`: false,
 		`"targeting":{"fractional":[{"var":"org"},["on"],["off"]]}`:                       true,
@@ -176,17 +189,21 @@ func TestLaterWeightsDoNotChangeWhatTheExposuresMustFit(t *testing.T) {
 	for _, stop := range []bool{false, true} {
 		c := start(t)
 		api := pb.NewExperimentsClient(c.Conn)
+
 		split := func(on int) {
 			c.REST("PUT", "/api/v1/flags/p/f", fmt.Sprintf(`{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off",
 				"targeting":{"fractional":[["on",%d],["off",%d]]}}`, on, 100-on))
 		}
+
 		split(50)
 		if _, err := api.StartExperiment(t.Context(), &pb.StartExperimentRequest{Project: "p", Key: "f", Control: "off", Metrics: []string{"paid"}, Restart: true}); err != nil {
 			t.Fatal(err)
 		}
+
 		for i := range 100 {
 			c.expose(fmt.Sprint(i), []string{"on", "off"}[i%2], true)
 		}
+
 		if stop {
 			c.REST("POST", "/api/v1/experiments/p/f/stop", "")
 			split(90)
@@ -196,6 +213,7 @@ func TestLaterWeightsDoNotChangeWhatTheExposuresMustFit(t *testing.T) {
 				c.expose(fmt.Sprint("late", i), "on", true)
 			}
 		}
+
 		if r, err := api.GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"}); r.GetSampleRatioMismatch() == stop {
 			t.Errorf("stopped %t: got %v, %v, want a mismatch only if exposures went on", stop, r, err)
 		}

@@ -20,12 +20,14 @@ func checkSampleRatio(r *pb.ExperimentResults, e *pb.StoredExperiment, flag *eva
 	if e.Experiment.StoppedAt == nil {
 		last = weightList(flag, e.Experiment)
 	}
+
 	for _, list := range [][]*pb.VariantWeight{e.FirstWeights, last} {
 		var units, weights []float64
 		for _, w := range list {
 			units = append(units, float64(cmp.Or(arms[w.Variant], &arm{}).exposures))
 			weights = append(weights, w.Weight)
 		}
+
 		if p, valid := abtest.RatioTest(units, weights); valid && p >= r.GetSampleRatioPValue() {
 			r.SampleRatioPValue = &p
 			r.SampleRatioMismatch = p < abtest.MismatchBelow
@@ -60,6 +62,7 @@ func weightsOf(flag *eval.Item, e *pb.Experiment) map[string]float64 {
 	if flag == nil || json.Unmarshal([]byte(flag.JSON), &d) != nil {
 		return nil
 	}
+
 	splits := splitsIn(d.Targeting)
 	if steps := d.Rollout.Steps; len(steps) > 0 {
 		last := steps[len(steps)-1]
@@ -68,15 +71,18 @@ func weightsOf(flag *eval.Item, e *pb.Experiment) map[string]float64 {
 		}
 		splits = append(splits, []any{[]any{d.Rollout.Variant, last.Percent}, []any{d.DefaultVariant, 100 - last.Percent}})
 	}
+
 	if len(splits) != 1 {
 		return nil
 	}
+
 	weights := make(map[string]float64)
 	for i, share := range splits[0] {
 		pair, isShare := share.([]any)
 		if !isShare && i == 0 { // the bucketing value
 			continue
 		}
+
 		pair = append(pair, 1.0, 1.0) // the default weight
 		variant, isName := logic.Name(pair[0])
 		weight, isNumber := pair[1].(float64)
@@ -85,6 +91,7 @@ func weightsOf(flag *eval.Item, e *pb.Experiment) map[string]float64 {
 		}
 		weights[variant] += max(weight, 0)
 	}
+
 	return weights
 }
 
@@ -96,6 +103,7 @@ func splitsIn(rule any) (splits [][]any) {
 		}
 		return splitsIn(argument)
 	}
+
 	list, _ := rule.([]any)
 	for _, element := range list {
 		splits = append(splits, splitsIn(element)...)

@@ -30,21 +30,26 @@ func (s *Service) results(ctx context.Context, q *pb.ResultsRequest) (*pb.Experi
 	if math.IsNaN(confidence) || confidence < 0.5 || confidence > 0.9999 {
 		return nil, serve.Invalidf("confidence is %v: use 0.5 to 0.9999", confidence)
 	}
+
 	e, set, err := s.find(q.Project, q.Env, q.Key)
 	if err != nil {
 		return nil, err
 	}
+
 	arms, crossovers, err := s.totals(ctx, e.Value)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.ExperimentResults{Experiment: e.Value.Experiment, Confidence: confidence, Crossovers: crossovers}
 	checkSampleRatio(r, e.Value, set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), arms)
+
 	control := arms[r.Experiment.Control]
 	for i, metric := range r.Experiment.Metrics {
 		for _, variant := range slices.Sorted(maps.Keys(arms)) {
 			a := arms[variant]
 			v := &pb.VariantResult{Metric: metric, Variant: variant, Exposures: a.exposures, Conversions: a.conversions[i], Rate: estimate(abtest.Rate(a.sample(i), confidence))}
+
 			if control != nil && a != control {
 				v.Comparison = compare(a.sample(i), control.sample(i), confidence)
 				if r.SampleRatioMismatch {
@@ -54,6 +59,7 @@ func (s *Service) results(ctx context.Context, q *pb.ResultsRequest) (*pb.Experi
 			r.Results = append(r.Results, v)
 		}
 	}
+
 	return r, nil
 }
 
@@ -63,6 +69,7 @@ func (s *Service) totals(ctx context.Context, e *pb.StoredExperiment) (arms map[
 	if err != nil {
 		return nil, 0, err
 	}
+
 	arms = make(map[string]*arm)
 	err = serve.EachShard(ctx, s.node, query, func(_ uint32, answer []byte) error {
 		var row pb.RunRow
@@ -72,6 +79,7 @@ func (s *Service) totals(ctx context.Context, e *pb.StoredExperiment) (arms map[
 		if e.Discarded || row.DroppedMs != 0 {
 			return fsm.Errorf(fsm.Conflict, "the results are being discarded: start the experiment again, or delete it")
 		}
+
 		crossovers += row.Crossovers
 		for _, part := range row.Arms {
 			a := cmp.Or(arms[part.Variant], &arm{})
@@ -81,8 +89,10 @@ func (s *Service) totals(ctx context.Context, e *pb.StoredExperiment) (arms map[
 				a.conversions[i] += n
 			}
 		}
+
 		return nil
 	})
+
 	return arms, crossovers, err
 }
 

@@ -32,12 +32,15 @@ func (s *service) eventStream(st grpc.BidiStreamingServer[evaluationpb.EventStre
 	if _, err := st.Recv(); err != nil {
 		return err
 	}
+
 	covers, err := s.covered(st.Context())
 	if err != nil {
 		return err
 	}
+
 	beats := time.NewTicker(keepAlive)
 	defer beats.Stop()
+
 	events := []*event{{Type: eventReady}, {Type: eventChange}}
 	var next uint64
 	for {
@@ -45,16 +48,19 @@ func (s *service) eventStream(st grpc.BidiStreamingServer[evaluationpb.EventStre
 		if err != nil {
 			return err
 		}
+
 		for _, e := range entries {
 			if covers(e.id.String()) {
 				events = append(events, e.event)
 			}
 		}
+
 		for _, e := range events {
 			if err := st.Send(e); err != nil {
 				return err
 			}
 		}
+
 		select {
 		case <-changed:
 			events = nil
@@ -74,6 +80,7 @@ func (s *service) covered(ctx context.Context) (func(name string) bool, error) {
 		id, err := s.selected(ctx, selector)
 		return func(name string) bool { return name == id.String() }, err
 	}
+
 	if !s.sets.Ready() {
 		return nil, errNoCopy
 	}

@@ -92,6 +92,7 @@ func (s *stream) expectChanges(t *testing.T, want ...string) {
 			got = append(got, fmt.Sprint(change.(map[string]any)["type"], " ", key))
 		}
 	}
+
 	if slices.Sort(got); !slices.Equal(got, want) {
 		t.Errorf("got changes %q, want %q", got, want)
 	}
@@ -117,6 +118,7 @@ func TestEventsNameDependentFlags(t *testing.T) {
 		s := events(t, c, "flagSetId=shop")
 		apply(t, c, "shop", document)
 		s.expectChanges(t, "write alone", "write beta", "write child")
+
 		changed := strings.Replace(document, "ann", "bob", 1)
 		apply(t, c, "shop", changed)
 		s.expectChanges(t, "update beta", "update child")
@@ -156,6 +158,7 @@ func TestStreamThatMissedChangesEnds(t *testing.T) {
 		events(t, c, "")
 		apply(t, c, "shop", document)
 		time.Sleep(2 * time.Minute)
+
 		<-slow.sent
 		if err := <-slow.ended; status.Code(err) != codes.Unavailable {
 			t.Errorf("got %v, want UNAVAILABLE", err)
@@ -172,11 +175,13 @@ func TestSyncSendsEachChangeAndNamesLeftOutFlags(t *testing.T) {
 				Flags   map[string]any
 				LeftOut []string `json:"$leftOut"`
 			}
+
 			text := (<-s.sent).(*syncpb.SyncFlagsResponse).GetFlagConfiguration()
 			if err := json.Unmarshal([]byte(text), &got); err != nil || len(got.Flags) != flags || !strings.Contains(fmt.Sprint(got.LeftOut), leftOut) {
 				t.Errorf("got %s, %v, want %d flags and %s left out", text, err, flags, leftOut)
 			}
 		}
+
 		next(0, "[]")
 		apply(t, c, "other", document)
 		apply(t, c, "shop", document)

@@ -49,9 +49,11 @@ type entry struct {
 func (j *journal) read(next *uint64) (entries []entry, changed <-chan struct{}, err error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
+
 	for len(j.entries) > 0 && time.Since(j.entries[0].at) > journalTime {
 		j.dropOldest()
 	}
+
 	select {
 	case <-j.changed:
 		j.update()
@@ -60,10 +62,12 @@ func (j *journal) read(next *uint64) (entries []entry, changed <-chan struct{}, 
 			j.update()
 		}
 	}
+
 	first := j.dropped + 1
 	if *next != 0 && *next < first {
 		return nil, nil, errBehind
 	}
+
 	entries = slices.Clone(j.entries[max(*next, first)-first:])
 	*next = first + uint64(len(j.entries))
 	return entries, j.changed, nil
@@ -80,9 +84,11 @@ func (j *journal) update() {
 	for j.keys > journalKeys {
 		j.dropOldest()
 	}
+
 	if j.seen == nil {
 		j.seen = make(map[store.ID]*eval.Set)
 	}
+
 	j.changed = j.sets.Changed() // first, so that no change is missed
 	for _, id := range j.sets.IDs() {
 		set, _ := j.sets.Set(id)
@@ -119,6 +125,7 @@ func changedFlags(before, after *eval.Set) map[string]*structpb.Value {
 	created := changeOfType("write")
 	updated := changeOfType("update")
 	deleted := changeOfType("delete")
+
 	changes := make(map[string]*structpb.Value)
 	kept := after.Len(eval.Flag)
 	for name := range affected(before, after) {
@@ -131,6 +138,7 @@ func changedFlags(before, after *eval.Set) map[string]*structpb.Value {
 			changes[name.Key] = updated
 		}
 	}
+
 	if kept < before.Len(eval.Flag) {
 		for flag := range before.All(eval.Flag, "") {
 			if after.Get(flag.Name) == nil {
@@ -152,6 +160,7 @@ func affected(before, after *eval.Set) map[eval.Name]bool {
 			}
 		}
 	}
+
 	found := make(map[eval.Name]bool)
 	for i := 0; i < len(queue); i++ {
 		if name := queue[i]; !found[name] {

@@ -40,14 +40,17 @@ func resolve[T any](ctx context.Context, s *service, q resolveRequest, typeName 
 	if err != nil {
 		return r, err
 	}
+
 	if size := proto.Size(q); size > maxRequest {
 		return r, serve.Invalidf("the request has %d bytes, the maximum is %d", size, maxRequest)
 	}
+
 	set, _ := s.sets.Set(id)
 	result := set.Evaluate(q.GetFlagKey(), q.GetContext().AsMap(), s.sets.Now())
 	if result.ErrorCode != eval.CodeFlagNotFound {
 		s.count(id, q.GetFlagKey(), result.Variant)
 	}
+
 	switch result.ErrorCode {
 	case "":
 	case eval.CodeFlagNotFound:
@@ -57,6 +60,7 @@ func resolve[T any](ctx context.Context, s *service, q resolveRequest, typeName 
 	default:
 		return r, status.Error(codes.Unknown, result.ErrorDetails)
 	}
+
 	r.reason = result.Reason
 	if r.metadata, err = structpb.NewStruct(result.Metadata); err != nil {
 		return r, fmt.Errorf("encode the metadata of the flag: %w", err)
@@ -64,6 +68,7 @@ func resolve[T any](ctx context.Context, s *service, q resolveRequest, typeName 
 	if result.JSON == "" {
 		return r, nil
 	}
+
 	r.value = new(T)
 	r.variant = &result.Variant
 	if json.Unmarshal([]byte(result.JSON), r.value) != nil {
@@ -84,6 +89,7 @@ func (i *integer) UnmarshalJSON(text []byte) error {
 		}
 		n = int64(f)
 	}
+
 	*i = integer(n)
 	return nil
 }

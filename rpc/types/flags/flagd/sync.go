@@ -29,12 +29,15 @@ func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest,
 	if err != nil {
 		return err
 	}
+
 	id, err := s.selected(st.Context(), syncSelector(st.Context(), q))
 	if err != nil {
 		return err
 	}
+
 	reached, end := s.sets.Track(st.Context(), id, "flagd")
 	defer end()
+
 	var sent xxh3.Uint128 // not the text, which would stay in memory
 	for {
 		set, changed := s.sets.Set(id)
@@ -44,6 +47,7 @@ func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest,
 			}
 			sent = xxh3.HashString128(text)
 		}
+
 		reached(set.Revision())
 		select {
 		case <-changed:
@@ -93,10 +97,13 @@ func (d *documents) of(id store.ID, set *eval.Set) string {
 	if set.Revision() == 0 { // sets that do not exist must not use memory
 		return d.render(set)
 	}
+
 	value, _ := d.newest.LoadOrStore(id, new(document))
 	doc := value.(*document)
+
 	doc.mu.Lock()
 	defer doc.mu.Unlock()
+
 	if doc.revision < set.Revision() {
 		before := len(doc.text)
 		doc.revision, doc.text = set.Revision(), d.render(set)
@@ -115,10 +122,12 @@ func (d *documents) render(set *eval.Set) string {
 		d.rendering.Lock()
 		defer d.rendering.Unlock()
 	}
+
 	text, leftOut := set.Flagd()
 	if len(leftOut) == 0 {
 		return string(text)
 	}
+
 	d.log.Warn("flags are left out for flagd's providers; see $leftOut in the synced document", "flags", len(leftOut), "revision", set.Revision())
 	names, _ := json.Marshal(leftOut) // cannot fail for strings
 	_, members, _ := bytes.Cut(text, []byte("{"))

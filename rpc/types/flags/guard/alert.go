@@ -26,6 +26,7 @@ func parseAlert(body []byte) alert {
 			Labels           struct{ Alertname string }
 		}
 	}
+
 	_ = json.Unmarshal(body, &m) // fields of other types stay empty
 	a := alert{firing: len(m.Alerts) == 0, name: m.Title}
 	for _, one := range m.Alerts {
@@ -33,12 +34,14 @@ func parseAlert(body []byte) alert {
 		if calm(one.Status) || slices.Contains([]string{"DatasourceNoData", "DatasourceError", "TestAlert"}, one.Labels.Alertname) {
 			continue
 		}
+
 		a.firing = true
 		if since, _ := time.Parse(time.RFC3339, one.StartsAt); !since.Before(a.since) {
 			a.since = since
 			a.name = one.Labels.Alertname
 		}
 	}
+
 	a.firing = a.firing && !calm(m.Status) && !calm(m.State)
 	return a
 }

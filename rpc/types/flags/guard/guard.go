@@ -55,26 +55,32 @@ func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return serve.Invalidf("the query: %v", err)
 	}
+
 	for name := range query {
 		if name != "env" && name != "action" { // a mistyped env would roll back another environment
 			return serve.Invalidf("unknown parameter %.64q: use env and action", name)
 		}
 	}
+
 	wanted := cmp.Or(query.Get("action"), "revert")
 	if wanted != "revert" && wanted != "kill" {
 		return serve.Invalidf("action %.64q: use revert or kill", wanted)
 	}
+
 	body, err := io.ReadAll(r.Body)
 	if err != nil {
 		return serve.Invalidf("read the alert: %v", err)
 	}
+
 	if err := serve.CheckValid(r.Context()); err != nil {
 		return err
 	}
+
 	host, _, _ := net.SplitHostPort(r.RemoteAddr)
 	actor := metadata.Pairs("holdfast-actor", cmp.Or(r.Header.Get("Holdfast-Actor"), r.UserAgent()), "x-forwarded-for", host)
 	ctx, cancel := context.WithTimeout(metadata.NewIncomingContext(r.Context(), actor), serve.RequestTimeout)
 	defer cancel()
+
 	q, a := &pb.GetRequest{Project: r.PathValue("project"), Env: query.Get("env"), Key: r.PathValue("key")}, parseAlert(body)
 	for {
 		o, err := g.handle(ctx, q, a, wanted == "kill")
@@ -82,6 +88,7 @@ func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
 			w.Header().Set("Content-Type", "application/json")
 			_ = json.NewEncoder(w).Encode(o)
 		}
+
 		if serve.CodeOf(err) != fsm.Conflict || sleep.For(ctx, 20*time.Millisecond) != nil {
 			return err
 		}
@@ -94,14 +101,17 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 	if err != nil {
 		return outcome{}, err
 	}
+
 	history, err := g.history(ctx, q, a.since)
 	if err != nil {
 		return outcome{}, err
 	}
+
 	release := lastRelease(history)
 	handled := func(c *pb.Change) bool {
 		return (isRollback(c.Action) || c.Action == "lift") && !c.At.AsTime().Before(a.since)
 	}
+
 	none := func(reason string) (outcome, error) { return outcome{"none", reason, flag.Revision}, nil }
 	switch {
 	case !a.firing:
@@ -111,6 +121,7 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 	case !a.since.IsZero() && slices.ContainsFunc(history, handled):
 		return none("the alert was already handled")
 	}
+
 	if !kill && release != nil {
 		v, err := g.compare(ctx, q, flag, release)
 		switch duringAlert := !a.since.IsZero() && release.At.AsTime().After(a.since); {
@@ -126,12 +137,14 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 		case !duringAlert && v.widened:
 			back := &pb.RevertRequest{Project: q.Project, Env: q.Env, Key: q.Key, Revision: &flag.Revision, ToRevision: release.Revision - 1, Reason: a.reason()}
 			item, err := g.flags.Revert(ctx, back, eval.Flag, action)
+
 			// The previous definition may have left the history, need a segment that is gone, or no longer fit.
 			if code := serve.CodeOf(err); code != fsm.NotFound && code != fsm.Invalid && code != fsm.Exhausted {
 				return outcome{"revert", a.reason(), item.GetRevision()}, err
 			}
 		}
 	}
+
 	item, err := g.flags.Kill(ctx, &pb.KillRequest{Project: q.Project, Env: q.Env, Key: q.Key, Revision: &flag.Revision, Reason: a.reason()}, action)
 	if serve.CodeOf(err) == fsm.Invalid {
 		err = serve.Invalidf("the guard can only kill a flag that has an offVariant: %v", err)
@@ -164,37 +177,45 @@ func (g Guard) compare(ctx context.Context, q *pb.GetRequest, flag *pb.Item, rel
 	if err != nil {
 		return v, err
 	}
+
 	current, err := eval.Parse(name, []byte(flag.Definition))
 	if err != nil {
 		return v, nil //nolint:nilerr // a kill also works for a definition of a newer version
 	}
+
 	off := current.ValueOf(current.OffVariant())
 	now := g.flags.Now()
 	served := reachOf(current, off, now)
 	v.offForAll = off != "" && within(served, offForAll)
+
 	if release.Revision == 1 {
 		return v, nil
 	}
+
 	before, err := g.flags.Get(ctx, &pb.GetRequest{Project: q.Project, Env: q.Env, Key: q.Key, AtRevision: release.Revision - 1}, eval.Flag)
 	if serve.CodeOf(err) == fsm.NotFound {
 		return v, nil
 	} else if err != nil {
 		return v, err
 	}
+
 	earlier, err := eval.Parse(name, []byte(before.Definition))
 	if err != nil {
 		return v, nil //nolint:nilerr // as above
 	}
+
 	if off == "" {
 		restored, err := g.restores(ctx, q, flag, before)
 		return comparison{widened: true, narrowed: true, restored: restored}, err
 	}
+
 	for used := range set.Needed(current.Uses()...) {
 		if set.Get(used).Revision >= release.Revision { // that may have been the release
 			v.usesChanged = set.Get(used).Revision > release.Revision
 			return v, nil
 		}
 	}
+
 	servedBefore := reachOf(earlier, off, now)
 	v.widened, v.narrowed = within(servedBefore, served), within(served, servedBefore)
 	v.idle = v.widened && v.narrowed && len(features(off, current, earlier)) == 1
@@ -206,6 +227,7 @@ func (g Guard) restores(ctx context.Context, q *pb.GetRequest, flag, earlier *pb
 	if earlier.Revision == 1 {
 		return false, nil
 	}
+
 	older, err := g.flags.Get(ctx, &pb.GetRequest{Project: q.Project, Env: q.Env, Key: q.Key, AtRevision: earlier.Revision - 1}, eval.Flag)
 	if serve.CodeOf(err) == fsm.NotFound {
 		return false, nil
@@ -221,6 +243,7 @@ func features(off string, definitions ...*eval.Item) map[string]bool {
 			values[d.ValueOf(variant)] = true
 		}
 	}
+
 	delete(values, off)
 	return values
 }
@@ -234,6 +257,7 @@ func (g Guard) history(ctx context.Context, q *pb.GetRequest, since time.Time) (
 		if err != nil {
 			return nil, err
 		}
+
 		changes = append(changes, page.Changes...)
 		next.PageToken = page.NextPageToken
 		if next.PageToken == "" || (lastRelease(changes) != nil && (since.IsZero() || changes[len(changes)-1].At.AsTime().Before(since))) {
@@ -250,6 +274,7 @@ func lastRelease(history []*pb.Change) *pb.Change {
 		field, _, _ := strings.Cut(strings.TrimPrefix(d.Path, "/"), "/")
 		return !slices.Contains([]string{"killed_variant", "description", "owners", "metadata"}, field)
 	}
+
 	for _, c := range history {
 		if slices.ContainsFunc(c.Differences, serves) {
 			return c

@@ -74,11 +74,13 @@ func TestRepeatedAlertsRollBackOnce(t *testing.T) {
 			alerts.Go(func() { c.post("/guard", firing("Errors")) })
 		}
 		alerts.Wait()
+
 		c.alert("", "", "none", "v2")
 		h, err := pb.NewFlagsClient(c.Conn).History(c.t.Context(), &pb.HistoryRequest{Project: "p", Key: "f"})
 		if len(h.GetChanges()) != 4 || h.Changes[0].Action != "guard" || h.Changes[0].Reason != "alert Errors" {
 			c.t.Errorf("got %v, %v, want one entry of the guard", h, err)
 		}
+
 		c.post("/kill", `{}`)
 		c.post("/kill", `{"lift":true}`)
 		c.alert("", "", "none", "v2")
@@ -105,11 +107,13 @@ func TestOnlyFiringAlertsAct(t *testing.T) {
 		for _, body := range []string{`{"title":1,"status":"resolved"}`, `{"state":"OK"}`, `{"alerts":[{"status":"resolved"}]}`, firing("TestAlert")} {
 			c.alert("", body, "none", "v2")
 		}
+
 		for query, want := range map[string]int{"environment=test": 400, "action=undo": 400, "env=%zz": 400, "env=test": 404} {
 			if got, r := c.REST("POST", path+"/guard?"+query, ""); got != want {
 				c.t.Errorf("%s: got %d %v, want %d", query, got, r, want)
 			}
 		}
+
 		c.alert("", "the shop is down", "revert", "v1")
 	})
 }
@@ -161,12 +165,14 @@ func TestARollbackNeverGivesTheFeatureToMoreCallers(t *testing.T) {
 			case i < j:
 				want = "revert"
 			}
+
 			run(t, func(c cluster) {
 				c.boolean(before, after)
 				c.alert("", "", want, "")
 			})
 		}
 	}
+
 	for _, other := range []string{lastTenth, paying} {
 		run(t, func(c cluster) {
 			c.boolean(other, half)

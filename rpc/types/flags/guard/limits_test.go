@@ -31,22 +31,26 @@ func TestTheGuardReadsLittleHistoryAndKillsIfTheClusterIsFull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, serve.Type{Catalog: flags.Definitions(), Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{}, nil }})
 		defer c.Close()
+
 		s, err := store.Open(serve.Env{Node: fullNode{c}, Log: slog.New(slog.DiscardHandler)})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer s.Close()
+
 		for _, value := range []string{"1", "2", "3"} {
 			q := &pb.PutRequest{Project: "p", Key: "f", Definition: `{"state":"ENABLED","variants":{"off":` + value + `}}`}
 			if _, err := s.Put(t.Context(), q, eval.Flag); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		g := New(s)
 		q := &pb.GetRequest{Project: "p", Key: "f"}
 		if changes, err := g.history(t.Context(), q, time.Time{}); len(changes) != 1 {
 			t.Errorf("got %v, %v, want the last change", changes, err)
 		}
+
 		if o, err := g.handle(t.Context(), q, alert{firing: true}, false); err != nil || o.Action != "kill" {
 			t.Errorf("got %v, %v, want a kill", o, err)
 		}

@@ -40,16 +40,19 @@ func reachOf(flag *eval.Item, off string, now time.Time) *reach {
 		Targeting      any
 		Rollout        *rollout
 	}
+
 	text := json.NewDecoder(strings.NewReader(flag.JSON))
 	text.UseNumber() // conditions with different large numbers must differ
 	if err := text.Decode(&d); err != nil || !flag.Enabled() {
 		return opaque("the caller's default")
 	}
+
 	b := builder{flag, off}
 	r := b.variant(d.DefaultVariant)
 	if d.Rollout != nil {
 		r = d.Rollout.reach(b.variant(d.Rollout.Variant), r, now)
 	}
+
 	r = b.rule(d.Targeting, r)
 	if d.Prerequisites != nil {
 		r = &reach{condition: string(d.Prerequisites), then: r, otherwise: b.variant(flag.OffVariant())}
@@ -87,6 +90,7 @@ func (b builder) rule(rule any, undecided *reach) *reach {
 		if len(args)%2 == 1 {
 			r = b.rule(args[len(args)-1], undecided)
 		}
+
 		for i := len(args)/2*2 - 2; i >= 0; i -= 2 {
 			r = &reach{condition: textOf(args[i]), then: b.rule(args[i+1], undecided), otherwise: r}
 		}
@@ -96,6 +100,7 @@ func (b builder) rule(rule any, undecided *reach) *reach {
 			return r
 		}
 	}
+
 	return opaque(b.flag.JSON)
 }
 
@@ -106,14 +111,17 @@ func (b builder) split(shares []any, undecided *reach) *reach {
 		r.hashed = textOf(shares[0])
 		shares = shares[1:]
 	}
+
 	total := 0.0
 	for _, share := range shares {
 		pair, _ := share.([]any)
 		if len(pair) != 2 {
 			return nil
 		}
+
 		number, _ := pair[1].(json.Number)
 		weight, err := number.Float64()
+
 		served := b.rule(pair[0], undecided)
 		if err != nil || weight < 0 || (served != onForAll && served != offForAll) {
 			return nil
@@ -123,12 +131,15 @@ func (b builder) split(shares []any, undecided *reach) *reach {
 		}
 		total += weight
 	}
+
 	if total == 0 {
 		return undecided
 	}
+
 	for i, s := range r.certain {
 		r.certain[i] = span{s.from / total, s.to / total}
 	}
+
 	r.possible = r.certain
 	return r
 }
@@ -155,6 +166,7 @@ func (ro *rollout) reach(to, from *reach, now time.Time) *reach {
 	if to != onForAll || from != offForAll {
 		return opaque(textOf(ro) + strconv.FormatBool(to == onForAll))
 	}
+
 	// The share is between those of the last step that has begun and the next one.
 	var least, most float64
 	begun := true
@@ -171,12 +183,14 @@ func (ro *rollout) reach(to, from *reach, now time.Time) *reach {
 			most = max(most, share)
 		}
 	}
+
 	r := &reach{hashed: logic.TargetingKey, certain: []span{{0, least}}, possible: []span{{0, most}}, otherwise: from}
 	if attribute, isName := ro.BucketBy.(string); isName && attribute != "" && attribute != logic.TargetingKey {
 		r.hashed = textOf(map[string]string{"var": attribute})
 	} else if !isName && ro.BucketBy != nil {
 		r.hashed = textOf(ro.BucketBy)
 	}
+
 	switch { // all callers get a rollout at 100%, even without a value to hash
 	case least == 1:
 		r.otherwise = onForAll
@@ -205,8 +219,10 @@ func within(a, b *reach) bool {
 		case b.hashed != "" && covers(b.certain, []span{{0, 1}}):
 			return is(a, b.otherwise)
 		}
+
 		return (b.condition != "" && is(a, b.then) && is(a, b.otherwise)) || (a.condition != "" && is(a.then, b) && is(a.otherwise, b))
 	}
+
 	return is(a, b)
 }
 

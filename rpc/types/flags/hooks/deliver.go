@@ -40,12 +40,14 @@ func (s *Service) supervise(ctx context.Context, _ uint32, _ serve.Replica) {
 		if len(all) > 0 && !s.flags.Ready() {
 			all = nil
 		}
+
 		for id, stop := range workers {
 			if !slices.ContainsFunc(all, func(w serve.Setting[*pb.StoredWebhook]) bool { return w.Value.Id == id }) {
 				stop()
 				delete(workers, id)
 			}
 		}
+
 		for _, w := range all {
 			if workers[w.Value.Id] == nil {
 				ctx, stop := context.WithCancel(ctx)
@@ -69,6 +71,7 @@ func (s *Service) work(ctx context.Context, name string, id uint64) {
 		if !found || stored.Value.Id != id {
 			return
 		}
+
 		// Replacing a webhook clears its error, and so ends the wait.
 		due := stored.Value.Webhook.Error == "" || !time.Now().Before(retryAt)
 		if due && !stored.Value.Webhook.Paused {
@@ -79,6 +82,7 @@ func (s *Service) work(ctx context.Context, name string, id uint64) {
 				backoff = min(2*backoff, maxBackoff)
 			}
 		}
+
 		if sleep.For(ctx, poll) != nil {
 			return
 		}
@@ -95,29 +99,35 @@ func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook, d
 		if b.delivered > before {
 			moved = append(moved, b)
 		}
+
 		if err != nil {
 			failure = strings.ToValidUTF8(fmt.Sprintf("%.256s", err), "?")
 			break
 		}
 	}
+
 	if ctx.Err() != nil || (len(moved) == 0 && (failure == "") == (w.Webhook.Error == "")) { // a dead receiver causes one write
 		return failure == ""
 	}
 	if failure != "" {
 		s.env.Log.Warn("cannot deliver to a flag webhook; retrying", "webhook", name, "error", failure)
 	}
+
 	err := s.change(ctx, name, func(current *pb.StoredWebhook) error {
 		if current.Id != w.Id {
 			return errDeleted
 		}
+
 		for _, b := range moved {
 			advance(current, b.id.Env, b.delivered)
 		}
+
 		if current.Webhook.Url == w.Webhook.Url {
 			current.Webhook.Error = failure
 		}
 		return nil
 	})
+
 	return err == nil && failure == ""
 }
 
@@ -146,6 +156,7 @@ func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog, 
 		if err != nil {
 			return err
 		}
+
 		first := changes[0]
 		id := sha256.Sum256(fmt.Appendln(nil, w.Id, b.id.Env, first.Revision, first.Kind, first.Key))
 		if err := s.client.Send(ctx, w.Webhook.Url, key, fmt.Sprintf("msg_%x", id[:16]), body); err != nil {
@@ -170,6 +181,7 @@ func nextEvent(id store.ID, changes []*pb.Change) *pb.WebhookEvent {
 		if data.More = size >= eventBytes; data.More {
 			break
 		}
+
 		data.Changes = append(data.Changes, c)
 		size += proto.Size(c)
 	}

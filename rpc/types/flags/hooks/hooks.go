@@ -51,6 +51,7 @@ func Open(env serve.Env, flags *store.Store) (*Service, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, stop := context.WithCancel(context.Background())
 	s := &Service{env: env, flags: flags, settings: settings, client: webhook.NewClient(env.Dial), stop: stop}
 	s.running.Go(func() {
@@ -100,6 +101,7 @@ func (s *Service) check(q *pb.PutWebhookRequest) error {
 	if err := webhook.CheckURL(q.Url); err != nil {
 		return serve.Invalidf("%v", err)
 	}
+
 	for _, env := range append([]string{""}, q.Envs...) {
 		if _, _, err := s.flags.Lookup(q.Project, env); err != nil {
 			return err
@@ -112,31 +114,37 @@ func (s *Service) put(ctx context.Context, q *pb.PutWebhookRequest) (*pb.PutWebh
 	if err := s.check(q); err != nil {
 		return nil, err
 	}
+
 	r := &pb.PutWebhookResponse{Name: q.Name}
 	return r, s.change(ctx, q.Project+"/"+q.Name, func(w *pb.StoredWebhook) error {
 		old := w.Webhook
 		w.Project, w.Webhook, r.Secret = q.Project, &pb.Webhook{Name: q.Name, Url: q.Url, Envs: q.Envs, Author: serve.Author(ctx, s.env.Node)}, ""
+
 		if old == nil {
 			if len(s.settings.All()) >= maxWebhooks {
 				return fsm.Errorf(fsm.Exhausted, "cannot add a webhook: the maximum is %d; delete one first", maxWebhooks)
 			}
 			w.Id = rand.Uint64()
 		}
+
 		for _, b := range s.backlogs(w) {
 			if old == nil || !follows(old, b.id.Env) {
 				advance(w, b.id.Env, b.latest)
 			}
 		}
+
 		if q.Secret == "" {
 			if old != nil {
 				return nil
 			}
 			r.Secret = webhook.NewSecret()
 		}
+
 		key, err := webhook.ParseSecret(cmp.Or(q.Secret, r.Secret))
 		if err != nil {
 			return serve.Invalidf("%v", err)
 		}
+
 		w.SealedSecret, err = s.env.Cipher.Encrypt(key, secretPlace(w))
 		return err
 	})
@@ -146,17 +154,20 @@ func (s *Service) list(_ context.Context, q *pb.ListWebhooksRequest) (*pb.ListWe
 	if _, _, err := s.flags.Lookup(q.Project, ""); err != nil {
 		return nil, err
 	}
+
 	r := &pb.ListWebhooksResponse{}
 	for _, stored := range s.settings.All() {
 		if stored.Value.Project != q.Project {
 			continue
 		}
+
 		w := proto.CloneOf(stored.Value.Webhook)
 		for _, b := range s.backlogs(stored.Value) {
 			w.Backlog += b.latest - b.delivered
 		}
 		r.Webhooks = append(r.Webhooks, w)
 	}
+
 	return r, nil
 }
 

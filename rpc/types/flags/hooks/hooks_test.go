@@ -86,12 +86,14 @@ func run(t *testing.T, test func(*scene)) {
 			env.Types = serve.Types{{Settings: []serve.AnySettingKind{Settings}}}
 			return &serve.Service{}, nil
 		}})
+
 		defer c.Close()
 		sets, err := store.Open(env)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer sets.Close()
+
 		s := &scene{t: t, events: make(map[string][]*pb.ChangedFlags), ids: make(map[string]bool)}
 		for i := range s.nodes {
 			s.nodes[i].Node, env.Node = c, &s.nodes[i]
@@ -101,6 +103,7 @@ func run(t *testing.T, test func(*scene)) {
 			}
 			t.Cleanup(s.Close)
 		}
+
 		s.nodes[0].leads.Store(true)
 		test(s)
 	})
@@ -123,16 +126,20 @@ func (s *scene) receive(r *http.Request) bool {
 	mac := hmac.New(sha256.New, []byte(key))
 	id := r.Header.Get("Webhook-Id")
 	_, _ = fmt.Fprintf(mac, "%s.%s.%s", id, r.Header.Get("Webhook-Timestamp"), body)
+
 	var event pb.WebhookEvent
 	if err := protojson.Unmarshal(body, &event); err != nil || r.Header.Get("Webhook-Signature") != "v1,"+base64.StdEncoding.EncodeToString(mac.Sum(nil)) {
 		s.t.Errorf("got %v and %v, want a signed event", err, r.Header)
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.ids[id] = true
 	if r.Host == "flaky" && s.down.Load() {
 		return false
 	}
+
 	s.events[r.Host] = append(s.events[r.Host], event.Data)
 	return true
 }
@@ -152,6 +159,7 @@ func (s *scene) write(project, env string, n int) {
 	for i := range list {
 		list[i] = fmt.Sprintf(`"f%020d":{"state":"ENABLED","variants":{"on":true},"defaultVariant":"on"}`, rand.Uint64())
 	}
+
 	if _, err := s.flags.Apply(s.t.Context(), &pb.ApplyRequest{Project: project, Env: env, Document: `{"flags":{` + strings.Join(list, ",") + `}}`}); err != nil {
 		s.t.Fatal(err)
 	}
@@ -162,12 +170,15 @@ func (s *scene) want(name string, want ...string) []*pb.ChangedFlags {
 	s.t.Helper()
 	time.Sleep(3 * poll)
 	synctest.Wait()
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	var got []string
 	for _, e := range s.events[name] {
 		got = append(got, fmt.Sprint(e.Env, e.Revision))
 	}
+
 	if !slices.Equal(got, want) {
 		s.t.Fatalf("%s: got %v, want %v", name, got, want)
 	}
@@ -183,10 +194,12 @@ func TestAWebhookGetsLaterChangesOfItsEnvironments(t *testing.T) {
 		s.write("p", "b", 1)
 		s.write("other", "a", 1)
 		s.want("some", "b1")
+
 		s.add("some", "a", "b")
 		if _, err := s.delete(s.t.Context(), &pb.DeleteWebhookRequest{Project: "p", Name: "all"}); err != nil {
 			s.t.Fatal(err)
 		}
+
 		s.write("p", "a", 1)
 		s.want("some", "b1", "a3")
 		s.want("all", "a2", "b1")
@@ -206,17 +219,21 @@ func TestADeadReceiverDelaysNoOtherAndCatchesUpUnderANewLeader(t *testing.T) {
 		s.write("p", "a", 1)
 		s.write("p", "a", 1)
 		s.want("good", "a1", "a2", "a3")
+
 		before := s.nodes[0].writes.Load()
 		time.Sleep(time.Hour)
+
 		r, err := s.list(s.t.Context(), &pb.ListWebhooksRequest{Project: "p"})
 		if writes := s.nodes[0].writes.Load() - before; err != nil || r.Webhooks[0].Backlog != 2 || r.Webhooks[0].Error == "" || writes != 1 {
 			s.t.Errorf("got %v, %v and %d writes, want a backlog of 2, an error and one write", r, err, writes)
 		}
+
 		s.nodes[0].leads.Store(false)
 		s.want("flaky", "a1")
 		s.down.Store(false)
 		s.nodes[1].leads.Store(true)
 		s.want("flaky", "a1", "a2", "a3")
+
 		s.want("good", "a1", "a2", "a3")
 		if len(s.ids) != 6 {
 			s.t.Errorf("got %d ids, want one for each of the 6 events", len(s.ids))

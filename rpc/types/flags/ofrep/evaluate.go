@@ -63,20 +63,24 @@ func (h *Handler) answer(ctx context.Context, w http.ResponseWriter, q *request)
 		fail(w, http.StatusBadRequest, q.Key, eval.CodeGeneral, err.Error())
 		return
 	}
+
 	attributes, err := parseBody(q.Body)
 	if err != nil {
 		fail(w, http.StatusBadRequest, q.Key, eval.CodeInvalidContext, err.Error())
 		return
 	}
+
 	set := h.setAt(ctx, id, q.Revision)
 	if q.Key == "" {
 		h.answerBulk(ctx, w, id, set, attributes, q.IfNoneMatch)
 		return
 	}
+
 	result := set.Evaluate(q.Key, attributes, h.sets.Now())
 	if result.ErrorCode != eval.CodeFlagNotFound {
 		h.count(id, q.Key, result.Variant)
 	}
+
 	switch e := evaluationOf(q.Key, result); e.ErrorCode {
 	case "":
 		write(w, http.StatusOK, e)
@@ -98,14 +102,17 @@ func (h *Handler) answerBulk(ctx context.Context, w http.ResponseWriter, id stor
 			}
 		}
 	}
+
 	tag := h.etag(id, set, attributes, results)
 	w.Header().Set("ETag", `"`+tag+`"`)
 	if strings.Contains(ifNoneMatch, tag) { // also in a list, or as changed by a proxy that compresses
 		w.WriteHeader(http.StatusNotModified)
 		return
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	_, _ = io.WriteString(w, `{"flags":[`)
+
 	encoder := json.NewEncoder(w)
 	separator := ""
 	for key, r := range results {
@@ -116,9 +123,11 @@ func (h *Handler) answerBulk(ctx context.Context, w http.ResponseWriter, id stor
 		h.count(id, key, r.Variant)
 		separator = ","
 	}
+
 	if ctx.Err() != nil {
 		return // an incomplete list must not be valid JSON
 	}
+
 	_, _ = fmt.Fprintf(w, `],"metadata":{"flagSetId":%q,"revision":%d},"eventStreams":[{"type":"sse","endpoint":{"requestUri":%q}}]}`+"\n",
 		id, set.Revision(), eventsPath+"?selector="+url.QueryEscape(id.Selector()))
 }
@@ -130,8 +139,10 @@ func (h *Handler) etag(id store.ID, set *eval.Set, attributes map[string]any, re
 	if t := h.node.Topology(); t != nil { // a new cluster uses the same revisions again
 		_, _ = io.WriteString(hash, t.Cluster.ID)
 	}
+
 	_, _ = fmt.Fprintln(hash, id.Selector(), set.Revision())
 	_ = json.NewEncoder(hash).Encode(attributes) // sorts keys; cannot fail for values from JSON
+
 	if set.DependsOnTime() {
 		for _, r := range results {
 			_, _ = fmt.Fprintf(hash, "%q %s %s", r.Variant, r.Reason, r.ErrorCode)

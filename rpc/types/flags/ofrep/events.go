@@ -18,9 +18,11 @@ func (h *Handler) serveEvents(w http.ResponseWriter, r *http.Request) {
 	if !ok {
 		return
 	}
+
 	events := sse.Start(w)
 	beats := time.NewTicker(sse.Heartbeat)
 	defer beats.Stop()
+
 	sent := int64(-1)
 	beat := false
 	for h.sets.Ready() { // without a copy, the stream ends and the client connects again
@@ -32,9 +34,11 @@ func (h *Handler) serveEvents(w http.ResponseWriter, r *http.Request) {
 		case beat:
 			events.Beat()
 		}
+
 		if events.Flush() != nil {
 			return
 		}
+
 		select {
 		case <-changed:
 			beat = false

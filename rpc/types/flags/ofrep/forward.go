@@ -47,6 +47,7 @@ func (r *response) Write(p []byte) (int, error) {
 func (h *Handler) forward(ctx context.Context, w http.ResponseWriter, q *request) {
 	attempts, cancel := context.WithTimeout(ctx, forwardTimeout)
 	defer cancel()
+
 	encoded, _ := json.Marshal(q) // cannot fail for this type
 	for !h.sets.Ready() {
 		var r response
@@ -56,6 +57,7 @@ func (h *Handler) forward(ctx context.Context, w http.ResponseWriter, q *request
 			_, _ = w.Write(r.Body)
 			return
 		}
+
 		select {
 		case <-time.After(forwardRetry):
 		case <-attempts.Done():
@@ -63,6 +65,7 @@ func (h *Handler) forward(ctx context.Context, w http.ResponseWriter, q *request
 			return
 		}
 	}
+
 	h.answer(ctx, w, q)
 }
 
@@ -71,17 +74,21 @@ func (h *Handler) serveForwarded(encoded []byte) ([]byte, error) {
 	if !h.sets.Ready() {
 		return nil, errNoCopy
 	}
+
 	var q request
 	if err := json.Unmarshal(encoded, &q); err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), forwardTimeout)
 	defer cancel()
+
 	r := &response{Status: http.StatusOK, Headers: make(http.Header)}
 	h.answer(ctx, r, &q)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
+
 	if len(r.Body) > maxForwarded {
 		r = &response{Headers: make(http.Header)}
 		fail(r, http.StatusBadRequest, q.Key, eval.CodeGeneral, errTooLarge.Error())

@@ -124,6 +124,7 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if evaluation {
 		method = http.MethodPost
 	}
+
 	switch {
 	case !evaluation && r.URL.Path != eventsPath:
 		fail(w, http.StatusNotFound, "", eval.CodeGeneral, "unknown path: use "+flagsPath)
@@ -142,18 +143,22 @@ func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key st
 	if !ok {
 		return
 	}
+
 	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
 	if errors.As(err, new(*http.MaxBytesError)) {
 		err = fmt.Errorf("it has more than %d bytes", maxBody)
 	}
+
 	if err != nil {
 		fail(w, http.StatusBadRequest, key, eval.CodeInvalidContext, "cannot read the body: "+err.Error())
 		return
 	}
+
 	if err := serve.CheckValid(r.Context()); err != nil {
 		deny(w, r, err)
 		return
 	}
+
 	if len(body) > usualBody {
 		if err := budget.From(r.Context()).Reserve(r.Context(), contextCopies*int64(len(body))); err != nil {
 			w.Header().Set("Retry-After", "1")
@@ -161,17 +166,21 @@ func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key st
 			return
 		}
 	}
+
 	q := &request{
 		Selector: id.Selector(), Key: key, Body: body,
 		IfNoneMatch: strings.Join(r.Header.Values("If-None-Match"), ","),
 	}
+
 	if revision, err := strconv.ParseUint(r.URL.Query().Get("flagConfigEtag"), 10, 32); err == nil {
 		q.Revision = uint32(revision)
 	}
+
 	if h.sets.Ready() {
 		h.answer(r.Context(), w, q)
 		return
 	}
+
 	h.forward(r.Context(), w, q)
 }
 
@@ -182,8 +191,10 @@ func (h *Handler) setAt(ctx context.Context, id store.ID, revision uint32) *eval
 	if set.Revision() >= revision {
 		return set
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, revisionWait)
 	defer cancel()
+
 	for set.Revision() < revision && ctx.Err() == nil {
 		select {
 		case <-changed:

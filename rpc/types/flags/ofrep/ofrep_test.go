@@ -54,8 +54,10 @@ func (n *fakeNode) write(t *testing.T, text string) {
 	if err != nil {
 		t.Error(err)
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	n.set = n.set.With(n.set.Revision()+1, items, nil)
 	close(n.changed)
 	n.changed = make(chan struct{})
@@ -92,6 +94,7 @@ func (n *fakeNode) post(path, body string, header ...string) *httptest.ResponseR
 	if header != nil {
 		r.Header.Set(header[0], header[1])
 	}
+
 	n.handler.ServeHTTP(w, r.WithContext(access.With(r.Context(), access.Unrestricted(access.LocalName))))
 	return w
 }
@@ -104,6 +107,7 @@ func expect(t *testing.T, w *httptest.ResponseRecorder, status int, parts ...str
 	if w.Code != http.StatusNotModified && (!json.Valid(w.Body.Bytes()) || w.Header().Get("Content-Type") != "application/json") {
 		t.Errorf("got %v %s, want JSON", w.Header(), w.Body)
 	}
+
 	for _, part := range parts {
 		if !strings.Contains(w.Body.String(), part) {
 			t.Errorf("got %s, want it to contain %s", w.Body, part)
@@ -133,6 +137,7 @@ func TestSelectorChoosesTheSet(t *testing.T) {
 	} {
 		t.Run(selector, func(t *testing.T) { expect(t, n.post("/ok", "", store.SelectorHeader, selector), status) })
 	}
+
 	expect(t, n.post("", "", store.SelectorHeader, "flagSetId=a/b"), 200, `"flags":[]`, "/ofrep/v1/sse?selector=flagSetId%3Da%2Fb")
 }
 
@@ -195,6 +200,7 @@ func TestBulkEvaluationIsBoundedAndStillAnswersCheapFlags(t *testing.T) {
 	for i := range 300 {
 		fmt.Fprintf(&expensive, `"f%03d": {"state": "ENABLED", %s, "targeting": {"if": [{"$ref": "long"}, "on", "off"]}},`, i, onOff)
 	}
+
 	long := `{"and": [` + strings.Repeat(`{"in": ["x", {"var": "text"}]},`, 30) + `true]}`
 	n := newNode(t, strings.Replace(document, `"flags": {`, `"$evaluators": {"long": `+long+`}, "flags": {`+expensive.String(), 1))
 	body := `{"context": {"plan": "pro", "text": "` + strings.Repeat("x", 60_000) + `"}}`

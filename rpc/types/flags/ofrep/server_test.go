@@ -31,10 +31,12 @@ func behindServer(t *testing.T, n *fakeNode) (s *rpc.Server, open func()) {
 		Types:   []serve.Type{{Area: access.Flags, Protocol: Protocol, Open: func(serve.Env) (*serve.Service, error) { return service, nil }}},
 		Metrics: rpc.NewMetrics(), Log: slog.New(slog.DiscardHandler), Hosts: []string{"example.com"}, Origins: []string{allowedOrigin},
 	})
+
 	n.handler = s.HTTP
 	cluster := servetest.New(t, nil)
 	t.Cleanup(cluster.Close)
 	t.Cleanup(func() { s.Close(context.Background()) })
+
 	return s, func() {
 		if err := s.Open(cluster); err != nil {
 			t.Error(err)
@@ -50,6 +52,7 @@ func listen(t *testing.T, n *fakeNode, connections int) (s *rpc.Server, send fun
 	server := &http.Server{Handler: s.HTTP, ReadTimeout: 15 * time.Second, WriteTimeout: time.Minute, ConnContext: rpc.WithConnection}
 	go func() { _ = server.Serve(rpc.Bound(l, connections)) }()
 	t.Cleanup(func() { _ = server.Close() })
+
 	transport := &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return l.DialContext(ctx) }}
 	return s, func(method, path string) *http.Response {
 		r, err := transport.RoundTrip(httptest.NewRequest(method, "http://localhost"+path, nil))
@@ -86,6 +89,7 @@ func TestEventStreamsDoNotLockOutOtherClients(t *testing.T) {
 		for range 20 {
 			send("GET", eventsPath)
 		}
+
 		if got := send("GET", "/openapi.json").StatusCode; got != 200 {
 			t.Errorf("got status %d, want 200", got)
 		}
@@ -96,6 +100,7 @@ func TestEventStreamOutlivesTimeoutsButNotShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNode(t, document)
 		s, send := listen(t, n, 1)
+
 		lines := bufio.NewReader(send("GET", eventsPath+"?selector=flagSetId%3Ddefault").Body)
 		start := time.Now()
 		next := func(revision string, at time.Duration) {
@@ -105,14 +110,17 @@ func TestEventStreamOutlivesTimeoutsButNotShutdown(t *testing.T) {
 			for err == nil && !strings.HasPrefix(line, "data:") {
 				line, err = lines.ReadString('\n')
 			}
+
 			if want := `data: {"type":"refetchEvaluation","etag":"` + revision + "\"}\n"; line != want || time.Since(start) != at {
 				t.Fatalf("got %q, %v after %v, want %q after %v", line, err, time.Since(start), want, at)
 			}
 		}
+
 		next("1", 0)
 		time.AfterFunc(10*time.Minute+time.Second, func() { n.write(t, timed) })
 		next("2", 10*time.Minute+time.Second)
 		next("2", 10*time.Minute+sse.Heartbeat) // the set now depends on time
+
 		s.EndHTTPStreams()
 		if rest, err := io.ReadAll(lines); err != nil || string(rest) != "\n" {
 			t.Errorf("got %q, %v, want the end of the stream", rest, err)
@@ -124,6 +132,7 @@ func TestAllowedOriginsCanOnlyEvaluate(t *testing.T) {
 	n := newNode(t, document)
 	s, open := behindServer(t, n)
 	open()
+
 	for _, test := range []struct {
 		method, path, origin string
 		status               int
@@ -141,6 +150,7 @@ func TestAllowedOriginsCanOnlyEvaluate(t *testing.T) {
 		r := httptest.NewRequest(test.method, test.path, nil)
 		r.Header.Set("Origin", test.origin)
 		r.Header.Set("Access-Control-Request-Headers", "flagd-selector")
+
 		s.HTTP.ServeHTTP(w, r)
 		if got := w.Header().Get("Access-Control-" + test.header); w.Code != test.status || got != test.want {
 			t.Errorf("got %d and %q, want %+v", w.Code, got, test)

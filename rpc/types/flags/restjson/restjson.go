@@ -48,10 +48,12 @@ func (e envelope) decode(body []byte) error {
 	if len(bytes.TrimSpace(body)) == 0 {
 		body = []byte("{}")
 	}
+
 	all, err := members(body)
 	if err != nil {
 		return err
 	}
+
 	fields := e.request.ProtoReflect().Descriptor().Fields()
 	wrapped := slices.IndexFunc(all, func(m member) bool { return m.name == e.field })
 	var own, content []member
@@ -65,9 +67,11 @@ func (e envelope) decode(body []byte) error {
 			content = append(content, m)
 		}
 	}
+
 	if err := protojson.Unmarshal(only(body, own), e.request); err != nil {
 		return err
 	}
+
 	if wrapped < 0 {
 		*e.content = string(only(body, content))
 	} else if m := all[wrapped]; m.value[0] == '{' {
@@ -92,10 +96,12 @@ func members(text []byte) ([]member, error) {
 		line, column := 1+bytes.Count(before, []byte("\n")), len(before)-bytes.LastIndexByte(before, '\n')
 		return nil, fmt.Errorf("the body is not JSON: line %d, column %d: %w", line, column, err)
 	}
+
 	d := json.NewDecoder(bytes.NewReader(text))
 	if t, _ := d.Token(); t != json.Delim('{') {
 		return nil, errors.New("the body must be a JSON object")
 	}
+
 	var all []member
 	for d.More() {
 		m := member{start: int(d.InputOffset())}
@@ -103,12 +109,14 @@ func members(text []byte) ([]member, error) {
 		if err := cmp.Or(err, d.Decode(&m.value)); err != nil {
 			return nil, err
 		}
+
 		m.name, _ = name.(string)
 		m.end = int(d.InputOffset())
 		if all = append(all, m); len(all) > most {
 			return nil, fmt.Errorf("the body has more than %d fields", most)
 		}
 	}
+
 	return all, nil
 }
 
@@ -116,6 +124,7 @@ func members(text []byte) ([]member, error) {
 func only(object []byte, keep []member) []byte {
 	text := blank(object)
 	text[bytes.IndexByte(object, '{')], text[bytes.LastIndexByte(object, '}')] = '{', '}'
+
 	for i, m := range keep {
 		if i == 0 { // without the comma
 			m.start += bytes.IndexByte(object[m.start:], '"')
@@ -148,10 +157,12 @@ func rewrite(d protoreflect.MessageDescriptor, text []byte) ([]byte, error) {
 	if text[0] == '[' {
 		return rewriteList(d, text)
 	}
+
 	all, err := members(text)
 	if err != nil {
 		return nil, err
 	}
+
 	var out []member
 	for _, m := range all {
 		more, err := rewriteField(d.Fields().ByTextName(m.name), m)
@@ -207,6 +218,7 @@ func snakeCase(definition []byte) ([]member, error) {
 			}
 		}
 	}
+
 	return all, err
 }
 

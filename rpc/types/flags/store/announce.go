@@ -19,21 +19,25 @@ func (d *draft) describe() (*change.Plan, error) {
 		if old == nil {
 			old = &eval.Item{}
 		}
+
 		add := func(before, after string) {
 			p.Edits = append(p.Edits, change.Edit{
 				Noun: string(name.Kind), Name: d.commit.Set + "/" + name.Key, Revision: uint64(old.Revision), Before: before, After: after,
 				Schema: definitions{},
 			})
 		}
+
 		if d.commit.Isolation != pb.Isolation_ISOLATION_KILL {
 			add(old.JSON, e.Definition)
 		} else if switchesOff(old, e.KilledVariant) {
 			p.Affects = nil
 		}
+
 		if old.Killed != e.KilledVariant {
 			add(killState(old.Killed), killState(e.KilledVariant))
 		}
 	}
+
 	return p, nil
 }
 
@@ -51,6 +55,7 @@ func (d *draft) affected() (flags []string) {
 	for _, e := range d.commit.Edits {
 		edited = append(edited, nameOf(e.Item))
 	}
+
 	for _, name := range reachable(edited, d.base.Users) {
 		switch name.Kind {
 		case eval.Flag:
@@ -68,6 +73,7 @@ func (d *draft) basis() string {
 	for _, item := range d.written {
 		used = append(used, item.Uses()...)
 	}
+
 	var b strings.Builder
 	reachable(used, func(name eval.Name) []eval.Name {
 		item := d.base.Get(name)
@@ -77,6 +83,7 @@ func (d *draft) basis() string {
 		fmt.Fprintln(&b, storedName(name), item.Revision)
 		return item.Uses()
 	})
+
 	return b.String()
 }
 
@@ -103,6 +110,7 @@ func (s *Store) describeSplit(ctx context.Context, q *pb.SetSplitRequest) (*chan
 	if _, err := s.Current(ctx, template); err != nil {
 		return nil, err
 	}
+
 	var flags []string
 	p := &change.Plan{Kind: change.Flag, Affects: func() []string { return flags }}
 	for _, id := range append([]ID{template}, s.IDs()...) {
@@ -114,5 +122,6 @@ func (s *Store) describeSplit(ctx context.Context, q *pb.SetSplitRequest) (*chan
 			})
 		}
 	}
+
 	return p, nil
 }

@@ -56,8 +56,10 @@ func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int
 	if err := s.checkStoredCaps(ctx, base, next, written); err != nil {
 		return err
 	}
+
 	s.mu.RLock()
 	defer s.mu.RUnlock()
+
 	used := s.totals.GetUsed()
 	const deleteSome = "delete some flags or segments"
 	caller := tenant.From(ctx, access.Write, access.Flags)
@@ -73,17 +75,21 @@ func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int
 		if c.atMost <= c.Max/2 { // up to here, everybody leaves enough free
 			continue
 		}
+
 		use := tenant.Use{More: c.of(next) - c.of(base)}
 		if use.More <= 0 {
 			continue
 		}
+
 		for id, r := range s.sets {
 			use.Add(c.of(r.set), caller.Owns(id.String()))
 		}
+
 		if err := c.Check(caller, use); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -93,6 +99,7 @@ func (s *Store) checkStoredCaps(ctx context.Context, base, next *eval.Set, writt
 	if used := totals.GetUsed(); used.GetSets() < maxSetsEver/2 && used.GetHistoryBytes()+written <= maxHistoryBytes/2 {
 		return nil
 	}
+
 	var sets, history tenant.Use
 	if itemsOf(base) == 0 && itemsOf(next) > 0 {
 		sets.More = 1
@@ -103,15 +110,18 @@ func (s *Store) checkStoredCaps(ctx context.Context, base, next *eval.Set, writt
 	if sets.More+history.More == 0 {
 		return nil
 	}
+
 	caller := tenant.From(ctx, access.Write, access.Flags)
 	rows, done := s.view()
 	defer done()
+
 	err := flags.EachSet(rows, func(name string, row *pb.SetRow) {
 		history.Add(row.HistoryBytes, caller.Owns(name))
 		if !row.Retired {
 			sets.Add(1, caller.Owns(name))
 		}
 	})
+
 	return cmp.Or(err,
 		tenant.Cap{Max: maxSetsEver, Unit: "flag sets", Advice: "use a project and environment that has flags"}.Check(caller, sets),
 		tenant.Cap{Max: maxHistoryBytes, Unit: "bytes of flag history", Advice: "delete some flags, which are then forgotten after a day"}.Check(caller, history))
@@ -127,6 +137,7 @@ func (s *Store) Caps() []serve.Cap {
 			return used(totals.GetUsed())
 		}}
 	}
+
 	inMemory := func(name string, most int64, of func(*eval.Set) int64) serve.Cap {
 		return serve.Cap{Name: name, Max: most, Used: func() (sum int64) {
 			s.mu.RLock()
@@ -137,6 +148,7 @@ func (s *Store) Caps() []serve.Cap {
 			return sum
 		}}
 	}
+
 	return []serve.Cap{
 		inMemory("flag_sets", maxSets, func(set *eval.Set) int64 { return min(itemsOf(set), 1) }),
 		inMemory("flag_memory_bytes", s.memoryCap, (*eval.Set).Memory),

@@ -63,17 +63,21 @@ func (s *Store) catchUp(ctx context.Context, q *pb.HeadQuery) (*pb.Receipt, erro
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	body, err := q.MarshalVT()
 	if err != nil {
 		return nil, err
 	}
+
 	results, _, err := s.node.Query(ctx, serve.CatalogGroup, []fsm.Call{{Type: flags.TypeID, Op: flags.OpHead, Body: body}})
 	if err != nil {
 		return nil, err
 	}
+
 	if err := results[0].Err(); err != nil {
 		return nil, err
 	}
+
 	var head pb.Head
 	if err := head.UnmarshalVT(results[0].Body); err != nil {
 		return nil, err
@@ -87,29 +91,36 @@ func execute[R any](ctx context.Context, s *Store, w write, answer func(*fsm.Vie
 	if err := serve.CheckText("reason", w.request.GetReason()); err != nil {
 		return nil, err
 	}
+
 	caller, err := s.callerOf(ctx, w.request)
 	if err != nil {
 		return nil, err
 	}
+
 	a := &attempts{Store: s, write: w}
 	if caller.Named {
 		a.requestID = fmt.Sprintf("%x/%s", caller.ID, w.name.Kind)
 	}
+
 	receipt, err := a.run(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	if r := receipt.Refusal; r != nil {
 		return nil, fsm.Result{Code: fsm.Code(r.Code), Body: r.Message}.Err()
 	}
+
 	var spreading sync.WaitGroup
 	defer spreading.Wait()
+
 	if receipt.Edits > 0 {
 		ctx, cancel := context.WithTimeout(ctx, catchUpTime)
 		if len(s.node.Topology().Nodes) > 1 {
 			// Followers learn of a commit with the next entry, or else after Raft's commit timeout.
 			spreading.Go(func() { _, _ = s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{fsm.Noop()}) })
 		}
+
 		spreading.Go(func() {
 			defer cancel()
 			if !s.node.Broadcast(ctx, topicAwait, binary.AppendUvarint(nil, receipt.Sequence)) {
@@ -117,9 +128,11 @@ func execute[R any](ctx context.Context, s *Store, w write, answer func(*fsm.Vie
 			}
 		})
 	}
+
 	if err := s.await(ctx, receipt.Sequence); err != nil {
 		return nil, fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
 	}
+
 	rows, done := s.view()
 	defer done()
 	return answer(rows, w, receipt)
@@ -131,8 +144,10 @@ func (s *Store) callerOf(ctx context.Context, request proto.Message) (serve.Call
 	if q, ok := request.(*pb.KillRequest); !ok || q.Lift {
 		return serve.CallerOf(ctx, s.node, request)
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, killKeyWait)
 	defer cancel()
+
 	caller, err := serve.CallerOf(ctx, s.node, request)
 	if k := serve.KindOf(err); k.Retryable || k == serve.OutcomeUnknown {
 		return serve.Caller{ID: xxh3.HashString128(serve.IdempotencyKey(ctx)).Lo, Named: true}, nil
@@ -156,10 +171,12 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 			_, _ = a.command(ctx, flags.OpCommit, &pb.Commit{Set: a.id.String(), Writer: a.writer})
 		}
 	}()
+
 	receipt, err := a.try(ctx)
 	if err != nil || !receipt.Stale {
 		return receipt, err
 	}
+
 	if !a.kill && !a.hasTurn {
 		lock := a.retrying[xxh3.HashString(a.id.String())%uint64(len(a.retrying))]
 		select {
@@ -169,6 +186,7 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 			return nil, fmt.Errorf("wait for other writes to %s: %w", a.id, ctx.Err())
 		}
 	}
+
 	a.askForTurn()
 	for {
 		a.metrics.retries.Inc()
@@ -188,26 +206,32 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	if first, err := a.catchUp(ctx, head); err != nil || first != nil {
 		return first, err
 	}
+
 	d, err := a.prepare(ctx, a.write)
 	if err != nil {
 		return a.refuse(ctx, err)
 	}
+
 	if err := change.Announce(ctx, d.describe); err != nil {
 		return nil, err
 	}
+
 	c := d.commit
 	if len(c.Edits) == 0 && a.requestID == "" {
 		return &pb.Receipt{Revision: c.Base}, nil
 	}
+
 	a.kill = c.Isolation == pb.Isolation_ISOLATION_KILL
 	c.Actor, c.Reason = strings.ToValidUTF8(serve.Actor(ctx), "?"), a.request.GetReason()
 	c.Capacity = &pb.Capacity{Sets: maxSetsEver, Items: maxItems, Bytes: maxBytes, HistoryBytes: maxHistoryBytes}
+
 	if c.SizeVT() > chunkBytes {
 		a.askForTurn() // at once, because each attempt is expensive
 		if err := a.stage(ctx, c); err != nil {
 			return nil, err
 		}
 	}
+
 	c.Request = a.requestID
 	c.Writer = a.writer
 	receipt, err := a.command(ctx, flags.OpCommit, c)
@@ -234,12 +258,15 @@ func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 	if err != nil {
 		return err
 	}
+
 	c.Edits, c.Upload = nil, rand.Uint64()
 	sending, ctx := errgroup.WithContext(ctx)
 	sending.SetLimit(parallelChunks)
+
 	for part := range slices.Chunk(data, chunkBytes) {
 		chunk := &pb.Chunk{Upload: c.Upload, Index: c.Chunks, Data: part, Owner: serve.OwnerOf(s.node, access.From(ctx))}
 		c.Chunks++
+
 		sending.Go(func() (err error) {
 			if err = ctx.Err(); err == nil {
 				_, err = s.command(ctx, flags.OpStage, chunk)
@@ -247,6 +274,7 @@ func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 			return err
 		})
 	}
+
 	if err = sending.Wait(); errors.Is(err, fsm.ErrOutcomeUnknown) {
 		return serve.Errorf(serve.Unavailable, "the change could not be sent to the catalog and had no effect: try again")
 	}
@@ -258,13 +286,16 @@ func (s *Store) command(ctx context.Context, op uint8, q proto.Message) (*pb.Rec
 	if err != nil {
 		return nil, err
 	}
+
 	out, err := s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{{Type: flags.TypeID, Op: op, Body: body}})
 	if err != nil {
 		return nil, err
 	}
+
 	if body, err = serve.Only(out); err != nil {
 		return nil, err
 	}
+
 	receipt := new(pb.Receipt)
 	return receipt, receipt.UnmarshalVT(body)
 }

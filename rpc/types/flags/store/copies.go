@@ -52,11 +52,14 @@ func (s *Store) Track(ctx context.Context, id ID, protocol string) (sent func(re
 	if p := access.From(ctx); p != nil {
 		w.client = p.Name
 	}
+
 	if p, ok := peer.FromContext(ctx); ok && p.Addr != nil {
 		w.address = p.Addr.String()
 	}
+
 	all.mu.Lock()
 	defer all.mu.Unlock()
+
 	all.open[w] = true
 	return w.revision.Store, func() {
 		all.mu.Lock()
@@ -74,11 +77,13 @@ func (w *watch) describe() *pb.Watcher {
 func (all *watches) of(id ID) (open, ended []*pb.Watcher) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
+
 	for w := range all.open {
 		if w.id == id {
 			open = append(open, w.describe())
 		}
 	}
+
 	for _, w := range slices.Backward(all.ended) {
 		if w.id == id && len(ended) < listedEnded && time.Since(w.ended.AsTime()) < endedAge {
 			ended = append(ended, w.describe())
@@ -93,6 +98,7 @@ func (s *Store) describeCopy(set []byte) ([]byte, error) {
 	slices.SortFunc(open, func(a, b *pb.Watcher) int {
 		return cmp.Or(cmp.Compare(a.Revision, b.Revision), b.StartedAt.AsTime().Compare(a.StartedAt.AsTime()), cmp.Compare(a.Address, b.Address))
 	})
+
 	_, led := s.node.CatalogStatus()
 	c := &pb.NodeCopy{Revision: s.replica(id).set.Revision(), Isolated: !led, Watching: uint32(len(open))}
 	c.Watchers = slices.Concat(open[:min(len(open), listedOpen)], ended)
@@ -105,12 +111,15 @@ func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.Li
 	if err != nil {
 		return nil, err
 	}
+
 	t := s.node.Topology()
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, copyPatience)
 	defer cancel()
+
 	answers := s.node.Gather(ctx, topicCopy, []byte(id.String()))
 	r := &pb.ListCopiesResponse{}
 	for i := range t.Nodes {
@@ -123,6 +132,7 @@ func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.Li
 		} else if n.State != catalog.Removed {
 			r.Silent = append(r.Silent, n.Name)
 		}
+
 		if !tenant.From(ctx, access.Write, access.Flags).Has(id.String()) { // keys that only read are often shipped in apps
 			for _, w := range c.Watchers {
 				w.Client = ""
@@ -130,6 +140,7 @@ func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.Li
 			}
 		}
 	}
+
 	slices.SortFunc(r.Nodes, func(a, b *pb.NodeCopy) int { return cmp.Compare(a.Node, b.Node) })
 	slices.Sort(r.Silent)
 	return r, nil

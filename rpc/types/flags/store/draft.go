@@ -31,10 +31,12 @@ func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
 	settings := eval.Name{Kind: eval.Settings}
 	c := &pb.Commit{Set: w.id.String(), Base: base.Revision()}
 	d := &draft{base: base, settings: base.Get(settings), commit: c}
+
 	if c.Base == 0 {
 		template := s.replica(w.id.template()).set
 		d.settings, c.Parent, c.ParentRevision = template.Get(settings), w.id.template().String(), template.Revision()
 	}
+
 	if err := w.plan(d); err != nil {
 		return nil, err
 	}
@@ -44,30 +46,36 @@ func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
 	if d.settings != nil && len(c.Edits) > 0 && !slices.ContainsFunc(d.written, func(i *eval.Item) bool { return i.Name == settings }) {
 		d.put(d.settings, "", "")
 	}
+
 	slices.SortFunc(c.Edits, func(a, b *pb.Edit) int { return strings.Compare(a.Item, b.Item) })
 	changed := make([]eval.Name, len(c.Edits))
 	for i, e := range c.Edits {
 		changed[i] = nameOf(e.Item)
 	}
+
 	next := base.With(c.Base+1, d.written, d.removed)
 	if !serve.AllHaveLevel(s.node, fsm.RulesLevel) && splitOf(next) == eval.OlderSplitEverywhere {
 		return nil, fmt.Errorf("%w: the split %s", fsm.ErrTooNew, eval.OlderSplitEverywhere)
 	}
+
 	if err := s.checkCaps(ctx, base, next, int64(c.SizeVT())); err != nil {
 		return nil, err
 	}
+
 	err := next.Check(changed)
 	for _, item := range d.written {
 		if err == nil {
 			err = d.checkWritten(item)
 		}
 	}
+
 	if e, ok := errors.AsType[*eval.Error](err); ok {
 		w.locate(e)
 	}
 	if err != nil {
 		return nil, invalid(err)
 	}
+
 	d.warnOfEffects(next)
 	for _, text := range d.warnings {
 		serve.Warnf(ctx, "%s", text)
@@ -135,6 +143,7 @@ func (d *draft) put(definition *eval.Item, action, killed string) {
 		killed = old.Killed
 		d.touch(old)
 	}
+
 	item := *definition
 	item.Revision = d.base.Revision() + 1
 	item.Killed = killed

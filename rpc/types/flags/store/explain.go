@@ -27,12 +27,14 @@ func (s *Store) newTrial(ctx context.Context, id ID, attributes string, at *time
 	if t.attributes, err = eval.ParseContext([]byte(attributes)); err != nil {
 		return t, serve.Invalidf("context: %v", err)
 	}
+
 	if t.at = s.Now(); at != nil {
 		if !at.IsValid() {
 			return t, serve.Invalidf("at is not a time between the years 1 and 9999")
 		}
 		t.at = at.AsTime()
 	}
+
 	t.set, err = s.Current(ctx, id)
 	return t, err
 }
@@ -51,6 +53,7 @@ func (s *Store) Explain(ctx context.Context, q *pb.ExplainRequest) (*pb.ExplainR
 	if err != nil {
 		return nil, err
 	}
+
 	t, err := s.newTrial(ctx, id, q.Context, q.At)
 	if err != nil {
 		return nil, err
@@ -65,14 +68,17 @@ func (s *Store) Explain(ctx context.Context, q *pb.ExplainRequest) (*pb.ExplainR
 func (s *Store) ExplainAll(ctx context.Context, q *pb.ExplainAllRequest) (*pb.ExplainAllResponse, error) {
 	id, idErr := ParseID(q.Project, q.Env)
 	size, after, pageErr := parsePage(q.PageSize, q.PageToken)
+
 	matches, filterErr := filter(&pb.ListRequest{Text: q.Text}, eval.Flag)
 	if err := cmp.Or(idErr, pageErr, filterErr); err != nil {
 		return nil, err
 	}
+
 	t, err := s.newTrial(ctx, id, q.Context, q.At)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.ExplainAllResponse{}
 	bytes := 0
 	for flag := range t.set.All(eval.Flag, after) {
@@ -82,13 +88,16 @@ func (s *Store) ExplainAll(ctx context.Context, q *pb.ExplainAllRequest) (*pb.Ex
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
+
 		if n := len(r.Results); n == min(size, maxExplained) || bytes > serve.MaxPageBytes {
 			r.NextPageToken = pageToken(r.Results[n-1].Key)
 			break
 		}
+
 		result := t.explain(flag.Key)
 		result.Steps = nil
 		r.Results, bytes = append(r.Results, result), bytes+proto.Size(result)
 	}
+
 	return r, nil
 }

@@ -26,20 +26,25 @@ func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kin
 	if err := cmp.Or(err, pageErr); err != nil {
 		return nil, err
 	}
+
 	from, err := strconv.ParseUint(cmp.Or(position, "0"), 10, 32)
 	if err != nil {
 		return nil, serve.ErrPageToken
 	}
+
 	set, err := s.Current(ctx, id)
 	if err != nil {
 		return nil, err
 	}
+
 	rows, done := s.view()
 	defer done()
+
 	v, err := flags.VersionAt(rows, id.String(), storedName(name), cmp.Or(uint32(from), set.Revision()))
 	if err != nil || (v == nil && from == 0) {
 		return nil, cmp.Or(err, notFound(id, name))
 	}
+
 	var list changeList
 	for room := true; v != nil && room && len(list.changes) < size; {
 		before, err := flags.VersionAt(rows, id.String(), storedName(name), v.Revision-1)
@@ -49,6 +54,7 @@ func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kin
 		room = list.add(describe(name, before, v))
 		v = before
 	}
+
 	r := &pb.HistoryResponse{Changes: list.changes}
 	if v != nil {
 		r.NextPageToken = pageToken(strconv.FormatUint(uint64(v.Revision), 10))
@@ -69,6 +75,7 @@ func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.Hi
 	if err := cmp.Or(err, pageErr); err != nil {
 		return nil, err
 	}
+
 	set, err := s.Current(ctx, id)
 	if err != nil {
 		return nil, err
@@ -76,6 +83,7 @@ func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.Hi
 	if set.Revision() == 0 {
 		return nil, fsm.Errorf(fsm.NotFound, "there is no flag set %s", id)
 	}
+
 	end := logEntry{revision: set.Revision() + 1}
 	if number, item, _ := strings.Cut(position, " "); position != "" {
 		revision, err := strconv.ParseUint(number, 10, 32)
@@ -84,12 +92,15 @@ func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.Hi
 		}
 		end = logEntry{min(uint32(revision), end.revision), item}
 	}
+
 	rows, done := s.view()
 	defer done()
+
 	entries, err := entriesBefore(rows, id, end, size+1)
 	if err != nil {
 		return nil, err
 	}
+
 	var list changeList
 	r := &pb.HistoryResponse{}
 	room := true
@@ -98,14 +109,17 @@ func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.Hi
 			r.NextPageToken = pageToken(fmt.Sprint(end.revision, " ", end.item))
 			break
 		}
+
 		v, err := flags.VersionAt(rows, id.String(), e.item, e.revision)
 		before, beforeErr := flags.VersionAt(rows, id.String(), e.item, e.revision-1)
 		if err := cmp.Or(err, beforeErr, ctx.Err()); err != nil {
 			return nil, err
 		}
+
 		room = list.add(describe(nameOf(e.item), before, v))
 		end = e
 	}
+
 	r.Changes = list.changes
 	return r, nil
 }
@@ -136,8 +150,10 @@ func (s *Store) Changes(id ID, after uint32, limit int) (changes []*pb.Change, e
 	if after >= last {
 		return nil, nil
 	}
+
 	rows, done := s.view()
 	defer done()
+
 	err = eachChange(rows, id, after, last, func(c *pb.Change) bool {
 		if n := len(changes); n >= max(limit, 1) && changes[n-1].Revision != c.Revision {
 			return false
@@ -154,6 +170,7 @@ func (s *Store) LastRevisionBefore(id ID, items []*eval.Item, t time.Time) (revi
 	items = slices.SortedFunc(slices.Values(items), func(a, b *eval.Item) int { return cmp.Compare(a.Revision, b.Revision) })
 	rows, done := s.view()
 	defer done()
+
 	for len(items) > 0 {
 		i := len(items) / 2
 		switch v, err := flags.VersionAt(rows, id.String(), storedName(items[i].Name), items[i].Revision); {
@@ -166,6 +183,7 @@ func (s *Store) LastRevisionBefore(id ID, items []*eval.Item, t time.Time) (revi
 			items = items[:i]
 		}
 	}
+
 	return revision, nil
 }
 
@@ -176,6 +194,7 @@ func eachChange(rows *fsm.View, id ID, after, last uint32, f func(*pb.Change) bo
 		if revision > last {
 			return false
 		}
+
 		v, err := flags.VersionAt(rows, id.String(), item, revision)
 		before, beforeErr := flags.VersionAt(rows, id.String(), item, revision-1)
 		failed = cmp.Or(err, beforeErr)
@@ -190,10 +209,12 @@ func describe(name eval.Name, before, v *pb.Version) *pb.Change {
 	if old := before.GetKilledVariant(); old != v.KilledVariant {
 		found = append(found, change.Diff(killState(old), killState(v.KilledVariant))...)
 	}
+
 	var d []*pb.Difference
 	for _, x := range found {
 		d = append(d, &pb.Difference{Path: x.Path, Before: x.Before, After: x.After})
 	}
+
 	return &pb.Change{
 		Kind: string(name.Kind), Key: name.Key, Revision: v.Revision, Action: v.Action, Actor: v.Actor, Reason: v.Reason,
 		At: serve.Timestamp(fsm.Time(v.Updated)), Differences: d,

@@ -28,6 +28,7 @@ func checkName(what, name string) error {
 	for i, c := range name {
 		ok = ok && ((c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') || (c >= '0' && c <= '9') || (i > 0 && strings.ContainsRune("._-", c)))
 	}
+
 	if !ok {
 		return serve.Invalidf("%s %.80q: use 1 to %d letters, digits, dots, dashes and underscores, beginning with a letter or digit", what, name, maxName)
 	}

@@ -20,6 +20,7 @@ func TestDifferencesDoNotCopyALongPathForEachElement(t *testing.T) {
 		prefix := `{"a":{"` + key + `":[` + strings.Repeat("0,", 20_000)
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
+
 		got := describe(eval.Name{}, &pb.Version{Definition: prefix + "1]}}"}, &pb.Version{Definition: prefix + "2]}}"}).Differences
 		runtime.ReadMemStats(&after)
 		if bytes := after.TotalAlloc - before.TotalAlloc; len(got) != 1 || got[0].Path != want || bytes > 30<<20 {
@@ -63,6 +64,7 @@ func TestATenantGetsHalfOfTheSets(t *testing.T) {
 	withStores(t, func(t *testing.T, s, _ testStore) {
 		s.put("f", 1)
 		pretend(s, maxSets/2-1, s.onlySet())
+
 		for _, tt := range []struct {
 			grant, project string
 			want           fsm.Code
@@ -81,6 +83,7 @@ func TestEmptyingASetMakesRoomForAnother(t *testing.T) {
 		if got := s.putAs(t, "write:flags", "bank", "new"); got != fsm.Exhausted {
 			t.Errorf("with all sets in use: got %v, want Exhausted", got)
 		}
+
 		s.ok(s.Delete(t.Context(), &pb.DeleteRequest{Project: "shop", Key: "f"}, eval.Flag))
 		if got := s.putAs(t, "write:flags", "bank", "new"); got != fsm.OK {
 			t.Errorf("after one was emptied: got %v, want OK", got)
@@ -94,11 +97,13 @@ func TestAtTheMemoryLimitOnlyGrowthIsRefused(t *testing.T) {
 		large.Definition = `{"state": "ENABLED", "variants": {"a": "` + strings.Repeat("x", 30_000) + `"}, "defaultVariant": "a"}`
 		s.ok(s.Put(t.Context(), large, eval.Flag))
 		s.put("f", 1)
+
 		id := s.onlySet()
 		pretend(s, int(maxMemory/s.replica(id).set.Memory()), id)
 		if got := s.putAs(t, "write:flags", id.Project, id.Env); got != fsm.Exhausted {
 			t.Errorf("got %v, want Exhausted", got)
 		}
+
 		s.put("f", 2)
 		s.ok(s.Kill(t.Context(), &pb.KillRequest{Project: "shop", Key: "f"}, ""))
 		s.ok(s.Delete(t.Context(), &pb.DeleteRequest{Project: "shop", Key: "f", Lift: true}, eval.Flag))

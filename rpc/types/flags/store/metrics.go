@@ -27,6 +27,7 @@ func (s *Store) Metrics() []prometheus.Collector {
 			return float64(get(totals.GetUsed()))
 		})
 	}
+
 	return []prometheus.Collector{
 		s.metrics.watchers, s.metrics.snapshots, s.metrics.retries,
 		used("holdfast_flag_sets", "Flag sets.", (*pb.Capacity).GetSets),

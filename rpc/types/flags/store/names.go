@@ -30,6 +30,7 @@ func SelectorOf(ctx context.Context, given string) string {
 	if given != "" {
 		return given
 	}
+
 	own := tenant.From(ctx, access.Read, access.Flags).Patterns()
 	if len(own) != 1 || strings.HasSuffix(own[0], "*") {
 		return ""

@@ -23,6 +23,7 @@ func (s *Store) Item(id ID, name eval.Name) (*pb.Item, error) {
 	if item == nil {
 		return nil, notFound(id, name)
 	}
+
 	rows, done := s.view()
 	defer done()
 	return withTimes(rows, id, item)
@@ -33,6 +34,7 @@ func withTimes(rows *fsm.View, id ID, item *eval.Item) (*pb.Item, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r := withoutTimes(item)
 	r.CreatedAt, r.UpdatedAt = serve.Timestamp(fsm.Time(v.GetCreated())), serve.Timestamp(fsm.Time(v.GetUpdated()))
 	r.UpdatedBy = v.GetActor()
@@ -45,14 +47,17 @@ func (s *Store) Get(ctx context.Context, q *pb.GetRequest, kind eval.Kind) (*pb.
 	if err != nil {
 		return nil, err
 	}
+
 	if _, err := s.Current(ctx, id); err != nil {
 		return nil, err
 	}
 	if q.AtRevision == 0 {
 		return s.Item(id, name)
 	}
+
 	rows, done := s.view()
 	defer done()
+
 	v, err := flags.VersionAt(rows, id.String(), storedName(name), q.AtRevision)
 	if err != nil || v.GetDefinition() == "" {
 		return nil, cmp.Or(err, notInHistory(name, q.AtRevision))
@@ -86,35 +91,43 @@ func parsePage(asked uint32, token string) (size int, position string, err error
 func (s *Store) List(ctx context.Context, q *pb.ListRequest, kind eval.Kind) (*pb.ListResponse, error) {
 	id, idErr := ParseID(q.Project, q.Env)
 	size, after, pageErr := parsePage(q.PageSize, q.PageToken)
+
 	matches, filterErr := filter(q, kind)
 	if err := cmp.Or(idErr, pageErr, filterErr); err != nil {
 		return nil, err
 	}
+
 	set, err := s.Current(ctx, id)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.ListResponse{Revision: set.Revision()}
 	if q.Text == "" && q.Owner == "" && q.State == "" && q.Segment == "" {
 		r.Total = new(uint32(set.Len(kind)))
 	}
+
 	rows, done := s.view()
 	defer done()
+
 	bytes := 0
 	for item := range set.All(kind, after) {
 		if !matches(item) {
 			continue
 		}
+
 		if bytes += len(item.JSON); len(r.Items) == size || (bytes > serve.MaxPageBytes && len(r.Items) > 0) {
 			r.NextPageToken = pageToken(r.Items[len(r.Items)-1].Key)
 			break
 		}
+
 		shown, err := withTimes(rows, id, item)
 		if err != nil {
 			return nil, err
 		}
 		r.Items = append(r.Items, shown)
 	}
+
 	return r, nil
 }
 
@@ -124,6 +137,7 @@ func filter(q *pb.ListRequest, kind eval.Kind) (func(*eval.Item) bool, error) {
 	if state != "" && (kind != eval.Flag || !slices.Contains([]string{"enabled", "disabled", "killed"}, state)) {
 		return nil, serve.Invalidf("state %.40q: flags are enabled, disabled or killed, and segments have no state", q.State)
 	}
+
 	return func(i *eval.Item) bool {
 		return (state == "" || state == stateOf(i)) && (q.Owner == "" || slices.Contains(i.Owners(), q.Owner)) &&
 			(q.Segment == "" || slices.Contains(i.Uses(), eval.Name{Kind: eval.Segment, Key: q.Segment})) &&
@@ -147,6 +161,7 @@ func (s *Store) ListSets(ctx context.Context, q *pb.ListSetsRequest) (*pb.ListSe
 	if err == nil && q.Project != "" {
 		err = checkName("project", q.Project)
 	}
+
 	if err := cmp.Or(err, serve.CheckText("text", q.Text)); err != nil {
 		return nil, err
 	}
@@ -161,6 +176,7 @@ func (s *Store) mentions(id ID, text string) bool {
 	if strings.Contains(strings.ToLower(id.String()), text) {
 		return true
 	}
+
 	for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
 		for item := range s.replica(id).set.All(kind, "") {
 			if strings.Contains(strings.ToLower(item.Key), text) {
@@ -176,10 +192,12 @@ func (s *Store) listSets(ctx context.Context, project, text string, after ID, si
 	ids := slices.DeleteFunc(s.IDs(), func(id ID) bool {
 		return (project != "" && id.Project != project) || !own.Has(id.String()) || itemsOf(s.replica(id).set) == 0 || !s.mentions(id, text)
 	})
+
 	r := &pb.ListSetsResponse{Total: uint32(len(ids))}
 	if ids = slices.DeleteFunc(ids, func(id ID) bool { return id.compare(after) <= 0 }); len(ids) > size {
 		ids, r.NextPageToken = ids[:size], pageToken(ids[size-1].String())
 	}
+
 	for _, id := range ids {
 		set := s.replica(id).set
 		r.Sets = append(r.Sets, &pb.FlagSet{
@@ -196,16 +214,19 @@ func (s *Store) Export(ctx context.Context, q *pb.ExportRequest) (*pb.ExportResp
 	if err != nil {
 		return nil, err
 	}
+
 	set, err := s.Current(ctx, id)
 	if err != nil {
 		return nil, err
 	}
+
 	if err := budget.From(ctx).Reserve(ctx, bytesOf(set)); err != nil {
 		return nil, err
 	}
 	if !q.Flagd {
 		return &pb.ExportResponse{Document: string(set.Document()), Revision: set.Revision()}, nil
 	}
+
 	document, leftOut := set.Flagd()
 	return &pb.ExportResponse{Document: string(document), Revision: set.Revision(), LeftOut: leftOut}, nil
 }

@@ -14,10 +14,12 @@ func ParseSelector(selector string) (ID, error) {
 	if selector == "" {
 		return ParseID("default", "")
 	}
+
 	name, ok := strings.CutPrefix(selector, "flagSetId=")
 	if !ok {
 		return ID{}, serve.Invalidf("selector %.100q: use flagSetId=PROJECT/ENV", selector)
 	}
+
 	project, env, _ := strings.Cut(name, "/")
 	return ParseID(project, env)
 }

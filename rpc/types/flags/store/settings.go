@@ -38,10 +38,12 @@ func (d *draft) configure(next settings, prune bool) error {
 	if cmp.Or(next.Split, eval.CurrentSplit) == cmp.Or(old.Split, eval.CurrentSplit) && bytes.Equal(next.Metadata, old.Metadata) {
 		return nil
 	}
+
 	text, err := json.Marshal(next)
 	if err != nil {
 		return err
 	}
+
 	item, err := eval.Parse(eval.Name{Kind: eval.Settings}, text)
 	if err == nil {
 		d.put(item, "", "")
@@ -60,18 +62,22 @@ func (s *Store) SetSplit(ctx context.Context, q *pb.SetSplitRequest) (*pb.ListSe
 	if err := change.Announce(ctx, func() (*change.Plan, error) { return s.describeSplit(ctx, q) }); err != nil {
 		return nil, err
 	}
+
 	ctx = change.WithReview(ctx, nil)
+
 	// The template comes first. From then on, no environment is created with the previous split.
 	template := ID{Project: q.Project}
 	w := write{id: template, request: q, plan: func(d *draft) error { return d.configure(settings{Split: q.Split}, false) }}
 	if _, err := execute(ctx, s, w, changesAnswer); err != nil {
 		return nil, err
 	}
+
 	w.plan = func(d *draft) error { // follows the template, so that concurrent calls agree
 		set := s.replica(template).set
 		d.commit.Parent, d.commit.ParentRevision = template.String(), set.Revision()
 		return d.configure(settings{Split: splitOf(set)}, false)
 	}
+
 	for _, w.id = range s.IDs() {
 		if w.id.Project != q.Project {
 			continue

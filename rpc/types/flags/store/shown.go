@@ -22,6 +22,7 @@ func (d definitions) Mark(path []string, value any) options.AuditMark {
 		isVariant := len(path) == 2 && path[0] == "variants"
 		shown = isVariant || (f >= 0 && f <= 100) // a number that is no percentage may be the id of a user
 	}
+
 	if shown {
 		return options.AuditMark_SHOWN
 	}

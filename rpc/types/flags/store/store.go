@@ -69,9 +69,11 @@ func Open(env serve.Env) (*Store, error) {
 		node: env.Node, log: env.Log, closing: env.Closing, metrics: newMetrics(), memoryCap: memoryCap(env.Memory), sets: make(map[ID]*replica),
 		missing: &replica{changed: make(chan struct{})}, advanced: make(chan struct{}), watches: watches{open: make(map[*watch]bool)},
 	}
+
 	for i := range s.retrying {
 		s.retrying[i] = make(chan struct{}, 1)
 	}
+
 	news := make(chan struct{}, 1)
 	unwatch := s.node.WatchCatalog(func() {
 		select {
@@ -79,28 +81,34 @@ func Open(env serve.Env) (*Store, error) {
 		default:
 		}
 	})
+
 	if err := s.refresh(); err != nil {
 		unwatch()
 		return nil, fmt.Errorf("load the feature flags: %w", err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	var work sync.WaitGroup
 	work.Go(func() { s.follow(ctx, news) })
+
 	s.stop = func() {
 		unwatch()
 		cancel()
 		work.Wait()
 	}
+
 	s.node.HandleGather(topicCopy, s.describeCopy)
 	s.node.HandleGather(topicAwait, func(request []byte) ([]byte, error) {
 		sequence, n := binary.Uvarint(request)
 		if n <= 0 {
 			return nil, errors.New("malformed sequence number")
 		}
+
 		ctx, cancel := context.WithTimeout(ctx, catchUpTime)
 		defer cancel()
 		return nil, s.await(ctx, sequence)
 	})
+
 	return s, nil
 }
 
@@ -160,6 +168,7 @@ func (s *Store) IDs() []ID {
 			ids = append(ids, id)
 		}
 	}
+
 	s.mu.RUnlock()
 	slices.SortFunc(ids, ID.compare)
 	return ids
@@ -185,6 +194,7 @@ func (s *Store) await(ctx context.Context, sequence uint64) error {
 		if totals.GetSequence() >= sequence {
 			return nil
 		}
+
 		select {
 		case <-advanced:
 		case <-ctx.Done():
@@ -208,12 +218,14 @@ func (s *Store) follow(ctx context.Context, news <-chan struct{}) {
 		} else if !s.Ready() {
 			again = time.After(joinPoll)
 		}
+
 		select {
 		case <-ctx.Done():
 			return
 		case <-news:
 		case <-again:
 		}
+
 		if err = s.refresh(); err != nil {
 			s.log.Error("cannot read the feature flags; the previous ones stay in use", "error", err)
 		}
@@ -225,36 +237,43 @@ func (s *Store) refresh() error {
 	complete, _ := s.node.CatalogStatus() // before the view, so that it is true of the view
 	view := s.node.CatalogView()
 	defer view.Close()
+
 	restore, err := fsm.ReadRestore(view)
 	if err != nil {
 		return err
 	}
+
 	if restore.Fences(flags.TypeID) {
 		s.ready.Store(false)
 		return nil
 	}
+
 	rows := fsm.NewView(view, flags.TypeID)
 	totals, err := flags.Totals(rows)
 	if err != nil {
 		return err
 	}
+
 	if old, _ := s.position(); totals.Sequence > old.GetSequence() {
 		names, err := flags.ChangedSets(rows, old.GetSequence())
 		if err != nil {
 			return err
 		}
+
 		loaded := make(map[ID]*replica, len(names))
 		for _, name := range names {
 			if loaded[idOf(name)], err = s.load(rows, idOf(name)); err != nil {
 				return err
 			}
 		}
+
 		// What the node has served must survive a crash: without a leader, it cannot apply its log again.
 		if err := s.node.SyncCatalog(); err != nil {
 			return err
 		}
 		s.publish(loaded, totals)
 	}
+
 	if complete {
 		s.ready.Store(true)
 	}
@@ -267,10 +286,12 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	old := s.replica(id).set
 	if old.Revision() < row.Forgotten {
 		old = nil
 	}
+
 	var put []*eval.Item
 	var names, remove []eval.Name
 	err = flags.Newest(rows, id.String(), old.Revision(), func(stored string, v *pb.Version) {
@@ -280,6 +301,7 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 			remove = append(remove, name)
 			return
 		}
+
 		item, err := eval.Parse(name, []byte(v.Definition))
 		if err != nil { // one item must not stop the changes of all others, nor its own kill
 			s.log.Error("cannot compile a stored flag or segment; upgrade this node", "revision", v.Revision)
@@ -289,6 +311,7 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 			}
 			item = new(*previous)
 		}
+
 		item.Revision = v.Revision
 		item.Killed = v.KilledVariant
 		put = append(put, item)
@@ -296,6 +319,7 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r := &replica{set: old.With(row.Revision, put, remove), changed: make(chan struct{}), from: old.Revision()}
 	if r.from > 0 {
 		r.delta = delta(r.set, r.from, names)
@@ -306,16 +330,19 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 func (s *Store) publish(loaded map[ID]*replica, totals *pb.CatalogRow) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for id, r := range loaded {
 		old := s.sets[id]
 		if old == nil {
 			old = s.missing
 			s.missing = &replica{changed: make(chan struct{})}
 		}
+
 		s.sets[id] = r
 		s.memory += r.set.Memory() - old.set.Memory()
 		close(old.changed)
 	}
+
 	close(s.advanced)
 	s.totals = totals
 	s.advanced = make(chan struct{})

@@ -49,6 +49,7 @@ func withStores(t *testing.T, test func(t *testing.T, fast, slow testStore)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, serve.Type{Catalog: flags.Definitions(), Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{}, nil }})
 		t.Cleanup(c.Close)
+
 		open := func(delay time.Duration) testStore {
 			leave := make(chan struct{})
 			s, err := Open(serve.Env{Node: slowNode{c, delay}, Log: slog.New(slog.DiscardHandler), Closing: leave})
@@ -58,6 +59,7 @@ func withStores(t *testing.T, test func(t *testing.T, fast, slow testStore)) {
 			t.Cleanup(s.Close)
 			return testStore{s, t, leave}
 		}
+
 		test(t, open(time.Millisecond), open(20*time.Millisecond))
 	})
 }
@@ -101,6 +103,7 @@ func (s testStore) watch(revision uint32, cluster string) func(want string) {
 			return ctx.Err()
 		})).Reason
 	}()
+
 	return func(want string) {
 		s.t.Helper()
 		var got string
@@ -109,6 +112,7 @@ func (s testStore) watch(revision uint32, cluster string) func(want string) {
 		} else {
 			got = <-messages
 		}
+
 		if got != want {
 			s.t.Errorf("got %q, want %q", got, want)
 		}
@@ -120,11 +124,13 @@ func summary(u *pb.Update) string {
 	if u.Snapshot {
 		text += " snapshot"
 	}
+
 	for _, item := range u.Items {
 		if text += " " + item.Key; item.Definition == "" {
 			text += ":deleted"
 		}
 	}
+
 	if u.More {
 		text += " more"
 	}
@@ -141,6 +147,7 @@ func TestParallelWritersGetNoConflicts(t *testing.T) {
 			writers.Go(func() { s.ok(s.Put(t.Context(), putRequest(fmt.Sprint(i), i, "base"), eval.Flag)) })
 		}
 		writers.Wait()
+
 		if set, err := slow.Current(t.Context(), shop); err != nil || set.Revision() != 61 || set.Len(eval.Flag) != 32 {
 			t.Errorf("got revision %d with %d flags, error %v; want 61 with 32", set.Revision(), set.Len(eval.Flag), err)
 		}
@@ -157,10 +164,12 @@ func TestASlowNodeGetsThroughAFloodOfWrites(t *testing.T) {
 				fast.put("hot", i)
 			}
 		})
+
 		slow.ok(slow.Kill(ctx, &pb.KillRequest{Project: "shop", Key: "hot"}, ""))
 		slow.ok(slow.Put(ctx, putRequest("top", "", "hot"), eval.Flag))
 		cancel()
 		flood.Wait()
+
 		if got, err := fast.Item(shop, eval.Name{Kind: eval.Flag, Key: "hot"}); got.GetKilledVariant() != "off" {
 			t.Errorf("got %v, error %v; want a killed flag", got, err)
 		}
@@ -174,13 +183,16 @@ func TestTheLoserOfARaceIsValidatedAgain(t *testing.T) {
 			return err
 		}
 	}
+
 	deleteB := func(s testStore) error {
 		_, err := s.Delete(s.t.Context(), &pb.DeleteRequest{Project: "shop", Key: "b"}, eval.Flag)
 		return err
 	}
+
 	needB := put(putRequest("a", "", "b"))
 	swap := putRequest("a", "new", "")
 	swap.Revision = new(uint32(1))
+
 	for want, race := range map[string][2]func(testStore) error{
 		"cycle": {needB, put(putRequest("b", "", "a"))}, "is used by": {needB, deleteB},
 		"does not exist": {deleteB, needB}, "has revision 3": {put(swap), put(swap)},
@@ -189,6 +201,7 @@ func TestTheLoserOfARaceIsValidatedAgain(t *testing.T) {
 			slow.put("a", "")
 			slow.put("b", "")
 			won := make(chan error)
+
 			go func() { won <- race[0](fast) }()
 			if lost, won := race[1](slow), <-won; won != nil || !strings.Contains(fmt.Sprint(lost), want) {
 				t.Errorf("got the errors %v and %v, want none and %q", won, lost, want)
@@ -239,6 +252,7 @@ func TestAWatcherThatDoesNotReadIsDropped(t *testing.T) {
 		s.watch(0, "")("UNAVAILABLE")
 		want := s.watch(0, "")
 		synctest.Wait()
+
 		close(s.leave)
 		want("UNAVAILABLE")
 		if got := time.Since(start); got != stallTime {
@@ -251,6 +265,7 @@ func TestChangesReturnsWholeRevisions(t *testing.T) {
 	withStores(t, func(t *testing.T, s, _ testStore) {
 		s.ok(s.Apply(t.Context(), &pb.ApplyRequest{Project: "shop", Document: fmt.Sprintf(`{"flags":{"a":%s,"b":%[1]s}}`, putRequest("", "", "").Definition)}))
 		s.delete("a")
+
 		for after, want := range []int{2, 1, 0} {
 			if got, err := s.Changes(shop, uint32(after), 1); err != nil || len(got) != want {
 				t.Errorf("after %d: got %v, error %v; want %d changes", after, got, err, want)
@@ -283,6 +298,7 @@ func TestAFlagThatTheNodeCannotCompileCanBeKilled(t *testing.T) {
 			Set: shop.String(), Base: 1,
 			Edits: []*pb.Edit{{Item: storedName(eval.Name{Kind: eval.Flag, Key: "f"}), Definition: `{"new":1}`}},
 		}))
+
 		s.ok(s.Kill(t.Context(), &pb.KillRequest{Project: "shop", Key: "f"}, ""))
 		set, _ := s.Set(shop)
 		if got := set.Evaluate("f", nil, s.Now()); got.Variant != "off" || set.Revision() != 3 {

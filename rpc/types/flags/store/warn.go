@@ -25,26 +25,32 @@ func (d *draft) warnOfEffects(next *eval.Set) {
 			d.warnf("%s: %s", item.Name, doubt)
 		}
 	}
+
 	if len(killed) > 0 {
 		d.warnf("callers get no new definition until the kill is lifted: %s", enumerate(killed))
 	}
 	if from, to := splitOf(d.base), splitOf(next); itemsOf(d.base) > 0 && cmp.Or(from, eval.CurrentSplit) != cmp.Or(to, eval.CurrentSplit) {
 		d.warnf("the split of %s changes to %s, which can move many callers to other variants", d.commit.Set, to)
 	}
+
 	keys := d.affected()
 	for i := range keys {
 		keys[i] = strings.TrimPrefix(keys[i], d.commit.Set+"/")
 	}
+
 	for _, key := range next.LeftOut(slices.Compact(slices.Sorted(slices.Values(keys)))) {
 		leftOut = append(leftOut, eval.Name{Kind: eval.Flag, Key: key})
 	}
+
 	if len(leftOut) == 0 {
 		return
 	}
+
 	advice := "use their resolver rpc"
 	if splitOf(next) == eval.OlderSplit {
 		advice += ", or the split " + eval.OlderSplitEverywhere
 	}
+
 	d.warnf("flagd's in-process providers would compute other results, so they do not get these; %s: %s", advice, enumerate(leftOut))
 }
 
@@ -56,6 +62,7 @@ func (d *draft) warnOfDifferences(source *eval.Set, from ID, flag *eval.Item) {
 	if here, there := cmp.Or(splitOf(d.base), eval.CurrentSplit), cmp.Or(splitOf(source), eval.CurrentSplit); here != there && itemsOf(d.base) > 0 {
 		d.warnf("%s has the split %s and %s has %s, so the same caller can get different variants", from, there, d.commit.Set, here)
 	}
+
 	differing := slices.SortedFunc(maps.Keys(source.Needed(flag.Uses()...)), func(a, b eval.Name) int { return cmp.Compare(storedName(a), storedName(b)) })
 	differing = slices.DeleteFunc(differing, func(name eval.Name) bool {
 		here := d.base.Get(name)

@@ -46,18 +46,23 @@ func (s *Store) Watch(ctx context.Context, q *pb.WatchRequest, send func(*pb.Upd
 	if !s.Ready() {
 		return serve.Errorf(serve.Unavailable, "this node has no copy of the flags yet: watch another node")
 	}
+
 	s.metrics.watchers.Inc()
 	defer s.metrics.watchers.Dec()
+
 	w := &watcher{Store: s, id: id, cluster: s.node.Topology().Cluster.ID, deliver: send}
 	if q.ClusterId == "" || q.ClusterId == w.cluster {
 		w.revision = q.Revision
 	}
+
 	r, err := w.next(ctx, w.revision, catchUpTime)
 	if err == nil && r.set.Revision() < w.revision {
 		return serve.Errorf(serve.Unavailable, "this node has revision %d of %s, not yet %d: watch another node", r.set.Revision(), id, w.revision)
 	}
+
 	sent, end := s.Track(ctx, id, "holdfast")
 	defer end()
+
 	sent(w.revision)
 	for first := true; err == nil; first = false {
 		if err = w.update(r, first); err == nil {
@@ -76,6 +81,7 @@ func (w *watcher) next(ctx context.Context, revision uint32, timeout time.Durati
 		if r.set.Revision() >= revision {
 			return r, nil
 		}
+
 		select {
 		case <-r.changed:
 		case <-late:
@@ -94,14 +100,17 @@ func (w *watcher) update(r *replica, first bool) error {
 	if err != nil {
 		return err
 	}
+
 	items := slices.Values(missed)
 	from := w.revision
+
 	snapshot := !ok || (first && from == 0)
 	if snapshot {
 		items = allItems(r.set)
 		from = 0
 		w.metrics.snapshots.Inc()
 	}
+
 	w.revision = r.set.Revision()
 	var part []*pb.Item
 	size := 0
@@ -114,6 +123,7 @@ func (w *watcher) update(r *replica, first bool) error {
 		}
 		part = append(part, item)
 	}
+
 	return w.send(&pb.Update{FromRevision: from, Snapshot: snapshot, Items: part})
 }
 
@@ -127,12 +137,15 @@ func (w *watcher) missed(r *replica) (items []*pb.Item, ok bool, err error) {
 	case r.from:
 		return r.delta, true, nil
 	}
+
 	rows, done := w.view()
 	defer done()
+
 	row, err := flags.Set(rows, w.id.String())
 	if err != nil || w.revision < row.Forgotten {
 		return nil, false, err
 	}
+
 	// This includes writes after r, because they may have pushed earlier versions of their items out of the log.
 	var names []eval.Name
 	seen := make(map[string]bool)
@@ -145,6 +158,7 @@ func (w *watcher) missed(r *replica) (items []*pb.Item, ok bool, err error) {
 	if err != nil || len(names) == maxResumed {
 		return nil, false, err
 	}
+
 	if inject.On(inject.ResumeShort) && len(names) > 0 {
 		names = names[1:]
 	}
@@ -156,6 +170,7 @@ func (w *watcher) send(u *pb.Update) error {
 	u.Revision, u.ClusterId, u.TimeMs, u.Isolated = w.revision, w.cluster, w.Now().UnixMilli(), !led
 	sent := make(chan error, 1)
 	go func() { sent <- w.deliver(u) }() // only returning from the handler interrupts a blocked stream
+
 	select {
 	case err := <-sent:
 		return err

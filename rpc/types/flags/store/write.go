@@ -23,10 +23,12 @@ func (s *Store) Put(ctx context.Context, q *pb.PutRequest, kind eval.Kind) (*pb.
 	if err != nil {
 		return nil, err
 	}
+
 	item, err := eval.Parse(name, []byte(q.Definition))
 	if err != nil {
 		return nil, invalid(err)
 	}
+
 	return execute(ctx, s, write{id, name, q, func(d *draft) error {
 		d.put(item, "", "")
 		return d.expect(name, q.Revision)
@@ -39,14 +41,17 @@ func (s *Store) Delete(ctx context.Context, q *pb.DeleteRequest, kind eval.Kind)
 	if err != nil {
 		return nil, err
 	}
+
 	return execute(ctx, s, write{id, name, q, func(d *draft) error {
 		item, err := d.existing(name, q.Revision)
 		if err != nil {
 			return err
 		}
+
 		if users := d.base.Users(name); len(users) > 0 {
 			return fsm.Errorf(fsm.Conflict, "%s %q is used by %s: remove the references first", kind, name.Key, enumerate(users))
 		}
+
 		d.remove(item)
 		return checkNotKilled(item, q.Lift)
 	}}, changesAnswer)
@@ -69,10 +74,12 @@ func (s *Store) DeleteSet(ctx context.Context, q *pb.DeleteSetRequest) (*pb.Writ
 	if err != nil {
 		return nil, err
 	}
+
 	return s.change(ctx, q.DryRun, write{id: id, request: q, plan: func(d *draft) error {
 		if itemsOf(d.base) == 0 {
 			return fsm.Errorf(fsm.NotFound, "there is no flag set %s", id)
 		}
+
 		d.commit.Isolation = pb.Isolation_ISOLATION_SET
 		for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
 			for item := range d.base.All(kind, "") {
@@ -92,15 +99,18 @@ func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*p
 	if err != nil {
 		return nil, err
 	}
+
 	return execute(ctx, s, write{id, name, q, func(d *draft) error {
 		item, err := d.existing(name, q.Revision)
 		if err != nil {
 			return err
 		}
+
 		var fields map[string]json.RawMessage
 		if err := json.Unmarshal([]byte(item.JSON), &fields); err != nil {
 			return err
 		}
+
 		hasValue := func(variant string) bool { return item.ValueOf(variant) == strconv.FormatBool(value) }
 		variant := slices.IndexFunc(item.Variants(), hasValue)
 		for i, name := range item.Variants() { // other flags may require the variant that it serves now
@@ -108,9 +118,11 @@ func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*p
 				variant = i
 			}
 		}
+
 		if fields["prerequisites"] != nil && !hasValue(item.OffVariant()) {
 			d.warnf("%s has prerequisites: callers that do not meet them do not get %t", name, value)
 		}
+
 		switch {
 		case item.Killed != "" && !hasValue(item.Killed):
 			return fsm.Errorf(fsm.Conflict, "%s is killed; end that with kill --lift", name)
@@ -119,11 +131,13 @@ func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*p
 		case variant < 0:
 			return fsm.Errorf(fsm.Conflict, "%s has no variant that is %t; change it with put", name, value)
 		}
+
 		fields["state"], fields["defaultVariant"] = []byte(`"ENABLED"`), []byte(jsonvalue.Format(item.Variants()[variant]))
 		text, err := json.Marshal(fields)
 		if err != nil {
 			return err
 		}
+
 		if item, err = eval.Parse(name, text); err == nil {
 			d.put(item, "", "")
 		}
@@ -138,6 +152,7 @@ func enumerate(names []eval.Name) string {
 	for _, n := range names[:min(len(names), most)] {
 		parts = append(parts, n.String())
 	}
+
 	if len(names) > most {
 		parts = append(parts, fmt.Sprintf("and %d more", len(names)-most))
 	}
@@ -153,11 +168,13 @@ func (s *Store) Kill(ctx context.Context, q *pb.KillRequest, action string) (*pb
 	if q.Lift && q.Variant != "" {
 		return nil, serve.Invalidf("lift and variant exclude each other: remove one of them")
 	}
+
 	return execute(ctx, s, write{id, name, q, func(d *draft) error {
 		item, err := d.existing(name, q.Revision)
 		if err != nil {
 			return err
 		}
+
 		edit := &pb.Edit{Item: storedName(name), Action: cmp.Or(action, "lift")}
 		if !q.Lift {
 			edit.KilledVariant, edit.Action = cmp.Or(q.Variant, item.OffVariant(), item.Killed), cmp.Or(action, "kill")
@@ -169,6 +186,7 @@ func (s *Store) Kill(ctx context.Context, q *pb.KillRequest, action string) (*pb
 				return serve.Invalidf("flag %q has no variant %.100q: use one of %.500s", name.Key, q.Variant, variants)
 			}
 		}
+
 		d.commit.Isolation = pb.Isolation_ISOLATION_KILL
 		if edit.KilledVariant != item.Killed {
 			d.commit.Edits = []*pb.Edit{edit}
@@ -183,14 +201,17 @@ func (s *Store) Revert(ctx context.Context, q *pb.RevertRequest, kind eval.Kind,
 	if err != nil {
 		return nil, err
 	}
+
 	return execute(ctx, s, write{id, name, q, func(d *draft) error {
 		if err := d.expect(name, q.Revision); err != nil {
 			return err
 		}
+
 		definition, killed, err := s.earlier(id, d.base, name, q.ToRevision)
 		if err != nil {
 			return err
 		}
+
 		item, err := eval.Parse(name, []byte(definition))
 		if err == nil {
 			d.put(item, cmp.Or(action, "revert"), killed)
@@ -205,24 +226,30 @@ func (s *Store) earlier(id ID, set *eval.Set, name eval.Name, to uint32) (defini
 	if to > set.Revision() {
 		return "", "", fsm.Errorf(fsm.NotFound, "%s has no revision %d: its newest is %d", id, to, set.Revision())
 	}
+
 	rows, done := s.view()
 	defer done()
+
 	at := func(revision uint32) (*pb.Version, error) {
 		return flags.VersionAt(rows, id.String(), storedName(name), revision)
 	}
+
 	current, err := at(set.Revision())
 	if err != nil || current == nil {
 		return "", "", cmp.Or(err, notFound(id, name))
 	}
+
 	v := current
 	for v != nil && (v.Definition == "" || v.Definition == current.Definition) {
 		if v, err = at(v.Revision - 1); err != nil {
 			return "", "", err
 		}
 	}
+
 	if current.Definition == "" {
 		killed = v.GetKilledVariant()
 	}
+
 	if to != 0 {
 		if v, err = at(to); err == nil && v.GetDefinition() == "" {
 			err = notInHistory(name, to)
@@ -239,22 +266,26 @@ func (s *Store) Promote(ctx context.Context, q *pb.PromoteRequest) (*pb.WriteRes
 	if err := cmp.Or(err, checkName("to_env", q.ToEnv)); err != nil {
 		return nil, err
 	}
+
 	to := ID{from.Project, q.ToEnv}
 	if to == from {
 		return nil, serve.Invalidf("env and to_env are both %q: name another environment", to.Env)
 	}
+
 	return s.change(ctx, q.DryRun, write{to, name, q, func(d *draft) error {
 		source := s.replica(from).set
 		item := source.Get(name)
 		if item == nil {
 			return notFound(from, name)
 		}
+
 		if missing := lacking(d.base, source, item); len(missing) > 0 {
 			return serve.Invalidf("%s lacks %s, which flag %q needs: first put the segments there, and promote the flags", to, enumerate(missing), name.Key)
 		}
 		if target := d.base.Get(name); item.Killed != "" && (target == nil || target.Killed == "") {
 			return fsm.Errorf(fsm.Conflict, "%s is killed in %s, and its definition would be served in %s: lift the kill first, or use put", name, from, to)
 		}
+
 		d.warnOfDifferences(source, from, item)
 		d.put(item, "promote", "")
 		return d.expect(name, q.Revision)
@@ -281,18 +312,22 @@ func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteRespons
 	if err != nil {
 		return nil, err
 	}
+
 	items, err := eval.ParseDocument([]byte(q.Document))
 	if err != nil {
 		return nil, invalid(err)
 	}
+
 	named := make(map[eval.Name]*eval.Item, len(items))
 	for _, item := range items {
 		named[item.Name] = item
 	}
+
 	return s.change(ctx, q.DryRun, write{id: id, request: q, plan: func(d *draft) error {
 		if q.Revision != nil && *q.Revision != d.base.Revision() {
 			return fsm.Errorf(fsm.Conflict, "%s has revision %d, not %d: read it again", id, d.base.Revision(), *q.Revision)
 		}
+
 		d.commit.Isolation = pb.Isolation_ISOLATION_SET // the result also depends on the items that need no edit
 		for _, item := range items {
 			if item.Kind != eval.Settings {
@@ -302,6 +337,7 @@ func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteRespons
 				d.warnf("%s is killed in the file, but not in %s, and a file does not change that: use kill", item.Name, id)
 			}
 		}
+
 		if q.Prune {
 			gone, killed := d.base.Prunable(func(name eval.Name) bool { return named[name] != nil })
 			for _, item := range gone {
@@ -311,6 +347,7 @@ func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteRespons
 				d.warnf("prune keeps what is killed until the kill is lifted: %s", enumerate(killed))
 			}
 		}
+
 		return d.configure(settingsOf(named[eval.Name{Kind: eval.Settings}]), q.Prune)
 	}})
 }
@@ -323,10 +360,12 @@ func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResp
 	if _, err := s.Current(ctx, w.id); err != nil {
 		return nil, err
 	}
+
 	d, err := s.prepare(ctx, w)
 	if err != nil {
 		return nil, err
 	}
+
 	var list changeList
 	for _, e := range d.commit.Edits {
 		name := nameOf(e.Item)
@@ -335,10 +374,12 @@ func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResp
 			before.Definition = old.JSON
 			before.KilledVariant = old.Killed
 		}
+
 		if !list.add(describe(name, before, &pb.Version{Definition: e.Definition, KilledVariant: e.KilledVariant, Action: e.Action})) {
 			break
 		}
 	}
+
 	return &pb.WriteResponse{Revision: d.commit.Base, Changes: list.changes, Total: uint32(len(d.commit.Edits))}, nil
 }
 

@@ -25,6 +25,7 @@ const (
 func (s *Service) listStale(ctx context.Context, q *pb.ListStaleRequest) (*pb.ListStaleResponse, error) {
 	days, badDays := checkDays(q.Days)
 	size, badSize := serve.PageSize(q.PageSize)
+
 	id, set, err := s.flags.Lookup(q.Project, q.Env)
 	if err := cmp.Or(badDays, badSize, err); err != nil {
 		return nil, err
@@ -32,30 +33,36 @@ func (s *Service) listStale(ctx context.Context, q *pb.ListStaleRequest) (*pb.Li
 	if len(q.Keys) > keysPerQuery {
 		return nil, serve.Invalidf("the request has %d keys, the maximum is %d: split it", len(q.Keys), keysPerQuery)
 	}
+
 	since := s.flags.Now().Add(-time.Duration(days) * 24 * time.Hour)
 	keys, next, err := s.settled(id, set, candidates(set, q), since)
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.ListStaleResponse{NextPageToken: next}
 	for part := range slices.Chunk(keys, keysPerQuery) {
 		rows, err := serve.Ask[pb.UsageRows](ctx, s.node, state.TypeID, state.OpUsage, &pb.UsageQuery{Project: id.Project, Env: id.Env, Keys: part, Brief: true})
 		if err != nil {
 			return nil, err
 		}
+
 		for i, row := range rows.Rows {
 			f := stale(row, since)
 			if f == nil {
 				continue
 			}
+
 			if len(r.Flags) == size {
 				r.NextPageToken = r.Flags[size-1].Key
 				return r, nil
 			}
+
 			f.Key, f.Owners = part[i], set.Get(eval.Name{Kind: eval.Flag, Key: part[i]}).Owners()
 			r.Flags = append(r.Flags, f)
 		}
 	}
+
 	return r, nil
 }
 
@@ -64,6 +71,7 @@ func candidates(set *eval.Set, q *pb.ListStaleRequest) iter.Seq[*eval.Item] {
 	if len(q.Keys) == 0 {
 		return set.All(eval.Flag, q.PageToken)
 	}
+
 	var flags []*eval.Item
 	for _, key := range slices.Compact(slices.Sorted(slices.Values(q.Keys))) {
 		if flag := set.Get(eval.Name{Kind: eval.Flag, Key: key}); flag != nil && key > q.PageToken {
@@ -83,6 +91,7 @@ func (s *Service) settled(id store.ID, set *eval.Set, flags iter.Seq[*eval.Item]
 			break
 		}
 	}
+
 	old, err := s.flags.LastRevisionBefore(id, examined, since)
 	for _, flag := range examined {
 		if flag.Revision <= old && flag.RolloutEnd().Before(since) && len(set.Users(flag.Name)) == 0 {
@@ -104,6 +113,7 @@ func stale(row *pb.UsageRow, since time.Time) *pb.StaleFlag {
 			recent++
 		}
 	}
+
 	if recent > 1 {
 		return nil
 	}

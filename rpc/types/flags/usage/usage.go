@@ -46,6 +46,7 @@ func Open(node serve.Node, flags *store.Store) *Service {
 		Name: "holdfast_flag_evaluations_total", Help: "Evaluations of flags that this node made, or that SDKs reported to it.",
 	}, []string{"source"})
 	s.byNode, s.bySDK = s.evaluations.WithLabelValues("node"), s.evaluations.WithLabelValues("sdk")
+
 	s.running.Go(func() {
 		for sleep.For(ctx, tally.Interval) == nil {
 			s.flush(ctx, tally.Interval)
@@ -84,6 +85,7 @@ func (s *Service) Close() {
 func (s *Service) flush(ctx context.Context, timeout time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	s.counter.Flush(func(q *pb.UsageReport) (keep bool) {
 		if ctx.Err() != nil {
 			return true
@@ -103,15 +105,18 @@ func (s *Service) prepare(q *pb.UsageReport) error {
 	if len(q.Served) > pb.MaxServed {
 		return serve.Invalidf("the report has %d counts, the maximum is %d: split it", len(q.Served), pb.MaxServed)
 	}
+
 	for _, c := range q.Served {
 		if err := serve.CheckText("variant", c.GetVariant()); err != nil {
 			return err
 		}
 	}
+
 	q.Served = slices.DeleteFunc(q.Served, func(c *pb.Served) bool {
 		flag := set.Get(eval.Name{Kind: eval.Flag, Key: c.GetKey()})
 		return c.GetCount() == 0 || flag == nil || (c.Variant != "" && !slices.Contains(flag.Variants(), c.Variant))
 	})
+
 	for _, c := range q.Served {
 		s.bySDK.Add(float64(c.Count))
 	}
@@ -130,17 +135,21 @@ func (s *Service) getUsage(ctx context.Context, q *pb.UsageRequest) (*pb.Usage, 
 	if err != nil {
 		return nil, err
 	}
+
 	id, _, err := s.flags.Lookup(q.Project, q.Env)
 	if err != nil {
 		return nil, err
 	}
+
 	if _, err := s.flags.Item(id, eval.Name{Kind: eval.Flag, Key: q.Key}); err != nil {
 		return nil, err
 	}
+
 	rows, err := serve.Ask[pb.UsageRows](ctx, s.node, state.TypeID, state.OpUsage, &pb.UsageQuery{Project: id.Project, Env: id.Env, Keys: []string{q.Key}})
 	if err != nil {
 		return nil, err
 	}
+
 	r := &pb.Usage{}
 	for _, v := range rows.Rows[0].Variants {
 		u := &pb.VariantUsage{Variant: v.Variant, LastReportedAt: serve.Timestamp(fsm.Time(v.LastMs))}
@@ -151,10 +160,12 @@ func (s *Service) getUsage(ctx context.Context, q *pb.UsageRequest) (*pb.Usage, 
 				u.Count += float64(v.Counts[i])
 			}
 		}
+
 		if u.Count > 0 {
 			r.Variants = append(r.Variants, u)
 		}
 	}
+
 	slices.SortFunc(r.Variants, func(a, b *pb.VariantUsage) int { return cmp.Compare(a.Variant, b.Variant) })
 	return r, nil
 }

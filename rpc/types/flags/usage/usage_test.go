@@ -64,6 +64,7 @@ func (c cluster) wantUsage(days uint32, want ...string) {
 			got = append(got, fmt.Sprintf("%s %s %v/%v", v.Variant, d.Date, d.Count, v.Count))
 		}
 	}
+
 	if err != nil || !slices.Equal(got, want) {
 		c.t.Errorf("got %q, %v, want %q", got, err, want)
 	}
@@ -93,10 +94,12 @@ func TestANodeReportsItsEvaluationsOnce(t *testing.T) {
 			c.Of("p/default").Fault = fault
 			c.want(200, "POST", "/ofrep/v1/evaluate/flags/f", `{"context":{}}`)
 			c.want(200, "POST", "/ofrep/v1/evaluate/flags", `{"context":{}}`)
+
 			ctx := metadata.NewIncomingContext(c.t.Context(), metadata.Pairs("flagd-selector", "flagSetId=p/default"))
 			if _, err := c.Conn.Call(ctx, "/flagd.evaluation.v2.Service/ResolveBoolean", &evaluationpb.ResolveBooleanRequest{FlagKey: "f"}); err != nil {
 				c.t.Fatal(err)
 			}
+
 			c.wantUsage(0)
 			time.Sleep(200 * time.Second)
 			c.wantUsage(0, "off 2000-01-01 3/3")
@@ -109,6 +112,7 @@ func TestOnlySettledFlagsAreStale(t *testing.T) {
 		for _, key := range []string{"abandoned", "both", "edited", "needed", "one"} {
 			c.put(key, "")
 		}
+
 		c.put("unused", `,"prerequisites":[{"flag":"needed","variant":"on"}]`)
 		c.put("planned", `,"rollout":{"variant":"on","mode":"step","steps":[{"at":"2000-02-01T00:00:00Z","percent":50}]}`)
 		c.report("abandoned", "on")
@@ -119,22 +123,27 @@ func TestOnlySettledFlagsAreStale(t *testing.T) {
 		c.report("one", "on")
 		c.report("both", "on")
 		c.report("both", "off")
+
 		var got []string
 		for q := (&pb.ListStaleRequest{Project: "p", Days: 1, PageSize: 2}); ; {
 			r, err := pb.NewFlagUsageClient(c.Conn).ListStale(c.t.Context(), q)
 			if err != nil {
 				c.t.Fatal(err)
 			}
+
 			for _, f := range r.Flags {
 				got = append(got, f.Key+":"+f.Reason+":"+f.Variant)
 			}
+
 			if q.PageToken = r.NextPageToken; q.PageToken == "" {
 				break
 			}
 		}
+
 		if want := []string{"abandoned:unused:", "one:one_variant:on", "unused:unused:"}; !slices.Equal(got, want) {
 			c.t.Errorf("got %q, want %q", got, want)
 		}
+
 		r, err := pb.NewFlagUsageClient(c.Conn).ListStale(c.t.Context(), &pb.ListStaleRequest{Project: "p", Days: 1, Keys: []string{"one", "both", "missing", "one"}})
 		if err != nil || len(r.Flags) != 1 || r.Flags[0].Key != "one" {
 			c.t.Errorf("with keys: got %v, %v; want only the flag one", r, err)

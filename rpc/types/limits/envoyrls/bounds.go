@@ -45,6 +45,7 @@ func checkSize(text string) error {
 	if n := countMarks(text); n > maxMarks {
 		return fmt.Errorf("the file has %d commas, colons, dashes and brackets, at most %d are allowed: split the domain", n, maxMarks)
 	}
+
 	var root yaml.Node
 	if yaml.Unmarshal([]byte(text), &root) != nil {
 		return nil //nolint:nilerr // the decoder reports it
@@ -70,9 +71,11 @@ func (e *expansion) add(n *yaml.Node, depth int) error {
 	case n.Kind == yaml.AliasNode:
 		return e.add(n.Alias, depth+1)
 	}
+
 	if err := checkKeys(n); err != nil {
 		return err
 	}
+
 	for _, child := range n.Content {
 		if err := e.add(child, depth+1); err != nil {
 			return err
@@ -86,6 +89,7 @@ func checkKeys(n *yaml.Node) error {
 	if n.Kind != yaml.MappingNode {
 		return nil
 	}
+
 	seen := make(map[string]bool)
 	for i := 0; i < len(n.Content); i += 2 {
 		key := n.Content[i]

@@ -18,10 +18,12 @@ func lines(format string, n int) string {
 func TestFilesThatWouldBecomeLargeAreRefused(t *testing.T) {
 	const head = "domain: edge\ndescriptors:\n"
 	long := strings.Repeat("x", maxScalar)
+
 	laughs := "- {key: a, metadata: {l0: &l0 [a, a],\n"
 	for i := range 30 {
 		laughs += fmt.Sprintf("  l%d: &l%d [*l%d, *l%d],\n", i+1, i+1, i, i)
 	}
+
 	for name, tt := range map[string]struct{ text, want string }{
 		"a long value":          {head + "- {key: k, value: x" + long + "}", "a text has 4097 bytes"},
 		"many aliases of it":    {head + "- {key: k, value: &v " + long + "}\n" + lines("- {key: k%d, value: *v}", 4000), "aliases expanded"},

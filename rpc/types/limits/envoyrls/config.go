@@ -96,18 +96,22 @@ func Parse(text string) (*Domain, error) {
 	if err := checkSize(text); err != nil {
 		return nil, err
 	}
+
 	d := yaml.NewDecoder(bytes.NewReader([]byte(text)))
 	d.KnownFields(true)
+
 	var file yamlDomain
 	if err := d.Decode(&file); err != nil {
 		return nil, fmt.Errorf("invalid configuration: %.1000s", err.Error()) // it lists every mistake
 	}
+
 	if err := d.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
 		return nil, errors.New("a file must have only one domain")
 	}
 	if file.Domain == "" {
 		return nil, errors.New("domain is missing")
 	}
+
 	domain := &Domain{Name: file.Domain, Memory: int64(len(text))}
 	var err error
 	domain.root, err = domain.compile(file.Descriptors, file.Domain, nil)
@@ -119,16 +123,19 @@ func (d *Domain) compile(list []yamlDescriptor, path string, parents []*yamlDesc
 	if len(parents) >= maxDepth {
 		return nil, fmt.Errorf("%s: nested more than %d levels deep", path, maxDepth)
 	}
+
 	l := &level{exact: make(map[string]*descriptor)}
 	for i := range list {
 		y := &list[i]
 		if y.Key == "" {
 			return nil, fmt.Errorf("%s: a descriptor has no key", path)
 		}
+
 		name := y.Key
 		if y.Value != "" {
 			name += "_" + y.Value
 		}
+
 		where := path + "." + name
 		d.Memory += descriptorMemory + 2*int64(len(where))
 		if d.Memory > maxDomainMemory {
@@ -137,30 +144,36 @@ func (d *Domain) compile(list []yamlDescriptor, path string, parents []*yamlDesc
 		if l.exact[name] != nil {
 			return nil, fmt.Errorf("%s: duplicate descriptor", where)
 		}
+
 		x := &descriptor{key: y.Key, value: y.Value, shared: y.ShareThreshold}
 		wildcard := strings.Contains(y.Value, "*")
 		if y.ShareThreshold && !wildcard {
 			return nil, fmt.Errorf("%s: share_threshold needs a value with a *", where)
 		}
+
 		var err error
 		if x.rule, err = compileRule(y, where); err != nil {
 			return nil, err
 		}
+
 		chain := append(slices.Clip(parents), y)
 		if x.rule != nil {
 			x.rule.label = labelOf(chain)
 			d.Rules++
 		}
+
 		if len(y.Descriptors) > 0 {
 			if x.below, err = d.compile(y.Descriptors, where, chain); err != nil {
 				return nil, err
 			}
 		}
+
 		if wildcard {
 			l.wildcards = append(l.wildcards, x)
 		}
 		l.exact[name] = x
 	}
+
 	return l, nil
 }
 
@@ -168,10 +181,12 @@ func compileRule(y *yamlDescriptor, where string) (*rule, error) {
 	if y.RateLimit == nil {
 		return nil, nil
 	}
+
 	r := &rule{
 		name: y.RateLimit.Name, perUnit: y.RateLimit.RequestsPerUnit, unit: strings.ToLower(y.RateLimit.Unit),
 		unlimited: y.RateLimit.Unlimited, shadow: y.Shadow, quota: y.Quota,
 	}
+
 	_, known := windows[r.unit]
 	switch {
 	case r.unlimited && r.unit != "":
@@ -184,6 +199,7 @@ func compileRule(y *yamlDescriptor, where string) (*rule, error) {
 			return nil, fmt.Errorf("%s: requests_per_unit %d in a %s: %w", where, r.perUnit, r.unit, err)
 		}
 	}
+
 	for _, other := range y.RateLimit.Replaces {
 		if other.Name == "" || other.Name == r.name {
 			return nil, fmt.Errorf("%s: replaces needs the name of another rule", where)
@@ -217,20 +233,24 @@ func (d *Domain) find(entries []entry) (*rule, []string) {
 		if l == nil {
 			return nil, nil
 		}
+
 		x := l.match(e)
 		if x == nil {
 			return nil, nil
 		}
+
 		value := e.value
 		if x.shared {
 			value = x.value
 		}
+
 		name = append(name, e.key, value)
 		if i == len(entries)-1 {
 			return x.rule, name
 		}
 		l = x.below
 	}
+
 	return nil, nil
 }
 
@@ -240,11 +260,13 @@ func (l *level) match(e entry) *descriptor {
 			return x
 		}
 	}
+
 	for _, x := range l.wildcards {
 		if x.key == e.key && matchWildcard(x.value, e.value) {
 			return x
 		}
 	}
+
 	if x := l.exact[e.key]; x != nil && x.value == "" {
 		return x
 	}

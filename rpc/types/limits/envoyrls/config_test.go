@@ -68,6 +68,7 @@ func TestFind(t *testing.T) {
 	if d.Name != "shop" || d.Rules != 8 {
 		t.Errorf("got domain %s with %d rules, want shop with 8", d.Name, d.Rules)
 	}
+
 	for request, want := range map[string]string{
 		"user=alice":                   "10 minute as user alice",
 		"user=mallory":                 "1 hour as user mallory",
@@ -95,8 +96,10 @@ func TestFind(t *testing.T) {
 			key, value, _ := strings.Cut(part, "=")
 			entries = append(entries, entry{key, value})
 		}
+
 		rule, name := d.find(entries)
 		got := ""
+
 		switch {
 		case rule == nil:
 		case rule.unlimited:
@@ -107,6 +110,7 @@ func TestFind(t *testing.T) {
 				got += ", shadow"
 			}
 		}
+
 		if got != want {
 			t.Errorf("%s: got %q, want %q", request, got, want)
 		}
@@ -117,6 +121,7 @@ func TestHitsAreLimited(t *testing.T) {
 	s := &Service{}
 	domains := map[string]*Domain{"shop": parse(t, example)}
 	s.domains.Store(&domains)
+
 	for given, want := range map[uint32]uint32{0: 1, 1: 1, 7: 7, limits.MaxRate: limits.MaxRate, 1<<32 - 1: limits.MaxRate} {
 		rules := s.match(&rls.RateLimitRequest{Domain: "shop", HitsAddend: given, Descriptors: []*ratelimit.RateLimitDescriptor{
 			{Entries: []*ratelimit.RateLimitDescriptor_Entry{{Key: "user", Value: "alice"}}},
@@ -133,6 +138,7 @@ func TestLimitInRequestIsReducedToMaximum(t *testing.T) {
 		s := &Service{}
 		domains := map[string]*Domain{"shop": parse(t, example)}
 		s.domains.Store(&domains)
+
 		rules := s.match(&rls.RateLimitRequest{Domain: "shop", Descriptors: []*ratelimit.RateLimitDescriptor{{
 			Entries: []*ratelimit.RateLimitDescriptor_Entry{{Key: "user", Value: "alice"}},
 			Limit:   &ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: perUnit, Unit: year},
@@ -140,6 +146,7 @@ func TestLimitInRequestIsReducedToMaximum(t *testing.T) {
 		if got := rules[0].rule.perUnit; got != want {
 			t.Errorf("%d per year: got %d, want %d", perUnit, got, want)
 		}
+
 		if err := rules[0].match.Limit.Validate(); err != nil {
 			t.Errorf("%d per year: %v", perUnit, err)
 		}
@@ -192,6 +199,7 @@ func TestServiceSeesDomainAddedWhileStarting(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer s.Close()
+
 	if (*s.domains.Load())["shop"] == nil {
 		t.Error("the service does not have the domain")
 	}
@@ -223,6 +231,7 @@ func counting(t *testing.T) *Service {
 		}
 		return sim.Take(1_700_000_000_000, list, weights[0]).Limits, nil
 	})}
+
 	domains := map[string]*Domain{"shop": parse(t, quotas)}
 	s.domains.Store(&domains)
 	return s
@@ -251,11 +260,13 @@ func TestLimitsAreTakenInOneCallWithTheirHits(t *testing.T) {
 		got = append(got, weights...)
 		return make([]limits.LimitResult, len(all)), nil
 	})}
+
 	domains := map[string]*Domain{"shop": parse(t, quotas)}
 	s.domains.Store(&domains)
 	if _, err := s.ShouldRateLimit(t.Context(), request("shop", hits("bronze", 3), hits("path", 1), hits("path", 2), hits("none", 9))); err != nil {
 		t.Fatal(err)
 	}
+
 	if want := []uint32{3, 1 + 2}; !slices.Equal(got, want) {
 		t.Errorf("got weights %v, want %v", got, want)
 	}
@@ -267,6 +278,7 @@ func TestParseErrorsNameTheMistake(t *testing.T) {
 	for i := range maxDepth + 1 {
 		deep += strings.Repeat("  ", 2*i) + "- key: k\n" + strings.Repeat("  ", 2*i) + "  descriptors:\n"
 	}
+
 	deep += strings.Repeat("  ", 2*(maxDepth+1)) + "- key: k\n"
 	for name, tt := range map[string]struct{ text, says string }{
 		"empty":               {"", "EOF"},
@@ -299,6 +311,7 @@ func FuzzParse(f *testing.F) {
 	f.Add(example, "user", "alice", "below", "x")
 	f.Add("domain: a\ndescriptors: [{key: k, value: '*', rate_limit: {unit: second, requests_per_unit: 1}}]", "k", "", "", "")
 	f.Add("domain: a\ndescriptors: [{key: k, rate_limit: {unit: year, requests_per_unit: 146235605}}]", "k", "", "", "")
+
 	f.Fuzz(func(t *testing.T, text, k1, v1, k2, v2 string) {
 		d, err := Parse(text)
 		if err != nil {
@@ -307,6 +320,7 @@ func FuzzParse(f *testing.F) {
 		if d.Name == "" {
 			t.Error("accepted a file without a domain")
 		}
+
 		var keys []string
 		for _, entries := range [][]entry{{{k1, v1}}, {{k1, v1}, {k2, v2}}, {{k2, v2}}} {
 			rule, name := d.find(entries)
@@ -316,12 +330,14 @@ func FuzzParse(f *testing.F) {
 			if len(name) != 2*len(entries) {
 				t.Errorf("%v: got %d parts in the counter's name, want %d", entries, len(name), 2*len(entries))
 			}
+
 			m := limitOf(d.Name, rule, name)
 			if rule.perUnit > 0 && m.Limit.Params.Validate() != nil {
 				t.Errorf("%v: got an invalid limit: %v", entries, m.Limit.Params.Validate())
 			}
 			keys = append(keys, fmt.Sprintf("%x", m.Limit.Key))
 		}
+
 		if len(keys) == 3 && (keys[0] == keys[1] || keys[1] == keys[2]) {
 			t.Error("descriptors of different depth share a counter")
 		}

@@ -42,6 +42,7 @@ func labelOf(chain []*yamlDescriptor) label {
 		l.values = append(l.values, y.Value)
 		l.dynamic = append(l.dynamic, y.ValueToMetric || chain[len(chain)-1].DetailedMetric)
 	}
+
 	l.path = subject.Fit(joinPairs(pairs, '_', '.'))
 	return l
 }
@@ -51,6 +52,7 @@ func (l *label) detail(name []string) string {
 	if !slices.Contains(l.dynamic, true) {
 		return ""
 	}
+
 	pairs := slices.Clone(name)
 	for i, dynamic := range l.dynamic {
 		if !dynamic {

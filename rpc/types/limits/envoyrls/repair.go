@@ -23,16 +23,19 @@ func repair(b []byte, m protoreflect.MessageDescriptor) []byte {
 		if n < 0 {
 			return append(repaired, b...) // not a valid message
 		}
+
 		size := protowire.ConsumeFieldValue(number, kind, b[n:])
 		if size < 0 {
 			return append(repaired, b...)
 		}
+
 		field := m.Fields().ByNumber(number)
 		if kind != protowire.BytesType || field == nil {
 			repaired = append(repaired, b[:n+size]...)
 			b = b[n+size:]
 			continue
 		}
+
 		value, _ := protowire.ConsumeBytes(b[n:])
 		switch {
 		case field.Kind() == protoreflect.StringKind && !utf8.Valid(value):
@@ -40,8 +43,10 @@ func repair(b []byte, m protoreflect.MessageDescriptor) []byte {
 		case field.Kind() == protoreflect.MessageKind:
 			value = repair(value, field.Message())
 		}
+
 		repaired = protowire.AppendBytes(append(repaired, b[:n]...), value)
 		b = b[n+size:]
 	}
+
 	return repaired
 }

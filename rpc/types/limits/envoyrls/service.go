@@ -70,18 +70,22 @@ func (s *Service) Close() { s.stop() }
 func (s *Service) refresh() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	view := s.source.CatalogView()
 	defer view.Close()
+
 	reader := catalog.View(view)
 	changes, revision, err := catalog.Changes(reader, s.seen)
 	if err != nil && !catalog.IsBehind(err) {
 		return err
 	}
+
 	if err != nil {
 		err = s.loadAll(reader)
 	} else {
 		err = s.loadChanged(reader, changes)
 	}
+
 	if err == nil {
 		s.seen = revision
 	}
@@ -107,20 +111,24 @@ func (s *Service) loadChanged(reader kv.Reader, changes []catalog.Change) error 
 			changed[c.Domain] = true
 		}
 	}
+
 	if len(changed) == 0 {
 		return nil
 	}
+
 	domains := maps.Clone(s.Domains())
 	for name := range changed {
 		d, found, err := catalog.FindDomain(reader, name)
 		if err != nil {
 			return err
 		}
+
 		delete(domains, name)
 		if found {
 			s.load(domains, d)
 		}
 	}
+
 	s.domains.Store(&domains)
 	return nil
 }
@@ -161,11 +169,13 @@ func (s *Service) ShouldRateLimit(ctx context.Context, q *rls.RateLimitRequest) 
 	case len(q.Descriptors) > maxDescriptors:
 		return &rls.RateLimitResponse{OverallCode: rls.RateLimitResponse_OVER_LIMIT}, nil
 	}
+
 	rules := s.match(q)
 	results, err := s.count(ctx, rules)
 	if err != nil {
 		return nil, err
 	}
+
 	r := s.answer(rules, results)
 	for i := range rules {
 		if f := &rules[i]; f.rule != nil && !f.credit {
@@ -183,6 +193,7 @@ func (s *Service) match(q *rls.RateLimitRequest) []found {
 	if domain == nil {
 		return rules
 	}
+
 	var replaced []string
 	for i, d := range q.Descriptors {
 		f := &rules[i]
@@ -191,10 +202,12 @@ func (s *Service) match(q *rls.RateLimitRequest) []found {
 		if d.HitsAddend != nil {
 			f.weight = uint32(min(d.HitsAddend.Value, limits.MaxRate))
 		}
+
 		entries := make([]entry, len(d.Entries))
 		for j, e := range d.Entries {
 			entries[j] = entry{e.Key, e.Value}
 		}
+
 		var name []string
 		if d.Limit == nil || d.Limit.Unit == typev3.RateLimitUnit_UNKNOWN {
 			f.rule, name = domain.find(entries)
@@ -205,9 +218,11 @@ func (s *Service) match(q *rls.RateLimitRequest) []found {
 		if f.rule == nil {
 			continue
 		}
+
 		replaced = append(replaced, f.rule.replaces...)
 		f.name, f.match = name, limitOf(q.Domain, f.rule, name)
 	}
+
 	for i := range rules {
 		if r := rules[i].rule; r != nil && r.name != "" && slices.Contains(replaced, r.name) {
 			rules[i].rule = nil
@@ -224,6 +239,7 @@ func override(l *ratelimit.RateLimitDescriptor_RateLimitOverride, entries []entr
 	if _, known := windows[r.unit]; !known {
 		r.unit = "day"
 	}
+
 	var name []string
 	for _, e := range entries {
 		name = append(name, e.key, e.value)
@@ -239,14 +255,17 @@ func limitOf(domain string, r *rule, name []string) policy.Match {
 	if r.units > 1 {
 		unit = fmt.Sprint(r.units, r.unit)
 	}
+
 	for _, part := range append([]string{domain, unit}, name...) {
 		b = append(binary.AppendUvarint(b, uint64(len(part))), part...)
 	}
+
 	sum := sha256.Sum256(b)
 	m := policy.Match{
 		RoutingKey: string(b),
 		Limit:      limits.Limit{Shadow: r.shadow || r.quota, CountDenied: true, Params: r.params()},
 	}
+
 	copy(m.Limit.Key[:], sum[:])
 	return m
 }
@@ -276,6 +295,7 @@ func collect(rules []found, belongs func(*found) bool) *batch {
 		if !f.counted() || !belongs(f) {
 			continue
 		}
+
 		at := slices.IndexFunc(b.limits, func(m policy.Match) bool { return m.Limit.Key == f.match.Limit.Key })
 		if at < 0 {
 			at = len(b.limits)
@@ -283,6 +303,7 @@ func collect(rules []found, belongs func(*found) bool) *batch {
 		}
 		b.places[i], b.weights[at] = at, min(b.weights[at]+f.weight, limits.MaxRate)
 	}
+
 	return b
 }
 
@@ -292,10 +313,12 @@ func (b *batch) ask(ctx context.Context, results []limits.LimitResult,
 	if len(b.limits) == 0 {
 		return nil
 	}
+
 	got, err := do(ctx, b.weights, b.limits)
 	if err != nil {
 		return err
 	}
+
 	for i, at := range b.places {
 		if at >= 0 {
 			results[i] = got[at]
@@ -310,10 +333,12 @@ func (s *Service) count(ctx context.Context, rules []found) ([]limits.LimitResul
 	barred := slices.ContainsFunc(rules, func(f found) bool {
 		return f.rule != nil && !f.rule.unlimited && f.rule.perUnit == 0 && !f.rule.shadow && !f.rule.quota && !f.credit
 	})
+
 	takes := collect(rules, func(f *found) bool { return !f.credit })
 	if barred {
 		clear(takes.weights)
 	}
+
 	results := make([]limits.LimitResult, len(rules))
 	if err := takes.ask(ctx, results, s.counters.Take); err != nil {
 		return nil, err
@@ -339,6 +364,7 @@ func (s *Service) answer(rules []found, results []limits.LimitResult) *rls.RateL
 		st := s.status(&rules[i], &results[i])
 		r.Statuses = append(r.Statuses, st)
 		over := st.Code == rls.RateLimitResponse_OVER_LIMIT
+
 		if rules[i].rule != nil && rules[i].rule.quota {
 			quotas++
 			if over {
@@ -348,6 +374,7 @@ func (s *Service) answer(rules []found, results []limits.LimitResult) *rls.RateL
 			r.OverallCode = rls.RateLimitResponse_OVER_LIMIT
 		}
 	}
+
 	if quotas > 0 && quotas == quotasOver {
 		r.OverallCode = rls.RateLimitResponse_OVER_LIMIT
 	}
@@ -363,16 +390,20 @@ func (s *Service) status(f *found, r *limits.LimitResult) *rls.RateLimitResponse
 		st.LimitRemaining = unlimited
 		return st
 	}
+
 	st.CurrentLimit = &rls.RateLimitResponse_RateLimit{RequestsPerUnit: f.rule.perUnit, Unit: units[f.rule.unit], Name: f.rule.name}
 	if f.rule.units > 1 {
 		st.CurrentLimit.UnitMultiplier = wrapperspb.UInt32(f.rule.units)
 	}
+
 	window := f.rule.window()
 	until := window - s.now().UnixMilli()%window
+
 	over := f.over(r)
 	if f.counted() && !over {
 		st.LimitRemaining = r.Remaining
 	}
+
 	st.DurationUntilReset = durationpb.New(time.Duration(until) * time.Millisecond)
 	if over && !f.rule.shadow && !f.credit { // returning tokens is always allowed
 		st.Code = rls.RateLimitResponse_OVER_LIMIT

@@ -35,6 +35,7 @@ func ParseCounter(name []byte) (key limits.Key, policy uint32, client string) {
 	if len(name) < 5 {
 		return key, 0, ""
 	}
+
 	policy = binary.BigEndian.Uint32(name)
 	field := name[4]
 	rest := name[5:]

@@ -19,17 +19,20 @@ func TestEachSubjectHasItsOwnCounter(t *testing.T) {
 		s.put(name, func(p *catalog.Policy) { p.Scope = scope })
 		s.assign(catalog.Assign{Policy: name, Clients: []string{"*"}})
 	}
+
 	r := resolver(t, s)
 	type place struct {
 		routing string
 		key     limits.Key
 	}
+
 	places := make(map[string]place) // by policy and values
 	for _, q := range []policy.Request{{Client: "a", IP: "1"}, {Client: "a", IP: "2"}, {Client: "b", IP: "1"}, {Client: "a1"}, {IP: "1"}, {Client: "a", IP: "1"}} {
 		matches, err := r.Resolve(nil, &q, atStart)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, m := range matches {
 			what := m.Policy.Name
 			if strings.Contains(m.Policy.Scope, "client") {
@@ -38,16 +41,19 @@ func TestEachSubjectHasItsOwnCounter(t *testing.T) {
 			if strings.Contains(m.Policy.Scope, "ip") {
 				what += " ip=" + q.IP
 			}
+
 			is := place{m.RoutingKey, m.Limit.Key}
 			if was, seen := places[what]; seen && was != is {
 				t.Errorf("%s: got place %v, want %v as before", what, is, was)
 			}
+
 			places[what] = is
 			if strings.Contains(m.Policy.Scope, "client") && m.RoutingKey != "client:"+q.Client {
 				t.Errorf("%s: got routing key %q, want that of the client", what, m.RoutingKey)
 			}
 		}
 	}
+
 	keys := make(map[limits.Key]string)
 	for what, at := range places {
 		if other, taken := keys[at.key]; taken {
@@ -55,6 +61,7 @@ func TestEachSubjectHasItsOwnCounter(t *testing.T) {
 		}
 		keys[at.key] = what
 	}
+
 	if len(keys) != 8 { // clients a, b, a1; addresses 1, 2; pairs a-1, a-2, b-1
 		t.Errorf("got %d counters, want 8: %v", len(keys), slices.Sorted(maps.Values(keys)))
 	}
@@ -65,6 +72,7 @@ func TestOtherFieldsOfARequestDoNotChangeTheShardOfACounter(t *testing.T) {
 	s := newSource(t)
 	s.put("p", func(p *catalog.Policy) { p.Scope = "ip+resource" })
 	s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
+
 	r := resolver(t, s)
 	route := func(client string) string {
 		matches, err := r.Resolve(nil, &policy.Request{Client: client, IP: "192.0.2.1", Resource: "/login"}, atStart)

@@ -70,30 +70,37 @@ func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
 		byNumber: make(map[uint32]*rule, len(policies)), byName: make(map[string]*rule, len(policies)),
 		exact: make(map[string][]entry), prefixes: make(map[string][]entry),
 	}
+
 	for i := range policies {
 		p := &policies[i]
 		scope, err := scopeBits(p.Scope)
 		params, paramsErr := Params(p)
+
 		zone, zoneErr := Location(p)
 		if err != nil || paramsErr != nil || zoneErr != nil {
 			continue // created by a newer version, and unknown to this one
 		}
+
 		r := &rule{policy: p, params: params, zone: zone, scope: scope, prefix: strings.HasSuffix(p.Resource, "*"), specific: specificity(p.Resource)}
 		if r.class = scope; p.Shadow {
 			r.class |= 1 << len(dimNames)
 		}
+
 		x.byNumber[p.Number], x.byName[p.Name] = r, r
 		if r.valueFields() != 0 {
 			x.byValue = append(x.byValue, r)
 		}
 	}
+
 	for _, a := range everyone {
 		r := x.byNumber[a.Policy]
 		if r == nil {
 			continue
 		}
+
 		r.everyone = &a
 		e := entry{rule: r, assignment: a, priority: a.EffectivePriority(r.policy)}
+
 		switch {
 		case r.policy.Resource == "":
 			x.all = append(x.all, e)
@@ -107,13 +114,16 @@ func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
 			x.exact[r.policy.Resource] = append(x.exact[r.policy.Resource], e)
 		}
 	}
+
 	first := func(a, b entry) int {
 		return cmp.Or(cmp.Compare(a.class, b.class), cmp.Compare(b.priority, a.priority), cmp.Compare(a.policy.Number, b.policy.Number))
 	}
+
 	slices.SortFunc(x.all, first)
 	for _, list := range x.exact {
 		slices.SortFunc(list, first)
 	}
+
 	for _, list := range x.prefixes {
 		slices.SortFunc(list, first)
 	}
@@ -126,10 +136,12 @@ func Params(p *catalog.Policy) (limits.Params, error) {
 	if !ok {
 		return limits.Params{}, fmt.Errorf("algorithm %q: use one of %s", p.Algorithm, strings.Join(limits.Algorithms(), ", "))
 	}
+
 	calendar, ok := limits.ParseCalendar(p.Calendar)
 	if !ok {
 		return limits.Params{}, fmt.Errorf("calendar %q: use minute, hour, day, week, month or year", p.Calendar)
 	}
+
 	params := limits.Params{Algorithm: algorithm, Rate: p.Rate, Window: p.WindowMS, Burst: p.Burst, Calendar: calendar}
 	if params.Burst == 0 {
 		params.Burst = algorithm.DefaultBurst(p.Rate)
@@ -149,6 +161,7 @@ func (r *rule) applies(q *Request, given int) bool {
 	if !p.Active || r.scope&^given != 0 {
 		return false
 	}
+
 	if p.Resource != "" && q.Resource != p.Resource &&
 		(!r.prefix || !strings.HasPrefix(q.Resource, p.Resource[:len(p.Resource)-1])) {
 		return false
@@ -166,6 +179,7 @@ func (r *rule) paramsUnder(a *catalog.Assignment) limits.Params {
 	if a == nil || (a.Rate == 0 && a.Burst == 0) {
 		return r.params
 	}
+
 	p := r.params
 	if a.Rate != 0 {
 		p.Rate = a.Rate
@@ -173,6 +187,7 @@ func (r *rule) paramsUnder(a *catalog.Assignment) limits.Params {
 			p.Burst = a.Rate
 		}
 	}
+
 	if a.Burst != 0 && p.Algorithm.Bursts() {
 		p.Burst = a.Burst
 	}
@@ -197,6 +212,7 @@ func (r *rule) match(q *Request, w *workspace, subject int, a *catalog.Assignmen
 	if r.zone != nil {
 		m.Limit.Params = inZone(m.Limit.Params, r.zone, at.now())
 	}
+
 	first := r.scope & -r.scope // the lowest bit
 	if first == 1<<subject {
 		m.RoutingKey = q.SubjectKey()

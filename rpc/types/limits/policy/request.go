@@ -34,6 +34,7 @@ func ParseScope(scope string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	var names []string
 	for i, name := range dimNames {
 		if bits&(1<<i) != 0 {
@@ -108,6 +109,7 @@ func (q *Request) Describe(scope string) string {
 		if bits&(1<<i) == 0 {
 			continue
 		}
+
 		if 1<<i == dimAPIKey {
 			sum := sha256.Sum256([]byte(v))
 			v = "sha256:" + hex.EncodeToString(sum[:8])

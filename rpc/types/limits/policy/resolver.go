@@ -70,10 +70,12 @@ func New(source Source) (*Resolver, error) {
 	r.index.Store(&index{})
 	r.networks.names = make(map[netip.Prefix][]string)
 	r.networks.scanned = make(map[uint32]bool)
+
 	r.stop = source.WatchCatalog(func() {
 		// If this fails, the last index stays in use. The node itself stops if its catalog is unreadable.
 		_ = r.refresh()
 	})
+
 	if err := r.refresh(); err != nil { // after WatchCatalog, so that no change is missed
 		r.stop()
 		return nil, err
@@ -88,44 +90,56 @@ func (r *Resolver) Close() { r.stop() }
 func (r *Resolver) refresh() error {
 	r.refreshing.Lock()
 	defer r.refreshing.Unlock()
+
 	view := r.source.CatalogView()
 	defer view.Close()
+
 	restore, err := fsm.ReadRestore(view)
 	if err != nil {
 		return err
 	}
+
 	if restore.Fences(limits.TypeID) {
 		r.restoring.Store(true)
 	} else {
 		defer r.restoring.Store(false) // when the index has the restored policies
 	}
+
 	reader := catalog.View(view)
 	changes, revision, err := catalog.Changes(reader, r.revision)
+
 	all := catalog.IsBehind(err)
 	if err != nil && !all {
 		return err
 	}
+
 	assigned, err := catalog.AnyAssigned(reader)
 	if err != nil {
 		return err
 	}
+
 	r.assigned.Store(assigned)
 	rebuild := all
+
 	r.mu.Lock()
 	if all {
 		clear(r.clients)
 	}
+
 	for _, c := range changes {
 		rebuild = rebuild || c.Policy != 0 || c.Client == catalog.Everyone
 		delete(r.clients, c.Client)
 	}
+
 	r.revision = revision
 	r.mu.Unlock()
+
 	if rebuild {
 		if err := r.rebuild(reader); err != nil {
 			return err
 		}
 	}
+
 	if !all && len(changes) == 0 {
 		return nil
 	}
@@ -138,10 +152,12 @@ func (r *Resolver) rebuild(reader kv.Reader) error {
 	if err != nil {
 		return err
 	}
+
 	everyone, err := catalog.AssignmentsOf(reader, catalog.Everyone)
 	if err != nil {
 		return err
 	}
+
 	r.index.Store(compile(policies, everyone))
 	return nil
 }
@@ -152,17 +168,22 @@ func (r *Resolver) assignments(client string) ([]catalog.Assignment, error) {
 	list, ok := r.clients[client]
 	revision := r.revision
 	r.mu.RUnlock()
+
 	if ok {
 		return list, nil
 	}
+
 	view := r.source.CatalogView()
 	defer view.Close()
+
 	list, err := catalog.AssignmentsOf(catalog.View(view), client)
 	if err != nil {
 		return nil, err
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.revision == revision { // otherwise, the result may be out of date
 		if len(r.clients) >= clientsKept {
 			clear(r.clients) // rare, and cheap to read again
@@ -188,6 +209,7 @@ func offer(list []candidate, c candidate) []candidate {
 		if other.rule.class != c.rule.class {
 			continue
 		}
+
 		switch rank := cmp.Or(cmp.Compare(c.priority, other.priority), cmp.Compare(c.rule.specific, other.rule.specific)); {
 		case rank < 0:
 			return list
@@ -196,6 +218,7 @@ func offer(list []candidate, c candidate) []candidate {
 			return append(list, c)
 		}
 	}
+
 	return append(list, c)
 }
 
@@ -206,17 +229,21 @@ func choose(list []candidate, at *moment) []candidate {
 	if len(list) < 2 {
 		return list
 	}
+
 	slices.SortFunc(list, func(a, b candidate) int {
 		return cmp.Or(cmp.Compare(a.rule.class, b.rule.class), cmp.Compare(a.rule.policy.Number, b.rule.policy.Number))
 	})
+
 	kept := list[:0]
 	for rest := list; len(rest) > 0; {
 		n := slices.IndexFunc(rest, func(c candidate) bool { return c.rule.class != rest[0].rule.class })
 		if n < 0 {
 			n = len(rest)
 		}
+
 		same := rest[:n]
 		rest = rest[n:]
+
 		replaced := slices.ContainsFunc(same, func(c candidate) bool { return c.own && !c.rule.forEveryone(at) })
 		for _, c := range same {
 			if c.own || !replaced {
@@ -224,6 +251,7 @@ func choose(list []candidate, at *moment) []candidate {
 			}
 		}
 	}
+
 	return kept
 }
 
@@ -261,21 +289,25 @@ func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]
 	if r.restoring.Load() {
 		return nil, fsm.Errorf(fsm.Restoring, "rate limits are being restored from a backup: try again when the restore has finished")
 	}
+
 	x := r.index.Load()
 	at := &moment{ask: now}
 	own, err := r.own(x, q, at)
 	if err != nil {
 		return nil, err
 	}
+
 	given := q.dims()
 	w := r.workspaces.Get().(*workspace)
 	defer r.workspaces.Put(w)
+
 	if len(q.Policies) > 0 {
 		return x.named(matches, q, w, own, given, at)
 	}
 	if len(own) == 0 && len(x.all) == 0 && len(x.exact) == 0 && len(x.prefixes) == 0 {
 		return matches, nil
 	}
+
 	list := w.candidates[:0]
 	for i := range own {
 		a := &own[i]
@@ -284,6 +316,7 @@ func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]
 			list = offer(list, candidate{rule, a, a.EffectivePriority(rule.policy), true})
 		}
 	}
+
 	list = offerFirst(list, x.all, q, own, given, at)
 	if q.Resource != "" {
 		list = offerFirst(list, x.exact[q.Resource], q, own, given, at)
@@ -293,6 +326,7 @@ func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]
 			}
 		}
 	}
+
 	w.candidates = list
 	subject := q.subject()
 	for _, c := range choose(list, at) {
@@ -300,6 +334,7 @@ func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]
 			matches = append(matches, c.rule.match(q, w, subject, c.assignment, at))
 		}
 	}
+
 	for i := range own { // a block is not ranked, or another policy of its scope would lift it
 		a := &own[i]
 		rule := x.byNumber[a.Policy]
@@ -310,6 +345,7 @@ func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]
 			matches = append(matches, rule.match(q, w, subject, a, at))
 		}
 	}
+
 	clear(w.candidates) // they would keep an old index in memory
 	return matches, nil
 }
@@ -319,6 +355,7 @@ func (r *Resolver) AppendBlocks(matches []Match, q Request, now func() fsm.Time)
 	if len(q.Policies) == 0 || !r.assigned.Load() {
 		return matches, nil
 	}
+
 	q.Policies = nil
 	others, err := r.Resolve(nil, &q, now)
 	for _, m := range others {
@@ -343,14 +380,17 @@ func offerFirst(found []candidate, list []entry, q *Request, own []catalog.Assig
 			e.ownOf(own, at) != nil {
 			continue
 		}
+
 		if e.class != class {
 			n = 0
 		}
+
 		class = e.class
 		priority = e.priority
 		n++
 		found = offer(found, candidate{e.rule, &e.assignment, e.priority, false})
 	}
+
 	return found
 }
 
@@ -359,6 +399,7 @@ func (x *index) named(matches []Match, q *Request, w *workspace, own []catalog.A
 	if len(q.Policies) > limits.MaxLimits {
 		return nil, fsm.Errorf(fsm.Invalid, "the request names more than %d policies", limits.MaxLimits)
 	}
+
 	seen := make(map[uint32]bool)
 	for _, name := range q.Policies {
 		rule := x.byName[name]
@@ -374,11 +415,13 @@ func (x *index) named(matches []Match, q *Request, w *workspace, own []catalog.A
 		if seen[rule.policy.Number] || !rule.policy.Active {
 			continue
 		}
+
 		seen[rule.policy.Number] = true
 		if a := rule.assignmentOf(own, at); a == nil || !a.Unlimited {
 			matches = append(matches, rule.match(q, w, q.subject(), a, at))
 		}
 	}
+
 	return matches, nil
 }
 

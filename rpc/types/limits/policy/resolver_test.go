@@ -47,6 +47,7 @@ func (s *source) command(call fsm.Call) []byte {
 	if r.Code != fsm.OK {
 		s.T.Fatalf("command failed: %v %s", r.Code, r.Body)
 	}
+
 	s.watch()
 	return r.Body
 }
@@ -58,6 +59,7 @@ func (s *source) put(name string, change func(p *catalog.Policy)) uint32 {
 	if change != nil {
 		change(&p)
 	}
+
 	made, err := catalog.Decode[catalog.Policy](s.command(catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: p, Actor: "test"})))
 	if err != nil {
 		s.T.Fatalf("decode the policy: %v", err)
@@ -90,6 +92,7 @@ func found(t testing.TB, r *policy.Resolver, q policy.Request) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var names []string
 	for _, m := range matches {
 		names = append(names, fmt.Sprintf("%s %d", m.Policy.Name, m.Limit.Rate))
@@ -103,6 +106,7 @@ func TestResolverSeesChangeWhileStarting(t *testing.T) {
 		s.put("p", nil)
 		s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 	}
+
 	if got := found(t, resolver(t, s), policy.Request{Client: "a"}); got != "p 10" {
 		t.Errorf("got %q, want p 10", got)
 	}
@@ -111,6 +115,7 @@ func TestResolverSeesChangeWhileStarting(t *testing.T) {
 func TestResolve(t *testing.T) {
 	const now = catalogtest.Start
 	priority := int32(9)
+
 	scope := func(s string) func(*catalog.Policy) { return func(p *catalog.Policy) { p.Scope = s } }
 	resource := func(s string) func(*catalog.Policy) { return func(p *catalog.Policy) { p.Resource = s } }
 	for name, tt := range map[string]struct {
@@ -257,6 +262,7 @@ func TestResolve(t *testing.T) {
 			s := newSource(t)
 			before := resolver(t, s) // follows the changes
 			tt.make(s)
+
 			after := resolver(t, s) // reads the result
 			for which, r := range map[string]*policy.Resolver{"before": before, "after": after} {
 				if got := found(t, r, tt.q); got != tt.want {
@@ -271,26 +277,32 @@ func TestNextRequestSeesChange(t *testing.T) {
 	s := newSource(t)
 	r := resolver(t, s)
 	q := policy.Request{Client: "a"}
+
 	s.put("p", nil)
 	if got := found(t, r, q); got != "" {
 		t.Fatalf("before the assignment: got %q, want none", got)
 	}
+
 	s.assign(catalog.Assign{Policy: "p", Clients: []string{"a"}})
 	if got := found(t, r, q); got != "p 10" {
 		t.Errorf("assigned: got %q, want p 10", got)
 	}
+
 	s.assign(catalog.Assign{Policy: "p", Clients: []string{"a"}, Rate: 4})
 	if got := found(t, r, q); got != "p 4" {
 		t.Errorf("assigned with a rate: got %q, want p 4", got)
 	}
+
 	s.command(catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: "p", Clients: []string{"a"}, Actor: "test"}))
 	if got := found(t, r, q); got != "" {
 		t.Errorf("unassigned: got %q, want none", got)
 	}
+
 	s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 	if got := found(t, r, q); got != "p 10" {
 		t.Errorf("assigned to every client: got %q, want p 10", got)
 	}
+
 	s.command(catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: "p", Actor: "test"}))
 	if got := found(t, r, q); got != "" {
 		t.Errorf("deleted: got %q, want none", got)
@@ -308,6 +320,7 @@ func TestRequestIsResolvedAtOneTime(t *testing.T) {
 			{Policy: name, Clients: []string{"a"}, To: change},   // would have ended if the clock was read again
 		}[i])
 	}
+
 	now := catalogtest.Start
 	asked := 0
 	matches, err := resolver(t, s).Resolve(nil, &policy.Request{Client: "a"}, func() fsm.Time { now++; asked++; return now - 1 })
@@ -319,6 +332,7 @@ func TestRequestIsResolvedAtOneTime(t *testing.T) {
 func TestInvalidPolicyNamesAreRefused(t *testing.T) {
 	s := newSource(t)
 	s.put("by-ip", func(p *catalog.Policy) { p.Scope = "ip" })
+
 	r := resolver(t, s)
 	many := make([]string, limits.MaxLimits+1)
 	for name, tt := range map[string]struct {
@@ -342,6 +356,7 @@ func TestLargerRolloutIncludesSmallerOne(t *testing.T) {
 	s := newSource(t)
 	n := s.put("p", func(p *catalog.Policy) { p.Rollout = 30 })
 	s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
+
 	r := resolver(t, s)
 	const clients = 5000
 	in := func() map[string]bool {
@@ -353,17 +368,21 @@ func TestLargerRolloutIncludesSmallerOne(t *testing.T) {
 		}
 		return set
 	}
+
 	thirty := in()
 	if share := float64(len(thirty)) / clients; share < 0.27 || share > 0.33 {
 		t.Errorf("got %.1f %% of the clients, want about 30 %%", 100*share)
 	}
+
 	p := *r.Policy(n)
 	p.Rollout = 60
 	s.command(catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: p, Actor: "test"}))
+
 	sixty := in()
 	if share := float64(len(sixty)) / clients; share < 0.57 || share > 0.63 {
 		t.Errorf("got %.1f %% of the clients, want about 60 %%", 100*share)
 	}
+
 	for name := range thirty {
 		if !sixty[name] {
 			t.Fatalf("%s is in the rollout of 30 %% but not in that of 60 %%", name)
@@ -375,6 +394,7 @@ func TestRolloutDependsOnlyOnScope(t *testing.T) {
 	s := newSource(t)
 	s.put("p", func(p *catalog.Policy) { p.Rollout, p.Scope = 50, "ip" })
 	s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
+
 	r := resolver(t, s)
 	limited := 0
 	for i := range 20 {
@@ -383,12 +403,14 @@ func TestRolloutDependsOnlyOnScope(t *testing.T) {
 		if alone != "" {
 			limited++
 		}
+
 		for _, name := range []string{"a", "b", "c", "d", "e"} {
 			if got := found(t, r, policy.Request{Client: name, APIKey: name, IP: address}); got != alone {
 				t.Fatalf("address %s with client %s: got %q, want %q", address, name, got, alone)
 			}
 		}
 	}
+
 	if limited == 0 || limited == 20 {
 		t.Errorf("got %d of 20 addresses in the rollout, want about half", limited)
 	}
@@ -416,6 +438,7 @@ func BenchmarkResolve(b *testing.B) {
 				s.put(name, func(p *catalog.Policy) { p.Resource = fmt.Sprint("/r/", i) })
 				s.assign(catalog.Assign{Policy: name, Clients: []string{"*"}})
 			}
+
 			names := make([]string, 0, catalog.MaxAssign)
 			for i := 0; i < size.assignments; i += len(names) {
 				names = names[:0]
@@ -424,9 +447,11 @@ func BenchmarkResolve(b *testing.B) {
 				}
 				s.assign(catalog.Assign{Policy: fmt.Sprint("policy-", i/len(names)%size.policies), Clients: names, Rate: 5})
 			}
+
 			r := resolver(b, s)
 			var matches []policy.Match
 			b.ResetTimer()
+
 			for i := range b.N {
 				q := policy.Request{Client: fmt.Sprint("client-", i%10_000), Resource: "/r/0"}
 				var err error

@@ -20,10 +20,12 @@ func Network(name string) (netip.Prefix, bool) {
 	if err != nil {
 		return netip.Prefix{}, false
 	}
+
 	if !hasLength {
 		a = a.Unmap().WithZone("")
 		return netip.PrefixFrom(a, a.BitLen()), true
 	}
+
 	n, err := netip.ParsePrefix(name)
 	const mappedBits = 96
 	if a.Is4In6() && n.Bits() >= mappedBits {
@@ -61,14 +63,17 @@ func (n *networks) set(name string, assigned func() bool) {
 	if !ok {
 		return
 	}
+
 	add := assigned()
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	names := slices.DeleteFunc(n.names[network], func(other string) bool { return other == name })
 	if add {
 		names = append(names, name)
 		slices.Sort(names)
 	}
+
 	if n.names[network] = names; len(names) == 0 {
 		delete(n.names, network)
 	}
@@ -84,6 +89,7 @@ func (n *networks) scan(r kv.Reader, policy uint32) error {
 		if err != nil {
 			return err
 		}
+
 		for _, after = range names {
 			n.set(after, func() bool { return true })
 		}
@@ -97,6 +103,7 @@ func (n *networks) containing(ip string) (names []string) {
 	a, _ := netip.ParseAddr(ip) // no network contains an invalid address
 	n.mu.RLock()
 	defer n.mu.RUnlock()
+
 	for _, bits := range slices.Backward(n.lengths) {
 		if network, err := a.Prefix(bits); err == nil {
 			names = append(names, n.names[network]...)
@@ -118,12 +125,14 @@ func (r *Resolver) followValues(reader kv.Reader, changes []catalog.Change, all 
 	if all {
 		clear(r.networks.scanned)
 	}
+
 	for _, c := range changes {
 		r.networks.set(c.Client, func() bool {
 			list, err := catalog.AssignmentsOf(reader, c.Client)
 			return len(list) > 0 || err != nil
 		})
 	}
+
 	fields := 0
 	for _, rule := range r.index.Load().byValue {
 		if rule.scope&dimIP != 0 {
@@ -131,9 +140,11 @@ func (r *Resolver) followValues(reader kv.Reader, changes []catalog.Change, all 
 				return err
 			}
 		}
+
 		if rule.valueFields()&^fields == 0 {
 			continue
 		}
+
 		names, _, err := catalog.ClientsOf(reader, rule.policy.Number, "", 2)
 		if err != nil {
 			return err
@@ -142,6 +153,7 @@ func (r *Resolver) followValues(reader kv.Reader, changes []catalog.Change, all 
 			fields |= rule.valueFields()
 		}
 	}
+
 	r.valueFields.Store(int32(fields))
 	return nil
 }
@@ -152,30 +164,36 @@ func (r *Resolver) own(x *index, q *Request, at *moment) (own []catalog.Assignme
 	if !r.assigned.Load() {
 		return nil, nil
 	}
+
 	if q.Client != "" {
 		if own, err = r.assignments(q.Client); err != nil {
 			return nil, err
 		}
 	}
+
 	fields := int(r.valueFields.Load())
 	if fields == 0 {
 		return own, nil
 	}
+
 	own = slices.DeleteFunc(slices.Clone(own), func(a catalog.Assignment) bool { return !x.names(&a, dimClient) })
 	for i, value := range q.values() {
 		if fields&(1<<i) == 0 || value == "" || value == catalog.Everyone {
 			continue
 		}
+
 		names := []string{value}
 		if 1<<i == dimIP {
 			names = r.networks.containing(value)
 		}
+
 		found, err := r.firstOf(x, names, 1<<i, at)
 		if err != nil {
 			return nil, err
 		}
 		own = append(own, found...)
 	}
+
 	slices.SortStableFunc(own, func(a, b catalog.Assignment) int { return compareBool(b.Blocked, a.Blocked) })
 	return own, nil
 }
@@ -187,6 +205,7 @@ func (r *Resolver) firstOf(x *index, names []string, field int, at *moment) (fou
 		if err != nil {
 			return nil, err
 		}
+
 		for i := range list {
 			if a := &list[i]; x.names(a, field) && effective(a, at) && x.byNumber[a.Policy].ownOf(found, at) == nil {
 				found = append(found, *a)
@@ -202,6 +221,7 @@ func (x *index) names(a *catalog.Assignment, field int) bool {
 	if rule == nil {
 		return false
 	}
+
 	if rule.scope&dimIP != 0 {
 		if _, isNetwork := Network(a.Client); isNetwork {
 			return field == dimIP

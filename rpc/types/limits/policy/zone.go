@@ -15,11 +15,13 @@ func Location(p *catalog.Policy) (*time.Location, error) {
 	if p.TimeZone == "" {
 		return nil, nil
 	}
+
 	switch calendar, _ := limits.ParseCalendar(p.Calendar); calendar {
 	case limits.Day, limits.Week, limits.Month, limits.Year:
 	default:
 		return nil, fmt.Errorf("time_zone is only for calendar day, week, month and year")
 	}
+
 	zone, err := time.LoadLocation(p.TimeZone)
 	// Names that begin with a lower-case letter are other files of the database. One of them, localtime, is the machine's own
 	// time zone, which can differ between nodes.
@@ -34,6 +36,7 @@ func inZone(p limits.Params, zone *time.Location, now fsm.Time) limits.Params {
 	t := time.UnixMilli(int64(now)).In(zone)
 	year, month, day := t.Date()
 	var years, months, days int // the length of the window
+
 	switch p.Calendar {
 	case limits.Week:
 		day -= (int(t.Weekday()) + 6) % 7 // to Monday
@@ -48,10 +51,12 @@ func inZone(p limits.Params, zone *time.Location, now fsm.Time) limits.Params {
 	default:
 		days = 1
 	}
+
 	// start returns the start of the n-th window after the current one.
 	start := func(n int) int64 {
 		return time.Date(year+n*years, month+time.Month(n*months), day+n*days, 0, 0, 0, 0, zone).UnixMilli()
 	}
+
 	// Clocks that are put back can make a leap year longer than MaxWindow, and a place that moves across the date line can
 	// skip a day.
 	length := func(from, to int64) fsm.Millis { return min(max(to-from, 1), limits.MaxWindow) }

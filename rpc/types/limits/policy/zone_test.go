@@ -32,19 +32,23 @@ func TestCalendarWindowsFollowTheTimeZone(t *testing.T) {
 			p.Calendar = tt.calendar
 			p.TimeZone = tt.zone
 		})
+
 		s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
 		now, err := time.Parse(time.RFC3339, tt.now)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		begin, err := time.Parse(time.RFC3339, tt.begin)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		matches, err := resolver(t, s).Resolve(nil, &policy.Request{Client: "a"}, func() fsm.Time { return fsm.Time(now.UnixMilli()) })
 		if err != nil || len(matches) != 1 {
 			t.Fatalf("%s in %s: %d limits, %v", tt.calendar, tt.zone, len(matches), err)
 		}
+
 		got := matches[0].Limit.Params
 		want := limits.Params{
 			Algorithm: limits.FixedWindow, Rate: 10, Calendar: limits.Zoned, Begin: fsm.Time(begin.UnixMilli()), Window: tt.window, Before: tt.before,
@@ -52,6 +56,7 @@ func TestCalendarWindowsFollowTheTimeZone(t *testing.T) {
 		if got != want {
 			t.Errorf("%s in %s at %s: got %+v, want %+v", tt.calendar, tt.zone, tt.now, got, want)
 		}
+
 		if err := got.Validate(); err != nil {
 			t.Errorf("%s in %s at %s: %v", tt.calendar, tt.zone, tt.now, err)
 		}

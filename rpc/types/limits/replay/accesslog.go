@@ -34,20 +34,24 @@ const maxLogLine = 1 << 20
 func readLog(r io.Reader, each func(l *accesslog.Line, bytes int) error) (skipped int, err error) {
 	scanner := bufio.NewScanner(r)
 	scanner.Buffer(make([]byte, 64<<10), maxLogLine)
+
 	for scanner.Scan() {
 		text := scanner.Text()
 		if strings.TrimSpace(text) == "" {
 			continue
 		}
+
 		l, err := accesslog.Parse(text)
 		if err != nil {
 			skipped++
 			continue
 		}
+
 		if err := each(&l, len(text)+1); err != nil {
 			return skipped, err
 		}
 	}
+
 	if err := scanner.Err(); err != nil {
 		return skipped, fmt.Errorf("read the log: %w", err)
 	}

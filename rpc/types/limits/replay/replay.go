@@ -35,6 +35,7 @@ func Read(log io.Reader, key string, progress func(bytes int) error) (list []Req
 	if len(list) == 0 && skipped > 0 {
 		return nil, skipped, fmt.Errorf("none of %d lines could be parsed: %w", skipped, accesslog.ErrFormat)
 	}
+
 	slices.SortStableFunc(list, func(a, b Request) int { return cmp.Compare(a.At, b.At) })
 	return list, skipped, nil
 }
@@ -53,15 +54,18 @@ func (l Limit) params(prefix string) (limits.Params, error) {
 	if p.Algorithm, ok = limits.ParseAlgorithm(l.Algorithm); !ok || p.Algorithm == limits.Concurrency {
 		return p, fmt.Errorf("%salgorithm %q: use token_bucket, sliding_window, sliding_log, fixed_window or leaky_bucket", prefix, l.Algorithm)
 	}
+
 	if p.Calendar, ok = limits.ParseCalendar(l.Calendar); !ok {
 		return p, fmt.Errorf("%scalendar %q: use minute, hour, day, week, month or year", prefix, l.Calendar)
 	}
+
 	switch {
 	case p.Calendar != limits.None && l.Window != 0:
 		return p, fmt.Errorf("use %swindow or %[1]scalendar, not both", prefix)
 	case p.Calendar != limits.None:
 		p.Window = p.Calendar.Window()
 	}
+
 	switch {
 	case p.Burst != 0 && !p.Algorithm.Bursts():
 		return p, fmt.Errorf("%sburst is only for token_bucket and leaky_bucket, not for %s", prefix, p.Algorithm)
@@ -118,16 +122,19 @@ func (v *Result) Count(q Request, allowed bool) {
 	if v.clients == nil {
 		v.clients = make(map[string]*Denials)
 	}
+
 	v.Requests++
 	d := v.clients[q.Client]
 	if d == nil {
 		d = &Denials{Client: q.Client}
 		v.clients[q.Client] = d
 	}
+
 	if allowed {
 		v.Allowed++
 		return
 	}
+
 	v.Denied++
 	at := time.UnixMilli(int64(q.At)).UTC()
 	if d.Denied == 0 || at.Before(d.First) {
@@ -136,6 +143,7 @@ func (v *Result) Count(q Request, allowed bool) {
 	if at.After(d.Last) {
 		d.Last = at
 	}
+
 	d.Denied++
 }
 
@@ -148,9 +156,11 @@ func (v *Result) Finish(top int) {
 			v.TopDenied = append(v.TopDenied, *d)
 		}
 	}
+
 	slices.SortFunc(v.TopDenied, func(a, b Denials) int {
 		return cmp.Or(cmp.Compare(b.Denied, a.Denied), cmp.Compare(a.Client, b.Client))
 	})
+
 	v.TopDenied = v.TopDenied[:min(len(v.TopDenied), top)]
 	v.clients = nil
 }

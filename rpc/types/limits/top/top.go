@@ -98,23 +98,28 @@ func (r *Recorder) Add(minute int64, l Limit, client string, shadow bool) {
 	if shadow {
 		one = Counts{Shadow: 1}
 	}
+
 	s := &r.ring[uint64(minute)%uint64(len(r.ring))]
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.rows == nil || s.minute != minute {
 		s.minute = minute
 		s.rounds = 0
 		s.rows = make(map[Key]*candidate)
 		s.totals = make(map[Limit]*Counts)
 	}
+
 	if len(s.totals) >= capacity && s.totals[l] == nil {
 		l = Limit{Policy: others}
 	}
+
 	total := s.totals[l]
 	if total == nil {
 		total = new(Counts)
 		s.totals[l.clone()] = total
 	}
+
 	total.add(one)
 	switch c := s.rows[Key{l, client}]; {
 	case c != nil:
@@ -146,6 +151,7 @@ func (r *Recorder) Report(q Query) Report {
 	for i := range r.ring {
 		parts[i] = r.ring[i].report(&q)
 	}
+
 	all := Merge(parts)
 	if len(all.Rows) > capacity {
 		all.Error += all.Rows[capacity].sum()
@@ -158,14 +164,17 @@ func (r *Recorder) Report(q Query) Report {
 func (s *summary) report(q *Query) (r Report) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.minute < q.First || s.minute > q.Last {
 		return r
 	}
+
 	for l, c := range s.totals {
 		if q.selects(l) {
 			r.Total.add(*c)
 		}
 	}
+
 	lost := r.Total.sum()
 	for k, c := range s.rows {
 		if !q.selects(k.Limit) {
@@ -176,6 +185,7 @@ func (s *summary) report(q *Query) (r Report) {
 			r.Rows = append(r.Rows, Row{k, c.Counts})
 		}
 	}
+
 	r.Error = min(s.rounds, lost)
 	return r
 }
@@ -187,6 +197,7 @@ func Merge(parts []Report) Report {
 	for _, p := range parts {
 		all.Total.add(p.Total)
 		all.Error += p.Error
+
 		for _, row := range p.Rows {
 			if i, ok := index[row.Key]; ok {
 				all.Rows[i].add(row.Counts)
@@ -196,6 +207,7 @@ func Merge(parts []Report) Report {
 			all.Rows = append(all.Rows, row)
 		}
 	}
+
 	slices.SortFunc(all.Rows, Compare)
 	return all
 }

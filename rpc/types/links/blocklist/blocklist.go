@@ -38,9 +38,11 @@ func Open(path string, log *slog.Logger) (*List, error) {
 	if path == "" {
 		return l, nil
 	}
+
 	if err := l.read(); err != nil {
 		return nil, fmt.Errorf("read the block list %s: %w", path, err)
 	}
+
 	l.work.Go(func() { l.follow(log) })
 	return l, nil
 }
@@ -61,10 +63,12 @@ func (l *List) follow(log *slog.Logger) {
 			return
 		case <-every:
 		}
+
 		now, err := os.Stat(l.path)
 		if err == nil && os.SameFile(now, l.seen) && now.Size() == l.seen.Size() && now.ModTime().Equal(l.seen.ModTime()) {
 			continue
 		}
+
 		err = l.read()
 		if known := l.failed.Swap(err != nil); err == nil {
 			log.Info("block list reloaded", "file", l.path)
@@ -81,12 +85,14 @@ func (l *List) read() error {
 		return err
 	}
 	defer f.Close()
+
 	if l.seen, err = f.Stat(); err != nil {
 		return err
 	}
 	if l.seen.Size() > maxBytes {
 		return fmt.Errorf("it has more than %d bytes", maxBytes)
 	}
+
 	e, err := parse(io.LimitReader(f, maxBytes))
 	if err == nil {
 		l.entries.Store(e)
@@ -100,12 +106,14 @@ func (l *List) Blocks(host string) bool {
 	if e == nil {
 		return false
 	}
+
 	if ip, ok := target.IP(host); ok {
 		return slices.ContainsFunc(e.lengths, func(bits int) bool {
 			p, err := ip.Prefix(bits)
 			return err == nil && e.networks[p]
 		})
 	}
+
 	for ; host != ""; _, host, _ = strings.Cut(host, ".") {
 		if e.names[host] {
 			return true
@@ -131,12 +139,14 @@ func parse(r io.Reader) (*entries, error) {
 				fields = fields[1:]
 			}
 		}
+
 		for _, field := range fields {
 			if !e.add(field) {
 				return nil, fmt.Errorf("line %d: use a host name, an IP address or a network such as 10.0.0.0/8", n)
 			}
 		}
 	}
+
 	return e, lines.Err()
 }
 
@@ -149,15 +159,18 @@ func (e *entries) add(text string) bool {
 		}
 		text = name
 	}
+
 	p, err := netip.ParsePrefix(text)
 	if ip, ok := target.IP(strings.Trim(text, "[]")); ok {
 		p = netip.PrefixFrom(ip, ip.BitLen())
 	} else if err != nil {
 		return false
 	}
+
 	if p = p.Masked(); p.Addr().Is4In6() {
 		p = netip.PrefixFrom(p.Addr().Unmap(), p.Bits()-96)
 	}
+
 	e.networks[p] = true
 	if !slices.Contains(e.lengths, p.Bits()) {
 		e.lengths = append(e.lengths, p.Bits())

@@ -10,8 +10,10 @@ func TestEntriesCoverSubdomainsAndNetworks(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var l List
 	l.entries.Store(e)
+
 	for host, want := range map[string]bool{
 		"evil.example": true, "a..b.evil.example": true, "xn--bcher-kva.example": true, "ads.example": true,
 		"10.9.9.9": true, "192.0.2.1": true, "2001:db8::a": true, "127.0.0.1": true,

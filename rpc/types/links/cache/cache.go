@@ -88,11 +88,13 @@ func (c *Cache) Get(k Key, now time.Time) *Link {
 	if l == nil {
 		return nil
 	}
+
 	at := now.Sub(c.start)
 	left := time.Duration(l.shard.until.Load()) - at
 	if left < c.staleness/2 {
 		c.startRefresh(l.shard)
 	}
+
 	// A refresh drops links before it confirms the rest, so dropped and generation must be read after until.
 	if left <= 0 || l.dropped.Load() || l.generation != l.shard.generation.Load() {
 		return nil
@@ -107,6 +109,7 @@ func (c *Cache) Load(ctx context.Context, k Key) (*Link, error) {
 		number uint64
 		link   *Link
 	}
+
 	for before := c.lookups.Load(); ctx.Err() == nil; {
 		v, err, _ := c.flights.Do(k.Domain+"/"+k.Code, func() (any, error) {
 			number := c.lookups.Add(1)
@@ -117,25 +120,31 @@ func (c *Cache) Load(ctx context.Context, k Key) (*Link, error) {
 			return f.link, err
 		}
 	}
+
 	return nil, ctx.Err()
 }
 
 func (c *Cache) lookup(k Key) (*Link, error) {
 	ctx, cancel := context.WithTimeout(c.ctx, queryTimeout)
 	defer cancel()
+
 	out, err := shards.Lookup(ctx, c.node, &pb.Address{Domain: k.Domain, Code: k.Code})
 	if err != nil {
 		return nil, err
 	}
+
 	slot := shards.Home(out.Link)
 	home, err := shards.Owner(c.node.Topology(), slot)
 	if err != nil {
 		return nil, err
 	}
+
 	l := Compact(out.Link)
 	s := c.shard(home, out.Revision)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if out.Revision >= s.revision && s.slots.Has(slot) { // otherwise, a refresh may already have passed a change of this link
 		l.shard, l.generation = s, s.generation.Load()
 		c.table.put(Key{k.Domain, strings.Clone(k.Code)}, l) // the code is part of a request line
@@ -160,6 +169,7 @@ func (c *Cache) Forget(k Key) { c.table.remove(k) }
 func (c *Cache) Invalidate(slots fsm.Slots) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	for _, s := range c.shards {
 		s.mu.Lock()
 		if shards.Overlap(s.slots, slots) {
@@ -174,8 +184,10 @@ func (c *Cache) startRefresh(s *shard) {
 	if s.refreshing.Load() || s.refreshing.Swap(true) {
 		return
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.ctx.Err() == nil {
 		c.work.Go(func() {
 			defer s.refreshing.Store(false)
@@ -188,24 +200,30 @@ func (c *Cache) startRefresh(s *shard) {
 func (c *Cache) refresh(s *shard) {
 	ctx, cancel := context.WithTimeout(c.ctx, queryTimeout)
 	defer cancel()
+
 	s.mu.Lock()
 	since := s.revision
 	invalidations := s.invalidations
 	s.mu.Unlock()
+
 	sent := time.Since(c.start)
 	var changes pb.Changes
 	answer, covered, err := serve.QueryShard(ctx, c.node, s.id, shards.Call(links.OpChanges, &pb.ChangesQuery{Since: since}))
 	if err != nil || changes.UnmarshalVT(answer) != nil {
 		return
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if changes.Lost || covered != s.slots {
 		s.generation.Add(1)
 	}
+
 	for _, a := range changes.Changed {
 		c.table.remove(Key{a.Domain, a.Code})
 	}
+
 	s.revision = changes.Revision
 	s.slots = covered
 	if s.invalidations == invalidations {

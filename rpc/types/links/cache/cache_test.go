@@ -45,8 +45,10 @@ func run(t *testing.T, f func(*testing.T, *node)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := &node{Cluster: servetest.New(t, nil, service.Type), t: t}
 		defer n.Close()
+
 		n.cache = cache.New(n, staleness, maxBytes)
 		defer n.cache.Close()
+
 		n.create("docs")
 		n.load(docs)
 		f(t, n)
@@ -88,6 +90,7 @@ func TestTrafficKeepsCopiesConfirmedAndIdlenessCostsNothing(t *testing.T) {
 				t.Fatalf("visit %d had to ask the shard", i)
 			}
 		}
+
 		if got := n.Asked.Swap(0); got > 12 {
 			t.Errorf("got %d queries, want at most 12", got)
 		}
@@ -103,6 +106,7 @@ func TestRefreshDropsChangedLinks(t *testing.T) {
 			for range changes {
 				n.change()
 			}
+
 			if n.hit(); n.hit() {
 				t.Errorf("the copy survived %d changes", changes)
 			}
@@ -128,6 +132,7 @@ func TestEarlierRefreshDoesNotUndoInvalidation(t *testing.T) {
 		n.delays.Store(links.OpChanges, staleness/10)
 		n.hit()
 		n.change()
+
 		n.cache.Invalidate(fsm.OneSlot(routing.Slot("docs")))
 		if time.Sleep(staleness / 5); n.hit() {
 			t.Error("the old copy is in use")
@@ -141,6 +146,7 @@ func TestLookupThatARefreshOvertookIsNotKept(t *testing.T) {
 		go n.load(docs)
 		synctest.Wait()
 		n.change()
+
 		n.hit()
 		if time.Sleep(staleness / 5); n.hit() {
 			t.Error("the old copy is in use")
@@ -154,6 +160,7 @@ func TestVisitorsShareOnlyLookupsThatBeganAfterThem(t *testing.T) {
 		go n.load(docs)
 		synctest.Wait()
 		n.change()
+
 		before := n.cache.Lookups()
 		var visitors sync.WaitGroup
 		for range 50 {
@@ -164,6 +171,7 @@ func TestVisitorsShareOnlyLookupsThatBeganAfterThem(t *testing.T) {
 			})
 		}
 		visitors.Wait()
+
 		if got := n.cache.Lookups() - before; got != 1 {
 			t.Errorf("got %d lookups, want 1", got)
 		}
@@ -177,6 +185,7 @@ func TestMemoryIsBounded(t *testing.T) {
 			n.create(k.Code)
 			n.load(k)
 		}
+
 		if got := n.cache.Bytes(); got > maxBytes || got < maxBytes/2 {
 			t.Errorf("got %d bytes, want a little less than %d", got, maxBytes)
 		}
@@ -198,15 +207,18 @@ func TestParentDoesNotConfirmLinksOfItsChild(t *testing.T) {
 			slot := routing.Slot("docs")
 			n.SplitAt(n.Of("docs").ID, slot)
 			n.change()
+
 			n.SetTopology(n.Map)
 			if told {
 				n.cache.Invalidate(fsm.OneSlot(slot))
 			} else {
 				time.Sleep(staleness)
 			}
+
 			if before, after := n.hit(), n.hit(); before || after {
 				t.Errorf("told %t: the old copy was used before the refresh: %t, after it: %t", told, before, after)
 			}
+
 			got := n.load(docs)
 			if n.hit(); !n.hit() || got != newURL {
 				t.Errorf("told %t: got %q, want a confirmed copy of %q", told, got, newURL)
@@ -221,6 +233,7 @@ func TestChildDropsALateCopyFromItsParent(t *testing.T) {
 		var late sync.WaitGroup
 		late.Go(func() { n.load(docs) })
 		synctest.Wait()
+
 		n.SplitAt(n.Of("docs").ID, routing.Slot("docs"))
 		n.change()
 		late.Wait()

@@ -45,17 +45,21 @@ func Compact(stored *pb.Link) *Link {
 		Status: uint16(cmp.Or(stored.RedirectStatus, http.StatusFound)), ForwardQuery: stored.ForwardQuery,
 		Gone: links.Off(stored) || stored.Expired,
 	}
+
 	if stored.Private == nil || stored.Private.RawUrl {
 		var err error
 		if stored.LongUrl, err = target.Canonical(stored.LongUrl); err != nil {
 			l.Gone = true
 		}
 	}
+
 	utm := target.UTMQuery(stored.Utm)
 	l.Location[0] = target.WithQuery(stored.LongUrl, utm)
+
 	for _, r := range stored.Rules {
 		r.LongUrl = target.WithQuery(r.LongUrl, utm)
 	}
+
 	if hash := stored.Private.GetPasswordHash(); hash != "" || stored.MaxClicks != nil || stored.ExpiresAt != nil || len(stored.Rules) > 0 {
 		l.Conditions = &Conditions{Limited: stored.MaxClicks != nil, PasswordHash: hash, Rules: stored.Rules}
 		if stored.ExpiresAt != nil {

@@ -35,6 +35,7 @@ func (t *table) get(k Key) *Link {
 	s.mu.RLock()
 	l := s.links[k]
 	s.mu.RUnlock()
+
 	if l != nil && !l.visited.Load() {
 		l.visited.Store(true)
 	}
@@ -46,8 +47,10 @@ func (t *table) put(k Key, l *Link) {
 	s := t.stripe(k)
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.remove(k)
 	s.links[k] = l
+
 	s.bytes += l.size(k)
 	for s.bytes > s.maxBytes {
 		for key, old := range s.links {

@@ -62,6 +62,7 @@ func (b *batch) add(c *Click, visitors *visitor.Reader, key []byte) {
 		links.Referrer: visitor.Referrer(c.Referrer),
 		links.Language: visitor.Language(c.AcceptLanguage),
 	}}
+
 	g := b.index[t]
 	if g == nil {
 		for _, i := range []int{links.Referrer, links.Language} {
@@ -71,6 +72,7 @@ func (b *batch) add(c *Click, visitors *visitor.Reader, key []byte) {
 		b.index[t], b.groups = g, append(b.groups, g)
 		b.bytes += groupBytes + c.Link.SizeVT() + len(t.values[links.Referrer])
 	}
+
 	b.clicks++
 	g.clicks++
 	if !c.Admitted {
@@ -79,6 +81,7 @@ func (b *batch) add(c *Click, visitors *visitor.Reader, key []byte) {
 	if key == nil {
 		return
 	}
+
 	if m := mark(c, key); len(g.marks) == 0 || g.marks[len(g.marks)-1] != m {
 		g.marks = append(g.marks, m)
 		b.bytes += markBytes

@@ -84,6 +84,7 @@ func Open(env serve.Env, visitors *visitor.Reader, retention time.Duration) (*Re
 	if err != nil {
 		return nil, err
 	}
+
 	r := &Recorder{
 		node: env.Node, visitors: visitors, keys: keys, lanes: make(map[fsm.Slots][]*batch),
 		retentionDays: uint32((cmp.Or(retention, DefaultRetention)-1)/day + 1),
@@ -94,9 +95,11 @@ func Open(env serve.Env, visitors *visitor.Reader, retention time.Duration) (*Re
 			Name: "holdfast_link_clicks_dropped_total", Help: "Clicks that may be missing in the statistics, by reason.",
 		}, []string{"reason"}),
 	}
+
 	for _, reason := range []string{"full", "unconfirmed", "unavailable"} {
 		r.dropped.WithLabelValues(reason)
 	}
+
 	r.ctx, r.stop = context.WithCancel(context.Background())
 	return r, nil
 }
@@ -112,9 +115,11 @@ func (r *Recorder) Metrics() []prometheus.Collector {
 func (r *Recorder) waiting() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	r.queueMu.Lock()
 	n := len(r.queue)
 	r.queueMu.Unlock()
+
 	for _, lane := range r.lanes {
 		for _, b := range lane {
 			n += b.clicks
@@ -132,6 +137,7 @@ func (r *Recorder) Record(c Click) {
 	size := clickBytes + len(c.UserAgent) + len(c.Referrer) + len(c.AcceptLanguage)
 	r.queueMu.Lock()
 	defer r.queueMu.Unlock()
+
 	switch {
 	case r.closed:
 		r.drop("unavailable", 1)
@@ -157,6 +163,7 @@ func (r *Recorder) run() {
 			r.queueMu.Unlock()
 			return
 		}
+
 		r.queueMu.Unlock()
 		r.aggregate(r.ctx)
 	}
@@ -168,18 +175,23 @@ func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
 	r.queueMu.Lock()
 	n := len(r.queue)
 	r.queueMu.Unlock()
+
 	if n == 0 {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		return r.copyLanes()
 	}
+
 	key := r.visitorKey(ctx)
 	queue := make([]Click, 0, n+n/8)
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	r.queueMu.Lock()
 	queue, r.queue, r.queueBytes = r.queue, queue, 0
 	r.queueMu.Unlock()
+
 	for i := range queue {
 		c := &queue[i]
 		if shard, err := shards.Owner(r.node.Topology(), routing.Slot(c.Link.FirstCode)); err != nil {
@@ -190,6 +202,7 @@ func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
 			b.add(c, r.visitors, key)
 		}
 	}
+
 	return r.copyLanes()
 }
 
@@ -229,6 +242,7 @@ func (r *Recorder) openBatch(slots fsm.Slots) *batch {
 	case n == maxBatches:
 		return nil
 	}
+
 	b := newBatch()
 	r.lanes[slots] = append(lane, b)
 	return b
@@ -238,6 +252,7 @@ func (r *Recorder) openBatch(slots fsm.Slots) *batch {
 func (r *Recorder) send(slots fsm.Slots) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	for len(r.lanes[slots]) > 0 {
 		b := r.lanes[slots][0]
 		b.sealed = true
@@ -247,6 +262,7 @@ func (r *Recorder) send(slots fsm.Slots) {
 		close(b.done)
 		r.lanes[slots] = slices.Delete(r.lanes[slots], 0, 1)
 	}
+
 	delete(r.lanes, slots)
 }
 
@@ -257,11 +273,13 @@ func (r *Recorder) deliver(b *batch) error {
 		if err := r.commit(ctx, shard, command(part, r.retentionDays)); err != nil {
 			return err
 		}
+
 		for _, g := range part {
 			recorded.Add(g.clicks)
 		}
 		return nil
 	})
+
 	r.recorded.Add(float64(recorded.Load()))
 	r.drop("unconfirmed", b.clicks-int(recorded.Load()))
 	return err
@@ -305,8 +323,10 @@ func (r *Recorder) Close() {
 	r.queueMu.Lock()
 	r.closed = true
 	r.queueMu.Unlock()
+
 	ctx, cancel := context.WithTimeout(r.ctx, stopTime)
 	defer cancel()
+
 	_ = r.Flush(ctx, fsm.Slots{Last: math.MaxUint16}) // the senders count what is lost
 	r.stop()
 	r.work.Wait()

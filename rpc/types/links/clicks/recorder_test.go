@@ -32,6 +32,7 @@ func withRecorder(t *testing.T, test func(fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, serve.Type{State: links.Type(), Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{}, nil }})
 		defer c.Close()
+
 		types := serve.Types{{Settings: []serve.AnySettingKind{Settings}}}
 		r, err := Open(serve.Env{Node: c, Types: types, Log: slog.Default()}, new(visitor.Reader), 0)
 		if err != nil {
@@ -61,11 +62,13 @@ func (f fixture) want(code string, clicks uint32, dropped float64) {
 	synctest.Wait()
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(f.dropped)
+
 	families, _ := registry.Gather()
 	var sum float64
 	for _, m := range families[0].Metric {
 		sum += m.Counter.GetValue()
 	}
+
 	out, err := shards.Lookup(f.Context(), f.node, &pb.Address{Code: code})
 	if got := out.GetLink().GetClicks(); err != nil || got != clicks || sum != dropped {
 		f.Errorf("got %d clicks, %v dropped and error %v, want %d and %v", got, sum, err, clicks, dropped)
@@ -79,6 +82,7 @@ func TestClicksAreSentTogetherAndThenNothingRuns(t *testing.T) {
 			c.Admitted = i < 10
 			f.Record(c)
 		}
+
 		before := f.waiting()
 		time.Sleep(time.Second / 4)
 		f.want("a", 990, 0)
@@ -86,6 +90,7 @@ func TestClicksAreSentTogetherAndThenNothingRuns(t *testing.T) {
 			f.Errorf("got %d and then %d waiting clicks, want 1000 and 0", before, after)
 		}
 		f.work.Wait()
+
 		if n := f.cluster.Of("a").Done(links.OpRecord); n != 1 {
 			f.Errorf("got %d commands, want 1", n)
 		}
@@ -104,6 +109,7 @@ func TestOnlyRefusedClicksAreSentAgain(t *testing.T) {
 			if err := f.Flush(f.Context(), fsm.OneSlot(routing.Slot("a"))); (err != nil) != (want.dropped > 0) {
 				f.Errorf("fault %d: Flush returned %v with %v dropped clicks", fault, err, want.dropped)
 			}
+
 			time.Sleep(time.Minute)
 			f.want("a", want.clicks, want.dropped)
 		})
@@ -116,19 +122,24 @@ func TestASilentShardDelaysNoOtherAndHasABoundedLane(t *testing.T) {
 		for f.cluster.Of(code) == f.cluster.Of("a") {
 			code += "b"
 		}
+
 		fast := f.link("a")
 		slow := f.link(code)
 		f.cluster.Of(code).Silent.Store(true)
+
 		const n = 40_000
 		for i := range n {
 			slow.Referrer = fmt.Sprintf("https://%0100d", i)
 			f.Record(slow)
 		}
+
 		time.Sleep(time.Second / 4)
 		f.Record(fast)
 		time.Sleep(time.Second / 4)
+
 		waiting := 0
 		f.mu.Lock()
+
 		slots, _ := serve.SlotsOf(f.node, f.cluster.Of(code).ID)
 		for _, b := range f.lanes[slots] {
 			waiting += b.clicks
@@ -136,10 +147,13 @@ func TestASilentShardDelaysNoOtherAndHasABoundedLane(t *testing.T) {
 				f.Errorf("a command has %d bytes, want at most half a frame", size)
 			}
 		}
+
 		f.mu.Unlock()
+
 		if waiting == n {
 			f.Errorf("all %d clicks wait, want some dropped", n)
 		}
+
 		f.want("a", 1, float64(n-waiting))
 		f.Close()
 		f.want("a", 1, n)
@@ -150,9 +164,11 @@ func TestCloseCommitsWhatFitsIntoTheQueue(t *testing.T) {
 	withRecorder(t, func(f fixture) {
 		c := f.link("a")
 		c.UserAgent = strings.Repeat("x", maxQueueBytes/32-clickBytes)
+
 		for range 40 {
 			f.Record(c)
 		}
+
 		f.Close()
 		f.want("a", 32, 8)
 	})
@@ -180,18 +196,22 @@ func TestFlushWaitsForABatchFromBeforeASplit(t *testing.T) {
 		for f.cluster.Of(code) != f.cluster.Of("a") {
 			code += "b"
 		}
+
 		f.Record(f.link("a"))
 		f.Record(f.link(code))
+
 		at := max(routing.Slot("a"), routing.Slot(code))
 		f.cluster.BeforeStep(1, func(shard uint32) {
 			f.cluster.SplitAt(shard, at)
 			f.cluster.Publish()
 			time.Sleep(time.Minute)
 		})
+
 		time.Sleep(time.Second)
 		if err := f.Flush(f.Context(), fsm.OneSlot(at)); err != nil {
 			f.Fatal(err)
 		}
+
 		f.want("a", 1, 0)
 		f.want(code, 1, 0)
 	})

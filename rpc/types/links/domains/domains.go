@@ -52,6 +52,7 @@ func Open(env serve.Env) (*Domains, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	unnamed := &pb.Domain{Default: true, Verified: true}
 	setDefaults(unnamed)
 	return &Domains{LookupTXT: net.DefaultResolver.LookupTXT, node: env.Node, settings: settings, unnamed: unnamed}, nil
@@ -75,15 +76,18 @@ func (ds *Domains) Default() *pb.Domain {
 	if len(all) == 0 {
 		return ds.unnamed
 	}
+
 	if f := ds.found.Load(); f != nil && f.version == &all[0] {
 		return f.domain
 	}
+
 	f := &foundDefault{&all[0], ds.unnamed}
 	for _, s := range all {
 		if s.Value.Default {
 			f.domain = s.Value
 		}
 	}
+
 	ds.found.Store(f)
 	return f.domain
 }
@@ -105,10 +109,12 @@ func (ds *Domains) Named(name string) (*pb.Domain, error) {
 	if d := ds.Own(name); d != nil {
 		return d, nil
 	}
+
 	name, err := hostName(name)
 	if err != nil {
 		return nil, err
 	}
+
 	unknown := &pb.Domain{Name: name}
 	setDefaults(unknown)
 	return cmp.Or(ds.Own(name), unknown), nil
@@ -119,6 +125,7 @@ func (ds *Domains) Address(domain, code string) (*pb.Address, error) {
 	if err := serve.CheckText("short_code", code); err != nil {
 		return nil, err
 	}
+
 	d, err := ds.Named(domain)
 	if err != nil {
 		return nil, err
@@ -158,6 +165,7 @@ func folderOf(address string) string {
 	if end := strings.IndexAny(rest, "?#"); end >= 0 {
 		rest = rest[:end]
 	}
+
 	if decoded, err := url.PathUnescape(rest); err == nil {
 		rest = decoded
 	}

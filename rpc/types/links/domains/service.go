@@ -42,9 +42,11 @@ func (ds *Domains) find(ctx context.Context, name string) (*pb.Domain, uint64, e
 	if err != nil {
 		return nil, 0, err
 	}
+
 	if err := ds.settings.Await(ctx, name); err != nil {
 		return nil, 0, err
 	}
+
 	s, found := ds.settings.Get(name)
 	if !found {
 		return nil, 0, fsm.Errorf(fsm.NotFound, "no domain %s", name)
@@ -72,13 +74,16 @@ func (ds *Domains) add(ctx context.Context, q *pb.DomainRequest) (*pb.Domain, er
 	if err != nil {
 		return nil, err
 	}
+
 	old, _ := ds.settings.Get(name)
 	if old.Value.GetVerified() {
 		return nil, fsm.Errorf(fsm.Conflict, "the domain %s already exists: update it instead", name)
 	}
+
 	if other := ds.Default().Name; q.Default && other != "" {
 		return nil, fsm.Errorf(fsm.Conflict, "the default domain is %s: delete that name first; its links are kept", other)
 	}
+
 	d := &pb.Domain{Name: name, Default: q.Default, Verified: true}
 	if err := ds.configure(d, q); err != nil {
 		return nil, err
@@ -110,12 +115,14 @@ func (ds *Domains) configure(d *pb.Domain, q *pb.DomainRequest) error {
 		ds.setURL(d, "not_found_url", &d.NotFoundUrl, q.NotFoundUrl),
 		serve.CheckLongText("not_found_page", q.GetNotFoundPage(), maxPageBytes),
 	)
+
 	d.BaseUrl = strings.TrimRight(d.BaseUrl, "/")
 	d.NotFoundPage = *cmp.Or(q.NotFoundPage, &d.NotFoundPage)
 	d.CodeLength = *cmp.Or(q.CodeLength, &d.CodeLength)
 	d.MinAliasLength = *cmp.Or(q.MinAliasLength, &d.MinAliasLength)
 	d.MaxAliasLength = *cmp.Or(q.MaxAliasLength, &d.MaxAliasLength)
 	setDefaults(d)
+
 	switch {
 	case err != nil:
 		return err
@@ -133,10 +140,12 @@ func (ds *Domains) setURL(d *pb.Domain, name string, field, value *string) error
 		*field = *cmp.Or(value, field)
 		return nil
 	}
+
 	text, err := target.Canonical(*value)
 	if err != nil {
 		return serve.Invalidf("%s: %v", name, err)
 	}
+
 	host, _ := target.Host(text)
 	switch base := field == &d.BaseUrl; {
 	case base && (host != d.Name || strings.ContainsAny(text, "?#") || len(text) > serve.MaxField):
@@ -144,6 +153,7 @@ func (ds *Domains) setURL(d *pb.Domain, name string, field, value *string) error
 	case !base && (Serves(d, text) || (host != d.Name && Serves(ds.Own(host), text))):
 		return serve.Invalidf("%s leads back to %s, a domain of this service: use another host", name, host)
 	}
+
 	*field = text
 	return nil
 }
@@ -153,15 +163,18 @@ func (ds *Domains) claim(ctx context.Context, q *pb.DomainName) (*pb.Domain, err
 	if err != nil {
 		return nil, err
 	}
+
 	if old, found := ds.settings.Get(name); found {
 		return old.Value, nil
 	}
+
 	if caller := tenant.From(ctx, access.Write, access.Links); !caller.All() {
 		owns := func(s serve.Setting[*pb.Domain]) bool { return caller.Owns(ds.GrantName(s.Name)) }
 		if err := ds.settings.CheckShare(owns); err != nil {
 			return nil, err
 		}
 	}
+
 	d := &pb.Domain{Name: name, TxtName: "_holdfast." + name, TxtValue: "holdfast-verification=" + rand.Text()}
 	setDefaults(d)
 	return ds.put(ctx, d, 0)
@@ -172,6 +185,7 @@ func (ds *Domains) verify(ctx context.Context, q *pb.DomainName) (*pb.Domain, er
 	if err != nil || d.Verified {
 		return d, err
 	}
+
 	records, err := ds.LookupTXT(ctx, d.TxtName+".") // the dot keeps the resolver from trying its search domains
 	if dns, ok := errors.AsType[*net.DNSError](err); err != nil && (!ok || !dns.IsNotFound) {
 		return nil, serve.Errorf(serve.Unavailable, "cannot read the TXT record %s: %v", d.TxtName, err)
@@ -179,6 +193,7 @@ func (ds *Domains) verify(ctx context.Context, q *pb.DomainName) (*pb.Domain, er
 	if !slices.Contains(records, d.TxtValue) {
 		return nil, fsm.Errorf(fsm.Conflict, "%s has no TXT record %q: add it, wait until the DNS has it, and verify again", d.TxtName, d.TxtValue)
 	}
+
 	d.Verified = true
 	d.TxtName = ""
 	d.TxtValue = ""
@@ -195,14 +210,17 @@ func (ds *Domains) list(ctx context.Context, q *pb.ListDomainsRequest) (*pb.List
 	if err != nil {
 		return nil, err
 	}
+
 	r := new(pb.ListDomainsResponse)
 	size := 0
+
 	text := strings.ToLower(q.Text)
 	own := tenant.From(ctx, access.Read, access.Links)
 	for _, s := range ds.settings.All() {
 		if !strings.Contains(s.Name, text) || (!s.Value.Default && !own.Has(s.Name)) {
 			continue
 		}
+
 		switch r.Total++; {
 		case s.Name <= q.PageToken:
 		case len(r.Domains) < most && size < serve.MaxPageBytes:
@@ -211,6 +229,7 @@ func (ds *Domains) list(ctx context.Context, q *pb.ListDomainsRequest) (*pb.List
 			r.NextPageToken = r.Domains[len(r.Domains)-1].Name
 		}
 	}
+
 	return r, nil
 }
 
@@ -219,6 +238,7 @@ func (ds *Domains) remove(ctx context.Context, q *pb.DomainName) (*pb.DeleteDoma
 	if err != nil {
 		return nil, err
 	}
+
 	if !d.Default {
 		_, total, err := shards.ScanAll(ctx, ds.node, &pb.Scan{Domain: &d.Name, Limit: 1})
 		if err != nil {
@@ -228,6 +248,7 @@ func (ds *Domains) remove(ctx context.Context, q *pb.DomainName) (*pb.DeleteDoma
 			return nil, fsm.Errorf(fsm.Conflict, "the domain %s still has links (%d): delete them first", d.Name, total)
 		}
 	}
+
 	return &pb.DeleteDomainResponse{}, ds.settings.Delete(ctx, d.Name)
 }
 

@@ -19,15 +19,18 @@ func TestAClaimedDomainIsVerifiedOnlyByItsRecord(t *testing.T) {
 		ds, err = domains.Open(env)
 		return &serve.Service{Ops: ds.Ops(func(context.Context, *pb.Domain) {}), Close: ds.Close}, err
 	}}
+
 	typ.Services = append(typ.Services, "holdfast.links.v1.Domains")
 	c := servetest.New(t, nil, typ)
 	defer c.Close()
+
 	client := pb.NewDomainsClient(c.Conn)
 	name := &pb.DomainName{Name: "go.example"}
 	d, err := client.ClaimDomain(t.Context(), name)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, tt := range []struct {
 		records []string
 		err     error
@@ -44,6 +47,7 @@ func TestAClaimedDomainIsVerifiedOnlyByItsRecord(t *testing.T) {
 			}
 			return tt.records, tt.err
 		}
+
 		_, err := client.VerifyDomain(t.Context(), name)
 		if usable := ds.Own("go.example") != nil; usable != (tt.want == serve.Kind{}) || (!usable && serve.KindOf(err) != tt.want) {
 			t.Errorf("records %q: got usable %v and error %v, want error %q", tt.records, usable, err, tt.want.Reason)
@@ -54,6 +58,7 @@ func TestAClaimedDomainIsVerifiedOnlyByItsRecord(t *testing.T) {
 func TestDomainsHaveTheirOwnCodesAndSettings(t *testing.T) {
 	c := servetest.New(t, nil, links.Type)
 	defer c.Close()
+
 	const to = `{"long_url": "https://shop.example", `
 	for _, tt := range []struct {
 		method, path, body string

@@ -26,10 +26,12 @@ func Encode(text, correction string) (Code, error) {
 	if !ok {
 		return nil, fmt.Errorf("error_correction %.64q: use L, M, Q or H", correction)
 	}
+
 	symbol, err := qr.Encode(text, level, qr.Unicode)
 	if err != nil {
 		return nil, fmt.Errorf("encode %d bytes as a QR code: %w", len(text), err)
 	}
+
 	c := make(Code, symbol.Bounds().Dx()+2*margin)
 	for y := range c {
 		c[y] = make([]bool, len(c))
@@ -40,6 +42,7 @@ func Encode(text, correction string) (Code, error) {
 			}
 		}
 	}
+
 	return c, nil
 }
 
@@ -50,6 +53,7 @@ func (c Code) PNG(size int) ([]byte, error) {
 	if scale == 0 {
 		return nil, fmt.Errorf("size %d is too small for this QR code: use at least %d", size, len(c))
 	}
+
 	m := image.NewPaletted(image.Rect(0, 0, size, size), color.Palette{color.White, color.Black})
 	for y := range len(c) * scale {
 		for x := range len(c) * scale {
@@ -58,6 +62,7 @@ func (c Code) PNG(size int) ([]byte, error) {
 			}
 		}
 	}
+
 	var b bytes.Buffer
 	err := png.Encode(&b, m)
 	return b.Bytes(), err

@@ -61,6 +61,7 @@ func (l *limiter) wait(c client, now time.Time) time.Duration {
 	if int64(at) >= l.calm.Load() {
 		return 0
 	}
+
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return max(0, l.buckets[c].full-l.tolerance-at)
@@ -70,10 +71,12 @@ func (l *limiter) wait(c client, now time.Time) time.Duration {
 func (l *limiter) take(c client, now time.Time) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	b := l.buckets[c]
 	if wait := b.full - l.tolerance - now.Sub(l.start); wait > 0 {
 		return wait
 	}
+
 	l.deduct(c, b, now)
 	return 0
 }
@@ -94,6 +97,7 @@ func (l *limiter) charge(c client, code cache.Key, now time.Time) {
 	hash := uint32(maphash.Comparable(l.seed, code))
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if b := l.buckets[c]; !slices.Contains(b.recent[:], hash) {
 		copy(b.recent[1:], b.recent[:])
 		b.recent[0] = hash
@@ -109,6 +113,7 @@ func (l *limiter) deduct(c client, b bucket, now time.Time) {
 	if len(l.buckets) <= maxBuckets {
 		return
 	}
+
 	var fullest client
 	seen := 0
 	for other, b := range l.buckets {
@@ -119,5 +124,6 @@ func (l *limiter) deduct(c client, b bucket, now time.Time) {
 			break
 		}
 	}
+
 	delete(l.buckets, fullest)
 }

@@ -11,11 +11,13 @@ func TestManyClientsNeitherGrowTheLimiterNorFreeAnAttacker(t *testing.T) {
 	attacker := client{secret: "hash"}
 	l.take(attacker, l.start)
 	l.take(attacker, l.start)
+
 	addr := netip.IPv4Unspecified()
 	for range maxBuckets + 10_000 {
 		addr = addr.Next()
 		l.take(clientOf(addr, ""), l.start)
 	}
+
 	if n, wait := len(l.buckets), l.wait(attacker, l.start); n != maxBuckets || wait != time.Minute {
 		t.Errorf("got %d buckets and a wait of %v, want %d and 1m", n, wait, maxBuckets)
 	}

@@ -84,6 +84,7 @@ func (v *visit) write(p page, policy, document string) {
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("X-Robots-Tag", "noindex, nofollow")
 	v.w.WriteHeader(p.status)
+
 	if v.r.Method != http.MethodHead {
 		_, _ = io.WriteString(v.w, document) // fails if the visitor has left
 	}
@@ -129,10 +130,12 @@ func (v *visit) showPreview(to string) {
 	if to != "" {
 		body = "This link leads to:\n<p><code>" + html.EscapeString(to) + "</code>"
 	}
+
 	// The address is relative, because a proxy may serve links below a path.
 	next := url.URL{Path: "./" + path.Base(v.key.Code), RawQuery: v.r.URL.RawQuery}
 	if strings.HasSuffix(v.r.URL.Path, "/") {
 		next.Path = "." + next.Path
 	}
+
 	v.show(page{http.StatusOK, "preview", "Link preview", body + "\n<p><a href=\"" + html.EscapeString(next.String()) + `">Continue</a>`})
 }

@@ -21,11 +21,13 @@ func TestOnly307And308PassOnEveryMethod(t *testing.T) {
 		s.create("hook", `"redirect_status": 307`)
 		s.create("page")
 		s.create("locked", `"redirect_status": 308, "password": "x"`)
+
 		for _, method := range []string{"PUT", "PATCH", "DELETE"} {
 			s.expect(method+" /hook a=1", 307, shop)
 			s.expect(method+" /page a=1", 405, "")
 			s.expect(method+" /locked password=x", 405, "")
 		}
+
 		s.expect("POST /hook user=ann&password=x", 307, shop)
 		s.expect("OPTIONS /hook", 405, "")
 	})
@@ -37,6 +39,7 @@ func TestPunctuationAfterACodeIsDroppedOnlyOnAMiss(t *testing.T) {
 		for _, end := range []string{".", ").", ",", "!", "%22", "%3E", "%E3%80%82", "%20", "%E2%80%8B", "/."} {
 			s.expect("GET /docs"+end, 302, shop)
 		}
+
 		s.expect("GET /docs+.", 200, "")
 		s.expect("GET /docs-", 404, "")
 		s.create("docs.", `"imported": {}, "active": false`)
@@ -51,6 +54,7 @@ func TestOnlyTargetsBelowTheBaseURLLeadBack(t *testing.T) {
 		s.create("docs", `"domain": "shop.example"`)
 		s.expect("GET https://shop.example/docs", 302, shop)
 		s.expect("GET https://shop.example/go/docs", 302, shop)
+
 		for path, want := range map[string]int{"gone": 200, "?go/": 200, "go": 400, "go/docs": 400, "go?a": 400, "%67o/docs": 400, "/go/docs": 400} {
 			s.api("POST", "links", `{"long_url": "`+shop+path+`"}`, want)
 		}
@@ -79,6 +83,7 @@ func TestANewDomainWarnsOfTheLinksThatItBlocks(t *testing.T) {
 		if got := fmt.Sprint(s.api("POST", "link-domains", `{"name": "shop.example"}`, 200)["warnings"]); !strings.Contains(got, `found 1, such as "docs"`) {
 			t.Errorf("got the warnings %s, want one about docs", got)
 		}
+
 		s.expect("GET /docs", 410, "")
 		if got := s.api("GET", "links/docs", "", 200)["blocked"]; got == "" {
 			t.Error("the link is not shown as blocked")

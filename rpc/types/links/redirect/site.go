@@ -72,6 +72,7 @@ func Open(env serve.Env, o Options, parts Parts) (*Site, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s := &Site{
 		parts: parts, node: env.Node, staleness: o.Staleness, blocked: blocked,
 		guesses: newLimiter(maxGuesses, guessInterval),
@@ -79,6 +80,7 @@ func Open(env serve.Env, o Options, parts Parts) (*Site, error) {
 			Name: "holdfast_link_visits_total", Help: "Requests from visitors of short links, by result.",
 		}, []string{"result"}),
 	}
+
 	s.redirects = s.visits.WithLabelValues("redirect")
 	s.cache = cache.New(env.Node, s.staleness, cmp.Or(o.CacheBytes, min(env.Memory/2, maxDefaultCache), maxDefaultCache))
 	if n := o.Misses; n > 0 {
@@ -87,9 +89,11 @@ func Open(env serve.Env, o Options, parts Parts) (*Site, error) {
 	if len(env.Web.TrustedProxies) > 0 {
 		s.forwarded = forwarded.XForwardedFor(env.Web.TrustedProxies...)
 	}
+
 	for _, addr := range env.Web.Addresses {
 		s.listeners = append(s.listeners, endpointOf(addr))
 	}
+
 	env.Node.HandleGather(topicChanged, s.changed)
 	return s, nil
 }
@@ -143,8 +147,10 @@ func (s *Site) Spread(ctx context.Context, slots fsm.Slots) {
 	ctx = context.WithoutCancel(ctx)
 	confirm, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
+
 	shard, err := serve.ShardAt(s.node, slots.First)
 	request := binary.BigEndian.AppendUint32(nil, shard)
+
 	request = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(request, slots.First), slots.Last)
 	if err != nil || !s.node.Broadcast(confirm, topicChanged, request) {
 		_ = sleep.For(ctx, time.Until(expired)) // ctx never ends
@@ -156,6 +162,7 @@ func (s *Site) changed(request []byte) ([]byte, error) {
 	if len(request) != 8 {
 		return nil, errors.New("the request does not name a shard and slots")
 	}
+
 	slots := fsm.Slots{First: binary.BigEndian.Uint16(request[4:]), Last: binary.BigEndian.Uint16(request[6:])}
 	s.cache.Invalidate(slots)
 	ctx, cancel := context.WithTimeout(context.Background(), confirmTimeout)

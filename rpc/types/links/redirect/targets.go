@@ -71,10 +71,12 @@ func (v *visit) location(l *cache.Link) []string {
 			to = []string{r.LongUrl}
 		}
 	}
+
 	if v.checkTarget(to[0], v.host) != nil {
 		v.show(pageBlocked)
 		return nil
 	}
+
 	if query := v.r.URL.RawQuery; l.ForwardQuery && query != "" {
 		if len(query) > target.MaxBytes {
 			v.show(pageLongQuery)
@@ -93,6 +95,7 @@ func (v *visit) firstMatch(rules []*pb.Rule) *pb.Rule {
 	fits := func(r *pb.Rule) bool {
 		return (r.Country == "" || r.Country == country) && (r.Device == "" || v.parts.Visitors.Agent(v.header("User-Agent")).Is(r.Device))
 	}
+
 	preferred := ""
 	for _, l := range languages {
 		if slices.ContainsFunc(rules, func(r *pb.Rule) bool { return covers(r.Language, l.tag) && fits(r) }) {
@@ -100,6 +103,7 @@ func (v *visit) firstMatch(rules []*pb.Rule) *pb.Rule {
 			break
 		}
 	}
+
 	for _, r := range rules {
 		if (r.Language == "" || covers(r.Language, preferred)) && fits(r) {
 			return r
@@ -130,6 +134,7 @@ func acceptedLanguages(h http.Header) (accepted []language) {
 			break
 		}
 	}
+
 	slices.SortStableFunc(accepted, func(a, b language) int { return cmp.Compare(b.weight, a.weight) })
 	return accepted
 }

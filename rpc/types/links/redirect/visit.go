@@ -51,15 +51,19 @@ func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 		v.refuseMethod()
 		return
 	}
+
 	if v.isPrefetch() { // the browser asks again when the person follows the link
 		v.show(pagePrefetch)
 		return
 	}
+
 	if r.Method == http.MethodPost { // before the link is read, so that a slow body cannot outlast a takedown
 		r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
 		v.password = r.PostFormValue("password")
 	}
+
 	v.now = time.Now()
+
 	// Local callers of the API can list all links anyway. Other clients over the limit are refused existing links too,
 	// or they could still tell which codes exist.
 	if v.metered = s.misses != nil && (public || !v.addr.IsLoopback()); v.metered {
@@ -68,14 +72,17 @@ func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 			return
 		}
 	}
+
 	if v.domain = s.parts.Domains.Own(v.host.host); v.domain == nil {
 		v.domain = s.parts.Domains.Default()
 	}
+
 	v.key.Domain = domains.Stored(v.domain)
 	path := strings.TrimPrefix(r.URL.Path, "/")
 	if (path == "" || path == "/") && v.leave(v.domain.RootUrl, "root") {
 		return
 	}
+
 	v.answer(v.findNear(path))
 }
 
@@ -90,10 +97,12 @@ func (v *visit) findNear(path string) (*cache.Link, error) {
 	if !missing() {
 		return l, err
 	}
+
 	if rest, below := strings.CutPrefix(path, v.domain.Folder()); below && rest != path {
 		path = rest
 		l, err = v.findAt(path)
 	}
+
 	for n := 0; n < maxClinging && missing() && target.EndsClinging(path); n++ {
 		_, size := utf8.DecodeLastRuneInString(path)
 		path = path[:len(path)-size]
@@ -179,9 +188,11 @@ func (v *visit) fail(err error) {
 		v.retryAfter(time.Second, pageUnavailable)
 		return
 	}
+
 	if v.metered {
 		v.misses.charge(clientOf(v.addr, ""), v.key, v.now)
 	}
+
 	v.notFound()
 }
 
@@ -205,6 +216,7 @@ func (v *visit) follow(l *cache.Link) {
 		}
 		return
 	}
+
 	switch to := v.location(l); {
 	case to == nil:
 	case v.preview:
@@ -224,19 +236,23 @@ func (v *visit) unlock(hash string) bool {
 		v.show(pagePassword)
 		return false
 	}
+
 	// The token is taken first, so that parallel guesses cannot exceed the limit.
 	c := clientOf(v.addr, hash)
 	if wait := v.guesses.take(c, v.now); wait > 0 {
 		v.retryAfter(wait, pageGuesses)
 		return false
 	}
+
 	ctx, cancel := context.WithTimeout(v.r.Context(), serve.RequestTimeout)
 	defer cancel()
+
 	right, err := v.parts.Passwords.Verify(ctx, hash, v.password)
 	if err == nil && !right {
 		v.show(pageWrongPassword)
 		return false
 	}
+
 	v.guesses.refund(c)
 	if err != nil {
 		v.fail(err)
@@ -248,16 +264,19 @@ func (v *visit) unlock(hash string) bool {
 func (v *visit) admit(hash string) {
 	ctx, cancel := context.WithTimeout(v.r.Context(), serve.RequestTimeout)
 	defer cancel()
+
 	a := &pb.Address{Domain: v.key.Domain, Code: v.key.Code}
 	out, err := shards.Once(v.node).At(ctx, a, links.OpAdmit, &pb.Admit{Address: a, PasswordHash: hash})
 	if err != nil {
 		v.fail(err)
 		return
 	}
+
 	l := cache.Compact(out.Link)
 	if l.Gone || !out.Counted {
 		v.cache.Forget(v.key) // the next copy refuses visitors without a write in the shard
 	}
+
 	switch {
 	case out.Counted:
 		if to := v.location(l); to != nil {
@@ -275,6 +294,7 @@ func (v *visit) pass(l *cache.Link, to []string, admitted bool) {
 	status := int(l.Status)
 	caching := noStore
 	referrer := originOnly
+
 	switch {
 	case l.PasswordHash() != "" || (v.password != "" && len(v.r.PostForm) == 1):
 		// After 307 or 308, the browser would send the password to the target, even one that the link no longer has.
@@ -284,12 +304,14 @@ func (v *visit) pass(l *cache.Link, to []string, admitted bool) {
 	case l.Conditions == nil && (status == http.StatusMovedPermanently || status == http.StatusPermanentRedirect):
 		caching = briefly
 	}
+
 	if !v.looksOnly() {
 		v.parts.Clicks.Record(clicks.Click{
 			Link: &l.Ref, At: v.now, Addr: v.addr, Admitted: admitted,
 			UserAgent: v.header("User-Agent"), Referrer: v.header("Referer"), AcceptLanguage: v.header("Accept-Language"),
 		})
 	}
+
 	v.redirects.Inc()
 	v.redirect(status, to, caching, referrer)
 }

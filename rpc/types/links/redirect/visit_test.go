@@ -69,6 +69,7 @@ func run(t *testing.T, given settings, f func(*testing.T, *site)) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	proxies := []netip.Prefix{netip.MustParsePrefix("192.0.2.1/32")} // httptest uses this address
 	synctest.Test(t, func(t *testing.T) {
 		s := &site{t: t}
@@ -78,6 +79,7 @@ func run(t *testing.T, given settings, f func(*testing.T, *site)) {
 			env.Web = serve.Web{TrustedProxies: proxies, Visitors: visitors, Addresses: given.Listeners}
 			return links.Type.Open(env)
 		}
+
 		s.Cluster = servetest.New(t, nil, typ)
 		defer s.Close()
 		s.handler = s.Server.Public
@@ -107,9 +109,11 @@ func (s *site) expect(request string, status int, location string, headers ...st
 	q := httptest.NewRequest(parts[0], parts[1], strings.NewReader(parts[2]))
 	w := httptest.NewRecorder()
 	q.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+
 	for i := 0; i < len(headers); i += 2 {
 		q.Header.Set(headers[i], headers[i+1])
 	}
+
 	s.handler.ServeHTTP(w, q)
 	synctest.Wait()
 	if got := w.Header().Get("Location"); w.Code != status || got != location {
@@ -140,6 +144,7 @@ func TestTakedownHoldsWhenItReturns(t *testing.T) {
 			s.create("docs")
 			s.warm("docs")
 			s.net.noBroadcasts.Store(lost)
+
 			begun := time.Now()
 			s.api("POST", "links/docs/takedown", "{}", 200)
 			s.expect("GET /docs", 410, "")
@@ -180,6 +185,7 @@ func TestRenamedLinksFollowTheirHomeShard(t *testing.T) {
 			s.expect("GET /"+code, 404, "")
 			s.expect("GET /"+code, 404, "") // after the refresh
 		}
+
 		s.expectClicks("code6", 12)
 	})
 }
@@ -206,6 +212,7 @@ func TestLimitCountsEarlierClicksAndThoseWithLostAnswers(t *testing.T) {
 		s.expect("GET /docs", 503, "")
 		s.expect("GET /docs", 302, shop)
 		s.expectClicks("docs", 4)
+
 		entries := s.Of("docs").Entries
 		s.expect("GET /docs", 410, "")
 		s.expect("HEAD /docs", 410, "")
@@ -223,6 +230,7 @@ func TestLookingIsNoClickAndRevealsNoSecretTarget(t *testing.T) {
 		s.expect("HEAD /open", 302, shop)
 		s.expect("HEAD /once", 200, "")
 		s.expect("HEAD /locked", 200, "")
+
 		for code, shown := range map[string]bool{"open": true, "once": false, "locked": false} {
 			page := s.expect("GET /"+code+`+?"><script>`, 200, "").Body.String()
 			if strings.Contains(page, shop) != shown || strings.Contains(page, "<script>") {
@@ -237,9 +245,11 @@ func TestWrongPasswordsAreLimitedForEachClient(t *testing.T) {
 	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("docs", `"password": "x", "max_clicks": 2`)
 		s.expect("GET /docs?password=x", 200, "")
+
 		for range 10 {
 			s.expect("POST /docs password=%00", 403, "") // refused without the cost of bcrypt
 		}
+
 		s.expect("POST /docs password=x", 429, "")
 		s.expect("POST /docs password=y", 403, "", "X-Forwarded-For", "203.0.113.1")
 		s.expect("POST /docs password=x", 303, shop, "X-Forwarded-For", "203.0.113.1")
@@ -288,6 +298,7 @@ func TestCountryIsThatOfTheAddressThatTheProxySaw(t *testing.T) {
 	if dir == "" {
 		t.Skip("HOLDFAST_TESTDATA is not set")
 	}
+
 	run(t, settings{GeoIP: filepath.Join(dir, "GeoLite2-City-Test.mmdb")}, func(_ *testing.T, s *site) {
 		s.create("docs", `"rules": [{"country": "GB", "long_url": "https://gb.example/"}]`)
 		s.expect("GET /docs", 302, "https://gb.example/", "X-Forwarded-For", "81.2.69.142")
@@ -301,14 +312,17 @@ func TestEnumerationIsLimitedButPollingIsNot(t *testing.T) {
 		for range 10 {
 			s.expect("GET /same", 404, "")
 		}
+
 		for i := range 3 {
 			s.expect(fmt.Sprint("GET /guess", i), 404, "", "X-Forwarded-For", fmt.Sprint("2001:db8::", i))
 		}
+
 		s.expect("GET /docs", 429, "", "X-Forwarded-For", "2001:db8::9")
 		s.expect("GET /docs", 302, shop)
 		time.Sleep(20 * time.Second)
 		s.expect("GET /docs", 302, shop, "X-Forwarded-For", "2001:db8::9")
 		s.handler = s.Server.HTTP
+
 		for i := range 10 {
 			s.expect(fmt.Sprint("GET /guess", i), 404, "", "X-Forwarded-For", "127.0.0.1")
 		}
@@ -328,10 +342,12 @@ func TestLinkDomainsHaveTheirOwnPagesAndNoAPI(t *testing.T) {
 		s.expect("GET http://GO.example.:7480/a/%C3%BC", 302, shop)
 		s.expect("GET /a/%C3%BC%00go.example", 404, "")
 		s.expect("GET http://go.example/", 302, "https://home.example/")
+
 		w := s.expect("GET http://go.example/docs", 404, "")
 		if policy := w.Header().Get("Content-Security-Policy"); w.Body.String() != "<p>Sorry" || !strings.Contains(policy, "sandbox") {
 			t.Errorf("got %q with policy %q, want the domain's page in a sandbox", w.Body, policy)
 		}
+
 		s.api("PATCH", "link-domains/go.example", `{"not_found_url": "https://home.example/404"}`, 200)
 		s.expect("GET http://go.example/docs", 302, "https://home.example/404")
 	})
@@ -354,6 +370,7 @@ func TestBlockListIsReloadedUnlessItIsInvalid(t *testing.T) {
 	if err := os.WriteFile(file, []byte("evil.example\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	run(t, settings{BlockList: file}, func(t *testing.T, s *site) {
 		write := func(text string) {
 			if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
@@ -362,6 +379,7 @@ func TestBlockListIsReloadedUnlessItIsInvalid(t *testing.T) {
 			time.Sleep(time.Second)
 			synctest.Wait()
 		}
+
 		s.api("POST", "links", `{"long_url": "https://www.EVIL.example./"}`, 400)
 		s.create("docs", `"max_clicks": 1`)
 		write("shop.example")
@@ -385,9 +403,11 @@ func TestRedirectFromMemoryDoesNotAllocate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &site{Cluster: servetest.New(t, nil, links.Type), t: t}
 		defer s.Close()
+
 		s.handler = s.Server.Public
 		s.create("docs")
 		s.warm("docs")
+
 		q := httptest.NewRequest(http.MethodGet, "/docs", nil)
 		w := httptest.NewRecorder()
 		if got := testing.AllocsPerRun(1000, func() { s.handler.ServeHTTP(w, q) }); got != 0 || w.Code != http.StatusFound {

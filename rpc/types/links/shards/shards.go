@@ -48,14 +48,17 @@ func Once(n serve.Node) *Request { return Begin(n, serve.Anonymous(n)) }
 func (r *Request) Do(ctx context.Context, shard uint32, op uint8, q Message, answer proto.Message) error {
 	var out fsm.FrameOutcome
 	var err error
+
 	if op >= serve.FirstQuery {
 		out.Results, _, err = r.node.Query(ctx, shard, []fsm.Call{Call(op, q)})
 	} else {
 		out, err = r.command(ctx, shard, Call(op, q))
 	}
+
 	if err != nil {
 		return err
 	}
+
 	body, err := serve.Only(out)
 	if err != nil {
 		return err
@@ -79,6 +82,7 @@ func (r *Request) By(ctx context.Context, code string, op uint8, q Message) (*pb
 	if err != nil {
 		return nil, err
 	}
+
 	out := new(pb.Outcome)
 	if err := r.Do(ctx, shard, op, q, out); err != nil {
 		return nil, err
@@ -111,6 +115,7 @@ func (r *Request) Take(ctx context.Context, code string, op uint8, q Message) (o
 	if holder, err = Reclaim(ctx, r.node, &pb.Claim{Code: code, Pointer: out.Pointer}); err != nil {
 		return nil, nil, err
 	}
+
 	// The command is sent even if there is a holder, because an earlier attempt of this request may have succeeded here.
 	if out, err = r.By(ctx, code, op, q); err == nil && out.Pointer != nil {
 		return nil, holder, links.ErrTaken(code)
@@ -154,10 +159,12 @@ func ScanAll(ctx context.Context, n serve.Node, q *pb.Scan) (pages []*pb.Scanned
 				again = true // all shards, because this one may split meanwhile
 				return backfill(ctx, n, shard, q)
 			}
+
 			pages = append(pages, page)
 			total += page.Total
 			return err
 		})
 	}
+
 	return pages, total, err
 }

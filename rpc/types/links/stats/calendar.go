@@ -24,11 +24,14 @@ func calendarOf(q *pb.StatsRequest) (c calendar, err error) {
 	if !slices.Contains([]string{"hour", "day", "month"}, c.interval) {
 		return c, serve.Invalidf("interval %.64q: use hour, day or month", q.Interval)
 	}
+
 	name := cmp.Or(q.TimeZone, "UTC")
+
 	// Local and localtime are the zone of the machine, which can differ between nodes.
 	if c.zone, err = time.LoadLocation(name); err != nil || c.zone == time.Local || name[0] < 'A' || name[0] > 'Z' {
 		return c, serve.Invalidf("time_zone %.64q: use a name such as Europe/Zurich", name)
 	}
+
 	err = cmp.Or(c.parse(&c.from, "from", q.From, 0), c.parse(&c.to, "to", q.To, 1))
 	if err == nil && !c.from.Before(c.to) {
 		err = serve.Invalidf("the range is empty: from must be before to")
@@ -41,14 +44,17 @@ func (c calendar) parse(t *time.Time, name, text string, days int) error {
 	if text == "" {
 		return nil
 	}
+
 	if date, err := time.Parse(time.DateOnly, text); err == nil {
 		*t = c.startOfDay(date.AddDate(0, 0, days).Date())
 		return nil
 	}
+
 	parsed, err := time.Parse(time.RFC3339, strings.Replace(text, " ", "+", 1)) // a query turns + into a space
 	if err != nil {
 		return serve.Invalidf("%s %.64q: use a date such as 2026-03-01, or a time such as 2026-03-01T12:00:00Z", name, text)
 	}
+
 	*t = parsed
 	return nil
 }
@@ -84,6 +90,7 @@ func (c calendar) place(p *pb.Period) (start time.Time, exact bool) {
 	if c.interval == "hour" {
 		return first, exact
 	}
+
 	middle := first.Add(last.Sub(first) / 2)
 	if middle.Before(c.from) {
 		middle = c.from

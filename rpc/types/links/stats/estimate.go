@@ -13,14 +13,17 @@ func estimate(r *links.Registers, clicks uint32) uint32 {
 	for _, rank := range r {
 		counts[rank]++
 	}
+
 	if counts[0] == len(r) {
 		return 0
 	}
+
 	m := float64(len(r))
 	z := m * tau(1-float64(counts[links.MaxRank])/m)
 	for rank := links.MaxRank - 1; rank > 0; rank-- {
 		z = (z + float64(counts[rank])) / 2
 	}
+
 	z += m * sigma(float64(counts[0])/m)
 	return uint32(min(math.Round(m*m/(2*math.Ln2*z)), float64(clicks)))
 }

@@ -16,6 +16,7 @@ func TestEstimatesAreWithinThreeStandardErrors(t *testing.T) {
 		for range n {
 			s.Marks = append(s.Marks, links.Mark(random.Uint64()))
 		}
+
 		var r links.Registers
 		r.Merge(s)
 		if got := estimate(&r, math.MaxUint32); math.Abs(float64(int(got)-n)) > 0.024*float64(n) {

@@ -66,6 +66,7 @@ func (r *report) addTotals(p *pb.Period) {
 		if t == p.Bots {
 			r.answer.BotClicks = links.Sum(r.answer.BotClicks, t.Clicks)
 		}
+
 		r.visitors.Merge(t.Visitors)
 		for i, b := range t.Breakdowns {
 			for j, value := range b.Values {
@@ -119,6 +120,7 @@ func (r *report) ranked(dimension int) (list []*pb.StatsValue) {
 	for value, clicks := range r.breakdowns[dimension] {
 		list = append(list, &pb.StatsValue{Value: value, Clicks: clicks})
 	}
+
 	slices.SortFunc(list, func(a, b *pb.StatsValue) int {
 		return cmp.Or(cmp.Compare(b.Clicks, a.Clicks), cmp.Compare(a.Value, b.Value))
 	})
@@ -130,19 +132,23 @@ func csvOf(r *pb.StatsResponse) []byte {
 	if r.Approximate {
 		total = "approximate"
 	}
+
 	rows := [][]string{
 		{"group", "value", "clicks", "unique_visitors"},
 		{"total", total, fmt.Sprint(r.Clicks), fmt.Sprint(r.UniqueVisitors)},
 		{"bots", "", fmt.Sprint(r.BotClicks), ""},
 	}
+
 	for _, p := range r.Series {
 		rows = append(rows, []string{r.Interval, p.Start, fmt.Sprint(p.Clicks), fmt.Sprint(p.UniqueVisitors)})
 	}
+
 	for name, values := range r.Breakdowns {
 		for _, v := range values {
 			rows = append(rows, []string{name, spreadsheet.Escape(v.Value), fmt.Sprint(v.Clicks), ""})
 		}
 	}
+
 	var b bytes.Buffer
 	_ = csv.NewWriter(&b).WriteAll(rows) // a buffer does not fail
 	return b.Bytes()

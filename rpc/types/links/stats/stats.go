@@ -41,10 +41,12 @@ func (s *service) find(ctx context.Context, role access.Role, domain, code strin
 	if err != nil {
 		return nil, 0, err
 	}
+
 	out, err := shards.Lookup(ctx, s.node, a)
 	if err != nil {
 		return nil, 0, err
 	}
+
 	home := shards.Home(out.Link)
 	shard, err := serve.ShardAt(s.node, home)
 	ctx, cancel := context.WithTimeout(ctx, flushTime)
@@ -58,20 +60,24 @@ func (s *service) stats(ctx context.Context, q *pb.StatsRequest) (*pb.StatsRespo
 	if err != nil {
 		return nil, err
 	}
+
 	l, shard, err := s.find(ctx, access.Read, q.Domain, q.ShortCode)
 	if err != nil {
 		return nil, err
 	}
+
 	r := newReport(c, q.ExcludeBots)
 	for query := c.query(links.RefOf(l)); ; {
 		page := new(pb.Periods)
 		if err := shards.Once(s.node).Do(ctx, shard, links.OpPeriods, query, page); err != nil {
 			return nil, err
 		}
+
 		r.addPage(page)
 		if query.FromHour, query.AllTime = page.NextHour, false; page.NextHour != 0 {
 			continue
 		}
+
 		answer := r.finish()
 		answer.LinkClicks = page.LinkClicks
 		if kept := timeOf(page.KeptFrom); kept.After(l.CreatedAt.AsTime()) {
@@ -94,10 +100,12 @@ func (s *service) deleteStats(ctx context.Context, q *pb.DeleteStatsRequest) (*p
 	if err != nil {
 		return nil, err
 	}
+
 	caller, err := serve.CallerOf(ctx, s.node, q)
 	if err != nil {
 		return nil, err
 	}
+
 	a := &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: links.RefOf(l)}
 	a.Owners = shards.Owners(access.From(ctx), access.Write)
 	_, err = shards.Begin(s.node, caller).At(ctx, a, links.OpDeleteStats, a)

@@ -13,9 +13,11 @@ func WithQuery(canonical, query string) string {
 	if query == "" {
 		return canonical
 	}
+
 	front, _, _ := strings.Cut(canonical, "#")
 	base, own, _ := strings.Cut(front, "?")
 	var kept strings.Builder
+
 	if own != "" {
 		replaced := make(map[string]bool)
 		for parameter := range strings.SplitSeq(query, "&") {
@@ -23,6 +25,7 @@ func WithQuery(canonical, query string) string {
 				replaced[nameOf(parameter)] = true
 			}
 		}
+
 		for parameter := range strings.SplitSeq(own, "&") {
 			if !replaced[nameOf(parameter)] {
 				kept.WriteString(parameter)
@@ -30,6 +33,7 @@ func WithQuery(canonical, query string) string {
 			}
 		}
 	}
+
 	return base + "?" + kept.String() + strings.ReplaceAll(query, "#", "%23") + canonical[len(front):]
 }
 

@@ -54,6 +54,7 @@ func Canonical(text string) (string, error) {
 	case strings.ContainsFunc(text, unicode.IsControl):
 		return "", errors.New("remove the control characters, such as line breaks")
 	}
+
 	u, err := parser.Parse(text)
 	if err != nil || (u.Scheme() != "http" && u.Scheme() != "https") || !inDNS(u.Hostname()) {
 		return "", errURL
@@ -61,6 +62,7 @@ func Canonical(text string) (string, error) {
 	if u.Username() != "" || u.Password() != "" {
 		return "", errors.New("remove the user name and password before the @: they can disguise the host")
 	}
+
 	text = u.Href(false)
 	if len(text) > MaxBytes {
 		return "", fmt.Errorf("it has %d bytes after escaping, the maximum is %d", len(text), MaxBytes)
@@ -82,6 +84,7 @@ func SplitHost(authority string) (host, port string) {
 	if i := strings.LastIndexByte(host, ':'); i > strings.LastIndexByte(host, ']') {
 		host, port = host[:i], host[i+1:]
 	}
+
 	if strings.HasPrefix(host, "[") {
 		if ip, err := netip.ParseAddr(strings.Trim(host, "[]")); err == nil {
 			return ip.Unmap().String(), port

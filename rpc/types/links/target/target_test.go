@@ -14,14 +14,17 @@ func TestURLsAreReadAsTheStandardSays(t *testing.T) {
 	if dir == "" {
 		t.Skip("HOLDFAST_TESTDATA is not set: it names the folder with urltestdata.json of the Web Platform Tests")
 	}
+
 	text, err := os.ReadFile(filepath.Join(dir, "urltestdata.json"))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var vectors []json.RawMessage
 	if err := json.Unmarshal(text, &vectors); err != nil {
 		t.Fatal(err)
 	}
+
 	accepted := 0
 	for _, raw := range vectors {
 		var v struct{ Input, Base, Href, Protocol, Username, Password, Hostname string }
@@ -31,14 +34,17 @@ func TestURLsAreReadAsTheStandardSays(t *testing.T) {
 		if v.Base != "" && !strings.HasPrefix(v.Input, "http") {
 			continue
 		}
+
 		want := v.Href
 		if (v.Protocol != "http:" && v.Protocol != "https:") || v.Username+v.Password != "" ||
 			strings.Trim(v.Hostname, ".") == "" || strings.ContainsFunc(v.Input, unicode.IsControl) {
 			want = ""
 		}
+
 		if strings.HasSuffix(v.Hostname, "xn--pokxncvks") || v.Hostname == "xn--" {
 			want = "" // the standard accepts these invalid Punycode labels, and the library refuses them
 		}
+
 		got, err := Canonical(v.Input)
 		if got != want {
 			t.Errorf("%q: got %q and error %v, want %q", v.Input, got, err, want)
@@ -47,6 +53,7 @@ func TestURLsAreReadAsTheStandardSays(t *testing.T) {
 			accepted++
 		}
 	}
+
 	if accepted < 100 {
 		t.Errorf("only %d vectors were accepted, want at least 100", accepted)
 	}
@@ -92,6 +99,7 @@ func FuzzCanonicalURLsAreStable(f *testing.F) {
 	for _, seed := range []string{"HTTP://a.example:80/b/../c?d=%zz#é", `http:\\0x7f.1\x`, "https://faß.example/ ^", "http://[::ffff:1.2.3.4]"} {
 		f.Add(seed)
 	}
+
 	f.Fuzz(func(t *testing.T, text string) {
 		first, err := Canonical(text)
 		if err != nil {

@@ -70,19 +70,23 @@ func checkClass(q *pb.MetricClass) error {
 	var c check.Fields
 	c.Add(CheckSettingName(q.Name))
 	c.Between("the number of entries in match", float64(len(q.Match)), 1, maxMatches)
+
 	for _, pattern := range q.Match {
 		c.Add(check.Name("an entry of match", pattern, MaxMetricName))
 		if strings.Contains(strings.TrimSuffix(pattern, "*"), "*") {
 			c.Failf("match %.64q: * can only be at the end", pattern)
 		}
 	}
+
 	if q.Priority != pb.Normal && q.Priority != pb.Low {
 		c.Failf("priority %.64q: use normal or low", q.Priority)
 	}
+
 	c.Between("max_series", float64(q.MaxSeries), 1, maxSeries)
 	for _, days := range daysOf(q.KeepDays) {
 		c.Between("an entry of keep_days", float64(**days), 0, maxDays)
 	}
+
 	if newClass(q).KeptFrom(0) == 0 {
 		c.Failf("keep_days keeps nothing: give at least one resolution a day")
 	}
@@ -100,12 +104,14 @@ type classIndex struct {
 func (s *Set) currentClasses() *classIndex {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	all := s.classes.All()
 	old := s.index
 	isSame := len(all) == len(old.of) && (len(all) == 0 || &all[0] == &old.of[0]) // each change makes a new list
 	if isSame && old.fallback != nil {
 		return old
 	}
+
 	s.index = &classIndex{all, newClass(nil), make(map[string]map[string]*Class)}
 	for _, setting := range all {
 		byMatch, class := s.index.byDatabase[setting.Value.Database], newClass(setting.Value)
@@ -113,10 +119,12 @@ func (s *Set) currentClasses() *classIndex {
 			byMatch = make(map[string]*Class)
 			s.index.byDatabase[setting.Value.Database] = byMatch
 		}
+
 		for _, pattern := range setting.Value.Match {
 			byMatch[pattern] = class
 		}
 	}
+
 	return s.index
 }
 
@@ -127,6 +135,7 @@ func (s *Set) ClassOf(database, metric string) *Class {
 	if class := byMatch[metric]; class != nil || byMatch == nil {
 		return cmp.Or(class, index.fallback)
 	}
+
 	pattern := append(make([]byte, 0, MaxMetricName+1), metric...)
 	for n := len(metric); n >= 0; n-- {
 		if class := byMatch[string(append(pattern[:n], '*'))]; class != nil {
@@ -147,10 +156,12 @@ func (s *Set) PutClass(ctx context.Context, q *pb.MetricClass) (*pb.MetricClass,
 	if err := s.checkOthers(ctx, q); err != nil {
 		return nil, err
 	}
+
 	d, err := s.Create(ctx, q.Database)
 	if err != nil {
 		return nil, err
 	}
+
 	s.warnOfLoss(ctx, d, q)
 	q = withDefaults(q)
 	_, err = s.classes.Put(ctx, Key(q.Database, q.Name), q, serve.AnyRevision)
@@ -165,6 +176,7 @@ func (s *Set) checkOthers(ctx context.Context, q *pb.MetricClass) error {
 			return serve.Errorf(serve.Conflict, "the class %q matches %q already: change that one first", other.Value.Name, q.Match[i])
 		}
 	}
+
 	if _, exists := s.classes.Get(Key(q.Database, q.Name)); exists {
 		return nil
 	}
@@ -203,6 +215,7 @@ func (s *Set) GetClass(ctx context.Context, q *pb.MetricSettingRequest) (*pb.Met
 	if err := s.classes.Await(ctx, Key(q.Database, q.Name)); err != nil {
 		return nil, err
 	}
+
 	stored, exists := s.classes.Get(Key(q.Database, q.Name))
 	if !exists {
 		return nil, serve.Errorf(serve.NotFound, "the database %q has no class %q", q.Database, q.Name)
@@ -216,6 +229,7 @@ func (s *Set) DeleteClass(ctx context.Context, q *pb.MetricSettingRequest) (*pb.
 	if err != nil {
 		return nil, err
 	}
+
 	if err := s.classes.Delete(ctx, Key(q.Database, q.Name)); err != nil {
 		return nil, err
 	}

@@ -81,6 +81,7 @@ func OwnedBy[P any](ctx context.Context) func(serve.Setting[P]) bool {
 	if own.All() {
 		return nil
 	}
+
 	return func(s serve.Setting[P]) bool {
 		database, _, _ := strings.Cut(s.Name, " ")
 		return own.Owns(database)
@@ -106,7 +107,9 @@ func Choose(ctx context.Context, given ...string) (string, error) {
 	if len(names) > 1 {
 		return "", serve.Invalidf("the request names several databases: name one, for example in the header %s", pb.HeaderDatabase)
 	}
+
 	name := pb.DefaultDatabase
+
 	// All operations of a caller have the same default, whatever role they need.
 	switch usable := slices.Compact(tenant.From(ctx, serve.Read, Area).Patterns()); {
 	case len(names) == 1:
@@ -114,6 +117,7 @@ func Choose(ctx context.Context, given ...string) (string, error) {
 	case len(usable) == 1 && !strings.HasSuffix(usable[0], "*"):
 		name = usable[0]
 	}
+
 	if err := serve.Allow(ctx, name); err != nil {
 		return "", err
 	}
@@ -137,6 +141,7 @@ func Open(env serve.Env, hasBucket bool) (_ *Set, err error) {
 	if s.databases, err = Settings.Open(env); err != nil {
 		return nil, err
 	}
+
 	if s.classes, err = Classes.Open(env); err != nil {
 		s.databases.Close()
 		return nil, err
@@ -174,14 +179,17 @@ func (s *Set) Create(ctx context.Context, name string) (Database, error) {
 	if err != nil || d.ID != nil {
 		return d, err
 	}
+
 	stored, err := s.newDatabase(ctx)
 	if err != nil {
 		return d, err
 	}
+
 	_, err = s.databases.Put(ctx, name, stored, 0)
 	if serve.CodeOf(err) != fsm.Conflict {
 		return Database{name, stored.Id}, err
 	}
+
 	// Another request has created it.
 	if d, err = s.Find(ctx, name); err == nil && d.ID == nil {
 		err = serve.Errorf(serve.Unavailable, "the database was deleted while it was created: try again")
@@ -218,6 +226,7 @@ func (s *Set) Put(ctx context.Context, q *pb.MetricDatabase) (*pb.MetricDatabase
 		} else if next, err = s.newDatabase(ctx); err != nil {
 			return nil, err
 		}
+
 		next.QuotaBytes = cmp.Or(q.QuotaBytes, next.QuotaBytes)
 		return next, nil
 	})
@@ -245,6 +254,7 @@ func (s *Set) FindExisting(ctx context.Context, name string) (Database, error) {
 func (s *Set) Confirm(ctx context.Context, d Database) (isConfirmed bool, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
+
 	isConfirmed = s.databases.CatchUp(ctx) == nil
 	if latest, _ := s.Known(d.Name); !slices.Equal(latest.ID, d.ID) {
 		return false, serve.Errorf(serve.Unavailable, "the database was deleted meanwhile: try again")
@@ -257,6 +267,7 @@ func (s *Set) ByID(ctx context.Context, id []byte) (Database, error) {
 	if err := cmp.Or(s.databases.CatchUp(ctx), s.classes.CatchUp(ctx)); err != nil {
 		return Database{}, err
 	}
+
 	for _, stored := range s.databases.All() {
 		if slices.Equal(stored.Value.Id, id) {
 			return Database{stored.Name, id}, nil
@@ -270,12 +281,15 @@ func (s *Set) Delete(ctx context.Context, name string) error {
 	if err := s.classes.CatchUp(ctx); err != nil {
 		return err
 	}
+
 	classes := Of(s.classes.All(), name)
+
 	// The database goes first, or its metrics would get the default retention meanwhile.
 	err := s.databases.Delete(ctx, name)
 	if isRepeated := serve.CodeOf(err) == fsm.NotFound && len(classes) > 0; err != nil && !isRepeated {
 		return err
 	}
+
 	for _, class := range classes {
 		if err := s.classes.Delete(ctx, class.Name); err != nil {
 			return err
@@ -290,16 +304,19 @@ func (s *Set) List(ctx context.Context, q *pb.ListMetricDatabasesRequest) (*pb.M
 	if err := cmp.Or(err, serve.CheckText("page_token", q.PageToken)); err != nil {
 		return nil, err
 	}
+
 	r, readable := &pb.MetricDatabases{}, tenant.From(ctx, serve.Read, Area)
 	for _, stored := range s.databases.All() {
 		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
 			continue
 		}
+
 		if len(r.Databases) == size {
 			r.NextPageToken = r.Databases[size-1]
 			break
 		}
 		r.Databases = append(r.Databases, stored.Name)
 	}
+
 	return r, nil
 }

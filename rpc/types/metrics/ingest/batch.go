@@ -162,6 +162,7 @@ func (b *Batch) Series(all []Label) {
 	if b.seriesCount++; b.seriesCount > MaxSamples {
 		b.err = ErrTooLarge
 	}
+
 	begin := len(b.labels)
 	b.current = nil
 	b.name = b.name[:0]
@@ -169,6 +170,7 @@ func (b *Batch) Series(all []Label) {
 		b.labels = b.labels[:begin]
 		return
 	}
+
 	const seriesCost = 100
 	m := b.metric(b.name)
 	m.series = append(m.series, series{b.labels[begin:len(b.labels):len(b.labels)], len(m.samples), len(m.samples)})
@@ -191,9 +193,11 @@ func (b *Batch) encode(all []Label) (problem string) {
 			b.name = append(b.name[:0], l.Value[:min(len(l.Value), database.MaxMetricName+1)]...)
 		}
 	}
+
 	if len(all) > MaxLabels || size > maxLabelBytes {
 		return "a series has more than 128 labels, or more than 16 KiB of them"
 	}
+
 	slices.SortFunc(all, func(a, b Label) int { return bytes.Compare(a.Name, b.Name) })
 	for i, l := range all {
 		switch {
@@ -205,6 +209,7 @@ func (b *Batch) encode(all []Label) (problem string) {
 			b.labels = sample.AppendLabel(b.labels, l.Name, l.Value)
 		}
 	}
+
 	return CheckName(b.name)
 }
 
@@ -213,10 +218,12 @@ func (b *Batch) Add(s sample.Sample) {
 	if b.count++; b.count > MaxSamples {
 		b.err = ErrTooLarge
 	}
+
 	problem := b.problem
 	if s.H != nil && value.IsStaleNaN(s.H.Sum) {
 		s = sample.Stale(s.T)
 	}
+
 	switch {
 	case b.err != nil:
 		return
@@ -228,10 +235,12 @@ func (b *Batch) Add(s sample.Sample) {
 	case s.H != nil:
 		problem = normalize(s)
 	}
+
 	if problem != "" {
 		b.Refuse(1, string(b.name), problem)
 		return
 	}
+
 	m := b.current
 	m.samples = append(m.samples, s)
 	m.series[len(m.series)-1].to++
@@ -245,12 +254,14 @@ func normalize(s sample.Sample) (problem string) {
 	if len(h.PositiveBuckets)+len(h.NegativeBuckets) > MaxBuckets || max(len(h.CustomValues), len(h.PositiveSpans)+len(h.NegativeSpans)) > MaxBuckets {
 		return "a histogram has more than 2,048 buckets"
 	}
+
 	if err := h.Validate(); err != nil {
 		return fmt.Sprintf("a histogram is not valid: %.200v", err)
 	}
 	if !sample.IsZeroThreshold(h.ZeroThreshold) {
 		return "a histogram is not valid: its zero threshold must be a finite number that is not negative"
 	}
+
 	h.Compact(0)
 	sample.ForgetResetHint(h)
 	return ""
@@ -262,14 +273,17 @@ func (b *Batch) Describe(family []byte, kind model.MetricType, help, unit []byte
 	if isEmpty || CheckName(family) != "" || b.err != nil {
 		return
 	}
+
 	m := b.metric(family)
 	if m.metadata == nil {
 		m.metadata = &state.Metadata{}
 		b.grow(MaxHelp)
 	}
+
 	if kind != "" && kind != model.MetricTypeUnknown {
 		m.metadata.Type = string(kind)
 	}
+
 	setText(&m.metadata.Help, help, MaxHelp)
 	setText(&m.metadata.Unit, unit, MaxUnit)
 }

@@ -34,16 +34,19 @@ func (a *attempt) declare(ctx context.Context) error {
 	for _, p := range a.parts {
 		p.known = a.declared.metric(p.partition, machine.HourOf(a.now))
 		wanted, metadata := p.known.missing(p, a.now/machine.Minute)
+
 		if p.epoch == 0 {
 			hasRoom, err := a.names.admit(ctx, a.database, p.name, len(p.series) == 0)
 			if err != nil {
 				return err
 			}
+
 			if !hasRoom {
 				p.problem = errTooManyMetrics
 				continue
 			}
 		}
+
 		for len(wanted) > 0 || metadata != nil {
 			q := &state.Declare{
 				Partition: p.partition, Database: a.database.ID, Entry: &state.Entry{Name: p.name, Metadata: metadata}, MaxSeries: p.class.MaxSeries,
@@ -51,18 +54,22 @@ func (a *attempt) declare(ctx context.Context) error {
 			for size := 0; len(wanted) > 0 && size < fullCommand; wanted = wanted[1:] {
 				q.Series, size = append(q.Series, wanted[0]), size+wanted[0].SizeVT()
 			}
+
 			all = append(all, declaration{p, q})
 			metadata = nil
 		}
 	}
+
 	if len(all) == 0 {
 		return nil
 	}
+
 	// A node that lags could otherwise fill a deleted database, whose metrics are all gone or empty.
 	isConfirmed, err := a.databases.Confirm(ctx, a.database)
 	if err != nil {
 		return err
 	}
+
 	for _, d := range all {
 		d.command.OnlyIfUsed = !isConfirmed
 	}
@@ -78,10 +85,12 @@ func (a *attempt) send(ctx context.Context, shard uint32, list []declaration) er
 			frame = append(frame, call)
 			size += len(call.Body)
 		}
+
 		out, err := a.node.Do(ctx, shard, frame)
 		if err := cmp.Or(err, out.Err()); err != nil {
 			return err
 		}
+
 		for i, result := range out.Results {
 			if err := a.learn(list[i], result); err != nil {
 				return err
@@ -89,6 +98,7 @@ func (a *attempt) send(ctx context.Context, shard uint32, list []declaration) er
 		}
 		list = list[len(frame):]
 	}
+
 	return nil
 }
 
@@ -98,6 +108,7 @@ func (a *attempt) learn(d declaration, result fsm.Result) error {
 		d.problem = err.Error()
 		return nil
 	}
+
 	if result.Code == fsm.NotFound {
 		return serve.Errorf(serve.Unavailable, "this node cannot find out whether the database exists, which a new metric needs: try again")
 	}
@@ -107,13 +118,16 @@ func (a *attempt) learn(d declaration, result fsm.Result) error {
 	if d.refused == nil {
 		d.refused = make(map[uint64]string)
 	}
+
 	full := fmt.Sprintf("the metric has %d active series already: drop a label, or raise max_series of its class", d.class.MaxSeries)
 	for _, id := range answer.Refused {
 		d.refused[id] = full
 	}
+
 	for _, id := range answer.Taken {
 		d.refused[id] = "other labels have the same hash"
 	}
+
 	// The samples rely on all declarations of their series, so they name the earliest epoch.
 	d.epoch = min(cmp.Or(d.epoch, answer.Epoch), answer.Epoch)
 	a.declared.grow(d.known.add(d.command, answer.Epoch, d.refused))
@@ -126,6 +140,7 @@ func (w *Writer) Override(ctx context.Context, d database.Database, name string,
 	if err != nil || !hasRoom {
 		return cmp.Or(err, serve.Invalidf(errTooManyMetrics))
 	}
+
 	q := &state.Declare{Partition: d.Partition(name), Database: d.ID, Entry: &state.Entry{Name: name, Metadata: metadata, Overridden: true}}
 	_, err = calls.At[state.Declared](ctx, w.node, pages.SlotOf(q.Partition), store.Call(machine.OpDeclare, q))
 	return err
@@ -148,12 +163,14 @@ func (d *declared) metric(partition []byte, hour int32) *knownMetric {
 	const metricCost = 300
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	isNewHour := hour != d.hour && hour != d.hour-1 // a request may be from the hour that has just ended
 	if isNewHour || d.size > d.memory {
 		d.hour = hour
 		d.size = 0
 		d.metrics = make(map[string]*knownMetric)
 	}
+
 	m := d.metrics[string(partition)]
 	if m == nil {
 		m = &knownMetric{series: make(map[uint64]knownSeries)}
@@ -197,6 +214,7 @@ type knownSeries struct {
 func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ *state.Metadata) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	p.epoch = m.epoch
 	byID := make(map[uint64]*state.Series)
 	for i, one := range p.series {
@@ -205,18 +223,22 @@ func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ 
 		for _, s := range p.samples[one.from:one.to] {
 			first, last = min(first, machine.HourOf(s.T)), max(last, machine.HourOf(s.T))
 		}
+
 		id := p.ids[i]
 		if known, ok := m.series[id]; ok && first >= known.firstHour && last <= known.lastHour {
 			continue
 		}
+
 		if again := byID[id]; again != nil {
 			again.FirstHour = min(again.FirstHour, first)
 			again.LastHour = max(again.LastHour, last)
 			continue
 		}
+
 		byID[id] = &state.Series{Id: id, Labels: one.labels, FirstHour: first, LastHour: last}
 		wanted = append(wanted, byID[id])
 	}
+
 	// Other nodes may have changed the metadata, so it is repeated each minute. Senders that disagree get only a few commands in that time.
 	const mostEachMinute = 4
 	if m.minute != minute {
@@ -224,6 +246,7 @@ func (m *knownMetric) missing(p *part, minute int64) (wanted []*state.Series, _ 
 		m.described = 0
 		m.minute = minute
 	}
+
 	if m.described >= mostEachMinute || proto.Equal(m.metadata, p.metadata) {
 		return wanted, nil
 	}
@@ -235,29 +258,35 @@ func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]str
 	const seriesCost = 56
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if epoch != m.epoch {
 		m.epoch = epoch
 		m.series = make(map[uint64]knownSeries)
 		m.metadata = nil
 	}
+
 	if metadata := q.Entry.Metadata; metadata != nil {
 		size = metadata.SizeVT() - m.metadata.SizeVT()
 		m.metadata = metadata
 		m.described++
 	}
+
 	for _, s := range q.Series {
 		if refused[s.Id] != "" {
 			continue
 		}
+
 		known, ok := m.series[s.Id]
 		if !ok {
 			known.firstHour = s.FirstHour
 			size += seriesCost
 		}
+
 		known.firstHour = min(known.firstHour, s.FirstHour)
 		known.lastHour = max(known.lastHour, s.LastHour)
 		m.series[s.Id] = known
 	}
+
 	return size
 }
 
@@ -265,10 +294,12 @@ func (m *knownMetric) add(q *state.Declare, epoch uint64, refused map[uint64]str
 func (m *knownMetric) isFirstInMinute(id uint64, t int64) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	known, ok := m.series[id]
 	if !ok || known.kept/machine.Minute == t/machine.Minute {
 		return !ok || known.kept == t
 	}
+
 	known.kept = t
 	m.series[id] = known
 	return true

@@ -39,14 +39,17 @@ func newNames(s *store.Store) *names { return &names{store: s, byID: make(map[st
 func (n *names) setOf(d database.Database) *nameSet {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	if set := n.byID[string(d.ID)]; set != nil && time.Since(set.since) < namesFor {
 		return set
 	}
+
 	for id, set := range n.byID {
 		if time.Since(set.since) >= namesFor {
 			delete(n.byID, id)
 		}
 	}
+
 	set := &nameSet{turn: make(chan struct{}, 1), since: time.Now()}
 	n.byID[string(d.ID)] = set
 	return set
@@ -61,16 +64,19 @@ func (n *names) admit(ctx context.Context, d database.Database, name string, isO
 	case <-ctx.Done():
 		return false, ctx.Err()
 	}
+
 	if set.hashes == nil {
 		all, err := n.store.Names(ctx, d, store.Unmetered)
 		if err != nil {
 			return false, err
 		}
+
 		set.hashes = make(map[uint64]bool, len(all))
 		for _, named := range all {
 			set.hashes[xxh3.Hash(named.Partition)] = true
 		}
 	}
+
 	hash := xxh3.Hash(d.Partition(name))
 	room := maxMetrics
 	if isOnlyMetadata {

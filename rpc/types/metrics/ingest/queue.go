@@ -35,11 +35,13 @@ func (q *queue) enter(ctx context.Context, samples int) (isBurst bool, leave fun
 	share := cmp.Or(access.From(ctx), new(access.Principal)).Share()
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
 	own := q.byShare[share]
 	allowed := (maxQueued - (q.all - own)) / 2
 	if own >= allowed {
 		return false, nil, errFull
 	}
+
 	q.add(share, samples)
 	return own > allowed/2, func() {
 		q.mu.Lock()

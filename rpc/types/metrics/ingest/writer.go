@@ -50,6 +50,7 @@ func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 		node: env.Node, databases: databases, store: s, collector: pages.New(env.Node, encode),
 		declared: newDeclared(store.MemoryOf(env) / 8), names: newNames(s), queue: newQueue(),
 	}
+
 	w.samples = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_metrics_samples_total", Help: "Samples that this node has stored, has refused for good, or has dropped in a burst for their low priority.",
 	}, []string{"outcome"})
@@ -97,6 +98,7 @@ func (w *Writer) Write(ctx context.Context, d database.Database, b *Batch) error
 			a.report(b)
 			return nil
 		}
+
 		if serve.CodeOf(err) != fsm.Stale || attempts == 1 {
 			return err
 		}
@@ -154,15 +156,18 @@ func (a *attempt) write(ctx context.Context, b *Batch) error {
 		if len(m.series) == 0 && m.metadata == nil {
 			continue
 		}
+
 		p := &part{metric: m, class: a.databases.ClassOf(a.database.Name, m.name), partition: a.database.Partition(m.name), ids: make([]uint64, len(m.series))}
 		for i, s := range m.series {
 			p.ids[i] = a.database.SeriesID(s.labels)
 		}
 		a.parts = append(a.parts, p)
 	}
+
 	if err := a.declare(ctx); err != nil {
 		return err
 	}
+
 	var items []pages.Item[*run]
 	for _, p := range a.parts {
 		if p.problem == "" {
@@ -183,22 +188,26 @@ func (a *attempt) appendRuns(items []pages.Item[*run], p *part) []pages.Item[*ru
 		if p.refused[p.ids[i]] != "" {
 			continue
 		}
+
 		for at, s := range p.samples[one.from:one.to] {
 			if thins && !s.IsStale() && !p.known.isFirstInMinute(p.ids[i], s.T) {
 				a.thinned++
 				continue
 			}
+
 			if len(items) == first || items[len(items)-1].Size >= fullRun {
 				r := &run{epoch: p.epoch}
 				r.Grow(min(len(p.samples)-one.from-at, fullRun/16))
 				items = append(items, pages.Item[*run]{Partition: string(p.partition), Value: r})
 			}
+
 			item := &items[len(items)-1]
 			item.Value.Add(p.ids[i], s)
 			item.Size = item.Value.Size() + commandSize
 			a.stored.add(s)
 		}
 	}
+
 	return items
 }
 
@@ -211,6 +220,7 @@ func (a *attempt) report(b *Batch) {
 			}
 		}
 	}
+
 	b.Stored = a.stored
 	a.samples.WithLabelValues(outcomeStored).Add(float64(a.stored.Sum()))
 	a.samples.WithLabelValues(outcomeRefused).Add(float64(b.Refused))
@@ -224,6 +234,7 @@ func encode(partition string, runs []*run) fsm.Call {
 		// Unless all have the latest epoch, the shard refuses the page.
 		list[i], q.Epoch, q.MinTime = &r.Run, min(q.Epoch, r.epoch), min(q.MinTime, r.MinTime)
 	}
+
 	q.Page = sample.Page(list)
 	return store.Call(machine.OpAppend, q)
 }

@@ -40,16 +40,19 @@ func (l *Leader) Fold(ctx context.Context, d database.Database, name string) (*p
 	if _, err := l.databases.ByID(ctx, d.ID); err != nil {
 		return nil, err
 	}
+
 	partition := d.Partition(name)
 	for {
 		shard, err := serve.ShardAt(l.node, pages.SlotOf(partition))
 		if err != nil {
 			return nil, err
 		}
+
 		listed, err := l.store.Metric(ctx, partition)
 		if err != nil || listed.Metric == nil {
 			return nil, cmp.Or(err, serve.Errorf(serve.NotFound, "the database has no such metric"))
 		}
+
 		j := &job{Leader: l, partition: partition, metric: listed.Metric, now: int64(l.node.Now(shard))}
 		if err = j.tidy(ctx, l.databases.ClassOf(d.Name, name)); err == nil {
 			return j.sizes(ctx)
@@ -70,14 +73,17 @@ func (j *job) sizes(ctx context.Context) (*pb.FoldedMetric, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		sum := &r.RollupBytes
 		if level == 0 {
 			sum = &r.RawBytes
 		}
+
 		for _, s := range listed.Segments {
 			*sum += uint64(s.Bytes)
 		}
 	}
+
 	return r, nil
 }
 
@@ -89,6 +95,7 @@ func (j *job) own(listed *state.Listed, err error) (*state.Listed, error) {
 	if listed.Metric.GetVersion() != j.metric.Version || listed.Metric.GetEpoch() != j.metric.Epoch {
 		return nil, errOvertaken
 	}
+
 	j.metric = listed.Metric
 	return listed, nil
 }
@@ -120,6 +127,7 @@ func (j *job) foldOnce(ctx context.Context) error {
 		if err != nil || listed.Metric.Folded >= listed.End {
 			return err
 		}
+
 		q := &state.Change{}
 		lists := make(map[uint64]*[]sample.Sample)
 		listOf := func(id uint64) *[]sample.Sample {
@@ -130,6 +138,7 @@ func (j *job) foldOnce(ctx context.Context) error {
 			}
 			return list
 		}
+
 		err = j.store.EachOpenPage(ctx, j.partition, listed, func(page *pagestate.Page) (bool, error) {
 			_, err := sample.ReadPage(page.Data, listOf)
 			q.Folded, q.FoldedWeight = page.Number+1, q.FoldedWeight+machine.Weight(page.Data)
@@ -152,6 +161,7 @@ func (j *job) stageRaw(ctx context.Context, lists map[uint64]*[]sample.Sample) e
 			return err
 		}
 	}
+
 	b.Finish()
 	return j.stage(ctx, &b, 0)
 }
@@ -163,14 +173,17 @@ func (j *job) stage(ctx context.Context, b *sample.Builder, level int) error {
 		if err != nil {
 			return err
 		}
+
 		cause := "rollup"
 		if row.Level = uint32(level); level == 0 {
 			row.FirstPage = j.metric.Folded
 			cause = "fold"
 		}
+
 		j.staged = append(j.staged, row)
 		j.written.WithLabelValues(cause).Add(float64(row.Bytes))
 	}
+
 	b.Full = nil
 	return nil
 }
@@ -183,9 +196,11 @@ func (j *job) change(ctx context.Context, q *state.Change, failure error) error 
 	q.Abandons = failure != nil
 	q.Add = j.staged
 	j.staged = nil
+
 	if failure != nil && len(q.Add) == 0 {
 		return failure
 	}
+
 	done, err := store.Do[state.Changed](ctx, j.store, machine.OpChange, q)
 	if err := cmp.Or(failure, err); err != nil {
 		return err
@@ -193,6 +208,7 @@ func (j *job) change(ctx context.Context, q *state.Change, failure error) error 
 	if done.Metric == nil {
 		return errOvertaken
 	}
+
 	j.metric = done.Metric
 	return nil
 }

@@ -64,6 +64,7 @@ func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 	})
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
+
 	l.stopWatch = leaderjob.WhenUsed(env.Node, database.Settings.Name, func() {
 		l.work.Go(func() {
 			leaderjob.WhileLeading(ctx, l.node, leaderjob.Options{Interval: leadershipCheck}, l.lead, s.Blobs.EmptyTrash, s.Blobs.PurgeWhenLow)
@@ -101,16 +102,19 @@ func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
 		}
 		return t.visit(ctx, partition), nil // a roll-up takes longer than a request
 	})
+
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 { // some were missed
 			t.queue.Add(findAll)
 		}
+
 		for _, e := range events {
 			if partition, isWork := strings.CutPrefix(string(e.Body), machine.EventPrefix); e.Type == pb.TypeID && isWork {
 				t.queue.Add(partition)
 			}
 		}
 	})
+
 	defer stop()
 	t.queue.Add(findAll)
 	t.queue.Wait()
@@ -122,9 +126,11 @@ func (t *term) scan(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
 		for _, named := range page.Metrics {
 			t.queue.Add(string(named.Partition))
 		}
+
 		if q.After = page.Next; len(q.After) == 0 {
 			return nil
 		}
@@ -135,6 +141,7 @@ func (t *term) scan(ctx context.Context) error {
 func (t *term) visit(ctx context.Context, partition string) time.Duration {
 	wait, err := t.tend(ctx, []byte(partition))
 	stored, _ := t.retries.LoadAndDelete(partition)
+
 	retry, _ := stored.(time.Duration)
 	switch {
 	case ctx.Err() != nil, serve.CodeOf(err) == fsm.Moved:
@@ -146,6 +153,7 @@ func (t *term) visit(ctx context.Context, partition string) time.Duration {
 	case retry == minRetry: // a single failure is normal when leaders change
 		t.log.Warn("cannot fold or roll up a metric; will retry", "error", err)
 	}
+
 	retry = min(max(2*retry, minRetry), maxRetry)
 	t.retries.Store(partition, retry)
 	t.failed.Inc()
@@ -155,12 +163,15 @@ func (t *term) visit(ctx context.Context, partition string) time.Duration {
 func (t *term) tend(ctx context.Context, partition []byte) (time.Duration, error) {
 	brief, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
+
 	listed, err := calls.Ask[state.Listed](brief, t.replica, store.Call(machine.OpMetric, &state.Ref{Partition: partition}))
 	if err != nil || listed.Metric == nil {
 		return leaderjob.Done, err
 	}
+
 	m := listed.Metric
 	untilTidy := t.until(m.TidiedAt, tidyEvery)
+
 	// Tidying waits for the next fold, because a fold of its own would make short chunks.
 	wait := untilTidy
 	if m.OpenedAt != 0 {
@@ -169,10 +180,12 @@ func (t *term) tend(ctx context.Context, partition []byte) (time.Duration, error
 	if wait > 0 && m.OpenWeight < machine.FoldWeight {
 		return wait, nil
 	}
+
 	j := &job{Leader: t.Leader, partition: partition, metric: m, now: int64(t.replica.Now())}
 	if untilTidy > 0 {
 		return 0, j.foldOnce(ctx)
 	}
+
 	d, err := t.databases.ByID(ctx, m.Database)
 	switch {
 	case err != nil: // a node can lead a shard while it does not hear the catalog's leader, and writes must go on

@@ -32,14 +32,17 @@ func (j *job) tidy(ctx context.Context, class *database.Class) error {
 			return err
 		}
 	}
+
 	// A full disk, a damaged segment or a bucket that fails must not keep the retention from making room.
 	failure := j.foldAll(ctx)
 	for level := 1; level < machine.Levels && failure == nil; level++ {
 		failure = j.rollUp(ctx, level)
 	}
+
 	for level := range machine.Levels {
 		failure = cmp.Or(failure, j.expireAndMove(ctx, class, level))
 	}
+
 	if err := j.change(ctx, &state.Change{Tidied: true}, failure); err != nil {
 		return err
 	}
@@ -73,13 +76,16 @@ func (j *job) rollUp(ctx context.Context, level int) error {
 	if level > 1 {
 		final = j.metric.Rolled[level-1]
 	}
+
 	if final = machine.Floor(final, block); j.metric.Rolled[level] >= final {
 		return nil
 	}
+
 	unfinished, err := j.segments(ctx, level, j.metric.Rolled[level], math.MaxInt64)
 	if err == nil {
 		err = j.drop(ctx, unfinished, false)
 	}
+
 	for err == nil && j.metric.Rolled[level] < final {
 		err = j.rollUpNext(ctx, level, final)
 	}
@@ -93,6 +99,7 @@ func (j *job) rollUpNext(ctx context.Context, level int, final int64) error {
 	if err != nil || len(sources) == 0 {
 		return j.change(ctx, rolledUntil(level, final), err)
 	}
+
 	first := slices.MinFunc(sources, func(a, b *state.Segment) int { return cmp.Compare(a.MinTime, b.MinTime) })
 	from := max(machine.Floor(first.MinTime, block), rolled)
 	q := &state.List{Partition: j.partition, Level: uint32(level), WithSources: true, From: from, To: from + block - 1}
@@ -100,10 +107,12 @@ func (j *job) rollUpNext(ctx context.Context, level int, final int64) error {
 	if err != nil {
 		return err
 	}
+
 	size := int64(0)
 	for _, s := range listed.Segments {
 		size += int64(s.RawBytes)
 	}
+
 	// Each pass takes the series of a range of ids, so that it needs only a part of the segments.
 	passes := uint64(size/machine.FoldWeight + 1)
 	for pass, width := uint64(0), math.MaxUint64/passes; pass < passes && err == nil; pass++ {
@@ -121,6 +130,7 @@ func (j *job) stageRollups(ctx context.Context, q *state.List, listed *state.Lis
 	if err != nil {
 		return err
 	}
+
 	var b sample.Builder
 	for _, id := range reading.IDs() {
 		for column := range sample.Columns {
@@ -129,17 +139,20 @@ func (j *job) stageRollups(ctx context.Context, q *state.List, listed *state.Lis
 				return err
 			}
 		}
+
 		if err := j.stage(ctx, &b, int(q.Level)); err != nil {
 			return err
 		}
 		if len(j.staged) < segmentsPerChange {
 			continue
 		}
+
 		// Queries ignore these segments until the block is finished.
 		if err := j.change(ctx, &state.Change{}, nil); err != nil {
 			return err
 		}
 	}
+
 	b.Finish()
 	return j.stage(ctx, &b, int(q.Level))
 }
@@ -150,10 +163,12 @@ func (j *job) expireAndMove(ctx context.Context, class *database.Class, level in
 	if j.store.Blobs.HasBucket() {
 		until = max(until, j.now-inClusterFor)
 	}
+
 	old, err := j.segments(ctx, level, 0, until)
 	if err != nil {
 		return err
 	}
+
 	var expired, toMove []*state.Segment
 	for _, s := range old {
 		isRolledUp := level+1 < machine.Levels && s.MaxTime+machine.Lookback < j.metric.Rolled[level+1]
@@ -164,9 +179,11 @@ func (j *job) expireAndMove(ctx context.Context, class *database.Class, level in
 			toMove = append(toMove, s)
 		}
 	}
+
 	if err := j.drop(ctx, expired, true); err != nil {
 		return err
 	}
+
 	for some := range slices.Chunk(toMove, segmentsPerChange/4) {
 		if err := j.change(ctx, &state.Change{Drop: some}, j.stageInBucket(ctx, some)); err != nil {
 			return err
@@ -181,10 +198,12 @@ func (j *job) stageInBucket(ctx context.Context, list []*state.Segment) error {
 		if err != nil {
 			return err
 		}
+
 		moved := proto.CloneOf(s)
 		if moved.Blob, err = j.store.Blobs.Put(ctx, pages.SlotOf(j.partition), stored, ""); err != nil {
 			return err
 		}
+
 		moved.InBucket = true
 		j.staged = append(j.staged, moved)
 	}
@@ -197,6 +216,7 @@ func (j *job) prune(ctx context.Context, class *database.Class) error {
 	if j.metric.LastHour == 0 {
 		kept = inClusterFor
 	}
+
 	q := &state.Prune{Partition: j.partition, BeforeHour: machine.HourOf(machine.Floor(j.now-kept, machine.Day))}
 	for more := j.metric.FirstHour < q.BeforeHour; more; more = len(q.After) > 0 {
 		done, err := store.Do[state.Pruned](ctx, j.store, machine.OpPrune, q)

@@ -43,6 +43,7 @@ func endpoints() map[string]endpoint {
 		"GET /api/v1/rules": (*API).rules, "GET /api/v1/alerts": (*API).alerts,
 		"GET /api/v1/status/buildinfo": (*API).buildInfo, "GET /api/v1/status/tsdb": (*API).largest,
 	}
+
 	for path, e := range map[string]endpoint{"query": (*API).instant, "query_range": (*API).ranged, "series": (*API).series, "labels": (*API).labelNames} {
 		all["GET /api/v1/"+path], all["POST /api/v1/"+path] = e, e
 	}
@@ -61,6 +62,7 @@ func (a *API) Handler(pattern string) serve.Handler {
 		if err == nil {
 			data, err = e(a, c)
 		}
+
 		switch {
 		case serve.IsDenial(err):
 			return err
@@ -88,13 +90,16 @@ func (a *API) begin(r *http.Request) (*call, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c := &call{Request: r}
 	if c.unread, err = parameters(r); err != nil {
 		return nil, err
 	}
+
 	if err := serve.CheckValid(r.Context()); err != nil {
 		return nil, err
 	}
+
 	c.database, err = a.Databases.Find(r.Context(), name)
 	return c, err
 }
@@ -102,6 +107,7 @@ func (a *API) begin(r *http.Request) (*call, error) {
 func parameters(r *http.Request) (url.Values, error) {
 	const maxForm, copies = 256 << 10, 16
 	text := r.URL.RawQuery
+
 	if r.Method == http.MethodPost {
 		body, err := budget.ReadAll(r.Context(), r.Body, maxForm, copies)
 		kind, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type")) // after an error, it is no form
@@ -115,6 +121,7 @@ func parameters(r *http.Request) (url.Values, error) {
 		}
 		text = string(body) + "&" + text
 	}
+
 	all, err := url.ParseQuery(text)
 	if err != nil {
 		return nil, serve.Invalidf("the parameters: %.200v", err)
@@ -137,10 +144,12 @@ func (c *call) time(name string, absent time.Time) time.Time {
 	if text == "" {
 		return absent
 	}
+
 	seconds, err := strconv.ParseFloat(text, 64)
 	if err == nil && math.Abs(seconds) < serve.LastMoment/1000 {
 		return time.UnixMilli(int64(math.Round(seconds * 1000)))
 	}
+
 	t, err := time.Parse(time.RFC3339Nano, text)
 	if err != nil {
 		c.Failf("%s %.64q: use seconds since 1970, or a time such as 2027-01-31T12:00:00Z", name, text)
@@ -171,6 +180,7 @@ func (c *call) duration(name string) time.Duration {
 	if seconds, err := strconv.ParseFloat(text, 64); err == nil && seconds >= 0 && seconds < longest {
 		return time.Duration(math.Round(seconds*1000)) * time.Millisecond
 	}
+
 	d, err := model.ParseDuration(text)
 	if err != nil && text != "" {
 		c.Failf("%s %.64q: use seconds, or a duration such as 5m", name, text)
@@ -207,8 +217,10 @@ func (c *call) write(w http.ResponseWriter, data any) {
 	if len(c.unread) > 0 {
 		c.infos = append(c.infos, fmt.Sprintf("these parameters have no effect: %.200q", fmt.Sprint(slices.Sorted(maps.Keys(c.unread)))))
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	out := bufio.NewWriterSize(w, 32<<10)
+
 	// An error of out means that the client has left.
 	_, _ = out.WriteString(`{"status":"success","data":`)
 	if r, isResult := data.(query.Result); isResult {
@@ -216,6 +228,7 @@ func (c *call) write(w http.ResponseWriter, data any) {
 	} else {
 		writeJSON(out, data)
 	}
+
 	for _, notes := range []struct {
 		name  string
 		texts []string
@@ -225,6 +238,7 @@ func (c *call) write(w http.ResponseWriter, data any) {
 			writeJSON(out, notes.texts)
 		}
 	}
+
 	_, _ = out.WriteString("}\n")
 	_ = out.Flush()
 }
@@ -232,6 +246,7 @@ func (c *call) write(w http.ResponseWriter, data any) {
 func writeError(w http.ResponseWriter, err error) {
 	status := http.StatusServiceUnavailable
 	errorType := "unavailable"
+
 	_, cannotRun := errors.AsType[query.ExecutionError](err)
 	switch kind := serve.KindOf(err); {
 	case cannotRun:
@@ -248,6 +263,7 @@ func writeError(w http.ResponseWriter, err error) {
 	default:
 		w.Header().Set("Retry-After", "1")
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
 	_ = json.NewEncoder(w).Encode(map[string]string{"status": "error", "errorType": errorType, "error": err.Error()}) // the client may have left

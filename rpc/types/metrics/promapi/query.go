@@ -31,15 +31,18 @@ func (a *API) run(c *call, q query.Request) (any, error) {
 	if c.unread.Get(resolution) == "auto" {
 		c.unread.Set(resolution, strconv.Itoa(int(q.Step.Seconds()/intervalsPerStep)))
 	}
+
 	q.Database, q.Expr = c.database, c.text("query")
 	q.Resolution, q.Lookback, q.Timeout = c.duration(resolution), c.duration("lookback_delta"), c.duration("timeout")
 	limit := c.limit("limit")
 	if c.Err != nil {
 		return nil, c.Err
 	}
+
 	r, err := a.Engine.Run(c.Context(), q)
 	c.warnings = r.Warnings
 	c.infos = r.Infos
+
 	switch v := r.Value.(type) {
 	case promql.Matrix:
 		r.Value = cut(c, v, limit)
@@ -67,6 +70,7 @@ func writeResult(out *bufio.Writer, v parser.Value) {
 	default:
 		writeJSON(out, v)
 	}
+
 	_ = out.WriteByte('}')
 }
 
@@ -78,6 +82,7 @@ func writeList[E any](out *bufio.Writer, list []E, write func(E)) {
 		}
 		write(one)
 	}
+
 	_ = out.WriteByte(']')
 }
 
@@ -95,6 +100,7 @@ func writeSample(out *bufio.Writer, s promql.Sample) {
 		_, _ = out.WriteString(`,"histogram":`)
 		writeJSON(out, promql.HPoint{T: s.T, H: s.H})
 	}
+
 	_ = out.WriteByte('}')
 }
 
@@ -104,10 +110,12 @@ func writeSeries(out *bufio.Writer, s promql.Series) {
 		_, _ = out.WriteString(`,"values":`)
 		writeList(out, s.Floats, func(p promql.FPoint) { writePoint(out, p) })
 	}
+
 	if len(s.Histograms) > 0 {
 		_, _ = out.WriteString(`,"histograms":`)
 		writeList(out, s.Histograms, func(p promql.HPoint) { writeJSON(out, p) })
 	}
+
 	_ = out.WriteByte('}')
 }
 
@@ -117,6 +125,7 @@ func writePoint(out *bufio.Writer, p promql.FPoint) {
 	if size := math.Abs(p.F); size != 0 && (size < 1e-6 || size >= 1e21) {
 		format = 'e'
 	}
+
 	b := strconv.AppendFloat(append(out.AvailableBuffer(), '['), float64(p.T)/1000, 'f', -1, 64)
 	b = strconv.AppendFloat(append(b, `,"`...), p.F, format, -1, 64)
 	_, _ = out.Write(append(b, `"]`...))

@@ -44,6 +44,7 @@ func (a *API) alerts(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	all := []object{}
 	for i, g := range groups {
 		for _, r := range g.Rules {
@@ -67,14 +68,17 @@ func (a *API) rules(c *call) (any, error) {
 	if err != nil {
 		c.Failf("exclude_alerts: use true or false")
 	}
+
 	f := ruleFilter{c.text("type"), c.all("file[]"), c.all("rule_group[]"), c.all("rule_name[]"), excludes}
 	if !slices.Contains([]string{"", "alert", "record"}, f.kind) {
 		c.Failf("type %.64q: use alert or record", f.kind)
 	}
+
 	groups, states, err := a.states(c)
 	if err != nil {
 		return nil, err
 	}
+
 	all := []object{}
 	for i, g := range groups {
 		shown, seconds := f.rulesOf(g, states[i])
@@ -85,6 +89,7 @@ func (a *API) rules(c *call) (any, error) {
 			})
 		}
 	}
+
 	return object{"groups": all}, nil
 }
 
@@ -93,20 +98,24 @@ func (f *ruleFilter) rulesOf(g *rules.Group, s *rules.State) (shown []object, se
 	for _, r := range g.Rules {
 		outcome, wasEvaluated := s.Outcomes[r.Key]
 		seconds += outcome.Seconds
+
 		one := object{
 			"name": r.Name(), "query": r.Expr, "labels": r.Labels, "type": "recording", "health": "unknown",
 			"evaluationTime": outcome.Seconds, "lastEvaluation": timeOf(s.Tick),
 		}
+
 		if outcome.Error != "" {
 			one["health"], one["lastError"] = "err", outcome.Error
 		} else if wasEvaluated {
 			one["health"] = "ok"
 		}
+
 		kind := "record"
 		if r.Alert != "" {
 			kind, one["type"], one["state"], one["annotations"] = "alert", "alerting", s.Of(r), labels.FromMap(r.Annotations)
 			one["duration"], one["keepFiringFor"] = time.Duration(r.For).Seconds(), time.Duration(r.KeepFiringFor).Seconds()
 		}
+
 		if r.Alert != "" && !f.excludesAlerts {
 			one["alerts"] = alertsOf(s, r)
 		}
@@ -114,5 +123,6 @@ func (f *ruleFilter) rulesOf(g *rules.Group, s *rules.State) (shown []object, se
 			shown = append(shown, one)
 		}
 	}
+
 	return shown, seconds
 }

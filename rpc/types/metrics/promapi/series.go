@@ -30,6 +30,7 @@ func searchOf(c *call) search {
 	for _, selector := range s.selectors {
 		size += len(selector)
 	}
+
 	c.AtMost("match[]", size, query.MaxLength, "bytes")
 	return s
 }
@@ -40,6 +41,7 @@ func (a *API) find(c *call, s search, add func(labels.Labels) int) error {
 	if c.Err != nil {
 		return c.Err
 	}
+
 	return a.Engine.WithSlot(c.Context(), c.database, 0, func(ctx context.Context, source *query.Source) error {
 		selectors, err := query.Parser().ParseMetricSelectors(s.selectors)
 		if err != nil {
@@ -51,6 +53,7 @@ func (a *API) find(c *call, s search, add func(labels.Labels) int) error {
 		if len(selectors) == 0 {
 			selectors = append(selectors, nil)
 		}
+
 		for _, matchers := range selectors {
 			err := source.EachSeries(ctx, matchers, s.from, s.to, func(found []store.Series) error {
 				const copies = 4
@@ -64,6 +67,7 @@ func (a *API) find(c *call, s search, add func(labels.Labels) int) error {
 				return err
 			}
 		}
+
 		return nil
 	})
 }
@@ -73,6 +77,7 @@ func (a *API) series(c *call) (any, error) {
 	if len(s.selectors) == 0 {
 		c.Failf("match[] is required")
 	}
+
 	var all []labels.Labels
 	seen := make(textSet)
 	err := a.find(c, s, func(one labels.Labels) (size int) {
@@ -87,6 +92,7 @@ func (a *API) series(c *call) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	slices.SortFunc(all, labels.Compare)
 	return cut(c, all, s.limit), nil
 }
@@ -119,6 +125,7 @@ func (a *API) labelNames(c *call) (any, error) {
 func (a *API) labelValues(c *call) (_ any, err error) {
 	s := searchOf(c)
 	values := make(textSet)
+
 	name := model.UnescapeName(c.PathValue("name"), model.ValueEncodingEscaping)
 	if name == model.MetricNameLabel && len(s.selectors) == 0 {
 		err = a.eachMetric(c, func(named *state.Named) {
@@ -129,6 +136,7 @@ func (a *API) labelValues(c *call) (_ any, err error) {
 	} else {
 		err = a.find(c, s, func(one labels.Labels) int { return values.add(one.Get(name)) })
 	}
+
 	if err != nil {
 		return nil, err
 	}
@@ -140,6 +148,7 @@ func (a *API) eachMetric(c *call, f func(*state.Named)) error {
 	if c.Err != nil {
 		return c.Err
 	}
+
 	all, err := a.Engine.Source(c.Context(), c.database).Names()
 	for _, named := range all {
 		f(named)
@@ -151,6 +160,7 @@ func (a *API) metadata(c *call) (any, error) {
 	only := c.text("metric")
 	limit := c.limit("limit")
 	c.limit("limit_per_metric") // each metric has one entry
+
 	all := make(map[string][]map[string]string)
 	return all, a.eachMetric(c, func(named *state.Named) {
 		name := named.Entry.GetName()
@@ -167,18 +177,22 @@ func (a *API) largest(c *call) (any, error) {
 		Name  string `json:"name"`
 		Value uint32 `json:"value"`
 	}
+
 	const usualLimit = 10
 	limit := c.limit("limit")
 	counts := []count{}
 	sum := uint64(0)
+
 	if limit == math.MaxInt {
 		limit = usualLimit
 	}
+
 	err := a.eachMetric(c, func(named *state.Named) {
 		if sum += uint64(named.ActiveSeries); named.ActiveSeries > 0 {
 			counts = append(counts, count{named.Entry.GetName(), named.ActiveSeries})
 		}
 	})
+
 	slices.SortStableFunc(counts, func(a, b count) int { return cmp.Compare(b.Value, a.Value) })
 	return map[string]any{"headStats": map[string]uint64{"numSeries": sum}, "seriesCountByMetricName": counts[:min(len(counts), limit)]}, err
 }

@@ -190,6 +190,7 @@ func (q *Request) prepareIn(ctx context.Context, engine *promql.Engine, source *
 	} else {
 		query, err = engine.NewRangeQuery(ctx, source, options, q.Expr, q.Start, q.End, q.Step)
 	}
+
 	if err != nil {
 		return nil, serve.Invalidf("%.1000v", err)
 	}
@@ -219,5 +220,6 @@ func sizeOf(v parser.Value) (size int) {
 			size += seriesSize + int(s.Metric.ByteSize())
 		}
 	}
+
 	return size
 }

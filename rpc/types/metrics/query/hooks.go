@@ -65,6 +65,7 @@ func observed(operand parser.Expr, observe func(promql.Vector) error) parser.Exp
 		Args:     parser.Expressions{operand},
 		PosRange: operand.PositionRange(),
 	}
+
 	attach(call, func(vectors []promql.Vector) error { return observe(vectors[0]) })
 	return call
 }

@@ -116,6 +116,7 @@ func (c *cost) visit(node parser.Node, at grid) values {
 			c.countedSteps += at.steps()
 		}
 	}
+
 	var made values
 	for child := range parser.ChildrenIter(node) {
 		inner := c.visit(child, at)
@@ -126,6 +127,7 @@ func (c *cost) visit(node parser.Node, at grid) values {
 			made.raise(name, e)
 		}
 	}
+
 	if call, isCall := node.(*parser.Call); isCall {
 		return c.addCall(call, made)
 	}
@@ -136,6 +138,7 @@ func (c *cost) visit(node parser.Node, at grid) values {
 func (c *cost) addCall(call *parser.Call, made values) values {
 	const target, text, source, pattern = 1, 2, 3, 4 // arguments
 	var value extent
+
 	switch args := call.Args; call.Func.Name {
 	case "label_join":
 		for _, name := range args[source:] {
@@ -147,6 +150,7 @@ func (c *cost) addCall(call *parser.Call, made values) values {
 		replacement := textOf(args[text])
 		read := made.of(args[source])
 		value = read.times(strings.Count(replacement, "$")).plus(extent{bytes: float64(len(replacement))})
+
 		if err := c.patterns.add(textOf(args[pattern])); err != nil {
 			c.problem = executionf("label_replace: %v", err)
 			return made
@@ -155,9 +159,11 @@ func (c *cost) addCall(call *parser.Call, made values) values {
 	default:
 		return made
 	}
+
 	if made == nil {
 		made = make(values)
 	}
+
 	name := textOf(call.Args[target])
 	made.raise(name, value)
 	c.made = c.made.plus(value).plus(extent{bytes: float64(len(name))})

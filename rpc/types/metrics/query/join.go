@@ -56,6 +56,7 @@ func (g *matchGroup) demand() demand {
 	overPairs := func(size [2]float64) float64 {
 		return size[manySide]*g.series[oneSide] + size[oneSide]*g.series[manySide]
 	}
+
 	return demand{
 		pairs:      g.series[manySide] * g.series[oneSide],
 		resultSize: overPairs(g.keptSize),
@@ -134,6 +135,7 @@ func (j *join) keptSize(side int, series labels.Labels) (size int) {
 	if side == manySide {
 		return int(series.ByteSize())
 	}
+
 	for _, name := range j.matching.Include {
 		size += len(name) + len(series.Get(name))
 	}

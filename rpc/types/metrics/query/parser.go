@@ -33,6 +33,7 @@ func (p limitedParser) ParseMetricSelectors(texts []string) ([][]*labels.Matcher
 	for _, text := range texts {
 		patterns = append(patterns, patternsIn(text)...)
 	}
+
 	if err := checkPatterns(patterns...); err != nil {
 		return nil, err
 	}
@@ -43,6 +44,7 @@ func patternsIn(expr string) (patterns []string) {
 	if !strings.Contains(expr, "~") {
 		return nil
 	}
+
 	var item parser.Item
 	for lexer, isPattern := parser.Lex(expr), false; item.Typ != parser.EOF; {
 		switch lexer.NextItem(&item); item.Typ {
@@ -57,6 +59,7 @@ func patternsIn(expr string) (patterns []string) {
 		}
 		isPattern = item.Typ == parser.EQL_REGEX || item.Typ == parser.NEQ_REGEX
 	}
+
 	return patterns
 }
 
@@ -139,9 +142,11 @@ func sizeOfTree(tree *syntax.Regexp) int {
 	if tree.Op == syntax.OpLiteral {
 		size = len(tree.Rune)
 	}
+
 	for _, part := range tree.Sub {
 		size += sizeOfTree(part)
 	}
+
 	if tree.Op == syntax.OpRepeat {
 		size *= max(tree.Min, tree.Max, 1)
 	}

@@ -41,6 +41,7 @@ type selection struct {
 func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (chosen int, keptFrom int64) {
 	from = max(from, int64(m.GetFirstHour())*machine.Hour)
 	chosen = -1
+
 	longest := -1
 	longestFrom := int64(0)
 	for level, keep := range class.Keep {
@@ -50,20 +51,24 @@ func (s *Source) levelFor(class *database.Class, m *state.Metric, from int64) (c
 		if keep == 0 && !s.onlyRaw {
 			continue
 		}
+
 		since := s.now - keep
 		if m != nil { // the retention may have been shorter
 			since = max(since, m.Expired[level]+1)
 		}
+
 		if longest < 0 || since < longestFrom {
 			longest = level
 			longestFrom = since
 		}
+
 		isBetter := chosen < 0 || machine.Step(level) <= s.resolution
 		if since <= from && isBetter {
 			chosen = level
 			keptFrom = since
 		}
 	}
+
 	if chosen < 0 {
 		return longest, longestFrom
 	}
@@ -82,9 +87,11 @@ func (s *Source) list(ctx context.Context, name string, from, to int64) (*state.
 			margin := step + machine.Lookback
 			q.From, q.To = machine.Floor(max(from-margin, keptFrom), step), machine.Floor(to+margin, step)+step-1
 		}
+
 		if previous != nil && previous.Level == q.Level && previous.From <= q.From {
 			return q, listed, nil
 		}
+
 		var err error
 		if listed, err = s.engine.store.Segments(ctx, q); err != nil || listed.Metric == nil {
 			return nil, nil, err
@@ -97,15 +104,18 @@ func (s *Source) list(ctx context.Context, name string, from, to int64) (*state.
 func (s *Source) selectIn(ctx context.Context, name string, hints *storage.SelectHints, matchers []*labels.Matcher) (*selection, error) {
 	from := min(max(hints.Start, 0), serve.LastMoment)
 	to := min(max(hints.End, -1), serve.LastMoment)
+
 	q, listed, err := s.list(ctx, name, from, to)
 	if listed == nil {
 		return nil, err
 	}
+
 	found := &selection{source: s, level: int(q.Level), isCounter: store.IsCounter(listed.Entry)}
 	if hints.Range > 0 { // otherwise the function gets a subquery, or an instant vector
 		found.function = hints.Func
 		found.length = hints.Range
 	}
+
 	found.at = grid{float64(hints.End-hints.Start-hints.Range) / 1000, float64(hints.Step) / 1000}
 	found.lacksSamples = s.onlyRaw && q.From > max(from, int64(listed.Metric.FirstHour)*machine.Hour)
 	found.series, err = s.engine.store.Series(ctx, q.Partition, listed, store.Selector{Matchers: matchers, From: max(from, q.From), To: to}, s.Meter)
@@ -117,10 +127,12 @@ func (s *Source) selectIn(ctx context.Context, name string, hints *storage.Selec
 	case len(found.series) == 0:
 		return nil, nil
 	}
+
 	ids := make([]uint64, len(found.series))
 	for i, one := range found.series {
 		ids[i] = one.ID
 	}
+
 	found.reading, err = s.engine.store.Read(ctx, q, listed, ids, s.Meter)
 	return found, err
 }
@@ -145,8 +157,10 @@ func (s *selection) notes() []error {
 	if s.level == 0 {
 		return nil
 	}
+
 	step := model.Duration(machine.Step(s.level) * 1e6)
 	notes := []error{fmt.Errorf("%w: roll-ups of %v were read instead of raw samples", annotations.PromQLInfo, step)}
+
 	needsAll := []string{"count_over_time", "changes", "quantile_over_time", "stddev_over_time", "stdvar_over_time"}
 	switch {
 	case slices.Contains(needsAll, s.function):
@@ -160,12 +174,14 @@ func (s *selection) notes() []error {
 func (s *selection) fill() rollup.Fill {
 	// Beside a reset, the engine does not extrapolate, so a rate lacks up to one distance between points.
 	const pointsPerRange = 32
+
 	// Each range needs a point, and so does each look back from a time.
 	seen := cmp.Or(s.length, s.source.lookback, machine.Lookback)
 	comparesValues := []string{"rate", "irate", "increase", "delta", "idelta", "deriv", "predict_linear"}
 	if !s.isCounter && !slices.Contains(comparesValues, s.function) {
 		return rollup.Fill{Every: min(seen, machine.Lookback)}
 	}
+
 	every := min(seen, machine.Lookback)
 	if s.length > 0 {
 		every = max(s.length/pointsPerRange, 1)
@@ -178,6 +194,7 @@ func (s *selection) checkVisits(samples []sample.Sample, fill rollup.Fill) error
 	if len(samples) == 0 || s.length == 0 {
 		return nil
 	}
+
 	points := float64(len(samples))
 	if fill.Every > 0 {
 		inRanges := s.at.steps() * float64(s.length)
@@ -214,6 +231,7 @@ func (s *selection) read(id uint64) (_ []sample.Sample, none rollup.Fill, _ erro
 	case s.function != "avg_over_time":
 		return samples, none, nil
 	}
+
 	counts, err := s.reading.Column(id, sample.Count)
 	return rollup.Average(samples, counts), none, err
 }

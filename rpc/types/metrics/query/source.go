@@ -57,16 +57,20 @@ func (s *Source) Meter(bytes int) error {
 	const step = 64 << 10
 	s.mu.Lock()
 	s.used += bytes
+
 	used, missing := s.used, s.used-s.reserved
 	if missing > 0 {
 		missing += step
 		s.reserved += missing
 	}
+
 	s.mu.Unlock()
+
 	var err error
 	if missing > 0 && used <= s.engine.memory {
 		err = budget.From(s.ctx).Reserve(s.ctx, int64(missing))
 	}
+
 	if used > s.engine.memory || serve.KindOf(err) == serve.Invalid {
 		return executionf("the query needs more than the %d MiB that --memory leaves for one: "+
 			"ask for fewer series or a shorter range, or set max_source_resolution", s.engine.memory>>20)
@@ -114,6 +118,7 @@ func (s *Source) charge(size, matching float64) error {
 	s.matched += matching
 	matched := s.matched
 	s.mu.Unlock()
+
 	if err := checkMatching(matched); err != nil {
 		return err
 	}
@@ -144,6 +149,7 @@ func (s *Source) namesFor(matchers []*labels.Matcher, from, to int64) (names []s
 			return []string{m.Value}, nil
 		}
 	}
+
 	all, err := s.Names()
 	for _, named := range all {
 		name := named.Entry.GetName()
@@ -166,9 +172,11 @@ func eachMetric[R any](ctx context.Context, s *Source, matchers []*labels.Matche
 	if err != nil {
 		return nil, err
 	}
+
 	results := make([]R, len(names))
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(atOnce)
+
 	for i, name := range names {
 		group.Go(func() (err error) {
 			if err = ctx.Err(); err == nil {
@@ -192,6 +200,7 @@ func (s *Source) EachSeries(ctx context.Context, matchers []*labels.Matcher, fro
 			return none, err
 		}
 		defer func() { _ = s.Meter(-used) }() // an error is for other memory, whose owner gets it too
+
 		kept := s.now - s.engine.databases.ClassOf(s.database.Name, name).KeptFrom(0)
 		found, err := s.engine.store.Series(ctx, partition, listed, store.Selector{Matchers: matchers, From: max(from, kept), To: to}, func(bytes int) error {
 			used += bytes
@@ -200,10 +209,12 @@ func (s *Source) EachSeries(ctx context.Context, matchers []*labels.Matcher, fro
 		if err != nil {
 			return none, err
 		}
+
 		turn.Lock()
 		defer turn.Unlock()
 		return none, f(found)
 	})
+
 	return err
 }
 
@@ -224,22 +235,26 @@ func (q querier) Select(ctx context.Context, _ bool, hints *storage.SelectHints,
 	if hints == nil {
 		hints = &q.whole
 	}
+
 	s := q.source
 	if err := s.failure(); err != nil {
 		return storage.ErrSeriesSet(err)
 	}
+
 	selections, err := eachMetric(ctx, s, matchers, hints.Start, hints.End, func(ctx context.Context, name string) (*selection, error) {
 		return s.selectIn(ctx, name, hints, matchers)
 	})
 	if err != nil {
 		return storage.ErrSeriesSet(s.fail(err))
 	}
+
 	set := &seriesSet{}
 	for _, one := range selections {
 		if one != nil {
 			set.add(one)
 		}
 	}
+
 	if len(selections) > 1 {
 		slices.SortFunc(set.rest, func(a, b *series) int { return labels.Compare(a.Series.Labels, b.Series.Labels) })
 	}

@@ -39,12 +39,14 @@ func FuzzNoBodyIsAnErrorOfTheServer(f *testing.F) {
 			Histograms: []prompb.Histogram{{Timestamp: seedTime, Count: &prompb.Histogram_CountInt{CountInt: 3}, PositiveSpans: spans, PositiveDeltas: []int64{1, 1}}},
 		}},
 	}).Marshal()))
+
 	f.Add(must((&writev2.Request{Symbols: []string{"", "__name__", "a"}, Timeseries: []writev2.TimeSeries{{
 		LabelsRefs: []uint32{1, 2}, Samples: []writev2.Sample{{Timestamp: seedTime, Value: 1}}, Metadata: writev2.Metadata{Type: 1, HelpRef: 2},
 	}}}).Marshal()))
 	f.Add([]byte("# HELP a text\n# TYPE a counter\na{x=\"\\n\"} 1 1000\n{\"b.c\"} NaN\n"))
 	f.Add([]byte(otlpSeed))
 	f.Add(must(proto.Marshal(must(decodeOTLP(f.Context(), typeJSON, []byte(otlpSeed))))))
+
 	f.Fuzz(func(t *testing.T, body []byte) {
 		for name, decode := range map[string]decoder{
 			"remote write 1.0": decodeVersion1,

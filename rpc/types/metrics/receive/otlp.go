@@ -25,6 +25,7 @@ func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
 	if kind != typeProtobuf && kind != typeJSON {
 		return withStatus(unsupported("Content-Type %.64q: use %s or %s", kind, typeProtobuf, typeJSON))
 	}
+
 	b, err := c.receive(r, r.Header.Get("Content-Encoding"), otlpDecoder(r.Context(), kind))
 	if err != nil && kind == typeProtobuf {
 		return writeStatus(w, withStatus(err))
@@ -32,6 +33,7 @@ func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return withStatus(err)
 	}
+
 	response := &collector.ExportMetricsServiceResponse{}
 	marshal := proto.Marshal
 	if refusal := b.Refusal(); refusal != nil {
@@ -40,10 +42,12 @@ func (c *Receiver) OTLP(w http.ResponseWriter, r *http.Request) error {
 	if kind == typeJSON {
 		marshal = protojson.Marshal
 	}
+
 	body, err := marshal(response)
 	if err != nil {
 		return err
 	}
+
 	w.Header().Set("Content-Type", kind)
 	_, _ = w.Write(body) // an error means that the client has left
 	return nil
@@ -55,6 +59,7 @@ func writeStatus(w http.ResponseWriter, err error) error {
 	if !isOwn {
 		return err
 	}
+
 	body, err := proto.Marshal(status.Convert(failure.Err).Proto())
 	if err != nil {
 		return failure
@@ -62,6 +67,7 @@ func writeStatus(w http.ResponseWriter, err error) error {
 	if failure.HTTPStatus == http.StatusServiceUnavailable {
 		w.Header().Set("Retry-After", "1")
 	}
+
 	w.Header().Set("Content-Type", typeProtobuf)
 	w.WriteHeader(failure.HTTPStatus)
 	_, _ = w.Write(body) // an error means that the client has left
@@ -83,6 +89,7 @@ func decodeOTLP(ctx context.Context, kind string, body []byte) (*collector.Expor
 	q := &collector.ExportMetricsServiceRequest{}
 	unmarshal := proto.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxDepth}.Unmarshal
 	var size int
+
 	if kind == typeJSON {
 		// OTLP writes the ids of exemplars in hexadecimal. Those are valid base64 too, and not used.
 		unmarshal = protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxDepth}.Unmarshal
@@ -93,9 +100,11 @@ func decodeOTLP(ctx context.Context, kind string, body []byte) (*collector.Expor
 			return nil, malformed("the body is not a request of OTLP for metrics: %.200v", err)
 		}
 	}
+
 	if err := reserve(ctx, size); err != nil {
 		return nil, err
 	}
+
 	err := unmarshal(body, q)
 	if err != nil && kind == typeProtobuf && repairTexts(body, q.ProtoReflect().Descriptor(), maxDepth) {
 		err = unmarshal(body, q)

@@ -64,6 +64,7 @@ func withStatus(err error) error {
 	bad, isBad := errors.AsType[badInput](err)
 	status := bad.status
 	kind := serve.Invalid
+
 	switch {
 	case err == nil, serve.IsDenial(err):
 		return err
@@ -81,6 +82,7 @@ func withStatus(err error) error {
 	case !isBad:
 		status, kind, err = http.StatusServiceUnavailable, serve.Unavailable, fmt.Errorf("send the samples again, which stores none twice: %w", err)
 	}
+
 	return &runtime.HTTPStatusError{HTTPStatus: status, Err: serve.StatusOf(serve.Errorf(kind, "%v", err))}
 }
 
@@ -103,9 +105,11 @@ func (c *Receiver) receive(r *http.Request, encoding string, decode decoder) (*i
 	if err != nil {
 		return nil, err
 	}
+
 	if err := serve.CheckQuery(r); err != nil {
 		return nil, err
 	}
+
 	body, err := budget.ReadAll(ctx, r.Body, maxBody, 1)
 	if err == nil {
 		body, err = unpack(ctx, body, encoding)
@@ -121,6 +125,7 @@ func (c *Receiver) store(ctx context.Context, name string, body []byte, decode d
 	if err := errors.Join(decode(body, b), b.Err(), serve.CheckValid(ctx)); err != nil {
 		return nil, err
 	}
+
 	d, err := c.databases.Create(ctx, name)
 	if err != nil {
 		return nil, err
@@ -160,6 +165,7 @@ func unsnap(ctx context.Context, body []byte) ([]byte, error) {
 	case size > maxBody:
 		return nil, ingest.ErrTooLarge
 	}
+
 	if err := reserve(ctx, size); err != nil {
 		return nil, err
 	}

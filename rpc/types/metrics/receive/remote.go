@@ -30,10 +30,12 @@ func (c *Receiver) Write(w http.ResponseWriter, r *http.Request) error {
 	if err == nil {
 		b, err = c.receive(r, "snappy", decode)
 	}
+
 	var stored ingest.Counts
 	if b != nil {
 		stored = b.Stored
 	}
+
 	w.Header().Set("X-Prometheus-Remote-Write-Samples-Written", strconv.Itoa(stored.Values))
 	w.Header().Set("X-Prometheus-Remote-Write-Histograms-Written", strconv.Itoa(stored.Histograms))
 	w.Header().Set("X-Prometheus-Remote-Write-Exemplars-Written", "0")
@@ -44,6 +46,7 @@ func remoteDecoder(r *http.Request) (decoder, error) {
 	if encoding := r.Header.Get("Content-Encoding"); encoding != "" && !strings.EqualFold(encoding, "snappy") {
 		return nil, unsupported("Content-Encoding %.64q: use snappy", encoding)
 	}
+
 	given := r.Header.Get("Content-Type")
 	kind, parameters, _ := mime.ParseMediaType(given) // after an error, no case matches
 	switch isProtobuf := given == "" || kind == "application/x-protobuf"; {
@@ -88,6 +91,7 @@ func consumeField(b []byte) (f field, length int) {
 	if tag < 0 {
 		return f, tag
 	}
+
 	switch f.number, f.kind, b = number, kind, b[tag:]; kind {
 	case protowire.BytesType:
 		f.bytes, length = protowire.ConsumeBytes(b)
@@ -98,6 +102,7 @@ func consumeField(b []byte) (f field, length int) {
 	default:
 		length = protowire.ConsumeFieldValue(number, kind, b)
 	}
+
 	if length < 0 {
 		return f, length
 	}
@@ -122,6 +127,7 @@ func (r *reader) addLabel(l ingest.Label) {
 func (r *reader) addSamples(series []byte, histograms protowire.Number) {
 	const samples, value, timestamp = 2, 1, 2
 	r.batch.Series(r.labels)
+
 	for f := range r.fields(series) {
 		switch f.number {
 		case samples:
@@ -150,6 +156,7 @@ func (r *reader) addHistogram(message []byte) {
 		r.batch.Refuse(1, string(r.name()), "a histogram is damaged, or has more than 2,048 buckets")
 		return
 	}
+
 	r.batch.Add(sample.Sample{T: h.Timestamp, H: h.ToFloatHistogram()})
 }
 
@@ -200,6 +207,7 @@ func decodeVersion1(body []byte, b *ingest.Batch) error {
 			r.isDamaged = true
 		}
 	}
+
 	return r.err()
 }
 
@@ -210,6 +218,7 @@ func (r *reader) addSeries1(series []byte) {
 		if f.number != labels {
 			continue
 		}
+
 		var l ingest.Label
 		for f := range r.fields(f.bytes) {
 			switch f.number {
@@ -221,6 +230,7 @@ func (r *reader) addSeries1(series []byte) {
 		}
 		r.addLabel(l)
 	}
+
 	r.addSamples(series, histograms)
 }
 
@@ -234,15 +244,18 @@ func decodeVersion2(ctx context.Context, body []byte, b *ingest.Batch) error {
 		}
 		r.isDamaged = f.number == ofVersion1 // or all its samples would be ignored
 	}
+
 	if err := reserve(ctx, symbolCost*count); err != nil {
 		return err
 	}
+
 	symbols := make([][]byte, 0, count)
 	for f := range r.fields(body) {
 		if f.number == symbol {
 			symbols = append(symbols, f.bytes)
 		}
 	}
+
 	for f := range r.fields(body) {
 		if f.number == timeseries {
 			r.addSeries2(f.bytes, symbols)
@@ -259,6 +272,7 @@ func (r *reader) addSeries2(series []byte, symbols [][]byte) {
 		}
 		return symbols[ref]
 	}
+
 	refs := make([]uint64, 0, 32)
 	var m [6]field
 	for f := range r.fields(series) {
@@ -269,13 +283,16 @@ func (r *reader) addSeries2(series []byte, symbols [][]byte) {
 			m = r.firstFields(f.bytes)
 		}
 	}
+
 	r.labels = r.labels[:0]
 	for ; len(refs) >= 2 && max(refs[0], refs[1]) < uint64(len(symbols)); refs = refs[2:] {
 		r.addLabel(ingest.Label{Name: symbols[refs[0]], Value: symbols[refs[1]]})
 	}
+
 	if len(refs) > 0 { // the batch refuses a label without a name
 		r.addLabel(ingest.Label{})
 	}
+
 	r.batch.Describe(familyOf(r.name(), typeOf(m[kind].value)), typeOf(m[kind].value), symbol(m[help].value), symbol(m[unit].value))
 	r.addSamples(series, histograms)
 }
@@ -286,6 +303,7 @@ func (r *reader) appendRefs(refs []uint64, f field) []uint64 {
 	if f.bytes == nil && len(refs) < enough {
 		return append(refs, f.value)
 	}
+
 	for packed := f.bytes; len(packed) > 0 && len(refs) < enough; {
 		ref, n := protowire.ConsumeVarint(packed)
 		if r.isDamaged = n < 0; r.isDamaged {
@@ -302,6 +320,7 @@ func familyOf(name []byte, kind model.MetricType) []byte {
 	if kind != model.MetricTypeHistogram && kind != model.MetricTypeSummary {
 		return name
 	}
+
 	for _, ending := range []string{"_bucket", "_sum", "_count"} {
 		if family, found := bytes.CutSuffix(name, []byte(ending)); found {
 			return family

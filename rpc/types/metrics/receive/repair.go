@@ -14,6 +14,7 @@ func repairTexts(message []byte, of protoreflect.MessageDescriptor, depth int) (
 		if length < 0 {
 			break
 		}
+
 		switch known := of.Fields().ByNumber(f.number); {
 		case known == nil:
 		case known.Kind() == protoreflect.MessageKind:
@@ -24,6 +25,7 @@ func repairTexts(message []byte, of protoreflect.MessageDescriptor, depth int) (
 		}
 		message = message[length:]
 	}
+
 	return isChanged
 }
 

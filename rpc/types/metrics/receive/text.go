@@ -37,6 +37,7 @@ func (c *Receiver) Push(ctx context.Context, q *pb.PushMetricsRequest) (*pb.Push
 	if fields.Err != nil {
 		return nil, fields.Err
 	}
+
 	b, err := c.store(ctx, q.Database, []byte(q.Text), func(body []byte, b *ingest.Batch) error { return decodeText(body, b, at) })
 	switch kind := serve.KindOf(err); {
 	case err == nil:
@@ -48,6 +49,7 @@ func (c *Receiver) Push(ctx context.Context, q *pb.PushMetricsRequest) (*pb.Push
 	case b != nil && kind != serve.DiskFull: // other shards may have taken their samples
 		return nil, fmt.Errorf("%w: send the samples again: %s", fsm.ErrOutcomeUnknown, err.Error())
 	}
+
 	return nil, err
 }
 
@@ -61,6 +63,7 @@ func decodeText(body []byte, b *ingest.Batch, now int64) error {
 	if bytes.Count(body, []byte("\n")) > 2*ingest.MaxSamples { // comments cost as much as samples
 		return ingest.ErrTooLarge
 	}
+
 	symbols := labels.NewSymbolTable()
 	number := 0
 	for line := range bytes.Lines(body) {
@@ -69,15 +72,18 @@ func decodeText(body []byte, b *ingest.Batch, now int64) error {
 		if b.Err() != nil || len(line) == 0 {
 			continue
 		}
+
 		err := errUnreadable
 		if len(line) <= maxLine && bytes.IndexByte(line, 0) < 0 { // the parser takes NUL for the end
 			// The parser appends to its input, which would overwrite the next line.
 			err = decodeLine(textparse.NewPromParser(line[:len(line):len(line)], symbols, false), b, now)
 		}
+
 		if err != nil {
 			b.Refuse(1, fmt.Sprint("line ", number), fmt.Sprintf("%.200v", err))
 		}
 	}
+
 	return nil
 }
 
@@ -97,11 +103,13 @@ func decodeLine(p textparse.Parser, b *ingest.Batch, now int64) error {
 		var all labels.Labels
 		p.Labels(&all)
 		b.SeriesOf(all)
+
 		_, at, value := p.Series()
 		if at == nil {
 			at = &now
 		}
 		b.Add(sample.Sample{T: *at, F: value})
 	}
+
 	return nil
 }

@@ -45,17 +45,20 @@ func translate(resource *otlp.ResourceMetrics, b *ingest.Batch) {
 			others = append(others, attribute)
 		}
 	}
+
 	if service != "" {
 		t.identity = append(t.identity, label(model.JobLabel, namespace+service))
 	}
 	if instance != "" {
 		t.identity = append(t.identity, label(model.InstanceLabel, instance))
 	}
+
 	for _, scope := range resource.ScopeMetrics {
 		for _, m := range scope.Metrics {
 			t.addMetric(m)
 		}
 	}
+
 	if len(others) > 0 && len(t.identity) > 0 && t.last != 0 {
 		t.addTargetInfo(others)
 	}
@@ -66,9 +69,11 @@ func (t *translator) addTargetInfo(attributes []*common.KeyValue) {
 	t.batch.Describe([]byte(otlptranslator.TargetInfoMetricName), model.MetricTypeGauge, []byte("The attributes of a resource."), nil)
 	refused := t.batch.Refused
 	t.batch.Series(append(t.labelsOf(attributes), label(model.MetricNameLabel, otlptranslator.TargetInfoMetricName)))
+
 	for at := t.first; at < t.last; at += machine.Lookback / 2 {
 		t.batch.Add(sample.Sample{T: at, F: 1})
 	}
+
 	t.batch.Add(sample.Sample{T: t.last, F: 1})
 	t.batch.Refused = refused // it is no point of the request
 }
@@ -81,6 +86,7 @@ func label(name, value string) ingest.Label {
 func (t *translator) labelsOf(attributes []*common.KeyValue) []ingest.Label {
 	attributes = attributes[:min(len(attributes), 2*ingest.MaxLabels)] // the batch refuses such a series anyway
 	slices.SortStableFunc(attributes, func(a, b *common.KeyValue) int { return cmp.Compare(a.Key, b.Key) })
+
 	namer := otlptranslator.LabelNamer{PreserveMultipleUnderscores: true}
 	byName := make(map[string][]byte)
 	for _, attribute := range attributes {
@@ -90,9 +96,11 @@ func (t *translator) labelsOf(attributes []*common.KeyValue) []ingest.Label {
 		}
 		byName[name] = append(byName[name], textOf(attribute.Value)...)
 	}
+
 	for _, l := range t.identity {
 		byName[string(l.Name)] = l.Value
 	}
+
 	var all []ingest.Label
 	for _, name := range slices.Sorted(maps.Keys(byName)) {
 		all = append(all, ingest.Label{Name: []byte(name), Value: byName[name]})
@@ -141,6 +149,7 @@ func plainOf(v *common.AnyValue) any {
 		}
 		return object
 	}
+
 	return nil
 }
 
@@ -165,6 +174,7 @@ func (t *translator) familyOf(m *otlp.Metric, kind otlptranslator.MetricType, sh
 	case temporality != cumulative:
 		return family{t, m.Name, "deltas are not stored: let the exporter send cumulative values"}
 	}
+
 	t.batch.Describe([]byte(name), shown, []byte(m.Description), []byte(new(otlptranslator.UnitNamer).Build(m.Unit)))
 	return family{t, name, ingest.CheckName([]byte(name))}
 }
@@ -213,14 +223,17 @@ func addPoints[P dataPoint](f family, points []P, add func(*point, P) string) {
 		if f.batch.Err() != nil {
 			return
 		}
+
 		problem, refused, at := f.problem, f.batch.Refused, int64(p.GetTimeUnixNano()/1e6)
 		if problem == "" {
 			isStale := p.GetFlags()&uint32(otlp.DataPointFlags_DATA_POINT_FLAGS_NO_RECORDED_VALUE_MASK) != 0
 			problem = add(&point{f, f.labelsOf(p.GetAttributes()), at, isStale}, p)
 		}
+
 		if problem != "" {
 			f.batch.Refuse(1, f.name, problem)
 		}
+
 		if f.batch.Refused == refused {
 			f.first = min(f.first, at)
 			f.last = max(f.last, at)
@@ -237,6 +250,7 @@ func (p *point) add(ending string, s sample.Sample, more ...ingest.Label) {
 	if s.T = p.time; p.isStale {
 		s = sample.Stale(p.time)
 	}
+
 	p.batch.Series(slices.Concat(p.labels, more, []ingest.Label{label(model.MetricNameLabel, p.name+ending)}))
 	p.batch.Add(s)
 }
@@ -249,10 +263,12 @@ func addNumber(p *point, from *otlp.NumberDataPoint) (problem string) {
 	if from.Value == nil && !p.isStale {
 		return "a point has no value"
 	}
+
 	value := from.GetAsDouble()
 	if _, isInteger := from.Value.(*otlp.NumberDataPoint_AsInt); isInteger {
 		value = float64(from.GetAsInt())
 	}
+
 	p.add("", sample.Sample{F: value})
 	return ""
 }
@@ -261,8 +277,10 @@ func addSummary(p *point, from *otlp.SummaryDataPoint) (problem string) {
 	if p.hasLabel(model.QuantileLabel) {
 		return "a summary cannot have the attribute quantile"
 	}
+
 	p.add("_sum", sample.Sample{F: from.Sum})
 	p.add("_count", sample.Sample{F: float64(from.Count)})
+
 	for _, q := range from.QuantileValues {
 		p.add("", sample.Sample{F: q.Value}, label(model.QuantileLabel, numberText(q.Quantile)))
 	}
@@ -273,6 +291,7 @@ func addBuckets(p *point, from *otlp.HistogramDataPoint) (problem string) {
 	if p.hasLabel(model.BucketLabel) {
 		return "a histogram cannot have the attribute le"
 	}
+
 	hasBuckets := len(from.BucketCounts)+len(from.ExplicitBounds) > 0
 	if hasBuckets && len(from.BucketCounts) != len(from.ExplicitBounds)+1 {
 		return "a histogram does not have one more bucket than bounds"
@@ -280,12 +299,14 @@ func addBuckets(p *point, from *otlp.HistogramDataPoint) (problem string) {
 	if from.Sum != nil {
 		p.add("_sum", sample.Sample{F: *from.Sum})
 	}
+
 	p.add("_count", sample.Sample{F: float64(from.Count)})
 	below := 0.0
 	for i, bound := range from.ExplicitBounds {
 		below += float64(from.BucketCounts[i])
 		p.add("_bucket", sample.Sample{F: below}, label(model.BucketLabel, numberText(bound)))
 	}
+
 	p.add("_bucket", sample.Sample{F: float64(from.Count)}, label(model.BucketLabel, "+Inf"))
 	return ""
 }
@@ -294,10 +315,12 @@ func addExponential(p *point, from *otlp.ExponentialHistogramDataPoint) (problem
 	if from.Scale < histogram.ExponentialSchemaMin {
 		return "the scale of an exponential histogram is below -4"
 	}
+
 	h := &histogram.FloatHistogram{
 		Schema: min(from.Scale, histogram.ExponentialSchemaMax), Count: float64(from.Count), Sum: from.GetSum(),
 		ZeroThreshold: from.ZeroThreshold, ZeroCount: float64(from.ZeroCount),
 	}
+
 	h.PositiveSpans, h.PositiveBuckets = nativeBuckets(from.Positive, from.Scale-h.Schema)
 	h.NegativeSpans, h.NegativeBuckets = nativeBuckets(from.Negative, from.Scale-h.Schema)
 	p.add("", sample.Sample{H: h})
@@ -309,6 +332,7 @@ func nativeBuckets(from *otlp.ExponentialHistogramDataPoint_Buckets, halvings in
 	if len(from.GetBucketCounts()) == 0 {
 		return nil, nil
 	}
+
 	first := int64(from.Offset) >> halvings
 	for i, count := range from.BucketCounts {
 		if (int64(from.Offset)+int64(i))>>halvings-first == int64(len(counts)) {

@@ -48,13 +48,16 @@ func (it *Iterator) Seek(t millis) chunkenc.ValueType {
 	if it.kind != chunkenc.ValNone && it.at.T >= t {
 		return it.kind
 	}
+
 	for it.next < len(it.samples) && it.samples[it.next].T < t {
 		it.next++
 	}
+
 	if it.next == len(it.samples) {
 		it.kind = chunkenc.ValNone
 		return it.kind
 	}
+
 	it.at = it.samples[it.next]
 	it.kind = chunkenc.ValFloat
 	if it.fill.Every > 0 && it.next > 0 && !breaks(it.samples[it.next-1], it.at, it.fill.IsCounter) {
@@ -75,11 +78,13 @@ func (it *Iterator) between(t int64) sample.Sample {
 		}
 		return it.at
 	}
+
 	for it.last = max(it.last, it.next); it.last+1 < len(it.samples); it.last++ {
 		if breaks(it.samples[it.last], it.samples[it.last+1], it.fill.IsCounter) {
 			break
 		}
 	}
+
 	// The points end with the last sample, so that the latest range has even distances too.
 	end := it.samples[it.last].T
 	t = end - machine.Floor(end-t, it.fill.Every)
@@ -94,6 +99,7 @@ func interpolate(a, b sample.Sample, t int64) sample.Sample {
 	if t == b.T {
 		return b
 	}
+
 	part := float64(t-a.T) / float64(b.T-a.T)
 	if a.H == nil {
 		if difference := b.F - a.F; !math.IsNaN(difference) && !math.IsInf(difference, 0) {
@@ -101,6 +107,7 @@ func interpolate(a, b sample.Sample, t int64) sample.Sample {
 		}
 		return sample.Sample{T: t, F: a.F}
 	}
+
 	h, _, _, err := b.H.Copy().Sub(a.H)
 	if err == nil {
 		h, _, _, err = h.Mul(part).Add(a.H)
@@ -108,6 +115,7 @@ func interpolate(a, b sample.Sample, t int64) sample.Sample {
 	if err != nil { // their buckets differ in kind
 		return sample.Sample{T: t, H: a.H}
 	}
+
 	h.CounterResetHint = b.H.CounterResetHint
 	return sample.Sample{T: t, H: h}
 }

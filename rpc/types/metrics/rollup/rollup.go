@@ -18,6 +18,7 @@ func FromRaw(column sample.Column, raw []sample.Sample) []sample.Sample {
 	if column == sample.Last {
 		return withGaps(raw)
 	}
+
 	values := raw[:0]
 	for _, s := range raw {
 		if s.H != nil || s.IsStale() {
@@ -28,6 +29,7 @@ func FromRaw(column sample.Column, raw []sample.Sample) []sample.Sample {
 		}
 		values = append(values, s)
 	}
+
 	return values
 }
 
@@ -49,6 +51,7 @@ func Reduce(dst []sample.Sample, column sample.Column, finer []sample.Sample, st
 	if column == sample.Last {
 		return keepLast(dst, finer, step, isCounter)
 	}
+
 	for i, s := range finer {
 		if i == 0 || finer[i-1].T/step != s.T/step {
 			dst = append(dst, s)

@@ -80,6 +80,7 @@ func (s *State) explain(g *Group, now int64) {
 	if s.Outcomes == nil {
 		s.Outcomes = make(map[string]Outcome)
 	}
+
 	for _, r := range g.Rules {
 		outcome := s.Outcomes[r.Key]
 		switch {
@@ -106,6 +107,7 @@ func (s *State) adopt(rules []*Rule) *State {
 			heirs[identityOf(r.Key)] = r.Key
 		}
 	}
+
 	adopted := *s
 	adopted.Alerts = slices.Clone(s.Alerts)
 	for i, a := range s.Alerts {
@@ -123,6 +125,7 @@ func withUnseen(active, found []Alert) []Alert {
 	for i, a := range all {
 		index[a.Labels.String()], all[i].MissingSince = i, 0
 	}
+
 	for _, a := range found {
 		if i, isActive := index[a.Labels.String()]; isActive {
 			all[i] = a
@@ -140,19 +143,23 @@ func advance(r *Rule, active, found []Alert, tick int64) (next []Alert) {
 	for _, a := range active {
 		before[a.Labels.String()] = a
 	}
+
 	for _, a := range found {
 		a.Rule = r.Key
 		a.ActiveAt = tick
+
 		if old, goesOn := before[a.Labels.String()]; goesOn {
 			a.ActiveAt = old.ActiveAt
 			a.FiredAt = old.FiredAt
 			delete(before, a.Labels.String())
 		}
+
 		if a.FiredAt == 0 && tick-a.ActiveAt >= time.Duration(r.For).Milliseconds() {
 			a.FiredAt = tick
 		}
 		next = append(next, a)
 	}
+
 	for _, a := range active {
 		if _, isMissing := before[a.Labels.String()]; !isMissing || a.FiredAt == 0 {
 			continue
@@ -165,6 +172,7 @@ func advance(r *Rule, active, found []Alert, tick int64) (next []Alert) {
 		}
 		next = append(next, a)
 	}
+
 	return next
 }
 

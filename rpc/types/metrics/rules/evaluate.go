@@ -49,22 +49,27 @@ type evaluation struct {
 func (e *evaluation) run(ctx context.Context) (*State, error) {
 	next := &State{Tick: e.tick, Outcomes: make(map[string]Outcome)}
 	e.before = e.before.adopt(e.group.Rules)
+
 	for _, r := range e.group.Rules {
 		began := time.Now()
 		alerts, err := e.evaluate(ctx, r)
+
 		shouldRetry := isTemporary(err) && time.Since(time.UnixMilli(e.tick)) < retryFor
 		if shouldRetry || ctx.Err() != nil {
 			return nil, errors.Join(err, ctx.Err())
 		}
+
 		outcome := Outcome{Seconds: time.Since(began).Round(time.Millisecond).Seconds()}
 		label := "ok"
 		if err != nil {
 			outcome.Error = fmt.Sprintf("%.300v", err)
 			label = "failed"
 		}
+
 		e.evaluations.WithLabelValues(label).Inc()
 		next.Outcomes[r.Key], next.Alerts = outcome, append(next.Alerts, alerts...)
 	}
+
 	for _, a := range e.before.Alerts {
 		_, hasRule := next.Outcomes[a.Rule]
 		if !hasRule && a.ResolvedAt == 0 && a.FiredAt != 0 {
@@ -74,6 +79,7 @@ func (e *evaluation) run(ctx context.Context) (*State, error) {
 			next.Alerts = append(next.Alerts, a)
 		}
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(e.written)) {
 		if _, hasRule := next.Outcomes[key]; hasRule {
 			continue
@@ -83,6 +89,7 @@ func (e *evaluation) run(ctx context.Context) (*State, error) {
 		}
 		delete(e.written, key)
 	}
+
 	return next, nil
 }
 
@@ -107,6 +114,7 @@ func (e *evaluation) instant(ctx context.Context, expr string) (promql.Vector, e
 	case promql.Scalar:
 		return promql.Vector{{F: v.V}}, err
 	}
+
 	if err == nil {
 		err = serve.Invalidf("the result is a %s, not an instant vector or a scalar", r.Value.Type())
 	}
@@ -125,6 +133,7 @@ func (e *evaluation) evaluate(ctx context.Context, r *Rule) ([]Alert, error) {
 	case r.Record != "":
 		return nil, e.record(ctx, r, results)
 	}
+
 	found, tooMany := e.alertsFor(ctx, r, results)
 	if err := checkDistinct(found, func(a Alert) labels.Labels { return a.Labels }); err != nil {
 		return active, err
@@ -132,6 +141,7 @@ func (e *evaluation) evaluate(ctx context.Context, r *Rule) ([]Alert, error) {
 	if tooMany != nil {
 		found = withUnseen(active, found)
 	}
+
 	alerts := advance(r, active, found, e.tick)
 	var shown promql.Vector
 	for _, a := range alerts {
@@ -140,6 +150,7 @@ func (e *evaluation) evaluate(ctx context.Context, r *Rule) ([]Alert, error) {
 			shown = append(shown, promql.Sample{Metric: all.Labels(), F: 1})
 		}
 	}
+
 	// Alerts must also fire while no samples can be stored.
 	if err := e.write(ctx, r.Key, shown); err != nil {
 		return alerts, serve.Invalidf("cannot store %s: %v", alertsMetric, err)
@@ -163,6 +174,7 @@ func checkDistinct[T any](list []T, labelsOf func(T) labels.Labels) error {
 func (e *evaluation) alertsFor(ctx context.Context, r *Rule, results promql.Vector) (found []Alert, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, query.MaxTime)
 	defer cancel()
+
 	slices.SortFunc(results, func(a, b promql.Sample) int { return labels.Compare(a.Metric, b.Metric) })
 	most := max(maxAlertBytes, e.alertBytes+leastAlertBytes)
 	for _, s := range results[:min(len(results), maxAlerts)] {
@@ -172,6 +184,7 @@ func (e *evaluation) alertsFor(ctx context.Context, r *Rule, results promql.Vect
 		}
 		found = append(found, a)
 	}
+
 	if len(found) < len(results) {
 		return found, serve.Invalidf("only %d of %d alerts fit into the limits of size and time, and none is resolved meanwhile: aggregate them", len(found), len(results))
 	}
@@ -186,11 +199,13 @@ func (e *evaluation) alertFor(ctx context.Context, r *Rule, s promql.Sample) Ale
 	case <-ctx.Done():
 		return Alert{}
 	}
+
 	x := &expander{ctx: ctx, data: template.AlertTemplateData(s.Metric.Map(), nil, e.base.String(), s), at: e.at(), base: e.base, run: e.instant}
 	all := labels.NewBuilder(s.Metric).Del(model.MetricNameLabel)
 	for _, name := range slices.Sorted(maps.Keys(r.Labels)) {
 		all.Set(name, x.expand(r.Labels[name]))
 	}
+
 	a := Alert{Labels: all.Set(model.AlertNameLabel, r.Alert).Labels(), Annotations: make(map[string]string), Value: strconv.FormatFloat(s.F, 'e', -1, 64)}
 	for _, name := range slices.Sorted(maps.Keys(r.Annotations)) {
 		a.Annotations[name] = x.expand(r.Annotations[name])
@@ -203,6 +218,7 @@ func (e *evaluation) record(ctx context.Context, r *Rule, results promql.Vector)
 	if len(results)*sizeOf(r.Labels) > maxBytes {
 		return serve.Invalidf("the labels of the rule are too long for %d series", len(results))
 	}
+
 	for i, s := range results {
 		all := labels.NewBuilder(s.Metric).Set(model.MetricNameLabel, r.Record)
 		for name, value := range r.Labels {
@@ -210,6 +226,7 @@ func (e *evaluation) record(ctx context.Context, r *Rule, results promql.Vector)
 		}
 		results[i].Metric = all.Labels()
 	}
+
 	if err := checkDistinct(results, func(s promql.Sample) labels.Labels { return s.Metric }); err != nil {
 		return err
 	}
@@ -221,8 +238,10 @@ func (e *evaluation) write(ctx context.Context, key string, results promql.Vecto
 	if len(results)+len(e.written[key]) == 0 {
 		return nil
 	}
+
 	b := ingest.NewBatch(store.Unmetered)
 	at := e.at().UnixMilli()
+
 	written := make([]labels.Labels, len(results))
 	present := make(map[uint64]bool, len(results))
 	for i, s := range results {
@@ -230,18 +249,21 @@ func (e *evaluation) write(ctx context.Context, key string, results promql.Vecto
 		b.Add(sample.Sample{T: at, F: s.F, H: s.H})
 		written[i], present[s.Metric.Hash()] = s.Metric, true
 	}
+
 	for _, old := range e.written[key] {
 		if !present[old.Hash()] {
 			b.SeriesOf(old)
 			b.Add(sample.Stale(at))
 		}
 	}
+
 	if b.Err() != nil {
 		return serve.Invalidf("the result has too many series")
 	}
 	if err := e.Writer.Write(ctx, e.database, b); err != nil {
 		return err
 	}
+
 	e.written[key] = written
 	return b.Refusal()
 }

@@ -94,6 +94,7 @@ func checkSize(text string) error {
 	if len(text) > maxYAML {
 		return errors.New("it has more than 120 KiB: divide it")
 	}
+
 	var file rulefmt.RuleGroups
 	if err := yaml.Unmarshal([]byte(text), &file); err != nil {
 		return err
@@ -101,6 +102,7 @@ func checkSize(text string) error {
 	if len(file.Groups) == 0 || len(file.Groups) > maxGroups {
 		return fmt.Errorf("it needs 1 to %d groups", maxGroups)
 	}
+
 	size := 0
 	for _, g := range file.Groups {
 		for _, r := range g.Rules {
@@ -110,6 +112,7 @@ func checkSize(text string) error {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -125,6 +128,7 @@ func parse(text string) (groups []*Group, _ error) {
 	if err := checkSize(text); err != nil {
 		return nil, err
 	}
+
 	file, problems := rulefmt.Parse([]byte(text), false, model.UTF8Validation, query.Parser(), slog.New(slog.DiscardHandler))
 	if len(problems) > 0 {
 		return nil, problems[0]
@@ -132,6 +136,7 @@ func parse(text string) (groups []*Group, _ error) {
 	if hasSecondDocument(text) {
 		return nil, errors.New("it has several documents, of which only the first would count: use a file for each")
 	}
+
 	for _, from := range file.Groups {
 		g, err := newGroup(from)
 		if err != nil {
@@ -156,22 +161,26 @@ func newGroup(from rulefmt.RuleGroup) (*Group, error) {
 	if g.Interval < minInterval || g.Interval > maxInterval || g.Offset > maxOffset {
 		return nil, errors.New("interval must be 1s to 1d, and query_offset at most 12h")
 	}
+
 	seen := make(map[string]int)
 	for i, r := range from.Rules {
 		own := r.Labels
 		r.Labels = make(map[string]string)
 		maps.Copy(r.Labels, from.Labels)
 		maps.Copy(r.Labels, own)
+
 		rule := &Rule{Rule: r}
 		if err := checkRule(rule); err != nil {
 			return nil, fmt.Errorf("rule %d: %w", i+1, err)
 		}
+
 		identity := fmt.Sprintf("%x", labels.StableHash(labels.NewBuilder(labels.FromMap(r.Labels)).Set(model.MetricNameLabel, rule.Name()).Labels()))
 		key := fmt.Sprintf("%s-%x", identity, crc32.ChecksumIEEE([]byte(r.Expr)))
 		seen[key]++
 		rule.Key = fmt.Sprint(key, "-", seen[key])
 		g.Rules = append(g.Rules, rule)
 	}
+
 	return g, nil
 }
 
@@ -182,6 +191,7 @@ func checkRule(r *Rule) error {
 	if r.Alert == "" {
 		return nil
 	}
+
 	for _, texts := range []map[string]string{r.Labels, r.Annotations} {
 		for name, text := range texts {
 			if _, err := instrument(text); err != nil {
@@ -223,10 +233,12 @@ func (f *Files) Cap() serve.Cap { return f.settings.Cap("metric_rule_files", cat
 func (f *Files) groupsIn(settings []serve.Setting[*pb.StoredMetricRuleFile]) (all []*Group) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	maps.DeleteFunc(f.parsed, func(name string, _ parsedFile) bool {
 		_, exists := f.settings.Get(name)
 		return !exists
 	})
+
 	for _, s := range settings {
 		if f.parsed[s.Name].revision != s.Revision {
 			groups, _ := parse(s.Value.File.Yaml) // it was checked before it was stored
@@ -239,6 +251,7 @@ func (f *Files) groupsIn(settings []serve.Setting[*pb.StoredMetricRuleFile]) (al
 		}
 		all = append(all, f.parsed[s.Name].groups...)
 	}
+
 	return all
 }
 
@@ -247,10 +260,12 @@ func (f *Files) Put(ctx context.Context, q *pb.MetricRuleFile) (*pb.MetricRuleFi
 	if err := cmp.Or(database.CheckSettingName(q.Name), f.settings.CatchUp(ctx)); err != nil {
 		return nil, err
 	}
+
 	groups, err := parse(q.Yaml)
 	if err != nil {
 		return nil, serve.Invalidf("the rule file: %.1000v", err)
 	}
+
 	file := &pb.MetricRuleFile{Database: q.Database, Name: q.Name, Yaml: q.Yaml}
 	for _, g := range groups {
 		if err := serve.CheckLongText("the name of a group", g.Name, database.MaxMetricName); err != nil {
@@ -258,9 +273,11 @@ func (f *Files) Put(ctx context.Context, q *pb.MetricRuleFile) (*pb.MetricRuleFi
 		}
 		file.Groups = append(file.Groups, g.Name)
 	}
+
 	key := database.Key(q.Database, q.Name)
 	old, exists := f.settings.Get(key)
 	stored := &pb.StoredMetricRuleFile{File: file, Id: old.Value.GetId(), By: serve.Author(ctx, f.node), Share: access.From(ctx).Share()}
+
 	if !exists {
 		if len(database.Of(f.settings.All(), q.Database)) >= maxFiles {
 			return nil, serve.Invalidf("a database has at most %d rule files: delete one first", maxFiles)
@@ -270,9 +287,11 @@ func (f *Files) Put(ctx context.Context, q *pb.MetricRuleFile) (*pb.MetricRuleFi
 		}
 		stored.Id = []byte(rand.Text())
 	}
+
 	if _, err := f.databases.Create(ctx, q.Database); err != nil {
 		return nil, err
 	}
+
 	_, err = f.settings.Put(ctx, key, stored, serve.AnyRevision)
 	return file, err
 }
@@ -283,10 +302,12 @@ func (f *Files) Get(ctx context.Context, q *pb.MetricSettingRequest) (*pb.Metric
 	if err := cmp.Or(database.CheckSettingName(q.Name), f.settings.Await(ctx, key)); err != nil {
 		return nil, err
 	}
+
 	stored, exists := f.settings.Get(key)
 	if !exists {
 		return nil, serve.Errorf(serve.NotFound, "the database %q has no rule file %q", q.Database, q.Name)
 	}
+
 	file := withoutYAML(stored.Value.File)
 	file.Yaml = stored.Value.File.Yaml
 	return file, nil
@@ -339,5 +360,6 @@ func (f *Files) Effects(by func(author string) bool) (effects []serve.Effect) {
 			})
 		}
 	}
+
 	return effects
 }

@@ -35,9 +35,11 @@ func checkReceiver(r *pb.MetricReceiver) error {
 	if err := webhook.CheckURL(r.Url); err != nil {
 		return serve.Invalidf("%v", err)
 	}
+
 	const maxLabels = 16
 	var c check.Fields
 	c.AtMost("labels", len(r.Labels), maxLabels, "entries")
+
 	for _, name := range slices.Sorted(maps.Keys(r.Labels)) {
 		c.Add(check.Name("the name of a label", name, database.MaxMetricName))
 		c.Add(check.Name("the value of a label", r.Labels[name], database.MaxMetricName))
@@ -91,17 +93,20 @@ func (r *Receivers) Put(ctx context.Context, q *pb.MetricReceiver) (*pb.MetricRe
 	if err := cmp.Or(checkReceiver(q), r.settings.CatchUp(ctx)); err != nil {
 		return nil, err
 	}
+
 	old, exists := r.settings.Get(q.Name)
 	isFull := !exists && len(r.settings.All()) >= maxReceivers
 	if isFull || (old.Value.GetDatabase() != q.Database && len(r.of(q.Database)) >= maxReceiversEach) {
 		return nil, serve.Invalidf("a database has at most %d receivers, and a cluster %d: delete one first", maxReceiversEach, maxReceivers)
 	}
+
 	isAmbiguous := func(other serve.Setting[*pb.MetricReceiver]) bool {
 		return other.Name != q.Name && other.Value.Database != q.Database && other.Value.Url == q.Url && maps.Equal(other.Value.Labels, q.Labels)
 	}
 	if slices.ContainsFunc(r.settings.All(), isAmbiguous) {
 		serve.Warnf(ctx, "another database sends to the same URL, so equal alerts of the two can resolve each other: give the receivers different labels")
 	}
+
 	q.Author = serve.Author(ctx, r.node)
 	q.Paused = false
 	_, err := r.settings.Put(ctx, q.Name, q, serve.AnyRevision)
@@ -138,6 +143,7 @@ func (r *Receivers) Get(ctx context.Context, q *pb.MetricReceiverRequest) (*pb.M
 	if err := cmp.Or(database.CheckSettingName(q.Name), r.settings.Await(ctx, q.Name)); err != nil {
 		return nil, err
 	}
+
 	stored, exists := r.settings.Get(q.Name)
 	if !exists {
 		return nil, serve.Errorf(serve.NotFound, "there is no receiver %q", q.Name)

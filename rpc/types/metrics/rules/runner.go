@@ -57,12 +57,14 @@ func Start(env serve.Env, parts Parts) *Runner {
 	r.engine = query.New(env, parts.Databases, parts.Store, "the queries of metric rules", atOnce)
 	base, _ := url.Parse(env.Web.PublicURL) // the flag was checked
 	r.base = cmp.Or(base, new(url.URL))
+
 	counter := func(name, help string) *prometheus.CounterVec {
 		c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, []string{"outcome"})
 		c.WithLabelValues("ok")
 		c.WithLabelValues("failed")
 		return c
 	}
+
 	r.evaluations = counter("holdfast_metrics_rule_evaluations_total", "Evaluations of rules on this node.")
 	r.messages = counter("holdfast_metrics_alert_messages_total", "Attempts of this node to send alerts to a receiver.")
 	r.skipped = prometheus.NewCounter(prometheus.CounterOpts{
@@ -73,6 +75,7 @@ func Start(env serve.Env, parts Parts) *Runner {
 	r.stopWatch = leaderjob.WhenUsed(env.Node, FileSettings.Name, func() {
 		r.work.Go(func() { leaderjob.WhileLeading(ctx, r.node, leaderjob.Options{Interval: time.Second}, r.lead) })
 	})
+
 	return r
 }
 
@@ -97,6 +100,7 @@ func (r *Runner) read(ctx context.Context, partition []byte) (*State, error) {
 	if err != nil || row.Tick == 0 {
 		return &State{}, err
 	}
+
 	s := &State{Tick: row.Tick}
 	text, err := r.Store.Decompress(row.State)
 	if err == nil && json.Unmarshal(text, s) != nil {
@@ -110,15 +114,18 @@ func (r *Runner) States(ctx context.Context, d database.Database, meter store.Me
 	if d.ID == nil {
 		return nil, nil, nil
 	}
+
 	const atOnce, copies = 8, 4
 	groups := r.Files.groupsIn(database.Of(r.Files.settings.All(), d.Name))
 	states := make([]*State, len(groups))
 	reads, ctx := errgroup.WithContext(ctx)
 	reads.SetLimit(atOnce)
+
 	for i, g := range groups {
 		reads.Go(func() (err error) {
 			states[i], err = r.read(ctx, d.GroupPartition(g.stored.Id, g.Name))
 			states[i].explain(g, time.Now().UnixMilli())
+
 			size := 0
 			for _, a := range states[i].Alerts {
 				size += copies * a.size()
@@ -126,5 +133,6 @@ func (r *Runner) States(ctx context.Context, d database.Database, meter store.Me
 			return cmp.Or(err, meter(size))
 		})
 	}
+
 	return groups, states, reads.Wait()
 }

@@ -42,6 +42,7 @@ func (r *running) outlet(receiver string) *outlet {
 	if r.outlets[receiver] == nil {
 		r.outlets[receiver] = &outlet{}
 	}
+
 	o := r.outlets[receiver]
 	if r.state != nil {
 		o.delivered = min(max(o.delivered, r.state.Delivered[receiver]), r.state.Tick)
@@ -59,6 +60,7 @@ func (o *outlet) due(kind string, s *State) (alerts []Alert, wait time.Duration)
 			lastChange = max(lastChange, a.FiredAt, a.ResolvedAt)
 		}
 	}
+
 	// An alert that fires again has the labels of its predecessor, which must not end it.
 	slices.SortStableFunc(alerts, func(a, b Alert) int { return cmp.Compare(a.FiredAt, b.FiredAt) })
 	switch {
@@ -69,6 +71,7 @@ func (o *outlet) due(kind string, s *State) (alerts []Alert, wait time.Duration)
 	case lastChange <= o.delivered:
 		wait = resendEvery
 	}
+
 	return alerts, wait - min(time.Since(o.sentAt), wait)
 }
 
@@ -76,15 +79,18 @@ func (o *outlet) due(kind string, s *State) (alerts []Alert, wait time.Duration)
 func (t *term) send(ctx context.Context, key string) time.Duration {
 	receiver, exists := t.Receivers.settings.Get(key[pages.IDSize:])
 	t.mu.Lock()
+
 	run := t.groups[key[:pages.IDSize]]
 	if !exists || receiver.Value.Paused || run == nil || run.state == nil || run.group.isPaused() || receiver.Value.Database != run.database.Name {
 		t.mu.Unlock()
 		return leaderjob.Done
 	}
+
 	o := run.outlet(receiver.Name)
 	tick := run.state.Tick
 	alerts, wait := o.due(receiver.Value.Kind, run.state)
 	t.mu.Unlock()
+
 	switch {
 	case len(alerts) == 0:
 		return leaderjob.Done
@@ -110,26 +116,33 @@ func (t *term) deliver(ctx context.Context, receiver *pb.MetricReceiver, alerts 
 	if _, err := serve.AwaitDeliveries(ctx, t.node, pb.TypeID); err != nil {
 		return
 	}
+
 	var body any
 	target := receiver.Url
+
 	if receiver.Kind == pb.Webhook {
 		body = webhookBody(receiver.Name, t.base.String(), alerts)
 	} else {
 		target, body = alertmanagerURL(target), alertmanagerBody(alerts)
 	}
+
 	text, _ := json.Marshal(body) // cannot fail with these types
 	err := t.client.Post(ctx, target, http.Header{"Content-Type": {"application/json"}}, text)
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	if o.sentAt, o.tried = time.Now(), tick; err == nil {
 		o.delivered = tick
 		o.retry = 0
 		t.messages.WithLabelValues("ok").Inc()
 		return
 	}
+
 	if o.retry == 0 && ctx.Err() == nil {
 		t.log.Warn("cannot send alerts; will retry", "receiver", receiver.Name, "error", err)
 	}
+
 	o.retry = min(max(2*o.retry, minRetry), resendEvery)
 	t.messages.WithLabelValues("failed").Inc()
 }
@@ -177,6 +190,7 @@ func alertmanagerBody(alerts []Alert) (body []message) {
 func webhookBody(receiver, externalURL string, alerts []Alert) map[string]any {
 	const resolved = "resolved"
 	status := resolved
+
 	common := alerts[0].Labels.Map()
 	var messages []message
 	for _, a := range alerts {
@@ -187,6 +201,7 @@ func webhookBody(receiver, externalURL string, alerts []Alert) map[string]any {
 			m.Status = pb.Firing
 			status = pb.Firing
 		}
+
 		for name, value := range common {
 			if m.Labels[name] != value {
 				delete(common, name)
@@ -194,6 +209,7 @@ func webhookBody(receiver, externalURL string, alerts []Alert) map[string]any {
 		}
 		messages = append(messages, m)
 	}
+
 	return map[string]any{
 		"version": "4", "status": status, "receiver": receiver, "alerts": messages, "truncatedAlerts": 0, "groupKey": "{}:{}", "externalURL": externalURL,
 		"groupLabels": struct{}{}, "commonLabels": common, "commonAnnotations": struct{}{},

@@ -23,6 +23,7 @@ func (s *State) encode(codec *store.Store) []byte {
 		if s.dropOldResolved() || s.dropAnnotations() {
 			continue
 		}
+
 		isUnsent := func(a Alert) bool { return a.FiredAt == 0 || a.FiredAt == s.Tick }
 		if !s.dropNewest(isUnsent) && !s.dropNewest(func(Alert) bool { return true }) { // only errors are left
 			clear(s.Outcomes)
@@ -57,6 +58,7 @@ func (s *State) dropNewest(isChosen func(Alert) bool) bool {
 		}
 		return a.size()
 	})
+
 	slices.SortStableFunc(s.Alerts, func(a, b Alert) int { return cmp.Compare(b.ActiveAt, a.ActiveAt) })
 	s.dropSome(func(a Alert) bool { return a.Rule == rule && isChosen(a) })
 	return s.blame(rule, "some of this rule are left out")
@@ -70,6 +72,7 @@ func (s *State) dropSome(isChosen func(Alert) bool) bool {
 			chosen++
 		}
 	}
+
 	left := (chosen + 3) / 4
 	s.Alerts = slices.DeleteFunc(s.Alerts, func(a Alert) bool {
 		if left == 0 || !isChosen(a) {

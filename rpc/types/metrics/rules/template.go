@@ -43,6 +43,7 @@ func instrument(text string) (string, error) {
 	if len(text) > maxText {
 		return "", errors.New("it has more than 8 KiB")
 	}
+
 	tree := syntax.New("alert")
 	all := make(map[string]*syntax.Tree)
 	tree.Mode = syntax.SkipFuncCheck
@@ -52,6 +53,7 @@ func instrument(text string) (string, error) {
 	if len(all) > 1 {
 		return "", errors.New("define and block are not supported")
 	}
+
 	tree.Root.Nodes = tree.Root.Nodes[strings.Count(variables, ":="):]
 	err := instrumentList(tree.Root)
 	return variables + tree.Root.String(), err
@@ -62,6 +64,7 @@ func instrumentList(list *syntax.ListNode) error {
 	if list == nil {
 		return nil
 	}
+
 	for _, node := range list.Nodes {
 		var branch *syntax.BranchNode
 		switch node := node.(type) {
@@ -79,6 +82,7 @@ func instrumentList(list *syntax.ListNode) error {
 		default:
 			continue
 		}
+
 		if instrumentPipe(branch.Pipe); node.Type() == syntax.NodeRange {
 			branch.Pipe.Cmds = append(branch.Pipe.Cmds, command(fmt.Sprint("chargeLoop ", len(branch.List.String()))))
 		}
@@ -86,6 +90,7 @@ func instrumentList(list *syntax.ListNode) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -102,6 +107,7 @@ func instrumentPipe(pipe *syntax.PipeNode) {
 		}
 		commands = append(commands, c, command("charge"))
 	}
+
 	pipe.Cmds = commands
 }
 
@@ -126,6 +132,7 @@ func (e *expander) expand(text string) string {
 	if !strings.Contains(text, "{{") {
 		return text
 	}
+
 	text, _ = instrument(text) // it was checked before it was stored
 	t := prometheus.NewTemplateExpander(e.ctx, text, "alert", e.data, model.TimeFromUnixNano(e.at.UnixNano()), e.query, e.base, nil)
 	t.Funcs(template.FuncMap{
@@ -135,6 +142,7 @@ func (e *expander) expand(text string) string {
 		"html": limited(template.HTMLEscaper), "js": limited(template.JSEscaper), "urlquery": limited(template.URLQueryEscaper),
 		"match": e.match, "reReplaceAll": e.replaceAll,
 	})
+
 	made, err := t.Expand()
 	if err == nil && len(made) > maxText {
 		err = errLongText
@@ -185,6 +193,7 @@ func (e *expander) compile(pattern, text string) (*regexp.Regexp, error) {
 	if err := e.spend(query.ParsingCost(pattern)); err != nil {
 		return nil, err
 	}
+
 	if err := e.spend(query.SizeOfPattern(pattern) * (1 + len(text)/bytesPerUnit)); err != nil {
 		return nil, err
 	}
@@ -202,6 +211,7 @@ func (e *expander) replaceAll(pattern, replacement, text string) (string, error)
 		// Each position can begin a search to the end, and can get the replacement.
 		err = e.spend(len(text) * (len(replacement) + len(text)/callCost))
 	}
+
 	if err != nil {
 		return "", err
 	}

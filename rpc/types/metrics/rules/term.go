@@ -74,10 +74,13 @@ func (r *Runner) lead(ctx context.Context, shard uint32, replica serve.Replica) 
 	finds := leaderjob.NewQueue(ctx, func(brief context.Context, _ string) (time.Duration, error) {
 		return leaderjob.Done, t.findGroups(brief)
 	})
+
 	stop := r.node.WatchCatalog(func() { finds.Add("") }) // also after a split
 	defer stop()
+
 	finds.Add("")
 	finds.Wait()
+
 	for _, l := range t.lanes { // only finds adds to them
 		l.ticks.Wait()
 		l.sends.Wait()
@@ -104,10 +107,12 @@ func (t *term) findGroups(ctx context.Context) error {
 	if behind == nil {
 		behind = t.Receivers.settings.CatchUp(ctx)
 	}
+
 	slots, ok := serve.SlotsOf(t.node, t.shard)
 	if !ok {
 		return serve.ErrNoTopology
 	}
+
 	found := make(map[string]*running)
 	for _, g := range t.Files.groupsIn(t.Files.settings.All()) {
 		d, err := t.Databases.Find(ctx, g.stored.File.Database)
@@ -116,8 +121,10 @@ func (t *term) findGroups(ctx context.Context) error {
 			found[string(partition)] = &running{group: g, database: d, outlets: make(map[string]*outlet), written: make(map[string][]labels.Labels)}
 		}
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	maps.DeleteFunc(t.groups, func(partition string, _ *running) bool { return !slots.Has(pages.SlotOf([]byte(partition))) })
 	for partition, old := range t.groups {
 		if found[partition] == nil && !old.isGone {
@@ -125,6 +132,7 @@ func (t *term) findGroups(ctx context.Context) error {
 			old.isGone = true
 		}
 	}
+
 	for partition, fresh := range found {
 		if old := t.groups[partition]; old != nil {
 			old.group = fresh.group
@@ -133,6 +141,7 @@ func (t *term) findGroups(ctx context.Context) error {
 			t.groups[partition], fresh.lane = fresh, t.laneOf(fresh.group)
 		}
 	}
+
 	for partition, run := range t.groups {
 		run.lane.ticks.Add(partition)
 		t.wakeSends(partition, run)
@@ -145,6 +154,7 @@ func nextTick(partition string, g *Group, previous, now int64) (tick, skipped in
 	step := g.Interval.Milliseconds()
 	phase := int64(binary.BigEndian.Uint32([]byte(partition)[pages.IDSize-4:])) % step
 	atOrBefore := func(t int64) int64 { return machine.Floor(t-phase, step) + phase }
+
 	// Rules are not evaluated for times before they were put.
 	tick = max(atOrBefore(previous)+step, min(g.since, now))
 	earliest := min(atOrBefore(now-catchUp)+step, atOrBefore(now))
@@ -157,19 +167,23 @@ func (t *term) visit(ctx context.Context, partition string) (_ time.Duration, er
 	run := t.groups[partition]
 	seen := *cmp.Or(run, new(running))
 	t.mu.Unlock()
+
 	if run == nil || seen.group.isPaused() {
 		return leaderjob.Done, nil
 	}
+
 	if seen.state == nil {
 		if seen.state, err = t.read(ctx, []byte(partition)); err != nil {
 			return 0, err
 		}
 		t.publish(partition, run, seen.state)
 	}
+
 	if seen.isGone && len(seen.state.Alerts)+len(seen.written) == 0 {
 		t.forget(partition)
 		return leaderjob.Done, nil
 	}
+
 	now := int64(t.replica.Now())
 	tick, skipped := nextTick(partition, seen.group, seen.state.Tick, now)
 	switch wait, untilResent := time.Duration(tick-now)*time.Millisecond, resend-time.Since(t.began); {
@@ -181,16 +195,19 @@ func (t *term) visit(ctx context.Context, partition string) (_ time.Duration, er
 	case -wait > outage && untilResent > 0:
 		return untilResent, nil
 	}
+
 	e := &evaluation{Runner: t.Runner, group: seen.group, database: seen.database, tick: tick, before: seen.state, written: seen.written, lane: seen.lane}
 	next, err := e.run(access.With(ctx, &access.Principal{Name: seen.group.share()}))
 	if err != nil {
 		return time.Second, nil //nolint:nilerr // the rule fails visibly if this goes on
 	}
+
 	t.skipped.Add(float64(skipped))
 	if err := t.commit(ctx, partition, run, seen.state.Tick, next); err != nil {
 		t.publish(partition, run, nil) // it may have been stored, or another leader was faster
 		return 0, err
 	}
+
 	t.publish(partition, run, next)
 	return 0, nil
 }
@@ -226,12 +243,15 @@ func (t *term) commit(ctx context.Context, partition string, run *running, previ
 		o := run.outlet(receiver.Name)
 		next.Delivered[receiver.Name], next.IsUnheard = o.delivered, next.IsUnheard || o.retry > minRetry
 	}
+
 	interval := run.group.Interval.Milliseconds()
 	t.mu.Unlock()
+
 	everyone := slices.Min(append(slices.Collect(maps.Values(next.Delivered)), next.Tick))
 	next.Alerts = slices.DeleteFunc(next.Alerts, func(a Alert) bool {
 		return a.ResolvedAt != 0 && (a.ResolvedAt <= everyone || a.ResolvedAt < next.Tick-machine.Day)
 	})
+
 	row := &state.Group{Tick: next.Tick, State: next.encode(t.Store), Until: int64(t.replica.Now() + fsm.Time(interval+rowLifetime))}
 	_, err := store.Do[state.Empty](ctx, t.Store, machine.OpTick, &state.Tick{Partition: []byte(partition), Previous: previous, Group: row})
 	return err

@@ -19,13 +19,16 @@ func AppendLabel(dst, name, value []byte) []byte {
 func DecodeLabels(b *labels.ScratchBuilder, metric string, stored []byte) (labels.Labels, error) {
 	b.Reset()
 	b.Add(model.MetricNameLabel, metric)
+
 	d := wire.NewDecoder(stored)
 	for len(d.Rest()) > 0 && !d.Bad() {
 		b.Add(d.Text(), d.Text())
 	}
+
 	if d.Bad() {
 		return labels.EmptyLabels(), ErrDamaged
 	}
+
 	b.Sort()
 	return b.Labels(), nil
 }

@@ -26,14 +26,17 @@ func (r *Run) Add(id uint64, s Sample) {
 	if r.count == 0 || s.T < r.MinTime {
 		r.MinTime = s.T
 	}
+
 	distance := 2 * (s.T - r.previous)
 	r.count++
 	r.previous = s.T
 	r.records = binary.LittleEndian.AppendUint64(r.records, id)
+
 	if s.H == nil {
 		r.records = binary.LittleEndian.AppendUint64(binary.AppendVarint(r.records, distance), math.Float64bits(s.F))
 		return
 	}
+
 	message := prompb.FromFloatHistogram(0, s.H)
 	encoded, _ := message.Marshal() // cannot fail
 	r.records = append(binary.AppendUvarint(binary.AppendVarint(r.records, distance+1), uint64(len(encoded))), encoded...)
@@ -54,6 +57,7 @@ func Page(runs []*Run) []byte {
 	for _, r := range runs {
 		size += r.Size()
 	}
+
 	page := append(make([]byte, 0, size), pageFormat)
 	for _, r := range runs {
 		page = append(binary.AppendUvarint(page, uint64(r.count)), r.records...)
@@ -67,21 +71,25 @@ func ReadPage(page []byte, listOf func(id uint64) *[]Sample) (size int, _ error)
 	if len(page) == 0 || page[0] != pageFormat {
 		return 0, ErrDamaged
 	}
+
 	for rest := page[1:]; len(rest) > 0; {
 		count, n := binary.Uvarint(rest)
 		if n <= 0 {
 			return 0, ErrDamaged
 		}
+
 		rest = rest[n:]
 		var r record
 		for range count {
 			if rest = r.read(rest); rest == nil {
 				return 0, ErrDamaged
 			}
+
 			list := listOf(r.id)
 			if list == nil {
 				continue
 			}
+
 			s, err := r.sample()
 			if err != nil {
 				return 0, err
@@ -89,6 +97,7 @@ func ReadPage(page []byte, listOf func(id uint64) *[]Sample) (size int, _ error)
 			*list, size = append(*list, s), size+s.Size()
 		}
 	}
+
 	return size, nil
 }
 
@@ -106,24 +115,29 @@ func (r *record) read(b []byte) (rest []byte) {
 	if len(b) <= idSize {
 		return nil
 	}
+
 	distance, n := binary.Varint(b[idSize:])
 	if n <= 0 {
 		return nil
 	}
+
 	r.id = binary.LittleEndian.Uint64(b)
 	r.time += distance >> 1
 	r.isHistogram = distance&1 == 1
 	b = b[idSize+n:]
 	size := uint64(floatSize)
+
 	if r.isHistogram {
 		if size, n = binary.Uvarint(b); n <= 0 {
 			return nil
 		}
 		b = b[n:]
 	}
+
 	if size > uint64(len(b)) {
 		return nil
 	}
+
 	r.value = b[:size]
 	return b[size:]
 }
@@ -132,10 +146,12 @@ func (r *record) sample() (Sample, error) {
 	if !r.isHistogram {
 		return Sample{T: r.time, F: math.Float64frombits(binary.LittleEndian.Uint64(r.value))}, nil
 	}
+
 	var message prompb.Histogram
 	if message.Unmarshal(r.value) != nil {
 		return Sample{}, ErrDamaged
 	}
+
 	h := message.ToFloatHistogram()
 	repairZeroThreshold(h)
 	return Sample{T: r.time, H: h}, nil

@@ -78,6 +78,7 @@ func checkRoundTrips(t *testing.T, samples []Sample) {
 	if got, err := readPage(pageOf(samples)); err != nil || !slices.Equal(texts(got), want) {
 		t.Fatalf("a page: got %v and the error %v, want %v", texts(got), err, want)
 	}
+
 	var got []Sample
 	for _, s := range segmentsOf(t, samples) {
 		var err error
@@ -85,6 +86,7 @@ func checkRoundTrips(t *testing.T, samples []Sample) {
 			t.Fatal(err)
 		}
 	}
+
 	if !slices.Equal(texts(got), want) {
 		t.Fatalf("segments: got %v, want %v", texts(got), want)
 	}
@@ -143,6 +145,7 @@ func TestStoredFormatsStayTheSame(t *testing.T) {
 func FuzzPagesAndLabels(f *testing.F) {
 	f.Add(pageOf(example()))
 	f.Add(AppendLabel(nil, []byte("job"), []byte("node")))
+
 	f.Fuzz(func(t *testing.T, stored []byte) {
 		if all, err := DecodeLabels(new(labels.ScratchBuilder), "up", stored); err == nil && all.IsEmpty() {
 			t.Error("the labels lack the name of the metric")
@@ -163,6 +166,7 @@ func FuzzChunksOfASegment(f *testing.F) {
 				size += headerSize + chunk.Size()
 			}
 		}
+
 		if size > len(segment) {
 			t.Errorf("got chunks of %d bytes from %d", size, len(segment))
 		}

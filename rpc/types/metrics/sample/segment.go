@@ -60,10 +60,12 @@ func (b *Builder) Add(id uint64, column Column, samples []Sample) error {
 		if b.open == nil {
 			b.open = &Segment{MinTime: samples[0].T, MaxTime: samples[0].T, MinID: id}
 		}
+
 		s := b.open
 		s.MinTime = min(s.MinTime, samples[0].T)
 		s.MaxTime = max(s.MaxTime, samples[n-1].T)
 		s.MaxID = id
+
 		s.Data = append(binary.LittleEndian.AppendUint64(s.Data, id), byte(column), byte(chunk.Encoding()))
 		s.Data = append(binary.AppendUvarint(s.Data, uint64(len(chunk.Bytes()))), chunk.Bytes()...)
 		if len(s.Data) >= segmentSize {
@@ -71,6 +73,7 @@ func (b *Builder) Add(id uint64, column Column, samples []Sample) error {
 		}
 		samples = samples[n:]
 	}
+
 	return nil
 }
 
@@ -88,6 +91,7 @@ func encodeChunk(samples []Sample) (_ chunkenc.Chunk, n int, _ error) {
 	if samples[0].H != nil {
 		return encodeHistograms(samples)
 	}
+
 	chunk := chunkenc.NewXOR2Chunk()
 	appender, err := chunk.Appender()
 	for ; err == nil && n < len(samples) && samples[n].H == nil; n++ {
@@ -106,9 +110,11 @@ func encodeHistograms(samples []Sample) (chunk chunkenc.Chunk, n int, _ error) {
 		} else {
 			width = max(width, buckets) // a counter loses no bucket without a reset
 		}
+
 		if n*width > maxChunkBuckets {
 			break
 		}
+
 		var other chunkenc.Chunk
 		var isRecoded bool
 		other, isRecoded, appender, err = appender.AppendFloatHistogram(nil, 0, samples[n].T, h, false)
@@ -119,6 +125,7 @@ func encodeHistograms(samples []Sample) (chunk chunkenc.Chunk, n int, _ error) {
 			chunk = other
 		}
 	}
+
 	return chunk, n, err
 }
 
@@ -139,6 +146,7 @@ func Chunks(segment []byte) iter.Seq2[Chunk, error] {
 				yield(Chunk{}, ErrDamaged)
 				return
 			}
+
 			data := segment[headerSize+n:]
 			if !yield(Chunk{binary.LittleEndian.Uint64(segment), Column(segment[8]), chunkenc.Encoding(segment[9]), data[:size]}, nil) {
 				return
@@ -163,6 +171,7 @@ func (c Chunk) AppendTo(samples []Sample) (_ []Sample, size int, _ error) {
 	if err != nil {
 		return nil, 0, ErrDamaged
 	}
+
 	it := chunk.Iterator(nil)
 	for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
 		var s Sample
@@ -175,6 +184,7 @@ func (c Chunk) AppendTo(samples []Sample) (_ []Sample, size int, _ error) {
 		}
 		samples, size = append(samples, s), size+s.Size()
 	}
+
 	if it.Err() != nil {
 		return nil, 0, ErrDamaged
 	}

@@ -25,10 +25,12 @@ func newCache(bytes int) *cache { return &cache{room: bytes, byKey: make(map[str
 func (c *cache) get(key string) any {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	e := c.byKey[key]
 	if e == nil {
 		return nil
 	}
+
 	c.order.MoveToFront(e)
 	return e.Value.(*cached).value
 }
@@ -38,9 +40,11 @@ func (c *cache) put(key string, value any, size int) {
 	const overhead = 200
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if old := c.byKey[key]; old != nil {
 		c.remove(old)
 	}
+
 	c.byKey[key] = c.order.PushFront(&cached{key, value, size + overhead})
 	c.room -= size + overhead
 	for c.room < 0 {

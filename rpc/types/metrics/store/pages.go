@@ -25,6 +25,7 @@ func (s *Store) EachOpenPage(ctx context.Context, partition []byte, listed *stat
 		if len(found.Pages) == 0 || found.Head.First > q.From || found.Head.Era != listed.Era {
 			return errChanged
 		}
+
 		for _, page := range found.Pages {
 			if page.Number >= listed.End {
 				return nil
@@ -35,6 +36,7 @@ func (s *Store) EachOpenPage(ctx context.Context, partition []byte, listed *stat
 			q.From = page.Number + 1
 		}
 	}
+
 	return nil
 }
 
@@ -44,6 +46,7 @@ func (s *Store) readPages(ctx context.Context, q *pagestate.Read, listed *state.
 	if err != nil {
 		return nil, err
 	}
+
 	if replica, here := s.node.Replica(shard); here {
 		if results, _, err := replica.ReadLocal([]fsm.Call{Call(pages.OpRead, q)}); err == nil {
 			found, err := calls.Decode[pagestate.Pages](results[0].Body, results[0].Err())

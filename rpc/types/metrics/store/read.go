@@ -42,10 +42,12 @@ func (s *Store) Read(ctx context.Context, q *state.List, listed *state.Listed, i
 	if err := meter(seriesCost * len(ids)); err != nil {
 		return nil, err
 	}
+
 	r := newReading(q, listed, meter)
 	for _, id := range ids {
 		r.series[id] = &parts{}
 	}
+
 	slices.Sort(ids)
 	hasAny := func(segment *state.Segment) bool {
 		i, _ := slices.BinarySearch(ids, segment.MinId)
@@ -54,12 +56,14 @@ func (s *Store) Read(ctx context.Context, q *state.List, listed *state.Listed, i
 	if err := r.addSegments(ctx, hasAny, s.cachedSegment, func(id uint64) *parts { return r.series[id] }); err != nil {
 		return nil, err
 	}
+
 	listOf := func(id uint64) *[]sample.Sample {
 		if p := r.series[id]; p != nil {
 			return &p.open
 		}
 		return nil
 	}
+
 	return r, s.EachOpenPage(ctx, q.Partition, listed, func(page *pagestate.Page) (bool, error) {
 		size, err := sample.ReadPage(page.Data, listOf)
 		return true, cmp.Or(err, meter(2*size)) // lists grow by doubling
@@ -90,6 +94,7 @@ func (s *Store) cachedSegment(ctx context.Context, row *state.Segment) ([]byte, 
 	if data, ok := s.cache.get(string(row.Blob)).([]byte); ok {
 		return data, nil
 	}
+
 	data, err := s.segment(ctx, row)
 	if err == nil {
 		s.cache.put(string(row.Blob), data, cap(data))
@@ -103,6 +108,7 @@ func (r *Reading) addSegments(ctx context.Context, isWanted func(*state.Segment)
 	slices.SortFunc(rows, func(a, b *state.Segment) int {
 		return cmp.Or(cmp.Compare(a.FirstPage, b.FirstPage), cmp.Compare(a.MinTime, b.MinTime))
 	})
+
 	const atOnce, chunkCost = 8, 80
 	for some := range slices.Chunk(rows, atOnce) {
 		contents := make([][]byte, len(some))
@@ -113,9 +119,11 @@ func (r *Reading) addSegments(ctx context.Context, isWanted func(*state.Segment)
 				return err
 			})
 		}
+
 		if err := cmp.Or(fetches.Wait(), ctx.Err()); err != nil {
 			return err
 		}
+
 		for i, row := range some {
 			size, err := addChunks(contents[i], row.Level, partsOf)
 			if err := cmp.Or(err, r.meter(size.bytes+chunkCost*size.chunks)); err != nil {
@@ -123,6 +131,7 @@ func (r *Reading) addSegments(ctx context.Context, isWanted func(*state.Segment)
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -139,6 +148,7 @@ func addChunks(segment []byte, level uint32, partsOf func(uint64) *parts) (size 
 			wanted, size.bytes = append(wanted, chunk), size.bytes+chunk.Size()
 		}
 	}
+
 	shares := size.bytes > len(segment)/2
 	for _, chunk := range wanted {
 		if !shares {
@@ -147,6 +157,7 @@ func addChunks(segment []byte, level uint32, partsOf func(uint64) *parts) (size 
 		p := partsOf(chunk.ID)
 		p.chunks[level] = append(p.chunks[level], chunk)
 	}
+
 	if size.chunks = len(wanted); shares {
 		size.bytes = len(segment)
 	}
@@ -171,20 +182,24 @@ func (r *Reading) column(p *parts, level int, column sample.Column) ([]sample.Sa
 		folded, err := r.decode(p.chunks[0], sample.Last, len(p.open))
 		return sample.Merge(append(folded, p.open...)), err
 	}
+
 	stored, err := r.decode(p.chunks[level], column, 0)
 	if err != nil {
 		return nil, err
 	}
+
 	// Segments beyond this time are from a roll-up that was not finished.
 	rolled := r.listed.Metric.Rolled[level]
 	stored = sample.Between(sample.Merge(stored), math.MinInt64, rolled-1)
 	if rolled > r.list.To {
 		return stored, nil
 	}
+
 	finer, err := r.column(p, level-1, column)
 	if level == 1 {
 		finer = rollup.FromRaw(column, finer)
 	}
+
 	finer = sample.Between(finer, max(rolled, r.list.From), r.list.To)
 	return rollup.Reduce(stored, column, finer, machine.Step(level), IsCounter(r.listed.Entry)), err
 }
@@ -197,11 +212,13 @@ func (r *Reading) decode(chunks []sample.Chunk, column sample.Column, room int) 
 		if chunk.Column != column {
 			continue
 		}
+
 		var size int
 		var err error
 		if samples, size, err = chunk.AppendTo(samples); err != nil {
 			return nil, err
 		}
+
 		if r.current += copies * size; r.current > r.largest {
 			if err := r.meter(r.current - r.largest); err != nil {
 				return nil, err
@@ -209,5 +226,6 @@ func (r *Reading) decode(chunks []sample.Chunk, column sample.Column, room int) 
 			r.largest = r.current
 		}
 	}
+
 	return samples, nil
 }

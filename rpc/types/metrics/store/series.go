@@ -60,43 +60,52 @@ func byLabels(a, b Series) int { return labels.Compare(a.Labels, b.Labels) }
 // Series returns some series of a listed metric, ordered by their labels.
 func (s *Store) Series(ctx context.Context, partition []byte, listed *state.Listed, wanted Selector, meter Meter) (found []Series, _ error) {
 	m := listed.Metric
+
 	// With the hours of the metric as bounds, more queries share a list.
 	q := &state.List{Partition: partition, From: int64(max(machine.HourOf(wanted.From), m.FirstHour)), To: int64(min(machine.HourOf(wanted.To), m.LastHour))}
 	if q.From > q.To {
 		return nil, nil
 	}
+
 	key := fmt.Sprint(string(partition), " ", q.From, q.To)
 	if known, ok := s.cache.get(key).(*seriesList); ok && known.epoch == m.Epoch && known.version == m.SeriesVersion {
 		return wanted.appendMatching(ctx, nil, known.series)
 	}
+
 	// All series are kept for the cache, unless they are too large for it.
 	all := &seriesList{epoch: m.Epoch, version: m.SeriesVersion}
 	size := 0
 	borrowed := 0
 	defer func() { _ = meter(-borrowed) }() // an error is about other memory, whose owner gets it too
+
 	for more := true; more; more = len(q.After) > 0 {
 		page, err := s.nextSeries(ctx, q, listed)
 		if page == nil {
 			return nil, err
 		}
+
 		before := len(found)
 		if found, err = wanted.appendMatching(ctx, found, page); err != nil {
 			return nil, err
 		}
+
 		matched := sizeOf(found[before:])
 		others := 0
 		if size += sizeOf(page); size <= s.maxList {
 			all.series, others = append(all.series, page...), sizeOf(page)-matched
 		}
+
 		borrowed += others
 		if err := meter(matched + others); err != nil {
 			return nil, err
 		}
 	}
+
 	if size <= s.maxList {
 		slices.SortFunc(all.series, byLabels)
 		s.cache.put(key, all, size)
 	}
+
 	slices.SortFunc(found, byLabels)
 	return found, nil
 }
@@ -107,6 +116,7 @@ func (s *Store) nextSeries(ctx context.Context, q *state.List, listed *state.Lis
 	if err != nil || page.Metric.GetEpoch() != listed.Metric.Epoch {
 		return nil, err
 	}
+
 	list := make([]Series, len(page.Series))
 	b := labels.NewScratchBuilder(0)
 	for i, row := range page.Series {
@@ -116,6 +126,7 @@ func (s *Store) nextSeries(ctx context.Context, q *state.List, listed *state.Lis
 		}
 		list[i] = Series{row.Id, all}
 	}
+
 	q.After = page.Next
 	return list, nil
 }

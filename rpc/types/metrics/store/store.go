@@ -51,9 +51,11 @@ func Open(env serve.Env) (_ *Store, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if s.decoder, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(atOnce), zstd.WithDecoderMaxMemory(blobsfsm.MaxSize)); err != nil {
 		return nil, err
 	}
+
 	s.Blobs, err = blobs.Open(env, new(machine.Type()))
 	return s, err
 }
@@ -100,17 +102,21 @@ func (s *Store) Names(ctx context.Context, d database.Database, meter Meter) (al
 	if d.ID == nil {
 		return nil, nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
+
 	query := func(after []byte) fsm.Call {
 		return Call(machine.OpNames, &state.ListNames{Database: d.ID, After: after})
 	}
+
 	err := serve.EachPage(ctx, s.node, nil, query, func(_ uint32, answer []byte) ([]byte, bool, error) {
 		const copies = 4
 		page, err := calls.Decode[state.Names](answer, meter(copies*len(answer)))
 		all = append(all, page.GetMetrics()...)
 		return page.GetNext(), len(page.GetNext()) > 0, err
 	})
+
 	// A metric that was deleted, and has had neither samples nor metadata since, only waits for its sweeps.
 	all = slices.DeleteFunc(all, func(n *state.Named) bool { return n.LastHour == 0 && n.Entry.GetMetadata().SizeVT() == 0 })
 	slices.SortFunc(all, func(a, b *state.Named) int { return strings.Compare(a.Entry.GetName(), b.Entry.GetName()) })
@@ -158,6 +164,7 @@ func (s *Store) Segments(ctx context.Context, q *state.List) (*state.Listed, err
 		default:
 			all.Segments = append(all.Segments, page.Segments...)
 		}
+
 		if q.After = page.Next; len(q.After) == 0 {
 			return all, nil
 		}
@@ -171,6 +178,7 @@ func (s *Store) Stage(ctx context.Context, partition []byte, segment *sample.Seg
 	if err != nil {
 		return nil, err
 	}
+
 	return &state.Segment{
 		Blob: blob, Bytes: uint32(len(stored)), RawBytes: uint32(len(segment.Data)),
 		MinTime: segment.MinTime, MaxTime: segment.MaxTime, MinId: segment.MinID, MaxId: segment.MaxID,

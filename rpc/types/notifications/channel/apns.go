@@ -41,6 +41,7 @@ func openAPNs(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if json.Unmarshal([]byte(p.Secret), &secret) != nil || secret.Team == "" || secret.KeyID == "" {
 		return nil, errors.New("secret must be JSON with team_id, key_id and private_key, which is the text of the .p8 file")
 	}
+
 	key, isEC := parsePrivateKey(secret.Key).(*ecdsa.PrivateKey)
 	if !isEC || key.Curve != elliptic.P256() {
 		return nil, errors.New("private_key in secret must be a P-256 key in PEM, as in the .p8 file")
@@ -48,6 +49,7 @@ func openAPNs(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if p.From == "" {
 		return nil, errors.New("from must be the bundle id of the app, such as com.example.shop")
 	}
+
 	base, err := baseURL(p.Url, "https://api.push.apple.com")
 	if err != nil {
 		return nil, err
@@ -58,11 +60,13 @@ func openAPNs(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 func (t *apns) providerToken() (string, error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	// Without its monotonic reading, the age includes the time for which the machine was suspended.
 	now := time.Now().Round(0)
 	if t.token != "" && now.Sub(t.issued).Abs() < renewAfter {
 		return t.token, nil
 	}
+
 	token, err := signJWT(t.key, t.keyID, map[string]any{"iss": t.team, "iat": now.Unix()})
 	t.token = token
 	t.issued = now
@@ -83,10 +87,12 @@ func (t *apns) Send(ctx context.Context, m *Message) Result {
 	if err != nil {
 		return resultf(Retry, "sign the request: %v", err)
 	}
+
 	priority := "10"
 	if m.Priority <= 2 {
 		priority = "5" // when it suits the battery
 	}
+
 	id := m.ID
 	header := http.Header{
 		"Authorization": {"bearer " + token}, "Content-Type": {"application/json"},
@@ -101,8 +107,10 @@ func judgeAPNs(a webhook.Response, r *Result) {
 		Reason    string
 		Timestamp int64
 	}
+
 	_ = json.Unmarshal(a.Body, &answer) // without a reason, the status decides
 	r.explain(answer.Reason)
+
 	switch r.Outcome = byStatus(a.Status); {
 	case a.Status == http.StatusGone && answer.Timestamp != 0:
 		r.Outcome, r.GoneSince = Gone, time.UnixMilli(answer.Timestamp)

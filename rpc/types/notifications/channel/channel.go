@@ -119,6 +119,7 @@ func Open(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if len(p.Hosts) > 0 && p.Kind != WebPush {
 		return nil, fmt.Errorf("hosts is only for the kind %s", WebPush)
 	}
+
 	switch p.Kind {
 	case SMTP:
 		return openSMTP(p, dial)
@@ -133,6 +134,7 @@ func Open(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	case Webhook:
 		return openWebhook(p, dial)
 	}
+
 	return nil, fmt.Errorf("kind %.64q: use smtp, webpush, fcm, apns, twilio or webhook", p.Kind)
 }
 

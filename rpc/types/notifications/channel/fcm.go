@@ -50,20 +50,24 @@ func openFCM(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if json.Unmarshal([]byte(p.Secret), &account) != nil || account.Project == "" || account.Email == "" {
 		return nil, errors.New("secret must be the JSON of a service account, with project_id, client_email and private_key")
 	}
+
 	if _, isRSA := parsePrivateKey(account.Key).(*rsa.PrivateKey); !isRSA {
 		return nil, errors.New("private_key in secret must be an RSA key in PEM")
 	}
 	if p.From != "" {
 		return nil, errors.New("fcm has no from")
 	}
+
 	account.TokenURL = cmp.Or(account.TokenURL, "https://oauth2.googleapis.com/token")
 	if err := webhook.CheckURL(account.TokenURL); err != nil {
 		return nil, fmt.Errorf("token_uri in secret: %w", err)
 	}
+
 	base, err := baseURL(p.Url, "https://fcm.googleapis.com")
 	if err != nil {
 		return nil, err
 	}
+
 	return &fcm{
 		poster: poster{webhook.NewClient(dial)}, url: base + "/v1/projects/" + url.PathEscape(account.Project) + "/messages:send", turn: make(chan struct{}, 1),
 		account: jwt.Config{
@@ -79,6 +83,7 @@ func parsePrivateKey(text string) any {
 	if block == nil {
 		return nil
 	}
+
 	if key, err := x509.ParsePKCS8PrivateKey(block.Bytes); err == nil {
 		return key
 	}
@@ -88,6 +93,7 @@ func parsePrivateKey(text string) any {
 	if key, err := x509.ParseECPrivateKey(block.Bytes); err == nil {
 		return key
 	}
+
 	return nil
 }
 
@@ -95,12 +101,14 @@ func parsePrivateKey(text string) any {
 func (t *fcm) accessToken(ctx context.Context, refused string) (string, error) {
 	t.turn <- struct{}{}
 	defer func() { <-t.turn }()
+
 	if t.token.Valid() && t.token.AccessToken != refused {
 		return t.token.AccessToken, nil
 	}
 	if t.failure != nil && time.Since(t.failedAt) < tokenPause {
 		return "", t.failure
 	}
+
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, &http.Client{Transport: t.client, Timeout: tokenTimeout})
 	if t.token, t.failure = t.account.TokenSource(ctx).Token(); t.failure != nil {
 		t.failedAt = time.Now()
@@ -129,11 +137,13 @@ func (t *fcm) send(ctx context.Context, m *Message, refused string) (_ Result, t
 	if err != nil {
 		return resultf(Retry, "cannot get an access token: %v", err), ""
 	}
+
 	id := hex.EncodeToString(m.ID[:])
 	priority := "NORMAL"
 	if m.Priority >= 4 {
 		priority = "HIGH"
 	}
+
 	type object = map[string]any
 	body := marshal(object{"message": object{
 		"token": m.Address, "notification": object{"title": m.Title, "body": m.Body}, "data": object{"job_id": m.JobID},
@@ -141,6 +151,7 @@ func (t *fcm) send(ctx context.Context, m *Message, refused string) (_ Result, t
 		"android": object{"priority": priority, "ttl": fmt.Sprint(secondsLeft(m), "s"), "notification": object{"tag": id}},
 		"apns":    object{"headers": object{"apns-collapse-id": id, "apns-expiration": fmt.Sprint(m.Expires.Unix())}},
 	}})
+
 	header := http.Header{"Authorization": {"Bearer " + token}, "Content-Type": {"application/json"}}
 	return t.post(ctx, m, t.url, header, body, judgeFCM), token
 }
@@ -155,11 +166,13 @@ func judgeFCM(a webhook.Response, r *Result) {
 			}
 		}
 	}
+
 	_ = json.Unmarshal(a.Body, &answer) // without details, the status decides
 	r.explain(answer.Error.Message)
 	if r.Outcome = byStatus(a.Status); a.Status == http.StatusNotFound {
 		r.Outcome = Declined // the project or the URL is wrong
 	}
+
 	for _, d := range answer.Error.Details {
 		badToken := slices.ContainsFunc(d.FieldViolations, func(v struct{ Field string }) bool { return v.Field == "message.token" })
 		switch {

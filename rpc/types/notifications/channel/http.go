@@ -24,6 +24,7 @@ func (p poster) post(ctx context.Context, m *Message, target string, header http
 	if !time.Now().Before(m.Expires) {
 		return expired()
 	}
+
 	answer, sent, err := p.client.Exchange(ctx, target, header, body)
 	switch {
 	case err != nil && sent:
@@ -33,6 +34,7 @@ func (p poster) post(ctx context.Context, m *Message, target string, header http
 	case answer.Status/100 == 2:
 		return Result{Outcome: Sent}
 	}
+
 	r := resultf(0, "status %d", answer.Status)
 	r.RetryAfter = retryAfter(answer.Header.Get("Retry-After"))
 	judge(answer, &r)
@@ -59,6 +61,7 @@ func retryAfter(text string) time.Duration {
 	if seconds, err := strconv.ParseUint(text, 10, 32); err == nil {
 		return min(time.Duration(seconds)*time.Second, most)
 	}
+
 	if at, err := http.ParseTime(text); err == nil {
 		return min(max(time.Until(at), 0), most)
 	}

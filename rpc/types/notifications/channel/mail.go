@@ -22,6 +22,7 @@ func MailAddress(address string) (string, error) {
 	if err != nil || parsed.Address != address {
 		return "", errors.New("use a plain address such as ann@example.com")
 	}
+
 	at := strings.LastIndexByte(address, '@')
 	domain, err := idna.Lookup.ToASCII(address[at+1:])
 	if err != nil || at+1+len(domain) > maxAddress {
@@ -36,6 +37,7 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 	if err := errors.Join(msg.From(from.String()), msg.To(to)); err != nil {
 		return nil, err
 	}
+
 	// The id does not have the sender's domain, because a repetition through another provider needs the same one.
 	msg.SetMessageIDWithValue(hex.EncodeToString(m.ID[:]) + "@holdfast.invalid")
 	msg.SetGenHeaderPreformatted(mail.HeaderSubject, encodeSubject(m.Title))
@@ -44,6 +46,7 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 		msg.SetGenHeaderPreformatted(mail.HeaderListUnsubscribe, "<"+m.Unsubscribe+">")
 		msg.SetGenHeaderPreformatted(mail.HeaderListUnsubscribePost, "List-Unsubscribe=One-Click")
 	}
+
 	switch {
 	case m.HTML == "":
 		msg.SetBodyString(mail.TypeTextPlain, m.Body)
@@ -53,6 +56,7 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 		msg.SetBodyString(mail.TypeTextPlain, m.Body)
 		msg.AddAlternativeString(mail.TypeTextHTML, m.HTML)
 	}
+
 	var text bytes.Buffer
 	_, err := msg.WriteTo(&text)
 	return text.Bytes(), err
@@ -66,6 +70,7 @@ func encodeSubject(title string) string {
 	if isPlain && len(title) <= maxPlain {
 		return title
 	}
+
 	var words []string
 	for title != "" {
 		end := min(len(title), wordBytes)
@@ -75,5 +80,6 @@ func encodeSubject(title string) string {
 		words = append(words, "=?UTF-8?B?"+base64.StdEncoding.EncodeToString([]byte(title[:end]))+"?=")
 		title = title[end:]
 	}
+
 	return strings.Join(words, "\r\n ")
 }

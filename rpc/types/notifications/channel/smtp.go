@@ -75,18 +75,22 @@ func openSMTP(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if err != nil || (u.Scheme != "smtp" && u.Scheme != "smtps") || u.Hostname() == "" || strings.Trim(u.Path, "/") != "" {
 		return nil, errors.New("url must have the form smtp://USER@HOST:587 or smtps://USER@HOST:465")
 	}
+
 	if _, has := u.User.Password(); has {
 		return nil, errors.New("url must not have a password: put it into secret")
 	}
+
 	t := &relay{dial: dial, host: u.Hostname(), tls: tlsStart, user: u.User.Username(), password: p.Secret}
 	if dial == nil {
 		t.dial = new(net.Dialer).DialContext
 	}
+
 	port := "587"
 	if u.Scheme == "smtps" {
 		t.tls = tlsImplicit
 		port = "465"
 	}
+
 	t.address = net.JoinHostPort(t.host, cmp.Or(u.Port(), port))
 	switch {
 	case u.RawQuery == "tls=off" && u.Scheme == "smtp":
@@ -94,6 +98,7 @@ func openSMTP(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	case u.RawQuery != "":
 		return nil, errors.New("the only parameter of url is tls=off, for smtp://")
 	}
+
 	if (t.user == "") != (t.password == "") {
 		return nil, errors.New("a user in url and a password in secret need each other")
 	}
@@ -103,6 +108,7 @@ func openSMTP(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if err != nil {
 		return nil, errors.New(`from must be an address such as "Shop <shop@example.com>"`)
 	}
+
 	return t, nil
 }
 
@@ -115,19 +121,23 @@ func (t *relay) Send(ctx context.Context, m *Message) Result {
 	if err != nil {
 		return resultf(Refused, "the address: %v", err)
 	}
+
 	text, err := compose(t.from, to, m)
 	if err != nil {
 		return resultf(Refused, "compose the mail: %v", err)
 	}
+
 	if s := t.takeIdle(); s != nil {
 		if r, stale := t.transfer(ctx, s, to, text, m.Expires); !stale {
 			return r
 		}
 	}
+
 	s, failure := t.connect(ctx)
 	if s == nil {
 		return failure
 	}
+
 	r, _ := t.transfer(ctx, s, to, text, m.Expires)
 	return r
 }
@@ -136,16 +146,19 @@ func (t *relay) Send(ctx context.Context, m *Message) Result {
 func (t *relay) connect(ctx context.Context) (*session, Result) {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
+
 	raw, err := t.dial(ctx, "tcp", t.address)
 	if err != nil {
 		return nil, resultf(Retry, "cannot connect: %v", err)
 	}
 	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
+
 	s := &session{conn: &limitedConn{raw, maxReplies}}
 	if err := t.greet(s); err != nil {
 		_ = raw.Close()
 		return nil, resultf(Retry, "cannot begin a session: %v", err)
 	}
+
 	if err := t.logIn(s.client); err != nil {
 		_ = raw.Close()
 		if code, _ := replyOf(err); code >= 500 {
@@ -162,6 +175,7 @@ func (t *relay) greet(s *session) (err error) {
 	if t.tls == tlsImplicit {
 		conn = tls.Client(conn, config)
 	}
+
 	if s.client, err = smtp.NewClient(conn, t.host); err != nil {
 		return err
 	}
@@ -171,6 +185,7 @@ func (t *relay) greet(s *session) (err error) {
 	if offered, _ := s.client.Extension("STARTTLS"); !offered {
 		return errors.New("the relay does not offer STARTTLS: add ?tls=off to its url if the network is safe")
 	}
+
 	return s.client.StartTLS(config)
 }
 
@@ -178,6 +193,7 @@ func (t *relay) logIn(client *smtp.Client) error {
 	if t.user == "" {
 		return nil
 	}
+
 	_, offered := client.Extension("AUTH")
 	mechanisms := strings.Fields(strings.ToUpper(offered))
 	unencrypted := t.tls == tlsOff
@@ -197,24 +213,30 @@ func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte
 			_ = s.conn.Close()
 		}
 	}()
+
 	s.conn.left = maxReplies
 	_ = s.conn.SetDeadline(time.Now().Add(commandTimeout)) // an error shows in the next command
+
 	isASCII := !strings.ContainsFunc(t.from.Address+to, func(r rune) bool { return r >= utf8.RuneSelf })
 	if offered, _ := s.client.Extension("SMTPUTF8"); !offered && !isASCII {
 		return resultf(Declined, "the address needs SMTPUTF8, which the relay does not offer"), false
 	}
+
 	s.client.SkipSMTPUTF8(isASCII) // or the relay could not pass the mail on to a server without it
 	if err := s.client.Mail("<" + t.from.Address + ">"); err != nil {
 		code, _ := replyOf(err)
 		return failure("MAIL FROM", err, Declined), code < 500
 	}
+
 	if err := s.client.Rcpt("<" + to + ">"); err != nil {
 		return recipientFailure(err), false
 	}
+
 	w, err := s.client.Data()
 	if err != nil {
 		return failure("DATA", err, Refused), false
 	}
+
 	_ = s.conn.SetDeadline(time.Now().Add(commandTimeout))
 	if _, err := w.Write(text); err != nil {
 		return failure("DATA", err, Refused), false
@@ -222,6 +244,7 @@ func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte
 	if !time.Now().Before(expires) { // closing the connection before the dot discards the mail
 		return expired(), false
 	}
+
 	_ = s.conn.SetDeadline(time.Now().Add(dotTimeout))
 	if err := w.Close(); err != nil {
 		if code, _ := replyOf(err); code < 400 {
@@ -283,6 +306,7 @@ func recipientFailure(err error) Result {
 func (t *relay) takeIdle() *session {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	for len(t.idle) > 0 {
 		s := t.idle[len(t.idle)-1]
 		t.idle = t.idle[:len(t.idle)-1]
@@ -296,10 +320,12 @@ func (t *relay) takeIdle() *session {
 func (t *relay) keepIdle(s *session) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	if t.closed {
 		_ = s.conn.Close()
 		return
 	}
+
 	t.idle = append(t.idle, s)
 	s.expiry = time.AfterFunc(idleTimeout, func() {
 		t.mu.Lock()

@@ -43,10 +43,12 @@ func openTwilio(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if p.From == "" {
 		return nil, errors.New("from must be the number that sends, such as +15005550006")
 	}
+
 	base, err := baseURL(p.Url, "https://api.twilio.com")
 	if err != nil {
 		return nil, err
 	}
+
 	authorization := "Basic " + base64.StdEncoding.EncodeToString([]byte(p.Secret))
 	return &twilio{poster{webhook.NewClient(dial)}, base + "/2010-04-01/Accounts/" + parts[1], p.From, authorization}, nil
 }
@@ -57,11 +59,13 @@ func textOf(m *Message) string {
 	if m.Channel != pb.Voice {
 		return text
 	}
+
 	var twiML strings.Builder
 	twiML.WriteString("<Response><Say")
 	if strings.Contains(m.Language, "-") { // Twilio's voices need a region
 		twiML.WriteString(` language="` + m.Language + `"`)
 	}
+
 	twiML.WriteString(">")
 	_ = xml.EscapeText(&twiML, []byte(text)) // a Builder never fails
 	twiML.WriteString("</Say></Response>")
@@ -78,6 +82,7 @@ func (*twilio) Fits(m *Message) bool {
 func (t *twilio) Send(ctx context.Context, m *Message) Result {
 	form := url.Values{"From": {t.from}, "To": {m.Address}, "StatusCallback": {m.Callback}}
 	resource := "/Messages.json"
+
 	if m.Channel == pb.Voice {
 		resource = "/Calls.json"
 		form.Set("Twiml", textOf(m))
@@ -85,6 +90,7 @@ func (t *twilio) Send(ctx context.Context, m *Message) Result {
 		form.Set("Body", textOf(m))
 		form.Set("ValidityPeriod", strconv.FormatInt(min(max(secondsLeft(m), 1), maxValidity), 10))
 	}
+
 	header := http.Header{"Authorization": {t.authorization}, "Content-Type": {"application/x-www-form-urlencoded"}}
 	return t.post(ctx, m, t.url+resource, header, []byte(form.Encode()), judgeTwilio)
 }
@@ -94,10 +100,12 @@ func judgeTwilio(a webhook.Response, r *Result) {
 		Code    int
 		Message string
 	}
+
 	_ = json.Unmarshal(a.Body, &answer) // without a code, the status decides
 	if answer.Code != 0 {
 		r.explain(strconv.Itoa(answer.Code) + " " + answer.Message)
 	}
+
 	switch r.Outcome = byStatus(a.Status); {
 	case a.Status >= http.StatusInternalServerError: // Twilio has no idempotency key, and may have sent it
 		r.Outcome = Unknown
@@ -116,6 +124,7 @@ func SignedByTwilio(secret, target string, form url.Values, signature string) bo
 	_, token, _ := strings.Cut(secret, ":")
 	mac := hmac.New(sha1.New, []byte(token))
 	mac.Write([]byte(target))
+
 	for _, name := range slices.Sorted(maps.Keys(form)) {
 		for _, value := range slices.Sorted(slices.Values(form[name])) {
 			mac.Write([]byte(name + value))

@@ -23,6 +23,7 @@ func openWebhook(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if err := webhook.CheckURL(p.Url); err != nil {
 		return nil, err
 	}
+
 	key, err := webhook.ParseSecret(p.Secret)
 	if err != nil {
 		return nil, err
@@ -41,6 +42,7 @@ func (t *webhookTransport) Send(ctx context.Context, m *Message) Result {
 		Title  string `json:"title"`
 		Body   string `json:"body"`
 	}{m.JobID, m.UserID, m.Title, m.Body})
+
 	header := webhook.Signed(t.key, "msg_"+hex.EncodeToString(m.ID[:]), body)
 	return t.post(ctx, m, t.url, header, body, func(a webhook.Response, r *Result) {
 		r.Outcome = byStatus(a.Status)

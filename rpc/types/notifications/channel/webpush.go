@@ -60,6 +60,7 @@ func parseVAPIDKey(secret string) (key *ecdsa.PrivateKey, public string, _ error
 	if err != nil {
 		return nil, "", errors.New("secret must be a private VAPID key: 32 bytes in base64url; leave it out to get a new one")
 	}
+
 	point, err := key.PublicKey.Bytes()
 	return key, base64.RawURLEncoding.EncodeToString(point), err
 }
@@ -80,12 +81,14 @@ func openWebPush(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	if !strings.HasPrefix(p.From, "mailto:") && !strings.HasPrefix(p.From, "https://") {
 		return nil, errors.New("from must be a contact for the push services, such as mailto:ops@example.com")
 	}
+
 	for _, host := range p.Hosts {
 		name := strings.TrimPrefix(host, "*.")
 		if u, err := url.Parse("https://" + name); err != nil || u.Host != name || u.Hostname() == "" || strings.Contains(name, "*") {
 			return nil, fmt.Errorf("hosts has %.64q: use a name such as push.example.com or *.example.com, with an optional port", host)
 		}
 	}
+
 	key, public, err := parseVAPIDKey(p.Secret)
 	if err != nil {
 		return nil, err
@@ -102,16 +105,20 @@ func AllowsEndpoint(p *pb.Provider, endpoint string) bool {
 	if err != nil || u.User != nil || strings.Contains(u.Host, "%") {
 		return false
 	}
+
 	name := strings.ToLower(u.Hostname())
 	address, _ := netip.ParseAddr(name)
+
 	isLocal := name == "localhost" || address.IsLoopback()
 	if u.Scheme != "https" && (u.Scheme != "http" || !isLocal) {
 		return false
 	}
+
 	hosts := p.GetHosts()
 	if len(hosts) == 0 {
 		hosts = usualHosts
 	}
+
 	return slices.ContainsFunc(hosts, func(host string) bool {
 		allowed := url.URL{Host: strings.ToLower(host)}
 		suffix, isWild := strings.CutPrefix(allowed.Hostname(), "*")
@@ -133,12 +140,14 @@ func (t *webPush) Send(ctx context.Context, m *Message) Result {
 	if !AllowsEndpoint(t.provider, m.Address) {
 		return resultf(Refused, "the endpoint is not at one of the provider's hosts")
 	}
+
 	endpoint, _ := url.Parse(m.Address)
 	origin := endpoint.Scheme + "://" + strings.TrimSuffix(endpoint.Host, ":443")
 	token, err := signJWT(t.key, "", map[string]any{"aud": origin, "exp": time.Now().Add(12 * time.Hour).Unix(), "sub": t.provider.From})
 	if err != nil {
 		return resultf(Retry, "sign the request: %v", err)
 	}
+
 	own, _ := ecdh.P256().GenerateKey(rand.Reader) // the reader never fails
 	var salt [16]byte
 	_, _ = rand.Read(salt[:])
@@ -146,11 +155,13 @@ func (t *webPush) Send(ctx context.Context, m *Message) Result {
 	if err != nil {
 		return resultf(Refused, "encrypt for the subscription: %v", err)
 	}
+
 	header := http.Header{
 		"Authorization": {"vapid t=" + token + ", k=" + t.publicKey}, "Content-Encoding": {"aes128gcm"}, "Content-Type": {"application/octet-stream"},
 		"Ttl": {strconv.FormatInt(secondsLeft(m), 10)}, "Topic": {base64.RawURLEncoding.EncodeToString(m.ID[:])},
 		"Urgency": {[...]string{"very-low", "low", "normal", "high", "high"}[m.Priority-1]},
 	}
+
 	r := t.post(ctx, m, m.Address, header, body, func(a webhook.Response, r *Result) {
 		switch r.Outcome = byStatus(a.Status); {
 		case a.Status == http.StatusNotFound, a.Status == http.StatusGone:
@@ -159,6 +170,7 @@ func (t *webPush) Send(ctx context.Context, m *Message) Result {
 			r.Outcome = Refused
 		}
 	})
+
 	r.OfAddress = true // other subscriptions have other push services
 	return r
 }
@@ -170,22 +182,27 @@ func encrypt(payload, receiverKey, auth []byte, own *ecdh.PrivateKey, salt []byt
 	if err != nil {
 		return nil, err
 	}
+
 	shared, err := own.ECDH(receiver)
 	if err != nil {
 		return nil, err
 	}
+
 	ownKey := own.PublicKey().Bytes()
 	material, materialErr := hkdf.Key(sha256.New, shared, auth, "WebPush: info\x00"+string(receiverKey)+string(ownKey), 32)
 	key, keyErr := hkdf.Key(sha256.New, material, salt, "Content-Encoding: aes128gcm\x00", 16)
 	nonce, nonceErr := hkdf.Key(sha256.New, material, salt, "Content-Encoding: nonce\x00", 12)
+
 	block, err := aes.NewCipher(key)
 	if err := errors.Join(materialErr, keyErr, nonceErr, err); err != nil {
 		return nil, err
 	}
+
 	gcm, err := cipher.NewGCM(block)
 	if err != nil {
 		return nil, err
 	}
+
 	header := slices.Concat(salt, binary.BigEndian.AppendUint32(nil, recordSize), []byte{byte(len(ownKey))}, ownKey)
 	return gcm.Seal(header, nonce, slices.Concat(payload, []byte{lastRecord}), nil), nil
 }
@@ -197,6 +214,7 @@ func signJWT(key *ecdsa.PrivateKey, keyID string, claims map[string]any) (string
 	if err != nil {
 		return "", err
 	}
+
 	signed, err := signer.Sign(marshal(claims))
 	if err != nil {
 		return "", err

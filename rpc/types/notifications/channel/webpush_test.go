@@ -17,12 +17,15 @@ func TestWebPushEncryptsAsTheRFCDoes(t *testing.T) {
 		}
 		return b
 	}
+
 	own, err := ecdh.P256().NewPrivateKey(decode("yfWPiYE-n46HLnH0KqZOF1fJJU3MYrct3AELtAQ-oRw"))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	receiver := decode("BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkNtoIAiw4")
 	got, err := encrypt([]byte("When I grow up, I want to be a watermelon"), receiver, decode("BTBZMqHH6r4Tts7J_aSIgg"), own, decode("DGv6ra1nlYgDCS1FRnbzlw"))
+
 	want := decode("DGv6ra1nlYgDCS1FRnbzlwAAEABBBP4z9KsN6nGRTbVYI_c7VJSPQTBtkgcy27mlmlMoZIIgDll6e3vCYLocInmYWAmS6TlzAC8wEqKK6PBru3jl7A_yl95bQpu6cVPTpK4Mqgkf1CXztLVBSt2Ks3oZwbuwXPXLWyouBWLVWGNWQexSgSxsj_Qulcy4a-fN")
 	if err != nil || !bytes.Equal(got, want) {
 		t.Errorf("got %x and %v, want %x", got, err, want)
@@ -40,6 +43,7 @@ func TestEndpointsMustBeAtTheHostsOfTheirProvider(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", endpoint, got, want)
 		}
 	}
+
 	if !AllowsEndpoint(nil, "https://web.push.apple.com/x") || AllowsEndpoint(nil, "http://127.0.0.1/") {
 		t.Error("without hosts, exactly the large push services must be allowed")
 	}

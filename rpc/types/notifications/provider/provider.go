@@ -66,9 +66,11 @@ func newProvider(config *pb.Provider, transport channel.Transport, log *slog.Log
 	if config.Kind == channel.SMTP {
 		size = mailPlaces
 	}
+
 	for i := range p.places {
 		p.places[i].free = semaphore.NewWeighted(size)
 	}
+
 	if config.RatePolicy != "" {
 		p.rate = newRate(limits, config.Name, config.RatePolicy)
 	}
@@ -104,9 +106,11 @@ func (p *Provider) mayHaveRecovered() bool {
 func (p *Provider) Probe() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if !p.mayHaveRecovered() || time.Since(p.probedAt) < probeInterval {
 		return false
 	}
+
 	p.probedAt = time.Now()
 	return true
 }
@@ -116,6 +120,7 @@ func (p *Provider) Record(r channel.Result) {
 	failed := r.Outcome == channel.Retry || r.Outcome == channel.Unknown || r.Outcome == channel.Denied
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	switch {
 	case r.Outcome == channel.Sent:
 		p.failures = 0
@@ -126,6 +131,7 @@ func (p *Provider) Record(r channel.Result) {
 	case !failed || r.OfAddress:
 	default:
 		p.failures++
+
 		// Attempts that were under way together count as one further failure.
 		if (p.failures >= tolerated || r.Outcome == channel.Denied) && time.Now().After(p.pausedUntil) {
 			p.pause = min(max(2*p.pause, minPause), maxPause)
@@ -144,6 +150,7 @@ func (p *Provider) pauseFor(d time.Duration, cause string) {
 	if now.After(p.pausedUntil) {
 		p.log.Warn("a provider of notifications is paused; the logs of its recipients have its answers", "cause", cause, "pause", d)
 	}
+
 	p.pausedUntil = now.Add(d)
 	p.cause = cause
 }
@@ -172,16 +179,20 @@ func (p *Provider) Acquire(ctx context.Context, priority uint32, deadline time.T
 		if obstacle == Slow && !patient {
 			return Slow
 		}
+
 		waiting, cancel := context.WithDeadline(ctx, deadline)
 		defer cancel()
+
 		if own.free.Acquire(waiting, 1) != nil {
 			return obstacle
 		}
 	}
+
 	own.takenAt.Store(time.Now().UnixNano())
 	if p.rate == nil || p.takeToken(ctx, priority, deadline, patient) {
 		return None
 	}
+
 	own.free.Release(1)
 	return Slow
 }
@@ -195,6 +206,7 @@ func (p *Provider) takeToken(ctx context.Context, priority uint32, deadline time
 			p.pauseFor(minPause, causePolicy)
 			return false
 		}
+
 		if wait == 0 {
 			return true
 		}

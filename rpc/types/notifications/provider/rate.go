@@ -57,20 +57,25 @@ func (r *rate) take(ctx context.Context, priority uint32) (wait time.Duration, e
 	case <-ctx.Done():
 		return maxTokenWait, ctx.Err()
 	}
+
 	if slices.ContainsFunc(r.wantedTo[priority:], time.Now().Before) {
 		return precedence, nil
 	}
+
 	if time.Since(r.fetchedAt) > stockTime {
 		r.stock = 0
 		r.batch = 0
 	}
+
 	if r.stock == 0 && !time.Now().Before(r.notBefore) {
 		err = r.fetch(ctx)
 	}
+
 	if r.stock > 0 {
 		r.stock--
 		return 0, nil
 	}
+
 	r.wantedTo[priority-1] = r.notBefore.Add(precedence)
 	return max(time.Until(r.notBefore), time.Millisecond), err
 }
@@ -82,6 +87,7 @@ func (r *rate) fetch(ctx context.Context) error {
 		r.notBefore = time.Now().Add(maxTokenWait)
 		return err
 	}
+
 	r.remaining = decision.RemainingQuota
 	switch {
 	case decision.Allowed:
@@ -93,6 +99,7 @@ func (r *rate) fetch(ctx context.Context) error {
 	default:
 		r.notBefore = time.Now().Add(time.Duration(decision.RetryAfter * float64(time.Second)))
 	}
+
 	return nil
 }
 
@@ -102,9 +109,11 @@ func checkPolicy(ctx context.Context, limits limitspb.LimitsClient, p *pb.Provid
 	if _, isID := catalog.ParsePolicyID(name); isID { // grants have only names
 		name = "*"
 	}
+
 	if err := tenant.From(ctx, access.Write, access.Limits).Allow(name); err != nil {
 		return err
 	}
+
 	decision, err := limits.Peek(ctx, request(p.Name, p.RatePolicy, 1))
 	if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
 		return serve.Invalidf("rate_policy: %s; create a policy with the scope client or resource", err.Error())

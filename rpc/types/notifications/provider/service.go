@@ -31,10 +31,12 @@ func (s *Set) Put(ctx context.Context, q *pb.Provider) (*pb.Provider, error) {
 	if err := s.Await(ctx, q.Name); err != nil {
 		return nil, err
 	}
+
 	old := s.Named(q.Name)
 	if old == nil && len(s.All()) >= maxProviders {
 		return nil, fsm.Errorf(fsm.Exhausted, "the cluster has %d providers, the maximum: delete one first", maxProviders)
 	}
+
 	p := &pb.Provider{Name: q.Name, Kind: q.Kind, Url: q.Url, From: q.From, Secret: q.Secret, RatePolicy: q.RatePolicy, Hosts: q.Hosts}
 	if p.Secret == "" && old != nil && keepsSecret(old.Config, p) {
 		if old.Transport == nil {
@@ -42,22 +44,27 @@ func (s *Set) Put(ctx context.Context, q *pb.Provider) (*pb.Provider, error) {
 		}
 		p.Secret = old.Config.Secret
 	}
+
 	generated := ""
 	if p.Secret == "" {
 		generated = channel.NewSecret(p.Kind)
 		p.Secret = generated
 	}
+
 	transport, err := channel.Open(p, nil)
 	if err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
+
 	transport.Close()
 	if p.RatePolicy != "" {
 		if err := checkPolicy(ctx, s.limits, p); err != nil {
 			return nil, err
 		}
 	}
+
 	p.PublicKey = channel.PublicKey(p)
+
 	// Also without a change, because that ends its pauses on all nodes.
 	if err := s.store(ctx, p); err != nil {
 		return nil, err
@@ -68,6 +75,7 @@ func (s *Set) Put(ctx context.Context, q *pb.Provider) (*pb.Provider, error) {
 	if p.Secret = ""; p.Kind == channel.Webhook { // the receiver needs it
 		p.Secret = generated
 	}
+
 	return p, nil
 }
 
@@ -78,9 +86,11 @@ func checkFields(q *pb.Provider) error {
 	c.Add(serve.CheckLongText("secret", q.Secret, maxSecret))
 	c.Text("rate_policy", q.RatePolicy)
 	c.Text("public_key", q.PublicKey)
+
 	if q.From != "" {
 		c.Add(check.Name("from", q.From, serve.MaxField))
 	}
+
 	c.AtMost("hosts", len(q.Hosts), maxHosts, "entries")
 	for _, host := range q.Hosts {
 		c.Text("hosts", host)
@@ -98,6 +108,7 @@ func (s *Set) store(ctx context.Context, p *pb.Provider) error {
 	if err != nil {
 		return err
 	}
+
 	stored := &pb.StoredProvider{Provider: proto.CloneOf(p), SealedSecret: sealed, Author: serve.Author(ctx, s.env.Node)}
 	stored.Provider.Secret = ""
 	_, err = s.settings.Put(ctx, p.Name, stored, serve.AnyRevision)
@@ -145,6 +156,7 @@ func (s *Set) HealthIssues() (list []serve.HealthIssue) {
 		advice := fmt.Sprintf("on %s, the provider of notifications %q %s", serve.ThisNode, p.Config.Name, problem)
 		list = append(list, serve.HealthIssue{Kind: "notification_provider_unusable", Advice: advice})
 	}
+
 	for _, p := range s.All() {
 		switch cause := p.causeOfPause(); {
 		case p.Transport == nil:
@@ -157,6 +169,7 @@ func (s *Set) HealthIssues() (list []serve.HealthIssue) {
 			add(p, "has lost its rate policy: create the policy again, or store the provider without it")
 		}
 	}
+
 	return list
 }
 

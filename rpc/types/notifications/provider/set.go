@@ -49,6 +49,7 @@ func (s *Set) Close() {
 func (s *Set) All() []*Provider {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	stored := s.settings.All()
 	same := func(p *Provider, setting serve.Setting[*pb.StoredProvider]) bool {
 		return p.Config.Name == setting.Name && p.revision == setting.Revision
@@ -56,6 +57,7 @@ func (s *Set) All() []*Provider {
 	if slices.EqualFunc(s.open, stored, same) {
 		return s.open
 	}
+
 	next := make([]*Provider, len(stored))
 	for i, setting := range stored {
 		if old := slices.IndexFunc(s.open, func(p *Provider) bool { return same(p, setting) }); old >= 0 {
@@ -64,6 +66,7 @@ func (s *Set) All() []*Provider {
 			next[i] = s.start(setting)
 		}
 	}
+
 	s.replace(next)
 	return next
 }
@@ -87,9 +90,11 @@ func (s *Set) start(setting serve.Setting[*pb.StoredProvider]) *Provider {
 		config.Secret = string(secret)
 		transport, err = channel.Open(config, s.env.Dial)
 	}
+
 	if err != nil {
 		s.env.Log.Error("this node cannot use a provider of notifications; its messages wait", "provider", setting.Name, "error", err)
 	}
+
 	p := newProvider(config, transport, s.env.Log, s.limits)
 	p.revision = setting.Revision
 	return p

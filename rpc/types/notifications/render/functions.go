@@ -80,6 +80,7 @@ func (p *program) printf(format string, values ...any) (string, error) {
 	if wideVerb.MatchString(format) {
 		return "", errors.New("the format must not have *, [n] or a width above 99")
 	}
+
 	// The width of a verb applies to each element of a list.
 	const widest = 100
 	for _, value := range values {
@@ -91,9 +92,11 @@ func (p *program) printf(format string, values ...any) (string, error) {
 			return "", err
 		}
 	}
+
 	if err := p.charge(1, format); err != nil {
 		return "", err
 	}
+
 	// JSON does not tell 5 from 5.0, so a price must be printable with %.2f in both cases.
 	next := 0
 	for _, v := range verb.FindAllString(format, -1) {
@@ -105,6 +108,7 @@ func (p *program) printf(format string, values ...any) (string, error) {
 		}
 		next++
 	}
+
 	return checkBuilt(fmt.Sprintf(format, values...))
 }
 
@@ -154,6 +158,7 @@ func (p *program) plural(count any, choices ...string) (string, error) {
 	if len(choices) == 2 && choices[0] != "other" {
 		choices = []string{"one", choices[0], "other", choices[1]}
 	}
+
 	texts := make(map[string]string)
 	for i := 0; i+1 < len(choices); i += 2 {
 		if !strings.HasPrefix(choices[i], "=") && !slices.Contains(slices.Collect(maps.Values(formNames)), choices[i]) {
@@ -161,15 +166,18 @@ func (p *program) plural(count any, choices ...string) (string, error) {
 		}
 		texts[choices[i]] = choices[i+1]
 	}
+
 	if _, has := texts["other"]; !has {
 		return "", errors.New(`plural needs a text for the form "other"`)
 	}
+
 	text, found := texts["="+number]
 	if !found {
 		if text, found = texts[formNames[form]]; !found {
 			text = texts["other"]
 		}
 	}
+
 	if err := p.charge(len(number), text); err != nil {
 		return "", err
 	}
@@ -184,6 +192,7 @@ func (p *program) formOf(number string) (plural.Form, error) {
 	if parts == nil {
 		return 0, errors.New("plural needs a number as its first argument")
 	}
+
 	// These are the operands of CLDR's rules, which need only their last digits.
 	last := func(digits string) int {
 		const enough = 10_000_000
@@ -193,6 +202,7 @@ func (p *program) formOf(number string) (plural.Form, error) {
 		}
 		return int(n)
 	}
+
 	fraction, trimmed := parts[2], strings.TrimRight(parts[2], "0")
 	return plural.Cardinal.MatchPlural(p.language, last(parts[1]), len(fraction), len(trimmed), last(fraction), last(trimmed)), nil
 }

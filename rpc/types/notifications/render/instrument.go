@@ -68,8 +68,10 @@ func (w *walker) template(name string) cost {
 	if known := w.done[name]; known != nil {
 		return *known
 	}
+
 	caller := w.tree
 	defer func() { w.tree = caller }()
+
 	w.tree = w.trees[name]
 	w.done[name] = nil
 	c := w.list(w.tree.Root)
@@ -88,6 +90,7 @@ func (w *walker) call(n *parse.TemplateNode) cost {
 		w.failf(n, "the template %q must not call itself", n.Name)
 		return cost{}
 	}
+
 	called := w.template(n.Name)
 	return cost{escaping: 2 * called.escaping, depth: called.depth}
 }
@@ -104,6 +107,7 @@ func (w *walker) list(list *parse.ListNode) (c cost) {
 	if list == nil {
 		return c
 	}
+
 	for _, node := range list.Nodes {
 		c.escaping++
 		switch n := node.(type) {
@@ -124,6 +128,7 @@ func (w *walker) list(list *parse.ListNode) (c cost) {
 			c.add(w.pipe(n.Pipe), w.call(n))
 		}
 	}
+
 	return w.deeper(list, c)
 }
 
@@ -131,6 +136,7 @@ func (w *walker) pipe(pipe *parse.PipeNode) (c cost) {
 	if pipe == nil {
 		return c
 	}
+
 	for i, command := range pipe.Cmds {
 		arguments := len(command.Args) - 1 + min(i, 1) // later commands also get the result of the previous one
 		if name, isCall := command.Args[0].(*parse.IdentifierNode); isCall {
@@ -138,10 +144,12 @@ func (w *walker) pipe(pipe *parse.PipeNode) (c cost) {
 				w.failf(command, "wrong number of arguments: write %s", usage)
 			}
 		}
+
 		for _, argument := range command.Args {
 			c.add(w.argument(argument))
 		}
 	}
+
 	return w.deeper(pipe, c)
 }
 
@@ -154,6 +162,7 @@ func (w *walker) argument(node parse.Node) cost {
 		c.size += len(n.Field)
 		return c
 	}
+
 	size := len(node.String()) + 1
 	return cost{size: size, escaping: float64(size)}
 }
@@ -172,6 +181,7 @@ func (w *walker) countSteps(list *parse.ListNode, size int) {
 		parse.NewIdentifier(stepFunction).SetTree(w.tree).SetPos(at),
 		&parse.NumberNode{NodeType: parse.NodeNumber, Pos: at, IsInt: true, Int64: int64(size), Text: fmt.Sprint(size)},
 	}}
+
 	result := &parse.VariableNode{NodeType: parse.NodeVariable, Pos: at, Ident: []string{"$ "}} // a name that templates cannot write
 	pipe := &parse.PipeNode{NodeType: parse.NodePipe, Pos: at, Decl: []*parse.VariableNode{result}, Cmds: []*parse.CommandNode{call}}
 	list.Nodes = append([]parse.Node{&parse.ActionNode{NodeType: parse.NodeAction, Pos: at, Pipe: pipe}}, list.Nodes...)

@@ -45,9 +45,11 @@ func (t *translation) compile() (p *program, err error) {
 	if p.title, err = p.parseText(t.place+".title", t.content.Title); err != nil {
 		return nil, err
 	}
+
 	if p.body, err = p.parseText(t.place+".body", t.content.Body); err != nil || t.content.Html == "" {
 		return p, err
 	}
+
 	p.html, err = p.parseHTML(t.place+".html", t.content.Html)
 	return p, err
 }
@@ -57,12 +59,14 @@ func (p *program) parseText(name, source string) (executable, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	trees := make(map[string]*parse.Tree)
 	for _, defined := range t.Templates() {
 		if defined.Tree != nil {
 			trees[defined.Name()] = defined.Tree
 		}
 	}
+
 	if _, err := instrument(trees); err != nil {
 		return nil, err
 	}
@@ -74,12 +78,14 @@ func (p *program) parseHTML(name, source string) (executable, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	trees := make(map[string]*parse.Tree)
 	for _, defined := range t.Templates() {
 		if defined.Tree != nil {
 			trees[defined.Name()] = defined.Tree
 		}
 	}
+
 	escaping, err := instrument(trees)
 	if err != nil {
 		return nil, err
@@ -98,6 +104,7 @@ func (p *program) run(text executable, in *Input, data map[string]any) (string, 
 	p.built = 0
 	p.sorted = 0
 	defer func() { p.input, p.output = nil, nil }()
+
 	if err := text.Execute(p, data); err != nil {
 		return "", explain(err)
 	}

@@ -71,6 +71,7 @@ func (t *Template) add(variant, field string, contents []*pb.Content, trial *Inp
 	if len(contents) == 0 {
 		return nil
 	}
+
 	all := &translations{}
 	var tags []language.Tag
 	for i, c := range contents {
@@ -82,6 +83,7 @@ func (t *Template) add(variant, field string, contents []*pb.Content, trial *Inp
 		if slices.Contains(tags, tag) {
 			return fmt.Errorf("%s has the language %s again", place, tag)
 		}
+
 		one := &translation{place: place, language: tag, content: c}
 		p, err := one.compile()
 		if err == nil {
@@ -90,9 +92,11 @@ func (t *Template) add(variant, field string, contents []*pb.Content, trial *Inp
 		if err != nil {
 			return err
 		}
+
 		one.programs.Put(p)
 		all.list, tags = append(all.list, one), append(tags, tag)
 	}
+
 	all.matcher = language.NewMatcher(tags)
 	t.variants[variant] = all
 	return nil
@@ -179,12 +183,14 @@ func (t *Template) data(variables [][]byte) (map[string]any, error) {
 		}
 		items = append(items, plain(last))
 	}
+
 	if t.Source.DigestSeconds == 0 {
 		return last, nil
 	}
 	if _, taken := last["items"]; taken {
 		return nil, errors.New("a variable must not be called items, which is the list of a digest")
 	}
+
 	data := maps.Clone(last)
 	data["items"] = items
 	return data, nil
@@ -215,6 +221,7 @@ func plain(value any) any {
 			v[i] = plain(v[i])
 		}
 	}
+
 	return value
 }
 
@@ -225,21 +232,25 @@ func (t *translation) render(in *Input, data map[string]any) (out Output, err er
 			return out, err
 		}
 	}
+
 	defer t.programs.Put(p)
 	out.Language = t.language.String()
 	if out.Title, err = p.run(p.title, in, data); err != nil {
 		return out, err
 	}
+
 	out.Title = strings.TrimSpace(out.Title)
 	if strings.ContainsFunc(out.Title, unicode.IsControl) {
 		return out, fmt.Errorf("%s.title would contain a line break or another control character", t.place)
 	}
+
 	if n := utf8.RuneCountInString(out.Title); n > maxTitle {
 		return out, fmt.Errorf("%s.title would have %d characters, the maximum is %d", t.place, n, maxTitle)
 	}
 	if out.Body, err = p.run(p.body, in, data); err != nil || !in.WithHTML || p.html == nil {
 		return out, err
 	}
+
 	out.HTML, err = p.run(p.html, in, data)
 	return out, err
 }

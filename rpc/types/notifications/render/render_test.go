@@ -97,6 +97,7 @@ func TestWorkThatNoCountSeesIsEndedByTheClock(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			calls := 0
 			_, err = compiled.Render(context.Background(), Input{Attribute: func(string) (string, bool) {
 				calls++
@@ -183,11 +184,13 @@ func FuzzTemplatesStayWithinTheirLimits(f *testing.F) {
 	for _, body := range hostile {
 		f.Add(body, `{"x": [1, {"y": null}]}`)
 	}
+
 	f.Fuzz(func(t *testing.T, text, variables string) {
 		compiled, err := NewScheduler().Compile(context.Background(), &pb.Template{Content: []*pb.Content{{Title: "x", Body: text, Html: text}}})
 		if err != nil {
 			return
 		}
+
 		out, err := compiled.Render(context.Background(), Input{Variables: [][]byte{[]byte(variables)}, WithHTML: true})
 		if err == nil && (len(out.Body) > 3*maxOutput || !utf8.ValidString(out.Body+out.HTML)) {
 			t.Errorf("got %d bytes, or a text that is not UTF-8", len(out.Body))

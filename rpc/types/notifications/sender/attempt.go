@@ -37,6 +37,7 @@ func (t *term) compose(ctx context.Context, d *delivery, fits func(*channel.Mess
 	if err != nil {
 		return nil, postpone(t.now()+unreadyDelay.Milliseconds(), machine.ReasonRetry)
 	}
+
 	for {
 		m, err := t.render(ctx, template, d)
 		count := len(d.work.Notifications)
@@ -61,29 +62,35 @@ func (t *term) render(ctx context.Context, template *render.Template, d *deliver
 	unsubscribe := func() string {
 		return t.Tickets.UnsubscribeLink(tickets.OptOut{User: n.User, Category: d.plan.Category, Channel: d.Channel})
 	}
+
 	in := render.Input{
 		Variant: n.Variant.GetName(), Language: user.Profile.GetLanguage(), WithHTML: d.Channel == pb.Email, Unsubscribe: unsubscribe,
 		Attribute: func(name string) (string, bool) { return machine.AttributeOf(user, name) },
 		Track:     func(url string) string { return t.Tickets.ClickLink(d.forTickets(), url) },
 	}
+
 	// The id covers all items. A digest with other items is another message, which a receiver must not drop.
 	id := sha256.New()
 	expires := int64(never)
 	id.Write([]byte(n.User + "\x00" + d.Channel + "\x00"))
+
 	for _, member := range d.work.Notifications {
 		id.Write(member.Id)
 		in.Variables = append(in.Variables, member.Plan.Variables)
 		expires = min(expires, member.ExpiresAt)
 	}
+
 	out, err := template.Render(ctx, in)
 	if err != nil {
 		return nil, err
 	}
+
 	m := &channel.Message{
 		ID: [16]byte(id.Sum(nil)), JobID: hex.EncodeToString(machine.JobOf(n.Id)), UserID: n.User, Channel: d.Channel, Priority: d.plan.Priority,
 		Expires: time.Now().Add(time.Duration(expires-t.now()) * time.Millisecond),
 		Title:   out.Title, Body: out.Body, HTML: out.HTML, Language: out.Language, Address: machine.AddressOf(user.Profile, d.Channel),
 	}
+
 	if d.Channel == pb.Email && !d.plan.Mandatory {
 		m.Unsubscribe = unsubscribe()
 	}
@@ -100,6 +107,7 @@ func (t *term) deliverToInbox(ctx context.Context, d *delivery) (moved bool, _ e
 	if m != nil {
 		step = &state.Step{Action: &state.Step_Item{Item: &state.InboxEntry{Title: m.Title, Body: m.Body}}}
 	}
+
 	done, err := t.step(ctx, d, step)
 	if done && m != nil {
 		t.began(d)
@@ -114,14 +122,17 @@ func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page)
 	t.work.Go(func() {
 		attempt, end := t.newAttempt()
 		defer end()
+
 		all := len(d.work.Notifications)
 		m, step := t.compose(ctx, d, o.provider.Transport.Fits)
 		if m != nil {
 			step = &state.Step{Action: &state.Step_Begin{Begin: &state.Begin{Attempt: attempt, Provider: o.provider.Config.Name}}}
 		}
+
 		// The end of the term must not interrupt the wait: an attempt that has begun can still be sent.
 		waiting, cancel := context.WithTimeout(t.sending, serve.RequestTimeout)
 		defer cancel()
+
 		done, err := t.step(waiting, d, step)
 		p.note(d.work, done && len(d.work.Notifications) == all, err)
 		p.steps.Done()
@@ -129,6 +140,7 @@ func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page)
 			t.report(t.send(d, o, m, attempt))
 			return
 		}
+
 		o.provider.Release(d.plan.Priority)
 		if err != nil && m != nil { // it may have begun, and this node knows that nothing has left
 			notSent := &state.End{State: state.State_FAILED, Detail: d.Detail}
@@ -195,19 +207,23 @@ func (t *term) planRetry(d *delivery, o option, result channel.Result, r *state.
 	default:
 		return
 	}
+
 	options := t.optionsFor(d.work.User, d.Channel, r.Done)
 	if len(options) == 0 && !temporary {
 		return
 	}
+
 	hasFresh := slices.ContainsFunc(options, func(o option) bool { return !slices.Contains(r.Tried, o.key()) && o.provider.Paused() == 0 })
 	if hasFresh {
 		r.RetryAfter = 1
 		return
 	}
+
 	delay := t.beforeExpiry(d, backoff(int(d.Attempts)/max(1, len(options)+len(r.Done))))
 	if len(options) == 1 || result.OfAddress { // otherwise the provider is paused, and the others need not wait
 		delay = max(delay, result.RetryAfter)
 	}
+
 	r.RetryAfter = withJitter(delay).Milliseconds()
 	r.Tried = nil
 }
@@ -230,12 +246,14 @@ func (d *delivery) mayRepeat() bool {
 func (s *Sender) report(r *state.Report) {
 	all, cancel := context.WithTimeout(s.sending, reportTime)
 	defer cancel()
+
 	for {
 		ctx, cancel := context.WithTimeout(all, serve.RequestTimeout)
 		dropped, err := shards.Do[state.Dropped](ctx, s.Node, machine.OpReport, r)
 		if err == nil {
 			_ = shards.Release(ctx, s.Node, dropped.Devices) // a claim that stays is replaced by the next one
 		}
+
 		cancel()
 		if err == nil || sleep.For(all, 100*time.Millisecond) != nil {
 			return

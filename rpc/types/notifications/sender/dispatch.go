@@ -66,6 +66,7 @@ func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
 		asked := time.Now()
 		chosen, blocker := t.acquire(ctx, d, options, p)
 		p.providerWait += time.Since(asked)
+
 		switch {
 		case chosen != nil:
 			t.startAttempt(ctx, d, *chosen, p)
@@ -100,6 +101,7 @@ func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 	if isDropped {
 		return end(state.State_SKIPPED, machine.ReasonDropped, ""), nil
 	}
+
 	if d.notification.ExpiresAt == 0 {
 		start := t.startOf(d.plan, user)
 		if start > now {
@@ -107,6 +109,7 @@ func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 		}
 		return &state.Step{Action: &state.Step_Schedule{Schedule: start}}, nil
 	}
+
 	if end := t.AfterQuiet(now, d.plan, user, d.Channel); end > now {
 		return postpone(end, machine.ReasonQuietHours), nil
 	}
@@ -119,6 +122,7 @@ func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 	if d.Channel == pb.InApp {
 		return nil, nil
 	}
+
 	knowsProviders := t.knowsProviders.Load()
 	options := t.optionsFor(user, d.Channel, d.Done)
 	switch {
@@ -132,6 +136,7 @@ func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 		// Its provider was deleted, perhaps to be replaced. That must not lose the messages that waited for it.
 		return postpone(now+t.downDelay(d, nil).Milliseconds(), machine.ReasonProviderDown), nil
 	}
+
 	return end(state.State_SKIPPED, machine.ReasonNoProvider, ""), nil
 }
 
@@ -259,6 +264,7 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 			usable = options[i : i+1]
 		}
 	}
+
 	var first *option
 	for _, o := range d.inTurn(usable) {
 		obstacle := o.provider.Acquire(ctx, d.plan.Priority, p.began.Add(brief), false)
@@ -272,12 +278,14 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 			break
 		}
 	}
+
 	if first == nil {
 		return nil, nil
 	}
 	if first.provider.Config.Name != d.Parked || first.provider.Acquire(ctx, d.plan.Priority, p.began.Add(patience), true) != provider.None {
 		return nil, first.provider
 	}
+
 	if first.provider.Paused() > 0 || t.Providers.Named(d.Parked) != first.provider { // this has changed during the wait
 		first.provider.Release(d.plan.Priority)
 		return nil, first.provider
@@ -296,6 +304,7 @@ func (d *delivery) inTurn(options []option) []option {
 			untried = append(untried, o)
 		}
 	}
+
 	if len(untried) == 0 || d.Reason == machine.ReasonProviderBusy {
 		return append(untried, failed...)
 	}
@@ -311,6 +320,7 @@ func (t *term) downDelay(d *delivery, options []option) time.Duration {
 			pause = left
 		}
 	}
+
 	age := time.Duration(t.now()-(d.notification.ExpiresAt-d.plan.Lifetime)) * time.Millisecond
 	return withJitter(t.beforeExpiry(d, max(pause, min(age/4, maxBackoff), time.Millisecond)))
 }

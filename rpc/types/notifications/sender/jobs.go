@@ -57,6 +57,7 @@ func (t *term) fanOut(ctx context.Context, w *state.Work) (next *state.Cursor, _
 	if err != nil {
 		return nil, err
 	}
+
 	return next, serve.BySlot(ctx, t.Node, users, routing.Slot, func(ctx context.Context, shard uint32, part []string) error {
 		_, err := shards.In[state.Empty](ctx, t.Node, shard, machine.OpFanOut, &state.FanOut{Job: j.Id, Run: j.Run, Plan: j.Plan, Users: part})
 		return err
@@ -66,6 +67,7 @@ func (t *term) fanOut(ctx context.Context, w *state.Work) (next *state.Cursor, _
 // latestRun returns the last time of a schedule that has come. The runs that an outage has missed become one.
 func latestRun(schedule *cron.Schedule, plan *state.Plan, now int64) int64 {
 	latest := plan.Start
+
 	// A run from before the lifetime has expired anyway, so the search need not visit those.
 	for after := max(latest, now-plan.Lifetime); ; after = latest {
 		next := schedule.Next(time.UnixMilli(after)).UnixMilli()
@@ -85,11 +87,13 @@ func (t *term) nextUsers(ctx context.Context, w *state.Work) (users []string, ne
 		}
 		return w.Page.GetUsers(), next, nil
 	}
+
 	slot := uint16(j.Cursor.GetSlot())
 	shard, err := serve.ShardAt(t.Node, slot)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	q := &state.FindUsers{Audience: j.Audience, Cursor: j.Cursor, Limit: uint32(UsersPerPage(j.Plan))}
 	answer, covered, err := serve.QueryShard(ctx, t.Node, shard, shards.Call(machine.OpFindUsers, q))
 	if err != nil {
@@ -98,6 +102,7 @@ func (t *term) nextUsers(ctx context.Context, w *state.Work) (users []string, ne
 	if !covered.Has(slot) {
 		return nil, nil, errors.New("the shard has split")
 	}
+
 	var found state.FoundUsers
 	if err := found.UnmarshalVT(answer); err != nil {
 		return nil, nil, err

@@ -57,10 +57,12 @@ func (t *term) wake(name string, due int64) {
 		l = &lane{added: never, wakeAt: never}
 		t.lanes[name] = l
 	}
+
 	sooner := due < l.wakeAt
 	l.added = min(l.added, due)
 	l.wakeAt = min(l.wakeAt, due)
 	t.lanesMu.Unlock()
+
 	if sooner {
 		t.queue.Add(name)
 	}
@@ -143,6 +145,7 @@ func (t *term) servePage(ctx context.Context, q *state.FindWork, p *page) (next 
 	name := q.Lane
 	now := q.Until
 	found, err := query[state.FoundWork](ctx, t, machine.OpFindWork, q)
+
 	// Attempts that are still running stay in their lane, and must not hide lost ones behind them.
 	for err == nil {
 		t.workOnAll(ctx, name, found.Work, p)
@@ -152,16 +155,19 @@ func (t *term) servePage(ctx context.Context, q *state.FindWork, p *page) (next 
 		q.From = found.Next
 		found, err = query[state.FoundWork](ctx, t, machine.OpFindWork, q)
 	}
+
 	if err = cmp.Or(err, p.err); err != nil {
 		t.Log.Debug("cannot work on notifications; will retry", "lane", name, "error", err)
 		return nil, 0, err
 	}
+
 	next = found.Next
 	wakeAt = found.NextDue
 	if next == nil {
 		next = machine.PositionAt(now)
 		wakeAt = never
 	}
+
 	switch {
 	case p.left == nil:
 		return next, wakeAt, nil

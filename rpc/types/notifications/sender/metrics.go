@@ -28,6 +28,7 @@ func newMetrics() metrics {
 			Buckets: []float64{0.01, 0.05, 0.25, 1, 5, 30, 300, 3600},
 		}, []string{"priority"}),
 	}
+
 	for _, channel := range pb.Channels() { // an alert sees no increase in a series that begins at 1
 		for _, reason := range []string{machine.ReasonExpired, machine.ReasonTemplate, machine.ReasonTooLarge} {
 			m.unsent.WithLabelValues(channel, reason)

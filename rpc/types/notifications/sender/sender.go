@@ -60,6 +60,7 @@ type Sender struct {
 func Start(c Config) *Sender {
 	s := &Sender{Config: c, metrics: newMetrics(), running: make(map[uint64]bool)}
 	s.sending, s.stopSending = context.WithCancel(context.Background())
+
 	s.leading, s.stopLeading = context.WithCancel(s.sending)
 	s.stopWatch = leaderjob.WhenUsed(c.Node, tickets.Settings.Name, func() {
 		s.work.Go(func() {
@@ -105,6 +106,7 @@ func (s *Sender) newAttempt() (attempt uint64, end func()) {
 	attempt = rand.Uint64() | 1 // 0 means none
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.running[attempt] = true
 	return attempt, func() {
 		s.mu.Lock()
@@ -140,18 +142,22 @@ const findLanes, readCatalog = "\x00lanes", "\x00catalog"
 func (s *Sender) runTerm(ctx context.Context, r serve.Replica) {
 	ctx, missed := context.WithCancel(ctx)
 	defer missed()
+
 	t := &term{Sender: s, replica: r, lanes: make(map[string]*lane)}
 	t.queue = leaderjob.NewQueue(ctx, t.workOn)
+
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 {
 			missed()
 		}
+
 		for _, e := range events {
 			if e.Type == pb.TypeID {
 				t.observe(e.Body)
 			}
 		}
 	})
+
 	defer stop()
 	s.InboxChanged("")
 	t.queue.Add(findLanes)

@@ -59,6 +59,7 @@ func Next[R any, P message.Of[R]](ctx context.Context, r *Request, op uint8, q p
 	if err != nil {
 		return nil, err
 	}
+
 	r.sent++
 	out, err := r.Caller.Propose(ctx, shard, serve.CallID{Number: r.sent}, Call(op, q))
 	if err != nil {

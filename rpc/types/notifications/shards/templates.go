@@ -57,6 +57,7 @@ func (t *Templates) currentVersion(ctx context.Context, id string) (string, erro
 		r = &readers{turn: make(chan struct{}, 1)}
 		t.readers[id] = r
 	}
+
 	r.count++
 	arrived := r.begun
 	t.mu.Unlock()
@@ -67,22 +68,27 @@ func (t *Templates) currentVersion(ctx context.Context, id string) (string, erro
 			delete(t.readers, id)
 		}
 	}()
+
 	select {
 	case r.turn <- struct{}{}:
 		defer func() { <-r.turn }()
 	case <-ctx.Done():
 		return "", ctx.Err()
 	}
+
 	if r.answered > arrived {
 		return r.version, nil
 	}
+
 	t.mu.Lock()
 	r.begun++
 	t.mu.Unlock()
+
 	ref, err := Do[state.TemplateRef](ctx, t.node, machine.OpVersion, &state.TemplateRef{Id: id})
 	if err != nil {
 		return "", err
 	}
+
 	r.answered = r.begun
 	r.version = ref.Version
 	return ref.Version, nil
@@ -94,16 +100,20 @@ func (t *Templates) Version(ctx context.Context, id, version string) (*render.Te
 	t.mu.Lock()
 	compiled := t.versions[key]
 	t.mu.Unlock()
+
 	if compiled != nil {
 		return compiled, nil
 	}
+
 	source, err := Do[pb.Template](ctx, t.node, machine.OpTemplate, &state.TemplateRef{Id: id, Version: version})
 	if err != nil {
 		return nil, err
 	}
+
 	if compiled, err = t.scheduler.Compile(ctx, source); err != nil {
 		return nil, RenderError(ctx, fmt.Errorf("the stored template cannot be used: %w", err))
 	}
+
 	t.keep(key, compiled)
 	return compiled, nil
 }
@@ -128,9 +138,11 @@ func (t *Templates) keep(key [2]string, compiled *render.Template) {
 	const overhead = 4 << 10 // even an empty template has its tables of functions
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	if t.versions[key] != nil {
 		return
 	}
+
 	t.size += compiled.Source.SizeVT() + overhead
 	for other, old := range t.versions { // in random order
 		if t.size <= maxCached {
@@ -139,5 +151,6 @@ func (t *Templates) keep(key [2]string, compiled *render.Template) {
 		t.size -= old.Source.SizeVT() + overhead
 		delete(t.versions, other)
 	}
+
 	t.versions[key] = compiled
 }

@@ -67,6 +67,7 @@ func (s *Signer) follow(r *http.Request, path string, details int) (ticket.Ticke
 	if err := s.AwaitKey(r.Context()); err != nil {
 		return ticket.Ticket{}, err
 	}
+
 	t, err := s.Verify(Area, path, r.URL.Query().Get("ticket"))
 	if err != nil || len(t.Details) != details {
 		return t, serve.Errorf(serve.PermissionDenied, "the link is incomplete, was changed, or is too old")
@@ -85,13 +86,16 @@ func (s *Signer) Redeem(ctx context.Context, text string) (*access.Principal, er
 	if err := s.AwaitKey(ctx); err != nil {
 		return nil, err
 	}
+
 	t, err := s.Verify(Area, inboxAction, text)
 	if err != nil {
 		return nil, serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", err)
 	}
+
 	// Each user has a share of its own. The name appears in the audit log, so it must not be the user's id.
 	mac := hmac.New(sha256.New, s.Secret())
 	mac.Write([]byte("principal\x00" + t.Name))
+
 	return &access.Principal{
 		Name:   holderPrefix + hex.EncodeToString(mac.Sum(nil)[:8]),
 		Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}},
@@ -165,6 +169,7 @@ func (s *Signer) CallbackOf(r *http.Request) (_ Callback, link string, _ error) 
 	if err != nil {
 		return Callback{}, "", err
 	}
+
 	attempt, err := strconv.ParseUint(t.Details[2], 36, 64)
 	c := Callback{Delivery{t.Name, []byte(t.Details[0]), t.Details[1]}, attempt, t.Details[3]}
 	return c, t.Details[4] + CallbackPath + "?" + r.URL.RawQuery, err

@@ -23,6 +23,7 @@ func (z *Zones) Load(name string) (*time.Location, error) {
 	if !isZoneName(name) {
 		return nil, errors.New("not the name of a zone")
 	}
+
 	zone, err := time.LoadLocation(name)
 	if err == nil {
 		z.loaded.Store(name, zone)
@@ -55,6 +56,7 @@ func Moments(reading time.Time, zone *time.Location) (first, last time.Time) {
 		if !end.IsZero() && !end.After(start) { // ZoneBounds can end a leap year a day early
 			end = start.Add(time.Hour)
 		}
+
 		moment := reading.Add(-time.Duration(offset) * time.Second)
 		switch {
 		case moment.Before(start) && first.IsZero(): // the change at start has skipped the reading
@@ -67,6 +69,7 @@ func Moments(reading time.Time, zone *time.Location) (first, last time.Time) {
 			}
 			last = moment
 		}
+
 		if end.IsZero() {
 			return first, last
 		}
@@ -85,12 +88,14 @@ func AfterQuiet(now time.Time, zone *time.Location, start, end string) time.Time
 	if start == end {
 		return now
 	}
+
 	from, _ := ParseClock(start)
 	until, _ := ParseClock(end)
 	const day = 24 * time.Hour
 	if until < from {
 		until += day
 	}
+
 	year, month, date := now.In(zone).Date()
 	today := time.Date(year, month, date, 0, 0, 0, 0, time.UTC)
 	for _, midnight := range []time.Time{today.Add(-day), today} {
@@ -100,5 +105,6 @@ func AfterQuiet(now time.Time, zone *time.Location, start, end string) time.Time
 			return ends
 		}
 	}
+
 	return now
 }

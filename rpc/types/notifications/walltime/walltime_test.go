@@ -32,10 +32,12 @@ func checkDay(t *testing.T, day time.Time, zone *time.Location) {
 				wantFirst = at
 				wantLast = at
 			}
+
 			if shown.Equal(reading) {
 				wantLast = at
 			}
 		}
+
 		if first, last := Moments(reading, zone); !first.Equal(wantFirst) || !last.Equal(wantLast) {
 			t.Fatalf("%v in %v: got %v and %v, want %v and %v", reading, zone, first, last, wantFirst, wantLast)
 		}

@@ -44,6 +44,7 @@ func (c *conn) execute(ctx context.Context, q request) error {
 	case "quit":
 		return errHangUp
 	}
+
 	return c.inspect(ctx, q)
 }
 
@@ -71,6 +72,7 @@ func (c *conn) inspect(ctx context.Context, q request) error {
 	case "list-tube-used":
 		return c.reply("USING %s", c.used)
 	}
+
 	return errUnknown
 }
 
@@ -80,6 +82,7 @@ func (c *conn) put(ctx context.Context, q request) error {
 		return err
 	}
 	defer free()
+
 	put := &state.BeanstalkPut{Tube: c.used, Priority: q.priority, Delay: int64(q.delay) * second, Ttr: int64(max(q.ttr, 1)) * second, Body: body}
 	var r state.BeanstalkResult
 	if err := c.tubes.write(ctx, machine.OpBeanstalkPut, put, &r); err != nil {
@@ -93,10 +96,12 @@ func (c *conn) changeAny(ctx context.Context, op uint8, q request, reply string)
 	if _, ok := c.reserved[q.id]; ok {
 		return c.changeReserved(ctx, op, q, reply)
 	}
+
 	v, err := c.find(ctx, &state.BeanstalkPeek{Id: q.id})
 	if err != nil {
 		return err
 	}
+
 	if err := c.tubes.write(ctx, op, &state.BeanstalkChange{Tube: v.Tube.Name, Id: q.id}, new(state.BeanstalkResult)); err != nil {
 		return err
 	}
@@ -110,6 +115,7 @@ func (c *conn) changeReserved(ctx context.Context, op uint8, q request, reply st
 	if !ok {
 		return errNotFound
 	}
+
 	change := &state.BeanstalkChange{Tube: held.tube, Id: q.id, Fence: held.fence, Priority: q.priority, Delay: int64(q.delay) * second}
 	var r state.BeanstalkResult
 	if err := c.tubes.write(ctx, op, change, &r); err != nil {
@@ -120,6 +126,7 @@ func (c *conn) changeReserved(ctx context.Context, op uint8, q request, reply st
 		}
 		return err
 	}
+
 	delete(c.reserved, q.id)
 	if r.Fence != 0 {
 		c.hold(held.tube, &r)
@@ -138,10 +145,12 @@ func (c *conn) kick(ctx context.Context, bound uint32) error {
 		if r.Kicked == 0 {
 			break
 		}
+
 		total += r.Kicked
 		q.State = r.State
 		q.Bound = min(q.Bound-r.Kicked, r.Left)
 	}
+
 	return c.reply("KICKED %d", total)
 }
 
@@ -149,6 +158,7 @@ func (c *conn) pause(ctx context.Context, q request) error {
 	if _, err := c.findTube(ctx, q.tube); err != nil {
 		return err
 	}
+
 	pause := &state.BeanstalkPause{Tube: q.tube, Delay: int64(q.delay) * second}
 	if err := c.tubes.write(ctx, machine.OpBeanstalkPause, pause, new(state.Empty)); err != nil {
 		return err

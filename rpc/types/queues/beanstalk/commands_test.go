@@ -75,6 +75,7 @@ func TestJobsTimeOutAnyNumberOfTimes(t *testing.T) {
 			c.do("reserve", reserved(id))
 			time.Sleep(time.Second)
 		}
+
 		c.has("stats-job "+id, "state: ready", "ttr: 1", "reserves: 50", "timeouts: 50")
 		c.has("stats", "job-timeouts: 50")
 	})
@@ -110,6 +111,7 @@ func TestReserveTakesTheMostUrgentJobOfAllWatchedTubes(t *testing.T) {
 			c.do(fmt.Sprint("watch t", i), fmt.Sprint("WATCHING ", i+2))
 			ids[priority] = c.put(priority, 0, 60)
 		}
+
 		c.do("pause-tube t1 60", "PAUSED")
 		for _, id := range ids[1:] {
 			c.do("reserve", reserved(id))
@@ -126,9 +128,11 @@ func TestKickTakesBuriedJobsInOrderOfBurialAndThenDelayedOnes(t *testing.T) {
 			c.do("reserve-job "+id, reserved(id))
 			c.do("bury "+id+" 1", "BURIED")
 		}
+
 		for range 1100 { // more than one command kicks
 			c.put(1, 60, 60)
 		}
+
 		c.do("kick 1", "KICKED 1")
 		c.do("peek-buried", "FOUND "+a+" 1\r\nx")
 		c.do("kick 1000", "KICKED 1")
@@ -145,6 +149,7 @@ func TestTubesExistWhileTheyHaveJobsOrUsers(t *testing.T) {
 			c.do(fmt.Sprint("use t", i), fmt.Sprint("USING t", i))
 			id = c.put(1, 0, 60)
 		}
+
 		c.do("delete "+id, "DELETED")
 		c.has("list-tubes", "- default", "- t0", "- t999")
 		c.do("use default", "USING default")
@@ -176,6 +181,7 @@ func TestAJobThatTheAPIHasLeasedIsReserved(t *testing.T) {
 		if r, err := w.tasks.Lease(t.Context(), &pb.LeaseRequest{Queue: defaultTube, WorkerId: "w"}); len(r.GetTasks()) != 1 {
 			t.Fatalf("got %v, %v; want the job", r, err)
 		}
+
 		c.has("stats-job "+id, "state: reserved")
 		for _, command := range []string{"delete ", "reserve-job ", "kick-job ", "touch "} {
 			c.do(command+id, "NOT_FOUND")
@@ -193,10 +199,12 @@ func TestTwoTasksOfAGroupAreNeverReservedTogether(t *testing.T) {
 		c.do("bury "+a+" 1", "BURIED")
 		c.do("reserve", reserved(b))
 		c.do("reserve-job "+a, "NOT_FOUND")
+
 		c.do("kick 1", "KICKED 1")
 		if _, err := w.tasks.Cancel(t.Context(), &pb.TaskRequest{TaskId: b}); err != nil {
 			t.Fatal(err)
 		}
+
 		c.do("reserve-with-timeout 0", "TIMED_OUT")
 		c.do("delete "+b, "NOT_FOUND")
 		c.do("reserve", reserved(a))
@@ -212,6 +220,7 @@ func TestKickSkipsATaskWhoseUniqueKeyIsTaken(t *testing.T) {
 			c.do("reserve-job "+id, reserved(id))
 			c.do("bury "+id+" 1", "BURIED")
 		}
+
 		w.enqueue(&pb.NewTask{UniqueKey: "k"})
 		c.do("kick-job "+a, "NOT_FOUND")
 		c.do("reserve-job "+a, "NOT_FOUND")

@@ -35,6 +35,7 @@ func (s *Server) open(socket net.Conn) *conn {
 	s.usage.connections.Add(1)
 	s.usage.accepted.Add(1)
 	s.usage.add(users{using: 1, watching: 1}, defaultTube)
+
 	return &conn{
 		server: s, socket: socket, in: bufio.NewReaderSize(socket, bufferSize),
 		tubes: tubes{node: s.node, engine: s.engine, principal: s.options.Principal, addr: socket.RemoteAddr(), worker: "beanstalk/" + socket.RemoteAddr().String()},
@@ -45,6 +46,7 @@ func (s *Server) open(socket net.Conn) *conn {
 func (c *conn) serve(ctx context.Context) {
 	defer c.close(ctx)
 	defer context.AfterFunc(c.server.serving, c.interrupt)()
+
 	for c.server.serving.Err() == nil {
 		err := c.next(ctx)
 		if err != nil && !errors.Is(err, errHangUp) {
@@ -62,12 +64,14 @@ func (c *conn) close(ctx context.Context) {
 	u := &c.server.usage
 	u.add(users{using: -1}, c.used)
 	u.add(users{watching: -1}, c.watched...)
+
 	if c.producer {
 		u.producers.Add(-1)
 	}
 	if c.worker {
 		u.workers.Add(-1)
 	}
+
 	u.connections.Add(-1)
 	_ = c.socket.Close()
 }
@@ -82,6 +86,7 @@ func (c *conn) next(ctx context.Context) error {
 	if err != nil {
 		return errHangUp
 	}
+
 	q, err := parse(line, c.server.options.MaxJobSize)
 	if q.command != "" {
 		c.server.usage.count(q.command)
@@ -97,6 +102,7 @@ func (c *conn) refusalOf(err error) refusal {
 	if r, ok := errors.AsType[refusal](err); ok {
 		return r
 	}
+
 	switch kind := serve.KindOf(err); {
 	case kind == serve.NotFound:
 		return errNotFound
@@ -107,6 +113,7 @@ func (c *conn) refusalOf(err error) refusal {
 	case kind == serve.Internal:
 		c.server.log.Error("beanstalk command failed", "error", err)
 	}
+
 	return errInternal
 }
 
@@ -130,19 +137,23 @@ func (c *conn) readBody(size uint32) (body []byte, free func(), err error) {
 	if int64(size) > int64(c.server.options.MaxJobSize) {
 		return nil, nil, c.skipBody(size, errTooBig)
 	}
+
 	if !c.producer {
 		c.producer = true
 		c.server.usage.producers.Add(1)
 	}
+
 	free, ok := c.server.claim(int(size))
 	if !ok {
 		return nil, nil, c.skipBody(size, errOutOfMemory)
 	}
+
 	body = make([]byte, size+2)
 	if _, err := io.ReadFull(c.in, body); err != nil {
 		free()
 		return nil, nil, errHangUp
 	}
+
 	if string(body[size:]) != "\r\n" {
 		free()
 		return nil, nil, errExpectedCRLF
@@ -187,6 +198,7 @@ func (c *conn) untilHangUp() (ctx context.Context, stop func()) {
 			_ = sleep.For(ctx, transferTimeout) // the buffer is full of further commands, so the end cannot be seen
 		}
 	}()
+
 	return ctx, func() {
 		cancel()
 		_ = c.socket.SetReadDeadline(time.Now())

@@ -41,6 +41,7 @@ func run(t *testing.T, f func(*testing.T, *world)) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{t: t, cluster: servetest.New(t, nil, queues.Type), incoming: make(chan net.Conn)}
 		defer w.cluster.Close()
+
 		w.tasks = pb.NewTasksClient(w.cluster.Conn)
 		w.caller.Store(access.Unrestricted(access.LocalName))
 		principal := func(context.Context) (*access.Principal, error) { return w.caller.Load(), nil }
@@ -112,6 +113,7 @@ func (c *client) read() string {
 		_, err = io.ReadFull(c.in, body)
 		line += string(body)
 	}
+
 	if err != nil {
 		return err.Error()
 	}
@@ -135,6 +137,7 @@ func (c *client) do(text, want string) {
 func (c *client) has(command string, lines ...string) {
 	c.t.Helper()
 	c.send(command)
+
 	got := c.read()
 	for _, line := range lines {
 		if !strings.Contains(got, "\n"+line+"\n") {
@@ -155,6 +158,7 @@ func (c *client) silent(d time.Duration) {
 func (c *client) put(priority, delay, ttr int) (id string) {
 	c.t.Helper()
 	c.send(fmt.Sprintf("put %d %d %d 1\r\nx", priority, delay, ttr))
+
 	id, ok := strings.CutPrefix(c.read(), "INSERTED ")
 	if !ok {
 		c.t.Fatalf("put: got %q, want INSERTED", id)

@@ -77,6 +77,7 @@ func parse(line string, maxJobSize int) (request, error) {
 	if strings.IndexByte(line, 0) >= 0 {
 		return request{}, errBadFormat
 	}
+
 	for _, prefix := range &prefixes {
 		if rest, ok := strings.CutPrefix(line, prefix); ok {
 			return parseArguments(strings.TrimSuffix(prefix, " "), &scanner{rest: rest}, maxJobSize)
@@ -119,6 +120,7 @@ func parseArguments(command string, s *scanner, maxJobSize int) (request, error)
 	case "quit":
 		s.rest = ""
 	}
+
 	if s.bad || s.rest != "" {
 		return request{}, errBadFormat
 	}

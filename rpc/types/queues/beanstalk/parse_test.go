@@ -27,6 +27,7 @@ func format(q request) string {
 	case "delete", "reserve-job", "touch", "kick-job", "peek", "stats-job":
 		return fmt.Sprint(q.command, " ", q.id)
 	}
+
 	return strings.TrimSpace(q.command + " " + q.tube)
 }
 
@@ -34,6 +35,7 @@ func FuzzParse(f *testing.F) {
 	for _, prefix := range &prefixes {
 		f.Add(prefix + "\r\n" + prefix + "1\r\n" + prefix + "1 2\r\n" + prefix + "1 2 3\r\n" + prefix + "1 2 3 4\r\n")
 	}
+
 	f.Add(strings.Repeat("x", maxLine-2) + "\r\n" + strings.Repeat("x", maxLine-1) + "\r\n\r\r\n\nkick -1x\r\nuse \x00\r\nrest")
 	f.Fuzz(func(t *testing.T, input string) {
 		in := bufio.NewReader(strings.NewReader(input))
@@ -44,17 +46,21 @@ func FuzzParse(f *testing.F) {
 				want = ""
 				wantErr = errBadFormat
 			}
+
 			if got, err := readLine(in); got != want || !errors.Is(err, wantErr) {
 				t.Fatalf("got line %q, %v; want %q, %v", got, err, want, wantErr)
 			}
+
 			q, err := parse(want, DefaultJobSize)
 			if errors.Is(err, errBadFormat) || errors.Is(err, errUnknown) {
 				continue
 			}
+
 			if again, err := parse(format(q), DefaultJobSize); err != nil || again != q {
 				t.Fatalf("%q is %+v, but %q is %+v, %v", want, q, format(q), again, err)
 			}
 		}
+
 		if got, err := readLine(in); !errors.Is(err, io.EOF) {
 			t.Fatalf("after the last CRLF: got %q, %v; want EOF", got, err)
 		}

@@ -46,10 +46,12 @@ func (c *conn) reserve(ctx context.Context, timeout int64) error {
 	if err != nil {
 		return err
 	}
+
 	c.becomeWorker()
 	if c.full() {
 		return errOutOfMemory
 	}
+
 	until, reason := c.waitLimit(timeout)
 	task, err := c.tubes.lease(ctx, c.rank(ctx, watched), 0)
 	if task == nil && transient(err) && time.Now().Before(until) {
@@ -61,6 +63,7 @@ func (c *conn) reserve(ctx context.Context, timeout int64) error {
 	if task == nil {
 		return reason
 	}
+
 	id, _ := pb.ParseID(task.TaskId)
 	lease := &state.BeanstalkResult{Id: uint64(id), Fence: task.Fence, Expires: task.LeaseExpiresAt.AsTime().UnixMilli()}
 	return c.deliver(ctx, task.Queue, lease, task.Payload)
@@ -76,6 +79,7 @@ func (c *conn) waitLimit(timeout int64) (time.Time, refusal) {
 	if timeout < 0 {
 		timeout = math.MaxUint32
 	}
+
 	now := time.Now()
 	until := now.Add(time.Duration(timeout) * time.Second)
 	reason := errTimedOut
@@ -93,12 +97,15 @@ func (c *conn) rank(ctx context.Context, watched []string) []string {
 	if len(watched) == 1 {
 		return watched
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, rankTimeout)
 	defer cancel()
+
 	type head struct {
 		tube string
 		job  *state.BeanstalkJob
 	}
+
 	heads := make([]head, len(watched))
 	var reads sync.WaitGroup
 	for i, tube := range watched {
@@ -111,10 +118,12 @@ func (c *conn) rank(ctx context.Context, watched []string) []string {
 		})
 	}
 	reads.Wait()
+
 	heads = slices.DeleteFunc(heads, func(h head) bool { return h.job == nil })
 	slices.SortStableFunc(heads, func(a, b head) int {
 		return cmp.Or(cmp.Compare(a.job.Priority, b.job.Priority), cmp.Compare(a.job.Created, b.job.Created))
 	})
+
 	names := make([]string, len(heads))
 	for i, h := range heads {
 		names[i] = h.tube
@@ -127,10 +136,13 @@ func (c *conn) await(until time.Time) (*pb.Task, error) {
 	u := &c.server.usage
 	u.waiting.Add(1)
 	defer u.waiting.Add(-1)
+
 	u.add(users{waiting: 1}, c.watched...)
 	defer u.add(users{waiting: -1}, c.watched...)
+
 	ctx, stop := c.untilHangUp()
 	defer stop()
+
 	for left := time.Until(until); left > 0; left = time.Until(until) {
 		again := time.Now().Add(min(left, retryInterval))
 		task, err := c.tubes.lease(ctx, c.watched, min(left, maxPoll))
@@ -146,6 +158,7 @@ func (c *conn) await(until time.Time) (*pb.Task, error) {
 		}
 		_ = sleep.For(ctx, time.Until(again))
 	}
+
 	return nil, nil
 }
 
@@ -153,15 +166,18 @@ func (c *conn) reserveJob(ctx context.Context, id uint64) error {
 	if c.full() {
 		return errOutOfMemory
 	}
+
 	v, err := c.find(ctx, &state.BeanstalkPeek{Id: id, WithBody: true})
 	if err != nil {
 		return err
 	}
+
 	q := &state.BeanstalkChange{Tube: v.Tube.Name, Id: id, Secret: queues.Secret(), Worker: c.tubes.worker}
 	var lease state.BeanstalkResult
 	if err := c.tubes.write(ctx, machine.OpBeanstalkReserveJob, q, &lease); err != nil {
 		return err
 	}
+
 	c.becomeWorker()
 	return c.deliver(ctx, q.Tube, &lease, v.Job.Body)
 }
@@ -211,9 +227,11 @@ func (c *conn) abandon(ctx context.Context, id uint64, disconnected bool) error 
 func (c *conn) abandonAll(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	disconnected := c.server.serving.Err() == nil && serve.AllHaveLevel(c.server.node, fsm.RulesLevel) // not by a node that stops
 	var releases errgroup.Group
 	releases.SetLimit(parallelReleases)
+
 	for id := range c.reserved {
 		releases.Go(func() error {
 			for {
@@ -225,6 +243,7 @@ func (c *conn) abandonAll(ctx context.Context) {
 			}
 		})
 	}
+
 	if err := releases.Wait(); err != nil {
 		c.server.log.Warn("jobs of a closed beanstalk connection stay reserved until their time to run is over", "error", err)
 	}

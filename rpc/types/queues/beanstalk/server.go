@@ -76,12 +76,14 @@ type Server struct {
 func Start(l net.Listener, n serve.Node, local serve.Local, log *slog.Logger, o Options) *Server {
 	o.MaxJobSize = min(cmp.Or(o.MaxJobSize, DefaultJobSize), MaxJobSize)
 	o.Connections = min(cmp.Or(o.Connections, maxConnections), maxConnections)
+
 	s := &Server{
 		options: o, listener: l, node: n, engine: queues.EngineOf(local), log: log,
 		id: fmt.Sprintf("%016x", rand.Uint64()), started: time.Now(), memory: semaphore.NewWeighted(transferMemory),
 		surveys: semaphore.NewWeighted(maxSurveys),
 		usage:   usage{commands: make(map[string]uint64), tubes: make(map[string]users)},
 	}
+
 	ctx, abort := context.WithCancel(context.Background())
 	s.abort = abort
 	s.serving, s.stop = context.WithCancel(ctx)
@@ -100,6 +102,7 @@ func (s *Server) accept(ctx context.Context) {
 			s.log.Warn("cannot accept a beanstalk connection", "reason", reason, "limit", s.options.Connections)
 		}
 	}
+
 	for s.serving.Err() == nil {
 		socket, err := s.listener.Accept()
 		switch {

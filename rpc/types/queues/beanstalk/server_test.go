@@ -33,6 +33,7 @@ func TestTheEndOfAConnectionReleasesJobsAndUsesAnAttemptUnlessTheNodeStops(t *te
 			end(c)
 			w.wantState(id, "ready")
 		}
+
 		if task, err := w.tasks.GetTask(t.Context(), &pb.TaskRequest{TaskId: id}); err != nil || task.Attempt != 5 {
 			t.Errorf("got %v, %v; want 5 used attempts", task, err)
 		}
@@ -48,6 +49,7 @@ func TestAJobWhoseWorkersDisconnectAgainAndAgainIsBuried(t *testing.T) {
 			c.do("reserve", reserved(id))
 			_ = c.Close()
 		}
+
 		w.wantState(id, "dead")
 	})
 }
@@ -82,8 +84,10 @@ func TestCloseDoesNotWaitForClientsOrShardsThatHang(t *testing.T) {
 		c.put(1, 0, 60)
 		c.send("reserve") // the reply is never read
 		w.cluster.Of(defaultTube).Silent.Store(true)
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
+
 		start := time.Now()
 		w.server.Close(ctx)
 		if took := time.Since(start); took > time.Second {
@@ -136,14 +140,17 @@ func TestConnectionsWatchesAndReservationsAreLimited(t *testing.T) {
 		for range testConnections - 1 {
 			w.dial()
 		}
+
 		w.dial().expect("EOF")
 		for range maxReserved {
 			c.do("reserve", reserved(c.put(1, 0, 60)))
 		}
+
 		c.do("reserve", "OUT_OF_MEMORY")
 		for n := 2; n <= maxWatched; n++ {
 			c.do(fmt.Sprint("watch t", n), fmt.Sprint("WATCHING ", n))
 		}
+
 		c.do("watch more", "OUT_OF_MEMORY")
 		c.do("quit", "EOF")
 		w.dial().has("stats", "current-jobs-ready: 1000", "current-workers: 0")
@@ -154,10 +161,12 @@ func TestLargeBodiesShareMemoryForALimitedTime(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
 		free, _ := w.server.claim(transferMemory - 6000)
 		defer free()
+
 		c := w.dial()
 		slow := w.dial()
 		body := strings.Repeat("x", 5000)
 		c.send("put 1 0 600 5000\r\n" + body)
+
 		id := strings.TrimPrefix(c.read(), "INSERTED ")
 		slow.send("put 1 0 600 5000")
 		c.do("put 1 0 600 5000\r\n"+body, "OUT_OF_MEMORY")

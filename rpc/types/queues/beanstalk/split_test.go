@@ -13,6 +13,7 @@ func TestIDsAndReservesSurviveASplit(t *testing.T) {
 			producer := w.dial()
 			worker := w.dial()
 			worker.send("reserve")
+
 			id := producer.put(1, 0, 60)
 			worker.expect(reserved(id))
 			worker.do("touch "+id, "TOUCHED")

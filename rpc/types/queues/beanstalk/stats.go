@@ -44,6 +44,7 @@ func (c *conn) statsJob(ctx context.Context, id uint64) error {
 	if err != nil {
 		return err
 	}
+
 	j := v.Job
 	return c.replyFields([]field{
 		{"id", j.Id}, {"tube", v.Tube.Name}, {"state", strings.ToLower(j.State.String())}, {"pri", j.Priority},
@@ -64,6 +65,7 @@ func (c *conn) statsTube(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
+
 	u := c.server.usage.of(name)
 	return c.replyFields([]field{{"name", name}}, depth(t), []field{
 		{"total-jobs", t.Total}, {"current-using", u.using}, {"current-watching", u.watching}, {"current-waiting", u.waiting},
@@ -75,9 +77,11 @@ func (c *conn) statsTube(ctx context.Context, name string) error {
 func (c *conn) survey(ctx context.Context) (names map[string]bool, sum *state.BeanstalkTube, err error) {
 	waiting, cancel := context.WithTimeout(c.server.serving, callTimeout)
 	defer cancel()
+
 	if err := c.server.surveys.Acquire(waiting, 1); err != nil {
 		return nil, nil, err
 	}
+
 	defer c.server.surveys.Release(1)
 	names = c.server.usage.names(maxListed)
 	sum = new(state.BeanstalkTube)
@@ -85,6 +89,7 @@ func (c *conn) survey(ctx context.Context) (names map[string]bool, sum *state.Be
 		if !vacant(t) && len(names) < maxListed {
 			names[t.Name] = true
 		}
+
 		sum.Urgent += t.Urgent
 		sum.Ready += t.Ready
 		sum.Reserved += t.Reserved
@@ -93,6 +98,7 @@ func (c *conn) survey(ctx context.Context) (names map[string]bool, sum *state.Be
 		sum.Total += t.Total
 		sum.Timeouts += t.Timeouts
 	})
+
 	return names, sum, err
 }
 
@@ -104,6 +110,7 @@ func (c *conn) listTubes(ctx context.Context) error {
 	if len(names) == maxListed {
 		return errOutOfMemory
 	}
+
 	delete(names, defaultTube)
 	return c.replyList(append([]string{defaultTube}, slices.Sorted(maps.Keys(names))...))
 }
@@ -113,6 +120,7 @@ func (c *conn) stats(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	s := c.server
 	u := &c.server.usage
 	var commands []field
@@ -123,6 +131,7 @@ func (c *conn) stats(ctx context.Context) error {
 	} {
 		commands = append(commands, field{"cmd-" + name, u.counted(name)})
 	}
+
 	user, system := cpuTime()
 	host, _ := os.Hostname() // empty if it is unknown
 	return c.replyFields(depth(sum), commands, []field{

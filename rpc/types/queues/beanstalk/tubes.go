@@ -55,6 +55,7 @@ func (t tubes) allowed(ctx context.Context, role access.Role, names ...string) (
 	if err != nil {
 		return nil, nil, err
 	}
+
 	names = slices.DeleteFunc(slices.Clone(names), func(name string) bool { return serve.Allow(ctx, name) != nil })
 	if len(names) == 0 {
 		return nil, nil, errDenied
@@ -84,6 +85,7 @@ func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) 
 		defer cancel()
 		return t.engine.Do(ctx, routing.Slot(tube), op, q, r)
 	}
+
 	switch op {
 	case machine.OpBeanstalkAbandon: // the node gives back its own lease
 		return run()
@@ -92,6 +94,7 @@ func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) 
 	case machine.OpBeanstalkKick:
 		return t.audited(ctx, pb.Queues_Redrive_FullMethodName, tube, &pb.JobRequest{Queue: tube}, run)
 	}
+
 	if c, ok := q.(*state.BeanstalkChange); ok && c.Fence == 0 { // the job is not reserved by this connection
 		task := &pb.TaskRequest{Queue: tube, TaskId: pb.ID(c.Id).String()}
 		switch op {
@@ -101,6 +104,7 @@ func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) 
 			return t.audited(ctx, pb.Tasks_DeleteTask_FullMethodName, tube, task, run)
 		}
 	}
+
 	if _, _, err := t.allowed(ctx, access.Write, tube); err != nil {
 		return err
 	}
@@ -118,12 +122,15 @@ func (t tubes) lease(ctx context.Context, names []string, wait time.Duration) (*
 	if len(names) == 0 {
 		return nil, nil
 	}
+
 	ctx, names, err := t.allowed(ctx, access.Write, names...)
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, wait+callTimeout)
 	defer cancel()
+
 	r, err := t.engine.Lease(ctx, &pb.LeaseRequest{Queues: names, StrictOrder: true, Max: new(uint32(1)), WorkerId: t.worker, WaitSeconds: wait.Seconds()})
 	if err != nil || len(r.Tasks) == 0 {
 		return nil, err
@@ -140,12 +147,15 @@ func (t tubes) read(ctx context.Context, q *state.BeanstalkPeek) (*state.Beansta
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	slot := pb.ID(q.Id).Slot()
 	if q.Tube != "" {
 		slot = routing.Slot(q.Tube)
 	}
+
 	for advances := 0; ; advances++ {
 		v := new(state.BeanstalkView)
 		if err := t.engine.Do(ctx, slot, machine.OpBeanstalkPeek, q, v); err != nil {
@@ -169,8 +179,10 @@ func (t tubes) each(ctx context.Context, f func(*state.BeanstalkTube)) error {
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+
 	request := func(after []byte) proto.Message { return &state.BeanstalkList{After: after} }
 	return queues.EachPage(ctx, t.node, machine.OpBeanstalkList, request, func(page *state.BeanstalkTubes) []byte {
 		for _, tube := range page.Tubes {

@@ -17,14 +17,17 @@ func TestAReadKeyChangesNoJob(t *testing.T) {
 		id := c.put(1, 0, 60)
 		c.do("reserve", reserved(held))
 		w.caller.Store(servetest.Principal(t, "reader", "read"))
+
 		for _, command := range []string{
 			"put 0 0 1 1\r\nx", "reserve", "reserve-with-timeout 0", "reserve-job " + id, "delete " + id, "kick-job " + id, "kick 1",
 			"pause-tube default 1", "delete " + held, "release " + held + " 0 0", "bury " + held + " 0", "touch " + held,
 		} {
 			c.do(command, denied)
 		}
+
 		c.has("stats", "current-jobs-ready: 1", "current-jobs-reserved: 1")
 		w.caller.Store(nil)
+
 		for _, command := range []string{"peek " + id, "peek-ready", "stats", "stats-job " + id, "stats-tube default", "list-tubes"} {
 			c.do(command, denied)
 		}
@@ -36,21 +39,27 @@ func TestATenantSeesOnlyItsTubes(t *testing.T) {
 		c := w.dial()
 		c.put(0, 0, 60)
 		c.do("use bank", "USING bank")
+
 		foreign := c.put(0, 0, 60)
 		w.caller.Store(servetest.Principal(t, "shop", "write:queues:shop/*"))
+
 		for _, command := range []string{"peek ", "stats-job ", "delete ", "reserve-job ", "kick-job "} {
 			c.do(command+foreign, "NOT_FOUND")
 		}
+
 		for _, command := range []string{"put 0 0 1 1\r\nx", "peek-ready", "stats-tube bank", "reserve"} {
 			c.do(command, denied)
 		}
+
 		c.do("use shop/mail", "USING shop/mail")
 		own := c.put(9, 0, 60)
 		c.has("stats", "current-jobs-ready: 1")
+
 		c.send("list-tubes")
 		if got := c.read(); strings.Contains(got, "bank") || !strings.Contains(got, "shop/mail") {
 			t.Errorf("list-tubes: got %q, want shop/mail but not bank", got)
 		}
+
 		c.do("kick 1", denied)
 		c.do("pause-tube shop/mail 1", denied)
 		c.do("watch shop/mail", "WATCHING 2")
@@ -65,6 +74,7 @@ func TestReserveEndsWhenTheKeyIsRevoked(t *testing.T) {
 		p := servetest.Principal(t, "worker", "write")
 		p.Valid = func() bool { return w.caller.Load() != nil }
 		w.caller.Store(p)
+
 		c := w.dial()
 		c.send("reserve")
 		c.silent(5 * time.Second)

@@ -20,6 +20,7 @@ type users struct{ using, watching, waiting int }
 func (u *usage) add(change users, tubes ...string) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	for _, name := range tubes {
 		old := u.tubes[name]
 		u.tubes[name] = users{old.using + change.using, old.watching + change.watching, old.waiting + change.waiting}
@@ -39,6 +40,7 @@ func (u *usage) of(tube string) users {
 func (u *usage) names(limit int) map[string]bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	names := map[string]bool{defaultTube: true}
 	for name := range u.tubes {
 		if len(names) == limit {

@@ -17,6 +17,7 @@ func TestLargeDeliveriesToAShardTakeTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
+
 		var begun atomic.Int32
 		m := &state.Message{Kind: &state.Message_Enqueue{Enqueue: &state.NewTask{Payload: make([]byte, 100_000)}}}
 		do := func(_ context.Context, _ uint16, op uint8, _, r proto.Message) error {
@@ -29,10 +30,12 @@ func TestLargeDeliveriesToAShardTakeTurns(t *testing.T) {
 			}
 			return nil
 		}
+
 		q := (&term{Config: Config{Do: do}, ctx: ctx}).newDeliveries()
 		for slot := range byte(5) {
 			q.Add(string([]byte{0, 0, 0, slot}))
 		}
+
 		for _, want := range []int32{2, 4, 5} {
 			synctest.Wait()
 			if got := begun.Load(); got != want {

@@ -30,6 +30,7 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	if err != nil || s.Next == 0 {
 		return leaderjob.Done, err
 	}
+
 	now := int64(t.replica.Now())
 	if now < s.Next {
 		return sleepFor(s.Next - now), nil
@@ -37,17 +38,20 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	if t.Full(ctx, s.Task.GetQueue()) { // as if the cluster were down meanwhile
 		return time.Second, nil
 	}
+
 	times, err := cron.Parse(s.Cron, s.Zone)
 	if err != nil {
 		t.Log.Error("cannot compute the times of a schedule; update this node's time zone database", "shard", t.shard, "slot", ref.Slot)
 		return time.Minute, nil //nolint:nilerr // a quick retry does not help
 	}
+
 	move := &state.MoveSchedule{Schedule: ref, Cron: s.Cron, Zone: s.Zone, From: s.Next}
 	if s.Rewound {
 		move.Next = times.Next(time.UnixMilli(s.Next)).UnixMilli()
 	} else {
 		planDue(move, times, s, now)
 	}
+
 	if !serve.AllHaveLevel(t.Node, fsm.RulesLevel) {
 		move.Missed = 0
 		move.LastMissed = 0
@@ -75,6 +79,7 @@ func planDue(move *state.MoveSchedule, c *cron.Schedule, s *state.Schedule, now 
 			most = 0
 			break
 		}
+
 		times, next = append(times, next), c.Next(time.UnixMilli(next)).UnixMilli()
 		if len(times) > int(s.CatchUp) && now-times[0] >= grace {
 			move.Missed++
@@ -82,9 +87,11 @@ func planDue(move *state.MoveSchedule, c *cron.Schedule, s *state.Schedule, now 
 			times = times[1:]
 		}
 	}
+
 	if len(times) > most {
 		times, next = times[:most], times[most]
 	}
+
 	move.Times = times
 	move.Next = next
 }

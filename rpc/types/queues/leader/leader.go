@@ -60,17 +60,21 @@ func (c Config) Run(ctx context.Context, shard uint32, r serve.Replica) {
 func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 	ctx, missed := context.WithCancel(ctx)
 	defer missed()
+
 	t := &term{Config: c, ctx: ctx, shard: shard, replica: r, channels: make(map[uint32]*leaderjob.Queue)}
 	t.schedules = leaderjob.NewQueue(ctx, t.fire)
 	scans := leaderjob.NewQueue(ctx, t.scan)
+
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 {
 			missed()
 		}
+
 		for _, e := range events {
 			if e.Type != pb.TypeID {
 				continue
 			}
+
 			if key, ok := bytes.CutPrefix(e.Body, []byte(outbox.Event)); ok {
 				t.addChannel(string(key))
 			} else if key, ok := bytes.CutPrefix(e.Body, []byte(schedules.Event)); ok {
@@ -78,14 +82,17 @@ func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 			}
 		}
 	})
+
 	scans.Add("")
 	scans.Wait()
 	stop()
 	t.schedules.Wait()
+
 	t.mu.Lock()
 	channels := t.channels
 	t.channels = nil
 	t.mu.Unlock()
+
 	for _, q := range channels {
 		q.Wait()
 	}
@@ -105,17 +112,21 @@ func (t *term) eachKey(ctx context.Context, op uint8, f func(key string)) error 
 		if err != nil {
 			return err
 		}
+
 		answer, _, err := serve.QueryShard(ctx, t.Node, t.shard, fsm.Call{Type: pb.TypeID, Op: op, Body: body})
 		if err != nil {
 			return err
 		}
+
 		var page state.KeyPage
 		if err := page.UnmarshalVT(answer); err != nil {
 			return err
 		}
+
 		for _, key := range page.Keys {
 			f(string(key))
 		}
+
 		if after = page.After; len(after) == 0 {
 			return nil
 		}
@@ -126,12 +137,14 @@ func (t *term) addChannel(key string) {
 	target, _ := serve.ShardAt(t.Node, uint16(outbox.ChannelOf(key).Target)) // any queue can deliver to any shard
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	if t.ctx.Err() != nil {
 		return
 	}
 	if t.channels[target] == nil {
 		t.channels[target] = t.newDeliveries()
 	}
+
 	t.channels[target].Add(key)
 }
 
@@ -147,19 +160,23 @@ func (t *term) deliver(ctx context.Context, key string, inFlight *semaphore.Weig
 	delivery := &state.Delivery{}
 	received := &state.Cursor{}
 	left := &state.Channel{}
+
 	if err := t.Do(ctx, uint16(c.Source), outbox.OpRead, c, delivery); err != nil || len(delivery.Messages) == 0 {
 		return leaderjob.Done, err
 	}
+
 	size := int64(delivery.SizeVT())
 	if err := inFlight.Acquire(ctx, size); err != nil {
 		return leaderjob.Done, err
 	}
+
 	err := t.Do(ctx, uint16(c.Target), outbox.OpDeliver, delivery, received)
 	inFlight.Release(size)
 	if err != nil {
 		t.Log.Debug("cannot deliver queue messages; will retry", "shard", t.shard, "target_slot", c.Target, "error", err)
 		return leaderjob.Done, err
 	}
+
 	if err := t.Do(ctx, uint16(c.Source), outbox.OpAcknowledge, received, left); err != nil || left.Acknowledged == left.Sent {
 		return leaderjob.Done, err
 	}

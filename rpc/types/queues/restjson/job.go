@@ -14,10 +14,12 @@ func unmarshalJob(text []byte, job *pb.JobRequest) error {
 	if err := Unmarshal(text, job); err != nil || len(bytes.TrimSpace(text)) == 0 {
 		return err
 	}
+
 	var fields map[string]json.RawMessage
 	if err := json.Unmarshal(text, &fields); err != nil {
 		return err
 	}
+
 	m := job.ProtoReflect()
 	for _, name := range []string{"task_ids", "state", "type", "group", "error_contains", "created_after", "created_before", "due_before"} {
 		if f := m.Descriptor().Fields().ByTextName(name); !m.Has(f) && (fields[name] != nil || fields[f.JSONName()] != nil) {

@@ -19,6 +19,7 @@ func portable(text []byte) bool {
 				if text[i] != '\\' {
 					continue
 				}
+
 				size, lone := escapeAt(text[i:])
 				if lone {
 					return false
@@ -36,12 +37,14 @@ func portable(text []byte) bool {
 			if size > maxDigits {
 				return false
 			}
+
 			if _, err := strconv.ParseFloat(string(text[i:i+size]), 64); err != nil { // too large for a double
 				return false
 			}
 			i += size - 1
 		}
 	}
+
 	return true
 }
 
@@ -55,6 +58,7 @@ func escapeAt(text []byte) (size int, lone bool) {
 		n, _ := strconv.ParseUint(string(text[at+2:at+unitSize]), 16, 16) // 0 is no surrogate
 		return rune(n)
 	}
+
 	switch {
 	case !utf16.IsSurrogate(unit(0)):
 		return min(2, len(text)), false
@@ -73,6 +77,7 @@ func repairText(text []byte) (repaired []byte) {
 		if rest[0] == '\\' {
 			size, lone = escapeAt(rest)
 		}
+
 		if lone {
 			repaired = append(repaired, "\uFFFD"...)
 		} else {
@@ -80,5 +85,6 @@ func repairText(text []byte) (repaired []byte) {
 		}
 		rest = rest[size:]
 	}
+
 	return repaired
 }

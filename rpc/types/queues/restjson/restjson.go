@@ -57,6 +57,7 @@ func Unmarshal(text []byte, m proto.Message) error {
 	if !jsontext.Value(text).IsValid(lenient()) {
 		return fmt.Errorf("invalid JSON: %w", json.Unmarshal(text, new(json.RawMessage))) // the wording of the other routes
 	}
+
 	usual, err := convert(text, m.ProtoReflect().Descriptor(), toBase64)
 	if err != nil {
 		return err
@@ -81,6 +82,7 @@ func hasBytes(d protoreflect.MessageDescriptor) bool {
 	if d == nil || d.ParentFile().Package() != "holdfast.queues.v1" {
 		return false
 	}
+
 	for i := range d.Fields().Len() {
 		if f := d.Fields().Get(i); f.Kind() == protoreflect.BytesKind || hasBytes(f.Message()) {
 			return true
@@ -116,21 +118,25 @@ func convert(text []byte, d protoreflect.MessageDescriptor, change converter) ([
 	if !hasBytes(d) || text[0] != '{' {
 		return text, nil
 	}
+
 	in, err := enter(text)
 	if err != nil {
 		return nil, err
 	}
+
 	out := append(make([]byte, 0, len(text)), '{')
 	for in.PeekKind() != '}' {
 		key, err := in.ReadToken()
 		if err != nil {
 			return nil, err
 		}
+
 		name := key.String()
 		value, err := in.ReadValue()
 		if err != nil {
 			return nil, err
 		}
+
 		switch f := cmp.Or(d.Fields().ByTextName(strings.TrimSuffix(name, suffix)), d.Fields().ByJSONName(name)); {
 		case f == nil:
 			err = jsonerror.UnknownField(name, d)
@@ -141,12 +147,15 @@ func convert(text []byte, d protoreflect.MessageDescriptor, change converter) ([
 		default:
 			value, err = convert(value, f.Message(), change)
 		}
+
 		if err != nil {
 			return nil, err
 		}
+
 		out = fmt.Appendf(out, `"%s":`, name)
 		out = append(append(out, value...), ',')
 	}
+
 	return append(bytes.TrimSuffix(out, []byte(",")), '}'), nil
 }
 
@@ -155,24 +164,29 @@ func convertList(text []byte, d protoreflect.MessageDescriptor, change converter
 	if !hasBytes(d) || text[0] != '[' {
 		return text, nil
 	}
+
 	in, err := enter(text)
 	if err != nil {
 		return nil, err
 	}
+
 	out := append(make([]byte, 0, len(text)), '[')
 	for n := 0; in.PeekKind() != ']'; n++ {
 		if n == most {
 			return nil, fmt.Errorf("a list has more than %d items", most)
 		}
+
 		item, err := in.ReadValue()
 		if err != nil {
 			return nil, err
 		}
+
 		item, err = convert(item, d, change)
 		if err != nil {
 			return nil, err
 		}
 		out = append(append(out, item...), ',')
 	}
+
 	return append(bytes.TrimSuffix(out, []byte(",")), ']'), nil
 }

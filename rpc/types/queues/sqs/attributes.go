@@ -51,10 +51,12 @@ func parseAttributes(queue string, given map[string]string) (*pb.SQSSettings, er
 		default:
 			return nil, fail(invalidAttributeName, "Holdfast cannot set the attribute %.100s for this queue", name)
 		}
+
 		if !valid {
 			return nil, fail(invalidAttribute, "%.200q is not a value of the attribute %s", given[name], name)
 		}
 	}
+
 	return s, nil
 }
 
@@ -65,6 +67,7 @@ func parseRedrivePolicy(text string, s *pb.SQSSettings) bool {
 		s.DeadLetterQueue = new("")
 		return true
 	}
+
 	var policy struct {
 		Target string         `json:"deadLetterTargetArn"`
 		Count  jsontext.Value `json:"maxReceiveCount"` // a number or a string
@@ -72,6 +75,7 @@ func parseRedrivePolicy(text string, s *pb.SQSSettings) bool {
 	if jsonv2.Unmarshal([]byte(text), &policy, jsonv2.RejectUnknownMembers(true)) != nil {
 		return false
 	}
+
 	const nameIndex = 5 // arn:PARTITION:sqs:REGION:ACCOUNT:NAME
 	parts := strings.SplitN(policy.Target, ":", nameIndex+1)
 	isARN := len(parts) > nameIndex && parts[0] == "arn" && parts[2] == "sqs" && parts[nameIndex] != ""
@@ -89,12 +93,14 @@ func (c *call) attributesOf(queue string, s *pb.SQSSettings) map[string]string {
 			all[name] = fmt.Sprint(**value)
 		}
 	}
+
 	if s.MaxReceives != nil {
 		all["RedrivePolicy"] = c.redrivePolicyOf(s)
 	}
 	if s.DeduplicateByContent != nil {
 		all["ContentBasedDeduplication"] = ifFIFO(queue, fmt.Sprint(*s.DeduplicateByContent))
 	}
+
 	if s.DeduplicateInGroup != nil {
 		all["DeduplicationScope"] = ifFIFO(queue, "queue")
 		if *s.DeduplicateInGroup {
@@ -115,10 +121,12 @@ func (c *call) redrivePolicyOf(s *pb.SQSSettings) string {
 	if s.GetMaxReceives() == 0 {
 		return ""
 	}
+
 	policy := map[string]any{"maxReceiveCount": s.GetMaxReceives()}
 	if target := s.GetDeadLetterQueue(); target != "" {
 		policy["deadLetterTargetArn"] = c.arnOf(target)
 	}
+
 	text, _ := json.Marshal(policy) // cannot fail for a number and a text
 	return string(text)
 }

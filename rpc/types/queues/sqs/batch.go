@@ -23,6 +23,7 @@ func checkBatch[E interface{ id() string }](entries []E) error {
 	case len(entries) > maxEntries:
 		return fail(tooManyEntries, "the batch has %d entries, the maximum is %d", len(entries), maxEntries)
 	}
+
 	for i, e := range entries {
 		if !entryID.MatchString(e.id()) {
 			return fail(invalidEntryID, "the Id of an entry must have 1 to 80 letters, digits, hyphens and underscores")

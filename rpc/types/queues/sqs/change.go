@@ -42,13 +42,16 @@ func (c *call) apply(ctx context.Context, queue string, changes []change) ([]err
 			command.Changes, valid = append(command.Changes, one), append(valid, i)
 		}
 	}
+
 	if len(valid) == 0 {
 		return errs, nil
 	}
+
 	r := &state.SQSOutcomes{}
 	if err := c.engine.Do(ctx, routing.Slot(queue), machine.OpSQSChange, command, r); err != nil {
 		return nil, err
 	}
+
 	for n, outcome := range r.Outcomes {
 		errs[valid[n]] = errorOf(outcome, queue)
 	}
@@ -77,6 +80,7 @@ func (c *call) applyAs(ctx context.Context, to *onQueue, changes ...change) (err
 	if err != nil {
 		return nil, err
 	}
+
 	err = c.local.Observe(ctx, pb.Tasks_Complete_FullMethodName, queue, &pb.CompleteRequest{Queue: queue}, func() error {
 		if err := c.engine.CheckSQSLevel(); err != nil {
 			return err
@@ -87,6 +91,7 @@ func (c *call) applyAs(ctx context.Context, to *onQueue, changes ...change) (err
 	if i := slices.IndexFunc(errs, func(err error) bool { return err != nil && codeOf(err) == queueDoesNotExist }); i >= 0 {
 		return nil, errs[i]
 	}
+
 	return errs, err
 }
 
@@ -155,10 +160,12 @@ func changeBatch[E changeEntry](ctx context.Context, c *call, q *changeBatchRequ
 	if err := checkBatch(q.Entries); err != nil {
 		return nil, err
 	}
+
 	changes := make([]change, len(q.Entries))
 	for i, e := range q.Entries {
 		changes[i] = e.change()
 	}
+
 	errs, err := c.applyAs(ctx, &q.onQueue, changes...)
 	return batchResultOf(q.Entries, errs, func(i int) entry { return entry{q.Entries[i].id()} }), err
 }

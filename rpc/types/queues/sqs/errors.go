@@ -93,6 +93,7 @@ func codeOfReason(reason string) code {
 	case serve.Unavailable.Reason, serve.Expired.Reason, serve.DiskFull.Reason:
 		return unavailable
 	}
+
 	return internalFailure
 }
 
@@ -100,11 +101,13 @@ func refuse(w http.ResponseWriter, err error) {
 	if errors.Is(err, serve.ErrNoCredential) {
 		err = fail(missingToken, "the request must be signed with an access key: get one with holdfast key access-key")
 	}
+
 	c := codeOf(err)
 	fault := "Sender"
 	if !c.isSenders() {
 		fault = "Receiver"
 	}
+
 	w.Header().Set("X-Amzn-Query-Error", fmt.Sprintf("%s;%s", c.legacy, fault))
 	write(w, c.status, map[string]string{"__type": "com.amazonaws.sqs#" + c.name, "message": err.Error()})
 }

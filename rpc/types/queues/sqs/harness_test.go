@@ -49,6 +49,7 @@ func (n *node) do(action, members string, args ...any) (answer object, code stri
 	n.t.Helper()
 	body := "{" + fmt.Sprintf(members, args...) + "}"
 	r := httptest.NewRequestWithContext(n.t.Context(), http.MethodPost, "/", strings.NewReader(body))
+
 	r.Header.Set("X-Amz-Target", "AmazonSQS."+action)
 	if n.keyID != "" {
 		r.Header.Set("X-Amz-Date", time.Now().UTC().Format(dateLayout))
@@ -56,14 +57,17 @@ func (n *node) do(action, members string, args ...any) (answer object, code stri
 		r.Header.Set("Authorization", fmt.Sprintf("%s Credential=%s/%s/eu-west-1/sqs/aws4_request, SignedHeaders=%s, Signature=%s",
 			algorithm, n.keyID, a.day, a.signedHeaders, a.sign(r, []byte(body), n.secret)))
 	}
+
 	if n.tamper != nil {
 		n.tamper(r)
 	}
+
 	w := httptest.NewRecorder()
 	n.handler.ServeHTTP(w, r)
 	if err := json.Unmarshal(w.Body.Bytes(), &answer); err != nil {
 		n.t.Fatalf("%s: got status %d and %q", action, w.Code, w.Body)
 	}
+
 	code, _, _ = strings.Cut(strings.TrimPrefix(w.Header().Get("X-Amzn-Query-Error"), legacyPrefix), ";")
 	if (code == "") != (w.Code == http.StatusOK) || (code == "") != (answer["__type"] == nil) {
 		n.t.Fatalf("%s: got status %d, the code %q and %v", action, w.Code, code, answer)
@@ -132,6 +136,7 @@ func (n *node) receive(queue, more string, want ...string) []any {
 	for _, m := range messages {
 		got = append(got, at(m, "Body"))
 	}
+
 	if fmt.Sprint(got) != fmt.Sprint(want) {
 		n.t.Fatalf("received %q from %s, want %q", got, queue, want)
 	}

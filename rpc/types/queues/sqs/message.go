@@ -90,12 +90,14 @@ func digestOfAttributes(attributes map[string]attribute) string {
 	if len(attributes) == 0 {
 		return ""
 	}
+
 	var b []byte
 	add := func(field string) { b = append(binary.BigEndian.AppendUint32(b, uint32(len(field))), field...) }
 	for _, name := range slices.Sorted(maps.Keys(attributes)) {
 		a := attributes[name]
 		add(name)
 		add(a.DataType)
+
 		if a.isBinary() {
 			b = append(b, binaryValue)
 			add(string(a.BinaryValue))
@@ -104,6 +106,7 @@ func digestOfAttributes(attributes map[string]attribute) string {
 			add(a.StringValue)
 		}
 	}
+
 	return digestOf(b)
 }
 

@@ -35,6 +35,7 @@ func (c *call) createQueue(ctx context.Context, q *createQueueRequest) (*onQueue
 	name := q.QueueName
 	isFIFO, err := strconv.ParseBool(cmp.Or(q.Attributes["FifoQueue"], "false"))
 	delete(q.Attributes, "FifoQueue")
+
 	switch {
 	case err != nil:
 		return nil, fail(invalidAttribute, "the attribute FifoQueue must be true or false")
@@ -45,15 +46,18 @@ func (c *call) createQueue(ctx context.Context, q *createQueueRequest) (*onQueue
 	case len(q.Tags) > 0:
 		return nil, fail(unsupportedOperation, "Holdfast does not support the parameter tags")
 	}
+
 	wanted, err := parseAttributes(name, q.Attributes)
 	if err != nil {
 		return nil, err
 	}
+
 	var found *state.SQSQueue
 	err = c.local.Observe(ctx, pb.Queues_GetQueue_FullMethodName, name, &pb.QueueRequest{Queue: name}, func() (err error) {
 		found, err = c.engine.SQSQueue(ctx, name)
 		return err
 	})
+
 	switch {
 	case err != nil:
 		return nil, err
@@ -63,9 +67,11 @@ func (c *call) createQueue(ctx context.Context, q *createQueueRequest) (*onQueue
 	case found.Exists && (found.Settings.CreatedAt != 0 || len(q.Attributes) == 0):
 		return &onQueue{c.urlOf(name)}, c.checkSame(name, found.Settings, wanted)
 	}
+
 	if err := c.configure(ctx, &pb.ConfigureRequest{Queue: name, Sqs: wanted, KeepSqs: true}); err != nil {
 		return nil, err
 	}
+
 	settings, err := c.settingsOf(ctx, name) // another call may have created the queue first
 	if err != nil {
 		return nil, err
@@ -108,6 +114,7 @@ func (c *call) listQueues(ctx context.Context, q *listQueuesRequest) (*listQueue
 	if err != nil {
 		return nil, err
 	}
+
 	request := &pb.ListQueuesRequest{Prefix: q.QueueNamePrefix, PageToken: q.NextToken, PageSize: uint32(size)}
 	page, err := api[*pb.ListQueuesResponse](ctx, c, pb.Queues_ListQueues_FullMethodName, request)
 	r := &listQueuesResult{NextToken: page.GetNextPageToken()}
@@ -163,10 +170,12 @@ func (c *call) getQueueAttributes(ctx context.Context, q *getAttributesRequest) 
 	if err != nil {
 		return nil, err
 	}
+
 	info, err := api[*pb.Queue](ctx, c, pb.Queues_GetQueue_FullMethodName, &pb.QueueRequest{Queue: name})
 	if err != nil {
 		return nil, err
 	}
+
 	chosen, err := choose(c.allAttributes(info, settings), q.AttributeNames)
 	return &getAttributesResult{chosen}, err
 }
@@ -178,6 +187,7 @@ func choose(all map[string]string, names []string) (map[string]string, error) {
 			return nil, fail(invalidAttributeName, "Holdfast does not support the attribute %.100s", name)
 		}
 	}
+
 	wantsAll := slices.Contains(names, "All")
 	maps.DeleteFunc(all, func(name, value string) bool { return value == "" || (!wantsAll && !slices.Contains(names, name)) })
 	return all, nil
@@ -196,6 +206,7 @@ func (c *call) setQueueAttributes(ctx context.Context, q *setAttributesRequest) 
 	if len(q.Attributes) == 0 {
 		return empty{}, fail(missingParameter, "the request needs the parameter Attributes")
 	}
+
 	changes, err := parseAttributes(name, q.Attributes)
 	if err != nil {
 		return empty{}, err
@@ -208,12 +219,15 @@ func (c *call) purgeQueue(ctx context.Context, q *onQueue) (empty, error) {
 	if err != nil {
 		return empty{}, err
 	}
+
 	job, err := api[*pb.Job](ctx, c, pb.Queues_StartJob_FullMethodName, &pb.JobRequest{Queue: name, Action: "delete", All: true, Force: true})
 	if err != nil {
 		return empty{}, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, purgeWait)
 	defer cancel()
+
 	for job != nil && !job.Done && sleep.For(ctx, 50*time.Millisecond) == nil {
 		job, _ = api[*pb.Job](ctx, c, pb.Queues_GetJob_FullMethodName, &pb.GetJobRequest{Queue: name, JobId: job.JobId})
 	}

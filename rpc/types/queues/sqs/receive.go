@@ -56,6 +56,7 @@ type receiveResult struct {
 
 func (c *call) receiveMessage(ctx context.Context, q *receiveRequest) (*receiveResult, error) {
 	queue, err := q.name()
+
 	// Before anything is leased: an error afterwards would hide the messages for their visibility timeout.
 	_, namesErr := choose(c.systemAttributes(&pb.Task{}), q.systemNames())
 	switch err = cmp.Or(err, namesErr); {
@@ -66,6 +67,7 @@ func (c *call) receiveMessage(ctx context.Context, q *receiveRequest) (*receiveR
 	case q.AttemptID != "" && (!queues.IsFIFO(queue) || !groupOrDedupID.MatchString(q.AttemptID)):
 		return nil, fail(invalidParameter, "ReceiveRequestAttemptId is only for FIFO queues, and has up to 128 characters of ASCII")
 	}
+
 	r := &receiveResult{}
 	err = c.as(ctx, pb.Tasks_Lease_FullMethodName, queue, &pb.LeaseRequest{Queue: queue}, func(s *state.SQSSettings) error {
 		tasks, err := c.lease(ctx, queue, q, s)
@@ -80,25 +82,30 @@ func (c *call) receiveMessage(ctx context.Context, q *receiveRequest) (*receiveR
 func (c *call) lease(ctx context.Context, queue string, q *receiveRequest, s *state.SQSSettings) ([]*pb.Task, error) {
 	most, mostErr := inRange("MaxNumberOfMessages", q.MaxNumberOfMessages, 1, maxEntries, 1)
 	visibility, visibilityErr := inRange("VisibilityTimeout", q.VisibilityTimeout, 0, maxVisibility, int(s.GetVisibilityTimeout()))
+
 	wait, waitErr := inRange("WaitTimeSeconds", q.WaitTimeSeconds, 0, maxWait, int(s.GetWait()))
 	if err := cmp.Or(mostErr, visibilityErr, waitErr); err != nil {
 		return nil, err
 	}
+
 	if q.AttemptID != "" { // an attempt with other parameters is a new one
 		key := hashOf(fmt.Appendln(nil, queue, s.CreatedAt, q.AttemptID, most, visibility, wait))
 		ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(serve.HeaderIdempotency, key))
 	}
+
 	leased, err := c.engine.Receive(ctx, &pb.LeaseRequest{
 		Queue: queue, WorkerId: worker, Max: new(uint32(most)), LeaseSeconds: new(float64(max(visibility, 1))), WaitSeconds: float64(wait),
 	})
 	if err != nil || visibility > 0 {
 		return leased.GetTasks(), err
 	}
+
 	// A lease lasts at least a second. If it cannot be ended now, it ends then.
 	changes := make([]change, len(leased.Tasks))
 	for i, t := range leased.Tasks {
 		changes[i] = change{ReceiptHandle: t.LeaseToken, VisibilityTimeout: new(0)}
 	}
+
 	ctx, cancel := serve.LongPoll(ctx, 0) // the wait may have used up the time of the request
 	defer cancel()
 	_, _ = c.apply(ctx, queue, changes)
@@ -110,15 +117,18 @@ func (c *call) messageOf(t *pb.Task, q *receiveRequest) message {
 	if t.Type != "" && isRequested(queues.TypeAttribute, q.MessageAttributeNames) {
 		m.MessageAttributes[queues.TypeAttribute] = attribute{DataType: "String", StringValue: t.Type}
 	}
+
 	for name, a := range t.Attributes {
 		if !strings.HasPrefix(name, systemPrefix) && isRequested(name, q.MessageAttributeNames) {
 			m.MessageAttributes[name] = attributeOf(a)
 		}
 	}
+
 	if !utf8.Valid(t.Payload) { // another kind of producer has sent it, and the consumer must learn of the encoding in any case
 		m.Body = base64.StdEncoding.EncodeToString(t.Payload)
 		m.MessageAttributes[encodingName] = attribute{DataType: "String", StringValue: "base64"}
 	}
+
 	m.MD5OfBody, m.MD5OfMessageAttributes = digestOf([]byte(m.Body)), digestOfAttributes(m.MessageAttributes)
 	if names := q.systemNames(); len(names) > 0 {
 		m.Attributes, _ = choose(c.systemAttributes(t), names) // the names were checked
@@ -147,6 +157,7 @@ func (c *call) systemAttributes(t *pb.Task) map[string]string {
 		"DeadLetterQueueSourceArn":         "",
 		traceAttribute:                     t.Attributes[traceName].GetValue(),
 	}
+
 	if source := t.Attributes[machine.SourceAttribute]; source != nil {
 		all["DeadLetterQueueSourceArn"] = c.arnOf(source.Value)
 	}

@@ -63,6 +63,7 @@ func (m *newMessage) check(queue string, s *state.SQSSettings) error {
 	case isFIFO && *cmp.Or(m.DelaySeconds, new(0)) != 0:
 		return fail(invalidParameter, "a message for a FIFO queue cannot have DelaySeconds: set it for the queue")
 	}
+
 	return checkText("MessageBody", m.MessageBody)
 }
 
@@ -76,6 +77,7 @@ func (m *newMessage) attributes() (map[string]*pb.Attribute, error) {
 		}
 		stored[name] = a.stored()
 	}
+
 	delete(stored, queues.TypeAttribute)
 	return stored, nil
 }
@@ -92,12 +94,14 @@ func (m *newMessage) envelope(queue, sender string, s *state.SQSSettings) (queue
 		}
 		e.System[traceName] = a.StringValue
 	}
+
 	if !queues.IsFIFO(queue) {
 		return e, nil
 	}
 	if e.DedupID = m.DedupID; e.DedupID == "" {
 		e.DedupID = hashOf([]byte(m.MessageBody))
 	}
+
 	e.System[dedupName] = e.DedupID
 	if s.GetDeduplicateInGroup() {
 		e.DedupID = m.GroupID + " " + e.DedupID // neither has a space
@@ -112,15 +116,18 @@ func (m *newMessage) task(queue string, s *state.SQSSettings) (*pb.NewTask, erro
 	if err = cmp.Or(m.check(queue, s), delayErr, err); err != nil {
 		return nil, err
 	}
+
 	t := &pb.NewTask{
 		Type: m.MessageAttributes[queues.TypeAttribute].StringValue, Payload: []byte(m.MessageBody), Attributes: attributes,
 		Delay: float64(delay), ExpiresIn: new(float64(s.GetRetention())),
 	}
+
 	if queues.IsFIFO(queue) {
 		t.Group, t.Delay = m.GroupID, float64(s.GetDelay())
 	} else {
 		t.FairnessKey = m.GroupID
 	}
+
 	if t.Delay >= *t.ExpiresIn {
 		return nil, fail(invalidParameter, "the message would expire before it is visible: DelaySeconds must be below MessageRetentionPeriod")
 	}
@@ -143,6 +150,7 @@ func (c *call) send(ctx context.Context, to *onQueue, messages []*newMessage) (r
 	if err != nil {
 		return nil, nil, err
 	}
+
 	results = make([]sent, len(messages))
 	errs = make([]error, len(messages))
 	request := &pb.EnqueueBatchRequest{Queue: queue}
@@ -156,6 +164,7 @@ func (c *call) send(ctx context.Context, to *onQueue, messages []*newMessage) (r
 				request.Tasks, envelopes, valid = append(request.Tasks, t), append(envelopes, envelope), append(valid, i)
 			}
 		}
+
 		response, err := c.engine.Send(ctx, request, envelopes)
 		for n, r := range response.GetResults() {
 			i := valid[n]
@@ -163,6 +172,7 @@ func (c *call) send(ctx context.Context, to *onQueue, messages []*newMessage) (r
 		}
 		return err
 	})
+
 	return results, errs, err
 }
 
@@ -173,6 +183,7 @@ func sentOf(queue string, m *newMessage, r *pb.EnqueueResult) (sent, error) {
 	if r.TaskId == "" {
 		return sent{}, &failure{codeOfReason(r.Reason), errors.New(r.Error)}
 	}
+
 	return sent{
 		MessageID: r.TaskId, SequenceNumber: ifFIFO(queue, sequenceNumberOf(r.TaskId)), MD5OfMessageBody: digestOf([]byte(m.MessageBody)),
 		MD5OfMessageAttributes: digestOfAttributes(m.MessageAttributes), MD5OfMessageSystemAttributes: digestOfAttributes(m.MessageSystemAttributes),
@@ -206,19 +217,23 @@ func (c *call) sendMessageBatch(ctx context.Context, q *sendBatchRequest) (*batc
 	if err := checkBatch(q.Entries); err != nil {
 		return nil, err
 	}
+
 	messages := make([]*newMessage, len(q.Entries))
 	size := 0
 	for i := range q.Entries {
 		messages[i] = &q.Entries[i].newMessage
 		size += messages[i].size()
 	}
+
 	if size > maxBatchBytes {
 		return nil, fail(batchTooLong, "the messages of the batch have %d bytes, the maximum is %d", size, maxBatchBytes)
 	}
+
 	results, errs, err := c.send(ctx, &q.onQueue, messages)
 	if err != nil {
 		return nil, err
 	}
+
 	return batchResultOf(q.Entries, errs, func(i int) sent {
 		results[i].entry = q.Entries[i].entry
 		return results[i]

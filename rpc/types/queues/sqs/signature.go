@@ -52,14 +52,17 @@ func signatureOf(r *http.Request, body func() ([]byte, error)) (*access.Signatur
 	if r.Header.Get("Authorization") == "" {
 		return nil, nil //nolint:nilnil // see serve.SignedPort
 	}
+
 	a, ok := authorizationOf(r)
 	if !ok {
 		return nil, fail(incompleteSignature, "the header Authorization is no signature of the kind %s; API keys do not work on this port", algorithm)
 	}
+
 	return &access.Signature{AccessKeyID: a.keyID, Verify: func(secret string) error {
 		if err := a.checkScope(r); err != nil {
 			return err
 		}
+
 		payload, err := body()
 		if err != nil {
 			return err
@@ -85,12 +88,14 @@ func (a *authorization) checkScope(r *http.Request) error {
 	case r.URL.RawQuery != "":
 		return fail(wrongSignature, "a signed request must have no query")
 	}
+
 	signed := strings.Split(a.signedHeaders, ";")
 	for _, name := range []string{"host", "x-amz-date", "x-amz-target"} {
 		if isSent := name == "host" || r.Header.Get(name) != ""; isSent && !slices.Contains(signed, name) {
 			return fail(wrongSignature, "the signature must cover the header %s", name)
 		}
 	}
+
 	if len(slices.Compact(slices.Sorted(slices.Values(signed)))) < len(signed) { // or a short request would need a long text
 		return fail(wrongSignature, "the signature names a header twice")
 	}
@@ -105,8 +110,10 @@ func (a *authorization) sign(r *http.Request, payload []byte, secret string) str
 	for name := range strings.SplitSeq(a.signedHeaders, ";") {
 		lines = append(lines, name+":"+headerValue(r, name))
 	}
+
 	lines = append(lines, "", a.signedHeaders, hashOf(payload))
 	scope := []string{a.day, a.region, a.service, "aws4_request"}
+
 	text := []string{algorithm, r.Header.Get("X-Amz-Date"), strings.Join(scope, "/"), hashOf([]byte(strings.Join(lines, "\n")))}
 	key := []byte("AWS4" + secret)
 	for _, part := range append(scope, strings.Join(text, "\n")) {
@@ -127,6 +134,7 @@ func headerValue(r *http.Request, name string) string {
 	case "content-length":
 		return strconv.FormatInt(r.ContentLength, 10)
 	}
+
 	var values []string
 	for _, value := range r.Header.Values(name) {
 		values = append(values, strings.Join(strings.Fields(value), " "))

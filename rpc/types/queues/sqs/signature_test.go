@@ -27,6 +27,7 @@ func TestTheIdAloneIsWorthNothing(t *testing.T) {
 		if list := at(n.rest("GET", "keys", ""), "keys"); strings.Contains(list, n.secret) || !strings.Contains(list, n.keyID) {
 			t.Errorf("got the keys %s, want the id without the secret", list)
 		}
+
 		n.secret = "guessed"
 		n.refused("SignatureDoesNotMatch", "", "ListQueues", "")
 		n.listen(false)
@@ -98,6 +99,7 @@ func TestATenantReachesOnlyItsQueues(t *testing.T) {
 		n.signAs("shop", "admin:queues:shop-*")
 		n.ok("CreateQueue", `"QueueName": "shop-mail"`)
 		n.want("queues", n.ok("ListQueues", ""), "map[QueueUrls:[http://example.com/000000000000/shop-mail]]")
+
 		for _, queue := range []string{"q", "missing"} {
 			for _, action := range []string{"GetQueueAttributes", "SetQueueAttributes", "PurgeQueue", "DeleteQueue", "SendMessage", "ReceiveMessage", "DeleteMessage"} {
 				n.refused("AccessDenied", "lacks the grant", action, `"QueueUrl": %q`, queue)
@@ -107,6 +109,7 @@ func TestATenantReachesOnlyItsQueues(t *testing.T) {
 			n.refused("AccessDenied", "", "SetQueueAttributes",
 				`"QueueUrl": "shop-mail", "Attributes": {"RedrivePolicy": "{\"deadLetterTargetArn\":\"arn:aws:sqs:r:0:%s\",\"maxReceiveCount\":1}"}`, queue)
 		}
+
 		n.refused("ReceiptHandleIsInvalid", "", "DeleteMessage", "%s", handle("shop-mail", foreign))
 	})
 }

@@ -93,6 +93,7 @@ func (c *call) action(name string) action {
 	case "ChangeMessageVisibilityBatch":
 		return decoding(c.changeVisibilityBatch)
 	}
+
 	return nil
 }
 
@@ -122,21 +123,26 @@ func answer(local serve.Local, w http.ResponseWriter, r *http.Request) error {
 	if !isJSON || r.Method != http.MethodPost {
 		return fail(unsupportedOperation, "this port speaks only the JSON protocol of SQS: use an AWS SDK from 2024 or later")
 	}
+
 	c := &call{local: local, engine: queues.EngineOf(local), base: "http://" + r.Host, region: regionOf(r)}
 	if r.TLS != nil || r.Header.Get("X-Forwarded-Proto") == "https" {
 		c.base = "https://" + r.Host
 	}
+
 	act := c.action(name)
 	if act == nil {
 		return fail(unsupportedOperation, "Holdfast does not support the action %.100s", name)
 	}
+
 	body, err := io.ReadAll(r.Body)
 	if err != nil {
 		return err
 	}
+
 	if err := serve.CheckValid(r.Context()); err != nil {
 		return err
 	}
+
 	result, err := act(r.Context(), body)
 	if err == nil {
 		write(w, http.StatusOK, result)
@@ -174,6 +180,7 @@ func (q *onQueue) name() (string, error) {
 	if q.QueueURL == "" {
 		return "", fail(missingParameter, "the request needs the parameter QueueUrl")
 	}
+
 	name, err := url.PathUnescape(q.QueueURL[len(beforeName.FindString(q.QueueURL)):])
 	if err != nil || queues.CheckName("queue", name) != nil {
 		return "", fail(queueDoesNotExist, "the QueueUrl does not end with the name of a queue")

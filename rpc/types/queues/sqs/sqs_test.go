@@ -58,6 +58,7 @@ func TestAConsumerChangesTheVisibility(t *testing.T) {
 		n.ok("ChangeMessageVisibility", `%s, "VisibilityTimeout": 100`, handle("q", m))
 		pass(99 * time.Second)
 		n.receive("q", "")
+
 		r := n.ok("ChangeMessageVisibilityBatch", `"QueueUrl": "q", "Entries": [{"Id": "x", "ReceiptHandle": "no"}, {"Id": "y", "ReceiptHandle": %q}]`, at(m, "ReceiptHandle"))
 		n.want("results", []string{at(r, "Failed.0.Id"), at(r, "Failed.0.Code"), at(r, "Successful")}, "[x ReceiptHandleIsInvalid [map[Id:y]]]")
 		n.receive("q", "", "a")
@@ -83,10 +84,12 @@ func TestARedrivePolicyMakesADeadLetterAndSendsACopy(t *testing.T) {
 		n.ok("CreateQueue", `"QueueName": "dead"`)
 		n.ok("SetQueueAttributes", `"QueueUrl": "q", "Attributes": {%s}`, policy)
 		n.send("q", "a", "")
+
 		for range 2 {
 			n.receive("q", "", "a")
 			pass(time.Minute)
 		}
+
 		n.receive("q", "")
 		pass(time.Second)
 		n.want("the source", at(n.receive("dead", "", "a")[0], "Attributes.DeadLetterQueueSourceArn"), "arn:aws:sqs:us-east-1:000000000000:q")
@@ -195,6 +198,7 @@ func TestWhatHoldfastLacksOrSQSForbidsIsRefusedByName(t *testing.T) {
 		} {
 			n.refused(c[0], c[1], c[2], "%s", c[3])
 		}
+
 		n.receive("q", "")
 	})
 }
@@ -233,9 +237,11 @@ func TestDeadLettersNeitherOverfillNorReviveTheirQueue(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.withDeadLetters()
 		n.rest("PATCH", "queues/dead", `{"max_tasks": 1}`)
+
 		for _, body := range []string{"a", "b", "c"} {
 			n.kill(body)
 		}
+
 		n.receive("dead", "", "a", "b")
 		n.rest("PATCH", "queues/dead", `{"default_quota": true}`)
 		n.ok("DeleteQueue", `"QueueUrl": "dead"`)
@@ -268,6 +274,7 @@ func TestAnAttemptIDWorksAgainWhenItsMessagesAreVisible(t *testing.T) {
 		const attempt = `, "ReceiveRequestAttemptId": "1"`
 		n.ok("CreateQueue", `"QueueName": "f.fifo", "Attributes": {"FifoQueue": "True", "ContentBasedDeduplication": "True"}`)
 		n.send("f.fifo", "a", `, "MessageGroupId": "g"`)
+
 		for _, more := range []string{attempt, attempt, attempt + `, "WaitTimeSeconds": 1`} {
 			n.receive("f.fifo", more, "a")
 			pass(time.Minute)
@@ -301,6 +308,7 @@ func FuzzNoRequestIsAnInternalFailure(f *testing.F) {
 	f.Add("SendMessage", `"QueueUrl": "q", "MessageBody": "a", "MessageAttributes": {"n": {"DataType": "Binary", "BinaryValue": "AA=="}}`)
 	f.Add("SetQueueAttributes", `"QueueUrl": "q", "Attributes": {"RedrivePolicy": "{\"maxReceiveCount\": 1}"}`)
 	f.Add("DeleteMessageBatch", `"QueueUrl": "q", "Entries": [null, {"Id": "a", "ReceiptHandle": "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA"}]`)
+
 	f.Fuzz(func(t *testing.T, action, members string) {
 		withNode(t, func(n *node) {
 			if answer, code := n.do(action, "%s", members); code == internalFailure.legacy || code == unavailable.legacy {

@@ -47,6 +47,7 @@ func (s *service) supervise(ctx context.Context) {
 	if sleep.For(ctx, checkEvery) != nil { // the request that stored the first receiver subscribes the shards itself
 		return
 	}
+
 	leaderjob.WhileLeading(ctx, s.Node, leaderjob.Options{Interval: checkEvery}, func(ctx context.Context, shard uint32, replica serve.Replica) {
 		for ctx.Err() == nil {
 			s.leadUntilChanged(ctx, shard, replica)
@@ -58,12 +59,15 @@ func (s *service) supervise(ctx context.Context) {
 func (s *service) leadUntilChanged(ctx context.Context, shard uint32, replica serve.Replica) {
 	var running sync.WaitGroup
 	defer running.Wait()
+
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
+
 	all := s.current()
 	if all != nil {
 		running.Go(func() { s.lead(ctx, shard, replica, all) })
 	}
+
 	for sleep.For(ctx, checkEvery) == nil {
 		if s.current().GetVersion() != all.GetVersion() {
 			return
@@ -76,6 +80,7 @@ func (s *service) leadUntilChanged(ctx context.Context, shard uint32, replica se
 func (s *service) awaitSettings(ctx context.Context) {
 	changed := make(signal, 1)
 	defer s.Node.WatchCatalog(changed.notify)()
+
 	for {
 		view := s.Node.CatalogView()
 		revision, err := catalog.SettingsRevision(catalog.View(view), Settings.Name)
@@ -83,6 +88,7 @@ func (s *service) awaitSettings(ctx context.Context) {
 		if err != nil || revision != 0 {
 			return
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -98,19 +104,23 @@ func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica,
 			return
 		}
 	}
+
 	dropBefore, err := serve.AwaitDeliveries(ctx, s.Node, sessions.TypeID)
 	if err != nil {
 		return
 	}
+
 	var running sync.WaitGroup
 	for _, r := range all.Receivers {
 		if r.Receiver.Paused { // its notices wait, up to its backlog
 			continue
 		}
+
 		c := &courier{service: s, shard: shard, version: all.Version, to: r, failed: make(signal, 1), dropBefore: dropBefore}
 		if c.send = s.webhookSender(r); r.Receiver.Protocol == protocolOIDC {
 			c.send = s.tokenSender(r.Receiver, all.SealedKey)
 		}
+
 		running.Go(func() { c.deliverFresh(ctx, replica) })
 		running.Go(func() { c.deliverRetries(ctx) })
 	}
@@ -126,6 +136,7 @@ func (s *service) webhookSender(r *pb.StoredReceiver) sender {
 		if err != nil {
 			return fmt.Errorf("read the secret: %w", err)
 		}
+
 		body, err := json.Marshal(map[string]any{"type": "session.ended", "timestamp": at, "data": e})
 		if err != nil {
 			return err
@@ -154,6 +165,7 @@ func (c *courier) deliverFresh(ctx context.Context, replica serve.Replica) {
 			ended.notify()
 		}
 	})()
+
 	for ctx.Err() == nil {
 		switch a, err := c.attempt(ctx, false); {
 		case err != nil:
@@ -206,16 +218,19 @@ func (c *courier) attempt(ctx context.Context, retries bool) (*pb.Attempts, erro
 	if c.current().GetVersion() != c.version {
 		return nil, errOutdated
 	}
+
 	a.First = batch.First
 	a.Outcomes = make([]pb.Attempts_Outcome, len(batch.Notices))
 	var requests errgroup.Group
 	requests.SetLimit(parallel)
+
 	for i, n := range batch.Notices {
 		requests.Go(func() (err error) {
 			a.Outcomes[i], err = c.deliver(ctx, n)
 			return err
 		})
 	}
+
 	if err := requests.Wait(); err != nil {
 		a.Error = strings.ToValidUTF8(fmt.Sprintf("%.200s", err), "?")
 	}

@@ -62,10 +62,12 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error)) (*serve.Servi
 	if err != nil {
 		return nil, err
 	}
+
 	s := &service{Env: env, settings: settings, client: webhook.NewClient(env.Dial), describe: describe}
 	ctx, stop := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() { s.supervise(ctx) })
+
 	return &serve.Service{
 		Ops: []serve.Op{
 			serve.Handled("PutReceiver", 0, serve.Admin, serve.ConfigChange, s.PutReceiver).ComparedIn(pb.LogoutNotices_ListReceivers_FullMethodName, "receivers"),
@@ -105,17 +107,21 @@ func (s *service) change(ctx context.Context, edit func(*pb.NoticeSettings) erro
 func (s *service) call(ctx context.Context, shard uint32, op uint8, q, answer proto.Message) error {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
+
 	body, err := proto.Marshal(q)
 	if err != nil {
 		return err
 	}
+
 	calls := []fsm.Call{{Type: sessions.TypeID, Op: op, Body: body}}
 	var out fsm.FrameOutcome
+
 	if op >= serve.FirstQuery {
 		out.Results, _, err = s.Node.Query(ctx, shard, calls)
 	} else {
 		out, err = s.Node.Do(ctx, shard, calls)
 	}
+
 	if err != nil {
 		return err
 	}

@@ -43,6 +43,7 @@ func (s *service) tokenSender(r *pb.Receiver, sealedKey []byte) sender {
 		if err != nil {
 			return fmt.Errorf("read the logout key: %w", err)
 		}
+
 		now := time.Now()
 		token, err := jwt.Signed(signer).Claims(map[string]any{
 			"iss": r.Issuer, "aud": r.Audience, "sub": e.UserID, "sid": e.SessionID, "jti": rand.Text(),
@@ -51,6 +52,7 @@ func (s *service) tokenSender(r *pb.Receiver, sealedKey []byte) sender {
 		if err != nil {
 			return fmt.Errorf("sign the logout token: %w", err)
 		}
+
 		form := url.Values{"logout_token": {token}}.Encode()
 		return s.client.Post(ctx, r.Url, http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}, []byte(form))
 	}
@@ -61,10 +63,12 @@ func (s *service) signer(sealedKey []byte) (jose.Signer, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var key jose.JSONWebKey
 	if err := key.UnmarshalJSON(text); err != nil {
 		return nil, err
 	}
+
 	if k, ok := key.Key.(*rsa.PrivateKey); ok {
 		k.Precompute() // otherwise each signature does it
 	}
@@ -79,10 +83,12 @@ func (s *service) SetLogoutKey(ctx context.Context, q *pb.SetLogoutKeyRequest) (
 	if err := cmp.Or(serve.CheckText("key_id", q.KeyId), serve.CheckLongText("private_key", q.PrivateKey, maxPEM)); err != nil {
 		return nil, err
 	}
+
 	key, err := newKey(q.PrivateKey, q.KeyId)
 	if err != nil {
 		return nil, err
 	}
+
 	_, err = s.change(ctx, func(all *pb.NoticeSettings) error { return s.setKey(all, key) })
 	return &pb.LogoutKey{KeyId: key.KeyID, Algorithm: key.Algorithm}, err
 }
@@ -92,6 +98,7 @@ func (s *service) ensureKey(all *pb.NoticeSettings) error {
 	if len(all.SealedKey) > 0 {
 		return nil
 	}
+
 	key, err := newKey("", "")
 	if err != nil {
 		return err
@@ -106,10 +113,12 @@ func (s *service) setKey(all *pb.NoticeSettings, key *jose.JSONWebKey) error {
 	if err != nil {
 		return err
 	}
+
 	public, err := key.Public().MarshalJSON()
 	if err != nil {
 		return err
 	}
+
 	published := [][]byte{public}
 	if len(all.PublicKeys) > 0 {
 		var previous jose.JSONWebKey
@@ -117,6 +126,7 @@ func (s *service) setKey(all *pb.NoticeSettings, key *jose.JSONWebKey) error {
 			published = append(published, all.PublicKeys[0])
 		}
 	}
+
 	all.PublicKeys = published
 	all.SealedKey, err = s.Cipher.Encrypt(private, []byte(keyPlace))
 	return err
@@ -130,6 +140,7 @@ func newKey(text, id string) (_ *jose.JSONWebKey, err error) {
 	} else if key.Key, err = rsa.GenerateKey(rand.Reader, 2048); err != nil {
 		return nil, err
 	}
+
 	if k, ok := key.Key.(*rsa.PrivateKey); ok && len(k.Primes) == 2 && k.N.BitLen() >= 2048 && k.N.BitLen() <= 4096 {
 		key.Algorithm = string(jose.RS256)
 	} else if k, ok := key.Key.(*ecdsa.PrivateKey); ok && k.Curve == elliptic.P256() {
@@ -137,6 +148,7 @@ func newKey(text, id string) (_ *jose.JSONWebKey, err error) {
 	} else {
 		return nil, serve.Invalidf("private_key must be an unencrypted key in PEM: RSA with 2048 to 4096 bits, or ECDSA with P-256")
 	}
+
 	thumbprint, err := key.Thumbprint(crypto.SHA256)
 	key.KeyID = cmp.Or(id, base64.RawURLEncoding.EncodeToString(thumbprint))
 	return key, err
@@ -163,6 +175,7 @@ func (s *service) serveKeys(w http.ResponseWriter, _ *http.Request) error {
 	if len(s.current().GetPublicKeys()) == 0 {
 		return serve.Errorf(serve.NotFound, "there is no key for logout tokens")
 	}
+
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Cache-Control", "no-cache")
 	_, _ = fmt.Fprintf(w, `{"keys":[%s]}`, bytes.Join(s.current().GetPublicKeys(), []byte(",")))

@@ -45,6 +45,7 @@ func (s *service) PutReceiver(ctx context.Context, q *pb.PutReceiverRequest) (*p
 	if len(s.shards()) == 0 {
 		return nil, serve.ErrNoTopology
 	}
+
 	answer := &pb.PutReceiverResponse{Name: q.Name}
 	stored, err := s.change(ctx, func(all *pb.NoticeSettings) (err error) {
 		i, found := find(all, q.Name)
@@ -54,17 +55,20 @@ func (s *service) PutReceiver(ctx context.Context, q *pb.PutReceiverRequest) (*p
 			}
 			all.Receivers = slices.Insert(all.Receivers, i, &pb.StoredReceiver{Id: all.Version})
 		}
+
 		all.Receivers[i].Receiver = r
 		if r.Protocol == protocolWebhook {
 			answer.Secret, err = s.setSecret(all.Receivers[i], q.Secret)
 			return err
 		}
+
 		all.Receivers[i].SealedSecret = nil
 		return s.ensureKey(all)
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	answer.MissingShards = s.subscribeAll(ctx, stored)
 	if answer.MissingShards > 0 && answer.Secret == "" { // an error would lose a generated secret
 		return nil, fmt.Errorf("%w: the receiver is stored, but not all shards have confirmed it: repeat the request", fsm.ErrOutcomeUnknown)
@@ -78,8 +82,10 @@ func (s *service) subscribeAll(ctx context.Context, all *pb.NoticeSettings) uint
 	if end, ok := ctx.Deadline(); ok {
 		most = time.Until(end) / 2 // so that the caller gets the response before its deadline
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, most)
 	defer cancel()
+
 	var missing atomic.Uint32
 	err := serve.AllShards(ctx, s.Node, func(ctx context.Context, shard uint32) error {
 		err := s.subscribe(ctx, shard, all)
@@ -91,6 +97,7 @@ func (s *service) subscribeAll(ctx context.Context, all *pb.NoticeSettings) uint
 	if err != nil { // even if all known shards have confirmed, one may have split before
 		missing.CompareAndSwap(0, 1)
 	}
+
 	return missing.Load()
 }
 
@@ -102,10 +109,12 @@ func (s *service) setSecret(r *pb.StoredReceiver, given string) (generated strin
 		}
 		generated = webhook.NewSecret()
 	}
+
 	key, err := webhook.ParseSecret(cmp.Or(given, generated))
 	if err != nil {
 		return "", serve.Invalidf("%v", err)
 	}
+
 	r.SealedSecret, err = s.Cipher.Encrypt(key, secretPlace(r.Receiver.Name))
 	return generated, err
 }
@@ -125,9 +134,11 @@ func checkReceiver(r *pb.Receiver, secret string) error {
 	case r.MaxBacklog > maxBacklog:
 		return serve.Invalidf("max_backlog is %d, the maximum is %d", r.MaxBacklog, maxBacklog)
 	}
+
 	if err := webhook.CheckURL(r.Url); err != nil {
 		return serve.Invalidf("%v", err)
 	}
+
 	_, err := reasonBits(r.Reasons)
 	return cmp.Or(err, serve.CheckText("service", r.Service), serve.CheckText("issuer", r.Issuer), serve.CheckText("audience", r.Audience))
 }
@@ -137,10 +148,12 @@ func reasonBits(names []string) (bits uint32, err error) {
 	if len(names) == 0 {
 		return ^uint32(0), nil
 	}
+
 	var known []string
 	for r := sessions.LoggedOut; r <= sessions.Erased; r++ {
 		known = append(known, r.String())
 	}
+
 	for _, name := range names {
 		i := slices.Index(known, name)
 		if i < 0 {

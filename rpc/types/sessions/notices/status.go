@@ -23,22 +23,27 @@ func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver
 	if len(receivers) == 0 {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
+
 	var mu sync.Mutex
 	ask := func(shard uint32) {
 		all := &pb.Outboxes{}
 		if s.call(ctx, shard, sessions.OpOutboxes, &pb.None{}, all) != nil {
 			return // a partial status is better than none
 		}
+
 		mu.Lock()
 		defer mu.Unlock()
+
 		for i, r := range receivers {
 			if o := sessions.OutboxOf(all, r.Id); o != nil {
 				f(i, o)
 			}
 		}
 	}
+
 	var calls sync.WaitGroup
 	for _, shard := range shards {
 		calls.Go(func() { ask(shard) })
@@ -55,16 +60,19 @@ func (s *service) ListReceivers(ctx context.Context, _ *pb.ListReceiversRequest)
 		list[i] = proto.CloneOf(r.Receiver)
 		list[i].MissingShards = uint32(len(shards))
 	}
+
 	s.eachOutbox(ctx, stored, shards, func(i int, o *pb.Outbox) {
 		r := list[i]
 		r.MissingShards--
 		r.Backlog += sessions.Backlog(o)
 		r.Delivered += o.Delivered
 		r.Dropped += o.Dropped
+
 		if o.LastErrorAtMs > r.LastErrorAt.AsTime().UnixMilli() {
 			r.LastError, r.LastErrorAt = o.LastError, serve.Timestamp(fsm.Time(o.LastErrorAtMs))
 		}
 	})
+
 	return &pb.ListReceiversResponse{Receivers: list}, nil
 }
 
@@ -103,16 +111,19 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	if len(stored) == 0 {
 		return
 	}
+
 	for _, id := range c.s.shards() {
 		replica, here := c.s.Node.Replica(id)
 		if !here || !replica.IsLeader() {
 			continue
 		}
+
 		all := &pb.Outboxes{}
 		results, _, err := replica.ReadLocal([]fsm.Call{{Type: sessions.TypeID, Op: sessions.OpOutboxes}})
 		if err != nil || results[0].Err() != nil || proto.Unmarshal(results[0].Body, all) != nil {
 			continue // the replica is closing
 		}
+
 		for _, r := range stored {
 			if o := sessions.OutboxOf(all, r.Id); o != nil {
 				c.report(ch, strconv.Itoa(int(id)), r.Receiver.Name, o)

@@ -50,6 +50,7 @@ func New(env serve.Env, indexes *index.Set, memory int64) *Set {
 	s := &Set{Memory: memory, node: env.Node, log: env.Log, indexes: indexes, building: make(chan struct{}, 1), byName: make(map[string]*entry)}
 	s.life, s.stop = context.WithCancel(context.Background())
 	s.loads = prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_suggest_loads_total", Help: "Indexes that this node has loaded as a whole."})
+
 	env.Node.HandleGather(topic, func(name []byte) ([]byte, error) {
 		if e := s.find(string(name)); e != nil && !inject.On(inject.DeafCopy) {
 			e.invalidate()
@@ -84,6 +85,7 @@ func (s *Set) Announce(ctx context.Context, x index.Index) {
 			missing = append(missing, cmp.Or(n.Name, n.ID))
 		}
 	}
+
 	if len(missing) > 0 {
 		serve.Warnf(ctx, "the change is stored, but %s did not answer, and can go on without it for %v", serve.Enumerate(missing, "and"), x.MaxStale())
 	}
@@ -110,6 +112,7 @@ func (s *Set) Get(ctx context.Context, x index.Index) (*Copy, error) {
 func (s *Set) start(x index.Index) *entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	e := s.byName[x.Name()]
 	if e != nil && e.isFor(x) {
 		return e
@@ -120,9 +123,11 @@ func (s *Set) start(x index.Index) *entry {
 	if e != nil {
 		s.remove(e)
 	}
+
 	ctx, stop := context.WithCancel(s.life)
 	e = newEntry(x, stop)
 	s.byName[x.Name()] = e
+
 	s.work.Go(func() {
 		(&follower{set: s, entry: e}).run(ctx)
 		s.mu.Lock()
@@ -145,11 +150,14 @@ func (s *Set) remove(e *entry) {
 func (s *Set) reserve(e *entry, cost int64) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.byName[e.index.Name()] != e {
 		return errClosed
 	}
+
 	cost = max(cost, min(leastCost, s.Memory))
 	s.used.Add(cost - e.cost)
+
 	for e.cost = cost; s.used.Load() > s.Memory; {
 		victim := s.victimFor(e)
 		if victim == e || cost > s.Memory {
@@ -159,6 +167,7 @@ func (s *Set) reserve(e *entry, cost int64) error {
 		}
 		s.remove(victim)
 	}
+
 	return nil
 }
 
@@ -167,6 +176,7 @@ func (s *Set) reserve(e *entry, cost int64) error {
 func (s *Set) victimFor(newcomer *entry) *entry {
 	now := time.Now()
 	victim := newcomer
+
 	byShare := make(map[string]int64)
 	for _, e := range s.byName {
 		if e.cost > 0 && e != newcomer && e.idleFor(now) >= idleAfter {
@@ -174,6 +184,7 @@ func (s *Set) victimFor(newcomer *entry) *entry {
 		}
 		byShare[e.index.Share] += e.cost
 	}
+
 	for _, e := range s.byName {
 		if cmp.Or(cmp.Compare(byShare[e.index.Share], byShare[victim.index.Share]), cmp.Compare(e.cost, victim.cost)) > 0 {
 			victim = e
@@ -186,6 +197,7 @@ func (s *Set) victimFor(newcomer *entry) *entry {
 func (s *Set) HealthIssues() []serve.HealthIssue {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
+
 	for _, e := range s.byName {
 		if errors.As(e.latest.Load().failure, new(tooLarge)) && e.idleFor(time.Now()) < idleAfter {
 			return []serve.HealthIssue{{Kind: "suggest_memory_full", Advice: serve.ThisNode + " cannot hold all indexes of autocomplete: raise --suggest-memory"}}

@@ -92,15 +92,18 @@ func (e *entry) await(ctx context.Context, maxStale time.Duration) (*Copy, error
 	announced := e.announced.Load()
 	began := time.Now()
 	e.usedAt.Store(int64(began.Sub(e.began)))
+
 	for now := began; ; now = time.Now() {
 		c := e.latest.Load()
 		isUsable := c.View != nil && c.confirmed >= announced && max(now.Sub(c.ConfirmedAt), now.Sub(c.catalogAt)) <= maxStale
 		patience := confirmWait
 		timeout := errStale
+
 		if c.View == nil {
 			patience = loadWait
 			timeout = errLoading
 		}
+
 		left := patience - now.Sub(began)
 		switch {
 		case isUsable && (!c.isIdle || left <= 0):
@@ -110,6 +113,7 @@ func (e *entry) await(ctx context.Context, maxStale time.Duration) (*Copy, error
 		case left <= 0:
 			return nil, timeout
 		}
+
 		e.hurry()
 		select {
 		case <-c.replaced:

@@ -49,18 +49,22 @@ type follower struct {
 func (f *follower) run(ctx context.Context) {
 	defer f.merges.Wait()
 	defer f.publish(Copy{failure: errClosed})
+
 	for {
 		x, exists := f.set.indexes.Known(f.index.Name())
 		if ctx.Err() != nil || !exists || !f.isFor(x) || f.idleFor(time.Now()) > dropAfter {
 			return
 		}
+
 		f.refresh(ctx)
 		pause := pollEvery
 		if f.next.isIdle = f.idleFor(time.Now()) > idleAfter; f.next.isIdle {
 			pause = idleAfter
 		}
+
 		f.publish(f.next)
 		f.beginMerge(ctx)
+
 		select {
 		case m := <-f.merged:
 			f.corpus.EndMerge(m)
@@ -85,9 +89,11 @@ func (f *follower) refresh(ctx context.Context) {
 		f.next.Trends = nil
 		f.next.Rules = nil
 	}
+
 	if isAnnounced := f.next.tried > f.next.confirmed; err == nil && (isAnnounced || time.Since(f.next.catalogAt) >= catalogEvery) {
 		err = f.confirmCatalog(ctx)
 	}
+
 	if f.corpus != nil {
 		f.compileRules()
 		f.corpus.Bans = f.compiled.AllBans()
@@ -97,9 +103,11 @@ func (f *follower) refresh(ctx context.Context) {
 			f.isChanged = false
 		}
 	}
+
 	if err != nil && f.next.failure == nil && ctx.Err() == nil {
 		f.set.log.Warn("cannot refresh the copy of an index; will retry", "error", err)
 	}
+
 	switch f.next.failure = err; {
 	case err == nil:
 		f.next.confirmed = f.next.tried
@@ -111,6 +119,7 @@ func (f *follower) refresh(ctx context.Context) {
 func (f *follower) confirmCatalog(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, confirmWait)
 	defer cancel()
+
 	began := time.Now()
 	err := f.set.indexes.CatchUp(ctx)
 	if err == nil {
@@ -126,6 +135,7 @@ func (f *follower) compileRules() {
 	if f.compiled != nil && f.compiled.HoldAt(now) && slices.EqualFunc(current, f.rules, isSame) {
 		return
 	}
+
 	f.rules, f.compiled, f.isChanged = current, Compile(current, now), true
 	f.rulesCost = 0
 	for _, rule := range current {
@@ -157,15 +167,18 @@ func (f *follower) catchUp(ctx context.Context) error {
 	if f.corpus == nil {
 		return errGap
 	}
+
 	began := time.Now()
 	ends, err := f.locate(ctx)
 	if err != nil {
 		return err
 	}
+
 	changes, err := readChanges(ctx, f.set.node, f.index, f.cursors, ends)
 	if err != nil {
 		return err
 	}
+
 	if len(changes) > 0 {
 		converted := make([]corpus.Phrase, len(changes))
 		for i, p := range changes {
@@ -175,6 +188,7 @@ func (f *follower) catchUp(ctx context.Context) error {
 		f.corpus.Apply(converted)
 		f.isChanged = true
 	}
+
 	f.cursors = ends
 	f.next.ConfirmedAt = began
 	return nil
@@ -184,6 +198,7 @@ func (f *follower) catchUp(ctx context.Context) error {
 func (f *follower) locate(ctx context.Context) (Positions, error) {
 	ctx, cancel := context.WithTimeout(ctx, confirmWait)
 	defer cancel()
+
 	ends, err := Locate(ctx, f.set.node, f.index)
 	if err != nil {
 		return ends, err
@@ -197,12 +212,14 @@ func (f *follower) load(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	return f.set.inTurn(ctx, starts.Cost(), func() error {
 		var rising rank.Rising
 		phrases, err := readAll(ctx, f.set.node, f.index, starts, &rising)
 		if err := cmp.Or(err, ctx.Err()); err != nil {
 			return err
 		}
+
 		f.corpus, f.cursors, f.rising, f.merged = corpus.New(phrases, f.index.HasSounds()), starts, rising, make(chan *corpus.Merge, 1)
 		f.isChanged = true
 		f.set.loads.Inc()
@@ -214,10 +231,12 @@ func (f *follower) beginMerge(ctx context.Context) {
 	if f.corpus == nil {
 		return
 	}
+
 	m, done, cost := f.corpus.BeginMerge(), f.merged, f.cursors.Cost()
 	if m == nil {
 		return
 	}
+
 	f.merges.Go(func() {
 		_ = f.set.inTurn(ctx, cost, func() error { // it only fails when the copy is dropped
 			m.Run()
@@ -232,6 +251,7 @@ func (s *Set) inTurn(ctx context.Context, cost int64, build func() error) error 
 	if cost < largeCost {
 		return build()
 	}
+
 	select {
 	case s.building <- struct{}{}:
 		defer func() { <-s.building }()

@@ -32,18 +32,21 @@ func AskEach[R any, P message.Of[R]](ctx context.Context, n serve.Node, x index.
 	for i := range numbers {
 		numbers[i] = i
 	}
+
 	slotOf := func(i int) uint16 { return pages.SlotOf(x.Partition(i)) }
 	err := serve.BySlot(ctx, n, numbers, slotOf, func(ctx context.Context, shard uint32, part []int) error {
 		queries := make([]fsm.Call, len(part))
 		for j, i := range part {
 			queries[j] = index.Call(op, &state.Ref{Partition: x.Partition(i)})
 		}
+
 		results, _, err := n.Query(ctx, shard, queries)
 		for j := 0; err == nil && j < len(part); j++ {
 			answers[part[j]], err = calls.Decode[R, P](results[j].Body, results[j].Err())
 		}
 		return err
 	})
+
 	return answers, err
 }
 
@@ -84,11 +87,13 @@ func readChanges(ctx context.Context, n serve.Node, x index.Index, from, to Posi
 	var lists [machine.Partitions][]*state.Phrase
 	var reads errgroup.Group
 	reads.SetLimit(readersAtOnce)
+
 	for i := range lists {
 		isRestored := from[i].Era != 0 && from[i].Era != to[i].Era
 		if isRestored || from[i].Next > to[i].Next || from[i].Partition.GetEpoch() != to[i].Partition.GetEpoch() {
 			return nil, errors.Join(errGap, reads.Wait())
 		}
+
 		if from[i].Next < to[i].Next {
 			reads.Go(func() (err error) {
 				lists[i], err = readPages(ctx, n, x.Partition(i), from[i].Next, to[i].Next)
@@ -96,6 +101,7 @@ func readChanges(ctx context.Context, n serve.Node, x index.Index, from, to Posi
 			})
 		}
 	}
+
 	err := reads.Wait()
 	return slices.Concat(lists[:]...), err
 }
@@ -111,6 +117,7 @@ func readPages(ctx context.Context, n serve.Node, partition []byte, from, end ui
 		if len(found.Pages) == 0 {
 			return nil, errGap
 		}
+
 		for _, page := range found.Pages[:min(uint64(len(found.Pages)), end-q.From)] {
 			// Numbers jump where pages were trimmed, and after a recovery. Decoding appends to the list.
 			if page.Number != q.From || changes.UnmarshalVT(page.Data) != nil {
@@ -119,6 +126,7 @@ func readPages(ctx context.Context, n serve.Node, partition []byte, from, end ui
 			q.From++
 		}
 	}
+
 	return changes.Phrases, nil
 }
 
@@ -128,6 +136,7 @@ func readAll(ctx context.Context, n serve.Node, x index.Index, sizes Positions, 
 	phrases := make([]corpus.Phrase, 0, sizes.Phrases())
 	reads, ctx := errgroup.WithContext(ctx)
 	reads.SetLimit(readersAtOnce)
+
 	for i := range machine.Partitions {
 		reads.Go(func() error {
 			for q := (&state.List{Partition: x.Partition(i)}); ; {
@@ -135,19 +144,23 @@ func readAll(ctx context.Context, n serve.Node, x index.Index, sizes Positions, 
 				if err != nil {
 					return err
 				}
+
 				mu.Lock()
 				for _, p := range listed.Phrases {
 					phrases = append(phrases, rank.PhraseOf(p))
 					q.After = p.Normal
 					rising.Note(p)
 				}
+
 				mu.Unlock()
+
 				if !listed.More {
 					return nil
 				}
 			}
 		})
 	}
+
 	err := reads.Wait()
 	return phrases, err
 }

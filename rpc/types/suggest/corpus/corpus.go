@@ -38,12 +38,14 @@ func (l *layer) hide(forms []string) {
 		if !found || l.isHidden(id) {
 			continue
 		}
+
 		if isShared {
 			own := make([]uint64, len(l.records)/64+1)
 			copy(own, l.hidden)
 			l.hidden = own
 			isShared = false
 		}
+
 		l.hidden[id/64] |= 1 << (id % 64)
 		l.live--
 	}
@@ -87,10 +89,12 @@ func (c *Corpus) Apply(changes []Phrase) {
 	for _, p := range changes {
 		latest[p.Normal] = p
 	}
+
 	forms := slices.Collect(maps.Keys(latest))
 	for i := range c.layers {
 		c.layers[i].hide(forms)
 	}
+
 	if added := slices.DeleteFunc(slices.Collect(maps.Values(latest)), func(p Phrase) bool { return p.Text == "" }); len(added) > 0 {
 		c.layers = append(c.layers, newLayer(added, c.hasSounds))
 	}
@@ -110,11 +114,13 @@ func (c *Corpus) mergeable(most int) int {
 		if l.bannedBy != 0 && from != i+1 { // it would only be divided from its neighbor again
 			isSmall = false
 		}
+
 		if isMostlyHidden := l.live < (len(l.records)+1)/2; isMostlyHidden || isSmall {
 			from = i
 		}
 		live += l.live
 	}
+
 	return from
 }
 
@@ -133,6 +139,7 @@ func merged(layers []layer, hasSounds bool, bans Bans) (result []layer) {
 			}
 		}
 	}
+
 	if len(banned) > 0 {
 		result = append(result, newLayer(banned, hasSounds))
 		result[0].bannedBy = bans.Version
@@ -158,6 +165,7 @@ func (c *Corpus) BeginMerge() *Merge {
 	if c.frozen > 0 || from == len(c.layers) {
 		return nil
 	}
+
 	c.frozen = len(c.layers)
 	return &Merge{from: from, sources: slices.Clone(c.layers[from:]), hasSounds: c.hasSounds, bans: c.Bans}
 }
@@ -176,9 +184,11 @@ func (c *Corpus) EndMerge(m *Merge) {
 			}
 		}
 	}
+
 	for i := range m.result {
 		m.result[i].hide(changed)
 	}
+
 	c.layers = slices.Replace(c.layers, m.from, c.frozen, m.result...)
 	c.frozen = 0
 	c.isCluttered.Store(false)

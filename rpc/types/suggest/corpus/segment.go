@@ -103,31 +103,38 @@ func newSegment(phrases []Phrase, hasSounds bool) *segment {
 	slices.SortFunc(phrases, func(a, b Phrase) int { return strings.Compare(a.Normal, b.Normal) })
 	s := &segment{records: make([]record, len(phrases))}
 	var texts []byte
+
 	words := make([]tree.Key, 0, len(phrases))
 	var sounds []tree.Key
 	for i, p := range phrases {
 		if p.Text == p.Normal {
 			p.Text = ""
 		}
+
 		at, rank := len(texts), Rank(p.Score, p.Normal)
 		s.records[i] = record{uint32(at), p.Score, uint16(len(p.Normal)), uint16(len(p.Aliases)), uint16(len(p.Text)), uint16(len(p.Category))}
+
 		for _, text := range [...]string{p.Normal, p.Aliases, p.Text, p.Category} {
 			texts = append(texts, text...)
 		}
+
 		for offset, form := range p.forms() {
 			for start := range normal.Starts(form) {
 				cost := int64(min(start, 1)*LaterWordCost) << scoreShift
 				words = append(words, tree.Key{Rank: rank - cost, ID: uint32(i), At: uint32(at + offset + start), Size: uint16(len(form) - start)})
 			}
+
 			if !hasSounds {
 				continue
 			}
+
 			before := len(texts)
 			if texts = normal.AppendSound(texts, form); len(texts) > before {
 				sounds = append(sounds, tree.Key{Rank: rank, ID: uint32(i), At: uint32(before), Size: uint16(len(texts) - before)})
 			}
 		}
 	}
+
 	s.texts = string(texts)
 	s.words, s.sounds = tree.Build(s.texts, words), tree.Build(s.texts, sounds)
 	return s
@@ -145,6 +152,7 @@ func (s *segment) phrase(id int) Phrase {
 		rest = rest[size:]
 		return text
 	}
+
 	p := Phrase{Normal: take(r.normal), Aliases: take(r.aliases), Text: take(r.text), Category: take(r.category), Score: r.score}
 	if r.text == 0 {
 		p.Text = p.Normal

@@ -75,19 +75,23 @@ func (s *Search) Matches(words, sounds []*tree.Pattern) iter.Seq[Match] {
 			if l.bannedBy != 0 && l.bannedBy == s.view.bans {
 				continue
 			}
+
 			for _, p := range sounds {
 				s.trees.Add(l.sounds, i, p, 1)
 			}
+
 			for _, p := range words {
 				s.trees.Add(l.words, i, p, 0)
 			}
 		}
+
 		for m, ok := s.trees.Next(); ok; m, ok = s.trees.Next() {
 			l := &s.view.layers[m.Tag]
 			if l.isHidden(int(m.ID)) {
 				s.waste(1)
 				continue
 			}
+
 			p := l.phrase(int(m.ID))
 			if !yield(Match{p, m.Edits, p.Score - int32(m.Rank>>scoreShift)}) {
 				return

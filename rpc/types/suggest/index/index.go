@@ -92,9 +92,11 @@ func (x Index) ProfileOf(user string) int {
 	if user == "" || len(profiles) == 1 {
 		return slices.IndexFunc(profiles, func(p *pb.SuggestProfile) bool { return p.GetShare() > 0 })
 	}
+
 	for _, p := range profiles {
 		sum += p.GetShare()
 	}
+
 	hash := x.Hash(ForProfile, string(binary.BigEndian.AppendUint32(nil, x.Experiment))+user)
 	place := float64(hash.Short()>>11) / (1 << 53) * sum
 	for i, p := range profiles {
@@ -125,10 +127,12 @@ func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, q R
 func Once[R any, P message.Of[R]](ctx context.Context, n serve.Node, c serve.Caller, number int, op uint8, q Request) (P, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
+
 	shard, err := serve.ShardAt(n, pages.SlotOf(q.GetPartition()))
 	if err != nil {
 		return nil, err
 	}
+
 	out, err := c.Propose(ctx, shard, serve.CallID{Number: uint64(number) + 1}, Call(op, q))
 	if err != nil {
 		return nil, err
@@ -157,6 +161,7 @@ func Open(env serve.Env) (_ *Set, err error) {
 	if s.indexes, err = Settings.Open(env); err != nil {
 		return nil, err
 	}
+
 	if s.rules, err = RuleSettings.Open(env); err != nil {
 		s.indexes.Close()
 		return nil, err
@@ -197,6 +202,7 @@ func (s *Set) Find(ctx context.Context, name string) (Index, error) {
 	if err := CheckName(name); err != nil {
 		return Index{}, err
 	}
+
 	err := s.indexes.CatchUp(ctx)
 	x, exists := s.Known(name)
 	if !exists {

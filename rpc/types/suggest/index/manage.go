@@ -25,6 +25,7 @@ func withDefaults(q *pb.SuggestIndex) *pb.SuggestIndex {
 	if proto.Merge(x, q); len(x.Profiles) == 0 {
 		x.Profiles = []*pb.SuggestProfile{{Name: "default"}}
 	}
+
 	for _, p := range x.Profiles {
 		p.Share, p.Trending, p.Personal = cmp.Or(p.Share, new(1.0)), cmp.Or(p.Trending, new(1.0)), cmp.Or(p.Personal, new(1.0))
 	}
@@ -38,13 +39,16 @@ func checkSettings(x *pb.SuggestIndex) error {
 	if _, err := language.Parse(x.Language); err != nil || len(x.Language) > maxTag {
 		c.Failf("language %.64q: use a tag such as en or de-AT", x.Language)
 	}
+
 	isWeb := strings.HasPrefix(x.SearchUrl, "https://") || strings.HasPrefix(x.SearchUrl, "http://")
 	if isTemplate := isWeb && strings.Contains(x.SearchUrl, "{searchTerms}"); c.Text("search_url", x.SearchUrl) != "" && !isTemplate {
 		c.Failf("search_url must be an http or https URL with {searchTerms}")
 	}
+
 	c.Between("min_users", float64(x.MinUsers), 1, maxUsers)
 	c.Between("max_stale", x.MaxStale, 1, longestStale)
 	c.AtMost("profiles", len(x.Profiles), maxProfiles, "entries")
+
 	shares := 0.0
 	for i, p := range x.Profiles[:min(len(x.Profiles), maxProfiles)] {
 		c.Add(check.Name("the name of a profile", p.Name, maxName))
@@ -55,6 +59,7 @@ func checkSettings(x *pb.SuggestIndex) error {
 			c.Failf("two profiles have the name %.64q", p.Name)
 		}
 	}
+
 	if shares == 0 {
 		c.Failf("some profile needs a share above 0")
 	}
@@ -67,6 +72,7 @@ func ownedBy[P any](ctx context.Context) func(serve.Setting[P]) bool {
 	if own.All() {
 		return nil
 	}
+
 	return func(s serve.Setting[P]) bool {
 		name, _, _ := strings.Cut(s.Name, " ")
 		return own.Owns(name)
@@ -104,6 +110,7 @@ func (s *Set) changed(ctx context.Context, q *pb.SuggestIndex, old *pb.StoredSug
 	default:
 		x.QuotaBytes = cmp.Or(x.QuotaBytes, stored.Index.QuotaBytes)
 	}
+
 	x.Language = language.Make(cmp.Or(q.Language, stored.Index.GetLanguage(), x.Language)).String()
 	if !slices.EqualFunc(x.Profiles, stored.Index.GetProfiles(), func(a, b *pb.SuggestProfile) bool { return proto.Equal(a, b) }) {
 		stored.Experiment++
@@ -114,6 +121,7 @@ func (s *Set) changed(ctx context.Context, q *pb.SuggestIndex, old *pb.StoredSug
 	if before := stored.Index.GetMinUsers(); q.MinUsers == 0 && before > x.MinUsers {
 		serve.Warnf(ctx, "min_users is back at its default of %d: to keep %d, give it again", x.MinUsers, before)
 	}
+
 	stored.Index = x
 	return stored, nil
 }
@@ -130,17 +138,20 @@ func (s *Set) List(ctx context.Context, q *pb.ListSuggestIndexesRequest) (*pb.Su
 	if err := cmp.Or(err, serve.CheckText("page_token", q.PageToken)); err != nil {
 		return nil, err
 	}
+
 	r, readable := &pb.SuggestIndexes{}, tenant.From(ctx, serve.Read, Area)
 	for _, stored := range s.indexes.All() {
 		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
 			continue
 		}
+
 		if len(r.Indexes) == size {
 			r.NextPageToken = r.Indexes[size-1].Index
 			break
 		}
 		r.Indexes = append(r.Indexes, proto.CloneOf(stored.Value.Index))
 	}
+
 	return r, nil
 }
 
@@ -149,6 +160,7 @@ func (s *Set) Delete(ctx context.Context, name string, drop func(context.Context
 	if err := cmp.Or(CheckName(name), s.CatchUp(ctx)); err != nil {
 		return err
 	}
+
 	stored, err := s.indexes.Update(ctx, name, func(old *pb.StoredSuggestIndex) (*pb.StoredSuggestIndex, error) {
 		if old == nil {
 			return nil, ErrNotFound(name)
@@ -160,12 +172,14 @@ func (s *Set) Delete(ctx context.Context, name string, drop func(context.Context
 	if err != nil {
 		return err
 	}
+
 	err = drop(ctx, Index{stored})
 	for _, rule := range s.RulesOf(name) {
 		if err == nil {
 			err = s.rules.Delete(ctx, rule.Name)
 		}
 	}
+
 	if err != nil {
 		return serve.Errorf(serve.Unavailable, "the index is closed, but some of its data is left: delete it again (%v)", err)
 	}

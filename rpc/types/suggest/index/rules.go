@@ -42,6 +42,7 @@ func FormOf(what, text string) (string, error) {
 	if !utf8.ValidString(text) || utf8.RuneCountInString(text) > normal.MaxLength {
 		return "", serve.Invalidf("%s must be UTF-8 with at most %d characters", what, normal.MaxLength)
 	}
+
 	form := normal.Form(text)
 	if len(form) > normal.MaxBytes {
 		return "", serve.Invalidf("%s has more than 1,024 bytes once its syllables and ligatures are spelled out", what)
@@ -66,6 +67,7 @@ func checkRule(r *pb.SuggestRule) error {
 	if from, until := c.Time("from", r.From), c.Time("until", r.Until); r.Until != nil && until <= from {
 		c.Failf("until must be after from")
 	}
+
 	texts := []string{r.Text}
 	switch hasWords, hasFactor := len(r.Words) > 0, r.Factor != 0; r.Action {
 	case pb.Ban:
@@ -85,6 +87,7 @@ func checkRule(r *pb.SuggestRule) error {
 	default:
 		c.Failf("action %.64q: use ban, pin or boost", r.Action)
 	}
+
 	c.AtMost("words", len(r.Words), maxWords, "entries")
 	for _, text := range texts[:min(len(texts), maxWords)] {
 		form, err := PhraseFormOf("a text or word", text)
@@ -101,6 +104,7 @@ func (s *Set) RulesOf(name string) []serve.Setting[*pb.SuggestRule] {
 	if len(all) == 0 {
 		return nil
 	}
+
 	search := func(key string) int {
 		i, _ := slices.BinarySearchFunc(all, key, func(one serve.Setting[*pb.SuggestRule], key string) int { return strings.Compare(one.Name, key) })
 		return i
@@ -119,20 +123,24 @@ func (s *Set) PutRule(ctx context.Context, c serve.Caller, q *pb.SuggestRule) er
 	if _, exists := s.Known(q.Index); !exists {
 		return ErrNotFound(q.Index)
 	}
+
 	key, count, size := q.Index+" "+q.Name, 1, CostOf(q)
 	for _, other := range s.RulesOf(q.Index) {
 		if other.Name != key {
 			count, size = count+1, size+CostOf(other.Value)
 		}
 	}
+
 	if count > maxRules || size > maxRulesCost {
 		return serve.Invalidf("an index has at most %d rules, with about 25,000 words together: delete some first", maxRules)
 	}
+
 	if _, exists := s.rules.Get(key); !exists {
 		if err := s.rules.CheckShare(ownedBy[*pb.SuggestRule](ctx)); err != nil {
 			return err
 		}
 	}
+
 	if slices.ContainsFunc(q.Words, func(word string) bool { return strings.HasSuffix(word, "*") || strings.Contains(word, ",") }) {
 		serve.Warnf(ctx, "* and commas have no meaning in a word: give each word by itself")
 	}
@@ -148,6 +156,7 @@ func (s *Set) GetRule(ctx context.Context, q *pb.SuggestRuleRequest) (*pb.Sugges
 	if err := cmp.Or(CheckName(q.Index), check.Name("name", q.Name, maxName), s.rules.Await(ctx, key)); err != nil {
 		return nil, err
 	}
+
 	stored, exists := s.rules.Get(key)
 	if !exists {
 		return nil, errNoRule(q)
@@ -164,6 +173,7 @@ func (s *Set) DeleteRule(ctx context.Context, c serve.Caller, q *pb.SuggestRuleR
 	if err := cmp.Or(CheckName(q.Index), check.Name("name", q.Name, maxName)); err != nil {
 		return err
 	}
+
 	err := s.rules.DeleteOnce(ctx, c, q.Index+" "+q.Name)
 	if serve.CodeOf(err) == fsm.NotFound {
 		return errNoRule(q)

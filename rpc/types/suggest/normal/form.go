@@ -27,8 +27,10 @@ func Form(text string) string {
 	} else {
 		text = norm.NFKD.String(cases.Fold().String(norm.NFKD.String(text)))
 	}
+
 	var b strings.Builder
 	b.Grow(len(text))
+
 	base := ' '
 	hasGap := false
 	for _, r := range text {
@@ -41,9 +43,11 @@ func Form(text string) string {
 		case r < utf8.RuneSelf || !unicode.IsMark(r):
 			base = r
 		}
+
 		if hasGap {
 			b.WriteByte(' ')
 		}
+
 		hasGap = false
 		if plain := plainOf(r); plain != "" {
 			b.WriteString(plain)
@@ -51,6 +55,7 @@ func Form(text string) string {
 			b.WriteRune(r)
 		}
 	}
+
 	return b.String()
 }
 
@@ -93,6 +98,7 @@ func plainOf(r rune) string {
 	case 'ك':
 		return "ک"
 	}
+
 	switch {
 	case r >= '٠' && r <= '٩':
 		return string('0' + r - '٠')
@@ -107,6 +113,7 @@ func plainOf(r rune) string {
 func keystrokesOf(r rune) string {
 	const firstVowel, lastVowel, firstFinal, lastFinal = '\u116a', '\u1174', '\u11a8', '\u11c2'
 	var keys string
+
 	switch {
 	case r >= firstVowel && r <= lastVowel:
 		keys = [...]string{"ㅗㅏ", "ㅗㅐ", "ㅗㅣ", "", "", "ㅜㅓ", "ㅜㅔ", "ㅜㅣ", "", "", "ㅡㅣ"}[r-firstVowel]

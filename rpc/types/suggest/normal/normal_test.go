@@ -43,6 +43,7 @@ func TestAPhraseIsFoundFromItsFirstWordsOrCharacters(t *testing.T) {
 		for start := range Starts(form) {
 			got = append(got, form[start:])
 		}
+
 		if strings.Join(got, "|") != Form(want) {
 			t.Errorf("%q: got %q, want %s", text, got, want)
 		}
@@ -54,6 +55,7 @@ func TestASetFindsOnlyWholeWords(t *testing.T) {
 	for _, word := range []string{"Sex", "bad word", "c#", "配信"} {
 		set.Add(Form(word))
 	}
+
 	for text, want := range map[string]bool{
 		"Essex": false, "sextant": false, "sex shop": true, "SÉX's": true, "a_sex.b": true, "s\u200bex": true, "🌱sex": true, "看sex": true,
 		"se\u200cx": true, "se\u200ax": true, "sex\u200bdoll": true, "sex\u3164tape": true, "sex™": true,
@@ -96,10 +98,12 @@ func FuzzAnyTextHasAFormThatIsFoundFromItsBeginning(f *testing.F) {
 		if !utf8.ValidString(form) || strings.Contains(form, "\x00") || form != strings.TrimSpace(form) {
 			t.Fatalf("got the form %q", form)
 		}
+
 		starts := slices.Collect(Starts(form))
 		if form != "" && (len(starts) == 0 || starts[0] != 0 || starts[len(starts)-1] >= len(form)) {
 			t.Errorf("got the starts %v for %q", starts, form)
 		}
+
 		if sound := AppendSound(nil, form); !utf8.Valid(sound) {
 			t.Errorf("got the sound %q", sound)
 		}

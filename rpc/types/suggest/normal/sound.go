@@ -8,11 +8,13 @@ func AppendSound(dst []byte, form string) []byte {
 	for text := range strings.FieldsFuncSeq(form, func(r rune) bool { return r == ' ' || r == '-' }) {
 		w := word(withoutSilentStart(text))
 		before := len(dst)
+
 		for i := range len(w) {
 			if isDouble := w.at(i-1) == w[i] && w[i] != 'c' && w[i] >= 'a'; !isDouble {
 				dst = append(dst, w.codeAt(i)...)
 			}
 		}
+
 		if len(dst) > before {
 			dst = append(dst, ' ')
 		}
@@ -97,6 +99,7 @@ func (w word) codeAt(i int) string {
 	case 'z':
 		return "s"
 	}
+
 	return either(w.is(i, "fjlmnr0123456789"), own, "")
 }
 

@@ -23,6 +23,7 @@ func Starts(form string) iter.Seq[int] {
 				if r >= utf8.RuneSelf && unicode.IsMark(r) {
 					continue
 				}
+
 				isStart := at+i == 0
 				switch characters++; {
 				case ScriptOf(r) == Unspaced:
@@ -31,10 +32,12 @@ func Starts(form string) iter.Seq[int] {
 					words++
 					isStart = words <= firstWords
 				}
+
 				if isStart && !yield(at+i) {
 					return
 				}
 			}
+
 			if words >= firstWords && characters >= firstCharacters {
 				return
 			}
@@ -49,11 +52,13 @@ func segments(form string) iter.Seq2[int, string] {
 		for rest, state := form, -1; rest != ""; {
 			var word string
 			at := len(form) - len(rest)
+
 			if isPlain { // much faster
 				word, rest, _ = strings.Cut(rest, " ")
 			} else {
 				word, rest, state = uniseg.FirstWordInString(rest, state)
 			}
+
 			if !yield(at, word) {
 				return
 			}
@@ -75,6 +80,7 @@ func (s *WordSet) Add(form string) {
 	if s.parts == nil {
 		s.parts = make(map[string]bool)
 	}
+
 	key := spaced(form)
 	for _, end := range appendBounds(nil, key) {
 		s.parts[key[:end]] = s.parts[key[:end]] || end == len(key)
@@ -86,6 +92,7 @@ func spaced(form string) string {
 	if !strings.ContainsFunc(form, unicode.IsPunct) {
 		return form
 	}
+
 	words := strings.FieldsFunc(form, func(r rune) bool { return r == ' ' || unicode.IsPunct(r) })
 	if len(words) <= 1 { // c# is not c
 		return form
@@ -101,6 +108,7 @@ func (s *WordSet) IsIn(text, form string) bool {
 	if isIn := s.isInForm(form); isIn || isASCII(text) {
 		return isIn
 	}
+
 	// A reader may overlook what the normal form takes for a gap, and see a gap where it has none.
 	const thinSpace, hairSpace = '\u2009', '\u200a'
 	joined := strings.Map(replacing(-1, func(r rune) bool { return r == nonJoiner || r == thinSpace || r == hairSpace }), text)
@@ -129,6 +137,7 @@ func appendBounds(bounds []int, form string) []int {
 		if at > 0 && r >= utf8.RuneSelf && unicode.IsMark(r) {
 			continue
 		}
+
 		isInWord := (unicode.IsLetter(r) || unicode.IsDigit(r)) && ScriptOf(r) != Unspaced
 		if !isInWord || !wasInWord {
 			bounds = append(bounds, at)

@@ -85,13 +85,16 @@ func Suggest(q *Query) (_ []*pb.Suggestion, isPartial bool) {
 			r.sounds = append(r.sounds, tree.NewPattern(string(sound)))
 		}
 	}
+
 	r.addPins()
 	r.addRecent()
+
 	if len(r.words) == 0 {
 		r.addTrends()
 	} else if !q.EndsWord || !r.addNextWords() {
 		r.addMatches()
 	}
+
 	all := slices.Concat(r.first, r.others)
 	suggestions := make([]*pb.Suggestion, min(len(all), q.Limit))
 	for i := range suggestions {
@@ -101,6 +104,7 @@ func Suggest(q *Query) (_ []*pb.Suggestion, isPartial bool) {
 			suggestions[i].Why = c.why()
 		}
 	}
+
 	return suggestions, r.search.IsPartial()
 }
 
@@ -134,6 +138,7 @@ func (r *ranking) addPins() {
 	if len(r.Forms) > 0 {
 		form = r.Forms[0]
 	}
+
 	for i := range r.Rules.pins {
 		p := &r.Rules.pins[i]
 		if len(r.first) < r.Limit && strings.HasPrefix(form, p.prefix) && (form == p.prefix || r.isTyped(&p.keyed)) {
@@ -148,6 +153,7 @@ func (r *ranking) addRecent() {
 	if len(r.words) == 0 {
 		room = max(room, r.Limit-len(r.trends()))
 	}
+
 	for i := range r.User.recent {
 		if k := &r.User.recent[i]; r.Personal > 0 && len(r.first) < room && r.isTyped(k) {
 			r.addFirst(k.Phrase, pb.Recent, "")
@@ -176,26 +182,32 @@ func (r *ranking) add(m corpus.Match, kind string) bool {
 	if indexOf(r.first, m.Normal) >= 0 {
 		return false
 	}
+
 	old := indexOf(r.others, m.Normal)
 	if old >= 0 && r.others[old].Cost <= m.Cost {
 		return false
 	}
+
 	if r.Rules.Bans(m.Text, m.Normal) {
 		r.search.Reject(m)
 		return false
 	}
+
 	c := candidate{Match: m, kind: kind, boost: r.Rules.boosts[m.Normal]}
 	if lift := r.Trends.lifts[m.Normal]; lift > 0 && r.Trending > 0 {
 		c.kind = pb.Trending
 		c.trend = int32(r.Trending * float64(lift))
 	}
+
 	if slices.Contains(r.User.categories, m.Category) {
 		c.category = int32(r.Personal * categoryLift)
 	}
+
 	if c.rank = corpus.Rank(m.Score-m.Cost+c.trend+c.boost+c.category, m.Normal); old >= 0 {
 		r.others[old] = c
 		return false
 	}
+
 	r.others = append(r.others, c)
 	return c.boost >= 0
 }
@@ -222,9 +234,11 @@ func (r *ranking) addMatches() {
 	if len(r.first)+len(r.others) < min(few, r.Limit) && r.allow(2, false) {
 		r.collect()
 	}
+
 	for edits := 1; len(r.first)+len(r.others) == 0 && r.allow(edits, true); edits++ {
 		r.collect()
 	}
+
 	r.keepExact()
 }
 
@@ -236,6 +250,7 @@ func (r *ranking) addNextWords() bool {
 		r.words[0] = typed
 		return false
 	}
+
 	if whole, exists := r.View.Find(r.Forms[0]); exists {
 		r.add(corpus.Match{Phrase: whole}, pb.Popular)
 		r.sort()
@@ -250,6 +265,7 @@ func (r *ranking) collect() {
 	if len(r.User.categories) > 0 && r.Personal > 0 {
 		wanted = MaxLimit
 	}
+
 	for m := range r.search.Matches(r.words, r.sounds) {
 		if r.add(m, pb.Popular) {
 			wanted--
@@ -258,6 +274,7 @@ func (r *ranking) collect() {
 			break
 		}
 	}
+
 	r.collectBeside()
 	r.sort()
 }
@@ -271,11 +288,13 @@ func (r *ranking) collectBeside() {
 			room--
 		}
 	}
+
 	for i := range r.Rules.lifted {
 		if m, matches := r.Rules.lifted[i].match(r.words, r.sounds); matches {
 			r.add(m, pb.Popular)
 		}
 	}
+
 	for i := range r.User.recent {
 		if m, matches := r.User.recent[i].match(r.words, r.sounds); matches && r.Personal > 0 {
 			m.Score = oneSearch(time.Now(), machine.Slow)
@@ -298,6 +317,7 @@ func (r *ranking) keepExact() {
 	if !lacksExact() {
 		return
 	}
+
 	r.allow(0, false)
 	for m := range r.search.Matches(r.words, nil) {
 		if r.Rules.boosts[m.Normal] >= 0 && r.add(m, pb.Popular) {
@@ -307,6 +327,7 @@ func (r *ranking) keepExact() {
 			}
 			r.others = slices.Delete(r.others, last, last+1)
 		}
+
 		if !lacksExact() {
 			break
 		}
@@ -326,6 +347,7 @@ func (c *candidate) why() string {
 	case c.kind == pb.Recent && c.Score == 0:
 		return "a recent search of the user"
 	}
+
 	parts := []string{about(factorOf(c.Score-oneSearch(time.Now(), machine.Slow))) + " searches, by their age"}
 	editCost := int32(c.Edits) * corpus.EditCost
 	for _, part := range []struct {
@@ -339,5 +361,6 @@ func (c *candidate) why() string {
 			parts = append(parts, part.reason+" ÷"+about(factorOf(-part.score)))
 		}
 	}
+
 	return strings.Join(parts, "; ")
 }

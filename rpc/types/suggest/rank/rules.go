@@ -48,6 +48,7 @@ func Compile(all []*pb.SuggestRule, now time.Time) *Rules {
 		case rule.Until != nil:
 			r.endAt(rule.Until.AsTime())
 		}
+
 		switch p := phraseFor(rule.Text); rule.Action {
 		case pb.Ban:
 			for _, word := range rule.Words {
@@ -63,6 +64,7 @@ func Compile(all []*pb.SuggestRule, now time.Time) *Rules {
 			}
 		}
 	}
+
 	return r
 }
 
@@ -88,12 +90,14 @@ func (r *Rules) In(v *corpus.View) *Rules {
 	bound := *r
 	bound.pins = slices.Clone(r.pins)
 	bound.lifted = nil
+
 	for i, p := range r.pins {
 		if known, exists := v.Find(p.Normal); exists {
 			known.Text = p.Text
 			bound.pins[i].keyed = withKeys(known)
 		}
 	}
+
 	for _, p := range r.lifted {
 		if known, exists := v.Find(p.Normal); exists {
 			bound.lifted = append(bound.lifted, withKeys(known))

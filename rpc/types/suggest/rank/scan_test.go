@@ -18,16 +18,19 @@ import (
 // plainEdits returns the fewest edits that turn a query into a beginning of a key, by the table of the textbook. It gives up above most, which is at most 2.
 func plainEdits(query, key []rune, isEditable []bool, most int) int {
 	const many = 3
+
 	// Each column is for one more character of the key.
 	var columns [3][32]int
 	before := columns[0][:len(query)+1]
 	previous := columns[1][:len(query)+1]
+
 	column := columns[2][:len(query)+1]
 	for i := range query {
 		if column[i+1] = many; isEditable[i] {
 			column[i+1] = column[i] + 1
 		}
 	}
+
 	best := column[len(query)]
 	for j, r := range key {
 		before, previous, column = previous, column, before
@@ -40,11 +43,13 @@ func plainEdits(query, key []rune, isEditable []bool, most int) int {
 			if i == 0 {
 				continue
 			}
+
 			if query[i-1] == r {
 				column[i] = min(column[i], previous[i-1])
 			} else if mayEdit(i - 1) {
 				column[i] = min(column[i], previous[i-1]+1)
 			}
+
 			if isEditable[i-1] {
 				column[i] = min(column[i], column[i-1]+1)
 			}
@@ -52,10 +57,12 @@ func plainEdits(query, key []rune, isEditable []bool, most int) int {
 				column[i] = min(column[i], before[i-2]+1)
 			}
 		}
+
 		if best = min(best, column[len(query)]); slices.Min(column) > most {
 			break // a longer key has no fewer edits
 		}
 	}
+
 	return best
 }
 
@@ -96,23 +103,28 @@ func scan(all []plainPhrase, text string, most int, anyStart bool) (hits []hit) 
 		if p.starts&startBit(query[0]) == 0 && !anyStart {
 			continue
 		}
+
 		var best hit
 		for i, key := range p.keys {
 			if key[0] != query[0] && !anyStart {
 				continue
 			}
+
 			edits := plainEdits(query, key, isEditable, most)
 			if edits > most {
 				continue
 			}
+
 			if rank := corpus.Rank(p.Score-p.costs[i]-int32(edits)*corpus.EditCost, p.Normal); best.text == "" || rank > best.rank {
 				best = hit{p.Text, edits, rank}
 			}
 		}
+
 		if best.text != "" {
 			hits = append(hits, best)
 		}
 	}
+
 	slices.SortFunc(hits, func(a, b hit) int { return cmp.Compare(b.rank, a.rank) })
 	return hits
 }
@@ -137,14 +149,17 @@ func plainSuggest(all []plainPhrase, text string) (texts []string) {
 			letters++
 		}
 	}
+
 	most := min(letters/4, 2)
 	hits := scan(all, text, min(most, 1), false)
 	if len(hits) < 3 && most == 2 {
 		hits = scan(all, text, 2, false)
 	}
+
 	for edits := 1; len(hits) == 0 && edits <= most; edits++ {
 		hits = scan(all, text, edits, true)
 	}
+
 	best := slices.Clone(hits[:min(len(hits), 10)])
 	for _, h := range hits[len(best):] {
 		corrected := slices.DeleteFunc(slices.Clone(best), func(h hit) bool { return h.edits == 0 })
@@ -152,6 +167,7 @@ func plainSuggest(all []plainPhrase, text string) (texts []string) {
 			best = append(slices.DeleteFunc(best, func(other hit) bool { return other == corrected[len(corrected)-1] }), h)
 		}
 	}
+
 	for _, h := range best {
 		texts = append(texts, fmt.Sprint(h.text, "/", h.edits))
 	}
@@ -194,10 +210,12 @@ func (w *world) change(count, size int) {
 		if w.rng.IntN(10) == 0 {
 			p.Aliases = w.text() + "\x00"
 		}
+
 		p.Text = strings.ToUpper(p.Normal)
 		if _, exists := w.places[p.Normal]; !exists {
 			w.places[p.Normal], w.plain = len(w.plain), append(w.plain, plainPhrase{})
 		}
+
 		w.plain[w.places[p.Normal]], changes = newPlain(p), append(changes, p)
 		if len(w.plain) > size {
 			i := w.rng.IntN(len(w.plain))
@@ -208,6 +226,7 @@ func (w *world) change(count, size int) {
 			delete(w.places, gone)
 		}
 	}
+
 	w.corpus.Apply(changes)
 	if w.merge == nil {
 		w.merge = w.corpus.BeginMerge()
@@ -222,10 +241,12 @@ func (w *world) change(count, size int) {
 func (w *world) query() string {
 	p := w.plain[w.rng.IntN(len(w.plain))]
 	key := p.keys[w.rng.IntN(len(p.keys))]
+
 	query := slices.Clone(key[:1+w.rng.IntN(min(len(key), 16))])
 	for range w.rng.IntN(3) {
 		i := w.rng.IntN(len(query))
 		r := letters[w.rng.IntN(len(letters))]
+
 		switch kind := w.rng.IntN(4); {
 		case kind == 0:
 			query[i] = r
@@ -237,35 +258,42 @@ func (w *world) query() string {
 			query[i-1], query[i] = query[i], query[i-1]
 		}
 	}
+
 	return strings.Join(strings.Fields(string(query)), " ")
 }
 
 func compareWithAScan(t *testing.T, size, queries int) {
 	w := &world{rng: rand.New(rand.NewPCG(1, 0)), corpus: corpus.New(nil, true), places: make(map[string]int)}
 	w.change(2*size, size)
+
 	q := Query{Trends: new(Rising).Trends(corpus.Bans{}), Rules: Compile(nil, time.Now()), Limit: 10}
 	compared := 0
 	for i := range queries {
 		if i%50 == 0 {
 			w.change(1+w.rng.IntN(size/20), size)
 		}
+
 		q.View, q.Forms = w.corpus.View(), []string{w.query()}
 		answer, isPartial := Suggest(&q)
 		if isPartial {
 			continue
 		}
+
 		var got []string
 		for _, s := range answer {
 			got = append(got, fmt.Sprint(s.Text, "/", s.Edits))
 		}
+
 		if want := plainSuggest(w.plain, q.Forms[0]); !slices.Equal(got, want) {
 			t.Fatalf("query %d, %q:\ngot  %q\nwant %q", i, q.Forms[0], got, want)
 		}
 		compared++
 	}
+
 	if compared < queries*99/100 {
 		t.Errorf("only %d of %d answers are complete", compared, queries)
 	}
+
 	t.Logf("%d of %d answers on %d phrases are complete, and equal to the scan", compared, queries, size)
 }
 
@@ -280,5 +308,6 @@ func TestAnswersEqualAPlainScanWhilePhrasesChange(t *testing.T) {
 		}
 		size = 20_000
 	}
+
 	compareWithAScan(t, size, queries)
 }

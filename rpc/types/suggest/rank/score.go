@@ -59,6 +59,7 @@ func (k *keyed) match(words, sounds []*tree.Pattern) (best corpus.Match, matches
 			}
 		}
 	}
+
 	for _, p := range words {
 		for _, key := range k.keys {
 			edits, ok := p.Match(key.Text)
@@ -68,6 +69,7 @@ func (k *keyed) match(words, sounds []*tree.Pattern) (best corpus.Match, matches
 			}
 		}
 	}
+
 	return best, matches
 }
 
@@ -103,13 +105,16 @@ func (r *Rising) Note(p *state.Phrase) {
 	if r.byForm[p.Normal] == nil && p.Fast == nil {
 		return
 	}
+
 	if r.isChanged = true; p.Fast == nil {
 		delete(r.byForm, p.Normal)
 		return
 	}
+
 	if r.byForm == nil {
 		r.byForm = make(map[string]*trend)
 	}
+
 	r.byForm[p.Normal] = &trend{keyed{Phrase: PhraseOf(p)}, scoreOf(p.Fast)}
 }
 
@@ -128,16 +133,20 @@ func (r *Rising) Trends(bans corpus.Bans) *Trends {
 	if r.latest != nil && !r.isChanged && r.latest.at.Equal(now) && r.bans == bans.Version {
 		return r.latest
 	}
+
 	oneSlow := oneSearch(now, machine.Slow)
 	oneFast := oneSearch(now, machine.Fast)
+
 	// A lift only falls until the next change.
 	maps.DeleteFunc(r.byForm, func(_ string, t *trend) bool { return t.lift(oneSlow, oneFast) == 0 })
 	best := slices.SortedFunc(maps.Values(r.byForm), func(a, b *trend) int { return cmp.Or(cmp.Compare(b.fast, a.fast), strings.Compare(a.Normal, b.Normal)) })
 	if r.bans = bans.Version; r.bans != 0 {
 		best = slices.DeleteFunc(best, func(t *trend) bool { return bans.Has(t.Text, t.Normal) })
 	}
+
 	r.latest = &Trends{at: now, best: best[:min(len(best), maxTrends)], lifts: make(map[string]int32)}
 	r.isChanged = false
+
 	for _, t := range r.latest.best {
 		if r.latest.lifts[t.Normal] = t.lift(oneSlow, oneFast); t.keys == nil {
 			t.keyed = withKeys(t.Phrase)

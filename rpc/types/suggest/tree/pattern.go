@@ -32,6 +32,7 @@ func NewPattern(form string) *Pattern {
 	if utf8.RuneCountInString(form) > longest {
 		return p
 	}
+
 	letters := 0
 	p.end = 1
 	for word := range strings.SplitAfterSeq(form, " ") {
@@ -39,17 +40,20 @@ func NewPattern(form string) *Pattern {
 		if hasDigit {
 			p.editable &^= p.end >> 1 // the space before it
 		}
+
 		for _, r := range word {
 			p.add(r)
 			isEditable := !hasDigit && normal.ScriptOf(r) != normal.Unspaced
 			if isEditable {
 				p.editable |= p.end
 			}
+
 			if p.end <<= 1; isEditable && unicode.IsLetter(r) {
 				letters++
 			}
 		}
 	}
+
 	switch {
 	case letters >= lettersForTwo:
 		p.maxEdits = 2
@@ -64,9 +68,11 @@ func (p *Pattern) add(r rune) {
 		p.ascii[r] |= p.end
 		return
 	}
+
 	if p.others == nil {
 		p.others = make(map[rune]uint64)
 	}
+
 	p.others[r] |= p.end
 }
 
@@ -95,14 +101,17 @@ func (p *Pattern) start() automaton {
 func (p *Pattern) step(from, to *automaton, r rune) (isAlive bool) {
 	var equal uint64
 	editable := p.editable
+
 	if r < utf8.RuneSelf {
 		equal = p.ascii[r]
 	} else {
 		equal = p.others[r]
 	}
+
 	if isDigit := r >= '0' && r <= '9'; isDigit {
 		editable = 0
 	}
+
 	old := *from
 	to.reached[0], to.levels = (old.reached[0]&equal)<<1, old.levels
 	alive := to.reached[0]
@@ -114,6 +123,7 @@ func (p *Pattern) step(from, to *automaton, r rune) (isAlive bool) {
 		to.swapped[k] = mayEdit & ((equal & editable) >> 1)
 		alive |= to.reached[k] | to.swapped[k]
 	}
+
 	return alive != 0
 }
 
@@ -147,10 +157,12 @@ func (p *Pattern) Match(key string) (edits int, matches bool) {
 	if strings.HasPrefix(key, p.text) {
 		return 0, true
 	}
+
 	r, _ := utf8.DecodeRuneInString(key)
 	if p.Edits == 0 || (r != p.head && !p.mayStart(r, normal.ScriptOf(r))) {
 		return 0, false
 	}
+
 	a := p.start()
 	p.read(&a, key)
 	return a.levels, a.levels <= p.Edits

@@ -59,6 +59,7 @@ func (s *Search) Add(t *Tree, tag int, p *Pattern, leastEdits int) {
 	if len(t.nodes) == 0 {
 		return
 	}
+
 	w := walk{s, p, branch{Match: Match{Tag: tag, Edits: leastEdits}, tree: t}}
 	w.follow() // first, so that no limit of work hides what was typed
 	if p.Edits > 0 {
@@ -91,12 +92,14 @@ func (w *walk) follow() {
 		for t.nodes[i].head != r && t.nodes[i].kind&lastChild == 0 {
 			i++
 		}
+
 		n = &t.nodes[i]
 		own := t.texts[n.at : n.at+uint32(n.size)]
 		if strings.HasPrefix(own, text) {
 			w.add(i, 0)
 			return
 		}
+
 		if n.head != r || !strings.HasPrefix(text, own) {
 			return
 		}
@@ -113,10 +116,12 @@ func (w *walk) visitChildren(parent *node, before *automaton) {
 		if n.head == ended || (parent.size == 0 && !p.mayStart(n.head, n.script)) || !p.step(before, &a, n.head) {
 			continue
 		}
+
 		w.Budget--
 		p.accept(&a)
 		rest := t.texts[n.at+uint32(parent.size)+uint32(utf8.RuneLen(n.head)) : n.at+uint32(n.size)]
 		isAlive := a.levels > 0 && p.read(&a, rest)
+
 		if a.levels < before.levels && a.levels > 0 {
 			w.add(i, a.levels)
 		}
@@ -131,11 +136,13 @@ func (s *Search) Next() (_ Match, ok bool) {
 	if len(s.open) == 0 || s.Budget < -reserve {
 		return Match{}, false
 	}
+
 	b := s.open[0]
 	last := len(s.open) - 1
 	if s.open[0], s.open = s.open[last], s.open[:last]; last > 0 {
 		heap.Fix(&s.open, 0)
 	}
+
 	for {
 		s.Budget--
 		n := &b.tree.nodes[b.ID]
@@ -144,6 +151,7 @@ func (s *Search) Next() (_ Match, ok bool) {
 			sibling.ID++
 			s.push(sibling)
 		}
+
 		if b.ID, b.withSiblings = n.first, true; n.kind&leaf != 0 {
 			return b.Match, true
 		}

@@ -65,6 +65,7 @@ func Build(texts string, keys []Key) *Tree {
 	if len(keys) == 0 {
 		return t
 	}
+
 	slices.SortFunc(keys, func(a, b Key) int { return strings.Compare(t.textOf(a), t.textOf(b)) })
 	t.nodes = make([]node, 1, 2*len(keys)+1)
 	t.nodes[0].first = t.addChildren(keys, 0)
@@ -99,12 +100,14 @@ func (t *Tree) addChildren(keys []Key, depth uint16) uint32 {
 		t.nodes = append(t.nodes, node{first: uint32(size)})
 		rest = rest[size:]
 	}
+
 	end := len(t.nodes)
 	for i := first; i < end; i++ {
 		group := keys[:t.nodes[i].first]
 		child := t.nodeFor(group, depth)
 		t.nodes[i], keys = child, keys[len(group):]
 	}
+
 	slices.SortFunc(t.nodes[first:end], func(a, b node) int { return cmp.Compare(b.rank, a.rank) })
 	t.nodes[end-1].kind |= lastChild
 	return uint32(first)
@@ -119,14 +122,17 @@ func (t *Tree) nodeFor(keys []Key, depth uint16) node {
 	if len(keys) == 1 {
 		return n
 	}
+
 	low := t.textOf(k)
 	high := t.textOf(keys[len(keys)-1])
 	for n.size = depth; n.size < k.Size && low[n.size] == high[n.size]; {
 		n.size++
 	}
+
 	for n.size < k.Size && !utf8.RuneStart(low[n.size]) {
 		n.size--
 	}
+
 	n.first = t.addChildren(keys, n.size)
 	n.kind = 0
 	if n.rank = t.nodes[n.first].rank; low == high {

@@ -58,12 +58,14 @@ func serve(t *testing.T, l *grpclimit.Limiter) *caller {
 	s := grpc.NewServer(grpc.ChainUnaryInterceptor(l.Unary), grpc.ChainStreamInterceptor(l.Stream))
 	c := &caller{t: t, at: &service{}}
 	grpc_health_v1.RegisterHealthServer(s, c.at)
+
 	lis := bufconn.Listen(1 << 16)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		_ = s.Serve(lis)
 	}()
+
 	conn, err := grpc.NewClient("passthrough:///service", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return lis.DialContext(ctx) }))
 	if err != nil {
@@ -108,6 +110,7 @@ func (c *caller) stream(key string) (o outcome) {
 			o.messages++
 		}
 	}
+
 	if !errors.Is(err, io.EOF) {
 		o.err = err
 	}
@@ -137,6 +140,7 @@ func TestCallsPassUntilTheLimitAndThenEndWithResourceExhausted(t *testing.T) {
 	both(t, func(t *testing.T, kind string, call func(*caller, string) outcome, messages int) {
 		name := "grpc-" + kind
 		defer cluster.Quota(name, "client", "key-of-"+kind, 2)()
+
 		c := serve(t, grpclimit.New(sdk.Limits(), grpclimit.ByMetadata("x-api-key")))
 		field := func(o outcome, key, form string) {
 			t.Helper()
@@ -144,24 +148,29 @@ func TestCallsPassUntilTheLimitAndThenEndWithResourceExhausted(t *testing.T) {
 				t.Errorf("%s is %q, want the form %s", key, v, form)
 			}
 		}
+
 		for _, left := range []string{"1", "0"} {
 			o := call(c, "key-of-"+kind)
 			if o.err != nil || o.messages != messages {
 				t.Fatalf("with %s left: %+v", left, o)
 			}
+
 			field(o, "ratelimit-policy", `"`+name+`";q=2`)
 			field(o, "ratelimit", `"`+name+`";r=`+left+`;t=\d+`)
 			if len(o.trailer.Get("retry-after")) > 0 {
 				t.Errorf("an allowed call has retry-after: %v", o.trailer)
 			}
 		}
+
 		o := call(c, "key-of-"+kind)
 		if status.Code(o.err) != codes.ResourceExhausted || o.messages != 0 {
 			t.Fatalf("beyond the limit: %+v", o)
 		}
+
 		if d, ok := retryInfo(o.err); !ok || d <= 0 || d > 366*24*time.Hour {
 			t.Errorf("retry delay %v, %v", d, ok)
 		}
+
 		field(o, "ratelimit-policy", `"`+name+`";q=2`)
 		field(o, "ratelimit", `"`+name+`";r=0;t=\d+`)
 		field(o, "retry-after", `[1-9]\d*`)
@@ -189,6 +198,7 @@ func TestTheKeyDecidesByMethodAndWeight(t *testing.T) {
 	if o := c.unary(""); o.err != nil {
 		t.Error(o.err)
 	}
+
 	if o := c.unary(""); status.Code(o.err) != codes.ResourceExhausted {
 		t.Errorf("twelve of ten tokens: %v", o.err)
 	}
@@ -201,17 +211,21 @@ func TestLeasedDecisionsDenyWithRetryInfoAndWithoutLimits(t *testing.T) {
 	both(t, func(t *testing.T, kind string, call func(*caller, string) outcome, _ int) {
 		who := "leaser-of-" + kind
 		defer cluster.Quota("grpc-leased-"+kind, "client", who, 3)()
+
 		l := grpclimit.New(cluster.ClientFor(t).Limits(), grpclimit.ByMetadata("x-api-key"))
 		l.Leased = true
+
 		c := serve(t, l)
 		if o := call(c, who); o.err != nil || len(o.trailer.Get("ratelimit")) > 0 {
 			t.Errorf("%+v", o)
 		}
+
 		// However many tokens the leases have, five calls must not all pass.
 		var last outcome
 		for range 4 {
 			last = call(c, who)
 		}
+
 		if d, ok := retryInfo(last.err); status.Code(last.err) != codes.ResourceExhausted || !ok || d <= 0 {
 			t.Errorf("%+v", last)
 		}
@@ -248,10 +262,12 @@ func TestWithoutADecisionCallsPassUnlessFailClosedIsSet(t *testing.T) {
 			if o := call(serve(t, l), "anyone"); o.err != nil || o.messages != messages {
 				t.Errorf("open, leased %v: %+v", leased, o)
 			}
+
 			l = grpclimit.New(broken(t), grpclimit.ByMetadata("x-api-key"))
 			l.Leased = leased
 			l.FailClosed = true
 			c := serve(t, l)
+
 			// Not RESOURCE_EXHAUSTED: the caller did nothing wrong and may try another server.
 			if o := call(c, "anyone"); status.Code(o.err) != codes.Unavailable || o.messages != 0 || c.at.calls.Load() != 0 {
 				t.Errorf("closed, leased %v: %+v", leased, o)
@@ -267,10 +283,12 @@ func TestASlotIsFreedWhenTheCallEnds(t *testing.T) {
 	both(t, func(t *testing.T, kind string, call func(*caller, string) outcome, _ int) {
 		name := "grpc-slots-" + kind
 		defer cluster.Quota(name, "client", name, 1)()
+
 		change := &pb.UpdatePolicyRequest{PolicyId: name, Algorithm: new("concurrency"), Calendar: new(""), TimeWindow: new(3600.0)}
 		if _, err := pb.NewPoliciesClient(sdk.Conn()).UpdatePolicy(t.Context(), change); err != nil {
 			t.Fatal(err)
 		}
+
 		c := serve(t, grpclimit.New(sdk.Limits(), grpclimit.ByMetadata("x-api-key")))
 		for i := range 3 {
 			if o := call(c, name); o.err != nil {

@@ -36,6 +36,7 @@ func get(h http.Handler, key string) *httptest.ResponseRecorder {
 	if key != "" {
 		q.Header.Set("X-Api-Key", key)
 	}
+
 	w := httptest.NewRecorder()
 	h.ServeHTTP(w, q)
 	return w
@@ -50,6 +51,7 @@ func numbers(t *testing.T, value, name string) (a, b int) {
 	if m == nil || m[1] != name {
 		t.Fatalf("%q is not a field of policy %q", value, name)
 	}
+
 	a, _ = strconv.Atoi(m[2])
 	b, _ = strconv.Atoi(m[3])
 	return a, b
@@ -58,6 +60,7 @@ func numbers(t *testing.T, value, name string) (a, b int) {
 func TestRequestsPassUntilTheLimitAndAreThenAnsweredWith429(t *testing.T) {
 	defer cluster.Quota("http", "client", "key-of-http", 2)()
 	next := &served{}
+
 	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(next)
 	const year = 366 * 24 * 3600
 	for left := 1; left >= 0; left-- {
@@ -65,6 +68,7 @@ func TestRequestsPassUntilTheLimitAndAreThenAnsweredWith429(t *testing.T) {
 		if w.Code != http.StatusOK || w.Body.String() != "hello" || w.Header().Values("Retry-After") != nil {
 			t.Fatalf("with %d left: %d %v", left, w.Code, w.Header())
 		}
+
 		if q, _ := numbers(t, w.Header().Get("RateLimit-Policy"), "http"); q != 2 {
 			t.Errorf("policy %v", w.Header())
 		}
@@ -72,20 +76,24 @@ func TestRequestsPassUntilTheLimitAndAreThenAnsweredWith429(t *testing.T) {
 			t.Errorf("with %d left: %v", left, w.Header())
 		}
 	}
+
 	w := get(h, "key-of-http")
 	if w.Code != http.StatusTooManyRequests || w.Header().Get("Content-Type") != "application/problem+json" || next.n != 2 {
 		t.Fatalf("beyond the limit: %d %v, the handler served %d", w.Code, w.Header(), next.n)
 	}
+
 	retry, err := strconv.Atoi(w.Header().Get("Retry-After"))
 	if err != nil || retry < 1 || retry > year {
 		t.Errorf("Retry-After %q", w.Header().Get("Retry-After"))
 	}
+
 	if q, _ := numbers(t, w.Header().Get("RateLimit-Policy"), "http"); q != 2 {
 		t.Errorf("policy %v", w.Header())
 	}
 	if r, wait := numbers(t, w.Header().Get("RateLimit"), "http"); r != 0 || wait != retry {
 		t.Errorf("denied: %v", w.Header())
 	}
+
 	var problem struct {
 		Type, Title string
 		Status      int
@@ -97,6 +105,7 @@ func TestRequestsPassUntilTheLimitAndAreThenAnsweredWith429(t *testing.T) {
 	if !strings.HasSuffix(problem.Type, "#quota-exceeded") || problem.Status != 429 || problem.Title == "" || !slices.Equal(problem.Violated, []string{"http"}) {
 		t.Errorf("problem %s", w.Body)
 	}
+
 	if w := get(h, "key-of-somebody-else"); w.Code != http.StatusOK || w.Header().Values("RateLimit") != nil {
 		t.Errorf("a client without a policy: %d %v", w.Code, w.Header())
 	}
@@ -121,6 +130,7 @@ func TestEachAddressHasItsOwnQuota(t *testing.T) {
 		h.ServeHTTP(w, q)
 		return w.Code
 	}
+
 	codes := []int{ask("192.0.2.1:10"), ask("192.0.2.1:11"), ask("192.0.2.2:10")}
 	if !slices.Equal(codes, []int{200, 429, 200}) {
 		t.Errorf("two requests from one address and one from another: %v", codes)
@@ -133,6 +143,7 @@ func TestUnusualRequestsDoNotBypassALimit(t *testing.T) {
 		h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(&served{})
 		leased := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key"))
 		leased.Leased = true
+
 		ask := func(h http.Handler, key, path string) int {
 			q := httptest.NewRequest(http.MethodGet, "/"+path, nil)
 			q.Header.Set("X-Api-Key", key)
@@ -143,10 +154,12 @@ func TestUnusualRequestsDoNotBypassALimit(t *testing.T) {
 		if codes := []int{ask(h, name, ""), ask(h, name, path), ask(leased.Wrap(&served{}), name, path)}; !slices.Equal(codes, []int{200, 429, 429}) {
 			t.Errorf("a path that is %s: %v", name, codes)
 		}
+
 		key, err := url.PathUnescape("key-" + path)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if codes := []int{ask(h, key, ""), ask(h, key, ""), ask(leased.Wrap(&served{}), key, "")}; !slices.Equal(codes, []int{200, 429, 429}) {
 			t.Errorf("a key that is %s: %v", name, codes)
 		}
@@ -166,6 +179,7 @@ func TestACancelledRequestIsNotServed(t *testing.T) {
 	h := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")).Wrap(next)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
+
 	q := httptest.NewRequestWithContext(ctx, http.MethodGet, "/", nil)
 	q.Header.Set("X-Api-Key", "hasty")
 	h.ServeHTTP(httptest.NewRecorder(), q)
@@ -179,6 +193,7 @@ func TestAKeyMayTakeMoreThanOneToken(t *testing.T) {
 	h := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) {
 		return limits.Request{Client: "weigher", Weight: 6}, true
 	}).Wrap(&served{})
+
 	first := get(h, "")
 	second := get(h, "")
 	if left, _ := numbers(t, first.Header().Get("RateLimit"), "weighed"); first.Code != 200 || left != 4 || second.Code != 429 {
@@ -191,15 +206,18 @@ func TestLeasedDecisionsHaveNoRateLimitFields(t *testing.T) {
 	next := &served{}
 	l := httplimit.New(cluster.ClientFor(t).Limits(), httplimit.ByHeader("X-Api-Key")) // a new client, without leases or denials of an earlier round
 	l.Leased = true
+
 	h := l.Wrap(next)
 	if w := get(h, "leaser"); w.Code != http.StatusOK || w.Header().Values("RateLimit") != nil {
 		t.Errorf("%d %v", w.Code, w.Header())
 	}
+
 	// However many tokens the leases have, four requests must not all pass. A denial says when to retry.
 	var last *httptest.ResponseRecorder
 	for range 4 {
 		last = get(h, "leaser")
 	}
+
 	if retry, err := strconv.Atoi(last.Header().Get("Retry-After")); last.Code != 429 || err != nil || retry < 1 || next.n > 3 {
 		t.Errorf("%d %v, served %d", last.Code, last.Header(), next.n)
 	}
@@ -222,6 +240,7 @@ func TestWithoutADecisionRequestsPassAndTheReasonIsLogged(t *testing.T) {
 		l := httplimit.New(broken(t), httplimit.ByHeader("X-Api-Key"))
 		l.Leased = leased
 		l.Logger = slog.New(slog.NewTextHandler(&log, nil))
+
 		w := get(l.Wrap(next), "anyone")
 		if w.Code != http.StatusOK || next.n != 1 || w.Header().Values("RateLimit") != nil {
 			t.Errorf("leased %v: %d %v", leased, w.Code, w.Header())
@@ -239,16 +258,20 @@ func TestOnErrorDecidesWithoutADecision(t *testing.T) {
 		if !errors.Is(err, client.ErrClosed) {
 			t.Errorf("the error is %v", err)
 		}
+
 		if r.Header.Get("X-Api-Key") == "trusted" {
 			next.ServeHTTP(w, r)
 			return
 		}
+
 		w.WriteHeader(http.StatusServiceUnavailable)
 	}
+
 	h := l.Wrap(next)
 	if w := get(h, "stranger"); w.Code != http.StatusServiceUnavailable || next.n != 0 {
 		t.Errorf("refused by the hook: %d, served %d", w.Code, next.n)
 	}
+
 	if w := get(h, "trusted"); w.Code != http.StatusOK || next.n != 1 {
 		t.Errorf("passed on by the hook: %d, served %d", w.Code, next.n)
 	}
@@ -263,10 +286,12 @@ func TestASlotIsFreedWhenTheHandlerReturnsOrPanics(t *testing.T) {
 	if _, err := pb.NewPoliciesClient(sdk.Conn()).UpdatePolicy(t.Context(), change); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, leased := range []bool{false, true} {
 		l := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key"))
 		entered := 0
 		l.Leased = leased
+
 		h := l.Wrap(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 			if w := get(l.Wrap(&served{}), "key-of-slots"); w.Code != http.StatusTooManyRequests {
 				t.Errorf("while the slot is in use: got status %d", w.Code)
@@ -275,12 +300,14 @@ func TestASlotIsFreedWhenTheHandlerReturnsOrPanics(t *testing.T) {
 				panic(http.ErrAbortHandler)
 			}
 		}))
+
 		for range 3 {
 			func() {
 				defer func() { _ = recover() }()
 				get(h, "key-of-slots")
 			}()
 		}
+
 		if entered != 3 {
 			t.Errorf("leased %v: %d of 3 requests were served", leased, entered)
 		}
@@ -293,10 +320,12 @@ func TestAnErrorThatIsNoOutageRefusesTheRequest(t *testing.T) {
 	l := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) {
 		return limits.Request{Client: "ann", Policies: []string{"typo"}}, true
 	})
+
 	l.Logger = slog.New(slog.NewTextHandler(&log, nil))
 	if w := get(l.Wrap(next), ""); w.Code != http.StatusInternalServerError || next.n != 0 || !strings.Contains(log.String(), "typo") {
 		t.Errorf("got status %d, %d served requests and the log %q", w.Code, next.n, log.String())
 	}
+
 	for err, want := range map[error]bool{client.ErrPermission: false, client.ErrUnauthenticated: false, client.ErrConflict: false, client.ErrUnavailable: true} {
 		if limits.IsOutage(err) != want {
 			t.Errorf("%v: want an outage: %v", err, want)

@@ -26,6 +26,7 @@ func newApp(t *testing.T, store *gorillastore.Store) *app {
 		if err != nil {
 			return err
 		}
+
 		switch r.URL.Path {
 		case "/login":
 			session.Values["user"] = r.FormValue("user")
@@ -41,18 +42,22 @@ func newApp(t *testing.T, store *gorillastore.Store) *app {
 			<-a.goOn
 			session.Values["page"] = "slow"
 		}
+
 		if err := session.Save(r, w); err != nil {
 			return err
 		}
+
 		_, err = fmt.Fprint(w, session.Values["user"])
 		return err
 	}
+
 	a.Server = httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := handle(w, r); err != nil {
 			t.Errorf("%s: %v", r.URL.Path, err)
 			http.Error(w, "cannot save the session", http.StatusInternalServerError)
 		}
 	}))
+
 	t.Cleanup(a.Close)
 	return a
 }
@@ -82,6 +87,7 @@ func (a *app) get(t *testing.T, b *http.Client, path string) answer {
 		return answer{}
 	}
 	defer r.Body.Close()
+
 	user, err := io.ReadAll(r.Body)
 	if err != nil {
 		t.Error(err)
@@ -100,6 +106,7 @@ func TestOlderRequestsDoNotUndoALogoutOrALogin(t *testing.T) {
 			if got := a.get(t, b, "/"); got.user != "alice" {
 				t.Fatalf("logged in as %q", got.user)
 			}
+
 			var late sync.WaitGroup
 			const requests = 16
 			for range requests {
@@ -109,17 +116,21 @@ func TestOlderRequestsDoNotUndoALogoutOrALogin(t *testing.T) {
 					}
 				})
 			}
+
 			for range requests {
 				<-a.inside
 			}
+
 			a.get(t, b, "/logout")
 			if want != nobody {
 				a.get(t, b, "/login?user="+want)
 			}
+
 			for range requests {
 				a.goOn <- struct{}{}
 			}
 			late.Wait()
+
 			if got := a.get(t, b, "/"); got.user != want {
 				t.Errorf("%q is logged in, want %q", got.user, want)
 			}

@@ -15,6 +15,7 @@ func TestAUserIsLoggedOutEverywhere(t *testing.T) {
 	store.Describe = func(r *http.Request, login *sessions.Login) {
 		login.Device = map[string]any{"user_agent": r.UserAgent()}
 	}
+
 	a := newApp(t, store)
 	laptop := a.browser(t)
 	phone := a.browser(t)
@@ -22,19 +23,23 @@ func TestAUserIsLoggedOutEverywhere(t *testing.T) {
 	a.get(t, laptop, "/login?user=carol")
 	a.get(t, phone, "/login?user=carol")
 	a.get(t, other, "/login?user=dave")
+
 	list, err := sdk.Sessions().List(t.Context(), "carol")
 	if err != nil || len(list) != 2 || list[0].Device["user_agent"] == "" {
 		t.Fatalf("carol has the sessions %+v, %v; want two with a device", list, err)
 	}
+
 	here := a.get(t, laptop, "/id").user
 	if n, err := sdk.Sessions().RevokeUser(t.Context(), "carol", sessions.Except(here)); err != nil || n != 1 {
 		t.Errorf("%d sessions ended, %v; want all but %s", n, err, here)
 	}
+
 	for b, want := range map[*http.Client]string{laptop: "carol", phone: nobody, other: "dave"} {
 		if got := a.get(t, b, "/"); got.user != want {
 			t.Errorf("%q is logged in, want %q", got.user, want)
 		}
 	}
+
 	a.get(t, laptop, "/logout")
 	if list, err := sdk.Sessions().List(t.Context(), "carol"); err != nil || len(list) != 0 {
 		t.Errorf("after the logout carol has the sessions %+v, %v", list, err)

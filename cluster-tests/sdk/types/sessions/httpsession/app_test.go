@@ -25,13 +25,16 @@ func newApp(t *testing.T, guard *httpsession.Guard) *httptest.Server {
 		if err != nil {
 			t.Error(err)
 		}
+
 		guard.SetCookie(w, tokens)
 	})
+
 	mux.HandleFunc("/logout", func(w http.ResponseWriter, r *http.Request) {
 		if err := guard.Logout(w, r); err != nil {
 			t.Error(err)
 		}
 	})
+
 	mux.Handle("/", guard.Wrap(whoami))
 	a := httptest.NewTLSServer(mux)
 	t.Cleanup(a.Close)
@@ -47,6 +50,7 @@ func get(t *testing.T, b *http.Client, url string) (int, string) {
 		return 0, ""
 	}
 	defer answer.Body.Close()
+
 	text, err := io.ReadAll(answer.Body)
 	if err != nil {
 		t.Error(err)
@@ -70,6 +74,7 @@ func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			guard := fromHeaders(sdk.Sessions())
 			guard.MaxStale = stale
+
 			a := newApp(t, guard)
 			page := func(b *http.Client, want int, user string) {
 				var requests sync.WaitGroup
@@ -82,6 +87,7 @@ func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 				}
 				requests.Wait()
 			}
+
 			var users sync.WaitGroup
 			for i := range 8 {
 				users.Go(func() {
@@ -110,6 +116,7 @@ func TestTabsStayLoggedInWhenTheAccessTokenHasExpired(t *testing.T) {
 	two := newApp(t, httpsession.New(sdk.Sessions()))
 	b := browser(one, nil)
 	get(t, b, one.URL+"/login?user=alice&remember=1")
+
 	for range 5 {
 		b.Jar.SetCookies(addressOf(one), []*http.Cookie{{Name: httpsession.DefaultCookie, MaxAge: -1}})
 		var tabs sync.WaitGroup
@@ -123,11 +130,13 @@ func TestTabsStayLoggedInWhenTheAccessTokenHasExpired(t *testing.T) {
 		}
 		tabs.Wait()
 	}
+
 	thief := browser(one, b.Jar.Cookies(addressOf(one)))
 	get(t, b, one.URL+"/logout")
 	if left := b.Jar.Cookies(addressOf(one)); len(left) != 0 {
 		t.Errorf("after the logout the browser has the cookies %v", left)
 	}
+
 	if code, _ := get(t, thief, one.URL); code != http.StatusUnauthorized {
 		t.Errorf("after the logout the old cookies are answered with %d, want 401", code)
 	}

@@ -23,10 +23,12 @@ func TestARotatedTokenKeepsTheEndOfTheRefreshToken(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	rotated, err := sdk.Sessions().Rotate(t.Context(), login.Token)
 	if err != nil || !rotated.RefreshExpiresAt.Equal(login.RefreshExpiresAt) || rotated.RefreshToken == "" {
 		t.Errorf("rotated to %+v, %v; want RefreshExpiresAt %v", rotated, err, login.RefreshExpiresAt)
 	}
+
 	plain, err := sdk.Sessions().Create(t.Context(), sessions.Login{UserID: t.Name()})
 	if err != nil || !plain.RefreshExpiresAt.IsZero() {
 		t.Errorf("a login without RememberMe has %+v, %v; want no RefreshExpiresAt", plain, err)

@@ -35,6 +35,7 @@ func TestUnusualHeadersDoNotCauseErrors(t *testing.T) {
 			if err != nil {
 				t.Fatalf("log in: %v", err)
 			}
+
 			r.AddCookie(&http.Cookie{Name: guard.Cookie, Value: tokens.Token})
 			w := httptest.NewRecorder()
 			if guard.Wrap(whoami).ServeHTTP(w, r); w.Code != http.StatusOK || w.Body.String() != "alice" {

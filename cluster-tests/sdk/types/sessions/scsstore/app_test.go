@@ -30,10 +30,12 @@ type app struct {
 func newApp(t *testing.T, sessions scsstore.Sessions, options ...scsstore.Option) *app {
 	a := &app{manager: scs.New(), inside: make(chan struct{}), goOn: make(chan struct{})}
 	a.manager.IdleTimeout = time.Hour // so that every request saves
+
 	a.manager.ErrorFunc = func(w http.ResponseWriter, _ *http.Request, err error) {
 		t.Errorf("the application got the error: %v", err)
 		http.Error(w, "cannot save the session", http.StatusInternalServerError)
 	}
+
 	scsstore.Use(a.manager, sessions, options...)
 	mux := http.NewServeMux()
 	mux.HandleFunc("/login", func(_ http.ResponseWriter, r *http.Request) {
@@ -42,24 +44,29 @@ func newApp(t *testing.T, sessions scsstore.Sessions, options ...scsstore.Option
 		}
 		a.manager.Put(r.Context(), "user", r.FormValue("user"))
 	})
+
 	mux.HandleFunc("/logout", func(_ http.ResponseWriter, r *http.Request) {
 		if err := a.manager.Destroy(r.Context()); err != nil {
 			t.Error(err)
 		}
 	})
+
 	mux.HandleFunc("/whoami", func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, a.manager.GetString(r.Context(), "user"))
 	})
+
 	mux.HandleFunc("/count", func(w http.ResponseWriter, r *http.Request) {
 		n := a.manager.GetInt(r.Context(), "n") + 1
 		a.manager.Put(r.Context(), "n", n)
 		_, _ = io.WriteString(w, strconv.Itoa(n))
 	})
+
 	mux.HandleFunc("/slow", func(w http.ResponseWriter, r *http.Request) {
 		a.inside <- struct{}{}
 		<-a.goOn
 		a.manager.Put(r.Context(), "page", "slow")
 	})
+
 	a.Server = httptest.NewServer(a.manager.LoadAndSave(mux))
 	t.Cleanup(a.Close)
 	return a
@@ -92,6 +99,7 @@ func get(t *testing.T, c *http.Client, url string) (int, string) {
 		t.Fatal(err)
 	}
 	defer a.Body.Close()
+
 	b, err := io.ReadAll(a.Body)
 	if err != nil {
 		t.Fatal(err)
@@ -121,9 +129,11 @@ func (a *app) slowly(t *testing.T, b *http.Client, requests int) (finish func() 
 			answers[i] = answer{r.StatusCode, r.Cookies()}
 		})
 	}
+
 	for range answers {
 		<-a.inside
 	}
+
 	return func() []answer {
 		for range answers {
 			a.goOn <- struct{}{}
@@ -144,17 +154,21 @@ func TestOlderRequestsDoNotUndoALogoutOrALogin(t *testing.T) {
 			if _, user := get(t, b, a.URL+"/whoami"); user != "alice" {
 				t.Fatalf("logged in as %q", user)
 			}
+
 			cookies := b.Jar.Cookies(mustURL(t, a.URL))
 			finish := a.slowly(t, b, 16)
 			get(t, b, a.URL+then)
+
 			for _, late := range finish() {
 				if late.status != http.StatusOK || len(late.cookies) != 0 {
 					t.Errorf("a late request is answered with %d and cookies %v, want 200 and none", late.status, late.cookies)
 				}
 			}
+
 			if _, user := get(t, b, a.URL+"/whoami"); user != want {
 				t.Errorf("%q is logged in, want %q", user, want)
 			}
+
 			old := browser(t)
 			old.Jar.SetCookies(mustURL(t, a.URL), cookies)
 			if _, user := get(t, old, a.URL+"/whoami"); user != "" {
@@ -170,15 +184,18 @@ func TestOlderRequestsDoNotRestoreAnExpiredSession(t *testing.T) {
 	a.manager.IdleTimeout = time.Second
 	b := browser(t)
 	get(t, b, a.URL+"/login?user=alice")
+
 	cookies := b.Jar.Cookies(mustURL(t, a.URL))
 	finish := a.slowly(t, b, 4)
 	time.Sleep(1300 * time.Millisecond)
 	get(t, browser(t), a.URL+"/logout")
+
 	for _, late := range finish() {
 		if late.status != http.StatusOK || len(late.cookies) != 0 {
 			t.Errorf("a late request is answered with %d and cookies %v, want 200 and none", late.status, late.cookies)
 		}
 	}
+
 	old := browser(t)
 	old.Jar.SetCookies(mustURL(t, a.URL), cookies)
 	if _, user := get(t, old, a.URL+"/whoami"); user != "" {
@@ -192,6 +209,7 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 	for _, name := range []string{"shop", "blog"} {
 		apps[name] = newApp(t, sdk.Sessions().Saved(), scsstore.Namespace(name))
 	}
+
 	const visitors = 10
 	var all sync.WaitGroup
 	for name, a := range apps {
@@ -200,6 +218,7 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 				b := browser(t)
 				user := fmt.Sprint(name, i)
 				get(t, b, a.URL+"/login?user="+user)
+
 				var requests sync.WaitGroup
 				for range 4 {
 					requests.Go(func() {
@@ -209,6 +228,7 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 					})
 				}
 				requests.Wait()
+
 				for other, there := range apps {
 					stranger := browser(t)
 					stranger.Jar.SetCookies(mustURL(t, there.URL), b.Jar.Cookies(mustURL(t, a.URL)))
@@ -220,12 +240,15 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 		}
 	}
 	all.Wait()
+
 	for name, a := range apps {
 		want := make(map[string]bool)
 		got := make(map[string]bool)
+
 		for i := range visitors {
 			want[fmt.Sprint(name, i)] = true
 		}
+
 		err := a.manager.Iterate(t.Context(), func(ctx context.Context) error {
 			if user := a.manager.GetString(ctx, "user"); user != "" {
 				got[user] = true
@@ -241,10 +264,12 @@ func TestApplicationsOnOneClusterAreIsolated(t *testing.T) {
 func TestTheKeyOfASessionIsNotAValidCookie(t *testing.T) {
 	a := newApp(t, sdk.Sessions().Saved())
 	get(t, browser(t), a.URL+"/login?user=alice")
+
 	for saved, err := range sdk.Sessions().Saved().Scan(t.Context()) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		thief := browser(t)
 		thief.Jar.SetCookies(mustURL(t, a.URL), []*http.Cookie{{Name: a.manager.Cookie.Name, Value: saved.Key.String()}})
 		if _, user := get(t, thief, a.URL+"/whoami"); user != "" {

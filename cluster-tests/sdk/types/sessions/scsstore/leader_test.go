@@ -37,9 +37,11 @@ func TestAWebApplicationSurvivesTheLossOfItsLeader(t *testing.T) {
 				cluster.StopNode(leader)
 			}()
 		}
+
 		if status, text := get(t, alice, one.URL+"/count"); status != http.StatusOK || text != strconv.Itoa(n) {
 			t.Fatalf("request %d is answered with %d %q", n, status, text)
 		}
+
 		if n > 100 {
 			select {
 			case <-stopped:
@@ -91,6 +93,7 @@ func TestAWebApplicationSurvivesTheLossOfItsLeader(t *testing.T) {
 func leaderOf(t *testing.T, cluster *holdfasttest.Cluster, token string) int {
 	t.Helper()
 	key := sessions.KeyOf(token)
+
 	slot := binary.BigEndian.Uint16(key[:])
 	for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 		n := cluster.Node(0).Node
@@ -98,6 +101,7 @@ func leaderOf(t *testing.T, cluster *holdfasttest.Cluster, token string) int {
 			if slot < s.First || slot > s.Last {
 				continue
 			}
+
 			leader, _, _ := n.Leader(s.ID)
 			for i := range 3 {
 				if cluster.Node(i).Node.ID() == leader {
@@ -106,6 +110,7 @@ func leaderOf(t *testing.T, cluster *holdfasttest.Cluster, token string) int {
 			}
 		}
 	}
+
 	t.Fatal("the shard has no leader")
 	return 0
 }

@@ -74,6 +74,7 @@ func TestTheListOfAUserFollowsLoginsAndLogouts(t *testing.T) {
 			login.Device = map[string]any{"name": values["user"]}
 		},
 	))
+
 	var all sync.WaitGroup
 	for i := range 8 {
 		all.Go(func() {
@@ -90,18 +91,22 @@ func TestTheListOfAUserFollowsLoginsAndLogouts(t *testing.T) {
 					})
 				}
 				page.Wait()
+
 				if list, err := sdk.Sessions().List(t.Context(), user); err != nil || len(list) != 1 || list[0].Device["name"] != user {
 					t.Errorf("%s has the sessions %+v, %v; want one", user, list, err)
 				}
+
 				get(t, b, a.URL+"/logout")
 				if list, err := sdk.Sessions().List(t.Context(), user); err != nil || len(list) != 0 {
 					t.Errorf("after the logout %s has the sessions %+v, %v", user, list, err)
 				}
 			}
+
 			history, err := sdk.Sessions().History(t.Context(), user)
 			if err != nil || len(history) != 3 {
 				t.Errorf("the history of %s has %d sessions, %v; want 3", user, len(history), err)
 			}
+
 			for _, s := range history {
 				if s.Ended != sessions.EndedLogout {
 					t.Errorf("a session of %s ended because of %s, want %s", user, s.Ended, sessions.EndedLogout)
@@ -120,16 +125,19 @@ func TestConcurrentRequestsCreateOneSessionOfTheUser(t *testing.T) {
 	b := browser(t)
 	user := t.Name()
 	get(t, b, before.URL+"/login?user="+user)
+
 	for range 2 {
 		for _, late := range now.slowly(t, b, 16)() {
 			if late.status != http.StatusOK || len(late.cookies) != 1 {
 				t.Errorf("answered with %d and cookies %v, want 200 and one", late.status, late.cookies)
 			}
 		}
+
 		if list, err := sdk.Sessions().List(t.Context(), user); err != nil || len(list) != 1 {
 			t.Errorf("the user has %d sessions, %v; want 1", len(list), err)
 		}
 	}
+
 	if _, who := get(t, b, now.URL+"/whoami"); who != user {
 		t.Errorf("%q is logged in, want %q", who, user)
 	}

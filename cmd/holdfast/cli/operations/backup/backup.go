@@ -25,6 +25,7 @@ backups of one cluster, and stores what they have in common only once. Nodes mak
 holdfast start --backup-dir.`,
 		Example: "  holdfast backup create ./backups\n  holdfast backup verify ./backups",
 	}
+
 	cmd.AddCommand(newCreate(c), newVerify(c), newList(c), newPrune(c))
 	cmd.AddCommand(restoreCommands(c)...)
 	return cmd
@@ -88,6 +89,7 @@ grant admin:*. If create is interrupted, earlier backups stay intact.`,
 		Args:    cobra.ExactArgs(1),
 		RunE:    func(cmd *cobra.Command, args []string) error { return to.create(cmd.Context(), c, args[0]) },
 	}
+
 	to.add(cmd.Flags(), "")
 	return cmd
 }
@@ -96,15 +98,18 @@ func (t *target) create(ctx context.Context, c *cli.CLI, dir string) error {
 	if dir == "" {
 		return cli.UsageErrorf("DIR is empty: choose a directory for the backups")
 	}
+
 	ring, err := t.load(ctx)
 	if err := cmp.Or(t.check(), err); err != nil {
 		return err
 	}
+
 	cluster, err := c.Dial(ctx)
 	if err != nil {
 		return err
 	}
 	defer cluster.Close()
+
 	bar := c.Progress("backing up", 0)
 	begin := time.Now()
 	r, err := sdk.Create(ctx, cluster.Conn(), dir, sdk.Options{
@@ -113,14 +118,17 @@ func (t *target) create(ctx context.Context, c *cli.CLI, dir string) error {
 			bar.Say(fmt.Sprintf("shard %d of %d, %s, %s", shard, shards, sizeText(bytes), rateText(bytes, time.Since(begin))))
 		},
 	})
+
 	bar.Done()
 	if err != nil {
 		return cli.WithExitCode(err)
 	}
+
 	s := summarize(r.Manifest)
 	took := time.Since(begin)
 	table := summaryTable("written", "took", "rate")
 	s.addTo(table, sizeText(r.Written), took.Round(time.Millisecond).String(), rateText(s.Bytes, took))
+
 	return c.PrintValue(struct {
 		summary
 		WrittenBytes int64   `json:"writtenBytes"`
@@ -139,6 +147,7 @@ func newList(c *cli.CLI) *cobra.Command {
 			if len(list) == 0 {
 				return err
 			}
+
 			all := make([]summary, len(list))
 			t := summaryTable("version")
 			for i, m := range list {
@@ -163,10 +172,12 @@ func newPrune(c *cli.CLI) *cobra.Command {
 			if err := checkRetention("", keep); err != nil {
 				return err
 			}
+
 			p, err := backup.Prune(cmd.Context(), args[0], keep, dryRun)
 			if err != nil {
 				return err
 			}
+
 			t := &cli.Table{}
 			removed := "removed"
 			freed := "freed"
@@ -174,16 +185,20 @@ func newPrune(c *cli.CLI) *cobra.Command {
 				removed = "would remove"
 				freed = "would free"
 			}
+
 			for _, id := range p.Kept {
 				t.Add("kept", id)
 			}
+
 			for _, id := range p.Removed {
 				t.Add(removed, id)
 			}
+
 			t.Add(freed, sizeText(p.FreedBytes))
 			return c.PrintValue(p, t)
 		},
 	}
+
 	addRetention(cmd.Flags(), "", &keep)
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what would be deleted")
 	return cmd

@@ -17,18 +17,22 @@ import (
 func TestCreateListPruneAndVerify(t *testing.T) {
 	dir := t.TempDir()
 	shell.CheckFormats(t, "backup create "+dir, "backup list "+dir, "backup verify "+dir, "backup prune --keep 2 "+dir)
+
 	var list struct{ Backups []summary }
 	if err := json.Unmarshal([]byte(shell.Must(t, "backup", "list", dir, "-o", "json")), &list); err != nil || len(list.Backups) != 2 || list.Backups[0].Rows == 0 {
 		t.Fatalf("list after prune: %+v, %v; want two backups with rows", list, err)
 	}
+
 	if err := os.RemoveAll(filepath.Join(dir, "chunks")); err != nil {
 		t.Fatal(err)
 	}
+
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{
 		"backup verify " + dir:           "is missing",
 		"backup verify --id ../x " + dir: "no backup found",
 		"backup verify " + t.TempDir():   "no backup found",
 	})
+
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"backup prune " + dir:           "which backups to keep",
 		"backup create --rate 1 " + dir: "at least 64KiB",
@@ -45,6 +49,7 @@ func TestAnEncryptedBackupNeedsItsKeys(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	shell.Must(t, "backup", "create", dir, "--keys", file)
 	shell.Must(t, "backup", "verify", dir, "--keys-command", "cat "+file)
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{"backup verify " + dir: "it is encrypted", "backup create " + dir: "has encrypted backups"})
@@ -60,6 +65,7 @@ func TestABackupIsAudited(t *testing.T) {
 			return
 		}
 	}
+
 	t.Error("the audit log has no record of the backup")
 }
 
@@ -79,6 +85,7 @@ func TestScheduleFlagsOfAnEncryptedNode(t *testing.T) {
 		if err := f.Parse(strings.Fields(line)); err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := s.Schedule(t.Context(), true); (err == nil) != (want == "") || (err != nil && !strings.Contains(err.Error(), want)) {
 			t.Errorf("%q: got %v, want %q", line, err, want)
 		}

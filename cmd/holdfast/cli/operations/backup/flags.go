@@ -38,6 +38,7 @@ func (k *keys) load(ctx context.Context) (backup.Ring, error) {
 	case k.command != "":
 		return nil, cli.UsageErrorf("use only one of --%[1]skeys and --%[1]skeys-command", k.prefix)
 	}
+
 	ring, err := keyring.Read(k.file)
 	if err != nil {
 		return nil, cli.UsageErrorf("--%skeys: %w", k.prefix, err)
@@ -61,6 +62,7 @@ func (s *source) open(ctx context.Context, dir string) (*backup.Backup, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	b, err := backup.Open(ctx, dir, s.id, ring)
 	if errors.Is(err, backup.ErrKey) {
 		err = fmt.Errorf("--keys: %w", err)
@@ -136,11 +138,13 @@ func (s *ScheduleFlags) Schedule(ctx context.Context, encrypted bool) (none serv
 	case encrypted && !t.given() && !t.plain:
 		return none, cli.UsageErrorf("the node is encrypted at rest, but its backups would not be: add --backup-keys, or --backup-plain")
 	}
+
 	if t.file != "" { // a command is not tried: a KMS that is down must not keep the node from starting
 		if _, err := t.load(ctx); err != nil {
 			return none, err
 		}
 	}
+
 	return service.Schedule{Dir: s.dir, Every: s.every, Keep: s.keep, Ring: t.load, Plain: t.plain, Rate: int64(t.rate)},
 		errors.Join(t.check(), checkRetention("backup-", s.keep))
 }

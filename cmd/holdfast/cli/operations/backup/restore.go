@@ -38,6 +38,7 @@ The cluster reads the original's objects in the bucket, but deletes none of them
 		Args:    cobra.ExactArgs(1),
 		RunE:    func(cmd *cobra.Command, args []string) error { return from.restore(cmd.Context(), c, args[0], o) },
 	}
+
 	from.add(cmd)
 	cmd.Flags().StringSliceVar(&o.Types, "type", nil, "restore only "+serve.Enumerate(all.Types.Parts().Names(), "or")+" (default all)")
 	cmd.Flags().StringVar(&o.Bucket, "bucket", "", "another bucket that may have the objects, such as that of a backup below feature level 14")
@@ -50,21 +51,25 @@ func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, o load.Opt
 	if _, err := all.Types.Parts().IDs(o.Types); err != nil {
 		return cli.UsageErrorf("--type: %v", err)
 	}
+
 	b, err := s.open(ctx, dir)
 	if err != nil {
 		return err
 	}
 	defer b.Close()
+
 	cluster, err := c.Dial(ctx)
 	if err != nil {
 		return err
 	}
 	defer cluster.Close()
+
 	bar := c.Progress(b.ID, 0)
 	begin := time.Now()
 	o.Progress = restoreProgress(c, bar)
 	r, err := load.Run(ctx, cluster.Conn(), b, o)
 	bar.Done()
+
 	if errors.Is(err, load.ErrMissing) {
 		return fmt.Errorf("%w; nothing was restored: check the nodes' AWS_ variables, name the objects' bucket with --bucket, choose a newer backup, or pass --accept-missing", err)
 	}
@@ -77,6 +82,7 @@ func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, o load.Opt
 	if err != nil {
 		return cli.WithExitCode(err)
 	}
+
 	return printRestored(c, r, time.Since(begin))
 }
 
@@ -88,6 +94,7 @@ func restoreProgress(c *cli.CLI, bar *cli.Progress) func(step string, done, tota
 		every = 2 * time.Second
 		say = func(text string) { fmt.Fprintln(c.Stderr, text) }
 	}
+
 	var current string
 	var begin, shown time.Time
 	return func(step string, done, total int64) {
@@ -116,14 +123,17 @@ func printRestored(c *cli.CLI, r load.Result, took time.Duration) error {
 		bytes += size.Bytes
 		paused = paused || (size.Type == "queues" && size.Rows > 0)
 	}
+
 	err := c.PrintValue(struct {
 		load.Result
 		Seconds float64 `json:"seconds"`
 	}{r, took.Seconds()}, t)
+
 	fmt.Fprintf(c.Stderr, "Restored %s in %v, %s.\n", r.Backup, took.Round(time.Millisecond), rateText(bytes, took))
 	if paused {
 		fmt.Fprintln(c.Stderr, "Restored work is paused, and holdfast backup status lists it. When the old cluster has stopped, run: holdfast backup resume")
 	}
+
 	switch {
 	case r.OlderCluster:
 		c.Warnf("the cluster has an older feature level, so it signs tickets with the keys of the old cluster: after its upgrade, run holdfast key rotate-signing")
@@ -146,10 +156,12 @@ func newAbort(c *cli.CLI) *cobra.Command {
 				return err
 			}
 			defer cluster.Close()
+
 			status, err := load.Abort(cmd.Context(), cluster.Conn())
 			if err != nil {
 				return cli.WithExitCode(err)
 			}
+
 			t := &cli.Table{}
 			t.Add("The restore was undone.")
 			return c.Print(status, t)

@@ -111,6 +111,7 @@ that cluster stopped to --drop-due-before. Such tasks are cancelled, and such me
 		Args:    cobra.NoArgs,
 		RunE:    func(cmd *cobra.Command, _ []string) error { return r.run(cmd.Context(), c, cmd.Flags().Changed) },
 	}
+
 	cmd.Flags().StringSliceVar(&r.types, "type", nil, "resume only these data types, such as queues,notifications (default all)")
 	cmd.Flags().StringVar(&r.dropBefore, "drop-due-before", "", "drop paused work that was due before this: now, an age such as 2h, or a time such as 2026-01-31T09:30:00Z")
 	return cmd

@@ -21,6 +21,7 @@ func New(c *cli.CLI) *cobra.Command {
   holdfast cluster health --wait 60s
   holdfast cluster drain n4 --dry-run`,
 	}
+
 	cmd.AddCommand(
 		newStatus(c), newHealth(c), newNodes(c), newShards(c), newEvents(c),
 		newDrain(c), newUndrain(c), newRemove(c), newRebalance(c), newReplicas(c), newRepairAfter(c), newTransfer(c),
@@ -39,8 +40,10 @@ func completeNode(c *cli.CLI, position int) cobra.CompletionFunc {
 		if len(args) != position {
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}
+
 		ctx, cancel := context.WithTimeout(cmd.Context(), completeTimeout)
 		defer cancel()
+
 		err := c.With(ctx, func(ctx context.Context, cl *client.Client) error {
 			r, err := pb.NewDataClient(cl.Conn()).ClusterMap(ctx, &pb.ClusterMapRequest{})
 			for _, n := range r.GetNodes() {
@@ -51,6 +54,7 @@ func completeNode(c *cli.CLI, position int) cobra.CompletionFunc {
 		if err != nil {
 			return nil, cobra.ShellCompDirectiveError
 		}
+
 		return names, cobra.ShellCompDirectiveNoFileComp
 	}
 }

@@ -50,12 +50,15 @@ func TestCommandsThatMoveReplicas(t *testing.T) {
 			c.StartNode(2)
 			continue
 		}
+
 		out, errs, code := on(t.Context(), c, step.line)
+
 		// Status fails while a shard changes its leader, which goes on after replicas have moved.
 		for end := time.Now().Add(time.Minute); step.line == "cluster status" && code != step.code && time.Now().Before(end); {
 			time.Sleep(100 * time.Millisecond)
 			out, errs, code = on(t.Context(), c, step.line)
 		}
+
 		if code != step.code || !strings.Contains(out+errs, step.says) {
 			t.Fatalf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.says, out, errs)
 		}
@@ -71,6 +74,7 @@ func TestInterruptedCommandSaysWhatTheClusterDoesNext(t *testing.T) {
 	c.StopNode(1)                                  // without a quorum, the command has to wait
 	ctx, cancel := context.WithCancel(t.Context()) // not a deadline: the server would see it and answer first
 	defer time.AfterFunc(2*time.Second, cancel).Stop()
+
 	_, errs, code := on(ctx, c, "cluster replicas 1")
 	if code != cli.ExitRefused || !strings.Contains(errs, "interrupted: ") {
 		t.Errorf("exit code %d, want %d and a message about the interruption\n%s", code, cli.ExitRefused, errs)
@@ -83,6 +87,7 @@ func TestClusterExitCodes(t *testing.T) {
 		"cluster health":    "",
 		"cluster rebalance": "",
 	})
+
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{
 		"cluster transfer 99 n1":  "no shard 99",
 		"cluster transfer 1 nope": "no node",
@@ -91,6 +96,7 @@ func TestClusterExitCodes(t *testing.T) {
 		"cluster remove n1":       "no other node has room",
 		"cluster replicas 3":      "add nodes first",
 	})
+
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"cluster transfer one n1":     "not a number",
 		"cluster health --wait -1s":   "--wait",

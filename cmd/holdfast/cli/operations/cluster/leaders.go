@@ -18,6 +18,7 @@ func newTransfer(c *cli.CLI) *cobra.Command {
 --release. A node that is sick or drained still gives it up.`,
 		Example: "  holdfast cluster transfer 2 n2\n  holdfast cluster transfer 2 --release", Args: cobra.RangeArgs(1, 2), ValidArgsFunction: completeNode(c, 1),
 	}
+
 	release := cmd.Flags().Bool("release", false, "let the cluster choose the shard's leader again")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		shard, err := strconv.ParseUint(args[0], 10, 32)
@@ -27,12 +28,14 @@ func newTransfer(c *cli.CLI) *cobra.Command {
 		if *release == (len(args) == 2) {
 			return cli.UsageErrorf("give either a NODE or --release")
 		}
+
 		q := &pb.TransferLeaderRequest{Shard: uint32(shard), Release: *release}
 		text := "the cluster chooses the leader of shard " + args[0]
 		if !*release {
 			q.Node = args[1]
 			text = "shard " + args[0] + " is led by " + args[1]
 		}
+
 		return operate(c, cmd, func(ctx context.Context, o *operation) error {
 			r, err := call(ctx, o.cluster.TransferLeader, q)
 			if err != nil {
@@ -41,6 +44,7 @@ func newTransfer(c *cli.CLI) *cobra.Command {
 			return c.Print(r, lines(text))
 		})
 	}
+
 	return cmd
 }
 
@@ -68,17 +72,20 @@ func newLeaderZone(c *cli.CLI) *cobra.Command {
 is back. Replicas stay spread over all zones. A shard that was moved with holdfast cluster transfer stays where it is.`,
 		Example: "  holdfast cluster leader-zone eu-west\n  holdfast cluster leader-zone --any", Args: cobra.MaximumNArgs(1),
 	}
+
 	anyZone := cmd.Flags().Bool("any", false, "spread the leaders over all zones again")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if *anyZone == (len(args) == 1 && args[0] != "") {
 			return cli.UsageErrorf("give either a ZONE or --any; holdfast cluster status shows the current setting")
 		}
+
 		zone := ""
 		text := "leaders spread over all zones"
 		if !*anyZone {
 			zone = args[0]
 			text = "leaders move to zone " + args[0]
 		}
+
 		return operate(c, cmd, func(ctx context.Context, o *operation) error {
 			plan, err := call(ctx, o.cluster.Configure, &pb.ConfigureRequest{LeaderZone: &zone})
 			if err != nil {
@@ -87,5 +94,6 @@ is back. Replicas stay spread over all zones. A shard that was moved with holdfa
 			return o.Print(plan, lines(text))
 		})
 	}
+
 	return cmd
 }

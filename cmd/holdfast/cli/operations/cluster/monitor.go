@@ -21,21 +21,25 @@ func newMetric(c *cli.CLI) *cobra.Command {
   holdfast cluster metric holdfast_queue_tasks state=ready --by queue --last 1h --points 6`,
 		Args: cobra.MinimumNArgs(1),
 	}
+
 	q := &pb.MetricQuery{Limit: 1000}
 	cmd.Flags().StringVar(&q.By, "by", "node", "label whose values get a row each")
 	cmd.Flags().Float64Var(&q.Quantile, "quantile", 0, "quantile of a histogram, such as 0.99")
 	cmd.Flags().Uint32Var(&q.Points, "points", 1, "values in a row, the oldest first")
+
 	last := cmd.Flags().Duration("last", time.Minute, "how far to look back")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if *last < 5*time.Second || *last > 24*time.Hour {
 			return cli.UsageErrorf("--last must be 5s to 24h")
 		}
+
 		q.Metric, q.Where, q.Seconds = args[0], args[1:], uint32(last.Seconds())
 		return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 			r, err := pb.NewMonitorClient(cl.Conn()).QueryMetrics(ctx, &pb.QueryMetricsRequest{Queries: []*pb.MetricQuery{q}})
 			if err != nil {
 				return err
 			}
+
 			t := &cli.Table{}
 			for _, s := range r.Results[0].Series {
 				row := []string{s.Name}
@@ -44,16 +48,19 @@ func newMetric(c *cli.CLI) *cobra.Command {
 				}
 				t.Add(row...)
 			}
+
 			if len(t.Rows) == 0 {
 				t.Add("no values: the metric was 0, does not exist, or needs another grant")
 			}
 			if r.Results[0].Incomplete {
 				fmt.Fprintln(c.Stderr, "holdfast: the metric has too many series, so some are left out")
 			}
+
 			warnSilent(c, r.Silent)
 			return c.Print(r, t)
 		})
 	}
+
 	return cmd
 }
 
@@ -73,12 +80,14 @@ func newDiagnostics(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"NODE", "TIME", "AREA", "OPERATION", "SLOW CALLS", "SLOWEST"}}
 				for _, n := range r.Nodes {
 					for _, s := range n.SlowCalls {
 						t.Add(n.Name, time.Unix(int64(s.At), 0).UTC().Format(time.RFC3339), s.Area, s.Operation, fmt.Sprint(s.Count), fmt.Sprintf("%.3fs", s.Seconds))
 					}
 				}
+
 				warnSilent(c, r.Silent)
 				return c.Print(r, t)
 			})
@@ -93,6 +102,7 @@ func newProfile(c *cli.CLI) *cobra.Command {
 flight for the last seconds of a node that runs with --flight-recorder.`,
 		Example: "  holdfast cluster profile n2 cpu cpu.pprof", Args: cobra.ExactArgs(3), ValidArgsFunction: completeNode(c, 0),
 	}
+
 	seconds := cmd.Flags().Uint32("seconds", 5, "how long to record cpu and trace, 1 to 5")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
@@ -100,13 +110,16 @@ flight for the last seconds of a node that runs with --flight-recorder.`,
 			if err != nil {
 				return err
 			}
+
 			if err := os.WriteFile(args[2], r.Data, 0o600); err != nil {
 				return err
 			}
+
 			t := &cli.Table{}
 			t.Add(fmt.Sprintf("wrote %d bytes to %s", len(r.Data), args[2]))
 			return c.PrintValue(map[string]any{"file": args[2], "bytes": len(r.Data)}, t)
 		})
 	}
+
 	return cmd
 }

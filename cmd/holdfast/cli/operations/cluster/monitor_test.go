@@ -29,6 +29,7 @@ func TestCommandsThatInspectNodes(t *testing.T) {
 			t.Errorf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.says, out, errs)
 		}
 	}
+
 	if data, err := os.ReadFile(file); len(data) == 0 {
 		t.Errorf("got no profile: %v", err)
 	}

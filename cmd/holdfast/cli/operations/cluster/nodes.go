@@ -22,6 +22,7 @@ nodes cannot take the replicas. You do not need it to restart a node. With --lea
 only stops leading, which also works with three nodes. To put the node back into use, run holdfast cluster undrain.`,
 		Example: "  holdfast cluster drain n4 --dry-run\n  holdfast cluster drain n4\n  holdfast cluster drain n3 --leaders", Args: cobra.ExactArgs(1), ValidArgsFunction: completeNode(c, 0),
 	}
+
 	dryRun := dryRunFlag(cmd)
 	leaders := cmd.Flags().Bool("leaders", false, "move only the leadership")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -39,6 +40,7 @@ only stops leading, which also works with three nodes. To put the node back into
 			return o.finish(ctx, plan, fmt.Sprintf("%[1]s is empty: stop it, or remove it with holdfast cluster remove %[1]s; to use it again, run holdfast cluster undrain %[1]s", args[0]))
 		})
 	}
+
 	return cmd
 }
 
@@ -55,6 +57,7 @@ func (o *operation) empty(ctx context.Context, node string) error {
 		if n == nil {
 			return 0 // the node was removed in the meantime
 		}
+
 		if undrained = n.State == "up" && time.Since(begun) > lateNode; undrained {
 			return 0
 		}
@@ -63,6 +66,7 @@ func (o *operation) empty(ctx context.Context, node string) error {
 	if err == nil && undrained {
 		return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("%s is no longer draining: another user ran holdfast cluster undrain", node)}
 	}
+
 	return err
 }
 
@@ -71,6 +75,7 @@ func newUndrain(c *cli.CLI) *cobra.Command {
 		Use: "undrain NODE", Short: "Let a drained node take replicas and lead again, and wait until the cluster is balanced",
 		Example: "  holdfast cluster undrain n4", Args: cobra.ExactArgs(1), ValidArgsFunction: completeNode(c, 0),
 	}
+
 	dryRun := dryRunFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return operate(c, cmd, func(ctx context.Context, o *operation) error {
@@ -78,6 +83,7 @@ func newUndrain(c *cli.CLI) *cobra.Command {
 			if err != nil || *dryRun {
 				return o.printPlan(plan, err)
 			}
+
 			o.interruptedHint = replicasGoOn
 			if err := o.settle(ctx, "undrain "+args[0], planLeft); err != nil {
 				return err
@@ -85,6 +91,7 @@ func newUndrain(c *cli.CLI) *cobra.Command {
 			return o.finish(ctx, plan, args[0]+" takes replicas again")
 		})
 	}
+
 	return cmd
 }
 
@@ -98,6 +105,7 @@ catalog would lose its majority. A removed node cannot rejoin. To use the machin
 directory and --join.`,
 		Example: "  holdfast cluster remove n4\n  holdfast cluster remove n4 --force     # the machine is lost", Args: cobra.ExactArgs(1), ValidArgsFunction: completeNode(c, 0),
 	}
+
 	dryRun := dryRunFlag(cmd)
 	cmd.Flags().BoolVar(&force, "force", false, "the machine is lost: replace its replicas without draining it")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -111,24 +119,30 @@ func (o *operation) remove(ctx context.Context, node string, force, dryRun bool)
 	if err != nil {
 		return err
 	}
+
 	n := find(status, node)
 	var drained *pb.PlacementPlan
+
 	if n != nil && !force && replicasOn(status, n.NodeId, false) > 0 {
 		if n.State == "down" {
 			return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("%[1]s is down and still has replicas: start it again or, if the machine is lost, run holdfast cluster remove %[1]s --force", node)}
 		}
+
 		drained, err = call(ctx, o.cluster.Drain, &pb.DrainRequest{Node: node, DryRun: dryRun})
 		if err != nil || dryRun {
 			return o.printPlan(drained, err)
 		}
+
 		if err := o.empty(ctx, node); err != nil {
 			return err
 		}
 	}
+
 	request := &pb.RemoveNodeRequest{Node: node, Force: force, DryRun: dryRun}
 	if n != nil {
 		request.Node = n.NodeId // the id still identifies a removed node
 	}
+
 	plan, err := call(ctx, o.cluster.RemoveNode, request)
 	if errors.Is(err, client.ErrOutcomeUnknown) { // the removed node itself may have taken the call and stopped
 		plan, err = call(ctx, o.cluster.RemoveNode, request)
@@ -136,6 +150,7 @@ func (o *operation) remove(ctx context.Context, node string, force, dryRun bool)
 	if err != nil || dryRun {
 		return o.printPlan(plan, err)
 	}
+
 	o.interruptedHint = node + " is removed, and the cluster keeps replacing its replicas"
 	if n != nil {
 		err = o.settle(ctx, "remove "+node, func(r *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int { return replicasOn(r, n.NodeId, true) })
@@ -146,6 +161,7 @@ func (o *operation) remove(ctx context.Context, node string, force, dryRun bool)
 	if drained != nil {
 		plan = drained
 	}
+
 	return o.finish(ctx, plan, node+" is removed")
 }
 

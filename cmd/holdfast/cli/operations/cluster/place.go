@@ -41,6 +41,7 @@ func operate(c *cli.CLI, cmd *cobra.Command, do func(context.Context, *operation
 	if err != nil {
 		return err
 	}
+
 	o := &operation{CLI: c, cluster: pb.NewClusterClient(cl.Conn()), interruptedHint: "run holdfast cluster status to see what has changed"}
 	err = cli.WithExitCode(errors.Join(do(ctx, o), cl.Close()))
 	if err != nil && ctx.Err() != nil {
@@ -60,6 +61,7 @@ func call[Q, R any](ctx context.Context, f func(context.Context, Q, ...grpc.Call
 func (o *operation) settle(ctx context.Context, what string, left func(*pb.ClusterStatusResponse, *pb.PlacementPlan) int) error {
 	bar := o.Progress(what, 0)
 	defer bar.Done()
+
 	most := 0
 	last := -1
 	moved := time.Now()
@@ -69,6 +71,7 @@ func (o *operation) settle(ctx context.Context, what string, left func(*pb.Clust
 		if err == nil {
 			plan, err = call(ctx, o.cluster.Plan, &pb.PlanRequest{})
 		}
+
 		if err == nil {
 			n := left(status, plan)
 			if n == 0 {
@@ -77,15 +80,18 @@ func (o *operation) settle(ctx context.Context, what string, left func(*pb.Clust
 			if n != last || plan.UnderWay > 0 {
 				last, moved = n, time.Now()
 			}
+
 			most = max(most, n)
 			bar.Set(int64(most-n), int64(most))
 		}
+
 		if time.Since(moved) > settlePatience {
 			if err != nil {
 				return err
 			}
 			return stuck(what, status.Health)
 		}
+
 		if err := sleep.For(ctx, settleEvery); err != nil {
 			return err
 		}
@@ -119,6 +125,7 @@ func planTable(p *pb.PlacementPlan) *cli.Table {
 	for _, s := range p.Steps {
 		t.Add(strconv.Itoa(int(s.Shard)), s.Action, s.Node, s.Reason)
 	}
+
 	if len(p.Steps) == 0 {
 		return lines("no replica needs to move")
 	}
@@ -145,6 +152,7 @@ func newRebalance(c *cli.CLI) *cobra.Command {
 rebalance waits until no replica needs to move.`,
 		Example: "  holdfast cluster rebalance\n  holdfast cluster rebalance --dry-run", Args: cobra.NoArgs,
 	}
+
 	dryRun := dryRunFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		return operate(c, cmd, func(ctx context.Context, o *operation) error {
@@ -152,6 +160,7 @@ rebalance waits until no replica needs to move.`,
 			if err != nil || *dryRun {
 				return o.printPlan(plan, err)
 			}
+
 			o.interruptedHint = replicasGoOn
 			if err := o.settle(ctx, "rebalance", planLeft); err != nil {
 				return err
@@ -159,6 +168,7 @@ rebalance waits until no replica needs to move.`,
 			return o.finish(ctx, plan, "the cluster is balanced")
 		})
 	}
+
 	return cmd
 }
 
@@ -187,17 +197,20 @@ tolerates two. The cluster needs at least that many nodes.`,
 		Example: `  holdfast cluster replicas 5 --dry-run
   holdfast cluster replicas 5`, Args: cobra.ExactArgs(1),
 	}
+
 	dryRun := dryRunFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		n, err := strconv.ParseUint(args[0], 10, 8)
 		if err != nil {
 			return cli.UsageErrorf("N is %q: use a number from 1 to 9", args[0])
 		}
+
 		return operate(c, cmd, func(ctx context.Context, o *operation) error {
 			plan, err := call(ctx, o.cluster.Configure, &pb.ConfigureRequest{Replicas: new(uint32(n)), DryRun: *dryRun})
 			if err != nil || *dryRun {
 				return o.printPlan(plan, err)
 			}
+
 			o.interruptedHint = replicasGoOn
 			err = o.settle(ctx, "replicas", func(s *pb.ClusterStatusResponse, p *pb.PlacementPlan) int {
 				left := planLeft(s, p)
@@ -209,9 +222,11 @@ tolerates two. The cluster needs at least that many nodes.`,
 			if err != nil {
 				return err
 			}
+
 			return o.finish(ctx, plan, "replicas of each shard: "+args[0])
 		})
 	}
+
 	return cmd
 }
 
@@ -220,6 +235,7 @@ func newRepairAfter(c *cli.CLI) *cobra.Command {
 		Use: "repair-after TIME|off", Short: "Set how long a node may be down before its replicas are replaced",
 		Example: "  holdfast cluster repair-after 10m\n  holdfast cluster repair-after off", Args: cobra.ExactArgs(1),
 	}
+
 	dryRun := dryRunFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		var after time.Duration
@@ -229,12 +245,14 @@ func newRepairAfter(c *cli.CLI) *cobra.Command {
 				return cli.UsageErrorf("TIME is %q: use a duration such as 90s, 10m or 2h, or off", args[0])
 			}
 		}
+
 		return operate(c, cmd, func(ctx context.Context, o *operation) error {
 			o.interruptedHint = "the setting may or may not have changed"
 			plan, err := call(ctx, o.cluster.Configure, &pb.ConfigureRequest{RepairAfter: new(after.Seconds()), DryRun: *dryRun})
 			if err != nil || *dryRun {
 				return o.printPlan(plan, err)
 			}
+
 			text := "the replicas of a node that is down are replaced after " + cli.DurationText(after)
 			switch {
 			case after == 0:
@@ -245,5 +263,6 @@ func newRepairAfter(c *cli.CLI) *cobra.Command {
 			return o.Print(plan, lines(text))
 		})
 	}
+
 	return cmd
 }

@@ -20,6 +20,7 @@ For five minutes, the shard then rejects that command for the same queue or key.
 that time to pause the queue or stop the clients. Without --yes, skip only shows what it would leave out.`,
 		Example: "  holdfast cluster skip 2 1407\n  holdfast cluster skip 2 1407 --yes", Args: cobra.ExactArgs(2),
 	}
+
 	yes := cmd.Flags().Bool("yes", false, "skip the command")
 	gone := cmd.Flags().StringSlice("gone", nil, "a node that is gone for good; if it has applied the command, that effect is lost")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -27,13 +28,16 @@ that time to pause the queue or stop the clients. Without --yes, skip only shows
 		if err != nil {
 			return cli.UsageErrorf("SHARD %q is not a number; the catalog is 0", args[0])
 		}
+
 		entry, err := strconv.ParseUint(args[1], 10, 64)
 		if err != nil {
 			return cli.UsageErrorf("ENTRY %q is not a number", args[1])
 		}
+
 		q := &pb.SkipEntryRequest{Shard: uint32(shard), Entry: entry, DryRun: !*yes, Gone: *gone}
 		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.skip(ctx, q) })
 	}
+
 	return cmd
 }
 
@@ -42,6 +46,7 @@ func (o *operation) skip(ctx context.Context, q *pb.SkipEntryRequest) error {
 	if err != nil {
 		return err
 	}
+
 	what := fmt.Sprintf("%s in entry %d of shard %d, which failed with: %s", r.Command, q.Entry, q.Shard, r.Reason)
 	if q.DryRun {
 		return fmt.Errorf("nothing was changed: repeat this with --yes to skip %s", what)

@@ -21,6 +21,7 @@ func newSplit(c *cli.CLI) *cobra.Command {
 over its nodes. Shards never merge, and more shards only add throughput if there are idle cores or nodes for them.`,
 		Example: "  holdfast cluster split 2 --dry-run\n  holdfast cluster split 2", Args: cobra.ExactArgs(1),
 	}
+
 	dryRun := cmd.Flags().Bool("dry-run", false, "only check that the shard can split, and show its halves")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		shard, err := strconv.ParseUint(args[0], 10, 32)
@@ -37,15 +38,18 @@ func (o *operation) split(ctx context.Context, shard uint32, dryRun bool) error 
 	if err != nil {
 		return err
 	}
+
 	lower := fmt.Sprintf("slots %d-%d", r.FirstSlot, r.SplitSlot-1)
 	upper := fmt.Sprintf("slots %d-%d", r.SplitSlot, r.LastSlot)
 	if dryRun {
 		return o.Print(r, lines(fmt.Sprintf("shard %d would keep %s, and a new shard would get %s", shard, lower, upper)))
 	}
+
 	o.interruptedHint = "a split that has begun continues; see holdfast cluster shards"
 	if r, err = call(ctx, o.cluster.SplitShard, &pb.SplitShardRequest{Shard: shard, LastSlot: &r.LastSlot}); err != nil {
 		return err
 	}
+
 	err = o.settle(ctx, "split", func(s *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int {
 		if slices.ContainsFunc(s.Shards, func(x *pb.ShardStatus) bool { return x.Info.Shard == r.NewShard && !x.Splitting }) {
 			return 0
@@ -55,6 +59,7 @@ func (o *operation) split(ctx context.Context, shard uint32, dryRun bool) error 
 	if err != nil {
 		return err
 	}
+
 	r.Finished = true
 	return o.Print(r, lines(fmt.Sprintf("shard %d keeps %s, and the new shard %d has %s", shard, lower, r.NewShard, upper)))
 }
@@ -72,6 +77,7 @@ func splitText(s *pb.ShardStatus) string {
 func newAutoSplit(c *cli.CLI) *cobra.Command {
 	var size bytesize.Size
 	var busy time.Duration
+
 	cmd := &cobra.Command{
 		Use: "auto-split [off]", Short: "Show or set when shards split automatically",
 		Long: `A shard splits when it is large, or when it has been busy for a long time and the cluster has cores for another shard.
@@ -79,8 +85,10 @@ It stays whole if nearly all of its data or load would end up in one half. New c
 		Example:   "  holdfast cluster auto-split\n  holdfast cluster auto-split --size 16GiB --busy 0\n  holdfast cluster auto-split off",
 		ValidArgs: []string{"off"}, Args: cobra.MaximumNArgs(1),
 	}
+
 	cmd.Flags().Var(&size, "size", "split shards of this size: at least 64MiB, or 0 for never")
 	cmd.Flags().DurationVar(&busy, "busy", 0, "split shards that are busy for this long: at least 1m, or 0 for never")
+
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		q := &pb.ConfigureRequest{}
 		off := len(args) > 0
@@ -93,11 +101,13 @@ It stays whole if nearly all of its data or load would end up in one half. New c
 		if off || cmd.Flags().Changed("size") {
 			q.SplitBytes = new(float64(size))
 		}
+
 		if off || cmd.Flags().Changed("busy") {
 			q.SplitAfter = new(busy.Seconds())
 		}
 		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.autoSplit(ctx, q) })
 	}
+
 	return cmd
 }
 
@@ -107,10 +117,12 @@ func (o *operation) autoSplit(ctx context.Context, q *pb.ConfigureRequest) error
 			return err
 		}
 	}
+
 	status, err := call(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
 	if err != nil {
 		return err
 	}
+
 	s := status.Settings
 	if q.SplitBytes != nil { // another node may have answered, which can be behind
 		s.SplitBytes = *q.SplitBytes
@@ -118,6 +130,7 @@ func (o *operation) autoSplit(ctx context.Context, q *pb.ConfigureRequest) error
 	if q.SplitAfter != nil {
 		s.SplitAfter = *q.SplitAfter
 	}
+
 	bySize := "off"
 	byLoad := "off"
 	if size := bytesize.Size(s.SplitBytes); size > 0 {

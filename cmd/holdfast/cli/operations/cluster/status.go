@@ -95,15 +95,18 @@ Failing backups and paused work are only warnings.`,
 			if slices.ContainsFunc(ignored, func(kind string) bool { return !slices.Contains(ignorable, kind) }) {
 				return cli.UsageErrorf("--ignore: use %s", strings.Join(ignorable, ", "))
 			}
+
 			h, err := waitHealthy(cmd.Context(), c, wait, ignored)
 			if err != nil {
 				return err
 			}
+
 			t := &cli.Table{}
 			addHealth(t, "", h)
 			return errors.Join(c.Print(h, t), unhealthy(h, ignored...))
 		},
 	}
+
 	cmd.Flags().DurationVar(&wait, "wait", 0, "wait up to this long for the cluster to become healthy")
 	cmd.Flags().StringSliceVar(&ignored, "ignore", nil, "findings that must not decide the exit code: "+strings.Join(ignorable, ", "))
 	return cmd
@@ -114,6 +117,7 @@ Failing backups and paused work are only warnings.`,
 func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration, ignored []string) (h *pb.ClusterHealth, err error) {
 	bar := c.Progress("waiting", 0)
 	defer bar.Done()
+
 	for end := time.Now().Add(wait); ; {
 		err = c.With(ctx, func(ctx context.Context, cl *client.Client) (err error) {
 			h, err = pb.NewClusterClient(cl.Conn()).Health(ctx, &pb.ClusterHealthRequest{})
@@ -122,6 +126,7 @@ func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration, ignored []
 		if (err == nil && unhealthy(h, ignored...) == nil) || (err != nil && cli.ExitCode(err) != cli.ExitUnreachable) || time.Until(end) < healthEvery {
 			return h, err
 		}
+
 		bar.Say(lacking(h, err))
 		if sleep.For(ctx, healthEvery) != nil {
 			return h, err
@@ -151,11 +156,13 @@ func addHealth(t *cli.Table, about string, h *pb.ClusterHealth) {
 	case h.MayFail > 1:
 		spare = fmt.Sprintf("any %d more nodes may fail without an outage", h.MayFail)
 	}
+
 	if h.GetZoneMayFail() {
 		spare += ", or any one zone"
 	} else if h.ZoneMayFail != nil && h.State != "unavailable" {
 		spare += "; the loss of a zone can cause one"
 	}
+
 	t.Add(about + strings.ReplaceAll(h.State, "_", "-") + ": " + spare)
 	for _, line := range h.Advice {
 		t.Add(line)
@@ -182,6 +189,7 @@ func statusTable(r *pb.ClusterStatusResponse) *cli.Table {
 			}
 			replicas[x.NodeId]++
 		}
+
 		switch {
 		case s.Info.Shard != 0:
 			leads[s.Info.Leader]++
@@ -189,16 +197,19 @@ func statusTable(r *pb.ClusterStatusResponse) *cli.Table {
 			catalog[s.Info.Leader] = "leader"
 		}
 	}
+
 	t := &cli.Table{Header: []string{"node", "state", "leads", "replicas", "catalog", "grpc", "http", "zone"}}
 	for _, n := range r.Nodes {
 		t.Add(n.Name, n.State, strconv.Itoa(leads[n.NodeId]), strconv.Itoa(replicas[n.NodeId]), catalog[n.NodeId], n.GrpcAddr, n.HttpAddr, n.Zone)
 	}
+
 	if slices.ContainsFunc(r.Nodes, func(n *pb.NodeInfo) bool { return n.CertificateExpiresAt != "" }) {
 		t.Header = append(t.Header, "certificate expires")
 		for i, n := range r.Nodes {
 			t.Rows[i] = append(t.Rows[i], n.CertificateExpiresAt)
 		}
 	}
+
 	t.Add()
 	addLeaderRules(t, r)
 	addHealth(t, fmt.Sprintf("cluster %s, shards: %d, replicas of each: %d, ", r.ClusterId, len(r.Shards)-1, r.Settings.GetReplicas()), r.Health)
@@ -210,6 +221,7 @@ func addLeaderRules(t *cli.Table, r *pb.ClusterStatusResponse) {
 	if zone := r.Settings.GetLeaderZone(); zone != "" {
 		t.Add("leaders prefer zone " + zone)
 	}
+
 	for _, n := range r.Nodes {
 		var pinned []string
 		for _, s := range r.Shards {
@@ -217,6 +229,7 @@ func addLeaderRules(t *cli.Table, r *pb.ClusterStatusResponse) {
 				pinned = append(pinned, strconv.Itoa(int(s.Info.Shard)))
 			}
 		}
+
 		if len(pinned) > 0 {
 			t.Add(fmt.Sprintf("shards that were transferred to %s and stay there: %s", n.Name, strings.Join(pinned, ", ")))
 		}
@@ -246,9 +259,11 @@ func shardsTable(r *pb.ClusterStatusResponse) *cli.Table {
 				split = splitText(s)
 				shard, slots = strconv.Itoa(int(s.Info.Shard)), fmt.Sprintf("%d-%d", s.Info.FirstSlot, s.Info.LastSlot)
 			}
+
 			if i == 0 && s.Info.Shard == 0 {
 				slots = "catalog"
 			}
+
 			name := names[x.NodeId]
 			if name == "" { // the node was removed, but is still a member of the Raft group
 				name = x.NodeId
@@ -256,6 +271,7 @@ func shardsTable(r *pb.ClusterStatusResponse) *cli.Table {
 			t.Add(shard, slots, name, x.Role, x.State, figure(x.Term), figure(x.AppliedIndex), figure(x.Lag), cli.BytesText(x.GetSizeBytes()), split)
 		}
 	}
+
 	return t
 }
 
@@ -278,6 +294,7 @@ func newEvents(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"time", "shard", "node", "event", "reason"}}
 				for _, e := range r.Events {
 					shard := ""
@@ -290,6 +307,7 @@ func newEvents(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().Uint32Var(&limit, "limit", 50, "number of events to list, 1 to 1000")
 	return cmd
 }

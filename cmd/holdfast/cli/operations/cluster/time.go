@@ -25,6 +25,7 @@ and retries still take effect once. Each shard pauses while it changes its rows.
 Correct the clocks first. Without --yes, reset-time only shows what it would do.`,
 		Example: "  holdfast cluster reset-time\n  holdfast cluster reset-time --yes", Args: cobra.NoArgs,
 	}
+
 	yes := cmd.Flags().Bool("yes", false, "set the time")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.resetTime(ctx, *yes) })
@@ -37,21 +38,26 @@ func (o *operation) resetTime(ctx context.Context, yes bool) error {
 	if err != nil {
 		return err
 	}
+
 	now := r.Now.AsTime().Format(time.RFC3339)
 	if len(r.Shards) == 0 {
 		return o.Print(r, lines("the time of all shards agrees with the nodes' clocks, which say "+now))
 	}
+
 	t := &cli.Table{Header: []string{"shard", "ahead by"}}
 	for _, s := range r.Shards {
 		t.Add(strconv.Itoa(int(s.Shard)), offsetText(s.Offset))
 	}
+
 	if !yes {
 		return errors.Join(o.Print(r, t), fmt.Errorf("nothing was changed: if it is %s now, as the nodes' clocks say, repeat this with --yes", now))
 	}
+
 	o.interruptedHint = "the shards go on by themselves"
 	if err := o.awaitRewinds(ctx); err != nil {
 		return err
 	}
+
 	t.Add()
 	t.Add("shard time was set to " + now)
 	return o.Print(r, t)
@@ -61,15 +67,18 @@ func (o *operation) resetTime(ctx context.Context, yes bool) error {
 func (o *operation) awaitRewinds(ctx context.Context) error {
 	bar := o.Progress("setting the time", 0)
 	defer bar.Done()
+
 	for {
 		h, err := call(ctx, o.cluster.Health, &pb.ClusterHealthRequest{})
 		if err != nil {
 			return err
 		}
+
 		i := slices.IndexFunc(h.Findings, func(f *pb.HealthFinding) bool { return f.Kind == "time_rewinding" })
 		if i < 0 {
 			return nil
 		}
+
 		bar.Say(h.Findings[i].Advice)
 		if err := sleep.For(ctx, settleEvery); err != nil {
 			return err

@@ -18,6 +18,7 @@ func NewApproval(c *cli.CLI) *cobra.Command {
 	const service, example = "holdfast.approvals.v1.Approvals/", "  holdfast approval "
 	protection := []string{"kind", "pattern"}
 	id := []string{"id"}
+
 	columns := []string{"id", "state", "target", "person", "created_at", "decided_by"}
 	reason := help{"reason": "why"}
 	return c.Parent("approval", "Require a second person for changes of flags and policies",
@@ -58,14 +59,17 @@ func approvalTable(response proto.Message) *cli.Table {
 	t.Add("protected", a.Target)
 	t.Add("requested by", a.Person+" ("+a.Principal+")")
 	t.Add("approver needs", strings.Join(a.Needs, ", "))
+
 	if a.DecidedBy == "" {
 		t.Add("expires", a.ExpiresAt.AsTime().Format(time.RFC3339))
 	} else {
 		t.Add("decided by", strings.TrimSuffix(a.DecidedBy+": "+a.Reason, ": "))
 	}
+
 	for _, d := range a.Differences {
 		t.Add("change", strings.TrimSpace(d.Target+" "+d.Path)+": "+cmp.Or(d.Before, "(none)")+" → "+cmp.Or(d.After, "(none)"))
 	}
+
 	if a.Incomplete {
 		t.Add("warning", "there are more changes: read the whole request with -o json")
 	}

@@ -32,12 +32,14 @@ var filters = help{
 func New(c *cli.CLI) *cobra.Command {
 	flags := help{"page_size": "records per page (default 100)", "page_token": "continue an earlier list"}
 	maps.Copy(flags, filters)
+
 	cmd := c.Parent("audit", "Show who changed or read what", cli.Verb{
 		Use: "list", Short: "List records, newest first; -o json includes their differences",
 		Example: "  holdfast audit list --kind config --since 24h\n  holdfast audit list --target shop/prod/checkout -o json",
 		Method:  "holdfast.audit.v1.Audit/ListRecords", Flags: flags,
 		Columns: []string{"id", "at", "principal", "address", "area", "operation", "target", "outcome"},
 	})
+
 	cmd.AddCommand(newExport(c), newRetention(c))
 	return cmd
 }
@@ -53,23 +55,28 @@ func newExport(c *cli.CLI) *cobra.Command {
 				return err
 			}
 			defer cl.Close()
+
 			for r, err := range cl.Audit().Records(cmd.Context(), q) {
 				if err != nil {
 					return cli.WithExitCode(err)
 				}
+
 				text, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(r)
 				if err != nil {
 					return err
 				}
+
 				var line bytes.Buffer
 				_ = json.Compact(&line, text) // protojson adds spaces at random
 				if _, err := fmt.Fprintln(c.Stdout, &line); err != nil {
 					return err
 				}
 			}
+
 			return nil
 		},
 	}
+
 	cli.AddFlags(cmd, q, filters)
 	return cmd
 }
@@ -87,11 +94,14 @@ func newRetention(c *cli.CLI) *cobra.Command {
 				} else {
 					r, err = cl.Audit().Retention(ctx)
 				}
+
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{}
 				t.Add("retention", fmt.Sprintf("%d days", r.Days))
+
 				for _, p := range r.Partitions {
 					t.Add(p.Area+" "+p.Kind, fmt.Sprintf("%d records, %d of %d KiB, %d evicted", p.Records, p.Bytes>>10, p.MaxBytes>>10, p.Evicted))
 				}
@@ -99,6 +109,7 @@ func newRetention(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().Uint32Var(&days, "days", 0, "keep records for this many days, 7 to 3650")
 	return cmd
 }

@@ -51,6 +51,7 @@ func New(c *cli.CLI) *cobra.Command {
   holdfast cert node n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
   holdfast cert client shop --grant 'write:flags:shop/*'`,
 	}
+
 	cmd.PersistentFlags().StringVar(&x.dir, "dir", "certs", "directory of the CA")
 	cmd.AddCommand(x.newInit(), x.newNode(), x.newClient(), x.newRotate(), x.newRetire())
 	return cmd
@@ -63,6 +64,7 @@ func (x *commands) issuing(cmd *cobra.Command, days int, issue func(args []strin
 		if days < 1 || days > maxDays {
 			return cli.UsageErrorf("--days must be 1 to %d", maxDays)
 		}
+
 		list, err := issue(args, time.Duration(days)*24*time.Hour)
 		if err != nil {
 			return err
@@ -87,6 +89,7 @@ func (x *commands) newInit() *cobra.Command {
 whoever has it can issue certificates with any grants.`,
 		Example: "  holdfast cert init\n  holdfast cert init --join-secret-file secret     # for a cluster that exists; see holdfast debug join-secret",
 	}
+
 	secretFile := cmd.Flags().String("join-secret-file", "", "file with the join secret of an existing cluster")
 	return x.issuing(cmd, caDays, func(_ []string, lifetime time.Duration) ([]written, error) {
 		for _, name := range []string{caKeyFile, CAFile} {
@@ -94,10 +97,12 @@ whoever has it can issue certificates with any grants.`,
 				return nil, fmt.Errorf("%s exists already: choose another --dir, or replace the CA with holdfast cert rotate-ca", x.path(name))
 			}
 		}
+
 		secret, err := joinSecret(*secretFile)
 		if err != nil {
 			return nil, err
 		}
+
 		if err := write(x.dir, file{JoinSecretFile, secret}); err != nil {
 			return nil, err
 		}
@@ -112,10 +117,12 @@ func joinSecret(path string) ([]byte, error) {
 		_, _ = rand.Read(secret) // never fails
 		return fmt.Appendf(nil, "%x\n", secret), nil
 	}
+
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return nil, cli.UsageErrorf("--join-secret-file: %w", err)
 	}
+
 	if b, err := hex.DecodeString(string(bytes.TrimSpace(text))); err != nil || len(b) != len(secret) {
 		return nil, cli.UsageErrorf("--join-secret-file %s: a join secret has 64 hexadecimal digits", path)
 	}
@@ -128,6 +135,7 @@ func (x *commands) createCA(lifetime time.Duration, earlier []byte) ([]written, 
 	if err != nil {
 		return nil, err
 	}
+
 	if err := x.writeBundle(slices.Concat(ca.Cert, earlier)); err != nil {
 		return nil, err
 	}
@@ -157,6 +165,7 @@ func (x *commands) newRetire() *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			if err := x.writeBundle(ca.Cert); err != nil {
 				return err
 			}
@@ -185,25 +194,30 @@ func (x *commands) issueNodes(args []string, lifetime time.Duration) (list []wri
 			return nil, err
 		}
 	}
+
 	ca, bundle, err := x.authority()
 	if err != nil {
 		return nil, err
 	}
+
 	secret, err := x.read(JoinSecretFile)
 	if err != nil {
 		return nil, err
 	}
+
 	for i, name := range names {
 		c, err := ca.Node(name, hosts[i], lifetime)
 		if err != nil {
 			return nil, err
 		}
+
 		dir := x.path(nodesDir, name)
 		if err := write(dir, file{CAFile, bundle}, file{JoinSecretFile, secret}, file{NodeKeyFile, c.Key}, file{NodeCertFile, c.Cert}); err != nil {
 			return nil, err
 		}
 		list = append(list, written{name, dir, c.Expiry})
 	}
+
 	return list, nil
 }
 
@@ -212,16 +226,19 @@ func (x *commands) parseNode(arg string) (name string, hosts []string, err error
 	if !hostName.MatchString(name) || name[0] == '*' {
 		return "", nil, cli.UsageErrorf("node %q: use NAME=HOST,HOST with a name of letters, digits, dots and dashes", arg)
 	}
+
 	if hosts = strings.Split(list, ","); !listed {
 		if hosts, err = x.hostsOf(name); err != nil {
 			return "", nil, err
 		}
 	}
+
 	for _, host := range hosts {
 		if ip := net.ParseIP(host); ip.IsUnspecified() || (ip == nil && !hostName.MatchString(host)) {
 			return "", nil, cli.UsageErrorf("host %q of node %s: use a name or IP address at which clients reach it, without a port", host, name)
 		}
 	}
+
 	hosts = append(hosts, "localhost", "127.0.0.1", "::1")
 	slices.Sort(hosts)
 	return name, slices.Compact(hosts), nil
@@ -233,22 +250,27 @@ func (x *commands) newClient() *cobra.Command {
 		Long:    "client writes a directory with ca.crt, client.crt and client.key. The certificate replaces an API key, and contains its grants.",
 		Example: "  holdfast cert client shop --grant 'write:flags:shop/*' --grant write:limits\n  holdfast cert client ann --grant 'admin:*' --owner ann@example.com --days 30",
 	}
+
 	grants := cmd.Flags().StringSlice("grant", nil, "what the client may do, as ROLE:AREA or ROLE:AREA:NAMES")
 	owner := cmd.Flags().String("owner", "", "person who is responsible for the certificate, for approvals")
 	_ = cmd.MarkFlagRequired("grant")
+
 	return x.issuing(cmd, leafDays, func(args []string, lifetime time.Duration) ([]written, error) {
 		subject, err := subjectOf(args[0], *owner, *grants)
 		if err != nil {
 			return nil, err
 		}
+
 		ca, bundle, err := x.authority()
 		if err != nil {
 			return nil, err
 		}
+
 		c, err := ca.Client(subject, lifetime)
 		if err != nil {
 			return nil, err
 		}
+
 		dir := x.path(clientsDir, url.PathEscape(args[0]))
 		return []written{{args[0], dir, c.Expiry}}, write(dir, file{CAFile, bundle}, file{"client.key", c.Key}, file{"client.crt", c.Cert})
 	})
@@ -260,6 +282,7 @@ func subjectOf(name, owner string, grants []string) (pkix.Name, error) {
 	if !clientName.MatchString(name) {
 		return subject, cli.UsageErrorf("name %q: use up to 128 letters, digits and characters of ._@/-", name)
 	}
+
 	for _, text := range grants {
 		g, err := all.Types.ParseGrant(text)
 		if err != nil {
@@ -267,6 +290,7 @@ func subjectOf(name, owner string, grants []string) (pkix.Name, error) {
 		}
 		subject.OrganizationalUnit = append(subject.OrganizationalUnit, "holdfast:"+g.String())
 	}
+
 	if owner != "" {
 		subject.OrganizationalUnit = append(subject.OrganizationalUnit, "holdfast-owner:"+owner)
 	}

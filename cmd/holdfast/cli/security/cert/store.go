@@ -46,6 +46,7 @@ func (s *store) authority() (ca *authority.Authority, bundle []byte, err error) 
 	if err != nil {
 		return nil, nil, err
 	}
+
 	if bundle, err = s.read(CAFile); err != nil {
 		return nil, nil, err
 	}
@@ -74,6 +75,7 @@ func (s *store) hostsOf(node string) ([]string, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return []string{node}, nil
 	}
+
 	if block, _ := pem.Decode(text); block != nil {
 		if c, err := x509.ParseCertificate(block.Bytes); err == nil {
 			hosts := c.DNSNames
@@ -83,6 +85,7 @@ func (s *store) hostsOf(node string) ([]string, error) {
 			return hosts, nil
 		}
 	}
+
 	return nil, fmt.Errorf("cannot read the hosts from %s: list them as %s=HOST,HOST", path, node)
 }
 
@@ -96,11 +99,13 @@ func write(dir string, files ...file) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
+
 	for _, f := range files {
 		temp, err := os.CreateTemp(dir, ".new-*")
 		if err != nil {
 			return err
 		}
+
 		if _, err = temp.Write(f.text); err == nil && filepath.Ext(f.name) == ".crt" {
 			err = temp.Chmod(0o644)
 		}
@@ -111,5 +116,6 @@ func write(dir string, files ...file) error {
 			return errors.Join(err, os.Remove(temp.Name()))
 		}
 	}
+
 	return nil
 }

@@ -63,6 +63,7 @@ func newRotate(c *cli.CLI, parent, help string) *cobra.Command {
 			return Change(c, args[0], (*keyring.Ring).Rotate)
 		},
 	}
+
 	cmd.Flags().BoolVar(&prepare, "prepare", false, "add the new key for decryption only; the next rotate uses it for encryption")
 	return cmd
 }
@@ -95,6 +96,7 @@ func printKeys(c *cli.CLI, ring *keyring.Ring) error {
 		ID  uint32 `json:"id"`
 		Use string `json:"use"`
 	}
+
 	list := []key{}
 	t := &cli.Table{Header: []string{"key", "use"}}
 	for _, k := range ring.Keys() {
@@ -105,8 +107,10 @@ func printKeys(c *cli.CLI, ring *keyring.Ring) error {
 		case !k.Enabled:
 			use = "off"
 		}
+
 		list = append(list, key{k.ID, use})
 		t.Add(fmt.Sprint(k.ID), use)
 	}
+
 	return c.PrintValue(map[string][]key{"keys": list}, t)
 }

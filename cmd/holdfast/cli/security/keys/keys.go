@@ -76,6 +76,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Method: service + "EndLogin", Args: []string{"id"}, Columns: []string{"id", "principal", "person"},
 		},
 	)
+
 	cmd.Example = "  holdfast key create shop --grant 'write:*:shop/*'\n  holdfast key list\n" + cmd.Example
 	cmd.AddCommand(newCreate(c), newRotate(c), newAccessKey(c), newList(c))
 	return cmd
@@ -108,9 +109,11 @@ A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 			case role != "" && len(scopes) == 0:
 				scopes = []string{"*"}
 			}
+
 			for _, scope := range scopes {
 				q.Grants = append(q.Grants, role+":"+scope)
 			}
+
 			q.Name = args[0]
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				key, err := cl.Keys().Create(ctx, q)
@@ -121,12 +124,14 @@ A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 			})
 		},
 	}
+
 	cli.AddFlags(cmd, q, map[string]string{
 		"grants as grant": "what the key may do, as `ROLE:AREA:PATTERN`; repeatable",
 		"owner":           "the person who is responsible for the key (default: you)",
 		"expires_at":      "when the key ends, such as 90d (default: when your own does)",
 		"certificate":     "create no secret, and set the grants of client certificates with the common name NAME",
 	})
+
 	cmd.Flags().StringVar(&role, "role", "", "read, write or admin, for each --scope")
 	cmd.Flags().StringArrayVar(&scopes, "scope", nil, "`AREA:PATTERN` for --role; repeatable (default: everything)")
 	return cmd
@@ -150,6 +155,7 @@ func newRotate(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	cli.AddFlags(cmd, q, map[string]string{
 		"overlap in seconds": "how long earlier secrets stay valid (default 24h)",
 		"expires_at":         "when the key ends, such as 90d (default: unchanged)",
@@ -209,6 +215,7 @@ func table(list ...*pb.Key) *cli.Table {
 		if key.Certificate {
 			kind = "certificate"
 		}
+
 		switch {
 		case key.RevokedAt != nil:
 			state = "revoked"
@@ -219,6 +226,7 @@ func table(list ...*pb.Key) *cli.Table {
 		}
 		t.Add(key.Name, kind, state, strings.Join(key.Grants, " "), key.Owner, cli.TimeText(key.ExpiresAt), cli.TimeText(key.LastUsedAt))
 	}
+
 	return t
 }
 
@@ -240,8 +248,10 @@ func revokedTable(m proto.Message) *cli.Table {
 	if key.Effects.GetTotal() == 0 && key.Effects.GetFreedRecords() == 0 && !key.Effects.GetIncomplete() {
 		return &cli.Table{Rows: [][]string{{"Revoked " + key.Name + ". " + noEffects}}}
 	}
+
 	t := effectsTable(key.Effects)
 	t.Add("Revoked " + key.Name + ".")
+
 	canPause := func(e *pb.Effect) bool { return !e.Paused && !isKey(e) }
 	if slices.ContainsFunc(key.Effects.List, canPause) || (key.Effects.Incomplete && !slices.ContainsFunc(key.Effects.List, isKey)) {
 		t.Add("To pause what goes on, run holdfast key stop-effects " + key.Name + " --pause")
@@ -270,6 +280,7 @@ func effectsTable(m proto.Message) *cli.Table {
 		}
 		t.Add(e.Kind, e.Name, e.Author, state)
 	}
+
 	if more := int(effects.Total) - len(effects.List); more > 0 {
 		t.Add(fmt.Sprintf("There are %d more.", more))
 	}
@@ -282,5 +293,6 @@ func effectsTable(m proto.Message) *cli.Table {
 	if effects.Incomplete {
 		t.Add("This is incomplete: " + effects.Error)
 	}
+
 	return t
 }

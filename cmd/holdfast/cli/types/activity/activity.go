@@ -61,8 +61,10 @@ func New(c *cli.CLI) *cobra.Command {
 			Method: service + "DropFile", Args: []string{"project", "file"}, Columns: []string{"name", "events"},
 		},
 	)
+
 	cmd.AddCommand(newTail(c), newPerson(c), newForget(c), newImport(c), newExport(c))
 	cmd.AddCommand(newTrend(c), newFunnel(c), newPaths(c), newExperiment(c), newSchema(c))
+
 	cmd.Example = `  holdfast activity create shop
   holdfast activity tail shop
   holdfast activity trend shop --from 7d
@@ -109,10 +111,12 @@ func (m *moment) Set(text string) error {
 			return nil
 		}
 	}
+
 	ago, err := cli.ParseDuration(text)
 	if err != nil {
 		return errors.New("use a time such as 2027-01-31T12:00:00Z, a date, or how long ago, such as 7d")
 	}
+
 	*m = moment{Time: time.Now().Add(-ago)}
 	return nil
 }
@@ -157,6 +161,7 @@ func newTail(c *cli.CLI) *cobra.Command {
 			if all {
 				cursor = ""
 			}
+
 			for batch, err := range api.Stream(ctx, cursor) {
 				if err == nil {
 					err = printEvents(c, batch.Events)
@@ -168,6 +173,7 @@ func newTail(c *cli.CLI) *cobra.Command {
 			return nil
 		}),
 	}
+
 	cmd.Flags().BoolVar(&all, "all", false, "begin with the oldest event that the stream still has")
 	return cmd
 }
@@ -188,10 +194,12 @@ func printEvents(c *cli.CLI, events []*pb.ActivityEvent) error {
 		default:
 			err = c.PrintValue([]asJSON{{e}}, nil)
 		}
+
 		if err != nil {
 			return err
 		}
 	}
+
 	return c.PrintTable(t)
 }
 
@@ -203,12 +211,14 @@ func newPerson(c *cli.CLI) *cobra.Command {
 		if err != nil {
 			return err
 		}
+
 		t := &cli.Table{Header: []string{"session", "time", "event", "user", "anonymous id", "path", "properties"}}
 		for _, e := range person.Events {
 			t.Add(append([]string{fmt.Sprint(e.Session)}, eventCells(e)...)...)
 		}
 		return c.PrintValue(asJSON{person}, t)
 	})
+
 	return cmd
 }
 
@@ -222,9 +232,11 @@ func newForget(c *cli.CLI) *cobra.Command {
 			if anonymize {
 				forget = api.Anonymize
 			}
+
 			if err := forget(ctx, args[0]); err != nil {
 				return err
 			}
+
 			pending, err := api.Pending(ctx)
 			progress := c.Progress("rewriting files", 0)
 			for err == nil && wait && pending > 0 {
@@ -233,14 +245,17 @@ func newForget(c *cli.CLI) *cobra.Command {
 					pending, err = api.Pending(ctx)
 				}
 			}
+
 			if progress.Done(); err != nil {
 				return fmt.Errorf("the person is deleted, but the state of the files is unknown: %w", err)
 			}
+
 			return c.Print(&pb.ActivityDeletions{Pending: uint32(pending)}, &cli.Table{Rows: [][]string{
 				{fmt.Sprint("No answer has these events any more. Deletions that the files do not reflect yet: ", pending)},
 			}})
 		}),
 	}
+
 	cmd.Flags().BoolVar(&anonymize, "anonymize", false, "keep the events under a random id, without their properties")
 	cmd.Flags().BoolVar(&wait, "wait", false, "wait until the files reflect all deletions")
 	return cmd

@@ -43,6 +43,7 @@ func newImport(c *cli.CLI) *cobra.Command {
 		RunE: inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
 			file := os.Stdin
 			size := int64(0)
+
 			if args[0] != "-" {
 				var err error
 				if file, err = os.Open(args[0]); err != nil {
@@ -50,11 +51,14 @@ func newImport(c *cli.CLI) *cobra.Command {
 				}
 				defer file.Close()
 			}
+
 			if stat, err := file.Stat(); err == nil {
 				size = stat.Size()
 			}
+
 			progress := c.Progress("importing", size)
 			i := &importer{c: c, api: api, format: format}
+
 			err := i.run(ctx, counted{file, progress})
 			if progress.Done(); err != nil {
 				return fmt.Errorf("the import has ended after line %d; run it again: %w", i.linesBefore, err)
@@ -62,6 +66,7 @@ func newImport(c *cli.CLI) *cobra.Command {
 			return i.report()
 		}),
 	}
+
 	cmd.Flags().StringVar(&format, "format", pb.FormatSegment, "segment or access-log")
 	return cmd
 }
@@ -89,16 +94,20 @@ func (i *importer) run(ctx context.Context, file io.Reader) error {
 		}
 		r = bufio.NewReaderSize(unpacked, maxLine)
 	}
+
 	for {
 		raw, err := r.ReadSlice('\n')
 		line := strings.ToValidUTF8(strings.TrimPrefix(string(raw), "\uFEFF"), "\uFFFD")
+
 		for errors.Is(err, bufio.ErrBufferFull) {
 			_, err = r.ReadSlice('\n')
 		}
+
 		isLast := errors.Is(err, io.EOF)
 		if err != nil && !isLast {
 			return err
 		}
+
 		i.lines = append(i.lines, line)
 		i.bytes += len(line)
 		if isLast || i.bytes >= maxBatch || len(i.lines) == pb.MaxImportLines {
@@ -115,11 +124,13 @@ func (i *importer) send(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	for _, line := range r.Rejected {
 		if i.rejected++; i.rejected <= maxNamed {
 			i.c.Warnf("line %d is rejected: %s", i.linesBefore+int(line.Index)+1, line.Reason)
 		}
 	}
+
 	i.stored += int(r.Stored)
 	i.lines, i.bytes, i.linesBefore = nil, 0, i.linesBefore+len(i.lines)
 	return nil
@@ -140,28 +151,35 @@ func newExport(c *cli.CLI) *cobra.Command {
 			"event once, and no deleted person. Give each project and each range a directory of its own.",
 		Example: "  holdfast activity export shop events\n  duckdb -c \"SELECT event, count(*) FROM 'events/events-*.parquet' GROUP BY ALL\"",
 	}
+
 	p := addPeriod(cmd)
 	cmd.Flags().StringSliceVar(&c.HTTPURLs, "http-url", nil, "URLs for the bytes, if the nodes' HTTP ports are behind a proxy or differ from gRPC in TLS")
+
 	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) error {
 		if err := os.MkdirAll(args[0], 0o700); err != nil {
 			return cli.UsageErrorf("%w", err)
 		}
+
 		files, err := api.Export(ctx, p.from.Time, p.to.Time)
 		if err != nil {
 			return err
 		}
+
 		var events, size int64
 		for _, f := range files {
 			events += int64(f.Events)
 			size += int64(f.Bytes)
 		}
+
 		if err := download(ctx, api, files, args[0], c.Progress("downloading", size)); err != nil {
 			return fmt.Errorf("%w; run the same command again to go on", err)
 		}
+
 		t := &cli.Table{Header: []string{"files", "events", "size"}}
 		t.Add(fmt.Sprint(len(files)), fmt.Sprint(events), cli.BytesText(float64(size)))
 		return c.Print(&pb.ActivityExport{Files: files}, t)
 	})
+
 	return cmd
 }
 
@@ -170,15 +188,18 @@ func download(ctx context.Context, api *activity.Activity, files []*activity.Fil
 	defer progress.Done()
 	for _, f := range files {
 		path := filepath.Join(dir, filepath.Base(f.Name))
+
 		// Only the names of events stand for their bytes.
 		if stat, err := os.Stat(path); err == nil && f.Events > 0 && stat.Size() == int64(f.Bytes) {
 			progress.Add(stat.Size())
 			continue
 		}
+
 		if err := save(ctx, api, f, path, progress); err != nil {
 			return err
 		}
 	}
+
 	entries, err := os.ReadDir(dir)
 	for _, entry := range entries {
 		isListed := slices.ContainsFunc(files, func(f *activity.File) bool { return f.Name == entry.Name() })
@@ -198,11 +219,13 @@ func save(ctx context.Context, api *activity.Activity, f *activity.File, path st
 		return err
 	}
 	defer content.Close()
+
 	out, err := os.CreateTemp(filepath.Dir(path), ".part-")
 	if err != nil {
 		return err
 	}
 	defer func() { _ = os.Remove(out.Name()) }() // it fails after the renaming
+
 	_, err = io.Copy(out, counted{content, progress})
 	if err := errors.Join(err, out.Close()); err != nil {
 		return err

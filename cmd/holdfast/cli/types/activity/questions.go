@@ -25,6 +25,7 @@ func asking(c *cli.CLI, cmd *cobra.Command, q *pb.ActivityQuestion, complete fun
 	p := addPeriod(cmd)
 	where := cmd.Flags().StringArray("where", nil, "FIELD=VALUE, or !=, >, < or ^= for a prefix, on a column or properties.NAME; repeatable")
 	cmd.Flags().BoolVar(&q.IncludeBots, "include-bots", false, "also count the events of bots")
+
 	cmd.RunE = inProject(c, func(ctx context.Context, api *activity.Activity, args []string) (err error) {
 		if q.Filters, err = protocol.ParseFilters(*where); err == nil && complete != nil {
 			err = complete(args)
@@ -32,6 +33,7 @@ func asking(c *cli.CLI, cmd *cobra.Command, q *pb.ActivityQuestion, complete fun
 		if err != nil {
 			return cli.UsageErrorf("%w", err)
 		}
+
 		q.From, q.To = p.from.in(zoneOf(q)), p.to.in(zoneOf(q))
 		answer, err := api.Query(ctx, q)
 		if err != nil {
@@ -39,6 +41,7 @@ func asking(c *cli.CLI, cmd *cobra.Command, q *pb.ActivityQuestion, complete fun
 		}
 		return c.PrintValue(asJSON{answer}, table(answer, args))
 	})
+
 	return cmd
 }
 
@@ -58,6 +61,7 @@ func without(t *cli.Table, column int, isNeeded bool) {
 	if isNeeded {
 		return
 	}
+
 	t.Header = append(t.Header[:column], t.Header[column+1:]...)
 	for i, row := range t.Rows {
 		t.Rows[i] = append(row[:column], row[column+1:]...)
@@ -70,6 +74,7 @@ func newTrend(c *cli.CLI) *cobra.Command {
 		Use: "trend PROJECT", Short: "Count events, people and sessions over time", Args: cobra.ExactArgs(1),
 		Example: "  holdfast activity trend shop --event 'Order Completed' --sum total --from 30d\n  holdfast activity trend shop --interval all --group-by country",
 	}
+
 	cmd.Flags().StringVar(&q.Event, "event", "", "only events with this name; page for page views")
 	cmd.Flags().StringVar(&q.Interval, "interval", "day", "minute, hour, day or all")
 	cmd.Flags().StringVar(&q.Zone, "zone", "UTC", "time zone of intervals and dates, such as Europe/Berlin")
@@ -93,14 +98,17 @@ func trendTable(q *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Table 
 	if q.Interval == "day" {
 		layout = time.DateOnly
 	}
+
 	for _, row := range rows {
 		largest = max(largest, row.Events)
 	}
+
 	t := &cli.Table{Header: []string{"time", "group", "events", "people", "sessions", "sum", ""}}
 	for _, row := range rows {
 		t.Add(row.Time.AsTime().In(zone).Format(layout), row.Group, fmt.Sprint(row.Events), fmt.Sprint(row.People), fmt.Sprint(row.Sessions),
 			strconv.FormatFloat(math.Round(row.Sum*1e6)/1e6, 'f', -1, 64), bar(row.Events, largest))
 	}
+
 	without(t, 5, q.Sum != "")
 	without(t, 1, q.GroupBy != "")
 	without(t, 0, q.Interval != "all" && q.Interval != "")
@@ -110,16 +118,20 @@ func trendTable(q *pb.ActivityQuestion, rows []*pb.ActivityTrendRow) *cli.Table 
 func newFunnel(c *cli.CLI) *cobra.Command {
 	q := &pb.ActivityQuestion{Kind: pb.Funnel}
 	window := cli.Duration(24 * time.Hour)
+
 	cmd := &cobra.Command{
 		Use: "funnel PROJECT STEP...", Short: "Count the people who take steps in order", Long: stepHelp, Args: cobra.MinimumNArgs(2),
 		Example: "  holdfast activity funnel shop '/blog/*' 'Signed Up' 'Order Completed' --window 7d",
 	}
+
 	cmd.Flags().Var(&window, "window", "how long after the first step the others count")
 	cmd.Flags().StringVar(&q.GroupBy, "group-by", "", "a column or properties.NAME of the first step")
+
 	complete := func(args []string) error {
 		if q.WindowSeconds = time.Duration(window).Seconds(); window <= 0 {
 			return errors.New("--window must be longer than 0")
 		}
+
 		for _, text := range args {
 			step, err := protocol.ParseStep(text)
 			if err != nil {
@@ -129,6 +141,7 @@ func newFunnel(c *cli.CLI) *cobra.Command {
 		}
 		return nil
 	}
+
 	return asking(c, cmd, q, complete, func(a *pb.ActivityAnswer, steps []string) *cli.Table {
 		t := &cli.Table{Header: []string{"group", "step", "people", "of first", "of previous", ""}}
 		for _, row := range a.Funnel {
@@ -136,6 +149,7 @@ func newFunnel(c *cli.CLI) *cobra.Command {
 				t.Add(row.Group, steps[i], fmt.Sprint(people), percent(people, row.People[0]), percent(people, row.People[max(i-1, 0)]), bar(people, row.People[0]))
 			}
 		}
+
 		without(t, 0, q.GroupBy != "")
 		return t
 	})
@@ -147,11 +161,13 @@ func newPaths(c *cli.CLI) *cobra.Command {
 		Use: "paths PROJECT [STEP]", Short: "Show what people do next in a session", Long: stepHelp, Args: cobra.RangeArgs(1, 2),
 		Example: "  holdfast activity paths shop /pricing --depth 2",
 	}
+
 	cmd.Flags().Uint32Var(&q.Depth, "depth", 3, "number of steps after the start")
 	complete := func(args []string) (err error) {
 		q.Start, err = protocol.ParseStep(strings.Join(args, ""))
 		return err
 	}
+
 	return asking(c, cmd, q, complete, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
 		t := &cli.Table{Header: []string{"people", "path"}}
 		for _, row := range a.Paths {
@@ -167,8 +183,10 @@ func newExperiment(c *cli.CLI) *cobra.Command {
 		Use: "experiment PROJECT ID GOAL", Short: "Compare how often the variants of an experiment reach a step", Long: stepHelp, Args: cobra.ExactArgs(3),
 		Example: "  holdfast activity experiment shop new-checkout 'Order Completed' --control old",
 	}
+
 	cmd.Flags().StringVar(&q.Control, "control", "control", "variant with which the others are compared")
 	cmd.Flags().Float64Var(&q.Confidence, "confidence", 0.95, "0.5 to 0.9999")
+
 	weights := cmd.Flags().StringToString("weight", nil, "VARIANT=NUMBER, the intended share of a variant; repeatable")
 	complete := func(args []string) (err error) {
 		q.ExperimentId = args[0]
@@ -178,9 +196,11 @@ func newExperiment(c *cli.CLI) *cobra.Command {
 				return fmt.Errorf("--weight %s=%s: use a number", name, weight)
 			}
 		}
+
 		q.Goal, err = protocol.ParseStep(args[1])
 		return err
 	}
+
 	return asking(c, cmd, q, complete, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
 		t := &cli.Table{Header: []string{"variant", "people", "converted", "rate", "p-value", "verdict"}}
 		for _, v := range a.Variants {
@@ -200,6 +220,7 @@ func newSchema(c *cli.CLI) *cobra.Command {
 		Use: "schema PROJECT", Short: "Show the properties of events, with their types and when they were seen", Args: cobra.ExactArgs(1),
 		Example: "  holdfast activity schema shop --from 30d",
 	}
+
 	cmd.Flags().StringVar(&q.Event, "event", "", "only events with this name")
 	return asking(c, cmd, q, nil, func(a *pb.ActivityAnswer, _ []string) *cli.Table {
 		t := &cli.Table{Header: []string{"event", "property", "types", "events", "first seen", "last seen"}}

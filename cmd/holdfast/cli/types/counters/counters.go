@@ -16,6 +16,7 @@ func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.counters.v1.Counters/"
 	key := []string{"key"}
 	change := []string{"value", "applied", "expires_at"}
+
 	counter := []string{"key", "value", "expires_at"}
 	notApplied := func(r proto.Message) bool { return !r.(*pb.Change).Applied }
 	return c.Parent("counter", "Count things, such as stock or attempts",

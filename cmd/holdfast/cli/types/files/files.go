@@ -60,10 +60,12 @@ func New(c *cli.CLI) *cobra.Command {
 			Flags: help{"expires_in in seconds": "how long it works (default 1h)", "max_bytes": "size of the largest file in bytes"},
 		},
 	)
+
 	for _, transfer := range []*cobra.Command{newPut(c), newGet(c), newWorker(c)} {
 		transfer.Flags().StringSliceVar(&c.HTTPURLs, "http-url", nil, "URLs for the bytes, if the nodes' HTTP ports are behind a proxy or differ from gRPC in TLS")
 		cmd.AddCommand(transfer)
 	}
+
 	cmd.AddCommand(newSpace(c), newDecoder(c))
 	cmd.Example = `  holdfast file put photos cat.jpg
   holdfast file list photos`
@@ -112,6 +114,7 @@ func infoTable(response proto.Message) *cli.Table {
 			t.Add(name, value)
 		}
 	}
+
 	add("id", f.FileId)
 	add("name", f.Name)
 	add("space", f.Space)
@@ -119,9 +122,11 @@ func infoTable(response proto.Message) *cli.Table {
 	add("state", f.State)
 	add("reason", f.Reason)
 	add("size", sizeText(f.Size))
+
 	if f.State == pb.Uploading {
 		add("arrived", sizeText(f.Offset))
 	}
+
 	add("type", f.ContentType)
 	add("sha256", f.Sha256)
 	add("scan", f.Scan)
@@ -129,18 +134,23 @@ func infoTable(response proto.Message) *cli.Table {
 	add("readers", strings.Join(f.Readers, ", "))
 	add("expires", cli.TimeText(f.ExpiresAt))
 	add("retained until", cli.TimeText(f.RetainUntil))
+
 	for _, s := range f.Steps {
 		add("step "+s.Name, strings.TrimSpace(s.State+" "+s.Reason))
 	}
+
 	for _, d := range f.Derived {
 		add("derived "+d.Name, sizeText(d.Size))
 	}
+
 	for _, s := range f.Shares {
 		add("share "+s.ShareId, "until "+cli.TimeText(s.ExpiresAt))
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(f.Metadata)) {
 		add("metadata "+key, f.Metadata[key])
 	}
+
 	add("url", f.Url)
 	return t
 }
@@ -151,6 +161,7 @@ func usageTable(response proto.Message) *cli.Table {
 	for _, byType := range u.Types {
 		t.Add(byType.Type, fmt.Sprint(byType.Files), sizeText(byType.Bytes))
 	}
+
 	t.Add("unfinished and derived", fmt.Sprint(u.Uploading), sizeText(u.UsedBytes-u.Bytes))
 	t.Add("all", fmt.Sprint(u.Files+u.Uploading), sizeText(u.UsedBytes))
 	t.Add("deleted, still stored", "", sizeText(u.PendingDeletionBytes))

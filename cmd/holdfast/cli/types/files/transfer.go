@@ -29,6 +29,7 @@ func newPut(c *cli.CLI) *cobra.Command {
 			return cli.WithExitCode(put(cmd.Context(), c, args[0], args[1], o))
 		},
 	}
+
 	cmd.Flags().StringVar(&o.Name, "name", "", "name for downloads (default that of PATH)")
 	cmd.Flags().StringVar(&o.Owner, "owner", "", "user who can manage the file with a ticket")
 	cmd.Flags().StringToStringVar(&o.Metadata, "metadata", nil, "NAME=VALUE; repeatable")
@@ -41,20 +42,24 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 		return cli.UsageErrorf("%w", err)
 	}
 	defer content.Close()
+
 	stat, err := content.Stat()
 	if err != nil || !stat.Mode().IsRegular() {
 		return cli.UsageErrorf("%s is not a regular file", path)
 	}
+
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err
 	}
 	defer cl.Close()
+
 	// The digest identifies the upload to resume, and lets the node refuse a file that changes meanwhile.
 	digest := sha256.New()
 	if err := copyShown(ctx, c.Progress("reading", stat.Size()), digest, content); err != nil {
 		return err
 	}
+
 	o.Name, o.SHA256 = cmp.Or(o.Name, filepath.Base(path)), hex.EncodeToString(digest.Sum(nil))
 	var forget func()
 	o.Key, forget = rememberKey(fmt.Sprint(c.Addrs, space, o))
@@ -62,9 +67,11 @@ func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOpti
 	o.Progress = func(sent int64) { bar.Set(sent, stat.Size()) }
 	f, err := cl.Files().Upload(ctx, space, content, stat.Size(), o)
 	bar.Done()
+
 	if canResume := ctx.Err() != nil || errors.Is(err, client.ErrUnavailable); canResume && err != nil {
 		return fmt.Errorf("%w; run the same command again to resume", err)
 	}
+
 	forget()
 	if err != nil {
 		return err
@@ -79,6 +86,7 @@ func rememberKey(upload string) (key string, forget func()) {
 	if err != nil {
 		return rand.Text(), func() {}
 	}
+
 	path := filepath.Join(dir, "holdfast", "uploads", fmt.Sprintf("%x", sha256.Sum256([]byte(upload))))
 	stored, _ := os.ReadFile(path) // there is none for a new upload
 	key = cmp.Or(string(stored), rand.Text())
@@ -92,6 +100,7 @@ func rememberKey(upload string) (key string, forget func()) {
 func copyShown(ctx context.Context, bar *cli.Progress, to io.Writer, from io.Reader) error {
 	const step = 1 << 20
 	defer bar.Done()
+
 	for ctx.Err() == nil {
 		n, err := io.Copy(to, io.LimitReader(from, step))
 		if bar.Add(n); err != nil || n < step {
@@ -111,6 +120,7 @@ func newGet(c *cli.CLI) *cobra.Command {
 			return cli.WithExitCode(get(cmd.Context(), c, args[0], strings.Join(args[1:], ""), derived, unscanned))
 		},
 	}
+
 	cmd.Flags().StringVar(&derived, "derived", "", "download the derived file with this name instead")
 	cmd.Flags().BoolVar(&unscanned, "unscanned", false, "download it even if it was not scanned or has a virus; needs the role admin")
 	return cmd
@@ -120,11 +130,13 @@ func get(ctx context.Context, c *cli.CLI, id, path, derived string, unscanned bo
 	if path == "-" {
 		path = ""
 	}
+
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err
 	}
 	defer cl.Close()
+
 	f, err := cl.Files().Get(ctx, id)
 	if err != nil {
 		return err
@@ -132,20 +144,24 @@ func get(ctx context.Context, c *cli.CLI, id, path, derived string, unscanned bo
 	if path == "" && cli.IsTerminal(c.Stdout) {
 		return cli.UsageErrorf("a file could garble the terminal: give a PATH, or redirect the output")
 	}
+
 	var options []files.OpenOption
 	size := f.Size
 	if derived != "" {
 		options = append(options, files.Derived(derived))
 		size = 0
 	}
+
 	if unscanned {
 		options = append(options, files.Unscanned{})
 	}
+
 	content, err := cl.Files().Open(ctx, id, options...)
 	if err != nil {
 		return err
 	}
 	defer content.Close()
+
 	bar := c.Progress("downloading", size)
 	if path == "" {
 		return copyShown(ctx, bar, c.Stdout, content)
@@ -163,6 +179,7 @@ func writeWhole(path string, write func(io.Writer) error) error {
 	default:
 		return writeTo(path, os.O_TRUNC, 0, write)
 	}
+
 	temporary := path + "." + rand.Text()[:8] + ".part"
 	if err := writeTo(temporary, os.O_CREATE|os.O_EXCL, mode, write); err != nil {
 		_ = os.Remove(temporary) // the first error says more

@@ -28,18 +28,22 @@ for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for
 			if cfg.Concurrency < 1 || cfg.ScanLimit < 1 || cfg.TimeLimit <= 0 {
 				return cli.UsageErrorf("--concurrency, --scan-limit and --time-limit must be positive")
 			}
+
 			ctx, stop := context.WithCancel(cmd.Context())
 			defer stop()
+
 			if untilInputEnds {
 				go func() { // it ends with the process, because a read of standard input cannot be cancelled
 					_, _ = io.Copy(io.Discard, cmd.InOrStdin())
 					stop()
 				}()
 			}
+
 			program, err := os.Executable()
 			if err != nil {
 				return err
 			}
+
 			cfg.Decoder = []string{program, "file", decoderName}
 			cl, err := c.Dial(ctx)
 			if err != nil {
@@ -50,6 +54,7 @@ for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for
 			return cli.WithExitCode(worker.Run(ctx, cl, cfg))
 		},
 	}
+
 	f := cmd.Flags()
 	f.StringVar(&cfg.Clamd, "clamd", "", "address of clamd, as HOST:PORT or the path of a socket; its configuration needs AlertExceedsMax yes and AlertEncrypted yes")
 	cli.AllowEmpty(cmd, "clamd")

@@ -41,6 +41,7 @@ func (s *scope) experiment() *cobra.Command {
 			Method: service + "Convert", Inherited: set, Args: []string{"key", "unit", "metric"}, Columns: []string{"counted"},
 		},
 	)
+
 	q := &pb.ResultsRequest{}
 	results := s.command("results KEY", "Compare each variant with the control", example+"results new-checkout --confidence 0.99", func(ctx context.Context, c call) error {
 		q.Key = c.args[0]
@@ -50,6 +51,7 @@ func (s *scope) experiment() *cobra.Command {
 		}
 		return s.Print(r, resultsTable(r))
 	})
+
 	results.Flags().Float64Var(&q.Confidence, "confidence", 0.95, "confidence level of intervals and verdicts")
 	cmd.AddCommand(results)
 	return cmd
@@ -59,6 +61,7 @@ func resultsTable(r *pb.ExperimentResults) *cli.Table {
 	percent := func(format string, e *pb.Estimate) string {
 		return fmt.Sprintf(format, 100*e.Value, 100*e.Low, 100*e.High)
 	}
+
 	t := &cli.Table{Header: []string{"metric", "variant", "exposures", "conversions", "rate", "difference", "p", "verdict"}}
 	for _, v := range r.Results {
 		var difference, p, verdict string
@@ -69,6 +72,7 @@ func resultsTable(r *pb.ExperimentResults) *cli.Table {
 		}
 		t.Add(v.Metric, v.Variant, fmt.Sprint(v.Exposures), fmt.Sprint(v.Conversions), percent("%.2f%% (%.2f to %.2f)", v.Rate), difference, p, verdict)
 	}
+
 	if r.Crossovers > 0 {
 		t.Add(fmt.Sprintf("crossovers: %d", r.Crossovers))
 	}

@@ -61,6 +61,7 @@ func (s *scope) diff() *cobra.Command {
 		}
 		return err
 	})
+
 	cmd.Long = cmd.Short + fileHelp
 	return bind(cmd, q, help{"prune": "also show the flags and segments that the file does not have"})
 }
@@ -70,12 +71,14 @@ func (s *scope) applyFile(ctx context.Context, c call, q *pb.ApplyRequest, read 
 	if q.Document, err = read(ctx, c); err != nil {
 		return 0, err
 	}
+
 	var r *pb.WriteResponse
 	if len(q.Document) <= maxDocument {
 		r, err = c.flags.Apply(ctx, q)
 	} else {
 		r, err = s.applyInParts(ctx, c.flags, q)
 	}
+
 	if err != nil {
 		return 0, inFile(c.args[0], err)
 	}
@@ -94,22 +97,27 @@ func (s *scope) export() *cobra.Command {
 			if r.Revision == 0 { // an empty file would let apply --prune delete everything
 				return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("there is no flag set %s/%s: see holdfast flag sets", s.project, s.env)}
 			}
+
 			for _, flag := range r.LeftOut {
 				fmt.Fprintln(s.Stderr, "left out:", flag)
 			}
+
 			path := append(c.args, "-")[0]
 			var text []byte
+
 			if s.Format == "yaml" || isYAML(path) {
 				text, err = yamljson.ToYAML([]byte(r.Document))
 			} else {
 				text, err = indented(r.Document)
 			}
+
 			if err != nil {
 				return err
 			}
 			if path != "-" {
 				return os.WriteFile(path, text, 0o666)
 			}
+
 			_, err = s.Stdout.Write(text)
 			return err
 		}), q, help{"flagd": "inline kills, prerequisites, rollouts and segments, so that flagd can read the file"})
@@ -131,12 +139,14 @@ func readWith(path string, toJSON func([]byte) ([]byte, error)) (_ string, err e
 	} else {
 		text, err = os.ReadFile(path)
 	}
+
 	if err != nil {
 		return "", cli.UsageErrorf("%w", err)
 	}
 	if text = bytes.TrimPrefix(text, []byte("\uFEFF")); !utf8.Valid(text) {
 		return "", cli.UsageErrorf("%s is not in UTF-8", path)
 	}
+
 	if isYAML(path) || (filepath.Ext(path) != ".json" && !bytes.HasPrefix(bytes.TrimSpace(text), []byte("{"))) {
 		if text, err = toJSON(text); err != nil {
 			return "", fileError(path, err)

@@ -35,6 +35,7 @@ func New(c *cli.CLI) *cobra.Command {
   holdfast flag explain new-checkout --context '{"targetingKey":"ann"}'
   holdfast flag kill new-checkout --reason outage`,
 	}
+
 	cmd.PersistentFlags().StringVar(&s.project, "project", "default", "project of the flags")
 	cmd.PersistentFlags().StringVar(&s.env, "env", "default", "environment of the project")
 	segment := &cobra.Command{Use: "segment", Short: "Lists of keys and rules that flags refer to with $ref", Example: "  holdfast flag segment list"}
@@ -67,6 +68,7 @@ func (s *scope) command(use, short, example string, run func(context.Context, ca
 	if !hasFile {
 		cmd.ValidArgsFunction = cobra.NoFileCompletions
 	}
+
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return s.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 			if hasFile {
@@ -86,6 +88,7 @@ func actor() string {
 			name = u.Username
 		}
 	}
+
 	quoted := strconv.QuoteToASCII(name)
 	return quoted[1 : len(quoted)-1]
 }

@@ -41,6 +41,7 @@ func TestTheLifeOfAFlag(t *testing.T) {
 	t.Setenv("HOLDFAST_ACTOR", "ann")
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
+
 	sdk := shell.ClientFor(t).Flags(p.name)
 	for i, step := range []struct {
 		line, prints string
@@ -56,6 +57,7 @@ func TestTheLifeOfAFlag(t *testing.T) {
 			t.Fatalf("after %s, the SDK does not return %t: %v", step.line, step.on, err)
 		}
 	}
+
 	p.expect("create f", 1, "exists")
 	p.expect("on f --revision 1", 1, "revision 9")
 	p.expect("history f", 0, `why /defaultVariant: "on" -> "off"`)
@@ -67,6 +69,7 @@ func TestTheLifeOfAFlag(t *testing.T) {
 	p.expect("explain nothing", 1, "nothing")
 	p.expect("kill f", 0, "killed")
 	p.expect("on f", 1, "--lift")
+
 	for _, line := range []string{"get f", "list", "history f", "explain f", "explain-all", "copies", "sets", "segment list"} {
 		shell.CheckFormats(t, "flag "+line+" --project "+p.name)
 	}
@@ -86,6 +89,7 @@ flags:
         - on
         - off
 `)
+
 	p.expect("import f.yaml", 2, "f.yaml:9: ")
 	p.expect(`segment put testers {"keys":["ann"]}`, 0, "testers 1")
 	p.expect("apply f.yaml --dry-run", 0, "create flag f")
@@ -96,6 +100,7 @@ flags:
 	p.expect("copies", 0, "n1 2 0 watching")
 	p.expect("off f", 1, "kill")
 	p.expect("segment delete testers", 1, `"f"`)
+
 	for _, name := range []string{"out.json", "out.yml"} {
 		p.expect("export "+name, 0, "")
 		p.expect("create extra", 0, "extra")
@@ -103,6 +108,7 @@ flags:
 		p.expect("apply --prune --revision 1 "+name, 1, "revision")
 		p.expect("apply --prune "+name, 0, "delete flag extra 1 changed")
 	}
+
 	p.file("bad.json", "{\n\n,}")
 	p.expect("diff bad.json", 2, "bad.json:3: ")
 	p.expect("put f bad.json", 2, "bad.json:3: ")
@@ -116,9 +122,11 @@ func TestALargeFileIsCheckedAndThenWrittenInParts(t *testing.T) {
 		flags = append(flags, fmt.Sprintf(`"f%d":{"state":"ENABLED","variants":{"on":%q,"off":""},"defaultVariant":"on",
 			"prerequisites":[{"flag":"f%d","variant":"on"}]}`, i, strings.Repeat("x", partBytes/3), i+1))
 	}
+
 	write := func(flags ...string) {
 		p.file("big.json", `{"metadata":{"a":1},"flags":{`+strings.Join(flags, ",")+"}"+strings.Repeat(" ", 4<<20)+"}")
 	}
+
 	write(flags...)
 	p.expect("import big.json", 2, "big.json:7: ")
 	p.expect("create f6", 0, "off 1")

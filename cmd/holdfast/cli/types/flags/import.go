@@ -22,8 +22,10 @@ func (s *scope) importFile() *cobra.Command {
   holdfast flag import flags.json --project payments --flag-set payments
   holdfast flag import flags.json --skip-invalid --dry-run`,
 		q, func(ctx context.Context, c call) (string, error) { return s.readFlagd(ctx, c, o) })
+
 	cmd.Flags().StringVar(&o.FlagSet, "flag-set", "", "only the flags with this flagSetId in their own or the file's metadata")
 	cmd.Flags().BoolVar(&o.SkipInvalid, "skip-invalid", false, "name the invalid flags, and import the others")
+
 	cmd.PreRunE = func(*cobra.Command, []string) error {
 		if q.Prune && o.SkipInvalid {
 			return cli.UsageErrorf("--prune would delete the flags that --skip-invalid skips; use only one of them")
@@ -43,6 +45,7 @@ func (s *scope) readFlagd(ctx context.Context, c call, o flagdfile.Options) (str
 	if err != nil {
 		return "", err
 	}
+
 	var documents [][]byte
 	var sets []string
 	for _, document := range flagdfile.Documents([]byte(text)) {
@@ -52,12 +55,14 @@ func (s *scope) readFlagd(ctx context.Context, c call, o flagdfile.Options) (str
 		}
 		documents, sets = append(documents, f.Text), append(sets, f.FlagSets...)
 	}
+
 	switch {
 	case len(documents) == 0:
 		return "", cli.UsageErrorf("%s: found neither flags nor a FeatureFlag resource with a flagSpec", path)
 	case o.FlagSet != "" && len(sets) == 0:
 		return "", cli.UsageErrorf("%s: found no flag with the flagSetId %q", path, o.FlagSet)
 	}
+
 	target := s.project + "/" + s.env
 	for _, set := range slices.Compact(slices.Sorted(slices.Values(sets))) {
 		if set != target && set+"/default" != target {
@@ -72,12 +77,14 @@ func (s *scope) merge(path string, documents [][]byte) (string, error) {
 	if len(documents) == 1 {
 		return string(documents[0]), nil
 	}
+
 	var all *eval.Set
 	for _, document := range documents {
 		items, err := eval.ParseDocument(document)
 		if err != nil {
 			return "", fileError(path, err)
 		}
+
 		for _, item := range items {
 			if earlier := all.Get(item.Name); earlier != nil && earlier.JSON != item.JSON {
 				fmt.Fprintf(s.Stderr, "%s: warning: %s has several definitions; the last one is used\n", path, item.Name)
@@ -85,5 +92,6 @@ func (s *scope) merge(path string, documents [][]byte) (string, error) {
 		}
 		all = all.With(0, items, nil)
 	}
+
 	return string(all.Document()), nil
 }

@@ -14,6 +14,7 @@ flags:
     targeting: {if: [{sem_ver: [{var: v}, "=", 1.2.3.4]}, gone, on]}
 ---
 `)
+
 	p.expect("apply f.yaml", 2, "f.yaml:1: ")
 	p.expect("import f.yaml --dry-run", 0, `f.yaml:1: warning: unknown field "x-base"`)
 	p.expect("import f.yaml", 0, "f.yaml:7: warning: sem_ver")
@@ -30,6 +31,7 @@ spec:
       b: {state: ENABLED, variants: {on: true}, targeting: {$ref: missing}}
       c: {state: ENABLED, variants: {on: true}, targeting: {$ref: stored}}
 `)
+
 	p.expect(`segment put stored {"keys":[]}`, 0, "stored")
 	p.expect("import f.yaml", 2, "f.yaml:5: ")
 	p.expect("import f.yaml --skip-invalid --prune", 2, "would delete")
@@ -45,8 +47,10 @@ flags:
   - {key: f, state: ENABLED, variants: {a: 1}, defaultVariant: a}
   - {key: f, state: ENABLED, variants: {b: 2}, defaultVariant: b, metadata: {flagSetId: app}}
 `)
+
 	p.expect("import f.yaml", 2, "--flag-set")
 	p.expect("import f.yaml --flag-set typo --prune", 2, "found no flag")
+
 	for set, want := range map[string]string{"web": "a 1 STATIC", "app": "b 2 STATIC"} {
 		p.expect("import f.yaml --flag-set "+set, 0, "select flagSetId="+set)
 		p.expect("explain f", 0, want)
@@ -73,6 +77,7 @@ items:
   - kind: FeatureFlag
     spec: {flagSpec: {flags: {b: {state: ENABLED, variants: {x: 2}, defaultVariant: x, color: red}}}}
 `)
+
 	p.expect("import f.yaml --dry-run", 0, `f.yaml:10: warning: unknown field "color"`)
 	p.expect("import f.yaml --dry-run", 0, `flag "b" has several definitions`)
 	p.expect("import f.yaml", 0, "2 changed")

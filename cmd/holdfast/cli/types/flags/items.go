@@ -65,9 +65,11 @@ func (s *scope) put(k kind) *cobra.Command {
 			if strings.HasPrefix(strings.TrimSpace(q.Definition), "{") {
 				return s.printItem(k.put(c.flags, ctx, q))
 			}
+
 			if q.Definition, err = readFile(c.args[1]); err != nil {
 				return err
 			}
+
 			item, err := k.put(c.flags, ctx, q)
 			return s.printItem(item, inFile(c.args[1], err))
 		}), q, writeHelp)
@@ -79,6 +81,7 @@ func (s *scope) get(k kind) *cobra.Command {
 		if err := s.printItem(item, err); err != nil || s.Format != "table" {
 			return err
 		}
+
 		text, err := indented(item.Definition)
 		if err == nil {
 			_, err = fmt.Fprintf(s.Stdout, "\n%s", text)
@@ -121,6 +124,7 @@ func (s *scope) deleteSet() (cmd *cobra.Command) {
 			if !cmd.Flags().Changed("project") || !cmd.Flags().Changed("env") {
 				return cli.UsageErrorf("name the set with both --project and --env")
 			}
+
 			r, err := c.flags.DeleteSet(ctx, q)
 			if err != nil {
 				return err
@@ -142,9 +146,11 @@ func (s *scope) history(k kind) *cobra.Command {
 			q.Key = c.args[0]
 			r, err = k.history(c.api, ctx, q)
 		}
+
 		if err != nil {
 			return err
 		}
+
 		t := &cli.Table{Header: []string{"revision", "at", "key", "action", "actor", "reason", "difference"}}
 		for _, change := range r.Changes {
 			addChange(t, change, fmt.Sprint(change.Revision), cli.TimeText(change.At), change.Key, change.Action, change.Actor, change.Reason)
@@ -173,6 +179,7 @@ func (s *scope) promote() *cobra.Command {
 			}
 			return s.printChanges(r, q.DryRun)
 		}), q, writeHelp, help{"to_env": "environment to copy to", "dry_run": dryRunHelp})
+
 	_ = cmd.MarkFlagRequired("to-env") // fails only for an unknown name
 	return cmd
 }
@@ -190,12 +197,15 @@ func (s *scope) explain() *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			t := &cli.Table{Header: []string{"variant", "value", "reason", "revision"}}
 			t.Add(r.Variant, r.Value, strings.TrimSpace(r.Reason+" "+r.ErrorCode), fmt.Sprint(r.Revision))
 			t.Add()
+
 			for _, step := range r.Steps {
 				t.Add(step)
 			}
+
 			if err := s.Print(r, t); err != nil || r.ErrorCode == "" {
 				return err
 			}
@@ -215,6 +225,7 @@ func (s *scope) explainAll() *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			t := &cli.Table{Header: []string{"flag", "variant", "value", "reason", "decided by"}}
 			for _, x := range r.Results {
 				t.Add(x.Key, x.Variant, x.Value, strings.TrimSpace(x.Reason+" "+x.ErrorCode), strings.TrimSuffix(fmt.Sprint(x.DecidedBy, " ", x.Position), " 0"))
@@ -229,12 +240,14 @@ func (s *scope) copies() *cobra.Command {
 		if err != nil {
 			return err
 		}
+
 		t := &cli.Table{Header: []string{"node", "watcher", "revision", "note"}}
 		for _, n := range r.Nodes {
 			note := fmt.Sprint(n.Watching, " watching")
 			if n.Isolated {
 				note += ", no leader"
 			}
+
 			t.Add(n.Node, "", fmt.Sprint(n.Revision), note)
 			for _, w := range n.Watchers {
 				if note = "since " + cli.TimeText(w.StartedAt); w.EndedAt != nil {
@@ -243,6 +256,7 @@ func (s *scope) copies() *cobra.Command {
 				t.Add(n.Node, strings.TrimSpace(w.Protocol+" "+w.Client+" "+w.Address), fmt.Sprint(w.Revision), note)
 			}
 		}
+
 		for _, name := range r.Silent {
 			t.Add(name, "", "", "no answer")
 		}
@@ -270,6 +284,7 @@ func (s *scope) split() *cobra.Command {
 			if err != nil || len(r.Sets) > 0 {
 				return s.printSets(r, err)
 			}
+
 			t := &cli.Table{}
 			t.Add(fmt.Sprintf("project %s has no flags yet; they will use %s", s.project, q.Split))
 			return s.Print(r, t)

@@ -38,25 +38,31 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, q *pb.ApplyReq
 	if q.Revision != nil && *q.Revision != base.Revision() {
 		return nil, fmt.Errorf("%w: the set has revision %d, not %d", client.ErrConflict, base.Revision(), *q.Revision)
 	}
+
 	p, err := newPlan(base, []byte(q.Document), q.Prune)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, name := range p.kept {
 		s.Warnf("prune keeps %s until its kill is lifted", name)
 	}
+
 	w := &partWriter{f, q, &pb.WriteResponse{Revision: base.Revision()}}
 	if p.settings != nil { // the node merges settings, so only it knows whether they differ
 		if err := w.put(ctx, p.settings); err != nil {
 			return nil, err
 		}
 	}
+
 	if q.DryRun {
 		w.add(p.changes())
 		return w.sum, nil
 	}
+
 	progress := s.Progress("writing", int64(len(p.put)+len(p.remove)))
 	defer progress.Done()
+
 	switch err := w.write(ctx, p, progress.Add); {
 	case errors.Is(err, client.ErrInvalid): // not wrapped, because its line is not one of the file
 		return nil, fmt.Errorf("a part was refused after %d changes: %s", w.sum.Total, position.ReplaceAllString(err.Error(), ""))
@@ -75,6 +81,7 @@ func fetch(ctx context.Context, f *flags.Flags) (*eval.Set, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	items, err := eval.ParseDocument([]byte(r.Document))
 	if err != nil { // not wrapped, because it is not about the user's file
 		return nil, errors.New("cannot read the cluster's flags; use the version of its nodes: " + err.Error())
@@ -92,6 +99,7 @@ func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	p := &plan{base: base}
 	named := make(map[eval.Name]bool)
 	var written, removed []eval.Name
@@ -101,12 +109,14 @@ func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 		if old != nil {
 			item.Killed = old.Killed
 		}
+
 		if item.Kind == eval.Settings {
 			p.settings = item
 		} else if old == nil || old.JSON != item.JSON {
 			written = append(written, item.Name)
 		}
 	}
+
 	if prune {
 		var gone []*eval.Item
 		gone, p.kept = base.Prunable(func(name eval.Name) bool { return named[name] })
@@ -114,17 +124,20 @@ func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 			removed = append(removed, item.Name)
 		}
 	}
+
 	result := base.With(0, items, removed)
 	err = result.Check(slices.Concat(written, removed))
 	for _, name := range written {
 		err = cmp.Or(err, result.Get(name).Lint())
 	}
+
 	if err != nil {
 		if e, ok := errors.AsType[*eval.Error](err); ok {
 			e.LocateInDocument(document)
 		}
 		return nil, err
 	}
+
 	p.put, p.remove = usedFirst(result, written), usedFirst(base, removed)
 	slices.Reverse(p.remove)
 	return p, nil
@@ -134,9 +147,11 @@ func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 func usedFirst(set *eval.Set, names []eval.Name) (sorted []*eval.Item) {
 	wanted := make(map[eval.Name]bool)
 	seen := make(map[eval.Name]bool)
+
 	for _, name := range names {
 		wanted[name] = true
 	}
+
 	var visit func([]eval.Name)
 	visit = func(names []eval.Name) {
 		for _, name := range names {
@@ -149,6 +164,7 @@ func usedFirst(set *eval.Set, names []eval.Name) (sorted []*eval.Item) {
 			}
 		}
 	}
+
 	visit(names)
 	return sorted
 }
@@ -181,24 +197,30 @@ func (w *partWriter) write(ctx context.Context, p *plan, done func(int64)) error
 		for size := 0; n < len(rest) && size < partBytes; n++ {
 			size += len(rest[n].Key) + len(rest[n].JSON)
 		}
+
 		if err := w.put(ctx, rest[:n]...); err != nil {
 			return err
 		}
+
 		rest = rest[n:]
 		done(int64(n))
 	}
+
 	for _, item := range p.remove {
 		remove := w.flags.Delete
 		if item.Kind == eval.Segment {
 			remove = w.flags.DeleteSegment
 		}
+
 		r, err := remove(ctx, &pb.DeleteRequest{Key: item.Key, Reason: w.q.Reason})
 		if err != nil {
 			return err
 		}
+
 		w.add(r)
 		done(1)
 	}
+
 	return nil
 }
 
@@ -207,6 +229,7 @@ func (w *partWriter) put(ctx context.Context, items ...*eval.Item) error {
 	if w.q.Revision != nil {
 		q.Revision = &w.sum.Revision
 	}
+
 	r, err := w.flags.Apply(ctx, q)
 	if err == nil {
 		w.add(r)

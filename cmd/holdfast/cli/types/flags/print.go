@@ -40,6 +40,7 @@ func itemTable(kind string, items ...*pb.Item) *cli.Table {
 	if kind == "segment" {
 		t.Header = []string{"key", "keys", "revision", "updated at", "rule"}
 	}
+
 	for _, item := range items {
 		var d struct {
 			State, DefaultVariant string
@@ -48,11 +49,13 @@ func itemTable(kind string, items ...*pb.Item) *cli.Table {
 			Targeting, Rollout    map[string]any
 			Rule                  json.RawMessage
 		}
+
 		_ = json.Unmarshal([]byte(item.Definition), &d) // a field of another shape only leaves its cell empty
 		revision := fmt.Sprint(item.Revision)
 		at := cli.TimeText(item.UpdatedAt)
 		state := strings.ToLower(d.State)
 		serves := cmp.Or(d.DefaultVariant, "code default")
+
 		switch {
 		case kind == "segment":
 			t.Add(item.Key, fmt.Sprint(len(d.Keys)), revision, at, shortened(string(d.Rule)))
@@ -67,6 +70,7 @@ func itemTable(kind string, items ...*pb.Item) *cli.Table {
 		}
 		t.Add(item.Key, state, serves, revision, at, strings.Join(d.Owners, ","))
 	}
+
 	return t
 }
 
@@ -75,6 +79,7 @@ func (s *scope) printSets(r *pb.ListSetsResponse, err error) error {
 	if err != nil {
 		return err
 	}
+
 	t := &cli.Table{Header: []string{"project", "env", "flags", "segments", "revision", "split"}}
 	for _, set := range r.Sets {
 		t.Add(set.Project, set.Env, fmt.Sprint(set.Flags), fmt.Sprint(set.Segments), fmt.Sprint(set.Revision), set.Split)
@@ -87,9 +92,11 @@ func (s *scope) printChanges(r *pb.WriteResponse, dryRun bool) error {
 	for _, change := range r.Changes {
 		addChange(t, change, change.Action, change.Kind, change.Key)
 	}
+
 	if more := int(r.Total) - len(r.Changes); more > 0 {
 		t.Add(fmt.Sprintf("and %d more", more))
 	}
+
 	if dryRun {
 		t.Add(fmt.Sprintf("%d to change; nothing was written", r.Total))
 	} else {
@@ -104,6 +111,7 @@ func addChange(t *cli.Table, change *pb.Change, cells ...string) {
 		t.Add(append(cells, "")...)
 		return
 	}
+
 	for _, d := range change.Differences {
 		t.Add(append(cells, fmt.Sprintf("%s: %s -> %s", cmp.Or(d.Path, "/"), shortened(d.Before), shortened(d.After)))...)
 		cells = make([]string, len(cells))

@@ -17,6 +17,7 @@ import (
 func (s *scope) create() *cobra.Command {
 	q := &pb.PutRequest{Revision: new(uint32)}
 	var on bool
+
 	var description string
 	var owners []string
 	cmd := s.command("create KEY", "Create a boolean flag that is off; use put for other flags",
@@ -32,12 +33,14 @@ func (s *scope) create() *cobra.Command {
 			if len(owners) > 0 {
 				d["owners"] = owners
 			}
+
 			err := s.write(ctx, c, q, d)
 			if errors.Is(err, client.ErrConflict) {
 				return fmt.Errorf("flag %q exists already; change it with on, off or put", q.Key)
 			}
 			return err
 		})
+
 	cmd.Flags().BoolVar(&on, "on", false, "switch the flag on at once")
 	cmd.Flags().StringVar(&description, "description", "", "what the flag is for")
 	cmd.Flags().StringSliceVar(&owners, "owner", nil, "people or teams that own the flag")
@@ -49,6 +52,7 @@ func (s *scope) write(ctx context.Context, c call, q *pb.PutRequest, definition 
 	if err != nil {
 		return err
 	}
+
 	q.Key = c.args[0]
 	q.Definition = string(text)
 	return s.printItem(c.flags.Put(ctx, q))
@@ -71,12 +75,14 @@ func (s *scope) stateCommand(name, short, state string) *cobra.Command {
 		if err != nil {
 			return err
 		}
+
 		var definition map[string]any
 		d := json.NewDecoder(strings.NewReader(item.Definition))
 		d.UseNumber()
 		if err := d.Decode(&definition); err != nil {
 			return err
 		}
+
 		definition["state"] = state
 		if q.Revision == nil {
 			q.Revision = &item.Revision

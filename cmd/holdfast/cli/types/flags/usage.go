@@ -19,6 +19,7 @@ func (s *scope) usage() *cobra.Command {
 		if err != nil {
 			return err
 		}
+
 		t := &cli.Table{Header: []string{"variant", "date", "count"}}
 		for _, v := range r.Variants {
 			for _, d := range v.Days {
@@ -43,6 +44,7 @@ func (s *scope) stale() *cobra.Command {
 		}
 		return s.Print(r, t)
 	})
+
 	cmd.Long = cmd.Short + ".\n\nClients of flagd.sync report no usage: flags that only they evaluate are listed as unused."
 	return bind(cmd, q, help{"days": "how long a flag must have been stale, up to 90 (default 30)"})
 }

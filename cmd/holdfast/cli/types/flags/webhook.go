@@ -25,6 +25,7 @@ func (s *scope) webhook() *cobra.Command {
 			Method: service + "DeleteWebhook", Inherited: project, Args: []string{"name"},
 		},
 	)
+
 	cli.SecretsFromFiles(cmd, "secret")
 	return cmd
 }

@@ -32,6 +32,7 @@ func TestPolicyApply(t *testing.T) {
 	if err := os.WriteFile(path, []byte(policiesFile), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, tt := range []struct{ flag, want string }{
 		{"--dry-run", "create"}, {"--dry-run=false", "create"}, {"--dry-run=false", "no changes"},
 	} {
@@ -39,6 +40,7 @@ func TestPolicyApply(t *testing.T) {
 			t.Errorf("%s: %s; want %q", tt.flag, out, tt.want)
 		}
 	}
+
 	// Applying an export must change nothing.
 	exported := shell.Must(t, "policy", "export")
 	if want := `
@@ -64,6 +66,7 @@ func TestPolicyApply(t *testing.T) {
 `; !strings.Contains(exported, want) {
 		t.Errorf("exported:\n%s\nwant a part like\n%s", exported, want)
 	}
+
 	if err := os.WriteFile(path, []byte(exported), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -79,6 +82,7 @@ func TestPolicyApplyReadsAllOfALongFile(t *testing.T) {
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	if out := shell.Must(t, "policy", "apply", "-f", path, "--dry-run"); !strings.Contains(out, "at-the-end") {
 		t.Errorf("got %s, want the policy at the end of the file", out)
 	}
@@ -108,12 +112,14 @@ func TestPolicyApplyReportsWhatIsInvalid(t *testing.T) {
 func TestAnExportInEitherFormatAppliesWithoutChanges(t *testing.T) {
 	shell.Must(t, "policy", "create", "exported", "--rate", "7", "--window", "1m")
 	t.Cleanup(func() { shell.RunAt(context.Background(), shell.Addrs()[0], "policy", "delete", "exported") })
+
 	for name, beginning := range map[string]string{"policies.yaml": "policies:", "policies.json": "{"} {
 		path := filepath.Join(t.TempDir(), name)
 		shell.Must(t, "policy", "export", path)
 		if text, err := os.ReadFile(path); err != nil || !strings.HasPrefix(string(text), beginning) {
 			t.Errorf("%s: got %q and the error %v, want a text that begins with %q", name, text, err, beginning)
 		}
+
 		if out := shell.Must(t, "policy", "apply", "-f", path); out != "no changes\n" {
 			t.Errorf("%s: got %q, want no changes", name, out)
 		}

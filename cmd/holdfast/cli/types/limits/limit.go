@@ -27,6 +27,7 @@ func New(c *cli.CLI) *cobra.Command {
   holdfast limit top
   holdfast limit replay access.log --algorithm token_bucket --rate 60 --window 60 --key ip`,
 	}
+
 	cmd.AddCommand(newCheck(c), newStatus(c), newTop(c), newRecord(c), newReset(c), newReplay(c))
 	return cmd
 }
@@ -77,16 +78,19 @@ func newCheck(c *cli.CLI) *cobra.Command {
 			if err := clientArg(&q, args); err != nil {
 				return err
 			}
+
 			m := &pb.CheckRequest{
 				ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region,
 				Weight: &q.Weight, Policies: q.Policies, Async: lease,
 			}
+
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				limits := pb.NewLimitsClient(cl.Conn())
 				decide := limits.Check
 				if peek {
 					decide = limits.Peek
 				}
+
 				r, err := decide(ctx, m)
 				if err != nil {
 					return err
@@ -95,6 +99,7 @@ func newCheck(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	requestFlags(cmd, &q)
 	cmd.Flags().Uint32Var(&q.Weight, "weight", 1, "tokens to take")
 	cmd.Flags().BoolVar(&peek, "peek", false, "check without taking tokens")
@@ -113,21 +118,25 @@ func printDecision(c *cli.CLI, r *pb.CheckResponse) error {
 		}
 		return "allowed"
 	}
+
 	for _, l := range r.Limits {
 		t.Add(word(l.Denied, l.Shadow), l.PolicyName, l.Scope, strconv.Itoa(int(l.RemainingQuota)), limitText(l.Limit, l.Window, l.Calendar, l.Concurrency),
 			cli.UntilText(l.ResetTime), secondsText(l.RetryAfter))
 	}
+
 	if len(r.Limits) == 0 {
 		remaining := "unlimited"
 		if r.RemainingQuota != limits.Unlimited {
 			remaining = strconv.Itoa(int(r.RemainingQuota))
 		}
+
 		policy := r.PolicyApplied
 		if policy == "" {
 			policy = "(none applies)"
 		}
 		t.Add(word(!r.Allowed, false), policy, "", remaining, "", "", secondsText(r.RetryAfter))
 	}
+
 	if err := c.Print(r, t); err != nil {
 		return err
 	}
@@ -171,10 +180,12 @@ func newStatus(c *cli.CLI) *cobra.Command {
 			if err := clientArg(&q, args); err != nil {
 				return err
 			}
+
 			policy, err := policyArg(&q)
 			if err != nil {
 				return err
 			}
+
 			m := &pb.LimitStatusRequest{ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, PolicyId: policy}
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				r, err := pb.NewLimitsClient(cl.Conn()).Status(ctx, m)
@@ -185,6 +196,7 @@ func newStatus(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	requestFlags(cmd, &q)
 	return cmd
 }
@@ -214,6 +226,7 @@ func newRecord(c *cli.CLI) *cobra.Command {
 			if tokens == 0 {
 				return cli.UsageErrorf("--tokens: give the number of tokens to charge")
 			}
+
 			m := &pb.RecordRequest{
 				ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, Policies: q.Policies, Tokens: tokens,
 			}
@@ -226,6 +239,7 @@ func newRecord(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	requestFlags(cmd, &q)
 	cmd.Flags().Int32Var(&tokens, "tokens", 0, "tokens to charge; a negative number returns tokens")
 	return cmd
@@ -242,22 +256,26 @@ func newReset(c *cli.CLI) *cobra.Command {
 			if err := clientArg(&q, args); err != nil {
 				return err
 			}
+
 			policy, err := policyArg(&q)
 			if err != nil {
 				return err
 			}
+
 			m := &pb.LimitResetRequest{ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, PolicyId: policy}
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				r, err := pb.NewLimitsClient(cl.Conn()).Reset(ctx, m)
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"limits reset"}}
 				t.Add(strconv.Itoa(int(r.Reset_)))
 				return c.Print(r, t)
 			})
 		},
 	}
+
 	requestFlags(cmd, &q)
 	return cmd
 }

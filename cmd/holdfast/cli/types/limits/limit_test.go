@@ -12,18 +12,22 @@ import (
 func TestCheckDeniesUntilReset(t *testing.T) {
 	shell.Must(t, "policy", "create", "--name", "minute", "--algorithm", "fixed_window", "--rate", "2", "--calendar", "year")
 	shell.Must(t, "policy", "assign", "minute", "ann")
+
 	for left := 1; left >= 0; left-- {
 		if out := shell.Must(t, "limit", "check", "ann"); !strings.Contains(strings.ToLower(out), "allowed") {
 			t.Errorf("with %d left: %s", left, out)
 		}
 	}
+
 	out, errs, code := shell.Run(t, "limit", "check", "ann")
 	if code != cli.ExitRefused || !strings.Contains(strings.ToLower(out), "denied") || errs != "" {
 		t.Errorf("beyond the limit: exit code %d, %q, %q", code, out, errs)
 	}
+
 	if out := shell.Must(t, "limit", "status", "ann"); !strings.Contains(out, "minute") {
 		t.Errorf("status: %s", out)
 	}
+
 	shell.Must(t, "limit", "reset", "ann")
 	shell.Must(t, "limit", "check", "ann")
 }
@@ -34,9 +38,11 @@ func TestRecordChargesBeyondTheLimit(t *testing.T) {
 	if out := shell.Must(t, "limit", "record", "rec", "--tokens", "25"); !strings.Contains(out, "25") {
 		t.Errorf("got %s, want 25 used", out)
 	}
+
 	if out, _, code := shell.Run(t, "limit", "check", "rec"); code != cli.ExitRefused {
 		t.Errorf("check beyond the limit: exit code %d, %s", code, out)
 	}
+
 	shell.Must(t, "limit", "record", "rec", "--tokens", "-20")
 	shell.Must(t, "limit", "check", "rec")
 }
@@ -46,18 +52,21 @@ func TestABlockedClientIsDenied(t *testing.T) {
 	shell.Must(t, "policy", "assign", "gate", "mallory", "--block")
 	shell.Must(t, "policy", "assign", "gate", "robot", "--unlimited")
 	shell.Must(t, "policy", "assign", "gate", "zoe", "--burst", "7")
+
 	list := strings.Join(strings.Fields(shell.Must(t, "policy", "clients", "gate")), " ")
 	for _, want := range []string{"mallory blocked", "robot unlimited", "zoe 7"} {
 		if !strings.Contains(list, want) {
 			t.Errorf("clients: %s; want %q", list, want)
 		}
 	}
+
 	for _, verb := range []string{"check", "status"} {
 		out, _, code := shell.Run(t, "limit", verb, "mallory")
 		if !strings.Contains(out, "blocked") || (verb == "check" && (code != cli.ExitRefused || !strings.Contains(out, "never"))) {
 			t.Errorf("limit %s: exit code %d\n%s", verb, code, out)
 		}
 	}
+
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"policy assign gate ann --block --unlimited": "only one of", "policy assign gate ann --block --rate 5": "only one of",
 	})
@@ -72,6 +81,7 @@ func TestLimitExitCodes(t *testing.T) {
 		"policy get nope":                     "nope",
 		"limit replay limit_test.go --rate 1": "Combined Log Format",
 	})
+
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"limit check":                                              "name a client",
 		"limit record ann":                                         "--tokens",
@@ -132,13 +142,16 @@ func TestPolicyImport(t *testing.T) {
 			t.Errorf("%s: exit code %d, want %d and %q\n%s%s", tt.flag, code, tt.code, tt.says, out, errs)
 		}
 	}
+
 	if out := shell.Must(t, "policy", "domains"); !strings.Contains(out, "edge") {
 		t.Errorf("domains: %s", out)
 	}
+
 	shell.Must(t, "policy", "delete-domain", "edge")
 	if out := shell.Must(t, "policy", "domains"); strings.Contains(out, "edge") {
 		t.Errorf("after it was deleted: %s", out)
 	}
+
 	if out := shell.Must(t, "policy", "history", "@domains"); strings.Index(out, "delete") > strings.Index(out, "import") || !strings.Contains(out, "edge") {
 		t.Errorf("history of domains:\n%s", out)
 	}

@@ -27,6 +27,7 @@ func NewPolicy(c *cli.CLI) *cobra.Command {
   holdfast policy apply -f policies.yaml
   holdfast policy history api`,
 	}
+
 	cmd.AddCommand(newPolicyCreate(c), newPolicyGet(c), newPolicyList(c), newPolicyUpdate(c), newPolicyDelete(c),
 		newPolicyAssign(c), newPolicyUnassign(c), newPolicyClients(c), newPolicyHistory(c), newPolicyApply(c), newPolicyExport(c), newPolicyImport(c), newPolicyDomains(c), newPolicyDeleteDomain(c))
 	return cmd
@@ -91,6 +92,7 @@ func newPolicyCreate(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	p.add(cmd)
 	_ = cmd.MarkFlagRequired("name")
 	_ = cmd.MarkFlagRequired("rate")
@@ -102,6 +104,7 @@ func policyTable(list []*pb.Policy) *cli.Table {
 	for _, p := range list {
 		limit := limitText(p.RateLimit, p.TimeWindow, p.Calendar, p.Algorithm == "concurrency")
 		state := "active"
+
 		switch {
 		case !p.Active:
 			state = "off"
@@ -110,12 +113,14 @@ func policyTable(list []*pb.Policy) *cli.Table {
 		case p.RolloutPercent < 100:
 			state = strconv.Itoa(int(p.RolloutPercent)) + " %"
 		}
+
 		burst := ""
 		if p.BurstCapacity > 0 {
 			burst = strconv.Itoa(int(p.BurstCapacity))
 		}
 		t.Add(p.PolicyId, p.Name, p.Algorithm, limit, burst, p.Scope, p.Resource, state, strconv.Itoa(int(p.Revision)))
 	}
+
 	return t
 }
 
@@ -148,6 +153,7 @@ func newPolicyList(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().StringVar(&q.Contains, "text", "", "only policies whose name contains this text")
 	cli.AlsoAs(cmd, map[string]string{"contains": "text"})
 	cmd.Flags().StringVar(&q.Scope, "scope", "", "only policies with this scope")
@@ -163,6 +169,7 @@ func allPolicies(ctx context.Context, s pb.PoliciesClient, q *pb.ListPoliciesReq
 		if err != nil {
 			return nil, err
 		}
+
 		list = append(list, r.Policies...)
 		if token = r.NextPageToken; token == "" {
 			return list, nil
@@ -182,6 +189,7 @@ func newPolicyUpdate(c *cli.CLI) *cobra.Command {
 			if given("expected-revision") && revision == 0 {
 				return cli.UsageErrorf("--expected-revision must be at least 1, the revision of a new policy")
 			}
+
 			take(given("name"), &q.Name, &p.name)
 			take(given("algorithm"), &q.Algorithm, &p.algorithm)
 			take(given("rate"), &q.RateLimit, &p.rate)
@@ -197,6 +205,7 @@ func newPolicyUpdate(c *cli.CLI) *cobra.Command {
 			take(given("priority"), &q.Priority, &p.priority)
 			take(given("active"), &q.Active, &p.active)
 			take(given("shadow"), &q.Shadow, &p.shadow)
+
 			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
 				r, err := s.UpdatePolicy(ctx, q)
 				if err != nil {
@@ -206,6 +215,7 @@ func newPolicyUpdate(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	p.add(cmd)
 	cmd.Flags().Uint32Var(&revision, "expected-revision", 0, "fail if the policy has another revision")
 	cli.AllowEmpty(cmd, "scope", "resource", "calendar", "time-zone", "on-unavailable")
@@ -237,6 +247,7 @@ func newPolicyDelete(c *cli.CLI) *cobra.Command {
 func newPolicyAssign(c *cli.CLI) *cobra.Command {
 	var rate, burst uint32
 	var priority int32
+
 	var from, to string
 	var block, unlimited bool
 	cmd := &cobra.Command{
@@ -249,24 +260,29 @@ func newPolicyAssign(c *cli.CLI) *cobra.Command {
 			take(cmd.Flags().Changed("rate"), &q.OverrideRateLimit, &rate)
 			take(cmd.Flags().Changed("burst"), &q.OverrideBurstCapacity, &burst)
 			take(cmd.Flags().Changed("priority"), &q.Priority, &priority)
+
 			var err error
 			if q.EffectiveFrom, err = timeFlag("from", from); err != nil {
 				return err
 			}
+
 			if q.EffectiveTo, err = timeFlag("to", to); err != nil {
 				return err
 			}
+
 			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
 				r, err := s.AssignClients(ctx, q)
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{}
 				t.Add("assigned " + strconv.Itoa(int(r.Assigned)) + " to " + args[0])
 				return c.Print(r, t)
 			})
 		},
 	}
+
 	cmd.Flags().Uint32Var(&rate, "rate", 0, "rate for these clients (default: the policy's)")
 	cmd.Flags().Uint32Var(&burst, "burst", 0, "burst for these clients (default: the policy's)")
 	cmd.Flags().BoolVar(&block, "block", false, "deny every request of these clients to which the policy applies")
@@ -281,6 +297,7 @@ func timeFlag(name, value string) (*timestamppb.Timestamp, error) {
 	if value == "" {
 		return nil, nil
 	}
+
 	t, err := cli.ParseTime(value, false)
 	if err != nil {
 		return nil, cli.UsageErrorf("--%s %q: %w", name, value, err)
@@ -297,6 +314,7 @@ func newPolicyUnassign(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{}
 				t.Add("unassigned " + strconv.Itoa(int(r.Unassigned)) + " from " + args[0])
 				return c.Print(r, t)
@@ -318,6 +336,7 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 			if size < 1 || size > maxPage {
 				return cli.UsageErrorf("--page-size must be 1 to %d", maxPage)
 			}
+
 			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
 				r, err := s.ListClients(ctx, &pb.ListClientsRequest{
 					PolicyId: args[0], PageSize: size, PageToken: after, Contains: contains, Blocked: blocked, Unlimited: unlimited,
@@ -325,6 +344,7 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"client", "rate", "burst", "priority", "from", "to"}}
 				for _, a := range r.Clients {
 					rate := optional(a.OverrideRateLimit)
@@ -336,6 +356,7 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 					}
 					t.Add(a.ClientId, rate, optional(a.OverrideBurstCapacity), optional(a.Priority), cli.TimeText(a.EffectiveFrom), cli.TimeText(a.EffectiveTo))
 				}
+
 				t.AddMore(r.NextPageToken)
 				if r.NextPageToken != "" && r.Total != nil {
 					t.Add(fmt.Sprintf("%d clients in total", *r.Total))
@@ -344,6 +365,7 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().Uint32Var(&size, "page-size", 100, "number of clients to read before filters apply, up to 1000")
 	cmd.Flags().StringVar(&contains, "text", "", "only clients whose id contains this text")
 	cmd.Flags().BoolVar(&blocked, "blocked", false, "only blocked clients")
@@ -369,6 +391,7 @@ func newPolicyHistory(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"at", "action", "revision", "actor", "detail"}}
 				for _, h := range r.Changes {
 					t.Add(cli.TimeText(h.At), h.Action, strconv.Itoa(int(h.Revision)), h.Actor, h.Detail)

@@ -42,12 +42,14 @@ unless you use --prune. Policies without clients in the file keep all their clie
 			if err != nil {
 				return err
 			}
+
 			if q.Policies, err = parsePolicies(text); err != nil {
 				return cli.UsageErrorf("%s: %w", file, err)
 			}
 			if q.Prune && len(q.Policies) == 0 {
 				return cli.UsageErrorf("%s has no policies: with --prune, this would delete all policies of the cluster", file)
 			}
+
 			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
 				all := &pb.ApplyPoliciesResponse{}
 				for more := true; more; {
@@ -58,10 +60,12 @@ unless you use --prune. Policies without clients in the file keep all their clie
 					all.Changes = append(all.Changes, r.Changes...)
 					more = r.Incomplete
 				}
+
 				t := &cli.Table{Header: []string{"change", "policy", "detail"}}
 				for _, one := range all.Changes {
 					t.Add(one.Action, one.Policy, one.Detail)
 				}
+
 				if len(all.Changes) == 0 {
 					t = &cli.Table{}
 					t.Add("no changes")
@@ -70,6 +74,7 @@ unless you use --prune. Policies without clients in the file keep all their clie
 			})
 		},
 	}
+
 	cmd.Flags().StringVarP(&file, "file", "f", "", "YAML file with policies, or - for standard input")
 	cmd.Flags().BoolVar(&q.DryRun, "dry-run", false, "only print what would change")
 	cmd.Flags().BoolVar(&q.Prune, "prune", false, "also delete policies and unassign clients that are not in the file")
@@ -90,9 +95,11 @@ func parsePolicies(text []byte) ([]*pb.PolicySpec, error) {
 	if err := d.Decode(&file); err != nil {
 		return nil, fmt.Errorf("not a list of policies: %w", err)
 	}
+
 	if err := d.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) { // with --prune, policies that are not read would be deleted
 		return nil, fmt.Errorf("the file has several YAML documents: put all policies into one list, without lines of ---")
 	}
+
 	list := make([]*pb.PolicySpec, len(file.Policies))
 	for i, fields := range file.Policies {
 		list[i] = &pb.PolicySpec{}
@@ -104,6 +111,7 @@ func parsePolicies(text []byte) ([]*pb.PolicySpec, error) {
 			return nil, fmt.Errorf("policy %v: %s", fields["name"], jsonPlace.ReplaceAllString(err.Error(), ""))
 		}
 	}
+
 	return list, nil
 }
 
@@ -117,6 +125,7 @@ func newPolicyExport(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				q := &pb.ApplyPoliciesRequest{}
 				for _, p := range policies {
 					one := specOf(p)
@@ -125,6 +134,7 @@ func newPolicyExport(c *cli.CLI) *cobra.Command {
 						if err != nil {
 							return err
 						}
+
 						one.Clients = append(one.Clients, r.Clients...)
 						if token = r.NextPageToken; token == "" {
 							break
@@ -132,6 +142,7 @@ func newPolicyExport(c *cli.CLI) *cobra.Command {
 					}
 					q.Policies = append(q.Policies, one)
 				}
+
 				return writePolicies(c, q, append(args, "-")[0])
 			})
 		},
@@ -144,6 +155,7 @@ func specOf(p *pb.Policy) *pb.PolicySpec {
 		Name: p.Name, Algorithm: p.Algorithm, RateLimit: p.RateLimit, TimeWindow: p.TimeWindow, BurstCapacity: p.BurstCapacity, Shadow: p.Shadow,
 		Priority: p.Priority, Scope: p.Scope, Resource: p.Resource, Calendar: p.Calendar, TimeZone: p.TimeZone, OnUnavailable: p.OnUnavailable, Description: p.Description,
 	}
+
 	if algorithm, _ := limits.ParseAlgorithm(p.Algorithm); p.BurstCapacity == algorithm.DefaultBurst(p.RateLimit) {
 		s.BurstCapacity = 0
 	}
@@ -156,6 +168,7 @@ func specOf(p *pb.Policy) *pb.PolicySpec {
 	if p.RolloutPercent < 100 {
 		s.RolloutPercent = &p.RolloutPercent
 	}
+
 	if p.OnUnavailable == "local" {
 		s.OnUnavailable = ""
 	}
@@ -168,14 +181,17 @@ func writePolicies(c *cli.CLI, m proto.Message, path string) error {
 	if err != nil {
 		return fmt.Errorf("encode the policies: %w", err)
 	}
+
 	if c.Format == "json" || filepath.Ext(path) == ".json" {
 		b = append(b, '\n')
 	} else if b, err = yamljson.ToYAML(b); err != nil {
 		return fmt.Errorf("encode the policies: %w", err)
 	}
+
 	if path != "-" {
 		return os.WriteFile(path, b, 0o666)
 	}
+
 	_, err = c.Stdout.Write(b)
 	return err
 }

@@ -18,6 +18,7 @@ func readFile(path string) ([]byte, error) {
 	if path == "-" {
 		read = func() ([]byte, error) { return io.ReadAll(os.Stdin) }
 	}
+
 	text, err := read()
 	if err != nil {
 		return nil, cli.UsageErrorf("%w", err)
@@ -41,17 +42,20 @@ the command reads standard input. For the files of policy export, use policy app
 			if err != nil {
 				return err
 			}
+
 			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
 				r, err := s.ImportEnvoy(ctx, &pb.ImportEnvoyRequest{Yaml: string(text), DryRun: dryRun})
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"domain", "rules", "imported"}}
 				t.Add(r.Domain, strconv.Itoa(int(r.Rules)), strconv.FormatBool(!dryRun))
 				return c.Print(r, t)
 			})
 		},
 	}
+
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only check the file")
 	return cmd
 }
@@ -70,8 +74,10 @@ func newPolicyDomains(c *cli.CLI) *cobra.Command {
 					r.Domains = append(r.Domains, page.Domains...)
 					r.NextPageToken = page.NextPageToken
 				}
+
 				total := uint32(len(r.Domains))
 				r.Total = &total
+
 				t := &cli.Table{Header: []string{"domain", "size", "imported", "by"}}
 				for _, d := range r.Domains {
 					t.Add(d.Domain, cli.BytesText(float64(len(d.Yaml))), cli.TimeText(d.UpdatedAt), d.Actor)

@@ -51,6 +51,7 @@ answers. It creates a temporary policy for this, unless you choose an existing o
 			return runReplay(cmd.Context(), c, &r, args[0])
 		},
 	}
+
 	f := cmd.Flags()
 	f.StringVar(&r.algorithm, "algorithm", "token_bucket", "token_bucket, sliding_window, sliding_log, fixed_window or leaky_bucket")
 	f.Uint32Var(&r.rate, "rate", 0, "requests per window")
@@ -70,12 +71,14 @@ answers. It creates a temporary policy for this, unless you choose an existing o
 func readRequests(c *cli.CLI, path, key string) ([]replay.Request, int, error) {
 	var in io.Reader = os.Stdin
 	var size int64
+
 	if path != "-" {
 		f, err := os.Open(path)
 		if err != nil {
 			return nil, 0, cli.UsageErrorf("%w", err)
 		}
 		defer f.Close()
+
 		in = f
 		info, err := f.Stat()
 		if err != nil {
@@ -86,8 +89,10 @@ func readRequests(c *cli.CLI, path, key string) ([]replay.Request, int, error) {
 		}
 		size = info.Size()
 	}
+
 	bar := c.Progress("reading", size)
 	defer bar.Done()
+
 	list, skipped, err := replay.Read(in, key, func(bytes int) error {
 		bar.Add(int64(bytes))
 		return nil
@@ -120,12 +125,14 @@ func runReplay(ctx context.Context, c *cli.CLI, r *replayFlags, path string) err
 	if r.callers < 1 {
 		return cli.UsageErrorf("--callers must be at least 1")
 	}
+
 	if r.rate == 0 && r.policy == "" {
 		return cli.UsageErrorf("no limit given: use --rate N, the number of requests per window")
 	}
 	if r.rate != 0 && r.policy != "" {
 		return cli.UsageErrorf("use --rate or --policy, not both: a policy has its own rate")
 	}
+
 	var limiter *replay.Limiter
 	if r.policy == "" {
 		var err error
@@ -134,19 +141,23 @@ func runReplay(ctx context.Context, c *cli.CLI, r *replayFlags, path string) err
 			return cli.UsageErrorf("%w", err)
 		}
 	}
+
 	requests, skipped, err := readRequests(c, path, r.key)
 	if err != nil {
 		return err
 	}
+
 	v := &verdict{Result: replay.Result{Skipped: skipped}}
 	if r.live {
 		err = replayLive(ctx, c, r, requests, v)
 	} else {
 		replayPast(c, limiter, requests, v)
 	}
+
 	if err != nil {
 		return err
 	}
+
 	v.Finish(r.top)
 	return c.PrintValue(v, v.table())
 }
@@ -168,14 +179,17 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replayFlags, requests []repl
 		return err
 	}
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
+
 	policies := pb.NewPoliciesClient(cl.Conn())
 	name := r.policy
 	about := func(q replay.Request) limits.Request { return limits.Request{Client: q.Client} }
+
 	if name != "" {
 		p, err := policies.GetPolicy(ctx, &pb.GetPolicyRequest{PolicyId: name})
 		if err != nil {
 			return err
 		}
+
 		switch {
 		case p.Scope == "ip" && r.key == "ip":
 			about = func(q replay.Request) limits.Request { return limits.Request{IP: q.Client} }
@@ -196,19 +210,23 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replayFlags, requests []repl
 		}()
 		name = p.PolicyId
 	}
+
 	bar := c.Progress("checking", int64(len(requests)))
 	defer bar.Done()
+
 	next := make(chan replay.Request)
 	var mu sync.Mutex
 	var failure error
 	var callers sync.WaitGroup
 	begin := time.Now()
+
 	for range r.callers {
 		callers.Go(func() {
 			for q := range next {
 				m := about(q)
 				m.Policies = []string{name}
 				d, err := cl.Limits().Check(ctx, m)
+
 				mu.Lock()
 				if err != nil {
 					v.Errors++
@@ -216,15 +234,18 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replayFlags, requests []repl
 				} else {
 					v.Count(q, d.Allowed)
 				}
+
 				mu.Unlock()
 				bar.Add(1)
 			}
 		})
 	}
+
 	for _, q := range requests {
 		if q.Client == "" {
 			q.Client = "-"
 		}
+
 		select {
 		case next <- q:
 			continue
@@ -232,10 +253,12 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replayFlags, requests []repl
 		}
 		break
 	}
+
 	close(next)
 	callers.Wait()
 	v.Seconds = time.Since(begin).Seconds()
 	v.PerSecond = math.Round(float64(v.Requests) / v.Seconds)
+
 	if v.Requests == 0 && failure != nil {
 		return failure
 	}
@@ -252,20 +275,24 @@ func (v *verdict) table() *cli.Table {
 		}
 		return fmt.Sprintf("%.1f %%", 100*float64(n)/float64(v.Requests))
 	}
+
 	t := &cli.Table{}
 	t.Add("requests", strconv.Itoa(v.Requests))
 	t.Add("clients", strconv.Itoa(v.Clients))
 	t.Add("allowed", strconv.Itoa(v.Allowed), share(v.Allowed))
 	t.Add("denied", strconv.Itoa(v.Denied), share(v.Denied))
+
 	if v.Skipped > 0 {
 		t.Add("unreadable lines", strconv.Itoa(v.Skipped))
 	}
 	if v.Seconds > 0 {
 		t.Add("time", fmt.Sprintf("%.2f s", v.Seconds), fmt.Sprintf("%.0f/s", v.PerSecond))
 	}
+
 	if len(v.TopDenied) > 0 {
 		t.Add()
 		t.Add("CLIENT", "DENIED", "FIRST", "LAST")
+
 		for _, d := range v.TopDenied {
 			name := d.Client
 			if len(name) > 60 {
@@ -274,5 +301,6 @@ func (v *verdict) table() *cli.Table {
 			t.Add(name, strconv.Itoa(d.Denied), d.First.Format(time.RFC3339), d.Last.Format(time.RFC3339))
 		}
 	}
+
 	return t
 }

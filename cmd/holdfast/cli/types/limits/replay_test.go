@@ -23,6 +23,7 @@ func accessLog(t *testing.T, n int) (string, []replay.Request) {
 	random := rand.New(rand.NewPCG(7, 7))
 	begin := time.Date(2015, 5, 17, 10, 59, 50, 0, time.UTC)
 	var lines strings.Builder
+
 	var list []replay.Request
 	at := begin
 	for range n {
@@ -32,11 +33,13 @@ func accessLog(t *testing.T, n int) (string, []replay.Request) {
 		fmt.Fprintf(&lines, "%s - - [%s] \"GET /%d HTTP/1.1\" 200 12 \"-\" \"agent\"\n", ip, seen.Format("02/Jan/2006:15:04:05 -0700"), random.IntN(9))
 		list = append(list, replay.Request{Client: ip, At: fsm.Time(seen.UnixMilli())})
 	}
+
 	lines.WriteString("not a line\n")
 	path := filepath.Join(t.TempDir(), "access.log")
 	if err := os.WriteFile(path, []byte(lines.String()), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	slices.SortStableFunc(list, func(a, b replay.Request) int { return cmp.Compare(a.At, b.At) })
 	return path, list
 }
@@ -45,10 +48,12 @@ func accessLog(t *testing.T, n int) (string, []replay.Request) {
 func TestReplayMatchesAPlainCount(t *testing.T) {
 	path, list := accessLog(t, 3000)
 	const rate, windowMS = 10, 60_000
+
 	type window struct {
 		client string
 		number int64
 	}
+
 	used := make(map[window]int)
 	want := verdict{Result: replay.Result{Skipped: 1}}
 	for _, q := range list {
@@ -56,8 +61,10 @@ func TestReplayMatchesAPlainCount(t *testing.T) {
 		used[w]++
 		want.Count(q, used[w] <= rate)
 	}
+
 	want.Finish(5)
 	var got verdict
+
 	out := shell.Must(t, "limit", "replay", path, "--algorithm", "fixed_window", "--rate", "10", "--window", "60", "--key", "ip", "--top", "5", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &got); err != nil {
 		t.Fatal(err)
@@ -65,6 +72,7 @@ func TestReplayMatchesAPlainCount(t *testing.T) {
 	if !reflect.DeepEqual(got, want) || got.Denied == 0 || got.Allowed == 0 {
 		t.Errorf("got  %+v\nwant %+v", got, want)
 	}
+
 	table := shell.Must(t, "limit", "replay", path, "--algorithm", "fixed_window", "--rate", "10", "--window", "60")
 	if !strings.Contains(table, got.TopDenied[0].Client) || !strings.Contains(table, fmt.Sprint(got.Denied)) {
 		t.Errorf("the table lacks the client with the most denied requests:\n%s", table)
@@ -78,10 +86,12 @@ func TestReplayLive(t *testing.T) {
 	for _, q := range list {
 		requests[q.Client]++
 	}
+
 	allowed := 0
 	for _, n := range requests {
 		allowed += min(n, 7)
 	}
+
 	var got verdict
 	out := shell.Must(t, "limit", "replay", path, "--live", "--algorithm", "fixed_window", "--rate", "7", "--calendar", "year", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &got); err != nil {
@@ -101,12 +111,15 @@ func TestReplayLiveWithAnIPPolicy(t *testing.T) {
 	for _, q := range list {
 		addresses[q.Client]++
 	}
+
 	allowed := 0
 	for _, n := range addresses {
 		allowed += min(n, 2)
 	}
+
 	shell.Must(t, "policy", "create", "--name", "by-address", "--scope", "ip", "--algorithm", "fixed_window", "--rate", "2", "--calendar", "year")
 	var got verdict
+
 	out := shell.Must(t, "limit", "replay", path, "--live", "--policy", "by-address", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &got); err != nil {
 		t.Fatal(err)

@@ -32,6 +32,7 @@ func newTop(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	f := cmd.Flags()
 	f.Uint32Var(&q.Minutes, "minutes", 5, "whole minutes to include in addition to the current one, at most 60")
 	f.StringVar(&q.Policy, "policy", "", "only this policy, by id or name")
@@ -47,10 +48,12 @@ func printTop(c *cli.CLI, r *pb.LimitTopResponse) error {
 	for _, row := range r.Clients {
 		t.Add(row.Client, row.Policy, fmt.Sprintf("%.0f", row.Denied), fmt.Sprintf("%.0f", row.ShadowDenied))
 	}
+
 	t.AddMore(r.NextPageToken)
 	if err := c.Print(r, t); err != nil || c.Format != "table" {
 		return err
 	}
+
 	notes := fmt.Sprintf("\nAll clients since %s: %.0f denied, %.0f would have been denied.\n",
 		r.Since.AsTime().Local().Format(time.TimeOnly), r.TotalDenied, r.TotalShadowDenied)
 	if r.MaxError > 0 {
@@ -59,6 +62,7 @@ func printTop(c *cli.CLI, r *pb.LimitTopResponse) error {
 	if len(r.MissingNodes) > 0 {
 		notes += fmt.Sprintf("The counts are incomplete: no answer from %s.\n", strings.Join(r.MissingNodes, ", "))
 	}
+
 	_, err := fmt.Fprint(c.Stderr, notes)
 	return err
 }

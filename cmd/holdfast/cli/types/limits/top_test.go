@@ -10,6 +10,7 @@ func TestTopListsClientsWithoutControlCharacters(t *testing.T) {
 	for _, client := range []string{"tom", "tom", "\x1b[2J"} {
 		shell.Run(t, "limit", "check", client, "--policy", "tight", "--weight", "2")
 	}
+
 	out, notes, code := shell.Run(t, "limit", "top", "--policy", "tight")
 	want := `CLIENT POLICY DENIED WOULD DENY tom tight 2 0 "\x1b[2J" tight 1 0`
 	if got := strings.Join(strings.Fields(out), " "); got != want || code != 0 || !strings.Contains(notes, "3 denied") {

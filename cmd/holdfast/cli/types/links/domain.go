@@ -10,10 +10,12 @@ func newDomain(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.links.v1.Domains/"
 	name := []string{"name"}
 	columns := []string{"name", "default", "verified", "base_url"}
+
 	details := []string{
 		"name", "default", "verified", "txt_name", "txt_value", "base_url", "root_url", "not_found_url", "code_length",
 		"min_alias_length", "max_alias_length",
 	}
+
 	settings := flags{
 		"base_url":         "what short URLs begin with (default: https://NAME)",
 		"root_url":         "where visitors of / are sent",
@@ -23,6 +25,7 @@ func newDomain(c *cli.CLI) *cobra.Command {
 		"min_alias_length": "length of the shortest alias (default 3)",
 		"max_alias_length": "length of the longest alias (default 20)",
 	}
+
 	return c.Parent("domain", "Manage the domains of short links",
 		cli.Verb{
 			Use: "add NAME", Short: "Add a domain that can be used at once", Example: "  holdfast link domain add go.example.com --default",

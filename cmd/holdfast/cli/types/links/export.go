@@ -24,6 +24,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			file := fileOf(args)
 			write := linkfile.WriteCSV
+
 			switch format := cmp.Or(format, extension(file), c.Format); format {
 			case "csv", "table":
 			case "json":
@@ -31,15 +32,18 @@ func newExport(c *cli.CLI) *cobra.Command {
 			default:
 				return cli.UsageErrorf("cannot export as %q: use --format csv or --format json", format)
 			}
+
 			cl, err := c.Dial(cmd.Context())
 			if err != nil {
 				return err
 			}
 			defer cl.Close()
+
 			all := cl.Links().Export(cmd.Context(), q)
 			if file == "" {
 				return cli.WithExitCode(write(c.Stdout, all))
 			}
+
 			n := 0
 			progress := c.Progress("exporting", 0)
 			counted := func(yield func(*links.CreateRequest, error) bool) {
@@ -49,6 +53,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 					return yield(l, err)
 				})
 			}
+
 			err = replaceFile(file, func(w io.Writer) error { return write(w, counted) })
 			progress.Done()
 			if err != nil {
@@ -57,6 +62,7 @@ func newExport(c *cli.CLI) *cobra.Command {
 			return c.PrintValue(map[string]int{"exported": n}, &cli.Table{Rows: [][]string{{fmt.Sprintf("exported %d to %s", n, file)}}})
 		},
 	}
+
 	cmd.Flags().StringVar(&format, "format", "", "csv or json (default: the extension of FILE, or csv)")
 	cli.AddFlags(cmd, q, filterFlags)
 	return cmd
@@ -67,11 +73,13 @@ func replaceFile(name string, write func(io.Writer) error) error {
 	if info, err := os.Lstat(name); err == nil && !info.Mode().IsRegular() {
 		return cli.UsageErrorf("%s is not a regular file: leave it out to write to standard output", name)
 	}
+
 	f, err := os.CreateTemp(filepath.Dir(name), filepath.Base(name)+".*")
 	if err != nil {
 		return err
 	}
 	defer func() { _ = os.Remove(f.Name()) }()
+
 	if err := cmp.Or(write(f), f.Sync(), f.Close()); err != nil {
 		return err
 	}

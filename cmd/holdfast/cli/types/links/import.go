@@ -52,15 +52,18 @@ exit code is then 1. Existing links are never changed, so it is safe to import a
 			if err != nil {
 				return err
 			}
+
 			cl, err := c.Dial(cmd.Context())
 			if err != nil {
 				return err
 			}
 			defer cl.Close()
+
 			im := &importer{links: cl.Links(), user: user, DryRun: dryRun, IgnoredColumns: []string{}, Errors: []lineNote{}, Warnings: []lineNote{}}
 			if cmd.Flags().Changed("domain") {
 				im.domain = &domain
 			}
+
 			err = im.run(cmd.Context(), data, c.Progress("importing", 0))
 			if errors.Is(err, client.ErrPermission) {
 				err = cli.WithExitCode(fmt.Errorf("the import stopped at a link whose owner or domain you may not use; --user sets an owner for links without one: %w", err))
@@ -70,6 +73,7 @@ exit code is then 1. Existing links are never changed, so it is safe to import a
 			return cmp.Or(err, im.print(c))
 		},
 	}
+
 	cmd.Flags().StringVar(&domain, "domain", "", `put all links into this domain; "" is the default domain (default: as in the file)`)
 	cli.AllowEmpty(cmd, "domain")
 	cmd.Flags().StringVar(&user, "user", "", "owner of the links that have none")
@@ -86,6 +90,7 @@ func readFile(name string, r io.Reader) ([]byte, error) {
 		defer f.Close()
 		r = f
 	}
+
 	data, err := io.ReadAll(io.LimitReader(r, maxFileBytes+1))
 	if len(data) > maxFileBytes {
 		return nil, errors.New("the file is larger than 1 GiB: import it in parts")
@@ -127,6 +132,7 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 	defer progress.Done()
 	im.folders = make(map[string]string)
 	im.planned = make(map[[2]string]*links.CreateRequest)
+
 	for d, err := range im.links.Domains().List(ctx) {
 		if err != nil && !errors.Is(err, client.ErrPermission) {
 			return err
@@ -136,6 +142,7 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 		}
 		im.folders[d.GetName()] = d.Folder()
 	}
+
 	var batch []*item
 	size := 0
 	for r := range linkfile.Read(data) {
@@ -144,12 +151,14 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 				im.IgnoredColumns = append(im.IgnoredColumns, name)
 			}
 		}
+
 		if r.Err == nil && r.Link != nil {
 			r.Err = im.prepare(r.Link)
 			if r.CodeIsPath {
 				r.Link.Alias = strings.TrimPrefix(r.Link.Alias, im.folders[r.Link.Domain])
 			}
 		}
+
 		batch, size = append(batch, &item{Record: r}), size+r.Link.SizeVT()
 		if len(batch) == batchLinks || size >= batchBytes {
 			if err := im.flush(ctx, batch); err != nil {
@@ -160,6 +169,7 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 			size = 0
 		}
 	}
+
 	return im.flush(ctx, batch)
 }
 
@@ -168,6 +178,7 @@ func (im *importer) prepare(l *links.CreateRequest) error {
 	if im.domain != nil {
 		l.Domain = *im.domain
 	}
+
 	l.UserId, l.Reuse, l.Imported = cmp.Or(l.UserId, im.user), l.Alias == "", cmp.Or(l.Imported, new(links.Imported))
 	off := (l.Active != nil && !*l.Active) || l.Imported.TakedownReason != ""
 	switch {
@@ -189,16 +200,20 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 	if im.DryRun {
 		im.plan(batch)
 	}
+
 	lookups, ctx := errgroup.WithContext(ctx)
 	lookups.SetLimit(parallelLookups)
+
 	for _, it := range batch {
 		if it.taken && im.planned[addressOf(it.Link)] == nil {
 			lookups.Go(func() error { return im.compare(ctx, it) })
 		}
 	}
+
 	if err := lookups.Wait(); err != nil {
 		return err
 	}
+
 	for _, it := range batch {
 		switch {
 		case it.Err != nil:
@@ -212,10 +227,12 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 		case it.taken:
 			im.Existing++
 		}
+
 		if it.Warning != "" {
 			im.Warnings = append(im.Warnings, lineNote{it.Line, it.Link.GetAlias(), it.Warning})
 		}
 	}
+
 	return nil
 }
 
@@ -227,6 +244,7 @@ func (im *importer) plan(batch []*item) {
 		if it.Link.GetAlias() == "" || (!it.created && !it.taken) {
 			continue
 		}
+
 		first := im.planned[addressOf(it.Link)]
 		if first == nil {
 			if it.created {
@@ -234,6 +252,7 @@ func (im *importer) plan(batch []*item) {
 			}
 			continue
 		}
+
 		it.created = false
 		it.taken = true
 		it.Err = nil
@@ -251,6 +270,7 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 	if im.DryRun {
 		send = im.links.CheckBatch
 	}
+
 	for stalls := 0; ; {
 		var open []*item
 		q := new(links.CreateBatchRequest)
@@ -259,16 +279,19 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 				open, q.Links = append(open, it), append(q.Links, it.Link)
 			}
 		}
+
 		if len(open) == 0 {
 			return nil
 		}
 		if err := sleep.For(ctx, time.Duration(stalls)*time.Second); err != nil {
 			return err
 		}
+
 		r, err := send(ctx, q)
 		if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) {
 			return err
 		}
+
 		stalls++
 		for i, result := range r.GetResults() {
 			switch it, p := open[i], result.Error; {
@@ -283,6 +306,7 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 				stalls = 0
 			}
 		}
+
 		if stalls == maxStalls {
 			return err
 		}
@@ -297,10 +321,12 @@ func (im *importer) compare(ctx context.Context, it *item) error {
 	} else if err != nil {
 		return err
 	}
+
 	if !sameTarget(old.LongUrl, it.Link.LongUrl) || old.UserId != it.Link.UserId || old.HasPassword != protected(it.Link) {
 		it.Err = errTaken
 		return nil
 	}
+
 	it.Err = nil
 	if fields := differences(old, it.Link); len(fields) > 0 {
 		it.Warn("the link is already there and was not changed, but the file differs in " + strings.Join(fields, ", ") + ": use link update")
@@ -322,6 +348,7 @@ func differences(old *links.Link, q *links.CreateRequest) (fields []string) {
 		return sameTarget(a.LongUrl, b.LongUrl) && strings.EqualFold(a.Device, b.Device) &&
 			strings.EqualFold(a.Country, b.Country) && strings.EqualFold(a.Language, b.Language)
 	}
+
 	for name, same := range map[string]bool{
 		"active":          old.GetActive() == (q.Active == nil || *q.Active),
 		"expires_at":      old.ExpiresAt.AsTime().UnixMilli() == q.ExpiresAt.AsTime().UnixMilli(),
@@ -337,6 +364,7 @@ func differences(old *links.Link, q *links.CreateRequest) (fields []string) {
 			fields = append(fields, name)
 		}
 	}
+
 	slices.Sort(fields)
 	return fields
 }
@@ -349,13 +377,16 @@ func (im *importer) print(c *cli.CLI) error {
 		if im.RandomCodes > 0 {
 			fmt.Fprintf(c.Stderr, "warning: links without a code in the file: %d; each target among them gets one random code\n", im.RandomCodes)
 		}
+
 		printNotes(c.Stderr, "warning: ", im.Warnings)
 		printNotes(c.Stderr, "", im.Errors)
 	}
+
 	summary := fmt.Sprintf("%d imported, %d already there, %d failed", im.Imported, im.Existing, im.Failed)
 	if im.DryRun {
 		summary = "dry run, nothing was created: " + summary
 	}
+
 	if err := c.PrintValue(im, &cli.Table{Rows: [][]string{{summary}}}); err != nil || im.Failed == 0 {
 		return err
 	}

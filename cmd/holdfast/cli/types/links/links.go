@@ -56,10 +56,12 @@ func joined(a, b flags) flags {
 func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.links.v1.Links/"
 	code := []string{"short_code"}
+
 	details := []string{
 		"short_code", "short_url", "long_url", "title", "tags", "user_id", "clicks", "max_clicks", "active", "takedown_reason", "blocked",
 		"expired", "expires_at", "has_password", "redirect_status", "forward_query", "utm", "rules", "created_at", "updated_at",
 	}
+
 	cmd := c.Parent("link", "Short links, their QR codes, statistics and domains",
 		cli.Verb{
 			Use: "create URL", Short: "Create a short link",
@@ -106,6 +108,7 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 		deleteStatsVerb(),
 	)
+
 	cmd.AddCommand(newQR(c), newStats(c), newTop(c), newImport(c), newExport(c), newErase(c), newDomain(c))
 	return cmd
 }
@@ -120,6 +123,7 @@ func newErase(c *cli.CLI) *cobra.Command {
 				return err
 			}
 			defer cl.Close()
+
 			n, err := cl.Links().EraseUser(cmd.Context(), args[0])
 			if err != nil {
 				return cli.WithExitCode(err)

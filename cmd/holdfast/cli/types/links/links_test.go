@@ -18,19 +18,23 @@ func TestLinks(t *testing.T) {
 	if out := shell.Must(t, "link", "update", "home", "--long-url", "https://example.com/b", "--permanent"); !strings.Contains(out, "https://example.com/b\n") {
 		t.Errorf("update:\n%s", out)
 	}
+
 	var link struct {
 		URL     string  `json:"long_url"`
 		Expires *string `json:"expires_at"`
 	}
+
 	out := shell.Must(t, "link", "get", "home", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &link); err != nil || link.URL != "https://example.com/b" || link.Expires != nil {
 		t.Errorf("get: %v\n%s", err, out)
 	}
+
 	shell.CheckFormats(t, "link create https://example.com", "link get home", "link list", "link qr home", "link erase nobody", "link domain list")
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{
 		"link create https://example.com --alias home": "taken",
 		"link get nowhere": "nowhere",
 	})
+
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"link create": "Usage: holdfast link create URL",
 		"link create https://example.com --expires-in soon": "24h",
@@ -40,6 +44,7 @@ func TestLinks(t *testing.T) {
 		"link export links.xlsx":                            "--format csv",
 		"link update home":                                  "nothing to change",
 	})
+
 	shell.Must(t, "link", "delete", "home")
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{"link get home": "home"})
 }
@@ -72,6 +77,7 @@ func TestAllSettingsSurviveExportAndImport(t *testing.T) {
 		--utm-source s --utm-term t --rule device=ios,country=CH,long_url=https://example.com/?a=1,b=2`)
 	prints(t, "link takedown full --domain trip.example --reason spam")
 	prints(t, "link list --tag a,b --created-after 24h", "https://trip.example/full")
+
 	const export = "link export --user trip -o json"
 	want := prints(t, export, `"password_hash":"$2a$`, `"utm":{"source":"s","term":"t"}`, `"active":false`, "spam",
 		`[{"device":"ios","country":"CH","long_url":"https://example.com/?a=1,b=2"}]`)
@@ -83,6 +89,7 @@ func TestAllSettingsSurviveExportAndImport(t *testing.T) {
 		prints(t, "link import "+file, "0 imported, 1 already there")
 		prints(t, export, want)
 	}
+
 	prints(t, "link erase trip")
 	prints(t, "link domain delete trip.example")
 }
@@ -96,6 +103,7 @@ func TestAnImportReportsBadLinesAndCanBeRepeated(t *testing.T) {
 ,https://example.com/limited,5
 ,https://example.com/drawn,
 `)
+
 	for _, want := range []string{"2 imported, 0 already there, 3 failed\n", "1 imported, 1 already there, 3 failed\n"} {
 		out, errs, code := shell.Run(t, "link", "import", file, "--user", "twice")
 		for _, says := range []string{`line 3, code "2": long_url leads back`, `line 4, code "1": the code is taken`, "line 5: a link"} {
@@ -104,6 +112,7 @@ func TestAnImportReportsBadLinesAndCanBeRepeated(t *testing.T) {
 			}
 		}
 	}
+
 	prints(t, "link erase twice", "deleted 2\n")
 	prints(t, "link domain delete own.example")
 }
@@ -113,6 +122,7 @@ func TestAnImportCanBeLargerThanARequest(t *testing.T) {
 	for i := range 10 { // nodes refuse each of these, but must get to see them
 		fmt.Fprintf(&text, "https://example.com/%s,large%d\n", strings.Repeat("x", 500<<10), i)
 	}
+
 	out, errs, _ := shell.Run(t, "link", "import", fileWith(t, text.String()+"https://example.com/last"))
 	if want := "1 imported, 0 already there, 10 failed\n"; out != want {
 		t.Errorf("got %s%.500s, want %s", out, errs, want)
@@ -122,6 +132,7 @@ func TestAnImportCanBeLargerThanARequest(t *testing.T) {
 func TestTheFileNameChoosesTheFormatOfAQRCode(t *testing.T) {
 	prints(t, "link create https://example.com --alias poster --reuse")
 	prints(t, "link qr poster", "█ ▄▄▄▄▄ █")
+
 	for name, want := range map[string]string{"a.PNG": "\x89PNG", "a.svg": "<svg"} {
 		file := filepath.Join(t.TempDir(), name)
 		prints(t, "link qr poster "+file)
@@ -137,6 +148,7 @@ func TestImportWarnsOfMissingPages(t *testing.T) {
 		yourls = `{"links":{"link_1":{"shorturl":"https://s.example/page3","url":"https://example.com/"}},"stats":{"total_links":"7"}}`
 		run    = "link import --user pages --domain= -o json "
 	)
+
 	defer shell.Must(t, "link", "erase", "pages")
 	prints(t, run+fileWith(t, fmt.Sprintf(shlink, 1)), "only 1 of 2 links", `"imported": 1`, `"existing": 0`)
 	prints(t, run+fileWith(t, fmt.Sprintf(shlink+shlink, 1, 2)), `"warnings": []`)
@@ -154,6 +166,7 @@ func TestAnImportSaysWhatItLeavesOut(t *testing.T) {
 			}
 		}
 	}
+
 	const file = "short_code,long_url,pasword,clicks\nhalf,https://example.com/,x,7\n,https://example.com/,,many\n"
 	warnings := []string{`ignored: ["pasword"]`, "without a code in the file: 1", "line 3: left out clicks"}
 	says(file, "--dry-run", "nothing was created: 2 imported", warnings...)

@@ -24,6 +24,7 @@ func newQR(c *cli.CLI) *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			file := fileOf(args[1:])
 			q.ShortCode, q.Format = args[0], cmp.Or(q.Format, extension(file), "text")
+
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				image, err := pb.NewLinksClient(cl.Conn()).QRCode(ctx, q)
 				if err != nil {
@@ -39,6 +40,7 @@ func newQR(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	cli.AddFlags(cmd, q, flags{
 		"domain":           domainHelp,
 		"format":           "png, svg or text (default: the extension of FILE, or text)",
@@ -61,6 +63,7 @@ func printImage(c *cli.CLI, image *pb.Image) error {
 			data = fmt.Appendf(data, "\x1b[97;40m%s\x1b[0m\n", strings.TrimSuffix(line, "\n"))
 		}
 	}
+
 	_, err := c.Stdout.Write(data)
 	return err
 }

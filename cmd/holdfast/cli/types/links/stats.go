@@ -29,6 +29,7 @@ func newStats(c *cli.CLI) *cobra.Command {
 					*bound = time.Now().Add(-age).Format(time.RFC3339)
 				}
 			}
+
 			q.ShortCode = args[0]
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				api := pb.NewStatisticsClient(cl.Conn())
@@ -39,6 +40,7 @@ func newStats(c *cli.CLI) *cobra.Command {
 					}
 					return err
 				}
+
 				r, err := api.Stats(ctx, q)
 				if err != nil {
 					return err
@@ -47,6 +49,7 @@ func newStats(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	cli.AddFlags(cmd, q, map[string]string{
 		"domain":       "domain of the link",
 		"from":         "first day, such as 2026-03-01, a time such as 2026-03-01T12:00:00Z, or an age such as 7d (default: all time)",
@@ -55,6 +58,7 @@ func newStats(c *cli.CLI) *cobra.Command {
 		"time_zone":    "time zone such as Europe/Zurich (default: UTC)",
 		"exclude_bots": "count only the clicks of people",
 	})
+
 	cmd.Flags().BoolVar(&asCSV, "csv", false, "print CSV, whatever --output says")
 	return cmd
 }
@@ -65,14 +69,17 @@ func statsTable(r *pb.StatsResponse) *cli.Table {
 	if r.Approximate {
 		note = "(boundaries are approximate)"
 	}
+
 	t.Add("total", note, fmt.Sprint(r.Clicks), fmt.Sprint(r.UniqueVisitors))
 	t.Add("bots", "", fmt.Sprint(r.BotClicks), "")
 	if r.LinkClicks != r.Clicks {
 		t.Add("counter", "(all time, with imports)", fmt.Sprint(r.LinkClicks), "")
 	}
+
 	for _, p := range r.Series {
 		t.Add(r.Interval, p.Start, fmt.Sprint(p.Clicks), fmt.Sprint(p.UniqueVisitors))
 	}
+
 	for name, values := range r.Breakdowns {
 		var rest uint64
 		for i, v := range values {
@@ -82,10 +89,12 @@ func statsTable(r *pb.StatsResponse) *cli.Table {
 				rest += uint64(v.Clicks)
 			}
 		}
+
 		if rest > 0 {
 			t.Add(name, fmt.Sprintf("(%d more)", len(values)-shownValues), fmt.Sprint(rest), "")
 		}
 	}
+
 	return t
 }
 

@@ -13,6 +13,7 @@ import (
 func TestStatsShowAClickUntilTheyAreDeleted(t *testing.T) {
 	shell.Must(t, "link", "create", "https://example.com/", "--alias", "counted")
 	defer shell.Must(t, "link", "delete", "counted")
+
 	q, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, shell.URL(0)+"/counted", nil)
 	q.Header.Set("Referer", "https://example.org/page")
 	q.Close = true
@@ -20,6 +21,7 @@ func TestStatsShowAClickUntilTheyAreDeleted(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r.Body.Close()
 	await := func(pattern string, flags ...string) {
 		t.Helper()
@@ -33,11 +35,13 @@ func TestStatsShowAClickUntilTheyAreDeleted(t *testing.T) {
 			}
 		}
 	}
+
 	await(`referrer +example.org +1\b`)
 	await(`hour,.*\+09:00,1,`, "--csv", "--interval", "hour", "--time-zone", "Asia/Tokyo")
 	if r, err := shell.Client().Links().Stats(t.Context(), &links.StatsRequest{ShortCode: "counted"}); r.GetClicks() != 1 {
 		t.Errorf("SDK: got %v and error %v, want 1 click", r, err)
 	}
+
 	shell.CheckFormats(t, "link stats counted")
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{"link stats counted --from soon": "use a date"})
 	shell.Must(t, "link", "delete-stats", "counted")

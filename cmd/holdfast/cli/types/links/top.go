@@ -21,6 +21,7 @@ func newTop(c *cli.CLI) *cobra.Command {
 				return err
 			}
 			defer cl.Close()
+
 			progress := c.Progress("adding up", 0)
 			r, err := cl.Links().Summarize(cmd.Context(), q)
 			progress.Done()
@@ -30,6 +31,7 @@ func newTop(c *cli.CLI) *cobra.Command {
 			return c.Print(r, summaryTable(r, int(cmp.Or(q.PageSize, shownValues))))
 		},
 	}
+
 	cli.AddFlags(cmd, q, joined(filterFlags, flags{"page_size as limit": "links, tags and domains to show, 1 to 100 (default 10)"}))
 	return cmd
 }
@@ -37,9 +39,11 @@ func newTop(c *cli.CLI) *cobra.Command {
 func summaryTable(r *links.Summary, rows int) *cli.Table {
 	t := &cli.Table{Header: []string{"GROUP", "VALUE", "CLICKS", "LINKS"}}
 	t.Add("total", "", fmt.Sprint(r.Clicks), fmt.Sprint(r.Links))
+
 	for _, l := range r.MostVisited {
 		t.Add("link", l.ShortUrl, fmt.Sprint(l.Clicks), "")
 	}
+
 	add := func(group string, sums []*links.Sum) {
 		for _, s := range sums[:min(len(sums), rows)] {
 			t.Add(group, cmp.Or(s.Name, "(default)"), fmt.Sprint(s.Clicks), fmt.Sprint(s.Links))
@@ -48,6 +52,7 @@ func summaryTable(r *links.Summary, rows int) *cli.Table {
 			t.Add(group, fmt.Sprintf("(%d more: use -o json)", len(sums)-rows), "", "")
 		}
 	}
+
 	add("tag", r.Tags)
 	add("domain", r.Domains)
 	return t

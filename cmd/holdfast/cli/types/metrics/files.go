@@ -55,12 +55,15 @@ func nextLines(r *bufio.Reader) ([]byte, error) {
 func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Reader) error {
 	progress := c.Progress("storing samples", 0)
 	defer progress.Done()
+
 	// Without samples, only the database can be wrong.
 	if _, err := api.Push(ctx, ""); err != nil {
 		return err
 	}
+
 	stored := 0
 	linesBefore := 0
+
 	isRefused := false
 	began := time.Now()
 	for isLast := false; !isLast; {
@@ -68,6 +71,7 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 		if isLast = errors.Is(err, io.EOF); err != nil && !isLast {
 			return err
 		}
+
 		// gRPC carries only UTF-8, and the node refuses a line with NUL.
 		count, err := api.PushAt(ctx, strings.ToValidUTF8(string(text), "\x00"), began)
 		switch {
@@ -78,9 +82,11 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 		case err != nil:
 			return fmt.Errorf("only the first %d lines are surely stored: %w", linesBefore, err)
 		}
+
 		stored, linesBefore, isRefused = stored+count, linesBefore+bytes.Count(text, []byte("\n")), isRefused || err != nil
 		progress.Add(int64(count))
 	}
+
 	progress.Done()
 	err := c.Print(&pb.PushedMetrics{Samples: uint32(stored)}, &cli.Table{Header: []string{"samples"}, Rows: [][]string{{fmt.Sprint(stored)}}})
 	if err == nil && isRefused {
@@ -110,9 +116,11 @@ func (c *commands) newExport() *cobra.Command {
 			if c.Format == "yaml" {
 				return cli.UsageErrorf("an export has no form in YAML: use -o table or -o json")
 			}
+
 			return c.export(api.Export(ctx, args[0], start.Add(-time.Millisecond), end, resolution))
 		}),
 	}
+
 	cmd.Flags().Var(moment{&start}, "start", "a time, a date, or so long ago, such as 6h (default 14 days before the end)")
 	cmd.Flags().Var(moment{&end}, "end", "a time, a date, or so long ago (default: after the newest sample)")
 	cmd.Flags().Var((*cli.Duration)(&resolution), "resolution", "print the coarsest roll-ups up to this, such as 1h, instead of raw samples")
@@ -124,19 +132,23 @@ func (c *commands) export(parts iter.Seq2[*metrics.Answer, error]) error {
 	said := make(map[string]bool)
 	progress := c.Progress("exporting samples", 0)
 	defer progress.Done()
+
 	for part, err := range parts {
 		if err != nil {
 			return errors.Join(err, out.Flush())
 		}
+
 		c.warn(part, said)
 		for _, s := range part.Series {
 			c.writeSeries(out, s)
 			progress.Add(int64(len(s.Values)))
 		}
+
 		if err := out.Flush(); err != nil {
 			return err
 		}
 	}
+
 	if c.Format == "table" {
 		_, _ = fmt.Fprintln(out, "# EOF") // Flush returns its error
 	}
@@ -150,6 +162,7 @@ func (c *commands) writeSeries(out *bufio.Writer, s *metrics.Series) {
 		_, _ = fmt.Fprintf(out, "%s\n", line)
 		return
 	}
+
 	name := protocol.Name(s.Labels)
 	for i, value := range s.Values {
 		_, _ = fmt.Fprintf(out, "%s %s %d.%03d\n", name, strconv.FormatFloat(value, 'g', -1, 64), s.Times[i]/1000, s.Times[i]%1000)

@@ -43,6 +43,7 @@ func New(root *cli.CLI) *cobra.Command {
 			Flags: help{"type": "counter, gauge, histogram or summary", "unit": "such as seconds", "help as description": "what it measures"},
 		},
 	)
+
 	cmd.PersistentFlags().StringVar(&c.database, "database", "", "the database (default: the only one that the key may use, or default)")
 	cmd.AddCommand(c.newQuery(), c.newPush(), c.newExport(), c.newRules(), c.newClass(), c.newReceiver(), c.newDatabase())
 	requireClear(cmd)
@@ -174,6 +175,7 @@ func (c *commands) newRules() *cobra.Command {
 		},
 		cli.Verb{Use: "delete NAME", Short: "Delete a rule file", Example: "  holdfast metric rules delete alerts", Method: "DeleteRules", Args: []string{"name"}},
 	)
+
 	cmd.AddCommand(c.newApply(), &cobra.Command{
 		Use: "get NAME", Short: "Print a rule file", Example: "  holdfast metric rules get alerts > alerts.yml", Args: cobra.ExactArgs(1),
 		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
@@ -184,10 +186,12 @@ func (c *commands) newRules() *cobra.Command {
 			case c.Format != "table":
 				return c.Print(file, nil)
 			}
+
 			_, err = fmt.Fprint(c.Stdout, file.Yaml)
 			return err
 		}),
 	})
+
 	return cmd
 }
 
@@ -202,10 +206,12 @@ func (c *commands) newApply() *cobra.Command {
 			if name == "" {
 				name = strings.TrimSuffix(filepath.Base(args[0]), filepath.Ext(args[0]))
 			}
+
 			text, err := cli.ReadFile(args[0])
 			if err != nil {
 				return cli.UsageErrorf("%w", err)
 			}
+
 			file, err := api.PutRules(ctx, name, strings.ToValidUTF8(string(text), "\uFFFD"))
 			if err != nil {
 				return err
@@ -213,6 +219,7 @@ func (c *commands) newApply() *cobra.Command {
 			return c.Print(file, &cli.Table{Header: []string{"name", "groups"}, Rows: [][]string{{file.Name, strings.Join(file.Groups, ", ")}}})
 		}),
 	}
+
 	cmd.Flags().StringVar(&name, "name", "", "its name in the database (default: the name of FILE without its ending)")
 	return cmd
 }

@@ -45,10 +45,12 @@ func (c *commands) newQuery() *cobra.Command {
 			if c.Format == "table" && !r.Start.IsZero() {
 				r.MaxSeries = maxRows
 			}
+
 			answer, err := api.QueryRange(ctx, args[0], r)
 			if err != nil {
 				return err
 			}
+
 			c.warn(answer, make(map[string]bool))
 			switch {
 			case c.Format != "table":
@@ -56,12 +58,14 @@ func (c *commands) newQuery() *cobra.Command {
 			case r.Start.IsZero():
 				return c.PrintTable(samplesTable(answer.Series))
 			}
+
 			if answer.NextPageToken != "" {
 				c.Warnf("only the first %d of %d series are shown: aggregate them, or add matchers", len(answer.Series), answer.SeriesCount)
 			}
 			return c.draw(answer.Series, r)
 		}),
 	}
+
 	cmd.Flags().Var(moment{&r.Start}, "start", "beginning of a range: a time, a date, or so long ago, such as 6h")
 	cmd.Flags().Var(moment{&r.End}, "end", "end of the range, or the only time (default now)")
 	cmd.Flags().Var((*cli.Duration)(&r.Step), "step", "distance between the points of a range (default: about 250 points)")
@@ -120,6 +124,7 @@ func (c *commands) draw(series []*metrics.Series, r metrics.Range) error {
 		}
 		t.Add(row...)
 	}
+
 	if len(drawn) > 0 {
 		fmt.Fprintf(c.Stdout, "%s\n\n", chart(drawn, r))
 	}
@@ -131,6 +136,7 @@ func columns(s *metrics.Series, r metrics.Range) []float64 {
 	all := slices.Repeat([]float64{math.NaN()}, chartWidth)
 	start := r.Start.UnixMilli()
 	span := max(r.End.Sub(r.Start).Milliseconds(), 1)
+
 	columnOf := func(t int64) int64 { return min(max(t-start, 0)*chartWidth/span, chartWidth-1) }
 	step := protocol.Step(r.Start, r.End, r.Step).Milliseconds()
 	for i, value := range s.Values {
@@ -145,6 +151,7 @@ func columns(s *metrics.Series, r metrics.Range) []float64 {
 
 func chart(series [][]float64, r metrics.Range) string {
 	finite := slices.DeleteFunc(slices.Concat(series...), math.IsNaN)
+
 	// The library counts rows in integers, so it gets values from 0 to 1. Halves keep the difference finite.
 	low := slices.Min(finite) / 2
 	span := slices.Max(finite)/2 - low
@@ -157,11 +164,13 @@ func chart(series [][]float64, r metrics.Range) string {
 		}
 		sets = append(sets, asciigraph.CreateCharSet(lines[i]))
 	}
+
 	sets[0] = asciigraph.DefaultCharSet
 	layout := "15:04"
 	if r.End.Sub(r.Start) > 24*time.Hour {
 		layout = "Jan 2 15:04"
 	}
+
 	return asciigraph.PlotMany(series,
 		asciigraph.Height(chartHeight), asciigraph.SeriesChars(sets...),
 		asciigraph.YAxisValueFormatter(func(part float64) string { return strconv.FormatFloat(2*(low+part*span), 'g', 5, 64) }),

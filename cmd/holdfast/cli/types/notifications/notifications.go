@@ -48,6 +48,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Method: service + "Erase", Args: user,
 		},
 	)
+
 	cmd.AddCommand(newSend(c), newTemplate(c), newProfile(c), newProvider(c))
 	cmd.Example = `  holdfast notify template   # first, store a template such as welcome
   holdfast notify send welcome --user ann --var name=Ann
@@ -93,6 +94,7 @@ func logTable(response proto.Message) *cli.Table {
 			t.Add(cli.TimeText(n.CreatedAt), n.JobId, n.TemplateId, d.Channel, d.State, d.Reason, cli.TimeText(d.DueAt), d.Detail)
 		}
 	}
+
 	if log.NextPageToken != "" {
 		t.Add("more: --page-token " + log.NextPageToken)
 	}

@@ -40,11 +40,13 @@ func newSend(c *cli.CLI) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				return o.send(ctx, c, cl.Notifications(), criteria)
 			})
 		},
 	}
+
 	f := cmd.Flags()
 	f.StringArrayVar(&o.users, "user", nil, "id of a recipient; repeatable")
 	f.BoolVar(&o.all, "all", false, "send to all users who have a profile, a device or more than opt-outs")
@@ -66,6 +68,7 @@ func (o *sendFlags) read() (criteria map[string][]string, _ error) {
 	if len(slices.DeleteFunc([]bool{len(o.users) > 0, len(o.where) > 0, o.all}, func(given bool) bool { return !given })) != 1 {
 		return nil, cli.UsageErrorf("say who gets it: use exactly one of --user, --where and --all")
 	}
+
 	criteria = make(map[string][]string)
 	for _, pair := range o.where {
 		name, value, ok := strings.Cut(pair, "=")
@@ -74,6 +77,7 @@ func (o *sendFlags) read() (criteria map[string][]string, _ error) {
 		}
 		criteria[name] = append(criteria[name], value)
 	}
+
 	variables := make(map[string]any)
 	for _, pair := range o.variables {
 		name, value, ok := strings.Cut(pair, "=")
@@ -87,11 +91,13 @@ func (o *sendFlags) read() (criteria map[string][]string, _ error) {
 			variables[name] = value
 		}
 	}
+
 	o.Variables = variables
 	o.ExpiresIn = time.Duration(o.expiresIn)
 	if o.at == "" {
 		return criteria, nil
 	}
+
 	var err error
 	if delay, delayErr := cli.ParseDuration(o.at); delayErr == nil {
 		if o.Key != "" {
@@ -101,6 +107,7 @@ func (o *sendFlags) read() (criteria map[string][]string, _ error) {
 	} else if o.At, err = cli.ParseTime(o.at, false); err != nil {
 		return nil, cli.UsageErrorf("--at %q: %w", o.at, err)
 	}
+
 	return criteria, nil
 }
 
@@ -111,17 +118,20 @@ func (o *sendFlags) send(ctx context.Context, c *cli.CLI, api *sdk.Notifications
 		if err != nil {
 			return err
 		}
+
 		for _, rejected := range job.Rejected {
 			c.Warnf("--user %q was left out: %s", o.users[rejected.Index], rejected.Detail)
 		}
 		return c.Print(job, &cli.Table{Header: []string{"job", "status", "begins"}, Rows: [][]string{{job.JobId, job.Status, cli.TimeText(job.EstimatedDelivery)}}})
 	}
+
 	var job *sdk.BulkJob
 	if o.all {
 		job, err = api.SendToAll(ctx, o.Message)
 	} else {
 		job, err = api.SendWhere(ctx, o.Message, criteria)
 	}
+
 	if err != nil {
 		return err
 	}

@@ -38,6 +38,7 @@ func newTemplate(c *cli.CLI) *cobra.Command {
 			Method: service + "DeleteTemplate", Args: id,
 		},
 	)
+
 	cmd.AddCommand(newPutTemplate(c))
 	return cmd
 }
@@ -54,11 +55,13 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
 			if proto.Size(content) > 0 {
 				given.Content = []*pb.Content{content}
 			}
+
 			if file != "" {
 				if err := readTemplate(file, given); err != nil {
 					return err
 				}
 			}
+
 			given.TemplateId = args[0]
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				t, err := cl.Notifications().PutTemplate(ctx, given)
@@ -69,12 +72,14 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().StringVarP(&file, "file", "f", "", "JSON file with the whole template, as for the REST API; - for standard input")
 	cli.AddFlags(cmd, given, help{
 		"category": "what preferences refer to (default general)", "channels as channel": "push, email, sms, voice, in_app or webhook; repeatable",
 		"priority": "1 to 5 (default 3)", "mandatory": "ignore preferences, quiet hours and caps", "route": "all (default), or first to stop at the first channel that succeeds",
 		"digest_seconds in seconds as digest": "send the notifications within this time as one", "escalate_seconds in seconds as escalate": "with priority 5: time until the next channel (default 1m)",
 	})
+
 	cli.AddFlags(cmd, content, help{"language": "language of the texts", "title": "title or subject", "body": "text", "html": "HTML for mail"})
 	return cmd
 }
@@ -83,6 +88,7 @@ func readTemplate(file string, t *pb.Template) error {
 	if proto.Size(t) > 0 {
 		return cli.UsageErrorf("--file has the whole template: leave out the other flags")
 	}
+
 	text, err := cli.ReadFile(file)
 	if err == nil {
 		err = protojson.Unmarshal(text, t)
@@ -101,6 +107,7 @@ func statsTable(response proto.Message) *cli.Table {
 			t.Add(strings.Fields(fmt.Sprintln(day.Date, c.Channel, c.Sent, c.Read, c.Clicked, c.Failed, c.Skipped, c.Unknown, c.Pending))...)
 		}
 	}
+
 	for _, v := range s.Variants {
 		p := ""
 		if v.PValue != nil {
@@ -132,6 +139,7 @@ func newProvider(c *cli.CLI) *cobra.Command {
 			Method: service + "DeleteProvider", Args: []string{"name"},
 		},
 	)
+
 	cli.SecretsFromFiles(cmd, "secret")
 	return cmd
 }

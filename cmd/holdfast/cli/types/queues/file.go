@@ -22,11 +22,13 @@ func readTasks(path string, request proto.Message) error {
 	if err != nil {
 		return cli.UsageErrorf("%w", err)
 	}
+
 	if !json.Valid(b) {
 		if b, err = yamlToJSON(b); err != nil {
 			return cli.UsageErrorf("cannot read %s as JSON or YAML: %w", path, err)
 		}
 	}
+
 	if bytes.TrimSpace(b)[0] == '[' {
 		b = fmt.Appendf(nil, `{"tasks":%s}`, b)
 	}
@@ -42,9 +44,11 @@ func yamlToJSON(b []byte) ([]byte, error) {
 	if err := d.Decode(&document); err != nil {
 		return nil, err
 	}
+
 	if err := d.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
 		return nil, errors.New("it has more than one document; put the tasks into one list")
 	}
+
 	keepDates(&document)
 	var v any
 	if err := document.Decode(&v); err != nil {

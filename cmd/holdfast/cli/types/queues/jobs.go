@@ -29,6 +29,7 @@ func newJob(c *cli.CLI) *cobra.Command {
 			Method: "Queues/StopJob", Args: job, Table: tableOf(jobTable),
 		},
 	)
+
 	var request pb.JobRequest
 	var all bool
 	start := startsJob(c, &request, &cobra.Command{
@@ -39,11 +40,13 @@ func newJob(c *cli.CLI) *cobra.Command {
 			if filter.Limit, filter.Force = nil, false; !all && proto.Size(filter) == 0 {
 				return cli.UsageErrorf("select tasks with a filter such as --state or --type, or use --all")
 			}
+
 			request.Action = args[1]
 			request.All = all
 			return nil
 		},
 	})
+
 	cli.AddFlags(start, &request, joined(stateFlag, flags{"force": "end the leases of running tasks first"}))
 	start.Flags().BoolVar(&all, "all", false, "allow a job without a filter")
 	cmd.AddCommand(start)
@@ -71,8 +74,10 @@ func startsJob(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Co
 		"task_ids as task": "only the task with this id; repeat the flag for more",
 		"limit":            "change at most this many tasks",
 	}))
+
 	detach := cmd.Flags().Bool("no-wait", false, "return when the job has started")
 	cmd.ValidArgsFunction = cobra.NoFileCompletions
+
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		request.Queue = args[0]
 		return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
@@ -89,6 +94,7 @@ func startsJob(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Co
 			return errors.Join(err, c.Print(job, jobTable(job)))
 		})
 	}
+
 	return cmd
 }
 
@@ -96,6 +102,7 @@ func startsJob(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Co
 func follow(ctx context.Context, c *cli.CLI, cl *client.Client, job *pb.Job) (*pb.Job, error) {
 	bar := c.Progress(job.Action, int64(job.Total))
 	defer bar.Done()
+
 	for !job.Done {
 		bar.Set(int64(job.Examined), int64(job.Total))
 		_ = sleep.For(ctx, jobPoll) // if ctx has ended, the next call fails

@@ -69,6 +69,7 @@ func parent(c *cli.CLI, use, short string, verbs ...cli.Verb) *cobra.Command {
 func New(c *cli.CLI) *cobra.Command {
 	cmd := parent(c, "queue", "Task queues, dead letters, workflows and recurring tasks", append(taskVerbs(), queueVerbs()...)...)
 	cmd.AddCommand(newBatch(c), newComplete(c), newRedrive(c), newDiscard(c), newJob(c), newWorkflow(c), newCron(c), newSchedule(c))
+
 	cmd.Example = `  holdfast queue enqueue mail --type welcome --payload '{"to":"ann"}'
   holdfast queue lease mail
   holdfast queue complete ID TOKEN

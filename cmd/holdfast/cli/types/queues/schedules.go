@@ -23,6 +23,7 @@ func newSchedule(c *cli.CLI) *cobra.Command {
 	one := tableOf(func(s *pb.Schedule) *cli.Table {
 		return schedulesTable(&pb.ListSchedulesResponse{Schedules: []*pb.Schedule{s}})
 	})
+
 	return parent(c, "schedule", "Inspect and control the recurring tasks that cron has created",
 		cli.Verb{
 			Use: "list", Short: "List schedules", Example: "  holdfast queue schedule list",
@@ -77,12 +78,14 @@ Hourly tasks run in every real hour. To list, pause or delete recurring tasks, s
 			return r.run(cmd, c)
 		},
 	}
+
 	cli.AddFlags(cmd, r.request.Task, joined(taskFlags, flags{"queue": `queue of the tasks (default "default")`}))
 	cli.AddFlags(cmd, &r.request, flags{
 		"cron as schedule": `five fields as in crontab, a name such as @daily, or an interval such as "@every 90s"`,
 		"zone":             "IANA time zone (default UTC)",
 		"catch_up":         "how many of the runs that the cluster missed while it was down still get a task (default 1)",
 	})
+
 	cmd.Flags().IntVar(&r.next, "next", 5, "number of times to print")
 	cmd.Flags().BoolVar(&r.dryRun, "dry-run", false, "only print the times; needs no cluster")
 	cmd.Flags().StringVar(&r.after, "after", "", "with --dry-run: start after this `time`, such as 2026-01-31T00:00:00Z (default now)")
@@ -93,15 +96,18 @@ func (r *cronRun) run(cmd *cobra.Command, c *cli.CLI) (err error) {
 	if r.next < 1 || r.next > maxNext {
 		return cli.UsageErrorf("--next must be from 1 to %d", maxNext)
 	}
+
 	after := time.Now()
 	if r.after != "" {
 		if after, err = time.Parse(time.RFC3339, r.after); err != nil || !r.dryRun {
 			return cli.UsageErrorf("--after needs --dry-run, and a time such as 2026-01-31T00:00:00Z")
 		}
 	}
+
 	if r.dryRun && r.request.Cron == "" {
 		return cli.UsageErrorf("--dry-run needs --schedule")
 	}
+
 	if r.dryRun || cmd.Flags().Changed("schedule") {
 		schedule, err := cron.Parse(r.request.Cron, r.request.Zone)
 		if err != nil {
@@ -111,6 +117,7 @@ func (r *cronRun) run(cmd *cobra.Command, c *cli.CLI) (err error) {
 			return r.printTimes(c, schedule, schedule.Next(after))
 		}
 	}
+
 	return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error { return r.put(ctx, c, cl, cmd.Flags()) })
 }
 
@@ -124,14 +131,17 @@ func (r *cronRun) put(ctx context.Context, c *cli.CLI, cl *client.Client, given 
 	case request.Cron == "":
 		return cli.UsageErrorf("a new recurring task needs --schedule")
 	}
+
 	stored, err := pb.NewSchedulesClient(cl.Conn()).PutSchedule(ctx, request)
 	if err != nil {
 		return err
 	}
+
 	schedule, err := cron.Parse(stored.Cron, stored.Zone)
 	if err != nil {
 		return err
 	}
+
 	first := schedule.Next(time.Now())
 	if stored.Paused {
 		c.Warnf("the schedule is still paused; continue it with holdfast queue schedule resume %s", stored.Name)
@@ -150,6 +160,7 @@ func overlay(old *pb.Schedule, changes *pb.PutScheduleRequest, given *pflag.Flag
 			task.Clear(field)
 		}
 	})
+
 	proto.Merge(request, changes)
 	return request
 }

@@ -47,6 +47,7 @@ func queueTable(q *pb.Queue) *cli.Table {
 	t.Add("queue", q.Queue)
 	addRow(t, "paused", q.Paused)
 	t.Add("tasks", countsText(q.Depth))
+
 	for _, s := range q.Types {
 		text := countsText(s.Depth)
 		if s.Paused {
@@ -54,44 +55,53 @@ func queueTable(q *pb.Queue) *cli.Table {
 		}
 		t.Add(fmt.Sprintf("  of type %q", s.Type), text)
 	}
+
 	addRow(t, "bytes", cli.BytesText(q.Bytes))
 	if q.Outbox > 0 {
 		addRow(t, "outbox", q.Outbox)
 	}
+
 	t.Add("ready by priority", mapText(q.ReadyByPriority))
 	t.Add("oldest ready", secondsText(q.OldestReadySeconds))
 	t.Add("total", eventsText(q.Totals, 0))
 	t.Add("per second", eventsText(q.Rates, 2))
 	t.Add("wait time", latencyText(q.WaitSeconds))
 	t.Add("run time", latencyText(q.RunSeconds))
+
 	s := q.Settings
 	addRow(t, "max attempts", s.GetMaxAttempts())
 	if b := s.GetBackoff(); b != nil {
 		t.Add("backoff", fmt.Sprintf("%s to %s, multiplier %g, jitter %g", secondsText(b.GetInitial()), secondsText(b.GetMax()), b.GetMultiplier(), b.GetJitter()))
 	}
+
 	t.Add("timeout", secondsText(s.GetTimeout()))
 	if n := s.GetMaxRunning(); n > 0 {
 		addRow(t, "max running", n)
 	}
+
 	t.Add("max running by type", mapText(s.GetMaxRunningByType()))
 	if n := s.GetMaxRunningPerKey(); n > 0 {
 		addRow(t, "max running per key", n)
 	}
+
 	if sqs := s.GetSqs(); sqs.GetMaxReceives() > 0 {
 		addRow(t, "max receives", sqs.GetMaxReceives())
 		t.Add("dead-letter queue", sqs.GetDeadLetterQueue())
 	}
+
 	if n := s.GetMaxTasks(); n > 0 {
 		addRow(t, "max tasks", n)
 	}
 	if n := s.GetMaxBytes(); n > 0 {
 		addRow(t, "max bytes", cli.BytesText(n))
 	}
+
 	t.Add("rate policy", s.GetRatePolicy())
 	t.Add("retention", secondsText(s.GetRetention()))
 	if d := s.GetDeadRetention(); d > 0 {
 		t.Add("dead retention", secondsText(d))
 	}
+
 	t.Rows = slices.DeleteFunc(t.Rows, func(row []string) bool { return row[1] == "" })
 	return t
 }
@@ -110,6 +120,7 @@ func countsText(counts *pb.Counts) string {
 			parts = append(parts, fmt.Sprintf("%v %s", m.Get(state), state.Name()))
 		}
 	}
+
 	if parts == nil {
 		return "none"
 	}
@@ -145,6 +156,7 @@ func jobTable(j *pb.Job) *cli.Table {
 	} else if j.Done {
 		state = "done"
 	}
+
 	t := &cli.Table{Header: []string{"job id", "action", "state", "total", "examined", "changed", "refused"}}
 	addRow(t, j.JobId, j.Action, state, j.Total, j.Examined, j.Changed, j.Refused)
 	return t
@@ -155,10 +167,12 @@ func workflowTable(w *pb.Workflow) *cli.Table {
 	for _, task := range w.Tasks {
 		t.Add(task.Name, task.TaskId, task.Queue, task.State, strings.Join(task.DependsOn, ", "))
 	}
+
 	summary := "workflow " + w.WorkflowId + ": " + w.State
 	if w.Existed {
 		summary += "; it already existed"
 	}
+
 	t.Add(summary)
 	return t
 }

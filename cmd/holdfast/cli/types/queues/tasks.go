@@ -18,11 +18,13 @@ func taskVerbs() []cli.Verb {
 	id := []string{"task_id"}
 	lease := []string{"task_id", "lease_token"}
 	outcome := []string{"task_id", "state", "run_at"}
+
 	details := []string{
 		"task_id", "queue", "type", "state", "priority", "attempt", "max_attempts", "progress", "payload", "attributes", "result", "error",
 		"group", "unique_key", "fairness_key", "requires", "worker_id", "lease_expires_at", "created_at", "run_at", "finished_at", "expires_at",
 		"workflow_id", "name", "dependencies", "schedule", "occurrence",
 	}
+
 	force := flags{"force": "end the task's lease first, for a worker that is known to be dead; needs the role admin"}
 	return []cli.Verb{
 		{
@@ -123,20 +125,24 @@ func newComplete(c *cli.CLI) *cobra.Command {
 					return err
 				}
 			}
+
 			request.TaskId = args[0]
 			request.LeaseToken = args[1]
 			request.FollowUps = file.Tasks
+
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				r, err := pb.NewTasksClient(cl.Conn()).Complete(ctx, &request)
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"task id", "state", "repeated"}}
 				t.Add(r.TaskId, r.State, strconv.FormatBool(r.Repeated))
 				return c.Print(r, t)
 			})
 		},
 	}
+
 	cli.AddFlags(cmd, &request, flags{"result": "result to store, usually JSON; @FILE reads a file and @- standard input"})
 	cmd.Flags().StringVar(&followUps, "follow-ups", "", "`file` with tasks to enqueue in the same step, as for batch")
 	return cmd
@@ -156,16 +162,19 @@ func newBatch(c *cli.CLI) *cobra.Command {
 			if err := readTasks(args[1], &request); err != nil {
 				return err
 			}
+
 			request.Queue = args[0]
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				r, err := pb.NewTasksClient(cl.Conn()).EnqueueBatch(ctx, &request)
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"number", "task id", "error"}}
 				for i, result := range r.Results {
 					t.Add(strconv.Itoa(i+1), result.TaskId, result.Error)
 				}
+
 				if err := c.Print(r, t); err != nil || r.Failed == 0 {
 					return err
 				}

@@ -33,6 +33,7 @@ func newWorkflow(c *cli.CLI) *cobra.Command {
 			Columns: []string{"task_id", "name", "state", "result", "error"}, Vertical: true,
 		},
 	)
+
 	submit := newSubmit(c)
 	cmd.AddCommand(submit)
 	cmd.Example = submit.Example + "\n" + cmd.Example
@@ -56,6 +57,7 @@ func newSubmit(c *cli.CLI) *cobra.Command {
 			if err := readTasks(args[0], &request); err != nil {
 				return err
 			}
+
 			request.WorkflowId = cmp.Or(id, request.WorkflowId)
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				w, err := pb.NewWorkflowsClient(cl.Conn()).Submit(ctx, &request)
@@ -66,6 +68,7 @@ func newSubmit(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().StringVar(&id, "id", "", "id of the workflow (default: workflow_id in the file)")
 	return cmd
 }

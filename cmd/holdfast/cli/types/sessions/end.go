@@ -21,6 +21,7 @@ func endSessions(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.Sess
 		if err != nil {
 			return err
 		}
+
 		t := &cli.Table{Header: []string{"sessions ended"}}
 		t.Add(count(r.Revoked))
 		return c.Print(r, t)
@@ -50,6 +51,7 @@ func newClearFlag(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{}
 				t.Add("flag cleared")
 				return c.Print(r, t)
@@ -73,6 +75,7 @@ func newRevokeUser(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().StringVar(&q.Except, "except", "", "id of a session to keep")
 	cmd.Flags().StringVar(&q.Login, "login", "", "end only the sessions of this login")
 	return cmd
@@ -121,6 +124,7 @@ prints the value of --next from which you can continue. It may miss sessions tha
 			return sweepAll(cmd.Context(), c, q)
 		},
 	}
+
 	f := cmd.Flags()
 	f.StringVar(&q.Type, "type", "", "web, mobile or api")
 	f.StringVar(&q.Device, "device", "", "text that occurs in the description of the device, such as android")
@@ -139,6 +143,7 @@ func momentArg(flag, text string) (*timestamppb.Timestamp, error) {
 	if age, err := cli.ParseDuration(text); err == nil && age >= 0 {
 		return timestamppb.New(time.Now().Add(-age)), nil
 	}
+
 	at, err := cli.ParseTime(text, true)
 	if err != nil {
 		return nil, cli.UsageErrorf("--%s %q: %w", flag, text, err)
@@ -155,6 +160,7 @@ func sweepAll(ctx context.Context, c *cli.CLI, q *pb.RevokeMatchingRequest) (err
 		return err
 	}
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
+
 	service := pb.NewSessionsClient(cl.Conn())
 	return sweepBy(c, q, func(q *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
 		ctx, cancel := context.WithTimeout(ctx, cli.CallTimeout)
@@ -169,6 +175,7 @@ func sweepBy(c *cli.CLI, q *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchi
 	if q.DryRun {
 		what = "counting sessions"
 	}
+
 	bar := c.Progress(what, 100*percentScale)
 	done := sweep{Next: q.Next}
 	for more := true; more; more = done.Next != "" {
@@ -182,6 +189,7 @@ func sweepBy(c *cli.CLI, q *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchi
 			}
 			return err
 		}
+
 		bar.Add(int64((r.Percent - done.Percent) * percentScale))
 		done.Scanned += uint64(r.Scanned)
 		done.Matched += uint64(r.Revoked)
@@ -189,6 +197,7 @@ func sweepBy(c *cli.CLI, q *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchi
 		done.Percent = r.Percent
 		done.Next = r.Next
 	}
+
 	bar.Done()
 	if done.Unreadable > 0 {
 		fmt.Fprintf(c.Stderr, "%d sessions were skipped because their encryption key is missing\n", done.Unreadable)
@@ -196,6 +205,7 @@ func sweepBy(c *cli.CLI, q *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchi
 	if !q.DryRun {
 		done.Revoked = done.Matched
 	}
+
 	t := &cli.Table{Header: []string{"scanned", "matched", "ended"}}
 	t.Add(count(done.Scanned), count(done.Matched), count(done.Revoked))
 	return c.PrintValue(done, t)

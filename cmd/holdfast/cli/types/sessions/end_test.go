@@ -15,6 +15,7 @@ import (
 func TestSweepEndsOnlySessionsThatMeetAllConditions(t *testing.T) {
 	phone := logIn(t, "create", "sweep-a", "--device", "os=SweepOS 7", "--ip", "198.51.100.9", "--type", "mobile")
 	laptop := logIn(t, "create", "sweep-b", "--device", "os=SweepOS 7", "--ip", "203.0.113.9")
+
 	count := func(args ...string) (s sweep) {
 		out := shell.Must(t, append([]string{"session", "sweep", "-o", "json", "--device", "sweepos"}, args...)...)
 		if err := json.Unmarshal([]byte(out), &s); err != nil || s.Next != "" || s.Percent != 100 {
@@ -25,12 +26,14 @@ func TestSweepEndsOnlySessionsThatMeetAllConditions(t *testing.T) {
 	if s := count("--dry-run"); s.Matched != 2 || s.Revoked != 0 || s.Scanned < 2 {
 		t.Errorf("--dry-run: got %+v, want 2 matched and none ended", s)
 	}
+
 	if s := count("--created-before", "1d"); s.Matched != 0 {
 		t.Errorf("created more than an hour ago: got %+v, want none", s)
 	}
 	if s := count("--ip-range", "198.51.100.0/24", "--created-before", "0s"); s.Matched != 1 || s.Revoked != 1 {
 		t.Errorf("in one network: got %+v, want one ended", s)
 	}
+
 	refused(t, "revoked", "session", "validate", phone.Token)
 	shell.Must(t, "session", "validate", laptop.Token)
 }
@@ -39,6 +42,7 @@ func TestSweepEndsOnlySessionsThatMeetAllConditions(t *testing.T) {
 func TestSweepContinuesWhereItStopped(t *testing.T) {
 	var out, errs bytes.Buffer
 	c := &cli.CLI{Stdout: &out, Stderr: &errs, Format: "json"}
+
 	var asked []string
 	steps := func(q *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
 		asked = append(asked, q.Next)
@@ -54,12 +58,14 @@ func TestSweepContinuesWhereItStopped(t *testing.T) {
 		!strings.Contains(errs.String(), "--next here") || !strings.Contains(errs.String(), "3 of 10") {
 		t.Errorf("stopped: %v\n%s%s", err, out.String(), errs.String())
 	}
+
 	if err := sweepBy(c, &pb.RevokeMatchingRequest{Type: "web", Next: "here"}, steps); err != nil {
 		t.Fatal(err)
 	}
 	if !slices.Equal(asked, []string{"", "here", "here"}) {
 		t.Errorf("got positions %q, want \"\", here, here", asked)
 	}
+
 	var s sweep
 	if err := json.Unmarshal(out.Bytes(), &s); err != nil || s.Matched != 1 || s.Scanned != 5 {
 		t.Errorf("%s, %v", out.String(), err)

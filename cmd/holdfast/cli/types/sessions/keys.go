@@ -17,6 +17,7 @@ that it encrypted is lost, too.`,
 		Example: `  holdfast session keys create keys.json
   holdfast session keys list keys.json`,
 	}
+
 	cmd.AddCommand(keyfile.Commands(c, "holdfast session keys", `rotate adds a key to the file and uses it for all new data. The old keys stay in the file to decrypt older data.
 
 Every node must have a key before any node encrypts with it. To rotate the key of a running cluster with several nodes:

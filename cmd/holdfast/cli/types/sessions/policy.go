@@ -33,12 +33,14 @@ func policyTable(list []*pb.SessionPolicy) *cli.Table {
 		}
 		return cli.DurationText(time.Duration(seconds * float64(time.Second)))
 	}
+
 	bound := func(n uint32) string {
 		if n == 0 {
 			return "any"
 		}
 		return count(n)
 	}
+
 	for _, p := range list {
 		t.Add(p.Type, span(p.IdleTimeout), span(p.AbsoluteTimeout), span(p.RefreshTimeout), span(p.RefreshGrace), bound(p.MaxSessions), bound(p.MaxDevices), p.OnLimit,
 			p.IpBinding, p.OnNetworkChange, p.OnTwoNetworks, p.OnDeviceChange, count(p.Burst), p.OnBurst, count(p.Revision))
@@ -64,11 +66,13 @@ sessions, too.`,
 			if cmd.Flags().Changed("expected-revision") && q.ExpectedRevision == 0 {
 				return cli.UsageErrorf("--expected-revision must be at least 1")
 			}
+
 			q.Type = args[0]
 			q.IdleTimeout, q.AbsoluteTimeout = timeout(cmd, "idle-timeout", idle), timeout(cmd, "absolute-timeout", absolute)
 			q.RefreshTimeout, q.RefreshGrace = timeout(cmd, "refresh-timeout", refresh), timeout(cmd, "refresh-grace", grace)
 			q.MaxSessions, q.MaxDevices = given(cmd, "max-sessions", &sessions), given(cmd, "max-devices", &devices)
 			q.Burst = given(cmd, "burst", &burst)
+
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
 				r, err := s.PutPolicy(ctx, q)
 				if err != nil {
@@ -78,6 +82,7 @@ sessions, too.`,
 			})
 		},
 	}
+
 	f := cmd.Flags()
 	f.Var((*cli.Duration)(&idle), "idle-timeout", "end a session that was not used for this long; 0 for never")
 	f.Var((*cli.Duration)(&absolute), "absolute-timeout", "end a session this long after the login")

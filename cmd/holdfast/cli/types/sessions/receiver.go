@@ -44,6 +44,7 @@ func newReceiver(c *cli.CLI) *cobra.Command {
 			},
 		},
 	)
+
 	cli.SecretsFromFiles(cmd, "secret", "private-key")
 	return cmd
 }

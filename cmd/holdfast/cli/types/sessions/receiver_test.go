@@ -15,14 +15,17 @@ func TestReceiversAreManaged(t *testing.T) {
 	if !found {
 		t.Fatal("put shows no secret")
 	}
+
 	file := filepath.Join(t.TempDir(), "secret")
 	if err := os.WriteFile(file, []byte("whsec_"+secret), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	shell.Must(t, append(strings.Fields(put), "--secret-file", file, "--reasons", "idle", "--reasons", "erased")...)
 	if out := shell.Must(t, "session", "receiver", "list", "-o", "json"); !strings.Contains(out, "idle") || strings.Contains(out, "whsec_") {
 		t.Errorf("got %s, want the reasons and no secret", out)
 	}
+
 	shell.CheckFormats(t, "session receiver list")
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{put + " --reasons bored": "logged_out", "session receiver set-key --private-key-file " + file: "PEM"})
 	shell.Must(t, "session", "receiver", "delete", "chat")

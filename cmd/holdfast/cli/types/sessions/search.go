@@ -23,21 +23,25 @@ func newSearch(c *cli.CLI) *cobra.Command {
 			if q.CreatedAfter, err = momentArg("created-after", after); err != nil {
 				return err
 			}
+
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
 				r, err := s.Search(ctx, q)
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"session", "user", "type", "state", "device", "ip", "created"}}
 				for _, x := range r.Sessions {
 					t.Add(x.SessionId, x.UserId, x.Type, stateText(x), structText(x.Device), x.Ip, cli.TimeText(x.CreatedAt))
 				}
+
 				if r.NextPageToken != "" {
 					t.Add("more: --page-token " + r.NextPageToken)
 					if r.Total != nil {
 						t.Add(fmt.Sprintf("%.0f sessions in total", *r.Total))
 					}
 				}
+
 				if r.Unreadable > 0 {
 					fmt.Fprintf(c.Stderr, "%d sessions were skipped because their encryption key is missing\n", r.Unreadable)
 				}
@@ -45,6 +49,7 @@ func newSearch(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	f := cmd.Flags()
 	f.StringVar(&q.Type, "type", "", "web, mobile or api")
 	f.StringVar(&q.Device, "device", "", "text that occurs in the description of the device, such as android")

@@ -32,6 +32,7 @@ the shell history and the process list.`,
   holdfast session revoke-user ann
   holdfast session sweep --type web --created-before 24h --dry-run`,
 	}
+
 	cmd.AddCommand(newCreate(c), newValidate(c), newRefresh(c), newRotate(c), newLogout(c),
 		newGet(c), newList(c), newHistory(c), newAttributes(c), newRevoke(c),
 		newRevokeUser(c), newEraseUser(c), newClearFlag(c), newSearch(c), newSweep(c), newStats(c), newPolicies(c), newSetPolicy(c), newWatch(c),
@@ -54,10 +55,12 @@ func tokenArg(arg string) (string, error) {
 	if arg != "-" {
 		return arg, nil
 	}
+
 	text, err := io.ReadAll(io.LimitReader(os.Stdin, maxToken))
 	if err != nil {
 		return "", cli.UsageErrorf("read the token from standard input: %w", err)
 	}
+
 	token := strings.TrimSpace(string(text))
 	if token == "" {
 		return "", cli.UsageErrorf("no token on standard input")
@@ -70,17 +73,20 @@ func pairs(flag string, list []string, typed bool) (*structpb.Struct, error) {
 	if len(list) == 0 {
 		return nil, nil
 	}
+
 	all := make(map[string]any, len(list))
 	for _, one := range list {
 		name, value, ok := strings.Cut(one, "=")
 		if !ok || name == "" {
 			return nil, cli.UsageErrorf("--%s %q: use NAME=VALUE", flag, one)
 		}
+
 		all[name] = value
 		if typed {
 			all[name] = typedValue(value)
 		}
 	}
+
 	s, err := structpb.NewStruct(all)
 	if err == nil {
 		err = exact.Check(all)
@@ -95,6 +101,7 @@ func pairs(flag string, list []string, typed bool) (*structpb.Struct, error) {
 func typedValue(text string) any {
 	d := json.NewDecoder(strings.NewReader(text))
 	d.UseNumber()
+
 	var v any
 	if err := d.Decode(&v); err != nil || d.InputOffset() != int64(len(text)) {
 		return text
@@ -122,6 +129,7 @@ func given(cmd *cobra.Command, flag string, n *uint32) *uint32 {
 func newCreate(c *cli.CLI) *cobra.Command {
 	q := &pb.CreateSessionRequest{}
 	var device, attributes []string
+
 	var idle, absolute, refresh time.Duration
 	var sessions, devices uint32
 	cmd := &cobra.Command{
@@ -137,12 +145,14 @@ func newCreate(c *cli.CLI) *cobra.Command {
 			q.IdleTimeout, q.AbsoluteTimeout = timeout(cmd, "idle-timeout", idle), timeout(cmd, "absolute-timeout", absolute)
 			q.RefreshTimeout = timeout(cmd, "refresh-timeout", refresh)
 			q.MaxSessions, q.MaxDevices = given(cmd, "max-sessions", &sessions), given(cmd, "max-devices", &devices)
+
 			if q.Device, err = pairs("device", device, false); err != nil {
 				return err
 			}
 			if q.Attributes, err = pairs("attribute", attributes, true); err != nil {
 				return err
 			}
+
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
 				r, err := s.Create(ctx, q)
 				if err != nil {
@@ -152,6 +162,7 @@ func newCreate(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	f := cmd.Flags()
 	f.StringVar(&q.Type, "type", "web", "web, mobile or api; each type has defaults, see holdfast session policies")
 	f.StringArrayVar(&device, "device", nil, "NAME=VALUE that describes the device; fingerprint or id identifies it")
@@ -178,10 +189,12 @@ func printTokens(c *cli.CLI, r *pb.SessionTokens) error {
 	t.Add("session", r.SessionId)
 	t.Add("token", r.Token)
 	t.Add("expires", cli.TimeText(r.ExpiresAt))
+
 	if r.RefreshToken != nil {
 		t.Add("refresh token", r.GetRefreshToken())
 		t.Add("refresh expires", cli.TimeText(r.RefreshExpiresAt))
 	}
+
 	if r.Evicted > 0 {
 		t.Add("evicted sessions", count(r.Evicted))
 	}
@@ -204,6 +217,7 @@ func newValidate(c *cli.CLI) *cobra.Command {
 			if q.Device, err = pairs("device", device, false); err != nil {
 				return err
 			}
+
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
 				r, err := s.Validate(ctx, q)
 				if err != nil {
@@ -213,6 +227,7 @@ func newValidate(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	originFlags(cmd, &q.Ip, &device)
 	return cmd
 }
@@ -228,6 +243,7 @@ func printValidation(c *cli.CLI, r *pb.ValidateSessionResponse) error {
 	if !r.Valid {
 		verdict = "refused: " + r.Reason
 	}
+
 	if s := r.Session; s != nil {
 		if s.Ended != "" {
 			verdict += ", " + s.Ended
@@ -236,6 +252,7 @@ func printValidation(c *cli.CLI, r *pb.ValidateSessionResponse) error {
 	} else {
 		t.Add(verdict)
 	}
+
 	if err := c.Print(r, t); err != nil {
 		return err
 	}
@@ -261,6 +278,7 @@ stolen, and the session ends.`,
 			if q.Device, err = pairs("device", device, false); err != nil {
 				return err
 			}
+
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
 				r, err := s.Refresh(ctx, q)
 				if err != nil {
@@ -270,6 +288,7 @@ stolen, and the session ends.`,
 			})
 		},
 	}
+
 	originFlags(cmd, &q.Ip, &device)
 	return cmd
 }
@@ -289,6 +308,7 @@ func newRotate(c *cli.CLI) *cobra.Command {
 			if q.Device, err = pairs("device", device, false); err != nil {
 				return err
 			}
+
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
 				r, err := s.Rotate(ctx, q)
 				if err != nil {
@@ -298,6 +318,7 @@ func newRotate(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+
 	cmd.Flags().BoolVar(&q.StepUpDone, "step-up-done", false, "the user has authenticated again: clear the session's flag, and adopt --ip and --device")
 	originFlags(cmd, &q.Ip, &device)
 	return cmd
@@ -317,6 +338,7 @@ func newLogout(c *cli.CLI) *cobra.Command {
 			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) { return s.Logout(ctx, q) })
 		},
 	}
+
 	cmd.Flags().BoolVar(&q.WholeLogin, "whole-login", false, "also end the sessions of the same login at other services")
 	cmd.Flags().BoolVar(&q.Everywhere, "everywhere", false, "also end all other sessions of the user")
 	return cmd

@@ -44,12 +44,14 @@ func TestASessionFromLoginToLogout(t *testing.T) {
 	if out := shell.Must(t, "session", "validate", first.Token); !strings.Contains(out, "valid") || !strings.Contains(out, "sue") {
 		t.Errorf("validate: %s", out)
 	}
+
 	if out := shell.Must(t, "session", "list", "sue"); !strings.Contains(out, first.ID) || !strings.Contains(out, "os=iOS") {
 		t.Errorf("list: %s", out)
 	}
 	if out := shell.Must(t, "session", "attributes", first.ID, "--set", `tags=["a"]`, "--remove", "plan"); !strings.Contains(out, `["a"]`) || strings.Contains(out, "pro") {
 		t.Errorf("attributes: %s", out)
 	}
+
 	refused(t, "version 2", "session", "attributes", first.ID, "--set", "x=1", "--version", "1")
 	sheet := shell.Must(t, "session", "get", first.ID)
 	for _, want := range []string{"sue", "192.0.2.7", "seats=5", "version 2", "30m", "active"} {
@@ -57,21 +59,26 @@ func TestASessionFromLoginToLogout(t *testing.T) {
 			t.Errorf("get has no %q:\n%s", want, sheet)
 		}
 	}
+
 	second := logIn(t, "rotate", first.Token)
 	refused(t, "refused", "session", "validate", first.Token)
+
 	third := logIn(t, "refresh", second.Refresh)
 	if third.Refresh == "" || third.Refresh == second.Refresh || third.Token == second.Token {
 		t.Errorf("a refresh gives %+v", third)
 	}
+
 	other := logIn(t, "create", "sue")
 	if out := shell.Must(t, "session", "logout", third.Token); !strings.Contains(out, "1") {
 		t.Errorf("logout: %s", out)
 	}
+
 	refused(t, "logged_out", "session", "validate", third.Token)
 	shell.Must(t, "session", "validate", other.Token)
 	if out := shell.Must(t, "session", "history", "sue"); !strings.Contains(out, "logged_out") || strings.Contains(out, other.ID) {
 		t.Errorf("history: %s", out)
 	}
+
 	shell.Must(t, "session", "revoke", other.ID)
 	refused(t, "revoked", "session", "validate", other.Token)
 	kept := logIn(t, "create", "sue")
@@ -79,10 +86,12 @@ func TestASessionFromLoginToLogout(t *testing.T) {
 	shell.Must(t, "session", "revoke-user", "sue", "--except", kept.ID)
 	shell.Must(t, "session", "validate", kept.Token)
 	refused(t, "revoked", "session", "validate", left.Token)
+
 	shell.Must(t, "session", "erase-user", "sue")
 	if out := shell.Must(t, "session", "history", "sue", "-o", "json"); strings.Contains(out, "sue") {
 		t.Errorf("after the user was erased: %s", out)
 	}
+
 	refused(t, "no such session", "session", "get", kept.ID)
 }
 
@@ -90,18 +99,22 @@ func TestSetPolicyAppliesToNewSessions(t *testing.T) {
 	if out := shell.Must(t, "session", "policies"); !strings.Contains(out, "30m") || !strings.Contains(out, "step_up") || !strings.Contains(out, "mobile") {
 		t.Errorf("policies:\n%s", out)
 	}
+
 	out := shell.Must(t, "session", "set-policy", "api", "--idle-timeout", "7m", "--refresh-grace", "90s", "--max-sessions", "1")
 	if !strings.Contains(out, "7m") || !strings.Contains(out, "1m30s") {
 		t.Errorf("set-policy:\n%s", out)
 	}
+
 	l := logIn(t, "create", "ruled", "--type", "api")
 	refused(t, "as many as allowed", "session", "create", "ruled", "--type", "api")
 	if out := shell.Must(t, "session", "get", l.ID); !strings.Contains(out, "7m") {
 		t.Errorf("a session under the policy:\n%s", out)
 	}
+
 	logIn(t, "create", "ruled", "--type", "api", "--max-sessions", "0")
 	refused(t, "revision", "session", "set-policy", "api", "--idle-timeout", "1h", "--expected-revision", "9")
 	shell.Must(t, "session", "set-policy", "api", "--idle-timeout", "1h", "--max-sessions", "0")
+
 	for _, act := range []string{"revoke", "flag"} {
 		var p map[string]any
 		out := shell.Must(t, "session", "set-policy", "api", "--on-two-networks", act, "-o", "json")
@@ -109,6 +122,7 @@ func TestSetPolicyAppliesToNewSessions(t *testing.T) {
 			t.Errorf("--on-two-networks %s: %v\n%s", act, err, out)
 		}
 	}
+
 	if out := shell.Must(t, "session", "policies"); !strings.Contains(out, "TWO NETWORKS") {
 		t.Errorf("policies:\n%s", out)
 	}
@@ -124,11 +138,13 @@ func TestMaxSessionsRefusesOrEvicts(t *testing.T) {
 func TestSessionStaysFlaggedUntilCleared(t *testing.T) {
 	l := logIn(t, "create", "kim", "--ip", "192.0.2.7")
 	shell.Must(t, "session", "validate", l.Token, "--ip", "203.0.113.9")
+
 	for end := time.Now().Add(time.Minute); !strings.Contains(shell.Must(t, "session", "get", l.ID), "flagged"); time.Sleep(50 * time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatal("session not flagged after its use from another network")
 		}
 	}
+
 	shell.Must(t, "session", "clear-flag", l.ID)
 	if sheet := shell.Must(t, "session", "get", l.ID); !strings.Contains(sheet, "active") {
 		t.Errorf("after it was cleared:\n%s", sheet)
@@ -141,6 +157,7 @@ func TestSignsAreListedAndAStepUpCanBeRequired(t *testing.T) {
 	if list := shell.Must(t, "session", "signs"); !strings.Contains(list, l.ID) {
 		t.Errorf("the signs lack %s:\n%s", l.ID, list)
 	}
+
 	shell.Must(t, "session", "require-step-up", l.ID)
 	refused(t, "step_up_required", "session", "validate", l.Token)
 }
@@ -169,6 +186,7 @@ func TestErrorsDoNotShowTokens(t *testing.T) {
 			t.Errorf("%s …: exit code %d, want %d\n%s%s", strings.Join(tt.args[:1], " "), code, tt.code, out, errs)
 		}
 	}
+
 	shell.Must(t, "session", "validate", l.Token) // the attempts above did not end the session
 }
 
@@ -200,6 +218,7 @@ func TestSessionExitCodes(t *testing.T) {
 		"session revoke-user u --except ses_nope":            "session_id",
 		"session revoke-user u --login a --except ses_Zm9v ": "session_id",
 	})
+
 	if _, errs, code := shell.RunAt(t.Context(), "127.0.0.1:1", "session", "stats"); code != cli.ExitUnreachable {
 		t.Errorf("without a node: exit code %d\n%s", code, errs)
 	}

@@ -21,10 +21,12 @@ func newSigns(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"at", "session", "sign", "action"}}
 				for _, s := range r.Signs {
 					t.Add(cli.TimeText(s.At), s.SessionId, s.Sign, s.Action)
 				}
+
 				if len(r.MissingNodes) > 0 {
 					fmt.Fprintf(c.Stderr, "The list is incomplete: no answer from %s.\n", strings.Join(r.MissingNodes, ", "))
 				}

@@ -40,6 +40,7 @@ func sheet(s *pb.Session) *cli.Table {
 			t.Add(name, value)
 		}
 	}
+
 	row("session", s.SessionId)
 	row("user", s.UserId)
 	row("type", s.Type)
@@ -49,18 +50,22 @@ func sheet(s *pb.Session) *cli.Table {
 	row("expires", cli.TimeText(s.ExpiresAt))
 	row("refresh expires", cli.TimeText(s.RefreshExpiresAt))
 	row("ended", cli.TimeText(s.EndedAt))
+
 	if s.IdleTimeout > 0 {
 		row("idle timeout", cli.DurationText(time.Duration(s.IdleTimeout*float64(time.Second))))
 	}
+
 	row("device", structText(s.Device))
 	row("ip", s.Ip)
 	row("other ip", s.OtherIp)
 	row("ip at login", s.LoginIp)
 	row("device at login", structText(s.LoginDevice))
 	row("ip binding", s.IpBinding)
+
 	if s.DeviceBinding {
 		row("device binding", "on")
 	}
+
 	row("login", s.Login)
 	row("service", s.Service)
 	row("impersonator", s.Impersonator)
@@ -106,6 +111,7 @@ func newList(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"session", "type", "state", "device", "ip", "created", "last seen", "expires in"}}
 				for _, x := range r.Sessions {
 					t.Add(x.SessionId, x.Type, stateText(x), structText(x.Device), x.Ip, cli.TimeText(x.CreatedAt), cli.TimeText(x.LastSeenAt), cli.UntilText(x.ExpiresAt))
@@ -126,6 +132,7 @@ func newHistory(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"session", "type", "ended", "why", "device", "ip", "created", "last seen"}}
 				for _, x := range r.Sessions {
 					t.Add(x.SessionId, x.Type, cli.TimeText(x.EndedAt), x.Ended, structText(x.Device), x.Ip, cli.TimeText(x.CreatedAt), cli.TimeText(x.LastSeenAt))
@@ -157,10 +164,12 @@ With --version, the change fails if the attributes have changed since that versi
 			if cmd.Flags().Changed("version") {
 				q.Version = &version
 			}
+
 			show := len(set)+len(q.Remove) == 0
 			if show && q.Version != nil {
 				return cli.UsageErrorf("--version needs --set or --remove")
 			}
+
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
 				var r *pb.SetAttributesResponse
 				if show {
@@ -176,6 +185,7 @@ With --version, the change fails if the attributes have changed since that versi
 			})
 		},
 	}
+
 	f := cmd.Flags()
 	f.StringArrayVar(&set, "set", nil, "NAME=VALUE to store; a value that is not JSON is stored as text")
 	f.StringSliceVar(&q.Remove, "remove", nil, "names of attributes to remove")
@@ -189,6 +199,7 @@ func attributesTable(r *pb.SetAttributesResponse) *cli.Table {
 	for _, name := range slices.Sorted(maps.Keys(fields)) {
 		t.Add(name, protojson.MarshalOptions{}.Format(fields[name]))
 	}
+
 	t.Add()
 	t.Add("version " + count(r.Version))
 	return t
@@ -204,12 +215,15 @@ func newStats(c *cli.CLI) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				t := &cli.Table{Header: []string{"type", "active", "created"}}
 				for _, kind := range slices.Sorted(maps.Keys(r.Active)) {
 					t.Add(kind, wholeText(r.Active[kind]), wholeText(r.Created[kind]))
 				}
+
 				t.Add()
 				t.Add("ENDED", "SESSIONS")
+
 				for _, reason := range slices.Sorted(maps.Keys(r.Ended)) {
 					t.Add(reason, wholeText(r.Ended[reason]))
 				}

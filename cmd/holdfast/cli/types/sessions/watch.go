@@ -41,15 +41,18 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 		return err
 	}
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
+
 	m, err := corepb.NewDataClient(cl.Conn()).ClusterMap(ctx, &corepb.ClusterMapRequest{})
 	if err != nil {
 		return err
 	}
+
 	if c.Format == "table" {
 		if err := eventLine(c.Stdout, "AT", "EVENT", "REASON", "SESSION", "SHARD", "USER"); err != nil {
 			return fmt.Errorf("write the header: %w", err)
 		}
 	}
+
 	followed := make(map[uint32]bool)
 	lost := make(map[uint32]bool)
 	for e := range cl.Sessions().Watch(ctx) {
@@ -71,6 +74,7 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -79,29 +83,35 @@ func printEvent(c *cli.CLI, e *sessions.Event) error {
 		at := e.At.UTC().Format("2006-01-02T15:04:05.000Z")
 		return eventLine(c.Stdout, at, string(e.Kind), e.Reason, e.SessionID, count(e.Shard), strconv.Quote(e.UserID))
 	}
+
 	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(&pb.SessionEvent{
 		SessionId: e.SessionID, UserId: e.UserID, Event: string(e.Kind), Reason: e.Reason, Index: e.Index, At: timestamppb.New(e.At),
 	})
 	if err != nil {
 		return err
 	}
+
 	all := map[string]json.RawMessage{"shard": json.RawMessage(count(e.Shard))}
 	if err := json.Unmarshal(text, &all); err != nil {
 		return err
 	}
+
 	all["index"] = json.RawMessage(count(e.Index)) // protojson encodes it as a string
 	if text, err = json.Marshal(all); err != nil {
 		return err
 	}
+
 	if c.Format == "json" {
 		_, err = c.Stdout.Write(append(text, '\n'))
 		return err
 	}
+
 	var doc bytes.Buffer
 	doc.WriteString("---\n")
 	if err := (&cli.CLI{Stdout: &doc, Format: "yaml"}).PrintValue(json.RawMessage(text), nil); err != nil {
 		return err
 	}
+
 	_, err = c.Stdout.Write(doc.Bytes())
 	return err
 }

@@ -13,8 +13,10 @@ func TestWatchPrintsEvents(t *testing.T) {
 	if !stderr.Scan() || !strings.HasPrefix(stderr.Text(), "watching ") {
 		t.Fatalf("got %q on standard error, want the number of shards", stderr.Text())
 	}
+
 	l := logIn(t, "create", "seen")
 	shell.Must(t, "session", "logout", l.Token)
+
 	for _, want := range [][2]string{{"created", ""}, {"ended", "logged_out"}} {
 		var e struct {
 			ID     string `json:"session_id"`
@@ -25,6 +27,7 @@ func TestWatchPrintsEvents(t *testing.T) {
 			Shard  uint32 `json:"shard"`
 			Index  uint64 `json:"index"`
 		}
+
 		for stdout.Scan() {
 			if err := json.Unmarshal(stdout.Bytes(), &e); err != nil {
 				t.Fatalf("%s: %v", stdout.Text(), err)
@@ -33,10 +36,12 @@ func TestWatchPrintsEvents(t *testing.T) {
 				break
 			}
 		}
+
 		if e.Event != want[0] || e.Reason != want[1] || e.User != "seen" || e.Shard == 0 || e.Index == 0 || e.At == "" {
 			t.Errorf("%+v, want %v", e, want)
 		}
 	}
+
 	if code := stop(); code != cli.ExitDone {
 		t.Errorf("exit code %d", code)
 	}

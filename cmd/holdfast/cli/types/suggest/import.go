@@ -39,6 +39,7 @@ func newImport(c *cli.CLI) *cobra.Command {
 				}
 				defer file.Close()
 			}
+
 			cl, err := c.Dial(cmd.Context())
 			if err != nil {
 				return err
@@ -47,6 +48,7 @@ func newImport(c *cli.CLI) *cobra.Command {
 			return cli.WithExitCode(importAll(cmd.Context(), c, cl, args[0], bufio.NewReader(file), isDry))
 		},
 	}
+
 	cmd.Flags().BoolVar(&isDry, "dry-run", false, "only check the lines")
 	return cmd
 }
@@ -60,10 +62,12 @@ func parseLine(line string) (*suggest.Phrase, error) {
 	if !utf8.ValidString(line) {
 		return nil, errors.New("it is not UTF-8")
 	}
+
 	columns := strings.Split(strings.TrimRight(strings.TrimPrefix(line, "\ufeff"), "\r\n\t"), "\t")
 	columns = append(columns, make([]string, max(aliases-len(columns), 0))...)
 	p := &suggest.Phrase{Text: strings.TrimSpace(columns[0]), Category: strings.TrimSpace(columns[category])}
 	p.Aliases = slices.DeleteFunc(columns[aliases:], func(alias string) bool { return alias == "" })
+
 	if text := strings.TrimSpace(columns[weight]); text != "" {
 		var err error
 		if p.Weight, err = strconv.ParseFloat(text, 64); err != nil {
@@ -89,6 +93,7 @@ func (w *weights) admits(p *suggest.Phrase) bool {
 	if weight <= w.byForm[form] {
 		return false
 	}
+
 	w.byForm[form] = weight
 	return true
 }
@@ -99,10 +104,13 @@ func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string,
 	if _, err := api.Get(ctx); err != nil {
 		return err
 	}
+
 	progress := c.Progress("importing phrases", 0)
 	defer progress.Done()
+
 	done := &suggest.Imported{}
 	bad := 0
+
 	var batch []*suggest.Phrase
 	heaviest := &weights{byForm: make(map[string]float64)}
 	for number, isLast := 1, false; !isLast; number++ {
@@ -110,6 +118,7 @@ func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string,
 		if isLast = errors.Is(err, io.EOF); err != nil && !isLast {
 			return err
 		}
+
 		switch p, err := parseLine(line); {
 		case err != nil:
 			if bad++; bad <= maxNamed {
@@ -119,27 +128,33 @@ func importAll(ctx context.Context, c *cli.CLI, cl *client.Client, index string,
 		case p != nil && heaviest.admits(p):
 			batch = append(batch, p)
 		}
+
 		if len(batch) < pb.MaxBatch && !isLast {
 			continue
 		}
+
 		stored := &suggest.Imported{Stored: uint32(len(batch))}
 		if !isDry {
 			if stored, err = api.Import(ctx, batch...); err != nil {
 				return fmt.Errorf("%d phrases are surely stored: %w", done.Stored+stored.Stored, err)
 			}
 		}
+
 		done.Stored += stored.Stored
 		bad += len(stored.Rejected)
 		batch = batch[:0]
 		progress.Add(int64(stored.Stored))
 	}
+
 	if progress.Done(); heaviest.repeated > 0 {
 		c.Warnf("%d lines repeat a phrase, apart from case and accents: the one with the largest weight is kept", heaviest.repeated)
 	}
+
 	t := &cli.Table{Header: []string{"stored", "rejected"}, Rows: [][]string{{fmt.Sprint(done.Stored), fmt.Sprint(bad)}}}
 	if isDry {
 		t.Header[0] = "valid"
 	}
+
 	if err := c.Print(done, t); err != nil || bad == 0 {
 		return err
 	}

@@ -61,6 +61,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Flags:   help{"text": "show the totals of one phrase", "days": "up to 90 (default 30)"},
 		},
 	)
+
 	cmd.AddCommand(newImport(c), newBan(c), newRule(c), newUser(c))
 	cmd.Example = "  holdfast suggest create shop --language en\n  holdfast suggest import shop phrases.tsv\n  holdfast suggest try shop macbok"
 	return cmd
@@ -69,10 +70,12 @@ func New(c *cli.CLI) *cobra.Command {
 func suggestionsTable(r proto.Message) *cli.Table {
 	answer := r.(*pb.Suggestions)
 	t := &cli.Table{Header: []string{"text", "kind", "edits", "category"}}
+
 	explains := len(answer.Suggestions) > 0 && answer.Suggestions[0].Why != ""
 	if explains {
 		t.Header = append(t.Header, "why")
 	}
+
 	for _, s := range answer.Suggestions {
 		t.Add([]string{s.Text, s.Kind, fmt.Sprint(s.Edits), s.Category, s.Why}[:len(t.Header)]...)
 	}
@@ -84,22 +87,27 @@ func statsTable(r proto.Message) *cli.Table {
 	s := r.(*pb.SuggestStats)
 	t := &cli.Table{Header: []string{"what", "count", ""}}
 	add := func(what string, count float64, note string) { t.Add(what, fmt.Sprintf("%.0f", count), note) }
+
 	if len(s.Profiles) > 0 { // it is for an index
 		add("phrases", s.Phrases, cli.BytesText(s.MemoryBytes)+" on each node")
 		add("stored bytes", s.UsedBytes, "")
 	}
+
 	add("searched", s.Searched, "")
 	add("shown", s.Shown, "")
 	add("clicked", s.Clicked, fmt.Sprintf("%.1f %% of the shown", 100*s.ClickRate))
 	add("converted", s.Converted, fmt.Sprintf("%.1f %% of the clicked", 100*s.ConversionRate))
+
 	for i, clicks := range s.Positions {
 		if clicks > 0 {
 			add(fmt.Sprint("clicks on place ", i+1), clicks, strings.Repeat("█", int(barWidth*clicks/s.Clicked)))
 		}
 	}
+
 	for _, p := range s.Profiles {
 		add("users of "+p.Name, p.Users, fmt.Sprintf("%.0f have clicked (p = %.2g), %.0f converted (p = %.2g)", p.Clicked, p.PValue, p.Converted, p.ConversionPValue))
 	}
+
 	for _, top := range s.Top {
 		add(fmt.Sprintf("%q", top.Text), top.Searched, strings.Repeat("█", int(barWidth*top.Searched/s.Top[0].Searched)))
 	}

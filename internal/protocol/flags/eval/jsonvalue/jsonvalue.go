@@ -49,6 +49,7 @@ func Parse(text []byte, maxDepth int) (any, error) {
 		}
 		return nil, r.errorAt(r.at, fmt.Sprintf("invalid JSON: %v", err))
 	}
+
 	v, err := r.value(maxDepth)
 	if err != nil {
 		return nil, err
@@ -61,6 +62,7 @@ func Format(v any) string {
 	if s, ok := v.(string); ok && !strings.ContainsFunc(s, mayNeedEscape) {
 		return `"` + s + `"`
 	}
+
 	var b strings.Builder
 	encoder := json.NewEncoder(&b)
 	encoder.SetEscapeHTML(false)
@@ -89,8 +91,10 @@ func Locate(text []byte, pointer string) (line, column int) {
 	if !json.Valid(text) {
 		return 0, 0
 	}
+
 	r := reader{text: text}
 	r.peek()
+
 	found := r.at
 	for _, part := range strings.Split(pointer, "/")[1:] {
 		at, ok := r.enter("/" + part)
@@ -134,6 +138,7 @@ func (r *reader) token() []byte {
 	c := r.peek()
 	start := r.at
 	r.at++
+
 	switch {
 	case c == '"':
 		for ; r.text[r.at] != '"'; r.at++ {
@@ -147,6 +152,7 @@ func (r *reader) token() []byte {
 			r.at++
 		}
 	}
+
 	return r.text[start:r.at]
 }
 
@@ -187,6 +193,7 @@ func (r *reader) value(depth int) (any, *Error) {
 	if opens(token[0]) && depth == 0 {
 		return nil, r.errorAt(r.at-1, "lists and objects are nested too deeply")
 	}
+
 	switch token[0] {
 	case '{':
 		return r.object(depth - 1)
@@ -199,12 +206,14 @@ func (r *reader) value(depth int) (any, *Error) {
 	case 'n':
 		return nil, nil
 	}
+
 	if i, err := strconv.ParseInt(string(token), 10, 64); err == nil {
 		return i, nil
 	}
 	if u, err := strconv.ParseUint(string(token), 10, 64); err == nil {
 		return u, nil
 	}
+
 	f, err := parseFloat(string(token))
 	if err != nil {
 		return nil, r.errorAt(r.at-len(token), "the number is too large")
@@ -231,16 +240,19 @@ func (r *reader) object(depth int) (any, *Error) {
 		start := r.at
 		key := unquote(r.token())
 		var err *Error
+
 		if _, ok := object[key]; ok {
 			err = r.errorAt(start, fmt.Sprintf("duplicate key %.64q", key))
 		} else {
 			object[key], err = r.value(depth)
 		}
+
 		if err != nil {
 			err.Pointer = Member("", key) + err.Pointer
 			return nil, err
 		}
 	}
+
 	r.at++
 	return object, nil
 }
@@ -255,6 +267,7 @@ func (r *reader) list(depth int) (any, *Error) {
 		}
 		list = append(list, v)
 	}
+
 	r.at++
 	return list, nil
 }

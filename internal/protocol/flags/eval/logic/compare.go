@@ -41,6 +41,7 @@ func truthy(v any) bool {
 	case map[string]any:
 		return len(v) > 0
 	}
+
 	n, _ := asNumber(v)
 	return n.f != 0
 }
@@ -62,6 +63,7 @@ func (m *Machine) coerce(v any) number {
 		}
 		n, ok = m.parseNumber(v)
 	}
+
 	if !ok {
 		return number{f: math.NaN()}
 	}

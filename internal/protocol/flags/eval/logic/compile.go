@@ -117,6 +117,7 @@ func AlwaysNull(rule any) bool {
 	if !isList || (name != "sem_ver" && name != "starts_with" && name != "ends_with") {
 		return false
 	}
+
 	c := compiler{seen: map[string]bool{}}
 	args, err := c.each(list, "")
 	if err != nil {
@@ -125,6 +126,7 @@ func AlwaysNull(rule any) bool {
 	if name == "sem_ver" {
 		return checkSemVer(args, "") != nil
 	}
+
 	return len(args) != 2 || slices.ContainsFunc(args, func(n node) bool {
 		_, isString := n.value.(string)
 		return n.op == nil && !isString
@@ -145,6 +147,7 @@ func Compile(rule any, pointer string) (*Rule, error) {
 func Keys(attribute string, keys []any, otherwise *Rule) *Rule {
 	variable := node{op: operators["var"], args: []node{{value: attribute}}, bare: true}
 	rule := &Rule{root: node{op: keysOperator, value: setOf(keys), args: []node{variable}}, Timed: ReadsBuiltins(attribute)}
+
 	if otherwise != nil {
 		rule.root = node{op: operators["or"], args: []node{rule.root, otherwise.root}}
 		rule.Refs = otherwise.Refs
@@ -163,6 +166,7 @@ func (c *compiler) compile(rule any, pointer string) (node, error) {
 	if name, argument, ok := Operation(rule); ok {
 		return c.operation(name, argument, jsonvalue.Member(pointer, name))
 	}
+
 	switch rule := rule.(type) {
 	case []any:
 		args, err := c.each(rule, pointer)
@@ -176,6 +180,7 @@ func (c *compiler) compile(rule any, pointer string) (node, error) {
 			}
 		}
 	}
+
 	return node{value: rule}, nil
 }
 
@@ -193,6 +198,7 @@ func (c *compiler) operation(name string, argument any, pointer string) (n node,
 	if name == refOperator.name {
 		return c.ref(argument, pointer)
 	}
+
 	list, isList := argument.([]any)
 	_, _, computed := Operation(argument)
 	n = node{op: operators[name], bare: !isList}
@@ -209,9 +215,11 @@ func (c *compiler) operation(name string, argument any, pointer string) (n node,
 		n.args = make([]node, 1)
 		n.args[0], err = c.compile(argument, pointer)
 	}
+
 	if err != nil {
 		return n, err
 	}
+
 	switch {
 	case name == "var":
 		c.timed = c.timed || (argument != FlagKey && ReadsBuiltins(argument))
@@ -225,6 +233,7 @@ func (c *compiler) operation(name string, argument any, pointer string) (n node,
 	case name == "fractional" && isList:
 		err = checkShares(n.args, pointer)
 	}
+
 	return n, err
 }
 
@@ -233,6 +242,7 @@ func (c *compiler) ref(argument any, pointer string) (node, error) {
 	if name == "" {
 		return node{}, jsonvalue.Errorf(pointer, "$ref needs the name of a segment")
 	}
+
 	if !c.seen[name] {
 		c.seen[name] = true
 		c.refs = append(c.refs, Ref{name, pointer})

@@ -47,18 +47,22 @@ func (m *Machine) variable(n *node) (v any) {
 	if len(m.outer) == 0 {
 		return m.resolve(n)
 	}
+
 	data := m.data
 	outer := m.outer
 	m.outer = nil
+
 	if path := n.attribute(); !n.bare || (n.args[0].value != "" && !strings.HasPrefix(path, ".")) {
 		for i := 0; i < len(outer) && v == nil; i++ {
 			m.data = outer[i]
 			v = m.resolve(n)
 		}
 	}
+
 	if m.data = data; v == nil {
 		v = m.resolve(n)
 	}
+
 	m.outer = outer
 	return v
 }
@@ -68,6 +72,7 @@ func (m *Machine) resolve(n *node) any {
 	if len(args) == 0 {
 		return m.lookup("")
 	}
+
 	v := m.lookup(m.text(args[0]))
 	switch {
 	case args[0] == nil && !scalar(v):
@@ -88,6 +93,7 @@ func (m *Machine) lookup(path string) any {
 			return m.Now
 		}
 	}
+
 	v := m.data
 	for path != "" && v != nil {
 		var part string
@@ -95,10 +101,12 @@ func (m *Machine) lookup(path string) any {
 			v = m.read(m.child(v, part))
 		}
 	}
+
 	if _, ok := v.(top); !ok {
 		m.Spend(cost(v))
 		return v
 	}
+
 	// The whole context does not include $flagd, so that a rule depends on the time only if it names it.
 	return m.Context
 }
@@ -117,6 +125,7 @@ func (m *Machine) child(parent any, name string) any {
 			return parent[i]
 		}
 	}
+
 	return nil
 }
 
@@ -129,12 +138,14 @@ func (m *Machine) read(v any) any {
 	if !m.Spend(cost(v)) {
 		return nil
 	}
+
 	switch v.(type) {
 	case nil, bool, string, int, int64, uint64, float64, []any, map[string]any:
 		return v
 	case json.Number, json.Marshaler, encoding.TextMarshaler, float32, []byte:
 		return m.marshal(v)
 	}
+
 	switch r := reflect.ValueOf(v); {
 	case r.CanInt():
 		return r.Int()
@@ -146,6 +157,7 @@ func (m *Machine) read(v any) any {
 		if !m.Spend(r.Len()) {
 			return nil
 		}
+
 		list := make([]any, r.Len())
 		for i := range list {
 			list[i] = r.Index(i).Interface()
@@ -155,12 +167,14 @@ func (m *Machine) read(v any) any {
 		if !m.Spend(objectCost + memberCost*r.Len()) {
 			return nil
 		}
+
 		object := make(map[string]any, r.Len())
 		for i := r.MapRange(); i.Next(); {
 			object[i.Key().String()] = i.Value().Interface()
 		}
 		return object
 	}
+
 	return m.marshal(v)
 }
 
@@ -171,6 +185,7 @@ func (m *Machine) marshal(v any) (value any) {
 			m.Fail(fmt.Errorf("%w: %T", ErrContext, v))
 		}
 	}()
+
 	text, err := json.Marshal(v)
 	if err == nil && m.Spend(len(text)) {
 		value, err = jsonvalue.Parse(text, maxDepth)
@@ -203,6 +218,7 @@ func (m *Machine) set(_ *node, args []any) any {
 	if len(args) == 0 {
 		return nil
 	}
+
 	if object, ok := args[0].(map[string]any); ok && len(args) >= 3 {
 		if key, ok := args[1].(string); ok && m.Spend(objectCost+memberCost*len(object)) {
 			changed := make(map[string]any, len(object)+1)

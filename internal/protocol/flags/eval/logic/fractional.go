@@ -18,6 +18,7 @@ var ErrBucket = errors.New("the targetingKey or bucketing value must be a string
 func (m *Machine) Bucket(by *Rule, flagKey any, total int64) (bucket int64, ok bool) {
 	m.start(flagKey)
 	var hash uint32
+
 	switch {
 	case by == nil:
 		hash, ok = m.hashTargetingKey()
@@ -42,6 +43,7 @@ func (m *Machine) fractional(n *node) any {
 		}
 		return nil
 	}
+
 	var total int64
 	for _, share := range shares {
 		_, weight, ok := m.share(share)
@@ -52,6 +54,7 @@ func (m *Machine) fractional(n *node) any {
 			return nil
 		}
 	}
+
 	bucket := scale(hash, total)
 	end := int64(0)
 	for _, share := range shares {
@@ -64,6 +67,7 @@ func (m *Machine) fractional(n *node) any {
 			return variant
 		}
 	}
+
 	return nil
 }
 
@@ -72,14 +76,17 @@ func (m *Machine) splitArguments(n *node) (hash uint32, shares []any, ok bool) {
 	if n.args[0].isCat() {
 		return m.hashCat(&n.args[0]), m.push(n.args[1:]), true
 	}
+
 	args := m.arguments(n)
 	if len(args) == 0 {
 		return 0, nil, false
 	}
+
 	if _, isShare := args[0].([]any); isShare {
 		hash, ok = m.hashTargetingKey()
 		return hash, args, ok
 	}
+
 	hash, ok = m.hashValue(args[0])
 	return hash, args[1:], ok
 }
@@ -90,10 +97,12 @@ func (m *Machine) share(v any) (variant any, weight int64, ok bool) {
 	if len(pair) == 0 {
 		return nil, 0, false
 	}
+
 	variant = m.read(pair[0])
 	if len(pair) == 1 || pair[1] == nil {
 		return variant, 1, scalar(variant)
 	}
+
 	n, isNumber := asNumber(m.read(pair[1]))
 	if _, whole := n.magnitude(); !isNumber || !whole || n.f > maxTotalWeight {
 		return nil, 0, false
@@ -121,6 +130,7 @@ func (m *Machine) hashTargetingKey() (uint32, bool) {
 	key := m.bucketingText(m.lookup(TargetingKey))
 	flag, _ := m.lookup(FlagKey).(string)
 	b := m.hashRoom[:0]
+
 	if m.OldSplit {
 		b = append(append(b, flag...), key...)
 	} else {

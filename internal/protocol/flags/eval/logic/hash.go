@@ -29,6 +29,7 @@ const (
 func (m *Machine) appendCBOR(b []byte, v any) []byte {
 	m.depth++
 	defer func() { m.depth-- }()
+
 	switch v := m.read(v).(type) {
 	case nil:
 		return append(b, cborNull)
@@ -49,6 +50,7 @@ func (m *Machine) appendCBOR(b []byte, v any) []byte {
 		if !m.Spend(memberCost * len(v)) {
 			return b
 		}
+
 		b = appendHead(b, cborObject, uint64(len(v)))
 		shortestFirst := func(x, y string) int { return cmp.Or(cmp.Compare(len(x), len(y)), cmp.Compare(x, y)) }
 		for _, key := range slices.SortedFunc(maps.Keys(v), shortestFirst) {
@@ -85,6 +87,7 @@ func appendNumber(b []byte, n number) []byte {
 	} else if ok {
 		return appendHead(b, cborUnsigned, u)
 	}
+
 	if half, ok := float16(n.f); ok {
 		return binary.BigEndian.AppendUint16(append(b, cborFloat16), half)
 	}
@@ -103,6 +106,7 @@ func float16(f float64) (uint16, bool) {
 	case math.IsInf(f, 0):
 		return sign | 0x7c00, true
 	}
+
 	exponent := max(math.Ilogb(f), -14)
 	significand := math.Ldexp(math.Abs(f), 10-exponent) // its leading bit, if any, carries into the exponent
 	return sign | (uint16(exponent+14)<<10 + uint16(significand)), exponent <= 15 && significand == math.Trunc(significand)
@@ -113,11 +117,14 @@ func murmur3(b []byte) uint32 {
 	scramble := func(word []byte) uint32 {
 		return bits.RotateLeft32(binary.LittleEndian.Uint32(word)*0xcc9e2d51, 15) * 0x1b873593
 	}
+
 	h := uint32(0)
 	size := uint32(len(b))
+
 	for ; len(b) >= 4; b = b[4:] {
 		h = bits.RotateLeft32(h^scramble(b), 13)*5 + 0xe6546b64
 	}
+
 	var tail [4]byte
 	copy(tail[:], b)
 	h ^= scramble(tail[:]) ^ size

@@ -10,11 +10,13 @@ func (m *Machine) in(n *node, args []any) any {
 	if len(args) < 2 {
 		return false
 	}
+
 	s, isString := args[0].(string)
 	if set, _ := n.value.(stringSet); set != nil && (isString || args[0] == nil) {
 		_, found := set[s]
 		return found && isString
 	}
+
 	switch within := args[1].(type) {
 	case string:
 		if !isString {
@@ -24,6 +26,7 @@ func (m *Machine) in(n *node, args []any) any {
 	case []any:
 		return slices.ContainsFunc(within, func(element any) bool { return m.matches(args[0], m.read(element)) || m.err != nil })
 	}
+
 	return false
 }
 
@@ -34,11 +37,13 @@ func (m *Machine) matches(v, element any) bool {
 			m.Fail(errors.New("a range needs two numbers"))
 			return false
 		}
+
 		m.Spend(cost(v))
 		n := m.operand(v)
 		atMost := func(a, b number) bool { return a == b || a.less(b) }
 		return atMost(m.operand(m.read(bounds[0])), n) && atMost(n, m.operand(m.read(bounds[1])))
 	}
+
 	if n, ok := asNumber(v); ok {
 		return n == m.operand(element)
 	}
@@ -49,11 +54,13 @@ func (m *Machine) inKeys(n *node) any {
 	keys, _ := n.value.(stringSet)
 	v := m.eval(&n.args[0])
 	found := false
+
 	if s, ok := v.(string); ok {
 		_, found = keys[s]
 	} else if number, ok := asNumber(v); ok {
 		_, found = keys[string(number.append(m.textRoom[:0]))]
 	}
+
 	if m.tracing() {
 		m.Trace.Addf("%s in the segment's keys is %t", n.args[0].describe(v), found)
 	}
@@ -67,11 +74,13 @@ func (m *Machine) contains(n *node, args []any) any {
 	if len(args) != 2 {
 		return none
 	}
+
 	have, okHave := args[0].([]any)
 	want, okWant := args[1].([]any)
 	if !okHave || !okWant {
 		return none
 	}
+
 	for i := 0; i < len(want) && m.err == nil; i++ {
 		v := m.read(want[i])
 		if found := slices.ContainsFunc(have, func(h any) bool { return m.identical(v, m.read(h)) || m.err != nil }); found != all {
@@ -128,6 +137,7 @@ func (m *Machine) collect(n *node) any {
 	if len(n.args) < 2 {
 		return results
 	}
+
 	for _, element := range m.elements(n, m.eval(&n.args[0])) {
 		if element = m.read(element); n.op.name == "map" {
 			results = append(results, m.body(n, element))
@@ -145,6 +155,7 @@ func (m *Machine) quantify(n *node) any {
 	if truthy(v) {
 		list = m.elements(n, v)
 	}
+
 	all := n.op.name == "all"
 	decided := slices.ContainsFunc(list, func(element any) bool { return m.accepts(n, m.read(element)) != all })
 	result := decided == (n.op.name == "some") && (!all || len(list) > 0)
@@ -159,19 +170,23 @@ func (m *Machine) reduce(n *node) any {
 	if len(n.args) < 3 {
 		return 0
 	}
+
 	accumulator := m.eval(&n.args[2])
 	if accumulator == nil || !scalar(accumulator) {
 		m.mismatch("a boolean, a number or a string", accumulator)
 	}
+
 	list := m.elements(n, m.eval(&n.args[0]))
 	if list == nil || !m.Spend(objectCost) {
 		return 0
 	}
+
 	data := map[string]any{}
 	for _, element := range list {
 		if element = m.read(element); element == nil {
 			continue
 		}
+
 		data["current"], data["accumulator"] = element, accumulator
 		switch v := m.body(n, data); accumulator.(type) {
 		case bool:
@@ -182,5 +197,6 @@ func (m *Machine) reduce(n *node) any {
 			accumulator = m.operand(v).value()
 		}
 	}
+
 	return accumulator
 }

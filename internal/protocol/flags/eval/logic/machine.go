@@ -97,8 +97,10 @@ func (m *Machine) eval(n *node) (result any) {
 	if n.op == nil {
 		return n.value
 	}
+
 	m.depth++
 	base := len(m.stack)
+
 	if n.op.lazy != nil {
 		result = n.op.lazy(m, n)
 	} else if args := m.arguments(n); len(args) < n.op.min {
@@ -109,6 +111,7 @@ func (m *Machine) eval(n *node) (result any) {
 			m.Trace.operation(n, args, result)
 		}
 	}
+
 	m.stack = m.stack[:base]
 	m.depth--
 	return result
@@ -120,6 +123,7 @@ func (m *Machine) arguments(n *node) []any {
 	if !n.bare {
 		return args
 	}
+
 	list, ok := args[0].([]any)
 	if !ok && !n.op.list {
 		return args
@@ -127,6 +131,7 @@ func (m *Machine) arguments(n *node) []any {
 	if !m.Spend(len(list)) {
 		return nil
 	}
+
 	base := len(m.stack)
 	for _, v := range list {
 		m.stack = append(m.stack, m.read(v))
@@ -149,11 +154,13 @@ func (m *Machine) ref(n *node) any {
 		m.Spend(cost(v))
 		return v
 	}
+
 	rule := m.Library.Rule(name)
 	if rule == nil {
 		m.Fail(fmt.Errorf("segment %q does not exist", name))
 		return nil
 	}
+
 	v := m.eval(&rule.root)
 	if len(rule.Refs) > 0 && m.atTop() { // only rules that use others can multiply the work
 		if m.shared == nil {
@@ -161,6 +168,7 @@ func (m *Machine) ref(n *node) any {
 		}
 		m.shared[name] = v
 	}
+
 	if m.tracing() {
 		m.Trace.Addf("segment %q is %s", name, Describe(v))
 	}
@@ -172,6 +180,7 @@ func (m *Machine) choose(n *node) (v any) {
 	for len(args) >= 2 && !m.holds(&args[0], m.eval(&args[0])) {
 		args = args[2:]
 	}
+
 	if len(args) > 0 {
 		v = m.eval(&args[min(1, len(args)-1)]) // the result after a condition, or the else
 	}

@@ -49,6 +49,7 @@ func parseCost(s string) int {
 	rest := strings.TrimLeft(s, "+-._0123456789")
 	digits := len(s) - len(rest)
 	exponent := 0
+
 	if digits > 0 && rest != "" && (rest[0] == 'e' || rest[0] == 'E') {
 		for _, c := range strings.TrimLeft(rest[1:], "+-") {
 			if c >= '0' && c <= '9' {
@@ -56,12 +57,14 @@ func parseCost(s string) int {
 			} else if c != '_' {
 				break
 			}
+
 			if exponent > digits+floatDigits { // plainly zero or infinite, like the start of some UUIDs
 				exponent = 0
 				break
 			}
 		}
 	}
+
 	return stepsPerDigit * min(max(digits+exponent-cheapDigits, 0), floatDigits)
 }
 
@@ -69,6 +72,7 @@ func (m *Machine) parseNumber(s string) (number, bool) {
 	if !m.Spend(parseCost(s)) {
 		return number{}, false
 	}
+
 	f, err := strconv.ParseFloat(s, 64)
 	if large(f) {
 		if i, err := strconv.ParseInt(s, 10, 64); err == nil {
@@ -129,6 +133,7 @@ func (n number) integer() *big.Int {
 	if !ok {
 		return nil
 	}
+
 	i := new(big.Int).SetUint64(u)
 	if n.f < 0 {
 		i.Neg(i)
@@ -140,6 +145,7 @@ func (n number) integer() *big.Int {
 func (m *Machine) calculate(op string, a, b number) number {
 	var f float64
 	var exact func(z, x, y *big.Int) *big.Int
+
 	switch op {
 	case "+":
 		f = a.f + b.f
@@ -159,6 +165,7 @@ func (m *Machine) calculate(op string, a, b number) number {
 	default:
 		return number{f: a.f / b.f}
 	}
+
 	if !math.IsNaN(f) && (large(a.f) || large(b.f) || large(f)) {
 		if x, y := a.integer(), b.integer(); x != nil && y != nil {
 			switch z := exact(x, x, y); {
@@ -169,6 +176,7 @@ func (m *Machine) calculate(op string, a, b number) number {
 			}
 		}
 	}
+
 	return number{f: f}
 }
 
@@ -206,6 +214,7 @@ func (m *Machine) arithmetic(n *node, args []any) any {
 		result = m.operand(args[0])
 		args = args[1:]
 	}
+
 	for _, arg := range args {
 		result = m.calculate(n.op.name, result, m.operand(arg))
 	}
@@ -228,6 +237,7 @@ func extreme(better func(a, b number) bool) func(*Machine, *node, []any) any {
 		if len(args) == 0 {
 			return nil
 		}
+
 		best := m.operand(args[0])
 		for _, arg := range args[1:] {
 			if n := m.operand(arg); better(n, best) {

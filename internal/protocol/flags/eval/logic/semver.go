@@ -23,11 +23,13 @@ func parseVersion(value any) (v version, ok bool) {
 	if s != "" && (s[0] == 'v' || s[0] == 'V') {
 		s = s[1:]
 	}
+
 	s, build, hasBuild := strings.Cut(s, "+")
 	s, prerelease, hasPrerelease := strings.Cut(s, "-")
 	if (hasBuild && !validIdentifiers(build, true)) || (hasPrerelease && !validIdentifiers(prerelease, false)) {
 		return v, false
 	}
+
 	v = version{[3]string{"0", "0", "0"}, prerelease}
 	count := 0
 	for part := range strings.SplitSeq(s, ".") {
@@ -37,6 +39,7 @@ func parseVersion(value any) (v version, ok bool) {
 		v.core[count] = part
 		count++
 	}
+
 	return v, count == len(v.core) || (!hasBuild && !hasPrerelease)
 }
 
@@ -74,11 +77,13 @@ func (v version) compare(o version) int {
 			return c
 		}
 	}
+
 	a := v.prerelease
 	b := o.prerelease
 	if a == "" || b == "" {
 		return cmp.Compare(len(b), len(a)) // a release follows its prereleases
 	}
+
 	for a != "" && b != "" {
 		var x, y string
 		x, a, _ = strings.Cut(a, ".")
@@ -110,6 +115,7 @@ func (v version) relate(relation any, o version) any {
 	case "~":
 		return v.core[0] == o.core[0] && v.core[1] == o.core[1]
 	}
+
 	return nil
 }
 
@@ -130,6 +136,7 @@ func checkSemVer(args []node, pointer string) error {
 	if args[1].op == nil && (version{}).relate(args[1].value, version{}) == nil {
 		return jsonvalue.Errorf(pointer+"/1", "unknown comparison %s; use =, !=, <, <=, >, >=, ^ or ~", Describe(args[1].value))
 	}
+
 	for _, i := range []int{0, 2} {
 		if _, ok := parseVersion(args[i].value); !ok && args[i].op == nil {
 			return jsonvalue.Errorf(jsonvalue.Element(pointer, i), "%s is not a semantic version", Describe(args[i].value))

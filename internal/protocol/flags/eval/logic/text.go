@@ -14,6 +14,7 @@ func Name(result any) (string, bool) {
 	case bool:
 		return strconv.FormatBool(v), true
 	}
+
 	if n, ok := asNumber(result); ok {
 		return string(n.append(nil)), true
 	}
@@ -36,6 +37,7 @@ func (m *Machine) appendText(b []byte, v any) []byte {
 	} else if v != nil {
 		m.mismatch("a string", v)
 	}
+
 	m.Spend((len(b) - before) / bytesPerStep)
 	return b
 }
@@ -46,6 +48,7 @@ func (m *Machine) join(args []any) []byte {
 	for i := 0; i < len(args) && m.err == nil; i++ {
 		b = m.appendText(b, args[i])
 	}
+
 	if len(args) > 1 {
 		return bytes.TrimSpace(b)
 	}
@@ -57,6 +60,7 @@ func (m *Machine) substr(_ *node, args []any) any {
 	if !m.Spend(4 * len(s) / bytesPerStep) {
 		return nil
 	}
+
 	runes, start := []rune(s), m.index(args[1])
 	if start < 0 {
 		start += len(runes)
@@ -64,13 +68,16 @@ func (m *Machine) substr(_ *node, args []any) any {
 	if start < 0 || start > len(runes) {
 		return s
 	}
+
 	runes = runes[start:]
 	count := len(runes)
+
 	if len(args) == 3 {
 		if count = min(count, m.index(args[2])); count < 0 {
 			count += len(runes)
 		}
 	}
+
 	if count < 0 {
 		m.Fail(errors.New("substr ends before it starts"))
 		return nil

@@ -15,6 +15,7 @@ func ParseTime(v any) (time.Time, bool) {
 	if len(s) > len(time.DateOnly) && s[len(time.DateOnly)] == ' ' { // as SQL and Python write it
 		s = strings.Replace(s, " ", "T", 1)
 	}
+
 	for _, layout := range [...]string{time.RFC3339, time.DateOnly, "2006-01-02T15:04:05Z0700", "2006-01-02T15:04:05Z07", "2006-01-02T15:04:05"} {
 		if t, err := time.ParseInLocation(layout, s, time.UTC); err == nil {
 			return t, true

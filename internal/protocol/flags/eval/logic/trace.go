@@ -56,6 +56,7 @@ func (t *Trace) operation(n *node, args []any, result any) {
 		}
 		return n.args[i].describe(args[i])
 	})
+
 	text := strings.Join(words, " "+n.op.name+" ")
 	switch {
 	case n.op.name == "sem_ver":
@@ -63,6 +64,7 @@ func (t *Trace) operation(n *node, args []any, result any) {
 	case len(words) < 2 || strings.HasPrefix(n.op.name, "missing"):
 		text = n.op.name + "(" + strings.Join(words, ", ") + ")"
 	}
+
 	t.Addf("%s is %s", text, Describe(result))
 }
 
@@ -101,6 +103,7 @@ func describeFlat(v any) string {
 		}
 		return fmt.Sprintf("%q", s)
 	}
+
 	if name, ok := Name(v); ok {
 		return name
 	}
@@ -112,6 +115,7 @@ func abridge(count int, word func(int) string) (words []string) {
 	for i := range min(count, shown) {
 		words = append(words, word(i))
 	}
+
 	if count > shown {
 		words = append(words, fmt.Sprintf("%d more", count-shown))
 	}

@@ -90,28 +90,35 @@ func convertImage(ctx context.Context, j *job) (*files.Report, error) {
 	if j.file.Size > maxImageBytes {
 		return ended(pb.Failed, "the image has more than %d MiB", maxImageBytes>>20), nil
 	}
+
 	space, err := j.files.Space(ctx, j.file.Space)
 	if err != nil {
 		return nil, err
 	}
+
 	order := imageOrder{j.file.ContentType, space.Images}
 	if !slices.ContainsFunc(order.Sizes, func(size *files.ImageSize) bool { return size.Name == pb.Thumbnail }) {
 		order.Sizes = append(order.Sizes, &files.ImageSize{Name: pb.Thumbnail, Width: thumbnailSide, Height: thumbnailSide})
 	}
+
 	text, err := json.Marshal(order)
 	if err := errors.Join(err, os.WriteFile(filepath.Join(j.dir, orderName), text, 0o600), j.download(ctx)); err != nil {
 		return nil, err
 	}
+
 	decoding, cancel := context.WithTimeout(ctx, decoderTime)
 	defer cancel()
+
 	report := &files.Report{State: pb.Done}
 	output, err := j.execute(decoding, maxOutput, j.Decoder[0], j.Decoder[1:]...)
 	if decoding.Err() != nil {
 		return ended(pb.Failed, "decoding took longer than %v", decoderTime), nil
 	}
+
 	if err := cmp.Or(err, json.Unmarshal(output, &report.Metadata)); err != nil {
 		return ended(pb.Failed, "%v", err), nil
 	}
+
 	for _, size := range order.Sizes {
 		if err := j.putDerived(ctx, size.Name); err != nil {
 			return nil, err
@@ -128,18 +135,22 @@ func DecodeImage(out io.Writer) error {
 	debug.SetMemoryLimit(decoderMemory / 2)
 	var order imageOrder
 	text, orderErr := os.ReadFile(orderName)
+
 	data, err := os.ReadFile(inputName)
 	if err := cmp.Or(orderErr, err, json.Unmarshal(text, &order)); err != nil {
 		return err
 	}
+
 	format, isKnown := formatOf(order.ContentType)
 	if !isKnown {
 		return fmt.Errorf("cannot decode %s", order.ContentType)
 	}
+
 	picture, metadata, err := format.load(data)
 	if err != nil {
 		return err
 	}
+
 	for _, size := range order.Sizes {
 		encoded, err := render(picture, size)
 		if err := cmp.Or(err, os.WriteFile(derivedPrefix+size.Name, encoded, 0o600)); err != nil {
@@ -155,18 +166,22 @@ func (f imageFormat) load(data []byte) (image.Image, map[string]string, error) {
 	if err != nil {
 		return nil, nil, fmt.Errorf("cannot read the header of the image: %w", err)
 	}
+
 	if pixels := float64(header.Width) * float64(header.Height); pixels > maxPixels || pixels < 1 || max(header.Width, header.Height) > maxSide {
 		return nil, nil, fmt.Errorf("the image has %d × %d pixels, but the maximum is 50 megapixels and 65,535 on a side", header.Width, header.Height)
 	}
+
 	picture, err := f.decode(bytes.NewReader(data))
 	if err != nil {
 		return nil, nil, fmt.Errorf("cannot decode the image: %w", err)
 	}
+
 	if canvas := image.Rect(0, 0, header.Width, header.Height); picture.Bounds() != canvas { // a frame of a GIF may be smaller
 		whole := image.NewNRGBA(canvas)
 		draw.Draw(whole, picture.Bounds(), picture, picture.Bounds().Min, draw.Src)
 		picture = whole
 	}
+
 	metadata := readEXIF(data, f.meta)
 	picture = upright(picture, metadata["exif.Orientation"])
 	metadata["width"], metadata["height"] = strconv.Itoa(picture.Bounds().Dx()), strconv.Itoa(picture.Bounds().Dy())
@@ -178,6 +193,7 @@ func readEXIF(data []byte, format imagemeta.ImageFormat) map[string]string {
 	const maxValue = 100 // bytes
 	wanted := []string{"Orientation", "Make", "Model", "LensModel", "DateTimeOriginal", "ExposureTime", "FNumber", "ISO", "FocalLength"}
 	tags := make(map[string]string)
+
 	// A picture is still useful without its tags.
 	_, _ = imagemeta.Decode(imagemeta.Options{
 		R: bytes.NewReader(data), ImageFormat: format, Sources: imagemeta.EXIF,
@@ -188,6 +204,7 @@ func readEXIF(data []byte, format imagemeta.ImageFormat) map[string]string {
 			return nil
 		},
 	})
+
 	return tags
 }
 
@@ -209,11 +226,13 @@ func render(picture image.Image, size *files.ImageSize) ([]byte, error) {
 	if scale := min(cmp.Or(float64(size.Width), width)/width, cmp.Or(float64(size.Height), height)/height); scale < 1 {
 		picture = imaging.Resize(picture, max(1, int(math.Round(width*scale))), max(1, int(math.Round(height*scale))), imaging.CatmullRom)
 	}
+
 	var out bytes.Buffer
 	if size.Format == "png" {
 		err := png.Encode(&out, picture)
 		return out.Bytes(), err
 	}
+
 	// JPEG would show transparent parts in black.
 	paper := imaging.New(picture.Bounds().Dx(), picture.Bounds().Dy(), color.White)
 	err := jpeg.Encode(&out, imaging.Overlay(paper, picture, image.Point{}, 1), &jpeg.Options{Quality: jpegQuality})

@@ -23,22 +23,26 @@ func scan(ctx context.Context, j *job) (*files.Report, error) {
 	if j.file.Size > j.ScanLimit {
 		return ended(pb.Unscanned, "it has more than the %d bytes of the worker's --scan-limit", j.ScanLimit), nil
 	}
+
 	// Only a scan that fails although clamd is up may be the fault of the file.
 	if err := ping(ctx, j.Clamd); err != nil {
 		j.Log.Warn("cannot reach clamd; the scan waits", "error", err)
 		return nil, queues.Postpone(waitTime)
 	}
+
 	clamd, err := dial(ctx, j.Clamd, scanTime)
 	if err != nil {
 		return nil, err
 	}
 	defer clamd.Close()
 	defer context.AfterFunc(ctx, func() { _ = clamd.Close() })()
+
 	content, err := j.open(ctx)
 	if err != nil {
 		return nil, err
 	}
 	defer content.Close()
+
 	answer, isWhole, err := ask(clamd, content)
 	if err != nil {
 		return nil, err
@@ -52,6 +56,7 @@ func dial(ctx context.Context, address string, limit time.Duration) (net.Conn, e
 	if strings.Contains(address, "/") {
 		network = "unix"
 	}
+
 	clamd, err := (&net.Dialer{Timeout: pingTime}).DialContext(ctx, network, address)
 	if err == nil {
 		_ = clamd.SetDeadline(time.Now().Add(limit)) // it fails only on a closed connection
@@ -65,9 +70,11 @@ func ping(ctx context.Context, address string) error {
 		return err
 	}
 	defer clamd.Close()
+
 	if _, err := io.WriteString(clamd, "zPING\x00"); err != nil {
 		return err
 	}
+
 	answer := make([]byte, len("PONG"))
 	if _, err := io.ReadFull(clamd, answer); err != nil || string(answer) != "PONG" {
 		return errors.Join(err, fmt.Errorf("got %q for a ping", answer))
@@ -84,10 +91,12 @@ func ask(clamd net.Conn, content io.Reader) (answer string, isWhole bool, _ erro
 		_ = clamd.Close()
 		answers <- text
 	}()
+
 	sendErr, readErr := stream(clamd, content)
 	if readErr != nil {
 		_ = clamd.Close()
 	}
+
 	answer, isComplete := strings.CutSuffix(<-answers, "\x00")
 	if readErr != nil {
 		return "", false, readErr
@@ -108,15 +117,18 @@ func stream(clamd io.Writer, content io.Reader) (sendErr, readErr error) {
 		if err != nil && !errors.Is(err, io.EOF) {
 			return nil, err
 		}
+
 		if n > 0 {
 			binary.BigEndian.PutUint32(piece, uint32(n))
 			_, sendErr = clamd.Write(piece[:header+n])
 		}
+
 		if err != nil && sendErr == nil {
 			_, sendErr = clamd.Write(make([]byte, header))
 			break
 		}
 	}
+
 	return sendErr, nil
 }
 

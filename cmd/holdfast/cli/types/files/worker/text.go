@@ -32,12 +32,14 @@ func findWords(ctx context.Context, j *job) (*files.Report, error) {
 		text, err := j.read(ctx, maxText)
 		return &files.Report{State: pb.Done, Words: frequentWords(decodeText(text))}, err
 	}
+
 	if report := missing("pdftotext"); report != nil {
 		return report, nil
 	}
 	if err := j.download(ctx); err != nil {
 		return nil, err
 	}
+
 	text, err := j.execute(ctx, maxText, "pdftotext", "-enc", "UTF-8", inputName, "-")
 	if err != nil {
 		return ended(pb.Failed, "%v", err), nil
@@ -52,6 +54,7 @@ func decodeText(data []byte) string {
 	if isCut := len(data) == maxText && invalid < utf8.UTFMax; invalid == 0 || isCut {
 		fallback = encoding.Nop.NewDecoder()
 	}
+
 	text, _, _ := transform.Bytes(utf.BOMOverride(fallback), data) // after an error, the text before it still has words
 	return string(text)
 }
@@ -75,6 +78,7 @@ func frequentWords(text string) []string {
 			counts[word]++
 		}
 	}
+
 	words := slices.SortedFunc(maps.Keys(counts), func(a, b string) int {
 		return cmp.Or(cmp.Compare(counts[b], counts[a]), cmp.Compare(len(b), len(a)), strings.Compare(a, b))
 	})

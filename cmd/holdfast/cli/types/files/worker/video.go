@@ -27,19 +27,23 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 	if demuxer == "" {
 		return ended(pb.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
 	}
+
 	if report := missing("ffprobe", "ffmpeg"); report != nil {
 		return report, nil
 	}
 	if err := j.download(ctx); err != nil {
 		return nil, err
 	}
+
 	input := []string{"-v", "error", "-protocol_whitelist", "file,pipe", "-max_pixels", strconv.Itoa(maxPixels), "-f", demuxer, "-i", inputName}
 	metadata, err := j.probe(ctx, input)
 	if err != nil {
 		return ended(pb.Failed, "%v", err), nil
 	}
+
 	// H.264 needs even sides. Neither output keeps the metadata, which may have the place of the recording.
 	const fitted = "scale='min(1920,iw)':'min(1920,ih)':force_original_aspect_ratio=decrease:force_divisible_by=2"
+
 	// With a constant rate, a gap in the timestamps would be filled with any number of frames.
 	common := slices.Concat([]string{"-nostdin"}, input, []string{"-map_metadata", "-1", "-map", "0:v:0", "-vf", fitted, "-fps_mode", "vfr"})
 	for _, output := range []struct {
@@ -56,6 +60,7 @@ func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
 			return nil, err
 		}
 	}
+
 	if metadata["duration"] == "" { // a browser's recording has none in its header
 		converted, _ := j.probe(ctx, []string{"-v", "error", "-f", "mov", "-i", derivedPrefix + videoName}) // otherwise it stays unknown
 		metadata["duration"] = converted["duration"]
@@ -72,6 +77,7 @@ func (j *job) probe(ctx context.Context, input []string) (map[string]string, err
 	if err != nil {
 		return nil, err
 	}
+
 	var found struct {
 		Streams []struct {
 			Width, Height int
@@ -82,6 +88,7 @@ func (j *job) probe(ctx context.Context, input []string) (map[string]string, err
 	if err := json.Unmarshal(output, &found); err != nil || len(found.Streams) == 0 {
 		return nil, errors.New("the file has no video stream")
 	}
+
 	video := found.Streams[0]
 	for _, side := range video.SideData {
 		if side.Rotation%180 != 0 {
@@ -98,6 +105,7 @@ func (j *job) putDerived(ctx context.Context, name string) error {
 		return err
 	}
 	defer content.Close()
+
 	stat, err := content.Stat()
 	if err != nil {
 		return err

@@ -50,6 +50,7 @@ func Run(ctx context.Context, c *client.Client, cfg Config) error {
 	} else {
 		cfg.Log.Info("files with the step scan wait, because this worker has no --clamd")
 	}
+
 	w := c.Queues().NewWorker(queues.WorkerConfig{Queues: []string{files.Queue}, Concurrency: cfg.Concurrency, Logger: cfg.Log})
 	for name, run := range steps {
 		w.Handle(name, queues.JSON(func(ctx context.Context, _ *queues.Task, task files.Task) error {
@@ -62,6 +63,7 @@ func Run(ctx context.Context, c *client.Client, cfg Config) error {
 			return err
 		}))
 	}
+
 	return w.Run(ctx)
 }
 
@@ -81,20 +83,25 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 		}
 		return err
 	}
+
 	if err != nil {
 		return err
 	}
+
 	// A failed step runs again if an operator retries its task.
 	isOpen := func(s *pb.FileStep) bool { return s.Name == name && s.State != pb.Done && s.State != pb.Skipped }
 	if !slices.ContainsFunc(j.file.Steps, isOpen) || j.file.State == pb.Refused {
 		return nil
 	}
+
 	if j.dir, err = os.MkdirTemp("", "holdfast-step-"); err != nil {
 		return err
 	}
+
 	defer func() { _ = os.RemoveAll(j.dir) }() // what is left does not change the result of the step
 	limited, cancel := context.WithTimeout(ctx, j.TimeLimit)
 	defer cancel()
+
 	report, err := run(limited, j)
 	switch isLate := limited.Err() != nil; {
 	case ctx.Err() != nil: // a program that was killed says nothing about the file
@@ -104,6 +111,7 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 	case err != nil:
 		return err
 	}
+
 	report.FileId = task.FileID
 	report.Name = name
 	_, err = j.files.Report(ctx, report)
@@ -137,10 +145,12 @@ func (j *job) download(ctx context.Context) error {
 		return err
 	}
 	defer content.Close()
+
 	out, err := os.Create(filepath.Join(j.dir, inputName))
 	if err != nil {
 		return err
 	}
+
 	_, err = io.Copy(out, content)
 	return errors.Join(err, out.Close())
 }
@@ -160,6 +170,7 @@ func (j *job) execute(ctx context.Context, most int, program string, args ...str
 	cmd := exec.CommandContext(ctx, program, args...)
 	output := &beginning{room: most}
 	complaint := &beginning{room: maxReason}
+
 	// The program needs none of the worker's secrets.
 	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = j.dir, []string{"PATH=" + os.Getenv("PATH")}, output, complaint
 	if err := cmd.Run(); err != nil {
@@ -185,6 +196,7 @@ func computeDigest(ctx context.Context, j *job) (*files.Report, error) {
 		return nil, err
 	}
 	defer content.Close()
+
 	digest := sha256.New()
 	_, err = io.Copy(digest, content)
 	return &files.Report{State: pb.Done, Sha256: hex.EncodeToString(digest.Sum(nil))}, err

@@ -48,26 +48,32 @@ func Adapt(text []byte, o Options) File {
 	if _, err := jsonvalue.Parse(text, maxNesting); err != nil {
 		return File{Text: text}
 	}
+
 	a := adapter{File: File{Text: bytes.Clone(text)}}
 	for i, c := range text {
 		if c == '\n' {
 			a.lineEnds = append(a.lineEnds, i)
 		}
 	}
+
 	root := read(json.NewDecoder(bytes.NewReader(text)), text, false)
 	a.selectFlags(root, o.FlagSet)
 	a.fields(root, eval.IsDocumentField)
+
 	for _, rule := range root.get("$evaluators").children {
 		a.rule(rule)
 	}
+
 	flags := root.get("flags")
 	for _, flag := range flags.children {
 		a.fields(flag, func(name string) bool { return eval.IsFlagField(name) || (name == "key" && flags.isList()) })
 		a.rule(flag.get("targeting"))
 	}
+
 	if o.SkipInvalid {
 		a.skipInvalid(root, o.Existing)
 	}
+
 	slices.SortStableFunc(a.Warnings, func(x, y Warning) int { return cmp.Compare(x.Line, y.Line) })
 	return a.File
 }
@@ -88,6 +94,7 @@ func (a *adapter) selectFlags(root *node, only string) {
 		}
 		return !wanted
 	})
+
 	slices.Sort(a.FlagSets)
 	a.FlagSets = slices.Compact(a.FlagSets)
 }
@@ -101,6 +108,7 @@ func (a *adapter) fields(n *node, known func(string) bool) {
 		}
 		return unknown
 	})
+
 	n.get("metadata").remove(a.Text, func(entry *node) bool {
 		untyped := entry.token == nil || entry.isList() || entry.isObject()
 		if untyped {
@@ -121,9 +129,11 @@ func (a *adapter) rule(n *node) bool {
 			a.rule(element)
 		}
 	}
+
 	if !n.isObject() || len(n.children) != 1 {
 		return false
 	}
+
 	switch args := n.children[0]; {
 	case (args.key == "if" || args.key == "?:") && args.isList():
 		dead := map[*node]bool{}
@@ -140,6 +150,7 @@ func (a *adapter) rule(n *node) bool {
 	default:
 		a.rule(args)
 	}
+
 	return false
 }
 
@@ -153,18 +164,22 @@ func (a *adapter) skipInvalid(root *node, existing *eval.Set) {
 	for _, segment := range slices.Concat(root.get("$evaluators").children, root.get("$segments").children) {
 		segments[segment.key] = true
 	}
+
 	root.get("flags").remove(a.Text, func(flag *node) bool {
 		name := eval.Name{Kind: eval.Flag, Key: cmp.Or(flag.key, flag.get("key").text())}
 		definition, _ := a.value(flag).(map[string]any)
 		delete(definition, "key")
+
 		item, err := eval.Parse(name, []byte(jsonvalue.Format(definition)))
 		if err == nil {
 			err = item.Lint()
 		}
+
 		if e, ok := errors.AsType[*eval.Error](err); ok {
 			a.warnf(flag, "%s is skipped: %s: %s", name, cmp.Or(e.Pointer, "/"), e.Message)
 			return true
 		}
+
 		for _, used := range item.Uses() {
 			if used.Kind == eval.Segment && !segments[used.Key] && existing.Get(used) == nil {
 				a.warnf(flag, "%s is skipped: %s does not exist", name, used)

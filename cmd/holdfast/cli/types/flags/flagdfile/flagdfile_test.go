@@ -27,12 +27,14 @@ func TestOnlyWhatFlagdIgnoresIsRemoved(t *testing.T) {
 		if test.want == "" {
 			test.want = test.text
 		}
+
 		for _, text := range []string{test.text, strings.ReplaceAll(test.text, ",", "\n,\r\n")} {
 			f := Adapt([]byte(text), Options{})
 			var got bytes.Buffer
 			if err := json.Compact(&got, f.Text); err != nil || got.String() != test.want || len(f.Warnings) != test.warnings {
 				t.Errorf("%q: got %q and %v, want %s and %d warnings", text, f.Text, f.Warnings, test.want, test.warnings)
 			}
+
 			if got, want := bytes.Count(f.Text, []byte("\n")), strings.Count(text, "\n"); got != want {
 				t.Errorf("%q: got %d line breaks, want %d", text, got, want)
 			}

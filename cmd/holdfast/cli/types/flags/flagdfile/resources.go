@@ -31,6 +31,7 @@ func documentsIn(n *node, text []byte) (found [][]byte) {
 	case n.isObject() && (kind == "" || n.get("flags").token != nil):
 		found = [][]byte{only(text, n)}
 	}
+
 	return found
 }
 

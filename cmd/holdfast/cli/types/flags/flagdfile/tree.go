@@ -22,6 +22,7 @@ func read(d *json.Decoder, text []byte, isMember bool) *node {
 		key, _ := d.Token()
 		n.key, _ = key.(string)
 	}
+
 	n.start = skipSeparators(text, int(d.InputOffset()))
 	if n.token, _ = d.Token(); n.isObject() || n.isList() {
 		for d.More() {
@@ -29,6 +30,7 @@ func read(d *json.Decoder, text []byte, isMember bool) *node {
 		}
 		_, _ = d.Token()
 	}
+
 	n.end = int(d.InputOffset())
 	return n
 }

@@ -41,18 +41,22 @@ func WriteCSV(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
 	if err := out.Write(ownColumns); err != nil {
 		return err
 	}
+
 	for l, err := range all {
 		if err != nil {
 			return err
 		}
+
 		cells := cellsOf(l)
 		for i, cell := range cells {
 			cells[i] = strings.ReplaceAll(spreadsheet.Escape(cell), "\r\n", "\r\r\n") // csv.Reader drops one \r at the end of a line
 		}
+
 		if err := out.Write(cells); err != nil {
 			return err
 		}
 	}
+
 	out.Flush()
 	return out.Error()
 }
@@ -60,14 +64,17 @@ func WriteCSV(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
 func cellsOf(l *links.CreateRequest) []string {
 	tags := strings.Join(l.Tags, "|")
 	status := ""
+
 	if slices.ContainsFunc(l.Tags, func(tag string) bool {
 		return tag == "" || tag != strings.TrimSpace(tag) || strings.ContainsAny(tag, "|,[")
 	}) {
 		tags = listCell(l.Tags)
 	}
+
 	if l.RedirectStatus != 0 {
 		status = fmt.Sprint(l.RedirectStatus)
 	}
+
 	past := l.Imported
 	u := l.Utm
 	return []string{
@@ -114,6 +121,7 @@ func layoutOf(data []byte) (best layout) {
 	for _, comma := range ",;\t" {
 		r := csv.NewReader(bytes.NewReader(data))
 		r.Comma = comma
+
 		first, err := r.Read()
 		switch {
 		case err != nil || len(first) <= most:
@@ -129,6 +137,7 @@ func layoutOf(data []byte) (best layout) {
 		}
 		most = len(first)
 	}
+
 	return best
 }
 
@@ -138,6 +147,7 @@ func readCSV(data []byte, found emit) {
 		found(0, Record{Err: errors.New("unknown format: use CSV with a column long_url, JSON, or an SQL dump of YOURLS")})
 		return
 	}
+
 	buffer := bufio.NewReader(nil)
 	for next := l.start; ; {
 		// Each record has its own reader, so that a quote that is not closed costs only its own line.
@@ -148,6 +158,7 @@ func readCSV(data []byte, found emit) {
 		cells, err := r.Read()
 		next = at + int(r.InputOffset())
 		var record Record
+
 		switch {
 		case errors.Is(err, io.EOF):
 			return
@@ -159,6 +170,7 @@ func readCSV(data []byte, found emit) {
 		default:
 			record = l.record(cells)
 		}
+
 		if !found(at, record) {
 			return
 		}
@@ -169,11 +181,13 @@ func (l layout) record(cells []string) Record {
 	for i, cell := range cells {
 		cells[i] = spreadsheet.Unescape(cell)
 	}
+
 	if slices.Equal(l.names, []string{"source", "target", "hits"}) { // source is a keyword, a path or a short URL
 		cells[0] = strings.TrimRight(cells[0], "/")
 		cells[0] = cells[0][strings.LastIndex(cells[0], "/")+1:]
 		return recordOf([]string{"keyword", "url", "clicks"}, cells)
 	}
+
 	if l.ragged && len(cells) < len(l.names) {
 		return recordOf(l.names[:len(cells)], cells)
 	}

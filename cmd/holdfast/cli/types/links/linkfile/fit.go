@@ -18,16 +18,19 @@ func fit(l *links.CreateRequest) (lost []string) {
 		l.Title = title
 		lost = append(lost, fmt.Sprintf("the title was reduced to what fits into %d bytes of UTF-8", maxTitleBytes))
 	}
+
 	var tags []string
 	for _, tag := range l.Tags {
 		if tag = shortened(tag, maxTagBytes); strings.TrimSpace(tag) != "" && len(tags) < maxTags {
 			tags = append(tags, tag)
 		}
 	}
+
 	if !slices.Equal(tags, l.Tags) {
 		l.Tags = tags
 		lost = append(lost, fmt.Sprintf("the tags were reduced to at most %d of %d bytes each", maxTags, maxTagBytes))
 	}
+
 	// A day allows for exports without a time zone.
 	if at := l.Imported.GetCreatedAt(); at.GetSeconds() < 0 || at.AsTime().After(time.Now().Add(24*time.Hour)) {
 		l.Imported.CreatedAt = nil

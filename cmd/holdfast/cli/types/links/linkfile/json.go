@@ -21,24 +21,29 @@ import (
 func WriteJSON(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
 	out := bufio.NewWriter(w)
 	_, _ = out.WriteString(`{"links":[`) // Flush returns the error
+
 	separator := "\n"
 	for l, err := range all {
 		if err != nil {
 			return err
 		}
+
 		b, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(l)
 		if err != nil {
 			return err
 		}
+
 		line := bytes.NewBufferString(separator)
 		if err := json.Compact(line, b); err != nil { // protojson varies its spaces
 			return err
 		}
+
 		if _, err := line.WriteTo(out); err != nil {
 			return err
 		}
 		separator = ",\n"
 	}
+
 	_, _ = out.WriteString("\n]}\n") // Flush returns the error
 	return out.Flush()
 }
@@ -64,6 +69,7 @@ func readJSON(data []byte, found emit) {
 			return
 		}
 	}
+
 	if r.listed < r.total {
 		warning := fmt.Sprintf("the file has only %d of %d links: import the other pages too", r.listed, r.total)
 		found(len(bytes.TrimRight(data, " \t\r\n")), Record{Warning: warning})
@@ -80,6 +86,7 @@ func (r *jsonReader) document(outermost bool) error {
 	if bytes.HasPrefix(r.data[start:], []byte("[")) {
 		return r.each(r.link)
 	}
+
 	err := r.each(func(key json.Token) error {
 		switch {
 		case key == "shortUrls" && outermost: // Shlink
@@ -98,6 +105,7 @@ func (r *jsonReader) document(outermost bool) error {
 	if err == nil && !wraps && !r.found(start, jsonRecord(r.data[start:r.InputOffset()])) {
 		return errStopped
 	}
+
 	return err
 }
 
@@ -107,6 +115,7 @@ func (r *jsonReader) readTotal() error {
 	if err := r.Decode(&raw); err != nil {
 		return err
 	}
+
 	var totals struct {
 		Shlink json.Number `json:"totalItems"`
 		YOURLS json.Number `json:"total_links"`
@@ -127,6 +136,7 @@ func (r *jsonReader) each(read func(key json.Token) error) error {
 	if open != json.Delim('[') && open != json.Delim('{') {
 		return errors.New("expected an array or an object")
 	}
+
 	for r.More() {
 		var key json.Token
 		if open == json.Delim('{') {
@@ -134,10 +144,12 @@ func (r *jsonReader) each(read func(key json.Token) error) error {
 				return err
 			}
 		}
+
 		if err := read(key); err != nil {
 			return err
 		}
 	}
+
 	_, err = r.Token()
 	return err
 }
@@ -158,10 +170,12 @@ func jsonRecord(raw []byte) Record {
 	if json.Unmarshal(raw, &fields) != nil {
 		return Record{Err: errors.New("a link must be a JSON object")}
 	}
+
 	if fields["long_url"] != nil && fields["link"] == nil { // our own format, in which an unknown field is a mistake
 		l := new(links.CreateRequest)
 		return Record{Link: l, Err: protojson.Unmarshal(raw, l)}
 	}
+
 	for _, outer := range []string{"meta", "visitsSummary", "deviceLongUrls"} { // Shlink
 		var inner map[string]json.RawMessage
 		if json.Unmarshal(fields[outer], &inner) == nil {
@@ -171,6 +185,7 @@ func jsonRecord(raw []byte) Record {
 			}
 		}
 	}
+
 	names := slices.Sorted(maps.Keys(fields))
 	cells := make([]string, len(names))
 	for i, name := range names {

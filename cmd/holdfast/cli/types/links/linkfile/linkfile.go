@@ -46,11 +46,13 @@ func Read(data []byte) iter.Seq[Record] {
 			counted = offset
 			r.Line = line
 			r.Offset = offset
+
 			if r.Link != nil && r.Err == nil {
 				r.Warn(fit(r.Link)...)
 			}
 			return yield(r)
 		}
+
 		switch text := bytes.TrimSpace(data); {
 		case len(text) == 0:
 			found(0, Record{Err: errors.New("the file is empty")})

@@ -103,6 +103,7 @@ func TestFormatsAreDetectedAndBadLinesReported(t *testing.T) {
 			if len(got) != len(file.want) {
 				t.Fatalf("got %v, want %v", got, file.want)
 			}
+
 			for i, r := range got {
 				line, want, _ := strings.Cut(file.want[i], " ")
 				ok := r.Err != nil && strings.Contains(r.Err.Error(), want)
@@ -122,12 +123,14 @@ func FuzzRead(f *testing.F) {
 	for _, file := range files {
 		f.Add([]byte(file.text))
 	}
+
 	f.Fuzz(func(t *testing.T, data []byte) {
 		line := 1
 		for r := range Read(data) {
 			if r.Line < line || r.Offset > len(data) {
 				t.Fatalf("got %+v after line %d", r, line)
 			}
+
 			// A link that cannot be encoded would fail its whole batch.
 			if _, err := proto.Marshal(r.Link); r.Err == nil && ((r.Link == nil && r.Warning == "") || err != nil) {
 				t.Fatalf("got %+v, which cannot be sent: %v", r, err)
@@ -141,14 +144,17 @@ func FuzzTextsSurviveAndAreNotFormulas(f *testing.F) {
 	for _, text := range []string{"=1+1", "'=1", "'tis", "-a", "@a", "\t+1", "a|b", "a,b;c", `["a"]`, "a\r\nb\r", `"`, " é ", " ", "\x00", strings.Repeat("a", 600)} {
 		f.Add(text)
 	}
+
 	f.Fuzz(func(t *testing.T, text string) {
 		if !utf8.ValidString(text) {
 			return
 		}
+
 		want := &links.CreateRequest{
 			Alias: text, LongUrl: "https://e.com/", Title: text, Tags: []string{text}, UserId: text,
 			Rules: []*links.Rule{{LongUrl: text}}, Imported: &links.Imported{TakedownReason: text},
 		}
+
 		// No export has a tag or a title that nodes refuse, and an import shortens these.
 		hasNUL := strings.Contains(text, "\x00")
 		if hasNUL || strings.TrimSpace(text) == "" || len(text) > maxTagBytes {
@@ -157,6 +163,7 @@ func FuzzTextsSurviveAndAreNotFormulas(f *testing.F) {
 		if hasNUL || len(text) > maxTitleBytes {
 			want.Title = ""
 		}
+
 		var b bytes.Buffer
 		for _, write := range []func(io.Writer, iter.Seq2[*links.CreateRequest, error]) error{WriteJSON, WriteCSV} {
 			b.Reset()
@@ -165,6 +172,7 @@ func FuzzTextsSurviveAndAreNotFormulas(f *testing.F) {
 				t.Fatalf("got %v, %v from %q, want %v", got, err, &b, want)
 			}
 		}
+
 		rows, err := csv.NewReader(&b).ReadAll()
 		if err != nil || slices.ContainsFunc(rows[1], func(cell string) bool { return strings.IndexAny(cell, "=+-@\t\r") == 0 }) {
 			t.Errorf("got %q, %v, want no formula", rows, err)

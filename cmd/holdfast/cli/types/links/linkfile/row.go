@@ -50,22 +50,27 @@ func recordOf(names, cells []string) Record {
 	if len(cells) != len(names) {
 		return Record{Err: fmt.Errorf("the record has %d fields instead of %d", len(cells), len(names))}
 	}
+
 	r := &row{cells: make(map[string]string, len(names)), read: make(map[string]bool)}
 	for i, name := range names {
 		name = columnOf(name)
 		r.cells[name] = cmp.Or(r.cells[name], cells[i])
 	}
+
 	record := Record{Link: r.link(), CodeIsPath: r.word("short_code") == ""}
 	if code := record.Link.Alias; code != strings.TrimSpace(code) {
 		record.Warn("the code begins or ends with a space, which is kept")
 	}
+
 	r.readPast(&record)
 	r.readRestrictions(&record)
+
 	for i, name := range names {
 		if column := columnOf(name); !r.read[column] || (cells[i] != "" && cells[i] != r.cells[column]) {
 			record.Ignored = append(record.Ignored, name)
 		}
 	}
+
 	record.Err = r.err
 	return record
 }
@@ -88,6 +93,7 @@ func (r *row) link() *links.CreateRequest {
 	if l.Utm.SizeVT() == 0 {
 		l.Utm = nil
 	}
+
 	switch short := r.word("short_url"); {
 	case short == "":
 	case l.Alias == "":
@@ -97,6 +103,7 @@ func (r *row) link() *links.CreateRequest {
 			l.Alias = code
 		}
 	}
+
 	return l
 }
 
@@ -110,8 +117,10 @@ func (r *row) readPast(record *Record) {
 			r.err = nil
 		}
 	}
+
 	optional(func() { past.CreatedAt = r.time("created_at") })
 	readClicks := func() { past.Clicks = orZero(r.number("clicks")) }
+
 	if record.Link.MaxClicks != nil {
 		readClicks()
 	} else {
@@ -132,13 +141,16 @@ func (r *row) readRestrictions(record *Record) {
 	case bcryptHash.MatchString(l.Password) && l.Imported.PasswordHash == "":
 		l.Password, l.Imported.PasswordHash = "", l.Password
 	}
+
 	if orZero(r.boolean("banned")) {
 		l.Imported.TakedownReason = cmp.Or(l.Imported.TakedownReason, "banned before the import")
 	}
+
 	if since := r.time("validSince").AsTime(); since.After(time.Now()) {
 		l.Active = new(false)
 		record.Warn("links have no start time, so this one is off: switch it on at " + since.Format(time.RFC3339))
 	}
+
 	if orZero(r.boolean("hasRedirectRules")) {
 		record.Warn("the file does not contain the redirect rules: add them with link update --rule")
 	}
@@ -170,6 +182,7 @@ func (r *row) number(name string) *uint32 {
 	if text == "" {
 		return nil
 	}
+
 	n, err := strconv.ParseUint(text, 10, 32)
 	if err != nil {
 		r.fail(name, "use a whole number from 0 to 4294967295")
@@ -183,6 +196,7 @@ func (r *row) boolean(name string) *bool {
 	if text == "" {
 		return nil
 	}
+
 	b, err := strconv.ParseBool(text)
 	if err != nil {
 		r.fail(name, "use true or false")
@@ -201,11 +215,13 @@ func (r *row) time(name string) *timestamppb.Timestamp {
 	if text == "" || text == "0000-00-00 00:00:00" { // MySQL's zero
 		return nil
 	}
+
 	for _, layout := range timeLayouts {
 		if t, err := time.Parse(layout, text); err == nil && timestamppb.New(t).IsValid() {
 			return timestamppb.New(t)
 		}
 	}
+
 	r.fail(name, "use a time such as 2026-01-31T00:00:00Z")
 	return nil
 }
@@ -214,10 +230,12 @@ func (r *row) time(name string) *timestamppb.Timestamp {
 func (r *row) tags() []string {
 	text := strings.TrimSpace(r.cell("tags"))
 	separator := ","
+
 	var array, tags []string
 	if strings.HasPrefix(text, "[") && json.Unmarshal([]byte(text), &array) == nil {
 		return array
 	}
+
 	var named []struct{ Name string } // dub
 	if strings.HasPrefix(text, "[") && json.Unmarshal([]byte(text), &named) == nil {
 		for _, tag := range named {
@@ -225,9 +243,11 @@ func (r *row) tags() []string {
 		}
 		return tags
 	}
+
 	if strings.Contains(text, "|") {
 		separator = "|"
 	}
+
 	for tag := range strings.SplitSeq(text, separator) {
 		if tag = strings.TrimSpace(tag); tag != "" {
 			tags = append(tags, tag)
@@ -244,6 +264,7 @@ func (r *row) rules() (rules []*links.Rule) {
 			r.fail("rules", `use JSON such as [{"device":"ios","long_url":"https://example.com"}]`)
 		}
 	}
+
 	for _, device := range []string{"android", "ios", "desktop"} { // Shlink 3
 		if to := r.word("deviceLongUrls." + device); to != "" {
 			rules = append(rules, &links.Rule{Device: device, LongUrl: to})
@@ -258,15 +279,18 @@ func (r *row) splitShortURL(l *links.CreateRequest) {
 	if !strings.Contains(text, "://") { // Bitly
 		text = "https://" + text
 	}
+
 	u, err := url.Parse(text)
 	if err != nil || u.Host == "" || len(u.Path) < 2 || !utf8.ValidString(u.Host+u.Path) {
 		r.fail("short_url", "use a URL such as https://go.example.com/docs")
 		return
 	}
+
 	if _, yourls := r.cells["ip"]; yourls { // it has one domain, and may be installed in a folder
 		l.Alias = path.Base(u.Path)
 		return
 	}
+
 	l.Alias = u.Path[1:]
 	if _, ok := r.cells["domain"]; !ok {
 		l.Domain = u.Hostname()

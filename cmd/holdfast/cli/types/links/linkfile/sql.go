@@ -73,6 +73,7 @@ func (s *sqlScanner) list() (values []string) {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -85,13 +86,16 @@ func readSQL(data []byte, found emit) {
 		if !s.is("CREATE", "INSERT", "REPLACE") {
 			continue
 		}
+
 		table := ""
 		for s.scan() && !s.is("(", "VALUES", ";") {
 			table = s.value()
 		}
+
 		if s.token == "(" {
 			columns[table] = s.list()
 		}
+
 		names := columns[table]
 		if names == nil {
 			names = yourlsColumns
@@ -99,6 +103,7 @@ func readSQL(data []byte, found emit) {
 		if !s.is("VALUES") || !strings.HasSuffix(table, "url") || !slices.Contains(names, "keyword") {
 			continue
 		}
+
 		for s.is("VALUES", ",") {
 			s.scan()
 			at := s.at
@@ -106,12 +111,14 @@ func readSQL(data []byte, found emit) {
 				return
 			}
 		}
+
 		if s.token != ";" && !s.is("ON") {
 			if !found(s.at, Record{Err: errors.New("the rest of the INSERT statement is missing or cannot be read")}) {
 				return
 			}
 		}
 	}
+
 	if rows == 0 {
 		found(0, Record{Err: errors.New("the SQL dump has no rows for a table such as yourls_url")})
 	}
