@@ -39,7 +39,7 @@ func (c *site) awaitText(path, text string) *reply {
 
 func TestEveryPageComesInTimeAndNamesAFrozenNode(t *testing.T) {
 	runNodes(t, 3, func(t *testing.T, c *site) {
-		c.awaitText("./", "All is well.").has("3 of 3").lacks("No answer")
+		c.awaitText("./", "All is well.").has("3 of 3").lacks("No response")
 		c.post("shard-transfer", "shard", "0", "node", "n3").submit("shard-transfer").has("n3 leads the catalog.", "holdfast cluster transfer 0 n3")
 
 		for _, other := range []string{"127.0.0.1", "127.0.0.2"} {
@@ -49,7 +49,7 @@ func TestEveryPageComesInTimeAndNamesAFrozenNode(t *testing.T) {
 
 		check := func(path string) {
 			begin := time.Now()
-			c.get(path).has("No answer from n3.")
+			c.get(path).has("No response from n3.")
 			if took := time.Since(begin); took > 600*time.Millisecond {
 				t.Errorf("%s took %v, want at most 600ms", path, took)
 			}
@@ -93,7 +93,7 @@ func TestSlowCallsAreListed(t *testing.T) {
 func TestANodeIsDrainedAndRemovedAfterItsPlan(t *testing.T) {
 	runNodes(t, 2, func(_ *testing.T, c *site) {
 		c.awaitText("./", "All is well.")
-		c.get("node?name=n2").submit("node-drain").status(http.StatusConflict).has("no other node has room")
+		c.get("node?name=n2").submit("node-drain").status(http.StatusConflict).has("no other node can take")
 		c.get("cluster").submit("cluster-replicas", "replicas", "1").has("remove a replica on").submit("cluster-replicas", "_name", "1").status(http.StatusOK)
 
 		plan := c.awaitText("node?name=n2", "leads 1 of its 1").submit("node-drain").has("add a replica on n1", "holdfast cluster drain n2")

@@ -186,7 +186,7 @@ func TestFlagsNameNodesAndSDKsThatAreBehind(t *testing.T) {
 		}
 		defer c.net.HealAll()
 		time.Sleep(15 * time.Second)
-		c.get("flag-copies"+flagSet).status(200).has("Node n1 knows no leader", "Node n3 does not answer")
+		c.get("flag-copies"+flagSet).status(200).has("Node n1 knows no leader", "Node n3 does not respond")
 	})
 }
 

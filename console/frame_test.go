@@ -96,7 +96,7 @@ func toyActions() []page.Action {
 func TestAPageShowsWhatCameInTime(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		start := time.Now()
-		c.get("toy-slow").status(200).has("[the rest]", "one: no answer", "two: no answer", "three: internal error", `data-live="numbers"`)
+		c.get("toy-slow").status(200).has("[the rest]", "one: no response", "two: no response", "three: internal error", `data-live="numbers"`)
 		if took := time.Since(start); took > 600*time.Millisecond {
 			t.Errorf("the page took %v, want at most 600ms", took)
 		}

@@ -176,13 +176,13 @@ func TestALoginOutlastsTheQuorum(t *testing.T) {
 		for range 2 {
 			time.Sleep(3 * time.Second)
 			began := time.Now()
-			ann.get("./").has("No answer from")
+			ann.get("./").has("No response from")
 			if took := time.Since(began); took > 600*time.Millisecond {
 				t.Errorf("the overview took %v, want at most 600ms", took)
 			}
 		}
 
-		c.get("login").status(200).lacks("No answer from")
+		c.get("login").status(200).lacks("No response from")
 	}, needLogin)
 }
 

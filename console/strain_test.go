@@ -97,7 +97,7 @@ func TestWithoutMetricsTheOverviewDoesNotSayThatAllIsWell(t *testing.T) {
 
 	run(t, func(_ *testing.T, c *site) {
 		c.awaitText("./", "All is well.")
-		c.get("blind").has("some answers are missing").lacks("All is well")
+		c.get("blind").has("some nodes did not respond").lacks("All is well")
 	}, func(cfg *process.Config) { cfg.Console.Extra = []page.Section{s} })
 }
 

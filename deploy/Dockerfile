@@ -1,4 +1,4 @@
-# The image contains the program of the release:
+# The image contains the binary of the release:
 #   make release && docker build -f deploy/Dockerfile -t holdfast:dev dist
 # Alpine provides root certificates for webhooks and OIDC, and a shell for --encryption-keys-command.
 FROM alpine:3

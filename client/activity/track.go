@@ -45,7 +45,7 @@ func (a *Activity) Track(ctx context.Context, actions ...Action) (refused error)
 			return err
 		}
 		if len(imported.Rejected) > 0 {
-			refused = cmp.Or(refused, fmt.Errorf("%w: an event was refused: %s", conn.ErrInvalid, imported.Rejected[0].Reason))
+			refused = cmp.Or(refused, fmt.Errorf("%w: an event was rejected: %s", conn.ErrInvalid, imported.Rejected[0].Reason))
 		}
 	}
 

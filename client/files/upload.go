@@ -129,7 +129,7 @@ func (u *upload) create(ctx context.Context, path string, header http.Header) er
 	defer r.Body.Close()
 	location, err := url.Parse(r.Header.Get("Location"))
 	if err != nil {
-		return errors.New("the node has answered with an invalid Location")
+		return errors.New("the node returned an invalid Location")
 	}
 
 	u.id, u.path = r.Header.Get(pb.HeaderFileID), location.Path // the path works on every node
@@ -161,7 +161,7 @@ func (u *upload) exchange(ctx context.Context, method string, header http.Header
 	case refusal != nil && refusal.Status == http.StatusConflict: // a part of an earlier attempt has arrived late
 		return fmt.Errorf("%w: %s", conn.ErrUnavailable, refusal.Detail)
 	case refusal != nil && refusal.Status == http.StatusGone:
-		return fmt.Errorf("%w: the file was refused; its description has the reason", conn.ErrInvalid)
+		return fmt.Errorf("%w: the file was rejected; its description has the reason", conn.ErrInvalid)
 	case err != nil:
 		return err
 	}
@@ -169,7 +169,7 @@ func (u *upload) exchange(ctx context.Context, method string, header http.Header
 	defer r.Body.Close()
 	offset, err := strconv.ParseInt(r.Header.Get("Upload-Offset"), 10, 64)
 	if err != nil || offset < u.offset || offset > u.size {
-		return fmt.Errorf("the node has answered with the offset %q after %d", r.Header.Get("Upload-Offset"), u.offset)
+		return fmt.Errorf("the node returned the offset %q after %d", r.Header.Get("Upload-Offset"), u.offset)
 	}
 	if offset > u.offset {
 		u.transfer.Progress()

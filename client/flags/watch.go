@@ -27,7 +27,7 @@ const (
 )
 
 var (
-	errSilent   = errors.New("the node does not answer")
+	errSilent   = errors.New("the node does not respond")
 	errIsolated = errors.New("the node knows no leader")
 	errBehind   = errors.New("the node does not have the awaited revision")
 )

@@ -180,9 +180,9 @@ func (r *run) report(t *Task, outcome error) {
 			return
 		case outcome == nil && (errors.Is(err, conn.ErrInvalid) || errors.Is(err, conn.ErrPermission)):
 			// Another attempt would repeat the work and be refused again.
-			outcome = Permanent(fmt.Errorf("the handler succeeded, but its result or follow-ups were refused: %w", err))
+			outcome = Permanent(fmt.Errorf("the handler succeeded, but its result or follow-ups were rejected: %w", err))
 		case errors.Is(err, conn.ErrInvalid) && failures == 0:
-			outcome = fmt.Errorf("the handler's delay was refused: %w; it returned: %s", err, fmt.Sprint(outcome))
+			outcome = fmt.Errorf("the handler's delay was rejected: %w; it returned: %s", err, fmt.Sprint(outcome))
 		case hopeless(err) || sleep.For(r.reporting, backoff(failures, maxErrorPause)) != nil:
 			r.cfg.Logger.Error("cannot report the outcome of a task; it may run again", "queue", t.Queue, "type", t.Type, "task", t.ID, "error", err)
 			return

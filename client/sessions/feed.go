@@ -124,7 +124,7 @@ func (f *feed) follow() {
 
 var (
 	errIdle     = errors.New("MaxStale is not in use")
-	errNoAnswer = errors.New("the node does not answer")
+	errNoAnswer = errors.New("the node does not respond")
 )
 
 // run follows the shard until MaxStale is no longer used or the client is closed.

@@ -126,7 +126,7 @@ func (c *serverConfig) startError(err error) error {
 	var dns *net.DNSError
 	switch text := err.Error(); { // gossip's error has no type
 	case strings.Contains(text, syscall.EADDRINUSE.Error()):
-		return fmt.Errorf("--%s %s: another program uses the address: stop it or choose another port (0 for any free one)", a.flag, a.addr)
+		return fmt.Errorf("--%s %s: the address is already in use: stop it or choose another port (0 for any free one)", a.flag, a.addr)
 	case strings.Contains(text, syscall.EADDRNOTAVAIL.Error()):
 		return cli.UsageErrorf("--%s %s: this machine has no such address", a.flag, a.addr)
 	case strings.Contains(text, syscall.EACCES.Error()):

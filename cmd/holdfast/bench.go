@@ -80,18 +80,18 @@ func newBench(c *cli.CLI) *cobra.Command {
 		Long: `bench sends requests to a running cluster and measures throughput and latency as a client sees them.
 
 Workloads:
-  limit-check        rate-limit checks, each replicated before it is answered
-  limit-lease        rate-limit checks answered locally, from tokens leased in bulk
-  session-validate   validations of --keys sessions; with --cached, answered from a local cache
+  limit-check        rate-limit checks, each replicated before it returns
+  limit-lease        rate-limit checks decided locally, from tokens leased in bulk
+  session-validate   validations of --keys sessions; with --cached, served from a local cache
   session-create     logins of --keys users
   link-create        new short links with random codes
   link-redirect      visits of --keys short links, on the HTTP ports of all nodes
-  flag-eval          evaluations of a feature flag for --keys users, answered locally
+  flag-eval          evaluations of a feature flag for --keys users, evaluated locally
   queue              whole lifecycles of tasks (enqueue, lease, complete) in --keys queues
-  mixed              queue, limit-check, session-validate, link-redirect and flag-eval in turns
+  mixed              queue, limit-check, session-validate, link-redirect and flag-eval, alternating
 
 queue and mixed also verify that no acknowledged task is lost or completed twice. If one is, the exit code is 1.
-A visitor that gets no answer or status 503 tries the next node, as a load balancer does.
+A visitor that gets no response or status 503 tries the next node, as a load balancer does.
 Visits of short links have no credential, so the --address-rate of the nodes limits them from other machines.`,
 		Example: `  holdfast bench limit-check --clients 256 --duration 10s
   holdfast bench limit-check --clients 1 -o json
@@ -111,13 +111,13 @@ Visits of short links have no credential, so the --address-rate of the nodes lim
 	}
 
 	f := cmd.Flags()
-	f.IntVar(&r.clients, "clients", 64, "number of concurrent callers")
+	f.IntVar(&r.clients, "clients", 64, "number of concurrent clients")
 	f.IntVar(&r.keys, "keys", 0, "number of different clients, sessions, users, links or queues (default 10000; 8 for queue, 16 for limit-lease, 100000 for session-create)")
 	f.DurationVar(&r.duration, "duration", 10*time.Second, "how long to measure")
 	f.DurationVar(&r.warmup, "warmup", 2*time.Second, "how long to run before measuring")
 	f.Float64Var(&r.zipf, "zipf", 0, "Zipf exponent for the choice of keys, greater than 1; 0 chooses all keys equally often")
 	f.StringVar(&r.resource, "resource", "", "use the existing policies of this resource instead of a temporary policy")
-	f.DurationVar(&r.cached, "cached", 0, "with session-validate: accept cached answers up to this age")
+	f.DurationVar(&r.cached, "cached", 0, "with session-validate: accept cached results up to this age")
 	f.Float64Var(&r.rate, "rate", 0, "operations per second; 0 for as many as possible")
 	return cmd
 }

@@ -104,7 +104,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringVar(&c.geoip, "geoip", "", "MaxMind database (.mmdb) with the countries of visitors, for rules and statistics")
 	c.credentials.add(f)
 	f.BoolVar(&c.auth, "auth", false, "require credentials on loopback addresses too; use it behind a proxy on this machine")
-	f.Var(&c.anonymous, "anonymous", "grants for callers without a credential, such as read:cluster,read:flags:web/*")
+	f.Var(&c.anonymous, "anonymous", "grants for clients without a credential, such as read:cluster,read:flags:web/*")
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
 	f.StringSliceVar(&c.origins, "ofrep-origins", nil, "origins of web pages that may evaluate feature flags (CORS), such as https://app.example.com; * for all")
 
@@ -137,7 +137,7 @@ func (c *serverConfig) flags(f *pflag.FlagSet) {
 	f.StringVar(&c.gossip, "gossip", "127.0.0.1:7402", "address for gossip between nodes")
 	f.StringVar(&c.advertise, "advertise", "", "host name or IP address at which others reach this node, if it is not the one it listens on")
 	f.BoolVar(&c.bootstrap, "bootstrap", false, "start a new cluster with this node")
-	f.StringVar(&c.founder, "founder", "", "name of the node that starts a new cluster if all nodes of --join answer and none belongs to one; --join must list every node")
+	f.StringVar(&c.founder, "founder", "", "name of the node that starts a new cluster if all nodes of --join respond and none belongs to one; --join must list every node")
 	f.StringVar(&c.peerAdvertise, "peer-advertise", "", "host name or IP address at which other nodes reach this node, if it differs from --advertise")
 	f.StringSliceVar(&c.join, "join", nil, "gossip addresses of one or more members of the cluster to join")
 	f.DurationVar(&c.checksum, "checksum-interval", 5*time.Minute, "how often the replicas of a shard compare checksums of their state, if it has changed; 0 for never")

@@ -34,7 +34,7 @@ func TestFilesOnTheCommandLine(t *testing.T) {
 		ID string `json:"file_id"`
 	}
 	noError(t, json.Unmarshal([]byte(shell.Must(t, "file", "put", "notes", source, "--owner", "ann", "-o", "json")), &file))
-	expect("put notes "+source+" --owner ann", "no room for 5 more bytes", cli.ExitRefused)
+	expect("put notes "+source+" --owner ann", "exceed its quota with 5 more bytes", cli.ExitRefused)
 	expect("get "+file.ID, "Hello", cli.ExitDone)
 	expect("get "+file.ID+" "+copied, "", cli.ExitDone)
 

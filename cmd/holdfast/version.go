@@ -48,7 +48,7 @@ func logVersion(logger *slog.Logger) {
 
 func newVersion(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
-		Use: "version", Short: "Print the version, the commit and the Go version of this program", Example: "  holdfast version\n  holdfast version -o json", Args: cobra.NoArgs,
+		Use: "version", Short: "Print the version, the commit and the Go version of this binary", Example: "  holdfast version\n  holdfast version -o json", Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			v := buildVersion()
 			t := &cli.Table{}

@@ -213,7 +213,7 @@ function startSearch() {
     const { main } = await load(`search?${new URLSearchParams({ q })}`);
     if (q !== input.value || (q === answered && document.activeElement !== input)) return;
     answered = q;
-    $('div', palette).replaceChildren(...(main ? $$('.notice, .hits', main) : ['The node does not answer.']));
+    $('div', palette).replaceChildren(...(main ? $$('.notice, .hits', main) : ['The node does not respond.']));
     $('[role=status]', palette).textContent = `${$$('a', palette).length} found`;
   };
   input.addEventListener('focus', search, { once: true });
@@ -243,7 +243,7 @@ function answerAsYouType(form) {
     const asked = url();
     const { main } = await load(asked);
     const answer = main && $(selector, main);
-    if (asked === url()) $(selector).replaceChildren(...(answer?.childNodes ?? ['The node does not answer.']));
+    if (asked === url()) $(selector).replaceChildren(...(answer?.childNodes ?? ['The node does not respond.']));
     reachTables();
   });
 }

@@ -70,7 +70,7 @@ groups:
     for: 1m
     labels: {severity: warning}
     annotations:
-      summary: "Follow-ups and notices of tasks are not being delivered."
+      summary: "Follow-ups and dependency updates of tasks are not being delivered."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastoutboxstalled
 
   - alert: HoldfastDiskNearlyFull
@@ -133,7 +133,7 @@ groups:
     for: 1m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} refuses requests of SDKs because it is overloaded."
+      summary: "{{ $labels.instance }} rejects requests of SDKs because it is overloaded."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastoverloaded
 
   - alert: HoldfastRequestMemoryFull
@@ -141,7 +141,7 @@ groups:
     for: 1m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} refuses requests because their caller has used its share of memory."
+      summary: "{{ $labels.instance }} rejects requests because their client has used its share of memory."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastrequestmemoryfull
 
   - alert: HoldfastClockOff
@@ -204,14 +204,14 @@ groups:
     for: 15m
     labels: {severity: warning}
     annotations:
-      summary: "More than 100 logout notices wait for {{ $labels.receiver }}."
+      summary: "More than 100 back-channel logouts wait for {{ $labels.receiver }}."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastlogoutnoticeswait
 
   - alert: HoldfastLogoutNoticesDropped
     expr: max by (job, receiver) (increase(holdfast_logout_notices_total{outcome="dropped"}[15m])) > 0
     labels: {severity: warning}
     annotations:
-      summary: "Logout notices for {{ $labels.receiver }} were dropped."
+      summary: "Back-channel logouts for {{ $labels.receiver }} were dropped."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastlogoutnoticesdropped
 
   - alert: HoldfastClicksDropped
@@ -292,7 +292,7 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "Batches of activity events keep being refused: {{ $labels.reason }}."
+      summary: "Batches of activity events keep being rejected: {{ $labels.reason }}."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityrefused
 
   - alert: HoldfastActivityFilesFailing
@@ -300,7 +300,7 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "Activity events cannot be sealed or rewritten."
+      summary: "Activity events cannot be flushed to Parquet or rewritten."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityfilesfailing
 
   - alert: HoldfastActivityRejected
@@ -316,7 +316,7 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "More than 1 % of the samples are refused."
+      summary: "More than 1 % of the samples are rejected."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricsrefused
 
   - alert: HoldfastMetricsSegmentsFailing
@@ -324,7 +324,7 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "Samples cannot be folded, rolled up or moved."
+      summary: "Samples cannot be compacted, downsampled or moved."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricssegmentsfailing
 
   - alert: HoldfastMetricsRulesFailing
@@ -348,5 +348,5 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.instance }} cannot answer queries for suggestions."
+      summary: "{{ $labels.instance }} cannot serve queries for suggestions."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastsuggestunavailable

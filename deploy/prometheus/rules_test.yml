@@ -169,7 +169,7 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, job: holdfast, instance: a}
       exp_annotations:
-        summary: a refuses requests of SDKs because it is overloaded.
+        summary: a rejects requests of SDKs because it is overloaded.
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastoverloaded
 
 - interval: 1m
@@ -183,7 +183,7 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, job: holdfast, instance: a}
       exp_annotations:
-        summary: a refuses requests because their caller has used its share of memory.
+        summary: a rejects requests because their client has used its share of memory.
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastrequestmemoryfull
 
 - interval: 1m
@@ -302,7 +302,7 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, job: holdfast, receiver: chat}
       exp_annotations:
-        summary: More than 100 logout notices wait for chat.
+        summary: More than 100 back-channel logouts wait for chat.
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastlogoutnoticeswait
 
 - interval: 1m
@@ -316,7 +316,7 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, job: holdfast, receiver: chat}
       exp_annotations:
-        summary: Logout notices for chat were dropped.
+        summary: Back-channel logouts for chat were dropped.
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastlogoutnoticesdropped
 
 - interval: 1m
@@ -439,7 +439,7 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, job: holdfast}
       exp_annotations:
-        summary: Follow-ups and notices of tasks are not being delivered.
+        summary: Follow-ups and dependency updates of tasks are not being delivered.
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastoutboxstalled
 
 - interval: 1m
@@ -551,7 +551,7 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, job: holdfast, reason: rate}
       exp_annotations:
-        summary: "Batches of activity events keep being refused: rate."
+        summary: "Batches of activity events keep being rejected: rate."
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityrefused
   - {alertname: HoldfastActivityFilesFailing, eval_time: 10m}
   - alertname: HoldfastActivityFilesFailing
@@ -559,7 +559,7 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, job: holdfast}
       exp_annotations:
-        summary: "Activity events cannot be sealed or rewritten."
+        summary: "Activity events cannot be flushed to Parquet or rewritten."
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastactivityfilesfailing
   - {alertname: HoldfastActivityRejected, eval_time: 10m}
   - alertname: HoldfastActivityRejected
@@ -588,7 +588,7 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, job: holdfast}
       exp_annotations:
-        summary: "More than 1 % of the samples are refused."
+        summary: "More than 1 % of the samples are rejected."
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricsrefused
   - {alertname: HoldfastMetricsSegmentsFailing, eval_time: 10m}
   - alertname: HoldfastMetricsSegmentsFailing
@@ -596,7 +596,7 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, job: holdfast}
       exp_annotations:
-        summary: "Samples cannot be folded, rolled up or moved."
+        summary: "Samples cannot be compacted, downsampled or moved."
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmetricssegmentsfailing
   - {alertname: HoldfastMetricsRulesFailing, eval_time: 10m}
   - alertname: HoldfastMetricsRulesFailing
@@ -626,5 +626,5 @@ tests:
     exp_alerts:
     - exp_labels: {severity: warning, job: holdfast, instance: a}
       exp_annotations:
-        summary: a cannot answer queries for suggestions.
+        summary: a cannot serve queries for suggestions.
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastsuggestunavailable

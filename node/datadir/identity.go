@@ -90,7 +90,7 @@ func loadIdentity(filesystem vfs.FS, dir string) (id identity, found bool, err e
 	}
 
 	if id.Level > fsm.Level {
-		return identity{}, false, fmt.Errorf("data directory %s has data of feature level %d, but this program has level %d: "+
+		return identity{}, false, fmt.Errorf("data directory %s has data of feature level %d, but this binary has level %d: "+
 			"start the newer version again; to go back, restore a backup from before the upgrade into a new cluster", dir, id.Level, fsm.Level)
 	}
 	return id, true, nil

@@ -36,7 +36,7 @@ func (c *Config) auth(grpc, http net.Listener, ports []*port) (rpc.Auth, error) 
 	}
 
 	if len(c.Anonymous) > 0 {
-		c.Node.Logger.Warn("callers without a credential have the grants of --anonymous", "grants", fmt.Sprint(c.Anonymous))
+		c.Node.Logger.Warn("clients without a credential have the grants of --anonymous", "grants", fmt.Sprint(c.Anonymous))
 	}
 	return rpc.Auth{GRPC: c.needsCredentials(grpc), HTTP: c.needsCredentials(http), Anonymous: c.Anonymous}, nil
 }
@@ -96,7 +96,7 @@ func (f *keyFile) read() *keyReading {
 func (f *keyFile) principal(ctx context.Context) (_ *access.Principal, err error) {
 	defer func() {
 		if !f.failing.Swap(err != nil) && err != nil {
-			f.log.Warn("the commands of a port are refused: check its key file", "error", err)
+			f.log.Warn("a port rejects all commands: check its key file", "error", err)
 		}
 	}()
 

@@ -84,7 +84,7 @@ func (p *Process) watch(g *guard, metrics *rpc.Metrics) {
 
 	host, _, _ := net.SplitHostPort(g.cfg.Node.GRPC)
 	if leaf := g.certs.Leaf(); leaf != nil && leaf.VerifyHostname(host) != nil {
-		p.log.Warn("SDKs will refuse the node's certificate, which lacks the advertised host: issue another, or change --advertise", "host", host)
+		p.log.Warn("SDKs will reject the node's certificate, which lacks the advertised host: issue another, or change --advertise", "host", host)
 	}
 
 	ctx, stop := context.WithCancel(context.Background())

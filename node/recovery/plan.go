@@ -113,7 +113,7 @@ func NewPlan(reports []Report) (*Plan, error) {
 	for i, r := range reports {
 		switch _, member := newest.Members[r.Node]; {
 		case r.Level != fsm.Level:
-			return nil, fmt.Errorf("the report of node %s has feature level %d, and this program %d: use one version on all survivors", r.Node, r.Level, fsm.Level)
+			return nil, fmt.Errorf("the report of node %s has feature level %d, and this binary %d: use one version on all survivors", r.Node, r.Level, fsm.Level)
 		case r.Cluster != newest.Cluster:
 			return nil, fmt.Errorf("the reports are from different clusters, %s and %s", r.Cluster, newest.Cluster)
 		case i > 0 && r.Node == reports[i-1].Node:

@@ -379,5 +379,5 @@ func (s *Store) failed(ctx context.Context, cause string, id []byte, err error) 
 	if cause == causeDamaged || errors.Is(err, errNoBucket) || errors.Is(err, errNoKey) {
 		return fmt.Errorf("read a blob: %w", err)
 	}
-	return serve.Errorf(serve.Unavailable, "the bucket has failed; the node's log has its answer")
+	return serve.Errorf(serve.Unavailable, "the bucket has failed; the node's log has its response")
 }

@@ -102,7 +102,7 @@ func (c *Collector[T]) Append(ctx context.Context, items []Item[T]) error {
 				return err
 			}
 		case <-ctx.Done():
-			return fmt.Errorf("%w: a shard has not answered in time", fsm.ErrOutcomeUnknown)
+			return fmt.Errorf("%w: a shard did not respond in time", fsm.ErrOutcomeUnknown)
 		}
 	}
 	return nil

@@ -184,7 +184,7 @@ func (t *Tracker) take(c Container, e *estimate, bytes int64, isPublic bool) err
 	}
 	switch {
 	case e.Used+bytes > c.Quota:
-		return ExceededError{fsm.Errorf(fsm.Exhausted, "the %s has no room for %d more bytes: delete data, or raise its quota_bytes", c.Kind, bytes)}
+		return ExceededError{fsm.Errorf(fsm.Exhausted, "the %s would exceed its quota with %d more bytes: delete data, or raise its quota_bytes", c.Kind, bytes)}
 	case e.Used+e.PendingDeletion+bytes > maxStored:
 		return ExceededError{fsm.Errorf(fsm.Exhausted,
 			"the %s has too much deleted data that is still stored: wait until that is purged, or raise its quota_bytes", c.Kind)}

@@ -93,7 +93,7 @@ func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(meta
 	case errors.Is(err, client.ErrInvalid): // or by sending invalid values
 		return status.Errorf(codes.InvalidArgument, "the call cannot be rate limited: %v", err)
 	case err != nil && !limits.IsOutage(err):
-		log.Error("cannot check the rate limit, call refused", "error", err)
+		log.Error("cannot check the rate limit, call rejected", "error", err)
 		return status.Error(codes.Internal, "the rate limits of this service are not set up correctly")
 	case err != nil && l.FailClosed:
 		return status.Errorf(codes.Unavailable, "cannot check the rate limit: %v", err)

@@ -91,11 +91,11 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 			w.WriteHeader(http.StatusServiceUnavailable)
 			return
 		case errors.Is(err, client.ErrInvalid): // or by sending invalid values
-			l.Logger.Info("request refused: its values are invalid for a rate limit", "error", err)
+			l.Logger.Info("request rejected: its values are invalid for a rate limit", "error", err)
 			problem(w, http.StatusBadRequest, map[string]any{"detail": "the request cannot be rate limited: " + err.Error()})
 			return
 		case err != nil && !limits.IsOutage(err):
-			l.Logger.Error("cannot check the rate limit, request refused", "error", err)
+			l.Logger.Error("cannot check the rate limit, request rejected", "error", err)
 			problem(w, http.StatusInternalServerError, map[string]any{"detail": "the rate limits of this service are not set up correctly"})
 			return
 		case err != nil && l.OnError != nil:

@@ -114,7 +114,7 @@ func (g *Guard) Wrap(next http.Handler) http.Handler {
 		a, reason, err := g.admit(w, r)
 		switch {
 		case err != nil: // refuse the request: the session may have ended
-			g.Logger.Warn("cannot validate a session, request refused", "error", err)
+			g.Logger.Warn("cannot validate a session, request rejected", "error", err)
 			w.Header().Set("Retry-After", "1")
 			problem(w, http.StatusServiceUnavailable, "the session cannot be validated at the moment, try again later", "")
 		case a.session != nil:

@@ -149,7 +149,7 @@ func TestSuggestionsOnThreeNodes(t *testing.T) {
 			return nodes[1].call(http.MethodPost, "/api/v1/suggest/shop/phrases:delete", map[string]any{"texts": []string{"sofa"}}, &done)
 		})
 
-		if !strings.Contains(fmt.Sprint(done.Warnings), "did not answer") {
+		if !strings.Contains(fmt.Sprint(done.Warnings), "did not respond") {
 			t.Errorf("got the warnings %q", done.Warnings)
 		}
 

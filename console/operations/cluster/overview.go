@@ -108,7 +108,7 @@ func (s *state) Verdict(r *page.Request) verdict {
 	case len(all) > 0:
 		v.Sentence = "All data is available, but the cluster needs attention."
 	case len(r.Missing()) > 0 || r.SilentNodes() != "":
-		v.Sentence = "No problem was found, but some answers are missing."
+		v.Sentence = "No problem was found, but some nodes did not respond."
 	default:
 		v.Class = "ok"
 		v.Sentence = "All is well."
@@ -128,7 +128,7 @@ func (n *node) Findings() (list []string) {
 	}
 
 	if n.Overloaded > 0 {
-		list = append(list, n.Name+" is overloaded and refuses requests: check its disk and CPU, or add nodes")
+		list = append(list, n.Name+" is overloaded and rejects requests: check its disk and CPU, or add nodes")
 	}
 	if off := math.Abs(n.Clock); off > maxClockError {
 		list = append(list, fmt.Sprintf("the clock of %s is off by %s: check its time synchronization", n.Name, graph.Seconds(off)))

@@ -247,7 +247,7 @@ func planRevoke(r *page.Request) (page.Plan, error) {
 
 	return page.Plan{
 		Title: "Revoke the key " + key.Name, Command: revokeCommand(r), Button: "Revoke key", Name: key.Name,
-		Steps: withUse(r, key, "All nodes refuse it at once, and its logins end. This cannot be undone.", "Keys that it has created stay valid."),
+		Steps: withUse(r, key, "All nodes reject it at once, and its logins end. This cannot be undone.", "Keys that it has created stay valid."),
 	}, nil
 }
 

@@ -68,7 +68,7 @@ func (l *Login) fromProvider(r *page.Request) (any, error) {
 
 	flowCookie.remove(r.Header, r.HTTP)
 	if r.Get("code") == "" {
-		return l.form(r, a.Next, a.Again, page.Invalidf("the provider refused the login with %.40q", r.Get("error"))), nil
+		return l.form(r, a.Next, a.Again, page.Invalidf("the provider rejected the login with %.40q", r.Get("error"))), nil
 	}
 
 	token, err := l.logins.WithCode(r.Context(), a.Flow, r.Get("code"), l.browser(r))

@@ -96,7 +96,7 @@ func showPerson(r *page.Request) (any, error) {
 func traffic(r *page.Request) (any, error) {
 	charts := graph.Draw(r,
 		graph.Chart{Title: "Events per second", Query: &graph.Query{Metric: "holdfast_activity_events_total", By: "outcome"}},
-		graph.Chart{Title: "Refused batches per second", Query: &graph.Query{Metric: "holdfast_activity_refused_batches_total", By: "reason"}},
+		graph.Chart{Title: "Rejected batches per second", Query: &graph.Query{Metric: "holdfast_activity_refused_batches_total", By: "reason"}},
 		graph.Chart{Title: "Bytes of new files per second", Query: &graph.Query{Metric: "holdfast_activity_written_bytes_total", By: "cause"}},
 	)
 	return charts, r.Wait()
@@ -114,7 +114,7 @@ func planErase(r *page.Request) (page.Plan, error) {
 	id := r.Text("id")
 	return page.Plan{
 		Title: "Erase the person " + id, Name: id, Command: form.Command("activity forget", nil, r.Text("project"), id), Button: "Erase",
-		Steps: []string{"No answer has their events so far any more, even if those arrive later.", "The files follow with the next rewrite."},
+		Steps: []string{"No query returns their past events any more, including those that arrive late.", "The files follow with the next rewrite."},
 	}, nil
 }
 

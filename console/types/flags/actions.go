@@ -64,7 +64,7 @@ func planRemove(_ *page.Request, p place) (page.Plan, error) {
 	return page.Plan{
 		Title: fmt.Sprintf("Delete %s in %s", p.Key, p.Set()), Command: p.Command("delete"), Button: "Delete", Name: p.Key,
 		Steps: []string{
-			choose(p, "Callers get the default in their own code, which may switch the feature on.", "This fails if a rule still uses the segment."),
+			choose(p, "Clients get the default in their own code, which may switch the feature on.", "This fails if a rule still uses the segment."),
 			"You can bring it back from its history.",
 		},
 	}, nil

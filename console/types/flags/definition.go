@@ -148,7 +148,7 @@ func (it *item) Rules() (rules []rule) {
 
 	rest := func() string {
 		if len(rules) == 0 {
-			return "For all callers"
+			return "For all clients"
 		}
 		return "Otherwise"
 	}

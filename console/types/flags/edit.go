@@ -121,9 +121,9 @@ func saving(path string, change rewrite) page.Action {
 
 func effect(before *pb.Item) []string {
 	if before.GetKilledVariant() != "" {
-		return []string{"The flag stays killed: callers get " + before.KilledVariant + " until the kill is lifted."}
+		return []string{"The flag stays killed: clients get " + before.KilledVariant + " until the kill is lifted."}
 	}
-	return []string{"Callers get the change at once. If it affects a protected flag, it waits for approval."}
+	return []string{"Clients get the change at once. If it affects a protected flag, it waits for approval."}
 }
 
 func save(r *page.Request, p place, change rewrite) (page.Done, error) {

@@ -110,7 +110,7 @@ func loadDelivery(ctx context.Context, r *page.Request, p place) (*delivery, err
 	d := &delivery{ListCopiesResponse: copies}
 	report := func(format string, args ...any) { d.Problems = append(d.Problems, fmt.Sprintf(format, args...)) }
 	for _, name := range d.Silent {
-		report("Node %s does not answer. Callers that still reach it may get old values.", name)
+		report("Node %s does not respond. Clients that still reach it may get old values.", name)
 	}
 
 	for _, n := range d.Nodes {

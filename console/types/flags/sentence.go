@@ -13,7 +13,7 @@ import (
 
 // The functions in this file put JsonLogic into words. What they have no exact words for stays JSON.
 
-const callersDefault = "the caller's default"
+const callersDefault = "the client's default"
 
 type comparison struct{ Op, Words string }
 
@@ -84,7 +84,7 @@ func condition(v any) string {
 	case op == "!":
 		return "not (" + condition(args[0]) + ")"
 	case op == "$ref":
-		return "the caller is in segment " + as[string](args[0])
+		return "the client is in segment " + as[string](args[0])
 	case op == "var":
 		return operand(v) + " counts as true"
 	case op == "sem_ver" && len(args) == 3:

@@ -138,7 +138,7 @@ func (r *Request) patiently(load func(context.Context) error) (err error) {
 	}()
 
 	if err = load(ctx); err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-		return serve.Errorf(serve.Unavailable, "no answer within %v", Patience)
+		return serve.Errorf(serve.Unavailable, "no response within %v", Patience)
 	}
 	return err
 }

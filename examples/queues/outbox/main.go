@@ -32,7 +32,7 @@ CREATE TABLE IF NOT EXISTS outbox (
 	queue   text   NOT NULL,
 	type    text   NOT NULL,
 	payload jsonb  NOT NULL,
-	error   text -- why Holdfast refused the task
+	error   text -- why Holdfast rejected the task
 )`
 
 func main() {
@@ -115,7 +115,7 @@ func moveOne(ctx context.Context, tx pgx.Tx, q *queues.Queues) error {
 	case err == nil || errors.Is(err, queues.ErrDuplicate):
 		_, err = tx.Exec(ctx, `DELETE FROM outbox WHERE id = $1`, id)
 	case errors.Is(err, client.ErrInvalid): // the row must not block later ones
-		slog.Error("task refused", "row", id, "error", err)
+		slog.Error("task rejected", "row", id, "error", err)
 		_, err = tx.Exec(ctx, `UPDATE outbox SET error = $2 WHERE id = $1`, id, err.Error())
 	}
 	return err

@@ -74,7 +74,7 @@ func checkPartitions(v *fsm.View) (problem error) {
 		case err != nil || p.DroppedUntil != 0:
 			problem = err
 		case p.Sealed < head.GetFirst() || p.Sealed > head.GetNext():
-			problem = fmt.Errorf("a partition is sealed up to page %d, but has the pages from %d to %d", p.Sealed, head.GetFirst(), head.GetNext())
+			problem = fmt.Errorf("a partition is flushed up to page %d, but has the pages from %d to %d", p.Sealed, head.GetFirst(), head.GetNext())
 		case (p.Sealed < head.GetNext()) != (p.OpenedAt != 0):
 			problem = errors.New("a partition does not know whether it has open pages")
 		case p.Applied > p.Marked || p.FlushesDone > p.FlushesWanted:

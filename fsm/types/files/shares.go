@@ -34,7 +34,7 @@ func addShare(tx *fsm.Tx, q *state.AddShare) (*state.Share, error) {
 		return nil, err
 	}
 	if f.Phase == state.Phase_REFUSED {
-		return nil, fsm.Errorf(fsm.Conflict, "the file was refused, and has no content")
+		return nil, fsm.Errorf(fsm.Conflict, "the file was rejected, and has no content")
 	}
 
 	usable := slices.DeleteFunc(slices.Clone(f.Shares), func(s *state.Share) bool { return !IsUsable(s, tx.Now()) })

@@ -95,7 +95,7 @@ func checkMetrics(v *fsm.View) (problem error) {
 		case e == nil:
 			problem = errors.New("a metric has no entry in its database")
 		case m.Folded < head.GetFirst() || m.Folded > head.GetNext():
-			problem = fmt.Errorf("a metric is folded up to page %d, but has the pages from %d to %d", m.Folded, head.GetFirst(), head.GetNext())
+			problem = fmt.Errorf("a metric is compacted up to page %d, but has the pages from %d to %d", m.Folded, head.GetFirst(), head.GetNext())
 		case (m.Folded < head.GetNext()) != (m.OpenedAt != 0):
 			problem = errors.New("a metric does not know whether it has open pages")
 		case m.Rolled[1] > m.Closed:

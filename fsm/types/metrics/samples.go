@@ -16,9 +16,9 @@ func appendPage(tx *fsm.Tx, q *state.Append) (*state.Empty, error) {
 	case m == nil || q.Epoch != epochOf(tx, m):
 		return nil, fsm.Errorf(fsm.Stale, "the series must be declared again")
 	case q.MinTime < m.Closed:
-		return nil, fsm.Errorf(fsm.Conflict, "the samples are older than the roll-ups: compare the clocks of the nodes")
+		return nil, fsm.Errorf(fsm.Conflict, "the samples are older than the rollups: compare the clocks of the nodes")
 	case m.OpenWeight >= MaxWeight:
-		return nil, fsm.Errorf(fsm.Exhausted, "too many samples of a metric wait to be folded")
+		return nil, fsm.Errorf(fsm.Exhausted, "too many samples of a metric are waiting for compaction")
 	}
 
 	if err := pages.Append(tx, q.Partition, q.Page); err != nil {

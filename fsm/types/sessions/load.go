@@ -101,7 +101,7 @@ func loadNotice(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return err
 	}
 	if len(n.Session) != KeyBytes || n.Kind > kinds {
-		return fmt.Errorf("%w: logout notice", fsm.ErrCorrupt)
+		return fmt.Errorf("%w: back-channel logout", fsm.ErrCorrupt)
 	}
 	return changeOutbox(tx, binary.BigEndian.Uint64(key), func(o *pb.Outbox) { queueOf(o, key[8] == 'r').push(tx, n) })
 }

@@ -66,7 +66,7 @@ func (q queue) key(position uint64) string {
 func (q queue) at(r message.Reader, position uint64) (*pb.Notice, error) {
 	n, err := notices.Get(r, q.key(position))
 	if err == nil && n == nil {
-		err = fmt.Errorf("%w: logout notice %x is missing", fsm.ErrCorrupt, q.key(position))
+		err = fmt.Errorf("%w: back-channel logout %x is missing", fsm.ErrCorrupt, q.key(position))
 	}
 	return n, err
 }

@@ -290,7 +290,7 @@ func reissue(tx *fsm.Tx, q *ReissueRequest) (*Done, error) {
 		return &Done{true}, nil
 	}
 	if len(r.access.current) >= maxLines || (withRefresh && len(r.refresh.current) >= maxLines) {
-		return nil, fsm.Errorf(fsm.Exhausted, "the answer was asked for %d times: begin another session", maxLines)
+		return nil, fsm.Errorf(fsm.Exhausted, "the result was requested %d times: begin another session", maxLines)
 	}
 
 	r.divide()

@@ -77,7 +77,7 @@ func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault, gone []string) (wh
 		case !isMember || node.State == catalog.Removed:
 		case !r.answered && slices.Contains(gone, node.Name):
 		case !r.answered:
-			why = fmt.Sprintf("%s does not answer and may have applied it: start that node or, if it is gone for good, %s", node.Name, g.lastResort(node.Name))
+			why = fmt.Sprintf("%s does not respond and may have applied it: start that node or, if it is gone for good, %s", node.Name, g.lastResort(node.Name))
 		case r.Applied >= fault.Index:
 			return node.Name + " has applied it, and halted replicas are being rebuilt from a replica that has"
 		case r.Halted == nil:

@@ -143,7 +143,7 @@ func (s *survey) elections() []string {
 	return []string{"no leader yet in " + groupNames(groups) + ": wait for the election"}
 }
 
-// downNodes returns advice about each node that does not answer.
+// downNodes returns advice about each node that does not respond.
 func (s *survey) downNodes() []string {
 	var list []string
 	for i := range s.t.Nodes {
@@ -153,7 +153,7 @@ func (s *survey) downNodes() []string {
 		}
 
 		away := s.outlook.Away[n.ID]
-		since := "does not answer"
+		since := "does not respond"
 		if away >= time.Second {
 			since = "has been down for " + rounded(away)
 		}
@@ -206,7 +206,7 @@ func (s *survey) unseenNodes() []string {
 	var list []string
 	for i := range s.t.Nodes {
 		if n := &s.t.Nodes[i]; s.up(n.ID) && s.unseen[n.ID] {
-			list = append(list, n.Name+" answers, but gossip has not found it yet: wait a moment. If this does not change, check that UDP and TCP packets reach its --gossip address")
+			list = append(list, n.Name+" responds, but gossip has not found it yet: wait a moment. If this does not change, check that UDP and TCP packets reach its --gossip address")
 		}
 	}
 	return list
@@ -254,9 +254,9 @@ func (s *survey) fullDisks() []string {
 	var list []string
 	for i := range s.t.Nodes {
 		if n := &s.t.Nodes[i]; s.answers[n.ID].DiskFull {
-			list = append(list, fmt.Sprintf("the disk of %s is nearly full, so new data may be refused: delete data or add disk space", n.Name))
+			list = append(list, fmt.Sprintf("the disk of %s is nearly full, so new data may be rejected: delete data or add disk space", n.Name))
 		} else if s.answers[n.ID].DiskLow {
-			list = append(list, fmt.Sprintf("the disk of %s is low on space, so tasks, links and other bulk data may be refused: delete data or add disk space", n.Name))
+			list = append(list, fmt.Sprintf("the disk of %s is low on space, so tasks, links and other bulk data may be rejected: delete data or add disk space", n.Name))
 		} else if s.answers[n.ID].DiskTight {
 			list = append(list, fmt.Sprintf("the disk of %s is filling up, so events and uploads without an API key may be rejected: delete data or add disk space", n.Name))
 		}

@@ -177,14 +177,14 @@ func TestHealth(t *testing.T) {
 		"one replica by choice":              {1, 1, nil, stateHealthy, 0, ""},
 		"one node for three replicas":        {1, 3, nil, stateUnderReplicated, 0, "only 1 node can have one: add 2 nodes, or run holdfast cluster replicas 1"},
 		"dead node without a replacement":    {3, 3, func(c *scene) { c.down("n3", 40*time.Second) }, stateUnderReplicated, 0, "n3 has been down for 40s: no other node can take its replicas"},
-		"node that just died":                {3, 3, func(c *scene) { c.down("n3", 0) }, stateUnderReplicated, 0, "n3 does not answer"},
+		"node that just died":                {3, 3, func(c *scene) { c.down("n3", 0) }, stateUnderReplicated, 0, "n3 does not respond"},
 		"dead node with a replacement":       {4, 3, func(c *scene) { c.down("n3", 40*time.Second) }, stateUnderReplicated, 0, "n3 has been down for 40s: it is replaced in 4m20s"},
 		"node that died long ago":            {4, 3, func(c *scene) { c.down("n3", 6*time.Minute) }, stateUnderReplicated, 0, "its replicas are being replaced"},
 		"dead node without automatic repair": {4, 3, func(c *scene) { c.down("n3", time.Hour); c.outlook.RepairAfter = 0 }, stateUnderReplicated, 0, "holdfast cluster remove n3 --force"},
 		"dead node in a partition":           {4, 3, func(c *scene) { c.down("n3", time.Hour); c.outlook.Partitioned = true }, stateUnderReplicated, 0, "too many nodes are down"},
 		"dead node without replicas":         {4, 3, func(c *scene) { c.down("n4", time.Hour) }, stateHealthy, 1, "remove it with holdfast cluster remove n4"},
 		"no majority":                        {3, 3, func(c *scene) { c.down("n2", 0); c.down("n3", 0) }, stateUnavailable, 0, "no majority of voters in the catalog and shards 1 and 2: start n2 and n3 again; if that is impossible, see holdfast cluster recover --help"},
-		"dead node of a lost majority":       {3, 3, func(c *scene) { c.down("n2", 0); c.down("n3", 0) }, stateUnavailable, 0, "n3 does not answer: start it again with its data"},
+		"dead node of a lost majority":       {3, 3, func(c *scene) { c.down("n2", 0); c.down("n3", 0) }, stateUnavailable, 0, "n3 does not respond: start it again with its data"},
 		"no leader yet":                      {3, 3, func(c *scene) { c.replica("n1", 2).State = "follower" }, stateUnavailable, 0, "no leader yet in shard 2"},
 		"voter that is slightly behind":      {3, 3, func(c *scene) { c.replica("n2", 1).Applied -= maxLag }, stateHealthy, 1, ""},
 		"voter that is far behind":           {3, 3, func(c *scene) { c.replica("n2", 1).Applied -= maxLag + 1 }, stateUnderReplicated, 0, "n2 is up to 1001 entries behind in 1 shard"},
@@ -198,8 +198,8 @@ func TestHealth(t *testing.T) {
 		"four voters with one dead": {4, 3, func(c *scene) { // the other three are alive, but none of them may fail
 			c.members(1, func(m []Member) []Member { return append(m, Member{"id-n4/2", true}) })
 			c.down("n4", 0)
-		}, stateUnderReplicated, 0, "n4 does not answer"},
-		"node that gossip considers dead": {3, 3, func(c *scene) { c.outlook.Away["id-n2"] = time.Second }, stateUnderReplicated, 0, "n2 answers, but gossip has not found it yet"},
+		}, stateUnderReplicated, 0, "n4 does not respond"},
+		"node that gossip considers dead": {3, 3, func(c *scene) { c.outlook.Away["id-n2"] = time.Second }, stateUnderReplicated, 0, "n2 responds, but gossip has not found it yet"},
 		"full disk": {3, 3, func(c *scene) {
 			c.answers["id-n2"] = NodeStatus{DiskFull: true, Replicas: c.answers["id-n2"].Replicas}
 		}, stateUnderReplicated, 0, "the disk of n2 is nearly full"},

@@ -28,7 +28,7 @@ func NewCollector(n Node) prometheus.Collector {
 
 	c := &collector{
 		node:    n,
-		missing: desc("shard_missing_voters", "Voters of the shard that are missing or do not answer. Only on the node that leads the shard.", "shard"),
+		missing: desc("shard_missing_voters", "Voters of the shard that are missing or do not respond. Only on the node that leads the shard.", "shard"),
 		members: desc("cluster_members", "Number of nodes in the cluster."),
 		alive:   desc("cluster_members_alive", "Number of nodes in the cluster that this node sees alive, including itself."),
 		free:    desc("disk_free_bytes", "Free disk space for the data directory."),

@@ -74,7 +74,7 @@ func (s *service) Drain(ctx context.Context, q *pb.DrainRequest) (*pb.PlacementP
 			return nil
 		}
 
-		return fsm.Errorf(fsm.Conflict, "%s cannot be drained: no other node has room for %d of its replicas. Add a node first, or ask for fewer replicas with holdfast cluster replicas. A node that is only restarted needs no drain, and --leaders moves only its leadership",
+		return fsm.Errorf(fsm.Conflict, "%s cannot be drained: no other node can take %d of its replicas. Add a node first, or ask for fewer replicas with holdfast cluster replicas. A node that is only restarted needs no drain, and --leaders moves only its leadership",
 			n.Name, left)
 	})
 }

@@ -93,7 +93,7 @@ func (s *survey) splittable(q *pb.SplitShardRequest) (*catalog.Shard, error) {
 	for _, r := range s.groups[i+1].replicas {
 		// All rows may be in the upper half, and their old copies remain until compactions remove them.
 		if spare := s.answers[r.node].DiskSpare; spare != nil && *spare < r.SizeBytes {
-			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s has no room for a copy of shard %d: add at least %d MiB first", s.name(r.node), q.Shard, (r.SizeBytes-*spare)>>20+1)
+			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s has too little free space for a copy of shard %d: add at least %d MiB first", s.name(r.node), q.Shard, (r.SizeBytes-*spare)>>20+1)
 		}
 	}
 	return shard, shard.MaySplit()

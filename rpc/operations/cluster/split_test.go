@@ -31,7 +31,7 @@ func TestRefusedSplitsSayWhy(t *testing.T) {
 		"a restore is unfinished":     func(c *scene) { c.restore.Phase = fsm.Loading },
 		"disk of n2 is nearly full":   func(c *scene) { c.answers["id-n2"] = NodeStatus{DiskFull: true} },
 		"has no majority":             func(c *scene) { c.down("n2", 0); c.down("n3", 0) },
-		"disk of n3 has no room": func(c *scene) {
+		"disk of n3 has too little free space": func(c *scene) {
 			c.answers["id-n2"] = NodeStatus{DiskSpare: new(uint64(77)), Replicas: c.answers["id-n2"].Replicas} // just enough
 			c.answers["id-n3"] = NodeStatus{DiskSpare: new(uint64(76)), Replicas: c.answers["id-n3"].Replicas}
 		},

@@ -86,7 +86,7 @@ func (s *service) watch() *watcher {
 	w := &watcher{
 		healthy:  prometheus.NewDesc("holdfast_cluster_healthy", "1 if the cluster is healthy. Only on the leader of the catalog, if it has one.", nil, nil),
 		mayFail:  prometheus.NewDesc("holdfast_cluster_may_fail", "How many more nodes may fail without an outage. Only on the leader of the catalog, if it has one.", nil, nil),
-		findings: prometheus.NewDesc("holdfast_cluster_findings", "Findings of the cluster's health. Only on the leader of the catalog, if it has one.", []string{"kind", "level"}, nil),
+		findings: prometheus.NewDesc("holdfast_cluster_findings", "Health issues of the cluster. Only on the leader of the catalog, if it has one.", []string{"kind", "level"}, nil),
 		close: func() {
 			stop()
 			work.Wait()

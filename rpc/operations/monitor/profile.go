@@ -73,7 +73,7 @@ func (s *service) Profile(ctx context.Context, q *pb.ProfileRequest) (*pb.Profil
 
 	answer, err := peers.Ask(ctx, t.Nodes[i].ID, topicProfile, request)
 	if err != nil {
-		return nil, serve.Errorf(serve.Unavailable, "%s does not answer: %v", q.Node, err)
+		return nil, serve.Errorf(serve.Unavailable, "%s does not respond: %v", q.Node, err)
 	}
 
 	var p profile

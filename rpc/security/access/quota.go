@@ -52,7 +52,7 @@ func (q *Quota) Enter(n int) error {
 	now := time.Now()
 	owed := max(q.paid.Sub(now), 0)
 	if owed >= time.Second {
-		return fmt.Errorf("%w: the quota of this key is %d requests a second on each node", fsm.ErrOverloaded, perSecond)
+		return fmt.Errorf("%w: the quota of this key is %d requests per second on each node", fsm.ErrOverloaded, perSecond)
 	}
 
 	q.paid = now.Add(owed + time.Duration(n)*time.Second/time.Duration(perSecond))

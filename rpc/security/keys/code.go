@@ -134,7 +134,7 @@ func (l *Logins) redeem(ctx context.Context, f Flow, code string) (*access.Princ
 
 	tokens, err := client.Exchange(context.WithValue(ctx, oauth2.HTTPClient, p.client), code, oauth2.VerifierOption(f.Verifier))
 	if refused, ok := errors.AsType[*oauth2.RetrieveError](err); ok && refused.ErrorCode != "" {
-		return nil, nil, serve.Errorf(serve.Unauthenticated, "the OIDC provider refused the login with %.40q", refused.ErrorCode)
+		return nil, nil, serve.Errorf(serve.Unauthenticated, "the OIDC provider rejected the login with %.40q", refused.ErrorCode)
 	} else if err != nil {
 		return nil, nil, errProvider
 	}

@@ -136,7 +136,7 @@ func (l *Logins) connect() {
 
 func (l *Logins) own() ownSessions { return *l.sessions.Load() }
 
-var errLoginsUnread = serve.Errorf(serve.Unavailable, "the shard with the console's logins does not answer: try again, or use the command line")
+var errLoginsUnread = serve.Errorf(serve.Unavailable, "the shard with the console's logins does not respond: try again, or use the command line")
 
 func (l *Logins) read(ctx context.Context) error {
 	if l.sessions.Load() == nil {

@@ -111,7 +111,7 @@ func (p *provider) fetchKeys(ctx context.Context) error {
 		return err
 	}
 	if set.Keys == nil {
-		return errors.New("the answer is not a JSON Web Key Set")
+		return errors.New("the response is not a JSON Web Key Set")
 	}
 
 	keys := make(map[string]*jose.JSONWebKey)

@@ -120,7 +120,7 @@ func (v *version) checkRoom(key *pb.Key) error {
 	}
 
 	if own >= free && v.records[idOf(key.Name, key.Certificate)] == nil {
-		return serve.Errorf(serve.Exhausted, "the cluster has %d keys of at most %d, and this caller has used its share: revoke some", len(v.list), maxKeys)
+		return serve.Errorf(serve.Exhausted, "the cluster has %d keys of at most %d, and this client has used its share: revoke some", len(v.list), maxKeys)
 	}
 	return nil
 }
@@ -381,7 +381,7 @@ func (s *service) checkExpiry(at, own *timestamppb.Timestamp) error {
 	case at != nil && (!at.IsValid() || s.store.passed(at)):
 		return serve.Invalidf("the key needs an expiry in the future")
 	case own != nil && (at == nil || at.AsTime().After(own.AsTime())):
-		return serve.Errorf(serve.PermissionDenied, "the key must not outlive the caller's, which expires at %s", own.AsTime().Format(time.RFC3339))
+		return serve.Errorf(serve.PermissionDenied, "the key must not outlive the client's, which expires at %s", own.AsTime().Format(time.RFC3339))
 	}
 	return nil
 }

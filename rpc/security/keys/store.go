@@ -107,7 +107,7 @@ func openStore(env serve.Env) (*store, error) {
 
 	s.unwatch = s.node.WatchCatalog(func() {
 		if err := s.load(); err != nil {
-			env.Log.Error("cannot read the keys; callers with API keys or certificates cannot use this node", "error", err)
+			env.Log.Error("cannot read the keys; clients with API keys or certificates cannot use this node", "error", err)
 		}
 	})
 

@@ -40,7 +40,7 @@ func (c Cap) Check(caller Names, u Use) error {
 	case free < 0:
 		return fsm.Errorf(fsm.Exhausted, "the cluster would have more than %d %s: %s", c.Max, c.Unit, c.Advice)
 	case !caller.All() && u.Own+u.More > free:
-		return fsm.Errorf(fsm.Exhausted, "the names of this caller would have %d %s, more than is left for others: %s", u.Own+u.More, c.Unit, c.Advice)
+		return fsm.Errorf(fsm.Exhausted, "the names of this client would have %d %s, more than is left for others: %s", u.Own+u.More, c.Unit, c.Advice)
 	}
 	return nil
 }

@@ -22,7 +22,7 @@ const (
 
 // Errors of Wait.
 var (
-	ErrClosed = errors.New("the waiting room is closed")
+	ErrClosed = errors.New("the node no longer accepts long polls")
 	ErrFull   = errors.New("too many workers are waiting")
 )
 

@@ -31,7 +31,7 @@ const (
 	maxResponse   = 64 << 10 // bytes that are read of the header, and of the body
 )
 
-var errTimeout = fmt.Errorf("the receiver did not answer within %v", timeout)
+var errTimeout = fmt.Errorf("the receiver did not respond within %v", timeout)
 
 // NewSecret returns a random secret.
 func NewSecret() string {
@@ -135,7 +135,7 @@ func sign(key []byte, id, timestamp string, body []byte) string {
 func (c *Client) Post(ctx context.Context, target string, header http.Header, body []byte) error {
 	answer, err := c.exchange(ctx, target, header, body, bodyTimeout)
 	if err == nil && answer.Status/100 != 2 {
-		return fmt.Errorf("the receiver answered with status %d", answer.Status)
+		return fmt.Errorf("the receiver responded with status %d", answer.Status)
 	}
 	return err
 }

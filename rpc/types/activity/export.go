@@ -33,7 +33,7 @@ const (
 )
 
 var errExportWaits = serve.Errorf(serve.Unavailable, "the files are not up to date yet: ask for the export again; "+
-	"if that does not help, the logs of the nodes say why they cannot seal or rewrite")
+	"if that does not help, the logs of the nodes say why they cannot flush or rewrite")
 
 // exported is a file with the state of its partition when it was listed.
 type exported struct {

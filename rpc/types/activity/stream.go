@@ -35,7 +35,7 @@ const (
 )
 
 var (
-	errCursor     = serve.Invalidf("cursor is not from an answer of the stream")
+	errCursor     = serve.Invalidf("cursor is not one that the stream has returned")
 	errCursorGone = serve.Errorf(serve.Gone, "the cursor is too old, or from before a restore or from another project: "+
 		"get the missed events from an export, and start again without a cursor")
 	errWaiting = serve.Errorf(serve.Overloaded, "too many calls wait for events or exports on this node")

@@ -44,7 +44,7 @@ func obstacle(f *state.File, settings *pb.FileSpace) error {
 	case machine.StateOf(f) == pb.Uploading:
 		return &store.Refusal{Status: http.StatusConflict, Reason: "the upload of the file is not complete"}
 	case machine.StateOf(f) == pb.Refused:
-		return forbidden("the file was refused: " + f.Reason)
+		return forbidden("the file was rejected: " + f.Reason)
 	case scan == pb.Waiting, !machine.IsVerified(f):
 		return errWaiting
 	case isUnscanned && !settings.ServeUnscanned:

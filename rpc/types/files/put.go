@@ -127,7 +127,7 @@ func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	if !machine.IsComplete(parent) {
-		return serve.Errorf(serve.Conflict, "the file is not complete, or was refused")
+		return serve.Errorf(serve.Conflict, "the file is not complete, or was rejected")
 	}
 
 	if machine.DerivedOf(parent, name) == nil {
@@ -147,7 +147,7 @@ func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
 
 	derived := machine.DerivedOf(parent, name)
 	if derived == nil {
-		return serve.Errorf(serve.Conflict, "the file was refused meanwhile")
+		return serve.Errorf(serve.Conflict, "the file was rejected meanwhile")
 	}
 	return writeJSON(w, s.showDerived(parent, derived))
 }

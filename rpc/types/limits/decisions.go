@@ -32,7 +32,7 @@ const (
 
 func newDecisions() *decisions {
 	d := &decisions{total: prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_limit_decisions_total", Help: "Decisions on rate limit checks that this node answered, by policy.",
+		Name: "holdfast_limit_decisions_total", Help: "Decisions on rate limit checks that this node has made, by policy.",
 	}, []string{"policy", "decision"})}
 	d.known.Store(&map[string]*outcomes{})
 	return d

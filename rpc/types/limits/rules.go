@@ -34,7 +34,7 @@ type ruleOutcomes struct {
 
 func newRuleDecisions() *ruleDecisions {
 	return &ruleDecisions{rules: make(map[ruleKey]*ruleOutcomes), total: prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_envoy_decisions_total", Help: "Decisions on descriptors of Envoy that this node answered, by rule.",
+		Name: "holdfast_envoy_decisions_total", Help: "Decisions on descriptors of Envoy that this node has made, by rule.",
 	}, []string{"domain", "rule", "decision"})}
 }
 

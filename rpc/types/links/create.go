@@ -83,7 +83,7 @@ func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, er
 // warnOfExpiry warns if a request makes a link expire in the past.
 func warnOfExpiry(ctx context.Context, at *timestamppb.Timestamp) {
 	if at != nil && at.AsTime().Before(time.Now()) {
-		serve.Warnf(ctx, "expires_at has passed, so the link refuses its visitors")
+		serve.Warnf(ctx, "expires_at has passed, so the link rejects its visitors")
 	}
 }
 

@@ -41,7 +41,7 @@ func NewOptions() *Options {
 func (o *Options) AddFlags(f *pflag.FlagSet) {
 	f.StringVar(&o.Addr, "redirect", "", "public address that serves short links and nothing else, such as :8080")
 	o.certificates.Add(f, "redirect")
-	f.DurationVar(&o.Staleness, "link-staleness", o.Staleness, "how long a node redirects from memory without an answer from the link's shard; the same on all nodes")
+	f.DurationVar(&o.Staleness, "link-staleness", o.Staleness, "how long a node redirects from memory without a response from the link's shard; the same on all nodes")
 	serve.MustAgree(f, "link-staleness")
 	f.Var((*bytesize.Size)(&o.CacheBytes), "link-cache", "memory for visited short links, in addition to --memory (default half of --memory, at most 512MiB)")
 	f.IntVar(&o.Misses, "link-misses", o.Misses, "unknown short codes that a visitor may ask for in a minute; 0 for unlimited")

@@ -92,10 +92,10 @@ func (s *service) warnOfBlocked(ctx context.Context, d *pb.Domain) {
 	})
 
 	if count > 0 {
-		serve.Warnf(ctx, "links that lead to %s now refuse their visitors: found %d, such as %.64q; change their targets", d.BaseUrl, count, example)
+		serve.Warnf(ctx, "links that lead to %s now reject their visitors: found %d, such as %.64q; change their targets", d.BaseUrl, count, example)
 	}
 	if err != nil || next != "" {
-		serve.Warnf(ctx, "not all links could be checked: any that lead to %s refuse their visitors, so search for that text", d.BaseUrl)
+		serve.Warnf(ctx, "not all links could be checked: any that lead to %s reject their visitors, so search for that text", d.BaseUrl)
 	}
 }
 

@@ -133,7 +133,7 @@ func answerOf(q *pb.MetricQuery, matrix promql.Matrix, notes []string) (*pb.Metr
 		}
 
 		if size > maxAnswer {
-			return nil, serve.Invalidf("the answer has more than 3 MiB: ask for fewer series or steps, or use the HTTP API")
+			return nil, serve.Invalidf("the result has more than 3 MiB: ask for fewer series or steps, or use the HTTP API")
 		}
 
 		one := &pb.MetricSeries{Labels: make(map[string]string), Histograms: uint32(len(from.Histograms))}
@@ -182,7 +182,7 @@ func (s *service) listAlerts(ctx context.Context, q *pb.MetricDatabaseRequest) (
 	}
 
 	if size > maxAnswer {
-		return nil, serve.Invalidf("the answer has more than 3 MiB: use GET /api/v1/rules")
+		return nil, serve.Invalidf("the result has more than 3 MiB: use GET /api/v1/rules")
 	}
 	return r, nil
 }

@@ -49,7 +49,7 @@ func TestRatesAreRightOnRollUps(t *testing.T) {
 			if got := rounded(a.get("data.result.0.values.#.1")); strings.Trim(got, "1 ") != "" || len(got) < 2*1440 {
 				t.Errorf("rate over %s: got %s, want 1 at each step", length, got)
 			}
-			a.says(http.StatusOK, "roll-ups of 5m")
+			a.says(http.StatusOK, "rollups of 5m")
 		}
 	})
 }
@@ -77,7 +77,7 @@ func TestRollUpsKeepSpikesResetsAndGaps(t *testing.T) {
 		n.age(12, "g", "c_total", "up", "h")
 		n.expectNoRawSegments("g")
 		check()
-		n.ask("count_over_time(g[1d])", 6*time.Hour).says(http.StatusOK, "wrong on roll-ups")
+		n.ask("count_over_time(g[1d])", 6*time.Hour).says(http.StatusOK, "wrong on rollups")
 	})
 }
 
@@ -132,7 +132,7 @@ func TestTheLeaderFoldsRollsUpAndExpiresUntilNoRowIsLeft(t *testing.T) {
 			t.Errorf("got %d rows, want a segment with its record and block instead of the page among %d", folded, open)
 		}
 
-		for _, want := range []string{"roll-ups of 1m", "roll-ups of 5m"} {
+		for _, want := range []string{"rollups of 1m", "rollups of 5m"} {
 			n.pass(oneDay)
 			n.expect("sum_over_time(g[2h])", 90*time.Minute, "241").says(http.StatusOK, want)
 		}
@@ -160,7 +160,7 @@ func TestAShorterRetentionWarnsAndALongerOneReadsWhatIsLeft(t *testing.T) {
 		n.keep(1, 0, 90, 730, 2557).says(http.StatusOK, "raw: 1 days instead of 15")
 		n.age(3, "g")
 		n.keep(15, 15, 90, 730, 2557)
-		n.expect("sum_over_time(g[2h])", 90*time.Minute, "241").says(http.StatusOK, "roll-ups of 5m")
+		n.expect("sum_over_time(g[2h])", 90*time.Minute, "241").says(http.StatusOK, "rollups of 5m")
 		n.call("PUT", "/metric-classes/other", `{"match":["*"]}`).is(http.StatusConflict)
 		n.call("PUT", "/metric-classes/other", `{"match":["a*b"]}`).says(http.StatusBadRequest, "only be at the end")
 		n.call("PUT", "/metric-classes/other", `{"match":["g*"]}`).has("keep_days.d1", "2557")

@@ -100,7 +100,7 @@ func TestASampleFromTheFutureDoesNotBlockItsSeries(t *testing.T) {
 	withNode(t, func(n *node) {
 		s := n.series("a 1 2")
 		s.Samples = append([]prompb.Sample{{Timestamp: time.Now().Add(11 * time.Minute).UnixMilli(), Value: 9}}, s.Samples...)
-		n.send(s).says(http.StatusBadRequest, "1 samples were refused, and 2 stored")
+		n.send(s).says(http.StatusBadRequest, "1 samples were rejected, and 2 stored")
 		n.write("a _ _ 3")
 		n.expect("sum_over_time(a[3h])", 2*time.Hour, "6")
 	})
@@ -137,7 +137,7 @@ func TestAtItsLimitAMetricKeepsItsSeriesAndTakesNewOnesWhenOldOnesHaveEnded(t *t
 		for range 4 {
 			n.pass(time.Hour)
 			n.zero = time.Now()
-			sendFrom(0, 1200).says(http.StatusBadRequest, "200 samples were refused, and 1000 stored")
+			sendFrom(0, 1200).says(http.StatusBadRequest, "200 samples were rejected, and 1000 stored")
 		}
 
 		n.expect("count(count_over_time(many[1d]) == 5)", 0, "1000")
@@ -391,7 +391,7 @@ func TestWideSeriesCountSeveralTimesAndHideNoOther(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.call("PUT", "/metric-classes/c", `{"match":["a"],"max_series":100}`).is(http.StatusOK)
 		n.push(`a{i="small"} 1`).is(http.StatusNoContent)
-		n.push(manySeries(0, 100, 1, 10_000)).says(http.StatusBadRequest, "91 samples were refused")
+		n.push(manySeries(0, 100, 1, 10_000)).says(http.StatusBadRequest, "91 samples were rejected")
 		n.expect(`a{i="small"}`, time.Since(n.zero), "1")
 	})
 }

@@ -263,7 +263,7 @@ func TestHealthNamesAProviderThatRefusesItsCredentials(t *testing.T) {
 		n.webhook("a", "").replies.add(reply{status: 401})
 		n.send("hook", "ann", "x")
 		n.settle()
-		if found := fmt.Sprint(n.service.HealthIssues()); !strings.Contains(found, `"a" refuses its credentials`) {
+		if found := fmt.Sprint(n.service.HealthIssues()); !strings.Contains(found, `"a" rejects its credentials`) {
 			n.t.Errorf("got the findings %s, want one about the credentials", found)
 		}
 

@@ -64,7 +64,7 @@ func newCollector(e *Engine) *collector {
 		oldest:     prometheus.NewDesc("holdfast_queue_oldest_seconds", "How long the oldest ready task has waited.", []string{"queue"}, nil),
 		paused:     prometheus.NewDesc("holdfast_queue_paused", "1 while the queue is paused.", []string{"queue"}, nil),
 		events:     prometheus.NewDesc("holdfast_queue_events_total", "Events of tasks since the queue was created.", []string{"queue", "event"}, nil),
-		outbox:     prometheus.NewDesc("holdfast_queue_outbox_messages", "Follow-ups and notices that wait in the shards that this node leads.", nil, nil),
+		outbox:     prometheus.NewDesc("holdfast_queue_outbox_messages", "Follow-ups and dependency updates that wait in the shards that this node leads.", nil, nil),
 		outboxAge:  prometheus.NewDesc("holdfast_queue_outbox_stalled_seconds", "The longest time for which waiting messages have made no progress.", nil, nil),
 		polls:      prometheus.NewDesc("holdfast_queue_long_polls", "Calls that wait for tasks at this node.", nil, nil),
 	}

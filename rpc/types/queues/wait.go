@@ -53,7 +53,7 @@ func (e *Engine) beginPoll(ctx context.Context, wait time.Duration) (_ context.C
 
 	release, ok := e.polls.Take(access.From(ctx))
 	if !ok {
-		return nil, nil, serve.Errorf(serve.Overloaded, "this caller has used its share of the %d workers that may wait at this node", maxPolls)
+		return nil, nil, serve.Errorf(serve.Overloaded, "this client has used its share of the %d workers that may wait at this node", maxPolls)
 	}
 
 	ctx, cancel := serve.LongPoll(ctx, wait)

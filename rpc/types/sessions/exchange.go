@@ -56,7 +56,7 @@ func (t *tokens) reissue(k sessions.Key, at fsm.Time) fsm.Call {
 // tokens are invalid, like the lost ones would be. This is not an error, because the original command was executed.
 func (s *service) replace(ctx context.Context, k sessions.Key, call fsm.Call) error {
 	if _, err := s.do(ctx, k.User.Slot(), call); err != nil {
-		return fmt.Errorf("%w: the answer was lost, and new tokens could not be issued: %w", fsm.ErrOutcomeUnknown, err)
+		return fmt.Errorf("%w: the response was lost, and new tokens could not be issued: %w", fsm.ErrOutcomeUnknown, err)
 	}
 	return nil
 }

@@ -196,7 +196,7 @@ func TestAReceiverCatchesUpAfterHoursAndDelaysNoOther(t *testing.T) {
 
 		h.expect(2*time.Second, up...)
 		h.expect(time.Hour)
-		if r := h.receivers()[0].(map[string]any); fmt.Sprint(r["backlog"]) != "40" || r["last_error"] != "the receiver did not answer within 15s" {
+		if r := h.receivers()[0].(map[string]any); fmt.Sprint(r["backlog"]) != "40" || r["last_error"] != "the receiver did not respond within 15s" {
 			t.Errorf("got %v, want a backlog of 40 and a timeout", r)
 		}
 

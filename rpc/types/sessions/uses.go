@@ -72,7 +72,7 @@ const (
 func newUses(n serve.Node, policies *policies, log *slog.Logger) *uses {
 	u := &uses{node: n, log: log, policies: policies, shards: make(map[uint32]*shardUses)}
 	u.signs = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_sessions_suspicious_total", Help: "Signs of stolen sessions that this node saw.",
+		Name: "holdfast_sessions_suspicious_total", Help: "Risk signals for stolen sessions that this node has seen.",
 	}, []string{"sign"})
 	for _, name := range signNames {
 		if name != "" {

@@ -137,7 +137,7 @@ func TestAnIndexThatDoesNotFitIsRefusedAndALargeOneKeepsNoSmallOneOut(t *testing
 		n.add("lamp")
 		n.expect("la", "lamp")
 		n.index = "shop"
-		n.ask("p").says(http.StatusServiceUnavailable, "no room")
+		n.ask("p").says(http.StatusServiceUnavailable, "too little memory")
 		n.pass(2 * time.Minute)
 		n.ask("p").has("suggestions.#", "10")
 	})

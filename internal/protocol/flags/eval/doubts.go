@@ -35,7 +35,7 @@ func (it *Item) Doubts() (doubts []string) {
 			doubts = append(doubts, "the rollout changes nothing, because its variant is the default variant")
 		}
 		if !slices.ContainsFunc(results, func(rule any) bool { _, isName := logic.Name(rule); return !isName || rule == "" }) {
-			doubts = append(doubts, "the rollout reaches no caller, because the targeting decides for all; remove its last branch")
+			doubts = append(doubts, "the rollout reaches no client, because the targeting decides for all; remove its last branch")
 		}
 	}
 	return doubts
@@ -117,7 +117,7 @@ func doubtsOfSplit(args []any, condition bool) (doubts []string) {
 	for i, arg := range args {
 		share, isShare := arg.([]any)
 		if text, isText := arg.(string); isText && i == 0 {
-			doubts = append(doubts, fmt.Sprintf(`fractional hashes the constant %.64q, so all callers get one variant; write {"var": NAME}`, text))
+			doubts = append(doubts, fmt.Sprintf(`fractional hashes the constant %.64q, so all clients get one variant; write {"var": NAME}`, text))
 		}
 
 		if isShare && len(share) > 0 {
@@ -128,7 +128,7 @@ func doubtsOfSplit(args []any, condition bool) (doubts []string) {
 	}
 
 	if condition && alwaysTrue {
-		doubts = append(doubts, `fractional gives a name, which as a condition is true for all callers; compare it with "=="`)
+		doubts = append(doubts, `fractional gives a name, which as a condition is true for all clients; compare it with "=="`)
 	}
 	if noWeight {
 		doubts = append(doubts, "all weights of a fractional are 0")

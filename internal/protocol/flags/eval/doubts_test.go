@@ -18,7 +18,7 @@ func TestRulesThatHardlyDoWhatIsMeantAreDoubted(t *testing.T) {
 		`"targeting":{"and":[{"==":[{"var":"a"},1]},{"$ref":"staff"}]}`:              "true or false",
 		`"targeting":{"if":[{">":[{"var":"$flagd.timeStamp"},1]},"on"]}`:             "does not exist",
 		`"targeting":{"if":[{">":[{"var":"$flagd.timestamp"},1600000000000]},"on"]}`: "milliseconds",
-		`"targeting":{"if":[{"var":"a"},"on","off"]},` + rollout:                     "reaches no caller",
+		`"targeting":{"if":[{"var":"a"},"on","off"]},` + rollout:                     "reaches no client",
 		strings.Replace(rollout, "on", "off", 1):                                     "changes nothing",
 	} {
 		item, err := Parse(Name{Kind: Flag, Key: "f"}, []byte(`{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off",`+fields+`}`))

@@ -77,9 +77,9 @@ func (s *Set) Trace(key string, context map[string]any, now time.Time) (Result, 
 
 	if r.ErrorCode != "" {
 		trace.Decide("", 0)
-		last = fmt.Sprintf("result: the caller's default (%s: %s)", r.ErrorCode, r.ErrorDetails)
+		last = fmt.Sprintf("result: the client's default (%s: %s)", r.ErrorCode, r.ErrorDetails)
 	} else if r.Variant == "" {
-		last = fmt.Sprintf("result: the caller's default (%s)", r.Reason)
+		last = fmt.Sprintf("result: the client's default (%s)", r.Reason)
 	}
 
 	trace.Lines = append(trace.Lines, last)

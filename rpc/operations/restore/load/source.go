@@ -87,7 +87,7 @@ func (s *source) each(ctx context.Context, shard *backup.Shard, f func(key, valu
 // scan reads everything that will be restored, and notes what it depends on.
 func (s *source) scan(ctx context.Context) (err error) {
 	if s.Level > fsm.Level {
-		return fmt.Errorf("the backup has feature level %d and this program has %d: use holdfast %s or later", s.Level, fsm.Level, s.Version)
+		return fmt.Errorf("the backup has feature level %d and this binary has %d: use holdfast %s or later", s.Level, fsm.Level, s.Version)
 	}
 	if s.begin.Types = s.Types; len(s.Types) == 0 {
 		// The cluster may still have the level of the backup, and would then not know the names of newer types.

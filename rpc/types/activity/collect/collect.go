@@ -62,7 +62,7 @@ func New(env serve.Env, projects *project.Set, s *store.Store) *Collector {
 	}, []string{"outcome"})
 
 	c.refusals = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_activity_refused_batches_total", Help: "Requests with events that this node has refused as a whole.",
+		Name: "holdfast_activity_refused_batches_total", Help: "Requests with events that this node has rejected as a whole.",
 	}, []string{"reason"})
 	for _, reason := range []string{reasonKey, reasonUnreadable, reasonSize, reasonRate, reasonQuota, reasonUnavailable} {
 		c.refusals.WithLabelValues(reason)

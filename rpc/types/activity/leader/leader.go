@@ -56,10 +56,10 @@ type Leader struct {
 func Start(env serve.Env, projects *project.Set, s *store.Store) *Leader {
 	l := &Leader{node: env.Node, log: env.Log, projects: projects, store: s, turn: make(chan struct{}, 1)}
 	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_activity_written_bytes_total", Help: "Bytes of the Parquet files that this node has made, by sealing or rewriting.",
+		Name: "holdfast_activity_written_bytes_total", Help: "Bytes of the Parquet files that this node has made, by flushing or rewriting.",
 	}, []string{"cause"})
 	l.failed = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "holdfast_activity_file_failures_total", Help: "Attempts to seal or rewrite a partition that have failed.",
+		Name: "holdfast_activity_file_failures_total", Help: "Attempts to flush or rewrite a partition that have failed.",
 	})
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
@@ -159,7 +159,7 @@ func (t *term) visit(ctx context.Context, id string) time.Duration {
 		p.retry = 0
 		return wait
 	case p.retry == minRetry: // a single failure is normal when leaders change
-		t.log.Warn("cannot seal or rewrite activity events; will retry", "error", err)
+		t.log.Warn("cannot flush or rewrite activity events; will retry", "error", err)
 	}
 
 	p.retry = min(max(2*p.retry, minRetry), maxRetry)

@@ -31,8 +31,8 @@ const (
 const useExport = "narrow it with from and to, or run it with DuckDB on the files of holdfast activity export"
 
 var (
-	errTooSlow = serve.Invalidf("the question takes more than a minute: %s", useExport)
-	errTooLong = serve.Invalidf("the answer would have more than %d rows or 2 MiB: use filters, fewer groups or a longer interval, or %s", maxRows, useExport)
+	errTooSlow = serve.Invalidf("the query takes more than a minute: %s", useExport)
+	errTooLong = serve.Invalidf("the result would have more than %d rows or 2 MiB: use filters, fewer groups or a longer interval, or %s", maxRows, useExport)
 )
 
 // Engine is safe for concurrent use.
@@ -163,7 +163,7 @@ func (p *planner) refuseOtherFields(q *pb.ActivityQuestion, k kind) {
 	allowed := append([]protoreflect.Name{"project", "kind", "from", "to", "filters", "include_bots"}, k.fields...)
 	q.ProtoReflect().Range(func(f protoreflect.FieldDescriptor, _ protoreflect.Value) bool {
 		if !slices.Contains(allowed, f.Name()) {
-			p.Failf("%s has no effect on a question of the kind %s: leave it out", f.Name(), q.Kind)
+			p.Failf("%s has no effect on a query of the kind %s: leave it out", f.Name(), q.Kind)
 		}
 		return true
 	})

@@ -55,7 +55,7 @@ func (s *scan) run(ctx context.Context) error {
 	}
 
 	if events > maxEvents && s.person == "" {
-		return serve.Invalidf("the files for this range have %d events, and a question reads at most %d: %s", events, maxEvents, useExport)
+		return serve.Invalidf("the files for this range have %d events, and a query reads at most %d: %s", events, maxEvents, useExport)
 	}
 
 	for i, listed := range lists {
@@ -79,7 +79,7 @@ func (s *scan) check(ctx context.Context) error {
 		return err
 	}
 	if size+s.people.size()+s.held > s.memory {
-		return serve.Invalidf("the question needs more than the %d MiB that --memory leaves for one: %s", s.memory>>20, useExport)
+		return serve.Invalidf("the query needs more than the %d MiB that --memory leaves for one: %s", s.memory>>20, useExport)
 	}
 	return ctx.Err()
 }

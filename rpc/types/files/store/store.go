@@ -49,7 +49,7 @@ func New(env serve.Env, bytes *blobs.Store, spaces *space.Set) *Store {
 		Name: "holdfast_files_bytes_total", Help: "Bytes of files that this node has stored (in) and sent (out).",
 	}, []string{"direction"})
 	s.uploads = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_files_uploads_total", Help: "Uploads that this node has started, finished, refused, or turned away as too large or over the quota.",
+		Name: "holdfast_files_uploads_total", Help: "Uploads that this node has started, finished, rejected by a check, or rejected as too large or over the quota.",
 	}, []string{"event"})
 	return s
 }

@@ -52,7 +52,7 @@ func tooLong(size int64) error {
 }
 
 func refused(reason string) error {
-	return refusef(http.StatusUnprocessableEntity, "the file was refused: %s", reason)
+	return refusef(http.StatusUnprocessableEntity, "the file was rejected: %s", reason)
 }
 
 // outcome counts the end of an upload, and returns an error if the file was refused.

@@ -102,7 +102,7 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 		return nil, tusd.ErrNotFound
 	}
 	if machine.StateOf(f) == pb.Refused {
-		return nil, tusd.NewError("ERR_UPLOAD_REFUSED", "the file was refused: "+f.Reason, http.StatusGone)
+		return nil, tusd.NewError("ERR_UPLOAD_REFUSED", "the file was rejected: "+f.Reason, http.StatusGone)
 	}
 
 	if q.space == nil {

@@ -130,7 +130,7 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 		case isRollback(release.Action) && !v.releasedAnyway(release), v.restored:
 			return none("the flag is already rolled back")
 		case v.offForAll:
-			return none("the flag is off for all callers")
+			return none("the flag is off for all clients")
 		case isRollback(release.Action), v.idle: // there is nothing to go back to
 		case duringAlert && v.narrowed:
 			return none("the flag was changed after the alert began")

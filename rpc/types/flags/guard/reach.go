@@ -44,7 +44,7 @@ func reachOf(flag *eval.Item, off string, now time.Time) *reach {
 	text := json.NewDecoder(strings.NewReader(flag.JSON))
 	text.UseNumber() // conditions with different large numbers must differ
 	if err := text.Decode(&d); err != nil || !flag.Enabled() {
-		return opaque("the caller's default")
+		return opaque("the client's default")
 	}
 
 	b := builder{flag, off}
@@ -68,7 +68,7 @@ type builder struct {
 func (b builder) variant(name string) *reach {
 	switch b.flag.ValueOf(name) {
 	case "":
-		return opaque("the caller's default")
+		return opaque("the client's default")
 	case b.off:
 		return offForAll
 	}

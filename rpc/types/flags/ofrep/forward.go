@@ -22,7 +22,7 @@ const (
 
 var (
 	errNoCopy   = errors.New("the node has no copy of the flags yet")
-	errTooLarge = errors.New("the node has no copy of the flags yet, and the answer is too large to get from another node: try again")
+	errTooLarge = errors.New("the node has no copy of the flags yet, and the response is too large to get from another node: try again")
 )
 
 // response is an http.ResponseWriter that records an answer for another node.

@@ -27,10 +27,10 @@ func (d *draft) warnOfEffects(next *eval.Set) {
 	}
 
 	if len(killed) > 0 {
-		d.warnf("callers get no new definition until the kill is lifted: %s", enumerate(killed))
+		d.warnf("clients get no new definition until the kill is lifted: %s", enumerate(killed))
 	}
 	if from, to := splitOf(d.base), splitOf(next); itemsOf(d.base) > 0 && cmp.Or(from, eval.CurrentSplit) != cmp.Or(to, eval.CurrentSplit) {
-		d.warnf("the split of %s changes to %s, which can move many callers to other variants", d.commit.Set, to)
+		d.warnf("the split of %s changes to %s, which can move many clients to other variants", d.commit.Set, to)
 	}
 
 	keys := d.affected()
@@ -60,7 +60,7 @@ func (d *draft) warnOfDifferences(source *eval.Set, from ID, flag *eval.Item) {
 		d.warnf("this creates the environment %s; if its name is a mistake, delete that set", d.commit.Set)
 	}
 	if here, there := cmp.Or(splitOf(d.base), eval.CurrentSplit), cmp.Or(splitOf(source), eval.CurrentSplit); here != there && itemsOf(d.base) > 0 {
-		d.warnf("%s has the split %s and %s has %s, so the same caller can get different variants", from, there, d.commit.Set, here)
+		d.warnf("%s has the split %s and %s has %s, so the same client can get different variants", from, there, d.commit.Set, here)
 	}
 
 	differing := slices.SortedFunc(maps.Keys(source.Needed(flag.Uses()...)), func(a, b eval.Name) int { return cmp.Compare(storedName(a), storedName(b)) })

@@ -62,7 +62,7 @@ func checkNotKilled(item *eval.Item, lift bool) error {
 	if item.Killed == "" || lift {
 		return nil
 	}
-	return fsm.Errorf(fsm.Conflict, "%s is killed, and deleting it ends the kill: callers would use their own default; set lift to do that", item.Name)
+	return fsm.Errorf(fsm.Conflict, "%s is killed, and deleting it ends the kill: clients would use their own default; set lift to do that", item.Name)
 }
 
 // DeleteSet deletes all flags and segments of a set.
@@ -120,14 +120,14 @@ func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*p
 		}
 
 		if fields["prerequisites"] != nil && !hasValue(item.OffVariant()) {
-			d.warnf("%s has prerequisites: callers that do not meet them do not get %t", name, value)
+			d.warnf("%s has prerequisites: clients that do not meet them do not get %t", name, value)
 		}
 
 		switch {
 		case item.Killed != "" && !hasValue(item.Killed):
 			return fsm.Errorf(fsm.Conflict, "%s is killed; end that with kill --lift", name)
 		case fields["targeting"] != nil || fields["rollout"] != nil:
-			return fsm.Errorf(fsm.Conflict, "%s has targeting or a rollout; change it with put, or switch it off for all callers with kill", name)
+			return fsm.Errorf(fsm.Conflict, "%s has targeting or a rollout; change it with put, or switch it off for all clients with kill", name)
 		case variant < 0:
 			return fsm.Errorf(fsm.Conflict, "%s has no variant that is %t; change it with put", name, value)
 		}

@@ -130,7 +130,7 @@ func (b *Batch) Refusal() error {
 	if len(b.reasons) == 0 {
 		return nil
 	}
-	return serve.Invalidf("%d samples were refused, and %d stored: %s", b.Refused, b.Stored.Sum(), strings.Join(b.reasons, "; "))
+	return serve.Invalidf("%d samples were rejected, and %d stored: %s", b.Refused, b.Stored.Sum(), strings.Join(b.reasons, "; "))
 }
 
 // CheckName returns why no metric can have a name, or "".

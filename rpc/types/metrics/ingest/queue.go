@@ -13,7 +13,7 @@ import (
 // maxQueued is the number of samples that may wait for their shards on a node. A principal may have as many as it leaves free.
 const maxQueued = 800_000
 
-var errFull = fmt.Errorf("%w: too many samples of this caller wait for their shards", fsm.ErrOverloaded)
+var errFull = fmt.Errorf("%w: too many samples of this client wait for their shards", fsm.ErrOverloaded)
 
 // queue counts the samples that wait. It is safe for concurrent use.
 type queue struct {

@@ -52,7 +52,7 @@ func New(env serve.Env, databases *database.Set, s *store.Store) *Writer {
 	}
 
 	w.samples = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_metrics_samples_total", Help: "Samples that this node has stored, has refused for good, or has dropped in a burst for their low priority.",
+		Name: "holdfast_metrics_samples_total", Help: "Samples that this node has stored, has rejected permanently, or has shed under load because of their low priority.",
 	}, []string{"outcome"})
 	for _, outcome := range []string{outcomeStored, outcomeRefused, outcomeThinned} {
 		w.samples.WithLabelValues(outcome)

@@ -57,10 +57,10 @@ type Leader struct {
 func Start(env serve.Env, databases *database.Set, s *store.Store) *Leader {
 	l := &Leader{node: env.Node, log: env.Log, databases: databases, store: s, memory: semaphore.NewWeighted(machine.FoldWeight)}
 	l.written = prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "holdfast_metrics_written_bytes_total", Help: "Bytes of the segments that this node has made, by folding or rolling up.",
+		Name: "holdfast_metrics_written_bytes_total", Help: "Bytes of the segments that this node has made, by compaction or downsampling.",
 	}, []string{"cause"})
 	l.failed = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "holdfast_metrics_segment_failures_total", Help: "Attempts to fold, roll up, expire or move the samples of a metric that have failed.",
+		Name: "holdfast_metrics_segment_failures_total", Help: "Attempts to compact, downsample, expire or move the samples of a metric that have failed.",
 	})
 	ctx, stop := context.WithCancel(context.Background())
 	l.stop = stop
@@ -151,7 +151,7 @@ func (t *term) visit(ctx context.Context, partition string) time.Duration {
 	case errors.Is(err, errOvertaken):
 		return minRetry
 	case retry == minRetry: // a single failure is normal when leaders change
-		t.log.Warn("cannot fold or roll up a metric; will retry", "error", err)
+		t.log.Warn("cannot compact or downsample a metric; will retry", "error", err)
 	}
 
 	retry = min(max(2*retry, minRetry), maxRetry)

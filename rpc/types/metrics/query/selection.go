@@ -152,19 +152,19 @@ func (s *selection) column() sample.Column {
 
 func (s *selection) notes() []error {
 	if s.lacksSamples {
-		return []error{fmt.Errorf("%w: older raw samples may have expired: ask for a resolution to read their roll-ups", annotations.PromQLWarning)}
+		return []error{fmt.Errorf("%w: older raw samples may have expired: ask for a resolution to read their rollups", annotations.PromQLWarning)}
 	}
 	if s.level == 0 {
 		return nil
 	}
 
 	step := model.Duration(machine.Step(s.level) * 1e6)
-	notes := []error{fmt.Errorf("%w: roll-ups of %v were read instead of raw samples", annotations.PromQLInfo, step)}
+	notes := []error{fmt.Errorf("%w: rollups of %v were read instead of raw samples", annotations.PromQLInfo, step)}
 
 	needsAll := []string{"count_over_time", "changes", "quantile_over_time", "stddev_over_time", "stdvar_over_time"}
 	switch {
 	case slices.Contains(needsAll, s.function):
-		notes = append(notes, fmt.Errorf("%w: %s needs raw samples, and is wrong on roll-ups", annotations.PromQLWarning, s.function))
+		notes = append(notes, fmt.Errorf("%w: %s needs raw samples, and is wrong on rollups", annotations.PromQLWarning, s.function))
 	case s.column() != sample.Last && s.length < machine.Step(s.level):
 		notes = append(notes, fmt.Errorf("%w: %s has gaps, because its range is shorter than %v", annotations.PromQLWarning, s.function, step))
 	}

@@ -170,7 +170,7 @@ func (t *translator) familyOf(m *otlp.Metric, kind otlptranslator.MetricType, sh
 	name, err := namer.Build(otlptranslator.Metric{Name: m.Name, Unit: m.Unit, Type: kind})
 	switch {
 	case err != nil:
-		return family{t, m.Name, "the name of the metric is missing, or has only signs"}
+		return family{t, m.Name, "the name of the metric is missing, or has only punctuation"}
 	case temporality != cumulative:
 		return family{t, m.Name, "deltas are not stored: let the exporter send cumulative values"}
 	}

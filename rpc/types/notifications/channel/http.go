@@ -28,7 +28,7 @@ func (p poster) post(ctx context.Context, m *Message, target string, header http
 	answer, sent, err := p.client.Exchange(ctx, target, header, body)
 	switch {
 	case err != nil && sent:
-		return resultf(Unknown, "no answer: %v", err)
+		return resultf(Unknown, "no response: %v", err)
 	case err != nil:
 		return resultf(Retry, "cannot connect: %v", err)
 	case answer.Status/100 == 2:

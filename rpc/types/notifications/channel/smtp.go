@@ -248,7 +248,7 @@ func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte
 	_ = s.conn.SetDeadline(time.Now().Add(dotTimeout))
 	if err := w.Close(); err != nil {
 		if code, _ := replyOf(err); code < 400 {
-			return resultf(Unknown, "no answer to the end of the mail: %v", err), false
+			return resultf(Unknown, "no response to the end of the message: %v", err), false
 		}
 		return failure("end of the mail", err, Refused), false
 	}

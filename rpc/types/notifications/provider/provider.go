@@ -148,7 +148,7 @@ func (p *Provider) pauseFor(d time.Duration, cause string) {
 		return
 	}
 	if now.After(p.pausedUntil) {
-		p.log.Warn("a provider of notifications is paused; the logs of its recipients have its answers", "cause", cause, "pause", d)
+		p.log.Warn("the circuit breaker of a notification provider is open; the delivery logs of its recipients have its responses", "cause", cause, "pause", d)
 	}
 
 	p.pausedUntil = now.Add(d)

@@ -164,7 +164,7 @@ func (s *Set) HealthIssues() (list []serve.HealthIssue) {
 		case p.Config.Paused:
 			add(p, "was paused when its author's key was revoked: delete it, or store it again")
 		case cause == channel.Denied.String():
-			add(p, "refuses its credentials: store it again with the right secret")
+			add(p, "rejects its credentials: store it again with the right secret")
 		case cause == causePolicy:
 			add(p, "has lost its rate policy: create the policy again, or store the provider without it")
 		}

@@ -151,7 +151,7 @@ func (p *program) tryWithoutVariables(in *Input) error {
 // stepFunction is added after parsing, so templates cannot call it themselves.
 const stepFunction = "step"
 
-var errSteps = fmt.Errorf("the template takes more than %d turns of loops and calls of templates, or too much work in them", maxSteps)
+var errSteps = fmt.Errorf("the template takes more than %d loop iterations and template calls, or too much work in them", maxSteps)
 
 // step is called at the beginning of each turn of a loop and of each template, with the size of its source.
 func (p *program) step(size int) (string, error) {

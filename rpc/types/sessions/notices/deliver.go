@@ -191,7 +191,7 @@ func (c *courier) deliverRetries(ctx context.Context) {
 			pause = 0
 		default:
 			if pause < maxPause && 2*pause >= maxPause { // once for each outage
-				c.Log.Warn("cannot deliver logout notices; see holdfast session receiver list", "receiver", c.to.Receiver.Name, "shard", c.shard)
+				c.Log.Warn("cannot deliver back-channel logouts; see holdfast session receiver list", "receiver", c.to.Receiver.Name, "shard", c.shard)
 			}
 			pause = min(max(2*pause, minPause), maxPause)
 		}

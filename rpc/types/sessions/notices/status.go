@@ -94,8 +94,8 @@ type collector struct {
 func newCollector(s *service) *collector {
 	return &collector{
 		s:        s,
-		backlog:  prometheus.NewDesc("holdfast_logout_notices_backlog", "Logout notices that wait in the shards that this node leads.", []string{"shard", "receiver"}, nil),
-		outcomes: prometheus.NewDesc("holdfast_logout_notices_total", "Delivered and dropped logout notices, and failed attempts, in the shards that this node leads.", []string{"shard", "receiver", "outcome"}, nil),
+		backlog:  prometheus.NewDesc("holdfast_logout_notices_backlog", "Back-channel logouts that wait in the shards that this node leads.", []string{"shard", "receiver"}, nil),
+		outcomes: prometheus.NewDesc("holdfast_logout_notices_total", "Delivered and dropped back-channel logouts, and failed attempts, in the shards that this node leads.", []string{"shard", "receiver", "outcome"}, nil),
 	}
 }
 

@@ -87,7 +87,7 @@ func (s *Set) Announce(ctx context.Context, x index.Index) {
 	}
 
 	if len(missing) > 0 {
-		serve.Warnf(ctx, "the change is stored, but %s did not answer, and can go on without it for %v", serve.Enumerate(missing, "and"), x.MaxStale())
+		serve.Warnf(ctx, "the change is stored, but %s did not respond, and may serve results without it for %v", serve.Enumerate(missing, "and"), x.MaxStale())
 	}
 }
 
@@ -163,7 +163,7 @@ func (s *Set) reserve(e *entry, cost int64) error {
 		if victim == e || cost > s.Memory {
 			s.used.Add(-cost)
 			e.cost = 0
-			return tooLarge{serve.Errorf(serve.Unavailable, "this node has no room for the %v of the index: raise --suggest-memory, which is %v", Size(cost), Size(s.Memory))}
+			return tooLarge{serve.Errorf(serve.Unavailable, "this node has too little memory for the %v of the index: raise --suggest-memory, which is %v", Size(cost), Size(s.Memory))}
 		}
 		s.remove(victim)
 	}

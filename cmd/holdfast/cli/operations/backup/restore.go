@@ -29,7 +29,7 @@ func newRestore(c *cli.CLI) *cobra.Command {
 		Use:   "restore DIR",
 		Short: "Load a backup into a running cluster that has no data",
 		Long: `restore verifies the newest backup in the directory, and loads it into a cluster with any number of nodes and shards.
-It needs the grant admin:*, and refuses to overwrite data. The chosen types are unavailable until it has finished. If it
+It needs the grant admin:*, and never overwrites data. The chosen types are unavailable until it has finished. If it
 is interrupted, run it again.
 
 Restored queues, schedules, webhooks, back-channel logouts, notifications and alerts stay paused until holdfast backup resume.

@@ -27,7 +27,7 @@ func TestCommandsThatMoveReplicas(t *testing.T) {
 		{"cluster drain n4", cli.ExitDone, "n4 is empty"},
 		{"cluster status", cli.ExitDone, "draining"},
 		{"cluster replicas 4", cli.ExitRefused, "add nodes first"},
-		{"cluster drain n3", cli.ExitRefused, "no other node has room"},
+		{"cluster drain n3", cli.ExitRefused, "no other node can take"},
 		{"cluster undrain n4", cli.ExitDone, "n4 takes replicas"},
 		{"cluster repair-after off", cli.ExitDone, "not replaced"},
 		{"cluster repair-after 10m", cli.ExitDone, "replaced after 10m\n"},
@@ -37,7 +37,7 @@ func TestCommandsThatMoveReplicas(t *testing.T) {
 		{"cluster replicas 1", cli.ExitDone, "replicas of each shard: 1"},
 		{"cluster replicas 3", cli.ExitDone, "replicas of each shard: 3"},
 		{"stop", cli.ExitDone, ""},
-		{"cluster status", cli.ExitRefused, "n3 does not answer"},
+		{"cluster status", cli.ExitRefused, "n3 does not respond"},
 		{"cluster remove n3", cli.ExitRefused, "--force"},
 		{"start", cli.ExitDone, ""},
 		{"cluster health --wait 60s", cli.ExitDone, "healthy"},
@@ -91,9 +91,9 @@ func TestClusterExitCodes(t *testing.T) {
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{
 		"cluster transfer 99 n1":  "no shard 99",
 		"cluster transfer 1 nope": "no node",
-		"cluster drain n1":        "no other node has room",
+		"cluster drain n1":        "no other node can take",
 		"cluster drain nope":      "no node",
-		"cluster remove n1":       "no other node has room",
+		"cluster remove n1":       "no other node can take",
 		"cluster replicas 3":      "add nodes first",
 	})
 

@@ -15,7 +15,7 @@ func newTransfer(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "transfer SHARD [NODE]", Short: "Make a node the leader of a shard, and keep it there; shard 0 is the catalog",
 		Long: `transfer moves the leadership of a shard to a node. It stays there, and returns there after a failure, until you use
---release. A node that is sick or drained still gives it up.`,
+--release. A node that is unhealthy or drained still gives it up.`,
 		Example: "  holdfast cluster transfer 2 n2\n  holdfast cluster transfer 2 --release", Args: cobra.RangeArgs(1, 2), ValidArgsFunction: completeNode(c, 1),
 	}
 
@@ -67,7 +67,7 @@ func (o *operation) drainLeaders(ctx context.Context, node string, plan *pb.Plac
 
 func newLeaderZone(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "leader-zone [ZONE]", Short: "Prefer one zone for all leaders, for example the one with most callers",
+		Use: "leader-zone [ZONE]", Short: "Prefer one zone for all leaders, for example the one with most clients",
 		Long: `leader-zone makes nodes hand leadership to voters in a zone, within seconds. If the zone fails, other nodes lead until it
 is back. Replicas stay spread over all zones. A shard that was moved with holdfast cluster transfer stays where it is.`,
 		Example: "  holdfast cluster leader-zone eu-west\n  holdfast cluster leader-zone --any", Args: cobra.MaximumNArgs(1),

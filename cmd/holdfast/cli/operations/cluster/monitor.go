@@ -66,7 +66,7 @@ func newMetric(c *cli.CLI) *cobra.Command {
 
 func warnSilent(c *cli.CLI, nodes []string) {
 	if len(nodes) > 0 {
-		fmt.Fprintln(c.Stderr, "holdfast: no answer from", strings.Join(nodes, ", "))
+		fmt.Fprintln(c.Stderr, "holdfast: no response from", strings.Join(nodes, ", "))
 	}
 }
 

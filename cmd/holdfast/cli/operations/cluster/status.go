@@ -108,7 +108,7 @@ Failing backups and paused work are only warnings.`,
 	}
 
 	cmd.Flags().DurationVar(&wait, "wait", 0, "wait up to this long for the cluster to become healthy")
-	cmd.Flags().StringSliceVar(&ignored, "ignore", nil, "findings that must not decide the exit code: "+strings.Join(ignorable, ", "))
+	cmd.Flags().StringSliceVar(&ignored, "ignore", nil, "kinds of health issues that do not affect the exit code: "+strings.Join(ignorable, ", "))
 	return cmd
 }
 
@@ -138,7 +138,7 @@ func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration, ignored []
 func lacking(h *pb.ClusterHealth, err error) string {
 	switch {
 	case err != nil:
-		return "no node answers"
+		return "no node responds"
 	case len(h.Advice) > 0:
 		return h.Advice[0]
 	}

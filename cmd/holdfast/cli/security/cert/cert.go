@@ -159,7 +159,7 @@ all certificates again, and finish with retire-ca.`,
 func (x *commands) newRetire() *cobra.Command {
 	return &cobra.Command{
 		Use: "retire-ca", Short: "Remove all earlier CAs from ca.crt", Args: cobra.NoArgs, Example: "  holdfast cert retire-ca",
-		Long: "retire-ca is the last step of replacing the CA. Nodes and clients with the new ca.crt refuse the certificates of earlier CAs.",
+		Long: "retire-ca is the last step of replacing the CA. Nodes and clients with the new ca.crt reject the certificates of earlier CAs.",
 		RunE: func(*cobra.Command, []string) error {
 			ca, _, err := x.authority()
 			if err != nil {

@@ -40,7 +40,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Flags: map[string]string{"certificate": "NAME is the common name of client certificates"}, Table: effectsTable, Refused: incomplete,
 		},
 		cli.Verb{
-			Use: "stop-effects NAME", Short: "Pause what a key has set up, or free its retry records, also after it was revoked",
+			Use: "stop-effects NAME", Short: "Pause what a key has set up, or free its idempotency records, also after it was revoked",
 			Example: "  holdfast key stop-effects shop --pause --free-records", Method: service + "StopEffects", Args: []string{"name"},
 			Flags: map[string]string{"certificate": "NAME is the common name of client certificates", "pause": pauseHelp, "free_records": freeHelp},
 			Table: effectsTable, Refused: incomplete,
@@ -59,7 +59,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Example: "  holdfast key quota shop --requests-per-second 5000 --requests-in-progress 200\n  holdfast key quota shop     # no limits",
 			Method:  service + "SetKeyQuota", Args: []string{"name"}, Columns: []string{"name", "requests_per_second", "requests_in_progress"},
 			Flags: map[string]string{
-				"requests_per_second":  "requests that each node begins in a second (default: no limit)",
+				"requests_per_second":  "requests per second on each node (default: no limit)",
 				"requests_in_progress": "requests that each node works on at a time, including long polls (default: no limit)",
 			},
 		},
@@ -232,7 +232,7 @@ func table(list ...*pb.Key) *cli.Table {
 
 const (
 	pauseHelp = "pause its schedules, webhooks, providers and receivers, and cancel its notification jobs; fails if anything goes on"
-	freeHelp  = "give the room of its retry records back to other callers"
+	freeHelp  = "release its idempotency records, so that other clients can use their capacity"
 )
 
 func rotatedTable(m proto.Message) *cli.Table {
@@ -288,7 +288,7 @@ func effectsTable(m proto.Message) *cli.Table {
 		t.Add(noEffects)
 	}
 	if effects.FreedRecords > 0 {
-		t.Add(fmt.Sprintf("Freed %d retry records.", effects.FreedRecords))
+		t.Add(fmt.Sprintf("Freed %d idempotency records.", effects.FreedRecords))
 	}
 	if effects.Incomplete {
 		t.Add("This is incomplete: " + effects.Error)

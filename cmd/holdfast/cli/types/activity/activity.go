@@ -251,7 +251,7 @@ func newForget(c *cli.CLI) *cobra.Command {
 			}
 
 			return c.Print(&pb.ActivityDeletions{Pending: uint32(pending)}, &cli.Table{Rows: [][]string{
-				{fmt.Sprint("No answer has these events any more. Deletions that the files do not reflect yet: ", pending)},
+				{fmt.Sprint("No query returns these events any more. Deletions that the files do not reflect yet: ", pending)},
 			}})
 		}),
 	}

@@ -41,7 +41,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Flags: help{
 				"name": "name for downloads", "tags as tag": "tag; repeatable", "metadata": "NAME=VALUE; repeatable",
 				"readers as reader": "user who may read it with a ticket; repeatable", "expires_at": "delete it after this duration, or at this time",
-				"retain_until as retain-until": "refuse its deletion for this duration, or until this time", "clear": "field to remove, such as expires_at; repeatable",
+				"retain_until as retain-until": "prevent its deletion for this duration, or until this time", "clear": "field to remove, such as expires_at; repeatable",
 			},
 		},
 		cli.Verb{Use: "delete ID", Short: "Delete a file", Example: "  holdfast file delete " + exampleID, Method: service + "DeleteFile", Args: id},

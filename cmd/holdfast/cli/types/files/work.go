@@ -19,7 +19,7 @@ func newWorker(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "worker", Short: "Scan, convert and index new files", Args: cobra.NoArgs,
 		Long: `worker runs the steps scan, image, video, text and digest, until it is stopped. Any number of workers can run at once.
-It decodes what strangers have uploaded, so run it apart from the nodes, with a limit on its memory.
+It decodes untrusted uploads, so run it apart from the nodes, with a limit on its memory.
 
 Its key needs the grants admin:files and write:queues:files. The step video needs ffmpeg and ffprobe, and text needs pdftotext
 for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for another worker.`,

@@ -29,7 +29,7 @@ const (
 The file has flagd's format, in JSON or YAML; - is standard input. A file of up to 4 MB is written in one revision, a
 larger one in parts.
 
-Exit codes: 0 done; 1 refused, or diff found differences; 2 invalid file or usage; 3 the cluster did not answer.`
+Exit codes: 0 done; 1 rejected, or diff found differences; 2 invalid file or usage; 3 the cluster did not respond.`
 )
 
 // source returns the document that a command names, as JSON.

@@ -115,7 +115,7 @@ func (s *scope) delete(k kind) *cobra.Command {
 	}), q, writeHelp, k.deletion)
 }
 
-var liftHelp = help{"lift": "also delete a killed flag; callers then use their own default"}
+var liftHelp = help{"lift": "also delete a killed flag; clients then use their own default"}
 
 func (s *scope) deleteSet() (cmd *cobra.Command) {
 	q := &pb.DeleteSetRequest{}
@@ -258,7 +258,7 @@ func (s *scope) copies() *cobra.Command {
 		}
 
 		for _, name := range r.Silent {
-			t.Add(name, "", "", "no answer")
+			t.Add(name, "", "", "no response")
 		}
 		return s.Print(r, t)
 	})

@@ -65,7 +65,7 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, q *pb.ApplyReq
 
 	switch err := w.write(ctx, p, progress.Add); {
 	case errors.Is(err, client.ErrInvalid): // not wrapped, because its line is not one of the file
-		return nil, fmt.Errorf("a part was refused after %d changes: %s", w.sum.Total, position.ReplaceAllString(err.Error(), ""))
+		return nil, fmt.Errorf("a part was rejected after %d changes: %s", w.sum.Total, position.ReplaceAllString(err.Error(), ""))
 	case err != nil:
 		return nil, fmt.Errorf("%w (%d changes were written; run the command again for the others)", err, w.sum.Total)
 	}

@@ -63,7 +63,7 @@ func (s *scope) switchCommands() []*cobra.Command {
 		s.switchCommand("on", "Make a boolean flag without targeting serve true", (*flags.Flags).On),
 		s.switchCommand("off", "Make a boolean flag without targeting serve false", (*flags.Flags).Off),
 		s.stateCommand("enable", "Undo disable", "ENABLED"),
-		s.stateCommand("disable", "Make callers use the default in their code", "DISABLED"),
+		s.stateCommand("disable", "Make clients use the default in their code", "DISABLED"),
 	}
 }
 
@@ -101,7 +101,7 @@ func (s *scope) switchCommand(name, short string, do func(*flags.Flags, context.
 
 func (s *scope) kill() *cobra.Command {
 	q := &pb.KillRequest{}
-	return bind(s.command("kill KEY", "Serve the off variant to all callers, whatever the definition says",
+	return bind(s.command("kill KEY", "Serve the off variant to all clients, whatever the definition says",
 		"  holdfast flag kill new-checkout --reason outage\n  holdfast flag kill new-checkout --lift",
 		func(ctx context.Context, c call) error {
 			q.Key = c.args[0]

@@ -23,7 +23,7 @@ func (s *scope) usage() *cobra.Command {
 		t := &cli.Table{Header: []string{"variant", "date", "count"}}
 		for _, v := range r.Variants {
 			for _, d := range v.Days {
-				t.Add(cmp.Or(v.Variant, "(caller's default)"), d.Date, fmt.Sprintf("%.0f", d.Count))
+				t.Add(cmp.Or(v.Variant, "(client's default)"), d.Date, fmt.Sprintf("%.0f", d.Count))
 			}
 		}
 		return s.Print(r, t)

@@ -37,8 +37,8 @@ func requestFlags(cmd *cobra.Command, q *limits.Request) {
 	f := cmd.Flags()
 	f.StringVar(&q.APIKey, "api-key", "", "API key of the request")
 	f.StringVar(&q.Resource, "resource", "", "requested resource, for example a path")
-	f.StringVar(&q.IP, "ip", "", "IP address of the caller")
-	f.StringVar(&q.Region, "region", "", "region of the caller")
+	f.StringVar(&q.IP, "ip", "", "IP address of the client")
+	f.StringVar(&q.Region, "region", "", "region of the client")
 	f.StringSliceVar(&q.Policies, "policy", nil, "ids or names of policies to apply instead of the matching ones")
 }
 
@@ -103,7 +103,7 @@ func newCheck(c *cli.CLI) *cobra.Command {
 	requestFlags(cmd, &q)
 	cmd.Flags().Uint32Var(&q.Weight, "weight", 1, "tokens to take")
 	cmd.Flags().BoolVar(&peek, "peek", false, "check without taking tokens")
-	cmd.Flags().BoolVar(&lease, "async", false, "answer from tokens that the node has leased, if it has any")
+	cmd.Flags().BoolVar(&lease, "async", false, "decide from tokens that the node has leased, if it has any")
 	return cmd
 }
 

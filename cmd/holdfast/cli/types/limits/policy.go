@@ -60,7 +60,7 @@ func (p *policyFlags) add(cmd *cobra.Command) {
 	f.StringVar(&p.resource, "resource", "", `resource that the policy applies to: an exact name, or a prefix followed by "*" (default: all)`)
 	f.StringVar(&p.calendar, "calendar", "", "for fixed_window, instead of --window: minute, hour, day, week, month or year")
 	f.StringVar(&p.timeZone, "time-zone", "", "time zone of --calendar, such as Europe/Zurich (default UTC)")
-	f.StringVar(&p.onUnavailable, "on-unavailable", "", "how SDKs answer lease-based checks while the cluster is unreachable: allow, deny or local (default local)")
+	f.StringVar(&p.onUnavailable, "on-unavailable", "", "how SDKs decide lease-based checks while the cluster is unreachable: allow, deny or local (default local)")
 	f.StringVar(&p.description, "description", "", "free text")
 	f.Uint32Var(&p.rollout, "rollout", 100, "percentage of clients that the policy applies to")
 	f.Int32Var(&p.priority, "priority", 0, "of several policies with the same scope, those with the highest priority apply")

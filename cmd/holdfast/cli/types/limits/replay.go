@@ -39,7 +39,7 @@ allowed it at that time. It runs the same code as a cluster, but needs none. Req
 are aligned to the Unix epoch. If FILE is -, the command reads standard input.
 
 With --live, replay ignores the times and sends every request as a check to the running cluster, as fast as the cluster
-answers. It creates a temporary policy for this, unless you choose an existing one with --policy.`,
+responds. It creates a temporary policy for this, unless you choose an existing one with --policy.`,
 		Example: `  holdfast limit replay access.log --algorithm fixed_window --rate 10 --window 60 --key ip
   holdfast limit replay access.log --rate 30 --window 60 --burst 60 -o json
   holdfast limit replay access.log --rate 100 --window 1 --live`,

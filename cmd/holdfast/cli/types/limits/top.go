@@ -60,7 +60,7 @@ func printTop(c *cli.CLI, r *pb.LimitTopResponse) error {
 		notes += fmt.Sprintf("The counts of a client may be up to %.0f too low.\n", r.MaxError)
 	}
 	if len(r.MissingNodes) > 0 {
-		notes += fmt.Sprintf("The counts are incomplete: no answer from %s.\n", strings.Join(r.MissingNodes, ", "))
+		notes += fmt.Sprintf("The counts are incomplete: no response from %s.\n", strings.Join(r.MissingNodes, ", "))
 	}
 
 	_, err := fmt.Fprint(c.Stderr, notes)

@@ -26,7 +26,7 @@ import (
 func (c *commands) newPush() *cobra.Command {
 	return &cobra.Command{
 		Use: "push FILE", Short: "Store the samples in a file in Prometheus' text format", Args: cobra.ExactArgs(1),
-		Long:    "With - as FILE, it is read from standard input. Lines without a time get the current one. If some lines are refused, the\nothers are stored, and the exit code is 1. Times are in milliseconds, unlike those of metric export.",
+		Long:    "With - as FILE, it is read from standard input. Lines without a time get the current one. If some lines are rejected, the\nothers are stored, and the exit code is 1. Times are in milliseconds, unlike those of metric export.",
 		Example: "  holdfast metric push samples.txt\n  curl -s localhost:9100/metrics | holdfast metric push -",
 		RunE: c.with(func(ctx context.Context, api *metrics.Metrics, args []string) error {
 			file := os.Stdin
@@ -90,7 +90,7 @@ func (c *commands) push(ctx context.Context, api *metrics.Metrics, r *bufio.Read
 	progress.Done()
 	err := c.Print(&pb.PushedMetrics{Samples: uint32(stored)}, &cli.Table{Header: []string{"samples"}, Rows: [][]string{{fmt.Sprint(stored)}}})
 	if err == nil && isRefused {
-		return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("some lines were refused, and %d samples are stored", stored)}
+		return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("some lines were rejected, and %d samples are stored", stored)}
 	}
 	return err
 }
@@ -123,7 +123,7 @@ func (c *commands) newExport() *cobra.Command {
 
 	cmd.Flags().Var(moment{&start}, "start", "a time, a date, or so long ago, such as 6h (default 14 days before the end)")
 	cmd.Flags().Var(moment{&end}, "end", "a time, a date, or so long ago (default: after the newest sample)")
-	cmd.Flags().Var((*cli.Duration)(&resolution), "resolution", "print the coarsest roll-ups up to this, such as 1h, instead of raw samples")
+	cmd.Flags().Var((*cli.Duration)(&resolution), "resolution", "print the coarsest rollups up to this, such as 1h, instead of raw samples")
 	return cmd
 }
 

@@ -141,8 +141,8 @@ func (c *commands) newClass() *cobra.Command {
 			Flags: help{
 				"match": "a name, or a prefix with * at its end; repeatable", "priority": "normal, or low to keep one sample a minute in a burst (default normal)",
 				"max_series": "active series of each metric (default 100000)", "keep_days.raw as keep-raw": "days for raw samples (default 15)",
-				"keep_days.m1 as keep-1m": "days for roll-ups of a minute (default 15)", "keep_days.m5 as keep-5m": "days for roll-ups of five minutes (default 90)",
-				"keep_days.h1 as keep-1h": "days for roll-ups of an hour (default 730)", "keep_days.d1 as keep-1d": "days for roll-ups of a day (default 2557)",
+				"keep_days.m1 as keep-1m": "days for rollups of a minute (default 15)", "keep_days.m5 as keep-5m": "days for rollups of five minutes (default 90)",
+				"keep_days.h1 as keep-1h": "days for rollups of an hour (default 730)", "keep_days.d1 as keep-1d": "days for rollups of a day (default 2557)",
 			},
 		},
 		cli.Verb{

@@ -69,7 +69,7 @@ func (c *commands) newQuery() *cobra.Command {
 	cmd.Flags().Var(moment{&r.Start}, "start", "beginning of a range: a time, a date, or so long ago, such as 6h")
 	cmd.Flags().Var(moment{&r.End}, "end", "end of the range, or the only time (default now)")
 	cmd.Flags().Var((*cli.Duration)(&r.Step), "step", "distance between the points of a range (default: about 250 points)")
-	cmd.Flags().Var((*cli.Duration)(&r.Resolution), "resolution", "read the coarsest roll-ups up to this, such as 1h")
+	cmd.Flags().Var((*cli.Duration)(&r.Resolution), "resolution", "read the coarsest rollups up to this, such as 1h")
 	return cmd
 }
 

@@ -28,10 +28,10 @@ var (
 		"payload":                  "input of the task, usually JSON; @FILE reads a file and @- standard input",
 		"priority":                 "1, the most urgent, to 10 (default 5)",
 		"group":                    "tasks with the same group run one at a time, in order",
-		"unique_key":               "refuse other tasks with this key while this one is unfinished",
+		"unique_key":               "reject other tasks with this key while this one is unfinished",
 		"unique_window in seconds": "keep the key after completion, until this long after the enqueue",
 		"replace":                  "take the place of a waiting task with the same unique key; with a delay, this debounces it",
-		"fairness_key":             "leases take turns among these keys, such as customers",
+		"fairness_key":             "leases rotate round-robin among these keys, such as customers",
 		"requires":                 "label that the worker must have; repeat the flag for more",
 		"expires_in in seconds":    "start no attempt later than this after the enqueue, or after the time of a recurring task",
 	})

@@ -178,7 +178,7 @@ func newBatch(c *cli.CLI) *cobra.Command {
 				if err := c.Print(r, t); err != nil || r.Failed == 0 {
 					return err
 				}
-				return fmt.Errorf("%d of %d tasks were refused", r.Failed, len(r.Results))
+				return fmt.Errorf("%d of %d tasks were rejected", r.Failed, len(r.Results))
 			})
 		},
 	}

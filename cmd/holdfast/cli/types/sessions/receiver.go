@@ -21,7 +21,7 @@ func newReceiver(c *cli.CLI) *cobra.Command {
 				"service":     "only sessions of this service",
 				"issuer":      "for oidc: the claim iss",
 				"audience":    "for oidc: the receiver's client id",
-				"max_backlog": "notices that may wait in each shard (default 100000)",
+				"max_backlog": "back-channel logouts that may wait in each shard (default 100000)",
 				"secret":      "for webhook: `file` with the secret (default: keep it, or generate one)",
 			},
 		},

@@ -14,7 +14,7 @@ import (
 
 func newSigns(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
-		Use: "signs", Short: "List the last signs of suspicious use", Example: "  holdfast session signs -o json", Args: cobra.NoArgs,
+		Use: "signs", Short: "List the latest risk signals, such as a session used from another network", Example: "  holdfast session signs -o json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
 				r, err := cl.Sessions().Signs(ctx)
@@ -28,7 +28,7 @@ func newSigns(c *cli.CLI) *cobra.Command {
 				}
 
 				if len(r.MissingNodes) > 0 {
-					fmt.Fprintf(c.Stderr, "The list is incomplete: no answer from %s.\n", strings.Join(r.MissingNodes, ", "))
+					fmt.Fprintf(c.Stderr, "The list is incomplete: no response from %s.\n", strings.Join(r.MissingNodes, ", "))
 				}
 				return c.Print(r, t)
 			})

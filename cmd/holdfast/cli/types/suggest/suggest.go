@@ -31,7 +31,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Flags: help{
 				"language": "a tag such as de or de-AT (default en)", "public": "let anyone get suggestions, from pages of any origin",
 				"min_users":            "how many users must search for a new phrase before others see it (default 20)",
-				"max_stale in seconds": "how long a node answers from a copy that it cannot confirm (default 10s)",
+				"max_stale in seconds": "how long a node serves from a cached copy that it cannot revalidate (default 10s)",
 				"profiles as profile":  "name=NAME,share=1,trending=1,personal=1; repeat it for an experiment",
 				"search_url":           "the page with your results, with {searchTerms}, for browsers' search fields",
 				"quota_bytes":          "the most bytes of phrases and users; 0 for no limit (default: unchanged, or 20 GiB for a new index)",

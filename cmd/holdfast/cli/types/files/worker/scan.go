@@ -102,7 +102,7 @@ func ask(clamd net.Conn, content io.Reader) (answer string, isWhole bool, _ erro
 		return "", false, readErr
 	}
 	if !isComplete {
-		return "", false, errors.Join(errors.New("clamd has closed the connection without an answer"), sendErr)
+		return "", false, errors.Join(errors.New("clamd has closed the connection without a response"), sendErr)
 	}
 	return answer, sendErr == nil, nil
 }
@@ -143,5 +143,5 @@ func verdictOf(answer string, isWhole bool) (*files.Report, error) {
 	case isFound:
 		return ended(pb.Infected, "%s", finding), nil
 	}
-	return nil, fmt.Errorf("clamd has answered %q", answer)
+	return nil, fmt.Errorf("clamd returned %q", answer)
 }
