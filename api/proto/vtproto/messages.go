@@ -39,7 +39,7 @@ var groups = []group{
 			pb + "sessions.HeldValidation", pb + "sessions.HeldSession", pb + "sessions.SessionProfile",
 		},
 	},
-	// No unmarshal: these requests can have nested values, and only the protobuf library limits their depth.
+	// The calls of sessions and of workers. The protobuf library decodes them, because only it limits the depth of nested values.
 	{
 		features: []string{"marshal", "size"},
 		messages: map[string][]string{
@@ -48,9 +48,10 @@ var groups = []group{
 				"RefreshSessionRequest", "RotateSessionRequest", "LogoutRequest", "SetAttributesRequest",
 				"SetAttributesResponse", "FollowRequest", "FollowResponse",
 			},
+			"queues/v1/tasks.proto": wholeFile,
 		},
 	},
-	// Commands, results and rows of state machines (see package fsm/message), and the calls of workers.
+	// Commands, results and rows of state machines; see package fsm/message.
 	{
 		features: forStateMachines,
 		messages: map[string][]string{
@@ -78,7 +79,6 @@ var groups = []group{
 			"filestate/v1/ops.proto":   wholeFile,
 			"filestate/v1/rows.proto":  wholeFile,
 
-			"queues/v1/tasks.proto":            wholeFile,
 			"queuestate/v1/beanstalk.proto":    wholeFile,
 			"queuestate/v1/dependencies.proto": wholeFile,
 			"queuestate/v1/ops.proto":          wholeFile,

@@ -89,7 +89,7 @@ type Record struct {
 	Blocks uint32 `protobuf:"varint,7,opt,name=blocks,proto3" json:"blocks,omitempty"`
 	// The folder of the object below the bucket's prefix. It is empty unless a restored cluster wrote the object.
 	Folder string `protobuf:"bytes,8,opt,name=folder,proto3" json:"folder,omitempty"`
-	// The key that encrypts the object, itself encrypted by package seal. It is empty for a plain object.
+	// The key that encrypts the object, itself encrypted by package fieldcrypt. It is empty for a plain object.
 	SealedKey []byte `protobuf:"bytes,9,opt,name=sealed_key,json=sealedKey,proto3" json:"sealed_key,omitempty"`
 	// Whose deleted bytes it counts as, from feature level 14 on; see DropFor. Only set in the phase DROPPED.
 	Account       string `protobuf:"bytes,10,opt,name=account,proto3" json:"account,omitempty"`

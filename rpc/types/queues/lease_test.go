@@ -10,6 +10,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
@@ -208,7 +210,7 @@ func TestLeasesShareTheSizeOfTheirFrameAndNeedNoQuery(t *testing.T) {
 
 		asked := n.Asked.Load()
 		r := &pb.LeaseResponse{}
-		same(t, "error", r.UnmarshalVT(n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(10))}, 100)[0].Response), nil)
+		same(t, "error", proto.Unmarshal(n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(10))}, 100)[0].Response, &r), nil)
 		same(t, "tasks of the first lease", len(r.Tasks), 2)
 		same(t, "payload", len(r.Tasks[0].Payload), 100_000)
 		same(t, "linearizable queries", n.Asked.Load(), asked)
@@ -247,7 +249,7 @@ func TestConcurrentLeasesShareTheTokensAndARetryGetsTheSameTasks(t *testing.T) {
 		for i := range answers {
 			for _, r := range n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 8) {
 				same(t, "error", r.Message, "")
-				same(t, "error", answers[i].UnmarshalVT(r.Response), nil)
+				same(t, "error", proto.Unmarshal(r.Response, &answers[i]), nil)
 			}
 		}
 

@@ -59,7 +59,7 @@ func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name str
 		return nil, err
 	}
 
-	if err := task.UnmarshalVT(s.Written); err != nil {
+	if err := proto.Unmarshal(s.Written, task); err != nil {
 		return nil, err
 	}
 

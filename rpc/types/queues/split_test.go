@@ -9,6 +9,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
@@ -80,7 +82,7 @@ func TestARepeatedFrameLeasesOnceAcrossASplit(t *testing.T) {
 			for i := range answers {
 				r := n.frameTo(n.Of(neighbor).ID, 1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 1)[0]
 				same(t, "error", r.Message, "")
-				same(t, "error", answers[i].UnmarshalVT(r.Response), nil)
+				same(t, "error", proto.Unmarshal(r.Response, &answers[i]), nil)
 			}
 
 			same(t, "tasks", len(answers[0].Tasks), 2)

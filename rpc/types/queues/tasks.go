@@ -13,7 +13,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -48,8 +47,14 @@ func actor(ctx context.Context) string {
 	return cmp.Or(strings.ToValidUTF8(serve.Actor(ctx), ""), unnamed)
 }
 
+// messageOf is a pointer to the protobuf message T.
+type messageOf[T any] interface {
+	*T
+	proto.Message
+}
+
 // attributed is like serve.Planned, for a command that records its caller in the timeline.
-func attributed[R, Q any, PR message.Of[R], PQ message.Of[Q]](
+func attributed[R, Q any, PR messageOf[R], PQ messageOf[Q]](
 	e *Engine, method string, number uint8, class serve.AuditClass, plan func(q PQ, w serve.Who, by string) (serve.Step, error),
 ) serve.Op {
 	plain := serve.Handled(method, 0, serve.Write, class, func(ctx context.Context, q PQ) (PR, error) {

@@ -8,6 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
@@ -158,6 +160,6 @@ func (e *Engine) askLeader(ctx context.Context, shard uint32, q *state.Poll) ([]
 	}
 
 	var r pb.WaitResponse
-	err = r.UnmarshalVT(answer)
+	err = proto.Unmarshal(answer, &r)
 	return r.Queues, err
 }

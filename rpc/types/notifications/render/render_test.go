@@ -50,7 +50,7 @@ func TestMistakesAreFoundWhenATemplateIsCompiled(t *testing.T) {
 		`no template "missing"`: {Body: `{{if .x}}{{template "missing"}}{{end}}`},
 		"write track URL":       {Body: `{{.x}}{{track}}`},
 		"content[0].html":       {Html: `{{.x}}<a href="`},
-		"loop iterations":        {Title: `{{range 10001}}{{end}}`},
+		"loop iterations":       {Title: `{{range 10001}}{{end}}`},
 		"must not call itself":  {Body: `{{define "a"}}{{template "b"}}{{end}}{{define "b"}}{{if .x}}{{template "a"}}{{end}}{{end}}`},
 		"nested more than":      {Body: `{{if .x}}` + strings.Repeat(`{{else if .x}}`, maxDepth) + `{{end}}`},
 		"and parentheses":       {Body: `{{.x}}{{` + strings.Repeat("(", maxDepth) + ".x" + strings.Repeat(").y", maxDepth) + `}}`},
