@@ -2,14 +2,14 @@ package fsm
 
 import "slices"
 
-// opBlocked is a call of the machine itself, since IsolationLevel. Like opDiskFull, it takes the place of a command that the leader
-// rejected.
+// opBlocked is a built-in call, available from IsolationLevel. Like opDiskFull, it is a placeholder for a command that
+// the leader rejected.
 const opBlocked = 254
 
-const blockedMessage = "the command had no effect: one like it halted its shard, so it is blocked for a few minutes after the skip; " +
-	"an operator should pause or stop its clients"
+const blockedMessage = "the command had no effect: a similar command halted its shard, so it is blocked for a few minutes " +
+	"after the skip; an operator should pause or stop its clients"
 
-// Target identifies the commands that do the same to the same keys, such as all leases from one queue.
+// Target identifies a class of commands with the same operation and the same slots, such as all leases from one queue.
 type Target struct {
 	Type, Op uint8
 	Slots    Slots
@@ -21,13 +21,13 @@ func (r *Registry) TargetOf(c Call) (_ Target, ok bool) {
 	return Target{Type: c.Type, Op: c.Op, Slots: slots}, ok
 }
 
-// Target returns the target of the command that failed. ok is false if something else failed, if the command has no routing key,
-// and for a Fault that another node has reported.
+// Target returns the target of the command that failed. ok is false if the failure was not in a command, if the command
+// has no routing key, or if the Fault was reported by another node.
 func (f *Fault) Target() (_ Target, ok bool) { return f.target, f.hasTarget }
 
-// Without returns the frame to propose instead of f while some targets are blocked. Their commands have the result Unapplied.
-// They are rejected in the log, and not before it, so that a retry of an executed frame still gets its stored results. All
-// members must have IsolationLevel.
+// Without returns a copy of f to propose while some targets are blocked. Commands with a blocked target are replaced by
+// placeholders whose result is Unapplied. The frame still goes through the log, so that a retry of an executed frame gets
+// its stored results. All members must have IsolationLevel.
 func (r *Registry) Without(f *Frame, blocked []Target) *Frame {
 	reduced := *f
 	reduced.Calls = slices.Clone(f.Calls)

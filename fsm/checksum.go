@@ -20,29 +20,32 @@ type Sum struct {
 	Hash  uint64
 }
 
-// OnChecksum registers f, which Apply calls for each Checksum entry with the index, the entry and a view of the state
-// right after it. Hashing a large state takes long, so f should do it in another goroutine while commands go on; it
-// must then close the view. Call OnChecksum before the first Apply.
-func (m *Machine) OnChecksum(f func(index uint64, e *Entry, view kv.View)) { m.onSum = f }
+// OnChecksum registers f, which Apply calls for each Checksum entry with the entry's index, the entry, and a view of the
+// state immediately after it. f must close the view. Hashing a large state is slow, so f should hash in another goroutine
+// while commands continue. Call OnChecksum before the first Apply.
+func (m *Machine) OnChecksum(f func(index uint64, e *Entry, view kv.View)) { m.onChecksum = f }
 
-// checksum flushes all changes, so that the stored state includes this entry, and passes a view of it to onSum.
+// checksum flushes all changes, so that the stored state includes this entry, and passes a view of it to onChecksum.
 func (m *Machine) checksum(e *Entry) error {
-	if m.onSum == nil {
+	if m.onChecksum == nil {
 		return nil
 	}
 
-	m.unflushed++ // the applied index changed too, and it is part of the state
+	// Force a write even if no row has changed, because the applied index is part of the hashed state.
+	m.unflushedBytes++
 	if err := m.Flush(); err != nil {
 		return err
 	}
 
-	m.onSum(m.applied.Index, e, m.store.View())
+	m.onChecksum(m.applied.Index, e, m.store.View())
 	return nil
 }
 
-// HashState hashes a whole shard in key order: rows of all data types, client windows, the expiry index and the applied
-// index. Of the results in windows it hashes only the codes, so that builds may differ in the wording of an error.
-// It calls pause with the size of each row after hashing it and stops if pause returns an error.
+// HashState hashes a whole shard in key order: the rows of all data types, the client windows, the expiry index and the
+// applied index. For results in windows it hashes only the codes, so that builds may differ in their error messages.
+//
+// After each row it calls pause with the number of bytes hashed, which lets the caller throttle it. If pause returns an
+// error, HashState stops and returns that error.
 func HashState(r kv.Reader, pause func(bytes int) error) (uint64, error) {
 	it, err := r.Iter(nil, nil)
 	if err != nil {
@@ -74,12 +77,12 @@ func HashState(r kv.Reader, pause func(bytes int) error) (uint64, error) {
 	return h.Sum64(), nil
 }
 
-// withoutBodies returns a stored slot of a window without the bodies of its results. Successful results lose theirs
-// too, because the result of a batch has the errors of its items.
+// withoutBodies returns an encoded window slot with the bodies of its results removed. That includes successful results,
+// because the response to a batch contains the error messages of its items.
 func withoutBodies(stored []byte) []byte {
 	slot, err := decodeWindowSlot(stored)
 	if err != nil {
-		return stored // damage must change the hash
+		return stored // corruption must change the hash
 	}
 
 	results, _ := DecodeResults(slot.results) // decodeWindowSlot has checked them

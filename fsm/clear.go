@@ -8,10 +8,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// maxScanned is the number of rows that one step of a restore looks at. Changing it needs a new feature level.
+// maxScanned is the maximum number of rows that one step of a restore examines. Changing it requires a new feature level.
 const maxScanned = 4096
 
-// spans returns the ranges of the group's keys that have the rows of a data type.
+// spans returns the key ranges that hold the rows of a data type, including rows that a shared type keeps on its behalf.
 func (r *Registry) spans(typeID uint8) (spans []Span) {
 	for i := range r.types {
 		t := &r.types[i]
@@ -28,7 +28,7 @@ func (r *Registry) spans(typeID uint8) (spans []Span) {
 	return spans
 }
 
-// scan calls f for the keys in the spans that are not before from, until f returns false.
+// scan calls f for each key in the spans, starting at the key from, until f returns false.
 func scan(r kv.Reader, spans []Span, from string, f func(key, value []byte) bool) error {
 	for _, s := range spans {
 		if from >= s.Upper {
@@ -55,19 +55,19 @@ func scan(r kv.Reader, spans []Span, from string, f func(key, value []byte) bool
 	return nil
 }
 
-// occupied returns the given types that have data and are not fenced. A few rows of the shard as a whole are no data,
-// because totals stay when all items are deleted.
+// occupied returns those of the given data types that have data and are not fenced. Up to maxScanned shard-wide rows
+// (rows without a slot) do not count as data, because totals remain after all items have been deleted.
 func (r *Registry) occupied(reader kv.Reader, state *Restore, types []uint8) (occupied []uint8, _ error) {
 	for _, id := range types {
 		if state.Fences(id) {
 			continue
 		}
 
-		n := 0
+		shardWideRows := 0
 		err := scan(reader, r.spans(id), "", func(key, value []byte) bool {
-			if slot := r.byID[key[0]].Slot; slot != nil && n < maxScanned {
+			if slot := r.byID[key[0]].Slot; slot != nil && shardWideRows < maxScanned {
 				if _, ok := slot(key[1:], value); !ok {
-					n++
+					shardWideRows++
 					return true
 				}
 			}
@@ -83,31 +83,40 @@ func (r *Registry) occupied(reader kv.Reader, state *Restore, types []uint8) (oc
 	return occupied, nil
 }
 
-// clearSome deletes what earlier attempts have loaded. Sweeps only move expiry entries forward, so none escapes the cursor.
-func clearSome(tx *Tx, q *Restore) (Restore, error) {
-	m, r := tx.m, &tx.m.restore
-	if err := r.Expect(q.Attempt, Clearing, Loading); err != nil || r.Phase == Loading {
-		return *r, err
+// clearSome implements OpClear. It deletes a bounded number of the rows that earlier attempts loaded, and stores a cursor
+// for the next call. Sweeps between calls only move expiry entries forward, so no entry can end up behind the cursor.
+func clearSome(tx *Tx, req *Restore) (Restore, error) {
+	m := tx.m
+	state := &m.restore
+	if err := state.Expect(req.Attempt, Clearing, Loading); err != nil {
+		return *state, err
+	}
+	if state.Phase == Loading { // nothing is left to clear
+		return *state, nil
 	}
 
-	spans := []Span{{prefixPiece, "\x00q"}, {prefixExpiry, "\x00y"}}
-	for _, id := range r.Types {
+	spans := []Span{{prefixPiece, afterPieces}, {prefixExpiry, afterExpiry}}
+	for _, id := range state.Types {
 		spans = append(spans, m.reg.spans(id)...)
 	}
-
 	slices.SortFunc(spans, func(a, b Span) int { return strings.Compare(a.Lower, b.Lower) })
-	from := string(r.Cursor)
-	n := 0
 
-	r.Phase = Loading
-	r.Cursor = nil
+	// Clearing is complete unless the scan below stops at its limit.
+	from := string(state.Cursor)
+	state.Phase = Loading
+	state.Cursor = nil
+
+	scanned := 0
 	err := scan(m.batch, spans, from, func(key, _ []byte) bool {
-		if n++; n > maxScanned {
-			r.Phase, r.Cursor = Clearing, bytes.Clone(key)
+		scanned++
+		if scanned > maxScanned {
+			state.Phase = Clearing
+			state.Cursor = bytes.Clone(key)
 			return false
 		}
 
-		if _, typeID, _, expiry := splitExpiryKey(key); !expiry || m.reg.fenced(r, typeID) {
+		// All data types share the expiry index, so keep the entries of those that are not being restored.
+		if _, typeID, _, isExpiry := splitExpiryKey(key); !isExpiry || m.reg.fenced(state, typeID) {
 			m.del(key)
 		}
 		return true

@@ -8,56 +8,58 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// Limits for frames and clients. All replicas must use the same values, because what they refuse depends on them.
+// Limits for frames and clients. All replicas must use the same values, because they determine which frames are rejected.
 const (
 	MaxOps        = 512              // operations in a frame, and in an entry
 	MaxFrameBytes = 256 << 10        // encoded size of a frame, and of all frames of an entry together
 	MaxWindow     = 16               // unacknowledged frames of one client in one shard
 	MaxDeadline   = 60_000           // longest time from the first receipt of a frame to its deadline, in milliseconds
 	MaxClients    = 65_536           // client records in one shard
-	MaxOneShots   = 1 << 20          // records of single-request clients in one shard; see OneShot
+	MaxOneShots   = 1 << 20          // records of one-shot clients in one shard; see OneShot
 	MaxRetain     = 24 * 3600 * 1000 // longest Frame.Retain, in milliseconds
 )
 
-// EntryKind is what an entry does. The values are stored in the log and must not change.
+// EntryKind says what an entry does. The values are stored in the log and must not change.
 type EntryKind uint8
 
 // Kinds of entries.
 const (
-	Commands  EntryKind = 0 // frames of clients
+	Commands  EntryKind = 0 // carries frames from clients
 	TermStart EntryKind = 1 // first entry of a new leader; committing it commits all earlier entries
-	Sweep     EntryKind = 2 // deletes expired rows, a bounded number of them
+	Sweep     EntryKind = 2 // deletes a bounded number of expired rows
 	NoopEntry EntryKind = 3 // only advances shard time
-	// OldChecksum is the Checksum of feature level 4, whose hash included the wording of errors. This build takes no
-	// part in it: like a Nudge, it only advances shard time.
+	// OldChecksum is the checksum entry of feature level 4, whose hash included error messages. This build computes no
+	// hash for it and treats it as a NoopEntry.
 	OldChecksum EntryKind = 4
 	Split       EntryKind = 5 // gives the upper slots to a new shard; see split.go
 	Checksum    EntryKind = 6 // every replica hashes its state at this entry; see checksum.go
-	Skip        EntryKind = 7 // replicas leave out a part of an earlier entry, which none could apply; see fault.go
-	SetBack     EntryKind = 8 // begins to set shard time back to the entry's time; see rewind.go
+	Skip        EntryKind = 7 // skips a part of an earlier entry that no replica could apply; see fault.go
+	SetBack     EntryKind = 8 // starts to set shard time back to the entry's time; see rewind.go
 )
 
 func (k EntryKind) hasSum() bool { return k == Checksum || k == OldChecksum }
 
-// Frame is a list of commands from one client for one shard. They are executed together, in order and exactly once.
+// Frame is a list of commands from one client for one shard. The commands are executed together, in order and exactly
+// once. A frame is not a transaction: a command that fails does not affect the others.
 type Frame struct {
-	// Client is a random id of the client process. If it is zero, the frame is not recorded and a retry executes it
-	// again.
+	// Client is the random id of the client process, or an id made by OneShot. If it is zero, the frame is anonymous: it
+	// is not recorded, and a retry executes it again.
 	Client [16]byte
-	// Seq is the frame's number, counted from 1 for each client and shard.
+	// Seq is the frame's sequence number. It starts at 1 for each pair of client and shard.
 	Seq uint64
-	// AckUpTo acknowledges that the client has the results of all frames up to this number.
+	// AckUpTo is a cumulative acknowledgement: the client has the results of all frames up to and including this number.
 	AckUpTo uint64
-	// Deadline is the shard time after which the frame is refused. Retries keep the deadline of the first attempt.
+	// Deadline is the shard time after which the frame is rejected. Retries keep the deadline of the first attempt.
 	Deadline Time
-	// Retain is how long the record is kept after the deadline; 0 means twice MaxDeadline. Idempotency keys use 24 h.
+	// Retain is how long the client's record is kept after the deadline; 0 means twice MaxDeadline. Requests with an
+	// idempotency key use 24 hours.
 	Retain Millis
-	// Fingerprint is a hash of the request as the client sent it, or 0 for no check. A frame that reuses the number or
-	// the idempotency key of a different request is refused. Calls cannot be compared instead: they also contain the
-	// policies that applied when the node built them, so a retry may have other calls than the first attempt.
+	// Fingerprint is a hash of the request as the client sent it, or 0 to disable the check. A frame that reuses the
+	// sequence number or idempotency key of a different request is rejected with Conflict. Comparing Calls would not
+	// work: they include the policies in force when the node built them, so they can differ between attempts.
 	Fingerprint uint64
-	// Owner is the hash of the principal whose share the client's record uses, or 0 for a caller that needs no
-	// credential. It needs SharesLevel.
+	// Owner is the hash of the principal whose fair share the client's record counts against, or 0 for a sender that
+	// needs no credential. A non-zero value requires SharesLevel.
 	Owner uint64
 	Calls []Call
 }
@@ -67,9 +69,10 @@ type Entry struct {
 	Kind EntryKind
 	// Time is the leader's clock when it proposed the entry.
 	Time Time
-	// Level is the feature level that all members had when the entry was proposed. Commands and sweeps behave as in
-	// that level, whenever and wherever they are applied. It is 0 for other kinds. In the catalog's log, it is also 0
-	// if a node of b01553cd proposed the entry before it had read the topology.
+	// Level is the feature level that all members had when the entry was proposed. Commands and sweeps behave as they did
+	// at that level, whenever and wherever they are applied. Only Commands, Sweep and TermStart entries have a level. In
+	// the catalog's log, it is also 0 if a node running build b01553cd proposed the entry before it had read the
+	// topology.
 	Level  int
 	Frames []Frame
 	// Agreed, in a Checksum entry, is the hash that most replicas had at an earlier Checksum entry; zero if unknown.
@@ -89,13 +92,13 @@ const (
 	entryVersion       = 1
 	entryVersionDiffer = 2 // a Checksum entry with Differ
 	entryVersionLevel  = 3 // an entry with a Level
-	entryHeader        = 5 // version and checksum
+	entryHeader        = 5 // size of the version and the checksum, in bytes
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Append appends the entry's encoding: version, CRC-32C of the rest, kind, time, level, frames, and the fields of a
-// Checksum, a Split or a Skip.
+// Append appends the entry's encoding to dst: the version, a CRC-32C of the rest, the kind, time, level and frames, and
+// then the fields specific to a Checksum, Split or Skip entry.
 func (e *Entry) Append(dst []byte) []byte {
 	start := len(dst)
 	version := byte(entryVersion)
@@ -194,11 +197,12 @@ func DecodeEntry(b []byte) (Entry, error) {
 	return e, d.End("entry")
 }
 
+// The first byte of an encoded frame says which fields follow.
 const (
 	frameAnonymous byte = 0
 	frameOfClient  byte = 1
-	frameOfKey     byte = 2 // has Retain and Fingerprint
-	frameOwned     byte = 4 // added to the kind of a client's frame that has an Owner
+	frameOfKey     byte = 2 // a client's frame that also has Retain and Fingerprint
+	frameOwned     byte = 4 // flag added to the kind of a client's frame that has an Owner
 )
 
 // Append appends the frame's encoding.
@@ -258,7 +262,8 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 
 	if kind != frameAnonymous {
 		copy(f.Client[:], d.Bytes(16))
-		f.Seq, f.AckUpTo = d.Uvarint(), d.Uvarint()
+		f.Seq = d.Uvarint()
+		f.AckUpTo = d.Uvarint()
 		if f.Client == [16]byte{} || f.Seq == 0 || f.AckUpTo >= f.Seq {
 			d.Fail()
 		}
@@ -274,7 +279,8 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 	}
 
 	f.Deadline = Time(d.Varint())
-	n := d.Count(3)
+
+	n := d.Count(3) // a call has at least a type, an operation and a length
 	if n > MaxOps {
 		d.Fail()
 		n = 0
@@ -295,6 +301,6 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 	return f, d.Rest(), nil
 }
 
-// Noop returns a call that does nothing and has the result Skipped. It takes the place of an operation that is executed
+// Noop returns a call that does nothing and has the result Skipped. It is a placeholder for an operation that is executed
 // elsewhere, so that the other operations of the frame keep their positions.
 func Noop() Call { return Call{} }

@@ -15,17 +15,20 @@ const (
 	Invalid    Code = 1  // the request is not valid; a retry fails again
 	NotFound   Code = 2  // the named object does not exist
 	Conflict   Code = 3  // the request contradicts the state: wrong revision, name taken, key reused for another request
-	Exhausted  Code = 4  // a limit of the system is reached; retry later
+	Exhausted  Code = 4  // a resource limit has been reached; retry later
 	Expired    Code = 5  // the deadline passed before the frame was applied; it can be sent again as a new frame
-	Stale      Code = 6  // the client had already acknowledged this frame, so its results are deleted
+	Stale      Code = 6  // the client has already acknowledged this frame, so its results may be gone
 	WindowFull Code = 7  // the client has too many unacknowledged frames
 	Skipped    Code = 8  // the call was a Noop
-	Restoring  Code = 9  // the data type is being restored, or shard time set back; retry later
-	Moved      Code = 10 // the shard has split and no longer has all slots of the call; see MovedSlots
+	Restoring  Code = 9  // the data type is being restored, or shard time is being set back; retry later
+	Moved      Code = 10 // the shard has split and no longer owns all slots of the call; see MovedSlots
 	Unapplied  Code = 11 // no replica could apply the command, and an operator skipped it
 )
 
-var codeNames = [...]string{"ok", "invalid", "not_found", "conflict", "exhausted", "expired", "stale", "window_full", "skipped", "restoring", "moved", "unapplied"}
+var codeNames = [...]string{
+	"ok", "invalid", "not_found", "conflict", "exhausted", "expired", "stale", "window_full",
+	"skipped", "restoring", "moved", "unapplied",
+}
 
 func (c Code) String() string {
 	if int(c) < len(codeNames) {
@@ -43,11 +46,11 @@ type Error struct {
 
 func (e *Error) Error() string { return e.Message }
 
-// ForResult returns the message, for a result that reports on each item of a batch. It is the only way in which a data
-// type may read it.
+// ForResult returns the message, for use in a response that has a result for each item of a batch. Data types must not
+// read the message in any other way.
 func (e *Error) ForResult() string { return e.Message }
 
-// Errorf returns an *Error.
+// Errorf returns an *Error with the given code and a formatted message.
 func Errorf(code Code, format string, args ...any) *Error {
 	return &Error{Code: code, Message: fmt.Sprintf(format, args...)}
 }
@@ -60,25 +63,26 @@ func (r Result) Err() error {
 	return &Error{Code: r.Code, Message: string(r.Body)}
 }
 
-// Errors returned when a frame is proposed to a shard. With all of them except ErrOutcomeUnknown, the frame was not
-// executed and will not be, so the caller can retry on this node or on another one.
+// Errors from proposing a frame to a shard. All except ErrOutcomeUnknown guarantee that the frame was not executed and
+// never will be, so the caller can retry on any node.
 var (
 	// ErrNotLeader means that this node is not the shard's leader.
 	ErrNotLeader = errors.New("this node does not lead the shard")
-	// ErrOverloaded means that a shard's queue is full, or a caller's share or quota is used up; wait before the next attempt.
+	// ErrOverloaded means that a shard's queue is full, or that a client has used up its fair share or quota. Back off
+	// before retrying.
 	ErrOverloaded = errors.New("too many requests")
 	// ErrDiskFull means that the remaining disk space is reserved for essential commands; see Op.Essential.
 	ErrDiskFull = errors.New(diskFullMessage)
-	// ErrTooNew means that a member of the cluster does not know the command yet.
+	// ErrTooNew means that a member of the cluster does not support the command yet.
 	ErrTooNew = errors.New("the command is newer than a node of the cluster: upgrade all nodes, finalize the upgrade if it is held, then try again")
 	// ErrClosed means that the shard is stopping on this node.
 	ErrClosed = errors.New("the shard is closed on this node")
-	// ErrOutcomeUnknown means that the frame may have been executed or may still be. It is safe to send the same frame
-	// again.
+	// ErrOutcomeUnknown means that the frame may have been executed, or may still be executed later. It is safe to send
+	// the same frame again.
 	ErrOutcomeUnknown = errors.New("outcome unknown: the command may have been executed")
 )
 
-// ErrHalted matches an error that wraps one of the above if the cause is that the shard has halted; see Fault.
+// ErrHalted is matched in addition to one of the errors above when the cause is a halted shard; see Fault.
 var ErrHalted = errors.New("the shard has halted")
 
 // Safe reports whether err guarantees that the frame had no effect and will have none. It returns false for errors that
@@ -87,5 +91,6 @@ func Safe(err error) bool {
 	if errors.Is(err, ErrOutcomeUnknown) {
 		return false
 	}
-	return errors.Is(err, ErrNotLeader) || errors.Is(err, ErrOverloaded) || errors.Is(err, ErrDiskFull) || errors.Is(err, ErrTooNew) || errors.Is(err, ErrClosed)
+	return errors.Is(err, ErrNotLeader) || errors.Is(err, ErrOverloaded) || errors.Is(err, ErrDiskFull) ||
+		errors.Is(err, ErrTooNew) || errors.Is(err, ErrClosed)
 }

@@ -2,14 +2,15 @@ package fsm
 
 import "slices"
 
-// opDiskFull is a call of the machine itself. It takes the place of a command that the leader refused.
+// opDiskFull is a built-in call. It is a placeholder for a command that the leader rejected because disks are nearly
+// full.
 const opDiskFull = 255
 
-// diskFullMessage is the result of opDiskFull. Nodes recognize the refusal by it, so it must not change.
+// diskFullMessage is the result of opDiskFull. Nodes recognize the error by this text, so it must not change.
 const diskFullMessage = "the shard's disks are nearly full: delete data or add disk space"
 
-// Essential returns the command, marked as accepted while disks are nearly full. Use it for commands that delete data,
-// take access away, or continue work that was accepted earlier.
+// Essential marks a command that is accepted even when disks are nearly full, and returns it. Use it for commands that
+// delete data, revoke access, or continue work that was accepted earlier.
 func (o Op) Essential() Op {
 	o.essential = true
 	return o
@@ -18,8 +19,8 @@ func (o Op) Essential() Op {
 // IsEssential reports whether the command was marked by Essential.
 func (o Op) IsEssential() bool { return o.essential }
 
-// Bulk returns the command, marked as one by which callers store data in bulk. It is refused long before the disks are
-// nearly full, so that there is space left for checks and logins.
+// Bulk marks a command that stores bulk data, and returns it. Bulk commands are rejected well before the disks are nearly
+// full, which leaves space for rate limit checks and logins.
 func (o Op) Bulk() Op {
 	o.bulk = true
 	return o
@@ -33,8 +34,8 @@ func (r *Registry) isBulk(c Call) bool {
 	return op.bulk || (len(c.Body) >= bulkBytes && c.Type != 0 && !op.essential)
 }
 
-// WithoutBulk is like OnlyEssential, but refuses only bulk data.
-func (r *Registry) WithoutBulk(f *Frame) (*Frame, error) { return without(f, r.isBulk) }
+// WithoutBulk is like OnlyEssential, but rejects only commands that store bulk data.
+func (r *Registry) WithoutBulk(f *Frame) (*Frame, error) { return rejectCalls(f, r.isBulk) }
 
 func (r *Registry) needsSpace(c Call) bool {
 	op, _ := r.Lookup(c.Type, c.Op)
@@ -44,16 +45,17 @@ func (r *Registry) needsSpace(c Call) bool {
 // Essential reports whether all commands of the frame are essential.
 func (r *Registry) Essential(f *Frame) bool { return !slices.ContainsFunc(f.Calls, r.needsSpace) }
 
-// OnlyEssential returns the frame to propose instead of f while disks are nearly full. Its other commands lose their
-// bodies and have the result Exhausted. They are refused in the log, and not before it, so that a retry of an executed
-// frame still gets its stored results.
+// OnlyEssential returns the frame to propose instead of f while disks are nearly full. Non-essential commands are
+// replaced by placeholders whose result is Exhausted. The frame still goes through the log, so that a retry of an
+// executed frame gets its stored results.
 //
-// The frame of a single request is refused as a whole, with ErrDiskFull. A stored refusal would take space, and an
-// idempotency key would return it for a day.
-func (r *Registry) OnlyEssential(f *Frame) (*Frame, error) { return without(f, r.needsSpace) }
+// A frame from a one-shot client or with an idempotency key is instead rejected as a whole, with ErrDiskFull. Recording
+// the error would use disk space, and retries with the same key would get that error for a day.
+func (r *Registry) OnlyEssential(f *Frame) (*Frame, error) { return rejectCalls(f, r.needsSpace) }
 
-func without(f *Frame, refused func(Call) bool) (*Frame, error) {
-	if !slices.ContainsFunc(f.Calls, refused) {
+// rejectCalls implements OnlyEssential and WithoutBulk. It does not modify f.
+func rejectCalls(f *Frame, reject func(Call) bool) (*Frame, error) {
+	if !slices.ContainsFunc(f.Calls, reject) {
 		return f, nil
 	}
 	if isOneShot(&f.Client) || f.Retain != 0 {
@@ -63,7 +65,7 @@ func without(f *Frame, refused func(Call) bool) (*Frame, error) {
 	reduced := *f
 	reduced.Calls = slices.Clone(f.Calls)
 	for i, c := range f.Calls {
-		if refused(c) {
+		if reject(c) {
 			reduced.Calls[i] = Call{Op: opDiskFull}
 		}
 	}

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestAFullDiskRefusesOnlyNewCommandsThatAreNotEssential(t *testing.T) {
+func TestAFullDiskRejectsOnlyNewCommandsThatAreNotEssential(t *testing.T) {
 	r := newTold(t, defaultMemory)
 	r.reg.ops[toldType][opForget].essential = true
 

@@ -8,7 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// applyFrame executes a frame at most once (I4), and writes what its client is told to out.
+// applyFrame executes a frame at most once (I4) and writes the outcome for its client to out. A frame that is rejected as
+// a whole is not recorded in the window, so a retry is evaluated afresh.
 func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 	if f.Client == [16]byte{} {
 		return m.applyAnonymous(tx, f, out)
@@ -19,68 +20,82 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 		return err
 	}
 
-	// This is the test for exactly-once: a frame that the client's window knows, or refuses, is not executed.
-	answer, err := m.admit(c, f)
+	// Deduplicate. If the window has the frame's results, or rejects the frame, the frame is not executed.
+	outcome, err := m.checkWindow(c, f)
 	if err != nil {
 		return err
 	}
+	isNew := outcome == nil
 
-	// During a rewind, a deadline that seems to have passed may lie in the future afterwards.
-	if (answer == nil || answer.Code == Expired) && m.refuseDuringRewind(out) {
+	// Nothing is executed during a rewind. Expired is not reported either, because a deadline that seems to have passed
+	// may be in the future once shard time has been set back.
+	if (isNew || outcome.Code == Expired) && m.rejectDuringRewind(out) {
 		return nil
 	}
 
-	if answer != nil && !m.plantedRepetition(answer) {
-		*out = *answer
+	if !isNew && !m.injectedReexecution(outcome) {
+		*out = *outcome
 		m.redirect(f, out)
 		return nil
 	}
 
-	var room charge
-	if !c.known {
-		var refusal string
-		if room, refusal, err = m.findRoom(tx, f); err != nil {
+	// A client's first frame creates a record. Check the limits first: a frame whose results cannot be recorded must not
+	// be executed.
+	var recordCharge charge
+	if !c.hasRecord {
+		var reason string
+		if recordCharge, reason, err = m.chargeRecord(tx, f); err != nil {
 			return err
 		}
 
-		if refusal != "" {
-			*out = FrameOutcome{Code: Exhausted, Message: refusal, Index: m.applied.Index, Time: m.applied.Time}
+		if reason != "" {
+			*out = m.rejection(Exhausted, reason)
 			m.redirect(f, out)
 			return nil
 		}
 	}
 
-	if m.refuseDuringRestore(f, out) {
+	if m.rejectDuringRestore(f, out) {
 		return nil
 	}
 
-	stored, err := m.executeFrame(tx, f, out)
+	encoded, err := m.executeFrame(tx, f, out)
 	if err != nil {
 		return err
 	}
 
-	// A one-shot client may send another call under the number of a moved one, such as the part for this shard. So the
-	// number stays unused.
+	// After Moved, a one-shot client may send a different call with the same sequence number, such as the part of its
+	// request that still belongs to this shard. Leave the number unused.
 	if f.Forwardable() && out.Results[0].Code == Moved {
 		return nil
 	}
 
-	// A request that found no room can be repeated with its idempotency key when there is some.
-	if f.Retain != 0 && len(f.Calls) == 1 && out.Results[0].Code == Exhausted && tx.Level() >= SharesLevel {
+	// Exhausted is temporary. If it were recorded, retries with the same idempotency key could never succeed.
+	if f.hasIdempotencyKey() && out.Results[0].Code == Exhausted && tx.Level() >= SharesLevel {
 		return nil
 	}
-	return m.record(c, f, room, stored)
+
+	return m.record(c, f, recordCharge, encoded)
 }
 
-// applyAnonymous executes a frame without a client. It has no window, so a repetition is executed again.
+// hasIdempotencyKey reports whether the frame is a single request with an idempotency key.
+func (f *Frame) hasIdempotencyKey() bool { return f.Retain != 0 && len(f.Calls) == 1 }
+
+// rejection returns the outcome of a frame that the current entry rejects as a whole.
+func (m *Machine) rejection(code Code, message string) FrameOutcome {
+	return FrameOutcome{Code: code, Message: message, Index: m.applied.Index, Time: m.applied.Time}
+}
+
+// applyAnonymous executes a frame that has no client id. There is no window for such a frame, so a duplicate is executed
+// again.
 func (m *Machine) applyAnonymous(tx *Tx, f *Frame, out *FrameOutcome) error {
 	hasDeadline := f.Deadline != 0
 	if hasDeadline && m.applied.Time > f.Deadline {
-		*out = FrameOutcome{Code: Expired, Message: "deadline passed", Index: m.applied.Index, Time: m.applied.Time}
+		*out = m.rejection(Expired, "deadline passed")
 		return nil
 	}
 
-	if m.refuseDuringRewind(out) || m.refuseDuringRestore(f, out) {
+	if m.rejectDuringRewind(out) || m.rejectDuringRestore(f, out) {
 		return nil
 	}
 
@@ -88,83 +103,88 @@ func (m *Machine) applyAnonymous(tx *Tx, f *Frame, out *FrameOutcome) error {
 	return err
 }
 
-// refuseDuringRestore refuses a request with an idempotency key as a whole while its data type is being restored, and
-// reports whether it did. If the refusal were stored as the result, retries would still get it after the restore.
-func (m *Machine) refuseDuringRestore(f *Frame, out *FrameOutcome) bool {
-	hasIdempotencyKey := f.Retain != 0 && len(f.Calls) == 1
-	if !hasIdempotencyKey || !m.reg.fenced(&m.restore, f.Calls[0].Type) {
+// rejectDuringRestore rejects the whole frame if it has an idempotency key and its data type is being restored, and
+// reports whether it did. If the error were recorded as the call's result, retries would still get it after the restore.
+func (m *Machine) rejectDuringRestore(f *Frame, out *FrameOutcome) bool {
+	if !f.hasIdempotencyKey() || !m.reg.fenced(&m.restore, f.Calls[0].Type) {
 		return false
 	}
-	*out = FrameOutcome{Code: Restoring, Message: restoring, Index: m.applied.Index, Time: m.applied.Time}
+
+	*out = m.rejection(Restoring, restoringMessage)
 	return true
 }
 
-// executeFrame runs the calls of a frame and writes their results to out. It returns them encoded for the client's window.
-func (m *Machine) executeFrame(tx *Tx, f *Frame, out *FrameOutcome) (stored []byte, _ error) {
-	stored, results, err := m.execute(tx, f.Calls)
+// executeFrame runs the calls of a frame and writes their results to out. It also returns the results in encoded form,
+// for the client's window.
+func (m *Machine) executeFrame(tx *Tx, f *Frame, out *FrameOutcome) (encoded []byte, _ error) {
+	encoded, results, err := m.executeCalls(tx, f.Calls)
 	if err != nil {
 		return nil, err
 	}
 	*out = FrameOutcome{Index: m.applied.Index, Time: m.applied.Time, Results: results}
-	return stored, nil
+	return encoded, nil
 }
 
-// plantedRepetition reports whether a planted bug executes a frame again although the window has its results. It is
+// injectedReexecution reports whether an injected bug executes a frame again although the window has its results. It is
 // always false in normal builds.
-func (m *Machine) plantedRepetition(answer *FrameOutcome) bool {
+func (m *Machine) injectedReexecution(outcome *FrameOutcome) bool {
 	switch {
 	case inject.On(inject.SkipDedup):
-		return answer.Replayed
+		return outcome.Replayed
 	case inject.On(inject.ApplyTwice): // only the entry that executed the frame, when a restart applies it again
-		return answer.Replayed && answer.Index == m.applied.Index
+		return outcome.Replayed && outcome.Index == m.applied.Index
 	}
 	return false
 }
 
-// execute runs the calls and returns their results both encoded, for the client's window, and decoded. The decoded
-// results alias the encoding.
-func (m *Machine) execute(tx *Tx, calls []Call) ([]byte, []Result, error) {
-	stored := make([]byte, 0, 8+24*len(calls))
-	stored = binary.AppendUvarint(stored, uint64(len(calls)))
+// executeCalls runs the calls in order and returns their results twice: in the format of AppendResults, for the client's
+// window, and decoded. The decoded results alias the encoding.
+func (m *Machine) executeCalls(tx *Tx, calls []Call) ([]byte, []Result, error) {
+	encoded := make([]byte, 0, 8+24*len(calls))
+	encoded = binary.AppendUvarint(encoded, uint64(len(calls)))
 	for i, call := range calls {
-		code, err := m.executeOne(tx, i, call)
+		code, err := m.executeCall(tx, i, call)
 		if err != nil {
 			return nil, nil, err
 		}
 
-		stored = append(stored, byte(code))
-		stored = binary.AppendUvarint(stored, uint64(len(m.value)))
-		stored = append(stored, m.value...)
+		encoded = append(encoded, byte(code))
+		encoded = binary.AppendUvarint(encoded, uint64(len(m.valueBuf)))
+		encoded = append(encoded, m.valueBuf...)
 		tx.op++
 	}
 
-	m.enter(int(m.at.Frame), 0)
-	results, err := DecodeResults(stored)
-	return stored, results, err
+	// From here on, a fault belongs to the frame and not to its last call.
+	m.enter(int(m.current.Frame), 0)
+	results, err := DecodeResults(encoded)
+	return encoded, results, err
 }
 
-// executeOne runs call i of the current frame, and stores the body of its result in m.value.
-func (m *Machine) executeOne(tx *Tx, i int, call Call) (Code, error) {
-	m.value = m.value[:0]
-	if m.enter(int(m.at.Frame), i+1) {
-		m.value = append(m.value, skippedMessage...)
+// executeCall runs call i of the current frame. It returns the code of the result and leaves the body in m.valueBuf. It
+// returns an error only if the replica cannot continue; an *Error from the command becomes the result.
+func (m *Machine) executeCall(tx *Tx, i int, call Call) (Code, error) {
+	m.valueBuf = m.valueBuf[:0]
+	if m.enter(int(m.current.Frame), i+1) {
+		m.valueBuf = append(m.valueBuf, skippedMessage...)
 		return Unapplied, nil
 	}
 
-	m.at.typeID = call.Type
-	m.at.op = call.Op
-	m.at.body = call.Body
+	m.current.typeID = call.Type
+	m.current.op = call.Op
+	m.current.body = call.Body
+
+	// Placeholders stand in for commands that were removed before the frame was proposed.
 	if call.Type == 0 && call.Op == 0 {
 		return Skipped, nil
 	}
 
 	if call.Type == 0 && call.Op == opDiskFull {
-		m.value = append(m.value, diskFullMessage...)
+		m.valueBuf = append(m.valueBuf, diskFullMessage...)
 		return Exhausted, nil
 	}
 
 	if call.Type == 0 && call.Op == opBlocked {
-		m.value = append(m.value, blockedMessage...)
+		m.valueBuf = append(m.valueBuf, blockedMessage...)
 		return Unapplied, nil
 	}
 
@@ -174,25 +194,25 @@ func (m *Machine) executeOne(tx *Tx, i int, call Call) (Code, error) {
 	}
 
 	if m.reg.fenced(&m.restore, call.Type) {
-		m.value = append(m.value, restoring...)
+		m.valueBuf = append(m.valueBuf, restoringMessage...)
 		return Restoring, nil
 	}
 
 	if len(call.Body) >= bulkBytes {
-		m.large += len(call.Body)
+		m.largeBytes += len(call.Body)
 	}
 
 	tx.typeID = call.Type
-	body, err := op.apply(tx, call.Body, m.value)
+	body, err := op.apply(tx, call.Body, m.valueBuf)
 	if err == nil {
-		m.value = body
+		m.valueBuf = body
 		return OK, nil
 	}
 
-	var refusal *Error
-	if errors.As(err, &refusal) {
-		m.value = append(m.value[:0], refusal.Message...)
-		return refusal.Code, nil
+	var rejected *Error
+	if errors.As(err, &rejected) {
+		m.valueBuf = append(m.valueBuf[:0], rejected.Message...)
+		return rejected.Code, nil
 	}
 	return 0, err
 }

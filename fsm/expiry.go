@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// MaxSweep is the maximum number of rows that one Sweep entry looks at. It keeps sweeps short, because commands wait
-// for them.
+// MaxSweep is the maximum number of rows that one Sweep entry examines. It keeps sweeps short, because they delay
+// commands.
 const MaxSweep = 256
 
 // fencedDelay is how long a sweep postpones the rows of a type that is being restored, in milliseconds.
@@ -17,35 +17,36 @@ const fencedDelay = 30_000
 // expireAt adds a row to the expiry index (I6). Times in the past are replaced by the current shard time.
 func (m *Machine) expireAt(typeID uint8, key []byte, at Time) {
 	at = max(at, m.applied.Time)
-	m.key = appendExpiryKey(m.key[:0], at, typeID, key)
+	m.keyBuf = appendExpiryKey(m.keyBuf[:0], at, typeID, key)
 	if !inject.On(inject.LoseExpiry) {
-		m.set(m.key, nil)
+		m.set(m.keyBuf, nil)
 	}
-	if m.next == 0 || at < m.next {
-		m.next = at
+	if m.earliestExpiry == 0 || at < m.earliestExpiry {
+		m.earliestExpiry = at
 	}
 }
 
+// dueRow is an entry of the expiry index whose time has come.
 type dueRow struct {
-	index  []byte
-	typeID uint8
-	key    []byte
+	indexKey []byte // the whole key in the expiry index
+	typeID   uint8  // 0 for a client record
+	key      []byte // the key that was passed to expireAt
 }
 
 // sweep processes up to MaxSweep rows whose expiry is due, oldest first.
 func (m *Machine) sweep(tx *Tx) error {
-	due, err := m.due()
+	due, err := m.dueRows()
 	if err != nil {
 		return fmt.Errorf("read expiry index: %w", err)
 	}
 
 	for i, row := range due {
-		m.del(row.index)
+		m.del(row.indexKey)
 		if m.enter(i+1, 0) {
 			continue
 		}
 
-		m.at.typeID = row.typeID
+		m.current.typeID = row.typeID
 		if row.typeID == 0 {
 			if err := m.sweepClient(row.key); err != nil {
 				return err
@@ -71,14 +72,16 @@ func (m *Machine) sweep(tx *Tx) error {
 	}
 
 	m.enter(0, 0)
-	m.next, err = firstExpiry(m.batch, m.swept)
+	m.earliestExpiry, err = firstExpiry(m.batch, m.sweptTo)
 	return err
 }
 
-// due returns the index entries to sweep. It starts where the last sweep ended, to avoid iterating over the tombstones
-// of deleted entries.
-func (m *Machine) due() ([]dueRow, error) {
-	it, err := m.batch.Iter(appendExpiryTime([]byte(prefixExpiry), m.swept), appendExpiryTime([]byte(prefixExpiry), m.applied.Time+1))
+// dueRows returns the index entries to sweep. It starts where the last sweep ended, to avoid iterating over the
+// tombstones of deleted entries.
+func (m *Machine) dueRows() ([]dueRow, error) {
+	lower := appendExpiryTime([]byte(prefixExpiry), m.sweptTo)
+	upper := appendExpiryTime([]byte(prefixExpiry), m.applied.Time+1)
+	it, err := m.batch.Iter(lower, upper)
 	if err != nil {
 		return nil, err
 	}
@@ -91,8 +94,8 @@ func (m *Machine) due() ([]dueRow, error) {
 		if !ok {
 			return nil, fmt.Errorf("%w: expiry index", ErrCorrupt)
 		}
-		m.swept = at
-		due = append(due, dueRow{index: index, typeID: typeID, key: key})
+		m.sweptTo = at
+		due = append(due, dueRow{indexKey: index, typeID: typeID, key: key})
 	}
 
 	return due, it.Err()
@@ -100,7 +103,7 @@ func (m *Machine) due() ([]dueRow, error) {
 
 // firstExpiry returns the earliest time in the expiry index that is not before from, or 0 if there is none.
 func firstExpiry(r kv.Reader, from Time) (Time, error) {
-	it, err := r.Iter(appendExpiryTime([]byte(prefixExpiry), from), []byte("\x00y"))
+	it, err := r.Iter(appendExpiryTime([]byte(prefixExpiry), from), []byte(afterExpiry))
 	if err != nil {
 		return 0, err
 	}

@@ -12,7 +12,7 @@ import (
 // SkipLevel is the feature level that all members need before a Skip entry may enter the log.
 const SkipLevel = 6
 
-// Place names a part of a log entry.
+// Place identifies a log entry, or a frame or call within it.
 type Place struct {
 	Index uint64
 	// Frame is the position of a frame in the entry, or of a row in a sweep. Call is the position of a call in that
@@ -28,8 +28,8 @@ func (p Place) append(dst []byte) []byte {
 
 func (p Place) key() []byte { return p.append([]byte(prefixSkipped)) }
 
-// Fault is the error of an entry that a machine cannot apply, because of damaged rows or a bug. The store is intact: it
-// has no effect of that entry. Reload makes the machine usable again.
+// Fault is the error for an entry that the machine cannot apply because of corrupt data or a bug. The store remains
+// intact and contains no effect of that entry. Reload makes the machine usable again.
 type Fault struct {
 	Place
 	// Command says what failed, such as "the command queues.lease".
@@ -51,14 +51,14 @@ func (f *Fault) Unwrap() error { return f.cause }
 // Stack returns the stack of the panic, or "" if there was none.
 func (f *Fault) Stack() string { return string(f.stack) }
 
-// Skipping is the content of a Skip entry. The entry has no effect unless it was appended in Term: a leader of a term in
-// between may have applied the place, and acknowledged its results.
+// Skipping is the content of a Skip entry. The entry takes effect only if it was appended in Term. Otherwise the leader
+// of an intervening term may have applied the skipped part and acknowledged its results.
 type Skipping struct {
 	Place
 	Term uint64
 }
 
-// SkippedBy returns the place that a log entry skips, if it is a Skip entry that has an effect.
+// SkippedBy returns the place that a log entry skips. ok is false unless e is a Skip entry that takes effect.
 func SkippedBy(e LogEntry) (_ Place, ok bool) {
 	if !isKind(e.Data, Skip) {
 		return Place{}, false
@@ -67,38 +67,40 @@ func SkippedBy(e LogEntry) (_ Place, ok bool) {
 	return entry.Skipping.Place, err == nil && entry.Skipping.Term == e.Term
 }
 
-// Skip makes the machine leave out a place when it applies that entry. A command there gets the result Unapplied. The log
-// must have a committed Skip entry for the place, so that all replicas do the same. Reload does not undo it.
+// Skip tells the machine to skip p when it applies the entry that contains p. A skipped command gets the result
+// Unapplied. The log must contain a committed Skip entry for p, so that all replicas do the same. The setting survives
+// Reload.
 func (m *Machine) Skip(p Place) { m.skips = append(m.skips, p) }
 
 // skippedMessage is the result of a command that was skipped.
-const skippedMessage = "the command had no effect: it stopped its shard, and an operator skipped it"
+const skippedMessage = "the command had no effect: it halted its shard, and an operator skipped it"
 
-// progress is the part of an entry that is being applied.
+// progress identifies the part of an entry that is being applied, so that a Fault can name it.
 type progress struct {
 	Place
 	typeID, op uint8  // of the call; op is 0 for a sweep
 	body       []byte // of the call
 }
 
-// enter moves to a part of the entry, and reports whether it must be left out.
+// enter records that the machine is about to apply the given frame and call (see Place), and reports whether that part
+// must be skipped. If so, it stores a row as evidence for confirmSkip.
 func (m *Machine) enter(frame, call int) (skipped bool) {
-	m.at.Frame = uint32(frame)
-	m.at.Call = uint32(call)
-	m.at.typeID = 0
-	m.at.op = 0
-	m.at.body = nil
+	m.current.Frame = uint32(frame)
+	m.current.Call = uint32(call)
+	m.current.typeID = 0
+	m.current.op = 0
+	m.current.body = nil
 
-	if len(m.skips) == 0 || !slices.Contains(m.skips, m.at.Place) {
+	if len(m.skips) == 0 || !slices.Contains(m.skips, m.current.Place) {
 		return false
 	}
 
-	m.set(m.at.key(), nil)
+	m.set(m.current.key(), nil)
 	return true
 }
 
-// confirmSkip applies a Skip entry. A replica that did apply the place, for example with a repaired program, no longer
-// has the state of the others.
+// confirmSkip applies a Skip entry by verifying that this replica did skip the place. A replica that applied it instead,
+// for example with a fixed binary, has diverged from the others and must halt.
 func (m *Machine) confirmSkip(s Skipping) error {
 	if s.Term != m.applied.Term {
 		return nil
@@ -111,7 +113,7 @@ func (m *Machine) confirmSkip(s Skipping) error {
 	return err
 }
 
-// maxReason keeps the status of a node small, whatever an error contains.
+// maxReason limits the length of Fault.Reason, which is part of the node's status, in characters.
 const maxReason = 300
 
 // fault returns err as a Fault at the current place, or nil if err is nil.
@@ -119,34 +121,35 @@ func (m *Machine) fault(err error) error {
 	if err == nil {
 		return nil
 	}
-	f := &Fault{Place: m.at.Place, Command: m.describe(), Reason: fmt.Sprintf("%.*s", maxReason, err), cause: err}
+	f := &Fault{Place: m.current.Place, Command: m.describe(), Reason: fmt.Sprintf("%.*s", maxReason, err), cause: err}
 	if p, ok := errors.AsType[*panicError](err); ok {
 		f.stack = p.stack
 	}
 
-	// Decoding the call may be what has panicked. It then has no target.
-	_ = contain(nil, func() error {
-		f.target, f.hasTarget = m.reg.TargetOf(Call{Type: m.at.typeID, Op: m.at.op, Body: m.at.body})
+	// Finding the target decodes the call, which may be what panicked. In that case the fault has no target.
+	_ = catchPanic(nil, func() error {
+		f.target, f.hasTarget = m.reg.TargetOf(Call{Type: m.current.typeID, Op: m.current.op, Body: m.current.body})
 		return nil
 	})
 	return f
 }
 
+// describe names the part of the entry that is being applied, for Fault.Command.
 func (m *Machine) describe() string {
 	name := "shard"
-	if t := m.reg.byID[m.at.typeID]; t != nil {
+	if t := m.reg.byID[m.current.typeID]; t != nil {
 		name = t.Name
 	}
 
-	op, known := m.reg.Lookup(m.at.typeID, m.at.op)
+	op, known := m.reg.Lookup(m.current.typeID, m.current.op)
 	switch {
 	case known:
 		return "the command " + name + "." + op.Name
-	case m.at.Call != 0:
-		return fmt.Sprintf("the command %d of type %d", m.at.op, m.at.typeID)
-	case m.at.typeID != 0:
+	case m.current.Call != 0:
+		return fmt.Sprintf("the command %d of type %d", m.current.op, m.current.typeID)
+	case m.current.typeID != 0:
 		return "the expiry of a row of " + name
-	case m.at.Frame != 0:
+	case m.current.Frame != 0:
 		return "the record of a client"
 	}
 
@@ -160,15 +163,16 @@ type panicError struct {
 
 func (p *panicError) Error() string { return fmt.Sprintf("panic: %v", p.value) }
 
-// WithStacks returns a copy of the registry that calls stack during a panic, for Fault.Stack. It affects no outcome.
+// WithStacks returns a copy of the registry whose machines call stack when they recover from a panic, to fill in
+// Fault.Stack. It does not affect any outcome.
 func (r *Registry) WithStacks(stack func() []byte) *Registry {
 	with := *r
 	with.stack = stack
 	return &with
 }
 
-// contain runs f, and returns a panic as an error. stack may be nil.
-func contain(stack func() []byte, f func() error) (err error) {
+// catchPanic runs f and converts a panic into a *panicError. stack captures the stack trace and may be nil.
+func catchPanic(stack func() []byte, f func() error) (err error) {
 	defer func() {
 		value := recover()
 		if value == nil {

@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 )
 
-// levelBody is an empty request, and an answer with a feature level.
+// levelBody is an empty request, and a response with a feature level.
 type levelBody struct{ level byte }
 
 func (*levelBody) Decode([]byte) error { return nil }
@@ -43,9 +43,9 @@ func TestANewCommandWaitsForItsLevel(t *testing.T) {
 
 func TestOnlyEntriesOfKnownLevelsAreExecuted(t *testing.T) {
 	for _, tt := range []struct {
-		level   int
-		inShard bool
-		refusal string
+		level     int
+		inShard   bool
+		rejection string
 	}{
 		{Level, true, ""},
 		{Level + 1, true, "upgrade it"},
@@ -61,8 +61,8 @@ func TestOnlyEntriesOfKnownLevelsAreExecuted(t *testing.T) {
 
 		e := Entry{Level: tt.level, Time: epoch, Frames: []Frame{{Calls: []Call{{Type: 1, Op: 1}}}}}
 		out, err := m.Apply([]LogEntry{{Index: 1, Term: 1, Data: e.Append(nil)}})
-		if tt.refusal != "" {
-			if !strings.Contains(fmt.Sprint(err), tt.refusal) {
+		if tt.rejection != "" {
+			if !strings.Contains(fmt.Sprint(err), tt.rejection) {
 				t.Errorf("%+v: got error %v", tt, err)
 			}
 			continue

@@ -10,13 +10,13 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// MaxLoad is the maximum size of Load.Rows.
+// MaxLoad is the maximum size of Load.Rows, in bytes.
 const MaxLoad = MaxFrameBytes - 1<<10
 
 // Load is the command that stores rows of a backup.
 type Load struct {
 	Attempt uint64
-	// Number counts the commands of an attempt in a group from 1. A repeated command has no effect.
+	// Number is the command's sequence number within its attempt and group, starting at 1. A duplicate has no effect.
 	Number uint64
 	// More is true if Rows continues in the next command, for rows that are larger than a frame.
 	More bool
@@ -25,7 +25,7 @@ type Load struct {
 	Rows []byte
 }
 
-// Call returns the command.
+// Call returns the encoded command.
 func (l *Load) Call() Call {
 	body := binary.AppendUvarint(binary.AppendUvarint([]byte{0, 0}, l.Attempt), l.Number)
 	if l.More {
@@ -42,26 +42,29 @@ func (l *Load) Call() Call {
 // Decode decodes the body of the command.
 func (l *Load) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	l.More, l.From.Heir = d.Byte() == 1, d.Byte() == 1
-	l.Attempt, l.Number, l.From.First = d.Uvarint(), d.Uvarint(), uint16(d.Uvarint())
+	l.More = d.Byte() == 1
+	l.From.Heir = d.Byte() == 1
+	l.Attempt = d.Uvarint()
+	l.Number = d.Uvarint()
+	l.From.First = uint16(d.Uvarint())
 	l.Rows = d.Bytes(len(d.Rest()))
 	return d.End("load")
 }
 
-// AppendRow appends a row, with its key as the machine stores it.
+// AppendRow appends a row to dst in the format of Load.Rows. key is the stored key, which starts with the type's number.
 func AppendRow(dst, key, value []byte) []byte {
 	dst = append(binary.AppendUvarint(dst, uint64(len(key))), key...)
 	return append(binary.AppendUvarint(dst, uint64(len(value))), value...)
 }
 
-// ScanBackup calls f for the rows that belong in a backup, starting at the key from, until f returns false. It leaves
-// out what means nothing in another Raft group: the position in the log, the members, and the windows of clients.
+// ScanBackup calls f for the rows that belong in a backup, starting at the key from, until f returns false. It omits rows
+// that are meaningless in another Raft group, such as the log position, the membership and the client windows.
 func ScanBackup(r kv.Reader, from []byte, f func(key, value []byte) bool) error {
 	return scan(r, []Span{{KeyRestore, KeyRestore + "\x00"}, {prefixExpiry, afterTypes}}, string(from), f)
 }
 
-// OwnerOf returns the data type of a stored row or entry of the expiry index, and the key that the type knows. The type
-// is 0 for rows of the machine, which are not restored.
+// OwnerOf returns the data type that owns a stored key, the key relative to that type, and whether the stored key is an
+// entry of the expiry index. typeID is 0 for the machine's own rows, which are not restored.
 func OwnerOf(stored []byte) (typeID uint8, key []byte, expiry bool) {
 	if _, typeID, key, expiry = splitExpiryKey(stored); expiry || len(stored) == 0 {
 		return typeID, key, expiry
@@ -69,21 +72,26 @@ func OwnerOf(stored []byte) (typeID uint8, key []byte, expiry bool) {
 	return stored[0], stored[1:], false
 }
 
-// load may refuse after it has written, unlike other commands. The next attempt clears these rows.
-func load(tx *Tx, q *Load) (Restore, error) {
-	r := &tx.m.restore
-	if err := r.Expect(q.Attempt, Loading); err != nil || q.Number <= r.Loads {
+// load implements the Load command. Unlike other commands, it may return an *Error after it has written rows. The attempt
+// is then marked as failed, and the next attempt clears those rows.
+func load(tx *Tx, req *Load) (Restore, error) {
+	state := &tx.m.restore
+	if err := state.Expect(req.Attempt, Loading); err != nil {
 		return Restore{}, err
 	}
-	if q.Number != r.Loads+1 {
+
+	if req.Number <= state.Loads { // a duplicate
+		return Restore{}, nil
+	}
+	if req.Number != state.Loads+1 {
 		return Restore{}, Errorf(Conflict, "rows of the restore are missing: run it again")
 	}
 
-	r.Loads++
-	q.From.Heir = q.From.Heir && tx.Slots().Has(q.From.First) // the node may have missed a split
-	err := tx.m.loadRows(tx, q)
+	state.Loads++
+	req.From.Heir = req.From.Heir && tx.Slots().Has(req.From.First) // the sender may not know of a recent split
+	err := tx.m.loadRows(tx, req)
 	if err != nil {
-		r.Phase = Failed
+		state.Phase = Failed
 	}
 
 	tx.m.saveRestore()
@@ -92,19 +100,21 @@ func load(tx *Tx, q *Load) (Restore, error) {
 
 func pieceKey(n uint8) []byte { return append([]byte(prefixPiece), n) }
 
-func (m *Machine) loadRows(tx *Tx, q *Load) error {
-	r := &m.restore
-	if q.More {
-		if r.Pieces == math.MaxUint8 {
+// loadRows loads the rows of req, preceded by any pieces that earlier commands stored. If req.More is set, it only stores
+// req.Rows as another piece.
+func (m *Machine) loadRows(tx *Tx, req *Load) error {
+	state := &m.restore
+	if req.More {
+		if state.Pieces == math.MaxUint8 {
 			return Errorf(Invalid, "the backup has a row that is too large")
 		}
-		m.set(pieceKey(r.Pieces), q.Rows)
-		r.Pieces++
+		m.set(pieceKey(state.Pieces), req.Rows)
+		state.Pieces++
 		return nil
 	}
 
 	var rows []byte
-	for n := range r.Pieces {
+	for n := range state.Pieces {
 		piece, err := m.batch.Get(pieceKey(n))
 		if err != nil {
 			return err
@@ -113,15 +123,15 @@ func (m *Machine) loadRows(tx *Tx, q *Load) error {
 		m.del(pieceKey(n))
 	}
 
-	r.Pieces = 0
-	for d := wire.NewDecoder(append(rows, q.Rows...)); len(d.Rest()) > 0; {
+	state.Pieces = 0
+	for d := wire.NewDecoder(append(rows, req.Rows...)); len(d.Rest()) > 0; {
 		key := d.Bytes(d.Count(1))
 		value := d.Bytes(d.Count(1))
 		if d.Bad() {
 			return Errorf(Invalid, "the backup has an incomplete row")
 		}
 
-		if err := m.loadRow(tx, q.From, key, value); err != nil {
+		if err := m.loadRow(tx, req.From, key, value); err != nil {
 			return err
 		}
 	}
@@ -137,8 +147,9 @@ func (m *Machine) loadRow(tx *Tx, from Origin, stored, value []byte) error {
 	}
 
 	var err error
-	switch tx.typeID = typeID; {
-	case len(key) == 0, expiry && (t.Sweep == nil || t.Shared != nil || (t.Sweeps != nil && !t.Sweeps(key))):
+	tx.typeID = typeID
+	switch {
+	case len(key) == 0, expiry && !t.acceptsExpiry(key):
 		err = ErrCorrupt
 	case expiry:
 		at, _, _, _ := splitExpiryKey(stored)
@@ -149,24 +160,33 @@ func (m *Machine) loadRow(tx *Tx, from Origin, stored, value []byte) error {
 		tx.Set(key, value)
 	}
 
-	if errors.Is(err, ErrCorrupt) { // its text may differ between builds
+	if errors.Is(err, ErrCorrupt) { // use a fixed message, because the text of err may differ between builds
 		return Errorf(Invalid, "the backup has a malformed row of %s", t.Name)
 	}
 	return err
 }
 
-// CheckBackup runs Check on the rows that a backup has of a shard with the given slots.
+// acceptsExpiry reports whether a backup may contain an entry of the expiry index for key.
+func (t *Type) acceptsExpiry(key []byte) bool {
+	if t.Sweep == nil || t.Shared != nil {
+		return false
+	}
+	return t.Sweeps == nil || t.Sweeps(key)
+}
+
+// CheckBackup runs Type.Check on the backed-up rows of a shard that owned the given slots.
 func (t *Type) CheckBackup(rows kv.Reader, slots Slots, now Time) error {
 	if t.Check == nil {
 		return nil
 	}
 
-	// Totals are exact only in shards that have never split, which a backup does not record.
+	// Totals are exact only in a shard that has never split. A backup does not record splits, so assume that there was
+	// one.
 	applied := Applied{Time: now, Half: halfWith(slots)}
-	return contain(nil, func() error { return t.Check(withRows{rows, applied.rows()}, now) })
+	return catchPanic(nil, func() error { return t.Check(withRows{rows, applied.rows()}, now) })
 }
 
-// halfWith returns a split that leaves a shard with the given slots.
+// halfWith returns a synthetic split that leaves a shard with the given slots.
 func halfWith(s Slots) Half {
 	switch {
 	case s.First > 0:
@@ -177,7 +197,7 @@ func halfWith(s Slots) Half {
 	return Half{}
 }
 
-// withRows adds rows that Get finds to a reader.
+// withRows overlays rows on a reader. Get finds the added rows, but Iter does not.
 type withRows struct {
 	kv.Reader
 	added []kv.Pair

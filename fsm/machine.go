@@ -17,76 +17,95 @@ type Store interface {
 	View() kv.View
 }
 
-// LogEntry is a committed Raft log entry: either a command or a configuration.
+// LogEntry is a committed Raft log entry: either a normal entry or a configuration change.
 type LogEntry struct {
 	Index, Term uint64
-	// Data is the encoded Entry. It is nil for configurations.
+	// Data is the encoded Entry. It is nil for a configuration change.
 	Data []byte
-	// Configuration is the encoded Raft configuration. It is nil for commands.
+	// Configuration is the encoded Raft configuration. It is nil for a normal entry.
 	Configuration []byte
 }
 
-// Applied is the position of a state machine in the log, with the counters that are stored with it.
+// Applied is the position of a state machine in the log, together with the shard-wide state at that position.
 type Applied struct {
 	Index, Term uint64
 	Time        Time
-	// Clients and OneShots are the numbers of client records; OneShots counts those with ids made by OneShot.
+	// Clients and OneShots are the numbers of client records that count against MaxClients and MaxOneShots.
 	Clients, OneShots uint64
 	// ConfigIndex and Configuration are the index and content of the last configuration entry.
 	ConfigIndex   uint64
 	Configuration []byte
-	Half          Half
+	// Half describes the shard's last split, and so the slots that it owns.
+	Half Half
 	// Rewind is zero unless shard time is being set back.
 	Rewind Rewind
+	// Outage is the latest period in which the shard may have had no leader.
 	Outage Outage
 }
 
-// Machine is the replicated state machine of one shard. Apply, Flush, Reload and Query must not run concurrently;
-// Applied and NextExpiry may be called at any time.
+// Machine is the replicated state machine of one shard. Applied, NextExpiry and CacheUse may be called at any time, from
+// any goroutine. The caller must serialize calls to all other methods.
 //
-// The Raft log is durable, so Apply does not write its changes at once. It collects them in memory and writes them to
-// the store together with the applied index (I3), when there are many or when Flush is called. So a row that changes a
-// thousand times a second is written only once every few seconds. Encoding all changed rows at once would delay
-// commands, so each Apply encodes some of them. A row that is about to change is encoded first.
+// The Raft log is already durable, so Apply does not write its changes immediately. It buffers them in memory and flushes
+// them to the store together with the applied index (I3), when a limit is reached or when Flush is called. A frequently
+// updated row is therefore written once per flush, not once per update. After a crash, the unflushed entries are applied
+// again.
+//
+// Encoding all dirty rows at once would stall commands, so a flush is incremental. It freezes the current batch and its
+// dirty rows, and each later Apply encodes some of those rows. A frozen row that is about to change is encoded first. The
+// frozen batch is committed when all its rows have been encoded.
 type Machine struct {
+	// Except for the atomic fields at the end, all fields rely on the caller to serialize access.
 	reg   *Registry
 	store Store
 
-	// Used only by the methods that must not run concurrently.
-	batch         kv.Batch // changes that are not in the store yet, except those in rows and windows
-	sealed        kv.Batch // the previous batch while some of its rows are not encoded yet, or nil
-	touched       typeSet  // the types that have changed since the last flush began
-	sealedTouched typeSet  // the types that sealed changes
-	direct        int      // number of writes to batch
-	unflushed     int      // size of the log entries whose effects are not in the store yet, in bytes
-	large         int      // the part of unflushed that is in calls of at least bulkBytes
-	applied       Applied
-	restore       Restore
-	rows          *rowCache
-	clients       map[[16]byte]*client
-	windows       []changedWindow
-	swept         Time // no entry of the expiry index is earlier
-	next          Time // at most the earliest time in the expiry index; 0 if the index is empty
-	key           []byte
-	value         []byte
-	request       any     // last reusable request, for Command
-	events        []Event // emitted by the entry being applied
-	onSum         func(index uint64, e *Entry, view kv.View)
-	clientBytes   int // memory used by clients
-	at            progress
-	skips         []Place
-	failed        error // why the machine stopped: the state may include half an entry and must not be written to the store
+	// Replicated state that is kept decoded.
+	applied Applied
+	restore Restore
 
-	published  atomic.Pointer[Applied]
-	nextExpiry atomic.Int64
-	budget     atomic.Pointer[Registry] // reg, for CacheUse
-	cached     []atomic.Int64           // bytes of rows, in the order of Registry.Types
+	// Changes that are not in the store yet.
+	batch          kv.Batch // pending writes, except for dirty rows and dirty window slots
+	frozenBatch    kv.Batch // the previous batch while some of its rows are not encoded yet, or nil
+	touched        typeSet  // the data types that have changed since the last flush began
+	frozenTouched  typeSet  // the data types that frozenBatch changes
+	batchWrites    int      // number of writes to batch
+	unflushedBytes int      // size of the log entries, and of large results, since the last flush began
+	largeBytes     int      // the part of unflushedBytes that is in calls of at least bulkBytes
+
+	// Write-back caches.
+	rows        *rowCache
+	clients     map[[16]byte]*client // decoded windows, by client id
+	clientBytes int                  // estimated memory used by clients
+	dirtySlots  []slotRef            // window slots that are not in batch yet
+
+	// Bounds of the expiry index.
+	sweptTo        Time // no index entry is earlier; sweeps start here
+	earliestExpiry Time // a lower bound on the earliest time in the index; 0 if the index is empty
+
+	// The entry being applied.
+	current progress
+	events  []Event // emitted so far
+
+	// Reused to avoid allocations.
+	keyBuf   []byte
+	valueBuf []byte
+	request  any // the last reusable request; see Command
+
+	onChecksum func(index uint64, e *Entry, view kv.View)
+	skips      []Place // see Skip
+	failed     error   // why the machine stopped: the state may include half an entry and must not be written to the store
+
+	// Published for other goroutines.
+	published    atomic.Pointer[Applied]
+	nextExpiry   atomic.Int64
+	publishedReg atomic.Pointer[Registry] // reg, for CacheUse
+	cacheBytes   []atomic.Int64           // size of the cached rows, in the order of Registry.Types
 }
 
-// Open returns a machine that continues after the last entry in the store.
+// Open returns a machine that resumes after the last entry whose effects are in the store.
 func Open(reg *Registry, store Store) (*Machine, error) {
-	m := &Machine{reg: reg, store: store, cached: make([]atomic.Int64, len(reg.types))}
-	m.budget.Store(reg)
+	m := &Machine{reg: reg, store: store, cacheBytes: make([]atomic.Int64, len(reg.types))}
+	m.publishedReg.Store(reg)
 	if err := m.Reload(); err != nil {
 		return nil, fmt.Errorf("open state machine: %w", err)
 	}
@@ -97,7 +116,8 @@ func Open(reg *Registry, store Store) (*Machine, error) {
 // content.
 func (m *Machine) Reload() error {
 	// Pending changes belong to the old content. The batch may also keep one of its files open, so it must be closed.
-	m.sealed, m.failed = nil, errors.New("the store was not read")
+	m.frozenBatch = nil
+	m.failed = errors.New("the store was not read") // cleared on success
 	if m.batch != nil {
 		if err := m.batch.Close(); err != nil {
 			return err
@@ -119,24 +139,24 @@ func (m *Machine) Reload() error {
 	}
 
 	m.applied = applied
-	m.swept = 0
+	m.sweptTo = 0
 	m.rows = newRowCache(m.reg.memory.rows)
 	m.clients = make(map[[16]byte]*client)
-	m.windows = nil
+	m.clientBytes = 0
+	m.dirtySlots = nil
 
 	if err := m.rows.findEmpty(view); err != nil {
 		return err
 	}
 
-	m.clientBytes = 0
 	m.events = nil
 	m.batch = m.store.NewBatch()
-	m.direct = 0
-	m.unflushed = 0
+	m.batchWrites = 0
+	m.unflushedBytes = 0
 	m.touched = typeSet{}
-	m.large = 0
+	m.largeBytes = 0
 
-	if m.next, err = firstExpiry(view, 0); err != nil {
+	if m.earliestExpiry, err = firstExpiry(view, 0); err != nil {
 		return err
 	}
 
@@ -151,28 +171,32 @@ func (m *Machine) Applied() Applied { return *m.published.Load() }
 // NextExpiry returns the shard time at which the next Sweep entry is useful, or 0 if no row expires.
 func (m *Machine) NextExpiry() Time { return Time(m.nextExpiry.Load()) }
 
+// publish updates the values that other goroutines may read.
 func (m *Machine) publish() {
 	applied := m.applied
 	m.published.Store(&applied)
 
-	if applied.Rewinding() { // sweeps carry it out
+	// Sweep entries drive a rewind, so the next one is due immediately.
+	if applied.Rewinding() {
 		m.nextExpiry.Store(int64(applied.Time))
 	} else {
-		m.nextExpiry.Store(int64(m.next))
+		m.nextExpiry.Store(int64(m.earliestExpiry))
 	}
 
 	m.publishCacheUse()
 }
 
 // Apply executes committed entries in order, publishes the new position and returns one outcome for each entry. Entries
-// that were applied before are skipped, and their outcomes have no frames. With an error, it returns the outcomes of
-// the entries before the one that failed. Unless that error is a *Fault, the node must stop.
+// that were already applied are skipped, and their outcomes have no frames.
+//
+// If an entry fails, Apply returns the outcomes of the entries before it, and the machine is unusable until Reload. A
+// *Fault halts only this replica. After any other error the node must stop.
 func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 	if m.failed != nil {
 		return nil, m.failed
 	}
 
-	changed := m.rows.dirty
+	dirtyBefore := m.rows.dirty
 	outcomes := make([]Outcome, len(entries))
 	for i := range entries {
 		e := &entries[i]
@@ -183,7 +207,7 @@ func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 
 		if err := m.applyEntry(e, &outcomes[i]); err != nil {
 			m.failed = err
-			if _, named := errors.AsType[*Fault](err); !named {
+			if _, isFault := errors.AsType[*Fault](err); !isFault {
 				m.failed = fmt.Errorf("apply entry %d: %w", e.Index, err)
 			}
 			return outcomes[:i], m.failed
@@ -191,10 +215,11 @@ func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 
 		outcomes[i].Events = m.events
 		m.events = nil
-		m.unflushed += 1 + len(e.Data)
+		m.unflushedBytes += 1 + len(e.Data)
 	}
 
-	m.encodeSome(max(minEncoded, 2*(m.rows.dirty-changed)))
+	// Advance the flush in progress, if any. See minEncoded for the rate.
+	m.encodeSome(max(minEncoded, 2*(m.rows.dirty-dirtyBefore)))
 	if m.mustFlush() {
 		if err := m.beginFlush(); err != nil {
 			return nil, err
@@ -205,23 +230,26 @@ func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 	return outcomes, nil
 }
 
-// mustFlush reports whether the changes in memory have reached a limit.
+// mustFlush reports whether the buffered changes have reached one of their limits.
 func (m *Machine) mustFlush() bool {
 	limit := &m.reg.memory
-	return m.unflushed >= limit.log || m.large >= maxLarge || m.direct+m.rows.dirty >= limit.changes || m.rows.full()
+	tooManyBytes := m.unflushedBytes >= limit.log || m.largeBytes >= maxLarge
+	tooManyChanges := m.batchWrites+m.rows.dirty >= limit.changes
+	return tooManyBytes || tooManyChanges || m.rows.full()
 }
 
-// Flush writes all changes and the applied index to the store in one batch (I3). Call it before reading from the store.
+// Flush writes all changes and the applied index to the store in one batch (I3), and waits for the commit. Call it before
+// reading from the store.
 func (m *Machine) Flush() error {
 	if err := m.beginFlush(); err != nil {
 		return err
 	}
-	m.encodeSome(-1)
+	m.encodeSome(allRows)
 	return m.Wait()
 }
 
-// FlushSome takes a short step of a flush and reports whether there is another one. begin is set for the first step. Entries
-// may be applied between the steps. The last step does not wait for the store.
+// FlushSome performs one short step of a flush and reports whether more steps remain. Set begin for the first step.
+// Entries may be applied between steps. The last step starts the commit but does not wait for it; see Wait.
 func (m *Machine) FlushSome(begin bool) (more bool, _ error) {
 	if begin {
 		if err := m.beginFlush(); err != nil {
@@ -230,10 +258,10 @@ func (m *Machine) FlushSome(begin bool) (more bool, _ error) {
 	}
 
 	m.encodeSome(minEncoded)
-	return m.sealed != nil, nil
+	return m.frozenBatch != nil, nil
 }
 
-// Wait waits for writes to the store that are under way. It does not start one.
+// Wait waits for the commit to the store that is in progress, if any. It does not start a flush.
 func (m *Machine) Wait() error {
 	if err := m.batch.Wait(); err != nil {
 		return fmt.Errorf("commit applied entries: %w", err)
@@ -241,20 +269,22 @@ func (m *Machine) Wait() error {
 	return nil
 }
 
-// beginFlush starts a write of all changes to the store and returns without waiting for it. Changed rows are not
-// encoded here but later by encodeSome, so that commands can be applied meanwhile.
+// beginFlush freezes the current batch and starts a new one. The dirty rows are encoded later, by encodeSome, so that
+// commands can be applied in the meantime.
 func (m *Machine) beginFlush() error {
 	if m.failed != nil {
 		return m.failed
 	}
-	if m.unflushed == 0 {
+	if m.unflushedBytes == 0 {
 		return nil
 	}
 
-	m.encodeSome(-1)
+	// Only one batch can be frozen at a time, so finish the previous flush.
+	m.encodeSome(allRows)
+
 	m.flushWindows()
-	m.value = appendApplied(m.value[:0], &m.applied)
-	m.batch.Set([]byte(keyApplied), m.value)
+	m.valueBuf = appendApplied(m.valueBuf[:0], &m.applied)
+	m.batch.Set([]byte(keyApplied), m.valueBuf)
 
 	next, err := m.batch.Next()
 	if err != nil {
@@ -262,37 +292,48 @@ func (m *Machine) beginFlush() error {
 	}
 
 	m.rows.freeze(m.batch)
-	m.batch, m.sealed, m.direct, m.unflushed = next, m.batch, 0, 0
-	m.touched, m.sealedTouched = typeSet{}, m.touched
-	m.large = 0
+	m.frozenBatch = m.batch
+	m.frozenTouched = m.touched
+
+	m.batch = next
+	m.touched = typeSet{}
+	m.batchWrites = 0
+	m.unflushedBytes = 0
+	m.largeBytes = 0
 	return nil
 }
 
-// minEncoded is the minimum number of rows of the previous batch that each Apply encodes. It also encodes at least two
-// for each row that it changes, so that the previous batch is complete before the next one is as large.
+// minEncoded is the minimum number of frozen rows that each Apply encodes. Apply also encodes at least two frozen rows
+// for each row that it makes dirty, so that the frozen batch is complete before the next batch grows to the same size.
 const minEncoded = 256
 
-// encodeSome encodes up to most rows of the previous batch, or all if most is negative, and commits the batch when it
-// is complete.
-func (m *Machine) encodeSome(most int) {
-	if m.sealed != nil && m.rows.encodeSome(most) {
-		m.sealed.Commit()
-		m.sealed = nil
+// allRows is the limit that makes encodeSome encode every frozen row.
+const allRows = -1
+
+// encodeSome encodes up to limit rows of the frozen batch, and starts to commit the batch once it is complete.
+func (m *Machine) encodeSome(limit int) {
+	if m.frozenBatch != nil && m.rows.encodeSome(limit) {
+		m.frozenBatch.Commit()
+		m.frozenBatch = nil
 	}
 }
 
-// Close releases the machine's resources. Changes that were not flushed are still in the log.
+// Close releases the machine's resources. Unflushed changes are discarded; they can be recovered from the log.
 func (m *Machine) Close() error { return m.batch.Close() }
 
+// applyEntry applies one log entry and writes its outcome to out.
 func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	if e.Configuration != nil {
-		m.applied.Index, m.applied.Term, m.applied.ConfigIndex = e.Index, e.Term, e.Index
+		m.applied.Index = e.Index
+		m.applied.Term = e.Term
+		m.applied.ConfigIndex = e.Index
 		m.applied.Configuration = append([]byte(nil), e.Configuration...)
 		m.set([]byte(keyConfiguration), appendConfiguration(nil, &m.applied))
 		return nil
 	}
 
-	m.at = progress{Place: Place{Index: e.Index}}
+	// An operator may have skipped the whole entry. Check before decoding, which may be the step that failed.
+	m.current = progress{Place: Place{Index: e.Index}}
 	if m.enter(0, 0) {
 		m.applied.Index = e.Index
 		m.applied.Term = e.Term
@@ -324,7 +365,7 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 		if m.applied.Rewinding() {
 			step = m.rewindSome
 		}
-		return m.fault(contain(m.reg.stack, func() error { return step(&tx) }))
+		return m.fault(catchPanic(m.reg.stack, func() error { return step(&tx) }))
 	case TermStart:
 		if entry.Level >= RulesLevel {
 			m.beginTerm(before.Time)
@@ -341,7 +382,7 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 		return m.confirmSkip(entry.Skipping)
 	}
 
-	return m.fault(contain(m.reg.stack, func() error { return m.applyFrames(&tx, entry.Frames, out) }))
+	return m.fault(catchPanic(m.reg.stack, func() error { return m.applyFrames(&tx, entry.Frames, out) }))
 }
 
 func (m *Machine) applyFrames(tx *Tx, frames []Frame, out *Outcome) error {
@@ -349,10 +390,12 @@ func (m *Machine) applyFrames(tx *Tx, frames []Frame, out *Outcome) error {
 		return nil
 	}
 
-	out.Frames, out.Quiet = make([]FrameOutcome, len(frames)), m.quiet(frames)
+	out.Frames = make([]FrameOutcome, len(frames))
+	out.Quiet = m.allQuiet(frames)
+
 	for i := range frames {
 		if m.enter(i+1, 0) {
-			out.Frames[i] = FrameOutcome{Code: Unapplied, Message: skippedMessage, Index: m.applied.Index, Time: m.applied.Time}
+			out.Frames[i] = m.rejection(Unapplied, skippedMessage)
 			continue
 		}
 		if err := m.applyFrame(tx, &frames[i], &out.Frames[i]); err != nil {
@@ -363,7 +406,8 @@ func (m *Machine) applyFrames(tx *Tx, frames []Frame, out *Outcome) error {
 	return nil
 }
 
-func (m *Machine) quiet(frames []Frame) bool {
+// allQuiet reports whether every call in frames belongs to a data type with Type.Quiet.
+func (m *Machine) allQuiet(frames []Frame) bool {
 	for i := range frames {
 		for _, call := range frames[i].Calls {
 			if t := m.reg.byID[call.Type]; t == nil || !t.Quiet {
@@ -374,20 +418,20 @@ func (m *Machine) quiet(frames []Frame) bool {
 	return true
 }
 
-// set and del write to the batch and count the writes.
+// set and del write directly to the batch, bypassing the row cache, and count the write toward the next flush.
 func (m *Machine) set(key, value []byte) {
 	m.batch.Set(key, value)
 	m.touch(key)
-	m.direct++
+	m.batchWrites++
 }
 
 func (m *Machine) del(key []byte) {
 	m.batch.Delete(key)
 	m.touch(key)
-	m.direct++
+	m.batchWrites++
 }
 
-// ReadApplied reads the position from a consistent view of a shard. It is zero if the shard is empty.
+// ReadApplied reads the applied position from a consistent view of a shard. It returns the zero value for an empty shard.
 func ReadApplied(r kv.Reader) (Applied, error) {
 	var a Applied
 	value, err := r.Get([]byte(keyApplied))
@@ -399,7 +443,12 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 	}
 
 	d := wire.NewDecoder(value)
-	a.Index, a.Term, a.Time, a.Clients = d.Uvarint(), d.Uvarint(), Time(d.Varint()), d.Uvarint()
+	a.Index = d.Uvarint()
+	a.Term = d.Uvarint()
+	a.Time = Time(d.Varint())
+	a.Clients = d.Uvarint()
+
+	// The remaining fields are optional; see appendApplied.
 	if len(d.Rest()) > 0 {
 		a.OneShots = d.Uvarint()
 	}
@@ -440,7 +489,7 @@ func appendApplied(dst []byte, a *Applied) []byte {
 	dst = binary.AppendVarint(dst, int64(a.Time))
 	dst = binary.AppendUvarint(dst, a.Clients)
 
-	// The remaining fields are optional, but each needs the ones before it.
+	// The remaining fields are optional. They are positional, so writing one requires writing all that precede it.
 	hasOutage := a.Outage != Outage{}
 	if a.OneShots != 0 || a.Rewinding() || hasOutage {
 		dst = binary.AppendUvarint(dst, a.OneShots)

@@ -19,7 +19,7 @@ import (
 const (
 	listType    = 7
 	opAppend    = 1 // appends a number to the list of a key, which may expire
-	opRefuse    = 2 // is refused without effect
+	opReject    = 2 // is rejected without effect
 	opBreak     = 3 // fails with an error that is not an *Error
 	opAppendRow = 4 // like opAppend, but uses the machine's row cache
 	opCount     = 5 // returns the number of keys, by iterating
@@ -112,8 +112,8 @@ func lists() Type {
 		ID: listType, Name: "list",
 		Ops: []Op{
 			Command(opAppend, "append", grow),
-			Command(opRefuse, "refuse", func(*Tx, *appendRequest) (*numbers, error) {
-				return nil, Errorf(Conflict, "refused")
+			Command(opReject, "reject", func(*Tx, *appendRequest) (*numbers, error) {
+				return nil, Errorf(Conflict, "rejected")
 			}),
 			Command(opBreak, "break", func(*Tx, *appendRequest) (*numbers, error) {
 				return nil, errors.New("broken")
@@ -239,9 +239,9 @@ func (r *rig) list(key string) string {
 	return fmt.Sprint(*row.(*numbers))
 }
 
-func TestRefusedCommandDoesNotAffectOthersInItsFrame(t *testing.T) {
+func TestRejectedCommandDoesNotAffectOthersInItsFrame(t *testing.T) {
 	r := newRig(t)
-	out := r.frame(Frame{Calls: []Call{call(opAppend, "a", 1), call(opRefuse, "a", 2), Noop(), call(opAppend, "a", 3)}})
+	out := r.frame(Frame{Calls: []Call{call(opAppend, "a", 1), call(opReject, "a", 2), Noop(), call(opAppend, "a", 3)}})
 	var codes []Code
 	for _, result := range out.Results {
 		codes = append(codes, result.Code)
@@ -250,8 +250,8 @@ func TestRefusedCommandDoesNotAffectOthersInItsFrame(t *testing.T) {
 	if got := fmt.Sprint(codes); got != "[ok conflict skipped ok]" {
 		t.Errorf("got codes %s, want [ok conflict skipped ok]", got)
 	}
-	if text := string(out.Results[1].Body); text != "refused" {
-		t.Errorf("got error message %q, want \"refused\"", text)
+	if text := string(out.Results[1].Body); text != "rejected" {
+		t.Errorf("got error message %q, want \"rejected\"", text)
 	}
 	if got := r.list("a"); got != "[1 3]" {
 		t.Errorf("got list %s, want [1 3]", got)
@@ -303,7 +303,7 @@ func TestMachineStopsAtEntryItCannotApply(t *testing.T) {
 	}
 }
 
-// I2.
+// This test covers invariant I2.
 func TestShardTimeNeverGoesBack(t *testing.T) {
 	r := newRig(t)
 	for _, stamp := range []Time{epoch, epoch + 10, epoch + 3, epoch + 10, epoch + 11} {
@@ -316,7 +316,7 @@ func TestShardTimeNeverGoesBack(t *testing.T) {
 	}
 }
 
-// I3.
+// This test covers invariant I3.
 func TestAppliedEntriesAreSkipped(t *testing.T) {
 	r := newRig(t)
 	for i := range 5 {
@@ -371,7 +371,7 @@ func TestCrashLosesNoCommittedEntry(t *testing.T) {
 func TestApplyWritesToTheStoreWhenALimitIsReached(t *testing.T) {
 	testenv.Slow(t)
 	big := string(bytes.Repeat([]byte("x"), bulkBytes/2))
-	limits := divide(Budget{Memory: defaultMemory}, nil)
+	limits := divideBudget(Budget{Memory: defaultMemory}, nil)
 	for _, test := range []struct {
 		name    string
 		entries int
@@ -390,7 +390,7 @@ func TestApplyWritesToTheStoreWhenALimitIsReached(t *testing.T) {
 					t.Fatal(err)
 				}
 
-				begun := r.m.sealed != nil || len(r.store.Keys) > 0
+				begun := r.m.frozenBatch != nil || len(r.store.Keys) > 0
 				if begun && i < test.entries-2 {
 					t.Fatalf("written too early, after %d of %d entries", i+1, test.entries)
 				}

@@ -2,15 +2,15 @@ package fsm
 
 import "cmp"
 
-// memory limits what a machine keeps in memory. Apply writes all changes to the store when one of the limits is reached.
-type memory struct {
+// memoryLimits bounds what a machine keeps in memory. Reaching a limit causes a flush or an eviction.
+type memoryLimits struct {
 	rows    []rowShare // in the order of Registry.Types
 	clients int        // bytes of decoded windows
-	changes int        // changed rows and direct writes that are not stored yet
-	log     int        // bytes of log entries whose effects are not stored yet
+	changes int        // dirty rows and batch writes that have not been flushed
+	log     int        // bytes of log entries whose effects have not been flushed
 }
 
-// rowShare is the memory that is guaranteed to the decoded rows of a data type, in two generations.
+// rowShare is the cache memory that is guaranteed to a data type, for both generations together.
 type rowShare struct {
 	typeID uint8
 	bytes  int
@@ -22,32 +22,35 @@ type Budget struct {
 	Memory int
 	// Weights divides the memory for rows among the data types, by Type.Name. The default weight is 1.
 	Weights map[string]int
-	// Unstored limits the bytes of log entries whose effects still need space in the store; 0 means 16 MiB.
+	// Unstored limits the total size of the log entries whose effects have not been flushed to the store, in bytes; 0
+	// means 16 MiB.
 	Unstored int
 }
 
-// SetBudget changes the machine's budget. It must not run concurrently with Apply. The cache shrinks as it is used. If it
-// has twice the new size, it is dropped, because the shard may be idle.
+// SetBudget changes the machine's budget. It must not run concurrently with Apply. The row cache normally shrinks as it
+// is used. An idle shard would never release the memory that way, so a cache of more than twice the new size is dropped
+// immediately.
 func (m *Machine) SetBudget(b Budget) {
 	m.reg = m.reg.WithBudget(b)
-	m.budget.Store(m.reg)
+	m.publishedReg.Store(m.reg)
 
 	used := 0
-	m.rows.most = 0
+	m.rows.capacity = 0
 	for i, s := range m.reg.memory.rows {
 		t := &m.rows.types[i]
 		t.share = s.bytes / 2
-		m.rows.most += t.share
+		m.rows.capacity += t.share
 		used += t.young.bytes + t.old.bytes
 	}
 
-	if used > 4*m.rows.most { // most is for one of two generations
+	if used > 4*m.rows.capacity { // capacity covers one of the two generations
 		m.dropRows()
 		m.publishCacheUse()
 	}
 }
 
-// CacheUse is the estimated memory of the cached rows of one data type. Bytes exceeds Share while the type borrows.
+// CacheUse is the estimated memory of the cached rows of one data type, in bytes. Bytes exceeds Share while the type
+// borrows memory that other types do not use.
 type CacheUse struct {
 	Type         string
 	Bytes, Share int
@@ -55,37 +58,37 @@ type CacheUse struct {
 
 // CacheUse returns the memory use of each data type. It may be called at any time.
 func (m *Machine) CacheUse() []CacheUse {
-	reg := m.budget.Load()
-	uses := make([]CacheUse, len(m.cached))
+	reg := m.publishedReg.Load()
+	uses := make([]CacheUse, len(m.cacheBytes))
 	for i := range uses {
-		uses[i] = CacheUse{Type: reg.types[i].Name, Bytes: int(m.cached[i].Load()), Share: reg.memory.rows[i].bytes}
+		uses[i] = CacheUse{Type: reg.types[i].Name, Bytes: int(m.cacheBytes[i].Load()), Share: reg.memory.rows[i].bytes}
 	}
 	return uses
 }
 
 func (m *Machine) publishCacheUse() {
-	for i := range m.cached {
+	for i := range m.cacheBytes {
 		t := &m.rows.types[i]
-		m.cached[i].Store(int64(t.young.bytes + t.old.bytes))
+		m.cacheBytes[i].Store(int64(t.young.bytes + t.old.bytes))
 	}
 }
 
-// defaultMemory is the limit of machines without Registry.Within, in bytes.
+// defaultMemory is the memory budget of a machine whose registry sets none, in bytes.
 const defaultMemory = 64 << 20
 
-// maxUnstored is how much of the log is applied again after a restart, in bytes: up to twice this size while the previous
-// batch is still being encoded.
-const maxUnstored = 16 << 20
+// maxUnflushed bounds how much of the log is replayed after a restart, in bytes. While a frozen batch is still being
+// encoded, up to twice this amount is unflushed.
+const maxUnflushed = 16 << 20
 
-// maxChanges also limits how much is applied again, because a small entry can change many rows, as a sweep does.
+// maxChanges also bounds the replay after a restart, because a small entry such as a sweep can change many rows.
 const maxChanges = 1 << 19
 
-// maxLarge limits the bytes of large calls that are not stored yet. Their values are rarely changed again, so collecting them
-// saves nothing, and all replicas would write them in one burst.
+// maxLarge limits the unflushed bytes of large calls. Their values are rarely overwritten, so buffering them saves no
+// writes, and it would make all replicas write them in one burst.
 const maxLarge = 128 << 10
 
-// divide splits the memory of one machine.
-func divide(b Budget, types []Type) memory {
+// divideBudget derives the limits of one machine from its budget. Three quarters of the memory go to the row cache.
+func divideBudget(b Budget, types []Type) memoryLimits {
 	bytes := b.Memory
 	total := 0
 	for i := range types {
@@ -97,10 +100,10 @@ func divide(b Budget, types []Type) memory {
 		rows[i] = rowShare{types[i].ID, bytes / 4 * 3 / total * max(b.Weights[types[i].Name], 1)}
 	}
 
-	return memory{
+	return memoryLimits{
 		rows:    rows,
 		clients: bytes / 16,
 		changes: min(bytes/1024, maxChanges),
-		log:     min(bytes/16, maxUnstored, cmp.Or(b.Unstored, maxUnstored)),
+		log:     min(bytes/16, maxUnflushed, cmp.Or(b.Unstored, maxUnflushed)),
 	}
 }

@@ -40,8 +40,8 @@ func TestWindowCacheIsBoundedBySize(t *testing.T) {
 	}
 
 	c, err := m.loadClient(id(0))
-	if err != nil || !c.known {
-		t.Fatalf("after reading the first client again: known is %v, error is %v", c.known, err)
+	if err != nil || !c.hasRecord {
+		t.Fatalf("after reading the first client again: known is %v, error is %v", c.hasRecord, err)
 	}
 
 	if again, err := m.replay(id(0), &c.slots[2]); err != nil || !bytes.Equal(AppendResults(nil, again.Results), results) {
@@ -62,7 +62,7 @@ func TestRowCacheIsBoundedBySize(t *testing.T) {
 			c.flush(&c.types[0], fsmtest.NewMemory().NewBatch())
 		}
 
-		c.age()
+		c.evict()
 		if c.full() || c.types[0].young.bytes != 0 {
 			t.Errorf("a new generation begins with %d bytes, want 0", c.types[0].young.bytes)
 		}
@@ -96,7 +96,7 @@ func TestADataTypeBorrowsMemoryButEvictsNothingWithinOtherShares(t *testing.T) {
 	rows := func(id uint8) int { return len(c.byID[id].young.byKey) + len(c.byID[id].old.byKey) }
 	read := func(id uint8, n int) {
 		for i := range n {
-			c.keep(fmt.Append([]byte{id}, i), nil, 0)
+			c.addIfRoom(fmt.Append([]byte{id}, i), nil, 0)
 			if all := rows(1) + rows(2) + rows(3); all > 6*share {
 				t.Fatalf("got %d cached rows, want at most %d", all, 6*share)
 			}

@@ -1,24 +1,27 @@
 package fsm
 
-// Outage is a span of shard time in which a shard may have had no leader: it committed no entry, and then began a new term.
-// Holders of leases could not report in it, so data types do not hold it against them.
+// Outage is a period of shard time in which a shard may have had no leader: it committed no entry and then started a new
+// term. Lease holders could not renew or complete their leases during it, so data types extend those leases; see Outage.Prolong.
 type Outage struct {
 	From, To Time
-	// If several outages were joined, the shard served from CalmFrom to CalmTo between two of them. A lease that began and
-	// ended in that time stays ended, even if its timer has not fired yet.
+	// If several outages were merged, CalmFrom to CalmTo is a period between two of them in which the shard was
+	// available. A lease that started and ended within that period is not extended, even if its timer has not fired yet.
 	CalmFrom, CalmTo Time
 }
 
 const (
-	// minOutage is in milliseconds. Callers retry through shorter pauses.
+	// minOutage is the shortest gap that counts as an outage, in milliseconds. Client retries cover shorter gaps.
 	minOutage = 1000
-	// OutageGrace is how long after an outage the holder of a lease may still report, in milliseconds.
+	// OutageGrace is the grace period that lease holders get after an outage, in milliseconds.
 	OutageGrace = 10_000
 )
 
-// Prolong returns the end of a lease that began at start and would end at end without the outage.
+// Prolong returns the effective end of a lease that runs from start to end. A lease that overlaps the outage lasts at
+// least until the end of the grace period.
 func (o Outage) Prolong(start, end Time) Time {
-	if start >= o.To || end <= o.From || (start >= o.CalmFrom && end <= o.CalmTo) {
+	overlaps := start < o.To && end > o.From
+	withinCalm := start >= o.CalmFrom && end <= o.CalmTo
+	if !overlaps || withinCalm {
 		return end
 	}
 	return max(end, o.To+OutageGrace)
@@ -27,7 +30,8 @@ func (o Outage) Prolong(start, end Time) Time {
 // LastOutage returns the shard's latest outage, which is zero if there was none.
 func (tx *Tx) LastOutage() Outage { return tx.m.applied.Outage }
 
-// beginTerm applies a TermStart entry. previous is the time of the entry before it.
+// beginTerm applies a TermStart entry, recording an outage if there was one. previous is the shard time of the entry
+// before it.
 func (m *Machine) beginTerm(previous Time) {
 	o := &m.applied.Outage
 	if previous == 0 || m.applied.Time-previous < minOutage {
@@ -35,9 +39,11 @@ func (m *Machine) beginTerm(previous Time) {
 	}
 
 	switch {
-	case previous >= o.To+OutageGrace: // otherwise the earlier outage goes on: not all holders have had their time
+	case previous >= o.To+OutageGrace:
+		// The grace period of the last outage is over, so this is a new outage. Otherwise the two are merged.
 		*o = Outage{From: previous}
-	case previous-o.To >= minOutage || o.CalmTo == 0: // in a shorter time, the timers of the last calm may not have fired
+	case previous-o.To >= minOutage || o.CalmTo == 0:
+		// A very short period of availability does not replace the recorded one, whose timers may not have fired yet.
 		o.CalmFrom = o.To
 		o.CalmTo = previous
 	}

@@ -14,7 +14,7 @@ type Outcome struct {
 	Frames []FrameOutcome
 	// Events were emitted by the entry's commands.
 	Events []Event
-	// Quiet is true if the entry has frames, and all their commands belong to quiet types.
+	// Quiet is true if the entry has frames and all their commands belong to data types with Type.Quiet.
 	Quiet bool
 	// Split is true if the shard split at this entry.
 	Split bool
@@ -31,9 +31,9 @@ type FrameOutcome struct {
 	// Code is OK if the frame was executed, now or earlier. Otherwise the frame had no effect and Message says why.
 	Code    Code
 	Message string
-	// Replayed is true if the frame was executed earlier and Results are the stored ones.
+	// Replayed is true if the frame is a duplicate and Results come from the client's window.
 	Replayed bool
-	// Index and Time are the log index and the shard time of the execution.
+	// Index and Time are the log index and shard time at which the frame was first executed, or at which it was rejected.
 	Index   uint64
 	Time    Time
 	Results []Result
@@ -47,7 +47,7 @@ func (o *FrameOutcome) Err() error {
 	return &Error{Code: o.Code, Message: o.Message}
 }
 
-// AppendFrameOutcome appends the encoding of o that nodes send to each other.
+// AppendFrameOutcome appends o to dst in the format that nodes use between each other.
 func AppendFrameOutcome(dst []byte, o *FrameOutcome) []byte {
 	replayed := byte(0)
 	if o.Replayed {

@@ -1,13 +1,15 @@
 package fsm
 
-// minPreload is the number of rows from which one iterator is cheaper than single reads.
+// minPreload is the number of rows from which one iterator is cheaper than separate point reads.
 const minPreload = 4
 
-// Cached reports whether Row can answer from memory. Replicas differ in this, so use it only to decide on Preload.
-func (tx *Tx) Cached(key []byte) bool { return tx.m.rows.lookup(tx.full(key)) != nil }
+// Cached reports whether the row under key is in the cache. The result differs between replicas, so use it only to decide
+// whether to call Preload.
+func (tx *Tx) Cached(key []byte) bool { return tx.m.rows.lookup(tx.fullKey(key)) != nil }
 
-// Preload reads rows into the cache with one iterator, so that Row finds them there. It changes no outcome, and unlike Iter
-// it writes no changed rows. The keys must ascend, and have few other keys between them.
+// Preload prefetches rows into the cache with a single iterator, so that Row finds them there. It does not affect any
+// outcome and, unlike Iter, does not flush dirty rows. The keys must be in ascending order and should have few other keys
+// between them.
 func (tx *Tx) Preload(keys []string, decode func([]byte) (Row, error)) error {
 	v := View{reader: tx.m.batch, rows: tx.m.rows, typeID: tx.typeID}
 	return v.preload(keys, decode, func(key []byte, row Row, size int) { v.rows.add(key, row, size) })
@@ -18,13 +20,15 @@ func (v *View) Preload(keys []string, decode func([]byte) (Row, error)) error {
 	if v.rows == nil {
 		return nil
 	}
-	return v.preload(keys, decode, v.rows.keep)
+	return v.preload(keys, decode, v.rows.addIfRoom)
 }
 
 func (v *View) preload(keys []string, decode func([]byte) (Row, error), add func(key []byte, row Row, size int)) error {
-	var missing []string // the store may have older versions of the other rows
+	// Load only rows that are not cached. The store may have stale versions of the others.
+	var missing []string
 	for _, key := range keys {
-		if v.key = append(append(v.key[:0], v.typeID), key...); v.rows.lookup(v.key) == nil && !v.rows.absent(v.key) {
+		v.key = append(append(v.key[:0], v.typeID), key...)
+		if v.rows.lookup(v.key) == nil && !v.rows.absent(v.key) {
 			missing = append(missing, string(v.key))
 		}
 	}

@@ -10,12 +10,12 @@ import (
 
 // The second data type of the tests stores its lists as rows, emits an event for each change, and has a point query.
 const (
-	toldType  = 9
-	opTell    = 1
-	opForget  = 2
-	opRefused = 3
-	opBroken  = 4
-	opAsk     = 64
+	toldType   = 9
+	opTell     = 1
+	opForget   = 2
+	opRejected = 3
+	opBroken   = 4
+	opAsk      = 64
 )
 
 func told() Type {
@@ -44,8 +44,8 @@ func told() Type {
 				tx.DeleteRow([]byte(q.key))
 				return &numbers{}, nil
 			}),
-			Command(opRefused, "refused", func(*Tx, *appendRequest) (*numbers, error) {
-				return nil, Errorf(Conflict, "refused")
+			Command(opRejected, "rejected", func(*Tx, *appendRequest) (*numbers, error) {
+				return nil, Errorf(Conflict, "rejected")
 			}),
 			Command(opBroken, "broken", func(tx *Tx, _ *appendRequest) (*numbers, error) {
 				tx.Emit([]byte("half"))
@@ -70,7 +70,7 @@ func tell(op uint8, key string, number uint64) Call {
 	return Call{Type: toldType, Op: op, Body: q.Append(nil)}
 }
 
-// memoryFor returns a memory limit that has room for two generations of the given number of small rows.
+// memoryFor returns a memory limit that fits two generations of the given number of small rows.
 func memoryFor(rows int) int { return (2*rows*rowOverhead*4 + 2) / 3 }
 
 // newTold returns a rig with both data types whose machine uses about as much memory as given.
@@ -86,8 +86,8 @@ func newTold(t *testing.T, memory int) *rig {
 	return r
 }
 
-// answer formats the result of a query, or "-" if the key was not found.
-func (r *rig) answer(results []Result, err error) string {
+// formatResult formats the result of a query, or "-" if the key was not found.
+func (r *rig) formatResult(results []Result, err error) string {
 	r.t.Helper()
 	if err != nil {
 		r.t.Fatal(err)
@@ -109,13 +109,13 @@ func (r *rig) inMemory(key string) string {
 	if applied.Index != r.m.Applied().Index {
 		r.t.Errorf("the query ran at index %d, want %d", applied.Index, r.m.Applied().Index)
 	}
-	return r.answer(results, err)
+	return r.formatResult(results, err)
 }
 
 func (r *rig) inStore(key string) string {
 	r.t.Helper()
 	results, _, err := r.reg.Query(r.store.View(), []Call{tell(opAsk, key, 0)})
-	return r.answer(results, err)
+	return r.formatResult(results, err)
 }
 
 func TestPointQueriesSeeUnflushedChanges(t *testing.T) {
@@ -123,7 +123,7 @@ func TestPointQueriesSeeUnflushedChanges(t *testing.T) {
 	expect := func(memory, store string) {
 		t.Helper()
 		if m, s := r.inMemory("a"), r.inStore("a"); m != memory || s != store {
-			t.Errorf("the machine answers %s, want %s; the store has %s, want %s", m, memory, s, store)
+			t.Errorf("the machine returns %s, want %s; the store has %s, want %s", m, memory, s, store)
 		}
 	}
 
@@ -209,7 +209,7 @@ func events(out Outcome) string {
 
 func TestEventsAreEmittedOnceInLogOrder(t *testing.T) {
 	r := newTold(t, defaultMemory)
-	frame := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{tell(opTell, "a", 1), tell(opRefused, "", 0)}}
+	frame := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{tell(opTell, "a", 1), tell(opRejected, "", 0)}}
 
 	out := r.apply(Entry{Frames: []Frame{{Calls: []Call{tell(opTell, "b", 2)}}, frame}})
 	if got, want := events(out), "9:b2 9:a1 "; got != want {
@@ -248,7 +248,7 @@ func TestReloadDiscardsEvents(t *testing.T) {
 	}
 
 	if _, _, err := r.m.Query([]Call{tell(opAsk, "a", 0)}); err == nil {
-		t.Error("a machine that has stopped answers queries")
+		t.Error("a machine that has stopped still serves queries")
 	}
 	if err := r.m.Reload(); err != nil {
 		t.Fatal(err)

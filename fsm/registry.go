@@ -11,26 +11,26 @@ type Registry struct {
 	stack  func() []byte // see WithStacks
 	types  []Type
 	byID   map[uint8]*Type
-	ops    [256][]Op // by type, then by number; a zero Number marks a hole
-	memory memory    // limits of each machine
+	ops    [256][]Op    // indexed by type, then by operation number; unused numbers have a zero Op
+	memory memoryLimits // for each machine
 }
 
-// Within returns a copy of the registry whose machines use about the given number of bytes each. The memory of a process
-// is divided among its shards. The limit does not affect any outcome.
+// Within returns a copy of the registry whose machines each use about the given number of bytes. The limit does not
+// affect any outcome.
 func (r *Registry) Within(bytes int) *Registry { return r.WithBudget(Budget{Memory: bytes}) }
 
 // WithBudget returns a copy of the registry whose machines have the given budget each.
 func (r *Registry) WithBudget(b Budget) *Registry {
 	within := *r
-	within.memory = divide(b, r.types)
+	within.memory = divideBudget(b, r.types)
 	return &within
 }
 
-// New returns a registry of the given data types. It returns an error if a number or a name is missing, a number is
-// used twice, or an operation has no slot.
+// New returns a registry of the given data types. It returns an error if a number or a name is missing, if a number is
+// used twice, or if the slots of an operation cannot be determined.
 func New(types ...Type) (*Registry, error) {
-	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divide(Budget{Memory: defaultMemory}, types)}
-	r.ops[0] = append(r.restoreOps(), halfOp()) // OpHalf has the next number
+	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divideBudget(Budget{Memory: defaultMemory}, types)}
+	r.ops[0] = append(r.restoreOps(), halfOp()) // OpHalf directly follows OpInspect, the last element
 
 	for i := range types {
 		t := &types[i]
@@ -79,18 +79,24 @@ func (r *Registry) Lookup(typeID, op uint8) (Op, bool) {
 	return ops[op], true
 }
 
-// Allowed reports whether members of the given feature level know all operations of the frame.
+// Allowed reports whether members at the given feature level support all operations of the frame.
 func (r *Registry) Allowed(f *Frame, level int) bool {
 	for i := range f.Calls {
 		c := &f.Calls[i]
-		if ops := r.ops[c.Type]; (c.Type != 0 || c.Op != 0) && (int(c.Op) >= len(ops) || ops[c.Op].Number == 0 || ops[c.Op].Level > level) {
+		if c.Type == 0 && c.Op == 0 { // Noop
+			continue
+		}
+
+		ops := r.ops[c.Type]
+		known := int(c.Op) < len(ops) && ops[c.Op].Number != 0
+		if !known || ops[c.Op].Level > level {
 			return false
 		}
 	}
 	return true
 }
 
-// Point reports whether all calls are queries that Machine.Query can answer from memory.
+// Point reports whether all calls are point queries, which Machine.Query can serve without a flush.
 func (r *Registry) Point(calls []Call) bool {
 	for _, call := range calls {
 		if op, ok := r.Lookup(call.Type, call.Op); !ok || !op.Point {
@@ -100,27 +106,32 @@ func (r *Registry) Point(calls []Call) bool {
 	return true
 }
 
-// Query answers queries from the current state, including changes that are not in the store yet. Registry.Point must be
-// true for the calls. Query must not run concurrently with Apply, Flush or Reload.
+// Query runs point queries on the current state, including unflushed changes, and returns their results and the position
+// of that state. Registry.Point must be true for the calls. Query must not run concurrently with Apply, Flush or Reload.
 func (m *Machine) Query(calls []Call) ([]Result, Applied, error) {
 	if m.failed != nil {
 		return nil, Applied{}, m.failed
 	}
-	results, err := m.reg.query(&View{reader: m.batch, rows: m.rows, now: m.applied.Time, reg: m.reg, half: m.applied.Half, rewinding: m.applied.Rewinding()}, &m.restore, calls)
+
+	view := &View{reader: m.batch, rows: m.rows, now: m.applied.Time, reg: m.reg, half: m.applied.Half, rewinding: m.applied.Rewinding()}
+	results, err := m.reg.query(view, &m.restore, calls)
 	m.publishCacheUse()
 	return results, m.applied, err
 }
 
-// queryBytes is the expected size of an answer. Larger answers only cost an allocation.
+// queryBytes is the expected size of a query's response. A larger response only costs an extra allocation.
 const queryBytes = 192
 
-// MaxResultBytes is the size of the answers after which the remaining queries of a frame are refused. They get the code
-// Exhausted with the message FrameFull, because older nodes would not understand a new code.
+// Once the responses to a frame's queries reach MaxResultBytes, the remaining queries are rejected with the code
+// Exhausted and the message FrameFull. The condition has no code of its own because older nodes would not understand one.
+// Other code compares the message, so it must not change.
 const (
 	MaxResultBytes = 2 << 20
 	FrameFull      = "the answers to the other queries of the frame are too large: send this one again"
 )
 
+// query runs the calls on v and returns one result for each. An *Error from a query becomes its result; any other error
+// fails them all.
 func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, error) {
 	results := make([]Result, len(calls))
 	buf := make([]byte, 0, queryBytes*len(calls))
@@ -132,16 +143,16 @@ func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, err
 		}
 
 		if r.fenced(restore, call.Type) {
-			results[i] = Result{Code: Restoring, Body: []byte(restoring)}
+			results[i] = Result{Code: Restoring, Body: []byte(restoringMessage)}
 			continue
 		}
 
 		if v.rewinding && call.Type != 0 {
-			results[i] = Result{Code: Restoring, Body: []byte(rewinding)}
+			results[i] = Result{Code: Restoring, Body: []byte(rewindingMessage)}
 			continue
 		}
 
-		if len(buf) >= MaxResultBytes && call.Type != 0 { // queries about the shard itself have tiny answers
+		if len(buf) >= MaxResultBytes && call.Type != 0 { // built-in queries have tiny responses
 			results[i] = Result{Code: Exhausted, Body: []byte(FrameFull)}
 			continue
 		}
@@ -150,18 +161,18 @@ func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, err
 		begin := len(buf)
 
 		var body []byte
-		err := contain(nil, func() (err error) {
+		err := catchPanic(nil, func() (err error) {
 			body, err = op.query(v, call.Body, buf)
 			return err
 		})
 
-		var refusal *Error
+		var rejected *Error
 		switch {
 		case err == nil:
 			buf = body
 			results[i].Body = body[begin:len(body):len(body)]
-		case errors.As(err, &refusal):
-			results[i] = Result{Code: refusal.Code, Body: []byte(refusal.Message)}
+		case errors.As(err, &rejected):
+			results[i] = Result{Code: rejected.Code, Body: []byte(rejected.Message)}
 		default:
 			return nil, fmt.Errorf("query %d of type %d: %w", call.Op, call.Type, err)
 		}
@@ -170,7 +181,7 @@ func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, err
 	return results, nil
 }
 
-// checkLevel returns an error if this build cannot execute an entry as the build that proposed it did.
+// checkLevel returns an error if this build cannot execute an entry in the same way as the build that proposed it.
 func (r *Registry) checkLevel(e *Entry) error {
 	if e.Level > Level {
 		return fmt.Errorf("%w: an entry of feature level %d, this node has %d: upgrade it", ErrCorrupt, e.Level, Level)
@@ -186,6 +197,7 @@ func (r *Registry) checkLevel(e *Entry) error {
 		return nil
 	}
 
-	// This is not ErrCorrupt, because the advice for damaged data is to delete it.
-	return fmt.Errorf("the log has an entry of feature level %d, but this program needs level %d or higher: %s", e.Level, MinLevel, AdviceTooOld)
+	// Do not wrap ErrCorrupt: operators are advised to delete corrupt data, and this data is intact.
+	return fmt.Errorf("the log has an entry of feature level %d, but this program needs level %d or higher: %s",
+		e.Level, MinLevel, AdviceTooOld)
 }

@@ -9,18 +9,20 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Operations of the machine itself, which has type number 0. Except for opLoad, they take and return a Restore.
+// Built-in operations (type 0) that restore a backup; package rpc/operations/restore drives them. A restore fences the
+// data types that it restores, which blocks their commands, queries and sweeps. It then clears the rows of earlier
+// attempts, loads the rows of the backup, and commits. Except for opLoad, the operations take and return a Restore.
 const (
 	OpBeginRestore  = 1  // fences Types, or takes over from an earlier attempt
-	OpClear         = 2  // deletes some rows of the fenced types; the phase is Loading when none is left
+	OpClear         = 2  // deletes some rows of the fenced types; enters the phase Loading when none are left
 	opLoad          = 3  // see Load
 	OpCommitRestore = 4  // lifts the fence
-	OpEndRestore    = 5  // notes in the catalog that all shards have committed
+	OpEndRestore    = 5  // records in the catalog that all shards have committed
 	OpResume        = 6  // clears Held, and replaces entries of Restored
-	OpInspect       = 64 // returns the state, with the requested types that have data as Occupied
+	OpInspect       = 64 // returns the state; Occupied lists the requested types that have data
 )
 
-// Phase is how far a restore has come in a group. The values are stored.
+// Phase is the progress of a restore in one group. The values are stored and must not change.
 type Phase uint8
 
 // The phases.
@@ -28,24 +30,24 @@ const (
 	Idle      Phase = 0
 	Clearing  Phase = 1
 	Loading   Phase = 2
-	Failed    Phase = 3 // a row was refused, so the attempt cannot be committed
+	Failed    Phase = 3 // a row was rejected, so the attempt cannot be committed
 	Committed Phase = 4
 )
 
-// maxBase leaves room for ids that multiply Tx.Index by MaxOps.
+// maxBase is the largest Restore.Base. It keeps ids that multiply Tx.Index by MaxOps from overflowing.
 const maxBase = 1 << 53
 
 // Restore is the state of the last restore in a group. It is stored as JSON.
 type Restore struct {
 	Backup string `json:",omitempty"`
-	// Attempt grows with each run. Commands of other attempts are refused.
+	// Attempt increases with each run and acts as a fencing token: commands of other attempts are rejected.
 	Attempt uint64 `json:",omitempty"`
 	Phase   Phase  `json:",omitempty"`
 	// Types are the numbers of the data types, in ascending order. They are fenced until the commit.
 	Types []uint8 `json:",omitempty"`
 	// Base is added to log indexes, so that ids made from Tx.Index are greater than all restored ones.
 	Base uint64 `json:",omitempty"`
-	// Held is true while no data type may call other services. It is only used while PerType is false.
+	// Held is true while no data type may call external services. It is only used while PerType is false.
 	Held bool `json:",omitempty"`
 
 	// PerType is true once Restored lists all data types that came from a backup. Restores below IsolationLevel did not
@@ -62,9 +64,9 @@ type Restore struct {
 // RestoredType is the state of a data type that came from a backup.
 type RestoredType struct {
 	ID uint8
-	// Held is true while the type must not call other services.
+	// Held is true while the type must not call external services.
 	Held bool `json:",omitempty"`
-	// DropBefore is 0, or the time before which held deliveries must have been due to be dropped instead of sent.
+	// DropBefore, if not 0, is a cutoff: held deliveries that were due before it are dropped instead of sent.
 	DropBefore Time `json:",omitempty"`
 	// Sources has an entry for each folder from which the type has inherited objects.
 	Sources []ObjectSource `json:",omitempty"`
@@ -75,14 +77,15 @@ type ObjectSource struct {
 	Folder string `json:",omitempty"`
 	// Bucket is a value like that of --bucket. Empty means the node's own --bucket.
 	Bucket string `json:",omitempty"`
-	// Via is the id of the cluster of the backup if that had itself inherited the folder, and is empty otherwise.
+	// Via is the id of the backed-up cluster if that cluster had itself inherited the folder. Otherwise it is empty.
 	Via string `json:",omitempty"`
 }
 
-// Of returns the state of a data type, given the catalog's Restore. restored is false if its data did not come from a backup.
+// Of returns the restore state of a data type. r must be the catalog's Restore. restored is false if the type's data did
+// not come from a backup.
 func (r *Restore) Of(typeID uint8) (_ RestoredType, restored bool) {
 	if !r.PerType {
-		// It is unknown which types were restored, so all count. Their objects are in the cluster's own bucket.
+		// The restore did not record its types, so assume all of them. Their objects are in the cluster's own bucket.
 		if r.Backup == "" && !r.Held {
 			return RestoredType{ID: typeID}, false
 		}
@@ -97,17 +100,17 @@ func (r *Restore) Of(typeID uint8) (_ RestoredType, restored bool) {
 	return RestoredType{ID: typeID}, false
 }
 
-// record adds or replaces the entries that a command has for single data types.
-func (r *Restore) record(q *Restore) {
-	if !q.PerType {
+// record merges the per-type entries of req into r, replacing existing entries for the same data types.
+func (r *Restore) record(req *Restore) {
+	if !req.PerType {
 		return
 	}
 	r.PerType = true
 	r.Held = false
 
-	// Views of the state may share the old slice.
+	// Copy on write, because copies of the state may share the old slice.
 	r.Restored = slices.Clone(r.Restored)
-	for _, next := range q.Restored {
+	for _, next := range req.Restored {
 		r.Restored = slices.DeleteFunc(r.Restored, func(t RestoredType) bool { return t.ID == next.ID })
 		r.Restored = append(r.Restored, next)
 	}
@@ -147,28 +150,30 @@ func ReadRestore(r kv.Reader) (state Restore, _ error) {
 // Span is the range of keys from Lower up to, but not including, Upper.
 type Span struct{ Lower, Upper string }
 
-// Shared describes a type that the cluster needs during a restore. It is never fenced, and its Load merges rows.
+// Shared describes a data type that the cluster needs during a restore. Such a type is never fenced, and its Type.Load
+// merges the rows of the backup with the existing rows.
 type Shared struct {
-	// Spans are the rows that it keeps for other types, by their numbers. They count as data of these
-	// types and are cleared with them.
+	// Spans lists the rows that the shared type keeps on behalf of other data types, by the number of the other type.
+	// These rows count as that type's data and are cleared with it.
 	Spans map[uint8][]Span
-	// Begin can refuse a restore. It is not called for an attempt that only undoes another one. It may be nil.
+	// Begin can reject a restore by returning an error. It is not called for an attempt that only aborts an earlier one.
+	// It may be nil.
 	Begin func(tx *Tx) error
 	// Commit is called before the fence is lifted. It may be nil.
 	Commit func(tx *Tx) error
 }
 
-const restoring = "this data type is being restored from a backup: try again when the restore has finished"
+const restoringMessage = "this data type is being restored from a backup: try again when the restore has finished"
 
-// Fence returns an error while a data type is being restored. Only shared types need to ask.
+// Fence returns a Restoring error if the given data type is being restored. Only shared types need to call it.
 func (tx *Tx) Fence(typeID uint8) error {
 	if tx.m.restore.Fences(typeID) {
-		return Errorf(Restoring, restoring)
+		return Errorf(Restoring, restoringMessage)
 	}
 	return nil
 }
 
-// Restoring reports whether a restore is unfinished in this group.
+// Restoring reports whether a restore is in progress in this group.
 func (tx *Tx) Restoring() bool { return tx.m.restore.Phase != Idle }
 
 // fenced reports whether commands, queries and sweeps of a type must not run.
@@ -176,7 +181,7 @@ func (r *Registry) fenced(state *Restore, typeID uint8) bool {
 	return state.Fences(typeID) && r.byID[typeID] != nil && r.byID[typeID].Shared == nil
 }
 
-// restoreOps returns the machine's own operations, by number.
+// restoreOps returns the built-in operations except OpHalf, indexed by number.
 func (r *Registry) restoreOps() []Op {
 	ops := make([]Op, OpInspect+1)
 	for _, op := range []Op{
@@ -186,7 +191,7 @@ func (r *Registry) restoreOps() []Op {
 		Command(OpCommitRestore, "commit_restore", commitRestore).Essential(),
 		Command(OpEndRestore, "end_restore", endRestore).Essential(),
 		Command(OpResume, "resume", resume).Essential(),
-		Command(opFree, "free_records", free).Essential().Since(SharesLevel),
+		Command(opFree, "free_records", freeRecords).Essential().Since(SharesLevel),
 		QueryOp(OpInspect, "inspect", r.inspect),
 	} {
 		ops[op.Number] = op
@@ -200,16 +205,16 @@ func (m *Machine) saveRestore() Restore {
 	return m.restore
 }
 
-// dropRows empties the cache of rows, so that it cannot hide direct writes.
+// dropRows writes the dirty rows to the batch and empties the row cache, so that cached rows cannot shadow direct writes.
 func (m *Machine) dropRows() {
-	m.encodeSome(-1)
+	m.encodeSome(allRows)
 	for i := range m.rows.types {
-		m.direct += m.rows.flush(&m.rows.types[i], m.batch)
+		m.batchWrites += m.rows.flush(&m.rows.types[i], m.batch)
 	}
 	m.rows = newRowCache(m.reg.memory.rows)
 }
 
-// Expect returns an error unless an attempt is the current one and is in one of the phases.
+// Expect returns a Conflict error unless attempt is the current attempt and the restore is in one of the given phases.
 func (r *Restore) Expect(attempt uint64, phases ...Phase) error {
 	if attempt != r.Attempt {
 		return Errorf(Conflict, "another restore has taken over")
@@ -220,28 +225,31 @@ func (r *Restore) Expect(attempt uint64, phases ...Phase) error {
 	return nil
 }
 
-func (r *Registry) inspect(v *View, q *Restore) (Restore, error) {
+func (r *Registry) inspect(v *View, req *Restore) (Restore, error) {
 	state, err := ReadRestore(v.reader)
 	if err == nil {
-		state.Occupied, err = r.occupied(v.reader, &state, q.Types)
+		state.Occupied, err = r.occupied(v.reader, &state, req.Types)
 	}
 	return state, err
 }
 
-// beginRestore keeps the fences of earlier attempts. So an attempt without types and rows undoes them.
-func beginRestore(tx *Tx, q *Restore) (Restore, error) {
-	m, old := tx.m, tx.m.restore
+// beginRestore implements OpBeginRestore. The types that earlier attempts fenced stay fenced and will be cleared, so an
+// attempt without types or rows aborts those attempts.
+func beginRestore(tx *Tx, req *Restore) (Restore, error) {
+	m := tx.m
+	old := m.restore
+
 	switch {
-	case q.Attempt <= old.Attempt:
+	case req.Attempt <= old.Attempt:
 		return old, Errorf(Conflict, "another restore has taken over")
 	case old.Phase == Committed:
 		return old, Errorf(Conflict, "another restore is just finishing")
-	case q.Base > maxBase:
+	case req.Base > maxBase:
 		return old, Errorf(Invalid, "the backup has an impossible log index")
 	}
 
 	for i := range m.reg.types {
-		if t := &m.reg.types[i]; t.Shared != nil && t.Shared.Begin != nil && len(q.Types) > 0 {
+		if t := &m.reg.types[i]; t.Shared != nil && t.Shared.Begin != nil && len(req.Types) > 0 {
 			tx.typeID = t.ID
 			if err := t.Shared.Begin(tx); err != nil {
 				return old, err
@@ -250,7 +258,7 @@ func beginRestore(tx *Tx, q *Restore) (Restore, error) {
 	}
 
 	m.dropRows()
-	occupied, err := m.reg.occupied(m.batch, &old, q.Types)
+	occupied, err := m.reg.occupied(m.batch, &old, req.Types)
 	if err != nil {
 		return old, err
 	}
@@ -258,23 +266,28 @@ func beginRestore(tx *Tx, q *Restore) (Restore, error) {
 		return old, Errorf(Conflict, "a client has written data while the restore began: undo it with holdfast backup abort")
 	}
 
-	types := slices.Concat(old.Types, q.Types)
+	types := slices.Concat(old.Types, req.Types)
 	slices.Sort(types)
 
 	m.restore = Restore{
-		Backup: q.Backup, Attempt: q.Attempt, Phase: Clearing, Types: slices.Compact(types), Base: max(old.Base, q.Base), Held: old.Held,
-		PerType: old.PerType, Restored: old.Restored,
+		Backup: req.Backup, Attempt: req.Attempt, Phase: Clearing, Types: slices.Compact(types), Base: max(old.Base, req.Base),
+		Held: old.Held, PerType: old.PerType, Restored: old.Restored,
 	}
 
-	m.restore.record(q)
+	m.restore.record(req)
 	return m.saveRestore(), nil
 }
 
-// commitRestore enters the phase of the request: Committed in the catalog, which decides for all groups, and Idle in shards.
-func commitRestore(tx *Tx, q *Restore) (Restore, error) {
-	m, r := tx.m, &tx.m.restore
-	if err := r.Expect(q.Attempt, Loading, Committed, Idle); err != nil || r.Phase != Loading {
-		return *r, err
+// commitRestore implements OpCommitRestore. It enters the phase that the request names: Committed in the catalog, whose
+// commit decides the outcome for all groups, and Idle in a shard.
+func commitRestore(tx *Tx, req *Restore) (Restore, error) {
+	m := tx.m
+	state := &m.restore
+	if err := state.Expect(req.Attempt, Loading, Committed, Idle); err != nil {
+		return *state, err
+	}
+	if state.Phase != Loading { // already committed
+		return *state, nil
 	}
 
 	m.dropRows()
@@ -282,21 +295,23 @@ func commitRestore(tx *Tx, q *Restore) (Restore, error) {
 		if t := &m.reg.types[i]; t.Shared != nil && t.Shared.Commit != nil {
 			tx.typeID = t.ID
 			if err := t.Shared.Commit(tx); err != nil {
-				return *r, err
+				return *state, err
 			}
 		}
 	}
 
-	if r.Phase, r.Held = q.Phase, r.Held || q.Held; r.Phase == Idle {
-		r.Types = nil
+	state.Phase = req.Phase
+	state.Held = state.Held || req.Held
+	if state.Phase == Idle {
+		state.Types = nil
 	}
 
-	r.record(q)
+	state.record(req)
 	return m.saveRestore(), nil
 }
 
-func endRestore(tx *Tx, q *Restore) (Restore, error) {
-	if err := tx.m.restore.Expect(q.Attempt, Committed, Idle); err != nil {
+func endRestore(tx *Tx, req *Restore) (Restore, error) {
+	if err := tx.m.restore.Expect(req.Attempt, Committed, Idle); err != nil {
 		return Restore{}, err
 	}
 	tx.m.restore.Phase = Idle
@@ -304,11 +319,11 @@ func endRestore(tx *Tx, q *Restore) (Restore, error) {
 	return tx.m.saveRestore(), nil
 }
 
-func resume(tx *Tx, q *Restore) (Restore, error) {
+func resume(tx *Tx, req *Restore) (Restore, error) {
 	if tx.m.restore.Phase != Idle {
 		return Restore{}, Errorf(Conflict, "the restore is unfinished: wait for it, or run it again")
 	}
 	tx.m.restore.Held = false
-	tx.m.restore.record(q)
+	tx.m.restore.record(req)
 	return tx.m.saveRestore(), nil
 }

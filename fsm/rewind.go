@@ -8,19 +8,22 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Shard time goes back only if an operator asks for it, after all clocks were ahead. A SetBack entry begins a rewind, and
-// Sweep entries carry it out in steps. First they delete what has expired at the old time. Then they set the new time, and
-// move the times in client windows, in the expiry index and in the rows of each type. Meanwhile shard time stands still, and
-// commands and queries are refused without being recorded.
+// A rewind sets shard time back. It happens only when an operator requests it, to recover from clocks that were all ahead.
+//
+// A SetBack entry starts the rewind, and Sweep entries carry it out in bounded steps. The first steps delete what has expired
+// at the old time. The later steps set the new time and adjust the timestamps in client windows, in the expiry index and in
+// the rows of each data type. Until the rewind ends, shard time does not advance, and new commands and queries are rejected
+// without being recorded.
 
-// Rewind is a step of shard time back from From to To. Its methods return the new value of a stored time. They leave 0 as it
-// is, and they never return a later time.
+// Rewind is a change of shard time from From back to To. Its methods each convert one kind of stored timestamp. They
+// leave 0 unchanged and never return a later time than they were given.
 type Rewind struct{ From, To Time }
 
-// Past is for the time at which something has happened.
+// Past converts the time of a past event, so that it does not end up in the future.
 func (r Rewind) Past(t Time) Time { return min(t, r.To) }
 
-// Deadline is for the end of a duration. It keeps the time that remains, and what has passed stays in the past.
+// Deadline converts the end of a duration, such as a TTL. It preserves the remaining time. A deadline that has passed
+// stays in the past.
 func (r Rewind) Deadline(t Time) Time {
 	if t <= r.From {
 		return r.Past(t)
@@ -28,7 +31,7 @@ func (r Rewind) Deadline(t Time) Time {
 	return t - (r.From - r.To)
 }
 
-// Date is for a time that a caller has chosen. It changes only if it has passed, so that it stays in the past.
+// Date converts an absolute time that a client chose. It changes the time only if it has passed, to keep it in the past.
 func (r Rewind) Date(t Time) Time {
 	if t <= r.From {
 		return r.Past(t)
@@ -36,7 +39,8 @@ func (r Rewind) Date(t Time) Time {
 	return t
 }
 
-// Due is for a time that may be a Deadline or a Date, and was stored at setAt. If shard time was right then, so is t.
+// Due converts a time that may be either a Deadline or a Date, and that was stored at setAt. If setAt is not after To,
+// shard time was still correct then, so t is treated as a Date.
 func (r Rewind) Due(t, setAt Time) Time {
 	if setAt > r.To {
 		return r.Deadline(t)
@@ -44,7 +48,7 @@ func (r Rewind) Due(t, setAt Time) Time {
 	return r.Date(t)
 }
 
-// Move replaces each of the stored times by the result of a method of Rewind.
+// Move converts each of the timestamps in place with method, which is a method of Rewind.
 func Move[T ~int64](method func(Time) Time, times ...*T) {
 	for _, t := range times {
 		*t = T(method(Time(*t)))
@@ -55,12 +59,12 @@ func Move[T ~int64](method func(Time) Time, times ...*T) {
 func (a Applied) Rewinding() bool { return a.Rewind != Rewind{} }
 
 const (
-	// maxRewound is the number of keys in one step. Changing it needs a new feature level.
+	// maxRewound is the number of keys that one step processes. Changing it requires a new feature level.
 	maxRewound = 1024
-	// retriesEnd is how long after a rewind a client may still repeat a frame from before it, in milliseconds. The deadline of
-	// such a frame no longer stops it, so its record must.
-	retriesEnd = 3600 * 1000
-	rewinding  = "the shard's time is being set back: try again in a moment"
+	// retryHorizon is how long after a rewind a client may still retry a frame from before it, in milliseconds. The
+	// deadline of such a frame may now be far in the future, so only the client's record prevents a second execution.
+	retryHorizon     = 3600 * 1000
+	rewindingMessage = "the shard's time is being set back: try again in a moment"
 )
 
 // beginRewind applies a SetBack entry. It has no effect during a restore or another rewind.
@@ -70,32 +74,40 @@ func (m *Machine) beginRewind(to Time) {
 	}
 }
 
-// refuseDuringRewind reports whether it has refused a frame, because the times in the rows do not agree yet.
-func (m *Machine) refuseDuringRewind(out *FrameOutcome) bool {
+// rejectDuringRewind rejects a frame if a rewind is in progress, and reports whether it did. The timestamps in the rows
+// are inconsistent until the rewind ends.
+func (m *Machine) rejectDuringRewind(out *FrameOutcome) bool {
 	if m.applied.Rewinding() {
-		*out = FrameOutcome{Code: Restoring, Message: rewinding, Index: m.applied.Index, Time: m.applied.Time}
+		*out = m.rejection(Restoring, rewindingMessage)
 	}
 	return m.applied.Rewinding()
 }
 
-// rewindSome takes the next step of a rewind.
+// rewindSome performs the next step of a rewind.
 func (m *Machine) rewindSome(tx *Tx) error {
 	r := m.applied.Rewind
 	if m.applied.Time == r.From {
-		// m.next differs between replicas, because it is only a lower bound.
-		if first, err := firstExpiry(m.batch, m.swept); err != nil || (first != 0 && first <= r.From) {
+		// Sweep until nothing is due at the old time. Read the index to decide, because m.earliestExpiry is only a lower
+		// bound and differs between replicas.
+		first, err := firstExpiry(m.batch, m.sweptTo)
+		if err != nil {
 			return errors.Join(err, m.sweep(tx))
 		}
+		if first != 0 && first <= r.From {
+			return m.sweep(tx)
+		}
+
 		m.applied.Time = r.To
 		m.applied.Outage = Outage{}
 	}
 
-	// The step reads the store, so nothing may be only in memory.
+	// The step reads and writes the batch directly, so write back the caches and empty them.
 	m.dropRows()
 	m.flushWindows()
 	clear(m.clients)
 	m.clientBytes = 0
-	m.swept = 0
+	m.sweptTo = 0
+
 	keys, err := m.keysToRewind()
 	if err != nil {
 		return fmt.Errorf("read the rows to rewind: %w", err)
@@ -112,6 +124,8 @@ func (m *Machine) rewindSome(tx *Tx) error {
 	}
 
 	m.enter(0, 0)
+
+	// More keys may follow. Store a cursor that points just past the last key.
 	if len(keys) == maxRewound {
 		m.set([]byte(keyRewound), append(keys[len(keys)-1], 0))
 		return nil
@@ -119,11 +133,12 @@ func (m *Machine) rewindSome(tx *Tx) error {
 
 	m.del([]byte(keyRewound))
 	m.applied.Rewind = Rewind{}
-	m.next, err = firstExpiry(m.batch, 0)
+	m.earliestExpiry, err = firstExpiry(m.batch, 0)
 	return err
 }
 
-// keysToRewind returns the keys of the next step. The expiry index comes before the rows, which may add entries to it.
+// keysToRewind returns the keys for the next step. The expiry index sorts before the rows of data types, so entries that
+// Type.Rewind adds to it are not converted a second time.
 func (m *Machine) keysToRewind() (keys [][]byte, _ error) {
 	from, err := m.batch.Get([]byte(keyRewound))
 	if err != nil && !errors.Is(err, kv.ErrNotFound) {
@@ -141,7 +156,7 @@ func (m *Machine) rewindKey(tx *Tx, key []byte) error {
 	r := m.applied.Rewind
 	if at, typeID, row, ok := splitExpiryKey(key); ok {
 		m.del(key)
-		m.expireAt(typeID, row, r.Deadline(at)) // the new key is before the old one, so no step finds it again
+		m.expireAt(typeID, row, r.Deadline(at)) // the new key does not sort after the old one, so no later step visits it
 		return nil
 	}
 
@@ -154,10 +169,13 @@ func (m *Machine) rewindKey(tx *Tx, key []byte) error {
 		return nil
 	}
 
-	m.at.typeID, tx.typeID = t.ID, t.ID
+	m.current.typeID = t.ID
+	tx.typeID = t.ID
 	return t.Rewind(tx, key[1:], r)
 }
 
+// rewindWindow caps the deadline in a window slot at retryHorizon after the new time, so that the client's record
+// expires.
 func (m *Machine) rewindWindow(key []byte) error {
 	value, err := m.batch.Get(key)
 	if err != nil {
@@ -165,9 +183,13 @@ func (m *Machine) rewindWindow(key []byte) error {
 	}
 
 	s, err := decodeWindowSlot(value)
-	if latest := m.applied.Rewind.To + retriesEnd; err == nil && s.deadline > latest {
+	if err != nil {
+		return err
+	}
+
+	if latest := m.applied.Rewind.To + retryHorizon; s.deadline > latest {
 		s.deadline = latest
 		m.set(key, s.append(nil))
 	}
-	return err
+	return nil
 }

@@ -54,7 +54,7 @@ func TestARetryFromBeforeARewindGetsItsFirstResult(t *testing.T) {
 
 	r.beginRewind(func() { r.frame(first) })
 	if again, other := r.frame(first), r.frame(second); !again.Replayed || other.Code != Restoring {
-		t.Errorf("during the rewind: got %+v and %+v, want a replay and a refusal", again, other)
+		t.Errorf("during the rewind: got %+v and %+v, want a replay and a rejection", again, other)
 	}
 
 	r.finishRewind()
@@ -63,7 +63,7 @@ func TestARetryFromBeforeARewindGetsItsFirstResult(t *testing.T) {
 		t.Errorf("afterwards: got %+v, %+v and the list %s", again, other, r.list("k"))
 	}
 
-	r.now += 2 * retriesEnd
+	r.now += 2 * retryHorizon
 	if r.apply(Entry{Kind: Sweep}); r.m.Applied().Clients != 0 {
 		t.Error("the client's record is kept until the old time")
 	}

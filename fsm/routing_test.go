@@ -35,7 +35,7 @@ func TestACommandBelongsToTheSlotOfItsRoutingKeyUnlessItSaysOtherwise(t *testing
 	}
 }
 
-func TestACommandWithoutASlotIsRefusedAtTheStart(t *testing.T) {
+func TestACommandWithoutASlotIsRejectedAtTheStart(t *testing.T) {
 	op := Command(1, "put", func(*Tx, *Restore) (Restore, error) { return Restore{}, nil })
 	if _, err := New(inShards(op)); err == nil || !strings.Contains(err.Error(), "RoutingKey") {
 		t.Errorf("got %v, want advice to add a routing key", err)

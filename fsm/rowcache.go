@@ -7,23 +7,26 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// rowOverhead is roughly the memory that a cached row uses on top of the size of its encoding.
+// rowOverhead is the approximate memory that a cached row uses in addition to the size of its encoding, in bytes.
 const rowOverhead = 256
 
-// rowCache keeps the decoded rows of each data type in two generations. A row of the old generation moves to the young
-// one when it is used. When the cache is full, the types that exceed their share start a new generation, and so drop the
-// rows that were not used for a whole generation. A type can borrow what others do not use, but cannot evict rows within
-// their shares. Which rows are cached does not affect any outcome (I1).
+// rowCache is a write-back cache of decoded rows. It belongs to a Machine and is not safe for concurrent use. Which rows
+// are cached does not affect any outcome (I1).
 //
-// Changed rows are encoded into a batch either all at once, by flush, or in small steps: freeze assigns them to a
-// batch, and encodeSome then encodes some at a time. If a frozen row is about to change, own encodes it first.
+// Eviction approximates LRU with two generations for each data type. A row in the old generation is promoted to the young
+// one when it is used. When the cache is full, each type that exceeds its share starts a new generation, which evicts the
+// rows that went unused for a whole generation. A type can borrow memory that other types do not use, but cannot evict
+// rows that are within their shares.
+//
+// Dirty rows are encoded into a batch either all at once, by flush, or incrementally: freeze assigns them to a batch, and
+// encodeSome then encodes a few at a time. If a frozen row is about to change, lookupForWrite encodes it first.
 type rowCache struct {
-	types []typeRows
-	byID  [256]*typeRows
-	most  int       // maximum size of one generation of all types
-	dirty int       // number of changed rows of all types
-	into  kv.Writer // batch for the frozen rows
-	buf   []byte
+	types       []typeRows
+	byID        [256]*typeRows
+	capacity    int       // maximum size of one generation of all types, in bytes
+	dirty       int       // number of dirty rows of all types
+	frozenBatch kv.Writer // receives the frozen rows; nil when no flush is in progress
+	buf         []byte
 }
 
 type cachedRow struct {
@@ -31,21 +34,22 @@ type cachedRow struct {
 	row        Row // nil: the key is known to have no row
 	size       int // size of the encoding when the row was created, or last read or written
 	generation uint64
-	dirty      bool
-	frozen     bool
+	dirty      bool // changed since it was last written or frozen
+	frozen     bool // waiting to be encoded into frozenBatch
 	unstored   bool // neither the store nor a batch has the key, so a deletion need not be written
 }
 
 // typeRows is the part of the cache that belongs to one data type.
 type typeRows struct {
-	young, old generation
-	number     uint64 // of the young generation
-	share      int    // guaranteed size of one generation
-	dirty      []*cachedRow
-	frozen     []*cachedRow // rows assigned to into; those whose frozen flag is cleared are already encoded
-	// whole is true if the type had no rows when the cache was made, and none was dropped since. Then a key that is not
-	// cached has no row, unless bypassed has its first byte.
-	whole    bool
+	young, old  generation
+	youngNumber uint64 // compared with cachedRow.generation
+	share       int    // guaranteed size of one generation, in bytes
+	dirty       []*cachedRow
+	frozen      []*cachedRow // rows assigned to frozenBatch; those whose frozen flag is cleared are already encoded
+
+	// complete is true if the type had no rows when the cache was created and no row has been evicted since. A cache miss
+	// then proves that the row does not exist, unless bypassed is set for the first byte of its key.
+	complete bool
 	bypassed [256]bool // keys that begin with these bytes were written without the cache
 }
 
@@ -63,7 +67,7 @@ func (g *generation) add(r *cachedRow) {
 	g.bytes += rowOverhead + r.size
 }
 
-// newest returns the last rows that fit into the given size.
+// newest returns a generation with as many of the most recently added rows as fit into the given size.
 func (g *generation) newest(bytes int) generation {
 	kept := newGeneration(0)
 	for _, r := range slices.Backward(g.order) {
@@ -80,12 +84,12 @@ func newRowCache(shares []rowShare) *rowCache {
 	for i, s := range shares {
 		c.types[i] = typeRows{young: newGeneration(0), share: s.bytes / 2}
 		c.byID[s.typeID] = &c.types[i]
-		c.most += s.bytes / 2
+		c.capacity += s.bytes / 2
 	}
 	return c
 }
 
-// lookup returns a row for reading, or nil.
+// lookup returns a row for reading and promotes it to the young generation. It returns nil on a cache miss.
 func (c *rowCache) lookup(key []byte) *cachedRow {
 	t := c.byID[key[0]]
 	if r, ok := t.young.byKey[string(key)]; ok {
@@ -94,15 +98,15 @@ func (c *rowCache) lookup(key []byte) *cachedRow {
 
 	r, ok := t.old.byKey[string(key)]
 	if ok {
-		t.enter(r)
+		t.addToYoung(r)
 	}
 	return r
 }
 
-// absent reports whether a key that lookup has not found is known to have no row.
+// absent reports whether a key that missed the cache is known to have no row, which saves a read from the store.
 func (c *rowCache) absent(key []byte) bool {
 	t := c.byID[key[0]]
-	return t.whole && len(key) > 1 && !t.bypassed[key[1]]
+	return t.complete && len(key) > 1 && !t.bypassed[key[1]]
 }
 
 // bypass notes that a key is written without the cache.
@@ -112,7 +116,7 @@ func (c *rowCache) bypass(key []byte) {
 	}
 }
 
-// findEmpty marks the types that have no keys in the store as whole. The cache must be new.
+// findEmpty marks the types that have no keys in the store as complete. The cache must be new.
 func (c *rowCache) findEmpty(store kv.Reader) error {
 	for id, t := range c.byID {
 		if t == nil {
@@ -124,7 +128,7 @@ func (c *rowCache) findEmpty(store kv.Reader) error {
 			return err
 		}
 
-		t.whole = !it.Next()
+		t.complete = !it.Next()
 		if err := errors.Join(it.Err(), it.Close()); err != nil {
 			return err
 		}
@@ -133,39 +137,41 @@ func (c *rowCache) findEmpty(store kv.Reader) error {
 	return nil
 }
 
-func (t *typeRows) enter(r *cachedRow) {
-	r.generation = t.number
+func (t *typeRows) addToYoung(r *cachedRow) {
+	r.generation = t.youngNumber
 	t.young.add(r)
 }
 
-// own returns a row for writing, or nil.
-func (c *rowCache) own(key []byte) *cachedRow {
+// lookupForWrite is like lookup, for a row that may be modified. It encodes a frozen row first, so that the frozen batch
+// gets the row as it was when the flush began.
+func (c *rowCache) lookupForWrite(key []byte) *cachedRow {
 	r := c.lookup(key)
 	if r != nil && r.frozen {
-		c.write(r, c.into)
+		c.write(r, c.frozenBatch)
 	}
 	return r
 }
 
 func (c *rowCache) add(key []byte, row Row, size int) *cachedRow {
 	r := &cachedRow{key: string(key), row: row, size: size}
-	c.byID[key[0]].enter(r)
+	c.byID[key[0]].addToYoung(r)
 	return r
 }
 
-// keep adds a row that a query has read. If the cache is full it does not, because changed rows cannot be dropped
-// before they are written.
-func (c *rowCache) keep(key []byte, row Row, size int) {
-	if c.dirty == 0 && c.into == nil {
-		c.age()
+// addIfRoom caches a row that a query has read, unless the cache is full. It evicts rows only if none are dirty or
+// frozen, because those must be written first.
+func (c *rowCache) addIfRoom(key []byte, row Row, size int) {
+	if c.dirty == 0 && c.frozenBatch == nil {
+		c.evict()
 	}
 	if !c.full() {
 		c.add(key, row, size)
 	}
 }
 
+// put stores a row in the cache and marks it dirty. A nil row is a deletion.
 func (c *rowCache) put(key []byte, row Row) {
-	r := c.own(key)
+	r := c.lookupForWrite(key)
 	if r == nil {
 		r = c.add(key, nil, 0)
 		r.unstored = c.absent(key)
@@ -186,7 +192,7 @@ func (c *rowCache) put(key []byte, row Row) {
 	}
 }
 
-// full reports whether the cache must be flushed. Changed rows cannot be dropped before they are written.
+// full reports whether rows must be evicted. Dirty rows cannot be evicted, so a full cache also triggers a flush.
 func (c *rowCache) full() bool {
 	used := 0
 	exceeded := false
@@ -195,13 +201,13 @@ func (c *rowCache) full() bool {
 		used += max(t.young.bytes, min(t.old.bytes, t.share))
 		exceeded = exceeded || t.young.bytes >= t.share
 	}
-	return exceeded && used >= c.most
+	return exceeded && used >= c.capacity
 }
 
-// flush writes the changed rows of a type to w, in the order of their first change, and returns their number. It first
+// flush writes the dirty rows of a type to w, in the order of their first change, and returns their number. It first
 // encodes the type's frozen rows.
 func (c *rowCache) flush(t *typeRows, w kv.Writer) int {
-	c.encodeFrozen(t, -1)
+	c.encodeFrozen(t, allRows)
 	n := len(t.dirty)
 
 	for _, r := range t.dirty {
@@ -214,8 +220,9 @@ func (c *rowCache) flush(t *typeRows, w kv.Writer) int {
 	return n
 }
 
-// freeze assigns all changed rows to the batch into. The previous batch must be fully written. The frozen rows stay
-// cached until encodeSome has written them, because age is not called before.
+// freeze assigns all dirty rows to the batch into. The rows of the previous frozen batch must all have been encoded. The
+// frozen rows stay cached until encodeSome has written them: they are in young generations, which survive the eviction
+// here, and evict is not called again before then.
 func (c *rowCache) freeze(into kv.Writer) {
 	for i := range c.types {
 		t := &c.types[i]
@@ -227,35 +234,36 @@ func (c *rowCache) freeze(into kv.Writer) {
 	}
 
 	c.dirty = 0
-	c.into = into
-	c.age()
+	c.frozenBatch = into
+	c.evict()
 }
 
-// encodeSome writes up to most frozen rows, or all if most is negative, and reports whether none is left.
-func (c *rowCache) encodeSome(most int) bool {
+// encodeSome writes up to limit frozen rows, or all of them if limit is allRows, and reports whether none are left.
+func (c *rowCache) encodeSome(limit int) bool {
 	for i := range c.types {
 		t := &c.types[i]
-		if most = c.encodeFrozen(t, most); len(t.frozen) > 0 {
+		limit = c.encodeFrozen(t, limit)
+		if len(t.frozen) > 0 {
 			return false
 		}
 	}
 
-	c.into = nil
+	c.frozenBatch = nil
 	return true
 }
 
-// encodeFrozen is encodeSome for one type. It returns what is left of most.
-func (c *rowCache) encodeFrozen(t *typeRows, most int) int {
-	for len(t.frozen) > 0 && most != 0 {
+// encodeFrozen is encodeSome for one data type. It returns the unused part of limit.
+func (c *rowCache) encodeFrozen(t *typeRows, limit int) int {
+	for len(t.frozen) > 0 && limit != 0 {
 		last := len(t.frozen) - 1
 		if r := t.frozen[last]; r.frozen {
-			c.write(r, c.into)
-			most--
+			c.write(r, c.frozenBatch)
+			limit--
 		}
 		t.frozen[last] = nil
 		t.frozen = t.frozen[:last]
 	}
-	return most
+	return limit
 }
 
 func (c *rowCache) write(r *cachedRow, w kv.Writer) {
@@ -265,6 +273,7 @@ func (c *rowCache) write(r *cachedRow, w kv.Writer) {
 
 	switch {
 	case r.row == nil && r.unstored:
+		// The row was never written, so it needs no tombstone.
 	case r.row == nil:
 		w.Delete([]byte(r.key))
 	default:
@@ -278,7 +287,7 @@ func (c *rowCache) write(r *cachedRow, w kv.Writer) {
 }
 
 func (c *rowCache) resize(r *cachedRow, size int) {
-	if t := c.byID[r.key[0]]; r.generation == t.number {
+	if t := c.byID[r.key[0]]; r.generation == t.youngNumber {
 		t.young.bytes += size - r.size
 	} else {
 		t.old.bytes += size - r.size
@@ -286,8 +295,8 @@ func (c *rowCache) resize(r *cachedRow, size int) {
 	r.size = size
 }
 
-// age makes room if the cache is full. No row may be dirty, and all frozen rows must be in young generations.
-func (c *rowCache) age() {
+// evict frees memory if the cache is full. No row may be dirty, and all frozen rows must be in young generations.
+func (c *rowCache) evict() {
 	if !c.full() {
 		return
 	}
@@ -295,11 +304,12 @@ func (c *rowCache) age() {
 	for i := range c.types {
 		switch t := &c.types[i]; {
 		case t.young.bytes >= t.share:
-			t.whole = t.whole && len(t.old.order) == 0
-			t.old, t.young = t.young, newGeneration(len(t.young.order))
-			t.number++
-		case t.old.bytes > t.share: // return what was borrowed
-			t.whole = false
+			t.complete = t.complete && len(t.old.order) == 0
+			t.old = t.young
+			t.young = newGeneration(len(t.old.order))
+			t.youngNumber++
+		case t.old.bytes > t.share: // give back borrowed memory
+			t.complete = false
 			t.old = t.old.newest(t.share)
 		}
 	}

@@ -2,22 +2,23 @@ package fsm
 
 import "github.com/holdfastdb/holdfast/storage/kv"
 
-// typeSet has an entry for each data type's number.
+// typeSet is a set of data types, indexed by Type.ID.
 type typeSet [256]bool
 
-// touch notes that the batch changes a key. Of the machine's own keys, queries read only the restore.
+// touch records that the batch changes a key, for Machine.Unstored. Changes to the machine's own keys are ignored, except for the
+// restore state, which affects every query.
 func (m *Machine) touch(key []byte) {
 	if key[0] != 0 || string(key) == KeyRestore {
 		m.touched[key[0]] = true
 	}
 }
 
-// Unstored reports whether queries could read a change whose commit has not begun. If not, they need no flush: Scan can
-// answer them from the store. It must not run concurrently with Apply.
+// Unstored reports whether the queries could depend on a change whose commit to the store has not started. If not, they
+// need no flush, and Registry.Scan can serve them from the store. It must not run concurrently with Apply.
 func (m *Machine) Unstored(calls []Call) bool {
-	changed := func(typeID uint8) bool { return m.touched[typeID] || (m.sealed != nil && m.sealedTouched[typeID]) }
+	changed := func(typeID uint8) bool { return m.touched[typeID] || (m.frozenBatch != nil && m.frozenTouched[typeID]) }
 	for _, call := range calls {
-		// The machine's own queries may read any type, unless they are point queries.
+		// Built-in queries may read any type, unless they are point queries.
 		if op, _ := m.reg.Lookup(call.Type, call.Op); changed(call.Type) || (call.Type == 0 && !op.Point) {
 			return true
 		}
@@ -30,8 +31,9 @@ func (r *Registry) Query(reader kv.Reader, calls []Call) ([]Result, Applied, err
 	return r.Scan(reader, Applied{}, calls)
 }
 
-// Scan is like Query, for a view that may end before a position. The entries in between must not have changed what the
-// calls read; see Machine.Unstored. It returns the later of the two positions.
+// Scan is like Query, for a view that may lag behind the position at. The entries in between must not have changed
+// anything that the calls read; see Machine.Unstored. The calls run at the later of the two positions, which Scan
+// returns.
 func (r *Registry) Scan(reader kv.Reader, at Applied, calls []Call) ([]Result, Applied, error) {
 	applied, err := ReadApplied(reader)
 	if err != nil {
@@ -46,6 +48,7 @@ func (r *Registry) Scan(reader kv.Reader, at Applied, calls []Call) ([]Result, A
 		return nil, Applied{}, err
 	}
 
-	results, err := r.query(&View{reader: reader, now: applied.Time, reg: r, half: applied.Half, rewinding: applied.Rewinding()}, &restore, calls)
+	view := &View{reader: reader, now: applied.Time, reg: r, half: applied.Half, rewinding: applied.Rewinding()}
+	results, err := r.query(view, &restore, calls)
 	return results, applied, err
 }

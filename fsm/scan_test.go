@@ -7,15 +7,15 @@ import (
 	"pgregory.net/rapid"
 )
 
-// An answer from the store, without a flush, must equal the one from memory whenever Unstored allows it. The memory is so small
-// that rows are evicted, so this also shows that the cache never takes a stored row for absent.
+// A result from the store, without a flush, must equal the one from memory whenever Machine.Unstored allows it. The memory is so small
+// that rows are evicted, so this also shows that the cache never reports a stored row as absent.
 func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 	// This case shows that the property below does not hold merely because every scan asks for a flush.
 	r := newTold(t, memoryFor(1000))
 	r.frame(Frame{Calls: []Call{tell(opTell, "a", 1)}})
 	r.flush()
 	r.frame(Frame{Calls: []Call{call(opAppendRow, "other", 1)}})
-	if r.m.unflushed == 0 || r.m.Unstored([]Call{tell(opAsk, "a", 0)}) {
+	if r.m.unflushedBytes == 0 || r.m.Unstored([]Call{tell(opAsk, "a", 0)}) {
 		t.Error("a scan needs a flush after a change of another type")
 	}
 
@@ -54,7 +54,7 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 				}
 
 				results, at, err := r.reg.Scan(r.store.View(), r.m.Applied(), calls)
-				if got := r.answer(results, err); got != want || at.Index != r.m.Applied().Index {
+				if got := r.formatResult(results, err); got != want || at.Index != r.m.Applied().Index {
 					rt.Fatalf("a scan finds %s at entry %d, want %s at %d", got, at.Index, want, r.m.Applied().Index)
 				}
 			},
@@ -64,7 +64,7 @@ func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
 
 func TestARowThatEndsBeforeAFlushIsNeverWritten(t *testing.T) {
 	c := newRowCache([]rowShare{{toldType, 1 << 20}})
-	c.types[0].whole = true
+	c.types[0].complete = true
 	key := []byte{toldType, 'a'}
 
 	row := &numbers{1}

@@ -9,18 +9,22 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// The records of clients have caps, of which each owner gets a share: as many records as it leaves free. A frame that
-// has only essential commands never needs room. If there is none, its record is not counted, and is kept only as long as
-// an SDK's record. So the speed of the shard bounds the number of such records.
+// A shard limits its client records to MaxClients and MaxOneShots. Each owner (see Frame.Owner) gets a fair share of these
+// limits: its records may not outnumber the remaining free capacity, so one owner can use at most half of a limit.
+//
+// A frame with only essential commands is accepted even when a limit is reached. Its record is then not counted, and has
+// only the default retention period, so the shard's throughput bounds the number of such records.
 
-// SharesLevel is the feature level from which frames may have an owner, and caps have shares.
+// SharesLevel is the feature level from which frames may have an owner and each owner is limited to a fair share of the
+// client records.
 const SharesLevel = 6
 
-// opFree is an operation of the machine; see FreeRecords.
+// opFree is the built-in command that FreeRecords returns.
 const opFree = 7
 
-// charge says where a record is counted. It follows the client's id in the expiry index: nothing for a record without
-// an owner, a zero byte for one that is not counted, and otherwise owner and generation.
+// charge says which counters include a client record. Its encoding follows the client id in the expiry index: nothing for
+// a record without an owner, a zero byte for an uncounted record, and otherwise the owner and the generation of its
+// share.
 type charge struct {
 	uncounted         bool
 	owner, generation uint64
@@ -45,11 +49,11 @@ func decodeCharge(b []byte) (charge, error) {
 	return c, d.End("owner of a record")
 }
 
-// share is the row that counts the records of an owner. FreeRecords begins a new generation.
+// share is the row that counts the records of one owner. FreeRecords starts a new generation.
 type share struct {
 	generation uint64
-	counted    uint64 // records of this generation
-	freed      uint64 // records of earlier ones that have not expired yet
+	counted    uint64 // records of the current generation, which count against the limits
+	freed      uint64 // records of earlier generations that have not expired yet
 }
 
 func shareKey(oneShots bool, owner uint64) []byte {
@@ -60,7 +64,7 @@ func shareKey(oneShots bool, owner uint64) []byte {
 	return binary.LittleEndian.AppendUint64([]byte(prefix), owner)
 }
 
-func (m *Machine) share(key []byte) (share, error) {
+func (m *Machine) loadShare(key []byte) (share, error) {
 	value, err := m.batch.Get(key)
 	if errors.Is(err, kv.ErrNotFound) {
 		return share{}, nil
@@ -85,23 +89,26 @@ func (m *Machine) putShare(key []byte, s share) {
 	m.set(key, binary.AppendUvarint(value, s.freed))
 }
 
-// findRoom decides where the new record of a frame's client is counted. If there is no room, it returns the reason.
-func (m *Machine) findRoom(tx *Tx, f *Frame) (_ charge, refusal string, err error) {
-	all, most := m.remembered(&f.Client)
-	var own share
+// chargeRecord decides how the new record of a frame's client will be counted. It changes nothing; see countRecord. If a
+// limit prevents the record, it returns a non-empty reason for rejecting the frame.
+func (m *Machine) chargeRecord(tx *Tx, f *Frame) (_ charge, reason string, err error) {
+	total, limit := m.recordCounter(&f.Client)
 
+	var own share
 	if f.Owner != 0 {
-		if own, err = m.share(shareKey(isOneShot(&f.Client), f.Owner)); err != nil {
+		if own, err = m.loadShare(shareKey(isOneShot(&f.Client), f.Owner)); err != nil {
 			return charge{}, "", err
 		}
 	}
 
-	reserve := most / 16 // for the nodes themselves
+	// Part of the limit is reserved for frames without an owner, such as those of the nodes themselves.
+	reserve := limit / 16
 	switch {
-	case *all >= most:
-		refusal = fmt.Sprintf("the shard already has records of %d clients, the maximum; try again later", most)
-	case f.Owner != 0 && own.counted+*all+reserve >= most:
-		refusal = fmt.Sprintf("this caller has used its share of the shard's retry records, %d: try again later, and send fewer idempotency keys", own.counted)
+	case *total >= limit:
+		reason = fmt.Sprintf("the shard already has records of %d clients, the maximum; try again later", limit)
+	case f.Owner != 0 && own.counted+*total+reserve >= limit:
+		reason = fmt.Sprintf("this client has used its share of the shard's idempotency records (%d): "+
+			"try again later, and send fewer idempotency keys", own.counted)
 	default:
 		return charge{owner: f.Owner, generation: own.generation}, "", nil
 	}
@@ -109,16 +116,16 @@ func (m *Machine) findRoom(tx *Tx, f *Frame) (_ charge, refusal string, err erro
 	if tx.Level() >= SharesLevel && m.reg.Essential(f) {
 		return charge{uncounted: true}, "", nil
 	}
-	return charge{}, refusal, nil
+	return charge{}, reason, nil
 }
 
-// count adds a new record, or removes an expired one.
-func (m *Machine) count(id [16]byte, c charge, added bool) error {
+// countRecord updates the counters for a record that was added or, if added is false, has expired.
+func (m *Machine) countRecord(id [16]byte, c charge, added bool) error {
 	if c.uncounted {
 		return nil
 	}
 
-	step := func(n *uint64) {
+	adjust := func(n *uint64) {
 		if added {
 			*n++
 		} else {
@@ -126,30 +133,31 @@ func (m *Machine) count(id [16]byte, c charge, added bool) error {
 		}
 	}
 
-	all, _ := m.remembered(&id)
+	total, _ := m.recordCounter(&id)
 	if c.owner == 0 {
-		step(all)
+		adjust(total)
 		return nil
 	}
 
 	key := shareKey(isOneShot(&id), c.owner)
-	own, err := m.share(key)
+	own, err := m.loadShare(key)
 	if err != nil {
 		return err
 	}
 
+	// FreeRecords has already subtracted the records of earlier generations from the total.
 	if c.generation == own.generation {
-		step(all)
-		step(&own.counted)
+		adjust(total)
+		adjust(&own.counted)
 	} else {
-		step(&own.freed)
+		adjust(&own.freed)
 	}
 
 	m.putShare(key, own)
 	return nil
 }
 
-// Number is a request or a result that is a single number.
+// Number is a request or response that consists of a single number.
 type Number uint64
 
 // Append appends the encoding.
@@ -162,13 +170,14 @@ func (n *Number) Decode(b []byte) error {
 	return d.End("number")
 }
 
-// FreeRecords returns the command after which the one-shot records of an owner no longer count. Its result is their
-// Number. The rows stay until they expire, so a retry is still answered from them.
+// FreeRecords returns a command that stops the existing one-shot records of an owner from counting against the limits.
+// Its result is the Number of records freed. The records themselves stay until they expire, so retries are still
+// deduplicated.
 func FreeRecords(owner uint64) Call { return Call{Op: opFree, Body: Number(owner).Append(nil)} }
 
-func free(tx *Tx, owner *Number) (Number, error) {
+func freeRecords(tx *Tx, owner *Number) (Number, error) {
 	key := shareKey(true, uint64(*owner))
-	own, err := tx.m.share(key)
+	own, err := tx.m.loadShare(key)
 	if err != nil {
 		return 0, err
 	}

@@ -14,7 +14,7 @@ func withKey(owner uint64, key byte, c Call) Frame {
 	return Frame{Client: OneShot([16]byte{14: byte(owner), 15: key << 1}), Owner: owner, Seq: 1, Deadline: epoch + 100, Retain: MaxRetain, Calls: []Call{c}}
 }
 
-// crowded returns a shard with room for 12 more retry records of owners. The owner 1 has taken its share of them.
+// crowded returns a shard with capacity for 12 more idempotency records that have an owner. Owner 1 has taken its share of them.
 func crowded(t *testing.T) *rig {
 	r := newRig(t)
 	r.m.applied.OneShots = MaxOneShots - MaxOneShots/16 - 12
@@ -24,7 +24,7 @@ func crowded(t *testing.T) *rig {
 	return r
 }
 
-// fill sends requests with new keys until one is refused, and returns how many were not.
+// fill sends requests with new keys until one is rejected, and returns how many were not.
 func (r *rig) fill(owner uint64, firstKey byte) (n byte) {
 	for r.frame(withKey(owner, firstKey+n, call(opAppend, "a", 1))).Code == OK {
 		n++
@@ -32,7 +32,7 @@ func (r *rig) fill(owner uint64, firstKey byte) (n byte) {
 	return n
 }
 
-func TestAnOwnerGetsAsManyRecordsAsItLeavesFree(t *testing.T) {
+func TestAnOwnerIsLimitedToItsFairShareOfRecords(t *testing.T) {
 	r := crowded(t)
 	r.flush()
 	r.reopen()
@@ -48,7 +48,7 @@ func TestAnOwnerGetsAsManyRecordsAsItLeavesFree(t *testing.T) {
 	}
 }
 
-func TestEssentialCommandsNeedNoRoomAndTakeNone(t *testing.T) {
+func TestEssentialCommandsBypassTheRecordLimits(t *testing.T) {
 	r := crowded(t)
 	before := r.m.Applied().OneShots
 
@@ -73,7 +73,7 @@ func TestEssentialCommandsNeedNoRoomAndTakeNone(t *testing.T) {
 	}
 }
 
-func TestFreedRecordsGiveTheirRoomBackOnce(t *testing.T) {
+func TestFreedRecordsReleaseTheirCapacityOnce(t *testing.T) {
 	r := crowded(t)
 	others := r.m.Applied().OneShots - 6
 
@@ -115,7 +115,7 @@ func TestOwnersAndSkipsKeepTheirEncoding(t *testing.T) {
 	}
 }
 
-func TestBulkDataIsRefusedAlone(t *testing.T) {
+func TestBulkDataIsRejectedAlone(t *testing.T) {
 	nothing := func(*Tx, *Number) (Number, error) { return 0, nil }
 	reg, err := New(Type{ID: 1, Name: "t", Ops: []Op{
 		Command(1, "check", nothing), Command(2, "store", nothing).Bulk(), Command(3, "delete", nothing).Essential(),

@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
-// Slots is a range of hash slots that includes First and Last.
+// Slots is the inclusive range of hash slots from First to Last.
 type Slots struct{ First, Last uint16 }
 
 // OneSlot returns the range of a single slot.
@@ -31,7 +31,8 @@ type Division struct {
 	At    uint16
 }
 
-// Half describes the last split in which a shard took part, as parent or as child. It is zero if there was none.
+// Half describes the last split in which a shard took part, and which of the two halves the shard became. It is zero if
+// the shard has never taken part in a split.
 type Half struct {
 	Division
 	// Index is the log index of the split.
@@ -40,8 +41,8 @@ type Half struct {
 	Upper bool
 }
 
-// Slots returns the slots for which the shard accepts calls. Before its first split, it accepts all: only the catalog
-// knows its slots, and no caller can have an outdated route to it.
+// Slots returns the slots for which the shard accepts calls. Before its first split a shard accepts all slots: only the
+// catalog knows its range, and no client can have a stale route to it.
 func (h Half) Slots() Slots {
 	switch {
 	case h.Index == 0:
@@ -58,27 +59,27 @@ func (tx *Tx) Slots() Slots { return tx.m.applied.Half.Slots() }
 // Slots returns the slots for which the shard accepts calls; see Half.Slots.
 func (v *View) Slots() Slots { return v.half.Slots() }
 
-// movedFormat is the message of a Moved result. It is stored in windows and parsed, so it must not change.
+// movedFormat is the message of a Moved result. It is stored in windows and parsed by MovedSlots, so it must not change.
 const movedFormat = "slots %d to %d are no longer all in this shard"
 
-// MovedSlots returns the slots that a call touches, if err says that it was refused with Moved.
+// MovedSlots returns the slots that a rejected call touches. ok is false unless err is an *Error with the code Moved.
 func MovedSlots(err error) (s Slots, ok bool) {
-	refusal, ok := errors.AsType[*Error](err)
-	if !ok || refusal.Code != Moved {
+	moved, ok := errors.AsType[*Error](err)
+	if !ok || moved.Code != Moved {
 		return s, false
 	}
-	_, err = fmt.Sscanf(refusal.Message, movedFormat, &s.First, &s.Last)
+	_, err = fmt.Sscanf(moved.Message, movedFormat, &s.First, &s.Last)
 	return s, err == nil
 }
 
-// checkSlots refuses a decoded request that touches slots of other shards.
+// checkSlots returns a Moved error if a decoded request touches slots that the shard does not own.
 func (r *Registry) checkSlots(h Half, typeID, op uint8, request any) error {
 	if h.Index == 0 || inject.On(inject.AcceptMoved) {
 		return nil
 	}
 
 	t := r.byID[typeID]
-	if t == nil { // an operation of the machine
+	if t == nil { // a built-in operation
 		return nil
 	}
 
@@ -88,10 +89,10 @@ func (r *Registry) checkSlots(h Half, typeID, op uint8, request any) error {
 	return nil
 }
 
-// routed is a request that belongs to the slot of a key.
+// routed is implemented by requests that belong to the slot of a routing key.
 type routed interface{ RoutingKey() string }
 
-// unwrap returns the message inside a request of package message, and other requests as they are.
+// unwrap returns the protobuf message inside an adapter from package fsm/message. It returns other requests unchanged.
 func unwrap(request any) any {
 	if adapter, ok := request.(interface{ Message() any }); ok {
 		return adapter.Message()
@@ -104,8 +105,8 @@ func isRouted[Q any]() bool {
 	return ok
 }
 
-// WholeShard returns the operation, marked as one that a shard executes for whatever slots it has, such as a list. It
-// must not write a row whose key comes from the request, because a split may have moved that key.
+// WholeShard marks an operation that applies to whichever slots the shard owns, such as a listing, and returns it. Such
+// an operation must not write a row whose key comes from the request, because a split may have moved that key.
 func (o Op) WholeShard() Op {
 	o.wholeShard = true
 	return o
@@ -114,14 +115,16 @@ func (o Op) WholeShard() Op {
 // IsWholeShard reports whether the operation is marked with WholeShard.
 func (o Op) IsWholeShard() bool { return o.wholeShard }
 
-// checkRouting returns an error if a shard could not tell whether an operation belongs to it. The parent of a split would
-// acknowledge such a write, although reads go to the child.
+// checkRouting returns an error if there is no way to determine the slots of an operation. Without that, the parent of a
+// split would acknowledge writes to keys whose reads go to the child.
 func (t *Type) checkRouting(op *Op) error {
-	inShards := t.Slot != nil
-	if !inShards || op.routed || op.wholeShard || t.Touches != nil {
+	inCatalog := t.Slot == nil
+	hasRouting := op.routed || op.wholeShard || t.Touches != nil
+	if inCatalog || hasRouting {
 		return nil
 	}
-	return fmt.Errorf("data type %+q: operation %+q has no slot: give its request a method RoutingKey, or mark it with WholeShard", t.Name, op.Name)
+	return fmt.Errorf("data type %+q: operation %+q has no slot: give its request a method RoutingKey, or mark it with WholeShard",
+		t.Name, op.Name)
 }
 
 // touches returns the slots of a decoded request, or false if it is for the shard as a whole.
@@ -137,14 +140,14 @@ func (t *Type) touches(op *Op, request any) (s Slots, ok bool) {
 		}
 	}
 
-	if q, ok := request.(routed); ok {
-		return OneSlot(routing.Slot(q.RoutingKey())), true
+	if req, ok := request.(routed); ok {
+		return OneSlot(routing.Slot(req.RoutingKey())), true
 	}
 	return Slots{}, false
 }
 
 // Touched returns the slots of an encoded call. ok is false if the call is for the shard as a whole, or is not a valid
-// one of this type.
+// call of this data type.
 func (t *Type) Touched(c Call) (s Slots, ok bool) {
 	for i := range t.Ops {
 		if op := &t.Ops[i]; c.Type == t.ID && op.Number == c.Op {
@@ -164,18 +167,21 @@ func (r *Registry) Touched(c Call) (s Slots, ok bool) {
 	return s, false
 }
 
-// Forwardable reports whether the frame may be sent on to another shard if its call has moved.
+// Forwardable reports whether the frame may be forwarded unchanged to another shard when its call has moved. That is true
+// for a single call of a one-shot client, whose record both halves of a split have.
 func (f *Frame) Forwardable() bool { return len(f.Calls) == 1 && isOneShot(&f.Client) }
 
-// redirect replaces the refusal of a forwardable frame with Moved if its call has moved. A refusal says that the frame
-// was never executed, which only the shard with its slots can know.
+// redirect turns the rejection of a forwardable frame into a Moved result if the call's slot has moved. A rejection
+// promises that the frame was never executed, but only the shard that owns the slot can know that: another attempt may
+// have been executed there since the split.
 func (m *Machine) redirect(f *Frame, out *FrameOutcome) {
-	if (out.Code != Expired && out.Code != Exhausted) || !f.Forwardable() || m.reg.byID[f.Calls[0].Type] == nil {
+	claimsNotExecuted := out.Code == Expired || out.Code == Exhausted
+	if !claimsNotExecuted || !f.Forwardable() {
 		return
 	}
 
-	own := m.applied.Half.Slots()
-	if s, ok := m.reg.byID[f.Calls[0].Type].Touched(f.Calls[0]); ok && !own.Has(s.First) {
+	owned := m.applied.Half.Slots()
+	if s, ok := m.reg.Touched(f.Calls[0]); ok && !owned.Has(s.First) {
 		out.Code = OK
 		out.Message = ""
 		out.Results = []Result{{Code: Moved, Body: fmt.Appendf(nil, movedFormat, s.First, s.Last)}}

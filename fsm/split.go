@@ -11,29 +11,30 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// OpHalf is a query of type 0 with an empty request. Decode its answer with DecodeHalf. Sent with other queries, it says
-// which slots their answers cover.
+// OpHalf is a built-in query (type 0) with an empty request. Decode its response with DecodeHalf. When it is sent
+// together with other queries, it tells the sender which slots their results cover.
 const OpHalf = 65
 
-// Splitter is a Store that can split. The store of a data shard must be one.
+// Splitter is implemented by stores that can split. The store of a data shard must implement it.
 type Splitter interface {
 	Split(kv.Split) error
 }
 
-// IsSplit reports whether an encoded entry is a Split. It does not check the encoding.
+// IsSplit reports whether an encoded entry is a Split. It does not validate the encoding.
 func IsSplit(entry []byte) bool { return isKind(entry, Split) }
 
 func isKind(entry []byte, kind EntryKind) bool {
 	return len(entry) > entryHeader && EntryKind(entry[entryHeader]) == kind
 }
 
-// Restoring reports whether a restore is under way. It must not run concurrently with Apply.
+// Restoring reports whether a restore is in progress. It must not run concurrently with Apply.
 func (m *Machine) Restoring() bool { return m.restore.Phase != Idle }
 
 // split applies a Split entry. before is the position of the previous entry. The entry has no effect if it is a
-// repetition, or while a restore or a rewind is under way.
+// duplicate, or if a restore or a rewind is in progress.
 func (m *Machine) split(d Division, before Applied, out *Outcome) error {
-	if !m.applied.Half.Slots().Covers(d.Whole) || m.Restoring() || m.applied.Rewinding() {
+	alreadySplit := !m.applied.Half.Slots().Covers(d.Whole)
+	if alreadySplit || m.Restoring() || m.applied.Rewinding() {
 		return nil
 	}
 
@@ -42,17 +43,20 @@ func (m *Machine) split(d Division, before Applied, out *Outcome) error {
 		return errors.New("this group cannot split")
 	}
 
-	// The store must get the entry's position only together with the split, or a restart could skip it.
+	// The store divides only what it contains, so flush first. Flush at the previous position: this entry's index must
+	// reach the store atomically with the split, or a restart between the two writes would skip the split.
 	lower := m.applied
 	m.applied = before
 	if err := m.Flush(); err != nil {
 		return err
 	}
 
+	// Both halves continue from this entry's index and time. The child inherits only the records of one-shot clients.
 	lower.Half = Half{Division: d, Index: lower.Index}
 	upper := lower
 	upper.Half.Upper = true
 	upper.Clients = 0
+
 	err := store.Split(kv.Split{Child: d.Child, At: d.At, Divide: m.reg.Divide, Lower: lower.rows(), Upper: upper.rows()})
 	if err != nil {
 		return err
@@ -60,16 +64,19 @@ func (m *Machine) split(d Division, before Applied, out *Outcome) error {
 
 	m.applied = lower
 	out.Split = true
+
+	// The cache may hold rows that now belong to the child.
 	m.dropRows()
 	return nil
 }
 
+// rows returns the stored rows for the position and the last split.
 func (a *Applied) rows() []kv.Pair {
 	return []kv.Pair{{Key: []byte(keyApplied), Value: appendApplied(nil, a)}, {Key: []byte(keyHalf), Value: a.Half.Append(nil)}}
 }
 
-// Divide implements kv.Divide. Both halves get the machine's own rows, including the windows of one-shot clients. Other
-// windows stay with the parent: their clients retry there, and number their frames for the child from 1.
+// Divide implements kv.Divide. For a split at the given slot, it reports whether a row stays in the parent, and whether
+// the child gets the row and with which value. An entry of the expiry index follows the row that it refers to.
 func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited []byte, moves bool) {
 	_, typeID, row, isExpiry := splitExpiryKey(key)
 	var content []byte
@@ -80,6 +87,8 @@ func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited [
 		content = value
 	}
 
+	// The child gets a copy of the records of one-shot clients. The records and share counters of ordinary clients stay
+	// in the parent only: those clients retry there, and start at sequence number 1 in the child.
 	client, isWindow := bytes.CutPrefix(key, []byte(prefixWindow))
 	if isExpiry && typeID == 0 {
 		client = row
@@ -87,20 +96,24 @@ func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited [
 	}
 
 	if isWindow {
-		return true, value, bytes.HasPrefix(client, oneShot[:]) && !inject.On(inject.NoWindows)
+		return true, value, bytes.HasPrefix(client, oneShotPrefix[:]) && !inject.On(inject.NoWindows)
 	}
 	if bytes.HasPrefix(key, []byte(prefixClientShare)) {
 		return true, value, false
 	}
 
+	// Both halves get the machine's other rows, and the rows of data types that have no slots.
 	t := r.byID[typeID]
 	if t == nil || t.Slot == nil {
 		return true, value, true
 	}
 
+	// A row with a slot goes to the half that owns the slot.
 	if slot, ok := t.Slot(row, content); ok {
 		return slot < at || inject.On(inject.KeepMoved), value, slot >= at
 	}
+
+	// Any other row belongs to the shard as a whole. The child gets a copy, unless the data type decides otherwise.
 	if isExpiry || t.Inherit == nil {
 		return true, value, true
 	}

@@ -78,7 +78,7 @@ func TestASplitDividesRowsAndExpiries(t *testing.T) {
 	}
 }
 
-func TestBothHalvesAnswerARetry(t *testing.T) {
+func TestBothHalvesDeduplicateARetry(t *testing.T) {
 	parent := newSplitRig(t)
 	f := Frame{Client: OneShot([16]byte{}), Seq: 1, Deadline: epoch, Calls: []Call{call(opAppend, "a", 1), call(opAppend, "z", 1)}}
 	first := parent.frame(f)

@@ -8,22 +8,25 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// Row is a decoded row that the machine keeps in memory between entries. A row that is used often is decoded once, and
-// encoded once for each write to the store, no matter how many operations change it.
+// Row is a decoded row that the machine caches between entries. A hot row is decoded once, and encoded once per flush, no
+// matter how many operations change it.
 type Row interface {
 	// Append appends the row's stored encoding.
 	Append(dst []byte) []byte
 }
 
-// SizedRow is a Row that knows the size of its encoding. The cache counts it from the moment it is created. Other rows
-// count as small until they are first written.
+// SizedRow is a Row that knows the size of its encoding, so the cache can account for it as soon as it is created. Other
+// rows count as small until they are first written.
 type SizedRow interface {
 	Row
 	Size() int
 }
 
-// Tx gives a command access to the state of its data type. Keys are relative to the type. For each key, use either Row,
-// PutRow and DeleteRow, or Get, Set and Delete, but never both.
+// Tx gives a command access to the state of its data type. Keys are relative to the type. Writes take effect immediately
+// and cannot be rolled back.
+//
+// Access each key either through the row cache (Row, PutRow and DeleteRow) or directly (Get, Set and Delete), but never
+// in both ways.
 type Tx struct {
 	m      *Machine
 	typeID uint8
@@ -44,44 +47,45 @@ func (tx *Tx) Now() Time {
 // Index returns the log index of the entry being applied, plus Restore.Base.
 func (tx *Tx) Index() uint64 { return tx.m.restore.Base + tx.index }
 
-// Level returns the feature level of the entry being applied. A command whose behavior has changed since then must
-// behave as it did in that level; see Entry.Level.
+// Level returns the feature level of the entry being applied. A command whose behavior changed at a later level must
+// behave as it did at this one; see Entry.Level.
 func (tx *Tx) Level() int { return tx.level }
 
-// Op returns the position of the operation in its entry, starting at 0. The pair of Index and Op is never repeated in a
-// shard.
+// Op returns the position of the operation in its entry, starting at 0. The pair (Index, Op) is unique within a shard.
 func (tx *Tx) Op() int { return tx.op }
 
-func (tx *Tx) full(key []byte) []byte {
+// fullKey returns key prefixed with the type's number. The result is valid until the next call.
+func (tx *Tx) fullKey(key []byte) []byte {
 	tx.key = append(append(tx.key[:0], tx.typeID), key...)
 	return tx.key
 }
 
 // Get returns the value of key, or kv.ErrNotFound; see kv.Reader.
-func (tx *Tx) Get(key []byte) ([]byte, error) { return tx.m.batch.Get(tx.full(key)) }
+func (tx *Tx) Get(key []byte) ([]byte, error) { return tx.m.batch.Get(tx.fullKey(key)) }
 
 // Set stores value under key.
 func (tx *Tx) Set(key, value []byte) {
-	full := tx.full(key)
+	full := tx.fullKey(key)
 	tx.m.rows.bypass(full)
 	tx.m.set(full, value)
 }
 
 // Delete removes key.
-func (tx *Tx) Delete(key []byte) { tx.m.del(tx.full(key)) }
+func (tx *Tx) Delete(key []byte) { tx.m.del(tx.fullKey(key)) }
 
 // Iter iterates over the type's keys in [lower, upper), including pending writes. A nil upper means no upper bound. The
 // iterator's keys are relative to the type, like lower and upper.
 func (tx *Tx) Iter(lower, upper []byte) (kv.Iterator, error) {
-	tx.m.direct += tx.m.rows.flush(tx.m.rows.byID[tx.typeID], tx.m.batch)
+	// The iterator reads the batch, so the type's dirty rows must be written to it first.
+	tx.m.batchWrites += tx.m.rows.flush(tx.m.rows.byID[tx.typeID], tx.m.batch)
 	return typeIter(tx.m.batch, tx.typeID, lower, upper)
 }
 
 // Row returns the row stored under key, or nil if there is none. decode must copy what it keeps of its argument. A
 // caller that changes the row must call PutRow in the same operation.
 func (tx *Tx) Row(key []byte, decode func([]byte) (Row, error)) (Row, error) {
-	full := tx.full(key)
-	if c := tx.m.rows.own(full); c != nil {
+	full := tx.fullKey(key)
+	if c := tx.m.rows.lookupForWrite(full); c != nil {
 		return c.row, nil
 	}
 	if tx.m.rows.absent(full) {
@@ -93,7 +97,6 @@ func (tx *Tx) Row(key []byte, decode func([]byte) (Row, error)) (Row, error) {
 		tx.m.rows.add(full, nil, 0).unstored = true
 		return nil, nil
 	}
-
 	if err != nil {
 		return nil, err
 	}
@@ -110,14 +113,14 @@ func (tx *Tx) Row(key []byte, decode func([]byte) (Row, error)) (Row, error) {
 // PutRow stores row under key. The machine keeps row itself, not a copy.
 func (tx *Tx) PutRow(key []byte, row Row) {
 	tx.m.touched[tx.typeID] = true
-	tx.m.rows.put(tx.full(key), row)
+	tx.m.rows.put(tx.fullKey(key), row)
 }
 
 // DeleteRow removes the row under key.
 func (tx *Tx) DeleteRow(key []byte) { tx.PutRow(key, nil) }
 
 // ExpireAt schedules a call of Type.Sweep for key, at or after shard time at. Call it once when the row is created, not
-// at each change: if the row's expiry is later by then, Sweep calls ExpireAt again.
+// on every update: if the row's TTL has been extended in the meantime, Sweep calls ExpireAt again.
 func (tx *Tx) ExpireAt(key []byte, at Time) { tx.m.expireAt(tx.typeID, key, at) }
 
 // Emit sends an event to clients that watch the shard. Events are not part of the state.
@@ -161,7 +164,7 @@ func (v *View) Row(key []byte, decode func([]byte) (Row, error)) (Row, error) {
 		return nil, err
 	}
 	if v.rows != nil {
-		v.rows.keep(v.key, row, len(value))
+		v.rows.addIfRoom(v.key, row, len(value))
 	}
 	return row, nil
 }
@@ -193,20 +196,25 @@ type relativeIter struct{ kv.Iterator }
 
 func (it relativeIter) Key() []byte { return it.Iterator.Key()[1:] }
 
-// Keys of the machine itself, which has type number 0.
+// The machine's own keys, which start with the type number 0. Every other key starts with the number of its data type.
+// The comments give the rest of the key and then the value.
 const (
-	keyApplied         = "\x00a" // index, term, time, number of clients
-	prefixClientShare  = "\x00c" // owner: its records of clients
-	keyConfiguration   = "\x00g" // index, Raft configuration
-	keyHalf            = "\x00h" // Half
-	prefixOneShotShare = "\x00o" // owner: its records of one-shot clients
-	prefixPiece        = "\x00p" // number: a piece of a Load
-	KeyRestore         = "\x00r" // Restore; backups have it
-	prefixSkipped      = "\x00s" // Place: a part of an entry that was left out
-	keyRewound         = "\x00t" // the key at which a rewind continues
-	prefixWindow       = "\x00w" // client id, slot: results of one frame
-	prefixExpiry       = "\x00x" // time, type, key of a row that expires
-	afterTypes         = "\xff"  // above all keys; no data type has this number
+	keyApplied         = "\x00a" // -> Applied, without Half and the configuration
+	prefixClientShare  = "\x00c" // owner -> share of the records of ordinary clients
+	keyConfiguration   = "\x00g" // -> log index, Raft configuration
+	keyHalf            = "\x00h" // -> Half
+	prefixOneShotShare = "\x00o" // owner -> share of the records of one-shot clients
+	prefixPiece        = "\x00p" // number -> a piece of a Load
+	KeyRestore         = "\x00r" // -> Restore; included in backups
+	prefixSkipped      = "\x00s" // Place that was skipped -> nothing
+	keyRewound         = "\x00t" // -> the key at which a rewind continues
+	prefixWindow       = "\x00w" // client id, window slot -> windowSlot
+	prefixExpiry       = "\x00x" // time, type, key of a row that expires -> nothing
+
+	// Exclusive upper bounds of key ranges.
+	afterPieces = "\x00q"
+	afterExpiry = "\x00y"
+	afterTypes  = "\xff" // no data type has this number
 )
 
 const expiryTimeBytes = 6

@@ -8,31 +8,39 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// The exactly-once window stores the results of each client's last frames, so that a retry gets the first result. It
-// follows Ongaro, "Consensus: Bridging Theory and Practice", section 6.3, except that records expire by shard time and
-// clients do not register. Each client has MaxWindow slots, and a frame uses slot seq mod MaxWindow. Slots are
-// overwritten in place, so a busy client costs at most one small write for each frame and leaves no tombstones.
+// A client's window stores the results of its most recent frames, so that a retry gets the results of the first execution.
+// The design follows the client sessions in Ongaro, "Consensus: Bridging Theory and Practice", section 6.3, except that
+// clients do not register: the first executed frame creates the client's record, which consists of the stored window and
+// an entry in the expiry index.
+//
+// A window is a ring buffer of MaxWindow slots (unrelated to hash slots), and a frame uses slot seq mod MaxWindow. A slot
+// may be reused once the client has acknowledged the frame in it. Slots are overwritten in place, so a busy client costs at
+// most one small write per frame and leaves no tombstones.
 
 // windowSlot is the stored result of one frame.
 type windowSlot struct {
+	// Copied from the Frame. seq is 0 in an unused slot.
 	seq, ackUpTo uint64
 	deadline     Time
 	retain       Millis
-	fingerprint  uint64 // Frame.Fingerprint
-	index        uint64
-	time         Time
-	// results are encoded by AppendResults. They stay in memory only while the slot is dirty, because few frames are repeated.
+	fingerprint  uint64
+
+	// The log index and shard time at which the frame was executed.
+	index uint64
+	time  Time
+
+	// results are in the format of AppendResults. Retries are rare, so the results stay in memory only while the slot is dirty.
 	results []byte
-	dirty   bool // not in the batch yet
+	dirty   bool // not written to the batch yet
 }
 
 // client is the decoded window of one client.
 type client struct {
-	known bool
-	slots [MaxWindow]windowSlot
+	hasRecord bool // false until a frame of the client has been recorded
+	slots     [MaxWindow]windowSlot
 }
 
-// acked returns the highest acknowledgement among the frames in the window.
+// acked returns the highest sequence number that the client has acknowledged in a recorded frame.
 func (c *client) acked() uint64 {
 	var acked uint64
 	for i := range c.slots {
@@ -41,7 +49,8 @@ func (c *client) acked() uint64 {
 	return acked
 }
 
-// expiry returns the time after which no duplicate of a recorded frame can take effect (I5).
+// expiry returns the time at which the client's record may be deleted: the latest deadline plus retention period of its
+// frames. By then, any duplicate of a recorded frame is rejected because of its deadline (I5).
 func (c *client) expiry() Time {
 	var at Time
 	for i := range c.slots {
@@ -59,22 +68,24 @@ func (c *client) expiry() Time {
 	return at
 }
 
-// OneShot returns a client id, derived from a hash, for a client that sends a single request: one for each idempotency
-// key, and for each step that a frame's operation takes in another shard. There are far more such clients than others,
-// so they have a limit of their own and cannot use up MaxClients.
+// OneShot derives from a hash the id of a one-shot client, which is a client that sends a single request. There is one
+// for each idempotency key, and one for each step that an operation of a frame takes in another shard. One-shot clients
+// far outnumber ordinary clients, so they count against MaxOneShots and cannot exhaust MaxClients.
 func OneShot(hash [16]byte) (id [16]byte) {
-	copy(id[len(oneShot):], hash[len(oneShot):])
+	copy(id[len(oneShotPrefix):], hash[len(oneShotPrefix):])
 	id[len(id)-1] |= 1 // the zero id means no client
 	return id
 }
 
-// oneShot is the prefix of these ids. One in four billion random ids also has it and is counted as a one-shot.
-var oneShot = [4]byte{}
+// oneShotPrefix starts the id of every one-shot client. One in four billion random ids also has this prefix and is
+// treated as a one-shot id.
+var oneShotPrefix = [4]byte{}
 
-func isOneShot(id *[16]byte) bool { return [4]byte(id[:4]) == oneShot }
+func isOneShot(id *[16]byte) bool { return [4]byte(id[:4]) == oneShotPrefix }
 
-// remembered returns the counter of records that includes the client's, and the limit for it.
-func (m *Machine) remembered(id *[16]byte) (n *uint64, most uint64) {
+// recordCounter returns the shard-wide counter that includes the record of the given client, and the limit for that
+// counter.
+func (m *Machine) recordCounter(id *[16]byte) (count *uint64, limit uint64) {
 	if isOneShot(id) {
 		return &m.applied.OneShots, MaxOneShots
 	}
@@ -92,12 +103,13 @@ func (s *windowSlot) append(dst []byte) []byte {
 	return append(dst, s.results...)
 }
 
-// decodeSlotHeader decodes a slot without its results, which it returns encoded.
+// decodeSlotHeader decodes a slot except for its results, which it returns still encoded. They alias b.
 func decodeSlotHeader(b []byte) (_ windowSlot, results []byte, _ error) {
 	d := wire.NewDecoder(b)
 	s := windowSlot{seq: d.Uvarint(), ackUpTo: d.Uvarint(), deadline: Time(d.Varint()), retain: Millis(d.Uvarint())}
 	s.fingerprint = d.Uint64()
-	s.index, s.time = d.Uvarint(), Time(d.Varint())
+	s.index = d.Uvarint()
+	s.time = Time(d.Varint())
 
 	if d.Bad() || s.seq == 0 {
 		return windowSlot{}, nil, fmt.Errorf("%w: window slot", ErrCorrupt)
@@ -105,6 +117,7 @@ func decodeSlotHeader(b []byte) (_ windowSlot, results []byte, _ error) {
 	return s, d.Rest(), nil
 }
 
+// decodeWindowSlot decodes a slot, and copies and validates its results.
 func decodeWindowSlot(b []byte) (windowSlot, error) {
 	s, results, err := decodeSlotHeader(b)
 	if err != nil {
@@ -124,42 +137,45 @@ func appendWindowKey(dst []byte, id [16]byte, slot int) []byte {
 	return append(dst, byte(slot))
 }
 
-// clientOverhead is roughly the memory that a decoded window uses on top of the size of its results.
+// clientOverhead is the approximate size of a decoded window in bytes, excluding its results.
 const clientOverhead = 1536
 
-// largeResults is the size from which the results of a frame count towards the next flush, like its entry.
+// largeResults is the size in bytes above which the results of a frame count toward the next flush, as log entries do.
 const largeResults = 64 << 10
 
-// changedWindow identifies a slot that is not in the batch yet.
-type changedWindow struct {
+// slotRef identifies a slot in the window of a client.
+type slotRef struct {
 	id   [16]byte
 	slot int
 }
 
-// flushWindows writes all changed slots to the batch.
+// flushWindows writes all dirty slots to the batch and drops their results from memory.
 func (m *Machine) flushWindows() {
-	for _, w := range m.windows {
+	for _, w := range m.dirtySlots {
 		s := &m.clients[w.id].slots[w.slot]
 		s.dirty = false
-		m.key = appendWindowKey(m.key[:0], w.id, w.slot)
-		m.value = s.append(m.value[:0])
-		m.batch.Set(m.key, m.value)
+		m.keyBuf = appendWindowKey(m.keyBuf[:0], w.id, w.slot)
+		m.valueBuf = s.append(m.valueBuf[:0])
+		m.batch.Set(m.keyBuf, m.valueBuf)
+
 		m.clientBytes -= len(s.results)
 		s.results = nil
 	}
 
-	m.windows = m.windows[:0]
+	m.dirtySlots = m.dirtySlots[:0]
 }
 
-// loadClient returns the client's window. It reads it from the store if it is not in memory.
+// loadClient returns the client's window, reading it from the store on a cache miss. A client without a record gets an
+// empty window. The call may evict all other clients, so earlier results must not be used afterwards.
 func (m *Machine) loadClient(id [16]byte) (*client, error) {
 	if c, ok := m.clients[id]; ok && m.clientBytes < m.reg.memory.clients {
 		return c, nil
 	}
 
+	// If the cache is full, evict everything. That is rare, and windows are cheap to read again.
 	if m.clientBytes >= m.reg.memory.clients {
 		m.flushWindows()
-		clear(m.clients) // rare, and cheap to read again
+		clear(m.clients)
 		m.clientBytes = 0
 	}
 
@@ -177,7 +193,7 @@ func (m *Machine) loadClient(id [16]byte) (*client, error) {
 			return nil, err
 		}
 		c.slots[slot] = s
-		c.known = true
+		c.hasRecord = true
 	}
 
 	if err := it.Err(); err != nil {
@@ -189,18 +205,21 @@ func (m *Machine) loadClient(id [16]byte) (*client, error) {
 	return c, nil
 }
 
-// admit decides what happens to a frame (I4). It returns nil if the frame must be executed, and otherwise its outcome:
-// the stored results or a refusal. The window is checked before the deadline, so that a late duplicate of an executed
-// frame gets its results.
-func (m *Machine) admit(c *client, f *Frame) (*FrameOutcome, error) {
-	refuse := func(code Code, format string, args ...any) (*FrameOutcome, error) {
-		return &FrameOutcome{Code: code, Message: fmt.Sprintf(format, args...), Index: m.applied.Index, Time: m.applied.Time}, nil
+// checkWindow decides whether a frame may be executed (I4). It returns nil if so. Otherwise it returns the frame's
+// outcome, which is either the stored results or a rejection.
+func (m *Machine) checkWindow(c *client, f *Frame) (*FrameOutcome, error) {
+	reject := func(code Code, format string, args ...any) (*FrameOutcome, error) {
+		outcome := m.rejection(code, fmt.Sprintf(format, args...))
+		return &outcome, nil
 	}
 
+	// Look for a duplicate before checking the deadline. Otherwise a late retry of an executed frame would get Expired,
+	// which tells the client that the frame had no effect.
 	s := &c.slots[f.Seq%MaxWindow]
 	if s.seq == f.Seq {
-		if s.fingerprint != f.Fingerprint && s.fingerprint != 0 && f.Fingerprint != 0 {
-			return refuse(Conflict, "frame %d was already used for a different request", f.Seq)
+		haveFingerprints := s.fingerprint != 0 && f.Fingerprint != 0
+		if haveFingerprints && s.fingerprint != f.Fingerprint {
+			return reject(Conflict, "frame %d was already used for a different request", f.Seq)
 		}
 		return m.replay(f.Client, s)
 	}
@@ -208,18 +227,21 @@ func (m *Machine) admit(c *client, f *Frame) (*FrameOutcome, error) {
 	acked := c.acked()
 	switch {
 	case f.Seq <= acked || s.seq > f.Seq:
-		return refuse(Stale, "frame %d was already acknowledged", f.Seq)
+		// The client is done with this frame, so this is a delayed duplicate.
+		return reject(Stale, "frame %d was already acknowledged", f.Seq)
 	case m.applied.Time > f.Deadline:
-		return refuse(Expired, "deadline %d passed at shard time %d", f.Deadline, m.applied.Time)
+		return reject(Expired, "deadline %d passed at shard time %d", f.Deadline, m.applied.Time)
 	case s.seq > max(acked, f.AckUpTo):
-		return refuse(WindowFull, "frame %d is still unacknowledged", s.seq)
+		// Recording this frame would overwrite results that the client may still need.
+		return reject(WindowFull, "frame %d is still unacknowledged", s.seq)
 	}
 
 	return nil, nil
 }
 
-// replay returns the outcome of the frame in a slot of a client.
+// replay returns the stored outcome of the frame in slot s of the given client.
 func (m *Machine) replay(id [16]byte, s *windowSlot) (*FrameOutcome, error) {
+	// Only a dirty slot has its results in memory.
 	encoded := s.results
 	if !s.dirty {
 		value, err := m.batch.Get(appendWindowKey(nil, id, int(s.seq%MaxWindow)))
@@ -235,19 +257,21 @@ func (m *Machine) replay(id [16]byte, s *windowSlot) (*FrameOutcome, error) {
 	return &FrameOutcome{Replayed: true, Index: s.index, Time: s.time, Results: results}, err
 }
 
-// record stores the results of an executed frame in the client's window. room is for a client that has no record yet.
-func (m *Machine) record(c *client, f *Frame, room charge, results []byte) error {
+// record stores the encoded results of an executed frame in the client's window. If the client has no record yet, record
+// creates one and counts it according to recordCharge.
+func (m *Machine) record(c *client, f *Frame, recordCharge charge, results []byte) error {
+	// No limit applies to uncounted records, so they get only the default retention period.
 	retain := f.Retain
-	if room.uncounted {
+	if recordCharge.uncounted {
 		retain = 0
 	}
 
 	slot := int(f.Seq % MaxWindow)
 	if !c.slots[slot].dirty {
-		m.windows = append(m.windows, changedWindow{f.Client, slot})
+		m.dirtySlots = append(m.dirtySlots, slotRef{f.Client, slot})
 	}
 	if len(results) > largeResults {
-		m.unflushed += len(results)
+		m.unflushedBytes += len(results)
 	}
 
 	m.clientBytes += len(results) - len(c.slots[slot].results)
@@ -256,23 +280,26 @@ func (m *Machine) record(c *client, f *Frame, room charge, results []byte) error
 		index: m.applied.Index, time: m.applied.Time, results: results, dirty: true,
 	}
 
-	if c.known {
+	if c.hasRecord {
 		return nil
 	}
 
-	c.known = true
-	m.expireAt(0, room.append(f.Client[:]), c.expiry())
-	return m.count(f.Client, room, true)
+	// Only the first frame adds an entry to the expiry index. If later frames extend the record's lifetime, sweepClient
+	// reschedules the entry.
+	c.hasRecord = true
+	m.expireAt(0, recordCharge.append(f.Client[:]), c.expiry())
+	return m.countRecord(f.Client, recordCharge, true)
 }
 
-// sweepClient deletes a client's record if it has expired. Otherwise it schedules the next check.
+// sweepClient deletes a client's record if it has expired, and otherwise schedules the next check. key comes from the
+// expiry index and consists of the client id and the encoded charge.
 func (m *Machine) sweepClient(key []byte) error {
 	if len(key) < 16 {
 		return fmt.Errorf("%w: client in the expiry index", ErrCorrupt)
 	}
 
 	id := [16]byte(key)
-	room, err := decodeCharge(key[len(id):])
+	recordCharge, err := decodeCharge(key[len(id):])
 	if err != nil {
 		return err
 	}
@@ -281,7 +308,7 @@ func (m *Machine) sweepClient(key []byte) error {
 	if err != nil {
 		return err
 	}
-	if !c.known {
+	if !c.hasRecord {
 		return nil
 	}
 
@@ -290,8 +317,9 @@ func (m *Machine) sweepClient(key []byte) error {
 		return nil
 	}
 
+	// m.dirtySlots must not refer to the client once it has been removed from the cache.
 	if slices.ContainsFunc(c.slots[:], func(s windowSlot) bool { return s.dirty }) {
-		m.flushWindows() // it needs the client, which is deleted below
+		m.flushWindows()
 	}
 
 	for i := range c.slots {
@@ -303,5 +331,5 @@ func (m *Machine) sweepClient(key []byte) error {
 
 	m.clientBytes -= clientOverhead
 	delete(m.clients, id)
-	return m.count(id, room, false)
+	return m.countRecord(id, recordCharge, false)
 }

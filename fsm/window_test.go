@@ -8,7 +8,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-func TestFramesAreExecutedReplayedOrRefused(t *testing.T) {
+func TestFramesAreExecutedReplayedOrRejected(t *testing.T) {
 	id := [16]byte{1}
 	frame := func(seq, ack uint64, deadline Time) Frame {
 		return Frame{Client: id, Seq: seq, AckUpTo: ack, Deadline: epoch + deadline, Calls: []Call{call(opAppend, "a", seq)}}
@@ -57,7 +57,7 @@ func TestFramesAreExecutedReplayedOrRefused(t *testing.T) {
 	}
 }
 
-func TestFrameNumberReusedForAnotherRequestIsRefused(t *testing.T) {
+func TestFrameNumberReusedForAnotherRequestIsRejected(t *testing.T) {
 	r := newRig(t)
 	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 100, Retain: 1000, Fingerprint: 5, Calls: []Call{call(opAppend, "a", 1)}}
 	r.frame(f)
@@ -109,8 +109,8 @@ func TestAnonymousFramesAreNotRecorded(t *testing.T) {
 	}
 }
 
-// I5.
-func TestClientIsDeletedOnceDuplicatesAreRefusedByDeadline(t *testing.T) {
+// This test covers invariant I5.
+func TestClientIsDeletedOnceDuplicatesAreRejectedByDeadline(t *testing.T) {
 	r := newRig(t)
 	f := Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{call(opAppend, "a", 1)}}
 	r.frame(f)
@@ -193,7 +193,7 @@ func TestDeletingAClientDoesNotAffectOthers(t *testing.T) {
 	}
 }
 
-func TestNewClientsAreRefusedAtTheLimit(t *testing.T) {
+func TestNewClientsAreRejectedAtTheLimit(t *testing.T) {
 	r := newRig(t)
 	r.m.applied.Clients = MaxClients - 1
 
@@ -212,7 +212,7 @@ func TestNewClientsAreRefusedAtTheLimit(t *testing.T) {
 	}
 }
 
-// One-shot clients may be very many. They must not use up the limit of the other clients.
+// There can be very many one-shot clients. They must not use up the limit of the other clients.
 func TestOneShotClientsHaveTheirOwnLimit(t *testing.T) {
 	r := newRig(t)
 	once := func(n byte) Frame {
@@ -264,7 +264,7 @@ func TestOneShotIDsAreUniqueAndNotZero(t *testing.T) {
 type sender struct {
 	id      [16]byte
 	frames  []Frame
-	answers map[uint64][]byte
+	results map[uint64][]byte
 	acked   uint64
 }
 
@@ -279,7 +279,7 @@ func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 
 		var clients []*sender
 		for i := range rapid.IntRange(1, 3).Draw(rt, "clients") {
-			clients = append(clients, &sender{id: [16]byte{byte(i + 1)}, answers: make(map[uint64][]byte)})
+			clients = append(clients, &sender{id: [16]byte{byte(i + 1)}, results: make(map[uint64][]byte)})
 		}
 
 		var effects numbers // expected list
@@ -293,7 +293,7 @@ func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 				number++
 				f := Frame{
 					Client: s.id, Seq: uint64(len(s.frames) + 1), AckUpTo: s.acked, Deadline: r.now + Time(rapid.IntRange(-10, 1000).Draw(rt, "deadline")),
-					Calls: []Call{call(opAppendRow, "", number), call(opRefuse, "", 0)},
+					Calls: []Call{call(opAppendRow, "", number), call(opReject, "", 0)},
 				}
 
 				s.frames = append(s.frames, f)
@@ -319,7 +319,7 @@ func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 			}
 
 			if rapid.Bool().Draw(rt, "acknowledges") {
-				for s.acked+1 <= uint64(len(s.frames)) && s.answers[s.acked+1] != nil {
+				for s.acked+1 <= uint64(len(s.frames)) && s.results[s.acked+1] != nil {
 					s.acked++
 				}
 			}
@@ -334,25 +334,25 @@ func TestFramesAreExecutedExactlyOnce(t *testing.T) {
 			rt.Fatalf("list %s, want %s", got, want)
 		}
 
-		sameHoweverCut(rt, r)
+		checkBatchingIndependence(rt, r)
 	})
 }
 
 // send applies a frame, checks its outcome and returns the new list of effects.
 func (s *sender) send(rt *rapid.T, r *rig, f Frame, number uint64, effects numbers) numbers {
 	out := r.frame(f)
-	answer := AppendResults(nil, out.Results)
+	encoded := AppendResults(nil, out.Results)
 
-	known, executed := s.answers[f.Seq]
+	known, executed := s.results[f.Seq]
 	switch {
 	case out.Code != OK:
 		if len(out.Results) > 0 {
-			rt.Fatalf("a refused frame has results: %+v", out)
+			rt.Fatalf("a rejected frame has results: %+v", out)
 		}
 		return effects
 	case out.Replayed:
-		if !executed || !bytes.Equal(known, answer) {
-			rt.Fatalf("frame %d of client %d: replayed with results %x, executed before: %v, with results %x", f.Seq, f.Client[0], answer, executed, known)
+		if !executed || !bytes.Equal(known, encoded) {
+			rt.Fatalf("frame %d of client %d: replayed with results %x, executed before: %v, with results %x", f.Seq, f.Client[0], encoded, executed, known)
 		}
 		return effects
 	case executed:
@@ -361,12 +361,12 @@ func (s *sender) send(rt *rapid.T, r *rig, f Frame, number uint64, effects numbe
 		rt.Fatalf("frame %d was executed after its deadline", f.Seq)
 	}
 
-	s.answers[f.Seq] = answer
+	s.results[f.Seq] = encoded
 	return append(effects, number)
 }
 
-// sameHoweverCut applies the log again in calls of random length and compares the resulting state (I1).
-func sameHoweverCut(rt *rapid.T, r *rig) {
+// checkBatchingIndependence applies the log again in calls of random length and compares the resulting state (I1).
+func checkBatchingIndependence(rt *rapid.T, r *rig) {
 	r.flush()
 	other := newRig(r.t)
 	other.reg = other.reg.Within(rapid.SampledFrom([]int{defaultMemory, 1}).Draw(rt, "other memory"))

@@ -7,10 +7,10 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// hashAfterRefusal returns the hash of a shard whose only command refuses a client with err.
-func hashAfterRefusal(t *testing.T, err *Error) uint64 {
-	refuse := Command(1, "refuse", func(*Tx, *Restore) (Restore, error) { return Restore{}, err })
-	reg, regErr := New(Type{ID: 1, Name: "refusals", Ops: []Op{refuse}})
+// hashAfterRejection returns the hash of a shard whose only command rejects a client with err.
+func hashAfterRejection(t *testing.T, err *Error) uint64 {
+	reject := Command(1, "reject", func(*Tx, *Restore) (Restore, error) { return Restore{}, err })
+	reg, regErr := New(Type{ID: 1, Name: "rejections", Ops: []Op{reject}})
 	if regErr != nil {
 		t.Fatal(regErr)
 	}
@@ -23,12 +23,12 @@ func hashAfterRefusal(t *testing.T, err *Error) uint64 {
 }
 
 func TestTheCodeOfAnErrorIsHashedButNotItsWording(t *testing.T) {
-	first := hashAfterRefusal(t, Errorf(Conflict, "taken"))
-	if got := hashAfterRefusal(t, Errorf(Conflict, "the name is taken: choose another one")); got != first {
+	first := hashAfterRejection(t, Errorf(Conflict, "taken"))
+	if got := hashAfterRejection(t, Errorf(Conflict, "the name is taken: choose another one")); got != first {
 		t.Errorf("with another wording: got the hash %x, want %x", got, first)
 	}
 
-	if got := hashAfterRefusal(t, Errorf(NotFound, "taken")); got == first {
+	if got := hashAfterRejection(t, Errorf(NotFound, "taken")); got == first {
 		t.Errorf("with another code: got the same hash %x", got)
 	}
 }

@@ -72,7 +72,7 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 			if bytes != young.bytes {
 				rt.Fatalf("the young rows have %d bytes, and the cache counts %d", bytes, young.bytes)
 			}
-			if r.m.sealed != nil && frozenRows(r.m) > 0 {
+			if r.m.frozenBatch != nil && frozenRows(r.m) > 0 {
 				partly++
 			}
 
@@ -107,7 +107,7 @@ func TestApplyEncodesFewRowsAtATime(t *testing.T) {
 	}
 
 	for i, left := range []int{minEncoded, 0} {
-		if r.m.sealed == nil {
+		if r.m.frozenBatch == nil {
 			t.Fatalf("all rows are written after %d entries", i)
 		}
 		r.frame(Frame{Calls: []Call{call(opAppendRow, "next", 1)}})
@@ -116,7 +116,7 @@ func TestApplyEncodesFewRowsAtATime(t *testing.T) {
 		}
 	}
 
-	if r.m.sealed != nil || len(r.store.Keys) != 2*minEncoded+1 {
+	if r.m.frozenBatch != nil || len(r.store.Keys) != 2*minEncoded+1 {
 		t.Errorf("%d keys are written, want %d rows and the applied index", len(r.store.Keys), 2*minEncoded)
 	}
 
@@ -125,9 +125,9 @@ func TestApplyEncodesFewRowsAtATime(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	r.frame(Frame{Calls: []Call{call(opRefuse, "", 0)}})
+	r.frame(Frame{Calls: []Call{call(opReject, "", 0)}})
 	r.flush()
-	if got, want := r.list("rnext"), "[1 1]"; r.m.sealed != nil || got != want {
+	if got, want := r.list("rnext"), "[1 1]"; r.m.frozenBatch != nil || got != want {
 		t.Errorf("after a flush the last row is %s, want %s", got, want)
 	}
 }
@@ -156,13 +156,13 @@ func TestEncodingKeepsUpWithChanges(t *testing.T) {
 	}
 
 	for i := range 4 {
-		if r.m.sealed == nil {
+		if r.m.frozenBatch == nil {
 			t.Fatalf("all rows are written after %d entries", i)
 		}
 		change(rows*(1+i), rows/8)
 	}
 
-	if r.m.sealed != nil {
+	if r.m.frozenBatch != nil {
 		t.Errorf("after half as many changes, %d of %d rows are still frozen", frozenRows(r.m), rows)
 	}
 }
