@@ -210,7 +210,7 @@ func TestLeasesShareTheSizeOfTheirFrameAndNeedNoQuery(t *testing.T) {
 
 		asked := n.Asked.Load()
 		r := &pb.LeaseResponse{}
-		same(t, "error", proto.Unmarshal(n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(10))}, 100)[0].Response, &r), nil)
+		same(t, "error", proto.Unmarshal(n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(10))}, 100)[0].Response, r), nil)
 		same(t, "tasks of the first lease", len(r.Tasks), 2)
 		same(t, "payload", len(r.Tasks[0].Payload), 100_000)
 		same(t, "linearizable queries", n.Asked.Load(), asked)
