@@ -258,7 +258,7 @@ func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
 		}
 
 		joined, said := l.asking("wrong", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = datadir.NewSecret() })
-		eventually(t, "a refusal", func() bool { return strings.Contains(said(), "refused") })
+		eventually(t, "a refusal", func() bool { return strings.Contains(said(), "rejected") })
 		if joined() || strings.Contains(said(), "another join secret") {
 			t.Errorf("with a wrong secret: %s", said())
 		}

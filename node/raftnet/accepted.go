@@ -9,22 +9,23 @@ import (
 	"time"
 )
 
-// Anyone who reaches the port can connect. So connections are limited in number, duration, bytes and concurrent
-// requests, until the other side has proved that it is a member.
+// Anyone who can reach the peer port can connect to it. Until the remote end has authenticated as a cluster member, the
+// number of connections, their lifetime, the bytes read from them and their concurrent calls are therefore limited.
 const (
-	// handshakeTime is the timeout of a TLS handshake, and maxHandshakes the maximum number at the same time.
-	handshakeTime = 5 * time.Second
-	maxHandshakes = 64
-	// strangerTime is the maximum duration of a connection from a stranger, and maxStrangers the maximum number at the
-	// same time.
-	strangerTime = 10 * time.Second
-	maxStrangers = 16
-	// strangerBytes is the maximum number of bytes that are read from a stranger.
-	strangerBytes = 64 << 10
+	// handshakeTimeout bounds a TLS handshake, and maxHandshakes the number of concurrent handshakes.
+	handshakeTimeout = 5 * time.Second
+	maxHandshakes    = 64
+	// unauthTimeout bounds the lifetime of an unauthenticated connection, and maxUnauthConns the number of such
+	// connections.
+	unauthTimeout  = 10 * time.Second
+	maxUnauthConns = 16
+	// maxUnauthBytes is the maximum number of bytes read from an unauthenticated connection.
+	maxUnauthBytes = 64 << 10
 )
 
-// connLimit limits the number of connections in a stage, such as the handshake. A new connection beyond the limit
-// closes the oldest one. So idle connections cannot block members, which pass within milliseconds.
+// connLimit caps the number of connections in one stage, such as the TLS handshake. When the cap is exceeded, it evicts
+// the oldest connection instead of rejecting the new one. Members pass each stage within milliseconds, so an attacker
+// cannot lock them out by holding idle connections.
 type connLimit struct {
 	limit int
 
@@ -32,6 +33,7 @@ type connLimit struct {
 	conns []io.Closer // oldest first
 }
 
+// add tracks c, and closes the oldest connection if the limit is now exceeded.
 func (l *connLimit) add(c io.Closer) {
 	l.mu.Lock()
 	l.conns = append(l.conns, c)
@@ -55,77 +57,80 @@ func (l *connLimit) remove(c io.Closer) {
 	}
 }
 
-// acceptedConn is a connection that another program has opened. It has limits until that program is known as a member.
+// acceptedConn is an incoming connection. The limits on unauthenticated connections apply to it until admit is called.
 type acceptedConn struct {
 	net.Conn
-	raw   net.Conn // below TLS
-	limit *connLimit
-	end   *time.Timer
+	raw    net.Conn // the connection underneath TLS
+	limit  *connLimit
+	expiry *time.Timer // closes the connection after unauthTimeout
 
-	left   int // bytes that a stranger can still send; only used by Read
-	busy   atomic.Bool
-	member chan struct{} // closed when the other side has proved that it is a member
-	closed chan struct{}
-	once   struct{ member, closed sync.Once }
+	budget     int           // bytes that may still be read before authentication; used only by Read
+	callActive atomic.Bool   // an unauthenticated call is in progress
+	admitted   chan struct{} // closed once the remote end has authenticated as a member
+	closed     chan struct{} // closed by Close
+	admitOnce  sync.Once
+	closeOnce  sync.Once
 }
 
 func newAcceptedConn(conn, raw net.Conn, limit *connLimit) *acceptedConn {
-	c := &acceptedConn{Conn: conn, raw: raw, limit: limit, left: strangerBytes, member: make(chan struct{}), closed: make(chan struct{})}
-	c.end = time.AfterFunc(time.Hour, func() {
+	c := &acceptedConn{Conn: conn, raw: raw, limit: limit, budget: maxUnauthBytes, admitted: make(chan struct{}), closed: make(chan struct{})}
+
+	// The callback reads c.expiry through Close, so the real timeout is set only after the field has been assigned.
+	c.expiry = time.AfterFunc(time.Hour, func() {
 		if !c.isMember() {
 			_ = c.Close()
 		}
 	})
+	c.expiry.Reset(unauthTimeout)
 
-	c.end.Reset(strangerTime) // not before c.end is set: Close uses it
 	limit.add(c)
 	return c
 }
 
 func (c *acceptedConn) isMember() bool {
 	select {
-	case <-c.member:
+	case <-c.admitted:
 		return true
 	default:
 		return false
 	}
 }
 
-// admit removes the limits for strangers.
+// admit lifts the limits after the remote end has authenticated as a member.
 func (c *acceptedConn) admit() {
-	c.once.member.Do(func() {
-		close(c.member)
-		c.end.Stop()
+	c.admitOnce.Do(func() {
+		close(c.admitted)
+		c.expiry.Stop()
 		c.limit.remove(c)
 	})
 }
 
-// Read implements net.Conn. When a stranger has sent its maximum number of bytes, Read waits until it is identified as
-// a member. It does not fail, because a member may send megabytes before its first request is checked.
+// Read implements net.Conn. Once the byte budget is used up, Read blocks until the connection is admitted or closed. It
+// does not fail at that point, because a member may send megabytes before its first request has been authenticated.
 func (c *acceptedConn) Read(b []byte) (int, error) {
 	if c.isMember() {
 		return c.Conn.Read(b)
 	}
 
-	if c.left == 0 {
+	if c.budget == 0 {
 		select {
-		case <-c.member:
+		case <-c.admitted:
 			return c.Conn.Read(b)
 		case <-c.closed:
 			return 0, net.ErrClosed
 		}
 	}
 
-	n, err := c.Conn.Read(b[:min(len(b), c.left)])
-	c.left -= n
+	n, err := c.Conn.Read(b[:min(len(b), c.budget)])
+	c.budget -= n
 	return n, err
 }
 
-// Close implements net.Conn. It does not send TLS's close message, because that may have to wait for the other side.
+// Close implements net.Conn. It skips the TLS close_notify alert, because writing the alert can block on the remote end.
 func (c *acceptedConn) Close() error {
-	c.once.closed.Do(func() {
+	c.closeOnce.Do(func() {
 		close(c.closed)
-		c.end.Stop()
+		c.expiry.Stop()
 		c.limit.remove(c)
 	})
 	return c.raw.Close()

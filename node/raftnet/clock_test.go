@@ -10,7 +10,7 @@ import (
 func TestClockIsExtrapolated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		said := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
-		n := &Net{clocks: map[string]reading{"n2": {wall: said, at: time.Now()}}}
+		n := &Net{clocks: map[string]clockReading{"n2": {wall: said, at: time.Now()}}}
 		time.Sleep(time.Hour)
 		if at, ok := n.Clock("n2"); !ok || !at.Equal(said.Add(time.Hour)) {
 			t.Errorf("an hour later: got %v, want %v", at, said.Add(time.Hour))

@@ -23,7 +23,7 @@ func TestNodesCatchUpWithLargeEntriesAndSnapshots(t *testing.T) {
 		}
 		l := leader(t, a, c)
 		for i := range 7 {
-			word := strings.Repeat(string(rune('a'+i)), 3*maxPiece/16)
+			word := strings.Repeat(string(rune('a'+i)), 3*maxAppendBytes/16)
 			eventually(t, "a large entry", func() bool {
 				l = leader(t, a, c)
 				return l.raft.Apply([]byte(word), 10*time.Second).Error() == nil
@@ -52,8 +52,8 @@ func TestNodesCatchUpWithLargeEntriesAndSnapshots(t *testing.T) {
 			return l.raft.Apply([]byte("end"), 10*time.Second).Error() == nil
 		})
 		eventually(t, "the joining node has everything", func() bool { return joiner.fsm.equal(l.fsm) })
-		if len(joiner.fsm.text()) < 7*3*maxPiece/16 {
-			t.Fatalf("the joining node has %d bytes, want at least %d", len(joiner.fsm.text()), 7*3*maxPiece/16)
+		if len(joiner.fsm.text()) < 7*3*maxAppendBytes/16 {
+			t.Fatalf("the joining node has %d bytes, want at least %d", len(joiner.fsm.text()), 7*3*maxAppendBytes/16)
 		}
 		if snaps, err := joiner.snaps.List(); err != nil || len(snaps) == 0 {
 			t.Fatalf("the joining node got no snapshot: %v", err)
@@ -68,8 +68,8 @@ func TestNodesCatchUpWithLargeEntriesAndSnapshots(t *testing.T) {
 }
 
 // Raft then sends the append outside of the pipeline, where it is split.
-func TestPipelineRefusesLargeAppends(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+func TestPipelineRejectsLargeAppends(t *testing.T) {
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	defer a.close()
 
@@ -78,7 +78,7 @@ func TestPipelineRefusesLargeAppends(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if _, err := p.AppendEntries(appendOf(1, maxPiece/2, maxPiece/2), &raft.AppendEntriesResponse{}); !errors.Is(err, errTooLarge) {
+	if _, err := p.AppendEntries(appendOf(1, maxAppendBytes/2, maxAppendBytes/2), &raft.AppendEntriesResponse{}); !errors.Is(err, errTooLarge) {
 		t.Fatalf("got error %v, want errTooLarge", err)
 	}
 	if _, err := p.AppendEntries(appendOf(1, 1), &raft.AppendEntriesResponse{}); !errors.Is(err, raft.ErrPipelineShutdown) {
@@ -93,7 +93,7 @@ func TestPipelineRefusesLargeAppends(t *testing.T) {
 }
 
 // A heartbeat with a newer term must wait for the main loop.
-func TestHeartbeatsAreAnsweredWhileMainLoopIsBusy(t *testing.T) {
+func TestHeartbeatsAreAcknowledgedWhileMainLoopIsBusy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()
 		a := startNode(t, b, "a", Config{})
@@ -106,25 +106,25 @@ func TestHeartbeatsAreAnsweredWhileMainLoopIsBusy(t *testing.T) {
 		to.Attach(fixedState{term: 5, last: 40}) // nothing reads its Consumer, like a busy main loop
 
 		beat := func(term uint64) (raft.AppendEntriesResponse, error) {
-			var answer raft.AppendEntriesResponse
-			err := from.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{RPCHeader: header, Term: term}, &answer)
-			return answer, err
+			var resp raft.AppendEntriesResponse
+			err := from.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{RPCHeader: header, Term: term}, &resp)
+			return resp, err
 		}
 
-		for range consumerLength {
-			if answer, err := beat(5); err != nil || !answer.Success || answer.LastLog != 40 {
-				t.Fatalf("current term: got %+v, error %v; want success", answer, err)
+		for range consumerQueueLength {
+			if resp, err := beat(5); err != nil || !resp.Success || resp.LastLog != 40 {
+				t.Fatalf("current term: got %+v, error %v; want success", resp, err)
 			}
 		}
 
-		if answer, err := beat(5); !errors.Is(err, errTimeout) {
-			t.Fatalf("with a full queue of the main loop: got %+v, error %v; want a timeout", answer, err)
+		if resp, err := beat(5); !errors.Is(err, errTimeout) {
+			t.Fatalf("with a full queue of the main loop: got %+v, error %v; want a timeout", resp, err)
 		}
-		if answer, err := beat(6); !errors.Is(err, errTimeout) {
-			t.Fatalf("newer term: got %+v, error %v; want a timeout", answer, err)
+		if resp, err := beat(6); !errors.Is(err, errTimeout) {
+			t.Fatalf("newer term: got %+v, error %v; want a timeout", resp, err)
 		}
-		if answer, err := beat(4); err != nil || answer.Success || answer.Term != 5 {
-			t.Fatalf("older term: got %+v, error %v; want a refusal with term 5", answer, err)
+		if resp, err := beat(4); err != nil || resp.Success || resp.Term != 5 {
+			t.Fatalf("older term: got %+v, error %v; want a rejection with term 5", resp, err)
 		}
 	})
 }

@@ -20,25 +20,25 @@ const (
 	kindPreVote    kind = 3
 	kindTimeoutNow kind = 4
 	kindSnapshot   kind = 5
-	kindTerms      kind = 6  // query for the terms of a node's replicas
-	kindAnswer     kind = 64 // response to the request with the same id
-	kindFailure    kind = 65 // error text instead of a response
+	kindTerms      kind = 6  // asks for the current terms of a node's replicas
+	kindResponse   kind = 64 // response to the request with the same id
+	kindFailure    kind = 65 // error response; the body is the error's text
 )
 
-// formatVersion is the first byte of every message.
+// formatVersion is the first byte of every gRPC message that carries frames. Length-prefixed frames follow it.
 const formatVersion = 1
 
 // frame is a request or a response on the stream between two nodes.
 type frame struct {
-	kind     kind
-	id       uint64 // id of the request in the stream
-	group    uint32
-	to, from string // replica ids; for kindTerms, to is empty and from is the node's id
-	body     []byte
-	patient  bool // whether it can wait for other frames before it is sent; not encoded
+	kind       kind
+	id         uint64 // matches a response to its request; unique within a stream
+	group      uint32
+	to, from   string // replica ids; for kindTerms, to is empty and from is the node's id
+	body       []byte
+	deferrable bool // sending may be delayed until the next tick (see queue.pushDeferred); not encoded
 }
 
-// append appends the frame's length and encoding.
+// append appends the frame to dst as a uvarint length followed by kind, id, group, to, from and body.
 func (f *frame) append(dst []byte) []byte {
 	var head [64]byte
 	h := append(head[:0], byte(f.kind))
@@ -46,27 +46,29 @@ func (f *frame) append(dst []byte) []byte {
 	h = binary.AppendUvarint(h, uint64(f.group))
 	h = wire.AppendText(h, f.to)
 	h = wire.AppendText(h, f.from)
+
 	dst = binary.AppendUvarint(dst, uint64(len(h)+len(f.body)))
 	return append(append(dst, h...), f.body...)
 }
 
-// readFrames calls take for each frame in a message. It does not return a list, because that could need many times the
-// memory of the message. The bodies of the frames refer to b.
-func readFrames(b []byte, take func(*frame) error) error {
+// readFrames calls visit for each frame in the message b, and stops at the first error. It does not return a slice,
+// because a slice of tiny frames could need many times the memory of the message. The frames' bodies alias b.
+func readFrames(b []byte, visit func(*frame) error) error {
 	d := wire.NewDecoder(b)
 	if version := d.Byte(); version != formatVersion && !d.Bad() {
-		return fmt.Errorf("%w: message between nodes has format %d, but this node can only read %d: upgrade this node", wire.ErrCorrupt, version, formatVersion)
+		return fmt.Errorf("%w: message between nodes has format %d, but this node can only read %d: upgrade this node",
+			wire.ErrCorrupt, version, formatVersion)
 	}
 
 	for len(d.Rest()) > 0 {
-		in := wire.NewDecoder(d.Bytes(d.Count(1)))
-		f := frame{kind: kind(in.Byte()), id: in.Uvarint(), group: in.Uint32(), to: in.Text(), from: in.Text()}
-		f.body = in.Rest()
-		if in.Bad() {
+		fields := wire.NewDecoder(d.Bytes(d.Count(1)))
+		f := frame{kind: kind(fields.Byte()), id: fields.Uvarint(), group: fields.Uint32(), to: fields.Text(), from: fields.Text()}
+		f.body = fields.Rest()
+		if fields.Bad() {
 			return fmt.Errorf("%w: frame between nodes", wire.ErrCorrupt)
 		}
 
-		if err := take(&f); err != nil {
+		if err := visit(&f); err != nil {
 			return err
 		}
 	}
@@ -80,11 +82,11 @@ func appendHeader(dst []byte, h raft.RPCHeader) []byte {
 }
 
 func decodeHeader(d *wire.Decoder) raft.RPCHeader {
-	return raft.RPCHeader{ProtocolVersion: raft.ProtocolVersion(d.Byte()), ID: data(d), Addr: data(d)}
+	return raft.RPCHeader{ProtocolVersion: raft.ProtocolVersion(d.Byte()), ID: decodeBytes(d), Addr: decodeBytes(d)}
 }
 
-// data decodes a byte slice. It returns nil for an empty one.
-func data(d *wire.Decoder) []byte {
+// decodeBytes decodes a length-prefixed byte slice, which aliases the decoder's input. It returns nil if the length is 0.
+func decodeBytes(d *wire.Decoder) []byte {
 	if b := d.Bytes(d.Count(1)); len(b) > 0 {
 		return b
 	}
@@ -98,45 +100,44 @@ func boolByte(b bool) byte {
 	return 0
 }
 
-// appendRequest appends the encoding of a request of the Raft library. It omits deprecated fields that are also in the
-// header.
+// appendRequest appends the encoding of a Raft request to dst and returns the frame kind for it. Deprecated fields that
+// duplicate the RPC header are omitted. It panics on an unknown request type.
 func appendRequest(dst []byte, request any) (kind, []byte) {
-	switch q := request.(type) {
+	switch req := request.(type) {
 	case *raft.AppendEntriesRequest:
-		dst = appendHeader(dst, q.RPCHeader)
-		dst = binary.AppendUvarint(dst, q.Term)
-		dst = binary.AppendUvarint(dst, q.PrevLogEntry)
-		dst = binary.AppendUvarint(dst, q.PrevLogTerm)
-
-		dst = binary.AppendUvarint(dst, q.LeaderCommitIndex)
-		dst = binary.AppendUvarint(dst, uint64(len(q.Entries)))
-		for _, l := range q.Entries {
+		dst = appendHeader(dst, req.RPCHeader)
+		dst = binary.AppendUvarint(dst, req.Term)
+		dst = binary.AppendUvarint(dst, req.PrevLogEntry)
+		dst = binary.AppendUvarint(dst, req.PrevLogTerm)
+		dst = binary.AppendUvarint(dst, req.LeaderCommitIndex)
+		dst = binary.AppendUvarint(dst, uint64(len(req.Entries)))
+		for _, l := range req.Entries {
 			dst = appendLog(dst, l)
 		}
 		return kindAppend, dst
 	case *raft.RequestVoteRequest:
-		dst = appendHeader(dst, q.RPCHeader)
-		dst = binary.AppendUvarint(dst, q.Term)
-		dst = binary.AppendUvarint(dst, q.LastLogIndex)
-		dst = binary.AppendUvarint(dst, q.LastLogTerm)
-		return kindVote, append(dst, boolByte(q.LeadershipTransfer))
+		dst = appendHeader(dst, req.RPCHeader)
+		dst = binary.AppendUvarint(dst, req.Term)
+		dst = binary.AppendUvarint(dst, req.LastLogIndex)
+		dst = binary.AppendUvarint(dst, req.LastLogTerm)
+		return kindVote, append(dst, boolByte(req.LeadershipTransfer))
 	case *raft.RequestPreVoteRequest:
-		dst = appendHeader(dst, q.RPCHeader)
-		dst = binary.AppendUvarint(dst, q.Term)
-		dst = binary.AppendUvarint(dst, q.LastLogIndex)
-		return kindPreVote, binary.AppendUvarint(dst, q.LastLogTerm)
+		dst = appendHeader(dst, req.RPCHeader)
+		dst = binary.AppendUvarint(dst, req.Term)
+		dst = binary.AppendUvarint(dst, req.LastLogIndex)
+		return kindPreVote, binary.AppendUvarint(dst, req.LastLogTerm)
 	case *raft.TimeoutNowRequest:
-		return kindTimeoutNow, appendHeader(dst, q.RPCHeader)
+		return kindTimeoutNow, appendHeader(dst, req.RPCHeader)
 	case *raft.InstallSnapshotRequest:
-		dst = appendHeader(dst, q.RPCHeader)
-		dst = append(dst, byte(q.SnapshotVersion))
-		dst = binary.AppendUvarint(dst, q.Term)
-		dst = binary.AppendUvarint(dst, q.LastLogIndex)
-		dst = binary.AppendUvarint(dst, q.LastLogTerm)
-		dst = wire.AppendText(dst, string(q.Configuration))
-		dst = binary.AppendUvarint(dst, q.ConfigurationIndex)
-		dst = wire.AppendText(dst, string(q.Peers))
-		return kindSnapshot, binary.AppendUvarint(dst, uint64(q.Size))
+		dst = appendHeader(dst, req.RPCHeader)
+		dst = append(dst, byte(req.SnapshotVersion))
+		dst = binary.AppendUvarint(dst, req.Term)
+		dst = binary.AppendUvarint(dst, req.LastLogIndex)
+		dst = binary.AppendUvarint(dst, req.LastLogTerm)
+		dst = wire.AppendText(dst, string(req.Configuration))
+		dst = binary.AppendUvarint(dst, req.ConfigurationIndex)
+		dst = wire.AppendText(dst, string(req.Peers))
+		return kindSnapshot, binary.AppendUvarint(dst, uint64(req.Size))
 	}
 
 	panic(fmt.Sprintf("raftnet: no encoding for %T", request))
@@ -146,25 +147,28 @@ func appendLog(dst []byte, l *raft.Log) []byte {
 	dst = append(dst, byte(l.Type))
 	dst = binary.AppendUvarint(dst, l.Index)
 	dst = binary.AppendUvarint(dst, l.Term)
-	var at int64
 
+	var at int64
 	if !l.AppendedAt.IsZero() {
 		at = l.AppendedAt.UnixNano()
 	}
-
 	dst = binary.AppendVarint(dst, at)
+
 	dst = wire.AppendText(dst, string(l.Extensions))
 	dst = binary.AppendUvarint(dst, uint64(len(l.Data)))
 	return append(dst, l.Data...)
 }
 
 const (
+	// minLogBytes is the size of the smallest encoded log entry: one byte for each of its fields.
 	minLogBytes = 6
-	// maxTerm is the maximum term that is accepted. Elections never reach it. A replica adopts any higher term that it
-	// receives. With the highest possible one, its group could never elect a leader again.
+	// maxTerm is the highest term accepted from a peer; real elections never reach it. A replica adopts any higher term
+	// that it sees, so a forged term of MaxUint64 would leave its group unable to elect a leader ever again.
 	maxTerm = 1 << 62
-	// maxLogs is the maximum number of entries in a request. Raft sends far fewer. The limit bounds the memory that a
-	// message with many tiny entries needs.
+	// maxSnapshotBytes is the largest snapshot size accepted from a peer. It keeps the size within an int64.
+	maxSnapshotBytes = 1 << 62
+	// maxLogs is the maximum number of entries in a request; Raft sends far fewer. It bounds the memory needed to decode
+	// a message with many tiny entries.
 	maxLogs = 8192
 )
 
@@ -173,44 +177,46 @@ func decodeLog(d *wire.Decoder) raft.Log {
 	if at := d.Varint(); at != 0 {
 		l.AppendedAt = time.Unix(0, at)
 	}
-	l.Extensions, l.Data = data(d), data(d)
+	l.Extensions = decodeBytes(d)
+	l.Data = decodeBytes(d)
 	return l
 }
 
-// checkLog returns an error for an entry that would make the Raft library panic, because the library trusts its peers.
+// checkLog validates an entry that is expected at the given index. The Raft library trusts its peers, and can panic on a
+// malformed entry.
 func checkLog(l *raft.Log, index uint64) error {
 	switch l.Type {
 	case raft.LogCommand, raft.LogNoop, raft.LogBarrier:
 	case raft.LogConfiguration:
-		if !readableConfiguration(l.Data) {
-			return fmt.Errorf("%w: configuration of a group", wire.ErrCorrupt)
+		if !validConfiguration(l.Data) {
+			return fmt.Errorf("%w: Raft configuration entry", wire.ErrCorrupt)
 		}
 	default:
 		return fmt.Errorf("%w: log entry of type %d", wire.ErrCorrupt, l.Type)
 	}
 
 	if l.Index != index {
-		return fmt.Errorf("%w: log entry %d in the place of %d", wire.ErrCorrupt, l.Index, index)
+		return fmt.Errorf("%w: log entry has index %d, expected %d", wire.ErrCorrupt, l.Index, index)
 	}
 	return nil
 }
 
-// readableConfiguration reports whether raft.DecodeConfiguration can decode b. That function panics if it cannot.
-func readableConfiguration(b []byte) (ok bool) {
+// validConfiguration reports whether raft.DecodeConfiguration, which panics on invalid input, can decode b.
+func validConfiguration(b []byte) (ok bool) {
 	defer func() { ok = recover() == nil }()
 	raft.DecodeConfiguration(b)
 	return true
 }
 
-// decodeRequest decodes what appendRequest encoded. The request refers to b.
+// decodeRequest decodes and validates a request encoded by appendRequest. The result aliases b.
 func decodeRequest(k kind, b []byte) (any, error) {
 	d := wire.NewDecoder(b)
 	h := decodeHeader(&d)
-	var request any
 
+	var request any
 	switch k {
 	case kindAppend:
-		q := &raft.AppendEntriesRequest{
+		req := &raft.AppendEntriesRequest{
 			RPCHeader: h, Term: d.Uvarint(), PrevLogEntry: d.Uvarint(), PrevLogTerm: d.Uvarint(), LeaderCommitIndex: d.Uvarint(),
 		}
 
@@ -221,16 +227,16 @@ func decodeRequest(k kind, b []byte) (any, error) {
 
 		if n > 0 {
 			logs := make([]raft.Log, n)
-			q.Entries = make([]*raft.Log, n)
+			req.Entries = make([]*raft.Log, n)
 			for i := range logs {
 				logs[i] = decodeLog(&d)
-				if err := checkLog(&logs[i], q.PrevLogEntry+uint64(i)+1); err != nil {
+				if err := checkLog(&logs[i], req.PrevLogEntry+uint64(i)+1); err != nil {
 					return nil, err
 				}
-				q.Entries[i] = &logs[i]
+				req.Entries[i] = &logs[i]
 			}
 		}
-		request = q
+		request = req
 	case kindVote:
 		request = &raft.RequestVoteRequest{
 			RPCHeader: h, Term: d.Uvarint(), LastLogIndex: d.Uvarint(), LastLogTerm: d.Uvarint(), LeadershipTransfer: d.Byte() == 1,
@@ -240,19 +246,21 @@ func decodeRequest(k kind, b []byte) (any, error) {
 	case kindTimeoutNow:
 		request = &raft.TimeoutNowRequest{RPCHeader: h}
 	case kindSnapshot:
-		q := &raft.InstallSnapshotRequest{
+		req := &raft.InstallSnapshotRequest{
 			RPCHeader: h, SnapshotVersion: raft.SnapshotVersion(d.Byte()), Term: d.Uvarint(),
-			LastLogIndex: d.Uvarint(), LastLogTerm: d.Uvarint(), Configuration: data(&d), ConfigurationIndex: d.Uvarint(), Peers: data(&d),
+			LastLogIndex: d.Uvarint(), LastLogTerm: d.Uvarint(),
+			Configuration: decodeBytes(&d), ConfigurationIndex: d.Uvarint(), Peers: decodeBytes(&d),
 		}
 
 		size := d.Uvarint()
-		if size > 1<<62 || (q.SnapshotVersion > 0 && !readableConfiguration(q.Configuration)) {
+		hasConfiguration := req.SnapshotVersion > 0
+		if size > maxSnapshotBytes || (hasConfiguration && !validConfiguration(req.Configuration)) {
 			d.Fail()
 		}
 
-		q.Size = int64(size)
-		q.Leader = h.Addr
-		request = q
+		req.Size = int64(size)
+		req.Leader = h.Addr
+		request = req
 	default:
 		return nil, fmt.Errorf("%w: request of kind %d between nodes", wire.ErrCorrupt, k)
 	}
@@ -263,70 +271,74 @@ func decodeRequest(k kind, b []byte) (any, error) {
 	return request, d.End("request between nodes")
 }
 
+// termOf returns the term of a Raft request, or 0 if the request has none.
 func termOf(request any) uint64 {
-	switch q := request.(type) {
+	switch req := request.(type) {
 	case *raft.AppendEntriesRequest:
-		return q.Term
+		return req.Term
 	case *raft.RequestVoteRequest:
-		return q.Term
+		return req.Term
 	case *raft.RequestPreVoteRequest:
-		return q.Term
+		return req.Term
 	case *raft.InstallSnapshotRequest:
-		return q.Term
+		return req.Term
 	}
 	return 0
 }
 
-// appendAnswer appends the encoding of a response of the Raft library.
-func appendAnswer(dst []byte, answer any) ([]byte, error) {
-	switch a := answer.(type) {
+// appendResponse appends the encoding of a Raft response to dst.
+func appendResponse(dst []byte, response any) ([]byte, error) {
+	switch resp := response.(type) {
 	case *raft.AppendEntriesResponse:
-		dst = appendHeader(dst, a.RPCHeader)
-		dst = binary.AppendUvarint(dst, a.Term)
-		dst = binary.AppendUvarint(dst, a.LastLog)
-		return append(dst, boolByte(a.Success), boolByte(a.NoRetryBackoff)), nil
+		dst = appendHeader(dst, resp.RPCHeader)
+		dst = binary.AppendUvarint(dst, resp.Term)
+		dst = binary.AppendUvarint(dst, resp.LastLog)
+		return append(dst, boolByte(resp.Success), boolByte(resp.NoRetryBackoff)), nil
 	case *raft.RequestVoteResponse:
-		dst = appendHeader(dst, a.RPCHeader)
-		return append(binary.AppendUvarint(dst, a.Term), boolByte(a.Granted)), nil
+		dst = appendHeader(dst, resp.RPCHeader)
+		return append(binary.AppendUvarint(dst, resp.Term), boolByte(resp.Granted)), nil
 	case *raft.RequestPreVoteResponse:
-		dst = appendHeader(dst, a.RPCHeader)
-		return append(binary.AppendUvarint(dst, a.Term), boolByte(a.Granted)), nil
+		dst = appendHeader(dst, resp.RPCHeader)
+		return append(binary.AppendUvarint(dst, resp.Term), boolByte(resp.Granted)), nil
 	case *raft.TimeoutNowResponse:
-		return appendHeader(dst, a.RPCHeader), nil
+		return appendHeader(dst, resp.RPCHeader), nil
 	case *raft.InstallSnapshotResponse:
-		dst = appendHeader(dst, a.RPCHeader)
-		return append(binary.AppendUvarint(dst, a.Term), boolByte(a.Success)), nil
+		dst = appendHeader(dst, resp.RPCHeader)
+		return append(binary.AppendUvarint(dst, resp.Term), boolByte(resp.Success)), nil
 	}
 
-	return nil, fmt.Errorf("no encoding for %T", answer)
+	return nil, fmt.Errorf("no encoding for %T", response)
 }
 
-// decodeAnswer decodes what appendAnswer encoded. answer is the response object of the Raft library.
-func decodeAnswer(b []byte, answer any) error {
+// decodeResponse decodes b, as encoded by appendResponse, into response, which must point to the matching Raft type.
+func decodeResponse(b []byte, response any) error {
 	d := wire.NewDecoder(b)
 	h := decodeHeader(&d)
+
 	var term uint64
-	switch a := answer.(type) {
+	switch resp := response.(type) {
 	case *raft.AppendEntriesResponse:
-		*a = raft.AppendEntriesResponse{RPCHeader: h, Term: d.Uvarint(), LastLog: d.Uvarint(), Success: d.Byte() == 1, NoRetryBackoff: d.Byte() == 1}
-		term = a.Term
+		*resp = raft.AppendEntriesResponse{
+			RPCHeader: h, Term: d.Uvarint(), LastLog: d.Uvarint(), Success: d.Byte() == 1, NoRetryBackoff: d.Byte() == 1,
+		}
+		term = resp.Term
 	case *raft.RequestVoteResponse:
-		*a = raft.RequestVoteResponse{RPCHeader: h, Term: d.Uvarint(), Granted: d.Byte() == 1}
-		term = a.Term
+		*resp = raft.RequestVoteResponse{RPCHeader: h, Term: d.Uvarint(), Granted: d.Byte() == 1}
+		term = resp.Term
 	case *raft.RequestPreVoteResponse:
-		*a = raft.RequestPreVoteResponse{RPCHeader: h, Term: d.Uvarint(), Granted: d.Byte() == 1}
-		term = a.Term
+		*resp = raft.RequestPreVoteResponse{RPCHeader: h, Term: d.Uvarint(), Granted: d.Byte() == 1}
+		term = resp.Term
 	case *raft.TimeoutNowResponse:
-		*a = raft.TimeoutNowResponse{RPCHeader: h}
+		*resp = raft.TimeoutNowResponse{RPCHeader: h}
 	case *raft.InstallSnapshotResponse:
-		*a = raft.InstallSnapshotResponse{RPCHeader: h, Term: d.Uvarint(), Success: d.Byte() == 1}
-		term = a.Term
+		*resp = raft.InstallSnapshotResponse{RPCHeader: h, Term: d.Uvarint(), Success: d.Byte() == 1}
+		term = resp.Term
 	default:
-		return errors.New("unknown answer")
+		return errors.New("unknown response type")
 	}
 
 	if term > maxTerm {
-		return fmt.Errorf("%w: term %d in an answer", wire.ErrCorrupt, term)
+		return fmt.Errorf("%w: term %d in a response", wire.ErrCorrupt, term)
 	}
-	return d.End("answer between nodes")
+	return d.End("response between nodes")
 }

@@ -44,7 +44,7 @@ var requests = []any{
 	},
 }
 
-var answers = []any{
+var responses = []any{
 	&raft.AppendEntriesResponse{RPCHeader: header, Term: 7, LastLog: 302, Success: true, NoRetryBackoff: true},
 	&raft.RequestVoteResponse{RPCHeader: header, Term: 8, Granted: true},
 	&raft.RequestPreVoteResponse{RPCHeader: header, Term: 8, Granted: true},
@@ -52,7 +52,7 @@ var answers = []any{
 	&raft.InstallSnapshotResponse{RPCHeader: header, Term: 8, Success: true},
 }
 
-// During an upgrade, nodes of two versions communicate.
+// The encodings must stay stable, because nodes of two versions communicate during a rolling upgrade.
 func TestEncodingsDoNotChange(t *testing.T) {
 	var lines []string
 	for _, q := range requests {
@@ -71,15 +71,15 @@ func TestEncodingsDoNotChange(t *testing.T) {
 		}
 	}
 
-	for _, a := range answers {
-		b, err := appendAnswer(nil, a)
+	for _, a := range responses {
+		b, err := appendResponse(nil, a)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		lines = append(lines, hex.EncodeToString(b))
 		got := reflect.New(reflect.TypeOf(a).Elem()).Interface()
-		if err := decodeAnswer(b, got); err != nil || !reflect.DeepEqual(got, a) {
+		if err := decodeResponse(b, got); err != nil || !reflect.DeepEqual(got, a) {
 			t.Errorf("got %+v, error %v; want %+v", got, err, a)
 		}
 	}
@@ -113,8 +113,8 @@ func FuzzDecode(f *testing.F) {
 		f.Add((&frame{kind: k, id: 1, group: 2, to: "a/1", from: "b/1", body: b}).append([]byte{formatVersion}))
 	}
 
-	for _, a := range answers {
-		b, _ := appendAnswer(nil, a)
+	for _, a := range responses {
+		b, _ := appendResponse(nil, a)
 		f.Add(b)
 	}
 
@@ -136,9 +136,9 @@ func FuzzDecode(f *testing.F) {
 			}
 		}
 
-		for _, a := range answers {
+		for _, a := range responses {
 			got := reflect.New(reflect.TypeOf(a).Elem()).Interface()
-			_ = decodeAnswer(b, got)
+			_ = decodeResponse(b, got)
 		}
 
 		if queries, err := decodeTermQueries(b); err == nil {
@@ -154,7 +154,7 @@ func FuzzDecode(f *testing.F) {
 func TestQueueSendsFramesOnceInOneMessage(t *testing.T) {
 	q := newQueue(0)
 	for i := range uint64(3) {
-		if err := q.push(&frame{kind: kindAnswer, id: i, body: bytes.Repeat([]byte{byte(i)}, 10)}); err != nil {
+		if err := q.push(&frame{kind: kindResponse, id: i, body: bytes.Repeat([]byte{byte(i)}, 10)}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -10,74 +10,77 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// contact says how well another node answers heartbeats and term queries. Gossip uses another port, and is slower to notice.
+// contact tracks whether a peer responds to heartbeats and term queries. It complements gossip, which uses a different
+// port and detects failures more slowly.
 type contact struct {
-	// silentSince and silentAt are the first and the last request without an answer since the last answer, or zero.
-	silentSince, silentAt time.Time
-	// absentAt is like silentAt, but stays after an answer. It is zero until the node has answered once, because a node
-	// that is still joining was not away.
-	absentAt time.Time
-	known    bool // it has answered
+	// firstFailure and lastFailure are the times at which the first and the latest request failed since the last
+	// response. Both are zero while the peer responds.
+	firstFailure, lastFailure time.Time
+	// lastAbsence is like lastFailure, but a response does not clear it. Failures before the peer's first response are
+	// ignored, because a node that is still joining has not had an outage.
+	lastAbsence time.Time
+	responded   bool // the peer has responded at least once
 }
 
-// forgetSilence is how long a node counts as silent if it is not asked again.
-const forgetSilence = 10 * time.Second
+// contactTTL is how long a peer counts as unresponsive after a failed request if no further request is sent to it.
+const contactTTL = 10 * time.Second
 
-// noteAnswer records the result of a request to a node.
-func (n *Net) noteAnswer(nodeID string, err error) {
+// recordContact records the outcome of a request to a peer. Errors other than timeouts and broken streams are ignored.
+func (n *Net) recordContact(nodeID string, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
 	c := n.contacts[nodeID]
 	switch {
 	case err == nil:
-		c = contact{absentAt: c.absentAt, known: true}
+		c = contact{lastAbsence: c.lastAbsence, responded: true}
 	case errors.Is(err, errTimeout), errors.Is(err, errStreamEnded), errors.Is(err, context.DeadlineExceeded):
-		if time.Since(c.silentAt) >= forgetSilence { // it may have answered in between, if it had been asked
-			c.silentSince = time.Now()
+		if time.Since(c.lastFailure) >= contactTTL { // no recent failure, so a new outage begins
+			c.firstFailure = time.Now()
 		}
-		c.silentAt = time.Now()
-		if c.known {
-			c.absentAt = c.silentAt
+		c.lastFailure = time.Now()
+		if c.responded {
+			c.lastAbsence = c.lastFailure
 		}
 	}
 
 	n.contacts[nodeID] = c
 }
 
-// restarted forgets the silence of a node's previous process.
-func (n *Net) restarted(nodeID string) {
+// resetContact clears a peer's current outage after the peer has restarted.
+func (n *Net) resetContact(nodeID string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	c := n.contacts[nodeID]
-	n.contacts[nodeID] = contact{absentAt: c.absentAt, known: c.known}
+	n.contacts[nodeID] = contact{lastAbsence: c.lastAbsence, responded: c.responded}
 }
 
-// Silent returns for how long each node that does not answer has not answered, by its id.
+// Silent returns the peers that are currently unresponsive, as a map from node id to the duration of the outage.
 func (n *Net) Silent() map[string]time.Duration {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
 	silent := make(map[string]time.Duration)
 	for id, c := range n.contacts {
-		if time.Since(c.silentAt) < forgetSilence {
-			silent[id] = time.Since(c.silentSince)
+		if time.Since(c.lastFailure) < contactTTL {
+			silent[id] = time.Since(c.firstFailure)
 		}
 	}
 	return silent
 }
 
-// WasAway reports whether a node has failed to answer within the given time.
+// WasAway reports whether a peer that had responded before has been unresponsive at any point in the given past period.
 func (n *Net) WasAway(nodeID string, within time.Duration) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return time.Since(n.contacts[nodeID].absentAt) < within
+	return time.Since(n.contacts[nodeID].lastAbsence) < within
 }
 
-// probeTimeout limits a connection that is only opened to see whether it is refused.
+// probeTimeout bounds a connection attempt that only checks whether a peer is listening.
 const probeTimeout = 500 * time.Millisecond
 
-// Refuses reports whether a node's machine refuses a connection. Then its process is not running, or a firewall says so.
+// Refuses reports whether connecting to a peer fails with ECONNREFUSED. That means that the peer's process is not
+// running, or that a firewall rejects the connection.
 func (n *Net) Refuses(ctx context.Context, nodeID string) bool {
 	addr, ok := n.locate(nodeID)
 	if !ok {
@@ -101,12 +104,12 @@ func (n *Net) Refuses(ctx context.Context, nodeID string) bool {
 	return errors.Is(err, syscall.ECONNREFUSED)
 }
 
-// suspect calls OnGone if a node whose stream has broken refuses connections. It tries several times, because a process
-// that ends may close its listener last.
-func (n *Net) suspect(nodeID string) {
+// probe checks in the background whether a peer whose stream has broken refuses connections, and calls Config.OnGone if
+// it does. It makes several attempts, because an exiting process may close its listener last.
+func (n *Net) probe(nodeID string) {
 	n.mu.Lock()
-	running := n.probed[nodeID]
-	n.probed[nodeID] = true
+	running := n.probing[nodeID]
+	n.probing[nodeID] = true
 	n.mu.Unlock()
 
 	if running || n.cfg.OnGone == nil {
@@ -117,12 +120,12 @@ func (n *Net) suspect(nodeID string) {
 		defer func() {
 			n.mu.Lock()
 			defer n.mu.Unlock()
-			delete(n.probed, nodeID)
+			delete(n.probing, nodeID)
 		}()
 
-		for _, pause := range []time.Duration{0, 10 * time.Millisecond, 40 * time.Millisecond, 150 * time.Millisecond} {
-			if sleep.For(n.ctx, pause) == nil && n.Refuses(n.ctx, nodeID) {
-				n.noteAnswer(nodeID, errStreamEnded)
+		for _, delay := range []time.Duration{0, 10 * time.Millisecond, 40 * time.Millisecond, 150 * time.Millisecond} {
+			if sleep.For(n.ctx, delay) == nil && n.Refuses(n.ctx, nodeID) {
+				n.recordContact(nodeID, errStreamEnded)
 				n.cfg.OnGone(nodeID)
 				return
 			}

@@ -10,20 +10,20 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// lateDisk implements Durability. The test decides when entries are on disk.
-type lateDisk struct {
+// manualDisk implements Durability. The test decides when entries are on disk.
+type manualDisk struct {
 	mu      sync.Mutex
 	durable uint64
 	waiting map[uint64]func(error)
 }
 
-func (d *lateDisk) Durable() uint64 {
+func (d *manualDisk) Durable() uint64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.durable
 }
 
-func (d *lateDisk) When(index uint64, done func(error)) {
+func (d *manualDisk) When(index uint64, done func(error)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.waiting == nil {
@@ -32,13 +32,13 @@ func (d *lateDisk) When(index uint64, done func(error)) {
 	d.waiting[index] = done
 }
 
-func (d *lateDisk) asked(index uint64) func(error) {
+func (d *manualDisk) asked(index uint64) func(error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.waiting[index]
 }
 
-// accept answers all requests like Raft does when StoreLogs has returned.
+// accept responds to all requests as Raft does once StoreLogs has returned.
 func accept(t *testing.T, g *GroupTransport, success bool) {
 	done := make(chan struct{})
 	t.Cleanup(func() { close(done) })
@@ -57,29 +57,29 @@ func accept(t *testing.T, g *GroupTransport, success bool) {
 
 // append1 sends an entry. The channel gets nil if the follower accepts it, or an error.
 func append1(g *GroupTransport, index uint64) <-chan error {
-	answered := make(chan error, 1)
+	result := make(chan error, 1)
 	go func() {
 		var a raft.AppendEntriesResponse
 		err := g.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{
 			RPCHeader: header, Term: 1, PrevLogEntry: index - 1, PrevLogTerm: 1, Entries: []*raft.Log{{Index: index, Term: 1, Data: []byte("x")}},
 		}, &a)
 		if err == nil && !a.Success {
-			err = errors.New("refused")
+			err = errors.New("rejected")
 		}
 
-		answered <- err
+		result <- err
 	}()
-	return answered
+	return result
 }
 
 func TestFollowerConfirmsEntriesAfterSync(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
 
-	d := new(lateDisk)
+	d := new(manualDisk)
 	to := c.Group(group, "c/1", d)
 	to.Attach(fixedState{term: 1})
 
@@ -108,34 +108,34 @@ func TestFollowerConfirmsEntriesAfterSync(t *testing.T) {
 	}
 }
 
-func TestRefusalDoesNotWaitForDisk(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+func TestRejectionDoesNotWaitForDisk(t *testing.T) {
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
 
-	d := new(lateDisk)
+	d := new(manualDisk)
 	to := c.Group(group, "c/1", d)
 	to.Attach(fixedState{term: 1})
 
 	accept(t, to, false)
-	if err := <-append1(a.Group(group, "a/1", nil), 1); err == nil || err.Error() != "refused" {
-		t.Errorf("got error %v, want refused", err)
+	if err := <-append1(a.Group(group, "a/1", nil), 1); err == nil || err.Error() != "rejected" {
+		t.Errorf("got error %v, want rejected", err)
 	}
 	if d.asked(1) != nil {
 		t.Error("the follower waited for the disk")
 	}
 }
 
-func TestLeaderAnnouncesNoCommitBeyondItsDisk(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+func TestLeaderAdvertisesNoCommitBeyondItsDisk(t *testing.T) {
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
 	defer c.close()
 
-	d := new(lateDisk)
+	d := new(manualDisk)
 	from := a.Group(group, "a/1", d)
 	to := c.Group(group, "c/1", nil)
 	to.Attach(fixedState{term: 1})

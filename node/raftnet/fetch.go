@@ -14,70 +14,75 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// FetchHandler writes the answer to a request of Fetch.
-type FetchHandler func(request []byte, w io.Writer) error
+// FetchHandler serves a Fetch request by writing the response to w.
+type FetchHandler func(req []byte, w io.Writer) error
 
-// Fetch copies the answer of another node's Config.OnFetch to w. Unlike the answer of a call, it can have any size. It is
-// sent at the rate for snapshots.
-func (n *Net) Fetch(ctx context.Context, nodeID string, request []byte, w io.Writer) error {
+// Fetch sends req to a peer's Config.OnFetch and streams the response to w. Unlike the response to a Call, it can be of
+// any size, and it counts against the peer's Config.SnapshotRate. Fetch fails if the first bytes take more than ten
+// minutes to arrive, or if the transfer then stalls. After an error, w may have received part of the response.
+func (n *Net) Fetch(ctx context.Context, nodeID string, req []byte, w io.Writer) error {
 	p, err := n.peer(nodeID)
 	if err != nil {
 		return err
 	}
+
 	conn, err := p.conn(bulkConn)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithCancel(n.outgoing(ctx, nodeID))
+
+	ctx, cancel := context.WithCancel(n.withIdentity(ctx, nodeID))
 	defer cancel()
-	stalled := time.AfterFunc(fetchPrepare, cancel)
+	stalled := time.AfterFunc(fetchStartTimeout, cancel)
 	defer stalled.Stop()
 
 	st, err := conn.NewStream(ctx, &fetchDesc, methodFetch)
 	if err == nil {
-		err = st.SendMsg(&request)
+		err = st.SendMsg(&req)
 	}
 	for err == nil {
 		var chunk []byte
 		if err = st.RecvMsg(&chunk); err == nil {
-			stalled.Reset(installStall)
+			stalled.Reset(installStallTimeout)
 			_, err = w.Write(chunk)
 		}
 	}
+
 	if errors.Is(err, io.EOF) {
 		return nil
 	}
 	return fmt.Errorf("fetch from node %s: %w", nodeID, err)
 }
 
-// fetchPrepare is how long the other node may take until it sends the first bytes.
-const fetchPrepare = 10 * time.Minute
+// fetchStartTimeout is how long the peer may take to prepare its response and send the first bytes.
+const fetchStartTimeout = 10 * time.Minute
 
+// serveFetch is the server side of Fetch.
 func (n *Net) serveFetch(st grpc.ServerStream) error {
-	if _, err := n.sender(st.Context()); err != nil {
+	if _, err := n.authenticateMember(st.Context()); err != nil {
 		return err
 	}
 
-	var request []byte
-	if err := st.RecvMsg(&request); err != nil {
+	var req []byte
+	if err := st.RecvMsg(&req); err != nil {
 		return err
 	}
 	if n.cfg.OnFetch == nil {
-		return status.Error(codes.Unimplemented, "this node has nothing to fetch")
+		return status.Error(codes.Unimplemented, "this node does not serve fetch requests")
 	}
-	return n.cfg.OnFetch(request, pacedStream{st, n})
+	return n.cfg.OnFetch(req, pacedStream{st, n})
 }
 
-// pacedStream sends what is written to it at the rate for snapshots.
+// pacedStream is an io.Writer that sends to a gRPC stream in chunks, throttled to Config.SnapshotRate.
 type pacedStream struct {
 	grpc.ServerStream
-	n *Net
+	net *Net
 }
 
 func (s pacedStream) Write(b []byte) (int, error) {
-	for piece := range slices.Chunk(b, s.n.snapshotPacer.chunk(chunkBytes)) {
-		s.n.snapshotPacer.wait(s.Context(), len(piece))
-		chunk := bytes.Clone(piece) // gRPC keeps it
+	for piece := range slices.Chunk(b, s.net.snapshotPacer.chunkSize(chunkBytes)) {
+		s.net.snapshotPacer.wait(s.Context(), len(piece))
+		chunk := bytes.Clone(piece) // gRPC retains the buffer after SendMsg returns
 		if err := s.SendMsg(&chunk); err != nil {
 			return 0, err
 		}

@@ -17,45 +17,57 @@ import (
 )
 
 const (
+	// chunkBytes is the maximum size of a message in a snapshot transfer or fetch.
 	chunkBytes = 256 << 10
-	// A transfer may take installBase plus one second for each installRate bytes. Pauses because of Config.SnapshotRate
-	// do not count.
-	installBase = 30 * time.Second
-	installRate = 1 << 20
+	// A transfer times out after installBaseTimeout plus one second per installMinRate bytes. Time spent throttled by
+	// Config.SnapshotRate does not count.
+	installBaseTimeout = 30 * time.Second
+	installMinRate     = 1 << 20
+	// readAheadChunks is how many chunks the receiver buffers ahead of Raft.
+	readAheadChunks = 4
 )
 
-// installStall is how long each side of a transfer waits for progress of the other. Meanwhile, the receiver's main loop
-// is blocked, so this must not be long. Tests change it.
-var installStall = 15 * time.Second
+// installStallTimeout is how long either side of a transfer waits for the other to make progress. It must be short,
+// because the receiver's Raft main loop is blocked during a transfer. It is a variable so that tests can change it.
+var installStallTimeout = 15 * time.Second
 
-// InstallSnapshot implements raft.Transport. It uses a separate connection.
-func (g *GroupTransport) InstallSnapshot(id raft.ServerID, _ raft.ServerAddress, q *raft.InstallSnapshotRequest, a *raft.InstallSnapshotResponse, data io.Reader) error {
-	var err error
-	if g.silent.heard(id, q.Term) == nil {
-		if err = g.install(id, q, a, data); err != nil {
-			g.silent.begin(id, q.Term)
-		}
-	} else {
-		// Do not keep the snapshot until the replica answers: it needs disk space and would be outdated. Raft makes a
-		// new one then.
-		if c, ok := data.(io.Closer); ok {
-			_ = c.Close() // Raft closes it again and reports errors
-		}
-		if err = g.awaitSign(id, &raft.AppendEntriesRequest{RPCHeader: q.RPCHeader, Term: q.Term}); err == nil {
-			err = errWasSilent
-			g.retry(q.Term, 0)
-		}
+// InstallSnapshot implements raft.Transport. It streams the snapshot over the bulk connection. If the target is known to
+// be unreachable, it discards the snapshot, waits for the target to return, and then fails so that Raft tries again.
+func (g *GroupTransport) InstallSnapshot(
+	id raft.ServerID, _ raft.ServerAddress, req *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse, data io.Reader,
+) error {
+	if g.unreachable.recovered(id, req.Term) != nil {
+		return fmt.Errorf("send snapshot to %s: %w", id, g.postponeInstall(id, req, data))
 	}
 
-	if err != nil {
+	if err := g.install(id, req, resp, data); err != nil {
+		g.unreachable.add(id, req.Term)
 		return fmt.Errorf("send snapshot to %s: %w", id, err)
 	}
 	return nil
 }
 
-func (g *GroupTransport) install(id raft.ServerID, q *raft.InstallSnapshotRequest, a *raft.InstallSnapshotResponse, data io.Reader) error {
+// postponeInstall releases a snapshot and waits for its unreachable target. It always returns an error.
+func (g *GroupTransport) postponeInstall(id raft.ServerID, req *raft.InstallSnapshotRequest, data io.Reader) error {
+	// Holding the snapshot while waiting would pin disk space, and it would be outdated by the time the replica returns.
+	if c, ok := data.(io.Closer); ok {
+		_ = c.Close() // Raft closes it again and reports errors
+	}
+
+	if err := g.awaitReachable(id, &raft.AppendEntriesRequest{RPCHeader: req.RPCHeader, Term: req.Term}); err != nil {
+		return err
+	}
+
+	g.resumeReplication(req.Term, 0)
+	return errReachableAgain
+}
+
+// install performs one transfer: a header message with the encoded request, then the data in chunks, then the response.
+func (g *GroupTransport) install(
+	id raft.ServerID, req *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse, data io.Reader,
+) error {
 	target := nodeOf(string(id))
-	p, err := g.n.peer(target)
+	p, err := g.net.peer(target)
 	if err != nil {
 		return err
 	}
@@ -65,53 +77,56 @@ func (g *GroupTransport) install(id raft.ServerID, q *raft.InstallSnapshotReques
 		return err
 	}
 
-	ctx, cancel := context.WithCancelCause(g.n.outgoing(g.n.ctx, target))
+	ctx, cancel := context.WithCancelCause(g.net.withIdentity(g.net.ctx, target))
 	defer cancel(nil)
 
-	t := &transfer{g: g, closed: g.closed(), cancel: cancel, limit: installBase + time.Duration(q.Size/installRate)*time.Second}
-	if !g.n.spawn(func() { t.watch(ctx) }) {
+	timeout := installBaseTimeout + time.Duration(req.Size/installMinRate)*time.Second
+	t := &transfer{g: g, closed: g.closed(), cancel: cancel, timeout: timeout}
+	if !g.net.spawn(func() { t.watch(ctx) }) {
 		return ErrClosed
 	}
 
 	st, err := conn.NewStream(ctx, &installDesc, methodInstall)
 	if err == nil {
-		k, body := appendRequest(nil, q)
-		head := (&frame{kind: k, group: g.group, to: string(id), from: g.replica, body: body}).append([]byte{formatVersion})
-		var answer []byte
-		if answer, err = t.send(st, head, data); err == nil {
-			return decodeAnswer(answer, a)
+		k, body := appendRequest(nil, req)
+		header := (&frame{kind: k, group: g.group, to: string(id), from: g.replica, body: body}).append([]byte{formatVersion})
+		var encoded []byte
+		if encoded, err = t.send(st, header, data); err == nil {
+			return decodeResponse(encoded, resp)
 		}
 	}
 
+	// If watch canceled the transfer, gRPC reports only "canceled", so add the cause.
 	if cause := context.Cause(ctx); cause != nil {
 		return fmt.Errorf("%w: %w", cause, err)
 	}
 	return err
 }
 
-// transfer is a snapshot that is being sent.
+// transfer is an outgoing snapshot transfer. send updates the atomic fields, and watch reads them from another goroutine.
 type transfer struct {
-	g      *GroupTransport
-	closed <-chan struct{}
-	cancel context.CancelCauseFunc
-	limit  time.Duration // maximum duration of the transfer, without pauses
-	pauses atomic.Int64  // total time that it waited because of the rate limit, in nanoseconds
-	steps  atomic.Int64  // number of sent messages
-	sent   atomic.Bool   // everything was sent, and the other side is still working
+	g       *GroupTransport
+	closed  <-chan struct{} // closed when the transport is closed
+	cancel  context.CancelCauseFunc
+	timeout time.Duration // maximum duration of the transfer, excluding throttled time
+
+	throttled atomic.Int64 // total time spent waiting for the rate limiter, in nanoseconds
+	messages  atomic.Int64 // number of messages sent
+	allSent   atomic.Bool  // all data has been sent, and the response is outstanding
 }
 
-// send sends the snapshot and returns the response.
-func (t *transfer) send(st grpc.ClientStream, head []byte, data io.Reader) ([]byte, error) {
-	err := st.SendMsg(&head)
+// send sends the header and the data, and returns the encoded response.
+func (t *transfer) send(st grpc.ClientStream, header []byte, data io.Reader) ([]byte, error) {
+	err := st.SendMsg(&header)
 	for err == nil {
-		t.steps.Add(1)
-		chunk := make([]byte, t.g.n.snapshotPacer.chunk(chunkBytes)) // gRPC keeps it
+		t.messages.Add(1)
+		chunk := make([]byte, t.g.net.snapshotPacer.chunkSize(chunkBytes)) // not reused: gRPC retains the buffer
 
 		n, readErr := io.ReadFull(data, chunk)
 		if n > 0 {
-			begin := time.Now()
-			t.g.n.snapshotPacer.wait(st.Context(), n)
-			t.pauses.Add(int64(time.Since(begin)))
+			start := time.Now()
+			t.g.net.snapshotPacer.wait(st.Context(), n)
+			t.throttled.Add(int64(time.Since(start)))
 			chunk = chunk[:n]
 			err = st.SendMsg(&chunk)
 		}
@@ -124,28 +139,31 @@ func (t *transfer) send(st grpc.ClientStream, head []byte, data io.Reader) ([]by
 		}
 	}
 
-	t.sent.Store(true)
+	t.allSent.Store(true)
 	if err == nil {
 		err = st.CloseSend()
 	}
-	if err != nil && !errors.Is(err, io.EOF) { // io.EOF: RecvMsg has the reason
+	if err != nil && !errors.Is(err, io.EOF) { // after io.EOF, RecvMsg returns the stream's status
 		return nil, err
 	}
 
-	var answer []byte
-	err = st.RecvMsg(&answer)
-	return answer, err
+	var resp []byte
+	err = st.RecvMsg(&resp)
+	return resp, err
 }
 
-// watch cancels the transfer if it makes no progress, takes too long, or this replica is no longer the leader. Raft
-// waits for transfers before it shuts down.
+// checksPerTimeout is how many times a polling loop wakes up within the timeout that it is based on.
+const checksPerTimeout = 8
+
+// watch cancels the transfer if it stalls or times out, if this replica loses leadership, or if the transport is closed.
+// Raft waits for its transfers when it shuts down, so a transfer must not hang.
 func (t *transfer) watch(ctx context.Context) {
-	tick := time.NewTicker(installStall / 8)
+	tick := time.NewTicker(installStallTimeout / checksPerTimeout)
 	defer tick.Stop()
 
-	begin := time.Now()
-	steps := t.steps.Load()
-	since := begin
+	start := time.Now()
+	lastCount := t.messages.Load()
+	lastProgress := start
 	for {
 		select {
 		case <-ctx.Done():
@@ -159,14 +177,16 @@ func (t *transfer) watch(ctx context.Context) {
 				return
 			}
 
-			if time.Since(begin)-time.Duration(t.pauses.Load()) > t.limit {
+			if time.Since(start)-time.Duration(t.throttled.Load()) > t.timeout {
 				t.cancel(errTimeout)
 				return
 			}
 
-			if now := t.steps.Load(); now != steps || t.sent.Load() {
-				steps, since = now, time.Now()
-			} else if time.Since(since) > installStall {
+			// Waiting for the receiver to install the snapshot is not a stall; only the overall timeout applies.
+			if count := t.messages.Load(); count != lastCount || t.allSent.Load() {
+				lastCount = count
+				lastProgress = time.Now()
+			} else if time.Since(lastProgress) > installStallTimeout {
 				t.cancel(errTimeout)
 				return
 			}
@@ -174,16 +194,16 @@ func (t *transfer) watch(ctx context.Context) {
 	}
 }
 
-// mayLead returns false if the Raft instance is not the leader. If this is unknown, it returns true.
+// mayLead reports whether the attached Raft instance is the leader. It also returns true if the state is unknown.
 func (g *GroupTransport) mayLead() bool {
 	r, ok := g.state().(interface{ State() raft.RaftState })
 	return !ok || r.State() == raft.Leader
 }
 
-// serveInstall receives a snapshot for a replica: first its announcement, then the data. The response is sent when Raft
-// has installed it.
+// serveInstall is the server side of install. It hands the request to the local replica's Raft instance, which reads the
+// data as it arrives, and responds once Raft has installed the snapshot.
 func (n *Net) serveInstall(st grpc.ServerStream) error {
-	from, err := n.sender(st.Context())
+	from, err := n.authenticateMember(st.Context())
 	if err != nil {
 		return err
 	}
@@ -193,30 +213,30 @@ func (n *Net) serveInstall(st grpc.ServerStream) error {
 		return err
 	}
 
+	// The header must be exactly one snapshot frame, from a replica on the authenticated node.
 	var f *frame
 	err = readFrames(b, func(next *frame) error {
 		if f != nil || next.kind != kindSnapshot || nodeOf(next.from) != from {
-			return fmt.Errorf("%w: announcement of a snapshot", wire.ErrCorrupt)
+			return fmt.Errorf("%w: snapshot header", wire.ErrCorrupt)
 		}
 		f = next
 		return nil
 	})
 	if err == nil && f == nil {
-		err = fmt.Errorf("%w: announcement of a snapshot", wire.ErrCorrupt)
+		err = fmt.Errorf("%w: snapshot header", wire.ErrCorrupt)
 	}
-
 	if err != nil {
 		return status.Error(codes.InvalidArgument, err.Error())
 	}
 
-	g, err := n.local(f.group, f.to)
+	g, err := n.localReplica(f.group, f.to)
 	if err != nil {
 		return status.Error(codes.NotFound, err.Error())
 	}
 
-	request, err := decodeRequest(f.kind, f.body)
+	req, err := decodeRequest(f.kind, f.body)
 	if err != nil {
-		n.refused(from, err)
+		n.logRejection(from, err)
 		return status.Error(codes.InvalidArgument, err.Error())
 	}
 
@@ -224,39 +244,42 @@ func (n *Net) serveInstall(st grpc.ServerStream) error {
 	defer cancel()
 	defer context.AfterFunc(n.ctx, cancel)()
 
-	r := &snapshotReader{ctx: ctx, chunks: make(chan []byte, 4), left: request.(*raft.InstallSnapshotRequest).Size}
-	if !n.spawn(func() { r.receive(st) }) { // ends when this function returns, because the stream ends then
+	r := &snapshotReader{ctx: ctx, chunks: make(chan []byte, readAheadChunks), remaining: req.(*raft.InstallSnapshotRequest).Size}
+	if !n.spawn(func() { r.receive(st) }) { // exits when this handler returns, which closes the stream
 		return status.Error(codes.Unavailable, ErrClosed.Error())
 	}
 
-	answer, err := g.deliver(ctx, request, r)
+	resp, err := g.deliver(ctx, req, r)
 	if err != nil {
 		return status.Error(codes.Unknown, err.Error())
 	}
 
-	out, err := appendAnswer(nil, answer)
+	out, err := appendResponse(nil, resp)
 	if err != nil {
 		return err
 	}
 	return st.SendMsg(&out)
 }
 
-// snapshotReader is the reader from which Raft reads the snapshot. It returns an error if the stream does not have
-// exactly the announced number of bytes.
+// snapshotReader is the io.Reader from which Raft reads an incoming snapshot. It fails unless the stream carries exactly
+// the number of bytes declared in the header.
 type snapshotReader struct {
-	ctx    context.Context
-	chunks chan []byte
-	end    error // why the stream ended; set before chunks is closed
-	rest   []byte
-	left   int64
-	err    error // returned by all later reads, too, because Raft reads until an error
+	ctx       context.Context
+	chunks    chan []byte // filled and closed by receive
+	streamErr error       // why the stream ended; set by receive before it closes chunks
+
+	// The remaining fields are used only by the goroutine that calls Read.
+	unread    []byte // rest of the current chunk
+	remaining int64  // declared bytes not yet taken from chunks
+	err       error  // sticky, because Raft drains the reader until it gets an error
 }
 
+// receive moves chunks from the stream to r.chunks. It runs in its own goroutine so that Read can time out.
 func (r *snapshotReader) receive(st grpc.ServerStream) {
 	defer close(r.chunks)
 	for {
 		var b []byte
-		if r.end = st.RecvMsg(&b); r.end != nil {
+		if r.streamErr = st.RecvMsg(&b); r.streamErr != nil {
 			return
 		}
 		if len(b) == 0 {
@@ -266,41 +289,43 @@ func (r *snapshotReader) receive(st grpc.ServerStream) {
 		select {
 		case r.chunks <- b:
 		case <-r.ctx.Done():
-			r.end = r.ctx.Err()
+			r.streamErr = r.ctx.Err()
 			return
 		}
 	}
 }
 
 func (r *snapshotReader) Read(p []byte) (int, error) {
-	if r.err == nil && len(r.rest) == 0 {
+	if r.err == nil && len(r.unread) == 0 {
 		r.err = r.next()
 	}
 	if r.err != nil {
 		return 0, r.err
 	}
 
-	n := copy(p, r.rest)
-	r.rest = r.rest[n:]
+	n := copy(p, r.unread)
+	r.unread = r.unread[n:]
 	return n, nil
 }
 
+// next waits for the next chunk and stores it in r.unread. It returns io.EOF after the last chunk of a complete snapshot.
 func (r *snapshotReader) next() error {
-	stall := time.NewTimer(installStall)
+	stall := time.NewTimer(installStallTimeout)
 	defer stall.Stop()
 
 	select {
 	case b, ok := <-r.chunks:
-		switch r.left -= int64(len(b)); {
-		case !ok && errors.Is(r.end, io.EOF) && r.left > 0:
+		r.remaining -= int64(len(b))
+		switch {
+		case !ok && errors.Is(r.streamErr, io.EOF) && r.remaining > 0:
 			return io.ErrUnexpectedEOF
 		case !ok:
-			return r.end
-		case r.left < 0:
-			return fmt.Errorf("%w: the snapshot is larger than announced", wire.ErrCorrupt)
+			return r.streamErr
+		case r.remaining < 0:
+			return fmt.Errorf("%w: the snapshot is larger than its declared size", wire.ErrCorrupt)
 		}
 
-		r.rest = b
+		r.unread = b
 		return nil
 	case <-stall.C:
 		return fmt.Errorf("receive a snapshot: %w", errTimeout)

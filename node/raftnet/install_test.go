@@ -50,9 +50,9 @@ func (b blocked) Read([]byte) (int, error) {
 }
 
 func TestInstall(t *testing.T) {
-	defer func(d time.Duration) { installStall = d }(installStall)
-	installStall = 300 * time.Millisecond
-	b := &book{addrs: map[string]string{}}
+	defer func(d time.Duration) { installStallTimeout = d }(installStallTimeout)
+	installStallTimeout = 300 * time.Millisecond
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer c.close()
@@ -69,10 +69,10 @@ func TestInstall(t *testing.T) {
 			r.after = began
 		}
 
-		from.silent.end("c/1") // as if it had answered a heartbeat
-		var answer raft.InstallSnapshotResponse
-		err := from.InstallSnapshot("c/1", "c/1", q, &answer, data)
-		if err == nil && !answer.Success {
+		from.unreachable.remove("c/1") // as if it had responded to a heartbeat
+		var resp raft.InstallSnapshotResponse
+		err := from.InstallSnapshot("c/1", "c/1", q, &resp, data)
+		if err == nil && !resp.Success {
 			t.Error("got neither success nor an error")
 		}
 		return err, <-got
@@ -96,7 +96,7 @@ func TestInstall(t *testing.T) {
 	}
 
 	release := make(chan struct{})
-	from.silent.end("c/1")
+	from.unreachable.remove("c/1")
 	got := drain(t, to, make(chan struct{}))
 	sent := make(chan error, 1)
 	go func() {
@@ -136,8 +136,8 @@ func (s leadState) State() raft.RaftState { return s.state }
 // Raft waits for its transfers when it shuts down. So they must end even if the other side does not respond.
 func TestSnapshotTransferEndsWithLeadership(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		defer func(d time.Duration) { installStall = d }(installStall)
-		installStall = 4 * time.Second
+		defer func(d time.Duration) { installStallTimeout = d }(installStallTimeout)
+		installStallTimeout = 4 * time.Second
 		b := inProcess()
 		a := startNode(t, b, "a", Config{})
 		c := startNode(t, b, "c", Config{})
@@ -154,7 +154,7 @@ func TestSnapshotTransferEndsWithLeadership(t *testing.T) {
 			done <- from.InstallSnapshot("c/1", "c/1", stateOf(1), &raft.InstallSnapshotResponse{}, strings.NewReader("x"))
 		}()
 
-		<-to.Consumer() // the whole snapshot has arrived but is not answered
+		<-to.Consumer() // the whole snapshot has arrived but gets no response
 		from.Attach(leadState{state: raft.Shutdown})
 
 		select {
@@ -169,7 +169,7 @@ func TestSnapshotTransferEndsWithLeadership(t *testing.T) {
 }
 
 func TestCloseEndsWaitingRequests(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer c.close()
@@ -196,7 +196,7 @@ func TestCloseEndsWaitingRequests(t *testing.T) {
 	from.Attach(fixedState{term: 1})
 	go ask()
 
-	eventually(t, "the append is sent", func() bool { // it does not reach the Consumer, because its lane still waits for the first response
+	eventually(t, "the append is sent", func() bool { // it does not reach the Consumer, because the sender's worker is still waiting for the first response
 		p, err := a.peer("c")
 		if err != nil {
 			t.Fatal(err)

@@ -1,12 +1,3 @@
-// Package raftnet is the network between nodes. It transports the requests of the Raft groups and calls between nodes.
-//
-// All groups share two gRPC streams for each direction between two nodes: one for entries, and one for heartbeats,
-// votes and term queries. Waiting frames are sent together in one message. Snapshots and calls have separate
-// connections, so that large messages do not delay heartbeats. Messages have their own encoding: see codec.go.
-//
-// Two rules protect the Raft library. First, all requests go through its main loop, because its fast path for
-// heartbeats changes the term from another goroutine (hashicorp/raft #695). Second, nothing here blocks forever: every
-// request has a deadline, and every queue has a limit.
 package raftnet
 
 import (
@@ -30,87 +21,89 @@ import (
 	"github.com/holdfastdb/holdfast/node/lineage"
 )
 
-// Config configures a Net.
+// Config configures a Net. NodeID, Resolve, Key and KeyOf are required.
 type Config struct {
+	// NodeID is the id of this node.
 	NodeID string
-	// ClusterID returns the id of this node's cluster, or "" before it has joined one.
+	// ClusterID returns the id of this node's cluster, or "" before the node has joined one.
 	ClusterID func() string
-	// Resolve returns the address of a node.
+	// Resolve returns the peer address (host:port) of a node.
 	Resolve func(nodeID string) (addr string, ok bool)
 	// Dial opens a connection. Default: TCP.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 	// Key is the private key of this node.
 	Key ed25519.PrivateKey
-	// KeyOf returns the public key of another node, or "" if it is unknown. member is false for a node that was
-	// removed.
+	// KeyOf returns a node's public key in the format of KeyText, or "" if the node is unknown. member is false for a
+	// node that was removed from the cluster.
 	KeyOf func(nodeID string) (key string, member bool)
-	// Addr is the address at which other nodes reach this one.
+	// Addr is the address that this node advertises to its peers.
 	Addr string
-	// OnExpelled is called once if another member says that this process must stop. reason is ErrRemoved,
-	// ErrOlderCopy or a TwinError. It must not block.
+	// OnExpelled is called at most once, when a peer reports that this process must stop. reason is ErrRemoved,
+	// ErrOlderCopy or a *raftnet.TwinError. It must not block, and may be nil.
 	OnExpelled func(reason error)
-	// Lineage detects nodes whose data directories are older copies. It may be nil.
+	// Lineage detects nodes that run on an outdated copy of their data directory. It may be nil.
 	Lineage *lineage.Book
-	// OnGone is called when a node has closed its connection and refuses a new one. Its process has probably ended. It
-	// must not block, and may be nil.
+	// OnGone is called when a peer's stream has broken and connecting to the peer fails with ECONNREFUSED, which
+	// usually means that its process has exited. It must not block, and may be nil.
 	OnGone func(nodeID string)
-	// DiskStalled reports whether a sync of the Raft log hangs. Then no appends are sent, not even heartbeats, so that
-	// a node whose disk hangs does not remain the leader (hashicorp/raft #503). It may be nil.
+	// DiskStalled reports whether a sync of the Raft log is stalled. While it is, the node sends neither appends nor
+	// heartbeats, so that its followers elect a new leader (hashicorp/raft #503). It may be nil.
 	DiskStalled func() bool
-	Logger      *slog.Logger
-	// Clock is the node's wall clock, which is compared with those of other nodes. Default: time.Now.
+	// Logger receives the log messages. Default: discard them.
+	Logger *slog.Logger
+	// Clock is the node's wall clock, which peers sample to detect clock skew. Default: time.Now.
 	Clock func() time.Time
-	// Heartbeat and Election are the timeouts of the Raft groups. They limit how long a heartbeat and a vote request
-	// wait for their responses. Heartbeat is 1 s by default, and Election the same as Heartbeat.
+	// Heartbeat and Election are the timeouts of the Raft groups. They also serve as the timeouts of heartbeat and
+	// vote requests, respectively. Heartbeat defaults to 1 s, and Election to Heartbeat.
 	Heartbeat, Election time.Duration
-	// MaxAppendEntries is the same setting as in the groups' raft.Config. Default: 64.
+	// MaxAppendEntries must match the setting in the groups' raft.Config. Default: 64.
 	MaxAppendEntries int
-	// OnFetch answers the Fetch of another member. It may be nil.
+	// OnFetch serves Fetch requests from other members. It may be nil.
 	OnFetch FetchHandler
-	// SnapshotRate limits the data that this node sends to new and outdated replicas, in bytes per second for all of
-	// them together: snapshots, and entries for replicas without a vote. 0 means unlimited.
+	// SnapshotRate limits this node's total outgoing catch-up traffic, in bytes per second. It covers snapshots,
+	// fetches, and entries sent to learners outside of a pipeline. 0 means unlimited.
 	SnapshotRate int
-	// Tamper is for simulations. It is called for each frame and can call send later, several times or never. It may be
-	// nil.
+	// Tamper injects network faults in simulations. It is called for each outgoing frame and may delay, duplicate or
+	// drop the frame by calling send later, repeatedly or never. It may be nil.
 	Tamper func(to string, send func())
 }
 
-// Handler handles a call from another node. The caller gets the text of an error.
-type Handler func(ctx context.Context, from string, request []byte) ([]byte, error)
+// Handler handles a call from the member whose node id is from. If it returns an error, a remote peer receives only the
+// error's text.
+type Handler func(ctx context.Context, from string, req []byte) ([]byte, error)
 
-// OpenHandler handles a call from a node that is not in any cluster. If the error wraps ErrRejected, the caller does not
-// get its text.
-type OpenHandler func(ctx context.Context, from Caller, request []byte) ([]byte, error)
+// OpenHandler handles a call from a node that has not joined a cluster. If the returned error wraps ErrRejected, its
+// text is logged but not sent to that node.
+type OpenHandler func(ctx context.Context, from Caller, req []byte) ([]byte, error)
 
-// Net connects a node with the other nodes. Its methods are safe for concurrent use.
+// Net is a node's endpoint for all traffic to and from its peers. Its methods are safe for concurrent use.
 type Net struct {
 	cfg Config
 	log *slog.Logger
 
-	certificate func() (*tls.Certificate, error) // created on first use
-	handshakes  connLimit
-	strangers   connLimit
-	expel       sync.Once
-	run         string // random id of this process; see run.go
+	certificate   func() (*tls.Certificate, error) // creates the certificate on first use
+	handshakes    connLimit                        // incoming connections in the TLS handshake
+	unauthConns   connLimit                        // incoming connections not yet authenticated as a member's
+	expelOnce     sync.Once                        // limits Config.OnExpelled to one call
+	runID         string                           // random id of this process; see run.go
+	snapshotPacer pacer                            // enforces Config.SnapshotRate
 
-	ctx  context.Context
+	ctx  context.Context // canceled by Close
 	stop context.CancelFunc
-	work sync.WaitGroup // goroutines started by spawn
+	wg   sync.WaitGroup // goroutines started by spawn
 
-	snapshotPacer pacer // for SnapshotRate
-
-	mu       sync.Mutex
-	peers    map[string]*peer
-	groups   map[uint32]*GroupTransport
-	handlers map[string]Handler
-	open     map[string]OpenHandler
-	clocks   map[string]reading
-	contacts map[string]contact
-	probed   map[string]bool // nodes for which suspect is running
-	runs     map[string]*run // by node id
-	refusals struct {
-		count  int // since the last logged one
-		logged time.Time
+	mu           sync.Mutex
+	peers        map[string]*peer           // by node id
+	groups       map[uint32]*GroupTransport // by group id
+	handlers     map[string]Handler         // by method
+	openHandlers map[string]OpenHandler     // by method
+	clocks       map[string]clockReading    // by node id
+	contacts     map[string]contact         // by node id
+	probing      map[string]bool            // ids of the nodes that are being probed
+	runs         map[string]*run            // by node id
+	rejections   struct {
+		count  int       // rejections since the last log message
+		logged time.Time // time of the last log message
 	}
 }
 
@@ -121,31 +114,32 @@ var (
 	ErrNoAddress = errors.New("raftnet: the address of the node is unknown")
 	// ErrRemoved means that this node was removed from its cluster.
 	ErrRemoved = errors.New("raftnet: the node was removed from its cluster")
-	// ErrOlderCopy means that another member has seen a later state of this node's data directory.
+	// ErrOlderCopy means that a peer has seen a newer state of this node's data directory, so the directory is an
+	// outdated copy.
 	ErrOlderCopy = errors.New("raftnet: the data directory is an older copy")
-	// ErrRejected is returned (wrapped) by an OpenHandler that refuses a call, and by Call in the calling node.
-	ErrRejected = errors.New("raftnet: refused")
-	// ErrNoMethod is returned (wrapped) by Call if the other node does not have the method.
+	// ErrRejected is returned (wrapped) by an OpenHandler to reject a call, and by Call if the peer rejected the call.
+	ErrRejected = errors.New("raftnet: rejected")
+	// ErrNoMethod is returned (wrapped) by Call if the peer has no handler for the method.
 	ErrNoMethod = errors.New("raftnet: no such method")
-	// ErrUnreachable is returned (wrapped) by Call if there was no response. Errors of the other node's handler do not
-	// wrap it.
+	// ErrUnreachable is returned (wrapped) by Call if no response arrived or the peer rejected the call. Other errors
+	// from the peer's handler do not wrap it.
 	ErrUnreachable = errors.New("raftnet: no response")
 
-	errNoReplica   = errors.New("raftnet: no such replica on this node")
-	errDiskStalled = errors.New("raftnet: the disk hangs, so this node sends no appends and heartbeats")
-	errStreamEnded = errors.New("raftnet: stream ended")
-	errTimeout     = errors.New("raftnet: timeout")
-	errBusy        = errors.New("raftnet: the replica has too many waiting requests")
-	errTooLarge    = errors.New("raftnet: too large for one message")
-	errNotLeader   = errors.New("raftnet: the replica is no longer the leader")
-	errBehind      = errors.New("raftnet: the replica lacks more entries than fit into one request: leave the pipeline")
-	errWasSilent   = errors.New("raftnet: the replica answers again: send a new snapshot")
+	errNoReplica      = errors.New("raftnet: no such replica on this node")
+	errDiskStalled    = errors.New("raftnet: appends and heartbeats are suspended because the disk is stalled")
+	errStreamEnded    = errors.New("raftnet: stream closed")
+	errTimeout        = errors.New("raftnet: timeout")
+	errBusy           = errors.New("raftnet: the replica has too many queued requests")
+	errTooLarge       = errors.New("raftnet: too large for one message")
+	errNotLeader      = errors.New("raftnet: the replica is no longer the leader")
+	errBehind         = errors.New("raftnet: the replica is too far behind for pipelined replication")
+	errReachableAgain = errors.New("raftnet: the replica is reachable again; retry with a new snapshot")
 )
 
-// callTimeout is the timeout of a call whose context has no deadline.
+// callTimeout applies to calls whose context has no deadline.
 const callTimeout = 30 * time.Second
 
-// New returns a Net. Register must be called to serve requests of other nodes, and Close to stop it.
+// New returns a Net. Call Register to serve requests from peers, and Close to release its resources.
 func New(cfg Config) *Net {
 	if cfg.Heartbeat == 0 {
 		cfg.Heartbeat = time.Second
@@ -159,7 +153,6 @@ func New(cfg Config) *Net {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
-
 	if cfg.Clock == nil {
 		cfg.Clock = time.Now
 	}
@@ -168,34 +161,44 @@ func New(cfg Config) *Net {
 	}
 
 	n := &Net{
-		cfg: cfg, log: cfg.Logger, peers: make(map[string]*peer), groups: make(map[uint32]*GroupTransport),
-		handlers: make(map[string]Handler), open: make(map[string]OpenHandler), clocks: make(map[string]reading),
-		certificate: sync.OnceValues(func() (*tls.Certificate, error) { return certify(cfg.Key) }),
-		run:         rand.Text(), runs: make(map[string]*run), contacts: make(map[string]contact), probed: make(map[string]bool),
-		handshakes: connLimit{limit: maxHandshakes}, strangers: connLimit{limit: maxStrangers},
+		cfg:           cfg,
+		log:           cfg.Logger,
+		peers:         make(map[string]*peer),
+		groups:        make(map[uint32]*GroupTransport),
+		handlers:      make(map[string]Handler),
+		openHandlers:  make(map[string]OpenHandler),
+		clocks:        make(map[string]clockReading),
+		certificate:   sync.OnceValues(func() (*tls.Certificate, error) { return selfSignedCert(cfg.Key) }),
+		runID:         rand.Text(),
+		runs:          make(map[string]*run),
+		contacts:      make(map[string]contact),
+		probing:       make(map[string]bool),
+		handshakes:    connLimit{limit: maxHandshakes},
+		unauthConns:   connLimit{limit: maxUnauthConns},
 		snapshotPacer: pacer{rate: cfg.SnapshotRate},
 	}
 
-	n.Handle(callRun, func(context.Context, string, []byte) ([]byte, error) { return []byte(n.run), nil })
+	n.Handle(callRun, func(context.Context, string, []byte) ([]byte, error) { return []byte(n.runID), nil })
 	n.ctx, n.stop = context.WithCancel(context.Background())
 	return n
 }
 
-// spawn runs f in a goroutine. f must end when n.ctx is done, because Close waits for it. spawn returns false if the
-// Net is closed.
+// spawn runs f in a goroutine that Close waits for, so f must return once n.ctx is done. If the Net is already closed,
+// spawn returns false without running f.
 func (n *Net) spawn(f func()) bool {
-	n.mu.Lock() // so that no goroutine is added while Close waits
+	n.mu.Lock() // keeps wg.Go from racing with wg.Wait in Close
 	defer n.mu.Unlock()
 
 	if n.ctx.Err() != nil {
 		return false
 	}
 
-	n.work.Go(f)
+	n.wg.Go(f)
 	return true
 }
 
-// Close closes all connections to other nodes. Requests in progress fail. The caller must stop the gRPC server first.
+// Close closes all outgoing connections, fails the requests in flight, and waits for the Net's goroutines to exit. The
+// caller must stop the gRPC server first.
 func (n *Net) Close() {
 	n.mu.Lock()
 	n.stop()
@@ -206,24 +209,25 @@ func (n *Net) Close() {
 	for _, p := range peers {
 		p.close()
 	}
-	n.work.Wait()
+	n.wg.Wait()
 }
 
-// Handle sets the handler of a method.
+// Handle registers the handler for a method that only cluster members may call.
 func (n *Net) Handle(method string, h Handler) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.handlers[method] = h
 }
 
-// HandleOpen sets the handler of a method for nodes that have not joined a cluster yet.
+// HandleOpen registers the handler for a method that nodes may call before they have joined a cluster.
 func (n *Net) HandleOpen(method string, h OpenHandler) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.open[method] = h
+	n.openHandlers[method] = h
 }
 
-// push sends a frame, through Tamper if it is set. Then errors are ignored.
+// push enqueues a frame by calling the given function. If Config.Tamper is set, it decides when and how often that
+// happens, and errors are dropped.
 func (n *Net) push(to string, f *frame, push func(*frame) error) error {
 	if n.cfg.Tamper == nil {
 		return push(f)
@@ -232,22 +236,23 @@ func (n *Net) push(to string, f *frame, push func(*frame) error) error {
 	return nil
 }
 
-// handler returns the handler of a method, for members or for strangers.
+// handler looks up a method among those registered with Handle if member is true, and with HandleOpen otherwise.
 func (n *Net) handler(method string, member bool) (OpenHandler, bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
 	if !member {
-		h, ok := n.open[method]
+		h, ok := n.openHandlers[method]
 		return h, ok
 	}
 
 	h, ok := n.handlers[method]
-	return func(ctx context.Context, from Caller, request []byte) ([]byte, error) {
-		return h(ctx, from.NodeID, request)
+	return func(ctx context.Context, from Caller, req []byte) ([]byte, error) {
+		return h(ctx, from.NodeID, req)
 	}, ok
 }
 
+// peer returns the peer with the given node id, creating it on first use.
 func (n *Net) peer(id string) (*peer, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -258,14 +263,17 @@ func (n *Net) peer(id string) (*peer, error) {
 
 	p := n.peers[id]
 	if p == nil {
-		p = &peer{n: n, id: id}
+		p = &peer{net: n, id: id}
 		n.peers[id] = p
 	}
 	return p, nil
 }
 
-// Call calls a method of a node, which can be this one, and waits for the response until ctx ends.
-func (n *Net) Call(ctx context.Context, nodeID, method string, request []byte) ([]byte, error) {
+// Call invokes a method on a node and waits for the response. If ctx has no deadline, the call times out after 30 s.
+// If nodeID is this node, the handler runs directly and its error is returned unchanged.
+//
+// Call does not retry. After ErrUnreachable, the handler may or may not have run.
+func (n *Net) Call(ctx context.Context, nodeID, method string, req []byte) ([]byte, error) {
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, callTimeout)
@@ -277,7 +285,7 @@ func (n *Net) Call(ctx context.Context, nodeID, method string, request []byte) (
 		if !ok {
 			return nil, fmt.Errorf("%w: %q", ErrNoMethod, method)
 		}
-		return h(ctx, Caller{NodeID: nodeID}, request)
+		return h(ctx, Caller{NodeID: nodeID}, req)
 	}
 
 	p, err := n.peer(nodeID)
@@ -290,12 +298,12 @@ func (n *Net) Call(ctx context.Context, nodeID, method string, request []byte) (
 		return nil, err
 	}
 
-	in := encodeCall(method, request)
-	out := []byte(nil)
-	if err := conn.Invoke(n.outgoing(ctx, nodeID), methodCall, &in, &out); err != nil {
-		n.heed(err)
+	payload := encodeCall(method, req)
+	var resp []byte
+	if err := conn.Invoke(n.withIdentity(ctx, nodeID), methodCall, &payload, &resp); err != nil {
+		n.checkExpelled(err)
 
-		// Do not wrap err: its status is about this connection, and must not become the status of a client's request.
+		// Do not wrap err: its gRPC status describes this peer connection and must not leak into a client's response.
 		switch s := status.Convert(err); s.Code() {
 		case codes.Unimplemented:
 			return nil, fmt.Errorf("%w: %q of node %s: %v", ErrNoMethod, method, nodeID, err) //nolint:errorlint // see above
@@ -307,17 +315,17 @@ func (n *Net) Call(ctx context.Context, nodeID, method string, request []byte) (
 		return nil, fmt.Errorf("%w: call %s of node %s: %v", ErrUnreachable, method, nodeID, err) //nolint:errorlint // see above
 	}
 
-	return out, nil
+	return resp, nil
 }
 
-// reading is a reading of another node's wall clock.
-type reading struct {
-	wall time.Time
-	at   time.Time // when it was read; only the monotonic time is used, so that changes of the local clock do not matter
+// clockReading is a sample of a peer's wall clock.
+type clockReading struct {
+	wall time.Time // the peer's time
+	at   time.Time // the local time of the sample; only its monotonic part is used, so local clock steps have no effect
 }
 
-// Clock returns the current time of another node's wall clock. It is extrapolated from the last reading by
-// ConfirmTerms.
+// Clock estimates the current time on a peer's wall clock by extrapolating from the last sample that ConfirmTerms took.
+// It returns false if there is no sample.
 func (n *Net) Clock(nodeID string) (time.Time, bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -325,17 +333,17 @@ func (n *Net) Clock(nodeID string) (time.Time, bool) {
 	return r.wall.Add(time.Since(r.at)), ok
 }
 
-// ServerOptions returns the options for the gRPC server that is passed to Register. The server cannot have other
-// services.
+// ServerOptions returns the options for the gRPC server that is passed to Register. They force this package's codec, so
+// the server cannot host other services.
 func (n *Net) ServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
-		n.serverCreds(), grpc.ConnectionTimeout(handshakeTime),
+		n.serverCreds(), grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.ForceServerCodecV2(bytesCodec{}), grpc.MaxRecvMsgSize(maxMessage),
-		grpc.WaitForHandlers(true), // because what they use is closed after the server
+		grpc.WaitForHandlers(true), // handlers use resources that are closed after the server stops
 		grpc.InitialWindowSize(streamWindow), grpc.InitialConnWindowSize(connWindow),
-		// Clients send pings on idle connections. Without this option, the server would treat them as an attack.
+		// Peers ping idle connections, which gRPC's default policy would treat as abuse.
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingInterval / 2, PermitWithoutStream: true}),
-		// The server's pings detect nodes that are gone, or that hang while they send a snapshot.
+		// Server-side pings detect peers that have disappeared or that hang while sending a snapshot.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: pingInterval, Timeout: pingTimeout}),
 	}
 }
@@ -358,6 +366,6 @@ func (bytesCodec) Unmarshal(data mem.BufferSlice, v any) error {
 	if !ok {
 		return fmt.Errorf("raftnet: cannot receive %T", v)
 	}
-	*b = data.Materialize() // a copy, because log entries refer to it for long
+	*b = data.Materialize() // copy out of gRPC's pooled buffers: decoded log entries keep referring to the message
 	return nil
 }

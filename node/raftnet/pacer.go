@@ -6,15 +6,15 @@ import (
 	"time"
 )
 
-// pacer limits the total rate of several senders.
+// pacer is a rate limiter that several senders share. It allows no bursts: idle time earns no credit.
 type pacer struct {
 	rate int // bytes per second; 0 means unlimited
 
-	mu   sync.Mutex
-	free time.Time // when all accepted bytes are sent at this rate
+	mu       sync.Mutex
+	nextFree time.Time // when all bytes reserved so far will have been sent
 }
 
-// wait waits until n bytes, and all bytes of earlier calls, can be sent at the rate. It returns early if ctx ends.
+// wait reserves n bytes and blocks until they and all earlier reservations fit within the rate, or until ctx is done.
 func (p *pacer) wait(ctx context.Context, n int) {
 	if p.rate == 0 {
 		return
@@ -22,12 +22,11 @@ func (p *pacer) wait(ctx context.Context, n int) {
 
 	p.mu.Lock()
 	now := time.Now()
-	if p.free.Before(now) {
-		p.free = now
+	if p.nextFree.Before(now) {
+		p.nextFree = now
 	}
-
-	p.free = p.free.Add(time.Duration(n) * time.Second / time.Duration(p.rate))
-	t := time.NewTimer(p.free.Sub(now))
+	p.nextFree = p.nextFree.Add(time.Duration(n) * time.Second / time.Duration(p.rate))
+	t := time.NewTimer(p.nextFree.Sub(now))
 	p.mu.Unlock()
 	defer t.Stop()
 
@@ -37,11 +36,14 @@ func (p *pacer) wait(ctx context.Context, n int) {
 	}
 }
 
-// chunk returns how many bytes to send at once, at most limit. With a low rate it is small, so that many senders can
-// share the rate and all make constant progress.
-func (p *pacer) chunk(limit int) int {
+// minChunksPerSecond bounds the size of a chunk relative to the rate.
+const minChunksPerSecond = 16
+
+// chunkSize returns how many bytes to send at a time, at most limit. Chunks are small at a low rate, so that concurrent
+// senders all make steady progress and none appears stalled.
+func (p *pacer) chunkSize(limit int) int {
 	if p.rate == 0 {
 		return limit
 	}
-	return min(limit, max(p.rate/16, 1))
+	return min(limit, max(p.rate/minChunksPerSecond, 1))
 }

@@ -18,7 +18,7 @@ func (zeros) Read(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// The time that the rate limit costs must not count for the timeout of a transfer.
+// Time spent throttled must not count toward the timeout of a transfer.
 func TestSnapshotsShareRate(t *testing.T) {
 	const rate = 512 << 10
 	for _, tc := range []struct {
@@ -108,7 +108,7 @@ func TestLearnersGetEntriesAtSnapshotRate(t *testing.T) {
 	}
 }
 
-// Both sides cancel a transfer that makes no progress for installStall.
+// Both sides cancel a transfer that makes no progress for installStallTimeout.
 func TestManyTransfersMakeConstantProgress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := pacer{rate: 1 << 20}
@@ -117,9 +117,9 @@ func TestManyTransfersMakeConstantProgress(t *testing.T) {
 			sending.Go(func() {
 				for range 3 {
 					begin := time.Now()
-					p.wait(t.Context(), p.chunk(chunkBytes))
-					if took := time.Since(begin); took > installStall {
-						t.Errorf("a step took %v, want at most %v", took, installStall)
+					p.wait(t.Context(), p.chunkSize(chunkBytes))
+					if took := time.Since(begin); took > installStallTimeout {
+						t.Errorf("a step took %v, want at most %v", took, installStallTimeout)
 					}
 				}
 			})

@@ -16,61 +16,61 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// peer has the connections and streams to another node.
+// peer holds the outgoing connections and streams to one other node. They are created on first use.
 type peer struct {
-	n  *Net
-	id string
+	net *Net
+	id  string
 
 	mu      sync.Mutex
 	addr    string
-	conns   [conns]*grpc.ClientConn
-	streams [streams]*stream
+	conns   [numConns]*grpc.ClientConn
+	streams [numStreams]*stream
 	closed  bool
 }
 
-// Connections to a node. Separate ones are used so that large messages do not delay heartbeats.
+// Indexes of the connections to a peer. Traffic is separated so that large messages do not delay heartbeats.
 const (
-	entryConn = iota // stream for the entries of all groups
-	beatConn         // stream for heartbeats, votes and term queries
-	callConn         // unary calls
-	bulkConn         // snapshots
-	conns
+	entryConn   = iota // stream for the entries of all groups
+	controlConn        // stream for heartbeats, votes and term queries
+	callConn           // unary calls
+	bulkConn           // snapshots and fetches
+	numConns
 
-	streams = callConn // the connections before it have a stream
+	numStreams = callConn // only the connections before callConn carry a stream of frames
 )
 
-// Windows of gRPC's flow control. They are fixed, because gRPC would otherwise send a ping with almost every message to
-// measure the bandwidth, which costs as much as the message.
+// gRPC flow control windows, in bytes. Fixed windows disable gRPC's bandwidth estimation, which would send a ping with
+// almost every message.
 const (
 	streamWindow = 8 << 20
 	connWindow   = 16 << 20
 )
 
 const (
-	// connectTimeout is the maximum time for connecting.
+	// connectTimeout bounds a connection attempt.
 	connectTimeout = 2 * time.Second
-	// maxReconnect is the maximum pause between two attempts to connect. It is short, because a node that returns may
-	// be needed for a majority.
-	maxReconnect = 200 * time.Millisecond
-	// pingInterval and pingTimeout determine how soon a broken connection is detected. gRPC does not allow a shorter
-	// interval.
+	// maxReconnectDelay caps the backoff between connection attempts. It is short because a returning node may be needed
+	// for a quorum.
+	maxReconnectDelay = 200 * time.Millisecond
+	// pingInterval and pingTimeout are the keepalive settings, which determine how soon a dead connection is detected.
+	// The interval is the shortest that gRPC allows.
 	pingInterval = 10 * time.Second
 	pingTimeout  = 5 * time.Second
 )
 
-// conn returns a connection. If the node's address has changed, all connections are replaced.
-func (p *peer) conn(which int) (*grpc.ClientConn, error) {
+// conn returns the connection with the given index. If the peer's address has changed, all its connections are replaced.
+func (p *peer) conn(connIndex int) (*grpc.ClientConn, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.connLocked(which)
+	return p.connLocked(connIndex)
 }
 
-func (p *peer) connLocked(which int) (*grpc.ClientConn, error) {
+func (p *peer) connLocked(connIndex int) (*grpc.ClientConn, error) {
 	if p.closed {
 		return nil, ErrClosed
 	}
 
-	addr, ok := p.n.locate(p.id)
+	addr, ok := p.net.locate(p.id)
 	if !ok || addr == "" {
 		return nil, fmt.Errorf("%w: %s", ErrNoAddress, p.id)
 	}
@@ -80,26 +80,26 @@ func (p *peer) connLocked(which int) (*grpc.ClientConn, error) {
 		p.addr = addr
 	}
 
-	if p.conns[which] != nil {
-		return p.conns[which], nil
+	if p.conns[connIndex] != nil {
+		return p.conns[connIndex], nil
 	}
 
-	c, err := p.n.dial(p.id, addr)
+	c, err := p.net.dial(p.id, addr)
 	if err != nil {
 		return nil, err
 	}
 
-	p.conns[which] = c
+	p.conns[connIndex] = c
 	return c, nil
 }
 
-// dial returns a connection to a node at an address. It is opened by the first request.
+// dial returns a client for the node at addr. The client connects lazily, on its first request.
 func (n *Net) dial(nodeID, addr string) (*grpc.ClientConn, error) {
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(n.dialCreds(nodeID)),
 		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(bytesCodec{}), grpc.MaxCallRecvMsgSize(maxMessage)),
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: maxReconnect},
+			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: maxReconnectDelay},
 			MinConnectTimeout: connectTimeout,
 		}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingInterval, Timeout: pingTimeout, PermitWithoutStream: true}),
@@ -109,7 +109,9 @@ func (n *Net) dial(nodeID, addr string) (*grpc.ClientConn, error) {
 	}
 
 	if n.cfg.Dial != nil {
-		options = append(options, grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) { return n.cfg.Dial(ctx, addr) }))
+		options = append(options, grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+			return n.cfg.Dial(ctx, addr)
+		}))
 	}
 
 	c, err := grpc.NewClient("passthrough:///"+addr, options...)
@@ -119,10 +121,11 @@ func (n *Net) dial(nodeID, addr string) (*grpc.ClientConn, error) {
 	return c, nil
 }
 
+// closeConns closes all connections, which also closes their streams. p.mu must be held.
 func (p *peer) closeConns() {
 	for i, c := range p.conns {
 		if c != nil {
-			_ = c.Close() // the error does not matter: its streams end
+			_ = c.Close() // fails only if the connection is already closed
 			p.conns[i] = nil
 		}
 	}
@@ -135,67 +138,76 @@ func (p *peer) close() {
 	p.closeConns()
 }
 
-// send sends a request on a stream. It does not wait for the connection or the response; call.wait does.
-func (p *peer) send(which int, f *frame) (*call, error) {
-	s, err := p.open(which)
+// send enqueues a request on a stream without blocking. Use call.wait to wait for the response.
+func (p *peer) send(connIndex int, f *frame) (*call, error) {
+	s, err := p.open(connIndex)
 	if err != nil {
 		return nil, err
 	}
 	return s.send(f)
 }
 
-// open returns the current stream, or opens a new one if it has ended.
-func (p *peer) open(which int) (*stream, error) {
+// open returns the stream on the given connection, and starts a new one if there is none or the last one has closed.
+func (p *peer) open(connIndex int) (*stream, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	conn, err := p.connLocked(which)
+	conn, err := p.connLocked(connIndex)
 	if err != nil {
 		return nil, err
 	}
 
-	if s := p.streams[which]; s != nil && s.conn == conn && s.ctx.Err() == nil {
+	if s := p.streams[connIndex]; s != nil && s.conn == conn && s.ctx.Err() == nil {
 		return s, nil
 	}
 
-	s := &stream{n: p.n, to: p.id, which: which, conn: conn, queue: newQueue(p.n.cfg.Heartbeat / ticksPerHeartbeat), calls: make(map[uint64]*call)}
-	s.ctx, s.end = context.WithCancel(p.n.outgoing(p.n.ctx, p.id))
+	s := &stream{
+		net:       p.net,
+		to:        p.id,
+		connIndex: connIndex,
+		conn:      conn,
+		queue:     newQueue(p.net.cfg.Heartbeat / ticksPerHeartbeat),
+		calls:     make(map[uint64]*call),
+	}
+	s.ctx, s.cancel = context.WithCancel(p.net.withIdentity(p.net.ctx, p.id))
 
 	addr := p.addr
-	if !p.n.spawn(func() { s.run(p.n.log.With("peer", p.id, "address", addr)) }) {
-		s.end()
+	if !p.net.spawn(func() { s.run(p.net.log.With("peer", p.id, "address", addr)) }) {
+		s.cancel()
 		return nil, ErrClosed
 	}
 
-	p.streams[which] = s
+	p.streams[connIndex] = s
 	return s, nil
 }
 
-// stream is a stream to a node. After it has ended, it is replaced by a new one.
+// stream is the client side of a stream of frames. It sends requests and matches the responses to them by id. A stream
+// never reconnects; peer.open replaces it after it has closed.
 type stream struct {
-	n     *Net
-	to    string // node id
-	which int
-	conn  *grpc.ClientConn
-	ctx   context.Context // ends with the stream
-	end   context.CancelFunc
-	queue *queue
+	net       *Net
+	to        string // node id
+	connIndex int
+	conn      *grpc.ClientConn
+	ctx       context.Context // canceled when the stream closes
+	cancel    context.CancelFunc
+	queue     *queue
 
-	mu    sync.Mutex
-	next  uint64
-	calls map[uint64]*call
+	mu     sync.Mutex
+	lastID uint64           // id of the most recent request
+	calls  map[uint64]*call // requests in flight, by id
 }
 
-// run connects and handles the stream until it ends. Then all calls in progress fail.
+// run serves the stream until it closes, and then fails all requests in flight.
 func (s *stream) run(log *slog.Logger) {
 	reason := s.serve()
-	s.n.heed(reason)
-	s.end()
+	s.net.checkExpelled(reason)
+	s.cancel()
 	if errors.Is(reason, wire.ErrCorrupt) {
 		log.Error("cannot decode a message from another node", "error", reason)
 	}
 
-	s.queue.close() // before the calls are taken, so that no new call is missed
+	// Close the queue first: a concurrent send then either fails or has already registered its call.
+	s.queue.close()
 	s.mu.Lock()
 	calls := s.calls
 	s.calls = make(map[uint64]*call)
@@ -207,13 +219,14 @@ func (s *stream) run(log *slog.Logger) {
 	}
 }
 
+// serve opens the gRPC stream, starts its writer, and dispatches responses. It returns the reason why the stream closed.
 func (s *stream) serve() error {
-	late := time.AfterFunc(connectTimeout, s.end)
+	connectTimer := time.AfterFunc(connectTimeout, s.cancel)
 
-	// Entries wait for the connection, because Raft makes a pause after a failed append. Heartbeats can fail, because
-	// the next one comes soon.
-	client, err := s.conn.NewStream(s.ctx, &framesDesc, methodFrames, grpc.WaitForReady(s.which == entryConn))
-	if !late.Stop() && err == nil {
+	// The entry stream waits for the connection to become ready, because Raft backs off after a failed append. The
+	// control stream fails fast, since the next heartbeat follows soon.
+	client, err := s.conn.NewStream(s.ctx, &framesDesc, methodFrames, grpc.WaitForReady(s.connIndex == entryConn))
+	if !connectTimer.Stop() && err == nil {
 		err = errTimeout
 	}
 	if err != nil {
@@ -222,11 +235,11 @@ func (s *stream) serve() error {
 
 	var writer sync.WaitGroup
 	defer writer.Wait()
-	defer s.end()
+	defer s.cancel()
 
 	writer.Go(func() {
-		defer s.end()
-		_ = s.queue.write(s.ctx, client.SendMsg) // the reader gets the reason of a failure
+		defer s.cancel()
+		_ = s.queue.write(s.ctx, client.SendMsg) // RecvMsg below reports the failure
 	})
 
 	for {
@@ -236,7 +249,7 @@ func (s *stream) serve() error {
 		}
 
 		err := readFrames(b, func(f *frame) error {
-			if c := s.forget(f.id); c != nil {
+			if c := s.removeCall(f.id); c != nil {
 				c.finish(f)
 			}
 			return nil
@@ -247,27 +260,30 @@ func (s *stream) serve() error {
 	}
 }
 
+// send assigns f an id, registers a call for the response, and enqueues f.
 func (s *stream) send(f *frame) (*call, error) {
-	c := &call{s: s, done: make(chan struct{})}
+	c := &call{stream: s, done: make(chan struct{})}
 	s.mu.Lock()
-	s.next++
-	c.id, f.id = s.next, s.next
+	s.lastID++
+	c.id = s.lastID
+	f.id = s.lastID
 	s.calls[c.id] = c
 	s.mu.Unlock()
 
 	push := s.queue.push
-	if f.patient {
-		push = s.queue.pushPatient
+	if f.deferrable {
+		push = s.queue.pushDeferred
 	}
 
-	if err := s.n.push(s.to, f, push); err != nil {
-		s.forget(c.id)
+	if err := s.net.push(s.to, f, push); err != nil {
+		s.removeCall(c.id)
 		return nil, err
 	}
 	return c, nil
 }
 
-func (s *stream) forget(id uint64) *call {
+// removeCall unregisters and returns the call with the given id, or nil if it has already completed or been abandoned.
+func (s *stream) removeCall(id uint64) *call {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	c := s.calls[id]
@@ -275,21 +291,22 @@ func (s *stream) forget(id uint64) *call {
 	return c
 }
 
-// call is a request that waits for its response.
+// call is a request in flight. Whoever removes it from stream.calls may set body or err and then close done.
 type call struct {
-	s    *stream
-	id   uint64
-	done chan struct{}
-	body []byte
-	err  error
+	stream *stream
+	id     uint64
+	done   chan struct{}
+	body   []byte
+	err    error
 }
 
+// finish completes the call with the response frame f.
 func (c *call) finish(f *frame) {
 	switch f.kind {
-	case kindAnswer:
+	case kindResponse:
 		c.body = f.body
 	case kindFailure:
-		c.err = fmt.Errorf("raftnet: error of the other node: %s", f.body)
+		c.err = fmt.Errorf("raftnet: error from peer: %s", f.body)
 	default:
 		c.err = fmt.Errorf("raftnet: unexpected response of kind %d", f.kind)
 	}
@@ -297,9 +314,10 @@ func (c *call) finish(f *frame) {
 	close(c.done)
 }
 
-// wait waits for the response, for at most d or until one of the channels is closed.
-func (c *call) wait(d time.Duration, stop, closed <-chan struct{}) ([]byte, error) {
-	t := time.NewTimer(d)
+// wait returns the body of the response. It abandons the call with errTimeout after timeout, or with ErrClosed when stop
+// or closed is closed.
+func (c *call) wait(timeout time.Duration, stop, closed <-chan struct{}) ([]byte, error) {
+	t := time.NewTimer(timeout)
 	defer t.Stop()
 
 	err := ErrClosed
@@ -312,6 +330,6 @@ func (c *call) wait(d time.Duration, stop, closed <-chan struct{}) ([]byte, erro
 		err = errTimeout
 	}
 
-	c.s.forget(c.id)
+	c.stream.removeCall(c.id)
 	return nil, err
 }

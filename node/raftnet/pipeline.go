@@ -10,59 +10,64 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// pipelineDepth is the maximum number of appends without a response. While the follower writes one, the next ones are
-// in transit. More would only wait for its disk.
+// pipelineDepth is the maximum number of appends in flight to one follower. It lets the next appends travel while the
+// follower writes the current one. A deeper pipeline would only queue up behind the follower's disk.
 const pipelineDepth = 4
 
-// pipeline sends appends without waiting for the responses to earlier ones. If an append fails, the pipeline ends and
-// does not return its future: Raft would treat even a failed future as a sign that the follower is alive.
+// pipeline implements raft.AppendPipeline: it sends appends without waiting for earlier responses. If an append gets no
+// valid response, the pipeline closes without delivering the future, because Raft treats even a failed future as contact
+// with the follower.
+//
+// Raft's replication goroutine calls AppendEntries, and collect runs in a goroutine of its own. They share only channels.
 type pipeline struct {
-	g      *GroupTransport
-	target raft.ServerID
-	slots  chan struct{}          // has a value for each append without a response
-	queue  chan *appendFuture     // appends in the order in which they were sent
-	ready  chan raft.AppendFuture // appends with their responses
-	done   chan struct{}
-	once   sync.Once
-	commit uint64 // the commit index of the last append; Raft sends them one at a time
+	g         *GroupTransport
+	target    raft.ServerID
+	slots     chan struct{}          // semaphore with one element per append in flight
+	inflight  chan *appendFuture     // appends awaiting a response, in send order
+	ready     chan raft.AppendFuture // completed appends, for Raft to consume
+	done      chan struct{}          // closed by Close
+	closeOnce sync.Once
+
+	lastCommit uint64 // commit index of the previous append; used only by the goroutine that calls AppendEntries
 }
 
 // AppendEntriesPipeline implements raft.Transport.
 func (g *GroupTransport) AppendEntriesPipeline(id raft.ServerID, _ raft.ServerAddress) (raft.AppendPipeline, error) {
 	p := &pipeline{
 		g: g, target: id,
-		slots: make(chan struct{}, pipelineDepth), queue: make(chan *appendFuture, pipelineDepth),
+		slots: make(chan struct{}, pipelineDepth), inflight: make(chan *appendFuture, pipelineDepth),
 		ready: make(chan raft.AppendFuture, pipelineDepth), done: make(chan struct{}),
 	}
-	if !g.n.spawn(p.collect) { // ends when Raft calls Close, or when the Net is closed
+	if !g.net.spawn(p.collect) { // exits when the pipeline or the Net is closed
 		return nil, ErrClosed
 	}
 	return p, nil
 }
 
-// appendFuture implements raft.AppendFuture. Raft only gets it after its response has arrived.
+// appendFuture implements raft.AppendFuture. It is delivered through Consumer only after the response has arrived, so
+// Error never blocks or fails.
 type appendFuture struct {
-	start   time.Time
-	request *raft.AppendEntriesRequest
-	answer  *raft.AppendEntriesResponse
-	call    *call
+	start time.Time
+	req   *raft.AppendEntriesRequest
+	resp  *raft.AppendEntriesResponse
+	call  *call
 }
 
 func (f *appendFuture) Error() error                          { return nil }
 func (f *appendFuture) Start() time.Time                      { return f.start }
-func (f *appendFuture) Request() *raft.AppendEntriesRequest   { return f.request }
-func (f *appendFuture) Response() *raft.AppendEntriesResponse { return f.answer }
+func (f *appendFuture) Request() *raft.AppendEntriesRequest   { return f.req }
+func (f *appendFuture) Response() *raft.AppendEntriesResponse { return f.resp }
 
 // AppendEntries implements raft.AppendPipeline.
-func (p *pipeline) AppendEntries(q *raft.AppendEntriesRequest, a *raft.AppendEntriesResponse) (raft.AppendFuture, error) {
-	f, err := p.append(q, a)
+func (p *pipeline) AppendEntries(req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (raft.AppendFuture, error) {
+	f, err := p.append(req, resp)
 	if err != nil {
-		p.g.retry(q.Term, q.PrevLogEntry)
+		p.g.resumeReplication(req.Term, req.PrevLogEntry)
 	}
 	return f, err
 }
 
-func (p *pipeline) append(q *raft.AppendEntriesRequest, a *raft.AppendEntriesResponse) (raft.AppendFuture, error) {
+func (p *pipeline) append(req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) (raft.AppendFuture, error) {
 	t := time.NewTimer(appendTimeout)
 	defer t.Stop()
 
@@ -75,79 +80,87 @@ func (p *pipeline) append(q *raft.AppendEntriesRequest, a *raft.AppendEntriesRes
 	}
 
 	select {
-	case <-p.done: // check again, because the select above chooses randomly if both are ready
+	case <-p.done: // the select above picks at random when several cases are ready
 		return nil, raft.ErrPipelineShutdown
 	default:
 	}
 
-	if appendBytes(q) > maxPiece { // GroupTransport.append sends it in pieces
+	// Closing the pipeline makes Raft fall back to GroupTransport.append, which can split an oversized request.
+	if appendBytes(req) > maxAppendBytes {
 		_ = p.Close()
 		return nil, errTooLarge
 	}
 
-	if p.g.leavesRest(q) {
+	// Raft also works through a backlog only outside of a pipeline; see catchup.go.
+	if p.g.hasBacklog(req) {
 		_ = p.Close()
 		return nil, errBehind
 	}
 
-	f := &appendFuture{start: time.Now(), request: q, answer: a}
+	f := &appendFuture{start: time.Now(), req: req, resp: resp}
 	var err error
-	if f.call, err = p.send(q); err != nil {
+	if f.call, err = p.send(req); err != nil {
 		_ = p.Close()
 		return nil, err
 	}
 
-	p.queue <- f // never blocks, because it has as much room as there are slots
+	p.inflight <- f // never blocks: the channel has capacity for every slot
 	if inject.On(inject.AckBeforeQuorum) {
 		select {
-		case p.ready <- &appendFuture{start: f.start, request: q, answer: &raft.AppendEntriesResponse{Term: q.Term, Success: true}}:
+		case p.ready <- &appendFuture{start: f.start, req: req, resp: &raft.AppendEntriesResponse{Term: req.Term, Success: true}}:
 		default:
 		}
 	}
 	return f, nil
 }
 
-// send starts an append that has a slot. In an idle group, Raft repeats the commit index again and again. Such an append is
-// patient, but only if it is alone: several of them could take all slots, and the next entry would wait too.
-func (p *pipeline) send(q *raft.AppendEntriesRequest) (*call, error) {
-	q = p.g.committed(q)
-	repeats := len(q.Entries) == 0 && q.LeaderCommitIndex == p.commit
-	p.commit = q.LeaderCommitIndex
-	return p.g.start(p.target, q, repeats && len(p.slots) == 1)
+// send enqueues an append for which the caller holds a slot.
+//
+// In an idle group, Raft keeps sending empty appends that repeat the commit index. Such an append is deferred to the next
+// tick, but only if no other is in flight. Otherwise deferred appends could occupy every slot and delay a real entry.
+func (p *pipeline) send(req *raft.AppendEntriesRequest) (*call, error) {
+	req = p.g.capCommitIndex(req)
+	redundant := len(req.Entries) == 0 && req.LeaderCommitIndex == p.lastCommit
+	p.lastCommit = req.LeaderCommitIndex
+
+	deferrable := redundant && len(p.slots) == 1
+	return p.g.start(p.target, req, deferrable)
 }
 
-// collect waits for the responses, in order.
+// collect waits for the responses in send order and delivers them to Raft. It closes the pipeline on the first failure.
 func (p *pipeline) collect() {
 	defer func() { _ = p.Close() }()
 	for {
 		select {
 		case <-p.done:
 			return
-		case <-p.g.n.ctx.Done():
+		case <-p.g.net.ctx.Done():
 			return
-		case f := <-p.queue:
+		case f := <-p.inflight:
 			body, err := f.call.wait(appendTimeout, p.done, p.g.closed())
 			if err == nil {
-				err = decodeAnswer(body, f.answer)
+				err = decodeResponse(body, f.resp)
 			}
 
 			if err != nil {
 				if !errors.Is(err, ErrClosed) {
-					p.g.retry(f.request.Term, f.request.PrevLogEntry)
+					p.g.resumeReplication(f.req.Term, f.req.PrevLogEntry)
 				}
 				return
 			}
 
 			select {
 			case p.ready <- f:
-				if !f.answer.Success { // Raft does not read more responses, so appends that wait for a slot would never end
-					p.g.retry(f.request.Term, f.request.PrevLogEntry)
+				// Raft stops consuming after a rejected append, which would leave its sender blocked waiting for a
+				// slot (hashicorp/raft #612).
+				if !f.resp.Success {
+					p.g.resumeReplication(f.req.Term, f.req.PrevLogEntry)
 					return
 				}
 				<-p.slots
 			case <-p.done:
 				return
-			case <-p.g.n.ctx.Done():
+			case <-p.g.net.ctx.Done():
 				return
 			}
 		}
@@ -159,6 +172,6 @@ func (p *pipeline) Consumer() <-chan raft.AppendFuture { return p.ready }
 
 // Close implements raft.AppendPipeline.
 func (p *pipeline) Close() error {
-	p.once.Do(func() { close(p.done) })
+	p.closeOnce.Do(func() { close(p.done) })
 	return nil
 }

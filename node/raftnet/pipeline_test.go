@@ -18,7 +18,7 @@ type durableUpTo struct {
 
 func (d *durableUpTo) Durable() uint64 { return d.index }
 
-func TestOnlyAppendsWithoutNewsWaitForTheTick(t *testing.T) {
+func TestOnlyRedundantAppendsAreDeferred(t *testing.T) {
 	const tick, late = time.Second / ticksPerHeartbeat, 70 * time.Millisecond
 	type appends = []*raft.AppendEntriesRequest
 	commit := func(index uint64, entries ...*raft.Log) *raft.AppendEntriesRequest {
@@ -42,20 +42,20 @@ func TestOnlyAppendsWithoutNewsWaitForTheTick(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				log := &durableUpTo{index: c.durable}
-				p := answeredPipeline(t, log)
+				p := acceptingPipeline(t, log)
 				roundTrip(t, p, commit(39))
 				log.index = 40
 
 				time.Sleep(sleep.UntilTick(tick) + late)
 				if took := roundTrip(t, p, c.then...); took != c.wait {
-					t.Errorf("answered after %v, want %v", took, c.wait)
+					t.Errorf("got a response after %v, want %v", took, c.wait)
 				}
 			})
 		})
 	}
 }
 
-// acceptAppends answers every request with success in term 9, until the test ends.
+// acceptAppends responds to every request with success in term 9, until the test ends.
 func acceptAppends(t *testing.T, to *GroupTransport) {
 	for {
 		select {
@@ -67,8 +67,8 @@ func acceptAppends(t *testing.T, to *GroupTransport) {
 	}
 }
 
-// answeredPipeline returns a pipeline to a replica that accepts everything at once.
-func answeredPipeline(t *testing.T, log Durability) raft.AppendPipeline {
+// acceptingPipeline returns a pipeline to a replica that accepts everything at once.
+func acceptingPipeline(t *testing.T, log Durability) raft.AppendPipeline {
 	b := inProcess()
 	a := startNode(t, b, "a", Config{Heartbeat: time.Second})
 	c := startNode(t, b, "c", Config{})
@@ -88,7 +88,7 @@ func answeredPipeline(t *testing.T, log Durability) raft.AppendPipeline {
 	return p
 }
 
-// roundTrip sends appends, and returns the time until all are answered.
+// roundTrip sends appends, and returns the time until all responses have arrived.
 func roundTrip(t *testing.T, p raft.AppendPipeline, appends ...*raft.AppendEntriesRequest) time.Duration {
 	t.Helper()
 	begin := time.Now()

@@ -10,78 +10,79 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// errQueueFull means that the other node reads too slowly.
-var errQueueFull = errors.New("too much data is waiting to be sent")
+// errQueueFull means that the peer is not reading fast enough.
+var errQueueFull = errors.New("the send queue is full")
 
-// queue collects frames for a stream. The writer sends all waiting frames in one message, so that busy streams need few
-// messages.
+// queue is the bounded send buffer of a stream. Its single writer sends all buffered frames as one gRPC message, so
+// batches grow with the load.
 type queue struct {
-	mu     sync.Mutex
-	buf    []byte
-	closed bool
-	timed  bool // a timer for patient frames is running
-	wake   chan struct{}
-	// patience is how long a frame without news can wait for others. Raft sends such frames at random times, several times a
-	// second for each replica. With a message for each, they would cause most of the load of idle nodes.
-	patience time.Duration
+	wake chan struct{} // signals the writer; capacity 1
+	// tick is the maximum delay of a deferred frame. Even in an idle group, Raft sends heartbeats and empty appends at
+	// random times, several times a second per replica. Sent one by one, they would dominate the load of an idle node.
+	tick time.Duration
+
+	mu       sync.Mutex
+	buf      []byte // the next message: formatVersion and the encoded frames
+	closed   bool
+	timerSet bool // a timer will wake the writer for the deferred frames
 }
 
 const (
-	// maxQueued is the size of the queue, in bytes, above which no frames are added.
+	// maxQueued is the number of buffered bytes above which the queue rejects new frames.
 	maxQueued = 32 << 20
 	// maxBody is the maximum size of a frame's body, in bytes.
 	maxBody = maxQueued - 64<<10
-	// maxMessage is the maximum size of a message that gRPC accepts, in bytes: a full queue and another frame. A larger
-	// one would end the stream, and would then be sent again on the next stream.
+	// maxMessage is gRPC's receive limit in bytes, which must cover a full queue plus one frame. An oversized message
+	// would close the stream, and Raft would resend the same data on the next one.
 	maxMessage = 2 * maxQueued
 )
 
-// ticksPerHeartbeat is how often patient frames are sent within Config.Heartbeat. Raft pauses for up to a fifth of its
-// timeout after a heartbeat, so on a fast network the next one is ready for the next tick.
+// ticksPerHeartbeat is how many times deferred frames are flushed per Config.Heartbeat. Raft sleeps for up to a fifth of
+// that timeout between heartbeats, so on a fast network the next heartbeat is ready in time for the next tick.
 const ticksPerHeartbeat = 4
 
-func newQueue(patience time.Duration) *queue {
-	return &queue{wake: make(chan struct{}, 1), patience: patience}
+func newQueue(tick time.Duration) *queue {
+	return &queue{wake: make(chan struct{}, 1), tick: tick}
 }
 
-// push adds a frame that is sent immediately.
+// push enqueues a frame and wakes the writer.
 func (q *queue) push(f *frame) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 
-	if err := q.add(f); err != nil {
+	if err := q.addLocked(f); err != nil {
 		return err
 	}
 
-	q.poke()
+	q.wakeWriter()
 	return nil
 }
 
-// pushPatient adds a frame that can wait for others. All queues send such frames on the same tick of the clock, so that an
-// idle process wakes once for all of them.
-func (q *queue) pushPatient(f *frame) error {
+// pushDeferred enqueues a frame to be sent on the next tick, or with the next frame from push if that comes first. Ticks
+// are aligned across all queues, so an idle process wakes up once for all of them.
+func (q *queue) pushDeferred(f *frame) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 
-	if err := q.add(f); err != nil {
+	if err := q.addLocked(f); err != nil {
 		return err
 	}
 
-	if !q.timed {
-		q.timed = true
-		time.AfterFunc(sleep.UntilTick(q.patience), q.poke)
+	if !q.timerSet {
+		q.timerSet = true
+		time.AfterFunc(sleep.UntilTick(q.tick), q.wakeWriter)
 	}
 	return nil
 }
 
-func (q *queue) poke() {
+func (q *queue) wakeWriter() {
 	select {
 	case q.wake <- struct{}{}:
 	default:
 	}
 }
 
-func (q *queue) add(f *frame) error {
+func (q *queue) addLocked(f *frame) error {
 	if q.closed {
 		return ErrClosed
 	}
@@ -91,20 +92,21 @@ func (q *queue) add(f *frame) error {
 	if len(q.buf) > maxQueued {
 		return errQueueFull
 	}
+
 	if len(q.buf) == 0 {
 		q.buf = append(q.buf, formatVersion)
 	}
-
 	q.buf = f.append(q.buf)
 	return nil
 }
 
+// take empties the queue and returns its contents as one message.
 func (q *queue) take() []byte {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	b := q.buf
-	q.timed = false
-	q.buf = nil // gRPC keeps the message until it is written
+	q.timerSet = false
+	q.buf = nil // not reused: gRPC retains the buffer until it is written
 	return b
 }
 
@@ -114,14 +116,14 @@ func (q *queue) close() {
 	q.mu.Unlock()
 }
 
-// write sends the frames until ctx ends or sending fails.
+// write is the writer's loop. It sends batches until ctx is done or send fails.
 func (q *queue) write(ctx context.Context, send func(any) error) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-q.wake:
-			runtime.Gosched() // let other goroutines push first, so that all frames are sent in one message
+			runtime.Gosched() // let other runnable goroutines add their frames to this batch
 			if b := q.take(); len(b) > 0 {
 				if err := send(&b); err != nil {
 					return err

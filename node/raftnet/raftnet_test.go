@@ -25,8 +25,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 )
 
-// book has the addresses and keys of nodes.
-type book struct {
+// addressBook has the addresses and keys of nodes.
+type addressBook struct {
 	mu      sync.Mutex
 	addrs   map[string]string
 	keys    map[string]string
@@ -36,12 +36,12 @@ type book struct {
 	inside map[string]*memnet.Listener
 }
 
-// inProcess returns a book for nodes that are connected inside the process, for tests with synctest.
-func inProcess() *book {
-	return &book{addrs: make(map[string]string), inside: make(map[string]*memnet.Listener)}
+// inProcess returns an addressBook for nodes that are connected inside the process, for tests with synctest.
+func inProcess() *addressBook {
+	return &addressBook{addrs: make(map[string]string), inside: make(map[string]*memnet.Listener)}
 }
 
-func (b *book) listen(t *testing.T, id string) net.Listener {
+func (b *addressBook) listen(t *testing.T, id string) net.Listener {
 	t.Helper()
 	if b.inside == nil {
 		lis, err := net.Listen("tcp", "127.0.0.1:0")
@@ -59,7 +59,7 @@ func (b *book) listen(t *testing.T, id string) net.Listener {
 	return b.inside[id]
 }
 
-func (b *book) dial(ctx context.Context, addr string) (net.Conn, error) {
+func (b *addressBook) dial(ctx context.Context, addr string) (net.Conn, error) {
 	b.mu.Lock()
 	lis := b.inside[addr]
 	b.mu.Unlock()
@@ -72,14 +72,14 @@ func (b *book) dial(ctx context.Context, addr string) (net.Conn, error) {
 	return lis.DialContext(ctx)
 }
 
-func (b *book) keyOf(id string) (string, bool) {
+func (b *addressBook) keyOf(id string) (string, bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.keys[id], b.keys[id] != "" && !b.removed[id]
 }
 
 // newKey creates a node's key and adds it to the book.
-func (b *book) newKey(t *testing.T, id string) ed25519.PrivateKey {
+func (b *addressBook) newKey(t *testing.T, id string) ed25519.PrivateKey {
 	t.Helper()
 	public, private, err := ed25519.GenerateKey(nil)
 	if err != nil {
@@ -98,14 +98,14 @@ func (b *book) newKey(t *testing.T, id string) ed25519.PrivateKey {
 	return private
 }
 
-func (b *book) find(id string) (string, bool) {
+func (b *addressBook) find(id string) (string, bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	a, ok := b.addrs[id]
 	return a, ok
 }
 
-func (b *book) set(id, addr string) {
+func (b *addressBook) set(id, addr string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.addrs[id] = addr
@@ -116,7 +116,7 @@ type node struct {
 	server *grpc.Server
 	served sync.WaitGroup
 	raft   *raft.Raft
-	fsm    *words
+	fsm    *recordingFSM
 	disk   *disk         // nil for a disk that never hangs
 	commit time.Duration // Raft's commit timeout; 0 means 20 ms
 	logs   *raft.InmemStore
@@ -132,7 +132,7 @@ func (n *node) close() {
 	n.served.Wait()
 }
 
-func startNode(t *testing.T, b *book, id string, cfg Config) *node {
+func startNode(t *testing.T, b *addressBook, id string, cfg Config) *node {
 	t.Helper()
 	cfg.NodeID, cfg.Resolve, cfg.Logger = id, b.find, slog.New(slog.DiscardHandler)
 	if cfg.Key == nil {
@@ -157,13 +157,13 @@ func startNode(t *testing.T, b *book, id string, cfg Config) *node {
 	return n
 }
 
-// words is a state machine that stores the data of all entries, in order.
-type words struct {
+// recordingFSM is a state machine that stores the data of all entries, in order.
+type recordingFSM struct {
 	mu   sync.Mutex
 	list []string
 }
 
-func (w *words) Apply(l *raft.Log) any {
+func (w *recordingFSM) Apply(l *raft.Log) any {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.list = append(w.list, string(l.Data))
@@ -171,7 +171,7 @@ func (w *words) Apply(l *raft.Log) any {
 }
 
 // equal reports whether both have applied the same entries.
-func (w *words) equal(other *words) bool {
+func (w *recordingFSM) equal(other *recordingFSM) bool {
 	other.mu.Lock()
 	list := slices.Clone(other.list)
 	other.mu.Unlock()
@@ -180,15 +180,15 @@ func (w *words) equal(other *words) bool {
 	return slices.Equal(w.list, list)
 }
 
-func (w *words) text() string {
+func (w *recordingFSM) text() string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return strings.Join(w.list, ",")
 }
 
-func (w *words) Snapshot() (raft.FSMSnapshot, error) { return snapshotOf(w.text()), nil }
+func (w *recordingFSM) Snapshot() (raft.FSMSnapshot, error) { return snapshotOf(w.text()), nil }
 
-func (w *words) Restore(r io.ReadCloser) error {
+func (w *recordingFSM) Restore(r io.ReadCloser) error {
 	b, err := io.ReadAll(r)
 	if err != nil {
 		return err
@@ -218,7 +218,7 @@ const (
 func (n *node) startRaft(t *testing.T, bootstrap ...string) {
 	t.Helper()
 	if n.logs == nil {
-		n.logs, n.snaps, n.fsm = raft.NewInmemStore(), raft.NewInmemSnapshotStore(), &words{}
+		n.logs, n.snaps, n.fsm = raft.NewInmemStore(), raft.NewInmemSnapshotStore(), &recordingFSM{}
 	}
 
 	replica := n.cfg.NodeID + "/1"
@@ -354,7 +354,7 @@ func TestGroupSurvivesLossOfLeader(t *testing.T) {
 }
 
 func TestCalls(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{ClusterID: func() string { return "one" }})
 	c := startNode(t, b, "c", Config{ClusterID: func() string { return "two" }})
 	d := startNode(t, b, "d", Config{ClusterID: func() string { return "one" }})
@@ -397,8 +397,8 @@ func TestCalls(t *testing.T) {
 		cancel()
 	}
 
-	if _, err := a.Call(t.Context(), "c", "echo", []byte("hi")); err == nil || !strings.Contains(err.Error(), "refused") {
-		t.Errorf("node of another cluster: got error %v, want a refusal", err)
+	if _, err := a.Call(t.Context(), "c", "echo", []byte("hi")); err == nil || !strings.Contains(err.Error(), "rejected") {
+		t.Errorf("node of another cluster: got error %v, want a rejection", err)
 	}
 	if _, err := a.Call(t.Context(), "nobody", "echo", nil); !errors.Is(err, ErrNoAddress) {
 		t.Errorf("unknown node: got error %v, want ErrNoAddress", err)
@@ -421,7 +421,7 @@ func (s fixedState) LastIndex() uint64   { return s.last }
 // hashicorp/raft #695: the library's handler for heartbeats changes the term outside of the main loop. So it must never
 // be called, and a heartbeat with a newer term must wait for the main loop.
 func TestRaft695HeartbeatsDoNotBypassMainLoop(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
@@ -435,10 +435,10 @@ func TestRaft695HeartbeatsDoNotBypassMainLoop(t *testing.T) {
 
 	beat := func(term uint64) {
 		t.Helper()
-		var answer raft.AppendEntriesResponse
-		err := from.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{RPCHeader: header, Term: term}, &answer)
-		if err != nil || answer.Term != max(term, 5) {
-			t.Errorf("heartbeat of term %d: got %+v, error %v; want term %d", term, answer, err, max(term, 5))
+		var resp raft.AppendEntriesResponse
+		err := from.AppendEntries("c/1", "c/1", &raft.AppendEntriesRequest{RPCHeader: header, Term: term}, &resp)
+		if err != nil || resp.Term != max(term, 5) {
+			t.Errorf("heartbeat of term %d: got %+v, error %v; want term %d", term, resp, err, max(term, 5))
 		}
 	}
 
@@ -459,7 +459,7 @@ func TestRaft695HeartbeatsDoNotBypassMainLoop(t *testing.T) {
 
 	beat(6)
 	if !seen.Load() {
-		t.Fatal("the heartbeat with a newer term was answered without the main loop")
+		t.Fatal("the heartbeat with a newer term was acknowledged without the main loop")
 	}
 
 	<-loop
@@ -468,35 +468,35 @@ func TestRaft695HeartbeatsDoNotBypassMainLoop(t *testing.T) {
 	}
 }
 
-// A heartbeat of the current term is answered while the main loop is busy, but only if the loop will get it later.
-func TestHeartbeatIsAnsweredOnlyIfMainLoopGetsIt(t *testing.T) {
-	n := New(Config{NodeID: "a", Resolve: (&book{}).find, Logger: slog.New(slog.DiscardHandler)})
+// A heartbeat of the current term is acknowledged while the main loop is busy, but only if the loop will get it later.
+func TestHeartbeatIsAcknowledgedOnlyIfMainLoopGetsIt(t *testing.T) {
+	n := New(Config{NodeID: "a", Resolve: (&addressBook{}).find, Logger: slog.New(slog.DiscardHandler)})
 	defer n.Close()
 
 	g := n.Group(group, "a/1", nil)
 	beat := &raft.AppendEntriesRequest{RPCHeader: header, Term: 5}
-	if g.answerHeartbeat(beat) != nil {
-		t.Fatal("before Attach: got an answer")
+	if g.respondToHeartbeat(beat) != nil {
+		t.Fatal("before Attach: got a response")
 	}
 
 	g.Attach(fixedState{term: 5, last: 40})
-	for i := range consumerLength {
-		if a := g.answerHeartbeat(beat); a == nil || !a.Success || a.Term != 5 || a.LastLog != 40 {
+	for i := range consumerQueueLength {
+		if a := g.respondToHeartbeat(beat); a == nil || !a.Success || a.Term != 5 || a.LastLog != 40 {
 			t.Fatalf("heartbeat %d: got %+v, want success", i, a)
 		}
 	}
 
-	if a := g.answerHeartbeat(beat); a != nil {
-		t.Fatalf("with a full queue of the main loop: got %+v, want no answer", a)
+	if a := g.respondToHeartbeat(beat); a != nil {
+		t.Fatalf("with a full queue of the main loop: got %+v, want no response", a)
 	}
-	if a := g.answerHeartbeat(&raft.AppendEntriesRequest{Term: 4}); a == nil || a.Success || a.Term != 5 {
-		t.Fatalf("older term: got %+v, want a refusal with term 5", a)
+	if a := g.respondToHeartbeat(&raft.AppendEntriesRequest{Term: 4}); a == nil || a.Success || a.Term != 5 {
+		t.Fatalf("older term: got %+v, want a rejection with term 5", a)
 	}
-	if a := g.answerHeartbeat(&raft.AppendEntriesRequest{Term: 6}); a != nil {
-		t.Fatalf("newer term: got %+v, want no answer", a)
+	if a := g.respondToHeartbeat(&raft.AppendEntriesRequest{Term: 6}); a != nil {
+		t.Fatalf("newer term: got %+v, want no response", a)
 	}
 
-	for range consumerLength {
+	for range consumerQueueLength {
 		if rpc := <-g.Consumer(); rpc.Command != any(beat) {
 			t.Fatal("the main loop did not get the heartbeat")
 		}
@@ -508,7 +508,7 @@ func TestHeartbeatIsAnsweredOnlyIfMainLoopGetsIt(t *testing.T) {
 }
 
 func TestRaft503NodeWithStalledDiskSendsNoAppends(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{DiskStalled: func() bool { return true }})
 	defer a.close()
 
@@ -536,10 +536,10 @@ func TestRaft503NodeWithStalledDiskSendsNoAppends(t *testing.T) {
 	}
 }
 
-// The follower does not answer and then closes the connection. The waiting append must fail, and no future may be
+// The follower does not respond and then closes the connection. The waiting append must fail, and no future may be
 // returned.
 func TestPipelineEndsWithConnection(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
@@ -584,8 +584,8 @@ func TestPipelineEndsWithConnection(t *testing.T) {
 	}
 }
 
-func TestRequestsForOldReplicaAreRefused(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+func TestRequestsForOldReplicaAreRejected(t *testing.T) {
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer a.close()

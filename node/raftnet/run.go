@@ -9,34 +9,35 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// This file detects copied data directories, because two processes with one identity would vote twice. Each process has
-// a random id, the run, which it sends with every request. When a node gets a request with a new run of a member, it
-// calls the member's previous address. If another run answers there, the new process is refused.
+// This file detects two processes that run on copies of the same data directory. They share an identity, so together they
+// could vote twice in one term. Each process sends a random run id with every call and stream. When a node sees a new run
+// id for a member, it calls the member's previous address. If a different process responds there, the new one is rejected.
 
-// callRun is the method that returns the run of a process.
+// callRun is the method that returns a process's run id.
 const callRun = "run"
 
-// askRunTime is the timeout of this call. It is short, because often the previous machine is gone.
-const askRunTime = time.Second
+// runQueryTimeout bounds a call of callRun to a previous address. It is short because that machine is often gone.
+const runQueryTimeout = time.Second
 
-// run is the latest known run of a node.
+// run describes the most recently seen process of a peer.
 type run struct {
-	id, addr string
-	checked  chan struct{} // closed when the fields below are set
+	id, addr string        // run id and advertised address, from the request headers
+	checked  chan struct{} // closed once the fields below are set; they are immutable afterwards
 
-	before string // previous address of the node
-	twin   string // address of another process with the same identity, or ""
+	resolvedAddr  string // what Config.Resolve returned when this run was first seen
+	duplicateAddr string // address of another live process with the same identity, or ""
 }
 
-// TwinError means that this process must stop because another one has the same identity. Addr is the address of the
-// other process.
+// TwinError means that this process must stop because another process is running with the same node identity. Addr is
+// the address of the other process.
 type TwinError struct{ Addr string }
 
 func (e *TwinError) Error() string {
 	return fmt.Sprintf("raftnet: another process with the identity of this node runs at %s", e.Addr)
 }
 
-// checkRun returns an error if another process with the same identity is running.
+// checkRun returns a gRPC status error if the peer's process, which has the given run id and address, duplicates another
+// live process. The first request of a new run performs the check, and later requests wait for and reuse its result.
 func (n *Net) checkRun(ctx context.Context, nodeID, id, addr string) error {
 	n.mu.Lock()
 	last := n.runs[nodeID]
@@ -45,13 +46,12 @@ func (n *Net) checkRun(ctx context.Context, nodeID, id, addr string) error {
 		r = &run{id: id, addr: addr, checked: make(chan struct{})}
 		n.runs[nodeID] = r
 	}
-
 	n.mu.Unlock()
 
 	if r != last {
-		n.restarted(nodeID)
-		r.before, _ = n.cfg.Resolve(nodeID)
-		r.twin = n.findTwin(nodeID, r, last)
+		n.resetContact(nodeID)
+		r.resolvedAddr, _ = n.cfg.Resolve(nodeID)
+		r.duplicateAddr = n.findDuplicate(nodeID, r, last)
 		close(r.checked)
 	}
 
@@ -61,21 +61,22 @@ func (n *Net) checkRun(ctx context.Context, nodeID, id, addr string) error {
 		return status.FromContextError(ctx.Err()).Err()
 	}
 
-	if r.twin != "" {
-		n.refused(nodeID, &TwinError{r.twin})
-		return status.Error(codes.AlreadyExists, r.twin)
+	if r.duplicateAddr != "" {
+		n.logRejection(nodeID, &TwinError{r.duplicateAddr})
+		return status.Error(codes.AlreadyExists, r.duplicateAddr)
 	}
 	return nil
 }
 
-// findTwin returns the address of another process of a node, or "". last is the previously known run, or nil.
-func (n *Net) findTwin(nodeID string, r, last *run) string {
-	before := []string{r.before}
-	if last != nil && last.twin == "" && last.addr != r.before {
-		before = append(before, last.addr)
+// findDuplicate returns the address at which a process other than r runs as the given node, or "" if it finds none. last
+// is the previously seen run, or nil.
+func (n *Net) findDuplicate(nodeID string, r, last *run) string {
+	candidates := []string{r.resolvedAddr}
+	if last != nil && last.duplicateAddr == "" && last.addr != r.resolvedAddr {
+		candidates = append(candidates, last.addr)
 	}
 
-	for _, addr := range before {
+	for _, addr := range candidates {
 		if addr == "" || addr == r.addr {
 			continue // two processes cannot have the same address
 		}
@@ -86,8 +87,8 @@ func (n *Net) findTwin(nodeID string, r, last *run) string {
 	return ""
 }
 
-// locate returns the address of a node. If the node has moved, its own requests contain the new address, long before
-// gossip and the catalog have it.
+// locate returns a peer's current address. A peer that has moved advertises its new address in its own requests long
+// before gossip and the catalog report it, so that address takes precedence until the result of Config.Resolve changes.
 func (n *Net) locate(nodeID string) (addr string, ok bool) {
 	addr, ok = n.cfg.Resolve(nodeID)
 	n.mu.Lock()
@@ -100,7 +101,8 @@ func (n *Net) locate(nodeID string) (addr string, ok bool) {
 
 	select {
 	case <-r.checked:
-		if r.twin == "" && r.addr != "" && r.before == addr {
+		usable := r.duplicateAddr == "" && r.addr != ""
+		if usable && r.resolvedAddr == addr {
 			return r.addr, true
 		}
 	default:
@@ -108,12 +110,13 @@ func (n *Net) locate(nodeID string) (addr string, ok bool) {
 	return addr, ok
 }
 
-// Greet sends a node a request without effect, from which it learns the history of this node's data directory.
+// Greet sends a peer a no-op call, whose headers tell the peer the history of this node's data directory. It is best
+// effort.
 func (n *Net) Greet(ctx context.Context, nodeID string) {
-	_, _ = n.Call(ctx, nodeID, callRun, nil) // any later request tells it too
+	_, _ = n.Call(ctx, nodeID, callRun, nil) // later calls carry the same headers
 }
 
-// runAt returns the run of the node's process at an address, or "" if there is none.
+// runAt returns the run id of the node's process at addr, or "" if the call fails.
 func (n *Net) runAt(nodeID, addr string) string {
 	conn, err := n.dial(nodeID, addr)
 	if err != nil {
@@ -121,13 +124,13 @@ func (n *Net) runAt(nodeID, addr string) string {
 	}
 	defer conn.Close()
 
-	ctx, cancel := context.WithTimeout(n.ctx, askRunTime)
+	ctx, cancel := context.WithTimeout(n.ctx, runQueryTimeout)
 	defer cancel()
 
-	in := encodeCall(callRun, nil)
-	out := []byte(nil)
-	if err := conn.Invoke(n.outgoing(ctx, nodeID), methodCall, &in, &out); err != nil {
+	req := encodeCall(callRun, nil)
+	var resp []byte
+	if err := conn.Invoke(n.withIdentity(ctx, nodeID), methodCall, &req, &resp); err != nil {
 		return ""
 	}
-	return string(out)
+	return string(resp)
 }

@@ -5,10 +5,10 @@ import (
 	"testing"
 )
 
-// The second process is refused while the first one runs, by a node that got requests of the first one and by a node
+// The second process is rejected while the first one runs, by a node that got requests of the first one and by a node
 // that only knows its address. When the first one has stopped, the second is accepted.
-func TestSecondProcessWithSameIdentityIsRefused(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+func TestSecondProcessWithSameIdentityIsRejected(t *testing.T) {
+	b := &addressBook{addrs: map[string]string{}}
 	heard := startNode(t, b, "heard", Config{})
 	never := startNode(t, b, "never", Config{})
 	defer heard.close()
@@ -44,7 +44,7 @@ func TestSecondProcessWithSameIdentityIsRefused(t *testing.T) {
 
 		second.close()
 		if _, err := first.Call(t.Context(), by, "echo", nil); err != nil {
-			t.Errorf("%s: the first process is refused: %v", by, err)
+			t.Errorf("%s: the first process is rejected: %v", by, err)
 		}
 	}
 
@@ -54,7 +54,7 @@ func TestSecondProcessWithSameIdentityIsRefused(t *testing.T) {
 
 	for _, by := range []string{"heard", "never"} {
 		if _, err := moved.Call(t.Context(), by, "echo", nil); err != nil {
-			t.Errorf("%s: the second process is refused after the first has stopped: %v", by, err)
+			t.Errorf("%s: the second process is rejected after the first has stopped: %v", by, err)
 		}
 	}
 

@@ -31,7 +31,7 @@ var (
 	installDesc = grpc.StreamDesc{StreamName: "Install", ServerStreams: true, ClientStreams: true}
 )
 
-// Register adds the service for other nodes to a gRPC server.
+// Register adds the peer service to s, which must have been created with ServerOptions.
 func (n *Net) Register(s *grpc.Server) {
 	frames := framesDesc
 	install := installDesc
@@ -49,23 +49,25 @@ func (n *Net) Register(s *grpc.Server) {
 	}, n)
 }
 
-func encodeCall(method string, request []byte) []byte {
-	return append(wire.AppendText(nil, method), request...)
+// encodeCall returns the message for a unary call: the length-prefixed method name, followed by the request.
+func encodeCall(method string, req []byte) []byte {
+	return append(wire.AppendText(nil, method), req...)
 }
 
-// serveCall handles a call. It checks the caller before it reads the request.
+// serveCall is the server side of Call. It is registered as a stream handler so that it can authenticate the peer before
+// it reads the request.
 func (n *Net) serveCall(st grpc.ServerStream) error {
 	ctx := st.Context()
-	from, member, err := n.caller(ctx)
+	from, member, err := n.authenticate(ctx)
 	if err != nil {
 		return err
 	}
 
 	if !member {
-		if !from.conn.busy.CompareAndSwap(false, true) {
-			return n.refuse(from.NodeID, errors.New("a stranger sent several requests at the same time"))
+		if !from.conn.callActive.CompareAndSwap(false, true) {
+			return n.reject(from.NodeID, errors.New("an unauthenticated client sent concurrent calls"))
 		}
-		defer from.conn.busy.Store(false)
+		defer from.conn.callActive.Store(false)
 	}
 
 	var b []byte
@@ -79,201 +81,205 @@ func (n *Net) serveCall(st grpc.ServerStream) error {
 	h, ok := n.handler(method, member)
 	switch {
 	case !ok && !member:
-		return n.refuse(from.NodeID, fmt.Errorf("a stranger called %.64q", method))
+		return n.reject(from.NodeID, fmt.Errorf("an unauthenticated client called %.64q", method))
 	case !ok || d.Bad():
 		return status.Errorf(codes.Unimplemented, "no method %q: upgrade this node", method)
 	}
 
-	answer, err := h(ctx, from, d.Rest())
+	resp, err := h(ctx, from, d.Rest())
 	switch {
 	case errors.Is(err, ErrRejected):
-		return n.refuse(from.NodeID, err)
+		return n.reject(from.NodeID, err)
 	case err != nil:
 		return status.Error(codes.Unknown, err.Error())
 	}
-	return st.SendMsg(&answer)
+	return st.SendMsg(&resp)
 }
 
-// serveFrames handles the requests of another node's replicas until the stream ends.
+// serveFrames is the server side of a stream of frames. It dispatches the peer's requests until the stream closes.
 func (n *Net) serveFrames(st grpc.ServerStream) error {
-	from, err := n.sender(st.Context())
+	from, err := n.authenticateMember(st.Context())
 	if err != nil {
 		return err
 	}
 
 	ctx, cancel := context.WithCancel(st.Context())
-	in := &inbound{n: n, from: from, ctx: ctx, answers: newQueue(0), lanes: make(map[lane]chan work)}
-	stopped := context.AfterFunc(n.ctx, cancel)
+	in := &inbound{net: n, from: from, ctx: ctx, responses: newQueue(0), queues: make(map[senderKey]chan inboundRequest)}
+	unregister := context.AfterFunc(n.ctx, cancel)
 	defer func() {
-		stopped()
+		unregister()
 		cancel()
-		in.work.Wait()
+		in.wg.Wait()
 	}()
 
-	in.work.Go(func() {
+	in.wg.Go(func() {
 		defer cancel()
-		_ = in.answers.write(ctx, st.SendMsg) // after a failure, the other node notices that the stream has ended
+		_ = in.responses.write(ctx, st.SendMsg) // the peer sees a failure as a closed stream
 	})
 
-	for checked := time.Now(); ; {
+	lastAuth := time.Now()
+	for {
 		var b []byte
 		if err := st.RecvMsg(&b); err != nil {
 			if errors.Is(err, io.EOF) {
 				return nil
 			}
-			n.suspect(from)
+			n.probe(from)
 			return err
 		}
 
-		if time.Since(checked) > checkAgain {
-			if _, err := n.sender(st.Context()); err != nil {
+		if time.Since(lastAuth) > reauthInterval {
+			if _, err := n.authenticateMember(st.Context()); err != nil {
 				return err
 			}
-			checked = time.Now()
+			lastAuth = time.Now()
 		}
 
-		if err := readFrames(b, in.take); err != nil {
+		if err := readFrames(b, in.dispatch); err != nil {
 			n.log.Error("invalid message from another node", "peer", from, "error", err)
 			return status.Error(codes.InvalidArgument, err.Error())
 		}
 	}
 }
 
-// inbound is a stream with requests of another node.
+// inbound is the state of an incoming stream of frames.
 type inbound struct {
-	n       *Net
-	from    string // node id
-	ctx     context.Context
-	answers *queue
-	work    sync.WaitGroup
-	lanes   map[lane]chan work // only used by the stream's reader
+	net       *Net
+	from      string // node id
+	ctx       context.Context
+	responses *queue
+	wg        sync.WaitGroup                    // the response writer, and one worker per queue
+	queues    map[senderKey]chan inboundRequest // used only by the goroutine that reads the stream
 }
 
-// lane identifies requests that must be handled in order: those of one replica to another.
-type lane struct {
+// senderKey identifies a sending replica. Each has its own queue and worker, so its requests reach Raft in order and a
+// slow group does not block the other groups on the stream.
+type senderKey struct {
 	group uint32
 	from  string
 }
 
-type work struct {
-	g       *GroupTransport
-	id      uint64
-	request any
+// inboundRequest is a decoded request that is queued for a local replica.
+type inboundRequest struct {
+	g   *GroupTransport
+	id  uint64
+	req any
 }
 
-// laneLength is the maximum number of waiting requests in a lane. Raft sends only a few at the same time.
-const laneLength = 64
+// senderQueueLength is the capacity of a sender's queue. Raft has only a few requests in flight per follower.
+const senderQueueLength = 64
 
-// maxLanes is the maximum number of lanes of a stream, because each has a goroutine. Lanes of deleted replicas remain
-// until the stream ends, so a long-lived stream can reach this limit. Then it ends, and the next one starts without
-// lanes.
-const maxLanes = 4096
+// maxSenderQueues bounds the queues, and thus the goroutines, of a stream. Queues of deleted replicas are never removed,
+// so a long-lived stream can reach the limit. The stream is then closed, and its replacement starts with none.
+const maxSenderQueues = 4096
 
-// take handles a request. An error ends the stream.
-func (in *inbound) take(f *frame) error {
+// dispatch responds to a request or queues it for Raft, without waiting for Raft. If only this request fails, the peer
+// gets a failure frame. A returned error closes the whole stream.
+func (in *inbound) dispatch(f *frame) error {
 	if nodeOf(f.from) != in.from {
 		return fmt.Errorf("%w: frame of replica %q from node %q", wire.ErrCorrupt, f.from, in.from)
 	}
 
 	if f.kind == kindTerms {
-		body, err := in.n.serveTerms(f.body)
+		body, err := in.net.serveTerms(f.body)
 		if err != nil {
-			in.n.refused(in.from, err)
+			in.net.logRejection(in.from, err)
 			in.fail(f.id, err)
 			return nil
 		}
 
-		in.send(&frame{kind: kindAnswer, id: f.id, body: body})
+		in.send(&frame{kind: kindResponse, id: f.id, body: body})
 		return nil
 	}
 
-	g, err := in.n.local(f.group, f.to)
+	g, err := in.net.localReplica(f.group, f.to)
 	if err != nil {
 		in.fail(f.id, err)
 		return nil
 	}
 
-	if f.kind == kindSnapshot { // snapshots have their own method, which also transfers the data
+	if f.kind == kindSnapshot { // snapshots must use methodInstall, which also carries the data
 		return fmt.Errorf("%w: unexpected snapshot in a stream of frames", wire.ErrCorrupt)
 	}
 
-	request, err := decodeRequest(f.kind, f.body)
+	req, err := decodeRequest(f.kind, f.body)
 	if err != nil {
-		in.n.refused(in.from, err)
+		in.net.logRejection(in.from, err)
 		in.fail(f.id, err)
 		return nil
 	}
 
-	if q, ok := request.(*raft.AppendEntriesRequest); ok && isHeartbeat(q) {
-		if answer := g.answerHeartbeat(q); answer != nil {
-			in.answer(f.id, answer)
+	// Heartbeats skip the sender's queue when possible, so that a busy main loop does not delay the response.
+	if appendReq, ok := req.(*raft.AppendEntriesRequest); ok && isHeartbeat(appendReq) {
+		if resp := g.respondToHeartbeat(appendReq); resp != nil {
+			in.respond(f.id, resp)
 			return nil
 		}
 	}
 
-	key := lane{f.group, f.from}
-	queue := in.lanes[key]
+	key := senderKey{f.group, f.from}
+	queue := in.queues[key]
 	if queue == nil {
-		if len(in.lanes) >= maxLanes {
-			return fmt.Errorf("the stream has requests of %d replicas: open a new one", len(in.lanes))
+		if len(in.queues) >= maxSenderQueues {
+			return fmt.Errorf("the stream has reached its limit of %d sending replicas: open a new stream", len(in.queues))
 		}
-		queue = make(chan work, laneLength)
-		in.lanes[key] = queue
-		in.work.Go(func() { in.run(queue) })
+		queue = make(chan inboundRequest, senderQueueLength)
+		in.queues[key] = queue
+		in.wg.Go(func() { in.run(queue) })
 	}
 
 	select {
-	case queue <- work{g, f.id, request}:
+	case queue <- inboundRequest{g, f.id, req}:
 	default:
 		in.fail(f.id, errBusy)
 	}
 	return nil
 }
 
-// run passes the requests of a lane to Raft, one after the other.
-func (in *inbound) run(queue chan work) {
+// run is the worker for one sender. It delivers the queued requests to Raft one at a time.
+func (in *inbound) run(queue chan inboundRequest) {
 	for {
 		select {
 		case <-in.ctx.Done():
 			return
 		case w := <-queue:
-			answer, err := w.g.deliver(in.ctx, w.request, nil)
+			resp, err := w.g.deliver(in.ctx, w.req, nil)
 			if err != nil {
 				in.fail(w.id, err)
 				continue
 			}
 
-			// Do not wait for the disk, so that Raft can handle the next request while these entries are synced.
-			w.g.stored(w.request, answer, func(err error) {
+			// Respond from a callback, so that Raft can handle the next request while these entries are being synced.
+			w.g.whenDurable(w.req, resp, func(err error) {
 				if err != nil {
 					in.fail(w.id, err)
 				} else {
-					in.answer(w.id, answer)
+					in.respond(w.id, resp)
 				}
 			})
 		}
 	}
 }
 
-func (in *inbound) answer(id uint64, answer any) {
-	body, err := appendAnswer(nil, answer)
+func (in *inbound) respond(id uint64, resp any) {
+	body, err := appendResponse(nil, resp)
 	if err != nil {
 		in.fail(id, err)
 		return
 	}
-	in.send(&frame{kind: kindAnswer, id: id, body: body})
+	in.send(&frame{kind: kindResponse, id: id, body: body})
 }
 
-// send sends a response. It ignores errors, because the request of the other node has a timeout.
-func (in *inbound) send(f *frame) { _ = in.n.push(in.from, f, in.answers.push) }
+// send enqueues a response frame. Errors are ignored: if the frame is dropped, the peer's request times out.
+func (in *inbound) send(f *frame) { _ = in.net.push(in.from, f, in.responses.push) }
 
 func (in *inbound) fail(id uint64, err error) {
 	in.send(&frame{kind: kindFailure, id: id, body: []byte(err.Error())})
 }
 
-// local returns the transport of a replica on this node. The replica id includes the generation, so requests for an
-// older replica fail.
-func (n *Net) local(group uint32, replica string) (*GroupTransport, error) {
+// localReplica returns the transport of a replica on this node. A replica id includes a generation, so requests
+// addressed to an earlier replica of the same group fail.
+func (n *Net) localReplica(group uint32, replica string) (*GroupTransport, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
@@ -284,16 +290,14 @@ func (n *Net) local(group uint32, replica string) (*GroupTransport, error) {
 	return g, nil
 }
 
-// isHeartbeat reports whether an append contains only the leader's term.
-func isHeartbeat(q *raft.AppendEntriesRequest) bool {
-	return len(q.Entries) == 0 && q.PrevLogEntry == 0 && q.PrevLogTerm == 0 && q.LeaderCommitIndex == 0
+// isHeartbeat reports whether req is a heartbeat: an append without entries, log position or commit index.
+func isHeartbeat(req *raft.AppendEntriesRequest) bool {
+	return len(req.Entries) == 0 && req.PrevLogEntry == 0 && req.PrevLogTerm == 0 && req.LeaderCommitIndex == 0
 }
 
-// answerHeartbeat answers a heartbeat immediately, if its term is not newer than that of the replica. It returns nil if
-// Raft's main loop must answer. For the current term, it also passes the heartbeat to the main loop, which must know
-// that the leader is alive. If the main loop's queue is full, it returns nil, because a replica whose main loop hangs
-// must not seem alive.
-func (g *GroupTransport) answerHeartbeat(q *raft.AppendEntriesRequest) *raft.AppendEntriesResponse {
+// respondToHeartbeat responds to a heartbeat without waiting for Raft's main loop, and without changing Raft's state. It
+// returns nil if the caller must deliver the heartbeat like any other request.
+func (g *GroupTransport) respondToHeartbeat(req *raft.AppendEntriesRequest) *raft.AppendEntriesResponse {
 	state := g.state()
 	if state == nil {
 		return nil
@@ -301,25 +305,27 @@ func (g *GroupTransport) answerHeartbeat(q *raft.AppendEntriesRequest) *raft.App
 
 	header := raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(g.replica), Addr: []byte(g.replica)}
 	switch term := state.CurrentTerm(); {
-	case q.Term < term:
+	case req.Term < term:
 		return &raft.AppendEntriesResponse{RPCHeader: header, Term: term, LastLog: state.LastIndex()}
-	case q.Term > term:
-		return nil
+	case req.Term > term:
+		return nil // only the main loop may advance the term
 	}
 
+	// The main loop must still see the heartbeat, to reset its election timer. If its queue is full, the loop may be
+	// stuck, and the replica must not appear healthy.
 	select {
-	case g.consumer <- raft.RPC{Command: q, RespChan: make(chan raft.RPCResponse, 1)}:
-		return &raft.AppendEntriesResponse{RPCHeader: header, Term: q.Term, LastLog: state.LastIndex(), Success: true}
+	case g.consumer <- raft.RPC{Command: req, RespChan: make(chan raft.RPCResponse, 1)}:
+		return &raft.AppendEntriesResponse{RPCHeader: header, Term: req.Term, LastLog: state.LastIndex(), Success: true}
 	default:
 		return nil
 	}
 }
 
-// deliver passes a request to Raft's main loop and waits for the response.
-func (g *GroupTransport) deliver(ctx context.Context, request any, r io.Reader) (any, error) {
-	answers := make(chan raft.RPCResponse, 1)
+// deliver passes a request to Raft's main loop and waits for the response. r is the data of a snapshot, or nil.
+func (g *GroupTransport) deliver(ctx context.Context, req any, r io.Reader) (any, error) {
+	respCh := make(chan raft.RPCResponse, 1)
 	select {
-	case g.consumer <- raft.RPC{Command: request, Reader: r, RespChan: answers}:
+	case g.consumer <- raft.RPC{Command: req, Reader: r, RespChan: respCh}:
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	case <-g.closed():
@@ -327,8 +333,8 @@ func (g *GroupTransport) deliver(ctx context.Context, request any, r io.Reader) 
 	}
 
 	select {
-	case a := <-answers:
-		return a.Response, a.Error
+	case result := <-respCh:
+		return result.Response, result.Error
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	case <-g.closed():

@@ -7,114 +7,115 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// silenceLimit is how long an append waits for a silent replica before it fails. Each failure makes Raft's next pause
-// longer. After an hour, the pause has its maximum.
-const silenceLimit = 5 * time.Minute
+// unreachableTimeout is how long an append waits for an unreachable replica before it fails. Each failure increases
+// Raft's backoff, which therefore takes about an hour to reach its maximum.
+const unreachableTimeout = 5 * time.Minute
 
-// silences has the silent replicas: those whose last append failed and that have not answered a heartbeat since then.
-// It only covers the term in which this replica leads.
+// unreachableSet tracks, for one term of leadership, the followers whose last append or snapshot failed and that have not
+// responded to a heartbeat since.
 //
-// After a failed append, Raft makes a pause before it sends entries to the replica again. The pause doubles with each
-// failure, up to ten seconds. If the replica comes back meanwhile, the group may have a majority but commit nothing.
-// Appends to a dead node fail immediately, so the pauses would become long within seconds. So an append to a silent
-// replica does not fail, but waits until the replica answers a heartbeat. Raft's heartbeats also pause after failures,
-// so the waiting append sends its own.
-type silences struct {
-	mu   sync.Mutex
-	term uint64
-	ends map[raft.ServerID]chan struct{} // closed when the replica answers
+// After a failed append, Raft backs off exponentially, up to ten seconds. Appends to a dead node fail immediately, so the
+// backoff would reach that maximum within seconds. When the follower returned, the group could then have a quorum and
+// still commit nothing until the backoff expired. To avoid this, an append to an unreachable follower blocks until the
+// follower responds to a heartbeat. Raft's heartbeats back off too, so the blocked append sends its own.
+type unreachableSet struct {
+	mu       sync.Mutex
+	term     uint64
+	replicas map[raft.ServerID]chan struct{} // each channel is closed when its replica is removed from the set
 }
 
-func (s *silences) begin(id raft.ServerID, term uint64) {
+// add marks a replica as unreachable. A newer term clears the set first, and an older term is ignored.
+func (s *unreachableSet) add(id raft.ServerID, term uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	if term > s.term {
-		s.clear()
+		s.clearLocked()
 		s.term = term
 	}
 
-	if term == s.term && s.ends[id] == nil {
-		if s.ends == nil {
-			s.ends = make(map[raft.ServerID]chan struct{})
+	if term == s.term && s.replicas[id] == nil {
+		if s.replicas == nil {
+			s.replicas = make(map[raft.ServerID]chan struct{})
 		}
-		s.ends[id] = make(chan struct{})
+		s.replicas[id] = make(chan struct{})
 	}
 }
 
-func (s *silences) end(id raft.ServerID) {
+// remove marks a replica as reachable and wakes the requests that wait for it.
+func (s *unreachableSet) remove(id raft.ServerID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if heard := s.ends[id]; heard != nil {
-		close(heard)
-		delete(s.ends, id)
+	if recovered := s.replicas[id]; recovered != nil {
+		close(recovered)
+		delete(s.replicas, id)
 	}
 }
 
-// forget removes all replicas, because a new Raft instance has started.
-func (s *silences) forget() {
+// reset empties the set when a new Raft instance starts.
+func (s *unreachableSet) reset() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.clear()
+	s.clearLocked()
 	s.term = 0
 }
 
-func (s *silences) clear() {
-	for _, heard := range s.ends {
-		close(heard)
+func (s *unreachableSet) clearLocked() {
+	for _, recovered := range s.replicas {
+		close(recovered)
 	}
-	s.ends = nil
+	s.replicas = nil
 }
 
-// heard returns a channel that is closed when the replica answers. It returns nil if the replica is not silent in the
-// given term.
-func (s *silences) heard(id raft.ServerID, term uint64) <-chan struct{} {
+// recovered returns a channel that is closed when the replica is removed from the set. It returns nil if the replica is
+// not marked as unreachable in the given term.
+func (s *unreachableSet) recovered(id raft.ServerID, term uint64) <-chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if term != s.term {
 		return nil
 	}
-	return s.ends[id]
+	return s.replicas[id]
 }
 
-// deposed reports whether this replica is not the leader of the given term, or no longer.
+// deposed reports whether this replica is known not to be the leader of the given term.
 func (g *GroupTransport) deposed(term uint64) bool {
 	state := g.state()
 	return !g.mayLead() || (state != nil && state.CurrentTerm() > term)
 }
 
-// awaitSign waits until a silent replica answers a heartbeat: beat, which it sends repeatedly, or one of Raft's. If the
-// replica is not silent, it returns immediately. It also ends when this replica is no longer the leader, because Raft
-// waits for appends before it shuts down.
-func (g *GroupTransport) awaitSign(id raft.ServerID, beat *raft.AppendEntriesRequest) error {
-	term := beat.Term
-	heard := g.silent.heard(id, term)
-	if heard == nil {
+// awaitReachable returns immediately unless the replica is marked as unreachable. In that case it sends heartbeat
+// periodically, until the replica responds to it or to one of Raft's heartbeats. It gives up after unreachableTimeout, or
+// when this replica loses leadership or is closed, because Raft waits for its appends when it shuts down.
+func (g *GroupTransport) awaitReachable(id raft.ServerID, heartbeat *raft.AppendEntriesRequest) error {
+	term := heartbeat.Term
+	recovered := g.unreachable.recovered(id, term)
+	if recovered == nil {
 		return nil
 	}
 
-	limit := time.NewTimer(silenceLimit)
-	defer limit.Stop()
+	timeout := time.NewTimer(unreachableTimeout)
+	defer timeout.Stop()
 
-	look := time.NewTicker(g.n.cfg.Heartbeat / 8)
-	defer look.Stop()
+	poll := time.NewTicker(g.net.cfg.Heartbeat / checksPerTimeout)
+	defer poll.Stop()
 
 	closed := g.closed()
 	for {
 		select {
-		case <-heard:
+		case <-recovered:
 			return nil
 		case <-closed:
 			return ErrClosed
-		case <-g.n.ctx.Done():
+		case <-g.net.ctx.Done():
 			return ErrClosed
-		case <-limit.C:
+		case <-timeout.C:
 			return errTimeout
-		case <-look.C:
+		case <-poll.C:
 			if g.deposed(term) {
 				return errNotLeader
 			}
-			_ = g.AppendEntries(id, "", beat, &raft.AppendEntriesResponse{}) // a response closes heard
+			_ = g.AppendEntries(id, "", heartbeat, &raft.AppendEntriesResponse{}) // a response closes recovered
 		}
 	}
 }

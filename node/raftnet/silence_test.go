@@ -12,8 +12,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// The first append fails, so the replica is silent and the second append waits.
-func TestAppendToSilentReplicaWaits(t *testing.T) {
+// The first append fails, so the replica is unreachable and the second append waits.
+func TestAppendToUnreachableReplicaWaits(t *testing.T) {
 	follows := RaftState(leadState{state: raft.Follower})
 	leadsAgain := RaftState(leadState{fixedState: fixedState{term: 2}, state: raft.Leader})
 	append1 := &raft.AppendEntriesRequest{RPCHeader: header, Term: 1, PrevLogEntry: 1}
@@ -22,8 +22,8 @@ func TestAppendToSilentReplicaWaits(t *testing.T) {
 		want error
 		took time.Duration
 	}{
-		"until the replica answers; then it is sent, and fails without an address": {
-			end: func(_ *Net, g *GroupTransport) { g.silent.end("c/1") }, want: ErrNoAddress, took: 700 * time.Millisecond,
+		"until the replica responds; then it is sent, and fails without an address": {
+			end: func(_ *Net, g *GroupTransport) { g.unreachable.remove("c/1") }, want: ErrNoAddress, took: 700 * time.Millisecond,
 		},
 		"until its transport is closed": {end: func(_ *Net, g *GroupTransport) { _ = g.Close() }, want: ErrClosed, took: 700 * time.Millisecond},
 		"until the network is closed":   {end: func(n *Net, _ *GroupTransport) { n.Close() }, want: ErrClosed, took: 700 * time.Millisecond},
@@ -33,8 +33,8 @@ func TestAppendToSilentReplicaWaits(t *testing.T) {
 		"until this replica is no longer the leader": {
 			end: func(_ *Net, g *GroupTransport) { g.attached.Store(&follows) }, want: errNotLeader, took: 750 * time.Millisecond,
 		},
-		"until silenceLimit":               {end: func(*Net, *GroupTransport) {}, want: errTimeout, took: silenceLimit},
-		"although another replica answers": {end: func(_ *Net, g *GroupTransport) { g.silent.end("b/1") }, want: errTimeout, took: silenceLimit},
+		"until unreachableTimeout":          {end: func(*Net, *GroupTransport) {}, want: errTimeout, took: unreachableTimeout},
+		"although another replica responds": {end: func(_ *Net, g *GroupTransport) { g.unreachable.remove("b/1") }, want: errTimeout, took: unreachableTimeout},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -54,19 +54,19 @@ func TestAppendToSilentReplicaWaits(t *testing.T) {
 				if took := time.Since(begin); !errors.Is(err, tc.want) || took != tc.took {
 					t.Errorf("got error %v after %v, want %v after %v", err, took, tc.want, tc.took)
 				}
-				if errors.Is(tc.want, ErrNoAddress) && g.silent.heard("c/1", 1) == nil {
-					t.Error("the append failed again, but the replica is not silent")
+				if errors.Is(tc.want, ErrNoAddress) && g.unreachable.recovered("c/1", 1) == nil {
+					t.Error("the append failed again, but the replica is not marked as unreachable")
 				}
-				if g.silent.heard("c/1", 2) != nil {
-					t.Error("the replica is also silent in a newer term")
+				if g.unreachable.recovered("c/1", 2) != nil {
+					t.Error("the replica is also unreachable in a newer term")
 				}
 			})
 		})
 	}
 }
 
-// The snapshot must not be kept until the replica answers. Then the transfer fails, so that Raft makes a new snapshot.
-func TestSnapshotForSilentReplicaIsClosed(t *testing.T) {
+// The snapshot must not be kept until the replica responds. Then the transfer fails, so that Raft makes a new snapshot.
+func TestSnapshotForUnreachableReplicaIsClosed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := New(Config{NodeID: "a", Resolve: func(string) (string, bool) { return "", false }})
 		defer n.Close()
@@ -76,41 +76,41 @@ func TestSnapshotForSilentReplicaIsClosed(t *testing.T) {
 		send := func(data io.Reader) error {
 			return g.InstallSnapshot("c/1", "c/1", stateOf(1), &raft.InstallSnapshotResponse{}, data)
 		}
-		if err := send(&copyOnDisk{}); !errors.Is(err, ErrNoAddress) {
+		if err := send(&closeRecorder{}); !errors.Is(err, ErrNoAddress) {
 			t.Fatalf("first snapshot: got error %v, want ErrNoAddress", err)
 		}
 
-		data, begin := &copyOnDisk{}, time.Now()
+		data, begin := &closeRecorder{}, time.Now()
 		time.AfterFunc(time.Second, func() {
 			if !data.closed {
 				t.Error("the snapshot is still open while the transfer waits")
 			}
-			g.silent.end("c/1")
+			g.unreachable.remove("c/1")
 		})
 
-		if err := send(data); !errors.Is(err, errWasSilent) || time.Since(begin) != time.Second {
-			t.Errorf("second snapshot: got error %v after %v, want errWasSilent after 1s", err, time.Since(begin))
+		if err := send(data); !errors.Is(err, errReachableAgain) || time.Since(begin) != time.Second {
+			t.Errorf("second snapshot: got error %v after %v, want errReachableAgain after 1s", err, time.Since(begin))
 		}
-		if data = (&copyOnDisk{}); !errors.Is(send(data), ErrNoAddress) || data.closed {
-			t.Errorf("third snapshot: it was not sent although the replica answers")
+		if data = (&closeRecorder{}); !errors.Is(send(data), ErrNoAddress) || data.closed {
+			t.Errorf("third snapshot: it was not sent although the replica responds")
 		}
 	})
 }
 
-// copyOnDisk is a snapshot that records whether it was closed.
-type copyOnDisk struct {
-	nobody
+// closeRecorder is a snapshot that records whether it was closed.
+type closeRecorder struct {
+	failingReader
 	closed bool
 }
 
-func (c *copyOnDisk) Close() error {
+func (c *closeRecorder) Close() error {
 	c.closed = true
 	return nil
 }
 
 // The waiting append sends heartbeats itself.
-func TestAnsweredHeartbeatEndsSilence(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+func TestHeartbeatResponseMarksReplicaReachable(t *testing.T) {
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
@@ -123,7 +123,7 @@ func TestAnsweredHeartbeatEndsSilence(t *testing.T) {
 
 	addr, _ := b.find("c")
 	b.set("c", unusedAddress(t))
-	if err := from.InstallSnapshot("c/1", "c/1", stateOf(1), &raft.InstallSnapshotResponse{}, nobody{}); err == nil {
+	if err := from.InstallSnapshot("c/1", "c/1", stateOf(1), &raft.InstallSnapshotResponse{}, failingReader{}); err == nil {
 		t.Fatal("got no error for a snapshot to an unused address")
 	}
 
@@ -134,7 +134,7 @@ func TestAnsweredHeartbeatEndsSilence(t *testing.T) {
 	}()
 
 	if q, ok := (<-to.Consumer()).Command.(*raft.AppendEntriesRequest); !ok || !isHeartbeat(q) || string(q.Addr) != string(header.Addr) {
-		t.Errorf("the first request to the silent replica is %+v, want a heartbeat", q)
+		t.Errorf("the first request to the unreachable replica is %+v, want a heartbeat", q)
 	}
 
 	for { // skip more heartbeats
@@ -146,16 +146,16 @@ func TestAnsweredHeartbeatEndsSilence(t *testing.T) {
 	}
 
 	if err := <-sent; err != nil {
-		t.Fatalf("append after the heartbeat was answered: %v", err)
+		t.Fatalf("append after the heartbeat was acknowledged: %v", err)
 	}
 }
 
-// Other heartbeats wait for those of other groups, to be sent together. If the replica is silent, an append waits for
+// Heartbeats are normally deferred so that they can be batched. If the replica is unreachable, an append waits for
 // the response.
-func TestHeartbeatToSilentReplicaIsSentImmediately(t *testing.T) {
+func TestHeartbeatToUnreachableReplicaIsSentImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const timeout = 3 * time.Second
-		const patience = timeout / ticksPerHeartbeat
+		const tick = timeout / ticksPerHeartbeat
 		b := inProcess()
 		a := startNode(t, b, "a", Config{Heartbeat: timeout})
 		c := startNode(t, b, "c", Config{})
@@ -178,15 +178,15 @@ func TestHeartbeatToSilentReplicaIsSentImmediately(t *testing.T) {
 
 		go acceptAppends(t, to)
 		beat() // connects
-		from.silent.begin("c/1", 9)
-		if took := beat(); took >= patience {
-			t.Errorf("to a silent replica: answered after %v, want less than %v", took, patience)
+		from.unreachable.add("c/1", 9)
+		if took := beat(); took >= tick {
+			t.Errorf("to an unreachable replica: got a response after %v, want less than %v", took, tick)
 		}
-		if from.silent.heard("c/1", 9) != nil {
-			t.Error("the replica is still silent after it has answered")
+		if from.unreachable.recovered("c/1", 9) != nil {
+			t.Error("the replica is still unreachable after it has responded")
 		}
-		if took := beat(); took < patience {
-			t.Errorf("to another replica: answered after %v, want at least %v", took, patience)
+		if took := beat(); took < tick {
+			t.Errorf("to another replica: got a response after %v, want at least %v", took, tick)
 		}
 	})
 }
@@ -227,10 +227,10 @@ func TestDeposedLeaderSendsNoAppends(t *testing.T) {
 	})
 }
 
-// nobody is a reader that always fails.
-type nobody struct{}
+// failingReader is a reader that always fails.
+type failingReader struct{}
 
-func (nobody) Read([]byte) (int, error) { return 0, context.Canceled }
+func (failingReader) Read([]byte) (int, error) { return 0, context.Canceled }
 
 // unusedAddress returns an address at which nothing listens.
 func unusedAddress(t *testing.T) string {

@@ -15,30 +15,32 @@ type TermQuery struct {
 	Replica string
 }
 
-// termsTimeout is the maximum time to wait for a response.
+// termsTimeout bounds the wait for the response to a batch of term queries.
 const termsTimeout = 10 * time.Second
 
-// maxQueries is the maximum number of queries in a request. It is much higher than the number of groups, and limits the
-// memory for forged requests.
+// maxQueries is the maximum number of queries in a request. It far exceeds the number of groups, and only bounds the
+// memory that a forged request can allocate.
 const maxQueries = 1 << 17
 
-// ConfirmTerms returns the current terms of replicas on another node, or 0 for replicas that do not exist there. The
-// request is sent with the heartbeats and does not pass the main loops of the groups, so that slow disks do not delay
-// reads.
+// ConfirmTerms returns the current term of each queried replica on a peer, in query order. The term is 0 for a replica
+// that is not running there. Leaders use it to confirm their leadership before a linearizable read.
+//
+// The request uses the control connection and bypasses the groups' main loops, so a slow disk does not delay reads. The
+// response also carries the peer's wall clock; see Clock.
 func (n *Net) ConfirmTerms(ctx context.Context, nodeID string, queries []TermQuery) ([]uint64, error) {
 	if len(queries) > maxQueries {
 		return nil, fmt.Errorf("%w: %d term queries", errTooLarge, len(queries))
 	}
 
 	sent := time.Now()
-	answer, err := n.askTerms(ctx, nodeID, appendTermQueries(nil, queries))
-	n.noteAnswer(nodeID, err)
+	resp, err := n.sendTermQueries(ctx, nodeID, appendTermQueries(nil, queries))
+	n.recordContact(nodeID, err)
 	if err != nil {
-		return nil, fmt.Errorf("ask node %s for terms: %w", nodeID, err)
+		return nil, fmt.Errorf("query terms on node %s: %w", nodeID, err)
 	}
 
-	trip := time.Since(sent)
-	at, terms, err := decodeTerms(answer)
+	rtt := time.Since(sent)
+	at, terms, err := decodeTerms(resp)
 	if err != nil {
 		return nil, err
 	}
@@ -46,57 +48,61 @@ func (n *Net) ConfirmTerms(ctx context.Context, nodeID string, queries []TermQue
 		return nil, fmt.Errorf("%w: got %d terms for %d queries", wire.ErrCorrupt, len(terms), len(queries))
 	}
 
-	n.keepReading(nodeID, reading{wall: at, at: sent.Add(trip / 2)}, trip)
+	n.recordClock(nodeID, clockReading{wall: at, at: sent.Add(rtt / 2)}, rtt)
 	return terms, nil
 }
 
-// A reading of a clock can be wrong by half of its round trip. One that is slower than fastTrip is only used if there is
-// no recent one, as between regions, and one that is slower than slowTrip never.
+// A clock sample can be off by half its round-trip time. recordClock uses these thresholds to prefer accurate samples.
 const (
-	fastTrip, slowTrip = 100 * time.Millisecond, 400 * time.Millisecond
-	recentReading      = 15 * time.Second
+	fastRoundTrip   = 100 * time.Millisecond
+	slowRoundTrip   = 400 * time.Millisecond
+	clockReadingTTL = 15 * time.Second
 )
 
-func (n *Net) keepReading(nodeID string, r reading, trip time.Duration) {
+// recordClock stores a sample of a peer's clock if it is accurate enough. A sample faster than fastRoundTrip is always
+// stored, and one slower than slowRoundTrip never. One in between, as is normal across regions, is stored only if the
+// previous sample is stale or the peer's clock has been stepped.
+func (n *Net) recordClock(nodeID string, r clockReading, rtt time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 
 	last := n.clocks[nodeID]
 	elapsed := r.at.Sub(last.at)
-	wasSet := (r.wall.Sub(last.wall) - elapsed).Abs() > slowTrip
-	if trip < fastTrip || (trip < slowTrip && (elapsed > recentReading || wasSet)) {
+	stepped := (r.wall.Sub(last.wall) - elapsed).Abs() > slowRoundTrip
+	outdated := elapsed > clockReadingTTL || stepped
+	if rtt < fastRoundTrip || (rtt < slowRoundTrip && outdated) {
 		n.clocks[nodeID] = r
 	}
 }
 
-func (n *Net) askTerms(ctx context.Context, nodeID string, question []byte) ([]byte, error) {
+func (n *Net) sendTermQueries(ctx context.Context, nodeID string, req []byte) ([]byte, error) {
 	p, err := n.peer(nodeID)
 	if err != nil {
 		return nil, err
 	}
 
-	c, err := p.send(beatConn, &frame{kind: kindTerms, from: n.cfg.NodeID, body: question})
+	c, err := p.send(controlConn, &frame{kind: kindTerms, from: n.cfg.NodeID, body: req})
 	if err != nil {
 		return nil, err
 	}
 
-	answer, err := c.wait(termsTimeout, ctx.Done(), n.ctx.Done())
+	resp, err := c.wait(termsTimeout, ctx.Done(), n.ctx.Done())
 	if err != nil && ctx.Err() != nil {
 		err = ctx.Err()
 	}
-	return answer, err
+	return resp, err
 }
 
-// serveTerms handles a request of ConfirmTerms.
-func (n *Net) serveTerms(question []byte) ([]byte, error) {
-	queries, err := decodeTermQueries(question)
+// serveTerms is the server side of ConfirmTerms.
+func (n *Net) serveTerms(req []byte) ([]byte, error) {
+	queries, err := decodeTermQueries(req)
 	if err != nil {
 		return nil, err
 	}
 
 	terms := make([]uint64, len(queries))
 	for i, q := range queries {
-		if g, err := n.local(q.Group, q.Replica); err == nil {
+		if g, err := n.localReplica(q.Group, q.Replica); err == nil {
 			if state := g.state(); state != nil {
 				terms[i] = state.CurrentTerm()
 			}
@@ -115,7 +121,8 @@ func appendTermQueries(dst []byte, queries []TermQuery) []byte {
 
 func decodeTermQueries(b []byte) ([]TermQuery, error) {
 	d := wire.NewDecoder(b)
-	count := d.Count(2)
+	const minQueryBytes = 2 // group and length of the replica id
+	count := d.Count(minQueryBytes)
 	if count > maxQueries {
 		return nil, fmt.Errorf("%w: %d term queries in a request", wire.ErrCorrupt, count)
 	}

@@ -16,14 +16,14 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// All traffic between nodes uses TLS 1.3, and both sides prove that they own their node's key, which never changes.
-// Config.KeyOf maps nodes to keys, so no certificate authority is needed. Certificates only transport the keys.
+// All traffic between nodes uses mutual TLS 1.3. Each node has a permanent Ed25519 key, and Config.KeyOf pins node ids to
+// keys, so no certificate authority is needed. The self-signed certificates only carry the keys.
 
-// KeyText returns a public key in the form that the catalog and gossip use.
+// KeyText encodes a public key as the catalog and gossip store it: in unpadded, URL-safe base64.
 func KeyText(key ed25519.PublicKey) string { return base64.RawURLEncoding.EncodeToString(key) }
 
-// certify returns a certificate with a node's key.
-func certify(key ed25519.PrivateKey) (*tls.Certificate, error) {
+// selfSignedCert returns a self-signed certificate for a node's key.
+func selfSignedCert(key ed25519.PrivateKey) (*tls.Certificate, error) {
 	if len(key) != ed25519.PrivateKeySize {
 		return nil, errors.New("raftnet: the node has no key")
 	}
@@ -33,13 +33,12 @@ func certify(key ed25519.PrivateKey) (*tls.Certificate, error) {
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
-		return nil, fmt.Errorf("raftnet: make a certificate: %w", err)
+		return nil, fmt.Errorf("raftnet: create a certificate: %w", err)
 	}
 	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, nil
 }
 
-// peerKey returns the key of the other side of a connection, which it has proved to own. It returns "" if the key
-// cannot belong to a node.
+// peerKey returns the public key that the remote end presented in the handshake, or "" if it is not an Ed25519 key.
 func peerKey(s tls.ConnectionState) string {
 	if len(s.PeerCertificates) == 0 {
 		return ""
@@ -54,34 +53,36 @@ func peerKey(s tls.ConnectionState) string {
 
 func (n *Net) tlsConfig() *tls.Config {
 	return &tls.Config{
-		MinVersion: tls.VersionTLS13, SessionTicketsDisabled: true, // connections are long-lived, and tickets would remain valid after a node was removed
+		MinVersion:                  tls.VersionTLS13,
+		SessionTicketsDisabled:      true, // a session ticket would stay valid after its node was removed
 		DynamicRecordSizingDisabled: true, // small records only help browsers
 		GetCertificate:              func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return n.certificate() },
 		GetClientCertificate:        func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return n.certificate() },
 	}
 }
 
-// dialCreds returns credentials that accept only the given node as the other side.
+// dialCreds returns client credentials that accept only the key of the given node.
 func (n *Net) dialCreds(nodeID string) credentials.TransportCredentials {
 	c := n.tlsConfig()
-	c.InsecureSkipVerify = true // VerifyConnection checks the key instead of names and authorities
+	c.InsecureSkipVerify = true // VerifyConnection checks the pinned key instead of a host name and chain
 
 	c.VerifyConnection = func(s tls.ConnectionState) error {
 		switch want, _ := n.cfg.KeyOf(nodeID); {
 		case want == "":
 			return fmt.Errorf("the key of node %s is unknown", nodeID)
 		case want != peerKey(s):
-			return fmt.Errorf("another node than %s answers at this address", nodeID)
+			return fmt.Errorf("the server at this address is not node %s", nodeID)
 		}
 		return nil
 	}
 	return credentials.NewTLS(c)
 }
 
-// serverCreds accepts any key. Each request checks to which node it belongs.
+// serverCreds accepts any client key and applies the limits of accepted.go. Net.authenticate later checks the key against
+// the node id that each call or stream claims.
 type serverCreds struct {
 	credentials.TransportCredentials
-	n *Net
+	net *Net
 }
 
 func (n *Net) serverCreds() grpc.ServerOption {
@@ -92,9 +93,9 @@ func (n *Net) serverCreds() grpc.ServerOption {
 
 // ServerHandshake implements credentials.TransportCredentials.
 func (c serverCreds) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	c.n.handshakes.add(raw)
+	c.net.handshakes.add(raw)
 	conn, info, err := c.TransportCredentials.ServerHandshake(raw)
-	c.n.handshakes.remove(raw)
+	c.net.handshakes.remove(raw)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -104,11 +105,11 @@ func (c serverCreds) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthIn
 		return nil, nil, fmt.Errorf("raftnet: unexpected handshake of type %s", info.AuthType())
 	}
 
-	accepted := newAcceptedConn(conn, raw, &c.n.strangers)
+	accepted := newAcceptedConn(conn, raw, &c.net.unauthConns)
 	return accepted, peerIdentity{tlsInfo, peerKey(tlsInfo.State), accepted}, nil
 }
 
-// peerIdentity identifies the other side of a connection.
+// peerIdentity is the credentials.AuthInfo of an incoming connection.
 type peerIdentity struct {
 	credentials.TLSInfo
 	key  string

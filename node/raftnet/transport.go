@@ -13,37 +13,37 @@ import (
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
-// RaftState has the methods of *raft.Raft that do not wait for its main loop.
+// RaftState is the subset of *raft.Raft that the transport needs. Its methods must not wait for Raft's main loop.
 type RaftState interface {
 	CurrentTerm() uint64
 	LastIndex() uint64
 }
 
-// Durability says which entries of a replica's log are on disk. It is used for logs that return before that. The
-// transport must not confirm entries to other nodes before they are on disk.
+// Durability reports which entries of a replica's log are on disk, for logs whose StoreLogs returns before the sync. The
+// transport uses it to hold back acknowledgements and commit indexes until the entries are durable.
 type Durability interface {
 	// Durable returns an index up to which all entries are on disk.
 	Durable() uint64
-	// When calls done when an entry is on disk, or with an error if that fails. done must not block.
+	// When calls done once the entry at index is on disk, or with an error if the sync fails. done must not block.
 	When(index uint64, done func(error))
 }
 
 // GroupTransport is the raft.Transport of a replica. Addresses are replica ids of the form "<node id>/<generation>".
 type GroupTransport struct {
-	// NewEntry proposes an entry without effect and does not wait for it: see rest.go. It may be nil, and must be set
-	// before Raft starts.
+	// NewEntry proposes a no-op entry without waiting for it to commit; see catchup.go. It may be nil, and must not be
+	// changed after Raft has started.
 	NewEntry func()
 
-	n        *Net
-	group    uint32
-	replica  string
-	log      Durability // nil if the log waits for the disk
-	consumer chan raft.RPC
-	attached atomic.Pointer[RaftState]
-	silent   silences
+	net         *Net
+	group       uint32
+	replica     string
+	log         Durability                // nil if the log syncs before it returns
+	consumer    chan raft.RPC             // incoming requests for Raft's main loop
+	attached    atomic.Pointer[RaftState] // nil before Attach and after Close
+	unreachable unreachableSet
 
 	mu   sync.Mutex
-	done chan struct{} // closed by Close; Attach replaces it, because a replica can have several Raft instances in succession
+	done chan struct{} // closed by Close; Attach replaces it when the replica restarts its Raft instance
 }
 
 var (
@@ -52,20 +52,30 @@ var (
 	_ raft.WithClose   = (*GroupTransport)(nil)
 )
 
-// consumerLength is the number of heartbeats that can be answered while the main loop is busy.
-const consumerLength = 64
+// consumerQueueLength is the capacity of the main loop's request queue. It also bounds the heartbeats that can be
+// acknowledged while the main loop is busy.
+const consumerQueueLength = 64
 
-// Group returns the transport for a replica. It replaces the previous one of the group. Attach must be called when Raft
-// has started. log is nil if the replica's log waits for the disk.
+// Group creates the transport for a local replica, replacing any earlier transport of the same group. The caller must call
+// Attach once Raft has started. log is nil if the replica's log syncs before StoreLogs returns.
 func (n *Net) Group(group uint32, replicaID string, log Durability) *GroupTransport {
-	g := &GroupTransport{n: n, group: group, replica: replicaID, log: log, consumer: make(chan raft.RPC, consumerLength), done: make(chan struct{})}
+	g := &GroupTransport{
+		net:      n,
+		group:    group,
+		replica:  replicaID,
+		log:      log,
+		consumer: make(chan raft.RPC, consumerQueueLength),
+		done:     make(chan struct{}),
+	}
+
 	n.mu.Lock()
 	n.groups[group] = g
 	n.mu.Unlock()
 	return g
 }
 
-// Attach sets the Raft instance that uses the transport.
+// Attach sets the Raft instance that uses the transport. It reopens a closed transport, so that a replica can restart its
+// Raft instance.
 func (g *GroupTransport) Attach(r RaftState) {
 	g.mu.Lock()
 	select {
@@ -73,17 +83,17 @@ func (g *GroupTransport) Attach(r RaftState) {
 		g.done = make(chan struct{})
 	default:
 	}
-
 	g.mu.Unlock()
 
-	g.silent.forget()
+	g.unreachable.reset()
 	g.attached.Store(&r)
 
-	g.n.mu.Lock()
-	g.n.groups[g.group] = g
-	g.n.mu.Unlock()
+	g.net.mu.Lock()
+	g.net.groups[g.group] = g
+	g.net.mu.Unlock()
 }
 
+// state returns the attached Raft instance, or nil.
 func (g *GroupTransport) state() RaftState {
 	if p := g.attached.Load(); p != nil {
 		return *p
@@ -97,14 +107,14 @@ func (g *GroupTransport) closed() <-chan struct{} {
 	return g.done
 }
 
-// Close implements raft.WithClose. raft.Shutdown calls it. After that, requests for the replica fail.
+// Close implements raft.WithClose, and is called when Raft shuts down. Requests for the replica fail until the next Attach.
 func (g *GroupTransport) Close() error {
 	g.attached.Store(nil)
-	g.n.mu.Lock()
-	if g.n.groups[g.group] == g {
-		delete(g.n.groups, g.group)
+	g.net.mu.Lock()
+	if g.net.groups[g.group] == g {
+		delete(g.net.groups, g.group)
 	}
-	g.n.mu.Unlock()
+	g.net.mu.Unlock()
 
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -141,136 +151,144 @@ func (g *GroupTransport) Inject(ctx context.Context, request any) error {
 // of its main loop (hashicorp/raft #695).
 func (g *GroupTransport) SetHeartbeatHandler(func(raft.RPC)) {}
 
+// nodeOf returns the node id part of a replica id.
 func nodeOf(replica string) string {
 	node, _, _ := strings.Cut(replica, "/")
 	return node
 }
 
-// appendTimeout is the timeout of an append, which waits for the follower's disk.
+// appendTimeout bounds an append, including the sync on the follower.
 const appendTimeout = 10 * time.Second
 
-// start sends a request. A patient one waits for the next message to its node: see queue.pushPatient.
-func (g *GroupTransport) start(target raft.ServerID, request any, patient bool) (*call, error) {
-	p, err := g.n.peer(nodeOf(string(target)))
+// start enqueues a request on the appropriate stream without waiting for the response. If deferrable is true, sending may
+// be delayed; see queue.pushDeferred.
+func (g *GroupTransport) start(target raft.ServerID, request any, deferrable bool) (*call, error) {
+	p, err := g.net.peer(nodeOf(string(target)))
 	if err != nil {
 		return nil, err
 	}
 
-	which := beatConn
-	if q, ok := request.(*raft.AppendEntriesRequest); ok {
-		// After Raft has stepped down, it still sends heartbeats until its last append ends. These would prevent the
+	connIndex := controlConn
+	if req, ok := request.(*raft.AppendEntriesRequest); ok {
+		// A leader that has stepped down keeps sending heartbeats until its last append returns. They would keep the
 		// followers from electing a new leader.
-		if g.deposed(q.Term) {
+		if g.deposed(req.Term) {
 			return nil, errNotLeader
 		}
-		if g.n.cfg.DiskStalled != nil && g.n.cfg.DiskStalled() {
+		if g.net.cfg.DiskStalled != nil && g.net.cfg.DiskStalled() {
 			return nil, errDiskStalled
 		}
-		if !isHeartbeat(q) {
-			which, request = entryConn, g.committed(q)
+		if !isHeartbeat(req) {
+			connIndex = entryConn
+			request = g.capCommitIndex(req)
 		}
 	}
 
 	k, body := appendRequest(nil, request)
-	return p.send(which, &frame{kind: k, group: g.group, to: string(target), from: g.replica, body: body, patient: patient})
+	return p.send(connIndex, &frame{kind: k, group: g.group, to: string(target), from: g.replica, body: body, deferrable: deferrable})
 }
 
-// committed returns a request whose commit index is not beyond the leader's own disk. Raft counts the leader for the
-// majority as soon as its log has returned, which may be before the entry is on disk.
-func (g *GroupTransport) committed(q *raft.AppendEntriesRequest) *raft.AppendEntriesRequest {
+// capCommitIndex returns req, or a copy whose commit index is lowered to the leader's durable index. Raft counts the leader
+// toward the quorum as soon as StoreLogs returns, so Raft's commit index may cover entries that are not yet on a quorum of
+// disks.
+func (g *GroupTransport) capCommitIndex(req *raft.AppendEntriesRequest) *raft.AppendEntriesRequest {
 	if g.log == nil || inject.On(inject.CountUnsynced) {
-		return q
+		return req
 	}
 
 	durable := g.log.Durable()
-	if q.LeaderCommitIndex <= durable {
-		return q
+	if req.LeaderCommitIndex <= durable {
+		return req
 	}
 
-	less := *q
-	less.LeaderCommitIndex = durable
-	return &less
+	capped := *req
+	capped.LeaderCommitIndex = durable
+	return &capped
 }
 
-// stored calls done when the entries that a response confirms are on disk.
-func (g *GroupTransport) stored(request, answer any, done func(error)) {
-	q, isAppend := request.(*raft.AppendEntriesRequest)
-	if g.log == nil || !isAppend || len(q.Entries) == 0 {
+// whenDurable calls done once the entries that response acknowledges are on disk, or immediately if it acknowledges none.
+func (g *GroupTransport) whenDurable(request, response any, done func(error)) {
+	req, isAppend := request.(*raft.AppendEntriesRequest)
+	if g.log == nil || !isAppend || len(req.Entries) == 0 {
 		done(nil)
 		return
 	}
 
-	if a, ok := answer.(*raft.AppendEntriesResponse); !ok || !a.Success {
+	if resp, ok := response.(*raft.AppendEntriesResponse); !ok || !resp.Success {
 		done(nil)
 		return
 	}
 
-	g.log.When(q.Entries[len(q.Entries)-1].Index, done)
+	g.log.When(req.Entries[len(req.Entries)-1].Index, done)
 }
 
-func (g *GroupTransport) ask(target raft.ServerID, request, answer any, timeout time.Duration) error {
-	patient := false
-	if q, ok := request.(*raft.AppendEntriesRequest); ok && isHeartbeat(q) {
-		patient = g.silent.heard(target, q.Term) == nil // if the replica is silent, an append waits for the response
+// roundTrip sends a request, waits up to timeout, and decodes the result into response.
+func (g *GroupTransport) roundTrip(target raft.ServerID, request, response any, timeout time.Duration) error {
+	deferrable := false
+	if req, ok := request.(*raft.AppendEntriesRequest); ok && isHeartbeat(req) {
+		// Do not delay a heartbeat to an unreachable replica: an append is blocked until the response arrives.
+		deferrable = g.unreachable.recovered(target, req.Term) == nil
 	}
 
-	c, err := g.start(target, request, patient)
+	c, err := g.start(target, request, deferrable)
 	if err != nil {
 		return err
 	}
 
-	body, err := c.wait(timeout, g.n.ctx.Done(), g.closed())
+	body, err := c.wait(timeout, g.net.ctx.Done(), g.closed())
 	if err != nil {
 		return err
 	}
-	return decodeAnswer(body, answer)
+	return decodeResponse(body, response)
 }
 
 // AppendEntries implements raft.Transport.
-func (g *GroupTransport) AppendEntries(id raft.ServerID, _ raft.ServerAddress, q *raft.AppendEntriesRequest, a *raft.AppendEntriesResponse) error {
-	if !isHeartbeat(q) {
-		return g.append(id, q, a)
+func (g *GroupTransport) AppendEntries(
+	id raft.ServerID, _ raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
+	if !isHeartbeat(req) {
+		return g.append(id, req, resp)
 	}
 
-	err := g.ask(id, q, a, g.n.cfg.Heartbeat)
-	g.n.noteAnswer(nodeOf(string(id)), err)
+	err := g.roundTrip(id, req, resp, g.net.cfg.Heartbeat)
+	g.net.recordContact(nodeOf(string(id)), err)
 	if err != nil {
 		return err
 	}
 
-	g.silent.end(id)
+	g.unreachable.remove(id)
 	return nil
 }
 
-// maxPiece is the maximum size of the entries in a request, in bytes. Only a single entry can be larger. Raft itself
-// only limits the number of entries.
-const maxPiece = 8 << 20
+// maxAppendBytes limits the total size of the entries in one append, unless the append has only one entry. Raft itself
+// limits only their number.
+const maxAppendBytes = 8 << 20
 
-// append sends a request in pieces that fit into a message, one after the other. Each piece is a valid append. The
-// request has succeeded when the last piece has.
-func (g *GroupTransport) append(id raft.ServerID, q *raft.AppendEntriesRequest, a *raft.AppendEntriesResponse) error {
-	if err := g.awaitSign(id, &raft.AppendEntriesRequest{RPCHeader: q.RPCHeader, Term: q.Term}); err != nil {
+// append sends a non-pipelined append. A large request is split into smaller appends, which are sent one at a time until
+// one fails or is rejected. resp holds the last response received.
+func (g *GroupTransport) append(id raft.ServerID, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse) error {
+	if err := g.awaitReachable(id, &raft.AppendEntriesRequest{RPCHeader: req.RPCHeader, Term: req.Term}); err != nil {
 		return err
 	}
 
-	limit := maxPiece
-	learner := g.learner(id)
+	limit := maxAppendBytes
+	learner := g.isLearner(id)
 	if learner {
-		limit = g.n.snapshotPacer.chunk(maxPiece)
+		limit = g.net.snapshotPacer.chunkSize(maxAppendBytes)
 	}
 
-	for _, piece := range pieces(q, limit) {
+	for _, part := range splitAppend(req, limit) {
 		if learner {
-			g.n.snapshotPacer.wait(g.n.ctx, appendBytes(piece))
+			g.net.snapshotPacer.wait(g.net.ctx, appendBytes(part))
 		}
 
-		if err := g.ask(id, piece, a, appendTimeout); err != nil {
-			g.silent.begin(id, q.Term)
-			g.retry(q.Term, q.PrevLogEntry)
+		if err := g.roundTrip(id, part, resp, appendTimeout); err != nil {
+			g.unreachable.add(id, req.Term)
+			g.resumeReplication(req.Term, req.PrevLogEntry)
 			return err
 		}
 
-		if !a.Success || a.Term > q.Term {
+		if !resp.Success || resp.Term > req.Term {
 			return nil
 		}
 	}
@@ -278,9 +296,9 @@ func (g *GroupTransport) append(id raft.ServerID, q *raft.AppendEntriesRequest, 
 	return nil
 }
 
-// learner reports whether a replica has no vote yet. No commit waits for a learner, so its entries are sent at the rate
-// for snapshots.
-func (g *GroupTransport) learner(id raft.ServerID) bool {
+// isLearner reports whether a replica is a non-voter. Commits never wait for a learner, so its entries can be throttled
+// to Config.SnapshotRate.
+func (g *GroupTransport) isLearner(id raft.ServerID) bool {
 	r, ok := g.state().(interface {
 		GetConfiguration() raft.ConfigurationFuture
 	})
@@ -292,21 +310,22 @@ func (g *GroupTransport) learner(id raft.ServerID) bool {
 	return slices.ContainsFunc(servers, func(s raft.Server) bool { return s.ID == id && s.Suffrage != raft.Voter })
 }
 
-// pieces splits a request, so that only pieces with a single entry have more than limit bytes. The commit index of a
-// piece is not beyond its last entry, unless it is the last piece: later entries in the follower's log may be those of
-// another leader.
-func pieces(q *raft.AppendEntriesRequest, limit int) []*raft.AppendEntriesRequest {
-	var list []*raft.AppendEntriesRequest
-	rest := *q
+// splitAppend splits req into consecutive, valid appends of at most limit bytes each. A larger entry gets a part of its own.
+func splitAppend(req *raft.AppendEntriesRequest, limit int) []*raft.AppendEntriesRequest {
+	var parts []*raft.AppendEntriesRequest
+	rest := *req
 	size := 0
 	for i := 0; i < len(rest.Entries); i++ {
 		n := logBytes(rest.Entries[i])
 		if i > 0 && size+n > limit {
-			piece := rest
+			part := rest
 			last := rest.Entries[i-1]
-			piece.Entries = rest.Entries[:i:i]
-			piece.LeaderCommitIndex = min(q.LeaderCommitIndex, last.Index)
-			list = append(list, &piece)
+			part.Entries = rest.Entries[:i:i]
+			// Do not commit past this part: the follower's log may still hold another leader's entries there.
+			part.LeaderCommitIndex = min(req.LeaderCommitIndex, last.Index)
+			parts = append(parts, &part)
+
+			// Continue with the remainder, whose first entry is the one of size n.
 			rest.Entries = rest.Entries[i:]
 			rest.PrevLogEntry = last.Index
 			rest.PrevLogTerm = last.Term
@@ -316,31 +335,41 @@ func pieces(q *raft.AppendEntriesRequest, limit int) []*raft.AppendEntriesReques
 		size += n
 	}
 
-	return append(list, &rest)
+	return append(parts, &rest)
 }
 
-// logBytes returns the approximate size of an entry in a message.
-func logBytes(l *raft.Log) int { return len(l.Data) + len(l.Extensions) + 48 }
+// logOverhead approximates the encoded size in bytes of an entry's fields other than Data and Extensions.
+const logOverhead = 48
 
-func appendBytes(q *raft.AppendEntriesRequest) int {
+// logBytes returns the approximate encoded size of an entry.
+func logBytes(l *raft.Log) int { return len(l.Data) + len(l.Extensions) + logOverhead }
+
+// appendBytes returns the approximate encoded size of the entries in req.
+func appendBytes(req *raft.AppendEntriesRequest) int {
 	size := 0
-	for _, l := range q.Entries {
+	for _, l := range req.Entries {
 		size += logBytes(l)
 	}
 	return size
 }
 
 // RequestVote implements raft.Transport.
-func (g *GroupTransport) RequestVote(id raft.ServerID, _ raft.ServerAddress, q *raft.RequestVoteRequest, a *raft.RequestVoteResponse) error {
-	return g.ask(id, q, a, g.n.cfg.Election)
+func (g *GroupTransport) RequestVote(
+	id raft.ServerID, _ raft.ServerAddress, req *raft.RequestVoteRequest, resp *raft.RequestVoteResponse,
+) error {
+	return g.roundTrip(id, req, resp, g.net.cfg.Election)
 }
 
 // RequestPreVote implements raft.WithPreVote.
-func (g *GroupTransport) RequestPreVote(id raft.ServerID, _ raft.ServerAddress, q *raft.RequestPreVoteRequest, a *raft.RequestPreVoteResponse) error {
-	return g.ask(id, q, a, g.n.cfg.Election)
+func (g *GroupTransport) RequestPreVote(
+	id raft.ServerID, _ raft.ServerAddress, req *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse,
+) error {
+	return g.roundTrip(id, req, resp, g.net.cfg.Election)
 }
 
 // TimeoutNow implements raft.Transport.
-func (g *GroupTransport) TimeoutNow(id raft.ServerID, _ raft.ServerAddress, q *raft.TimeoutNowRequest, a *raft.TimeoutNowResponse) error {
-	return g.ask(id, q, a, g.n.cfg.Election)
+func (g *GroupTransport) TimeoutNow(
+	id raft.ServerID, _ raft.ServerAddress, req *raft.TimeoutNowRequest, resp *raft.TimeoutNowResponse,
+) error {
+	return g.roundTrip(id, req, resp, g.net.cfg.Election)
 }

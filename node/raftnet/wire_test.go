@@ -27,24 +27,24 @@ func appendOf(prev uint64, sizes ...int) *raft.AppendEntriesRequest {
 	return q
 }
 
-func TestPiecesAreValidAppends(t *testing.T) {
+func TestSplitAppendYieldsValidAppends(t *testing.T) {
 	q := appendOf(10, 100, 100, 5000, 1, 1, 900)
 	var entries []*raft.Log
 	prev := q.PrevLogEntry
 
 	prevTerm := q.PrevLogTerm
-	list := pieces(q, 1000)
+	list := splitAppend(q, 1000)
 	for i, p := range list {
 		if p.PrevLogEntry != prev || p.PrevLogTerm != prevTerm || p.Term != q.Term || len(p.Entries) == 0 {
-			t.Fatalf("piece %d: got %+v, want it to follow entry %d of term %d", i, p, prev, prevTerm)
+			t.Fatalf("part %d: got %+v, want it to follow entry %d of term %d", i, p, prev, prevTerm)
 		}
 		if len(p.Entries) > 1 && appendBytes(p) > 1000 {
-			t.Errorf("piece %d: got %d bytes, want at most 1000", i, appendBytes(p))
+			t.Errorf("part %d: got %d bytes, want at most 1000", i, appendBytes(p))
 		}
 
 		last := p.Entries[len(p.Entries)-1]
 		if i < len(list)-1 && p.LeaderCommitIndex > last.Index {
-			t.Errorf("piece %d: got commit index %d, want at most its last entry %d", i, p.LeaderCommitIndex, last.Index)
+			t.Errorf("part %d: got commit index %d, want at most its last entry %d", i, p.LeaderCommitIndex, last.Index)
 		}
 
 		prev = last.Index
@@ -53,14 +53,14 @@ func TestPiecesAreValidAppends(t *testing.T) {
 	}
 
 	if len(list) < 3 || !reflect.DeepEqual(entries, q.Entries) || list[len(list)-1].LeaderCommitIndex != q.LeaderCommitIndex {
-		t.Fatalf("got %d pieces with %d entries, want at least 3 with all of %d", len(list), len(entries), len(q.Entries))
+		t.Fatalf("got %d parts with %d entries, want at least 3 with all of %d", len(list), len(entries), len(q.Entries))
 	}
-	if whole := pieces(appendOf(3), 1000); len(whole) != 1 || len(whole[0].Entries) != 0 {
-		t.Fatalf("empty append: got %d pieces, want 1", len(whole))
+	if whole := splitAppend(appendOf(3), 1000); len(whole) != 1 || len(whole[0].Entries) != 0 {
+		t.Fatalf("empty append: got %d parts, want 1", len(whole))
 	}
 }
 
-func TestRequestsThatWouldMakeRaftPanicAreRefused(t *testing.T) {
+func TestRequestsThatWouldMakeRaftPanicAreRejected(t *testing.T) {
 	bad := map[string]any{
 		"type":               &raft.AppendEntriesRequest{Entries: []*raft.Log{{Index: 1, Type: raft.LogRemovePeerDeprecated}}},
 		"gap":                &raft.AppendEntriesRequest{PrevLogEntry: 4, Entries: []*raft.Log{{Index: 6}}},
@@ -85,17 +85,17 @@ func TestRequestsThatWouldMakeRaftPanicAreRefused(t *testing.T) {
 		"entries": &raft.AppendEntriesResponse{Term: maxTerm + 1}, "vote": &raft.RequestVoteResponse{Term: maxTerm + 1},
 		"pre-vote": &raft.RequestPreVoteResponse{Term: maxTerm + 1}, "state": &raft.InstallSnapshotResponse{Term: maxTerm + 1},
 	} {
-		b, err := appendAnswer(nil, a)
+		b, err := appendResponse(nil, a)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := decodeAnswer(b, a); !errors.Is(err, wire.ErrCorrupt) {
+		if err := decodeResponse(b, a); !errors.Is(err, wire.ErrCorrupt) {
 			t.Errorf("term in a response to %s: got error %v, want ErrCorrupt", name, err)
 		}
 	}
 }
 
-func TestForgedCountsAreRefused(t *testing.T) {
+func TestForgedCountsAreRejected(t *testing.T) {
 	h := appendHeader(nil, raft.RPCHeader{})
 	forged := append(h, 1, 0, 0, 0)
 	forged = binary.AppendUvarint(forged, 1<<20)
@@ -131,7 +131,7 @@ func sendFrames(t *testing.T, from *node, to string, frames ...frame) error {
 		t.Fatal(err)
 	}
 
-	ctx, cancel := context.WithTimeout(from.outgoing(t.Context(), ""), 10*time.Second)
+	ctx, cancel := context.WithTimeout(from.withIdentity(t.Context(), ""), 10*time.Second)
 	defer cancel()
 
 	st, err := conn.NewStream(ctx, &framesDesc, methodFrames)
@@ -155,7 +155,7 @@ func sendFrames(t *testing.T, from *node, to string, frames ...frame) error {
 }
 
 func TestForgedFramesEndStream(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
@@ -184,8 +184,8 @@ func TestForgedFramesEndStream(t *testing.T) {
 }
 
 // The stream must continue with other requests.
-func TestInvalidTermQueryIsRefused(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+func TestInvalidTermQueryIsRejected(t *testing.T) {
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
@@ -195,7 +195,7 @@ func TestInvalidTermQueryIsRefused(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
 
-	if _, err := a.askTerms(ctx, "c", []byte{1}); err == nil || !strings.Contains(err.Error(), "term queries") {
+	if _, err := a.sendTermQueries(ctx, "c", []byte{1}); err == nil || !strings.Contains(err.Error(), "term queries") {
 		t.Errorf("invalid query: got error %v, want one about term queries", err)
 	}
 
@@ -210,7 +210,7 @@ func TestInvalidTermQueryIsRefused(t *testing.T) {
 	}
 }
 
-// The node accepts connections but never answers. Requests to it must end at their own deadlines and not wait for each
+// The node accepts connections but never responds. Requests to it must end at their own deadlines and not wait for each
 // other.
 func TestUnresponsiveNodeDoesNotDelayOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -260,7 +260,7 @@ func TestUnresponsiveNodeDoesNotDelayOthers(t *testing.T) {
 }
 
 func TestNodeAtAddressOfAnotherIsNotAccepted(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	c := startNode(t, b, "c", Config{})
 	defer a.close()
@@ -271,7 +271,7 @@ func TestNodeAtAddressOfAnotherIsNotAccepted(t *testing.T) {
 	b.newKey(t, "gone")
 
 	c.Handle("echo", func(context.Context, string, []byte) ([]byte, error) { return nil, nil })
-	if _, err := a.Call(t.Context(), "gone", "echo", nil); err == nil || !strings.Contains(err.Error(), "another node than gone") {
+	if _, err := a.Call(t.Context(), "gone", "echo", nil); err == nil || !strings.Contains(err.Error(), "is not node gone") {
 		t.Fatalf("got error %v, want one about another node", err)
 	}
 

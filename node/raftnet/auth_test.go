@@ -20,8 +20,8 @@ import (
 
 func inCluster(id string) Config { return Config{ClusterID: func() string { return id }} }
 
-func echoTo(_ context.Context, _ string, q []byte) ([]byte, error)          { return q, nil }
-func echoToStrangers(_ context.Context, _ Caller, q []byte) ([]byte, error) { return q, nil }
+func echoTo(_ context.Context, _ string, q []byte) ([]byte, error)   { return q, nil }
+func echoOpen(_ context.Context, _ Caller, q []byte) ([]byte, error) { return q, nil }
 
 // oneOfEach sends a request of each kind and returns their errors.
 func oneOfEach(t *testing.T, from *node, to string) map[string]error {
@@ -41,7 +41,7 @@ func oneOfEach(t *testing.T, from *node, to string) map[string]error {
 			t.Fatal(err)
 		}
 
-		ctx, cancel := context.WithTimeout(from.outgoing(t.Context(), ""), 10*time.Second)
+		ctx, cancel := context.WithTimeout(from.withIdentity(t.Context(), ""), 10*time.Second)
 		defer cancel()
 
 		st, err := conn.NewStream(ctx, &installDesc, method)
@@ -61,10 +61,10 @@ func oneOfEach(t *testing.T, from *node, to string) map[string]error {
 	return got
 }
 
-// Strangers get the same error for all requests, whatever the reason is. Only nodes that are not in any cluster can
+// Non-members get the same error for every request, whatever the reason. Only nodes that are not in any cluster can
 // call methods of HandleOpen.
-func TestStrangersAreRefusedWithoutReason(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+func TestNonMembersAreRejectedWithoutReason(t *testing.T) {
+	b := &addressBook{addrs: map[string]string{}}
 	c := startNode(t, b, "c", inCluster("one"))
 	joining := startNode(t, b, "joining", inCluster(""))
 	defer c.close()
@@ -76,14 +76,14 @@ func TestStrangersAreRefusedWithoutReason(t *testing.T) {
 	g.Attach(fixedState{term: 1})
 	early.Attach(fixedState{term: 1})
 	c.Handle("echo", echoTo)
-	c.HandleOpen("join", echoToStrangers)
+	c.HandleOpen("join", echoOpen)
 	member := startNode(t, b, "member", inCluster("one"))
 	defer member.close()
 	if _, err := member.Call(t.Context(), "c", "echo", nil); err != nil {
 		t.Errorf("call by a member: %v", err)
 	}
 
-	other := &book{addrs: map[string]string{}} // has c, but c does not know the nodes in it
+	other := &addressBook{addrs: map[string]string{}} // has c, but c does not know the nodes in it
 	other.newKey(t, "c")
 	other.keys["c"], _ = b.keyOf("c")
 	addr, _ := b.find("c")
@@ -104,8 +104,8 @@ func TestStrangersAreRefusedWithoutReason(t *testing.T) {
 			other.mu.Unlock()
 
 			for what, err := range oneOfEach(t, from, "c") {
-				if status.Code(err) != codes.PermissionDenied || status.Convert(err).Message() != status.Convert(refusal).Message() {
-					t.Errorf("%s: got error %v, want %v", what, err, refusal)
+				if status.Code(err) != codes.PermissionDenied || status.Convert(err).Message() != status.Convert(statusRejected).Message() {
+					t.Errorf("%s: got error %v, want %v", what, err, statusRejected)
 				}
 			}
 
@@ -118,7 +118,7 @@ func TestStrangersAreRefusedWithoutReason(t *testing.T) {
 	}
 	for what, err := range oneOfEach(t, c, "joining") {
 		if status.Code(err) != codes.PermissionDenied {
-			t.Errorf("%s to a node that has not joined yet: got error %v, want a refusal", what, err)
+			t.Errorf("%s to a node that has not joined yet: got error %v, want a rejection", what, err)
 		}
 	}
 	for _, replica := range []*GroupTransport{g, early} {
@@ -130,15 +130,15 @@ func TestStrangersAreRefusedWithoutReason(t *testing.T) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if n := strings.Count(lines.String(), "refused a request between nodes"); n != 1 || c.refusals.count == 0 {
-		t.Errorf("got %d log lines for %d more refusals, want 1:\n%s", n, c.refusals.count, lines.String())
+	if n := strings.Count(lines.String(), "rejected a peer request"); n != 1 || c.rejections.count == 0 {
+		t.Errorf("got %d log lines for %d more rejections, want 1:\n%s", n, c.rejections.count, lines.String())
 	}
 }
 
 func TestStreamEndsWhenNodeIsRemoved(t *testing.T) {
-	defer func(d time.Duration) { checkAgain = d }(checkAgain)
-	checkAgain = time.Millisecond
-	b := &book{addrs: map[string]string{}}
+	defer func(d time.Duration) { reauthInterval = d }(reauthInterval)
+	reauthInterval = time.Millisecond
+	b := &addressBook{addrs: map[string]string{}}
 	c := startNode(t, b, "c", Config{})
 	gone := startNode(t, b, "gone", Config{})
 	defer c.close()
@@ -150,7 +150,7 @@ func TestStreamEndsWhenNodeIsRemoved(t *testing.T) {
 	}
 
 	for range 3 {
-		time.Sleep(2 * checkAgain)
+		time.Sleep(2 * reauthInterval)
 		if err := ask(); err != nil {
 			t.Fatalf("request of a member: %v", err)
 		}
@@ -160,15 +160,15 @@ func TestStreamEndsWhenNodeIsRemoved(t *testing.T) {
 	b.removed["gone"] = true
 	b.mu.Unlock()
 
-	time.Sleep(2 * checkAgain)
+	time.Sleep(2 * reauthInterval)
 	if err := ask(); status.Code(err) != codes.FailedPrecondition {
 		t.Errorf("request of a removed node: got error %v, want FAILED_PRECONDITION", err)
 	}
 }
 
-// The node has proved its identity, so it may get the reason.
+// A removed node can still authenticate with its key, so it is told the reason.
 func TestRemovedNodeIsInformed(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+	b := &addressBook{addrs: map[string]string{}}
 	expelled := make(chan error, 10)
 	cfg := inCluster("one")
 	cfg.OnExpelled = func(reason error) { expelled <- reason }
@@ -204,8 +204,8 @@ func TestRemovedNodeIsInformed(t *testing.T) {
 }
 
 // Members can send large requests, even as their first one.
-func TestStrangersCanSendOnlySmallRequests(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+func TestUnauthenticatedClientsCanSendOnlySmallRequests(t *testing.T) {
+	b := &addressBook{addrs: map[string]string{}}
 	c := startNode(t, b, "c", Config{})
 	member := startNode(t, b, "member", Config{})
 	joining := startNode(t, b, "joining", inCluster(""))
@@ -214,28 +214,28 @@ func TestStrangersCanSendOnlySmallRequests(t *testing.T) {
 	defer joining.close()
 
 	c.Handle("echo", echoTo)
-	c.HandleOpen("join", echoToStrangers)
+	c.HandleOpen("join", echoOpen)
 
-	large := make([]byte, 20*strangerBytes)
+	large := make([]byte, 20*maxUnauthBytes)
 	if got, err := member.Call(t.Context(), "c", "echo", large); err != nil || len(got) != len(large) {
 		t.Errorf("large request of a member: got %d bytes, error %v; want %d", len(got), err, len(large))
 	}
 
-	if _, err := joining.Call(t.Context(), "c", "join", large[:strangerBytes/2]); err != nil {
-		t.Errorf("small request of a stranger: %v", err)
+	if _, err := joining.Call(t.Context(), "c", "join", large[:maxUnauthBytes/2]); err != nil {
+		t.Errorf("small request from an unauthenticated client: %v", err)
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
 
 	if _, err := joining.Call(ctx, "c", "join", large); !errors.Is(err, ErrUnreachable) {
-		t.Errorf("large request of a stranger: got error %v, want ErrUnreachable", err)
+		t.Errorf("large request from an unauthenticated client: got error %v, want ErrUnreachable", err)
 	}
 }
 
 // Half of the connections are idle, and half have an unknown key. Members must still be able to connect.
-func TestNumberOfStrangersIsLimited(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+func TestUnauthenticatedConnectionsAreLimited(t *testing.T) {
+	b := &addressBook{addrs: map[string]string{}}
 	c := startNode(t, b, "c", inCluster("one"))
 	member := startNode(t, b, "member", inCluster("one"))
 	defer c.close()
@@ -243,7 +243,7 @@ func TestNumberOfStrangersIsLimited(t *testing.T) {
 
 	c.Handle("echo", echoTo)
 	addr, _ := b.find("c")
-	fake, err := certify(b.newKey(t, "fake"))
+	fake, err := selfSignedCert(b.newKey(t, "fake"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -266,7 +266,7 @@ func TestNumberOfStrangersIsLimited(t *testing.T) {
 		_, _ = fmt.Fprint(session, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
 	}
 
-	eventually(t, "few goroutines", func() bool { return runtime.NumGoroutine()-before < maxHandshakes+10*maxStrangers })
+	eventually(t, "few goroutines", func() bool { return runtime.NumGoroutine()-before < maxHandshakes+10*maxUnauthConns })
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
 
@@ -274,10 +274,10 @@ func TestNumberOfStrangersIsLimited(t *testing.T) {
 		t.Errorf("call by a member: %v", err)
 	}
 
-	c.strangers.mu.Lock()
-	defer c.strangers.mu.Unlock()
+	c.unauthConns.mu.Lock()
+	defer c.unauthConns.mu.Unlock()
 
-	if n := len(c.strangers.conns); n > maxStrangers {
-		t.Errorf("got %d connections of strangers, want at most %d", n, maxStrangers)
+	if n := len(c.unauthConns.conns); n > maxUnauthConns {
+		t.Errorf("got %d unauthenticated connections, want at most %d", n, maxUnauthConns)
 	}
 }

@@ -13,7 +13,7 @@ import (
 
 // inVirtualTime runs a test with three nodes. Their commit timeout is an hour, so that Raft does not send missing
 // entries because of it.
-func inVirtualTime(t *testing.T, scene func(t *testing.T, b *book, leader, away, other *node)) {
+func inVirtualTime(t *testing.T, scene func(t *testing.T, b *addressBook, leader, away, other *node)) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()
 		var nodes []*node
@@ -35,13 +35,13 @@ func inVirtualTime(t *testing.T, scene func(t *testing.T, b *book, leader, away,
 }
 
 // restart starts a node again with its old log.
-func (n *node) restart(t *testing.T, b *book) *node {
+func (n *node) restart(t *testing.T, b *addressBook) *node {
 	t.Helper()
 	back := startNode(t, b, n.cfg.NodeID, Config{})
 	back.commit = n.commit
 	back.logs = n.logs
 	back.snaps = n.snaps
-	back.fsm = &words{}
+	back.fsm = &recordingFSM{}
 	back.startRaft(t)
 	return back
 }
@@ -67,11 +67,11 @@ func within(t *testing.T, d time.Duration, what string, ok func() bool) {
 }
 
 func TestReturnedReplicaGetsAllEntriesWithoutNewWrites(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, b *book, l, away, other *node) {
+	inVirtualTime(t, func(t *testing.T, b *addressBook, l, away, other *node) {
 		for i := range 5 { // return at different times between two attempts to connect
 			away.close()
 			apply(t, l, 5*maxAppendEntries)
-			time.Sleep(5 * time.Second) // until appends wait for the silent replica
+			time.Sleep(5 * time.Second) // until appends wait for the unreachable replica
 			apply(t, l, 5*maxAppendEntries)
 			time.Sleep(10*time.Second + time.Duration(i)*70*time.Millisecond)
 			away = away.restart(t, b)
@@ -86,7 +86,7 @@ func TestReturnedReplicaGetsAllEntriesWithoutNewWrites(t *testing.T) {
 
 // The leader did not notice the restart, because it had nothing to send. So the first entry fails in the old pipeline.
 func TestFirstEntryAfterRestartIsReplicatedImmediately(t *testing.T) {
-	inVirtualTime(t, func(t *testing.T, b *book, l, away, other *node) {
+	inVirtualTime(t, func(t *testing.T, b *addressBook, l, away, other *node) {
 		away.close()
 		back := away.restart(t, b)
 		time.Sleep(time.Minute)
@@ -104,7 +104,7 @@ func TestFirstEntryAfterRestartIsReplicatedImmediately(t *testing.T) {
 
 // A pipeline sends only one request for each new entry. The entries that do not fit would wait for the next one.
 func TestPipelineEndsIfRequestIsFull(t *testing.T) {
-	b := &book{addrs: map[string]string{}}
+	b := &addressBook{addrs: map[string]string{}}
 	a := startNode(t, b, "a", Config{})
 	defer a.close()
 
@@ -135,7 +135,7 @@ func TestPipelineEndsIfRequestIsFull(t *testing.T) {
 }
 
 // hashicorp/raft #612: after a rejected append, Raft does not read more responses from the pipeline. An append that
-// waits for room would block forever.
+// waits for a slot would block forever.
 func TestRaft612RejectedAppendEndsPipeline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := inProcess()
@@ -175,7 +175,7 @@ func TestRaft612RejectedAppendEndsPipeline(t *testing.T) {
 	})
 }
 
-// After a failed append, Raft makes a pause of up to ten seconds. So an append to a node that is just coming back must
+// After a failed append, Raft backs off for up to ten seconds. So an append to a node that is just coming back must
 // not fail.
 func TestAppendWaitsForConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
