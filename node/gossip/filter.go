@@ -10,17 +10,18 @@ import (
 	"github.com/hashicorp/go-msgpack/v2/codec"
 )
 
-// memberlist acts on some fields of a message that anyone can set, so the sockets check them first.
+// memberlist trusts some unauthenticated message fields, so the transport validates them before memberlist sees them.
 //
-// With a key:
-//   - It buffers a stream of up to 20 MiB before it decrypts it.
-//   - The encryption version is not authenticated, and version 0 removes padding without checking its length. So a genuine
-//     message whose version was changed causes a panic. Anyone can get such a message, because errors are sent encrypted.
+// With encryption:
+//   - memberlist buffers a stream of up to 20 MiB before decrypting it.
+//   - The encryption version is not authenticated, and version 0 strips padding without checking its length. A genuine
+//     message with an altered version therefore causes a panic. Anyone can obtain a genuine message, because memberlist
+//     encrypts its error responses.
 //
-// Without a key, on loopback:
-//   - It allocates what the header of a stream announces, and decompresses without a limit.
+// Without encryption, on loopback:
+//   - memberlist allocates whatever size a stream's header declares, and decompresses without a limit.
 
-// The types of messages, which are their first bytes.
+// memberlist's message types. The type is the first byte of a message.
 const (
 	pingMessage       = 0
 	ackMessage        = 2
@@ -33,11 +34,11 @@ const (
 )
 
 const (
-	// encryptionVersion is the first byte of an encrypted payload. An encrypted packet is just such a payload.
+	// encryptionVersion is the first byte of an encrypted payload. An encrypted packet has no other header.
 	encryptionVersion = 1
-	// maxStreamBytes has room for the leaders of the most shards, and for more than a thousand nodes.
+	// maxStreamBytes limits a stream. It is enough for the leaders of the maximum number of shards and over 1,000 nodes.
 	maxStreamBytes = 1 << 20
-	// maxStreamNodes is more than fit into maxStreamBytes.
+	// maxStreamNodes limits the node count that a header may declare. Fewer nodes than that fit into maxStreamBytes.
 	maxStreamNodes = 8192
 )
 
@@ -64,7 +65,7 @@ func isUncompressed(message []byte) bool {
 		return true
 	}
 
-	// A compound message has the number of its parts, two bytes for the length of each, and then the parts.
+	// A compound message consists of a part count, a two-byte length for each part, and then the parts.
 	count := int(message[1])
 	rest := message[2:]
 	if len(rest) < 2*count {
@@ -82,7 +83,8 @@ func isUncompressed(message []byte) bool {
 	return true
 }
 
-// checkedConn fails the first Read unless the header of the stream is acceptable. A stream has one message in each direction.
+// checkedConn validates a stream's header on the first Read, and limits the stream to maxStreamBytes. Checking once is
+// enough, because a stream carries one message in each direction.
 type checkedConn struct {
 	net.Conn
 	isEncrypted bool

@@ -40,7 +40,7 @@ func exchange(t *testing.T, g *Gossip, stream ...[]byte) []byte {
 	}
 	defer c.Close()
 
-	// The node may reset the connection at any point, so errors say nothing.
+	// The node may reset the connection at any point, so errors are ignored.
 	for _, part := range stream {
 		_, _ = c.Write(part)
 	}
@@ -68,7 +68,7 @@ func sendPackets(t *testing.T, g *Gossip, packets ...[]byte) {
 	}
 }
 
-// checkStillWorks checks that a node with the key can join, and that a packet of it arrives after all earlier ones.
+// checkStillWorks checks that a node with the key can join, and that a packet from that node arrives after all earlier ones.
 func checkStillWorks(t *testing.T, g *Gossip) {
 	t.Helper()
 	var other *Gossip
@@ -257,8 +257,8 @@ func TestALocalUserCannotTakeTheMemoryOfANodeOnLoopback(t *testing.T) {
 
 func TestANodeWithAnotherKeyLearnsWhyItCannotJoin(t *testing.T) {
 	g := startEncrypted(t, "a", "k")
-	stranger := startEncrypted(t, "b", "x")
-	if err := stranger.Join([]string{g.Addr()}); err == nil || !strings.Contains(err.Error(), "another join secret") {
+	outsider := startEncrypted(t, "b", "x")
+	if err := outsider.Join([]string{g.Addr()}); err == nil || !strings.Contains(err.Error(), "another join secret") {
 		t.Errorf("got %v, want an error about the join secret", err)
 	}
 }

@@ -1,5 +1,6 @@
-// Package gossip reports which nodes are alive, where they listen and which shards they lead. Its reports are only
-// hints: the catalog decides which nodes are members of the cluster and of each Raft group.
+// Package gossip uses hashicorp/memberlist (SWIM) to track which nodes are alive, where they listen and which shards they
+// lead. This information is only a hint: the catalog is the authority on the membership of the cluster and of each Raft
+// group.
 package gossip
 
 import (
@@ -23,43 +24,45 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// Member is a node according to gossip.
+// Member is gossip's view of a node.
 type Member struct {
 	NodeID string
-	Gossip string // address
+	Gossip string // gossip address, as host:port
 	Meta   Meta
 	Alive  bool
-	Since  time.Time // time of the last change of Alive, by this node's clock
+	Since  time.Time // when Alive last changed, by the local clock
 }
 
 // Config configures gossip.
 type Config struct {
 	NodeID string
 	Bind   string // host:port
-	// Advertise is the host at which others reach this node, if it differs from the one in Bind.
+	// Advertise is the host at which other nodes reach this one, if it differs from the host in Bind.
 	Advertise string
 	Meta      Meta
-	// Identity signs the data of this node. Meta.Key is its public key.
+	// Identity is the private key that signs this node's metadata and leader announcements. Meta.Key is its public key.
 	Identity ed25519.PrivateKey
-	// KeyOf returns the public key of a node in the catalog, or "" if there is none, and reports whether this node has
-	// a copy of the catalog. It must not block, and is called with locks held.
+	// KeyOf returns a node's public key from the catalog, or "" if the catalog has none. complete reports whether this
+	// node has a copy of the catalog. KeyOf is called with locks held and must not block.
 	KeyOf func(nodeID string) (key string, complete bool)
-	// Key encrypts and authenticates the traffic. It has 16, 24 or 32 bytes. On a loopback address gossip is not
-	// encrypted; on others it does not start without a key.
+	// Key is the AES key (16, 24 or 32 bytes) that encrypts and authenticates the traffic. It is ignored on a loopback
+	// address, where gossip is unencrypted, and required on any other.
 	Key []byte
-	// Join lists addresses to call while nodes are missing, in addition to those of SetKnown, because all nodes may
-	// have moved. Names are resolved each time.
+	// Join lists seed addresses. While nodes are missing, they are contacted in addition to the addresses from SetKnown,
+	// which may all be stale. Host names are resolved on every attempt.
 	Join []string
 	// Transport replaces the UDP and TCP sockets in tests.
 	Transport memberlist.Transport
-	// OnChange is called after a member came or went, without locks and from one goroutine at a time.
+	// OnChange is called after a node joins, leaves or changes its metadata. Calls are coalesced and made from a single
+	// goroutine, with no locks held.
 	OnChange func()
-	// OnMissed is called when a cluster says that it misses a member at this node's address. It must not block.
+	// OnMissed is called when a cluster reports that it expects one of its missing members at this address. It
+	// must not block.
 	OnMissed func(Missed)
 	Logger   *slog.Logger
 }
 
-// Gossip is a running member. Its methods are safe for concurrent use.
+// Gossip is this node's participant in the gossip protocol. Its methods are safe for concurrent use.
 type Gossip struct {
 	cfg   Config
 	list  *memberlist.Memberlist
@@ -71,33 +74,33 @@ type Gossip struct {
 	leads   map[uint32]Lead
 	known   []string // gossip addresses of the cluster's nodes, see SetKnown
 
-	foreign atomic.Pointer[ForeignError] // the last foreign cluster that was seen
-	full    atomic.Int64                 // number of live members for AnyFull
+	foreign   atomic.Pointer[ForeignError] // the most recently seen other cluster
+	fullNodes atomic.Int64                 // number of live nodes with Meta.Full or Meta.Low set
 
-	changed chan struct{}
-	learned chan struct{} // wakes rejoin when known has new addresses
-	stop    context.CancelFunc
-	done    sync.WaitGroup
-	close   func() error
+	changed    chan struct{} // wakes notify
+	knownAdded chan struct{} // wakes rejoin when known has new addresses
+	stop       context.CancelFunc
+	wg         sync.WaitGroup
+	close      func() error
 }
 
-// Lead says which node leads a group in a term.
+// Lead is a leader announcement: NodeID is the leader of Group in Term.
 type Lead struct {
 	Group  uint32 `json:"g"`
 	Term   uint64 `json:"t"`
 	NodeID string `json:"n"`
-	// Signature is made with the node's key.
+	// Signature is the leader's Ed25519 signature over the other fields.
 	Signature []byte `json:"s,omitempty"`
 }
 
-// maxNodeID is longer than any node's id.
+// maxNodeID is the maximum accepted length of a node id, in bytes. Real ids are shorter.
 const maxNodeID = 64
 
-// rejoinInterval is how often a node calls known nodes that it does not see. memberlist forgets dead nodes, so without
-// these calls a healed partition would stay split.
+// rejoinInterval is how often a node tries to rejoin known nodes that it does not see as alive. memberlist forgets dead
+// nodes, so the two sides of a healed partition would otherwise never reconnect.
 var rejoinInterval = 10 * time.Second // tests change it
 
-// Start starts to gossip.
+// Start opens the sockets and starts gossiping. The caller must call Close to stop.
 func Start(cfg Config) (*Gossip, error) {
 	host, portText, err := net.SplitHostPort(cfg.Bind)
 	if err != nil {
@@ -109,7 +112,7 @@ func Start(cfg Config) (*Gossip, error) {
 		return nil, fmt.Errorf("gossip address %q: port: %w", cfg.Bind, err)
 	}
 
-	if err := cfg.Meta.fits(); err != nil {
+	if err := cfg.Meta.checkSize(); err != nil {
 		return nil, err
 	}
 
@@ -138,7 +141,7 @@ func Start(cfg Config) (*Gossip, error) {
 	g := &Gossip{
 		cfg: cfg, meta: cfg.Meta,
 		members: make(map[string]Member), leads: make(map[uint32]Lead), changed: make(chan struct{}, 1),
-		learned: make(chan struct{}, 1),
+		knownAdded: make(chan struct{}, 1),
 	}
 
 	mc.Name = cfg.NodeID
@@ -146,7 +149,7 @@ func Start(cfg Config) (*Gossip, error) {
 	mc.BindPort = port
 	mc.AdvertisePort = port
 	mc.Transport = cfg.Transport
-	mc.EnableCompression = false // the messages are small: compressing them costs idle nodes more than it saves
+	mc.EnableCompression = false // messages are too small for compression to be worth the CPU time
 	mc.SuspicionMaxTimeoutMult = 2
 	mc.PushPullInterval = 15 * time.Second
 	mc.DeadNodeReclaimTime = time.Second // a node may return at another address: its key proves its identity
@@ -156,7 +159,7 @@ func Start(cfg Config) (*Gossip, error) {
 	mc.Merge = (*guard)(g)
 	mc.LogOutput, mc.Logger = nil, log.New(logWriter{cfg.Logger}, "", 0)
 
-	// memberlist.Create calls the delegates, which use the queue, so it must exist before.
+	// memberlist.Create calls the delegates, which use the queue, so the queue must be set up first.
 	g.queue = memberlist.TransmitLimitedQueue{RetransmitMult: 3, NumNodes: g.aliveCount}
 	if cfg.Transport == nil {
 		sockets, err := listen(host, port, len(mc.SecretKey) > 0, mc.Logger)
@@ -173,7 +176,7 @@ func Start(cfg Config) (*Gossip, error) {
 	ctx, stop := context.WithCancel(context.Background())
 	g.stop = stop
 	g.close = sync.OnceValue(g.shutdown)
-	g.done.Add(2)
+	g.wg.Add(2)
 	go g.notify(ctx)
 	go g.rejoin(ctx)
 	return g, nil
@@ -182,15 +185,15 @@ func Start(cfg Config) (*Gossip, error) {
 // Addr returns the address at which other nodes can join.
 func (g *Gossip) Addr() string { return g.list.LocalNode().Address() }
 
-// ForeignError is returned, wrapped, by Join if members of another cluster answer.
+// ForeignError is returned, wrapped, by Join if the contacted nodes belong to another cluster.
 type ForeignError struct{ ClusterID string }
 
 func (e *ForeignError) Error() string { return "they belong to cluster " + e.ClusterID }
 
-// Join calls the nodes at the given addresses. It succeeds if one of them answers.
+// Join contacts the nodes at the given gossip addresses. It succeeds if it can exchange state with at least one.
 func (g *Gossip) Join(addrs []string) error {
 	if _, err := g.list.Join(addrs); err != nil {
-		text := strings.Join(strings.Fields(err.Error()), " ") // memberlist returns only text, on several lines
+		text := strings.Join(strings.Fields(err.Error()), " ") // memberlist flattens the causes into multi-line text
 		foreign := g.foreign.Load()
 		switch {
 		case foreign != nil && strings.Contains(text, foreign.Error()):
@@ -198,7 +201,7 @@ func (g *Gossip) Join(addrs []string) error {
 		case strings.Contains(text, "no installed keys could decrypt"):
 			err = errors.New("they have another join secret")
 		default:
-			err = fmt.Errorf("no node answers at %s: check that these are the --gossip addresses of running nodes: %s", strings.Join(addrs, ", "), text)
+			err = fmt.Errorf("no node responds at %s: check that these are the --gossip addresses of running nodes: %s", strings.Join(addrs, ", "), text)
 		}
 		return err
 	}
@@ -206,8 +209,8 @@ func (g *Gossip) Join(addrs []string) error {
 	return nil
 }
 
-// SetKnown sets the gossip addresses of all other nodes of the cluster, so that missing nodes can be called. New
-// addresses are called at once. Otherwise a node that has just started would see no others for a while.
+// SetKnown sets the gossip addresses of all other nodes in the cluster, which are used to rejoin missing nodes. New
+// addresses are contacted immediately, so that a node that has just started need not wait to see its peers.
 func (g *Gossip) SetKnown(addrs []string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -220,20 +223,20 @@ func (g *Gossip) SetKnown(addrs []string) {
 	g.known = slices.Clone(addrs)
 	if slices.ContainsFunc(addrs, func(addr string) bool { return !slices.Contains(old, addr) }) {
 		select {
-		case g.learned <- struct{}{}:
+		case g.knownAdded <- struct{}{}:
 		default:
 		}
 	}
 }
 
-// SetMeta changes the data that the node announces about itself.
+// SetMeta replaces this node's metadata, and waits up to five seconds for the update to be broadcast.
 func (g *Gossip) SetMeta(meta Meta) error {
 	g.mu.Lock()
 	g.meta = meta
 	g.mu.Unlock()
 
 	if err := g.list.UpdateNode(5 * time.Second); err != nil {
-		return fmt.Errorf("gossip new node data: %w", err)
+		return fmt.Errorf("broadcast node metadata: %w", err)
 	}
 	return nil
 }
@@ -263,14 +266,14 @@ func (g *Gossip) Member(nodeID string) (Member, bool) {
 // Announce tells the other nodes that this node leads a group.
 func (g *Gossip) Announce(group uint32, term uint64) {
 	lead := Lead{Group: group, Term: term, NodeID: g.cfg.NodeID}
-	lead.Signature = g.sign(lead.text())
-	g.keep(lead)
-	g.spread(lead)
+	lead.Signature = g.sign(lead.signedBytes())
+	g.storeLead(lead)
+	g.broadcast(lead)
 }
 
-// spread sends a lead to a few nodes, which pass it on. Nodes without a replica of the group learn of its leader only
-// this way.
-func (g *Gossip) spread(lead Lead) {
+// broadcast queues an announcement for a few nodes, which rebroadcast it. Gossip is the only way in which nodes without
+// a replica of a group learn its leader.
+func (g *Gossip) broadcast(lead Lead) {
 	msg, err := json.Marshal(lead)
 	if err != nil {
 		return // cannot happen with these fields
@@ -278,7 +281,7 @@ func (g *Gossip) spread(lead Lead) {
 	g.queue.QueueBroadcast(&announcement{name: strconv.FormatUint(uint64(lead.Group), 10), msg: msg})
 }
 
-// Leader returns the newest known leader of a group.
+// Leader returns the announcement with the highest known term for a group.
 func (g *Gossip) Leader(group uint32) (Lead, bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -286,29 +289,31 @@ func (g *Gossip) Leader(group uint32) (Lead, bool) {
 	return lead, ok
 }
 
-// Close tells the other nodes that this one leaves, so that they need not detect it, and stops. It may be called again.
+// Close announces that this node is leaving, so that peers need not wait for failure detection, and stops gossiping. It is
+// idempotent.
 func (g *Gossip) Close() error { return g.close() }
 
 func (g *Gossip) shutdown() error {
 	g.stop()
-	g.done.Wait()
+	g.wg.Wait()
 	if err := g.list.Leave(time.Second); err != nil {
 		g.cfg.Logger.Warn("could not announce the shutdown, other nodes will detect it", "error", err)
 	}
 	return g.list.Shutdown()
 }
 
-// learn stores a lead that another node has sent, and reports whether it is new.
-func (g *Gossip) learn(lead Lead) bool {
-	if known, _ := g.Leader(lead.Group); lead.Term <= known.Term || !g.trusts(&lead) {
+// acceptLead stores an announcement received from another node if it has a newer term and a valid signature. It reports
+// whether the announcement passed these checks.
+func (g *Gossip) acceptLead(lead Lead) bool {
+	if known, _ := g.Leader(lead.Group); lead.Term <= known.Term || !g.verifyLead(&lead) {
 		return false
 	}
-	g.keep(lead)
+	g.storeLead(lead)
 	return true
 }
 
-// keep stores a lead if it is the newest one of its group.
-func (g *Gossip) keep(lead Lead) {
+// storeLead stores an announcement unless one with a higher term is known for its group.
+func (g *Gossip) storeLead(lead Lead) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if lead.Term >= g.leads[lead.Group].Term {
@@ -331,7 +336,7 @@ func (g *Gossip) aliveCount() int {
 
 // notify calls OnChange outside of memberlist's callbacks, which must not block.
 func (g *Gossip) notify(ctx context.Context) {
-	defer g.done.Done()
+	defer g.wg.Done()
 	for {
 		select {
 		case <-ctx.Done():
@@ -344,8 +349,9 @@ func (g *Gossip) notify(ctx context.Context) {
 	}
 }
 
+// rejoin contacts missing nodes every rejoinInterval, and whenever SetKnown adds an address.
 func (g *Gossip) rejoin(ctx context.Context) {
-	defer g.done.Done()
+	defer g.wg.Done()
 	ticker := time.NewTicker(rejoinInterval)
 	defer ticker.Stop()
 
@@ -353,21 +359,21 @@ func (g *Gossip) rejoin(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-g.learned:
+		case <-g.knownAdded:
 		case <-ticker.C:
 		}
 
-		if addrs := g.toCall(); len(addrs) > 0 {
+		if addrs := g.rejoinAddrs(); len(addrs) > 0 {
 			if err := g.Join(addrs); err != nil {
-				g.cfg.Logger.DebugContext(ctx, "known nodes do not answer", "error", err)
+				g.cfg.Logger.DebugContext(ctx, "cannot rejoin known nodes", "error", err)
 			}
 		}
 	}
 }
 
-// toCall returns the addresses of known nodes that are not alive. If there are any, or if no node is known, the
-// addresses of Config.Join come first.
-func (g *Gossip) toCall() []string {
+// rejoinAddrs returns the seeds from Config.Join, followed by the known addresses at which no node is alive. It returns nil
+// if there are known addresses and all of them are alive.
+func (g *Gossip) rejoinAddrs() []string {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
@@ -383,10 +389,11 @@ func (g *Gossip) toCall() []string {
 	return append(slices.Clone(g.cfg.Join), missing...)
 }
 
+// update records a memberlist event for a node and schedules a call of Config.OnChange.
 func (g *Gossip) update(n *memberlist.Node, alive bool) {
 	var meta Meta
 	if err := json.Unmarshal(n.Meta, &meta); err != nil {
-		g.cfg.Logger.Warn("node sends unreadable data", "peer", n.Name, "error", err)
+		g.cfg.Logger.Warn("cannot decode a node's gossip metadata", "peer", n.Name, "error", err)
 		return
 	}
 
@@ -399,10 +406,10 @@ func (g *Gossip) update(n *memberlist.Node, alive bool) {
 
 	g.members[n.Name] = m
 	if m.Alive && (m.Meta.Full || m.Meta.Low) {
-		g.full.Add(1)
+		g.fullNodes.Add(1)
 	}
 	if old.Alive && (old.Meta.Full || old.Meta.Low) {
-		g.full.Add(-1)
+		g.fullNodes.Add(-1)
 	}
 	if key, complete := g.cfg.KeyOf(n.Name); key == "" && complete && !alive {
 		delete(g.members, n.Name) // it never became a member
@@ -411,24 +418,25 @@ func (g *Gossip) update(n *memberlist.Node, alive bool) {
 
 	select {
 	case g.changed <- struct{}{}:
-	default: // a notification is already waiting
+	default: // a notification is already pending
 	}
 }
 
-// events receives memberlist's view of the nodes.
+// events implements memberlist.EventDelegate.
 type events Gossip
 
 func (e *events) NotifyJoin(n *memberlist.Node)   { (*Gossip)(e).update(n, true) }
 func (e *events) NotifyUpdate(n *memberlist.Node) { (*Gossip)(e).update(n, true) }
 func (e *events) NotifyLeave(n *memberlist.Node)  { (*Gossip)(e).update(n, false) }
 
-// guard rejects nodes of other clusters, and nodes that use the id of another one.
+// guard implements memberlist.AliveDelegate and memberlist.MergeDelegate. It rejects nodes from other clusters, and nodes
+// that impersonate another node.
 type guard Gossip
 
 func (a *guard) NotifyAlive(n *memberlist.Node) error {
 	var meta Meta
 	if err := json.Unmarshal(n.Meta, &meta); err != nil {
-		return fmt.Errorf("node %s: unreadable data: %w", n.Name, err)
+		return fmt.Errorf("node %s: invalid metadata: %w", n.Name, err)
 	}
 
 	a.mu.Lock()
@@ -437,14 +445,14 @@ func (a *guard) NotifyAlive(n *memberlist.Node) error {
 	if mine := a.meta.ClusterID; mine != "" && meta.ClusterID != "" && meta.ClusterID != mine {
 		return fmt.Errorf("node %s belongs to cluster %s, this one to %s", n.Name, meta.ClusterID, mine)
 	}
-	if err := (*Gossip)(a).check(n, &meta); err != nil {
+	if err := (*Gossip)(a).verifyNode(n, &meta); err != nil {
 		return fmt.Errorf("node %.64q at %s: %w", n.Name, n.Address(), err)
 	}
 	return nil
 }
 
-// NotifyMerge implements memberlist.MergeDelegate. When two nodes join each other, each gets the list of all nodes that
-// the other one knows.
+// NotifyMerge implements memberlist.MergeDelegate. It is called during a join with all nodes that the other side knows. It
+// cancels the join if some of them belong to another cluster and none to this one.
 func (a *guard) NotifyMerge(nodes []*memberlist.Node) error {
 	a.mu.Lock()
 	mine := a.meta.ClusterID
@@ -466,12 +474,12 @@ func (a *guard) NotifyMerge(nodes []*memberlist.Node) error {
 		return nil
 	}
 	if old := a.foreign.Swap(foreign); old == nil || *old != *foreign {
-		a.warnOfCluster(mine, foreign.ClusterID)
+		a.warnForeignCluster(mine, foreign.ClusterID)
 	}
 	return foreign
 }
 
-// delegate provides this node's data and spreads announcements of leaders.
+// delegate implements memberlist.Delegate. It supplies this node's metadata and exchanges leader announcements.
 type delegate Gossip
 
 func (d *delegate) NodeMeta(limit int) []byte {
@@ -479,10 +487,10 @@ func (d *delegate) NodeMeta(limit int) []byte {
 	defer d.mu.Unlock()
 
 	meta := d.meta
-	meta.Signature = (*Gossip)(d).sign(meta.text(d.cfg.NodeID))
+	meta.Signature = (*Gossip)(d).sign(meta.signedBytes(d.cfg.NodeID))
 	b, err := json.Marshal(meta)
 	if err != nil || len(b) > limit {
-		d.cfg.Logger.Error("node data is too long for gossip: shorten the address for other nodes", "bytes", len(b), "limit", limit)
+		d.cfg.Logger.Error("node metadata is too long for gossip: shorten the peer address", "bytes", len(b), "limit", limit)
 		return nil
 	}
 	return b
@@ -494,8 +502,8 @@ func (d *delegate) NotifyMsg(b []byte) {
 	case err != nil:
 	case m.Missed != nil && d.cfg.OnMissed != nil:
 		d.cfg.OnMissed(*m.Missed)
-	case (*Gossip)(d).learn(m.Lead):
-		(*Gossip)(d).spread(m.Lead)
+	case (*Gossip)(d).acceptLead(m.Lead):
+		(*Gossip)(d).broadcast(m.Lead)
 	}
 }
 
@@ -526,11 +534,11 @@ func (d *delegate) MergeRemoteState(b []byte, _ bool) {
 	}
 
 	for _, lead := range leads {
-		(*Gossip)(d).learn(lead)
+		(*Gossip)(d).acceptLead(lead)
 	}
 }
 
-// announcement is a queued message. A newer one for the same group replaces it.
+// announcement is a queued broadcast of a Lead. A newer announcement for the same group replaces it.
 type announcement struct {
 	name string
 	msg  []byte
@@ -544,7 +552,7 @@ func (a *announcement) Name() string    { return a.name }
 func (a *announcement) Message() []byte { return a.msg }
 func (a *announcement) Finished()       {}
 
-// logWriter writes memberlist's log at debug level, because everything important in it is available from Member.
+// logWriter forwards memberlist's log at debug level. The state changes that matter are available through Members.
 type logWriter struct{ logger *slog.Logger }
 
 func (w logWriter) Write(b []byte) (int, error) {
@@ -554,8 +562,8 @@ func (w logWriter) Write(b []byte) (int, error) {
 
 var _ io.Writer = logWriter{}
 
-// resolve returns the IP address of a host, or all interfaces if host is empty. memberlist must get an IP address: if
-// it gets a name, it listens on every interface.
+// resolve returns the IP address of a host, or 0.0.0.0 if host is empty. memberlist needs an IP address: given a host name,
+// it listens on all interfaces.
 func resolve(host string) (net.IP, error) {
 	if host == "" {
 		return net.IPv4zero, nil

@@ -98,8 +98,8 @@ func TestNodesSeeEachOtherTheirDataAndTheirLeads(t *testing.T) {
 	await(t, "a sees b leave", changed, func() bool { m, _ := a.Member("b"); return !m.Alive })
 }
 
-// Otherwise a node that restarts would take them for dead until the next rejoinInterval.
-func TestKnownNodesAreCalledAtOnce(t *testing.T) {
+// Otherwise a node that restarts would consider them dead until the next rejoinInterval.
+func TestKnownNodesAreContactedImmediately(t *testing.T) {
 	before := rejoinInterval
 	t.Cleanup(func() { rejoinInterval = before }) // after the nodes are closed
 
@@ -168,13 +168,13 @@ func (l lines) Write(b []byte) (int, error) {
 }
 
 // Without its data, a node would be invisible to the others and to itself.
-func TestDataThatIsTooLongForGossipIsRefusedAtTheStart(t *testing.T) {
-	for _, length := range []int{200, 320, 600} { // the second address leaves no room for the cluster's id
+func TestDataThatIsTooLongForGossipIsRejectedAtTheStart(t *testing.T) {
+	for _, length := range []int{200, 320, 600} { // the second address is too long once combined with the cluster's id
 		g, err := Start(Config{NodeID: "n", Bind: "127.0.0.1:0", Identity: keyOf("n"), KeyOf: noCatalog, Meta: metaOf("n", "", strings.Repeat("x", length)), Logger: slog.New(slog.DiscardHandler)})
 		if err == nil {
 			_ = g.Close()
 		}
-		if refused := err != nil; refused != (length > 200) {
+		if rejected := err != nil; rejected != (length > 200) {
 			t.Errorf("an address of %d bytes: %v", length, err)
 		}
 	}
@@ -213,13 +213,13 @@ func TestTheAdvertisedHostIsAnnounced(t *testing.T) {
 	}
 }
 
-func TestPlainTextIsRefusedOffLoopback(t *testing.T) {
+func TestPlainTextIsRejectedOffLoopback(t *testing.T) {
 	if _, err := Start(Config{NodeID: "a", Bind: "0.0.0.0:0", Logger: slog.New(slog.DiscardHandler)}); err == nil {
 		t.Error("started without a key on a public address")
 	}
 }
 
-// On other addresses than loopback, only nodes with the same key understand each other.
+// On non-loopback addresses, only nodes with the same key can communicate.
 func TestGossipBeyondLoopbackIsEncrypted(t *testing.T) {
 	begin := func(id string, key byte) *Gossip {
 		g, err := Start(Config{
@@ -277,8 +277,8 @@ func FuzzMessages(f *testing.F) {
 	})
 }
 
-// The leader sends its announcement to only three nodes, so the others must pass it on.
-func TestNewsOfALeaderIsPassedOnOnce(t *testing.T) {
+// The leader sends its announcement to only three nodes, so the others must rebroadcast it.
+func TestLeaderAnnouncementIsRebroadcastOnce(t *testing.T) {
 	g := &Gossip{
 		cfg:   Config{Identity: keyOf("b"), KeyOf: func(id string) (string, bool) { return metaOf(id, "", "").Key, true }},
 		leads: map[uint32]Lead{3: {Group: 3, Term: 5, NodeID: "a"}},
@@ -286,7 +286,7 @@ func TestNewsOfALeaderIsPassedOnOnce(t *testing.T) {
 
 	tell := func(term uint64) {
 		lead := Lead{Group: 3, Term: term, NodeID: "b"}
-		lead.Signature = g.sign(lead.text())
+		lead.Signature = g.sign(lead.signedBytes())
 		message, err := json.Marshal(lead)
 		if err != nil {
 			t.Fatal(err)
@@ -318,7 +318,7 @@ func TestJoiningAnAddressWithoutGossipReturnsAdvice(t *testing.T) {
 	}
 	defer l.Close()
 
-	go func() { // like another port of a node: it answers, but not with gossip
+	go func() { // like another port of a node: it responds, but not with gossip
 		for {
 			c, err := l.Accept()
 			if err != nil {
@@ -336,8 +336,8 @@ func TestJoiningAnAddressWithoutGossipReturnsAdvice(t *testing.T) {
 	}
 }
 
-// Silent connections must not use up the file descriptors of the process.
-func TestSilentConnectionsAreClosedForNewOnes(t *testing.T) {
+// Idle connections must not use up the file descriptors of the process.
+func TestIdleConnectionsAreClosedForNewOnes(t *testing.T) {
 	g := start(t, "a", "", make(chan string, 100))
 	var silent []net.Conn
 	for range 3 * maxStreams {

@@ -8,28 +8,29 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 )
 
-// Missed tells the process at the address of an absent member which node its cluster expects there. That process may have
-// lost the member's data and founded another cluster.
+// Missed is the message that a cluster sends to the gossip address of a member that is down. If the member lost its data
+// and was bootstrapped again as a new cluster, the message lets that process detect the mistake.
 type Missed struct {
-	ClusterID string `json:"c"`
-	Name      string `json:"n"` // of the member
-	Proof     []byte `json:"p"` // of the join secret
+	ClusterID string `json:"c"` // the sender's cluster
+	Name      string `json:"n"` // name of the missing member
+	Proof     []byte `json:"p"` // proves that the sender knows the join secret
 }
 
-// message is a Lead or a Missed. Versions that do not know the latter read it as a lead without a term, and ignore it.
+// message is the wire format of both kinds of user message. Older versions, which know only Lead, decode the other kind
+// as a Lead of term 0 and ignore it.
 type message struct {
 	Lead
 	Missed *Missed `json:"missed,omitempty"`
 }
 
-// Miss sends a single packet to an address. It may be lost.
+// Miss sends m to a gossip address in a single UDP packet. Delivery is best effort.
 func (g *Gossip) Miss(addr string, m Missed) {
 	if b, err := json.Marshal(message{Missed: &m}); err == nil {
-		_ = g.list.SendToAddress(memberlist.Address{Addr: addr}, b) // the caller repeats it
+		_ = g.list.SendToAddress(memberlist.Address{Addr: addr}, b) // the caller resends periodically
 	}
 }
 
-func (a *guard) warnOfCluster(mine, other string) {
+func (a *guard) warnForeignCluster(mine, other string) {
 	log := a.cfg.Logger.With("cluster", mine, "other_cluster", other)
 	switch {
 	case clusterid.Replaces(other, mine):

@@ -13,17 +13,17 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// On loopback addresses gossip is not encrypted, and any local process can send it. Therefore nodes sign their data and
-// their leads. Otherwise a single forged packet with the highest incarnation number could give a member a wrong address
-// that nothing could correct.
+// Gossip on a loopback address is unencrypted, so any local process can send it. Nodes therefore sign their metadata and
+// leader announcements. Otherwise, one forged packet with the highest incarnation number could permanently give a member
+// the wrong address.
 
-// maxUnknown is how many live nodes are accepted that are not in the catalog. Only a few nodes join at a time.
+// maxUnknown is the maximum number of live nodes that are not in the catalog. Only a few nodes join at a time.
 const maxUnknown = 64
 
-// text returns the part of a node's data that is signed.
-func (m *Meta) text(nodeID string) []byte {
+// signedBytes returns the bytes that the metadata's signature covers.
+func (m *Meta) signedBytes(nodeID string) []byte {
 	parts := []string{"holdfast node", nodeID, m.ClusterID, m.Peer, strconv.FormatBool(m.Full)}
-	if m.Low { // otherwise the text is the same as in older versions
+	if m.Low { // appended only if set, so that older versions can verify the signature
 		parts = append(parts, "low")
 	}
 	if m.Tight {
@@ -32,8 +32,8 @@ func (m *Meta) text(nodeID string) []byte {
 	return []byte(strings.Join(parts, "\n"))
 }
 
-// text returns the part of a lead that is signed.
-func (l *Lead) text() []byte {
+// signedBytes returns the bytes that the announcement's signature covers.
+func (l *Lead) signedBytes() []byte {
 	return fmt.Appendf(nil, "holdfast leader\n%s\n%d\n%d", l.NodeID, l.Group, l.Term)
 }
 
@@ -41,38 +41,39 @@ func (g *Gossip) sign(text []byte) []byte {
 	return ed25519.Sign(g.cfg.Identity, text)
 }
 
-// signed reports whether text was signed with the private key that belongs to the public key.
-func signed(key string, text, signature []byte) bool {
+// verifySignature reports whether signature is a valid signature of text under the base64-encoded public key.
+func verifySignature(key string, text, signature []byte) bool {
 	public, err := base64.RawURLEncoding.DecodeString(key)
 	return err == nil && len(public) == ed25519.PublicKeySize && ed25519.Verify(public, text, signature)
 }
 
-// check returns nil if the node proves that it owns its id. The caller holds the lock.
-func (g *Gossip) check(n *memberlist.Node, meta *Meta) error {
+// verifyNode returns an error unless the node's metadata is signed with the key known for its id, if any. It also
+// enforces maxUnknown. g.mu must be held.
+func (g *Gossip) verifyNode(n *memberlist.Node, meta *Meta) error {
 	if len(n.Meta) > memberlist.MetaMaxSize || len(n.Name) > maxNodeID {
-		return errors.New("its data is too long")
+		return errors.New("its metadata is too long")
 	}
 
-	// Every exchange of state repeats the data of all nodes. Stored data has been verified.
-	heard, known := g.members[n.Name]
-	verified := known && reflect.DeepEqual(&heard.Meta, meta)
-	if !verified && !signed(meta.Key, meta.text(n.Name), meta.Signature) {
-		return errors.New("its data is not signed with its key")
+	// Every push/pull repeats the metadata of all nodes. Skip the signature check if it equals the verified, stored copy.
+	stored, known := g.members[n.Name]
+	verified := known && reflect.DeepEqual(&stored.Meta, meta)
+	if !verified && !verifySignature(meta.Key, meta.signedBytes(n.Name), meta.Signature) {
+		return errors.New("its metadata is not signed with its key")
 	}
 
 	key, complete := g.cfg.KeyOf(n.Name)
-	if complete && key == "" && !heard.Alive && g.unknown() >= maxUnknown {
+	if complete && key == "" && !stored.Alive && g.countUnknown() >= maxUnknown {
 		return fmt.Errorf("there are already %d nodes that are not members", maxUnknown)
 	}
 
-	if key = cmp.Or(key, heard.Meta.Key); key != "" && key != meta.Key {
+	if key = cmp.Or(key, stored.Meta.Key); key != "" && key != meta.Key {
 		return errors.New("its key differs from that of the known node with this id")
 	}
 	return nil
 }
 
-// unknown returns the number of live nodes that are not in the catalog. The caller holds the lock.
-func (g *Gossip) unknown() int {
+// countUnknown returns the number of live nodes that are not in the catalog. g.mu must be held.
+func (g *Gossip) countUnknown() int {
 	count := 0
 	for id, m := range g.members {
 		if key, _ := g.cfg.KeyOf(id); key == "" && m.Alive {
@@ -82,13 +83,13 @@ func (g *Gossip) unknown() int {
 	return count
 }
 
-// trusts reports whether a lead was signed by the member that it names. Without a copy of the catalog, it uses the key
-// from gossip.
-func (g *Gossip) trusts(lead *Lead) bool {
+// verifyLead reports whether an announcement was signed by the node that it names. The key comes from the catalog, or from
+// gossip while this node has no copy of the catalog.
+func (g *Gossip) verifyLead(lead *Lead) bool {
 	key, complete := g.cfg.KeyOf(lead.NodeID)
 	if !complete {
 		m, _ := g.Member(lead.NodeID)
 		key = m.Meta.Key
 	}
-	return signed(key, lead.text(), lead.Signature)
+	return verifySignature(key, lead.signedBytes(), lead.Signature)
 }

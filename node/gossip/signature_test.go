@@ -29,7 +29,7 @@ func tell(t *testing.T, to *Gossip, name string, meta Meta) error {
 // signedBy signs the data of the node id with the key of signer.
 func signedBy(signer, id string, meta Meta) Meta {
 	g := &Gossip{cfg: Config{Identity: keyOf(signer)}}
-	meta.Signature = g.sign(meta.text(id))
+	meta.Signature = g.sign(meta.signedBytes(id))
 	return meta
 }
 
@@ -52,10 +52,10 @@ func TestOnlyANodeItselfCanChangeItsAddress(t *testing.T) {
 			moved.Peer = "evil:1"
 
 			for what, forged := range map[string]Meta{
-				"unsigned":                   metaOf("b", "c1", "evil:1"),
-				"signed for other data":      moved,
-				"with the key of a stranger": signedBy("evil", "b", metaOf("evil", "c1", "evil:1")),
-				"of another node":            signedBy("evil", "evil", metaOf("evil", "c1", "evil:1")),
+				"unsigned":                     metaOf("b", "c1", "evil:1"),
+				"signed for other data":        moved,
+				"with the key of a non-member": signedBy("evil", "b", metaOf("evil", "c1", "evil:1")),
+				"of another node":              signedBy("evil", "evil", metaOf("evil", "c1", "evil:1")),
 			} {
 				if err := tell(t, a, "b", forged); err == nil {
 					t.Errorf("accepted data that is %s", what)
@@ -80,7 +80,7 @@ func TestOnlyMembersCanAnnounceThatTheyLead(t *testing.T) {
 
 	hear := func(signer string, lead Lead) {
 		g := &Gossip{cfg: Config{Identity: keyOf(signer)}}
-		lead.Signature = g.sign(lead.text())
+		lead.Signature = g.sign(lead.signedBytes())
 		b, err := json.Marshal(lead)
 		if err != nil {
 			t.Fatal(err)

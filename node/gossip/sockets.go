@@ -10,12 +10,12 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// maxStreams is how many connections of other nodes are open at a time. Each carries one short exchange, but a silent
-// one would stay open for ten seconds.
+// maxStreams is the maximum number of open incoming TCP connections. Each carries one short exchange, but memberlist would
+// keep an idle one open for ten seconds.
 const maxStreams = 16
 
-// sockets is memberlist's own transport with a limit on incoming connections. Each new connection closes the one that
-// came maxStreams before it. It also applies the checks of filter.go.
+// sockets wraps memberlist's network transport to limit incoming connections and to apply the checks in filter.go. Each new
+// connection evicts the one accepted maxStreams connections earlier.
 type sockets struct {
 	*memberlist.NetTransport
 	isEncrypted bool
@@ -23,7 +23,7 @@ type sockets struct {
 	streams chan net.Conn
 	packets chan *memberlist.Packet
 	done    chan struct{}
-	work    sync.WaitGroup
+	wg      sync.WaitGroup
 }
 
 // listen opens the UDP and TCP sockets of an address.
@@ -37,8 +37,8 @@ func listen(host string, port int, isEncrypted bool, logger *log.Logger) (s *soc
 	for range tries {
 		s.NetTransport, err = memberlist.NewNetTransport(&memberlist.NetTransportConfig{BindAddrs: []string{host}, BindPort: port, Logger: logger})
 		if err == nil {
-			s.work.Go(s.pass)
-			s.work.Go(s.passPackets)
+			s.wg.Go(s.forwardStreams)
+			s.wg.Go(s.forwardPackets)
 			return s, nil
 		}
 	}
@@ -46,7 +46,7 @@ func listen(host string, port int, isEncrypted bool, logger *log.Logger) (s *soc
 	return nil, fmt.Errorf("listen: %w", err)
 }
 
-func (s *sockets) pass() {
+func (s *sockets) forwardStreams() {
 	var recent [maxStreams]net.Conn
 	for i := 0; ; i = (i + 1) % maxStreams {
 		select {
@@ -68,7 +68,7 @@ func (s *sockets) pass() {
 	}
 }
 
-func (s *sockets) passPackets() {
+func (s *sockets) forwardPackets() {
 	for {
 		select {
 		case packet := <-s.NetTransport.PacketCh():
@@ -108,8 +108,8 @@ func (s *sockets) StreamCh() <-chan net.Conn { return s.streams }
 
 // Shutdown implements memberlist.Transport.
 func (s *sockets) Shutdown() error {
-	err := s.NetTransport.Shutdown() // waits until all accepted connections are taken
+	err := s.NetTransport.Shutdown() // needs forwardStreams to keep draining the accepted connections
 	close(s.done)
-	s.work.Wait()
+	s.wg.Wait()
 	return err
 }
